@@ -1,4 +1,4 @@
-//! Answers prompts that share a part of a block, for `tests/gpu/test_refusals.py`.
+//! Answers prompts that share a part of a KV block, for `tests/gpu/test_refusals.py`.
 //!
 //!     shared_prefix FOLDER CARDS
 //!
@@ -11,23 +11,23 @@ use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::{Context, Result, bail};
-use izar_agent::bench::drive::{Drive, Ends};
-use izar_agent::bench::local::Local;
+use izar_agent::bench::driver::{EngineDriver, EosPolicy};
+use izar_agent::bench::local::LocalModel;
 use izar_common::chat::JobEvent;
-use izar_common::wire::agent::{Device, EngineOptions, Quant};
-use izar_engine::executor::Executor;
-use izar_engine::sampler::Grammars;
-use izar_engine::{Lm, split};
-use izar_kernels::cpu::pool::Threads;
-use izar_kernels::{TOKENS, cuda};
-use izar_models::{Loaded, WarmUp};
+use izar_common::wire::agent::{ComputeDevice, EngineOptions, WeightQuantization};
+use izar_engine::executor::ModelExecutor;
+use izar_engine::sampler::GrammarBackend;
+use izar_engine::{LanguageModelEngine, split};
+use izar_kernels::cpu::pool::ThreadPoolConfig;
+use izar_kernels::{BLOCK_TOKENS, cuda};
+use izar_models::{LoadedModel, WarmUpPlan};
 
-const SHARED_TOKENS: usize = 19;
+const SHARED_PREFIX_TOKENS: usize = 19;
 
-/// Each request, and the tokens that it adds to the shared ones. A single one is computed by a graph.
-const REQUESTS: [(&str, usize); 4] = [
+/// Each request, and the tokens that it adds to the shared prefix. A single token is computed by a CUDA graph.
+const REQUEST_SUFFIX_LENGTHS: [(&str, usize); 4] = [
     // Only a full block is kept for others to copy.
-    ("first", 2 * TOKENS - SHARED_TOKENS),
+    ("first", 2 * BLOCK_TOKENS - SHARED_PREFIX_TOKENS),
     ("recorded", 1),
     ("launched", 2),
     ("replayed", 1),
@@ -35,54 +35,62 @@ const REQUESTS: [(&str, usize); 4] = [
 
 fn main() {
     cuda::set_environment();
-    cuda::exit::after(run)
+    cuda::exit::run_and_exit(run)
 }
 
 fn run() -> Result<()> {
-    let [folder, cards] = &std::env::args().skip(1).collect::<Vec<_>>()[..] else {
+    let [folder, gpus] = &std::env::args().skip(1).collect::<Vec<_>>()[..] else {
         bail!("usage: shared_prefix FOLDER CARDS");
     };
-    cuda::check::TRUSTS_ALL.store(true, Relaxed);
-    let model = Local::open(Path::new(folder))?;
-    let order = model.load(&EngineOptions {
-        device: Device::Cuda(0),
-        quant: Quant::F16,
-        split: cards.parse()?,
+    cuda::check::SKIP_KERNEL_CHECKS.store(true, Relaxed);
+    let model = LocalModel::open(Path::new(folder))?;
+    let request = model.load_request(&EngineOptions {
+        device: ComputeDevice::Cuda(0),
+        quant: WeightQuantization::F16,
+        split: gpus.parse()?,
         max_batch: 1,
         max_context: 48,
         cache_bytes: 8 << 20,
         ..EngineOptions::default()
     });
-    let mut drive = Drive::run(|wake| {
-        let executor = Executor::start(Threads::any(1), move || load(&order), wake)?;
-        Ok(Box::new(Lm::new(executor, Grammars::new(None), 1)))
+    let mut driver = EngineDriver::start_with(|wake| {
+        let executor =
+            ModelExecutor::start(ThreadPoolConfig::unpinned(1), move || load(&request), wake)?;
+        Ok(Box::new(LanguageModelEngine::new(
+            executor,
+            GrammarBackend::new(None),
+            1,
+        )))
     })?;
-    finished("loaded")?;
+    report_stage("loaded")?;
 
-    for (stream, (name, tokens)) in (1..).zip(REQUESTS) {
-        let prompt = [model.prompt(0, SHARED_TOKENS), model.prompt(stream, tokens)];
-        drive.submit(&prompt.concat(), 1, 0.0, Ends::Ignored);
+    for (stream, (name, tokens)) in (1..).zip(REQUEST_SUFFIX_LENGTHS) {
+        let prompt = [
+            model.synthetic_prompt(0, SHARED_PREFIX_TOKENS),
+            model.synthetic_prompt(stream, tokens),
+        ];
+        driver.submit(&prompt.concat(), 1, 0.0, EosPolicy::Ignore);
         let is_token = |(_, event): &(u64, JobEvent)| matches!(event, JobEvent::Tokens { .. });
-        while !drive.events()?.iter().any(is_token) {}
-        finished(name)?;
+        while !driver.next_events()?.iter().any(is_token) {}
+        report_stage(name)?;
     }
-    cuda::save_kernels();
+    cuda::save_kernel_cache();
     Ok(())
 }
 
-fn load(order: &split::Load) -> Result<Loaded, izar_models::Error> {
-    let source = order.source()?;
-    let loaded = match order.engine.split {
-        1 => izar_models::build(&source.check()?, &source, &order.options()?)?,
-        _ => order.model()?,
+fn load(request: &split::ModelLoadSpec) -> Result<LoadedModel, izar_models::Error> {
+    let source = request.open_weights()?;
+    let loaded = match request.engine.split {
+        1 => izar_models::build(&source.check()?, &source, &request.model_options()?)?,
+        _ => request.load_model()?,
     };
-    Ok(Loaded {
-        warm_up: WarmUp::NONE,
+    Ok(LoadedModel {
+        warm_up: WarmUpPlan::NONE,
         ..loaded
     })
 }
 
-fn finished(stage: &str) -> Result<()> {
+fn report_stage(stage: &str) -> Result<()> {
     println!("{stage}");
     let folder = std::env::var("FAKE_FOLDER").context("FAKE_FOLDER")?;
     let mut calls = File::options()

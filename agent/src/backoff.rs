@@ -1,38 +1,38 @@
-//! How long to wait before a retry: twice as long each time, up to a limit. Pure.
+//! Exponential backoff: the wait before a retry doubles each time, up to a limit. Pure.
 
 use std::time::Duration;
 
-/// Waits that double from `first` to `most` until something succeeds.
+/// Delays that double from `initial` to `max` until something succeeds.
 #[derive(Debug, Clone)]
-pub struct Backoff {
-    first: Duration,
-    most: Duration,
+pub struct ExponentialBackoff {
+    initial: Duration,
+    max: Duration,
     next: Duration,
 }
 
-impl Backoff {
-    pub fn new(first: Duration, most: Duration) -> Self {
+impl ExponentialBackoff {
+    pub fn new(initial: Duration, max: Duration) -> Self {
         Self {
-            first,
-            most,
-            next: first,
+            initial,
+            max,
+            next: initial,
         }
     }
-    /// Starts over with the first wait.
+    /// Starts over with the initial delay.
     pub fn reset(&mut self) {
-        self.next = self.first;
+        self.next = self.initial;
     }
-    /// Returns the next wait.
-    pub fn wait(&mut self) -> Duration {
-        let wait = self.next;
-        self.next = (self.next * 2).min(self.most);
-        wait
+    /// Returns the next delay.
+    pub fn next_delay(&mut self) -> Duration {
+        let delay = self.next;
+        self.next = (self.next * 2).min(self.max);
+        delay
     }
-    /// Returns the next wait, shortened by up to half. `draw` is a random number: many agents that
-    /// lose the same controller must not all return at the same moment.
-    pub fn jittered(&mut self, draw: u8) -> Duration {
-        let wait = self.wait();
-        wait - wait / 2 * u32::from(draw) / u32::from(u8::MAX)
+    /// Returns the next delay, shortened by up to half, depending on the number `random`. Many agents that lose the
+    /// same controller must not all return at the same moment.
+    pub fn next_jittered_delay(&mut self, random: u8) -> Duration {
+        let delay = self.next_delay();
+        delay - delay / 2 * u32::from(random) / u32::from(u8::MAX)
     }
 }
 
@@ -43,12 +43,12 @@ mod tests {
     #[test]
     fn waits_double_up_to_the_limit_and_start_over() {
         let ms = Duration::from_millis;
-        let mut backoff = Backoff::new(ms(200), ms(1000));
-        let waits: Vec<_> = (0..5).map(|_| backoff.wait().as_millis()).collect();
+        let mut backoff = ExponentialBackoff::new(ms(200), ms(1000));
+        let waits: Vec<_> = (0..5).map(|_| backoff.next_delay().as_millis()).collect();
         assert_eq!(waits, [200, 400, 800, 1000, 1000]);
         backoff.reset();
-        assert_eq!(backoff.wait(), ms(200));
-        assert_eq!(backoff.jittered(0), ms(400));
-        assert_eq!(backoff.jittered(255), ms(400));
+        assert_eq!(backoff.next_delay(), ms(200));
+        assert_eq!(backoff.next_jittered_delay(0), ms(400));
+        assert_eq!(backoff.next_jittered_delay(255), ms(400));
     }
 }

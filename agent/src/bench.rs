@@ -5,14 +5,14 @@
 //! engine through the public modules.
 
 pub mod arguments;
-pub mod beside;
-pub mod drive;
+pub mod driver;
 pub mod embeddings;
 pub mod engine;
+pub mod forwarding;
+pub mod interference;
 mod ledger;
 pub mod local;
 pub mod logits;
-pub mod moved;
 
 use std::io::{ErrorKind, Write as _};
 
@@ -22,47 +22,47 @@ use serde::Serialize;
 
 /// The available measurements.
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum BenchCommand {
     /// Measure the engine's prefill and decode rates, time to first token and memory
-    Engine(engine::Options),
+    Engine(engine::EngineBenchArgs),
     /// Measure how many texts the engine embeds in a second
-    Embeddings(embeddings::Options),
+    Embeddings(embeddings::EmbeddingBenchArgs),
     #[command(hide = true, disable_help_flag = true)]
-    Quality(moved::Options),
+    Quality(forwarding::ForwardedArgs),
     #[command(hide = true, disable_help_flag = true)]
-    Greedy(moved::Options),
+    Greedy(forwarding::ForwardedArgs),
     #[command(hide = true, disable_help_flag = true)]
-    Urgent(moved::Options),
+    Urgent(forwarding::ForwardedArgs),
 }
 
 /// Runs a measurement and prints the result.
-pub fn run(command: Command) -> anyhow::Result<()> {
+pub fn run(command: BenchCommand) -> anyhow::Result<()> {
     match command {
-        Command::Quality(options) => moved::run("quality", options),
-        Command::Greedy(options) => moved::run("greedy", options),
-        Command::Urgent(options) => moved::run("urgent", options),
-        Command::Engine(options) => print(
+        BenchCommand::Quality(options) => forwarding::run("quality", options),
+        BenchCommand::Greedy(options) => forwarding::run("greedy", options),
+        BenchCommand::Urgent(options) => forwarding::run("urgent", options),
+        BenchCommand::Engine(options) => print_report(
             options.json,
             &engine::measure(&options)?,
-            engine::Report::text,
+            engine::EngineBenchReport::to_text,
         ),
-        Command::Embeddings(options) => print(
+        BenchCommand::Embeddings(options) => print_report(
             options.json,
             &embeddings::measure(&options)?,
-            embeddings::Report::text,
+            embeddings::EmbeddingBenchReport::to_text,
         ),
     }
 }
 
-fn print<T: Serialize>(
+fn print_report<T: Serialize>(
     json: bool,
-    value: &T,
-    human: impl FnOnce(&T) -> String,
+    report: &T,
+    to_text: impl FnOnce(&T) -> String,
 ) -> anyhow::Result<()> {
     let text = if json {
-        serde_json::to_string_pretty(value)? + "\n"
+        serde_json::to_string_pretty(report)? + "\n"
     } else {
-        human(value)
+        to_text(report)
     };
     match std::io::stdout().write_all(text.as_bytes()) {
         // The reader has closed the pipe (`| head`).
@@ -90,7 +90,7 @@ mod tests {
     #[derive(Debug, clap::Parser)]
     struct Line {
         #[command(subcommand)]
-        _command: Command,
+        _command: BenchCommand,
     }
 
     #[test]

@@ -4,31 +4,31 @@
 //! as can hold its threads and its memory. The worker derives its memory's nodes from its CPUs. A running
 //! worker is never moved.
 
-use izar_common::draft::Draft;
-use izar_common::wire::agent::{CACHE_BYTES, WorkerSpec};
-use izar_kernels::cpu::numa::Node;
+use izar_common::draft::DraftMethod;
+use izar_common::wire::agent::{DEFAULT_KV_CACHE_BYTES, WorkerSpec};
+use izar_kernels::cpu::numa::NumaNode;
 
 /// What a worker needs, in all of its processes together.
 #[derive(Debug, Clone, Copy)]
-pub struct Need {
+pub struct CpuRequirement {
     pub threads: u32,
     pub processes: u32,
-    pub bytes: u64,
+    pub memory_bytes: u64,
 }
 
-/// What is left of a node.
-struct Room<'a> {
-    node: &'a Node,
-    threads: u32,
-    bytes: u64,
+/// The load on a NUMA node, and its free memory.
+struct NodeCapacity<'a> {
+    node: &'a NumaNode,
+    used_threads: u32,
+    free_bytes: u64,
 }
 
-impl Need {
-    /// The model's files stand for its weights, which take less if they are quantized while loading.
-    pub fn of(spec: &WorkerSpec, threads: u32) -> Self {
+impl CpuRequirement {
+    /// Uses the size of the model's files as that of its weights, which take less if they are quantized while loading.
+    pub fn for_worker(spec: &WorkerSpec, threads: u32) -> Self {
         let engine = &spec.engine;
         let draft = match &engine.draft {
-            Some(Draft::Model { manifest, .. }) => manifest.as_deref(),
+            Some(DraftMethod::Model { manifest, .. }) => manifest.as_deref(),
             _ => None,
         };
         let files = [&spec.manifest]
@@ -36,21 +36,21 @@ impl Need {
             .chain(draft)
             .flat_map(|model| &model.files);
         let files: u64 = files.map(|file| file.bytes).sum();
-        let cache = match engine.cache_bytes {
-            0 => CACHE_BYTES,
+        let kv_cache_bytes = match engine.cache_bytes {
+            0 => DEFAULT_KV_CACHE_BYTES,
             bytes => bytes,
         };
         Self {
             threads,
-            processes: match engine.cards().is_empty() {
+            processes: match engine.gpus().is_empty() {
                 true => engine.split.max(1),
                 false => 1,
             },
-            bytes: files.saturating_add(cache),
+            memory_bytes: files.saturating_add(kv_cache_bytes),
         }
     }
 
-    fn threads_each(&self) -> usize {
+    fn threads_per_process(&self) -> usize {
         (self.threads / self.processes).max(1) as usize
     }
 }
@@ -58,22 +58,27 @@ impl Need {
 /// Returns a CPU for each thread, from the `configured` ones that are not `taken`: for each process from
 /// one node if possible, else the first ones. Returns none if too few are free, because two threads bound
 /// to one CPU would wait for each other.
-pub fn own_cpus(nodes: &[Node], configured: &[u32], taken: &[u32], need: Need) -> Vec<u32> {
+pub fn exclusive_cpus(
+    nodes: &[NumaNode],
+    configured: &[u32],
+    taken: &[u32],
+    requirement: CpuRequirement,
+) -> Vec<u32> {
     let mut free = configured.to_vec();
     free.retain(|cpu| !taken.contains(cpu));
-    let (each, mut cpus) = (need.threads_each(), Vec::new());
-    if free.len() < each * need.processes as usize {
+    let (threads_per_process, mut cpus) = (requirement.threads_per_process(), Vec::new());
+    if free.len() < threads_per_process * requirement.processes as usize {
         return cpus;
     }
-    for _ in 0..need.processes {
-        let free_of = |node: &Node| -> Vec<u32> {
-            let own = free.iter().filter(|cpu| node.cpus.contains(cpu));
-            own.copied().collect()
+    for _ in 0..requirement.processes {
+        let free_cpus_of = |node: &NumaNode| -> Vec<u32> {
+            let node_cpus = free.iter().filter(|cpu| node.cpus.contains(cpu));
+            node_cpus.copied().collect()
         };
         // The first of the nodes with the most free CPUs.
-        let roomiest = nodes.iter().rev().map(free_of).max_by_key(Vec::len);
-        let chosen = roomiest.filter(|own| own.len() >= each);
-        cpus.extend_from_slice(&chosen.as_ref().unwrap_or(&free)[..each]);
+        let most_free = nodes.iter().rev().map(free_cpus_of).max_by_key(Vec::len);
+        let chosen = most_free.filter(|node_cpus| node_cpus.len() >= threads_per_process);
+        cpus.extend_from_slice(&chosen.as_ref().unwrap_or(&free)[..threads_per_process]);
         free.retain(|cpu| !cpus.contains(cpu));
     }
     cpus
@@ -84,25 +89,34 @@ pub fn own_cpus(nodes: &[Node], configured: &[u32], taken: &[u32], need: Need) -
 ///
 /// CPUs are repeated until a list is longer than its process has threads. A list with one CPU for each
 /// thread would pin them.
-pub fn shared_cpus(nodes: &[Node], others: &[(Need, &[u32])], need: Need) -> Vec<u32> {
+pub fn shared_cpus(
+    nodes: &[NumaNode],
+    others: &[(CpuRequirement, &[u32])],
+    requirement: CpuRequirement,
+) -> Vec<u32> {
     if nodes.len() < 2 {
         return Vec::new();
     }
-    let room = |node| Room {
+    let capacity = |node| NodeCapacity {
         node,
-        threads: 0,
-        bytes: node.bytes,
+        used_threads: 0,
+        free_bytes: node.memory_bytes,
     };
-    let mut rooms: Vec<Room<'_>> = nodes.iter().map(room).collect();
+    let mut capacities: Vec<NodeCapacity<'_>> = nodes.iter().map(capacity).collect();
     for (other, cpus) in others {
-        let is_used = |room: &&mut Room<'_>| room.node.cpus.iter().any(|cpu| cpus.contains(cpu));
-        let mut used: Vec<_> = rooms.iter_mut().filter(is_used).collect();
-        occupy(&mut used, other.threads, other.bytes);
+        let is_used = |capacity: &&mut NodeCapacity<'_>| {
+            capacity.node.cpus.iter().any(|cpu| cpus.contains(cpu))
+        };
+        let mut used: Vec<_> = capacities.iter_mut().filter(is_used).collect();
+        add_load(&mut used, other.threads, other.memory_bytes);
     }
 
-    let (threads, bytes) = (need.threads_each(), need.bytes / u64::from(need.processes));
-    let lists: Vec<Vec<u32>> = (0..need.processes)
-        .map(|_| take_nodes(&mut rooms, threads, bytes))
+    let (threads, bytes) = (
+        requirement.threads_per_process(),
+        requirement.memory_bytes / u64::from(requirement.processes),
+    );
+    let lists: Vec<Vec<u32>> = (0..requirement.processes)
+        .map(|_| reserve_nodes(&mut capacities, threads, bytes))
         .collect();
     let length = lists.iter().map(Vec::len).fold(threads + 1, usize::max);
     let repeated = lists
@@ -112,40 +126,47 @@ pub fn shared_cpus(nodes: &[Node], others: &[(Need, &[u32])], need: Need) -> Vec
 }
 
 /// Like [`shared_cpus`], for a worker that may use every core: all nodes, or all `configured` CPUs.
-pub fn all_cpus(nodes: &[Node], configured: &[u32], need: Need) -> Vec<u32> {
+pub fn all_cpus(nodes: &[NumaNode], configured: &[u32], requirement: CpuRequirement) -> Vec<u32> {
     if configured.is_empty() {
         // Nodes list hyperthreads, so half of them would seem to hold a thread for each core.
         let threads = nodes.iter().map(|node| node.cpus.len() as u32).sum();
-        return shared_cpus(nodes, &[], Need { threads, ..need });
+        return shared_cpus(
+            nodes,
+            &[],
+            CpuRequirement {
+                threads,
+                ..requirement
+            },
+        );
     }
-    configured.repeat(2 * need.processes as usize)
+    configured.repeat(2 * requirement.processes as usize)
 }
 
 /// Occupies one node that can hold a process, else several, the least busy first. Returns their CPUs.
-fn take_nodes(rooms: &mut [Room<'_>], threads: usize, bytes: u64) -> Vec<u32> {
-    let mut chosen: Vec<&mut Room<'_>> = rooms.iter_mut().collect();
-    chosen.sort_by_key(|room| {
-        let cpus = room.node.cpus.len();
-        let is_too_small = cpus < threads || room.bytes < bytes;
-        (is_too_small, room.threads as usize * 1000 / cpus)
+fn reserve_nodes(capacities: &mut [NodeCapacity<'_>], threads: usize, bytes: u64) -> Vec<u32> {
+    let mut chosen: Vec<&mut NodeCapacity<'_>> = capacities.iter_mut().collect();
+    chosen.sort_by_key(|capacity| {
+        let cpus = capacity.node.cpus.len();
+        let is_too_small = cpus < threads || capacity.free_bytes < bytes;
+        (is_too_small, capacity.used_threads as usize * 1000 / cpus)
     });
 
     let (mut cpus, mut free_bytes, mut count) = (Vec::new(), 0_u64, 0);
     while count < chosen.len() && (cpus.len() < threads || free_bytes < bytes) {
         cpus.extend(&chosen[count].node.cpus);
-        free_bytes = free_bytes.saturating_add(chosen[count].bytes);
+        free_bytes = free_bytes.saturating_add(chosen[count].free_bytes);
         count += 1;
     }
-    occupy(&mut chosen[..count], threads as u32, bytes);
+    add_load(&mut chosen[..count], threads as u32, bytes);
     cpus
 }
 
 /// Divides threads and memory evenly among some nodes.
-fn occupy(rooms: &mut [&mut Room<'_>], threads: u32, bytes: u64) {
-    let count = rooms.len() as u32;
-    for room in rooms {
-        room.threads += threads.div_ceil(count);
-        room.bytes = room.bytes.saturating_sub(bytes / u64::from(count));
+fn add_load(capacities: &mut [&mut NodeCapacity<'_>], threads: u32, bytes: u64) {
+    let count = capacities.len() as u32;
+    for capacity in capacities {
+        capacity.used_threads += threads.div_ceil(count);
+        capacity.free_bytes = capacity.free_bytes.saturating_sub(bytes / u64::from(count));
     }
 }
 
@@ -154,31 +175,34 @@ mod tests {
     use super::*;
 
     /// Nodes with 100 bytes each and these numbers of CPUs. The CPUs of node 2 are 20, 21 and so on.
-    fn server(cpus: &[u32]) -> Vec<Node> {
-        let node = |(id, count): (u32, &u32)| Node {
+    fn server(cpus: &[u32]) -> Vec<NumaNode> {
+        let node = |(id, count): (u32, &u32)| NumaNode {
             id,
             cpus: (id * 10..id * 10 + count).collect(),
-            bytes: 100,
+            memory_bytes: 100,
         };
         (0..).zip(cpus).map(node).collect()
     }
 
-    fn need(threads: u32, processes: u32, bytes: u64) -> Need {
-        Need {
+    fn need(threads: u32, processes: u32, memory_bytes: u64) -> CpuRequirement {
+        CpuRequirement {
             threads,
             processes,
-            bytes,
+            memory_bytes,
         }
     }
 
     /// Starts workers one after another. Returns the nodes of their processes, as in `0 1+2, 3`.
-    fn place(cpus: &[u32], needs: &[Need]) -> String {
-        let (mut placed, mut words) = (Vec::<(Need, Vec<u32>)>::new(), Vec::new());
-        for need in needs {
+    fn place(cpus: &[u32], needs: &[CpuRequirement]) -> String {
+        let (mut placed, mut words) = (Vec::<(CpuRequirement, Vec<u32>)>::new(), Vec::new());
+        for requirement in needs {
             let others: Vec<_> = placed.iter().map(|(n, cpus)| (*n, &cpus[..])).collect();
-            let cpus = shared_cpus(&server(cpus), &others, *need);
-            let each = cpus.len() / need.processes as usize;
-            assert!(each > need.threads_each(), "no thread is pinned");
+            let cpus = shared_cpus(&server(cpus), &others, *requirement);
+            let each = cpus.len() / requirement.processes as usize;
+            assert!(
+                each > requirement.threads_per_process(),
+                "no thread is pinned"
+            );
             let nodes = cpus.chunks(each).map(|cpus| {
                 let mut nodes: Vec<_> = cpus.iter().map(|cpu| (cpu / 10).to_string()).collect();
                 nodes.sort();
@@ -186,7 +210,7 @@ mod tests {
                 nodes.join("+")
             });
             words.push(nodes.collect::<Vec<_>>().join(" "));
-            placed.push((*need, cpus));
+            placed.push((*requirement, cpus));
         }
         words.join(", ")
     }
@@ -235,7 +259,8 @@ mod tests {
 
     #[test]
     fn a_worker_gets_configured_cpus_of_its_own_or_none() {
-        let own = |taken: &[u32], threads| own_cpus(&[], &[0, 1, 4, 5], taken, need(threads, 1, 1));
+        let own =
+            |taken: &[u32], threads| exclusive_cpus(&[], &[0, 1, 4, 5], taken, need(threads, 1, 1));
         assert_eq!(own(&[], 2), [0, 1]);
         assert_eq!(own(&[0, 1], 2), [4, 5]);
         assert!(own(&[0, 4], 3).is_empty());
@@ -244,7 +269,8 @@ mod tests {
     #[test]
     fn configured_cpus_come_from_one_node_if_it_has_enough() {
         let (nodes, configured) = (server(&[4, 4]), [0, 10, 1, 11, 2, 12]);
-        let own = |taken: &[u32], need| own_cpus(&nodes, &configured, taken, need);
+        let own =
+            |taken: &[u32], requirement| exclusive_cpus(&nodes, &configured, taken, requirement);
         assert_eq!(own(&[], need(2, 1, 1)), [0, 1]);
         assert_eq!(own(&[0, 1], need(2, 1, 1)), [10, 11]);
         assert_eq!(own(&[], need(4, 2, 1)), [0, 1, 10, 11]);

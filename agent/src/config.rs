@@ -7,8 +7,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use izar_common::controllers::Known;
-use izar_common::health::gpu::GPUS;
+use izar_common::controllers::KnownControllers;
+use izar_common::health::gpu::MAX_GPUS_PER_SERVER;
 use izar_common::id::{ClusterId, NodeId, SiteId};
 use izar_common::{config, tls};
 use izar_external::settings::Settings;
@@ -17,16 +17,14 @@ use serde::Deserialize;
 
 use crate::gpu;
 
-/// Most controllers in the file. A site has up to five, and the file may still name some that are
-/// being replaced.
-const CONTROLLERS: usize = 16;
+/// A site has up to five controllers, and the file may still name some that are being replaced.
+const MAX_CONTROLLERS: usize = 16;
 
-/// Most labels, and most bytes in a key or value. Every report carries them.
-const LABELS: usize = 32;
-const LABEL_BYTES: usize = 63;
+/// Limits for the number of labels, and for each key or value. Every report carries the labels.
+const MAX_LABELS: usize = 32;
+const MAX_LABEL_BYTES: usize = 63;
 
-/// Most external engines.
-const ENGINES: usize = 32;
+const MAX_EXTERNAL_ENGINES: usize = 32;
 
 /// The agent's settings. Which models it runs is not among them: the controllers decide that.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
@@ -56,46 +54,49 @@ pub struct Config {
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
     #[serde(default)]
-    pub engine: Engine,
+    pub engine: EngineSettings,
     /// External engines, by the names that deployments use; a name with a dot needs quotes. At most 32.
     #[serde(default)]
     pub engines: BTreeMap<String, Settings>,
     #[serde(default)]
-    pub stop: Stop,
+    pub stop: ShutdownSettings,
     #[serde(default)]
-    pub gpu: gpu::Settings,
+    pub gpu: gpu::GpuSettings,
     #[serde(default)]
-    pub log: Log,
+    pub log: LogSettings,
     /// How stored files are checked in the background.
     #[serde(default)]
-    pub scrub: izar_common::scrub::Settings,
+    pub scrub: izar_common::scrub::ScrubSettings,
     #[serde(default)]
-    pub spread: izar_spread::Settings,
+    pub spread: izar_spread::SpreadSettings,
 }
 
 /// How the agent stops.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-pub struct Stop {
+#[serde(expecting = "struct Stop")]
+#[schemars(rename = "Stop")]
+pub struct ShutdownSettings {
     /// How many milliseconds running answers get to finish when the agent stops. After that they
     /// continue on another agent, or wait for one. Default 10,000, at most 170,000 (the unit's
     /// `TimeoutStopSec=` is 180 s).
     pub drain_ms: u64,
 }
 
-impl Default for Stop {
+impl Default for ShutdownSettings {
     fn default() -> Self {
         Self { drain_ms: 10_000 }
     }
 }
 
-/// The longest drain.
-const DRAIN_MS: u64 = 170_000;
+const MAX_DRAIN_MS: u64 = 170_000;
 
 /// How workers compute, unless the deployment says otherwise.
 #[derive(Debug, Clone, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-pub struct Engine {
+#[serde(expecting = "struct Engine")]
+#[schemars(rename = "Engine")]
+pub struct EngineSettings {
     /// Threads per worker. With the default, 0, a worker uses all physical cores, and shares them while others
     /// are busy. At most 1024.
     pub threads: u32,
@@ -103,7 +104,7 @@ pub struct Engine {
     /// worker takes free ones, from one NUMA node if it can. If too few are free, its threads are not
     /// bound. Default: threads are only bound to NUMA nodes. The threads of a worker on cards share all of its CPUs.
     /// Workers on CPUs without a number of threads share the whole list.
-    pub cpus: Option<Cpus>,
+    pub cpus: Option<CpuList>,
     /// How many seconds an NVIDIA card may take for one step, of starting up or of computing. 1 to
     /// 86,400. Default: the environment variable `IZAR_CARD_TIMEOUT_S`, or 50.
     pub card_timeout_s: Option<u64>,
@@ -117,12 +118,13 @@ pub struct Engine {
 /// A list of CPUs without duplicates, in the order given.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(try_from = "String")]
-pub struct Cpus(pub Vec<u32>);
+#[schemars(rename = "Cpus")]
+pub struct CpuList(pub Vec<u32>);
 
 /// The highest CPU number that Linux accepts in an affinity call.
-const CPU_LIMIT: u32 = 1023;
+const MAX_CPU_NUMBER: u32 = 1023;
 
-impl TryFrom<String> for Cpus {
+impl TryFrom<String> for CpuList {
     type Error = String;
     fn try_from(list: String) -> Result<Self, String> {
         let mut cpus = Vec::new();
@@ -134,11 +136,13 @@ impl TryFrom<String> for Cpus {
                     "`{part}` is not a CPU or a range of them, as in 0-7,16"
                 ));
             };
-            if first > last || last > CPU_LIMIT {
-                return Err(format!("`{part}` is not a range between 0 and {CPU_LIMIT}"));
+            if first > last || last > MAX_CPU_NUMBER {
+                return Err(format!(
+                    "`{part}` is not a range between 0 and {MAX_CPU_NUMBER}"
+                ));
             }
-            if let Some(twice) = (first..=last).find(|cpu| cpus.contains(cpu)) {
-                return Err(format!("CPU {twice} is listed twice"));
+            if let Some(duplicate) = (first..=last).find(|cpu| cpus.contains(cpu)) {
+                return Err(format!("CPU {duplicate} is listed twice"));
             }
             cpus.extend(first..=last);
         }
@@ -149,7 +153,9 @@ impl TryFrom<String> for Cpus {
 /// What is logged.
 #[derive(Debug, Clone, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-pub struct Log {
+#[serde(expecting = "struct Log")]
+#[schemars(rename = "Log")]
+pub struct LogSettings {
     /// `error`, `warn`, `info` (default), `debug` or `trace`; workers log at the same level.
     pub level: Option<String>,
 }
@@ -160,7 +166,7 @@ impl Config {
     pub fn load(path: &Path) -> anyhow::Result<Self> {
         let mut config: Self = config::load(path)?;
         let base = path.parent().unwrap_or(Path::new("."));
-        let credentials = config::credentials();
+        let credentials = config::credentials_dir();
         for file in [
             &mut config.data_dir,
             &mut config.tls.ca,
@@ -175,7 +181,7 @@ impl Config {
                 .values_mut()
                 .flat_map(|engine| &mut engine.api_key_file),
         ) {
-            *file = config::locate(base, file, credentials.as_deref());
+            *file = config::resolve_path(base, file, credentials.as_deref());
         }
         let gpu = &mut config.gpu;
         for file in [
@@ -198,8 +204,8 @@ impl Config {
     fn check(&self) -> anyhow::Result<()> {
         let count = self.controllers.len();
         ensure!(
-            (1..=CONTROLLERS).contains(&count),
-            "controllers: {count} addresses; 1 to {CONTROLLERS} are needed"
+            (1..=MAX_CONTROLLERS).contains(&count),
+            "controllers: {count} addresses; 1 to {MAX_CONTROLLERS} are needed"
         );
         for (i, address) in self.controllers.iter().enumerate() {
             ensure!(
@@ -209,24 +215,24 @@ impl Config {
             ensure!(address.port() != 0, "controllers: {address} has no port");
         }
         ensure!(
-            self.labels.len() <= LABELS,
-            "labels: {} labels, at most {LABELS} are allowed",
+            self.labels.len() <= MAX_LABELS,
+            "labels: {} labels, at most {MAX_LABELS} are allowed",
             self.labels.len()
         );
         for (key, value) in &self.labels {
             for word in [key, value] {
-                let fits = !word.is_empty()
-                    && word.len() <= LABEL_BYTES
+                let is_valid = !word.is_empty()
+                    && word.len() <= MAX_LABEL_BYTES
                     && !word.contains(|c: char| c.is_control());
                 ensure!(
-                    fits,
-                    "labels: `{key} = {value:?}` is empty, longer than {LABEL_BYTES} bytes or not printable"
+                    is_valid,
+                    "labels: `{key} = {value:?}` is empty, longer than {MAX_LABEL_BYTES} bytes or not printable"
                 );
             }
         }
         ensure!(
-            self.engines.len() <= ENGINES,
-            "engines: at most {ENGINES} are allowed"
+            self.engines.len() <= MAX_EXTERNAL_ENGINES,
+            "engines: at most {MAX_EXTERNAL_ENGINES} are allowed"
         );
         for (name, engine) in &self.engines {
             NodeId::new(name).context("engines")?;
@@ -240,8 +246,8 @@ impl Config {
         }
         let drain = self.stop.drain_ms;
         ensure!(
-            drain <= DRAIN_MS,
-            "stop.drain_ms: {drain} is more than {DRAIN_MS}; systemd would cut it short"
+            drain <= MAX_DRAIN_MS,
+            "stop.drain_ms: {drain} is more than {MAX_DRAIN_MS}; systemd would cut it short"
         );
         ensure!(
             self.engine.threads <= 1024,
@@ -249,7 +255,7 @@ impl Config {
             self.engine.threads
         );
         if let Some(seconds) = self.engine.card_timeout_s {
-            let allowed = izar_kernels::startup::TIMEOUTS_S;
+            let allowed = izar_kernels::startup::STARTUP_TIMEOUT_RANGE_S;
             ensure!(
                 allowed.contains(&seconds),
                 "engine.card_timeout_s: {seconds} is not between 1 and {}",
@@ -258,15 +264,15 @@ impl Config {
         }
         let expected = self.gpu.expected.unwrap_or(0);
         ensure!(
-            expected as usize <= GPUS,
-            "gpu.expected: {expected} is more than {GPUS}"
+            expected as usize <= MAX_GPUS_PER_SERVER,
+            "gpu.expected: {expected} is more than {MAX_GPUS_PER_SERVER}"
         );
         if let Some(probe) = &self.gpu.probe {
-            let runs = probe
+            let is_executable = probe
                 .metadata()
                 .is_ok_and(|meta| meta.is_file() && meta.permissions().mode() & 0o111 != 0);
             ensure!(
-                runs,
+                is_executable,
                 "gpu.probe: {} is not an executable file",
                 probe.display()
             );
@@ -279,13 +285,13 @@ impl Config {
     }
 
     /// The configured controllers, and those that an earlier process has learned of.
-    pub fn known_controllers(&self) -> Known {
-        Known::open(&self.controllers, self.data_dir.join("controllers.json"))
+    pub fn known_controllers(&self) -> KnownControllers {
+        KnownControllers::open(&self.controllers, self.data_dir.join("controllers.json"))
     }
 
     /// The address of the agent's own UDP socket: any free port, on loopback if all controllers are
     /// on loopback.
-    pub fn bind(&self) -> SocketAddr {
+    pub fn bind_address(&self) -> SocketAddr {
         let any = |test: fn(&SocketAddr) -> bool| self.controllers.iter().any(test);
         let address = match (
             any(SocketAddr::is_ipv6),
@@ -335,7 +341,10 @@ mod tests {
         assert!(config.data_dir.is_absolute() && config.data_dir.ends_with("data"));
         assert_eq!(config.tls.cert, Path::new("/etc/a1.pem"));
         assert_eq!(
-            (config.engine.threads, config.bind().to_string().as_str()),
+            (
+                config.engine.threads,
+                config.bind_address().to_string().as_str()
+            ),
             (0, "127.0.0.1:0")
         );
     }
@@ -343,7 +352,7 @@ mod tests {
     #[test]
     fn cpus_are_numbers_and_ranges() {
         let config = load(&GOOD.replace("[tls]", "[engine]\ncpus = \"2, 4-6\"\n[tls]")).unwrap();
-        assert_eq!(config.engine.cpus, Some(Cpus(vec![2, 4, 5, 6])));
+        assert_eq!(config.engine.cpus, Some(CpuList(vec![2, 4, 5, 6])));
     }
 
     #[test]

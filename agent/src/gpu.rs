@@ -1,15 +1,13 @@
-//! The health of this server's GPUs: reads it, judges it, reports it, and limits the workers
-//! accordingly.
+//! Monitors the health of this server's GPUs: reads it, evaluates it, reports it, and limits the workers accordingly.
 //!
-//! Calls to NVML, the driver's library, may hang forever on a broken GPU. So they run on threads of
-//! their own, which nothing waits for (`nvml`): one reads all GPUs every second, and one waits for
-//! Xids, the driver's error events. A third follows the kernel's log (`kernel`).
+//! Calls to NVML, the driver's library, may hang forever on a broken GPU. So they run on threads of their own, which
+//! nothing waits for (`nvml`): one reads all GPUs every second, and one waits for Xids, the driver's error events. A
+//! third follows the kernel's log (`kernel_log`).
 //!
-//! Pure functions judge the results. `verdict` turns readings and Xids into findings, by the tables
-//! in `limits` and `xid`. `life` turns findings into states. `judge` keeps everything that is
-//! known, and `fitness` derives how much work each worker may get. A server without NVML counts as
-//! one without GPUs. Nothing here resets a GPU or restarts a server; `repair` makes the threads
-//! release NVML while that happens.
+//! Pure functions evaluate the results. `fault_rules` turns readings and Xids into findings, by the tables in `limits`
+//! and `xid`. `state_machine` turns findings into states. `health_tracker` keeps everything that is known, and
+//! `work_share` derives how much work each worker may get. A server without NVML counts as one without GPUs. Nothing
+//! here resets a GPU or restarts a server; `repair` makes the threads release NVML while that happens.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -20,8 +18,8 @@ use std::time::{Duration, Instant};
 
 use izar_common::clock::wall_ms;
 use izar_common::events;
-use izar_common::health::Generation;
-use izar_common::health::gpu::{Health, Hold, Mode, State};
+use izar_common::health::AssignmentGeneration;
+use izar_common::health::gpu::{GpuHealthMode, GpuRestriction, GpuState, ServerGpuHealth};
 use izar_common::tasks;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -29,42 +27,43 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 pub mod counters;
-pub mod fitness;
-pub mod judge;
-pub mod kernel;
-pub mod life;
+pub mod fault_rules;
+pub mod health_tracker;
+pub mod kernel_log;
 pub mod limits;
 mod nvml;
 mod owners;
 mod repair;
-pub mod verdict;
+pub mod state_machine;
+pub mod work_share;
 pub mod xid;
 
-pub use fitness::{Fit, Fitness};
-use judge::{Identity, Judge, LogEntry, Terms};
+use health_tracker::{GpuHealthTracker, GpuIdentity, GpuLogEntry, GpuTrackerConfig};
+pub use work_share::{WorkShare, WorkSharePolicy};
 
 /// How long NVML waits for an event before the call is repeated.
-const EVENT_WAIT_MS: u32 = 1_000;
+const NVML_EVENT_WAIT_MS: u32 = 1_000;
 
 /// How often to check for calls that hang.
-const CHECK_EVERY: Duration = Duration::from_millis(250);
+const HANG_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How often the position in the kernel's log is saved.
-const MARK_EVERY: Duration = Duration::from_secs(10);
+const LOG_CURSOR_SAVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Wait before opening NVML, its events or the kernel's log again.
-const RETRY: Duration = Duration::from_secs(10);
+const REOPEN_BACKOFF: Duration = Duration::from_secs(10);
 
 /// The kernel's id for the current boot of the server.
-const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 
 /// The socket of the repair helper, on which systemd listens.
-pub const HELPER: &str = "/run/izar/gpu.sock";
+pub const REPAIR_HELPER_SOCKET: &str = "/run/izar/gpu.sock";
 
 /// Which workers a GPU's health affects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum Guards {
+#[schemars(rename = "Guards")]
+pub enum GpuFaultScope {
     /// The workers that compute on it.
     #[default]
     Own,
@@ -75,7 +74,9 @@ pub enum Guards {
 /// The `[gpu]` section of the agent's configuration.
 #[derive(Debug, Clone, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-pub struct Settings {
+#[serde(expecting = "struct Settings")]
+#[schemars(rename = "Settings")]
+pub struct GpuSettings {
     /// The path of NVML. Default: the system's `libnvidia-ml.so.1`. Without it the server counts as
     /// one without GPUs.
     #[schemars(extend("format" = "path"))]
@@ -85,7 +86,7 @@ pub struct Settings {
     pub expected: Option<u32>,
     /// `observe`: health is only reported. `advise` (default): unhealthy GPUs get no work. `act`:
     /// in addition, the agent resets GPUs or restarts the server when the leader orders it.
-    pub mode: Mode,
+    pub mode: GpuHealthMode,
     /// The socket of the repair helper (`izar-gpu.socket`). Default: `/run/izar/gpu.sock`.
     #[schemars(extend("format" = "path"))]
     pub helper: Option<PathBuf>,
@@ -95,10 +96,10 @@ pub struct Settings {
     pub probe: Option<PathBuf>,
     /// `own` (default): a GPU's health affects the workers on it. `all`: it affects every worker of
     /// the server.
-    pub guards: Guards,
+    pub guards: GpuFaultScope,
     /// Limits that degrade a GPU, and how long it is then watched, if they differ from the
     /// defaults.
-    pub limits: limits::Limits,
+    pub limits: limits::GpuHealthLimits,
     /// The file with the kernel's messages. Default: the journal, through `journalctl`. Use
     /// `/dev/kmsg` where there is no journal.
     #[schemars(extend("format" = "path"))]
@@ -106,7 +107,7 @@ pub struct Settings {
 }
 
 /// Counts the GPUs; 0 without NVML. May hang forever on a broken GPU.
-pub fn count(settings: &Settings) -> Result<u32, String> {
+pub fn count(settings: &GpuSettings) -> Result<u32, String> {
     match nvml::open(settings.nvml.as_deref()) {
         Ok(nvml) => nvml
             .device_count()
@@ -118,136 +119,155 @@ pub fn count(settings: &Settings) -> Result<u32, String> {
 
 /// A handle to the GPU monitoring, cheap to clone.
 #[derive(Clone)]
-pub struct Gpus {
-    inner: Arc<Inner>,
+pub struct GpuMonitor {
+    shared: Arc<GpuMonitorShared>,
 }
 
-struct Inner {
-    judge: Mutex<Judge>,
-    guards: Guards,
-    /// Those of attached engines, whose processes cannot be told from strangers.
-    attached_cards: BTreeSet<u32>,
-    begun: Instant,
-    health: watch::Sender<Arc<Health>>,
+struct GpuMonitorShared {
+    tracker: Mutex<GpuHealthTracker>,
+    fault_scope: GpuFaultScope,
+    /// The GPUs of attached engines, whose processes cannot be distinguished from foreign ones.
+    attached_gpus: BTreeSet<u32>,
+    started: Instant,
+    health: watch::Sender<Arc<ServerGpuHealth>>,
     /// The child process that reads the journal, while it runs.
-    follower: Mutex<Option<Child>>,
-    mark: kernel::Mark,
-    doors: repair::Doors,
+    journal_process: Mutex<Option<Child>>,
+    log_cursor: kernel_log::KernelLogCursor,
+    nvml_gate: repair::NvmlGate,
     /// Wakes the reader after an event. Only a reading shows what exactly happened: remapped rows,
     /// memory errors, or the recovery action that the driver asks for.
-    bell: Bell,
+    reader_wakeup: ReaderWakeup,
     stop: CancellationToken,
 }
 
-impl Gpus {
+impl GpuMonitor {
     /// Starts the monitoring threads. The position in the kernel's log is saved in `data_dir`.
-    pub fn start(settings: Settings, attached_cards: BTreeSet<u32>, data_dir: &Path) -> Self {
-        let boot = std::fs::read_to_string(BOOT_ID)
+    pub fn start(settings: GpuSettings, attached_gpus: BTreeSet<u32>, data_dir: &Path) -> Self {
+        let boot_id = std::fs::read_to_string(BOOT_ID_PATH)
             .map(|id| id.trim().to_owned())
             .unwrap_or_default();
-        let terms = Terms {
+        let config = GpuTrackerConfig {
             mode: settings.mode,
-            guards: settings.guards,
-            expected: settings.expected,
-            boot: boot.clone(),
+            fault_scope: settings.guards,
+            expected_gpus: settings.expected,
+            boot_id: boot_id.clone(),
             limits: settings.limits.clone(),
         };
-        let judge = Judge::new(terms);
-        let health = watch::Sender::new(Arc::new(judge.health(0)));
-        let inner = Arc::new(Inner {
-            judge: Mutex::new(judge),
-            guards: settings.guards,
-            attached_cards,
-            begun: Instant::now(),
+        let tracker = GpuHealthTracker::new(config);
+        let health = watch::Sender::new(Arc::new(tracker.health(0)));
+        let shared = Arc::new(GpuMonitorShared {
+            tracker: Mutex::new(tracker),
+            fault_scope: settings.guards,
+            attached_gpus,
+            started: Instant::now(),
             health,
-            follower: Mutex::default(),
-            mark: kernel::Mark::at(data_dir, boot),
-            doors: repair::Doors::default(),
-            bell: Bell::default(),
+            journal_process: Mutex::default(),
+            log_cursor: kernel_log::KernelLogCursor::new(data_dir, boot_id),
+            nvml_gate: repair::NvmlGate::default(),
+            reader_wakeup: ReaderWakeup::default(),
             stop: CancellationToken::new(),
         });
-        let reader = inner.clone();
-        tasks::thread("gpu-reader", move || read(&reader, settings)).expect("a thread starts");
-        tokio::spawn(tasks::vital("gpu-health", look(inner.clone())));
-        Self { inner }
+        let reader = shared.clone();
+        tasks::thread("gpu-reader", move || run_reader(&reader, settings))
+            .expect("a thread starts");
+        tokio::spawn(tasks::vital(
+            "gpu-health",
+            publish_health_periodically(shared.clone()),
+        ));
+        Self { shared }
     }
 
     /// The current health.
-    pub fn health(&self) -> Arc<Health> {
-        self.inner.health.borrow().clone()
+    pub fn health(&self) -> Arc<ServerGpuHealth> {
+        self.shared.health.borrow().clone()
     }
 
     /// Watches the health.
-    pub fn changes(&self) -> watch::Receiver<Arc<Health>> {
-        self.inner.health.subscribe()
+    pub fn changes(&self) -> watch::Receiver<Arc<ServerGpuHealth>> {
+        self.shared.health.subscribe()
     }
 
     /// What the current health means for the workers.
-    pub fn fitness(&self) -> Fitness {
-        Fitness::new(self.health(), self.inner.guards)
+    pub fn work_share_policy(&self) -> WorkSharePolicy {
+        WorkSharePolicy::new(self.health(), self.shared.fault_scope)
     }
 
-    /// Takes the controllers' holds on GPUs. Must be called before the assignment that contains
-    /// them takes effect.
-    pub fn hold(&self, generation: Generation, holds: &[Hold]) {
-        self.inner
-            .judge(|judge, now, wall| judge.hold(generation, holds, now, wall));
+    /// Applies the controllers' restrictions on GPUs. Must be called before the assignment that contains them takes
+    /// effect.
+    pub fn apply_restrictions(
+        &self,
+        generation: AssignmentGeneration,
+        restrictions: &[GpuRestriction],
+    ) {
+        self.shared.update_tracker(|tracker, now, wall| {
+            tracker.apply_restrictions(generation, restrictions, now, wall)
+        });
     }
 
     /// Tells the threads to end. One that hangs in NVML ends only with the process.
     pub fn stop(&self) {
-        self.inner.stop.cancel();
-        self.inner.bell.ring();
-        self.inner.unfollow();
+        self.shared.stop.cancel();
+        self.shared.reader_wakeup.notify();
+        self.shared.stop_journal_process();
     }
 }
 
-/// Wakes the thread that waits, or the next one that will wait.
+/// Wakes the reader's thread now, or at its next wait.
 #[derive(Debug, Default)]
-struct Bell {
-    rung: Mutex<bool>,
-    heard: Condvar,
+struct ReaderWakeup {
+    is_notified: Mutex<bool>,
+    condvar: Condvar,
 }
 
-impl Bell {
-    fn ring(&self) {
-        *self.rung.lock().expect("no panic while the lock is held") = true;
-        self.heard.notify_all();
+impl ReaderWakeup {
+    fn notify(&self) {
+        *self
+            .is_notified
+            .lock()
+            .expect("no panic while the lock is held") = true;
+        self.condvar.notify_all();
     }
 
-    /// Waits until it rings, but at most for `time`.
-    fn wait(&self, time: Duration) {
-        let rung = self.rung.lock().expect("no panic while the lock is held");
-        let waited = self.heard.wait_timeout_while(rung, time, |rung| !*rung);
+    /// Waits for a notification, but at most for `timeout`.
+    fn wait(&self, timeout: Duration) {
+        let is_notified = self
+            .is_notified
+            .lock()
+            .expect("no panic while the lock is held");
+        let waited = self
+            .condvar
+            .wait_timeout_while(is_notified, timeout, |is_notified| !*is_notified);
         *waited.expect("no panic while the lock is held").0 = false;
     }
 }
 
-impl Inner {
-    fn lock(&self) -> MutexGuard<'_, Judge> {
-        self.judge.lock().expect("no panic while the lock is held")
+impl GpuMonitorShared {
+    fn lock_tracker(&self) -> MutexGuard<'_, GpuHealthTracker> {
+        self.tracker
+            .lock()
+            .expect("no panic while the lock is held")
     }
 
     /// Saves that the kernel's log has been read up to now, if it is being read.
-    fn mark(&self) {
-        let followed = self
-            .follower
+    fn save_log_cursor(&self) {
+        let is_following = self
+            .journal_process
             .lock()
             .expect("no panic while the lock is held")
             .is_some();
-        if followed && let Err(error) = self.mark.set(wall_ms() / 1_000) {
+        if is_following && let Err(error) = self.log_cursor.save(wall_ms() / 1_000) {
             log::debug!(error:%; "cannot save the position in the kernel's log");
         }
     }
 
     /// Ends the child process that reads the journal.
-    fn unfollow(&self) {
-        let follower = self
-            .follower
+    fn stop_journal_process(&self) {
+        let process = self
+            .journal_process
             .lock()
             .expect("no panic while the lock is held")
             .take();
-        if let Some(mut child) = follower {
+        if let Some(mut child) = process {
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -255,16 +275,18 @@ impl Inner {
 
     fn now_ms(&self) -> u64 {
         // Starts at 1, so that 0 always means "never".
-        1 + self.begun.elapsed().as_millis() as u64
+        1 + self.started.elapsed().as_millis() as u64
     }
 
-    /// Calls a method of the judge, logs what it reports, and publishes the health if it has
-    /// changed.
-    fn judge(&self, call: impl FnOnce(&mut Judge, u64, u64) -> Vec<LogEntry>) {
-        let mut judge = self.lock();
+    /// Calls a method of the health tracker, logs what it reports, and publishes the health if it has changed.
+    fn update_tracker(
+        &self,
+        update: impl FnOnce(&mut GpuHealthTracker, u64, u64) -> Vec<GpuLogEntry>,
+    ) {
+        let mut tracker = self.lock_tracker();
         let now = self.now_ms();
-        let entries = call(&mut judge, now, wall_ms());
-        let health = judge.health(now);
+        let entries = update(&mut tracker, now, wall_ms());
+        let health = tracker.health(now);
         if health.fault != self.health.borrow().fault {
             match health.fault.as_str() {
                 "" => log::info!(gpus = health.gpus.len(); "the server's GPUs are in order"),
@@ -274,28 +296,31 @@ impl Inner {
             }
         }
         self.health.send_if_modified(|current| {
-            let other = **current != health;
-            if other {
+            let has_changed = **current != health;
+            if has_changed {
                 *current = Arc::new(health);
             }
-            other
+            has_changed
         });
-        drop(judge);
-        for LogEntry {
+        drop(tracker);
+        for GpuLogEntry {
             gpu,
             index,
-            moved,
+            transition,
             reason,
         } in entries
         {
-            match moved {
+            match transition {
                 Some((
                     from,
-                    to @ (State::Healthy | State::Probation | State::Resetting | State::Rebooting),
+                    to @ (GpuState::Healthy
+                    | GpuState::Probation
+                    | GpuState::Resetting
+                    | GpuState::Rebooting),
                 )) => {
                     log::info!(gpu:%, index, from:%, to:%, reason; "a GPU's state changed");
                 }
-                Some((from, to @ (State::Degraded | State::Unknown))) => {
+                Some((from, to @ (GpuState::Degraded | GpuState::Unknown))) => {
                     log::warn!(gpu:%, index, from:%, to:%, reason; "a GPU's state changed for the worse")
                 }
                 Some((from, to)) => {
@@ -308,81 +333,80 @@ impl Inner {
 }
 
 /// Publishes the health regularly, because a call that hangs changes it without any event.
-async fn look(inner: Arc<Inner>) {
-    while inner
+async fn publish_health_periodically(shared: Arc<GpuMonitorShared>) {
+    while shared
         .stop
-        .run_until_cancelled(tokio::time::sleep(CHECK_EVERY))
+        .run_until_cancelled(tokio::time::sleep(HANG_CHECK_INTERVAL))
         .await
         .is_some()
     {
-        inner.judge(|_, _, _| Vec::new());
+        shared.update_tracker(|_, _, _| Vec::new());
     }
 }
 
-/// Waits for `time`. Returns false if the agent is stopping.
-fn pause(inner: &Inner, time: Duration) -> bool {
-    let until = Instant::now() + time;
-    while Instant::now() < until && !inner.stop.is_cancelled() {
-        thread::sleep(CHECK_EVERY.min(until - Instant::now()));
+/// Sleeps for `duration`. Returns false if the agent is stopping.
+fn sleep_unless_stopped(shared: &GpuMonitorShared, duration: Duration) -> bool {
+    let deadline = Instant::now() + duration;
+    while Instant::now() < deadline && !shared.stop.is_cancelled() {
+        thread::sleep(HANG_CHECK_INTERVAL.min(deadline - Instant::now()));
     }
-    !inner.stop.is_cancelled()
+    !shared.stop.is_cancelled()
 }
 
-/// The reader's thread: opens NVML, starts the other threads, and reads all GPUs until the agent
-/// stops. Releases NVML while the doors are closed.
-fn read(inner: &Arc<Inner>, settings: Settings) {
-    let visible = std::env::var("CUDA_VISIBLE_DEVICES").ok();
-    let (mut begun, mut marked) = (false, Instant::now());
-    while !inner.stop.is_cancelled() {
-        let Some(inside) = inner.doors.enter() else {
-            pause(inner, CHECK_EVERY);
+/// The reader's thread: opens NVML, starts the other threads, and reads all GPUs until the agent stops. Releases NVML
+/// while the gate is closed.
+fn run_reader(shared: &Arc<GpuMonitorShared>, settings: GpuSettings) {
+    let visible_devices = std::env::var("CUDA_VISIBLE_DEVICES").ok();
+    let (mut has_started_xid_threads, mut cursor_saved_at) = (false, Instant::now());
+    while !shared.stop.is_cancelled() {
+        let Some(permit) = shared.nvml_gate.try_acquire() else {
+            sleep_unless_stopped(shared, HANG_CHECK_INTERVAL);
             continue;
         };
-        call_begins(inner);
+        record_call_start(shared);
         match nvml::open(settings.nvml.as_deref()) {
             Ok(nvml) => {
-                let driver = nvml::driver(&nvml);
-                inner.judge(|judge, _, _| {
-                    judge.opened(driver);
+                let driver = nvml::driver_version(&nvml);
+                shared.update_tracker(|tracker, _, _| {
+                    tracker.record_nvml_opened(driver);
                     Vec::new()
                 });
-                let mut library = nvml::Library::new(nvml, settings.nvml.as_deref());
-                while !inner.doors.are_closed() {
-                    read_once(inner, &mut library, visible.as_deref());
-                    // The others start after the first reading, because their events name GPUs that
-                    // must be known.
-                    if !std::mem::replace(&mut begun, true) {
-                        start_others(inner, &settings);
+                let mut library = nvml::NvmlReader::new(nvml, settings.nvml.as_deref());
+                while !shared.nvml_gate.is_closed() {
+                    read_once(shared, &mut library, visible_devices.as_deref());
+                    // The Xid threads start after the first reading, because their events name GPUs that must be known.
+                    if !std::mem::replace(&mut has_started_xid_threads, true) {
+                        start_xid_threads(shared, &settings);
                     }
-                    if marked.elapsed() >= MARK_EVERY {
-                        inner.mark();
-                        marked = Instant::now();
+                    if cursor_saved_at.elapsed() >= LOG_CURSOR_SAVE_INTERVAL {
+                        shared.save_log_cursor();
+                        cursor_saved_at = Instant::now();
                     }
-                    thread::sleep(Duration::from_millis(limits::READ_AGAIN_MS));
-                    inner.bell.wait(Duration::from_millis(
-                        limits::READ_EVERY_MS - limits::READ_AGAIN_MS,
+                    thread::sleep(Duration::from_millis(limits::MIN_GPU_READ_INTERVAL_MS));
+                    shared.reader_wakeup.wait(Duration::from_millis(
+                        limits::GPU_READ_INTERVAL_MS - limits::MIN_GPU_READ_INTERVAL_MS,
                     ));
-                    if inner.stop.is_cancelled() {
+                    if shared.stop.is_cancelled() {
                         return;
                     }
                 }
             }
             Err(error) => {
-                drop(inside);
+                drop(permit);
                 // If NVML has worked before, it is not absent: the driver is being reloaded or was
                 // removed.
-                let absent = matches!(error, nvml::Error::Absent(_)) && !begun;
-                inner.judge(|judge, now, _| {
-                    judge.call_returns(now);
-                    if absent {
-                        judge.absent()
+                let is_absent = matches!(error, nvml::Error::Absent(_)) && !has_started_xid_threads;
+                shared.update_tracker(|tracker, now, _| {
+                    tracker.record_call_end(now);
+                    if is_absent {
+                        tracker.record_nvml_absent()
                     } else {
-                        judge.broken(error.to_string())
+                        tracker.record_nvml_broken(error.to_string())
                     }
                     Vec::new()
                 });
                 // The driver may still be loading after a boot, or be installed later.
-                if !pause(inner, RETRY) {
+                if !sleep_unless_stopped(shared, REOPEN_BACKOFF) {
                     return;
                 }
             }
@@ -391,52 +415,63 @@ fn read(inner: &Arc<Inner>, settings: Settings) {
 }
 
 /// Records that a call to NVML begins.
-fn call_begins(inner: &Inner) {
-    inner.judge(|judge, now, _| {
-        judge.call_begins(now);
+fn record_call_start(shared: &GpuMonitorShared) {
+    shared.update_tracker(|tracker, now, _| {
+        tracker.record_call_start(now);
         Vec::new()
     });
 }
 
 /// Starts the two threads that wait for Xids.
-fn start_others(inner: &Arc<Inner>, settings: &Settings) {
-    let (others, path) = (inner.clone(), settings.nvml.clone());
-    tasks::thread("gpu-events", move || events(&others, path)).expect("a thread starts");
-    let (others, path) = (inner.clone(), settings.kernel_log.clone());
-    tasks::thread("gpu-kernel", move || follow(&others, path)).expect("a thread starts");
+fn start_xid_threads(shared: &Arc<GpuMonitorShared>, settings: &GpuSettings) {
+    let (thread_shared, path) = (shared.clone(), settings.nvml.clone());
+    tasks::thread("gpu-events", move || {
+        watch_nvml_events(&thread_shared, path)
+    })
+    .expect("a thread starts");
+    let (thread_shared, path) = (shared.clone(), settings.kernel_log.clone());
+    tasks::thread("gpu-kernel", move || {
+        follow_kernel_log(&thread_shared, path)
+    })
+    .expect("a thread starts");
 }
 
 /// Reads every GPU once.
-fn read_once(inner: &Inner, library: &mut nvml::Library, visible: Option<&str>) {
-    call_begins(inner);
+fn read_once(
+    shared: &GpuMonitorShared,
+    library: &mut nvml::NvmlReader,
+    visible_devices: Option<&str>,
+) {
+    record_call_start(shared);
     let readings =
-        library.read(|card, pid| inner.attached_cards.contains(&card) || owners::is_ours(pid));
-    inner.judge(|judge, now, wall| {
-        judge.call_returns(now);
-        // A reading from before the doors closed is outdated.
-        if inner.doors.are_closed() {
+        library.read_all(|gpu, pid| shared.attached_gpus.contains(&gpu) || owners::is_ours(pid));
+    shared.update_tracker(|tracker, now, wall| {
+        tracker.record_call_end(now);
+        // A reading from before the gate closed is outdated.
+        if shared.nvml_gate.is_closed() {
             return Vec::new();
         }
         match readings {
             Ok(readings) => {
-                let named = readings.into_iter().map(|(who, reading)| {
-                    let cuda = fitness::cuda_number(visible, who.index, who.id.as_str());
+                let identified = readings.into_iter().map(|(device, reading)| {
+                    let cuda_index =
+                        work_share::cuda_index(visible_devices, device.index, device.id.as_str());
                     (
-                        Identity {
-                            id: who.id,
-                            index: who.index,
-                            cuda,
-                            name: who.name,
-                            bus: who.bus,
-                            nvlink: who.nvlink,
+                        GpuIdentity {
+                            id: device.id,
+                            index: device.index,
+                            cuda_index,
+                            name: device.name,
+                            pci_address: device.pci_address,
+                            nvlink_peers: device.nvlink_peers,
                         },
                         reading,
                     )
                 });
-                judge.read(named.collect(), now, wall)
+                tracker.handle_readings(identified.collect(), now, wall)
             }
             Err(error) => {
-                judge.broken(error);
+                tracker.record_nvml_broken(error);
                 Vec::new()
             }
         }
@@ -444,45 +479,45 @@ fn read_once(inner: &Inner, library: &mut nvml::Library, visible: Option<&str>) 
 }
 
 /// The thread that waits for Xids. It opens NVML for itself, because the reader's calls may hang.
-fn events(inner: &Inner, path: Option<PathBuf>) {
-    let (mut logged, mut silent) = (false, BTreeSet::new());
-    while !inner.stop.is_cancelled() {
-        let Some(inside) = inner.doors.enter() else {
-            pause(inner, CHECK_EVERY);
+fn watch_nvml_events(shared: &GpuMonitorShared, path: Option<PathBuf>) {
+    let (mut has_logged, mut logged_gpus) = (false, BTreeSet::new());
+    while !shared.stop.is_cancelled() {
+        let Some(permit) = shared.nvml_gate.try_acquire() else {
+            sleep_unless_stopped(shared, HANG_CHECK_INTERVAL);
             continue;
         };
-        let ended = nvml::open(path.as_deref()).map_err(|error| error.to_string()).and_then(|nvml| {
-            let events = nvml::Events::of(&nvml)?;
-            for (index, reason) in events.silent.iter().filter(|(index, _)| silent.insert(*index)) {
+        let result = nvml::open(path.as_deref()).map_err(|error| error.to_string()).and_then(|nvml| {
+            let events = nvml::NvmlEventListener::register_all(&nvml)?;
+            for (index, reason) in events.unsupported_gpus.iter().filter(|(index, _)| logged_gpus.insert(*index)) {
                 log::warn!(index, reason; "a GPU reports no events; relying on its readings and the kernel's log");
             }
-            while !inner.stop.is_cancelled() && !inner.doors.are_closed() {
-                match events.wait(EVENT_WAIT_MS)? {
-                    nvml::Happened::Xid { id, code } => {
-                        inner.judge(|judge, now, wall| judge.xid(&id, code, now, wall));
-                        inner.bell.ring();
+            while !shared.stop.is_cancelled() && !shared.nvml_gate.is_closed() {
+                match events.wait(NVML_EVENT_WAIT_MS)? {
+                    nvml::NvmlEvent::Xid { id, code } => {
+                        shared.update_tracker(|tracker, now, wall| tracker.handle_xid(&id, code, now, wall));
+                        shared.reader_wakeup.notify();
                     }
-                    nvml::Happened::Lost => {
-                        inner.bell.ring();
+                    nvml::NvmlEvent::GpuLost => {
+                        shared.reader_wakeup.notify();
                         // From now on every wait returns at once.
-                        pause(inner, Duration::from_millis(EVENT_WAIT_MS.into()));
+                        sleep_unless_stopped(shared, Duration::from_millis(NVML_EVENT_WAIT_MS.into()));
                     }
-                    nvml::Happened::Other => inner.bell.ring(),
-                    nvml::Happened::Nothing => {}
+                    nvml::NvmlEvent::Other => shared.reader_wakeup.notify(),
+                    nvml::NvmlEvent::TimedOut => {}
                 }
             }
             Ok(())
         });
-        drop(inside);
-        if inner.doors.are_closed() {
+        drop(permit);
+        if shared.nvml_gate.is_closed() {
             continue;
         }
-        if let Err(reason) = ended
-            && !std::mem::replace(&mut logged, true)
+        if let Err(reason) = result
+            && !std::mem::replace(&mut has_logged, true)
         {
             log::info!(reason; "NVML reports no events; reading them from the kernel's log");
         }
-        if !pause(inner, RETRY) {
+        if !sleep_unless_stopped(shared, REOPEN_BACKOFF) {
             return;
         }
     }
@@ -490,34 +525,36 @@ fn events(inner: &Inner, path: Option<PathBuf>) {
 
 /// The thread that follows the kernel's log. It ends with the process, because a blocking read
 /// cannot be cancelled.
-fn follow(inner: &Inner, path: Option<PathBuf>) {
-    let (mut logged, mut since) = (false, inner.mark.since());
+fn follow_kernel_log(shared: &GpuMonitorShared, path: Option<PathBuf>) {
+    let (mut has_logged, mut since) = (false, shared.log_cursor.start_position());
     loop {
-        let opened = kernel::Tail::open(path.as_deref(), since);
+        let opened = kernel_log::KernelLogReader::open(path.as_deref(), since);
         let reason = match opened {
-            Ok((mut tail, child)) => {
-                *inner
-                    .follower
+            Ok((mut reader, child)) => {
+                *shared
+                    .journal_process
                     .lock()
                     .expect("no panic while the lock is held") = child;
-                while let Some(line) = tail.next_xid() {
-                    inner.judge(|judge, now, wall| match judge.in_slot(&line.bus) {
-                        Some(id) => judge.xid(&id, line.code, now, wall),
-                        None => Vec::new(),
+                while let Some(line) = reader.next_xid() {
+                    shared.update_tracker(|tracker, now, wall| {
+                        match tracker.find_by_pci_slot(&line.pci_slot) {
+                            Some(id) => tracker.handle_xid(&id, line.code, now, wall),
+                            None => Vec::new(),
+                        }
                     });
-                    inner.bell.ring();
+                    shared.reader_wakeup.notify();
                 }
-                inner.unfollow();
+                shared.stop_journal_process();
                 // Messages that arrive before the log is open again are read then.
-                since = kernel::Since::Time(wall_ms() / 1_000 - 1);
+                since = kernel_log::JournalStart::Time(wall_ms() / 1_000 - 1);
                 "it ended".to_owned()
             }
             Err(error) => error.to_string(),
         };
-        if !std::mem::replace(&mut logged, true) {
+        if !std::mem::replace(&mut has_logged, true) {
             log::info!(reason; "cannot read the kernel's log; relying on NVML");
         }
-        if !pause(inner, RETRY) {
+        if !sleep_unless_stopped(shared, REOPEN_BACKOFF) {
             return;
         }
     }
@@ -529,11 +566,11 @@ mod tests {
 
     #[test]
     fn a_ring_before_the_wait_wakes_it_once() {
-        let bell = Bell::default();
-        bell.ring();
+        let bell = ReaderWakeup::default();
+        bell.notify();
         // This would take an hour if the ring were lost.
         bell.wait(Duration::from_secs(3_600));
-        assert!(!*bell.rung.lock().unwrap());
+        assert!(!*bell.is_notified.lock().unwrap());
         bell.wait(Duration::from_millis(1));
     }
 }

@@ -7,15 +7,15 @@ use std::io::{ErrorKind, Write as _};
 use std::path::Path;
 
 use anyhow::Context;
-use izar_common::wire::agent::{CACHE_BYTES, EngineOptions, Quant};
-use izar_formats::model::weights::Source;
-use izar_sizing::{Cache, FORMATS, Footprint};
-use izar_text::{Bundle, Text};
+use izar_common::wire::agent::{DEFAULT_KV_CACHE_BYTES, EngineOptions, WeightQuantization};
+use izar_formats::model::weights::WeightSource;
+use izar_sizing::{KvCacheSizing, ModelFootprint, PORTABLE_QUANT_FORMATS};
+use izar_text::{ModelTokenizer, TokenizerBundle};
 use serde::Serialize;
 
 /// The properties of a model.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Summary {
+pub struct ModelSummary {
     pub architecture: String,
     /// The context length that the model was trained for, in tokens.
     pub context: usize,
@@ -24,13 +24,13 @@ pub struct Summary {
     pub hidden: usize,
     pub heads: usize,
     pub kv_heads: usize,
-    /// The cache for each token, in f16.
+    /// The KV cache for each token, in f16.
     pub cache_bytes_per_token: usize,
-    /// What each running sequence keeps outside of the cache.
+    /// The state that each running sequence keeps outside of the KV cache.
     pub window_bytes: usize,
     /// N-gram tables, which are read through the page cache.
     pub table_bytes: u64,
-    pub memory: Vec<Memory>,
+    pub memory: Vec<WeightMemoryEstimate>,
     /// The number of experts in a layer, and how many of them each token uses; both 0 for dense
     /// models.
     pub experts: usize,
@@ -40,15 +40,15 @@ pub struct Summary {
     pub quantization: String,
     pub bytes: u64,
     /// By storage format.
-    pub tensors: BTreeMap<String, Tensors>,
-    pub tokenizer: Tokenizer,
+    pub tensors: BTreeMap<String, TensorTotals>,
+    pub tokenizer: TokenizerStatus,
 }
 
-/// The weights in one format.
+/// The memory that the weights take in one format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Memory {
-    pub quant: Quant,
-    /// An estimate, without the cache.
+pub struct WeightMemoryEstimate {
+    pub quant: WeightQuantization,
+    /// An estimate, without the KV cache.
     pub bytes: u64,
     /// How many agents have enough host memory for weights, tables and the default cache, if agents are known.
     pub fitting_agents: Option<usize>,
@@ -56,7 +56,7 @@ pub struct Memory {
 
 /// The tensors of one storage format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
-pub struct Tensors {
+pub struct TensorTotals {
     pub count: u64,
     pub parameters: u64,
     pub bytes: u64,
@@ -65,7 +65,7 @@ pub struct Tensors {
 /// Whether the model's tokenizer can be used.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Tokenizer {
+pub enum TokenizerStatus {
     Usable {
         vocabulary: u32,
         chat_template: bool,
@@ -77,16 +77,25 @@ pub enum Tokenizer {
 }
 
 /// Prints the summary of a GGUF file or a folder.
-pub fn run(path: &Path, agents: &[u64], json: bool) -> anyhow::Result<()> {
+pub fn run(path: &Path, agent_memory_bytes: &[u64], json: bool) -> anyhow::Result<()> {
     let mut summary = summarize(path)?;
-    for memory in summary.memory.iter_mut().filter(|_| !agents.is_empty()) {
-        let needed = memory.bytes + summary.table_bytes + CACHE_BYTES;
-        memory.fitting_agents = Some(agents.iter().filter(|bytes| **bytes >= needed).count());
+    for estimate in summary
+        .memory
+        .iter_mut()
+        .filter(|_| !agent_memory_bytes.is_empty())
+    {
+        let needed = estimate.bytes + summary.table_bytes + DEFAULT_KV_CACHE_BYTES;
+        estimate.fitting_agents = Some(
+            agent_memory_bytes
+                .iter()
+                .filter(|bytes| **bytes >= needed)
+                .count(),
+        );
     }
     let text = if json {
         serde_json::to_string_pretty(&summary)? + "\n"
     } else {
-        describe(&summary)
+        format_summary(&summary)
     };
     match std::io::stdout().write_all(text.as_bytes()) {
         // The reader has closed the pipe (`| head`).
@@ -96,73 +105,77 @@ pub fn run(path: &Path, agents: &[u64], json: bool) -> anyhow::Result<()> {
 }
 
 /// Reads the headers of a GGUF file or a folder.
-pub fn summarize(path: &Path) -> anyhow::Result<Summary> {
+pub fn summarize(path: &Path) -> anyhow::Result<ModelSummary> {
     let context = || format!("inspect {}", path.display());
-    let source = Source::open(path).with_context(context)?;
-    let shape = shape(&source, path).with_context(context)?;
-    let mut tensors = BTreeMap::<String, Tensors>::new();
-    let mut total = Tensors::default();
+    let source = WeightSource::open(path).with_context(context)?;
+    let architecture = summarize_architecture(&source, path).with_context(context)?;
+    let mut tensors = BTreeMap::<String, TensorTotals>::new();
+    let mut total = TensorTotals::default();
     let mut table_bytes = 0;
-    for entry in source.entries() {
+    for entry in source.tensor_summaries() {
         if entry.name.contains(".engram.embed.") || entry.name.starts_with("per_layer_token_embd.")
         {
             table_bytes += entry.bytes;
         }
-        for sum in [tensors.entry(entry.kind).or_default(), &mut total] {
+        for sum in [tensors.entry(entry.dtype).or_default(), &mut total] {
             sum.count += 1;
-            sum.parameters += entry.elements;
+            sum.parameters += entry.parameters;
             sum.bytes += entry.bytes;
         }
     }
-    let most = tensors
+    let main_dtype = tensors
         .iter()
         .max_by_key(|(_, t)| t.parameters)
         .map(|(kind, _)| kind.clone());
-    Ok(Summary {
+    Ok(ModelSummary {
         parameters: total.parameters,
-        quantization: most.context("there are no tensors").with_context(context)?,
+        quantization: main_dtype
+            .context("there are no tensors")
+            .with_context(context)?,
         bytes: total.bytes,
         table_bytes,
         tensors,
-        ..shape
+        ..architecture
     })
 }
 
 /// The summary of a model without its tensors.
-fn shape(source: &Source, path: &Path) -> anyhow::Result<Summary> {
+fn summarize_architecture(source: &WeightSource, path: &Path) -> anyhow::Result<ModelSummary> {
     let bundle = match source {
-        Source::Gguf { file, .. } => Bundle::from_gguf(file),
-        _ if Bundle::is_encoder_folder(path).unwrap_or(true) => Bundle::from_encoder_folder(path),
-        Source::Safetensors(_) => Bundle::from_folder(path),
+        WeightSource::Gguf { file, .. } => TokenizerBundle::from_gguf(file),
+        _ if TokenizerBundle::is_encoder_folder(path).unwrap_or(true) => {
+            TokenizerBundle::from_encoder_folder(path)
+        }
+        WeightSource::Safetensors(_) => TokenizerBundle::from_folder(path),
     };
     let encoder = match bundle.as_ref().ok().and_then(|bundle| bundle.embedding) {
-        Some(embedding) => Some(embedding.check(source)?),
+        Some(embedding) => Some(embedding.check_weights(source)?),
         None => source.check_encoder()?,
     };
     if let Some(encoder) = encoder {
-        source.refuse_surplus(&encoder.tensors())?;
-        return Ok(Summary {
+        source.refuse_extra_layers(&encoder.tensors())?;
+        return Ok(ModelSummary {
             architecture: encoder.architecture(),
-            context: encoder.context,
-            vocabulary: encoder.vocabulary,
+            context: encoder.max_context,
+            vocabulary: encoder.vocab_size,
             layers: encoder.layers,
-            hidden: encoder.hidden,
+            hidden: encoder.hidden_size,
             heads: encoder.heads,
             kv_heads: encoder.heads,
-            ..blank(bundle)
+            ..tokenizer_only_summary(bundle)
         });
     }
     if let Some(whisper) = source.check_whisper()? {
-        source.refuse_surplus(&whisper.tensors())?;
-        return Ok(Summary {
-            architecture: izar_common::manifest::WHISPER.to_owned(),
-            context: whisper.context,
-            vocabulary: whisper.vocabulary,
+        source.refuse_extra_layers(&whisper.tensors())?;
+        return Ok(ModelSummary {
+            architecture: izar_common::manifest::WHISPER_ARCHITECTURE.to_owned(),
+            context: whisper.max_context,
+            vocabulary: whisper.vocab_size,
             layers: whisper.encoder.layers + whisper.decoder.layers,
-            hidden: whisper.hidden,
+            hidden: whisper.hidden_size,
             heads: whisper.decoder.heads,
             kv_heads: whisper.decoder.heads,
-            ..blank(bundle)
+            ..tokenizer_only_summary(bundle)
         });
     }
     let bundle = match bundle {
@@ -171,33 +184,33 @@ fn shape(source: &Source, path: &Path) -> anyhow::Result<Summary> {
         other => other,
     };
     let config = source.check()?;
-    let attending = config
+    let attention_layer = config
         .layers
         .iter()
         .find(|layer| layer.recurrent().is_none());
-    let layer = attending.unwrap_or(&config.layers[0]);
-    source.refuse_surplus(&config.tensors())?;
-    Ok(Summary {
+    let layer = attention_layer.unwrap_or(&config.layers[0]);
+    source.refuse_extra_layers(&config.tensors())?;
+    Ok(ModelSummary {
         architecture: config.family.name().to_owned(),
-        context: config.context,
-        vocabulary: config.vocabulary,
+        context: config.max_context,
+        vocabulary: config.vocab_size,
         layers: config.layers.len(),
-        hidden: config.hidden,
+        hidden: config.hidden_size,
         heads: layer.heads,
         kv_heads: layer.kv_heads(),
-        cache_bytes_per_token: Cache::new(&config, &EngineOptions::default()).token_bytes()
+        cache_bytes_per_token: KvCacheSizing::new(&config, &EngineOptions::default()).token_bytes()
             as usize,
         window_bytes: config.state_bytes().unwrap_or(0),
-        memory: memory(&Footprint::new(&config, source)),
-        experts: config.mixture().map_or(0, |experts| experts.count),
-        experts_per_token: config.mixture().map_or(0, |experts| experts.per_token),
-        ..blank(bundle)
+        memory: memory_estimates(&ModelFootprint::new(&config, source)),
+        experts: config.moe().map_or(0, |experts| experts.count),
+        experts_per_token: config.moe().map_or(0, |experts| experts.per_token),
+        ..tokenizer_only_summary(bundle)
     })
 }
 
 /// A summary of only the tokenizer.
-fn blank(bundle: Result<Bundle, izar_text::Error>) -> Summary {
-    Summary {
+fn tokenizer_only_summary(bundle: Result<TokenizerBundle, izar_text::Error>) -> ModelSummary {
+    ModelSummary {
         architecture: String::new(),
         context: 0,
         vocabulary: 0,
@@ -215,12 +228,12 @@ fn blank(bundle: Result<Bundle, izar_text::Error>) -> Summary {
         quantization: String::new(),
         bytes: 0,
         tensors: BTreeMap::new(),
-        tokenizer: tokenizer(bundle),
+        tokenizer: tokenizer_status(bundle),
     }
 }
 
-fn memory(footprint: &Footprint) -> Vec<Memory> {
-    Vec::from(FORMATS.map(|quant| Memory {
+fn memory_estimates(footprint: &ModelFootprint) -> Vec<WeightMemoryEstimate> {
+    Vec::from(PORTABLE_QUANT_FORMATS.map(|quant| WeightMemoryEstimate {
         quant,
         bytes: footprint.weight_bytes(&EngineOptions {
             quant,
@@ -230,91 +243,98 @@ fn memory(footprint: &Footprint) -> Vec<Memory> {
     }))
 }
 
-fn tokenizer(bundle: Result<Bundle, izar_text::Error>) -> Tokenizer {
-    match bundle.and_then(|bundle| Text::new(&bundle)) {
-        Ok(text) => {
-            let (vocabulary, chat_template) = (text.vocabulary(), text.has_chat());
-            Tokenizer::Usable {
+fn tokenizer_status(bundle: Result<TokenizerBundle, izar_text::Error>) -> TokenizerStatus {
+    match bundle.and_then(|bundle| ModelTokenizer::new(&bundle)) {
+        Ok(tokenizer) => {
+            let (vocabulary, chat_template) = (tokenizer.vocab_size(), tokenizer.supports_chat());
+            TokenizerStatus::Usable {
                 vocabulary,
                 chat_template,
-                eos: text.eos().to_vec(),
+                eos: tokenizer.eos().to_vec(),
             }
         }
-        Err(error) => Tokenizer::Unusable {
+        Err(error) => TokenizerStatus::Unusable {
             reason: format!("{:#}", anyhow::Error::new(error)),
         },
     }
 }
 
-fn describe(s: &Summary) -> String {
+fn format_summary(summary: &ModelSummary) -> String {
     let mut out = String::new();
     let mut line = |name: &str, value: String| {
         writeln!(out, "{name:<14}{value}").expect("writing to a string cannot fail")
     };
-    line("architecture", s.architecture.clone());
-    line("context", format!("{} tokens", s.context));
-    line("vocabulary", format!("{} tokens", s.vocabulary));
+    line("architecture", summary.architecture.clone());
+    line("context", format!("{} tokens", summary.context));
+    line("vocabulary", format!("{} tokens", summary.vocabulary));
     line(
         "shape",
         format!(
             "{} layers of width {}, {} heads, {} key-value heads",
-            s.layers, s.hidden, s.heads, s.kv_heads
+            summary.layers, summary.hidden, summary.heads, summary.kv_heads
         ),
     );
     line(
         "cache",
-        format!("{} bytes per token in f16", s.cache_bytes_per_token),
+        format!("{} bytes per token in f16", summary.cache_bytes_per_token),
     );
-    if s.window_bytes > 0 {
+    if summary.window_bytes > 0 {
         line(
             "state",
-            format!("{} per running sequence", size(s.window_bytes as u64)),
+            format!(
+                "{} per running sequence",
+                format_bytes(summary.window_bytes as u64)
+            ),
         );
     }
-    if s.table_bytes > 0 {
+    if summary.table_bytes > 0 {
         line(
             "n-gram tables",
-            format!("{} in the page cache", size(s.table_bytes)),
+            format!("{} in the page cache", format_bytes(summary.table_bytes)),
         );
     }
-    for Memory {
+    for WeightMemoryEstimate {
         quant,
         bytes,
         fitting_agents,
-    } in &s.memory
+    } in &summary.memory
     {
         let fits =
             fitting_agents.map(|count| format!(", fits in host memory on {count} of the agents"));
         line(
             "memory",
-            format!("{quant}: {}{}", size(*bytes), fits.unwrap_or_default()),
+            format!(
+                "{quant}: {}{}",
+                format_bytes(*bytes),
+                fits.unwrap_or_default()
+            ),
         );
     }
-    if s.experts > 0 {
+    if summary.experts > 0 {
         line(
             "experts",
             format!(
                 "{}, of which each token uses {}",
-                s.experts, s.experts_per_token
+                summary.experts, summary.experts_per_token
             ),
         );
     }
-    line("parameters", millions(s.parameters));
-    line("quantization", s.quantization.clone());
-    line("size", size(s.bytes));
-    for (kind, t) in &s.tensors {
-        let what = format!(
-            "{kind}: {} tensors, {}, {}",
-            t.count,
-            millions(t.parameters),
-            size(t.bytes)
+    line("parameters", format_parameters(summary.parameters));
+    line("quantization", summary.quantization.clone());
+    line("size", format_bytes(summary.bytes));
+    for (dtype, totals) in &summary.tensors {
+        let text = format!(
+            "{dtype}: {} tensors, {}, {}",
+            totals.count,
+            format_parameters(totals.parameters),
+            format_bytes(totals.bytes)
         );
-        line("tensors", what);
+        line("tensors", text);
     }
     line(
         "tokenizer",
-        match &s.tokenizer {
-            Tokenizer::Usable {
+        match &summary.tokenizer {
+            TokenizerStatus::Usable {
                 vocabulary,
                 chat_template,
                 eos,
@@ -326,17 +346,17 @@ fn describe(s: &Summary) -> String {
                 };
                 format!("{vocabulary} tokens, {chat}, end tokens {eos:?}")
             }
-            Tokenizer::Unusable { reason } => format!("not usable: {reason}"),
+            TokenizerStatus::Unusable { reason } => format!("not usable: {reason}"),
         },
     );
     out
 }
 
-fn millions(parameters: u64) -> String {
+fn format_parameters(parameters: u64) -> String {
     format!("{:.2} million parameters", parameters as f64 / 1e6)
 }
 
-fn size(bytes: u64) -> String {
+fn format_bytes(bytes: u64) -> String {
     match bytes {
         ..1_000_000_000 => format!("{:.2} MB", bytes as f64 / 1e6),
         _ => format!("{:.2} GB", bytes as f64 / 1e9),
@@ -364,13 +384,13 @@ mod tests {
             ("F32", summary.parameters * 4)
         );
         assert!(
-            matches!(&summary.tokenizer, Tokenizer::Usable { chat_template: true, eos, .. } if *eos == [1])
+            matches!(&summary.tokenizer, TokenizerStatus::Usable { chat_template: true, eos, .. } if *eos == [1])
         );
         assert_eq!(
             (summary.cache_bytes_per_token, summary.experts),
             (128 * summary.layers, 0)
         );
-        let described = describe(&summary);
+        let described = format_summary(&summary);
         assert!(
             described.contains("vocabulary    512 tokens\n") && !described.contains("experts"),
             "{described}"

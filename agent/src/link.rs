@@ -1,26 +1,33 @@
 //! A session with every controller of the site: reports go up, assignments come down, and each job
 //! has a stream of its own.
 //!
-//! The agent reopens a lost session, with growing waits. It treats all controllers alike: each gets
-//! the same reports, and the newest assignment counts, no matter which of them sent it.
+//! The agent reopens a lost session, with exponential backoff. It treats all controllers alike: each gets the same
+//! reports, and the newest assignment counts, no matter which of them sent it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use izar_common::controllers::Known;
+use izar_common::controllers::KnownControllers;
 use izar_common::disk;
-use izar_common::health::{Machine, Report};
-use izar_common::id::{NodeId, Role, WorkerId};
-use izar_common::prefix::Sketch;
-use izar_common::quic::{Connection, Endpoint, Profile, Receiver, Sender};
+use izar_common::health::{AgentReport, MachineStatus};
+use izar_common::id::{NodeId, NodeRole, WorkerId};
+use izar_common::prefix::PrefixCacheSketch;
+use izar_common::quic::{
+    ConnectionProfile, PeerConnection, QuicEndpoint, StreamReceiver, StreamSender,
+};
 use izar_common::tasks;
-use izar_common::tls::Certificates;
-use izar_common::vitals::Vital;
-use izar_common::wire::agent::{Cards, Down, FellBack, Troubles, Up, Used, WorkerThreads};
-use izar_common::wire::handshake::Open;
-use izar_common::wire::logs::{LogLines, LogRequest, SupportReply, SupportRequest};
+use izar_common::tls::DaemonCertificates;
+use izar_common::watchdog::WatchdogHandle;
+use izar_common::wire::agent::{
+    AgentIncidents, AgentToController, ControllerToAgent, CudaInventory, KernelFallbacks,
+    RecentlyUsedWorkers, WorkerThreadsReport,
+};
+use izar_common::wire::handshake::StreamKind;
+use izar_common::wire::logs::{
+    SupportBundleRequest, SupportBundleResponse, WorkerLogRequest, WorkerLogResponse,
+};
 use izar_common::wire::{self, Tagged};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -30,52 +37,52 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::backoff::Backoff;
-use crate::gpu::Gpus;
-use crate::worker::Workers;
-use crate::worker::files::Sources;
-use counts::Counts;
-use kept::Kept;
-use pixels::Pixels;
+use crate::backoff::ExponentialBackoff;
+use crate::gpu::GpuMonitor;
+use crate::worker::WorkerSupervisor;
+use crate::worker::files::ModelFileSources;
+use pixels::ImagePixelCache;
+use replay_buffer::AnswerReplayBuffer;
+use token_counts::JobTokenCounts;
 
-mod counts;
 mod job;
-mod kept;
 mod pixels;
+mod replay_buffer;
+mod token_counts;
 
-/// Waits between attempts to reach a controller.
-const DIAL_FIRST: Duration = Duration::from_millis(100);
-const DIAL_MOST: Duration = Duration::from_secs(2);
+/// The backoff between attempts to reach a controller.
+const INITIAL_DIAL_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_DIAL_BACKOFF: Duration = Duration::from_secs(2);
 
-/// The agent reports at least this often, so that controllers know it is alive.
-const REPORT_EVERY: Duration = Duration::from_secs(1);
+/// The agent reports at least this often. The report is also its heartbeat.
+const IDLE_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// While it has jobs it reports more often, because a controller gives the agent up after a few
-/// missing reports.
-const REPORT_BUSY: Duration = Duration::from_millis(250);
+/// While the agent has jobs it reports more often, because a controller treats it as dead after a few missing reports.
+const BUSY_REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Shortest time between two reports, however fast the load changes.
-const REPORT_GAP: Duration = Duration::from_millis(50);
+const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Waits between attempts to open a tripwire connection.
-const TRIPWIRE_FIRST: Duration = Duration::from_secs(1);
-const TRIPWIRE_MOST: Duration = Duration::from_secs(30);
+/// The backoff between attempts to open a tripwire connection (see [`hold_tripwire`]). The maximum is also the connect
+/// timeout.
+const INITIAL_TRIPWIRE_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_TRIPWIRE_BACKOFF: Duration = Duration::from_secs(30);
 
-/// NVIDIA's driver has a folder here for each card.
-const GPUS: &str = "/proc/driver/nvidia/gpus";
+/// NVIDIA's driver has a folder here for each GPU.
+const NVIDIA_PROC_GPUS_DIR: &str = "/proc/driver/nvidia/gpus";
 
 /// The parts of a report that do not change while the agent runs.
 #[derive(Debug, Clone)]
-pub struct Facts {
+pub struct MachineFacts {
     pub pid: u32,
     pub version: String,
     pub cores: u32,
     pub memory_bytes: u64,
-    pub gpus: u32,
+    pub gpu_count: u32,
     pub labels: BTreeMap<String, String>,
 }
 
-impl Facts {
+impl MachineFacts {
     pub fn of_this_machine(labels: BTreeMap<String, String>) -> Self {
         Self {
             pid: std::process::id(),
@@ -83,17 +90,18 @@ impl Facts {
             cores: std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32),
             memory_bytes: std::fs::read_to_string("/proc/meminfo")
                 .ok()
-                .and_then(|text| total_memory(&text))
-                .map(|bytes| bytes.min(container_memory().unwrap_or(u64::MAX)))
+                .and_then(|text| parse_total_memory(&text))
+                .map(|bytes| bytes.min(container_memory_limit().unwrap_or(u64::MAX)))
                 .unwrap_or(0),
-            gpus: std::fs::read_dir(GPUS).map_or(0, |gpus| gpus.count() as u32),
+            gpu_count: std::fs::read_dir(NVIDIA_PROC_GPUS_DIR)
+                .map_or(0, |gpus| gpus.count() as u32),
             labels,
         }
     }
 }
 
 /// The memory limit of the container that the agent runs in, if there is one.
-fn container_memory() -> Option<u64> {
+fn container_memory_limit() -> Option<u64> {
     std::fs::read_to_string("/sys/fs/cgroup/memory.max")
         .ok()?
         .trim()
@@ -102,7 +110,7 @@ fn container_memory() -> Option<u64> {
 }
 
 /// Finds the machine's memory in the text of `/proc/meminfo`.
-fn total_memory(meminfo: &str) -> Option<u64> {
+fn parse_total_memory(meminfo: &str) -> Option<u64> {
     let line = meminfo
         .lines()
         .find_map(|line| line.strip_prefix("MemTotal:"))?;
@@ -110,27 +118,27 @@ fn total_memory(meminfo: &str) -> Option<u64> {
     kib.checked_mul(1024)
 }
 
-/// What the agent reports about its machine.
+/// The sources of the changing state that the agent reports about its machine.
 #[derive(Debug, Clone)]
-pub struct Watched {
-    pub certificates: Arc<Certificates>,
-    pub disk: Arc<disk::Seen>,
+pub struct MachineMonitors {
+    pub certificates: Arc<DaemonCertificates>,
+    pub disk_space: Arc<disk::DiskSpaceGauge>,
     /// `None` until CUDA has answered.
-    pub cards: watch::Receiver<Option<Cards>>,
-    pub troubles: watch::Receiver<Troubles>,
-    pub models: crate::worker::disk::Disk,
+    pub cuda_inventory: watch::Receiver<Option<CudaInventory>>,
+    pub incidents: watch::Receiver<AgentIncidents>,
+    pub model_disk: crate::worker::disk::ModelDiskMonitor,
 }
 
-impl Watched {
-    fn machine(&self) -> Machine {
+impl MachineMonitors {
+    fn machine_status(&self) -> MachineStatus {
         let expiries = self.certificates.expiries();
         let certificate_expires = expiries
             .iter()
             .map(|(_, expires)| *expires)
             .min()
             .unwrap_or(i64::MAX);
-        let (disk_free_bytes, disk_bytes) = self.disk.bytes();
-        Machine {
+        let (disk_free_bytes, disk_bytes) = self.disk_space.free_and_total_bytes();
+        MachineStatus {
             certificate_expires,
             disk_free_bytes,
             disk_bytes,
@@ -139,94 +147,95 @@ impl Watched {
 }
 
 /// Keeps the sessions with the controllers.
-pub struct Link {
+pub struct ControllerLink {
     stop: CancellationToken,
     tasks: TaskTracker,
-    jobs: TaskTracker,
-    sessions: watch::Receiver<usize>,
+    job_tasks: TaskTracker,
+    session_count: watch::Receiver<usize>,
 }
 
-struct Parts {
-    endpoint: Arc<Endpoint>,
-    workers: Workers,
-    sources: Sources,
-    facts: Facts,
-    watched: Watched,
-    gpus: Gpus,
-    kept: Kept,
-    counts: Counts,
-    pixels: Pixels,
+/// What the sessions with all controllers share.
+struct LinkShared {
+    endpoint: Arc<QuicEndpoint>,
+    workers: WorkerSupervisor,
+    file_sources: ModelFileSources,
+    facts: MachineFacts,
+    monitors: MachineMonitors,
+    gpu_monitor: GpuMonitor,
+    replay_buffer: AnswerReplayBuffer,
+    token_counts: JobTokenCounts,
+    pixel_cache: ImagePixelCache,
     stop: CancellationToken,
     tasks: TaskTracker,
-    /// Streams of jobs.
-    jobs: TaskTracker,
-    /// The number of open sessions.
-    sessions: watch::Sender<usize>,
-    controllers: Known,
+    /// The tasks that serve the streams of jobs.
+    job_tasks: TaskTracker,
+    session_count: watch::Sender<usize>,
+    controllers: KnownControllers,
     /// The controllers that have a session. One may be known under several addresses.
-    linked: watch::Sender<BTreeSet<NodeId>>,
+    connected_controllers: watch::Sender<BTreeSet<NodeId>>,
 }
 
-impl Link {
+impl ControllerLink {
     /// Opens a session with each controller, and reopens it whenever it is lost.
     pub fn start(
-        endpoint: Arc<Endpoint>,
-        controllers: Known,
-        workers: Workers,
-        sources: Sources,
-        facts: Facts,
-        watched: Watched,
-        gpus: Gpus,
+        endpoint: Arc<QuicEndpoint>,
+        controllers: KnownControllers,
+        workers: WorkerSupervisor,
+        file_sources: ModelFileSources,
+        facts: MachineFacts,
+        monitors: MachineMonitors,
+        gpu_monitor: GpuMonitor,
     ) -> Self {
         let stop = CancellationToken::new();
-        let (tasks, jobs) = (TaskTracker::new(), TaskTracker::new());
-        let (sessions_tx, sessions) = watch::channel(0);
-        let parts = Arc::new(Parts {
+        let (tasks, job_tasks) = (TaskTracker::new(), TaskTracker::new());
+        let (session_count_tx, session_count) = watch::channel(0);
+        let shared = Arc::new(LinkShared {
             endpoint,
             workers,
-            sources,
+            file_sources,
             facts,
-            watched,
-            gpus,
-            kept: Kept::default(),
-            counts: Counts::new(std::time::Instant::now()),
-            pixels: Pixels::default(),
+            monitors,
+            gpu_monitor,
+            replay_buffer: AnswerReplayBuffer::default(),
+            token_counts: JobTokenCounts::new(std::time::Instant::now()),
+            pixel_cache: ImagePixelCache::default(),
             stop: stop.clone(),
             tasks: tasks.clone(),
-            jobs: jobs.clone(),
-            sessions: sessions_tx,
+            job_tasks: job_tasks.clone(),
+            session_count: session_count_tx,
             controllers,
-            linked: watch::Sender::default(),
+            connected_controllers: watch::Sender::default(),
         });
         tasks.spawn(tasks::vital(
             "kept-answers",
             stop.clone()
                 .run_until_cancelled_owned(futures_util::future::join(
-                    parts.kept.clone().expire(),
-                    parts.pixels.clone().expire(),
+                    shared.replay_buffer.clone().run_expiry(),
+                    shared.pixel_cache.clone().run_expiry(),
                 )),
         ));
         tasks.spawn(tasks::vital(
             "sessions",
-            stop.clone().run_until_cancelled_owned(keep_all(parts)),
+            stop.clone()
+                .run_until_cancelled_owned(maintain_sessions(shared)),
         ));
         Self {
             stop,
             tasks,
-            jobs,
-            sessions,
+            job_tasks,
+            session_count,
         }
     }
 
     /// Watches the number of open sessions.
-    pub fn sessions(&self) -> watch::Receiver<usize> {
-        self.sessions.clone()
+    pub fn session_count(&self) -> watch::Receiver<usize> {
+        self.session_count.clone()
     }
 
     /// Waits until no job runs and the controllers have received every answer completely.
-    pub async fn drained(&self) {
-        self.jobs.close();
-        self.jobs.wait().await;
+    pub async fn wait_until_drained(&self) {
+        self.job_tasks.close();
+        self.job_tasks.wait().await;
     }
 
     /// Closes every session and waits for its tasks.
@@ -234,56 +243,63 @@ impl Link {
         self.stop.cancel();
         self.tasks.close();
         self.tasks.wait().await;
-        self.drained().await;
+        self.wait_until_drained().await;
     }
 }
 
 /// Keeps a session with each controller, as they come and go.
-async fn keep_all(parts: Arc<Parts>) {
+async fn maintain_sessions(shared: Arc<LinkShared>) {
     let dial = |address| {
         // In a task of its own, so that it closes its session when the agent stops.
-        let keeping = parts.tasks.spawn(tasks::indispensable(
+        let session_task = shared.tasks.spawn(tasks::vital_until_done(
             "session",
-            keep(parts.clone(), address),
+            maintain_session(shared.clone(), address),
         ));
-        async move { drop(keeping.await) }
+        async move { drop(session_task.await) }
     };
-    parts.controllers.follow(dial).await;
+    shared.controllers.run_dialers(dial).await;
 }
 
-/// Keeps the session with the controller at one address, while that is wanted.
-async fn keep(parts: Arc<Parts>, controller: SocketAddr) {
-    let mut backoff = Backoff::new(DIAL_FIRST, DIAL_MOST);
-    let mut logged_down = false;
-    while parts.controllers.wanted().contains(&controller) {
-        let dialled = parts
-            .endpoint
-            .connect(controller, Role::Controller, None, Profile::Requests);
-        match parts.stop.run_until_cancelled(dialled).await {
+/// Keeps a session with the controller at `address`, for as long as that address is to be dialled.
+async fn maintain_session(shared: Arc<LinkShared>, address: SocketAddr) {
+    let mut backoff = ExponentialBackoff::new(INITIAL_DIAL_BACKOFF, MAX_DIAL_BACKOFF);
+    let mut has_logged_outage = false;
+    while shared.controllers.addresses_to_dial().contains(&address) {
+        let connecting = shared.endpoint.connect(
+            address,
+            NodeRole::Controller,
+            None,
+            ConnectionProfile::Requests,
+        );
+        match shared.stop.run_until_cancelled(connecting).await {
             None => return,
             Some(Ok(connection)) => {
-                logged_down = false;
-                let opened = Instant::now();
+                has_logged_outage = false;
+                let opened_at = Instant::now();
                 let node = connection.peer().node.clone();
-                if !parts
-                    .linked
-                    .send_if_modified(|linked| linked.insert(node.clone()))
+                if !shared
+                    .connected_controllers
+                    .send_if_modified(|connected| connected.insert(node.clone()))
                 {
                     connection.close("there is a session at another address");
-                    let mut linked = parts.linked.subscribe();
-                    let ended = linked.wait_for(|linked| !linked.contains(&node));
-                    parts.stop.run_until_cancelled(ended).await;
+                    let mut connected = shared.connected_controllers.subscribe();
+                    let ended = connected.wait_for(|connected| !connected.contains(&node));
+                    shared.stop.run_until_cancelled(ended).await;
                     continue;
                 }
-                log::info!(controller:% = node, address:% = controller; "session opened");
-                parts.sources.add(controller, connection.clone());
-                parts.sessions.send_modify(|sessions| *sessions += 1);
-                let ended = session(&parts, &connection).await;
-                parts.sessions.send_modify(|sessions| *sessions -= 1);
-                parts.sources.remove(controller);
-                parts.linked.send_if_modified(|linked| linked.remove(&node));
+                log::info!(controller:% = node, address:% = address; "session opened");
+                shared
+                    .file_sources
+                    .add_controller(address, connection.clone());
+                shared.session_count.send_modify(|sessions| *sessions += 1);
+                let ended = run_session(&shared, &connection).await;
+                shared.session_count.send_modify(|sessions| *sessions -= 1);
+                shared.file_sources.remove_controller(address);
+                shared
+                    .connected_controllers
+                    .send_if_modified(|connected| connected.remove(&node));
                 // A controller that refuses this agent ends each session at once.
-                if opened.elapsed() >= REPORT_EVERY {
+                if opened_at.elapsed() >= IDLE_REPORT_INTERVAL {
                     backoff.reset();
                 }
                 let reason = ended
@@ -292,27 +308,27 @@ async fn keep(parts: Arc<Parts>, controller: SocketAddr) {
                 log::info!(controller:% = node, reason; "session ended");
             }
             // Logged once per outage, and not as a warning: the other controllers take over.
-            Some(Err(error)) if !logged_down => {
-                logged_down = true;
-                log::info!(address:% = controller, error:%; "cannot reach the controller; retrying");
+            Some(Err(error)) if !has_logged_outage => {
+                has_logged_outage = true;
+                log::info!(address:% = address, error:%; "cannot reach the controller; retrying");
             }
             Some(Err(_)) => {}
         }
-        let wait = tokio::time::sleep(backoff.jittered(rand::random()));
-        if parts.stop.run_until_cancelled(wait).await.is_none() {
+        let wait = tokio::time::sleep(backoff.next_jittered_delay(rand::random()));
+        if shared.stop.run_until_cancelled(wait).await.is_none() {
             return;
         }
     }
 }
 
 /// Runs a session until it is lost or the agent stops.
-async fn session(parts: &Arc<Parts>, connection: &Connection) -> anyhow::Result<()> {
-    let (tx, rx) = connection.open_bi(Open::Session).await?;
+async fn run_session(shared: &Arc<LinkShared>, connection: &PeerConnection) -> anyhow::Result<()> {
+    let (tx, rx) = connection.open_bi(StreamKind::Session).await?;
     let ended = tokio::select! {
-        ended = send_reports(parts, connection.level(), tx) => ended.map_err(Into::into),
-        ended = take_messages(parts, connection, rx) => ended.inspect_err(|error| connection.refuse_frame(error)).map_err(Into::into),
-        ended = take_jobs(parts, connection) => ended,
-        () = parts.stop.cancelled() => {
+        ended = send_reports(shared, connection.level(), tx) => ended.map_err(Into::into),
+        ended = receive_messages(shared, connection, rx) => ended.inspect_err(|error| connection.refuse_frame(error)).map_err(Into::into),
+        ended = accept_streams(shared, connection) => ended,
+        () = shared.stop.cancelled() => {
             connection.close("the agent stops");
             return Ok(());
         }
@@ -321,106 +337,120 @@ async fn session(parts: &Arc<Parts>, connection: &Connection) -> anyhow::Result<
     ended
 }
 
-/// Sends a report on every change, at least every [`REPORT_EVERY`] ([`REPORT_BUSY`] with jobs), and
-/// never more often than every [`REPORT_GAP`]. Other messages follow a report only when they have
-/// changed: each worker's cached prompts and fall-backs, and the state of certificates and disk.
-async fn send_reports(parts: &Parts, level: u16, mut tx: Sender) -> std::io::Result<()> {
-    let offers = parts.workers.engines();
-    if !offers.engines.is_empty() && level >= wire::level::SECOND {
-        tx.send(&Up::Engines(Tagged(offers))).await?;
+/// Sends a report on every change, at least every [`IDLE_REPORT_INTERVAL`] ([`BUSY_REPORT_INTERVAL`] with jobs), and
+/// never more often than every [`MIN_REPORT_INTERVAL`]. Other messages follow a report only when they have changed:
+/// each worker's prefix cache sketch and kernel fallbacks, and the state of certificates and disk.
+async fn send_reports(
+    shared: &LinkShared,
+    feature_level: u16,
+    mut tx: StreamSender,
+) -> std::io::Result<()> {
+    let offers = shared.workers.external_engines();
+    if !offers.engines.is_empty() && feature_level >= wire::level::FEATURE_LEVEL_2 {
+        tx.send(&AgentToController::Engines(Tagged(offers))).await?;
     }
-    let mut changes = parts.workers.changes();
-    let mut held: HashMap<WorkerId, Arc<Sketch>> = HashMap::new();
-    let mut last_machine = None;
-    let mut sent_cards = None;
+    let mut changes = shared.workers.changes();
+    let mut sent_sketches: HashMap<WorkerId, Arc<PrefixCacheSketch>> = HashMap::new();
+    let mut sent_machine = None;
+    let mut sent_inventory = None;
     let mut sent_threads = BTreeMap::new();
     let mut sent_faults = None;
-    let mut model_disk = parts.watched.models.measured.subscribe();
+    let mut model_disk = shared.monitors.model_disk.usage.subscribe();
     model_disk.mark_changed();
-    let mut sent_troubles = Troubles::default();
-    let mut last_sent = Instant::now();
-    let mut sent_fall_backs = BTreeMap::new();
-    let vital = Vital::new("link");
+    let mut sent_incidents = AgentIncidents::default();
+    let mut last_report_at = Instant::now();
+    let mut sent_fallbacks = BTreeMap::new();
+    let watchdog = WatchdogHandle::new("link");
     loop {
-        vital.work();
+        watchdog.begin_work();
         changes.mark_unchanged();
         let sent = Instant::now();
         // Read before the report, so that the report names every worker that has a sketch.
-        let sketches = parts.workers.sketches();
-        let fall_backs = parts.workers.fall_backs();
-        let faults = parts.workers.faults();
-        let report = report(parts);
+        let sketches = shared.workers.prefix_sketches();
+        let fallbacks = shared.workers.kernel_fallbacks();
+        let faults = shared.workers.fault_report();
+        let report = build_report(shared);
         // Sending waits for a slow controller; the watchdog must not take that for a hang.
-        vital.rest();
-        tx.send(&Up::Report(Box::new(report))).await?;
+        watchdog.clear_deadline();
+        tx.send(&AgentToController::Report(Box::new(report)))
+            .await?;
         for (worker, sketch) in &sketches {
-            if held
+            if sent_sketches
                 .get(worker)
                 .is_none_or(|sent| !Arc::ptr_eq(sent, sketch))
             {
-                tx.send(&Up::Sketch {
+                tx.send(&AgentToController::Sketch {
                     worker: worker.clone(),
                     sketch: (**sketch).clone(),
                 })
                 .await?;
             }
         }
-        held = sketches.into_iter().collect();
-        let mut news = changed_fall_backs(&sent_fall_backs, &fall_backs);
+        sent_sketches = sketches.into_iter().collect();
+        let mut updates = changed_fallbacks(&sent_fallbacks, &fallbacks);
         if sent_faults.as_ref() != Some(&faults) {
             sent_faults = Some(faults.clone());
-            news.push(Up::Faults(Tagged(faults)));
+            updates.push(AgentToController::Faults(Tagged(faults)));
         }
-        let workers = parts.workers.threads();
+        let workers = shared.workers.thread_allocations();
         if workers != sent_threads {
             sent_threads.clone_from(&workers);
-            news.push(Up::Threads(Tagged(WorkerThreads { workers })));
+            updates.push(AgentToController::Threads(Tagged(WorkerThreadsReport {
+                workers,
+            })));
         }
-        if *parts.watched.cards.borrow() != sent_cards {
-            sent_cards.clone_from(&parts.watched.cards.borrow());
-            news.extend(sent_cards.clone().map(|cards| Up::Cards(Tagged(cards))));
+        if *shared.monitors.cuda_inventory.borrow() != sent_inventory {
+            sent_inventory.clone_from(&shared.monitors.cuda_inventory.borrow());
+            updates.extend(
+                sent_inventory
+                    .clone()
+                    .map(|gpus| AgentToController::Cards(Tagged(gpus))),
+            );
         }
-        if *parts.watched.troubles.borrow() != sent_troubles {
-            sent_troubles.clone_from(&parts.watched.troubles.borrow());
-            news.push(Up::Troubles(Tagged(sent_troubles.clone())));
+        if *shared.monitors.incidents.borrow() != sent_incidents {
+            sent_incidents.clone_from(&shared.monitors.incidents.borrow());
+            updates.push(AgentToController::Troubles(Tagged(sent_incidents.clone())));
         }
         if model_disk.has_changed().unwrap_or(false) {
             let measured = model_disk.borrow_and_update().clone();
-            news.extend(measured.map(|disk| Up::ModelDisk(Tagged(disk))));
+            updates.extend(measured.map(|disk| AgentToController::ModelDisk(Tagged(disk))));
         }
-        let workers = parts.workers.used_since(last_sent);
-        last_sent = sent;
+        let workers = shared.workers.used_since(last_report_at);
+        last_report_at = sent;
         if !workers.is_empty() {
-            news.push(Up::Used(Tagged(Used { workers })));
+            updates.push(AgentToController::Used(Tagged(RecentlyUsedWorkers {
+                workers,
+            })));
         }
-        for message in news {
-            if message.level() <= level {
+        for message in updates {
+            if message.level() <= feature_level {
                 tx.send(&message).await?;
             }
         }
-        sent_fall_backs = fall_backs;
-        let machine = parts.watched.machine();
-        if last_machine.replace(machine) != Some(machine) {
-            tx.send(&Up::Machine(machine)).await?;
+        sent_fallbacks = fallbacks;
+        let machine = shared.monitors.machine_status();
+        if sent_machine.replace(machine) != Some(machine) {
+            tx.send(&AgentToController::Machine(machine)).await?;
         }
-        vital.promise(REPORT_GAP + REPORT_EVERY);
-        sleep_until(sent + REPORT_GAP).await;
+        watchdog.set_deadline(MIN_REPORT_INTERVAL + IDLE_REPORT_INTERVAL);
+        sleep_until(sent + MIN_REPORT_INTERVAL).await;
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { return Ok(()) },
-            () = sleep_until(sent + if parts.workers.busy() { REPORT_BUSY } else { REPORT_EVERY }) => {}
+            () = sleep_until(sent + if shared.workers.is_busy() { BUSY_REPORT_INTERVAL } else { IDLE_REPORT_INTERVAL }) => {}
         }
     }
 }
 
-/// A message for each worker whose fall-backs are not those that were sent.
-fn changed_fall_backs(
+/// Returns a message for each worker whose kernel fallbacks differ from those that were sent.
+fn changed_fallbacks(
     sent: &BTreeMap<WorkerId, Vec<String>>,
-    now: &BTreeMap<WorkerId, Vec<String>>,
-) -> Vec<Up> {
-    now.iter()
+    current: &BTreeMap<WorkerId, Vec<String>>,
+) -> Vec<AgentToController> {
+    current
+        .iter()
         .filter(|(worker, reasons)| sent.get(*worker).map_or(&[][..], Vec::as_slice) != *reasons)
         .map(|(worker, reasons)| {
-            Up::FellBack(Tagged(FellBack {
+            AgentToController::FellBack(Tagged(KernelFallbacks {
                 worker: worker.clone(),
                 reasons: reasons.clone(),
             }))
@@ -428,77 +458,95 @@ fn changed_fall_backs(
         .collect()
 }
 
-fn report(parts: &Parts) -> Report {
-    let Facts {
+fn build_report(shared: &LinkShared) -> AgentReport {
+    let MachineFacts {
         pid,
         version,
         cores,
         memory_bytes,
-        gpus,
+        gpu_count,
         labels,
-    } = parts.facts.clone();
-    let generation = parts.workers.generation();
-    let health = (*parts.gpus.health()).clone();
-    let gpus = gpus.max(health.gpus.len() as u32);
-    let workers = parts.workers.report();
-    Report {
+    } = shared.facts.clone();
+    let generation = shared.workers.generation();
+    let health = (*shared.gpu_monitor.health()).clone();
+    let gpu_count = gpu_count.max(health.gpus.len() as u32);
+    let workers = shared.workers.reports();
+    AgentReport {
         generation,
         pid,
         version,
         cores,
         memory_bytes,
-        gpus,
+        gpus: gpu_count,
         labels,
         workers,
         health,
     }
 }
 
-async fn take_messages(
-    parts: &Parts,
-    connection: &Connection,
-    mut rx: Receiver,
+async fn receive_messages(
+    shared: &LinkShared,
+    connection: &PeerConnection,
+    mut rx: StreamReceiver,
 ) -> Result<(), wire::Error> {
     let mut tripwire = JoinSet::new();
     let mut removal = JoinSet::new();
     while let Some(message) = rx.next().await? {
         match message {
-            Down::Assignment(assignment) => {
-                // The holds on GPUs come first: a report that names this generation must already
-                // reflect them.
-                parts.gpus.hold(assignment.generation, &assignment.holds);
-                parts.sources.allow(connection, &assignment.files);
-                parts.workers.offer(assignment);
+            ControllerToAgent::Assignment(assignment) => {
+                // The restrictions on GPUs come first: a report that names this generation must already reflect them.
+                shared
+                    .gpu_monitor
+                    .apply_restrictions(assignment.generation, &assignment.holds);
+                shared
+                    .file_sources
+                    .allow_sharing(connection, &assignment.files);
+                shared.workers.offer_assignment(assignment);
             }
-            Down::Tripwire(words) => {
+            ControllerToAgent::Tripwire(token) => {
                 tripwire.abort_all();
                 tripwire.spawn(tasks::job(
                     "tripwire",
-                    hold_tripwire(parts.workers.clone(), connection.remote_addr(), words),
+                    hold_tripwire(shared.workers.clone(), connection.remote_addr(), token),
                 ));
             }
-            Down::Controllers(Tagged(list)) => {
-                let life = list.life;
-                parts.controllers.learn(list);
+            ControllerToAgent::Controllers(Tagged(list)) => {
+                let site_life = list.life;
+                shared.controllers.learn(list);
                 if removal.is_empty() {
                     removal.spawn(tasks::job(
                         "controller-removal",
-                        close_when_removed(parts.controllers.clone(), connection.clone(), life),
+                        close_when_removed(
+                            shared.controllers.clone(),
+                            connection.clone(),
+                            site_life,
+                        ),
                     ));
                 }
             }
-            Down::Prune(Tagged(order)) => drop(parts.watched.models.prune.send_replace(order)),
-            Down::Revoked(revocations) => parts.endpoint.revoke(revocations),
+            ControllerToAgent::Prune(Tagged(request)) => drop(
+                shared
+                    .monitors
+                    .model_disk
+                    .prune_request
+                    .send_replace(request),
+            ),
+            ControllerToAgent::Revoked(revocations) => shared.endpoint.revoke(revocations),
         }
     }
     Ok(())
 }
 
-/// Takes no more jobs from a removed controller, which may be cut off and not know that.
-async fn close_when_removed(controllers: Known, connection: Connection, life: u64) {
-    let mut lists = controllers.changes();
-    while !controllers.is_removed(&connection.peer().node, life) {
-        let _ = lists.changed().await;
+/// Closes the session once its controller is removed. The agent must take no more jobs from such a controller, which
+/// may be cut off and not know of its removal.
+async fn close_when_removed(
+    controllers: KnownControllers,
+    connection: PeerConnection,
+    site_life: u64,
+) {
+    let mut controller_changes = controllers.subscribe();
+    while !controllers.is_removed(&connection.peer().node, site_life) {
+        let _ = controller_changes.changed().await;
     }
     connection.close("this controller was removed from its site");
 }
@@ -506,77 +554,93 @@ async fn close_when_removed(controllers: Known, connection: Connection, life: u6
 /// Keeps a TCP connection open to a controller. The kernel closes it the moment this process dies,
 /// so the controller notices at once. Where a firewall or relay prevents the connection, the
 /// controller notices a second later, by the missing reports.
-async fn hold_tripwire(workers: Workers, controller: SocketAddr, words: [u8; 16]) {
-    let mut backoff = Backoff::new(TRIPWIRE_FIRST, TRIPWIRE_MOST);
+async fn hold_tripwire(workers: WorkerSupervisor, controller: SocketAddr, token: [u8; 16]) {
+    let mut backoff = ExponentialBackoff::new(INITIAL_TRIPWIRE_BACKOFF, MAX_TRIPWIRE_BACKOFF);
     loop {
         if let Ok(Ok(mut stream)) =
-            tokio::time::timeout(TRIPWIRE_MOST, TcpStream::connect(controller)).await
-            && stream.write_all(&words).await.is_ok()
+            tokio::time::timeout(MAX_TRIPWIRE_BACKOFF, TcpStream::connect(controller)).await
+            && stream.write_all(&token).await.is_ok()
         {
             // The controller never sends anything. If the read returns, only the connection is
             // gone, so report at once that the agent is alive.
             let _ = stream.read(&mut [0]).await;
             workers.report_now();
         }
-        tokio::time::sleep(backoff.jittered(rand::random())).await;
+        tokio::time::sleep(backoff.next_jittered_delay(rand::random())).await;
     }
 }
 
 /// Accepts the controller's streams and serves each in its own task. The connection's stream limit
 /// bounds them to 4096.
-async fn take_jobs(parts: &Arc<Parts>, connection: &Connection) -> anyhow::Result<()> {
+async fn accept_streams(
+    shared: &Arc<LinkShared>,
+    connection: &PeerConnection,
+) -> anyhow::Result<()> {
     loop {
-        let (open, mut tx, mut rx) = connection.accept_bi().await?;
-        match open {
-            Open::Job | Open::WatchedJob => {
-                let served = job::serve(open, parts.clone(), connection.clone(), tx, rx);
-                let stop = parts.stop.clone();
-                parts.jobs.spawn(tasks::job("agent-job", async move {
-                    stop.run_until_cancelled(served).await
+        let (stream_kind, mut tx, mut rx) = connection.accept_bi().await?;
+        match stream_kind {
+            StreamKind::Job | StreamKind::WatchedJob => {
+                let serving =
+                    job::serve_job(stream_kind, shared.clone(), connection.clone(), tx, rx);
+                let stop = shared.stop.clone();
+                shared.job_tasks.spawn(tasks::job("agent-job", async move {
+                    stop.run_until_cancelled(serving).await
                 }));
             }
-            Open::Resume => {
-                parts.tasks.spawn(tasks::job(
+            StreamKind::Resume => {
+                shared.tasks.spawn(tasks::job(
                     "resume",
-                    job::resume(parts.kept.clone(), connection.clone(), tx, rx),
+                    job::serve_resume(shared.replay_buffer.clone(), connection.clone(), tx, rx),
                 ));
             }
-            Open::Logs => {
-                let workers = parts.workers.clone();
-                let lines = move |LogRequest(wanted)| LogLines(workers.last_lines(&wanted.worker));
-                parts.tasks.spawn(tasks::job(
-                    "worker-logs",
-                    job::reply(connection.clone(), tx, rx, lines),
-                ));
-            }
-            Open::Support => {
-                let workers = parts.workers.clone();
-                let collect = move |SupportRequest(wanted)| {
-                    SupportReply(Tagged(workers.collect(wanted.with_engine_output)))
+            StreamKind::Logs => {
+                let workers = shared.workers.clone();
+                let lines = move |WorkerLogRequest(query)| {
+                    WorkerLogResponse(workers.log_lines(&query.worker))
                 };
-                parts.tasks.spawn(tasks::job(
+                shared.tasks.spawn(tasks::job(
                     "worker-logs",
-                    job::reply(connection.clone(), tx, rx, collect),
+                    job::serve_request(connection.clone(), tx, rx, lines),
                 ));
             }
-            Open::Remedy => {
-                let ordered = job::remedy(parts.workers.clone(), connection.clone(), rx);
-                parts.tasks.spawn(tasks::job("remedy", ordered));
+            StreamKind::Support => {
+                let workers = shared.workers.clone();
+                let collect = move |SupportBundleRequest(query)| {
+                    SupportBundleResponse(Tagged(workers.support_bundle(query.with_engine_output)))
+                };
+                shared.tasks.spawn(tasks::job(
+                    "worker-logs",
+                    job::serve_request(connection.clone(), tx, rx, collect),
+                ));
             }
-            Open::Computed => {
-                parts.tasks.spawn(tasks::job(
+            StreamKind::Remedy => {
+                let serving = job::serve_remedy(shared.workers.clone(), connection.clone(), rx);
+                shared.tasks.spawn(tasks::job("remedy", serving));
+            }
+            StreamKind::Computed => {
+                shared.tasks.spawn(tasks::job(
                     "computed",
-                    job::computed(parts.counts.clone(), connection.clone(), tx, rx),
+                    job::serve_computed_tokens(
+                        shared.token_counts.clone(),
+                        connection.clone(),
+                        tx,
+                        rx,
+                    ),
                 ));
             }
-            Open::Recall => {
-                parts.tasks.spawn(tasks::job(
+            StreamKind::Recall => {
+                shared.tasks.spawn(tasks::job(
                     "recall",
-                    job::recall(parts.kept.clone(), connection.clone(), tx, rx),
+                    job::serve_sealed_request(
+                        shared.replay_buffer.clone(),
+                        connection.clone(),
+                        tx,
+                        rx,
+                    ),
                 ));
             }
             _ => {
-                log::warn!(open:?; "refused a stream that controllers never open");
+                log::warn!(open:? = stream_kind; "refused a stream that controllers never open");
                 izar_common::quic::reset(&mut tx);
                 izar_common::quic::stop(&mut rx);
             }
@@ -591,10 +655,10 @@ mod tests {
     #[test]
     fn total_memory_is_parsed_from_proc_meminfo() {
         assert_eq!(
-            total_memory("MemTotal:       16303448 kB\nMemFree: 1 kB\n"),
+            parse_total_memory("MemTotal:       16303448 kB\nMemFree: 1 kB\n"),
             Some(16_303_448 * 1024)
         );
-        assert_eq!(total_memory("MemFree: 1 kB\n"), None);
-        assert_eq!(total_memory("MemTotal: much\n"), None);
+        assert_eq!(parse_total_memory("MemFree: 1 kB\n"), None);
+        assert_eq!(parse_total_memory("MemTotal: much\n"), None);
     }
 }

@@ -10,23 +10,23 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::{Parser, Subcommand};
-use izar_agent::checked::checked;
 use izar_agent::config::Config;
-use izar_agent::daemon::Daemon;
+use izar_agent::config_report::config_report;
+use izar_agent::daemon::AgentDaemon;
 use izar_common::{descriptors, logging, secrecy, service};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
-/// The daemon's runtime gets one thread for every `CORES_EACH` cores, up to `RUNTIME_THREADS`. It
+/// The daemon's runtime gets one thread for every `CORES_PER_RUNTIME_THREAD` cores, up to `MAX_RUNTIME_THREADS`. It
 /// only forwards frames, and the cores belong to the workers. With few threads, the thread that
 /// receives a frame usually forwards it too, without waking another one.
-const RUNTIME_THREADS: usize = 4;
-const CORES_EACH: usize = 4;
+const MAX_RUNTIME_THREADS: usize = 4;
+const CORES_PER_RUNTIME_THREAD: usize = 4;
 
 /// Runs the workers that the controllers assign to this server.
 #[derive(Debug, Parser)]
 #[command(version, args_conflicts_with_subcommands = true)]
-struct Arguments {
+struct AgentArgs {
     /// The configuration file.
     #[arg(long)]
     config: Option<PathBuf>,
@@ -47,11 +47,11 @@ struct Arguments {
     #[arg(long, hide = true)]
     print_schemas: bool,
     #[command(subcommand)]
-    command: Option<Command>,
+    command: Option<AgentCommand>,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum AgentCommand {
     /// Run one replica. Only the agent starts it; standard input is a socket to the agent.
     #[command(hide = true)]
     Worker {
@@ -81,57 +81,57 @@ enum Command {
     /// Carry out one request that needs root; standard input is the socket of the agent's request
     /// (izar-gpu@.service).
     #[command(hide = true, alias = "remediate")]
-    RepairHelper(izar_agent::repair_helper::Arguments),
+    RepairHelper(izar_agent::repair_helper::RepairHelperArgs),
     /// Test a device with questions whose answers are known.
-    Probe(izar_agent::probe::Arguments),
+    Probe(izar_agent::probe::ProbeArgs),
     /// Print the NVIDIA cards that workers can use, or why they cannot, as JSON.
     Cards,
     /// Measure the engine.
     #[command(subcommand)]
-    Bench(izar_agent::bench::Command),
+    Bench(izar_agent::bench::BenchCommand),
 }
 
 fn main() {
-    secrecy::no_core_files();
+    secrecy::disable_core_dumps();
     izar_kernels::cuda::set_environment();
-    izar_kernels::cuda::exit::after(|| run(Arguments::parse()))
+    izar_kernels::cuda::exit::run_and_exit(|| run(AgentArgs::parse()))
 }
 
-fn run(mut arguments: Arguments) -> anyhow::Result<()> {
+fn run(mut args: AgentArgs) -> anyhow::Result<()> {
     izar_kernels::startup::timeout()?;
     izar_kernels::startup::allows_graphs()?;
-    match arguments.command.take() {
-        Some(Command::Worker { log_level, .. }) => {
-            let agent = parent(log_level.as_deref())?;
-            match std::env::var(izar_external::worker::SETUP) {
+    match args.command.take() {
+        Some(AgentCommand::Worker { log_level, .. }) => {
+            let agent = connect_to_parent(log_level.as_deref())?;
+            match std::env::var(izar_external::worker::EXTERNAL_WORKER_SETUP_ENV) {
                 Ok(setup) => izar_external::worker::run(agent, &setup),
                 Err(_) => izar_engine::serve::run(agent),
             }
         }
-        Some(Command::Reap { worker }) => izar_external::processes::reap(worker),
-        Some(Command::Shard) => parent(None).and_then(izar_engine::split::run),
-        Some(Command::Inspect {
+        Some(AgentCommand::Reap { worker }) => izar_external::processes::run_reaper(worker),
+        Some(AgentCommand::Shard) => connect_to_parent(None).and_then(izar_engine::split::run),
+        Some(AgentCommand::Inspect {
             path,
             agent_memory,
             json,
         }) => izar_agent::inspect::run(&path, &agent_memory, json),
-        Some(Command::RepairHelper(arguments)) => izar_agent::repair_helper::run(&arguments),
-        Some(Command::Probe(arguments)) => izar_agent::probe::run(&arguments),
-        Some(Command::Cards) => izar_agent::cards::print(),
-        Some(Command::Bench(command)) => izar_agent::bench::run(command),
-        None if arguments.print_schemas => {
+        Some(AgentCommand::RepairHelper(args)) => izar_agent::repair_helper::run(&args),
+        Some(AgentCommand::Probe(args)) => izar_agent::probe::run(&args),
+        Some(AgentCommand::Cards) => izar_agent::cuda_inventory::print(),
+        Some(AgentCommand::Bench(command)) => izar_agent::bench::run(command),
+        None if args.print_schemas => {
             let schemas = serde_json::json!({"settings": schemars::schema_for!(Config)});
             serde_json::to_writer(std::io::stdout(), &schemas).context("print the schemas")
         }
-        None => match &arguments.config {
-            Some(config) => daemon(config, &arguments),
+        None => match &args.config {
+            Some(config) => run_daemon(config, &args),
             None => Err(anyhow::anyhow!("--config FILE is needed")),
         },
     }
 }
 
 /// Starts logging, and returns the socket to the process that started this one.
-fn parent(log_level: Option<&str>) -> anyhow::Result<UnixStream> {
+fn connect_to_parent(log_level: Option<&str>) -> anyhow::Result<UnixStream> {
     logging::init(log_level);
     let stdin = std::io::stdin()
         .as_fd()
@@ -144,33 +144,34 @@ fn parent(log_level: Option<&str>) -> anyhow::Result<UnixStream> {
     Ok(stream)
 }
 
-fn daemon(config: &Path, arguments: &Arguments) -> anyhow::Result<()> {
+fn run_daemon(config: &Path, args: &AgentArgs) -> anyhow::Result<()> {
     let path = config;
     let config = Config::load(path)?;
-    if arguments.json {
+    if args.json {
         println!(
             "{}",
-            serde_json::to_string(&checked(config)).context("write the configuration as JSON")?
+            serde_json::to_string(&config_report(config))
+                .context("write the configuration as JSON")?
         );
         return Ok(());
     }
-    if arguments.check_config || arguments.check_files {
-        let unusable = izar_agent::daemon::unusable(&config);
-        if let Some(reason) = unusable.as_ref().filter(|_| arguments.check_files) {
+    if args.check_config || args.check_files {
+        let certificate_problem = izar_agent::daemon::certificate_problem(&config);
+        if let Some(reason) = certificate_problem.as_ref().filter(|_| args.check_files) {
             anyhow::bail!("{reason}");
         }
         println!("{}: ok", path.display());
-        unusable
+        certificate_problem
             .iter()
             .for_each(|reason| println!("not usable yet: {reason}"));
         return Ok(());
     }
-    secrecy::no_onlookers();
+    secrecy::forbid_debuggers();
     logging::init_daemon(config.log.level.as_deref());
-    // Workers inherit it. One for an external engine has a connection for each job.
+    // Workers inherit the limit. The worker of an external engine has a connection for each job.
     descriptors::raise_limit(0);
     let threads = std::thread::available_parallelism().map_or(1, |cores| {
-        (cores.get() / CORES_EACH).clamp(1, RUNTIME_THREADS)
+        (cores.get() / CORES_PER_RUNTIME_THREAD).clamp(1, MAX_RUNTIME_THREADS)
     });
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(threads)
@@ -180,7 +181,7 @@ fn daemon(config: &Path, arguments: &Arguments) -> anyhow::Result<()> {
     runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate()).context("listen for SIGTERM")?;
         let mut interrupt = signal(SignalKind::interrupt()).context("listen for SIGINT")?;
-        let stdin_end = arguments.stdin_lifeline.then(stdin_end);
+        let stdin_end = args.stdin_lifeline.then(watch_stdin_end);
         let lifeline = async {
             match stdin_end {
                 Some(end) => drop(end.await),
@@ -188,33 +189,33 @@ fn daemon(config: &Path, arguments: &Arguments) -> anyhow::Result<()> {
             }
         };
         let mut hangup = signal(SignalKind::hangup()).context("listen for SIGHUP")?;
-        let daemon = service::extending(Daemon::start(config)).await?;
+        let daemon = service::with_extended_timeout(AgentDaemon::start(config)).await?;
         let mut starting = true;
         {
-            let linked = service::extending(daemon.linked());
-            tokio::pin!(lifeline, linked);
+            let first_session = service::with_extended_timeout(daemon.wait_for_first_session());
+            tokio::pin!(lifeline, first_session);
             loop {
                 tokio::select! {
                     _ = terminate.recv() => break,
                     _ = interrupt.recv() => break,
                     () = &mut lifeline => break,
                     _ = hangup.recv() => daemon.reload(),
-                    () = &mut linked, if starting => {
+                    () = &mut first_session, if starting => {
                         starting = false;
-                        service::ready();
+                        service::notify_ready();
                     }
                 }
             }
         }
-        service::stopping("drains");
-        service::extending(daemon.stop()).await;
+        service::notify_stopping("drains");
+        service::with_extended_timeout(daemon.stop()).await;
         Ok(())
     })
 }
 
 /// Resolves when standard input ends. Nothing joins the thread, because a read of standard input
 /// cannot be cancelled.
-fn stdin_end() -> oneshot::Receiver<()> {
+fn watch_stdin_end() -> oneshot::Receiver<()> {
     let (tx, rx) = oneshot::channel();
     izar_common::tasks::thread("lifeline", move || {
         let (mut stdin, mut buffer) = (std::io::stdin().lock(), [0; 256]);

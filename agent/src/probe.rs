@@ -1,11 +1,10 @@
-//! Tests a device with questions whose answers are known. A card may compute wrong results without
-//! any error. The test runs in a process of its own, so that a card that hangs does not affect the
-//! agent.
+//! Runs known-answer tests on a device. A GPU may compute wrong results without any error. The test runs in a process
+//! of its own, so that a GPU that hangs does not affect the agent.
 //!
-//! `izar-agent probe --device cuda:0` prints `ok`, or `skipped: why` if this build cannot use the
-//! device, or `wrong: what` with a failure status. Anything else counts as no answer: too little
-//! memory, a kernel that does not compile, a crash, a timeout. That says nothing about the device's
-//! results, so the question is repeated a few times. `izar_kernels::probe` has the questions.
+//! `izar-agent probe --device cuda:0` prints `ok`, or `skipped: why` if this build cannot use the device, or
+//! `wrong: what` with a failure status. Anything else counts as unresponsive: too little memory, a kernel that does not
+//! compile, a crash, a timeout. That says nothing about the device's results, so the test is repeated a few times.
+//! `izar_kernels::probe` has the tests.
 
 mod kernels;
 
@@ -13,132 +12,165 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use izar_common::wire::agent::Device;
-use izar_kernels::probe::Answer;
+use izar_common::wire::agent::ComputeDevice;
+use izar_kernels::probe::DeviceProbeResult;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::gpu::Gpus;
+use crate::gpu::GpuMonitor;
 
-/// How long one answer may take. Compiling the kernels takes seconds.
-const LIMIT: Duration = Duration::from_secs(30);
+/// Compiling the kernels takes seconds.
+const DEVICE_PROBE_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How many times to ask a device that gives no answer, and the wait in between. By then a worker
-/// may have freed its memory, or the kernels may have been compiled.
-const ATTEMPTS: u32 = 3;
-const RETRY: Duration = Duration::from_secs(5);
+/// How many times to probe an unresponsive device, and the wait in between. By then a worker may have freed its memory,
+/// or the kernels may have been compiled.
+const MAX_DEVICE_PROBE_ATTEMPTS: u32 = 3;
+const DEVICE_PROBE_RETRY_BACKOFF: Duration = Duration::from_secs(5);
 
 /// How long all attempts together may take, because a GPU repair has a time limit.
-const TOTAL_LIMIT: Duration = Duration::from_secs(60);
+const DEVICE_PROBE_TOTAL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Most characters of a process's output to pass on.
-const WORDS: usize = 160;
+/// How much of a probe process's output is passed on.
+const MAX_PROBE_OUTPUT_CHARS: usize = 160;
 
-/// Prefixes of the answers that a process prints.
-const SKIPPED: &str = "skipped: ";
-const WRONG: &str = "wrong: ";
+/// Prefixes of the results that a probe process prints.
+const PROBE_SKIPPED_PREFIX: &str = "skipped: ";
+const PROBE_WRONG_PREFIX: &str = "wrong: ";
 
 #[derive(Debug, clap::Args)]
-pub struct Arguments {
+pub struct ProbeArgs {
     /// `cpu`, or a card: `cuda:0`.
     #[arg(long)]
-    device: Device,
+    device: ComputeDevice,
     /// Compare the card's kernels with the CPU, as a worker does, and print a report with timings.
     #[arg(long)]
     kernels: bool,
     #[command(flatten)]
-    options: kernels::Arguments,
+    kernel_args: kernels::KernelProbeArgs,
 }
 
-/// Runs the test in this process and prints the answer.
-pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
-    if arguments.kernels {
-        return kernels::run(arguments.device, &arguments.options);
+/// Runs the test in this process and prints the result.
+pub fn run(args: &ProbeArgs) -> anyhow::Result<()> {
+    if args.kernels {
+        return kernels::run(args.device, &args.kernel_args);
     }
-    match izar_kernels::probe::ask(arguments.device) {
-        Answer::Right => println!("ok"),
-        Answer::Skipped(why) => println!("{SKIPPED}{why}"),
-        Answer::Wrong(why) => {
-            println!("{WRONG}{why}");
+    match izar_kernels::probe::run(args.device) {
+        DeviceProbeResult::Passed => println!("ok"),
+        DeviceProbeResult::Skipped(why) => println!("{PROBE_SKIPPED_PREFIX}{why}"),
+        DeviceProbeResult::WrongResult(why) => {
+            println!("{PROBE_WRONG_PREFIX}{why}");
             anyhow::bail!("{why}")
         }
-        Answer::Silent(why) => anyhow::bail!("{why}"),
+        DeviceProbeResult::Unresponsive(why) => anyhow::bail!("{why}"),
     }
     Ok(())
 }
 
-/// Runs the test in a process of its own, and repeats it if there is no answer. `prober` is this
+/// Runs the test in a process of its own, and repeats it if the device is unresponsive. `probe_program` is this
 /// program, or one with the same arguments and output.
-pub async fn ask(prober: &Path, device: Device) -> Answer {
-    ask_repeatedly(prober, device, RETRY).await
+pub async fn probe_device(probe_program: &Path, device: ComputeDevice) -> DeviceProbeResult {
+    probe_with_retries(probe_program, device, DEVICE_PROBE_RETRY_BACKOFF).await
 }
 
-async fn ask_repeatedly(prober: &Path, device: Device, retry: Duration) -> Answer {
-    let until = Instant::now() + TOTAL_LIMIT;
+async fn probe_with_retries(
+    probe_program: &Path,
+    device: ComputeDevice,
+    backoff: Duration,
+) -> DeviceProbeResult {
+    let deadline = Instant::now() + DEVICE_PROBE_TOTAL_TIMEOUT;
     let mut attempt = 1;
     loop {
-        let within = LIMIT.min(until - Instant::now());
-        match ask_once(prober, device, within).await {
-            Answer::Silent(why) if attempt == ATTEMPTS || Instant::now() + retry >= until => {
-                return Answer::Silent(format!("no known answer, asked {attempt} times: {why}"));
+        let attempt_timeout = DEVICE_PROBE_ATTEMPT_TIMEOUT.min(deadline - Instant::now());
+        match probe_once(probe_program, device, attempt_timeout).await {
+            DeviceProbeResult::Unresponsive(why)
+                if attempt == MAX_DEVICE_PROBE_ATTEMPTS || Instant::now() + backoff >= deadline =>
+            {
+                return DeviceProbeResult::Unresponsive(format!(
+                    "no known answer, asked {attempt} times: {why}"
+                ));
             }
-            Answer::Silent(reason) => {
+            DeviceProbeResult::Unresponsive(reason) => {
                 log::info!(device:%, attempt, reason; "a device gave no answer; asking again")
             }
-            answer => return answer,
+            result => return result,
         }
         attempt += 1;
-        sleep(retry).await;
+        sleep(backoff).await;
     }
 }
 
-async fn ask_once(prober: &Path, device: Device, within: Duration) -> Answer {
-    let mut command = Command::new(prober);
-    // Number the cards as workers do.
+async fn probe_once(
+    probe_program: &Path,
+    device: ComputeDevice,
+    attempt_timeout: Duration,
+) -> DeviceProbeResult {
+    let mut command = Command::new(probe_program);
+    // Number the GPUs as workers do.
     command
         .args(["probe", "--device", &device.to_string()])
         .env("CUDA_DEVICE_ORDER", "PCI_BUS_ID");
     command.stdin(Stdio::null()).kill_on_drop(true);
-    let output = match timeout(within, command.output()).await {
+    let output = match timeout(attempt_timeout, command.output()).await {
         Ok(Ok(output)) => output,
         Ok(Err(error)) => {
-            return Answer::Skipped(format!("{} cannot be started: {error}", prober.display()));
+            return DeviceProbeResult::Skipped(format!(
+                "{} cannot be started: {error}",
+                probe_program.display()
+            ));
         }
-        Err(_) => return Answer::Silent(format!("none within {} s", within.as_secs())),
+        Err(_) => {
+            return DeviceProbeResult::Unresponsive(format!(
+                "none within {} s",
+                attempt_timeout.as_secs()
+            ));
+        }
     };
-    let last = |bytes: &[u8]| -> String {
+    let last_line = |bytes: &[u8]| -> String {
         let text = String::from_utf8_lossy(bytes);
         text.lines()
             .rev()
             .find(|line| !line.trim().is_empty())
             .unwrap_or_default()
             .chars()
-            .take(WORDS)
+            .take(MAX_PROBE_OUTPUT_CHARS)
             .collect()
     };
-    let answer = last(&output.stdout);
-    match (answer.strip_prefix(SKIPPED), answer.strip_prefix(WRONG)) {
-        (_, Some(why)) => Answer::Wrong(format!("a known answer came out wrong: {why}")),
-        (Some(why), _) if output.status.success() => Answer::Skipped(why.to_owned()),
-        _ if output.status.success() && answer == "ok" => Answer::Right,
-        _ => Answer::Silent(format!("{}: {}", output.status, last(&output.stderr))),
+    let result_line = last_line(&output.stdout);
+    match (
+        result_line.strip_prefix(PROBE_SKIPPED_PREFIX),
+        result_line.strip_prefix(PROBE_WRONG_PREFIX),
+    ) {
+        (_, Some(why)) => {
+            DeviceProbeResult::WrongResult(format!("a known answer came out wrong: {why}"))
+        }
+        (Some(why), _) if output.status.success() => DeviceProbeResult::Skipped(why.to_owned()),
+        _ if output.status.success() && result_line == "ok" => DeviceProbeResult::Passed,
+        _ => DeviceProbeResult::Unresponsive(format!(
+            "{}: {}",
+            output.status,
+            last_line(&output.stderr)
+        )),
     }
 }
 
-/// Tests every GPU that comes back after a fault, until the agent ends. A GPU with a wrong answer,
-/// or none, is cordoned.
-pub async fn watch(gpus: Gpus, prober: std::path::PathBuf) {
-    let mut changes = gpus.changes();
+/// Probes every GPU that comes back after a fault, until the agent ends. A GPU with a wrong result, or none, is
+/// cordoned.
+pub async fn probe_recovered_gpus(gpu_monitor: GpuMonitor, probe_program: std::path::PathBuf) {
+    let mut changes = gpu_monitor.changes();
     loop {
         changes.mark_unchanged();
-        for (gpu, cuda) in gpus.untested() {
+        for (gpu, cuda) in gpu_monitor.take_gpus_to_probe() {
             let Some(cuda) = cuda else { continue };
-            match ask(&prober, Device::Cuda(cuda)).await {
-                Answer::Right => log::info!(gpu:%; "a GPU that came back passed its test"),
-                Answer::Skipped(reason) => {
+            match probe_device(&probe_program, ComputeDevice::Cuda(cuda)).await {
+                DeviceProbeResult::Passed => {
+                    log::info!(gpu:%; "a GPU that came back passed its test")
+                }
+                DeviceProbeResult::Skipped(reason) => {
                     log::info!(gpu:%, reason; "a GPU cannot be tested with known answers")
                 }
-                Answer::Wrong(why) | Answer::Silent(why) => gpus.test_failed(&gpu, &why),
+                DeviceProbeResult::WrongResult(why) | DeviceProbeResult::Unresponsive(why) => {
+                    gpu_monitor.record_probe_failure(&gpu, &why)
+                }
             }
         }
         if changes.changed().await.is_err() {
@@ -154,7 +186,7 @@ mod tests {
     use super::*;
 
     /// Returns the answer of a program that runs `script`, and how many times it ran.
-    async fn answer_of(script: &str) -> (Answer, usize) {
+    async fn answer_of(script: &str) -> (DeviceProbeResult, usize) {
         let dir = tempfile::tempdir().unwrap();
         let (exe, runs) = (dir.path().join("probe"), dir.path().join("runs"));
         std::fs::write(
@@ -166,31 +198,34 @@ mod tests {
         )
         .unwrap();
         std::fs::set_permissions(&exe, PermissionsExt::from_mode(0o700)).unwrap();
-        let answer = ask_repeatedly(&exe, Device::Cuda(3), Duration::ZERO).await;
+        let result = probe_with_retries(&exe, ComputeDevice::Cuda(3), Duration::ZERO).await;
         (
-            answer,
+            result,
             std::fs::read_to_string(runs).unwrap().lines().count(),
         )
     }
 
     #[tokio::test]
     async fn the_output_of_a_process_is_the_answer() {
-        assert_eq!(answer_of("echo ok").await, (Answer::Right, 1));
+        assert_eq!(answer_of("echo ok").await, (DeviceProbeResult::Passed, 1));
         assert_eq!(
             answer_of("echo skipped: no card").await,
-            (Answer::Skipped("no card".into()), 1)
+            (DeviceProbeResult::Skipped("no card".into()), 1)
         );
         assert_eq!(
             answer_of(r#"test "$*" = "probe --device cuda:3" && echo ok"#).await,
-            (Answer::Right, 1)
+            (DeviceProbeResult::Passed, 1)
         );
         let wrong = "a known answer came out wrong: 5 for 4".to_owned();
         assert_eq!(
             answer_of("echo wrong: 5 for 4; exit 1").await,
-            (Answer::Wrong(wrong), 1)
+            (DeviceProbeResult::WrongResult(wrong), 1)
         );
-        let missing = ask(Path::new("/nowhere/probe"), Device::Cpu).await;
-        assert!(matches!(missing, Answer::Skipped(_)), "{missing:?}");
+        let missing = probe_device(Path::new("/nowhere/probe"), ComputeDevice::Cpu).await;
+        assert!(
+            matches!(missing, DeviceProbeResult::Skipped(_)),
+            "{missing:?}"
+        );
     }
 
     #[tokio::test]
@@ -206,14 +241,14 @@ mod tests {
             ("kill -9 $$", "signal: 9"),
             ("true", "exit status: 0"),
         ] {
-            let (answer, runs) = answer_of(script).await;
+            let (result, runs) = answer_of(script).await;
             assert!(
-                matches!(&answer, Answer::Silent(reason) if reason.contains(why)),
-                "{script}: {answer:?}"
+                matches!(&result, DeviceProbeResult::Unresponsive(reason) if reason.contains(why)),
+                "{script}: {result:?}"
             );
-            assert_eq!(runs, ATTEMPTS as usize, "{script}");
+            assert_eq!(runs, MAX_DEVICE_PROBE_ATTEMPTS as usize, "{script}");
         }
         let second = answer_of("test -e tried && echo ok; touch tried").await;
-        assert_eq!(second, (Answer::Right, 2));
+        assert_eq!(second, (DeviceProbeResult::Passed, 2));
     }
 }

@@ -11,7 +11,7 @@ use izar_common::wire::agent::WorkerSpec;
 
 /// A step from the actual to the desired workers.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Action {
+pub enum ReconcileAction {
     Stop(WorkerId),
     /// Stop the worker of this name, then start the new one, which needs the old one's memory.
     Replace(WorkerSpec),
@@ -19,17 +19,20 @@ pub enum Action {
 }
 
 /// Returns the actions in order. Stops come first, because they free memory.
-pub fn reconcile(wanted: &[WorkerSpec], actual: &BTreeMap<WorkerId, WorkerSpec>) -> Vec<Action> {
+pub fn reconcile(
+    desired: &[WorkerSpec],
+    actual: &BTreeMap<WorkerId, WorkerSpec>,
+) -> Vec<ReconcileAction> {
     // If two specs had the same name, the first would count; controllers never send that.
     let mut by_id = BTreeMap::new();
-    for spec in wanted {
+    for spec in desired {
         by_id.entry(&spec.worker).or_insert(spec);
     }
     let stops = actual
         .keys()
         .filter(|id| !by_id.contains_key(id))
         .cloned()
-        .map(Action::Stop);
+        .map(ReconcileAction::Stop);
     let changed = by_id.values().filter(|spec| {
         actual
             .get(&spec.worker)
@@ -39,8 +42,8 @@ pub fn reconcile(wanted: &[WorkerSpec], actual: &BTreeMap<WorkerId, WorkerSpec>)
         .values()
         .filter(|spec| !actual.contains_key(&spec.worker));
     stops
-        .chain(changed.map(|spec| Action::Replace((*spec).clone())))
-        .chain(missing.map(|spec| Action::Start((*spec).clone())))
+        .chain(changed.map(|spec| ReconcileAction::Replace((*spec).clone())))
+        .chain(missing.map(|spec| ReconcileAction::Start((*spec).clone())))
         .collect()
 }
 
@@ -48,7 +51,7 @@ pub fn reconcile(wanted: &[WorkerSpec], actual: &BTreeMap<WorkerId, WorkerSpec>)
 pub(crate) mod tests {
     use super::*;
     use izar_common::id::Hash;
-    use izar_common::manifest::{File, Kind, Manifest};
+    use izar_common::manifest::{Manifest, ManifestFile, ModelFormat};
     use izar_common::wire::agent::EngineOptions;
 
     /// Parses words of the form `worker` or `worker/revision`.
@@ -61,12 +64,12 @@ pub(crate) mod tests {
                 revision: Hash([revision.parse().unwrap(); 32]),
                 manifest: Manifest {
                     name: "m".into(),
-                    kind: Kind::Echo {
+                    kind: ModelFormat::Echo {
                         first_token_us: 0,
                         next_token_us: 0,
                     },
                     files: Vec::new(),
-                    text: File {
+                    text: ManifestFile {
                         name: "text".into(),
                         hash: Hash([0; 32]),
                         bytes: 0,
@@ -90,15 +93,15 @@ pub(crate) mod tests {
             .collect();
         let actions = reconcile(&wanted, &running);
         let words = actions.iter().map(|action| match action {
-            Action::Stop(id) => format!("-{id}"),
-            Action::Replace(spec) => format!("~{}/{}", spec.worker, spec.revision.0[0]),
-            Action::Start(spec) => format!("+{}", spec.worker),
+            ReconcileAction::Stop(id) => format!("-{id}"),
+            ReconcileAction::Replace(spec) => format!("~{}/{}", spec.worker, spec.revision.0[0]),
+            ReconcileAction::Start(spec) => format!("+{}", spec.worker),
         });
         assert_eq!(words.collect::<Vec<_>>().join(" "), expected);
         for action in actions {
             match action {
-                Action::Stop(id) => drop(running.remove(&id)),
-                Action::Replace(spec) | Action::Start(spec) => {
+                ReconcileAction::Stop(id) => drop(running.remove(&id)),
+                ReconcileAction::Replace(spec) | ReconcileAction::Start(spec) => {
                     drop(running.insert(spec.worker.clone(), spec))
                 }
             }

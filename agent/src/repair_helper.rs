@@ -1,8 +1,8 @@
 //! The part of GPU repairs that needs root. It accepts three commands and two queries, and callers
 //! cannot extend them.
 //!
-//! systemd starts one process for each connection to `/run/izar/gpu.sock` (`izar-gpu@.service`),
-//! with the connection as standard input. The request is one line, and so is the answer:
+//! systemd starts one process for each connection to `/run/izar/gpu.sock` (`izar-gpu@.service`), with the connection as
+//! standard input. The request is one line, and so is the response:
 //!
 //! ```text
 //! reset GPU-<uuid>      nvidia-smi --gpu-reset -i GPU-<uuid>
@@ -12,10 +12,9 @@
 //! may-reboot            tells whether a reboot would be refused
 //! idle                  waits until no other request is running
 //! ```
-//! Answers are `ok`, `ok ended=N`, `refused: why` (nothing was done) and `failed: why`. The kernel
-//! identifies the caller: only root and the main process of the agent's unit are allowed, so no
-//! worker can ask. The agent has no special privileges, but it decides when to ask; the helper
-//! decides nothing.
+//! Responses are `ok`, `ok ended=N`, `refused: why` (nothing was done) and `failed: why`. The kernel identifies the
+//! caller: only root and the main process of the agent's unit are allowed, so no worker can send requests. The agent
+//! has no special privileges, but it decides when to send one; the helper decides nothing.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -33,32 +32,32 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::socket::{getsockopt, sockopt};
 use nix::unistd::{Pid, User};
 
-/// Most bytes in a request. The longest valid one has 49.
-const REQUEST_BYTES: u64 = 128;
+/// The longest valid request has 49 bytes.
+const MAX_REQUEST_BYTES: u64 = 128;
 
 /// How long a caller may take to send its request.
-const REQUEST_LIMIT: Duration = Duration::from_secs(5);
+const REQUEST_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// After the answer, how many more bytes to read and discard, and how long the caller may take to
-/// close the connection.
-const REST_BYTES: u64 = 64 << 10;
-const PART_LIMIT: Duration = Duration::from_secs(1);
+/// After the response, how many more bytes to read and discard, and how long the caller may take to close the
+/// connection.
+const MAX_LINGER_BYTES: u64 = 64 << 10;
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a program may run. A reset takes seconds. Less than the unit's `RuntimeMaxSec=`.
-const PROGRAM_LIMIT: Duration = Duration::from_secs(90);
+const SUBPROCESS_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// How long processes may take to end after SIGTERM, before they are killed.
-const END_LIMIT: Duration = Duration::from_secs(5);
+const PROCESS_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A unit that a restart of the server must not take down.
-const CONTROLLER: &str = "izar-controller.service";
+const CONTROLLER_SYSTEMD_UNIT: &str = "izar-controller.service";
 
 /// How often to check whether a process has ended.
-const POLL: Duration = Duration::from_millis(50);
+const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The arguments come from the systemd unit, never from a caller.
 #[derive(Debug, clap::Args)]
-pub struct Arguments {
+pub struct RepairHelperArgs {
     /// The user that may send requests, besides root.
     #[arg(long)]
     user: String,
@@ -74,13 +73,13 @@ pub struct Arguments {
     folder: PathBuf,
 }
 
-/// A GPU's UUID in the driver's spelling: `GPU-` and lower case.
+/// A GPU's UUID in the driver's spelling: `GPU-` and lower case. The type's name appears in the log of requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Gpu(String);
 
 /// A valid request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Request {
+enum RepairHelperRequest {
     Reset(Gpu),
     Release(Gpu),
     Reboot,
@@ -89,19 +88,19 @@ enum Request {
 }
 
 /// Serves the request on standard input.
-pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
+pub fn run(args: &RepairHelperArgs) -> anyhow::Result<()> {
     izar_common::logging::init(None);
     let stdin = std::io::stdin()
         .as_fd()
         .try_clone_to_owned()
         .context("take standard input")?;
     let mut caller = UnixStream::from(stdin);
-    let admitted =
-        asked(&mut caller, arguments).and_then(|request| admit(request, &arguments.systemctl));
-    let answer = match admitted {
+    let admitted = read_authorized_request(&mut caller, args)
+        .and_then(|request| check_reboot_allowed(request, &args.systemctl));
+    let response = match admitted {
         Ok(request) => {
             log::info!(request:?; "request received");
-            match carry_out(&request, arguments) {
+            match execute(&request, args) {
                 Ok(done) => {
                     log::warn!(request:?, done; "request done");
                     done
@@ -118,67 +117,71 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
         }
     };
     // If the caller is gone, the work is still done.
-    let _ = writeln!(caller, "{answer}");
-    part(caller);
+    let _ = writeln!(caller, "{response}");
+    close_gracefully(caller);
     Ok(())
 }
 
-/// Closes the connection after the caller has read the answer. If unread bytes were left, the
-/// kernel would reset the connection, and the caller could lose the answer.
-fn part(caller: UnixStream) {
+/// Closes the connection after the caller has read the response. If unread bytes were left, the kernel would reset the
+/// connection, and the caller could lose the response.
+fn close_gracefully(caller: UnixStream) {
     let _ = caller.shutdown(Shutdown::Write);
-    let _ = caller.set_read_timeout(Some(PART_LIMIT));
-    let _ = std::io::copy(&mut caller.take(REST_BYTES), &mut std::io::sink());
+    let _ = caller.set_read_timeout(Some(LINGER_TIMEOUT));
+    let _ = std::io::copy(&mut caller.take(MAX_LINGER_BYTES), &mut std::io::sink());
 }
 
 /// Checks that the caller is allowed, and reads its request.
-fn asked(caller: &mut UnixStream, arguments: &Arguments) -> anyhow::Result<Request> {
-    let who = getsockopt(caller, sockopt::PeerCredentials).context("identify the caller")?;
-    let user = &arguments.user;
+fn read_authorized_request(
+    caller: &mut UnixStream,
+    args: &RepairHelperArgs,
+) -> anyhow::Result<RepairHelperRequest> {
+    let credentials =
+        getsockopt(caller, sockopt::PeerCredentials).context("identify the caller")?;
+    let user = &args.user;
     let allowed = User::from_name(user).with_context(|| format!("look up the user {user}"))?;
     let allowed = allowed.with_context(|| format!("there is no user {user}"))?;
     ensure!(
-        who.uid() == 0 || who.uid() == allowed.uid.as_raw(),
+        credentials.uid() == 0 || credentials.uid() == allowed.uid.as_raw(),
         "user {} is not allowed",
-        who.uid()
+        credentials.uid()
     );
-    if let Some(unit) = arguments.unit.as_deref().filter(|_| who.uid() != 0) {
-        let main = output(
-            &arguments.systemctl,
+    if let Some(unit) = args.unit.as_deref().filter(|_| credentials.uid() != 0) {
+        let main_pid = run_program(
+            &args.systemctl,
             &["show", "--property=MainPID", "--value", unit],
         )?;
         ensure!(
-            main.trim() == who.pid().to_string(),
+            main_pid.trim() == credentials.pid().to_string(),
             "process {} is not allowed, only the main process of {unit}",
-            who.pid()
+            credentials.pid()
         );
     }
     caller
-        .set_read_timeout(Some(REQUEST_LIMIT))
+        .set_read_timeout(Some(REQUEST_READ_TIMEOUT))
         .context("limit the wait for the request")?;
     let mut line = Vec::new();
-    let mut limited = Read::take(&mut *caller, REQUEST_BYTES);
+    let mut limited = Read::take(&mut *caller, MAX_REQUEST_BYTES);
     let mut byte = [0];
     while limited.read(&mut byte).context("read the request")? == 1 && byte[0] != b'\n' {
         line.push(byte[0]);
     }
-    parse(std::str::from_utf8(&line).unwrap_or_default())
+    parse_request(std::str::from_utf8(&line).unwrap_or_default())
 }
 
-fn parse(line: &str) -> anyhow::Result<Request> {
+fn parse_request(line: &str) -> anyhow::Result<RepairHelperRequest> {
     match line.split(' ').collect::<Vec<_>>()[..] {
-        ["reset", gpu] => Ok(Request::Reset(gpu_of(gpu)?)),
-        ["release", gpu] => Ok(Request::Release(gpu_of(gpu)?)),
-        ["reboot"] => Ok(Request::Reboot),
-        ["may-reboot"] => Ok(Request::MayReboot),
-        ["idle"] => Ok(Request::Idle),
+        ["reset", gpu] => Ok(RepairHelperRequest::Reset(parse_gpu_uuid(gpu)?)),
+        ["release", gpu] => Ok(RepairHelperRequest::Release(parse_gpu_uuid(gpu)?)),
+        ["reboot"] => Ok(RepairHelperRequest::Reboot),
+        ["may-reboot"] => Ok(RepairHelperRequest::MayReboot),
+        ["idle"] => Ok(RepairHelperRequest::Idle),
         _ => bail!(
             "not a request: use reset GPU-<uuid>, release GPU-<uuid>, reboot, may-reboot or idle"
         ),
     }
 }
 
-fn gpu_of(text: &str) -> anyhow::Result<Gpu> {
+fn parse_gpu_uuid(text: &str) -> anyhow::Result<Gpu> {
     let hex = |part: &str| part.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
     let groups = text
         .strip_prefix("GPU-")
@@ -193,74 +196,87 @@ fn gpu_of(text: &str) -> anyhow::Result<Gpu> {
 }
 
 /// Refuses to restart a server with a running controller: the cluster may need it for its majority.
-fn admit(request: Request, systemctl: &Path) -> anyhow::Result<Request> {
-    if matches!(request, Request::Reboot | Request::MayReboot) {
-        let state = output(
+fn check_reboot_allowed(
+    request: RepairHelperRequest,
+    systemctl: &Path,
+) -> anyhow::Result<RepairHelperRequest> {
+    if matches!(
+        request,
+        RepairHelperRequest::Reboot | RepairHelperRequest::MayReboot
+    ) {
+        let state = run_program(
             systemctl,
-            &["show", "--property=ActiveState", "--value", CONTROLLER],
+            &[
+                "show",
+                "--property=ActiveState",
+                "--value",
+                CONTROLLER_SYSTEMD_UNIT,
+            ],
         )?;
-        may_end(state.trim())?;
+        ensure_controller_inactive(state.trim())?;
     }
     Ok(request)
 }
 
-/// Fails if a unit in this state is in use.
-fn may_end(state: &str) -> anyhow::Result<()> {
+/// Fails if the controller's unit is in use in this state.
+fn ensure_controller_inactive(state: &str) -> anyhow::Result<()> {
     ensure!(
         matches!(state, "inactive" | "failed"),
-        "a controller runs on this server ({CONTROLLER} is `{state}`): an operator must drain and restart it"
+        "a controller runs on this server ({CONTROLLER_SYSTEMD_UNIT} is `{state}`): an operator must drain and restart it"
     );
     Ok(())
 }
 
-fn carry_out(request: &Request, arguments: &Arguments) -> anyhow::Result<String> {
+fn execute(request: &RepairHelperRequest, args: &RepairHelperArgs) -> anyhow::Result<String> {
     match request {
-        Request::Reset(gpu) => {
-            let _alone = alone(&arguments.folder)?;
-            output(&arguments.nvidia_smi, &["--gpu-reset", "-i", &gpu.0])?;
+        RepairHelperRequest::Reset(gpu) => {
+            let _lock = lock_exclusively(&args.folder)?;
+            run_program(&args.nvidia_smi, &["--gpu-reset", "-i", &gpu.0])?;
             Ok("ok".into())
         }
-        Request::Release(gpu) => {
-            let _alone = alone(&arguments.folder)?;
+        RepairHelperRequest::Release(gpu) => {
+            let _lock = lock_exclusively(&args.folder)?;
             let query = [
                 "-i",
                 &gpu.0,
                 "--query-compute-apps=pid",
                 "--format=csv,noheader",
             ];
-            let ended = end(&pids(&output(&arguments.nvidia_smi, &query)?)?)?;
+            let ended = terminate_processes(&parse_pids(&run_program(&args.nvidia_smi, &query)?)?)?;
             Ok(format!("ok ended={ended}"))
         }
-        Request::Reboot => {
-            let _alone = alone(&arguments.folder)?;
-            output(&arguments.systemctl, &["reboot"])?;
+        RepairHelperRequest::Reboot => {
+            let _lock = lock_exclusively(&args.folder)?;
+            run_program(&args.systemctl, &["reboot"])?;
             Ok("ok".into())
         }
-        Request::MayReboot => Ok("ok".into()),
-        Request::Idle => alone(&arguments.folder).map(|_| "ok".into()),
+        RepairHelperRequest::MayReboot => Ok("ok".into()),
+        RepairHelperRequest::Idle => lock_exclusively(&args.folder).map(|_| "ok".into()),
     }
 }
 
 /// Waits until no other request is being carried out, and blocks others until the result is dropped
 /// or this process ends.
-fn alone(folder: &Path) -> anyhow::Result<Flock<File>> {
+fn lock_exclusively(folder: &Path) -> anyhow::Result<Flock<File>> {
     let mut file = File::open(folder).with_context(|| format!("open {}", folder.display()))?;
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             Ok(lock) => return Ok(lock),
-            Err((same, Errno::EWOULDBLOCK)) if begun.elapsed() < PROGRAM_LIMIT => file = same,
+            Err((same, Errno::EWOULDBLOCK)) if started.elapsed() < SUBPROCESS_TIMEOUT => {
+                file = same
+            }
             Err((_, error)) => bail!(
                 "another request is still running ({}: {error})",
                 folder.display()
             ),
         }
-        std::thread::sleep(POLL);
+        std::thread::sleep(PROCESS_POLL_INTERVAL);
     }
 }
 
 /// Runs a program and returns its output. Fails with the output if the program fails.
-fn output(program: &Path, arguments: &[&str]) -> anyhow::Result<String> {
+fn run_program(program: &Path, arguments: &[&str]) -> anyhow::Result<String> {
     let name = program.display();
     let mut child = Command::new(program)
         .args(arguments)
@@ -272,7 +288,7 @@ fn output(program: &Path, arguments: &[&str]) -> anyhow::Result<String> {
         .stderr(Stdio::piped())
         .spawn()
         .with_context(|| format!("start {name}"))?;
-    let begun = Instant::now();
+    let started = Instant::now();
     // The output is read only at the end. It is far smaller than a pipe's buffer, and a program
     // that fills the buffer runs into the time limit.
     while child
@@ -280,35 +296,38 @@ fn output(program: &Path, arguments: &[&str]) -> anyhow::Result<String> {
         .with_context(|| format!("wait for {name}"))?
         .is_none()
     {
-        if begun.elapsed() > PROGRAM_LIMIT {
+        if started.elapsed() > SUBPROCESS_TIMEOUT {
             // An error means that it has just ended.
             let _ = child.kill();
-            bail!("{name} did not end within {} s", PROGRAM_LIMIT.as_secs());
+            bail!(
+                "{name} did not end within {} s",
+                SUBPROCESS_TIMEOUT.as_secs()
+            );
         }
-        std::thread::sleep(POLL);
+        std::thread::sleep(PROCESS_POLL_INTERVAL);
     }
     let output = child
         .wait_with_output()
         .with_context(|| format!("read the output of {name}"))?;
-    let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
     if !output.status.success() {
         bail!(
             "{name}: {}: {} {}",
             output.status,
-            printed.trim(),
+            stdout.trim(),
             String::from_utf8_lossy(&output.stderr).trim()
         );
     }
-    Ok(printed)
+    Ok(stdout)
 }
 
 /// Reads the process ids that nvidia-smi prints, one a line.
-fn pids(listed: &str) -> anyhow::Result<Vec<Pid>> {
+fn parse_pids(listed: &str) -> anyhow::Result<Vec<Pid>> {
     let lines = listed
         .lines()
         .map(str::trim)
         .filter(|line| !line.is_empty() && !line.starts_with('['));
-    let one = |line: &str| {
+    let parse_pid = |line: &str| {
         let pid: i32 = line
             .parse()
             .with_context(|| format!("nvidia-smi named the process `{line}`"))?;
@@ -319,38 +338,41 @@ fn pids(listed: &str) -> anyhow::Result<Vec<Pid>> {
         );
         Ok(Pid::from_raw(pid))
     };
-    lines.map(one).collect()
+    lines.map(parse_pid).collect()
 }
 
 /// Ends processes with SIGTERM, and after a wait with SIGKILL. Returns how many there were.
-fn end(pids: &[Pid]) -> anyhow::Result<usize> {
-    let lives = |pid: &Pid| kill(*pid, None) != Err(Errno::ESRCH);
-    for (signal, limit) in [(Signal::SIGTERM, END_LIMIT), (Signal::SIGKILL, END_LIMIT)] {
-        for pid in pids.iter().filter(|pid| lives(pid)) {
+fn terminate_processes(pids: &[Pid]) -> anyhow::Result<usize> {
+    let is_alive = |pid: &Pid| kill(*pid, None) != Err(Errno::ESRCH);
+    for (signal, timeout) in [
+        (Signal::SIGTERM, PROCESS_EXIT_TIMEOUT),
+        (Signal::SIGKILL, PROCESS_EXIT_TIMEOUT),
+    ] {
+        for pid in pids.iter().filter(|pid| is_alive(pid)) {
             match kill(*pid, signal) {
                 Ok(()) | Err(Errno::ESRCH) => {}
                 Err(error) => bail!("end the process {pid}: {error}"),
             }
         }
-        let begun = Instant::now();
-        while pids.iter().any(lives) && begun.elapsed() < limit {
-            std::thread::sleep(POLL);
+        let started = Instant::now();
+        while pids.iter().any(is_alive) && started.elapsed() < timeout {
+            std::thread::sleep(PROCESS_POLL_INTERVAL);
         }
     }
-    let left: Vec<String> = pids
+    let survivors: Vec<String> = pids
         .iter()
-        .filter(|pid| lives(pid))
+        .filter(|pid| is_alive(pid))
         .map(Pid::to_string)
         .collect();
     ensure!(
-        left.is_empty(),
+        survivors.is_empty(),
         "the processes {} do not end",
-        left.join(", ")
+        survivors.join(", ")
     );
     Ok(pids.len())
 }
 
-/// Joins a program's output into one line, for the answer.
+/// Joins a program's output into one line, for the response.
 fn on_one_line(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
@@ -364,16 +386,22 @@ mod tests {
     #[test]
     fn valid_requests_are_parsed() {
         assert_eq!(
-            parse(&format!("reset {GPU}")).unwrap(),
-            Request::Reset(Gpu(GPU.into()))
+            parse_request(&format!("reset {GPU}")).unwrap(),
+            RepairHelperRequest::Reset(Gpu(GPU.into()))
         );
         assert_eq!(
-            parse(&format!("release {GPU}")).unwrap(),
-            Request::Release(Gpu(GPU.into()))
+            parse_request(&format!("release {GPU}")).unwrap(),
+            RepairHelperRequest::Release(Gpu(GPU.into()))
         );
-        assert_eq!(parse("reboot").unwrap(), Request::Reboot);
-        assert_eq!(parse("may-reboot").unwrap(), Request::MayReboot);
-        assert_eq!(parse("idle").unwrap(), Request::Idle);
+        assert_eq!(
+            parse_request("reboot").unwrap(),
+            RepairHelperRequest::Reboot
+        );
+        assert_eq!(
+            parse_request("may-reboot").unwrap(),
+            RepairHelperRequest::MayReboot
+        );
+        assert_eq!(parse_request("idle").unwrap(), RepairHelperRequest::Idle);
     }
 
     #[test]
@@ -394,34 +422,38 @@ mod tests {
             "poweroff",
             &long,
         ] {
-            assert!(parse(line).is_err(), "{line}");
+            assert!(parse_request(line).is_err(), "{line}");
         }
-        assert!(parse(&format!("reset {GPU} {GPU}")).is_err());
+        assert!(parse_request(&format!("reset {GPU} {GPU}")).is_err());
     }
 
     #[test]
     fn a_server_with_a_running_controller_is_not_restarted() {
         for state in ["inactive", "failed"] {
-            may_end(state).unwrap();
+            ensure_controller_inactive(state).unwrap();
         }
         for state in ["active", "activating", "deactivating", "reloading", ""] {
-            let why = may_end(state).unwrap_err().to_string();
+            let why = ensure_controller_inactive(state).unwrap_err().to_string();
             assert!(why.starts_with("a controller runs on this server"), "{why}");
         }
         // A systemctl with unexpected output, and one that fails.
         for systemctl in ["/bin/echo", "/bin/false"] {
-            admit(Request::Reboot, Path::new(systemctl)).unwrap_err();
-            admit(Request::MayReboot, Path::new(systemctl)).unwrap_err();
-            admit(Request::Reset(Gpu(GPU.into())), Path::new(systemctl)).unwrap();
+            check_reboot_allowed(RepairHelperRequest::Reboot, Path::new(systemctl)).unwrap_err();
+            check_reboot_allowed(RepairHelperRequest::MayReboot, Path::new(systemctl)).unwrap_err();
+            check_reboot_allowed(
+                RepairHelperRequest::Reset(Gpu(GPU.into())),
+                Path::new(systemctl),
+            )
+            .unwrap();
         }
     }
 
     #[test]
     fn requests_run_one_at_a_time() {
         let dir = tempfile::tempdir().unwrap();
-        let first = alone(dir.path()).unwrap();
+        let first = lock_exclusively(dir.path()).unwrap();
         let folder = dir.path().to_owned();
-        let second = std::thread::spawn(move || alone(&folder).map(drop));
+        let second = std::thread::spawn(move || lock_exclusively(&folder).map(drop));
         let other = File::open(dir.path()).unwrap();
         assert!(
             Flock::lock(other, FlockArg::LockExclusiveNonblock).is_err(),
@@ -430,7 +462,7 @@ mod tests {
         drop(first);
         second.join().unwrap().unwrap();
         assert!(
-            alone(Path::new("/nowhere"))
+            lock_exclusively(Path::new("/nowhere"))
                 .unwrap_err()
                 .to_string()
                 .contains("/nowhere")
@@ -440,12 +472,12 @@ mod tests {
     #[test]
     fn the_system_and_groups_of_processes_are_never_ended() {
         assert_eq!(
-            pids("4711\n 4712 \n\n").unwrap(),
+            parse_pids("4711\n 4712 \n\n").unwrap(),
             [Pid::from_raw(4711), Pid::from_raw(4712)]
         );
-        assert_eq!(pids("[Not Supported]\n").unwrap(), []);
+        assert_eq!(parse_pids("[Not Supported]\n").unwrap(), []);
         for listed in ["1", "0", "-1", "pid", &std::process::id().to_string()] {
-            assert!(pids(listed).is_err(), "{listed}");
+            assert!(parse_pids(listed).is_err(), "{listed}");
         }
     }
 }

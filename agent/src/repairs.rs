@@ -14,46 +14,48 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use izar_common::clock::wall_ms;
-use izar_common::health::gpu::{Action, Mode, RepairOrder, RepairOutcome, RepairReport, State};
+use izar_common::health::gpu::{
+    GpuHealthMode, GpuRepairOrder, GpuRepairReport, GpuState, RepairAction, RepairOutcome,
+};
 use izar_common::id::GpuId;
-use izar_common::wire::agent::{Assignment, Device};
-use izar_kernels::probe::Answer;
+use izar_common::wire::agent::{AgentAssignment, ComputeDevice};
+use izar_kernels::probe::DeviceProbeResult;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::gpu::judge::GpuOutcome;
-use crate::gpu::{Gpus, HELPER};
+use crate::gpu::health_tracker::GpuRepairResult;
+use crate::gpu::{GpuMonitor, REPAIR_HELPER_SOCKET};
 use crate::probe;
-use crate::worker::Workers;
-use journal::{Entry, Journal};
+use crate::worker::WorkerSupervisor;
+use journal::{RepairJournal, RepairJournalEntry};
 
 mod helper;
 mod journal;
 
 /// How long the repair helper may take for all requests together. Its programs end at most 90 s
 /// later, and the leader's time limits include that.
-const HELPER_LIMIT: Duration = Duration::from_secs(180);
+const REPAIR_HELPER_TOTAL_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// How long the workers may take to end. Each is killed after two seconds.
-const PAUSE_LIMIT: Duration = Duration::from_secs(30);
+const WORKER_PAUSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long the server may take to shut down for a restart.
-const SHUTDOWN_LIMIT: Duration = Duration::from_secs(300);
+const SERVER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Carries out the orders.
-pub struct Repairs {
-    gpus: Gpus,
-    workers: Workers,
+/// Carries out the leader's repair orders.
+pub struct GpuRepairExecutor {
+    gpu_monitor: GpuMonitor,
+    workers: WorkerSupervisor,
     /// The program that tests GPUs with known answers.
-    prober: PathBuf,
-    helper: PathBuf,
-    journal: Journal,
+    probe_program: PathBuf,
+    helper_socket: PathBuf,
+    journal: RepairJournal,
 }
 
 /// What to do about an order.
 #[derive(Debug, PartialEq, Eq)]
-enum Next {
-    CarryOut,
+enum RepairDecision {
+    Execute,
     /// The server has restarted since the repair began. Check its GPUs.
     CheckAfterRestart,
     /// The process that began the repair has ended, and the repair helper may still be working.
@@ -62,42 +64,50 @@ enum Next {
 }
 
 /// Decides what to do about an order, given the order that was last begun. Pure.
-fn next(order: &RepairOrder, last: Option<&Entry>, mode: Mode, boot: &str, now_ms: u64) -> Next {
-    let report = |outcome, reason: &str| Next::Report(outcome, reason.to_owned());
+fn decide(
+    order: &GpuRepairOrder,
+    last: Option<&RepairJournalEntry>,
+    mode: GpuHealthMode,
+    boot_id: &str,
+    now_ms: u64,
+) -> RepairDecision {
+    let report = |outcome, reason: &str| RepairDecision::Report(outcome, reason.to_owned());
     match last {
         Some(last) if last.id == order.id => match &last.ended {
             Some((outcome, reason)) => report(*outcome, reason),
-            None if last.boot != boot => Next::CheckAfterRestart,
-            None => Next::WaitForHelper,
+            None if last.boot != boot_id => RepairDecision::CheckAfterRestart,
+            None => RepairDecision::WaitForHelper,
         },
         Some(last) if last.id > order.id => {
             report(RepairOutcome::Unknown, "a later order has already begun")
         }
-        _ if mode != Mode::Act => report(RepairOutcome::Failed, "the agent may not act (gpu.mode)"),
+        _ if mode != GpuHealthMode::Act => {
+            report(RepairOutcome::Failed, "the agent may not act (gpu.mode)")
+        }
         _ if now_ms >= order.begin_by_ms => {
             report(RepairOutcome::Failed, "it could not begin in time")
         }
-        _ => Next::CarryOut,
+        _ => RepairDecision::Execute,
     }
 }
 
-impl Repairs {
-    /// `prober` is the program that `probe` starts. `helper` is the repair helper's socket, if it
-    /// is not the default. The id of the last order is stored in `data_dir`.
+impl GpuRepairExecutor {
+    /// `probe_program` is the program that `probe` starts. `helper_socket` is the repair helper's socket, if it is not
+    /// the default. The id of the last order is stored in `data_dir`.
     pub fn new(
-        gpus: Gpus,
-        workers: Workers,
-        prober: PathBuf,
-        helper: Option<PathBuf>,
+        gpu_monitor: GpuMonitor,
+        workers: WorkerSupervisor,
+        probe_program: PathBuf,
+        helper_socket: Option<PathBuf>,
         data_dir: &Path,
     ) -> Self {
-        let helper = helper.unwrap_or_else(|| HELPER.into());
+        let helper_socket = helper_socket.unwrap_or_else(|| REPAIR_HELPER_SOCKET.into());
         Self {
-            gpus,
+            gpu_monitor,
             workers,
-            prober,
-            helper,
-            journal: Journal::at(data_dir),
+            probe_program,
+            helper_socket,
+            journal: RepairJournal::new(data_dir),
         }
     }
 
@@ -106,16 +116,16 @@ impl Repairs {
     pub async fn run(self) {
         let mut assignments = self.workers.assignments();
         loop {
-            let order = current(&assignments);
+            let order = current_order(&assignments);
             match &order {
                 Some(order) => {
-                    let report = self.obey(order, &mut assignments).await;
+                    let report = self.handle_order(order, &mut assignments).await;
                     if let Some(report) = &report {
                         log::info!(order = report.id, outcome:% = report.outcome, reason = report.reason; "GPU repair ended");
                     }
-                    self.gpus.set_last_repair(report);
+                    self.gpu_monitor.set_last_repair(report);
                 }
-                None => self.gpus.set_last_repair(None),
+                None => self.gpu_monitor.set_last_repair(None),
             }
             if assignments
                 .wait_for(|assignment| order_of(assignment) != order.as_ref())
@@ -129,41 +139,49 @@ impl Repairs {
 
     /// Carries out an order, or returns its earlier result. Returns `None` if the order was
     /// withdrawn.
-    async fn obey(
+    async fn handle_order(
         &self,
-        order: &RepairOrder,
-        assignments: &mut watch::Receiver<Option<Assignment>>,
-    ) -> Option<RepairReport> {
-        let health = self.gpus.health();
-        let last = match self.journal.last() {
+        order: &GpuRepairOrder,
+        assignments: &mut watch::Receiver<Option<AgentAssignment>>,
+    ) -> Option<GpuRepairReport> {
+        let health = self.gpu_monitor.health();
+        let last = match self.journal.last_entry() {
             Ok(last) => last,
             // If it is unknown which order was begun last, none may begin.
-            Err(error) => return Some(report(order, RepairOutcome::Failed, format!("{error:#}"))),
+            Err(error) => {
+                return Some(order_report(
+                    order,
+                    RepairOutcome::Failed,
+                    format!("{error:#}"),
+                ));
+            }
         };
-        match next(order, last.as_ref(), health.mode, &health.boot, wall_ms()) {
-            Next::Report(outcome, reason) => Some(report(order, outcome, reason)),
-            Next::CheckAfterRestart => Some(self.close(order, self.after_restart(order).await)),
-            Next::WaitForHelper => Some(self.wait_for_helper(order).await),
-            Next::CarryOut => {
+        match decide(order, last.as_ref(), health.mode, &health.boot, wall_ms()) {
+            RepairDecision::Report(outcome, reason) => Some(order_report(order, outcome, reason)),
+            RepairDecision::CheckAfterRestart => {
+                Some(self.finish_repair(order, self.verify_after_reboot(order).await))
+            }
+            RepairDecision::WaitForHelper => Some(self.wait_for_helper(order).await),
+            RepairDecision::Execute => {
                 // Check this first, so that workers are not moved away for nothing.
-                if let Err(why) = self.may_act(order.action).await {
-                    self.gpus.begin_repair(order);
-                    return Some(report(
+                if let Err(why) = self.check_helper_allows(order.action).await {
+                    self.gpu_monitor.begin_repair(order);
+                    return Some(order_report(
                         order,
                         RepairOutcome::Failed,
-                        self.not_repaired(order, why),
+                        self.fail_all_gpus(order, why),
                     ));
                 }
                 let withdrawn =
                     assignments.wait_for(|assignment| order_of(assignment) != Some(order));
-                let within = Duration::from_millis(order.begin_by_ms.saturating_sub(wall_ms()));
+                let time_left = Duration::from_millis(order.begin_by_ms.saturating_sub(wall_ms()));
                 tokio::select! {
-                    emptied = timeout(within, self.empty()) => if emptied.is_err() {
-                        return Some(report(order, RepairOutcome::Failed, "its workers could not be moved elsewhere in time".into()));
+                    emptied = timeout(time_left, self.until_no_worker_ready()) => if emptied.is_err() {
+                        return Some(order_report(order, RepairOutcome::Failed, "its workers could not be moved elsewhere in time".into()));
                     },
                     _ = withdrawn => return None,
                 }
-                Some(self.carry_out(order).await)
+                Some(self.pause_workers_and_repair(order).await)
             }
         }
     }
@@ -171,248 +189,274 @@ impl Repairs {
     /// Waits until the repair helper has finished, then reports the outcome as unknown. Until then
     /// no worker may open a GPU, and the order stays open, so that no other repair exceeds the
     /// budget.
-    async fn wait_for_helper(&self, order: &RepairOrder) -> RepairReport {
+    async fn wait_for_helper(&self, order: &GpuRepairOrder) -> GpuRepairReport {
         let why = "the agent was restarted during the repair".to_owned();
-        if helper::is_there(&self.helper).is_ok() {
+        if helper::check_socket(&self.helper_socket).is_ok() {
             // If a worker does not end in time, it at least opens no GPU again.
-            let _ = self.workers.pause(PAUSE_LIMIT).await;
-            if let Err(reason) = helper::ask(&self.helper, "idle").await {
+            let _ = self.workers.pause(WORKER_PAUSE_TIMEOUT).await;
+            if let Err(reason) = helper::send_request(&self.helper_socket, "idle").await {
                 log::warn!(order = order.id, reason; "it is unknown whether the repair still runs");
             }
             self.workers.resume();
         }
-        report(order, RepairOutcome::Unknown, why)
+        order_report(order, RepairOutcome::Unknown, why)
     }
 
     /// Fails if the repair helper is not available or would refuse.
-    async fn may_act(&self, action: Action) -> Result<(), String> {
-        helper::is_there(&self.helper)?;
+    async fn check_helper_allows(&self, action: RepairAction) -> Result<(), String> {
+        helper::check_socket(&self.helper_socket)?;
         match action {
-            Action::Reset => Ok(()),
-            Action::Restart => helper::ask(&self.helper, "may-reboot").await,
+            RepairAction::Reset => Ok(()),
+            RepairAction::Restart => helper::send_request(&self.helper_socket, "may-reboot").await,
         }
     }
 
     /// Waits until no worker is ready for jobs.
-    async fn empty(&self) {
+    async fn until_no_worker_ready(&self) {
         let mut changes = self.workers.changes();
-        while self.workers.any_ready() {
+        while self.workers.has_ready_worker() {
             if changes.changed().await.is_err() {
                 std::future::pending::<()>().await;
             }
         }
     }
 
-    async fn carry_out(&self, order: &RepairOrder) -> RepairReport {
-        let lifted = |gpu: &&GpuId| {
-            self.state(gpu)
-                .is_some_and(|state| state != State::Cordoned)
+    async fn pause_workers_and_repair(&self, order: &GpuRepairOrder) -> GpuRepairReport {
+        let is_uncordoned = |gpu: &&GpuId| {
+            self.gpu_state(gpu)
+                .is_some_and(|state| state != GpuState::Cordoned)
         };
-        if let Some(gpu) = order.gpus.iter().find(lifted) {
-            return report(
+        if let Some(gpu) = order.gpus.iter().find(is_uncordoned) {
+            return order_report(
                 order,
                 RepairOutcome::Failed,
                 format!("GPU {gpu} is no longer cordoned"),
             );
         }
-        let ended = match (self.workers.pause(PAUSE_LIMIT).await, order.action) {
-            (Err(left), Action::Reset) => {
-                let left: Vec<&str> = left.iter().map(|worker| worker.as_str()).collect();
-                let left = left.join(", ");
+        let repair_report = match (self.workers.pause(WORKER_PAUSE_TIMEOUT).await, order.action) {
+            (Err(stuck_workers), RepairAction::Reset) => {
+                let stuck_workers: Vec<&str> =
+                    stuck_workers.iter().map(|worker| worker.as_str()).collect();
+                let stuck_workers = stuck_workers.join(", ");
                 let why = format!(
-                    "{left} cannot be ended (its process may hang in the driver): restart the server"
+                    "{stuck_workers} cannot be ended (its process may hang in the driver): restart the server"
                 );
-                report(order, RepairOutcome::Failed, why)
+                order_report(order, RepairOutcome::Failed, why)
             }
             // A restart also ends workers that hang.
-            _ => self.act(order).await,
+            _ => self.repair(order).await,
         };
         self.workers.resume();
-        ended
+        repair_report
     }
 
     /// Records the beginning of a repair, carries it out, and records its result.
-    async fn act(&self, order: &RepairOrder) -> RepairReport {
+    async fn repair(&self, order: &GpuRepairOrder) -> GpuRepairReport {
         if wall_ms() >= order.begin_by_ms {
-            return report(
+            return order_report(
                 order,
                 RepairOutcome::Failed,
                 "its workers did not end in time".into(),
             );
         }
-        if let Err(error) = self.journal.begin(order.id, &self.gpus.health().boot) {
-            return report(order, RepairOutcome::Failed, format!("{error:#}"));
-        }
-        log::warn!(order = order.id, action:% = order.action, gpus = order.gpus.len(); "GPU repair started");
-        self.gpus.begin_repair(order);
-        let result = match order.action {
-            Action::Reset => self.reset(order).await,
-            Action::Restart => self.restart(order).await,
-        };
-        self.close(order, result)
-    }
-
-    fn close(
-        &self,
-        order: &RepairOrder,
-        (outcome, reason): (RepairOutcome, String),
-    ) -> RepairReport {
         if let Err(error) = self
             .journal
-            .end(order.id, &self.gpus.health().boot, outcome, &reason)
+            .record_start(order.id, &self.gpu_monitor.health().boot)
+        {
+            return order_report(order, RepairOutcome::Failed, format!("{error:#}"));
+        }
+        log::warn!(order = order.id, action:% = order.action, gpus = order.gpus.len(); "GPU repair started");
+        self.gpu_monitor.begin_repair(order);
+        let result = match order.action {
+            RepairAction::Reset => self.reset_gpus(order).await,
+            RepairAction::Restart => self.reboot_server(order).await,
+        };
+        self.finish_repair(order, result)
+    }
+
+    fn finish_repair(
+        &self,
+        order: &GpuRepairOrder,
+        (outcome, reason): (RepairOutcome, String),
+    ) -> GpuRepairReport {
+        if let Err(error) =
+            self.journal
+                .record_end(order.id, &self.gpu_monitor.health().boot, outcome, &reason)
         {
             log::error!(order = order.id, reason = format!("{error:#}"); "cannot save the result of a GPU repair");
         }
-        report(order, outcome, reason)
+        order_report(order, outcome, reason)
     }
 
-    /// Resets GPUs, and checks each one when the threads read them again.
-    async fn reset(&self, order: &RepairOrder) -> (RepairOutcome, String) {
-        let resets = self.ask_for_reset(&order.gpus).await;
-        let reopened = self.gpus.reopen().await;
-        let checked = order.gpus.iter().zip(resets).map(|(gpu, reset)| {
+    /// Resets GPUs, and checks each one when the monitoring threads read them again.
+    async fn reset_gpus(&self, order: &GpuRepairOrder) -> (RepairOutcome, String) {
+        let resets = self.request_resets(&order.gpus).await;
+        let reopened = self.gpu_monitor.reopen_nvml().await;
+        let results = order.gpus.iter().zip(resets).map(|(gpu, reset)| {
             let reopened = reopened.clone();
             async move {
                 let outcome = match reset.and(reopened) {
-                    Ok(()) => self.check(gpu).await,
-                    Err(why) => GpuOutcome::Failed(why),
+                    Ok(()) => self.verify_gpu(gpu).await,
+                    Err(why) => GpuRepairResult::Failed(why),
                 };
-                self.gpus.end_repair(gpu, outcome.clone());
+                self.gpu_monitor.end_repair(gpu, outcome.clone());
                 outcome
             }
         });
-        sum_up(order, join_all(checked).await)
+        combine_results(order, join_all(results).await)
     }
 
     /// Asks the repair helper to free and reset each GPU. Returns the result for each.
-    async fn ask_for_reset(&self, gpus: &[GpuId]) -> Vec<Result<(), String>> {
-        let too_slow = || Err(format!("it took longer than {} s", HELPER_LIMIT.as_secs()));
+    async fn request_resets(&self, gpus: &[GpuId]) -> Vec<Result<(), String>> {
+        let too_slow = || {
+            Err(format!(
+                "it took longer than {} s",
+                REPAIR_HELPER_TOTAL_TIMEOUT.as_secs()
+            ))
+        };
         let mut results = vec![too_slow(); gpus.len()];
         let requests = async {
-            if let Err(why) = self.gpus.release().await {
+            if let Err(why) = self.gpu_monitor.release_nvml().await {
                 results.fill(Err(why));
                 return;
             }
             // First free every GPU, then reset those that are free.
             for (gpu, result) in gpus.iter().zip(&mut results) {
-                *result = self.ask_helper("release", gpu).await;
+                *result = self.call_helper("release", gpu).await;
             }
             for (gpu, result) in gpus.iter().zip(&mut results) {
                 if result.is_ok() {
-                    *result = self.ask_helper("reset", gpu).await;
+                    *result = self.call_helper("reset", gpu).await;
                 }
             }
         };
-        if timeout(HELPER_LIMIT, requests).await.is_err() {
+        if timeout(REPAIR_HELPER_TOTAL_TIMEOUT, requests)
+            .await
+            .is_err()
+        {
             // After a timeout it is unknown which GPUs were reset.
             return vec![too_slow(); gpus.len()];
         }
         results
     }
 
-    async fn ask_helper(&self, verb: &str, gpu: &GpuId) -> Result<(), String> {
-        helper::ask(&self.helper, &format!("{verb} {}", helper::uuid(gpu))).await
+    async fn call_helper(&self, verb: &str, gpu: &GpuId) -> Result<(), String> {
+        helper::send_request(
+            &self.helper_socket,
+            &format!("{verb} {}", helper::driver_uuid(gpu)),
+        )
+        .await
     }
 
-    /// Checks whether a GPU is healthy: first its readings, then its results.
-    async fn check(&self, gpu: &GpuId) -> GpuOutcome {
-        if let Err(why) = self.gpus.wait_until_clean(gpu).await {
-            return GpuOutcome::Failed(why);
+    /// Checks whether a GPU is healthy: first its readings, then a known-answer test.
+    async fn verify_gpu(&self, gpu: &GpuId) -> GpuRepairResult {
+        if let Err(why) = self.gpu_monitor.wait_until_clean(gpu).await {
+            return GpuRepairResult::Failed(why);
         }
-        let health = self.gpus.health();
+        let health = self.gpu_monitor.health();
         let Some(cuda) = health
             .gpus
             .iter()
-            .find(|view| view.id == *gpu)
-            .and_then(|view| view.cuda)
+            .find(|status| status.id == *gpu)
+            .and_then(|status| status.cuda)
         else {
-            return GpuOutcome::Repaired;
+            return GpuRepairResult::Repaired;
         };
-        match probe::ask(&self.prober, Device::Cuda(cuda)).await {
-            Answer::Right => GpuOutcome::Repaired,
-            Answer::Skipped(reason) => {
+        match probe::probe_device(&self.probe_program, ComputeDevice::Cuda(cuda)).await {
+            DeviceProbeResult::Passed => GpuRepairResult::Repaired,
+            DeviceProbeResult::Skipped(reason) => {
                 log::info!(gpu:%, reason; "a GPU cannot be tested with known answers");
-                GpuOutcome::Repaired
+                GpuRepairResult::Repaired
             }
-            Answer::Wrong(why) => GpuOutcome::Wrong(why),
-            Answer::Silent(why) => GpuOutcome::Failed(why),
+            DeviceProbeResult::WrongResult(why) => GpuRepairResult::WrongResult(why),
+            DeviceProbeResult::Unresponsive(why) => GpuRepairResult::Failed(why),
         }
     }
 
     /// Requests a restart of the server, which ends this process.
-    async fn restart(&self, order: &RepairOrder) -> (RepairOutcome, String) {
-        let why = match timeout(HELPER_LIMIT, helper::ask(&self.helper, "reboot")).await {
+    async fn reboot_server(&self, order: &GpuRepairOrder) -> (RepairOutcome, String) {
+        let why = match timeout(
+            REPAIR_HELPER_TOTAL_TIMEOUT,
+            helper::send_request(&self.helper_socket, "reboot"),
+        )
+        .await
+        {
             Ok(Ok(())) => {
-                tokio::time::sleep(SHUTDOWN_LIMIT).await;
+                tokio::time::sleep(SERVER_SHUTDOWN_TIMEOUT).await;
                 format!(
                     "the server has not restarted within {} s",
-                    SHUTDOWN_LIMIT.as_secs()
+                    SERVER_SHUTDOWN_TIMEOUT.as_secs()
                 )
             }
             Ok(Err(why)) => why,
-            Err(_) => format!("it took longer than {} s", HELPER_LIMIT.as_secs()),
+            Err(_) => format!(
+                "it took longer than {} s",
+                REPAIR_HELPER_TOTAL_TIMEOUT.as_secs()
+            ),
         };
-        (RepairOutcome::Failed, self.not_repaired(order, why))
+        (RepairOutcome::Failed, self.fail_all_gpus(order, why))
     }
 
-    fn not_repaired(&self, order: &RepairOrder, why: String) -> String {
-        order
-            .gpus
-            .iter()
-            .for_each(|gpu| self.gpus.end_repair(gpu, GpuOutcome::Failed(why.clone())));
+    fn fail_all_gpus(&self, order: &GpuRepairOrder, why: String) -> String {
+        order.gpus.iter().for_each(|gpu| {
+            self.gpu_monitor
+                .end_repair(gpu, GpuRepairResult::Failed(why.clone()))
+        });
         why
     }
 
     /// Checks the GPUs after a restart of the server.
-    async fn after_restart(&self, order: &RepairOrder) -> (RepairOutcome, String) {
-        if let Err(why) = self.gpus.wait_until_read().await {
+    async fn verify_after_reboot(&self, order: &GpuRepairOrder) -> (RepairOutcome, String) {
+        if let Err(why) = self.gpu_monitor.wait_until_read().await {
             return (RepairOutcome::Failed, why);
         }
         let check = |gpu| async move {
-            match self.state(gpu) {
-                None => GpuOutcome::Failed("it is missing after the restart".into()),
-                Some(state) if state.share() == 0 => {
-                    GpuOutcome::Failed(format!("it is {state} after the restart"))
+            match self.gpu_state(gpu) {
+                None => GpuRepairResult::Failed("it is missing after the restart".into()),
+                Some(state) if state.work_share_percent() == 0 => {
+                    GpuRepairResult::Failed(format!("it is {state} after the restart"))
                 }
-                Some(_) => self.check(gpu).await,
+                Some(_) => self.verify_gpu(gpu).await,
             }
         };
-        let checked = join_all(order.gpus.iter().map(check)).await;
-        for (gpu, how) in order.gpus.iter().zip(&checked) {
-            match how {
-                GpuOutcome::Wrong(_) => self.gpus.end_repair(gpu, how.clone()),
+        let results = join_all(order.gpus.iter().map(check)).await;
+        for (gpu, result) in order.gpus.iter().zip(&results) {
+            match result {
+                GpuRepairResult::WrongResult(_) => self.gpu_monitor.end_repair(gpu, result.clone()),
                 // Its good readings have already brought it back, but it has failed its test.
-                GpuOutcome::Failed(why)
-                    if self.state(gpu).is_some_and(|state| state.share() > 0) =>
+                GpuRepairResult::Failed(why)
+                    if self
+                        .gpu_state(gpu)
+                        .is_some_and(|state| state.work_share_percent() > 0) =>
                 {
-                    self.gpus.test_failed(gpu, why)
+                    self.gpu_monitor.record_probe_failure(gpu, why)
                 }
-                GpuOutcome::Failed(_) | GpuOutcome::Repaired => {}
+                GpuRepairResult::Failed(_) | GpuRepairResult::Repaired => {}
             }
         }
-        sum_up(order, checked)
+        combine_results(order, results)
     }
 
-    fn state(&self, gpu: &GpuId) -> Option<State> {
-        self.gpus
+    fn gpu_state(&self, gpu: &GpuId) -> Option<GpuState> {
+        self.gpu_monitor
             .health()
             .gpus
             .iter()
-            .find(|view| view.id == *gpu)
-            .map(|view| view.state)
+            .find(|status| status.id == *gpu)
+            .map(|status| status.state)
     }
 }
 
-fn order_of(assignment: &Option<Assignment>) -> Option<&RepairOrder> {
+fn order_of(assignment: &Option<AgentAssignment>) -> Option<&GpuRepairOrder> {
     assignment.as_ref()?.order.as_ref()
 }
 
-fn current(assignments: &watch::Receiver<Option<Assignment>>) -> Option<RepairOrder> {
+fn current_order(assignments: &watch::Receiver<Option<AgentAssignment>>) -> Option<GpuRepairOrder> {
     order_of(&assignments.borrow()).cloned()
 }
 
-fn report(order: &RepairOrder, outcome: RepairOutcome, reason: String) -> RepairReport {
-    RepairReport {
+fn order_report(order: &GpuRepairOrder, outcome: RepairOutcome, reason: String) -> GpuRepairReport {
+    GpuRepairReport {
         id: order.id,
         outcome,
         reason,
@@ -420,12 +464,15 @@ fn report(order: &RepairOrder, outcome: RepairOutcome, reason: String) -> Repair
 }
 
 /// Returns the worst outcome among an order's GPUs, with the reasons. Pure.
-fn sum_up(order: &RepairOrder, checked: Vec<GpuOutcome>) -> (RepairOutcome, String) {
+fn combine_results(
+    order: &GpuRepairOrder,
+    results: Vec<GpuRepairResult>,
+) -> (RepairOutcome, String) {
     let (mut outcome, mut reasons) = (RepairOutcome::Done, Vec::new());
-    for (gpu, how) in order.gpus.iter().zip(checked) {
-        let why = match how {
-            GpuOutcome::Repaired => continue,
-            GpuOutcome::Failed(why) => {
+    for (gpu, result) in order.gpus.iter().zip(results) {
+        let why = match result {
+            GpuRepairResult::Repaired => continue,
+            GpuRepairResult::Failed(why) => {
                 outcome = if outcome == RepairOutcome::Wrong {
                     outcome
                 } else {
@@ -433,7 +480,7 @@ fn sum_up(order: &RepairOrder, checked: Vec<GpuOutcome>) -> (RepairOutcome, Stri
                 };
                 why
             }
-            GpuOutcome::Wrong(why) => {
+            GpuRepairResult::WrongResult(why) => {
                 outcome = RepairOutcome::Wrong;
                 why
             }
@@ -447,11 +494,11 @@ fn sum_up(order: &RepairOrder, checked: Vec<GpuOutcome>) -> (RepairOutcome, Stri
 mod tests {
     use super::*;
 
-    fn order(id: u64) -> RepairOrder {
+    fn order(id: u64) -> GpuRepairOrder {
         let gpus = vec!["gpu-1".parse().unwrap(), "gpu-2".parse().unwrap()];
-        RepairOrder {
+        GpuRepairOrder {
             id,
-            action: Action::Reset,
+            action: RepairAction::Reset,
             gpus,
             begin_by_ms: 1_000,
         }
@@ -459,26 +506,30 @@ mod tests {
 
     /// Returns the decision about order 7, given the last order: its id, the server's boot at the
     /// time, and its outcome if it ended.
-    fn check(last: Option<(u64, &str, Option<RepairOutcome>)>, mode: Mode, now_ms: u64) -> String {
+    fn check(
+        last: Option<(u64, &str, Option<RepairOutcome>)>,
+        mode: GpuHealthMode,
+        now_ms: u64,
+    ) -> String {
         let last = last.map(|(id, boot, outcome)| {
             let ended = outcome.map(|outcome| (outcome, "so it was".to_owned()));
-            Entry {
+            RepairJournalEntry {
                 id,
                 boot: boot.into(),
                 ended,
             }
         });
-        match next(&order(7), last.as_ref(), mode, "b2", now_ms) {
-            Next::CarryOut => "carry out".into(),
-            Next::CheckAfterRestart => "look".into(),
-            Next::WaitForHelper => "wait".into(),
-            Next::Report(outcome, reason) => format!("{outcome}: {reason}"),
+        match decide(&order(7), last.as_ref(), mode, "b2", now_ms) {
+            RepairDecision::Execute => "carry out".into(),
+            RepairDecision::CheckAfterRestart => "look".into(),
+            RepairDecision::WaitForHelper => "wait".into(),
+            RepairDecision::Report(outcome, reason) => format!("{outcome}: {reason}"),
         }
     }
 
     #[test]
     fn a_repair_never_begins_twice() {
-        let act = |last| check(last, Mode::Act, 0);
+        let act = |last| check(last, GpuHealthMode::Act, 0);
         assert_eq!(act(None), "carry out");
         assert_eq!(act(Some((6, "b2", None))), "carry out");
         assert_eq!(
@@ -503,21 +554,21 @@ mod tests {
 
     #[test]
     fn no_repair_begins_without_permission_or_too_late() {
-        for mode in [Mode::Observe, Mode::Advise] {
+        for mode in [GpuHealthMode::Observe, GpuHealthMode::Advise] {
             assert_eq!(
                 check(None, mode, 0),
                 "failed: the agent may not act (gpu.mode)"
             );
         }
         assert_eq!(
-            check(None, Mode::Act, 1_000),
+            check(None, GpuHealthMode::Act, 1_000),
             "failed: it could not begin in time"
         );
         // The result of an earlier repair is reported at any time.
         assert_eq!(
             check(
                 Some((7, "b2", Some(RepairOutcome::Failed))),
-                Mode::Advise,
+                GpuHealthMode::Advise,
                 9_000
             ),
             "failed: so it was"
@@ -526,19 +577,22 @@ mod tests {
 
     #[test]
     fn an_order_has_the_worst_outcome_of_its_gpus() {
-        let no = || GpuOutcome::Failed("in use".into());
-        let wrong = || GpuOutcome::Wrong("5 for 4".into());
+        let no = || GpuRepairResult::Failed("in use".into());
+        let wrong = || GpuRepairResult::WrongResult("5 for 4".into());
         assert_eq!(
-            sum_up(&order(1), vec![GpuOutcome::Repaired, GpuOutcome::Repaired]),
+            combine_results(
+                &order(1),
+                vec![GpuRepairResult::Repaired, GpuRepairResult::Repaired]
+            ),
             (RepairOutcome::Done, String::new())
         );
         assert_eq!(
-            sum_up(&order(1), vec![GpuOutcome::Repaired, no()]),
+            combine_results(&order(1), vec![GpuRepairResult::Repaired, no()]),
             (RepairOutcome::Failed, "gpu-2: in use".into())
         );
         let both = "gpu-1: 5 for 4; gpu-2: in use";
         assert_eq!(
-            sum_up(&order(1), vec![wrong(), no()]),
+            combine_results(&order(1), vec![wrong(), no()]),
             (RepairOutcome::Wrong, both.into())
         );
     }

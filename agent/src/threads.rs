@@ -1,26 +1,32 @@
-//! How many threads a worker gets, and whether it gives way to other busy workers. Pure.
+//! Decides how many threads a worker gets, and whether it shares its cores with other busy workers. Pure.
 
 use std::ffi::OsString;
 use std::path::Path;
 
-use izar_common::manifest::Kind;
-use izar_common::wire::agent::{Device, EngineOptions, Threads, WorkerSpec};
-use izar_kernels::cpu::cores::{FOLDER_VARIABLE, SHARED_VARIABLE, THREADS_VARIABLE};
+use izar_common::manifest::ModelFormat;
+use izar_common::wire::agent::{ComputeDevice, EngineOptions, ThreadAllocation, WorkerSpec};
+use izar_kernels::cpu::cores::{
+    CLAIMS_FOLDER_ENV_VAR, SHARE_CORES_ENV_VAR, WORKER_THREADS_ENV_VAR,
+};
 
 /// What an agent can give to its workers.
 #[derive(Debug, Clone, Copy)]
-pub struct Supply {
+pub struct ThreadBudget {
     /// `engine.threads`, or 0.
-    pub configured: u32,
+    pub configured_threads: u32,
     /// Physical cores.
     pub cores: u32,
-    pub gpus: u32,
+    pub gpu_count: u32,
 }
 
 /// The threads of one of the `assigned` workers: from its deployment, else from the agent's settings, else
 /// from the cores.
-pub fn of(spec: &WorkerSpec, assigned: &[WorkerSpec], supply: Supply) -> Threads {
-    let fixed = |count: u32| Threads {
+pub fn allocate(
+    spec: &WorkerSpec,
+    assigned: &[WorkerSpec],
+    budget: ThreadBudget,
+) -> ThreadAllocation {
+    let fixed = |count: u32| ThreadAllocation {
         count: count.max(1),
         shared: false,
     };
@@ -28,50 +34,53 @@ pub fn of(spec: &WorkerSpec, assigned: &[WorkerSpec], supply: Supply) -> Threads
     if engine.threads > 0 {
         return fixed(engine.threads);
     }
-    if supply.configured > 0 {
-        return fixed(supply.configured);
+    if budget.configured_threads > 0 {
+        return fixed(budget.configured_threads);
     }
-    if engine.device != Device::Cpu {
-        let cards = engine.split.max(1);
-        return fixed(supply.cores * cards / supply.gpus.max(cards));
+    if engine.device != ComputeDevice::Cpu {
+        let gpus = engine.split.max(1);
+        return fixed(budget.cores * gpus / budget.gpu_count.max(gpus));
     }
-    // An external engine cannot give way, so those of a server divide its cores for good.
+    // An external engine cannot share cores dynamically, so those of a server divide its cores statically.
     if engine.external.is_some() {
-        let rivals = assigned
+        let external_workers = assigned
             .iter()
             .filter(|other| is_external_on_cpu(&other.engine));
-        return fixed(supply.cores / rivals.count().max(1) as u32);
+        return fixed(budget.cores / external_workers.count().max(1) as u32);
     }
-    Threads {
-        count: supply.cores,
+    ThreadAllocation {
+        count: budget.cores,
         shared: true,
     }
 }
 
 /// Whether a worker's speed depends on its threads, so that operators should see them.
-pub fn matter(spec: &WorkerSpec) -> bool {
-    let is_echo = matches!(spec.manifest.kind, Kind::Echo { .. });
-    spec.engine.device == Device::Cpu && !spec.engine.is_attached() && !is_echo
+pub fn is_cpu_bound(spec: &WorkerSpec) -> bool {
+    let is_echo = matches!(spec.manifest.kind, ModelFormat::Echo { .. });
+    spec.engine.device == ComputeDevice::Cpu && !spec.engine.is_attached() && !is_echo
 }
 
 /// The environment that lets a worker claim cores on the agent's `folder`.
 pub fn environment(
     spec: &WorkerSpec,
-    threads: Threads,
+    threads: ThreadAllocation,
     folder: &Path,
 ) -> Vec<(&'static str, OsString)> {
-    if spec.engine.device != Device::Cpu || spec.engine.external.is_some() {
+    if spec.engine.device != ComputeDevice::Cpu || spec.engine.external.is_some() {
         return Vec::new();
     }
     vec![
-        (FOLDER_VARIABLE, folder.into()),
-        (THREADS_VARIABLE, threads.count.to_string().into()),
-        (SHARED_VARIABLE, u8::from(threads.shared).to_string().into()),
+        (CLAIMS_FOLDER_ENV_VAR, folder.into()),
+        (WORKER_THREADS_ENV_VAR, threads.count.to_string().into()),
+        (
+            SHARE_CORES_ENV_VAR,
+            u8::from(threads.shared).to_string().into(),
+        ),
     ]
 }
 
 fn is_external_on_cpu(engine: &EngineOptions) -> bool {
-    engine.external.is_some() && engine.device == Device::Cpu && !engine.is_attached()
+    engine.external.is_some() && engine.device == ComputeDevice::Cpu && !engine.is_attached()
 }
 
 #[cfg(test)]
@@ -79,13 +88,13 @@ mod tests {
     use super::*;
     use crate::reconcile::tests::specs;
 
-    fn first(assigned: &[WorkerSpec], configured: u32) -> (u32, bool) {
-        let supply = Supply {
-            configured,
+    fn first(assigned: &[WorkerSpec], configured_threads: u32) -> (u32, bool) {
+        let budget = ThreadBudget {
+            configured_threads,
             cores: 64,
-            gpus: 8,
+            gpu_count: 8,
         };
-        let threads = of(&assigned[0], assigned, supply);
+        let threads = allocate(&assigned[0], assigned, budget);
         (threads.count, threads.shared)
     }
 
@@ -100,9 +109,9 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_on_cards_gets_their_part_of_the_cores() {
+    fn a_worker_on_gpus_gets_their_part_of_the_cores() {
         let mut assigned = specs("a b c");
-        assigned[0].engine.device = Device::Cuda(0);
+        assigned[0].engine.device = ComputeDevice::Cuda(0);
         assigned[0].engine.split = 2;
         assert_eq!(first(&assigned[..1], 0), (16, false));
         assert_eq!(first(&assigned, 0), (16, false));

@@ -1,8 +1,8 @@
-//! The workers of this agent: one process per replica in the newest assignment.
+//! Supervises the workers of this agent: one process per replica in the newest assignment.
 //!
-//! Every session passes its assignments to `offer`, which keeps the newest. A loop compares it with
-//! the running workers and starts or stops replicas, each in its own task. `submit` passes a job to
-//! the replica that the scheduler chose.
+//! Every session passes its assignments to `offer_assignment`, which keeps the newest. A loop reconciles it with the
+//! running workers and starts or stops replicas, each in its own task. `submit` passes a job to the replica that the
+//! scheduler chose.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
@@ -10,16 +10,16 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
-use izar_common::blob::Store;
-use izar_common::chat::Job;
-use izar_common::health::{Generation, WorkerReport, WorkerState};
+use izar_common::blob::BlobStore;
+use izar_common::chat::WorkerJob;
+use izar_common::health::{AssignmentGeneration, WorkerReport, WorkerState};
 use izar_common::id::{NumericsId, WorkerId};
-use izar_common::prefix::Sketch;
+use izar_common::prefix::PrefixCacheSketch;
 use izar_common::tasks;
-use izar_common::vitals::Vital;
-use izar_common::wire::agent::{Assignment, Device, Threads, WorkerSpec};
-use izar_common::wire::external::Offers;
-use izar_common::wire::faults::{Faults, Loss, Origin, Remedy};
+use izar_common::watchdog::WatchdogHandle;
+use izar_common::wire::agent::{AgentAssignment, ComputeDevice, ThreadAllocation, WorkerSpec};
+use izar_common::wire::external::ExternalEngineOffers;
+use izar_common::wire::faults::{FaultRemedy, JobOrigin, WorkerFaultReport, WorkerLoss};
 use izar_external::settings;
 use izar_kernels::cpu::{cores, numa};
 use tokio::sync::watch;
@@ -27,317 +27,325 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::binding::{self, Need};
-use crate::gpu::{Fit, Gpus};
-use crate::reconcile::{Action, reconcile};
-use crate::threads::{self, Supply};
+use crate::binding::{self, CpuRequirement};
+use crate::gpu::{GpuMonitor, WorkShare};
+use crate::reconcile::{ReconcileAction, reconcile};
+use crate::threads::{self, ThreadBudget};
 
 pub mod crashes;
 pub mod diagnosis;
 pub mod disk;
 pub mod files;
 mod graphs;
+mod hang_detector;
 mod jobs;
 mod process;
-mod pulse;
 mod replica;
 mod support;
 pub mod sweep;
 mod tail;
 
-use crashes::Crashes;
-use files::Sources;
-pub use jobs::{Jobs, RunningJob};
-pub use pulse::Pulse;
+use crashes::CrashHistory;
+use files::ModelFileSources;
+pub use hang_detector::HangDetector;
+pub use jobs::{RunningJob, WorkerJobTable};
 use replica::Replica;
-use tail::Tail;
+use tail::WorkerLogTail;
 
 /// Why jobs are refused while the agent stops.
-const LEAVING: &str = "the agent is stopping";
+const AGENT_STOPPING_REASON: &str = "the agent is stopping";
 
 /// How often to check whether workers have ended.
-const POLL: Duration = Duration::from_millis(20);
+const WORKER_EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long a worker for a card waits for stopped ones, which may hang in the driver.
-const ENDING_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a new worker on a GPU waits for stopped ones, which may hang in the driver.
+const STOPPED_WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A worker that keeps failing is moved or replaced. The lines of this many stay, to explain why.
-const REMOVED_TAILS: usize = 8;
+/// A worker that keeps failing is moved or replaced. The logs of this many such workers are kept, to explain why.
+const MAX_REMOVED_WORKER_LOGS: usize = 8;
 
 /// How workers are started.
 #[derive(Debug, Clone)]
-pub struct Options {
+pub struct WorkerLaunchOptions {
     /// This program; a worker runs as `exe worker`.
     pub exe: PathBuf,
     /// Threads per worker; with 0, the workers share the cores.
     pub threads: u32,
     /// CPUs to bind worker threads to; if empty, threads are only bound to NUMA nodes.
     pub cpus: Vec<u32>,
-    /// Including hyperthreads.
-    pub cores: u32,
-    pub gpus: u32,
-    /// Where workers claim cores.
+    /// The server's logical cores, including hyperthreads.
+    pub logical_cores: u32,
+    pub gpu_count: u32,
+    /// The folder in which workers claim cores.
     pub data_dir: PathBuf,
-    /// How long a card may take for one step.
-    pub card_timeout: Duration,
-    /// Whether cards may replay steps as graphs.
-    pub card_graphs: bool,
+    /// How long a GPU may take for one step.
+    pub gpu_timeout: Duration,
+    /// Whether GPUs may replay steps as CUDA graphs.
+    pub allow_cuda_graphs: bool,
     pub log_level: Option<String>,
     pub kernel_report: PathBuf,
-    pub engines: BTreeMap<String, settings::Settings>,
+    pub external_engines: BTreeMap<String, settings::Settings>,
 }
 
-/// A handle to the workers, cheap to clone.
+/// Runs the workers that are assigned to this agent; a handle, cheap to clone.
 #[derive(Clone)]
-pub struct Workers {
-    inner: Arc<Inner>,
+pub struct WorkerSupervisor {
+    shared: Arc<WorkerSupervisorShared>,
 }
 
-struct Inner {
-    options: Options,
-    store: Store,
-    sources: Sources,
-    assignment: watch::Sender<Option<Assignment>>,
+struct WorkerSupervisorShared {
+    options: WorkerLaunchOptions,
+    store: BlobStore,
+    file_sources: ModelFileSources,
+    assignment: watch::Sender<Option<AgentAssignment>>,
     changed: watch::Sender<()>,
-    slots: Mutex<Slots>,
-    crashes: Arc<Mutex<Crashes>>,
+    replicas: Mutex<ReplicaTable>,
+    crashes: Arc<Mutex<CrashHistory>>,
     /// The agent is stopping and takes no more jobs.
-    leaving: AtomicBool,
+    is_draining: AtomicBool,
     /// No worker may run, because GPUs are being repaired.
     paused: watch::Sender<bool>,
-    /// Whose health limits the workers' jobs; not set in tests without GPUs.
-    gpus: OnceLock<Gpus>,
+    /// The GPUs' health limits the workers' jobs. Not set in tests without GPUs.
+    gpu_monitor: OnceLock<GpuMonitor>,
     stop: CancellationToken,
     reconciler: Mutex<Option<JoinHandle<()>>>,
 }
 
 #[derive(Default)]
-struct Slots {
-    running: BTreeMap<WorkerId, Slot>,
+struct ReplicaTable {
+    running: BTreeMap<WorkerId, RunningReplica>,
     /// Tasks of stopped workers, which may still be ending. A new worker of the same name waits for
     /// the old one.
-    ending: BTreeMap<WorkerId, JoinHandle<()>>,
-    /// The lines of stopped workers that had failed, oldest first.
-    removed: VecDeque<(WorkerId, Tail)>,
+    stopping: BTreeMap<WorkerId, JoinHandle<()>>,
+    /// The last log lines of stopped workers that had failed, oldest first.
+    removed_logs: VecDeque<(WorkerId, WorkerLogTail)>,
 }
 
-struct Slot {
+struct RunningReplica {
     replica: Arc<Replica>,
     stop: CancellationToken,
     task: JoinHandle<()>,
     /// When the worker was last given a job.
-    used: Option<Instant>,
+    last_used: Option<Instant>,
 }
 
-impl Workers {
+impl WorkerSupervisor {
     /// Starts without workers; they come with the first assignment.
-    pub fn start(options: Options, store: Store, sources: Sources) -> Self {
-        let inner = Arc::new(Inner {
+    pub fn start(
+        options: WorkerLaunchOptions,
+        store: BlobStore,
+        file_sources: ModelFileSources,
+    ) -> Self {
+        let shared = Arc::new(WorkerSupervisorShared {
             options,
             store,
-            sources,
+            file_sources,
             assignment: watch::Sender::new(None),
             changed: watch::Sender::new(()),
-            slots: Mutex::default(),
+            replicas: Mutex::default(),
             crashes: Arc::default(),
-            leaving: AtomicBool::new(false),
+            is_draining: AtomicBool::new(false),
             paused: watch::Sender::new(false),
-            gpus: OnceLock::new(),
+            gpu_monitor: OnceLock::new(),
             stop: CancellationToken::new(),
             reconciler: Mutex::new(None),
         });
-        let task = tokio::spawn(tasks::vital("workers", follow(inner.clone())));
-        *inner
+        let task = tokio::spawn(tasks::vital("workers", run_reconciler(shared.clone())));
+        *shared
             .reconciler
             .lock()
             .expect("no panic while the task is stored") = Some(task);
-        Self { inner }
+        Self { shared }
     }
 
     /// From now on, the health of the GPUs limits how many jobs each worker gets.
-    pub fn follow_health(&self, gpus: Gpus) {
-        let inner = self.inner.clone();
-        if inner.gpus.set(gpus.clone()).is_ok() {
+    pub fn follow_gpu_health(&self, gpu_monitor: GpuMonitor) {
+        let shared = self.shared.clone();
+        if shared.gpu_monitor.set(gpu_monitor.clone()).is_ok() {
             tokio::spawn(tasks::vital("worker-health", async move {
-                let mut changes = gpus.changes();
+                let mut changes = gpu_monitor.changes();
                 let following = async {
                     loop {
                         changes.mark_unchanged();
-                        inner.apply_health();
+                        shared.apply_gpu_health();
                         if changes.changed().await.is_err() {
                             return;
                         }
                     }
                 };
-                inner.stop.run_until_cancelled(following).await;
+                shared.stop.run_until_cancelled(following).await;
             }));
         }
     }
 
     /// Adopts an assignment if it is newer than the current one.
-    pub fn offer(&self, assignment: Assignment) {
-        self.inner.assignment.send_if_modified(|current| {
-            let newer = current
+    pub fn offer_assignment(&self, assignment: AgentAssignment) {
+        self.shared.assignment.send_if_modified(|current| {
+            let is_newer = current
                 .as_ref()
                 .is_none_or(|current| assignment.generation > current.generation);
-            if newer {
+            if is_newer {
                 *current = Some(assignment);
             }
-            newer
+            is_newer
         });
     }
 
     /// The external engines that workers can use.
-    pub fn engines(&self) -> Offers {
-        settings::offers(&self.inner.options.engines)
+    pub fn external_engines(&self) -> ExternalEngineOffers {
+        settings::offers(&self.shared.options.external_engines)
     }
 
     /// Watches the current assignment.
-    pub fn assignments(&self) -> watch::Receiver<Option<Assignment>> {
-        self.inner.assignment.subscribe()
+    pub fn assignments(&self) -> watch::Receiver<Option<AgentAssignment>> {
+        self.shared.assignment.subscribe()
     }
 
     /// Returns whether any worker reports that it is ready for jobs.
-    pub fn any_ready(&self) -> bool {
-        self.inner
-            .slots()
+    pub fn has_ready_worker(&self) -> bool {
+        self.shared
+            .replicas()
             .running
             .values()
-            .any(|slot| slot.replica.report().state == WorkerState::Ready)
+            .any(|entry| entry.replica.report().state == WorkerState::Ready)
     }
 
-    /// Stops every worker, regardless of the assignment, and returns when no process is left. Fails
-    /// with the workers that do not end within `limit`: a process that hangs inside a driver cannot
-    /// be killed. Call [`Workers::resume`] afterwards in either case.
-    pub async fn pause(&self, limit: Duration) -> Result<(), Vec<WorkerId>> {
-        self.inner.paused.send_replace(true);
+    /// Stops every worker, regardless of the assignment, and returns when no process is left. Fails with the workers
+    /// that do not end within `timeout`: a process that hangs inside a driver cannot be killed. Call
+    /// [`WorkerSupervisor::resume`] afterwards in either case.
+    pub async fn pause(&self, timeout: Duration) -> Result<(), Vec<WorkerId>> {
+        self.shared.paused.send_replace(true);
         {
-            let mut slots = self.inner.slots();
-            let running: Vec<WorkerId> = slots.running.keys().cloned().collect();
-            running.iter().for_each(|id| slots.retire(id));
+            let mut replicas = self.shared.replicas();
+            let running: Vec<WorkerId> = replicas.running.keys().cloned().collect();
+            running.iter().for_each(|id| replicas.stop_replica(id));
         }
         self.report_now();
-        self.inner.until_ended(limit).await
+        self.shared.wait_for_stopped_workers(timeout).await
     }
 
     /// Starts the assigned workers again.
     pub fn resume(&self) {
-        self.inner.paused.send_replace(false);
+        self.shared.paused.send_replace(false);
     }
 
     /// The generation of the current assignment; zero before the first.
-    pub fn generation(&self) -> Generation {
-        self.inner
+    pub fn generation(&self) -> AssignmentGeneration {
+        self.shared
             .assignment
             .borrow()
             .as_ref()
-            .map_or(Generation::default(), |assignment| assignment.generation)
+            .map_or(AssignmentGeneration::default(), |assignment| {
+                assignment.generation
+            })
     }
 
     /// Reports on each worker. While the agent is stopping, no worker is reported as ready, so that
     /// controllers send no more jobs; running jobs continue.
-    pub fn report(&self) -> Vec<WorkerReport> {
+    pub fn reports(&self) -> Vec<WorkerReport> {
         let mut reports: Vec<_> = self
-            .inner
-            .slots()
+            .shared
+            .replicas()
             .running
             .values()
-            .map(|slot| slot.replica.report())
+            .map(|entry| entry.replica.report())
             .collect();
-        if self.inner.leaving.load(Relaxed) {
+        if self.shared.is_draining.load(Relaxed) {
             for report in reports
                 .iter_mut()
                 .filter(|report| report.state == WorkerState::Ready)
             {
-                (report.state, report.detail) = (WorkerState::Backoff, LEAVING.to_owned());
+                (report.state, report.detail) =
+                    (WorkerState::Backoff, AGENT_STOPPING_REASON.to_owned());
             }
         }
         reports
     }
 
     /// Refuses new jobs from now on, and tells every controller.
-    pub fn leave(&self) {
-        self.inner.leaving.store(true, Relaxed);
+    pub fn start_draining(&self) {
+        self.shared.is_draining.store(true, Relaxed);
         self.report_now();
     }
 
-    /// Returns a sketch of the prompts that each worker has cached, if it has sent one.
-    pub fn sketches(&self) -> Vec<(WorkerId, Arc<Sketch>)> {
-        let slots = self.inner.slots();
-        slots
+    /// Returns a sketch of each worker's prefix cache, if the worker has sent one.
+    pub fn prefix_sketches(&self) -> Vec<(WorkerId, Arc<PrefixCacheSketch>)> {
+        let replicas = self.shared.replicas();
+        replicas
             .running
             .iter()
-            .filter_map(|(id, slot)| Some((id.clone(), slot.replica.sketch()?)))
+            .filter_map(|(id, entry)| Some((id.clone(), entry.replica.prefix_sketch()?)))
             .collect()
     }
 
     /// Why each worker uses slower kernels. Most have no reasons.
-    pub fn fall_backs(&self) -> BTreeMap<WorkerId, Vec<String>> {
-        let slots = self.inner.slots();
-        slots
+    pub fn kernel_fallbacks(&self) -> BTreeMap<WorkerId, Vec<String>> {
+        let replicas = self.shared.replicas();
+        replicas
             .running
             .iter()
-            .map(|(id, slot)| (id.clone(), slot.replica.fall_backs()))
+            .map(|(id, entry)| (id.clone(), entry.replica.kernel_fallbacks()))
             .collect()
     }
 
     /// The threads of the workers that compute on CPUs.
-    pub fn threads(&self) -> BTreeMap<WorkerId, Threads> {
-        let slots = self.inner.slots();
-        slots
+    pub fn thread_allocations(&self) -> BTreeMap<WorkerId, ThreadAllocation> {
+        let replicas = self.shared.replicas();
+        replicas
             .running
             .iter()
-            .filter(|(_, slot)| threads::matter(&slot.replica.spec))
-            .map(|(id, slot)| (id.clone(), slot.replica.threads))
+            .filter(|(_, entry)| threads::is_cpu_bound(&entry.replica.spec))
+            .map(|(id, entry)| (id.clone(), entry.replica.threads))
             .collect()
     }
 
     /// The workers that were given a job at or after a time.
     pub fn used_since(&self, time: Instant) -> Vec<WorkerId> {
-        let slots = self.inner.slots();
-        let used = slots
+        let replicas = self.shared.replicas();
+        let used = replicas
             .running
             .iter()
-            .filter(|(_, slot)| slot.used >= Some(time));
+            .filter(|(_, entry)| entry.last_used >= Some(time));
         used.map(|(id, _)| id.clone()).collect()
     }
 
     /// Changes whenever a new report would differ.
     pub fn changes(&self) -> watch::Receiver<()> {
-        self.inner.changed.subscribe()
+        self.shared.changed.subscribe()
     }
 
     /// Passes a job to a worker, or returns why the worker cannot take it now.
-    pub fn submit(&self, worker: &WorkerId, job: Job) -> Result<RunningJob, String> {
+    pub fn submit(&self, worker: &WorkerId, job: WorkerJob) -> Result<RunningJob, String> {
         let running = self.jobs_for(worker, &job)?.submit(job);
         self.report_now();
         running
     }
 
-    /// The same for a request that is remembered if the worker crashes. Cancellation-safe.
-    pub async fn watch(
+    /// Like [`WorkerSupervisor::submit`], for a watched job: its request is remembered if the worker crashes.
+    /// Cancellation-safe.
+    pub async fn submit_watched(
         &self,
         worker: &WorkerId,
-        job: Job,
-        origin: Origin,
-    ) -> Result<RunningJob, Loss> {
+        job: WorkerJob,
+        origin: JobOrigin,
+    ) -> Result<RunningJob, WorkerLoss> {
         let jobs = self.jobs_for(worker, &job);
-        let jobs = jobs.map_err(|reason| Loss {
+        let jobs = jobs.map_err(|reason| WorkerLoss {
             reason,
             crash: None,
         })?;
-        let running = jobs.watch(job, origin).await;
+        let running = jobs.submit_watched(job, origin).await;
         self.report_now();
         running
     }
 
-    fn jobs_for(&self, worker: &WorkerId, job: &Job) -> Result<Arc<Jobs>, String> {
-        if self.inner.leaving.load(Relaxed) {
-            return Err(LEAVING.to_owned());
+    fn jobs_for(&self, worker: &WorkerId, job: &WorkerJob) -> Result<Arc<WorkerJobTable>, String> {
+        if self.shared.is_draining.load(Relaxed) {
+            return Err(AGENT_STOPPING_REASON.to_owned());
         }
-        let replica = self.inner.slots().running.get_mut(worker).map(|slot| {
-            slot.used = Some(Instant::now());
-            slot.replica.clone()
+        let replica = self.shared.replicas().running.get_mut(worker).map(|entry| {
+            entry.last_used = Some(Instant::now());
+            entry.replica.clone()
         });
         replica
             .ok_or("the worker is not on this agent")?
@@ -345,25 +353,25 @@ impl Workers {
     }
 
     /// The recent crashes, and the workers that wait for a restart.
-    pub fn faults(&self) -> Faults {
-        let slots = self.inner.slots();
-        let broken = slots
+    pub fn fault_report(&self) -> WorkerFaultReport {
+        let replicas = self.shared.replicas();
+        let broken = replicas
             .running
             .iter()
-            .filter(|(_, slot)| slot.replica.is_broken());
+            .filter(|(_, entry)| entry.replica.is_broken());
         let broken = broken.map(|(id, _)| id.clone()).collect();
-        self.inner
+        self.shared
             .crashes()
             .report(broken, std::time::Instant::now())
     }
 
-    /// Carries out a controller's order.
-    pub fn remedy(&self, remedy: Remedy) {
+    /// Applies a controller's remedy: clears a suspect request, or restarts a worker.
+    pub fn apply_remedy(&self, remedy: FaultRemedy) {
         match remedy {
-            Remedy::Acquit(request) => self.inner.crashes().acquit(&request),
-            Remedy::Restart(order) => {
-                if let Some(slot) = self.inner.slots().running.get(&order.worker) {
-                    slot.replica.restart(order.0);
+            FaultRemedy::Acquit(request) => self.shared.crashes().clear_suspect(&request),
+            FaultRemedy::Restart(restart) => {
+                if let Some(entry) = self.shared.replicas().running.get(&restart.worker) {
+                    entry.replica.restart(restart.0);
                 }
             }
         }
@@ -372,8 +380,8 @@ impl Workers {
 
     /// Returns a worker's numerics id, once the worker has reported it.
     pub fn numerics(&self, worker: &WorkerId) -> Option<NumericsId> {
-        self.inner
-            .slots()
+        self.shared
+            .replicas()
             .running
             .get(worker)?
             .replica
@@ -382,33 +390,33 @@ impl Workers {
     }
 
     /// The last lines of a worker's log.
-    pub fn last_lines(&self, worker: &WorkerId) -> Vec<String> {
-        let slots = self.inner.slots();
-        slots
+    pub fn log_lines(&self, worker: &WorkerId) -> Vec<String> {
+        let replicas = self.shared.replicas();
+        replicas
             .running
             .get(worker)
-            .map_or_else(Vec::new, |slot| slot.replica.tail.lines())
+            .map_or_else(Vec::new, |entry| entry.replica.log_tail.lines())
     }
 
     /// Returns whether any worker has a job.
-    pub fn busy(&self) -> bool {
-        self.inner
-            .slots()
+    pub fn is_busy(&self) -> bool {
+        self.shared
+            .replicas()
             .running
             .values()
-            .any(|slot| slot.replica.busy())
+            .any(|entry| entry.replica.is_busy())
     }
 
     /// Makes every session send a report now.
     pub fn report_now(&self) {
-        self.inner.changed.send_replace(());
+        self.shared.changed.send_replace(());
     }
 
     /// Stops every worker and returns when no process is left.
     pub async fn stop(&self) {
-        self.inner.stop.cancel();
+        self.shared.stop.cancel();
         let task = self
-            .inner
+            .shared
             .reconciler
             .lock()
             .expect("no panic while the task is stored")
@@ -416,12 +424,12 @@ impl Workers {
         if let Some(task) = task {
             let _ = task.await;
         }
-        let slots = std::mem::take(&mut *self.inner.slots());
-        for task in slots
+        let replicas = std::mem::take(&mut *self.shared.replicas());
+        for task in replicas
             .running
             .into_values()
-            .map(|slot| slot.task)
-            .chain(slots.ending.into_values())
+            .map(|entry| entry.task)
+            .chain(replicas.stopping.into_values())
         {
             let _ = task.await;
         }
@@ -429,192 +437,234 @@ impl Workers {
 }
 
 /// Starts and stops workers to match each new assignment, until the agent stops.
-async fn follow(inner: Arc<Inner>) {
-    let (mut assignment, mut paused) = (inner.assignment.subscribe(), inner.paused.subscribe());
-    let vital = Vital::new("workers");
+async fn run_reconciler(shared: Arc<WorkerSupervisorShared>) {
+    let (mut assignment, mut paused) = (shared.assignment.subscribe(), shared.paused.subscribe());
+    let watchdog = WatchdogHandle::new("workers");
     loop {
-        vital.work();
+        watchdog.begin_work();
         paused.mark_unchanged();
-        let wanted = assignment.borrow_and_update().clone();
-        if let Some(wanted) = wanted {
-            inner.apply(&wanted);
+        let desired = assignment.borrow_and_update().clone();
+        if let Some(desired) = desired {
+            shared.apply_assignment(&desired);
         }
         tokio::select! {
             _ = assignment.changed() => {}
             _ = paused.changed() => {}
-            () = vital.sign() => {}
-            () = inner.stop.cancelled() => return,
+            () = watchdog.heartbeat() => {}
+            () = shared.stop.cancelled() => return,
         }
     }
 }
 
-impl Inner {
-    fn crashes(&self) -> MutexGuard<'_, Crashes> {
+impl WorkerSupervisorShared {
+    fn crashes(&self) -> MutexGuard<'_, CrashHistory> {
         self.crashes
             .lock()
             .expect("no panic while the lock is held")
     }
 
-    fn slots(&self) -> MutexGuard<'_, Slots> {
-        self.slots.lock().expect("no panic while the lock is held")
+    fn replicas(&self) -> MutexGuard<'_, ReplicaTable> {
+        self.replicas
+            .lock()
+            .expect("no panic while the lock is held")
     }
 
-    /// Waits for the processes of stopped workers. Fails with those that outlast `limit`.
-    async fn until_ended(&self, limit: Duration) -> Result<(), Vec<WorkerId>> {
-        let until = Instant::now() + limit;
+    /// Waits for the processes of stopped workers. Fails with those that outlast `timeout`.
+    async fn wait_for_stopped_workers(&self, timeout: Duration) -> Result<(), Vec<WorkerId>> {
+        let deadline = Instant::now() + timeout;
         loop {
-            let left: Vec<WorkerId> = {
-                let mut slots = self.slots();
-                slots.ending.retain(|_, task| !task.is_finished());
-                slots.ending.keys().cloned().collect()
+            let remaining: Vec<WorkerId> = {
+                let mut replicas = self.replicas();
+                replicas.stopping.retain(|_, task| !task.is_finished());
+                replicas.stopping.keys().cloned().collect()
             };
-            if left.is_empty() {
+            if remaining.is_empty() {
                 return Ok(());
             }
-            if Instant::now() >= until {
-                return Err(left);
+            if Instant::now() >= deadline {
+                return Err(remaining);
             }
-            sleep(POLL).await;
+            sleep(WORKER_EXIT_POLL_INTERVAL).await;
         }
     }
 
     /// Applies the health of the GPUs to every worker, and reports the result.
-    fn apply_health(&self) {
-        if let Some(gpus) = self.gpus.get() {
-            let (fitness, slots) = (gpus.fitness(), self.slots());
-            for slot in slots.running.values() {
-                slot.replica
-                    .set_fitness(fitness.of(slot.replica.spec.engine.cards()));
+    fn apply_gpu_health(&self) {
+        if let Some(gpu_monitor) = self.gpu_monitor.get() {
+            let (policy, replicas) = (gpu_monitor.work_share_policy(), self.replicas());
+            for entry in replicas.running.values() {
+                entry
+                    .replica
+                    .set_work_share(policy.share_for(entry.replica.spec.engine.gpus()));
             }
         }
         self.changed.send_replace(());
     }
 
-    fn apply(self: &Arc<Self>, wanted: &Assignment) {
-        let mut slots = self.slots();
-        slots.ending.retain(|_, task| !task.is_finished());
+    fn apply_assignment(self: &Arc<Self>, desired: &AgentAssignment) {
+        let mut replicas = self.replicas();
+        replicas.stopping.retain(|_, task| !task.is_finished());
         // Checked under the lock: `pause` takes the same lock and stops everything started before.
         if *self.paused.borrow() {
             return;
         }
-        let actual = slots
+        let actual = replicas
             .running
             .iter()
-            .map(|(id, slot)| (id.clone(), slot.replica.spec.clone()))
+            .map(|(id, entry)| (id.clone(), entry.replica.spec.clone()))
             .collect();
-        let actions = reconcile(&wanted.workers, &actual);
+        let actions = reconcile(&desired.workers, &actual);
         if actions.is_empty() {
             return;
         }
-        let Generation {
+        let AssignmentGeneration {
             incarnation,
             applied,
-        } = wanted.generation;
-        log::info!(workers = wanted.workers.len(), changes = actions.len(), incarnation, applied; "assignment changed");
+        } = desired.generation;
+        log::info!(workers = desired.workers.len(), changes = actions.len(), incarnation, applied; "assignment changed");
         for action in actions {
             match action {
-                Action::Stop(id) => slots.retire(&id),
-                Action::Replace(spec) => {
-                    slots.retire(&spec.worker);
-                    self.launch(&mut slots, spec, &wanted.workers);
+                ReconcileAction::Stop(id) => replicas.stop_replica(&id),
+                ReconcileAction::Replace(spec) => {
+                    replicas.stop_replica(&spec.worker);
+                    self.launch(&mut replicas, spec, &desired.workers);
                 }
-                Action::Start(spec) => self.launch(&mut slots, spec, &wanted.workers),
+                ReconcileAction::Start(spec) => self.launch(&mut replicas, spec, &desired.workers),
             }
         }
-        drop(slots);
+        drop(replicas);
         self.changed.send_replace(());
     }
 
     /// Starts a worker's task, which first waits for the end of an older worker of the same name.
-    fn launch(self: &Arc<Self>, slots: &mut Slots, spec: WorkerSpec, assigned: &[WorkerSpec]) {
+    fn launch(
+        self: &Arc<Self>,
+        replicas: &mut ReplicaTable,
+        spec: WorkerSpec,
+        assigned: &[WorkerSpec],
+    ) {
         let id = spec.worker.clone();
         let cores = match &self.options.cpus[..] {
             [] => cores::count(),
-            cpus => cores::among(cpus),
+            cpus => cores::count_among(cpus),
         };
-        let supply = Supply {
-            configured: self.options.threads,
+        let budget = ThreadBudget {
+            configured_threads: self.options.threads,
             cores: cores as u32,
-            gpus: self.options.gpus,
+            gpu_count: self.options.gpu_count,
         };
-        let threads = threads::of(&spec, assigned, supply);
-        let cpus = self.cpus(slots, &spec, threads);
+        let threads = threads::allocate(&spec, assigned, budget);
+        let cpus = self.choose_cpus(replicas, &spec, threads);
         if cpus.is_empty() && !self.options.cpus.is_empty() {
             log::warn!(worker:% = id, threads = threads.count; "engine.cpus has too few free CPUs for this worker; its threads are not bound");
         }
-        let fit = self
-            .gpus
+        let work_share = self
+            .gpu_monitor
             .get()
-            .map_or(Fit::WHOLE, |gpus| gpus.fitness().of(spec.engine.cards()));
+            .map_or(WorkShare::UNRESTRICTED, |gpu_monitor| {
+                gpu_monitor
+                    .work_share_policy()
+                    .share_for(spec.engine.gpus())
+            });
         let replica = Arc::new(Replica::new(
             spec,
             threads,
             cpus,
-            fit,
+            work_share,
             self.crashes.clone(),
             self.changed.clone(),
         ));
-        let (stop, before) = (self.stop.child_token(), slots.ending.remove(&id));
-        let (inner, own, token) = (self.clone(), replica.clone(), stop.clone());
-        let task = tokio::spawn(tasks::indispensable("replica", async move {
-            if let Some(before) = before {
-                let _ = before.await;
+        let (stop, previous_task) = (self.stop.child_token(), replicas.stopping.remove(&id));
+        let (shared, task_replica, task_stop) = (self.clone(), replica.clone(), stop.clone());
+        let task = tokio::spawn(tasks::vital_until_done("replica", async move {
+            if let Some(previous_task) = previous_task {
+                let _ = previous_task.await;
             }
-            if own.spec.engine.device.is_cuda() || own.spec.engine.group().is_some() {
-                // A stopped worker may still hold its ports, or the card's memory, by which it sizes its cache.
-                token
-                    .run_until_cancelled(inner.until_ended(ENDING_TIMEOUT))
+            if task_replica.spec.engine.device.is_cuda()
+                || task_replica.spec.engine.group().is_some()
+            {
+                // A stopped worker may still hold its ports, or GPU memory. The new worker sizes its KV cache by what
+                // is free.
+                task_stop
+                    .run_until_cancelled(
+                        shared.wait_for_stopped_workers(STOPPED_WORKER_EXIT_TIMEOUT),
+                    )
                     .await;
             }
-            own.run(&inner.options, &inner.store, &inner.sources, &token)
+            task_replica
+                .run(
+                    &shared.options,
+                    &shared.store,
+                    &shared.file_sources,
+                    &task_stop,
+                )
                 .await;
         }));
-        slots.running.insert(
+        replicas.running.insert(
             id,
-            Slot {
+            RunningReplica {
                 replica,
                 stop,
                 task,
-                used: None,
+                last_used: None,
             },
         );
     }
 
     /// The CPUs for a new worker: some of the configured ones, or else those of its NUMA nodes.
-    fn cpus(&self, slots: &Slots, spec: &WorkerSpec, threads: Threads) -> Vec<u32> {
-        let need = Need::of(spec, threads.count);
+    fn choose_cpus(
+        &self,
+        replicas: &ReplicaTable,
+        spec: &WorkerSpec,
+        threads: ThreadAllocation,
+    ) -> Vec<u32> {
+        let requirement = CpuRequirement::for_worker(spec, threads.count);
         if threads.shared {
-            let nodes = numa::free_nodes(self.options.cores);
-            return binding::all_cpus(&nodes, &self.options.cpus, need);
+            let nodes = numa::usable_nodes(self.options.logical_cores);
+            return binding::all_cpus(&nodes, &self.options.cpus, requirement);
         }
-        let running = slots.running.values().map(|slot| &slot.replica);
+        let running = replicas.running.values().map(|entry| &entry.replica);
         let running = running.filter(|other| !other.threads.shared);
         if !self.options.cpus.is_empty() {
             let taken: Vec<u32> = running.flat_map(|other| other.cpus.clone()).collect();
-            return binding::own_cpus(&numa::nodes(), &self.options.cpus, &taken, need);
+            return binding::exclusive_cpus(
+                &numa::nodes(),
+                &self.options.cpus,
+                &taken,
+                requirement,
+            );
         }
-        if spec.engine.device != Device::Cpu || spec.engine.external.is_some() {
+        if spec.engine.device != ComputeDevice::Cpu || spec.engine.external.is_some() {
             return Vec::new();
         }
         let others: Vec<_> = running
-            .map(|other| (Need::of(&other.spec, other.threads.count), &other.cpus[..]))
+            .map(|other| {
+                (
+                    CpuRequirement::for_worker(&other.spec, other.threads.count),
+                    &other.cpus[..],
+                )
+            })
             .collect();
-        binding::shared_cpus(&numa::free_nodes(self.options.cores), &others, need)
+        binding::shared_cpus(
+            &numa::usable_nodes(self.options.logical_cores),
+            &others,
+            requirement,
+        )
     }
 }
 
-impl Slots {
-    fn retire(&mut self, id: &WorkerId) {
-        if let Some(slot) = self.running.remove(id) {
-            slot.stop.cancel();
-            self.ending.insert(id.clone(), slot.task);
-            if slot.replica.report().restarts > 0 || slot.replica.is_broken() {
-                if self.removed.len() == REMOVED_TAILS {
-                    self.removed.pop_front();
+impl ReplicaTable {
+    fn stop_replica(&mut self, id: &WorkerId) {
+        if let Some(entry) = self.running.remove(id) {
+            entry.stop.cancel();
+            self.stopping.insert(id.clone(), entry.task);
+            if entry.replica.report().restarts > 0 || entry.replica.is_broken() {
+                if self.removed_logs.len() == MAX_REMOVED_WORKER_LOGS {
+                    self.removed_logs.pop_front();
                 }
-                slot.replica.tail.note("the worker is removed");
-                self.removed
-                    .push_back((id.clone(), slot.replica.tail.clone()));
+                entry.replica.log_tail.add_note("the worker is removed");
+                self.removed_logs
+                    .push_back((id.clone(), entry.replica.log_tail.clone()));
             }
         }
     }

@@ -1,15 +1,15 @@
 //! `izar whoami` and `izar acts`: administrators, and what they did.
 
 use clap::Args;
-use izar_admin_types::access::Administrator;
-use izar_admin_types::audit::{Acts, Line, Position, differences};
-use izar_client::admin::escape;
+use izar_admin_types::access::AdminIdentity;
+use izar_admin_types::audit::{AdminActPage, AdminActRecord, AuditTrailPosition, differences};
+use izar_client::admin::percent_encode;
 use serde_json::json;
 
-use crate::{Common, period, show};
+use crate::{GlobalArgs, period, show};
 
 #[derive(Debug, Args)]
-pub struct Options {
+pub struct ActsArgs {
     /// Maximum number of entries to show
     #[arg(long, default_value_t = 50)]
     limit: usize,
@@ -18,28 +18,28 @@ pub struct Options {
     actor: Option<String>,
 }
 
-pub async fn whoami(common: &Common) -> anyhow::Result<()> {
-    let caller: Administrator = common.admin().get("/v1/whoami").await?;
+pub async fn whoami(globals: &GlobalArgs) -> anyhow::Result<()> {
+    let caller: AdminIdentity = globals.admin().get("/v1/whoami").await?;
     let roles: Vec<_> = caller.roles.iter().map(|role| role.as_str()).collect();
     let roles = if roles.is_empty() {
         "no role".to_owned()
     } else {
         roles.join(", ")
     };
-    show::print(common.json, &caller, |caller| {
+    show::print(globals.json, &caller, |caller| {
         format!("{}: {roles}\n", caller.name)
     })
 }
 
-pub async fn list(Options { limit, actor }: Options, common: &Common) -> anyhow::Result<()> {
+pub async fn list(ActsArgs { limit, actor }: ActsArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
     let filter = actor.map_or_else(String::new, |name| {
-        format!("&actor={}", escape(name.trim()))
+        format!("&actor={}", percent_encode(name.trim()))
     });
-    let (mut acts, mut next) = (Vec::new(), Some(Position::END));
+    let (mut acts, mut next) = (Vec::new(), Some(AuditTrailPosition::END));
     while let Some(before) = next.filter(|_| acts.len() < limit) {
-        let page: Acts = common
+        let page: AdminActPage = globals
             .admin()
-            .get(&common.listing(&format!("/v1/acts?before={before}{filter}")))
+            .get(&globals.listing_path(&format!("/v1/acts?before={before}{filter}")))
             .await?;
         acts.extend(page.acts);
         next = page.next;
@@ -49,10 +49,10 @@ pub async fn list(Options { limit, actor }: Options, common: &Common) -> anyhow:
         eprintln!("warning: no act has this administrator; check the name, which must be exact");
     }
 
-    let row = |Line { at_ms, act, .. }: &Line| {
+    let row = |AdminActRecord { at_ms, act, .. }: &AdminActRecord| {
         let change = match &act.refused {
             Some(reason) => format!("refused: {reason}"),
-            None => differences::in_words(&differences::of(act)),
+            None => differences::describe_differences(&differences::of_act(act)),
         };
         // A key that was revoked by its secret is not in the path.
         let call = match act.before["id"].as_str() {
@@ -69,14 +69,14 @@ pub async fn list(Options { limit, actor }: Options, common: &Common) -> anyhow:
             change,
         ]
     };
-    show::print(common.json, &json!({"acts": acts}), |_| {
+    show::print(globals.json, &json!({"acts": acts}), |_| {
         show::table(
             &["TIME (UTC)", "WHO", "CALL", "CHANGE"],
             &acts.iter().map(row).collect::<Vec<_>>(),
         )
     })?;
-    if acts.len() == limit && !common.json {
-        period::note_limit(limit);
+    if acts.len() == limit && !globals.json {
+        period::note_truncated_list(limit);
     }
     Ok(())
 }

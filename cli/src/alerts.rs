@@ -2,17 +2,21 @@
 
 use anyhow::ensure;
 use clap::Subcommand;
-use izar_admin_types::alerts::{AlertView, Listing, Name, RuleView, Silence, Tested, Threshold};
+use izar_admin_types::alerts::{
+    AlertId, AlertListing, AlertRuleView, AlertSilence, AlertThreshold, AlertView,
+    ReceiverTestResult,
+};
 use izar_common::clock::wall_ms;
 use serde_json::json;
 
-use crate::{Common, names, printable, show};
+use crate::{GlobalArgs, names, printable, show};
 
-/// The columns of [`row`].
-pub const HEADERS: [&str; 6] = ["ALERT", "SUBJECT", "STATUS", "SEVERITY", "FOR", "DETAIL"];
+/// The columns of [`alert_row`].
+pub const ALERT_TABLE_HEADERS: [&str; 6] =
+    ["ALERT", "SUBJECT", "STATUS", "SEVERITY", "FOR", "DETAIL"];
 
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum AlertsCommand {
     /// List alerts and silences
     List,
     /// List the rules that are enabled
@@ -20,37 +24,37 @@ pub enum Command {
     /// Stop the notifications of a rule at this site for some time
     Silence {
         #[command(flatten)]
-        target: Target,
+        target: SilenceTargetArgs,
         /// How long, such as 30m, 2h or 7d; at most 30 days
-        #[arg(long = "for", value_name = "TIME", default_value = "2h", value_parser = crate::duration::seconds)]
+        #[arg(long = "for", value_name = "TIME", default_value = "2h", value_parser = crate::duration::parse_seconds)]
         seconds: u32,
         /// Why, for your colleagues and the audit trail
         #[arg(long, default_value = "")]
         reason: String,
     },
     /// End a silence early
-    Unsilence(Target),
+    Unsilence(SilenceTargetArgs),
     /// Send a test notification from this controller to every receiver
     Test,
 }
 
 #[derive(Debug, clap::Args)]
-pub struct Target {
+pub struct SilenceTargetArgs {
     /// The rule, such as IzarGpuBusy
     rule: String,
     /// One subject, as shown by `izar alerts list` [default: all]
     subject: Option<String>,
 }
 
-pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
-    let (admin, json) = (common.admin(), common.json);
+pub async fn run(command: AlertsCommand, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let (admin, json) = (globals.admin(), globals.json);
     match command {
-        Command::List => show::print(json, &admin.get("/v1/alerts").await?, listing),
-        Command::Rules => {
-            let all: Vec<RuleView> = admin.get("/v1/alerts/rules").await?;
-            show::print(json, &all, |all| rules(all))
+        AlertsCommand::List => show::print(json, &admin.get("/v1/alerts").await?, format_listing),
+        AlertsCommand::Rules => {
+            let all: Vec<AlertRuleView> = admin.get("/v1/alerts/rules").await?;
+            show::print(json, &all, |all| format_rules(all))
         }
-        Command::Silence {
+        AlertsCommand::Silence {
             target,
             seconds,
             reason,
@@ -59,7 +63,7 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
                 "rule": target.rule, "subject": target.subject.unwrap_or_default(),
                 "seconds": seconds, "reason": reason,
             });
-            let silence: Silence = admin.post("/v1/alerts/silence", &body).await?;
+            let silence: AlertSilence = admin.post("/v1/alerts/silence", &body).await?;
             if let Ok(listing) = admin.get("/v1/alerts").await {
                 warn_if_unmatched(&silence.name, &listing);
             }
@@ -67,28 +71,28 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
                 let until = show::time(silence.until_ms);
                 format!(
                     "{} is silenced until {until} UTC\n",
-                    describe(&silence.name)
+                    format_alert_id(&silence.name)
                 )
             })
         }
-        Command::Unsilence(Target { rule, subject }) => {
+        AlertsCommand::Unsilence(SilenceTargetArgs { rule, subject }) => {
             let body = json!({ "rule": rule, "subject": subject.unwrap_or_default() });
-            let name: Name = admin.post("/v1/alerts/unsilence", &body).await?;
+            let name: AlertId = admin.post("/v1/alerts/unsilence", &body).await?;
             show::print(json, &name, |name| {
-                format!("the silence of {} has ended\n", describe(name))
+                format!("the silence of {} has ended\n", format_alert_id(name))
             })
         }
-        Command::Test => {
-            let all: Vec<Tested> = admin.post("/v1/alerts/test", &json!({})).await?;
-            let row = |one: &Tested| {
+        AlertsCommand::Test => {
+            let all: Vec<ReceiverTestResult> = admin.post("/v1/alerts/test", &json!({})).await?;
+            let row = |result: &ReceiverTestResult| {
                 vec![
-                    one.receiver.clone(),
-                    one.error.clone().unwrap_or("sent".into()),
+                    result.receiver.clone(),
+                    result.error.clone().unwrap_or("sent".into()),
                 ]
             };
             let rows: Vec<_> = all.iter().map(row).collect();
             show::print(json, &all, |_| show::table(&["RECEIVER", "RESULT"], &rows))?;
-            let failed = all.iter().filter(|one| one.error.is_some()).count();
+            let failed = all.iter().filter(|result| result.error.is_some()).count();
             ensure!(failed == 0, "{failed} of {} receivers failed", all.len());
             Ok(())
         }
@@ -96,13 +100,13 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
 }
 
 /// A silence may come before its alert, but a mistyped subject silences nothing.
-fn warn_if_unmatched(name: &Name, listing: &Listing) {
+fn warn_if_unmatched(alert_id: &AlertId, listing: &AlertListing) {
     let alerts = listing
         .alerts
         .iter()
-        .filter(|alert| alert.name.rule == name.rule);
-    let hint = names::hint(
-        &name.subject,
+        .filter(|alert| alert.name.rule == alert_id.rule);
+    let hint = names::did_you_mean(
+        &alert_id.subject,
         alerts.map(|alert| alert.name.subject.as_str()),
     );
     if !hint.is_empty() {
@@ -113,7 +117,7 @@ fn warn_if_unmatched(name: &Name, listing: &Listing) {
     }
 }
 
-pub fn row(alert: &AlertView, now_ms: u64) -> Vec<String> {
+pub fn alert_row(alert: &AlertView, now_ms: u64) -> Vec<String> {
     vec![
         alert.name.rule.clone(),
         alert.name.subject.clone(),
@@ -124,23 +128,23 @@ pub fn row(alert: &AlertView, now_ms: u64) -> Vec<String> {
     ]
 }
 
-fn listing(listing: &Listing) -> String {
+fn format_listing(listing: &AlertListing) -> String {
     let rows: Vec<_> = listing
         .alerts
         .iter()
-        .map(|one| row(one, wall_ms()))
+        .map(|silence| alert_row(silence, wall_ms()))
         .collect();
     let mut text = match rows.is_empty() {
         true => "There are no alerts.\n".to_owned(),
-        false => show::table(&HEADERS, &rows),
+        false => show::table(&ALERT_TABLE_HEADERS, &rows),
     };
     if !listing.silences.is_empty() {
-        let row = |one: &Silence| {
+        let row = |silence: &AlertSilence| {
             vec![
-                describe(&one.name),
-                show::time(one.until_ms),
-                one.author.clone(),
-                one.reason.clone(),
+                format_alert_id(&silence.name),
+                show::time(silence.until_ms),
+                silence.author.clone(),
+                silence.reason.clone(),
             ]
         };
         let rows: Vec<_> = listing.silences.iter().map(row).collect();
@@ -158,26 +162,26 @@ fn listing(listing: &Listing) -> String {
     text
 }
 
-fn rules(all: &[RuleView]) -> String {
-    let row = |rule: &RuleView| {
+fn format_rules(rules: &[AlertRuleView]) -> String {
+    let row = |rule: &AlertRuleView| {
         vec![
             rule.name.clone(),
             rule.severity.as_str().to_owned(),
             match rule.threshold {
-                Threshold::None => "-".to_owned(),
-                Threshold::Seconds(seconds) => format!("{seconds} s"),
-                Threshold::Ratio(ratio) => ratio.to_string(),
+                AlertThreshold::None => "-".to_owned(),
+                AlertThreshold::Seconds(seconds) => format!("{seconds} s"),
+                AlertThreshold::Ratio(ratio) => ratio.to_string(),
             },
             format!("{} s", rule.for_s),
             rule.title[0].clone(),
         ]
     };
-    let rows: Vec<_> = all.iter().map(row).collect();
+    let rows: Vec<_> = rules.iter().map(row).collect();
     show::table(&["RULE", "SEVERITY", "THRESHOLD", "FOR", "MEANING"], &rows)
 }
 
-fn describe(name: &Name) -> String {
-    format!("{} {}", name.rule, name.subject)
+fn format_alert_id(alert_id: &AlertId) -> String {
+    format!("{} {}", alert_id.rule, alert_id.subject)
         .trim_end()
         .to_owned()
 }

@@ -10,108 +10,123 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::Method;
 use hyper::body::{Frame, Incoming};
-use izar_client::http::Endpoint;
+use izar_client::http::ServerEndpoint;
 use serde_json::Value;
 
-use crate::Common;
-use crate::chat::{Access, error_text};
+use crate::GlobalArgs;
+use crate::chat::{ApiConnectionArgs, format_api_error};
 
-pub struct Api {
-    endpoints: Vec<Endpoint>,
+/// An HTTP client of the OpenAI-compatible API, authenticated with a project's key.
+pub struct ApiClient {
+    endpoints: Vec<ServerEndpoint>,
     key: String,
 }
 
-/// The server has answered with an error.
+/// An error response of the API.
 #[derive(Debug, thiserror::Error)]
-#[error("{text}")]
-pub struct Refused {
+#[error("{message}")]
+pub struct ApiErrorResponse {
     pub status: u16,
     /// The error's `code` and `param`.
     pub code: String,
-    pub field: String,
-    text: String,
+    pub param: String,
+    message: String,
 }
 
-/// A list that is read page by page.
-pub struct Pages<'a> {
-    api: &'a Api,
-    /// The paths of two pages.
-    first: String,
-    next: Option<String>,
+/// Reads a list of the API page by page.
+pub struct ListPaginator<'a> {
+    api: &'a ApiClient,
+    /// The path of the first page. A later page's path adds a cursor to it.
+    first_path: String,
+    next_path: Option<String>,
 }
 
-impl Pages<'_> {
-    pub async fn next(&mut self) -> anyhow::Result<Option<Vec<Value>>> {
-        let Some(path) = self.next.take() else {
+impl ListPaginator<'_> {
+    pub async fn next_page(&mut self) -> anyhow::Result<Option<Vec<Value>>> {
+        let Some(path) = self.next_path.take() else {
             return Ok(None);
         };
         let page = self.api.get(&path).await?;
         if page["has_more"] == true {
-            self.next = Some(format!("{}&after={}", self.first, text(&page["last_id"])));
+            self.next_path = Some(format!(
+                "{}&after={}",
+                self.first_path,
+                json_text(&page["last_id"])
+            ));
         }
         Ok(Some(page["data"].as_array().cloned().unwrap_or_default()))
     }
 }
 
-impl Api {
-    pub fn new(access: &Access, common: &Common) -> anyhow::Result<Self> {
-        let (endpoints, key) = access.resolve(common)?;
+impl ApiClient {
+    pub fn new(connection: &ApiConnectionArgs, globals: &GlobalArgs) -> anyhow::Result<Self> {
+        let (endpoints, key) = connection.resolve(globals)?;
         Ok(Self { endpoints, key })
     }
 
     pub async fn get(&self, path: &str) -> anyhow::Result<Value> {
-        parse(&self.download(path).await?)
+        parse_json(&self.download(path).await?)
     }
 
     pub async fn download(&self, path: &str) -> anyhow::Result<Bytes> {
-        collect(self.stream(path).await?).await
+        read_body(self.stream(path).await?).await
     }
 
     /// Begins a download that need not fit into memory.
     pub async fn stream(&self, path: &str) -> anyhow::Result<Incoming> {
-        self.send(Method::GET, path, JSON, &[], izar_http::body(Vec::new()))
-            .await
+        self.send(
+            Method::GET,
+            path,
+            JSON_CONTENT_TYPE,
+            &[],
+            izar_http::body(Vec::new()),
+        )
+        .await
     }
 
     pub async fn post(&self, path: &str, body: &Value) -> anyhow::Result<Value> {
-        self.post_with(&[], path, body).await
+        self.post_with_headers(&[], path, body).await
     }
 
     /// Like `post`, with further headers.
-    pub async fn post_with(
+    pub async fn post_with_headers(
         &self,
         headers: &[(&str, &str)],
         path: &str,
         body: &Value,
     ) -> anyhow::Result<Value> {
         let body = izar_http::body(body.to_string().into());
-        let answer = self.send(Method::POST, path, JSON, headers, body).await?;
-        parse(&collect(answer).await?)
+        let response = self
+            .send(Method::POST, path, JSON_CONTENT_TYPE, headers, body)
+            .await?;
+        parse_json(&read_body(response).await?)
     }
 
     pub async fn delete(&self, path: &str) -> anyhow::Result<Value> {
         let body = izar_http::body(Vec::new());
-        let answer = self.send(Method::DELETE, path, JSON, &[], body).await?;
-        parse(&collect(answer).await?)
+        let response = self
+            .send(Method::DELETE, path, JSON_CONTENT_TYPE, &[], body)
+            .await?;
+        parse_json(&read_body(response).await?)
     }
 
     /// Reads all pages of a list.
-    pub async fn list(&self, path: &str) -> anyhow::Result<Vec<Value>> {
-        let mut all = Vec::new();
-        let mut pages = self.pages(path, "");
-        while let Some(page) = pages.next().await? {
-            all.extend(page);
+    pub async fn list_all(&self, path: &str) -> anyhow::Result<Vec<Value>> {
+        let mut items = Vec::new();
+        let mut pages = self.paginate(path, "");
+        while let Some(page) = pages.next_page().await? {
+            items.extend(page);
         }
-        Ok(all)
+        Ok(items)
     }
 
     /// Begins to read a list. Each of the `filters` is written as `&name=value`.
-    pub fn pages(&self, path: &str, filters: &str) -> Pages<'_> {
-        let first = format!("{path}?limit=1000{filters}");
-        Pages {
+    pub fn paginate(&self, path: &str, filters: &str) -> ListPaginator<'_> {
+        let first_path = format!("{path}?limit=1000{filters}");
+        ListPaginator {
             api: self,
-            next: Some(first.clone()),
-            first,
+            next_path: Some(first_path.clone()),
+            first_path,
         }
     }
 
@@ -120,53 +135,55 @@ impl Api {
         let content = std::fs::read(file).context("read the file")?;
         let name = file.file_name().unwrap_or_default().to_string_lossy();
         let uploaded = self
-            .form("/v1/files", &[("purpose", purpose)], &name, &content)
+            .post_multipart("/v1/files", &[("purpose", purpose)], &name, &content)
             .await?;
-        Ok(text(&uploaded["id"]))
+        Ok(json_text(&uploaded["id"]))
     }
 
     /// Posts fields and a file as `multipart/form-data`.
-    pub async fn form(
+    pub async fn post_multipart(
         &self,
         path: &str,
         fields: &[(&str, &str)],
-        name: &str,
-        file: &[u8],
+        file_name: &str,
+        content: &[u8],
     ) -> anyhow::Result<Value> {
-        let whole = once(Ok(Bytes::copy_from_slice(file)));
-        self.form_of_parts(path, fields, name, file.len(), whole)
+        let chunks = once(Ok(Bytes::copy_from_slice(content)));
+        self.post_multipart_stream(path, fields, file_name, content.len(), chunks)
             .await
     }
 
-    /// Like `form`, for a file of `bytes` whose parts are read while it is sent.
-    pub async fn form_of_parts(
+    /// Like `post_multipart`, for a file of `file_bytes` whose chunks are read while it is sent.
+    pub async fn post_multipart_stream(
         &self,
         path: &str,
         fields: &[(&str, &str)],
-        name: &str,
-        bytes: usize,
-        parts: impl Iterator<Item = io::Result<Bytes>> + Send + 'static,
+        file_name: &str,
+        file_bytes: usize,
+        chunks: impl Iterator<Item = io::Result<Bytes>> + Send + 'static,
     ) -> anyhow::Result<Value> {
         let boundary = format!("{:032x}", rand::random::<u128>());
-        let part = |field: &str| {
+        let part_header = |field: &str| {
             format!("--{boundary}\r\nContent-Disposition: form-data; name=\"{field}\"")
         };
         let mut head: String = fields
             .iter()
-            .map(|(field, value)| format!("{}\r\n\r\n{value}\r\n", part(field)))
+            .map(|(field, value)| format!("{}\r\n\r\n{value}\r\n", part_header(field)))
             .collect();
         head += &format!(
             "{}; filename=\"{}\"\r\n\r\n",
-            part("file"),
-            name.replace(['"', '\\', '\r', '\n'], "_")
+            part_header("file"),
+            file_name.replace(['"', '\\', '\r', '\n'], "_")
         );
         let tail = format!("\r\n--{boundary}--\r\n");
-        let length = (head.len() + bytes + tail.len()).to_string();
+        let length = (head.len() + file_bytes + tail.len()).to_string();
         let headers = [("content-length", length.as_str())];
-        let kind = format!("multipart/form-data; boundary={boundary}");
-        let body = enclose(head, parts, tail);
-        let answer = self.send(Method::POST, path, &kind, &headers, body).await?;
-        parse(&collect(answer).await?)
+        let content_type = format!("multipart/form-data; boundary={boundary}");
+        let body = multipart_body(head, chunks, tail);
+        let response = self
+            .send(Method::POST, path, &content_type, &headers, body)
+            .await?;
+        parse_json(&read_body(response).await?)
     }
 
     /// Uses the first endpoint that accepts a connection.
@@ -174,9 +191,9 @@ impl Api {
         &self,
         method: Method,
         path: &str,
-        kind: &str,
+        content_type: &str,
         headers: &[(&str, &str)],
-        body: izar_http::Body,
+        body: izar_http::RequestBody,
     ) -> anyhow::Result<Incoming> {
         let (last, others) = self.endpoints.split_last().expect("there is an endpoint");
         let mut chosen = last;
@@ -186,10 +203,10 @@ impl Api {
                 break;
             }
         }
-        let upload = (kind != JSON).then(|| chosen.for_uploads());
+        let upload_endpoint = (content_type != JSON_CONTENT_TYPE).then(|| chosen.for_uploads());
         let mut headers = headers.to_vec();
-        headers.push(("content-type", kind));
-        let response = upload
+        headers.push(("content-type", content_type));
+        let response = upload_endpoint
             .as_ref()
             .unwrap_or(chosen)
             .send_body(&headers, method, path, Some(&self.key), body)
@@ -197,44 +214,44 @@ impl Api {
         let status = response.status().as_u16();
         let body = response.into_body();
         if status >= 300 {
-            let body = collect(body).await?;
-            let answer = parse(&body).unwrap_or_default();
-            bail!(Refused {
+            let body = read_body(body).await?;
+            let error_json = parse_json(&body).unwrap_or_default();
+            bail!(ApiErrorResponse {
                 status,
-                code: text(&answer["error"]["code"]),
-                field: text(&answer["error"]["param"]),
-                text: error_text(status, &body)
+                code: json_text(&error_json["error"]["code"]),
+                param: json_text(&error_json["error"]["param"]),
+                message: format_api_error(status, &body)
             });
         }
         Ok(body)
     }
 }
 
-const JSON: &str = "application/json";
+const JSON_CONTENT_TYPE: &str = "application/json";
 
-fn enclose(
+fn multipart_body(
     head: String,
-    parts: impl Iterator<Item = io::Result<Bytes>> + Send + 'static,
+    chunks: impl Iterator<Item = io::Result<Bytes>> + Send + 'static,
     tail: String,
-) -> izar_http::Body {
+) -> izar_http::RequestBody {
     let [head, tail] = [head, tail].map(|text| once(io::Result::Ok(Bytes::from(text))));
     let frames = head
-        .chain(parts)
+        .chain(chunks)
         .chain(tail)
-        .map(|part| part.map(Frame::data));
-    izar_http::Body::new(StreamBody::new(futures_util::stream::iter(frames)))
+        .map(|chunk| chunk.map(Frame::data));
+    izar_http::RequestBody::new(StreamBody::new(futures_util::stream::iter(frames)))
 }
 
-async fn collect(body: Incoming) -> anyhow::Result<Bytes> {
+async fn read_body(body: Incoming) -> anyhow::Result<Bytes> {
     Ok(body.collect().await.context("read the answer")?.to_bytes())
 }
 
-fn parse(body: &[u8]) -> anyhow::Result<Value> {
+fn parse_json(body: &[u8]) -> anyhow::Result<Value> {
     serde_json::from_slice(body).context("parse the answer")
 }
 
-/// A value as a person reads it: a string without quotes, and a dash for nothing.
-pub fn text(value: &Value) -> String {
+/// Formats a JSON value for a person: a string without quotes, and a dash for null.
+pub fn json_text(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         Value::Null => "-".to_owned(),
@@ -243,8 +260,8 @@ pub fn text(value: &Value) -> String {
 }
 
 /// A table of objects. Each column has a header and a JSON pointer.
-pub fn table(objects: &[Value], columns: &[(&str, &str)]) -> String {
-    let cell = |object: &Value, pointer| text(object.pointer(pointer).unwrap_or(&Value::Null));
+pub fn json_table(objects: &[Value], columns: &[(&str, &str)]) -> String {
+    let cell = |object: &Value, pointer| json_text(object.pointer(pointer).unwrap_or(&Value::Null));
     let row = |object| {
         columns
             .iter()

@@ -1,4 +1,4 @@
-//! `izar audit`: the audit trail of a running cluster. `export` has what leaves it, and how that is verified.
+//! `izar audit`: the audit trail of a running cluster. The `export` module exports it and verifies exports.
 
 mod export;
 
@@ -7,33 +7,34 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use izar_admin_types::audit::proof::Proofs;
+use izar_admin_types::audit::proof::AuditProofBundle;
 use izar_admin_types::audit::{
-    Entry, Event, Holds, LegalHold, PAGE_LIMIT, Page, Position, Texts, cef,
+    AuditEvent, AuditSearchEntry, AuditSearchPage, AuditTrailPosition, AuditedTurnTexts, LegalHold,
+    LegalHoldList, MAX_AUDIT_PAGE_RECORDS, cef,
 };
-use izar_client::admin::escape;
+use izar_client::admin::percent_encode;
 use izar_common::blob;
 use izar_common::clock::wall_ms;
-use izar_common::id::{Hash, HoldId, TenantId};
-use izar_terminal::sheet;
+use izar_common::id::{Hash, LegalHoldId, TenantId};
+use izar_terminal::spreadsheet;
 use serde_json::{Value, json};
 
-use crate::names::{Kind, warn_if_unknown};
-use crate::{Common, period, show};
+use crate::names::{ResourceKind, warn_if_unknown};
+use crate::{GlobalArgs, period, show};
 
 /// How often `tail` asks for new records, and how many old ones it shows first.
-const POLL: Duration = Duration::from_millis(500);
-const TAIL: usize = 10;
+const TAIL_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const TAIL_INITIAL_RECORDS: usize = 10;
 
 /// How many records a search shows by default.
-const SHOWN: usize = 50;
+const DEFAULT_SEARCH_LIMIT: usize = 50;
 
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum AuditTrailCommand {
     /// Find records of both sites, newest first
     Search {
         #[command(flatten)]
-        filter: Filter,
+        filter: AuditFilterArgs,
         /// Maximum number of records to show [default: 50; with --csv, all]
         #[arg(long)]
         limit: Option<usize>,
@@ -44,13 +45,13 @@ pub enum Command {
     /// Show the last records, and new ones as they are written, until Ctrl-C
     Tail {
         #[command(flatten)]
-        filter: Filter,
+        filter: AuditFilterArgs,
         /// Print the Common Event Format
         #[arg(long)]
         cef: bool,
     },
     /// Write the trail to a folder, signed, so that it can be verified without the cluster
-    Export(export::Options),
+    Export(export::AuditExportArgs),
     /// Verify an export or a proof; needs no cluster
     Verify {
         /// The folder of an export, or a file with the output of `prove`
@@ -82,7 +83,7 @@ pub enum Command {
     /// Keep records from expiring, and audited texts from being erased
     Hold {
         /// Name of the legal hold
-        name: HoldId,
+        name: LegalHoldId,
         /// Why, such as the number of a case
         #[arg(long)]
         reason: String,
@@ -95,15 +96,15 @@ pub enum Command {
     /// End a legal hold
     Release {
         /// Name of the legal hold
-        name: HoldId,
+        name: LegalHoldId,
     },
 }
 
 /// Records must match all options that are given.
 #[derive(Debug, Args)]
-pub struct Filter {
+pub struct AuditFilterArgs {
     #[command(flatten)]
-    period: Period,
+    period: AuditPeriodArgs,
     /// Key id, access key or secret; `-` reads it from standard input
     #[arg(long)]
     key: Option<String>,
@@ -140,7 +141,7 @@ pub struct Filter {
 }
 
 #[derive(Debug, Args)]
-struct Period {
+struct AuditPeriodArgs {
     /// From this date (UTC) or time, such as 2026-12-24 or 2026-12-24T09:30:00+08:00; 1h and 7d count back from now
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
@@ -149,50 +150,59 @@ struct Period {
     until: Option<String>,
 }
 
-pub async fn run(mut command: Command, common: &Common) -> anyhow::Result<()> {
-    if let Command::Search { filter, .. } | Command::Tail { filter, .. } = &mut command
+pub async fn run(mut command: AuditTrailCommand, globals: &GlobalArgs) -> anyhow::Result<()> {
+    if let AuditTrailCommand::Search { filter, .. } | AuditTrailCommand::Tail { filter, .. } =
+        &mut command
         && let Some(key) = &mut filter.key
     {
-        *key = crate::keys::Named::read(key)?.id(&common.admin()).await?;
+        *key = crate::keys::ApiKeyRef::from_argument(key)?
+            .resolve_id(&globals.admin())
+            .await?;
     }
     match command {
-        Command::Search { filter, limit, csv } => match csv {
-            true => search_csv(&filter, limit.unwrap_or(usize::MAX), common).await,
-            false => search(&filter, limit.unwrap_or(SHOWN), common).await,
+        AuditTrailCommand::Search { filter, limit, csv } => match csv {
+            true => search_csv(&filter, limit.unwrap_or(usize::MAX), globals).await,
+            false => search(&filter, limit.unwrap_or(DEFAULT_SEARCH_LIMIT), globals).await,
         },
-        Command::Tail { filter, cef } => tail(&filter, cef, common).await,
-        Command::Export(options) => export::run(options, common).await,
-        Command::Verify { path, key } => export::verify(&path, key, common.json),
-        Command::Prove { request } => {
-            let path = format!("/v1/audit/proofs/{}", escape(&request));
-            let proofs: Proofs = common.admin().get(&path).await?;
+        AuditTrailCommand::Tail { filter, cef } => tail(&filter, cef, globals).await,
+        AuditTrailCommand::Export(args) => export::run(args, globals).await,
+        AuditTrailCommand::Verify { path, key } => export::verify(&path, key, globals.json),
+        AuditTrailCommand::Prove { request } => {
+            let path = format!("/v1/audit/proofs/{}", percent_encode(&request));
+            let proofs: AuditProofBundle = globals.admin().get(&path).await?;
             show::print(true, &proofs, |_| String::new())
         }
-        Command::Key => field("/v1/audit/key", "public_key", common).await,
-        Command::Texts { request } => {
-            let path = format!("/v1/audit/texts/{}", escape(&request));
-            let texts: Texts = common.admin().get(&path).await?;
-            show::print(common.json, &texts, |Texts { request, answers }| {
-                let answers = answers.iter().map(|answer| format!("answer:  {answer}\n"));
-                // Both are JSON, in which control characters only stand between values.
-                format!("request: {}\n", request.replace(char::is_control, " "))
-                    + &answers.collect::<String>()
-            })
+        AuditTrailCommand::Key => print_field("/v1/audit/key", "public_key", globals).await,
+        AuditTrailCommand::Texts { request } => {
+            let path = format!("/v1/audit/texts/{}", percent_encode(&request));
+            let texts: AuditedTurnTexts = globals.admin().get(&path).await?;
+            show::print(
+                globals.json,
+                &texts,
+                |AuditedTurnTexts { request, answers }| {
+                    let answers = answers
+                        .iter()
+                        .map(|response| format!("answer:  {response}\n"));
+                    // Both are JSON, in which control characters only stand between values.
+                    format!("request: {}\n", request.replace(char::is_control, " "))
+                        + &answers.collect::<String>()
+                },
+            )
         }
-        Command::Digest { file, tenant } => {
-            warn_if_unknown("tenant", Some(tenant.as_str()), common).await;
+        AuditTrailCommand::Digest { file, tenant } => {
+            warn_if_unknown("tenant", Some(tenant.as_str()), globals).await;
             let (sha256, _) =
                 blob::hash_file(&file).with_context(|| format!("read {}", file.display()))?;
             let path = format!("/v1/audit/digest?tenant={tenant}&sha256={sha256}");
-            let answer: Value = common.admin().get(&path).await?;
-            show::print(common.json, &answer, |answer| {
+            let response: Value = globals.admin().get(&path).await?;
+            show::print(globals.json, &response, |response| {
                 // One for each master key that the cluster has had.
-                let others = answer["other_digests"].as_array().into_iter().flatten();
-                let all = std::iter::once(&answer["digest"]).chain(others);
+                let others = response["other_digests"].as_array().into_iter().flatten();
+                let all = std::iter::once(&response["digest"]).chain(others);
                 all.filter_map(Value::as_str).collect::<Vec<_>>().join("\n") + "\n"
             })
         }
-        Command::Hold {
+        AuditTrailCommand::Hold {
             name,
             reason,
             since,
@@ -201,39 +211,44 @@ pub async fn run(mut command: Command, common: &Common) -> anyhow::Result<()> {
                 format!("/v1/audit/holds/{name}"),
                 json!({"reason": reason, "since": since}),
             );
-            let before = Kind::HOLD.list(&common.admin()).await;
-            let hold: LegalHold = common.admin().put(&path, &body).await?;
-            before.warn_if_similar(name.as_str());
-            warn_if_narrow(&hold, before.find(name.as_str()));
-            show::print(common.json, &hold, |hold| {
-                before.outcome(name.as_str(), hold) + &holds(std::slice::from_ref(hold))
+            let previous_holds = ResourceKind::LEGAL_HOLD.list(&globals.admin()).await;
+            let hold: LegalHold = globals.admin().put(&path, &body).await?;
+            previous_holds.warn_if_similar(name.as_str());
+            warn_if_narrow(&hold, previous_holds.find(name.as_str()));
+            show::print(globals.json, &hold, |hold| {
+                previous_holds.describe_outcome(name.as_str(), hold)
+                    + &format_holds(std::slice::from_ref(hold))
             })
         }
-        Command::Holds => {
-            let all: Holds = common
+        AuditTrailCommand::Holds => {
+            let all: LegalHoldList = globals
                 .admin()
-                .get(&common.listing("/v1/audit/holds"))
+                .get(&globals.listing_path("/v1/audit/holds"))
                 .await?;
-            show::print(common.json, &all, |all| holds(&all.holds))
+            show::print(globals.json, &all, |all| format_holds(&all.holds))
         }
-        Command::Release { name } => {
-            let released: Value = common
+        AuditTrailCommand::Release { name } => {
+            let released: Value = globals
                 .admin()
                 .delete(&format!("/v1/audit/holds/{name}"))
                 .await?;
-            show::print(common.json, &released, |_| format!("released {name}\n"))
+            show::print(globals.json, &released, |_| format!("released {name}\n"))
         }
     }
 }
 
-async fn search(filter: &Filter, limit: usize, common: &Common) -> anyhow::Result<()> {
+async fn search(
+    filter: &AuditFilterArgs,
+    limit: usize,
+    globals: &GlobalArgs,
+) -> anyhow::Result<()> {
     let mut records = Vec::new();
-    let keep = |page| {
+    let collect_page = |page| {
         records.extend(page);
         Ok(())
     };
-    filter.find(limit, common, keep).await?;
-    const HEADERS: [&str; 7] = [
+    filter.for_each_page(limit, globals, collect_page).await?;
+    const SEARCH_TABLE_HEADERS: [&str; 7] = [
         "TIME (UTC)",
         "EVENT",
         "REQUEST",
@@ -242,47 +257,57 @@ async fn search(filter: &Filter, limit: usize, common: &Common) -> anyhow::Resul
         "STATUS",
         "SUMMARY",
     ];
-    show::print(common.json, &json!({"records": records}), |_| {
-        show::table(&HEADERS, &records.iter().map(row).collect::<Vec<_>>())
+    show::print(globals.json, &json!({"records": records}), |_| {
+        show::table(
+            &SEARCH_TABLE_HEADERS,
+            &records.iter().map(table_row).collect::<Vec<_>>(),
+        )
     })?;
-    if records.len() == limit && !common.json {
-        period::note_limit(limit);
+    if records.len() == limit && !globals.json {
+        period::note_truncated_list(limit);
     }
     Ok(())
 }
 
 /// Prints page by page, because a trail can be larger than the memory.
-async fn search_csv(filter: &Filter, limit: usize, common: &Common) -> anyhow::Result<()> {
-    let mut header = sheet::header(&[
+async fn search_csv(
+    filter: &AuditFilterArgs,
+    limit: usize,
+    globals: &GlobalArgs,
+) -> anyhow::Result<()> {
+    let mut header = spreadsheet::header(&[
         "time", "site", "seq", "event", "request", "project", "key", "address", "status",
         "summary", "record", "user", "route", "provider", "sent_to", "guard",
     ]);
-    let print = |page: Vec<Entry>| {
+    let print = |page: Vec<AuditSearchEntry>| {
         let rows: Vec<_> = page.into_iter().map(csv_row).collect();
-        show::write(&(std::mem::take(&mut header) + &sheet::lines(&rows)?))
+        show::write(&(std::mem::take(&mut header) + &spreadsheet::lines(&rows)?))
     };
-    filter.find(limit, common, print).await
+    filter.for_each_page(limit, globals, print).await
 }
 
-/// An act does not show that its project exists: it may have been refused for the same typing error.
-fn confirms_names(records: &[Entry]) -> bool {
+/// Whether the records prove that the names in the filter exist. An act does not prove that its project exists: it may
+/// have been refused for the same typing error.
+fn proves_names_exist(records: &[AuditSearchEntry]) -> bool {
     records.iter().any(|entry| entry.changed_project.is_none())
 }
 
-async fn tail(filter: &Filter, is_cef: bool, common: &Common) -> anyhow::Result<()> {
+async fn tail(filter: &AuditFilterArgs, is_cef: bool, globals: &GlobalArgs) -> anyhow::Result<()> {
     use std::io::Write;
-    let mut page = filter.page(&format!("limit={TAIL}"), common).await?;
-    if !confirms_names(&page.records) {
-        filter.warn_of_unknown_names(common).await;
+    let mut page = filter
+        .fetch_page(&format!("limit={TAIL_INITIAL_RECORDS}"), globals)
+        .await?;
+    if !proves_names_exist(&page.records) {
+        filter.warn_of_unknown_names(globals).await;
     }
     page.records.reverse();
     let mut after = page.end;
     loop {
         for entry in &page.records {
             let line = match () {
-                () if is_cef => cef::line(entry),
-                () if common.json => entry.record.get().to_owned(),
-                () => row(entry).join("  "),
+                () if is_cef => cef::format_line(entry),
+                () if globals.json => entry.record.get().to_owned(),
+                () => table_row(entry).join("  "),
             };
             // The reader has closed the pipe.
             if writeln!(std::io::stdout(), "{}", crate::printable::line(&line)).is_err() {
@@ -290,45 +315,48 @@ async fn tail(filter: &Filter, is_cef: bool, common: &Common) -> anyhow::Result<
             }
         }
         if !page.is_full {
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(TAIL_POLL_INTERVAL).await;
         }
         page = filter
-            .page(&format!("after={after}&limit={PAGE_LIMIT}"), common)
+            .fetch_page(
+                &format!("after={after}&limit={MAX_AUDIT_PAGE_RECORDS}"),
+                globals,
+            )
             .await?;
-        after = page.next().unwrap_or(page.end);
+        after = page.next_position().unwrap_or(page.end);
     }
 }
 
-impl Filter {
-    /// Passes up to `limit` records to `take`, newest first and a page at a time.
-    async fn find(
+impl AuditFilterArgs {
+    /// Passes up to `limit` records to `on_page`, newest first and a page at a time.
+    async fn for_each_page(
         &self,
         limit: usize,
-        common: &Common,
-        mut take: impl FnMut(Vec<Entry>) -> anyhow::Result<()>,
+        globals: &GlobalArgs,
+        mut on_page: impl FnMut(Vec<AuditSearchEntry>) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        let (mut found, mut next) = (0, Some(Position::END));
+        let (mut found, mut next) = (0, Some(AuditTrailPosition::END));
         let mut are_names_confirmed = false;
         while let Some(before) = next.filter(|_| found < limit) {
-            let count = (limit - found).min(PAGE_LIMIT as usize);
+            let count = (limit - found).min(MAX_AUDIT_PAGE_RECORDS as usize);
             let page = self
-                .page(&format!("before={before}&limit={count}"), common)
+                .fetch_page(&format!("before={before}&limit={count}"), globals)
                 .await?;
-            next = page.next();
+            next = page.next_position();
             found += page.records.len();
-            are_names_confirmed |= confirms_names(&page.records);
-            take(page.records)?;
+            are_names_confirmed |= proves_names_exist(&page.records);
+            on_page(page.records)?;
         }
         if !are_names_confirmed {
-            self.warn_of_unknown_names(common).await;
+            self.warn_of_unknown_names(globals).await;
         }
         Ok(())
     }
 
-    async fn warn_of_unknown_names(&self, common: &Common) {
-        // Serde's error lists all events.
+    async fn warn_of_unknown_names(&self, globals: &GlobalArgs) {
+        // Serde's error message lists all valid events.
         if let Some(event) = &self.event
-            && let Err(error) = serde_json::from_value::<Event>(json!({"event": event}))
+            && let Err(error) = serde_json::from_value::<AuditEvent>(json!({"event": event}))
             && let Some(choices) = error.to_string().strip_prefix("unknown variant ")
         {
             eprintln!("warning: there is no event {choices}");
@@ -338,12 +366,16 @@ impl Filter {
             ("project", &self.project),
             ("site", &self.site),
         ] {
-            warn_if_unknown(kind, name.as_deref(), common).await;
+            warn_if_unknown(kind, name.as_deref(), globals).await;
         }
     }
 
-    async fn page(&self, place: &str, common: &Common) -> anyhow::Result<Page> {
-        let fields = parameters(&[
+    async fn fetch_page(
+        &self,
+        paging: &str,
+        globals: &GlobalArgs,
+    ) -> anyhow::Result<AuditSearchPage> {
+        let fields = encode_parameters(&[
             ("key", &self.key),
             ("project", &self.project),
             ("actor", &self.actor),
@@ -356,41 +388,41 @@ impl Filter {
             ("site", &self.site),
         ]);
         let path = format!(
-            "/v1/audit/records?{}{fields}{place}",
-            self.period.parameters()
+            "/v1/audit/records?{}{fields}{paging}",
+            self.period.query_parameters()
         );
-        let path = common.listing(&path);
+        let path = globals.listing_path(&path);
         match &self.user {
-            Some(user) => common.admin().post(&path, &json!({"user": user})).await,
-            None => common.admin().get(&path).await,
+            Some(user) => globals.admin().post(&path, &json!({"user": user})).await,
+            None => globals.admin().get(&path).await,
         }
     }
 }
 
-impl Period {
-    fn parameters(&self) -> String {
+impl AuditPeriodArgs {
+    fn query_parameters(&self) -> String {
         period::warn_if_empty(&self.since, &self.until, false);
-        parameters(&[("since", &self.since), ("until", &self.until)])
+        encode_parameters(&[("since", &self.since), ("until", &self.until)])
     }
 }
 
-/// Writes those that are set as part of a query, each followed by `&`.
-fn parameters(fields: &[(&str, &Option<String>)]) -> String {
+/// Encodes the fields that are set as query parameters, each followed by `&`.
+fn encode_parameters(fields: &[(&str, &Option<String>)]) -> String {
     let write = |(name, value): &(&str, &Option<String>)| {
-        Some(format!("{name}={}&", escape(value.as_ref()?)))
+        Some(format!("{name}={}&", percent_encode(value.as_ref()?)))
     };
     fields.iter().filter_map(write).collect()
 }
 
-/// Prints the only field of an answer.
-async fn field(path: &str, name: &str, common: &Common) -> anyhow::Result<()> {
-    let answer: Value = common.admin().get(path).await?;
-    show::print(common.json, &answer, |answer| {
-        format!("{}\n", answer[name].as_str().unwrap_or_default())
+/// Prints the only field of a response.
+async fn print_field(path: &str, name: &str, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let response: Value = globals.admin().get(path).await?;
+    show::print(globals.json, &response, |response| {
+        format!("{}\n", response[name].as_str().unwrap_or_default())
     })
 }
 
-fn row(entry: &Entry) -> Vec<String> {
+fn table_row(entry: &AuditSearchEntry) -> Vec<String> {
     vec![
         show::time(entry.at_ms),
         entry.event.clone(),
@@ -405,7 +437,7 @@ fn row(entry: &Entry) -> Vec<String> {
     ]
 }
 
-fn csv_row(entry: Entry) -> Vec<String> {
+fn csv_row(entry: AuditSearchEntry) -> Vec<String> {
     let time = show::time(entry.at_ms).replace(' ', "T");
     let project = entry.any_project();
     let description = entry.description();
@@ -429,12 +461,12 @@ fn csv_row(entry: Entry) -> Vec<String> {
     ]
 }
 
-/// `before` is the hold that had the same name.
-fn warn_if_narrow(hold: &LegalHold, before: Option<&Value>) {
+/// Warns if the hold keeps less than `previous`, the hold that had the same name, or if it starts in the future.
+fn warn_if_narrow(hold: &LegalHold, previous: Option<&Value>) {
     let (name, since) = (&hold.name, show::time(hold.since_ms));
-    let before_ms = before.and_then(|before| before["since_ms"].as_u64());
-    if let Some(before_ms) = before_ms.filter(|ms| *ms < hold.since_ms) {
-        let kept = match before_ms {
+    let previous_since_ms = previous.and_then(|previous| previous["since_ms"].as_u64());
+    if let Some(previous_since_ms) = previous_since_ms.filter(|ms| *ms < hold.since_ms) {
+        let kept = match previous_since_ms {
             0 => "all records".to_owned(),
             ms => format!("the records since {}", show::time(ms)),
         };
@@ -447,7 +479,7 @@ fn warn_if_narrow(hold: &LegalHold, before: Option<&Value>) {
     }
 }
 
-fn holds(holds: &[LegalHold]) -> String {
+fn format_holds(holds: &[LegalHold]) -> String {
     let row = |hold: &LegalHold| {
         let since = (hold.since_ms > 0).then(|| show::time(hold.since_ms));
         vec![

@@ -6,9 +6,9 @@
 //! `--if-leader` makes one of them do the work.
 
 pub mod coverage;
+pub mod erasure_lists;
 mod history;
 mod list;
-pub mod lists;
 pub mod progress;
 pub mod source;
 mod verify;
@@ -21,42 +21,44 @@ use anyhow::{Context, anyhow, bail};
 use clap::{Args, Subcommand};
 use http_body_util::BodyExt;
 use hyper::body::{Bytes, Incoming};
-use izar_admin_types::Status;
-use izar_admin_types::storage::{Coverage, Kept, LastBackup, Names, Sent};
-use izar_backup::{FORMAT, Header, label, lineage};
-use izar_client::admin::{Admin, IMPORT_TIMEOUT, escape};
+use izar_admin_types::ControllerStatus;
+use izar_admin_types::storage::{
+    AuditSegmentNames, BackupCoverage, Kept, LastBackup, SentBackupReport,
+};
+use izar_backup::{BackupHeader, NEWEST_FORMAT_VERSION, erasure_label, lineage};
+use izar_client::admin::{AdminClient, MODEL_IMPORT_TIMEOUT, percent_encode};
 use izar_common::seal::MasterKey;
 use izar_common::wire::level;
 use izar_config::Config;
-use izar_store::place::{Place, Stored, Upload};
+use izar_store::location::{BackupLocation, BackupUpload, StoredBackup};
+use izar_store::ownership::BackupOwnership;
 use izar_store::prune;
-use izar_store::survey::Survey;
 use serde::Serialize;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::{Common, show};
-use progress::Progress;
-pub use verify::{missing_trail, models};
+use crate::{GlobalArgs, show};
+use progress::TransferProgress;
+pub use verify::{format_models, missing_segments_warning};
 
-/// Longest wait for the next piece, which the controller reads from its disk.
-const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Longest wait for the first piece of a backup with weights: version 0.1.0 first reads all of
-/// them to find damaged files.
-const WEIGHTS_TIMEOUT: Duration = IMPORT_TIMEOUT;
+/// The timeout for the next chunk, which the controller reads from its disk.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout for the first chunk of a backup with weights: version 0.1.0 first reads all of them to find damaged
+/// files.
+const WEIGHTS_FIRST_CHUNK_TIMEOUT: Duration = MODEL_IMPORT_TIMEOUT;
 
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
-pub struct Backup {
+pub struct BackupArgs {
     #[command(subcommand)]
-    command: Option<Command>,
+    command: Option<BackupCommand>,
     #[command(flatten)]
-    take: Option<Take>,
+    create: Option<CreateBackupArgs>,
 }
 
 /// Options for creating a backup.
 #[derive(Debug, Args)]
-struct Take {
+struct CreateBackupArgs {
     /// Where to store the backup: a folder, or s3://BUCKET/PREFIX
     #[arg(long, value_name = "PLACE")]
     to: String,
@@ -81,7 +83,7 @@ struct Take {
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum BackupCommand {
     /// List stored backups; needs no key
     List {
         /// A folder, or s3://BUCKET/PREFIX
@@ -93,13 +95,13 @@ enum Command {
         /// Backup file, or s3://BUCKET/PREFIX/NAME
         file: String,
         #[command(flatten)]
-        key: KeySource,
+        key: MasterKeyArgs,
     },
 }
 
 /// Where to find the master key.
 #[derive(Debug, Args)]
-pub struct KeySource {
+pub struct MasterKeyArgs {
     /// Configuration file of the controller
     #[arg(long, default_value = "/etc/izar/controller.toml")]
     pub config: PathBuf,
@@ -108,91 +110,94 @@ pub struct KeySource {
     pub master_key: Vec<PathBuf>,
 }
 
-impl KeySource {
+impl MasterKeyArgs {
     pub fn load(&self) -> anyhow::Result<MasterKey> {
         if let Some((first, others)) = self.master_key.split_first() {
             let others: Result<Vec<_>, _> = others.iter().map(MasterKey::load).collect();
-            return Ok(MasterKey::load(first)?.accepting(others?));
+            return Ok(MasterKey::load(first)?.with_accepted(others?));
         }
         let secrets = Config::load(&self.config)
             .context("find the master key (--master-key names its file)")?
             .secrets;
-        // They may be credentials that only the daemon gets. A file that needs one says so.
+        // The next and previous keys may be systemd credentials that only the daemon gets, so they are skipped if they
+        // do not load. A backup that needs one reports that.
         let others = secrets
             .next_master_key
             .iter()
             .chain(&secrets.previous_master_key);
-        Ok(MasterKey::load(&secrets.master_key)?.accepting(others.flat_map(MasterKey::load)))
+        Ok(MasterKey::load(&secrets.master_key)?.with_accepted(others.flat_map(MasterKey::load)))
     }
 }
 
-pub async fn run(backup: Backup, common: &Common) -> anyhow::Result<()> {
-    match (backup.command, backup.take) {
-        (Some(Command::List { to }), _) => list::run(&to, common).await,
-        (Some(Command::Verify { file, key }), _) => verify::run(&file, &key, common).await,
-        (None, Some(take)) => self::take(take, common).await,
+pub async fn run(args: BackupArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
+    match (args.command, args.create) {
+        (Some(BackupCommand::List { to }), _) => list::run(&to, globals).await,
+        (Some(BackupCommand::Verify { file, key }), _) => verify::run(&file, &key, globals).await,
+        (None, Some(create_args)) => self::create_backup(create_args, globals).await,
         (None, None) => bail!("--to is missing: a folder, or s3://BUCKET/PREFIX"),
     }
 }
 
-/// The created backup.
+/// What `izar backup` prints about the backup that it has created.
 #[derive(Debug, Serialize)]
-struct Taken {
+struct CreatedBackupReport {
     kept_as: String,
     /// Where the list of erasures is.
     erasures: String,
     bytes: u64,
     #[serde(flatten)]
-    header: Header,
+    header: BackupHeader,
     removed: Vec<String>,
-    /// The backups of other histories that stay in its place.
+    /// The backups of other histories that remain in the same location.
     foreign: BTreeSet<String>,
     #[serde(flatten)]
-    coverage: Coverage,
+    coverage: BackupCoverage,
 }
 
-async fn take(take: Take, common: &Common) -> anyhow::Result<()> {
-    let (place, admin) = (Place::parse(&take.to)?, common.admin());
-    let status: Status = admin.get("/v1/status").await?;
-    if take.if_leader && !leads(&status)? {
-        let nothing = json!({ "taken": false, "role": status.role });
-        return show::print(common.json, &nothing, |_| {
+async fn create_backup(args: CreateBackupArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let (location, admin) = (BackupLocation::parse(&args.to)?, globals.admin());
+    let status: ControllerStatus = admin.get("/v1/status").await?;
+    if args.if_leader && !is_leader(&status)? {
+        let skipped = json!({ "taken": false, "role": status.role });
+        return show::print(globals.json, &skipped, |_| {
             format!("{} is not the leader: nothing to do\n", status.node)
         });
     }
-    ship_trail(&admin, &place).await?;
-    let path = request(&admin, &take, &status, &place).await?;
-    let mut coming = Coming {
-        body: admin.open(&path).await?,
-        wait: if take.with_models {
-            WEIGHTS_TIMEOUT
+    copy_audit_segments(&admin, &location).await?;
+    let path = backup_request_path(&admin, &args, &status, &location).await?;
+    let mut download_stream = BackupDownload {
+        body: admin.download(&path).await?,
+        next_chunk_timeout: if args.with_models {
+            WEIGHTS_FIRST_CHUNK_TIMEOUT
         } else {
-            PIECE_TIMEOUT
+            CHUNK_TIMEOUT
         },
     };
-    let (header, begin) = coming.begin().await?;
+    let (header, prefix) = download_stream.read_header().await?;
     // A bucket would replace the files of another history.
-    let there = place.names().await?;
-    for name in [header.file_name(), label::file_name(&header)] {
+    let stored_names = location.names().await?;
+    for name in [header.file_name(), erasure_label::file_name(&header)] {
         anyhow::ensure!(
-            !there.contains(&name),
+            !stored_names.contains(&name),
             "{} already holds {name}; take the backup again",
-            take.to
+            args.to
         );
     }
-    let upload = place.begin(&header.file_name(), header.models).await?;
-    let (kept_as, bytes) = store(begin, &mut coming, upload).await?;
-    let erasures = store_erasures(&admin, &place, &header)
+    let upload = location
+        .begin_upload(&header.file_name(), header.models)
+        .await?;
+    let (kept_as, bytes) = store_download(prefix, &mut download_stream, upload).await?;
+    let erasures = store_erasures(&admin, &location, &header)
         .await
         .with_context(|| format!("{kept_as} is stored, but the list of erasures is not"))?;
     // Segments that were sealed in the meantime.
-    ship_trail(&admin, &place)
+    copy_audit_segments(&admin, &location)
         .await
         .with_context(|| format!("{kept_as} is stored, but its audit trail is incomplete"))?;
-    let coverage = coverage::ask(&admin, &header, &place)
+    let coverage = coverage::fetch_coverage(&admin, &header, &location)
         .await
         .with_context(|| format!("{kept_as} is stored, but unchecked; run izar backup verify"))?;
-    let mut taken = Taken {
+    let mut report = CreatedBackupReport {
         kept_as,
         erasures,
         bytes,
@@ -202,135 +207,144 @@ async fn take(take: Take, common: &Common) -> anyhow::Result<()> {
         coverage,
     };
 
-    // An incomplete backup must neither silence the alert nor replace one that has what it lacks.
-    if taken.coverage.missing.is_empty() {
-        conclude(&admin, &take, &place, &mut taken).await?;
+    // An incomplete backup must neither silence the alert nor replace an older backup that has what it lacks.
+    if report.coverage.missing.is_empty() {
+        prune_and_record(&admin, &args, &location, &mut report).await?;
     }
-    show::print(common.json, &taken, taken_text)?;
-    if !taken.foreign.is_empty() {
+    show::print(globals.json, &report, format_report)?;
+    if !report.foreign.is_empty() {
         eprintln!(
             "warning: {}",
-            lineage::advice(&take.to, taken.foreign.len() as u64)
+            lineage::foreign_backups_advice(&args.to, report.foreign.len() as u64)
         );
     }
-    coverage::require(&taken.coverage)
+    coverage::ensure_complete(&report.coverage)
 }
 
 /// Records a complete backup, and removes the ones that it replaces.
-async fn conclude(
-    admin: &Admin,
-    take: &Take,
-    place: &Place,
-    taken: &mut Taken,
+async fn prune_and_record(
+    admin: &AdminClient,
+    args: &CreateBackupArgs,
+    location: &BackupLocation,
+    report: &mut CreatedBackupReport,
 ) -> anyhow::Result<()> {
-    let pruned = remove_replaced(admin, take, place, taken).await;
-    record(admin, taken).await?;
+    let pruned = remove_replaced(admin, args, location, report).await;
+    record_backup(admin, report).await?;
     pruned.context("the backup is stored, but older ones could not be removed")
 }
 
 async fn remove_replaced(
-    admin: &Admin,
-    take: &Take,
-    place: &Place,
-    taken: &mut Taken,
+    admin: &AdminClient,
+    args: &CreateBackupArgs,
+    location: &BackupLocation,
+    report: &mut CreatedBackupReport,
 ) -> anyhow::Result<()> {
-    let header = &taken.header;
-    let all = stored_in(place, take).await?;
-    let mut survey = match history::ask(admin, &all).await? {
+    let header = &report.header;
+    let backups = list_stored(location, args).await?;
+    let mut ownership = match history::fetch_lineage(admin, &backups).await? {
         Some(mut lineage) => {
             if let Some(recorded) = &mut lineage.recorded {
                 recorded.names.insert(header.file_name());
             }
-            Survey::by_lineage(all, &lineage)
+            BackupOwnership::by_lineage(backups, &lineage)
         }
-        None if take.remove_foreign => {
+        None if args.remove_foreign => {
             bail!("--remove-foreign needs a controller of version 0.3.0 or later")
         }
-        None => Survey::by_headers(all, header),
+        None => BackupOwnership::by_headers(backups, header),
     };
-    taken.foreign = survey.foreign.clone();
-    if take.remove_foreign {
-        let files = place.names().await?;
-        let sent: Sent = admin
+    report.foreign = ownership.foreign.clone();
+    if args.remove_foreign {
+        let files = location.names().await?;
+        let sent: SentBackupReport = admin
             .get(&format!("/v1/backup/sent/{}", header.nonce))
             .await?;
-        let sealed: Names = admin.get("/v1/backup/segments").await?;
-        let segments = [sent.segments, sealed.names].concat();
-        for name in prune::foreign(&survey, header, files, &segments) {
-            place.remove(&name).await?;
-            taken.foreign.remove(&name);
-            taken.removed.push(name);
+        let sealed_segments: AuditSegmentNames = admin.get("/v1/backup/segments").await?;
+        let segments = [sent.segments, sealed_segments.names].concat();
+        for name in prune::foreign_files(&ownership, header, files, &segments) {
+            location.remove(&name).await?;
+            report.foreign.remove(&name);
+            report.removed.push(name);
         }
-        survey.all.retain(|one| !survey.foreign.contains(&one.name));
+        ownership
+            .all
+            .retain(|backup| !ownership.foreign.contains(&backup.name));
     }
-    if let Some(keep) = take.keep {
-        taken
+    if let Some(keep) = args.keep {
+        report
             .removed
-            .extend(prune::run(place, &survey, header, keep as usize).await?);
+            .extend(prune::run(location, &ownership, header, keep as usize).await?);
     }
     Ok(())
 }
 
-/// The backups in a place. A plain backup also works with an access key that may not read them.
-async fn stored_in(place: &Place, take: &Take) -> anyhow::Result<Vec<Stored>> {
+/// Lists the backups in a location. A plain backup also works with an access key that may not read them.
+async fn list_stored(
+    location: &BackupLocation,
+    args: &CreateBackupArgs,
+) -> anyhow::Result<Vec<StoredBackup>> {
     // A folder may not exist yet.
-    if place.names().await?.is_empty() {
+    if location.names().await?.is_empty() {
         return Ok(Vec::new());
     }
-    let is_needed = take.incremental || take.keep.is_some() || take.remove_foreign;
-    match place.list().await {
+    let is_needed = args.incremental || args.keep.is_some() || args.remove_foreign;
+    match location.list().await {
         Err(_) if !is_needed => Ok(Vec::new()),
         listed => listed,
     }
 }
 
-/// The path and query that ask for the backup.
-async fn request(
-    admin: &Admin,
-    take: &Take,
-    status: &Status,
-    place: &Place,
+/// Builds the path and query that request the backup.
+async fn backup_request_path(
+    admin: &AdminClient,
+    args: &CreateBackupArgs,
+    status: &ControllerStatus,
+    location: &BackupLocation,
 ) -> anyhow::Result<String> {
-    let mut path = format!("/v1/backup?apart=true&models={}", take.with_models);
-    if status.level < level::SECOND {
-        if take.incremental {
+    let mut path = format!("/v1/backup?apart=true&models={}", args.with_models);
+    if status.level < level::FEATURE_LEVEL_2 {
+        if args.incremental {
             eprintln!("this is a full backup: incremental ones need feature level 2");
         }
         return Ok(path);
     }
     path += "&chain=true";
-    let mut all = stored_in(place, take).await?;
-    if let Some(lineage) = history::ask(admin, &all).await? {
+    let mut backups = list_stored(location, args).await?;
+    if let Some(lineage) = history::fetch_lineage(admin, &backups).await? {
         path += &format!(
             "&seen={}",
-            history::highest_serial(&lineage, &all).unwrap_or(0)
+            history::highest_serial(&lineage, &backups).unwrap_or(0)
         );
-        let survey = Survey::by_lineage(all, &lineage);
-        all = survey.all;
-        all.retain(|one| !survey.foreign.contains(&one.name));
+        let ownership = BackupOwnership::by_lineage(backups, &lineage);
+        backups = ownership.all;
+        backups.retain(|backup| !ownership.foreign.contains(&backup.name));
     }
-    if take.incremental {
-        let bases = bases(&all, status, take.with_models);
-        path += &format!("&bases={}", escape(&bases.join(",")));
+    if args.incremental {
+        let bases = base_candidates(&backups, status, args.with_models);
+        path += &format!("&bases={}", percent_encode(&bases.join(",")));
     }
     Ok(path)
 }
 
-/// The nonce of this controller's newest backup in a place, of those whose chain is whole. Other sites
-/// may have a controller of the same name, so there is one for each site.
+/// The candidate bases of an incremental backup: the nonce of this controller's newest backup whose chain is complete.
+/// Other sites may have a controller of the same name, so there is one for each site.
 ///
-/// Each is followed by the stored size of its chain, which the controller compares with what it wrote.
-fn bases(all: &[Stored], status: &Status, models: bool) -> Vec<String> {
-    let usable = all.iter().filter_map(|stored| {
+/// Each nonce is followed by the stored size of its chain, which the controller compares with what it wrote.
+fn base_candidates(
+    backups: &[StoredBackup],
+    status: &ControllerStatus,
+    with_models: bool,
+) -> Vec<String> {
+    let usable = backups.iter().filter_map(|stored| {
         let header = stored.header.as_ref().filter(|header| {
-            header.format == FORMAT
+            header.format == NEWEST_FORMAT_VERSION
                 && header.node == status.node
-                && header.models == models
+                && header.models == with_models
                 && header.file_name() == stored.name
         })?;
-        let bases = stored.bases(all).ok()?;
-        let inherited = all.iter().filter(|one| bases.contains(&one.name));
-        let base_bytes: u64 = inherited.map(|one| one.bytes).sum();
+        let bases = stored.base_names(backups).ok()?;
+        let inherited = backups.iter().filter(|backup| bases.contains(&backup.name));
+        let base_bytes: u64 = inherited.map(|backup| backup.bytes).sum();
         Some((
             header,
             format!("{}:{}", header.nonce, stored.bytes + base_bytes),
@@ -345,58 +359,67 @@ fn bases(all: &[Stored], status: &Status, models: bool) -> Vec<String> {
     newest.into_values().collect()
 }
 
-/// Tells the cluster that this is its last backup.
-async fn record(admin: &Admin, taken: &Taken) -> anyhow::Result<LastBackup> {
-    let kept_as = &taken.kept_as;
-    let noted = Kept {
-        taken_ms: taken.header.taken_ms,
-        applied: taken.header.applied,
+/// Records in the cluster that this is its last backup.
+async fn record_backup(
+    admin: &AdminClient,
+    report: &CreatedBackupReport,
+) -> anyhow::Result<LastBackup> {
+    let kept_as = &report.kept_as;
+    let request = Kept {
+        taken_ms: report.header.taken_ms,
+        applied: report.header.applied,
         kept_as: kept_as.clone(),
         // Older controllers refuse the field.
-        foreign: taken
+        foreign: report
             .header
             .history
             .is_some()
-            .then_some(taken.foreign.len() as u64),
+            .then_some(report.foreign.len() as u64),
     };
-    admin.post("/v1/backup", &noted).await.with_context(|| {
+    admin.post("/v1/backup", &request).await.with_context(|| {
         format!("{kept_as} is stored and complete, but the cluster did not record it")
     })
 }
 
-fn taken_text(taken: &Taken) -> String {
-    let verdict = match taken.coverage.missing.is_empty() {
+fn format_report(report: &CreatedBackupReport) -> String {
+    let verdict = match report.coverage.missing.is_empty() {
         true => "contains everything acknowledged",
         false => "INCOMPLETE, with the state",
     };
     let mut out = format!(
         "{} ({}): {verdict} up to entry {}",
-        taken.kept_as,
-        show::bytes(taken.bytes),
-        taken.header.applied
+        report.kept_as,
+        show::bytes(report.bytes),
+        report.header.applied
     );
-    if let Some(base) = &taken.header.base {
+    if let Some(base) = &report.header.base {
         out += &format!("; incremental, based on {}", base.name);
     }
-    if !taken.removed.is_empty() {
-        out += &format!("; removed {}", taken.removed.join(", "));
+    if !report.removed.is_empty() {
+        out += &format!("; removed {}", report.removed.join(", "));
     }
-    out + "\n" + &coverage::lines(&taken.coverage)
+    out + "\n" + &coverage::format_gaps(&report.coverage)
 }
 
 /// Copies the sealed audit segments that are not stored yet.
-async fn ship_trail(admin: &Admin, place: &Place) -> anyhow::Result<()> {
-    let Names { names } = admin.get("/v1/backup/segments").await?;
-    let there: BTreeSet<String> = place.names().await?.into_iter().collect();
-    for name in names.iter().filter(|name| !there.contains(*name)) {
-        let kept = download(admin, &format!("/v1/backup/segments/{name}"), place, name).await;
+async fn copy_audit_segments(admin: &AdminClient, location: &BackupLocation) -> anyhow::Result<()> {
+    let AuditSegmentNames { names } = admin.get("/v1/backup/segments").await?;
+    let stored_names: BTreeSet<String> = location.names().await?.into_iter().collect();
+    for name in names.iter().filter(|name| !stored_names.contains(*name)) {
+        let downloaded = download(
+            admin,
+            &format!("/v1/backup/segments/{name}"),
+            location,
+            name,
+        )
+        .await;
         // Another controller may have stored it first.
-        if let Err(error) = kept
-            && !place.names().await?.contains(name)
+        if let Err(error) = downloaded
+            && !location.names().await?.contains(name)
         {
             // The controller may have found it damaged. That must not keep the state from being backed up.
-            let now: Names = admin.get("/v1/backup/segments").await?;
-            if now.names.contains(name) {
+            let current: AuditSegmentNames = admin.get("/v1/backup/segments").await?;
+            if current.names.contains(name) {
                 return Err(error);
             }
         }
@@ -405,102 +428,121 @@ async fn ship_trail(admin: &Admin, place: &Place) -> anyhow::Result<()> {
 }
 
 /// Stores the list of erasures that goes with a backup. Returns its location.
-async fn store_erasures(admin: &Admin, place: &Place, backup: &Header) -> anyhow::Result<String> {
-    let mut coming = Coming {
-        body: admin.open("/v1/backup/erasures").await?,
-        wait: PIECE_TIMEOUT,
+async fn store_erasures(
+    admin: &AdminClient,
+    location: &BackupLocation,
+    backup: &BackupHeader,
+) -> anyhow::Result<String> {
+    let mut download_stream = BackupDownload {
+        body: admin.download("/v1/backup/erasures").await?,
+        next_chunk_timeout: CHUNK_TIMEOUT,
     };
-    let upload = place.begin(&label::file_name(backup), false).await?;
-    Ok(store(label::bytes(backup).into(), &mut coming, upload)
-        .await?
-        .0)
+    let upload = location
+        .begin_upload(&erasure_label::file_name(backup), false)
+        .await?;
+    Ok(store_download(
+        erasure_label::encode(backup).into(),
+        &mut download_stream,
+        upload,
+    )
+    .await?
+    .0)
 }
 
 /// Stores what the controller sends for `path`. Returns its location and size.
 pub async fn download(
-    admin: &Admin,
+    admin: &AdminClient,
     path: &str,
-    place: &Place,
+    location: &BackupLocation,
     name: &str,
 ) -> anyhow::Result<(String, u64)> {
-    let mut coming = Coming {
-        body: admin.open(path).await?,
-        wait: PIECE_TIMEOUT,
+    let mut download_stream = BackupDownload {
+        body: admin.download(path).await?,
+        next_chunk_timeout: CHUNK_TIMEOUT,
     };
-    store(Bytes::new(), &mut coming, place.begin(name, false).await?).await
+    store_download(
+        Bytes::new(),
+        &mut download_stream,
+        location.begin_upload(name, false).await?,
+    )
+    .await
 }
 
-/// Completes an upload, or leaves nothing of it.
-async fn store(
-    begin: Bytes,
-    coming: &mut Coming,
-    mut upload: Upload,
+/// Writes `prefix` and the rest of the download to `upload`. Completes the upload, or leaves nothing of it.
+async fn store_download(
+    prefix: Bytes,
+    download_stream: &mut BackupDownload,
+    mut upload: BackupUpload,
 ) -> anyhow::Result<(String, u64)> {
-    let poured = tokio::select! {
-        poured = pour(begin, coming, &mut upload) => poured,
-        stopped = interrupted() => stopped.and_then(|()| Err(anyhow!("stopped by a signal"))),
+    let copied = tokio::select! {
+        copied = copy_chunks(prefix, download_stream, &mut upload) => copied,
+        stopped = wait_for_interrupt() => stopped.and_then(|()| Err(anyhow!("stopped by a signal"))),
     };
-    match poured {
+    match copied {
         Ok(()) => upload.finish().await,
         Err(error) => Err(upload.abort(error).await),
     }
 }
 
-/// A backup on its way from the controller.
-struct Coming {
+/// A streamed download from the controller: a backup, an audit segment or a list of erasures.
+struct BackupDownload {
     body: Incoming,
-    /// How long the next piece may take.
-    wait: Duration,
+    /// How long the next chunk may take.
+    next_chunk_timeout: Duration,
 }
 
-impl Coming {
-    /// The next piece, or `None` at the end.
-    async fn next(&mut self) -> anyhow::Result<Option<Bytes>> {
+impl BackupDownload {
+    /// The next chunk, or `None` at the end.
+    async fn next_chunk(&mut self) -> anyhow::Result<Option<Bytes>> {
         loop {
-            let frame = tokio::time::timeout(self.wait, self.body.frame())
+            let frame = tokio::time::timeout(self.next_chunk_timeout, self.body.frame())
                 .await
                 .context("the controller sent nothing for too long")?;
-            self.wait = PIECE_TIMEOUT;
+            self.next_chunk_timeout = CHUNK_TIMEOUT;
             let Some(frame) = frame else { return Ok(None) };
             // Other frames, such as trailers, are ignored.
-            if let Ok(piece) = frame
+            if let Ok(chunk) = frame
                 .context("the controller ended the transfer early; see its log")?
                 .into_data()
             {
-                return Ok(Some(piece));
+                return Ok(Some(chunk));
             }
         }
     }
 
     /// Waits for the header, which gives the backup its name. Also returns the bytes received so
     /// far.
-    async fn begin(&mut self) -> anyhow::Result<(Header, Bytes)> {
-        let mut begin = Vec::new();
+    async fn read_header(&mut self) -> anyhow::Result<(BackupHeader, Bytes)> {
+        let mut prefix = Vec::new();
         loop {
-            begin.extend(
-                self.next()
+            prefix.extend(
+                self.next_chunk()
                     .await?
                     .context("the controller sent no backup")?,
             );
-            if let Some(header) = Header::of_prefix(&begin)? {
-                return Ok((header, begin.into()));
+            if let Some(header) = BackupHeader::from_prefix(&prefix)? {
+                return Ok((header, prefix.into()));
             }
         }
     }
 }
 
-async fn pour(begin: Bytes, coming: &mut Coming, upload: &mut Upload) -> anyhow::Result<()> {
-    let progress = Progress::start("backing up");
-    upload.write(begin).await?;
-    while let Some(piece) = coming.next().await? {
-        progress.counter.add(piece.len());
-        upload.write(piece).await?;
+async fn copy_chunks(
+    prefix: Bytes,
+    download_stream: &mut BackupDownload,
+    upload: &mut BackupUpload,
+) -> anyhow::Result<()> {
+    let progress = TransferProgress::start("backing up");
+    upload.write(prefix).await?;
+    while let Some(chunk) = download_stream.next_chunk().await? {
+        progress.counter.add(chunk.len());
+        upload.write(chunk).await?;
     }
     Ok(())
 }
 
 /// Waits for Ctrl-C, or for SIGTERM.
-async fn interrupted() -> anyhow::Result<()> {
+async fn wait_for_interrupt() -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("listen for SIGTERM")?;
     tokio::select! {
         signal = tokio::signal::ctrl_c() => signal.context("listen for Ctrl-C"),
@@ -510,10 +552,10 @@ async fn interrupted() -> anyhow::Result<()> {
 
 /// Whether this controller is the leader. It is an error if no leader is known, because then no
 /// controller would take the backup.
-fn leads(status: &Status) -> anyhow::Result<bool> {
-    let known = status.role == "leader" || status.leader.is_some();
+fn is_leader(status: &ControllerStatus) -> anyhow::Result<bool> {
+    let is_leader_known = status.role == "leader" || status.leader.is_some();
     anyhow::ensure!(
-        known,
+        is_leader_known,
         "{} knows no leader, so there is no backup; run izar doctor",
         status.node
     );
@@ -532,7 +574,7 @@ mod tests {
                 "api": {"endpoint": "https://127.0.0.1:8443", "plaintext_endpoint": null}, "agents": [],
                 "deployments": [], "running": 0, "refused": {}, "latest_ms": 1,
             });
-            super::leads(&serde_json::from_value(status).unwrap())
+            super::is_leader(&serde_json::from_value(status).unwrap())
                 .map_err(|error| error.to_string())
         };
         assert_eq!(

@@ -14,65 +14,65 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
-use izar_client::generator::client::{self, Requests, Targets};
-use izar_client::generator::load::{self, Load, Loop, Until};
-use izar_client::generator::pair::Pair;
-use izar_client::generator::report::{About, Report};
-use izar_client::generator::schedule::Arrivals;
-use izar_client::generator::{ceiling, cpu};
-use izar_client::http::Endpoint;
+use izar_client::generator::client::{self, LoadTargets, RequestPool};
+use izar_client::generator::key_pair::SigningKeyPair;
+use izar_client::generator::load::{self, LoadLoopMode, LoadSpec, LoadStopCondition};
+use izar_client::generator::report::{BenchmarkReport, BenchmarkSettings};
+use izar_client::generator::schedule::ArrivalDistribution;
+use izar_client::generator::{canned_server, cpu};
+use izar_client::http::ServerEndpoint;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
-use crate::duration::fractional_seconds;
+use crate::duration::parse_fractional_seconds;
 use crate::show;
-use izar_dev::ready::Ready;
+use izar_dev::ready_file::ReadyFile;
 
 /// With more generator threads than this, the result says more about the machine than about the
 /// server.
-const MAX_THREADS: usize = 16;
+const MAX_GENERATOR_THREADS: usize = 16;
 
 /// Number of different requests in a mixed load. When they repeat, a cache of usual size no longer
 /// has the first ones.
-const MIXED: usize = 2_000;
+const MIXED_LOAD_REQUESTS: usize = 2_000;
 
-/// Most shared prefixes. More would not fit into any cache.
-const MAX_PREFIXES: usize = 1_000;
+/// The maximum number of shared prefixes. More would not fit into any prefix cache.
+const MAX_SHARED_PREFIXES: usize = 1_000;
 
-/// Most connections. Each needs two file descriptors, and tens of KiB on both sides.
-const MAX_CONCURRENCY: usize = 10_000;
+/// The maximum number of connections. Each needs two file descriptors, and tens of KiB on both sides.
+const MAX_BENCH_CONNECTIONS: usize = 10_000;
 
 /// Default number of connections, in the closed loop and in the open loop.
-const CLOSED_CONNECTIONS: usize = 32;
-const OPEN_CONNECTIONS: usize = 256;
+const DEFAULT_CLOSED_LOOP_CONNECTIONS: usize = 32;
+const DEFAULT_OPEN_LOOP_CONNECTIONS: usize = 256;
 
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum BenchCommand {
     /// Measure an OpenAI-compatible endpoint under load, in a closed loop (--concurrency) or an
     /// open loop (--rate)
-    Api(Box<Options>),
+    Api(Box<ApiBenchArgs>),
     /// Measure the engine on this machine, without a cluster: token rates, time to first token,
     /// memory
     #[command(disable_help_flag = true)]
-    Engine(agent::Options),
+    Engine(agent::ForwardedBenchArgs),
     /// Measure a word list on a text, whole and as a stream
-    Filter(filter::Options),
+    Filter(filter::FilterBenchArgs),
     /// Measure how fast a large audit trail is searched, exported and verified
-    Audit(audit::Options),
+    Audit(audit::AuditBenchArgs),
     // These have moved to the program `acceptance`.
     #[command(hide = true, disable_help_flag = true)]
-    Overload(agent::Options),
+    Overload(agent::ForwardedBenchArgs),
     #[command(hide = true, disable_help_flag = true)]
-    Quality(agent::Options),
+    Quality(agent::ForwardedBenchArgs),
     #[command(hide = true, disable_help_flag = true)]
-    Greedy(agent::Options),
+    Greedy(agent::ForwardedBenchArgs),
     #[command(hide = true, disable_help_flag = true)]
-    Urgent(agent::Options),
+    Urgent(agent::ForwardedBenchArgs),
 }
 
 #[derive(Debug, Args)]
-pub struct Options {
+pub struct ApiBenchArgs {
     /// URL of the API, https://host:port or http://host:port. Repeat it, or separate several with
     /// commas, to spread the load and to resume interrupted streams [default: from the ready file]
     #[arg(long = "endpoint", value_name = "URL", value_delimiter = ',')]
@@ -107,8 +107,8 @@ pub struct Options {
     #[arg(long)]
     rate: Option<f64>,
     /// Distribution of requests over time, with --rate
-    #[arg(long, value_enum, default_value_t = Arrivals::Poisson)]
-    arrivals: Arrivals,
+    #[arg(long, value_enum, default_value_t = ArrivalDistribution::Poisson)]
+    arrivals: ArrivalDistribution,
     /// Vary the requests: prompts and answers range from 1 token to twice the given length
     #[arg(long)]
     mixed: bool,
@@ -125,13 +125,13 @@ pub struct Options {
     #[arg(long, conflicts_with = "duration")]
     requests: Option<u64>,
     /// Seconds to measure, or a duration such as 5m [default: 10]
-    #[arg(long, value_parser = fractional_seconds)]
+    #[arg(long, value_parser = parse_fractional_seconds)]
     duration: Option<f64>,
     /// Seconds of load before measuring starts
-    #[arg(long, default_value_t = 2.0, value_parser = fractional_seconds)]
+    #[arg(long, default_value_t = 2.0, value_parser = parse_fractional_seconds)]
     warmup: f64,
     /// Request timeout, in seconds
-    #[arg(long, default_value_t = 60.0, value_parser = fractional_seconds)]
+    #[arg(long, default_value_t = 60.0, value_parser = parse_fractional_seconds)]
     timeout: f64,
     /// Also show latencies minus this many milliseconds, for example the worker's own time
     #[arg(long, value_name = "MS")]
@@ -151,37 +151,37 @@ pub struct Options {
     ceiling: bool,
 }
 
-pub fn run(command: Command, as_json: bool) -> anyhow::Result<()> {
-    let options = match command {
-        Command::Api(options) => options,
-        Command::Engine(options) => return agent::run(options, as_json),
-        Command::Overload(options) => return agent::run_moved("overload", options, as_json),
-        Command::Quality(options) => return agent::run_moved("quality", options, as_json),
-        Command::Greedy(options) => return agent::run_moved("greedy", options, as_json),
-        Command::Urgent(options) => return agent::run_moved("urgent", options, as_json),
-        Command::Audit(options) => return audit::run(&options, as_json),
-        Command::Filter(options) => return filter::run(&options, as_json),
+pub fn run(command: BenchCommand, as_json: bool) -> anyhow::Result<()> {
+    let args = match command {
+        BenchCommand::Api(args) => args,
+        BenchCommand::Engine(args) => return agent::run(args, as_json),
+        BenchCommand::Overload(args) => return agent::run_acceptance("overload", args, as_json),
+        BenchCommand::Quality(args) => return agent::run_acceptance("quality", args, as_json),
+        BenchCommand::Greedy(args) => return agent::run_acceptance("greedy", args, as_json),
+        BenchCommand::Urgent(args) => return agent::run_acceptance("urgent", args, as_json),
+        BenchCommand::Audit(args) => return audit::run(&args, as_json),
+        BenchCommand::Filter(args) => return filter::run(&args, as_json),
     };
-    options.check()?;
-    let report = if options.ceiling {
-        ceiling(&options)?
+    args.validate()?;
+    let report = if args.ceiling {
+        measure_ceiling(&args)?
     } else {
-        measure(&options)?
+        measure_endpoints(&args)?
     };
-    show::print(as_json, &report, Report::text)
+    show::print(as_json, &report, BenchmarkReport::text)
 }
 
-impl Options {
-    fn check(&self) -> anyhow::Result<()> {
+impl ApiBenchArgs {
+    fn validate(&self) -> anyhow::Result<()> {
         ensure!(
-            (1..=MAX_THREADS).contains(&self.threads),
-            "--threads {}: use 1 to {MAX_THREADS}",
+            (1..=MAX_GENERATOR_THREADS).contains(&self.threads),
+            "--threads {}: use 1 to {MAX_GENERATOR_THREADS}",
             self.threads
         );
         let connections = self.connections();
         ensure!(
-            (1..=MAX_CONCURRENCY).contains(&connections),
-            "--concurrency {connections}: use 1 to {MAX_CONCURRENCY}"
+            (1..=MAX_BENCH_CONNECTIONS).contains(&connections),
+            "--concurrency {connections}: use 1 to {MAX_BENCH_CONNECTIONS}"
         );
         if let Some(rate) = self.rate {
             ensure!(
@@ -190,16 +190,16 @@ impl Options {
             );
         }
         ensure!(self.requests != Some(0), "--requests 0: use at least 1");
-        let seconds = |flag: &str, value: f64, least: f64| {
+        let check_seconds = |flag: &str, value: f64, min: f64| {
             ensure!(
-                (least..=86_400.0).contains(&value),
-                "{flag} {value}: use {least} to 86400 seconds"
+                (min..=86_400.0).contains(&value),
+                "{flag} {value}: use {min} to 86400 seconds"
             );
             Ok(())
         };
-        seconds("--duration", self.duration.unwrap_or(10.0), 0.1)?;
-        seconds("--warmup", self.warmup, 0.0)?;
-        seconds("--timeout", self.timeout, 0.01)?;
+        check_seconds("--duration", self.duration.unwrap_or(10.0), 0.1)?;
+        check_seconds("--warmup", self.warmup, 0.0)?;
+        check_seconds("--timeout", self.timeout, 0.01)?;
         ensure!(
             self.prompt_tokens >= 1 && self.prompt_tokens <= 1 << 20,
             "--prompt-tokens: use 1 to {}",
@@ -207,8 +207,8 @@ impl Options {
         );
         let prefixes = self.prefixes.unwrap_or(1);
         ensure!(
-            (1..=MAX_PREFIXES).contains(&prefixes),
-            "--prefixes {prefixes}: use 1 to {MAX_PREFIXES}"
+            (1..=MAX_SHARED_PREFIXES).contains(&prefixes),
+            "--prefixes {prefixes}: use 1 to {MAX_SHARED_PREFIXES}"
         );
         ensure!(
             self.prefix_tokens >= 1 && self.prefix_tokens <= 1 << 20,
@@ -221,40 +221,48 @@ impl Options {
 
     fn connections(&self) -> usize {
         let default = if self.rate.is_some() {
-            OPEN_CONNECTIONS
+            DEFAULT_OPEN_LOOP_CONNECTIONS
         } else {
-            CLOSED_CONNECTIONS
+            DEFAULT_CLOSED_LOOP_CONNECTIONS
         };
         self.concurrency.unwrap_or(default)
     }
 
-    /// The load spreads over the first `spread` endpoints. The others only resume interrupted
+    /// The load spreads over the first `primary_endpoints` endpoints. The others only resume interrupted
     /// streams.
-    fn load(&self, endpoints: Vec<Endpoint>, spread: usize, model: &str, key: &str) -> Load {
+    fn load_spec(
+        &self,
+        endpoints: Vec<ServerEndpoint>,
+        primary_endpoints: usize,
+        model: &str,
+        key: &str,
+    ) -> LoadSpec {
         let until = match self.requests {
-            Some(requests) => Until::Requests(requests),
-            None => Until::Elapsed(Duration::from_secs_f64(self.duration.unwrap_or(10.0))),
+            Some(requests) => LoadStopCondition::Requests(requests),
+            None => {
+                LoadStopCondition::Elapsed(Duration::from_secs_f64(self.duration.unwrap_or(10.0)))
+            }
         };
-        let how = match self.rate {
-            Some(rate) => Loop::Open {
+        let mode = match self.rate {
+            Some(rate) => LoadLoopMode::Open {
                 rate,
                 arrivals: self.arrivals,
                 seed: self.seed,
             },
-            None => Loop::Closed,
+            None => LoadLoopMode::Closed,
         };
-        let target = |endpoint: Endpoint| {
-            let requests = Requests::new(self.requests(&endpoint, model, key));
+        let target = |endpoint: ServerEndpoint| {
+            let requests = RequestPool::new(self.build_requests(&endpoint, model, key));
             (endpoint, requests)
         };
-        Load {
-            targets: Targets::new(endpoints.into_iter().map(target).collect())
-                .signed_by(Pair::read(key))
+        LoadSpec {
+            targets: LoadTargets::new(endpoints.into_iter().map(target).collect())
+                .signed_by(SigningKeyPair::parse(key))
                 .into(),
-            spread,
+            primary_endpoints,
             connections: self.connections(),
             threads: self.threads.min(self.connections()),
-            how,
+            mode,
             until,
             warmup: Duration::from_secs_f64(self.warmup),
             timeout: Duration::from_secs_f64(self.timeout),
@@ -263,49 +271,55 @@ impl Options {
     }
 
     /// The requests, which are sent in this order, over and over.
-    fn requests(&self, endpoint: &Endpoint, model: &str, key: &str) -> Vec<Vec<u8>> {
+    fn build_requests(&self, endpoint: &ServerEndpoint, model: &str, key: &str) -> Vec<Vec<u8>> {
         let user = |text| json!({ "role": "user", "content": text });
-        let mut random = StdRng::seed_from_u64(self.seed);
+        let mut rng = StdRng::seed_from_u64(self.seed);
         if let Some(prefixes) = self.prefixes {
-            let system = |_| prompt(model, self.prefix_tokens, Some(&mut random));
+            let system = |_| generate_prompt(model, self.prefix_tokens, Some(&mut rng));
             let systems: Vec<String> = (0..prefixes).map(system).collect();
             // First each prefix once, then at random.
-            let requests = (0..MIXED.max(prefixes)).map(|i| {
+            let requests = (0..MIXED_LOAD_REQUESTS.max(prefixes)).map(|i| {
                 let system = if i < prefixes {
                     i
                 } else {
-                    random.random_range(0..prefixes)
+                    rng.random_range(0..prefixes)
                 };
-                let text = prompt(model, self.prompt_tokens, Some(&mut random));
+                let text = generate_prompt(model, self.prompt_tokens, Some(&mut rng));
                 let messages =
                     json!([{ "role": "system", "content": systems[system] }, user(text)]);
-                self.request(endpoint, model, key, messages, self.max_tokens)
+                self.build_request(endpoint, model, key, messages, self.max_tokens)
             });
             return requests.collect();
         }
         if !self.mixed {
-            let text = prompt(model, self.prompt_tokens, None);
-            return vec![self.request(endpoint, model, key, json!([user(text)]), self.max_tokens)];
-        }
-        let requests = (0..MIXED).map(|_| {
-            let text = prompt(
-                model,
-                random.random_range(1..=2 * self.prompt_tokens),
-                Some(&mut random),
-            );
-            self.request(
+            let text = generate_prompt(model, self.prompt_tokens, None);
+            return vec![self.build_request(
                 endpoint,
                 model,
                 key,
                 json!([user(text)]),
-                random.random_range(1..=2 * self.max_tokens),
+                self.max_tokens,
+            )];
+        }
+        let requests = (0..MIXED_LOAD_REQUESTS).map(|_| {
+            let text = generate_prompt(
+                model,
+                rng.random_range(1..=2 * self.prompt_tokens),
+                Some(&mut rng),
+            );
+            self.build_request(
+                endpoint,
+                model,
+                key,
+                json!([user(text)]),
+                rng.random_range(1..=2 * self.max_tokens),
             )
         });
         requests.collect()
     }
-    fn request(
+    fn build_request(
         &self,
-        endpoint: &Endpoint,
+        endpoint: &ServerEndpoint,
         model: &str,
         key: &str,
         messages: Value,
@@ -324,8 +338,8 @@ impl Options {
         client::chat_request(endpoint, key, &body)
     }
 
-    fn about(&self, endpoints: Vec<String>, model: String) -> About {
-        About {
+    fn report_settings(&self, endpoints: Vec<String>, model: String) -> BenchmarkSettings {
+        BenchmarkSettings {
             endpoints,
             model,
             prompt_tokens: self.prompt_tokens,
@@ -344,15 +358,20 @@ impl Options {
     }
 }
 
-/// Text of about this many tokens. The words have a fixed order, or a random one.
-fn prompt(model: &str, tokens: usize, random: Option<&mut StdRng>) -> String {
-    const WORDS: [&str; 8] = [
+/// Generates a text of about `tokens` tokens. The words are in a fixed order, or in a random one with `rng`.
+fn generate_prompt(model: &str, tokens: usize, rng: Option<&mut StdRng>) -> String {
+    const PROMPT_FILLER_WORDS: [&str; 8] = [
         "the ", "sea ", "is ", "calm ", "and ", "far ", "from ", "here ",
     ];
-    let words: Vec<&str> = match random {
-        None => WORDS.iter().copied().cycle().take(tokens).collect(),
-        Some(random) => (0..tokens)
-            .map(|_| WORDS[random.random_range(0..WORDS.len())])
+    let words: Vec<&str> = match rng {
+        None => PROMPT_FILLER_WORDS
+            .iter()
+            .copied()
+            .cycle()
+            .take(tokens)
+            .collect(),
+        Some(rng) => (0..tokens)
+            .map(|_| PROMPT_FILLER_WORDS[rng.random_range(0..PROMPT_FILLER_WORDS.len())])
             .collect(),
     };
     if model == "echo" {
@@ -362,21 +381,25 @@ fn prompt(model: &str, tokens: usize, random: Option<&mut StdRng>) -> String {
     }
 }
 
-fn measure(options: &Options) -> anyhow::Result<Report> {
-    let ready = options.ready_file.as_deref().map(Ready::read).transpose()?;
-    let (urls, spread) = match (&ready, options.endpoints.is_empty()) {
+fn measure_endpoints(args: &ApiBenchArgs) -> anyhow::Result<BenchmarkReport> {
+    let ready = args
+        .ready_file
+        .as_deref()
+        .map(ReadyFile::read)
+        .transpose()?;
+    let (urls, primary_endpoints) = match (&ready, args.endpoints.is_empty()) {
         (Some(ready), true) => (ready.endpoints(), 1),
-        _ => (options.endpoints.clone(), options.endpoints.len()),
+        _ => (args.endpoints.clone(), args.endpoints.len()),
     };
     ensure!(
         !urls.is_empty(),
         "no endpoint: use --endpoint or --ready-file"
     );
-    let ca = options
+    let ca = args
         .ca
         .clone()
         .or_else(|| ready.as_ref().map(|r| r.ca.clone()));
-    let key = options
+    let key = args
         .key
         .clone()
         .or_else(|| std::env::var("IZAR_KEY").ok())
@@ -387,64 +410,67 @@ fn measure(options: &Options) -> anyhow::Result<Report> {
         "--key: the key contains spaces or special characters"
     );
     ensure!(
-        !options.stream || Pair::read(&key).is_none(),
+        !args.stream || SigningKeyPair::parse(&key).is_none(),
         "--stream: only whole answers can be measured with a key pair"
     );
-    let model = options
+    let model = args
         .model
         .clone()
         .or_else(|| ready.as_ref().map(|r| r.model.clone()));
     let model = model.unwrap_or_else(|| "echo".to_owned());
-    let endpoints: Vec<Endpoint> = urls
+    let endpoints: Vec<ServerEndpoint> = urls
         .iter()
-        .map(|url| Endpoint::new(url, ca.as_deref()))
+        .map(|url| ServerEndpoint::new(url, ca.as_deref()))
         .collect::<anyhow::Result<_>>()?;
-    let mut watched: Vec<cpu::Watched> = options
+    let mut watched: Vec<cpu::WatchedProcess> = args
         .pids
         .iter()
-        .map(|&pid| cpu::Watched::pid(pid))
+        .map(|&pid| cpu::WatchedProcess::from_pid(pid))
         .collect();
     if let (Some(ready), true) = (&ready, watched.is_empty()) {
         watched = ready
             .processes
             .iter()
-            .map(|p| cpu::Watched {
+            .map(|p| cpu::WatchedProcess {
                 name: p.id.clone(),
                 pid: p.pid,
             })
             .collect();
     }
-    let write = |ids: String| match &options.ids {
+    let write_ids = |ids: String| match &args.ids {
         Some(path) => {
             std::fs::write(path, ids).with_context(|| format!("--ids: write {}", path.display()))
         }
         None => Ok(()),
     };
     // Find out now whether the file can be written, not after the measurement.
-    write(String::new())?;
-    let measured = load::run(options.load(endpoints, spread, &model, &key), &watched)?;
-    write(
+    write_ids(String::new())?;
+    let measured = load::run(
+        args.load_spec(endpoints, primary_endpoints, &model, &key),
+        &watched,
+    )?;
+    write_ids(
         measured
             .stats
-            .answered
+            .answered_ids
             .iter()
             .flatten()
             .map(|id| id.clone() + "\n")
             .collect(),
     )?;
-    Ok(Report::new(
-        options.about(urls[..spread].to_vec(), model),
+    Ok(BenchmarkReport::new(
+        args.report_settings(urls[..primary_endpoints].to_vec(), model),
         measured,
     ))
 }
 
-fn ceiling(options: &Options) -> anyhow::Result<Report> {
-    let server = ceiling::Server::start(options.max_tokens, options.stream)?;
+fn measure_ceiling(args: &ApiBenchArgs) -> anyhow::Result<BenchmarkReport> {
+    let server = canned_server::CannedAnswerServer::start(args.max_tokens, args.stream)?;
     let url = server.url();
-    let endpoint = Endpoint::new(&url, Some(server.ca()))?;
-    let measured = load::run(options.load(vec![endpoint], 1, "echo", "none"), &[])?;
-    Ok(Report::new(
-        options.about(vec![url], "canned".to_owned()),
+    let endpoint = ServerEndpoint::new(&url, Some(server.ca()))?;
+    let measured = load::run(args.load_spec(vec![endpoint], 1, "echo", "none"), &[])?;
+    Ok(BenchmarkReport::new(
+        args.report_settings(vec![url], "canned".to_owned()),
         measured,
     ))
 }
@@ -458,10 +484,10 @@ mod tests {
     #[derive(Debug, Parser)]
     struct Line {
         #[command(flatten)]
-        options: Options,
+        options: ApiBenchArgs,
     }
 
-    fn options(arguments: &[&str]) -> Options {
+    fn options(arguments: &[&str]) -> ApiBenchArgs {
         Line::parse_from(["api"].iter().chain(arguments)).options
     }
 
@@ -477,18 +503,20 @@ mod tests {
             (["--prefixes", "0"], "--prefixes 0"),
             (["--prefix-tokens", "0"], "--prefix-tokens"),
         ] {
-            let error = options(&arguments).check().unwrap_err().to_string();
+            let error = options(&arguments).validate().unwrap_err().to_string();
             assert!(error.contains(part), "{error}");
         }
-        options(&[]).check().unwrap();
+        options(&[]).validate().unwrap();
         assert!(Line::try_parse_from(["api", "--requests", "1", "--duration", "1"]).is_err());
     }
 
     #[test]
     fn an_echo_prompt_has_one_byte_for_each_token() {
-        assert_eq!(prompt("echo", 32, None).len(), 32);
+        assert_eq!(generate_prompt("echo", 32, None).len(), 32);
         assert_eq!(
-            prompt("smollm2-135m", 9, None).split_whitespace().count(),
+            generate_prompt("smollm2-135m", 9, None)
+                .split_whitespace()
+                .count(),
             9
         );
     }
@@ -496,9 +524,9 @@ mod tests {
     #[test]
     fn mixed_requests_differ_but_repeat_with_their_seed() {
         let all = |seed| {
-            let options = options(&["--mixed", "--prompt-tokens", "64", "--seed", seed]);
-            options.requests(
-                &Endpoint::new("http://h:1", None).unwrap(),
+            let args = options(&["--mixed", "--prompt-tokens", "64", "--seed", seed]);
+            args.build_requests(
+                &ServerEndpoint::new("http://h:1", None).unwrap(),
                 "smollm2-135m",
                 "k",
             )
@@ -507,7 +535,7 @@ mod tests {
         assert!(first == again && first != all("2"));
         let lengths: std::collections::BTreeSet<usize> = first.iter().map(Vec::len).collect();
         assert!(
-            first.len() == MIXED && lengths.len() > 100,
+            first.len() == MIXED_LOAD_REQUESTS && lengths.len() > 100,
             "{} lengths",
             lengths.len()
         );
@@ -515,7 +543,7 @@ mod tests {
 
     #[test]
     fn each_prefix_is_used_once_before_they_repeat_at_random() {
-        let options = options(&[
+        let args = options(&[
             "--prefixes",
             "3",
             "--prefix-tokens",
@@ -524,8 +552,8 @@ mod tests {
             "5",
             "--stream",
         ]);
-        let requests = options.requests(
-            &Endpoint::new("http://h:1", None).unwrap(),
+        let requests = args.build_requests(
+            &ServerEndpoint::new("http://h:1", None).unwrap(),
             "smollm2-135m",
             "k",
         );
@@ -553,9 +581,13 @@ mod tests {
 
     #[test]
     fn a_request_has_the_right_content_length() {
-        let options = options(&["--stream"]);
-        let bytes = options
-            .requests(&Endpoint::new("http://h:1", None).unwrap(), "echo", "k")
+        let args = options(&["--stream"]);
+        let bytes = args
+            .build_requests(
+                &ServerEndpoint::new("http://h:1", None).unwrap(),
+                "echo",
+                "k",
+            )
             .remove(0);
         let text = String::from_utf8(bytes).unwrap();
         let (head, body) = text.split_once("\r\n\r\n").unwrap();
@@ -583,7 +615,7 @@ mod tests {
             if let Some(rate) = how {
                 arguments.extend(["--rate", rate]);
             }
-            let report = ceiling(&options(&arguments)).unwrap();
+            let report = measure_ceiling(&options(&arguments)).unwrap();
             assert_eq!(
                 (report.requests, report.tokens),
                 (200, 3200),

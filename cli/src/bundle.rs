@@ -18,17 +18,17 @@ use izar_common::clock::wall_ms;
 use izar_config::Config;
 use serde_json::json;
 
-use crate::doctor::{self, Doctor};
-use crate::{Common, printable, show};
-use archive::Archive;
+use crate::doctor::{self, DoctorArgs};
+use crate::{GlobalArgs, printable, show};
+use archive::SupportArchive;
 
-const ENGINE_OUTPUT: &str =
+const ENGINE_OUTPUT_WARNING: &str =
     "This bundle has the output of external engines, which may quote prompts and answers.\n";
-const STOPPED: &str = "The controller is stopped. Listings and metrics are missing, because asking for them would start it.\n";
+const CONTROLLER_STOPPED_NOTE: &str = "The controller is stopped. Listings and metrics are missing, because asking for them would start it.\n";
 
 /// Collect diagnostics into one archive, without prompts, answers or keys
 #[derive(Debug, Args)]
-pub struct Bundle {
+pub struct SupportBundleArgs {
     /// Archive to create, a .tar.gz; an existing file is not overwritten
     #[arg(long, value_name = "FILE")]
     to: PathBuf,
@@ -36,31 +36,32 @@ pub struct Bundle {
     #[arg(long)]
     engine_output: bool,
     #[command(flatten)]
-    doctor: Doctor,
+    doctor: DoctorArgs,
 }
 
-pub async fn run(bundle: Bundle, common: &Common) -> anyhow::Result<()> {
-    let warning = if bundle.engine_output {
-        ENGINE_OUTPUT
+pub async fn run(args: SupportBundleArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let warning = if args.engine_output {
+        ENGINE_OUTPUT_WARNING
     } else {
         ""
     };
-    let mut archive = Archive::new(bundle.engine_output);
-    archive.add("about.txt", Ok(format!("{warning}{}", about())));
-    collect(&bundle.doctor, common, &mut archive).await;
+    let mut archive = SupportArchive::new(args.engine_output);
+    archive.add("about.txt", Ok(format!("{warning}{}", describe_system())));
+    collect_diagnostics(&args.doctor, globals, &mut archive).await;
     let gaps = archive.missing().iter();
     let missing: String = gaps
         .map(|gap| format!("Not collected: {}\n", printable::line(gap)))
         .collect();
     archive.add("missing.txt", Ok(missing.clone()));
 
-    let path = bundle.to.display();
+    let path = args.to.display();
     let bytes = archive
-        .write(&bundle.to)
+        .write(&args.to)
         .with_context(|| format!("write {path}"))?;
-    let names = archive.names();
-    let made = json!({ "bundle": bundle.to, "bytes": bytes, "files": names, "missing": archive.missing() });
-    show::print(common.json, &made, |_| {
+    let names = archive.file_names();
+    let report =
+        json!({ "bundle": args.to, "bytes": bytes, "files": names, "missing": archive.missing() });
+    show::print(globals.json, &report, |_| {
         let size = show::bytes(bytes);
         format!(
             "{path} ({size}): {}\n{missing}{warning}Review it before you share it.\n",
@@ -69,12 +70,16 @@ pub async fn run(bundle: Bundle, common: &Common) -> anyhow::Result<()> {
     })
 }
 
-async fn collect(doctor: &Doctor, common: &Common, archive: &mut Archive) {
+async fn collect_diagnostics(
+    doctor_args: &DoctorArgs,
+    globals: &GlobalArgs,
+    archive: &mut SupportArchive,
+) {
     archive.add("journal.txt", journal::read(archive));
-    let findings = doctor::examine(doctor, common).await;
+    let findings = doctor::run_checks(doctor_args, globals).await;
     archive.add_json("doctor.json", Ok(json!({ "findings": findings })));
 
-    let mut paths = vec![&doctor.config, &doctor.agent_config];
+    let mut paths = vec![&doctor_args.config, &doctor_args.agent_config];
     paths.retain(|path| path.exists());
     if paths.is_empty() {
         archive.note_missing(
@@ -87,12 +92,12 @@ async fn collect(doctor: &Doctor, common: &Common, archive: &mut Archive) {
         archive.add(&name, std::fs::read_to_string(path).map_err(Into::into));
     }
 
-    let admin = match Config::load(&doctor.config) {
-        Ok(config) => common.admin_of(&config.admin.socket),
-        Err(_) => common.admin(),
+    let admin = match Config::load(&doctor_args.config) {
+        Ok(config) => globals.admin_with_default_socket(&config.admin.socket),
+        Err(_) => globals.admin(),
     };
-    if admin.socket().is_some_and(doctor::stopped) {
-        archive.add("stopped.txt", Ok(STOPPED.into()));
+    if admin.socket().is_some_and(doctor::is_controller_stopped) {
+        archive.add("stopped.txt", Ok(CONTROLLER_STOPPED_NOTE.into()));
         archive.note_missing(
             "listings, metrics and workers' logs",
             "the controller is stopped",
@@ -102,8 +107,9 @@ async fn collect(doctor: &Doctor, common: &Common, archive: &mut Archive) {
     }
 }
 
-fn about() -> String {
-    let run = |program: &str, arguments: &[&str]| command(Command::new(program).args(arguments));
+fn describe_system() -> String {
+    let run =
+        |program: &str, arguments: &[&str]| capture_output(Command::new(program).args(arguments));
     let os = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
     format!(
         "izar {}\nat {} UTC\n{}{os}{}{}",
@@ -115,8 +121,8 @@ fn about() -> String {
     )
 }
 
-/// Everything that a command prints, or why it did not run.
-fn command(command: &mut Command) -> String {
+/// Runs a command, and returns everything that it prints, or why it did not run.
+fn capture_output(command: &mut Command) -> String {
     match command.output() {
         Ok(output) => {
             let text = String::from_utf8_lossy(&output.stdout);

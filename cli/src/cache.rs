@@ -1,13 +1,13 @@
 //! `izar cache`: empties the answer cache.
 
 use clap::Subcommand;
-use izar_admin_types::storage::Cleared;
+use izar_admin_types::storage::CacheClearResult;
 use izar_common::id::TenantId;
 
-use crate::{Common, show};
+use crate::{GlobalArgs, show};
 
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum AnswerCacheCommand {
     /// Stop reusing the answers that this site has cached so far; no stored data is erased
     Clear {
         /// Only the answers of this tenant [default: all tenants]
@@ -15,16 +15,19 @@ pub enum Command {
     },
 }
 
-pub async fn run(Command::Clear { tenant }: Command, common: &Common) -> anyhow::Result<()> {
+pub async fn run(
+    AnswerCacheCommand::Clear { tenant }: AnswerCacheCommand,
+    globals: &GlobalArgs,
+) -> anyhow::Result<()> {
     let path = match tenant {
         Some(tenant) => format!("/v1/tenants/{tenant}/cache"),
         None => "/v1/cache".to_owned(),
     };
-    let cleared: Cleared = common.admin().delete(&path).await?;
-    show::print(common.json, &cleared, human)
+    let cleared: CacheClearResult = globals.admin().delete(&path).await?;
+    show::print(globals.json, &cleared, format_result)
 }
 
-fn human(cleared: &Cleared) -> String {
+fn format_result(cleared: &CacheClearResult) -> String {
     let mut text = match &cleared.tenant {
         Some(tenant) => format!("cleared the cached answers of tenant {tenant}\n"),
         None => "cleared the cached answers of all tenants\n".to_owned(),

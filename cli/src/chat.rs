@@ -11,29 +11,28 @@ use anyhow::{Context, bail};
 use clap::Args;
 use http_body_util::BodyExt;
 use hyper::Method;
-use izar_client::http::Endpoint;
-use izar_client::sse::Scanner;
+use izar_client::http::ServerEndpoint;
+use izar_client::sse::SseScanner;
 use izar_config::system_ca;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
-use crate::common::variable;
-use crate::{Common, show};
-use izar_dev::ready::Ready;
-use izar_dev::running;
+use crate::global_args::env_var;
+use crate::{GlobalArgs, show};
+use izar_dev::discovery;
+use izar_dev::ready_file::ReadyFile;
 
-/// Largest answer that is not a stream, such as an error or the list of models.
-const ANSWER_LIMIT: usize = 1 << 20;
+/// The largest response that is not a stream, such as an error or the list of models.
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
-/// How many times all endpoints are tried, and the pause between two rounds. An election takes less than a
-/// second.
-const TRIES: usize = 20;
-const PAUSE: Duration = Duration::from_millis(500);
+/// How many times all endpoints are tried, and the backoff between two rounds. An election takes less than a second.
+const MAX_RETRY_ROUNDS: usize = 20;
+const RETRY_BACKOFF: Duration = Duration::from_millis(500);
 
 /// How to reach the API.
 #[derive(Debug, Args)]
-pub struct Access {
+pub struct ApiConnectionArgs {
     /// URL of the API, or several separated by commas; if one fails, the next is used [default:
     /// --address, else $IZAR_ENDPOINT, else $IZAR_ADDRESS, else from the ready file]
     #[arg(long, global = true, help_heading = "Connection")]
@@ -52,18 +51,18 @@ pub struct Access {
 
 /// Where to send chats.
 #[derive(Debug, Args)]
-pub struct Target {
+pub struct ChatTargetArgs {
     #[command(flatten)]
-    access: Access,
+    connection: ApiConnectionArgs,
     /// Model to talk to [default: the first that is ready]
     #[arg(long)]
     model: Option<String>,
 }
 
 #[derive(Debug, Args)]
-pub struct Options {
+pub struct ChatArgs {
     #[command(flatten)]
-    target: Target,
+    target: ChatTargetArgs,
     /// System message: instructions for the model
     #[arg(long)]
     system: Option<String>,
@@ -83,31 +82,31 @@ pub struct Options {
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize)]
-struct Message {
+struct ChatHistoryMessage {
     role: &'static str,
     content: Value,
 }
 
-const HELP: &str = "\
+const CHAT_HELP_TEXT: &str = "\
 /clear  start a new conversation
 /exit   exit (also Ctrl-D)
 /help   show this help
 Anything else is sent to the model. To send a line that starts with a slash, begin it with a space.";
 
-/// The meaning of an input line.
+/// A line that the user has typed: a slash command or a question.
 #[derive(Debug, PartialEq, Eq)]
-enum Line<'a> {
+enum ChatInputLine<'a> {
     Empty,
     Exit,
     Clear,
     Help,
     /// It looks like a command, but there is none with this name.
-    Unknown(&'a str),
+    UnknownCommand(&'a str),
     Question(&'a str),
 }
 
-impl<'a> Line<'a> {
-    fn read(line: &'a str) -> Self {
+impl<'a> ChatInputLine<'a> {
+    fn parse(line: &'a str) -> Self {
         let word = line.split_whitespace().next().unwrap_or_default();
         // A question may begin with a path, as in `/etc/fstab: what is it for?`.
         let name = word
@@ -119,42 +118,42 @@ impl<'a> Line<'a> {
             ("/exit" | "/quit" | "/bye", _) => Self::Exit,
             ("/clear", _) => Self::Clear,
             ("/help" | "/?", _) => Self::Help,
-            (_, Some(_)) => Self::Unknown(word),
+            (_, Some(_)) => Self::UnknownCommand(word),
             (question, None) => Self::Question(question),
         }
     }
 }
 
 /// A conversation with one model.
-struct Chat {
+struct ChatSession {
     /// The first one is used until it fails, then the others.
-    endpoints: Vec<Endpoint>,
+    endpoints: Vec<ServerEndpoint>,
     key: String,
     model: String,
     max_tokens: u32,
     temperature: Option<f32>,
-    messages: Vec<Message>,
-    /// The parts that go with the first question of the conversation.
+    messages: Vec<ChatHistoryMessage>,
+    /// The image parts that are sent with the first question of the conversation.
     images: Vec<Value>,
-    /// With `--json`: what the events have said about the current answer.
-    details: Option<Value>,
+    /// With `--json`: the current answer's id, model, finish reason and usage, as collected from its events.
+    answer_metadata: Option<Value>,
 }
 
-pub async fn run(options: Options, common: &Common) -> anyhow::Result<()> {
-    let images = options.images.iter().map(|path| images::part(path));
+pub async fn run(args: ChatArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let images = args.images.iter().map(|path| images::read_image_part(path));
     let images = images.collect::<anyhow::Result<Vec<_>>>()?;
     let has_images = !images.is_empty();
-    let (endpoints, key, model) = options.target.resolve(common, has_images).await?;
-    let messages = options
+    let (endpoints, key, model) = args.target.resolve(globals, has_images).await?;
+    let messages = args
         .system
         .iter()
-        .map(|s| Message {
+        .map(|s| ChatHistoryMessage {
             role: "system",
             content: s.as_str().into(),
         })
         .collect();
-    let (max_tokens, temperature) = (options.max_tokens, options.temperature);
-    let mut chat = Chat {
+    let (max_tokens, temperature) = (args.max_tokens, args.temperature);
+    let mut session = ChatSession {
         endpoints,
         key,
         model,
@@ -162,29 +161,29 @@ pub async fn run(options: Options, common: &Common) -> anyhow::Result<()> {
         temperature,
         messages,
         images,
-        details: common.json.then(|| json!({})),
+        answer_metadata: globals.json.then(|| json!({})),
     };
-    match options.once {
-        Some(question) => chat.ask(question).await,
-        None => chat.converse().await,
+    match args.once {
+        Some(question) => session.ask(question).await,
+        None => session.run_repl().await,
     }
 }
 
-impl Target {
+impl ChatTargetArgs {
     /// Returns the endpoints, the key and the model.
     pub async fn resolve(
         &self,
-        common: &Common,
+        globals: &GlobalArgs,
         has_images: bool,
-    ) -> anyhow::Result<(Vec<Endpoint>, String, String)> {
-        let (endpoints, key) = self.access.resolve(common)?;
+    ) -> anyhow::Result<(Vec<ServerEndpoint>, String, String)> {
+        let (endpoints, key) = self.connection.resolve(globals)?;
         let model = match &self.model {
             Some(model) => model.clone(),
             None => {
                 futures_util::future::select_ok(
                     endpoints
                         .iter()
-                        .map(|endpoint| Box::pin(first_model(endpoint, &key, has_images))),
+                        .map(|endpoint| Box::pin(fetch_default_model(endpoint, &key, has_images))),
                 )
                 .await?
                 .0
@@ -194,35 +193,36 @@ impl Target {
     }
 }
 
-/// After a failed `IZAR_KEY=$(…)`, the test of a new key would seem to pass.
+/// Warns if `IZAR_KEY` is set but empty. Otherwise, after a failed `IZAR_KEY=$(…)`, the test of a new key would seem to
+/// pass.
 fn warn_of_empty_key() {
     if std::env::var_os("IZAR_KEY").is_some_and(|key| key.is_empty()) {
         eprintln!("warning: IZAR_KEY is empty, so the key of izar dev is used");
     }
 }
 
-impl Access {
+impl ApiConnectionArgs {
     /// Returns the endpoints and the key. Flags take precedence over environment variables, and
     /// these over the ready file.
-    pub fn resolve(&self, common: &Common) -> anyhow::Result<(Vec<Endpoint>, String)> {
+    pub fn resolve(&self, globals: &GlobalArgs) -> anyhow::Result<(Vec<ServerEndpoint>, String)> {
         let file = self
             .ready_file
             .clone()
-            .or_else(|| variable("IZAR_READY_FILE").map(PathBuf::from));
-        let named = self
+            .or_else(|| env_var("IZAR_READY_FILE").map(PathBuf::from));
+        let explicit_endpoint = self
             .endpoint
             .clone()
-            .or_else(|| common.url().filter(|_| common.address.is_some()))
-            .or_else(|| variable("IZAR_ENDPOINT"))
+            .or_else(|| globals.url().filter(|_| globals.address.is_some()))
+            .or_else(|| env_var("IZAR_ENDPOINT"))
             // The key in a ready file belongs to that file's cluster.
-            .or_else(|| common.url().filter(|_| file.is_none()));
+            .or_else(|| globals.url().filter(|_| file.is_none()));
         let ready = match file {
-            Some(file) => Some(Ready::read(&file)?),
-            None if named.is_some() => None,
-            None => running::ready(),
+            Some(file) => Some(ReadyFile::read(&file)?),
+            None if explicit_endpoint.is_some() => None,
+            None => discovery::find_running_cluster(),
         };
-        let from_file = |part: fn(&Ready) -> String| ready.as_ref().map(part);
-        let endpoint = named
+        let from_file = |field: fn(&ReadyFile) -> String| ready.as_ref().map(field);
+        let endpoint = explicit_endpoint
             .or_else(|| from_file(|r| r.endpoints().join(",")))
             .context(
                 "no endpoint: use --endpoint, IZAR_ENDPOINT or --ready-file, or start `izar dev`",
@@ -230,38 +230,42 @@ impl Access {
         let key = self
             .key
             .clone()
-            .or_else(|| common.key.clone())
-            .or_else(|| variable("IZAR_KEY"))
+            .or_else(|| globals.key.clone())
+            .or_else(|| env_var("IZAR_KEY"))
             .or_else(|| from_file(|r| r.key.clone()).inspect(|_| warn_of_empty_key()))
             .context("no key: use --key, IZAR_KEY or --ready-file")?;
         let ca = self
             .ca
             .clone()
-            .or_else(|| common.ca.clone())
-            .or_else(|| variable("IZAR_CA").map(PathBuf::from))
+            .or_else(|| globals.ca.clone())
+            .or_else(|| env_var("IZAR_CA").map(PathBuf::from))
             .or_else(|| ready.as_ref().map(|r| r.ca.clone()))
-            .or_else(|| common.url().map(|_| system_ca()));
+            .or_else(|| globals.url().map(|_| system_ca()));
         let endpoints = endpoint
             .split(',')
-            .map(|url| Endpoint::new(url.trim(), ca.as_deref()));
+            .map(|url| ServerEndpoint::new(url.trim(), ca.as_deref()));
         Ok((endpoints.collect::<anyhow::Result<_>>()?, key))
     }
 }
 
-async fn first_model(endpoint: &Endpoint, key: &str, has_images: bool) -> anyhow::Result<String> {
+async fn fetch_default_model(
+    endpoint: &ServerEndpoint,
+    key: &str,
+    has_images: bool,
+) -> anyhow::Result<String> {
     let response = endpoint
         .send(Method::GET, "/v1/models", Some(key), Vec::new())
         .await?;
     let status = response.status();
-    let body = izar_http::read(response.into_body(), ANSWER_LIMIT)
+    let body = izar_http::read_body(response.into_body(), MAX_RESPONSE_BYTES)
         .await
         .map_err(|e| anyhow::anyhow!("read the list of models: {e}"))?;
     if !status.is_success() {
-        bail!(error_text(status.as_u16(), &body));
+        bail!(format_api_error(status.as_u16(), &body));
     }
     let mut list: Value = serde_json::from_slice(&body).context("parse the list of models")?;
     if has_images {
-        images::keep_readers(&mut list)?;
+        images::retain_vision_models(&mut list)?;
     }
     default_model(&list)
 }
@@ -276,10 +280,10 @@ pub fn default_model(list: &Value) -> anyhow::Result<String> {
     Ok(first.to_owned())
 }
 
-impl Chat {
-    async fn converse(&mut self) -> anyhow::Result<()> {
-        let terminal = std::io::stdin().is_terminal();
-        if terminal {
+impl ChatSession {
+    async fn run_repl(&mut self) -> anyhow::Result<()> {
+        let is_terminal = std::io::stdin().is_terminal();
+        if is_terminal {
             eprintln!(
                 "Chatting with {}. /help lists commands, /exit exits.",
                 self.model
@@ -287,7 +291,7 @@ impl Chat {
         }
         let mut lines = BufReader::new(tokio::io::stdin()).lines();
         loop {
-            if terminal {
+            if is_terminal {
                 eprint!("> ");
             }
             let line = tokio::select! {
@@ -295,15 +299,17 @@ impl Chat {
                 _ = tokio::signal::ctrl_c() => None,
             };
             let Some(line) = line else { return Ok(()) };
-            match Line::read(&line) {
-                Line::Empty => {}
-                Line::Exit => return Ok(()),
-                Line::Clear => self.messages.retain(|m| m.role == "system"),
-                Line::Help => eprintln!("{HELP}"),
-                Line::Unknown(command) => eprintln!("izar: unknown command {command}\n{HELP}"),
-                Line::Question(question) => {
+            match ChatInputLine::parse(&line) {
+                ChatInputLine::Empty => {}
+                ChatInputLine::Exit => return Ok(()),
+                ChatInputLine::Clear => self.messages.retain(|m| m.role == "system"),
+                ChatInputLine::Help => eprintln!("{CHAT_HELP_TEXT}"),
+                ChatInputLine::UnknownCommand(command) => {
+                    eprintln!("izar: unknown command {command}\n{CHAT_HELP_TEXT}")
+                }
+                ChatInputLine::Question(question) => {
                     if let Err(error) = self.ask(question.to_owned()).await {
-                        show::error(&error);
+                        show::print_error(&error);
                     }
                 }
             }
@@ -315,20 +321,20 @@ impl Chat {
     async fn ask(&mut self, question: String) -> anyhow::Result<()> {
         let is_first = self.messages.iter().all(|message| message.role == "system");
         let images = if is_first { &self.images[..] } else { &[] };
-        self.messages.push(Message {
+        self.messages.push(ChatHistoryMessage {
             role: "user",
-            content: images::content(images, question),
+            content: images::message_content(images, question),
         });
         let mut answer = String::new();
         let result = tokio::select! {
-            result = self.stream(&mut answer) => result,
+            result = self.stream_answer(&mut answer) => result,
             // Dropping the connection cancels the computation.
             _ = tokio::signal::ctrl_c() => Ok(()),
         };
-        match self.details.as_mut().map(Value::take) {
-            Some(mut details) if result.is_ok() => {
-                details["content"] = answer.as_str().into();
-                show::json_line(&details)?;
+        match self.answer_metadata.as_mut().map(Value::take) {
+            Some(mut metadata) if result.is_ok() => {
+                metadata["content"] = answer.as_str().into();
+                show::print_json_line(&metadata)?;
             }
             None if !answer.is_empty() => println!(),
             _ => {}
@@ -336,7 +342,7 @@ impl Chat {
         if answer.is_empty() || result.is_err() {
             self.messages.pop();
         } else {
-            self.messages.push(Message {
+            self.messages.push(ChatHistoryMessage {
                 role: "assistant",
                 content: answer.into(),
             });
@@ -345,7 +351,7 @@ impl Chat {
     }
 
     /// Streams the answer, and resumes from another controller if one dies.
-    async fn stream(&mut self, answer: &mut String) -> anyhow::Result<()> {
+    async fn stream_answer(&mut self, answer: &mut String) -> anyhow::Result<()> {
         let mut body = json!({
             "model": self.model,
             "messages": self.messages,
@@ -355,68 +361,68 @@ impl Chat {
         if let Some(temperature) = self.temperature {
             body["temperature"] = json!(temperature);
         }
-        if self.details.is_some() {
+        if self.answer_metadata.is_some() {
             body["stream_options"] = json!({"include_usage": true});
         }
         let body = serde_json::to_vec(&body)?;
-        let (mut heard, mut tries) = (Scanner::with_ids(), 0);
+        let (mut scanner, mut tries) = (SseScanner::with_ids(), 0);
         loop {
-            let cut = match self.read(&body, &mut heard, answer).await {
-                Ok(End::Done) => return Ok(()),
-                Ok(End::Error(text)) => bail!(text),
-                Ok(End::Cut) => anyhow::anyhow!("the answer was cut off"),
+            let interruption = match self.read_stream(&body, &mut scanner, answer).await {
+                Ok(ChatStreamEnd::Done) => return Ok(()),
+                Ok(ChatStreamEnd::Error(text)) => bail!(text),
+                Ok(ChatStreamEnd::Interrupted) => anyhow::anyhow!("the answer was cut off"),
                 Err(error) => error,
             };
             tries += 1;
             self.endpoints.rotate_left(1);
             if tries % self.endpoints.len() == 0 {
                 // Before the first event, there is nothing to resume. The user can repeat the question.
-                if heard.last_id().is_none() || tries == TRIES * self.endpoints.len() {
-                    return Err(cut);
+                if scanner.last_id().is_none() || tries == MAX_RETRY_ROUNDS * self.endpoints.len() {
+                    return Err(interruption);
                 }
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_BACKOFF).await;
             }
         }
     }
 
     /// Reads an answer, or the rest of one, until the stream ends.
-    async fn read(
+    async fn read_stream(
         &mut self,
         body: &[u8],
-        heard: &mut Scanner,
+        scanner: &mut SseScanner,
         answer: &mut String,
-    ) -> anyhow::Result<End> {
+    ) -> anyhow::Result<ChatStreamEnd> {
         let (path, key) = ("/v1/chat/completions", Some(self.key.as_str()));
         let response = self.endpoints[0]
-            .send_after(heard.last_id(), Method::POST, path, key, body.to_vec())
+            .send_resuming(scanner.last_id(), Method::POST, path, key, body.to_vec())
             .await?;
         let status = response.status();
         if !status.is_success() {
-            let body = izar_http::read(response.into_body(), ANSWER_LIMIT)
+            let body = izar_http::read_body(response.into_body(), MAX_RESPONSE_BYTES)
                 .await
                 .map_err(|e| anyhow::anyhow!("read the error: {e}"))?;
-            let text = error_text(status.as_u16(), &body);
+            let text = format_api_error(status.as_u16(), &body);
             return if status.is_server_error() {
                 Err(anyhow::anyhow!(text))
             } else {
-                Ok(End::Error(text))
+                Ok(ChatStreamEnd::Error(text))
             };
         }
-        heard.clear();
-        let (mut frames, mut end) = (response.into_body(), End::Cut);
+        scanner.clear();
+        let (mut frames, mut end) = (response.into_body(), ChatStreamEnd::Interrupted);
         while let Some(frame) = frames.frame().await {
             let Ok(data) = frame.context("read the answer")?.into_data() else {
                 continue;
             };
-            let from = answer.len();
-            heard.push(&data, |event| {
-                end.see(event, answer);
-                if let Some(details) = &mut self.details {
-                    note_details(event, details);
+            let printed_len = answer.len();
+            scanner.push(&data, |event| {
+                end.handle_event(event, answer);
+                if let Some(metadata) = &mut self.answer_metadata {
+                    collect_metadata(event, metadata);
                 }
             })?;
-            if self.details.is_none() {
-                print!("{}", crate::printable::text(&answer[from..]));
+            if self.answer_metadata.is_none() {
+                print!("{}", crate::printable::text(&answer[printed_len..]));
                 std::io::stdout().flush().context("write to the terminal")?;
             }
         }
@@ -424,7 +430,7 @@ impl Chat {
     }
 }
 
-fn note_details(event: &[u8], details: &mut Value) {
+fn collect_metadata(event: &[u8], metadata: &mut Value) {
     let mut event: Value = serde_json::from_slice(event).unwrap_or_default();
     for (name, pointer) in [
         ("id", "/id"),
@@ -433,49 +439,49 @@ fn note_details(event: &[u8], details: &mut Value) {
         ("usage", "/usage"),
     ] {
         if let Some(value) = event.pointer_mut(pointer).filter(|value| !value.is_null()) {
-            details[name] = value.take();
+            metadata[name] = value.take();
         }
     }
 }
 
-/// How a stream has ended so far.
-enum End {
-    Cut,
+/// How a stream ends if no more events arrive.
+enum ChatStreamEnd {
+    Interrupted,
     Done,
     Error(String),
 }
 
-impl End {
-    fn see(&mut self, event: &[u8], answer: &mut String) {
+impl ChatStreamEnd {
+    fn handle_event(&mut self, event: &[u8], answer: &mut String) {
         #[derive(Deserialize)]
-        struct Chunk {
+        struct ChatCompletionChunk {
             #[serde(default)]
-            choices: Vec<Choice>,
+            choices: Vec<ChatChunkChoice>,
             error: Option<Value>,
         }
         #[derive(Deserialize)]
-        struct Choice {
-            delta: Delta,
+        struct ChatChunkChoice {
+            delta: ChatChunkDelta,
         }
         #[derive(Deserialize)]
-        struct Delta {
+        struct ChatChunkDelta {
             content: Option<String>,
         }
         if event == b"[DONE]" {
-            if matches!(self, End::Cut) {
-                *self = End::Done;
+            if matches!(self, ChatStreamEnd::Interrupted) {
+                *self = ChatStreamEnd::Done;
             }
             return;
         }
-        match serde_json::from_slice::<Chunk>(event) {
+        match serde_json::from_slice::<ChatCompletionChunk>(event) {
             // The controller is stopping; another one continues the answer.
-            Ok(Chunk {
+            Ok(ChatCompletionChunk {
                 error: Some(error), ..
             }) if error["code"] == "stopping" => {}
-            Ok(Chunk {
+            Ok(ChatCompletionChunk {
                 error: Some(error), ..
             }) => {
-                *self = End::Error(
+                *self = ChatStreamEnd::Error(
                     error["message"]
                         .as_str()
                         .unwrap_or("the answer failed")
@@ -484,13 +490,15 @@ impl End {
             }
             Ok(chunk) => answer.extend(chunk.choices.into_iter().filter_map(|c| c.delta.content)),
             Err(_) => {
-                *self = End::Error("the server sent an event that is not valid JSON".to_owned())
+                *self = ChatStreamEnd::Error(
+                    "the server sent an event that is not valid JSON".to_owned(),
+                )
             }
         }
     }
 }
 
-pub fn error_text(status: u16, body: &[u8]) -> String {
+pub fn format_api_error(status: u16, body: &[u8]) -> String {
     let value: Value = serde_json::from_slice(body).unwrap_or_default();
     match value["error"]["message"].as_str() {
         Some(message) => format!("{message} ({status})"),
@@ -502,10 +510,10 @@ pub fn error_text(status: u16, body: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    fn read(events: &[&str]) -> (String, End) {
-        let (mut answer, mut end) = (String::new(), End::Cut);
+    fn read(events: &[&str]) -> (String, ChatStreamEnd) {
+        let (mut answer, mut end) = (String::new(), ChatStreamEnd::Interrupted);
         for event in events {
-            end.see(event.as_bytes(), &mut answer);
+            end.handle_event(event.as_bytes(), &mut answer);
         }
         (answer, end)
     }
@@ -513,25 +521,25 @@ mod tests {
     #[test]
     fn commands_are_never_sent_to_the_model() {
         for (line, meaning) in [
-            ("/help", Line::Help),
-            ("/exit \r", Line::Exit),
-            ("/clear", Line::Clear),
-            ("  ", Line::Empty),
-            ("/model gpt-4", Line::Unknown("/model")),
-            ("/", Line::Unknown("/")),
+            ("/help", ChatInputLine::Help),
+            ("/exit \r", ChatInputLine::Exit),
+            ("/clear", ChatInputLine::Clear),
+            ("  ", ChatInputLine::Empty),
+            ("/model gpt-4", ChatInputLine::UnknownCommand("/model")),
+            ("/", ChatInputLine::UnknownCommand("/")),
             (
                 "/etc/fstab: what is it for?",
-                Line::Question("/etc/fstab: what is it for?"),
+                ChatInputLine::Question("/etc/fstab: what is it for?"),
             ),
-            (" /help", Line::Question("/help")),
-            ("Why? ", Line::Question("Why?")),
+            (" /help", ChatInputLine::Question("/help")),
+            ("Why? ", ChatInputLine::Question("Why?")),
         ] {
-            assert_eq!(Line::read(line), meaning, "{line}");
+            assert_eq!(ChatInputLine::parse(line), meaning, "{line}");
         }
         assert!(
             ["/clear", "/exit", "/help"]
                 .iter()
-                .all(|command| HELP.contains(command))
+                .all(|command| CHAT_HELP_TEXT.contains(command))
         );
     }
 
@@ -545,14 +553,14 @@ mod tests {
             "[DONE]",
         ]);
         assert_eq!(answer, "Paris");
-        assert!(matches!(end, End::Done));
+        assert!(matches!(end, ChatStreamEnd::Done));
     }
 
     #[test]
     fn an_error_in_the_stream_is_reported() {
         let (_, end) = read(&[r#"{"error":{"message":"the worker died"}}"#, "[DONE]"]);
-        assert!(matches!(end, End::Error(text) if text == "the worker died"));
-        assert!(matches!(read(&["{"]).1, End::Error(_)));
-        assert!(matches!(read(&[]).1, End::Cut));
+        assert!(matches!(end, ChatStreamEnd::Error(text) if text == "the worker died"));
+        assert!(matches!(read(&["{"]).1, ChatStreamEnd::Error(_)));
+        assert!(matches!(read(&[]).1, ChatStreamEnd::Interrupted));
     }
 }

@@ -1,16 +1,16 @@
-//! `izar clock`: shows the date by which data ages, and confirms the clocks.
+//! `izar clock`: shows the date that retention goes by, and confirms the clocks.
 
 use clap::Subcommand;
-use izar_admin_types::clock::{COUNTED, Clock};
+use izar_admin_types::clock::{MAX_COUNTED_CONVERSATIONS, RetentionClockStatus};
 use serde_json::json;
 
-use crate::erase::{self, Consent};
-use crate::{Common, show};
+use crate::erase::{self, ConfirmationArgs};
+use crate::{GlobalArgs, show};
 
-const CONFIRM: &str = "/v1/clock/confirm";
+const CONFIRM_CLOCK_PATH: &str = "/v1/clock/confirm";
 
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum ClockCommand {
     /// Confirm that the clocks are right, after a long stop or a jump; what is overdue then expires
     Confirm {
         /// The present time from your own watch, not from the server, such as 2027-03-01T09:30+08:00
@@ -19,36 +19,39 @@ pub enum Command {
         #[arg(long)]
         keep_ages: bool,
         #[command(flatten)]
-        consent: Consent,
+        confirmation: ConfirmationArgs,
     },
 }
 
-pub async fn run(command: Option<Command>, common: &Common) -> anyhow::Result<()> {
-    let admin = common.admin();
-    let Some(Command::Confirm {
+pub async fn run(command: Option<ClockCommand>, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let admin = globals.admin();
+    let Some(ClockCommand::Confirm {
         time,
         keep_ages,
-        consent,
+        confirmation,
     }) = command
     else {
-        let clock: Clock = admin.get("/v1/clock").await?;
-        return show::print(common.json, &clock, describe);
+        let clock: RetentionClockStatus = admin.get("/v1/clock").await?;
+        return show::print(globals.json, &clock, format_status);
     };
 
-    let order = |dry_run| json!({"time": time, "keep_ages": keep_ages, "dry_run": dry_run});
-    if consent.is_needed(common.json) {
-        let preview: Clock = admin.post(CONFIRM, &order(true)).await?;
+    let request = |dry_run| json!({"time": time, "keep_ages": keep_ages, "dry_run": dry_run});
+    if confirmation.is_needed(globals.json) {
+        let preview: RetentionClockStatus = admin.post(CONFIRM_CLOCK_PATH, &request(true)).await?;
         if preview.expiring_conversations > 0 || preview.expiring_audit_records > 0 {
-            erase::confirm(&expiring(&preview)).await?;
+            erase::confirm(&describe_expiring(&preview)).await?;
         }
     }
-    let clock: Clock = admin.post(CONFIRM, &order(false)).await?;
-    show::print(common.json, &clock, |clock| {
-        format!("the date is confirmed; {} expire now\n", expiring(clock))
+    let clock: RetentionClockStatus = admin.post(CONFIRM_CLOCK_PATH, &request(false)).await?;
+    show::print(globals.json, &clock, |clock| {
+        format!(
+            "the date is confirmed; {} expire now\n",
+            describe_expiring(clock)
+        )
     })
 }
 
-fn describe(clock: &Clock) -> String {
+fn format_status(clock: &RetentionClockStatus) -> String {
     let date = show::time(clock.date_ms);
     let Some(clock_ms) = clock.clock_ms else {
         return format!(
@@ -56,15 +59,15 @@ fn describe(clock: &Clock) -> String {
              Correct the clocks that izar doctor names.\n"
         );
     };
-    let shown = show::time(clock_ms);
+    let clock_time = show::time(clock_ms);
     if clock.confirmed {
         return format!(
-            "The clocks show {shown} UTC. The date is confirmed, and data expires on time.\n"
+            "The clocks show {clock_time} UTC. The date is confirmed, and data expires on time.\n"
         );
     }
 
     let mut text = format!(
-        "The clocks show {shown} UTC, but by elapsed time it is {date} UTC.\n\
+        "The clocks show {clock_time} UTC, but by elapsed time it is {date} UTC.\n\
          The date is not confirmed, so data ages by elapsed time only.\n"
     );
     if !clock.may_have_stopped {
@@ -78,14 +81,14 @@ fn describe(clock: &Clock) -> String {
     text + &format!(
         "If that much time has really passed: izar clock confirm TIME\n  Then {} expire at once.\n\
          If the clocks were wrong before and are right now: izar clock confirm TIME --keep-ages\n",
-        expiring(clock)
+        describe_expiring(clock)
     )
 }
 
-fn expiring(clock: &Clock) -> String {
+fn describe_expiring(clock: &RetentionClockStatus) -> String {
     let conversations = match clock.expiring_conversations {
         1 => "1 conversation".to_owned(),
-        COUNTED => format!("at least {COUNTED} conversations"),
+        MAX_COUNTED_CONVERSATIONS => format!("at least {MAX_COUNTED_CONVERSATIONS} conversations"),
         count => format!("{count} conversations"),
     };
     let records = clock.expiring_audit_records;

@@ -5,34 +5,34 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use clap::{Args, Subcommand};
-use izar_admin_types::controllers::{Addresses, ControllerList, ControllerView, Stage};
-use izar_client::admin::Admin;
+use izar_admin_types::controllers::{Addresses, ControllerList, ControllerView, RaftMemberStage};
+use izar_client::admin::AdminClient;
 use izar_common::id::NodeId;
 
-use crate::{Common, show};
+use crate::{GlobalArgs, show};
 
-const ROUTE: &str = "/v1/controllers";
+const CONTROLLERS_API_PATH: &str = "/v1/controllers";
 /// How long a removal may take. Each new leader gives the controller 20 s to stop.
-const LEAVE_WITHIN: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(200);
+const CONTROLLER_REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
+const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum ControllersCommand {
     /// List the site's controllers, and whether they vote
     List,
     /// Add a controller; it votes once you have started it and it has copied the state
-    Add(Place),
+    Add(ControllerAddressArgs),
     /// Remove a controller; it finishes its requests and stops for good
     Remove {
         /// Name of the controller
         name: NodeId,
     },
     /// Give a controller a new address; then restart it there
-    SetAddress(Place),
+    SetAddress(ControllerAddressArgs),
 }
 
 #[derive(Debug, Args)]
-pub struct Place {
+pub struct ControllerAddressArgs {
     /// Name of the controller, as in its certificate
     name: NodeId,
     /// IP address and port at which controllers and agents reach its quic.listen
@@ -43,7 +43,7 @@ pub struct Place {
     partner_address: Option<SocketAddr>,
 }
 
-impl Place {
+impl ControllerAddressArgs {
     fn addresses(&self) -> Addresses {
         Addresses {
             address: self.quic,
@@ -52,14 +52,14 @@ impl Place {
     }
 }
 
-pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
-    let admin = common.admin();
+pub async fn run(command: ControllersCommand, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let admin = globals.admin();
     let (list, next_step): (ControllerList, String) = match command {
-        Command::List => (admin.get(ROUTE).await?, String::new()),
-        Command::Add(place) => {
-            let name = &place.name;
+        ControllersCommand::List => (admin.get(CONTROLLERS_API_PATH).await?, String::new()),
+        ControllersCommand::Add(args) => {
+            let name = &args.name;
             let list = admin
-                .post(&format!("{ROUTE}/{name}"), &place.addresses())
+                .post(&format!("{CONTROLLERS_API_PATH}/{name}"), &args.addresses())
                 .await?;
             (
                 list,
@@ -68,17 +68,20 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
                 ),
             )
         }
-        Command::SetAddress(place) => {
-            let name = &place.name;
+        ControllersCommand::SetAddress(args) => {
+            let name = &args.name;
             let list = admin
-                .put(&format!("{ROUTE}/{name}/address"), &place.addresses())
+                .put(
+                    &format!("{CONTROLLERS_API_PATH}/{name}/address"),
+                    &args.addresses(),
+                )
                 .await?;
             (
                 list,
                 format!("Restart {name} at its new address, unless it already runs there.\n"),
             )
         }
-        Command::Remove { name } => {
+        ControllersCommand::Remove { name } => {
             let list = remove(&admin, &name).await?;
             (
                 list,
@@ -88,38 +91,49 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
             )
         }
     };
-    show::print(common.json, &list, |list| table(list) + &next_step)
+    show::print(globals.json, &list, |list| {
+        format_controllers(list) + &next_step
+    })
 }
 
-/// Removes a controller and waits until it has left, unless it is the one that answers.
-async fn remove(admin: &Admin, name: &NodeId) -> anyhow::Result<ControllerList> {
-    let mut list: ControllerList = admin.delete(&format!("{ROUTE}/{name}")).await?;
-    let begun = Instant::now();
-    while list.node != *name && list.controllers.iter().any(|one| one.node == *name) {
+/// Removes a controller and waits until it has left, unless it is the one that serves this request.
+async fn remove(admin: &AdminClient, name: &NodeId) -> anyhow::Result<ControllerList> {
+    let mut list: ControllerList = admin
+        .delete(&format!("{CONTROLLERS_API_PATH}/{name}"))
+        .await?;
+    let started = Instant::now();
+    while list.node != *name
+        && list
+            .controllers
+            .iter()
+            .any(|controller| controller.node == *name)
+    {
         ensure!(
-            begun.elapsed() < LEAVE_WITHIN,
+            started.elapsed() < CONTROLLER_REMOVAL_TIMEOUT,
             "{name} no longer votes, but is still listed; check that izar status shows a leader"
         );
-        tokio::time::sleep(POLL).await;
-        list = admin.get(ROUTE).await?;
+        tokio::time::sleep(REMOVAL_POLL_INTERVAL).await;
+        list = admin.get(CONTROLLERS_API_PATH).await?;
     }
     Ok(list)
 }
 
-fn table(list: &ControllerList) -> String {
-    let row = |one: &ControllerView| {
-        let state = match one.stage {
-            Stage::Joining => "joining",
-            Stage::Leaving => "leaving",
-            Stage::Voting if list.leader.as_ref() == Some(&one.node) => "voting, leader",
-            Stage::Voting => "voting",
+fn format_controllers(list: &ControllerList) -> String {
+    let row = |controller: &ControllerView| {
+        let state = match controller.stage {
+            RaftMemberStage::Joining => "joining",
+            RaftMemberStage::Leaving => "leaving",
+            RaftMemberStage::Voting if list.leader.as_ref() == Some(&controller.node) => {
+                "voting, leader"
+            }
+            RaftMemberStage::Voting => "voting",
         };
         vec![
-            one.node.to_string(),
-            one.id.to_string(),
-            one.address.to_string(),
+            controller.node.to_string(),
+            controller.id.to_string(),
+            controller.address.to_string(),
             state.to_owned(),
-            if one.connected { "yes" } else { "NO" }.to_owned(),
+            if controller.connected { "yes" } else { "NO" }.to_owned(),
         ]
     };
     let rows: Vec<_> = list.controllers.iter().map(row).collect();

@@ -25,7 +25,7 @@ mod routes;
 mod secrecy;
 mod separation;
 mod sites;
-mod unit;
+mod systemd;
 mod word_lists;
 
 use std::io::ErrorKind;
@@ -33,40 +33,40 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use izar_admin_types::WithOldNames;
-use izar_client::admin::Admin;
+use izar_admin_types::WithOldFieldNames;
+use izar_client::admin::AdminClient;
 use izar_config::Config;
 use serde::Serialize;
 
-use crate::{Common, show};
+use crate::{GlobalArgs, show};
 
-const CONFIG: &str = "/etc/izar/controller.toml";
-const AGENT_CONFIG: &str = "/etc/izar/agent.toml";
+const DEFAULT_CONTROLLER_CONFIG_PATH: &str = "/etc/izar/controller.toml";
+const DEFAULT_AGENT_CONFIG_PATH: &str = "/etc/izar/agent.toml";
 
 /// Check this machine and the cluster, and show how to fix problems
 #[derive(Debug, Args)]
-pub struct Doctor {
+pub struct DoctorArgs {
     /// Configuration file of the controller, if one runs here
-    #[arg(long, default_value = CONFIG)]
+    #[arg(long, default_value = DEFAULT_CONTROLLER_CONFIG_PATH)]
     pub config: PathBuf,
     /// Configuration file of the agent, if one runs here
-    #[arg(long, default_value = AGENT_CONFIG)]
+    #[arg(long, default_value = DEFAULT_AGENT_CONFIG_PATH)]
     pub agent_config: PathBuf,
 }
 
-/// The controller's process.
+/// The state of the controller's process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Daemon {
-    Runs(u32),
+pub enum ControllerProcessState {
+    Running(u32),
     Stopped,
-    /// The user may not see it.
-    Unseen,
+    /// The process is not visible to this user, or runs on another machine.
+    Unknown,
 }
 
 /// How a check ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Verdict {
+pub enum DoctorVerdict {
     Ok,
     /// It works, but should be fixed.
     Warning,
@@ -76,20 +76,20 @@ pub enum Verdict {
 
 /// What a check found.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Finding {
+pub struct DoctorFinding {
     pub check: String,
-    pub verdict: Verdict,
+    pub verdict: DoctorVerdict,
     pub found: String,
     /// What to do about it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fix: Option<String>,
 }
 
-impl Finding {
+impl DoctorFinding {
     pub fn ok(check: &str, found: impl Into<String>) -> Self {
         Self {
             check: check.to_owned(),
-            verdict: Verdict::Ok,
+            verdict: DoctorVerdict::Ok,
             found: found.into(),
             fix: None,
         }
@@ -98,35 +98,35 @@ impl Finding {
         let (found, fix) = (found.into(), Some(fix.into()));
         Self {
             check: check.to_owned(),
-            verdict: Verdict::Warning,
+            verdict: DoctorVerdict::Warning,
             found,
             fix,
         }
     }
     pub fn failure(check: &str, found: impl Into<String>, fix: impl Into<String>) -> Self {
         Self {
-            verdict: Verdict::Failure,
+            verdict: DoctorVerdict::Failure,
             ..Self::warning(check, found, fix)
         }
     }
     pub fn is_failure(&self) -> bool {
-        self.verdict == Verdict::Failure
+        self.verdict == DoctorVerdict::Failure
     }
 }
 
-pub async fn run(doctor: Doctor, common: &Common) -> anyhow::Result<ExitCode> {
-    let findings = examine(&doctor, common).await;
+pub async fn run(args: DoctorArgs, globals: &GlobalArgs) -> anyhow::Result<ExitCode> {
+    let findings = run_checks(&args, globals).await;
     let worst = findings
         .iter()
         .map(|finding| finding.verdict)
         .max()
-        .unwrap_or(Verdict::Ok);
+        .unwrap_or(DoctorVerdict::Ok);
     show::print(
-        common.json,
-        &WithOldNames(serde_json::json!({ "verdict": worst, "findings": findings })),
-        |_| human(&findings),
+        globals.json,
+        &WithOldFieldNames(serde_json::json!({ "verdict": worst, "findings": findings })),
+        |_| format_findings(&findings),
     )?;
-    Ok(if worst == Verdict::Failure {
+    Ok(if worst == DoctorVerdict::Failure {
         ExitCode::FAILURE
     } else {
         ExitCode::SUCCESS
@@ -134,90 +134,105 @@ pub async fn run(doctor: Doctor, common: &Common) -> anyhow::Result<ExitCode> {
 }
 
 /// Whether the controller is stopped, so that connecting to its socket would start it.
-pub fn stopped(socket: &std::path::Path) -> bool {
-    unit::Unit::behind(socket).stopped
+pub fn is_controller_stopped(socket: &std::path::Path) -> bool {
+    systemd::SystemdUnitState::for_socket(socket).is_stopped
 }
 
 /// Runs every check that applies here.
-pub async fn examine(doctor: &Doctor, common: &Common) -> Vec<Finding> {
-    let admin = common.admin();
+pub async fn run_checks(args: &DoctorArgs, globals: &GlobalArgs) -> Vec<DoctorFinding> {
+    let admin = globals.admin();
     let Some(socket) = admin.socket() else {
-        return cluster::examine(&admin).await.0;
+        return cluster::run_checks(&admin).await.0;
     };
-    let mut findings = vec![machine::clock()];
-    let (controller, agent) = (doctor.config.exists(), doctor.agent_config.exists());
-    if !controller {
-        findings.extend(without_configuration(doctor, socket, agent).await);
+    let mut findings = vec![machine::check_clock()];
+    let (has_controller, has_agent) = (args.config.exists(), args.agent_config.exists());
+    if !has_controller {
+        findings.extend(check_without_config(args, socket, has_agent).await);
     }
-    if controller && let Err(hidden) = readable("configuration", &doctor.config) {
-        findings.push(hidden);
-    } else if controller {
-        match Config::load(&doctor.config) {
+    if has_controller && let Err(unreadable) = check_readable("configuration", &args.config) {
+        findings.push(unreadable);
+    } else if has_controller {
+        match Config::load(&args.config) {
             Ok(config) => {
-                findings.push(Finding::ok(
+                findings.push(DoctorFinding::ok(
                     "configuration",
-                    format!("{} is valid", doctor.config.display()),
+                    format!("{} is valid", args.config.display()),
                 ));
-                let (mut seen, daemon) =
-                    cluster::examine(&common.admin_of(&config.admin.socket)).await;
+                let (mut cluster_findings, process_state) =
+                    cluster::run_checks(&globals.admin_with_default_socket(&config.admin.socket))
+                        .await;
                 // Operators also check a server before its first start.
-                if daemon == Daemon::Stopped && is_unused(&config.data_dir) {
-                    seen.iter_mut()
-                        .for_each(|finding| finding.verdict = Verdict::Warning);
+                if process_state == ControllerProcessState::Stopped && is_unused(&config.data_dir) {
+                    cluster_findings
+                        .iter_mut()
+                        .for_each(|finding| finding.verdict = DoctorVerdict::Warning);
                 }
-                findings.extend(machine::controller(&config, daemon));
-                findings.extend(seen);
+                findings.extend(machine::run_controller_checks(&config, process_state));
+                findings.extend(cluster_findings);
             }
             Err(error) => {
                 let fix = "correct the file; izar-controller --check-config repeats this check";
-                findings.push(Finding::failure("configuration", format!("{error:#}"), fix));
+                findings.push(DoctorFinding::failure(
+                    "configuration",
+                    format!("{error:#}"),
+                    fix,
+                ));
             }
         }
     }
-    if agent && let Err(hidden) = readable("agent configuration", &doctor.agent_config) {
-        findings.push(hidden);
-    } else if agent {
-        findings.extend(agent::examine(&doctor.agent_config).await);
+    if has_agent && let Err(unreadable) = check_readable("agent configuration", &args.agent_config)
+    {
+        findings.push(unreadable);
+    } else if has_agent {
+        findings.extend(agent::run_checks(&args.agent_config).await);
     }
     for (file, default) in [
-        (&doctor.config, CONFIG),
-        (&doctor.agent_config, AGENT_CONFIG),
+        (&args.config, DEFAULT_CONTROLLER_CONFIG_PATH),
+        (&args.agent_config, DEFAULT_AGENT_CONFIG_PATH),
     ] {
         if file != Path::new(default) && !file.exists() {
             let found = format!(
                 "{} does not exist, so its checks were left out",
                 file.display()
             );
-            findings.push(Finding::warning("named file", found, "correct the path"));
+            findings.push(DoctorFinding::warning(
+                "named file",
+                found,
+                "correct the path",
+            ));
         }
     }
     let mut daemons = Vec::new();
-    daemons.extend(controller.then_some("izar-controller"));
-    daemons.extend(agent.then_some("izar-agent"));
-    findings.extend(limits::examine(&daemons).await);
+    daemons.extend(has_controller.then_some("izar-controller"));
+    daemons.extend(has_agent.then_some("izar-agent"));
+    findings.extend(limits::run_checks(&daemons).await);
     findings
 }
 
-/// There may still be a controller, with its files elsewhere: one of `izar dev`, or one behind
-/// `--socket`. If there is nothing at all, a file name is probably wrong.
-async fn without_configuration(doctor: &Doctor, path: &Path, agent: bool) -> Vec<Finding> {
-    let (admin, config) = (Admin::new(path.to_owned()), doctor.config.display());
+/// The checks for a machine without a controller's configuration file. There may still be a controller, with its files
+/// elsewhere: one of `izar dev`, or one behind `--socket`. If there is nothing at all, a file name is probably wrong.
+async fn check_without_config(
+    args: &DoctorArgs,
+    path: &Path,
+    has_agent: bool,
+) -> Vec<DoctorFinding> {
+    let (admin, config) = (AdminClient::new(path.to_owned()), args.config.display());
     let socket = path.display();
-    if cluster::is_there(path).await {
+    if cluster::has_controller_at(path).await {
         let found = format!("{config} does not exist; checking the controller behind {socket}");
-        let mut findings = vec![Finding::ok("configuration", found)];
-        findings.extend(cluster::examine(&admin).await.0);
+        let mut findings = vec![DoctorFinding::ok("configuration", found)];
+        findings.extend(cluster::run_checks(&admin).await.0);
         return findings;
     }
-    if agent {
+    if has_agent {
         return Vec::new();
     }
     let found = format!(
         "neither {config} nor {} exists, and no controller answers at {socket}",
-        doctor.agent_config.display()
+        args.agent_config.display()
     );
     let fix = "use --config and --agent-config for the files, or --socket or IZAR_SOCKET for a running controller";
-    vec![Finding::failure("configuration", found, fix)]
+    vec![DoctorFinding::failure("configuration", found, fix)]
 }
 
 fn is_unused(data_dir: &Path) -> bool {
@@ -230,11 +245,11 @@ fn is_unused(data_dir: &Path) -> bool {
 }
 
 /// Warns if the user may not read a file, which does not mean that the file is wrong.
-fn readable(check: &str, path: &Path) -> Result<(), Finding> {
+fn check_readable(check: &str, path: &Path) -> Result<(), DoctorFinding> {
     match std::fs::File::open(path) {
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
             let found = format!("cannot read {}: {error}", path.display());
-            Err(Finding::warning(
+            Err(DoctorFinding::warning(
                 check,
                 found,
                 "run this as root; checks that need this file were skipped",
@@ -244,9 +259,9 @@ fn readable(check: &str, path: &Path) -> Result<(), Finding> {
     }
 }
 
-fn human(findings: &[Finding]) -> String {
+fn format_findings(findings: &[DoctorFinding]) -> String {
     let mut out = String::new();
-    for Finding {
+    for DoctorFinding {
         check,
         verdict,
         found,
@@ -254,9 +269,9 @@ fn human(findings: &[Finding]) -> String {
     } in findings
     {
         let mark = match verdict {
-            Verdict::Ok => "ok",
-            Verdict::Warning => "WARNING",
-            Verdict::Failure => "FAILURE",
+            DoctorVerdict::Ok => "ok",
+            DoctorVerdict::Warning => "WARNING",
+            DoctorVerdict::Failure => "FAILURE",
         };
         out += &format!("{mark:<8} {check}: {found}\n");
         if let Some(fix) = fix {
@@ -269,7 +284,7 @@ fn human(findings: &[Finding]) -> String {
             .filter(|finding| finding.verdict == verdict)
             .count()
     };
-    let (failures, warnings) = (count(Verdict::Failure), count(Verdict::Warning));
+    let (failures, warnings) = (count(DoctorVerdict::Failure), count(DoctorVerdict::Warning));
     out + &match (failures, warnings) {
         (0, 0) => format!("all {} checks passed\n", findings.len()),
         _ => format!(
@@ -286,14 +301,17 @@ mod tests {
     #[test]
     fn problems_stand_out_and_have_a_fix() {
         let findings = [
-            Finding::ok("disk", "100 GB are free"),
-            Finding::failure("quorum", "no leader", "start them"),
+            DoctorFinding::ok("disk", "100 GB are free"),
+            DoctorFinding::failure("quorum", "no leader", "start them"),
         ];
-        let text = human(&findings);
+        let text = format_findings(&findings);
         assert_eq!(
             text,
             "ok       disk: 100 GB are free\nFAILURE  quorum: no leader\n         start them\n2 checks: 1 failed, 0 with warnings\n"
         );
-        assert!(Verdict::Failure > Verdict::Warning && Verdict::Warning > Verdict::Ok);
+        assert!(
+            DoctorVerdict::Failure > DoctorVerdict::Warning
+                && DoctorVerdict::Warning > DoctorVerdict::Ok
+        );
     }
 }

@@ -1,26 +1,26 @@
 //! `izar drain` and `izar undrain`: prepare this controller for maintenance, and return it to
 //! service.
 
-use izar_admin_types::Drain;
+use izar_admin_types::ControllerDrainStatus;
 use serde_json::json;
 
-use crate::{Common, show};
+use crate::{GlobalArgs, show};
 
-pub async fn drain(force: bool, common: &Common) -> anyhow::Result<()> {
-    let drain: Drain = common
+pub async fn drain(force: bool, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let drain: ControllerDrainStatus = globals
         .admin()
         .post("/v1/drain", &json!({ "force": force }))
         .await?;
-    show::print(common.json, &drain, human)
+    show::print(globals.json, &drain, format_status)
 }
 
-pub async fn undrain(common: &Common) -> anyhow::Result<()> {
-    let drain: Drain = common.admin().post("/v1/undrain", &json!({})).await?;
-    show::print(common.json, &drain, human)
+pub async fn undrain(globals: &GlobalArgs) -> anyhow::Result<()> {
+    let drain: ControllerDrainStatus = globals.admin().post("/v1/undrain", &json!({})).await?;
+    show::print(globals.json, &drain, format_status)
 }
 
-fn human(drain: &Drain) -> String {
-    let leads = match &drain.leader {
+fn format_status(drain: &ControllerDrainStatus) -> String {
+    let leadership = match &drain.leader {
         Some(leader) if *leader == drain.node && drain.draining => {
             "it still leads, because no other controller can take over".to_owned()
         }
@@ -28,12 +28,12 @@ fn human(drain: &Drain) -> String {
         Some(leader) => format!("{leader} leads"),
         None => "NO controller leads".to_owned(),
     };
-    let Drain { node, running, .. } = drain;
+    let ControllerDrainStatus { node, running, .. } = drain;
     match drain.draining {
         true => format!(
-            "{node} is draining: clients move to other controllers, {leads}, {running} requests still run here. Stop it when none is left (see izar status), or cancel with izar undrain.\n"
+            "{node} is draining: clients move to other controllers, {leadership}, {running} requests still run here. Stop it when none is left (see izar status), or cancel with izar undrain.\n"
         ),
-        false => format!("{node} is serving; {leads}\n"),
+        false => format!("{node} is serving; {leadership}\n"),
     }
 }
 
@@ -48,7 +48,7 @@ mod tests {
                 "c1".parse().unwrap(),
                 leader.map(|leader| leader.parse().unwrap()),
             );
-            human(&Drain {
+            format_status(&ControllerDrainStatus {
                 node,
                 draining,
                 leader,

@@ -1,4 +1,4 @@
-//! What the commands share that erase data: they say what goes, and ask a person first.
+//! Shared by the commands that erase data: they say what will be erased, and ask for confirmation first.
 //!
 //! A script is never asked: one that redirects any stream, or passes `--json` or `--yes`.
 
@@ -6,21 +6,21 @@ use std::io::{IsTerminal, stderr, stdin, stdout};
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use izar_admin_types::DeletedContexts;
-use izar_client::admin::Admin;
+use izar_admin_types::ErasureSummary;
+use izar_client::admin::AdminClient;
 use serde_json::Value;
 
-use crate::{Common, show};
+use crate::{GlobalArgs, show};
 
 /// Whether to ask before erasing.
 #[derive(Debug, Clone, Copy, Args)]
-pub struct Consent {
+pub struct ConfirmationArgs {
     /// Do not ask for confirmation at a terminal
     #[arg(long, short)]
     yes: bool,
 }
 
-impl Consent {
+impl ConfirmationArgs {
     /// Whether a person must [`confirm`].
     pub fn is_needed(self, as_json: bool) -> bool {
         !self.yes
@@ -31,60 +31,65 @@ impl Consent {
     }
 }
 
-/// Erases conversations or a tenant's data. `path` gives the request for a dry run or for a real one.
+/// Erases conversations or a tenant's data. `path` returns the request's path for a dry run (`true`) or for a real one.
 pub async fn run(
     path: impl Fn(bool) -> String,
     dry_run: bool,
-    consent: Consent,
-    common: &Common,
+    confirmation: ConfirmationArgs,
+    globals: &GlobalArgs,
 ) -> anyhow::Result<()> {
-    let admin = common.admin();
-    if !dry_run && consent.is_needed(common.json) {
-        confirm(&list(&ask(&admin, &path(true)).await?)).await?;
+    let admin = globals.admin();
+    if !dry_run && confirmation.is_needed(globals.json) {
+        confirm(&describe_erased_data(
+            &request_erasure(&admin, &path(true)).await?,
+        ))
+        .await?;
     }
-    let deleted = ask(&admin, &path(dry_run)).await?;
-    show::print(common.json, &deleted, describe)
+    let deleted = request_erasure(&admin, &path(dry_run)).await?;
+    show::print(globals.json, &deleted, format_summary)
 }
 
-/// Fails unless the person at the terminal agrees to erase `what`.
-pub async fn confirm(what: &str) -> anyhow::Result<()> {
-    eprint!("This erases {what}.\nIt cannot be undone. Continue? [y/N] ");
-    let answer = tokio::task::spawn_blocking(|| stdin().lines().next().transpose()).await?;
-    let answer = answer.context("read the answer")?.unwrap_or_default();
+/// Fails unless the person at the terminal agrees to the erasure that `description` names.
+pub async fn confirm(description: &str) -> anyhow::Result<()> {
+    eprint!("This erases {description}.\nIt cannot be undone. Continue? [y/N] ");
+    let input = tokio::task::spawn_blocking(|| stdin().lines().next().transpose()).await?;
+    let input = input.context("read the answer")?.unwrap_or_default();
     ensure!(
-        matches!(answer.to_lowercase().trim(), "y" | "yes"),
+        matches!(input.to_lowercase().trim(), "y" | "yes"),
         "nothing was erased"
     );
     Ok(())
 }
 
-async fn ask(admin: &Admin, path: &str) -> anyhow::Result<DeletedContexts> {
-    let answer: Value = admin.delete(path).await?;
-    if answer.get("files").is_none() {
+async fn request_erasure(admin: &AdminClient, path: &str) -> anyhow::Result<ErasureSummary> {
+    let response: Value = admin.delete(path).await?;
+    if response.get("files").is_none() {
         eprintln!(
             "warning: this controller is too old to list more than conversations. Erasing a whole tenant or \
              project also erases its files, knowledge bases, tuning jobs, adapters and audited texts."
         );
     }
-    serde_json::from_value(answer).context("parse the controller's answer")
+    serde_json::from_value(response).context("parse the controller's answer")
 }
 
-fn describe(deleted: &DeletedContexts) -> String {
-    report(&list(deleted), deleted.dry_run)
+fn format_summary(deleted: &ErasureSummary) -> String {
+    format_outcome(&describe_erased_data(deleted), deleted.dry_run)
 }
 
-/// The line that says `what` was erased, or would be.
-pub fn report(what: &str, dry_run: bool) -> String {
+/// Formats the line that says what was erased, or would be in a dry run.
+pub fn format_outcome(description: &str, dry_run: bool) -> String {
     match dry_run {
-        true => format!("would delete {what}\n"),
+        true => format!("would delete {description}\n"),
         false => {
-            format!("deleted {what}; `izar contexts erasures` shows when the erasure is complete\n")
+            format!(
+                "deleted {description}; `izar contexts erasures` shows when the erasure is complete\n"
+            )
         }
     }
 }
 
-fn list(deleted: &DeletedContexts) -> String {
-    let counted = |(count, noun): (usize, &str)| {
+fn describe_erased_data(deleted: &ErasureSummary) -> String {
+    let pluralize = |(count, noun): (usize, &str)| {
         format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
     };
     let items = [
@@ -94,20 +99,20 @@ fn list(deleted: &DeletedContexts) -> String {
         (deleted.adapters, "adapter"),
         (deleted.batch_jobs, "batch job"),
     ];
-    let mut all = vec![counted((deleted.contexts, "conversation"))];
-    all.extend(
+    let mut parts = vec![pluralize((deleted.contexts, "conversation"))];
+    parts.extend(
         items
             .into_iter()
             .filter(|(count, _)| *count > 0)
-            .map(counted),
+            .map(pluralize),
     );
     for project in &deleted.audit_texts {
-        let held = if deleted.held.contains(project) {
+        let hold_note = if deleted.held.contains(project) {
             " (under a legal hold, which stops the erasure)"
         } else {
             ""
         };
-        all.push(format!("the audited texts of project {project}{held}"));
+        parts.push(format!("the audited texts of project {project}{hold_note}"));
     }
-    all.join(", ") + " and the tenant's cached answers"
+    parts.join(", ") + " and the tenant's cached answers"
 }

@@ -5,18 +5,20 @@ use std::sync::Arc;
 
 use anyhow::{Context, anyhow};
 use clap::Subcommand;
-use izar_admin_types::filters::{Filter, Filters, Hit, Summary, Trial};
-use izar_client::admin::escape;
+use izar_admin_types::filters::{
+    CategoryHit, ProjectWordList, WordListSummaries, WordListSummary, WordListTestResult,
+};
+use izar_client::admin::percent_encode;
 use izar_documents::word_list;
-use izar_state::filter::{List, Side};
+use izar_state::filter::{FilterDirection, WordList};
 use serde_json::{Value, json};
 
-use crate::names::Kind;
-use crate::providers::unmasked;
-use crate::{Common, show};
+use crate::names::ResourceKind;
+use crate::providers::masking_gaps;
+use crate::{GlobalArgs, show};
 
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum FiltersCommand {
     /// Give a project a word list, or replace its list; running answers keep the old one
     Set {
         /// Name of the project
@@ -45,96 +47,117 @@ pub enum Command {
     },
 }
 
-pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
-    let path = |project: &str| format!("/v1/filters/{}", escape(project));
+pub async fn run(command: FiltersCommand, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let path = |project: &str| format!("/v1/filters/{}", percent_encode(project));
     match command {
-        Command::Set { project, file } => {
-            let body = json!({ "text": read(&file)?.0 });
-            let before = Kind::WORD_LIST.list(&common.admin()).await;
-            let summary: Summary = common.admin().put(&path(&project), &body).await?;
-            unmasked::warn(&common.admin(), &project).await;
-            show::print(common.json, &summary, |one| {
-                before.outcome(&project, one) + &table(std::slice::from_ref(one))
+        FiltersCommand::Set { project, file } => {
+            let body = json!({ "text": read_word_list(&file)?.0 });
+            let previous_lists = ResourceKind::WORD_LIST.list(&globals.admin()).await;
+            let summary: WordListSummary = globals.admin().put(&path(&project), &body).await?;
+            masking_gaps::warn(&globals.admin(), &project).await;
+            show::print(globals.json, &summary, |summary| {
+                previous_lists.describe_outcome(&project, summary)
+                    + &format_word_lists(std::slice::from_ref(summary))
             })
         }
-        Command::List => {
-            let all: Filters = common.admin().get(&common.listing("/v1/filters")).await?;
-            show::print(common.json, &all, |all| table(&all.filters))
+        FiltersCommand::List => {
+            let all: WordListSummaries = globals
+                .admin()
+                .get(&globals.listing_path("/v1/filters"))
+                .await?;
+            show::print(globals.json, &all, |all| format_word_lists(&all.filters))
         }
-        Command::Show { project } => {
-            let filter: Filter = common.admin().get(&common.listing(&path(&project))).await?;
-            show::print(common.json, &filter, |filter| filter.text.to_string())
+        FiltersCommand::Show { project } => {
+            let filter: ProjectWordList = globals
+                .admin()
+                .get(&globals.listing_path(&path(&project)))
+                .await?;
+            show::print(globals.json, &filter, |filter| filter.text.to_string())
         }
-        Command::Remove { project } => {
-            let removed: Value = common.admin().delete(&path(&project)).await?;
-            unmasked::warn(&common.admin(), &project).await;
-            show::print(common.json, &removed, |_| {
+        FiltersCommand::Remove { project } => {
+            let removed: Value = globals.admin().delete(&path(&project)).await?;
+            masking_gaps::warn(&globals.admin(), &project).await;
+            show::print(globals.json, &removed, |_| {
                 format!("removed the word list of {project}\n")
             })
         }
-        Command::Test { file, text } => test(read(&file)?.1, text, common),
+        FiltersCommand::Test { file, text } => {
+            test_word_list(read_word_list(&file)?.1, text, globals)
+        }
     }
 }
 
-/// Reads and checks a list, and prints what had to be guessed.
-pub fn read(file: &Path) -> anyhow::Result<(String, Arc<List>)> {
+/// Reads and checks a word list, and warns of lines whose meaning had to be guessed. Returns its normalized text and
+/// the parsed list.
+pub fn read_word_list(file: &Path) -> anyhow::Result<(String, Arc<WordList>)> {
     let name = file.display();
     let bytes = std::fs::read(file).with_context(|| format!("read {name}"))?;
     let text = word_list::decode(&bytes).with_context(|| format!("read {name}"))?;
-    List::check_size(&text).with_context(|| format!("read {name}"))?;
-    let tidy = word_list::tidy(&text);
-    let list = List::parse_numbered(&tidy.text, &tidy.origins)
-        .map_err(|mistakes| anyhow!("{name} is not a valid word list:\n{mistakes}"))?;
-    for warning in tidy.warnings() {
+    WordList::check_size(&text).with_context(|| format!("read {name}"))?;
+    let normalized = word_list::normalize(&text);
+    let list = WordList::parse_with_line_numbers(&normalized.text, &normalized.source_lines)
+        .map_err(|errors| anyhow!("{name} is not a valid word list:\n{errors}"))?;
+    for warning in normalized.warnings() {
         eprintln!("izar: warning: {name}, {warning}");
     }
-    Ok((tidy.text, list.into()))
+    Ok((normalized.text, list.into()))
 }
 
-fn test(list: Arc<List>, text: Option<String>, common: &Common) -> anyhow::Result<()> {
-    let mut report = json!({ "terms": list.count(), "numbers": list.numbers() });
+fn test_word_list(
+    list: Arc<WordList>,
+    text: Option<String>,
+    globals: &GlobalArgs,
+) -> anyhow::Result<()> {
+    let mut report = json!({ "terms": list.term_count(), "numbers": list.pii_kind_names() });
     let mut rows = Vec::new();
-    for (name, side) in [("input", Side::Input), ("output", Side::Output)] {
+    for (name, direction) in [
+        ("input", FilterDirection::Input),
+        ("output", FilterDirection::Output),
+    ] {
         let Some(text) = &text else { break };
-        let trial = Trial::new(&list, side, text);
-        report[name] = json!(trial);
-        rows.push(vec![name.to_owned(), describe(&trial.hits), trial.passed]);
+        let result = WordListTestResult::new(&list, direction, text);
+        report[name] = json!(result);
+        rows.push(vec![
+            name.to_owned(),
+            describe_hits(&result.hits),
+            result.passed,
+        ]);
         rows.extend(
-            trial
+            result
                 .hosted
-                .map(|sent| vec!["hosted".to_owned(), describe(&trial.hits), sent]),
+                .map(|sent| vec!["hosted".to_owned(), describe_hits(&result.hits), sent]),
         );
     }
-    show::print(common.json, &report, |_| match text {
+    show::print(globals.json, &report, |_| match text {
         Some(_) => show::table(&["AS", "FOUND", "WHAT PASSES"], &rows),
-        None if list.numbers().is_empty() => {
-            format!("the list is valid; terms: {}\n", list.count())
+        None if list.pii_kind_names().is_empty() => {
+            format!("the list is valid; terms: {}\n", list.term_count())
         }
         None => format!(
             "the list is valid; terms: {}; numbers: {}\n",
-            list.count(),
-            list.numbers().join(", ")
+            list.term_count(),
+            list.pii_kind_names().join(", ")
         ),
     })
 }
 
 /// Lists categories with their verdicts and counts.
-pub fn describe(hits: &[Hit]) -> String {
+pub fn describe_hits(hits: &[CategoryHit]) -> String {
     match hits {
         [] => "nothing".to_owned(),
         _ => hits
             .iter()
-            .map(Hit::to_string)
+            .map(CategoryHit::to_string)
             .collect::<Vec<_>>()
             .join(", "),
     }
 }
 
-fn table(filters: &[Summary]) -> String {
-    let row = |filter: &Summary| {
+fn format_word_lists(filters: &[WordListSummary]) -> String {
+    let row = |filter: &WordListSummary| {
         vec![
             filter.project.to_string(),
-            show::short(&filter.version),
+            show::short_hash(&filter.version),
             show::bytes(filter.bytes),
         ]
     };

@@ -1,22 +1,22 @@
 //! `izar gpus`: the state of every GPU, and the command that returns one to service.
 
 use clap::{Args, Subcommand};
-use izar_admin_types::WithOldNames;
-use izar_admin_types::gpus::{GpuRecord, Gpus, Released};
+use izar_admin_types::WithOldFieldNames;
+use izar_admin_types::gpus::{GpuHealthRecord, GpuListing, ReleasedGpu};
 use izar_common::clock::wall_ms;
-use izar_common::health::gpu::{Mode, Repair};
+use izar_common::health::gpu::{GpuHealthMode, RequiredRepair};
 use serde_json::json;
 
-use crate::{Common, show};
+use crate::{GlobalArgs, show};
 
 #[derive(Debug, Args)]
-pub struct Command {
+pub struct GpusArgs {
     #[command(subcommand)]
-    what: Option<What>,
+    command: Option<GpusCommand>,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum GpusCommand {
     /// List all GPUs with their state and the reason for it (the default)
     List,
     /// Return a cordoned or quarantined GPU to service, on probation
@@ -31,16 +31,18 @@ enum What {
     },
 }
 
-pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
-    match command.what {
-        None | Some(What::List) => {
-            let gpus: Gpus = common.admin().get("/v1/gpus").await?;
-            show::print(common.json, &WithOldNames(&gpus), |_| human(&gpus))
+pub async fn run(args: GpusArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
+    match args.command {
+        None | Some(GpusCommand::List) => {
+            let gpus: GpuListing = globals.admin().get("/v1/gpus").await?;
+            show::print(globals.json, &WithOldFieldNames(&gpus), |_| {
+                format_listing(&gpus)
+            })
         }
-        Some(What::Release { agent, gpu, reason }) => {
-            let order = json!({ "agent": agent, "gpu": gpu, "reason": reason });
-            let released: Released = common.admin().post("/v1/gpus/release", &order).await?;
-            show::print(common.json, &released, |released| {
+        Some(GpusCommand::Release { agent, gpu, reason }) => {
+            let request = json!({ "agent": agent, "gpu": gpu, "reason": reason });
+            let released: ReleasedGpu = globals.admin().post("/v1/gpus/release", &request).await?;
+            show::print(globals.json, &released, |released| {
                 let was = if released.quarantined {
                     "quarantined"
                 } else {
@@ -55,7 +57,7 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
     }
 }
 
-fn human(gpus: &Gpus) -> String {
+fn format_listing(gpus: &GpuListing) -> String {
     let now = wall_ms();
     let number = |value: Option<u32>, unit: &str| {
         value.map_or("-".to_owned(), |value| format!("{value}{unit}"))
@@ -66,10 +68,12 @@ fn human(gpus: &Gpus) -> String {
         .map(|gpu| {
             let view = &gpu.view;
             let memory = match (view.memory_used_bytes, view.memory_bytes) {
-                (Some(used), Some(all)) => format!("{} of {}", show::bytes(used), show::bytes(all)),
+                (Some(used), Some(total)) => {
+                    format!("{} of {}", show::bytes(used), show::bytes(total))
+                }
                 _ => "-".to_owned(),
             };
-            let repair = if view.repair == Repair::None {
+            let repair = if view.repair == RequiredRepair::None {
                 String::new()
             } else {
                 format!(" -> {}", view.repair)
@@ -92,18 +96,21 @@ fn human(gpus: &Gpus) -> String {
     ];
     let mut text = show::table(&headers, &rows);
     for server in &gpus.agents {
-        let away = if server.connected {
+        let connection_note = if server.connected {
             ""
         } else {
             " (disconnected)"
         };
         if !server.fault.is_empty() {
-            let follows = if server.mode == Mode::Observe {
+            let consequence = if server.mode == GpuHealthMode::Observe {
                 "has a fault, but GPU problems are only observed"
             } else {
                 "gets no work"
             };
-            text += &format!("agent {}{away} {follows}: {}\n", server.agent, server.fault);
+            text += &format!(
+                "agent {}{connection_note} {consequence}: {}\n",
+                server.agent, server.fault
+            );
         }
     }
     for repair in &gpus.repairs {
@@ -114,16 +121,17 @@ fn human(gpus: &Gpus) -> String {
             "agent {agent} has been repairing {count} of its GPUs for {ago}: {action} (order {id})\n"
         );
     }
-    let here = |record: &&GpuRecord| !gpus.gpus.iter().any(|gpu| gpu.view.id == record.gpu);
-    for record in gpus.remembered.iter().filter(here) {
+    let is_absent =
+        |record: &&GpuHealthRecord| !gpus.gpus.iter().any(|gpu| gpu.view.id == record.gpu);
+    for record in gpus.remembered.iter().filter(is_absent) {
         if let Some(hold) = &record.hold {
-            let what = if hold.quarantined {
+            let state = if hold.quarantined {
                 "quarantined"
             } else {
                 "cordoned"
             };
             text += &format!(
-                "GPU {} of agent {} is disconnected and {what}: {}\n",
+                "GPU {} of agent {} is disconnected and {state}: {}\n",
                 record.gpu, record.agent, hold.reason
             );
         }

@@ -1,15 +1,15 @@
-//! `izar guards`: the services that judge the prompts and answers of projects.
+//! `izar guards`: the external services that check the prompts and answers of projects.
 
 use clap::Subcommand;
-use izar_admin_types::guards::{GuardTrial, Guards, ProjectGuard};
-use izar_client::admin::escape;
+use izar_admin_types::guards::{GuardListing, GuardTestResult, ProjectGuard};
+use izar_client::admin::percent_encode;
 use serde_json::{Value, json};
 
-use crate::names::Kind;
-use crate::{Common, show};
+use crate::names::ResourceKind;
+use crate::{GlobalArgs, show};
 
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum GuardsCommand {
     /// Give a project a guard, or replace its guard and both options
     Set {
         /// Name of the project
@@ -39,10 +39,10 @@ pub enum Command {
     },
 }
 
-pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
-    let path = |project: &str| format!("/v1/guards/{}", escape(project));
+pub async fn run(command: GuardsCommand, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let path = |project: &str| format!("/v1/guards/{}", percent_encode(project));
     match command {
-        Command::Set {
+        GuardsCommand::Set {
             project,
             service,
             answers,
@@ -50,40 +50,44 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
         } => {
             let body =
                 json!({"service": service, "checks_answers": answers, "fails_open": fail_open});
-            let before = Kind::GUARD.list(&common.admin()).await;
-            let set: ProjectGuard = common.admin().put(&path(&project), &body).await?;
-            show::print(common.json, &set, |one| {
-                before.outcome(&project, one) + &table(std::slice::from_ref(one))
+            let previous_guards = ResourceKind::GUARD.list(&globals.admin()).await;
+            let updated: ProjectGuard = globals.admin().put(&path(&project), &body).await?;
+            show::print(globals.json, &updated, |guard| {
+                previous_guards.describe_outcome(&project, guard)
+                    + &format_guards(std::slice::from_ref(guard))
             })
         }
-        Command::List => {
-            let all: Guards = common.admin().get(&common.listing("/v1/guards")).await?;
-            show::print(common.json, &all, |all| {
+        GuardsCommand::List => {
+            let all: GuardListing = globals
+                .admin()
+                .get(&globals.listing_path("/v1/guards"))
+                .await?;
+            show::print(globals.json, &all, |all| {
                 let services = Some(all.services.join(", ")).filter(|names| !names.is_empty());
                 format!(
                     "{}services: {}\n",
-                    table(&all.guards),
+                    format_guards(&all.guards),
                     show::or_dash(services)
                 )
             })
         }
-        Command::Remove { project } => {
-            let removed: Value = common.admin().delete(&path(&project)).await?;
-            show::print(common.json, &removed, |_| {
+        GuardsCommand::Remove { project } => {
+            let removed: Value = globals.admin().delete(&path(&project)).await?;
+            show::print(globals.json, &removed, |_| {
                 format!("removed the guard of {project}\n")
             })
         }
-        Command::Test { service, text } => {
+        GuardsCommand::Test { service, text } => {
             let body = json!({"service": service, "text": text});
-            let trial: GuardTrial = common.admin().post("/v1/guard-test", &body).await?;
-            show::print(common.json, &trial, |trial| {
-                format!("{}: {}{}\n", trial.verdict, trial.text, trial.reason)
+            let result: GuardTestResult = globals.admin().post("/v1/guard-test", &body).await?;
+            show::print(globals.json, &result, |result| {
+                format!("{}: {}{}\n", result.verdict, result.text, result.reason)
             })
         }
     }
 }
 
-fn table(guards: &[ProjectGuard]) -> String {
+fn format_guards(guards: &[ProjectGuard]) -> String {
     let row = |guard: &ProjectGuard| {
         let checks = if guard.checks_answers {
             "prompts, answers"

@@ -1,16 +1,16 @@
-//! What the commands that download models share: the flags for a hub.
+//! The flags for a model hub, shared by the commands that download models.
 
 use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::Args;
-use izar_hub::{Hub, Outline, Purpose, Reference, Settings};
+use izar_hub::{DownloadPlan, HubModelRef, HubProtocol, HubSettings, ModelPullOptions};
 
 #[derive(Debug, Args)]
-pub struct HubOptions {
+pub struct ModelHubArgs {
     /// Hub that has OWNER/NAME: huggingface or modelscope
     #[arg(long, value_name = "HUB", default_value = "huggingface")]
-    from: Hub,
+    from: HubProtocol,
     /// Address of a mirror of the hub [default: $HF_ENDPOINT or $MODELSCOPE_ENDPOINT]
     #[arg(long, value_name = "URL")]
     mirror: Option<String>,
@@ -28,26 +28,30 @@ pub struct HubOptions {
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
     /// How long a download goes on trying while it gets nothing but errors [default: 10m]
-    #[arg(long, value_name = "TIME", value_parser = crate::duration::seconds)]
+    #[arg(long, value_name = "TIME", value_parser = crate::duration::parse_seconds)]
     retry_for: Option<u32>,
 }
 
-impl HubOptions {
+impl ModelHubArgs {
     /// Fetches and checks a model's configuration.
-    pub async fn outline(&self, model: &Reference, purpose: Purpose) -> anyhow::Result<Outline> {
-        let mut settings = Settings::from_environment(self.from);
+    pub async fn fetch_download_plan(
+        &self,
+        model: &HubModelRef,
+        pull_options: ModelPullOptions,
+    ) -> anyhow::Result<DownloadPlan> {
+        let mut settings = HubSettings::from_environment(self.from);
         settings.endpoint = self.mirror.clone().unwrap_or(settings.endpoint);
         settings.revision = self.revision.clone().unwrap_or(settings.revision);
         settings.proxy = self.proxy.clone();
-        settings.cas.extend(self.ca.clone());
+        settings.ca_files.extend(self.ca.clone());
         if let Some(seconds) = self.retry_for {
-            settings.retry_for = std::time::Duration::from_secs(seconds.into());
+            settings.retry_timeout = std::time::Duration::from_secs(seconds.into());
         }
         if let Some(file) = &self.token_file {
-            settings.token = Some(izar_cluster::outbound::secret(file)?);
+            settings.token = Some(izar_cluster::outbound::read_secret(file)?);
         }
         let model = model.clone();
-        let fetch = move || Outline::fetch(&settings, &model, &purpose).context(model);
+        let fetch = move || DownloadPlan::fetch(&settings, &model, &pull_options).context(model);
         tokio::task::spawn_blocking(fetch).await?
     }
 }

@@ -1,21 +1,21 @@
 //! `izar keys`: API keys.
 
-mod named;
+mod key_ref;
 
 use anyhow::{Context, ensure};
 use clap::Subcommand;
-use izar_admin_types::access::Separation;
-use izar_admin_types::{CreatedKey, KeyStatus, KeyView, Keys, Policy};
-use izar_client::admin::{Admin, escape};
-use izar_common::seal::Under;
+use izar_admin_types::access::DutySeparationStatus;
+use izar_admin_types::{ApiKeyList, ApiKeyStatus, ApiKeyView, CreatedApiKey, Policy};
+use izar_client::admin::{AdminClient, percent_encode};
+use izar_common::seal::PepperGeneration;
 use serde_json::json;
 
-use crate::names::Kind;
-use crate::{Common, policy, show};
-pub use named::Named;
+use crate::names::ResourceKind;
+use crate::{GlobalArgs, policy, show};
+pub use key_ref::ApiKeyRef;
 
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum KeysCommand {
     /// Create a key and print it; it cannot be shown again
     Create {
         /// Note about its purpose
@@ -37,14 +37,14 @@ pub enum Command {
         #[arg(long, conflicts_with_all = ["roles", "operations"])]
         pending: bool,
         #[command(flatten)]
-        policy: Box<policy::Options>,
+        policy: Box<policy::PolicyArgs>,
     },
     /// Let a pending key work; needs the audit role
     Approve {
         /// Key id or access key
         id: String,
         /// Allowed operations, separated by commas, or `any`
-        #[arg(long, value_name = "LIST", value_parser = policy::names)]
+        #[arg(long, value_name = "LIST", value_parser = policy::parse_names)]
         operations: serde_json::Value,
     },
     /// Show or set whether access to a project's data takes both the security and the audit role
@@ -61,7 +61,7 @@ pub enum Command {
         #[arg(long)]
         note: Option<String>,
         #[command(flatten)]
-        policy: Box<policy::Options>,
+        policy: Box<policy::PolicyArgs>,
     },
     /// Give a key pair a second secret key; both work until the older one is retired
     Rotate {
@@ -69,7 +69,7 @@ pub enum Command {
         id: String,
     },
     /// Withdraw the older secret key of a key pair
-    Retire(Target),
+    Retire(KeyTargetArgs),
     /// List keys, without their secrets
     List,
     /// Show the key that a secret belongs to
@@ -90,12 +90,12 @@ pub enum Command {
     },
     /// Remove a revoked key from the list; the records of its requests remain
     #[command(visible_alias = "delete")]
-    Remove(Target),
+    Remove(KeyTargetArgs),
 }
 
 /// The key of a command that cannot be undone.
 #[derive(Debug, clap::Args)]
-pub struct Target {
+pub struct KeyTargetArgs {
     /// Key id or access key, as shown by `izar keys list`
     id: String,
     /// Only show the key that would be affected
@@ -103,11 +103,11 @@ pub struct Target {
     dry_run: bool,
 }
 
-pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
-    let admin = common.admin();
-    let path = |id: &str, action: &str| format!("/v1/keys/{}/{action}", escape(id));
+pub async fn run(command: KeysCommand, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let admin = globals.admin();
+    let path = |id: &str, action: &str| format!("/v1/keys/{}/{action}", percent_encode(id));
     match command {
-        Command::Create {
+        KeysCommand::Create {
             note,
             max_concurrent,
             project,
@@ -118,26 +118,26 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
         } => {
             let mut body = json!({
                 "note": note, "max_concurrent": max_concurrent, "project": project,
-                "pair": pair, "policy": policy.changes(), "roles": roles,
+                "pair": pair, "policy": policy.into_changes(), "roles": roles,
             });
             // An older controller refuses fields that it does not know.
             if pending {
                 body["pending"] = true.into();
             }
-            let created: CreatedKey = admin.post("/v1/keys", &body).await?;
+            let created: CreatedApiKey = admin.post("/v1/keys", &body).await?;
             warn_if_unusable(&created.view, &admin).await;
-            show::print(common.json, &created, secret)?;
-            print_expiry(&created.view, common).await
+            show::print(globals.json, &created, format_new_secret)?;
+            print_expiry(&created.view, globals).await
         }
-        Command::Approve { id, operations } => {
+        KeysCommand::Approve { id, operations } => {
             let body = json!({"operations": operations});
             show::print(
-                common.json,
+                globals.json,
                 &admin.post(&path(&id, "approve"), &body).await?,
-                describe,
+                format_key,
             )
         }
-        Command::Separation { state } => {
+        KeysCommand::Separation { state } => {
             let view = match state {
                 Some(state) => {
                     admin
@@ -146,12 +146,12 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
                 }
                 None => admin.get("/v1/separation").await?,
             };
-            show::print(common.json, &view, |view| {
-                format!("separation is {}\n", separation(view))
+            show::print(globals.json, &view, |view| {
+                format!("separation is {}\n", describe_separation(view))
             })
         }
-        Command::Set { id, note, policy } => {
-            let mut view: Option<KeyView> = None;
+        KeysCommand::Set { id, note, policy } => {
+            let mut view: Option<ApiKeyView> = None;
             if let Some(note) = note {
                 view = Some(
                     admin
@@ -159,54 +159,56 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
                         .await?,
                 );
             }
-            let changes = policy.changes();
+            let changes = policy.into_changes();
             if changes != json!({}) {
                 view = Some(admin.put(&path(&id, "policy"), &changes).await?);
             }
             let view = view.context("nothing to change; see: izar keys set --help")?;
             warn_if_unusable(&view, &admin).await;
-            show::print(common.json, &view, |view| {
-                format!("changed key {}\n{}", view.id, describe(view))
+            show::print(globals.json, &view, |view| {
+                format!("changed key {}\n{}", view.id, format_key(view))
             })?;
-            print_expiry(&view, common).await
+            print_expiry(&view, globals).await
         }
-        Command::Rotate { id } => {
+        KeysCommand::Rotate { id } => {
             let rotated = admin.post(&path(&id, "rotate"), &json!({})).await?;
-            show::print(common.json, &rotated, secret)
+            show::print(globals.json, &rotated, format_new_secret)
         }
-        Command::Identify { secret } => {
-            let key = Named::read(&secret)?.find(&admin).await?;
-            show::print(common.json, &key, describe)
+        KeysCommand::Identify { secret } => {
+            let key = ApiKeyRef::from_argument(&secret)?.find(&admin).await?;
+            show::print(globals.json, &key, format_key)
         }
-        Command::Retire(Target { id, dry_run })
-        | Command::Revoke { id, dry_run, .. }
-        | Command::Remove(Target { id, dry_run })
+        KeysCommand::Retire(KeyTargetArgs { id, dry_run })
+        | KeysCommand::Revoke { id, dry_run, .. }
+        | KeysCommand::Remove(KeyTargetArgs { id, dry_run })
             if dry_run =>
         {
-            let key = Named::read(&id)?.find(&admin).await?;
-            show::print(common.json, &key, |key| {
-                format!("{}\nNothing was changed.\n", describe(key))
+            let key = ApiKeyRef::from_argument(&id)?.find(&admin).await?;
+            show::print(globals.json, &key, |key| {
+                format!("{}\nNothing was changed.\n", format_key(key))
             })
         }
-        Command::Retire(Target { id, .. }) => {
-            let view: KeyView = admin.post(&path(&id, "retire"), &json!({})).await?;
-            show::print(common.json, &view, |v| {
+        KeysCommand::Retire(KeyTargetArgs { id, .. }) => {
+            let view: ApiKeyView = admin.post(&path(&id, "retire"), &json!({})).await?;
+            show::print(globals.json, &view, |v| {
                 format!(
                     "the older secret of key {} is retired{}\n",
                     v.id,
-                    pending(v)
+                    pending_site_note(v)
                 )
             })
         }
-        Command::List => show::print(
-            common.json,
-            &admin.get::<Keys>(&common.listing("/v1/keys")).await?,
-            |all| table(&all.keys),
+        KeysCommand::List => show::print(
+            globals.json,
+            &admin
+                .get::<ApiKeyList>(&globals.listing_path("/v1/keys"))
+                .await?,
+            |all| format_keys(&all.keys),
         ),
-        Command::Revoke { id, strict, .. } => {
-            let view: KeyView = Named::read(&id)?.revoke(&admin).await?;
-            show::print(common.json, &view, |v| {
-                format!("key {} is revoked{}\n", v.id, pending(v))
+        KeysCommand::Revoke { id, strict, .. } => {
+            let view: ApiKeyView = ApiKeyRef::from_argument(&id)?.revoke(&admin).await?;
+            show::print(globals.json, &view, |v| {
+                format!("key {} is revoked{}\n", v.id, pending_site_note(v))
             })?;
             ensure!(
                 !strict || view.pending_at.is_none(),
@@ -214,19 +216,23 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
             );
             Ok(())
         }
-        Command::Remove(Target { id, .. }) => {
-            let view: KeyView = admin.delete(&format!("/v1/keys/{}", escape(&id))).await?;
-            show::print(common.json, &view, |v| format!("key {} is deleted\n", v.id))
+        KeysCommand::Remove(KeyTargetArgs { id, .. }) => {
+            let view: ApiKeyView = admin
+                .delete(&format!("/v1/keys/{}", percent_encode(&id)))
+                .await?;
+            show::print(globals.json, &view, |v| {
+                format!("key {} is deleted\n", v.id)
+            })
         }
     }
 }
 
 /// Says in one line whether separation is on, and what that leaves open.
-pub fn separation(
-    Separation {
+pub fn describe_separation(
+    DutySeparationStatus {
         enabled,
         mixed_keys,
-    }: &Separation,
+    }: &DutySeparationStatus,
 ) -> String {
     let state = match enabled {
         true => "on",
@@ -244,42 +250,48 @@ pub fn separation(
     }
 }
 
-fn secret(CreatedKey { key, view }: &CreatedKey) -> String {
+fn format_new_secret(CreatedApiKey { key, view }: &CreatedApiKey) -> String {
     let id = &view.id;
     match &view.access_key {
         None => format!("{key}\n\nThis is key {id}. It is not stored and cannot be shown again.\n"),
-        Some(access) => format!(
-            "access key  {access}\nsecret key  {key}\n\nThe secret key cannot be shown again.\n"
+        Some(access_key) => format!(
+            "access key  {access_key}\nsecret key  {key}\n\nThe secret key cannot be shown again.\n"
         ),
     }
 }
 
 /// Says when a key stops working: at its own expiry, or at its project's if that comes first.
-async fn print_expiry(key: &KeyView, common: &Common) -> anyhow::Result<()> {
-    if common.json {
+async fn print_expiry(key: &ApiKeyView, globals: &GlobalArgs) -> anyhow::Result<()> {
+    if globals.json {
         return Ok(());
     }
-    let projects = Kind::PROJECT.list(&common.admin()).await;
+    let projects = ResourceKind::PROJECT.list(&globals.admin()).await;
     let project = projects.find(key.project.as_str());
     let project_ms = project.and_then(|project| project["policy"]["expires_ms"].as_u64());
-    let own_ms = key.policy.expires_ms;
-    let earlier_ms = project_ms.filter(|end_ms| own_ms.is_none_or(|own_ms| *end_ms < own_ms));
-    show::write(&(policy::expiry("It", own_ms) + &policy::expiry("Its project", earlier_ms)))
+    let key_ms = key.policy.expires_ms;
+    let earlier_ms = project_ms.filter(|end_ms| key_ms.is_none_or(|key_ms| *end_ms < key_ms));
+    show::write(
+        &(policy::describe_expiry("It", key_ms)
+            + &policy::describe_expiry("Its project", earlier_ms)),
+    )
 }
 
-async fn warn_if_unusable(key: &KeyView, admin: &Admin) {
+async fn warn_if_unusable(key: &ApiKeyView, admin: &AdminClient) {
     let id = &key.id;
-    policy::warn(&key.policy, &format!("key {id}"), admin).await;
+    policy::warn_about_scopes(&key.policy, &format!("key {id}"), admin).await;
     if key.policy.is_pending() {
         eprintln!("key {id} can do nothing until an auditor runs: izar keys approve {id}");
-    } else if let Some(own) = &key.policy.operations
-        && let Some(project) = Kind::PROJECT.list(admin).await.find(key.project.as_str())
+    } else if let Some(key_operations) = &key.policy.operations
+        && let Some(project) = ResourceKind::PROJECT
+            .list(admin)
+            .await
+            .find(key.project.as_str())
         && let Ok(allowed) = serde_json::from_value::<Policy>(project["policy"].clone())
         && key.roles.is_empty()
-        && !own
+        && !key_operations
             .iter()
             .chain(allowed.operations.iter().flatten())
-            .any(|one| key.policy.allows(*one) && allowed.allows(*one))
+            .any(|operation| key.policy.allows(*operation) && allowed.allows(*operation))
     {
         eprintln!(
             "warning: key {id} can do nothing, because project {} allows none of its operations",
@@ -288,7 +300,7 @@ async fn warn_if_unusable(key: &KeyView, admin: &Admin) {
     }
 }
 
-fn pending(key: &KeyView) -> String {
+fn pending_site_note(key: &ApiKeyView) -> String {
     let warn = |site| {
         format!(
             " here, but pending at site {site}, which may still accept it; repeat this command there"
@@ -297,42 +309,46 @@ fn pending(key: &KeyView) -> String {
     key.pending_at.as_ref().map(warn).unwrap_or_default()
 }
 
-fn describe(key: &KeyView) -> String {
-    table(std::slice::from_ref(key))
+fn format_key(key: &ApiKeyView) -> String {
+    format_keys(std::slice::from_ref(key))
 }
 
-fn table(keys: &[KeyView]) -> String {
+fn format_keys(keys: &[ApiKeyView]) -> String {
     let rows: Vec<Vec<String>> = keys
         .iter()
-        .map(|k| {
-            let status = match k.status {
-                KeyStatus::Active if policy::is_expired(&k.policy) => "expired",
-                KeyStatus::Active if k.policy.is_pending() => "pending",
-                KeyStatus::Active if k.secrets > 1 => "rotating",
-                KeyStatus::Active => "active",
-                KeyStatus::Revoked => "revoked",
+        .map(|key| {
+            let status = match key.status {
+                ApiKeyStatus::Active if policy::is_expired(&key.policy) => "expired",
+                ApiKeyStatus::Active if key.policy.is_pending() => "pending",
+                ApiKeyStatus::Active if key.secrets > 1 => "rotating",
+                ApiKeyStatus::Active => "active",
+                ApiKeyStatus::Revoked => "revoked",
             };
             vec![
-                k.access_key.clone().unwrap_or_else(|| k.id.to_string()),
-                k.project.to_string(),
+                key.access_key.clone().unwrap_or_else(|| key.id.to_string()),
+                key.project.to_string(),
                 status.to_owned(),
-                k.max_concurrent.to_string(),
-                show::time(k.created_ms),
-                match k.pepper {
-                    Under::Current => "",
-                    Under::Next => "next",
-                    Under::Previous => "previous",
-                    Under::Unknown => "unknown",
+                key.max_concurrent.to_string(),
+                show::time(key.created_ms),
+                match key.pepper {
+                    PepperGeneration::Current => "",
+                    PepperGeneration::Next => "next",
+                    PepperGeneration::Previous => "previous",
+                    PepperGeneration::Unknown => "unknown",
                 }
                 .to_owned(),
-                k.roles
+                key.roles
                     .iter()
                     .map(|role| role.as_str())
                     .collect::<Vec<_>>()
                     .join(","),
-                show::or_dash(k.last_used_ms.map(show::time).or(k.last_used_day.clone())),
-                policy::summary(&k.policy),
-                k.note.clone(),
+                show::or_dash(
+                    key.last_used_ms
+                        .map(show::time)
+                        .or(key.last_used_day.clone()),
+                ),
+                policy::summary(&key.policy),
+                key.note.clone(),
             ]
         })
         .collect();

@@ -19,26 +19,26 @@ use anyhow::{bail, ensure};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use crate::api::{Api, Refused, table, text};
-use crate::chat::Access;
+use crate::api::{ApiClient, ApiErrorResponse, json_table, json_text};
+use crate::chat::ApiConnectionArgs;
 use crate::printable;
 use crate::show;
 use crate::{duration, erase, names};
-use pairs::{Only, collect_attributes, pair};
+use pairs::{AttributeFilterArgs, collect_attributes, parse_pair};
 
 /// How often to ask whether a file is indexed.
-const LOOK: Duration = Duration::from_millis(100);
+const INDEXING_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Args)]
-pub struct Options {
+pub struct KnowledgeArgs {
     #[command(flatten)]
-    access: Access,
+    connection: ApiConnectionArgs,
     #[command(subcommand)]
-    command: Command,
+    command: KnowledgeCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum KnowledgeCommand {
     /// Create a knowledge base
     Create {
         /// Name of the knowledge base
@@ -69,13 +69,13 @@ enum Command {
         #[arg(required = true)]
         files: Vec<PathBuf>,
         /// Attribute of these documents, such as patient=4711; can be repeated
-        #[arg(long = "set", value_name = "KEY=VALUE", value_parser = pair)]
+        #[arg(long = "set", value_name = "KEY=VALUE", value_parser = parse_pair)]
         attributes: Vec<(String, String)>,
         /// Replace the document that has the same name and the attributes of --set; it passes on all its attributes
         #[arg(long)]
         replace: bool,
         /// Erase these files after this time, such as 90d [default: never]
-        #[arg(long, value_name = "DURATION", value_parser = duration::seconds)]
+        #[arg(long, value_name = "DURATION", value_parser = duration::parse_seconds)]
         expires_after: Option<u32>,
     },
     /// Replace a document by a new version in one step; the conversations that cited it stay
@@ -95,7 +95,7 @@ enum Command {
         /// Name or id of the document's file
         document: String,
         /// Attributes to add or change
-        #[arg(value_name = "KEY=VALUE", value_parser = pair)]
+        #[arg(value_name = "KEY=VALUE", value_parser = parse_pair)]
         attributes: Vec<(String, String)>,
         /// Attribute to remove; can be repeated
         #[arg(long, value_name = "KEY")]
@@ -144,7 +144,7 @@ enum Command {
         #[arg(long)]
         erase: bool,
         #[command(flatten)]
-        consent: erase::Consent,
+        confirmation: erase::ConfirmationArgs,
     },
     /// Print the text that a knowledge base would store of a document; needs no cluster
     Read {
@@ -164,7 +164,7 @@ enum Command {
         #[arg(long)]
         reranker: Option<String>,
         #[command(flatten)]
-        only: Only,
+        attribute_filter: AttributeFilterArgs,
     },
     /// Have a model answer from the documents, and show its sources
     Ask {
@@ -179,7 +179,7 @@ enum Command {
         #[arg(long)]
         reranker: Option<String>,
         #[command(flatten)]
-        only: Only,
+        attribute_filter: AttributeFilterArgs,
     },
     /// Erase documents and their files from every knowledge base; old backups keep them, encrypted
     #[command(group = clap::ArgGroup::new("which").required(true).args(["files", "conditions", "all"]))]
@@ -189,32 +189,36 @@ enum Command {
         /// Names or ids of files
         files: Vec<String>,
         #[command(flatten)]
-        only: Only,
+        attribute_filter: AttributeFilterArgs,
         /// Erase all documents, and the knowledge base itself
         #[arg(long)]
         all: bool,
         #[command(flatten)]
-        consent: erase::Consent,
+        confirmation: erase::ConfirmationArgs,
     },
 }
 
-pub async fn run(options: Options, common: &crate::Common) -> anyhow::Result<()> {
-    let only_reads = matches!(
-        options.command,
-        Command::List { .. }
-            | Command::Download { .. }
-            | Command::Search { .. }
-            | Command::Ask { .. }
+pub async fn run(args: KnowledgeArgs, globals: &crate::GlobalArgs) -> anyhow::Result<()> {
+    let is_read_only = matches!(
+        args.command,
+        KnowledgeCommand::List { .. }
+            | KnowledgeCommand::Download { .. }
+            | KnowledgeCommand::Search { .. }
+            | KnowledgeCommand::Ask { .. }
     );
-    match execute(options, common).await {
-        Err(error) if !only_reads => Err(explain_right(error)),
-        ended => ended,
+    match execute(args, globals).await {
+        Err(error) if !is_read_only => Err(explain_missing_permission(error)),
+        result => result,
     }
 }
 
-/// A change begins with a look-up, whose refusal names a right that would not be enough.
-fn explain_right(error: anyhow::Error) -> anyhow::Error {
-    let is_forbidden = matches!(error.downcast_ref(), Some(Refused { status: 403, .. }));
+/// Names the permission that a change needs. A change begins with a look-up, whose refusal names a permission that
+/// would not be enough.
+fn explain_missing_permission(error: anyhow::Error) -> anyhow::Error {
+    let is_forbidden = matches!(
+        error.downcast_ref(),
+        Some(ApiErrorResponse { status: 403, .. })
+    );
     if is_forbidden && format!("{error:#}").contains("`documents`") {
         return error
             .context("this command needs the operation `files`, which includes `documents`");
@@ -222,22 +226,22 @@ fn explain_right(error: anyhow::Error) -> anyhow::Error {
     error
 }
 
-async fn execute(options: Options, common: &crate::Common) -> anyhow::Result<()> {
-    let as_json = common.json;
-    if let Command::Read { file } = &options.command {
+async fn execute(options: KnowledgeArgs, globals: &crate::GlobalArgs) -> anyhow::Result<()> {
+    let as_json = globals.json;
+    if let KnowledgeCommand::Read { file } = &options.command {
         return read::run(file, as_json).await;
     }
-    let api = Api::new(&options.access, common)?;
+    let api = ApiClient::new(&options.connection, globals)?;
     match options.command {
-        Command::Read { .. } => unreachable!("it needs no API, and has run above"),
-        Command::Create {
+        KnowledgeCommand::Read { .. } => unreachable!("it needs no API, and has run above"),
+        KnowledgeCommand::Create {
             name,
             model,
             query_prefix,
             passage_prefix,
             vision_model,
         } => {
-            let stores = api.list("/v1/vector_stores").await?;
+            let stores = api.list_all("/v1/vector_stores").await?;
             ensure!(
                 stores.iter().all(|store| store["name"] != name),
                 "there is already a knowledge base named {name}"
@@ -251,55 +255,55 @@ async fn execute(options: Options, common: &crate::Common) -> anyhow::Result<()>
             show::print(as_json, &store, |store| {
                 format!(
                     "created {name} ({}), which uses {}\n",
-                    text(&store["id"]),
-                    text(&store["model"])
+                    json_text(&store["id"]),
+                    json_text(&store["model"])
                 )
             })
         }
-        Command::List { name: None } => {
+        KnowledgeCommand::List { name: None } => {
             let columns = [
                 ("NAME", "/name"),
                 ("ID", "/id"),
                 ("MODEL", "/model"),
                 ("DOCUMENTS", "/file_counts/completed"),
             ];
-            let stores = api.list("/v1/vector_stores").await?;
-            show::print(as_json, &stores, |all| table(all, &columns))?;
+            let stores = api.list_all("/v1/vector_stores").await?;
+            show::print(as_json, &stores, |all| json_table(all, &columns))?;
             for store in stores.iter().filter(|store| store["needs_reindex"] == true) {
-                let name = printable::line(&text(&store["name"]));
+                let name = printable::line(&json_text(&store["name"]));
                 eprintln!(
                     "izar: note: {name} has documents from earlier readers or from an earlier model; run: izar knowledge reindex {}",
-                    text(&store["id"])
+                    json_text(&store["id"])
                 );
             }
             Ok(())
         }
-        Command::List { name: Some(name) } => {
-            list::run(&api, &find(&api, &name).await?, as_json).await
+        KnowledgeCommand::List { name: Some(name) } => {
+            list::run(&api, &find_store_id(&api, &name).await?, as_json).await
         }
-        Command::Add {
+        KnowledgeCommand::Add {
             name,
             files,
             attributes,
             replace,
             expires_after,
         } => {
-            let options = add::Options {
+            let options = add::AddDocumentSettings {
                 attributes: collect_attributes(attributes),
-                replaces: match replace {
-                    true => add::Replaces::Namesake,
-                    false => add::Replaces::Nothing,
+                replace_mode: match replace {
+                    true => add::DocumentReplaceMode::SameName,
+                    false => add::DocumentReplaceMode::Nothing,
                 },
                 lifetime_s: expires_after.map(u64::from),
             };
-            let store = find(&api, &name).await?;
+            let store = find_store_id(&api, &name).await?;
             if let Some(seconds) = options.lifetime_s {
                 let lifetime = show::duration(1000 * seconds);
                 eprintln!("izar: note: each new file is erased {lifetime} after its upload");
             }
             add::run(&api, &store, &files, options, as_json).await
         }
-        Command::Replace {
+        KnowledgeCommand::Replace {
             name,
             document,
             file,
@@ -309,41 +313,55 @@ async fn execute(options: Options, common: &crate::Common) -> anyhow::Result<()>
                 "{} is a folder; name one file",
                 file.display()
             );
-            let store = find(&api, &name).await?;
-            let options = add::Options {
+            let store = find_store_id(&api, &name).await?;
+            let options = add::AddDocumentSettings {
                 attributes: json!({}),
-                replaces: add::Replaces::Document(list::only(&api, &store, &document).await?),
+                replace_mode: add::DocumentReplaceMode::Document(
+                    list::find_one_document(&api, &store, &document).await?,
+                ),
                 lifetime_s: None,
             };
             add::run(&api, &store, &[file], options, as_json).await
         }
-        Command::Set {
+        KnowledgeCommand::Set {
             name,
             document,
             attributes,
             unset,
         } => {
-            let (store, set) = (find(&api, &name).await?, collect_attributes(attributes));
+            let (store, set) = (
+                find_store_id(&api, &name).await?,
+                collect_attributes(attributes),
+            );
             attributes::run(&api, &store, &document, set, &unset, as_json).await
         }
-        Command::Withdraw { name, document } => {
-            withdraw::withdraw(&api, &find(&api, &name).await?, &document, as_json).await
+        KnowledgeCommand::Withdraw { name, document } => {
+            withdraw::withdraw(&api, &find_store_id(&api, &name).await?, &document, as_json).await
         }
-        Command::Reinstate { name, document } => {
-            withdraw::reinstate(&api, &find(&api, &name).await?, &document, as_json).await
+        KnowledgeCommand::Reinstate { name, document } => {
+            withdraw::reinstate(&api, &find_store_id(&api, &name).await?, &document, as_json).await
         }
-        Command::Download {
+        KnowledgeCommand::Download {
             name,
             document,
             file,
-        } => sources::download(&api, &find(&api, &name).await?, &document, &file, as_json).await,
-        Command::Reindex {
+        } => {
+            sources::download(
+                &api,
+                &find_store_id(&api, &name).await?,
+                &document,
+                &file,
+                as_json,
+            )
+            .await
+        }
+        KnowledgeCommand::Reindex {
             name,
             model,
             query_prefix,
             passage_prefix,
         } => {
-            let store = find(&api, &name).await?;
+            let store = find_store_id(&api, &name).await?;
             if model.is_some() {
                 let body = json!({"model": model, "query_prefix": query_prefix, "passage_prefix": passage_prefix});
                 api.post(&format!("/v1/vector_stores/{store}"), &body)
@@ -351,19 +369,20 @@ async fn execute(options: Options, common: &crate::Common) -> anyhow::Result<()>
             }
             reindex::run(&api, &store, as_json).await
         }
-        Command::Unused { erase, consent } => {
-            unused::run(&api, erase.then_some(consent), as_json).await
-        }
-        Command::Search {
+        KnowledgeCommand::Unused {
+            erase,
+            confirmation,
+        } => unused::run(&api, erase.then_some(confirmation), as_json).await,
+        KnowledgeCommand::Search {
             name,
             query,
             limit,
             reranker,
-            only,
+            attribute_filter,
         } => {
-            let store = find(&api, &name).await?;
+            let store = find_store_id(&api, &name).await?;
             let body = json!({
-                "query": query, "max_num_results": limit, "filters": only.filter(&api, &store).await,
+                "query": query, "max_num_results": limit, "filters": attribute_filter.search_filter(&api, &store).await,
                 "ranking_options": {"reranker": reranker},
             });
             let found = api
@@ -371,31 +390,36 @@ async fn execute(options: Options, common: &crate::Common) -> anyhow::Result<()>
                 .await?;
             warn_if_not_reranked(&found["data"]);
             show::print(as_json, &found["data"], |found| {
-                let one = |hit: &Value| {
+                let format_hit = |hit: &Value| {
                     format!(
                         "{:.2}  {}\n{}\n\n",
                         hit["score"].as_f64().unwrap_or(0.0),
-                        sources::describe(hit),
-                        sources::passage(hit)
+                        sources::describe_source(hit),
+                        sources::passage_text(hit)
                     )
                 };
-                found.as_array().into_iter().flatten().map(one).collect()
+                found
+                    .as_array()
+                    .into_iter()
+                    .flatten()
+                    .map(format_hit)
+                    .collect()
             })
         }
-        Command::Ask {
+        KnowledgeCommand::Ask {
             name,
             question,
             model,
             reranker,
-            only,
+            attribute_filter,
         } => {
             let model = match model {
                 Some(model) => model,
                 None => crate::chat::default_model(&api.get("/v1/models").await?)?,
             };
-            let store = find(&api, &name).await?;
+            let store = find_store_id(&api, &name).await?;
             let search = json!({
-                "vector_store_ids": [store], "filters": only.filter(&api, &store).await,
+                "vector_store_ids": [store], "filters": attribute_filter.search_filter(&api, &store).await,
                 "ranking_options": {"reranker": reranker},
             });
             let messages = json!([{"role": "user", "content": question}]);
@@ -405,28 +429,34 @@ async fn execute(options: Options, common: &crate::Common) -> anyhow::Result<()>
             show::print(as_json, &answer, |answer| {
                 let sources = answer["sources"].as_array().into_iter().flatten();
                 let sources: String = sources
-                    .map(|source| format!("[{}] {}\n", source["index"], sources::describe(source)))
+                    .map(|source| {
+                        format!(
+                            "[{}] {}\n",
+                            source["index"],
+                            sources::describe_source(source)
+                        )
+                    })
                     .collect();
                 format!(
                     "{}\n\n{sources}",
-                    text(&answer["choices"][0]["message"]["content"])
+                    json_text(&answer["choices"][0]["message"]["content"])
                 )
             })
         }
-        Command::Remove {
+        KnowledgeCommand::Remove {
             name,
             files,
-            only,
+            attribute_filter,
             all,
-            consent,
+            confirmation,
         } => {
             remove::run(
                 &api,
-                &find(&api, &name).await?,
+                &find_store_id(&api, &name).await?,
                 &files,
-                &only,
+                &attribute_filter,
                 all,
-                consent,
+                confirmation,
                 as_json,
             )
             .await
@@ -435,12 +465,12 @@ async fn execute(options: Options, common: &crate::Common) -> anyhow::Result<()>
 }
 
 /// Returns the id of a knowledge base.
-async fn find(api: &Api, name: &str) -> anyhow::Result<String> {
-    let mut stores = api.list("/v1/vector_stores").await?;
-    let hint = printable::line(&names::hint(name, store_names(&stores)));
+async fn find_store_id(api: &ApiClient, name: &str) -> anyhow::Result<String> {
+    let mut stores = api.list_all("/v1/vector_stores").await?;
+    let hint = printable::line(&names::did_you_mean(name, store_names(&stores)));
     stores.retain(|store| store["name"] == name || store["id"] == name);
     match &stores[..] {
-        [store] => Ok(text(&store["id"])),
+        [store] => Ok(json_text(&store["id"])),
         [] => bail!("there is no knowledge base {name}; see: izar knowledge list{hint}"),
         _ => bail!("several knowledge bases are named {name}; use an id from: izar knowledge list"),
     }
@@ -450,10 +480,10 @@ fn store_names(stores: &[Value]) -> impl Iterator<Item = &str> {
     stores.iter().filter_map(|store| store["name"].as_str())
 }
 
-/// Says which of several files is next.
-fn progress(at: usize, count: usize, name: &str, as_json: bool) {
+/// Prints which of several files is next.
+fn print_progress(index: usize, count: usize, name: &str, as_json: bool) {
     if count > 1 && !as_json {
-        eprintln!("[{}/{count}] {name}", at + 1);
+        eprintln!("[{}/{count}] {name}", index + 1);
     }
 }
 

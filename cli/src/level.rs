@@ -3,37 +3,37 @@
 use std::collections::BTreeSet;
 
 use clap::Subcommand;
-use izar_admin_types::Level;
+use izar_admin_types::FeatureLevelStatus;
 use izar_common::id::NodeId;
 use serde_json::json;
 
-use crate::{Common, show};
+use crate::{GlobalArgs, show};
 
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum FeatureLevelCommand {
     /// Keep the site at its level, so that the previous version can still run
     Hold,
     /// Remove this controller's hold; once the level has risen, there is no rollback
     Release,
 }
 
-pub async fn run(command: Option<Command>, common: &Common) -> anyhow::Result<()> {
-    let admin = common.admin();
-    let level: Level = match command {
+pub async fn run(command: Option<FeatureLevelCommand>, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let admin = globals.admin();
+    let level: FeatureLevelStatus = match command {
         None => admin.get("/v1/level").await?,
-        Some(Command::Hold) => admin.put("/v1/level/hold", &json!({})).await?,
-        Some(Command::Release) => admin.delete("/v1/level/hold").await?,
+        Some(FeatureLevelCommand::Hold) => admin.put("/v1/level/hold", &json!({})).await?,
+        Some(FeatureLevelCommand::Release) => admin.delete("/v1/level/hold").await?,
     };
     if level.level == level.newest && !level.held_by.is_empty() {
         eprintln!(
             "warning: the level has already risen, so the hold only protects the next upgrade"
         );
     }
-    show::print(common.json, &level, |level| human(level) + "\n")
+    show::print(globals.json, &level, |level| format_level(level) + "\n")
 }
 
-/// The level, and everything that keeps it from rising.
-pub fn human(level: &Level) -> String {
+/// Formats the level, and everything that keeps it from rising.
+pub fn format_level(level: &FeatureLevelStatus) -> String {
     let names = |nodes: &BTreeSet<NodeId>| {
         nodes
             .iter()
@@ -74,7 +74,7 @@ mod tests {
     fn everything_that_keeps_the_level_down_is_named() {
         let text = |level: u16, usable: u16, held_by: &[&str], waits_for: &[&str]| {
             let json = json!({"level": level, "usable": usable, "newest": 2, "held_by": held_by, "waits_for": waits_for});
-            human(&serde_json::from_value(json).unwrap())
+            format_level(&serde_json::from_value(json).unwrap())
         };
         assert_eq!(text(2, 2, &[], &[]), "feature level 2");
         assert!(text(1, 1, &["c1"], &["a1", "c2"]).contains("of a1 c2, HELD on c1"));

@@ -4,19 +4,19 @@
 mod drain;
 
 use clap::Subcommand;
-use izar_admin_types::audit::RequestFacts;
-use izar_admin_types::trace::EventKind;
-use izar_admin_types::{self as view, Standing, WithOldNames};
-use izar_client::admin::{Admin, escape};
+use izar_admin_types::audit::RequestRoutingFacts;
+use izar_admin_types::trace::TraceEventKind;
+use izar_admin_types::{self as view, Standing, WithOldFieldNames};
+use izar_client::admin::{AdminClient, percent_encode};
 use izar_common::clock::wall_ms;
 use serde_json::{Value, json};
 
-use crate::filters::describe;
-use crate::history::Selection;
-use crate::{Common, duration, show};
+use crate::filters::describe_hits;
+use crate::history::RequestFilterArgs;
+use crate::{GlobalArgs, duration, show};
 
 #[derive(Debug, Subcommand)]
-pub enum Agents {
+pub enum AgentsCommand {
     /// List agents and their workers
     List,
     /// Stop placing workers on an agent, and send it requests only if no other agent can take them
@@ -36,17 +36,17 @@ pub enum Agents {
         agent: String,
     },
     /// Cordon an agent and move its workers and running answers to other agents
-    Drain(drain::Options),
+    Drain(drain::DrainAgentArgs),
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Requests {
+pub enum RequestsCommand {
     /// List the requests running on this controller
     List,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Turns {
+pub enum TurnsCommand {
     /// List recorded requests (turns), newest first
     List {
         /// Maximum number of turns to list
@@ -56,125 +56,126 @@ pub enum Turns {
         #[arg(long)]
         open: bool,
         #[command(flatten)]
-        selection: Selection,
+        filter: RequestFilterArgs,
         /// Only requests that took at least this long, such as 500ms or 10s
-        #[arg(long, value_name = "DURATION", value_parser = duration::milliseconds)]
+        #[arg(long, value_name = "DURATION", value_parser = duration::parse_milliseconds)]
         min_duration: Option<u64>,
     },
 }
 
-pub async fn agents(command: Agents, common: &Common) -> anyhow::Result<()> {
-    let (agent, standing, words) = match command {
-        Agents::List => {
-            let agents: view::Agents = common.admin().get("/v1/agents").await?;
-            return show::print(common.json, &WithOldNames(&agents), |_| {
-                human_agents(&agents)
+pub async fn run_agents(command: AgentsCommand, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let (agent, standing, outcome) = match command {
+        AgentsCommand::List => {
+            let agents: view::AgentList = globals.admin().get("/v1/agents").await?;
+            return show::print(globals.json, &WithOldFieldNames(&agents), |_| {
+                format_agents(&agents)
             });
         }
-        Agents::Remove { agent } => {
-            let said: Value = common
+        AgentsCommand::Remove { agent } => {
+            let response: Value = globals
                 .admin()
-                .delete(&format!("/v1/agents/{}", escape(&agent)))
+                .delete(&format!("/v1/agents/{}", percent_encode(&agent)))
                 .await?;
-            return show::print(common.json, &said, |_| {
+            return show::print(globals.json, &response, |_| {
                 format!("agent {agent} is removed from this controller's list\n")
             });
         }
-        Agents::Cordon { agent } => (agent, Some(Standing::Cordoned), "is cordoned"),
-        Agents::Uncordon { agent } => (agent, None, "is back in normal service"),
-        Agents::Drain(options) => return drain::run(options, common).await,
+        AgentsCommand::Cordon { agent } => (agent, Some(Standing::Cordoned), "is cordoned"),
+        AgentsCommand::Uncordon { agent } => (agent, None, "is back in normal service"),
+        AgentsCommand::Drain(args) => return drain::run(args, globals).await,
     };
-    let detail = set_standing(&agent, standing, &common.admin()).await?;
-    show::print(common.json, &WithOldNames(&detail), |_| {
-        format!("agent {agent} {words}\n")
+    let detail = set_standing(&agent, standing, &globals.admin()).await?;
+    show::print(globals.json, &WithOldFieldNames(&detail), |_| {
+        format!("agent {agent} {outcome}\n")
     })
 }
 
 pub async fn set_standing(
     agent: &str,
     standing: Option<Standing>,
-    admin: &Admin,
+    admin: &AdminClient,
 ) -> anyhow::Result<view::AgentDetail> {
-    let path = format!("/v1/agents/{}/standing", escape(agent));
+    let path = format!("/v1/agents/{}/standing", percent_encode(agent));
     admin.put(&path, &json!({ "standing": standing })).await
 }
 
-fn human_agents(agents: &view::Agents) -> String {
+fn format_agents(agents: &view::AgentList) -> String {
     let now = wall_ms();
     let mut rows = Vec::new();
-    for a in &agents.agents {
-        let heard = format!(
+    for agent in &agents.agents {
+        let last_seen = format!(
             "last report {} ago",
-            show::duration(now.saturating_sub(a.last_report_ms))
+            show::duration(now.saturating_sub(agent.last_report_ms))
         );
         rows.push(vec![
-            a.agent.to_string(),
-            view::agent_state(a.connected, a.standing, a.repair.as_ref()).to_owned(),
-            show::or_dash(a.pid),
-            a.jobs.to_string(),
-            match (a.cores, a.memory_bytes) {
+            agent.agent.to_string(),
+            view::agent_state(agent.connected, agent.standing, agent.repair.as_ref()).to_owned(),
+            show::or_dash(agent.pid),
+            agent.jobs.to_string(),
+            match (agent.cores, agent.memory_bytes) {
                 (Some(cores), Some(memory)) => {
-                    let gpus = a
+                    let gpus = agent
                         .gpus
                         .filter(|gpus| *gpus > 0)
                         .map_or(String::new(), |gpus| format!("{gpus} GPUs, "));
-                    let labels: String = a
+                    let labels: String = agent
                         .labels
                         .iter()
                         .map(|(key, value)| format!("{key}={value}, "))
                         .collect();
                     format!(
-                        "{cores} cores, {}, {gpus}{labels}{heard}",
+                        "{cores} cores, {}, {gpus}{labels}{last_seen}",
                         show::bytes(memory)
                     )
                 }
-                _ => heard,
+                _ => last_seen,
             },
         ]);
-        for w in &a.workers {
-            let state = view::ReplicaState::from(w.state).to_string();
-            let restarts = match w.restarts {
+        for worker in &agent.workers {
+            let state = view::ReplicaState::from(worker.state).to_string();
+            let restarts = match worker.restarts {
                 0 => String::new(),
                 1 => " (1 restart)".to_owned(),
                 count => format!(" ({count} restarts)"),
             };
-            let jobs = format!("{} + {} waiting", w.load.running, w.load.waiting);
+            let jobs = format!("{} + {} waiting", worker.load.running, worker.load.waiting);
             rows.push(vec![
-                format!("  {}", w.worker),
+                format!("  {}", worker.worker),
                 state + &restarts,
-                show::or_dash(w.pid),
+                show::or_dash(worker.pid),
                 jobs,
-                w.detail.clone(),
+                worker.detail.clone(),
             ]);
         }
     }
     show::table(&["AGENT / WORKER", "STATE", "PID", "JOBS", "DETAIL"], &rows)
 }
 
-pub async fn requests(command: Requests, common: &Common) -> anyhow::Result<()> {
-    let Requests::List = command;
-    let requests: view::Requests = common.admin().get("/v1/requests").await?;
-    show::print(common.json, &requests, |requests| {
+pub async fn run_requests(command: RequestsCommand, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let RequestsCommand::List = command;
+    let requests: view::RunningTurnList = globals.admin().get("/v1/requests").await?;
+    show::print(globals.json, &requests, |requests| {
         let now = wall_ms();
         let rows: Vec<Vec<String>> = requests
             .requests
             .iter()
-            .map(|r| {
+            .map(|request| {
                 vec![
-                    r.turn.to_string(),
-                    r.deployment.to_string(),
-                    r.key.to_string(),
+                    request.turn.to_string(),
+                    request.deployment.to_string(),
+                    request.key.to_string(),
                     show::or_dash(
-                        r.worker
+                        request
+                            .worker
                             .as_ref()
-                            .zip(r.agent.as_ref())
+                            .zip(request.agent.as_ref())
                             .map(|(worker, agent)| format!("{worker} on {agent}")),
                     ),
-                    format!("{:?}", r.state).to_lowercase(),
-                    r.prompt_tokens.to_string(),
-                    r.tokens.to_string(),
-                    r.moves.to_string(),
-                    show::duration(now.saturating_sub(r.started_ms)),
+                    format!("{:?}", request.state).to_lowercase(),
+                    request.prompt_tokens.to_string(),
+                    request.tokens.to_string(),
+                    request.moves.to_string(),
+                    show::duration(now.saturating_sub(request.started_ms)),
                 ]
             })
             .collect();
@@ -194,25 +195,26 @@ pub async fn requests(command: Requests, common: &Common) -> anyhow::Result<()> 
 }
 
 /// `izar explain`: what happened to one request, from every controller that was involved.
-pub async fn explain(request: &str, common: &Common) -> anyhow::Result<()> {
-    let explained: view::Explained = common
+pub async fn explain(request: &str, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let explanation: view::TurnExplanation = globals
         .admin()
-        .get(&format!("/v1/requests/{}", escape(request)))
+        .get(&format!("/v1/requests/{}", percent_encode(request)))
         .await?;
-    show::print(common.json, &explained, human_story)
+    show::print(globals.json, &explanation, format_explanation)
 }
 
-/// The size of a prompt, which only a hosted model itself can count.
-pub fn tokens_in(turn: &view::TurnView) -> String {
+/// Formats the size of a prompt. For a hosted model it may be an upper bound, because only that model can count its
+/// tokens.
+pub fn format_prompt_tokens(turn: &view::TurnView) -> String {
     match turn.is_reservation {
         true => format!("at most {}", turn.prompt_tokens),
         false => turn.prompt_tokens.to_string(),
     }
 }
 
-pub fn human_story(explained: &view::Explained) -> String {
-    let mut lines = vec![format!("request {}", explained.turn)];
-    match &explained.record {
+pub fn format_explanation(explanation: &view::TurnExplanation) -> String {
+    let mut lines = vec![format!("request {}", explanation.turn)];
+    match &explanation.record {
         None => lines
             .push("  no record: the request was refused before it was recorded, or the record has expired".into()),
         Some(turn) => {
@@ -220,27 +222,27 @@ pub fn human_story(explained: &view::Explained) -> String {
                 .reason
                 .as_ref()
                 .map_or(String::new(), |reason| format!(": {reason}"));
-            let exact = if turn.inexact {
+            let numerics_note = if turn.inexact {
                 ", partly with another numerics id"
             } else {
                 ""
             };
-            let lasted = match (turn.duration_ms, turn.waited_ms) {
-                (Some(all), Some(waited)) => {
-                    format!(", {all} ms from arrival to end, {waited} of them waiting")
+            let timing = match (turn.duration_ms, turn.waited_ms) {
+                (Some(total), Some(waited)) => {
+                    format!(", {total} ms from arrival to end, {waited} of them waiting")
                 }
                 _ => String::new(),
             };
             lines.push(format!(
-                "  record: {} by key {} of project {}, {} tokens in, {} out, {}{reason}{exact}{lasted}",
-                turn.deployment, turn.key, turn.project, tokens_in(turn), turn.completion_tokens, turn.outcome
+                "  record: {} by key {} of project {}, {} tokens in, {} out, {}{reason}{numerics_note}{timing}",
+                turn.deployment, turn.key, turn.project, format_prompt_tokens(turn), turn.completion_tokens, turn.outcome
             ));
-            let facts = RequestFacts::among(&turn.details.parameters);
+            let facts = RequestRoutingFacts::from_parameters(&turn.details.parameters);
             if let Some(version) = &turn.details.filter {
-                let (prompt, answer) = (describe(&turn.details.hits), describe(&turn.answer_hits));
-                lines.push(format!("  word list {}: found {prompt} in the prompt, and {answer} in the answer", show::short(version)));
+                let (prompt, answer) = (describe_hits(&turn.details.hits), describe_hits(&turn.answer_hits));
+                lines.push(format!("  word list {}: found {prompt} in the prompt, and {answer} in the answer", show::short_hash(version)));
             } else if facts.guard.is_some() {
-                let (prompt, answer) = (describe(&turn.details.hits), describe(&turn.answer_hits));
+                let (prompt, answer) = (describe_hits(&turn.details.hits), describe_hits(&turn.answer_hits));
                 lines.push(format!("  guard: found {prompt} in the prompt, and {answer} in the answer"));
             }
             lines.extend(facts.route.map(|route| format!("  chosen by route {route}")));
@@ -250,7 +252,7 @@ pub fn human_story(explained: &view::Explained) -> String {
             }
         }
     }
-    for story in &explained.stories {
+    for story in &explanation.stories {
         let trace = &story.trace;
         let state = if trace.running { ", still running" } else { "" };
         lines.push(format!(
@@ -262,7 +264,7 @@ pub fn human_story(explained: &view::Explained) -> String {
             trace
                 .events
                 .iter()
-                .map(|event| format!("    {:>8} ms  {}", event.at_ms, event_text(&event.what))),
+                .map(|event| format!("    {:>8} ms  {}", event.at_ms, format_event(&event.what))),
         );
         if trace.more > 0 {
             lines.push(format!("    and {} more events", trace.more));
@@ -277,15 +279,15 @@ pub fn human_story(explained: &view::Explained) -> String {
             lines.push(format!("    omitted: {}", trace.omitted.join(", ")));
         }
     }
-    if !explained.unreachable.is_empty() {
-        let nodes: Vec<&str> = explained
+    if !explanation.unreachable.is_empty() {
+        let nodes: Vec<&str> = explanation
             .unreachable
             .iter()
             .map(|node| node.as_str())
             .collect();
         lines.push(format!("  could not be reached: {}", nodes.join(", ")));
     }
-    if let Some(site) = &explained.unreachable_site {
+    if let Some(site) = &explanation.unreachable_site {
         lines.push(format!("  could not be reached: site {site}"));
     }
     lines
@@ -294,10 +296,10 @@ pub fn human_story(explained: &view::Explained) -> String {
         .collect()
 }
 
-fn event_text(what: &EventKind) -> String {
-    match what {
-        EventKind::Resumed => "a client resumed its stream".into(),
-        EventKind::Placed {
+fn format_event(kind: &TraceEventKind) -> String {
+    match kind {
+        TraceEventKind::Resumed => "a client resumed its stream".into(),
+        TraceEventKind::Placed {
             choice,
             agent,
             worker,
@@ -305,70 +307,70 @@ fn event_text(what: &EventKind) -> String {
         } => {
             format!("answer {choice} placed on {worker} of agent {agent}: {why}")
         }
-        EventKind::Attached {
+        TraceEventKind::Attached {
             choice,
             agent,
             worker,
         } => {
             format!("answer {choice} continued from {worker} on agent {agent}, which had kept it")
         }
-        EventKind::Waited {
+        TraceEventKind::Waited {
             class,
             ahead,
             waited_ms,
         } => {
             format!("waited {waited_ms} ms in the queue, class {class}, behind {ahead} others")
         }
-        EventKind::FirstToken => "first token".into(),
-        EventKind::Lost {
+        TraceEventKind::FirstToken => "first token".into(),
+        TraceEventKind::Lost {
             choice,
             worker,
             reason,
         } => {
             format!("answer {choice} lost {worker} and moves to another worker: {reason}")
         }
-        EventKind::Refused { code, reason } => format!("refused ({code}): {reason}"),
-        EventKind::Ended { outcome, tokens } => format!("{outcome} after {tokens} tokens"),
+        TraceEventKind::Refused { code, reason } => format!("refused ({code}): {reason}"),
+        TraceEventKind::Ended { outcome, tokens } => format!("{outcome} after {tokens} tokens"),
     }
 }
 
-pub async fn turns(command: Turns, common: &Common) -> anyhow::Result<()> {
-    let Turns::List {
+pub async fn run_turns(command: TurnsCommand, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let TurnsCommand::List {
         limit,
         open,
-        selection,
+        filter,
         min_duration,
     } = command;
     let mut path = format!(
         "/v1/turns?limit={limit}&open={open}{}",
-        selection.parameters()
+        filter.query_parameters()
     );
     path.extend(min_duration.map(|ms| format!("&min_duration_ms={ms}")));
-    let turns: view::Turns = common.admin().get(&common.listing(&path)).await?;
+    let turns: view::TurnList = globals.admin().get(&globals.listing_path(&path)).await?;
     if let Some(ms) = turns.searched_since_ms {
         let time = view::calendar::format_time(ms + 999);
         eprintln!("warning: the search ran out of time; for older requests, add --until {time}");
     } else if turns.turns.is_empty() {
-        selection.warn_of_no_match(common).await;
+        filter.warn_of_no_match(globals).await;
     }
-    show::print(common.json, &turns, |turns| {
+    show::print(globals.json, &turns, |turns| {
         let rows: Vec<Vec<String>> = turns
             .turns
             .iter()
-            .map(|t| {
+            .map(|turn| {
                 vec![
-                    t.turn.to_string(),
-                    show::time(t.arrived_ms),
-                    t.deployment.to_string(),
-                    t.key.to_string(),
-                    t.site.to_string(),
-                    t.node.to_string(),
-                    t.outcome.clone(),
-                    tokens_in(t),
-                    t.completion_tokens.to_string(),
-                    show::or_dash(t.waited_ms),
-                    show::or_dash(t.duration_ms),
-                    t.project.to_string(),
+                    turn.turn.to_string(),
+                    show::time(turn.arrived_ms),
+                    turn.deployment.to_string(),
+                    turn.key.to_string(),
+                    turn.site.to_string(),
+                    turn.node.to_string(),
+                    turn.outcome.clone(),
+                    format_prompt_tokens(turn),
+                    turn.completion_tokens.to_string(),
+                    show::or_dash(turn.waited_ms),
+                    show::or_dash(turn.duration_ms),
+                    turn.project.to_string(),
                 ]
             })
             .collect();

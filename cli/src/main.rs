@@ -1,13 +1,13 @@
 //! `izar`: the operator's command line. It is a thin client of a controller's admin API, and it
 //! also runs a whole cluster on one machine (`izar dev`, `izar chat`, `izar bench`).
 //!
-//! Controllers make the decisions. This program asks them and shows the answer as a short table or,
-//! with `--json`, exactly as the controller sent it.
+//! Controllers make the decisions. This program sends them requests and shows the response as a short table or, with
+//! `--json`, exactly as the controller sent it.
 //!
-//! It takes the admin API's requests, answers and limits from `izar-admin-types`. It uses the
-//! controller's other crates only for work that it does itself: backups, restores, migrations, audit
-//! exports, files that it reads before an upload, sizing, settings, the system's CAs, hub downloads
-//! and benchmarks. It never uses `izar-admin`, `izar-api` or `izar-controller`.
+//! It takes the admin API's requests, responses and limits from `izar-admin-types`. It uses the controller's other
+//! crates only for work that it does itself: backups, restores, migrations, audit exports, files that it reads before
+//! an upload, sizing, settings, the system's CAs, hub downloads and benchmarks. It never uses `izar-admin`, `izar-api`
+//! or `izar-controller`.
 #![forbid(unsafe_code)]
 
 mod acts;
@@ -20,7 +20,6 @@ mod bundle;
 mod cache;
 mod chat;
 mod clock;
-mod common;
 mod controllers;
 mod doctor;
 mod drain;
@@ -28,6 +27,7 @@ mod duration;
 mod end_users;
 mod erase;
 mod filters;
+mod global_args;
 mod gpus;
 mod guards;
 mod history;
@@ -66,82 +66,82 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use izar_documents::reader;
 use izar_terminal::{printable, show};
 
-use common::Common;
+use global_args::GlobalArgs;
 
 /// Operate an Izar cluster, or run one on this machine (`izar dev`).
 #[derive(Debug, Parser)]
 #[command(version, max_term_width = 110)]
-struct Arguments {
+struct CommandLineArgs {
     #[command(flatten)]
-    common: Common,
+    globals: GlobalArgs,
     #[command(subcommand)]
-    command: Command,
+    command: TopLevelCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum TopLevelCommand {
     /// Show the state of this controller, its deployments and its agents
     Status,
     /// Watch the site live, and cordon or drain agents
     Top,
     /// Show a week of requests, refusals and latency, with the changes of deployments
-    History(history::Options),
+    History(history::HistoryArgs),
     /// List and silence alerts, and test their receivers
     #[command(subcommand)]
-    Alerts(alerts::Command),
+    Alerts(alerts::AlertsCommand),
     /// Show the link to the other site, declare that site lost, or run a drill
-    Sites(sites::Command),
+    Sites(sites::SitesArgs),
     /// Manage API keys and key pairs, with their scopes and quotas
     #[command(subcommand)]
-    Keys(keys::Command),
+    Keys(keys::KeysCommand),
     /// Manage tenants, their shares and their storage
     #[command(subcommand)]
-    Tenants(tenants::Tenants),
+    Tenants(tenants::TenantsCommand),
     /// Manage projects: their tenant, scopes, quotas and urgency
     #[command(subcommand)]
-    Projects(tenants::Projects),
+    Projects(tenants::ProjectsCommand),
     /// Manage the word lists that filter the prompts and answers of projects
     #[command(subcommand)]
-    Filters(filters::Command),
+    Filters(filters::FiltersCommand),
     /// Manage the guard services that judge the prompts and answers of projects
     #[command(subcommand)]
-    Guards(guards::Command),
+    Guards(guards::GuardsCommand),
     /// Show calls and tokens by day, project, key and model
-    Usage(usage::Options),
+    Usage(usage::UsageArgs),
     /// List and erase stored conversations
     #[command(subcommand)]
-    Contexts(usage::Contexts),
+    Contexts(usage::ContextsCommand),
     /// Show your name and roles as an administrator
     Whoami,
     /// List what administrators changed, newest first; needs the audit role
-    Acts(acts::Options),
+    Acts(acts::ActsArgs),
     /// Search, export and verify the audit trail; needs the audit role
     #[command(subcommand)]
-    Audit(audit::Command),
+    Audit(audit::AuditTrailCommand),
     /// Download, import and deploy models
     #[command(subcommand)]
-    Models(models::Command),
+    Models(models::ModelsCommand),
     /// Give one name several models, with weights and fall-backs
     Routes {
         #[command(subcommand)]
-        command: Option<routes::Command>,
+        command: Option<routes::RoutesCommand>,
     },
     /// Decide which projects may reach hosted models
     Providers {
         #[command(subcommand)]
-        command: Option<providers::Command>,
+        command: Option<providers::ProvidersCommand>,
     },
     /// List, add, move and remove controllers
     #[command(subcommand)]
-    Controllers(controllers::Command),
+    Controllers(controllers::ControllersCommand),
     /// List, cordon and drain agents
     #[command(subcommand)]
-    Agents(listings::Agents),
+    Agents(listings::AgentsCommand),
     /// List GPUs with their state and the repair they need, or release one
-    Gpus(gpus::Command),
+    Gpus(gpus::GpusArgs),
     /// List the requests running on this controller
     #[command(subcommand)]
-    Requests(listings::Requests),
+    Requests(listings::RequestsCommand),
     /// Show what happened to a request: where it waited, and why it was placed, moved or refused
     Explain {
         /// Request id, from the X-Request-Id header, an answer or a listing
@@ -149,7 +149,7 @@ enum Command {
     },
     /// List recorded requests
     #[command(subcommand)]
-    Turns(listings::Turns),
+    Turns(listings::TurnsCommand),
     /// Show the controller's metrics in Prometheus format
     Metrics,
     /// Prepare to stop this controller: clients and leadership move to other controllers
@@ -163,44 +163,44 @@ enum Command {
     /// Show the date by which data expires, or confirm it
     Clock {
         #[command(subcommand)]
-        command: Option<clock::Command>,
+        command: Option<clock::ClockCommand>,
     },
     /// Empty the answer cache
     #[command(subcommand)]
-    Cache(cache::Command),
+    Cache(cache::AnswerCacheCommand),
     /// Show the object store, or adopt its objects after a restore
     Objects {
         #[command(subcommand)]
-        command: Option<objects::Command>,
+        command: Option<objects::ObjectsCommand>,
     },
     /// Show the feature level, hold it during an upgrade, or release it
     Level {
         #[command(subcommand)]
-        command: Option<level::Command>,
+        command: Option<level::FeatureLevelCommand>,
     },
     /// Show how far the replacement of the master key is
     MasterKey,
     /// Create, list and verify backups
-    Backup(backup::Backup),
-    Restore(restore::Restore),
-    Recover(restore::Recover),
-    Migrate(migrate::Migrate),
-    Doctor(doctor::Doctor),
-    SupportBundle(bundle::Bundle),
+    Backup(backup::BackupArgs),
+    Restore(restore::RestoreArgs),
+    Recover(restore::RecoverArgs),
+    Migrate(migrate::MigrateArgs),
+    Doctor(doctor::DoctorArgs),
+    SupportBundle(bundle::SupportBundleArgs),
     /// Chat with a model in the terminal
-    Chat(chat::Options),
+    Chat(chat::ChatArgs),
     /// Keep documents that models answer from
-    Knowledge(knowledge::Options),
+    Knowledge(knowledge::KnowledgeArgs),
     /// Train adapters on your own records
-    Tune(tune::Options),
+    Tune(tune::TuneArgs),
     /// Manage the private CA and node certificates
     #[command(subcommand)]
-    Pki(pki::Command),
+    Pki(pki::PkiCommand),
     /// Measure the API or the engine
     #[command(subcommand)]
-    Bench(bench::Command),
+    Bench(bench::BenchCommand),
     /// Run a whole cluster on this machine until Ctrl-C
-    Dev(izar_dev::Options),
+    Dev(izar_dev::DevArgs),
     /// Print the script that completes commands in a shell
     Completions {
         /// The shell; in bash, try `source <(izar completions bash)`
@@ -214,60 +214,67 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    izar_common::secrecy::no_core_files();
+    izar_common::secrecy::disable_core_dumps();
     let result = match std::env::args_os().next() {
-        Some(name) if name == reader::PROGRAM => reader::main().map(|()| ExitCode::SUCCESS),
-        _ => run(parse(std::env::args_os()).unwrap_or_else(|error| error.exit())),
+        Some(name) if name == reader::READER_PROGRAM_NAME => {
+            reader::main().map(|()| ExitCode::SUCCESS)
+        }
+        _ => run(parse_args(std::env::args_os()).unwrap_or_else(|error| error.exit())),
     };
     match result {
         Ok(code) => code,
         Err(error) => {
-            show::error(&error);
+            show::print_error(&error);
             ExitCode::FAILURE
         }
     }
 }
 
-fn command() -> clap::Command {
-    let root = Common::add_credentials(Arguments::command());
-    manual::grouped(manual::with_examples(root))
+fn build_cli() -> clap::Command {
+    let root = GlobalArgs::add_credential_flags(CommandLineArgs::command());
+    manual::with_grouped_help(manual::with_examples(root))
 }
 
-fn parse(words: impl Iterator<Item = OsString>) -> Result<Arguments, clap::Error> {
-    let matches = command().try_get_matches_from(words)?;
-    let mut arguments = Arguments::from_arg_matches(&matches)?;
-    arguments.common.read_credentials(&matches);
-    match conflict(&arguments) {
-        Some(message) => Err(command().error(ErrorKind::ArgumentConflict, message)),
+fn parse_args(words: impl Iterator<Item = OsString>) -> Result<CommandLineArgs, clap::Error> {
+    let matches = build_cli().try_get_matches_from(words)?;
+    let mut arguments = CommandLineArgs::from_arg_matches(&matches)?;
+    arguments.globals.read_credential_flags(&matches);
+    match find_conflict(&arguments) {
+        Some(message) => Err(build_cli().error(ErrorKind::ArgumentConflict, message)),
         None => Ok(arguments),
     }
 }
 
-/// clap does not compare the options before a command with those after it.
-fn conflict(Arguments { common, command }: &Arguments) -> Option<&'static str> {
+/// Finds conflicting options that clap misses: it does not compare those before a command with those after it.
+fn find_conflict(CommandLineArgs { globals, command }: &CommandLineArgs) -> Option<&'static str> {
     match command {
-        Command::Usage(usage::Options { csv: true, .. })
-        | Command::Audit(audit::Command::Search { csv: true, .. })
-            if common.json =>
+        TopLevelCommand::Usage(usage::UsageArgs { csv: true, .. })
+        | TopLevelCommand::Audit(audit::AuditTrailCommand::Search { csv: true, .. })
+            if globals.json =>
         {
             Some("use either --csv or --json")
         }
-        _ if common.address.is_none() => None,
-        _ if common.socket.is_some() => Some("use either --address or --socket"),
-        Command::Dev(_) | Command::Restore(_) | Command::Recover(_) | Command::Migrate(_) => {
+        _ if globals.address.is_none() => None,
+        _ if globals.socket.is_some() => Some("use either --address or --socket"),
+        TopLevelCommand::Dev(_)
+        | TopLevelCommand::Restore(_)
+        | TopLevelCommand::Recover(_)
+        | TopLevelCommand::Migrate(_) => {
             Some("this command works only on this machine; leave out --address")
         }
-        Command::Bench(_) => Some("izar bench takes no --address; izar bench api has --endpoint"),
+        TopLevelCommand::Bench(_) => {
+            Some("izar bench takes no --address; izar bench api has --endpoint")
+        }
         _ => None,
     }
 }
 
-fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
-    let common = arguments.common;
+fn run(arguments: CommandLineArgs) -> anyhow::Result<ExitCode> {
+    let globals = arguments.globals;
     let command = match arguments.command {
         // A benchmark starts its own threads.
-        Command::Bench(command) => {
-            return bench::run(command, common.json).map(|()| ExitCode::SUCCESS);
+        TopLevelCommand::Bench(command) => {
+            return bench::run(command, globals.json).map(|()| ExitCode::SUCCESS);
         }
         other => other,
     };
@@ -275,61 +282,63 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
         .enable_all()
         .build()
         .context("start the runtime")?;
-    // On the heap, because it holds the state of every command.
+    // The future is boxed, because it holds the state of every command.
     let result = runtime.block_on(Box::pin(async {
-        let done = match command {
-            Command::Pki(command) => pki::run(command, &common).await,
-            Command::Doctor(command) => return doctor::run(command, &common).await,
-            Command::SupportBundle(command) => bundle::run(command, &common).await,
-            Command::Status => status::run(&common).await,
-            Command::Top => top::run(&common).await,
-            Command::History(options) => history::run(options, &common).await,
-            Command::Alerts(command) => alerts::run(command, &common).await,
-            Command::Sites(command) => sites::run(command, &common).await,
-            Command::Keys(command) => keys::run(command, &common).await,
-            Command::Tenants(command) => tenants::tenants(command, &common).await,
-            Command::Projects(command) => tenants::projects(command, &common).await,
-            Command::Filters(command) => filters::run(command, &common).await,
-            Command::Guards(command) => guards::run(command, &common).await,
-            Command::Usage(options) => usage::usage(options, &common).await,
-            Command::Contexts(command) => usage::contexts(command, &common).await,
-            Command::Whoami => acts::whoami(&common).await,
-            Command::Acts(options) => acts::list(options, &common).await,
-            Command::Audit(command) => audit::run(command, &common).await,
-            Command::Routes { command } => routes::run(command, &common).await,
-            Command::Providers { command } => providers::run(command, &common).await,
-            Command::Models(command) => models::run(command, &common).await,
-            Command::Controllers(command) => controllers::run(command, &common).await,
-            Command::Agents(command) => listings::agents(command, &common).await,
-            Command::Gpus(command) => gpus::run(command, &common).await,
-            Command::Requests(command) => listings::requests(command, &common).await,
-            Command::Explain { request } => listings::explain(&request, &common).await,
-            Command::Turns(command) => listings::turns(command, &common).await,
-            Command::Metrics => metrics::run(&common).await,
-            Command::Drain { force } => drain::drain(force, &common).await,
-            Command::Clock { command } => clock::run(command, &common).await,
-            Command::Cache(command) => cache::run(command, &common).await,
-            Command::Objects { command } => objects::run(command, &common).await,
-            Command::Level { command } => level::run(command, &common).await,
-            Command::MasterKey => master_key::run(&common).await,
-            Command::Undrain => drain::undrain(&common).await,
-            Command::Backup(command) => backup::run(command, &common).await,
-            Command::Restore(command) => restore::restore(command, &common).await,
-            Command::Recover(command) => restore::recover(command, &common).await,
-            Command::Migrate(command) => migrate::run(&command, &common),
-            Command::Chat(options) => chat::run(options, &common).await,
-            Command::Knowledge(options) => knowledge::run(options, &common).await,
-            Command::Tune(options) => tune::run(options, &common).await,
-            Command::Dev(options) => izar_dev::run(options, common.json).await,
-            Command::Completions { shell } => {
-                manual::completions(self::command(), shell, common.json)
+        let outcome = match command {
+            TopLevelCommand::Pki(command) => pki::run(command, &globals).await,
+            TopLevelCommand::Doctor(command) => return doctor::run(command, &globals).await,
+            TopLevelCommand::SupportBundle(command) => bundle::run(command, &globals).await,
+            TopLevelCommand::Status => status::run(&globals).await,
+            TopLevelCommand::Top => top::run(&globals).await,
+            TopLevelCommand::History(options) => history::run(options, &globals).await,
+            TopLevelCommand::Alerts(command) => alerts::run(command, &globals).await,
+            TopLevelCommand::Sites(command) => sites::run(command, &globals).await,
+            TopLevelCommand::Keys(command) => keys::run(command, &globals).await,
+            TopLevelCommand::Tenants(command) => tenants::run_tenants(command, &globals).await,
+            TopLevelCommand::Projects(command) => tenants::run_projects(command, &globals).await,
+            TopLevelCommand::Filters(command) => filters::run(command, &globals).await,
+            TopLevelCommand::Guards(command) => guards::run(command, &globals).await,
+            TopLevelCommand::Usage(options) => usage::run_usage(options, &globals).await,
+            TopLevelCommand::Contexts(command) => usage::run_contexts(command, &globals).await,
+            TopLevelCommand::Whoami => acts::whoami(&globals).await,
+            TopLevelCommand::Acts(options) => acts::list(options, &globals).await,
+            TopLevelCommand::Audit(command) => audit::run(command, &globals).await,
+            TopLevelCommand::Routes { command } => routes::run(command, &globals).await,
+            TopLevelCommand::Providers { command } => providers::run(command, &globals).await,
+            TopLevelCommand::Models(command) => models::run(command, &globals).await,
+            TopLevelCommand::Controllers(command) => controllers::run(command, &globals).await,
+            TopLevelCommand::Agents(command) => listings::run_agents(command, &globals).await,
+            TopLevelCommand::Gpus(command) => gpus::run(command, &globals).await,
+            TopLevelCommand::Requests(command) => listings::run_requests(command, &globals).await,
+            TopLevelCommand::Explain { request } => listings::explain(&request, &globals).await,
+            TopLevelCommand::Turns(command) => listings::run_turns(command, &globals).await,
+            TopLevelCommand::Metrics => metrics::run(&globals).await,
+            TopLevelCommand::Drain { force } => drain::drain(force, &globals).await,
+            TopLevelCommand::Clock { command } => clock::run(command, &globals).await,
+            TopLevelCommand::Cache(command) => cache::run(command, &globals).await,
+            TopLevelCommand::Objects { command } => objects::run(command, &globals).await,
+            TopLevelCommand::Level { command } => level::run(command, &globals).await,
+            TopLevelCommand::MasterKey => master_key::run(&globals).await,
+            TopLevelCommand::Undrain => drain::undrain(&globals).await,
+            TopLevelCommand::Backup(command) => backup::run(command, &globals).await,
+            TopLevelCommand::Restore(command) => restore::restore(command, &globals).await,
+            TopLevelCommand::Recover(command) => restore::recover(command, &globals).await,
+            TopLevelCommand::Migrate(command) => migrate::run(&command, &globals),
+            TopLevelCommand::Chat(options) => chat::run(options, &globals).await,
+            TopLevelCommand::Knowledge(options) => knowledge::run(options, &globals).await,
+            TopLevelCommand::Tune(options) => tune::run(options, &globals).await,
+            TopLevelCommand::Dev(options) => izar_dev::run(options, globals.json).await,
+            TopLevelCommand::Completions { shell } => {
+                manual::print_completions(self::build_cli(), shell, globals.json)
             }
-            Command::ManPages { dir } => manual::man_pages(self::command(), &dir, common.json),
-            Command::Bench(_) => unreachable!("returned above"),
+            TopLevelCommand::ManPages { dir } => {
+                manual::write_man_pages(self::build_cli(), &dir, globals.json)
+            }
+            TopLevelCommand::Bench(_) => unreachable!("returned above"),
         };
-        match done {
+        match outcome {
             Ok(()) => Ok(ExitCode::SUCCESS),
-            Err(error) => Err(names::with_hint(error, &common).await),
+            Err(error) => Err(names::with_hint(error, &globals).await),
         }
     }));
     // A thread may still wait for standard input. It must not keep the program alive.
@@ -343,12 +352,12 @@ mod tests {
 
     #[test]
     fn the_command_line_is_consistent() {
-        command().debug_assert();
+        build_cli().debug_assert();
     }
 
     #[test]
     fn every_command_and_argument_has_help() {
-        let mut commands = vec![command()];
+        let mut commands = vec![build_cli()];
         let mut missing = Vec::new();
         while let Some(command) = commands.pop() {
             assert!(command.get_about().is_some(), "{command}");
@@ -368,9 +377,9 @@ mod tests {
 
     #[test]
     fn every_command_is_in_one_group() {
-        let root = command();
+        let root = build_cli();
         let mut all: Vec<_> = root.get_subcommands().map(|one| one.get_name()).collect();
-        let mut grouped: Vec<_> = manual::GROUPS
+        let mut grouped: Vec<_> = manual::HELP_COMMAND_GROUPS
             .iter()
             .flat_map(|(_, names)| names.split(' '))
             .collect();
@@ -381,16 +390,18 @@ mod tests {
 
     #[test]
     fn global_flags_work_in_any_position() {
-        let common = |line: &str| parse(line.split(' ').map(Into::into)).unwrap().common;
-        let late = common("izar keys list --json --socket /s --key k");
+        let globals = |line: &str| parse_args(line.split(' ').map(Into::into)).unwrap().globals;
+        let late = globals("izar keys list --json --socket /s --key k");
         assert_eq!(
             (late.json, late.socket, late.key),
             (true, Some("/s".into()), Some("k".into()))
         );
         assert_eq!(
-            common("izar --key k audit search --key other").key.unwrap(),
+            globals("izar --key k audit search --key other")
+                .key
+                .unwrap(),
             "k"
         );
-        assert_eq!(common("izar audit search --key other").key, None);
+        assert_eq!(globals("izar audit search --key other").key, None);
     }
 }

@@ -1,4 +1,4 @@
-//! What describes the commands: their groups and examples in `--help`, completion for shells, and man pages.
+//! The documentation of the commands: their groups and examples in `--help`, completion for shells, and man pages.
 
 mod examples;
 
@@ -13,7 +13,7 @@ use crate::show;
 pub use examples::with_examples;
 
 /// Headings, and the commands under each.
-pub const GROUPS: [(&str, &str); 8] = [
+pub const HELP_COMMAND_GROUPS: [(&str, &str); 8] = [
     ("Get started", "dev chat status top doctor"),
     (
         "Models",
@@ -34,7 +34,7 @@ pub const GROUPS: [(&str, &str); 8] = [
 ];
 
 /// Lists the commands by group, because clap has one heading for all.
-pub fn grouped(root: Command) -> Command {
+pub fn with_grouped_help(root: Command) -> Command {
     let (header, literal) = (
         root.get_styles().get_header(),
         root.get_styles().get_literal(),
@@ -43,7 +43,7 @@ pub fn grouped(root: Command) -> Command {
     let width = names.map(str::len).max().unwrap_or(0);
 
     let mut template = "{about}\n\n{usage-heading} {usage}\n".to_owned();
-    for (heading, names) in GROUPS {
+    for (heading, names) in HELP_COMMAND_GROUPS {
         template += &format!("\n{header}{heading}:{header:#}\n");
         for name in names.split(' ') {
             let about = root.find_subcommand(name).and_then(Command::get_about);
@@ -56,7 +56,7 @@ pub fn grouped(root: Command) -> Command {
 }
 
 /// Prints the script that completes commands in a shell.
-pub fn completions(mut root: Command, shell: Shell, json: bool) -> anyhow::Result<()> {
+pub fn print_completions(mut root: Command, shell: Shell, json: bool) -> anyhow::Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut root, "izar", &mut script);
     let script = String::from_utf8(script)?;
@@ -64,7 +64,7 @@ pub fn completions(mut root: Command, shell: Shell, json: bool) -> anyhow::Resul
 }
 
 /// Writes a man page for each command.
-pub fn man_pages(root: Command, dir: &Path, json: bool) -> anyhow::Result<()> {
+pub fn write_man_pages(root: Command, dir: &Path, json: bool) -> anyhow::Result<()> {
     std::fs::create_dir_all(dir)
         .and_then(|()| clap_mangen::generate_to(root, dir))
         .with_context(|| format!("write to {}", dir.display()))?;

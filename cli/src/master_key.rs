@@ -1,97 +1,103 @@
-//! `izar master-key`: shows how far the replacement of the master key is, and what to do next.
+//! `izar master-key`: shows the progress of the master key's rotation, and what to do next.
 
-use izar_admin_types::master_key::{Holder, KeyStage, Pass, Replacement, Resealing};
+use izar_admin_types::master_key::{
+    KeyRotationStage, KeyRotationStatus, MasterKeyHolder, ResealingPass, ResealingProgress,
+};
 
-use crate::{Common, show};
+use crate::{GlobalArgs, show};
 
-pub async fn run(common: &Common) -> anyhow::Result<()> {
-    let status: Replacement = common.admin().get("/v1/master-key").await?;
-    show::print(common.json, &status, |status| {
+pub async fn run(globals: &GlobalArgs) -> anyhow::Result<()> {
+    let status: KeyRotationStatus = globals.admin().get("/v1/master-key").await?;
+    show::print(globals.json, &status, |status| {
         let headers = ["SITE", "CONTROLLER", "KEY", "NEXT", "PREVIOUS", "PROGRESS"];
-        let rows: Vec<_> = status.controllers.iter().map(row).collect();
+        let rows: Vec<_> = status.controllers.iter().map(controller_row).collect();
         let next = next_step(status).map(|step| format!("next: {step}\n"));
         format!(
             "{}{}\n{}",
             show::table(&headers, &rows),
-            summary(status),
+            describe_stage(status),
             next.unwrap_or_default()
         )
     })
 }
 
-pub fn summary(status: &Replacement) -> String {
+pub fn describe_stage(status: &KeyRotationStatus) -> String {
     match status.stage {
-        KeyStage::Idle => format!("the master key {} is not being replaced", status.current),
-        KeyStage::Blocked => format!(
+        KeyRotationStage::Idle => {
+            format!("the master key {} is not being replaced", status.current)
+        }
+        KeyRotationStage::Blocked => format!(
             "the replacement waits: {}",
             show::or_dash(status.obstacle.as_ref())
         ),
-        KeyStage::Accepting => "not all controllers accept the new key yet".into(),
-        KeyStage::Switching => "all controllers accept the new key".into(),
-        KeyStage::Resealing => {
+        KeyRotationStage::Accepting => "not all controllers accept the new key yet".into(),
+        KeyRotationStage::Switching => "all controllers accept the new key".into(),
+        KeyRotationStage::Resealing => {
             let reports = status.controllers.iter().flat_map(|it| &it.report);
-            let all = reports.flat_map(|it| &it.resealing);
-            match all.min_by_key(|it| (it.problem.is_none(), it.pass, it.checked)) {
-                Some(last) => format!(
+            let resealings = reports.flat_map(|it| &it.resealing);
+            match resealings.min_by_key(|it| (it.problem.is_none(), it.pass, it.checked)) {
+                Some(slowest) => format!(
                     "stored data is moving to the new key; the slowest controller is {}",
-                    progress(last)
+                    format_progress(slowest)
                 ),
                 None => "stored data is about to move to the new key".into(),
             }
         }
-        KeyStage::Removable => "the previous key can be removed".into(),
+        KeyRotationStage::Removable => "the previous key can be removed".into(),
     }
 }
 
-pub fn next_step(status: &Replacement) -> Option<&'static str> {
+pub fn next_step(status: &KeyRotationStatus) -> Option<&'static str> {
     Some(match status.stage {
-        KeyStage::Idle => return None,
-        KeyStage::Blocked | KeyStage::Resealing => "keep both keys, and watch izar master-key",
-        KeyStage::Accepting if all_have_next_key(status) => {
+        KeyRotationStage::Idle => return None,
+        KeyRotationStage::Blocked | KeyRotationStage::Resealing => {
+            "keep both keys, and watch izar master-key"
+        }
+        KeyRotationStage::Accepting if all_have_next_key(status) => {
             "every controller has the new key; wait, and watch izar master-key"
         }
-        KeyStage::Accepting => {
+        KeyRotationStage::Accepting => {
             "set the same secrets.next_master_key on every controller, and restart each in turn"
         }
-        KeyStage::Switching => {
+        KeyRotationStage::Switching => {
             "make it secrets.master_key and the old one secrets.previous_master_key, remove secrets.next_master_key, and restart each controller in turn"
         }
-        KeyStage::Removable => {
+        KeyRotationStage::Removable => {
             "remove secrets.previous_master_key, restart each controller in turn, and take a backup; keep the old key for older backups"
         }
     })
 }
 
 /// Whether every controller has the same `secrets.next_master_key`.
-fn all_have_next_key(status: &Replacement) -> bool {
+fn all_have_next_key(status: &KeyRotationStatus) -> bool {
     let mut keys = status
         .controllers
         .iter()
-        .map(|it| it.report.as_ref()?.held.next.as_ref());
+        .map(|controller| controller.report.as_ref()?.held.next.as_ref());
     let first = keys.next().flatten();
     first.is_some() && keys.all(|key| key == first)
 }
 
-fn row(controller: &Holder) -> Vec<String> {
+fn controller_row(controller: &MasterKeyHolder) -> Vec<String> {
     let mut row = vec![controller.site.to_string(), controller.node.to_string()];
     row.extend(match &controller.report {
         Some(report) => [
             report.held.current.clone(),
             show::or_dash(report.held.next.as_ref()),
             show::or_dash(report.held.previous.as_ref()),
-            show::or_dash(report.resealing.as_ref().map(progress)),
+            show::or_dash(report.resealing.as_ref().map(format_progress)),
         ],
         None => ["-", "-", "-", "no answer"].map(String::from),
     });
     row
 }
 
-fn progress(resealing: &Resealing) -> String {
+fn format_progress(resealing: &ResealingProgress) -> String {
     let pass = match resealing.pass {
-        Pass::First => "resealing",
-        Pass::Waiting => "waiting for the others",
-        Pass::Checking => "checking",
-        Pass::Done => "done",
+        ResealingPass::First => "resealing",
+        ResealingPass::Waiting => "waiting for the others",
+        ResealingPass::Checking => "checking",
+        ResealingPass::Done => "done",
     };
     let mut text = format!(
         "{pass}: {} of {} texts read, {} resealed",

@@ -3,28 +3,29 @@
 use anyhow::Context;
 use serde_json::{Map, Value, json};
 
-use crate::{Common, show};
+use crate::{GlobalArgs, show};
 
-pub async fn run(common: &Common) -> anyhow::Result<()> {
-    let page = common.admin().metrics().await?;
-    if !common.json {
+pub async fn run(globals: &GlobalArgs) -> anyhow::Result<()> {
+    let page = globals.admin().metrics().await?;
+    if !globals.json {
         return show::write(&page);
     }
     let lines = page
         .lines()
         .filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let samples = lines.map(|line| sample(line).with_context(|| format!("read the metric {line}")));
+    let samples =
+        lines.map(|line| parse_sample(line).with_context(|| format!("read the metric {line}")));
     let samples: Vec<_> = samples.collect::<anyhow::Result<_>>()?;
     show::print(true, &json!({"metrics": samples}), |_| String::new())
 }
 
-/// Reads `name{label="text"} 1`. A value that is not finite becomes null.
-fn sample(line: &str) -> Option<Value> {
+/// Parses `name{label="text"} 1`. A value that is not finite becomes null.
+fn parse_sample(line: &str) -> Option<Value> {
     let (series, value) = line.rsplit_once(' ')?;
     let (name, mut rest) = series.split_once('{').unwrap_or((series, ""));
     let mut labels = Map::new();
     while let Some((label, quoted)) = rest.split_once('=') {
-        // Its three escapes are also those of JSON.
+        // The three escapes of a Prometheus label value are also those of JSON.
         let mut texts = serde_json::Deserializer::from_str(quoted).into_iter::<String>();
         labels.insert(
             label.trim_start_matches(',').into(),
@@ -49,12 +50,12 @@ mod tests {
         {
             let expected = json!({"name": "m", "labels": {"a": text, "le": "+Inf"}, "value": 0.5});
             assert_eq!(
-                sample(&format!("m{{a={text},le=\"+Inf\"}} 0.5")),
+                parse_sample(&format!("m{{a={text},le=\"+Inf\"}} 0.5")),
                 Some(expected)
             );
         }
         assert_eq!(
-            sample("m NaN"),
+            parse_sample("m NaN"),
             Some(json!({"name": "m", "labels": {}, "value": null}))
         );
     }

@@ -5,22 +5,22 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use izar_backup::Header;
+use izar_backup::BackupHeader;
 use izar_common::clock::wall_ms;
 use izar_common::id::Hash;
 use izar_common::seal::MasterKey;
 use izar_config::Config;
-use izar_consensus::raft::{Memory, Options, memory};
+use izar_consensus::raft::{DataDirStatus, RaftOptions, data_dir_status};
 use serde::Serialize;
 
-use crate::backup::KeySource;
-use crate::{Common, show};
+use crate::backup::MasterKeyArgs;
+use crate::{GlobalArgs, show};
 
 /// Convert a data directory of format 0; stop all controllers first
 #[derive(Debug, Args)]
-pub struct Migrate {
+pub struct MigrateArgs {
     #[command(flatten)]
-    key: KeySource,
+    key: MasterKeyArgs,
     /// With several controllers, first: export this one's data to a folder, and change nothing
     #[arg(long, value_name = "FOLDER", conflicts_with = "from")]
     to: Option<PathBuf>,
@@ -32,7 +32,7 @@ pub struct Migrate {
 
 #[derive(Serialize)]
 #[serde(tag = "result", rename_all = "snake_case")]
-enum Report {
+enum MigrationOutcome {
     /// There was nothing of format 0.
     Unchanged,
     Exported {
@@ -50,60 +50,60 @@ enum Report {
     Completed,
 }
 
-pub fn run(command: &Migrate, common: &Common) -> anyhow::Result<()> {
-    let config = Config::load(&command.key.config)?;
-    let report = convert(command, &config)
-        .with_context(|| format!("migrate {}", config.data_dir.display()))?;
-    show::print(common.json, &report, |report| {
-        report.text(&config.data_dir, config.audit.retention_days)
+pub fn run(args: &MigrateArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let config = Config::load(&args.key.config)?;
+    let outcome =
+        convert(args, &config).with_context(|| format!("migrate {}", config.data_dir.display()))?;
+    show::print(globals.json, &outcome, |outcome| {
+        outcome.describe(&config.data_dir, config.audit.retention_days)
     })
 }
 
-fn convert(command: &Migrate, config: &Config) -> anyhow::Result<Report> {
-    let options = &Options::new(config);
+fn convert(args: &MigrateArgs, config: &Config) -> anyhow::Result<MigrationOutcome> {
+    let options = &RaftOptions::new(config);
     ensure!(
-        memory(options)? != Memory::None,
+        data_dir_status(options)? != DataDirStatus::Empty,
         "it has no data of a controller"
     );
     if !izar_migration::is_needed(options)? {
-        return Ok(Report::Unchanged);
+        return Ok(MigrationOutcome::Unchanged);
     }
-    let key = command.key.load()?;
-    // Nothing in the old data shows a wrong key, but it would sign the audit trail. Under systemd, only the
-    // controller may be able to read the configured one.
+    let key = args.key.load()?;
+    // The old data cannot reveal a wrong master key, but that key would sign the audit trail. So compare it with the
+    // configured key, if possible: under systemd, only the controller may be able to read that one.
     if let Ok(configured) = MasterKey::load(&config.secrets.master_key) {
         ensure!(
             configured.open(&[], &key.seal(&[], &[])).is_ok(),
             "--master-key is not the key that the configuration names"
         );
     }
-    if let Some(folder) = &command.to {
+    if let Some(folder) = &args.to {
         let file = izar_migration::export(options, &key, folder, wall_ms())?;
-        let (header, _) = Header::read(&mut File::open(&file)?)?;
-        return Ok(Report::Exported {
+        let (header, _) = BackupHeader::read(&mut File::open(&file)?)?;
+        return Ok(MigrationOutcome::Exported {
             file,
             term: header.term,
             entry: header.applied,
         });
     }
-    let restored = izar_migration::install(options, &key, command.from.as_deref(), wall_ms())?;
-    Ok(
-        restored.map_or(Report::Completed, |restored| Report::Migrated {
+    let restored = izar_migration::install(options, &key, args.from.as_deref(), wall_ms())?;
+    Ok(restored.map_or(MigrationOutcome::Completed, |restored| {
+        MigrationOutcome::Migrated {
             keys: restored.keys,
             models: restored.models.len(),
             records: restored.records,
             digest: restored.digest,
-        }),
-    )
+        }
+    }))
 }
 
-impl Report {
-    fn text(&self, dir: &Path, retention_days: u64) -> String {
+impl MigrationOutcome {
+    fn describe(&self, dir: &Path, retention_days: u64) -> String {
         let next = format!(
             "The old files are in {}.\n\
              Audit records now expire after {retention_days} days; to keep older ones, raise audit.retention_days before the start.\n\
              Start the controllers when all of them are migrated.\n",
-            dir.join(izar_migration::ORIGINAL).display()
+            dir.join(izar_migration::ORIGINAL_FILES_FOLDER).display()
         );
         match self {
             Self::Unchanged => format!(
@@ -122,7 +122,7 @@ impl Report {
                 digest,
             } => format!(
                 "Migrated {keys} keys, {models} models and {records} audit records; state {}, which must be the same on every member.\n{next}",
-                show::short(digest)
+                show::short_hash(digest)
             ),
             Self::Completed => format!("The interrupted migration is complete.\n{next}"),
         }

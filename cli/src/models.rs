@@ -1,41 +1,41 @@
 //! `izar models`: registered models and their deployments.
 
-pub mod bases;
 mod check;
 mod compare;
 mod deploy;
+mod evaluation;
 pub mod import;
+pub mod knowledge_bases;
 mod logs;
 mod plan;
 mod prune;
 mod pull;
 mod scaling;
-mod trial;
 mod wait;
 
 use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::Subcommand;
-use izar_admin_types::{Deployments, ModelView, Models, Sampling};
-use izar_client::admin::{Admin, escape};
-use izar_common::wire::agent::Threads;
+use izar_admin_types::{DeploymentList, ModelList, ModelView, SamplingDefaultsView};
+use izar_client::admin::{AdminClient, percent_encode};
+use izar_common::wire::agent::ThreadAllocation;
 use serde_json::{Value, json};
 
-use crate::names::Kind;
-use crate::{Common, show};
+use crate::names::ResourceKind;
+use crate::{GlobalArgs, show};
 use izar_client::programs;
 
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum ModelsCommand {
     /// Download a model from Hugging Face or ModelScope and register it; run it again to resume
-    Pull(pull::Pull),
+    Pull(pull::ModelPullArgs),
     /// Check a model's files, copy them to the controller and register them
-    Import(import::Import),
+    Import(import::ModelImportArgs),
     /// Calculate what fits on which GPUs, with how much context and how many requests
-    Plan(plan::Plan),
+    Plan(plan::ModelPlanArgs),
     /// Deploy a model, or change a deployment; options that are not given stay unchanged
-    Deploy(deploy::Deploy),
+    Deploy(deploy::DeployArgs),
     /// Change only the number of replicas of a deployment, or its minimum if it scales with the load
     Scale {
         /// Name of the deployment
@@ -44,7 +44,7 @@ pub enum Command {
         replicas: u32,
     },
     /// Change the options of a deployment, without restarting its workers
-    #[command(group = clap::ArgGroup::new("option").required(true).multiple(true).args(scaling::Scaling::FLAGS))]
+    #[command(group = clap::ArgGroup::new("option").required(true).multiple(true).args(scaling::AutoscalingArgs::FLAG_IDS))]
     Set {
         /// Name of the deployment
         name: String,
@@ -55,20 +55,20 @@ pub enum Command {
         #[arg(long, value_name = "BOOL", group = "option")]
         exact_prompt: Option<bool>,
         /// Unload the model after this long without requests, such as 10m; 0 keeps it loaded
-        #[arg(long, value_name = "TIME", group = "option", value_parser = deploy::idle_seconds)]
+        #[arg(long, value_name = "TIME", group = "option", value_parser = deploy::parse_idle_seconds)]
         idle_after: Option<u32>,
         /// Cut texts that are too long for this embedding model, instead of refusing them; the answer names each one
         #[arg(long, value_name = "BOOL", group = "option")]
         truncate_inputs: Option<bool>,
         #[command(flatten)]
-        scaling: scaling::Scaling,
+        scaling: scaling::AutoscalingArgs,
     },
     /// Check that a deployment computes its model correctly, by itself or against a reference
-    Check(check::Options),
+    Check(check::ModelCheckArgs),
     /// Ask two models your own questions, and compare their answers
-    Compare(compare::Options),
+    Compare(compare::CompareArgs),
     /// Show the last lines that a deployment's workers have logged, and why they restarted
-    Logs(logs::Options),
+    Logs(logs::WorkerLogsArgs),
     /// Remove a deployment
     Undeploy {
         /// Name of the deployment
@@ -102,16 +102,16 @@ pub enum Command {
     },
 }
 
-pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
-    let admin = common.admin();
+pub async fn run(command: ModelsCommand, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let admin = globals.admin();
     match command {
-        Command::Pull(options) => pull::run(options, common).await,
-        Command::Import(options) => import::run(&options, common).await,
-        Command::Prune => prune::run(common).await,
-        Command::Plan(asked) => plan::run(&asked, common).await,
-        Command::Deploy(order) => deploy::run(&order, common).await,
-        Command::Scale { name, replicas } => deploy::scale(&name, replicas, common).await,
-        Command::Set {
+        ModelsCommand::Pull(options) => pull::run(options, globals).await,
+        ModelsCommand::Import(options) => import::run(&options, globals).await,
+        ModelsCommand::Prune => prune::run(globals).await,
+        ModelsCommand::Plan(plan_args) => plan::run(&plan_args, globals).await,
+        ModelsCommand::Deploy(deploy_args) => deploy::run(&deploy_args, globals).await,
+        ModelsCommand::Scale { name, replicas } => deploy::scale(&name, replicas, globals).await,
+        ModelsCommand::Set {
             name,
             max_answer_tokens,
             exact_prompt,
@@ -119,18 +119,18 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
             truncate_inputs,
             scaling,
         } => {
-            let path = format!("/v1/deployments/{}/options", escape(&name));
+            let path = format!("/v1/deployments/{}/options", percent_encode(&name));
             let mut body = json!({ "max_answer_tokens": max_answer_tokens, "exact_prompt": exact_prompt, "idle_after_s": idle_after });
             // Earlier controllers refuse the field even if it is null.
             if let Some(truncates) = truncate_inputs {
                 body["truncate_inputs"] = truncates.into();
             }
             scaling.add_to(&mut body);
-            let set: Value = admin.put(&path, &body).await?;
-            let options = serde_json::from_value(set["options"].clone())?;
+            let updated: Value = admin.put(&path, &body).await?;
+            let options = serde_json::from_value(updated["options"].clone())?;
             let scales = scaling
-                .is_given()
-                .then(|| format!("{name} {}\n", scaling::rule(&options)));
+                .has_any_flag()
+                .then(|| format!("{name} {}\n", scaling::describe_rule(&options)));
             let limit = max_answer_tokens.map(|tokens| match tokens {
                 0 => format!("answers of {name} are limited only by its context\n"),
                 tokens => format!("answers of {name} end after {tokens} tokens\n"),
@@ -139,7 +139,8 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
                 true => format!("prompts of {name} are exactly the vendor's\n"),
                 false => format!("prompts of {name} are adapted to agents\n"),
             });
-            let idle = idle_after.map(|seconds| format!("{name} {}\n", deploy::idling(seconds)));
+            let idle = idle_after
+                .map(|seconds| format!("{name} {}\n", deploy::describe_idle_timeout(seconds)));
             let inputs = truncate_inputs.map(|truncates| match truncates {
                 true => format!("texts that are too long for {name} are cut\n"),
                 false => format!("texts that are too long for {name} are refused\n"),
@@ -148,93 +149,101 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
                 .into_iter()
                 .flatten()
                 .collect();
-            show::print(common.json, &set, |_| changes.clone())
+            show::print(globals.json, &updated, |_| changes.clone())
         }
-        Command::Check(options) => Box::pin(check::run(options, common)).await,
-        Command::Compare(options) => Box::pin(compare::run(options, common)).await,
-        Command::Logs(options) => logs::run(options, common).await,
-        Command::Undeploy { name } => {
-            let gone: Value = admin
-                .delete(&format!("/v1/deployments/{}", escape(&name)))
+        ModelsCommand::Check(options) => Box::pin(check::run(options, globals)).await,
+        ModelsCommand::Compare(options) => Box::pin(compare::run(options, globals)).await,
+        ModelsCommand::Logs(options) => logs::run(options, globals).await,
+        ModelsCommand::Undeploy { name } => {
+            let removed: Value = admin
+                .delete(&format!("/v1/deployments/{}", percent_encode(&name)))
                 .await?;
-            bases::warn(&admin, |base| base.model.as_str() == name).await;
-            show::print(common.json, &gone, |_| format!("{name} is removed\n"))
+            knowledge_bases::warn_if_model_removed(&admin, |base| base.model.as_str() == name)
+                .await;
+            show::print(globals.json, &removed, |_| format!("{name} is removed\n"))
         }
-        Command::Alias { alias, deployment } => {
+        ModelsCommand::Alias { alias, deployment } => {
             let body = json!({ "deployment": deployment });
-            let before = Kind::ALIAS.list(&admin).await;
-            let set: Value = admin
-                .put(&format!("/v1/aliases/{}", escape(&alias)), &body)
+            let previous_aliases = ResourceKind::ALIAS.list(&admin).await;
+            let updated: Value = admin
+                .put(&format!("/v1/aliases/{}", percent_encode(&alias)), &body)
                 .await?;
-            before.warn_if_similar(&alias);
-            if let Some(warning) = set["warning"].as_str() {
-                deploy::warn(warning);
+            previous_aliases.warn_if_similar(&alias);
+            if let Some(warning) = updated["warning"].as_str() {
+                deploy::print_warning(warning);
             }
-            let was = before.find(&alias).and_then(|row| row["name"].as_str());
-            show::print(common.json, &set, |_| match was {
+            let previous_target = previous_aliases
+                .find(&alias)
+                .and_then(|row| row["name"].as_str());
+            show::print(globals.json, &updated, |_| match previous_target {
                 None => format!("{alias} is an alias of {deployment}\n"),
-                Some(was) if was == deployment => {
+                Some(previous_target) if previous_target == deployment => {
                     format!("nothing changed: {alias} is an alias of {deployment}\n")
                 }
-                Some(was) => {
-                    format!("{alias} is an alias of {deployment}, and no longer of {was}\n")
+                Some(previous_target) => {
+                    format!(
+                        "{alias} is an alias of {deployment}, and no longer of {previous_target}\n"
+                    )
                 }
             })
         }
-        Command::Unalias { alias } => {
-            let gone: Value = admin
-                .delete(&format!("/v1/aliases/{}", escape(&alias)))
+        ModelsCommand::Unalias { alias } => {
+            let removed: Value = admin
+                .delete(&format!("/v1/aliases/{}", percent_encode(&alias)))
                 .await?;
-            show::print(common.json, &gone, |_| {
+            show::print(globals.json, &removed, |_| {
                 format!("alias {alias} is removed\n")
             })
         }
-        Command::Remove { model } => {
-            let gone: ModelView = admin
-                .delete(&format!("/v1/models/{}", escape(&model)))
+        ModelsCommand::Remove { model } => {
+            let removed: ModelView = admin
+                .delete(&format!("/v1/models/{}", percent_encode(&model)))
                 .await?;
-            bases::warn(&admin, |base| base.revision == gone.revision).await;
-            show::print(common.json, &gone, |m| {
-                let (revision, size) = (show::short(&m.revision), show::bytes(m.bytes));
+            knowledge_bases::warn_if_model_removed(&admin, |base| {
+                base.revision == removed.revision
+            })
+            .await;
+            show::print(globals.json, &removed, |m| {
+                let (revision, size) = (show::short_hash(&m.revision), show::bytes(m.bytes));
                 format!(
                     "{} (revision {revision}) is removed, and so are its files on every controller and agent ({size})\n",
                     m.name
                 )
             })
         }
-        Command::List => list(&admin, common).await,
-        Command::Inspect { path } => inspect(&admin, path, common.json).await,
+        ModelsCommand::List => list(&admin, globals).await,
+        ModelsCommand::Inspect { path } => inspect(&admin, path, globals.json).await,
     }
 }
 
-async fn list(admin: &Admin, common: &Common) -> anyhow::Result<()> {
-    let models: Models = admin.get(&common.listing("/v1/models")).await?;
-    let deployments: Deployments = admin.get(&common.listing("/v1/deployments")).await?;
-    if common.json {
+async fn list(admin: &AdminClient, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let models: ModelList = admin.get(&globals.listing_path("/v1/models")).await?;
+    let deployments: DeploymentList = admin.get(&globals.listing_path("/v1/deployments")).await?;
+    if globals.json {
         let both = json!({ "models": models.models, "deployments": deployments.deployments });
         return show::print(true, &both, |_| String::new());
     }
     show::print(false, &(), |()| {
-        human_models(&models) + "\n" + &human_deployments(&deployments)
+        format_models(&models) + "\n" + &format_deployments(&deployments)
     })
 }
 
-fn human_models(models: &Models) -> String {
+fn format_models(models: &ModelList) -> String {
     let rows: Vec<Vec<String>> = models
         .models
         .iter()
-        .map(|m| {
+        .map(|model| {
             vec![
-                m.name.clone(),
-                show::short(&m.revision),
-                m.architecture.clone(),
-                m.context.to_string(),
-                show::bytes(m.bytes),
-                match m.here {
+                model.name.clone(),
+                show::short_hash(&model.revision),
+                model.architecture.clone(),
+                model.context.to_string(),
+                show::bytes(model.bytes),
+                match model.here {
                     true => "yes".to_owned(),
-                    false => format!("{} %", 100 * m.bytes_here / m.bytes.max(1)),
+                    false => format!("{} %", 100 * model.bytes_here / model.bytes.max(1)),
                 },
-                show::time(m.registered_ms),
+                show::time(model.registered_ms),
             ]
         })
         .collect();
@@ -252,78 +261,87 @@ fn human_models(models: &Models) -> String {
     )
 }
 
-fn human_threads(threads: Option<Threads>) -> String {
+fn format_threads(threads: Option<ThreadAllocation>) -> String {
     match threads {
         None => String::new(),
-        Some(Threads { count: 1, .. }) => ", 1 thread".to_owned(),
-        Some(Threads { count, shared }) if shared => format!(", up to {count} threads"),
-        Some(Threads { count, .. }) => format!(", {count} threads"),
+        Some(ThreadAllocation { count: 1, .. }) => ", 1 thread".to_owned(),
+        Some(ThreadAllocation { count, shared }) if shared => format!(", up to {count} threads"),
+        Some(ThreadAllocation { count, .. }) => format!(", {count} threads"),
     }
 }
 
-fn human_deployments(deployments: &Deployments) -> String {
+fn format_deployments(deployments: &DeploymentList) -> String {
     let mut rows = Vec::new();
-    for d in &deployments.deployments {
-        let reached = format!(
+    for deployment in &deployments.deployments {
+        let readiness = format!(
             "{} of {}{}",
-            d.ready,
-            d.wanted_now(),
-            deploy::limited_to(&d.constraints.sites)
+            deployment.ready,
+            deployment.desired_replicas(),
+            deploy::describe_site_limit(&deployment.constraints.sites)
         );
-        let cache = match d.cache_bytes {
-            0 => format!("{} cache in the rest of the card", d.cache_type),
-            bytes => format!("{} cache of {} MiB", d.cache_type, bytes >> 20),
+        let kv_cache = match deployment.cache_bytes {
+            0 => format!("{} cache in the rest of the card", deployment.cache_type),
+            bytes => format!("{} cache of {} MiB", deployment.cache_type, bytes >> 20),
         };
-        let split = if d.split > 1 {
-            format!(" in {} parts", d.split)
+        let split = if deployment.split > 1 {
+            format!(" in {} parts", deployment.split)
         } else {
             String::new()
         };
-        let draft = d.draft.as_ref();
+        let draft = deployment.draft.as_ref();
         let draft = draft.map_or_else(String::new, |draft| format!(", draft {draft}"));
-        let how = match d.engine {
-            Some(_) => format!("{}, batches of {}", d.computed_by(), d.max_batch),
+        let setup = match deployment.engine {
+            Some(_) => format!(
+                "{}, batches of {}",
+                deployment.describe_engine(),
+                deployment.max_batch
+            ),
             None => format!(
-                "{}{split}: {}, {} kernels, {cache}, batches of {}{draft}",
-                d.device, d.quant, d.kernels, d.max_batch
+                "{}{split}: {}, {} kernels, {kv_cache}, batches of {}{draft}",
+                deployment.device, deployment.quant, deployment.kernels, deployment.max_batch
             ),
         };
         rows.push(vec![
-            d.name.to_string(),
-            show::short(&d.revision),
-            if d.asleep {
+            deployment.name.to_string(),
+            show::short_hash(&deployment.revision),
+            if deployment.asleep {
                 "asleep".to_owned()
             } else {
-                reached
+                readiness
             },
-            how,
+            setup,
         ]);
-        for w in d.workers.iter().flat_map(|w| w.parts()) {
-            let place = format!(
+        for worker in deployment.workers.iter().flat_map(|worker| worker.parts()) {
+            let location = format!(
                 "on {}: {}{}",
-                w.place(),
-                w.state,
-                match (w.outdated, w.retiring) {
+                worker.describe_location(),
+                worker.state,
+                match (worker.outdated, worker.retiring) {
                     (true, _) => ", outdated",
                     (_, true) => ", retiring",
                     _ => "",
                 }
             );
-            let detail = match w.numerics {
-                Some(numerics) if w.detail.is_empty() => {
-                    format!("numerics {numerics}{}", human_threads(w.threads))
+            let detail = match worker.numerics {
+                Some(numerics) if worker.detail.is_empty() => {
+                    format!("numerics {numerics}{}", format_threads(worker.threads))
                 }
-                _ => w.detail.clone(),
+                _ => worker.detail.clone(),
             };
-            let revision = if w.revision == d.revision {
+            let revision = if worker.revision == deployment.revision {
                 String::new()
             } else {
-                show::short(&w.revision)
+                show::short_hash(&worker.revision)
             };
-            rows.push(vec![format!("  {}", w.worker), revision, place, detail]);
+            rows.push(vec![
+                format!("  {}", worker.worker),
+                revision,
+                location,
+                detail,
+            ]);
         }
-        if d.sampling != Sampling::default() {
-            let sampling = serde_json::to_string(&d.sampling).expect("numbers are JSON");
+        if deployment.sampling != SamplingDefaultsView::default() {
+            let sampling = serde_json::to_string(&deployment.sampling).expect("numbers are JSON");
             let sampling = sampling
                 .replace(['{', '}', '"'], "")
                 .replace(':', " ")
@@ -335,41 +353,45 @@ fn human_deployments(deployments: &Deployments) -> String {
                 format!("sampling: {sampling}"),
             ]);
         }
-        if let Some(tokens) = d.options.max_answer_tokens {
+        if let Some(tokens) = deployment.options.max_answer_tokens {
             let limit = format!("answers end after {tokens} tokens");
             rows.push(vec![String::new(), String::new(), String::new(), limit]);
         }
-        if d.options.exact_prompt == Some(true) {
+        if deployment.options.exact_prompt == Some(true) {
             let exact = "prompts are exactly the vendor's".to_owned();
             rows.push(vec![String::new(), String::new(), String::new(), exact]);
         }
-        if d.options.truncate_inputs == Some(true) {
+        if deployment.options.truncate_inputs == Some(true) {
             let cut = "texts that are too long are cut".to_owned();
             rows.push(vec![String::new(), String::new(), String::new(), cut]);
         }
-        if let Some(seconds) = d.options.idle_after_s {
+        if let Some(seconds) = deployment.options.idle_after_s {
             rows.push(vec![
                 String::new(),
                 String::new(),
                 String::new(),
-                deploy::idling(seconds),
+                deploy::describe_idle_timeout(seconds),
             ]);
         }
-        for line in scaling::details(d) {
+        for line in scaling::detail_lines(deployment) {
             rows.push(vec![String::new(), String::new(), String::new(), line]);
         }
-        if let Some(failure) = deploy::failed_change(d) {
+        if let Some(failure) = deploy::describe_failed_change(deployment) {
             rows.push(vec![String::new(), String::new(), String::new(), failure]);
-        } else if d.unplaced > 0 {
-            let why = if d.unmet.is_empty() {
-                format!("{} not placed", d.unplaced)
+        } else if deployment.unplaced > 0 {
+            let why = if deployment.unmet.is_empty() {
+                format!("{} not placed", deployment.unplaced)
             } else {
-                d.unmet.clone()
+                deployment.unmet.clone()
             };
             rows.push(vec![String::new(), String::new(), String::new(), why]);
         }
-        if !d.aliases.is_empty() {
-            let names: Vec<&str> = d.aliases.iter().map(|alias| alias.as_str()).collect();
+        if !deployment.aliases.is_empty() {
+            let names: Vec<&str> = deployment
+                .aliases
+                .iter()
+                .map(|alias| alias.as_str())
+                .collect();
             rows.push(vec![
                 String::new(),
                 String::new(),
@@ -382,11 +404,11 @@ fn human_deployments(deployments: &Deployments) -> String {
 }
 
 /// Replaces this process with `izar-agent inspect`, because only the agent reads weights.
-async fn inspect(admin: &Admin, path: PathBuf, json: bool) -> anyhow::Result<()> {
+async fn inspect(admin: &AdminClient, path: PathBuf, json: bool) -> anyhow::Result<()> {
     use std::os::unix::process::CommandExt;
-    let program = programs::beside("izar-agent")?;
+    let program = programs::find_sibling("izar-agent")?;
     let mut command = std::process::Command::new(&program);
-    let path = izar_hub::gguf_in(&path).unwrap_or(path);
+    let path = izar_hub::find_gguf(&path).unwrap_or(path);
     command.arg("inspect").arg(path);
     // Without a cluster, the summary does not say where the model fits.
     let fleet: Value = admin.get("/v1/agents?stale=true").await.unwrap_or_default();

@@ -1,16 +1,17 @@
 //! `izar objects`: shows the object store, and adopts its objects after a restore.
 
 use clap::Subcommand;
-use izar_admin_types::storage::{Adoption, ObjectStore};
+use izar_admin_types::storage::{AdoptObjectsRequest, ObjectStoreStatus};
 
-use crate::{Common, show};
+use crate::{GlobalArgs, show};
 
-pub const VERSIONED: &str = "the bucket keeps old versions, so erased data remains there";
-pub const VERSIONED_FIX: &str =
+pub const VERSIONED_BUCKET_WARNING: &str =
+    "the bucket keeps old versions, so erased data remains there";
+pub const VERSIONED_BUCKET_FIX: &str =
     "suspend its versioning, and delete the old versions; see docs/object-store.md";
 
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum ObjectsCommand {
     /// Let a restored site delete its earlier objects; never on a copy of a site that is still in use
     Adopt {
         /// Also accept that objects which the store lacks are gone for good
@@ -19,18 +20,20 @@ pub enum Command {
     },
 }
 
-pub async fn run(command: Option<Command>, common: &Common) -> anyhow::Result<()> {
-    let admin = common.admin();
-    let store: ObjectStore = match command {
+pub async fn run(command: Option<ObjectsCommand>, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let admin = globals.admin();
+    let store: ObjectStoreStatus = match command {
         None => admin.get("/v1/objects").await?,
-        Some(Command::Adopt { lost }) => {
-            admin.post("/v1/objects/adopt", &Adoption { lost }).await?
+        Some(ObjectsCommand::Adopt { lost }) => {
+            admin
+                .post("/v1/objects/adopt", &AdoptObjectsRequest { lost })
+                .await?
         }
     };
-    show::print(common.json, &store, human)
+    show::print(globals.json, &store, format_store_status)
 }
 
-fn human(store: &ObjectStore) -> String {
+fn format_store_status(store: &ObjectStoreStatus) -> String {
     let mut text = match (&store.url, &store.problem) {
         (_, Some(problem)) => format!("the object store fails: {problem}\n"),
         (None, _) => return "no object store is configured; files are on the controllers\n".into(),
@@ -44,7 +47,7 @@ fn human(store: &ObjectStore) -> String {
     text += &format!("files to delete: {}\n", store.pending_deletions);
     text += &format!("parts to move there: {}\n", store.pending_moves);
     if store.versioned {
-        text += &format!("warning: {VERSIONED}; {VERSIONED_FIX}\n");
+        text += &format!("warning: {VERSIONED_BUCKET_WARNING}; {VERSIONED_BUCKET_FIX}\n");
     }
     if store.needs_adoption {
         text += "this site was restored; if it replaces the original, run: izar objects adopt\n";

@@ -11,18 +11,18 @@ const DAY_MS: u64 = 86_400_000;
 
 /// The first day of a month, or the day that was a duration ago. The controller checks anything else.
 pub fn first_day(text: String) -> String {
-    day(text, &[1])
+    resolve_day(text, &[1])
 }
 
-/// The same with the last day of a month.
+/// Like [`first_day`], with the last day of a month.
 pub fn last_day(text: String) -> String {
-    day(text, &[31, 30, 29, 28])
+    resolve_day(text, &[31, 30, 29, 28])
 }
 
 /// Warns, once, of a period that can hold nothing.
 pub fn warn_if_empty(begin: &Option<String>, end: &Option<String>, includes_end: bool) {
-    static ONCE: Once = Once::new();
-    let reason = match [begin, end].map(|text| text.as_deref().and_then(time)) {
+    static EMPTY_PERIOD_WARNED: Once = Once::new();
+    let reason = match [begin, end].map(|text| text.as_deref().and_then(parse_time_ms)) {
         [Some(begin), Some(end)] if end < begin => "ends before it begins",
         [Some(begin), Some(end)] if end == begin && !includes_end => {
             "is empty, because --until is not included; give a later one"
@@ -31,16 +31,16 @@ pub fn warn_if_empty(begin: &Option<String>, end: &Option<String>, includes_end:
         [Some(begin), _] if begin > wall_ms() + DAY_MS => "is in the future",
         _ => return,
     };
-    ONCE.call_once(|| eprintln!("warning: the period {reason}"));
+    EMPTY_PERIOD_WARNED.call_once(|| eprintln!("warning: the period {reason}"));
 }
 
 /// Says that a list has reached its limit before the beginning of its period.
-pub fn note_limit(limit: usize) {
+pub fn note_truncated_list(limit: usize) {
     eprintln!("izar: note: only the newest {limit} are shown; raise --limit to see any older ones");
 }
 
-/// For a month, takes the first of the `days` that it has.
-fn day(text: String, days: &[u8]) -> String {
+/// Resolves a duration or a month to a day. For a month, takes the first of the `days` that it has.
+fn resolve_day(text: String, days: &[u8]) -> String {
     if let Some(ms) = calendar::parse_duration(&text) {
         let day = show::time(wall_ms().saturating_sub(ms))[..10].to_owned();
         if ms < DAY_MS && text.ends_with('m') {
@@ -51,11 +51,13 @@ fn day(text: String, days: &[u8]) -> String {
         return day;
     }
     let mut dates = days.iter().map(|day| format!("{text}-{day:02}"));
-    dates.find(|date| time(date).is_some()).unwrap_or(text)
+    dates
+        .find(|date| parse_time_ms(date).is_some())
+        .unwrap_or(text)
 }
 
-fn time(text: &str) -> Option<u64> {
-    calendar::parse_moment(text, |ms| wall_ms().checked_sub(ms))
+fn parse_time_ms(text: &str) -> Option<u64> {
+    calendar::parse_operator_time(text, |ms| wall_ms().checked_sub(ms))
 }
 
 #[cfg(test)]

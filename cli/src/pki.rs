@@ -6,15 +6,15 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use izar_admin_types::access::{Revocations, Revoke};
-use izar_common::id::{ClusterId, Identity, NodeId, Role, SiteId};
+use izar_admin_types::access::{Revoke, RevokedCertificates};
+use izar_common::id::{ClusterId, NodeId, NodeIdentity, NodeRole, SiteId};
 use izar_common::tls::{Revocation, pki};
 use serde_json::json;
 
-use crate::{Common, show};
+use crate::{GlobalArgs, show};
 
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum PkiCommand {
     /// Create the CA of a cluster: copy ca.pem to every node, and keep ca.key in a safe place
     Init {
         /// Folder for the CA's files; existing files are not overwritten
@@ -25,7 +25,7 @@ pub enum Command {
         cluster: String,
     },
     /// Issue a certificate and key for a node, or for the API (--role api)
-    Issue(Issue),
+    Issue(IssueCertificateArgs),
     /// Permanently revoke all certificates of a node that are older than its newest one
     Revoke {
         /// Newest certificate of the node (PEM), which stays valid; `-` reads standard input
@@ -36,7 +36,7 @@ pub enum Command {
 }
 
 #[derive(Debug, Args)]
-pub struct Issue {
+pub struct IssueCertificateArgs {
     /// Folder with the CA's files
     #[arg(long, default_value = "pki")]
     dir: PathBuf,
@@ -48,7 +48,7 @@ pub struct Issue {
     site: Option<String>,
     /// What the certificate is for
     #[arg(long, value_enum)]
-    role: Kind,
+    role: CertificateRole,
     /// Name of the node, and of the files
     #[arg(long)]
     node: String,
@@ -61,45 +61,45 @@ pub struct Issue {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Kind {
+enum CertificateRole {
     Controller,
     Agent,
     Api,
 }
 
-pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
-    let as_json = common.json;
+pub async fn run(command: PkiCommand, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let as_json = globals.json;
     match command {
-        Command::Init { dir, cluster } => {
+        PkiCommand::Init { dir, cluster } => {
             let cluster = ClusterId::new(&cluster).context("--cluster")?;
             pki::init(&dir, &cluster)?;
-            let made = json!({ "ca": dir.join("ca.pem"), "key": dir.join("ca.key") });
-            show::print(as_json, &made, |_| {
+            let paths = json!({ "ca": dir.join("ca.pem"), "key": dir.join("ca.key") });
+            show::print(as_json, &paths, |_| {
                 format!("created the CA of {cluster} in {}\n", dir.display())
             })
         }
-        Command::Issue(issue) => self::issue(issue, as_json),
-        Command::Revoke { newest } => {
-            let order = Revoke {
-                newest: read(&newest)?,
+        PkiCommand::Issue(args) => self::issue_certificate(args, as_json),
+        PkiCommand::Revoke { newest } => {
+            let request = Revoke {
+                newest: read_certificate(&newest)?,
             };
-            let revoked: Revocation = common.admin().post("/v1/revocations", &order).await?;
+            let revoked: Revocation = globals.admin().post("/v1/revocations", &request).await?;
             show::print(as_json, &revoked, |Revocation { role, node, .. }| {
                 format!("{role} {node}: all certificates older than this one are revoked\n")
             })
         }
-        Command::Revoked => show::print(
+        PkiCommand::Revoked => show::print(
             as_json,
-            &common
+            &globals
                 .admin()
-                .get::<Revocations>(&common.listing("/v1/revocations"))
+                .get::<RevokedCertificates>(&globals.listing_path("/v1/revocations"))
                 .await?,
-            human,
+            format_revocations,
         ),
     }
 }
 
-fn read(certificate: &Path) -> anyhow::Result<String> {
+fn read_certificate(certificate: &Path) -> anyhow::Result<String> {
     let mut pem = String::new();
     let read = match certificate.to_str() {
         Some("-") => std::io::stdin().read_to_string(&mut pem),
@@ -109,12 +109,12 @@ fn read(certificate: &Path) -> anyhow::Result<String> {
     Ok(pem)
 }
 
-fn human(revocations: &Revocations) -> String {
-    let row = |one: &Revocation| {
-        let before_ms = u64::try_from(one.before_s).unwrap_or(0) * 1000;
+fn format_revocations(revocations: &RevokedCertificates) -> String {
+    let row = |revocation: &Revocation| {
+        let before_ms = u64::try_from(revocation.before_s).unwrap_or(0) * 1000;
         vec![
-            one.role.to_string(),
-            one.node.to_string(),
+            revocation.role.to_string(),
+            revocation.node.to_string(),
             show::time(before_ms),
         ]
     };
@@ -122,39 +122,39 @@ fn human(revocations: &Revocations) -> String {
     show::table(&["ROLE", "NODE", "VALID BEFORE (UTC)"], &rows)
 }
 
-fn issue(issue: Issue, as_json: bool) -> anyhow::Result<()> {
-    let node = NodeId::new(&issue.node).context("--node")?;
-    let out = issue.out.unwrap_or_else(|| issue.dir.clone());
-    let role = match issue.role {
-        Kind::Controller => Some(Role::Controller),
-        Kind::Agent => Some(Role::Agent),
-        Kind::Api => None,
+fn issue_certificate(args: IssueCertificateArgs, as_json: bool) -> anyhow::Result<()> {
+    let node = NodeId::new(&args.node).context("--node")?;
+    let out = args.out.unwrap_or_else(|| args.dir.clone());
+    let role = match args.role {
+        CertificateRole::Controller => Some(NodeRole::Controller),
+        CertificateRole::Agent => Some(NodeRole::Agent),
+        CertificateRole::Api => None,
     };
-    let whose = if let Some(role) = role {
-        let cluster = ClusterId::new(&issue.cluster).context("--cluster")?;
-        let site = SiteId::new(issue.site.as_deref().unwrap_or_default()).context("--site")?;
-        let identity = Identity {
+    let subject = if let Some(role) = role {
+        let cluster = ClusterId::new(&args.cluster).context("--cluster")?;
+        let site = SiteId::new(args.site.as_deref().unwrap_or_default()).context("--site")?;
+        let identity = NodeIdentity {
             cluster,
             site,
             role,
             node: node.clone(),
         };
-        pki::issue(&issue.dir, &identity, &issue.hosts, &out)?;
+        pki::issue(&args.dir, &identity, &args.hosts, &out)?;
         identity.to_string()
     } else {
         anyhow::ensure!(
-            !issue.hosts.is_empty(),
+            !args.hosts.is_empty(),
             "--host is missing: an API certificate needs the host names that clients use"
         );
-        pki::issue_server(&issue.dir, node.as_str(), &issue.hosts, &out)?;
-        issue.hosts.join(", ")
+        pki::issue_server(&args.dir, node.as_str(), &args.hosts, &out)?;
+        args.hosts.join(", ")
     };
     let (cert, key) = (
         out.join(format!("{node}.pem")),
         out.join(format!("{node}.key")),
     );
-    let made = json!({ "cert": cert, "key": key });
-    show::print(as_json, &made, |_| {
-        format!("{whose}: {} and {}\n", cert.display(), key.display())
+    let paths = json!({ "cert": cert, "key": key });
+    show::print(as_json, &paths, |_| {
+        format!("{subject}: {} and {}\n", cert.display(), key.display())
     })
 }

@@ -3,13 +3,13 @@
 use std::net::IpAddr;
 
 use clap::Args;
-use izar_admin_types::routes::RouteInfo;
-use izar_admin_types::{Deployments, Policy, calendar};
-use izar_client::admin::Admin;
+use izar_admin_types::routes::RouteView;
+use izar_admin_types::{DeploymentList, Policy, calendar};
+use izar_client::admin::AdminClient;
 use izar_common::clock::wall_ms;
 use serde_json::{Value, json};
 
-use crate::names::hint;
+use crate::names::did_you_mean;
 use crate::show;
 
 const MINUTE_MS: u64 = 60_000;
@@ -17,40 +17,40 @@ const MINUTE_MS: u64 = 60_000;
 #[derive(Debug, Args)]
 #[group(id = "policy")]
 #[command(next_help_heading = "Scopes and quotas")]
-pub struct Options {
+pub struct PolicyArgs {
     /// Allowed operations, separated by commas (chat, completions, embeddings, models, usage,
     /// files, search, documents, audio, tuning), or `any`
-    #[arg(long, value_name = "LIST", value_parser = names)]
+    #[arg(long, value_name = "LIST", value_parser = parse_names)]
     operations: Option<Value>,
     /// Allowed models, aliases or routes, separated by commas, or `any`
-    #[arg(long, value_name = "LIST", value_parser = names)]
+    #[arg(long, value_name = "LIST", value_parser = parse_names)]
     models: Option<Value>,
     /// Allowed client addresses or networks, such as 192.0.2.0/24, separated by commas, or `any`
-    #[arg(long, value_name = "LIST", value_parser = networks)]
+    #[arg(long, value_name = "LIST", value_parser = parse_networks)]
     networks: Option<Value>,
     /// When access ends: after 12h, 90d or 1y, as 2027-06-30 begins in UTC, at 2027-06-30T18:00:00+08:00, or `never`
-    #[arg(long, value_name = "TIME", value_parser = time)]
+    #[arg(long, value_name = "TIME", value_parser = parse_expiry)]
     expires: Option<Value>,
     /// Calls per day in the tenant's time zone, or `unlimited` [new key pairs: 100000]
-    #[arg(long, value_name = "N", value_parser = limit)]
+    #[arg(long, value_name = "N", value_parser = parse_limit)]
     calls_per_day: Option<Value>,
     /// Prompt and answer tokens per day, or `unlimited`
-    #[arg(long, value_name = "N", value_parser = limit)]
+    #[arg(long, value_name = "N", value_parser = parse_limit)]
     tokens_per_day: Option<Value>,
     /// Requests per second, or `unlimited` [new key pairs: 200]
-    #[arg(long, value_name = "N", value_parser = limit)]
+    #[arg(long, value_name = "N", value_parser = parse_limit)]
     requests_per_second: Option<Value>,
     /// Requests that may arrive at once after a pause [default: the same as --requests-per-second]
     #[arg(long, value_name = "N")]
     burst: Option<u64>,
     /// Requests running at once on all controllers together, or `unlimited`
-    #[arg(long, value_name = "N", value_parser = limit)]
+    #[arg(long, value_name = "N", value_parser = parse_limit)]
     concurrent_requests: Option<Value>,
 }
 
-impl Options {
+impl PolicyArgs {
     /// The fields that change, as the admin socket expects them.
-    pub fn changes(self) -> Value {
+    pub fn into_changes(self) -> Value {
         // A burst belongs to its rate, so a new rate resets it.
         let sets_burst = self.burst.is_some() || self.requests_per_second.is_some();
         let fields = [
@@ -73,30 +73,33 @@ impl Options {
 
 /// Warns of scopes that allow nothing now, or more than they seem to. They are accepted: for example, a
 /// model may be deployed later.
-pub async fn warn(policy: &Policy, holder: &str, admin: &Admin) {
+pub async fn warn_about_scopes(policy: &Policy, holder: &str, admin: &AdminClient) {
     if is_expired(policy) {
         eprintln!("warning: {holder} has already expired");
     }
     for network in policy.networks.iter().flatten() {
-        let whole = network.trunc();
-        if whole != *network {
-            eprintln!("warning: {holder} allows all of {whole}, which is what {network} means");
+        let whole_network = network.trunc();
+        if whole_network != *network {
+            eprintln!(
+                "warning: {holder} allows all of {whole_network}, which is what {network} means"
+            );
         }
     }
     let Some(models) = &policy.models else { return };
-    let Ok(Deployments { deployments, .. }) = admin.get("/v1/deployments?stale=true").await else {
+    let Ok(DeploymentList { deployments, .. }) = admin.get("/v1/deployments?stale=true").await
+    else {
         return;
     };
     // An older controller has no routes.
-    let routes: Vec<RouteInfo> = admin.get("/v1/routes?stale=true").await.unwrap_or_default();
-    let served = deployments
+    let routes: Vec<RouteView> = admin.get("/v1/routes?stale=true").await.unwrap_or_default();
+    let deployment_names = deployments
         .iter()
-        .flat_map(|one| one.aliases.iter().chain([&one.name]));
-    let known: Vec<_> = served
+        .flat_map(|deployment| deployment.aliases.iter().chain([&deployment.name]));
+    let known_names: Vec<_> = deployment_names
         .chain(routes.iter().map(|route| &route.name))
         .collect();
-    for model in models.iter().filter(|model| !known.contains(model)) {
-        let hint = hint(model.as_str(), known.iter().map(|name| name.as_str()));
+    for model in models.iter().filter(|model| !known_names.contains(model)) {
+        let hint = did_you_mean(model.as_str(), known_names.iter().map(|name| name.as_str()));
         eprintln!(
             "warning: {holder} allows {model}, which is not deployed; see izar models list{hint}"
         );
@@ -104,7 +107,7 @@ pub async fn warn(policy: &Policy, holder: &str, admin: &Admin) {
 }
 
 /// The sentence that says when something expires, if it does. It shows that `6m` was not six months.
-pub fn expiry(subject: &str, expires_ms: Option<u64>) -> String {
+pub fn describe_expiry(subject: &str, expires_ms: Option<u64>) -> String {
     let Some(end_ms) = expires_ms else {
         return String::new();
     };
@@ -127,12 +130,12 @@ pub fn is_expired(policy: &Policy) -> bool {
 
 /// A policy in one line; a dash if it allows everything.
 pub fn summary(policy: &Policy) -> String {
-    fn list<T>(items: &Option<Vec<T>>, word: fn(&T) -> String) -> Option<String> {
+    fn list<T>(items: &Option<Vec<T>>, format_item: fn(&T) -> String) -> Option<String> {
         Some(
             items
                 .as_ref()?
                 .iter()
-                .map(word)
+                .map(format_item)
                 .collect::<Vec<_>>()
                 .join(","),
         )
@@ -172,26 +175,26 @@ pub fn summary(policy: &Policy) -> String {
 }
 
 /// Reads a list with commas, or `any`.
-pub fn names(text: &str) -> Result<Value, String> {
-    Ok(entries(text, str::to_owned))
+pub fn parse_names(text: &str) -> Result<Value, String> {
+    Ok(parse_list(text, str::to_owned))
 }
 
-fn networks(text: &str) -> Result<Value, String> {
-    Ok(entries(text, |entry| match entry.parse() {
+fn parse_networks(text: &str) -> Result<Value, String> {
+    Ok(parse_list(text, |entry| match entry.parse() {
         Ok(IpAddr::V4(_)) => format!("{entry}/32"),
         Ok(IpAddr::V6(_)) => format!("{entry}/128"),
         Err(_) => entry.to_owned(),
     }))
 }
 
-fn entries(text: &str, read: fn(&str) -> String) -> Value {
+fn parse_list(text: &str, parse_entry: fn(&str) -> String) -> Value {
     match text {
         "any" => Value::Null,
-        _ => text.split(',').map(str::trim).map(read).collect(),
+        _ => text.split(',').map(str::trim).map(parse_entry).collect(),
     }
 }
 
-fn time(text: &str) -> Result<Value, &'static str> {
+fn parse_expiry(text: &str) -> Result<Value, &'static str> {
     let years = text
         .strip_suffix('y')
         .and_then(|count| count.parse::<u8>().ok());
@@ -199,13 +202,13 @@ fn time(text: &str) -> Result<Value, &'static str> {
     let text = in_days.as_deref().unwrap_or(text);
     match text {
         "never" => Ok(Value::Null),
-        _ => calendar::parse_moment(text, |ms| wall_ms().checked_add(ms))
+        _ => calendar::parse_operator_time(text, |ms| wall_ms().checked_add(ms))
             .map(Value::from)
             .ok_or("use 90d (there is no unit for months), 1y, 2027-06-30, a time with its offset such as 2027-06-30T18:00:00+08:00, or `never`"),
     }
 }
 
-fn limit(text: &str) -> Result<Value, &'static str> {
+fn parse_limit(text: &str) -> Result<Value, &'static str> {
     match text {
         "unlimited" => Ok(Value::Null),
         _ => text

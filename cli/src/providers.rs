@@ -1,16 +1,16 @@
 //! `izar providers`: which projects may reach which hosted services.
 
-mod trial;
-pub mod unmasked;
+pub mod masking_gaps;
+mod model_test;
 
 use clap::Subcommand;
-use izar_admin_types::routes::{AllowProvider, ProviderInfo};
-use izar_client::admin::escape;
+use izar_admin_types::routes::{AllowProviderRequest, ProviderView};
+use izar_client::admin::percent_encode;
 
-use crate::{Common, show};
+use crate::{GlobalArgs, show};
 
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum ProvidersCommand {
     /// List the providers in the controller's settings, and the projects that may reach them
     List,
     /// Check the network, the key, each model and what it supports, with up to six fixed questions that the provider bills
@@ -37,45 +37,58 @@ pub enum Command {
     },
 }
 
-pub async fn run(command: Option<Command>, common: &Common) -> anyhow::Result<()> {
+pub async fn run(command: Option<ProvidersCommand>, globals: &GlobalArgs) -> anyhow::Result<()> {
     let path = |provider: &str, project: &str| {
         format!(
             "/v1/providers/{}/projects/{}",
-            escape(provider),
-            escape(project)
+            percent_encode(provider),
+            percent_encode(project)
         )
     };
-    let all: Vec<ProviderInfo> = match command.unwrap_or(Command::List) {
-        Command::List => common.admin().get(&common.listing("/v1/providers")).await?,
-        Command::Test { provider } => return trial::run(provider.as_deref(), common).await,
-        Command::Allow {
+    let providers: Vec<ProviderView> = match command.unwrap_or(ProvidersCommand::List) {
+        ProvidersCommand::List => {
+            globals
+                .admin()
+                .get(&globals.listing_path("/v1/providers"))
+                .await?
+        }
+        ProvidersCommand::Test { provider } => {
+            return model_test::run(provider.as_deref(), globals).await;
+        }
+        ProvidersCommand::Allow {
             provider,
             project,
             documents,
         } => {
-            let admin = common.admin();
-            let all = admin
-                .put(&path(&provider, &project), &AllowProvider { documents })
+            let admin = globals.admin();
+            let providers = admin
+                .put(
+                    &path(&provider, &project),
+                    &AllowProviderRequest { documents },
+                )
                 .await?;
-            unmasked::warn(&admin, &project).await;
-            all
+            masking_gaps::warn(&admin, &project).await;
+            providers
         }
-        Command::Deny { provider, project } => {
-            common.admin().delete(&path(&provider, &project)).await?
+        ProvidersCommand::Deny { provider, project } => {
+            globals.admin().delete(&path(&provider, &project)).await?
         }
     };
-    show::print(common.json, &all, |all| {
-        let rows: Vec<_> = all.iter().map(row).collect();
+    show::print(globals.json, &providers, |providers| {
+        let rows: Vec<_> = providers.iter().map(provider_row).collect();
         show::table(&["PROVIDER", "URL", "MODELS", "PROJECTS"], &rows)
     })
 }
 
-fn row(provider: &ProviderInfo) -> Vec<String> {
+fn provider_row(provider: &ProviderView) -> Vec<String> {
     let list = |names: Vec<String>| show::or_dash((!names.is_empty()).then(|| names.join(", ")));
-    let projects = provider.projects.iter().map(|one| match one.documents {
-        true => format!("{} (with documents)", one.project),
-        false => one.project.to_string(),
-    });
+    let projects = provider
+        .projects
+        .iter()
+        .map(|permission| match permission.documents {
+            true => format!("{} (with documents)", permission.project),
+            false => permission.project.to_string(),
+        });
     vec![
         provider.name.clone(),
         provider

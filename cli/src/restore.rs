@@ -11,29 +11,31 @@ use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use izar_admin_types::storage::Coverage;
-use izar_backup::chain::{Beside, Chain};
-use izar_backup::contents::{Contents, Maker};
-use izar_backup::restore::{Choices, Restored, restore as restore_member};
-use izar_backup::{erasures, label};
+use izar_admin_types::storage::BackupCoverage;
+use izar_backup::chain::{BackupChain, SiblingFileOpener};
+use izar_backup::contents::{BackupContents, BackupOrigin};
+use izar_backup::restore::{RestoreOptions, RestoreReport, restore as restore_member};
+use izar_backup::{erasure_label, erasures};
 use izar_common::clock::wall_ms;
 use izar_config::{Config, drill};
-use izar_consensus::raft::Options;
-use izar_consensus::raft::rebuild::{Reach, remains};
-use izar_store::place::{self, Place};
+use izar_consensus::raft::RaftOptions;
+use izar_consensus::raft::rebuild::{StoppedMemberProgress, replay_stopped_member};
+use izar_store::location::{self, BackupLocation};
 use serde::Serialize;
 
-use crate::backup::progress::Progress;
-use crate::backup::{KeySource, coverage, lists, missing_trail, models, source};
-use crate::{Common, show};
+use crate::backup::progress::TransferProgress;
+use crate::backup::{
+    MasterKeyArgs, coverage, erasure_lists, format_models, missing_segments_warning, source,
+};
+use crate::{GlobalArgs, show};
 
 /// Restore the cluster from a backup; run this on every controller, with the same file
 #[derive(Debug, Args)]
-pub struct Restore {
+pub struct RestoreArgs {
     /// Backup file, or s3://BUCKET/PREFIX/NAME
     file: String,
     #[command(flatten)]
-    key: KeySource,
+    key: MasterKeyArgs,
     /// Empty directory to restore to [default: data_dir in the configuration]
     #[arg(long)]
     data_dir: Option<PathBuf>,
@@ -54,9 +56,9 @@ pub struct Restore {
 ///
 /// It also shows what may be lost. Copy its data directory first, because this removes incomplete entries
 #[derive(Debug, Args)]
-pub struct Recover {
+pub struct RecoverArgs {
     #[command(flatten)]
-    key: KeySource,
+    key: MasterKeyArgs,
     /// Data directory of the controller [default: data_dir in the configuration]
     #[arg(long)]
     data_dir: Option<PathBuf>,
@@ -69,31 +71,33 @@ pub struct Recover {
     with_models: bool,
 }
 
-pub async fn restore(command: Restore, common: &Common) -> anyhow::Result<()> {
-    let mut config = Config::load_for(&command.key.config, command.data_dir)?;
-    if command.drill {
+pub async fn restore(args: RestoreArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let mut config = Config::load_with_data_dir(&args.key.config, args.data_dir)?;
+    if args.drill {
         config.isolate();
     }
-    let options = Options::new(&config);
-    let key = command.key.load()?;
-    let file = command.file.clone();
+    let options = RaftOptions::new(&config);
+    let key = args.key.load()?;
+    let file = args.file.clone();
     let node = options.node.clone();
-    let restore = move |name: &str, beside: Beside<'_>| {
-        let chain = Chain::open(beside(name)?, &key, beside)?;
-        let found = lists::find(&file, &chain.newest.header, &key, beside)?;
-        if let Some(locked) = found.locked {
-            ensure!(command.without_erasures, locked);
+    let restore = move |name: &str, open_sibling: SiblingFileOpener<'_>| {
+        let chain = BackupChain::open(open_sibling(name)?, &key, open_sibling)?;
+        let erasure_lists = erasure_lists::select(&file, &chain.newest.header, &key, open_sibling)?;
+        if let Some(locked) = erasure_lists.missing_key_message {
+            ensure!(args.without_erasures, locked);
         }
-        let choices = Choices {
-            incarnation: command.incarnation,
-            lists: &found.usable,
-            without_erasures: command.without_erasures,
-            is_drill: command.drill,
+        let restore_options = RestoreOptions {
+            incarnation: args.incarnation,
+            erasure_lists: &erasure_lists.usable,
+            without_erasures: args.without_erasures,
+            is_drill: args.drill,
         };
-        restore_member(chain, &options, &config.models_folder(), choices)
+        restore_member(chain, &options, &config.models_folder(), restore_options)
     };
-    let restored = source::read(&command.file, "restoring", restore).await?;
-    show::print(common.json, &restored, |r| restored_text(r, node.as_str()))?;
+    let restored = source::read_with_progress(&args.file, "restoring", restore).await?;
+    show::print(globals.json, &restored, |report| {
+        format_restore_report(report, node.as_str())
+    })?;
     eprintln!(
         "Keys and certificates that were revoked since the backup are valid again: revoke them again. \
          Legal holds that were placed since then are gone: place them again. \
@@ -102,28 +106,28 @@ pub async fn restore(command: Restore, common: &Common) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn restored_text(r: &Restored, node: &str) -> String {
+fn format_restore_report(report: &RestoreReport, node: &str) -> String {
     let mut out = format!(
         "{node} is ready for life {} of the cluster, with the state of {}, in {}\n\
          {} keys, {} turns ({} were open and are closed as abandoned), {} audit records; state {}, which must be the same on every member\n",
-        r.incarnation,
-        show::time(r.taken_ms),
-        r.data_dir.display(),
-        r.keys,
-        r.turns,
-        r.abandoned,
-        r.records,
-        show::short(&r.digest),
+        report.incarnation,
+        show::time(report.taken_ms),
+        report.data_dir.display(),
+        report.keys,
+        report.turns,
+        report.abandoned,
+        report.records,
+        show::short_hash(&report.digest),
     );
-    out += &models(&r.models);
-    out += &coverage::lines(&r.coverage);
-    out += &missing_trail(r.missing_segments);
-    for project in &r.spared_projects {
+    out += &format_models(&report.models);
+    out += &coverage::format_gaps(&report.coverage);
+    out += &missing_segments_warning(report.missing_segments);
+    for project in &report.spared_projects {
         out += &format!(
             "WARNING: another history of this site erased the project or tenant {project}. This restore does not repeat that; erase it again if its data must go.\n"
         );
     }
-    if r.drill {
+    if report.drill {
         return out
             + "This copy is a DRILL. Start only this controller: it runs alone, accepts only agents on this \
                server, and writes nothing to the real site or its neighbours.\n";
@@ -131,10 +135,10 @@ fn restored_text(r: &Restored, node: &str) -> String {
     out += "This replaces the site. To test a backup while the real site runs, do not start this copy: restore with --drill.\n";
     out += &format!(
         "If the site has had a life {} before, do not start this copy either: restore with a higher --incarnation.\n",
-        r.incarnation
+        report.incarnation
     );
     out += "Restore the other members from the same file, then start all of them.\n";
-    if r.coverage.omits_objects() {
+    if report.coverage.omits_objects() {
         out += "Then, if this site replaces the original, run: izar objects adopt\n";
     }
     out
@@ -142,9 +146,9 @@ fn restored_text(r: &Restored, node: &str) -> String {
 
 /// The state of the member, and the backup made from it.
 #[derive(Debug, Serialize)]
-struct Recovered {
+struct RecoveryReport {
     #[serde(flatten)]
-    reach: Reach,
+    member_progress: StoppedMemberProgress,
     /// Entries at the end of the log that the member did not know to be committed. They are kept.
     undecided: u64,
     /// Size of the log of requests that were answered without a quorum and are not recorded yet.
@@ -153,84 +157,104 @@ struct Recovered {
     kept_as: Option<String>,
     /// What had to be left out of the backup.
     #[serde(flatten)]
-    coverage: Coverage,
+    coverage: BackupCoverage,
 }
 
-pub async fn recover(command: Recover, common: &Common) -> anyhow::Result<()> {
-    let config = Config::load_for(&command.key.config, command.data_dir)?;
-    ensure!(command.to.is_none() || !config.is_drill(), drill::REFUSAL);
-    let options = Options::new(&config);
-    let shown = options.data_dir.display().to_string();
-    ensure!(options.data_dir.is_dir(), "{shown} is not a directory");
-    izar_migration::require_done(&options, &command.key.config)?;
-    let remains = remains(&options).with_context(|| {
-        format!("read {shown} (stop the controller first, or use another member's data directory)")
+pub async fn recover(args: RecoverArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let config = Config::load_with_data_dir(&args.key.config, args.data_dir)?;
+    ensure!(
+        args.to.is_none() || !config.is_drill(),
+        drill::DRILL_REFUSAL_MESSAGE
+    );
+    let options = RaftOptions::new(&config);
+    let data_dir_text = options.data_dir.display().to_string();
+    ensure!(
+        options.data_dir.is_dir(),
+        "{data_dir_text} is not a directory"
+    );
+    izar_migration::ensure_migrated(&options, &args.key.config)?;
+    let stopped_member = replay_stopped_member(&options).with_context(|| {
+        format!("read {data_dir_text} (stop the controller first, or use another member's data directory)")
     })?;
-    let reach = remains.reach.clone();
+    let member_progress = stopped_member.progress.clone();
     let provisional_bytes = options
         .data_dir
         .join("provisional.log")
         .metadata()
         .map_or(0, |meta| meta.len());
     let mut kept_as = None;
-    let mut coverage = Coverage::default();
-    if let Some(to) = &command.to {
-        let key = command.key.load()?;
-        let maker = Maker {
+    let mut coverage = BackupCoverage::default();
+    if let Some(to) = &args.to {
+        let key = args.key.load()?;
+        let origin = BackupOrigin {
             cluster: options.cluster.clone(),
             site: options.site.clone(),
-            node: reach.node.clone(),
+            node: member_progress.node.clone(),
             now_ms: wall_ms(),
             nonce: rand::random(),
         };
-        let blobs = config.models_folder();
-        let contents = Contents::of_remains(remains);
-        let contents =
-            contents.with_files(command.with_models, |hash| blobs.join(hash.to_string()));
-        let header = contents.header(&maker, &key);
-        let place = Place::parse(to)?;
-        let list = label::file_name(&header);
-        let has_list = place.names().await?.contains(&list);
+        let models_folder = config.models_folder();
+        let contents = BackupContents::from_stopped_member(stopped_member);
+        let contents = contents.with_model_files(args.with_models, |hash| {
+            models_folder.join(hash.to_string())
+        });
+        let header = contents.header(&origin, &key);
+        let location = BackupLocation::parse(to)?;
+        let erasure_list_name = erasure_label::file_name(&header);
+        let has_erasure_list = location.names().await?.contains(&erasure_list_name);
         let store = move || {
-            let progress = Progress::start("backing up");
-            let report = |bytes| progress.counter.add(bytes);
-            if !has_list {
+            let progress = TransferProgress::start("backing up");
+            let report_progress = |bytes| progress.counter.add(bytes);
+            if !has_erasure_list {
                 let write = |out: &mut dyn Write| {
-                    out.write_all(&label::bytes(&header))?;
+                    out.write_all(&erasure_label::encode(&header))?;
                     erasures::write(contents.state().erasures(), &key, out).map(drop)
                 };
-                place::keep(&place, &list, false, write, report)?;
+                location::store_blocking(
+                    &location,
+                    &erasure_list_name,
+                    false,
+                    write,
+                    report_progress,
+                )?;
             }
             let write = |out: &mut dyn Write| anyhow::Ok(contents.write(&header, &key, out)?.2);
-            let (kept, sent) =
-                place::keep(&place, &header.file_name(), header.models, write, report)?;
-            anyhow::Ok((place, kept, sent))
+            let (stored_as, sent) = location::store_blocking(
+                &location,
+                &header.file_name(),
+                header.models,
+                write,
+                report_progress,
+            )?;
+            anyhow::Ok((location, stored_as, sent))
         };
-        let (place, kept, sent) = tokio::task::spawn_blocking(store).await??;
-        kept_as = Some(kept);
-        coverage = coverage::in_place(sent, &place).await?;
+        let (location, stored_as, sent) = tokio::task::spawn_blocking(store).await??;
+        kept_as = Some(stored_as);
+        coverage = coverage::check_stored_segments(sent, &location).await?;
     }
-    let undecided = reach.last.saturating_sub(reach.committed);
-    let recovered = Recovered {
-        reach,
+    let undecided = member_progress
+        .last
+        .saturating_sub(member_progress.committed);
+    let recovered = RecoveryReport {
+        member_progress,
         undecided,
         provisional_bytes,
         kept_as,
         coverage,
     };
-    show::print(common.json, &recovered, recovered_text)?;
-    coverage::require(&recovered.coverage)
+    show::print(globals.json, &recovered, format_recovery_report)?;
+    coverage::ensure_complete(&recovered.coverage)
 }
 
-fn recovered_text(r: &Recovered) -> String {
-    let Reach {
+fn format_recovery_report(report: &RecoveryReport) -> String {
+    let StoppedMemberProgress {
         node,
         committed,
         last,
         last_term,
         latest_ms,
         ..
-    } = &r.reach;
+    } = &report.member_progress;
     let time = show::time(*latest_ms);
     let mut out = format!(
         "{node} has the log up to entry {last} of term {last_term}, from {time} UTC, and knew that entries up to \
@@ -238,10 +262,10 @@ fn recovered_text(r: &Recovered) -> String {
          If several members are left, use the one with the highest term, then the highest entry.\n\
          Kept: everything up to entry {last}"
     );
-    if r.undecided > 0 {
+    if report.undecided > 0 {
         out += &format!(
             ", including {} entries at the end that may never have been committed",
-            r.undecided
+            report.undecided
         );
     }
     out += &format!(
@@ -249,14 +273,14 @@ fn recovered_text(r: &Recovered) -> String {
          {time} UTC.\n\
          Turns that were open are closed as abandoned.\n"
     );
-    if r.provisional_bytes > 0 {
+    if report.provisional_bytes > 0 {
         out += "Requests answered without a quorum are in provisional.log: copy that file to the member's new \
                 data directory.\n";
     }
-    out += &coverage::lines(&r.coverage);
-    out += &match &r.kept_as {
-        Some(kept) => format!(
-            "The backup is {kept}\nNext: run `izar restore {kept}` on every member, with an empty data directory.\n"
+    out += &coverage::format_gaps(&report.coverage);
+    out += &match &report.kept_as {
+        Some(stored_as) => format!(
+            "The backup is {stored_as}\nNext: run `izar restore {stored_as}` on every member, with an empty data directory.\n"
         ),
         None => {
             "No backup was created; --to PLACE creates one, from which to restore every member.\n"
@@ -273,7 +297,7 @@ mod tests {
     #[test]
     fn a_recovery_shows_what_is_kept_and_what_may_be_lost() {
         let node = "c2".parse().unwrap();
-        let reach = Reach {
+        let member_progress = StoppedMemberProgress {
             node,
             applied: 7,
             committed: 9,
@@ -281,12 +305,12 @@ mod tests {
             last_term: 3,
             latest_ms: 1_795_521_600_000,
         };
-        let text = recovered_text(&Recovered {
-            reach,
+        let text = format_recovery_report(&RecoveryReport {
+            member_progress,
             undecided: 3,
             provisional_bytes: 5,
             kept_as: None,
-            coverage: Coverage::default(),
+            coverage: BackupCoverage::default(),
         });
         for part in [
             "up to entry 12",

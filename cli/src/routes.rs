@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, ensure};
 use clap::Subcommand;
-use izar_admin_types::routes::{RouteInfo, RouteTarget, SetRoute, SetWeights};
-use izar_client::admin::escape;
+use izar_admin_types::routes::{RouteTarget, RouteView, SetRouteRequest, SetWeights};
+use izar_client::admin::percent_encode;
 use izar_common::id::DeploymentId;
 
-use crate::names::Kind;
-use crate::{Common, show};
+use crate::names::ResourceKind;
+use crate::{GlobalArgs, show};
 
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum RoutesCommand {
     /// List routes and aliases, with this site's traffic of the last ten minutes
     List,
     /// Create a route, or replace a route or an alias as a whole
@@ -41,18 +41,23 @@ pub enum Command {
     },
 }
 
-pub async fn run(command: Option<Command>, common: &Common) -> anyhow::Result<()> {
-    let path = |name: &str| format!("/v1/routes/{}", escape(name));
-    let (route, outcome) = match command.unwrap_or(Command::List) {
-        Command::List => {
-            let all: Vec<RouteInfo> = common.admin().get(&common.listing("/v1/routes")).await?;
-            return show::print(common.json, &all, |all| table(all));
+pub async fn run(command: Option<RoutesCommand>, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let path = |name: &str| format!("/v1/routes/{}", percent_encode(name));
+    let (route, outcome) = match command.unwrap_or(RoutesCommand::List) {
+        RoutesCommand::List => {
+            let routes: Vec<RouteView> = globals
+                .admin()
+                .get(&globals.listing_path("/v1/routes"))
+                .await?;
+            return show::print(globals.json, &routes, |routes| format_routes(routes));
         }
-        Command::Remove { name } => {
-            let removed: RouteInfo = common.admin().delete(&path(&name)).await?;
-            return show::print(common.json, &removed, |_| format!("removed route {name}\n"));
+        RoutesCommand::Remove { name } => {
+            let removed: RouteView = globals.admin().delete(&path(&name)).await?;
+            return show::print(globals.json, &removed, |_| {
+                format!("removed route {name}\n")
+            });
         }
-        Command::Set {
+        RoutesCommand::Set {
             name,
             targets,
             fallback,
@@ -62,38 +67,38 @@ pub async fn run(command: Option<Command>, common: &Common) -> anyhow::Result<()
                     deployment: only.parse()?,
                     weight: 1,
                 }],
-                all => weighted(all)?,
+                routes => parse_weighted_targets(routes)?,
             };
-            let order = SetRoute {
+            let request = SetRouteRequest {
                 targets,
                 fallbacks: fallback,
                 hosted: None,
             };
-            let before = Kind::ROUTE.list(&common.admin()).await;
-            let route: RouteInfo = common.admin().put(&path(&name), &order).await?;
-            before.warn_if_similar(&name);
-            let outcome = before.outcome(&name, &route);
+            let routes_before = ResourceKind::ROUTE.list(&globals.admin()).await;
+            let route: RouteView = globals.admin().put(&path(&name), &request).await?;
+            routes_before.warn_if_similar(&name);
+            let outcome = routes_before.describe_outcome(&name, &route);
             (route, outcome)
         }
-        Command::Weights { name, targets } => {
+        RoutesCommand::Weights { name, targets } => {
             let mut weights = BTreeMap::new();
-            for RouteTarget { deployment, weight } in weighted(&targets)? {
+            for RouteTarget { deployment, weight } in parse_weighted_targets(&targets)? {
                 ensure!(
                     weights.insert(deployment.clone(), weight).is_none(),
                     "{deployment} is named twice"
                 );
             }
             let path = format!("{}/weights", path(&name));
-            let route: RouteInfo = common.admin().put(&path, &SetWeights { weights }).await?;
+            let route: RouteView = globals.admin().put(&path, &SetWeights { weights }).await?;
             (route, format!("changed route {name}\n"))
         }
     };
-    show::print(common.json, &route, |one| {
-        outcome + &table(std::slice::from_ref(one))
+    show::print(globals.json, &route, |one| {
+        outcome + &format_routes(std::slice::from_ref(one))
     })
 }
 
-fn weighted(targets: &[String]) -> anyhow::Result<Vec<RouteTarget>> {
+fn parse_weighted_targets(targets: &[String]) -> anyhow::Result<Vec<RouteTarget>> {
     let parse = |text: &String| {
         let parts = text.split_once('=');
         let parts = parts.and_then(|(name, weight)| Some((name, weight.parse::<u32>().ok()?)));
@@ -108,7 +113,7 @@ fn weighted(targets: &[String]) -> anyhow::Result<Vec<RouteTarget>> {
     targets.iter().map(parse).collect()
 }
 
-fn table(routes: &[RouteInfo]) -> String {
+fn format_routes(routes: &[RouteView]) -> String {
     let mut rows = Vec::new();
     for route in routes {
         let name = route.name.to_string();
@@ -118,28 +123,29 @@ fn table(routes: &[RouteInfo]) -> String {
                 target.deployment.to_string(),
                 "all (alias)".into(),
             ];
-            row.resize(HEADERS.len(), "-".into());
+            row.resize(ROUTE_TABLE_HEADERS.len(), "-".into());
             rows.push(row);
         }
-        rows.extend(route.traffic.iter().map(|one| {
+        rows.extend(route.traffic.iter().map(|traffic| {
             vec![
                 name.clone(),
-                one.model.to_string(),
-                share(route, &one.model),
-                one.ready
+                traffic.model.to_string(),
+                describe_share(route, &traffic.model),
+                traffic
+                    .ready
                     .map_or("hosted", |ready| if ready { "yes" } else { "no" })
                     .into(),
-                one.requests.to_string(),
-                one.passed_on.to_string(),
-                one.errors.to_string(),
-                show::or_dash(one.first_token_p95_ms.map(show::latency)),
+                traffic.requests.to_string(),
+                traffic.passed_on.to_string(),
+                traffic.errors.to_string(),
+                show::or_dash(traffic.first_token_p95_ms.map(show::latency)),
             ]
         }));
     }
-    show::table(&HEADERS, &rows)
+    show::table(&ROUTE_TABLE_HEADERS, &rows)
 }
 
-const HEADERS: [&str; 8] = [
+const ROUTE_TABLE_HEADERS: [&str; 8] = [
     "ROUTE",
     "MODEL",
     "GETS",
@@ -151,18 +157,18 @@ const HEADERS: [&str; 8] = [
 ];
 
 /// Which requests of a route go to a model.
-fn share(route: &RouteInfo, model: &DeploymentId) -> String {
+fn describe_share(route: &RouteView, model: &DeploymentId) -> String {
     let total: u64 = route.targets.iter().map(|one| u64::from(one.weight)).sum();
     if total == 0 {
         return "all".into();
     }
     let target = route.targets.iter().find(|one| one.deployment == *model);
     let weight = target.map(|one| format!("{} of {total}", one.weight));
-    let place = route
+    let fallback_index = route
         .fallbacks
         .iter()
         .chain(&route.hosted)
         .position(|one| one == model);
-    let fallback = place.map(|at| format!("fall-back {}", at + 1));
+    let fallback = fallback_index.map(|at| format!("fall-back {}", at + 1));
     Vec::from_iter(weight.into_iter().chain(fallback)).join(", ")
 }

@@ -5,26 +5,28 @@ mod drill;
 
 use anyhow::ensure;
 use clap::{Args, Subcommand};
-use izar_admin_types::Status;
-use izar_admin_types::sites::{Backlog, Comparison, Overview, Report};
-use izar_client::admin::escape;
+use izar_admin_types::ControllerStatus;
+use izar_admin_types::sites::{
+    DigestComparison, PartnerSiteReport, ReplicationBacklog, SitesOverview,
+};
+use izar_client::admin::percent_encode;
 use izar_common::id::SiteId;
 use serde_json::{Value, json};
 
-use crate::{Common, show};
+use crate::{GlobalArgs, show};
 
 #[derive(Debug, Args)]
-pub struct Command {
+pub struct SitesArgs {
     #[command(subcommand)]
-    action: Option<Action>,
+    command: Option<SitesCommand>,
 }
 
 #[derive(Debug, Subcommand)]
-enum Action {
+enum SitesCommand {
     /// Compare the data of both sites now; fails if it differs
     Compare,
     /// Verify the audit trails of both sites as stored here, and list conflicts; needs the audit role
-    Audit(audit::Options),
+    Audit(audit::SitesAuditArgs),
     /// Declare that the other site is switched off, so that nothing waits for it any more
     DeclareLost {
         /// Name of the other site
@@ -36,19 +38,23 @@ enum Action {
         life: String,
     },
     /// Disconnect or stop the other site of a dev or staging cluster, and report recovery and loss
-    Drill(Box<drill::Options>),
+    Drill(Box<drill::SiteDrillArgs>),
 }
 
-pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
-    let admin = common.admin();
-    match command.action {
-        None => show::print(common.json, &admin.get("/v1/sites").await?, describe),
-        Some(Action::Compare) => {
-            let comparison: Comparison = admin.get("/v1/sites/comparison").await?;
+pub async fn run(args: SitesArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let admin = globals.admin();
+    match args.command {
+        None => show::print(
+            globals.json,
+            &admin.get("/v1/sites").await?,
+            format_overview,
+        ),
+        Some(SitesCommand::Compare) => {
+            let comparison: DigestComparison = admin.get("/v1/sites/comparison").await?;
             show::print(
-                common.json,
+                globals.json,
                 &comparison,
-                |Comparison {
+                |DigestComparison {
                      differing,
                      unsettled,
                  }| {
@@ -63,47 +69,47 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
             );
             Ok(())
         }
-        Some(Action::Audit(options)) => audit::run(options, common).await,
-        Some(Action::DeclareLost { site }) => {
+        Some(SitesCommand::Audit(options)) => audit::run(options, globals).await,
+        Some(SitesCommand::DeclareLost { site }) => {
             let lost: Value = admin
                 .post(&format!("/v1/sites/{site}/lost"), &json!({}))
                 .await?;
-            show::print(common.json, &lost, |_| {
+            show::print(globals.json, &lost, |_| {
                 format!(
                     "site {site} is declared lost: nothing waits for it, and from tomorrow this site takes over its share of quotas\n"
                 )
             })
         }
-        Some(Action::Adopt { life }) => {
-            let path = format!("/v1/sites/adopt/{}", escape(&life));
+        Some(SitesCommand::Adopt { life }) => {
+            let path = format!("/v1/sites/adopt/{}", percent_encode(&life));
             let adopted: Value = admin.post(&path, &json!({})).await?;
-            show::print(common.json, &adopted, |_| {
+            show::print(globals.json, &adopted, |_| {
                 format!(
                     "this site now replicates with life {life}; stop every other cluster that runs as the other site\n"
                 )
             })
         }
-        Some(Action::Drill(options)) => drill::run(*options, common).await,
+        Some(SitesCommand::Drill(options)) => drill::run(*options, globals).await,
     }
 }
 
-fn describe(
-    Overview {
+fn format_overview(
+    SitesOverview {
         site,
         partner,
         partner_status,
-    }: &Overview,
+    }: &SitesOverview,
 ) -> String {
     let Some(report) = partner else {
         return format!("site {site} has no partner; docs/sites.md explains how to add one\n");
     };
-    let other = &report.site;
+    let partner_site = &report.site;
     let link = match (report.connected, report.declared_lost) {
         (true, _) => "connected",
         (false, true) => "declared lost",
         (false, false) => "disconnected",
     };
-    let direction = |from, to, backlog: Option<Backlog>| {
+    let direction = |from, to, backlog: Option<ReplicationBacklog>| {
         // Without a link, the other site may have any number of changes.
         let counts = backlog.filter(|_| report.connected || from == site);
         vec![
@@ -115,19 +121,19 @@ fn describe(
         ]
     };
     let directions = [
-        direction(site, other, Some(report.outgoing)),
-        direction(other, site, report.incoming),
+        direction(site, partner_site, Some(report.outgoing)),
+        direction(partner_site, site, report.incoming),
     ];
 
     let mut lines = vec![show::table(
         &["DIRECTION", "LINK", "ROWS", "RECORDS", "LAG AT MOST"],
         &directions,
     )];
-    lines.extend(details(report));
+    lines.extend(detail_lines(report));
     lines.extend(
         partner_status
             .iter()
-            .map(|status| format!("at {other}: {}", fleet(status))),
+            .map(|status| format!("at {partner_site}: {}", describe_fleet(status))),
     );
     lines.extend(
         report
@@ -138,8 +144,8 @@ fn describe(
     lines.join("\n") + "\n"
 }
 
-fn details(report: &Report) -> Vec<String> {
-    let Report {
+fn detail_lines(report: &PartnerSiteReport) -> Vec<String> {
+    let PartnerSiteReport {
         site,
         pending_erasures,
         conflicts,
@@ -172,7 +178,7 @@ fn details(report: &Report) -> Vec<String> {
     lines
 }
 
-fn fleet(status: &Status) -> String {
+fn describe_fleet(status: &ControllerStatus) -> String {
     let connected = status.agents.iter().filter(|agent| agent.connected).count();
     let agents = format!("{connected} of {} agents connected", status.agents.len());
     let deployments = status

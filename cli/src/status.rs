@@ -1,15 +1,17 @@
 //! `izar status`: the state of the cluster, as one controller sees it.
 
-use izar_admin_types::{CacheUse, ENTRIES, Status, TERMS};
+use izar_admin_types::{
+    AnswerCacheStats, ControllerStatus, MAX_ENTRIES_PER_LIFE, MAX_TERMS_PER_LIFE,
+};
 
-use crate::{Common, show};
+use crate::{GlobalArgs, show};
 
-pub async fn run(common: &Common) -> anyhow::Result<()> {
-    let status: Status = common.admin().get("/v1/status").await?;
-    show::print(common.json, &status, human)
+pub async fn run(globals: &GlobalArgs) -> anyhow::Result<()> {
+    let status: ControllerStatus = globals.admin().get("/v1/status").await?;
+    show::print(globals.json, &status, format_status)
 }
 
-fn human(status: &Status) -> String {
+fn format_status(status: &ControllerStatus) -> String {
     let leader = match &status.leader {
         Some(leader) if *leader == status.node => "leads".to_owned(),
         Some(leader) => format!("follows {leader}"),
@@ -21,11 +23,11 @@ fn human(status: &Status) -> String {
         status.node,
         status.incarnation,
         // Each life has its own range of numbers.
-        status.term % TERMS,
-        status.applied % ENTRIES,
+        status.term % MAX_TERMS_PER_LIFE,
+        status.applied % MAX_ENTRIES_PER_LIFE,
         members.join(" "),
         status.version,
-        level(status),
+        format_feature_level(status),
         status.api.endpoint,
     );
     if let Some(plain) = &status.api.plaintext_endpoint {
@@ -55,17 +57,17 @@ fn human(status: &Status) -> String {
     if !refused.is_empty() {
         out += &format!("; refused since the start: {}", refused.join(", "));
     }
-    out += &cache(status.cache);
+    out += &format_cache_stats(status.cache);
     out += "\n\n";
     let rows: Vec<Vec<String>> = status
         .deployments
         .iter()
-        .map(|d| {
+        .map(|deployment| {
             vec![
-                d.name.to_string(),
-                show::short(&d.revision),
-                d.wanted.to_string(),
-                d.ready.to_string(),
+                deployment.name.to_string(),
+                show::short_hash(&deployment.revision),
+                deployment.wanted.to_string(),
+                deployment.ready.to_string(),
             ]
         })
         .collect();
@@ -74,17 +76,17 @@ fn human(status: &Status) -> String {
     let rows: Vec<Vec<String>> = status
         .agents
         .iter()
-        .map(|a| {
-            let state = if a.connected {
+        .map(|agent| {
+            let state = if agent.connected {
                 "connected"
             } else {
                 "disconnected"
             };
             vec![
-                a.agent.to_string(),
+                agent.agent.to_string(),
                 state.to_owned(),
-                a.workers.to_string(),
-                a.ready.to_string(),
+                agent.workers.to_string(),
+                agent.ready.to_string(),
             ]
         })
         .collect();
@@ -93,12 +95,12 @@ fn human(status: &Status) -> String {
 }
 
 /// A line about the answer cache, if it is in use.
-fn cache(
-    CacheUse {
+fn format_cache_stats(
+    AnswerCacheStats {
         hits,
         misses,
         redis_up,
-    }: CacheUse,
+    }: AnswerCacheStats,
 ) -> String {
     let lookups = hits + misses;
     let redis = match redis_up {
@@ -112,9 +114,9 @@ fn cache(
 }
 
 /// The feature level. Controllers of version 0.1.0 send only its number.
-fn level(status: &Status) -> String {
+fn format_feature_level(status: &ControllerStatus) -> String {
     match &status.upgrade {
-        Some(upgrade) => crate::level::human(upgrade),
+        Some(upgrade) => crate::level::format_level(upgrade),
         None => format!("feature level {}", status.level),
     }
 }
@@ -125,14 +127,14 @@ mod tests {
 
     #[test]
     fn a_lost_quorum_comes_first() {
-        let status: Status = serde_json::from_value(serde_json::json!({
+        let status: ControllerStatus = serde_json::from_value(serde_json::json!({
             "node": "c1", "version": "0.1.0", "role": "alone", "leader": null, "term": 3, "applied": 9,
             "members": [{"node": "c1", "address": "127.0.0.1:1"}, {"node": "c2", "address": "127.0.0.1:2"}],
             "api": {"endpoint": "https://127.0.0.1:8443", "plaintext_endpoint": null},
             "agents": [], "deployments": [], "running": 0, "refused": {"peers": 2, "admin": 0},
         }))
         .unwrap();
-        let text = human(&status);
+        let text = format_status(&status);
         assert!(text.starts_with("c1 sees NO LEADER"), "{text}");
         assert!(
             text.contains("refused since the start: 2 peers\n"),

@@ -4,29 +4,29 @@ use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
-use izar_admin_types::storage::{Imported, ImportedItems};
+use izar_admin_types::storage::{RestoredItemCounts, TenantRestoreResult};
 use izar_admin_types::{self as view, Project, Tenant, WithDisplayName};
 use izar_backup::tenant;
-use izar_client::admin::escape;
-use izar_common::chat::Class;
+use izar_client::admin::percent_encode;
+use izar_common::chat::PriorityClass;
 use izar_common::clock::wall_ms;
 use izar_common::id::TenantId;
-use izar_store::place::Place;
+use izar_store::location::BackupLocation;
 use serde_json::{Value, json};
 
 use crate::backup::download;
-use crate::backup::progress::Progress;
-use crate::duration::{HOUR_MS, count};
-use crate::names::Kind;
-use crate::{Common, erase, policy, show};
+use crate::backup::progress::TransferProgress;
+use crate::duration::{MS_PER_HOUR, parse_units};
+use crate::names::ResourceKind;
+use crate::{GlobalArgs, erase, policy, show};
 
-/// The values of `--replicated`, in the order of `Replication`.
-const REPLICATED: [&str; 3] = ["async", "available", "strict"];
-/// The values of `--cache`, in the order of `Caching`.
-const CACHE: [&str; 3] = ["off", "repeatable", "all"];
+/// The values of `--replicated`, in the order of `ReplicationMode`.
+const REPLICATION_MODE_NAMES: [&str; 3] = ["async", "available", "strict"];
+/// The values of `--cache`, in the order of `AnswerCacheMode`.
+const ANSWER_CACHE_MODE_NAMES: [&str; 3] = ["off", "repeatable", "all"];
 
 #[derive(Debug, Args)]
-pub struct TenantOptions {
+pub struct TenantArgs {
     /// Name of the tenant
     name: String,
     /// Name for bills and the console, in any script, of up to 100 characters; "" removes it
@@ -40,7 +40,7 @@ pub struct TenantOptions {
     #[arg(long)]
     time_zone: Option<String>,
     /// Hours to keep a conversation after its last turn, or a duration such as 30d [default: 24]
-    #[arg(long, value_parser = count::<HOUR_MS, u32>)]
+    #[arg(long, value_parser = parse_units::<MS_PER_HOUR, u32>)]
     context_hours: Option<u32>,
     /// Space for its conversations and files on each controller, in MiB [default: 1024]
     #[arg(long)]
@@ -50,7 +50,7 @@ pub struct TenantOptions {
     #[arg(long, value_name = "DIR")]
     storage: Option<String>,
     /// Like `projects set --replicated`, for all turns of its stored conversations [default: async]
-    #[arg(long, value_parser = REPLICATED)]
+    #[arg(long, value_parser = REPLICATION_MODE_NAMES)]
     replicated: Option<String>,
     /// Key in the KMS that protects its conversations and audited texts from now on; `none` is the
     /// master key [default: none]
@@ -59,11 +59,11 @@ pub struct TenantOptions {
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Tenants {
+pub enum TenantsCommand {
     /// Create a tenant, or change it; options that are not given stay unchanged
-    Set(TenantOptions),
+    Set(TenantArgs),
     /// Like `set`, but warn if the tenant exists already
-    Create(TenantOptions),
+    Create(TenantArgs),
     /// Remove a tenant that has no projects; its usage and audit records stay, and `set` brings it back
     Remove {
         /// Name of the tenant
@@ -94,12 +94,12 @@ pub enum Tenants {
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
-        consent: erase::Consent,
+        consent: erase::ConfirmationArgs,
     },
 }
 
 #[derive(Debug, Args)]
-pub struct ProjectOptions {
+pub struct ProjectArgs {
     /// Name of the project
     name: String,
     /// Name for bills and the console, in any script, of up to 100 characters; "" removes it
@@ -113,7 +113,7 @@ pub struct ProjectOptions {
     #[arg(long)]
     class: Option<String>,
     /// Deadline for answers, in milliseconds or such as 30s; 0 means none [default: 0]
-    #[arg(long, value_parser = count::<1, u32>)]
+    #[arg(long, value_parser = parse_units::<1, u32>)]
     deadline_ms: Option<u32>,
     /// Answer even while the cluster has no quorum, and record the requests later [default:
     /// false]
@@ -121,25 +121,25 @@ pub struct ProjectOptions {
     available: Option<bool>,
     /// Whether answers wait until the other site has their record; without that site, `available` continues
     /// and `strict` answers 503 [default: async]
-    #[arg(long, value_parser = REPLICATED)]
+    #[arg(long, value_parser = REPLICATION_MODE_NAMES)]
     replicated: Option<String>,
     /// Which requests use the answer cache; `repeatable` means those with temperature 0 or a seed
     /// [default: off]
-    #[arg(long, value_parser = CACHE)]
+    #[arg(long, value_parser = ANSWER_CACHE_MODE_NAMES)]
     cache: Option<String>,
     /// Keep its requests and answers in the audit trail, encrypted [default: false]
     #[arg(long)]
     audit_texts: Option<bool>,
     #[command(flatten)]
-    policy: Box<policy::Options>,
+    policy: Box<policy::PolicyArgs>,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Projects {
+pub enum ProjectsCommand {
     /// Create a project, or change it; options that are not given stay unchanged
-    Set(ProjectOptions),
+    Set(ProjectArgs),
     /// Like `set`, but warn if the project exists already
-    Create(ProjectOptions),
+    Create(ProjectArgs),
     /// Remove a project that has no data and only revoked keys; its usage and audit records stay, and `set` brings it back
     Remove {
         /// Name of the project
@@ -153,14 +153,14 @@ pub enum Projects {
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
-        consent: erase::Consent,
+        consent: erase::ConfirmationArgs,
     },
     /// List projects
     List,
 }
 
-pub async fn tenants(command: Tenants, common: &Common) -> anyhow::Result<()> {
-    const HEADERS: [&str; 8] = [
+pub async fn run_tenants(command: TenantsCommand, globals: &GlobalArgs) -> anyhow::Result<()> {
+    const TENANT_TABLE_HEADERS: [&str; 8] = [
         "TENANT",
         "WEIGHT",
         "TIME ZONE",
@@ -177,16 +177,16 @@ pub async fn tenants(command: Tenants, common: &Common) -> anyhow::Result<()> {
             t.weight.to_string(),
             t.time_zone.clone(),
             format!("{} h, up to {} MiB", t.context_hours, t.context_mib),
-            REPLICATED[t.replicated as usize].to_owned(),
+            REPLICATION_MODE_NAMES[t.replicated as usize].to_owned(),
             show::or_dash(t.storage.as_ref()),
             show::or_dash(t.kms_key.as_ref()),
             tenant.display_name.clone().unwrap_or_default(),
         ]
     };
-    let is_create = matches!(command, Tenants::Create(_));
+    let is_create = matches!(command, TenantsCommand::Create(_));
     match command {
-        Tenants::Set(options) | Tenants::Create(options) => {
-            let TenantOptions {
+        TenantsCommand::Set(args) | TenantsCommand::Create(args) => {
+            let TenantArgs {
                 name,
                 display_name,
                 weight,
@@ -196,40 +196,44 @@ pub async fn tenants(command: Tenants, common: &Common) -> anyhow::Result<()> {
                 storage,
                 replicated,
                 kms_key,
-            } = options;
+            } = args;
             let body = json!({
                 "weight": weight, "time_zone": time_zone,
                 "context_hours": context_hours, "context_mib": context_mib, "storage": storage,
                 "replicated": replicated, "kms_key": kms_key,
             });
             let body = with_display_name(body, display_name);
-            let path = format!("/v1/tenants/{}", escape(&name));
-            let before = Kind::TENANT.list(&common.admin()).await;
-            let tenant: WithDisplayName<Tenant> = common.admin().put(&path, &body).await?;
-            before.warn_if_similar(&name);
+            let path = format!("/v1/tenants/{}", percent_encode(&name));
+            let tenants_before = ResourceKind::TENANT.list(&globals.admin()).await;
+            let tenant: WithDisplayName<Tenant> = globals.admin().put(&path, &body).await?;
+            tenants_before.warn_if_similar(&name);
             if is_create {
-                before.warn_if_taken(&name);
+                tenants_before.warn_if_exists(&name);
             }
-            show::print(common.json, &tenant, |t| {
-                before.outcome(&name, t) + &show::table(&HEADERS, &[row(t)])
+            show::print(globals.json, &tenant, |t| {
+                tenants_before.describe_outcome(&name, t)
+                    + &show::table(&TENANT_TABLE_HEADERS, &[row(t)])
             })
         }
-        Tenants::Backup { name, to } => backup(&name, &to, common).await,
-        Tenants::Restore { name, file } => restore(&name, file, common).await,
-        Tenants::Erase {
+        TenantsCommand::Backup { name, to } => backup(&name, &to, globals).await,
+        TenantsCommand::Restore { name, file } => restore(&name, file, globals).await,
+        TenantsCommand::Erase {
             name,
             dry_run,
-            consent,
+            consent: confirmation,
         } => {
             let path = |dry_run| format!("/v1/tenants/{name}/contexts?dry_run={dry_run}");
-            erase::run(path, dry_run, consent, common).await
+            erase::run(path, dry_run, confirmation, globals).await
         }
-        Tenants::Remove { name } => remove("tenant", &name, common).await,
-        Tenants::List => {
-            let tenants: view::Tenants = common.admin().get(&common.listing("/v1/tenants")).await?;
-            show::print(common.json, &tenants, |tenants| {
+        TenantsCommand::Remove { name } => remove("tenant", &name, globals).await,
+        TenantsCommand::List => {
+            let tenants: view::TenantList = globals
+                .admin()
+                .get(&globals.listing_path("/v1/tenants"))
+                .await?;
+            show::print(globals.json, &tenants, |tenants| {
                 show::table(
-                    &HEADERS,
+                    &TENANT_TABLE_HEADERS,
                     &tenants.tenants.iter().map(row).collect::<Vec<_>>(),
                 )
             })
@@ -245,36 +249,37 @@ fn with_display_name(mut body: Value, name: Option<String>) -> Value {
     body
 }
 
-async fn remove(kind: &str, name: &str, common: &Common) -> anyhow::Result<()> {
-    let removed: Value = common
+async fn remove(kind: &str, name: &str, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let removed: Value = globals
         .admin()
-        .delete(&format!("/v1/{kind}s/{}", escape(name)))
+        .delete(&format!("/v1/{kind}s/{}", percent_encode(name)))
         .await?;
-    show::print(common.json, &removed, |_| {
+    show::print(globals.json, &removed, |_| {
         format!("{kind} {name} is removed\n")
     })
 }
 
-async fn backup(name: &TenantId, to: &str, common: &Common) -> anyhow::Result<()> {
+async fn backup(name: &TenantId, to: &str, globals: &GlobalArgs) -> anyhow::Result<()> {
     let (path, file) = (
         format!("/v1/tenants/{name}/backup"),
         tenant::file_name(name, wall_ms()),
     );
-    let (kept_as, bytes) = download(&common.admin(), &path, &Place::parse(to)?, &file).await?;
+    let (kept_as, bytes) =
+        download(&globals.admin(), &path, &BackupLocation::parse(to)?, &file).await?;
     show::print(
-        common.json,
+        globals.json,
         &json!({"kept_as": kept_as, "bytes": bytes}),
         |_| format!("{kept_as} ({})\n", show::bytes(bytes)),
     )
 }
 
-async fn restore(name: &TenantId, path: PathBuf, common: &Common) -> anyhow::Result<()> {
+async fn restore(name: &TenantId, path: PathBuf, globals: &GlobalArgs) -> anyhow::Result<()> {
     let file = tokio::fs::File::open(&path)
         .await
         .with_context(|| format!("open {}", path.display()))?;
-    let progress = Progress::start("restoring");
+    let progress = TransferProgress::start("restoring");
     let counter = progress.counter.clone();
-    let imported = common
+    let result = globals
         .admin()
         .upload(&format!("/v1/tenants/{name}/backup"), file, move |bytes| {
             counter.add(bytes)
@@ -282,15 +287,15 @@ async fn restore(name: &TenantId, path: PathBuf, common: &Common) -> anyhow::Res
         .await
         .with_context(|| format!("restore {}", path.display()))?;
     drop(progress);
-    show::print(common.json, &imported, restored_text)
+    show::print(globals.json, &result, format_restore_result)
 }
 
-fn restored_text(imported: &Imported) -> String {
+fn format_restore_result(result: &TenantRestoreResult) -> String {
     let mut text = format!(
         "turns restored: {}; skipped as erased, expired or replaced: {}\n",
-        imported.restored, imported.skipped
+        result.restored, result.skipped
     );
-    if let Some(ImportedItems { restored, skipped }) = imported.items {
+    if let Some(RestoredItemCounts { restored, skipped }) = result.items {
         text += &format!(
             "files, batches, knowledge bases, tuning jobs and adapters restored: {restored}; skipped as erased: {skipped}\n"
         );
@@ -298,15 +303,15 @@ fn restored_text(imported: &Imported) -> String {
     text
 }
 
-fn word(class: Class) -> &'static str {
+fn class_name(class: PriorityClass) -> &'static str {
     match class {
-        Class::Urgent => "urgent",
-        Class::Interactive => "interactive",
-        Class::Batch => "batch",
+        PriorityClass::Urgent => "urgent",
+        PriorityClass::Interactive => "interactive",
+        PriorityClass::Batch => "batch",
     }
 }
 
-fn row(named: &WithDisplayName<Project>) -> Vec<String> {
+fn project_row(named: &WithDisplayName<Project>) -> Vec<String> {
     let project = &named.settings;
     let deadline = if project.deadline_ms == 0 {
         "none".to_owned()
@@ -316,7 +321,7 @@ fn row(named: &WithDisplayName<Project>) -> Vec<String> {
     vec![
         project.id.to_string(),
         project.tenant.to_string(),
-        word(project.class).to_owned(),
+        class_name(project.class).to_owned(),
         deadline,
         if project.available {
             "answer"
@@ -324,8 +329,8 @@ fn row(named: &WithDisplayName<Project>) -> Vec<String> {
             "refuse"
         }
         .to_owned(),
-        REPLICATED[project.replicated as usize].to_owned(),
-        CACHE[project.cache as usize].to_owned(),
+        REPLICATION_MODE_NAMES[project.replicated as usize].to_owned(),
+        ANSWER_CACHE_MODE_NAMES[project.cache as usize].to_owned(),
         if project.audit_texts {
             "texts"
         } else {
@@ -337,8 +342,8 @@ fn row(named: &WithDisplayName<Project>) -> Vec<String> {
     ]
 }
 
-pub async fn projects(command: Projects, common: &Common) -> anyhow::Result<()> {
-    const HEADERS: [&str; 10] = [
+pub async fn run_projects(command: ProjectsCommand, globals: &GlobalArgs) -> anyhow::Result<()> {
+    const PROJECT_TABLE_HEADERS: [&str; 10] = [
         "PROJECT",
         "TENANT",
         "CLASS",
@@ -350,10 +355,10 @@ pub async fn projects(command: Projects, common: &Common) -> anyhow::Result<()> 
         "LIMITS",
         "DISPLAY NAME",
     ];
-    let is_create = matches!(command, Projects::Create(_));
+    let is_create = matches!(command, ProjectsCommand::Create(_));
     match command {
-        Projects::Set(options) | Projects::Create(options) => {
-            let ProjectOptions {
+        ProjectsCommand::Set(args) | ProjectsCommand::Create(args) => {
+            let ProjectArgs {
                 name,
                 display_name,
                 tenant,
@@ -364,55 +369,71 @@ pub async fn projects(command: Projects, common: &Common) -> anyhow::Result<()> 
                 cache,
                 audit_texts,
                 policy,
-            } = options;
-            let known = |class: &String| {
-                [Class::Urgent, Class::Interactive, Class::Batch]
-                    .map(word)
-                    .contains(&&**class)
+            } = args;
+            let is_known_class = |class: &String| {
+                [
+                    PriorityClass::Urgent,
+                    PriorityClass::Interactive,
+                    PriorityClass::Batch,
+                ]
+                .map(class_name)
+                .contains(&&**class)
             };
-            if let Some(class) = class.as_ref().filter(|class| !known(class)) {
+            if let Some(class) = class.as_ref().filter(|class| !is_known_class(class)) {
                 ensure!(false, "--class {class}: use urgent, interactive or batch");
             }
             let body = json!({
                 "tenant": tenant, "class": class, "deadline_ms": deadline_ms, "available": available,
-                "policy": policy.changes(), "replicated": replicated, "cache": cache, "audit_texts": audit_texts,
+                "policy": policy.into_changes(), "replicated": replicated, "cache": cache, "audit_texts": audit_texts,
             });
             let body = with_display_name(body, display_name);
-            let path = format!("/v1/projects/{}", escape(&name));
-            let before = Kind::PROJECT.list(&common.admin()).await;
-            let project: WithDisplayName<Project> = common.admin().put(&path, &body).await?;
-            before.warn_if_similar(&name);
+            let path = format!("/v1/projects/{}", percent_encode(&name));
+            let projects_before = ResourceKind::PROJECT.list(&globals.admin()).await;
+            let project: WithDisplayName<Project> = globals.admin().put(&path, &body).await?;
+            projects_before.warn_if_similar(&name);
             if is_create {
-                before.warn_if_taken(&name);
+                projects_before.warn_if_exists(&name);
             }
-            policy::warn(
+            policy::warn_about_scopes(
                 &project.settings.policy,
                 &format!("project {name}"),
-                &common.admin(),
+                &globals.admin(),
             )
             .await;
-            show::print(common.json, &project, |project| {
-                before.outcome(&name, project)
-                    + &show::table(&HEADERS, &[row(project)])
-                    + &policy::expiry("It", project.settings.policy.expires_ms)
+            show::print(globals.json, &project, |project| {
+                projects_before.describe_outcome(&name, project)
+                    + &show::table(&PROJECT_TABLE_HEADERS, &[project_row(project)])
+                    + &policy::describe_expiry("It", project.settings.policy.expires_ms)
             })
         }
-        Projects::Erase {
+        ProjectsCommand::Erase {
             name,
             dry_run,
-            consent,
+            consent: confirmation,
         } => {
-            let path = |dry_run| format!("/v1/projects/{}/data?dry_run={dry_run}", escape(&name));
-            erase::run(path, dry_run, consent, common).await
+            let path = |dry_run| {
+                format!(
+                    "/v1/projects/{}/data?dry_run={dry_run}",
+                    percent_encode(&name)
+                )
+            };
+            erase::run(path, dry_run, confirmation, globals).await
         }
-        Projects::Remove { name } => remove("project", &name, common).await,
-        Projects::List => {
-            let projects: view::Projects =
-                common.admin().get(&common.listing("/v1/projects")).await?;
-            let rows =
-                |projects: &view::Projects| projects.projects.iter().map(row).collect::<Vec<_>>();
-            show::print(common.json, &projects, |projects| {
-                show::table(&HEADERS, &rows(projects))
+        ProjectsCommand::Remove { name } => remove("project", &name, globals).await,
+        ProjectsCommand::List => {
+            let projects: view::ProjectList = globals
+                .admin()
+                .get(&globals.listing_path("/v1/projects"))
+                .await?;
+            let rows = |projects: &view::ProjectList| {
+                projects
+                    .projects
+                    .iter()
+                    .map(project_row)
+                    .collect::<Vec<_>>()
+            };
+            show::print(globals.json, &projects, |projects| {
+                show::table(&PROJECT_TABLE_HEADERS, &rows(projects))
             })
         }
     }

@@ -13,30 +13,30 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use futures_util::FutureExt;
 use futures_util::future::{Fuse, LocalBoxFuture};
-use izar_admin_types::Explained;
-use izar_admin_types::overview::Overview;
-use izar_client::admin::{Admin, escape};
+use izar_admin_types::TurnExplanation;
+use izar_admin_types::overview::DashboardOverview;
+use izar_client::admin::{AdminClient, percent_encode};
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-use crate::{Common, listings, show};
-use screen::{Action, Mode, Screen};
+use crate::{GlobalArgs, listings, show};
+use screen::{TopInputMode, TopKeyAction, TopScreenState};
 
 /// The pause between two updates.
-const REFRESH: Duration = Duration::from_secs(1);
+const SCREEN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// After this time without an update, the screen says that it is out of date.
-const PATIENCE: Duration = Duration::from_secs(3);
+const OVERVIEW_FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The rows of each table.
-const ROWS: usize = 200;
+const MAX_TABLE_ROWS: usize = 200;
 /// Keys that wait to be handled. The terminal buffers further ones.
-const KEYS: usize = 64;
+const MAX_PENDING_KEY_EVENTS: usize = 64;
 
-pub async fn run(common: &Common) -> anyhow::Result<()> {
-    let admin = common.admin();
-    let overview = admin.get(&path("")).await?;
-    if common.json {
+pub async fn run(globals: &GlobalArgs) -> anyhow::Result<()> {
+    let admin = globals.admin();
+    let overview = admin.get(&overview_path("")).await?;
+    if globals.json {
         return show::print(true, &overview, |_| String::new());
     }
     ensure!(
@@ -44,41 +44,41 @@ pub async fn run(common: &Common) -> anyhow::Result<()> {
         "izar top needs a terminal; in scripts, use izar --json top"
     );
     let mut terminal = ratatui::try_init().context("set up the terminal")?;
-    let result = watch(&mut terminal, &admin, Screen::new(overview)).await;
+    let result = run_event_loop(&mut terminal, &admin, TopScreenState::new(overview)).await;
     ratatui::restore();
     result
 }
 
-async fn watch(
+async fn run_event_loop(
     terminal: &mut DefaultTerminal,
-    admin: &Admin,
-    mut screen: Screen,
+    admin: &AdminClient,
+    mut screen: TopScreenState,
 ) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("listen for SIGTERM")?;
-    let mut events = events();
-    let mut update = fetch(admin, "", REFRESH);
-    let mut action = Fuse::<LocalBoxFuture<'_, _>>::terminated();
+    let mut events = spawn_event_reader();
+    let mut pending_update = fetch_overview(admin, "", SCREEN_REFRESH_INTERVAL);
+    let mut pending_call = Fuse::<LocalBoxFuture<'_, _>>::terminated();
     loop {
         terminal.draw(|frame| draw::draw(frame, &screen))?;
         tokio::select! {
             _ = terminate.recv() => return Ok(()),
-            overview = &mut update => {
+            overview = &mut pending_update => {
                 screen.update(overview);
-                update = fetch(admin, &screen.find, REFRESH);
+                pending_update = fetch_overview(admin, &screen.search, SCREEN_REFRESH_INTERVAL);
             }
-            text = &mut action => {
+            text = &mut pending_call => {
                 // Otherwise the mode stays: the operator may be typing a search by now.
                 if let Some(text) = text {
-                    screen.mode = Mode::Reading(text, 0);
+                    screen.mode = TopInputMode::Reading(text, 0);
                 }
             }
             event = events.recv() => {
                 let Some(event) = event else { return Ok(()) };
-                match event.as_key_press_event().and_then(|key| screen.press(key)) {
+                match event.as_key_press_event().and_then(|key| screen.handle_key(key)) {
                     None => {}
-                    Some(Action::Quit) => return Ok(()),
-                    Some(Action::Refresh) => update = fetch(admin, &screen.find, Duration::ZERO),
-                    Some(Action::Call(call)) => action = perform(admin, call).boxed_local().fuse(),
+                    Some(TopKeyAction::Quit) => return Ok(()),
+                    Some(TopKeyAction::Refresh) => pending_update = fetch_overview(admin, &screen.search, Duration::ZERO),
+                    Some(TopKeyAction::Call(call)) => pending_call = perform_call(admin, call).boxed_local().fuse(),
                 }
             }
         }
@@ -86,44 +86,47 @@ async fn watch(
 }
 
 /// Reads the terminal on its own thread, which ends with the program.
-fn events() -> mpsc::Receiver<Event> {
-    let (sender, events) = mpsc::channel(KEYS);
+fn spawn_event_reader() -> mpsc::Receiver<Event> {
+    let (sender, events) = mpsc::channel(MAX_PENDING_KEY_EVENTS);
     std::thread::spawn(move || {
         while event::read().is_ok_and(|event| sender.blocking_send(event).is_ok()) {}
     });
     events
 }
 
-fn path(find: &str) -> String {
-    format!("/v1/overview?rows={ROWS}&find={}", escape(find))
+fn overview_path(search: &str) -> String {
+    format!(
+        "/v1/overview?rows={MAX_TABLE_ROWS}&find={}",
+        percent_encode(search)
+    )
 }
 
-fn fetch<'a>(
-    admin: &'a Admin,
-    find: &str,
-    after: Duration,
-) -> LocalBoxFuture<'a, anyhow::Result<Overview>> {
-    let path = path(find);
+fn fetch_overview<'a>(
+    admin: &'a AdminClient,
+    search: &str,
+    delay: Duration,
+) -> LocalBoxFuture<'a, anyhow::Result<DashboardOverview>> {
+    let path = overview_path(search);
     Box::pin(async move {
-        tokio::time::sleep(after).await;
-        let answer = tokio::time::timeout(PATIENCE, admin.get(&path)).await;
-        answer.ok().context("the controller is not responding")?
+        tokio::time::sleep(delay).await;
+        let response = tokio::time::timeout(OVERVIEW_FETCH_TIMEOUT, admin.get(&path)).await;
+        response.ok().context("the controller is not responding")?
     })
 }
 
-/// Makes a call, and returns the text to show, if there is any.
-async fn perform(admin: &Admin, call: screen::Call) -> Option<String> {
-    let done = match call {
-        screen::Call::Explain(turn) => {
+/// Calls the admin API, and returns the text to show, if there is any.
+async fn perform_call(admin: &AdminClient, call: screen::TopAdminCall) -> Option<String> {
+    let result = match call {
+        screen::TopAdminCall::Explain(turn) => {
             let explained = admin
-                .get::<Explained>(&format!("/v1/requests/{turn}"))
+                .get::<TurnExplanation>(&format!("/v1/requests/{turn}"))
                 .await;
-            explained.map(|explained| Some(listings::human_story(&explained)))
+            explained.map(|explained| Some(listings::format_explanation(&explained)))
         }
-        screen::Call::SetStanding(agent, standing) => {
-            let done = listings::set_standing(agent.as_str(), standing, admin).await;
-            done.map(|_| None)
+        screen::TopAdminCall::SetStanding(agent, standing) => {
+            let result = listings::set_standing(agent.as_str(), standing, admin).await;
+            result.map(|_| None)
         }
     };
-    done.unwrap_or_else(|error| Some(format!("That failed: {error:#}")))
+    result.unwrap_or_else(|error| Some(format!("That failed: {error:#}")))
 }

@@ -12,30 +12,30 @@ use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use crate::api::{Api, Refused, table, text};
-use crate::chat::Access;
+use crate::api::{ApiClient, ApiErrorResponse, json_table, json_text};
+use crate::chat::ApiConnectionArgs;
 use crate::{erase, show};
 use follow::follow;
 
-const JOBS: &str = "/v1/fine_tuning/jobs";
-const ADAPTERS: &str = "/v1/fine_tuning/adapters";
+const TUNING_JOBS_PATH: &str = "/v1/fine_tuning/jobs";
+const ADAPTERS_PATH: &str = "/v1/fine_tuning/adapters";
 
 /// The fields of a job that name files.
-const FILES: [&str; 2] = ["training_file", "validation_file"];
+const JOB_FILE_FIELDS: [&str; 2] = ["training_file", "validation_file"];
 
 #[derive(Debug, Args)]
-pub struct Options {
+pub struct TuneArgs {
     #[command(flatten)]
-    access: Access,
+    access: ApiConnectionArgs,
     #[command(subcommand)]
-    command: Command,
+    command: TuneCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum TuneCommand {
     /// Train an adapter, and show its loss until it is ready
     #[command(visible_alias = "start")]
-    Create(Start),
+    Create(TuningJobArgs),
     /// List the jobs
     List,
     /// List the adapters, trained and imported
@@ -58,7 +58,7 @@ enum Command {
         #[arg(long)]
         keep_data: bool,
         #[command(flatten)]
-        consent: erase::Consent,
+        consent: erase::ConfirmationArgs,
     },
     /// Write an adapter to a new folder, in the format of PEFT
     Export {
@@ -79,11 +79,11 @@ enum Command {
         suffix: Option<String>,
     },
     /// Average exported adapters of several institutions; needs no cluster
-    Merge(merge::Options),
+    Merge(merge::AdapterMergeArgs),
 }
 
 #[derive(Debug, Args)]
-struct Start {
+struct TuningJobArgs {
     /// Base model
     #[arg(long)]
     model: String,
@@ -116,12 +116,12 @@ struct Start {
     detach: bool,
 }
 
-pub async fn run(options: Options, common: &crate::Common) -> anyhow::Result<()> {
-    let as_json = common.json;
-    let api = || Api::new(&options.access, common);
-    match options.command {
-        Command::Create(start) => self::start(&api()?, start, as_json).await,
-        Command::List => {
+pub async fn run(args: TuneArgs, globals: &crate::GlobalArgs) -> anyhow::Result<()> {
+    let as_json = globals.json;
+    let api = || ApiClient::new(&args.access, globals);
+    match args.command {
+        TuneCommand::Create(job_args) => self::create_job(&api()?, job_args, as_json).await,
+        TuneCommand::List => {
             let columns = [
                 ("JOB", "/id"),
                 ("BASE", "/model"),
@@ -129,41 +129,43 @@ pub async fn run(options: Options, common: &crate::Common) -> anyhow::Result<()>
                 ("ADAPTER", "/fine_tuned_model"),
                 ("ESTIMATED FINISH (UTC)", "/estimated_finish"),
             ];
-            show::print(as_json, &api()?.list(JOBS).await?, |jobs| {
+            show::print(as_json, &api()?.list_all(TUNING_JOBS_PATH).await?, |jobs| {
                 let mut jobs = jobs.to_vec();
                 for job in &mut jobs {
                     job["estimated_finish"] = follow::estimated_finish(job).into();
                 }
-                table(&jobs, &columns)
+                json_table(&jobs, &columns)
             })
         }
-        Command::Adapters => {
+        TuneCommand::Adapters => {
             let columns = [
                 ("ADAPTER", "/id"),
                 ("BASE", "/parent"),
                 ("EXAMPLES", "/examples"),
             ];
-            show::print(as_json, &api()?.list(ADAPTERS).await?, |all| {
-                table(all, &columns)
-            })
+            show::print(
+                as_json,
+                &api()?.list_all(ADAPTERS_PATH).await?,
+                |adapters| json_table(adapters, &columns),
+            )
         }
-        Command::Follow { job } => follow(&api()?, &job, as_json).await,
-        Command::Cancel { job } => {
+        TuneCommand::Follow { job } => follow(&api()?, &job, as_json).await,
+        TuneCommand::Cancel { job } => {
             let cancelled = api()?
-                .post(&format!("{JOBS}/{job}/cancel"), &json!({}))
+                .post(&format!("{TUNING_JOBS_PATH}/{job}/cancel"), &json!({}))
                 .await?;
             show::print(as_json, &cancelled, |_| format!("cancelled {job}\n"))
         }
-        Command::Remove {
+        TuneCommand::Remove {
             adapter,
             keep_data,
-            consent,
+            consent: confirmation,
         } => {
             let api = api()?;
-            let jobs = api.list(JOBS).await?;
+            let jobs = api.list_all(TUNING_JOBS_PATH).await?;
             if let Some(job) = jobs.iter().find(|job| job["id"] == adapter) {
                 check_removable(job, &jobs, keep_data)?;
-                if consent.is_needed(as_json) {
+                if confirmation.is_needed(as_json) {
                     erase::confirm(&format!("{adapter} with its training and validation files"))
                         .await?;
                 }
@@ -171,7 +173,7 @@ pub async fn run(options: Options, common: &crate::Common) -> anyhow::Result<()>
                 let deleted = json!({"id": adapter, "object": job["object"], "deleted": true});
                 return show::print(as_json, &deleted, |_| format!("removed {adapter}\n"));
             }
-            if consent.is_needed(as_json) {
+            if confirmation.is_needed(as_json) {
                 let data = if keep_data {
                     ""
                 } else {
@@ -186,20 +188,22 @@ pub async fn run(options: Options, common: &crate::Common) -> anyhow::Result<()>
             }
             show::print(as_json, &deleted, |_| format!("removed {adapter}\n"))
         }
-        Command::Export { adapter, folder } => {
+        TuneCommand::Export { adapter, folder } => {
             let model = transfer::export(&api()?, &adapter, &folder).await?;
             show::print(as_json, &model, |_| format!("wrote {}\n", folder.display()))
         }
-        Command::Import {
+        TuneCommand::Import {
             folder,
             model,
             suffix,
         } => {
             let suffix = suffix.unwrap_or_default();
             let imported = transfer::import(&api()?, &folder, &model, &suffix).await?;
-            show::print(as_json, &imported, |model| ready(&model["id"]))
+            show::print(as_json, &imported, |model| {
+                format_adapter_ready(&model["id"])
+            })
         }
-        Command::Merge(options) => merge::run(&options, as_json),
+        TuneCommand::Merge(args) => merge::run(&args, as_json),
     }
 }
 
@@ -212,30 +216,33 @@ fn check_removable(job: &Value, jobs: &[Value], keep_data: bool) -> anyhow::Resu
         matches!(job["status"].as_str(), Some("failed" | "cancelled")),
         "this job has not ended; stop it first with izar tune cancel"
     );
-    let file = text(&job["training_file"]);
+    let file = json_text(&job["training_file"]);
     ensure!(
-        !keep_data && !is_shared(&file, job, jobs),
+        !keep_data && !is_used_by_other_job(&file, job, jobs),
         "this job can go only with its training file {file}, which --keep-data or another job keeps"
     );
     Ok(())
 }
 
-fn is_shared(file: &str, job: &Value, jobs: &[Value]) -> bool {
+fn is_used_by_other_job(file: &str, job: &Value, jobs: &[Value]) -> bool {
     let mut others = jobs.iter().filter(|other| *other != job);
-    others.any(|other| FILES.iter().any(|field| other[*field] == file))
+    others.any(|other| JOB_FILE_FIELDS.iter().any(|field| other[*field] == file))
 }
 
 /// Deletes the files of a job, unless another one of `jobs` uses them.
-async fn remove_files(api: &Api, job: &Value, jobs: &[Value]) -> anyhow::Result<()> {
-    for field in FILES {
+async fn remove_files(api: &ApiClient, job: &Value, jobs: &[Value]) -> anyhow::Result<()> {
+    for field in JOB_FILE_FIELDS {
         let Some(file) = job[field].as_str() else {
             continue;
         };
         let name = field.replace('_', " ");
-        if is_shared(file, job, jobs) {
+        if is_used_by_other_job(file, job, jobs) {
             eprintln!("the {name} stays, because another job uses it");
         } else if let Err(error) = api.delete(&format!("/v1/files/{file}")).await
-            && !matches!(error.downcast_ref(), Some(Refused { status: 404, .. }))
+            && !matches!(
+                error.downcast_ref(),
+                Some(ApiErrorResponse { status: 404, .. })
+            )
         {
             return Err(error.context(format!("the {name} {file} is not removed")));
         }
@@ -243,25 +250,25 @@ async fn remove_files(api: &Api, job: &Value, jobs: &[Value]) -> anyhow::Result<
     Ok(())
 }
 
-async fn start(api: &Api, start: Start, as_json: bool) -> anyhow::Result<()> {
+async fn create_job(api: &ApiClient, job_args: TuningJobArgs, as_json: bool) -> anyhow::Result<()> {
     let hyperparameters = json!({
-        "n_epochs": start.epochs, "batch_size": start.batch_size, "rank": start.rank,
-        "learning_rate_multiplier": start.learning_rate_multiplier,
+        "n_epochs": job_args.epochs, "batch_size": job_args.batch_size, "rank": job_args.rank,
+        "learning_rate_multiplier": job_args.learning_rate_multiplier,
     });
     let mut body = json!({
-        "model": start.model, "suffix": start.suffix, "seed": start.seed, "hyperparameters": hyperparameters,
+        "model": job_args.model, "suffix": job_args.suffix, "seed": job_args.seed, "hyperparameters": hyperparameters,
     });
     let create = async {
-        let paths = std::iter::once(&start.data).chain(&start.validation_data);
-        for (field, path) in FILES.into_iter().zip(paths) {
+        let paths = std::iter::once(&job_args.data).chain(&job_args.validation_data);
+        for (field, path) in JOB_FILE_FIELDS.into_iter().zip(paths) {
             let file = api.upload(path, "fine-tune").await;
             body[field] = file.with_context(|| path.display().to_string())?.into();
         }
-        api.post(JOBS, &body).await
+        api.post(TUNING_JOBS_PATH, &body).await
     };
     let job: anyhow::Result<Value> = create.await;
     if job.is_err() {
-        for file in FILES
+        for file in JOB_FILE_FIELDS
             .map(|field| body[field].as_str())
             .into_iter()
             .flatten()
@@ -271,19 +278,19 @@ async fn start(api: &Api, start: Start, as_json: bool) -> anyhow::Result<()> {
         }
     }
     let job = job?;
-    if start.detach {
-        return show::print(as_json, &job, |job| format!("{}\n", text(&job["id"])));
+    if job_args.detach {
+        return show::print(as_json, &job, |job| format!("{}\n", json_text(&job["id"])));
     }
     eprintln!(
         "started {}; it goes on if you press Ctrl-C",
-        text(&job["id"])
+        json_text(&job["id"])
     );
-    follow(api, &text(&job["id"]), as_json).await
+    follow(api, &json_text(&job["id"]), as_json).await
 }
 
-fn ready(name: &Value) -> String {
+fn format_adapter_ready(name: &Value) -> String {
     format!(
         "the adapter is ready; try it with: izar chat --model {}\n",
-        text(name)
+        json_text(name)
     )
 }

@@ -4,16 +4,19 @@ mod bill;
 
 use anyhow::ensure;
 use clap::{Args, Subcommand};
-use izar_admin_types::storage::Progress;
-use izar_admin_types::{ContextLine, ContextPage, Keys, QuotaMeter, Quotas, Usage, access_key};
-use izar_client::admin::escape;
+use izar_admin_types::storage::ErasureProgress;
+use izar_admin_types::{
+    ApiKeyList, ContextListPage, ContextSummary, DailyQuotaUsage, QuotaList, UsageReport,
+    access_key,
+};
+use izar_client::admin::percent_encode;
 use serde_json::json;
 
 use crate::names::warn_if_unknown;
-use crate::{Common, end_users, erase, period, show};
+use crate::{GlobalArgs, end_users, erase, period, show};
 
 #[derive(Debug, Args)]
-pub struct Options {
+pub struct UsageArgs {
     /// Show only this project
     #[arg(long)]
     project: Option<String>,
@@ -44,7 +47,7 @@ pub struct Options {
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Contexts {
+pub enum ContextsCommand {
     /// List a project's conversations, oldest first, without their texts
     List {
         /// Name of the project
@@ -79,30 +82,30 @@ pub enum Contexts {
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
-        consent: erase::Consent,
+        consent: erase::ConfirmationArgs,
     },
     /// Show whether the erasure of deleted conversations and files is complete
     Erasures,
 }
 
-pub async fn usage(options: Options, common: &Common) -> anyhow::Result<()> {
-    if options.quotas {
-        return quotas(options, common).await;
+pub async fn run_usage(args: UsageArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
+    if args.quotas {
+        return show_quotas(args, globals).await;
     }
-    let from = options.from.map(period::first_day);
-    let to = options.to.map(period::last_day);
+    let from = args.from.map(period::first_day);
+    let to = args.to.map(period::last_day);
     period::warn_if_empty(&from, &to, true);
     // An older controller does not know `by`.
-    let by = options.monthly.then(|| "month".to_owned());
-    let query = query(&[
-        ("project", options.project.clone()),
+    let by = args.monthly.then(|| "month".to_owned());
+    let query = query_string(&[
+        ("project", args.project.clone()),
         ("from", from),
         ("to", to),
         ("by", by),
     ]);
-    let admin = common.admin();
-    let mut report: Usage = admin
-        .get(&common.listing(&format!("/v1/usage?{query}")))
+    let admin = globals.admin();
+    let mut report: UsageReport = admin
+        .get(&globals.listing_path(&format!("/v1/usage?{query}")))
         .await?;
     let usage = &mut report.usage;
     for line in usage.iter_mut().filter(|line| line.tenant.is_none()) {
@@ -111,12 +114,12 @@ pub async fn usage(options: Options, common: &Common) -> anyhow::Result<()> {
             .get(line.project.as_str())
             .and_then(|id| id.parse().ok());
     }
-    if let Some(tenant) = &options.tenant {
+    if let Some(tenant) = &args.tenant {
         ensure!(
             usage.is_empty() || !report.tenants.is_empty(),
             "--tenant needs a newer controller; use --project"
         );
-        if let Some(project) = &options.project
+        if let Some(project) = &args.project
             && let Some(owner) = report
                 .tenants
                 .get(project.as_str())
@@ -126,25 +129,25 @@ pub async fn usage(options: Options, common: &Common) -> anyhow::Result<()> {
         }
         usage.retain(|line| line.tenant.as_ref().is_some_and(|id| id.as_str() == tenant));
     }
-    if let Some(key) = &options.key {
+    if let Some(key) = &args.key {
         usage.retain(|line| line.key.as_str() == key || access_key(&line.key) == *key);
     }
-    if let Some(model) = &options.model {
+    if let Some(model) = &args.model {
         usage.retain(|line| line.model.as_str() == model);
     }
     if usage.is_empty() {
         for (kind, name) in [
-            ("tenant", options.tenant),
-            ("key", options.key),
-            ("model", options.model),
+            ("tenant", args.tenant),
+            ("key", args.key),
+            ("model", args.model),
         ] {
-            warn_if_unknown(kind, name.as_deref(), common).await;
+            warn_if_unknown(kind, name.as_deref(), globals).await;
         }
     }
     for gap in &report.incomplete {
-        eprintln!("warning: {}", bill::warning(gap));
+        eprintln!("warning: {}", bill::describe_gap(gap));
     }
-    if !options.csv {
+    if !args.csv {
         let mut json = json!({"usage": report.usage, "incomplete": report.incomplete});
         if !report.tenant_names.is_empty() {
             json["tenant_names"] = json!(report.tenant_names);
@@ -152,17 +155,17 @@ pub async fn usage(options: Options, common: &Common) -> anyhow::Result<()> {
         if !report.project_names.is_empty() {
             json["project_names"] = json!(report.project_names);
         }
-        return show::print(common.json, &json, |_| {
-            bill::table(&report, options.monthly)
+        return show::print(globals.json, &json, |_| {
+            bill::format_table(&report, args.monthly)
         });
     }
 
-    let Keys { keys, .. } = admin.get(&common.listing("/v1/keys")).await?;
-    show::write(&bill::csv(&report, options.monthly, &keys)?)
+    let ApiKeyList { keys, .. } = admin.get(&globals.listing_path("/v1/keys")).await?;
+    show::write(&bill::format_csv(&report, args.monthly, &keys)?)
 }
 
-async fn quotas(options: Options, common: &Common) -> anyhow::Result<()> {
-    const HEADERS: [&str; 7] = [
+async fn show_quotas(args: UsageArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
+    const QUOTA_TABLE_HEADERS: [&str; 7] = [
         "PROJECT",
         "KEY",
         "UNIT",
@@ -171,53 +174,67 @@ async fn quotas(options: Options, common: &Common) -> anyhow::Result<()> {
         "PERCENT",
         "RESETS (UTC)",
     ];
-    let mut all: Quotas = common.admin().get(&common.listing("/v1/quotas")).await?;
-    if let Some(project) = &options.project {
-        all.quotas.retain(|meter| meter.project.as_str() == project);
+    let mut quota_list: QuotaList = globals
+        .admin()
+        .get(&globals.listing_path("/v1/quotas"))
+        .await?;
+    if let Some(project) = &args.project {
+        quota_list
+            .quotas
+            .retain(|quota| quota.project.as_str() == project);
     }
-    if all.quotas.is_empty() {
-        warn_if_unknown("project", options.project.as_deref(), common).await;
+    if quota_list.quotas.is_empty() {
+        warn_if_unknown("project", args.project.as_deref(), globals).await;
     }
-    let row = |meter: &QuotaMeter| {
-        let percent = meter.used.saturating_mul(100).checked_div(meter.limit);
+    let row = |quota: &DailyQuotaUsage| {
+        let percent = quota.used.saturating_mul(100).checked_div(quota.limit);
         vec![
-            meter.project.to_string(),
-            show::or_dash(meter.key.as_ref()),
-            meter.unit.clone(),
-            meter.used.to_string(),
-            meter.limit.to_string(),
+            quota.project.to_string(),
+            show::or_dash(quota.key.as_ref()),
+            quota.unit.clone(),
+            quota.used.to_string(),
+            quota.limit.to_string(),
             percent.unwrap_or(100).to_string(),
-            show::time(meter.resets_ms),
+            show::time(quota.resets_ms),
         ]
     };
-    let rows: Vec<_> = all.quotas.iter().map(row).collect();
-    show::print(common.json, &all, |_| show::table(&HEADERS, &rows))
+    let rows: Vec<_> = quota_list.quotas.iter().map(row).collect();
+    show::print(globals.json, &quota_list, |_| {
+        show::table(&QUOTA_TABLE_HEADERS, &rows)
+    })
 }
 
-pub async fn contexts(command: Contexts, common: &Common) -> anyhow::Result<()> {
-    let path = |project: &str, query| format!("/v1/projects/{}/contexts?{query}", escape(project));
+pub async fn run_contexts(command: ContextsCommand, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let path =
+        |project: &str, query| format!("/v1/projects/{}/contexts?{query}", percent_encode(project));
     match command {
-        Contexts::List { project, after } => {
-            let path = common.listing(&path(&project, query(&[("after", after)])));
-            show::print(common.json, &common.admin().get(&path).await?, page)
+        ContextsCommand::List { project, after } => {
+            let path = globals.listing_path(&path(&project, query_string(&[("after", after)])));
+            show::print(
+                globals.json,
+                &globals.admin().get(&path).await?,
+                format_context_page,
+            )
         }
-        Contexts::Export { project, user } => end_users::export(&project, &user, common).await,
-        Contexts::Remove {
+        ContextsCommand::Export { project, user } => {
+            end_users::export(&project, &user, globals).await
+        }
+        ContextsCommand::Remove {
             project,
             user: Some(user),
             dry_run,
-            consent,
+            consent: confirmation,
             ..
-        } => end_users::erase(&project, &user, dry_run, consent, common).await,
-        Contexts::Remove {
+        } => end_users::erase(&project, &user, dry_run, confirmation, globals).await,
+        ContextsCommand::Remove {
             project,
             context,
             dry_run,
-            consent,
+            consent: confirmation,
             ..
         } => {
             let query = |dry_run: bool| {
-                query(&[
+                query_string(&[
                     ("context", context.clone()),
                     ("dry_run", Some(dry_run.to_string())),
                 ])
@@ -225,20 +242,20 @@ pub async fn contexts(command: Contexts, common: &Common) -> anyhow::Result<()> 
             erase::run(
                 |dry_run| path(&project, query(dry_run)),
                 dry_run,
-                consent,
-                common,
+                confirmation,
+                globals,
             )
             .await
         }
-        Contexts::Erasures => show::print(
-            common.json,
-            &common.admin().get("/v1/erasures").await?,
-            progress,
+        ContextsCommand::Erasures => show::print(
+            globals.json,
+            &globals.admin().get("/v1/erasures").await?,
+            format_erasure_progress,
         ),
     }
 }
 
-fn progress(progress: &Progress) -> String {
+fn format_erasure_progress(progress: &ErasureProgress) -> String {
     let line = match (progress.log_purged, progress.listed_with_backups) {
         _ if !progress.storage_usable => {
             "pending: this controller cannot use a tenant's storage, or a file there is damaged; see its log"
@@ -260,13 +277,13 @@ fn progress(progress: &Progress) -> String {
     format!("{line}\n")
 }
 
-fn page(page: &ContextPage) -> String {
-    let row = |line: &ContextLine| {
+fn format_context_page(page: &ContextListPage) -> String {
+    let row = |context: &ContextSummary| {
         vec![
-            line.context_id.clone(),
-            line.turns.to_string(),
-            show::time(line.created_ms),
-            show::time(line.expires_ms),
+            context.context_id.clone(),
+            context.turns.to_string(),
+            show::time(context.created_ms),
+            show::time(context.expires_ms),
         ]
     };
     let rows: Vec<_> = page.contexts.iter().map(row).collect();
@@ -281,9 +298,9 @@ fn page(page: &ContextPage) -> String {
 }
 
 /// A query string of the parameters that have a value.
-fn query(parameters: &[(&str, Option<String>)]) -> String {
-    let given = parameters
+fn query_string(parameters: &[(&str, Option<String>)]) -> String {
+    let pairs = parameters
         .iter()
-        .filter_map(|(name, value)| Some(format!("{name}={}", escape(value.as_ref()?))));
-    given.collect::<Vec<_>>().join("&")
+        .filter_map(|(name, value)| Some(format!("{name}={}", percent_encode(value.as_ref()?))));
+    pairs.collect::<Vec<_>>().join("&")
 }

@@ -5,14 +5,14 @@ use std::hint::black_box;
 use std::time::Instant;
 
 use izar_common::seal::MasterKey;
-use izar_common::signature::{Canonical, Parts};
+use izar_common::signature::{CanonicalRequest, SignedRequestParts};
 
-const ROUNDS: u32 = 200_000;
+const BENCH_ITERATIONS: u32 = 200_000;
 
 fn main() {
     let (key, secret, body) = (MasterKey::generate(), [b's'; 43], [b'x'; 1024]);
     let canonical = || {
-        Canonical::new(black_box(Parts {
+        CanonicalRequest::new(black_box(SignedRequestParts {
             method: "POST",
             path: "/api/v1/chat/complete",
             query: "",
@@ -23,10 +23,13 @@ fn main() {
     };
     let (sealed, signature) = (key.seal(b"AK", &secret), canonical().sign(&secret));
 
-    let began = Instant::now();
-    for _ in 0..ROUNDS {
+    let started = Instant::now();
+    for _ in 0..BENCH_ITERATIONS {
         let secret = key.open(b"AK", &sealed).expect("it was just sealed");
         assert!(canonical().verify(&secret, &signature));
     }
-    println!("{:?} for each signature", began.elapsed() / ROUNDS);
+    println!(
+        "{:?} for each signature",
+        started.elapsed() / BENCH_ITERATIONS
+    );
 }

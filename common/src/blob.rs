@@ -19,28 +19,28 @@ use crate::durable;
 use crate::id::Hash;
 
 mod check;
+mod dedup;
 mod reader;
 mod space;
 mod sparse;
 mod staging;
-mod stored;
 mod sweep;
 mod transfer;
 
-pub use check::{Loss, damaged_in};
-pub use reader::Remote;
+pub use check::{BlobLoss, list_damaged};
+pub use reader::RemoteBlobStore;
 pub use space::models_folder;
-pub use sparse::Sparse;
-pub use staging::{Progress, Staged};
-pub use sweep::{Hold, Removed, Sweep};
-pub use transfer::{FetchError, fetch, serve, serve_at, serve_from};
+pub use sparse::SparseBlob;
+pub use staging::{ImportProgress, StagedBlob};
+pub use sweep::{BlobSweep, SweepBlocker, SweepStats};
+pub use transfer::{BlobFetchError, fetch, serve, serve_from_either, serve_throttled};
 
 /// How much of a file is read at once: large enough for sequential disk speed, small enough for
 /// many transfers.
-const PIECE_BYTES: usize = 512 << 10;
-/// The most files that one store serves at the same time; each holds a piece in memory and keeps
-/// the disk busy. Others wait, at most as many as peers may open streams.
-const SERVED_AT_ONCE: usize = 16;
+const IO_PIECE_BYTES: usize = 512 << 10;
+/// The most files that one store serves at the same time. Each transfer holds a piece in memory and keeps the disk
+/// busy. Further requests wait; their number is bounded by the streams that peers may open.
+const MAX_CONCURRENT_SENDS: usize = 16;
 
 /// SHA-256.
 pub fn hash(bytes: &[u8]) -> Hash {
@@ -51,35 +51,35 @@ pub fn hash(bytes: &[u8]) -> Hash {
 pub fn hash_file(path: &Path) -> io::Result<(Hash, u64)> {
     let mut digest = digest::Context::new(&digest::SHA256);
     let bytes = hash_reader(&mut File::open(path)?, &mut digest)?;
-    Ok((finish(digest.finish()), bytes))
+    Ok((digest_to_hash(digest.finish()), bytes))
 }
 
-fn finish(digest: digest::Digest) -> Hash {
+fn digest_to_hash(digest: digest::Digest) -> Hash {
     Hash(digest.as_ref().try_into().expect("SHA-256 has 32 bytes"))
 }
 
 /// SHA-256 of data that arrives in pieces.
 #[derive(Clone)]
-pub struct Hasher(digest::Context);
+pub struct Sha256Hasher(digest::Context);
 
-impl Default for Hasher {
+impl Default for Sha256Hasher {
     fn default() -> Self {
         Self(digest::Context::new(&digest::SHA256))
     }
 }
 
-impl Hasher {
+impl Sha256Hasher {
     pub fn update(&mut self, piece: &[u8]) {
         self.0.update(piece);
     }
     pub fn finish(self) -> Hash {
-        finish(self.0.finish())
+        digest_to_hash(self.0.finish())
     }
 }
 
 /// Hashes everything that a reader returns; returns the number of bytes.
 fn hash_reader(reader: &mut impl io::Read, digest: &mut digest::Context) -> io::Result<u64> {
-    let mut piece = vec![0; PIECE_BYTES];
+    let mut piece = vec![0; IO_PIECE_BYTES];
     let mut bytes = 0;
     loop {
         match reader.read(&mut piece) {
@@ -96,33 +96,33 @@ fn hash_reader(reader: &mut impl io::Read, digest: &mut digest::Context) -> io::
 
 /// A folder of files named by their hash. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Store(Arc<Inner>);
+pub struct BlobStore(Arc<BlobStoreShared>);
 
 #[derive(Debug)]
-struct Inner {
+struct BlobStoreShared {
     dir: PathBuf,
     /// Free space that imports and fetches leave on the disk.
     reserve_mib: u64,
-    serving: Semaphore,
+    send_permits: Semaphore,
     /// One lock for each file that is being fetched, so that two fetches do not write the same
     /// partial file.
-    fetching: Mutex<HashMap<Hash, Weak<tokio::sync::Mutex<()>>>>,
-    /// Shared by everyone who adds or reads files; a sweep takes it exclusively.
-    held: Arc<tokio::sync::RwLock<()>>,
+    fetch_locks: Mutex<HashMap<Hash, Weak<tokio::sync::Mutex<()>>>>,
+    /// A [`SweepBlocker`] takes this lock shared while files are added or read. A sweep takes it exclusively.
+    sweep_lock: Arc<tokio::sync::RwLock<()>>,
     /// The files that this process has found intact.
-    intact: Mutex<HashMap<Hash, check::Intact>>,
-    losses: broadcast::Sender<Loss>,
-    remote: OnceLock<Weak<dyn Remote>>,
+    intact_files: Mutex<HashMap<Hash, check::LastIntactCheck>>,
+    loss_events: broadcast::Sender<BlobLoss>,
+    remote: OnceLock<Weak<dyn RemoteBlobStore>>,
 }
 
-impl Store {
+impl BlobStore {
     /// Opens a store, and creates its folder if necessary.
     pub fn open(dir: impl AsRef<Path>) -> anyhow::Result<Self> {
         Self::with_reserve(dir.as_ref().to_owned(), 0)
     }
 
     fn with_reserve(dir: PathBuf, reserve_mib: u64) -> anyhow::Result<Self> {
-        durable::create_folder(&dir, durable::Readers::Any)
+        durable::create_folder(&dir, durable::ReadPermission::Any)
             .with_context(|| format!("create the blob folder {}", dir.display()))?;
         let listing = std::fs::read_dir(&dir)
             .with_context(|| format!("list the blob folder {}", dir.display()))?;
@@ -132,18 +132,18 @@ impl Store {
                 let _ = std::fs::remove_file(entry.path());
             }
         }
-        let serving = Semaphore::new(SERVED_AT_ONCE);
-        let inner = Inner {
+        let send_permits = Semaphore::new(MAX_CONCURRENT_SENDS);
+        let shared = BlobStoreShared {
             dir,
             reserve_mib,
-            serving,
-            fetching: Mutex::default(),
-            held: Arc::default(),
-            intact: Mutex::default(),
-            losses: broadcast::Sender::new(check::LOSSES),
+            send_permits,
+            fetch_locks: Mutex::default(),
+            sweep_lock: Arc::default(),
+            intact_files: Mutex::default(),
+            loss_events: broadcast::Sender::new(check::MAX_QUEUED_LOSSES),
             remote: OnceLock::new(),
         };
-        Ok(Self(Arc::new(inner)))
+        Ok(Self(Arc::new(shared)))
     }
 
     /// The folder of the files.
@@ -162,11 +162,11 @@ impl Store {
     }
 
     /// How many bytes of a file are here, including those of an unfinished transfer.
-    pub fn received(&self, hash: &Hash) -> u64 {
+    pub fn received_bytes(&self, hash: &Hash) -> u64 {
         let file = self
             .path(hash)
             .metadata()
-            .or_else(|_| self.partial(hash).metadata());
+            .or_else(|_| self.partial_path(hash).metadata());
         file.map_or(0, |file| file.len())
     }
 
@@ -174,48 +174,48 @@ impl Store {
     pub fn add_bytes(&self, bytes: &[u8]) -> anyhow::Result<Hash> {
         let hash = hash(bytes);
         if !std::fs::read(self.path(&hash)).is_ok_and(|stored| stored == bytes) {
-            let temporary = self.temporary();
+            let temporary = self.temporary_path();
             let write = || -> io::Result<()> {
                 std::fs::write(&temporary, bytes)?;
-                self.name(&temporary, &hash)
+                self.publish(&temporary, &hash)
             };
             write().with_context(|| format!("add a file to {}", self.0.dir.display()))?;
         }
         Ok(hash)
     }
 
-    fn temporary(&self) -> PathBuf {
+    fn temporary_path(&self) -> PathBuf {
         self.0
             .dir
             .join(format!("{:032x}.new", rand::random::<u128>()))
     }
 
-    fn partial(&self, hash: &Hash) -> PathBuf {
-        self.0.dir.join(format!("{hash}{}", sweep::PARTIAL))
+    fn partial_path(&self, hash: &Hash) -> PathBuf {
+        self.0.dir.join(format!("{hash}{}", sweep::PARTIAL_SUFFIX))
     }
 
-    /// Gives a file its name, and makes sure that first the content and then the name are on disk.
-    fn name(&self, from: &Path, hash: &Hash) -> io::Result<()> {
+    /// Renames a complete file to its hash. Syncs first the content and then the new name to disk.
+    fn publish(&self, from: &Path, hash: &Hash) -> io::Result<()> {
         durable::replace(from, &self.path(hash))?;
-        self.note_intact(hash, &self.path(hash).metadata()?);
-        // There is rarely one. If it cannot be removed, it is only reported for longer.
-        let _ = std::fs::remove_file(self.damaged(hash));
+        self.record_intact(hash, &self.path(hash).metadata()?);
+        // A damaged copy is rare. If it cannot be removed, it is only reported for longer.
+        let _ = std::fs::remove_file(self.damaged_path(hash));
         Ok(())
     }
 
     /// The lock of one file's fetch.
     fn fetch_lock(&self, hash: &Hash) -> Arc<tokio::sync::Mutex<()>> {
-        let mut fetching = self
+        let mut locks = self
             .0
-            .fetching
+            .fetch_locks
             .lock()
             .expect("no panic while the table is held");
-        fetching.retain(|_, lock| lock.strong_count() > 0);
-        if let Some(lock) = fetching.get(hash).and_then(Weak::upgrade) {
+        locks.retain(|_, lock| lock.strong_count() > 0);
+        if let Some(lock) = locks.get(hash).and_then(Weak::upgrade) {
             return lock;
         }
         let lock = Arc::new(tokio::sync::Mutex::new(()));
-        fetching.insert(*hash, Arc::downgrade(&lock));
+        locks.insert(*hash, Arc::downgrade(&lock));
         lock
     }
 }
@@ -227,8 +227,8 @@ mod tests {
     #[test]
     fn adding_a_file_returns_the_same_hash_from_memory_and_from_disk() {
         let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(dir.path().join("blobs")).unwrap();
-        let content = vec![7; 3 * PIECE_BYTES + 11];
+        let store = BlobStore::open(dir.path().join("blobs")).unwrap();
+        let content = vec![7; 3 * IO_PIECE_BYTES + 11];
         let original = dir.path().join("model.gguf");
         std::fs::write(&original, &content).unwrap();
         let staged = store
@@ -236,7 +236,7 @@ mod tests {
             .unwrap()
             .remove(0);
         store.commit(&staged).unwrap();
-        let Staged { hash, bytes, .. } = staged;
+        let StagedBlob { hash, bytes, .. } = staged;
         assert_eq!((hash, bytes), hash_file(&original).unwrap());
         assert_eq!((hash, bytes), (super::hash(&content), content.len() as u64));
         assert_eq!(store.add_bytes(&content).unwrap(), hash);
@@ -262,14 +262,14 @@ mod tests {
         for name in ["1.new", "2.partial"] {
             std::fs::write(dir.path().join(name), "x").unwrap();
         }
-        Store::open(dir.path()).unwrap();
+        BlobStore::open(dir.path()).unwrap();
         assert!(!dir.path().join("1.new").exists() && dir.path().join("2.partial").exists());
     }
 
     #[test]
     fn a_missing_file_is_named() {
         let dir = tempfile::tempdir().unwrap();
-        let error = Store::open(dir.path())
+        let error = BlobStore::open(dir.path())
             .unwrap()
             .stage(&["/no/such/file".into()], None, &|_| Ok(()), &|_| ())
             .unwrap_err();

@@ -8,20 +8,20 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::draft::Drafted;
+use crate::draft::DraftTokenCounts;
 use crate::id::{DeploymentId, Hash, ItemId, NumericsId, TurnId};
-use crate::image::{Attachment, Image, Images};
+use crate::image::{DecodedImage, JobImages, MessageAttachment};
 use crate::tune;
 use crate::wire::Tagged;
-use crate::wire::peer::raw;
+use crate::wire::peer::raw_bytes;
 
 /// A token's id in its model's vocabulary.
-pub type Token = u32;
+pub type TokenId = u32;
 
 /// Who speaks in a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Role {
+pub enum MessageRole {
     System,
     /// OpenAI's newer word for `system`; templates see `system`.
     Developer,
@@ -32,15 +32,15 @@ pub enum Role {
 
 /// One message of a conversation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Message {
-    pub role: Role,
+pub struct ChatMessage {
+    pub role: MessageRole,
     pub content: String,
-    /// Where each further part begins in `content`, until the parts are joined. It is not stored.
+    /// The byte offset in `content` of each part after the first, until the parts are joined. It is not stored.
     #[serde(skip)]
-    pub seams: Vec<usize>,
-    /// Its images and unread files, by their places in `content`. They are not part of its encoding.
+    pub part_offsets: Vec<usize>,
+    /// The message's images and unread files, with their offsets in `content`. They are not serialized.
     #[serde(skip)]
-    pub attachments: Vec<Attachment>,
+    pub attachments: Vec<MessageAttachment>,
     /// What the model thought before it wrote `content`.
     #[serde(default)]
     pub reasoning: Option<String>,
@@ -52,13 +52,13 @@ pub struct Message {
     pub call_id: Option<String>,
 }
 
-impl Message {
+impl ChatMessage {
     /// A message of text alone.
-    pub fn new(role: Role, content: impl Into<String>) -> Self {
+    pub fn new(role: MessageRole, content: impl Into<String>) -> Self {
         Self {
             role,
             content: content.into(),
-            seams: Vec::new(),
+            part_offsets: Vec::new(),
             attachments: Vec::new(),
             reasoning: None,
             calls: Vec::new(),
@@ -78,7 +78,7 @@ pub struct ToolCall {
 
 /// A tool that the model may call.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Tool {
+pub struct ChatTool {
     pub name: String,
     /// Its definition as OpenAI's API has it (`{"type": "function", "function": …}`). Templates show
     /// it to the model, so its keys keep the client's order.
@@ -100,21 +100,21 @@ pub enum ToolChoice {
 /// What a chat template turns into a prompt.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Conversation {
-    pub messages: Vec<Message>,
+    pub messages: Vec<ChatMessage>,
     /// The decoded image of each attachment, over all messages in order.
-    pub images: Vec<Image>,
+    pub images: Vec<DecodedImage>,
     /// The tools described in the prompt; none if the model must not call any.
-    pub tools: Vec<Tool>,
+    pub tools: Vec<ChatTool>,
     /// Variables of the template that the client sets, such as `enable_thinking`.
-    pub variables: serde_json::Map<String, Value>,
+    pub template_variables: serde_json::Map<String, Value>,
     /// The answer continues the last message, which is the assistant's.
-    pub continues: bool,
+    pub continues_last_message: bool,
     /// The form that the answer must have. Some prompts describe it.
-    pub format: Option<Grammar>,
+    pub format: Option<OutputGrammar>,
 }
 
-impl From<Vec<Message>> for Conversation {
-    fn from(messages: Vec<Message>) -> Self {
+impl From<Vec<ChatMessage>> for Conversation {
+    fn from(messages: Vec<ChatMessage>) -> Self {
         Self {
             messages,
             ..Self::default()
@@ -128,7 +128,7 @@ impl From<Vec<Message>> for Conversation {
 /// `min_tokens`), `logit_bias`, `repetition_penalty`, `frequency_penalty`, `presence_penalty`,
 /// `temperature`, `top_k`, `min_p`, `top_p`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Sampling {
+pub struct SamplingOptions {
     /// 0 (greedy) to 2.
     pub temperature: f32,
     /// Share of the probability mass that is kept, (0, 1].
@@ -148,7 +148,7 @@ pub struct Sampling {
     /// no effect.
     pub presence_penalty: f32,
     /// Added to the logits of these tokens; -100 to 100. Sorted by token, each at most once.
-    pub logit_bias: Vec<(Token, f32)>,
+    pub logit_bias: Vec<(TokenId, f32)>,
     /// Returns each token's log-probability and those of this many most probable tokens (0 to 20).
     /// They are the model's own distribution: before grammar, bias, penalties and temperature.
     pub logprobs: Option<u8>,
@@ -157,7 +157,7 @@ pub struct Sampling {
     /// `max_tokens`. Requires `logprobs`.
     pub echo: bool,
     /// The form that the whole answer must have.
-    pub grammar: Option<Grammar>,
+    pub grammar: Option<OutputGrammar>,
     pub seed: u64,
     /// The most tokens of an answer, including those already delivered.
     pub max_tokens: u32,
@@ -167,18 +167,18 @@ pub struct Sampling {
     /// grammar allows nothing else.
     pub min_tokens: u32,
     /// More tokens that end the answer, also with `ignore_eos`.
-    pub stop_tokens: Vec<Token>,
+    pub stop_tokens: Vec<TokenId>,
     /// The stop string or the token of `stop_tokens` that ends the answer is a part of it.
     pub include_stop: bool,
     /// Sequences that the answer must not contain. The last token of each is excluded wherever it
     /// would complete the sequence.
-    pub bad_words: Vec<Vec<Token>>,
+    pub bad_words: Vec<Vec<TokenId>>,
     /// The only tokens that the answer may contain, sorted; empty allows all.
-    pub allowed_tokens: Vec<Token>,
+    pub allowed_tokens: Vec<TokenId>,
 }
 
 /// No restrictions: 16 tokens from the model's own distribution.
-impl Default for Sampling {
+impl Default for SamplingOptions {
     fn default() -> Self {
         Self {
             temperature: 1.0,
@@ -205,11 +205,11 @@ impl Default for Sampling {
 }
 
 /// The most alternatives that are returned with a log-probability.
-pub const TOP_LOGPROBS: u8 = 20;
+pub const MAX_TOP_LOGPROBS: u8 = 20;
 
 /// The form that a whole answer must have. Compiled by `izar_text::grammar`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Grammar {
+pub enum OutputGrammar {
     /// Any JSON object.
     JsonObject,
     /// JSON that conforms to a schema, which is given as JSON text.
@@ -243,7 +243,7 @@ pub enum Grammar {
 )]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "common.chat.Class")]
-pub enum Class {
+pub enum PriorityClass {
     /// A payment may depend on it: it overtakes all others, which pause while it is computed. For
     /// short prompts and answers.
     Urgent,
@@ -254,7 +254,7 @@ pub enum Class {
     Batch,
 }
 
-impl Class {
+impl PriorityClass {
     pub const ALL: [Self; 3] = [Self::Urgent, Self::Interactive, Self::Batch];
 
     pub fn as_str(self) -> &'static str {
@@ -266,7 +266,7 @@ impl Class {
     }
 }
 
-impl fmt::Display for Class {
+impl fmt::Display for PriorityClass {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())
     }
@@ -275,52 +275,52 @@ impl fmt::Display for Class {
 /// The word names no class.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not one of urgent, interactive, batch")]
-pub struct UnknownClass(pub String);
+pub struct UnknownClassError(pub String);
 
-impl FromStr for Class {
-    type Err = UnknownClass;
-    fn from_str(word: &str) -> Result<Self, UnknownClass> {
+impl FromStr for PriorityClass {
+    type Err = UnknownClassError;
+    fn from_str(word: &str) -> Result<Self, UnknownClassError> {
         Self::ALL
             .into_iter()
             .find(|class| class.as_str() == word)
-            .ok_or_else(|| UnknownClass(word.to_owned()))
+            .ok_or_else(|| UnknownClassError(word.to_owned()))
     }
 }
 
 /// What a worker does with the prompt of a job.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
-pub enum Task {
+pub enum JobTask {
     /// It continues the prompt, and returns [`JobEvent::Tokens`].
     #[default]
     Answer,
     /// It turns each input into a vector, and returns [`JobEvent::Embeddings`]. `delivered` and
     /// `sampling` have no effect.
-    Embed(Inputs),
+    Embed(EmbeddingInputs),
     /// Like `Answer`, with an adapter that the worker was given before.
     Adapted(ItemId),
     /// It continues the prompt with what is said in at most 30 s of sound, and returns all tokens at
     /// once. The samples are mono, 16 kHz, 16 bits, little-endian.
     ///
-    /// From feature level 2 on, the job may ask for [`Logprobs`]. Those of every token describe the whole
+    /// From feature level 2 on, the job may ask for [`TokenLogprobs`]. Those of every token describe the whole
     /// piece: `logprob` is the transcript's mean, and `top` has the model's token for silence.
-    Transcribe(#[serde(with = "raw")] Vec<u8>),
+    Transcribe(#[serde(with = "raw_bytes")] Vec<u8>),
     /// It ignores the prompt, and returns [`JobEvent::Tuned`].
-    Tune(tune::Order),
+    Tune(tune::TuningRequest),
     /// Like `Answer` or `Adapted`, for a prompt with the placeholders of images. From feature level 2 on.
-    Illustrated(Tagged<Images>),
+    Illustrated(Tagged<JobImages>),
 }
 
-impl Task {
+impl JobTask {
     /// Whether a language model continues the prompt.
     pub fn is_answer(&self) -> bool {
         matches!(self, Self::Answer | Self::Adapted(_) | Self::Illustrated(_))
     }
 
     /// The task that continues a prompt.
-    pub fn answer(adapter: Option<ItemId>, images: Vec<Image>) -> Self {
+    pub fn answer(adapter: Option<ItemId>, images: Vec<DecodedImage>) -> Self {
         match images.is_empty() {
             true => adapter.map_or(Self::Answer, Self::Adapted),
-            false => Self::Illustrated(Tagged(Images { adapter, images })),
+            false => Self::Illustrated(Tagged(JobImages { adapter, images })),
         }
     }
 
@@ -332,14 +332,14 @@ impl Task {
         }
     }
 
-    pub fn images(&self) -> &[Image] {
+    pub fn images(&self) -> &[DecodedImage] {
         match self {
             Self::Illustrated(task) => &task.images,
             _ => &[],
         }
     }
 
-    pub fn images_mut(&mut self) -> &mut [Image] {
+    pub fn images_mut(&mut self) -> &mut [DecodedImage] {
         match self {
             Self::Illustrated(Tagged(task)) => &mut task.images,
             _ => &mut [],
@@ -349,11 +349,11 @@ impl Task {
 
 /// The inputs of an embedding job: all those of one request.
 ///
-/// [`Job::prompt`] holds their tokens, one input after another. So everything that counts, limits
+/// [`WorkerJob::prompt`] holds their tokens, one input after another. So everything that counts, limits
 /// or forwards prompts does the same for embeddings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Inputs {
-    /// The number of tokens of each input, from the first; at most [`INPUTS`], each at least 1.
+pub struct EmbeddingInputs {
+    /// The number of tokens of each input, from the first; at most [`MAX_EMBEDDING_INPUTS`], each at least 1.
     /// Their sum is the length of the prompt.
     pub lengths: Vec<u32>,
     /// How many vectors, from the first, the controller already has. A job that continues on
@@ -362,14 +362,14 @@ pub struct Inputs {
 }
 
 /// The most inputs of an embedding job, the limit of OpenAI's API.
-pub const INPUTS: usize = 2048;
+pub const MAX_EMBEDDING_INPUTS: usize = 2048;
 
 /// The most numbers in a vector, so that each fits into an event.
-pub const DIMENSIONS: usize = 8192;
+pub const MAX_EMBEDDING_DIMENSIONS: usize = 8192;
 
 /// What a worker needs to start or resume an answer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Job {
+pub struct WorkerJob {
     pub turn: TurnId,
     /// Which answer of a turn this is, from 0, if the request asked for several (`n` > 1).
     pub choice: u32,
@@ -378,12 +378,12 @@ pub struct Job {
     pub deployment: DeploymentId,
     /// The model revision that the prompt was tokenized for.
     pub revision: Hash,
-    pub task: Task,
-    pub prompt: Vec<Token>,
+    pub task: JobTask,
+    pub prompt: Vec<TokenId>,
     /// The part of the answer that the client already has: it is not sent again, and counts towards
     /// `max_tokens`.
-    pub delivered: Vec<Token>,
-    pub sampling: Sampling,
+    pub delivered: Vec<TokenId>,
+    pub sampling: SamplingOptions,
     /// Separates the prefix cache by tenant: without the salt, nobody can find another tenant's
     /// blocks or learn from response times what was asked before.
     pub cache_salt: [u8; 16],
@@ -392,16 +392,16 @@ pub struct Job {
     /// worker would have written.
     pub numerics: Option<NumericsId>,
     /// When it is computed relative to others.
-    pub class: Class,
-    /// The request behind a streamed answer, sealed so that another controller can resume it; at
-    /// most [`CAPSULE_BYTES`]. Agents store it beside the answer and cannot open it. Empty if there
-    /// is none.
-    pub capsule: Vec<u8>,
+    pub class: PriorityClass,
+    /// The request behind a streamed answer, sealed so that another controller can resume it; at most
+    /// [`MAX_SEALED_REQUEST_BYTES`]. Agents store it beside the answer and cannot open it. Empty if there is none.
+    #[serde(rename = "capsule")]
+    pub sealed_request: Vec<u8>,
 }
 
-impl Job {
+impl WorkerJob {
     /// How many tokens of the prompt are returned before the answer.
-    pub fn echoed(&self) -> usize {
+    pub fn echoed_len(&self) -> usize {
         if self.sampling.echo {
             self.prompt.len().saturating_sub(1)
         } else {
@@ -409,14 +409,14 @@ impl Job {
         }
     }
     /// The delivered tokens of the answer itself, without the echoed prompt.
-    pub fn answered(&self) -> &[Token] {
-        &self.delivered[self.echoed().min(self.delivered.len())..]
+    pub fn answer_tokens(&self) -> &[TokenId] {
+        &self.delivered[self.echoed_len().min(self.delivered.len())..]
     }
 
     /// The inputs of an embedding job, each with its tokens. `None` if the job is for an answer, or
     /// if the lengths do not fit the prompt.
-    pub fn inputs(&self) -> Option<Vec<&[Token]>> {
-        let Task::Embed(Inputs { lengths, .. }) = &self.task else {
+    pub fn inputs(&self) -> Option<Vec<&[TokenId]>> {
+        let JobTask::Embed(EmbeddingInputs { lengths, .. }) = &self.task else {
             return None;
         };
         let mut rest = &self.prompt[..];
@@ -430,15 +430,15 @@ impl Job {
     }
 }
 
-/// The longest capsule: a request of about 16,000 tokens of English. Agents keep those of some
-/// hundred jobs in bounded memory.
-pub const CAPSULE_BYTES: usize = 64 << 10;
+/// The longest sealed request: about 16,000 tokens of English. Agents keep those of some hundred jobs in bounded
+/// memory.
+pub const MAX_SEALED_REQUEST_BYTES: usize = 64 << 10;
 
 /// Why an answer ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "common.chat.Finish")]
-pub enum Finish {
+pub enum FinishReason {
     /// The model ended it, or a stop string occurred.
     Stop,
     /// It reached `max_tokens` or the end of the context.
@@ -447,7 +447,7 @@ pub enum Finish {
 
 /// Tokens that a request used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Usage {
+pub struct TokenUsage {
     pub prompt_tokens: u32,
     /// Prompt tokens that were not computed because the worker's cache held them. Known only if the
     /// worker itself ended the answer: 0 if it was cut at a stop string or the client disconnected.
@@ -457,18 +457,18 @@ pub struct Usage {
     pub reasoning_tokens: u32,
     /// The sum of the [`JobEvent::Drafted`] events, for the client. It is not stored.
     #[serde(skip)]
-    pub drafted: Drafted,
-    /// A hosted model has not reported all of it. This is for the client; the audit trail has a record of its own.
+    pub drafted: DraftTokenCounts,
+    /// A hosted model has not reported all counts. This is for the client; the audit trail has a record of its own.
     #[serde(skip)]
     pub is_estimate: bool,
 }
 
 /// How probable a token was in the model's own distribution, as natural logarithms.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Logprobs {
+pub struct TokenLogprobs {
     pub logprob: f32,
     /// The most probable tokens, best first. The sampled token may not be among them.
-    pub top: Vec<(Token, f32)>,
+    pub top: Vec<(TokenId, f32)>,
 }
 
 /// What a worker returns for a job: any number of `Tokens` or, if it is for embeddings,
@@ -479,13 +479,13 @@ pub enum JobEvent {
     /// tokens.
     Tokens {
         position: u32,
-        tokens: Vec<Token>,
+        tokens: Vec<TokenId>,
         /// One for each token if the job asks for them, otherwise empty.
-        logprobs: Vec<Logprobs>,
+        logprobs: Vec<TokenLogprobs>,
     },
     Done {
-        finish: Finish,
-        usage: Usage,
+        finish: FinishReason,
+        usage: TokenUsage,
     },
     /// The job could not start or finish. `retryable`: it may succeed on another worker or later.
     Failed {
@@ -502,11 +502,13 @@ pub enum JobEvent {
     Refused {
         reason: String,
     },
-    Tuned(tune::Reply),
-    /// What became of further proposals. It comes before their tokens, and only if the deployment drafts.
-    Drafted(Tagged<Drafted>),
-    /// From the agent, and only for watched jobs. For these, `Failed` means that the worker still works.
-    Lost(Box<Tagged<crate::wire::faults::Loss>>),
+    Tuned(tune::TuningResponse),
+    /// How many more draft tokens were accepted and rejected. It precedes those tokens, and is sent only if the
+    /// deployment uses speculative decoding.
+    Drafted(Tagged<DraftTokenCounts>),
+    /// The job's worker is gone. The agent sends this only for watched jobs; for them, `Failed` means that the worker
+    /// still works.
+    Lost(Box<Tagged<crate::wire::faults::WorkerLoss>>),
 }
 
 impl JobEvent {
@@ -529,16 +531,16 @@ mod tests {
 
     #[test]
     fn classes_have_the_same_names_everywhere_and_the_most_urgent_sorts_first() {
-        for class in Class::ALL {
+        for class in PriorityClass::ALL {
             assert_eq!(class.to_string().parse(), Ok(class));
             assert_eq!(serde_json::to_value(class).unwrap(), class.as_str());
         }
         assert!(
-            Class::ALL.is_sorted()
-                && Class::Urgent < Class::default()
-                && Class::default() < Class::Batch
+            PriorityClass::ALL.is_sorted()
+                && PriorityClass::Urgent < PriorityClass::default()
+                && PriorityClass::default() < PriorityClass::Batch
         );
-        let unknown = "Urgent".parse::<Class>().unwrap_err().to_string();
+        let unknown = "Urgent".parse::<PriorityClass>().unwrap_err().to_string();
         assert_eq!(unknown, "`Urgent` is not one of urgent, interactive, batch");
     }
 }

@@ -39,25 +39,25 @@ impl fmt::Display for Hlc {
 
 /// Times further ahead of the wall clock than this are ignored. Otherwise one clock that runs ahead
 /// would freeze everybody's time until the others have caught up.
-const AHEAD_MS: u64 = 5 * 60_000;
-/// How long [`Clock::moving_ms`] can stand still.
-const STILL_MS: u64 = 5_000;
+const MAX_CLOCK_SKEW_MS: u64 = 5 * 60_000;
+/// How long [`HybridClock::rate_time_ms`] can stand still.
+const MAX_STANDSTILL_MS: u64 = 5_000;
 
 /// A node's hybrid clock.
 #[derive(Debug, Default)]
-pub struct Clock {
+pub struct HybridClock {
     last: Mutex<Hlc>,
     /// How far this node's wall clock is behind the majority's, if it is far off; otherwise 0.
     behind_ms: AtomicI64,
 }
 
-impl Clock {
+impl HybridClock {
     /// Returns a time later than every one this clock has returned or seen, except those that were
     /// too far ahead.
     pub fn now(&self) -> Hlc {
         let mut last = self.last.lock().expect("no panic while the clock is held");
         let now_ms = self.wall_ms();
-        let before = if last.ms() > now_ms + AHEAD_MS {
+        let before = if last.ms() > now_ms + MAX_CLOCK_SKEW_MS {
             Hlc::default()
         } else {
             *last
@@ -67,38 +67,38 @@ impl Clock {
     }
     /// Milliseconds for measuring rates. Hybrid time evens out small differences between clocks, but
     /// stands still after it has seen one that is far ahead; then the wall clock is used instead.
-    pub fn moving_ms(&self) -> u64 {
+    pub fn rate_time_ms(&self) -> u64 {
         let (hybrid_ms, wall_ms) = (self.now().ms(), self.wall_ms());
-        if hybrid_ms > wall_ms + STILL_MS {
+        if hybrid_ms > wall_ms + MAX_STANDSTILL_MS {
             wall_ms
         } else {
             hybrid_ms
         }
     }
 
-    /// Moves past a time that another node gave, unless it is too far ahead.
-    pub fn see(&self, other: Hlc) {
+    /// Advances the clock past a timestamp from another node, unless that is too far ahead.
+    pub fn observe(&self, other: Hlc) {
         let mut last = self.last.lock().expect("no panic while the clock is held");
-        if other.ms() <= self.wall_ms() + AHEAD_MS {
+        if other.ms() <= self.wall_ms() + MAX_CLOCK_SKEW_MS {
             *last = (*last).max(other);
         }
     }
     /// Corrects this node's clock if the majority disagrees with it. `ahead_ms`: how far the clock
     /// of each node that answered is ahead of this one's. `nodes`: the size of the group, this node
     /// included.
-    pub fn compare(&self, ahead_ms: impl IntoIterator<Item = i64>, nodes: usize) {
-        let far = |ms: &i64| ms.unsigned_abs() > AHEAD_MS;
-        let mut ahead_ms: Vec<i64> = ahead_ms.into_iter().filter(far).collect();
+    pub fn align_with_majority(&self, ahead_ms: impl IntoIterator<Item = i64>, nodes: usize) {
+        let is_far = |ms: &i64| ms.unsigned_abs() > MAX_CLOCK_SKEW_MS;
+        let mut ahead_ms: Vec<i64> = ahead_ms.into_iter().filter(is_far).collect();
         ahead_ms.sort_unstable();
-        let middle = ahead_ms.get(ahead_ms.len() / 2).copied().unwrap_or(0);
+        let median = ahead_ms.get(ahead_ms.len() / 2).copied().unwrap_or(0);
         // Clocks that are wrong independently do not agree with each other, so agreement means they
         // are right.
-        let alike = ahead_ms
+        let agreeing = ahead_ms
             .iter()
-            .filter(|ms| ms.abs_diff(middle) <= AHEAD_MS)
+            .filter(|ms| ms.abs_diff(median) <= MAX_CLOCK_SKEW_MS)
             .count();
         self.behind_ms
-            .store(if alike > nodes / 2 { middle } else { 0 }, Relaxed);
+            .store(if agreeing > nodes / 2 { median } else { 0 }, Relaxed);
     }
     fn wall_ms(&self) -> u64 {
         wall_ms().saturating_add_signed(self.behind_ms.load(Relaxed))
@@ -114,7 +114,7 @@ pub fn wall_ms() -> u64 {
 
 /// Days since 1970 as year, month, day. Source: Howard Hinnant, "chrono-Compatible Low-Level Date
 /// Algorithms".
-pub fn civil(days: i64) -> (i64, i64, i64) {
+pub fn civil_from_days(days: i64) -> (i64, i64, i64) {
     let z = days + 719_468;
     let era = z.div_euclid(146_097);
     let day_of_era = z.rem_euclid(146_097);
@@ -140,10 +140,10 @@ mod tests {
 
     #[test]
     fn time_always_moves_forward() {
-        let clock = Clock::default();
+        let clock = HybridClock::default();
         let ahead = Hlc::from_ms(wall_ms() + 60_000);
         let first = clock.now();
-        clock.see(ahead);
+        clock.observe(ahead);
         let (second, third) = (clock.now(), clock.now());
         assert!(first < ahead && ahead < second && second < third);
         assert_eq!(ahead.next(5), Hlc(ahead.0 + 1));
@@ -152,30 +152,30 @@ mod tests {
     #[test]
     fn a_clock_that_is_a_day_off_is_ignored_by_the_others_and_corrected_by_them() {
         const DAY_MS: u64 = 86_400_000;
-        let near = |time: Hlc, ms: u64| time.ms().abs_diff(ms) < AHEAD_MS;
-        let clock = Clock::default();
-        clock.see(Hlc::from_ms(wall_ms() + DAY_MS));
+        let near = |time: Hlc, ms: u64| time.ms().abs_diff(ms) < MAX_CLOCK_SKEW_MS;
+        let clock = HybridClock::default();
+        clock.observe(Hlc::from_ms(wall_ms() + DAY_MS));
         assert!(near(clock.now(), wall_ms()));
         for (others, ahead_ms) in [
             ([DAY_MS as i64, 3], 0),
             ([-(DAY_MS as i64); 2], -1),
             ([DAY_MS as i64; 2], 1),
         ] {
-            clock.compare(others, 3);
+            clock.align_with_majority(others, 3);
             let right = wall_ms().saturating_add_signed(ahead_ms * DAY_MS as i64);
             assert!(near(clock.now(), right), "{others:?}");
-            clock.see(Hlc::from_ms(right + 60_000));
+            clock.observe(Hlc::from_ms(right + 60_000));
             assert!(clock.now() > Hlc::from_ms(right + 60_000), "{others:?}");
         }
         // One of the three nodes does not answer: no majority, so nothing is corrected.
-        clock.compare([DAY_MS as i64], 3);
+        clock.align_with_majority([DAY_MS as i64], 3);
         assert!(near(clock.now(), wall_ms()));
     }
 
     #[test]
     fn the_time_for_rates_ignores_a_clock_that_is_minutes_ahead() {
-        let clock = Clock::default();
-        clock.see(Hlc::from_ms(wall_ms() + 120_000));
-        assert!(clock.moving_ms() <= wall_ms());
+        let clock = HybridClock::default();
+        clock.observe(Hlc::from_ms(wall_ms() + 120_000));
+        assert!(clock.rate_time_ms() <= wall_ms());
     }
 }

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 
 /// The largest configuration file. Real ones have some hundred lines; a larger file is probably the
 /// wrong one.
-const FILE_LIMIT: u64 = 1 << 20;
+const MAX_CONFIG_FILE_BYTES: u64 = 1 << 20;
 
 /// Why a configuration is invalid.
 #[derive(Debug, thiserror::Error)]
@@ -21,11 +21,11 @@ pub enum Error {
         path: PathBuf,
         source: std::io::Error,
     },
-    #[error("the configuration {path} has {bytes} bytes, the limit is {FILE_LIMIT}", path = path.display())]
+    #[error("the configuration {path} has {bytes} bytes, the limit is {MAX_CONFIG_FILE_BYTES}", path = path.display())]
     TooLarge { path: PathBuf, bytes: u64 },
     /// The text does not match the struct. `key` is empty if the error concerns no key.
-    #[error("{path}:{line}:{column}: {key}{message}", path = path.display(), key = prefix(key))]
-    Wrong {
+    #[error("{path}:{line}:{column}: {key}{message}", path = path.display(), key = key_prefix(key))]
+    Invalid {
         path: PathBuf,
         line: usize,
         column: usize,
@@ -34,7 +34,7 @@ pub enum Error {
     },
 }
 
-fn prefix(key: &str) -> String {
+fn key_prefix(key: &str) -> String {
     if key.is_empty() {
         String::new()
     } else {
@@ -50,7 +50,7 @@ pub fn load<T: DeserializeOwned>(path: impl AsRef<Path>) -> Result<T, Error> {
         source,
     };
     let bytes = std::fs::metadata(path).map_err(read)?.len();
-    if bytes > FILE_LIMIT {
+    if bytes > MAX_CONFIG_FILE_BYTES {
         return Err(Error::TooLarge {
             path: path.to_owned(),
             bytes,
@@ -63,14 +63,14 @@ pub fn load<T: DeserializeOwned>(path: impl AsRef<Path>) -> Result<T, Error> {
 pub fn parse<T: DeserializeOwned>(path: &Path, text: &str) -> Result<T, Error> {
     toml::from_str(text).map_err(|error| {
         let span = error.span().unwrap_or(0..0);
-        let (line, column) = position(text, span.start);
+        let (line, column) = line_and_column(text, span.start);
         // A parser's message may have several lines; ours have one.
         let message = error
             .message()
             .split_whitespace()
             .collect::<Vec<_>>()
             .join(" ");
-        Error::Wrong {
+        Error::Invalid {
             path: path.to_owned(),
             line,
             column,
@@ -81,14 +81,14 @@ pub fn parse<T: DeserializeOwned>(path: &Path, text: &str) -> Result<T, Error> {
 }
 
 /// The prefix that refers to a credential instead of a file.
-const CREDENTIAL: &str = "credential:";
+const CREDENTIAL_PREFIX: &str = "credential:";
 
 /// Resolves a file that a configuration names: relative paths start at the configuration's folder,
 /// and `credential:NAME` at the credentials folder. Without that folder the name stays as it is,
 /// and opening it fails with that name.
-pub fn locate(base: &Path, file: &Path, credentials: Option<&Path>) -> PathBuf {
-    match (credential_name(file), credentials) {
-        (Some(name), Some(credentials)) => credentials.join(name),
+pub fn resolve_path(base: &Path, file: &Path, credentials_dir: Option<&Path>) -> PathBuf {
+    match (credential_name(file), credentials_dir) {
+        (Some(name), Some(credentials_dir)) => credentials_dir.join(name),
         (Some(_), None) => file.to_owned(),
         (None, _) => base.join(file),
     }
@@ -97,12 +97,12 @@ pub fn locate(base: &Path, file: &Path, credentials: Option<&Path>) -> PathBuf {
 /// The name of the credential that a path refers to, if it does.
 pub fn credential_name(file: &Path) -> Option<&str> {
     file.to_str()?
-        .strip_prefix(CREDENTIAL)
+        .strip_prefix(CREDENTIAL_PREFIX)
         .filter(|name| !name.is_empty() && !name.contains('/'))
 }
 
 /// Line and column, both from 1, of a byte offset.
-fn position(text: &str, offset: usize) -> (usize, usize) {
+fn line_and_column(text: &str, offset: usize) -> (usize, usize) {
     let before = text.get(..offset).unwrap_or(text);
     let line_start = before.rfind('\n').map_or(0, |at| at + 1);
     (
@@ -116,9 +116,9 @@ fn position(text: &str, offset: usize) -> (usize, usize) {
 /// The parser's error has no path, so this searches the lines; good enough for files that people
 /// write.
 fn key_at(text: &str, span: Range<usize>) -> String {
-    let (line, _) = position(text, span.start);
+    let (line, _) = line_and_column(text, span.start);
     let lines: Vec<&str> = text.lines().take(line).collect();
-    let here = lines.last().copied().unwrap_or_default().trim();
+    let current_line = lines.last().copied().unwrap_or_default().trim();
     let table = lines
         .iter()
         .rev()
@@ -127,7 +127,7 @@ fn key_at(text: &str, span: Range<usize>) -> String {
     let table = table
         .map(|l| l.split(']').next().unwrap_or(l).trim_matches(['[', ' ']))
         .unwrap_or_default();
-    match here.split_once('=') {
+    match current_line.split_once('=') {
         Some((key, _)) if table.is_empty() => key.trim().to_owned(),
         Some((key, _)) => format!("{table}.{}", key.trim()),
         None => table.to_owned(),
@@ -135,7 +135,7 @@ fn key_at(text: &str, span: Range<usize>) -> String {
 }
 
 /// The folder of this process's credentials, if it has any.
-pub fn credentials() -> Option<PathBuf> {
+pub fn credentials_dir() -> Option<PathBuf> {
     std::env::var_os("CREDENTIALS_DIRECTORY")
         .filter(|dir| !dir.is_empty())
         .map(PathBuf::from)
@@ -216,11 +216,11 @@ mod tests {
 
     #[test]
     fn files_are_found_beside_the_configuration_and_credentials_in_their_folder() {
-        let check = |file: &str, credentials: Option<&str>, expected: &str| {
-            let found = locate(
+        let check = |file: &str, credentials_dir: Option<&str>, expected: &str| {
+            let found = resolve_path(
                 Path::new("/etc/izar"),
                 Path::new(file),
-                credentials.map(Path::new),
+                credentials_dir.map(Path::new),
             );
             assert_eq!(found, Path::new(expected));
         };

@@ -13,71 +13,71 @@ use crate::events;
 use crate::tasks::spawn_blocking;
 
 /// How often the free space is checked. No disk fills up within a minute unless it was nearly full.
-const CHECK_EVERY: Duration = Duration::from_secs(60);
+const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A disk is nearly full below this much free space, or below a fiftieth of its size up to a limit
-/// that is plenty for any disk.
-const LEAST_MIB: u64 = 1 << 10;
-const PART: u64 = 50;
-const PLENTY_MIB: u64 = 20 << 10;
+/// A disk is nearly full below this much free space, or below a fiftieth of its size. That fraction is capped at
+/// `MAX_DISK_RESERVE_MIB`, which is plenty for any disk.
+const MIN_DISK_RESERVE_MIB: u64 = 1 << 10;
+const DISK_RESERVE_DIVISOR: u64 = 50;
+const MAX_DISK_RESERVE_MIB: u64 = 20 << 10;
 
-/// Free and total bytes of a disk at the last check; both 0 before the first.
+/// Free and total space of a disk at the last check; both 0 before the first.
 #[derive(Debug, Default)]
-pub struct Seen {
-    free: AtomicU64,
-    total: AtomicU64,
+pub struct DiskSpaceGauge {
+    free_mib: AtomicU64,
+    total_mib: AtomicU64,
 }
 
-impl Seen {
+impl DiskSpaceGauge {
     /// Free and total bytes.
-    pub fn bytes(&self) -> (u64, u64) {
+    pub fn free_and_total_bytes(&self) -> (u64, u64) {
         (
-            self.free.load(Relaxed) << 20,
-            self.total.load(Relaxed) << 20,
+            self.free_mib.load(Relaxed) << 20,
+            self.total_mib.load(Relaxed) << 20,
         )
     }
 }
 
-/// Logs when the disk that holds `folder` becomes nearly full, and when it has room again. Records
-/// what it measures in `seen`. Runs until it is dropped.
-pub async fn watch(folder: &Path, seen: &Seen) {
-    let mut told = false;
+/// Logs when the disk that holds `folder` becomes nearly full, and when it has free space again. Records each
+/// measurement in `disk_space`. Runs until it is dropped.
+pub async fn watch(folder: &Path, disk_space: &DiskSpaceGauge) {
+    let mut was_full = false;
     loop {
         // A disk that hangs must not block a thread of the runtime.
-        let asked = folder.to_owned();
-        let room = spawn_blocking(move || room(&asked)).await;
-        if let Ok(Some((free_mib, total_mib))) = room {
-            seen.free.store(free_mib, Relaxed);
-            seen.total.store(total_mib, Relaxed);
-            let full = is_nearly_full(free_mib, total_mib);
-            if full && !told {
+        let path = folder.to_owned();
+        let space = spawn_blocking(move || free_and_total_mib(&path)).await;
+        if let Ok(Some((free_mib, total_mib))) = space {
+            disk_space.free_mib.store(free_mib, Relaxed);
+            disk_space.total_mib.store(total_mib, Relaxed);
+            let is_full = is_nearly_full(free_mib, total_mib);
+            if is_full && !was_full {
                 log::error!(message_id = events::DISK_NEARLY_FULL, path:% = folder.display(), free_mib, total_mib; "the disk is nearly full");
-            } else if told && !full {
+            } else if was_full && !is_full {
                 log::info!(path:% = folder.display(), free_mib, total_mib; "the disk has room again");
             }
-            told = full;
+            was_full = is_full;
         }
-        tokio::time::sleep(CHECK_EVERY).await;
+        tokio::time::sleep(DISK_CHECK_INTERVAL).await;
     }
 }
 
 /// Free space for an unprivileged process and total space, in MiB.
-pub fn room(folder: &Path) -> Option<(u64, u64)> {
+pub fn free_and_total_mib(folder: &Path) -> Option<(u64, u64)> {
     let stat = statvfs(folder).ok()?;
     let mib = |blocks: u64| ((u128::from(blocks) * u128::from(stat.fragment_size())) >> 20) as u64;
     Some((mib(stat.blocks_available()), mib(stat.blocks())))
 }
 
-/// Whether a disk with this much [`room`] needs attention.
+/// Whether a disk with this much free space needs attention.
 pub fn is_nearly_full(free_mib: u64, total_mib: u64) -> bool {
     free_mib < reserve_mib(total_mib)
 }
 
 /// The free space below which a disk of this size is nearly full.
 pub fn reserve_mib(total_mib: u64) -> u64 {
-    // On a very small disk, `LEAST_MIB` may exceed the total size.
-    let least_mib = LEAST_MIB.min(total_mib / 10);
-    least_mib.max((total_mib / PART).min(PLENTY_MIB))
+    // On a very small disk, `MIN_DISK_RESERVE_MIB` may exceed the total size.
+    let min_mib = MIN_DISK_RESERVE_MIB.min(total_mib / 10);
+    min_mib.max((total_mib / DISK_RESERVE_DIVISOR).min(MAX_DISK_RESERVE_MIB))
 }
 
 #[cfg(test)]
@@ -99,8 +99,8 @@ mod tests {
     #[test]
     fn free_space_is_read_for_any_folder() {
         let dir = tempfile::tempdir().unwrap();
-        let (free, total) = room(dir.path()).unwrap();
+        let (free, total) = free_and_total_mib(dir.path()).unwrap();
         assert!(free <= total && total > 0);
-        assert_eq!(room(&dir.path().join("not/there")), None);
+        assert_eq!(free_and_total_mib(&dir.path().join("not/there")), None);
     }
 }

@@ -1,5 +1,5 @@
-//! Speculative decoding, as controllers, agents and workers speak of it. All of it is from feature
-//! level 2 on. It never changes an answer, so it is no part of a numerics id.
+//! The types of speculative decoding that controllers, agents and workers share. All need feature level 2. Speculation
+//! never changes an answer, so it is not part of a numerics id.
 
 use std::ops::AddAssign;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use crate::seal::DataKey;
 /// What proposes the tokens that a model then checks in one step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Draft {
+pub enum DraftMethod {
     /// What followed the same tokens earlier in the prompt or the answer.
     Ngram,
     /// The checkpoint's own draft layers.
@@ -39,21 +39,21 @@ pub struct DraftModel {
 /// Counts proposed tokens.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "common.draft.Drafted")]
-pub struct Drafted {
+pub struct DraftTokenCounts {
     /// They became part of the answer.
     pub accepted: u32,
     /// They were computed in vain.
     pub rejected: u32,
 }
 
-impl Drafted {
+impl DraftTokenCounts {
     pub const NONE: Self = Self {
         accepted: 0,
         rejected: 0,
     };
 
-    /// For an answer of this many tokens. A stop string can end it before the last accepted ones.
-    pub fn within(self, tokens: u32) -> Self {
+    /// Caps the accepted tokens at the answer's length. A stop string can end an answer before the last accepted ones.
+    pub fn capped_at(self, tokens: u32) -> Self {
         let excess = self.accepted.saturating_sub(tokens);
         Self {
             accepted: self.accepted - excess,
@@ -62,12 +62,12 @@ impl Drafted {
     }
 
     /// `None` if nothing was proposed.
-    pub fn any(self) -> Option<Self> {
+    pub fn non_zero(self) -> Option<Self> {
         (self != Self::NONE).then_some(self)
     }
 }
 
-impl AddAssign for Drafted {
+impl AddAssign for DraftTokenCounts {
     fn add_assign(&mut self, other: Self) {
         self.accepted = self.accepted.saturating_add(other.accepted);
         self.rejected = self.rejected.saturating_add(other.rejected);

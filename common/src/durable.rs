@@ -1,7 +1,7 @@
 //! Replaces files so that a power cut leaves the old content or the new, and never a mixture.
 //!
-//! That takes three steps in order: sync the content, rename it, and sync the folder. They are written
-//! only here. All functions but [`save_json`] block on the disk.
+//! That takes three steps in order: sync the content, rename it, and sync the folder. Only this module implements them.
+//! All functions but [`save_json`] block on the disk.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
@@ -13,7 +13,7 @@ use crate::tasks::spawn_blocking;
 
 /// Who may read a new file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Readers {
+pub enum ReadPermission {
     Owner,
     /// Whoever the process's umask allows.
     Any,
@@ -23,22 +23,22 @@ pub enum Readers {
 pub async fn save_json(path: &Path, value: &impl serde::Serialize) -> io::Result<()> {
     let path = path.to_owned();
     let json = serde_json::to_vec_pretty(value)?;
-    spawn_blocking(move || write(&path, &json, Readers::Any)).await?
+    spawn_blocking(move || write(&path, &json, ReadPermission::Any)).await?
 }
 
 /// Creates or replaces a file that has one writer at a time.
 ///
 /// A crash may leave `NAME.new`. Its name is fixed, so that the next write removes it: it may hold a key.
-pub fn write(path: &Path, content: &[u8], readers: Readers) -> io::Result<()> {
-    let mode = match readers {
-        Readers::Owner => 0o600,
-        Readers::Any => 0o666,
+pub fn write(path: &Path, content: &[u8], permission: ReadPermission) -> io::Result<()> {
+    let mode = match permission {
+        ReadPermission::Owner => 0o600,
+        ReadPermission::Any => 0o666,
     };
     let partial = path.with_added_extension("new");
     let _ = fs::remove_file(&partial);
     let mut options = File::options();
     options.write(true).create_new(true).mode(mode);
-    let mut file = descriptors::retry(|| options.open(&partial))?;
+    let mut file = descriptors::retry_open(|| options.open(&partial))?;
 
     let written = file
         .write_all(content)
@@ -52,7 +52,7 @@ pub fn write(path: &Path, content: &[u8], readers: Readers) -> io::Result<()> {
 /// Puts the complete file `new` in the place of `path`, which need not exist. If `new` is a folder,
 /// the caller has synced the files in it.
 pub fn replace(new: &Path, path: &Path) -> io::Result<()> {
-    descriptors::retry(|| File::open(new))?.sync_all()?;
+    descriptors::retry_open(|| File::open(new))?.sync_all()?;
     fs::rename(new, path)?;
     sync_parent(path)?;
     if new.parent() != path.parent() {
@@ -61,14 +61,14 @@ pub fn replace(new: &Path, path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Creates a folder and those above it, as far as they are missing, and makes their names durable.
-/// Otherwise a power cut could take a folder with all the synced files in it.
-pub fn create_folder(folder: &Path, readers: Readers) -> io::Result<()> {
-    let mode = match readers {
-        Readers::Owner => 0o700,
-        Readers::Any => 0o777,
+/// Creates a folder and its missing ancestors, and syncs their directory entries. Otherwise a power cut could lose a
+/// folder with all the synced files in it.
+pub fn create_folder(folder: &Path, permission: ReadPermission) -> io::Result<()> {
+    let mode = match permission {
+        ReadPermission::Owner => 0o700,
+        ReadPermission::Any => 0o777,
     };
-    let is_missing = |above: &&Path| !above.as_os_str().is_empty() && !above.exists();
+    let is_missing = |ancestor: &&Path| !ancestor.as_os_str().is_empty() && !ancestor.exists();
     let missing: Vec<_> = folder.ancestors().take_while(is_missing).collect();
     DirBuilder::new()
         .recursive(true)
@@ -77,7 +77,7 @@ pub fn create_folder(folder: &Path, readers: Readers) -> io::Result<()> {
     missing.into_iter().try_for_each(sync_parent)
 }
 
-/// Makes it durable that `path` was created or removed.
+/// Syncs the parent folder, so that the creation or removal of `path` is durable.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
     // Unlike `parent`, this also names the folder of a bare file name.
     sync_folder(&path.with_file_name("."))
@@ -85,7 +85,7 @@ pub fn sync_parent(path: &Path) -> io::Result<()> {
 
 /// Makes the names in a folder durable.
 pub fn sync_folder(folder: &Path) -> io::Result<()> {
-    descriptors::retry(|| File::open(folder))?.sync_all()
+    descriptors::retry_open(|| File::open(folder))?.sync_all()
 }
 
 #[cfg(test)]
@@ -98,9 +98,9 @@ mod tests {
     fn a_private_file_keeps_nothing_of_the_old_one_or_of_a_crash() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("node.key");
-        write(&path, b"a longer old content", Readers::Any).unwrap();
+        write(&path, b"a longer old content", ReadPermission::Any).unwrap();
         fs::write(folder.path().join("node.key.new"), "left by a crash").unwrap();
-        write(&path, b"new", Readers::Owner).unwrap();
+        write(&path, b"new", ReadPermission::Owner).unwrap();
 
         assert_eq!(fs::read(&path).unwrap(), b"new");
         assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o600);
@@ -113,7 +113,7 @@ mod tests {
         let path = folder.path().join("taken");
         fs::create_dir(&path).unwrap();
 
-        let error = write(&path, b"new", Readers::Any).unwrap_err();
+        let error = write(&path, b"new", ReadPermission::Any).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::IsADirectory);
         assert_eq!(fs::read_dir(&folder).unwrap().count(), 1);
     }
@@ -122,9 +122,9 @@ mod tests {
     fn a_reader_of_the_old_file_sees_none_of_the_new() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("list.json");
-        write(&path, b"old", Readers::Any).unwrap();
+        write(&path, b"old", ReadPermission::Any).unwrap();
         let reader = File::open(&path).unwrap();
-        write(&path, b"new", Readers::Any).unwrap();
+        write(&path, b"new", ReadPermission::Any).unwrap();
 
         assert_eq!(io::read_to_string(reader).unwrap(), "old");
     }

@@ -17,24 +17,24 @@ pub enum EngineKind {
 
 /// What an engine can do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Capabilities {
+pub struct EngineCapabilities {
     /// What its models are called in errors.
-    pub models: &'static str,
-    /// It answers prompts.
+    pub model_label: &'static str,
+    /// The engine answers prompts.
     pub generates: bool,
-    /// It makes embeddings or rankings.
+    /// The engine makes embeddings or rankings.
     pub embeds: bool,
     pub transcribes: bool,
-    /// One replica can use several processes or cards.
+    /// One replica can use several processes or GPUs.
     pub splits: bool,
-    /// It checks proposed tokens, or can propose them for another model.
+    /// The engine verifies draft tokens, or can propose them for another model.
     pub drafts: bool,
 }
 
 impl EngineKind {
-    pub fn capabilities(self) -> Capabilities {
-        let none = |models| Capabilities {
-            models,
+    pub fn capabilities(self) -> EngineCapabilities {
+        let none = |model_label| EngineCapabilities {
+            model_label,
             generates: false,
             embeds: false,
             transcribes: false,
@@ -42,27 +42,27 @@ impl EngineKind {
             drafts: false,
         };
         match self {
-            Self::Echo => Capabilities {
+            Self::Echo => EngineCapabilities {
                 generates: true,
                 embeds: true,
                 ..none("echo models")
             },
-            Self::Decoder => Capabilities {
+            Self::Decoder => EngineCapabilities {
                 generates: true,
                 splits: true,
                 drafts: true,
                 ..none("language models")
             },
-            Self::External => Capabilities {
-                models: "models for external engines",
+            Self::External => EngineCapabilities {
+                model_label: "models for external engines",
                 drafts: false,
                 ..Self::Decoder.capabilities()
             },
-            Self::Encoder => Capabilities {
+            Self::Encoder => EngineCapabilities {
                 embeds: true,
                 ..none("encoders")
             },
-            Self::Speech => Capabilities {
+            Self::Speech => EngineCapabilities {
                 transcribes: true,
                 ..none("speech models")
             },

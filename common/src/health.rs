@@ -16,7 +16,7 @@ pub mod gpu;
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, JsonSchema,
 )]
 #[schemars(rename = "common.health.Generation")]
-pub struct Generation {
+pub struct AssignmentGeneration {
     pub incarnation: u64,
     pub applied: u64,
 }
@@ -40,7 +40,7 @@ pub enum WorkerState {
 /// A worker's current load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "common.health.Load")]
-pub struct Load {
+pub struct WorkerLoad {
     /// Sequences in the batch, and jobs waiting for a place in it.
     pub running: u32,
     pub waiting: u32,
@@ -50,7 +50,7 @@ pub struct Load {
     pub blocks: u32,
 }
 
-impl Load {
+impl WorkerLoad {
     /// Jobs on the worker, running and waiting.
     pub fn jobs(self) -> u32 {
         self.running + self.waiting
@@ -67,7 +67,7 @@ pub struct WorkerReport {
     pub state: WorkerState,
     /// The process id, while there is a process.
     pub pid: Option<u32>,
-    pub load: Load,
+    pub load: WorkerLoad,
     /// The most sequences a batch can hold.
     pub max_batch: u32,
     /// How often it was restarted since the agent started.
@@ -82,9 +82,8 @@ pub struct WorkerReport {
 }
 
 impl WorkerReport {
-    /// How many sequences it should compute at once: its batch size, reduced if its GPU is not
-    /// healthy.
-    pub fn places(&self) -> u32 {
+    /// How many sequences the worker should compute at once: its batch size, reduced if its GPU is not healthy.
+    pub fn batch_slots(&self) -> u32 {
         (u64::from(self.max_batch) * u64::from(self.share.min(100)) / 100).max(1) as u32
     }
 }
@@ -93,7 +92,7 @@ impl WorkerReport {
 /// it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "common.health.Machine")]
-pub struct Machine {
+pub struct MachineStatus {
     /// When the first of the certificates in use expires, Unix seconds.
     pub certificate_expires: i64,
     /// Free and total space of the disk with the data directory; both 0 before the first check.
@@ -103,9 +102,9 @@ pub struct Machine {
 
 /// An agent's whole report; the newest replaces all older ones.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Report {
+pub struct AgentReport {
     /// The assignment that the agent is carrying out.
-    pub generation: Generation,
+    pub generation: AssignmentGeneration,
     pub pid: u32,
     pub version: String,
     pub cores: u32,
@@ -115,5 +114,5 @@ pub struct Report {
     /// Labels from the agent's configuration.
     pub labels: BTreeMap<String, String>,
     pub workers: Vec<WorkerReport>,
-    pub health: gpu::Health,
+    pub health: gpu::ServerGpuHealth,
 }

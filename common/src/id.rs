@@ -12,11 +12,11 @@ use serde::{Deserialize, Serialize};
 
 /// The longest name of a node, site, tenant or project. DNS labels have the same limit, so names
 /// fit anywhere.
-pub const NAME_LIMIT: usize = 63;
+pub const MAX_NAME_BYTES: usize = 63;
 
 /// The longest name of a deployment or worker: Hugging Face's limit for a model, plus a worker's
 /// number.
-pub const SERVED_LIMIT: usize = 96 + ".1999".len();
+pub const MAX_MODEL_NAME_BYTES: usize = 96 + ".1999".len();
 
 /// Why a text is not a valid id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -24,10 +24,10 @@ pub enum Error {
     #[error("`{0}` is not a name: use 1 to 63 of a-z 0-9 . _ - and begin with a letter or digit")]
     Name(String),
     #[error(
-        "`{0}` is not a model's name: use 1 to {SERVED_LIMIT} of a-z A-Z 0-9 . _ - and begin with a letter or digit; / \
+        "`{0}` is not a model's name: use 1 to {MAX_MODEL_NAME_BYTES} of a-z A-Z 0-9 . _ - and begin with a letter or digit; / \
          stands between parts, as in org/Name"
     )]
-    Served(String),
+    ModelName(String),
     #[error("`{0}` is not a hash: 64 hexadecimal digits are needed")]
     Hash(String),
     #[error("`{0}` is not a turn id: `turn_` and 32 hexadecimal digits are needed")]
@@ -41,14 +41,14 @@ pub enum Error {
 }
 
 fn check_name(text: &str) -> Result<(), Error> {
-    let first = text
+    let starts_validly = text
         .bytes()
         .next()
         .is_some_and(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
-    let rest = text
+    let has_valid_bytes = text
         .bytes()
         .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b"._-".contains(&b));
-    if first && rest && text.len() <= NAME_LIMIT {
+    if starts_validly && has_valid_bytes && text.len() <= MAX_NAME_BYTES {
         Ok(())
     } else {
         Err(Error::Name(text.to_owned()))
@@ -57,8 +57,8 @@ fn check_name(text: &str) -> Result<(), Error> {
 
 /// Checks the name of a model, a deployment or a worker. Each part between slashes is a valid file
 /// name and never `..`, so the name is safe as part of a path.
-fn check_served(text: &str) -> Result<(), Error> {
-    let good = |part: &str| {
+fn check_model_name(text: &str) -> Result<(), Error> {
+    let is_valid_part = |part: &str| {
         part.bytes()
             .next()
             .is_some_and(|b| b.is_ascii_alphanumeric())
@@ -66,10 +66,10 @@ fn check_served(text: &str) -> Result<(), Error> {
                 .bytes()
                 .all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
     };
-    if text.len() <= SERVED_LIMIT && text.split('/').all(good) {
+    if text.len() <= MAX_MODEL_NAME_BYTES && text.split('/').all(is_valid_part) {
         Ok(())
     } else {
-        Err(Error::Served(text.to_owned()))
+        Err(Error::ModelName(text.to_owned()))
     }
 }
 
@@ -143,15 +143,15 @@ names! {
     KeyId;
     /// A legal hold on the audit trail.
     #[schemars(rename = "common.id.HoldId")]
-    HoldId;
+    LegalHoldId;
     /// A GPU, by the identity that its driver reports, in lower case: `gpu-8a5b…`. It stays the
-    /// same if the card moves to another slot.
+    /// same if the GPU moves to another slot.
     #[schemars(rename = "common.id.GpuId")]
     GpuId;
 }
 
 names! {
-    check_served:
+    check_model_name:
     /// A model that is served under a name.
     #[schemars(rename = "common.id.DeploymentId")]
     DeploymentId;
@@ -368,23 +368,23 @@ impl<'de> Deserialize<'de> for ItemId {
 pub struct NumericsId(pub u64);
 
 impl NumericsId {
-    /// Stands for an answer that cannot be recomputed exactly: workers with different numerics
-    /// computed it together, or one whose results depend on its batches, as with external engines.
-    pub const SEVERAL: Self = Self(u64::MAX);
+    /// Marks an answer that cannot be recomputed exactly: workers with different numerics computed it together, or one
+    /// whose results depend on its batches, as with external engines.
+    pub const NOT_REPRODUCIBLE: Self = Self(u64::MAX);
 
     /// Whether a worker with the numerics `next` continues an answer exactly.
-    pub fn continues(begun: Option<Self>, next: Option<Self>) -> bool {
-        begun == next && next != Some(Self::SEVERAL)
+    pub fn continues_exactly(previous: Option<Self>, next: Option<Self>) -> bool {
+        previous == next && next != Some(Self::NOT_REPRODUCIBLE)
     }
 
     /// Derives the id from the parts; their order matters.
     pub fn of(parts: &[&str]) -> Self {
-        let mut all = Vec::new();
+        let mut bytes = Vec::new();
         for part in parts {
-            all.extend_from_slice(&(part.len() as u64).to_be_bytes());
-            all.extend_from_slice(part.as_bytes());
+            bytes.extend_from_slice(&(part.len() as u64).to_be_bytes());
+            bytes.extend_from_slice(part.as_bytes());
         }
-        let Hash(hash) = Hash::of(&all);
+        let Hash(hash) = Hash::of(&bytes);
         Self(u64::from_be_bytes(
             *hash.first_chunk().expect("a hash has 32 bytes"),
         ))
@@ -438,25 +438,25 @@ impl<'de> Deserialize<'de> for NumericsId {
 )]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "common.id.Role")]
-pub enum Role {
+pub enum NodeRole {
     Controller,
     Agent,
 }
 
-impl fmt::Display for Role {
+impl fmt::Display for NodeRole {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Role::Controller => "controller",
-            Role::Agent => "agent",
+            NodeRole::Controller => "controller",
+            NodeRole::Agent => "agent",
         })
     }
 }
-impl FromStr for Role {
+impl FromStr for NodeRole {
     type Err = Error;
     fn from_str(text: &str) -> Result<Self, Error> {
         match text {
-            "controller" => Ok(Role::Controller),
-            "agent" => Ok(Role::Agent),
+            "controller" => Ok(NodeRole::Controller),
+            "agent" => Ok(NodeRole::Agent),
             _ => Err(Error::Name(text.to_owned())),
         }
     }
@@ -464,14 +464,14 @@ impl FromStr for Role {
 
 /// The identity in a node's certificate: `izar://<cluster>/<site>/<role>/<node>`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Identity {
+pub struct NodeIdentity {
     pub cluster: ClusterId,
     pub site: SiteId,
-    pub role: Role,
+    pub role: NodeRole,
     pub node: NodeId,
 }
 
-impl fmt::Display for Identity {
+impl fmt::Display for NodeIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -480,7 +480,7 @@ impl fmt::Display for Identity {
         )
     }
 }
-impl FromStr for Identity {
+impl FromStr for NodeIdentity {
     type Err = Error;
     fn from_str(text: &str) -> Result<Self, Error> {
         let bad = || Error::Name(text.to_owned());
@@ -544,14 +544,14 @@ mod tests {
     #[test]
     fn identities_round_trip_and_invalid_ones_are_refused() {
         let text = "izar://bank/east/agent/a1";
-        assert_eq!(text.parse::<Identity>().unwrap().to_string(), text);
+        assert_eq!(text.parse::<NodeIdentity>().unwrap().to_string(), text);
         for bad in [
             "izar://bank/east/agent",
             "izar://bank/east/king/a1",
             "http://a/b/agent/c",
             "izar://a/b/agent/c/d",
         ] {
-            assert!(bad.parse::<Identity>().is_err(), "{bad}");
+            assert!(bad.parse::<NodeIdentity>().is_err(), "{bad}");
         }
     }
 

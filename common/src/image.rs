@@ -1,6 +1,6 @@
-//! Images in a request, on their way to a model. Pure.
+//! Images in a request, on their way to a model. This module does no I/O.
 //!
-//! A controller decodes an [`Attachment`] into an [`Image`]: pixels in the sizes that the model reads. In
+//! A controller decodes an [`MessageAttachment`] into an [`DecodedImage`]: pixels in the sizes that the model reads. In
 //! the prompt, the image becomes placeholders, which are tokens beyond every vocabulary and follow from
 //! its hash. So whatever compares prompts, such as the prefix cache and the answer cache, tells two
 //! images apart without knowing about images.
@@ -11,28 +11,28 @@ use bytes::Bytes;
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
-use crate::chat::Token;
+use crate::chat::TokenId;
 use crate::id::{Hash, ItemId};
 
 /// The most bytes of pixels in one job, over all of its images.
-pub const JOB_BYTES: usize = 256 << 20;
+pub const MAX_JOB_PIXEL_BYTES: usize = 256 << 20;
 
 /// The bit that all placeholders have, and no token of a vocabulary.
-const PLACEHOLDER: Token = 1 << 31;
+const PLACEHOLDER_TOKEN_BIT: TokenId = 1 << 31;
 
 /// An image in a message, as the client sent it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Attachment {
-    /// Its place in the message's `content`, in bytes.
-    pub at: usize,
+pub struct MessageAttachment {
+    /// The attachment's byte offset in the message's `content`.
+    pub offset: usize,
     /// The part of the request that holds it, for errors.
     pub field: String,
-    pub source: Source,
+    pub source: AttachmentSource,
 }
 
-/// Where the file of an [`Attachment`] is.
+/// Where the file of an [`MessageAttachment`] is.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Source {
+pub enum AttachmentSource {
     Data(Bytes),
     /// The id of an uploaded file, as the client wrote it.
     File(String),
@@ -40,19 +40,19 @@ pub enum Source {
 
 /// A width and a height in pixels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Size {
+pub struct ImageSize {
     pub width: u32,
     pub height: u32,
 }
 
 /// An image as one model reads it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Image {
+pub struct DecodedImage {
     /// The hash of the other fields.
     pub id: Hash,
     /// The sizes to which the whole image was scaled, such as a large one that is cut into tiles and
     /// a small overview.
-    pub views: Vec<Size>,
+    pub views: Vec<ImageSize>,
     /// The number of its placeholders in a prompt. Other tokens may stand between them.
     pub tokens: u32,
     /// One view after another, row by row, with a byte each for red, green and blue. Frames leave them
@@ -63,25 +63,25 @@ pub struct Image {
 
 /// The images of a job, in the order of their placeholders.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Images {
-    /// As in `Task::Adapted`.
+pub struct JobImages {
+    /// As in `JobTask::Adapted`.
     pub adapter: Option<ItemId>,
-    pub images: Vec<Image>,
+    pub images: Vec<DecodedImage>,
 }
 
 /// Whether a token of a prompt stands for a part of an image.
-pub fn is_placeholder(token: Token) -> bool {
-    token & PLACEHOLDER != 0
+pub fn is_placeholder(token: TokenId) -> bool {
+    token & PLACEHOLDER_TOKEN_BIT != 0
 }
 
-impl Size {
+impl ImageSize {
     pub fn pixels(self) -> usize {
         self.width as usize * self.height as usize
     }
 }
 
-impl Image {
-    pub fn new(views: Vec<Size>, tokens: u32, pixels: Bytes) -> Self {
+impl DecodedImage {
+    pub fn new(views: Vec<ImageSize>, tokens: u32, pixels: Bytes) -> Self {
         let mut hash = Context::new(&SHA256);
         hash.update(&tokens.to_le_bytes());
         hash.update(&(views.len() as u32).to_le_bytes());
@@ -100,7 +100,7 @@ impl Image {
     }
 
     /// The length that `pixels` has when they are present.
-    pub fn bytes(&self) -> usize {
+    pub fn byte_len(&self) -> usize {
         let bytes = self
             .views
             .iter()
@@ -109,7 +109,7 @@ impl Image {
     }
 
     /// Each view with its pixels. Panics if the pixels are absent.
-    pub fn view_pixels(&self) -> impl Iterator<Item = (Size, &[u8])> {
+    pub fn view_pixels(&self) -> impl Iterator<Item = (ImageSize, &[u8])> {
         let mut rest = &self.pixels[..];
         self.views.iter().map(move |view| {
             let pixels = rest.split_off(..3 * view.pixels());
@@ -119,17 +119,17 @@ impl Image {
 
     /// The tokens that stand for it in a prompt. Each has 31 bits of its id, and any eight in a row
     /// have 248.
-    pub fn placeholders(&self) -> impl Iterator<Item = Token> + use<> {
+    pub fn placeholders(&self) -> impl Iterator<Item = TokenId> + use<> {
         let id = self.id.0;
         (0..self.tokens as usize).map(move |index| {
             let (words, _) = id.as_chunks();
-            Token::from_le_bytes(words[index % words.len()]) | PLACEHOLDER
+            TokenId::from_le_bytes(words[index % words.len()]) | PLACEHOLDER_TOKEN_BIT
         })
     }
 }
 
 /// Without the pixels, which are a user's data.
-impl fmt::Debug for Image {
+impl fmt::Debug for DecodedImage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Image")
             .field("views", &self.views)
@@ -142,10 +142,10 @@ impl fmt::Debug for Image {
 mod tests {
     use super::*;
 
-    fn image(width: u32, height: u32, last_byte: u8) -> Image {
+    fn image(width: u32, height: u32, last_byte: u8) -> DecodedImage {
         let mut pixels = vec![255; 3 * (width * height) as usize];
         pixels[3 * (width * height) as usize - 1] = last_byte;
-        Image::new(vec![Size { width, height }], 20, pixels.into())
+        DecodedImage::new(vec![ImageSize { width, height }], 20, pixels.into())
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Remembers faults that this process has survived, so that an alert can report them.
 //!
-//! A restarted task or a mended file leaves nothing to measure, yet it points to a bug or a failing
-//! disk. A process has one such memory, just as it has one log.
+//! A restarted task or a repaired file leaves nothing to measure, yet it points to a bug or a failing disk. The record
+//! is global, like the process's log.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,48 +9,51 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How long an incident is reported after it last happened. Several scrapes of metrics fit in.
-const REMEMBER: Duration = Duration::from_secs(15 * 60);
-/// Incidents of one kind that are kept. A failed disk has one for every file.
-const LIMIT: usize = 16;
+const INCIDENT_RETENTION: Duration = Duration::from_secs(15 * 60);
+/// The most incidents of one kind that are kept. A failed disk has one for every file.
+const MAX_INCIDENTS: usize = 16;
 
 /// Tasks that have panicked.
-pub static PANICS: Incidents = Incidents::new();
+pub static PANIC_INCIDENTS: RecentIncidents = RecentIncidents::new();
 /// Damage that any read has found.
-pub static DAMAGE: Incidents = Incidents::new();
+pub static DAMAGE_INCIDENTS: RecentIncidents = RecentIncidents::new();
 
-/// Sentences for operators, each with the time at which it was last noted.
-pub struct Incidents(Mutex<BTreeMap<String, Instant>>);
+/// Messages for operators, each with the time at which it was last recorded.
+pub struct RecentIncidents(Mutex<BTreeMap<String, Instant>>);
 
-/// Notes that a stored file is damaged.
-pub fn damaged(path: &Path) {
-    DAMAGE.note(format!("damage was found in {}", path.display()));
+/// Records that a stored file is damaged.
+pub fn record_damage(path: &Path) {
+    DAMAGE_INCIDENTS.record(format!("damage was found in {}", path.display()));
 }
 
-impl Incidents {
+impl RecentIncidents {
     const fn new() -> Self {
         Self(Mutex::new(BTreeMap::new()))
     }
 
-    /// Notes an incident. At the limit, it replaces another one.
-    pub fn note(&self, sentence: String) {
+    /// Records an incident. At the limit, it replaces another one.
+    pub fn record(&self, message: String) {
         let now = Instant::now();
-        let mut all = self.at(now);
-        if all.len() >= LIMIT && !all.contains_key(&sentence) {
-            all.pop_last();
+        let mut incidents = self.lock_and_expire(now);
+        if incidents.len() >= MAX_INCIDENTS && !incidents.contains_key(&message) {
+            incidents.pop_last();
         }
-        all.insert(sentence, now);
+        incidents.insert(message, now);
     }
 
-    /// What has happened lately.
+    /// The messages of the incidents within [`INCIDENT_RETENTION`].
     pub fn recent(&self) -> Vec<String> {
-        self.at(Instant::now()).keys().cloned().collect()
+        self.lock_and_expire(Instant::now())
+            .keys()
+            .cloned()
+            .collect()
     }
 
-    fn at(&self, now: Instant) -> MutexGuard<'_, BTreeMap<String, Instant>> {
+    fn lock_and_expire(&self, now: Instant) -> MutexGuard<'_, BTreeMap<String, Instant>> {
         // No panic can leave the map half changed.
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|_, noted| now.duration_since(*noted) < REMEMBER);
-        all
+        let mut incidents = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        incidents.retain(|_, recorded_at| now.duration_since(*recorded_at) < INCIDENT_RETENTION);
+        incidents
     }
 }
 
@@ -60,10 +63,14 @@ mod tests {
 
     #[test]
     fn incidents_are_limited_in_number_and_age_and_include_the_newest() {
-        let incidents = Incidents::new();
-        (0..100).for_each(|number| incidents.note(number.to_string()));
-        assert_eq!(incidents.recent().len(), LIMIT);
+        let incidents = RecentIncidents::new();
+        (0..100).for_each(|number| incidents.record(number.to_string()));
+        assert_eq!(incidents.recent().len(), MAX_INCIDENTS);
         assert!(incidents.recent().contains(&"99".to_owned()));
-        assert!(incidents.at(Instant::now() + REMEMBER).is_empty());
+        assert!(
+            incidents
+                .lock_and_expire(Instant::now() + INCIDENT_RETENTION)
+                .is_empty()
+        );
     }
 }

@@ -7,53 +7,53 @@
 //!   other's identity.
 //! - `blob`, `seal`: files identified by their hash, and encryption.
 //! - `durable`: replaces a file so that it survives a power cut.
-//! - `manifest`, `tune`: the description of a model, and the orders that train adapters.
+//! - `manifest`, `tune`: the description of a model, and the requests that train adapters.
 //! - `engines`: the kinds of engines, and what each can do.
-//! - `prefix`: names for the beginnings of prompts, so that cached ones can be found.
-//! - `key_text`: finds the secrets of API keys in texts.
+//! - `prefix`: hashes of prompt prefixes, so that the workers that have cached them can be found.
+//! - `secret_scan`: finds the secrets of API keys in texts.
 //! - `config`, `logging`, `events`: configuration files and logs.
-//! - `service`, `vitals`, `disk`, `secrecy`: running under systemd, detecting hanging loops and full
-//!   disks, keeping memory private.
+//! - `service`, `watchdog`, `disk`, `secrecy`: running under systemd, detecting hanging loops and full disks, keeping
+//!   memory private.
 //! - `descriptors`: keeps file descriptors for storage.
 //! - `tasks`, `incidents`: the supervisor of tasks, and faults that the process has survived.
 //! - `controllers`: follows the addresses of a site's controllers.
-//! - `priority`: threads that give way to requests.
-//! - `planted`: bugs that the simulation must find.
+//! - `priority`: lowers the scheduling priority of background threads.
+//! - `planted_bugs`: bugs that the simulation must find.
 #![forbid(unsafe_code)]
 
 pub mod blob;
 pub mod chat;
-pub mod checked;
 pub mod clock;
 pub mod config;
+pub mod config_check;
 pub mod controllers;
 pub mod descriptors;
 pub mod disk;
 pub mod draft;
 pub mod durable;
+pub mod engine_quotes;
 pub mod engines;
 pub mod events;
 pub mod health;
 pub mod id;
 pub mod image;
 pub mod incidents;
-pub mod key_text;
 pub mod logging;
 pub mod manifest;
-pub mod planted;
+pub mod planted_bugs;
 pub mod prefix;
 pub mod priority;
 pub mod probe;
 pub mod quic;
-pub mod quotes;
 pub mod read_at;
 pub mod scrub;
 pub mod seal;
 pub mod secrecy;
+pub mod secret_scan;
 pub mod service;
 pub mod signature;
 pub mod tasks;
 pub mod tls;
 pub mod tune;
-pub mod vitals;
+pub mod watchdog;
 pub mod wire;

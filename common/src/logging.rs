@@ -25,12 +25,12 @@ use log::kv::{Key, Value, VisitSource};
 use log::{Level, LevelFilter, Log, Metadata, Record};
 use systemd_journal_logger::{JournalLog, connected_to_journal};
 
-use crate::{key_text, tasks};
-use journal::OwnedRecord;
-use queue::Queue;
+use crate::{secret_scan, tasks};
+use journal::OwnedLogRecord;
+use queue::LogQueue;
 
 /// Libraries whose records at INFO and below only interest their authors.
-const NOISY: [&str; 10] = [
+const NOISY_LIBRARIES: [&str; 10] = [
     "rustls",
     "quinn",
     "tracing",
@@ -45,31 +45,31 @@ const NOISY: [&str; 10] = [
 
 /// Modules that are never shown. `tracing` turns its spans into records, which mean nothing without
 /// their events. CubeCL warns that it has no database, which is intended (`vendor/turso`).
-const MUTED: [&str; 2] = ["tracing::span", "cubecl_environment::persistence::storage"];
+const MUTED_MODULES: [&str; 2] = ["tracing::span", "cubecl_environment::persistence::storage"];
 
 /// The key-value that names a record's event (see `events`). It becomes a journal field and is left
 /// out of lines.
-const MESSAGE_ID: &str = "message_id";
+const MESSAGE_ID_KEY: &str = "message_id";
 
 /// Set for a child whose standard error is a pipe to a parent under journald. Its records go to both.
-pub const JOURNAL_VARIABLE: &str = "IZAR_LOG_TO_JOURNAL";
+pub const LOG_TO_JOURNAL_ENV: &str = "IZAR_LOG_TO_JOURNAL";
 
 /// How long a process that ends or panics waits for its last records to be written.
-const FLUSH_WITHIN: Duration = Duration::from_secs(1);
+const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-static WATCHER: OnceLock<fn(&Record<'_>)> = OnceLock::new();
-static QUEUE: Queue<Entry> = Queue::new();
+static WARNING_HOOK: OnceLock<fn(&Record<'_>)> = OnceLock::new();
+static LOG_QUEUE: LogQueue<QueuedLogEntry> = LogQueue::new();
 /// Whether standard error goes through the queue, as the journal's records always do.
-static QUEUES_STDERR: AtomicBool = AtomicBool::new(false);
+static IS_STDERR_QUEUED: AtomicBool = AtomicBool::new(false);
 
 /// Standard error, which never blocks after [`init_daemon`]. Write whole lines: each write is kept or
 /// dropped as a whole.
-pub struct Stderr;
+pub struct NonBlockingStderr;
 
-impl io::Write for Stderr {
+impl io::Write for NonBlockingStderr {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if QUEUES_STDERR.load(Relaxed) {
-            QUEUE.push(Entry::Text(bytes.to_vec()), bytes.len());
+        if IS_STDERR_QUEUED.load(Relaxed) {
+            LOG_QUEUE.push(QueuedLogEntry::Text(bytes.to_vec()), bytes.len());
         } else {
             io::stderr().write_all(bytes)?;
         }
@@ -77,14 +77,14 @@ impl io::Write for Stderr {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        QUEUE.flush(FLUSH_WITHIN);
+        LOG_QUEUE.flush(LOG_FLUSH_TIMEOUT);
         Ok(())
     }
 }
 
 /// Like [`init`], and keeps a stalled reader of standard error from blocking records and panics.
 pub fn init_daemon(level: Option<&str>) {
-    QUEUES_STDERR.store(true, Relaxed);
+    IS_STDERR_QUEUED.store(true, Relaxed);
     init(level);
     std::panic::set_hook(Box::new(print_panic));
 }
@@ -95,49 +95,49 @@ pub fn init_daemon(level: Option<&str>) {
 /// `level`: `off`, `error`, `warn`, `info` (the default), `debug` or `trace`; any other word logs a
 /// warning and means `info`. Only the first call has an effect.
 pub fn init(level: Option<&str>) {
-    let wanted = level.map(|text| text.parse::<LevelFilter>().map_err(|_| text));
-    let filter = match wanted {
+    let parsed_level = level.map(|text| text.parse::<LevelFilter>().map_err(|_| text));
+    let filter = match parsed_level {
         Some(Ok(filter)) => filter,
         Some(Err(_)) | None => LevelFilter::Info,
     };
-    let journal = (connected_to_journal() || std::env::var_os(JOURNAL_VARIABLE).is_some())
+    let journal = (connected_to_journal() || std::env::var_os(LOG_TO_JOURNAL_ENV).is_some())
         .then(JournalLog::new)
         .and_then(Result::ok);
-    let has_lines = journal.is_none() || !connected_to_journal();
-    if log::set_boxed_logger(Box::new(Logger {
+    let writes_stderr = journal.is_none() || !connected_to_journal();
+    if log::set_boxed_logger(Box::new(ProcessLogger {
         filter,
         has_journal: journal.is_some(),
-        has_lines,
+        writes_stderr,
     }))
     .is_ok()
     {
         log::set_max_level(filter);
-        if journal.is_some() || QUEUES_STDERR.load(Relaxed) {
+        if journal.is_some() || IS_STDERR_QUEUED.load(Relaxed) {
             tasks::thread("log", move || write_queued(journal.as_ref()))
                 .expect("the system has room for a thread");
         }
     }
-    if let Some(Err(text)) = wanted {
+    if let Some(Err(text)) = parsed_level {
         log::warn!(level = text; "unknown log level, info is used");
     }
 }
 
-/// Shows `watcher` every warning and error, whatever the log's level, because a library may report a failure
-/// in no other way. A process that has not called [`init`] stays silent. Only the first watcher counts.
-pub fn watch(watcher: fn(&Record<'_>)) {
-    WATCHER.get_or_init(|| watcher);
+/// Passes every warning and error to `hook`, whatever the log's level, because a library may report a failure in no
+/// other way. A process that has not called [`init`] stays silent. Only the first hook counts.
+pub fn set_warning_hook(hook: fn(&Record<'_>)) {
+    WARNING_HOOK.get_or_init(|| hook);
     init(Some("off"));
     log::set_max_level(log::max_level().max(LevelFilter::Warn));
 }
 
-/// Writes a line that is no record to [`Stderr`].
-pub fn print(text: impl Display) {
-    let _ = Stderr.write_all(format!("{text}\n").as_bytes());
+/// Writes a plain line, which is not a log record, to [`NonBlockingStderr`].
+pub fn print_line(text: impl Display) {
+    let _ = NonBlockingStderr.write_all(format!("{text}\n").as_bytes());
 }
 
 /// How many records and lines were dropped because the log was not read.
-pub fn dropped() -> u64 {
-    QUEUE.dropped()
+pub fn dropped_count() -> u64 {
+    LOG_QUEUE.dropped()
 }
 
 /// Whether this process's standard error is the journal.
@@ -151,59 +151,61 @@ pub fn is_record(line: &str) -> bool {
         .is_some_and(|(time, _)| time.parse::<Timestamp>().is_ok())
 }
 
-enum Entry {
+enum QueuedLogEntry {
     Text(Vec<u8>),
-    Record(OwnedRecord),
+    Record(OwnedLogRecord),
 }
 
-struct Logger {
+struct ProcessLogger {
     filter: LevelFilter,
     has_journal: bool,
     /// Whether records go to standard error.
-    has_lines: bool,
+    writes_stderr: bool,
 }
 
-impl Log for Logger {
+impl Log for ProcessLogger {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        passes(self.filter, metadata.level(), metadata.target())
+        is_enabled(self.filter, metadata.level(), metadata.target())
     }
 
     fn log(&self, record: &Record<'_>) {
         if record.level() <= Level::Warn
-            && let Some(watcher) = WATCHER.get()
+            && let Some(hook) = WARNING_HOOK.get()
         {
-            watcher(record);
+            hook(record);
         }
         if !self.enabled(record.metadata()) {
             return;
         }
-        let line = line(crate::clock::wall_ms(), record);
-        let redacted = key_text::redact(&line);
+        let line = format_line(crate::clock::wall_ms(), record);
+        let redacted = secret_scan::redact(&line);
         if self.has_journal {
-            let mut owned = OwnedRecord::new(record);
+            let mut owned = OwnedLogRecord::new(record);
             if redacted != line {
                 owned.redact(&redacted);
             }
-            QUEUE.push(Entry::Record(owned), line.len());
+            LOG_QUEUE.push(QueuedLogEntry::Record(owned), line.len());
         }
-        if self.has_lines {
-            let _ = Stderr.write_all(redacted.as_bytes());
+        if self.writes_stderr {
+            let _ = NonBlockingStderr.write_all(redacted.as_bytes());
         }
     }
 
     fn flush(&self) {
-        QUEUE.flush(FLUSH_WITHIN);
+        LOG_QUEUE.flush(LOG_FLUSH_TIMEOUT);
     }
 }
 
 /// Runs for as long as the process does.
 fn write_queued(journal: Option<&JournalLog>) {
     loop {
-        let dropped = QUEUE.write_next(|entry| {
+        let dropped = LOG_QUEUE.write_next(|entry| {
             // If logging itself fails, there is nowhere to report it.
             let _ = match entry {
-                Entry::Text(bytes) => io::stderr().write_all(&bytes),
-                Entry::Record(record) => journal.map_or(Ok(()), |journal| record.send(journal)),
+                QueuedLogEntry::Text(bytes) => io::stderr().write_all(&bytes),
+                QueuedLogEntry::Record(record) => {
+                    journal.map_or(Ok(()), |journal| record.send(journal))
+                }
             };
         });
         if dropped > 0 {
@@ -216,58 +218,60 @@ fn write_queued(journal: Option<&JournalLog>) {
 fn print_panic(panic: &PanicHookInfo<'_>) {
     let thread = std::thread::current();
     let name = thread.name().unwrap_or("<unnamed>");
-    print(format_args!("thread '{name}' {panic}"));
+    print_line(format_args!("thread '{name}' {panic}"));
     let backtrace = Backtrace::capture();
     if backtrace.status() == BacktraceStatus::Captured {
-        print(backtrace);
+        print_line(backtrace);
     }
-    QUEUE.flush(FLUSH_WITHIN);
+    LOG_QUEUE.flush(LOG_FLUSH_TIMEOUT);
 }
 
 /// Decides whether a record is shown.
-fn passes(filter: LevelFilter, level: Level, target: &str) -> bool {
+fn is_enabled(filter: LevelFilter, level: Level, target: &str) -> bool {
     let library = target.split(':').next().unwrap_or(target);
-    let noisy = NOISY
+    let noisy = NOISY_LIBRARIES
         .iter()
         .any(|name| library == *name || library.starts_with(&format!("{name}_")));
-    let is_muted = MUTED.iter().any(|module| target.starts_with(module));
+    let is_muted = MUTED_MODULES
+        .iter()
+        .any(|module| target.starts_with(module));
     level <= filter && !(noisy && level > Level::Warn) && !is_muted
 }
 
-fn line(now_ms: u64, record: &Record<'_>) -> String {
+fn format_line(now_ms: u64, record: &Record<'_>) -> String {
     let mut out = String::with_capacity(160);
     let _ = write!(
         out,
         "{} {:<5} {} ",
-        timestamp(now_ms),
+        format_timestamp(now_ms),
         record.level(),
         record.target()
     );
-    put(&mut out, record.args(), false);
+    push_escaped(&mut out, record.args(), false);
     // The visitor never fails; a value that cannot be formatted is left out.
-    let _ = record.key_values().visit(&mut Pairs(&mut out));
+    let _ = record.key_values().visit(&mut KeyValueFormatter(&mut out));
     out.push('\n');
     out
 }
 
-struct Pairs<'a>(&'a mut String);
+struct KeyValueFormatter<'a>(&'a mut String);
 
-impl<'kvs> VisitSource<'kvs> for Pairs<'_> {
+impl<'kvs> VisitSource<'kvs> for KeyValueFormatter<'_> {
     fn visit_pair(&mut self, key: Key<'kvs>, value: Value<'kvs>) -> Result<(), log::kv::Error> {
-        if key.as_str() == MESSAGE_ID {
+        if key.as_str() == MESSAGE_ID_KEY {
             return Ok(());
         }
         self.0.push(' ');
-        put(self.0, &key, false);
+        push_escaped(self.0, &key, false);
         self.0.push('=');
-        put(self.0, &value, true);
+        push_escaped(self.0, &value, true);
         Ok(())
     }
 }
 
 /// Appends a text without line breaks. Values that contain blanks are quoted, so that their end is
 /// visible.
-fn put(out: &mut String, text: &dyn Display, quote: bool) {
+fn push_escaped(out: &mut String, text: &dyn Display, quote: bool) {
     let start = out.len();
     let _ = write!(out, "{text}");
     let written = &out[start..];
@@ -285,7 +289,7 @@ fn put(out: &mut String, text: &dyn Display, quote: bool) {
 }
 
 /// RFC 3339 in UTC with milliseconds.
-pub fn timestamp(ms: u64) -> String {
+pub fn format_timestamp(ms: u64) -> String {
     let time = Timestamp::from_millisecond(ms as i64).unwrap_or(Timestamp::MAX);
     format!("{time:.3}")
 }
@@ -309,7 +313,7 @@ mod tests {
             .key_values(&pairs)
             .build();
         assert_eq!(
-            line(1_795_521_600_000, &record),
+            format_line(1_795_521_600_000, &record),
             "2026-11-24T12:00:00.000Z WARN  izar_agent::link report is late agent=a1 \
              reason=\"it \\\"broke\\\"\\nERROR forged\" empty=\"\"\n"
         );
@@ -317,7 +321,7 @@ mod tests {
 
     #[test]
     fn libraries_only_log_warnings_and_errors() {
-        let shown = |level, target| passes(LevelFilter::Debug, level, target);
+        let shown = |level, target| is_enabled(LevelFilter::Debug, level, target);
         assert!(shown(Level::Debug, "crate::quic") && !shown(Level::Trace, "crate::quic"));
         assert!(
             shown(Level::Warn, "quinn_proto::connection")

@@ -9,8 +9,8 @@ use crate::seal::WrappedKey;
 use crate::wire::level;
 
 /// The name of the architecture, `model_type` in `config.json`.
-pub const BERT: &str = "bert";
-pub const XLM_ROBERTA: &str = "xlm-roberta";
+pub const BERT_ARCHITECTURE: &str = "bert";
+pub const XLM_ROBERTA_ARCHITECTURE: &str = "xlm-roberta";
 
 /// In manifests, these follow the architecture of a model that ranks documents, and of one that makes
 /// embeddings although its architecture alone does not say how.
@@ -20,11 +20,11 @@ pub const EMBEDDING_SUFFIX: &str = "-embedding";
 pub const VISION_SUFFIX: &str = "-vision";
 
 /// The name of the architecture, `model_type` in `config.json`.
-pub const WHISPER: &str = "whisper";
+pub const WHISPER_ARCHITECTURE: &str = "whisper";
 
 /// A file of a model, identified by its content.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct File {
+pub struct ManifestFile {
     pub name: String,
     pub hash: Hash,
     pub bytes: u64,
@@ -34,7 +34,7 @@ pub struct File {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "common.manifest.Kind")]
-pub enum Kind {
+pub enum ModelFormat {
     /// No weights: deterministic words for tests and benchmarks. Times are in microseconds.
     Echo {
         first_token_us: u64,
@@ -52,11 +52,11 @@ pub enum Kind {
 pub struct Manifest {
     /// The name it was imported under. Importing again under the same name adds a revision.
     pub name: String,
-    pub kind: Kind,
-    pub files: Vec<File>,
+    pub kind: ModelFormat,
+    pub files: Vec<ManifestFile>,
     /// Tokenizer, chat template and special tokens (`text::Bundle` as JSON): the only file that
     /// controllers need.
-    pub text: File,
+    pub text: ManifestFile,
     /// The model's context length: tokens of prompt and answer together, or of one input if it makes
     /// embeddings.
     pub context: u32,
@@ -72,13 +72,13 @@ impl Manifest {
     pub fn engine(&self) -> EngineKind {
         match (&self.architecture[..], &self.kind) {
             _ if self.imported_for().is_some() => EngineKind::External,
-            (BERT | XLM_ROBERTA, _) => EngineKind::Encoder,
+            (BERT_ARCHITECTURE | XLM_ROBERTA_ARCHITECTURE, _) => EngineKind::Encoder,
             (name, _) if name.ends_with(EMBEDDING_SUFFIX) || self.is_cross_encoder() => {
                 EngineKind::Encoder
             }
-            (WHISPER, _) => EngineKind::Speech,
-            (_, Kind::Echo { .. }) => EngineKind::Echo,
-            (_, Kind::Gguf | Kind::Safetensors) => EngineKind::Decoder,
+            (WHISPER_ARCHITECTURE, _) => EngineKind::Speech,
+            (_, ModelFormat::Echo { .. }) => EngineKind::Echo,
+            (_, ModelFormat::Gguf | ModelFormat::Safetensors) => EngineKind::Decoder,
         }
     }
 
@@ -113,13 +113,13 @@ impl Manifest {
         self.architecture.ends_with(VISION_SUFFIX)
     }
 
-    /// The feature level that registering it needs. Version 0.1.0 would take newer encoders for
-    /// language models, and cannot read their text bundles, or those of models with vision.
+    /// The feature level that registering the model needs. Version 0.1.0 would mistake newer encoders for language
+    /// models, and cannot read their text bundles, or those of models with vision.
     pub fn level(&self) -> u16 {
-        let is_bert = self.architecture.trim_end_matches(CROSS_ENCODER_SUFFIX) == BERT;
+        let is_bert = self.architecture.trim_end_matches(CROSS_ENCODER_SUFFIX) == BERT_ARCHITECTURE;
         match self.is_encoder() && !is_bert || self.has_vision() {
-            true => level::SECOND,
-            false => level::FIRST,
+            true => level::FEATURE_LEVEL_2,
+            false => level::FEATURE_LEVEL_1,
         }
     }
 
@@ -133,7 +133,7 @@ impl Manifest {
         Hash::of(json.to_string().as_bytes())
     }
     /// All files, including the text bundle.
-    pub fn all_files(&self) -> impl Iterator<Item = &File> {
+    pub fn all_files(&self) -> impl Iterator<Item = &ManifestFile> {
         std::iter::once(&self.text).chain(&self.files)
     }
 }

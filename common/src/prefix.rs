@@ -1,83 +1,81 @@
-//! Names for the beginnings of prompts, and a compact summary of which of them a worker has cached.
-//! Pure functions.
+//! Block hashes for prefix caching, and a compact summary of the blocks that a worker has cached. Pure functions.
 //!
-//! A worker's cache consists of blocks of [`BLOCK`] tokens. The name of a full block is a hash of
-//! its tokens and the previous block's name, keyed by the tenant's salt. A controller that places a
-//! prompt knows both, so it computes the same names as the worker; nobody else can compute or
-//! interpret them. Names reveal no tokens, and a [`Sketch`] contains even less: neither shows any
-//! text, or whether two tenants asked the same.
+//! A worker's KV cache consists of blocks of [`PREFIX_BLOCK_TOKENS`] tokens. The hash of a full block covers its tokens
+//! and the previous block's hash, keyed by the tenant's salt. A controller that places a prompt knows both, so it
+//! computes the same hashes as the worker; nobody else can compute or interpret them. The hashes reveal no tokens, and
+//! a [`PrefixCacheSketch`] contains even less: neither shows any text, or whether two tenants sent the same prompt.
 
 use serde::{Deserialize, Serialize};
 
-use crate::chat::Token;
+use crate::chat::TokenId;
 use crate::seal;
 
 /// Tokens in a block.
-pub const BLOCK: usize = 16;
+pub const PREFIX_BLOCK_TOKENS: usize = 16;
 
 /// Identifies the content of a block and everything before it.
-pub type Name = [u8; 16];
+pub type BlockHash = [u8; 16];
 
-/// Names blocks for one tenant.
+/// Hashes KV-cache blocks for one tenant.
 #[derive(Debug, Clone)]
-pub struct Namer {
+pub struct BlockHasher {
     salt: [u8; 16],
-    key: seal::Namer,
-    /// The name that precedes a sequence's first block.
-    root: Name,
+    key: seal::KeyedHasher,
+    /// The parent hash of a sequence's first block.
+    root: BlockHash,
 }
 
-impl Namer {
+impl BlockHasher {
     pub fn new(salt: [u8; 16]) -> Self {
-        let key = seal::Namer::new(&salt);
+        let key = seal::KeyedHasher::new(&salt);
         Self {
             salt,
-            root: key.name(b"root"),
+            root: key.hash(b"root"),
             key,
         }
     }
     pub fn salt(&self) -> [u8; 16] {
         self.salt
     }
-    /// The name that precedes a sequence's first block.
-    pub fn root(&self) -> Name {
+    /// The parent hash of a sequence's first block.
+    pub fn root(&self) -> BlockHash {
         self.root
     }
-    /// Names the block of these 16 tokens that follows the block named `before`.
-    pub fn name(&self, before: Name, tokens: &[Token]) -> Name {
-        assert_eq!(tokens.len(), BLOCK, "full blocks have names");
-        let mut text = [0; size_of::<Name>() + BLOCK * size_of::<Token>()];
-        text[..before.len()].copy_from_slice(&before);
-        let places = text[before.len()..].chunks_exact_mut(size_of::<Token>());
-        places
+    /// Hashes the block of these 16 tokens that follows the block with the hash `parent`.
+    pub fn hash_block(&self, parent: BlockHash, tokens: &[TokenId]) -> BlockHash {
+        assert_eq!(tokens.len(), PREFIX_BLOCK_TOKENS, "full blocks have names");
+        let mut text = [0; size_of::<BlockHash>() + PREFIX_BLOCK_TOKENS * size_of::<TokenId>()];
+        text[..parent.len()].copy_from_slice(&parent);
+        let slots = text[parent.len()..].chunks_exact_mut(size_of::<TokenId>());
+        slots
             .zip(tokens)
-            .for_each(|(place, token)| place.copy_from_slice(&token.to_le_bytes()));
-        self.key.name(&text)
+            .for_each(|(slot, token)| slot.copy_from_slice(&token.to_le_bytes()));
+        self.key.hash(&text)
     }
-    /// Names the full blocks at the start of `tokens`, at most `most` of them.
-    pub fn names(&self, tokens: &[Token], most: usize) -> Vec<Name> {
-        let mut before = self.root;
-        let blocks = tokens.chunks_exact(BLOCK).take(most);
+    /// Hashes the full blocks at the start of `tokens`, at most `max_blocks` of them.
+    pub fn hash_blocks(&self, tokens: &[TokenId], max_blocks: usize) -> Vec<BlockHash> {
+        let mut parent = self.root;
+        let blocks = tokens.chunks_exact(PREFIX_BLOCK_TOKENS).take(max_blocks);
         blocks
             .map(|tokens| {
-                before = self.name(before, tokens);
-                before
+                parent = self.hash_block(parent, tokens);
+                parent
             })
             .collect()
     }
 }
 
 /// The largest sketch in bytes, which bounds what an agent sends each second. It is enough for
-/// 65,536 blocks (a million tokens) at the error rate that [`Sketch`] states. With twice as many
+/// 65,536 blocks (a million tokens) at the error rate that [`PrefixCacheSketch`] states. With twice as many
 /// blocks, one query in six is a false positive.
-pub const SKETCH_BYTES: usize = 64 << 10;
+pub const MAX_SKETCH_BYTES: usize = 64 << 10;
 
 /// The least number of bits for each block while the sketch is below its limit; its size is the
 /// next power of two.
-const BITS: usize = 8;
+const MIN_BLOOM_BITS_PER_BLOCK: usize = 8;
 
-/// Bits that each name sets: close to the optimum for 8 to 16 bits per block.
-const HASHES: usize = 4;
+/// Bits that each block hash sets: close to the optimum for 8 to 16 bits per block.
+const BLOOM_HASH_COUNT: usize = 4;
 
 /// An approximate set of the blocks that a worker has cached (a Bloom filter; Bloom 1970). Cached
 /// blocks are always found. Others are found wrongly in 0.2 to 2.4 % of cases, depending on how
@@ -87,77 +85,81 @@ const HASHES: usize = 4;
 /// and rarely 32. It can cost a better placement, never a correct answer.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(try_from = "Vec<u8>", into = "Vec<u8>")]
-pub struct Sketch {
+pub struct PrefixCacheSketch {
     /// The number of bytes is a power of two, or 0 if nothing is cached.
     bits: Vec<u8>,
 }
 
 /// The bytes have a size that no sketch has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a sketch of {0} bytes: a power of two up to {SKETCH_BYTES}, or none")]
-pub struct WrongSize(usize);
+#[error("a sketch of {0} bytes: a power of two up to {MAX_SKETCH_BYTES}, or none")]
+pub struct SketchSizeError(usize);
 
-impl Sketch {
-    /// Creates a sketch of these names.
-    pub fn of<'a>(names: impl ExactSizeIterator<Item = &'a Name>) -> Self {
-        if names.len() == 0 {
+impl PrefixCacheSketch {
+    /// Creates a sketch of these block hashes.
+    pub fn of<'a>(hashes: impl ExactSizeIterator<Item = &'a BlockHash>) -> Self {
+        if hashes.len() == 0 {
             return Self::default();
         }
-        let bytes = (names.len() * BITS)
+        let bytes = (hashes.len() * MIN_BLOOM_BITS_PER_BLOCK)
             .div_ceil(8)
             .next_power_of_two()
-            .min(SKETCH_BYTES);
+            .min(MAX_SKETCH_BYTES);
         let mut sketch = Self {
             bits: vec![0; bytes],
         };
-        for name in names {
-            for (byte, bit) in sketch.places(name) {
+        for hash in hashes {
+            for (byte, bit) in sketch.bit_positions(hash) {
                 sketch.bits[byte] |= bit;
             }
         }
         sketch
     }
     /// Whether a block is cached; false positives are possible, see above.
-    pub fn holds(&self, name: &Name) -> bool {
+    pub fn may_contain(&self, hash: &BlockHash) -> bool {
         !self.bits.is_empty()
             && self
-                .places(name)
+                .bit_positions(hash)
                 .all(|(byte, bit)| self.bits[byte] & bit != 0)
     }
     /// How many of a prompt's first blocks are cached.
-    pub fn prefix(&self, names: &[Name]) -> usize {
-        names.iter().take_while(|name| self.holds(name)).count()
+    pub fn cached_prefix_blocks(&self, hashes: &[BlockHash]) -> usize {
+        hashes
+            .iter()
+            .take_while(|hash| self.may_contain(hash))
+            .count()
     }
     /// The size in bytes.
-    pub fn bytes(&self) -> usize {
+    pub fn byte_len(&self) -> usize {
         self.bits.len()
     }
-    /// A name is already a hash, so its parts serve as bit positions.
-    fn places(&self, name: &Name) -> impl Iterator<Item = (usize, u8)> + use<> {
-        let (name, last) = (*name, 8 * self.bits.len() - 1);
-        (0..HASHES).map(move |i| {
+    /// The four parts of a block hash serve as bit positions, so it need not be hashed again.
+    fn bit_positions(&self, hash: &BlockHash) -> impl Iterator<Item = (usize, u8)> + use<> {
+        let (hash, mask) = (*hash, 8 * self.bits.len() - 1);
+        (0..BLOOM_HASH_COUNT).map(move |i| {
             let part =
-                u32::from_le_bytes(*name[4 * i..].first_chunk().expect("a name has four parts"));
-            let place = part as usize & last;
-            (place / 8, 1 << (place % 8))
+                u32::from_le_bytes(*hash[4 * i..].first_chunk().expect("a name has four parts"));
+            let position = part as usize & mask;
+            (position / 8, 1 << (position % 8))
         })
     }
 }
 
-impl TryFrom<Vec<u8>> for Sketch {
-    type Error = WrongSize;
-    fn try_from(bits: Vec<u8>) -> Result<Self, WrongSize> {
-        let right = bits.is_empty() || bits.len().is_power_of_two() && bits.len() <= SKETCH_BYTES;
-        if right {
+impl TryFrom<Vec<u8>> for PrefixCacheSketch {
+    type Error = SketchSizeError;
+    fn try_from(bits: Vec<u8>) -> Result<Self, SketchSizeError> {
+        let is_valid =
+            bits.is_empty() || bits.len().is_power_of_two() && bits.len() <= MAX_SKETCH_BYTES;
+        if is_valid {
             Ok(Self { bits })
         } else {
-            Err(WrongSize(bits.len()))
+            Err(SketchSizeError(bits.len()))
         }
     }
 }
 
-impl From<Sketch> for Vec<u8> {
-    fn from(sketch: Sketch) -> Self {
+impl From<PrefixCacheSketch> for Vec<u8> {
+    fn from(sketch: PrefixCacheSketch) -> Self {
         sketch.bits
     }
 }
@@ -166,74 +168,89 @@ impl From<Sketch> for Vec<u8> {
 mod tests {
     use super::*;
 
-    fn names(salt: u8, prompt: u32, blocks: u32) -> Vec<Name> {
-        let tokens: Vec<Token> = (0..blocks)
-            .flat_map(|block| [prompt * 1_000_000 + block; BLOCK])
+    fn names(salt: u8, prompt: u32, blocks: u32) -> Vec<BlockHash> {
+        let tokens: Vec<TokenId> = (0..blocks)
+            .flat_map(|block| [prompt * 1_000_000 + block; PREFIX_BLOCK_TOKENS])
             .collect();
-        Namer::new([salt; 16]).names(&tokens, usize::MAX)
+        BlockHasher::new([salt; 16]).hash_blocks(&tokens, usize::MAX)
     }
 
     #[test]
     fn a_name_depends_on_its_tokens_the_preceding_ones_and_the_tenant() {
-        let (a, b) = (Namer::new([1; 16]), Namer::new([2; 16]));
-        let name = a.name(a.root(), &[7; BLOCK]);
-        assert_eq!(name, a.name(a.root(), &[7; BLOCK]));
-        assert_ne!(name, b.name(b.root(), &[7; BLOCK]));
-        assert_ne!(name, a.name(name, &[7; BLOCK]));
-        let mut other = [7; BLOCK];
+        let (a, b) = (BlockHasher::new([1; 16]), BlockHasher::new([2; 16]));
+        let name = a.hash_block(a.root(), &[7; PREFIX_BLOCK_TOKENS]);
+        assert_eq!(name, a.hash_block(a.root(), &[7; PREFIX_BLOCK_TOKENS]));
+        assert_ne!(name, b.hash_block(b.root(), &[7; PREFIX_BLOCK_TOKENS]));
+        assert_ne!(name, a.hash_block(name, &[7; PREFIX_BLOCK_TOKENS]));
+        let mut other = [7; PREFIX_BLOCK_TOKENS];
         other[15] = 8;
-        assert_ne!(name, a.name(a.root(), &other));
+        assert_ne!(name, a.hash_block(a.root(), &other));
     }
 
     #[test]
     fn only_full_blocks_have_names_and_each_includes_the_preceding_ones() {
-        let namer = Namer::new([1; 16]);
-        let tokens: Vec<Token> = (0..50).collect();
-        let all = namer.names(&tokens, 9);
+        let block_hasher = BlockHasher::new([1; 16]);
+        let tokens: Vec<TokenId> = (0..50).collect();
+        let all = block_hasher.hash_blocks(&tokens, 9);
         assert_eq!(all.len(), 3);
         assert_eq!(
-            (namer.names(&tokens, 2), namer.names(&tokens[..15], 9)),
+            (
+                block_hasher.hash_blocks(&tokens, 2),
+                block_hasher.hash_blocks(&tokens[..15], 9)
+            ),
             (all[..2].to_vec(), vec![])
         );
-        assert_eq!(all[1], namer.name(all[0], &tokens[16..32]));
+        assert_eq!(all[1], block_hasher.hash_block(all[0], &tokens[16..32]));
     }
 
     #[test]
     fn cached_blocks_are_matched_from_the_beginning() {
         let (held, other) = (names(1, 1, 100), names(2, 1, 100));
-        let sketch = Sketch::of(held[..60].iter());
+        let sketch = PrefixCacheSketch::of(held[..60].iter());
         assert_eq!(
-            (sketch.prefix(&held[..60]), sketch.prefix(&held[..7])),
+            (
+                sketch.cached_prefix_blocks(&held[..60]),
+                sketch.cached_prefix_blocks(&held[..7])
+            ),
             (60, 7)
         );
         assert!(
-            (60..=62).contains(&sketch.prefix(&held)),
+            (60..=62).contains(&sketch.cached_prefix_blocks(&held)),
             "{}",
-            sketch.prefix(&held)
+            sketch.cached_prefix_blocks(&held)
         );
-        assert!(sketch.prefix(&other) <= 2, "another tenant has other names");
+        assert!(
+            sketch.cached_prefix_blocks(&other) <= 2,
+            "another tenant has other names"
+        );
         assert_eq!(
-            (Sketch::default().prefix(&held), Sketch::of([].iter())),
-            (0, Sketch::default())
+            (
+                PrefixCacheSketch::default().cached_prefix_blocks(&held),
+                PrefixCacheSketch::of([].iter())
+            ),
+            (0, PrefixCacheSketch::default())
         );
     }
 
     #[test]
     fn false_positives_are_as_rare_as_documented_and_the_size_is_bounded() {
         let wrong = |blocks: u32| {
-            let sketch = Sketch::of(names(1, 1, blocks).iter());
+            let sketch = PrefixCacheSketch::of(names(1, 1, blocks).iter());
             let others = names(1, 2, 20_000);
             (
-                sketch.bytes(),
-                others.iter().filter(|name| sketch.holds(name)).count() as f64
+                sketch.byte_len(),
+                others
+                    .iter()
+                    .filter(|name| sketch.may_contain(name))
+                    .count() as f64
                     / others.len() as f64,
             )
         };
         for (blocks, bytes, range) in [
             (1024, 1024, 0.02..0.03),
             (1025, 2048, 0.001..0.005),
-            (65_536, SKETCH_BYTES, 0.02..0.03),
-            (131_072, SKETCH_BYTES, 0.14..0.18),
+            (65_536, MAX_SKETCH_BYTES, 0.02..0.03),
+            (131_072, MAX_SKETCH_BYTES, 0.14..0.18),
         ] {
             let (size, rate) = wrong(blocks);
             assert!(
@@ -245,15 +262,24 @@ mod tests {
 
     #[test]
     fn a_sketch_with_a_wrong_size_is_refused() {
-        let sketch = Sketch::of(names(1, 1, 5).iter());
+        let sketch = PrefixCacheSketch::of(names(1, 1, 5).iter());
         let bytes = Vec::from(sketch.clone());
-        assert_eq!((bytes.len(), Sketch::try_from(bytes)), (8, Ok(sketch)));
-        assert_eq!(Sketch::try_from(Vec::new()), Ok(Sketch::default()));
-        for size in [3, 12, 2 * SKETCH_BYTES] {
-            assert_eq!(Sketch::try_from(vec![0; size]), Err(WrongSize(size)));
+        assert_eq!(
+            (bytes.len(), PrefixCacheSketch::try_from(bytes)),
+            (8, Ok(sketch))
+        );
+        assert_eq!(
+            PrefixCacheSketch::try_from(Vec::new()),
+            Ok(PrefixCacheSketch::default())
+        );
+        for size in [3, 12, 2 * MAX_SKETCH_BYTES] {
+            assert_eq!(
+                PrefixCacheSketch::try_from(vec![0; size]),
+                Err(SketchSizeError(size))
+            );
         }
         assert!(
-            serde_json::from_str::<Sketch>("[1,2,3]")
+            serde_json::from_str::<PrefixCacheSketch>("[1,2,3]")
                 .unwrap_err()
                 .to_string()
                 .contains("3 bytes")

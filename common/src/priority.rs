@@ -1,4 +1,4 @@
-//! Makes a thread give way to those that answer requests.
+//! Lowers a thread's scheduling priority, so that it yields to the threads that serve requests.
 //!
 //! A request passes through about ten threads. If long work occupies every processor at the same priority,
 //! each of them waits for a time slice. Without privileges, a thread cannot get its priority back, and the
@@ -9,25 +9,26 @@ use thread_priority::{
     set_thread_priority_and_policy, thread_native_id,
 };
 
-/// With this variable, no thread gives way. Tests set it, because they would starve each other's long work.
-pub const EQUAL_PRIORITY: &str = "IZAR_TEST_EQUAL_PRIORITY";
+/// If this environment variable is set, no priority is lowered. Tests set it, because they would starve each other's
+/// long work.
+pub const EQUAL_PRIORITY_ENV: &str = "IZAR_TEST_EQUAL_PRIORITY";
 
 /// Nice 10 on the library's scale, which runs from 0 (nice 19) to 99 (nice -20).
-const NICE_10: u8 = 22;
+const NICE_10_PRIORITY: u8 = 22;
 
-/// Leaves this thread about a tenth of a processor that another one wants, so its work still ends.
+/// Leaves this thread about a tenth of a contended processor, so its work still ends.
 pub fn lower() {
-    let nice = NICE_10.try_into().expect("it is on the scale");
-    set(Policy::Batch, ThreadPriority::Crossplatform(nice));
+    let nice = NICE_10_PRIORITY.try_into().expect("it is on the scale");
+    set_priority(Policy::Batch, ThreadPriority::Crossplatform(nice));
 }
 
-/// Leaves this thread only the time that no other one wants. Any other thread interrupts it at once.
-pub fn idle() {
-    set(Policy::Idle, ThreadPriority::Min);
+/// Runs this thread only while the processor is otherwise idle. Any other thread preempts it at once.
+pub fn lower_to_idle() {
+    set_priority(Policy::Idle, ThreadPriority::Min);
 }
 
-fn set(policy: Policy, priority: ThreadPriority) {
-    if std::env::var_os(EQUAL_PRIORITY).is_some() {
+fn set_priority(policy: Policy, priority: ThreadPriority) {
+    if std::env::var_os(EQUAL_PRIORITY_ENV).is_some() {
         return;
     }
     let policy = ThreadSchedulePolicy::Normal(policy);

@@ -1,49 +1,55 @@
-//! The job that tries whether a worker works. It holds no user's text, and any healthy worker can do it.
+//! The health probe: a job that tests whether a worker works. It holds no user's text, and any healthy worker can do
+//! it.
 
-use crate::chat::{Class, Inputs, Job, Sampling, Task, Token};
+use crate::chat::{EmbeddingInputs, JobTask, PriorityClass, SamplingOptions, TokenId, WorkerJob};
 use crate::engines::EngineKind;
 use crate::id::{DeploymentId, Hash, TurnId};
 use crate::manifest::Manifest;
 
-/// Every vocabulary has these.
-const PROMPT: [Token; 4] = [10, 11, 12, 13];
+/// Every vocabulary has these tokens.
+const PROBE_PROMPT: [TokenId; 4] = [10, 11, 12, 13];
 
-/// A tenth of a second.
-const SILENCE_BYTES: usize = 3_200;
+/// A tenth of a second of audio.
+const PROBE_AUDIO_BYTES: usize = 3_200;
 
-/// A job for `tokens` tokens, or for what else the model makes. It is urgent, so that it overtakes a backlog.
-pub fn job(deployment: &DeploymentId, revision: Hash, manifest: &Manifest, tokens: u32) -> Job {
+/// A job for `max_tokens` tokens, or for an embedding or a transcript. It is urgent, so that it overtakes a backlog.
+pub fn job(
+    deployment: &DeploymentId,
+    revision: Hash,
+    manifest: &Manifest,
+    max_tokens: u32,
+) -> WorkerJob {
     let task = match manifest.engine() {
-        EngineKind::Echo | EngineKind::Decoder | EngineKind::External => Task::Answer,
-        EngineKind::Speech => Task::Transcribe(vec![0; SILENCE_BYTES]),
-        EngineKind::Encoder => Task::Embed(Inputs {
-            lengths: vec![PROMPT.len() as u32],
+        EngineKind::Echo | EngineKind::Decoder | EngineKind::External => JobTask::Answer,
+        EngineKind::Speech => JobTask::Transcribe(vec![0; PROBE_AUDIO_BYTES]),
+        EngineKind::Encoder => JobTask::Embed(EmbeddingInputs {
+            lengths: vec![PROBE_PROMPT.len() as u32],
             delivered: 0,
         }),
     };
-    Job {
+    WorkerJob {
         turn: TurnId(0),
         choice: 0,
         attempt: 0,
         deployment: deployment.clone(),
         revision,
         task,
-        prompt: PROMPT.into(),
+        prompt: PROBE_PROMPT.into(),
         delivered: Vec::new(),
-        sampling: Sampling {
-            max_tokens: tokens,
+        sampling: SamplingOptions {
+            max_tokens,
             temperature: 0.0,
             ignore_eos: true,
-            ..Sampling::default()
+            ..SamplingOptions::default()
         },
         cache_salt: [0; 16],
         numerics: None,
-        class: Class::Urgent,
-        capsule: Vec::new(),
+        class: PriorityClass::Urgent,
+        sealed_request: Vec::new(),
     }
 }
 
 /// Whether [`job`] has made this job.
-pub fn is_probe(job: &Job) -> bool {
-    job.class == Class::Urgent && job.prompt == PROMPT && job.cache_salt == [0; 16]
+pub fn is_probe(job: &WorkerJob) -> bool {
+    job.class == PriorityClass::Urgent && job.prompt == PROBE_PROMPT && job.cache_salt == [0; 16]
 }

@@ -3,8 +3,8 @@
 //!
 //! One UDP socket both dials and accepts; `ports` opens others for peers that it cannot reach.
 //! A connection is handed to the caller only after `Hello`
-//! and `Welcome`, so the dialling side knows that the other has accepted it. Every stream begins
-//! with an `Open` frame, and the role in the peer's certificate decides which streams it may open.
+//! and `HandshakeResponse`, so the dialling side knows that the other has accepted it. Every stream begins
+//! with an `StreamKind` frame, and the role in the peer's certificate decides which streams it may open.
 //! A peer that breaks a rule is disconnected, counted and logged once. Slow peers delay nobody
 //! else: a bounded number of late handshakes and first frames wait separately. Only this module
 //! uses quinn.
@@ -12,7 +12,7 @@
 use std::net::SocketAddr;
 
 use crate::wire;
-use crate::wire::handshake::Open;
+use crate::wire::handshake::StreamKind;
 
 pub mod bulk;
 mod connection;
@@ -23,29 +23,29 @@ mod registry;
 mod round_trips;
 mod settings;
 
-pub use connection::Connection;
-pub use endpoint::Endpoint;
+pub use connection::PeerConnection;
+pub use endpoint::QuicEndpoint;
 
 /// Writes messages to a stream.
-pub type Sender = wire::Writer<quinn::SendStream>;
+pub type StreamSender = wire::FrameWriter<quinn::SendStream>;
 /// Reads messages from a stream.
-pub type Receiver = wire::Reader<quinn::RecvStream>;
+pub type StreamReceiver = wire::FrameReader<quinn::RecvStream>;
 
 /// How quickly a dialled connection notices that its peer is gone. The dialling side sends the
 /// keep-alives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Profile {
+pub enum ConnectionProfile {
     /// After 3 s without a packet, with a keep-alive every 500 ms: an election waits for it.
     Raft,
     /// After 5 s without a packet, with a keep-alive every second.
     Requests,
-    /// After 10 s without a packet. For fetching large files, which give way to all else ([`bulk`]).
+    /// After 10 s without a packet. For fetching large files, which yield to all other traffic ([`bulk`]).
     Bulk,
 }
 
 /// Why a peer could not be reached.
 #[derive(Debug, thiserror::Error)]
-pub enum ConnectError {
+pub enum PeerConnectError {
     /// There was no answer, or none in time. A retry may help.
     #[error("no connection to {addr}: {reason}")]
     Unreachable { addr: SocketAddr, reason: String },
@@ -69,7 +69,7 @@ pub enum Error {
     /// This node's role may not open such a stream to this peer. This is a bug of ours; nothing was
     /// sent.
     #[error("no {0:?} stream may be opened to this peer")]
-    Forbidden(Open),
+    Forbidden(StreamKind),
     /// The peer allows no more streams at the moment.
     #[error("the peer has no room for another stream")]
     Busy,
@@ -77,35 +77,35 @@ pub enum Error {
 
 /// Application codes for closing connections and streams. They appear on the wire and are never
 /// reused.
-mod code {
-    pub(super) const DONE: u32 = 0;
+mod close_code {
+    pub(super) const CLOSE_NORMAL: u32 = 0;
     /// The handshake failed.
-    pub(super) const REFUSED: u32 = 1;
+    pub(super) const CLOSE_REFUSED: u32 = 1;
     /// A rule was broken after the handshake.
-    pub(super) const VIOLATION: u32 = 2;
+    pub(super) const CLOSE_PROTOCOL_VIOLATION: u32 = 2;
     /// The sender abandoned a stream, or its reader no longer wants it.
-    pub(super) const CANCELLED: u32 = 3;
+    pub(super) const STREAM_CANCELLED: u32 = 3;
 }
 
 /// Abandons a stream: unsent data is dropped, and the peer's reads fail. Does nothing on a finished
 /// stream.
-pub fn reset(sender: &mut Sender) {
-    let _ = sender.get_mut().reset(code::CANCELLED.into());
+pub fn reset(sender: &mut StreamSender) {
+    let _ = sender.get_mut().reset(close_code::STREAM_CANCELLED.into());
 }
 
 /// Ends a stream normally. Messages that were not flushed are lost.
-pub fn finish(sender: &mut Sender) {
+pub fn finish(sender: &mut StreamSender) {
     let _ = sender.get_mut().finish();
 }
 
 /// Tells the peer that its messages on this stream are no longer wanted.
-pub fn stop(receiver: &mut Receiver) {
-    let _ = receiver.get_mut().stop(code::CANCELLED.into());
+pub fn stop(receiver: &mut StreamReceiver) {
+    let _ = receiver.get_mut().stop(close_code::STREAM_CANCELLED.into());
 }
 
 /// Waits until the peer needs nothing more from this stream: it stopped the stream, it received all
 /// of a finished one, or the connection is gone. Cancellation-safe.
-pub async fn stopped(sender: &mut Sender) {
+pub async fn stopped(sender: &mut StreamSender) {
     let _ = sender.get_mut().stopped().await;
 }
 

@@ -10,11 +10,11 @@ use std::sync::Arc;
 pub trait ReadAt: Debug + Send + Sync {
     fn length(&self) -> io::Result<u64>;
 
-    /// Fills all of `into`.
-    fn read_range(&self, into: &mut [u8], offset: u64) -> io::Result<()>;
+    /// Fills all of `buffer`.
+    fn read_range(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
 
-    /// For hints to the kernel.
-    fn on_disk(&self) -> Option<&File> {
+    /// The local file, if there is one, for hints to the kernel.
+    fn local_file(&self) -> Option<&File> {
         None
     }
 }
@@ -24,25 +24,25 @@ impl ReadAt for File {
         Ok(self.metadata()?.len())
     }
 
-    fn read_range(&self, into: &mut [u8], offset: u64) -> io::Result<()> {
-        self.read_exact_at(into, offset)
+    fn read_range(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        self.read_exact_at(buffer, offset)
     }
 
-    fn on_disk(&self) -> Option<&File> {
+    fn local_file(&self) -> Option<&File> {
         Some(self)
     }
 }
 
 /// Reads a file in order, from an offset to its end.
 #[derive(Debug)]
-pub struct Sequential {
+pub struct SequentialReader {
     file: Arc<dyn ReadAt>,
     offset: u64,
     /// The length of the whole file.
     pub length: u64,
 }
 
-impl Sequential {
+impl SequentialReader {
     pub fn new(file: Arc<dyn ReadAt>, offset: u64) -> io::Result<Self> {
         let length = file.length()?;
         Ok(Self {
@@ -53,11 +53,11 @@ impl Sequential {
     }
 }
 
-impl io::Read for Sequential {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let count = (self.length - self.offset).min(into.len() as u64);
+impl io::Read for SequentialReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = (self.length - self.offset).min(buffer.len() as u64);
         self.file
-            .read_range(&mut into[..count as usize], self.offset)?;
+            .read_range(&mut buffer[..count as usize], self.offset)?;
         self.offset += count;
         Ok(count as usize)
     }

@@ -12,22 +12,24 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::blob::Store;
+use crate::blob::BlobStore;
 use crate::clock::wall_ms;
-use crate::durable::{self, Readers};
+use crate::durable::{self, ReadPermission};
 use crate::id::Hash;
 use crate::tasks::spawn_blocking;
 
-const REPORT: &str = "scrub.json";
-/// After a start, the disk is left to loading models for this long.
-const FIRST_PAUSE: Duration = Duration::from_secs(600);
-/// A report lists this many errors. A failed disk has one for every file.
-const ERRORS: usize = 20;
+const SCRUB_REPORT_FILE: &str = "scrub.json";
+/// The first pass waits this long after a start, to leave the disk to loading models.
+const SCRUB_STARTUP_DELAY: Duration = Duration::from_secs(600);
+/// The most errors that a report lists. A failed disk has one for every file.
+const MAX_SCRUB_ERRORS: usize = 20;
 
 /// The table `[scrub]` of both daemons.
 #[derive(Debug, Clone, Copy, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-pub struct Settings {
+#[serde(expecting = "struct Settings")]
+#[schemars(rename = "Settings")]
+pub struct ScrubSettings {
     /// Seconds from the end of one pass to the next. Default 86,400, at least 1.
     pub pause_s: NonZeroU32,
     /// How fast a pass reads at most. Default 32, at least 1.
@@ -38,7 +40,7 @@ pub struct Settings {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(rename = "common.scrub.Report")]
-pub struct Report {
+pub struct ScrubReport {
     pub models_folder: PathBuf,
     /// In Unix milliseconds; `None` until the first pass has ended.
     pub finished_ms: Option<u64>,
@@ -46,7 +48,7 @@ pub struct Report {
     pub errors: Vec<String>,
 }
 
-impl Default for Settings {
+impl Default for ScrubSettings {
     fn default() -> Self {
         Self {
             pause_s: NonZeroU32::new(86_400).expect("not zero"),
@@ -55,18 +57,18 @@ impl Default for Settings {
     }
 }
 
-impl Settings {
-    /// Scrubs the model files for ever. `others` scrubs what else the node stores, and returns its errors.
+impl ScrubSettings {
+    /// Scrubs the model files for ever. `scrub_others` scrubs what else the node stores, and returns its errors.
     /// Cancellation-safe.
     pub async fn run<F: Future<Output = Vec<String>>>(
         self,
         data_dir: PathBuf,
-        models: Store,
-        others: impl Fn() -> F,
+        models: BlobStore,
+        scrub_others: impl Fn() -> F,
     ) {
         let dir = data_dir.clone();
-        let last = spawn_blocking(move || Report::read(&dir).unwrap_or_default()).await;
-        let mut report = Report {
+        let last = spawn_blocking(move || ScrubReport::read(&dir).unwrap_or_default()).await;
+        let mut report = ScrubReport {
             models_folder: std::path::absolute(models.dir()).unwrap_or_default(),
             ..last.unwrap_or_default()
         };
@@ -74,11 +76,11 @@ impl Settings {
             if let Err(error) = report.write(&data_dir).await {
                 log::warn!(error:%; "cannot write scrub.json");
             }
-            sleep(self.pause_after(&report, wall_ms())).await;
+            sleep(self.delay_until_next_pass(&report, wall_ms())).await;
 
-            report.errors = others().await;
-            report.errors.extend(self.pass(&models).await);
-            report.errors.truncate(ERRORS);
+            report.errors = scrub_others().await;
+            report.errors.extend(self.run_pass(&models).await);
+            report.errors.truncate(MAX_SCRUB_ERRORS);
             report.finished_ms = Some(wall_ms());
             for error in &report.errors {
                 log::error!(error:%; "the scrub cannot read a stored file; see docs/damage.md");
@@ -87,16 +89,16 @@ impl Settings {
     }
 
     /// Hashes every file of a store, which sets damaged ones aside. Returns the errors.
-    pub async fn pass(self, store: &Store) -> Vec<String> {
+    pub async fn run_pass(self, store: &BlobStore) -> Vec<String> {
         let dir = store.dir().to_owned();
-        let listed = spawn_blocking(move || hashes_in(&dir)).await;
+        let listed = spawn_blocking(move || list_hashes(&dir)).await;
         let hashes = match listed.map_err(io::Error::other).flatten() {
             Ok(hashes) => hashes,
             Err(error) => return vec![format!("list {}: {error}", store.dir().display())],
         };
         let mut errors = Vec::new();
         for hash in hashes {
-            if let Err(error) = store.rehash(hash, |bytes| self.time_for(bytes)).await {
+            if let Err(error) = store.rehash(hash, |bytes| self.throttle_delay(bytes)).await {
                 errors.push(format!("read {}: {error}", store.path(&hash).display()));
             }
         }
@@ -104,33 +106,35 @@ impl Settings {
     }
 
     /// How long to wait after reading this many bytes.
-    pub fn time_for(self, bytes: u64) -> Duration {
+    pub fn throttle_delay(self, bytes: u64) -> Duration {
         Duration::from_secs(bytes) / (1 << 20) / self.mib_per_s.get()
     }
 
-    fn pause_after(self, last: &Report, now_ms: u64) -> Duration {
-        let pause = Duration::from_secs(self.pause_s.get().into());
-        let passed = Duration::from_millis(now_ms.saturating_sub(last.finished_ms.unwrap_or(0)));
-        pause.saturating_sub(passed).max(FIRST_PAUSE.min(pause))
+    fn delay_until_next_pass(self, last: &ScrubReport, now_ms: u64) -> Duration {
+        let interval = Duration::from_secs(self.pause_s.get().into());
+        let elapsed = Duration::from_millis(now_ms.saturating_sub(last.finished_ms.unwrap_or(0)));
+        interval
+            .saturating_sub(elapsed)
+            .max(SCRUB_STARTUP_DELAY.min(interval))
     }
 }
 
-impl Report {
+impl ScrubReport {
     /// Reads a node's report. Blocks on the disk.
     pub fn read(data_dir: &Path) -> io::Result<Self> {
         Ok(serde_json::from_slice(&std::fs::read(
-            data_dir.join(REPORT),
+            data_dir.join(SCRUB_REPORT_FILE),
         )?)?)
     }
 
     async fn write(&self, data_dir: &Path) -> io::Result<()> {
         let json = serde_json::to_vec(self)?;
-        let path = data_dir.join(REPORT);
-        spawn_blocking(move || durable::write(&path, &json, Readers::Any)).await?
+        let path = data_dir.join(SCRUB_REPORT_FILE);
+        spawn_blocking(move || durable::write(&path, &json, ReadPermission::Any)).await?
     }
 }
 
-fn hashes_in(dir: &Path) -> io::Result<Vec<Hash>> {
+fn list_hashes(dir: &Path) -> io::Result<Vec<Hash>> {
     let mut hashes = Vec::new();
     for entry in std::fs::read_dir(dir)? {
         hashes.extend(entry?.file_name().to_string_lossy().parse::<Hash>().ok());
@@ -144,15 +148,15 @@ mod tests {
 
     #[test]
     fn a_pass_keeps_its_rate_and_its_schedule_across_restarts() {
-        let settings = Settings::default();
-        assert_eq!(settings.time_for(64 << 20), Duration::from_secs(2));
+        let settings = ScrubSettings::default();
+        assert_eq!(settings.throttle_delay(64 << 20), Duration::from_secs(2));
         let now_ms = 1 << 40;
         let pause_s = |finished_ms| {
             settings
-                .pause_after(
-                    &Report {
+                .delay_until_next_pass(
+                    &ScrubReport {
                         finished_ms,
-                        ..Report::default()
+                        ..ScrubReport::default()
                     },
                     now_ms,
                 )

@@ -24,13 +24,13 @@ pub mod file;
 mod rotation;
 pub mod stream;
 
-const KEY_BYTES: usize = 32;
+const SECRET_KEY_BYTES: usize = 32;
 /// The format of a sealed value; a new cipher needs a new number.
-const VERSION: u8 = 1;
-const NONCE_BYTES: usize = 12;
-const TAG_BYTES: usize = 16;
+const SEAL_FORMAT_VERSION: u8 = 1;
+const GCM_NONCE_BYTES: usize = 12;
+const GCM_TAG_BYTES: usize = 16;
 /// The largest key or certificate file that is read. A PEM chain with a key has some kilobytes.
-const FILE_LIMIT: u64 = 1 << 20;
+const MAX_KEY_FILE_BYTES: u64 = 1 << 20;
 
 /// Why a key cannot be used, or a sealed value cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -56,7 +56,7 @@ pub enum Error {
     Credential { name: String },
     #[error("the key file {path} is not 64 hexadecimal digits", path = path.display())]
     Malformed { path: PathBuf },
-    #[error("the sealed value has version {0}, this build knows {VERSION}")]
+    #[error("the sealed value has version {0}, this build knows {SEAL_FORMAT_VERSION}")]
     Version(u8),
     #[error("the sealed value is damaged, or was sealed with another key or for another place")]
     Damaged,
@@ -64,8 +64,8 @@ pub enum Error {
 
 /// Reads a file that only its owner may read.
 pub(crate) fn read_private(path: &Path) -> Result<Vec<u8>, Error> {
-    let credentials = config::credentials();
-    let read = |source: std::io::Error| match missing_credential(path, credentials.as_deref()) {
+    let credentials_dir = config::credentials_dir();
+    let read = |source: std::io::Error| match missing_credential(path, credentials_dir.as_deref()) {
         Some(name) if source.kind() == std::io::ErrorKind::NotFound => Error::Credential { name },
         _ => Error::Read {
             path: path.to_owned(),
@@ -74,13 +74,13 @@ pub(crate) fn read_private(path: &Path) -> Result<Vec<u8>, Error> {
     };
     let meta = std::fs::metadata(path).map_err(read)?;
     let mode = meta.permissions().mode() & 0o777;
-    if mode & forbidden_bits(path, credentials.as_deref()) != 0 {
+    if mode & forbidden_bits(path, credentials_dir.as_deref()) != 0 {
         return Err(Error::Permissions {
             path: path.to_owned(),
             mode,
         });
     }
-    if meta.len() > FILE_LIMIT {
+    if meta.len() > MAX_KEY_FILE_BYTES {
         return Err(Error::Malformed {
             path: path.to_owned(),
         });
@@ -89,8 +89,8 @@ pub(crate) fn read_private(path: &Path) -> Result<Vec<u8>, Error> {
 }
 
 /// The credential that a missing path refers to, if any.
-fn missing_credential(path: &Path, credentials: Option<&Path>) -> Option<String> {
-    let found = credentials.and_then(|dir| path.strip_prefix(dir).ok()?.to_str());
+fn missing_credential(path: &Path, credentials_dir: Option<&Path>) -> Option<String> {
+    let found = credentials_dir.and_then(|dir| path.strip_prefix(dir).ok()?.to_str());
     config::credential_name(path).or(found).map(str::to_owned)
 }
 
@@ -99,8 +99,8 @@ fn missing_credential(path: &Path, credentials: Option<&Path>) -> Option<String>
 /// systemd grants a service access to its credentials through an access list. Its mask appears as
 /// group permissions although no group can read the file, so below that folder only the permissions
 /// of others count.
-fn forbidden_bits(path: &Path, credentials: Option<&Path>) -> u32 {
-    if credentials.is_some_and(|dir| path.starts_with(dir)) {
+fn forbidden_bits(path: &Path, credentials_dir: Option<&Path>) -> u32 {
+    if credentials_dir.is_some_and(|dir| path.starts_with(dir)) {
         0o007
     } else {
         0o077
@@ -118,7 +118,7 @@ pub(crate) fn create_private(path: &Path, content: &[u8]) -> std::io::Result<()>
     file.sync_all()
 }
 
-fn load_key(path: &Path) -> Result<[u8; KEY_BYTES], Error> {
+fn load_key(path: &Path) -> Result<[u8; SECRET_KEY_BYTES], Error> {
     let bytes = read_private(path)?;
     let text = std::str::from_utf8(&bytes).unwrap_or_default().trim();
     text.parse::<Hash>()
@@ -128,14 +128,14 @@ fn load_key(path: &Path) -> Result<[u8; KEY_BYTES], Error> {
         })
 }
 
-fn store_key(path: &Path, key: &[u8; KEY_BYTES]) -> Result<(), Error> {
+fn store_key(path: &Path, key: &[u8; SECRET_KEY_BYTES]) -> Result<(), Error> {
     create_private(path, format!("{}\n", Hash(*key)).as_bytes()).map_err(|source| Error::Write {
         path: path.to_owned(),
         source,
     })
 }
 
-fn random<const N: usize>() -> [u8; N] {
+fn random_bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     rand::rngs::OsRng
         .try_fill_bytes(&mut bytes)
@@ -150,10 +150,10 @@ fn random<const N: usize>() -> [u8; N] {
 /// well; then each switches to it and still accepts the previous one. So no controller ever meets a
 /// hash or a sealed value of an unknown pepper.
 #[derive(Clone)]
-pub struct Pepper {
-    bytes: [u8; KEY_BYTES],
+pub struct HmacPepper {
+    bytes: [u8; SECRET_KEY_BYTES],
     key: hmac::Key,
-    name: Hash,
+    fingerprint: Hash,
     next: Option<Box<Self>>,
     previous: Option<Box<Self>>,
 }
@@ -162,7 +162,7 @@ pub struct Pepper {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "common.seal.Under")]
-pub enum Under {
+pub enum PepperGeneration {
     Current,
     Next,
     Previous,
@@ -170,16 +170,15 @@ pub enum Under {
     Unknown,
 }
 
-/// Derives names from content that only holders of the key can compute: HMAC-SHA256, truncated to
-/// 16 bytes.
+/// Hashes content so that only holders of the key can compute the result: HMAC-SHA256, truncated to 16 bytes.
 #[derive(Debug, Clone)]
-pub struct Namer(hmac::Key);
+pub struct KeyedHasher(hmac::Key);
 
-impl Namer {
+impl KeyedHasher {
     pub fn new(key: &[u8]) -> Self {
         Self(hmac::Key::new(hmac::HMAC_SHA256, key))
     }
-    pub fn name(&self, text: &[u8]) -> [u8; 16] {
+    pub fn hash(&self, text: &[u8]) -> [u8; 16] {
         *hmac::sign(&self.0, text)
             .as_ref()
             .first_chunk()
@@ -187,22 +186,22 @@ impl Namer {
     }
 }
 
-impl Pepper {
+impl HmacPepper {
     /// Creates a pepper from bytes.
-    pub fn from_bytes(bytes: [u8; KEY_BYTES]) -> Self {
+    pub fn from_bytes(bytes: [u8; SECRET_KEY_BYTES]) -> Self {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &bytes);
         let mut pepper = Self {
             bytes,
             key,
-            name: Hash([0; 32]),
+            fingerprint: Hash([0; 32]),
             next: None,
             previous: None,
         };
-        pepper.name = pepper.keyed_hash_of(&[b"name of the pepper"]);
+        pepper.fingerprint = pepper.keyed_hash_of(&[b"name of the pepper"]);
         pepper
     }
     /// Accepts the next and the previous pepper as well as this one.
-    pub fn accepting(self, next: Option<Self>, previous: Option<Self>) -> Self {
+    pub fn with_accepted(self, next: Option<Self>, previous: Option<Self>) -> Self {
         Self {
             next: next.map(Box::new),
             previous: previous.map(Box::new),
@@ -224,23 +223,26 @@ impl Pepper {
         self.previous.is_some()
     }
     /// Identifies the pepper without revealing it.
-    pub fn name(&self) -> Hash {
-        self.name
+    pub fn fingerprint(&self) -> Hash {
+        self.fingerprint
     }
-    /// Which of the accepted peppers has this name.
-    pub fn under(&self, name: Hash) -> Under {
-        let is =
-            |pepper: &Option<Box<Self>>| pepper.as_ref().is_some_and(|pepper| pepper.name == name);
+    /// Which of the accepted peppers has this fingerprint.
+    pub fn generation_of(&self, fingerprint: Hash) -> PepperGeneration {
+        let matches = |pepper: &Option<Box<Self>>| {
+            pepper
+                .as_ref()
+                .is_some_and(|pepper| pepper.fingerprint == fingerprint)
+        };
         match () {
-            () if self.name == name => Under::Current,
-            () if is(&self.next) => Under::Next,
-            () if is(&self.previous) => Under::Previous,
-            () => Under::Unknown,
+            () if self.fingerprint == fingerprint => PepperGeneration::Current,
+            () if matches(&self.next) => PepperGeneration::Next,
+            () if matches(&self.previous) => PepperGeneration::Previous,
+            () => PepperGeneration::Unknown,
         }
     }
     /// Creates a random pepper.
     pub fn generate() -> Self {
-        Self::from_bytes(random())
+        Self::from_bytes(random_bytes())
     }
     /// Reads a key file.
     pub fn load(path: impl AsRef<Path>) -> Result<Self, Error> {
@@ -274,7 +276,7 @@ impl Pepper {
         )
     }
     /// Returns the key that seals the requests behind streams; the same on every controller.
-    pub fn capsule_key(&self) -> MasterKey {
+    pub fn sealed_request_key(&self) -> MasterKey {
         MasterKey::from_bytes(self.keyed_hash_of(&[b"capsules of streams"]).0)
     }
     /// Returns the salt of a tenant's prefix blocks. Every controller computes the same one; nobody
@@ -286,7 +288,7 @@ impl Pepper {
     }
 }
 
-impl std::fmt::Debug for Pepper {
+impl std::fmt::Debug for HmacPepper {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Pepper(..)")
     }
@@ -297,26 +299,26 @@ impl std::fmt::Debug for Pepper {
 /// Nonces are random, so seal fewer than 2^32 values with one key.
 #[derive(Clone)]
 pub struct MasterKey {
-    bytes: [u8; KEY_BYTES],
+    bytes: [u8; SECRET_KEY_BYTES],
     key: aead::LessSafeKey,
-    /// Keys that only open (`rotation`). They have no others themselves.
-    others: Vec<Self>,
+    /// Other accepted keys, which open but never seal (see `rotation`). They have no such keys themselves.
+    decrypt_only_keys: Vec<Self>,
 }
 
 impl MasterKey {
     /// Creates a key from bytes, for example from a tenant's unsealed data key.
-    pub fn from_bytes(bytes: [u8; KEY_BYTES]) -> Self {
+    pub fn from_bytes(bytes: [u8; SECRET_KEY_BYTES]) -> Self {
         let key =
             aead::UnboundKey::new(&aead::AES_256_GCM, &bytes).expect("AES-256 takes 32 bytes");
         Self {
             bytes,
             key: aead::LessSafeKey::new(key),
-            others: Vec::new(),
+            decrypt_only_keys: Vec::new(),
         }
     }
     /// Creates a random key.
     pub fn generate() -> Self {
-        Self::from_bytes(random())
+        Self::from_bytes(random_bytes())
     }
     /// Reads a key file.
     pub fn load(path: impl AsRef<Path>) -> Result<Self, Error> {
@@ -327,46 +329,53 @@ impl MasterKey {
         store_key(path.as_ref(), &self.bytes)
     }
     /// Derives the key that seals a tenant's conversations.
-    pub fn of_tenant(&self, tenant: &TenantId) -> Self {
+    pub fn derive_for_tenant(&self, tenant: &TenantId) -> Self {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &self.bytes);
         let tag = hmac::sign(&key, format!("data key of tenant {tenant}").as_bytes());
-        Self::from_bytes(tag.as_ref().try_into().expect("HMAC-SHA256 has 32 bytes"))
-            .accepting(self.others.iter().map(|other| other.of_tenant(tenant)))
+        Self::from_bytes(tag.as_ref().try_into().expect("HMAC-SHA256 has 32 bytes")).with_accepted(
+            self.decrypt_only_keys
+                .iter()
+                .map(|other| other.derive_for_tenant(tenant)),
+        )
     }
 
     /// Encrypts `plain`. `aad` describes where the value belongs. It is not stored, and opening
     /// needs the same.
     pub fn seal(&self, aad: &[u8], plain: &[u8]) -> Vec<u8> {
-        let nonce = random::<NONCE_BYTES>();
-        let mut out = Vec::with_capacity(1 + NONCE_BYTES + plain.len() + TAG_BYTES);
-        out.push(VERSION);
+        let nonce = random_bytes::<GCM_NONCE_BYTES>();
+        let mut out = Vec::with_capacity(1 + GCM_NONCE_BYTES + plain.len() + GCM_TAG_BYTES);
+        out.push(SEAL_FORMAT_VERSION);
         out.extend_from_slice(&nonce);
         out.extend_from_slice(plain);
         let tag = self
             .key
-            .seal_in_place_separate_tag(nonce_of(nonce), context(aad), &mut out[1 + NONCE_BYTES..])
+            .seal_in_place_separate_tag(
+                nonce_of(nonce),
+                versioned_aad(aad),
+                &mut out[1 + GCM_NONCE_BYTES..],
+            )
             .expect("a value in memory is shorter than AES-GCM's 64 GiB");
         out.extend_from_slice(tag.as_ref());
         out
     }
     /// Decrypts what `seal` returned for an accepted key and the same `aad`.
     pub fn open(&self, aad: &[u8], sealed: &[u8]) -> Result<Vec<u8>, Error> {
-        self.open_own(aad, sealed)
+        self.open_with_own_key(aad, sealed)
             .or_else(|error| self.open_with_others(aad, sealed).ok_or(error))
     }
 
-    fn open_own(&self, aad: &[u8], sealed: &[u8]) -> Result<Vec<u8>, Error> {
+    fn open_with_own_key(&self, aad: &[u8], sealed: &[u8]) -> Result<Vec<u8>, Error> {
         let (&version, rest) = sealed.split_first().ok_or(Error::Damaged)?;
-        if version != VERSION {
+        if version != SEAL_FORMAT_VERSION {
             return Err(Error::Version(version));
         }
         let (nonce, rest) = rest
-            .split_first_chunk::<NONCE_BYTES>()
+            .split_first_chunk::<GCM_NONCE_BYTES>()
             .ok_or(Error::Damaged)?;
         let mut plain = rest.to_vec();
         let length = self
             .key
-            .open_in_place(nonce_of(*nonce), context(aad), &mut plain)
+            .open_in_place(nonce_of(*nonce), versioned_aad(aad), &mut plain)
             .map_err(|_| Error::Damaged)?
             .len();
         plain.truncate(length);
@@ -382,7 +391,7 @@ impl std::fmt::Debug for MasterKey {
 
 /// A random key for one model or one purpose. It is stored only as a [`WrappedKey`].
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DataKey(pub [u8; KEY_BYTES]);
+pub struct DataKey(pub [u8; SECRET_KEY_BYTES]);
 
 /// A data key, encrypted by the master key or by a key in the KMS.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -394,7 +403,7 @@ pub struct WrappedKey {
 
 impl DataKey {
     pub fn generate() -> Self {
-        Self(random())
+        Self(random_bytes())
     }
 
     pub fn cipher(&self) -> MasterKey {
@@ -408,14 +417,14 @@ impl std::fmt::Debug for DataKey {
     }
 }
 
-fn nonce_of(bytes: [u8; NONCE_BYTES]) -> aead::Nonce {
+fn nonce_of(bytes: [u8; GCM_NONCE_BYTES]) -> aead::Nonce {
     aead::Nonce::assume_unique_for_key(bytes)
 }
 
 /// The additional authenticated data: the version, so that nobody can change it, and the caller's
 /// context.
-fn context(aad: &[u8]) -> aead::Aad<Vec<u8>> {
-    aead::Aad::from([&[VERSION], aad].concat())
+fn versioned_aad(aad: &[u8]) -> aead::Aad<Vec<u8>> {
+    aead::Aad::from([&[SEAL_FORMAT_VERSION], aad].concat())
 }
 
 #[cfg(test)]
@@ -476,12 +485,12 @@ mod tests {
 
     #[test]
     fn cache_salts_depend_only_on_tenant_and_pepper() {
-        let (pepper, tenant) = (Pepper::from_bytes([1; 32]), |name| {
+        let (pepper, tenant) = (HmacPepper::from_bytes([1; 32]), |name| {
             TenantId::new(name).unwrap()
         });
         assert_eq!(
             pepper.cache_salt(&tenant("bank")),
-            Pepper::from_bytes([1; 32]).cache_salt(&tenant("bank"))
+            HmacPepper::from_bytes([1; 32]).cache_salt(&tenant("bank"))
         );
         assert_ne!(
             pepper.cache_salt(&tenant("bank")),
@@ -489,28 +498,28 @@ mod tests {
         );
         assert_ne!(
             pepper.cache_salt(&tenant("bank")),
-            Pepper::from_bytes([2; 32]).cache_salt(&tenant("bank"))
+            HmacPepper::from_bytes([2; 32]).cache_salt(&tenant("bank"))
         );
     }
 
     #[test]
     fn parts_are_hashed_separately_and_never_collide_with_an_api_key() {
-        let pepper = Pepper::from_bytes([1; 32]);
+        let pepper = HmacPepper::from_bytes([1; 32]);
         let hash = |parts: &[&[u8]]| pepper.keyed_hash_of(parts);
         assert_eq!(hash(&[b"a", b"bc"]), hash(&[b"a", b"bc"]));
         assert_ne!(hash(&[b"a", b"bc"]), hash(&[b"ab", b"c"]));
         assert_ne!(hash(&[b"a"]), pepper.keyed_hash("a"));
-        let sealed = pepper.capsule_key().seal(b"t", b"x");
+        let sealed = pepper.sealed_request_key().seal(b"t", b"x");
         assert_eq!(
-            Pepper::from_bytes([1; 32])
-                .capsule_key()
+            HmacPepper::from_bytes([1; 32])
+                .sealed_request_key()
                 .open(b"t", &sealed)
                 .unwrap(),
             b"x"
         );
         assert!(
-            Pepper::from_bytes([2; 32])
-                .capsule_key()
+            HmacPepper::from_bytes([2; 32])
+                .sealed_request_key()
                 .open(b"t", &sealed)
                 .is_err()
         );
@@ -518,12 +527,17 @@ mod tests {
 
     #[test]
     fn a_pepper_recognizes_the_other_accepted_ones() {
-        let pepper = |byte| Pepper::from_bytes([byte; 32]);
-        let current = pepper(1).accepting(Some(pepper(2)), Some(pepper(3)));
-        let under = [1, 2, 3, 4].map(|byte| current.under(pepper(byte).name()));
+        let pepper = |byte| HmacPepper::from_bytes([byte; 32]);
+        let current = pepper(1).with_accepted(Some(pepper(2)), Some(pepper(3)));
+        let under = [1, 2, 3, 4].map(|byte| current.generation_of(pepper(byte).fingerprint()));
         assert_eq!(
             under,
-            [Under::Current, Under::Next, Under::Previous, Under::Unknown]
+            [
+                PepperGeneration::Current,
+                PepperGeneration::Next,
+                PepperGeneration::Previous,
+                PepperGeneration::Unknown
+            ]
         );
         let hashes: Vec<Hash> = current
             .accepted()
@@ -535,9 +549,9 @@ mod tests {
     #[test]
     fn a_pepper_is_hmac_sha256() {
         // RFC 4231 has no 32-byte key; computed with Python's hmac module.
-        let hash = Pepper::from_bytes([0x0b; 32]).keyed_hash("Hi There");
+        let hash = HmacPepper::from_bytes([0x0b; 32]).keyed_hash("Hi There");
         assert_eq!(hash.to_string(), PEPPER_GOLDEN);
-        assert_ne!(hash, Pepper::generate().keyed_hash("Hi There"));
+        assert_ne!(hash, HmacPepper::generate().keyed_hash("Hi There"));
     }
     const PEPPER_GOLDEN: &str = "198a607eb44bfbc69903a0f1cf2bbdc5ba0aa3f3d9ae3c1c7a3b1696a0b68cf7";
 
@@ -545,18 +559,18 @@ mod tests {
     fn a_stored_key_can_be_loaded_and_is_never_overwritten() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("pepper");
-        let pepper = Pepper::generate();
+        let pepper = HmacPepper::generate();
         pepper.store(&path).unwrap();
         assert_eq!(
             std::fs::metadata(&path).unwrap().permissions().mode() & 0o777,
             0o600
         );
         assert_eq!(
-            Pepper::load(&path).unwrap().keyed_hash("a"),
+            HmacPepper::load(&path).unwrap().keyed_hash("a"),
             pepper.keyed_hash("a")
         );
         assert!(matches!(
-            Pepper::generate().store(&path),
+            HmacPepper::generate().store(&path),
             Err(Error::Write { .. })
         ));
     }
@@ -575,13 +589,16 @@ mod tests {
             let (_dir, path) = file(&digits, mode);
             assert!(MasterKey::load(&path).is_ok(), "{mode:o}");
         }
-        let credentials = Path::new("/run/credentials/izar");
+        let credentials_dir = Path::new("/run/credentials/izar");
         assert_eq!(
-            forbidden_bits(Path::new("/run/credentials/izar/pepper"), Some(credentials)),
+            forbidden_bits(
+                Path::new("/run/credentials/izar/pepper"),
+                Some(credentials_dir)
+            ),
             0o007
         );
         assert_eq!(
-            forbidden_bits(Path::new("/etc/izar/pepper"), Some(credentials)),
+            forbidden_bits(Path::new("/etc/izar/pepper"), Some(credentials_dir)),
             0o077
         );
     }
@@ -590,7 +607,7 @@ mod tests {
     fn key_files_of_another_length_are_refused_by_name() {
         for content in ["", "abcd", &"ab".repeat(33), &"zz".repeat(32)] {
             let (_dir, path) = file(content, 0o600);
-            let error = Pepper::load(&path).unwrap_err();
+            let error = HmacPepper::load(&path).unwrap_err();
             assert!(
                 matches!(error, Error::Malformed { .. }) && error.to_string().contains("/key"),
                 "{error}"

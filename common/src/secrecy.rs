@@ -14,12 +14,16 @@ use crate::service;
 /// The largest core file, in bytes. No core file is that short, so none is written. A limit of 0 is
 /// not enough: the kernel ignores it where `core_pattern` pipes core files to a program; 1 is the
 /// one value that prevents that as well (`fs/coredump.c`).
-const CORE_BYTES: u64 = 1;
+const MAX_CORE_DUMP_BYTES: u64 = 1;
 
 /// Keeps this process and all its children from leaving core files. Call it before anything else.
-pub fn no_core_files() {
+pub fn disable_core_dumps() {
     // This fails only if the limit is already 0 and may not be raised, which is nearly as good.
-    let _ = setrlimit(Resource::RLIMIT_CORE, CORE_BYTES, CORE_BYTES);
+    let _ = setrlimit(
+        Resource::RLIMIT_CORE,
+        MAX_CORE_DUMP_BYTES,
+        MAX_CORE_DUMP_BYTES,
+    );
 }
 
 /// Keeps other processes of the same user from reading this one's memory if systemd runs it as a
@@ -27,7 +31,7 @@ pub fn no_core_files() {
 ///
 /// Not for workers: their `/proc` entries would be hidden from the agent, which reads there whether
 /// a worker is stopped.
-pub fn no_onlookers() {
+pub fn forbid_debuggers() {
     if service::is_unit() {
         // It fails only for invalid arguments.
         let _ = prctl::set_dumpable(false);
@@ -41,8 +45,11 @@ mod tests {
 
     #[test]
     fn core_files_are_limited_to_one_byte() {
-        no_core_files();
+        disable_core_dumps();
         let (soft, hard) = getrlimit(Resource::RLIMIT_CORE).unwrap();
-        assert!(soft <= CORE_BYTES && hard <= CORE_BYTES, "{soft} {hard}");
+        assert!(
+            soft <= MAX_CORE_DUMP_BYTES && hard <= MAX_CORE_DUMP_BYTES,
+            "{soft} {hard}"
+        );
     }
 }

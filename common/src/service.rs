@@ -15,24 +15,25 @@ use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use sd_notify::NotifyState;
 use tokio::task::JoinSet;
 
-use crate::tls::Certificates;
-use crate::{events, tasks, vitals};
+use crate::tls::DaemonCertificates;
+use crate::{events, tasks, watchdog};
 
 /// How much more time a slow start or stop requests at once; it asks again well before that time is
 /// over.
-const EXTENSION: Duration = Duration::from_secs(15);
-const EXTEND_EVERY: Duration = Duration::from_secs(5);
+const TIMEOUT_EXTENSION: Duration = Duration::from_secs(15);
+const TIMEOUT_EXTENSION_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long a start or stop may keep requesting more time. Reading a large state takes minutes, and
 /// the longest drain is shorter. Anything longer hangs, and the service manager should end it.
-const EXTEND_MOST: Duration = Duration::from_secs(600);
+const MAX_EXTENDED_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How often the running start or stop may still request more time; 0 if none runs.
-static EXTENSIONS_LEFT: AtomicU64 = AtomicU64::new(0);
-const EXTENSIONS: u64 = EXTEND_MOST.as_secs() / EXTEND_EVERY.as_secs();
+static TIMEOUT_EXTENSIONS_LEFT: AtomicU64 = AtomicU64::new(0);
+const MAX_TIMEOUT_EXTENSIONS: u64 =
+    MAX_EXTENDED_TIMEOUT.as_secs() / TIMEOUT_EXTENSION_INTERVAL.as_secs();
 
-/// Without a service manager, loops are held to the limit that the units set.
-const DEFAULT_WATCHDOG: Duration = Duration::from_secs(30);
+/// The watchdog timeout without a service manager. The systemd units set the same.
+const DEFAULT_WATCHDOG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether a service manager expects notifications.
 pub fn is_managed() -> bool {
@@ -46,22 +47,22 @@ pub fn is_unit() -> bool {
 }
 
 /// Reports that the daemon has started.
-pub fn ready() {
+pub fn notify_ready() {
     notify(&[NotifyState::Ready]);
 }
 
 /// Sets the status line that `systemctl status` shows.
-pub fn status(status: &str) {
+pub fn set_status(status: &str) {
     notify(&[NotifyState::Status(status)]);
 }
 
 /// Reads the certificates again after SIGHUP. Reports to the service manager when that is done, and
 /// logs the result.
-pub fn reload(certificates: &Certificates) {
+pub fn reload_certificates(certificates: &DaemonCertificates) {
     // `Type=notify-reload` needs the time of the reload; older versions ignore it.
-    let mut words = vec![NotifyState::Reloading];
-    words.extend(NotifyState::monotonic_usec_now().ok());
-    notify(&words);
+    let mut states = vec![NotifyState::Reloading];
+    states.extend(NotifyState::monotonic_usec_now().ok());
+    notify(&states);
     match certificates.reload() {
         Ok(()) => log::info!("certificates reloaded"),
         Err(error) => {
@@ -72,52 +73,54 @@ pub fn reload(certificates: &Certificates) {
 }
 
 /// Reports that the daemon is stopping, and what it is doing meanwhile.
-pub fn stopping(status: &str) {
+pub fn notify_stopping(status: &str) {
     notify(&[NotifyState::Stopping, NotifyState::Status(status)]);
 }
 
 /// Runs a start or stop that may take long, and requests more time until it ends. A separate task
 /// sends the requests, because a start may read from disk without yielding its thread.
-pub async fn extending<T>(work: impl Future<Output = T>) -> T {
-    let mut asking = JoinSet::new();
+pub async fn with_extended_timeout<T>(work: impl Future<Output = T>) -> T {
+    let mut extension_task = JoinSet::new();
     if is_managed() {
-        EXTENSIONS_LEFT.store(EXTENSIONS, Relaxed);
-        asking.spawn(tasks::job("start-timeout", async {
-            while EXTENSIONS_LEFT
+        TIMEOUT_EXTENSIONS_LEFT.store(MAX_TIMEOUT_EXTENSIONS, Relaxed);
+        extension_task.spawn(tasks::job("start-timeout", async {
+            while TIMEOUT_EXTENSIONS_LEFT
                 .fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1))
                 .is_ok()
             {
-                notify(&[NotifyState::ExtendTimeoutUsec(EXTENSION.as_micros() as u32)]);
-                tokio::time::sleep(EXTEND_EVERY).await;
+                notify(&[NotifyState::ExtendTimeoutUsec(
+                    TIMEOUT_EXTENSION.as_micros() as u32,
+                )]);
+                tokio::time::sleep(TIMEOUT_EXTENSION_INTERVAL).await;
             }
         }));
     }
-    let done = work.await;
-    asking.abort_all();
-    EXTENSIONS_LEFT.store(0, Relaxed);
-    done
+    let output = work.await;
+    extension_task.abort_all();
+    TIMEOUT_EXTENSIONS_LEFT.store(0, Relaxed);
+    output
 }
 
-/// Shows how far a slow start has got, and renews its time limit. Does nothing once it has ended.
-pub fn progress(line: &str) {
-    if EXTENSIONS_LEFT.load(Relaxed) > 0 {
-        EXTENSIONS_LEFT.store(EXTENSIONS, Relaxed);
-        status(line);
+/// Shows the progress of a slow start, and renews its timeout. Does nothing once the start has ended.
+pub fn report_progress(line: &str) {
+    if TIMEOUT_EXTENSIONS_LEFT.load(Relaxed) > 0 {
+        TIMEOUT_EXTENSIONS_LEFT.store(MAX_TIMEOUT_EXTENSIONS, Relaxed);
+        set_status(line);
     }
 }
 
-/// Watches the loops of this process, and feeds the service manager's watchdog, if there is one,
-/// while they keep turning. Must be called within a tokio runtime.
-pub fn watch() {
-    let mut limit_us = 0;
-    if sd_notify::watchdog_enabled(false, &mut limit_us) && limit_us > 0 {
-        vitals::watch(Duration::from_micros(limit_us), || {
+/// Watches the loops of this process, and feeds the service manager's watchdog, if there is one, while they send
+/// heartbeats. Must be called within a tokio runtime.
+pub fn start_watchdog() {
+    let mut timeout_us = 0;
+    if sd_notify::watchdog_enabled(false, &mut timeout_us) && timeout_us > 0 {
+        watchdog::start(Duration::from_micros(timeout_us), || {
             notify(&[NotifyState::Watchdog])
         });
     } else {
-        vitals::watch(DEFAULT_WATCHDOG, || {});
+        watchdog::start(DEFAULT_WATCHDOG_TIMEOUT, || {});
     }
-    tokio::spawn(tasks::vital("runtime", vitals::runtime_turns()));
+    tokio::spawn(tasks::vital("runtime", watchdog::watch_runtime()));
 }
 
 /// Takes the Unix socket that systemd bound for this process, if there is one; more than one is a
@@ -153,8 +156,8 @@ pub fn restart(socket: Option<&UnixListener>) -> anyhow::Result<()> {
     anyhow::bail!("cannot run {}: {error}; start it again", program.display())
 }
 
-fn notify(words: &[NotifyState<'_>]) {
-    if let Err(error) = sd_notify::notify(false, words) {
+fn notify(states: &[NotifyState<'_>]) {
+    if let Err(error) = sd_notify::notify(false, states) {
         log::debug!(error:%; "cannot notify the service manager");
     }
 }

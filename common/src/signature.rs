@@ -10,7 +10,7 @@ use crate::blob;
 use crate::id::Hash;
 
 /// Everything except the unreserved characters of RFC 3986.
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+const PERCENT_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
     .remove(b'_')
@@ -18,7 +18,7 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
 
 /// The parts of a request that its signature covers, as the client sent them.
 #[derive(Debug, Clone, Copy)]
-pub struct Parts<'a> {
+pub struct SignedRequestParts<'a> {
     pub method: &'a str,
     pub path: &'a str,
     /// Without the `?`.
@@ -30,12 +30,12 @@ pub struct Parts<'a> {
 
 /// The text that is signed.
 #[derive(Debug)]
-pub struct Canonical(String);
+pub struct CanonicalRequest(String);
 
-impl Canonical {
+impl CanonicalRequest {
     /// Joins the parts, one on each line.
-    pub fn new(parts: Parts<'_>) -> Self {
-        let query = sorted(parts.query);
+    pub fn new(parts: SignedRequestParts<'_>) -> Self {
+        let query = canonical_query(parts.query);
         let digest = blob::hash(parts.body).to_string();
         Self(
             [
@@ -69,10 +69,10 @@ pub fn hmac_sha256(key: &[u8], message: &[u8]) -> Hash {
 }
 
 /// Encodes all names and values in the same way, and sorts them. As in forms, `+` is a space.
-fn sorted(query: &str) -> String {
+fn canonical_query(query: &str) -> String {
     let recode = |text: &str| {
         let bytes: Vec<u8> = percent_decode_str(&text.replace('+', " ")).collect();
-        percent_encode(&bytes, ESCAPED).to_string()
+        percent_encode(&bytes, PERCENT_ENCODE_SET).to_string()
     };
     let mut pairs = Vec::new();
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
@@ -93,7 +93,7 @@ mod tests {
         let vectors = include_str!("../../tests/golden/signatures.json");
         for vector in serde_json::from_str::<Vec<serde_json::Value>>(vectors).unwrap() {
             let text = |name: &str| vector[name].as_str().unwrap();
-            let canonical = Canonical::new(Parts {
+            let canonical = CanonicalRequest::new(SignedRequestParts {
                 method: text("method"),
                 path: text("path"),
                 query: text("query"),

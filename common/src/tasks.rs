@@ -26,12 +26,12 @@ use tokio::time::{Instant, sleep};
 
 use crate::{events, incidents};
 
-/// The delay before a loop starts again. It doubles while the loop keeps failing.
-const FIRST_DELAY: Duration = Duration::from_secs(1);
-const LONGEST_DELAY: Duration = Duration::from_secs(60);
+/// The backoff before a loop restarts. It doubles while the loop keeps failing.
+const MIN_RESTART_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_RESTART_BACKOFF: Duration = Duration::from_secs(60);
 
 /// For tests: a task panics when it finds a file with its name in this folder, and removes the file.
-static PLANTED: LazyLock<Option<PathBuf>> =
+static PLANTED_PANICS_DIR: LazyLock<Option<PathBuf>> =
     LazyLock::new(|| std::env::var_os("IZAR_TEST_PANICS").map(PathBuf::from));
 
 static IS_SERVING: AtomicBool = AtomicBool::new(false);
@@ -39,19 +39,19 @@ static IS_SERVING: AtomicBool = AtomicBool::new(false);
 /// A job has panicked. The panic's message is left out, because it may quote a user's text.
 #[derive(Debug, thiserror::Error)]
 #[error("internal error; the server's log has the details")]
-pub struct Panicked;
+pub struct TaskPanicked;
 
 /// A daemon holds this until it begins to stop. Meanwhile, no vital task may return.
-pub struct Serving(());
+pub struct ServingGuard(());
 
-impl Serving {
+impl ServingGuard {
     pub fn begin() -> Self {
         IS_SERVING.store(true, SeqCst);
         Self(())
     }
 }
 
-impl Drop for Serving {
+impl Drop for ServingGuard {
     fn drop(&mut self) {
         IS_SERVING.store(false, SeqCst);
     }
@@ -59,16 +59,16 @@ impl Drop for Serving {
 
 /// Ends the process if `work` panics, or returns while the daemon serves. Its owner may drop it.
 pub async fn vital(name: &'static str, work: impl Future) {
-    indispensable(name, work).await;
+    vital_until_done(name, work).await;
     if IS_SERVING.load(SeqCst) {
-        end_process(name, "it returned");
+        abort_process(name, "it returned");
     }
 }
 
 /// Like [`vital`], for work that has a regular end, such as watching one worker.
-pub async fn indispensable(name: &'static str, work: impl Future) {
-    if caught(name, work).await.is_err() {
-        end_process(name, "it panicked");
+pub async fn vital_until_done(name: &'static str, work: impl Future) {
+    if catch_future_panic(name, work).await.is_err() {
+        abort_process(name, "it panicked");
     }
 }
 
@@ -80,27 +80,27 @@ pub fn thread(
     std::thread::Builder::new()
         .name(name.into())
         .spawn(move || {
-            if run(name, work).is_err() {
-                end_process(name, "it panicked");
+            if catch_panic(name, work).is_err() {
+                abort_process(name, "it panicked");
             }
         })
 }
 
-/// Runs a loop on a copy of `parts`, and again after each panic. A loop that returns has no more work.
-pub async fn restarting<P: Clone, F: Future>(name: &'static str, parts: P, start: impl Fn(P) -> F) {
-    let mut delay = Duration::ZERO;
+/// Runs a loop on a clone of `deps`, and again after each panic. A loop that returns has no more work.
+pub async fn restarting<P: Clone, F: Future>(name: &'static str, deps: P, start: impl Fn(P) -> F) {
+    let mut backoff = Duration::ZERO;
     loop {
-        let began = Instant::now();
-        let work = start(parts.clone());
-        let Err(panic) = caught(name, work).await else {
+        let started = Instant::now();
+        let work = start(deps.clone());
+        let Err(panic) = catch_future_panic(name, work).await else {
             return;
         };
         if is_poisoned(&panic) {
-            end_process(name, "an earlier panic has left its data half changed");
+            abort_process(name, "an earlier panic has left its data half changed");
         }
-        report(name);
-        delay = next_delay(delay, began.elapsed());
-        sleep(delay).await;
+        report_panic(name);
+        backoff = next_backoff(backoff, started.elapsed());
+        sleep(backoff).await;
     }
 }
 
@@ -109,8 +109,8 @@ pub fn job<F: Future>(name: &'static str, work: F) -> impl Future<Output = F::Ou
     // No `async` block, which would hold a second copy of a large future.
     let mut work = Box::pin(work);
     poll_fn(move |context| {
-        poll(name, work.as_mut(), context)
-            .map(|ended| ended.unwrap_or_else(|panic| pass_on(name, panic)))
+        poll_catching_panic(name, work.as_mut(), context)
+            .map(|ended| ended.unwrap_or_else(|panic| report_and_resume(name, panic)))
     })
 }
 
@@ -118,14 +118,19 @@ pub fn job<F: Future>(name: &'static str, work: F) -> impl Future<Output = F::Ou
 pub fn attempt<F: Future>(
     name: &'static str,
     work: F,
-) -> impl Future<Output = Result<F::Output, Panicked>> {
+) -> impl Future<Output = Result<F::Output, TaskPanicked>> {
     let mut work = Box::pin(work);
-    poll_fn(move |context| poll(name, work.as_mut(), context).map_err(|_| report(name)))
+    poll_fn(move |context| {
+        poll_catching_panic(name, work.as_mut(), context).map_err(|_| report_panic(name))
+    })
 }
 
 /// [`attempt`] for work that blocks its thread.
-pub fn attempt_here<T>(name: &'static str, work: impl FnOnce() -> T) -> Result<T, Panicked> {
-    run(name, work).map_err(|_| report(name))
+pub fn attempt_blocking<T>(
+    name: &'static str,
+    work: impl FnOnce() -> T,
+) -> Result<T, TaskPanicked> {
+    catch_panic(name, work).map_err(|_| report_panic(name))
 }
 
 /// Runs blocking work on another thread. Its panic continues in the calling task.
@@ -148,29 +153,29 @@ pub fn spawn_blocking<T: Send + 'static>(
 ) -> tokio::task::JoinHandle<T> {
     let name = std::panic::Location::caller().file();
     tokio::task::spawn_blocking(move || {
-        run(name, work).unwrap_or_else(|panic| pass_on(name, panic))
+        catch_panic(name, work).unwrap_or_else(|panic| report_and_resume(name, panic))
     })
 }
 
-type Panic = Box<dyn Any + Send>;
+type PanicPayload = Box<dyn Any + Send>;
 
-fn caught<F: Future>(
+fn catch_future_panic<F: Future>(
     name: &'static str,
     work: F,
-) -> impl Future<Output = Result<F::Output, Panic>> {
+) -> impl Future<Output = Result<F::Output, PanicPayload>> {
     let mut work = Box::pin(work);
-    poll_fn(move |context| poll(name, work.as_mut(), context))
+    poll_fn(move |context| poll_catching_panic(name, work.as_mut(), context))
 }
 
-fn poll<T>(
+fn poll_catching_panic<T>(
     name: &str,
     work: Pin<&mut (dyn Future<Output = T> + '_)>,
     context: &mut Context<'_>,
-) -> Poll<Result<T, Panic>> {
-    run(name, || work.poll(context))?.map(Ok)
+) -> Poll<Result<T, PanicPayload>> {
+    catch_panic(name, || work.poll(context))?.map(Ok)
 }
 
-fn run<T>(name: &str, work: impl FnOnce() -> T) -> Result<T, Panic> {
+fn catch_panic<T>(name: &str, work: impl FnOnce() -> T) -> Result<T, PanicPayload> {
     catch_unwind(AssertUnwindSafe(|| {
         panic_if_planted(name);
         work()
@@ -178,7 +183,7 @@ fn run<T>(name: &str, work: impl FnOnce() -> T) -> Result<T, Panic> {
 }
 
 fn panic_if_planted(name: &str) {
-    if let Some(folder) = &*PLANTED
+    if let Some(folder) = &*PLANTED_PANICS_DIR
         && std::fs::remove_file(folder.join(name)).is_ok()
     {
         panic!("a test has planted this panic in {name}");
@@ -186,30 +191,30 @@ fn panic_if_planted(name: &str) {
 }
 
 /// Whether the panic came from a poisoned lock, which stays poisoned however often the loop starts.
-fn is_poisoned(panic: &Panic) -> bool {
+fn is_poisoned(panic: &PanicPayload) -> bool {
     let message = panic.downcast_ref::<String>();
     message.is_some_and(|message| message.ends_with(": PoisonError { .. }"))
 }
 
-fn next_delay(last: Duration, ran_for: Duration) -> Duration {
-    if ran_for > LONGEST_DELAY {
-        return FIRST_DELAY;
+fn next_backoff(last: Duration, ran_for: Duration) -> Duration {
+    if ran_for > MAX_RESTART_BACKOFF {
+        return MIN_RESTART_BACKOFF;
     }
-    (2 * last).clamp(FIRST_DELAY, LONGEST_DELAY)
+    (2 * last).clamp(MIN_RESTART_BACKOFF, MAX_RESTART_BACKOFF)
 }
 
-fn report(task: &str) -> Panicked {
+fn report_panic(task: &str) -> TaskPanicked {
     log::error!(message_id = events::TASK_FAILED, task; "a task panicked; the process continues");
-    incidents::PANICS.note(format!("the task {task} panicked"));
-    Panicked
+    incidents::PANIC_INCIDENTS.record(format!("the task {task} panicked"));
+    TaskPanicked
 }
 
-fn pass_on(task: &str, panic: Panic) -> ! {
-    report(task);
+fn report_and_resume(task: &str, panic: PanicPayload) -> ! {
+    report_panic(task);
     resume_unwind(panic)
 }
 
-fn end_process(task: &str, reason: &str) -> ! {
+fn abort_process(task: &str, reason: &str) -> ! {
     log::error!(message_id = events::TASK_FAILED, task, reason; "a vital task has ended, so the process ends");
     log::logger().flush();
     std::process::abort()
@@ -224,7 +229,7 @@ mod tests {
     use super::*;
 
     fn was_reported(name: &str) -> bool {
-        incidents::PANICS
+        incidents::PANIC_INCIDENTS
             .recent()
             .contains(&format!("the task {name} panicked"))
     }
@@ -232,7 +237,7 @@ mod tests {
     /// Runs `work` in a second process of the calling test, and returns whether that aborted.
     async fn aborts(work: impl Future) -> bool {
         if std::env::var_os("IZAR_TEST_CHILD").is_some() {
-            crate::secrecy::no_core_files();
+            crate::secrecy::disable_core_dumps();
             work.await;
             std::process::exit(0);
         }
@@ -251,7 +256,7 @@ mod tests {
     async fn a_vital_task_may_return_only_when_the_daemon_stops() {
         vital("stopping", async {}).await;
         let serving = async {
-            let _serving = Serving::begin();
+            let _serving = ServingGuard::begin();
             vital("serving", async {}).await;
         };
         assert!(aborts(serving).await);
@@ -264,7 +269,7 @@ mod tests {
             let _held = lock.lock().expect("no panic while it is held");
             panic!("a bug");
         });
-        assert!(aborts(tokio::time::timeout(LONGEST_DELAY, poisoning)).await);
+        assert!(aborts(tokio::time::timeout(MAX_RESTART_BACKOFF, poisoning)).await);
     }
 
     #[tokio::test]
@@ -281,7 +286,7 @@ mod tests {
     #[test]
     fn the_delay_grows_while_a_loop_keeps_failing() {
         let next = |(last, ran_for)| {
-            next_delay(Duration::from_secs(last), Duration::from_secs(ran_for)).as_secs()
+            next_backoff(Duration::from_secs(last), Duration::from_secs(ran_for)).as_secs()
         };
         assert_eq!([(0, 0), (1, 5), (32, 0), (60, 61)].map(next), [1, 2, 60, 1]);
     }

@@ -7,7 +7,7 @@
 //! name. The API's listener has an ordinary server certificate. Files are checked again from time
 //! to time, so a renewed certificate or CA takes effect without a restart.
 //!
-//! Only clients of outside services can be allowed TLS 1.2 ([`MinVersion`]).
+//! Only clients of outside services can be allowed TLS 1.2 ([`MinTlsVersion`]).
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,22 +21,22 @@ use rustls_pki_types::CertificateDer;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use crate::id::{ClusterId, Identity, NodeId, Role, SiteId};
+use crate::id::{ClusterId, NodeId, NodeIdentity, NodeRole, SiteId};
 
 pub mod dates;
 mod files;
 pub mod pki;
 mod renewal;
-mod revoked;
+mod revocation;
 mod verify;
 
-use files::{Held, Renewed, Trust};
-pub use renewal::Certificates;
-pub use revoked::{Revocation, Revoked};
-use verify::{PeerVerifier, check_own};
+use files::{ReloadableFromFiles, TlsKeypair, TrustedCas};
+pub use renewal::DaemonCertificates;
+pub use revocation::{Revocation, RevocationList};
+use verify::{PeerVerifier, check_own_chain};
 
 /// The application protocol of connections between nodes.
-pub const ALPN: &[u8] = b"izar/1";
+pub const NODE_ALPN_PROTOCOL: &[u8] = b"izar/1";
 
 /// The files with a node's certificate and the CA that it trusts.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
@@ -51,20 +51,20 @@ pub struct Files {
     pub cert: PathBuf,
     /// PEM of this node's private key; only its owner may read it. Default: the credential
     /// `node.key`.
-    #[serde(default = "Files::credential")]
+    #[serde(default = "Files::default_key_path")]
     #[schemars(extend("format" = "path"))]
     pub key: PathBuf,
 }
 
 impl Files {
-    fn credential() -> PathBuf {
+    fn default_key_path() -> PathBuf {
         "credential:node.key".into()
     }
 }
 
 /// Why a certificate does not state an identity.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NotAnIdentity {
+pub enum CertificateIdentityError {
     #[error("the peer showed no certificate")]
     Absent,
     #[error("the certificate does not parse")]
@@ -76,23 +76,24 @@ pub enum NotAnIdentity {
 }
 
 /// What a certificate says about its holder.
-pub(crate) struct Holder {
-    identity: Identity,
+pub(crate) struct CertificateHolder {
+    identity: NodeIdentity,
     /// When its validity begins, in Unix seconds.
     valid_from_s: i64,
 }
 
 /// Reads the identity from a certificate. Does not check whether the certificate is genuine.
-pub fn identity_of(cert: &CertificateDer<'_>) -> Result<Identity, NotAnIdentity> {
+pub fn identity_of(cert: &CertificateDer<'_>) -> Result<NodeIdentity, CertificateIdentityError> {
     holder_of(cert).map(|holder| holder.identity)
 }
 
-fn holder_of(cert: &CertificateDer<'_>) -> Result<Holder, NotAnIdentity> {
+fn holder_of(cert: &CertificateDer<'_>) -> Result<CertificateHolder, CertificateIdentityError> {
     use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
-    let (_, parsed) = X509Certificate::from_der(cert).map_err(|_| NotAnIdentity::Malformed)?;
+    let (_, parsed) =
+        X509Certificate::from_der(cert).map_err(|_| CertificateIdentityError::Malformed)?;
     let names = parsed
         .subject_alternative_name()
-        .map_err(|_| NotAnIdentity::Malformed)?;
+        .map_err(|_| CertificateIdentityError::Malformed)?;
     let uris: Vec<&str> = names
         .iter()
         .flat_map(|extension| &extension.value.general_names)
@@ -105,12 +106,12 @@ fn holder_of(cert: &CertificateDer<'_>) -> Result<Holder, NotAnIdentity> {
         })
         .collect();
     let [uri] = uris[..] else {
-        return Err(NotAnIdentity::Uris(uris.len()));
+        return Err(CertificateIdentityError::Uris(uris.len()));
     };
     let identity = uri
         .parse()
-        .map_err(|_| NotAnIdentity::Uri(uri.chars().take(200).collect()))?;
-    Ok(Holder {
+        .map_err(|_| CertificateIdentityError::Uri(uri.chars().take(200).collect()))?;
+    Ok(CertificateHolder {
         identity,
         valid_from_s: parsed.validity().not_before.timestamp(),
     })
@@ -120,56 +121,58 @@ fn holder_of(cert: &CertificateDer<'_>) -> Result<Holder, NotAnIdentity> {
 /// chain, or nothing.
 pub(crate) fn identity_of_peer(
     chain: Option<Box<dyn std::any::Any>>,
-) -> Result<Identity, NotAnIdentity> {
+) -> Result<NodeIdentity, CertificateIdentityError> {
     holder_of_peer(chain).map(|holder| holder.identity)
 }
 
-fn holder_of_peer(chain: Option<Box<dyn std::any::Any>>) -> Result<Holder, NotAnIdentity> {
+fn holder_of_peer(
+    chain: Option<Box<dyn std::any::Any>>,
+) -> Result<CertificateHolder, CertificateIdentityError> {
     let chain = chain.and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
-    let own = chain
+    let leaf = chain
         .as_ref()
         .and_then(|chain| chain.first())
-        .ok_or(NotAnIdentity::Absent)?;
-    holder_of(own)
+        .ok_or(CertificateIdentityError::Absent)?;
+    holder_of(leaf)
 }
 
 /// Checks that a node's certificate and CA belong together, without access to its key.
-pub fn without_key(files: &Files) -> anyhow::Result<Identity> {
+pub fn check_without_key(files: &Files) -> anyhow::Result<NodeIdentity> {
     let (chain, roots) = (
         files::read_certs(&files.cert)?,
         files::read_roots(&files.ca)?,
     );
-    check_chain_of(&files.cert, &chain, &files.ca, &roots)?;
+    check_issued_by_ca(&files.cert, &chain, &files.ca, &roots)?;
     identity_of(&chain[0]).with_context(|| format!("use {}", files.cert.display()))
 }
 
-fn check_chain_of(
+fn check_issued_by_ca(
     cert: &Path,
     chain: &[CertificateDer<'_>],
     ca: &Path,
     roots: &RootCertStore,
 ) -> anyhow::Result<()> {
     use rustls::{CertificateError, Error};
-    check_own(chain, roots).map_err(|error| match error {
+    check_own_chain(chain, roots).map_err(|error| match error {
         // Checked first, because the fix is to renew this certificate, not to look for another
         // CA.
         Error::InvalidCertificate(
             CertificateError::Expired | CertificateError::ExpiredContext { .. },
         ) => {
-            let ended = files::first_expiry(chain);
+            let expires = files::earliest_expiry(chain);
             anyhow::anyhow!(
                 "the certificate {} has expired (on {})",
                 cert.display(),
-                dates::day(ended)
+                dates::format_date(expires)
             )
         }
         error => {
-            let what = format!(
+            let message = format!(
                 "the certificate {} was not issued by the CA {}",
                 cert.display(),
                 ca.display()
             );
-            anyhow::Error::from(error).context(what)
+            anyhow::Error::from(error).context(message)
         }
     })
 }
@@ -177,18 +180,18 @@ fn check_chain_of(
 /// The identity that a node expects of its peer, whichever side dialled. Different sites may use
 /// the same node names, so a name alone proves nothing.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Expected {
+pub struct ExpectedPeer {
     pub cluster: ClusterId,
     pub site: SiteId,
     /// `None`: any role.
-    pub role: Option<Role>,
+    pub role: Option<NodeRole>,
     /// `None`: any node.
     pub node: Option<NodeId>,
 }
 
-impl Expected {
+impl ExpectedPeer {
     /// Returns why `peer` is not the expected one, or `None` if it is.
-    pub(crate) fn mismatch(&self, peer: &Identity) -> Option<String> {
+    pub(crate) fn mismatch(&self, peer: &NodeIdentity) -> Option<String> {
         if peer.cluster != self.cluster {
             return Some(format!(
                 "the peer belongs to cluster {}, expected {}",
@@ -215,71 +218,74 @@ impl Expected {
 /// A node's certificate, key and trusted CAs, ready for connections. Cheap to clone.
 #[derive(Clone)]
 pub struct NodeTls {
-    identity: Identity,
+    identity: NodeIdentity,
     /// The site that peers must belong to.
     peer_site: SiteId,
-    own: Arc<Renewed<Held>>,
-    trust: Arc<Renewed<Trust>>,
-    revoked: Arc<revoked::Known>,
+    keypair: Arc<ReloadableFromFiles<TlsKeypair>>,
+    trusted_cas: Arc<ReloadableFromFiles<TrustedCas>>,
+    revocations: Arc<revocation::RevocationStore>,
 }
 
 impl NodeTls {
     /// Reads the files, and checks that they belong together and state an identity.
     pub fn load(files: &Files) -> anyhow::Result<Self> {
-        let own = Renewed::new(vec![files.cert.clone(), files.key.clone()], Held::load)?;
-        let identity = identity_of(&own.get().key.cert[0])
+        let own = ReloadableFromFiles::new(
+            vec![files.cert.clone(), files.key.clone()],
+            TlsKeypair::load,
+        )?;
+        let identity = identity_of(&own.get().certified_key.cert[0])
             .with_context(|| format!("use {}", files.cert.display()))?;
-        let trust = Renewed::new(vec![files.ca.clone()], Trust::load)?;
+        let trusted_cas = ReloadableFromFiles::new(vec![files.ca.clone()], TrustedCas::load)?;
         let tls = Self {
             peer_site: identity.site.clone(),
             identity,
-            own: Arc::new(own),
-            trust: Arc::new(trust),
-            revoked: Arc::default(),
+            keypair: Arc::new(own),
+            trusted_cas: Arc::new(trusted_cas),
+            revocations: Arc::default(),
         };
         // If its own CA does not accept it, the node could not connect to anyone, so it is better
         // to fail now.
-        tls.check(&tls.own.get(), &tls.trust.get())?;
+        tls.check_keypair(&tls.keypair.get(), &tls.trusted_cas.get())?;
         Ok(tls)
     }
 
     /// The same certificate, for connections with the nodes of another site only. That site has its
     /// own revocations, because it may use the same node names.
-    pub fn towards(&self, site: &SiteId) -> Self {
+    pub fn for_peer_site(&self, site: &SiteId) -> Self {
         Self {
             peer_site: site.clone(),
-            revoked: Arc::default(),
+            revocations: Arc::default(),
             ..self.clone()
         }
     }
 
     /// This node's identity.
-    pub fn identity(&self) -> &Identity {
+    pub fn identity(&self) -> &NodeIdentity {
         &self.identity
     }
 
-    fn check(&self, own: &Held, trust: &Trust) -> anyhow::Result<()> {
-        check_chain_of(
-            self.own.path(),
-            &own.key.cert,
-            self.trust.path(),
-            &trust.roots,
+    fn check_keypair(&self, keypair: &TlsKeypair, trusted_cas: &TrustedCas) -> anyhow::Result<()> {
+        check_issued_by_ca(
+            self.keypair.path(),
+            &keypair.certified_key.cert,
+            self.trusted_cas.path(),
+            &trusted_cas.roots,
         )
     }
 
-    fn verifier(&self, role: Option<Role>, node: Option<&NodeId>) -> PeerVerifier {
-        let expected = Expected {
+    fn verifier(&self, role: Option<NodeRole>, node: Option<&NodeId>) -> PeerVerifier {
+        let expected = ExpectedPeer {
             cluster: self.identity.cluster.clone(),
             site: self.peer_site.clone(),
             role,
             node: node.cloned(),
         };
-        PeerVerifier::new(self.trust.clone(), expected, self.revoked.clone())
+        PeerVerifier::new(self.trusted_cas.clone(), expected, self.revocations.clone())
     }
 
     /// Whether the peer of a connection presented a certificate that has been revoked since.
-    pub(crate) fn has_revoked(&self, chain: Option<Box<dyn std::any::Any>>) -> bool {
-        holder_of_peer(chain).is_ok_and(|holder| self.revoked.has(&holder))
+    pub(crate) fn is_peer_revoked(&self, chain: Option<Box<dyn std::any::Any>>) -> bool {
+        holder_of_peer(chain).is_ok_and(|holder| self.revocations.is_revoked(&holder))
     }
 
     /// The start of validity of the certificate that a connection's peer presented, in Unix
@@ -290,11 +296,11 @@ impl NodeTls {
 
     /// TLS settings for accepting: a client must present a certificate of this cluster and site.
     pub fn quic_server(&self) -> anyhow::Result<ServerConfig> {
-        let mut config = ServerConfig::builder_with_provider(provider())
+        let mut config = ServerConfig::builder_with_provider(crypto_provider())
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(Arc::new(self.verifier(None, None)))
-            .with_cert_resolver(self.own.clone());
-        config.alpn_protocols = vec![ALPN.to_vec()];
+            .with_cert_resolver(self.keypair.clone());
+        config.alpn_protocols = vec![NODE_ALPN_PROTOCOL.to_vec()];
         // A resumed session would skip the check of a certificate that may have expired or been
         // replaced since.
         config.send_tls13_tickets = 0;
@@ -310,15 +316,15 @@ impl NodeTls {
     /// TLS settings for dialling a node with this role and, if given, this name.
     pub fn quic_client_to(
         &self,
-        role: Option<Role>,
+        role: Option<NodeRole>,
         node: Option<&NodeId>,
     ) -> anyhow::Result<ClientConfig> {
-        let mut config = ClientConfig::builder_with_provider(provider())
+        let mut config = ClientConfig::builder_with_provider(crypto_provider())
             .with_protocol_versions(&[&TLS13])?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(self.verifier(role, node)))
-            .with_client_cert_resolver(self.own.clone());
-        config.alpn_protocols = vec![ALPN.to_vec()];
+            .with_client_cert_resolver(self.keypair.clone());
+        config.alpn_protocols = vec![NODE_ALPN_PROTOCOL.to_vec()];
         config.enable_sni = false;
         config.resumption = rustls::client::Resumption::disabled();
         Ok(config)
@@ -327,10 +333,11 @@ impl NodeTls {
     /// Derives a key that stays the same as long as the private key does. `label` states its
     /// purpose.
     pub(crate) fn derived_key(&self, label: &str) -> ring::hmac::Key {
-        let own = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &self.own.get().secret);
+        let master_secret =
+            ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &self.keypair.get().private_key_der);
         ring::hmac::Key::new(
             ring::hmac::HMAC_SHA256,
-            ring::hmac::sign(&own, label.as_bytes()).as_ref(),
+            ring::hmac::sign(&master_secret, label.as_bytes()).as_ref(),
         )
     }
 }
@@ -344,22 +351,25 @@ impl std::fmt::Debug for NodeTls {
 /// The certificate and key of the API's listener. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct ApiTls {
-    own: Arc<Renewed<Held>>,
+    keypair: Arc<ReloadableFromFiles<TlsKeypair>>,
 }
 
 impl ApiTls {
     /// Reads the files and checks that they belong together.
     pub fn load(cert: &Path, key: &Path) -> anyhow::Result<Self> {
-        let own = Renewed::new(vec![cert.to_owned(), key.to_owned()], Held::load)?;
-        Ok(Self { own: Arc::new(own) })
+        let own =
+            ReloadableFromFiles::new(vec![cert.to_owned(), key.to_owned()], TlsKeypair::load)?;
+        Ok(Self {
+            keypair: Arc::new(own),
+        })
     }
 
     /// TLS settings of the listener: TLS 1.3 with HTTP/2 or HTTP/1.1. They follow renewed files.
-    pub fn server(&self) -> anyhow::Result<Arc<ServerConfig>> {
-        let mut config = ServerConfig::builder_with_provider(provider())
+    pub fn server_config(&self) -> anyhow::Result<Arc<ServerConfig>> {
+        let mut config = ServerConfig::builder_with_provider(crypto_provider())
             .with_protocol_versions(&[&TLS13])?
             .with_no_client_auth()
-            .with_cert_resolver(self.own.clone());
+            .with_cert_resolver(self.keypair.clone());
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         // Stateless session tickets: returning clients save both sides a signature, and the server
         // stores nothing.
@@ -369,20 +379,21 @@ impl ApiTls {
 }
 
 /// TLS settings of an API listener that uses these files.
-pub fn https_server(cert: &Path, key: &Path) -> anyhow::Result<Arc<ServerConfig>> {
-    ApiTls::load(cert, key)?.server()
+pub fn https_server_config(cert: &Path, key: &Path) -> anyhow::Result<Arc<ServerConfig>> {
+    ApiTls::load(cert, key)?.server_config()
 }
 
 /// TLS settings of an API client that only trusts the CA in `ca`. Offers no ALPN, which means
 /// HTTP/1.1 unless the caller adds another protocol.
-pub fn https_client(ca: &Path) -> anyhow::Result<Arc<ClientConfig>> {
-    service_client(ca, MinVersion::Tls13)
+pub fn https_client_config(ca: &Path) -> anyhow::Result<Arc<ClientConfig>> {
+    service_client_config(ca, MinTlsVersion::Tls13)
 }
 
 /// The oldest version of TLS that an outside service may use.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(try_from = "serde_json::Value")]
-pub enum MinVersion {
+#[schemars(rename = "MinVersion")]
+pub enum MinTlsVersion {
     /// Only with ECDHE, and AES-GCM or ChaCha20-Poly1305.
     Tls12,
     #[default]
@@ -390,7 +401,7 @@ pub enum MinVersion {
 }
 
 /// Operators write it with or without quotes.
-impl TryFrom<serde_json::Value> for MinVersion {
+impl TryFrom<serde_json::Value> for MinTlsVersion {
     type Error = String;
 
     fn try_from(value: serde_json::Value) -> Result<Self, String> {
@@ -404,10 +415,10 @@ impl TryFrom<serde_json::Value> for MinVersion {
     }
 }
 
-impl MinVersion {
-    /// Ends the message of a failed handshake. Old servers often just close the connection, so the
-    /// error itself does not tell whether the version was the cause.
-    pub fn advice(self, setting: &str) -> String {
+impl MinTlsVersion {
+    /// A hint to append to the error of a failed handshake. Old servers often just close the connection, so the error
+    /// itself does not show whether the version was the cause.
+    pub fn handshake_hint(self, setting: &str) -> String {
         match self {
             Self::Tls12 => String::new(),
             Self::Tls13 => format!("; if the server has no TLS 1.3, set {setting}"),
@@ -415,13 +426,16 @@ impl MinVersion {
     }
 }
 
-/// Like [`https_client`], for an outside service.
-pub fn service_client(ca: &Path, min: MinVersion) -> anyhow::Result<Arc<ClientConfig>> {
-    let versions: &[_] = match min {
-        MinVersion::Tls12 => &[&TLS13, &TLS12],
-        MinVersion::Tls13 => &[&TLS13],
+/// Like [`https_client_config`], for an outside service.
+pub fn service_client_config(
+    ca: &Path,
+    min_version: MinTlsVersion,
+) -> anyhow::Result<Arc<ClientConfig>> {
+    let versions: &[_] = match min_version {
+        MinTlsVersion::Tls12 => &[&TLS13, &TLS12],
+        MinTlsVersion::Tls13 => &[&TLS13],
     };
-    let config = ClientConfig::builder_with_provider(provider())
+    let config = ClientConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(versions)?
         .with_root_certificates(files::read_roots(ca)?)
         .with_no_client_auth();
@@ -429,11 +443,11 @@ pub fn service_client(ca: &Path, min: MinVersion) -> anyhow::Result<Arc<ClientCo
 }
 
 /// The cryptography of every TLS connection.
-pub fn provider() -> Arc<CryptoProvider> {
+pub fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-type Roots = Arc<RootCertStore>;
+type SharedRootStore = Arc<RootCertStore>;
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -1,34 +1,34 @@
-//! What controllers ask of workers to train and serve adapters.
+//! The requests that controllers send to workers to train and serve LoRA adapters.
 //!
 //! Workers keep adapters and training runs in memory only, and may forget them at any time. The
 //! controller then sends them again, from the tenant's storage.
 
 use serde::{Deserialize, Serialize};
 
-use crate::chat::Token;
+use crate::chat::TokenId;
 use crate::id::{Hash, ItemId};
-use crate::wire::peer::raw;
+use crate::wire::peer::raw_bytes;
 use crate::wire::{Tagged, level};
 
-/// The most bytes in one order or reply.
-pub const PART_BYTES: usize = 1 << 20;
+/// The most bytes in one request or response.
+pub const MAX_ADAPTER_PART_BYTES: usize = 1 << 20;
 
 /// The largest adapter or checkpoint.
-pub const BYTE_LIMIT: usize = 1 << 30;
+pub const MAX_ADAPTER_BYTES: usize = 1 << 30;
 
 /// The highest rank of an adapter.
-pub const RANK_LIMIT: usize = 128;
+pub const MAX_LORA_RANK: usize = 128;
 
-/// A job that is answered with one [`Reply`].
+/// A job that gets exactly one [`TuningResponse`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum Order {
-    /// Gives the worker a part of something that has `total` bytes. Parts must come in order.
+pub enum TuningRequest {
+    /// Uploads a part of an adapter or a checkpoint that has `total` bytes. Parts must come in order.
     Put {
         name: ItemId,
-        content: Content,
+        content: TuningArtifact,
         offset: u32,
         total: u32,
-        #[serde(with = "raw")]
+        #[serde(with = "raw_bytes")]
         bytes: Vec<u8>,
     },
     /// Reads a part of a run's checkpoint.
@@ -36,15 +36,15 @@ pub enum Order {
         run: ItemId,
         offset: u32,
     },
-    Train(Step),
-    /// Asks whether the worker can take all steps of a job. If so, it loads the frozen weights.
-    Check(Tagged<Demand>),
-    Evaluate(Tagged<Evaluation>),
+    Train(TrainingStep),
+    /// Asks whether the worker has the memory for all steps of a job. If so, it loads the frozen weights.
+    Check(Tagged<TrainingMemoryQuery>),
+    Evaluate(Tagged<EvaluationBatch>),
 }
 
 /// What is sent to a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Content {
+pub enum TuningArtifact {
     /// An adapter to serve.
     Adapter,
     /// A run to continue: three adapters of the same shape, one after the other. They are the weights,
@@ -54,18 +54,18 @@ pub enum Content {
 
 /// One update of an adapter.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Step {
+pub struct TrainingStep {
     pub run: ItemId,
     /// Counts from 1. The first step creates the run.
     pub number: u32,
     pub rank: u32,
     pub learning_rate: f32,
-    pub examples: Vec<Example>,
+    pub examples: Vec<TrainingExample>,
 }
 
 /// What decides how much memory a job takes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Demand {
+pub struct TrainingMemoryQuery {
     pub rank: u32,
     /// The tokens of its longest example.
     pub tokens: u32,
@@ -73,9 +73,9 @@ pub struct Demand {
     pub has_begun: bool,
 }
 
-/// What a worker says to a [`Demand`].
+/// A worker's response to a [`TrainingMemoryQuery`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Verdict {
+pub struct TrainingMemoryFit {
     pub checkpoint_bytes: u64,
     /// Set if its memory does not suffice, with the numbers.
     pub shortage: Option<String>,
@@ -83,63 +83,66 @@ pub struct Verdict {
 
 /// Examples whose loss is measured. Nothing is learned from them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Evaluation {
+pub struct EvaluationBatch {
     /// `None` stands for the base model.
     pub run: Option<ItemId>,
-    pub examples: Vec<Example>,
+    pub examples: Vec<TrainingExample>,
 }
 
 /// A text to learn from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Example {
-    pub tokens: Vec<Token>,
-    /// How many tokens are given, at least 1. The model learns to predict the others.
+pub struct TrainingExample {
+    pub tokens: Vec<TokenId>,
+    /// The number of prompt tokens, at least 1. The model learns to predict the others.
     pub prompt: u32,
 }
 
-/// The result of an [`Order`].
+/// The result of an [`TuningRequest`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum Reply {
+pub enum TuningResponse {
     /// The worker does not have the adapter or the run. This also ends a job that names an adapter.
     Missing,
     /// `base` is set once the worker needs no more parts. It identifies the weights that the adapter fits.
     Stored { base: Option<Hash> },
     Part {
         total: u32,
-        #[serde(with = "raw")]
+        #[serde(with = "raw_bytes")]
         bytes: Vec<u8>,
     },
     /// The mean cross-entropy of the predicted tokens before the update, in nats. This also answers an
-    /// [`Evaluation`].
+    /// [`EvaluationBatch`].
     Trained { loss: f32 },
-    /// Answers a [`Demand`].
-    Checked(Tagged<Verdict>),
+    /// Answers a [`TrainingMemoryQuery`].
+    Checked(Tagged<TrainingMemoryFit>),
 }
 
-impl Order {
-    /// The feature level that knows it.
+impl TuningRequest {
+    /// The feature level that this request needs.
     pub fn level(&self) -> u16 {
         match self {
-            Self::Put { .. } | Self::Get { .. } | Self::Train(_) => level::FIRST,
-            Self::Check(_) | Self::Evaluate(_) => level::FOURTH,
+            Self::Put { .. } | Self::Get { .. } | Self::Train(_) => level::FEATURE_LEVEL_1,
+            Self::Check(_) | Self::Evaluate(_) => level::FEATURE_LEVEL_4,
         }
     }
 }
 
-impl Example {
+impl TrainingExample {
     /// The number of tokens that count in its loss.
-    pub fn predicted(&self) -> usize {
+    pub fn predicted_tokens(&self) -> usize {
         self.tokens.len() - self.prompt as usize
     }
 }
 
-/// Divides examples into batches of up to `limit` tokens, in order. A longer example is alone in its batch.
-pub fn batches(mut rest: &[Example], limit: usize) -> impl Iterator<Item = &[Example]> {
+/// Divides examples into batches of up to `max_tokens` tokens, in order. A longer example is alone in its batch.
+pub fn batches(
+    mut rest: &[TrainingExample],
+    max_tokens: usize,
+) -> impl Iterator<Item = &[TrainingExample]> {
     std::iter::from_fn(move || {
         let mut tokens = 0;
         let fitting = rest.iter().take_while(|example| {
             tokens += example.tokens.len();
-            tokens <= limit
+            tokens <= max_tokens
         });
         rest.split_off(..fitting.count().max(1))
     })

@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 pub mod agent;
-pub mod computed;
+pub mod computed_tokens;
 pub mod external;
 pub mod faults;
 pub mod handshake;
@@ -28,23 +28,23 @@ pub mod worker;
 
 pub use tagged::Tagged;
 
-/// The stamp of every frame. It never changes: released versions refuse any other, and stored rows
+/// The schema number in every frame's header. It never changes: released versions refuse any other, and stored rows
 /// must encode to the same bytes for ever. What a peer understands is its [`level`].
-const SCHEMA: u16 = 1;
+const FRAME_SCHEMA_VERSION: u16 = 1;
 
-const MAGIC: u16 = 0x49_5a;
-const HEADER_BYTES: usize = 16;
+const FRAME_MAGIC: u16 = 0x49_5a;
+const FRAME_HEADER_BYTES: usize = 16;
 /// Buffer for one read: large enough for many small frames, small enough to keep for each idle
 /// stream.
-const READ_BYTES: usize = 4 << 10;
+const READ_BUFFER_BYTES: usize = 4 << 10;
 
 /// A message that may be sent to another process.
-pub trait Wire: Serialize + DeserializeOwned {
+pub trait WireMessage: Serialize + DeserializeOwned {
     /// Identifies the message type; never reused.
-    const TYPE: u16;
+    const MESSAGE_TYPE: u16;
     /// The largest payload in bytes. If a peer announces more, the connection ends before the
     /// payload is read.
-    const LIMIT: usize;
+    const MAX_PAYLOAD_BYTES: usize;
 }
 
 /// Why bytes are not a valid message.
@@ -54,7 +54,7 @@ pub enum Error {
     Magic(u16),
     #[error("frame of type {got}, expected type {expected}")]
     Type { got: u16, expected: u16 },
-    #[error("frame of schema {0}, this build speaks {SCHEMA}")]
+    #[error("frame of schema {0}, this build speaks {FRAME_SCHEMA_VERSION}")]
     Schema(u16),
     #[error("frame with unknown flags {0:#06x}")]
     Flags(u16),
@@ -75,7 +75,7 @@ pub enum Error {
 impl Error {
     /// Whether the peer or the stream is gone. Every other error means that the peer sent something
     /// invalid.
-    pub fn is_lost(&self) -> bool {
+    pub fn is_disconnect(&self) -> bool {
         matches!(self, Error::Truncated | Error::Io(_))
     }
 }
@@ -88,43 +88,48 @@ fn codec<const LIMIT: usize>() -> impl bincode::config::Config {
 }
 
 /// Upper bound for all messages; each type's own limit is checked as well.
-const ANY_LIMIT: usize = 64 << 20;
+const GLOBAL_MAX_PAYLOAD_BYTES: usize = 64 << 20;
 
 /// Appends a message's frame to `out`.
 ///
 /// Panics if the message exceeds its type's limit: callers bound what they send.
-pub fn encode<M: Wire>(message: &M, out: &mut BytesMut) {
+pub fn encode<M: WireMessage>(message: &M, out: &mut BytesMut) {
     let start = out.len();
-    out.put_bytes(0, HEADER_BYTES);
-    bincode::serde::encode_into_std_write(message, &mut out.writer(), codec::<ANY_LIMIT>())
-        .expect("writing to memory succeeds and our messages have known lengths");
-    let payload = &out[start + HEADER_BYTES..];
+    out.put_bytes(0, FRAME_HEADER_BYTES);
+    bincode::serde::encode_into_std_write(
+        message,
+        &mut out.writer(),
+        codec::<GLOBAL_MAX_PAYLOAD_BYTES>(),
+    )
+    .expect("writing to memory succeeds and our messages have known lengths");
+    let payload = &out[start + FRAME_HEADER_BYTES..];
     let (bytes, crc) = (payload.len(), crc32fast::hash(payload));
     assert!(
-        bytes <= M::LIMIT,
+        bytes <= M::MAX_PAYLOAD_BYTES,
         "message of type {} has {bytes} bytes, its limit is {}",
-        M::TYPE,
-        M::LIMIT
+        M::MESSAGE_TYPE,
+        M::MAX_PAYLOAD_BYTES
     );
-    let mut header = &mut out[start..start + HEADER_BYTES];
-    header.put_u16(MAGIC);
-    header.put_u16(M::TYPE);
-    header.put_u16(SCHEMA);
+    let mut header = &mut out[start..start + FRAME_HEADER_BYTES];
+    header.put_u16(FRAME_MAGIC);
+    header.put_u16(M::MESSAGE_TYPE);
+    header.put_u16(FRAME_SCHEMA_VERSION);
     header.put_u16(0);
     header.put_u32(bytes as u32);
     header.put_u32(crc);
 }
 
 /// Returns a message's frame.
-pub fn to_bytes<M: Wire>(message: &M) -> BytesMut {
+pub fn to_bytes<M: WireMessage>(message: &M) -> BytesMut {
     let mut out = BytesMut::new();
     encode(message, &mut out);
     out
 }
 
 /// The bytes of a value without a frame, to hash them.
-fn payload(value: &impl serde::Serialize) -> Vec<u8> {
-    bincode::serde::encode_to_vec(value, codec::<ANY_LIMIT>()).expect("messages can be encoded")
+fn encode_payload(value: &impl serde::Serialize) -> Vec<u8> {
+    bincode::serde::encode_to_vec(value, codec::<GLOBAL_MAX_PAYLOAD_BYTES>())
+        .expect("messages can be encoded")
 }
 
 /// The checksum of a frame's payload, for files that store frames.
@@ -133,41 +138,42 @@ pub fn checksum(bytes: &[u8]) -> u32 {
 }
 
 /// Checks a header; returns the payload's length and checksum.
-fn check_header<M: Wire>(header: &[u8; HEADER_BYTES]) -> Result<(usize, u32), Error> {
+fn check_header<M: WireMessage>(header: &[u8; FRAME_HEADER_BYTES]) -> Result<(usize, u32), Error> {
     let u16_at = |i: usize| u16::from_be_bytes([header[i], header[i + 1]]);
     let u32_at =
         |i: usize| u32::from_be_bytes([header[i], header[i + 1], header[i + 2], header[i + 3]]);
-    if u16_at(0) != MAGIC {
+    if u16_at(0) != FRAME_MAGIC {
         return Err(Error::Magic(u16_at(0)));
     }
-    if u16_at(2) != M::TYPE {
+    if u16_at(2) != M::MESSAGE_TYPE {
         return Err(Error::Type {
             got: u16_at(2),
-            expected: M::TYPE,
+            expected: M::MESSAGE_TYPE,
         });
     }
-    if u16_at(4) != SCHEMA {
+    if u16_at(4) != FRAME_SCHEMA_VERSION {
         return Err(Error::Schema(u16_at(4)));
     }
     if u16_at(6) != 0 {
         return Err(Error::Flags(u16_at(6)));
     }
     let bytes = u32_at(8) as usize;
-    if bytes > M::LIMIT {
+    if bytes > M::MAX_PAYLOAD_BYTES {
         return Err(Error::TooLarge {
             bytes,
-            limit: M::LIMIT,
+            limit: M::MAX_PAYLOAD_BYTES,
         });
     }
     Ok((bytes, u32_at(12)))
 }
 
-fn decode_payload<M: Wire>(payload: &[u8], crc: u32) -> Result<M, Error> {
+fn decode_payload<M: WireMessage>(payload: &[u8], crc: u32) -> Result<M, Error> {
     if crc32fast::hash(payload) != crc {
         return Err(Error::Checksum);
     }
-    let (message, consumed) = bincode::serde::decode_from_slice(payload, codec::<ANY_LIMIT>())
-        .map_err(|error| Error::Payload(error.to_string()))?;
+    let (message, consumed) =
+        bincode::serde::decode_from_slice(payload, codec::<GLOBAL_MAX_PAYLOAD_BYTES>())
+            .map_err(|error| Error::Payload(error.to_string()))?;
     if consumed == payload.len() {
         Ok(message)
     } else {
@@ -185,27 +191,27 @@ pub fn type_of(frame: &[u8]) -> Result<u16, Error> {
 }
 
 /// Decodes the first message in `bytes`; returns it and the frame's length.
-pub fn decode<M: Wire>(bytes: &[u8]) -> Result<(M, usize), Error> {
+pub fn decode<M: WireMessage>(bytes: &[u8]) -> Result<(M, usize), Error> {
     let header = bytes
-        .first_chunk::<HEADER_BYTES>()
+        .first_chunk::<FRAME_HEADER_BYTES>()
         .ok_or(Error::Truncated)?;
     let (length, crc) = check_header::<M>(header)?;
     let payload = bytes
-        .get(HEADER_BYTES..HEADER_BYTES + length)
+        .get(FRAME_HEADER_BYTES..FRAME_HEADER_BYTES + length)
         .ok_or(Error::Truncated)?;
-    Ok((decode_payload(payload, crc)?, HEADER_BYTES + length))
+    Ok((decode_payload(payload, crc)?, FRAME_HEADER_BYTES + length))
 }
 
 /// Reads messages from a byte stream.
 ///
 /// `next` is cancellation-safe: what was read stays in the buffer.
 #[derive(Debug)]
-pub struct Reader<R> {
+pub struct FrameReader<R> {
     inner: R,
     buffer: BytesMut,
 }
 
-impl<R: AsyncRead + Unpin> Reader<R> {
+impl<R: AsyncRead + Unpin> FrameReader<R> {
     pub fn new(inner: R) -> Self {
         Self {
             inner,
@@ -222,19 +228,19 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         (self.inner, self.buffer)
     }
     /// Reads the next message, or `None` at a clean end.
-    pub async fn next<M: Wire>(&mut self) -> Result<Option<M>, Error> {
+    pub async fn next<M: WireMessage>(&mut self) -> Result<Option<M>, Error> {
         loop {
-            let mut room = READ_BYTES;
-            if let Some(header) = self.buffer.first_chunk::<HEADER_BYTES>() {
+            let mut reserve_bytes = READ_BUFFER_BYTES;
+            if let Some(header) = self.buffer.first_chunk::<FRAME_HEADER_BYTES>() {
                 let (length, crc) = check_header::<M>(header)?;
-                if self.buffer.len() >= HEADER_BYTES + length {
-                    let frame = self.buffer.split_to(HEADER_BYTES + length);
-                    return decode_payload(&frame[HEADER_BYTES..], crc).map(Some);
+                if self.buffer.len() >= FRAME_HEADER_BYTES + length {
+                    let frame = self.buffer.split_to(FRAME_HEADER_BYTES + length);
+                    return decode_payload(&frame[FRAME_HEADER_BYTES..], crc).map(Some);
                 }
-                room = room.max(HEADER_BYTES + length - self.buffer.len());
+                reserve_bytes = reserve_bytes.max(FRAME_HEADER_BYTES + length - self.buffer.len());
             }
             // By itself the buffer would grow by 64 bytes with each read.
-            self.buffer.reserve(room);
+            self.buffer.reserve(reserve_bytes);
             if self.inner.read_buf(&mut self.buffer).await? == 0 {
                 return if self.buffer.is_empty() {
                     Ok(None)
@@ -245,19 +251,19 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
     }
     /// Reads a message; the end of the stream is an error.
-    pub async fn expect<M: Wire>(&mut self) -> Result<M, Error> {
+    pub async fn expect<M: WireMessage>(&mut self) -> Result<M, Error> {
         self.next().await?.ok_or(Error::Truncated)
     }
 }
 
 /// Writes messages to a byte stream.
 #[derive(Debug)]
-pub struct Writer<W> {
+pub struct FrameWriter<W> {
     inner: W,
     buffer: BytesMut,
 }
 
-impl<W: AsyncWrite + Unpin> Writer<W> {
+impl<W: AsyncWrite + Unpin> FrameWriter<W> {
     pub fn new(inner: W) -> Self {
         Self {
             inner,
@@ -268,11 +274,11 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         &mut self.inner
     }
     /// Adds a message to the buffer; `flush` sends it.
-    pub fn put<M: Wire>(&mut self, message: &M) {
+    pub fn enqueue<M: WireMessage>(&mut self, message: &M) {
         encode(message, &mut self.buffer);
     }
     /// Number of bytes that wait for `flush`.
-    pub fn buffered(&self) -> usize {
+    pub fn buffered_bytes(&self) -> usize {
         self.buffer.len()
     }
     /// Sends the buffer. Cancellation-safe: what was not sent stays in the buffer.
@@ -285,8 +291,8 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         self.inner.flush().await
     }
     /// Adds one message and sends it.
-    pub async fn send<M: Wire>(&mut self, message: &M) -> std::io::Result<()> {
-        self.put(message);
+    pub async fn send<M: WireMessage>(&mut self, message: &M) -> std::io::Result<()> {
+        self.enqueue(message);
         self.flush().await
     }
 }
@@ -298,9 +304,9 @@ mod tests {
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct Note(String);
-    impl Wire for Note {
-        const TYPE: u16 = 0xfff0;
-        const LIMIT: usize = 64;
+    impl WireMessage for Note {
+        const MESSAGE_TYPE: u16 = 0xfff0;
+        const MAX_PAYLOAD_BYTES: usize = 64;
     }
 
     fn frame() -> BytesMut {
@@ -336,7 +342,7 @@ mod tests {
 
     #[test]
     fn trailing_bytes_in_a_payload_are_refused() {
-        let mut payload = frame()[HEADER_BYTES..].to_vec();
+        let mut payload = frame()[FRAME_HEADER_BYTES..].to_vec();
         payload.push(0);
         let crc = crc32fast::hash(&payload);
         assert!(matches!(
@@ -351,7 +357,7 @@ mod tests {
         bytes.extend_from_slice(&frame());
         let (mut tx, rx) = tokio::io::duplex(3);
         let writer = tokio::spawn(async move { tx.write_all(&bytes).await });
-        let mut reader = Reader::new(rx);
+        let mut reader = FrameReader::new(rx);
         assert_eq!(reader.expect::<Note>().await.unwrap(), Note("hello".into()));
         assert_eq!(reader.expect::<Note>().await.unwrap(), Note("hello".into()));
         assert!(reader.next::<Note>().await.unwrap().is_none());
@@ -373,14 +379,14 @@ mod tests {
             }
         }
         let bytes = frame().repeat(1000);
-        let mut reader = Reader::new(Counted(&bytes, 0));
+        let mut reader = FrameReader::new(Counted(&bytes, 0));
         for _ in 0..1000 {
             reader.expect::<Note>().await.unwrap();
         }
         assert!(reader.next::<Note>().await.unwrap().is_none());
         let reads = reader.get_mut().1;
         assert!(
-            reads <= 2 + bytes.len() / (READ_BYTES / 2),
+            reads <= 2 + bytes.len() / (READ_BUFFER_BYTES / 2),
             "{reads} reads of {} bytes",
             bytes.len()
         );
@@ -410,7 +416,7 @@ mod tests {
                 std::task::Poll::Ready(Ok(()))
             }
         }
-        let error = Writer::new(Full)
+        let error = FrameWriter::new(Full)
             .send(&Note("hello".into()))
             .await
             .unwrap_err();

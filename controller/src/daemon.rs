@@ -11,48 +11,48 @@ use std::time::Duration;
 use anyhow::Context;
 use futures_util::future::LocalBoxFuture;
 use izar_admin::control::console;
-use izar_admin::control::manual::Manual;
-use izar_admin::control::oidc::Oidc;
-use izar_cluster::problems::Problems;
-use izar_cluster::traces::Traces;
+use izar_admin::control::manual::ManualWebsite;
+use izar_admin::control::oidc::OidcAuthenticator;
+use izar_cluster::problems::ProblemRegistry;
+use izar_cluster::traces::RequestTracer;
 use izar_common::{quic, service, tasks, tls};
 use izar_config::Config;
-use izar_inference::health::Health;
-use izar_node::{Background, End, Node};
+use izar_inference::health::ControllerHealth;
+use izar_node::{BackgroundTasks, ControllerNode, ShutdownReason};
 
-use credentials::Credentials;
-pub use credentials::unusable;
-use operations::Operations;
-use ports::Ports;
-use requests::Requests;
+use credentials::ControllerCredentials;
+pub use credentials::check_files;
+use operations::OperatorComponents;
+use ports::BoundApiPorts;
+use requests::RequestComponents;
 
 mod credentials;
-mod fitness;
-mod measured;
+mod machine_metrics;
 mod models;
 mod operations;
 mod ports;
+mod readiness;
 mod requests;
 mod serving;
 
 /// The least time that serving tasks get to end during shutdown.
-const LEAST_DRAIN: Duration = Duration::from_secs(10);
+const MIN_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time beyond `limits.shutdown_ms`, in which interrupted requests are recorded.
-const DRAIN_MARGIN: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT_MARGIN: Duration = Duration::from_secs(2);
 
 /// A running controller.
-pub struct Daemon {
-    supervised: tasks::Serving,
+pub struct ControllerDaemon {
+    serving_guard: tasks::ServingGuard,
     /// Tasks that serve requests. They end first, so that turns can still be closed.
-    serving: Background,
-    drain_limit: Duration,
-    node: Node,
-    health: Arc<Health>,
-    certificates: Arc<tls::Certificates>,
-    traces: Traces,
+    serving_tasks: BackgroundTasks,
+    drain_timeout: Duration,
+    node: ControllerNode,
+    health: Arc<ControllerHealth>,
+    certificates: Arc<tls::DaemonCertificates>,
+    traces: RequestTracer,
 }
 
-impl Daemon {
+impl ControllerDaemon {
     /// Starts everything, and returns when all listeners are bound. `admin` is the admin socket, if
     /// systemd created it.
     ///
@@ -66,7 +66,7 @@ impl Daemon {
     }
 
     async fn start_all(config: Config, admin: Option<UnixListener>) -> anyhow::Result<Self> {
-        service::watch();
+        service::start_watchdog();
         if config.is_drill() {
             log::warn!(
                 "this controller is a copy for a drill; it runs alone, and writes to none of the real site's neighbours"
@@ -74,79 +74,88 @@ impl Daemon {
         }
 
         // A wrong key file or a port in use stops this member before it acknowledges anything.
-        let Credentials {
+        let ControllerCredentials {
             node_tls,
             keys,
             api_tls,
             oidc,
             bucket,
-            receivers,
-        } = Credentials::load(&config)?;
-        let problems = Problems::default();
+            alert_receivers,
+        } = ControllerCredentials::load(&config)?;
+        let problems = ProblemRegistry::default();
         let traces = start_traces(&config, &node_tls, &problems)?;
-        let endpoint = quic::Endpoint::bind(config.quic.listen, &node_tls)?;
-        let ports = Ports::bind(&config)?;
+        let endpoint = quic::QuicEndpoint::bind(config.quic.listen, &node_tls)?;
+        let ports = BoundApiPorts::bind(&config)?;
 
-        // The parts, each built on those before it.
-        let parts = izar_node::Parts {
+        // The components, each built on those before it.
+        let parts = izar_node::ControllerNodeDeps {
             keys,
             tls: &node_tls,
             endpoint,
             bucket,
             problems,
         };
-        let manual = Manual::load();
-        let node = Node::start(&config, parts).await?;
-        let requests = Requests::start(&config, &node)?;
-        let server = requests.server(&config, &traces)?;
-        let https_settings = api_tls.server()?;
-        let certificates = Arc::new(tls::Certificates::new(node_tls, Some(api_tls)));
-        let parts = operations::Parts {
+        let manual = ManualWebsite::load();
+        let node = ControllerNode::start(&config, parts).await?;
+        let requests = RequestComponents::start(&config, &node)?;
+        let server = requests.build_server(&config, &traces)?;
+        let https_settings = api_tls.server_config()?;
+        let certificates = Arc::new(tls::DaemonCertificates::new(node_tls, Some(api_tls)));
+        let parts = operations::OperatorDeps {
             config: &config,
             node: &node,
             requests: &requests,
             certificates: &certificates,
         };
-        let operations = Operations::start(parts);
-        node.serve_peers(&config, operations.answer_peers());
+        let operations = OperatorComponents::start(parts);
+        node.serve_peers(&config, operations.peer_handler());
 
         // Before listening, so that clients use the other site meanwhile.
-        node.catch_up().await;
+        node.catch_up_with_partner().await;
         let listeners = ports.listen()?;
         let endpoints = listeners.endpoints(&config, node.member.endpoint.local_addr())?;
 
-        let serving = Background::default();
-        let alerts = operations.alerts(receivers, manual.url(&config));
-        let control = operations.control(alerts.clone(), endpoints.urls());
+        let serving_tasks = BackgroundTasks::default();
+        let alerts = operations.build_alerts(alert_receivers, manual.url(&config));
+        let control = operations.build_admin_api(alerts.clone(), endpoints.urls());
         let console = console::routes(
             &config.console,
             config.admin.oidc.as_ref(),
             manual.is_installed(),
         );
         let pages = console.merge(manual.routes());
-        let admin_routes = control.over_https(oidc.clone()).merge(pages);
+        let admin_routes = control.https_router(oidc.clone()).merge(pages);
         let https = Some((listeners.https, https_settings));
-        let api = server.listen(https, listeners.plain, admin_routes, serving.end.clone());
-        serving::start_admin(&config, control, admin, &serving)?;
-        serving::start_api(&config, &node.member.raft, &requests, api, &serving)?;
+        let api = server.listen(
+            https,
+            listeners.plain,
+            admin_routes,
+            serving_tasks.shutdown_token.clone(),
+        );
+        serving::start_admin(&config, control, admin, &serving_tasks)?;
+        serving::start_api(&config, &node.member.raft, &requests, api, &serving_tasks)?;
 
         if let Some(oidc) = oidc {
             let parts = (oidc, node.problems.clone());
             node.background
-                .restarting("oidc", parts, |(oidc, problems)| {
-                    Oidc::follow(oidc, problems)
+                .spawn_restarting("oidc", parts, |(oidc, problems)| {
+                    OidcAuthenticator::keep_keys_fresh(oidc, problems)
                 });
         }
-        node.background
-            .restarting("traces", traces.clone(), Traces::watch);
-        node.start_upkeep();
-        operations.watch(alerts);
+        node.background.spawn_restarting(
+            "traces",
+            traces.clone(),
+            RequestTracer::probe_failed_collector,
+        );
+        node.start_maintenance();
+        operations.start_monitoring(alerts);
         endpoints.write(&config.data_dir)?;
         log::info!(node:% = config.node, api:% = endpoints.api, quic:% = endpoints.quic; "controller is serving");
         Ok(Self {
-            supervised: tasks::Serving::begin(),
-            serving,
-            drain_limit: LEAST_DRAIN.max(config.limits.shutdown() + DRAIN_MARGIN),
+            serving_guard: tasks::ServingGuard::begin(),
+            serving_tasks,
+            drain_timeout: MIN_DRAIN_TIMEOUT
+                .max(config.limits.shutdown_timeout() + DRAIN_TIMEOUT_MARGIN),
             node,
             health: requests.handles.health,
             certificates,
@@ -156,34 +165,34 @@ impl Daemon {
 
     /// Reloads certificates. Requests and connections continue.
     pub fn reload(&self) {
-        service::reload(&self.certificates);
+        service::reload_certificates(&self.certificates);
     }
 
-    /// Resolves when this controller must stop although nobody has asked. Cancellation-safe.
-    pub async fn must_end(&self) -> End {
-        self.node.must_end().await
+    /// Resolves when this controller must stop although no signal told it to. Cancellation-safe.
+    pub async fn stop_required(&self) -> ShutdownReason {
+        self.node.wait_for_forced_shutdown().await
     }
 
     /// Hands over leadership and clients, gives running requests time to finish, then closes
     /// connections and storage.
-    pub fn stop(self, end: End) -> LocalBoxFuture<'static, anyhow::Result<()>> {
-        Box::pin(self.stop_all(end))
+    pub fn stop(self, reason: ShutdownReason) -> LocalBoxFuture<'static, anyhow::Result<()>> {
+        Box::pin(self.stop_all(reason))
     }
 
-    async fn stop_all(self, end: End) -> anyhow::Result<()> {
+    async fn stop_all(self, reason: ShutdownReason) -> anyhow::Result<()> {
         log::info!("controller is stopping");
-        drop(self.supervised);
-        self.health.drain(true);
+        drop(self.serving_guard);
+        self.health.set_draining(true);
         let drain = async {
-            self.serving.end.cancel();
-            if tokio::time::timeout(self.drain_limit, self.serving.ended())
+            self.serving_tasks.shutdown_token.cancel();
+            if tokio::time::timeout(self.drain_timeout, self.serving_tasks.join())
                 .await
                 .is_err()
             {
-                log::warn!(limit_ms = self.drain_limit.as_millis() as u64; "stopped waiting for running requests");
+                log::warn!(limit_ms = self.drain_timeout.as_millis() as u64; "stopped waiting for running requests");
             }
         };
-        let stopped = self.node.stop(end, drain).await;
+        let stopped = self.node.stop(reason, drain).await;
         self.traces.stop().await;
         stopped
     }
@@ -192,10 +201,10 @@ impl Daemon {
 fn start_traces(
     config: &Config,
     tls: &tls::NodeTls,
-    problems: &Problems,
-) -> anyhow::Result<Traces> {
+    problems: &ProblemRegistry,
+) -> anyhow::Result<RequestTracer> {
     let Some(settings) = &config.traces else {
-        return Ok(Traces::default());
+        return Ok(RequestTracer::default());
     };
-    Traces::start(settings, tls.identity(), problems.clone()).context("traces")
+    RequestTracer::start(settings, tls.identity(), problems.clone()).context("traces")
 }

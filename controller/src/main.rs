@@ -8,32 +8,32 @@ use std::path::PathBuf;
 use anyhow::Context;
 use clap::Parser;
 use izar_cluster::kms::pkcs11;
-use izar_common::descriptors::{self, Direction};
+use izar_common::descriptors::{self, ConnectionDirection};
 use izar_common::{logging, secrecy, service};
 use izar_config::Config;
-use izar_consensus::raft::Options;
-use izar_controller::daemon::{self, Daemon};
+use izar_consensus::raft::RaftOptions;
+use izar_controller::daemon::{self, ControllerDaemon};
 use izar_documents::reader;
-use izar_node::End;
+use izar_node::ShutdownReason;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// A request allocates on one thread and frees on others, which is slow with the C library's
 /// allocator.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static GLOBAL_ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Most threads of the runtime, which gets half of the cores. The other half is for Raft, which has
 /// its own threads, and for other processes. Fewer threads also mean fewer wake-ups, because more
 /// work stays on the same thread.
-const RUNTIME_THREADS: usize = 16;
+const MAX_RUNTIME_THREADS: usize = 16;
 
 /// With a lower limit of open files, the reserve for storage would be too small.
-const FEWEST_OPEN_FILES: u64 = 128;
+const MIN_OPEN_FILE_LIMIT: u64 = 128;
 
 /// Serve the API, keep the replicated state, and schedule requests across agents
 #[derive(Debug, Parser)]
 #[command(version)]
-struct Arguments {
+struct ControllerArgs {
     /// Configuration file
     #[arg(long)]
     config: PathBuf,
@@ -50,18 +50,18 @@ struct Arguments {
 }
 
 fn main() -> std::process::ExitCode {
-    secrecy::no_core_files();
-    secrecy::no_onlookers();
+    secrecy::disable_core_dumps();
+    secrecy::forbid_debuggers();
     let result = match std::env::args_os().next() {
-        Some(name) if name == pkcs11::PROGRAM => pkcs11::main(),
-        Some(name) if name == reader::PROGRAM => reader::main(),
+        Some(name) if name == pkcs11::KMS_PROGRAM_NAME => pkcs11::main(),
+        Some(name) if name == reader::READER_PROGRAM_NAME => reader::main(),
         _ if std::env::args_os().skip(1).eq(["--print-schemas"]) => print_schemas(),
-        _ => run(&Arguments::parse()),
+        _ => run(&ControllerArgs::parse()),
     };
     let status = match result {
         Ok(()) => std::process::ExitCode::SUCCESS,
         Err(error) => {
-            logging::print(format_args!("izar-controller: {error:#}"));
+            logging::print_line(format_args!("izar-controller: {error:#}"));
             std::process::ExitCode::FAILURE
         }
     };
@@ -69,19 +69,19 @@ fn main() -> std::process::ExitCode {
     status
 }
 
-/// Prints what the manual's reference is generated from. Unlike `Arguments`, this needs no `--config`.
+/// Prints what the manual's reference is generated from. Unlike `ControllerArgs`, this needs no `--config`.
 fn print_schemas() -> anyhow::Result<()> {
     let schemas = serde_json::json!({
         "settings": schemars::schema_for!(Config),
-        "admin": izar_admin::control::document(),
+        "admin": izar_admin::control::openapi_document(),
     });
     serde_json::to_writer(std::io::stdout(), &schemas).context("print the schemas")
 }
 
-fn run(arguments: &Arguments) -> anyhow::Result<()> {
+fn run(arguments: &ControllerArgs) -> anyhow::Result<()> {
     let config = Config::load(&arguments.config)?;
     if arguments.check_config || arguments.check_files {
-        let unusable = daemon::unusable(&config);
+        let unusable = daemon::check_files(&config);
         if arguments.check_files && !unusable.is_empty() {
             anyhow::bail!("{}", unusable.join("\n"));
         }
@@ -97,11 +97,11 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
         .as_ref()
         .map(UnixListener::try_clone)
         .transpose()?;
-    izar_migration::require_done(&Options::new(&config), &arguments.config)?;
+    izar_migration::ensure_migrated(&RaftOptions::new(&config), &arguments.config)?;
     logging::init_daemon(config.log.level.as_deref());
     raise_open_files(config.limits.connections as u64)?;
     let threads = std::thread::available_parallelism()
-        .map_or(1, |cores| (cores.get() / 2).clamp(1, RUNTIME_THREADS));
+        .map_or(1, |cores| (cores.get() / 2).clamp(1, MAX_RUNTIME_THREADS));
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(threads)
         .enable_all()
@@ -115,31 +115,31 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
         tokio::pin!(lifeline);
         // The start may wait for other members. It is safe to interrupt it at any point.
         let daemon = tokio::select! {
-            started = service::extending(Daemon::start(config, admin)) => started?,
+            started = service::with_extended_timeout(ControllerDaemon::start(config, admin)) => started?,
             _ = terminate.recv() => return Ok(()),
             _ = interrupt.recv() => return Ok(()),
             () = &mut lifeline, if arguments.stdin_lifeline => return Ok(()),
         };
-        service::ready();
-        let end = loop {
+        service::notify_ready();
+        let reason = loop {
             tokio::select! {
-                end = daemon.must_end() => break end,
-                _ = terminate.recv() => break End::Asked,
-                _ = interrupt.recv() => break End::Asked,
-                () = &mut lifeline, if arguments.stdin_lifeline => break End::Asked,
+                reason = daemon.stop_required() => break reason,
+                _ = terminate.recv() => break ShutdownReason::Requested,
+                _ = interrupt.recv() => break ShutdownReason::Requested,
+                () = &mut lifeline, if arguments.stdin_lifeline => break ShutdownReason::Requested,
                 _ = hangup.recv() => daemon.reload(),
             }
         };
-        let last_words = match end {
-            End::Asked => Some("draining"),
-            End::Removed => Some("removed from its site"),
-            End::Behind | End::RolledBack => None,
+        let stopping_status = match reason {
+            ShutdownReason::Requested => Some("draining"),
+            ShutdownReason::Removed => Some("removed from its site"),
+            ShutdownReason::NeedsSnapshot | ShutdownReason::RolledBack => None,
         };
-        if let Some(status) = last_words {
-            service::stopping(status);
-            return service::extending(daemon.stop(end)).await;
+        if let Some(status) = stopping_status {
+            service::notify_stopping(status);
+            return service::with_extended_timeout(daemon.stop(reason)).await;
         }
-        daemon.stop(end).await?;
+        daemon.stop(reason).await?;
         // The new program would not learn of a signal that has arrived meanwhile.
         tokio::select! {
             biased;
@@ -147,7 +147,7 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
             _ = interrupt.recv() => Ok(()),
             () = std::future::ready(()) => {
                 log::info!("controller restarts to rejoin its site");
-                service::status("restarting");
+                service::set_status("restarting");
                 service::restart(inherited.as_ref())
             }
         }
@@ -159,12 +159,12 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
 
 fn raise_open_files(connections: u64) -> anyhow::Result<()> {
     descriptors::raise_limit(connections);
-    let limit = descriptors::limit();
+    let limit = descriptors::open_file_limit();
     anyhow::ensure!(
-        limit >= FEWEST_OPEN_FILES,
-        "the limit of open files is {limit}, and at least {FEWEST_OPEN_FILES} are needed; raise it with LimitNOFILE or ulimit -Hn"
+        limit >= MIN_OPEN_FILE_LIMIT,
+        "the limit of open files is {limit}, and at least {MIN_OPEN_FILE_LIMIT} are needed; raise it with LimitNOFILE or ulimit -Hn"
     );
-    let room = Direction::Incoming.room();
+    let room = ConnectionDirection::Incoming.capacity();
     if room < connections {
         log::warn!(limit, room, connections; "the hard limit of open files is too low for limits.connections; fewer are accepted");
     }

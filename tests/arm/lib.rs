@@ -15,7 +15,7 @@ pub mod model {
 
     pub mod weights {
         #[derive(Debug, Clone, Copy)]
-        pub enum Number {}
+        pub enum RawDtype {}
     }
 }
 
@@ -23,10 +23,10 @@ pub mod model {
 pub mod cpu {
     pub mod attention;
     pub mod cores;
-    pub mod division;
+    pub mod scaling;
     pub mod integers;
     pub mod isa;
-    pub mod kept;
+    pub mod prequantized;
     pub mod linear;
     pub mod memory;
     pub mod numa;
@@ -34,9 +34,9 @@ pub mod cpu {
     pub mod pool;
     pub mod rounding;
     pub mod rows;
-    pub mod select;
+    pub mod top_k;
     pub mod sparse;
-    pub mod words;
+    pub mod int16;
 
     #[cfg(test)]
     pub mod tests;

@@ -1,7 +1,7 @@
 //! A controller whose state differs from the others' raises an alert, and new data mends it.
 
-use izar_consensus::store::{Opened, Store, Write};
-use izar_state::command::{Command, Origin};
+use izar_consensus::store::{OpenedStateStore, StateStore, StateWriteBatch};
+use izar_state::command::{Command, ControllerIncarnation};
 use izar_tests::nodes::Site;
 use izar_tests::waiting::until_true;
 use serde_json::Value;
@@ -15,22 +15,22 @@ fn diverge(site: &Site, node: &str) {
     let marker: Value =
         serde_json::from_slice(&std::fs::read(data.join("izar.json")).unwrap()).unwrap();
     let site = name(marker["site"].as_str().unwrap());
-    let Opened {
+    let OpenedStateStore {
         mut store,
         mut state,
         ..
-    } = Store::open(&data.join("state.redb"), &data.join("audit"), &site, &[]).unwrap();
+    } = StateStore::open(&data.join("state.redb"), &data.join("audit"), &site, &[]).unwrap();
 
-    let applied = state.applied();
-    let origin = Origin {
+    let applied_index = state.applied_index();
+    let origin = ControllerIncarnation {
         node: name("c9"),
         incarnation: 1,
     };
     let mut stray = batch(&origin, vec![Command::Readmit { node: name("c8") }]);
-    stray.at = state.latest();
-    let result = state.apply(applied + 1, &stray);
-    store.put(Write {
-        applied,
+    stray.at = state.latest_change_time();
+    let result = state.apply(applied_index + 1, &stray);
+    store.put(StateWriteBatch {
+        applied_index,
         changes: result.changes,
         audit: result.audit,
     });

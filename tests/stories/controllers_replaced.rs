@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::ensure;
 use izar_config::Config;
-use izar_consensus::raft::rebuild::remains;
+use izar_consensus::raft::rebuild::replay_stopped_member;
 use izar_tests::client::Client;
 use izar_tests::logs;
 use izar_tests::nodes::Site;
@@ -225,8 +225,13 @@ fn a_controller_that_was_down_for_longer_than_the_log_covers_takes_another_ones_
     let digests: BTreeSet<String> = (1..=3)
         .map(|i| {
             let config = Config::load(&site.config(&format!("c{i}"))).unwrap();
-            let options = izar_consensus::raft::Options::new(&config);
-            remains(&options).unwrap().state.digest().hash.to_string()
+            let options = izar_consensus::raft::RaftOptions::new(&config);
+            replay_stopped_member(&options)
+                .unwrap()
+                .state
+                .digest()
+                .hash
+                .to_string()
         })
         .collect();
     assert_eq!(digests.len(), 1, "all have the same state");

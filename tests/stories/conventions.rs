@@ -122,7 +122,7 @@ fn check(rule: &str, mut wrong: impl FnMut(&Source, &str) -> bool) {
 }
 
 #[test]
-fn only_the_kernels_and_v4_know_whether_cards_are_built() {
+fn only_the_kernels_and_v4_know_whether_gpus_are_built() {
     let is_above_kernels = |source: &&Source| {
         let folders = ["agent/models/src", "agent/engine/src", "agent/src"];
         folders.iter().any(|folder| source.path.starts_with(folder))
@@ -156,7 +156,7 @@ fn each_library_has_one_home() {
                 "controller/api/src",
                 "controller/cluster/src/audit/syslog",
                 "common/http/src",
-                "cli/client/src/generator/ceiling",
+                "cli/client/src/generator/canned_server",
                 "tests/harness/client",
                 "tests/tools/acceptance",
                 "tests/tools/acceptance/api",
@@ -183,14 +183,14 @@ fn each_library_has_one_home() {
             "hanconv",
             &[
                 "controller/filter/src/fold",
-                "controller/search/src/words/fold",
+                "controller/search/src/keywords/fold",
             ],
         ),
         (
             "icu_normalizer",
             &[
                 "controller/filter/src/fold",
-                "controller/search/src/words/fold",
+                "controller/search/src/keywords/fold",
                 "controller/documents/src/document/pdf/fonts",
                 "cli/src/models/compare/rules",
             ],
@@ -207,7 +207,7 @@ fn each_library_has_one_home() {
             "moka",
             &[
                 "controller/inference/src/cache",
-                "controller/inference/src/decoded",
+                "controller/inference/src/image_cache",
                 "controller/search/src/cache",
                 "agent/src/link/pixels",
             ],
@@ -220,11 +220,11 @@ fn each_library_has_one_home() {
             "hayro_interpret",
             &["controller/documents/src/document/pdf"],
         ),
-        ("seccompiler", &["controller/documents/src/reader/confine"]),
+        ("seccompiler", &["controller/documents/src/reader/sandbox"]),
         ("roxmltree", &["controller/documents/src/document"]),
         ("diskann", &["controller/search/src/centroids"]),
-        ("tantivy", &["controller/search/src/words"]),
-        ("jieba_rs", &["controller/search/src/words"]),
+        ("tantivy", &["controller/search/src/keywords"]),
+        ("jieba_rs", &["controller/search/src/keywords"]),
         ("symphonia", &["controller/documents/src/audio"]),
         ("rusty_opus", &["controller/documents/src/audio"]),
         ("rubato", &["controller/documents/src/audio"]),
@@ -490,7 +490,7 @@ fn replicated_state_is_deterministic() {
 
 #[test]
 fn every_event_is_logged_by_its_name() {
-    let events: Vec<&str> = izar_common::events::ALL
+    let events: Vec<&str> = izar_common::events::ALL_EVENT_IDS
         .iter()
         .map(|(name, _)| *name)
         .collect();

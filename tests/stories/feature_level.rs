@@ -2,7 +2,7 @@
 //!
 //! `tests/released/upgrade` does the same with the programs of the last release.
 
-use izar_common::wire::level::NEWEST;
+use izar_common::wire::level::NEWEST_FEATURE_LEVEL;
 use izar_tests::cli;
 use izar_tests::nodes::Site;
 use izar_tests::waiting::{until, until_true};
@@ -39,7 +39,8 @@ fn the_level_rises_only_when_the_last_hold_is_released() {
     until_true("all but c3 to agree", || {
         let status = admin.status().unwrap();
         let agreed = [0, 1, 2].map(|at| status["members"][at]["program"]["level"].clone());
-        agreed == [NEWEST, NEWEST, 1] && status["upgrade"]["held_by"] == json!(["c3"])
+        agreed == [NEWEST_FEATURE_LEVEL, NEWEST_FEATURE_LEVEL, 1]
+            && status["upgrade"]["held_by"] == json!(["c3"])
     });
 
     // This takes back the agreement of c2.
@@ -50,7 +51,7 @@ fn the_level_rises_only_when_the_last_hold_is_released() {
     assert!(refused.contains("needs feature level 2"), "{refused}");
 
     let released = site.admin(2).json(&["level", "release"]).unwrap();
-    assert_eq!(released["level"], NEWEST);
+    assert_eq!(released["level"], NEWEST_FEATURE_LEVEL);
     let refused = admin.run(&LIMIT).stderr;
     assert!(refused.contains("no deployment echo"), "{refused}");
     site.finish(&[]);
@@ -65,7 +66,9 @@ fn a_deployment_limits_its_answers_also_after_a_restore() {
     let admin = site.admin(1);
     admin.deploy_echo("echo", 1, 0, 1);
     let key = admin.create_key(&[]).unwrap();
-    until_true("the newest level", || level(&site, 1)["usable"] == NEWEST);
+    until_true("the newest level", || {
+        level(&site, 1)["usable"] == NEWEST_FEATURE_LEVEL
+    });
     admin.json(&LIMIT).unwrap();
     let lengths = [None, Some(3), Some(9)].map(|asked| answer_tokens(&site, &key, asked));
     assert_eq!(lengths, [5, 3, 5]);

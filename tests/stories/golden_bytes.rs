@@ -9,15 +9,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::path::PathBuf;
 
-use izar_cluster::kms::Envelope;
+use izar_cluster::kms::KmsEnvelopeHeader;
 use izar_common::id::ClusterId;
 use izar_common::seal::WrappedKey;
-use izar_common::wire::handshake::{Hello, Open, Welcome};
+use izar_common::wire::handshake::{HandshakeHello, HandshakeResponse, StreamKind};
 use izar_common::wire::peer::{
-    About, BlobAnswer, BlobRequest, ExplainAnswer, ExplainRequest, Presence, Proposal, RaftBatch,
-    RaftEntry, RaftMessage, ReadingAnswer, RejoinAnswer, RejoinRequest,
+    BlobRequest, BlobResponse, ControllerLifecycle, ControllerSelfReport, CountersResponse,
+    ExplainTurnRequest, ExplainTurnResponse, ForwardedProposal, RaftEntry, RaftMessage,
+    RaftMessageBatch, RejoinRequest, RejoinResponse,
 };
-use izar_common::wire::{self, Wire};
+use izar_common::wire::{self, WireMessage};
 use izar_tests::binaries::repository;
 
 use samples::{hash, job, name};
@@ -53,7 +54,7 @@ struct Frames {
 
 impl Frames {
     /// Compares one message with its golden bytes, encoding and decoding it.
-    fn check<M: Wire + PartialEq + Debug>(
+    fn check<M: WireMessage + PartialEq + Debug>(
         &mut self,
         name: &'static str,
         variant: &str,
@@ -61,11 +62,13 @@ impl Frames {
     ) {
         let other = self
             .types
-            .insert(M::TYPE, name)
+            .insert(M::MESSAGE_TYPE, name)
             .filter(|other| *other != name);
         if let Some(other) = other {
-            self.problems
-                .push(format!("{name} and {other} have the same type {}", M::TYPE));
+            self.problems.push(format!(
+                "{name} and {other} have the same type {}",
+                M::MESSAGE_TYPE
+            ));
         }
         let file = format!("{name}-{variant}.bin");
         let path = folder().join(&file);
@@ -229,79 +232,83 @@ fn no_message_is_without_golden_bytes() {
 }
 
 fn handshake(frames: &mut Frames) {
-    let hello = Hello {
+    let hello = HandshakeHello {
         schema_min: 1,
         schema_max: 300,
         cluster: name::<ClusterId>("bank"),
         version: "0.1.0".into(),
     };
     frames.check("hello", "plain", &hello);
-    let welcome = |message: &Welcome| match message {
-        Welcome::Accepted { .. } => "accepted",
-        Welcome::Refused { .. } => "refused",
+    let response = |message: &HandshakeResponse| match message {
+        HandshakeResponse::Accepted { .. } => "accepted",
+        HandshakeResponse::Refused { .. } => "refused",
     };
     for message in [
-        Welcome::Accepted {
+        HandshakeResponse::Accepted {
             schema: 1,
             version: "0.1.0".into(),
         },
-        Welcome::Refused {
+        HandshakeResponse::Refused {
             reason: "cluster lab".into(),
         },
     ] {
-        frames.check("welcome", welcome(&message), &message);
+        frames.check("welcome", response(&message), &message);
     }
-    let open = |message: &Open| match message {
-        Open::Session => "session",
-        Open::Job => "job",
-        Open::WatchedJob => "watched-job",
-        Open::Remedy => "remedy",
-        Open::Blob => "blob",
-        Open::RaftUrgent => "raft-urgent",
-        Open::RaftBulk => "raft-bulk",
-        Open::Propose => "propose",
-        Open::Resume => "resume",
-        Open::Recall => "recall",
-        Open::Explain => "explain",
-        Open::Rejoin => "rejoin",
-        Open::About => "about",
-        Open::Partner => "partner",
-        Open::Reading => "reading",
-        Open::ModelKey => "model-key",
-        Open::Logs => "logs",
-        Open::Support => "support",
-        Open::Computed => "computed",
-        Open::Pieces => "pieces",
-        Open::Members => "members",
-        Open::Report => "report",
+    let stream_kind = |message: &StreamKind| match message {
+        StreamKind::Session => "session",
+        StreamKind::Job => "job",
+        StreamKind::WatchedJob => "watched-job",
+        StreamKind::Remedy => "remedy",
+        StreamKind::Blob => "blob",
+        StreamKind::RaftUrgent => "raft-urgent",
+        StreamKind::RaftBulk => "raft-bulk",
+        StreamKind::Propose => "propose",
+        StreamKind::Resume => "resume",
+        StreamKind::Recall => "recall",
+        StreamKind::Explain => "explain",
+        StreamKind::Rejoin => "rejoin",
+        StreamKind::About => "about",
+        StreamKind::Partner => "partner",
+        StreamKind::Reading => "reading",
+        StreamKind::ModelKey => "model-key",
+        StreamKind::Logs => "logs",
+        StreamKind::Support => "support",
+        StreamKind::Computed => "computed",
+        StreamKind::Pieces => "pieces",
+        StreamKind::Members => "members",
+        StreamKind::Report => "report",
     };
     let (jobs, peers) = (
-        [Open::Job, Open::Resume, Open::Recall],
-        [Open::RaftUrgent, Open::RaftBulk, Open::Propose],
+        [StreamKind::Job, StreamKind::Resume, StreamKind::Recall],
+        [
+            StreamKind::RaftUrgent,
+            StreamKind::RaftBulk,
+            StreamKind::Propose,
+        ],
     );
     for message in [
-        Open::Session,
-        Open::WatchedJob,
-        Open::Remedy,
-        Open::Blob,
-        Open::Explain,
-        Open::Rejoin,
-        Open::About,
-        Open::Partner,
-        Open::Reading,
-        Open::ModelKey,
-        Open::Logs,
-        Open::Support,
-        Open::Computed,
-        Open::Pieces,
-        Open::Members,
-        Open::Report,
+        StreamKind::Session,
+        StreamKind::WatchedJob,
+        StreamKind::Remedy,
+        StreamKind::Blob,
+        StreamKind::Explain,
+        StreamKind::Rejoin,
+        StreamKind::About,
+        StreamKind::Partner,
+        StreamKind::Reading,
+        StreamKind::ModelKey,
+        StreamKind::Logs,
+        StreamKind::Support,
+        StreamKind::Computed,
+        StreamKind::Pieces,
+        StreamKind::Members,
+        StreamKind::Report,
     ]
     .into_iter()
     .chain(jobs)
     .chain(peers)
     {
-        frames.check("open", open(&message), &message);
+        frames.check("open", stream_kind(&message), &message);
     }
 }
 
@@ -309,17 +316,17 @@ fn peer(frames: &mut Frames) {
     frames.check(
         "sealed-members",
         "plain",
-        &wire::peer::SealedMembers(vec![7; 40]),
+        &wire::peer::SealedMemberList(vec![7; 40]),
     );
-    let reading = ReadingAnswer(r#"{"running":3}"#.into());
+    let reading = CountersResponse(r#"{"running":3}"#.into());
     frames.check("reading-answer", "plain", &reading);
-    let report = izar_consensus::raft::reports::ReportFrame(r#"{"applied":3}"#.into());
+    let report = izar_consensus::raft::reports::PeerReportFrame(r#"{"applied":3}"#.into());
     frames.check("report-frame", "plain", &report);
     let wrapped = WrappedKey {
         kms_key: Some("ward".into()),
         bytes: vec![1, 2, 3],
     };
-    frames.check("envelope", "plain", &Envelope(wrapped));
+    frames.check("envelope", "plain", &KmsEnvelopeHeader(wrapped));
     let entry = RaftEntry {
         entry_type: 0,
         term: 5,
@@ -352,25 +359,29 @@ fn peer(frames: &mut Frames) {
     frames.check(
         "raft-batch",
         "plain",
-        &RaftBatch(vec![RaftMessage::default(), message]),
+        &RaftMessageBatch(vec![RaftMessage::default(), message]),
     );
-    frames.check("proposal", "plain", &Proposal(vec![0, 1, 254, 255]));
+    frames.check(
+        "proposal",
+        "plain",
+        &ForwardedProposal(vec![0, 1, 254, 255]),
+    );
     frames.check(
         "about",
         "plain",
-        &About {
+        &ControllerSelfReport {
             version: "0.1.0".into(),
-            presence: Presence::Drains,
+            presence: ControllerLifecycle::Drains,
             now_ms: 1 << 40,
         },
     );
     frames.check(
         "explain-request",
         "plain",
-        &ExplainRequest { turn: job().turn },
+        &ExplainTurnRequest { turn: job().turn },
     );
     for (variant, trace) in [("known", Some("{}".to_owned())), ("unknown", None)] {
-        frames.check("explain-answer", variant, &ExplainAnswer { trace });
+        frames.check("explain-answer", variant, &ExplainTurnResponse { trace });
     }
     let request = |message: &RejoinRequest| match message {
         RejoinRequest::Standing => "standing",
@@ -384,23 +395,23 @@ fn peer(frames: &mut Frames) {
     ] {
         frames.check("rejoin-request", request(&message), &message);
     }
-    let answer = |message: &RejoinAnswer| match message {
-        RejoinAnswer::Standing { .. } => "standing",
-        RejoinAnswer::Snapshot { .. } => "snapshot",
-        RejoinAnswer::Refused { .. } => "refused",
-        RejoinAnswer::State { .. } => "state",
+    let answer = |message: &RejoinResponse| match message {
+        RejoinResponse::Standing { .. } => "standing",
+        RejoinResponse::Snapshot { .. } => "snapshot",
+        RejoinResponse::Refused { .. } => "refused",
+        RejoinResponse::State { .. } => "state",
     };
     for message in [
-        RejoinAnswer::Standing {
+        RejoinResponse::Standing {
             term: 1 << 33,
             leader: Some(name("c1")),
             known: true,
         },
-        RejoinAnswer::Snapshot { term: 300 },
-        RejoinAnswer::Refused {
+        RejoinResponse::Snapshot { term: 300 },
+        RejoinResponse::Refused {
             reason: "it does not lead".into(),
         },
-        RejoinAnswer::State {
+        RejoinResponse::State {
             applied: 1 << 34,
             term: 300,
         },
@@ -415,11 +426,14 @@ fn peer(frames: &mut Frames) {
             offset: 1 << 34,
         },
     );
-    let answer = |message: &BlobAnswer| match message {
-        BlobAnswer::Found { .. } => "found",
-        BlobAnswer::Missing => "missing",
+    let answer = |message: &BlobResponse| match message {
+        BlobResponse::Found { .. } => "found",
+        BlobResponse::Missing => "missing",
     };
-    for message in [BlobAnswer::Found { bytes: 1 << 35 }, BlobAnswer::Missing] {
+    for message in [
+        BlobResponse::Found { bytes: 1 << 35 },
+        BlobResponse::Missing,
+    ] {
         frames.check("blob-answer", answer(&message), &message);
     }
 }

@@ -9,15 +9,15 @@ use std::path::PathBuf;
 
 use izar_common::id::{ContextId, SiteId, TurnId};
 use izar_common::wire;
-use izar_state::access::tenants::DEFAULT;
-use izar_state::base::rows::Row;
+use izar_state::access::tenants::DEFAULT_TENANT_AND_PROJECT;
+use izar_state::base::rows::EncodedRow;
 use izar_state::cluster::alerts;
-use izar_state::cluster::level::Program;
-use izar_state::command::{Command, Origin, Reply};
-use izar_state::conversations::Exchange;
+use izar_state::cluster::level::ProgramVersion;
+use izar_state::command::{Command, CommandReply, ControllerIncarnation};
+use izar_state::conversations::ConversationExchange;
 use izar_state::deployments::options::DeploymentOptions;
-use izar_state::erasures::Erasure;
-use izar_state::{State, audit, items, sites};
+use izar_state::erasures::ErasureRecord;
+use izar_state::{ReplicatedState, audit, items, sites};
 use izar_tests::binaries::repository;
 
 use crate::golden_bytes::commands::{
@@ -90,11 +90,11 @@ const KINDS: [&str; 58] = [
     "conflicts",
 ];
 
-fn file(row: &Row) -> PathBuf {
+fn file(row: &EncodedRow) -> PathBuf {
     let (kind, id) = row.key.split_first().expect("a key begins with the kind");
     let mut name = KINDS[usize::from(*kind)].to_owned();
     // The state has two tenants and two projects: the defaults, and one of each that was set.
-    if ["tenant", "project"].contains(&&*name) && id != DEFAULT.as_bytes() {
+    if ["tenant", "project"].contains(&&*name) && id != DEFAULT_TENANT_AND_PROJECT.as_bytes() {
         name += "-set";
     }
     if ["decision", "queued", "object", "history", "date", "control"].contains(&&*name) {
@@ -110,9 +110,9 @@ fn file(row: &Row) -> PathBuf {
 }
 
 /// A state with one row of each kind of feature level 1.
-pub fn state() -> State {
-    let mut state = State::new(name::<SiteId>("east"));
-    let origin = Origin {
+pub fn state() -> ReplicatedState {
+    let mut state = ReplicatedState::new(name::<SiteId>("east"));
+    let origin = ControllerIncarnation {
         node: name("c1"),
         incarnation: 3,
     };
@@ -129,9 +129,9 @@ pub fn state() -> State {
             Command::RevokeKey(_)
             | Command::DeleteKey(_)
             | Command::Erase { .. }
-            | Command::Alerts(alerts::Order::Unsilence(_))
-            | Command::Audit(audit::Order::Release(_))
-            | Command::Items(items::Order::Abandon(..) | items::Order::Remove { .. })
+            | Command::Alerts(alerts::AlertCommand::Unsilence(_))
+            | Command::Audit(audit::AuditCommand::Release(_))
+            | Command::Items(items::ItemCommand::Abandon(..) | items::ItemCommand::Remove { .. })
             | Command::RemoveFilter(_)
             | Command::Undeploy(_)
             | Command::RemoveModel(_)
@@ -165,7 +165,10 @@ pub fn state() -> State {
     commands.extend(between_sites);
     let applied = state.apply(1, &batch(&origin, commands));
     assert!(
-        applied.replies.iter().all(|reply| *reply == Reply::Done),
+        applied
+            .replies
+            .iter()
+            .all(|reply| *reply == CommandReply::Done),
         "{:?}",
         applied.replies
     );
@@ -174,22 +177,22 @@ pub fn state() -> State {
 
 /// The rows that feature level 2 adds. They come from a later entry, which leaves the released ones
 /// as they are.
-fn rows_of_level_2() -> Vec<Row> {
+fn rows_of_level_2() -> Vec<EncodedRow> {
     let mut state = state();
     let released: Vec<_> = state.rows().map(|row| row.key).collect();
     let config = state.config_snapshot();
     let mut deployments = config
         .deployments
         .into_keys()
-        .chain(config.elsewhere.into_keys());
+        .chain(config.unserved_deployments.into_keys());
     let deployment = deployments.next().expect("one is deployed");
     let commands = vec![set_options(deployment.clone())];
-    let origin = Origin {
+    let origin = ControllerIncarnation {
         node: name("c1"),
         incarnation: 4,
     };
     state.apply(2, &batch(&origin, commands));
-    let origin = Origin {
+    let origin = ControllerIncarnation {
         incarnation: 5,
         ..origin
     };
@@ -198,7 +201,7 @@ fn rows_of_level_2() -> Vec<Row> {
         3,
         &batch(&origin, vec![set_safeguards(), remove(), update_keys]),
     );
-    let mut rows: Vec<Row> = state
+    let mut rows: Vec<EncodedRow> = state
         .rows()
         .filter(|row| !released.contains(&row.key))
         .collect();
@@ -210,7 +213,7 @@ fn rows_of_level_2() -> Vec<Row> {
         options: was.clone(),
     };
     new.options.0.idle_after_s = Some(600);
-    let origin = Origin {
+    let origin = ControllerIncarnation {
         incarnation: 6,
         ..origin
     };
@@ -233,19 +236,19 @@ fn rows_of_level_2() -> Vec<Row> {
     rows
 }
 
-fn row_of_tags() -> Option<Row> {
+fn row_of_tags() -> Option<EncodedRow> {
     let [mut put, ..] = item_commands();
-    if let Command::Items(items::Order::Put(part, _)) = &mut put {
+    if let Command::Items(items::ItemCommand::Put(part, _)) = &mut put {
         let digest = izar_common::blob::hash(b"");
-        part.item.kind = items::Kind::File { digest };
+        part.item.kind = items::ItemKind::File { digest };
         part.item.parts = 1;
         part.index = 0;
     }
-    let origin = Origin {
+    let origin = ControllerIncarnation {
         node: name("c1"),
         incarnation: 1,
     };
-    let mut state = State::new(name("east"));
+    let mut state = ReplicatedState::new(name("east"));
     state.apply(1, &batch(&origin, vec![put, tag_file()]));
     state
         .rows()
@@ -253,12 +256,12 @@ fn row_of_tags() -> Option<Row> {
 }
 
 /// The rows of a repair and an erasure that are too large for one entry.
-fn rows_of_unfinished_work() -> Vec<Row> {
+fn rows_of_unfinished_work() -> Vec<EncodedRow> {
     let mut state = state();
     let stored = state
         .rows()
         .find(|row| KINDS[usize::from(row.key[0])] == "exchange");
-    let mut exchange: Exchange = wire::decode(&stored.expect("there is one").value)
+    let mut exchange: ConversationExchange = wire::decode(&stored.expect("there is one").value)
         .unwrap()
         .0;
     let copies = (1..=600).map(|turn| {
@@ -269,21 +272,21 @@ fn rows_of_unfinished_work() -> Vec<Row> {
         wire::to_bytes(&exchange).to_vec()
     });
     let rows = state.rows().map(|row| row.value).chain(copies);
-    state = State::from_rows(name("east"), 1, rows).unwrap();
+    state = ReplicatedState::from_rows(name("east"), 1, rows).unwrap();
 
-    let origin = Origin {
+    let origin = ControllerIncarnation {
         node: name("c1"),
         incarnation: 4,
     };
     let commands = vec![
         Command::ReportProgram {
-            program: Program::own(),
+            program: ProgramVersion::current(),
             members: vec![name("c1")],
         },
-        Command::Sites(sites::Order::Repair(
+        Command::Sites(sites::SiteCommand::Repair(
             serde_json::from_str("[16384]").unwrap(),
         )),
-        Command::RepeatErasures(vec![Erasure {
+        Command::RepeatErasures(vec![ErasureRecord {
             tenant: exchange.tenant,
             project: exchange.project,
             turn: None,
@@ -292,14 +295,14 @@ fn rows_of_unfinished_work() -> Vec<Row> {
         }]),
     ];
     state.apply(2, &batch(&origin, commands));
-    let is_wanted = |row: &Row| ["sweep", "walk"].contains(&KINDS[usize::from(row.key[0])]);
+    let is_wanted = |row: &EncodedRow| ["sweep", "walk"].contains(&KINDS[usize::from(row.key[0])]);
     state.rows().filter(is_wanted).collect()
 }
 
 #[test]
 fn every_row_of_the_state_matches_its_golden_bytes() {
     let state = state();
-    let mut rows: Vec<Row> = state
+    let mut rows: Vec<EncodedRow> = state
         .rows()
         .chain(rows_of_level_2())
         .chain(rows_of_unfinished_work())
@@ -353,7 +356,7 @@ fn every_row_of_the_state_matches_its_golden_bytes() {
     assert!(problems.is_empty(), "{}", problems.join("\n"));
     let kinds: std::collections::BTreeSet<_> = rows.iter().map(|row| row.key[0]).collect();
     assert_eq!(kinds.len(), KINDS.len(), "there is a row of each kind");
-    let read =
-        State::from_rows(name("east"), state.applied(), &golden).expect("golden rows are a state");
+    let read = ReplicatedState::from_rows(name("east"), state.applied_index(), &golden)
+        .expect("golden rows are a state");
     assert_eq!(read.rows().collect::<Vec<_>>(), rows);
 }

@@ -1,6 +1,6 @@
 //! `docs/limits.md` states the default of every limit. `tests/python/test_limits.py` exceeds each.
 
-use izar_config::limits::Limits;
+use izar_config::limits::ApiLimits;
 
 mod capacity;
 
@@ -8,7 +8,7 @@ mod capacity;
 fn the_page_of_limits_states_every_default() {
     let page = izar_tests::binaries::repository().join("docs/limits.md");
     let page = std::fs::read_to_string(page).unwrap().replace('`', "");
-    let defaults = serde_json::to_value(Limits::default()).unwrap();
+    let defaults = serde_json::to_value(ApiLimits::default()).unwrap();
     let mut missing = defaults.as_object().unwrap().clone();
     for row in page.lines() {
         let cells: Vec<_> = row.split('|').map(str::trim).collect();

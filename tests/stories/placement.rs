@@ -75,7 +75,7 @@ fn question(model: &str) -> Value {
 }
 
 #[test]
-fn four_replicas_use_four_cards_and_one_whose_card_fails_moves_to_a_fifth() {
+fn four_replicas_use_four_gpus_and_one_whose_gpu_fails_moves_to_a_fifth() {
     let _machine = izar_tests::shared();
     let mut site = site_at_level_2(1);
     site.start_agent("a1");

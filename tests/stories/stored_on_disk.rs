@@ -2,8 +2,8 @@
 
 use izar_common::id::{ContextId, TurnId};
 use izar_common::wire;
-use izar_common::wire::level::NEWEST;
-use izar_state::conversations::{Exchange, Link};
+use izar_common::wire::level::NEWEST_FEATURE_LEVEL;
+use izar_state::conversations::{ContextLink, ConversationExchange};
 use izar_tests::nodes::Site;
 use izar_tests::waiting::until_true;
 use redb::TableDefinition;
@@ -20,10 +20,10 @@ fn store_unindexed(site: &Site, node: &str) {
     assert!(transaction.delete_table(table("derived")).unwrap());
     let mut rows = transaction.open_table(table("rows")).unwrap();
     for turn in (1..=TURNS).map(|turn| TurnId(turn.into())) {
-        let value = wire::to_bytes(&Exchange {
+        let value = wire::to_bytes(&ConversationExchange {
             tenant: name("default"),
             project: name("default"),
-            link: Link {
+            link: ContextLink {
                 context: ContextId(turn),
                 parent: None,
                 branches: false,
@@ -35,7 +35,7 @@ fn store_unindexed(site: &Site, node: &str) {
             after_erasure_ms: 0,
             sources: Vec::new(),
         });
-        let key = izar_state::describe(&value).unwrap().key;
+        let key = izar_state::describe_row(&value).unwrap().key;
         rows.insert(&*key, &*value).unwrap();
     }
     drop(rows);
@@ -78,7 +78,7 @@ fn indexing_and_erasing_resume_after_a_kill_while_the_others_serve() {
     assert!(has_logged("resuming an interrupted indexing"));
 
     until_true("the newest level", || {
-        site.admin(1).json(&["level"]).unwrap()["level"] == NEWEST
+        site.admin(1).json(&["level"]).unwrap()["level"] == NEWEST_FEATURE_LEVEL
     });
     site.admin(1)
         .json(&["contexts", "remove", "default", "--all"])

@@ -5,12 +5,12 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use izar_common::id::Role;
-use izar_common::quic::{Endpoint, Profile};
+use izar_common::id::NodeRole;
+use izar_common::quic::{ConnectionProfile, QuicEndpoint};
 use izar_common::tls::{Files, NodeTls, dates};
-use izar_common::wire::agent::{Down, Up};
-use izar_common::wire::handshake::Open;
-use izar_common::wire::{Wire, to_bytes};
+use izar_common::wire::agent::{AgentToController, ControllerToAgent};
+use izar_common::wire::handshake::StreamKind;
+use izar_common::wire::{WireMessage, to_bytes};
 use izar_tests::nodes::{self, Site};
 use izar_tests::waiting::{HANG_LIMIT, until, until_true};
 use izar_tests::{logs, python};
@@ -122,7 +122,7 @@ fn a_leaked_certificate_is_refused_by_all_controllers_once_it_is_revoked() {
     site.write_agent_config("thief", &stolen);
     site.edit_config("thief", "node = \"thief\"", "node = \"a1\"");
     // Certificates of the same second would not be newer.
-    let begins = || dates::validities(&site.pki().join("a1.pem")).unwrap()[0].from_ms;
+    let begins = || dates::read_validities(&site.pki().join("a1.pem")).unwrap()[0].from_ms;
     let leaked = begins();
     until_true("a newer certificate", || {
         nodes::issue(&site.pki(), "agent", "a1", &site.pki());
@@ -222,14 +222,21 @@ async fn announce_too_much() {
     site.start_controllers();
     nodes::issue(&site.pki(), "agent", "a1", &site.pki());
     let local: SocketAddr = "127.0.0.1:0".parse().unwrap();
-    let endpoint = Endpoint::bind(local, &node_tls(&site, "a1")).unwrap();
-    let dial = || endpoint.connect(site.quic(1), Role::Controller, None, Profile::Requests);
+    let endpoint = QuicEndpoint::bind(local, &node_tls(&site, "a1")).unwrap();
+    let dial = || {
+        endpoint.connect(
+            site.quic(1),
+            NodeRole::Controller,
+            None,
+            ConnectionProfile::Requests,
+        )
+    };
 
     let agent = within("a connection", dial())
         .await
         .expect("an agent may connect");
     let (mut up, mut down) = agent
-        .open_bi(Open::Session)
+        .open_bi(StreamKind::Session)
         .await
         .expect("a stream can be opened");
     up.get_mut()
@@ -240,7 +247,7 @@ async fn announce_too_much() {
         tokio::select! {
             () = agent.closed() => {}
             // Assignments may arrive first; then the stream must end.
-            ended = async { while let Ok(Some(_)) = down.next::<Down>().await {} } => ended
+            ended = async { while let Ok(Some(_)) = down.next::<ControllerToAgent>().await {} } => ended
         }
     });
     ended.await;
@@ -254,8 +261,8 @@ async fn announce_too_much() {
 
 /// The header of a report that claims to be one byte larger than allowed.
 fn oversized_header() -> Vec<u8> {
-    let report = izar_common::health::Report {
-        generation: izar_common::health::Generation::default(),
+    let report = izar_common::health::AgentReport {
+        generation: izar_common::health::AssignmentGeneration::default(),
         pid: 1,
         version: String::new(),
         cores: 1,
@@ -265,8 +272,8 @@ fn oversized_header() -> Vec<u8> {
         workers: Vec::new(),
         health: Default::default(),
     };
-    let mut header = to_bytes(&Up::Report(Box::new(report)))[..16].to_vec();
-    let bytes = u32::try_from(Up::LIMIT + 1).expect("limits fit");
+    let mut header = to_bytes(&AgentToController::Report(Box::new(report)))[..16].to_vec();
+    let bytes = u32::try_from(AgentToController::MAX_PAYLOAD_BYTES + 1).expect("limits fit");
     header[8..12].copy_from_slice(&bytes.to_be_bytes());
     header
 }

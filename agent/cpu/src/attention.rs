@@ -1,264 +1,282 @@
-//! Attention over a paged cache.
+//! Attention over a paged KV cache.
 //!
-//! The cache of a layer is a pool of blocks with [`TOKENS`] positions each. A sequence's block
-//! table says which block holds its positions 16 i to 16 i + 15. New keys and values are first
-//! stored and then read like all others, so it makes no difference, not even in the last bit,
-//! whether a position was computed now or earlier. Queries that share keys are computed together,
-//! but their results do not depend on each other: sums always run over the positions from first to
-//! last, in `segments` that begin at fixed positions.
+//! The KV cache of a layer is a pool of blocks with [`BLOCK_TOKENS`] positions each. A sequence's block table says
+//! which block holds its positions 16 i to 16 i + 15. New keys and values are first stored and then read like all
+//! others, so it makes no difference, not even in the last bit, whether a position was computed now or earlier. Queries
+//! that share keys are computed together, but their results do not depend on each other: sums always run over the
+//! positions from first to last, in KV splits that begin at fixed positions (see `kv_splits`).
 //!
-//! Keys are stored as `[blocks, kv_heads, dim, TOKENS]`, so that a vector holds the scores of a
-//! block, and values as `[blocks, kv_heads, TOKENS, dim]`. `latent` has a layout of its own.
+//! Keys are stored as `[blocks, kv_heads, head_dim, BLOCK_TOKENS]`, so that a vector holds the scores of a block, and
+//! values as `[blocks, kv_heads, BLOCK_TOKENS, head_dim]`. `mla` has a layout of its own.
 
 mod encoder;
-mod latent;
+mod kv_splits;
+mod mla;
 mod patches;
-mod recall;
-mod segments;
 pub(crate) mod shared_keys;
 mod tile;
+mod unpaged;
 
 use std::ops::Range;
 
 use half::f16;
 
-use super::division::Part;
-use super::isa::{Isa, LANES, Lanes, Simd, dispatch};
+use super::isa::{F32Lanes, Isa, LANES, Simd, dispatch};
 use super::memory;
-use super::pool::{self, Parts};
-use super::rows::{norm, rotate};
-pub use encoder::encode;
-pub use latent::{Latent, latent};
-pub use patches::Patches;
-pub use recall::Recall;
-use tile::{GroupedBlocks, Query};
+use super::pool::{self, DisjointSlice};
+use super::rows::{apply_rope, rms_norm_row};
+use super::scaling::ProfileSection;
+pub use encoder::bidirectional;
+pub use mla::{MlaShape, paged_mla};
+pub use patches::ImagePatchKv;
+use tile::{HeadQuery, PagedKvHead};
+pub use unpaged::UnpagedKvCache;
 
-/// Positions in a block. A vector holds the scores of one block.
-pub const TOKENS: usize = LANES;
+/// Tokens in a KV cache block. One SIMD vector holds the scores of one block.
+pub const BLOCK_TOKENS: usize = LANES;
 
-/// Most queries that are computed together, so that their scores stay in the fast caches.
-const QUERIES: usize = 24;
+/// The maximum number of queries in a tile, so that their scores stay in the fast CPU caches.
+const MAX_TILE_QUERIES: usize = 24;
 
-/// Fewest numbers of queries, keys and values that a task prepares and stores.
-const STORED: usize = 1024;
+/// The minimum number of QKV elements that one task prepares and stores.
+const MIN_QKV_ELEMENTS_PER_TASK: usize = 1024;
 
-/// A number format of the cache.
-pub trait Stored: Copy + Send + Sync + 'static {
+/// An element type of the KV cache.
+pub trait KvElement: Copy + Send + Sync + 'static {
     const ZERO: Self;
-    fn widen<S: Simd>(simd: S, x: &[Self; LANES]) -> S::Vector;
-    fn narrow<S: Simd>(simd: S, x: &Lanes) -> [Self; LANES];
+    fn widen<S: Simd>(simd: S, x: &[Self; LANES]) -> S::RegisterVector;
+    fn narrow<S: Simd>(simd: S, x: &F32Lanes) -> [Self; LANES];
 }
 
-impl Stored for f16 {
+impl KvElement for f16 {
     const ZERO: Self = f16::ZERO;
     #[inline(always)]
-    fn widen<S: Simd>(simd: S, x: &[Self; LANES]) -> S::Vector {
+    fn widen<S: Simd>(simd: S, x: &[Self; LANES]) -> S::RegisterVector {
         simd.widen(x)
     }
     #[inline(always)]
-    fn narrow<S: Simd>(simd: S, x: &Lanes) -> [Self; LANES] {
+    fn narrow<S: Simd>(simd: S, x: &F32Lanes) -> [Self; LANES] {
         simd.narrow(x)
     }
 }
 
-impl Stored for f32 {
+impl KvElement for f32 {
     const ZERO: Self = 0.0;
     #[inline(always)]
-    fn widen<S: Simd>(simd: S, x: &[Self; LANES]) -> S::Vector {
+    fn widen<S: Simd>(simd: S, x: &[Self; LANES]) -> S::RegisterVector {
         simd.load(x)
     }
     #[inline(always)]
-    fn narrow<S: Simd>(_simd: S, x: &Lanes) -> [Self; LANES] {
+    fn narrow<S: Simd>(_simd: S, x: &F32Lanes) -> [Self; LANES] {
         *x
     }
 }
 
 /// The part of a step that belongs to one sequence.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Span {
+pub struct SequenceSpan {
     /// Its rows in the step.
     pub rows: Range<usize>,
     /// Position of the first row.
-    pub start: usize,
-    /// The blocks of positions 0, 16, 32, … up to the last row.
-    pub blocks: Vec<u32>,
+    pub start_position: usize,
+    /// The KV cache blocks of positions 0, 16, 32, … up to the last row.
+    pub block_table: Vec<u32>,
 }
 
-impl Span {
+impl SequenceSpan {
     pub fn positions(&self) -> Range<usize> {
-        self.start..self.start + self.rows.len()
+        self.start_position..self.start_position + self.rows.len()
     }
 
-    fn slot(&self, row: usize) -> (usize, usize) {
-        let position = self.start + row - self.rows.start;
-        (self.blocks[position / TOKENS] as usize, position % TOKENS)
+    /// The KV cache block of a row, and the row's offset in that block.
+    fn kv_slot(&self, row: usize) -> (usize, usize) {
+        let position = self.start_position + row - self.rows.start;
+        (
+            self.block_table[position / BLOCK_TOKENS] as usize,
+            position % BLOCK_TOKENS,
+        )
     }
 }
 
-/// The shape of grouped-query attention.
+/// The shape of grouped-query attention (GQA).
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Grouped {
+pub struct GqaShape {
     pub heads: usize,
     pub kv_heads: usize,
-    /// The width of a head, the same for queries, keys and values; even.
-    pub dim: usize,
-    /// The factor for all scores.
+    /// The same for queries, keys and values. It must be even.
+    pub head_dim: usize,
+    /// The softmax scale, applied to all scores.
     pub scale: f32,
 }
 
-impl Grouped {
-    /// The sizes of a block of keys and of values, in numbers.
-    pub fn block(&self) -> (usize, usize) {
+impl GqaShape {
+    /// The number of elements in a block of keys, and in a block of values.
+    pub fn block_lens(&self) -> (usize, usize) {
         (
-            self.kv_heads * self.dim * TOKENS,
-            self.kv_heads * self.value_width() * TOKENS,
+            self.kv_heads * self.head_dim * BLOCK_TOKENS,
+            self.kv_heads * self.padded_value_dim() * BLOCK_TOKENS,
         )
     }
-    /// Values are stored in whole vectors.
-    fn value_width(&self) -> usize {
-        self.dim.next_multiple_of(LANES)
+    /// Values are padded to whole SIMD vectors.
+    fn padded_value_dim(&self) -> usize {
+        self.head_dim.next_multiple_of(LANES)
     }
-    fn row(&self) -> usize {
-        (self.heads + 2 * self.kv_heads) * self.dim
+    fn qkv_dim(&self) -> usize {
+        (self.heads + 2 * self.kv_heads) * self.head_dim
     }
 }
 
 /// The input of grouped-query attention.
 #[derive(Debug, Clone, Copy)]
-pub struct GroupedInput<'a> {
-    /// `[rows, (heads + 2 * kv_heads) * dim]`: queries, keys, values.
+pub struct GqaInput<'a> {
+    /// `[rows, (heads + 2 * kv_heads) * head_dim]`: queries, keys, values.
     pub qkv: &'a [f32],
-    /// The norms of queries and keys, `[dim]`, and their epsilon.
+    /// The RMSNorm weights of queries and keys, `[head_dim]`, and their epsilon.
     pub norms: Option<(&'a [f32], &'a [f32], f32)>,
-    /// The cosines and sines of each row's position, `[rows, pairs]`. Later channels are not rotated.
+    /// The RoPE cosines and sines of each row's position, `[rows, pairs]`. Later channels are not rotated.
     pub cos: &'a [f32],
     pub sin: &'a [f32],
-    pub spans: &'a [Span],
+    pub spans: &'a [SequenceSpan],
 }
 
-/// Normalizes and rotates queries and keys, stores keys and values, and computes attention. `out`
-/// is `[rows, heads * dim]`.
+/// Applies QK norm and RoPE, writes keys and values to the KV cache, and computes GQA. `out` is
+/// `[rows, heads * head_dim]`.
 ///
 /// Cost: O(rows * context) multiply-adds for each head.
-pub fn grouped<T: Stored>(
+pub fn paged_gqa<T: KvElement>(
     isa: Isa,
-    shape: Grouped,
-    input: GroupedInput<'_>,
+    shape: GqaShape,
+    input: GqaInput<'_>,
     keys: &mut [T],
     values: &mut [T],
     out: &mut [f32],
 ) {
-    let _part = Part::Attention.enter();
-    let rows = input.qkv.len() / shape.row();
-    let width = shape.heads * shape.dim;
+    let _section = ProfileSection::Attention.enter();
+    let rows = input.qkv.len() / shape.qkv_dim();
+    let out_dim = shape.heads * shape.head_dim;
     assert!(
-        shape.dim.is_multiple_of(2) && shape.heads.is_multiple_of(shape.kv_heads),
+        shape.head_dim.is_multiple_of(2) && shape.heads.is_multiple_of(shape.kv_heads),
         "heads are in groups"
     );
-    assert_eq!(out.len(), rows * width, "a result for each row");
+    assert_eq!(out.len(), rows * out_dim, "a result for each row");
     assert!(
-        input.cos.len() <= rows * shape.dim / 2,
+        input.cos.len() <= rows * shape.head_dim / 2,
         "a pair for each angle"
     );
-    let owner = owners(rows, input.spans);
-    let mut queries = memory::room(rows * width);
+    let span_of_row = span_indexes(rows, input.spans);
+    let mut queries = memory::take_buffer(rows * out_dim);
     let parts = (
-        Parts::new(&mut queries),
-        Parts::new(keys),
-        Parts::new(values),
+        DisjointSlice::new(&mut queries),
+        DisjointSlice::new(keys),
+        DisjointSlice::new(values),
     );
-    let group = shape.heads / shape.kv_heads;
-    let least = STORED.div_ceil(shape.row() / shape.kv_heads);
-    pool::split(rows * shape.kv_heads, least, |from, to| {
-        let mut key = vec![0.0; shape.dim];
+    let group_size = shape.heads / shape.kv_heads;
+    let min_heads_per_task = MIN_QKV_ELEMENTS_PER_TASK.div_ceil(shape.qkv_dim() / shape.kv_heads);
+    pool::for_each_range(rows * shape.kv_heads, min_heads_per_task, |from, to| {
+        let mut key = vec![0.0; shape.head_dim];
         for at in from..to {
             let (row, head) = (at / shape.kv_heads, at % shape.kv_heads);
-            let slot = input.spans[owner[row]].slot(row);
-            // SAFETY: each row of the step has its own queries and its own slot in the cache,
-            // because the planner never assigns a slot twice. One task handles each key head of a row.
-            let queries = unsafe { parts.0.part(at * group * shape.dim, group * shape.dim) };
-            dispatch!(isa, simd => store(simd, &shape, &input, (row, head), slot, queries, &mut key, &parts.1, &parts.2));
+            let slot = input.spans[span_of_row[row]].kv_slot(row);
+            // SAFETY: each row of the step has its own queries and its own slot in the KV cache, because the planner
+            // never assigns a slot twice. One task handles each KV head of a row.
+            let queries = unsafe {
+                parts.0.slice_mut(
+                    at * group_size * shape.head_dim,
+                    group_size * shape.head_dim,
+                )
+            };
+            dispatch!(isa, simd => store_kv_head(simd, &shape, &input, (row, head), slot, queries, &mut key, &parts.1, &parts.2));
         }
     });
-    let tiles = tiles(input.spans, shape.kv_heads, (QUERIES / group).max(1));
+    let tiles = plan_tiles(
+        input.spans,
+        shape.kv_heads,
+        (MAX_TILE_QUERIES / group_size).max(1),
+    );
     let (keys, values) = (&*keys, &*values);
-    let out = Parts::new(out);
-    let make = |index: usize| {
-        let Tile {
+    let out = DisjointSlice::new(out);
+    let make_tile = |index: usize| {
+        let GqaTileRange {
             span,
             rows,
             kv_head,
         } = &tiles[index];
         let (rows, span) = (rows.clone(), &input.spans[*span]);
-        let picked: Vec<Query<'_>> = rows
-            .flat_map(|row| (0..group).map(move |g| (row, kv_head * group + g)))
+        let tile_queries: Vec<HeadQuery<'_>> = rows
+            .flat_map(|row| (0..group_size).map(move |g| (row, kv_head * group_size + g)))
             .map(|(row, head)| {
-                let at = row * width + head * shape.dim;
-                let visible = span.start + row - span.rows.start + 1;
+                let at = row * out_dim + head * shape.head_dim;
+                let kv_len = span.start_position + row - span.rows.start + 1;
                 // SAFETY: a head of a row belongs to one tile, which is made once.
-                let out = unsafe { out.part(at, shape.dim) };
-                Query::new(&queries[at..at + shape.dim], visible, out)
+                let out = unsafe { out.slice_mut(at, shape.head_dim) };
+                HeadQuery::new(&queries[at..at + shape.head_dim], kv_len, out)
             })
             .collect();
-        let source = GroupedBlocks {
+        let kv = PagedKvHead {
             keys,
             values,
-            table: &span.blocks,
-            heads: shape.kv_heads,
-            head: *kv_head,
-            dim: shape.dim,
-            value_width: shape.value_width(),
+            block_table: &span.block_table,
+            kv_heads: shape.kv_heads,
+            kv_head: *kv_head,
+            head_dim: shape.head_dim,
+            padded_value_dim: shape.padded_value_dim(),
         };
-        segments::Tile {
-            source,
-            queries: picked,
+        kv_splits::GqaTile {
+            kv,
+            queries: tile_queries,
         }
     };
-    let length = |tile: &Tile| {
+    let tile_kv_len = |tile: &GqaTileRange| {
         let span = &input.spans[tile.span];
-        span.start + tile.rows.end - span.rows.start
+        span.start_position + tile.rows.end - span.rows.start
     };
-    segments::attend(
+    kv_splits::attend(
         isa,
-        shape.dim,
-        &Vec::from_iter(tiles.iter().map(length)),
-        &make,
+        shape.head_dim,
+        &Vec::from_iter(tiles.iter().map(tile_kv_len)),
+        &make_tile,
     );
-    memory::spare(queries);
+    memory::recycle_buffer(queries);
 }
 
 /// Returns the index of each row's span.
-fn owners(rows: usize, spans: &[Span]) -> Vec<usize> {
-    let mut owner = vec![0; rows];
+fn span_indexes(rows: usize, spans: &[SequenceSpan]) -> Vec<usize> {
+    let mut span_of_row = vec![0; rows];
     spans
         .iter()
         .enumerate()
-        .for_each(|(index, span)| owner[span.rows.clone()].fill(index));
+        .for_each(|(index, span)| span_of_row[span.rows.clone()].fill(index));
     assert_eq!(
         spans.iter().map(|s| s.rows.len()).sum::<usize>(),
         rows,
         "spans cover the rows"
     );
-    owner
+    span_of_row
 }
 
-/// Queries of adjacent rows that read the same keys.
-struct Tile {
+/// Describes a tile: the queries of adjacent rows that read the same KV head.
+struct GqaTileRange {
     span: usize,
     rows: Range<usize>,
     kv_head: usize,
 }
 
-fn tiles(spans: &[Span], kv_heads: usize, rows: usize) -> Vec<Tile> {
+fn plan_tiles(spans: &[SequenceSpan], kv_heads: usize, rows_per_tile: usize) -> Vec<GqaTileRange> {
     let mut tiles = Vec::new();
     for (index, span) in spans.iter().enumerate() {
-        // Head by head, so that a head's keys and values are still in the caches for its next tile.
+        // Head by head, so that a head's keys and values are still in the CPU caches for its next tile.
         for kv_head in 0..kv_heads {
-            tiles.extend(span.rows.clone().step_by(rows).rev().map(|from| Tile {
-                span: index,
-                rows: from..(from + rows).min(span.rows.end),
-                kv_head,
-            }));
+            tiles.extend(
+                span.rows
+                    .clone()
+                    .step_by(rows_per_tile)
+                    .rev()
+                    .map(|from| GqaTileRange {
+                        span: index,
+                        rows: from..(from + rows_per_tile).min(span.rows.end),
+                        kv_head,
+                    }),
+            );
         }
     }
     // Longest first, so that no thread works alone on a long tile at the end.
@@ -266,69 +284,76 @@ fn tiles(spans: &[Span], kv_heads: usize, rows: usize) -> Vec<Tile> {
     tiles
 }
 
-/// Stores a key head of a row with its value, and prepares its group of queries. `key` is room for one head.
+/// Writes one KV head of a row to the KV cache, and prepares its group of queries. `key` is scratch space for one head.
 #[inline(always)]
 #[expect(clippy::too_many_arguments, reason = "what one head needs")]
-fn store<S: Simd, T: Stored>(
+fn store_kv_head<S: Simd, T: KvElement>(
     simd: S,
-    shape: &Grouped,
-    input: &GroupedInput<'_>,
+    shape: &GqaShape,
+    input: &GqaInput<'_>,
     (row, head): (usize, usize),
     (block, token): (usize, usize),
     queries: &mut [f32],
     key: &mut [f32],
-    keys: &Parts<'_, T>,
-    values: &Parts<'_, T>,
+    keys: &DisjointSlice<'_, T>,
+    values: &DisjointSlice<'_, T>,
 ) {
-    let rows = input.qkv.len() / shape.row();
-    let (dim, half) = (shape.dim, input.cos.len() / rows);
+    let rows = input.qkv.len() / shape.qkv_dim();
+    let (head_dim, rope_pairs) = (shape.head_dim, input.cos.len() / rows);
     let (cos, sin) = (
-        &input.cos[row * half..][..half],
-        &input.sin[row * half..][..half],
+        &input.cos[row * rope_pairs..][..rope_pairs],
+        &input.sin[row * rope_pairs..][..rope_pairs],
     );
-    let (q, kv) = input.qkv[row * shape.row()..][..shape.row()].split_at(shape.heads * dim);
-    let (k, v) = kv.split_at(shape.kv_heads * dim);
+    let (q, kv) =
+        input.qkv[row * shape.qkv_dim()..][..shape.qkv_dim()].split_at(shape.heads * head_dim);
+    let (k, v) = kv.split_at(shape.kv_heads * head_dim);
 
-    let group = q[head * queries.len()..].chunks_exact(dim);
-    for (from, to) in group.zip(queries.chunks_exact_mut(dim)) {
-        turn_head(from, input.norms.map(|n| (n.0, n.2)), cos, sin, to);
+    let group = q[head * queries.len()..].chunks_exact(head_dim);
+    for (from, to) in group.zip(queries.chunks_exact_mut(head_dim)) {
+        norm_and_rope(from, input.norms.map(|n| (n.0, n.2)), cos, sin, to);
         to.iter_mut().for_each(|x| *x *= shape.scale);
     }
     let key_norm = input.norms.map(|n| (n.1, n.2));
-    turn_head(&k[head * dim..][..dim], key_norm, cos, sin, key);
+    norm_and_rope(&k[head * head_dim..][..head_dim], key_norm, cos, sin, key);
     // The keys of a block's tokens are interleaved, so other rows may write between the elements of
     // this one. That is why each element is written separately, and never through a slice.
-    let first = (block * shape.kv_heads + head) * dim * TOKENS + token;
+    let first = (block * shape.kv_heads + head) * head_dim * BLOCK_TOKENS + token;
     for (d, chunk) in key.chunks(LANES).enumerate() {
         let mut lanes = [0.0; LANES];
         lanes[..chunk.len()].copy_from_slice(chunk);
         let stored = T::narrow(simd, &lanes);
         for (i, &stored) in stored[..chunk.len()].iter().enumerate() {
             // SAFETY: only this head of this row writes this element.
-            let to = unsafe { keys.part(first + (d * LANES + i) * TOKENS, 1) };
+            let to = unsafe { keys.slice_mut(first + (d * LANES + i) * BLOCK_TOKENS, 1) };
             to[0] = stored;
         }
     }
-    let width = shape.value_width();
-    let first = ((block * shape.kv_heads + head) * TOKENS + token) * width;
+    let padded_value_dim = shape.padded_value_dim();
+    let first = ((block * shape.kv_heads + head) * BLOCK_TOKENS + token) * padded_value_dim;
     // SAFETY: only this head of this row writes this range.
-    let to = unsafe { values.part(first, width) };
-    store_row(simd, &v[head * dim..][..dim], to);
+    let to = unsafe { values.slice_mut(first, padded_value_dim) };
+    store_row(simd, &v[head * head_dim..][..head_dim], to);
 }
 
-/// Normalizes a head with a weight and an epsilon, if the model has them, and rotates it.
+/// Applies RMSNorm to a head, if the model has QK norm, and then RoPE.
 #[inline(always)]
-fn turn_head(from: &[f32], by: Option<(&[f32], f32)>, cos: &[f32], sin: &[f32], to: &mut [f32]) {
-    match by {
-        Some((weight, epsilon)) => norm(from, weight, epsilon, to),
+fn norm_and_rope(
+    from: &[f32],
+    qk_norm: Option<(&[f32], f32)>,
+    cos: &[f32],
+    sin: &[f32],
+    to: &mut [f32],
+) {
+    match qk_norm {
+        Some((weight, epsilon)) => rms_norm_row(from, weight, epsilon, to),
         None => to.copy_from_slice(from),
     }
-    rotate(to, cos, sin, false);
+    apply_rope(to, cos, sin, false);
 }
 
-/// Stores numbers, padded with zeros to whole vectors.
+/// Converts a row to the KV cache's element type, padded with zeros to whole vectors.
 #[inline(always)]
-fn store_row<S: Simd, T: Stored>(simd: S, from: &[f32], to: &mut [T]) {
+fn store_row<S: Simd, T: KvElement>(simd: S, from: &[f32], to: &mut [T]) {
     for (from, to) in from.chunks(LANES).zip(to.chunks_exact_mut(LANES)) {
         let mut lanes = [0.0; LANES];
         lanes[..from.len()].copy_from_slice(from);
@@ -338,40 +363,45 @@ fn store_row<S: Simd, T: Stored>(simd: S, from: &[f32], to: &mut [T]) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{close, isas, numbers};
+    use super::super::tests::{assert_close, isas, numbers};
     use super::*;
 
-    const SHAPE: Grouped = Grouped {
+    const SHAPE: GqaShape = GqaShape {
         heads: 6,
         kv_heads: 2,
-        dim: 24,
+        head_dim: 24,
         scale: 0.3,
     };
     /// The blocks are out of order, as in a pool with several sequences.
     fn table() -> Vec<u32> {
         (0..BLOCKS as u32).rev().collect()
     }
-    const BLOCKS: usize = ROWS.div_ceil(TOKENS);
-    const ROWS: usize = 2 * segments::length(SHAPE.dim) + 9;
+    const BLOCKS: usize = ROWS.div_ceil(BLOCK_TOKENS);
+    const ROWS: usize = 2 * kv_splits::kv_split_tokens(SHAPE.head_dim) + 9;
 
     /// Computes a range of a sequence's rows.
-    fn run<T: Stored>(isa: Isa, range: Range<usize>, keys: &mut [T], values: &mut [T]) -> Vec<f32> {
+    fn run<T: KvElement>(
+        isa: Isa,
+        range: Range<usize>,
+        keys: &mut [T],
+        values: &mut [T],
+    ) -> Vec<f32> {
         let rows = range.len();
         let take =
             |all: Vec<f32>, width: usize| all[range.start * width..range.end * width].to_vec();
-        let qkv = take(numbers(ROWS * SHAPE.row(), 1), SHAPE.row());
+        let qkv = take(numbers(ROWS * SHAPE.qkv_dim(), 1), SHAPE.qkv_dim());
         let (cos, sin) = (
             take(numbers(ROWS * 12, 2), 12),
             take(numbers(ROWS * 12, 3), 12),
         );
-        let spans = [Span {
+        let spans = [SequenceSpan {
             rows: 0..rows,
-            start: range.start,
-            blocks: table(),
+            start_position: range.start,
+            block_table: table(),
         }];
         let (q_norm, k_norm) = (numbers(24, 4), numbers(24, 5));
         let norms = Some((&q_norm[..], &k_norm[..], 1e-5));
-        let input = GroupedInput {
+        let input = GqaInput {
             qkv: &qkv,
             norms,
             cos: &cos,
@@ -381,17 +411,17 @@ mod tests {
         let mut out = vec![f32::NAN; rows * 144];
         // The portable kernels would take seconds for the long steps.
         let isa = if rows > 200 { Isa::best() } else { isa };
-        grouped(isa, SHAPE, input, keys, values, &mut out);
+        paged_gqa(isa, SHAPE, input, keys, values, &mut out);
         out
     }
-    fn caches<T: Stored>() -> (Vec<T>, Vec<T>) {
-        let (keys, values) = SHAPE.block();
+    fn caches<T: KvElement>() -> (Vec<T>, Vec<T>) {
+        let (keys, values) = SHAPE.block_lens();
         (vec![T::ZERO; keys * BLOCKS], vec![T::ZERO; values * BLOCKS])
     }
     fn bits(x: &[f32]) -> Vec<u32> {
         x.iter().map(|x| x.to_bits()).collect()
     }
-    fn check_pieces<T: Stored>() {
+    fn check_pieces<T: KvElement>() {
         let (mut keys, mut values) = caches::<T>();
         let whole = run(Isa::best(), 0..ROWS, &mut keys, &mut values);
         for isa in isas() {
@@ -429,37 +459,37 @@ mod tests {
                 [0..3, 3..ROWS - 1, ROWS - 1..ROWS]
                     .map(|rows| run(Isa::best(), rows, &mut keys, &mut values))
             };
-            bits(&crate::division::record(threads, steps).0.concat())
+            bits(&crate::scaling::record(threads, steps).0.concat())
         });
         assert!(one == some && one == many);
     }
 
     #[test]
     fn attention_is_a_softmax_over_what_came_before() {
-        let shape = Grouped {
+        let shape = GqaShape {
             heads: 2,
             kv_heads: 1,
-            dim: 2,
+            head_dim: 2,
             scale: 0.5,
         };
         let rows = ROWS;
         let qkv = numbers(rows * 8, 1);
         let (cos, sin) = (vec![1.0; rows], vec![0.0; rows]);
-        let spans = [Span {
+        let spans = [SequenceSpan {
             rows: 0..rows,
-            start: 0,
-            blocks: table(),
+            start_position: 0,
+            block_table: table(),
         }];
-        let input = GroupedInput {
+        let input = GqaInput {
             qkv: &qkv,
             norms: None,
             cos: &cos,
             sin: &sin,
             spans: &spans,
         };
-        let (keys, values) = shape.block();
+        let (keys, values) = shape.block_lens();
         let mut out = vec![0.0; rows * 4];
-        grouped(
+        paged_gqa(
             Isa::best(),
             shape,
             input,
@@ -475,7 +505,7 @@ mod tests {
                 let total: f32 = (0..=row).map(weight).sum();
                 let mixed =
                     |i: usize| (0..=row).map(|t| weight(t) * part(t, 6)[i]).sum::<f32>() / total;
-                close(&out[row * 4 + head * 2..][..2], &[mixed(0), mixed(1)]);
+                assert_close(&out[row * 4 + head * 2..][..2], &[mixed(0), mixed(1)]);
             }
         }
     }
@@ -485,8 +515,8 @@ mod tests {
         let (mut keys, mut values) = caches::<f16>();
         let alone = run(Isa::best(), 0..20, &mut keys, &mut values);
         let qkv = [
-            numbers(64 * SHAPE.row(), 1)[..20 * SHAPE.row()].to_vec(),
-            numbers(5 * SHAPE.row(), 9),
+            numbers(64 * SHAPE.qkv_dim(), 1)[..20 * SHAPE.qkv_dim()].to_vec(),
+            numbers(5 * SHAPE.qkv_dim(), 9),
         ]
         .concat();
         let (cos, sin) = (
@@ -495,19 +525,19 @@ mod tests {
         );
         let (q_norm, k_norm) = (numbers(24, 4), numbers(24, 5));
         let spans = [
-            Span {
+            SequenceSpan {
                 rows: 0..20,
-                start: 0,
-                blocks: table(),
+                start_position: 0,
+                block_table: table(),
             },
-            Span {
+            SequenceSpan {
                 rows: 20..25,
-                start: 0,
-                blocks: vec![3],
+                start_position: 0,
+                block_table: vec![3],
             },
         ];
         let norms = Some((&q_norm[..], &k_norm[..], 1e-5));
-        let input = GroupedInput {
+        let input = GqaInput {
             qkv: &qkv,
             norms,
             cos: &cos,
@@ -516,7 +546,7 @@ mod tests {
         };
         let mut out = vec![0.0; 25 * 144];
         let (mut keys, mut values) = caches::<f16>();
-        grouped(Isa::best(), SHAPE, input, &mut keys, &mut values, &mut out);
+        paged_gqa(Isa::best(), SHAPE, input, &mut keys, &mut values, &mut out);
         assert_eq!(bits(&alone), bits(&out[..20 * 144]));
     }
 }

@@ -19,78 +19,80 @@ use nix::sched::{CpuSet, sched_getaffinity};
 use nix::unistd::{Pid, getpgrp};
 
 /// The environment variable with the folder on which an agent's workers hold their claims.
-pub const FOLDER_VARIABLE: &str = "IZAR_CORES_FOLDER";
+pub const CLAIMS_FOLDER_ENV_VAR: &str = "IZAR_CORES_FOLDER";
 
 /// The variable with the number of a worker's threads, in all of its processes.
-pub const THREADS_VARIABLE: &str = "IZAR_CORES_THREADS";
+pub const WORKER_THREADS_ENV_VAR: &str = "IZAR_CORES_THREADS";
 
-/// The variable that is 1 if the worker gives way to others. If not, it always uses all of its threads.
-pub const SHARED_VARIABLE: &str = "IZAR_CORES_SHARED";
+/// The variable that is 1 if the worker yields cores to other busy workers. If not, it always uses all of its threads.
+pub const SHARE_CORES_ENV_VAR: &str = "IZAR_CORES_SHARED";
 
-/// The bytes for each worker: more than it has threads. One that shares the cores claims them all.
-const SLOT: i64 = 1 << 16;
+/// The length of each worker's lock range, which exceeds its number of threads. A worker that shares the cores locks
+/// the whole range.
+const LOCK_BYTES_PER_WORKER: i64 = 1 << 16;
 
-static CLAIMS: LazyLock<Option<Claims>> = LazyLock::new(Claims::from_environment);
+static CORE_CLAIMS: LazyLock<Option<CoreClaimTable>> =
+    LazyLock::new(CoreClaimTable::from_environment);
 
-/// Tells the other workers that this one computes, until it is dropped.
-pub struct Claim(());
+/// Signals to the other workers that this one is computing, until it is dropped.
+pub struct CoreClaimGuard(());
 
 /// A worker's view of the claims.
-struct Claims {
+struct CoreClaimTable {
     folder: File,
-    /// Its process group, which includes all parts of a split model.
-    worker: i64,
+    /// The worker's process group, which includes all ranks of a split model.
+    process_group: i64,
     threads: usize,
     is_shared: bool,
 }
 
 /// The physical cores that this thread may use, within the container's limit.
 pub fn count() -> usize {
-    among(&Vec::from_iter(0..CpuSet::count() as u32))
+    count_among(&Vec::from_iter(0..CpuSet::count() as u32))
 }
 
-/// The same among some CPUs. Hyperthreads share their core's vector units, so they count once.
-pub fn among(cpus: &[u32]) -> usize {
+/// Like [`count`], among the given CPUs. Hyperthreads share their core's vector units, so they count once.
+pub fn count_among(cpus: &[u32]) -> usize {
     let limit = std::thread::available_parallelism().map_or(1, usize::from);
     let Ok(allowed) = sched_getaffinity(Pid::from_raw(0)) else {
         return limit;
     };
     let mut cpus = cpus.to_vec();
     cpus.retain(|cpu| allowed.is_set(*cpu as usize) == Ok(true));
-    physical(Path::new("/sys/devices/system/cpu"), &cpus).clamp(1, limit)
+    count_physical(Path::new("/sys/devices/system/cpu"), &cpus).clamp(1, limit)
 }
 
-/// Claims this worker's share of the cores. Does nothing outside an agent's workers for CPUs.
-pub fn claim() -> Claim {
-    if let Some(claims) = &*CLAIMS {
-        claims.set(libc::F_RDLCK);
+/// Claims this worker's share of the cores. Does nothing unless this process is one of an agent's CPU workers.
+pub fn claim() -> CoreClaimGuard {
+    if let Some(claims) = &*CORE_CLAIMS {
+        claims.set_lock(libc::F_RDLCK);
     }
-    Claim(())
+    CoreClaimGuard(())
 }
 
 /// How many of a process's threads should compute now.
-pub(crate) fn usable(threads: usize) -> usize {
-    match &*CLAIMS {
-        Some(claims) => (threads * claims.share() / claims.threads).max(1),
+pub(crate) fn usable_threads(threads: usize) -> usize {
+    match &*CORE_CLAIMS {
+        Some(claims) => (threads * claims.fair_share() / claims.threads).max(1),
         None => threads,
     }
 }
 
-impl Drop for Claim {
+impl Drop for CoreClaimGuard {
     fn drop(&mut self) {
-        if let Some(claims) = &*CLAIMS {
-            claims.set(libc::F_UNLCK);
+        if let Some(claims) = &*CORE_CLAIMS {
+            claims.set_lock(libc::F_UNLCK);
         }
     }
 }
 
-impl Claims {
+impl CoreClaimTable {
     fn from_environment() -> Option<Self> {
-        let threads: usize = std::env::var(THREADS_VARIABLE).ok()?.parse().ok()?;
-        let folder = File::open(std::env::var_os(FOLDER_VARIABLE)?).and_then(|folder| {
+        let threads: usize = std::env::var(WORKER_THREADS_ENV_VAR).ok()?.parse().ok()?;
+        let folder = File::open(std::env::var_os(CLAIMS_FOLDER_ENV_VAR)?).and_then(|folder| {
             fcntl(
                 &folder,
-                FcntlArg::F_OFD_GETLK(&mut lock(libc::F_WRLCK, 0..1)),
+                FcntlArg::F_OFD_GETLK(&mut range_lock(libc::F_WRLCK, 0..1)),
             )?;
             Ok(folder)
         });
@@ -99,54 +101,59 @@ impl Claims {
         }
         Some(Self {
             folder: folder.ok()?,
-            worker: getpgrp().as_raw().into(),
-            threads: threads.clamp(1, SLOT as usize - 1),
-            is_shared: std::env::var(SHARED_VARIABLE).is_ok_and(|value| value == "1"),
+            process_group: getpgrp().as_raw().into(),
+            threads: threads.clamp(1, LOCK_BYTES_PER_WORKER as usize - 1),
+            is_shared: std::env::var(SHARE_CORES_ENV_VAR).is_ok_and(|value| value == "1"),
         })
     }
 
-    fn set(&self, kind: libc::c_int) {
-        let start = self.worker * SLOT;
+    fn set_lock(&self, kind: libc::c_int) {
+        let start = self.process_group * LOCK_BYTES_PER_WORKER;
         let length = if self.is_shared {
-            SLOT
+            LOCK_BYTES_PER_WORKER
         } else {
             self.threads as i64
         };
         // A failure costs only speed.
         let _ = fcntl(
             &self.folder,
-            FcntlArg::F_OFD_SETLK(&lock(kind, start..start + length)),
+            FcntlArg::F_OFD_SETLK(&range_lock(kind, start..start + length)),
         );
     }
 
-    /// An equal part of the cores that busy workers with a fixed number leave, and at least an equal part
-    /// of all.
-    fn share(&self) -> usize {
+    /// The number of threads that this worker may use: an equal share of the cores that busy workers with a fixed
+    /// thread count leave free, and at least an equal share of all cores.
+    fn fair_share(&self) -> usize {
         if !self.is_shared {
             return self.threads;
         }
-        let others = self.others();
+        let others = self.other_claims();
         let mut free = self.threads;
         let mut sharing = 1;
-        // The cores that a division leaves go to the workers with the lowest numbers.
-        let mut later = 0;
+        // The remainder of the division goes to the workers with the lowest process group ids.
+        let mut higher_ids = 0;
         for other in &others {
-            if other.l_len == SLOT {
+            if other.l_len == LOCK_BYTES_PER_WORKER {
                 sharing += 1;
-                later += usize::from(other.l_start > self.worker * SLOT);
+                higher_ids +=
+                    usize::from(other.l_start > self.process_group * LOCK_BYTES_PER_WORKER);
             } else {
                 free = free.saturating_sub(other.l_len as usize);
             }
         }
-        ((free + later) / sharing).max(self.threads / (others.len() + 1))
+        ((free + higher_ids) / sharing).max(self.threads / (others.len() + 1))
     }
 
-    /// The claims of the other workers. Linux names any one lock in a range, so both sides of it remain.
-    fn others(&self) -> Vec<libc::flock> {
-        let mut ranges = vec![0..self.worker * SLOT, (self.worker + 1) * SLOT..i64::MAX];
+    /// The claims of the other workers. Linux reports an arbitrary lock in a range, so the search continues on both
+    /// sides of it.
+    fn other_claims(&self) -> Vec<libc::flock> {
+        let mut ranges = vec![
+            0..self.process_group * LOCK_BYTES_PER_WORKER,
+            (self.process_group + 1) * LOCK_BYTES_PER_WORKER..i64::MAX,
+        ];
         let mut claims = Vec::new();
         while let Some(range) = ranges.pop() {
-            let mut found = lock(libc::F_WRLCK, range.clone());
+            let mut found = range_lock(libc::F_WRLCK, range.clone());
             if !range.is_empty()
                 && fcntl(&self.folder, FcntlArg::F_OFD_GETLK(&mut found)).is_ok()
                 && i32::from(found.l_type) != libc::F_UNLCK
@@ -161,7 +168,7 @@ impl Claims {
     }
 }
 
-fn lock(kind: libc::c_int, bytes: Range<i64>) -> libc::flock {
+fn range_lock(kind: libc::c_int, bytes: Range<i64>) -> libc::flock {
     libc::flock {
         l_type: kind as libc::c_short,
         l_whence: libc::SEEK_SET as libc::c_short,
@@ -172,7 +179,7 @@ fn lock(kind: libc::c_int, bytes: Range<i64>) -> libc::flock {
 }
 
 /// Counts the cores of some CPUs. A CPU that Linux does not describe counts as a core.
-fn physical(folder: &Path, cpus: &[u32]) -> usize {
+fn count_physical(folder: &Path, cpus: &[u32]) -> usize {
     let siblings = |cpu: &u32| {
         let list = folder.join(format!("cpu{cpu}/topology/thread_siblings_list"));
         std::fs::read_to_string(list).map_err(|_| *cpu)
@@ -192,37 +199,44 @@ mod tests {
             std::fs::create_dir_all(&topology).unwrap();
             std::fs::write(topology.join("thread_siblings_list"), siblings).unwrap();
         }
-        assert_eq!(physical(folder.path(), &[0, 1, 2, 3]), 2);
-        assert_eq!(physical(folder.path(), &[0, 2]), 1);
-        assert_eq!(physical(folder.path(), &[3, 8, 9]), 3);
+        assert_eq!(count_physical(folder.path(), &[0, 1, 2, 3]), 2);
+        assert_eq!(count_physical(folder.path(), &[0, 2]), 1);
+        assert_eq!(count_physical(folder.path(), &[3, 8, 9]), 3);
     }
 
     #[test]
     fn only_busy_workers_take_cores() {
         let folder = tempfile::tempdir().unwrap();
-        let worker = |worker, threads, is_shared| Claims {
+        let process_group = |process_group, threads, is_shared| CoreClaimTable {
             folder: File::open(folder.path()).unwrap(),
-            worker,
+            process_group,
             threads,
             is_shared,
         };
-        let [a, b, c] = [7, 8, 9].map(|id| worker(id, 64, true));
-        a.set(libc::F_RDLCK);
-        assert_eq!(a.share(), 64);
-        assert_eq!(worker(7, 64, true).share(), 64, "another part of a split");
+        let [a, b, c] = [7, 8, 9].map(|id| process_group(id, 64, true));
+        a.set_lock(libc::F_RDLCK);
+        assert_eq!(a.fair_share(), 64);
+        assert_eq!(
+            process_group(7, 64, true).fair_share(),
+            64,
+            "another part of a split"
+        );
 
-        c.set(libc::F_RDLCK);
-        b.set(libc::F_RDLCK);
-        assert_eq!([a.share(), b.share(), c.share()], [22, 21, 21]);
+        c.set_lock(libc::F_RDLCK);
+        b.set_lock(libc::F_RDLCK);
+        assert_eq!(
+            [a.fair_share(), b.fair_share(), c.fair_share()],
+            [22, 21, 21]
+        );
         drop(c);
-        assert_eq!(a.share(), 32, "a claim ends with its process");
-        b.set(libc::F_UNLCK);
-        assert_eq!(a.share(), 64);
+        assert_eq!(a.fair_share(), 32, "a claim ends with its process");
+        b.set_lock(libc::F_UNLCK);
+        assert_eq!(a.fair_share(), 64);
 
         for (threads, left) in [(8, 56), (64, 32)] {
-            let fixed = worker(3, threads, false);
-            fixed.set(libc::F_RDLCK);
-            assert_eq!([a.share(), fixed.share()], [left, threads]);
+            let fixed = process_group(3, threads, false);
+            fixed.set_lock(libc::F_RDLCK);
+            assert_eq!([a.fair_share(), fixed.fair_share()], [left, threads]);
         }
     }
 }

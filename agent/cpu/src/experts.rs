@@ -1,99 +1,121 @@
-//! Computes the experts that a step has chosen.
+//! Computes the MoE experts that the router has selected in a step.
 //!
-//! Most of them get only a few rows, which is too little to share among threads one operation at a time.
-//! So many experts take each stage together. The bits are those of one expert after another.
+//! Most of them get only a few rows, which is too little to share among threads one matmul at a time. So each stage is
+//! one grouped GEMM over many experts. The result is bit-identical to running one expert after another.
 
 use super::isa::Isa;
-use super::memory::{room, spare};
-use super::pool::{self, Parts};
-use super::{Layer, linear, rows};
+use super::memory::{recycle_buffer, take_buffer};
+use super::pool::{self, DisjointSlice};
+use super::{PackedLinear, linear, rows};
 
-/// Experts are taken together until they have this many rows for each thread. More would only take memory.
-const ROWS: usize = 64;
+/// Experts are batched until they have this many rows for each thread. More would only take memory.
+const EXPERT_ROWS_PER_THREAD: usize = 64;
 
-/// Fewest numbers that a thread adds to the result.
-const SHARE: usize = 16 << 10;
+/// The minimum number of elements that a task adds to the result.
+const MIN_ELEMENTS_PER_TASK: usize = 16 << 10;
 
-/// Fewest columns of them, so that threads seldom write to the same cache line.
-const COLUMNS: usize = 64;
+/// The minimum number of columns in such a task, so that threads seldom write to the same cache line.
+const MIN_COLUMNS_PER_TASK: usize = 64;
 
-/// A gated feed-forward block, and the rows that use it.
-pub struct Expert<'a> {
-    pub gate_up: &'a Layer,
-    pub down: &'a Layer,
-    /// See [`rows::limit_gates`].
-    pub limit: Option<f32>,
-    /// Each row with the weight that it gives to this expert.
-    pub users: &'a [(usize, f32)],
+/// An expert's gated feed-forward block, and the rows that are routed to it.
+pub struct RoutedExpert<'a> {
+    pub gate_up: &'a PackedLinear,
+    pub down: &'a PackedLinear,
+    /// See [`rows::clamp_gate_up`].
+    pub swiglu_limit: Option<f32>,
+    /// Each row with its routing weight for this expert.
+    pub routed_rows: &'a [(usize, f32)],
 }
 
 /// Adds the weighted results of experts of one shape to `sum`, in their order. Both `x` and `sum` are
 /// `[rows, hidden]`.
-pub fn add(isa: Isa, experts: &[Expert<'_>], x: &[f32], sum: &mut [f32]) {
+pub fn accumulate(isa: Isa, experts: &[RoutedExpert<'_>], x: &[f32], sum: &mut [f32]) {
     let (mut first, mut rows) = (0, 0);
     for (index, expert) in experts.iter().enumerate() {
-        rows += expert.users.len();
-        if rows >= ROWS * pool::threads() || index + 1 == experts.len() {
-            add_together(isa, &experts[first..=index], rows, x, sum);
+        rows += expert.routed_rows.len();
+        if rows >= EXPERT_ROWS_PER_THREAD * pool::threads() || index + 1 == experts.len() {
+            accumulate_batch(isa, &experts[first..=index], rows, x, sum);
             (first, rows) = (index + 1, 0);
         }
     }
 }
 
-fn add_together(isa: Isa, experts: &[Expert<'_>], rows: usize, x: &[f32], sum: &mut [f32]) {
+fn accumulate_batch(
+    isa: Isa,
+    experts: &[RoutedExpert<'_>],
+    rows: usize,
+    x: &[f32],
+    sum: &mut [f32],
+) {
     let down = &experts[0].down.weights;
-    let (hidden, width) = (down.outputs(), down.inputs());
+    let (hidden_size, intermediate_size) = (down.outputs(), down.inputs());
     // First the experts' inputs, then their outputs.
-    let mut outer = room(rows * hidden);
-    let (mut gate_up, mut inner) = (room(rows * 2 * width), room(rows * width));
+    let mut hidden_states = take_buffer(rows * hidden_size);
+    let (mut gate_up, mut activated) = (
+        take_buffer(rows * 2 * intermediate_size),
+        take_buffer(rows * intermediate_size),
+    );
 
-    let parts = cut(experts, &mut outer, hidden).zip(cut(experts, &mut gate_up, 2 * width));
-    linear::compute(&pool::map(
+    let parts = rows_by_expert(experts, &mut hidden_states, hidden_size).zip(rows_by_expert(
+        experts,
+        &mut gate_up,
+        2 * intermediate_size,
+    ));
+    linear::run_matmuls(&pool::map(
         experts.iter().zip(parts),
-        |(expert, (own, out))| {
-            for (own, (row, _)) in own.chunks_exact_mut(hidden).zip(expert.users) {
-                own.copy_from_slice(&x[row * hidden..][..hidden]);
+        |(expert, (input, out))| {
+            for (input, (row, _)) in input.chunks_exact_mut(hidden_size).zip(expert.routed_rows) {
+                input.copy_from_slice(&x[row * hidden_size..][..hidden_size]);
             }
-            expert.gate_up.prepare(isa, own, out)
+            expert.gate_up.prepare(isa, input, out)
         },
     ));
 
-    let parts = cut(experts, &mut gate_up, 2 * width)
-        .zip(cut(experts, &mut inner, width))
-        .zip(cut(experts, &mut outer, hidden));
-    linear::compute(&pool::map(
+    let parts = rows_by_expert(experts, &mut gate_up, 2 * intermediate_size)
+        .zip(rows_by_expert(experts, &mut activated, intermediate_size))
+        .zip(rows_by_expert(experts, &mut hidden_states, hidden_size));
+    linear::run_matmuls(&pool::map(
         experts.iter().zip(parts),
-        |(expert, ((gate_up, inner), out))| {
-            if let Some(limit) = expert.limit {
-                rows::limit_gates(gate_up, width, limit);
+        |(expert, ((gate_up, activated), out))| {
+            if let Some(limit) = expert.swiglu_limit {
+                rows::clamp_gate_up(gate_up, intermediate_size, limit);
             }
-            rows::swiglu(isa, gate_up, width, inner);
-            expert.down.prepare(isa, inner, out)
+            rows::swiglu(isa, gate_up, intermediate_size, activated);
+            expert.down.prepare(isa, activated, out)
         },
     ));
 
-    let sum = Parts::new(sum);
-    pool::split(hidden, SHARE.div_ceil(rows).max(COLUMNS), |from, to| {
-        let users = experts.iter().flat_map(|expert| expert.users);
-        for ((row, weight), y) in users.zip(outer.chunks_exact(hidden)) {
-            // SAFETY: each task has its own columns.
-            let sum = unsafe { sum.part(row * hidden + from, to - from) };
-            for (sum, y) in sum.iter_mut().zip(&y[from..to]) {
-                *sum += weight * y;
+    let sum = DisjointSlice::new(sum);
+    pool::for_each_range(
+        hidden_size,
+        MIN_ELEMENTS_PER_TASK
+            .div_ceil(rows)
+            .max(MIN_COLUMNS_PER_TASK),
+        |from, to| {
+            let routed_rows = experts.iter().flat_map(|expert| expert.routed_rows);
+            for ((row, weight), y) in routed_rows.zip(hidden_states.chunks_exact(hidden_size)) {
+                // SAFETY: each task has its own columns.
+                let sum = unsafe { sum.slice_mut(row * hidden_size + from, to - from) };
+                for (sum, y) in sum.iter_mut().zip(&y[from..to]) {
+                    *sum += weight * y;
+                }
             }
-        }
-    });
-    [outer, gate_up, inner].into_iter().for_each(spare);
+        },
+    );
+    [hidden_states, gate_up, activated]
+        .into_iter()
+        .for_each(recycle_buffer);
 }
 
-/// The rows of each expert.
-fn cut<'a>(
-    experts: &[Expert<'_>],
-    mut all: &'a mut [f32],
-    width: usize,
+/// Divides `buffer` into the rows of each expert.
+fn rows_by_expert<'a>(
+    experts: &[RoutedExpert<'_>],
+    mut buffer: &'a mut [f32],
+    row_len: usize,
 ) -> impl Iterator<Item = &'a mut [f32]> {
     experts.iter().map(move |expert| {
-        all.split_off_mut(..expert.users.len() * width)
+        buffer
+            .split_off_mut(..expert.routed_rows.len() * row_len)
             .expect("each user has a row")
     })
 }
@@ -101,47 +123,51 @@ fn cut<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pack::{Format, Packed};
+    use crate::pack::{PackedWeightFormat, PackedWeights};
     use crate::tests::{isas, numbers};
 
     #[test]
     fn experts_together_give_the_bits_of_one_row_and_expert_at_a_time() {
-        let (hidden, width, count) = (80, 40, ROWS * pool::threads());
+        let (hidden, width, count) = (80, 40, EXPERT_ROWS_PER_THREAD * pool::threads());
         let x = numbers(count * hidden, 1);
-        let users = [1, 2, 3, count, 5, 4].map(|users| {
-            (count - users..count)
-                .zip(numbers(users, 2))
+        let routed_rows = [1, 2, 3, count, 5, 4].map(|routed_rows| {
+            (count - routed_rows..count)
+                .zip(numbers(routed_rows, 2))
                 .collect::<Vec<_>>()
         });
-        for format in [Format::Int4, Format::Int8, Format::F16] {
-            let layer = |outputs, inputs, seed| Layer {
-                weights: Packed::from_rows(
+        for format in [
+            PackedWeightFormat::Int4,
+            PackedWeightFormat::Int8,
+            PackedWeightFormat::F16,
+        ] {
+            let layer = |outputs, inputs, seed| PackedLinear {
+                weights: PackedWeights::from_rows(
                     format,
                     &numbers(outputs * inputs, seed),
                     outputs,
                     inputs,
                 ),
                 bias: None,
-                terms: 1,
+                activation_terms: 1,
             };
             let layers = [3, 4, 5, 6, 7, 8]
                 .map(|seed| (layer(2 * width, hidden, seed), layer(hidden, width, seed)));
             let (mut experts, mut expected) = (Vec::new(), vec![0.0; x.len()]);
-            for ((gate_up, down), users) in layers.iter().zip(&users) {
-                experts.push(Expert {
+            for ((gate_up, down), routed_rows) in layers.iter().zip(&routed_rows) {
+                experts.push(RoutedExpert {
                     gate_up,
                     down,
-                    limit: Some(2.0),
-                    users,
+                    swiglu_limit: Some(2.0),
+                    routed_rows,
                 });
-                for (row, weight) in users {
+                for (row, weight) in routed_rows {
                     let (isa, mut inner) = (Isa::best(), vec![0.0; width]);
-                    let mut both = gate_up.product(isa, &x[row * hidden..][..hidden], None);
-                    rows::limit_gates(&mut both, width, 2.0);
+                    let mut both = gate_up.forward(isa, &x[row * hidden..][..hidden], None);
+                    rows::clamp_gate_up(&mut both, width, 2.0);
                     rows::swiglu(isa, &both, width, &mut inner);
                     for (sum, y) in expected[row * hidden..]
                         .iter_mut()
-                        .zip(down.product(isa, &inner, None))
+                        .zip(down.forward(isa, &inner, None))
                     {
                         *sum += weight * y;
                     }
@@ -149,7 +175,7 @@ mod tests {
             }
             for isa in isas() {
                 let mut sum = vec![0.0; x.len()];
-                add(isa, &experts, &x, &mut sum);
+                accumulate(isa, &experts, &x, &mut sum);
                 assert!(sum == expected, "{format:?} {isa:?}");
             }
         }

@@ -1,7 +1,7 @@
-//! Products of int4 and int8 weights with activations that are rounded in blocks of [`BLOCK`].
+//! Matmuls of int4 and int8 weights with activations that are quantized in blocks of [`QUANT_BLOCK_SIZE`].
 //!
-//! int4 weights meet 8-bit activations, or two terms of 8 bits that count as two rows. int8 weights
-//! meet 16-bit activations, or 8-bit ones that are rounded in a way of their own (`bytes`).
+//! int4 weights use 8-bit activations, or two 8-bit terms that count as two rows. int8 weights use 16-bit activations,
+//! or 8-bit ones with a quantization of their own (`subscaled`).
 //!
 //! The sum of a block is an exact integer. Then, block by block and each fused, `y += sum * (scale of
 //! weights * scale of activations)`, and for int4 `y += minimum * sum of activations`. So every
@@ -11,26 +11,26 @@
 pub(super) mod avx2;
 #[cfg(target_arch = "x86_64")]
 mod avx512;
-pub(super) mod bytes;
 #[cfg(target_arch = "aarch64")]
 mod neon;
 mod portable;
+pub(super) mod subscaled;
 #[cfg(target_arch = "x86_64")]
 pub(super) mod tiles;
 
-use super::isa::{BLOCK, INT8_BYTES, Isa, LANES, Lanes, dispatch};
-use super::pool::{self, Parts};
-use super::rounding::{padded, round};
+use super::isa::{F32Lanes, INT8_BLOCK_BYTES, Isa, LANES, QUANT_BLOCK_SIZE, dispatch};
+use super::pool::{self, DisjointSlice};
+use super::rounding::{round, zero_padded};
 
 /// The largest 16-bit activation that is `256 high + low` with two signed bytes, as NEON needs it.
-const WIDE_LIMIT: f32 = 32_639.0;
+const MAX_Q16_ACTIVATION: f32 = 32_639.0;
 
-/// A block of 8-bit activations.
+/// A quantized block of 8-bit activations.
 #[derive(Debug, Clone, Copy, Default)]
 #[repr(C)]
-pub struct Narrow {
+pub struct Q8ActivationBlock {
     /// From -127 to 127.
-    pub(super) values: [i8; BLOCK],
+    pub(super) values: [i8; QUANT_BLOCK_SIZE],
     pub(super) scale: f32,
     /// The scale times the sum of the values.
     sum: f32,
@@ -38,79 +38,79 @@ pub struct Narrow {
     half_sums: [f32; 2],
 }
 
-/// A block of 16-bit activations.
+/// A quantized block of 16-bit activations.
 #[derive(Debug, Clone, Copy, Default)]
 #[repr(C)]
-pub struct Wide {
+pub struct Q16ActivationBlock {
     /// Those of the even inputs, then those of the odd ones.
-    values: [[i16; BLOCK / 2]; 2],
+    values: [[i16; QUANT_BLOCK_SIZE / 2]; 2],
     scale: f32,
 }
 
-/// Rounds `x`, `[rows, inputs]`, to `[rows, terms, blocks]`. Each further term rounds the error that the
-/// earlier ones leave.
-pub fn narrow(isa: Isa, x: &[f32], inputs: usize, terms: usize) -> Vec<Narrow> {
-    let blocks = inputs.div_ceil(BLOCK);
-    each_row(x, inputs, terms * blocks, |x, out| {
-        dispatch!(isa, _simd => for (block, x) in x.chunks(BLOCK).enumerate() {
-            let mut rest = padded(x);
+/// Quantizes `x`, `[rows, inputs]`, to `[rows, terms, blocks]`. Each further term quantizes the error that the earlier
+/// ones leave.
+pub fn quantize_q8(isa: Isa, x: &[f32], inputs: usize, terms: usize) -> Vec<Q8ActivationBlock> {
+    let blocks = inputs.div_ceil(QUANT_BLOCK_SIZE);
+    quantize_rows(x, inputs, terms * blocks, |x, out| {
+        dispatch!(isa, _simd => for (block, x) in x.chunks(QUANT_BLOCK_SIZE).enumerate() {
+            let mut residual = zero_padded(x);
             for term in 0..terms {
-                out[term * blocks + block] = Narrow::take(&mut rest);
+                out[term * blocks + block] = Q8ActivationBlock::quantize(&mut residual);
             }
         })
     })
 }
 
-/// Rounds `x`, `[rows, inputs]`, to `[rows, blocks]`.
-pub fn wide(isa: Isa, x: &[f32], inputs: usize) -> Vec<Wide> {
-    each_row(x, inputs, inputs.div_ceil(BLOCK), |x, out| {
-        dispatch!(isa, _simd => for (out, x) in out.iter_mut().zip(x.chunks(BLOCK)) {
-            *out = Wide::of(&padded(x));
+/// Quantizes `x`, `[rows, inputs]`, to `[rows, blocks]`.
+pub fn quantize_q16(isa: Isa, x: &[f32], inputs: usize) -> Vec<Q16ActivationBlock> {
+    quantize_rows(x, inputs, inputs.div_ceil(QUANT_BLOCK_SIZE), |x, out| {
+        dispatch!(isa, _simd => for (out, x) in out.iter_mut().zip(x.chunks(QUANT_BLOCK_SIZE)) {
+            *out = Q16ActivationBlock::quantize(&zero_padded(x));
         })
     })
 }
 
-/// Multiplies `M` rows of activations, starting at `row`, by `G` groups of int4 weights in blocks of
-/// `BYTES` bytes. On x86-64, the groups are read side by side.
+/// Multiplies `M` rows of activations, starting at `row`, by `G` panels of int4 weights in blocks of `BYTES` bytes. On
+/// x86-64, the panels are read side by side.
 ///
 /// # Safety
 /// The processor has the instruction set.
 #[inline(always)]
 pub unsafe fn int4<const M: usize, const G: usize, const BYTES: usize>(
     isa: Isa,
-    groups: [&[u8]; G],
-    acts: &[Narrow],
+    panels: [&[u8]; G],
+    acts: &[Q8ActivationBlock],
     row: usize,
-) -> [[Lanes; M]; G] {
-    let groups = groups.map(|group| group.as_chunks::<BYTES>().0);
-    let blocks = groups[0].len();
+) -> [[F32Lanes; M]; G] {
+    let panels = panels.map(|panel| panel.as_chunks::<BYTES>().0);
+    let blocks = panels[0].len();
     let acts = &acts[row * blocks..];
     // SAFETY: by this function's condition.
     unsafe {
         match isa {
             #[cfg(target_arch = "x86_64")]
-            Isa::Avx512 => avx512::int4_vnni(groups, acts),
+            Isa::Avx512 => avx512::int4_vnni(panels, acts),
             #[cfg(target_arch = "x86_64")]
-            Isa::Avx512Bw => avx512::int4_plain(groups, acts),
+            Isa::Avx512Bw => avx512::int4_plain(panels, acts),
             #[cfg(target_arch = "x86_64")]
-            Isa::AvxVnni if M <= 4 => avx2::int4::<avx2::Vnni, M, G, BYTES>(groups, acts),
+            Isa::AvxVnni if M <= 4 => avx2::int4::<avx2::VnniDotProduct, M, G, BYTES>(panels, acts),
             #[cfg(target_arch = "x86_64")]
-            Isa::Avx2 if M <= 4 => avx2::int4::<avx2::Plain, M, G, BYTES>(groups, acts),
+            Isa::Avx2 if M <= 4 => avx2::int4::<avx2::MaddDotProduct, M, G, BYTES>(panels, acts),
             #[cfg(target_arch = "aarch64")]
             Isa::NeonI8mm if M.is_multiple_of(2) => {
-                groups.map(|group| neon::int4::<true, M, BYTES>(group, acts))
+                panels.map(|panel| neon::int4::<true, M, BYTES>(panel, acts))
             }
             #[cfg(target_arch = "aarch64")]
             Isa::NeonI8mm | Isa::NeonDot => {
-                groups.map(|group| neon::int4::<false, M, BYTES>(group, acts))
+                panels.map(|panel| neon::int4::<false, M, BYTES>(panel, acts))
             }
-            _ => groups
-                .map(|group| std::array::from_fn(|m| portable::int4(group, &acts[m * blocks..]))),
+            _ => panels
+                .map(|panel| std::array::from_fn(|m| portable::int4(panel, &acts[m * blocks..]))),
         }
     }
 }
 
-/// Like [`int4`], for one group of int8 weights.
+/// Like [`int4`], for one panel of int8 weights.
 ///
 /// # Safety
 /// The processor has the instruction set.
@@ -118,10 +118,10 @@ pub unsafe fn int4<const M: usize, const G: usize, const BYTES: usize>(
 pub unsafe fn int8<const M: usize>(
     isa: Isa,
     weights: &[u8],
-    acts: &[Wide],
+    acts: &[Q16ActivationBlock],
     row: usize,
-) -> [Lanes; M] {
-    let weights = weights.as_chunks::<INT8_BYTES>().0;
+) -> [F32Lanes; M] {
+    let weights = weights.as_chunks::<INT8_BLOCK_BYTES>().0;
     let acts = &acts[row * weights.len()..];
     // SAFETY: by this function's condition.
     unsafe {
@@ -131,9 +131,9 @@ pub unsafe fn int8<const M: usize>(
             #[cfg(target_arch = "x86_64")]
             Isa::Avx512Bw => avx512::int8::<M, false>(weights, acts),
             #[cfg(target_arch = "x86_64")]
-            Isa::AvxVnni if M <= 4 => avx2::int8::<avx2::Vnni, M>(weights, acts),
+            Isa::AvxVnni if M <= 4 => avx2::int8::<avx2::VnniDotProduct, M>(weights, acts),
             #[cfg(target_arch = "x86_64")]
-            Isa::Avx2 if M <= 4 => avx2::int8::<avx2::Plain, M>(weights, acts),
+            Isa::Avx2 if M <= 4 => avx2::int8::<avx2::MaddDotProduct, M>(weights, acts),
             #[cfg(target_arch = "aarch64")]
             Isa::NeonI8mm => neon::int8::<true, M>(weights, acts),
             #[cfg(target_arch = "aarch64")]
@@ -143,29 +143,29 @@ pub unsafe fn int8<const M: usize>(
     }
 }
 
-impl Narrow {
+impl Q8ActivationBlock {
     /// The scaled sum of one of the runs with this `length`: a block, or half of it.
     #[inline(always)]
-    pub(super) fn sum_of(&self, length: usize, run: usize) -> f32 {
-        if length == BLOCK {
+    pub(super) fn run_sum(&self, length: usize, run: usize) -> f32 {
+        if length == QUANT_BLOCK_SIZE {
             self.sum
         } else {
             self.half_sums[run]
         }
     }
 
-    /// Rounds a block, and leaves the errors in it.
+    /// Quantizes a block, and leaves the quantization errors in `residual`.
     #[inline(always)]
-    fn take(rest: &mut [f32; BLOCK]) -> Self {
-        let (scale, inverse) = scale(rest, 127.0);
-        let (mut values, mut sum) = ([0; BLOCK], 0_i32);
-        for (value, x) in values.iter_mut().zip(rest) {
+    fn quantize(residual: &mut [f32; QUANT_BLOCK_SIZE]) -> Self {
+        let (scale, inverse) = block_scale(residual, 127.0);
+        let (mut values, mut sum) = ([0; QUANT_BLOCK_SIZE], 0_i32);
+        for (value, x) in values.iter_mut().zip(residual) {
             let rounded = round(*x * inverse);
             sum = sum.wrapping_add(rounded);
             *value = rounded as i8;
             *x = (-scale).mul_add(rounded as f32, *x);
         }
-        let first: i32 = values[..BLOCK / 2]
+        let first: i32 = values[..QUANT_BLOCK_SIZE / 2]
             .iter()
             .map(|value| i32::from(*value))
             .sum();
@@ -178,11 +178,11 @@ impl Narrow {
     }
 }
 
-impl Wide {
+impl Q16ActivationBlock {
     #[inline(always)]
-    fn of(x: &[f32; BLOCK]) -> Self {
-        let (scale, inverse) = scale(x, WIDE_LIMIT);
-        let mut values = [[0; BLOCK / 2]; 2];
+    fn quantize(x: &[f32; QUANT_BLOCK_SIZE]) -> Self {
+        let (scale, inverse) = block_scale(x, MAX_Q16_ACTIVATION);
+        let mut values = [[0; QUANT_BLOCK_SIZE / 2]; 2];
         for (i, [even, odd]) in x.as_chunks().0.iter().enumerate() {
             values[0][i] = round(even * inverse) as i16;
             values[1][i] = round(odd * inverse) as i16;
@@ -194,7 +194,7 @@ impl Wide {
 /// The scale of a block, and the factor that turns its largest magnitude into `limit`. A block with an
 /// infinite value or NaN gets the scale NaN.
 #[inline(always)]
-fn scale(x: &[f32; BLOCK], limit: f32) -> (f32, f32) {
+fn block_scale(x: &[f32; QUANT_BLOCK_SIZE], limit: f32) -> (f32, f32) {
     // The bits of magnitudes have the same order as the numbers, and NaN comes last.
     let mut largest = [0_u32; LANES];
     for (i, largest) in largest.iter_mut().enumerate() {
@@ -208,22 +208,22 @@ fn scale(x: &[f32; BLOCK], limit: f32) -> (f32, f32) {
     }
 }
 
-/// Lets `one` fill `each` blocks for every row of `x`, on all threads.
-fn each_row<T: Copy + Default + Send + Sync>(
+/// Calls `quantize_row` to fill `blocks_per_row` blocks for every row of `x`, on all threads.
+fn quantize_rows<T: Copy + Default + Send + Sync>(
     x: &[f32],
     inputs: usize,
-    each: usize,
-    one: impl Fn(&[f32], &mut [T]) + Sync,
+    blocks_per_row: usize,
+    quantize_row: impl Fn(&[f32], &mut [T]) + Sync,
 ) -> Vec<T> {
     let rows = x.len() / inputs;
     let mut out = Vec::new();
-    super::memory::resize(&mut out, rows * each, T::default());
-    let parts = Parts::new(&mut out);
-    pool::split(rows, 8192_usize.div_ceil(inputs), |from, to| {
+    super::memory::parallel_resize(&mut out, rows * blocks_per_row, T::default());
+    let parts = DisjointSlice::new(&mut out);
+    pool::for_each_range(rows, 8192_usize.div_ceil(inputs), |from, to| {
         for row in from..to {
-            // SAFETY: rows do not overlap, and one task rounds each.
-            one(&x[row * inputs..][..inputs], unsafe {
-                parts.part(row * each, each)
+            // SAFETY: rows do not overlap, and one task quantizes each.
+            quantize_row(&x[row * inputs..][..inputs], unsafe {
+                parts.slice_mut(row * blocks_per_row, blocks_per_row)
             });
         }
     });

@@ -8,33 +8,33 @@
 
 use half::f16;
 
-use super::memory::Line;
-use super::words::{self, Words};
+use super::int16::{self, Int16ActivationsView};
+use super::memory::AlignedVector;
 
-/// The size of a vector, and the number of outputs in a group of weights.
+/// The lanes of a SIMD vector, and the number of outputs in a panel of packed weights.
 pub const LANES: usize = 16;
 
-/// A vector. Depending on its width, it needs one register or several.
-pub type Lanes = [f32; LANES];
+/// A SIMD vector in memory. Depending on the instruction set, it needs one register or several.
+pub type F32Lanes = [f32; LANES];
 
 /// How many inputs share a scale in quantized weights and activations.
-pub const BLOCK: usize = 32;
+pub const QUANT_BLOCK_SIZE: usize = 32;
 
-/// The size of a block of int4 weights for a group: nibbles, scales, minima.
-pub const INT4_BYTES: usize = LANES * BLOCK / 2 + 2 * LANES * 2;
+/// The size of a quantized block in a panel of int4 weights: nibbles, scales, minima.
+pub const INT4_BLOCK_BYTES: usize = LANES * QUANT_BLOCK_SIZE / 2 + 2 * LANES * 2;
 
 /// The size without minima, if each is -8 times its scale.
-pub const SYMMETRIC_BYTES: usize = LANES * BLOCK / 2 + LANES * 2;
+pub const SYMMETRIC_INT4_BLOCK_BYTES: usize = LANES * QUANT_BLOCK_SIZE / 2 + LANES * 2;
 
-/// The size of a block of int8 weights for a group: values, scales.
-pub const INT8_BYTES: usize = LANES * BLOCK + LANES * 2;
+/// The size of a quantized block in a panel of int8 weights: values, scales.
+pub const INT8_BLOCK_BYTES: usize = LANES * QUANT_BLOCK_SIZE + LANES * 2;
 
 /// Returns the index in a block of the weight for input `k` and output `lane`.
-pub(super) fn position(k: usize, lane: usize) -> usize {
+pub(super) fn weight_index(k: usize, lane: usize) -> usize {
     k / 4 * 4 * LANES + lane * 4 + k % 4
 }
 
-pub(super) fn half_at(block: &[u8], at: usize) -> f32 {
+pub(super) fn f16_at(block: &[u8], at: usize) -> f32 {
     f16::from_le_bytes([block[at], block[at + 1]]).to_f32_const()
 }
 
@@ -48,7 +48,7 @@ pub enum Isa {
     /// AVX-512 without VNNI (Skylake).
     Avx512Bw,
     Avx2,
-    /// ARM NEON with products of 8-bit matrices (Neoverse V1 and later, such as Grace).
+    /// ARM NEON with 8-bit matrix multiplication (Neoverse V1 and later, such as Grace).
     NeonI8mm,
     /// ARM NEON with dot products (Neoverse N1, Raspberry Pi 5).
     NeonDot,
@@ -80,17 +80,17 @@ impl Isa {
     }
 
     /// Returns whether this processor supports it.
-    pub fn available(self) -> bool {
+    pub fn is_available(self) -> bool {
         match self {
             #[cfg(target_arch = "x86_64")]
-            Self::Avx512 => is_x86_feature_detected!("avx512vnni") && Self::Avx512Bw.available(),
+            Self::Avx512 => is_x86_feature_detected!("avx512vnni") && Self::Avx512Bw.is_available(),
             #[cfg(target_arch = "x86_64")]
             Self::Avx512Bw => {
                 is_x86_feature_detected!("avx512f")
                     && is_x86_feature_detected!("avx512bw")
                     && is_x86_feature_detected!("avx512dq")
                     && is_x86_feature_detected!("avx512vl")
-                    && Self::Avx2.available()
+                    && Self::Avx2.is_available()
             }
             #[cfg(target_arch = "x86_64")]
             Self::Avx2 => {
@@ -100,10 +100,10 @@ impl Isa {
                     && is_x86_feature_detected!("popcnt")
             }
             #[cfg(target_arch = "x86_64")]
-            Self::AvxVnni => is_x86_feature_detected!("avxvnni") && Self::Avx2.available(),
+            Self::AvxVnni => is_x86_feature_detected!("avxvnni") && Self::Avx2.is_available(),
             #[cfg(target_arch = "aarch64")]
             Self::NeonI8mm => {
-                std::arch::is_aarch64_feature_detected!("i8mm") && Self::NeonDot.available()
+                std::arch::is_aarch64_feature_detected!("i8mm") && Self::NeonDot.is_available()
             }
             #[cfg(target_arch = "aarch64")]
             Self::NeonDot => std::arch::is_aarch64_feature_detected!("dotprod"),
@@ -115,7 +115,7 @@ impl Isa {
     pub fn best() -> Self {
         Self::ALL
             .into_iter()
-            .find(|isa| isa.available())
+            .find(|isa| isa.is_available())
             .expect("the portable one is always there")
     }
 }
@@ -129,13 +129,13 @@ macro_rules! dispatch {
     ($isa:expr, $simd:ident => $run:expr) => {{
         let isa: $crate::isa::Isa = $isa;
         assert!(
-            isa.available(),
+            isa.is_available(),
             "the processor has the instructions of its kernels"
         );
         match isa {
             #[cfg(target_arch = "x86_64")]
             $crate::isa::Isa::Avx512 | $crate::isa::Isa::Avx512Bw => {
-                let $simd = $crate::isa::x86::Avx512 {
+                let $simd = $crate::isa::x86::Avx512Simd {
                     has_vnni: isa == $crate::isa::Isa::Avx512,
                 };
                 // SAFETY: the check above shows that the processor supports these instructions.
@@ -148,7 +148,7 @@ macro_rules! dispatch {
             }
             #[cfg(target_arch = "x86_64")]
             $crate::isa::Isa::Avx2 | $crate::isa::Isa::AvxVnni => {
-                let $simd = $crate::isa::x86::Avx2;
+                let $simd = $crate::isa::x86::Avx2Simd;
                 // SAFETY: as above.
                 unsafe {
                     $crate::isa::x86::with_avx2(
@@ -158,7 +158,7 @@ macro_rules! dispatch {
                 }
             }
             _ => {
-                let $simd = $crate::isa::Portable;
+                let $simd = $crate::isa::PortableSimd;
                 $run
             }
         }
@@ -168,36 +168,41 @@ pub(crate) use dispatch;
 
 /// The operations that differ between instruction sets.
 pub trait Simd: Copy {
-    /// How many rows of activations a product computes at once.
-    const ROWS: usize;
+    /// How many rows of activations a matmul computes at once.
+    const MATMUL_TILE_ROWS: usize;
 
-    /// How many vectors of sums fit into registers, besides those for other values.
-    const SUMS: usize;
+    /// How many accumulator vectors fit into registers, besides those for other values.
+    const ACCUMULATOR_VECTORS: usize;
 
     /// [`LANES`] numbers in registers.
-    type Vector: Copy;
+    type RegisterVector: Copy;
 
-    fn load(self, x: &Lanes) -> Self::Vector;
-    fn store(self, x: Self::Vector, to: &mut Lanes);
-    fn splat(self, x: f32) -> Self::Vector;
-    fn add(self, a: Self::Vector, b: Self::Vector) -> Self::Vector;
+    fn load(self, x: &F32Lanes) -> Self::RegisterVector;
+    fn store(self, x: Self::RegisterVector, to: &mut F32Lanes);
+    fn splat(self, x: f32) -> Self::RegisterVector;
+    fn add(self, a: Self::RegisterVector, b: Self::RegisterVector) -> Self::RegisterVector;
     /// `a * b + c`, rounded once.
-    fn fused(self, a: Self::Vector, b: Self::Vector, c: Self::Vector) -> Self::Vector;
-    fn widen(self, x: &[f16; LANES]) -> Self::Vector;
-    /// Prefetches the cache line at `x`, which need not be valid.
-    fn soon<T>(self, x: *const T);
+    fn mul_add(
+        self,
+        a: Self::RegisterVector,
+        b: Self::RegisterVector,
+        c: Self::RegisterVector,
+    ) -> Self::RegisterVector;
+    fn widen(self, x: &[f16; LANES]) -> Self::RegisterVector;
+    /// Prefetches the cache line at `x` into L1. The pointer need not be valid.
+    fn prefetch_l1<T>(self, x: *const T);
     /// Rounds to nearest, ties to even.
-    fn narrow(self, x: &Lanes) -> [f16; LANES];
+    fn narrow(self, x: &F32Lanes) -> [f16; LANES];
 
-    /// A bit for each number that is at least `least`.
+    /// Returns a mask with a bit for each lane that is at least `threshold`.
     #[inline(always)]
-    fn at_least(self, x: &Lanes, least: f32) -> u16 {
-        (0..LANES).fold(0, |mask, i| mask | u16::from(x[i] >= least) << i)
+    fn mask_at_least(self, x: &F32Lanes, threshold: f32) -> u16 {
+        (0..LANES).fold(0, |mask, i| mask | u16::from(x[i] >= threshold) << i)
     }
 
     /// Writes the lanes of a `mask` to the first ones of `to`. The others may change too.
     #[inline(always)]
-    fn compress(self, x: &Lanes, mut mask: u16, to: &mut Lanes) {
+    fn compress(self, x: &F32Lanes, mut mask: u16, to: &mut F32Lanes) {
         for to in &mut to[..mask.count_ones() as usize] {
             *to = x[mask.trailing_zeros() as usize];
             mask &= mask - 1;
@@ -206,99 +211,112 @@ pub trait Simd: Copy {
 
     /// Repeats two numbers.
     #[inline(always)]
-    fn splat_pair(self, x: &[f32; 2]) -> Self::Vector {
+    fn splat_pair(self, x: &[f32; 2]) -> Self::RegisterVector {
         self.load(&std::array::from_fn(|i| x[i % 2]))
     }
 
     /// The sums of neighbouring lanes: those of the first vector, then those of the second.
     #[inline(always)]
-    fn add_neighbours(self, x: &[Line; 2]) -> Self::Vector {
+    fn pairwise_add(self, x: &[AlignedVector; 2]) -> Self::RegisterVector {
         let number = |at: usize| x[at / LANES].0[at % LANES];
         self.load(&std::array::from_fn(|i| number(2 * i) + number(2 * i + 1)))
     }
 
-    /// Like [`Simd::soon`], but only as far as the second cache.
+    /// Like [`Simd::prefetch_l1`], but only into L2.
     #[inline(always)]
-    fn later<T>(self, x: *const T) {
+    fn prefetch_l2<T>(self, x: *const T) {
         #[cfg(target_arch = "x86_64")]
         // SAFETY: a hint, which cannot fault.
         unsafe {
             std::arch::x86_64::_mm_prefetch(x.cast(), std::arch::x86_64::_MM_HINT_T1);
         }
         #[cfg(not(target_arch = "x86_64"))]
-        self.soon(x);
+        self.prefetch_l1(x);
     }
 
-    /// Multiplies `M` rows of activations, starting at `row`, by a group of 16-bit weights.
+    /// Multiplies `M` rows of activations, starting at `row`, by a panel of int16 weights.
     ///
     /// For each block, in order: `y += integer * (scale of weights * scale of activations)`, fused.
-    fn int16<const M: usize>(self, weights: &[u8], words: &Words<'_>, row: usize) -> [Lanes; M];
+    fn matmul_int16<const M: usize>(
+        self,
+        weights: &[u8],
+        acts: &Int16ActivationsView<'_>,
+        row: usize,
+    ) -> [F32Lanes; M];
 
-    /// [`Simd::int16`] for two groups. With enough registers, each activation is loaded once for both.
+    /// [`Simd::matmul_int16`] for two panels. With enough registers, each activation is loaded once for both.
     #[inline(always)]
-    fn int16_pair<const M: usize>(
+    fn matmul_int16_pair<const M: usize>(
         self,
         [a, b]: [&[u8]; 2],
-        words: &Words<'_>,
+        acts: &Int16ActivationsView<'_>,
         row: usize,
-    ) -> [[Lanes; M]; 2] {
-        [self.int16(a, words, row), self.int16(b, words, row)]
+    ) -> [[F32Lanes; M]; 2] {
+        [
+            self.matmul_int16(a, acts, row),
+            self.matmul_int16(b, acts, row),
+        ]
     }
 }
 
 /// Kernels in plain Rust.
 #[derive(Debug, Clone, Copy)]
-pub struct Portable;
+pub struct PortableSimd;
 
-impl Simd for Portable {
-    const ROWS: usize = 4;
+impl Simd for PortableSimd {
+    const MATMUL_TILE_ROWS: usize = 4;
 
-    // On x86-64, `fused` is a call, so no sums stay in registers.
-    const SUMS: usize = if cfg!(target_arch = "x86_64") { 1 } else { 4 };
+    // On x86-64, `mul_add` is a call, so no accumulators stay in registers.
+    const ACCUMULATOR_VECTORS: usize = if cfg!(target_arch = "x86_64") { 1 } else { 4 };
 
-    type Vector = Lanes;
+    type RegisterVector = F32Lanes;
 
     #[inline(always)]
-    fn load(self, x: &Lanes) -> Lanes {
+    fn load(self, x: &F32Lanes) -> F32Lanes {
         *x
     }
     #[inline(always)]
-    fn store(self, x: Lanes, to: &mut Lanes) {
+    fn store(self, x: F32Lanes, to: &mut F32Lanes) {
         *to = x;
     }
     #[inline(always)]
-    fn splat(self, x: f32) -> Lanes {
+    fn splat(self, x: f32) -> F32Lanes {
         [x; LANES]
     }
     #[inline(always)]
-    fn add(self, a: Lanes, b: Lanes) -> Lanes {
+    fn add(self, a: F32Lanes, b: F32Lanes) -> F32Lanes {
         std::array::from_fn(|i| a[i] + b[i])
     }
     // On x86-64 without AVX2, these two are long sequences of calls and branches. Inlining them
     // into every kernel would make up half of all kernel code.
     #[cfg_attr(target_arch = "x86_64", inline(never))]
     #[cfg_attr(not(target_arch = "x86_64"), inline(always))]
-    fn fused(self, a: Lanes, b: Lanes, c: Lanes) -> Lanes {
+    fn mul_add(self, a: F32Lanes, b: F32Lanes, c: F32Lanes) -> F32Lanes {
         std::array::from_fn(|i| a[i].mul_add(b[i], c[i]))
     }
     #[cfg_attr(target_arch = "x86_64", inline(never))]
     #[cfg_attr(not(target_arch = "x86_64"), inline(always))]
-    fn widen(self, x: &[f16; LANES]) -> Lanes {
+    fn widen(self, x: &[f16; LANES]) -> F32Lanes {
         #[cfg(target_arch = "aarch64")]
         return arm::widen(x);
         #[cfg(not(target_arch = "aarch64"))]
         x.map(f16::to_f32_const)
     }
     #[inline(always)]
-    fn soon<T>(self, _x: *const T) {}
+    fn prefetch_l1<T>(self, _x: *const T) {}
     #[inline(always)]
-    fn narrow(self, x: &Lanes) -> [f16; LANES] {
+    fn narrow(self, x: &F32Lanes) -> [f16; LANES] {
         x.map(f16::from_f32_const)
     }
 
     #[inline(always)]
-    fn int16<const M: usize>(self, weights: &[u8], words: &Words<'_>, row: usize) -> [Lanes; M] {
-        words::portable(weights, words, row)
+    fn matmul_int16<const M: usize>(
+        self,
+        weights: &[u8],
+        acts: &Int16ActivationsView<'_>,
+        row: usize,
+    ) -> [F32Lanes; M] {
+        int16::portable(weights, acts, row)
     }
 }
 
@@ -352,18 +370,18 @@ pub mod x86 {
 
     /// Exists only inside [`with_avx2`].
     #[derive(Debug, Clone, Copy)]
-    pub struct Avx2;
+    pub struct Avx2Simd;
 
     /// Exists only inside [`with_avx512`].
     #[derive(Debug, Clone, Copy)]
-    pub struct Avx512 {
+    pub struct Avx512Simd {
         pub has_vnni: bool,
     }
 
     /// # Safety
     /// The processor has F16C.
     #[inline(always)]
-    unsafe fn narrow(x: &Lanes) -> [f16; LANES] {
+    unsafe fn narrow(x: &F32Lanes) -> [f16; LANES] {
         // SAFETY: reads 64 bytes of `x`, writes 32 bytes of `out`.
         unsafe {
             let mut out = [f16::ZERO; LANES];
@@ -380,26 +398,26 @@ pub mod x86 {
     }
 
     #[inline(always)]
-    fn soon<T>(x: *const T) {
+    fn prefetch_l1<T>(x: *const T) {
         // SAFETY: a hint, which cannot fault.
         unsafe { _mm_prefetch(x.cast(), _MM_HINT_T0) }
     }
 
-    impl Simd for Avx2 {
-        const ROWS: usize = 4;
+    impl Simd for Avx2Simd {
+        const MATMUL_TILE_ROWS: usize = 4;
 
-        const SUMS: usize = 6;
+        const ACCUMULATOR_VECTORS: usize = 6;
 
-        type Vector = [__m256; 2];
+        type RegisterVector = [__m256; 2];
 
         #[inline(always)]
-        fn at_least(self, x: &Lanes, least: f32) -> u16 {
+        fn mask_at_least(self, x: &F32Lanes, threshold: f32) -> u16 {
             let [low, high] = self.load(x);
             // SAFETY: the processor has the instructions where there is an `Avx2`.
             unsafe {
-                let least = _mm256_set1_ps(least);
-                let low = _mm256_movemask_ps(_mm256_cmp_ps(low, least, _CMP_GE_OQ));
-                let high = _mm256_movemask_ps(_mm256_cmp_ps(high, least, _CMP_GE_OQ));
+                let threshold = _mm256_set1_ps(threshold);
+                let low = _mm256_movemask_ps(_mm256_cmp_ps(low, threshold, _CMP_GE_OQ));
+                let high = _mm256_movemask_ps(_mm256_cmp_ps(high, threshold, _CMP_GE_OQ));
                 (low | high << 8) as u16
             }
         }
@@ -411,7 +429,7 @@ pub mod x86 {
             }
         }
         #[inline(always)]
-        fn add_neighbours(self, x: &[Line; 2]) -> [__m256; 2] {
+        fn pairwise_add(self, x: &[AlignedVector; 2]) -> [__m256; 2] {
             let mut out = self.splat(0.0);
             for (out, x) in out.iter_mut().zip(x) {
                 let [low, high] = self.load(&x.0);
@@ -424,7 +442,7 @@ pub mod x86 {
             out
         }
         #[inline(always)]
-        fn load(self, x: &Lanes) -> [__m256; 2] {
+        fn load(self, x: &F32Lanes) -> [__m256; 2] {
             // SAFETY: the processor has the instructions where there is an `Avx2`; reads 64 bytes
             // of `x`.
             unsafe {
@@ -435,7 +453,7 @@ pub mod x86 {
             }
         }
         #[inline(always)]
-        fn store(self, x: [__m256; 2], to: &mut Lanes) {
+        fn store(self, x: [__m256; 2], to: &mut F32Lanes) {
             // SAFETY: as above; writes 64 bytes of `to`.
             unsafe {
                 _mm256_storeu_ps(to.as_mut_ptr(), x[0]);
@@ -453,7 +471,7 @@ pub mod x86 {
             unsafe { [_mm256_add_ps(a[0], b[0]), _mm256_add_ps(a[1], b[1])] }
         }
         #[inline(always)]
-        fn fused(self, a: [__m256; 2], b: [__m256; 2], c: [__m256; 2]) -> [__m256; 2] {
+        fn mul_add(self, a: [__m256; 2], b: [__m256; 2], c: [__m256; 2]) -> [__m256; 2] {
             // SAFETY: as above.
             unsafe {
                 [
@@ -471,41 +489,41 @@ pub mod x86 {
             }
         }
         #[inline(always)]
-        fn soon<T>(self, x: *const T) {
-            soon(x);
+        fn prefetch_l1<T>(self, x: *const T) {
+            prefetch_l1(x);
         }
         #[inline(always)]
-        fn narrow(self, x: &Lanes) -> [f16; LANES] {
+        fn narrow(self, x: &F32Lanes) -> [f16; LANES] {
             // SAFETY: as above.
             unsafe { narrow(x) }
         }
 
         #[inline(always)]
-        fn int16<const M: usize>(
+        fn matmul_int16<const M: usize>(
             self,
             weights: &[u8],
-            words: &Words<'_>,
+            acts: &Int16ActivationsView<'_>,
             row: usize,
-        ) -> [Lanes; M] {
+        ) -> [F32Lanes; M] {
             // SAFETY: the processor has the instructions where there is an `Avx2`.
-            unsafe { words::x86::avx2(weights, words, row) }
+            unsafe { int16::x86::avx2(weights, acts, row) }
         }
     }
 
-    impl Simd for Avx512 {
-        const ROWS: usize = 8;
+    impl Simd for Avx512Simd {
+        const MATMUL_TILE_ROWS: usize = 8;
 
-        const SUMS: usize = 16;
+        const ACCUMULATOR_VECTORS: usize = 16;
 
-        type Vector = __m512;
+        type RegisterVector = __m512;
 
         #[inline(always)]
-        fn at_least(self, x: &Lanes, least: f32) -> u16 {
+        fn mask_at_least(self, x: &F32Lanes, threshold: f32) -> u16 {
             // SAFETY: the processor has the instructions where there is an `Avx512`.
-            unsafe { _mm512_cmp_ps_mask(self.load(x), self.splat(least), _CMP_GE_OQ) }
+            unsafe { _mm512_cmp_ps_mask(self.load(x), self.splat(threshold), _CMP_GE_OQ) }
         }
         #[inline(always)]
-        fn compress(self, x: &Lanes, mask: u16, to: &mut Lanes) {
+        fn compress(self, x: &F32Lanes, mask: u16, to: &mut F32Lanes) {
             // SAFETY: as above.
             self.store(unsafe { _mm512_maskz_compress_ps(mask, self.load(x)) }, to);
         }
@@ -515,7 +533,7 @@ pub mod x86 {
             unsafe { _mm512_castpd_ps(_mm512_set1_pd(x.as_ptr().cast::<f64>().read_unaligned())) }
         }
         #[inline(always)]
-        fn add_neighbours(self, x: &[Line; 2]) -> __m512 {
+        fn pairwise_add(self, x: &[AlignedVector; 2]) -> __m512 {
             let (a, b) = (self.load(&x[0].0), self.load(&x[1].0));
             // SAFETY: as above.
             unsafe {
@@ -529,13 +547,13 @@ pub mod x86 {
             }
         }
         #[inline(always)]
-        fn load(self, x: &Lanes) -> __m512 {
+        fn load(self, x: &F32Lanes) -> __m512 {
             // SAFETY: the processor has the instructions where there is an `Avx512`; reads 64 bytes
             // of `x`.
             unsafe { _mm512_loadu_ps(x.as_ptr()) }
         }
         #[inline(always)]
-        fn store(self, x: __m512, to: &mut Lanes) {
+        fn store(self, x: __m512, to: &mut F32Lanes) {
             // SAFETY: as above; writes 64 bytes of `to`.
             unsafe { _mm512_storeu_ps(to.as_mut_ptr(), x) }
         }
@@ -550,7 +568,7 @@ pub mod x86 {
             unsafe { _mm512_add_ps(a, b) }
         }
         #[inline(always)]
-        fn fused(self, a: __m512, b: __m512, c: __m512) -> __m512 {
+        fn mul_add(self, a: __m512, b: __m512, c: __m512) -> __m512 {
             // SAFETY: as above.
             unsafe { _mm512_fmadd_ps(a, b, c) }
         }
@@ -560,50 +578,50 @@ pub mod x86 {
             unsafe { _mm512_cvtph_ps(_mm256_loadu_si256(x.as_ptr().cast())) }
         }
         #[inline(always)]
-        fn soon<T>(self, x: *const T) {
-            soon(x);
+        fn prefetch_l1<T>(self, x: *const T) {
+            prefetch_l1(x);
         }
         #[inline(always)]
-        fn narrow(self, x: &Lanes) -> [f16; LANES] {
+        fn narrow(self, x: &F32Lanes) -> [f16; LANES] {
             // SAFETY: as above.
             unsafe { narrow(x) }
         }
 
         #[inline(always)]
-        fn int16<const M: usize>(
+        fn matmul_int16<const M: usize>(
             self,
             weights: &[u8],
-            words: &Words<'_>,
+            acts: &Int16ActivationsView<'_>,
             row: usize,
-        ) -> [Lanes; M] {
-            self.groups([weights], words, row)[0]
+        ) -> [F32Lanes; M] {
+            self.matmul_int16_panels([weights], acts, row)[0]
         }
 
         #[inline(always)]
-        fn int16_pair<const M: usize>(
+        fn matmul_int16_pair<const M: usize>(
             self,
             weights: [&[u8]; 2],
-            words: &Words<'_>,
+            acts: &Int16ActivationsView<'_>,
             row: usize,
-        ) -> [[Lanes; M]; 2] {
-            self.groups(weights, words, row)
+        ) -> [[F32Lanes; M]; 2] {
+            self.matmul_int16_panels(weights, acts, row)
         }
     }
 
-    impl Avx512 {
+    impl Avx512Simd {
         #[inline(always)]
-        fn groups<const M: usize, const N: usize>(
+        fn matmul_int16_panels<const M: usize, const N: usize>(
             self,
             weights: [&[u8]; N],
-            words: &Words<'_>,
+            acts: &Int16ActivationsView<'_>,
             row: usize,
-        ) -> [[Lanes; M]; N] {
+        ) -> [[F32Lanes; M]; N] {
             // SAFETY: the processor has the instructions where there is an `Avx512`, and VNNI if it
             // says so.
             unsafe {
                 match self.has_vnni {
-                    true => words::x86::avx512::<M, N, true>(weights, words, row),
-                    false => words::x86::avx512::<M, N, false>(weights, words, row),
+                    true => int16::x86::avx512::<M, N, true>(weights, acts, row),
+                    false => int16::x86::avx512::<M, N, false>(weights, acts, row),
                 }
             }
         }
@@ -621,12 +639,12 @@ pub mod arm {
 
     /// Converts to f32, with an instruction that every 64-bit ARM processor has.
     #[inline(always)]
-    pub fn widen(x: &[f16; LANES]) -> Lanes {
+    pub fn widen(x: &[f16; LANES]) -> F32Lanes {
         let bytes = x.map(f16::to_le_bytes);
         lanes([0, 4, 8, 12].map(|at| widen_four(bytes[at..].as_flattened())))
     }
 
-    /// Reads four numbers of 16 bits.
+    /// Converts four f16 values to f32.
     #[inline(always)]
     pub fn widen_four(bytes: &[u8]) -> float32x4_t {
         let wide;
@@ -643,7 +661,7 @@ pub mod arm {
     }
 
     #[inline(always)]
-    pub fn lanes(quarters: [float32x4_t; 4]) -> Lanes {
+    pub fn lanes(quarters: [float32x4_t; 4]) -> F32Lanes {
         // SAFETY: both are 16 floats.
         unsafe { std::mem::transmute(quarters) }
     }

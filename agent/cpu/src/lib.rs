@@ -1,11 +1,11 @@
 //! The kernels for CPUs, as operations of Burn's Flex backend.
 //!
-//! Kernels read Burn's tensors in place, without copies. A cache is moved in, changed in place and
-//! moved out again, because the backend copies tensors that have a second owner. Weights are not
-//! Burn tensors: they are packed for these kernels when a model is loaded.
+//! Kernels read Burn's tensors in place, without copies. A KV cache is moved in, changed in place and moved out again,
+//! because the backend copies tensors that have a second owner. Weights are not Burn tensors: they are packed for these
+//! kernels when a model is loaded.
 //!
-//! This crate owns the instruction sets, the layout of packed weights and the pool of threads. It uses
-//! `izar-common` and `izar-formats`, and knows no card and no model family.
+//! This crate owns the instruction sets, the layout of packed weights and the thread pool. It uses `izar-common` and
+//! `izar-formats`, and knows no GPU and no model family.
 #![allow(
     unsafe_code,
     reason = "kernels use the processor's own instructions, and threads write parts of one result"
@@ -13,26 +13,26 @@
 
 pub mod attention;
 pub mod cores;
-pub mod division;
 pub mod experts;
-pub mod heads;
+pub mod int16;
 pub mod integers;
 pub mod isa;
-mod kept;
 pub mod linear;
 pub mod machine;
 pub mod memory;
+pub mod mla_heads;
 pub mod numa;
 pub mod pack;
 pub mod pool;
+mod prequantized;
 pub mod recurrent;
 mod rounding;
 pub mod rows;
 pub mod sampler;
-pub mod select;
-pub mod small;
+pub mod scaling;
+pub mod small_matmul;
 pub mod sparse;
-pub mod words;
+pub mod top_k;
 
 use std::sync::Arc;
 
@@ -43,32 +43,32 @@ use burn_flex::{FlexTensor, Layout};
 use half::f16;
 use izar_common::wire::agent;
 
-use attention::{Grouped, GroupedInput, Latent, Span, Stored};
+use attention::{GqaInput, GqaShape, KvElement, MlaShape, SequenceSpan};
 use isa::{Isa, dispatch};
-use linear::{Epilogue, Product};
-use memory::room;
-use pack::Packed;
+use linear::{MatmulEpilogue, PreparedMatmul};
+use memory::take_buffer;
+use pack::PackedWeights;
 
-/// The format of numbers in the cache of keys and values.
+/// The element type of the KV cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CacheFormat {
+pub enum KvCacheFormat {
     F16,
     F32,
-    /// Only on NVIDIA cards.
+    /// Only on NVIDIA GPUs.
     Bf16,
 }
 
-impl From<agent::CacheType> for CacheFormat {
-    fn from(word: agent::CacheType) -> Self {
-        match word {
-            agent::CacheType::F16 => Self::F16,
-            agent::CacheType::F32 => Self::F32,
-            agent::CacheType::Bf16 => Self::Bf16,
+impl From<agent::KvCacheDtype> for KvCacheFormat {
+    fn from(cache_type: agent::KvCacheDtype) -> Self {
+        match cache_type {
+            agent::KvCacheDtype::F16 => Self::F16,
+            agent::KvCacheDtype::F32 => Self::F32,
+            agent::KvCacheDtype::Bf16 => Self::Bf16,
         }
     }
 }
 
-impl CacheFormat {
+impl KvCacheFormat {
     pub fn bytes(self) -> usize {
         match self {
             Self::F16 | Self::Bf16 => 2,
@@ -77,9 +77,9 @@ impl CacheFormat {
     }
 }
 
-/// The norms of the heads' queries and keys, each `[dim]`.
+/// The RMSNorm weights of the heads' queries and keys, each `[head_dim]`.
 #[derive(Debug, Clone)]
-pub struct HeadNorms {
+pub struct QkNorms {
     pub q: Arc<Vec<f32>>,
     pub k: Arc<Vec<f32>>,
     pub epsilon: f32,
@@ -87,95 +87,103 @@ pub struct HeadNorms {
 
 /// The weights and the bias of a linear layer.
 #[derive(Debug)]
-pub struct Layer {
-    pub weights: Packed,
+pub struct PackedLinear {
+    pub weights: PackedWeights,
     /// `[outputs]`.
     pub bias: Option<Vec<f32>>,
     /// How many 8-bit integers approximate an activation if the weights are int4 or int8: 1 or 2.
-    pub terms: usize,
+    pub activation_terms: usize,
 }
 
-impl Layer {
+impl PackedLinear {
     /// Computes `x W + bias + residual`, `[rows, outputs]`.
-    pub fn product(&self, isa: Isa, x: &[f32], residual: Option<&[f32]>) -> Vec<f32> {
-        let mut out = room(x.len() / self.weights.inputs() * self.weights.outputs());
-        let epilogue = Epilogue {
+    pub fn forward(&self, isa: Isa, x: &[f32], residual: Option<&[f32]>) -> Vec<f32> {
+        let mut out = take_buffer(x.len() / self.weights.inputs() * self.weights.outputs());
+        let epilogue = MatmulEpilogue {
             bias: self.bias.as_deref(),
             residual,
         };
-        linear::linear(isa, x, &self.weights, self.terms, epilogue, &mut out);
+        linear::linear(
+            isa,
+            x,
+            &self.weights,
+            self.activation_terms,
+            epilogue,
+            &mut out,
+        );
         out
     }
 
-    fn prepare<'a>(&'a self, isa: Isa, x: &'a [f32], out: &'a mut [f32]) -> Product<'a> {
-        let epilogue = Epilogue {
+    fn prepare<'a>(&'a self, isa: Isa, x: &'a [f32], out: &'a mut [f32]) -> PreparedMatmul<'a> {
+        let epilogue = MatmulEpilogue {
             bias: self.bias.as_deref(),
             residual: None,
         };
-        Product::new(isa, x, &self.weights, self.terms, epilogue, out)
+        PreparedMatmul::new(isa, x, &self.weights, self.activation_terms, epilogue, out)
     }
 }
 
-/// The positions and rotations of the rows in a step.
+/// The positions and RoPE angles of the rows in a step.
 #[derive(Debug)]
-pub struct Step {
-    pub spans: Vec<Span>,
+pub struct StepPositions {
+    pub spans: Vec<SequenceSpan>,
     /// `[rows, pairs]`.
     pub cos: Vec<f32>,
     pub sin: Vec<f32>,
 }
 
-/// The arguments of grouped-query attention that are not tensors.
+/// The arguments of GQA that are not tensors.
 #[derive(Debug, Clone)]
-pub struct GroupedCall {
+pub struct GqaArgs {
     isa: Isa,
-    shape: Grouped,
-    norms: Option<HeadNorms>,
-    step: Arc<Step>,
+    shape: GqaShape,
+    norms: Option<QkNorms>,
+    step: Arc<StepPositions>,
 }
 
-/// The arguments of latent attention that are not tensors.
+/// The arguments of MLA that are not tensors.
 #[derive(Debug, Clone)]
-pub struct LatentCall {
+pub struct MlaArgs {
     isa: Isa,
-    shape: Latent,
-    step: Arc<Step>,
+    shape: MlaShape,
+    step: Arc<StepPositions>,
 }
 
 /// The arguments of attention in encoders that are not tensors.
 #[derive(Debug, Clone)]
-pub struct EncodeCall {
+pub struct EncoderAttentionArgs {
     isa: Isa,
-    shape: Grouped,
+    shape: GqaShape,
     lengths: Arc<Vec<usize>>,
 }
 
-/// The arguments of a rotation that are not tensors.
+/// The arguments of RoPE that are not tensors.
 #[derive(Debug, Clone)]
-pub struct RotateCall {
+pub struct RopeArgs {
     isa: Isa,
-    neighbours: bool,
-    step: Arc<Step>,
+    interleaved: bool,
+    step: Arc<StepPositions>,
 }
 
 /// The operations that are added to Burn's backend.
 #[backend_extension(Flex)]
-pub trait Kernels: Backend {
-    fn packed_linear(x: FloatTensor<Self>, isa: Isa, layer: Arc<Layer>) -> FloatTensor<Self>;
-    fn packed_linear_onto(
+pub trait CpuKernels: Backend {
+    fn packed_linear(x: FloatTensor<Self>, isa: Isa, layer: Arc<PackedLinear>)
+    -> FloatTensor<Self>;
+    fn packed_linear_residual(
         x: FloatTensor<Self>,
         residual: FloatTensor<Self>,
         isa: Isa,
-        layer: Arc<Layer>,
+        layer: Arc<PackedLinear>,
     ) -> FloatTensor<Self>;
-    fn norm_rows(
+    fn rms_norm_rows(
         x: FloatTensor<Self>,
         weight: FloatTensor<Self>,
         isa: Isa,
         epsilon: f32,
     ) -> FloatTensor<Self>;
-    fn gate_rows(gate_up: FloatTensor<Self>, isa: Isa) -> FloatTensor<Self>;
-    fn center_rows(
+    fn swiglu_rows(gate_up: FloatTensor<Self>, isa: Isa) -> FloatTensor<Self>;
+    fn layer_norm_rows(
         x: FloatTensor<Self>,
         weight: FloatTensor<Self>,
         bias: FloatTensor<Self>,
@@ -183,26 +191,29 @@ pub trait Kernels: Backend {
         epsilon: f32,
     ) -> FloatTensor<Self>;
     fn gelu_rows(x: FloatTensor<Self>, isa: Isa) -> FloatTensor<Self>;
-    fn encode_rows(qkv: FloatTensor<Self>, call: EncodeCall) -> FloatTensor<Self>;
-    fn rotate_rows(x: FloatTensor<Self>, call: RotateCall) -> FloatTensor<Self>;
-    fn paged_grouped(
+    fn encoder_attention_rows(
+        qkv: FloatTensor<Self>,
+        args: EncoderAttentionArgs,
+    ) -> FloatTensor<Self>;
+    fn rope_rows(x: FloatTensor<Self>, args: RopeArgs) -> FloatTensor<Self>;
+    fn paged_gqa(
         qkv: FloatTensor<Self>,
         keys: FloatTensor<Self>,
         values: FloatTensor<Self>,
-        call: GroupedCall,
+        args: GqaArgs,
     ) -> (FloatTensor<Self>, FloatTensor<Self>, FloatTensor<Self>);
-    fn paged_latent(
+    fn paged_mla(
         queries: FloatTensor<Self>,
-        new: FloatTensor<Self>,
-        cache: FloatTensor<Self>,
-        call: LatentCall,
+        new_kv: FloatTensor<Self>,
+        kv_cache: FloatTensor<Self>,
+        args: MlaArgs,
     ) -> (FloatTensor<Self>, FloatTensor<Self>);
-    /// Copies blocks of `size` numbers, given as `(from, to)`. Without a source, the block is
-    /// filled with zeros.
-    fn move_blocks(
-        cache: FloatTensor<Self>,
-        size: usize,
-        moves: Vec<(Option<u32>, u32)>,
+    /// Copies KV cache blocks of `block_len` elements, given as `(from, to)`. Without a source, the block is filled
+    /// with zeros.
+    fn copy_kv_blocks(
+        kv_cache: FloatTensor<Self>,
+        block_len: usize,
+        copies: Vec<(Option<u32>, u32)>,
     ) -> FloatTensor<Self>;
 }
 
@@ -210,19 +221,19 @@ pub fn linear(
     isa: Isa,
     x: Tensor<2>,
     residual: Option<Tensor<2>>,
-    layer: &Arc<Layer>,
+    layer: &Arc<PackedLinear>,
 ) -> Tensor<2> {
     let x = x.into_dispatch();
     Tensor::from_dispatch(match residual {
         Some(residual) => {
-            Dispatch::packed_linear_onto(x, residual.into_dispatch(), isa, layer.clone())
+            Dispatch::packed_linear_residual(x, residual.into_dispatch(), isa, layer.clone())
         }
         None => Dispatch::packed_linear(x, isa, layer.clone()),
     })
 }
 
 pub fn rms_norm(isa: Isa, x: Tensor<2>, weight: &Tensor<1>, epsilon: f32) -> Tensor<2> {
-    Tensor::from_dispatch(Dispatch::norm_rows(
+    Tensor::from_dispatch(Dispatch::rms_norm_rows(
         x.into_dispatch(),
         weight.clone().into_dispatch(),
         isa,
@@ -231,7 +242,7 @@ pub fn rms_norm(isa: Isa, x: Tensor<2>, weight: &Tensor<1>, epsilon: f32) -> Ten
 }
 
 pub fn swiglu(isa: Isa, gate_up: Tensor<2>) -> Tensor<2> {
-    Tensor::from_dispatch(Dispatch::gate_rows(gate_up.into_dispatch(), isa))
+    Tensor::from_dispatch(Dispatch::swiglu_rows(gate_up.into_dispatch(), isa))
 }
 
 pub fn layer_norm(
@@ -241,7 +252,7 @@ pub fn layer_norm(
     bias: &Tensor<1>,
     epsilon: f32,
 ) -> Tensor<2> {
-    Tensor::from_dispatch(Dispatch::center_rows(
+    Tensor::from_dispatch(Dispatch::layer_norm_rows(
         x.into_dispatch(),
         weight.clone().into_dispatch(),
         bias.clone().into_dispatch(),
@@ -254,127 +265,133 @@ pub fn gelu(isa: Isa, x: Tensor<2>) -> Tensor<2> {
     Tensor::from_dispatch(Dispatch::gelu_rows(x.into_dispatch(), isa))
 }
 
-pub fn encode(isa: Isa, shape: Grouped, qkv: Tensor<2>, lengths: &Arc<Vec<usize>>) -> Tensor<2> {
-    let call = EncodeCall {
+pub fn encoder_attention(
+    isa: Isa,
+    shape: GqaShape,
+    qkv: Tensor<2>,
+    lengths: &Arc<Vec<usize>>,
+) -> Tensor<2> {
+    let args = EncoderAttentionArgs {
         isa,
         shape,
         lengths: lengths.clone(),
     };
-    Tensor::from_dispatch(Dispatch::encode_rows(qkv.into_dispatch(), call))
+    Tensor::from_dispatch(Dispatch::encoder_attention_rows(qkv.into_dispatch(), args))
 }
 
-pub fn rotate(isa: Isa, x: Tensor<3>, step: &Arc<Step>, neighbours: bool) -> Tensor<3> {
-    let call = RotateCall {
+pub fn rope(isa: Isa, x: Tensor<3>, step: &Arc<StepPositions>, interleaved: bool) -> Tensor<3> {
+    let args = RopeArgs {
         isa,
-        neighbours,
+        interleaved,
         step: step.clone(),
     };
-    Tensor::from_dispatch(Dispatch::rotate_rows(x.into_dispatch(), call))
+    Tensor::from_dispatch(Dispatch::rope_rows(x.into_dispatch(), args))
 }
 
-pub fn grouped(
+pub fn gqa_attention(
     isa: Isa,
-    shape: Grouped,
-    norms: Option<&HeadNorms>,
+    shape: GqaShape,
+    norms: Option<&QkNorms>,
     qkv: Tensor<2>,
-    cache: &mut Cache,
-    step: &Arc<Step>,
+    kv_cache: &mut CpuKvCache,
+    step: &Arc<StepPositions>,
 ) -> Tensor<2> {
-    let call = GroupedCall {
+    let args = GqaArgs {
         isa,
         shape,
         norms: norms.cloned(),
         step: step.clone(),
     };
-    let values = cache
+    let values = kv_cache
         .values
         .take()
         .expect("the cache is back between operations");
-    let keys = cache
+    let keys = kv_cache
         .keys
         .take()
         .expect("the cache is back between operations");
-    let (out, keys, values) = Dispatch::paged_grouped(
+    let (out, keys, values) = Dispatch::paged_gqa(
         qkv.into_dispatch(),
         keys.into_dispatch(),
         values.into_dispatch(),
-        call,
+        args,
     );
-    cache.keys = Some(Tensor::from_dispatch(keys));
-    cache.values = Some(Tensor::from_dispatch(values));
+    kv_cache.keys = Some(Tensor::from_dispatch(keys));
+    kv_cache.values = Some(Tensor::from_dispatch(values));
     Tensor::from_dispatch(out)
 }
 
-pub fn latent(
+pub fn mla_attention(
     isa: Isa,
-    shape: Latent,
+    shape: MlaShape,
     queries: Tensor<3>,
-    new: Tensor<2>,
-    cache: &mut Cache,
-    step: &Arc<Step>,
+    new_kv: Tensor<2>,
+    kv_cache: &mut CpuKvCache,
+    step: &Arc<StepPositions>,
 ) -> Tensor<3> {
-    let call = LatentCall {
+    let args = MlaArgs {
         isa,
         shape,
         step: step.clone(),
     };
-    let keys = cache
+    let keys = kv_cache
         .keys
         .take()
         .expect("the cache is back between operations");
-    let (out, keys) = Dispatch::paged_latent(
+    let (out, keys) = Dispatch::paged_mla(
         queries.into_dispatch(),
-        new.into_dispatch(),
+        new_kv.into_dispatch(),
         keys.into_dispatch(),
-        call,
+        args,
     );
-    cache.keys = Some(Tensor::from_dispatch(keys));
+    kv_cache.keys = Some(Tensor::from_dispatch(keys));
     Tensor::from_dispatch(out)
 }
 
-/// The keys and values of a layer. They are `None` only while an operation changes them.
+/// The paged KV cache of a layer. Its tensors are `None` only while an operation changes them, except that MLA has no
+/// `values`.
 #[derive(Debug)]
-pub struct Cache {
+pub struct CpuKvCache {
     keys: Option<Tensor<1>>,
     values: Option<Tensor<1>>,
-    /// The sizes of a block of keys and of values, in numbers.
-    sizes: (usize, usize),
+    /// The number of elements in a block of keys, and in a block of values.
+    block_lens: (usize, usize),
 }
 
-impl Cache {
-    pub fn grouped(shape: Grouped, format: CacheFormat, blocks: usize, device: &Device) -> Self {
-        let sizes = shape.block();
-        let pool = |size: usize| Some(zeros(format, size * blocks, device));
+impl CpuKvCache {
+    pub fn new_gqa(shape: GqaShape, format: KvCacheFormat, blocks: usize, device: &Device) -> Self {
+        let block_lens = shape.block_lens();
+        let pool = |block_len: usize| Some(zeroed_kv_tensor(format, block_len * blocks, device));
         Self {
-            keys: pool(sizes.0),
-            values: pool(sizes.1),
-            sizes,
+            keys: pool(block_lens.0),
+            values: pool(block_lens.1),
+            block_lens,
         }
     }
-    pub fn latent(shape: Latent, format: CacheFormat, blocks: usize, device: &Device) -> Self {
-        let size = shape.block();
+    pub fn new_mla(shape: MlaShape, format: KvCacheFormat, blocks: usize, device: &Device) -> Self {
+        let block_len = shape.block_len();
         Self {
-            keys: Some(zeros(format, size * blocks, device)),
+            keys: Some(zeroed_kv_tensor(format, block_len * blocks, device)),
             values: None,
-            sizes: (size, 0),
+            block_lens: (block_len, 0),
         }
     }
-    pub fn clear(&mut self, blocks: &[u32]) {
-        self.change(blocks.iter().map(|to| (None, *to)).collect());
+    pub fn clear_blocks(&mut self, blocks: &[u32]) {
+        self.apply_copies(blocks.iter().map(|to| (None, *to)).collect());
     }
-    pub fn copy(&mut self, blocks: &[(u32, u32)]) {
-        self.change(blocks.iter().map(|(from, to)| (Some(*from), *to)).collect());
+    pub fn copy_blocks(&mut self, blocks: &[(u32, u32)]) {
+        self.apply_copies(blocks.iter().map(|(from, to)| (Some(*from), *to)).collect());
     }
-    fn change(&mut self, moves: Vec<(Option<u32>, u32)>) {
-        for (pool, size) in [
-            (&mut self.keys, self.sizes.0),
-            (&mut self.values, self.sizes.1),
+    fn apply_copies(&mut self, copies: Vec<(Option<u32>, u32)>) {
+        for (pool, block_len) in [
+            (&mut self.keys, self.block_lens.0),
+            (&mut self.values, self.block_lens.1),
         ] {
             *pool = pool.take().map(|pool| {
-                Tensor::from_dispatch(Dispatch::move_blocks(
+                Tensor::from_dispatch(Dispatch::copy_kv_blocks(
                     pool.into_dispatch(),
-                    size,
-                    moves.clone(),
+                    block_len,
+                    copies.clone(),
                 ))
             });
         }
@@ -383,23 +400,25 @@ impl Cache {
 
 /// Runs plain loops, compiled for an instruction set. `work` must be `#[inline(always)]`.
 #[inline(always)]
-pub fn with_instructions<T>(isa: Isa, work: impl FnOnce() -> T) -> T {
+pub fn with_isa<T>(isa: Isa, work: impl FnOnce() -> T) -> T {
     dispatch!(isa, _simd => work())
 }
 
-/// The numbers of a cache. They begin at a cache line, and never move, because a cache has one owner.
-fn lined<T>(storage: &mut [T]) -> &mut [T] {
-    let skipped = storage.as_ptr().align_offset(align_of::<memory::Line>());
+/// The elements of a KV cache tensor. They begin at a cache line, and never move, because the tensor has one owner.
+fn aligned_elements<T>(storage: &mut [T]) -> &mut [T] {
+    let skipped = storage
+        .as_ptr()
+        .align_offset(align_of::<memory::AlignedVector>());
     &mut storage[skipped..]
 }
 
-/// Creates a cache with `count` [`lined`] zeros, on huge pages if possible.
-fn zeros(format: CacheFormat, count: usize, device: &Device) -> Tensor<1> {
-    let count = count + align_of::<memory::Line>() / format.bytes();
+/// Creates a KV cache tensor whose [`aligned_elements`] are at least `count` zeros, on huge pages if possible.
+fn zeroed_kv_tensor(format: KvCacheFormat, count: usize, device: &Device) -> Tensor<1> {
+    let count = count + align_of::<memory::AlignedVector>() / format.bytes();
     let (bytes, dtype) = match format {
-        CacheFormat::F16 => (Bytes::from_elems(memory::zeros::<f16>(count)), DType::F16),
-        CacheFormat::F32 => (Bytes::from_elems(memory::zeros::<f32>(count)), DType::F32),
-        CacheFormat::Bf16 => unreachable!("only cards have caches in bf16"),
+        KvCacheFormat::F16 => (Bytes::from_elems(memory::zeros::<f16>(count)), DType::F16),
+        KvCacheFormat::F32 => (Bytes::from_elems(memory::zeros::<f32>(count)), DType::F32),
+        KvCacheFormat::Bf16 => unreachable!("only cards have caches in bf16"),
     };
     Tensor::from_data(
         TensorData::from_bytes(bytes, [count], dtype),
@@ -407,21 +426,21 @@ fn zeros(format: CacheFormat, count: usize, device: &Device) -> Tensor<1> {
     )
 }
 
-/// The numbers of a contiguous tensor.
-pub fn slice(x: &FlexTensor) -> &[f32] {
+/// The elements of a contiguous tensor.
+pub fn as_f32_slice(x: &FlexTensor) -> &[f32] {
     x.as_slice::<f32>()
         .expect("activations are f32 and contiguous")
 }
 
 /// A tensor in contiguous host memory. Unlike reading its values, this does not copy a shared one on the CPU.
-pub fn primitive(x: Tensor<2>) -> FlexTensor {
+pub fn into_host_tensor(x: Tensor<2>) -> FlexTensor {
     x.clone()
         .try_into_primitive::<Flex>()
-        .map_or_else(|_| FlexTensor::from_data(x.into_data()), whole)
+        .map_or_else(|_| FlexTensor::from_data(x.into_data()), make_contiguous)
 }
 
 /// Makes a tensor contiguous, if it is not.
-pub fn whole(x: FlexTensor) -> FlexTensor {
+pub fn make_contiguous(x: FlexTensor) -> FlexTensor {
     if x.is_contiguous() {
         x
     } else {
@@ -430,15 +449,15 @@ pub fn whole(x: FlexTensor) -> FlexTensor {
 }
 
 /// Drops an operand. If it has no other owner, its memory is reused for later results.
-pub fn done(x: FlexTensor) {
+pub fn recycle_tensor(x: FlexTensor) {
     let data = x.data_arc();
     drop(x);
     if let Some(values) = Arc::into_inner(data).and_then(|bytes| bytes.try_into_vec().ok()) {
-        memory::spare(values);
+        memory::recycle_buffer(values);
     }
 }
 
-pub fn made(values: Vec<f32>, shape: Vec<usize>) -> FlexTensor {
+pub fn tensor_from_vec(values: Vec<f32>, shape: Vec<usize>) -> FlexTensor {
     FlexTensor::new(
         Bytes::from_elems(values),
         Layout::contiguous(Shape::from(shape)),
@@ -446,118 +465,133 @@ pub fn made(values: Vec<f32>, shape: Vec<usize>) -> FlexTensor {
     )
 }
 
-fn product(x: FlexTensor, residual: Option<FlexTensor>, isa: Isa, layer: &Layer) -> FlexTensor {
-    let (x, residual) = (whole(x), residual.map(whole));
+fn linear_forward(
+    x: FlexTensor,
+    residual: Option<FlexTensor>,
+    isa: Isa,
+    layer: &PackedLinear,
+) -> FlexTensor {
+    let (x, residual) = (make_contiguous(x), residual.map(make_contiguous));
     let rows = x.layout().shape()[0];
-    let out = layer.product(isa, slice(&x), residual.as_ref().map(slice));
-    std::iter::once(x).chain(residual).for_each(done);
-    made(out, vec![rows, layer.weights.outputs()])
+    let out = layer.forward(isa, as_f32_slice(&x), residual.as_ref().map(as_f32_slice));
+    std::iter::once(x).chain(residual).for_each(recycle_tensor);
+    tensor_from_vec(out, vec![rows, layer.weights.outputs()])
 }
 
-impl Kernels for Flex {
-    fn packed_linear(x: FlexTensor, isa: Isa, layer: Arc<Layer>) -> FlexTensor {
-        product(x, None, isa, &layer)
+impl CpuKernels for Flex {
+    fn packed_linear(x: FlexTensor, isa: Isa, layer: Arc<PackedLinear>) -> FlexTensor {
+        linear_forward(x, None, isa, &layer)
     }
-    fn packed_linear_onto(
+    fn packed_linear_residual(
         x: FlexTensor,
         residual: FlexTensor,
         isa: Isa,
-        layer: Arc<Layer>,
+        layer: Arc<PackedLinear>,
     ) -> FlexTensor {
-        product(x, Some(residual), isa, &layer)
+        linear_forward(x, Some(residual), isa, &layer)
     }
-    fn norm_rows(x: FlexTensor, weight: FlexTensor, isa: Isa, epsilon: f32) -> FlexTensor {
-        let (x, weight) = (whole(x), whole(weight));
+    fn rms_norm_rows(x: FlexTensor, weight: FlexTensor, isa: Isa, epsilon: f32) -> FlexTensor {
+        let (x, weight) = (make_contiguous(x), make_contiguous(weight));
         let shape = x.layout().shape().to_vec();
-        let mut out = room(slice(&x).len());
-        rows::rms_norm(isa, slice(&x), slice(&weight), epsilon, &mut out);
-        done(x);
-        made(out, shape)
+        let mut out = take_buffer(as_f32_slice(&x).len());
+        rows::rms_norm(
+            isa,
+            as_f32_slice(&x),
+            as_f32_slice(&weight),
+            epsilon,
+            &mut out,
+        );
+        recycle_tensor(x);
+        tensor_from_vec(out, shape)
     }
-    fn gate_rows(gate_up: FlexTensor, isa: Isa) -> FlexTensor {
-        let gate_up = whole(gate_up);
+    fn swiglu_rows(gate_up: FlexTensor, isa: Isa) -> FlexTensor {
+        let gate_up = make_contiguous(gate_up);
         let (rows, width) = (gate_up.layout().shape()[0], gate_up.layout().shape()[1] / 2);
-        let mut out = room(rows * width);
-        rows::swiglu(isa, slice(&gate_up), width, &mut out);
-        done(gate_up);
-        made(out, vec![rows, width])
+        let mut out = take_buffer(rows * width);
+        rows::swiglu(isa, as_f32_slice(&gate_up), width, &mut out);
+        recycle_tensor(gate_up);
+        tensor_from_vec(out, vec![rows, width])
     }
-    fn center_rows(
+    fn layer_norm_rows(
         x: FlexTensor,
         weight: FlexTensor,
         bias: FlexTensor,
         isa: Isa,
         epsilon: f32,
     ) -> FlexTensor {
-        let (x, weight, bias) = (whole(x), whole(weight), whole(bias));
+        let (x, weight, bias) = (
+            make_contiguous(x),
+            make_contiguous(weight),
+            make_contiguous(bias),
+        );
         let shape = x.layout().shape().to_vec();
-        let mut out = room(slice(&x).len());
+        let mut out = take_buffer(as_f32_slice(&x).len());
         rows::layer_norm(
             isa,
-            slice(&x),
-            slice(&weight),
-            slice(&bias),
+            as_f32_slice(&x),
+            as_f32_slice(&weight),
+            as_f32_slice(&bias),
             epsilon,
             &mut out,
         );
-        done(x);
-        made(out, shape)
+        recycle_tensor(x);
+        tensor_from_vec(out, shape)
     }
     fn gelu_rows(x: FlexTensor, isa: Isa) -> FlexTensor {
-        let x = whole(x);
+        let x = make_contiguous(x);
         let shape = x.layout().shape().to_vec();
-        let mut out = room(slice(&x).len());
-        rows::gelu(isa, slice(&x), &mut out);
-        done(x);
-        made(out, shape)
+        let mut out = take_buffer(as_f32_slice(&x).len());
+        rows::gelu(isa, as_f32_slice(&x), &mut out);
+        recycle_tensor(x);
+        tensor_from_vec(out, shape)
     }
-    fn encode_rows(qkv: FlexTensor, call: EncodeCall) -> FlexTensor {
-        let qkv = whole(qkv);
+    fn encoder_attention_rows(qkv: FlexTensor, args: EncoderAttentionArgs) -> FlexTensor {
+        let qkv = make_contiguous(qkv);
         let rows = qkv.layout().shape()[0];
-        let EncodeCall {
+        let EncoderAttentionArgs {
             isa,
             shape,
             lengths,
-        } = call;
-        let width = shape.heads * shape.dim;
-        let mut out = room(rows * width);
-        attention::encode(isa, shape, slice(&qkv), &lengths, &mut out);
-        done(qkv);
-        made(out, vec![rows, width])
+        } = args;
+        let hidden_size = shape.heads * shape.head_dim;
+        let mut out = take_buffer(rows * hidden_size);
+        attention::bidirectional(isa, shape, as_f32_slice(&qkv), &lengths, &mut out);
+        recycle_tensor(qkv);
+        tensor_from_vec(out, vec![rows, hidden_size])
     }
-    fn rotate_rows(x: FlexTensor, call: RotateCall) -> FlexTensor {
+    fn rope_rows(x: FlexTensor, args: RopeArgs) -> FlexTensor {
         let x = x.to_contiguous();
         let shape = x.layout().shape().to_vec();
-        let (heads, dim) = (shape[1], shape[2]);
-        let mut out = slice(&x).to_vec();
-        for (row, out) in out.chunks_exact_mut(heads * dim).enumerate() {
-            let at = row * dim / 2..(row + 1) * dim / 2;
-            let (cos, sin) = (&call.step.cos[at.clone()], &call.step.sin[at]);
-            dispatch!(call.isa, _simd => for head in out.chunks_exact_mut(dim) {
-                rows::rotate(head, cos, sin, call.neighbours);
+        let (heads, head_dim) = (shape[1], shape[2]);
+        let mut out = as_f32_slice(&x).to_vec();
+        for (row, out) in out.chunks_exact_mut(heads * head_dim).enumerate() {
+            let at = row * head_dim / 2..(row + 1) * head_dim / 2;
+            let (cos, sin) = (&args.step.cos[at.clone()], &args.step.sin[at]);
+            dispatch!(args.isa, _simd => for head in out.chunks_exact_mut(head_dim) {
+                rows::apply_rope(head, cos, sin, args.interleaved);
             });
         }
-        made(out, shape)
+        tensor_from_vec(out, shape)
     }
-    fn paged_grouped(
+    fn paged_gqa(
         qkv: FlexTensor,
         mut keys: FlexTensor,
         mut values: FlexTensor,
-        call: GroupedCall,
+        args: GqaArgs,
     ) -> (FlexTensor, FlexTensor, FlexTensor) {
-        let qkv = whole(qkv);
+        let qkv = make_contiguous(qkv);
         let rows = qkv.layout().shape()[0];
-        let width = call.shape.heads * call.shape.dim;
-        let mut out = room(rows * width);
-        let GroupedCall {
+        let out_dim = args.shape.heads * args.shape.head_dim;
+        let mut out = take_buffer(rows * out_dim);
+        let GqaArgs {
             isa,
             shape,
             norms,
             step,
-        } = call;
+        } = args;
         let norms = norms.as_ref().map(|n| (&n.q[..], &n.k[..], n.epsilon));
-        let input = GroupedInput {
-            qkv: slice(&qkv),
+        let input = GqaInput {
+            qkv: as_f32_slice(&qkv),
             norms,
             cos: &step.cos,
             sin: &step.sin,
@@ -570,79 +604,97 @@ impl Kernels for Flex {
         match keys.dtype() {
             DType::F16 => {
                 let (keys, values) = (
-                    lined(keys.storage_mut::<f16>()),
-                    lined(values.storage_mut::<f16>()),
+                    aligned_elements(keys.storage_mut::<f16>()),
+                    aligned_elements(values.storage_mut::<f16>()),
                 );
-                attention::grouped(isa, shape, input, keys, values, &mut out);
+                attention::paged_gqa(isa, shape, input, keys, values, &mut out);
             }
             _ => {
                 let (keys, values) = (
-                    lined(keys.storage_mut::<f32>()),
-                    lined(values.storage_mut::<f32>()),
+                    aligned_elements(keys.storage_mut::<f32>()),
+                    aligned_elements(values.storage_mut::<f32>()),
                 );
-                attention::grouped(isa, shape, input, keys, values, &mut out);
+                attention::paged_gqa(isa, shape, input, keys, values, &mut out);
             }
         }
-        done(qkv);
-        (made(out, vec![rows, width]), keys, values)
+        recycle_tensor(qkv);
+        (tensor_from_vec(out, vec![rows, out_dim]), keys, values)
     }
-    fn paged_latent(
+    fn paged_mla(
         queries: FlexTensor,
-        new: FlexTensor,
-        mut cache: FlexTensor,
-        call: LatentCall,
+        new_kv: FlexTensor,
+        mut kv_cache: FlexTensor,
+        args: MlaArgs,
     ) -> (FlexTensor, FlexTensor) {
-        let (queries, new) = (whole(queries), whole(new));
-        let LatentCall { isa, shape, step } = call;
-        let rows = new.layout().shape()[0];
-        let mut out = room(rows * shape.heads * shape.rank);
-        assert!(cache.is_unique(), "a cache has one owner");
-        let (q, n) = (slice(&queries), slice(&new));
-        match cache.dtype() {
+        let (queries, new_kv) = (make_contiguous(queries), make_contiguous(new_kv));
+        let MlaArgs { isa, shape, step } = args;
+        let rows = new_kv.layout().shape()[0];
+        let mut out = take_buffer(rows * shape.heads * shape.value_dim);
+        assert!(kv_cache.is_unique(), "a cache has one owner");
+        let (q, n) = (as_f32_slice(&queries), as_f32_slice(&new_kv));
+        match kv_cache.dtype() {
             DType::F16 => {
-                attention::latent(
+                attention::paged_mla(
                     isa,
                     shape,
                     q,
                     n,
                     &step.spans,
-                    lined(cache.storage_mut::<f16>()),
+                    aligned_elements(kv_cache.storage_mut::<f16>()),
                     &mut out,
                 );
             }
-            _ => attention::latent(
+            _ => attention::paged_mla(
                 isa,
                 shape,
                 q,
                 n,
                 &step.spans,
-                lined(cache.storage_mut::<f32>()),
+                aligned_elements(kv_cache.storage_mut::<f32>()),
                 &mut out,
             ),
         }
-        [queries, new].into_iter().for_each(done);
-        (made(out, vec![rows, shape.heads, shape.rank]), cache)
+        [queries, new_kv].into_iter().for_each(recycle_tensor);
+        (
+            tensor_from_vec(out, vec![rows, shape.heads, shape.value_dim]),
+            kv_cache,
+        )
     }
-    fn move_blocks(
-        mut cache: FlexTensor,
-        size: usize,
-        moves: Vec<(Option<u32>, u32)>,
+    fn copy_kv_blocks(
+        mut kv_cache: FlexTensor,
+        block_len: usize,
+        copies: Vec<(Option<u32>, u32)>,
     ) -> FlexTensor {
-        assert!(cache.is_unique(), "a cache has one owner");
-        match cache.dtype() {
-            DType::F16 => move_all(lined(cache.storage_mut::<f16>()), size, &moves),
-            _ => move_all(lined(cache.storage_mut::<f32>()), size, &moves),
+        assert!(kv_cache.is_unique(), "a cache has one owner");
+        match kv_cache.dtype() {
+            DType::F16 => copy_or_clear_blocks(
+                aligned_elements(kv_cache.storage_mut::<f16>()),
+                block_len,
+                &copies,
+            ),
+            _ => copy_or_clear_blocks(
+                aligned_elements(kv_cache.storage_mut::<f32>()),
+                block_len,
+                &copies,
+            ),
         }
-        cache
+        kv_cache
     }
 }
 
-fn move_all<T: Stored>(cache: &mut [T], size: usize, moves: &[(Option<u32>, u32)]) {
-    for (from, to) in moves {
-        let to = *to as usize * size;
+fn copy_or_clear_blocks<T: KvElement>(
+    kv_cache: &mut [T],
+    block_len: usize,
+    copies: &[(Option<u32>, u32)],
+) {
+    for (from, to) in copies {
+        let to = *to as usize * block_len;
         match from {
-            Some(from) => cache.copy_within(*from as usize * size..(*from as usize + 1) * size, to),
-            None => cache[to..to + size].fill(T::ZERO),
+            Some(from) => kv_cache.copy_within(
+                *from as usize * block_len..(*from as usize + 1) * block_len,
+                to,
+            ),
+            None => kv_cache[to..to + block_len].fill(T::ZERO),
         }
     }
 }

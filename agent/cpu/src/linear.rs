@@ -1,4 +1,4 @@
-//! Multiplies activations by packed weights.
+//! The matmul (GEMM) of activations and packed weights.
 //!
 //! The result of a row depends only on that row: sums run over the inputs from first to last,
 //! threads divide the outputs among them, and the lanes of a vector are different outputs.
@@ -8,36 +8,38 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
+use super::int16::Int16Activations;
 #[cfg(target_arch = "x86_64")]
-use super::integers::tiles::{self, TILE, Tiles};
-use super::integers::{self, Narrow, Wide, bytes};
-use super::isa::{INT4_BYTES, Isa, LANES, Lanes, SYMMETRIC_BYTES, Simd, dispatch};
-use super::kept::Layout;
-use super::memory::Scratch;
-use super::pack::{Format, Packed};
-use super::pool::{self, Parts};
-use super::rounding::padded;
-use super::words::Rounded;
+use super::integers::tiles::{self, ActivationTiles, MAX_TILE_ROWS};
+use super::integers::{self, Q8ActivationBlock, Q16ActivationBlock, subscaled};
+use super::isa::{
+    F32Lanes, INT4_BLOCK_BYTES, Isa, LANES, SYMMETRIC_INT4_BLOCK_BYTES, Simd, dispatch,
+};
+use super::memory::ScratchBuffer;
+use super::pack::{PackedWeightFormat, PackedWeights};
+use super::pool::{self, DisjointSlice};
+use super::prequantized::PrequantizedLayout;
+use super::rounding::zero_padded;
 
-/// Fewest multiply-adds for a thread. With less work, sharing costs more than it saves.
-const SHARE: usize = 64 << 10;
+/// The minimum number of multiply-adds in a task. With less work, sharing costs more than it saves.
+const MIN_MULTIPLY_ADDS_PER_TASK: usize = 64 << 10;
 
 /// Inputs in a partial sum. Short sums have smaller rounding errors.
-const SUM: usize = 64;
+const INPUTS_PER_PARTIAL_SUM: usize = 64;
 
-/// Groups of weights for which a few rows are computed before the next ones. Their activations then
-/// stay in the caches, and their results lie side by side in memory.
-const WIDE_GROUPS: usize = 4;
+/// A tile of rows is multiplied by this many panels before the next tile. Its activations then stay in the CPU caches,
+/// and its results lie side by side in memory.
+const PANELS_PER_ROW_TILE: usize = 4;
 
-/// Fewest rows in a piece of a product with too few outputs for all threads.
-const PIECE_ROWS: usize = 8;
+/// A matmul with too few outputs for all threads is divided by rows, into pieces of at least this many.
+const MIN_ROWS_PER_TASK: usize = 8;
 
-/// Up to this many rows, threads divide the inputs of such a product in f32 instead.
-const FEW_ROWS: usize = 32;
+/// Up to this many rows, such a matmul in f32 is divided by inputs instead (split-K).
+const MAX_SPLIT_K_ROWS: usize = 32;
 
-/// What to add to a product before it is stored.
+/// What to add to the result of a matmul before it is stored.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Epilogue<'a> {
+pub struct MatmulEpilogue<'a> {
     /// `[outputs]`, added first.
     pub bias: Option<&'a [f32]>,
     /// `[rows, outputs]`, added last.
@@ -46,40 +48,45 @@ pub struct Epilogue<'a> {
 
 /// Computes `out = x W + bias + residual`. `x` is `[rows, inputs]`; `out` is `[rows, outputs]`.
 ///
-/// For int4 and kept integers, each activation is rounded to a sum of `terms` 8-bit integers, each with a
-/// scale for its block. With one term, the error is at most 1/254 of the largest activation in the
-/// block. With two terms it is 1/64,516, for up to twice the work. int8 weights get 16-bit
-/// activations instead of two terms, and a scale for every eight inputs with one.
+/// For int4 and prequantized integer weights, each activation is quantized to a sum of `terms` 8-bit integers, each
+/// with a scale for its block. With one term, the error is at most 1/254 of the largest activation in the block. With
+/// two terms it is 1/64,516, for up to twice the work. int8 weights get 16-bit activations instead of two terms, and a
+/// scale for every eight inputs with one.
 pub fn linear(
     isa: Isa,
     x: &[f32],
-    weights: &Packed,
+    weights: &PackedWeights,
     terms: usize,
-    epilogue: Epilogue<'_>,
+    epilogue: MatmulEpilogue<'_>,
     out: &mut [f32],
 ) {
     let (inputs, outputs) = (weights.inputs(), weights.outputs());
     let rows = x.len() / inputs;
-    // Routers and the like have fewer groups than a server has threads.
-    let pieces = pool::threads() / weights.groups();
-    if pieces < 2 || x.len() * LANES < SHARE {
-        return compute(&[Product::new(isa, x, weights, terms, epilogue, out)]);
+    // MoE routers and the like have fewer panels than a server has threads.
+    let pieces = pool::threads() / weights.panels();
+    if pieces < 2 || x.len() * LANES < MIN_MULTIPLY_ADDS_PER_TASK {
+        return run_matmuls(&[PreparedMatmul::new(isa, x, weights, terms, epilogue, out)]);
     }
-    if rows <= FEW_ROWS && weights.format() == Format::F32 && weights.kept().is_none() {
-        return Product::new(isa, x, weights, terms, epilogue, out).by_inputs();
+    if rows <= MAX_SPLIT_K_ROWS
+        && weights.format() == PackedWeightFormat::F32
+        && weights.prequantized().is_none()
+    {
+        return PreparedMatmul::new(isa, x, weights, terms, epilogue, out).run_split_k();
     }
-    let each = rows.div_ceil(pieces).next_multiple_of(PIECE_ROWS);
-    let pieces = x.chunks(each * inputs).zip(out.chunks_mut(each * outputs));
-    compute(&pool::map(pieces.enumerate(), |(piece, (x, out))| {
+    let piece_rows = rows.div_ceil(pieces).next_multiple_of(MIN_ROWS_PER_TASK);
+    let pieces = x
+        .chunks(piece_rows * inputs)
+        .zip(out.chunks_mut(piece_rows * outputs));
+    run_matmuls(&pool::map(pieces.enumerate(), |(piece, (x, out))| {
         let residual = epilogue
             .residual
-            .map(|all| &all[piece * each * outputs..][..out.len()]);
-        Product::new(
+            .map(|all| &all[piece * piece_rows * outputs..][..out.len()]);
+        PreparedMatmul::new(
             isa,
             x,
             weights,
             terms,
-            Epilogue {
+            MatmulEpilogue {
                 residual,
                 ..epilogue
             },
@@ -88,68 +95,68 @@ pub fn linear(
     }));
 }
 
-/// Computes several products as one operation, so that threads wait for each other only once.
+/// Computes several matmuls as one operation (a grouped GEMM), so that threads wait for each other only once.
 ///
-/// The first tasks are large, because memory is fastest in long runs. The last ones are small, so that
-/// all threads end together.
-pub(super) fn compute(products: &[Product<'_>]) {
+/// The first tasks are large, because long sequential reads are fastest. The last ones are small, so that all threads
+/// end together.
+pub(super) fn run_matmuls(matmuls: &[PreparedMatmul<'_>]) {
     let threads = pool::threads();
-    let work = |product: &Product<'_>| product.weights.groups() * product.group_work();
-    let mut left: usize = products.iter().map(work).sum();
-    let least = SHARE.max(left / (16 * threads));
+    let work = |matmul: &PreparedMatmul<'_>| matmul.weights.panels() * matmul.work_per_panel();
+    let mut remaining_work: usize = matmuls.iter().map(work).sum();
+    let min_task_work = MIN_MULTIPLY_ADDS_PER_TASK.max(remaining_work / (16 * threads));
     let mut tasks = Vec::with_capacity(4 * threads);
-    for product in products.iter().filter(|product| product.rows > 0) {
-        let (groups, mut from) = (product.weights.groups(), 0);
-        while from < groups {
-            let count = least
-                .max(left / (2 * threads))
-                .div_ceil(product.group_work());
-            let to = groups.min(from + count.next_multiple_of(product.groups_at_once()));
-            tasks.push((product, from, to));
-            left -= (to - from) * product.group_work();
+    for matmul in matmuls.iter().filter(|matmul| matmul.rows > 0) {
+        let (panels, mut from) = (matmul.weights.panels(), 0);
+        while from < panels {
+            let count = min_task_work
+                .max(remaining_work / (2 * threads))
+                .div_ceil(matmul.work_per_panel());
+            let to = panels.min(from + count.next_multiple_of(matmul.panels_at_once()));
+            tasks.push((matmul, from, to));
+            remaining_work -= (to - from) * matmul.work_per_panel();
             from = to;
         }
     }
     pool::run(tasks.len(), &|index| {
-        let (product, from, to) = tasks[index];
-        dispatch!(product.isa, simd => product.groups(simd, from, to));
+        let (matmul, from, to) = tasks[index];
+        dispatch!(matmul.isa, simd => matmul.compute_panels(simd, from, to));
     });
 }
 
 /// Activations in the form that the weights need.
-enum Acts {
+enum MatmulActivations {
     Floats,
-    Words(Rounded),
-    Wide(Vec<Wide>),
-    Narrow(Vec<Narrow>),
+    Int16(Int16Activations),
+    Q16(Vec<Q16ActivationBlock>),
+    Q8(Vec<Q8ActivationBlock>),
     /// These two are only for AVX2.
     #[cfg(target_arch = "x86_64")]
-    NarrowTiles(Tiles<Narrow>),
+    Q8Tiles(ActivationTiles<Q8ActivationBlock>),
     #[cfg(target_arch = "x86_64")]
-    ByteTiles(Tiles<bytes::Bytes>),
+    SubscaledTiles(ActivationTiles<subscaled::SubscaledQ8Block>),
 }
 
-/// A product whose activations are rounded, ready for [`compute`].
-pub(super) struct Product<'a> {
+/// A matmul whose activations are quantized, ready for [`run_matmuls`].
+pub(super) struct PreparedMatmul<'a> {
     isa: Isa,
     x: Cow<'a, [f32]>,
     /// The number of rows to multiply, `terms` for each row of `x`.
     rows: usize,
     terms: usize,
-    weights: &'a Packed,
-    acts: Acts,
-    epilogue: Epilogue<'a>,
-    out: Parts<'a, f32>,
+    weights: &'a PackedWeights,
+    acts: MatmulActivations,
+    epilogue: MatmulEpilogue<'a>,
+    out: DisjointSlice<'a, f32>,
 }
 
-impl<'a> Product<'a> {
+impl<'a> PreparedMatmul<'a> {
     /// See [`linear`].
     pub fn new(
         isa: Isa,
         x: &'a [f32],
-        weights: &'a Packed,
+        weights: &'a PackedWeights,
         terms: usize,
-        epilogue: Epilogue<'a>,
+        epilogue: MatmulEpilogue<'a>,
         out: &'a mut [f32],
     ) -> Self {
         let (rows, outputs) = (x.len() / weights.inputs(), weights.outputs());
@@ -168,28 +175,48 @@ impl<'a> Product<'a> {
                 .is_none_or(|residual| residual.len() == out.len()),
             "the residual has the shape of the result"
         );
-        let gathered = weights
-            .kept()
-            .and_then(|layout| layout.gather(x, weights.inputs()));
-        let input = gathered.map_or(Cow::Borrowed(x), Cow::Owned);
+        let permuted = weights
+            .prequantized()
+            .and_then(|layout| layout.permute_inputs(x, weights.inputs()));
+        let input = permuted.map_or(Cow::Borrowed(x), Cow::Owned);
         let x = &*input;
-        let columns = weights.kept().map_or(weights.inputs(), Layout::columns);
+        let columns = weights
+            .prequantized()
+            .map_or(weights.inputs(), PrequantizedLayout::columns);
         let (acts, terms) = match weights.format() {
-            Format::F32 | Format::F16 => (Acts::Floats, 1),
-            Format::Int16 => (Acts::Words(Rounded::new(isa, x, weights.inputs())), 1),
-            Format::Int8 if terms > 1 => (Acts::Wide(integers::wide(isa, x, columns)), 1),
+            PackedWeightFormat::F32 | PackedWeightFormat::F16 => (MatmulActivations::Floats, 1),
+            PackedWeightFormat::Int16 => (
+                MatmulActivations::Int16(Int16Activations::new(isa, x, weights.inputs())),
+                1,
+            ),
+            PackedWeightFormat::Int8 if terms > 1 => (
+                MatmulActivations::Q16(integers::quantize_q16(isa, x, columns)),
+                1,
+            ),
             #[cfg(target_arch = "x86_64")]
-            Format::Int8 if isa == Isa::Avx2 => (Acts::ByteTiles(tiles::bytes(x, columns)), 1),
-            Format::Int8 => (Acts::Wide(bytes::widened(isa, x, columns)), 1),
+            PackedWeightFormat::Int8 if isa == Isa::Avx2 => (
+                MatmulActivations::SubscaledTiles(tiles::quantize_subscaled(x, columns)),
+                1,
+            ),
+            PackedWeightFormat::Int8 => (
+                MatmulActivations::Q16(subscaled::quantize_as_q16(isa, x, columns)),
+                1,
+            ),
             // Up to four rows have their sums in registers, which is faster still.
             #[cfg(target_arch = "x86_64")]
-            Format::Int4
-                if isa == Isa::Avx2 && weights.kept().is_none() && terms == 1 && rows > 4 =>
+            PackedWeightFormat::Int4
+                if isa == Isa::Avx2
+                    && weights.prequantized().is_none()
+                    && terms == 1
+                    && rows > 4 =>
             {
-                (Acts::NarrowTiles(tiles::narrow(x, columns)), 1)
+                (
+                    MatmulActivations::Q8Tiles(tiles::quantize_q8(x, columns)),
+                    1,
+                )
             }
-            Format::Int4 => (
-                Acts::Narrow(integers::narrow(isa, x, columns, terms)),
+            PackedWeightFormat::Int4 => (
+                MatmulActivations::Q8(integers::quantize_q8(isa, x, columns, terms)),
                 terms,
             ),
         };
@@ -201,242 +228,276 @@ impl<'a> Product<'a> {
             weights,
             acts,
             epilogue,
-            out: Parts::new(out),
+            out: DisjointSlice::new(out),
         }
     }
 
-    /// Computes a product in f32 whose partial sums are divided among the threads, and then added in order.
-    fn by_inputs(&self) {
-        let (inputs, groups) = (self.weights.inputs(), self.weights.groups());
-        let blocks = inputs.div_ceil(SUM);
-        // `[groups, blocks, rows]`.
-        let mut partials = Scratch::new(groups * blocks * self.rows);
-        let each = (groups * blocks).div_ceil(pool::threads());
-        pool::chunks(&mut partials, each * self.rows, |task, partials| {
-            dispatch!(self.isa, simd => for (at, partials) in (task * each..).zip(partials.chunks_mut(self.rows)) {
-                let first = at % blocks * SUM;
-                let weights = &self.weights.group_f32(at / blocks)[first..inputs.min(first + SUM)];
-                for (partial, x) in partials.iter_mut().zip(self.x.chunks(inputs)) {
-                    let mut sum = simd.splat(0.0);
-                    for (weights, x) in weights.iter().zip(&x[first..]) {
-                        sum = simd.fused(simd.splat(*x), simd.load(weights), sum);
+    /// Computes an f32 matmul with split-K: threads compute partial sums over the inputs, which are then added in
+    /// order.
+    fn run_split_k(&self) {
+        let (inputs, panels) = (self.weights.inputs(), self.weights.panels());
+        let blocks = inputs.div_ceil(INPUTS_PER_PARTIAL_SUM);
+        // `[panels, blocks, rows]`.
+        let mut partials = ScratchBuffer::new(panels * blocks * self.rows);
+        let sums_per_task = (panels * blocks).div_ceil(pool::threads());
+        pool::for_each_chunk(
+            &mut partials,
+            sums_per_task * self.rows,
+            |task, partials| {
+                dispatch!(self.isa, simd => for (at, partials) in (task * sums_per_task..).zip(partials.chunks_mut(self.rows)) {
+                    let first = at % blocks * INPUTS_PER_PARTIAL_SUM;
+                    let weights = &self.weights.panel_f32(at / blocks)[first..inputs.min(first + INPUTS_PER_PARTIAL_SUM)];
+                    for (partial, x) in partials.iter_mut().zip(self.x.chunks(inputs)) {
+                        let mut sum = simd.splat(0.0);
+                        for (weights, x) in weights.iter().zip(&x[first..]) {
+                            sum = simd.mul_add(simd.splat(*x), simd.load(weights), sum);
+                        }
+                        simd.store(sum, &mut partial.0);
                     }
-                    simd.store(sum, &mut partial.0);
-                }
-            })
-        });
-        pool::split(groups * self.rows, SHARE.div_ceil(inputs), |from, to| {
-            dispatch!(self.isa, simd => for at in from..to {
-                let (group, row) = (at / self.rows, at % self.rows);
-                let mut sum = simd.splat(0.0);
-                for block in group * blocks..(group + 1) * blocks {
-                    sum = simd.add(sum, simd.load(&partials[block * self.rows + row].0));
-                }
-                let mut lanes = [0.0; LANES];
-                simd.store(sum, &mut lanes);
-                self.store(simd, &[lanes], group, row);
-            })
-        });
+                })
+            },
+        );
+        pool::for_each_range(
+            panels * self.rows,
+            MIN_MULTIPLY_ADDS_PER_TASK.div_ceil(inputs),
+            |from, to| {
+                dispatch!(self.isa, simd => for at in from..to {
+                    let (panel, row) = (at / self.rows, at % self.rows);
+                    let mut sum = simd.splat(0.0);
+                    for block in panel * blocks..(panel + 1) * blocks {
+                        sum = simd.add(sum, simd.load(&partials[block * self.rows + row].0));
+                    }
+                    let mut lanes = [0.0; LANES];
+                    simd.store(sum, &mut lanes);
+                    self.store(simd, &[lanes], panel, row);
+                })
+            },
+        );
     }
 
-    /// The multiply-adds for one group of weights.
-    fn group_work(&self) -> usize {
+    /// The multiply-adds for one panel of weights.
+    fn work_per_panel(&self) -> usize {
         self.rows * self.weights.inputs() * LANES
     }
 
-    fn groups_at_once(&self) -> usize {
+    fn panels_at_once(&self) -> usize {
         match self.acts {
-            Acts::Words(_) => 2,
-            Acts::Narrow(_) if self.rows <= 2 => 2,
+            MatmulActivations::Int16(_) => 2,
+            MatmulActivations::Q8(_) if self.rows <= 2 => 2,
             _ => 1,
         }
     }
 
     #[inline(always)]
-    fn groups<S: Simd>(&self, simd: S, mut from: usize, to: usize) {
+    fn compute_panels<S: Simd>(&self, simd: S, mut from: usize, to: usize) {
         match &self.acts {
             #[cfg(target_arch = "x86_64")]
-            Acts::ByteTiles(acts) => return self.whole_tiles(simd, acts, from..to, tiles::int8),
+            MatmulActivations::SubscaledTiles(acts) => {
+                return self.compute_tiled_avx2(simd, acts, from..to, tiles::int8);
+            }
             #[cfg(target_arch = "x86_64")]
-            Acts::NarrowTiles(acts) => {
-                return match self.weights.symmetric() {
-                    true => self.whole_tiles(simd, acts, from..to, tiles::int4::<SYMMETRIC_BYTES>),
-                    false => self.whole_tiles(simd, acts, from..to, tiles::int4::<INT4_BYTES>),
+            MatmulActivations::Q8Tiles(acts) => {
+                return match self.weights.is_symmetric() {
+                    true => self.compute_tiled_avx2(
+                        simd,
+                        acts,
+                        from..to,
+                        tiles::int4::<SYMMETRIC_INT4_BLOCK_BYTES>,
+                    ),
+                    false => self.compute_tiled_avx2(
+                        simd,
+                        acts,
+                        from..to,
+                        tiles::int4::<INT4_BLOCK_BYTES>,
+                    ),
                 };
             }
-            Acts::Narrow(acts) if self.weights.kept().is_none() => match self.rows {
-                1 => from = self.side_by_side::<S, 1, 2>(simd, acts, from..to),
-                2 => from = self.side_by_side::<S, 2, 2>(simd, acts, from..to),
-                3 => from = self.side_by_side::<S, 3, 1>(simd, acts, from..to),
+            MatmulActivations::Q8(acts) if self.weights.prequantized().is_none() => match self.rows
+            {
+                1 => from = self.compute_streams::<S, 1, 2>(simd, acts, from..to),
+                2 => from = self.compute_streams::<S, 2, 2>(simd, acts, from..to),
+                3 => from = self.compute_streams::<S, 3, 1>(simd, acts, from..to),
                 _ => {}
             },
             _ => {}
         }
-        let each = match self.weights.format() {
-            Format::Int16 => WIDE_GROUPS,
+        let panels_per_tile = match self.weights.format() {
+            PackedWeightFormat::Int16 => PANELS_PER_ROW_TILE,
             _ => 1,
         };
-        for first in (from..to).step_by(each) {
-            let groups = first..to.min(first + each);
+        for first in (from..to).step_by(panels_per_tile) {
+            let panels = first..to.min(first + panels_per_tile);
             let mut row = 0;
-            while const { S::ROWS == 8 } && self.rows - row >= 8 {
-                self.tiles::<S, 8>(simd, groups.clone(), row);
+            while const { S::MATMUL_TILE_ROWS == 8 } && self.rows - row >= 8 {
+                self.compute_tiles::<S, 8>(simd, panels.clone(), row);
                 row += 8;
             }
             while self.rows - row >= 4 {
-                self.tiles::<S, 4>(simd, groups.clone(), row);
+                self.compute_tiles::<S, 4>(simd, panels.clone(), row);
                 row += 4;
             }
             if self.rows - row >= 2 {
-                self.tiles::<S, 2>(simd, groups.clone(), row);
+                self.compute_tiles::<S, 2>(simd, panels.clone(), row);
                 row += 2;
             }
             if self.rows > row {
-                self.tiles::<S, 1>(simd, groups, row);
+                self.compute_tiles::<S, 1>(simd, panels, row);
             }
         }
     }
 
-    /// Computes all `M` rows for `G` runs of int4 groups at once. Returns the first group that is left.
+    /// Computes all `M` rows for `G` distant ranges of int4 panels at once. Returns the first panel that is left.
     ///
-    /// With few rows, a product waits for memory, and a core reads two distant runs faster than one.
+    /// With few rows, a matmul is memory-bound, and a core reads two distant streams faster than one.
     #[inline(always)]
-    fn side_by_side<S: Simd, const M: usize, const G: usize>(
+    fn compute_streams<S: Simd, const M: usize, const G: usize>(
         &self,
         simd: S,
-        acts: &[Narrow],
-        groups: Range<usize>,
+        acts: &[Q8ActivationBlock],
+        panels: Range<usize>,
     ) -> usize {
-        let run = groups.len() / G;
-        for first in groups.start..groups.start + run {
-            let groups = std::array::from_fn(|index| first + index * run);
-            for (sums, group) in self.int4::<M, G>(acts, groups, 0).iter().zip(groups) {
-                self.store(simd, sums, group, 0);
+        let stream_len = panels.len() / G;
+        for first in panels.start..panels.start + stream_len {
+            let panels = std::array::from_fn(|index| first + index * stream_len);
+            for (sums, panel) in self.int4_sums::<M, G>(acts, panels, 0).iter().zip(panels) {
+                self.store(simd, sums, panel, 0);
             }
         }
-        groups.start + G * run
+        panels.start + G * stream_len
     }
 
     #[inline(always)]
-    fn int4<const M: usize, const G: usize>(
+    fn int4_sums<const M: usize, const G: usize>(
         &self,
-        acts: &[Narrow],
-        groups: [usize; G],
+        acts: &[Q8ActivationBlock],
+        panels: [usize; G],
         row: usize,
-    ) -> [[Lanes; M]; G] {
-        let weights = groups.map(|group| self.weights.group(group));
+    ) -> [[F32Lanes; M]; G] {
+        let weights = panels.map(|panel| self.weights.panel(panel));
         // SAFETY: `dispatch!` has checked that the processor has the instruction set.
         unsafe {
-            match self.weights.symmetric() {
-                true => integers::int4::<M, G, SYMMETRIC_BYTES>(self.isa, weights, acts, row),
-                false => integers::int4::<M, G, INT4_BYTES>(self.isa, weights, acts, row),
+            match self.weights.is_symmetric() {
+                true => {
+                    integers::int4::<M, G, SYMMETRIC_INT4_BLOCK_BYTES>(self.isa, weights, acts, row)
+                }
+                false => integers::int4::<M, G, INT4_BLOCK_BYTES>(self.isa, weights, acts, row),
             }
         }
     }
 
-    /// Computes all rows for some groups, with a kernel from `tiles`.
+    /// Computes all rows for some panels, with a kernel from `tiles`.
     #[cfg(target_arch = "x86_64")]
     #[inline(always)]
-    fn whole_tiles<S: Simd, T: Copy + Default + Send + Sync, const BYTES: usize>(
+    fn compute_tiled_avx2<S: Simd, T: Copy + Default + Send + Sync, const BYTES: usize>(
         &self,
         simd: S,
-        acts: &Tiles<T>,
-        groups: Range<usize>,
-        kernel: unsafe fn(&[[u8; BYTES]], &[T], &mut [Lanes]),
+        acts: &ActivationTiles<T>,
+        panels: Range<usize>,
+        kernel: unsafe fn(&[[u8; BYTES]], &[T], &mut [F32Lanes]),
     ) {
-        let mut sums = super::memory::Aligned([[0.0; LANES]; TILE]);
-        for first in groups.clone().step_by(WIDE_GROUPS) {
+        let mut sums = super::memory::CacheAligned([[0.0; LANES]; MAX_TILE_ROWS]);
+        for first in panels.clone().step_by(PANELS_PER_ROW_TILE) {
             for (tile, row, rows) in acts.iter() {
                 let sums = &mut sums.0[..rows];
-                for group in first..groups.end.min(first + WIDE_GROUPS) {
-                    self.prefetch(simd, rows, group, row);
+                for panel in first..panels.end.min(first + PANELS_PER_ROW_TILE) {
+                    self.prefetch_output(simd, rows, panel, row);
                     sums.fill([0.0; LANES]);
                     // SAFETY: `dispatch!` has checked that the processor has AVX2.
-                    unsafe { kernel(self.weights.group(group).as_chunks().0, tile, sums) };
-                    self.store(simd, sums, group, row);
+                    unsafe { kernel(self.weights.panel(panel).as_chunks().0, tile, sums) };
+                    self.store(simd, sums, panel, row);
                 }
             }
         }
     }
 
-    /// Computes `M` rows for several groups of outputs.
+    /// Computes `M` rows for several panels.
     #[inline(always)]
-    fn tiles<S: Simd, const M: usize>(&self, simd: S, mut groups: Range<usize>, row: usize) {
+    fn compute_tiles<S: Simd, const M: usize>(
+        &self,
+        simd: S,
+        mut panels: Range<usize>,
+        row: usize,
+    ) {
         if const { M == 8 }
-            && let Acts::Words(rounded) = &self.acts
+            && let MatmulActivations::Int16(acts) = &self.acts
         {
-            while groups.len() >= 2 {
-                let [a, b] = [groups.start, groups.start + 1];
-                self.prefetch(simd, M, a, row);
-                self.prefetch(simd, M, b, row);
-                let weights = [self.weights.group(a), self.weights.group(b)];
-                let sums = simd.int16_pair::<M>(weights, &rounded.words(), row);
+            while panels.len() >= 2 {
+                let [a, b] = [panels.start, panels.start + 1];
+                self.prefetch_output(simd, M, a, row);
+                self.prefetch_output(simd, M, b, row);
+                let weights = [self.weights.panel(a), self.weights.panel(b)];
+                let sums = simd.matmul_int16_pair::<M>(weights, &acts.view(), row);
                 self.store(simd, &sums[0], a, row);
                 self.store(simd, &sums[1], b, row);
-                groups.start += 2;
+                panels.start += 2;
             }
         }
-        for group in groups {
-            self.tile::<S, M>(simd, group, row);
+        for panel in panels {
+            self.compute_tile::<S, M>(simd, panel, row);
         }
     }
 
-    /// Computes `M` rows for a group of outputs.
+    /// Computes `M` rows for one panel.
     #[inline(always)]
-    fn tile<S: Simd, const M: usize>(&self, simd: S, group: usize, row: usize) {
-        self.prefetch(simd, M, group, row);
-        let (isa, weights) = (self.isa, self.weights.group(group));
-        if let Some(layout) = self.weights.kept() {
-            let sums: [Lanes; M] = match &self.acts {
+    fn compute_tile<S: Simd, const M: usize>(&self, simd: S, panel: usize, row: usize) {
+        self.prefetch_output(simd, M, panel, row);
+        let (isa, weights) = (self.isa, self.weights.panel(panel));
+        if let Some(layout) = self.weights.prequantized() {
+            let sums: [F32Lanes; M] = match &self.acts {
                 // SAFETY: `dispatch!` has checked that the processor has the instruction set.
-                Acts::Narrow(acts) => unsafe { layout.integers(isa, weights, acts, row) },
-                _ => layout.fp8(simd, weights, &self.x[row * layout.columns()..]),
+                MatmulActivations::Q8(acts) => unsafe {
+                    layout.matmul_int(isa, weights, acts, row)
+                },
+                _ => layout.matmul_fp8(simd, weights, &self.x[row * layout.columns()..]),
             };
-            return self.store(simd, &sums, group, row);
+            return self.store(simd, &sums, panel, row);
         }
-        let sums: [Lanes; M] = match &self.acts {
-            Acts::Words(rounded) => simd.int16(weights, &rounded.words(), row),
+        let sums: [F32Lanes; M] = match &self.acts {
+            MatmulActivations::Int16(acts) => simd.matmul_int16(weights, &acts.view(), row),
             // SAFETY: `dispatch!` has checked that the processor has the instruction set.
-            Acts::Wide(acts) => unsafe { integers::int8(isa, weights, acts, row) },
-            Acts::Narrow(acts) => self.int4(acts, [group], row)[0],
+            MatmulActivations::Q16(acts) => unsafe { integers::int8(isa, weights, acts, row) },
+            MatmulActivations::Q8(acts) => self.int4_sums(acts, [panel], row)[0],
             #[cfg(target_arch = "x86_64")]
-            Acts::NarrowTiles(_) | Acts::ByteTiles(_) => unreachable!("they have their own tiles"),
-            Acts::Floats if self.weights.format() == Format::F16 => self.floats(
+            MatmulActivations::Q8Tiles(_) | MatmulActivations::SubscaledTiles(_) => {
+                unreachable!("they have their own tiles")
+            }
+            MatmulActivations::Floats if self.weights.format() == PackedWeightFormat::F16 => self
+                .float_sums(
+                    simd,
+                    row,
+                    self.weights.panel_f16(panel),
+                    #[inline(always)]
+                    |w| simd.widen(w),
+                ),
+            MatmulActivations::Floats => self.float_sums(
                 simd,
                 row,
-                self.weights.group_f16(group),
-                #[inline(always)]
-                |w| simd.widen(w),
-            ),
-            Acts::Floats => self.floats(
-                simd,
-                row,
-                self.weights.group_f32(group),
+                self.weights.panel_f32(panel),
                 #[inline(always)]
                 |w| simd.load(w),
             ),
         };
-        self.store(simd, &sums, group, row);
+        self.store(simd, &sums, panel, row);
     }
 
-    /// Each row of the result and of the residual is in another cache line, which can arrive during the
-    /// product.
+    /// Prefetches the result and the residual. Each of their rows is in another cache line, which can arrive during the
+    /// matmul.
     #[inline(always)]
-    fn prefetch<S: Simd>(&self, simd: S, rows: usize, group: usize, row: usize) {
+    fn prefetch_output<S: Simd>(&self, simd: S, rows: usize, panel: usize, row: usize) {
         for row in row / self.terms..(row + rows) / self.terms {
-            let at = row * self.weights.outputs() + group * LANES;
-            // SAFETY: an empty part overlaps nothing.
-            simd.soon(unsafe { self.out.part(at, 0) }.as_ptr());
+            let at = row * self.weights.outputs() + panel * LANES;
+            // SAFETY: an empty slice overlaps nothing.
+            simd.prefetch_l1(unsafe { self.out.slice_mut(at, 0) }.as_ptr());
             if let Some(residual) = self.epilogue.residual {
-                simd.soon(&residual[at]);
+                simd.prefetch_l1(&residual[at]);
             }
         }
     }
 
     /// Adds the terms of each row and the epilogue, and stores the results.
     #[inline(always)]
-    fn store<S: Simd>(&self, simd: S, sums: &[Lanes], group: usize, row: usize) {
-        let (outputs, first) = (self.weights.outputs(), group * LANES);
+    fn store<S: Simd>(&self, simd: S, sums: &[F32Lanes], panel: usize, row: usize) {
+        let (outputs, first) = (self.weights.outputs(), panel * LANES);
         let (first_row, count) = (row / self.terms, LANES.min(outputs - first));
         for (m, terms) in sums.chunks_exact(self.terms).enumerate() {
             let mut sum = simd.load(&terms[0]);
@@ -445,13 +506,13 @@ impl<'a> Product<'a> {
             }
             let at = (first_row + m) * outputs + first;
             if let Some(bias) = self.epilogue.bias {
-                sum = simd.add(sum, simd.load(&padded(&bias[first..][..count])));
+                sum = simd.add(sum, simd.load(&zero_padded(&bias[first..][..count])));
             }
             if let Some(residual) = self.epilogue.residual {
-                sum = simd.add(sum, simd.load(&padded(&residual[at..][..count])));
+                sum = simd.add(sum, simd.load(&zero_padded(&residual[at..][..count])));
             }
-            // SAFETY: groups of outputs and rows do not overlap, and one task computes each.
-            let out = unsafe { self.out.part(at, count) };
+            // SAFETY: tiles do not overlap, and one task computes each.
+            let out = unsafe { self.out.slice_mut(at, count) };
             match out.first_chunk_mut() {
                 Some(whole) => simd.store(sum, whole),
                 None => {
@@ -464,24 +525,24 @@ impl<'a> Product<'a> {
     }
 
     #[inline(always)]
-    fn floats<S: Simd, W, const M: usize>(
+    fn float_sums<S: Simd, W, const M: usize>(
         &self,
         simd: S,
         row: usize,
         weights: &[W],
-        widen: impl Fn(&W) -> S::Vector,
-    ) -> [Lanes; M] {
+        widen: impl Fn(&W) -> S::RegisterVector,
+    ) -> [F32Lanes; M] {
         let inputs = weights.len();
         let x: [&[f32]; M] = std::array::from_fn(|m| &self.x[(row + m) * inputs..][..inputs]);
         let mut sums = [simd.splat(0.0); M];
-        for (block, weights) in weights.chunks(SUM).enumerate() {
-            let x = x.map(|x| &x[block * SUM..][..weights.len()]);
+        for (block, weights) in weights.chunks(INPUTS_PER_PARTIAL_SUM).enumerate() {
+            let x = x.map(|x| &x[block * INPUTS_PER_PARTIAL_SUM..][..weights.len()]);
             let mut partial = [simd.splat(0.0); M];
             for (k, weights) in weights.iter().enumerate() {
-                simd.soon(std::ptr::from_ref(weights).wrapping_add(SUM));
+                simd.prefetch_l1(std::ptr::from_ref(weights).wrapping_add(INPUTS_PER_PARTIAL_SUM));
                 let weights = widen(weights);
                 for (sum, x) in partial.iter_mut().zip(x) {
-                    *sum = simd.fused(simd.splat(x[k]), weights, *sum);
+                    *sum = simd.mul_add(simd.splat(x[k]), weights, *sum);
                 }
             }
             for (sum, partial) in sums.iter_mut().zip(partial) {

@@ -6,38 +6,39 @@ use std::time::Instant;
 use anyhow::Context;
 
 /// Bytes to read when measuring the bandwidth: far more than any cache holds.
-const STREAM_BYTES: usize = 768 << 20;
+const BANDWIDTH_TEST_BYTES: usize = 768 << 20;
 
 /// How many times to read them. The best time counts, because virtual machines are often disturbed.
-const STREAM_ROUNDS: usize = 7;
+const BANDWIDTH_TEST_ROUNDS: usize = 7;
 
 /// Independent sums in each thread, so that additions do not wait for each other.
-const LANES: usize = 16;
+const BANDWIDTH_TEST_ACCUMULATORS: usize = 16;
 
-/// Distant runs that each thread reads side by side, which is faster than one.
-const RUNS: usize = 4;
+/// Distant streams that each thread reads side by side, which is faster than one.
+const READ_STREAMS_PER_THREAD: usize = 4;
 
 /// Returns how many bytes per second `threads` threads read from memory, each from its own buffer.
 ///
 /// They compute the sum of all words, which costs less than reading them.
 pub fn read_bandwidth(threads: usize) -> f64 {
-    let words = (STREAM_BYTES / 8 / threads).next_multiple_of(RUNS * LANES);
+    let words = (BANDWIDTH_TEST_BYTES / 8 / threads)
+        .next_multiple_of(READ_STREAMS_PER_THREAD * BANDWIDTH_TEST_ACCUMULATORS);
     let bytes = (words * 8 * threads) as f64;
     let barrier = std::sync::Barrier::new(threads);
     let reader = |_: usize| {
         // Each thread writes its buffer first, because the kernel allocates memory near the thread
         // that first uses it.
-        let part = super::memory::zeros::<u64>(words);
-        let mut rounds = Vec::with_capacity(STREAM_ROUNDS);
-        for _ in 0..STREAM_ROUNDS {
+        let buffer = super::memory::zeros::<u64>(words);
+        let mut rounds = Vec::with_capacity(BANDWIDTH_TEST_ROUNDS);
+        for _ in 0..BANDWIDTH_TEST_ROUNDS {
             barrier.wait();
-            let begun = Instant::now();
-            black_box(sum(black_box(&part)));
-            rounds.push((begun, Instant::now()));
+            let started = Instant::now();
+            black_box(sum(black_box(&buffer)));
+            rounds.push((started, Instant::now()));
         }
         rounds
     };
-    let all: Vec<Vec<(Instant, Instant)>> = std::thread::scope(|scope| {
+    let timings: Vec<Vec<(Instant, Instant)>> = std::thread::scope(|scope| {
         let running: Vec<_> = (0..threads)
             .map(|i| scope.spawn(move || reader(i)))
             .collect();
@@ -47,28 +48,28 @@ pub fn read_bandwidth(threads: usize) -> f64 {
             .collect()
     });
     let round = |i: usize| {
-        let begun = all
+        let started = timings
             .iter()
             .map(|rounds| rounds[i].0)
             .min()
             .expect("there is a thread");
-        let ended = all
+        let ended = timings
             .iter()
             .map(|rounds| rounds[i].1)
             .max()
             .expect("there is a thread");
-        bytes / (ended - begun).as_secs_f64()
+        bytes / (ended - started).as_secs_f64()
     };
-    (0..STREAM_ROUNDS).map(round).fold(0.0, f64::max)
+    (0..BANDWIDTH_TEST_ROUNDS).map(round).fold(0.0, f64::max)
 }
 
 fn sum(words: &[u64]) -> u64 {
-    let mut lanes = [0_u64; LANES];
-    let chunks = words.as_chunks::<LANES>().0;
-    let length = chunks.len() / RUNS;
+    let mut lanes = [0_u64; BANDWIDTH_TEST_ACCUMULATORS];
+    let chunks = words.as_chunks::<BANDWIDTH_TEST_ACCUMULATORS>().0;
+    let length = chunks.len() / READ_STREAMS_PER_THREAD;
     for at in 0..length {
-        for run in 0..RUNS {
-            for (lane, word) in lanes.iter_mut().zip(chunks[run * length + at]) {
+        for stream in 0..READ_STREAMS_PER_THREAD {
+            for (lane, word) in lanes.iter_mut().zip(chunks[stream * length + at]) {
                 *lane = lane.wrapping_add(word);
             }
         }
@@ -77,7 +78,7 @@ fn sum(words: &[u64]) -> u64 {
 }
 
 /// Returns how many bytes of memory this process uses now, and the most it has ever used.
-pub fn resident() -> anyhow::Result<(u64, u64)> {
+pub fn resident_bytes() -> anyhow::Result<(u64, u64)> {
     let status = std::fs::read_to_string("/proc/self/status").context("read /proc/self/status")?;
     let field = |name: &str| {
         let line = status
@@ -127,13 +128,14 @@ mod tests {
 
     #[test]
     fn this_process_holds_memory() {
-        let (now, most) = resident().unwrap();
+        let (now, most) = resident_bytes().unwrap();
         assert!(now > 1 << 20 && most >= now, "{now} {most}");
     }
 
     #[test]
     fn every_word_is_read() {
-        let words: Vec<u64> = (0..(3 * RUNS * LANES) as u64).collect();
+        let words: Vec<u64> =
+            (0..(3 * READ_STREAMS_PER_THREAD * BANDWIDTH_TEST_ACCUMULATORS) as u64).collect();
         assert_eq!(sum(&words), words.iter().sum::<u64>());
     }
 }

@@ -1,9 +1,8 @@
-//! Memory for weights, caches and activations.
+//! Memory for weights, KV caches and activations.
 //!
-//! Weights and caches use huge pages if the system provides them. A step reads all weights once.
-//! With pages of 4 KiB, a core spends as much time on finding pages as on reading them; with 2 MiB,
-//! a single stream reads almost at the memory's full speed. Most matrices are smaller than a huge
-//! page, so many of them share a block.
+//! Weights and KV caches use huge pages if the system provides them. A step reads all weights once. With pages of 4
+//! KiB, a core spends as much time on TLB misses as on reading; with 2 MiB, a single stream reads almost at the
+//! memory's full speed. Most matrices are smaller than a huge page, so many of them share an arena.
 //!
 //! Activations reuse the memory of earlier operations, because fresh memory from the system would
 //! cost a tenth of a step.
@@ -14,141 +13,139 @@ use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use super::isa::{LANES, Lanes};
+use super::isa::{F32Lanes, LANES};
 use super::pool;
 
 /// The size of a huge page.
-const PAGE: usize = 2 << 20;
+const HUGE_PAGE_BYTES: usize = 2 << 20;
 
-/// The size of the blocks that pieces are cut from.
-const BLOCK: usize = 32 << 20;
+/// The size of the arenas that buffers are allocated from.
+const ARENA_BYTES: usize = 32 << 20;
 
-/// The alignment of pieces: a cache line.
-const LINE: usize = 64;
+/// The alignment of buffers.
+const CACHE_LINE_BYTES: usize = 64;
 
 /// Starts at a cache line, so that no vector in it lies across two.
 #[derive(Debug, Clone, Copy)]
 #[repr(C, align(64))]
-pub struct Aligned<T>(pub T);
+pub struct CacheAligned<T>(pub T);
 
 /// A vector that fills a cache line.
-pub type Line = Aligned<Lanes>;
+pub type AlignedVector = CacheAligned<F32Lanes>;
 
-/// Memory that consists of whole huge pages, unless it is [`Block::exact`].
+/// Memory that consists of whole huge pages, unless it is [`HugePageArena::exact`].
 #[derive(Debug)]
-struct Block {
-    first: NonNull<u8>,
+struct HugePageArena {
+    base: NonNull<u8>,
     layout: Layout,
 }
 
-// SAFETY: a block only owns its memory. `Memory` controls the access to its parts.
-unsafe impl Send for Block {}
+// SAFETY: an arena only owns its memory. `HugePageBuffer` controls the access to its parts.
+unsafe impl Send for HugePageArena {}
 // SAFETY: as above.
-unsafe impl Sync for Block {}
+unsafe impl Sync for HugePageArena {}
 
-impl Block {
+impl HugePageArena {
     fn new(bytes: usize) -> Self {
-        Self::aligned(bytes.next_multiple_of(PAGE), PAGE)
+        Self::aligned(bytes.next_multiple_of(HUGE_PAGE_BYTES), HUGE_PAGE_BYTES)
     }
 
-    /// A block for one piece. A memory checker sees only accesses that leave their allocation.
+    /// An arena for exactly one buffer. A memory checker sees only accesses that leave their allocation.
     fn exact(bytes: usize) -> Self {
-        Self::aligned(bytes, LINE)
+        Self::aligned(bytes, CACHE_LINE_BYTES)
     }
 
     fn aligned(bytes: usize, alignment: usize) -> Self {
         let layout =
             Layout::from_size_align(bytes.max(1), alignment).expect("sizes fit an address space");
         // SAFETY: the size is not zero.
-        let first = unsafe { alloc(layout) };
-        let Some(first) = NonNull::new(first) else {
+        let base = unsafe { alloc(layout) };
+        let Some(base) = NonNull::new(base) else {
             handle_alloc_error(layout)
         };
         // SAFETY: the pages were just allocated and contain nothing.
-        unsafe { advise(first, layout.size()) };
-        Self { first, layout }
+        unsafe { advise_huge_pages(base, layout.size()) };
+        Self { base, layout }
     }
 }
 
-impl Drop for Block {
+impl Drop for HugePageArena {
     fn drop(&mut self) {
-        // SAFETY: it was allocated with this layout, and all pieces have been dropped.
-        unsafe { dealloc(self.first.as_ptr(), self.layout) }
+        // SAFETY: it was allocated with this layout, and all buffers have been dropped.
+        unsafe { dealloc(self.base.as_ptr(), self.layout) }
     }
 }
 
-/// A piece of a block, with exclusive access to its bytes.
+/// A part of an arena, with exclusive access to its bytes.
 #[derive(Debug)]
-pub struct Memory {
-    first: NonNull<u8>,
+pub struct HugePageBuffer {
+    start: NonNull<u8>,
     bytes: usize,
     /// Keeps the memory alive.
-    _block: Arc<Block>,
+    _arena: Arc<HugePageArena>,
 }
 
-// SAFETY: no other piece has the same bytes.
-unsafe impl Send for Memory {}
+// SAFETY: no other buffer has the same bytes.
+unsafe impl Send for HugePageBuffer {}
 // SAFETY: as above.
-unsafe impl Sync for Memory {}
+unsafe impl Sync for HugePageBuffer {}
 
-impl Memory {
+impl HugePageBuffer {
     /// Returns zeroed memory that starts at a cache line.
     pub fn zeroed(bytes: usize) -> Self {
-        // Only the profiles for checks have debug assertions.
-        let (block, at) = if cfg!(debug_assertions) {
-            (Arc::new(Block::exact(bytes)), 0)
-        } else if bytes > BLOCK / 4 {
-            (Arc::new(Block::new(bytes)), 0)
+        // Only the build profiles for checks have debug assertions.
+        let (arena, at) = if cfg!(debug_assertions) {
+            (Arc::new(HugePageArena::exact(bytes)), 0)
+        } else if bytes > ARENA_BYTES / 4 {
+            (Arc::new(HugePageArena::new(bytes)), 0)
         } else {
-            cut(bytes)
+            bump_allocate(bytes)
         };
-        // SAFETY: the piece is inside the block, and no other piece has it.
-        let first = unsafe {
-            let first = block.first.add(at);
-            first.write_bytes(0, bytes);
-            first
+        // SAFETY: the buffer is inside the arena, and no other buffer overlaps it.
+        let start = unsafe {
+            let start = arena.base.add(at);
+            start.write_bytes(0, bytes);
+            start
         };
         Self {
-            first,
+            start,
             bytes,
-            _block: block,
+            _arena: arena,
         }
     }
 }
 
-impl Deref for Memory {
+impl Deref for HugePageBuffer {
     type Target = [u8];
     fn deref(&self) -> &[u8] {
-        // SAFETY: the block is alive, the bytes are initialized, and changing them requires a
-        // unique reference.
-        unsafe { std::slice::from_raw_parts(self.first.as_ptr(), self.bytes) }
+        // SAFETY: the arena is alive, the bytes are initialized, and changing them requires a unique reference.
+        unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.bytes) }
     }
 }
 
-impl DerefMut for Memory {
+impl DerefMut for HugePageBuffer {
     fn deref_mut(&mut self) -> &mut [u8] {
         // SAFETY: as above.
-        unsafe { std::slice::from_raw_parts_mut(self.first.as_ptr(), self.bytes) }
+        unsafe { std::slice::from_raw_parts_mut(self.start.as_ptr(), self.bytes) }
     }
 }
 
-/// Cuts a piece from the current block, or from a new one if it is full. Only its pieces keep a
-/// block alive.
-fn cut(bytes: usize) -> (Arc<Block>, usize) {
-    static FILLED: Mutex<(Weak<Block>, usize)> = Mutex::new((Weak::new(), 0));
-    let mut filled = FILLED.lock().unwrap_or_else(PoisonError::into_inner);
-    let block = filled
+/// Allocates a buffer from the current arena, or from a new one if it is full. Only its buffers keep an arena alive.
+fn bump_allocate(bytes: usize) -> (Arc<HugePageArena>, usize) {
+    static CURRENT_ARENA: Mutex<(Weak<HugePageArena>, usize)> = Mutex::new((Weak::new(), 0));
+    let mut current = CURRENT_ARENA.lock().unwrap_or_else(PoisonError::into_inner);
+    let arena = current
         .0
         .upgrade()
-        .filter(|block| filled.1 + bytes <= block.layout.size());
-    let block = block.unwrap_or_else(|| {
-        let block = Arc::new(Block::new(BLOCK));
-        *filled = (Arc::downgrade(&block), 0);
-        block
+        .filter(|arena| current.1 + bytes <= arena.layout.size());
+    let arena = arena.unwrap_or_else(|| {
+        let arena = Arc::new(HugePageArena::new(ARENA_BYTES));
+        *current = (Arc::downgrade(&arena), 0);
+        arena
     });
-    let at = filled.1;
-    filled.1 = (at + bytes).next_multiple_of(LINE);
-    (block, at)
+    let at = current.1;
+    current.1 = (at + bytes).next_multiple_of(CACHE_LINE_BYTES);
+    (arena, at)
 }
 
 /// Requests huge pages for memory that has been allocated but not used yet. Errors are ignored:
@@ -156,15 +153,15 @@ fn cut(bytes: usize) -> (Arc<Block>, usize) {
 ///
 /// # Safety
 /// The memory belongs to the caller.
-unsafe fn advise(first: NonNull<u8>, bytes: usize) {
+unsafe fn advise_huge_pages(start: NonNull<u8>, bytes: usize) {
     #[cfg(target_os = "linux")]
     {
-        let into = first.as_ptr().align_offset(4096);
-        if let Some(rest) = bytes.checked_sub(into) {
+        let page_offset = start.as_ptr().align_offset(4096);
+        if let Some(rest) = bytes.checked_sub(page_offset) {
             // SAFETY: the caller owns these pages, and the advice does not change their content.
             let advice = nix::sys::mman::MmapAdvise::MADV_HUGEPAGE;
             let _ = unsafe {
-                nix::sys::mman::madvise(first.add(into).cast(), rest / 4096 * 4096, advice)
+                nix::sys::mman::madvise(start.add(page_offset).cast(), rest / 4096 * 4096, advice)
             };
         }
     }
@@ -175,61 +172,61 @@ pub fn zeros<T: Copy + Default>(count: usize) -> Vec<T> {
     let mut out: Vec<T> = Vec::with_capacity(count);
     if let Some(first) = NonNull::new(out.as_mut_ptr()) {
         // SAFETY: the vector owns this memory, which contains nothing yet.
-        unsafe { advise(first.cast(), count * size_of::<T>()) };
+        unsafe { advise_huge_pages(first.cast(), count * size_of::<T>()) };
     }
     out.resize(count, T::default());
     out
 }
 
-/// Most vectors that a thread keeps for later operations, unless it asks for more with [`keep`].
-const SPARE: usize = 16;
+/// The maximum number of free buffers that a thread keeps for reuse, unless [`set_reuse_budget`] allows more.
+const MAX_FREE_BUFFERS: usize = 16;
 
-/// The bytes that a thread fills at once.
-const FILL_BYTES: usize = 64 << 10;
+/// The bytes that one task of [`parallel_resize`] fills.
+const FILL_BYTES_PER_TASK: usize = 64 << 10;
 
-/// Memory for the length of one operation, with arbitrary values. Its thread keeps it for the next one.
-pub struct Scratch {
-    lines: Vec<Line>,
+/// Memory for the duration of one operation, with arbitrary values. Its thread reuses it for the next one.
+pub struct ScratchBuffer {
+    vectors: Vec<AlignedVector>,
     count: usize,
 }
 
 thread_local! {
-    /// As many as were in use at the same time.
-    static SCRATCHES: RefCell<Vec<Vec<Line>>> = const { RefCell::new(Vec::new()) };
-    static SPARES: RefCell<Vec<Vec<f32>>> = const { RefCell::new(Vec::new()) };
-    static KEPT_BYTES: Cell<usize> = const { Cell::new(0) };
+    /// Holds as many scratch buffers as were in use at the same time.
+    static FREE_SCRATCH_BUFFERS: RefCell<Vec<Vec<AlignedVector>>> = const { RefCell::new(Vec::new()) };
+    static FREE_BUFFERS: RefCell<Vec<Vec<f32>>> = const { RefCell::new(Vec::new()) };
+    static REUSE_BUDGET_BYTES: Cell<usize> = const { Cell::new(0) };
 }
 
-/// Returns a vector of `count` numbers with arbitrary values. The caller must write all of them.
-pub fn room(count: usize) -> Vec<f32> {
-    let fitting = SPARES.with_borrow_mut(|spares| {
-        let fitting = spares
+/// Returns a buffer of `count` arbitrary values, reusing a free one if possible. The caller must write all of them.
+pub fn take_buffer(count: usize) -> Vec<f32> {
+    let fitting = FREE_BUFFERS.with_borrow_mut(|free_buffers| {
+        let fitting = free_buffers
             .iter()
             .enumerate()
-            .filter(|(_, spare)| spare.capacity() >= count);
+            .filter(|(_, buffer)| buffer.capacity() >= count);
         let best = fitting
-            .min_by_key(|(_, spare)| (spare.len() != count, spare.capacity()))
+            .min_by_key(|(_, buffer)| (buffer.len() != count, buffer.capacity()))
             .map(|(at, _)| at);
-        best.map(|at| spares.swap_remove(at))
+        best.map(|at| free_buffers.swap_remove(at))
     });
-    let mut room = fitting.unwrap_or_default();
-    resize(&mut room, count, 0.0);
-    room
+    let mut buffer = fitting.unwrap_or_default();
+    parallel_resize(&mut buffer, count, 0.0);
+    buffer
 }
 
 /// Like [`Vec::resize`], on all threads.
-pub fn resize<T: Copy + Send + Sync>(vector: &mut Vec<T>, count: usize, value: T) {
-    let (added, each) = (
+pub fn parallel_resize<T: Copy + Send + Sync>(vector: &mut Vec<T>, count: usize, value: T) {
+    let (added, chunk_len) = (
         count.saturating_sub(vector.len()),
-        FILL_BYTES / size_of::<T>(),
+        FILL_BYTES_PER_TASK / size_of::<T>(),
     );
-    if added <= each {
+    if added <= chunk_len {
         return vector.resize(count, value);
     }
     vector.reserve(added);
-    pool::chunks(
+    pool::for_each_chunk(
         &mut vector.spare_capacity_mut()[..added],
-        each,
+        chunk_len,
         |_, items| {
             items.fill(std::mem::MaybeUninit::new(value));
         },
@@ -238,74 +235,78 @@ pub fn resize<T: Copy + Send + Sync>(vector: &mut Vec<T>, count: usize, value: T
     unsafe { vector.set_len(count) };
 }
 
-impl Scratch {
+impl ScratchBuffer {
     pub fn new(count: usize) -> Self {
-        let mut lines = SCRATCHES.with_borrow_mut(Vec::pop).unwrap_or_default();
-        if lines.capacity() < count {
+        let mut vectors = FREE_SCRATCH_BUFFERS
+            .with_borrow_mut(Vec::pop)
+            .unwrap_or_default();
+        if vectors.capacity() < count {
             // Growing would copy the old values. The next step probably needs a little more.
-            lines = Vec::with_capacity(2 * count);
+            vectors = Vec::with_capacity(2 * count);
         }
-        if lines.len() < count {
-            resize(&mut lines, count, Aligned([0.0; LANES]));
+        if vectors.len() < count {
+            parallel_resize(&mut vectors, count, CacheAligned([0.0; LANES]));
         }
-        Self { lines, count }
+        Self { vectors, count }
     }
 
-    /// Has at least `count` [`Scratch::numbers`].
-    pub fn of_numbers(count: usize) -> Self {
+    /// Creates a buffer with at least `count` floats; see [`ScratchBuffer::floats`].
+    pub fn with_floats(count: usize) -> Self {
         Self::new(count.div_ceil(LANES))
     }
 
-    pub fn numbers(&mut self) -> &mut [f32] {
-        // SAFETY: a line consists of its numbers, without padding.
+    pub fn floats(&mut self) -> &mut [f32] {
+        // SAFETY: an `AlignedVector` consists of its floats, without padding.
         unsafe { std::slice::from_raw_parts_mut(self.as_mut_ptr().cast(), self.count * LANES) }
     }
 }
 
-impl Deref for Scratch {
-    type Target = [Line];
-    fn deref(&self) -> &[Line] {
-        &self.lines[..self.count]
+impl Deref for ScratchBuffer {
+    type Target = [AlignedVector];
+    fn deref(&self) -> &[AlignedVector] {
+        &self.vectors[..self.count]
     }
 }
 
-impl DerefMut for Scratch {
-    fn deref_mut(&mut self) -> &mut [Line] {
-        &mut self.lines[..self.count]
+impl DerefMut for ScratchBuffer {
+    fn deref_mut(&mut self) -> &mut [AlignedVector] {
+        &mut self.vectors[..self.count]
     }
 }
 
-impl Drop for Scratch {
+impl Drop for ScratchBuffer {
     fn drop(&mut self) {
-        SCRATCHES.with_borrow_mut(|all| all.push(std::mem::take(&mut self.lines)));
+        FREE_SCRATCH_BUFFERS.with_borrow_mut(|all| all.push(std::mem::take(&mut self.vectors)));
     }
 }
 
-/// Keeps the memory of a vector that is no longer needed, for later operations.
-pub fn spare(vector: Vec<f32>) {
-    SPARES.with_borrow_mut(|spares| {
-        spares.push(vector);
-        while spares.len() > SPARE && bytes_of(spares) > KEPT_BYTES.get() {
-            let smallest = (0..spares.len()).min_by_key(|at| spares[*at].capacity());
-            spares.swap_remove(smallest.expect("there are spares"));
+/// Keeps a buffer that is no longer needed, for reuse by later operations.
+pub fn recycle_buffer(buffer: Vec<f32>) {
+    FREE_BUFFERS.with_borrow_mut(|free_buffers| {
+        free_buffers.push(buffer);
+        while free_buffers.len() > MAX_FREE_BUFFERS
+            && bytes_of(free_buffers) > REUSE_BUDGET_BYTES.get()
+        {
+            let smallest = (0..free_buffers.len()).min_by_key(|at| free_buffers[*at].capacity());
+            free_buffers.swap_remove(smallest.expect("there are spares"));
         }
     });
 }
 
-/// Frees this thread's vectors, and lets it keep any number of them from now on, up to these bytes in
-/// all. A pass of training frees hundreds, and the next one needs them again.
-pub fn keep(bytes: usize) {
-    KEPT_BYTES.set(bytes);
-    SPARES.take();
+/// Drops this thread's free buffers, and lets it keep any number of them from now on, up to `bytes` in all. A training
+/// pass frees hundreds, and the next one needs them again.
+pub fn set_reuse_budget(bytes: usize) {
+    REUSE_BUDGET_BYTES.set(bytes);
+    FREE_BUFFERS.take();
 }
 
 /// The bytes that this thread keeps for later operations.
-pub fn kept() -> usize {
-    SPARES.with_borrow(|spares| bytes_of(spares))
+pub fn free_buffer_bytes() -> usize {
+    FREE_BUFFERS.with_borrow(|free_buffers| bytes_of(free_buffers))
 }
 
-fn bytes_of(spares: &[Vec<f32>]) -> usize {
-    spares.iter().map(Vec::capacity).sum::<usize>() * size_of::<f32>()
+fn bytes_of(free_buffers: &[Vec<f32>]) -> usize {
+    free_buffers.iter().map(Vec::capacity).sum::<usize>() * size_of::<f32>()
 }
 
 #[cfg(test)]
@@ -314,10 +315,21 @@ mod tests {
 
     #[test]
     fn pieces_are_zero_aligned_and_apart() {
-        let sizes = [1, 64, 1000, 3 << 20, BLOCK / 4, BLOCK / 4 + 1, 5];
-        let mut pieces = sizes.map(Memory::zeroed);
+        let sizes = [
+            1,
+            64,
+            1000,
+            3 << 20,
+            ARENA_BYTES / 4,
+            ARENA_BYTES / 4 + 1,
+            5,
+        ];
+        let mut pieces = sizes.map(HugePageBuffer::zeroed);
         for (i, piece) in pieces.iter_mut().enumerate() {
-            assert!(piece.iter().all(|byte| *byte == 0) && piece.as_ptr().align_offset(LINE) == 0);
+            assert!(
+                piece.iter().all(|byte| *byte == 0)
+                    && piece.as_ptr().align_offset(CACHE_LINE_BYTES) == 0
+            );
             piece.fill(i as u8 + 1);
         }
         assert!(
@@ -331,14 +343,14 @@ mod tests {
 
     #[test]
     fn rooms_are_used_again() {
-        let first = room(1000);
+        let first = take_buffer(1000);
         let at = first.as_ptr();
-        spare(first);
-        let small = room(10);
+        recycle_buffer(first);
+        let small = take_buffer(10);
         assert_eq!((small.as_ptr(), small.len()), (at, 10));
-        spare(small);
-        (0..40).for_each(|_| spare(vec![1.0; 4]));
-        let (again, new) = (room(1000), room(5000));
+        recycle_buffer(small);
+        (0..40).for_each(|_| recycle_buffer(vec![1.0; 4]));
+        let (again, new) = (take_buffer(1000), take_buffer(5000));
         assert_eq!((again.as_ptr(), new.len()), (at, 5000));
     }
 
@@ -351,11 +363,11 @@ mod tests {
     #[test]
     fn a_thread_keeps_more_vectors_only_up_to_its_limit() {
         let kept_of_100 = |bytes| {
-            keep(bytes);
-            (0..100).for_each(|_| spare(vec![0.0; 256]));
-            kept()
+            set_reuse_budget(bytes);
+            (0..100).for_each(|_| recycle_buffer(vec![0.0; 256]));
+            free_buffer_bytes()
         };
         assert_eq!(kept_of_100(50 << 10), 50 << 10);
-        assert_eq!(kept_of_100(0), SPARE << 10);
+        assert_eq!(kept_of_100(0), MAX_FREE_BUFFERS << 10);
     }
 }

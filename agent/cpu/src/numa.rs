@@ -12,32 +12,32 @@ use nix::sched::sched_getaffinity;
 use nix::unistd::Pid;
 
 /// The most nodes that Linux supports, and the most CPUs in an affinity call.
-const LIMIT: usize = 1024;
+const MAX_NODES_OR_CPUS: usize = 1024;
 
 /// Some CPUs, and the memory that is close to them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Node {
+pub struct NumaNode {
     pub id: u32,
     pub cpus: Vec<u32>,
-    pub bytes: u64,
+    pub memory_bytes: u64,
 }
 
 /// All nodes of the server, in order. Empty if Linux does not show them.
-pub fn nodes() -> Vec<Node> {
-    read(Path::new("/sys/devices/system/node")).unwrap_or_default()
+pub fn nodes() -> Vec<NumaNode> {
+    read_nodes(Path::new("/sys/devices/system/node")).unwrap_or_default()
 }
 
 /// The nodes among which workers can be placed, with the CPUs that this thread's cpuset and affinity allow.
 ///
 /// Empty if the operator has set a memory policy, or a quota of fewer `cores`. With a quota, neighbours
 /// share the CPUs, and only Linux knows which nodes they use.
-pub fn free_nodes(cores: u32) -> Vec<Node> {
+pub fn usable_nodes(cores: u32) -> Vec<NumaNode> {
     let Ok(allowed) = sched_getaffinity(Pid::from_raw(0)) else {
         return Vec::new();
     };
-    let nodes = within(nodes(), |cpu| allowed.is_set(cpu as usize) == Ok(true));
+    let nodes = restrict_to_cpus(nodes(), |cpu| allowed.is_set(cpu as usize) == Ok(true));
     let has_quota = nodes.iter().map(|node| node.cpus.len()).sum::<usize>() > cores as usize;
-    let has_policy = policy().is_ok_and(|mode| mode != libc::MPOL_DEFAULT);
+    let has_policy = current_policy().is_ok_and(|mode| mode != libc::MPOL_DEFAULT);
     if has_quota || has_policy {
         Vec::new()
     } else {
@@ -46,7 +46,7 @@ pub fn free_nodes(cores: u32) -> Vec<Node> {
 }
 
 /// Keeps only some of the CPUs, and the nodes that have one of them.
-fn within(mut nodes: Vec<Node>, keeps: impl Fn(u32) -> bool) -> Vec<Node> {
+fn restrict_to_cpus(mut nodes: Vec<NumaNode>, keeps: impl Fn(u32) -> bool) -> Vec<NumaNode> {
     for node in &mut nodes {
         node.cpus.retain(|cpu| keeps(*cpu));
     }
@@ -54,36 +54,44 @@ fn within(mut nodes: Vec<Node>, keeps: impl Fn(u32) -> bool) -> Vec<Node> {
     nodes
 }
 
-/// Takes the calling thread's new memory from the nodes of these CPUs. Fails in containers that forbid the
-/// system calls.
-pub(super) fn follow(nodes: &[Node], cpus: &[u32]) -> Result<(), Errno> {
-    // A split model's processes inherit interleaving from the first. Other policies are the operator's.
-    if nodes.len() < 2 || ![libc::MPOL_DEFAULT, libc::MPOL_INTERLEAVE].contains(&policy()?) {
+/// Sets the calling thread's memory policy, so that new memory comes from the nodes of these CPUs. Fails in containers
+/// that forbid the system calls.
+pub(super) fn bind_memory(nodes: &[NumaNode], cpus: &[u32]) -> Result<(), Errno> {
+    // The ranks of a split model inherit interleaving from the first. Other policies are the operator's.
+    if nodes.len() < 2 || ![libc::MPOL_DEFAULT, libc::MPOL_INTERLEAVE].contains(&current_policy()?)
+    {
         return Ok(());
     }
-    match &within(nodes.to_vec(), |cpu| cpus.contains(&cpu))[..] {
+    match &restrict_to_cpus(nodes.to_vec(), |cpu| cpus.contains(&cpu))[..] {
         [] | [_] => set_policy(libc::MPOL_DEFAULT, &[]),
         several => set_policy(libc::MPOL_INTERLEAVE, several),
     }
 }
 
-fn set_policy(mode: c_int, nodes: &[Node]) -> Result<(), Errno> {
+fn set_policy(mode: c_int, nodes: &[NumaNode]) -> Result<(), Errno> {
     const BITS: usize = c_ulong::BITS as usize;
 
-    let mut mask: [c_ulong; LIMIT / BITS] = [0; _];
+    let mut mask: [c_ulong; MAX_NODES_OR_CPUS / BITS] = [0; _];
     for node in nodes.iter().map(|node| node.id as usize) {
         *mask.get_mut(node / BITS).ok_or(Errno::EINVAL)? |= 1 << (node % BITS);
     }
     // SAFETY: Linux reads one bit less than it is told, which is the whole mask.
-    let done = unsafe { libc::syscall(libc::SYS_set_mempolicy, mode, mask.as_ptr(), LIMIT + 1) };
-    Errno::result(done).map(drop)
+    let status = unsafe {
+        libc::syscall(
+            libc::SYS_set_mempolicy,
+            mode,
+            mask.as_ptr(),
+            MAX_NODES_OR_CPUS + 1,
+        )
+    };
+    Errno::result(status).map(drop)
 }
 
 /// The calling thread's memory policy.
-fn policy() -> Result<c_int, Errno> {
+fn current_policy() -> Result<c_int, Errno> {
     let (mut mode, none): (c_int, c_ulong) = (0, 0);
     // SAFETY: without a mask and an address, Linux writes only the mode.
-    let done = unsafe {
+    let status = unsafe {
         libc::syscall(
             libc::SYS_get_mempolicy,
             &raw mut mode,
@@ -93,34 +101,34 @@ fn policy() -> Result<c_int, Errno> {
             none,
         )
     };
-    Errno::result(done).map(|_| mode)
+    Errno::result(status).map(|_| mode)
 }
 
-fn read(folder: &Path) -> Option<Vec<Node>> {
+fn read_nodes(folder: &Path) -> Option<Vec<NumaNode>> {
     let text = |name: String| std::fs::read_to_string(folder.join(name)).ok();
     let node = |id: u32| {
         let memory = text(format!("node{id}/meminfo"))?;
         let (_, total) = memory.split_once("MemTotal:")?;
         let kilobytes: u64 = total.split_whitespace().next()?.parse().ok()?;
-        Some(Node {
+        Some(NumaNode {
             id,
-            cpus: list(&text(format!("node{id}/cpulist"))?)?,
-            bytes: kilobytes.saturating_mul(1024),
+            cpus: parse_id_list(&text(format!("node{id}/cpulist"))?)?,
+            memory_bytes: kilobytes.saturating_mul(1024),
         })
     };
-    list(&text("online".into())?)?
+    parse_id_list(&text("online".into())?)?
         .into_iter()
         .map(node)
         .collect()
 }
 
 /// Parses a list such as `0-7,16`, and leaves out numbers that no system call would take.
-fn list(text: &str) -> Option<Vec<u32>> {
+fn parse_id_list(text: &str) -> Option<Vec<u32>> {
     let mut numbers = Vec::new();
     for part in text.trim().split_terminator(',') {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         let (first, last): (u32, u32) = (first.parse().ok()?, last.parse().ok()?);
-        numbers.extend(first..=last.min(LIMIT as u32 - 1));
+        numbers.extend(first..=last.min(MAX_NODES_OR_CPUS as u32 - 1));
     }
     Some(numbers)
 }
@@ -144,33 +152,33 @@ mod tests {
             let memory = format!("Node {id} MemTotal:   4096 kB\nNode {id} MemFree:   8 kB\n");
             write(&format!("node{id}/meminfo"), &memory);
         }
-        let node = |id, cpus: &[u32]| Node {
+        let node = |id, cpus: &[u32]| NumaNode {
             id,
             cpus: cpus.to_vec(),
-            bytes: 4 << 20,
+            memory_bytes: 4 << 20,
         };
-        let nodes = read(folder.path()).unwrap();
+        let nodes = read_nodes(folder.path()).unwrap();
         assert_eq!(
             nodes,
             [node(0, &[0, 1, 4]), node(2, &[2, 3, 5]), node(3, &[])]
         );
-        assert_eq!(within(nodes, |cpu| cpu > 4), [node(2, &[5])]);
+        assert_eq!(restrict_to_cpus(nodes, |cpu| cpu > 4), [node(2, &[5])]);
 
         write("node2/cpulist", "2-\n");
-        assert_eq!(read(folder.path()), None);
+        assert_eq!(read_nodes(folder.path()), None);
     }
 
     #[test]
     fn memory_is_interleaved_only_while_the_cpus_span_nodes() {
         // Linux ignores nodes that do not exist.
-        let node = |id| Node {
+        let node = |id| NumaNode {
             id,
             cpus: vec![id],
-            bytes: 0,
+            memory_bytes: 0,
         };
         let nodes = [node(0), node(1)];
-        let after = |cpus: &[u32]| follow(&nodes, cpus).and_then(|()| policy());
-        let expected = match policy() {
+        let after = |cpus: &[u32]| bind_memory(&nodes, cpus).and_then(|()| current_policy());
+        let expected = match current_policy() {
             Ok(libc::MPOL_DEFAULT) => [Ok(libc::MPOL_INTERLEAVE), Ok(libc::MPOL_DEFAULT)],
             // In a container, or under `numactl --membind`.
             unchanged => [unchanged; 2],

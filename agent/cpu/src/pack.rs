@@ -1,32 +1,34 @@
-//! The weights of linear layers, in the order in which the kernels read them. Groups of [`LANES`]
-//! outputs are interleaved: a vector holds the weights of one input for all outputs of a group, and
-//! memory is read sequentially.
+//! The weights of linear layers, packed in the order in which the kernels read them. [`LANES`] outputs are interleaved
+//! into a *panel*: a vector holds the weights of one input for all outputs of a panel, and memory is read sequentially.
 //!
-//! - f32 and f16: `[groups, inputs, LANES]`.
-//! - int8: blocks of [`BLOCK`] inputs, `[groups, blocks]`. Each block has values `[8, LANES, 4]`,
+//! - f32 and f16: `[panels, inputs, LANES]`.
+//! - int8: quantized blocks of [`QUANT_BLOCK_SIZE`] inputs, `[panels, blocks]`. Each block has values `[8, LANES, 4]`,
 //!   followed by an f16 scale for each output.
 //! - int4: like int8, but each block has nibbles `[4, LANES, 4]`, followed by an f16 scale and an
 //!   f16 minimum for each output. The low nibbles belong to the first half of the block's inputs,
 //!   the high ones to the second. If all minima are -8 times their scale, as in Q4_0 files, they
 //!   are not stored.
-//! - int16: see `words`.
-//! - as a checkpoint has quantized them: see `kept`.
+//! - int16: see `int16`.
+//! - as a checkpoint has quantized them: see `prequantized`.
 //!
-//! The last group and the last block are padded with zeros.
+//! The last panel and the last block are padded with zeros.
 
 use half::f16;
-use izar_formats::model::quantized::Quantized;
-use izar_formats::model::weights::Number;
+use izar_formats::model::quantized::QuantizedMatrix;
+use izar_formats::model::weights::RawDtype;
 
-use super::isa::{BLOCK, INT4_BYTES, INT8_BYTES, LANES, Lanes, SYMMETRIC_BYTES, half_at, position};
-use super::kept::Layout;
-use super::memory::Memory;
-use super::rounding::{padded, round};
-use super::{pool, words};
+use super::isa::{
+    F32Lanes, INT4_BLOCK_BYTES, INT8_BLOCK_BYTES, LANES, QUANT_BLOCK_SIZE,
+    SYMMETRIC_INT4_BLOCK_BYTES, f16_at, weight_index,
+};
+use super::memory::HugePageBuffer;
+use super::prequantized::PrequantizedLayout;
+use super::rounding::{round, zero_padded};
+use super::{int16, pool};
 
 /// The format of weights.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Format {
+pub enum PackedWeightFormat {
     F32,
     F16,
     /// 16-bit integers, for weights and activations.
@@ -35,24 +37,24 @@ pub enum Format {
     Int4,
 }
 
-impl Format {
-    /// The size of a group of outputs, in bytes.
-    fn group_bytes(self, inputs: usize, symmetric: bool) -> usize {
-        let blocks = inputs.div_ceil(BLOCK);
+impl PackedWeightFormat {
+    /// The size of a panel, in bytes.
+    fn panel_bytes(self, inputs: usize, symmetric: bool) -> usize {
+        let blocks = inputs.div_ceil(QUANT_BLOCK_SIZE);
         match self {
             Self::F32 => inputs * LANES * 4,
             Self::F16 => inputs * LANES * 2,
-            Self::Int16 => words::group_bytes(inputs),
-            Self::Int8 => blocks * INT8_BYTES,
-            Self::Int4 if symmetric => blocks * SYMMETRIC_BYTES,
-            Self::Int4 => blocks * INT4_BYTES,
+            Self::Int16 => int16::panel_bytes(inputs),
+            Self::Int8 => blocks * INT8_BLOCK_BYTES,
+            Self::Int4 if symmetric => blocks * SYMMETRIC_INT4_BLOCK_BYTES,
+            Self::Int4 => blocks * INT4_BLOCK_BYTES,
         }
     }
 }
 
 /// The weights of one output, as stored in a file.
 #[derive(Debug, Clone, Copy)]
-pub enum Row<'a> {
+pub enum WeightRow<'a> {
     F32(&'a [f32]),
     /// Blocks with a scale d (f16) and nibbles q, for the weights d (q - 8). Used for int4 without
     /// conversion.
@@ -63,56 +65,56 @@ pub enum Row<'a> {
     /// Blocks with a scale d (f16) and bytes q, for the weights d q. Used for int8 without
     /// conversion.
     Q8_0(&'a [u8]),
-    /// Floats, with a scale for each `group` of FP8 or FP4. Only cards use them.
+    /// Floats, with a scale for each `group_size` values of FP8 or FP4. Only GPUs use them.
     Raw {
-        number: Number,
+        number: RawDtype,
         bytes: &'a [u8],
         scales: &'a [f32],
-        group: usize,
+        group_size: usize,
     },
 }
 
 /// The weights of a linear layer.
 #[derive(Debug)]
-pub struct Packed {
-    format: Format,
+pub struct PackedWeights {
+    format: PackedWeightFormat,
     outputs: usize,
     inputs: usize,
     /// For int4: whether minima follow from the scales and are not stored.
     symmetric: bool,
-    /// For weights that are kept. `format` then only says how activations are rounded.
-    kept: Option<Layout>,
-    group_bytes: usize,
-    memory: Memory,
+    /// Set for prequantized weights. `format` then only says how activations are quantized.
+    prequantized: Option<PrequantizedLayout>,
+    panel_bytes: usize,
+    memory: HugePageBuffer,
 }
 
-impl Packed {
+impl PackedWeights {
     /// Packs weights. `row` returns the weights of each output, `inputs` for each. A row that is
     /// not f32 must match `format`.
     pub fn new<'a>(
-        format: Format,
+        format: PackedWeightFormat,
         outputs: usize,
         inputs: usize,
-        row: impl Fn(usize) -> Row<'a> + Sync,
+        row: impl Fn(usize) -> WeightRow<'a> + Sync,
     ) -> Self {
-        Self::of_rows(format, outputs, inputs, &row)
+        Self::pack_rows(format, outputs, inputs, &row)
     }
 
     /// Not generic, so that it is compiled once, and with this crate's optimizations.
-    fn of_rows<'a>(
-        format: Format,
+    fn pack_rows<'a>(
+        format: PackedWeightFormat,
         outputs: usize,
         inputs: usize,
-        row: &(dyn Fn(usize) -> Row<'a> + Sync),
+        row: &(dyn Fn(usize) -> WeightRow<'a> + Sync),
     ) -> Self {
-        let symmetric = format == Format::Int4
-            && (0..outputs).all(|output| matches!(row(output), Row::Q4_0(_)));
-        let group_bytes = format.group_bytes(inputs, symmetric);
-        let memory = fill(outputs, group_bytes, |group, output| {
-            put(
+        let symmetric = format == PackedWeightFormat::Int4
+            && (0..outputs).all(|output| matches!(row(output), WeightRow::Q4_0(_)));
+        let panel_bytes = format.panel_bytes(inputs, symmetric);
+        let memory = fill_panels(outputs, panel_bytes, |panel, output| {
+            pack_row(
                 format,
                 symmetric,
-                group,
+                panel,
                 output % LANES,
                 inputs,
                 row(output),
@@ -123,50 +125,55 @@ impl Packed {
             outputs,
             inputs,
             symmetric,
-            kept: None,
-            group_bytes,
+            prequantized: None,
+            panel_bytes,
             memory,
         }
     }
 
-    /// Packs a result of [`Quantized::cut`] without changing any weight.
-    pub fn keep(matrix: &Quantized) -> Self {
-        let layout = Layout::of(matrix);
-        let group_bytes = layout.group_bytes();
+    /// Packs a result of [`QuantizedMatrix::slice`] without changing any weight.
+    pub fn from_prequantized(matrix: &QuantizedMatrix) -> Self {
+        let layout = PrequantizedLayout::new(matrix);
+        let panel_bytes = layout.panel_bytes();
         Self {
             format: if layout.is_fp8() {
-                Format::F32
+                PackedWeightFormat::F32
             } else {
-                Format::Int4
+                PackedWeightFormat::Int4
             },
             outputs: matrix.rows(),
             inputs: matrix.inputs(),
             symmetric: false,
-            group_bytes,
-            memory: fill(matrix.rows(), group_bytes, |group, output| {
-                layout.put(group, matrix, output)
+            panel_bytes,
+            memory: fill_panels(matrix.rows(), panel_bytes, |panel, output| {
+                layout.pack_row(panel, matrix, output)
             }),
-            kept: Some(layout),
+            prequantized: Some(layout),
         }
     }
 
     /// Packs `[outputs, inputs]` row-major weights.
-    pub fn from_rows(format: Format, rows: &[f32], outputs: usize, inputs: usize) -> Self {
+    pub fn from_rows(
+        format: PackedWeightFormat,
+        rows: &[f32],
+        outputs: usize,
+        inputs: usize,
+    ) -> Self {
         assert_eq!(rows.len(), outputs * inputs, "weights fill their shape");
         Self::new(format, outputs, inputs, |output| {
-            Row::F32(&rows[output * inputs..][..inputs])
+            WeightRow::F32(&rows[output * inputs..][..inputs])
         })
     }
 
-    pub fn format(&self) -> Format {
+    pub fn format(&self) -> PackedWeightFormat {
         self.format
     }
     /// Returns whether int4 weights are stored without minima.
-    pub fn symmetric(&self) -> bool {
+    pub fn is_symmetric(&self) -> bool {
         self.symmetric
     }
-    pub(super) fn kept(&self) -> Option<&Layout> {
-        self.kept.as_ref()
+    pub(super) fn prequantized(&self) -> Option<&PrequantizedLayout> {
+        self.prequantized.as_ref()
     }
     pub fn outputs(&self) -> usize {
         self.outputs
@@ -174,62 +181,68 @@ impl Packed {
     pub fn inputs(&self) -> usize {
         self.inputs
     }
-    pub fn groups(&self) -> usize {
+    pub fn panels(&self) -> usize {
         self.outputs.div_ceil(LANES)
     }
     /// The memory of the weights, in bytes.
     pub fn bytes(&self) -> usize {
         self.memory.len()
     }
-    /// The bytes of a group.
+    /// The bytes of a panel.
     #[inline]
-    pub fn group(&self, group: usize) -> &[u8] {
-        &self.memory[group * self.group_bytes..][..self.group_bytes]
+    pub fn panel(&self, panel: usize) -> &[u8] {
+        &self.memory[panel * self.panel_bytes..][..self.panel_bytes]
     }
-    /// A group of f16 weights, `[inputs, LANES]`.
-    pub fn group_f16(&self, group: usize) -> &[[f16; LANES]] {
-        assert_eq!(self.format, Format::F16, "the format is another");
-        let bytes = self.group(group);
-        // SAFETY: any bits are a valid f16, and the group starts at a multiple of 32 bytes in an
-        // aligned array.
+    /// A panel of f16 weights, `[inputs, LANES]`.
+    pub fn panel_f16(&self, panel: usize) -> &[[f16; LANES]] {
+        assert_eq!(
+            self.format,
+            PackedWeightFormat::F16,
+            "the format is another"
+        );
+        let bytes = self.panel(panel);
+        // SAFETY: any bits are a valid f16, and the panel starts at a multiple of 32 bytes in an aligned array.
         unsafe { std::slice::from_raw_parts(bytes.as_ptr().cast(), self.inputs) }
     }
-    /// A group of f32 weights, `[inputs, LANES]`.
-    pub fn group_f32(&self, group: usize) -> &[Lanes] {
-        assert_eq!(self.format, Format::F32, "the format is another");
-        let bytes = self.group(group);
-        // SAFETY: any bits are a valid f32, and the group starts at a multiple of 64 bytes in an
-        // aligned array.
+    /// A panel of f32 weights, `[inputs, LANES]`.
+    pub fn panel_f32(&self, panel: usize) -> &[F32Lanes] {
+        assert_eq!(
+            self.format,
+            PackedWeightFormat::F32,
+            "the format is another"
+        );
+        let bytes = self.panel(panel);
+        // SAFETY: any bits are a valid f32, and the panel starts at a multiple of 64 bytes in an aligned array.
         unsafe { std::slice::from_raw_parts(bytes.as_ptr().cast(), self.inputs) }
     }
 
     /// Unpacks the weights of one output to `out`. Also used to look up embeddings.
-    pub fn row(&self, output: usize, out: &mut [f32]) {
+    pub fn unpack_row(&self, output: usize, out: &mut [f32]) {
         assert!(
             output < self.outputs && out.len() == self.inputs,
             "a row of the weights"
         );
-        let (group, lane) = (output / LANES, output % LANES);
-        if let Some(layout) = &self.kept {
-            return layout.row(self.group(group), lane, out);
+        let (panel, lane) = (output / LANES, output % LANES);
+        if let Some(layout) = &self.prequantized {
+            return layout.unpack_row(self.panel(panel), lane, out);
         }
         match self.format {
-            Format::F32 => out
+            PackedWeightFormat::F32 => out
                 .iter_mut()
-                .zip(self.group_f32(group))
+                .zip(self.panel_f32(panel))
                 .for_each(|(out, w)| *out = w[lane]),
-            Format::F16 => {
+            PackedWeightFormat::F16 => {
                 out.iter_mut()
-                    .zip(self.group_f16(group))
+                    .zip(self.panel_f16(panel))
                     .for_each(|(out, w)| *out = w[lane].to_f32_const());
             }
-            Format::Int16 => words::row(self.group(group), lane, out),
-            Format::Int8 | Format::Int4 => {
-                for (block, out) in out.chunks_mut(BLOCK).enumerate() {
-                    let (values, scale, minimum) = self.integers(output, block);
+            PackedWeightFormat::Int16 => int16::unpack_row(self.panel(panel), lane, out),
+            PackedWeightFormat::Int8 | PackedWeightFormat::Int4 => {
+                for (block, out) in out.chunks_mut(QUANT_BLOCK_SIZE).enumerate() {
+                    let (values, scale, minimum) = self.quantized_block(output, block);
                     for (out, value) in out.iter_mut().zip(values) {
                         *out = match self.format {
-                            Format::Int8 => f32::from(value.cast_signed()) * scale,
+                            PackedWeightFormat::Int8 => f32::from(value.cast_signed()) * scale,
                             _ => f32::from(value).mul_add(scale, minimum),
                         };
                     }
@@ -238,20 +251,29 @@ impl Packed {
         }
     }
     /// One block of an output in int8 or int4: its values, its scale and, for int4, its minimum.
-    pub fn integers(&self, output: usize, block: usize) -> ([u8; BLOCK], f32, f32) {
-        let (group, lane) = (self.group(output / LANES), output % LANES);
-        let size = self.format.group_bytes(BLOCK, self.symmetric);
-        let block = &group[block * size..][..size];
-        if self.format == Format::Int8 {
-            let values = std::array::from_fn(|k| block[position(k, lane)]);
-            return (values, half_at(block, LANES * BLOCK + 2 * lane), 0.0);
+    pub fn quantized_block(
+        &self,
+        output: usize,
+        block: usize,
+    ) -> ([u8; QUANT_BLOCK_SIZE], f32, f32) {
+        let (panel, lane) = (self.panel(output / LANES), output % LANES);
+        let size = self.format.panel_bytes(QUANT_BLOCK_SIZE, self.symmetric);
+        let block = &panel[block * size..][..size];
+        if self.format == PackedWeightFormat::Int8 {
+            let values = std::array::from_fn(|k| block[weight_index(k, lane)]);
+            return (
+                values,
+                f16_at(block, LANES * QUANT_BLOCK_SIZE + 2 * lane),
+                0.0,
+            );
         }
-        let scale = half_at(block, LANES * BLOCK / 2 + 2 * lane);
+        let scale = f16_at(block, LANES * QUANT_BLOCK_SIZE / 2 + 2 * lane);
         let minimum = match self.symmetric {
             true => -8.0 * scale,
-            false => half_at(block, LANES * BLOCK / 2 + 2 * LANES + 2 * lane),
+            false => f16_at(block, LANES * QUANT_BLOCK_SIZE / 2 + 2 * LANES + 2 * lane),
         };
-        let values = std::array::from_fn(|k| block[position(k % 16, lane)] >> (k / 16 * 4) & 15);
+        let values =
+            std::array::from_fn(|k| block[weight_index(k % 16, lane)] >> (k / 16 * 4) & 15);
         (values, scale, minimum)
     }
     /// Unpacks all weights, `[outputs, inputs]`.
@@ -259,146 +281,165 @@ impl Packed {
         let mut out = vec![0.0; self.outputs * self.inputs];
         out.chunks_exact_mut(self.inputs)
             .enumerate()
-            .for_each(|(i, out)| self.row(i, out));
+            .for_each(|(i, out)| self.unpack_row(i, out));
         out
     }
 }
 
-/// Allocates groups, and lets `put` write each output to its group, on all threads.
-fn fill(outputs: usize, group_bytes: usize, put: impl Fn(&mut [u8], usize) + Sync) -> Memory {
-    let groups = outputs.div_ceil(LANES);
-    let mut memory = Memory::zeroed(groups * group_bytes);
-    let parts = pool::Parts::new(&mut memory);
-    pool::split(groups, 1, |from, to| {
-        for group in from..to {
-            // SAFETY: groups do not overlap.
-            let bytes = unsafe { parts.part(group * group_bytes, group_bytes) };
-            for output in group * LANES..outputs.min((group + 1) * LANES) {
-                put(bytes, output);
+/// Allocates panels, and calls `pack_output` to write each output to its panel, on all threads.
+fn fill_panels(
+    outputs: usize,
+    panel_bytes: usize,
+    pack_output: impl Fn(&mut [u8], usize) + Sync,
+) -> HugePageBuffer {
+    let panels = outputs.div_ceil(LANES);
+    let mut memory = HugePageBuffer::zeroed(panels * panel_bytes);
+    let parts = pool::DisjointSlice::new(&mut memory);
+    pool::for_each_range(panels, 1, |from, to| {
+        for panel in from..to {
+            // SAFETY: panels do not overlap.
+            let bytes = unsafe { parts.slice_mut(panel * panel_bytes, panel_bytes) };
+            for output in panel * LANES..outputs.min((panel + 1) * LANES) {
+                pack_output(bytes, output);
             }
         }
     });
     memory
 }
 
-/// Writes the weights of an output to its lane in a group.
-fn put(
-    format: Format,
+/// Writes the weights of an output to its lane in a panel.
+fn pack_row(
+    format: PackedWeightFormat,
     symmetric: bool,
-    group: &mut [u8],
+    panel: &mut [u8],
     lane: usize,
     inputs: usize,
-    row: Row<'_>,
+    row: WeightRow<'_>,
 ) {
     match (format, row) {
-        (Format::F32, Row::F32(row)) => {
+        (PackedWeightFormat::F32, WeightRow::F32(row)) => {
             assert_eq!(row.len(), inputs, "a row has a weight for each input");
-            for (to, weight) in group.chunks_exact_mut(LANES * 4).zip(row) {
+            for (to, weight) in panel.chunks_exact_mut(LANES * 4).zip(row) {
                 to[lane * 4..][..4].copy_from_slice(&weight.to_le_bytes());
             }
         }
-        (Format::F16, Row::F32(row)) => {
+        (PackedWeightFormat::F16, WeightRow::F32(row)) => {
             assert_eq!(row.len(), inputs, "a row has a weight for each input");
-            for (to, weight) in group.chunks_exact_mut(LANES * 2).zip(row) {
+            for (to, weight) in panel.chunks_exact_mut(LANES * 2).zip(row) {
                 to[lane * 2..][..2].copy_from_slice(&f16::from_f32_const(*weight).to_le_bytes());
             }
         }
-        (Format::Int16, Row::F32(row)) => {
+        (PackedWeightFormat::Int16, WeightRow::F32(row)) => {
             assert_eq!(row.len(), inputs, "a row has a weight for each input");
-            words::put(group, lane, row);
+            int16::pack_row(panel, lane, row);
         }
-        (Format::Int8, Row::F32(row)) => {
+        (PackedWeightFormat::Int8, WeightRow::F32(row)) => {
             assert_eq!(row.len(), inputs, "a row has a weight for each input");
-            for (block, weights) in group.chunks_exact_mut(INT8_BYTES).zip(row.chunks(BLOCK)) {
-                put_int8(block, lane, weights);
+            for (block, weights) in panel
+                .chunks_exact_mut(INT8_BLOCK_BYTES)
+                .zip(row.chunks(QUANT_BLOCK_SIZE))
+            {
+                pack_int8_block(block, lane, weights);
             }
         }
-        (Format::Int4, Row::F32(row)) => {
+        (PackedWeightFormat::Int4, WeightRow::F32(row)) => {
             assert_eq!(row.len(), inputs, "a row has a weight for each input");
-            for (block, weights) in group.chunks_exact_mut(INT4_BYTES).zip(row.chunks(BLOCK)) {
+            for (block, weights) in panel
+                .chunks_exact_mut(INT4_BLOCK_BYTES)
+                .zip(row.chunks(QUANT_BLOCK_SIZE))
+            {
                 let (scale, minimum, values) = quantize_int4(weights);
-                put_int4(block, lane, scale, Some(minimum), |k| values[k]);
+                pack_int4_block(block, lane, scale, Some(minimum), |k| values[k]);
             }
         }
-        (Format::Int4, Row::Q4_0(row)) => {
+        (PackedWeightFormat::Int4, WeightRow::Q4_0(row)) => {
             assert_eq!(
                 row.len(),
-                inputs / BLOCK * 18,
+                inputs / QUANT_BLOCK_SIZE * 18,
                 "a row has a weight for each input"
             );
             let size = if symmetric {
-                SYMMETRIC_BYTES
+                SYMMETRIC_INT4_BLOCK_BYTES
             } else {
-                INT4_BYTES
+                INT4_BLOCK_BYTES
             };
-            for (block, from) in group.chunks_exact_mut(size).zip(row.chunks_exact(18)) {
+            for (block, from) in panel.chunks_exact_mut(size).zip(row.chunks_exact(18)) {
                 let scale = f16::from_le_bytes([from[0], from[1]]);
                 let minimum =
                     (!symmetric).then(|| f16::from_f32_const(-8.0 * scale.to_f32_const()));
-                put_int4(block, lane, scale, minimum, |k| {
+                pack_int4_block(block, lane, scale, minimum, |k| {
                     from[2 + k % 16] >> (k / 16 * 4) & 15
                 });
             }
         }
-        (Format::Int4, Row::Q4_1(row)) => {
+        (PackedWeightFormat::Int4, WeightRow::Q4_1(row)) => {
             assert_eq!(
                 row.len(),
-                inputs / BLOCK * 20,
+                inputs / QUANT_BLOCK_SIZE * 20,
                 "a row has a weight for each input"
             );
-            for (block, from) in group.chunks_exact_mut(INT4_BYTES).zip(row.chunks_exact(20)) {
+            for (block, from) in panel
+                .chunks_exact_mut(INT4_BLOCK_BYTES)
+                .zip(row.chunks_exact(20))
+            {
                 let (scale, minimum) = (
                     f16::from_le_bytes([from[0], from[1]]),
                     f16::from_le_bytes([from[2], from[3]]),
                 );
-                put_int4(block, lane, scale, Some(minimum), |k| {
+                pack_int4_block(block, lane, scale, Some(minimum), |k| {
                     from[4 + k % 16] >> (k / 16 * 4) & 15
                 });
             }
         }
-        (Format::Int8, Row::Q8_0(row)) => {
+        (PackedWeightFormat::Int8, WeightRow::Q8_0(row)) => {
             assert_eq!(
                 row.len(),
-                inputs / BLOCK * 34,
+                inputs / QUANT_BLOCK_SIZE * 34,
                 "a row has a weight for each input"
             );
-            for (block, from) in group.chunks_exact_mut(INT8_BYTES).zip(row.chunks_exact(34)) {
-                (0..BLOCK).for_each(|k| block[position(k, lane)] = from[2 + k]);
-                block[LANES * BLOCK + 2 * lane..][..2].copy_from_slice(&from[..2]);
+            for (block, from) in panel
+                .chunks_exact_mut(INT8_BLOCK_BYTES)
+                .zip(row.chunks_exact(34))
+            {
+                (0..QUANT_BLOCK_SIZE).for_each(|k| block[weight_index(k, lane)] = from[2 + k]);
+                block[LANES * QUANT_BLOCK_SIZE + 2 * lane..][..2].copy_from_slice(&from[..2]);
             }
         }
-        (_, Row::Q4_0(_) | Row::Q4_1(_) | Row::Q8_0(_) | Row::Raw { .. }) => {
+        (
+            _,
+            WeightRow::Q4_0(_) | WeightRow::Q4_1(_) | WeightRow::Q8_0(_) | WeightRow::Raw { .. },
+        ) => {
             panic!("quantized rows must match the format")
         }
     }
 }
 
-fn put_int8(block: &mut [u8], lane: usize, weights: &[f32]) {
-    let largest = weights
+fn pack_int8_block(block: &mut [u8], lane: usize, weights: &[f32]) {
+    let max_abs = weights
         .iter()
-        .fold(0.0_f32, |largest, w| largest.max(w.abs()));
-    let scale = f16::from_f32_const(largest / 127.0);
+        .fold(0.0_f32, |max_abs, w| max_abs.max(w.abs()));
+    let scale = f16::from_f32_const(max_abs / 127.0);
     let inverse = inverse(scale.to_f32_const());
     for (k, weight) in weights.iter().enumerate() {
         let value = (weight * inverse).round_ties_even().clamp(-127.0, 127.0) as i8;
-        block[position(k, lane)] = value.cast_unsigned();
+        block[weight_index(k, lane)] = value.cast_unsigned();
     }
-    block[LANES * BLOCK + 2 * lane..][..2].copy_from_slice(&scale.to_le_bytes());
+    block[LANES * QUANT_BLOCK_SIZE + 2 * lane..][..2].copy_from_slice(&scale.to_le_bytes());
 }
 
-fn put_int4(
+fn pack_int4_block(
     block: &mut [u8],
     lane: usize,
     scale: f16,
     minimum: Option<f16>,
     value: impl Fn(usize) -> u8,
 ) {
-    for k in 0..BLOCK / 2 {
-        block[position(k, lane)] = value(k) | value(k + BLOCK / 2) << 4;
+    for k in 0..QUANT_BLOCK_SIZE / 2 {
+        block[weight_index(k, lane)] = value(k) | value(k + QUANT_BLOCK_SIZE / 2) << 4;
     }
-    block[LANES * BLOCK / 2 + 2 * lane..][..2].copy_from_slice(&scale.to_le_bytes());
+    block[LANES * QUANT_BLOCK_SIZE / 2 + 2 * lane..][..2].copy_from_slice(&scale.to_le_bytes());
     if let Some(minimum) = minimum {
-        block[LANES * BLOCK / 2 + 2 * LANES + 2 * lane..][..2]
+        block[LANES * QUANT_BLOCK_SIZE / 2 + 2 * LANES + 2 * lane..][..2]
             .copy_from_slice(&minimum.to_le_bytes());
     }
 }
@@ -407,26 +448,26 @@ fn inverse(x: f32) -> f32 {
     if x > 0.0 { 1.0 / x } else { 0.0 }
 }
 
-/// Rounds of fitting scale and minimum to the values that they gave.
-const FITS: usize = 4;
+/// The maximum number of least-squares refits of an int4 block's scale and minimum.
+const MAX_INT4_FIT_ROUNDS: usize = 4;
 
-/// Finds a scale, a minimum and values 0 to 15 for up to [`BLOCK`] weights.
+/// Finds a scale, a minimum and values 0 to 15 for up to [`QUANT_BLOCK_SIZE`] weights.
 ///
-/// Starts from the extremes; then values and the least-squares line through them improve each other
-/// as long as the squared error falls.
-fn quantize_int4(weights: &[f32]) -> (f16, f16, [u8; BLOCK]) {
+/// Starts from the extremes. Then it alternates between quantizing and a least-squares fit of scale and minimum, as
+/// long as the squared error falls.
+fn quantize_int4(weights: &[f32]) -> (f16, f16, [u8; QUANT_BLOCK_SIZE]) {
     let (low, high) = weights
         .iter()
         .fold((f32::MAX, f32::MIN), |(low, high), weight| {
             (low.min(*weight), high.max(*weight))
         });
-    let mut best = round_int4(weights, (high - low) / 15.0, low);
-    for _ in 0..FITS {
-        let Some((scale, minimum)) = fit(weights, &best.values) else {
+    let mut best = quantize_int4_with(weights, (high - low) / 15.0, low);
+    for _ in 0..MAX_INT4_FIT_ROUNDS {
+        let Some((scale, minimum)) = fit_scale_and_minimum(weights, &best.values) else {
             break;
         };
-        let next = round_int4(weights, scale, minimum);
-        if next.error >= best.error {
+        let next = quantize_int4_with(weights, scale, minimum);
+        if next.squared_error >= best.squared_error {
             break;
         }
         best = next;
@@ -434,39 +475,42 @@ fn quantize_int4(weights: &[f32]) -> (f16, f16, [u8; BLOCK]) {
     (best.scale, best.minimum, best.values)
 }
 
-struct Int4 {
+struct Int4BlockFit {
     scale: f16,
     minimum: f16,
-    values: [u8; BLOCK],
-    /// Sum of squares.
-    error: f32,
+    values: [u8; QUANT_BLOCK_SIZE],
+    squared_error: f32,
 }
 
-fn round_int4(weights: &[f32], scale: f32, minimum: f32) -> Int4 {
+fn quantize_int4_with(weights: &[f32], scale: f32, minimum: f32) -> Int4BlockFit {
     let (scale, minimum) = (f16::from_f32_const(scale), f16::from_f32_const(minimum));
     let (d, m) = (scale.to_f32_const(), minimum.to_f32_const());
     let inverse = inverse(d);
     // Loading a model spends most of its time here. The errors are added up afterwards, so that this loop
     // can use vectors.
-    let (mut values, mut squares, padded) = ([0; BLOCK], [0.0; BLOCK], padded::<BLOCK>(weights));
-    for i in 0..BLOCK {
+    let (mut values, mut squares, padded) = (
+        [0; QUANT_BLOCK_SIZE],
+        [0.0; QUANT_BLOCK_SIZE],
+        zero_padded::<QUANT_BLOCK_SIZE>(weights),
+    );
+    for i in 0..QUANT_BLOCK_SIZE {
         let value = round(((padded[i] - m) * inverse).clamp(0.0, 15.0));
-        let off = value as f32 * d + m - padded[i];
-        (values[i], squares[i]) = (value as u8, off * off);
+        let deviation = value as f32 * d + m - padded[i];
+        (values[i], squares[i]) = (value as u8, deviation * deviation);
     }
     values[weights.len()..].fill(0);
-    let error = squares[..weights.len()].iter().sum();
-    Int4 {
+    let squared_error = squares[..weights.len()].iter().sum();
+    Int4BlockFit {
         scale,
         minimum,
         values,
-        error,
+        squared_error,
     }
 }
 
-/// The line (slope, start) through values and weights; `None` if the values are all equal or it
-/// falls.
-fn fit(weights: &[f32], values: &[u8; BLOCK]) -> Option<(f32, f32)> {
+/// The least-squares line (scale, minimum) from values to weights. `None` if the values are all equal or the slope is
+/// not positive.
+fn fit_scale_and_minimum(weights: &[f32], values: &[u8; QUANT_BLOCK_SIZE]) -> Option<(f32, f32)> {
     let count = weights.len() as f32;
     let (mut x, mut y, mut xx, mut xy) = (0.0_f32, 0.0_f32, 0.0_f32, 0.0_f32);
     for (weight, value) in weights.iter().zip(values) {
@@ -488,9 +532,9 @@ mod tests {
     use super::super::tests::numbers;
     use super::*;
 
-    fn largest_error(format: Format, outputs: usize, inputs: usize) -> f32 {
+    fn largest_error(format: PackedWeightFormat, outputs: usize, inputs: usize) -> f32 {
         let rows = numbers(outputs * inputs, 1);
-        let packed = Packed::from_rows(format, &rows, outputs, inputs);
+        let packed = PackedWeights::from_rows(format, &rows, outputs, inputs);
         packed
             .unpacked()
             .iter()
@@ -501,19 +545,20 @@ mod tests {
     #[test]
     fn what_is_packed_comes_back_within_the_format() {
         for (outputs, inputs) in [(16, 32), (33, 100), (1, 7), (48, 64)] {
-            assert_eq!(largest_error(Format::F32, outputs, inputs), 0.0);
-            assert!(largest_error(Format::F16, outputs, inputs) < 1.0 / 2048.0);
-            assert!(largest_error(Format::Int16, outputs, inputs) < 1.0 / 2364.0);
-            assert!(largest_error(Format::Int8, outputs, inputs) < 1.0 / 127.0);
-            assert!(largest_error(Format::Int4, outputs, inputs) < 1.3 / 15.0);
+            assert_eq!(largest_error(PackedWeightFormat::F32, outputs, inputs), 0.0);
+            assert!(largest_error(PackedWeightFormat::F16, outputs, inputs) < 1.0 / 2048.0);
+            assert!(largest_error(PackedWeightFormat::Int16, outputs, inputs) < 1.0 / 2364.0);
+            assert!(largest_error(PackedWeightFormat::Int8, outputs, inputs) < 1.0 / 127.0);
+            assert!(largest_error(PackedWeightFormat::Int4, outputs, inputs) < 1.3 / 15.0);
         }
     }
 
     #[test]
     fn int8_takes_about_half_of_f16() {
-        let bytes =
-            |format| Packed::from_rows(format, &numbers(64 * 256, 1), 64, 256).bytes() as f32;
-        let share = bytes(Format::Int8) / bytes(Format::F16);
+        let bytes = |format| {
+            PackedWeights::from_rows(format, &numbers(64 * 256, 1), 64, 256).bytes() as f32
+        };
+        let share = bytes(PackedWeightFormat::Int8) / bytes(PackedWeightFormat::F16);
         assert!(share < 0.54, "{share}");
     }
 
@@ -533,10 +578,12 @@ mod tests {
             .chain(nibbles.clone())
             .collect();
         let value = |k: usize| f32::from(nibbles[k % 16] >> (k / 16 * 4) & 15);
-        let packed = Packed::new(Format::Int4, 1, 32, |_| Row::Q4_0(&q4_0));
+        let packed =
+            PackedWeights::new(PackedWeightFormat::Int4, 1, 32, |_| WeightRow::Q4_0(&q4_0));
         let expected: Vec<f32> = (0..32).map(|k| (value(k) - 8.0) * scale.to_f32()).collect();
         assert_eq!(packed.unpacked(), expected);
-        let packed = Packed::new(Format::Int4, 1, 32, |_| Row::Q4_1(&q4_1));
+        let packed =
+            PackedWeights::new(PackedWeightFormat::Int4, 1, 32, |_| WeightRow::Q4_1(&q4_1));
         let expected: Vec<f32> = (0..32)
             .map(|k| value(k).mul_add(scale.to_f32(), minimum.to_f32()))
             .collect();
@@ -547,7 +594,8 @@ mod tests {
             .into_iter()
             .chain(bytes.clone())
             .collect();
-        let packed = Packed::new(Format::Int8, 1, 32, |_| Row::Q8_0(&q8_0));
+        let packed =
+            PackedWeights::new(PackedWeightFormat::Int8, 1, 32, |_| WeightRow::Q8_0(&q8_0));
         let expected: Vec<f32> = bytes
             .iter()
             .map(|b| f32::from(b.cast_signed()) * scale.to_f32())
@@ -563,8 +611,8 @@ mod tests {
             let weights = numbers(32, seed);
             let low = weights.iter().copied().fold(f32::MAX, f32::min);
             let high = weights.iter().copied().fold(f32::MIN, f32::max);
-            let plain = round_int4(&weights, (high - low) / 15.0, low).error;
-            let packed = Packed::from_rows(Format::Int4, &weights, 1, 32);
+            let plain = quantize_int4_with(&weights, (high - low) / 15.0, low).squared_error;
+            let packed = PackedWeights::from_rows(PackedWeightFormat::Int4, &weights, 1, 32);
             assert!(squares(&packed.unpacked(), &weights) <= plain * 1.0001);
         }
     }

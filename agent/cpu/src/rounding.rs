@@ -1,9 +1,8 @@
-//! What all kernels need to round blocks of numbers to integers.
+//! What all kernels need to quantize blocks: zero padding, and rounding to integers.
 
-/// Fills up at most `N` numbers with zeros. Nearly always none are missing, and a copy of a known
-/// length needs no call.
+/// Pads at most `N` numbers with zeros. Nearly always none are missing, and a copy of a known length needs no call.
 #[inline(always)]
-pub(super) fn padded<const N: usize>(x: &[f32]) -> [f32; N] {
+pub(super) fn zero_padded<const N: usize>(x: &[f32]) -> [f32; N] {
     if let Some(whole) = x.first_chunk() {
         return *whole;
     }
@@ -17,7 +16,7 @@ pub(super) fn padded<const N: usize>(x: &[f32]) -> [f32; N] {
 #[inline(always)]
 pub(super) fn round(x: f32) -> i32 {
     /// Adding this rounds to an integer, because no bits are left for fractions.
-    const SHIFT: f32 = 12_582_912.0;
-    let shifted = (x + SHIFT).to_bits().cast_signed();
-    shifted.wrapping_sub(SHIFT.to_bits().cast_signed())
+    const ROUNDING_MAGIC: f32 = 12_582_912.0;
+    let shifted = (x + ROUNDING_MAGIC).to_bits().cast_signed();
+    shifted.wrapping_sub(ROUNDING_MAGIC.to_bits().cast_signed())
 }

@@ -1,18 +1,18 @@
-//! Operations on single rows: norms, activations and rotations.
+//! Operations on single rows: norms, activation functions and RoPE.
 //!
 //! A sum runs in [`LANES`] lanes from first to last, and then the halves of the lanes are added
 //! repeatedly. So a row gives the same result, to the last bit, in any batch and with any
 //! instruction set.
 
-use super::isa::{Isa, LANES, Lanes, dispatch};
-use super::pool::{self, Parts};
+use super::isa::{F32Lanes, Isa, LANES, dispatch};
+use super::pool::{self, DisjointSlice};
 
-/// Fewest numbers for a thread.
-const SHARE: usize = 16 << 10;
+/// The minimum number of elements in a task.
+const MIN_ELEMENTS_PER_TASK: usize = 16 << 10;
 
-/// The sigmoid in [`gelu_tanh`] is that of `GELU_LINEAR x + GELU_CUBIC x³`. The first is 2 √(2 / π).
-pub const GELU_LINEAR: f32 = 1.595_769;
-pub const GELU_CUBIC: f32 = GELU_LINEAR * 0.044_715;
+/// The sigmoid in [`gelu_tanh`] is that of `GELU_LINEAR_COEFF x + GELU_CUBIC_COEFF x³`. The first is 2 √(2 / π).
+pub const GELU_LINEAR_COEFF: f32 = 1.595_769;
+pub const GELU_CUBIC_COEFF: f32 = GELU_LINEAR_COEFF * 0.044_715;
 
 /// Returns e to the power of x, with a relative error below 3e-7 and without branches. Returns 0
 /// below -87, and e^88 above 88.
@@ -24,11 +24,11 @@ pub fn exp(x: f32) -> f32 {
     const LN2_HIGH: f32 = 0.693_359_4;
     const LN2_LOW: f32 = -2.121_944_4e-4;
     /// Adding this rounds to an integer, because no bits are left for fractions.
-    const SHIFT: f32 = 12_582_912.0;
+    const ROUNDING_MAGIC: f32 = 12_582_912.0;
     let bounded = if x > 88.0 { 88.0 } else { x };
     let bounded = if bounded < -87.0 { -87.0 } else { bounded };
-    let shifted = bounded.mul_add(std::f32::consts::LOG2_E, SHIFT);
-    let n = shifted - SHIFT;
+    let shifted = bounded.mul_add(std::f32::consts::LOG2_E, ROUNDING_MAGIC);
+    let n = shifted - ROUNDING_MAGIC;
     let r = n.mul_add(-LN2_LOW, n.mul_add(-LN2_HIGH, bounded));
     let p = r.mul_add(0.000_198_41, 0.001_388_89);
     let p = r.mul_add(p, 0.008_333_335);
@@ -43,7 +43,7 @@ pub fn exp(x: f32) -> f32 {
 
 /// Sums the lanes of a vector by adding its halves, then the halves of the result, and so on.
 #[inline(always)]
-pub fn total(lanes: &Lanes) -> f32 {
+pub fn horizontal_sum(lanes: &F32Lanes) -> f32 {
     let eight: [f32; 8] = std::array::from_fn(|i| lanes[i] + lanes[i + 8]);
     let four: [f32; 4] = std::array::from_fn(|i| eight[i] + eight[i + 4]);
     (four[0] + four[2]) + (four[1] + four[3])
@@ -51,7 +51,7 @@ pub fn total(lanes: &Lanes) -> f32 {
 
 /// Sums products in lanes: `sum[i % LANES] += a[i] * b[i]`.
 #[inline(always)]
-pub fn dot_lanes(a: &[f32], b: &[f32], sum: &mut Lanes) {
+pub fn dot_lanes(a: &[f32], b: &[f32], sum: &mut F32Lanes) {
     let (a, a_tail) = a.as_chunks::<LANES>();
     let (b, b_tail) = b.as_chunks::<LANES>();
     for (a, b) in a.iter().zip(b) {
@@ -62,45 +62,53 @@ pub fn dot_lanes(a: &[f32], b: &[f32], sum: &mut Lanes) {
     }
 }
 
-/// Runs `one(row, out)` for every row, on all threads.
-fn each_row(rows: usize, width: usize, out: &mut [f32], one: impl Fn(usize, &mut [f32]) + Sync) {
-    assert_eq!(out.len(), rows * width, "a result for each row");
-    let parts = Parts::new(out);
-    pool::split(rows, SHARE.div_ceil(width.max(1)), |from, to| {
-        for row in from..to {
-            // SAFETY: rows do not overlap, and one task computes each.
-            one(row, unsafe { parts.part(row * width, width) });
-        }
-    });
+/// Runs `compute_row(row, out)` for every row, on all threads.
+fn for_each_row(
+    rows: usize,
+    dim: usize,
+    out: &mut [f32],
+    compute_row: impl Fn(usize, &mut [f32]) + Sync,
+) {
+    assert_eq!(out.len(), rows * dim, "a result for each row");
+    let parts = DisjointSlice::new(out);
+    pool::for_each_range(
+        rows,
+        MIN_ELEMENTS_PER_TASK.div_ceil(dim.max(1)),
+        |from, to| {
+            for row in from..to {
+                // SAFETY: rows do not overlap, and one task computes each.
+                compute_row(row, unsafe { parts.slice_mut(row * dim, dim) });
+            }
+        },
+    );
 }
 
-/// Scales each row of `x`, `[rows, width]`, to a root mean square of 1, then multiplies it by
-/// `weight`, `[width]`.
+/// Scales each row of `x`, `[rows, dim]`, to a root mean square of 1, then multiplies it by `weight`, `[dim]`.
 ///
 /// Source: Zhang and Sennrich 2019; epsilon is inside the root.
 pub fn rms_norm(isa: Isa, x: &[f32], weight: &[f32], epsilon: f32, out: &mut [f32]) {
-    let width = weight.len();
-    each_row(
-        x.len() / width,
-        width,
+    let dim = weight.len();
+    for_each_row(
+        x.len() / dim,
+        dim,
         out,
-        |row, out| dispatch!(isa, _simd => norm(&x[row * width..][..width], weight, epsilon, out)),
+        |row, out| dispatch!(isa, _simd => rms_norm_row(&x[row * dim..][..dim], weight, epsilon, out)),
     );
 }
 
 /// One row of [`rms_norm`].
 #[inline(always)]
-pub fn norm(x: &[f32], weight: &[f32], epsilon: f32, out: &mut [f32]) {
+pub fn rms_norm_row(x: &[f32], weight: &[f32], epsilon: f32, out: &mut [f32]) {
     let mut squares = [0.0; LANES];
     dot_lanes(x, x, &mut squares);
-    let scale = 1.0 / (total(&squares) / x.len() as f32 + epsilon).sqrt();
+    let scale = 1.0 / (horizontal_sum(&squares) / x.len() as f32 + epsilon).sqrt();
     for ((out, x), weight) in out.iter_mut().zip(x).zip(weight) {
         *out = x * scale * weight;
     }
 }
 
-/// Shifts and scales each row of `x`, `[rows, width]`, to a mean of 0 and a variance of 1, then
-/// multiplies it by `weight` and adds `bias`, both `[width]`.
+/// Shifts and scales each row of `x`, `[rows, dim]`, to a mean of 0 and a variance of 1, then multiplies it by `weight`
+/// and adds `bias`, both `[dim]`.
 ///
 /// Source: Ba et al. 2016; epsilon is inside the root.
 pub fn layer_norm(
@@ -111,38 +119,38 @@ pub fn layer_norm(
     epsilon: f32,
     out: &mut [f32],
 ) {
-    let width = weight.len();
-    each_row(x.len() / width, width, out, |row, out| {
-        let x = &x[row * width..][..width];
-        dispatch!(isa, _simd => center(x, weight, bias, epsilon, out));
+    let dim = weight.len();
+    for_each_row(x.len() / dim, dim, out, |row, out| {
+        let x = &x[row * dim..][..dim];
+        dispatch!(isa, _simd => layer_norm_row(x, weight, bias, epsilon, out));
     });
 }
 
 /// One row of [`layer_norm`].
 #[inline(always)]
-fn center(x: &[f32], weight: &[f32], bias: &[f32], epsilon: f32, out: &mut [f32]) {
-    let mean = sum(x, |x| x) / x.len() as f32;
-    let variance = sum(x, |x| (x - mean) * (x - mean)) / x.len() as f32;
+fn layer_norm_row(x: &[f32], weight: &[f32], bias: &[f32], epsilon: f32, out: &mut [f32]) {
+    let mean = sum_by(x, |x| x) / x.len() as f32;
+    let variance = sum_by(x, |x| (x - mean) * (x - mean)) / x.len() as f32;
     let scale = 1.0 / (variance + epsilon).sqrt();
     for (((out, x), weight), bias) in out.iter_mut().zip(x).zip(weight).zip(bias) {
         *out = ((x - mean) * scale).mul_add(*weight, *bias);
     }
 }
 
-/// Sums `of(x)` in lanes: `sum[i % LANES] += of(x[i])`.
+/// Sums `term(x)` in lanes: `sum[i % LANES] += term(x[i])`.
 #[inline(always)]
-fn sum(x: &[f32], of: impl Fn(f32) -> f32) -> f32 {
+fn sum_by(x: &[f32], term: impl Fn(f32) -> f32) -> f32 {
     let mut lanes = [0.0; LANES];
     let (vectors, tail) = x.as_chunks::<LANES>();
     for x in vectors {
         for (lane, x) in lanes.iter_mut().zip(x) {
-            *lane += of(*x);
+            *lane += term(*x);
         }
     }
     for (lane, x) in lanes.iter_mut().zip(tail) {
-        *lane += of(*x);
+        *lane += term(*x);
     }
-    total(&lanes)
+    horizontal_sum(&lanes)
 }
 
 /// Computes the activation x Φ(x), with the normal distribution's Φ, for every number.
@@ -150,10 +158,10 @@ fn sum(x: &[f32], of: impl Fn(f32) -> f32) -> f32 {
 /// Source: Hendrycks and Gimpel 2016, the exact form.
 pub fn gelu(isa: Isa, x: &[f32], out: &mut [f32]) {
     assert_eq!(x.len(), out.len(), "a result for each number");
-    let parts = Parts::new(out);
-    pool::split(x.len(), SHARE, |from, to| {
+    let parts = DisjointSlice::new(out);
+    pool::for_each_range(x.len(), MIN_ELEMENTS_PER_TASK, |from, to| {
         // SAFETY: ranges do not overlap.
-        let out = unsafe { parts.part(from, to - from) };
+        let out = unsafe { parts.slice_mut(from, to - from) };
         dispatch!(isa, _simd => {
             for (out, x) in out.iter_mut().zip(&x[from..to]) {
                 *out = 0.5 * x * (1.0 + erf(x * std::f32::consts::FRAC_1_SQRT_2));
@@ -164,9 +172,9 @@ pub fn gelu(isa: Isa, x: &[f32], out: &mut [f32]) {
 
 /// Computes in place the approximation of [`gelu`] that uses tanh, written as a sigmoid.
 pub fn gelu_tanh(isa: Isa, x: &mut [f32]) {
-    pool::chunks(x, SHARE, |_, x| {
+    pool::for_each_chunk(x, MIN_ELEMENTS_PER_TASK, |_, x| {
         dispatch!(isa, _simd => for x in x {
-            *x /= 1.0 + exp(-*x * (*x * *x).mul_add(GELU_CUBIC, GELU_LINEAR));
+            *x /= 1.0 + exp(-*x * (*x * *x).mul_add(GELU_CUBIC_COEFF, GELU_LINEAR_COEFF));
         });
     });
 }
@@ -192,56 +200,56 @@ fn erf(x: f32) -> f32 {
     x * p / q
 }
 
-/// Computes the gated activation of feed-forward blocks. `gate_up` is `[rows, 2 * width]`, gates
-/// first; `out` is `[rows, width]`.
-pub fn swiglu(isa: Isa, gate_up: &[f32], width: usize, out: &mut [f32]) {
-    each_row(gate_up.len() / (2 * width), width, out, |row, out| {
-        let (gate, up) = gate_up[row * 2 * width..][..2 * width].split_at(width);
-        dispatch!(isa, _simd => gated(gate, up, out));
+/// Computes the gated activation of feed-forward blocks. `gate_up` is `[rows, 2 * dim]`, gates first; `out` is
+/// `[rows, dim]`.
+pub fn swiglu(isa: Isa, gate_up: &[f32], dim: usize, out: &mut [f32]) {
+    for_each_row(gate_up.len() / (2 * dim), dim, out, |row, out| {
+        let (gate, up) = gate_up[row * 2 * dim..][..2 * dim].split_at(dim);
+        dispatch!(isa, _simd => swiglu_row(gate, up, out));
     });
 }
 
-/// Caps the gates of [`swiglu`], and the magnitudes of their partners.
-pub fn limit_gates(gate_up: &mut [f32], width: usize, limit: f32) {
-    each_row(gate_up.len() / width, width, gate_up, |at, half| {
-        let least = [f32::NEG_INFINITY, -limit][at % 2];
-        half.iter_mut().for_each(|x| *x = x.clamp(least, limit));
+/// Clamps the inputs of [`swiglu`]: the gates from above, and the up projections from both sides.
+pub fn clamp_gate_up(gate_up: &mut [f32], dim: usize, limit: f32) {
+    for_each_row(gate_up.len() / dim, dim, gate_up, |at, half| {
+        let lower_bound = [f32::NEG_INFINITY, -limit][at % 2];
+        half.iter_mut()
+            .for_each(|x| *x = x.clamp(lower_bound, limit));
     });
 }
 
 /// One row of [`swiglu`].
 #[inline(always)]
-pub fn gated(gate: &[f32], up: &[f32], out: &mut [f32]) {
+pub fn swiglu_row(gate: &[f32], up: &[f32], out: &mut [f32]) {
     for ((out, gate), up) in out.iter_mut().zip(gate).zip(up) {
         *out = gate / (1.0 + exp(-gate)) * up;
     }
 }
 
-/// Rotates pairs of numbers in place: (i, i + half), or (2 i, 2 i + 1) if `neighbours`. `x` is `[2
-/// * half]`.
+/// Applies RoPE in place. It rotates the pairs (i, i + half), or (2 i, 2 i + 1) if `interleaved`. `x` is `[2 * half]`.
 #[inline(always)]
-pub fn rotate(x: &mut [f32], cos: &[f32], sin: &[f32], neighbours: bool) {
+pub fn apply_rope(x: &mut [f32], cos: &[f32], sin: &[f32], interleaved: bool) {
     let half = cos.len();
-    if neighbours {
+    if interleaved {
         for (i, pair) in x.chunks_exact_mut(2).enumerate() {
-            (pair[0], pair[1]) = turn(pair[0], pair[1], cos[i], sin[i]);
+            (pair[0], pair[1]) = rotate_pair(pair[0], pair[1], cos[i], sin[i]);
         }
     } else {
         let (a, b) = x.split_at_mut(half);
         for i in 0..half {
-            (a[i], b[i]) = turn(a[i], b[i], cos[i], sin[i]);
+            (a[i], b[i]) = rotate_pair(a[i], b[i], cos[i], sin[i]);
         }
     }
 }
 
 #[inline(always)]
-fn turn(a: f32, b: f32, cos: f32, sin: f32) -> (f32, f32) {
+fn rotate_pair(a: f32, b: f32, cos: f32, sin: f32) -> (f32, f32) {
     (a.mul_add(cos, -(b * sin)), b.mul_add(cos, a * sin))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{close, isas, numbers};
+    use super::super::tests::{assert_close, isas, numbers};
     use super::*;
 
     #[test]
@@ -286,7 +294,7 @@ mod tests {
             0.0,
             &mut out,
         );
-        close(&out, &[-1.5, 3.0]);
+        assert_close(&out, &[-1.5, 3.0]);
     }
 
     #[test]
@@ -311,24 +319,24 @@ mod tests {
         let mut out = [0.0; 2];
         rms_norm(Isa::best(), &[3.0, 4.0], &[1.0, 2.0], 0.0, &mut out);
         let rms = 12.5_f32.sqrt();
-        close(&out, &[3.0 / rms, 8.0 / rms]);
+        assert_close(&out, &[3.0 / rms, 8.0 / rms]);
     }
 
     #[test]
     fn gates_are_sigmoids() {
         let mut out = [0.0; 2];
         swiglu(Isa::best(), &[0.0, 2.0, 5.0, 3.0], 2, &mut out);
-        close(&out, &[0.0, 2.0 / (1.0 + (-2.0_f32).exp()) * 3.0]);
+        assert_close(&out, &[0.0, 2.0 / (1.0 + (-2.0_f32).exp()) * 3.0]);
     }
 
     #[test]
     fn rotations_turn_both_kinds_of_pairs() {
         let (cos, sin) = ([0.6, 0.0], [0.8, 1.0]);
         let mut x = [1.0, 2.0, 3.0, 4.0];
-        rotate(&mut x, &cos, &sin, false);
-        close(&x, &[0.6 - 2.4, -4.0, 1.8 + 0.8, 2.0]);
+        apply_rope(&mut x, &cos, &sin, false);
+        assert_close(&x, &[0.6 - 2.4, -4.0, 1.8 + 0.8, 2.0]);
         let mut x = [1.0, 2.0, 3.0, 4.0];
-        rotate(&mut x, &cos, &sin, true);
-        close(&x, &[0.6 - 1.6, 1.2 + 0.8, -4.0, 3.0]);
+        apply_rope(&mut x, &cos, &sin, true);
+        assert_close(&x, &[0.6 - 1.6, 1.2 + 0.8, -4.0, 3.0]);
     }
 }

@@ -1,34 +1,32 @@
-//! The arithmetic of a draw, from one row of logits to one token. Pure, and the same to the last
-//! bit on every machine.
+//! The arithmetic of sampling, from one row of logits to one token. Pure, and the same to the last bit on every
+//! machine.
 //!
-//! A row has 50,000 to 150,000 logits, and every answer draws once in each step. So the code reads
-//! a row only a few times, and never allocates or sorts anything of its length: the maxima of
-//! blocks show where likely candidates are, and the sums of spans show where a draw falls. Sums are
-//! added in a fixed order, and the exponential function is our own, because the C library's differs
-//! between versions. Loops run over arrays of fixed length, so that they vectorize on every x86-64
-//! processor.
+//! A row has 50,000 to 150,000 logits, and every sequence samples once in each step. So the code reads a row only a few
+//! times, and never allocates or sorts anything of its length: the maxima of blocks show where likely candidates are,
+//! and the sums of spans show where a random point falls in the cumulative distribution. Sums are added in a fixed
+//! order, and the exponential function is our own, because the C library's differs between versions. Loops run over
+//! arrays of fixed length, so that they vectorize on every x86-64 processor.
 
 use std::cmp::Ordering;
 
-use izar_common::chat::{Logprobs, Token};
+use izar_common::chat::{TokenId, TokenLogprobs};
 
 /// Logits in a block, whose maximum is kept.
-const BLOCK: usize = 16;
+const LOGITS_PER_BLOCK: usize = 16;
 /// Logits in a span, whose weights are summed.
-const SPAN: usize = 256;
+const LOGITS_PER_SPAN: usize = 256;
 /// A lower temperature counts as 0, because dividing by it would overflow.
-pub const GREEDY: f32 = 1e-5;
-/// The search for the candidates of `top_p` starts with weights of at least `FIRST_LOOK`. If that
-/// is not enough, it repeats with the limit multiplied by `DEEPER`.
-const FIRST_LOOK: f32 = 1.0 / 32.0;
-const DEEPER: f32 = 1.0 / 1024.0;
-/// Classes of weights: 64 for each factor of 2, over 24 factors. All lighter weights are in the
-/// last class.
-const CLASSES: usize = 64 * 24;
+pub const GREEDY_TEMPERATURE_THRESHOLD: f32 = 1e-5;
+/// The search for the candidates of `top_p` starts with weights of at least `TOP_P_INITIAL_CUTOFF`. If that is not
+/// enough, it repeats with the cutoff multiplied by `TOP_P_CUTOFF_FACTOR`.
+const TOP_P_INITIAL_CUTOFF: f32 = 1.0 / 32.0;
+const TOP_P_CUTOFF_FACTOR: f32 = 1.0 / 1024.0;
+/// Histogram buckets of weights: 64 for each factor of 2, over 24 factors. All smaller weights are in the last bucket.
+const TOP_P_HISTOGRAM_BUCKETS: usize = 64 * 24;
 
 /// The parameters that shape a distribution, applied in this order. Fields as in `Sampling`.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Shape {
+pub struct SamplingParams {
     pub temperature: f32,
     pub top_k: u32,
     pub min_p: f32,
@@ -37,17 +35,17 @@ pub struct Shape {
 
 /// A token and its logit, or later its weight: its probability relative to the most probable token,
 /// which has weight 1.
-type Candidate = (Token, f32);
+type TokenCandidate = (TokenId, f32);
 
-/// Reusable memory, one for each thread that draws.
+/// Reusable memory, one for each thread that samples.
 #[derive(Debug, Default)]
-pub struct Scratch {
-    maxima: Vec<f32>,
+pub struct SamplerScratch {
+    block_maxima: Vec<f32>,
     selected: Vec<f32>,
-    sums: Vec<f64>,
-    candidates: Vec<Candidate>,
-    classes: Vec<f64>,
-    crossing: Vec<Candidate>,
+    span_sums: Vec<f64>,
+    candidates: Vec<TokenCandidate>,
+    buckets: Vec<f64>,
+    boundary_candidates: Vec<TokenCandidate>,
 }
 
 /// Compiles a function for wider registers as well, and calls the widest version that the processor
@@ -82,88 +80,97 @@ macro_rules! widest {
 }
 
 widest! {
-    /// Returns the token at the point `at`, in [0, 1), of the shaped cumulative distribution.
-    /// Returns `None` if no logit is a number above minus infinity. NaN and minus infinity are
-    /// never drawn, and infinity always is.
+    /// Returns the token at the point `at`, in [0, 1), of the cumulative distribution after the sampling parameters.
+    /// Returns `None` if no logit is a number above minus infinity. NaN and minus infinity are never sampled, and
+    /// infinity always is.
     ///
     /// Temperature 0 returns the largest logit, and the lowest token among equals.
-    choose = choose_plainly(row: &[f32], shape: &Shape, at: f64, scratch: &mut Scratch) -> Option<Token>
+    sample = sample_generic(row: &[f32], params: &SamplingParams, at: f64, scratch: &mut SamplerScratch) -> Option<TokenId>
 }
 widest! {
-    /// Returns the log-probability of a token in the unshaped distribution, and the `count` most
-    /// probable tokens.
-    logprobs = logprobs_plainly(row: &[f32], token: Token, count: usize, scratch: &mut Scratch) -> Logprobs
+    /// Returns the log-probability of a token in the raw distribution, and the `count` most probable tokens.
+    logprobs = logprobs_generic(row: &[f32], token: TokenId, count: usize, scratch: &mut SamplerScratch) -> TokenLogprobs
 }
 
 #[inline(always)]
-fn choose_plainly(row: &[f32], shape: &Shape, at: f64, scratch: &mut Scratch) -> Option<Token> {
-    let largest = maxima(row, &mut scratch.maxima);
-    if largest == f32::NEG_INFINITY {
+fn sample_generic(
+    row: &[f32],
+    params: &SamplingParams,
+    at: f64,
+    scratch: &mut SamplerScratch,
+) -> Option<TokenId> {
+    let max_logit = compute_block_maxima(row, &mut scratch.block_maxima);
+    if max_logit == f32::NEG_INFINITY {
         return None;
     }
-    if shape.temperature < GREEDY || largest == f32::INFINITY {
-        return Some(position(row, largest, &scratch.maxima));
+    if params.temperature < GREEDY_TEMPERATURE_THRESHOLD || max_logit == f32::INFINITY {
+        return Some(argmax(row, max_logit, &scratch.block_maxima));
     }
-    let weigh = Weigh::new(largest, shape.temperature);
-    let limited = shape.top_k > 0 && (shape.top_k as usize) < row.len();
-    if limited {
-        heaviest(row, shape.top_k as usize, scratch);
+    let softmax = UnnormalizedSoftmax::new(max_logit, params.temperature);
+    let has_top_k = params.top_k > 0 && (params.top_k as usize) < row.len();
+    if has_top_k {
+        collect_top_k(row, params.top_k as usize, scratch);
         scratch
             .candidates
             .iter_mut()
-            .for_each(|(_, logit)| *logit = weigh.one(*logit));
+            .for_each(|(_, logit)| *logit = softmax.weight(*logit));
         scratch
             .candidates
-            .retain(|(_, weight)| *weight > 0.0 && *weight >= shape.min_p);
-    } else if shape.min_p > 0.0 {
-        collect(row, &weigh, shape.min_p, scratch);
+            .retain(|(_, weight)| *weight > 0.0 && *weight >= params.min_p);
+    } else if params.min_p > 0.0 {
+        collect_above(row, &softmax, params.min_p, scratch);
     } else {
-        weigh.spans(row, &mut scratch.sums);
-        if shape.top_p >= 1.0 {
-            return Some(fall(row, &weigh, &scratch.sums, at));
+        softmax.sum_spans(row, &mut scratch.span_sums);
+        if params.top_p >= 1.0 {
+            return Some(sample_full_row(row, &softmax, &scratch.span_sums, at));
         }
-        let wanted = scratch.sums.iter().sum::<f64>() * f64::from(shape.top_p);
-        collect_share(row, &weigh, wanted, scratch);
-        keep_share(scratch, wanted);
-        return Some(draw(&scratch.candidates, at));
+        let target_mass = scratch.span_sums.iter().sum::<f64>() * f64::from(params.top_p);
+        collect_top_p(row, &softmax, target_mass, scratch);
+        truncate_top_p(scratch, target_mass);
+        return Some(sample_candidates(&scratch.candidates, at));
     }
-    if shape.top_p < 1.0 {
-        let wanted = weight(&scratch.candidates) * f64::from(shape.top_p);
-        keep_share(scratch, wanted);
+    if params.top_p < 1.0 {
+        let target_mass = total_weight(&scratch.candidates) * f64::from(params.top_p);
+        truncate_top_p(scratch, target_mass);
     }
-    Some(draw(&scratch.candidates, at))
+    Some(sample_candidates(&scratch.candidates, at))
 }
 
 #[inline(always)]
-fn logprobs_plainly(row: &[f32], token: Token, count: usize, scratch: &mut Scratch) -> Logprobs {
-    let largest = maxima(row, &mut scratch.maxima);
-    if !largest.is_finite() {
-        return Logprobs {
+fn logprobs_generic(
+    row: &[f32],
+    token: TokenId,
+    count: usize,
+    scratch: &mut SamplerScratch,
+) -> TokenLogprobs {
+    let max_logit = compute_block_maxima(row, &mut scratch.block_maxima);
+    if !max_logit.is_finite() {
+        return TokenLogprobs {
             logprob: 0.0,
             top: Vec::new(),
         };
     }
-    let weigh = Weigh::new(largest, 1.0);
-    weigh.spans(row, &mut scratch.sums);
-    let total = f64::from(largest) + scratch.sums.iter().sum::<f64>().ln();
+    let softmax = UnnormalizedSoftmax::new(max_logit, 1.0);
+    softmax.sum_spans(row, &mut scratch.span_sums);
+    let log_sum_exp = f64::from(max_logit) + scratch.span_sums.iter().sum::<f64>().ln();
     let logprob = |logit: f32| {
         if logit.is_nan() {
             f32::NEG_INFINITY
         } else {
-            (f64::from(logit) - total) as f32
+            (f64::from(logit) - log_sum_exp) as f32
         }
     };
     let mut top = Vec::new();
     if count > 0 {
-        heaviest(row, count, scratch);
-        scratch.candidates.sort_unstable_by(heaviest_first);
+        collect_top_k(row, count, scratch);
+        scratch.candidates.sort_unstable_by(most_probable_first);
         top = scratch
             .candidates
             .iter()
             .map(|(token, logit)| (*token, logprob(*logit)))
             .collect();
     }
-    Logprobs {
+    TokenLogprobs {
         logprob: logprob(row[token as usize]),
         top,
     }
@@ -171,38 +178,39 @@ fn logprobs_plainly(row: &[f32], token: Token, count: usize, scratch: &mut Scrat
 
 /// Returns the larger number, or `b` if one is NaN. Compiles to a single instruction.
 #[inline(always)]
-fn larger(a: f32, b: f32) -> f32 {
+fn fast_max(a: f32, b: f32) -> f32 {
     if a > b { a } else { b }
 }
 
 /// Writes the maximum of each block to `out`, and returns the overall maximum. NaN counts as minus
 /// infinity.
 #[inline(always)]
-fn maxima(row: &[f32], out: &mut Vec<f32>) -> f32 {
+fn compute_block_maxima(row: &[f32], out: &mut Vec<f32>) -> f32 {
     #[inline(always)]
-    fn of(block: &[f32; BLOCK]) -> f32 {
-        let clean: [f32; BLOCK] = std::array::from_fn(|i| larger(block[i], f32::NEG_INFINITY));
-        let eight: [f32; 8] = std::array::from_fn(|i| larger(clean[i], clean[i + 8]));
-        let four: [f32; 4] = std::array::from_fn(|i| larger(eight[i], eight[i + 4]));
-        larger(larger(four[0], four[2]), larger(four[1], four[3]))
+    fn block_max(block: &[f32; LOGITS_PER_BLOCK]) -> f32 {
+        let clean: [f32; LOGITS_PER_BLOCK] =
+            std::array::from_fn(|i| fast_max(block[i], f32::NEG_INFINITY));
+        let eight: [f32; 8] = std::array::from_fn(|i| fast_max(clean[i], clean[i + 8]));
+        let four: [f32; 4] = std::array::from_fn(|i| fast_max(eight[i], eight[i + 4]));
+        fast_max(fast_max(four[0], four[2]), fast_max(four[1], four[3]))
     }
-    let (blocks, rest) = row.as_chunks::<BLOCK>();
+    let (blocks, rest) = row.as_chunks::<LOGITS_PER_BLOCK>();
     out.clear();
     out.resize(blocks.len(), 0.0);
     for (block, out) in blocks.iter().zip(out.iter_mut()) {
-        *out = of(block);
+        *out = block_max(block);
     }
     if !rest.is_empty() {
-        out.push(of(&padded(rest)));
+        out.push(block_max(&padded(rest)));
     }
-    let (lanes, rest) = out.as_chunks::<BLOCK>();
-    let mut best = padded::<BLOCK>(rest);
+    let (lanes, rest) = out.as_chunks::<LOGITS_PER_BLOCK>();
+    let mut best = padded::<LOGITS_PER_BLOCK>(rest);
     for lane in lanes {
-        for i in 0..BLOCK {
-            best[i] = larger(lane[i], best[i]);
+        for i in 0..LOGITS_PER_BLOCK {
+            best[i] = fast_max(lane[i], best[i]);
         }
     }
-    of(&best)
+    block_max(&best)
 }
 
 /// Pads the end of a row with minus infinity, which has no weight.
@@ -214,58 +222,58 @@ fn padded<const N: usize>(rest: &[f32]) -> [f32; N] {
 }
 
 /// Returns the first token with the largest logit.
-fn position(row: &[f32], largest: f32, maxima: &[f32]) -> Token {
+fn argmax(row: &[f32], max_logit: f32, maxima: &[f32]) -> TokenId {
     let block = maxima
         .iter()
-        .position(|max| *max == largest)
+        .position(|max| *max == max_logit)
         .expect("a block has the largest");
-    let start = block * BLOCK;
+    let start = block * LOGITS_PER_BLOCK;
     let inside = row[start..]
         .iter()
-        .position(|logit| *logit == largest)
+        .position(|logit| *logit == max_logit)
         .expect("the block has it");
-    (start + inside) as Token
+    (start + inside) as TokenId
 }
 
-/// Converts logits to weights.
-struct Weigh {
-    largest: f32,
+/// Converts logits to weights: the numerators of the softmax.
+struct UnnormalizedSoftmax {
+    max_logit: f32,
     /// log2(e) / temperature.
     scale: f32,
 }
 
-impl Weigh {
+impl UnnormalizedSoftmax {
     #[inline(always)]
-    fn new(largest: f32, temperature: f32) -> Self {
+    fn new(max_logit: f32, temperature: f32) -> Self {
         Self {
-            largest,
+            max_logit,
             scale: std::f32::consts::LOG2_E / temperature,
         }
     }
     #[inline(always)]
-    fn one(&self, logit: f32) -> f32 {
-        power((logit - self.largest) * self.scale)
+    fn weight(&self, logit: f32) -> f32 {
+        exp2((logit - self.max_logit) * self.scale)
     }
     /// Sums the weights of each span.
     #[inline(always)]
-    fn spans(&self, row: &[f32], out: &mut Vec<f64>) {
-        let (spans, rest) = row.as_chunks::<SPAN>();
+    fn sum_spans(&self, row: &[f32], out: &mut Vec<f64>) {
+        let (spans, rest) = row.as_chunks::<LOGITS_PER_SPAN>();
         out.clear();
         out.resize(spans.len(), 0.0);
         // Loops instead of closures, because only inlined code is compiled for wide registers.
         for (span, out) in spans.iter().zip(out.iter_mut()) {
-            *out = self.span(span);
+            *out = self.sum_span(span);
         }
         if !rest.is_empty() {
-            out.push(self.span(&padded(rest)));
+            out.push(self.sum_span(&padded(rest)));
         }
     }
     #[inline(always)]
-    fn span(&self, span: &[f32; SPAN]) -> f64 {
-        let mut lanes = [0.0_f32; BLOCK];
-        for block in span.as_chunks::<BLOCK>().0 {
-            for i in 0..BLOCK {
-                lanes[i] += self.one(block[i]);
+    fn sum_span(&self, span: &[f32; LOGITS_PER_SPAN]) -> f64 {
+        let mut lanes = [0.0_f32; LOGITS_PER_BLOCK];
+        for block in span.as_chunks::<LOGITS_PER_BLOCK>().0 {
+            for i in 0..LOGITS_PER_BLOCK {
+                lanes[i] += self.weight(block[i]);
             }
         }
         let mut sum = 0.0;
@@ -275,11 +283,11 @@ impl Weigh {
         sum
     }
     /// Returns a logit whose weight is certainly less than `weight`.
-    fn below(&self, weight: f32) -> f32 {
+    fn logit_below(&self, weight: f32) -> f32 {
         // This only limits the search, so the C library's logarithm is good enough, with a margin
         // for its last bits.
         if weight > 0.0 {
-            self.largest + (weight.log2() - 1e-3) / self.scale
+            self.max_logit + (weight.log2() - 1e-3) / self.scale
         } else {
             f32::NEG_INFINITY
         }
@@ -287,7 +295,7 @@ impl Weigh {
 }
 
 /// Returns the token at the point `at` of the whole cumulative distribution.
-fn fall(row: &[f32], weigh: &Weigh, sums: &[f64], at: f64) -> Token {
+fn sample_full_row(row: &[f32], softmax: &UnnormalizedSoftmax, sums: &[f64], at: f64) -> TokenId {
     let mut left = sums.iter().sum::<f64>() * at;
     let inside = sums.iter().position(|sum| {
         let inside = left < *sum;
@@ -304,10 +312,10 @@ fn fall(row: &[f32], weigh: &Weigh, sums: &[f64], at: f64) -> Token {
             .rposition(|sum| *sum > 0.0)
             .expect("the heaviest weighs 1")
     });
-    let start = span * SPAN;
+    let start = span * LOGITS_PER_SPAN;
     let mut token = start;
-    for (i, &logit) in row[start..].iter().take(SPAN).enumerate() {
-        let weight = f64::from(weigh.one(logit));
+    for (i, &logit) in row[start..].iter().take(LOGITS_PER_SPAN).enumerate() {
+        let weight = f64::from(softmax.weight(logit));
         if weight > 0.0 {
             token = start + i;
             left -= weight;
@@ -316,22 +324,22 @@ fn fall(row: &[f32], weigh: &Weigh, sums: &[f64], at: f64) -> Token {
             }
         }
     }
-    token as Token
+    token as TokenId
 }
 
 /// Collects the `count` largest logits, ordered by token, and the lowest tokens among equals.
 #[inline(always)]
-fn heaviest(row: &[f32], count: usize, scratch: &mut Scratch) {
-    let Scratch {
-        maxima,
+fn collect_top_k(row: &[f32], count: usize, scratch: &mut SamplerScratch) {
+    let SamplerScratch {
+        block_maxima,
         selected,
         candidates,
         ..
     } = scratch;
     // At least `count` blocks contain a logit of at least this size, so none of the `count` largest
     // is smaller.
-    let least = if count <= maxima.len() {
-        selected.clone_from(maxima);
+    let cutoff = if count <= block_maxima.len() {
+        selected.clone_from(block_maxima);
         *selected
             .select_nth_unstable_by(count - 1, |a, b| b.total_cmp(a))
             .1
@@ -339,120 +347,141 @@ fn heaviest(row: &[f32], count: usize, scratch: &mut Scratch) {
         f32::NEG_INFINITY
     };
     candidates.clear();
-    for_candidates(row, maxima, least, |token, logit| {
+    for_each_candidate(row, block_maxima, cutoff, |token, logit| {
         candidates.push((token, logit))
     });
     if candidates.len() > count {
-        candidates.select_nth_unstable_by(count - 1, heaviest_first);
+        candidates.select_nth_unstable_by(count - 1, most_probable_first);
         candidates.truncate(count);
         candidates.sort_unstable_by_key(|(token, _)| *token);
     }
 }
 
-/// Calls `give` for each logit that is at least `least` and above minus infinity, in order.
-fn for_candidates(row: &[f32], maxima: &[f32], least: f32, mut give: impl FnMut(Token, f32)) {
-    for (block, _) in maxima.iter().enumerate().filter(|(_, max)| **max >= least) {
-        let start = block * BLOCK;
-        let logits = row[start..].iter().take(BLOCK).enumerate();
+/// Calls `visit` for each logit that is at least `cutoff` and above minus infinity, in order.
+fn for_each_candidate(
+    row: &[f32],
+    maxima: &[f32],
+    cutoff: f32,
+    mut visit: impl FnMut(TokenId, f32),
+) {
+    for (block, _) in maxima.iter().enumerate().filter(|(_, max)| **max >= cutoff) {
+        let start = block * LOGITS_PER_BLOCK;
+        let logits = row[start..].iter().take(LOGITS_PER_BLOCK).enumerate();
         logits
-            .filter(|(_, l)| **l >= least && **l > f32::NEG_INFINITY)
+            .filter(|(_, l)| **l >= cutoff && **l > f32::NEG_INFINITY)
             .for_each(|(i, l)| {
-                give((start + i) as Token, *l);
+                visit((start + i) as TokenId, *l);
             });
     }
 }
 
-/// Collects every candidate with at least this weight, ordered by token.
+/// Collects every candidate with a weight of at least `cutoff`, ordered by token.
 #[inline(always)]
-fn collect(row: &[f32], weigh: &Weigh, least: f32, scratch: &mut Scratch) {
-    let Scratch {
-        maxima, candidates, ..
+fn collect_above(
+    row: &[f32],
+    softmax: &UnnormalizedSoftmax,
+    cutoff: f32,
+    scratch: &mut SamplerScratch,
+) {
+    let SamplerScratch {
+        block_maxima,
+        candidates,
+        ..
     } = scratch;
     candidates.clear();
-    for_candidates(row, maxima, weigh.below(least), |token, logit| {
-        let weight = weigh.one(logit);
-        if weight >= least && weight > 0.0 {
-            candidates.push((token, weight));
-        }
-    });
+    for_each_candidate(
+        row,
+        block_maxima,
+        softmax.logit_below(cutoff),
+        |token, logit| {
+            let weight = softmax.weight(logit);
+            if weight >= cutoff && weight > 0.0 {
+                candidates.push((token, weight));
+            }
+        },
+    );
 }
 
-/// Collects the heaviest candidates, down to some weight, until their sum reaches `wanted`.
-fn collect_share(row: &[f32], weigh: &Weigh, wanted: f64, scratch: &mut Scratch) {
-    let mut least = FIRST_LOOK;
+/// Collects the most probable candidates, lowering the cutoff until their sum reaches `target_mass`.
+fn collect_top_p(
+    row: &[f32],
+    softmax: &UnnormalizedSoftmax,
+    target_mass: f64,
+    scratch: &mut SamplerScratch,
+) {
+    let mut cutoff = TOP_P_INITIAL_CUTOFF;
     loop {
-        collect(row, weigh, least, scratch);
-        if least == 0.0 || weight(&scratch.candidates) >= wanted {
+        collect_above(row, softmax, cutoff, scratch);
+        if cutoff == 0.0 || total_weight(&scratch.candidates) >= target_mass {
             return;
         }
-        least = if least > f32::MIN_POSITIVE / DEEPER {
-            least * DEEPER
+        cutoff = if cutoff > f32::MIN_POSITIVE / TOP_P_CUTOFF_FACTOR {
+            cutoff * TOP_P_CUTOFF_FACTOR
         } else {
             0.0
         };
     }
 }
 
-/// Keeps the fewest candidates, heaviest first, whose sum reaches `wanted`. They stay ordered by
-/// token.
+/// Keeps the fewest candidates, most probable first, whose sum reaches `target_mass`. They stay ordered by token.
 ///
-/// Candidates are grouped into classes of similar weight, heaviest first. Only the class that
-/// contains the border needs sorting.
-fn keep_share(scratch: &mut Scratch, wanted: f64) {
-    let Scratch {
+/// Candidates are grouped into buckets of similar weight, largest first. Only the bucket that contains the boundary
+/// needs sorting.
+fn truncate_top_p(scratch: &mut SamplerScratch, target_mass: f64) {
+    let SamplerScratch {
         candidates,
-        classes,
-        crossing,
+        buckets,
+        boundary_candidates,
         ..
     } = scratch;
     // Non-negative floats have the same order as their bits. The heaviest weight is 1.
-    let class = |weight: f32| {
-        ((1.0_f32.to_bits().saturating_sub(weight.to_bits())) >> 17).min(CLASSES as u32 - 1)
-            as usize
+    let bucket_of = |weight: f32| {
+        ((1.0_f32.to_bits().saturating_sub(weight.to_bits())) >> 17)
+            .min(TOP_P_HISTOGRAM_BUCKETS as u32 - 1) as usize
     };
-    classes.clear();
-    classes.resize(CLASSES, 0.0);
+    buckets.clear();
+    buckets.resize(TOP_P_HISTOGRAM_BUCKETS, 0.0);
     candidates
         .iter()
-        .for_each(|(_, weight)| classes[class(*weight)] += f64::from(*weight));
-    let mut held = 0.0;
-    let border = classes.iter().position(|mass| {
-        let enough = held + mass >= wanted;
+        .for_each(|(_, weight)| buckets[bucket_of(*weight)] += f64::from(*weight));
+    let mut kept_mass = 0.0;
+    let boundary = buckets.iter().position(|mass| {
+        let enough = kept_mass + mass >= target_mass;
         if !enough {
-            held += mass;
+            kept_mass += mass;
         }
         enough
     });
-    let Some(border) = border else { return };
-    crossing.clear();
-    crossing.extend(
+    let Some(boundary) = boundary else { return };
+    boundary_candidates.clear();
+    boundary_candidates.extend(
         candidates
             .iter()
-            .filter(|(_, weight)| class(*weight) == border),
+            .filter(|(_, weight)| bucket_of(*weight) == boundary),
     );
-    crossing.sort_unstable_by(heaviest_first);
-    let enough = crossing.iter().position(|(_, weight)| {
-        held += f64::from(*weight);
-        held >= wanted
+    boundary_candidates.sort_unstable_by(most_probable_first);
+    let enough = boundary_candidates.iter().position(|(_, weight)| {
+        kept_mass += f64::from(*weight);
+        kept_mass >= target_mass
     });
     let Some(last) = enough
-        .map_or(crossing.last(), |at| crossing.get(at))
+        .map_or(boundary_candidates.last(), |at| boundary_candidates.get(at))
         .copied()
     else {
         return;
     };
-    candidates.retain(|candidate| match class(candidate.1).cmp(&border) {
+    candidates.retain(|candidate| match bucket_of(candidate.1).cmp(&boundary) {
         Ordering::Less => true,
-        Ordering::Equal => heaviest_first(candidate, &last) != Ordering::Greater,
+        Ordering::Equal => most_probable_first(candidate, &last) != Ordering::Greater,
         Ordering::Greater => false,
     });
 }
 
-fn heaviest_first(a: &Candidate, b: &Candidate) -> Ordering {
+fn most_probable_first(a: &TokenCandidate, b: &TokenCandidate) -> Ordering {
     b.1.total_cmp(&a.1).then(a.0.cmp(&b.0))
 }
 
-fn weight(candidates: &[Candidate]) -> f64 {
+fn total_weight(candidates: &[TokenCandidate]) -> f64 {
     candidates
         .iter()
         .map(|(_, weight)| f64::from(*weight))
@@ -460,8 +489,8 @@ fn weight(candidates: &[Candidate]) -> f64 {
 }
 
 /// Returns the candidate at the point `at` of the cumulative weight, in the candidates' order.
-fn draw(candidates: &[Candidate], at: f64) -> Token {
-    let mut left = weight(candidates) * at;
+fn sample_candidates(candidates: &[TokenCandidate], at: f64) -> TokenId {
+    let mut left = total_weight(candidates) * at;
     for (token, weight) in candidates {
         left -= f64::from(*weight);
         if left < 0.0 {
@@ -478,11 +507,11 @@ fn draw(candidates: &[Candidate], at: f64) -> Token {
 /// Splits x into n + f with |f| ≤ 1/2. 2^f comes from a Taylor polynomial, evaluated in pairs to
 /// shorten the chain of dependent operations, and n is added to the exponent's bits.
 #[inline(always)]
-fn power(x: f32) -> f32 {
+fn exp2(x: f32) -> f32 {
     /// 1.5 * 2^23. Adding it rounds to a whole number, which is then in the lowest bits.
-    const ROUND: f32 = 12_582_912.0;
-    let rounded = x + ROUND;
-    let f = x - (rounded - ROUND);
+    const ROUNDING_MAGIC: f32 = 12_582_912.0;
+    let rounded = x + ROUNDING_MAGIC;
+    let f = x - (rounded - ROUNDING_MAGIC);
     let f2 = f * f;
     let high = (0.009_618_129 + f * 0.001_333_355_8) + f2 * 0.000_154_035_3;
     let low =
@@ -498,25 +527,25 @@ mod tests {
 
     use super::*;
 
-    const PLAIN: Shape = Shape {
+    const PLAIN: SamplingParams = SamplingParams {
         temperature: 1.0,
         top_k: 0,
         min_p: 0.0,
         top_p: 1.0,
     };
 
-    fn take(row: &[f32], shape: &Shape, at: f64) -> Option<Token> {
-        choose(row, shape, at, &mut Scratch::default())
+    fn take(row: &[f32], params: &SamplingParams, at: f64) -> Option<TokenId> {
+        sample(row, params, at, &mut SamplerScratch::default())
     }
 
     /// How often each token comes when the shares are spread evenly.
-    fn shares(row: &[f32], shape: &Shape) -> Vec<f64> {
+    fn shares(row: &[f32], params: &SamplingParams) -> Vec<f64> {
         const DRAWS: u32 = 20_000;
         let mut counts = vec![0_u32; row.len()];
-        let mut scratch = Scratch::default();
+        let mut scratch = SamplerScratch::default();
         for i in 0..DRAWS {
             let at = (f64::from(i) + 0.5) / f64::from(DRAWS);
-            counts[choose(row, shape, at, &mut scratch).unwrap() as usize] += 1;
+            counts[sample(row, params, at, &mut scratch).unwrap() as usize] += 1;
         }
         counts
             .into_iter()
@@ -525,8 +554,8 @@ mod tests {
     }
 
     /// The tokens that can come.
-    fn kept(row: &[f32], shape: &Shape) -> Vec<usize> {
-        shares(row, shape)
+    fn kept(row: &[f32], params: &SamplingParams) -> Vec<usize> {
+        shares(row, params)
             .iter()
             .enumerate()
             .filter(|(_, share)| **share > 0.0)
@@ -536,7 +565,7 @@ mod tests {
 
     #[test]
     fn greedy_takes_the_largest_and_the_lowest_among_equals() {
-        let greedy = Shape {
+        let greedy = SamplingParams {
             temperature: 0.0,
             ..PLAIN
         };
@@ -557,7 +586,7 @@ mod tests {
                 assert_eq!(
                     take(
                         row,
-                        &Shape {
+                        &SamplingParams {
                             temperature,
                             ..PLAIN
                         },
@@ -579,28 +608,28 @@ mod tests {
             1.0,
             f32::NEG_INFINITY,
         ];
-        for shape in [
+        for params in [
             PLAIN,
-            Shape { top_k: 5, ..PLAIN },
-            Shape {
+            SamplingParams { top_k: 5, ..PLAIN },
+            SamplingParams {
                 min_p: 1e-30,
                 ..PLAIN
             },
-            Shape {
+            SamplingParams {
                 top_p: 0.999_999,
                 ..PLAIN
             },
-            Shape {
+            SamplingParams {
                 temperature: 2.0,
                 top_k: 3,
                 top_p: 0.999,
                 min_p: 0.0,
             },
         ] {
-            assert_eq!(kept(&row, &shape), [2, 4], "{shape:?}");
+            assert_eq!(kept(&row, &params), [2, 4], "{params:?}");
             assert!(
-                (0..=1).all(|at| [2, 4].contains(&take(&row, &shape, f64::from(at)).unwrap())),
-                "{shape:?}"
+                (0..=1).all(|at| [2, 4].contains(&take(&row, &params, f64::from(at)).unwrap())),
+                "{params:?}"
             );
         }
         assert_eq!(kept(&[f32::NAN, f32::INFINITY, 0.0], &PLAIN), [1]);
@@ -618,7 +647,7 @@ mod tests {
             let total: f64 = weights.iter().sum();
             for (got, weight) in shares(
                 &row,
-                &Shape {
+                &SamplingParams {
                     temperature,
                     ..PLAIN
                 },
@@ -640,7 +669,7 @@ mod tests {
         assert_eq!(
             kept(
                 &[1.0, 1.0, 1.0, 5.0],
-                &Shape {
+                &SamplingParams {
                     top_k: 2,
                     temperature: 2.0,
                     ..PLAIN
@@ -650,7 +679,7 @@ mod tests {
         );
         let row: Vec<f32> = (0..500).map(|i| (i % 100) as f32 / 50.0).collect();
         assert_eq!(
-            kept(&row, &Shape { top_k: 7, ..PLAIN }),
+            kept(&row, &SamplingParams { top_k: 7, ..PLAIN }),
             [98, 99, 198, 199, 299, 399, 499]
         );
     }
@@ -660,7 +689,7 @@ mod tests {
         let row = [4.0_f32.ln(), 2.0_f32.ln(), 0.0, -1.0];
         for (min_p, expected) in [(0.2, 3), (0.3, 2), (0.6, 1), (1.0, 1)] {
             assert_eq!(
-                kept(&row, &Shape { min_p, ..PLAIN }).len(),
+                kept(&row, &SamplingParams { min_p, ..PLAIN }).len(),
                 expected,
                 "{min_p}"
             );
@@ -671,7 +700,7 @@ mod tests {
     fn top_p_keeps_the_smallest_sufficient_set() {
         // Shares 0.5, 0.25, 0.125, 0.125.
         let row = [0.0, 4.0_f32.ln(), 2.0_f32.ln(), 0.0];
-        let kept = |top_p| kept(&row, &Shape { top_p, ..PLAIN });
+        let kept = |top_p| kept(&row, &SamplingParams { top_p, ..PLAIN });
         assert_eq!(kept(f32::MIN_POSITIVE), [1]);
         assert_eq!(kept(0.01), [1]);
         assert_eq!(kept(0.45), [1]);
@@ -687,7 +716,7 @@ mod tests {
         assert_eq!(
             kept(
                 &row,
-                &Shape {
+                &SamplingParams {
                     top_k: 2,
                     top_p: 0.6,
                     ..PLAIN
@@ -698,7 +727,7 @@ mod tests {
         assert_eq!(
             kept(
                 &row,
-                &Shape {
+                &SamplingParams {
                     min_p: 0.4,
                     top_p: 0.6,
                     ..PLAIN
@@ -709,7 +738,7 @@ mod tests {
         assert_eq!(
             kept(
                 &row,
-                &Shape {
+                &SamplingParams {
                     top_p: 0.6,
                     ..PLAIN
                 }
@@ -728,7 +757,7 @@ mod tests {
             0.0,
             f32::NEG_INFINITY,
         ];
-        let found = logprobs(&row, 3, 2, &mut Scratch::default());
+        let found = logprobs(&row, 3, 2, &mut SamplerScratch::default());
         let near = |a: f32, share: f32| (a - share.ln()).abs() < 1e-6;
         assert!(near(found.logprob, 0.125), "{found:?}");
         assert!(
@@ -739,9 +768,9 @@ mod tests {
             found.top[1].0 == 2 && near(found.top[1].1, 0.25),
             "{found:?}"
         );
-        let all = logprobs(&row, 5, 20, &mut Scratch::default());
+        let all = logprobs(&row, 5, 20, &mut SamplerScratch::default());
         assert_eq!((all.logprob, all.top.len()), (f32::NEG_INFINITY, 4));
-        assert_eq!(logprobs(&row, 0, 0, &mut Scratch::default()).top, []);
+        assert_eq!(logprobs(&row, 0, 0, &mut SamplerScratch::default()).top, []);
     }
 
     #[test]
@@ -749,35 +778,35 @@ mod tests {
         for i in 0..12_600 {
             let x = -(i as f32) / 100.0;
             let want = f64::from(x).exp2();
-            assert!((f64::from(power(x)) / want - 1.0).abs() < 3e-7, "{x}");
+            assert!((f64::from(exp2(x)) / want - 1.0).abs() < 3e-7, "{x}");
         }
-        assert_eq!((power(0.0), power(-3.0)), (1.0, 0.125));
+        assert_eq!((exp2(0.0), exp2(-3.0)), (1.0, 0.125));
         assert_eq!(
-            (power(f32::NEG_INFINITY), power(f32::NAN), power(f32::MIN)),
+            (exp2(f32::NEG_INFINITY), exp2(f32::NAN), exp2(f32::MIN)),
             (0.0, 0.0, 0.0)
         );
     }
 
     /// The slow and plain way to the same set.
-    fn plainly(row: &[f32], shape: &Shape) -> Vec<usize> {
+    fn plainly(row: &[f32], params: &SamplingParams) -> Vec<usize> {
         let mut all: Vec<(usize, f32)> = row.iter().copied().enumerate().collect();
         all.sort_by(|a, b| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0)));
-        if shape.top_k > 0 {
-            all.truncate(shape.top_k as usize);
+        if params.top_k > 0 {
+            all.truncate(params.top_k as usize);
         }
-        let weigh = Weigh::new(all[0].1, shape.temperature);
+        let softmax = UnnormalizedSoftmax::new(all[0].1, params.temperature);
         let mut all: Vec<(usize, f64)> = all
             .into_iter()
-            .map(|(t, l)| (t, f64::from(weigh.one(l))))
+            .map(|(t, l)| (t, f64::from(softmax.weight(l))))
             .collect();
-        all.retain(|(_, w)| *w > 0.0 && *w >= f64::from(shape.min_p));
-        let wanted = all.iter().map(|(_, w)| w).sum::<f64>() * f64::from(shape.top_p);
+        all.retain(|(_, w)| *w > 0.0 && *w >= f64::from(params.min_p));
+        let target_mass = all.iter().map(|(_, w)| w).sum::<f64>() * f64::from(params.top_p);
         let mut held = 0.0;
         let enough = all.iter().position(|(_, w)| {
             held += w;
-            held >= wanted
+            held >= target_mass
         });
-        if shape.top_p < 1.0 {
+        if params.top_p < 1.0 {
             all.truncate(enough.map_or(all.len(), |at| at + 1));
         }
         let mut tokens: Vec<usize> = all.into_iter().map(|(t, _)| t).collect();
@@ -791,12 +820,12 @@ mod tests {
             row in proptest::collection::vec(-30.0_f32..30.0, 1..1500),
             temperature in 0.1_f32..2.0, top_k in 0_u32..50, top_p in 0.05_f32..=1.0, at in 0.0_f64..1.0,
         ) {
-            let shape = Shape { temperature, top_k, min_p: 0.0, top_p };
-            let (mut wide, mut plain) = (Scratch::default(), Scratch::default());
-            prop_assert_eq!(choose(&row, &shape, at, &mut wide), choose_plainly(&row, &shape, at, &mut plain));
-            let bits = |scratch: &Scratch| scratch.sums.iter().map(|sum| sum.to_bits()).collect::<Vec<_>>();
+            let params = SamplingParams { temperature, top_k, min_p: 0.0, top_p };
+            let (mut wide, mut plain) = (SamplerScratch::default(), SamplerScratch::default());
+            prop_assert_eq!(sample(&row, &params, at, &mut wide), sample_generic(&row, &params, at, &mut plain));
+            let bits = |scratch: &SamplerScratch| scratch.span_sums.iter().map(|sum| sum.to_bits()).collect::<Vec<_>>();
             prop_assert_eq!(bits(&wide), bits(&plain));
-            prop_assert_eq!(logprobs(&row, 0, 5, &mut wide), logprobs_plainly(&row, 0, 5, &mut plain));
+            prop_assert_eq!(logprobs(&row, 0, 5, &mut wide), logprobs_generic(&row, 0, 5, &mut plain));
         }
 
         #[test]
@@ -806,24 +835,24 @@ mod tests {
             at in 0.0_f64..1.0, off in 0_u32..8,
         ) {
             let on = |bit: u32| off >> bit & 1 == 0;
-            let shape = Shape {
+            let params = SamplingParams {
                 temperature,
                 top_k: if on(0) { top_k } else { 0 },
                 min_p: if on(1) { min_p } else { 0.0 },
                 top_p: if on(2) { top_p } else { 1.0 },
             };
-            let token = take(&row, &shape, at).unwrap();
-            prop_assert_eq!(take(&row, &shape, at), Some(token));
-            let tokens = plainly(&row, &shape);
+            let token = take(&row, &params, at).unwrap();
+            prop_assert_eq!(take(&row, &params, at), Some(token));
+            let tokens = plainly(&row, &params);
             prop_assert!(tokens.contains(&(token as usize)), "{} {:?}", token, tokens);
             // The ends of the range are the first of them, and the last but for what is lost in
             // rounding.
-            let first = take(&row, &shape, 0.0).unwrap() as usize;
-            let last = take(&row, &shape, 1.0).unwrap() as usize;
+            let first = take(&row, &params, 0.0).unwrap() as usize;
+            let last = take(&row, &params, 1.0).unwrap() as usize;
             prop_assert!(tokens.contains(&first) && tokens.contains(&last));
-            if shape.top_k > 0 || shape.min_p > 0.0 || shape.top_p < 1.0 {
-                let weigh = Weigh::new(row.iter().copied().fold(f32::NEG_INFINITY, f32::max), shape.temperature);
-                let beyond: f32 = tokens.iter().filter(|t| **t > last).map(|t| weigh.one(row[*t])).sum();
+            if params.top_k > 0 || params.min_p > 0.0 || params.top_p < 1.0 {
+                let softmax = UnnormalizedSoftmax::new(row.iter().copied().fold(f32::NEG_INFINITY, f32::max), params.temperature);
+                let beyond: f32 = tokens.iter().filter(|t| **t > last).map(|t| softmax.weight(row[*t])).sum();
                 prop_assert!(first == tokens[0] && beyond < 1e-12, "{} {} {:?}", first, last, tokens);
             }
         }

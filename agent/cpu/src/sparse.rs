@@ -1,91 +1,92 @@
-//! Attention over keys that were chosen for each token, and the scores by which they are chosen.
+//! Sparse attention over the keys that were selected for each token, and the indexer's scores that select them.
 //!
-//! Keys are gathered into pages of f32, `[vectors of channels, PAGE]`. Each stage is one flat list of tasks
-//! for all rows, so even a single token occupies many threads. A page has its own softmax, and pages are
-//! added from first to last, so the bits do not depend on the number of threads.
+//! Keys are gathered into panels of f32, `[vectors of channels, KEYS_PER_PANEL]`. Each stage is one flat list of tasks
+//! for all rows, so even a single token occupies many threads. A panel has its own softmax, and panels are added from
+//! first to last, so the bits do not depend on the number of threads.
 
 use half::f16;
 
 use super::attention::shared_keys::{
-    BAND, Band, ZEROS, finish, mix, multiply, pair_up, raise, scale, softmax,
+    VALUE_BAND_VECTORS, ValueBandAccumulators, ZERO_VECTOR, accumulate_pv, accumulate_qk,
+    finish_scores, pack_queries, softmax, update_max, write_normalized,
 };
-use super::attention::{Latent, Stored};
-use super::isa::{Isa, LANES, Lanes, Simd, dispatch};
-use super::memory::{Line, Scratch};
-use super::pool::{self, Parts};
-use super::rounding::padded;
+use super::attention::{KvElement, MlaShape};
+use super::isa::{F32Lanes, Isa, LANES, Simd, dispatch};
+use super::memory::{AlignedVector, ScratchBuffer};
+use super::pool::{self, DisjointSlice};
+use super::rounding::zero_padded;
 use super::rows::exp;
 
-/// Keys in a page.
-const PAGE: usize = 48;
+/// Keys in a panel.
+const KEYS_PER_PANEL: usize = 48;
 
-/// A page's weights for one tile, followed by the result of their [`softmax`].
-const WEIGHTS: usize = PAGE + 2;
+/// The vectors that one tile has for each panel: its weights, followed by the result of their [`softmax`].
+const SOFTMAX_VECTORS_PER_PANEL: usize = KEYS_PER_PANEL + 2;
 
-/// Vectors of channels that a task gathers, if there are fewer pages than threads.
-const GATHERED: usize = 8;
+/// Vectors of channels that a task gathers, if there are fewer panels than threads.
+const VECTORS_PER_GATHER_TASK: usize = 8;
 
-/// The most keys that a task of the indexer scores.
-const INDEXED: usize = 16 * PAGE;
+/// The maximum number of keys that a task of the indexer scores.
+const MAX_KEYS_PER_INDEXER_TASK: usize = 16 * KEYS_PER_PANEL;
 
-/// A key, as it is stored.
+/// A key in the element type of the KV cache.
 #[derive(Debug, Clone, Copy)]
-pub enum Key<'a> {
+pub enum CachedKey<'a> {
     F16(&'a [f16]),
     F32(&'a [f32]),
 }
 
 /// The keys of some rows.
 #[derive(Clone, Copy)]
-pub struct Keys<'a, 'b> {
+pub struct SparseKeyLookup<'a, 'b> {
     /// How many each row has.
     pub counts: &'b [usize],
-    /// Returns a key by its row and its number.
-    pub get: &'b (dyn Fn(usize, usize) -> Key<'a> + Sync),
+    /// Returns a key by its row and its index in that row.
+    pub get: &'b (dyn Fn(usize, usize) -> CachedKey<'a> + Sync),
 }
 
 /// One row's memory in [`attend`].
-struct Row<'a> {
+struct SparseRowScratch<'a> {
     /// `[tiles, channels]`.
-    queries: &'a mut [Line],
-    /// `[pages, vectors, PAGE]`.
-    keys: &'a mut [Line],
-    /// `[pages, tiles, WEIGHTS]`.
-    weights: &'a mut [Line],
+    queries: &'a mut [AlignedVector],
+    /// `[panels, vectors, KEYS_PER_PANEL]`.
+    keys: &'a mut [AlignedVector],
+    /// `[panels, tiles, SOFTMAX_VECTORS_PER_PANEL]`.
+    weights: &'a mut [AlignedVector],
 }
 
-/// A task of the first stage.
-enum Source<'a> {
-    Page { row: usize, page: usize },
-    Tile(&'a [f32]),
+/// What a task of the first stage reads: a panel of keys or a tile of queries.
+enum GatherSource<'a> {
+    KeyPanel { row: usize, panel: usize },
+    QueryTile(&'a [f32]),
 }
 
-/// See `Ops::attend_chosen`. `queries` is `[rows, heads, width]`, and `out` is `[rows, heads, rank]`. Without
+/// See `Ops::attend_chosen`. `queries` is `[rows, heads, key_dim]`, and `out` is `[rows, heads, value_dim]`. Without
 /// `queries`, they are in `out`, and the results replace them.
 pub fn attend(
     isa: Isa,
-    shape: Latent,
+    shape: MlaShape,
     queries: Option<&[f32]>,
-    keys: Keys<'_, '_>,
+    keys: SparseKeyLookup<'_, '_>,
     sinks: Option<&[f32]>,
     out: &mut [f32],
 ) {
-    let (tiles, vectors) = (shape.heads.div_ceil(LANES), shape.width.div_ceil(LANES));
+    let (tiles, vectors) = (shape.heads.div_ceil(LANES), shape.key_dim.div_ceil(LANES));
     let sizes = keys.counts.iter().map(|count| {
-        let pages = count.div_ceil(PAGE);
+        let panels = count.div_ceil(KEYS_PER_PANEL);
         [
             tiles * vectors * LANES,
-            pages * vectors * PAGE,
-            pages * tiles * WEIGHTS,
+            panels * vectors * KEYS_PER_PANEL,
+            panels * tiles * SOFTMAX_VECTORS_PER_PANEL,
         ]
     });
-    let mut scratch = Scratch::new(sizes.clone().flatten().sum());
+    let mut scratch = ScratchBuffer::new(sizes.clone().flatten().sum());
     let mut rest = &mut scratch[..];
     let mut rows = Vec::new();
     for sizes in sizes {
         let [queries, keys, weights] =
             sizes.map(|size| rest.split_off_mut(..size).expect("the sizes add up"));
-        rows.push(Row {
+        rows.push(SparseRowScratch {
             queries,
             keys,
             weights,
@@ -93,280 +94,311 @@ pub fn attend(
     }
 
     gather_all(isa, shape, queries.unwrap_or(out), keys, &mut rows);
-    weigh_all(isa, shape, keys.counts, &mut rows);
+    compute_weights(isa, shape, keys.counts, &mut rows);
 
-    let out = Parts::new(out);
-    let bands = shape.rank.div_ceil(BAND * LANES);
+    let out = DisjointSlice::new(out);
+    let bands = shape.value_dim.div_ceil(VALUE_BAND_VECTORS * LANES);
     pool::run(rows.len() * bands * tiles, &|task| {
         let (row, band, tile) = (task / tiles / bands, task / tiles % bands, task % tiles);
         let sinks = sinks.map_or([f32::NEG_INFINITY; LANES], |sinks| {
-            padded(&sinks[tile * LANES..])
+            zero_padded(&sinks[tile * LANES..])
         });
-        let first = band * BAND * LANES;
-        let count = (shape.rank - first).min(BAND * LANES);
+        let first = band * VALUE_BAND_VECTORS * LANES;
+        let count = (shape.value_dim - first).min(VALUE_BAND_VECTORS * LANES);
         let heads = tile * LANES..shape.heads.min((tile + 1) * LANES);
         // SAFETY: a band of a head belongs to one task.
         let out = heads.map(|head| unsafe {
-            out.part((row * shape.heads + head) * shape.rank + first, count)
+            out.slice_mut((row * shape.heads + head) * shape.value_dim + first, count)
         });
         dispatch!(isa, simd => {
-            let (sums, weight) = rows[row].sum(simd, shape, keys.counts[row], tile, band, sinks);
-            finish(simd, &sums, &weight, out);
+            let (sums, weight_sum) = rows[row].accumulate_values(simd, shape, keys.counts[row], tile, band, sinks);
+            write_normalized(simd, &sums, &weight_sum, out);
         });
     });
 }
 
-/// See `Ops::index_scores`. `queries` is `[rows, heads, dim]`, and `weights` is `[rows, heads]`. `out` has
-/// the scores of one row after another.
+/// See `Ops::index_scores`. `queries` is `[rows, heads, head_dim]`, and `weights` is `[rows, heads]`. `out` has the
+/// scores of one row after another.
 pub fn index_scores(
     isa: Isa,
     queries: &[f32],
     weights: &[f32],
-    keys: Keys<'_, '_>,
+    keys: SparseKeyLookup<'_, '_>,
     mut out: &mut [f32],
 ) {
-    let (heads, dim) = (
+    let (heads, head_dim) = (
         weights.len() / keys.counts.len(),
         queries.len() / weights.len(),
     );
-    let channels = dim.next_multiple_of(LANES);
+    let channels = head_dim.next_multiple_of(LANES);
     let size = heads.div_ceil(LANES) * channels;
-    let mut paired = Scratch::new(keys.counts.len() * size);
-    pool::chunks(&mut paired, LANES, |vector, paired| {
+    let mut packed_queries = ScratchBuffer::new(keys.counts.len() * size);
+    pool::for_each_chunk(&mut packed_queries, LANES, |vector, packed_queries| {
         let (row, line) = (vector * LANES / size, vector * LANES % size);
-        let own = &queries[row * heads * dim..][..heads * dim];
-        let tile = &own[line / channels * LANES * dim..];
-        pair_up(tile, dim, line % channels, paired);
+        let row_queries = &queries[row * heads * head_dim..][..heads * head_dim];
+        let tile = &row_queries[line / channels * LANES * head_dim..];
+        pack_queries(tile, head_dim, line % channels, packed_queries);
     });
 
     // Equally many tasks for each thread, and at least two, so that others can relieve a slow one. The end
     // of each row may add one.
-    let wanted = out
+    let task_count = out
         .len()
-        .div_ceil(INDEXED)
+        .div_ceil(MAX_KEYS_PER_INDEXER_TASK)
         .next_multiple_of(2 * pool::threads());
-    let wanted = (wanted + 1).saturating_sub(keys.counts.len()).max(1);
-    let each = out
+    let task_count = (task_count + 1).saturating_sub(keys.counts.len()).max(1);
+    let keys_per_task = out
         .len()
-        .div_ceil(wanted)
-        .next_multiple_of(PAGE / 4)
-        .max(PAGE);
-    let mut tasks = Vec::with_capacity(wanted + keys.counts.len());
+        .div_ceil(task_count)
+        .next_multiple_of(KEYS_PER_PANEL / 4)
+        .max(KEYS_PER_PANEL);
+    let mut tasks = Vec::with_capacity(task_count + keys.counts.len());
     for (row, count) in keys.counts.iter().enumerate() {
         let scores = out.split_off_mut(..*count).expect("each key has a score");
         tasks.extend(
             scores
-                .chunks_mut(each)
+                .chunks_mut(keys_per_task)
                 .enumerate()
-                .map(|(at, out)| (row, at * each, out)),
+                .map(|(at, out)| (row, at * keys_per_task, out)),
         );
     }
-    pool::each(&mut tasks, |_, (row, first, out)| {
-        let mut page = Scratch::new(channels / LANES * PAGE);
-        let paired = &paired[*row * size..][..size];
+    pool::for_each(&mut tasks, |_, (row, first, out)| {
+        let mut panel = ScratchBuffer::new(channels / LANES * KEYS_PER_PANEL);
+        let packed_queries = &packed_queries[*row * size..][..size];
         let weights = &weights[*row * heads..][..heads];
-        for (first, out) in (*first..).step_by(PAGE).zip(out.chunks_mut(PAGE)) {
-            gather(isa, keys, *row, first..first + out.len(), 0, &mut page);
-            dispatch!(isa, simd => index_page(simd, isa, paired, weights, &page, out));
+        for (first, out) in (*first..)
+            .step_by(KEYS_PER_PANEL)
+            .zip(out.chunks_mut(KEYS_PER_PANEL))
+        {
+            gather_keys(isa, keys, *row, first..first + out.len(), 0, &mut panel);
+            dispatch!(isa, simd => index_panel(simd, isa, packed_queries, weights, &panel, out));
         }
     });
 }
 
-impl Keys<'_, '_> {
-    /// The keys of a row in f32, `[count, width]`.
-    pub fn widened(&self, row: usize) -> Vec<f32> {
+impl SparseKeyLookup<'_, '_> {
+    /// The keys of a row in f32, `[count, key_dim]`.
+    pub fn to_f32(&self, row: usize) -> Vec<f32> {
         let mut all = Vec::new();
         for key in 0..self.counts[row] {
             match (self.get)(row, key) {
-                Key::F16(key) => all.extend(key.iter().map(|x| x.to_f32())),
-                Key::F32(key) => all.extend(key),
+                CachedKey::F16(key) => all.extend(key.iter().map(|x| x.to_f32())),
+                CachedKey::F32(key) => all.extend(key),
             }
         }
         all
     }
 }
 
-/// Fills the pages and the queries of all rows.
-fn gather_all(isa: Isa, shape: Latent, queries: &[f32], keys: Keys<'_, '_>, rows: &mut [Row<'_>]) {
-    let vectors = shape.width.div_ceil(LANES);
-    let pages: usize = keys.counts.iter().map(|count| count.div_ceil(PAGE)).sum();
-    let band = if pages < pool::threads() {
-        GATHERED
+/// Fills the key panels and the packed queries of all rows.
+fn gather_all(
+    isa: Isa,
+    shape: MlaShape,
+    queries: &[f32],
+    keys: SparseKeyLookup<'_, '_>,
+    rows: &mut [SparseRowScratch<'_>],
+) {
+    let vectors = shape.key_dim.div_ceil(LANES);
+    let panels: usize = keys
+        .counts
+        .iter()
+        .map(|count| count.div_ceil(KEYS_PER_PANEL))
+        .sum();
+    let band = if panels < pool::threads() {
+        VECTORS_PER_GATHER_TASK
     } else {
         vectors
     };
-    let sources = pages + rows.len() * shape.heads.div_ceil(LANES);
+    let sources = panels + rows.len() * shape.heads.div_ceil(LANES);
     let mut tasks = Vec::with_capacity(sources * vectors.div_ceil(band));
-    let queries = queries.chunks(shape.heads * shape.width);
-    for (row, (own, queries)) in rows.iter_mut().zip(queries).enumerate() {
-        for (page, lines) in own.keys.chunks_mut(vectors * PAGE).enumerate() {
-            let bands = lines.chunks_mut(band * PAGE).enumerate();
-            tasks.extend(bands.map(|(at, lines)| (Source::Page { row, page }, at, lines)));
+    let queries = queries.chunks(shape.heads * shape.key_dim);
+    for (row, (scratch, queries)) in rows.iter_mut().zip(queries).enumerate() {
+        for (panel, lines) in scratch
+            .keys
+            .chunks_mut(vectors * KEYS_PER_PANEL)
+            .enumerate()
+        {
+            let bands = lines.chunks_mut(band * KEYS_PER_PANEL).enumerate();
+            tasks.extend(
+                bands.map(|(at, lines)| (GatherSource::KeyPanel { row, panel }, at, lines)),
+            );
         }
-        let tiles = queries.chunks(LANES * shape.width);
-        for (tile, lines) in tiles.zip(own.queries.chunks_mut(vectors * LANES)) {
+        let tiles = queries.chunks(LANES * shape.key_dim);
+        for (tile, lines) in tiles.zip(scratch.queries.chunks_mut(vectors * LANES)) {
             let bands = lines.chunks_mut(band * LANES).enumerate();
-            tasks.extend(bands.map(|(at, lines)| (Source::Tile(tile), at, lines)));
+            tasks.extend(bands.map(|(at, lines)| (GatherSource::QueryTile(tile), at, lines)));
         }
     }
-    pool::each(&mut tasks, |_, (source, at, lines)| {
+    pool::for_each(&mut tasks, |_, (source, at, lines)| {
         let channel = *at * band * LANES;
         match *source {
-            Source::Page { row, page } => {
-                let numbers = page * PAGE..keys.counts[row].min((page + 1) * PAGE);
-                gather(isa, keys, row, numbers, channel, lines);
+            GatherSource::KeyPanel { row, panel } => {
+                let key_range =
+                    panel * KEYS_PER_PANEL..keys.counts[row].min((panel + 1) * KEYS_PER_PANEL);
+                gather_keys(isa, keys, row, key_range, channel, lines);
             }
-            Source::Tile(tile) => {
-                pair_up(tile, shape.width, channel, lines);
+            GatherSource::QueryTile(tile) => {
+                pack_queries(tile, shape.key_dim, channel, lines);
             }
         }
     });
 }
 
-/// Computes the weights of each page for each tile.
-fn weigh_all(isa: Isa, shape: Latent, counts: &[usize], rows: &mut [Row<'_>]) {
-    let vectors = shape.width.div_ceil(LANES);
-    let mut tasks = Vec::with_capacity(rows.iter().map(|row| row.weights.len() / WEIGHTS).sum());
+/// Computes the softmax weights of each panel for each tile.
+fn compute_weights(isa: Isa, shape: MlaShape, counts: &[usize], rows: &mut [SparseRowScratch<'_>]) {
+    let vectors = shape.key_dim.div_ceil(LANES);
+    let mut tasks = Vec::with_capacity(
+        rows.iter()
+            .map(|row| row.weights.len() / SOFTMAX_VECTORS_PER_PANEL)
+            .sum(),
+    );
     for (row, count) in rows.iter_mut().zip(counts) {
-        let mut weights = row.weights.chunks_mut(WEIGHTS);
-        for (page, keys) in row.keys.chunks(vectors * PAGE).enumerate() {
-            let count = PAGE.min(count - page * PAGE);
+        let mut weights = row.weights.chunks_mut(SOFTMAX_VECTORS_PER_PANEL);
+        for (panel, keys) in row.keys.chunks(vectors * KEYS_PER_PANEL).enumerate() {
+            let count = KEYS_PER_PANEL.min(count - panel * KEYS_PER_PANEL);
             let tiles = row.queries.chunks(vectors * LANES).zip(&mut weights);
             tasks.extend(tiles.map(|(queries, weights)| (queries, keys, count, weights)));
         }
     }
-    pool::each(&mut tasks, |_, (queries, keys, count, weights)| {
-        score(isa, queries, keys, shape.scale, &mut weights[..*count]);
+    pool::for_each(&mut tasks, |_, (queries, keys, count, weights)| {
+        compute_scores(isa, queries, keys, shape.scale, &mut weights[..*count]);
         dispatch!(isa, _simd => {
             let sums = softmax(&mut weights[..*count]);
-            weights[PAGE..].copy_from_slice(&sums);
+            weights[KEYS_PER_PANEL..].copy_from_slice(&sums);
         });
     });
 }
 
-impl Row<'_> {
+impl SparseRowScratch<'_> {
     /// The weighted values of a tile in a band of channels, and the sum of the weights.
     #[inline(always)]
-    fn sum<S: Simd>(
+    fn accumulate_values<S: Simd>(
         &self,
         simd: S,
-        shape: Latent,
+        shape: MlaShape,
         count: usize,
         tile: usize,
         band: usize,
-        sinks: Lanes,
-    ) -> (Band, Lanes) {
-        let (tiles, vectors) = (shape.heads.div_ceil(LANES), shape.width.div_ceil(LANES));
-        let weights = self.weights.as_chunks::<WEIGHTS>().0;
-        let pages = self.keys.as_chunks::<PAGE>().0.chunks(vectors);
-        let mut largest = sinks;
-        for page in 0..pages.len() {
-            raise(&mut largest, &weights[page * tiles + tile][PAGE].0);
+        sinks: F32Lanes,
+    ) -> (ValueBandAccumulators, F32Lanes) {
+        let (tiles, vectors) = (shape.heads.div_ceil(LANES), shape.key_dim.div_ceil(LANES));
+        let weights = self.weights.as_chunks::<SOFTMAX_VECTORS_PER_PANEL>().0;
+        let panels = self.keys.as_chunks::<KEYS_PER_PANEL>().0.chunks(vectors);
+        let mut max_score = sinks;
+        for panel in 0..panels.len() {
+            update_max(
+                &mut max_score,
+                &weights[panel * tiles + tile][KEYS_PER_PANEL].0,
+            );
         }
 
-        let mut weight = [0.0; LANES];
+        let mut weight_sum = [0.0; LANES];
         for head in 0..LANES {
-            weight[head] = exp(sinks[head] - largest[head]);
+            weight_sum[head] = exp(sinks[head] - max_score[head]);
         }
-        let mut sums = [[ZEROS; BAND]; LANES];
-        let mut scaled = [ZEROS; PAGE];
-        for (page, keys) in pages.enumerate() {
-            let [weights @ .., own_largest, own_weight] = &weights[page * tiles + tile];
+        let mut sums = [[ZERO_VECTOR; VALUE_BAND_VECTORS]; LANES];
+        let mut scaled = [ZERO_VECTOR; KEYS_PER_PANEL];
+        for (panel, keys) in panels.enumerate() {
+            let [weights @ .., panel_max, panel_sum] = &weights[panel * tiles + tile];
             let mut factors = [0.0; LANES];
             for head in 0..LANES {
-                factors[head] = exp(own_largest.0[head] - largest[head]);
-                weight[head] += factors[head] * own_weight.0[head];
+                factors[head] = exp(panel_max.0[head] - max_score[head]);
+                weight_sum[head] += factors[head] * panel_sum.0[head];
             }
-            let scaled = &mut scaled[..PAGE.min(count - page * PAGE)];
+            let scaled = &mut scaled[..KEYS_PER_PANEL.min(count - panel * KEYS_PER_PANEL)];
             for (scaled, weights) in scaled.iter_mut().zip(weights) {
                 let product =
-                    simd.fused(simd.load(&weights.0), simd.load(&factors), simd.splat(0.0));
+                    simd.mul_add(simd.load(&weights.0), simd.load(&factors), simd.splat(0.0));
                 simd.store(product, &mut scaled.0);
             }
             // The last vector stands in for a missing one.
-            let values = std::array::from_fn(|at| &keys[(band * BAND + at).min(vectors - 1)][..]);
-            mix(simd, scaled, values, &mut sums);
+            let values = std::array::from_fn(|at| {
+                &keys[(band * VALUE_BAND_VECTORS + at).min(vectors - 1)][..]
+            });
+            accumulate_pv(simd, scaled, values, &mut sums);
         }
-        (sums, weight)
+        (sums, weight_sum)
     }
 }
 
-/// Fills a page, or its vectors from a `channel` on, with some keys of a row.
-fn gather(
+/// Fills a panel, or its vectors from a `channel` on, with some keys of a row.
+fn gather_keys(
     isa: Isa,
-    keys: Keys<'_, '_>,
+    keys: SparseKeyLookup<'_, '_>,
     row: usize,
-    numbers: std::ops::Range<usize>,
+    key_range: std::ops::Range<usize>,
     channel: usize,
-    page: &mut [Line],
+    panel: &mut [AlignedVector],
 ) {
-    let page = page.as_chunks_mut::<PAGE>().0;
-    let mut found = [Key::F32(&[]); PAGE];
-    let found = &mut found[..numbers.len()];
+    let panel = panel.as_chunks_mut::<KEYS_PER_PANEL>().0;
+    let mut cached_keys = [CachedKey::F32(&[]); KEYS_PER_PANEL];
+    let cached_keys = &mut cached_keys[..key_range.len()];
     dispatch!(isa, simd => {
-        for (key, number) in found.iter_mut().zip(numbers) {
+        for (key, number) in cached_keys.iter_mut().zip(key_range) {
             *key = (keys.get)(row, number);
-            if let Key::F16(key) = key {
-                for at in (0..page.len().min(GATHERED)).step_by(2) {
-                    simd.soon(key.as_ptr().wrapping_add(channel + at * LANES));
+            if let CachedKey::F16(key) = key {
+                for at in (0..panel.len().min(VECTORS_PER_GATHER_TASK)).step_by(2) {
+                    simd.prefetch_l1(key.as_ptr().wrapping_add(channel + at * LANES));
                 }
             }
         }
-        for (place, key) in found.iter().enumerate() {
+        for (column, key) in cached_keys.iter().enumerate() {
             match key {
-                Key::F16(key) => widen(simd, &key[channel..], place, page),
-                Key::F32(key) => widen(simd, &key[channel..], place, page),
+                CachedKey::F16(key) => widen_key(simd, &key[channel..], column, panel),
+                CachedKey::F32(key) => widen_key(simd, &key[channel..], column, panel),
             }
         }
     });
 }
 
 #[inline(always)]
-fn widen<S: Simd, T: Stored>(simd: S, key: &[T], place: usize, page: &mut [[Line; PAGE]]) {
+fn widen_key<S: Simd, T: KvElement>(
+    simd: S,
+    key: &[T],
+    column: usize,
+    panel: &mut [[AlignedVector; KEYS_PER_PANEL]],
+) {
     let (vectors, tail) = key.as_chunks();
-    for (vector, lines) in vectors.iter().zip(&mut *page) {
-        simd.store(T::widen(simd, vector), &mut lines[place].0);
+    for (vector, lines) in vectors.iter().zip(&mut *panel) {
+        simd.store(T::widen(simd, vector), &mut lines[column].0);
     }
-    if let Some(lines) = page.get_mut(vectors.len()) {
+    if let Some(lines) = panel.get_mut(vectors.len()) {
         let mut last = [T::ZERO; LANES];
         last[..tail.len()].copy_from_slice(tail);
-        simd.store(T::widen(simd, &last), &mut lines[place].0);
+        simd.store(T::widen(simd, &last), &mut lines[column].0);
     }
 }
 
 #[inline(always)]
-fn index_page<S: Simd>(
+fn index_panel<S: Simd>(
     simd: S,
     isa: Isa,
-    queries: &[Line],
+    queries: &[AlignedVector],
     weights: &[f32],
-    page: &[Line],
+    panel: &[AlignedVector],
     out: &mut [f32],
 ) {
-    let (mut products, mut sums) = ([ZEROS; PAGE], [ZEROS; PAGE]);
+    let (mut products, mut sums) = ([ZERO_VECTOR; KEYS_PER_PANEL], [ZERO_VECTOR; KEYS_PER_PANEL]);
     let products = &mut products[..out.len()];
     for (queries, weights) in queries
-        .chunks(page.len() / PAGE * LANES)
+        .chunks(panel.len() / KEYS_PER_PANEL * LANES)
         .zip(weights.chunks(LANES))
     {
-        score(isa, queries, page, 1.0, products);
-        let weights = simd.load(&padded(weights));
+        compute_scores(isa, queries, panel, 1.0, products);
+        let weights = simd.load(&zero_padded(weights));
         for (sum, products) in sums.iter_mut().zip(&*products) {
-            let mut positive = ZEROS.0;
-            raise(&mut positive, &products.0);
+            let mut positive = ZERO_VECTOR.0;
+            update_max(&mut positive, &products.0);
             simd.store(
-                simd.fused(weights, simd.load(&positive), simd.load(&sum.0)),
+                simd.mul_add(weights, simd.load(&positive), simd.load(&sum.0)),
                 &mut sum.0,
             );
         }
     }
     // Each round halves the lanes of a key.
     for round in 1..=LANES.ilog2() {
-        for at in 0..PAGE >> round {
-            simd.store(
-                simd.add_neighbours(&sums.as_chunks().0[at]),
-                &mut sums[at].0,
-            );
+        for at in 0..KEYS_PER_PANEL >> round {
+            simd.store(simd.pairwise_add(&sums.as_chunks().0[at]), &mut sums[at].0);
         }
     }
     for (out, scores) in out.chunks_mut(LANES).zip(&sums) {
@@ -374,47 +406,53 @@ fn index_page<S: Simd>(
     }
 }
 
-/// Multiplies a tile by the first keys of a page.
-fn score(isa: Isa, queries: &[Line], page: &[Line], factor: f32, out: &mut [Line]) {
+/// Multiplies a tile of queries by the first keys of a panel.
+fn compute_scores(
+    isa: Isa,
+    queries: &[AlignedVector],
+    panel: &[AlignedVector],
+    factor: f32,
+    out: &mut [AlignedVector],
+) {
     dispatch!(isa, simd => {
-        let mut sums = [[ZEROS; 2]; PAGE];
-        multiply(simd, queries, page.as_chunks().0, out.len(), &mut sums, |_| ());
-        scale(simd, &sums, factor, out);
+        let mut sums = [[ZERO_VECTOR; 2]; KEYS_PER_PANEL];
+        accumulate_qk(simd, queries, panel.as_chunks().0, out.len(), &mut sums, |_| ());
+        finish_scores(simd, &sums, factor, out);
     });
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::division;
+    use crate::scaling;
     use crate::tests::{isas, numbers};
 
     /// No size is a whole number of vectors, and a key is gathered in two bands.
-    const SHAPE: Latent = Latent {
+    const SHAPE: MlaShape = MlaShape {
         heads: 19,
-        width: 136,
-        rank: 70,
+        key_dim: 136,
+        value_dim: 70,
         scale: 0.2,
     };
-    const COUNTS: [usize; 3] = [2 * PAGE + 7, 1, PAGE];
+    const COUNTS: [usize; 3] = [2 * KEYS_PER_PANEL + 7, 1, KEYS_PER_PANEL];
 
     /// The attention and the index scores of some rows.
     fn run(isa: Isa, rows: std::ops::Range<usize>) -> [Vec<f32>; 2] {
-        let wide = numbers(200 * SHAPE.width, 1);
+        let wide = numbers(200 * SHAPE.key_dim, 1);
         let narrow: Vec<_> = wide.iter().map(|x| f16::from_f32(*x)).collect();
-        let keys = Keys {
+        let keys = SparseKeyLookup {
             counts: &COUNTS[rows.clone()],
             get: &|row, key| {
-                let at = (rows.start + row + key) * SHAPE.width;
+                let at = (rows.start + row + key) * SHAPE.key_dim;
                 match key {
-                    ..5 => Key::F32(&wide[at..][..SHAPE.width]),
-                    _ => Key::F16(&narrow[at..][..SHAPE.width]),
+                    ..5 => CachedKey::F32(&wide[at..][..SHAPE.key_dim]),
+                    _ => CachedKey::F16(&narrow[at..][..SHAPE.key_dim]),
                 }
             },
         };
         let own = |width| numbers(rows.end * width, 2).split_off(rows.start * width);
-        let (queries, sinks) = (own(SHAPE.heads * SHAPE.width), numbers(SHAPE.heads, 3));
-        let mut out = vec![f32::NAN; rows.len() * SHAPE.heads * SHAPE.rank];
+        let (queries, sinks) = (own(SHAPE.heads * SHAPE.key_dim), numbers(SHAPE.heads, 3));
+        let mut out = vec![f32::NAN; rows.len() * SHAPE.heads * SHAPE.value_dim];
         attend(isa, SHAPE, Some(&queries), keys, Some(&sinks), &mut out);
         let mut scores = vec![f32::NAN; keys.counts.iter().sum()];
         index_scores(isa, &queries, &own(SHAPE.heads), keys, &mut scores);
@@ -427,7 +465,7 @@ mod tests {
         let expected = [0, 1].map(|part| alone.each_ref().map(|row| &row[part][..]).concat());
         for isa in isas() {
             for threads in [1, 3, 64] {
-                let (together, _) = division::record(threads, || run(isa, 0..3));
+                let (together, _) = scaling::record(threads, || run(isa, 0..3));
                 assert!(together == expected, "{isa:?}, {threads} threads");
             }
         }

@@ -4,7 +4,7 @@ use super::isa::Isa;
 
 /// The instruction sets that this processor has.
 pub fn isas() -> impl Iterator<Item = Isa> {
-    Isa::ALL.into_iter().filter(|isa| isa.available())
+    Isa::ALL.into_iter().filter(|isa| isa.is_available())
 }
 
 /// Numbers without a pattern, the same at each call.
@@ -14,7 +14,7 @@ pub fn numbers(count: usize, seed: usize) -> Vec<f32> {
         .collect()
 }
 
-pub fn close(a: &[f32], b: &[f32]) {
+pub fn assert_close(a: &[f32], b: &[f32]) {
     assert_eq!(a.len(), b.len());
     for (i, (a, b)) in a.iter().zip(b).enumerate() {
         assert!((a - b).abs() < 1e-5, "element {i}: {a} and {b}");

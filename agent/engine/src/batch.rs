@@ -1,420 +1,449 @@
-//! Decides which sequences each step computes. Pure: takes jobs and drawn tokens, and returns steps
-//! and events.
+//! The batch scheduler: decides which sequences each step computes. Pure: takes jobs and sampled tokens, and returns
+//! steps and events.
 //!
-//! This is continuous batching: a job joins as soon as the batch has a place and the cache has
-//! blocks for its prompt, and leaves in the step in which it ends. A step first takes one token of
-//! each running answer, then chunks of new prompts, oldest first, up to a budget (`pace`). So a
-//! long prompt slows down running answers a little but never stops them. When the cache runs out of
-//! blocks, the youngest answer gives up its blocks and waits. It is computed again later, with the
-//! same tokens. Cancelled sequences leave at once, and their tokens from the current step are
-//! dropped.
+//! This is continuous batching with chunked prefill. A job joins as soon as there is a batch slot and the KV cache has
+//! blocks for its prompt, and leaves in the step in which it ends. A step first takes one token of each decoding
+//! sequence, then prefill chunks, oldest first, up to a token budget (`token_budget`). So a long prompt slows down
+//! running answers a little but never stops them. When the KV cache runs out of blocks, the youngest sequence is
+//! preempted: it frees its blocks, waits, and is recomputed later with the same tokens. Cancelled sequences leave at
+//! once, and their tokens from the current step are dropped.
 //!
-//! A job's class affects when it is computed, never the result. Waiting jobs are admitted by class,
-//! then by age. An urgent sequence does not wait for others: it has places of its own, may take
-//! blocks from others, and may abort the current step. While urgent sequences run, steps compute
-//! only them, and the others pause for a bounded number of steps. For a while after that, steps
-//! stay short, so that the next urgent job aborts them sooner.
+//! A job's class affects when it is computed, never the result. Waiting jobs are admitted by class, then by age. An
+//! urgent sequence does not wait for others: it has batch slots of its own, may preempt others, and may abort the
+//! current step. While urgent sequences run, steps compute only them (an urgent streak), and the others pause for a
+//! bounded number of steps. For a while after that, steps stay short, so that the next urgent job aborts them sooner.
 //!
-//! An image is encoded in the time that prompts would get, in turns with other prompts.
+//! Images are encoded in the time that prefill would get, alternating with the prefill of other prompts.
 //!
-//! While all sequences are decoding, the next step can be planned before the current one ends
-//! ([`Batcher::plan_ahead`]). If an answer then reaches its end token, it has computed one token too
-//! many, which is dropped.
+//! While all sequences are decoding, the next step can be scheduled before the current one ends
+//! ([`BatchScheduler::schedule_ahead`]). If a sequence then samples a stop token, it has computed one token too many,
+//! which is dropped.
 
 mod drafts;
 
 use std::collections::VecDeque;
 
-use izar_common::chat::{Class, Job, JobEvent};
-use izar_common::health::Load;
-use izar_common::prefix::Sketch;
-use izar_models::adapter::Lora;
-use izar_models::{Batch, Wants};
+use izar_common::chat::{JobEvent, PriorityClass, WorkerJob};
+use izar_common::health::WorkerLoad;
+use izar_common::prefix::PrefixCacheSketch;
+use izar_models::adapter::LoadedLora;
+use izar_models::{ForwardBatch, LogitsSelection};
 
-use super::blocks::{Block, Blocks};
-use super::checkpoints::Checkpoints;
-use super::images::{self, Encoded, Images};
-use super::pace::{Pace, Work};
-use super::sampler::{self, Drawer, Failure, Grammars};
-use super::sequence::{self, Advance, Limits, Opening, Sequence, SequenceId, Share};
-pub use super::step::{Drawn, Score, Scored, Step};
-use drafts::Drafts;
+use super::block_pool::{KvBlockId, KvBlockPool};
+use super::checkpoints::StateCheckpointCache;
+use super::images::{self, ImageEncodeResult, SequenceImages};
+use super::sampler::{self, GrammarBackend, Sampler, SamplingFailure};
+use super::sequence::{
+    self, NewDraftSequence, ScheduledChunk, Sequence, SequenceId, SequenceLimits, SequenceUpdate,
+};
+pub use super::step::{PromptLogprobsRequest, PromptLogprobsResult, SamplingResult, ScheduledStep};
+use super::token_budget::{StepWorkload, TokenBudgetPolicy};
+use drafts::DraftSchedulingState;
 
-/// Most jobs that wait for a place in the batch. The controllers' scheduler spreads the load long
-/// before this. Jobs beyond the limit are refused as retryable: another replica, or a later
-/// attempt, is faster than a queue of several minutes.
+/// The most jobs that wait for a batch slot. The controllers' scheduler spreads the load long before this. Jobs beyond
+/// the limit are refused as retryable: another replica, or a later attempt, is faster than a queue of several minutes.
 ///
 /// Only jobs of the same or a more urgent class count, so that a flood of batch work never keeps
 /// interactive work out.
-pub const WAITING_LIMIT: usize = 512;
+pub const MAX_WAITING_JOBS: usize = 512;
 
-/// Most urgent sequences that run at once, in addition to a full batch. More would delay each
-/// other, because their prompts are computed one after another.
-pub const URGENT_PLACES: usize = 4;
+/// The most urgent sequences that run at once, in addition to a full batch. More would delay each other, because their
+/// prompts are prefilled one after another.
+pub const URGENT_BATCH_SLOTS: usize = 4;
 
 const _: () = assert!(
-    (URGENT_PLACES as u64) < izar_models::memory::EXTRA_SEQUENCES,
+    (URGENT_BATCH_SLOTS as u64) < izar_models::memory::EXTRA_SEQUENCE_SLOTS,
     "each place needs a slot for its state"
 );
 
-/// The longest pause for other sequences: after this many steps, or seconds, of urgent sequences
-/// alone, one step computes everything. An urgent answer of eight tokens takes eight steps, at most
-/// a fifth of a second if it is to be in time, so a few urgent answers never reach this limit. To
-/// someone reading along, a pause of a second looks like a hiccup.
-pub const PAUSE_STEPS: u32 = 32;
-pub const PAUSE_SECONDS: f64 = 1.0;
+/// The longest urgent streak: after this many steps, or seconds, of urgent sequences alone, a catch-up step computes
+/// all sequences. An urgent answer of eight tokens takes eight steps, at most a fifth of a second if it is to be in
+/// time, so a few urgent answers never reach this limit. To someone reading along, a pause of a second looks like a
+/// hiccup.
+pub const MAX_URGENT_STREAK_STEPS: u32 = 32;
+pub const MAX_URGENT_STREAK_SECONDS: f64 = 1.0;
 
-/// Most prompt tokens in the step that ends such a pause. That step is never aborted, so that other
+/// The most prefill tokens in the catch-up step that ends an urgent streak. That step is never aborted, so that other
 /// sequences cannot starve. A new urgent job has to wait for its end, so it must be short.
-const CATCH_UP_TOKENS: usize = 64;
+const MAX_CATCH_UP_PREFILL_TOKENS: usize = 64;
 
 /// After an urgent job, another is expected for this many seconds of computing. Short steps are less
 /// efficient, so a single urgent job must not cause them for ever.
-const EXPECT_URGENT_SECONDS: f64 = 60.0;
+const EXPECT_URGENT_JOB_SECONDS: f64 = 60.0;
 
-/// Most rows of logits in a step for the log-probabilities of prompts, and most numbers in all
-/// these rows together. All of them are in memory at the same time: 32 MiB.
-const SCORED_ROWS: usize = 256;
-const SCORED_LOGITS: usize = 8 << 20;
+/// The most rows of logits that a step computes for prompt log-probabilities, and the most logits in all these rows
+/// together. All of them are in memory at the same time: 32 MiB.
+const MAX_PROMPT_LOGPROB_ROWS: usize = 256;
+const MAX_PROMPT_LOGPROB_LOGITS: usize = 8 << 20;
 
-/// The running and the waiting sequences of one model.
-pub struct Batcher {
-    limits: Limits,
+/// Owns the running and the waiting sequences of one model, and schedules their steps.
+pub struct BatchScheduler {
+    limits: SequenceLimits,
     max_batch: usize,
-    grammars: Grammars,
-    blocks: Blocks,
+    grammar_backend: GrammarBackend,
+    block_pool: KvBlockPool,
     /// In the order of admission.
     running: Vec<Sequence>,
-    /// By class, then by age. New sequences have their drawer with them. For those that gave up
-    /// their blocks, the executor already has it.
-    waiting: VecDeque<(Sequence, Option<Drawer>)>,
-    /// Blocks that the current step copies.
-    copying: Vec<Block>,
+    /// By class, then by age. A new sequence has its sampler with it. A preempted one has `None`, because the executor
+    /// keeps the sampler.
+    waiting: VecDeque<(Sequence, Option<Sampler>)>,
+    /// The source blocks of the current step's copies. They stay referenced until the step ends.
+    copy_source_blocks: Vec<KvBlockId>,
     /// `None` if the model reads no images.
-    features: Option<images::Cache>,
-    /// The image that the executor has begun, and whether the current step continues it.
-    encoding: Option<images::Key>,
-    is_encoding: bool,
+    image_cache: Option<images::ImageFeatureCache>,
+    /// The image that the executor has begun to encode, and whether the current step continues it.
+    encoding_image: Option<images::ImageCacheKey>,
+    is_encoding_image: bool,
     /// `None` if the engine does not draft.
-    drafts: Option<Drafts>,
-    pace: Pace,
+    draft_state: Option<DraftSchedulingState>,
+    budget_policy: TokenBudgetPolicy,
     /// What the current step computes.
-    under_way: Work,
+    workload: StepWorkload,
     /// Whether the current step computes only urgent sequences.
-    urgent_only: bool,
-    /// The number of such steps since the others were last computed, and their duration in seconds.
-    paused: (u32, f64),
-    /// The duration of all steps since the last such step.
+    is_urgent_only: bool,
+    /// The number of urgent-only steps since the other sequences were last computed, and their duration in seconds.
+    urgent_streak: (u32, f64),
+    /// The duration of all steps since the last urgent-only step.
     seconds_since_urgent: f64,
-    /// The sequences in the current step, with the number of tokens that were computed before it.
-    stepping: Vec<(SequenceId, usize)>,
-    /// The same for the step that was planned ahead. Empty if there is none.
-    ahead: Vec<(SequenceId, usize)>,
-    opened: Vec<(SequenceId, Drawer)>,
-    openings: Vec<Opening>,
-    closed: Vec<SequenceId>,
+    /// The sequences in the current step, each with its number of computed tokens before the step.
+    scheduled: Vec<(SequenceId, usize)>,
+    /// Like `scheduled`, for the step that was scheduled ahead. Empty if there is none.
+    scheduled_ahead: Vec<(SequenceId, usize)>,
+    /// This field and the next two collect what the next [`ScheduledStep`] tells the executor.
+    new_samplers: Vec<(SequenceId, Sampler)>,
+    new_sequences: Vec<NewDraftSequence>,
+    finished_ids: Vec<SequenceId>,
     /// Whether the executor needs a step even if there is nothing to compute.
     needs_step: bool,
-    next_id: u64,
+    next_sequence_id: u64,
 }
 
-impl Batcher {
-    /// `blocks` is the size of the cache, at least enough for one sequence of the whole context.
-    pub fn new(limits: Limits, max_batch: usize, blocks: usize, grammars: Grammars) -> Self {
+impl BatchScheduler {
+    /// `block_count` is the size of the KV cache, at least enough for one sequence of the whole context.
+    pub fn new(
+        limits: SequenceLimits,
+        max_batch: usize,
+        block_count: usize,
+        grammar_backend: GrammarBackend,
+    ) -> Self {
         Self {
             limits,
             max_batch: max_batch.max(1),
-            grammars,
-            blocks: Blocks::new(blocks),
+            grammar_backend,
+            block_pool: KvBlockPool::new(block_count),
             running: Vec::new(),
             waiting: VecDeque::new(),
-            copying: Vec::new(),
-            features: None,
-            encoding: None,
-            is_encoding: false,
-            drafts: None,
-            pace: Pace::cpu(),
-            under_way: Work::default(),
-            urgent_only: false,
-            paused: (0, 0.0),
+            copy_source_blocks: Vec::new(),
+            image_cache: None,
+            encoding_image: None,
+            is_encoding_image: false,
+            draft_state: None,
+            budget_policy: TokenBudgetPolicy::cpu(),
+            workload: StepWorkload::default(),
+            is_urgent_only: false,
+            urgent_streak: (0, 0.0),
             seconds_since_urgent: f64::INFINITY,
-            stepping: Vec::new(),
-            ahead: Vec::new(),
-            opened: Vec::new(),
-            openings: Vec::new(),
-            closed: Vec::new(),
+            scheduled: Vec::new(),
+            scheduled_ahead: Vec::new(),
+            new_samplers: Vec::new(),
+            new_sequences: Vec::new(),
+            finished_ids: Vec::new(),
             needs_step: false,
-            next_id: 0,
+            next_sequence_id: 0,
         }
     }
-    /// Sets how many checkpoints are kept, if the model has state.
-    pub fn with_checkpoints(mut self, limit: Option<usize>) -> Self {
-        self.blocks.checkpoints = limit.map(Checkpoints::new);
+    /// Sets how many state checkpoints are kept, if the model has state outside of the KV cache.
+    pub fn with_checkpoints(mut self, max_checkpoints: Option<usize>) -> Self {
+        self.block_pool.checkpoints = max_checkpoints.map(StateCheckpointCache::new);
         self
     }
-    /// Sets the rule for the size of chunks. By default, it is that of a CPU.
-    pub fn with_pace(mut self, pace: Pace) -> Self {
-        self.pace = pace;
+    /// Sets the policy for the token budget of prefill. By default, it is that of a CPU.
+    pub fn with_budget_policy(mut self, budget_policy: TokenBudgetPolicy) -> Self {
+        self.budget_policy = budget_policy;
         self
     }
     pub fn with_images(mut self, reads_images: bool) -> Self {
-        self.features = reads_images.then(images::Cache::default);
+        self.image_cache = reads_images.then(images::ImageFeatureCache::default);
         self
     }
 
-    /// Takes a job. Returns its last event if it ends at once.
-    pub fn submit(&mut self, number: u64, job: Job) -> Option<JobEvent> {
-        self.submit_with(number, job, None)
+    /// Queues a job. Returns its last event if it ends at once.
+    pub fn submit(&mut self, job_id: u64, job: WorkerJob) -> Option<JobEvent> {
+        self.submit_with_adapter(job_id, job, None)
     }
 
     /// Like `submit`, with the adapter that the job names.
-    pub fn submit_with(
+    pub fn submit_with_adapter(
         &mut self,
-        number: u64,
-        job: Job,
-        adapter: Option<Lora>,
+        job_id: u64,
+        job: WorkerJob,
+        adapter: Option<LoadedLora>,
     ) -> Option<JobEvent> {
         let failed = |reason: String, retryable| Some(JobEvent::Failed { reason, retryable });
-        match sequence::check(&job, &self.limits) {
+        match sequence::validate_job(&job, &self.limits) {
             Ok(()) => {}
-            // A controller knows the model's context, but not what a small cache leaves of it.
-            Err(reason) if job.prompt.len() >= self.limits.context => {
+            // A controller knows the model's context length, but not how far a small KV cache shortens it.
+            Err(reason) if job.prompt.len() >= self.limits.max_context => {
                 return Some(JobEvent::Refused { reason });
             }
             Err(reason) => return failed(reason, false),
         }
-        if self.waiting.partition_point(|(s, _)| s.class <= job.class) >= WAITING_LIMIT {
-            return failed(format!("{WAITING_LIMIT} jobs are already waiting"), true);
+        if self.waiting.partition_point(|(s, _)| s.class <= job.class) >= MAX_WAITING_JOBS {
+            return failed(format!("{MAX_WAITING_JOBS} jobs are already waiting"), true);
         }
-        let drawer = match Drawer::new(&job, &self.limits.eos, &self.grammars) {
-            Ok(drawer) => drawer,
+        let sampler = match Sampler::new(&job, &self.limits.eos_tokens, &self.grammar_backend) {
+            Ok(sampler) => sampler,
             Err(reason) => return failed(reason, false),
         };
-        let images = match Images::of(&job) {
-            Ok(images) if images.is_empty() || self.features.is_some() => images,
+        let images = match SequenceImages::from_job(&job) {
+            Ok(images) if images.is_empty() || self.image_cache.is_some() => images,
             Ok(_) => return failed("the model reads no images".into(), false),
             Err(reason) => return failed(reason, false),
         };
-        let mut sequence = Sequence::new(number, SequenceId(self.next_id), job);
+        let mut sequence = Sequence::new(job_id, SequenceId(self.next_sequence_id), job);
         sequence.adapter = adapter;
         sequence.images = images;
-        self.next_id += 1;
-        let ended = sequence.ended(&self.limits);
-        if ended.is_none() {
-            let at = self
+        self.next_sequence_id += 1;
+        let final_event = sequence.final_event(&self.limits);
+        if final_event.is_none() {
+            let index = self
                 .waiting
                 .partition_point(|(s, _)| s.class <= sequence.class);
-            self.waiting.insert(at, (sequence, Some(drawer)));
+            self.waiting.insert(index, (sequence, Some(sampler)));
         }
-        ended
+        final_event
     }
-    /// Makes the next [`Batcher::plan`] return a step, if only an empty one.
+    /// Makes the next [`BatchScheduler::schedule`] return a step, if only an empty one.
     pub fn request_step(&mut self) {
         self.needs_step = true;
     }
     /// Removes a job. There is no event, because nobody waits for the job any more.
-    pub fn cancel(&mut self, number: u64) {
-        if let Some(at) = self.waiting.iter().position(|(s, _)| s.job == number) {
-            let (sequence, drawer) = self.waiting.remove(at).expect("it is there");
-            if drawer.is_none() {
-                self.closed.push(sequence.id);
+    pub fn cancel(&mut self, job_id: u64) {
+        if let Some(index) = self.waiting.iter().position(|(s, _)| s.job_id == job_id) {
+            let (sequence, sampler) = self.waiting.remove(index).expect("it is there");
+            if sampler.is_none() {
+                self.finished_ids.push(sequence.id);
             }
         }
-        if let Some(at) = self.running.iter().position(|s| s.job == number) {
-            self.close(at);
+        if let Some(index) = self.running.iter().position(|s| s.job_id == job_id) {
+            self.finish_sequence(index);
         }
     }
-    /// Ends a running sequence. The current step may still write to its blocks, but finishes before
-    /// they are used again.
-    fn close(&mut self, at: usize) {
-        let mut sequence = self.running.remove(at);
-        sequence.release(&mut self.blocks);
-        self.closed.push(sequence.id);
+    /// Ends a running sequence. The current step may still write to its blocks, but finishes before they are used
+    /// again.
+    fn finish_sequence(&mut self, index: usize) {
+        let mut sequence = self.running.remove(index);
+        sequence.free_blocks(&mut self.block_pool);
+        self.finished_ids.push(sequence.id);
     }
 
-    /// Plans the next step, if there is anything to do. Before the next call, pass the results to
-    /// [`Batcher::finish`], or call [`Batcher::abort`] if the step was aborted.
-    pub fn plan(&mut self) -> Option<Step> {
-        let catch_up = self.others_are_due();
-        self.urgent_only = self.has_urgent() && !catch_up;
-        self.make_room();
-        let mut copied = Vec::new();
-        self.admit(&mut copied);
-        let (closed, opened) = (
-            std::mem::take(&mut self.closed),
-            std::mem::take(&mut self.opened),
+    /// Schedules the next step, if there is anything to do. Before the next call, pass the results to
+    /// [`BatchScheduler::finish_step`], or call [`BatchScheduler::abort_step`] if the step was aborted.
+    pub fn schedule(&mut self) -> Option<ScheduledStep> {
+        let is_catch_up = self.is_catch_up_due();
+        self.is_urgent_only = self.has_urgent() && !is_catch_up;
+        self.allocate_decode_blocks();
+        let mut block_copies = Vec::new();
+        self.admit_waiting(&mut block_copies);
+        let (finished_ids, new_samplers) = (
+            std::mem::take(&mut self.finished_ids),
+            std::mem::take(&mut self.new_samplers),
         );
-        let mut step = Step {
-            closed,
-            opened,
-            openings: std::mem::take(&mut self.openings),
-            encode: self.next_encoding(copied.is_empty()),
-            ..Step::default()
+        let mut step = ScheduledStep {
+            finished_ids,
+            new_samplers,
+            new_sequences: std::mem::take(&mut self.new_sequences),
+            image_to_encode: self.schedule_image(block_copies.is_empty()),
+            ..ScheduledStep::default()
         };
-        if !self.plan_room(&mut step) {
-            self.plan_chunks(&mut step, catch_up);
+        if !self.try_schedule_draft_step(&mut step) {
+            self.schedule_chunks(&mut step, is_catch_up);
         }
-        self.copying = copied.iter().map(|(from, _)| *from).collect();
-        step.batch.copied = copied;
+        self.copy_source_blocks = block_copies.iter().map(|(source, _)| *source).collect();
+        step.batch.copied = block_copies;
         // A step without chunks does not reach the model.
         if !step.batch.chunks.is_empty() {
-            self.add_changes(&mut step.batch);
+            self.attach_cache_changes(&mut step.batch);
         }
-        let has_work = !step.batch.chunks.is_empty() || step.encode.is_some();
+        let has_work = !step.batch.chunks.is_empty() || step.image_to_encode.is_some();
         let needs_step = std::mem::take(&mut self.needs_step);
-        (has_work || needs_step || !step.closed.is_empty()).then_some(step)
+        (has_work || needs_step || !step.finished_ids.is_empty()).then_some(step)
     }
-    /// Fills an empty step with the next token of each answer, and with chunks of prompts.
-    fn plan_chunks(&mut self, step: &mut Step, catch_up: bool) {
-        let urgent_only = self.urgent_only;
-        let taken = self
+    /// Fills an empty step with the next token of each decoding sequence, and then with prefill chunks.
+    fn schedule_chunks(&mut self, step: &mut ScheduledStep, is_catch_up: bool) {
+        let is_urgent_only = self.is_urgent_only;
+        let eligible = self
             .running
             .iter_mut()
-            .filter(|s| !urgent_only || s.class == Class::Urgent);
-        let (mut prompts, answers): (Vec<_>, Vec<_>) = taken.partition(|s| s.pending().len() > 1);
-        prompts.sort_by_key(|s| s.class);
-        self.under_way = Work {
-            is_unusual: urgent_only || self.is_encoding,
-            has_adapters: prompts.iter().chain(&answers).any(|s| s.adapter.is_some()),
-            ..Work::default()
+            .filter(|s| !is_urgent_only || s.class == PriorityClass::Urgent);
+        let (mut prefills, decodes): (Vec<_>, Vec<_>) =
+            eligible.partition(|s| s.uncomputed_tokens().len() > 1);
+        prefills.sort_by_key(|s| s.class);
+        self.workload = StepWorkload {
+            is_atypical: is_urgent_only || self.is_encoding_image,
+            has_adapters: prefills.iter().chain(&decodes).any(|s| s.adapter.is_some()),
+            ..StepWorkload::default()
         };
-        self.stepping.clear();
-        for sequence in answers {
-            self.under_way.add_answer(sequence.computed());
-            self.stepping.push((sequence.id, sequence.computed()));
-            add(
+        self.scheduled.clear();
+        for sequence in decodes {
+            self.workload.add_decode(sequence.computed_tokens());
+            self.scheduled
+                .push((sequence.id, sequence.computed_tokens()));
+            push_chunk(
                 step,
-                self.blocks.checkpoints.as_mut(),
+                self.block_pool.checkpoints.as_mut(),
                 sequence,
-                sequence.share(1, 0, &self.limits),
+                sequence.next_chunk(1, 0, &self.limits),
             );
         }
 
-        let mut rows = SCORED_ROWS
-            .min(SCORED_LOGITS / self.limits.vocabulary.max(1))
+        let mut logprob_rows_left = MAX_PROMPT_LOGPROB_ROWS
+            .min(MAX_PROMPT_LOGPROB_LOGITS / self.limits.vocab_size.max(1))
             .max(1);
-        let mut ready = Vec::new();
-        for sequence in &prompts {
-            let most = sequence.share(usize::MAX, rows, &self.limits).tokens;
-            ready.push(sequence.computed()..sequence.computed() + most);
+        let mut prefill_ranges = Vec::new();
+        for sequence in &prefills {
+            let max_tokens = sequence
+                .next_chunk(usize::MAX, logprob_rows_left, &self.limits)
+                .token_count;
+            prefill_ranges
+                .push(sequence.computed_tokens()..sequence.computed_tokens() + max_tokens);
         }
-        let mut budget = match self.is_encoding {
+        let mut token_budget = match self.is_encoding_image {
             true => 0,
-            false => self.pace.budget(self.under_way, &ready),
+            false => self
+                .budget_policy
+                .prefill_budget(self.workload, &prefill_ranges),
         };
-        if catch_up {
-            budget = budget.min(CATCH_UP_TOKENS);
+        if is_catch_up {
+            token_budget = token_budget.min(MAX_CATCH_UP_PREFILL_TOKENS);
         }
-        if !urgent_only && self.seconds_since_urgent < EXPECT_URGENT_SECONDS {
-            budget = budget.min(self.pace.abortable());
+        if !is_urgent_only && self.seconds_since_urgent < EXPECT_URGENT_JOB_SECONDS {
+            token_budget = token_budget.min(self.budget_policy.abortable_budget());
         }
-        for sequence in prompts {
-            let share = sequence.share(budget, rows, &self.limits);
-            if share.tokens > 0 {
-                let start = sequence.computed();
-                self.under_way.add_chunk(start..start + share.tokens);
-                self.stepping.push((sequence.id, start));
-                add(step, self.blocks.checkpoints.as_mut(), sequence, share);
-                (budget, rows) = (budget - share.tokens, rows - share.scores.min(rows));
+        for sequence in prefills {
+            let chunk = sequence.next_chunk(token_budget, logprob_rows_left, &self.limits);
+            if chunk.token_count > 0 {
+                let start = sequence.computed_tokens();
+                self.workload.add_prefill(start..start + chunk.token_count);
+                self.scheduled.push((sequence.id, start));
+                push_chunk(step, self.block_pool.checkpoints.as_mut(), sequence, chunk);
+                (token_budget, logprob_rows_left) = (
+                    token_budget - chunk.token_count,
+                    logprob_rows_left - chunk.logprob_rows.min(logprob_rows_left),
+                );
             }
         }
     }
-    /// Decides whether the next step encodes an image instead of computing prompts, and which.
-    fn next_encoding(&mut self, may_encode: bool) -> Option<images::Order> {
-        let cache = self.features.as_mut()?;
+    /// Decides whether the next step encodes an image instead of prefilling, and which image.
+    fn schedule_image(&mut self, may_encode: bool) -> Option<images::ImageEncodeRequest> {
+        let image_cache = self.image_cache.as_mut()?;
         for sequence in &mut self.running {
-            sequence.images.prepare(sequence.computed(), cache);
+            sequence
+                .images
+                .pin_next_features(sequence.computed_tokens(), image_cache);
         }
-        let taken = (self.running.iter()).filter(|s| !self.urgent_only || s.class == Class::Urgent);
-        let has_prompts = (taken.clone())
-            .any(|s| s.pending().len() > 1 && s.images.wanted(s.computed()).is_none());
-        let is_due = may_encode && !(has_prompts && self.is_encoding);
-        let wanted = taken.filter_map(|s| Some((s.class, s.images.wanted(s.computed())?)));
+        let eligible = (self.running.iter())
+            .filter(|s| !self.is_urgent_only || s.class == PriorityClass::Urgent);
+        let has_prefills = (eligible.clone()).any(|s| {
+            s.uncomputed_tokens().len() > 1
+                && s.images.blocking_image(s.computed_tokens()).is_none()
+        });
+        let is_due = may_encode && !(has_prefills && self.is_encoding_image);
+        let needed_images =
+            eligible.filter_map(|s| Some((s.class, s.images.blocking_image(s.computed_tokens())?)));
         // Another image would discard the work on the one that was begun.
-        let next = wanted.min_by_key(|(class, order)| (Some(order.key) != self.encoding, *class));
-        let order = next.filter(|_| is_due).map(|(_, order)| order.clone());
-        self.is_encoding = order.is_some();
-        self.encoding = order.as_ref().map(|order| order.key).or(self.encoding);
-        order
+        let next = needed_images
+            .min_by_key(|(class, request)| (Some(request.key) != self.encoding_image, *class));
+        let request = next.filter(|_| is_due).map(|(_, request)| request.clone());
+        self.is_encoding_image = request.is_some();
+        self.encoding_image = request
+            .as_ref()
+            .map(|request| request.key)
+            .or(self.encoding_image);
+        request
     }
-    /// Takes a finished encoding. If it failed, so do the jobs that wait for it.
-    pub fn take_encoded(&mut self, (key, result): Encoded) -> Vec<(u64, JobEvent)> {
+    /// Caches the features of an encoded image. If the encoding failed, so do the jobs that wait for it.
+    pub fn finish_image(&mut self, (key, result): ImageEncodeResult) -> Vec<(u64, JobEvent)> {
         let mut events = Vec::new();
-        match (result, &mut self.features) {
-            (Ok(features), Some(cache)) => cache.insert(key, features),
+        match (result, &mut self.image_cache) {
+            (Ok(features), Some(image_cache)) => image_cache.insert(key, features),
             (Ok(_), None) => unreachable!("only a model with a tower encodes"),
             (Err(reason), _) => {
-                let waits = |s: &Sequence| {
+                let needs_image = |s: &Sequence| {
                     s.images
-                        .wanted(s.computed())
-                        .is_some_and(|order| order.key == key)
+                        .blocking_image(s.computed_tokens())
+                        .is_some_and(|request| request.key == key)
                 };
-                while let Some(at) = self.running.iter().position(waits) {
+                while let Some(index) = self.running.iter().position(needs_image) {
                     let reason = reason.clone();
-                    events.push((self.running[at].job, JobEvent::Refused { reason }));
-                    self.close(at);
+                    events.push((self.running[index].job_id, JobEvent::Refused { reason }));
+                    self.finish_sequence(index);
                 }
             }
         }
         events
     }
-    /// Plans the step after the current one, if it would only continue the same answers. It becomes
-    /// the current step with the next [`Batcher::finish`].
-    pub fn plan_ahead(&mut self) -> Option<Step> {
-        let is_steady = self.under_way.tokens == 0
+    /// Schedules the step after the current one, if it would only decode the same sequences. It becomes the current
+    /// step with the next [`BatchScheduler::finish_step`].
+    pub fn schedule_ahead(&mut self) -> Option<ScheduledStep> {
+        let is_steady = self.workload.prefill_tokens == 0
             && !self.has_urgent()
-            && !self.wants_room()
-            && self.running.iter().all(Sequence::is_drawing);
-        if !is_steady || !self.ahead.is_empty() {
+            && !self.wants_draft_capacity()
+            && self.running.iter().all(Sequence::is_awaiting_sample);
+        if !is_steady || !self.scheduled_ahead.is_empty() {
             return None;
         }
         let running = self.running.iter_mut();
-        let mut continuing: Vec<_> = running.filter(|s| !s.has_one_left(&self.limits)).collect();
-        let could_join = !self.waiting.is_empty() && continuing.len() < self.max_batch;
+        let mut continuing: Vec<_> = running
+            .filter(|s| !s.has_one_token_left(&self.limits))
+            .collect();
+        let can_admit = !self.waiting.is_empty() && continuing.len() < self.max_batch;
         if continuing.is_empty()
-            || could_join
+            || can_admit
             || !continuing
                 .iter_mut()
-                .all(|s| s.grow_ahead(&mut self.blocks))
+                .all(|s| s.ensure_block_ahead(&mut self.block_pool))
         {
             return None;
         }
 
-        let mut step = Step {
-            closed: std::mem::take(&mut self.closed),
-            is_ahead: true,
-            ..Step::default()
+        let mut step = ScheduledStep {
+            finished_ids: std::mem::take(&mut self.finished_ids),
+            is_scheduled_ahead: true,
+            ..ScheduledStep::default()
         };
         for sequence in continuing {
-            let start = sequence.computed();
-            step.batch.push(start, &[0], Wants::Last, sequence.blocks());
+            let start = sequence.computed_tokens();
+            // Token 0 is a placeholder. The executor replaces it with the token that the current step samples.
+            step.batch
+                .push(start, &[0], LogitsSelection::Last, sequence.block_table());
             let chunk = step.batch.chunks.last_mut().expect("it was just added");
             chunk.state.sequence = sequence.id.0;
             chunk.adapter = sequence.adapter.clone();
             chunk.images = sequence.chunk_images(0);
-            step.draws.push(sequence.id);
-            self.ahead.push((sequence.id, start));
+            step.sampling_ids.push(sequence.id);
+            self.scheduled_ahead.push((sequence.id, start));
         }
-        self.add_changes(&mut step.batch);
+        self.attach_cache_changes(&mut step.batch);
         Some(step)
     }
-    /// Tells the model what to do with blocks and states before a step.
-    fn add_changes(&mut self, batch: &mut Batch) {
-        batch.cleared = self.blocks.take_cleared();
-        if let Some(checkpoints) = &mut self.blocks.checkpoints {
+    /// Tells the model which blocks to clear and which states to change before a step.
+    fn attach_cache_changes(&mut self, batch: &mut ForwardBatch) {
+        batch.cleared = self.block_pool.take_blocks_to_clear();
+        if let Some(checkpoints) = &mut self.block_pool.checkpoints {
             batch.states = checkpoints.take_changes();
         }
     }
-    /// Makes the step that was planned ahead the current one, now that its tokens are known.
-    fn enter_ahead(&mut self) {
-        self.stepping = std::mem::take(&mut self.ahead);
-        self.under_way = Work::default();
-        for (id, computed) in &self.stepping {
-            self.under_way.add_answer(*computed);
+    /// Makes the step that was scheduled ahead the current one, now that its tokens are known.
+    fn promote_ahead_step(&mut self) {
+        self.scheduled = std::mem::take(&mut self.scheduled_ahead);
+        self.workload = StepWorkload::default();
+        for (id, computed_tokens) in &self.scheduled {
+            self.workload.add_decode(*computed_tokens);
             if let Some(sequence) = self.running.iter_mut().find(|s| s.id == *id) {
-                sequence.compute(1);
-                if let Some(checkpoints) = &mut self.blocks.checkpoints {
-                    sequence.save_after_step(checkpoints);
+                sequence.mark_computed(1);
+                if let Some(checkpoints) = &mut self.block_pool.checkpoints {
+                    sequence.save_checkpoint_after_step(checkpoints);
                 }
             }
         }
@@ -425,187 +454,213 @@ impl Batcher {
         self.running
             .iter()
             .chain(waiting)
-            .any(|s| s.class == Class::Urgent)
+            .any(|s| s.class == PriorityClass::Urgent)
     }
     /// Returns whether a new urgent job may abort the current step.
-    pub fn may_abort(&self) -> bool {
-        let is_awaited = self
-            .blocks
+    pub fn may_abort_step(&self) -> bool {
+        let has_pending_checkpoint = self
+            .block_pool
             .checkpoints
             .as_ref()
-            .is_some_and(Checkpoints::awaits_step);
-        !self.urgent_only && !self.others_are_due() && self.ahead.is_empty() && !is_awaited
+            .is_some_and(StateCheckpointCache::depends_on_current_step);
+        !self.is_urgent_only
+            && !self.is_catch_up_due()
+            && self.scheduled_ahead.is_empty()
+            && !has_pending_checkpoint
     }
-    /// Returns whether the others have paused so long that the next step must compute everything.
-    fn others_are_due(&self) -> bool {
-        let (steps, seconds) = self.paused;
-        steps >= PAUSE_STEPS || seconds >= PAUSE_SECONDS
+    /// Returns whether the urgent streak is so long that the next step must compute all sequences.
+    fn is_catch_up_due(&self) -> bool {
+        let (steps, seconds) = self.urgent_streak;
+        steps >= MAX_URGENT_STREAK_STEPS || seconds >= MAX_URGENT_STREAK_SECONDS
     }
-    /// Gives every answer in the next step a block for its next token, oldest first. If there are
-    /// too few blocks, [`Self::displace`] frees some.
-    fn make_room(&mut self) {
-        let mut at = 0;
-        while at < self.running.len() {
-            let pauses = self.urgent_only && self.running[at].class != Class::Urgent;
-            if pauses || self.running[at].grow(&mut self.blocks) {
-                at += 1;
-            } else if self.displace(Class::Urgent).expect("one is running") < at {
-                at -= 1;
+    /// Gives every sequence in the next step a block for its next token, oldest first. If there are too few blocks,
+    /// [`Self::preempt`] frees some.
+    fn allocate_decode_blocks(&mut self) {
+        let mut index = 0;
+        while index < self.running.len() {
+            let is_paused =
+                self.is_urgent_only && self.running[index].class != PriorityClass::Urgent;
+            if is_paused || self.running[index].ensure_decode_block(&mut self.block_pool) {
+                index += 1;
+            } else if self.preempt(PriorityClass::Urgent).expect("one is running") < index {
+                index -= 1;
             }
         }
     }
-    /// Removes the youngest of the least urgent sequences from the batch, but none more urgent than
-    /// `least`. Returns where it was. It is computed again later, with the same tokens.
-    fn displace(&mut self, least: Class) -> Option<usize> {
-        let victims = (0..self.running.len()).filter(|at| self.running[*at].class >= least);
-        let at = victims.max_by_key(|at| (self.running[*at].class, *at))?;
-        let mut victim = self.running.remove(at);
-        victim.release(&mut self.blocks);
-        let first = self
+    /// Preempts the youngest of the least urgent sequences, but none more urgent than `most_urgent_class`. Returns the
+    /// index that it had in `running`. It is recomputed later, with the same tokens.
+    fn preempt(&mut self, most_urgent_class: PriorityClass) -> Option<usize> {
+        let candidates =
+            (0..self.running.len()).filter(|index| self.running[*index].class >= most_urgent_class);
+        let index = candidates.max_by_key(|index| (self.running[*index].class, *index))?;
+        let mut victim = self.running.remove(index);
+        victim.free_blocks(&mut self.block_pool);
+        let class_start = self
             .waiting
             .partition_point(|(s, _)| s.class < victim.class);
-        self.waiting.insert(first, (victim, None));
-        Some(at)
+        self.waiting.insert(class_start, (victim, None));
+        Some(index)
     }
-    /// Moves waiting sequences into the batch, in order, while there are places and blocks. Skips
-    /// sequences that would only pause.
-    fn admit(&mut self, copied: &mut Vec<(Block, Block)>) {
-        let urgent = |b: &Self| {
-            b.running
+    /// Moves waiting sequences into the batch, in order, while there are batch slots and blocks. Skips sequences that
+    /// would only pause.
+    fn admit_waiting(&mut self, block_copies: &mut Vec<(KvBlockId, KvBlockId)>) {
+        let running_urgent = |scheduler: &Self| {
+            scheduler
+                .running
                 .iter()
-                .filter(|s| s.class == Class::Urgent)
+                .filter(|s| s.class == PriorityClass::Urgent)
                 .count()
         };
-        let first = |b: &Self| b.waiting.partition_point(|(s, _)| s.class == Class::Urgent);
-        while urgent(self) < URGENT_PLACES && first(self) > 0 && self.admit_one(0, copied) {}
-        if self.urgent_only {
+        let waiting_urgent = |scheduler: &Self| {
+            scheduler
+                .waiting
+                .partition_point(|(s, _)| s.class == PriorityClass::Urgent)
+        };
+        while running_urgent(self) < URGENT_BATCH_SLOTS
+            && waiting_urgent(self) > 0
+            && self.try_admit(0, block_copies)
+        {}
+        if self.is_urgent_only {
             return;
         }
-        while self.running.len() - urgent(self) < self.max_batch
-            && first(self) < self.waiting.len()
-            && self.admit_one(first(self), copied)
+        while self.running.len() - running_urgent(self) < self.max_batch
+            && waiting_urgent(self) < self.waiting.len()
+            && self.try_admit(waiting_urgent(self), block_copies)
         {}
     }
     /// Moves one waiting sequence into the batch, if there are blocks for it.
-    fn admit_one(&mut self, at: usize, copied: &mut Vec<(Block, Block)>) -> bool {
-        let next = &self.waiting[at].0;
-        let urgent = next.class == Class::Urgent;
+    fn try_admit(&mut self, index: usize, block_copies: &mut Vec<(KvBlockId, KvBlockId)>) -> bool {
+        let sequence = &self.waiting[index].0;
+        let is_urgent = sequence.class == PriorityClass::Urgent;
         // An urgent sequence ignores those that are paused: it neither waits for them nor leaves
         // blocks for them.
-        let beside = || {
+        let competitors = || {
             self.running
                 .iter()
-                .filter(|s| !urgent || s.class == Class::Urgent)
+                .filter(|s| !is_urgent || s.class == PriorityClass::Urgent)
         };
-        // If a running sequence is about to compute the same beginning, wait and share it.
-        if beside().any(|other| next.could_share_soon(other, &self.blocks)) {
+        // If a running sequence is about to compute the same prefix, wait and take it from the prefix cache.
+        if competitors().any(|other| sequence.should_wait_for_prefix(other, &self.block_pool)) {
             return false;
         }
-        // Each running answer will soon need another block.
-        let reserve = beside().count();
-        while !self.waiting[at].0.admit(&mut self.blocks, reserve, copied) {
-            if !urgent || self.displace(Class::Interactive).is_none() {
+        // Each running sequence will soon need another block.
+        let reserved_blocks = competitors().count();
+        while !self.waiting[index].0.allocate_blocks(
+            &mut self.block_pool,
+            reserved_blocks,
+            block_copies,
+        ) {
+            if !is_urgent || self.preempt(PriorityClass::Interactive).is_none() {
                 return false;
             }
         }
-        let (next, drawer) = self.waiting.remove(at).expect("it is there");
-        if drawer.is_some() && self.drafts.is_some() {
-            self.openings.push(next.opening(&self.limits));
+        let (sequence, sampler) = self.waiting.remove(index).expect("it is there");
+        if sampler.is_some() && self.draft_state.is_some() {
+            self.new_sequences
+                .push(sequence.to_draft_sequence(&self.limits));
         }
-        self.opened.extend(drawer.map(|drawer| (next.id, drawer)));
-        self.running.push(next);
+        self.new_samplers
+            .extend(sampler.map(|sampler| (sequence.id, sampler)));
+        self.running.push(sequence);
         true
     }
     /// Records that the current step was aborted: its tokens must still be computed.
-    pub fn abort(&mut self) {
-        self.blocks
+    pub fn abort_step(&mut self) {
+        self.block_pool
             .checkpoints
             .iter_mut()
-            .for_each(Checkpoints::abort);
-        self.blocks.give_back(&std::mem::take(&mut self.copying));
-        for (id, from) in std::mem::take(&mut self.stepping) {
+            .for_each(StateCheckpointCache::abort_step);
+        self.block_pool
+            .free(&std::mem::take(&mut self.copy_source_blocks));
+        for (id, computed_before) in std::mem::take(&mut self.scheduled) {
             if let Some(sequence) = self.running.iter_mut().find(|s| s.id == id) {
-                sequence.take_back(from);
+                sequence.rewind_to(computed_before);
             }
         }
     }
-    /// Takes the results of a step and its duration in seconds, and returns the events for the
-    /// jobs.
-    pub fn finish(
+    /// Applies the results of a step, which took `seconds`, and returns the events for the jobs.
+    pub fn finish_step(
         &mut self,
-        scored: Vec<Scored>,
-        mut drawn: Vec<Drawn>,
+        prompt_logprobs: Vec<PromptLogprobsResult>,
+        mut sampled: Vec<SamplingResult>,
         seconds: f64,
     ) -> Vec<(u64, JobEvent)> {
-        self.blocks
+        self.block_pool
             .checkpoints
             .iter_mut()
-            .for_each(Checkpoints::finish);
-        self.pace.learn(self.under_way, seconds);
-        self.seconds_since_urgent = match self.urgent_only {
+            .for_each(StateCheckpointCache::finish_step);
+        self.budget_policy.record_step(self.workload, seconds);
+        self.seconds_since_urgent = match self.is_urgent_only {
             true => 0.0,
             false => self.seconds_since_urgent + seconds,
         };
-        let others = self.running.len() + self.waiting.len() > self.stepping.len();
-        let (steps, before) = self.paused;
-        self.paused = if self.urgent_only && others {
-            (steps + 1, before + seconds)
+        let has_paused_sequences = self.running.len() + self.waiting.len() > self.scheduled.len();
+        let (streak_steps, streak_seconds) = self.urgent_streak;
+        self.urgent_streak = if self.is_urgent_only && has_paused_sequences {
+            (streak_steps + 1, streak_seconds + seconds)
         } else {
             (0, 0.0)
         };
-        self.blocks.give_back(&std::mem::take(&mut self.copying));
-        for (id, from) in std::mem::take(&mut self.stepping) {
+        self.block_pool
+            .free(&std::mem::take(&mut self.copy_source_blocks));
+        for (id, computed_before) in std::mem::take(&mut self.scheduled) {
             if let Some(sequence) = self.running.iter_mut().find(|s| s.id == id) {
-                sequence.name_filled(&mut self.blocks, from);
+                sequence.cache_full_blocks(&mut self.block_pool, computed_before);
             }
         }
-        let mut events = Vec::with_capacity(drawn.len() + scored.len());
-        for (id, scored) in scored {
-            self.apply(id, scored, &mut events, Sequence::take_scores);
+        let mut events = Vec::with_capacity(sampled.len() + prompt_logprobs.len());
+        for (id, prompt_logprobs) in prompt_logprobs {
+            self.apply_result(
+                id,
+                prompt_logprobs,
+                &mut events,
+                Sequence::append_prompt_logprobs,
+            );
         }
-        self.take_checked(&mut drawn, &mut events);
-        for (id, drawn) in drawn {
-            let advance = |s: &mut Sequence, drawn: sampler::Drawn, limits: &Limits| {
-                s.advance(drawn.token, drawn.logprobs, limits)
-            };
-            self.apply(id, drawn, &mut events, advance);
+        self.apply_draft_step(&mut sampled, &mut events);
+        for (id, sampled) in sampled {
+            let append_token =
+                |s: &mut Sequence, sampled: sampler::SampledToken, limits: &SequenceLimits| {
+                    s.append_token(sampled.token, sampled.logprobs, limits)
+                };
+            self.apply_result(id, sampled, &mut events, append_token);
         }
-        self.enter_ahead();
+        self.promote_ahead_step();
         events
     }
-    /// Passes a result to its sequence, and the resulting events to its job.
-    fn apply<T>(
+    /// Updates a sequence with a result, and collects the events for its job. A failure ends the sequence.
+    fn apply_result<T>(
         &mut self,
         id: SequenceId,
-        result: Result<T, Failure>,
+        result: Result<T, SamplingFailure>,
         events: &mut Vec<(u64, JobEvent)>,
-        take: impl Fn(&mut Sequence, T, &Limits) -> Advance,
+        update_sequence: impl Fn(&mut Sequence, T, &SequenceLimits) -> SequenceUpdate,
     ) {
-        let Some(at) = self.running.iter().position(|s| s.id == id) else {
+        let Some(index) = self.running.iter().position(|s| s.id == id) else {
             return;
         };
-        let sequence = &mut self.running[at];
-        let job = sequence.job;
-        let ended = match result {
+        let sequence = &mut self.running[index];
+        let job_id = sequence.job_id;
+        let is_finished = match result {
             Ok(result) => {
-                let advance = take(sequence, result, &self.limits);
-                events.extend(advance.events.into_iter().map(|event| (job, event)));
-                advance.ended
+                let update = update_sequence(sequence, result, &self.limits);
+                events.extend(update.events.into_iter().map(|event| (job_id, event)));
+                update.is_finished
             }
             Err(failure) => {
-                events.push((job, failure.into()));
+                events.push((job_id, failure.into()));
                 true
             }
         };
-        if ended {
-            self.close(at);
+        if is_finished {
+            self.finish_sequence(index);
         }
     }
     /// Fails every job as retryable.
     pub fn fail_all(&mut self, reason: &str) -> Vec<(u64, JobEvent)> {
         let failed = |s: Sequence| {
             (
-                s.job,
+                s.job_id,
                 JobEvent::Failed {
                     reason: reason.to_owned(),
                     retryable: true,
@@ -615,69 +670,72 @@ impl Batcher {
         let waiting = self.waiting.drain(..).map(|(sequence, _)| sequence);
         self.running.drain(..).chain(waiting).map(failed).collect()
     }
-    /// A number that grows whenever the set of cached prompts changes.
-    pub fn cache_version(&self) -> u64 {
-        self.blocks.changes()
+    /// A number that grows whenever the prefix cache changes.
+    pub fn prefix_cache_version(&self) -> u64 {
+        self.block_pool.prefix_cache_version()
     }
-    /// A sketch of the cached prompts.
-    pub fn sketch(&self) -> Sketch {
-        self.blocks.sketch()
+    /// A sketch of the prefix cache.
+    pub fn prefix_cache_sketch(&self) -> PrefixCacheSketch {
+        self.block_pool.prefix_cache_sketch()
     }
-    pub fn load(&self) -> Load {
-        Load {
+    pub fn load(&self) -> WorkerLoad {
+        WorkerLoad {
             running: self.running.len() as u32,
             waiting: self.waiting.len() as u32,
-            blocks_used: (self.blocks.count() - self.blocks.available()) as u32,
-            blocks: self.blocks.count() as u32,
+            blocks_used: (self.block_pool.total_count() - self.block_pool.free_count()) as u32,
+            blocks: self.block_pool.total_count() as u32,
         }
     }
 }
 
-/// Adds the next tokens of a sequence to a step. With `checkpoints`, it saves those that are due.
-fn add(
-    step: &mut Step,
-    checkpoints: Option<&mut Checkpoints>,
+/// Adds the next chunk of a sequence to a step. With `checkpoints`, the step also saves the checkpoints that are due.
+fn push_chunk(
+    step: &mut ScheduledStep,
+    checkpoints: Option<&mut StateCheckpointCache>,
     sequence: &mut Sequence,
-    share: Share,
+    scheduled_chunk: ScheduledChunk,
 ) {
-    let Share {
-        tokens,
-        wants,
-        scores,
-        draws,
-    } = share;
-    if scores > 0 {
-        let row = step.draws.len()
+    let ScheduledChunk {
+        token_count: tokens,
+        logits_selection,
+        logprob_rows,
+        samples_token,
+    } = scheduled_chunk;
+    if logprob_rows > 0 {
+        let first_row = step.sampling_ids.len()
             + step
-                .scores
+                .logprob_requests
                 .iter()
-                .map(|score| score.tokens.len())
+                .map(|request| request.tokens.len())
                 .sum::<usize>();
-        let (tokens, count) = (sequence.unsent(scores).to_vec(), sequence.alternatives);
-        step.scores.push(Score {
-            sequence: sequence.id,
-            row,
+        let (tokens, top_logprobs) = (
+            sequence.unsent_prompt_tokens(logprob_rows).to_vec(),
+            sequence.top_logprobs,
+        );
+        step.logprob_requests.push(PromptLogprobsRequest {
+            sequence_id: sequence.id,
+            first_row,
             tokens,
-            count,
+            top_logprobs,
         });
     }
-    if draws {
-        step.draws.push(sequence.id);
+    if samples_token {
+        step.sampling_ids.push(sequence.id);
     }
     step.batch.push(
-        sequence.computed(),
-        &sequence.pending()[..tokens],
-        wants,
-        sequence.blocks(),
+        sequence.computed_tokens(),
+        &sequence.uncomputed_tokens()[..tokens],
+        logits_selection,
+        sequence.block_table(),
     );
     let chunk = step.batch.chunks.last_mut().expect("it was just added");
     chunk.adapter = sequence.adapter.clone();
     chunk.images = sequence.chunk_images(tokens);
     chunk.state.sequence = sequence.id.0;
     if let Some(checkpoints) = checkpoints {
-        chunk.state = sequence.state_use(tokens, checkpoints);
+        chunk.state = sequence.plan_checkpoints(tokens, checkpoints);
     }
-    sequence.compute(tokens);
+    sequence.mark_computed(tokens);
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Tracks the checkpoints of a model with state outside of the cache (`izar_models::state`). Pure.
+//! Prefix caching for a model with state outside of the KV cache, such as recurrent state (`izar_models::state`):
+//! tracks the checkpoints of that state. Pure.
 //!
 //! Such a model cannot continue from cached blocks alone; it also needs the state at their end. That can be as
 //! large as thousands of cached tokens, so it is saved only where another prompt is likely to continue:
@@ -8,128 +9,146 @@
 
 use std::collections::HashMap;
 
-use izar_common::prefix::Name;
+use izar_common::prefix::BlockHash;
 use izar_models::state::StateChange;
 
-/// The checkpoints that the model has. Each has the name of the block that it follows.
+/// The state checkpoints that the model holds. Each is identified by the hash of the block that it follows.
 #[derive(Debug, Default)]
-pub struct Checkpoints {
-    limit: usize,
-    /// When each was last used, by `clock`.
-    used: HashMap<Name, u64>,
-    clock: u64,
-    /// What the current step saves.
-    saving: Vec<Name>,
-    changes: Vec<StateChange>,
+pub struct StateCheckpointCache {
+    max_checkpoints: usize,
+    /// When each checkpoint was last used, by `lru_clock`.
+    last_used: HashMap<BlockHash, u64>,
+    lru_clock: u64,
+    /// The checkpoints that the current step saves.
+    pending_saves: Vec<BlockHash>,
+    /// What the model must do before the next step.
+    pending_changes: Vec<StateChange>,
 }
 
-impl Checkpoints {
-    pub fn new(limit: usize) -> Self {
+impl StateCheckpointCache {
+    pub fn new(max_checkpoints: usize) -> Self {
         Self {
-            limit,
+            max_checkpoints,
             ..Self::default()
         }
     }
 
     /// The length of the longest prefix that ends at a checkpoint, in blocks.
-    pub fn usable(&self, names: &[Name]) -> usize {
-        names
+    pub fn usable_blocks(&self, block_hashes: &[BlockHash]) -> usize {
+        block_hashes
             .iter()
-            .rposition(|name| self.used.contains_key(name))
+            .rposition(|hash| self.last_used.contains_key(hash))
             .map_or(0, |last| last + 1)
     }
 
-    pub fn restore(&mut self, sequence: u64, name: Name) {
-        self.touch(name);
-        self.changes.push(StateChange::Restore(sequence, name));
+    pub fn restore(&mut self, sequence_id: u64, hash: BlockHash) {
+        self.touch(hash);
+        self.pending_changes
+            .push(StateChange::Restore(sequence_id, hash));
     }
 
-    pub fn end(&mut self, sequence: u64) {
-        self.changes.push(StateChange::End(sequence));
+    pub fn end_sequence(&mut self, sequence_id: u64) {
+        self.pending_changes.push(StateChange::End(sequence_id));
     }
 
-    /// Returns whether the next step shall save this checkpoint, which `replaces` another.
-    pub fn save(&mut self, name: Name, replaces: Option<Name>) -> bool {
-        let is_wanted = self.make_room(name, replaces);
-        self.saving.extend(is_wanted.then_some(name));
-        is_wanted
+    /// Returns whether the next step shall save this checkpoint. The checkpoint `replaces` is evicted.
+    pub fn try_save(&mut self, hash: BlockHash, replaces: Option<BlockHash>) -> bool {
+        let should_save = self.reserve_slot(hash, replaces);
+        self.pending_saves.extend(should_save.then_some(hash));
+        should_save
     }
 
     /// Saves the state that a sequence has after the current step, which must not be aborted.
-    pub fn save_after_step(&mut self, sequence: u64, name: Name, replaces: Option<Name>) {
-        if self.make_room(name, replaces) {
-            self.touch(name);
-            self.changes.push(StateChange::Save(sequence, name));
+    pub fn save_after_step(
+        &mut self,
+        sequence_id: u64,
+        hash: BlockHash,
+        replaces: Option<BlockHash>,
+    ) {
+        if self.reserve_slot(hash, replaces) {
+            self.touch(hash);
+            self.pending_changes
+                .push(StateChange::Save(sequence_id, hash));
         }
     }
 
     /// Saves the state that a sequence had after `length` tokens, in the step that has just ended.
-    pub fn save_at(&mut self, sequence: u64, length: usize, name: Name, replaces: Option<Name>) {
-        if self.make_room(name, replaces) {
-            self.touch(name);
-            self.changes
-                .push(StateChange::SaveAt(sequence, length, name));
+    pub fn save_at(
+        &mut self,
+        sequence_id: u64,
+        length: usize,
+        hash: BlockHash,
+        replaces: Option<BlockHash>,
+    ) {
+        if self.reserve_slot(hash, replaces) {
+            self.touch(hash);
+            self.pending_changes
+                .push(StateChange::SaveAt(sequence_id, length, hash));
         }
     }
 
     /// Drops what a sequence has computed beyond `length` tokens.
-    pub fn keep(&mut self, sequence: u64, length: usize) {
-        self.changes.push(StateChange::Keep(sequence, length));
+    pub fn truncate(&mut self, sequence_id: u64, length: usize) {
+        self.pending_changes
+            .push(StateChange::Keep(sequence_id, length));
     }
 
-    /// Whether [`Checkpoints::save_after_step`] counts on the current step.
-    pub fn awaits_step(&self) -> bool {
-        self.changes
+    /// Whether [`StateCheckpointCache::save_after_step`] depends on the current step, which then must not be aborted.
+    pub fn depends_on_current_step(&self) -> bool {
+        self.pending_changes
             .iter()
             .any(|change| matches!(change, StateChange::Save(..)))
     }
 
     /// Returns what the model must do before the next step.
     pub fn take_changes(&mut self) -> Vec<StateChange> {
-        std::mem::take(&mut self.changes)
+        std::mem::take(&mut self.pending_changes)
     }
 
     /// An aborted step saves nothing.
-    pub fn abort(&mut self) {
-        self.saving.clear();
+    pub fn abort_step(&mut self) {
+        self.pending_saves.clear();
     }
 
-    /// Takes the checkpoints of a finished step.
-    pub fn finish(&mut self) {
-        for name in std::mem::take(&mut self.saving) {
-            self.touch(name);
+    /// Records the checkpoints that a finished step has saved.
+    pub fn finish_step(&mut self) {
+        for hash in std::mem::take(&mut self.pending_saves) {
+            self.touch(hash);
         }
     }
 
-    /// Forgets the least recently used checkpoint first, because the model may have no memory beyond the
-    /// limit. Returns false if the new one exists already, or the step saves too many.
-    fn make_room(&mut self, name: Name, replaces: Option<Name>) -> bool {
+    /// Makes space for a new checkpoint. Evicts the least recently used one before the save, because the model may have
+    /// no memory beyond the limit. Returns false if the new one exists already, or the step saves too many.
+    fn reserve_slot(&mut self, hash: BlockHash, replaces: Option<BlockHash>) -> bool {
         if let Some(replaced) = replaces {
-            self.forget(replaced);
+            self.evict(replaced);
         }
-        if self.used.contains_key(&name) {
-            self.touch(name);
+        if self.last_used.contains_key(&hash) {
+            self.touch(hash);
             return false;
         }
-        if self.saving.contains(&name) || self.saving.len() >= self.limit {
+        if self.pending_saves.contains(&hash) || self.pending_saves.len() >= self.max_checkpoints {
             return false;
         }
-        if self.used.len() + self.saving.len() >= self.limit
-            && let Some((oldest, _)) = self.used.iter().min_by_key(|(_, used)| **used)
+        if self.last_used.len() + self.pending_saves.len() >= self.max_checkpoints
+            && let Some((oldest, _)) = self
+                .last_used
+                .iter()
+                .min_by_key(|(_, last_used)| **last_used)
         {
-            self.forget(*oldest);
+            self.evict(*oldest);
         }
         true
     }
 
-    fn touch(&mut self, name: Name) {
-        self.clock += 1;
-        self.used.insert(name, self.clock);
+    fn touch(&mut self, hash: BlockHash) {
+        self.lru_clock += 1;
+        self.last_used.insert(hash, self.lru_clock);
     }
 
-    fn forget(&mut self, name: Name) {
-        if self.used.remove(&name).is_some() {
-            self.changes.push(StateChange::Forget(name));
+    fn evict(&mut self, hash: BlockHash) {
+        if self.last_used.remove(&hash).is_some() {
+            self.pending_changes.push(StateChange::Forget(hash));
         }
     }
 }

@@ -1,10 +1,11 @@
-//! Speculative decoding: proposes the next tokens of answers, so that one step of the model checks several.
+//! Speculative decoding: proposes the next tokens of sequences, so that one step of the target model verifies several.
 //!
-//! The model draws from each row as it would have anyway, and goes on to the next row only if it has drawn
-//! the proposal. Its results do not depend on the batch, so no proposal can change an answer.
+//! The target model samples from each row as it would have anyway, and goes on to the next row only if it has sampled
+//! the draft token. Its results do not depend on the batch, so no draft token can change an answer.
 //!
-//! The planner only leaves [`Room`] in a step, when a [`Report`] has asked for it. The executor's [`Drafter`]
-//! fills as much of it as the `policy` finds worthwhile. See also `izar_models::draft`.
+//! The batch scheduler only reserves [`DraftCapacity`] in a step, when a [`DraftReport`] has asked for it. The
+//! executor's [`SpeculativeDrafter`] fills as much of it as the `policy` finds worthwhile. See also
+//! `izar_models::draft`.
 
 mod acceptance;
 mod costs;
@@ -16,417 +17,498 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Instant;
 
-use izar_common::chat::Token;
-use izar_kernels::{Logits, TOKENS};
-use izar_models::draft::{MOST_ROWS, MOST_TOKENS};
-use izar_models::{Batch, CausalLm, Chunk, Loaded, Wants};
+use izar_common::chat::TokenId;
+use izar_kernels::{BLOCK_TOKENS, Logits};
+use izar_models::draft::{MAX_DRAFT_STEP_ROWS, MAX_DRAFT_TOKENS};
+use izar_models::{CausalLm, ForwardBatch, LoadedModel, LogitsSelection, SequenceChunk};
 
-use crate::sampler::Guess;
-pub use crate::sequence::Opening;
+use crate::sampler::DraftToken;
+pub use crate::sequence::NewDraftSequence;
 use crate::sequence::SequenceId;
-pub use crate::step::Room;
-use crate::step::{Drawers, Drawn, Step};
-use acceptance::Acceptance;
-use model::Model;
-use ngram::Ngrams;
-use policy::{Chain, Measured, Policy};
+pub use crate::step::DraftCapacity;
+use crate::step::{SamplersBySequence, SamplingResult, ScheduledStep};
+use acceptance::AcceptanceEstimator;
+use model::DraftModelRunner;
+use ngram::NgramProposer;
+use policy::{DecodeStepMeasurement, DraftChain, DraftLengthPolicy};
 
-/// The most tokens that a draft model reads in one step to catch up. Running answers wait for that.
-const READ_TOKENS: usize = 256;
+/// The most tokens that a draft model prefills in one step to catch up. Running answers wait for that.
+const MAX_DRAFT_PREFILL_TOKENS: usize = 256;
 
 /// An answer is expected to go on for as long as it has, and for at least this many tokens.
-const EXPECTED_TOKENS: usize = 128;
+const MIN_EXPECTED_REMAINING_TOKENS: usize = 128;
 
 /// How an engine drafts.
-pub struct Drafting {
-    pub proposer: Proposer,
-    /// For tests: it proposes all that it can, whatever that costs.
+pub struct DraftSetup {
+    pub proposer: DraftProposer,
+    /// For tests: the drafter proposes all the tokens that it can, whatever that costs.
     pub is_eager: bool,
 }
 
-/// What proposes tokens.
-pub enum Proposer {
+/// What proposes draft tokens.
+pub enum DraftProposer {
     Ngram,
-    /// The model's own draft layers.
-    Layers,
-    /// A model with at least as many blocks.
-    Model(Box<Loaded>),
+    /// The target model's own draft layers, such as those for multi-token prediction.
+    DraftLayers,
+    /// A draft model whose KV cache has at least as many blocks as the target model's.
+    Model(Box<LoadedModel>),
 }
 
-/// What the planner must know about the drafting in a step.
+/// What the batch scheduler must know about the drafting in a step.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Report {
-    /// The number of proposals for each chunk, if the step had room.
-    pub proposed: Vec<usize>,
+pub struct DraftReport {
+    /// The number of draft tokens in each chunk, if the step had draft capacity.
+    pub proposed_counts: Vec<usize>,
     /// The share of the step's time that it would have taken without drafting.
-    pub plain_share: f64,
-    /// Whether the next step should have room. A card cannot plan such a step ahead.
-    pub wants_room: bool,
+    pub baseline_time_share: f64,
+    /// Whether the next step should have draft capacity. Such a step cannot be scheduled ahead on a GPU.
+    pub wants_capacity: bool,
 }
 
-/// Proposes tokens, and learns from what becomes of them. Owned by the executor.
-pub struct Drafter {
-    source: Source,
-    /// The most proposals of an answer, and the tokens that the model has.
-    most: usize,
-    vocabulary: usize,
-    answers: HashMap<SequenceId, Answer>,
-    acceptance: Acceptance,
-    policy: Policy,
-    /// The time of the draft's passes in the current step.
-    seconds: f64,
+/// Proposes draft tokens, and learns how often they are accepted. Owned by the executor.
+pub struct SpeculativeDrafter {
+    proposer: ActiveDraftProposer,
+    /// The most draft tokens of a sequence in one step.
+    max_draft_tokens: usize,
+    /// The target model's. A draft model may have more tokens.
+    vocab_size: usize,
+    sequences: HashMap<SequenceId, SequenceDraftState>,
+    /// The acceptance over all sequences of the worker.
+    acceptance: AcceptanceEstimator,
+    policy: DraftLengthPolicy,
+    /// The time of the draft's forward passes in the current step.
+    draft_seconds: f64,
 }
 
-enum Source {
+/// A [`DraftProposer`] that is ready to run.
+enum ActiveDraftProposer {
     Ngram,
-    Layers,
-    Model(Model),
+    DraftLayers,
+    Model(DraftModelRunner),
 }
 
-/// An open sequence.
-struct Answer {
-    tokens: Vec<Token>,
-    /// How many of them it began with, and the most that it can have.
-    first: usize,
-    limit: usize,
-    ngrams: Option<Ngrams>,
-    /// What may follow `tokens`, whether or not the model checks it.
-    guesses: Vec<Guess>,
-    acceptance: Acceptance,
-    /// A draft model cannot read one of its tokens.
-    is_unreadable: bool,
-    /// A draft model is too far behind to be worth catching up.
+/// The drafter's state for one unfinished sequence.
+struct SequenceDraftState {
+    tokens: Vec<TokenId>,
+    /// How many tokens the sequence began with, and the most that it can have.
+    initial_len: usize,
+    max_len: usize,
+    ngram_proposer: Option<NgramProposer>,
+    /// The tokens that may follow `tokens`, whether or not the target model verifies them.
+    draft_tokens: Vec<DraftToken>,
+    acceptance: AcceptanceEstimator,
+    /// The sequence has a token that the draft model does not support.
+    has_unsupported_token: bool,
+    /// The draft model is too far behind in this sequence to be worth catching up.
     is_abandoned: bool,
 }
 
-impl Drafter {
-    /// Warms up a draft model.
-    pub fn new(drafting: Drafting, model: &Loaded) -> Result<Self, izar_models::Error> {
-        let (source, most) = match drafting.proposer {
-            Proposer::Ngram => (Source::Ngram, MOST_TOKENS),
-            Proposer::Layers => (Source::Layers, model.draft_tokens.min(MOST_TOKENS)),
-            Proposer::Model(mut draft) => {
-                assert!(draft.blocks >= model.blocks, "they use the same blocks");
-                draft.warm_up.run(draft.model.as_mut(), draft.vocabulary)?;
-                (Source::Model(Model::new(*draft)), MOST_TOKENS)
+impl SpeculativeDrafter {
+    /// Creates a drafter for the `target` model, and warms up the draft model if there is one.
+    pub fn new(draft_setup: DraftSetup, target: &LoadedModel) -> Result<Self, izar_models::Error> {
+        let (proposer, max_draft_tokens) = match draft_setup.proposer {
+            DraftProposer::Ngram => (ActiveDraftProposer::Ngram, MAX_DRAFT_TOKENS),
+            DraftProposer::DraftLayers => (
+                ActiveDraftProposer::DraftLayers,
+                target.max_draft_tokens.min(MAX_DRAFT_TOKENS),
+            ),
+            DraftProposer::Model(mut draft_model) => {
+                assert!(
+                    draft_model.kv_blocks >= target.kv_blocks,
+                    "they use the same blocks"
+                );
+                draft_model
+                    .warm_up
+                    .run(draft_model.model.as_mut(), draft_model.vocab_size)?;
+                (
+                    ActiveDraftProposer::Model(DraftModelRunner::new(*draft_model)),
+                    MAX_DRAFT_TOKENS,
+                )
             }
         };
         Ok(Self {
-            source,
-            most,
-            vocabulary: model.vocabulary,
-            answers: HashMap::new(),
-            acceptance: Acceptance::default(),
-            policy: Policy::new(drafting.is_eager),
-            seconds: 0.0,
+            proposer,
+            max_draft_tokens,
+            vocab_size: target.vocab_size,
+            sequences: HashMap::new(),
+            acceptance: AcceptanceEstimator::default(),
+            policy: DraftLengthPolicy::new(draft_setup.is_eager),
+            draft_seconds: 0.0,
         })
     }
 
-    /// Adds proposals to the chunks of a step that has room, and returns them. Every step must pass
-    /// through here.
+    /// Adds draft tokens to the chunks of a step that has draft capacity, and returns them for each chunk. Every step
+    /// must pass through here.
     pub fn propose(
         &mut self,
-        model: &mut dyn CausalLm,
-        drawers: &Drawers,
-        step: &mut Step,
-        stop: &AtomicBool,
-    ) -> Vec<Vec<Token>> {
-        self.seconds = 0.0;
-        for sequence in &step.closed {
-            self.answers.remove(sequence);
+        target: &mut dyn CausalLm,
+        samplers: &SamplersBySequence,
+        step: &mut ScheduledStep,
+        abort_flag: &AtomicBool,
+    ) -> Vec<Vec<TokenId>> {
+        self.draft_seconds = 0.0;
+        for id in &step.finished_ids {
+            self.sequences.remove(id);
         }
-        for opening in std::mem::take(&mut step.openings) {
-            self.open(opening);
+        for new_sequence in std::mem::take(&mut step.new_sequences) {
+            self.add_sequence(new_sequence);
         }
-        if let Source::Model(draft) = &mut self.source {
-            draft.observe(&step.batch);
+        if let ActiveDraftProposer::Model(draft_model) = &mut self.proposer {
+            draft_model.mirror_step(&step.batch);
         }
-        let Some(room) = step.room.take() else {
+        let Some(capacity) = step.draft_capacity.take() else {
             return Vec::new();
         };
-        if !matches!(self.source, Source::Ngram) {
-            for id in &step.draws {
-                answer(&mut self.answers, id).guesses.clear();
+        if !matches!(self.proposer, ActiveDraftProposer::Ngram) {
+            for id in &step.sampling_ids {
+                sequence_mut(&mut self.sequences, id).draft_tokens.clear();
             }
         }
-        let mut chains = self.chains(&step.draws, |at| room.each[at]);
-        self.catch_up(step, &mut chains, room.total);
+        let mut chains = self.build_chains(&step.sampling_ids, |index| capacity.per_chunk[index]);
+        self.catch_up_draft_model(step, &mut chains, capacity.total);
         for depth in 0.. {
-            let open = self.extend(&chains, room.total, depth);
-            if open.is_empty() || stop.load(Relaxed) {
+            let to_extend = self.chains_to_extend(&chains, capacity.total, depth);
+            if to_extend.is_empty() || abort_flag.load(Relaxed) {
                 break;
             }
-            let begun = Instant::now();
-            let (rows, logits) = self.pass(model, step, &open, depth);
-            for (at, row) in open.into_iter().zip(logits.rows()) {
-                let (id, row) = (&step.draws[at], &row[..row.len().min(self.vocabulary)]);
-                if let Some(guess) = drawers[id].guess(row, depth as u32) {
-                    let answer = answer(&mut self.answers, id);
-                    chains[at]
-                        .chances
-                        .push(answer.chance(&self.acceptance, Some(&guess)));
-                    answer.guesses.push(guess);
+            let started_at = Instant::now();
+            let (rows, logits) = self.forward_draft(target, step, &to_extend, depth);
+            for (index, row) in to_extend.into_iter().zip(logits.rows()) {
+                let (id, row) = (
+                    &step.sampling_ids[index],
+                    &row[..row.len().min(self.vocab_size)],
+                );
+                if let Some(draft_token) = samplers[id].pick_draft_token(row, depth as u32) {
+                    let sequence = sequence_mut(&mut self.sequences, id);
+                    chains[index].probabilities.push(
+                        sequence.acceptance_probability(&self.acceptance, Some(&draft_token)),
+                    );
+                    sequence.draft_tokens.push(draft_token);
                 }
             }
-            let seconds = begun.elapsed().as_secs_f64();
-            self.policy.passes.learn(rows, seconds);
-            self.seconds += seconds;
+            let seconds = started_at.elapsed().as_secs_f64();
+            self.policy.draft_pass_costs.record(rows, seconds);
+            self.draft_seconds += seconds;
         }
 
-        let counts = self.policy.choose(&chains, room.total);
-        let tokens = |(id, count): (&SequenceId, usize)| {
-            let guesses = &self.answers[id].guesses[..count];
-            guesses.iter().map(|guess| guess.token).collect()
+        let counts = self.policy.choose_lengths(&chains, capacity.total);
+        let chosen_tokens = |(id, count): (&SequenceId, usize)| {
+            let candidates = &self.sequences[id].draft_tokens[..count];
+            candidates
+                .iter()
+                .map(|draft_token| draft_token.token)
+                .collect()
         };
-        let proposals: Vec<_> = step.draws.iter().zip(counts).map(tokens).collect();
-        append(&mut step.batch, &proposals);
-        proposals
+        let draft_tokens: Vec<_> = step
+            .sampling_ids
+            .iter()
+            .zip(counts)
+            .map(chosen_tokens)
+            .collect();
+        append_draft_tokens(&mut step.batch, &draft_tokens);
+        draft_tokens
     }
 
-    /// Takes the results of a step, and the seconds that the model took for it.
-    pub fn learn(
+    /// Learns from the results of a step, for which the target model took `seconds`.
+    pub fn record_step(
         &mut self,
-        step: &Step,
-        proposals: &[Vec<Token>],
-        drawn: &[Drawn],
-        seconds: f64,
-    ) -> Report {
+        step: &ScheduledStep,
+        draft_tokens: &[Vec<TokenId>],
+        sampled: &[SamplingResult],
+        target_seconds: f64,
+    ) -> DraftReport {
         if self
-            .answers
+            .sequences
             .values()
-            .all(|answer| answer.guesses.is_empty())
+            .all(|sequence| sequence.draft_tokens.is_empty())
         {
-            self.acceptance.age();
+            self.acceptance.decay();
         }
-        for (id, drawn) in drawn {
-            if let Ok(drawn) = drawn {
-                let answer = answer(&mut self.answers, id);
-                answer.push(drawn.token, &mut self.acceptance);
-                answer.is_unreadable |= !self.source.can_read(drawn.token);
+        for (id, sampled) in sampled {
+            if let Ok(sampled) = sampled {
+                let sequence = sequence_mut(&mut self.sequences, id);
+                sequence.append_token(sampled.token, &mut self.acceptance);
+                sequence.has_unsupported_token |= !self.proposer.supports_token(sampled.token);
             }
         }
-        for id in &step.draws {
-            let answer = answer(&mut self.answers, id);
-            answer.guesses = match &mut answer.ngrams {
-                Some(ngrams) => ngrams.propose(&answer.tokens, self.most),
+        for id in &step.sampling_ids {
+            let sequence = sequence_mut(&mut self.sequences, id);
+            sequence.draft_tokens = match &mut sequence.ngram_proposer {
+                Some(ngram_proposer) => {
+                    ngram_proposer.propose(&sequence.tokens, self.max_draft_tokens)
+                }
                 None => Vec::new(),
             };
         }
 
-        let proposed: Vec<_> = proposals.iter().map(Vec::len).collect();
-        let measured = Measured {
-            answers: step.draws.len(),
-            proposed: proposed.iter().sum(),
-            tokens: drawn.len(),
-            seconds,
-            draft_seconds: self.seconds,
+        let proposed_counts: Vec<_> = draft_tokens.iter().map(Vec::len).collect();
+        let measurement = DecodeStepMeasurement {
+            sequence_count: step.sampling_ids.len(),
+            proposed_tokens: proposed_counts.iter().sum(),
+            sampled_tokens: sampled.len(),
+            target_seconds,
+            draft_seconds: self.draft_seconds,
         };
-        let rows = measured.answers + measured.proposed;
-        let plain_share = match rows > 0 && rows == step.batch.tokens.len() {
-            true => self.policy.learn(measured),
+        let rows = measurement.sequence_count + measurement.proposed_tokens;
+        let baseline_time_share = match rows > 0 && rows == step.batch.tokens.len() {
+            true => self.policy.record_step(measurement),
             false => 1.0,
         };
-        let chains = self.chains(&step.draws, |_| self.most);
-        let total = MOST_ROWS.saturating_sub(chains.len());
-        let wants_room = !self.extend(&chains, total, 0).is_empty()
+        let chains = self.build_chains(&step.sampling_ids, |_| self.max_draft_tokens);
+        let total_capacity = MAX_DRAFT_STEP_ROWS.saturating_sub(chains.len());
+        let wants_capacity = !self.chains_to_extend(&chains, total_capacity, 0).is_empty()
             || self
                 .policy
-                .choose(&chains, total)
+                .choose_lengths(&chains, total_capacity)
                 .iter()
                 .any(|count| *count > 0);
-        Report {
-            proposed,
-            plain_share,
-            wants_room,
+        DraftReport {
+            proposed_counts,
+            baseline_time_share,
+            wants_capacity,
         }
     }
 
-    fn open(&mut self, opening: Opening) {
-        let Opening {
-            sequence,
+    fn add_sequence(&mut self, new_sequence: NewDraftSequence) {
+        let NewDraftSequence {
+            sequence_id: id,
             tokens,
-            limit,
-        } = opening;
-        let answer = Answer {
-            first: tokens.len(),
-            limit,
-            ngrams: matches!(self.source, Source::Ngram).then(|| Ngrams::new(tokens.len())),
-            guesses: Vec::new(),
-            acceptance: Acceptance::default(),
-            is_unreadable: !tokens.iter().all(|token| self.source.can_read(*token)),
+            max_len,
+        } = new_sequence;
+        let sequence = SequenceDraftState {
+            initial_len: tokens.len(),
+            max_len,
+            ngram_proposer: matches!(self.proposer, ActiveDraftProposer::Ngram)
+                .then(|| NgramProposer::new(tokens.len())),
+            draft_tokens: Vec::new(),
+            acceptance: AcceptanceEstimator::default(),
+            has_unsupported_token: !tokens
+                .iter()
+                .all(|token| self.proposer.supports_token(*token)),
             is_abandoned: false,
             tokens,
         };
-        self.answers.insert(sequence, answer);
+        self.sequences.insert(id, sequence);
     }
 
-    /// The guesses so far for these answers, as the policy sees them.
-    fn chains(&self, ids: &[SequenceId], room: impl Fn(usize) -> usize) -> Vec<Chain> {
-        let chain = |(at, id)| {
-            let answer: &Answer = &self.answers[id];
-            let most = match &self.source {
-                _ if answer.is_unreadable || answer.is_abandoned && !self.policy.is_bold() => 0,
-                Source::Model(draft) => draft.context.saturating_sub(answer.tokens.len()),
-                Source::Ngram | Source::Layers => self.most,
+    /// The draft tokens of these sequences so far, as the policy sees them. `capacity_at` limits each by its index.
+    fn build_chains(
+        &self,
+        ids: &[SequenceId],
+        capacity_at: impl Fn(usize) -> usize,
+    ) -> Vec<DraftChain> {
+        let chain = |(index, id)| {
+            let sequence: &SequenceDraftState = &self.sequences[id];
+            let max_tokens = match &self.proposer {
+                _ if sequence.has_unsupported_token
+                    || sequence.is_abandoned && !self.policy.is_half_price() =>
+                {
+                    0
+                }
+                ActiveDraftProposer::Model(draft_model) => draft_model
+                    .max_context
+                    .saturating_sub(sequence.tokens.len()),
+                ActiveDraftProposer::Ngram | ActiveDraftProposer::DraftLayers => {
+                    self.max_draft_tokens
+                }
             };
-            let chance = |guess| answer.chance(&self.acceptance, guess);
-            Chain {
-                chances: answer.guesses.iter().map(Some).map(chance).collect(),
-                next_chance: chance(None),
-                room: room(at).min(most),
+            let probability =
+                |draft_token| sequence.acceptance_probability(&self.acceptance, draft_token);
+            DraftChain {
+                probabilities: sequence
+                    .draft_tokens
+                    .iter()
+                    .map(Some)
+                    .map(probability)
+                    .collect(),
+                next_probability: probability(None),
+                capacity: capacity_at(index).min(max_tokens),
             }
         };
         ids.iter().enumerate().map(chain).collect()
     }
 
-    /// The chains for the next pass. N-grams are complete without any.
-    fn extend(&self, chains: &[Chain], total: usize, depth: usize) -> Vec<usize> {
-        match self.source {
-            Source::Ngram => Vec::new(),
-            Source::Layers | Source::Model(_) => self.policy.extend(chains, total, depth),
+    /// The indexes of the chains that the next forward pass extends. N-gram drafts are complete without any pass.
+    fn chains_to_extend(
+        &self,
+        chains: &[DraftChain],
+        total_capacity: usize,
+        depth: usize,
+    ) -> Vec<usize> {
+        match self.proposer {
+            ActiveDraftProposer::Ngram => Vec::new(),
+            ActiveDraftProposer::DraftLayers | ActiveDraftProposer::Model(_) => {
+                self.policy.chains_to_extend(chains, total_capacity, depth)
+            }
         }
     }
 
-    /// Lets a draft model read a part of one sequence that it is far behind in. Those that remain so lose
-    /// their room.
-    fn catch_up(&mut self, step: &Step, chains: &mut [Chain], total: usize) {
-        let Source::Model(draft) = &mut self.source else {
+    /// Lets the draft model prefill a part of one sequence in which it is far behind. Sequences in which it stays
+    /// behind lose their draft capacity.
+    fn catch_up_draft_model(
+        &mut self,
+        step: &ScheduledStep,
+        chains: &mut [DraftChain],
+        total_capacity: usize,
+    ) {
+        let ActiveDraftProposer::Model(draft_model) = &mut self.proposer else {
             return;
         };
-        draft.retain(&step.batch.chunks);
+        draft_model.retain_states(&step.batch.chunks);
         let mut behind = Vec::new();
-        for (at, (id, chunk)) in step.draws.iter().zip(&step.batch.chunks).enumerate() {
-            let answer = answer(&mut self.answers, id);
-            let mut known = draft.known(chunk);
-            let is_behind = |known| is_behind(&step.batch.chunks, at, known);
-            if chains[at].room > 0 && is_behind(known) && self.seconds == 0.0 {
-                let lag = chunk.start - known;
-                answer.is_abandoned = !self.policy.should_read(chains, total, lag, answer.left());
-                if !answer.is_abandoned {
-                    let begun = Instant::now();
-                    let tokens = &answer.tokens[known..][..lag.min(READ_TOKENS)];
-                    let mut batch = Batch::default();
-                    batch.push_like(chunk, known, tokens, Wants::Nothing);
-                    draft.read(batch);
-                    known += tokens.len();
-                    self.seconds = begun.elapsed().as_secs_f64();
-                    self.policy.reading.learn(tokens.len(), self.seconds);
+        for (index, (id, chunk)) in step.sampling_ids.iter().zip(&step.batch.chunks).enumerate() {
+            let sequence = sequence_mut(&mut self.sequences, id);
+            let mut prefilled = draft_model.prefilled_tokens(chunk);
+            let is_behind = |prefilled| is_behind(&step.batch.chunks, index, prefilled);
+            if chains[index].capacity > 0 && is_behind(prefilled) && self.draft_seconds == 0.0 {
+                let lag = chunk.start - prefilled;
+                sequence.is_abandoned = !self.policy.should_catch_up(
+                    chains,
+                    total_capacity,
+                    lag,
+                    sequence.expected_remaining_tokens(),
+                );
+                if !sequence.is_abandoned {
+                    let started_at = Instant::now();
+                    let tokens = &sequence.tokens[prefilled..][..lag.min(MAX_DRAFT_PREFILL_TOKENS)];
+                    let mut batch = ForwardBatch::default();
+                    batch.push_for_sequence(chunk, prefilled, tokens, LogitsSelection::Nothing);
+                    draft_model.prefill(batch);
+                    prefilled += tokens.len();
+                    self.draft_seconds = started_at.elapsed().as_secs_f64();
+                    self.policy
+                        .draft_prefill_costs
+                        .record(tokens.len(), self.draft_seconds);
                 }
             }
-            behind.extend(is_behind(known).then_some(at));
+            behind.extend(is_behind(prefilled).then_some(index));
         }
-        for at in behind {
-            chains[at].room = 0;
+        for index in behind {
+            chains[index].capacity = 0;
         }
     }
 
-    /// Returns the rows that it has computed, and logits for the next proposal of each `open` chunk.
-    fn pass(
+    /// Runs one forward pass of the draft. Returns the number of rows that it has computed, and the logits for the next
+    /// draft token of each chunk in `to_extend`.
+    fn forward_draft(
         &mut self,
-        model: &mut dyn CausalLm,
-        step: &mut Step,
-        open: &[usize],
+        target: &mut dyn CausalLm,
+        step: &mut ScheduledStep,
+        to_extend: &[usize],
         depth: usize,
     ) -> (usize, Logits) {
-        let mut batch = Batch::default();
-        for &at in open {
-            let (chunk, answer) = (&step.batch.chunks[at], &self.answers[&step.draws[at]]);
-            let (start, tokens) = match (answer.guesses.last(), &self.source) {
+        let mut batch = ForwardBatch::default();
+        for &index in to_extend {
+            let (chunk, sequence) = (
+                &step.batch.chunks[index],
+                &self.sequences[&step.sampling_ids[index]],
+            );
+            let (start, tokens) = match (sequence.draft_tokens.last(), &self.proposer) {
                 (Some(last), _) => (chunk.start + depth, std::slice::from_ref(&last.token)),
-                (None, Source::Model(draft)) => {
-                    let known = draft.known(chunk);
-                    (known, &answer.tokens[known..])
+                (None, ActiveDraftProposer::Model(draft_model)) => {
+                    let prefilled = draft_model.prefilled_tokens(chunk);
+                    (prefilled, &sequence.tokens[prefilled..])
                 }
-                (None, _) => (chunk.start, &answer.tokens[chunk.start..]),
+                (None, _) => (chunk.start, &sequence.tokens[chunk.start..]),
             };
-            batch.push_like(chunk, start, tokens, Wants::Last);
+            batch.push_for_sequence(chunk, start, tokens, LogitsSelection::Last);
         }
         let rows = batch.tokens.len();
-        let logits = match &mut self.source {
-            Source::Model(draft) if depth == 0 => draft.read(batch),
-            Source::Model(draft) => draft.forward(batch),
+        let logits = match &mut self.proposer {
+            ActiveDraftProposer::Model(draft_model) if depth == 0 => draft_model.prefill(batch),
+            ActiveDraftProposer::Model(draft_model) => draft_model.forward(batch),
             _ => {
-                apply_changes(model, &mut step.batch);
+                apply_cache_changes(target, &mut step.batch);
                 batch.draft = Some(depth);
-                model.forward(&batch)
+                target.forward(&batch)
             }
         };
         (rows, logits)
     }
 }
 
-impl Source {
-    fn can_read(&self, token: Token) -> bool {
+impl ActiveDraftProposer {
+    fn supports_token(&self, token: TokenId) -> bool {
         match self {
-            Self::Model(draft) => draft.can_read(token),
-            Self::Ngram | Self::Layers => true,
+            Self::Model(draft_model) => draft_model.supports_token(token),
+            Self::Ngram | Self::DraftLayers => true,
         }
     }
 }
 
-impl Answer {
-    /// Takes a drawn token, which shows whether the first guess was right.
-    fn push(&mut self, token: Token, worker: &mut Acceptance) {
+impl SequenceDraftState {
+    /// Appends a sampled token, which shows whether the first draft token was right.
+    fn append_token(&mut self, token: TokenId, worker_acceptance: &mut AcceptanceEstimator) {
         self.tokens.push(token);
-        if self.guesses.is_empty() {
-            return self.acceptance.age();
+        if self.draft_tokens.is_empty() {
+            return self.acceptance.decay();
         }
-        let guess = self.guesses.remove(0);
-        for acceptance in [&mut self.acceptance, worker] {
-            acceptance.learn(guess.confidence, guess.token == token);
+        let draft_token = self.draft_tokens.remove(0);
+        for acceptance in [&mut self.acceptance, worker_acceptance] {
+            acceptance.record(draft_token.confidence, draft_token.token == token);
         }
     }
 
-    fn chance(&self, worker: &Acceptance, guess: Option<&Guess>) -> f64 {
-        self.acceptance
-            .chance(worker, guess.map(|guess| guess.confidence))
+    fn acceptance_probability(
+        &self,
+        worker_acceptance: &AcceptanceEstimator,
+        draft_token: Option<&DraftToken>,
+    ) -> f64 {
+        self.acceptance.probability(
+            worker_acceptance,
+            draft_token.map(|draft_token| draft_token.confidence),
+        )
     }
 
-    /// Estimates how many more tokens it will have.
-    fn left(&self) -> usize {
-        let expected = (self.tokens.len() - self.first).max(EXPECTED_TOKENS);
-        expected.min(self.limit.saturating_sub(self.tokens.len()))
+    /// Estimates how many more tokens the sequence will have.
+    fn expected_remaining_tokens(&self) -> usize {
+        let expected = (self.tokens.len() - self.initial_len).max(MIN_EXPECTED_REMAINING_TOKENS);
+        expected.min(self.max_len.saturating_sub(self.tokens.len()))
     }
 }
 
-fn answer<'a>(answers: &'a mut HashMap<SequenceId, Answer>, id: &SequenceId) -> &'a mut Answer {
-    answers
+fn sequence_mut<'a>(
+    sequences: &'a mut HashMap<SequenceId, SequenceDraftState>,
+    id: &SequenceId,
+) -> &'a mut SequenceDraftState {
+    sequences
         .get_mut(id)
         .expect("a sequence was opened before it draws")
 }
 
-/// Whether a draft model that has read `known` tokens lacks more than the first pass of a round can read on
-/// the way: a few, in blocks that no other chunk uses.
-fn is_behind(chunks: &[Chunk], at: usize, known: usize) -> bool {
-    let block = |at: usize| chunks[at].blocks.get(known / TOKENS);
-    let mut others = (0..chunks.len()).filter(|other| *other != at);
-    chunks[at].start - known > TOKENS || others.any(|other| block(other) == block(at))
+/// Whether a draft model that has `prefilled` tokens of a chunk's sequence lacks more than its first forward pass of a
+/// step can compute on the way: a few tokens, in blocks that no other chunk uses.
+fn is_behind(chunks: &[SequenceChunk], index: usize, prefilled: usize) -> bool {
+    let next_block = |index: usize| chunks[index].blocks.get(prefilled / BLOCK_TOKENS);
+    let mut others = (0..chunks.len()).filter(|other| *other != index);
+    chunks[index].start - prefilled > BLOCK_TOKENS
+        || others.any(|other| next_block(other) == next_block(index))
 }
 
-/// Makes the model apply a step's changes to blocks and states, which its draft layers depend on.
-fn apply_changes(model: &mut dyn CausalLm, batch: &mut Batch) {
-    let changes = Batch {
+/// Makes the target model apply a step's changes to blocks and states, which its draft layers depend on.
+fn apply_cache_changes(target: &mut dyn CausalLm, batch: &mut ForwardBatch) {
+    let changes = ForwardBatch {
         cleared: std::mem::take(&mut batch.cleared),
         copied: std::mem::take(&mut batch.copied),
         states: std::mem::take(&mut batch.states),
-        ..Batch::default()
+        ..ForwardBatch::default()
     };
-    if changes != Batch::default() {
-        model.forward(&changes);
+    if changes != ForwardBatch::default() {
+        target.forward(&changes);
     }
 }
 
-/// Appends its proposals to each chunk, and drops the blocks that they leave unused.
-fn append(batch: &mut Batch, proposals: &[Vec<Token>]) {
+/// Appends each chunk's draft tokens to it, and drops the blocks that they leave unused.
+fn append_draft_tokens(batch: &mut ForwardBatch, draft_tokens: &[Vec<TokenId>]) {
     let tokens = std::mem::take(&mut batch.tokens);
-    for ((chunk, token), proposals) in batch.chunks.iter_mut().zip(tokens).zip(proposals) {
+    for ((chunk, token), draft_tokens) in batch.chunks.iter_mut().zip(tokens).zip(draft_tokens) {
         batch.tokens.push(token);
-        batch.tokens.extend(proposals);
-        chunk.tokens += proposals.len();
-        chunk.wants = Wants::All;
-        chunk.state.tentative = proposals.len();
+        batch.tokens.extend(draft_tokens);
+        chunk.tokens += draft_tokens.len();
+        chunk.wants = LogitsSelection::All;
+        chunk.state.tentative = draft_tokens.len();
         chunk
             .blocks
-            .truncate((chunk.start + chunk.tokens).div_ceil(TOKENS));
+            .truncate((chunk.start + chunk.tokens).div_ceil(BLOCK_TOKENS));
     }
 }

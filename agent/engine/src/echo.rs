@@ -7,92 +7,93 @@
 //! between polls. The vectors of an embedding job follow the same schedule as the tokens of an
 //! answer.
 //!
-//! A test that must act in the middle of an answer holds it at a token: see [`Echo::with_holds`].
+//! A test that must act in the middle of an answer holds it at a token: see [`EchoEngine::with_holds`].
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use izar_common::chat::{Finish, Inputs, Job, JobEvent, Logprobs, Task, Token, Usage};
-use izar_common::health::Load;
-use izar_common::prefix::Sketch;
+use izar_common::chat::{
+    EmbeddingInputs, FinishReason, JobEvent, JobTask, TokenId, TokenLogprobs, TokenUsage, WorkerJob,
+};
+use izar_common::health::WorkerLoad;
+use izar_common::prefix::PrefixCacheSketch;
 use izar_common::probe::is_probe;
 
-use crate::sampler::mix;
-use crate::sequence::{self, Limits};
-use crate::{Engine, Events, State, inputs};
+use crate::sampler::splitmix64;
+use crate::sequence::{self, SequenceLimits};
+use crate::{EngineState, InferenceEngine, JobEvents, inputs};
 
 /// Most answers at once, counting cancelled ones until their next token would be due. Far more than
 /// any benchmark needs; further jobs are refused as retryable.
-const ANSWER_LIMIT: usize = 1 << 16;
+const MAX_RUNNING_ANSWERS: usize = 1 << 16;
 
 /// Tokens that are due within this time are returned together. A step costs several tens of
 /// microseconds in system calls, and no test measures less than 200 µs.
-const GRAIN: Duration = Duration::from_micros(100);
+const TIMER_GRANULARITY: Duration = Duration::from_micros(100);
 
 /// Most events in a poll, so that a frame stays far below its limit. The rest follow immediately.
-const EVENT_LIMIT: usize = 8192;
+const MAX_EVENTS_PER_POLL: usize = 8192;
 
-/// How many tokens an answer returns in a row before it is the others' turn.
-const TURN_TOKENS: usize = 64;
+/// The most tokens that an answer returns in a row before other answers are served.
+const MAX_CONSECUTIVE_TOKENS: usize = 64;
 
 /// How often a held answer checks whether it may continue.
-const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(25);
+const ECHO_HOLD_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-struct Answer {
-    /// Distinguishes it from an earlier answer with the same number.
+struct EchoAnswer {
+    /// Distinguishes this answer from an earlier one with the same job id.
     serial: u64,
     prompt_tokens: u32,
-    /// A hash of the prompt.
-    hash: u64,
+    prompt_hash: u64,
     /// For an embedding job, the vectors that have not been returned.
     vectors: Option<std::vec::IntoIter<Vec<f32>>>,
     /// How many tokens or vectors of the answer have been returned, including delivered ones.
-    given: u32,
-    last: u32,
+    returned_count: u32,
+    /// The number of tokens at which the answer ends.
+    max_tokens: u32,
     /// Prompt tokens to return before the answer, and the position of the first.
-    echo: Vec<Token>,
-    echo_from: u32,
+    echo_tokens: Vec<TokenId>,
+    echo_position: u32,
     /// How many positions the returned prompt takes, before the answer's first.
-    echoed: u32,
+    echo_len: u32,
     /// If the job wants log-probabilities, the number of alternatives.
-    logprobs: Option<u8>,
+    top_logprobs: Option<u8>,
     /// When the next token or vector is due.
-    due: Instant,
-    /// The file with which a test can hold it.
+    due_at: Instant,
+    /// The file with which a test can hold the answer.
     hold_file: Option<PathBuf>,
 }
 
 /// The engine of the echo model.
-pub struct Echo {
-    limits: Limits,
-    first: Duration,
-    next: Duration,
-    answers: HashMap<u64, Answer>,
-    /// (time, serial, number) of each answer's next token. Entries of cancelled answers are
-    /// skipped.
-    due: BinaryHeap<Reverse<(Instant, u64, u64)>>,
-    serial: u64,
+pub struct EchoEngine {
+    limits: SequenceLimits,
+    first_token_delay: Duration,
+    token_interval: Duration,
+    answers: HashMap<u64, EchoAnswer>,
+    /// (time, serial, job id) of each answer's next token. Entries of cancelled answers are skipped.
+    timers: BinaryHeap<Reverse<(Instant, u64, u64)>>,
+    last_serial: u64,
     /// Events of jobs that ended at their submission, for the next poll.
-    immediate: Events,
+    pending_events: JobEvents,
     hold_folder: Option<PathBuf>,
 }
 
-impl Echo {
-    pub fn new(first_token_us: u64, next_token_us: u64, context: usize) -> Self {
+impl EchoEngine {
+    pub fn new(first_token_us: u64, next_token_us: u64, max_context: usize) -> Self {
         Self {
-            limits: Limits {
-                context,
-                vocabulary: izar_text::echo::VOCABULARY as usize,
-                eos: Vec::new(),
+            limits: SequenceLimits {
+                max_context,
+                vocab_size: izar_text::echo::VOCAB_SIZE as usize,
+                eos_tokens: Vec::new(),
             },
-            first: Duration::from_micros(first_token_us),
-            next: Duration::from_micros(next_token_us),
+            first_token_delay: Duration::from_micros(first_token_us),
+            token_interval: Duration::from_micros(next_token_us),
             answers: HashMap::new(),
-            due: BinaryHeap::new(),
-            serial: 0,
-            immediate: Vec::new(),
+            timers: BinaryHeap::new(),
+            last_serial: 0,
+            pending_events: Vec::new(),
             hold_folder: None,
         }
     }
@@ -108,11 +109,11 @@ impl Echo {
     }
 
     /// Accepts a job, or returns its last event if it ends at once.
-    fn accept(&mut self, now: Instant, number: u64, job: &Job) -> Option<JobEvent> {
-        if let Task::Embed(Inputs { delivered, .. }) = &job.task {
-            return self.accept_inputs(now, number, job, *delivered);
+    fn accept_job(&mut self, now: Instant, job_id: u64, job: &WorkerJob) -> Option<JobEvent> {
+        if let JobTask::Embed(EmbeddingInputs { delivered, .. }) = &job.task {
+            return self.accept_embedding_job(now, job_id, job, *delivered);
         }
-        if let Err(reason) = sequence::check(job, &self.limits) {
+        if let Err(reason) = sequence::validate_job(job, &self.limits) {
             return Some(JobEvent::Failed {
                 reason,
                 retryable: false,
@@ -125,61 +126,63 @@ impl Echo {
                 retryable: false,
             });
         }
-        if let Some(full) = self.full() {
-            return Some(full);
+        if let Some(refusal) = self.refusal_if_full() {
+            return Some(refusal);
         }
         let prompt_tokens = job.prompt.len() as u32;
-        let given = job.answered().len() as u32;
-        let (echoed, echo_from) = (job.echoed(), job.delivered.len() - job.answered().len());
-        let echo = job.prompt[job.prompt.len() - (echoed - echo_from)..].to_vec();
-        let last = job
+        let returned_count = job.answer_tokens().len() as u32;
+        let (echo_len, echo_position) = (
+            job.echoed_len(),
+            job.delivered.len() - job.answer_tokens().len(),
+        );
+        let echo_tokens = job.prompt[job.prompt.len() - (echo_len - echo_position)..].to_vec();
+        let max_tokens = job
             .sampling
             .max_tokens
-            .min(self.limits.context as u32 - prompt_tokens);
-        if given >= last && echo.is_empty() {
-            return Some(done(prompt_tokens, given));
+            .min(self.limits.max_context as u32 - prompt_tokens);
+        if returned_count >= max_tokens && echo_tokens.is_empty() {
+            return Some(done_event(prompt_tokens, returned_count));
         }
-        let hash = job
-            .prompt
-            .iter()
-            .fold(0, |hash, token| mix(hash ^ u64::from(*token)));
-        let (serial, due) = self.schedule(now, number);
-        let logprobs = job.sampling.logprobs;
-        let (echoed, echo_from) = (echoed as u32, echo_from as u32);
+        let prompt_hash = job.prompt.iter().fold(0, |prompt_hash, token| {
+            splitmix64(prompt_hash ^ u64::from(*token))
+        });
+        let (serial, due_at) = self.schedule(now, job_id);
+        let top_logprobs = job.sampling.logprobs;
+        let (echo_len, echo_position) = (echo_len as u32, echo_position as u32);
         let hold_folder = self.hold_folder.as_ref().filter(|_| !is_probe(job));
         let hold_file = hold_folder.map(|folder| folder.join(job.deployment.as_str()));
-        let answer = Answer {
+        let answer = EchoAnswer {
             serial,
             prompt_tokens,
-            hash,
+            prompt_hash,
             vectors: None,
-            given,
-            last,
-            echo,
-            echo_from,
-            echoed,
-            logprobs,
-            due,
+            returned_count,
+            max_tokens,
+            echo_tokens,
+            echo_position,
+            echo_len,
+            top_logprobs,
+            due_at,
             hold_file,
         };
-        self.answers.insert(number, answer);
+        self.answers.insert(job_id, answer);
         None
     }
 
     /// Accepts an embedding job, or returns its last event if it ends at once.
-    fn accept_inputs(
+    fn accept_embedding_job(
         &mut self,
         now: Instant,
-        number: u64,
-        job: &Job,
+        job_id: u64,
+        job: &WorkerJob,
         delivered: u32,
     ) -> Option<JobEvent> {
-        let limits = inputs::Limits {
-            context: self.limits.context,
-            vocabulary: self.limits.vocabulary,
+        let limits = inputs::InputLimits {
+            max_context: self.limits.max_context,
+            vocab_size: self.limits.vocab_size,
         };
-        let vectors: Vec<_> = match inputs::open(job, &limits) {
-            Ok(inputs) => inputs.iter().map(|input| vector(input)).collect(),
+        let vectors: Vec<_> = match inputs::remaining_inputs(job, &limits) {
+            Ok(inputs) => inputs.iter().map(|input| embed(input)).collect(),
             Err(reason) => {
                 return Some(JobEvent::Failed {
                     reason,
@@ -189,116 +192,116 @@ impl Echo {
         };
         let prompt_tokens = job.prompt.len() as u32;
         if vectors.is_empty() {
-            return Some(inputs::done(prompt_tokens));
+            return Some(inputs::done_event(prompt_tokens));
         }
-        if let Some(full) = self.full() {
-            return Some(full);
+        if let Some(refusal) = self.refusal_if_full() {
+            return Some(refusal);
         }
-        let (serial, due) = self.schedule(now, number);
-        let answer = Answer {
+        let (serial, due_at) = self.schedule(now, job_id);
+        let answer = EchoAnswer {
             serial,
             prompt_tokens,
-            hash: 0,
+            prompt_hash: 0,
             vectors: Some(vectors.into_iter()),
-            given: delivered,
-            last: 0,
-            echo: Vec::new(),
-            echo_from: 0,
-            echoed: 0,
-            logprobs: None,
-            due,
+            returned_count: delivered,
+            max_tokens: 0,
+            echo_tokens: Vec::new(),
+            echo_position: 0,
+            echo_len: 0,
+            top_logprobs: None,
+            due_at,
             hold_file: None,
         };
-        self.answers.insert(number, answer);
+        self.answers.insert(job_id, answer);
         None
     }
 
     /// Returns the refusal of a further job if too many are running.
-    fn full(&self) -> Option<JobEvent> {
-        (self.due.len() >= ANSWER_LIMIT).then(|| JobEvent::Failed {
-            reason: format!("{ANSWER_LIMIT} answers are already running"),
+    fn refusal_if_full(&self) -> Option<JobEvent> {
+        (self.timers.len() >= MAX_RUNNING_ANSWERS).then(|| JobEvent::Failed {
+            reason: format!("{MAX_RUNNING_ANSWERS} answers are already running"),
             retryable: true,
         })
     }
 
     /// Schedules the first token or vector of a job. Returns its serial number and when it is due.
-    fn schedule(&mut self, now: Instant, number: u64) -> (u64, Instant) {
-        let due = now + self.first;
-        self.serial += 1;
-        self.due.push(Reverse((due, self.serial, number)));
-        (self.serial, due)
+    fn schedule(&mut self, now: Instant, job_id: u64) -> (u64, Instant) {
+        let due_at = now + self.first_token_delay;
+        self.last_serial += 1;
+        self.timers
+            .push(Reverse((due_at, self.last_serial, job_id)));
+        (self.last_serial, due_at)
     }
 
-    /// Returns the due tokens or vectors of an answer through `give`. Returns when the next is due, or `None`
-    /// after the last.
-    fn due_events(
-        answer: &mut Answer,
-        next: Duration,
+    /// Passes the due tokens or vectors of an answer to `emit`. Returns when the next is due, or `None` after the last.
+    fn emit_due_events(
+        answer: &mut EchoAnswer,
+        token_interval: Duration,
         until: Instant,
-        mut give: impl FnMut(JobEvent),
+        mut emit: impl FnMut(JobEvent),
     ) -> Option<Instant> {
         let held_at = answer.hold_file.as_deref().and_then(read_hold);
-        for _ in 0..TURN_TOKENS {
-            if answer.due > until {
+        for _ in 0..MAX_CONSECUTIVE_TOKENS {
+            if answer.due_at > until {
                 break;
             }
             if let Some(vectors) = &mut answer.vectors {
-                give(JobEvent::Embeddings {
-                    first: answer.given,
+                emit(JobEvent::Embeddings {
+                    first: answer.returned_count,
                     vectors: vectors.next().into_iter().collect(),
                 });
-                answer.given += 1;
-                answer.due += next;
+                answer.returned_count += 1;
+                answer.due_at += token_interval;
                 if vectors.len() == 0 {
-                    give(inputs::done(answer.prompt_tokens));
+                    emit(inputs::done_event(answer.prompt_tokens));
                     return None;
                 }
                 continue;
             }
             // The model is always certain: its word has probability 1.
-            let sure = |token: Token, count: u8| Logprobs {
+            let certain_logprobs = |token: TokenId, count: u8| TokenLogprobs {
                 logprob: 0.0,
                 top: (0..count.min(1)).map(|_| (token, 0.0)).collect(),
             };
-            if !answer.echo.is_empty() {
-                let tokens = std::mem::take(&mut answer.echo);
+            if !answer.echo_tokens.is_empty() {
+                let tokens = std::mem::take(&mut answer.echo_tokens);
                 let logprobs = tokens
                     .iter()
-                    .filter_map(|token| Some(sure(*token, answer.logprobs?)))
+                    .filter_map(|token| Some(certain_logprobs(*token, answer.top_logprobs?)))
                     .collect();
-                give(JobEvent::Tokens {
-                    position: answer.echo_from,
+                emit(JobEvent::Tokens {
+                    position: answer.echo_position,
                     tokens,
                     logprobs,
                 });
             }
-            if answer.given >= answer.last {
-                give(done(answer.prompt_tokens, answer.given));
+            if answer.returned_count >= answer.max_tokens {
+                emit(done_event(answer.prompt_tokens, answer.returned_count));
                 return None;
             }
-            if held_at.is_some_and(|tokens| answer.given >= tokens) {
-                answer.due = until + HOLD_POLL_INTERVAL;
+            if held_at.is_some_and(|tokens| answer.returned_count >= tokens) {
+                answer.due_at = until + ECHO_HOLD_POLL_INTERVAL;
                 break;
             }
-            let token = word(answer.hash, answer.given);
+            let token = word_at(answer.prompt_hash, answer.returned_count);
             let logprobs = answer
-                .logprobs
-                .map(|count| sure(token, count))
+                .top_logprobs
+                .map(|count| certain_logprobs(token, count))
                 .into_iter()
                 .collect();
-            give(JobEvent::Tokens {
-                position: answer.echoed + answer.given,
+            emit(JobEvent::Tokens {
+                position: answer.echo_len + answer.returned_count,
                 tokens: vec![token],
                 logprobs,
             });
-            answer.given += 1;
-            answer.due += next;
-            if answer.given == answer.last {
-                give(done(answer.prompt_tokens, answer.given));
+            answer.returned_count += 1;
+            answer.due_at += token_interval;
+            if answer.returned_count == answer.max_tokens {
+                emit(done_event(answer.prompt_tokens, answer.returned_count));
                 return None;
             }
         }
-        Some(answer.due)
+        Some(answer.due_at)
     }
 }
 
@@ -310,95 +313,96 @@ fn read_hold(file: &Path) -> Option<u32> {
 }
 
 /// Returns the word at a position of the answer.
-fn word(hash: u64, position: u32) -> Token {
-    let words = izar_text::echo::VOCABULARY - izar_text::echo::FIRST_WORD;
-    izar_text::echo::FIRST_WORD
-        + (mix(hash ^ u64::from(position) << 32) % u64::from(words)) as Token
+fn word_at(prompt_hash: u64, position: u32) -> TokenId {
+    let word_count = izar_text::echo::VOCAB_SIZE - izar_text::echo::FIRST_WORD_TOKEN;
+    izar_text::echo::FIRST_WORD_TOKEN
+        + (splitmix64(prompt_hash ^ u64::from(position) << 32) % u64::from(word_count)) as TokenId
 }
 
 /// Returns the embedding of an input: how often each pair of neighbouring tokens occurs, with the
 /// pairs divided among the dimensions by their hashes. So similar texts have similar vectors.
-fn vector(input: &[Token]) -> Vec<f32> {
-    let mut counts = [0.0_f32; izar_text::echo::DIMENSIONS as usize];
+fn embed(input: &[TokenId]) -> Vec<f32> {
+    let mut counts = [0.0_f32; izar_text::echo::EMBEDDING_DIMENSIONS as usize];
     let mut previous = 0;
     for token in input {
-        let pair = mix(u64::from(previous) << 32 | u64::from(*token));
-        counts[(pair % u64::from(izar_text::echo::DIMENSIONS)) as usize] += 1.0;
+        let pair = splitmix64(u64::from(previous) << 32 | u64::from(*token));
+        counts[(pair % u64::from(izar_text::echo::EMBEDDING_DIMENSIONS)) as usize] += 1.0;
         previous = *token;
     }
     let length = counts.iter().map(|c| c * c).sum::<f32>().sqrt();
     counts.iter().map(|count| count / length).collect()
 }
 
-fn done(prompt_tokens: u32, completion_tokens: u32) -> JobEvent {
+fn done_event(prompt_tokens: u32, completion_tokens: u32) -> JobEvent {
     JobEvent::Done {
-        finish: Finish::Length,
-        usage: Usage {
+        finish: FinishReason::Length,
+        usage: TokenUsage {
             prompt_tokens,
             cached_tokens: 0,
             completion_tokens,
-            ..Usage::default()
+            ..TokenUsage::default()
         },
     }
 }
 
-impl Engine for Echo {
-    fn submit(&mut self, now: Instant, number: u64, job: Job) {
-        let answer = self.accept(now, number, &job);
-        self.immediate.extend(answer.map(|event| (number, event)));
+impl InferenceEngine for EchoEngine {
+    fn submit(&mut self, now: Instant, job_id: u64, job: WorkerJob) {
+        let final_event = self.accept_job(now, job_id, &job);
+        self.pending_events
+            .extend(final_event.map(|event| (job_id, event)));
     }
-    fn cancel(&mut self, number: u64) {
-        self.answers.remove(&number);
+    fn cancel(&mut self, job_id: u64) {
+        self.answers.remove(&job_id);
     }
-    fn poll(&mut self, now: Instant) -> Events {
-        let mut events = std::mem::take(&mut self.immediate);
-        let until = now + GRAIN;
-        while let Some(&Reverse((at, serial, number))) = self.due.peek()
+    fn poll(&mut self, now: Instant) -> JobEvents {
+        let mut events = std::mem::take(&mut self.pending_events);
+        let until = now + TIMER_GRANULARITY;
+        while let Some(&Reverse((at, serial, job_id))) = self.timers.peek()
             && at <= until
-            && events.len() < EVENT_LIMIT
+            && events.len() < MAX_EVENTS_PER_POLL
         {
-            self.due.pop();
-            let Some(answer) = self.answers.get_mut(&number).filter(|a| a.serial == serial) else {
+            self.timers.pop();
+            let Some(answer) = self.answers.get_mut(&job_id).filter(|a| a.serial == serial) else {
                 continue;
             };
-            match Self::due_events(answer, self.next, until, |event| {
-                events.push((number, event))
+            match Self::emit_due_events(answer, self.token_interval, until, |event| {
+                events.push((job_id, event))
             }) {
                 // A new serial puts it behind other answers that are due at the same time.
                 Some(due) => {
-                    self.serial += 1;
-                    answer.serial = self.serial;
-                    self.due.push(Reverse((due, self.serial, number)));
+                    self.last_serial += 1;
+                    answer.serial = self.last_serial;
+                    self.timers.push(Reverse((due, self.last_serial, job_id)));
                 }
-                None => drop(self.answers.remove(&number)),
+                None => drop(self.answers.remove(&job_id)),
             }
         }
         events
     }
-    fn due(&self) -> Option<Instant> {
-        // Linux wakes a sleeping thread about half a grain late (its timer slack), so ask for that
-        // much less.
-        self.due
+    fn next_poll_at(&self) -> Option<Instant> {
+        // Linux wakes a sleeping thread about half of `TIMER_GRANULARITY` late (its timer slack), so ask for that much
+        // less.
+        self.timers
             .peek()
-            .map(|Reverse((at, ..))| at.checked_sub(GRAIN / 2).unwrap_or(*at))
+            .map(|Reverse((at, ..))| at.checked_sub(TIMER_GRANULARITY / 2).unwrap_or(*at))
     }
-    fn state(&self) -> &State {
-        &State::Ready
+    fn state(&self) -> &EngineState {
+        &EngineState::Ready
     }
-    fn load(&self) -> Load {
-        Load {
+    fn load(&self) -> WorkerLoad {
+        WorkerLoad {
             running: self.answers.len() as u32,
-            ..Load::default()
+            ..WorkerLoad::default()
         }
     }
-    fn cache_version(&self) -> u64 {
+    fn prefix_cache_version(&self) -> u64 {
         // It has no cache.
         0
     }
-    fn sketch(&self) -> Sketch {
-        Sketch::default()
+    fn prefix_cache_sketch(&self) -> PrefixCacheSketch {
+        PrefixCacheSketch::default()
     }
-    fn steps(&self) -> u64 {
+    fn progress_count(&self) -> u64 {
         // It computes no steps.
         0
     }
@@ -412,8 +416,8 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    fn tokens(events: &Events, number: u64) -> Vec<Token> {
-        let of = events.iter().filter(|(n, _)| *n == number);
+    fn tokens(events: &JobEvents, job_id: u64) -> Vec<TokenId> {
+        let of = events.iter().filter(|(n, _)| *n == job_id);
         of.filter_map(|(_, e)| {
             if let JobEvent::Tokens { tokens, .. } = e {
                 Some(tokens[0])
@@ -423,7 +427,7 @@ mod tests {
         })
         .collect()
     }
-    fn ended(events: &Events) -> usize {
+    fn ended(events: &JobEvents) -> usize {
         events
             .iter()
             .filter(|(_, e)| matches!(e, JobEvent::Done { .. }))
@@ -432,23 +436,29 @@ mod tests {
 
     #[test]
     fn tokens_come_at_their_times_and_not_before() {
-        let (mut echo, start) = (Echo::new(5000, 2000, 100), Instant::now());
+        let (mut echo, start) = (EchoEngine::new(5000, 2000, 100), Instant::now());
         echo.submit(start, 1, job(&[1, 2], &[], 3));
-        assert_eq!(echo.due(), Some(start + 5 * MS - GRAIN / 2));
+        assert_eq!(
+            echo.next_poll_at(),
+            Some(start + 5 * MS - TIMER_GRANULARITY / 2)
+        );
         assert_eq!(echo.poll(start + 4 * MS), []);
         assert_eq!(tokens(&echo.poll(start + 5 * MS), 1).len(), 1);
-        assert_eq!(echo.due(), Some(start + 7 * MS - GRAIN / 2));
+        assert_eq!(
+            echo.next_poll_at(),
+            Some(start + 7 * MS - TIMER_GRANULARITY / 2)
+        );
         let rest = echo.poll(start + 20 * MS);
         assert_eq!(
-            (tokens(&rest, 1).len(), ended(&rest), echo.due()),
+            (tokens(&rest, 1).len(), ended(&rest), echo.next_poll_at()),
             (2, 1, None)
         );
     }
 
     #[test]
     fn answers_depend_on_prompt_and_position_alone() {
-        let answer = |prompt: &[Token], delivered: &[Token]| {
-            let (mut echo, start) = (Echo::new(0, 0, 100), Instant::now());
+        let answer = |prompt: &[TokenId], delivered: &[TokenId]| {
+            let (mut echo, start) = (EchoEngine::new(0, 0, 100), Instant::now());
             echo.submit(start, 1, job(prompt, delivered, 8));
             tokens(&echo.poll(start), 1)
         };
@@ -457,15 +467,15 @@ mod tests {
         assert_ne!(answer(&[1, 2, 4], &[]), whole);
         assert_eq!(answer(&[1, 2, 3], &whole[..3]), whole[3..]);
         assert!(
-            whole
-                .iter()
-                .all(|t| (izar_text::echo::FIRST_WORD..izar_text::echo::VOCABULARY).contains(t))
+            whole.iter().all(
+                |t| (izar_text::echo::FIRST_WORD_TOKEN..izar_text::echo::VOCAB_SIZE).contains(t)
+            )
         );
     }
 
     #[test]
     fn every_token_is_an_event_of_its_own_with_its_position() {
-        let (mut echo, start) = (Echo::new(0, 0, 100), Instant::now());
+        let (mut echo, start) = (EchoEngine::new(0, 0, 100), Instant::now());
         echo.submit(start, 1, job(&[1], &[], 3));
         let events = echo.poll(start);
         let positions: Vec<u32> = events
@@ -479,19 +489,21 @@ mod tests {
             })
             .collect();
         assert_eq!(positions, [0, 1, 2]);
-        assert_eq!(events[3].1, done(1, 3));
+        assert_eq!(events[3].1, done_event(1, 3));
     }
 
     #[test]
     fn long_answers_take_turns_and_a_poll_is_bounded() {
-        let (mut echo, start) = (Echo::new(0, 0, 100_000), Instant::now());
+        let (mut echo, start) = (EchoEngine::new(0, 0, 100_000), Instant::now());
         (0..2).for_each(|i| echo.submit(start, i, job(&[1], &[], 50_000)));
         let events = echo.poll(start);
-        assert!(events.len() < EVENT_LIMIT + TURN_TOKENS + 1);
-        assert!(tokens(&events, 0).len().abs_diff(tokens(&events, 1).len()) <= TURN_TOKENS);
-        assert!(echo.due().unwrap() <= start);
+        assert!(events.len() < MAX_EVENTS_PER_POLL + MAX_CONSECUTIVE_TOKENS + 1);
+        assert!(
+            tokens(&events, 0).len().abs_diff(tokens(&events, 1).len()) <= MAX_CONSECUTIVE_TOKENS
+        );
+        assert!(echo.next_poll_at().unwrap() <= start);
         let (mut all, mut polls) = (events.len(), 0);
-        while echo.due().is_some() && polls < 100 {
+        while echo.next_poll_at().is_some() && polls < 100 {
             all += echo.poll(start).len();
             polls += 1;
         }
@@ -500,7 +512,7 @@ mod tests {
 
     #[test]
     fn cancelled_answers_fall_silent_and_their_number_may_come_again() {
-        let (mut echo, start) = (Echo::new(1000, 1000, 100), Instant::now());
+        let (mut echo, start) = (EchoEngine::new(1000, 1000, 100), Instant::now());
         echo.submit(start, 1, job(&[1], &[], 3));
         echo.cancel(1);
         assert_eq!(echo.load().jobs(), 0);
@@ -510,8 +522,8 @@ mod tests {
     }
 
     /// A model without delays, and the file that holds the answers to [`job`].
-    fn holdable(folder: &Path) -> (Echo, PathBuf) {
-        let echo = Echo::new(0, 0, 100).with_holds(Some(folder.to_owned()));
+    fn holdable(folder: &Path) -> (EchoEngine, PathBuf) {
+        let echo = EchoEngine::new(0, 0, 100).with_holds(Some(folder.to_owned()));
         (echo, folder.join("d"))
     }
 
@@ -527,7 +539,7 @@ mod tests {
         std::fs::write(&hold, "3\n").unwrap();
         echo.submit(start, 2, job(&[1], &[], 8));
         assert_eq!(tokens(&echo.poll(start), 2), whole[..3]);
-        assert!(echo.due().unwrap() > start, "it does not spin");
+        assert!(echo.next_poll_at().unwrap() > start, "it does not spin");
         assert_eq!(echo.poll(start + 100 * MS), []);
         assert_eq!(echo.load().jobs(), 1);
 
@@ -539,7 +551,7 @@ mod tests {
         std::fs::remove_file(&hold).unwrap();
         let rest = echo.poll(start + 400 * MS);
         assert_eq!(tokens(&rest, 2), whole[5..]);
-        assert_eq!((ended(&rest), echo.due()), (1, None));
+        assert_eq!((ended(&rest), echo.next_poll_at()), (1, None));
     }
 
     #[test]
@@ -553,7 +565,7 @@ mod tests {
 
         echo.cancel(1);
         assert_eq!(echo.poll(start + 100 * MS), []);
-        assert_eq!((echo.load().jobs(), echo.due()), (0, None));
+        assert_eq!((echo.load().jobs(), echo.next_poll_at()), (0, None));
     }
 
     #[test]
@@ -563,18 +575,18 @@ mod tests {
         let start = Instant::now();
         std::fs::write(hold, "3").unwrap();
         let mut probe = job(&[10, 11, 12, 13], &[], 8);
-        probe.class = izar_common::chat::Class::Urgent;
+        probe.class = izar_common::chat::PriorityClass::Urgent;
         let mut other = job(&[1], &[], 8);
         other.deployment = "other".parse().unwrap();
         echo.submit(start, 1, job(&[1], &[], 3));
         echo.submit(start, 2, probe);
         echo.submit(start, 3, other);
-        assert_eq!((ended(&echo.poll(start)), echo.due()), (3, None));
+        assert_eq!((ended(&echo.poll(start)), echo.next_poll_at()), (3, None));
     }
 
     #[test]
     fn words_are_sure_and_follow_no_grammar() {
-        let (mut echo, start) = (Echo::new(0, 0, 100), Instant::now());
+        let (mut echo, start) = (EchoEngine::new(0, 0, 100), Instant::now());
         let mut asking = job(&[1], &[], 1);
         asking.sampling.logprobs = Some(5);
         echo.submit(start, 1, asking.clone());
@@ -590,12 +602,12 @@ mod tests {
         };
         assert_eq!(
             *logprobs,
-            [Logprobs {
+            [TokenLogprobs {
                 logprob: 0.0,
                 top: vec![(tokens[0], 0.0)]
             }]
         );
-        asking.sampling.grammar = Some(izar_common::chat::Grammar::JsonObject);
+        asking.sampling.grammar = Some(izar_common::chat::OutputGrammar::JsonObject);
         echo.submit(start, 2, asking);
         assert!(matches!(
             echo.poll(start)[0].1,
@@ -608,8 +620,8 @@ mod tests {
 
     #[test]
     fn a_scored_prompt_comes_before_its_answer() {
-        let (mut echo, start) = (Echo::new(0, 0, 100), Instant::now());
-        let scoring = |delivered: &[Token], max_tokens| {
+        let (mut echo, start) = (EchoEngine::new(0, 0, 100), Instant::now());
+        let scoring = |delivered: &[TokenId], max_tokens| {
             let mut job = job(&[1, 2, 3], delivered, max_tokens);
             (job.sampling.echo, job.sampling.logprobs) = (true, Some(1));
             job
@@ -626,7 +638,8 @@ mod tests {
         };
         assert_eq!((tokens.as_slice(), logprobs.len()), (&[2, 3][..], 2));
         assert!(
-            matches!(whole[1].1, JobEvent::Tokens { position: 2, .. }) && whole[2].1 == done(3, 1)
+            matches!(whole[1].1, JobEvent::Tokens { position: 2, .. })
+                && whole[2].1 == done_event(3, 1)
         );
         echo.submit(start, 2, scoring(&[2], 0));
         let rest = echo.poll(start);
@@ -634,14 +647,14 @@ mod tests {
             matches!(&rest[0].1, JobEvent::Tokens { position: 1, tokens, .. } if *tokens == [3]),
             "{rest:?}"
         );
-        assert_eq!((rest.len(), &rest[1].1), (2, &done(3, 0)));
+        assert_eq!((rest.len(), &rest[1].1), (2, &done_event(3, 0)));
     }
 
     #[test]
     fn vectors_have_length_1_and_come_one_by_one_after_the_delivered_ones() {
-        let (mut echo, start) = (Echo::new(5000, 2000, 100), Instant::now());
-        let inputs: [&[Token]; 3] = [&[1, 2, 3, 4], &[9, 8], &[1, 2, 3, 5]];
-        let vectors = |events: &Events, from: u32| {
+        let (mut echo, start) = (EchoEngine::new(5000, 2000, 100), Instant::now());
+        let inputs: [&[TokenId]; 3] = [&[1, 2, 3, 4], &[9, 8], &[1, 2, 3, 5]];
+        let vectors = |events: &JobEvents, from: u32| {
             let each = (from..)
                 .zip(events)
                 .map_while(|(at, (_, event))| match event {
@@ -660,7 +673,7 @@ mod tests {
         echo.cancel(1);
         let events = echo.poll(start + 20 * MS);
         let all = vectors(&events, 0);
-        assert_eq!((all.len(), &events[3].1), (3, &inputs::done(10)));
+        assert_eq!((all.len(), &events[3].1), (3, &inputs::done_event(10)));
         let cosine =
             |a: usize, b: usize| -> f32 { all[a].iter().zip(&all[b]).map(|(a, b)| a * b).sum() };
         assert!((cosine(0, 0) - 1.0).abs() < 1e-6);
@@ -668,16 +681,16 @@ mod tests {
         echo.submit(start, 3, embedding(&inputs, 2));
         assert_eq!(vectors(&echo.poll(start + 20 * MS), 2), all[2..]);
         echo.submit(start, 4, embedding(&inputs, 3));
-        assert_eq!(echo.poll(start + 20 * MS), [(4, inputs::done(10))]);
+        assert_eq!(echo.poll(start + 20 * MS), [(4, inputs::done_event(10))]);
     }
 
     #[test]
     fn the_context_bounds_an_answer_and_full_ones_end_at_once() {
-        let (mut echo, start) = (Echo::new(0, 0, 10), Instant::now());
+        let (mut echo, start) = (EchoEngine::new(0, 0, 10), Instant::now());
         echo.submit(start, 1, job(&[1; 8], &[], 50));
-        assert_eq!(echo.poll(start).last(), Some(&(1, done(8, 2))));
+        assert_eq!(echo.poll(start).last(), Some(&(1, done_event(8, 2))));
         echo.submit(start, 2, job(&[1], &[300, 301], 2));
-        assert_eq!(echo.poll(start), [(2, done(1, 2))]);
+        assert_eq!(echo.poll(start), [(2, done_event(1, 2))]);
         echo.submit(start, 3, job(&[1; 10], &[], 1));
         assert!(matches!(
             echo.poll(start)[0].1,

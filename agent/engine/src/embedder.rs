@@ -3,159 +3,168 @@
 use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
-use izar_common::chat::{Job, JobEvent, Token};
-use izar_common::health::Load;
-use izar_common::prefix::Sketch;
-use izar_kernels::cpu::pool::Threads;
+use izar_common::chat::{JobEvent, TokenId, WorkerJob};
+use izar_common::health::WorkerLoad;
+use izar_common::prefix::PrefixCacheSketch;
+use izar_kernels::cpu::pool::ThreadPoolConfig;
 use izar_models::Error;
-use izar_models::encoder::Encoder;
+use izar_models::encoder::TextEncoder;
 
-use super::executor::{Executor, Outcome};
-use super::inputs::{Limits, Most, Queue};
-use super::{Engine, Events, State, Watch};
+use super::executor::{ExecutorEvent, ModelExecutor};
+use super::inputs::{EmbeddingQueue, EmbeddingStepLimits, InputLimits};
+use super::{EngineState, InferenceEngine, JobEvents, StepProgressTracker};
 
 /// The most tokens of a step. More would not be faster, because their activations would no longer
 /// fit into the processor's caches, and other jobs would wait longer.
-const STEP_TOKENS: usize = 512;
+const MAX_EMBEDDING_STEP_TOKENS: usize = 512;
 
 /// The most bytes of a step's vectors, far below the limit of a frame.
-const STEP_BYTES: usize = 1 << 20;
+const MAX_STEP_VECTOR_BYTES: usize = 1 << 20;
 
-/// What the planner must know about an encoder.
+/// What the engine must know about a loaded embedding model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Facts {
-    pub limits: Limits,
+pub struct EmbeddingModelProperties {
+    pub limits: InputLimits,
     pub dimensions: usize,
 }
 
 /// An engine for an embedding model.
-pub struct Embedder {
-    executor: Executor<Vec<Vec<Token>>, Facts, Vec<Vec<f32>>>,
-    state: State,
+pub struct EmbeddingEngine {
+    executor: ModelExecutor<Vec<Vec<TokenId>>, EmbeddingModelProperties, Vec<Vec<f32>>>,
+    state: EngineState,
     /// `None` until the model is loaded.
-    facts: Option<Facts>,
-    queue: Queue,
+    properties: Option<EmbeddingModelProperties>,
+    queue: EmbeddingQueue,
     max_batch: usize,
     /// Whether the executor is computing a step.
-    stepping: bool,
+    is_step_running: bool,
     /// On a CPU, the step of a long input takes minutes.
-    watch: Watch,
+    progress: StepProgressTracker,
     /// Events of jobs that ended at their submission, for the next poll.
-    answers: Events,
+    pending_events: JobEvents,
 }
 
-impl Embedder {
+impl EmbeddingEngine {
     /// Loads an encoder on a thread of its own, and calls `wake` whenever there is something to
     /// poll.
     pub fn start(
-        threads: Threads,
+        threads: ThreadPoolConfig,
         max_batch: usize,
-        load: impl FnOnce() -> Result<(Encoder, Facts), Error> + Send + 'static,
+        load: impl FnOnce() -> Result<(TextEncoder, EmbeddingModelProperties), Error> + Send + 'static,
         wake: impl Fn() + Send + 'static,
     ) -> anyhow::Result<Self> {
         let load = move || {
-            let (mut encoder, facts) = load()?;
-            let one = move |inputs: Vec<Vec<Token>>, stop: &AtomicBool| {
-                let inputs: Vec<&[Token]> = inputs.iter().map(Vec::as_slice).collect();
-                encoder.embed_unless(&inputs, stop)
+            let (mut encoder, properties) = load()?;
+            let compute_step = move |inputs: Vec<Vec<TokenId>>, abort_flag: &AtomicBool| {
+                let inputs: Vec<&[TokenId]> = inputs.iter().map(Vec::as_slice).collect();
+                encoder.embed_unless_stopped(&inputs, abort_flag)
             };
-            Ok((one, facts))
+            Ok((compute_step, properties))
         };
         Ok(Self {
-            executor: Executor::run(threads, load, wake)?,
-            state: State::Loading,
-            facts: None,
-            queue: Queue::default(),
+            executor: ModelExecutor::spawn(threads, load, wake)?,
+            state: EngineState::Loading,
+            properties: None,
+            queue: EmbeddingQueue::default(),
             max_batch,
-            stepping: false,
-            watch: Watch::default(),
-            answers: Vec::new(),
+            is_step_running: false,
+            progress: StepProgressTracker::default(),
+            pending_events: Vec::new(),
         })
     }
 
-    fn take(&mut self, outcome: Outcome<Facts, Vec<Vec<f32>>>, events: &mut Events) {
-        match outcome {
-            Outcome::Loaded(facts) => {
-                self.facts = Some(facts);
-                self.state = State::Ready;
+    fn handle_executor_event(
+        &mut self,
+        event: ExecutorEvent<EmbeddingModelProperties, Vec<Vec<f32>>>,
+        events: &mut JobEvents,
+    ) {
+        match event {
+            ExecutorEvent::Loaded(properties) => {
+                self.properties = Some(properties);
+                self.state = EngineState::Ready;
             }
-            Outcome::Unloadable(reason) => self.state = State::Unloadable(reason),
-            Outcome::Stepped { results, .. } => {
-                self.stepping = false;
-                self.watch.steps += 1;
-                events.extend(self.queue.finish(results));
+            ExecutorEvent::LoadFailed(reason) => self.state = EngineState::LoadFailed(reason),
+            ExecutorEvent::StepFinished { output, .. } => {
+                self.is_step_running = false;
+                self.progress.count += 1;
+                events.extend(self.queue.finish_step(output));
             }
-            Outcome::Aborted => {
-                self.stepping = false;
-                self.queue.finish(Vec::new());
+            ExecutorEvent::StepAborted => {
+                self.is_step_running = false;
+                self.queue.finish_step(Vec::new());
             }
-            Outcome::Broken(reason) => {
-                self.stepping = false;
-                let why = "the engine failed and is being restarted";
-                events.extend(self.queue.fail_all(why));
-                self.state = State::Broken(reason);
+            ExecutorEvent::Broken(reason) => {
+                self.is_step_running = false;
+                let job_reason = "the engine failed and is being restarted";
+                events.extend(self.queue.fail_all(job_reason));
+                self.state = EngineState::Broken(reason);
             }
         }
     }
 }
 
-impl Engine for Embedder {
-    fn submit(&mut self, _now: Instant, number: u64, job: Job) {
-        let answer = match (&self.facts, &self.state) {
-            (Some(facts), State::Ready) => self.queue.submit(number, &job, &facts.limits),
+impl InferenceEngine for EmbeddingEngine {
+    fn submit(&mut self, _now: Instant, job_id: u64, job: WorkerJob) {
+        let final_event = match (&self.properties, &self.state) {
+            (Some(properties), EngineState::Ready) => {
+                self.queue.submit(job_id, &job, &properties.limits)
+            }
             _ => Some(JobEvent::Failed {
                 reason: "the model is not ready".into(),
                 retryable: true,
             }),
         };
-        self.answers.extend(answer.map(|event| (number, event)));
+        self.pending_events
+            .extend(final_event.map(|event| (job_id, event)));
     }
-    fn cancel(&mut self, number: u64) {
-        self.queue.cancel(number);
-        if self.stepping && !self.queue.wants_step() {
-            self.executor.abort();
+    fn cancel(&mut self, job_id: u64) {
+        self.queue.cancel(job_id);
+        if self.is_step_running && !self.queue.is_step_needed() {
+            self.executor.abort_step();
         }
     }
-    fn poll(&mut self, now: Instant) -> Events {
-        self.watch.look(now);
-        let mut events = std::mem::take(&mut self.answers);
-        while let Some(outcome) = self.executor.poll() {
-            self.take(outcome, &mut events);
+    fn poll(&mut self, now: Instant) -> JobEvents {
+        self.progress.check(now);
+        let mut events = std::mem::take(&mut self.pending_events);
+        while let Some(event) = self.executor.poll() {
+            self.handle_executor_event(event, &mut events);
         }
-        if let (Some(facts), State::Ready, false) = (&self.facts, &self.state, self.stepping) {
-            let inputs = self.queue.plan(Most {
-                tokens: STEP_TOKENS,
-                inputs: STEP_BYTES / (4 * facts.dimensions),
+        if let (Some(properties), EngineState::Ready, false) =
+            (&self.properties, &self.state, self.is_step_running)
+        {
+            let inputs = self.queue.schedule(EmbeddingStepLimits {
+                max_tokens: MAX_EMBEDDING_STEP_TOKENS,
+                max_inputs: MAX_STEP_VECTOR_BYTES / (4 * properties.dimensions),
             });
             if !inputs.is_empty() {
                 self.executor.submit(inputs);
-                self.stepping = true;
+                self.is_step_running = true;
             }
         }
         events
     }
-    fn due(&self) -> Option<Instant> {
-        self.stepping.then_some(self.watch.due)
+    fn next_poll_at(&self) -> Option<Instant> {
+        self.is_step_running.then_some(self.progress.next_check_at)
     }
-    fn state(&self) -> &State {
+    fn state(&self) -> &EngineState {
         &self.state
     }
-    fn load(&self) -> Load {
+    fn load(&self) -> WorkerLoad {
         let running = self.queue.len().min(self.max_batch);
-        Load {
+        WorkerLoad {
             running: running as u32,
             waiting: (self.queue.len() - running) as u32,
-            ..Load::default()
+            ..WorkerLoad::default()
         }
     }
-    fn cache_version(&self) -> u64 {
+    fn prefix_cache_version(&self) -> u64 {
         // It has no cache.
         0
     }
-    fn sketch(&self) -> Sketch {
-        Sketch::default()
+    fn prefix_cache_sketch(&self) -> PrefixCacheSketch {
+        PrefixCacheSketch::default()
     }
-    fn steps(&self) -> u64 {
-        self.watch.steps
+    fn progress_count(&self) -> u64 {
+        self.progress.count
     }
 }

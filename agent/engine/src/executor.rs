@@ -1,12 +1,11 @@
-//! The thread that owns the model: loads it and computes its steps. For a language model, it also
-//! draws the tokens.
+//! The thread that owns the model: loads it and computes its steps. For a language model, it also samples the tokens.
 //!
-//! Faults of a device appear as panics, so the thread catches them. The model is then dropped and
-//! never used again, and the planner gets the outcome `Broken`. Kernels and sampling share the
-//! process's thread pool (`izar_kernels::cpu::pool`). Burn's own operations use another pool, to which this
-//! thread belongs. Between steps all threads sleep.
+//! Faults of a device appear as panics, so the thread catches them. The model is then dropped and never used again, and
+//! the main thread gets the event `Broken`. Kernels and sampling share the process's thread pool
+//! (`izar_kernels::cpu::pool`). Burn's own operations use another pool, to which this thread belongs. Between steps all
+//! threads sleep.
 
-mod stepper;
+mod model_runner;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -14,210 +13,213 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Instant;
 
-use izar_common::chat::Token;
+use izar_common::chat::TokenId;
 use izar_kernels::cpu::cores;
-use izar_kernels::cpu::pool::{self, Threads};
+use izar_kernels::cpu::pool::{self, ThreadPoolConfig};
 use izar_kernels::cuda::{panic_message, refusals};
 use izar_kernels::dry_run;
-use izar_models::{Error, Loaded};
+use izar_models::{Error, LoadedModel};
 
-use super::draft::{Drafting, Report};
-use super::images::Encoded;
-pub use super::step::Drawers;
-use super::step::{Drawn, Scored, Step};
-use stepper::Stepper;
+use super::draft::{DraftReport, DraftSetup};
+use super::images::ImageEncodeResult;
+pub use super::step::SamplersBySequence;
+use super::step::{PromptLogprobsResult, SamplingResult, ScheduledStep};
+use model_runner::ModelRunner;
 
-/// Most steps that wait for the executor: the current one, and one planned ahead.
-const STEPS: usize = 2;
+/// The most steps that wait for the executor: the current one, and one scheduled ahead.
+const MAX_QUEUED_STEPS: usize = 2;
 
-/// Most outcomes that wait for the planner: of the load, of two steps, and of a failure.
-const OUTCOMES: usize = 4;
+/// The most events that wait for the main thread: of the load, of two steps, and of a failure.
+const MAX_QUEUED_EXECUTOR_EVENTS: usize = 4;
 
-/// What the executor reports. `F` are the facts about a loaded model, and `R` are the results of a
-/// step.
+/// What the executor reports. `F` holds the properties of a loaded model, and `R` the output of a step.
 #[derive(Debug, PartialEq)]
-pub enum Outcome<F = Facts, R = Computed> {
+pub enum ExecutorEvent<F = LanguageModelProperties, R = StepOutput> {
     Loaded(F),
-    Unloadable(String),
-    /// The results of a step, and its duration.
-    Stepped {
-        results: R,
+    LoadFailed(String),
+    /// The output of a step, and its duration.
+    StepFinished {
+        output: R,
         seconds: f64,
     },
     /// A step was aborted, as requested, without a result.
-    Aborted,
+    StepAborted,
     Broken(String),
 }
 
-/// What the planner must know about a language model.
+/// What the engine must know about a loaded language model.
 #[derive(Debug, PartialEq)]
-pub struct Facts {
-    pub context: usize,
-    pub vocabulary: usize,
-    pub eos: Vec<Token>,
-    pub blocks: usize,
-    pub checkpoints: Option<usize>,
+pub struct LanguageModelProperties {
+    pub max_context: usize,
+    pub vocab_size: usize,
+    pub eos_tokens: Vec<TokenId>,
+    pub kv_blocks: usize,
+    pub max_checkpoints: Option<usize>,
     pub weight_bytes: usize,
-    pub plans_ahead: bool,
+    pub can_schedule_ahead: bool,
     pub reads_images: bool,
-    pub drafts: bool,
+    pub has_drafter: bool,
     pub is_recurrent: bool,
 }
 
-/// The results of a language model's step.
+/// The output of a language model's step.
 #[derive(Debug, Default)]
-pub struct Computed {
-    pub scored: Vec<Scored>,
-    /// One for each of the step's draws, then one more for each accepted proposal.
-    pub drawn: Vec<Drawn>,
-    pub encoded: Option<Encoded>,
-    pub report: Option<Report>,
+pub struct StepOutput {
+    pub prompt_logprobs: Vec<PromptLogprobsResult>,
+    /// One for each of the step's `sampling_ids`, then one more for each accepted draft token.
+    pub sampled: Vec<SamplingResult>,
+    pub encoded_image: Option<ImageEncodeResult>,
+    pub draft_report: Option<DraftReport>,
 }
 
-/// A handle to the thread, which ends after its current step when the handle is dropped. `S` is a
-/// step; for the others see [`Outcome`].
-pub struct Executor<S = Step, F = Facts, R = Computed> {
-    steps: SyncSender<S>,
-    outcomes: Receiver<Outcome<F, R>>,
+/// A handle to the executor's thread, which ends after its current step when the handle is dropped. `S` is a step; for
+/// the others see [`ExecutorEvent`].
+pub struct ModelExecutor<S = ScheduledStep, F = LanguageModelProperties, R = StepOutput> {
+    step_sender: SyncSender<S>,
+    events: Receiver<ExecutorEvent<F, R>>,
     /// Set to abort the current step.
-    stop: Arc<AtomicBool>,
+    abort_flag: Arc<AtomicBool>,
 }
 
-impl Executor {
+impl ModelExecutor {
     /// Starts the thread for a language model.
     pub fn start(
-        threads: Threads,
-        load: impl FnOnce() -> Result<Loaded, Error> + Send + 'static,
+        threads: ThreadPoolConfig,
+        load: impl FnOnce() -> Result<LoadedModel, Error> + Send + 'static,
         wake: impl Fn() + Send + 'static,
     ) -> anyhow::Result<Self> {
-        Self::start_drafting(threads, || Ok((load()?, None)), wake)
+        Self::start_with_draft(threads, || Ok((load()?, None)), wake)
     }
 
-    /// Like [`Executor::start`], for a model that may have a draft.
-    pub fn start_drafting(
-        threads: Threads,
-        load: impl FnOnce() -> Result<(Loaded, Option<Drafting>), Error> + Send + 'static,
+    /// Like [`ModelExecutor::start`], for a model that may have a draft.
+    pub fn start_with_draft(
+        threads: ThreadPoolConfig,
+        load: impl FnOnce() -> Result<(LoadedModel, Option<DraftSetup>), Error> + Send + 'static,
         wake: impl Fn() + Send + 'static,
     ) -> anyhow::Result<Self> {
         let load = move || {
-            let (loaded, drafting) = load()?;
-            let (mut stepper, facts) = Stepper::warm(loaded, drafting)?;
+            let (loaded, draft_setup) = load()?;
+            let (mut runner, properties) = ModelRunner::warm_up(loaded, draft_setup)?;
             Ok((
-                move |step, stop: &AtomicBool| stepper.step(step, stop),
-                facts,
+                move |step, abort_flag: &AtomicBool| runner.execute_step(step, abort_flag),
+                properties,
             ))
         };
-        Self::run(threads, load, wake)
+        Self::spawn(threads, load, wake)
     }
 }
 
-impl<S, F, R> Executor<S, F, R>
+impl<S, F, R> ModelExecutor<S, F, R>
 where
     S: Send + 'static,
     F: Send + 'static,
     R: Send + 'static,
 {
-    /// Starts the thread. It first loads the model, as a function that computes a step, or returns
-    /// `None` soon after its second argument is set. The thread calls `wake` after each outcome.
-    pub fn run<C: FnMut(S, &AtomicBool) -> Option<R> + Send + 'static>(
-        threads: Threads,
+    /// Starts the thread. `load` returns the model as a function that computes a step, or returns `None` soon after its
+    /// second argument is set. The thread calls `wake` after each event.
+    pub fn spawn<C: FnMut(S, &AtomicBool) -> Option<R> + Send + 'static>(
+        threads: ThreadPoolConfig,
         load: impl FnOnce() -> Result<(C, F), Error> + Send + 'static,
         wake: impl Fn() + Send + 'static,
     ) -> anyhow::Result<Self> {
-        let (steps, submitted) = sync_channel(STEPS);
-        let (say, outcomes) = sync_channel(OUTCOMES);
+        let (step_sender, step_receiver) = sync_channel(MAX_QUEUED_STEPS);
+        let (send_event, events) = sync_channel(MAX_QUEUED_EXECUTOR_EVENTS);
         pool::start(&threads);
-        let stop = Arc::new(AtomicBool::new(false));
-        let stopped = stop.clone();
+        let abort_flag = Arc::new(AtomicBool::new(false));
+        let thread_abort_flag = abort_flag.clone();
         let run = move || {
-            let say = |outcome| {
-                // If the planner has ended, nobody needs the outcome, and the thread ends when no
-                // more steps can come.
-                let _ = say.send(outcome);
+            let send_event = |event| {
+                // If the main thread has ended, nobody needs the event, and this thread ends when no more steps can
+                // come.
+                let _ = send_event.send(event);
                 wake();
             };
-            if let Err(last) = work(&threads, load, &submitted, &stopped, &say) {
-                say(last);
+            if let Err(last_event) = run_executor(
+                &threads,
+                load,
+                &step_receiver,
+                &thread_abort_flag,
+                &send_event,
+            ) {
+                send_event(last_event);
             }
         };
         std::thread::Builder::new()
             .name("executor".into())
             .spawn(run)?;
         Ok(Self {
-            steps,
-            outcomes,
-            stop,
+            step_sender,
+            events,
+            abort_flag,
         })
     }
     /// Submits a step, which runs after those before it.
     pub fn submit(&self, step: S) {
-        self.stop.store(false, Relaxed);
-        // A broken executor has already reported that in its last outcome.
-        let _ = self.steps.try_send(step);
+        self.abort_flag.store(false, Relaxed);
+        // A broken executor has already reported that in its last event.
+        let _ = self.step_sender.try_send(step);
     }
-    /// Asks the executor to abort the current step. The step's outcome shows whether that was still
-    /// possible.
-    pub fn abort(&self) {
-        self.stop.store(true, Relaxed);
+    /// Asks the executor to abort the current step. The step's event shows whether that was still possible.
+    pub fn abort_step(&self) {
+        self.abort_flag.store(true, Relaxed);
     }
-    /// Returns the next outcome, if there is one.
-    pub fn poll(&self) -> Option<Outcome<F, R>> {
-        self.outcomes.try_recv().ok()
+    /// Returns the next event, if there is one.
+    pub fn poll(&self) -> Option<ExecutorEvent<F, R>> {
+        self.events.try_recv().ok()
     }
 }
 
-/// Loads the model and computes steps until the planner ends. An error is the last outcome to
-/// report.
-fn work<S: Send, F: Send, R: Send, C: FnMut(S, &AtomicBool) -> Option<R> + Send>(
-    threads: &Threads,
+/// Loads the model and computes steps until the handle is dropped. An error is the last event to report.
+fn run_executor<S: Send, F: Send, R: Send, C: FnMut(S, &AtomicBool) -> Option<R> + Send>(
+    threads: &ThreadPoolConfig,
     load: impl FnOnce() -> Result<(C, F), Error> + Send,
     steps: &Receiver<S>,
-    stop: &AtomicBool,
-    say: &impl Fn(Outcome<F, R>),
-) -> Result<(), Outcome<F, R>> {
+    abort_flag: &AtomicBool,
+    send_event: &impl Fn(ExecutorEvent<F, R>),
+) -> Result<(), ExecutorEvent<F, R>> {
     // This thread belongs to the pool, so that a step starts at once, without waking another
     // thread.
     threads.bind(0);
     let pool = rayon::ThreadPoolBuilder::new()
         .num_threads(threads.count)
         .thread_name(|i| format!("compute-{i}"));
-    let bound = threads.clone();
-    let pool = pool.start_handler(move |i| bound.bind(i));
+    let pool_threads = threads.clone();
+    let pool = pool.start_handler(move |i| pool_threads.bind(i));
     let pool = pool
         .use_current_thread()
         .build()
-        .map_err(|error| Outcome::Unloadable(error.to_string()))?;
-    let loaded = caught(|| pool.install(load));
+        .map_err(|error| ExecutorEvent::LoadFailed(error.to_string()))?;
+    let loaded = catch_panic(|| pool.install(load));
     let loaded =
-        loaded.map_err(|panic| Outcome::Unloadable(format!("loading panicked: {panic}")))?;
-    let (mut compute, facts) =
-        loaded.map_err(|error| Outcome::Unloadable(format!("{:#}", anyhow::Error::new(error))))?;
-    refusals::check().map_err(|error| Outcome::Unloadable(error.to_string()))?;
-    say(Outcome::Loaded(facts));
+        loaded.map_err(|panic| ExecutorEvent::LoadFailed(format!("loading panicked: {panic}")))?;
+    let (mut compute_step, properties) = loaded
+        .map_err(|error| ExecutorEvent::LoadFailed(format!("{:#}", anyhow::Error::new(error))))?;
+    refusals::check().map_err(|error| ExecutorEvent::LoadFailed(error.to_string()))?;
+    send_event(ExecutorEvent::Loaded(properties));
     while let Ok(step) = steps.recv() {
-        let begun = Instant::now();
-        let claim = cores::claim();
-        let results = guarded(|| pool.install(|| compute(step, stop)));
-        drop(claim);
-        say(match results.map_err(Outcome::Broken)? {
-            Some(results) => Outcome::Stepped {
-                results,
-                seconds: dry_run::duration(begun).as_secs_f64(),
+        let started_at = Instant::now();
+        let core_claim = cores::claim();
+        let output = catch_faults(|| pool.install(|| compute_step(step, abort_flag)));
+        drop(core_claim);
+        send_event(match output.map_err(ExecutorEvent::Broken)? {
+            Some(output) => ExecutorEvent::StepFinished {
+                output,
+                seconds: dry_run::step_duration(started_at).as_secs_f64(),
             },
-            None => Outcome::Aborted,
+            None => ExecutorEvent::StepAborted,
         });
     }
     Ok(())
 }
 
-/// Runs a closure and turns a panic, or work that a card has refused, into its message.
-pub(super) fn guarded<T>(run: impl FnOnce() -> T) -> Result<T, String> {
-    let result = caught(run)?;
+/// Runs a closure and turns a panic, or work that a GPU has refused, into its message.
+pub(super) fn catch_faults<T>(run: impl FnOnce() -> T) -> Result<T, String> {
+    let result = catch_panic(run)?;
     refusals::check().map_err(|error| error.to_string())?;
     Ok(result)
 }
 
-fn caught<T>(run: impl FnOnce() -> T) -> Result<T, String> {
+fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     // Unwind safety: only the model may be left half changed, and it is dropped after a panic.
     catch_unwind(AssertUnwindSafe(run)).map_err(|panic| panic_message(panic.as_ref()))
 }

@@ -1,5 +1,5 @@
-//! The images of sequences: where they are, which one must be encoded next, and the features of recent
-//! ones. Pure, except for [`Encoder`], which runs on the executor.
+//! The images of sequences: where they are, which one must be encoded next, and the features of recent ones. Pure,
+//! except for [`ImageEncoder`], which runs on the executor.
 //!
 //! An image is encoded only when a prompt reaches a placeholder that the prefix cache does not have. The
 //! features are kept, so another question about the same image is quick even if it comes before the image.
@@ -10,87 +10,90 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use izar_common::chat::{Job, Token};
+use izar_common::chat::{TokenId, WorkerJob};
 use izar_common::id::Hash;
-use izar_common::image::{Image, is_placeholder};
-use izar_models::images::{ChunkImages, Encoding, FEATURE_BYTES, Features, Place, Tower};
+use izar_common::image::{DecodedImage, is_placeholder};
+use izar_models::images::{
+    ChunkImages, IMAGE_FEATURE_CACHE_BYTES, ImageEncodingFuture, ImageFeatures, PlaceholderRange,
+    VisionTower,
+};
 
 /// How long a step without tokens encodes. A new job waits for its end.
-const SLICE: Duration = Duration::from_millis(50);
+const IMAGE_ENCODE_TIME_SLICE: Duration = Duration::from_millis(50);
 
-/// Identifies features. With the salt, response times do not reveal another tenant's images.
+/// Identifies an image's features. With the salt, response times do not reveal another tenant's images.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Key {
+pub struct ImageCacheKey {
     salt: [u8; 16],
-    image: Hash,
+    image_hash: Hash,
 }
 
-/// Tells the executor to begin or continue an encoding.
+/// Tells the executor to begin or continue the encoding of an image.
 #[derive(Debug, Clone)]
-pub struct Order {
-    pub key: Key,
-    pub image: Image,
+pub struct ImageEncodeRequest {
+    pub key: ImageCacheKey,
+    pub image: DecodedImage,
 }
 
-/// A finished encoding.
-pub type Encoded = (Key, Result<Arc<Features>, String>);
+/// The features of an encoded image, or why there are none.
+pub type ImageEncodeResult = (ImageCacheKey, Result<Arc<ImageFeatures>, String>);
 
 /// The images of one sequence.
 #[derive(Debug, Default)]
-pub struct Images {
-    places: Vec<Place>,
-    orders: Vec<Order>,
+pub struct SequenceImages {
+    placeholder_ranges: Vec<PlaceholderRange>,
+    encode_requests: Vec<ImageEncodeRequest>,
     /// The features of one image, by its index. They stay here even if the cache drops them.
-    held: Option<(usize, Arc<Features>)>,
+    pinned_features: Option<(usize, Arc<ImageFeatures>)>,
 }
 
 /// The features of recent images, the least recently used first.
 #[derive(Debug, Default)]
-pub struct Cache(VecDeque<(Key, Arc<Features>)>);
+pub struct ImageFeatureCache(VecDeque<(ImageCacheKey, Arc<ImageFeatures>)>);
 
-/// A model's tower, and the image that it is encoding.
-pub struct Encoder {
-    tower: Arc<dyn Tower>,
-    running: Option<(Key, Encoding)>,
+/// A model's vision tower, and the image that it is encoding.
+pub struct ImageEncoder {
+    tower: Arc<dyn VisionTower>,
+    in_progress: Option<(ImageCacheKey, ImageEncodingFuture)>,
 }
 
-impl Images {
+impl SequenceImages {
     /// Finds the images of a job in its prompt, or says why they do not fit it.
-    pub fn of(job: &Job) -> Result<Self, String> {
-        const MISFIT: &str = "the prompt does not match its images";
-        let mut found =
+    pub fn from_job(job: &WorkerJob) -> Result<Self, String> {
+        const IMAGE_MISMATCH_MESSAGE: &str = "the prompt does not match its images";
+        let mut prompt_placeholders =
             (job.prompt.iter().copied().enumerate()).filter(|(_, t)| is_placeholder(*t));
         let mut images = Self::default();
         for image in job.task.images() {
             let mut positions = Vec::new();
             for placeholder in image.placeholders() {
-                let (position, _) = found
+                let (position, _) = prompt_placeholders
                     .next()
                     .filter(|(_, t)| *t == placeholder)
-                    .ok_or(MISFIT)?;
+                    .ok_or(IMAGE_MISMATCH_MESSAGE)?;
                 positions.push(position);
             }
             let (Some(&start), Some(&last)) = (positions.first(), positions.last()) else {
-                return Err(MISFIT.into());
+                return Err(IMAGE_MISMATCH_MESSAGE.into());
             };
-            if last + 1 == job.prompt.len() || image.pixels.len() != image.bytes() {
-                return Err(MISFIT.into());
+            if last + 1 == job.prompt.len() || image.pixels.len() != image.byte_len() {
+                return Err(IMAGE_MISMATCH_MESSAGE.into());
             }
-            images.places.push(Place {
+            images.placeholder_ranges.push(PlaceholderRange {
                 start,
                 end: last + 1,
                 views: image.views.clone(),
             });
-            images.orders.push(Order {
-                key: Key {
+            images.encode_requests.push(ImageEncodeRequest {
+                key: ImageCacheKey {
                     salt: job.cache_salt,
-                    image: image.id,
+                    image_hash: image.id,
                 },
                 image: image.clone(),
             });
         }
-        if found.next().is_some() {
-            return Err(MISFIT.into());
+        if prompt_placeholders.next().is_some() {
+            return Err(IMAGE_MISMATCH_MESSAGE.into());
         }
         if job.sampling.echo && !images.is_empty() {
             return Err("a prompt with images has no log-probabilities".into());
@@ -99,50 +102,55 @@ impl Images {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.places.is_empty()
+        self.placeholder_ranges.is_empty()
     }
 
-    /// Holds the features of the first image that ends after `position`, if the cache has them.
-    pub fn prepare(&mut self, position: usize, cache: &mut Cache) {
-        let index = self.next(position);
-        if self.held.as_ref().is_none_or(|(held, _)| *held != index) {
+    /// Pins the features of the first image that ends after `position`, if the cache has them.
+    pub fn pin_next_features(&mut self, position: usize, cache: &mut ImageFeatureCache) {
+        let index = self.next_index(position);
+        if self
+            .pinned_features
+            .as_ref()
+            .is_none_or(|(pinned_index, _)| *pinned_index != index)
+        {
             let features = self
-                .orders
+                .encode_requests
                 .get(index)
-                .and_then(|order| cache.get(order.key));
-            self.held = features.map(|features| (index, features));
+                .and_then(|request| cache.get(request.key));
+            self.pinned_features = features.map(|features| (index, features));
         }
     }
 
-    /// How many tokens from `position` on can be computed with the features that are held.
-    pub fn ready(&self, position: usize) -> usize {
-        let lacking = self.next(position) + usize::from(self.held.is_some());
-        let place = self.places.get(lacking);
-        place.map_or(usize::MAX, |place| place.start.saturating_sub(position))
+    /// How many tokens from `position` on can be computed with the pinned features.
+    pub fn computable_tokens(&self, position: usize) -> usize {
+        let first_missing = self.next_index(position) + usize::from(self.pinned_features.is_some());
+        let range = self.placeholder_ranges.get(first_missing);
+        range.map_or(usize::MAX, |range| range.start.saturating_sub(position))
     }
 
     /// The image that must be encoded before the token at `position` can be computed.
-    pub fn wanted(&self, position: usize) -> Option<&Order> {
-        (self.ready(position) == 0).then(|| &self.orders[self.next(position)])
+    pub fn blocking_image(&self, position: usize) -> Option<&ImageEncodeRequest> {
+        (self.computable_tokens(position) == 0)
+            .then(|| &self.encode_requests[self.next_index(position)])
     }
 
-    /// The images for a chunk that is [`ready`](Self::ready). `tokens` end with the chunk, which begins at
+    /// The images for a chunk that is within [`Self::computable_tokens`]. `tokens` end with the chunk, which begins at
     /// `start`.
-    pub fn chunk(&self, tokens: &[Token], start: usize) -> ChunkImages {
+    pub fn for_chunk(&self, tokens: &[TokenId], start: usize) -> ChunkImages {
         let mut chunk = ChunkImages {
-            places: self.places.clone(),
-            features: Features::default(),
+            places: self.placeholder_ranges.clone(),
+            features: ImageFeatures::default(),
         };
-        if let Some((index, Features { width, values })) =
-            self.held.as_ref().map(|(i, f)| (*i, &**f))
+        if let Some((index, ImageFeatures { width, values })) =
+            self.pinned_features.as_ref().map(|(i, f)| (*i, &**f))
         {
             let values_before = |end: usize| {
-                let passed = tokens
-                    .get(self.places[index].start..end)
+                let image_tokens = tokens
+                    .get(self.placeholder_ranges[index].start..end)
                     .unwrap_or_default();
-                width * passed.iter().filter(|t| is_placeholder(**t)).count()
+                width * image_tokens.iter().filter(|t| is_placeholder(**t)).count()
             };
-            chunk.features = Features {
+            chunk.features = ImageFeatures {
                 width: *width,
                 values: values[values_before(start)..values_before(tokens.len())].to_vec(),
             };
@@ -150,17 +158,19 @@ impl Images {
         chunk
     }
 
-    fn next(&self, position: usize) -> usize {
-        self.places.partition_point(|place| place.end <= position)
+    /// The index of the first image that ends after `position`.
+    fn next_index(&self, position: usize) -> usize {
+        self.placeholder_ranges
+            .partition_point(|range| range.end <= position)
     }
 }
 
-impl Cache {
+impl ImageFeatureCache {
     /// The newest features always stay, however large they are.
-    pub fn insert(&mut self, key: Key, features: Arc<Features>) {
-        let size = |features: &Features| size_of_val(&features.values[..]);
+    pub fn insert(&mut self, key: ImageCacheKey, features: Arc<ImageFeatures>) {
+        let size = |features: &ImageFeatures| size_of_val(&features.values[..]);
         let mut bytes = size(&features) + self.0.iter().map(|(_, f)| size(f)).sum::<usize>();
-        while bytes > FEATURE_BYTES
+        while bytes > IMAGE_FEATURE_CACHE_BYTES
             && let Some((_, oldest)) = self.0.pop_front()
         {
             bytes -= size(&oldest);
@@ -168,7 +178,7 @@ impl Cache {
         self.0.push_back((key, features));
     }
 
-    fn get(&mut self, key: Key) -> Option<Arc<Features>> {
+    fn get(&mut self, key: ImageCacheKey) -> Option<Arc<ImageFeatures>> {
         let at = self.0.iter().position(|(other, _)| *other == key)?;
         let (_, features) = self.0.remove(at)?;
         self.0.push_back((key, features.clone()));
@@ -176,43 +186,44 @@ impl Cache {
     }
 }
 
-impl Encoder {
-    pub fn new(tower: Arc<dyn Tower>) -> Self {
+impl ImageEncoder {
+    pub fn new(tower: Arc<dyn VisionTower>) -> Self {
         Self {
             tower,
-            running: None,
+            in_progress: None,
         }
     }
 
-    /// Encodes a part of an image, and forgets any other. `beside` is how long the tokens of the same step
-    /// took. Encoding takes at most as long again, so answers slow down no more than beside a long prompt.
-    pub fn advance(
+    /// Encodes a part of an image, and forgets any other. `forward_time` is how long the tokens of the same step took.
+    /// Encoding takes at most as long again, so answers slow down no more than beside a long prefill.
+    pub fn encode_slice(
         &mut self,
-        order: Order,
-        beside: Option<Duration>,
-        stop: &AtomicBool,
-    ) -> Option<Encoded> {
-        let until = Instant::now() + beside.unwrap_or(SLICE);
-        let Order { key, image } = order;
+        request: ImageEncodeRequest,
+        forward_time: Option<Duration>,
+        abort_flag: &AtomicBool,
+    ) -> Option<ImageEncodeResult> {
+        let deadline = Instant::now() + forward_time.unwrap_or(IMAGE_ENCODE_TIME_SLICE);
+        let ImageEncodeRequest { key, image } = request;
         let rows = image.tokens as usize;
-        let mut encoding = match self.running.take() {
-            Some((running, encoding)) if running == key => encoding,
+        let mut encoding = match self.in_progress.take() {
+            Some((current_key, encoding)) if current_key == key => encoding,
             _ => self.tower.clone().encode(image),
         };
         let mut context = Context::from_waker(Waker::noop());
         loop {
-            let begun = Instant::now();
+            let started_at = Instant::now();
             if let Poll::Ready(result) = encoding.as_mut().poll(&mut context) {
-                let fits = |features: Features| match features.values.len() == rows * features.width
+                let check_size = |features: ImageFeatures| match features.values.len()
+                    == rows * features.width
                 {
                     true => Ok(Arc::new(features)),
                     false => Err("the image was prepared for another model".to_owned()),
                 };
-                return Some((key, result.and_then(fits)));
+                return Some((key, result.and_then(check_size)));
             }
             // The next piece would take about as long as this one.
-            if stop.load(Relaxed) || Instant::now() + begun.elapsed() >= until {
-                self.running = Some((key, encoding));
+            if abort_flag.load(Relaxed) || Instant::now() + started_at.elapsed() >= deadline {
+                self.in_progress = Some((key, encoding));
                 return None;
             }
         }

@@ -1,14 +1,18 @@
 //! The engine inside a worker: takes jobs and returns their events.
 //!
-//! The planner, which is the thread that calls the engine, decides what each step computes. The
-//! executor owns the model and computes the steps on its own thread. The planner never waits for
-//! it: it submits a step, is woken when there is a result, and polls for it. On a card, it submits
-//! the next step in the meantime.
+//! The main thread, which calls the engine, schedules what each step computes. The executor owns the model and computes
+//! the steps on its own thread. The main thread never waits for it: it submits a step, is woken when there is a result,
+//! and polls for it. On a GPU, it submits the next step in the meantime.
 //!
-//! [`Lm`] is the engine for language models, and [`embedder::Embedder`] the one for embeddings.
-//! [`tuning::Tunable`] adds adapters to the first, and [`transcriber::Transcriber`] is for speech.
-//! [`echo`] is one without a model, which returns made-up words and vectors at fixed times.
-//! [`registry`] chooses among them. [`draft`] lets one step of a language model draw several tokens.
+//! [`LanguageModelEngine`] is the engine for language models, and [`embedder::EmbeddingEngine`] the one for embeddings.
+//! [`tuning::LoraEngine`] adds adapters to the first, and [`transcriber::TranscriptionEngine`] is for speech. [`echo`]
+//! is an engine without a model, which returns made-up words and vectors at fixed times. [`registry`] chooses among
+//! them. [`draft`] lets one step of a language model sample several tokens.
+//!
+//! A job for a language model becomes a [`sequence::Sequence`]. [`batch::BatchScheduler`] gives it blocks from the
+//! [`block_pool::KvBlockPool`] and puts its chunks into steps. The [`executor`] runs the forward pass, and the
+//! sequence's [`sampler::Sampler`] picks the token. [`batch::BatchScheduler::finish_step`] appends the token to the
+//! sequence and returns the job's events.
 //!
 //! This crate owns a worker process: [`serve`] talks to the agent, and [`split`] starts the other
 //! processes of a split model. It may use `izar-models`, `izar-kernels` and the crates in `common`.
@@ -16,7 +20,7 @@
 #![forbid(unsafe_code)]
 
 pub mod batch;
-pub mod blocks;
+pub mod block_pool;
 pub mod checkpoints;
 pub mod draft;
 pub mod echo;
@@ -25,68 +29,67 @@ pub mod executor;
 pub mod images;
 pub mod inputs;
 mod numerics;
-pub mod pace;
 pub mod registry;
 pub mod sampler;
 pub mod sequence;
 pub mod serve;
 pub mod split;
 mod step;
+pub mod token_budget;
 pub mod transcriber;
 pub mod tuning;
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use izar_common::chat::{Class, Job, JobEvent};
-use izar_common::health::Load;
-use izar_common::prefix::Sketch;
-use izar_models::LAYERS;
-use izar_models::adapter::Lora;
+use izar_common::chat::{JobEvent, PriorityClass, WorkerJob};
+use izar_common::health::WorkerLoad;
+use izar_common::prefix::PrefixCacheSketch;
+use izar_models::LAYER_PROGRESS_COUNTER;
+use izar_models::adapter::LoadedLora;
 
-use batch::Batcher;
-use executor::{Computed, Executor, Facts, Outcome};
-use pace::Pace;
-use sampler::Grammars;
-use sequence::Limits;
+use batch::BatchScheduler;
+use executor::{ExecutorEvent, LanguageModelProperties, ModelExecutor, StepOutput};
+use sampler::GrammarBackend;
+use sequence::SequenceLimits;
+use token_budget::TokenBudgetPolicy;
 
 /// How often a long step reports progress: well within the 5 s after which a worker can count as hung.
-const WATCH: Duration = Duration::from_secs(1);
+const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state of an engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum State {
+pub enum EngineState {
     Loading,
     Ready,
     /// The model cannot be loaded, for this reason.
-    Unloadable(String),
+    LoadFailed(String),
     /// A step failed for this reason. All jobs have failed, and the process must be restarted.
     Broken(String),
 }
 
-/// Events in order, each with the agent's number for its job.
-pub type Events = Vec<(u64, JobEvent)>;
+/// Events in order, each with the id that the agent gave its job.
+pub type JobEvents = Vec<(u64, JobEvent)>;
 
 /// Runs jobs from submission to their end.
 ///
-/// No method blocks. `poll` makes as much progress as it can; call it after `submit`, `cancel` or a
-/// wake-up, and at the time that `due` returns.
-pub trait Engine {
-    fn submit(&mut self, now: Instant, number: u64, job: Job);
-    fn cancel(&mut self, number: u64);
-    fn poll(&mut self, now: Instant) -> Events;
+/// No method blocks. `poll` makes as much progress as it can; call it after `submit`, `cancel` or a wake-up, and at the
+/// time that `next_poll_at` returns.
+pub trait InferenceEngine {
+    fn submit(&mut self, now: Instant, job_id: u64, job: WorkerJob);
+    fn cancel(&mut self, job_id: u64);
+    fn poll(&mut self, now: Instant) -> JobEvents;
     /// Returns when to poll next even if nothing else happens.
-    fn due(&self) -> Option<Instant>;
-    fn state(&self) -> &State;
-    fn load(&self) -> Load;
-    /// Returns a number that grows whenever the set of cached prompts changes; always 0 without a
-    /// cache.
-    fn cache_version(&self) -> u64;
-    /// Returns a sketch of the cached prompts, so that controllers can send similar prompts here.
-    fn sketch(&self) -> Sketch;
-    /// Returns a number that grows with each step, and within long ones. It distinguishes a long prompt from an engine that
-    /// hangs.
-    fn steps(&self) -> u64;
+    fn next_poll_at(&self) -> Option<Instant>;
+    fn state(&self) -> &EngineState;
+    fn load(&self) -> WorkerLoad;
+    /// Returns a number that grows whenever the prefix cache changes; always 0 without one.
+    fn prefix_cache_version(&self) -> u64;
+    /// Returns a sketch of the prefix cache, so that controllers can send similar prompts here.
+    fn prefix_cache_sketch(&self) -> PrefixCacheSketch;
+    /// Returns a number that grows with each step, and within long ones. It distinguishes a long prefill from an engine
+    /// that hangs.
+    fn progress_count(&self) -> u64;
     /// Returns the memory of a language model's weights in this process, once it is ready.
     fn weight_bytes(&self) -> usize {
         0
@@ -94,239 +97,269 @@ pub trait Engine {
 }
 
 /// Counts the steps of an engine, and the seconds in which a long one makes progress.
-struct Watch {
-    steps: u64,
-    /// When to look next.
-    due: Instant,
-    /// [`LAYERS`] at the last look.
-    layers: u64,
+struct StepProgressTracker {
+    count: u64,
+    next_check_at: Instant,
+    /// How many layers the process had begun at the last check.
+    layers_begun: u64,
 }
 
-impl Default for Watch {
+impl Default for StepProgressTracker {
     fn default() -> Self {
         Self {
-            steps: 0,
-            due: Instant::now(),
-            layers: 0,
+            count: 0,
+            next_check_at: Instant::now(),
+            layers_begun: 0,
         }
     }
 }
 
-impl Watch {
+impl StepProgressTracker {
     fn restart(&mut self, now: Instant) {
-        (self.due, self.layers) = (now + WATCH, LAYERS.load(Relaxed));
+        (self.next_check_at, self.layers_begun) = (
+            now + PROGRESS_CHECK_INTERVAL,
+            LAYER_PROGRESS_COUNTER.load(Relaxed),
+        );
     }
 
-    fn look(&mut self, now: Instant) {
-        if now >= self.due {
-            self.steps += u64::from(LAYERS.load(Relaxed) != self.layers);
+    fn check(&mut self, now: Instant) {
+        if now >= self.next_check_at {
+            self.count += u64::from(LAYER_PROGRESS_COUNTER.load(Relaxed) != self.layers_begun);
             self.restart(now);
         }
     }
 }
 
 /// An engine for a language model.
-pub struct Lm {
-    executor: Executor,
-    state: State,
+pub struct LanguageModelEngine {
+    executor: ModelExecutor,
+    state: EngineState,
     /// `None` until the model is loaded.
-    batcher: Option<Batcher>,
-    grammars: Grammars,
+    scheduler: Option<BatchScheduler>,
+    grammar_backend: GrammarBackend,
     max_batch: usize,
-    /// For the batcher.
-    pace: Pace,
+    /// For the scheduler.
+    budget_policy: TokenBudgetPolicy,
     weight_bytes: usize,
-    plans_ahead: bool,
-    /// Steps that the executor has not finished: the current one, and perhaps one planned ahead.
-    submitted: usize,
-    watch: Watch,
+    can_schedule_ahead: bool,
+    /// Steps that the executor has not finished: the current one, and perhaps one scheduled ahead.
+    steps_in_flight: usize,
+    progress: StepProgressTracker,
     /// Events of jobs that ended at their submission, for the next poll.
-    answers: Events,
+    pending_events: JobEvents,
 }
 
-impl Lm {
+impl LanguageModelEngine {
     /// Takes an executor that is loading its model.
-    pub fn new(executor: Executor, grammars: Grammars, max_batch: usize) -> Self {
+    pub fn new(executor: ModelExecutor, grammar_backend: GrammarBackend, max_batch: usize) -> Self {
         Self {
             executor,
-            state: State::Loading,
-            batcher: None,
-            grammars,
+            state: EngineState::Loading,
+            scheduler: None,
+            grammar_backend,
             max_batch,
-            pace: Pace::cpu(),
+            budget_policy: TokenBudgetPolicy::cpu(),
             weight_bytes: 0,
-            plans_ahead: false,
-            submitted: 0,
-            watch: Watch::default(),
-            answers: Vec::new(),
+            can_schedule_ahead: false,
+            steps_in_flight: 0,
+            progress: StepProgressTracker::default(),
+            pending_events: Vec::new(),
         }
     }
 
-    /// See [`Batcher::with_pace`].
-    pub fn with_pace(mut self, pace: Pace) -> Self {
-        self.pace = pace;
+    /// See [`BatchScheduler::with_budget_policy`].
+    pub fn with_budget_policy(mut self, budget_policy: TokenBudgetPolicy) -> Self {
+        self.budget_policy = budget_policy;
         self
     }
 
-    /// Like [`Engine::submit`], with the adapter that the job names.
-    pub fn submit_with(&mut self, number: u64, job: Job, adapter: Option<Lora>) {
-        let urgent = job.class == Class::Urgent;
-        let answer = match (&mut self.batcher, &self.state) {
-            (Some(batcher), State::Ready) => {
-                let answer = batcher.submit_with(number, job, adapter);
-                if urgent && answer.is_none() && self.submitted > 0 && batcher.may_abort() {
-                    self.executor.abort();
+    /// Like [`InferenceEngine::submit`], with the adapter that the job names.
+    pub fn submit_with_adapter(
+        &mut self,
+        job_id: u64,
+        job: WorkerJob,
+        adapter: Option<LoadedLora>,
+    ) {
+        let is_urgent = job.class == PriorityClass::Urgent;
+        let final_event = match (&mut self.scheduler, &self.state) {
+            (Some(scheduler), EngineState::Ready) => {
+                let final_event = scheduler.submit_with_adapter(job_id, job, adapter);
+                if is_urgent
+                    && final_event.is_none()
+                    && self.steps_in_flight > 0
+                    && scheduler.may_abort_step()
+                {
+                    self.executor.abort_step();
                 }
-                answer
+                final_event
             }
             _ => Some(JobEvent::Failed {
                 reason: "the model is not ready".into(),
                 retryable: true,
             }),
         };
-        self.answers.extend(answer.map(|event| (number, event)));
+        self.pending_events
+            .extend(final_event.map(|event| (job_id, event)));
     }
 
     /// Lets the other processes of a split model free the adapters that were dropped, even if it is idle.
     fn release_adapters(&mut self) {
-        self.batcher.iter_mut().for_each(Batcher::request_step);
+        self.scheduler
+            .iter_mut()
+            .for_each(BatchScheduler::request_step);
     }
 
-    /// Submits the next step, unless it was planned ahead, and if possible the one after it.
-    fn plan(&mut self, now: Instant) {
-        let (Some(batcher), State::Ready) = (&mut self.batcher, &self.state) else {
+    /// Submits the next step, unless it was scheduled ahead, and if possible the one after it.
+    fn submit_steps(&mut self, now: Instant) {
+        let (Some(scheduler), EngineState::Ready) = (&mut self.scheduler, &self.state) else {
             return;
         };
-        self.watch.restart(now);
-        if self.submitted == 0 {
-            let Some(step) = batcher.plan() else { return };
+        self.progress.restart(now);
+        if self.steps_in_flight == 0 {
+            let Some(step) = scheduler.schedule() else {
+                return;
+            };
             self.executor.submit(step);
-            self.submitted = 1;
+            self.steps_in_flight = 1;
         }
-        if self.plans_ahead
-            && let Some(step) = batcher.plan_ahead()
+        if self.can_schedule_ahead
+            && let Some(step) = scheduler.schedule_ahead()
         {
             self.executor.submit(step);
-            self.submitted += 1;
+            self.steps_in_flight += 1;
         }
     }
 
-    fn take(&mut self, outcome: Outcome, events: &mut Events) {
-        match outcome {
-            Outcome::Loaded(Facts {
-                context,
-                vocabulary,
-                eos,
-                blocks,
-                checkpoints,
+    fn handle_executor_event(&mut self, event: ExecutorEvent, events: &mut JobEvents) {
+        match event {
+            ExecutorEvent::Loaded(LanguageModelProperties {
+                max_context,
+                vocab_size,
+                eos_tokens,
+                kv_blocks,
+                max_checkpoints,
                 weight_bytes,
-                plans_ahead,
+                can_schedule_ahead,
                 reads_images,
-                drafts,
+                has_drafter,
                 is_recurrent,
             }) => {
                 self.weight_bytes = weight_bytes;
-                self.plans_ahead = plans_ahead;
-                let limits = Limits {
-                    context,
-                    vocabulary,
-                    eos,
+                self.can_schedule_ahead = can_schedule_ahead;
+                let limits = SequenceLimits {
+                    max_context,
+                    vocab_size,
+                    eos_tokens,
                 };
-                let batcher = Batcher::new(limits, self.max_batch, blocks, self.grammars.clone())
-                    .with_pace(self.pace.clone())
-                    .with_checkpoints(checkpoints)
-                    .with_images(reads_images);
-                self.batcher = Some(match drafts {
-                    true => batcher.with_drafts(is_recurrent),
-                    false => batcher,
+                let scheduler = BatchScheduler::new(
+                    limits,
+                    self.max_batch,
+                    kv_blocks,
+                    self.grammar_backend.clone(),
+                )
+                .with_budget_policy(self.budget_policy.clone())
+                .with_checkpoints(max_checkpoints)
+                .with_images(reads_images);
+                self.scheduler = Some(match has_drafter {
+                    true => scheduler.with_drafts(is_recurrent),
+                    false => scheduler,
                 });
-                self.state = State::Ready;
+                self.state = EngineState::Ready;
             }
-            Outcome::Unloadable(reason) => self.state = State::Unloadable(reason),
-            Outcome::Stepped {
-                results:
-                    Computed {
-                        scored,
-                        drawn,
-                        encoded,
-                        report,
+            ExecutorEvent::LoadFailed(reason) => self.state = EngineState::LoadFailed(reason),
+            ExecutorEvent::StepFinished {
+                output:
+                    StepOutput {
+                        prompt_logprobs,
+                        sampled,
+                        encoded_image,
+                        draft_report,
                     },
                 mut seconds,
             } => {
-                self.submitted -= 1;
-                self.watch.steps += 1;
-                let batcher = self.batcher.as_mut().expect("a step follows the load");
-                if let Some(report) = report {
-                    batcher.take_report(&report);
-                    // The pace of prompts follows that of steps without proposals.
-                    seconds *= report.plain_share;
+                self.steps_in_flight -= 1;
+                self.progress.count += 1;
+                let scheduler = self.scheduler.as_mut().expect("a step follows the load");
+                if let Some(draft_report) = draft_report {
+                    scheduler.record_draft_report(&draft_report);
+                    // The token budget for prefill is based on the time of steps without draft tokens.
+                    seconds *= draft_report.baseline_time_share;
                 }
-                events.extend(batcher.finish(scored, drawn, seconds));
-                events.extend(encoded.into_iter().flat_map(|e| batcher.take_encoded(e)));
+                events.extend(scheduler.finish_step(prompt_logprobs, sampled, seconds));
+                events.extend(
+                    encoded_image
+                        .into_iter()
+                        .flat_map(|result| scheduler.finish_image(result)),
+                );
             }
-            Outcome::Aborted => {
-                self.submitted -= 1;
-                self.watch.steps += 1;
-                self.batcher
+            ExecutorEvent::StepAborted => {
+                self.steps_in_flight -= 1;
+                self.progress.count += 1;
+                self.scheduler
                     .as_mut()
                     .expect("a step follows the load")
-                    .abort();
+                    .abort_step();
             }
-            Outcome::Broken(reason) => {
-                self.submitted = 0;
-                if let Some(batcher) = &mut self.batcher {
-                    events.extend(batcher.fail_all("the engine failed and is being restarted"));
+            ExecutorEvent::Broken(reason) => {
+                self.steps_in_flight = 0;
+                if let Some(scheduler) = &mut self.scheduler {
+                    events.extend(scheduler.fail_all("the engine failed and is being restarted"));
                 }
-                self.state = State::Broken(reason);
+                self.state = EngineState::Broken(reason);
             }
         }
     }
 }
 
-impl Engine for Lm {
-    fn submit(&mut self, _now: Instant, number: u64, job: Job) {
-        self.submit_with(number, job, None);
+impl InferenceEngine for LanguageModelEngine {
+    fn submit(&mut self, _now: Instant, job_id: u64, job: WorkerJob) {
+        self.submit_with_adapter(job_id, job, None);
     }
 
-    fn cancel(&mut self, number: u64) {
-        if let Some(batcher) = &mut self.batcher {
-            batcher.cancel(number);
+    fn cancel(&mut self, job_id: u64) {
+        if let Some(scheduler) = &mut self.scheduler {
+            scheduler.cancel(job_id);
         }
     }
-    fn poll(&mut self, now: Instant) -> Events {
-        if self.submitted > 0 {
-            self.watch.look(now);
+    fn poll(&mut self, now: Instant) -> JobEvents {
+        if self.steps_in_flight > 0 {
+            self.progress.check(now);
         }
-        let mut events = std::mem::take(&mut self.answers);
-        let mut is_between_steps = self.submitted == 0;
-        while let Some(outcome) = self.executor.poll() {
-            self.take(outcome, &mut events);
+        let mut events = std::mem::take(&mut self.pending_events);
+        let mut is_between_steps = self.steps_in_flight == 0;
+        while let Some(event) = self.executor.poll() {
+            self.handle_executor_event(event, &mut events);
             is_between_steps = true;
         }
         if is_between_steps {
-            self.plan(now);
+            self.submit_steps(now);
         }
         events
     }
-    fn due(&self) -> Option<Instant> {
-        (self.submitted > 0).then_some(self.watch.due)
+    fn next_poll_at(&self) -> Option<Instant> {
+        (self.steps_in_flight > 0).then_some(self.progress.next_check_at)
     }
-    fn state(&self) -> &State {
+    fn state(&self) -> &EngineState {
         &self.state
     }
-    fn load(&self) -> Load {
-        self.batcher.as_ref().map_or(Load::default(), Batcher::load)
-    }
-    fn cache_version(&self) -> u64 {
-        self.batcher.as_ref().map_or(0, Batcher::cache_version)
-    }
-    fn sketch(&self) -> Sketch {
-        self.batcher
+    fn load(&self) -> WorkerLoad {
+        self.scheduler
             .as_ref()
-            .map_or(Sketch::default(), Batcher::sketch)
+            .map_or(WorkerLoad::default(), BatchScheduler::load)
     }
-    fn steps(&self) -> u64 {
-        self.watch.steps
+    fn prefix_cache_version(&self) -> u64 {
+        self.scheduler
+            .as_ref()
+            .map_or(0, BatchScheduler::prefix_cache_version)
+    }
+    fn prefix_cache_sketch(&self) -> PrefixCacheSketch {
+        self.scheduler.as_ref().map_or(
+            PrefixCacheSketch::default(),
+            BatchScheduler::prefix_cache_sketch,
+        )
+    }
+    fn progress_count(&self) -> u64 {
+        self.progress.count
     }
     fn weight_bytes(&self) -> usize {
         self.weight_bytes
@@ -339,7 +372,7 @@ mod tests {
     use std::time::Duration;
 
     use izar_kernels::Logits;
-    use izar_models::{Batch, CausalLm, Error, Loaded, WarmUp};
+    use izar_models::{CausalLm, Error, ForwardBatch, LoadedModel, WarmUpPlan};
 
     use super::sequence::tests::job;
     use super::*;
@@ -351,9 +384,9 @@ mod tests {
     struct Counter;
 
     impl CausalLm for Counter {
-        fn forward(&mut self, batch: &Batch) -> Logits {
+        fn forward(&mut self, batch: &ForwardBatch) -> Logits {
             assert!(!batch.tokens.contains(&13), "a kernel broke");
-            let wanted = batch.wanted();
+            let wanted = batch.logit_rows();
             let mut values = vec![0.0; wanted.len() * 16];
             (0..).zip(wanted).for_each(|(row, at)| {
                 values[row * 16 + (batch.tokens[at] as usize + 1) % 16] = 1.0
@@ -365,39 +398,46 @@ mod tests {
         }
     }
 
-    fn start(load: impl FnOnce() -> Result<Loaded, Error> + Send + 'static) -> (Lm, Receiver<()>) {
+    fn start(
+        load: impl FnOnce() -> Result<LoadedModel, Error> + Send + 'static,
+    ) -> (LanguageModelEngine, Receiver<()>) {
         let (say, woken) = sync_channel(16);
         let wake = move || say.send(()).expect("the test listens");
-        let mut engine = Lm::new(
-            Executor::start(izar_kernels::cpu::pool::Threads::any(1), load, wake).unwrap(),
-            Grammars::new(None),
+        let mut engine = LanguageModelEngine::new(
+            ModelExecutor::start(
+                izar_kernels::cpu::pool::ThreadPoolConfig::unpinned(1),
+                load,
+                wake,
+            )
+            .unwrap(),
+            GrammarBackend::new(None),
             4,
         );
         wait(&mut engine, &woken);
         (engine, woken)
     }
-    fn counter() -> (Lm, Receiver<()>) {
+    fn counter() -> (LanguageModelEngine, Receiver<()>) {
         counter_that(false)
     }
-    fn counter_that(plans_ahead: bool) -> (Lm, Receiver<()>) {
+    fn counter_that(plans_ahead: bool) -> (LanguageModelEngine, Receiver<()>) {
         start(move || {
-            Ok(Loaded {
-                checkpoints: None,
+            Ok(LoadedModel {
+                max_checkpoints: None,
                 model: Box::new(Counter),
-                tower: None,
-                context: 100,
-                vocabulary: 16,
-                eos: vec![9],
-                blocks: 64,
-                warm_up: WarmUp::NONE,
-                draft_tokens: 0,
+                vision_tower: None,
+                max_context: 100,
+                vocab_size: 16,
+                eos_tokens: vec![9],
+                kv_blocks: 64,
+                warm_up: WarmUpPlan::NONE,
+                max_draft_tokens: 0,
                 is_recurrent: false,
                 plans_ahead,
             })
         })
     }
     /// Waits for the next outcome, then polls.
-    fn wait(engine: &mut Lm, woken: &Receiver<()>) -> Events {
+    fn wait(engine: &mut LanguageModelEngine, woken: &Receiver<()>) -> JobEvents {
         woken.recv_timeout(LIMIT).expect("an outcome in time");
         engine.poll(Instant::now())
     }
@@ -405,7 +445,7 @@ mod tests {
     #[test]
     fn jobs_that_come_during_a_step_join_the_next() {
         let (mut engine, woken) = counter();
-        assert_eq!(*engine.state(), State::Ready);
+        assert_eq!(*engine.state(), EngineState::Ready);
         let now = Instant::now();
         engine.submit(now, 1, job(&[5], &[], 50));
         assert_eq!(engine.poll(now), []);
@@ -419,8 +459,8 @@ mod tests {
         {
             events.extend(wait(&mut engine, &woken));
         }
-        let tokens = |number| {
-            let of = events.iter().filter(move |(n, _)| *n == number);
+        let tokens = |job_id| {
+            let of = events.iter().filter(move |(n, _)| *n == job_id);
             of.filter_map(|(_, e)| {
                 if let JobEvent::Tokens { tokens, .. } = e {
                     Some(tokens[0])
@@ -445,7 +485,7 @@ mod tests {
         let mut events = wait(&mut engine, &woken);
         assert_eq!(events.len(), 2, "{events:?}");
 
-        while engine.due().is_some() {
+        while engine.next_poll_at().is_some() {
             events.extend(wait(&mut engine, &woken));
         }
         let token = |(_, event): &(u64, JobEvent)| match event {
@@ -460,7 +500,7 @@ mod tests {
     #[test]
     fn a_panic_fails_every_job_as_retryable_and_breaks_the_engine() {
         let (mut engine, woken) = counter();
-        (0..6).for_each(|number| engine.submit(Instant::now(), number, job(&[12], &[], 50)));
+        (0..6).for_each(|job_id| engine.submit(Instant::now(), job_id, job(&[12], &[], 50)));
         engine.poll(Instant::now());
         wait(&mut engine, &woken);
         let events = wait(&mut engine, &woken);
@@ -475,7 +515,10 @@ mod tests {
             )),
             "{events:?}"
         );
-        assert_eq!(*engine.state(), State::Broken("a kernel broke".into()));
+        assert_eq!(
+            *engine.state(),
+            EngineState::Broken("a kernel broke".into())
+        );
         engine.submit(Instant::now(), 9, job(&[1], &[], 1));
         assert!(matches!(
             engine.poll(Instant::now())[..],
@@ -500,14 +543,14 @@ mod tests {
         while events.len() < 4 {
             events.extend(wait(&mut engine, &woken));
         }
-        for (number, event) in events {
+        for (job_id, event) in events {
             let JobEvent::Tokens {
                 tokens, logprobs, ..
             } = event
             else {
                 continue;
             };
-            let asked = number == 1;
+            let asked = job_id == 1;
             assert_eq!((tokens, logprobs.len()), (vec![6], usize::from(asked)));
             assert!(
                 logprobs
@@ -520,16 +563,16 @@ mod tests {
 
     #[test]
     fn a_load_that_fails_or_panics_reports_its_reason() {
-        let state = |(engine, _): (Lm, _)| engine.state().clone();
+        let state = |(engine, _): (LanguageModelEngine, _)| engine.state().clone();
         let missing = start(|| Err(izar_formats::model::Error::NoFile("x".into()).into()));
         assert_eq!(
             state(missing),
-            State::Unloadable("the model has no file `x`".into())
+            EngineState::LoadFailed("the model has no file `x`".into())
         );
         let broken = start(|| panic!("no device"));
         assert_eq!(
             state(broken),
-            State::Unloadable("loading panicked: no device".into())
+            EngineState::LoadFailed("loading panicked: no device".into())
         );
     }
 
@@ -537,7 +580,7 @@ mod tests {
     fn a_long_step_reports_the_progress_of_its_layers() {
         struct Stuck(Receiver<()>);
         impl CausalLm for Stuck {
-            fn forward(&mut self, batch: &Batch) -> Logits {
+            fn forward(&mut self, batch: &ForwardBatch) -> Logits {
                 let _ = self.0.recv();
                 Counter.forward(batch)
             }
@@ -547,25 +590,25 @@ mod tests {
         }
         let (release, stuck) = sync_channel(0);
         let (mut engine, woken) = start(|| {
-            Ok(Loaded {
+            Ok(LoadedModel {
                 model: Box::new(Stuck(stuck)),
-                tower: None,
-                context: 100,
-                vocabulary: 16,
-                eos: Vec::new(),
-                blocks: 64,
-                checkpoints: None,
-                warm_up: WarmUp::NONE,
-                draft_tokens: 0,
+                vision_tower: None,
+                max_context: 100,
+                vocab_size: 16,
+                eos_tokens: Vec::new(),
+                kv_blocks: 64,
+                max_checkpoints: None,
+                warm_up: WarmUpPlan::NONE,
+                max_draft_tokens: 0,
                 is_recurrent: false,
                 plans_ahead: false,
             })
         });
         engine.submit(Instant::now(), 1, job(&[5], &[], 1));
         engine.poll(Instant::now());
-        LAYERS.fetch_add(1, Relaxed);
-        engine.poll(engine.due().expect("it watches the step"));
-        assert_eq!(engine.steps(), 1);
+        LAYER_PROGRESS_COUNTER.fetch_add(1, Relaxed);
+        engine.poll(engine.next_poll_at().expect("it watches the step"));
+        assert_eq!(engine.progress_count(), 1);
         drop(release);
         wait(&mut engine, &woken);
     }

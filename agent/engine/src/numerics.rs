@@ -4,57 +4,76 @@ use std::hint::black_box;
 
 use izar_common::blob;
 use izar_common::id::NumericsId;
-use izar_common::manifest::{Kind, Manifest};
-use izar_common::wire::agent::{Activations, Device, EngineOptions, Kernels, Quant};
+use izar_common::manifest::{Manifest, ModelFormat};
+use izar_common::wire::agent::{
+    ActivationPrecision, ComputeDevice, EngineOptions, KernelBackend, WeightQuantization,
+};
 
 /// How many arguments each function of the C library is tried with.
-const PROBES: u16 = 4096;
+const LIBM_PROBE_COUNT: u16 = 4096;
 
 /// Returns the id of everything that affects results to the last bit: the revision, the formats of
 /// weights and cache, the operations and the C library. Our kernels give the same bits on every processor; the
 /// results of the reference operations depend on its instruction set.
-pub fn numerics(manifest: &Manifest, options: &EngineOptions) -> NumericsId {
+pub fn numerics_id(manifest: &Manifest, options: &EngineOptions) -> NumericsId {
     let (quant, cache) = (options.quant.as_str(), options.cache.as_str());
-    let is_fast = options.kernels == Kernels::Auto && options.quant != Quant::F32;
+    let uses_tensor_cores =
+        options.kernels == KernelBackend::Auto && options.quant != WeightQuantization::F32;
     let operations = match (options.device, options.kernels) {
-        (Device::Cpu, Kernels::Reference) => format!("reference {}", instructions()),
-        (Device::Cpu, _) => format!("kernels {} {}", izar_kernels::KERNELS, options.activations),
-        // Burn's products may round a row differently in another batch.
-        (_, Kernels::Reference) => return NumericsId::SEVERAL,
-        _ if izar_kernels::cuda::has_fallen_back() => return NumericsId::SEVERAL,
-        // If the card cannot be opened, loading fails anyway.
-        (card, _) => format!(
+        (ComputeDevice::Cpu, KernelBackend::Reference) => {
+            format!("reference {}", instruction_set())
+        }
+        (ComputeDevice::Cpu, _) => format!(
+            "kernels {} {}",
+            izar_kernels::CPU_KERNELS_VERSION,
+            options.activations
+        ),
+        // Burn's matmuls may round a row differently in another batch.
+        (_, KernelBackend::Reference) => return NumericsId::NOT_REPRODUCIBLE,
+        _ if izar_kernels::cuda::has_fallen_back() => return NumericsId::NOT_REPRODUCIBLE,
+        // If the GPU cannot be opened, loading fails anyway.
+        (gpu, _) => format!(
             "{} {}{}",
-            izar_kernels::cuda::name(card).unwrap_or_default(),
-            izar_kernels::CARD_KERNELS,
-            if is_fast { " tensor cores" } else { "" }
+            izar_kernels::cuda::gpu_name(gpu).unwrap_or_default(),
+            izar_kernels::GPU_KERNELS_VERSION,
+            if uses_tensor_cores {
+                " tensor cores"
+            } else {
+                ""
+            }
         ),
     };
     let operations = match options.split {
         0 | 1 => operations,
         split => format!("{operations} split {split}"),
     };
-    // Version 0.1.0 rounded most of ggml's types a second time.
+    // Version 0.1.0 quantized most of ggml's types a second time.
     let operations = match (&manifest.kind, options.quant) {
-        (Kind::Gguf, Quant::Int4 | Quant::Int8 | Quant::Native) => format!("{operations} kept"),
+        (
+            ModelFormat::Gguf,
+            WeightQuantization::Int4 | WeightQuantization::Int8 | WeightQuantization::Native,
+        ) => format!("{operations} kept"),
         _ => operations,
     };
-    // It also gave int8 weights 16-bit activations, whatever the setting. int4 models can have such layers.
-    let has_bytes = options.device == Device::Cpu
-        && options.activations != Activations::Int16
-        && matches!(options.quant, Quant::Int4 | Quant::Int8 | Quant::Native);
-    let operations = match has_bytes {
+    // Version 0.1.0 also gave int8 weights 16-bit activations, whatever the setting. int4 models can have such layers.
+    let has_int8_activations = options.device == ComputeDevice::Cpu
+        && options.activations != ActivationPrecision::Int16
+        && matches!(
+            options.quant,
+            WeightQuantization::Int4 | WeightQuantization::Int8 | WeightQuantization::Native
+        );
+    let operations = match has_int8_activations {
         true => format!("{operations} bytes"),
         false => operations,
     };
     let revision = manifest.revision().to_string();
-    NumericsId::of(&[&revision, quant, cache, &operations, &c_library()])
+    NumericsId::of(&[&revision, quant, cache, &operations, &libm_digest()])
 }
 
-/// A digest of how the C library rounds. It computes the rotary angles, also for cards, and the sines of glibc 2.28
+/// A digest of how the C library rounds. It computes the rotary angles, also for GPUs, and the sines of glibc 2.28
 /// differ from those of 2.36. Its version would also separate the many that agree.
-fn c_library() -> String {
-    let results = (1..=PROBES).flat_map(|step| {
+fn libm_digest() -> String {
+    let results = (1..=LIBM_PROBE_COUNT).flat_map(|step| {
         // The compiler must not compute these itself.
         let x = black_box(f32::from(step) / 409.0);
         let (sine, cosine) = (x * x * x).sin_cos();
@@ -73,7 +92,7 @@ fn c_library() -> String {
 }
 
 #[cfg(target_arch = "x86_64")]
-fn instructions() -> &'static str {
+fn instruction_set() -> &'static str {
     let (avx512, avx2) = (
         is_x86_feature_detected!("avx512f"),
         is_x86_feature_detected!("avx2"),
@@ -85,6 +104,6 @@ fn instructions() -> &'static str {
     }
 }
 #[cfg(not(target_arch = "x86_64"))]
-fn instructions() -> &'static str {
+fn instruction_set() -> &'static str {
     std::env::consts::ARCH
 }

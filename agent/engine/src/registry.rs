@@ -1,6 +1,6 @@
 //! The table of engines: how each kind is started.
 //!
-//! A new engine is a file beside this one that implements [`Engine`], a kind with its capabilities in
+//! A new engine is a file beside this one that implements [`InferenceEngine`], a kind with its capabilities in
 //! `izar_common::engines`, and a line in [`start`]. `Manifest::engine` in `common/src/manifest.rs` says
 //! which models it runs. The compiler then asks for its default precision in `izar-admin`. It does not
 //! ask about memory: for an engine with a cache, see where the controller names `EngineKind::Decoder`.
@@ -9,145 +9,181 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
-use izar_common::chat::Token;
-use izar_common::draft::Draft;
+use izar_common::chat::TokenId;
+use izar_common::draft::DraftMethod;
 use izar_common::engines::EngineKind;
-use izar_common::manifest::Kind;
-use izar_common::wire::agent::{EngineOptions, Kernels};
+use izar_common::manifest::ModelFormat;
+use izar_common::wire::agent::{EngineOptions, KernelBackend};
 use izar_formats::model::Error;
-use izar_kernels::startup::{self, Event};
-use izar_models::Loaded;
-use izar_models::encoder::Encoder;
-use izar_models::whisper::Whisper;
-use izar_text::{Embedding, Speech};
+use izar_kernels::startup::{self, StartupEvent};
+use izar_models::LoadedModel;
+use izar_models::encoder::TextEncoder;
+use izar_models::whisper::WhisperModel;
+use izar_text::{EmbeddingConfig, WhisperTokens};
 
-use crate::draft::{Drafting, Proposer};
-use crate::echo::Echo;
-use crate::embedder::{Embedder, Facts};
-use crate::executor::Executor;
-use crate::inputs::Limits;
-use crate::pace::Pace;
-use crate::sampler::Grammars;
-use crate::transcriber::Transcriber;
-use crate::tuning::Tunable;
-use crate::{Engine, Lm, split};
+use crate::draft::{DraftProposer, DraftSetup};
+use crate::echo::EchoEngine;
+use crate::embedder::{EmbeddingEngine, EmbeddingModelProperties};
+use crate::executor::ModelExecutor;
+use crate::inputs::InputLimits;
+use crate::sampler::GrammarBackend;
+use crate::token_budget::TokenBudgetPolicy;
+use crate::transcriber::TranscriptionEngine;
+use crate::tuning::LoraEngine;
+use crate::{InferenceEngine, LanguageModelEngine, split};
 
 /// An environment variable for tests: an echo worker is slower by this factor, from 1 to 1000, like
-/// a throttled card. Models with weights ignore it.
-const SLOWDOWN: &str = "IZAR_ECHO_SLOWDOWN";
+/// a throttled GPU. Models with weights ignore it.
+const ECHO_SLOWDOWN_ENV: &str = "IZAR_ECHO_SLOWDOWN";
 
-/// Another one: an echo worker reports a fall-back with this reason, like a card that failed a check.
-const FALL_BACK: &str = "IZAR_ECHO_FALL_BACK";
+/// An environment variable for tests: an echo worker reports a fall-back with this reason, like a GPU that failed a
+/// check.
+const ECHO_FALL_BACK_ENV: &str = "IZAR_ECHO_FALL_BACK";
 
-/// Another one: a folder whose files hold the answers of echo workers. See [`Echo::with_holds`].
-const HOLD: &str = "IZAR_ECHO_HOLD";
+/// An environment variable for tests: a folder whose files hold the answers of echo workers. See
+/// [`EchoEngine::with_holds`].
+const ECHO_HOLD_ENV: &str = "IZAR_ECHO_HOLD";
 
-/// And another: a worker with a draft proposes all the tokens that it can, whatever they cost.
-const EAGER_DRAFT: &str = "IZAR_EAGER_DRAFT";
+/// An environment variable for tests: a worker with a draft proposes all the tokens that it can, whatever they cost.
+const EAGER_DRAFT_ENV: &str = "IZAR_EAGER_DRAFT";
 
 /// What an engine calls whenever there is something to poll.
-pub type Wake = Arc<dyn Fn() + Send + Sync>;
+pub type WakeCallback = Arc<dyn Fn() + Send + Sync>;
 
-type Started = anyhow::Result<Box<dyn Engine>>;
+type EngineStartResult = anyhow::Result<Box<dyn InferenceEngine>>;
 
-/// Creates the engine for a model, which it loads on its own thread. `text` is the model's text bundle.
-pub fn start(model: split::Load, text: Option<PathBuf>, wake: Wake) -> Started {
-    let started = match model.manifest.engine() {
-        EngineKind::Echo => echo(&model),
-        EngineKind::Decoder => decoder(model, text, wake),
-        EngineKind::Encoder => encoder(model, text, wake),
-        EngineKind::Speech => speech(model, text, wake),
+/// Creates the engine for a model, which it loads on its own thread.
+pub fn start(
+    spec: split::ModelLoadSpec,
+    text_bundle: Option<PathBuf>,
+    wake: WakeCallback,
+) -> EngineStartResult {
+    let started = match spec.manifest.engine() {
+        EngineKind::Echo => start_echo(&spec),
+        EngineKind::Decoder => start_decoder(spec, text_bundle, wake),
+        EngineKind::Encoder => start_encoder(spec, text_bundle, wake),
+        EngineKind::Speech => start_speech(spec, text_bundle, wake),
         EngineKind::External => bail!("the model was imported for an external engine"),
     };
     started.context("start the engine")
 }
 
-fn echo(model: &split::Load) -> Started {
-    let Kind::Echo {
+fn start_echo(spec: &split::ModelLoadSpec) -> EngineStartResult {
+    let ModelFormat::Echo {
         first_token_us,
         next_token_us,
-    } = model.manifest.kind
+    } = spec.manifest.kind
     else {
         bail!("the echo engine reads no weights")
     };
-    let context = match model.engine.max_context {
-        0 => model.manifest.context,
-        asked => asked.min(model.manifest.context),
+    let context = match spec.engine.max_context {
+        0 => spec.manifest.context,
+        requested => requested.min(spec.manifest.context),
     };
-    if let Ok(reason) = std::env::var(FALL_BACK) {
-        startup::report(Event::FellBack(reason));
+    if let Ok(reason) = std::env::var(ECHO_FALL_BACK_ENV) {
+        startup::report(StartupEvent::FellBack(reason));
     }
-    let slower = slowdown(std::env::var(SLOWDOWN).ok().as_deref());
-    let echo = Echo::new(
-        first_token_us.saturating_mul(slower),
-        next_token_us.saturating_mul(slower),
+    let slowdown_factor = parse_slowdown(std::env::var(ECHO_SLOWDOWN_ENV).ok().as_deref());
+    let echo = EchoEngine::new(
+        first_token_us.saturating_mul(slowdown_factor),
+        next_token_us.saturating_mul(slowdown_factor),
         context as usize,
     );
-    let holds = std::env::var_os(HOLD).map(PathBuf::from);
-    Ok(Box::new(echo.with_holds(holds)))
+    let hold_folder = std::env::var_os(ECHO_HOLD_ENV).map(PathBuf::from);
+    Ok(Box::new(echo.with_holds(hold_folder)))
 }
 
-fn decoder(model: split::Load, text: Option<PathBuf>, wake: Wake) -> Started {
-    let mut grammars = Grammars::new(text.clone());
-    if model.engine.device.is_cuda() {
-        grammars = grammars.with_threads(model.threads(0).count);
+fn start_decoder(
+    spec: split::ModelLoadSpec,
+    text_bundle: Option<PathBuf>,
+    wake: WakeCallback,
+) -> EngineStartResult {
+    let mut grammar_backend = GrammarBackend::new(text_bundle.clone());
+    if spec.engine.device.is_cuda() {
+        grammar_backend = grammar_backend.with_threads(spec.thread_config(0).count);
     }
-    let base = model.clone();
+    let engine_spec = spec.clone();
     let load = move || {
-        let mut loaded = model.model()?;
-        if let Some(text) = text {
-            loaded.eos.extend(ends(&text)?);
+        let mut loaded = spec.load_model()?;
+        if let Some(text_bundle) = text_bundle {
+            loaded.eos_tokens.extend(read_eos_tokens(&text_bundle)?);
         }
-        let drafting = drafting(&model, &loaded)?;
-        Ok((loaded, drafting))
+        let draft_setup = load_draft_setup(&spec, &loaded)?;
+        Ok((loaded, draft_setup))
     };
-    let woken = wake.clone();
-    let executor = Executor::start_drafting(base.threads(0), load, move || woken())?;
-    let lm = Lm::new(executor, grammars, base.engine.max_batch as usize);
-    let lm = lm.with_pace(pace(&base.engine));
-    Ok(Box::new(Tunable::new(lm, base, wake)))
+    let executor_wake = wake.clone();
+    let executor =
+        ModelExecutor::start_with_draft(engine_spec.thread_config(0), load, move || {
+            executor_wake()
+        })?;
+    let lm = LanguageModelEngine::new(
+        executor,
+        grammar_backend,
+        engine_spec.engine.max_batch as usize,
+    );
+    let lm = lm.with_budget_policy(budget_policy_for(&engine_spec.engine));
+    Ok(Box::new(LoraEngine::new(lm, engine_spec, wake)))
 }
 
-/// Only our kernels on NVIDIA's cards keep memory for large chunks.
-fn pace(engine: &EngineOptions) -> Pace {
-    match engine.device.is_cuda() && engine.kernels != Kernels::Reference {
-        true => Pace::card(),
-        false => Pace::cpu(),
+/// Only our kernels on NVIDIA's GPUs keep memory for large chunks.
+fn budget_policy_for(options: &EngineOptions) -> TokenBudgetPolicy {
+    match options.device.is_cuda() && options.kernels != KernelBackend::Reference {
+        true => TokenBudgetPolicy::gpu(),
+        false => TokenBudgetPolicy::cpu(),
     }
 }
 
-/// Loads what proposes tokens for a model that has just been loaded.
-fn drafting(model: &split::Load, loaded: &Loaded) -> Result<Option<Drafting>, izar_models::Error> {
-    let missing = |what| Err(izar_models::Error::Options(format!("draft: {what}")));
-    let proposer = match (&model.engine.draft, &model.draft) {
-        (None, _) => return Ok(None),
-        (Some(Draft::Ngram), _) => Proposer::Ngram,
-        (Some(Draft::Mtp), _) if loaded.draft_tokens > 0 => Proposer::Layers,
-        (Some(Draft::Mtp), _) => return missing("the checkpoint has no draft layers"),
-        (Some(Draft::Model { .. }), Some(draft)) => {
-            Proposer::Model(izar_models::draft::load(draft, &model.engine, loaded.blocks)?.into())
-        }
-        (Some(Draft::Model { .. }), None) => return missing("the agent sent no draft model"),
+/// Loads the draft proposer for a model that has just been loaded.
+fn load_draft_setup(
+    spec: &split::ModelLoadSpec,
+    loaded: &LoadedModel,
+) -> Result<Option<DraftSetup>, izar_models::Error> {
+    let missing = |reason| {
+        Err(izar_models::Error::InvalidOptions(format!(
+            "draft: {reason}"
+        )))
     };
-    let is_eager = std::env::var_os(EAGER_DRAFT).is_some();
-    Ok(Some(Drafting { proposer, is_eager }))
+    let proposer = match (&spec.engine.draft, &spec.draft) {
+        (None, _) => return Ok(None),
+        (Some(DraftMethod::Ngram), _) => DraftProposer::Ngram,
+        (Some(DraftMethod::Mtp), _) if loaded.max_draft_tokens > 0 => DraftProposer::DraftLayers,
+        (Some(DraftMethod::Mtp), _) => return missing("the checkpoint has no draft layers"),
+        (Some(DraftMethod::Model { .. }), Some(draft)) => DraftProposer::Model(
+            izar_models::draft::load(draft, &spec.engine, loaded.kv_blocks)?.into(),
+        ),
+        (Some(DraftMethod::Model { .. }), None) => return missing("the agent sent no draft model"),
+    };
+    let is_eager = std::env::var_os(EAGER_DRAFT_ENV).is_some();
+    Ok(Some(DraftSetup { proposer, is_eager }))
 }
 
-fn encoder(model: split::Load, text: Option<PathBuf>, wake: Wake) -> Started {
-    let threads = model.threads(0);
-    let max_batch = model.engine.max_batch as usize;
-    let load = move || load_encoder(&model, text.as_deref());
-    let embedder = Embedder::start(threads, max_batch, load, move || wake())?;
+fn start_encoder(
+    spec: split::ModelLoadSpec,
+    text_bundle: Option<PathBuf>,
+    wake: WakeCallback,
+) -> EngineStartResult {
+    let threads = spec.thread_config(0);
+    let max_batch = spec.engine.max_batch as usize;
+    let load = move || load_encoder(&spec, text_bundle.as_deref());
+    let embedder = EmbeddingEngine::start(threads, max_batch, load, move || wake())?;
     Ok(Box::new(embedder))
 }
 
-fn speech(model: split::Load, text: Option<PathBuf>, wake: Wake) -> Started {
-    let threads = model.threads(0);
-    let load = move || load_whisper(&model, text.as_deref());
-    Ok(Box::new(Transcriber::start(threads, load, move || wake())?))
+fn start_speech(
+    spec: split::ModelLoadSpec,
+    text_bundle: Option<PathBuf>,
+    wake: WakeCallback,
+) -> EngineStartResult {
+    let threads = spec.thread_config(0);
+    let load = move || load_whisper(&spec, text_bundle.as_deref());
+    Ok(Box::new(TranscriptionEngine::start(
+        threads,
+        load,
+        move || wake(),
+    )?))
 }
 
-fn slowdown(value: Option<&str>) -> u64 {
+fn parse_slowdown(value: Option<&str>) -> u64 {
     value
         .and_then(|value| value.parse().ok())
         .map_or(1, |times: u64| times.clamp(1, 1_000))
@@ -155,68 +191,75 @@ fn slowdown(value: Option<&str>) -> u64 {
 
 /// Loads a speech model.
 fn load_whisper(
-    model: &split::Load,
-    text: Option<&Path>,
-) -> Result<(Whisper, Limits), izar_models::Error> {
+    spec: &split::ModelLoadSpec,
+    text_bundle: Option<&Path>,
+) -> Result<(WhisperModel, InputLimits), izar_models::Error> {
     #[derive(serde::Deserialize)]
-    struct Heard {
-        speech: Speech,
+    struct BundleSpeechSection {
+        speech: WhisperTokens,
     }
-    let options = model.options()?;
-    let text = text.ok_or_else(|| Error::NoFile(model.manifest.text.name.clone()))?;
-    let (Heard { speech }, source) = (part_of(text)?, model.source()?);
+    let options = spec.model_options()?;
+    let text_bundle = text_bundle.ok_or_else(|| Error::NoFile(spec.manifest.text.name.clone()))?;
+    let (BundleSpeechSection { speech }, source) =
+        (read_bundle_section(text_bundle)?, spec.open_weights()?);
     let shape = source.check_whisper()?;
     let shape = shape.ok_or_else(|| Error::NoFile("config.json of Whisper".into()))?;
-    let limits = Limits {
-        context: shape.context,
-        vocabulary: shape.vocabulary,
+    let limits = InputLimits {
+        max_context: shape.max_context,
+        vocab_size: shape.vocab_size,
     };
-    Ok((Whisper::load(shape, speech, &source, &options)?, limits))
+    Ok((
+        WhisperModel::load(shape, speech, &source, &options)?,
+        limits,
+    ))
 }
 
 /// Loads an embedding model.
 fn load_encoder(
-    model: &split::Load,
-    text: Option<&Path>,
-) -> Result<(Encoder, Facts), izar_models::Error> {
+    spec: &split::ModelLoadSpec,
+    text_bundle: Option<&Path>,
+) -> Result<(TextEncoder, EmbeddingModelProperties), izar_models::Error> {
     #[derive(serde::Deserialize)]
-    struct Made {
-        embedding: Embedding,
+    struct BundleEmbeddingSection {
+        embedding: EmbeddingConfig,
     }
-    let mut options = model.options()?;
-    let manifest = &model.manifest;
-    let text = text.ok_or_else(|| Error::NoFile(manifest.text.name.clone()))?;
-    let Made { embedding } = part_of(text)?;
-    let source = model.source()?;
-    let shape = embedding.check(&source)?;
-    let context = match model.engine.max_context {
+    let mut options = spec.model_options()?;
+    let manifest = &spec.manifest;
+    let text_bundle = text_bundle.ok_or_else(|| Error::NoFile(manifest.text.name.clone()))?;
+    let BundleEmbeddingSection { embedding } = read_bundle_section(text_bundle)?;
+    let source = spec.open_weights()?;
+    let shape = embedding.check_weights(&source)?;
+    let context = match spec.engine.max_context {
         0 => manifest.context,
-        asked => asked.min(manifest.context),
+        requested => requested.min(manifest.context),
     };
-    options.max_context = shape.context.min(context as usize);
-    let facts = Facts {
-        limits: Limits {
-            context: options.max_context,
-            vocabulary: shape.vocabulary,
+    options.max_context = shape.max_context.min(context as usize);
+    let properties = EmbeddingModelProperties {
+        limits: InputLimits {
+            max_context: options.max_context,
+            vocab_size: shape.vocab_size,
         },
-        dimensions: shape.hidden,
+        dimensions: shape.hidden_size,
     };
-    Ok((Encoder::load(shape, embedding, &source, &options)?, facts))
+    Ok((
+        TextEncoder::load(shape, embedding, &source, &options)?,
+        properties,
+    ))
 }
 
-/// Reads the end tokens of a text bundle. The model's own files often name fewer.
-fn ends(text: &Path) -> Result<Vec<Token>, Error> {
+/// Reads the EOS tokens of a text bundle. The model's own files often name fewer.
+fn read_eos_tokens(text_bundle: &Path) -> Result<Vec<TokenId>, Error> {
     #[derive(serde::Deserialize)]
-    struct Ends {
-        eos: Vec<Token>,
+    struct BundleEosSection {
+        eos: Vec<TokenId>,
     }
-    part_of(text).map(|Ends { eos }| eos)
+    read_bundle_section(text_bundle).map(|BundleEosSection { eos }| eos)
 }
 
 /// Reads some fields of a text bundle.
-fn part_of<T: serde::de::DeserializeOwned>(text: &Path) -> Result<T, Error> {
-    let file = text.display().to_string();
-    let bytes = std::fs::read(text).map_err(|source| Error::Read {
+fn read_bundle_section<T: serde::de::DeserializeOwned>(text_bundle: &Path) -> Result<T, Error> {
+    let file = text_bundle.display().to_string();
+    let bytes = std::fs::read(text_bundle).map_err(|source| Error::Read {
         file: file.clone(),
         source,
     })?;

@@ -1,78 +1,76 @@
-//! Draws the tokens of an answer from logits. The result depends only on the logits, the request's
-//! parameters, the place (seed, choice, position) and the answer's own tokens so far, never on
-//! other sequences in the batch.
+//! Samples the tokens of a sequence from logits. The result depends only on the logits, the request's parameters, the
+//! RNG key (seed, choice, position) and the sequence's own tokens so far, never on other sequences in the batch.
 //!
-//! So an answer that resumes on another worker continues exactly as it would have here. The order
-//! of operations is the same as in vLLM and llama.cpp: grammar, excluded tokens, bias, penalties
-//! (repetition, frequency, presence), temperature, top-k, min-p, top-p, draw. Log-probabilities come
-//! from the model's unchanged logits.
+//! So an answer that resumes on another worker continues exactly as it would have here. The order of operations is the
+//! same as in vLLM and llama.cpp: grammar, banned tokens, bias, penalties (repetition, frequency, presence),
+//! temperature, top-k, min-p, top-p, sample. Log-probabilities come from the model's unchanged logits.
 
-mod card;
-mod excluded;
+mod banned_tokens;
+mod draft_token;
+mod gpu;
 pub mod grammar;
-mod guess;
 mod penalties;
 
 use std::cell::RefCell;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use izar_common::chat::{Job, JobEvent, Logprobs, Sampling, Token};
-use izar_kernels::cpu::sampler::{self as row, Scratch, Shape};
-use izar_text::grammar::Mask;
+use izar_common::chat::{JobEvent, SamplingOptions, TokenId, TokenLogprobs, WorkerJob};
+use izar_kernels::cpu::sampler::{self as row, SamplerScratch, SamplingParams};
+use izar_text::grammar::TokenMask;
 
-pub use card::draw_on_card;
-use excluded::Excluded;
-use grammar::Constraint;
-pub use grammar::Grammars;
-pub use guess::Guess;
-use penalties::Penalties;
+use banned_tokens::BannedTokens;
+pub use draft_token::DraftToken;
+pub use gpu::sample_on_gpu;
+pub use grammar::GrammarBackend;
+use grammar::GrammarConstraint;
+use penalties::SamplingPenalties;
 
-/// Identifies a draw.
+/// Determines the random number with which one token is sampled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Place {
+pub struct RngKey {
     pub seed: u64,
     pub choice: u32,
     /// The index of the token in the answer, including delivered tokens.
     pub position: u32,
 }
 
-/// A token that was drawn.
+/// A token that was sampled.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Drawn {
-    pub token: Token,
+pub struct SampledToken {
+    pub token: TokenId,
     /// Set if the request asks for them.
-    pub logprobs: Option<Logprobs>,
+    pub logprobs: Option<TokenLogprobs>,
 }
 
-/// Why no token could be drawn.
+/// Why no token could be sampled.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Failure {
+pub struct SamplingFailure {
     pub reason: String,
     /// Whether another worker, or a later attempt, may succeed.
     pub retryable: bool,
     /// Whether the request is the cause.
-    pub refused: bool,
+    pub is_request_fault: bool,
 }
 
-impl From<Failure> for JobEvent {
-    fn from(failure: Failure) -> Self {
-        let Failure {
+impl From<SamplingFailure> for JobEvent {
+    fn from(failure: SamplingFailure) -> Self {
+        let SamplingFailure {
             reason, retryable, ..
         } = failure;
-        match failure.refused {
+        match failure.is_request_fault {
             true => Self::Refused { reason },
             false => Self::Failed { reason, retryable },
         }
     }
 }
 
-impl Failure {
+impl SamplingFailure {
     /// The model or its device produced no valid logits. The operator must act, so this is also logged, ever
     /// more rarely.
-    pub fn no_number() -> Self {
-        static COUNT: AtomicU64 = AtomicU64::new(0);
-        let count = COUNT.fetch_add(1, Relaxed) + 1;
+    pub fn invalid_logits() -> Self {
+        static INVALID_LOGITS_COUNT: AtomicU64 = AtomicU64::new(0);
+        let count = INVALID_LOGITS_COUNT.fetch_add(1, Relaxed) + 1;
         if count.is_power_of_two() {
             log::error!(count; "the model produced no valid number; deploy it with --cache-type f32 (bf16 on a card), \
                 or with a wider --quant");
@@ -80,187 +78,196 @@ impl Failure {
         Self {
             reason: "the model produced no valid number".into(),
             retryable: true,
-            refused: false,
+            is_request_fault: false,
         }
     }
 
     /// The options of the request contradict each other.
-    fn nothing_allowed() -> Self {
+    fn no_allowed_token() -> Self {
         Self {
             reason: "the request excludes every token that could come next: its grammar, allowed tokens and \
                 bad words contradict each other"
                 .into(),
             retryable: false,
-            refused: true,
+            is_request_fault: true,
         }
     }
 }
 
-/// Draws the tokens of one answer, one after another. Owned by the executor.
-pub struct Drawer {
-    shape: Shape,
-    place: Place,
-    excluded: Option<Excluded>,
-    bias: Vec<(Token, f32)>,
-    penalties: Option<Penalties>,
-    logprobs: Option<u8>,
-    grammar: Option<Constraint>,
-    failure: Option<Failure>,
+/// Samples the tokens of one sequence. Owned by the executor.
+pub struct Sampler {
+    params: SamplingParams,
+    rng_key: RngKey,
+    banned_tokens: Option<BannedTokens>,
+    logit_bias: Vec<(TokenId, f32)>,
+    penalties: Option<SamplingPenalties>,
+    /// If the request wants log-probabilities, the number of alternatives.
+    top_logprobs: Option<u8>,
+    grammar: Option<GrammarConstraint>,
+    failure: Option<SamplingFailure>,
 }
 
-impl fmt::Debug for Drawer {
+impl fmt::Debug for Sampler {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Drawer")
-            .field("shape", &self.shape)
-            .field("place", &self.place)
+            .field("shape", &self.params)
+            .field("place", &self.rng_key)
             .finish_non_exhaustive()
     }
 }
 
 thread_local! {
-    /// Memory that this thread reuses for every draw: a copy of the logits, and what `row` needs.
-    /// Never borrowed while waiting.
-    static SCRATCH: RefCell<(Vec<f32>, Scratch)> = RefCell::default();
+    /// Memory that this thread reuses for every token: a copy of the logits, and what the sampling kernel needs. Never
+    /// borrowed while waiting.
+    static SAMPLER_SCRATCH: RefCell<(Vec<f32>, SamplerScratch)> = RefCell::default();
 }
 
-impl Drawer {
-    /// Starts or resumes an answer. Penalties and grammar take its delivered tokens into account.
-    /// `eos` are the model's own tokens that end an answer.
-    pub fn new(job: &Job, eos: &[Token], grammars: &Grammars) -> Result<Self, String> {
-        let Sampling {
+impl Sampler {
+    /// Starts or resumes an answer. Penalties and grammar take its delivered tokens into account. `eos_tokens` are the
+    /// model's own tokens that end an answer.
+    pub fn new(
+        job: &WorkerJob,
+        eos_tokens: &[TokenId],
+        grammar_backend: &GrammarBackend,
+    ) -> Result<Self, String> {
+        let SamplingOptions {
             temperature,
             top_k,
             min_p,
             top_p,
             seed,
-            logprobs,
+            logprobs: top_logprobs,
             ..
         } = job.sampling;
         let grammar = job.sampling.grammar.as_ref();
         let grammar = grammar
-            .map(|grammar| Constraint::new(grammar, job.answered(), grammars))
+            .map(|grammar| GrammarConstraint::new(grammar, job.answer_tokens(), grammar_backend))
             .transpose()?;
         Ok(Self {
-            shape: Shape {
+            params: SamplingParams {
                 temperature,
                 top_k,
                 min_p,
                 top_p,
             },
-            place: Place {
+            rng_key: RngKey {
                 seed,
                 choice: job.choice,
-                position: job.answered().len() as u32,
+                position: job.answer_tokens().len() as u32,
             },
-            excluded: Excluded::new(job, eos),
-            bias: job.sampling.logit_bias.clone(),
-            penalties: Penalties::new(job),
-            logprobs,
+            banned_tokens: BannedTokens::new(job, eos_tokens),
+            logit_bias: job.sampling.logit_bias.clone(),
+            penalties: SamplingPenalties::new(job),
+            top_logprobs,
             grammar,
             failure: None,
         })
     }
 
-    /// Draws the next token. Returns `None` if that is impossible; [`Drawer::failure`] has the
-    /// reason, and the answer must end.
+    /// Samples the next token. Returns `None` if that is impossible; [`Sampler::failure`] has the reason, and the
+    /// sequence must end.
     ///
     /// May wait a few milliseconds for a grammar's mask.
-    pub fn draw(&mut self, logits: &[f32]) -> Option<Drawn> {
-        let mask = self.mask()?;
-        let drawn = SCRATCH.with_borrow_mut(|(changed, scratch)| {
-            let row = match self.changes(&mask) {
-                true => self.change(logits, &mask, changed),
+    pub fn sample(&mut self, logits: &[f32]) -> Option<SampledToken> {
+        let mask = self.wait_for_grammar_mask()?;
+        let sampled = SAMPLER_SCRATCH.with_borrow_mut(|(processed, scratch)| {
+            let row = match self.has_logits_processors(&mask) {
+                true => self.process_logits(logits, &mask, processed),
                 false => logits,
             };
-            let token = row::choose(row, &self.shape, uniform(self.place), scratch)?;
+            let token = row::sample(row, &self.params, uniform_random(self.rng_key), scratch)?;
             let logprobs = self
-                .logprobs
+                .top_logprobs
                 .map(|count| row::logprobs(logits, token, usize::from(count), scratch));
-            Some(Drawn { token, logprobs })
+            Some(SampledToken { token, logprobs })
         });
-        match &drawn {
-            Some(drawn) => self.advance(drawn.token),
-            None => self.failure = Some(self.no_token(logits)),
+        match &sampled {
+            Some(sampled) => self.record_token(sampled.token),
+            None => self.failure = Some(self.diagnose_failure(logits)),
         }
-        drawn
+        sampled
     }
 
-    /// Why the last draw failed.
-    pub fn failure(&self) -> Option<&Failure> {
+    /// Why the last token could not be sampled.
+    pub fn failure(&self) -> Option<&SamplingFailure> {
         self.failure.as_ref()
     }
 
-    /// The grammar's mask, if there is a grammar. `None` is a failure.
-    fn mask(&mut self) -> Option<Option<Mask>> {
-        let mask = self.grammar.as_mut().map(Constraint::mask).transpose();
+    /// Waits for the grammar's mask, if there is a grammar. The outer `None` is a failure.
+    fn wait_for_grammar_mask(&mut self) -> Option<Option<TokenMask>> {
+        let mask = self
+            .grammar
+            .as_mut()
+            .map(GrammarConstraint::wait_for_mask)
+            .transpose();
         mask.map_err(|failure| self.failure = Some(failure)).ok()
     }
 
-    /// Why there is no token to draw.
-    fn no_token(&self, logits: &[f32]) -> Failure {
-        let is_valid = logits.iter().any(|logit| logit.is_finite());
-        match self.excluded {
-            Some(_) if is_valid => Failure::nothing_allowed(),
-            _ => Failure::no_number(),
+    /// Explains why there is no token to sample.
+    fn diagnose_failure(&self, logits: &[f32]) -> SamplingFailure {
+        let has_finite_logit = logits.iter().any(|logit| logit.is_finite());
+        match self.banned_tokens {
+            Some(_) if has_finite_logit => SamplingFailure::no_allowed_token(),
+            _ => SamplingFailure::invalid_logits(),
         }
     }
 
-    fn changes(&self, mask: &Option<Mask>) -> bool {
+    fn has_logits_processors(&self, mask: &Option<TokenMask>) -> bool {
         mask.is_some()
-            || !self.bias.is_empty()
+            || !self.logit_bias.is_empty()
             || self.penalties.is_some()
-            || self.excluded.is_some()
+            || self.banned_tokens.is_some()
     }
 
-    /// Copies the logits, and applies grammar, excluded tokens, bias and penalties to the copy.
-    fn change<'a>(
+    /// Copies the logits, and applies grammar, banned tokens, bias and penalties to the copy.
+    fn process_logits<'a>(
         &self,
         logits: &[f32],
-        mask: &Option<Mask>,
-        changed: &'a mut Vec<f32>,
+        mask: &Option<TokenMask>,
+        processed: &'a mut Vec<f32>,
     ) -> &'a [f32] {
-        changed.clear();
-        changed.extend_from_slice(logits);
+        processed.clear();
+        processed.extend_from_slice(logits);
         if let Some(mask) = mask {
-            forbid(mask.words(), changed);
+            apply_token_mask(mask.words(), processed);
         }
-        if let Some(excluded) = &self.excluded {
-            excluded.apply(self.place.position, changed);
+        if let Some(banned_tokens) = &self.banned_tokens {
+            banned_tokens.apply(self.rng_key.position, processed);
         }
-        penalties::add_bias(&self.bias, changed);
+        penalties::add_logit_bias(&self.logit_bias, processed);
         if let Some(penalties) = &self.penalties {
-            penalties.apply(changed);
+            penalties.apply(processed);
         }
-        changed
+        processed
     }
 
-    fn advance(&mut self, token: Token) {
-        self.place.position += 1;
+    fn record_token(&mut self, token: TokenId) {
+        self.rng_key.position += 1;
         if let Some(penalties) = &mut self.penalties {
-            penalties.count(token);
+            penalties.record_token(token);
         }
-        if let Some(excluded) = &mut self.excluded {
-            excluded.count(token);
+        if let Some(banned_tokens) = &mut self.banned_tokens {
+            banned_tokens.record_token(token);
         }
         if let Some(grammar) = &mut self.grammar {
-            grammar.take(token);
+            grammar.accept_token(token);
         }
     }
 }
 
-/// Returns the log-probability of a known token in the model's own distribution, and the `count`
-/// most probable tokens. Returns `None` if no logit is a number.
-pub fn score(logits: &[f32], token: Token, count: u8) -> Option<Logprobs> {
-    let any = logits.iter().any(|logit| logit.is_finite());
-    any.then(|| {
-        SCRATCH.with_borrow_mut(|(_, scratch)| {
-            row::logprobs(logits, token, usize::from(count), scratch)
+/// Returns the log-probability of a known token in the model's own distribution, and the `top_count` most probable
+/// tokens. Returns `None` if no logit is finite.
+pub fn token_logprobs(logits: &[f32], token: TokenId, top_count: u8) -> Option<TokenLogprobs> {
+    let has_finite_logit = logits.iter().any(|logit| logit.is_finite());
+    has_finite_logit.then(|| {
+        SAMPLER_SCRATCH.with_borrow_mut(|(_, scratch)| {
+            row::logprobs(logits, token, usize::from(top_count), scratch)
         })
     })
 }
 
-/// Excludes every token whose bit is not set in the mask.
-fn forbid(mask: &[u32], row: &mut [f32]) {
+/// Bans every token whose bit is not set in the mask.
+fn apply_token_mask(mask: &[u32], row: &mut [f32]) {
     let mut words = mask.iter();
     for logits in row.chunks_mut(32) {
         match words.next().copied().unwrap_or(0) {
@@ -277,14 +284,17 @@ fn forbid(mask: &[u32], row: &mut [f32]) {
     }
 }
 
-/// Returns a pseudo-random number in [0, 1), with 53 bits, that depends only on the place.
-fn uniform(place: Place) -> f64 {
-    let bits = mix(mix(mix(place.seed) ^ u64::from(place.choice)) ^ u64::from(place.position));
+/// Returns a pseudo-random number in [0, 1), with 53 bits, that depends only on the key.
+fn uniform_random(rng_key: RngKey) -> f64 {
+    let bits = splitmix64(
+        splitmix64(splitmix64(rng_key.seed) ^ u64::from(rng_key.choice))
+            ^ u64::from(rng_key.position),
+    );
     (bits >> 11) as f64 / (1_u64 << 53) as f64
 }
 
 /// Scrambles 64 bits. Source: SplitMix64, Steele, Lea and Flood 2014.
-pub fn mix(x: u64) -> u64 {
+pub fn splitmix64(x: u64) -> u64 {
     let x = x.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let x = (x ^ x >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let x = (x ^ x >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -293,23 +303,23 @@ pub fn mix(x: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use izar_common::chat::Grammar;
+    use izar_common::chat::OutputGrammar;
     use proptest::prelude::*;
 
     use super::*;
     use crate::sequence::tests::job;
 
     /// The end token of the drawers here.
-    const EOS: Token = 7;
+    const EOS: TokenId = 7;
 
-    fn drawer(delivered: &[Token], change: impl Fn(&mut Sampling)) -> Drawer {
+    fn drawer(delivered: &[TokenId], change: impl Fn(&mut SamplingOptions)) -> Sampler {
         let mut job = job(&[1, 2], delivered, 100);
         job.sampling.temperature = 1.0;
         change(&mut job.sampling);
-        Drawer::new(&job, &[EOS], &Grammars::new(None)).unwrap()
+        Sampler::new(&job, &[EOS], &GrammarBackend::new(None)).unwrap()
     }
-    fn place(position: u32) -> Place {
-        Place {
+    fn place(position: u32) -> RngKey {
+        RngKey {
             seed: 42,
             choice: 0,
             position,
@@ -318,12 +328,14 @@ mod tests {
     /// A different row of logits for each position.
     fn row(position: u32) -> Vec<f32> {
         (0..300)
-            .map(|token| (mix(u64::from(position) << 32 | token) >> 40) as f32 / (1 << 22) as f32)
+            .map(|token| {
+                (splitmix64(u64::from(position) << 32 | token) >> 40) as f32 / (1 << 22) as f32
+            })
             .collect()
     }
-    fn tokens(drawer: &mut Drawer, from: u32, to: u32) -> Vec<Token> {
+    fn tokens(sampler: &mut Sampler, from: u32, to: u32) -> Vec<TokenId> {
         (from..to)
-            .map(|position| drawer.draw(&row(position)).unwrap().token)
+            .map(|position| sampler.sample(&row(position)).unwrap().token)
             .collect()
     }
 
@@ -333,14 +345,14 @@ mod tests {
         let mut product = 0.0;
         const N: u32 = 50_000;
         for i in 0..N {
-            let (a, b) = (uniform(place(i)), uniform(place(i + 1)));
+            let (a, b) = (uniform_random(place(i)), uniform_random(place(i + 1)));
             sum += a;
             product += (a - 0.5) * (b - 0.5);
         }
         assert!((sum / f64::from(N) - 0.5).abs() < 0.005);
         assert!((product / f64::from(N)).abs() < 0.002);
         let other = |seed, choice| {
-            uniform(Place {
+            uniform_random(RngKey {
                 seed,
                 choice,
                 position: 3,
@@ -354,9 +366,9 @@ mod tests {
     #[test]
     fn the_generator_never_changes() {
         // The same seed must give the same answer in every version.
-        assert_eq!(mix(0), 0xe220_a839_7b1d_cdaf);
+        assert_eq!(splitmix64(0), 0xe220_a839_7b1d_cdaf);
         assert_eq!(
-            uniform(Place {
+            uniform_random(RngKey {
                 seed: 7,
                 choice: 1,
                 position: 5
@@ -368,7 +380,7 @@ mod tests {
 
     #[test]
     fn a_resumed_answer_is_the_same_as_an_uninterrupted_one() {
-        let all = |s: &mut Sampling| {
+        let all = |s: &mut SamplingOptions| {
             (
                 s.repetition_penalty,
                 s.frequency_penalty,
@@ -396,7 +408,7 @@ mod tests {
         other.sampling.temperature = 1.0;
         other.choice = 1;
         let other = tokens(
-            &mut Drawer::new(&other, &[], &Grammars::new(None)).unwrap(),
+            &mut Sampler::new(&other, &[], &GrammarBackend::new(None)).unwrap(),
             0,
             20,
         );
@@ -407,11 +419,11 @@ mod tests {
 
     #[test]
     fn a_bias_forces_and_bans() {
-        let greedy = |bias: &[(Token, f32)]| {
+        let greedy = |bias: &[(TokenId, f32)]| {
             drawer(&[], |s| {
                 (s.temperature, s.logit_bias) = (0.0, bias.to_vec())
             })
-            .draw(&[1.0, 3.0, 2.0])
+            .sample(&[1.0, 3.0, 2.0])
             .unwrap()
             .token
         };
@@ -423,25 +435,25 @@ mod tests {
 
     #[test]
     fn a_frequent_token_gets_rarer() {
-        let mut drawer = drawer(&[], |s| (s.temperature, s.frequency_penalty) = (0.0, 1.0));
-        let drawn: Vec<Token> = (0..6)
-            .map(|_| drawer.draw(&[1.5, 3.2, 2.1]).unwrap().token)
+        let mut sampler = drawer(&[], |s| (s.temperature, s.frequency_penalty) = (0.0, 1.0));
+        let sampled: Vec<TokenId> = (0..6)
+            .map(|_| sampler.sample(&[1.5, 3.2, 2.1]).unwrap().token)
             .collect();
-        assert_eq!(drawn, [1, 1, 2, 0, 1, 2]);
+        assert_eq!(sampled, [1, 1, 2, 0, 1, 2]);
     }
 
     #[test]
     fn log_probabilities_come_from_the_unchanged_logits() {
-        let mut drawer = drawer(&[], |s| {
+        let mut sampler = drawer(&[], |s| {
             (s.temperature, s.top_k, s.logprobs) = (0.0, 1, Some(2));
             s.logit_bias = vec![(0, -100.0)];
         });
-        let drawn = drawer
-            .draw(&[4.0_f32.ln(), 2.0_f32.ln(), 0.0, 0.0])
+        let sampled = sampler
+            .sample(&[4.0_f32.ln(), 2.0_f32.ln(), 0.0, 0.0])
             .unwrap();
-        let logprobs = drawn.logprobs.unwrap();
+        let logprobs = sampled.logprobs.unwrap();
         assert_eq!(
-            (drawn.token, logprobs.top[0].0, logprobs.top[1].0),
+            (sampled.token, logprobs.top[0].0, logprobs.top[1].0),
             (1, 0, 1)
         );
         assert!(
@@ -450,7 +462,7 @@ mod tests {
         );
         assert!(
             self::drawer(&[], |_| ())
-                .draw(&[0.0])
+                .sample(&[0.0])
                 .unwrap()
                 .logprobs
                 .is_none()
@@ -459,35 +471,35 @@ mod tests {
 
     #[test]
     fn a_row_without_a_number_fails_as_retryable() {
-        let mut drawer = drawer(&[], |_| ());
-        assert_eq!(drawer.draw(&[f32::NAN; 3]), None);
-        assert!(drawer.failure().unwrap().retryable);
+        let mut sampler = drawer(&[], |_| ());
+        assert_eq!(sampler.sample(&[f32::NAN; 3]), None);
+        assert!(sampler.failure().unwrap().retryable);
     }
 
     #[test]
     fn only_allowed_tokens_are_left() {
         let mut row = vec![1.0; 80];
-        forbid(&[u32::MAX, 1 << 5], &mut row);
+        apply_token_mask(&[u32::MAX, 1 << 5], &mut row);
         let left: Vec<usize> = (0..80).filter(|token| row[*token] == 1.0).collect();
         assert_eq!(left, (0..32).chain([37]).collect::<Vec<_>>());
     }
 
     #[test]
     fn a_structured_answer_follows_its_grammar_and_ends() {
-        let (_dir, grammars) = grammar::tests::golden();
+        let (_dir, grammar_backend) = grammar::tests::golden();
         for regex in ["(red|green|blue){2}", "[0-9]{4}-[0-9]{2}"] {
             let mut job = job(&[1, 2], &[], 100);
             job.sampling.temperature = 1.0;
-            job.sampling.grammar = Some(Grammar::Regex(regex.into()));
-            let answer = |delivered: &[Token]| {
+            job.sampling.grammar = Some(OutputGrammar::Regex(regex.into()));
+            let answer = |delivered: &[TokenId]| {
                 let mut job = job.clone();
                 job.delivered = delivered.to_vec();
-                let mut drawer = Drawer::new(&job, &[1], &grammars).unwrap();
+                let mut sampler = Sampler::new(&job, &[1], &grammar_backend).unwrap();
                 let mut tokens = delivered.to_vec();
                 while tokens.last() != Some(&1) {
                     tokens.push(
-                        drawer
-                            .draw(&row(tokens.len() as u32).repeat(2)[..512])
+                        sampler
+                            .sample(&row(tokens.len() as u32).repeat(2)[..512])
                             .unwrap()
                             .token,
                     );
@@ -500,34 +512,34 @@ mod tests {
             assert_eq!(answer(&whole[..2]), whole);
         }
         let mut job = job(&[1], &[], 9);
-        job.sampling.grammar = Some(Grammar::Regex("(".into()));
-        let mut drawer = Drawer::new(&job, &[1], &grammars).unwrap();
-        assert_eq!(drawer.draw(&row(0)), None);
-        assert!(!drawer.failure().unwrap().retryable);
+        job.sampling.grammar = Some(OutputGrammar::Regex("(".into()));
+        let mut sampler = Sampler::new(&job, &[1], &grammar_backend).unwrap();
+        assert_eq!(sampler.sample(&row(0)), None);
+        assert!(!sampler.failure().unwrap().retryable);
     }
 
     #[test]
     fn a_complete_structured_answer_ends_before_min_tokens() {
-        let (_dir, grammars) = grammar::tests::golden();
+        let (_dir, grammar_backend) = grammar::tests::golden();
         let mut job = job(&[1, 2], &[], 100);
-        job.sampling.grammar = Some(Grammar::Regex("a{2}".into()));
+        job.sampling.grammar = Some(OutputGrammar::Regex("a{2}".into()));
         job.sampling.min_tokens = 50;
-        let mut drawer = Drawer::new(&job, &[1], &grammars).unwrap();
-        let drawn: Vec<Token> = (0..3)
-            .map(|_| drawer.draw(&[0.0; 512]).unwrap().token)
+        let mut sampler = Sampler::new(&job, &[1], &grammar_backend).unwrap();
+        let sampled: Vec<TokenId> = (0..3)
+            .map(|_| sampler.sample(&[0.0; 512]).unwrap().token)
             .take_while(|token| *token != 1)
             .collect();
-        assert!((1..3).contains(&drawn.len()), "{drawn:?}");
+        assert!((1..3).contains(&sampled.len()), "{sampled:?}");
     }
 
     #[test]
     fn contradicting_options_fail_for_good() {
-        let mut drawer = drawer(&[], |s| {
+        let mut sampler = drawer(&[], |s| {
             (s.allowed_tokens, s.bad_words) = (vec![1], vec![vec![1, 1]]);
         });
-        assert_eq!(drawer.draw(&[0.0; 3]).unwrap().token, 1);
-        assert_eq!(drawer.draw(&[0.0; 3]), None);
-        let failure = drawer.failure().unwrap();
+        assert_eq!(sampler.sample(&[0.0; 3]).unwrap().token, 1);
+        assert_eq!(sampler.sample(&[0.0; 3]), None);
+        let failure = sampler.failure().unwrap();
         assert!(
             !failure.retryable && failure.reason.contains("excludes"),
             "{failure:?}"
@@ -541,14 +553,14 @@ mod tests {
             temperature in 0.0_f32..2.0, top_k in 0_u32..90, top_p in 0.001_f32..=1.0, min_p in 0.0_f32..0.5,
             repetition in 0.5_f32..2.0, seed: u64,
         ) {
-            let change = |s: &mut Sampling| {
+            let change = |s: &mut SamplingOptions| {
                 (s.temperature, s.top_k, s.top_p, s.min_p) = (temperature, top_k, top_p, min_p);
                 (s.repetition_penalty, s.seed, s.logprobs) = (repetition, seed, Some(3));
             };
-            let first = drawer(&[5], change).draw(&logits).unwrap();
+            let first = drawer(&[5], change).sample(&logits).unwrap();
             let other: Vec<f32> = logits.iter().rev().copied().chain([9.0; 100]).collect();
-            drawer(&[6], change).draw(&other).unwrap();
-            prop_assert_eq!(drawer(&[5], change).draw(&logits).unwrap(), first);
+            drawer(&[6], change).sample(&other).unwrap();
+            prop_assert_eq!(drawer(&[5], change).sample(&logits).unwrap(), first);
         }
     }
 }

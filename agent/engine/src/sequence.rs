@@ -1,110 +1,112 @@
-//! One answer while it is computed: what is done, what comes next, when it ends. Pure.
+//! A sequence is a prompt and its answer while they are computed: its tokens, its block table, what comes next, and
+//! when it ends. Pure.
 //!
-//! A resumed answer starts with tokens that the client already has. They are computed like a prompt
-//! but counted as part of the answer, and are never sent again.
+//! A resumed answer starts with tokens that the client already has. They are prefilled like a prompt but counted as
+//! part of the answer, and are never sent again.
 
 use izar_common::chat::{
-    Class, Finish, Job, JobEvent, Logprobs, Sampling, TOP_LOGPROBS, Token, Usage,
+    FinishReason, JobEvent, MAX_TOP_LOGPROBS, PriorityClass, SamplingOptions, TokenId,
+    TokenLogprobs, TokenUsage, WorkerJob,
 };
 use izar_common::image::is_placeholder;
-use izar_common::prefix::{Name, Namer};
-use izar_kernels::TOKENS;
-use izar_models::Wants;
-use izar_models::adapter::Lora;
-use izar_models::draft::MOST_TOKENS;
+use izar_common::prefix::{BlockHash, BlockHasher};
+use izar_kernels::BLOCK_TOKENS;
+use izar_models::LogitsSelection;
+use izar_models::adapter::LoadedLora;
+use izar_models::draft::MAX_DRAFT_TOKENS;
 use izar_models::images::ChunkImages;
-use izar_models::state::StateUse;
+use izar_models::state::ChunkStateUse;
 
-use super::blocks::{Block, Blocks, Title};
-use super::checkpoints::Checkpoints;
-use super::images::Images;
+use super::block_pool::{KvBlockId, KvBlockPool, PrefixCacheEntry};
+use super::checkpoints::StateCheckpointCache;
+use super::images::SequenceImages;
 
-/// A prompt ends with up to this many tokens that the next turn does not repeat: chat templates open
+/// A prompt ends with up to this many tokens that the conversation's next prompt does not repeat: chat templates open
 /// the answer's thinking, and drop it from the history.
-const OPENING_TOKENS: usize = 5;
+const MAX_GENERATION_PROMPT_TOKENS: usize = 5;
 
-/// Identifies a sequence between planner and executor; never reused.
+/// Identifies a sequence between the batch scheduler and the executor; never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SequenceId(pub u64);
 
 /// The limits for every sequence of a model.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Limits {
+pub struct SequenceLimits {
     /// Maximum number of tokens in prompt and answer together.
-    pub context: usize,
-    pub vocabulary: usize,
+    pub max_context: usize,
+    pub vocab_size: usize,
     /// Tokens that end an answer.
-    pub eos: Vec<Token>,
+    pub eos_tokens: Vec<TokenId>,
 }
 
-/// A sequence that joins the batch for the first time.
+/// What the drafter must know about a sequence that joins the batch for the first time.
 #[derive(Debug)]
-pub struct Opening {
-    pub sequence: SequenceId,
-    pub tokens: Vec<Token>,
-    /// The most tokens that it can have in the end.
-    pub limit: usize,
+pub struct NewDraftSequence {
+    pub sequence_id: SequenceId,
+    pub tokens: Vec<TokenId>,
+    /// The most tokens that the sequence can have in the end.
+    pub max_len: usize,
 }
 
 /// A prompt and the answer that is being computed for it.
 #[derive(Debug)]
 pub struct Sequence {
-    /// The agent's number for the job.
-    pub job: u64,
+    /// The id that the agent gave the job.
+    pub job_id: u64,
     pub id: SequenceId,
-    pub class: Class,
-    pub adapter: Option<Lora>,
-    pub images: Images,
+    pub class: PriorityClass,
+    pub adapter: Option<LoadedLora>,
+    pub images: SequenceImages,
     /// The prompt, followed by the answer.
-    tokens: Vec<Token>,
-    prompt: usize,
-    /// How many prompt tokens were in the cache when the sequence first joined the batch.
-    cached: Option<usize>,
-    /// How many tokens are in the cache, including those of the current step.
-    computed: usize,
-    namer: Namer,
-    /// The names of the full blocks in `tokens`, as far as they have been derived.
-    names: Vec<Name>,
-    /// The blocks that hold the sequence, in order.
-    blocks: Vec<Block>,
+    tokens: Vec<TokenId>,
+    prompt_len: usize,
+    /// How many prompt tokens were in the prefix cache when the sequence first joined the batch.
+    cached_tokens: Option<usize>,
+    /// How many tokens are in the KV cache, including those of the current step.
+    computed_tokens: usize,
+    block_hasher: BlockHasher,
+    /// The hashes of the full blocks in `tokens`, as far as they have been computed.
+    block_hashes: Vec<BlockHash>,
+    /// The KV-cache blocks that hold the sequence, in order.
+    block_table: Vec<KvBlockId>,
     /// The prompt positions at which a model with state saves checkpoints.
-    marks: [usize; 3],
+    checkpoint_positions: [usize; 3],
     max_tokens: usize,
     ignore_eos: bool,
     /// More tokens that end the answer, and whether they are sent.
-    stop_tokens: Vec<Token>,
+    stop_tokens: Vec<TokenId>,
     include_stop: bool,
     /// Whether the client wants the prompt back with log-probabilities, and with how many
     /// alternatives to each token.
     echo: bool,
-    pub alternatives: u8,
+    pub top_logprobs: u8,
     /// How many prompt tokens, after the first, are returned in front of the answer, and how many
     /// of them have been sent.
-    echoed: usize,
-    sent: usize,
+    echo_len: usize,
+    echo_sent: usize,
 }
 
 /// The part of a step that one sequence computes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Share {
-    pub tokens: usize,
-    pub wants: Wants,
-    /// How many rows of logits, from the first, score the next known token.
-    pub scores: usize,
-    /// Whether the last row is used to draw a token.
-    pub draws: bool,
+pub struct ScheduledChunk {
+    pub token_count: usize,
+    pub logits_selection: LogitsSelection,
+    /// How many rows of logits, from the first, give the log-probability of the next prompt token.
+    pub logprob_rows: usize,
+    /// Whether a token is sampled from the last row.
+    pub samples_token: bool,
 }
 
-/// The events that follow from a new token.
+/// The events that follow from a new token, or from prompt log-probabilities.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Advance {
-    /// At most one with tokens, then at most one end.
+pub struct SequenceUpdate {
+    /// At most one event with tokens, then at most one that ends the job.
     pub events: Vec<JobEvent>,
-    pub ended: bool,
+    pub is_finished: bool,
 }
 
 /// Refuses a job that no worker of this model could run. The client sees the message.
-pub fn check(job: &Job, limits: &Limits) -> Result<(), String> {
+pub fn validate_job(job: &WorkerJob, limits: &SequenceLimits) -> Result<(), String> {
     let sampling = &job.sampling;
     if !job.task.is_answer() {
         return Err("the model writes text; it makes no embeddings".into());
@@ -112,11 +114,11 @@ pub fn check(job: &Job, limits: &Limits) -> Result<(), String> {
     if job.prompt.is_empty() {
         return Err("the prompt is empty".into());
     }
-    if job.prompt.len() >= limits.context {
+    if job.prompt.len() >= limits.max_context {
         return Err(format!(
             "the prompt has {} tokens, the context holds {}",
             job.prompt.len(),
-            limits.context
+            limits.max_context
         ));
     }
     if let Some(token) = job
@@ -124,46 +126,51 @@ pub fn check(job: &Job, limits: &Limits) -> Result<(), String> {
         .iter()
         .filter(|t| !is_placeholder(**t) || job.task.images().is_empty())
         .chain(&job.delivered)
-        .find(|t| **t as usize >= limits.vocabulary)
+        .find(|t| **t as usize >= limits.vocab_size)
     {
         return Err(format!(
             "token {token} is not in the vocabulary of {}",
-            limits.vocabulary
+            limits.vocab_size
         ));
     }
-    check_sampling(sampling)
+    validate_sampling(sampling)
 }
 
 /// Checks the ranges of all options. Controllers have done so before, but wrong values must never
 /// reach the sampler.
-fn check_sampling(s: &Sampling) -> Result<(), String> {
-    let within = |name: &str, value: f32, low: f32, high: f32| match (low..=high).contains(&value) {
-        true => Ok(()),
-        false => Err(format!("{name} is {value}, not within {low} and {high}")),
-    };
-    within("temperature", s.temperature, 0.0, f32::MAX)?;
-    within("top_p", s.top_p, f32::MIN_POSITIVE, 1.0)?;
-    within("min_p", s.min_p, 0.0, 1.0)?;
-    within(
+fn validate_sampling(sampling: &SamplingOptions) -> Result<(), String> {
+    let check_range =
+        |name: &str, value: f32, low: f32, high: f32| match (low..=high).contains(&value) {
+            true => Ok(()),
+            false => Err(format!("{name} is {value}, not within {low} and {high}")),
+        };
+    check_range("temperature", sampling.temperature, 0.0, f32::MAX)?;
+    check_range("top_p", sampling.top_p, f32::MIN_POSITIVE, 1.0)?;
+    check_range("min_p", sampling.min_p, 0.0, 1.0)?;
+    check_range(
         "repetition_penalty",
-        s.repetition_penalty,
+        sampling.repetition_penalty,
         f32::MIN_POSITIVE,
         2.0,
     )?;
-    within("frequency_penalty", s.frequency_penalty, -2.0, 2.0)?;
-    within("presence_penalty", s.presence_penalty, -2.0, 2.0)?;
-    s.logit_bias
+    check_range("frequency_penalty", sampling.frequency_penalty, -2.0, 2.0)?;
+    check_range("presence_penalty", sampling.presence_penalty, -2.0, 2.0)?;
+    sampling
+        .logit_bias
         .iter()
-        .try_for_each(|(_, bias)| within("logit_bias", *bias, -100.0, 100.0))?;
-    if s.logprobs.is_some_and(|count| count > TOP_LOGPROBS) {
+        .try_for_each(|(_, bias)| check_range("logit_bias", *bias, -100.0, 100.0))?;
+    if sampling
+        .logprobs
+        .is_some_and(|count| count > MAX_TOP_LOGPROBS)
+    {
         return Err(format!(
-            "logprobs has more than {TOP_LOGPROBS} alternatives"
+            "logprobs has more than {MAX_TOP_LOGPROBS} alternatives"
         ));
     }
-    if s.echo && s.logprobs.is_none() {
+    if sampling.echo && sampling.logprobs.is_none() {
         return Err("echo needs logprobs".into());
     }
-    if s.grammar.is_some() && s.ignore_eos {
+    if sampling.grammar.is_some() && sampling.ignore_eos {
         return Err(
             "ignore_eos cannot be used with a grammar, which decides where the answer ends".into(),
         );
@@ -172,13 +179,13 @@ fn check_sampling(s: &Sampling) -> Result<(), String> {
 }
 
 impl Sequence {
-    /// Starts or resumes an answer. The job must have passed [`check`].
-    pub fn new(number: u64, id: SequenceId, job: Job) -> Self {
-        let (prompt, echoed) = (job.prompt.len(), job.echoed());
-        let sent = job.delivered.len().min(echoed);
+    /// Starts or resumes an answer. The job must have passed [`validate_job`].
+    pub fn new(job_id: u64, id: SequenceId, job: WorkerJob) -> Self {
+        let (prompt_len, echo_len) = (job.prompt.len(), job.echoed_len());
+        let echo_sent = job.delivered.len().min(echo_len);
         let mut tokens = job.prompt;
-        tokens.extend_from_slice(&job.delivered[sent..]);
-        let Sampling {
+        tokens.extend_from_slice(&job.delivered[echo_sent..]);
+        let SamplingOptions {
             max_tokens,
             ignore_eos,
             echo,
@@ -188,436 +195,508 @@ impl Sequence {
             ..
         } = job.sampling;
         let mut sequence = Self {
-            job: number,
+            job_id,
             id,
             class: job.class,
             adapter: None,
-            images: Images::default(),
+            images: SequenceImages::default(),
             tokens,
-            prompt,
-            cached: None,
-            computed: 0,
-            namer: Namer::new(job.cache_salt),
-            names: Vec::new(),
-            blocks: Vec::new(),
-            marks: [0; 3],
+            prompt_len,
+            cached_tokens: None,
+            computed_tokens: 0,
+            block_hasher: BlockHasher::new(job.cache_salt),
+            block_hashes: Vec::new(),
+            block_table: Vec::new(),
+            checkpoint_positions: [0; 3],
             max_tokens: max_tokens as usize,
             ignore_eos,
             stop_tokens,
             include_stop,
             echo,
-            alternatives: logprobs.unwrap_or(0),
-            echoed,
-            sent,
+            top_logprobs: logprobs.unwrap_or(0),
+            echo_len,
+            echo_sent,
         };
-        sequence.find_names();
+        sequence.update_block_hashes();
         sequence
     }
 
-    /// Returns the end of an answer that needs no more computation, because the delivered tokens
-    /// already complete it.
-    pub fn ended(&self, limits: &Limits) -> Option<JobEvent> {
-        if self.sent < self.echoed {
+    /// Returns the last event if the sequence needs no more computation, because the delivered tokens already complete
+    /// it.
+    pub fn final_event(&self, limits: &SequenceLimits) -> Option<JobEvent> {
+        if self.echo_sent < self.echo_len {
             return None;
         }
-        let delivered_end = self
-            .answer()
+        let ends_with_stop_token = self
+            .answer_tokens()
             .last()
-            .is_some_and(|t| self.is_end(*t, limits));
-        if delivered_end {
-            return Some(self.done(Finish::Stop));
+            .is_some_and(|t| self.is_stop_token(*t, limits));
+        if ends_with_stop_token {
+            return Some(self.done_event(FinishReason::Stop));
         }
-        self.full(limits).then(|| self.done(Finish::Length))
+        self.is_at_length_limit(limits)
+            .then(|| self.done_event(FinishReason::Length))
     }
 
-    /// The tokens that are not in the cache yet; never empty.
-    pub fn pending(&self) -> &[Token] {
-        &self.tokens[self.computed..]
+    /// The tokens that are not in the KV cache yet; never empty.
+    pub fn uncomputed_tokens(&self) -> &[TokenId] {
+        &self.tokens[self.computed_tokens..]
     }
-    pub fn computed(&self) -> usize {
-        self.computed
+    pub fn computed_tokens(&self) -> usize {
+        self.computed_tokens
     }
-    /// Records that the current step computes the next `tokens` tokens.
-    pub fn compute(&mut self, tokens: usize) {
-        self.computed += tokens;
+    /// Records that the current step computes the next `token_count` tokens.
+    pub fn mark_computed(&mut self, token_count: usize) {
+        self.computed_tokens += token_count;
         assert!(
-            self.computed <= self.tokens.len(),
+            self.computed_tokens <= self.tokens.len(),
             "only known tokens are computed"
         );
     }
-    /// Records that the current step was aborted, so that only the first `to` tokens are computed.
-    pub fn take_back(&mut self, to: usize) {
+    /// Records that the current step was aborted, so that only the first `computed_tokens` are computed.
+    pub fn rewind_to(&mut self, computed_tokens: usize) {
         assert!(
-            to <= self.computed,
+            computed_tokens <= self.computed_tokens,
             "only computed tokens can be taken back"
         );
-        self.computed = to;
+        self.computed_tokens = computed_tokens;
     }
-    /// Returns whether the current step draws this sequence's next token, and scores none.
-    pub fn is_drawing(&self) -> bool {
-        self.computed == self.tokens.len() && self.sent == self.echoed
+    /// Returns whether the current step samples this sequence's next token, and computes no prompt log-probabilities.
+    pub fn is_awaiting_sample(&self) -> bool {
+        self.computed_tokens == self.tokens.len() && self.echo_sent == self.echo_len
     }
-    /// Returns whether it has begun its answer, and only the last token of that is not computed.
+    /// Returns whether the answer has begun, and only its last token is not computed.
     pub fn is_decoding(&self) -> bool {
-        self.pending().len() == 1 && self.sent == self.echoed && !self.answer().is_empty()
+        self.uncomputed_tokens().len() == 1
+            && self.echo_sent == self.echo_len
+            && !self.answer_tokens().is_empty()
     }
-    /// Returns whether the next token that is drawn must be the last one.
-    pub fn has_one_left(&self, limits: &Limits) -> bool {
-        self.answer().len() + 1 >= self.max_tokens || self.tokens.len() + 1 >= limits.context
+    /// Returns whether the next sampled token must be the last one.
+    pub fn has_one_token_left(&self, limits: &SequenceLimits) -> bool {
+        self.answer_tokens().len() + 1 >= self.max_tokens
+            || self.tokens.len() + 1 >= limits.max_context
     }
-    pub fn blocks(&self) -> &[Block] {
-        &self.blocks
-    }
-
-    /// The images of the chunk with the next `tokens` tokens.
-    pub fn chunk_images(&self, tokens: usize) -> ChunkImages {
-        let known = &self.tokens[..self.computed + tokens];
-        self.images.chunk(known, self.computed)
+    pub fn block_table(&self) -> &[KvBlockId] {
+        &self.block_table
     }
 
-    /// Returns what the sequence computes in a step with room for `tokens` tokens and `rows` rows
-    /// of prompt log-probabilities.
-    pub fn share(&self, tokens: usize, rows: usize, limits: &Limits) -> Share {
-        let pending = self.pending().len();
-        let tokens = tokens.min(self.images.ready(self.computed));
-        if self.sent == self.echoed {
-            let (tokens, draws) = (tokens.min(pending), tokens >= pending);
-            return Share {
-                tokens,
-                wants: if draws { Wants::Last } else { Wants::Nothing },
-                scores: 0,
-                draws,
+    /// The images of the chunk with the next `token_count` tokens.
+    pub fn chunk_images(&self, token_count: usize) -> ChunkImages {
+        let tokens_to_chunk_end = &self.tokens[..self.computed_tokens + token_count];
+        self.images
+            .for_chunk(tokens_to_chunk_end, self.computed_tokens)
+    }
+
+    /// Returns what the sequence computes in a step with a budget of `token_count` tokens, and of `max_logprob_rows`
+    /// rows for prompt log-probabilities.
+    pub fn next_chunk(
+        &self,
+        token_count: usize,
+        max_logprob_rows: usize,
+        limits: &SequenceLimits,
+    ) -> ScheduledChunk {
+        let uncomputed = self.uncomputed_tokens().len();
+        let token_count = token_count.min(self.images.computable_tokens(self.computed_tokens));
+        if self.echo_sent == self.echo_len {
+            let (token_count, samples_token) =
+                (token_count.min(uncomputed), token_count >= uncomputed);
+            return ScheduledChunk {
+                token_count,
+                logits_selection: if samples_token {
+                    LogitsSelection::Last
+                } else {
+                    LogitsSelection::Nothing
+                },
+                logprob_rows: 0,
+                samples_token,
             };
         }
-        // These tokens were already scored and sent, but their blocks were given up. Compute them
-        // again, without their logits.
-        if self.computed < self.sent {
-            let tokens = tokens.min(self.sent - self.computed);
-            return Share {
-                tokens,
-                wants: Wants::Nothing,
-                scores: 0,
-                draws: false,
+        // The log-probabilities of these tokens were sent before a preemption. Recompute the tokens without their
+        // logits.
+        if self.computed_tokens < self.echo_sent {
+            let token_count = token_count.min(self.echo_sent - self.computed_tokens);
+            return ScheduledChunk {
+                token_count,
+                logits_selection: LogitsSelection::Nothing,
+                logprob_rows: 0,
+                samples_token: false,
             };
         }
         // If no answer follows, the logits of the last token are not needed.
-        let wanted = if self.full(limits) {
-            pending - 1
+        let needed_tokens = if self.is_at_length_limit(limits) {
+            uncomputed - 1
         } else {
-            pending
+            uncomputed
         };
-        let tokens = tokens.min(rows).min(wanted);
-        let scores = tokens.min(self.echoed - self.sent);
-        Share {
-            tokens,
-            wants: Wants::All,
-            scores,
-            draws: tokens > scores,
+        let token_count = token_count.min(max_logprob_rows).min(needed_tokens);
+        let logprob_rows = token_count.min(self.echo_len - self.echo_sent);
+        ScheduledChunk {
+            token_count,
+            logits_selection: LogitsSelection::All,
+            logprob_rows,
+            samples_token: token_count > logprob_rows,
         }
     }
-    /// The next prompt tokens to send, which the next rows of logits score.
-    pub fn unsent(&self, count: usize) -> &[Token] {
-        &self.tokens[self.sent + 1..][..count]
+    /// The next prompt tokens to send. The next rows of logits give their log-probabilities.
+    pub fn unsent_prompt_tokens(&self, count: usize) -> &[TokenId] {
+        &self.tokens[self.echo_sent + 1..][..count]
     }
-    /// How many tokens may come from the cache. Never all of them: the rest must be computed for
-    /// its logits.
-    fn reusable(&self) -> usize {
-        let most = self.tokens.len() - 1;
-        if self.sent < self.echoed {
-            most.min(self.sent)
+    /// How many tokens may come from the prefix cache. Never all of them: the rest must be computed for its logits.
+    fn max_reusable_tokens(&self) -> usize {
+        let all_but_last = self.tokens.len() - 1;
+        if self.echo_sent < self.echo_len {
+            all_but_last.min(self.echo_sent)
         } else {
-            most
+            all_but_last
         }
     }
 
-    /// Gets blocks for all known tokens. Blocks with the same content are shared, the others are
-    /// new. If the first tokens of another block match, that block and its copy are added to
-    /// `copied`. Returns false, and holds no blocks, if fewer than `reserve` blocks would stay
-    /// free.
+    /// Builds the block table for all known tokens. Blocks that the prefix cache has are shared, the others are new. If
+    /// the first tokens of another block match, that block and its copy are added to `block_copies`. Returns false, and
+    /// holds no blocks, if fewer than `reserved_blocks` would stay free.
     ///
-    /// At least one token is left to compute, because the next one is drawn from its logits.
-    pub fn admit(
+    /// At least one token is left to compute, because the next one is sampled from its logits.
+    pub fn allocate_blocks(
         &mut self,
-        blocks: &mut Blocks,
-        reserve: usize,
-        copied: &mut Vec<(Block, Block)>,
+        kv_blocks: &mut KvBlockPool,
+        reserved_blocks: usize,
+        block_copies: &mut Vec<(KvBlockId, KvBlockId)>,
     ) -> bool {
-        let reusable = self.reusable();
-        let names = &self.names[..reusable / TOKENS];
-        let known = names.iter().take_while(|name| blocks.knows(**name)).count();
-        let shared = blocks
+        let reusable_tokens = self.max_reusable_tokens();
+        let hashes = &self.block_hashes[..reusable_tokens / BLOCK_TOKENS];
+        let cached_blocks = hashes
+            .iter()
+            .take_while(|hash| kv_blocks.is_cached(**hash))
+            .count();
+        let shared_blocks = kv_blocks
             .checkpoints
             .as_ref()
-            .map_or(known, |checkpoints| checkpoints.usable(&names[..known]));
-        let repeated = self.prompt.saturating_sub(OPENING_TOKENS).min(reusable) / TOKENS;
-        self.marks = [known, repeated, names.len()].map(|blocks| blocks * TOKENS);
-        self.marks.sort_unstable();
-        self.blocks.extend(
-            names[..shared]
+            .map_or(cached_blocks, |checkpoints| {
+                checkpoints.usable_blocks(&hashes[..cached_blocks])
+            });
+        let history_blocks = self
+            .prompt_len
+            .saturating_sub(MAX_GENERATION_PROMPT_TOKENS)
+            .min(reusable_tokens)
+            / BLOCK_TOKENS;
+        self.checkpoint_positions =
+            [cached_blocks, history_blocks, hashes.len()].map(|kv_blocks| kv_blocks * BLOCK_TOKENS);
+        self.checkpoint_positions.sort_unstable();
+        self.block_table.extend(
+            hashes[..shared_blocks]
                 .iter()
-                .filter_map(|name| blocks.share(*name)),
+                .filter_map(|hash| kv_blocks.acquire_cached(*hash)),
         );
-        // Hold this block until it is copied, so that no other sequence takes it.
-        let rest = &self.tokens[shared * TOKENS..reusable.min((shared + 1) * TOKENS)];
-        let alike = blocks
-            .alike(self.before(shared), rest)
+        // Keep a reference to a partly matching block until it is copied, so that it is not evicted.
+        let next_block_tokens = &self.tokens
+            [shared_blocks * BLOCK_TOKENS..reusable_tokens.min((shared_blocks + 1) * BLOCK_TOKENS)];
+        let partial_match = kv_blocks
+            .find_partial_match(self.parent_hash(shared_blocks), next_block_tokens)
             // A copy needs a chunk in the same step, which an image may have to wait for.
-            .filter(|_| blocks.checkpoints.is_none() && !rest.iter().any(|t| is_placeholder(*t)));
-        let alike = alike.and_then(|(name, count)| Some((blocks.share(name)?, count)));
-        let wanted = self.tokens.len().div_ceil(TOKENS) - shared;
-        if blocks.available() < wanted + reserve {
-            self.release(blocks);
-            blocks.give_back(&Vec::from_iter(alike.map(|(block, _)| block)));
+            .filter(|_| {
+                kv_blocks.checkpoints.is_none()
+                    && !next_block_tokens.iter().any(|t| is_placeholder(*t))
+            });
+        let partial_match = partial_match.and_then(|(hash, matching_tokens)| {
+            Some((kv_blocks.acquire_cached(hash)?, matching_tokens))
+        });
+        let new_blocks = self.tokens.len().div_ceil(BLOCK_TOKENS) - shared_blocks;
+        if kv_blocks.free_count() < new_blocks + reserved_blocks {
+            self.free_blocks(kv_blocks);
+            kv_blocks.free(&Vec::from_iter(partial_match.map(|(block, _)| block)));
             return false;
         }
-        self.blocks
-            .extend((0..wanted).map(|_| blocks.take(&self.namer).expect("enough are there")));
-        self.computed = shared * TOKENS;
-        if let Some(checkpoints) = &mut blocks.checkpoints
-            && shared > 0
+        self.block_table.extend((0..new_blocks).map(|_| {
+            kv_blocks
+                .allocate(&self.block_hasher)
+                .expect("enough are there")
+        }));
+        self.computed_tokens = shared_blocks * BLOCK_TOKENS;
+        if let Some(checkpoints) = &mut kv_blocks.checkpoints
+            && shared_blocks > 0
         {
-            checkpoints.restore(self.id.0, self.names[shared - 1]);
+            checkpoints.restore(self.id.0, self.block_hashes[shared_blocks - 1]);
         }
-        if let Some((block, count)) = alike {
-            copied.push((block, self.blocks[shared]));
-            self.computed += count;
+        if let Some((block, matching_tokens)) = partial_match {
+            block_copies.push((block, self.block_table[shared_blocks]));
+            self.computed_tokens += matching_tokens;
         }
-        self.cached.get_or_insert(self.computed.min(self.prompt));
+        self.cached_tokens
+            .get_or_insert(self.computed_tokens.min(self.prompt_len));
         true
     }
-    /// Decides which checkpoints the step with the next `tokens` tokens saves.
-    pub fn state_use(&mut self, tokens: usize, checkpoints: &mut Checkpoints) -> StateUse {
-        self.find_names();
-        let end = self.computed + tokens;
-        let marks = self.marks.into_iter().filter(|mark| *mark > self.computed);
-        let newest =
-            Some(end).filter(|end| *end == self.tokens.len() && end.is_multiple_of(TOKENS));
+    /// Decides which checkpoints the step with the next `token_count` tokens saves.
+    pub fn plan_checkpoints(
+        &mut self,
+        token_count: usize,
+        checkpoints: &mut StateCheckpointCache,
+    ) -> ChunkStateUse {
+        self.update_block_hashes();
+        let end = self.computed_tokens + token_count;
+        let positions = self
+            .checkpoint_positions
+            .into_iter()
+            .filter(|position| *position > self.computed_tokens);
+        let block_boundary =
+            Some(end).filter(|end| *end == self.tokens.len() && end.is_multiple_of(BLOCK_TOKENS));
         let mut saves = Vec::new();
-        for at in marks.clone().filter(|mark| *mark <= end).chain(newest) {
-            let name = self.before(at / TOKENS);
-            if checkpoints.save(name, self.replaced_at(at)) {
-                saves.push((at, name));
+        for at in positions
+            .clone()
+            .filter(|position| *position <= end)
+            .chain(block_boundary)
+        {
+            let hash = self.parent_hash(at / BLOCK_TOKENS);
+            if checkpoints.try_save(hash, self.replaced_checkpoint(at)) {
+                saves.push((at, hash));
             }
         }
-        StateUse {
+        ChunkStateUse {
             sequence: self.id.0,
             saves,
-            needed_from: marks.fold(self.reusable(), usize::min),
+            needed_from: positions.fold(self.max_reusable_tokens(), usize::min),
             tentative: 0,
         }
     }
 
-    /// Saves a checkpoint if a step that was planned ahead fills a block. Only now is its name known.
-    pub fn save_after_step(&mut self, checkpoints: &mut Checkpoints) {
-        if self.computed.is_multiple_of(TOKENS) {
-            self.find_names();
-            let name = self.before(self.computed / TOKENS);
-            checkpoints.save_after_step(self.id.0, name, self.replaced_at(self.computed));
+    /// Saves a checkpoint if a step that was scheduled ahead fills a block. Only now is the block's hash known.
+    pub fn save_checkpoint_after_step(&mut self, checkpoints: &mut StateCheckpointCache) {
+        if self.computed_tokens.is_multiple_of(BLOCK_TOKENS) {
+            self.update_block_hashes();
+            let hash = self.parent_hash(self.computed_tokens / BLOCK_TOKENS);
+            checkpoints.save_after_step(
+                self.id.0,
+                hash,
+                self.replaced_checkpoint(self.computed_tokens),
+            );
         }
     }
 
     /// The checkpoint that a new one replaces: an answer keeps only its newest.
-    fn replaced_at(&self, position: usize) -> Option<Name> {
-        (position > self.prompt + TOKENS).then(|| self.before(position / TOKENS - 1))
+    fn replaced_checkpoint(&self, position: usize) -> Option<BlockHash> {
+        (position > self.prompt_len + BLOCK_TOKENS)
+            .then(|| self.parent_hash(position / BLOCK_TOKENS - 1))
     }
 
-    /// Makes sure that there is a block for the next token. Returns false if the cache is full.
-    pub fn grow(&mut self, blocks: &mut Blocks) -> bool {
-        self.grow_to(self.tokens.len(), blocks)
+    /// Makes sure that there is a block for the next token. Returns false if the KV cache is full.
+    pub fn ensure_decode_block(&mut self, block_pool: &mut KvBlockPool) -> bool {
+        self.ensure_block_for(self.tokens.len(), block_pool)
     }
-    /// Like [`Sequence::grow`], for the token that the current step draws.
-    pub fn grow_ahead(&mut self, blocks: &mut Blocks) -> bool {
-        self.grow_to(self.tokens.len() + 1, blocks)
+    /// Like [`Sequence::ensure_decode_block`], for the token that the current step samples.
+    pub fn ensure_block_ahead(&mut self, block_pool: &mut KvBlockPool) -> bool {
+        self.ensure_block_for(self.tokens.len() + 1, block_pool)
     }
-    /// Returns how many proposals may follow its tokens. It takes a block for them only if `reserve` blocks
-    /// stay free.
-    pub fn room_for_proposals(
+    /// Returns how many draft tokens may follow the sequence. Allocates a block for them only if `reserved_blocks` stay
+    /// free.
+    pub fn reserve_draft_capacity(
         &mut self,
-        blocks: &mut Blocks,
-        reserve: usize,
-        limits: &Limits,
+        block_pool: &mut KvBlockPool,
+        reserved_blocks: usize,
+        limits: &SequenceLimits,
     ) -> usize {
-        // The token after the last proposal must fit too.
-        let end = (self.tokens.len() + MOST_TOKENS).min(self.limit(limits) - 1);
-        if blocks.available() > reserve {
-            self.grow_to(end, blocks);
+        // The token after the last draft token must fit too.
+        let end = (self.tokens.len() + MAX_DRAFT_TOKENS).min(self.max_len(limits) - 1);
+        if block_pool.free_count() > reserved_blocks {
+            self.ensure_block_for(end, block_pool);
         }
-        end.min(self.blocks.len() * TOKENS) - self.tokens.len()
+        end.min(self.block_table.len() * BLOCK_TOKENS) - self.tokens.len()
     }
-    /// Ends a step with room that began at `start`, once its accepted proposals count as computed.
-    pub fn keep_accepted(&mut self, blocks: &mut Blocks, start: usize, had_proposals: bool) {
-        self.name_filled(blocks, start);
-        let Some(checkpoints) = &mut blocks.checkpoints else {
+    /// Ends a draft step that began at position `start`, once its accepted draft tokens count as computed.
+    pub fn commit_accepted_drafts(
+        &mut self,
+        block_pool: &mut KvBlockPool,
+        start: usize,
+        had_draft_tokens: bool,
+    ) {
+        self.cache_full_blocks(block_pool, start);
+        let Some(checkpoints) = &mut block_pool.checkpoints else {
             return;
         };
-        let full = self.computed / TOKENS * TOKENS;
-        if full > start {
-            let name = self.before(full / TOKENS);
-            checkpoints.save_at(self.id.0, full, name, self.replaced_at(full));
+        let full_blocks_end = self.computed_tokens / BLOCK_TOKENS * BLOCK_TOKENS;
+        if full_blocks_end > start {
+            let hash = self.parent_hash(full_blocks_end / BLOCK_TOKENS);
+            checkpoints.save_at(
+                self.id.0,
+                full_blocks_end,
+                hash,
+                self.replaced_checkpoint(full_blocks_end),
+            );
         }
-        if had_proposals {
-            checkpoints.keep(self.id.0, self.computed);
+        if had_draft_tokens {
+            checkpoints.truncate(self.id.0, self.computed_tokens);
         }
     }
-    pub fn opening(&self, limits: &Limits) -> Opening {
-        Opening {
-            sequence: self.id,
+    pub fn to_draft_sequence(&self, limits: &SequenceLimits) -> NewDraftSequence {
+        NewDraftSequence {
+            sequence_id: self.id,
             tokens: self.tokens.clone(),
-            limit: self.limit(limits),
+            max_len: self.max_len(limits),
         }
     }
-    /// The most tokens that it can have.
-    fn limit(&self, limits: &Limits) -> usize {
-        (self.prompt + self.max_tokens).min(limits.context)
+    /// The most tokens that the sequence can have.
+    fn max_len(&self, limits: &SequenceLimits) -> usize {
+        (self.prompt_len + self.max_tokens).min(limits.max_context)
     }
-    fn grow_to(&mut self, tokens: usize, blocks: &mut Blocks) -> bool {
-        if tokens.div_ceil(TOKENS) > self.blocks.len() {
-            let Some(block) = blocks.take(&self.namer) else {
+    fn ensure_block_for(&mut self, token_count: usize, block_pool: &mut KvBlockPool) -> bool {
+        if token_count.div_ceil(BLOCK_TOKENS) > self.block_table.len() {
+            let Some(block) = block_pool.allocate(&self.block_hasher) else {
                 return false;
             };
-            self.blocks.push(block);
+            self.block_table.push(block);
         }
         true
     }
-    /// Names the blocks that a step has filled, so that other sequences can share them.
-    pub fn name_filled(&mut self, blocks: &mut Blocks, from: usize) {
-        self.find_names();
-        for index in from / TOKENS..self.computed / TOKENS {
-            let tokens = *self.tokens[index * TOKENS..]
+    /// Adds the blocks that a step has filled to the prefix cache, so that other sequences can share them.
+    pub fn cache_full_blocks(&mut self, block_pool: &mut KvBlockPool, computed_before: usize) {
+        self.update_block_hashes();
+        for index in computed_before / BLOCK_TOKENS..self.computed_tokens / BLOCK_TOKENS {
+            let tokens = *self.tokens[index * BLOCK_TOKENS..]
                 .first_chunk()
                 .expect("computed tokens are known");
-            let (name, before) = (self.names[index], self.before(index));
-            blocks.name(
-                self.blocks[index],
-                Title {
-                    name,
-                    before,
+            let (hash, parent_hash) = (self.block_hashes[index], self.parent_hash(index));
+            block_pool.cache_block(
+                self.block_table[index],
+                PrefixCacheEntry {
+                    hash,
+                    parent_hash,
                     tokens,
                 },
             );
         }
     }
-    /// Releases all blocks. The tokens must be computed again, or found in the cache.
-    pub fn release(&mut self, blocks: &mut Blocks) {
-        if let Some(checkpoints) = &mut blocks.checkpoints
-            && self.computed > 0
+    /// Frees all blocks. The tokens must be recomputed, or found in the prefix cache.
+    pub fn free_blocks(&mut self, block_pool: &mut KvBlockPool) {
+        if let Some(checkpoints) = &mut block_pool.checkpoints
+            && self.computed_tokens > 0
         {
-            checkpoints.end(self.id.0);
+            checkpoints.end_sequence(self.id.0);
         }
-        if self.class == Class::Urgent {
-            blocks.mark_urgent(&self.blocks);
+        if self.class == PriorityClass::Urgent {
+            block_pool.mark_urgent(&self.block_table);
         }
-        blocks.give_back(&self.blocks);
-        self.blocks.clear();
-        self.computed = 0;
+        block_pool.free(&self.block_table);
+        self.block_table.clear();
+        self.computed_tokens = 0;
     }
-    /// Returns whether it is better to wait until `other` has computed the common beginning.
-    pub fn could_share_soon(&self, other: &Self, blocks: &Blocks) -> bool {
-        let reusable = self.reusable() / TOKENS;
-        let missing = self.names[..reusable]
+    /// Returns whether it is better to wait until `other` has computed their common prefix.
+    pub fn should_wait_for_prefix(&self, other: &Self, block_pool: &KvBlockPool) -> bool {
+        let reusable_blocks = self.max_reusable_tokens() / BLOCK_TOKENS;
+        let first_uncached = self.block_hashes[..reusable_blocks]
             .iter()
-            .position(|name| !blocks.knows(*name));
-        // With state, known blocks only help once their checkpoint is saved.
-        let saves_soon = |checkpoints: &Checkpoints| {
-            let mut marks = other
-                .marks
+            .position(|hash| !block_pool.is_cached(*hash));
+        // With state outside of the KV cache, cached blocks only help once their checkpoint is saved.
+        let saves_soon = |checkpoints: &StateCheckpointCache| {
+            let mut checkpoint_blocks = other
+                .checkpoint_positions
                 .iter()
-                .filter(|mark| **mark > other.computed)
-                .map(|mark| mark / TOKENS);
-            marks.any(|count| {
-                count <= reusable
-                    && self.before(count) == other.before(count)
-                    && checkpoints.usable(&self.names[..reusable]) < count
+                .filter(|position| **position > other.computed_tokens)
+                .map(|position| position / BLOCK_TOKENS);
+            checkpoint_blocks.any(|block_count| {
+                block_count <= reusable_blocks
+                    && self.parent_hash(block_count) == other.parent_hash(block_count)
+                    && checkpoints.usable_blocks(&self.block_hashes[..reusable_blocks])
+                        < block_count
             })
         };
-        blocks.checkpoints.as_ref().is_some_and(saves_soon)
-            || missing.is_some_and(|i| {
-                other.names.get(i) == Some(&self.names[i]) && other.tokens.len() > other.computed
+        block_pool.checkpoints.as_ref().is_some_and(saves_soon)
+            || first_uncached.is_some_and(|i| {
+                other.block_hashes.get(i) == Some(&self.block_hashes[i])
+                    && other.tokens.len() > other.computed_tokens
             })
     }
-    /// The name of the block before `index`.
-    fn before(&self, index: usize) -> Name {
+    /// The hash of the block before the one at `index`.
+    fn parent_hash(&self, index: usize) -> BlockHash {
         index
             .checked_sub(1)
-            .map_or(self.namer.root(), |before| self.names[before])
+            .map_or(self.block_hasher.root(), |parent| self.block_hashes[parent])
     }
-    fn find_names(&mut self) {
-        for index in self.names.len()..self.tokens.len() / TOKENS {
-            let name = self
-                .namer
-                .name(self.before(index), &self.tokens[index * TOKENS..][..TOKENS]);
-            self.names.push(name);
+    fn update_block_hashes(&mut self) {
+        for index in self.block_hashes.len()..self.tokens.len() / BLOCK_TOKENS {
+            let hash = self.block_hasher.hash_block(
+                self.parent_hash(index),
+                &self.tokens[index * BLOCK_TOKENS..][..BLOCK_TOKENS],
+            );
+            self.block_hashes.push(hash);
         }
     }
 
-    /// Takes the log-probabilities of the next prompt tokens.
-    pub fn take_scores(&mut self, logprobs: Vec<Logprobs>, limits: &Limits) -> Advance {
-        let (position, tokens) = (self.sent as u32, self.unsent(logprobs.len()).to_vec());
-        self.sent += tokens.len();
+    /// Records the log-probabilities of the next prompt tokens.
+    pub fn append_prompt_logprobs(
+        &mut self,
+        logprobs: Vec<TokenLogprobs>,
+        limits: &SequenceLimits,
+    ) -> SequenceUpdate {
+        let (position, tokens) = (
+            self.echo_sent as u32,
+            self.unsent_prompt_tokens(logprobs.len()).to_vec(),
+        );
+        self.echo_sent += tokens.len();
         let mut events = vec![JobEvent::Tokens {
             position,
             tokens,
             logprobs,
         }];
-        let ended = self.ended(limits);
-        events.extend(ended.clone());
-        Advance {
+        let final_event = self.final_event(limits);
+        events.extend(final_event.clone());
+        SequenceUpdate {
             events,
-            ended: ended.is_some(),
+            is_finished: final_event.is_some(),
         }
     }
 
-    /// Takes a drawn token.
-    pub fn advance(
+    /// Appends a sampled token, and checks whether it ends the sequence.
+    pub fn append_token(
         &mut self,
-        token: Token,
-        logprobs: Option<Logprobs>,
-        limits: &Limits,
-    ) -> Advance {
-        let position = (self.echoed + self.answer().len()) as u32;
+        token: TokenId,
+        logprobs: Option<TokenLogprobs>,
+        limits: &SequenceLimits,
+    ) -> SequenceUpdate {
+        let position = (self.echo_len + self.answer_tokens().len()) as u32;
         let mut events = vec![JobEvent::Tokens {
             position,
             tokens: vec![token],
             logprobs: Vec::from_iter(logprobs),
         }];
-        if self.is_end(token, limits) {
-            // Clients that score a prompt expect an entry for every computed token, even the end
-            // token.
-            let sent = self.echo || self.include_stop && self.stop_tokens.contains(&token);
-            events.truncate(usize::from(sent));
-            events.push(self.done(Finish::Stop));
-            return Advance {
+        if self.is_stop_token(token, limits) {
+            // Clients that score a prompt expect an entry for every computed token, even the stop token.
+            let is_sent = self.echo || self.include_stop && self.stop_tokens.contains(&token);
+            events.truncate(usize::from(is_sent));
+            events.push(self.done_event(FinishReason::Stop));
+            return SequenceUpdate {
                 events,
-                ended: true,
+                is_finished: true,
             };
         }
         self.tokens.push(token);
-        let ended = self.full(limits);
-        if ended {
-            events.push(self.done(Finish::Length));
+        let is_finished = self.is_at_length_limit(limits);
+        if is_finished {
+            events.push(self.done_event(FinishReason::Length));
         }
-        Advance { events, ended }
+        SequenceUpdate {
+            events,
+            is_finished,
+        }
     }
 
-    fn answer(&self) -> &[Token] {
-        &self.tokens[self.prompt..]
+    fn answer_tokens(&self) -> &[TokenId] {
+        &self.tokens[self.prompt_len..]
     }
-    fn is_end(&self, token: Token, limits: &Limits) -> bool {
-        !self.ignore_eos && limits.eos.contains(&token) || self.stop_tokens.contains(&token)
+    fn is_stop_token(&self, token: TokenId, limits: &SequenceLimits) -> bool {
+        !self.ignore_eos && limits.eos_tokens.contains(&token) || self.stop_tokens.contains(&token)
     }
-    fn full(&self, limits: &Limits) -> bool {
-        self.answer().len() >= self.max_tokens || self.tokens.len() >= limits.context
+    fn is_at_length_limit(&self, limits: &SequenceLimits) -> bool {
+        self.answer_tokens().len() >= self.max_tokens || self.tokens.len() >= limits.max_context
     }
-    fn done(&self, finish: Finish) -> JobEvent {
-        let (prompt_tokens, completion_tokens) = (self.prompt as u32, self.answer().len() as u32);
-        let cached_tokens = self.cached.unwrap_or(0) as u32;
+    fn done_event(&self, finish: FinishReason) -> JobEvent {
+        let (prompt_tokens, completion_tokens) =
+            (self.prompt_len as u32, self.answer_tokens().len() as u32);
+        let cached_tokens = self.cached_tokens.unwrap_or(0) as u32;
         JobEvent::Done {
             finish,
-            usage: Usage {
+            usage: TokenUsage {
                 prompt_tokens,
                 cached_tokens,
                 completion_tokens,
-                ..Usage::default()
+                ..TokenUsage::default()
             },
         }
     }
@@ -630,50 +709,50 @@ pub mod tests {
     use super::*;
 
     /// A greedy job with this prompt and length.
-    pub fn job(prompt: &[Token], delivered: &[Token], max_tokens: u32) -> Job {
-        Job {
+    pub fn job(prompt: &[TokenId], delivered: &[TokenId], max_tokens: u32) -> WorkerJob {
+        WorkerJob {
             turn: TurnId(1),
             choice: 0,
             attempt: 0,
             deployment: DeploymentId::new("d").unwrap(),
             revision: Hash([0; 32]),
-            task: izar_common::chat::Task::Answer,
+            task: izar_common::chat::JobTask::Answer,
             prompt: prompt.to_vec(),
             delivered: delivered.to_vec(),
-            sampling: Sampling {
+            sampling: SamplingOptions {
                 temperature: 0.0,
                 seed: 9,
                 max_tokens,
-                ..Sampling::default()
+                ..SamplingOptions::default()
             },
             cache_salt: [0; 16],
             numerics: None,
-            class: Class::default(),
-            capsule: Vec::new(),
+            class: PriorityClass::default(),
+            sealed_request: Vec::new(),
         }
     }
-    fn limits() -> Limits {
-        Limits {
-            context: 8,
-            vocabulary: 100,
-            eos: vec![2, 7],
+    fn limits() -> SequenceLimits {
+        SequenceLimits {
+            max_context: 8,
+            vocab_size: 100,
+            eos_tokens: vec![2, 7],
         }
     }
-    fn sequence(job: Job) -> Sequence {
+    fn sequence(job: WorkerJob) -> Sequence {
         Sequence::new(5, SequenceId(0), job)
     }
-    fn done(finish: Finish, prompt_tokens: u32, completion_tokens: u32) -> JobEvent {
+    fn done(finish: FinishReason, prompt_tokens: u32, completion_tokens: u32) -> JobEvent {
         JobEvent::Done {
             finish,
-            usage: Usage {
+            usage: TokenUsage {
                 prompt_tokens,
                 cached_tokens: 0,
                 completion_tokens,
-                ..Usage::default()
+                ..TokenUsage::default()
             },
         }
     }
-    fn tokens(position: u32, token: Token) -> JobEvent {
+    fn tokens(position: u32, token: TokenId) -> JobEvent {
         JobEvent::Tokens {
             position,
             tokens: vec![token],
@@ -686,17 +765,17 @@ pub mod tests {
         for eos in [2, 7] {
             let mut s = sequence(job(&[1, 3], &[], 5));
             assert_eq!(
-                s.advance(9, None, &limits()),
-                Advance {
+                s.append_token(9, None, &limits()),
+                SequenceUpdate {
                     events: vec![tokens(0, 9)],
-                    ended: false
+                    is_finished: false
                 }
             );
             assert_eq!(
-                s.advance(eos, None, &limits()),
-                Advance {
-                    events: vec![done(Finish::Stop, 2, 1)],
-                    ended: true
+                s.append_token(eos, None, &limits()),
+                SequenceUpdate {
+                    events: vec![done(FinishReason::Stop, 2, 1)],
+                    is_finished: true
                 }
             );
         }
@@ -707,10 +786,10 @@ pub mod tests {
         let mut job = job(&[1], &[], 2);
         job.sampling.ignore_eos = true;
         let mut s = sequence(job);
-        assert_eq!(s.advance(2, None, &limits()).events, [tokens(0, 2)]);
+        assert_eq!(s.append_token(2, None, &limits()).events, [tokens(0, 2)]);
         assert_eq!(
-            s.advance(2, None, &limits()).events,
-            [tokens(1, 2), done(Finish::Length, 1, 2)]
+            s.append_token(2, None, &limits()).events,
+            [tokens(1, 2), done(FinishReason::Length, 1, 2)]
         );
     }
 
@@ -718,16 +797,19 @@ pub mod tests {
     fn an_answer_also_ends_at_a_stop_token_which_is_sent_on_request() {
         let mut job = job(&[1, 3], &[], 5);
         (job.sampling.stop_tokens, job.sampling.ignore_eos) = (vec![9], true);
-        let end = || done(Finish::Stop, 2, 0);
+        let end = || done(FinishReason::Stop, 2, 0);
         let mut s = sequence(job.clone());
-        assert_eq!(s.advance(9, None, &limits()).events, [end()]);
+        assert_eq!(s.append_token(9, None, &limits()).events, [end()]);
         job.sampling.include_stop = true;
         let mut s = sequence(job.clone());
-        assert_eq!(s.advance(9, None, &limits()).events, [tokens(0, 9), end()]);
+        assert_eq!(
+            s.append_token(9, None, &limits()).events,
+            [tokens(0, 9), end()]
+        );
         job.delivered = vec![9];
         assert_eq!(
-            sequence(job).ended(&limits()),
-            Some(done(Finish::Stop, 2, 1))
+            sequence(job).final_event(&limits()),
+            Some(done(FinishReason::Stop, 2, 1))
         );
     }
 
@@ -735,54 +817,55 @@ pub mod tests {
     fn an_answer_ends_at_max_tokens_and_at_the_end_of_the_context() {
         let mut s = sequence(job(&[1], &[], 1));
         assert_eq!(
-            s.advance(9, None, &limits()).events,
-            [tokens(0, 9), done(Finish::Length, 1, 1)]
+            s.append_token(9, None, &limits()).events,
+            [tokens(0, 9), done(FinishReason::Length, 1, 1)]
         );
         let mut s = sequence(job(&[1; 6], &[], 50));
-        assert!(!s.advance(9, None, &limits()).ended);
+        assert!(!s.append_token(9, None, &limits()).is_finished);
         assert_eq!(
-            s.advance(9, None, &limits()).events,
-            [tokens(1, 9), done(Finish::Length, 6, 2)]
+            s.append_token(9, None, &limits()).events,
+            [tokens(1, 9), done(FinishReason::Length, 6, 2)]
         );
     }
 
     #[test]
     fn delivered_tokens_are_computed_and_counted_but_not_sent_again() {
         let mut s = sequence(job(&[1, 3], &[8, 9], 3));
-        assert_eq!(s.pending(), [1, 3, 8, 9]);
-        assert_eq!(s.ended(&limits()), None);
+        assert_eq!(s.uncomputed_tokens(), [1, 3, 8, 9]);
+        assert_eq!(s.final_event(&limits()), None);
         assert_eq!(
-            s.advance(4, None, &limits()).events,
-            [tokens(2, 4), done(Finish::Length, 2, 3)]
+            s.append_token(4, None, &limits()).events,
+            [tokens(2, 4), done(FinishReason::Length, 2, 3)]
         );
     }
 
     #[test]
     fn a_resumed_answer_that_is_already_complete_ends_at_once() {
-        let ended =
-            |delivered: &[Token], max| sequence(job(&[1, 3], delivered, max)).ended(&limits());
-        assert_eq!(ended(&[8, 9], 2), Some(done(Finish::Length, 2, 2)));
-        assert_eq!(ended(&[8; 6], 50), Some(done(Finish::Length, 2, 6)));
-        assert_eq!(ended(&[8, 2], 9), Some(done(Finish::Stop, 2, 2)));
-        assert_eq!(ended(&[], 0), Some(done(Finish::Length, 2, 0)));
+        let ended = |delivered: &[TokenId], max| {
+            sequence(job(&[1, 3], delivered, max)).final_event(&limits())
+        };
+        assert_eq!(ended(&[8, 9], 2), Some(done(FinishReason::Length, 2, 2)));
+        assert_eq!(ended(&[8; 6], 50), Some(done(FinishReason::Length, 2, 6)));
+        assert_eq!(ended(&[8, 2], 9), Some(done(FinishReason::Stop, 2, 2)));
+        assert_eq!(ended(&[], 0), Some(done(FinishReason::Length, 2, 0)));
     }
 
     #[test]
     fn computed_tokens_are_no_longer_pending() {
         let mut s = sequence(job(&[1, 3, 4], &[], 3));
-        s.compute(2);
-        assert_eq!((s.computed(), s.pending()), (2, &[4][..]));
-        s.compute(1);
-        s.take_back(2);
-        assert_eq!((s.computed(), s.pending()), (2, &[4][..]));
-        s.compute(1);
-        s.advance(9, None, &limits());
-        assert_eq!(s.pending(), [9]);
+        s.mark_computed(2);
+        assert_eq!((s.computed_tokens(), s.uncomputed_tokens()), (2, &[4][..]));
+        s.mark_computed(1);
+        s.rewind_to(2);
+        assert_eq!((s.computed_tokens(), s.uncomputed_tokens()), (2, &[4][..]));
+        s.mark_computed(1);
+        s.append_token(9, None, &limits());
+        assert_eq!(s.uncomputed_tokens(), [9]);
     }
 
     #[test]
     fn impossible_jobs_are_refused_with_the_numbers() {
-        let refused = |job: Job| check(&job, &limits()).unwrap_err();
+        let refused = |job: WorkerJob| validate_job(&job, &limits()).unwrap_err();
         assert_eq!(refused(job(&[], &[], 1)), "the prompt is empty");
         assert_eq!(
             refused(job(&[1; 8], &[], 1)),
@@ -792,7 +875,7 @@ pub mod tests {
             refused(job(&[1], &[100], 1)),
             "token 100 is not in the vocabulary of 100"
         );
-        type Change = (&'static str, fn(&mut Sampling));
+        type Change = (&'static str, fn(&mut SamplingOptions));
         let changes: [Change; 9] = [
             ("temperature", |s| s.temperature = f32::NAN),
             ("temperature", |s| s.temperature = -1.0),
@@ -811,6 +894,6 @@ pub mod tests {
             change(&mut job.sampling);
             assert!(refused(job).contains(name), "{name}");
         }
-        assert!(check(&job(&[1; 7], &[], 1), &limits()).is_ok());
+        assert!(validate_job(&job(&[1; 7], &[], 1), &limits()).is_ok());
     }
 }

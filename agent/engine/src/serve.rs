@@ -1,10 +1,10 @@
 //! The main loop of a worker process: it reads frames from the agent and writes the engine's events
 //! back.
 //!
-//! There are three threads: this one plans and writes, another reads the socket, a third computes.
-//! The other two report to this one over a single channel, on which an idle worker sleeps. A worker
-//! stores nothing. When the agent goes away, the socket closes and the worker exits at once, even
-//! in the middle of a step. One `Step` frame carries the events of all jobs in a step.
+//! There are three threads: the main thread schedules steps and writes, another reads the socket, and the executor
+//! computes. The other two report to the main thread over a single channel, on which an idle worker sleeps. A worker
+//! stores nothing. When the agent goes away, the socket closes and the worker exits at once, even in the middle of a
+//! step. One `Step` frame carries the events of all jobs in a step.
 
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -15,89 +15,94 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use bytes::{Buf, BytesMut};
 use izar_common::chat::JobEvent;
-use izar_common::health::Load;
+use izar_common::health::WorkerLoad;
 use izar_common::id::NumericsId;
-use izar_common::tune::Reply;
-use izar_common::wire::pixels::Received;
-use izar_common::wire::worker::{FromWorker, REASON, REPORTS, ToWorker, WARNINGS, Warning};
+use izar_common::tune::TuningResponse;
+use izar_common::wire::pixels::PixelBuffer;
+use izar_common::wire::worker::{
+    AgentToWorker, MAX_REASON_CHARS, ModelQualityWarning, STARTUP_REPORTS_ENV, WORKER_WARNINGS_ENV,
+    WorkerToAgent,
+};
 use izar_common::wire::{self, Tagged, encode};
-use izar_kernels::ledger::{self, Ledger};
-use izar_kernels::startup::{self, Event};
+use izar_kernels::ledger::{self, GpuCounters};
+use izar_kernels::startup::{self, StartupEvent};
 
-use crate::numerics::numerics;
-use crate::{Engine, Events, State, registry, split};
+use crate::numerics::numerics_id;
+use crate::{EngineState, InferenceEngine, JobEvents, registry, split};
 
-/// Most inputs that wait for the planner. If the channel is full, the reader stops reading, and
-/// eventually the agent stops sending.
-const INPUTS: usize = 64;
+/// The most inputs that wait for the main thread. If the channel is full, the reader stops reading, and eventually the
+/// agent stops sending.
+const MAX_QUEUED_WORKER_INPUTS: usize = 64;
 
 /// Bytes read from the socket at once, enough for about a hundred typical jobs.
-const READ_BYTES: usize = 64 << 10;
+const SOCKET_READ_BYTES: usize = 64 << 10;
 
 /// Most bytes of events in a frame, below the limit of 4 MiB.
-const FRAME_BYTES: usize = 3 << 20;
+const MAX_FRAME_EVENT_BYTES: usize = 3 << 20;
 
 /// The size of an event with a token and all its alternatives. Vectors come on top.
-const EVENT_BYTES: usize = 210;
+const TOKEN_EVENT_BYTES: usize = 210;
 
-/// Shortest time between two sketches of the cached prompts. Under load the cache changes with
-/// every step; for this long, controllers rely on their own memory of what they sent where.
-const SKETCH_EVERY: Duration = Duration::from_secs(1);
+/// The shortest time between two sketches of the prefix cache. Under load the cache changes with every step; for this
+/// long, controllers rely on their own memory of what they sent where.
+const MIN_PREFIX_SKETCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What the planner waits for.
-enum Input {
-    Frames(Vec<ToWorker>),
+/// What the main thread waits for.
+enum WorkerLoopInput {
+    Frames(Vec<AgentToWorker>),
     /// The executor has finished something.
     Wake,
-    Startup(Event),
+    Startup(StartupEvent),
     /// The agent closed the socket, or sent something that is not a frame.
-    Gone(Result<(), wire::Error>),
+    AgentDisconnected(Result<(), wire::Error>),
 }
 
 /// Serves one model on the socket. Returns `Ok` when the agent goes away, and `Err` when the engine
 /// breaks and needs a new process.
 pub fn run(stream: UnixStream) -> anyhow::Result<()> {
-    let (planner, inputs) = sync_channel(INPUTS);
-    let input = stream
+    let (input_sender, inputs) = sync_channel(MAX_QUEUED_WORKER_INPUTS);
+    let read_stream = stream
         .try_clone()
         .context("duplicate the worker's socket")?;
-    let reader = planner.clone();
+    let reader_sender = input_sender.clone();
     std::thread::Builder::new()
         .name("reader".into())
-        .spawn(move || read(input, &reader))?;
+        .spawn(move || run_reader(read_stream, &reader_sender))?;
     let (mut frames, mut draft) = (Vec::new().into_iter(), None);
-    let load = loop {
+    let load_frame = loop {
         match frames.next() {
-            Some(ToWorker::DraftModel(model)) => draft = Some(model.0),
+            Some(AgentToWorker::DraftModel(model)) => draft = Some(model.0),
             Some(frame) => break frame,
             None => match inputs.recv().context("wait for the load")? {
-                Input::Frames(more) => frames = more.into_iter(),
-                Input::Gone(end) => return end.context("read the load"),
-                Input::Wake | Input::Startup(_) => unreachable!("nothing runs before the load"),
+                WorkerLoopInput::Frames(more_frames) => frames = more_frames.into_iter(),
+                WorkerLoopInput::AgentDisconnected(end) => return end.context("read the load"),
+                WorkerLoopInput::Wake | WorkerLoopInput::Startup(_) => {
+                    unreachable!("nothing runs before the load")
+                }
             },
         }
     };
-    let ToWorker::Load {
+    let AgentToWorker::Load {
         manifest,
         files,
         text,
         engine,
         cpus,
         key,
-    } = load
+    } = load_frame
     else {
         bail!("the first frame is not a load")
     };
-    // This may ask a card for its name, so it waits until the card is open.
+    // This may ask a GPU for its name, so it waits until the GPU is open.
     let deployed = (manifest.clone(), engine.clone());
-    let numerics = Box::new(move || numerics(&deployed.0, &deployed.1));
-    let listener = planner.clone();
-    startup::listen(move |event| drop(listener.send(Input::Startup(event))));
+    let numerics = Box::new(move || numerics_id(&deployed.0, &deployed.1));
+    let startup_sender = input_sender.clone();
+    startup::set_listener(move |event| drop(startup_sender.send(WorkerLoopInput::Startup(event))));
     let wake = move || {
-        // If the planner has ended, there is nobody to wake.
-        let _ = planner.send(Input::Wake);
+        // If the main thread has ended, there is nobody to wake.
+        let _ = input_sender.send(WorkerLoopInput::Wake);
     };
-    let model = split::Load {
+    let model = split::ModelLoadSpec {
         manifest,
         files,
         key,
@@ -106,54 +111,55 @@ pub fn run(stream: UnixStream) -> anyhow::Result<()> {
         draft,
     };
     let engine = registry::start(model, text, Arc::new(wake))?;
-    let mut worker = Worker {
+    let mut worker = WorkerLoop {
         engine,
-        pixels: Received::default(),
+        pixels: PixelBuffer::default(),
         numerics,
-        reported: State::Loading,
-        reported_cache: 0,
-        sketch_due: Instant::now(),
-        logged: (Ledger::default(), Instant::now()),
+        reported_state: EngineState::Loading,
+        reported_cache_version: 0,
+        next_sketch_at: Instant::now(),
+        logged_counters: (GpuCounters::default(), Instant::now()),
     };
-    let mut output = Output {
+    let mut writer = AgentFrameWriter {
         stream,
         buffer: BytesMut::new(),
-        busy: 0,
-        steps: 0,
+        reported_jobs: 0,
+        reported_progress: 0,
     };
-    frames.try_for_each(|frame| worker.take(frame))?;
-    let end = worker.serve(&inputs, &mut output);
+    frames.try_for_each(|frame| worker.handle_frame(frame))?;
+    let end = worker.serve(&inputs, &mut writer);
     match end {
         // The agent went away during a write.
-        Err(error) if broken_pipe(&error) => Ok(()),
+        Err(error) if is_broken_pipe(&error) => Ok(()),
         end => end,
     }
 }
 
-struct Worker {
-    engine: Box<dyn Engine>,
-    pixels: Received,
+/// The state of the main loop.
+struct WorkerLoop {
+    engine: Box<dyn InferenceEngine>,
+    pixels: PixelBuffer,
     numerics: Box<dyn Fn() -> NumericsId>,
-    /// The state that the agent was last told.
-    reported: State,
-    /// The version of the cache in the last sketch, and when the next sketch may be sent.
-    reported_cache: u64,
-    sketch_due: Instant,
-    /// The ledger at its last entry in the log, and when the next is allowed.
-    logged: (Ledger, Instant),
+    /// The state that was last reported to the agent.
+    reported_state: EngineState,
+    /// The version of the prefix cache in the last sketch, and when the next sketch may be sent.
+    reported_cache_version: u64,
+    next_sketch_at: Instant,
+    /// The GPU counters when they were last logged, and when they may be logged again.
+    logged_counters: (GpuCounters, Instant),
 }
 
-/// The least time between two entries of the ledger in the log.
-const LEDGER_EVERY: Duration = Duration::from_secs(60);
+/// The shortest time between two log entries with the GPU counters.
+const MIN_GPU_COUNTERS_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-impl Worker {
-    /// Logs the work of a card since the last entry, when it has no more to do.
-    fn log_ledger(&mut self) {
-        if Instant::now() < self.logged.1 || self.engine.load().jobs() > 0 {
+impl WorkerLoop {
+    /// Logs the work of a GPU since the last entry, once the worker is idle.
+    fn log_gpu_counters(&mut self) {
+        if Instant::now() < self.logged_counters.1 || self.engine.load().jobs() > 0 {
             return;
         }
         let total = ledger::total();
-        let Ledger {
+        let GpuCounters {
             steps,
             kernels,
             launches,
@@ -161,109 +167,123 @@ impl Worker {
             written_bytes,
             syncs,
             ..
-        } = total - self.logged.0;
+        } = total - self.logged_counters.0;
         if steps > 0 && kernels > 0 {
             log::info!(steps, kernels, launches, read_bytes, written_bytes, syncs; "ledger of the card");
-            self.logged = (total, Instant::now() + LEDGER_EVERY);
+            self.logged_counters = (total, Instant::now() + MIN_GPU_COUNTERS_LOG_INTERVAL);
         }
     }
 
-    fn serve(&mut self, inputs: &Receiver<Input>, output: &mut Output) -> anyhow::Result<()> {
+    fn serve(
+        &mut self,
+        inputs: &Receiver<WorkerLoopInput>,
+        writer: &mut AgentFrameWriter,
+    ) -> anyhow::Result<()> {
         loop {
             let events = self.engine.poll(Instant::now());
             // Warming up can count as progress, but the agent refuses a step before `Ready`.
-            let steps = match self.reported {
-                State::Loading => 0,
-                _ => self.engine.steps(),
+            let progress_count = match self.reported_state {
+                EngineState::Loading => 0,
+                _ => self.engine.progress_count(),
             };
-            output.events(events, self.engine.load(), steps)?;
-            if !self.report_state(output)? {
+            writer.send_events(events, self.engine.load(), progress_count)?;
+            if !self.report_state(writer)? {
                 return Ok(());
             }
-            self.log_ledger();
-            let due = [self.engine.due(), self.report_cache(output)?]
-                .into_iter()
-                .flatten()
-                .min();
-            let Some(first) = wait(inputs, due)? else {
+            self.log_gpu_counters();
+            let deadline = [
+                self.engine.next_poll_at(),
+                self.report_prefix_cache(writer)?,
+            ]
+            .into_iter()
+            .flatten()
+            .min();
+            let Some(first) = wait_for_input(inputs, deadline)? else {
                 continue;
             };
             // Take all other waiting inputs too, so that new jobs join the very next step.
             for input in std::iter::once(first).chain(inputs.try_iter()) {
                 match input {
-                    Input::Frames(frames) => {
-                        frames.into_iter().try_for_each(|frame| self.take(frame))?
+                    WorkerLoopInput::Frames(frames) => frames
+                        .into_iter()
+                        .try_for_each(|frame| self.handle_frame(frame))?,
+                    WorkerLoopInput::Wake => {}
+                    WorkerLoopInput::Startup(event) => writer.report_startup(event)?,
+                    WorkerLoopInput::AgentDisconnected(end) => {
+                        return end.context("read from the agent");
                     }
-                    Input::Wake => {}
-                    Input::Startup(event) => output.startup(event)?,
-                    Input::Gone(end) => return end.context("read from the agent"),
                 }
             }
         }
     }
-    fn take(&mut self, frame: ToWorker) -> anyhow::Result<()> {
+    fn handle_frame(&mut self, frame: AgentToWorker) -> anyhow::Result<()> {
         match frame {
-            ToWorker::Pixels(part) => self.pixels.push(part),
-            ToWorker::Submit { id, job } => {
+            AgentToWorker::Pixels(part) => self.pixels.push(part),
+            AgentToWorker::Submit { id, job } => {
                 self.engine
-                    .submit(Instant::now(), id, self.pixels.complete(job))
+                    .submit(Instant::now(), id, self.pixels.attach_to(job))
             }
-            ToWorker::Cancel { id } => self.engine.cancel(id),
-            ToWorker::Load { .. } | ToWorker::DraftModel(_) => bail!("a second load"),
+            AgentToWorker::Cancel { id } => self.engine.cancel(id),
+            AgentToWorker::Load { .. } | AgentToWorker::DraftModel(_) => bail!("a second load"),
         }
         Ok(())
     }
     /// Reports a change of state to the agent. Returns false if the worker must exit.
-    fn report_state(&mut self, output: &mut Output) -> anyhow::Result<bool> {
+    fn report_state(&mut self, writer: &mut AgentFrameWriter) -> anyhow::Result<bool> {
         let state = self.engine.state();
-        if *state == self.reported {
+        if *state == self.reported_state {
             return Ok(true);
         }
-        self.reported = state.clone();
-        match &self.reported {
-            State::Loading => {}
-            State::Ready => output.send(&FromWorker::Ready {
+        self.reported_state = state.clone();
+        match &self.reported_state {
+            EngineState::Loading => {}
+            EngineState::Ready => writer.send(&WorkerToAgent::Ready {
                 numerics: (self.numerics)(),
             })?,
-            State::Unloadable(reason) => {
+            EngineState::LoadFailed(reason) => {
                 // Cut to a limit, because the reason may quote a file.
-                output.send(&FromWorker::Unloadable {
-                    reason: reason.chars().take(REASON).collect(),
+                writer.send(&WorkerToAgent::Unloadable {
+                    reason: reason.chars().take(MAX_REASON_CHARS).collect(),
                 })?;
                 return Ok(false);
             }
-            State::Broken(reason) => bail!("the engine broke: {reason}"),
+            EngineState::Broken(reason) => bail!("the engine broke: {reason}"),
         }
         Ok(true)
     }
 
-    /// Sends the agent a sketch of the cached prompts if the cache has changed. If it is too early
-    /// for that, returns when to try again.
-    fn report_cache(&mut self, output: &mut Output) -> anyhow::Result<Option<Instant>> {
-        let (version, now) = (self.engine.cache_version(), Instant::now());
-        if version == self.reported_cache || now < self.sketch_due {
-            return Ok((version != self.reported_cache).then_some(self.sketch_due));
+    /// Sends the agent a sketch of the prefix cache if that has changed. If it is too early, returns when to try again.
+    fn report_prefix_cache(
+        &mut self,
+        writer: &mut AgentFrameWriter,
+    ) -> anyhow::Result<Option<Instant>> {
+        let (version, now) = (self.engine.prefix_cache_version(), Instant::now());
+        if version == self.reported_cache_version || now < self.next_sketch_at {
+            return Ok((version != self.reported_cache_version).then_some(self.next_sketch_at));
         }
-        (self.reported_cache, self.sketch_due) = (version, now + SKETCH_EVERY);
-        output.send(&FromWorker::Sketch(self.engine.sketch()))?;
+        (self.reported_cache_version, self.next_sketch_at) =
+            (version, now + MIN_PREFIX_SKETCH_INTERVAL);
+        writer.send(&WorkerToAgent::Sketch(self.engine.prefix_cache_sketch()))?;
         Ok(None)
     }
 }
 
-/// Waits for an input, but at most until `due`, when the engine must be polled; then returns
-/// `None`.
-fn wait(inputs: &Receiver<Input>, due: Option<Instant>) -> anyhow::Result<Option<Input>> {
-    let Some(due) = due else {
+/// Waits for an input. Returns `None` at `deadline`, when the engine must be polled.
+fn wait_for_input(
+    inputs: &Receiver<WorkerLoopInput>,
+    deadline: Option<Instant>,
+) -> anyhow::Result<Option<WorkerLoopInput>> {
+    let Some(deadline) = deadline else {
         return Ok(Some(inputs.recv().context("the reader ended")?));
     };
-    match inputs.recv_timeout(due.saturating_duration_since(Instant::now())) {
+    match inputs.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
         Ok(input) => Ok(Some(input)),
         Err(RecvTimeoutError::Timeout) => Ok(None),
         Err(RecvTimeoutError::Disconnected) => bail!("the reader ended"),
     }
 }
 
-fn broken_pipe(error: &anyhow::Error) -> bool {
+fn is_broken_pipe(error: &anyhow::Error) -> bool {
     let kind = error
         .downcast_ref::<std::io::Error>()
         .map(std::io::Error::kind);
@@ -274,82 +294,90 @@ fn broken_pipe(error: &anyhow::Error) -> bool {
 }
 
 /// How many of the events, from the first, fit into a frame; at least one.
-fn fitting(events: &Events) -> usize {
+fn count_fitting_in_frame(events: &JobEvents) -> usize {
     let mut bytes = 0;
-    let beyond = events.iter().position(|(_, event)| {
-        bytes += EVENT_BYTES;
+    let first_excess = events.iter().position(|(_, event)| {
+        bytes += TOKEN_EVENT_BYTES;
         if let JobEvent::Embeddings { vectors, .. } = event {
             bytes += vectors.iter().map(|v| 4 * v.len() + 4).sum::<usize>();
         }
-        if let JobEvent::Tuned(Reply::Part { bytes: part, .. }) = event {
+        if let JobEvent::Tuned(TuningResponse::Part { bytes: part, .. }) = event {
             bytes += part.len();
         }
-        bytes > FRAME_BYTES
+        bytes > MAX_FRAME_EVENT_BYTES
     });
-    beyond.map_or(events.len(), |beyond| beyond.max(1))
+    first_excess.map_or(events.len(), |first_excess| first_excess.max(1))
 }
 
-/// The way back to the agent. Writes block: if the agent does not read, the worker stops, and
-/// nothing piles up.
-struct Output {
+/// Writes frames to the agent. Writes block, which is the backpressure: if the agent does not read, the worker stops,
+/// and nothing piles up.
+struct AgentFrameWriter {
     stream: UnixStream,
     buffer: BytesMut,
-    /// The numbers of jobs and of computed steps that the agent was last told.
-    busy: u32,
-    steps: u64,
+    /// The number of jobs and the progress count that were last reported to the agent.
+    reported_jobs: u32,
+    reported_progress: u64,
 }
 
-impl Output {
+impl AgentFrameWriter {
     /// Sends events and the load. Without events it still sends a frame if the load has fallen (a
     /// job was cancelled) or a step has ended (part of a long prompt), because the agent takes
     /// silence for a hang.
-    fn events(&mut self, mut events: Events, load: Load, steps: u64) -> anyhow::Result<()> {
-        if events.is_empty() && load.jobs() >= self.busy && steps == self.steps {
+    fn send_events(
+        &mut self,
+        mut events: JobEvents,
+        load: WorkerLoad,
+        progress_count: u64,
+    ) -> anyhow::Result<()> {
+        if events.is_empty()
+            && load.jobs() >= self.reported_jobs
+            && progress_count == self.reported_progress
+        {
             return Ok(());
         }
-        (self.busy, self.steps) = (load.jobs(), steps);
+        (self.reported_jobs, self.reported_progress) = (load.jobs(), progress_count);
         loop {
-            let later = events.split_off(fitting(&events));
-            encode(&FromWorker::Step { events, load }, &mut self.buffer);
-            events = later;
+            let remaining = events.split_off(count_fitting_in_frame(&events));
+            encode(&WorkerToAgent::Step { events, load }, &mut self.buffer);
+            events = remaining;
             if events.is_empty() {
                 return self.flush();
             }
         }
     }
-    /// Logs an event of the start, and tells an agent that has asked. Fails if the worker must exit.
-    fn startup(&mut self, event: Event) -> anyhow::Result<()> {
+    /// Logs a start-up event, and reports it to an agent that has asked for them. Fails if the worker must exit.
+    fn report_startup(&mut self, event: StartupEvent) -> anyhow::Result<()> {
         let message = match event {
-            Event::Began(step) => FromWorker::Starting { step },
-            Event::Ended(step, took) => {
+            StartupEvent::Began(step) => WorkerToAgent::Starting { step },
+            StartupEvent::Ended(step, took) => {
                 log::debug!(step, took_ms = took.as_millis() as u64; "a step of starting up ended");
                 return Ok(());
             }
-            Event::FellBack(reason) => {
+            StartupEvent::FellBack(reason) => {
                 log::warn!(reason; "the worker falls back to slower kernels");
-                FromWorker::FellBack { reason }
+                WorkerToAgent::FellBack { reason }
             }
-            Event::Warning(reason) => {
+            StartupEvent::Warning(reason) => {
                 log::warn!(reason; "the model may answer worse than it should");
-                if std::env::var_os(WARNINGS).is_none() {
+                if std::env::var_os(WORKER_WARNINGS_ENV).is_none() {
                     return Ok(());
                 }
-                FromWorker::Warning(Tagged(Warning { reason }))
+                WorkerToAgent::Warning(Tagged(ModelQualityWarning { reason }))
             }
-            Event::Failed(reason) => {
-                let reason: String = reason.chars().take(REASON).collect();
-                self.send(&FromWorker::Unloadable {
+            StartupEvent::Failed(reason) => {
+                let reason: String = reason.chars().take(MAX_REASON_CHARS).collect();
+                self.send(&WorkerToAgent::Unloadable {
                     reason: reason.clone(),
                 })?;
                 bail!(reason);
             }
         };
-        match std::env::var_os(REPORTS) {
+        match std::env::var_os(STARTUP_REPORTS_ENV) {
             Some(_) => self.send(&message),
             None => Ok(()),
         }
     }
-    fn send(&mut self, message: &FromWorker) -> anyhow::Result<()> {
+    fn send(&mut self, message: &WorkerToAgent) -> anyhow::Result<()> {
         encode(message, &mut self.buffer);
         self.flush()
     }
@@ -361,17 +389,20 @@ impl Output {
 }
 
 /// Reads frames until the socket closes, and passes on all that have arrived at once.
-fn read(mut input: UnixStream, planner: &SyncSender<Input>) {
-    let end = read_frames(&mut input, planner);
-    // If the planner has ended, there is nobody to tell.
-    let _ = planner.send(Input::Gone(end));
+fn run_reader(mut stream: UnixStream, input_sender: &SyncSender<WorkerLoopInput>) {
+    let end = read_frames(&mut stream, input_sender);
+    // If the main thread has ended, there is nobody to notify.
+    let _ = input_sender.send(WorkerLoopInput::AgentDisconnected(end));
 }
 
-fn read_frames(input: &mut UnixStream, planner: &SyncSender<Input>) -> Result<(), wire::Error> {
+fn read_frames(
+    stream: &mut UnixStream,
+    input_sender: &SyncSender<WorkerLoopInput>,
+) -> Result<(), wire::Error> {
     let mut buffer = BytesMut::new();
-    let mut chunk = vec![0; READ_BYTES];
+    let mut chunk = vec![0; SOCKET_READ_BYTES];
     loop {
-        let bytes = match input.read(&mut chunk) {
+        let bytes = match stream.read(&mut chunk) {
             Ok(0) if buffer.is_empty() => return Ok(()),
             Ok(0) => return Err(wire::Error::Truncated),
             Ok(bytes) => bytes,
@@ -391,7 +422,7 @@ fn read_frames(input: &mut UnixStream, planner: &SyncSender<Input>) -> Result<()
                 Err(error) => return Err(error),
             }
         }
-        if !frames.is_empty() && planner.send(Input::Frames(frames)).is_err() {
+        if !frames.is_empty() && input_sender.send(WorkerLoopInput::Frames(frames)).is_err() {
             return Ok(());
         }
     }

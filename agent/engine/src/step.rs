@@ -1,76 +1,76 @@
-//! One step of a language model, and the tokens and scores that come of it. Pure.
+//! One step of a language model, and the tokens and log-probabilities that it produces. Pure.
 //!
-//! `batch` plans a step, `draft` may add proposals to it, and `executor` computes it.
+//! `batch` schedules a step, `draft` may add draft tokens to it, and `executor` computes it.
 
 use std::collections::HashMap;
 
-use izar_common::chat::{Logprobs, Token};
-use izar_models::{Batch, Wants};
+use izar_common::chat::{TokenId, TokenLogprobs};
+use izar_models::{ForwardBatch, LogitsSelection};
 
 use crate::images;
-use crate::sampler::{self, Drawer, Failure};
-use crate::sequence::{Opening, SequenceId};
+use crate::sampler::{self, Sampler, SamplingFailure};
+use crate::sequence::{NewDraftSequence, SequenceId};
 
-/// One step of the executor.
+/// What the batch scheduler asks the executor to compute in one forward pass.
 #[derive(Debug, Default)]
-pub struct Step {
-    pub closed: Vec<SequenceId>,
-    pub opened: Vec<(SequenceId, Drawer)>,
-    /// The tokens of the opened sequences, if the engine drafts.
-    pub openings: Vec<Opening>,
-    pub batch: Batch,
-    /// Set if the executor may append proposals to the chunks.
-    pub room: Option<Room>,
-    /// The sequences that draw a token from the last logits of their chunk, in the order of the
-    /// chunks.
-    pub draws: Vec<SequenceId>,
+pub struct ScheduledStep {
+    /// The sequences that have ended since the last step. The executor drops their samplers.
+    pub finished_ids: Vec<SequenceId>,
+    /// The samplers of the sequences that join the batch for the first time.
+    pub new_samplers: Vec<(SequenceId, Sampler)>,
+    /// The tokens of those sequences, if the engine drafts.
+    pub new_sequences: Vec<NewDraftSequence>,
+    pub batch: ForwardBatch,
+    /// Set if the executor may append draft tokens to the chunks.
+    pub draft_capacity: Option<DraftCapacity>,
+    /// The sequences that sample a token from the last logits of their chunk, in the order of the chunks.
+    pub sampling_ids: Vec<SequenceId>,
     /// What the other rows of logits are for, in the order of the rows.
-    pub scores: Vec<Score>,
-    /// Whether it was planned before its tokens were known. See [`Step::follow`].
-    pub is_ahead: bool,
+    pub logprob_requests: Vec<PromptLogprobsRequest>,
+    /// Whether the step was scheduled before its tokens were known. See [`ScheduledStep::fill_input_tokens`].
+    pub is_scheduled_ahead: bool,
     /// The image of which a part is encoded after the tokens.
-    pub encode: Option<images::Order>,
+    pub image_to_encode: Option<images::ImageEncodeRequest>,
 }
 
-impl Step {
-    /// Completes a step that was planned ahead with the tokens that the step before it drew. A
-    /// sequence whose draw failed does not draw again.
-    pub fn follow(&mut self, tokens: &HashMap<SequenceId, Token>) {
+impl ScheduledStep {
+    /// Completes a step that was scheduled ahead with the tokens that the previous step has sampled. A sequence whose
+    /// sampling failed does not sample again.
+    pub fn fill_input_tokens(&mut self, last_tokens: &HashMap<SequenceId, TokenId>) {
         let rows = self.batch.tokens.iter_mut().zip(&mut self.batch.chunks);
-        for (id, (token, chunk)) in self.draws.iter().zip(rows) {
-            match tokens.get(id) {
-                Some(drawn) => *token = *drawn,
-                None => chunk.wants = Wants::Nothing,
+        for (id, (token, chunk)) in self.sampling_ids.iter().zip(rows) {
+            match last_tokens.get(id) {
+                Some(sampled) => *token = *sampled,
+                None => chunk.wants = LogitsSelection::Nothing,
             }
         }
-        self.draws.retain(|id| tokens.contains_key(id));
+        self.sampling_ids.retain(|id| last_tokens.contains_key(id));
     }
 }
 
-/// The proposals that a step may have. Each of its chunks has one token, and the blocks for its proposals.
+/// How many draft tokens a step may have. Each of its chunks has one token, and the blocks for its draft tokens.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Room {
-    /// For each chunk.
-    pub each: Vec<usize>,
+pub struct DraftCapacity {
+    pub per_chunk: Vec<usize>,
     pub total: usize,
 }
 
-/// Known tokens whose log-probabilities were requested.
+/// Prompt tokens whose log-probabilities were requested.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Score {
-    pub sequence: SequenceId,
+pub struct PromptLogprobsRequest {
+    pub sequence_id: SequenceId,
     /// The first row of logits. Each token has one row.
-    pub row: usize,
-    pub tokens: Vec<Token>,
+    pub first_row: usize,
+    pub tokens: Vec<TokenId>,
     /// The number of alternatives to each token.
-    pub count: u8,
+    pub top_logprobs: u8,
 }
 
-/// The log-probabilities for a [`Score`], or why there are none.
-pub type Scored = (SequenceId, Result<Vec<Logprobs>, Failure>);
+/// The log-probabilities for a [`PromptLogprobsRequest`], or why there are none.
+pub type PromptLogprobsResult = (SequenceId, Result<Vec<TokenLogprobs>, SamplingFailure>);
 
-/// A drawn token, or why there is none.
-pub type Drawn = (SequenceId, Result<sampler::Drawn, Failure>);
+/// A sequence's sampled token, or why there is none.
+pub type SamplingResult = (SequenceId, Result<sampler::SampledToken, SamplingFailure>);
 
-/// The drawer of each open answer.
-pub type Drawers = HashMap<SequenceId, Drawer>;
+/// The sampler of each unfinished sequence.
+pub type SamplersBySequence = HashMap<SequenceId, Sampler>;

@@ -1,104 +1,126 @@
-//! The engine for speech. A job is one piece of a recording, and jobs run one after the other, the most
-//! urgent first.
+//! The engine for speech. A job is one chunk of a recording, and jobs run one after the other, the most urgent first.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
-use izar_common::chat::{Class, Finish, Job, JobEvent, Logprobs, Task, Token, Usage};
-use izar_common::health::Load;
-use izar_common::prefix::Sketch;
-use izar_formats::model::whisper::PIECE_SAMPLES;
-use izar_kernels::cpu::pool::Threads;
+use izar_common::chat::{
+    FinishReason, JobEvent, JobTask, PriorityClass, TokenId, TokenLogprobs, TokenUsage, WorkerJob,
+};
+use izar_common::health::WorkerLoad;
+use izar_common::prefix::PrefixCacheSketch;
+use izar_formats::model::whisper::AUDIO_CHUNK_SAMPLES;
+use izar_kernels::cpu::pool::ThreadPoolConfig;
 use izar_models::Error;
-use izar_models::whisper::{Chance, Whisper};
+use izar_models::whisper::{WhisperModel, WhisperSamplingParams};
 
-use super::executor::{Executor, Outcome};
-use super::inputs::Limits;
-use super::sampler::mix;
-use super::{Engine, Events, State, Watch};
+use super::executor::{ExecutorEvent, ModelExecutor};
+use super::inputs::InputLimits;
+use super::sampler::splitmix64;
+use super::{EngineState, InferenceEngine, JobEvents, StepProgressTracker};
 
 /// An engine for a speech model.
-pub struct Transcriber {
-    executor: Executor<Piece, Limits, Heard>,
-    state: State,
-    limits: Option<Limits>,
-    /// By class and job number. The agent limits how many jobs a worker has.
-    waiting: BTreeMap<(Class, u64), Piece>,
-    /// The current job's number, with its usage so far.
-    running: Option<(u64, Usage)>,
-    watch: Watch,
+pub struct TranscriptionEngine {
+    executor: ModelExecutor<TranscriptionRequest, InputLimits, TranscriptionOutput>,
+    state: EngineState,
+    limits: Option<InputLimits>,
+    /// By class and job id. The agent limits how many jobs a worker has.
+    waiting: BTreeMap<(PriorityClass, u64), TranscriptionRequest>,
+    /// The current job's id, with its usage so far.
+    running: Option<(u64, TokenUsage)>,
+    progress: StepProgressTracker,
     /// Events of jobs that ended at their submission, for the next poll.
-    answers: Events,
+    pending_events: JobEvents,
 }
 
-struct Piece {
+/// One chunk of audio to transcribe.
+struct TranscriptionRequest {
     samples: Vec<i16>,
-    prompt: Vec<Token>,
+    prompt: Vec<TokenId>,
     max_tokens: usize,
     temperature: f32,
     seed: u64,
     /// How many tokens the controller has already. They are computed again, but not sent.
-    delivered: usize,
-    is_scored: bool,
+    delivered_tokens: usize,
+    wants_logprobs: bool,
 }
 
-/// The new tokens of a piece, with log-probabilities if its job asks for them.
-type Heard = (Vec<Token>, Vec<Logprobs>);
+/// The new tokens of a chunk, with log-probabilities if its job asks for them.
+type TranscriptionOutput = (Vec<TokenId>, Vec<TokenLogprobs>);
 
-impl Transcriber {
-    /// See [`super::embedder::Embedder::start`].
+impl TranscriptionEngine {
+    /// See [`super::embedder::EmbeddingEngine::start`].
     pub fn start(
-        threads: Threads,
-        load: impl FnOnce() -> Result<(Whisper, Limits), Error> + Send + 'static,
+        threads: ThreadPoolConfig,
+        load: impl FnOnce() -> Result<(WhisperModel, InputLimits), Error> + Send + 'static,
         wake: impl Fn() + Send + 'static,
     ) -> anyhow::Result<Self> {
         let load = move || {
             let (whisper, limits) = load()?;
-            let one = move |piece: Piece, stop: &AtomicBool| {
-                let uniform = |at: usize| {
-                    let bits = mix(mix(piece.seed).wrapping_add(at as u64));
+            let compute_step = move |request: TranscriptionRequest, abort_flag: &AtomicBool| {
+                let uniform = |position: usize| {
+                    let bits = splitmix64(splitmix64(request.seed).wrapping_add(position as u64));
                     (bits >> 11) as f64 / (1_u64 << 53) as f64
                 };
-                let chance = (piece.temperature > 0.0).then_some(Chance {
-                    temperature: piece.temperature,
+                let sampling = (request.temperature > 0.0).then_some(WhisperSamplingParams {
+                    temperature: request.temperature,
                     uniform: &uniform,
                 });
-                let (samples, prompt) = (&piece.samples, &piece.prompt);
-                let heard = whisper.transcribe(samples, prompt, piece.max_tokens, chance, stop)?;
-                let tokens: Vec<_> = heard.tokens.into_iter().skip(piece.delivered).collect();
-                let scored = if piece.is_scored { tokens.len() } else { 0 };
-                Some((tokens, vec![heard.confidence; scored]))
+                let (samples, prompt) = (&request.samples, &request.prompt);
+                let transcript = whisper.transcribe(
+                    samples,
+                    prompt,
+                    request.max_tokens,
+                    sampling,
+                    abort_flag,
+                )?;
+                let tokens: Vec<_> = transcript
+                    .tokens
+                    .into_iter()
+                    .skip(request.delivered_tokens)
+                    .collect();
+                let logprob_count = if request.wants_logprobs {
+                    tokens.len()
+                } else {
+                    0
+                };
+                Some((tokens, vec![transcript.confidence; logprob_count]))
             };
-            Ok((one, limits))
+            Ok((compute_step, limits))
         };
         Ok(Self {
-            executor: Executor::run(threads, load, wake)?,
-            state: State::Loading,
+            executor: ModelExecutor::spawn(threads, load, wake)?,
+            state: EngineState::Loading,
             limits: None,
             waiting: BTreeMap::new(),
             running: None,
-            watch: Watch::default(),
-            answers: Vec::new(),
+            progress: StepProgressTracker::default(),
+            pending_events: Vec::new(),
         })
     }
 
-    fn take(&mut self, outcome: Outcome<Limits, Heard>, events: &mut Events) {
-        match outcome {
-            Outcome::Loaded(limits) => (self.limits, self.state) = (Some(limits), State::Ready),
-            Outcome::Unloadable(reason) => self.state = State::Unloadable(reason),
+    fn handle_executor_event(
+        &mut self,
+        event: ExecutorEvent<InputLimits, TranscriptionOutput>,
+        events: &mut JobEvents,
+    ) {
+        match event {
+            ExecutorEvent::Loaded(limits) => {
+                (self.limits, self.state) = (Some(limits), EngineState::Ready)
+            }
+            ExecutorEvent::LoadFailed(reason) => self.state = EngineState::LoadFailed(reason),
             // The worker exits, and the agent fails its jobs.
-            Outcome::Broken(reason) => self.state = State::Broken(reason),
-            Outcome::Aborted => self.running = None,
-            Outcome::Stepped {
-                results: (tokens, logprobs),
+            ExecutorEvent::Broken(reason) => self.state = EngineState::Broken(reason),
+            ExecutorEvent::StepAborted => self.running = None,
+            ExecutorEvent::StepFinished {
+                output: (tokens, logprobs),
                 ..
             } => {
-                let (number, mut usage) = self.running.take().expect("a step has a job");
+                let (job_id, mut usage) = self.running.take().expect("a step has a job");
                 let position = usage.completion_tokens;
                 usage.completion_tokens += tokens.len() as u32;
                 events.push((
-                    number,
+                    job_id,
                     JobEvent::Tokens {
                         position,
                         tokens,
@@ -106,9 +128,9 @@ impl Transcriber {
                     },
                 ));
                 events.push((
-                    number,
+                    job_id,
                     JobEvent::Done {
-                        finish: Finish::Stop,
+                        finish: FinishReason::Stop,
                         usage,
                     },
                 ));
@@ -117,96 +139,97 @@ impl Transcriber {
     }
 }
 
-impl Piece {
-    fn of(job: Job, limits: &Limits) -> Result<Self, &'static str> {
-        let Task::Transcribe(sound) = &job.task else {
+impl TranscriptionRequest {
+    fn from_job(job: WorkerJob, limits: &InputLimits) -> Result<Self, &'static str> {
+        let JobTask::Transcribe(audio) = &job.task else {
             return Err("the model only transcribes speech");
         };
-        let is_known = |token: &Token| (*token as usize) < limits.vocabulary;
-        if !(1..limits.context).contains(&job.prompt.len()) || !job.prompt.iter().all(is_known) {
+        let is_known = |token: &TokenId| (*token as usize) < limits.vocab_size;
+        if !(1..limits.max_context).contains(&job.prompt.len()) || !job.prompt.iter().all(is_known)
+        {
             return Err("the prompt does not fit the model");
         }
-        let samples = sound.as_chunks().0.iter().take(PIECE_SAMPLES);
+        let samples = audio.as_chunks().0.iter().take(AUDIO_CHUNK_SAMPLES);
         Ok(Self {
             samples: samples.map(|bytes| i16::from_le_bytes(*bytes)).collect(),
             max_tokens: job.sampling.max_tokens as usize,
             temperature: job.sampling.temperature,
             seed: job.sampling.seed,
-            delivered: job.delivered.len(),
-            is_scored: job.sampling.logprobs.is_some(),
+            delivered_tokens: job.delivered.len(),
+            wants_logprobs: job.sampling.logprobs.is_some(),
             prompt: job.prompt,
         })
     }
 }
 
-impl Engine for Transcriber {
-    fn submit(&mut self, _now: Instant, number: u64, job: Job) {
+impl InferenceEngine for TranscriptionEngine {
+    fn submit(&mut self, _now: Instant, job_id: u64, job: WorkerJob) {
         let (class, limits) = (job.class, self.limits.as_ref());
         match limits
             .ok_or("the model is not ready")
-            .and_then(|limits| Piece::of(job, limits))
+            .and_then(|limits| TranscriptionRequest::from_job(job, limits))
         {
-            Ok(piece) => drop(self.waiting.insert((class, number), piece)),
+            Ok(request) => drop(self.waiting.insert((class, job_id), request)),
             Err(reason) => {
                 let (reason, retryable) = (reason.to_owned(), limits.is_none());
-                self.answers
-                    .push((number, JobEvent::Failed { reason, retryable }));
+                self.pending_events
+                    .push((job_id, JobEvent::Failed { reason, retryable }));
             }
         }
     }
 
-    fn cancel(&mut self, number: u64) {
-        self.waiting.retain(|(_, other), _| *other != number);
-        if self.running.is_some_and(|(running, _)| running == number) {
-            self.executor.abort();
+    fn cancel(&mut self, job_id: u64) {
+        self.waiting.retain(|(_, other), _| *other != job_id);
+        if self.running.is_some_and(|(running, _)| running == job_id) {
+            self.executor.abort_step();
         }
     }
 
-    fn poll(&mut self, now: Instant) -> Events {
-        self.watch.look(now);
-        let mut events = std::mem::take(&mut self.answers);
-        while let Some(outcome) = self.executor.poll() {
-            self.take(outcome, &mut events);
+    fn poll(&mut self, now: Instant) -> JobEvents {
+        self.progress.check(now);
+        let mut events = std::mem::take(&mut self.pending_events);
+        while let Some(event) = self.executor.poll() {
+            self.handle_executor_event(event, &mut events);
         }
         if self.running.is_none()
-            && let Some(((_, number), piece)) = self.waiting.pop_first()
+            && let Some(((_, job_id), request)) = self.waiting.pop_first()
         {
-            let usage = Usage {
-                prompt_tokens: piece.prompt.len() as u32,
-                completion_tokens: piece.delivered as u32,
-                ..Usage::default()
+            let usage = TokenUsage {
+                prompt_tokens: request.prompt.len() as u32,
+                completion_tokens: request.delivered_tokens as u32,
+                ..TokenUsage::default()
             };
-            self.running = Some((number, usage));
-            self.executor.submit(piece);
+            self.running = Some((job_id, usage));
+            self.executor.submit(request);
         }
         events
     }
 
-    fn due(&self) -> Option<Instant> {
-        self.running.map(|_| self.watch.due)
+    fn next_poll_at(&self) -> Option<Instant> {
+        self.running.map(|_| self.progress.next_check_at)
     }
 
-    fn state(&self) -> &State {
+    fn state(&self) -> &EngineState {
         &self.state
     }
 
-    fn load(&self) -> Load {
-        Load {
+    fn load(&self) -> WorkerLoad {
+        WorkerLoad {
             running: self.running.is_some().into(),
             waiting: self.waiting.len() as u32,
-            ..Load::default()
+            ..WorkerLoad::default()
         }
     }
 
-    fn cache_version(&self) -> u64 {
+    fn prefix_cache_version(&self) -> u64 {
         0
     }
 
-    fn sketch(&self) -> Sketch {
-        Sketch::default()
+    fn prefix_cache_sketch(&self) -> PrefixCacheSketch {
+        PrefixCacheSketch::default()
     }
 
-    fn steps(&self) -> u64 {
-        self.watch.steps
+    fn progress_count(&self) -> u64 {
+        self.progress.count
     }
 }

@@ -1,12 +1,12 @@
-//! Adds adapters to the engine of a language model: it keeps those that jobs name, and trains new ones.
+//! Adds LoRA adapters to the engine of a language model: caches those that jobs name, and trains new ones.
 //!
-//! Training has a thread of its own, on the CPU even if the model is on a card, which pauses whenever the engine has a job. So it gets only the
-//! time that requests leave, and delays one by at most a single product. Its priority makes it give way
-//! to other processes too.
+//! Training has a thread of its own, on the CPU even if the model is on a GPU, which pauses whenever the engine has a
+//! job. So it gets only the time that requests leave, and delays one by at most a single matmul. Its priority makes it
+//! give way to other processes too.
 
 mod adapters;
 mod free_memory;
-mod shelf;
+mod run_store;
 mod task;
 mod trainer;
 
@@ -15,263 +15,307 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use izar_common::chat::{Job, JobEvent, Task};
-use izar_common::health::Load;
+use izar_common::chat::{JobEvent, JobTask, WorkerJob};
+use izar_common::health::WorkerLoad;
 use izar_common::id::ItemId;
-use izar_common::prefix::Sketch;
-use izar_common::tune::{BYTE_LIMIT, Content, Example, Order, RANK_LIMIT, Reply};
-use izar_kernels::LowRank;
-use izar_models::adapter::Base;
-use izar_models::training::Run;
+use izar_common::prefix::PrefixCacheSketch;
+use izar_common::tune::{
+    MAX_ADAPTER_BYTES, MAX_LORA_RANK, TrainingExample, TuningArtifact, TuningRequest,
+    TuningResponse,
+};
+use izar_kernels::LoraWeights;
+use izar_models::adapter::LoraBaseModel;
+use izar_models::training::LoraTrainingState;
 
-use super::{Engine, Events, Lm, State, Watch};
+use super::{EngineState, InferenceEngine, JobEvents, LanguageModelEngine, StepProgressTracker};
 use crate::split;
-use shelf::Shelf;
-use trainer::Trainer;
+use run_store::TrainingRunStore;
+use trainer::LoraTrainer;
 
 /// An engine for a language model and its adapters.
-pub struct Tunable {
-    lm: Lm,
-    model: split::Load,
+pub struct LoraEngine {
+    inner: LanguageModelEngine,
+    spec: split::ModelLoadSpec,
     /// Read at the first use.
-    base: Option<Base>,
-    adapters: adapters::Cache,
-    shelf: Shelf,
-    trainer: Trainer,
-    /// The trainer's orders with their job numbers. The agent limits how many jobs a worker has.
-    waiting: VecDeque<(u64, Order)>,
-    /// The job and the run of the order that is being computed.
+    base_model: Option<LoraBaseModel>,
+    adapters: adapters::AdapterCache,
+    run_store: TrainingRunStore,
+    trainer: LoraTrainer,
+    /// The requests that wait for the trainer, with their job ids. The agent limits how many jobs a worker has.
+    waiting: VecDeque<(u64, TuningRequest)>,
+    /// The job id and the run of the request that the trainer is computing.
     training: Option<(u64, Option<ItemId>)>,
-    watch: Watch,
+    progress: StepProgressTracker,
     /// Events for the next poll.
-    answers: Events,
+    pending_events: JobEvents,
 }
 
-impl Tunable {
-    /// `lm` serves `model`. `wake` is called whenever there is something to poll.
-    pub fn new(lm: Lm, model: split::Load, wake: Arc<dyn Fn() + Send + Sync>) -> Self {
-        let budget = LowRank::budget(izar_sizing::adapter_budget(&model.engine) as usize);
+impl LoraEngine {
+    /// `inner` serves the model of `spec`. `wake` is called whenever there is something to poll.
+    pub fn new(
+        inner: LanguageModelEngine,
+        spec: split::ModelLoadSpec,
+        wake: Arc<dyn Fn() + Send + Sync>,
+    ) -> Self {
+        let budget = LoraWeights::memory_budget(izar_sizing::adapter_budget(&spec.engine) as usize);
         Self {
-            lm,
-            adapters: adapters::Cache::new(budget, model.size()),
-            trainer: Trainer::new(model.clone(), wake),
-            model,
-            base: None,
-            shelf: Shelf::default(),
+            inner,
+            adapters: adapters::AdapterCache::new(budget, spec.rank_count()),
+            trainer: LoraTrainer::new(spec.clone(), wake),
+            spec,
+            base_model: None,
+            run_store: TrainingRunStore::default(),
             waiting: VecDeque::new(),
             training: None,
-            watch: Watch::default(),
-            answers: Vec::new(),
+            progress: StepProgressTracker::default(),
+            pending_events: Vec::new(),
         }
     }
 
-    /// Returns the reply, or `None` if it comes later.
-    fn obey(&mut self, now: Instant, number: u64, order: Order) -> Result<Option<Reply>, String> {
-        let base = match &mut self.base {
+    /// Returns the response, or `None` if it comes later.
+    fn handle_tuning_request(
+        &mut self,
+        now: Instant,
+        job_id: u64,
+        request: TuningRequest,
+    ) -> Result<Option<TuningResponse>, String> {
+        let base = match &mut self.base_model {
             Some(base) => base,
             None => {
-                let base = self.model.source().and_then(|source| Base::of(&source));
-                self.base.insert(base.map_err(|error| error.to_string())?)
+                let base = self
+                    .spec
+                    .open_weights()
+                    .and_then(|source| LoraBaseModel::from_weights(&source));
+                self.base_model
+                    .insert(base.map_err(|error| error.to_string())?)
             }
         };
-        match order {
-            Order::Put {
+        match request {
+            TuningRequest::Put {
                 name,
                 content,
                 offset,
                 total,
                 bytes,
             } => {
-                let part = shelf::Part {
+                let part = run_store::AdapterUploadPart {
                     offset: offset as usize,
                     total: total as usize,
                     bytes,
                 };
-                if content == Content::Checkpoint {
-                    return self.shelf.put(now, base, name, part).map(Some);
+                if content == TuningArtifact::Checkpoint {
+                    return self
+                        .run_store
+                        .put_checkpoint_part(now, base, name, part)
+                        .map(Some);
                 }
                 if offset == 0
                     && let Some(free) = free_memory::read(Path::new("/"))
                 {
                     self.adapters.set_free_memory(free.bytes as usize);
                 }
-                self.adapters.put(now, base, number, name, part)
+                self.adapters.put_part(now, base, job_id, name, part)
             }
-            Order::Get { run, offset } => Ok(Some(self.shelf.get(now, run, offset as usize))),
-            Order::Train(_) | Order::Check(_) | Order::Evaluate(_) => {
-                check(&order, base)?;
-                self.waiting.push_back((number, order));
+            TuningRequest::Get { run, offset } => Ok(Some(self.run_store.read_checkpoint_part(
+                now,
+                run,
+                offset as usize,
+            ))),
+            TuningRequest::Train(_) | TuningRequest::Check(_) | TuningRequest::Evaluate(_) => {
+                validate_request(&request, base)?;
+                self.waiting.push_back((job_id, request));
                 Ok(None)
             }
         }
     }
 
     fn poll_adapters(&mut self, now: Instant) {
-        let Some(base) = &self.base else { return };
+        let Some(base) = &self.base_model else { return };
         let have_expired = self.adapters.expire(now);
-        let replies = self.adapters.poll(now, base);
-        if self.model.size() > 1 && (have_expired || !replies.is_empty()) {
-            self.lm.release_adapters();
+        let responses = self.adapters.poll(now, base);
+        if self.spec.rank_count() > 1 && (have_expired || !responses.is_empty()) {
+            self.inner.release_adapters();
         }
-        self.answers.extend(replies);
+        self.pending_events.extend(responses);
         // The agent must not take the wait for another adapter's transfer for a hang.
-        if self.adapters.has_waiting() && self.lm.load().jobs() == 0 {
-            self.watch.steps += 1;
+        if self.adapters.has_waiting() && self.inner.load().jobs() == 0 {
+            self.progress.count += 1;
         }
     }
 
-    fn train_next(&mut self) {
-        while let (None, Some(base)) = (self.training, &self.base)
-            && let Some((number, order)) = self.waiting.pop_front()
+    fn start_next_task(&mut self) {
+        while let (None, Some(base)) = (self.training, &self.base_model)
+            && let Some((job_id, request)) = self.waiting.pop_front()
         {
-            match take_task(&mut self.shelf, base, order) {
+            match take_task(&mut self.run_store, base, request) {
                 Some((run, task)) => {
-                    self.training = Some((number, run));
+                    self.training = Some((job_id, run));
                     self.trainer.submit(base.clone(), task);
                 }
-                None => self.answers.push((number, JobEvent::Tuned(Reply::Missing))),
+                None => self
+                    .pending_events
+                    .push((job_id, JobEvent::Tuned(TuningResponse::Missing))),
             }
         }
     }
 }
 
-/// Joins an order with its run, and returns the run's name too. Returns `None` if the run is lost.
-fn take_task(shelf: &mut Shelf, base: &Base, order: Order) -> Option<(Option<ItemId>, task::Task)> {
-    match order {
-        Order::Check(demand) => Some((None, task::Task::Check(demand.0))),
-        Order::Train(step) => {
-            let new = || (step.number == 1).then(|| Run::new(base, step.rank as usize));
-            let run = shelf.take_run(step.run).or_else(new)?;
-            Some((Some(step.run), task::Task::Train(run, step)))
+/// Joins a request with its run, and returns the run's name too. Returns `None` if the run is lost.
+fn take_task(
+    run_store: &mut TrainingRunStore,
+    base: &LoraBaseModel,
+    request: TuningRequest,
+) -> Option<(Option<ItemId>, task::TrainingTask)> {
+    match request {
+        TuningRequest::Check(query) => Some((None, task::TrainingTask::Check(query.0))),
+        TuningRequest::Train(step) => {
+            let new_run =
+                || (step.number == 1).then(|| LoraTrainingState::new(base, step.rank as usize));
+            let run = run_store.take_run(step.run).or_else(new_run)?;
+            Some((Some(step.run), task::TrainingTask::Train(run, step)))
         }
-        Order::Evaluate(evaluation) => {
+        TuningRequest::Evaluate(evaluation) => {
             let run = match evaluation.run {
-                Some(name) => shelf.take_run(name)?,
+                Some(name) => run_store.take_run(name)?,
                 // A new adapter changes nothing.
-                None => Run::new(base, 1),
+                None => LoraTrainingState::new(base, 1),
             };
             Some((
                 evaluation.run,
-                task::Task::Evaluate(run, evaluation.0.examples),
+                task::TrainingTask::Evaluate(run, evaluation.0.examples),
             ))
         }
-        Order::Put { .. } | Order::Get { .. } => None,
+        TuningRequest::Put { .. } | TuningRequest::Get { .. } => None,
     }
 }
 
 /// Controllers have checked the examples, but wrong ones must never reach the kernels.
-fn check(order: &Order, base: &Base) -> Result<(), String> {
-    let is_valid = |example: &Example| {
+fn validate_request(request: &TuningRequest, base: &LoraBaseModel) -> Result<(), String> {
+    let is_valid = |example: &TrainingExample| {
         let mut tokens = example.tokens.iter();
         (1..example.tokens.len()).contains(&(example.prompt as usize))
-            && tokens.all(|token| (*token as usize) < base.config.vocabulary)
+            && tokens.all(|token| (*token as usize) < base.config.vocab_size)
     };
-    let fit = |examples: &[Example]| !examples.is_empty() && examples.iter().all(is_valid);
-    let (rank, do_fit) = match order {
-        Order::Check(demand) => (demand.rank as usize, true),
-        Order::Train(step) => (step.rank as usize, fit(&step.examples)),
-        Order::Evaluate(evaluation) => (1, fit(&evaluation.examples)),
-        Order::Put { .. } | Order::Get { .. } => return Ok(()),
+    let are_valid =
+        |examples: &[TrainingExample]| !examples.is_empty() && examples.iter().all(is_valid);
+    let (rank, has_valid_examples) = match request {
+        TuningRequest::Check(query) => (query.rank as usize, true),
+        TuningRequest::Train(step) => (step.rank as usize, are_valid(&step.examples)),
+        TuningRequest::Evaluate(evaluation) => (1, are_valid(&evaluation.examples)),
+        TuningRequest::Put { .. } | TuningRequest::Get { .. } => return Ok(()),
     };
-    if Run::bytes(base, rank) > BYTE_LIMIT {
+    if LoraTrainingState::estimate_bytes(base, rank) > MAX_ADAPTER_BYTES {
         return Err("a checkpoint would be larger than 1 GiB; use a lower rank".to_owned());
     }
-    if do_fit && (1..=RANK_LIMIT).contains(&rank) {
+    if has_valid_examples && (1..=MAX_LORA_RANK).contains(&rank) {
         Ok(())
     } else {
         Err("the examples do not fit the model".to_owned())
     }
 }
 
-impl Engine for Tunable {
-    fn submit(&mut self, now: Instant, number: u64, job: Job) {
+impl InferenceEngine for LoraEngine {
+    fn submit(&mut self, now: Instant, job_id: u64, job: WorkerJob) {
         let event = match job.task {
-            Task::Tune(order) => match self.obey(now, number, order) {
-                Ok(reply) => reply.map(JobEvent::Tuned),
+            JobTask::Tune(request) => match self.handle_tuning_request(now, job_id, request) {
+                Ok(response) => response.map(JobEvent::Tuned),
                 Err(reason) => Some(JobEvent::Refused { reason }),
             },
             _ => match job.task.adapter().map(|name| self.adapters.get(now, name)) {
-                Some(None) => Some(JobEvent::Tuned(Reply::Missing)),
-                adapter => return self.lm.submit_with(number, job, adapter.flatten()),
+                Some(None) => Some(JobEvent::Tuned(TuningResponse::Missing)),
+                adapter => {
+                    return self
+                        .inner
+                        .submit_with_adapter(job_id, job, adapter.flatten());
+                }
             },
         };
-        self.answers.extend(event.map(|event| (number, event)));
+        self.pending_events
+            .extend(event.map(|event| (job_id, event)));
     }
 
-    fn cancel(&mut self, number: u64) {
-        self.waiting.retain(|(other, _)| *other != number);
+    fn cancel(&mut self, job_id: u64) {
+        self.waiting.retain(|(other_id, _)| *other_id != job_id);
         if self
             .training
-            .is_some_and(|(training, _)| training == number)
+            .is_some_and(|(training, _)| training == job_id)
         {
             self.trainer.abort();
         }
-        self.adapters.cancel(number);
-        self.lm.cancel(number);
+        self.adapters.cancel(job_id);
+        self.inner.cancel(job_id);
     }
 
-    fn poll(&mut self, now: Instant) -> Events {
+    fn poll(&mut self, now: Instant) -> JobEvents {
         self.poll_adapters(now);
-        let mut events = self.lm.poll(now);
-        self.trainer.pause(self.lm.load().jobs() > 0);
-        if let Some((number, name)) = self.training {
+        let mut events = self.inner.poll(now);
+        self.trainer.set_paused(self.inner.load().jobs() > 0);
+        if let Some((job_id, name)) = self.training {
             // On a busy machine, a step crawls. The agent must not take that for a hang.
-            if now >= self.watch.due && self.lm.load().jobs() == 0 && self.trainer.is_starved() {
-                self.watch.steps += 1;
+            if now >= self.progress.next_check_at
+                && self.inner.load().jobs() == 0
+                && self.trainer.is_starved()
+            {
+                self.progress.count += 1;
             }
-            self.watch.look(now);
+            self.progress.check(now);
             if let Some(outcome) = self.trainer.poll() {
                 self.training = None;
                 events.push((
-                    number,
+                    job_id,
                     match outcome {
-                        Ok((run, reply)) => {
+                        Ok((run, response)) => {
                             if let Some((name, run)) = name.zip(run) {
-                                self.shelf.return_run(now, name, run);
+                                self.run_store.return_run(now, name, run);
                             }
-                            JobEvent::Tuned(reply)
+                            JobEvent::Tuned(response)
                         }
                         Err(event) => event,
                     },
                 ));
             }
         }
-        self.train_next();
-        self.shelf.tidy(now);
-        events.append(&mut self.answers);
+        self.start_next_task();
+        self.run_store.evict(now);
+        events.append(&mut self.pending_events);
         events
     }
 
-    fn due(&self) -> Option<Instant> {
-        let watch = self.training.map(|_| self.watch.due);
-        [self.lm.due(), watch, self.shelf.due(), self.adapters.due()]
-            .into_iter()
-            .flatten()
-            .min()
+    fn next_poll_at(&self) -> Option<Instant> {
+        let watch = self.training.map(|_| self.progress.next_check_at);
+        [
+            self.inner.next_poll_at(),
+            watch,
+            self.run_store.next_expiry(),
+            self.adapters.next_poll_at(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
-    fn state(&self) -> &State {
-        self.lm.state()
+    fn state(&self) -> &EngineState {
+        self.inner.state()
     }
 
-    fn load(&self) -> Load {
+    fn load(&self) -> WorkerLoad {
         // Training does not count, because it gives way to every request.
-        self.lm.load()
+        self.inner.load()
     }
 
-    fn cache_version(&self) -> u64 {
-        self.lm.cache_version()
+    fn prefix_cache_version(&self) -> u64 {
+        self.inner.prefix_cache_version()
     }
 
-    fn sketch(&self) -> Sketch {
-        self.lm.sketch()
+    fn prefix_cache_sketch(&self) -> PrefixCacheSketch {
+        self.inner.prefix_cache_sketch()
     }
 
-    fn steps(&self) -> u64 {
-        self.lm.steps() + self.watch.steps
+    fn progress_count(&self) -> u64 {
+        self.inner.progress_count() + self.progress.count
     }
 
     fn weight_bytes(&self) -> usize {
-        self.lm.weight_bytes()
+        self.inner.weight_bytes()
     }
 }

@@ -1,7 +1,8 @@
 //! What differs between the kinds of engines: their flags, their requests and their events.
 //!
-//! A new kind is a file in this module, and a variant in `common/src/wire/external.rs`. Check also what
-//! `launch`, `worker`, `controller/admin/src/control/deploy/external.rs` and the planner's `fit` do for each kind.
+//! A new kind is a file in this module, and a variant in `common/src/wire/external.rs`. Check also what the modules
+//! `launch` and `worker`, `controller/admin/src/control/deploy/external.rs` and the placement planner's `fit` do for
+//! each kind.
 
 mod llama;
 mod sglang;
@@ -10,120 +11,135 @@ mod vllm;
 use std::path::Path;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use izar_common::chat::{Finish, Grammar, Job, Logprobs, Token};
-use izar_common::image::{Image, Size};
+use izar_common::chat::{FinishReason, OutputGrammar, TokenId, TokenLogprobs, WorkerJob};
+use izar_common::image::{DecodedImage, ImageSize};
 use izar_common::wire::agent::EngineOptions;
-use izar_common::wire::external::Kind;
-use izar_text::Text;
+use izar_common::wire::external::ExternalEngineKind;
+use izar_text::ModelTokenizer;
 use serde_json::{Map, Value, json};
 use tokio::process::Command;
 
-use crate::http::{Complaint, Server};
+use crate::http::{EngineApiError, EngineClient};
 
 /// What vLLM needs for images, in the releases that take them beside token ids.
-pub const IMAGE_FLAG: &str = "--enable-scale-out";
+pub const VLLM_IMAGE_FLAG: &str = "--enable-scale-out";
 
-pub trait Dialect: Sync {
+/// The flags and the HTTP API of one kind of engine.
+pub trait EngineDialect: Sync {
     /// The flags that deployments may set by default, separated by spaces.
-    fn options(&self) -> &'static str;
+    fn default_allowed_flags(&self) -> &'static str;
     /// Completes the engine's command, and returns where it will listen.
-    fn launch(&self, launch: &Launch<'_>, command: &mut Command) -> anyhow::Result<Server>;
+    fn configure_launch(
+        &self,
+        launch: &EngineLaunchConfig<'_>,
+        command: &mut Command,
+    ) -> anyhow::Result<EngineClient>;
     /// The oldest release that is supported, if its releases are numbered.
-    fn oldest(&self) -> Option<&'static str>;
+    fn min_version(&self) -> Option<&'static str>;
     /// The path at which a running engine describes itself.
-    fn about(&self) -> &'static str;
-    /// Reads that description. It is null if the engine has none.
-    fn facts(&self, about: &Value) -> Facts;
-    /// Returns the path and the body that ask for the rest of an answer.
-    fn request(&self, ask: &Ask<'_>) -> anyhow::Result<(&'static str, Value)>;
-    /// Reads an event that follows `seen` tokens.
-    fn event(&self, data: &[u8], seen: usize, text: &Text) -> anyhow::Result<Event>;
+    fn description_path(&self) -> &'static str;
+    /// Parses that description, which is null if the engine has none.
+    fn parse_properties(&self, description: &Value) -> EngineProperties;
+    /// Returns the path and the body that request the rest of an answer.
+    fn build_request(
+        &self,
+        request: &CompletionRequest<'_>,
+    ) -> anyhow::Result<(&'static str, Value)>;
+    /// Parses a server-sent event that follows `received_tokens` tokens.
+    fn parse_event(
+        &self,
+        data: &[u8],
+        received_tokens: usize,
+        tokenizer: &ModelTokenizer,
+    ) -> anyhow::Result<CompletionEvent>;
 }
 
-/// An engine that is about to start.
-pub struct Launch<'a> {
+/// What an engine is started with.
+pub struct EngineLaunchConfig<'a> {
     /// A folder, or the first GGUF file.
-    pub model: &'a Path,
+    pub model_path: &'a Path,
     /// A folder that only this user can enter.
-    pub private: &'a Path,
-    pub context: u32,
+    pub private_folder: &'a Path,
+    pub max_context: u32,
     /// The model reads images, and the engine's program has a flag that turns them on.
     pub needs_image_flag: bool,
-    pub engine: &'a EngineOptions,
-    /// This server's address, for the others of its replica.
+    pub options: &'a EngineOptions,
+    /// This server's address, for the other servers of its replica.
     pub address: String,
 }
 
 /// What a running engine says about itself.
 #[derive(Debug, Default)]
-pub struct Facts {
+pub struct EngineProperties {
     pub version: Option<String>,
     /// The most tokens of a prompt and its answer together.
-    pub context: Option<u32>,
-    /// Without a seed, it would draw the same numbers for every request.
+    pub max_context: Option<u32>,
+    /// Without a seed, the engine would use the same random numbers for every request.
     pub needs_seed: bool,
 }
 
-/// A job for a running engine.
-pub struct Ask<'a> {
-    pub job: &'a Job,
+/// A job, prepared as a request to a running engine.
+pub struct CompletionRequest<'a> {
+    pub job: &'a WorkerJob,
     /// The job's prompt with one marker for each image, followed by its delivered tokens.
-    pub prompt: Vec<Token>,
+    pub prompt: Vec<TokenId>,
     /// The engine's name for the model.
-    pub model: &'a str,
+    pub model_name: &'a str,
     /// The tokens that end the answer.
-    pub ends: Vec<Token>,
-    /// The most tokens that the engine has room for after the prompt.
-    pub room: u32,
+    pub stop_tokens: Vec<TokenId>,
+    /// The most tokens that fit into the engine's context after the prompt.
+    pub free_context: u32,
     pub needs_seed: bool,
     /// Izar has chosen the engine's flags.
-    pub is_ours: bool,
+    pub is_managed: bool,
     /// The first event must begin with the log-probabilities of the prompt, after its first token.
-    pub scores_prompt: bool,
+    pub wants_prompt_logprobs: bool,
 }
 
 #[derive(Debug, Default)]
-pub struct Event {
-    /// They include the token that ends the answer.
-    pub tokens: Vec<Token>,
-    pub logprobs: Vec<Logprobs>,
-    pub finish: Option<Finish>,
-    /// Tokens that were drawn, but never sent, because the answer ended inside a character.
-    pub withheld: u32,
+/// One event of an engine's stream, in the same form for all dialects.
+pub struct CompletionEvent {
+    /// The new tokens, including the one that ends the answer.
+    pub tokens: Vec<TokenId>,
+    pub logprobs: Vec<TokenLogprobs>,
+    pub finish: Option<FinishReason>,
+    /// Tokens that were sampled, but never sent, because the answer ended inside a character.
+    pub withheld_tokens: u32,
     /// The length of the prompt, as the engine has read it.
     pub prompt_tokens: Option<usize>,
-    pub cached: Option<u32>,
-    /// More of the prompt was computed.
-    pub has_advanced: bool,
+    pub cached_tokens: Option<u32>,
+    /// More of the prompt was prefilled.
+    pub has_prefill_progress: bool,
 }
 
-pub fn of(kind: Kind) -> &'static dyn Dialect {
+pub fn for_kind(kind: ExternalEngineKind) -> &'static dyn EngineDialect {
     match kind {
-        Kind::Vllm => &vllm::Vllm,
-        Kind::Sglang => &sglang::Sglang,
-        Kind::LlamaCpp => &llama::Llama,
+        ExternalEngineKind::Vllm => &vllm::VllmDialect,
+        ExternalEngineKind::Sglang => &sglang::SglangDialect,
+        ExternalEngineKind::LlamaCpp => &llama::LlamaCppDialect,
     }
 }
 
-impl Ask<'_> {
+impl CompletionRequest<'_> {
     /// The job's images as data URLs; `None` if it has none.
-    fn images(&self) -> Option<Vec<String>> {
+    fn image_urls(&self) -> Option<Vec<String>> {
         let images = self.job.task.images();
         (!images.is_empty()).then(|| images.iter().filter_map(data_url).collect())
     }
 
-    /// What remains of a count for the whole answer.
-    fn rest(&self, tokens: u32) -> u32 {
-        tokens
+    /// What remains of a token limit for the whole answer.
+    fn remaining_tokens(&self, limit: u32) -> u32 {
+        limit
             .min(self.job.sampling.max_tokens)
             .saturating_sub(self.job.delivered.len() as u32)
-            .min(self.room)
+            .min(self.free_context)
     }
 
-    /// Only for a client that has given one: a single seed takes a whole batch off an engine's fast sampler.
+    /// The seed to send. Only for a client that has given one: a single seed takes a whole batch off an engine's fast
+    /// sampler.
     ///
-    /// Differs between choices, and after a move, which would otherwise draw the first numbers again. It has 31
-    /// bits, which no engine takes for "no seed".
+    /// It differs between choices, and after a job has moved to another worker, which would otherwise use the first
+    /// random numbers again. It has 31 bits, which no engine takes for "no seed".
     fn seed(&self) -> Option<u64> {
         let job = self.job;
         let is_wanted = self.needs_seed || job.sampling.seed != job.turn.seed();
@@ -133,13 +149,13 @@ impl Ask<'_> {
         (is_wanted && job.sampling.temperature > 0.0).then_some(seed)
     }
 
-    fn salt(&self) -> String {
+    fn cache_salt(&self) -> String {
         format!("{:032x}", u128::from_be_bytes(self.job.cache_salt))
     }
 
     /// Lower comes first. SGLang preempts only at a difference above 10.
     fn priority(&self) -> Option<u32> {
-        self.is_ours.then_some(self.job.class as u32 * 100)
+        self.is_managed.then_some(self.job.class as u32 * 100)
     }
 
     /// Adds the fields that all engines name alike, and drops those that are null.
@@ -163,30 +179,30 @@ impl Ask<'_> {
     }
 
     /// A grammar as text. Only an engine with Izar's flags is known to read Lark.
-    fn spell(&self, grammar: &Grammar) -> anyhow::Result<String> {
-        let spell = if self.is_ours {
+    fn grammar_text(&self, grammar: &OutputGrammar) -> anyhow::Result<String> {
+        let export = if self.is_managed {
             izar_text::grammar::export::lark
         } else {
             izar_text::grammar::export::gbnf
         };
-        spell(grammar).map_err(|why| unenforced(grammar, &why))
+        export(grammar).map_err(|why| grammar_refusal(grammar, &why))
     }
 }
 
 /// Refuses a grammar by the field that asks for it.
-pub fn unenforced(grammar: &Grammar, why: &str) -> anyhow::Error {
+pub fn grammar_refusal(grammar: &OutputGrammar, why: &str) -> anyhow::Error {
     let field = match grammar {
-        Grammar::JsonObject | Grammar::JsonSchema(_) => "`response_format`",
-        Grammar::Regex(_) => "`guided_regex`",
-        Grammar::Choice(_) => "`guided_choice`",
-        Grammar::Lark(_) => "`tools`, `response_format`, `guided_grammar` or thinking budget",
+        OutputGrammar::JsonObject | OutputGrammar::JsonSchema(_) => "`response_format`",
+        OutputGrammar::Regex(_) => "`guided_regex`",
+        OutputGrammar::Choice(_) => "`guided_choice`",
+        OutputGrammar::Lark(_) => "`tools`, `response_format`, `guided_grammar` or thinking budget",
     };
-    Complaint::refusal(format!("it cannot enforce this {field}: {why}"))
+    EngineApiError::refusal(format!("it cannot enforce this {field}: {why}"))
 }
 
 /// The largest view of an image as a PPM file, so that an engine never decodes what a user has sent.
-fn data_url(image: &Image) -> Option<String> {
-    let (Size { width, height }, pixels) =
+fn data_url(image: &DecodedImage) -> Option<String> {
+    let (ImageSize { width, height }, pixels) =
         image.view_pixels().max_by_key(|(size, _)| size.pixels())?;
     let file = [format!("P6 {width} {height} 255\n").as_bytes(), pixels].concat();
     let data = BASE64_STANDARD.encode(file);
@@ -200,16 +216,16 @@ fn without_nulls(mut object: Value) -> Value {
     object
 }
 
-pub fn number(value: &Value) -> Option<u32> {
+pub fn as_u32(value: &Value) -> Option<u32> {
     u32::try_from(value.as_u64()?).ok()
 }
 
 /// Fails if an event is an error.
-fn check(error: Option<Value>) -> Result<(), Complaint> {
-    error.map_or(Ok(()), |error| Err(Complaint::new(None, &error)))
+fn check_error(error: Option<Value>) -> Result<(), EngineApiError> {
+    error.map_or(Ok(()), |error| Err(EngineApiError::new(None, &error)))
 }
 
 /// Appends flags whose values have no spaces.
-fn flags(command: &mut Command, words: &str) {
+fn add_flags(command: &mut Command, words: &str) {
     command.args(words.split_whitespace());
 }

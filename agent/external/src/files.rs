@@ -1,4 +1,4 @@
-//! Shows a model's files to an engine under their own names, as links.
+//! Presents a model's files to an engine under their own names, as symbolic links.
 //!
 //! Encrypted files are decrypted into memory that belongs to no file system, and is freed when this worker
 //! and its engine end, however they end.
@@ -9,34 +9,33 @@ use std::os::fd::IntoRawFd;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use izar_common::manifest::{Kind, Manifest};
+use izar_common::manifest::{Manifest, ModelFormat};
 use izar_common::seal::DataKey;
 use izar_common::seal::file::SealedFile;
-use izar_text::Bundle;
+use izar_text::TokenizerBundle;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use serde_json::json;
 
-const PIECE_BYTES: u64 = 8 << 20;
+const DECRYPT_CHUNK_BYTES: u64 = 8 << 20;
 
 /// A model in the agent's store.
-pub struct Model {
+pub struct StoredModelFiles {
     pub manifest: Manifest,
     pub files: Vec<PathBuf>,
     pub key: Option<DataKey>,
-    pub bundle: Bundle,
+    pub bundle: TokenizerBundle,
 }
 
-impl Model {
+impl StoredModelFiles {
     /// Creates `folder`, and returns the path that an engine takes for the model. Blocks.
-    pub fn show(&self, folder: &Path) -> anyhow::Result<PathBuf> {
+    pub fn link_into(&self, folder: &Path) -> anyhow::Result<PathBuf> {
         fs::create_dir(folder)?;
         let mut links = Vec::new();
-        for (file, stored) in self.manifest.files.iter().zip(&self.files) {
+        for (file, stored_path) in self.manifest.files.iter().zip(&self.files) {
             let target = match &self.key {
-                Some(key) => {
-                    decrypt(stored, key).with_context(|| format!("decrypt {}", file.name))?
-                }
-                None => std::path::absolute(stored)?,
+                Some(key) => decrypt_to_memory(stored_path, key)
+                    .with_context(|| format!("decrypt {}", file.name))?,
+                None => std::path::absolute(stored_path)?,
             };
             let link = folder.join(
                 Path::new(&file.name)
@@ -46,13 +45,13 @@ impl Model {
             std::os::unix::fs::symlink(target, &link)?;
             links.push(link);
         }
-        if self.manifest.kind == Kind::Gguf {
+        if self.manifest.kind == ModelFormat::Gguf {
             return links.into_iter().next().context("the model has no files");
         }
 
         // An import for Izar's own engine keeps the tokenizer only in the bundle.
         if self.manifest.imported_for().is_none() {
-            let Bundle {
+            let TokenizerBundle {
                 tokenizer,
                 bos,
                 eos_text,
@@ -72,11 +71,13 @@ impl Model {
     }
 }
 
-fn decrypt(stored: &Path, key: &DataKey) -> anyhow::Result<PathBuf> {
-    let sealed = SealedFile::open(File::open(stored)?, key)?;
+fn decrypt_to_memory(stored_path: &Path, key: &DataKey) -> anyhow::Result<PathBuf> {
+    let sealed = SealedFile::open(File::open(stored_path)?, key)?;
     let mut plain = File::from(memfd_create("weights", MFdFlags::MFD_CLOEXEC)?);
-    for offset in (0..sealed.bytes).step_by(PIECE_BYTES as usize) {
-        plain.write_all(&sealed.read(offset, PIECE_BYTES.min(sealed.bytes - offset))?)?;
+    for offset in (0..sealed.plain_bytes).step_by(DECRYPT_CHUNK_BYTES as usize) {
+        plain.write_all(
+            &sealed.read(offset, DECRYPT_CHUNK_BYTES.min(sealed.plain_bytes - offset))?,
+        )?;
     }
     Ok(format!("/proc/{}/fd/{}", std::process::id(), plain.into_raw_fd()).into())
 }

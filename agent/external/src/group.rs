@@ -11,26 +11,26 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use futures_util::future::select_all;
 use izar_common::id::Hash;
-use izar_common::wire::external::Group;
+use izar_common::wire::external::MultiNodeGroup;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
-const HEARTBEAT: Duration = Duration::from_millis(250);
+const MEMBER_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 /// A restart takes minutes, so a short outage of the network must not cause one.
-const SILENCE: Duration = Duration::from_secs(10);
+const MEMBER_SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What the first worker sends in place of a heartbeat until all are there.
-const WAIT: u8 = 0;
-const RUN: u8 = 1;
+/// What the first worker sends in place of a heartbeat until all members have connected.
+const HEARTBEAT_WAIT_BYTE: u8 = 0;
+const HEARTBEAT_RUN_BYTE: u8 = 1;
 
 /// Connections to other members, by what they are called in errors.
 #[derive(Default)]
-pub struct Members(BTreeMap<String, TcpStream>);
+pub struct GroupMemberConnections(BTreeMap<String, TcpStream>);
 
-impl Members {
-    /// Returns when all members are there.
-    pub async fn gather(group: &Group, revision: Hash) -> anyhow::Result<Self> {
+impl GroupMemberConnections {
+    /// Returns when all members have connected.
+    pub async fn rendezvous(group: &MultiNodeGroup, revision: Hash) -> anyhow::Result<Self> {
         // A worker of an earlier plan may still be calling the same port.
         let greeting = |rank: u32| {
             izar_common::blob::hash(
@@ -44,7 +44,7 @@ impl Members {
             loop {
                 match join(group, greeting(group.rank)).await {
                     Ok(stream) => return Ok(Self([(group.head.ip().to_string(), stream)].into())),
-                    Err(_) => sleep(HEARTBEAT).await,
+                    Err(_) => sleep(MEMBER_HEARTBEAT_INTERVAL).await,
                 }
             }
         }
@@ -57,17 +57,21 @@ impl Members {
         })?;
         let mut members = BTreeMap::new();
         while members.len() < group.members.len() {
-            if let Ok(accepted) = timeout(HEARTBEAT, listener.accept()).await {
+            if let Ok(accepted) = timeout(MEMBER_HEARTBEAT_INTERVAL, listener.accept()).await {
                 let (mut stream, _) = accepted?;
-                let mut said = [0; 32];
-                let _ = timeout(4 * HEARTBEAT, stream.read_exact(&mut said)).await;
+                let mut received_greeting = [0; 32];
+                let _ = timeout(
+                    4 * MEMBER_HEARTBEAT_INTERVAL,
+                    stream.read_exact(&mut received_greeting),
+                )
+                .await;
                 let member = (1..)
                     .zip(&group.members)
-                    .find(|(rank, _)| greeting(*rank) == said);
+                    .find(|(rank, _)| greeting(*rank) == received_greeting);
                 members.extend(member.map(|(_, (agent, _))| (agent.to_string(), stream)));
             }
             for (agent, mut stream) in std::mem::take(&mut members) {
-                if stream.write_u8(WAIT).await.is_ok() {
+                if stream.write_u8(HEARTBEAT_WAIT_BYTE).await.is_ok() {
                     members.insert(agent, stream);
                 }
             }
@@ -76,7 +80,7 @@ impl Members {
     }
 
     /// Returns when a member has failed; never, if there is none.
-    pub async fn lost(self) -> anyhow::Error {
+    pub async fn wait_for_loss(self) -> anyhow::Error {
         if self.0.is_empty() {
             return std::future::pending().await;
         }
@@ -90,17 +94,17 @@ impl Members {
     }
 }
 
-async fn join(group: &Group, greeting: [u8; 32]) -> anyhow::Result<TcpStream> {
-    let mut stream = timeout(SILENCE, TcpStream::connect(group.head)).await??;
+async fn join(group: &MultiNodeGroup, greeting: [u8; 32]) -> anyhow::Result<TcpStream> {
+    let mut stream = timeout(MEMBER_SILENCE_TIMEOUT, TcpStream::connect(group.head)).await??;
     stream.write_all(&greeting).await?;
-    while timeout(SILENCE, stream.read_u8()).await?? != RUN {}
+    while timeout(MEMBER_SILENCE_TIMEOUT, stream.read_u8()).await?? != HEARTBEAT_RUN_BYTE {}
     Ok(stream)
 }
 
 async fn exchange_heartbeats(mut stream: TcpStream) -> anyhow::Result<Infallible> {
     loop {
-        stream.write_u8(RUN).await?;
-        timeout(SILENCE, stream.read_u8()).await??;
-        sleep(HEARTBEAT).await;
+        stream.write_u8(HEARTBEAT_RUN_BYTE).await?;
+        timeout(MEMBER_SILENCE_TIMEOUT, stream.read_u8()).await??;
+        sleep(MEMBER_HEARTBEAT_INTERVAL).await;
     }
 }

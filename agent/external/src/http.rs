@@ -15,42 +15,46 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_util::either::Either;
 use tokio_util::task::AbortOnDropHandle;
 
-/// The longest event or reply. Some repeat the whole prompt.
-const REPLY_BYTES: usize = 32 << 20;
+/// The longest event or response. Some repeat the whole prompt.
+const MAX_ENGINE_RESPONSE_BYTES: usize = 32 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Address {
+pub enum EngineAddress {
     Unix(PathBuf),
     Tcp(SocketAddr),
 }
 
-pub struct Server {
-    pub address: Address,
-    pub key: Option<String>,
+/// Calls the HTTP API of one engine.
+pub struct EngineClient {
+    pub address: EngineAddress,
+    pub api_key: Option<String>,
 }
 
-pub struct Reply {
+pub struct EngineResponse {
     body: Incoming,
-    events: Events,
+    sse_parser: SseParser,
     _connection: AbortOnDropHandle<hyper::Result<()>>,
 }
 
 /// An error that the engine has reported.
 #[derive(Debug, thiserror::Error)]
-#[error("{}{status}: {message:.300}", izar_common::quotes::ERROR)]
-pub struct Complaint {
+#[error(
+    "{}{status}: {message:.300}",
+    izar_common::engine_quotes::ENGINE_ERROR_MARKER
+)]
+pub struct EngineApiError {
     pub status: u64,
     pub message: String,
 }
 
 /// Splits a stream of server-sent events. Engines put each event on one line.
 #[derive(Default)]
-struct Events {
+struct SseParser {
     buffer: Vec<u8>,
-    read: usize,
+    consumed: usize,
 }
 
-impl FromStr for Address {
+impl FromStr for EngineAddress {
     type Err = anyhow::Error;
 
     fn from_str(url: &str) -> anyhow::Result<Self> {
@@ -81,12 +85,12 @@ impl FromStr for Address {
     }
 }
 
-impl Server {
-    /// Posts `body`, or gets `path` if there is none. A status of failure is a [`Complaint`].
-    pub async fn call(&self, path: &str, body: Option<&Value>) -> anyhow::Result<Reply> {
+impl EngineClient {
+    /// Posts `body`, or gets `path` if there is none. An error status becomes an [`EngineApiError`].
+    pub async fn call(&self, path: &str, body: Option<&Value>) -> anyhow::Result<EngineResponse> {
         let stream = match &self.address {
-            Address::Unix(path) => UnixStream::connect(path).await.map(Either::Left),
-            Address::Tcp(address) => TcpStream::connect(address).await.map(Either::Right),
+            EngineAddress::Unix(path) => UnixStream::connect(path).await.map(Either::Left),
+            EngineAddress::Tcp(address) => TcpStream::connect(address).await.map(Either::Right),
         };
         let stream = TokioIo::new(stream.context("connect to the engine")?);
         let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
@@ -96,7 +100,7 @@ impl Server {
             Some(_) => Request::post(path).header(header::CONTENT_TYPE, "application/json"),
             None => Request::get(path),
         };
-        if let Some(key) = &self.key {
+        if let Some(key) = &self.api_key {
             request = request.header(header::AUTHORIZATION, format!("Bearer {key}"));
         }
         let request = request
@@ -108,16 +112,16 @@ impl Server {
             .context("call the engine")?;
 
         let status = response.status();
-        let reply = Reply {
+        let engine_response = EngineResponse {
             body: response.into_body(),
-            events: Events::default(),
+            sse_parser: SseParser::default(),
             _connection: connection,
         };
         if status.is_success() {
-            return Ok(reply);
+            return Ok(engine_response);
         }
-        let body = reply.json().await.unwrap_or_default();
-        Err(Complaint::new(
+        let body = engine_response.json().await.unwrap_or_default();
+        Err(EngineApiError::new(
             Some(status.as_u16().into()),
             body.get("error").unwrap_or(&body),
         )
@@ -125,9 +129,9 @@ impl Server {
     }
 }
 
-impl Reply {
+impl EngineResponse {
     pub async fn json(self) -> anyhow::Result<Value> {
-        let body = Limited::new(self.body, REPLY_BYTES)
+        let body = Limited::new(self.body, MAX_ENGINE_RESPONSE_BYTES)
             .collect()
             .await
             .map_err(|error| anyhow!(error))?;
@@ -135,21 +139,22 @@ impl Reply {
     }
 
     /// The data of the next event, or `None` at the end.
-    pub async fn event(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
+    pub async fn next_event(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
         loop {
-            if let Some(data) = self.events.pop() {
+            if let Some(data) = self.sse_parser.pop() {
                 return Ok((data != b"[DONE]").then_some(data));
             }
             let Some(frame) = self.body.frame().await else {
                 return Ok(None);
             };
             let frame = frame.context("the engine's answer broke off")?;
-            self.events.push(&frame.into_data().unwrap_or_default())?;
+            self.sse_parser
+                .push(&frame.into_data().unwrap_or_default())?;
         }
     }
 }
 
-impl Complaint {
+impl EngineApiError {
     pub fn new(status: Option<u64>, error: &Value) -> Self {
         let status = status
             .or(error["code"].as_u64())
@@ -180,22 +185,22 @@ impl Complaint {
     }
 }
 
-impl Events {
+impl SseParser {
     fn push(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
-        self.buffer.drain(..std::mem::take(&mut self.read));
+        self.buffer.drain(..std::mem::take(&mut self.consumed));
         self.buffer.extend_from_slice(bytes);
         ensure!(
-            self.buffer.len() <= REPLY_BYTES,
-            "the engine sent an event of more than {REPLY_BYTES} bytes"
+            self.buffer.len() <= MAX_ENGINE_RESPONSE_BYTES,
+            "the engine sent an event of more than {MAX_ENGINE_RESPONSE_BYTES} bytes"
         );
         Ok(())
     }
 
     fn pop(&mut self) -> Option<Vec<u8>> {
         loop {
-            let rest = &self.buffer[self.read..];
+            let rest = &self.buffer[self.consumed..];
             let end = rest.iter().position(|byte| *byte == b'\n')?;
-            self.read += end + 1;
+            self.consumed += end + 1;
             if let Some(data) = rest[..end].strip_prefix(b"data:") {
                 return Some(data.trim_ascii().to_vec());
             }
@@ -218,7 +223,7 @@ mod tests {
             "http://127.0.0.2:1/",
             "unix:/run/a.sock",
         ] {
-            assert!(good.parse::<Address>().is_ok(), "{good}");
+            assert!(good.parse::<EngineAddress>().is_ok(), "{good}");
         }
         for bad in [
             "",
@@ -229,13 +234,13 @@ mod tests {
             "http://127.0.0.1:99999",
             "http://127.0.0.1:1/a",
         ] {
-            assert!(bad.parse::<Address>().is_err(), "{bad}");
+            assert!(bad.parse::<EngineAddress>().is_err(), "{bad}");
         }
     }
 
     #[test]
     fn an_internal_error_does_not_quote_the_answer() {
-        let complaint = Complaint::new(None, &"Failed to parse input: a diagnosis".into());
+        let complaint = EngineApiError::new(None, &"Failed to parse input: a diagnosis".into());
         assert_eq!(
             complaint.to_string(),
             "the engine answered 500: Failed to parse input"
@@ -248,7 +253,7 @@ mod tests {
         #[test]
         fn events_do_not_depend_on_how_the_stream_is_cut(sent in prop::collection::vec("[a-z:医]{1,9}", 0..9), end in "\r?\n", size in 1..40usize) {
             let stream: String = sent.iter().map(|data| format!(": ping{end}data: {data}{end}{end}")).collect();
-            let mut events = Events::default();
+            let mut events = SseParser::default();
             let mut received = Vec::new();
             for piece in stream.as_bytes().chunks(size) {
                 events.push(piece).unwrap();

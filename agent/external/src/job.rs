@@ -1,4 +1,5 @@
-//! One job as a stream from the engine. A job that has moved sends its delivered tokens as part of the prompt.
+//! One job as a stream from the engine. A job that has moved from another worker sends its delivered tokens as part of
+//! the prompt.
 //!
 //! Every answer is checked against its grammar and the length of its prompt, before the client gets its tokens.
 
@@ -9,41 +10,43 @@ use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::{Context, ensure};
-use izar_common::chat::{Finish, Grammar, Job, JobEvent, Logprobs, Token, Usage};
-use izar_common::quotes::REFUSAL;
-use izar_common::wire::external::Kind;
-use izar_text::Text;
-use izar_text::grammar::{Compiler, Matcher, export};
+use izar_common::chat::{
+    FinishReason, JobEvent, OutputGrammar, TokenId, TokenLogprobs, TokenUsage, WorkerJob,
+};
+use izar_common::engine_quotes::ENGINE_REFUSAL_MARKER;
+use izar_common::wire::external::ExternalEngineKind;
+use izar_text::ModelTokenizer;
+use izar_text::grammar::{GrammarCompiler, GrammarMatcher, export};
 use tokio::sync::mpsc;
 
-use crate::dialect::{self, Ask, Event, Facts};
-use crate::http::{Complaint, Reply, Server};
-use crate::slots::{Lease, Slots};
-use crate::thinking::Thinking;
+use crate::dialect::{self, CompletionEvent, CompletionRequest, EngineProperties};
+use crate::http::{EngineApiError, EngineClient, EngineResponse};
+use crate::slots::{LlamaSlotLease, LlamaSlotPool};
+use crate::thinking::ThinkingRequestPlan;
 
-/// An engine that takes requests.
-pub struct Engine {
-    pub kind: Kind,
-    pub server: Server,
-    /// Its name for the model.
-    pub model: String,
-    /// Izar has chosen its flags.
-    pub is_ours: bool,
-    pub text: Text,
-    pub slots: Option<Slots>,
+/// An external engine that takes requests.
+pub struct RunningEngine {
+    pub kind: ExternalEngineKind,
+    pub client: EngineClient,
+    /// The engine's name for the model.
+    pub model_name: String,
+    /// Izar has chosen the engine's flags.
+    pub is_managed: bool,
+    pub tokenizer: ModelTokenizer,
+    pub slots: Option<LlamaSlotPool>,
     /// `None` for a model without an end token, whose answers can follow no grammar.
-    pub compiler: Option<Arc<Compiler>>,
-    pub facts: Facts,
-    pub grammars: Grammars,
-    /// Why it must not be given images.
-    pub no_images: Option<String>,
+    pub grammar_compiler: Option<Arc<GrammarCompiler>>,
+    pub properties: EngineProperties,
+    pub grammar_support: GrammarSupport,
+    /// Why the engine must not be given images.
+    pub image_refusal: Option<String>,
     /// Milliseconds with jobs since the last sign of progress.
     pub silent_ms: AtomicU32,
 }
 
 /// When an engine applies a grammar.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Grammars {
+pub enum GrammarSupport {
     Always,
     /// Only after the token that ends the thinking, in the prompt or in the answer.
     AfterThinking,
@@ -51,64 +54,69 @@ pub enum Grammars {
     Never(String),
 }
 
-/// An answer while it is written, in one request or in several.
-pub struct Answer<'a> {
-    pub engine: &'a Engine,
-    /// What the client has of it.
-    pub tokens: Vec<Token>,
-    usage: Usage,
-    /// How many tokens of the prompt the client has got before it.
-    echoed: u32,
-    id: u64,
-    outbox: &'a Outbox,
+/// Relays one answer from the engine to the agent, in one request or in several.
+pub struct AnswerRelay<'a> {
+    pub engine: &'a RunningEngine,
+    /// The tokens of the answer that the client has.
+    pub tokens: Vec<TokenId>,
+    usage: TokenUsage,
+    /// How many tokens of the prompt the client has got before the answer.
+    echo_len: u32,
+    job_id: u64,
+    event_sender: &'a JobEventSender,
 }
 
-/// Events, each with the agent's number for its job.
-pub type Outbox = mpsc::Sender<(u64, JobEvent)>;
+/// Sends events, each with the id that the agent gave its job.
+pub type JobEventSender = mpsc::Sender<(u64, JobEvent)>;
 
 /// A request that the engine has accepted.
-struct Stream<'a> {
-    ask: Ask<'a>,
+struct CompletionStream<'a> {
+    request: CompletionRequest<'a>,
     /// A token that ends this request, but not the answer.
-    pause: Option<Token>,
-    reply: Reply,
-    lease: Option<Lease<'a>>,
-    matcher: Option<Matcher>,
+    pause_token: Option<TokenId>,
+    response: EngineResponse,
+    lease: Option<LlamaSlotLease<'a>>,
+    matcher: Option<GrammarMatcher>,
 }
 
-impl Engine {
+impl RunningEngine {
     /// Sends the job's tokens, and returns its last event. Dropping the future cancels the request.
-    pub async fn answer(&self, id: u64, job: &Job, outbox: &Outbox) -> JobEvent {
-        let mut answer = self.begin(id, job, outbox);
+    pub async fn run_job(
+        &self,
+        job_id: u64,
+        job: &WorkerJob,
+        event_sender: &JobEventSender,
+    ) -> JobEvent {
+        let mut answer = self.start_answer(job_id, job, event_sender);
         let finished = async {
-            self.check(job)?;
+            self.check_supported(job)?;
             // The last worker may have failed between its last token and its end.
             if job
-                .answered()
+                .answer_tokens()
                 .last()
                 .is_some_and(|last| job.sampling.stop_tokens.contains(last))
             {
-                return Ok(Finish::Stop);
+                return Ok(FinishReason::Stop);
             }
             if job.sampling.echo {
-                return answer.after_scores(job).await;
+                return answer.run_with_prompt_logprobs(job).await;
             }
-            if let Some(thinking) = Thinking::of(job, self) {
-                return thinking.write(job, &mut answer).await;
+            if let Some(thinking) = ThinkingRequestPlan::for_job(job, self) {
+                return thinking.run(job, &mut answer).await;
             }
-            self.check_whole(job)?;
-            answer.part(job, None).await
+            self.check_grammar_applies(job)?;
+            answer.run_request(job, None).await
         };
         let finished = finished.await;
         let usage = answer.usage;
         match finished {
             Ok(finish) => JobEvent::Done { finish, usage },
             Err(error) => match error.downcast_ref() {
-                Some(Complaint {
+                Some(EngineApiError {
                     status: 400 | 422,
                     message,
                 }) => JobEvent::Refused {
-                    reason: format!("{REFUSAL}{}: {message:.500}", self.kind),
+                    reason: format!("{ENGINE_REFUSAL_MARKER}{}: {message:.500}", self.kind),
                 },
                 _ => JobEvent::Failed {
                     reason: format!("{error:#}"),
@@ -118,36 +126,43 @@ impl Engine {
         }
     }
 
-    pub fn begin<'a>(&'a self, id: u64, job: &Job, outbox: &'a Outbox) -> Answer<'a> {
-        Answer {
+    pub fn start_answer<'a>(
+        &'a self,
+        job_id: u64,
+        job: &WorkerJob,
+        event_sender: &'a JobEventSender,
+    ) -> AnswerRelay<'a> {
+        AnswerRelay {
             engine: self,
-            tokens: job.answered().to_vec(),
-            echoed: job.echoed() as u32,
-            usage: Usage {
+            tokens: job.answer_tokens().to_vec(),
+            echo_len: job.echoed_len() as u32,
+            usage: TokenUsage {
                 prompt_tokens: job.prompt.len() as u32,
-                completion_tokens: job.answered().len() as u32,
-                ..Usage::default()
+                completion_tokens: job.answer_tokens().len() as u32,
+                ..TokenUsage::default()
             },
-            id,
-            outbox,
+            job_id,
+            event_sender,
         }
     }
 
     /// Controllers check this too, but not while a deployment changes its engine.
-    fn check(&self, job: &Job) -> anyhow::Result<()> {
+    fn check_supported(&self, job: &WorkerJob) -> anyhow::Result<()> {
         ensure!(
             job.task.is_answer() && job.task.adapter().is_none(),
-            Complaint::refusal("adapters and tuning need Izar's own engine".into())
+            EngineApiError::refusal("adapters and tuning need Izar's own engine".into())
         );
-        if let Some(field) = self.kind.unsupported(&job.sampling) {
-            return Err(Complaint::refusal(format!("`{field}` is not supported")));
+        if let Some(field) = self.kind.unsupported_field(&job.sampling) {
+            return Err(EngineApiError::refusal(format!(
+                "`{field}` is not supported"
+            )));
         }
         if let Some(why) = self
-            .no_images
+            .image_refusal
             .as_ref()
             .filter(|_| !job.task.images().is_empty())
         {
-            return Err(Complaint::refusal(why.clone()));
+            return Err(EngineApiError::refusal(why.clone()));
         }
         ensure!(
             job.sampling.grammar.is_none() || job.delivered.is_empty(),
@@ -157,158 +172,178 @@ impl Engine {
     }
 
     /// Refuses a grammar that the engine would not apply from the first token on.
-    fn check_whole(&self, job: &Job) -> anyhow::Result<()> {
+    fn check_grammar_applies(&self, job: &WorkerJob) -> anyhow::Result<()> {
         let has_thought = || {
-            let close = self.text.thinking_tokens();
+            let close = self.tokenizer.thinking_tokens();
             close.is_some_and(|(_, close)| job.prompt.contains(&close))
         };
         match &job.sampling.grammar {
-            Some(grammar) if self.grammars == Grammars::AfterThinking && !has_thought() => {
+            Some(grammar)
+                if self.grammar_support == GrammarSupport::AfterThinking && !has_thought() =>
+            {
                 let why = "it does so only after thinking; use a chat, or start it without --reasoning-parser";
-                Err(dialect::unenforced(grammar, why))
+                Err(dialect::grammar_refusal(grammar, why))
             }
             _ => Ok(()),
         }
     }
 
-    /// What checks an answer against its grammar.
-    async fn matcher(&self, grammar: &Grammar) -> anyhow::Result<Matcher> {
-        if let Grammars::Never(why) = &self.grammars {
-            return Err(dialect::unenforced(grammar, why));
+    /// Compiles the matcher that checks an answer against its grammar.
+    async fn compile_matcher(&self, grammar: &OutputGrammar) -> anyhow::Result<GrammarMatcher> {
+        if let GrammarSupport::Never(why) = &self.grammar_support {
+            return Err(dialect::grammar_refusal(grammar, why));
         }
-        let no_end = || dialect::unenforced(grammar, "the model has no end token");
-        let compiler = self.compiler.clone().ok_or_else(no_end)?;
+        let no_end = || dialect::grammar_refusal(grammar, "the model has no end token");
+        let compiler = self.grammar_compiler.clone().ok_or_else(no_end)?;
         let lenient = export::lenient(grammar);
         let compiled = tokio::task::spawn_blocking(move || compiler.compile(&lenient)).await?;
-        compiled.map_err(|why| dialect::unenforced(grammar, &why.to_string()))
+        compiled.map_err(|why| dialect::grammar_refusal(grammar, &why.to_string()))
     }
 
-    /// How many more tokens the engine has room for.
-    fn room(&self, job: &Job) -> u32 {
+    /// How many more tokens fit into the engine's context.
+    fn free_context(&self, job: &WorkerJob) -> u32 {
         let used = (job.prompt.len() + job.delivered.len()) as u32;
-        self.facts.context.unwrap_or(u32::MAX).saturating_sub(used)
+        self.properties
+            .max_context
+            .unwrap_or(u32::MAX)
+            .saturating_sub(used)
     }
 
-    async fn open<'a>(
+    async fn open_stream<'a>(
         &'a self,
-        job: &'a Job,
-        pause: Option<Token>,
-        scores_prompt: bool,
-    ) -> anyhow::Result<Stream<'a>> {
+        job: &'a WorkerJob,
+        pause_token: Option<TokenId>,
+        wants_prompt_logprobs: bool,
+    ) -> anyhow::Result<CompletionStream<'a>> {
         let eos = if job.sampling.ignore_eos {
             &[]
         } else {
-            self.text.eos()
+            self.tokenizer.eos()
         };
         let mut prompt = match job.task.images() {
             [] => job.prompt.clone(),
-            images => (self.text.collapse_images(&job.prompt, images))
+            images => (self.tokenizer.collapse_images(&job.prompt, images))
                 .context("the prompt does not match its images")?,
         };
         prompt.extend(&job.delivered);
-        let ask = Ask {
+        let request = CompletionRequest {
             job,
             prompt,
-            model: &self.model,
-            ends: [eos, &job.sampling.stop_tokens, pause.as_slice()].concat(),
-            room: self.room(job),
-            needs_seed: self.facts.needs_seed,
-            is_ours: self.is_ours,
-            scores_prompt,
+            model_name: &self.model_name,
+            stop_tokens: [eos, &job.sampling.stop_tokens, pause_token.as_slice()].concat(),
+            free_context: self.free_context(job),
+            needs_seed: self.properties.needs_seed,
+            is_managed: self.is_managed,
+            wants_prompt_logprobs,
         };
-        let (path, mut body) = dialect::of(self.kind).request(&ask)?;
+        let (path, mut body) = dialect::for_kind(self.kind).build_request(&request)?;
 
         let mut matcher = None;
         if let Some(grammar) = &job.sampling.grammar {
-            matcher = Some(self.matcher(grammar).await?);
+            matcher = Some(self.compile_matcher(grammar).await?);
         }
         let mut lease = None;
         if let Some(slots) = &self.slots {
             let lease = lease.insert(slots.lease(job).await);
-            body["id_slot"] = lease.number().into();
-            body["cache_prompt"] = lease.may_reuse.into();
+            body["id_slot"] = lease.slot_id().into();
+            body["cache_prompt"] = lease.may_reuse_prompt.into();
         }
-        Ok(Stream {
-            reply: self.server.call(path, Some(&body)).await?,
-            ask,
-            pause,
+        Ok(CompletionStream {
+            response: self.client.call(path, Some(&body)).await?,
+            request,
+            pause_token,
             lease,
             matcher,
         })
     }
 }
 
-impl Answer<'_> {
-    /// Continues the answer with one request, which also ends after the token `pause`.
-    pub async fn part(&mut self, job: &Job, pause: Option<Token>) -> anyhow::Result<Finish> {
+impl AnswerRelay<'_> {
+    /// Continues the answer with one request, which also ends after `pause_token`.
+    pub async fn run_request(
+        &mut self,
+        job: &WorkerJob,
+        pause_token: Option<TokenId>,
+    ) -> anyhow::Result<FinishReason> {
         let engine = self.engine;
-        if let Some(context) = engine.facts.context.filter(|_| engine.room(job) == 0) {
+        if let Some(context) = engine
+            .properties
+            .max_context
+            .filter(|_| engine.free_context(job) == 0)
+        {
             let prompt = job.prompt.len();
             ensure!(
                 !job.delivered.is_empty(),
-                Complaint::refusal(format!(
+                EngineApiError::refusal(format!(
                     "the prompt has {prompt} tokens, but its cache holds only {context}"
                 ))
             );
-            return Ok(Finish::Length);
+            return Ok(FinishReason::Length);
         }
         // An earlier request may have ended inside a character, whose tokens the client never got.
         self.usage.completion_tokens = job.delivered.len() as u32;
         if self.usage.completion_tokens >= job.sampling.max_tokens {
-            return Ok(Finish::Length);
+            return Ok(FinishReason::Length);
         }
-        self.relay(engine.open(job, pause, false).await?).await
+        self.relay(engine.open_stream(job, pause_token, false).await?)
+            .await
     }
 
-    async fn relay(&mut self, mut stream: Stream<'_>) -> anyhow::Result<Finish> {
-        let (engine, job) = (self.engine, stream.ask.job);
+    async fn relay(&mut self, mut stream: CompletionStream<'_>) -> anyhow::Result<FinishReason> {
+        let (engine, job) = (self.engine, stream.request.job);
         let mut finish = None;
         // The number of cached tokens may follow the end.
-        while let Some(data) = stream.reply.event().await? {
+        while let Some(data) = stream.response.next_event().await? {
             let usage = &mut self.usage;
             let position = usage.completion_tokens;
-            let seen = position as usize - job.delivered.len();
-            let mut event = dialect::of(engine.kind).event(&data, seen, &engine.text)?;
-            if event.has_advanced || !event.tokens.is_empty() {
+            let received_tokens = position as usize - job.delivered.len();
+            let mut event = dialect::for_kind(engine.kind).parse_event(
+                &data,
+                received_tokens,
+                &engine.tokenizer,
+            )?;
+            if event.has_prefill_progress || !event.tokens.is_empty() {
                 engine.silent_ms.store(0, Relaxed);
             }
-            if let Some(counted) = event.prompt_tokens {
-                stream.check_prompt(counted)?;
+            if let Some(engine_count) = event.prompt_tokens {
+                stream.check_prompt_len(engine_count)?;
             }
             // Later requests find in the cache what this answer has put there.
             if let Some(cached) = event
-                .cached
-                .filter(|_| job.delivered.is_empty() && self.echoed == 0)
+                .cached_tokens
+                .filter(|_| job.delivered.is_empty() && self.echo_len == 0)
             {
                 usage.cached_tokens = cached;
             }
 
-            let end = event
+            let stop_index = event
                 .tokens
                 .iter()
-                .position(|token| stream.ask.ends.contains(token));
+                .position(|token| stream.request.stop_tokens.contains(token));
             usage.completion_tokens +=
-                end.map_or(event.tokens.len(), |at| at + 1) as u32 + event.withheld;
+                stop_index.map_or(event.tokens.len(), |at| at + 1) as u32 + event.withheld_tokens;
             if finish.is_none() {
-                stream.check_form(&event, end, &engine.text)?;
+                stream.check_grammar(&event, stop_index, &engine.tokenizer)?;
             }
-            finish = finish.or(end.map(|_| Finish::Stop)).or(event.finish);
-            stream.trim(&mut event, end)?;
+            finish = finish
+                .or(stop_index.map(|_| FinishReason::Stop))
+                .or(event.finish);
+            stream.trim(&mut event, stop_index)?;
 
-            let Event {
+            let CompletionEvent {
                 tokens, logprobs, ..
             } = event;
             if !tokens.is_empty() {
                 self.tokens.extend(&tokens);
                 let tokens = JobEvent::Tokens {
-                    position: self.echoed + position,
+                    position: self.echo_len + position,
                     tokens,
                     logprobs,
                 };
-                self.outbox.send((self.id, tokens)).await?;
+                self.event_sender.send((self.job_id, tokens)).await?;
             }
             // The engine does not know that this token ends the answer.
-            if end.is_some() && event.finish.is_none() {
+            if stop_index.is_some() && event.finish.is_none() {
                 break;
             }
         }
@@ -316,77 +351,89 @@ impl Answer<'_> {
     }
 }
 
-impl Stream<'_> {
+impl CompletionStream<'_> {
     /// Fails if the engine has read another prompt than it was sent.
-    fn check_prompt(&self, counted: usize) -> anyhow::Result<()> {
-        let (job, sent) = (self.ask.job, self.ask.prompt.len());
-        let whole = job.prompt.len() + job.delivered.len();
+    fn check_prompt_len(&self, engine_count: usize) -> anyhow::Result<()> {
+        let (job, sent) = (self.request.job, self.request.prompt.len());
+        let expanded_len = job.prompt.len() + job.delivered.len();
         // An engine scales images by its own settings, so their tokens may differ somewhat.
         let is_right = match job.task.images() {
-            [] => counted == sent,
-            _ => counted >= sent.midpoint(whole),
+            [] => engine_count == sent,
+            _ => engine_count >= sent.midpoint(expanded_len),
         };
         ensure!(
             is_right,
-            Complaint::refusal(format!(
-                "it has read {counted} tokens of a prompt that has {whole}"
+            EngineApiError::refusal(format!(
+                "it has read {engine_count} tokens of a prompt that has {expanded_len}"
             ))
         );
         Ok(())
     }
 
-    /// Fails if an event leaves the grammar, or ends the answer where the grammar does not. `end` is the index of a
+    /// Fails if an event leaves the grammar, or ends the answer where the grammar does not. `stop_index` is that of a
     /// token that ends the answer.
-    fn check_form(&mut self, event: &Event, end: Option<usize>, text: &Text) -> anyhow::Result<()> {
-        let sampling = &self.ask.job.sampling;
+    fn check_grammar(
+        &mut self,
+        event: &CompletionEvent,
+        stop_index: Option<usize>,
+        tokenizer: &ModelTokenizer,
+    ) -> anyhow::Result<()> {
+        let sampling = &self.request.job.sampling;
         let Some((matcher, grammar)) = self.matcher.as_mut().zip(sampling.grammar.as_ref()) else {
             return Ok(());
         };
-        let is_over = match end {
+        let is_over = match stop_index {
             Some(at) => !sampling.stop_tokens.contains(&event.tokens[at]),
-            None => event.finish == Some(Finish::Stop),
+            None => event.finish == Some(FinishReason::Stop),
         };
-        let tokens = &event.tokens[..end.unwrap_or(event.tokens.len())];
+        let tokens = &event.tokens[..stop_index.unwrap_or(event.tokens.len())];
         let is_right = matcher.accept(tokens).is_ok()
-            && (!is_over || matcher.mask().is_ok_and(|next| next.has(text.eos()[0])));
+            && (!is_over
+                || matcher
+                    .compute_mask()
+                    .is_ok_and(|next| next.contains(tokenizer.eos()[0])));
         ensure!(
             is_right,
-            dialect::unenforced(grammar, "its answer has another form")
+            dialect::grammar_refusal(grammar, "its answer has another form")
         );
         Ok(())
     }
 
     /// Cuts an event to what the client gets.
-    fn trim(&mut self, event: &mut Event, end: Option<usize>) -> anyhow::Result<()> {
-        let sampling = &self.ask.job.sampling;
+    fn trim(
+        &mut self,
+        event: &mut CompletionEvent,
+        stop_index: Option<usize>,
+    ) -> anyhow::Result<()> {
+        let sampling = &self.request.job.sampling;
         if let Some(lease) = self.lease.as_mut().filter(|_| !event.tokens.is_empty()) {
-            lease.fill(self.ask.job);
+            lease.confirm_tenant(self.request.job);
         }
         if sampling.logprobs.is_some() && event.logprobs.len() != event.tokens.len() {
-            return Err(Complaint::refusal(
+            return Err(EngineApiError::refusal(
                 "it has no `logprobs` for some tokens of this answer, such as parts of characters"
                     .into(),
             ));
         }
 
-        if let Some(at) = end {
+        if let Some(at) = stop_index {
             let last = event.tokens[at];
             // Clients that score a prompt expect an entry for the end token, too.
-            let is_shown = self.pause == Some(last)
+            let is_shown = self.pause_token == Some(last)
                 || sampling.echo
                 || (sampling.include_stop && sampling.stop_tokens.contains(&last));
             event.tokens.truncate(at + usize::from(is_shown));
             event.logprobs.truncate(event.tokens.len());
         }
-        keep_best(&mut event.logprobs, sampling.logprobs);
+        keep_top_logprobs(&mut event.logprobs, sampling.logprobs);
         Ok(())
     }
 }
 
 /// Sorts the alternatives of each token, and keeps as many as the client wants.
-fn keep_best(logprobs: &mut [Logprobs], count: Option<u8>) {
-    for scores in logprobs {
-        scores.top.sort_by(|a, b| b.1.total_cmp(&a.1));
-        scores.top.truncate(count.unwrap_or(0).into());
+fn keep_top_logprobs(logprobs: &mut [TokenLogprobs], count: Option<u8>) {
+    for entry in logprobs {
+        entry.top.sort_by(|a, b| b.1.total_cmp(&a.1));
+        entry.top.truncate(count.unwrap_or(0).into());
     }
 }

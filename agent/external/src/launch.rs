@@ -8,22 +8,25 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use izar_common::service;
-use izar_common::wire::external::Kind;
+use izar_common::wire::external::ExternalEngineKind;
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
-use crate::dialect::{self, Launch};
-use crate::ending::Ending;
-use crate::http::{Complaint, Server};
+use crate::dialect::{self, EngineLaunchConfig};
+use crate::exit_cause::EngineExitCause;
+use crate::http::{EngineApiError, EngineClient};
 use crate::processes::{is_stopped, was_signalled};
 use crate::settings::Settings;
 
-const POLL: Duration = Duration::from_millis(100);
-const UNHEALTHY_POLLS: u32 = 20;
+const ENGINE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_UNHEALTHY_POLLS: u32 = 20;
 
-pub fn start(settings: &Settings, launch: &Launch<'_>) -> anyhow::Result<(Child, Server)> {
-    let (mut command, own_flags) = prepare(settings)?;
-    if launch.engine.nodes() == 1 {
+pub fn start(
+    settings: &Settings,
+    launch: &EngineLaunchConfig<'_>,
+) -> anyhow::Result<(Child, EngineClient)> {
+    let (mut command, operator_flags) = base_command(settings)?;
+    if launch.options.nodes() == 1 {
         // PyTorch's processes would otherwise listen for each other on the network.
         command
             .env("GLOO_SOCKET_IFNAME", "lo")
@@ -37,13 +40,13 @@ pub fn start(settings: &Settings, launch: &Launch<'_>) -> anyhow::Result<(Child,
     let inherited = env::var("CUDA_VISIBLE_DEVICES").ok();
     command.env(
         "CUDA_VISIBLE_DEVICES",
-        visible(launch.engine.cards(), inherited.as_deref()),
+        visible_devices(launch.options.gpus(), inherited.as_deref()),
     );
 
-    let server = dialect::of(settings.kind).launch(launch, &mut command)?;
-    command.args(own_flags);
+    let client = dialect::for_kind(settings.kind).configure_launch(launch, &mut command)?;
+    command.args(operator_flags);
     for (name, value) in launch
-        .engine
+        .options
         .external
         .iter()
         .flat_map(|external| &external.options)
@@ -57,12 +60,12 @@ pub fn start(settings: &Settings, launch: &Launch<'_>) -> anyhow::Result<(Child,
         .stdout(std::io::stderr())
         .spawn()
         .with_context(|| format!("start {}", settings.command[0]))?;
-    Ok((child, server))
+    Ok((child, client))
 }
 
 /// Whether vLLM's help lists a flag. One that it lacks would end it.
-pub async fn knows_flag(settings: &Settings, flag: &str) -> anyhow::Result<bool> {
-    let (mut command, _) = prepare(settings)?;
+pub async fn supports_flag(settings: &Settings, flag: &str) -> anyhow::Result<bool> {
+    let (mut command, _) = base_command(settings)?;
     command.arg("--help=all").envs(&settings.env);
     let help = command.output().await;
     let help = help.with_context(|| format!("start {}", settings.command[0]))?;
@@ -71,14 +74,15 @@ pub async fn knows_flag(settings: &Settings, flag: &str) -> anyhow::Result<bool>
 }
 
 /// The engine's program in its environment, and the flags that the operator has put after `serve`.
-fn prepare(settings: &Settings) -> anyhow::Result<(Command, &[String])> {
+fn base_command(settings: &Settings) -> anyhow::Result<(Command, &[String])> {
     let (program, arguments) = settings
         .command
         .split_first()
         .context("the engine has no command")?;
     // vLLM wants its model right after `serve`.
     let serve = arguments.iter().rposition(|word| word == "serve");
-    let (arguments, own_flags) = arguments.split_at(serve.map_or(arguments.len(), |at| at + 1));
+    let (arguments, operator_flags) =
+        arguments.split_at(serve.map_or(arguments.len(), |at| at + 1));
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null());
     for name in [
@@ -101,75 +105,79 @@ fn prepare(settings: &Settings) -> anyhow::Result<(Command, &[String])> {
     if let Some(cache) = env::var_os("XDG_CACHE_HOME").filter(|_| service::is_unit()) {
         command.env("HOME", cache);
     }
-    // The agent's own has no compiler, and SGLang would prefer it to the one in its packages.
+    // The agent's own `CUDA_PATH` has no compiler, and SGLang would prefer it to the one in its packages.
     if env::var_os("CUDA_PATH").is_some_and(|path| !Path::new(&path).join("bin/nvcc").exists()) {
         command.env_remove("CUDA_PATH");
     }
     // Engines run the tools that are installed beside them, such as ninja.
-    let beside = Path::new(program).parent();
-    if let Some(folder) = beside.filter(|folder| folder.is_absolute()) {
+    let program_folder = Path::new(program).parent();
+    if let Some(folder) = program_folder.filter(|folder| folder.is_absolute()) {
         let inherited = env::var_os("PATH").unwrap_or_default();
         let folders = std::iter::once(PathBuf::from(folder)).chain(env::split_paths(&inherited));
         command.env("PATH", env::join_paths(folders)?);
     }
-    Ok((command, own_flags))
+    Ok((command, operator_flags))
 }
 
-pub fn attach(settings: &Settings, url: &str) -> anyhow::Result<Server> {
-    let mut key = None;
+pub fn attach(settings: &Settings, url: &str) -> anyhow::Result<EngineClient> {
+    let mut api_key = None;
     if let Some(file) = &settings.api_key_file {
         let text =
             std::fs::read_to_string(file).with_context(|| format!("read {}", file.display()))?;
-        key = Some(text.trim_start_matches('\u{feff}').trim().to_owned());
+        api_key = Some(text.trim_start_matches('\u{feff}').trim().to_owned());
     }
-    Ok(Server {
+    Ok(EngineClient {
         address: url.parse()?,
-        key,
+        api_key,
     })
 }
 
 /// Returns when the engine's process has ended or was stopped.
-pub async fn ended(mut child: Child, kind: Kind) -> anyhow::Error {
-    let mut stops = 0;
+pub async fn wait_for_exit(mut child: Child, kind: ExternalEngineKind) -> anyhow::Error {
+    let mut stopped_polls = 0;
     // A profiler may stop the process for a moment.
-    while stops < 4 {
-        match timeout(POLL, child.wait()).await {
+    while stopped_polls < 4 {
+        match timeout(ENGINE_POLL_INTERVAL, child.wait()).await {
             Ok(Ok(status)) => {
-                let ending = if was_signalled(status) {
-                    Ending::by_signal(kind)
+                let cause = if was_signalled(status) {
+                    EngineExitCause::for_signal(kind)
                 } else {
-                    Ending::Failed
+                    EngineExitCause::Failed
                 };
-                return ending.explain(anyhow!("the engine ended ({status})"));
+                return cause.add_to_error(anyhow!("the engine ended ({status})"));
             }
             Ok(Err(error)) => return error.into(),
-            Err(_) if child.id().is_some_and(is_stopped) => stops += 1,
-            Err(_) => stops = 0,
+            Err(_) if child.id().is_some_and(is_stopped) => stopped_polls += 1,
+            Err(_) => stopped_polls = 0,
         }
     }
-    Ending::Signalled.explain(anyhow!("the engine was stopped by a signal"))
+    EngineExitCause::Signalled.add_to_error(anyhow!("the engine was stopped by a signal"))
 }
 
 /// Returns when an attached server no longer takes connections.
-pub async fn detached(server: &Server) -> anyhow::Error {
+pub async fn wait_for_disconnect(client: &EngineClient) -> anyhow::Error {
     loop {
-        sleep(10 * POLL).await;
-        if let Err(error) = server.call("/v1/models", None).await {
-            return Ending::Vanished.explain(error);
+        sleep(10 * ENGINE_POLL_INTERVAL).await;
+        if let Err(error) = client.call("/v1/models", None).await {
+            return EngineExitCause::Vanished.add_to_error(error);
         }
     }
 }
 
 /// Waits until a started engine listens. The agent limits the time of loading.
-pub async fn listening(server: &Server, kind: Kind) -> anyhow::Result<()> {
-    let mut complaints = 0;
-    while let Err(error) = server.call("/health", None).await {
+pub async fn wait_until_healthy(
+    client: &EngineClient,
+    kind: ExternalEngineKind,
+) -> anyhow::Result<()> {
+    let mut unhealthy_polls = 0;
+    while let Err(error) = client.call("/health", None).await {
         // The others answer 503 while they load, but vLLM listens only afterwards.
-        complaints += u32::from(kind == Kind::Vllm && error.is::<Complaint>());
-        if complaints == UNHEALTHY_POLLS {
+        unhealthy_polls +=
+            u32::from(kind == ExternalEngineKind::Vllm && error.is::<EngineApiError>());
+        if unhealthy_polls == MAX_UNHEALTHY_POLLS {
             return Err(error.context("the engine has started, but is not healthy"));
         }
-        sleep(POLL).await;
+        sleep(ENGINE_POLL_INTERVAL).await;
     }
     Ok(())
 }
@@ -177,27 +185,27 @@ pub async fn listening(server: &Server, kind: Kind) -> anyhow::Result<()> {
 /// The network interface that has this address.
 fn interface_of(address: IpAddr) -> Option<String> {
     nix::ifaddrs::getifaddrs().ok()?.find_map(|interface| {
-        let own = interface.address?;
-        let has_it = match address {
-            IpAddr::V4(address) => own.as_sockaddr_in()?.ip() == address,
-            IpAddr::V6(address) => own.as_sockaddr_in6()?.ip() == address,
+        let interface_address = interface.address?;
+        let has_address = match address {
+            IpAddr::V4(address) => interface_address.as_sockaddr_in()?.ip() == address,
+            IpAddr::V6(address) => interface_address.as_sockaddr_in6()?.ip() == address,
         };
-        has_it.then_some(interface.interface_name)
+        has_address.then_some(interface.interface_name)
     })
 }
 
-/// Names a worker's cards. Their numbers count within the list that the agent itself was given.
-fn visible(cards: std::ops::Range<u16>, inherited: Option<&str>) -> String {
-    let name = |card: u16| match inherited {
-        Some(list) => list.split(',').nth(card.into()).map(str::to_owned),
-        None => Some(card.to_string()),
+/// Names a worker's GPUs. Their numbers count within the list that the agent itself was given.
+fn visible_devices(gpus: std::ops::Range<u16>, inherited: Option<&str>) -> String {
+    let name = |gpu: u16| match inherited {
+        Some(list) => list.split(',').nth(gpu.into()).map(str::to_owned),
+        None => Some(gpu.to_string()),
     };
-    Vec::from_iter(cards.filter_map(name)).join(",")
+    Vec::from_iter(gpus.filter_map(name)).join(",")
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{interface_of, visible};
+    use super::{interface_of, visible_devices};
 
     #[test]
     fn an_address_names_its_interface() {
@@ -206,9 +214,9 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_sees_only_its_cards() {
-        assert_eq!(visible(0..0, None), "");
-        assert_eq!(visible(2..4, None), "2,3");
-        assert_eq!(visible(1..3, Some("7,GPU-a,4,5")), "GPU-a,4");
+    fn an_engine_sees_only_its_gpus() {
+        assert_eq!(visible_devices(0..0, None), "");
+        assert_eq!(visible_devices(2..4, None), "2,3");
+        assert_eq!(visible_devices(1..3, Some("7,GPU-a,4,5")), "GPU-a,4");
     }
 }

@@ -4,13 +4,15 @@
 //! turns each job into one HTTP stream. Only token ids go in and out, so templates, tool calls, filters and
 //! quotas stay with the controller. On any failure it ends all its processes and exits; the agent restarts it.
 //!
-//! An engine is checked, not trusted: `trial` finds out what it can do before it serves, and `job` checks each answer.
+//! An engine is checked, not trusted: `capabilities` finds out what it can do before it serves, and `job` checks each
+//! answer.
 //!
 //! `dialect` has a file for each kind of engine. Uses only the crates in `common`.
 #![forbid(unsafe_code)]
 
+mod capabilities;
 mod dialect;
-pub mod ending;
+pub mod exit_cause;
 mod files;
 mod group;
 mod http;
@@ -20,5 +22,4 @@ pub mod processes;
 pub mod settings;
 mod slots;
 mod thinking;
-mod trial;
 pub mod worker;

@@ -6,19 +6,19 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use izar_common::wire::Tagged;
-use izar_common::wire::external::{Kind, Offer, Offers};
+use izar_common::wire::external::{ExternalEngineKind, ExternalEngineOffer, ExternalEngineOffers};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::dialect;
-use crate::http::Address;
+use crate::http::EngineAddress;
 
 /// An external engine that deployments can name.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
     /// `vllm`, `sglang` or `llama.cpp`: whose flags and API the program has.
-    pub kind: Kind,
+    pub kind: ExternalEngineKind,
     /// The program and its arguments, such as `["/opt/vllm/bin/vllm", "serve"]`. Izar puts the model
     /// and its own flags after `serve`, or else at the end.
     #[serde(default)]
@@ -49,10 +49,10 @@ pub struct Settings {
     pub hang_timeout_s: Option<u32>,
 }
 
-/// The most cards of a server.
-const CARDS: u32 = 64;
-const PORT: u16 = 29_500;
-pub(crate) const HANG_TIMEOUT_S: u32 = 120;
+/// The most GPUs of a server.
+const MAX_GPUS_PER_SERVER: u32 = 64;
+const DEFAULT_GROUP_PORT: u16 = 29_500;
+pub(crate) const DEFAULT_HANG_TIMEOUT_S: u32 = 120;
 
 impl Settings {
     /// An error begins with the name of the wrong field.
@@ -62,7 +62,7 @@ impl Settings {
             "command: set either command or url"
         );
         if let Some(url) = &self.url {
-            url.parse::<Address>().context("url")?;
+            url.parse::<EngineAddress>().context("url")?;
             let is_bare = self.env.is_empty() && self.options.is_none() && self.address.is_none();
             ensure!(
                 is_bare,
@@ -86,9 +86,9 @@ impl Settings {
             );
         }
         ensure!(
-            self.cards.iter().all(|card| *card < CARDS),
+            self.cards.iter().all(|gpu| *gpu < MAX_GPUS_PER_SERVER),
             "cards: use 0 to {}",
-            CARDS - 1
+            MAX_GPUS_PER_SERVER - 1
         );
         for option in self.options.iter().flatten() {
             let is_word = option
@@ -115,33 +115,33 @@ impl Settings {
         Ok(())
     }
 
-    fn offer(&self) -> Offer {
-        let usual = || {
-            dialect::of(self.kind)
-                .options()
+    fn offer(&self) -> ExternalEngineOffer {
+        let default_flags = || {
+            dialect::for_kind(self.kind)
+                .default_allowed_flags()
                 .split_whitespace()
                 .map(str::to_owned)
                 .collect()
         };
-        Offer {
+        ExternalEngineOffer {
             kind: self.kind,
             attached: self.url.is_some(),
             options: match self.url {
                 Some(_) => BTreeSet::new(),
-                None => self.options.clone().unwrap_or_else(usual),
+                None => self.options.clone().unwrap_or_else(default_flags),
             },
             address: self.address,
-            port: self.port.unwrap_or(PORT),
+            port: self.port.unwrap_or(DEFAULT_GROUP_PORT),
         }
     }
 }
 
 /// What controllers learn about an agent's engines: neither commands nor secrets.
-pub fn offers(engines: &BTreeMap<String, Settings>) -> Offers {
+pub fn offers(engines: &BTreeMap<String, Settings>) -> ExternalEngineOffers {
     let offers = engines
         .iter()
         .map(|(name, settings)| (name.clone(), Tagged(settings.offer())));
-    Offers {
+    ExternalEngineOffers {
         engines: offers.collect(),
     }
 }

@@ -4,85 +4,88 @@
 use std::cmp::Reverse;
 use std::sync::{Mutex, MutexGuard};
 
-use izar_common::chat::{Job, Token};
+use izar_common::chat::{TokenId, WorkerJob};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-pub struct Slots {
-    /// The longest unused comes first.
-    free: Mutex<Vec<Slot>>,
-    places: Semaphore,
+/// The slots of one llama.cpp server.
+pub struct LlamaSlotPool {
+    /// The least recently used slot comes first.
+    free: Mutex<Vec<LlamaSlot>>,
+    permits: Semaphore,
 }
 
 #[derive(Default)]
-struct Slot {
-    number: u32,
+struct LlamaSlot {
+    id: u32,
     /// `None` if it is not certain whose prompt the slot holds.
     salt: Option<[u8; 16]>,
-    prompt: Vec<Token>,
+    prompt: Vec<TokenId>,
 }
 
 /// A slot while a job has it.
-pub struct Lease<'a> {
-    pub may_reuse: bool,
-    slot: Slot,
-    slots: &'a Slots,
-    _place: SemaphorePermit<'a>,
+pub struct LlamaSlotLease<'a> {
+    pub may_reuse_prompt: bool,
+    slot: LlamaSlot,
+    pool: &'a LlamaSlotPool,
+    _permit: SemaphorePermit<'a>,
 }
 
-impl Slots {
+impl LlamaSlotPool {
     pub fn new(count: u32) -> Self {
         Self {
             free: Mutex::new(
                 (0..count)
-                    .map(|number| Slot {
-                        number,
-                        ..Slot::default()
+                    .map(|id| LlamaSlot {
+                        id,
+                        ..LlamaSlot::default()
                     })
                     .collect(),
             ),
-            places: Semaphore::new(count as usize),
+            permits: Semaphore::new(count as usize),
         }
     }
 
     /// Waits for a slot, and takes the one that saves the most work.
-    pub async fn lease(&self, job: &Job) -> Lease<'_> {
-        let place = self.places.acquire().await.expect("it is never closed");
-        let shared = |slot: &Slot| match slot.salt == Some(job.cache_salt) {
+    pub async fn lease(&self, job: &WorkerJob) -> LlamaSlotLease<'_> {
+        let permit = self.permits.acquire().await.expect("it is never closed");
+        let shared_prefix_len = |slot: &LlamaSlot| match slot.salt == Some(job.cache_salt) {
             true => std::iter::zip(&slot.prompt, &job.prompt)
                 .take_while(|(a, b)| a == b)
                 .count(),
             false => 0,
         };
-        let mut free = self.free();
-        let best = (0..free.len()).min_by_key(|at| Reverse(shared(&free[*at])));
+        let mut free = self.lock_free_slots();
+        let best = (0..free.len()).min_by_key(|at| Reverse(shared_prefix_len(&free[*at])));
         let mut slot = free.remove(best.expect("each place has a slot"));
         slot.prompt.clone_from(&job.prompt);
-        Lease {
-            may_reuse: slot.salt.take() == Some(job.cache_salt),
+        LlamaSlotLease {
+            may_reuse_prompt: slot.salt.take() == Some(job.cache_salt),
             slot,
-            slots: self,
-            _place: place,
+            pool: self,
+            _permit: permit,
         }
     }
 
-    fn free(&self) -> MutexGuard<'_, Vec<Slot>> {
+    fn lock_free_slots(&self) -> MutexGuard<'_, Vec<LlamaSlot>> {
         self.free.lock().expect("no panic while the slots are held")
     }
 }
 
-impl Lease<'_> {
-    pub fn number(&self) -> u32 {
-        self.slot.number
+impl LlamaSlotLease<'_> {
+    pub fn slot_id(&self) -> u32 {
+        self.slot.id
     }
 
-    /// Call it once a token shows that the job's prompt has replaced the last one.
-    pub fn fill(&mut self, job: &Job) {
+    /// Records whose prompt the slot holds. Call it once a token shows that the job's prompt has replaced the last one.
+    pub fn confirm_tenant(&mut self, job: &WorkerJob) {
         self.slot.salt = Some(job.cache_salt);
     }
 }
 
-impl Drop for Lease<'_> {
+impl Drop for LlamaSlotLease<'_> {
     fn drop(&mut self) {
-        self.slots.free().push(std::mem::take(&mut self.slot));
+        self.pool
+            .lock_free_slots()
+            .push(std::mem::take(&mut self.slot));
     }
 }

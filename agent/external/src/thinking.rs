@@ -4,120 +4,149 @@
 //! a grammar only once the thinking has ended.
 
 use anyhow::ensure;
-use izar_common::chat::{Finish, Job, Sampling, Token};
-use izar_text::grammar::Parts;
+use izar_common::chat::{FinishReason, SamplingOptions, TokenId, WorkerJob};
+use izar_text::grammar::ThinkingGrammarParts;
 
-use crate::http::Complaint;
-use crate::job::{Answer, Engine, Grammars};
+use crate::http::EngineApiError;
+use crate::job::{AnswerRelay, GrammarSupport, RunningEngine};
 
-/// The bias that makes a token certain, or with a minus excludes it.
-const BIAS: f32 = 100.0;
+/// The logit bias that makes a token certain, or with a minus bans it.
+const FORCE_TOKEN_LOGIT_BIAS: f32 = 100.0;
 /// A template that turns thinking off closes it within this many tokens of the prompt's end.
-const CLOSED_WITHIN: usize = 3;
+const THINKING_CLOSE_LOOKBACK_TOKENS: usize = 3;
 
-/// How to divide one answer.
-pub struct Thinking {
-    parts: Parts,
-    open: Vec<Token>,
-    close: Token,
+/// How to divide one answer into requests for its thinking and for the rest.
+pub struct ThinkingRequestPlan {
+    parts: ThinkingGrammarParts,
+    open_tokens: Vec<TokenId>,
+    close_token: TokenId,
 }
 
-impl Thinking {
+impl ThinkingRequestPlan {
     /// `None` if the engine can take the job as a whole.
-    pub fn of(job: &Job, engine: &Engine) -> Option<Self> {
-        let parts = Parts::of(job.sampling.grammar.as_ref()?)?;
-        if parts.budget.is_none() && engine.grammars != Grammars::AfterThinking {
+    pub fn for_job(job: &WorkerJob, engine: &RunningEngine) -> Option<Self> {
+        let parts = ThinkingGrammarParts::from_grammar(job.sampling.grammar.as_ref()?)?;
+        if parts.budget.is_none() && engine.grammar_support != GrammarSupport::AfterThinking {
             return None;
         }
-        let (open, close) = engine.text.thinking_tokens()?;
-        Some(Self { parts, open, close })
+        let (open_tokens, close_token) = engine.tokenizer.thinking_tokens()?;
+        Some(Self {
+            parts,
+            open_tokens,
+            close_token,
+        })
     }
 
-    pub async fn write(self, job: &Job, answer: &mut Answer<'_>) -> anyhow::Result<Finish> {
+    pub async fn run(
+        self,
+        job: &WorkerJob,
+        answer: &mut AnswerRelay<'_>,
+    ) -> anyhow::Result<FinishReason> {
         let mut sampling = job.sampling.clone();
-        if self.begin(job, answer).await? {
-            let finish = self.think(job, answer).await?;
-            if answer.tokens.last() != Some(&self.close) {
-                if finish == Finish::Stop && !sampling.stop_tokens.is_empty() {
+        if self.open_thinking(job, answer).await? {
+            let finish = self.run_thinking(job, answer).await?;
+            if answer.tokens.last() != Some(&self.close_token) {
+                if finish == FinishReason::Stop && !sampling.stop_tokens.is_empty() {
                     return Ok(finish);
                 }
-                force(self.close, job, answer).await?;
+                force_token(self.close_token, job, answer).await?;
             }
-        } else if let [open] = self.open[..] {
-            // It must not think after all, without a budget.
-            exclude(&[open], &mut sampling);
+        } else if let [open_token] = self.open_tokens[..] {
+            // The model must not start to think now, because no budget would apply.
+            ban_tokens(&[open_token], &mut sampling);
         }
         sampling.grammar = self.parts.answer;
-        answer.part(&rest(job, answer, sampling), None).await
+        answer
+            .run_request(&continuation_job(job, answer, sampling), None)
+            .await
     }
 
     /// Opens the thinking if the model would, and returns whether it is open.
-    async fn begin(&self, job: &Job, answer: &mut Answer<'_>) -> anyhow::Result<bool> {
-        if self.parts.is_begun {
+    async fn open_thinking(
+        &self,
+        job: &WorkerJob,
+        answer: &mut AnswerRelay<'_>,
+    ) -> anyhow::Result<bool> {
+        if self.parts.is_open {
             return Ok(true);
         }
-        let mut end = job.prompt.iter().rev().take(CLOSED_WITHIN);
-        if end.any(|token| *token == self.close) {
+        let mut prompt_tail = job.prompt.iter().rev().take(THINKING_CLOSE_LOOKBACK_TOKENS);
+        if prompt_tail.any(|token| *token == self.close_token) {
             return Ok(false);
         }
         // An engine that waits for the end of the thinking would otherwise never apply the grammar.
-        let must_think =
-            answer.engine.grammars == Grammars::AfterThinking && self.parts.answer.is_some();
+        let must_think = answer.engine.grammar_support == GrammarSupport::AfterThinking
+            && self.parts.answer.is_some();
         if !must_think && !self.would_think(job, answer).await? {
             return Ok(false);
         }
-        for token in &self.open {
-            force(*token, job, answer).await?;
+        for token in &self.open_tokens {
+            force_token(*token, job, answer).await?;
         }
         Ok(true)
     }
 
     /// Asks for a first token that the client never sees. Some models begin their thinking with a line break.
-    async fn would_think(&self, job: &Job, answer: &Answer<'_>) -> anyhow::Result<bool> {
-        let (outbox, _token) = tokio::sync::mpsc::channel(1);
-        let mut aside = answer.engine.begin(0, job, &outbox);
-        let first = rest(job, answer, limited(job, answer, 1));
-        aside.part(&first, None).await?;
-        Ok(aside.tokens.first().is_some_and(|token| {
-            self.open.first() == Some(token) || answer.engine.text.token_bytes(*token) == b"\n"
+    async fn would_think(&self, job: &WorkerJob, answer: &AnswerRelay<'_>) -> anyhow::Result<bool> {
+        let (event_sender, _token) = tokio::sync::mpsc::channel(1);
+        let mut trial_answer = answer.engine.start_answer(0, job, &event_sender);
+        let first_token_job = continuation_job(job, answer, limited_sampling(job, answer, 1));
+        trial_answer.run_request(&first_token_job, None).await?;
+        Ok(trial_answer.tokens.first().is_some_and(|token| {
+            self.open_tokens.first() == Some(token)
+                || answer.engine.tokenizer.token_bytes(*token) == b"\n"
         }))
     }
 
-    async fn think(&self, job: &Job, answer: &mut Answer<'_>) -> anyhow::Result<Finish> {
-        let mut sampling = limited(job, answer, self.parts.budget.unwrap_or(u32::MAX));
+    async fn run_thinking(
+        &self,
+        job: &WorkerJob,
+        answer: &mut AnswerRelay<'_>,
+    ) -> anyhow::Result<FinishReason> {
+        let mut sampling = limited_sampling(job, answer, self.parts.budget.unwrap_or(u32::MAX));
         // The grammar does not let an answer end inside its thinking.
-        exclude(answer.engine.text.eos(), &mut sampling);
-        let part = rest(job, answer, sampling);
-        answer.part(&part, Some(self.close)).await
+        ban_tokens(answer.engine.tokenizer.eos(), &mut sampling);
+        let thinking_job = continuation_job(job, answer, sampling);
+        answer
+            .run_request(&thinking_job, Some(self.close_token))
+            .await
     }
 }
 
 /// Has the engine write a token, so that its probability is the model's own. Does nothing at the answer's limit.
-async fn force(token: Token, job: &Job, answer: &mut Answer<'_>) -> anyhow::Result<()> {
-    let sampling = Sampling {
+async fn force_token(
+    token: TokenId,
+    job: &WorkerJob,
+    answer: &mut AnswerRelay<'_>,
+) -> anyhow::Result<()> {
+    let sampling = SamplingOptions {
         temperature: 0.0,
-        logit_bias: vec![(token, BIAS)],
-        ..limited(job, answer, 1)
+        logit_bias: vec![(token, FORCE_TOKEN_LOGIT_BIAS)],
+        ..limited_sampling(job, answer, 1)
     };
-    let before = answer.tokens.len();
-    answer.part(&rest(job, answer, sampling), None).await?;
+    let len_before = answer.tokens.len();
+    answer
+        .run_request(&continuation_job(job, answer, sampling), None)
+        .await?;
     ensure!(
-        answer.tokens[before..].iter().all(|one| *one == token),
-        Complaint::refusal("it ignores `logit_bias`, which ends the thinking".into())
+        answer.tokens[len_before..]
+            .iter()
+            .all(|generated| *generated == token),
+        EngineApiError::refusal("it ignores `logit_bias`, which ends the thinking".into())
     );
     Ok(())
 }
 
-fn exclude(tokens: &[Token], sampling: &mut Sampling) {
+fn ban_tokens(tokens: &[TokenId], sampling: &mut SamplingOptions) {
     let biases = &mut sampling.logit_bias;
     biases.retain(|(token, _)| !tokens.contains(token));
-    biases.extend(tokens.iter().map(|token| (*token, -BIAS)));
+    biases.extend(tokens.iter().map(|token| (*token, -FORCE_TOKEN_LOGIT_BIAS)));
 }
 
-/// The job's sampling for at most `tokens` more, without a grammar.
-fn limited(job: &Job, answer: &Answer<'_>, tokens: u32) -> Sampling {
+/// The job's sampling options for at most `tokens` more, without a grammar.
+fn limited_sampling(job: &WorkerJob, answer: &AnswerRelay<'_>, tokens: u32) -> SamplingOptions {
     let limit = tokens.saturating_add(answer.tokens.len() as u32);
-    Sampling {
+    SamplingOptions {
         grammar: None,
         min_tokens: 0,
         max_tokens: job.sampling.max_tokens.min(limit),
@@ -126,8 +155,12 @@ fn limited(job: &Job, answer: &Answer<'_>, tokens: u32) -> Sampling {
 }
 
 /// The job that continues what the answer has so far.
-fn rest(job: &Job, answer: &Answer<'_>, sampling: Sampling) -> Job {
-    Job {
+fn continuation_job(
+    job: &WorkerJob,
+    answer: &AnswerRelay<'_>,
+    sampling: SamplingOptions,
+) -> WorkerJob {
+    WorkerJob {
         delivered: answer.tokens.clone(),
         sampling,
         ..job.clone()

@@ -1,57 +1,57 @@
-//! How the parts of a split model join their results: through the host's memory, or from card to card.
+//! The collectives of tensor parallelism (all-reduce and gather): through host memory, or from GPU to GPU.
 
 use std::ops::Range;
 
 use burn::tensor::{Tensor, s};
 
-use crate::{Ops, values};
+use crate::{DeviceOps, values};
 
-/// Adds one part's share of a layer's block to its argument, `[rows, hidden]`.
-pub type Block<'a> = Box<dyn FnOnce(Tensor<2>) -> Tensor<2> + 'a>;
+/// Runs one rank's shard of an attention or MLP block, and adds the result to its argument, `[rows, hidden]`.
+pub type ShardForward<'a> = Box<dyn FnOnce(Tensor<2>) -> Tensor<2> + 'a>;
 
-/// The connection between the parts of a split model.
+/// The collectives between the ranks of a split model.
 pub trait AllReduce: std::fmt::Debug + Send + Sync {
-    /// Replaces each number by its sum over all parts, each of which must call this. Panics if one is gone.
-    fn sum_in_place(&self, numbers: &mut [f32]);
+    /// Replaces each number by its sum over all ranks. Every rank must call this. Panics if one is gone.
+    fn all_reduce_in_place(&self, numbers: &mut [f32]);
 
-    /// The same for a tensor.
-    fn sum_tensor(&self, ops: &Ops, part: Tensor<2>) -> Tensor<2> {
-        let shape = part.dims();
-        let mut sum = values(part);
-        self.sum_in_place(&mut sum);
+    /// Like [`AllReduce::all_reduce_in_place`], for a tensor.
+    fn all_reduce(&self, ops: &DeviceOps, partial: Tensor<2>) -> Tensor<2> {
+        let shape = partial.dims();
+        let mut sum = values(partial);
+        self.all_reduce_in_place(&mut sum);
         ops.tensor(sum, shape)
     }
 
-    /// Sums a `block` over all parts, and adds the `residual` once. One part `is_first`.
-    fn sum_onto(
+    /// All-reduces the output of `forward`, and adds the `residual` once. `is_first_rank` is true on exactly one rank.
+    fn all_reduce_onto(
         &self,
-        ops: &Ops,
-        is_first: bool,
+        ops: &DeviceOps,
+        is_first_rank: bool,
         residual: Tensor<2>,
-        block: Block<'_>,
+        forward: ShardForward<'_>,
     ) -> Tensor<2> {
-        let start = match is_first {
+        let start = match is_first_rank {
             true => residual,
             false => residual.zeros_like(),
         };
-        self.sum_tensor(ops, block(start))
+        self.all_reduce(ops, forward(start))
     }
 
-    /// Joins the `columns` of each part to `[rows, width]`. Among cards, only the first gets them all.
-    fn join_columns(
+    /// Gathers the `columns` of each rank into `[rows, width]`. On GPUs, only rank 0 gets them all.
+    fn gather_columns(
         &self,
-        ops: &Ops,
-        own: Tensor<2>,
+        ops: &DeviceOps,
+        shard: Tensor<2>,
         columns: Range<usize>,
         width: usize,
     ) -> Tensor<2> {
-        let all = Tensor::zeros([own.dims()[0], width], ops.device());
-        self.sum_tensor(ops, all.slice_assign(s![.., columns], own))
+        let gathered = Tensor::zeros([shard.dims()[0], width], ops.device());
+        self.all_reduce(ops, gathered.slice_assign(s![.., columns], shard))
     }
 
-    /// The connection itself, if the parts are on cards.
+    /// The NCCL communicator, if the ranks are GPUs.
     #[cfg(feature = "gpu")]
-    fn ring(&self) -> Option<&crate::cuda::Ring> {
+    fn communicator(&self) -> Option<&crate::cuda::NcclCommunicator> {
         None
     }
 }

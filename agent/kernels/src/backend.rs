@@ -1,17 +1,17 @@
-//! What computes a model: Burn's own operations, our kernels for CPUs, or those for cards.
+//! What computes a model: Burn's own operations, our kernels for CPUs, or those for GPUs.
 //!
-//! A caller asks for a device and a [`Path`], and [`Ops::open`] turns the two into a [`Backend`]. Operations
-//! match on it without a wildcard, so one that has no kernel on a card must say what runs instead.
+//! A caller names a device and a [`KernelChoice`], and [`DeviceOps::open`] turns the two into a [`ComputeBackend`].
+//! Operations match on it without a wildcard, so one that has no kernel on a GPU must say what runs instead.
 
 use burn::tensor::Device;
 use izar_common::wire::agent;
 
 use crate::cpu::isa::Isa;
-use crate::{Ops, cuda};
+use crate::{DeviceOps, cuda};
 
-/// What a caller asks of a device that is not open yet. No operation reads it.
+/// Which kernels a caller wants on a device that is not open yet. No operation reads it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Path {
+pub enum KernelChoice {
     /// Burn's own operations.
     Reference,
     /// Our own kernels. The instruction set applies to whatever runs on the CPU.
@@ -20,59 +20,65 @@ pub enum Path {
 
 /// The implementation of the operations.
 #[derive(Debug, Clone)]
-pub(crate) enum Backend {
-    /// Burn's own operations in f32, on the CPU or on a card.
+pub(crate) enum ComputeBackend {
+    /// Burn's own operations in f32, on the CPU or on a GPU.
     Reference,
     /// Our kernels for CPUs.
     Cpu(Isa),
-    /// Our kernels for cards.
+    /// Our kernels for GPUs.
     #[cfg(feature = "gpu")]
-    Card(cuda::Card),
+    Gpu(cuda::Gpu),
 }
 
-impl Ops {
-    /// Computes on the CPU, with either path.
-    pub fn cpu(path: Path) -> Self {
-        let backend = match path {
-            Path::Reference => Backend::Reference,
-            Path::Kernels(isa) => Backend::Cpu(isa),
+impl DeviceOps {
+    /// Computes on the CPU, with Burn's operations or with our kernels.
+    pub fn cpu(kernel_choice: KernelChoice) -> Self {
+        let backend = match kernel_choice {
+            KernelChoice::Reference => ComputeBackend::Reference,
+            KernelChoice::Kernels(isa) => ComputeBackend::Cpu(isa),
         };
         let device = Device::flex();
         Self { backend, device }
     }
 
-    /// Computes on any device. Only a card can have `tensor_cores`.
+    /// Computes on any device. Only a GPU can have `tensor_cores`.
     #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
-    pub fn open(name: agent::Device, path: Path, tensor_cores: bool) -> Result<Self, cuda::Error> {
-        if name == agent::Device::Cpu {
-            return Ok(Self::cpu(path));
+    pub fn open(
+        device_name: agent::ComputeDevice,
+        kernel_choice: KernelChoice,
+        tensor_cores: bool,
+    ) -> Result<Self, cuda::Error> {
+        if device_name == agent::ComputeDevice::Cpu {
+            return Ok(Self::cpu(kernel_choice));
         }
-        let device = cuda::open(name)?;
-        let backend = match path {
-            Path::Reference => Backend::Reference,
+        let device = cuda::open(device_name)?;
+        let backend = match kernel_choice {
+            KernelChoice::Reference => ComputeBackend::Reference,
             #[cfg(feature = "gpu")]
-            Path::Kernels(_) => Backend::Card(cuda::Card::open(name, tensor_cores)?),
+            KernelChoice::Kernels(_) => {
+                ComputeBackend::Gpu(cuda::Gpu::open(device_name, tensor_cores)?)
+            }
             #[cfg(not(feature = "gpu"))]
-            Path::Kernels(_) => unreachable!("this build opens no card"),
+            KernelChoice::Kernels(_) => unreachable!("this build opens no card"),
         };
         Ok(Self { backend, device })
     }
 
-    /// The card, if its kernels are used.
+    /// The GPU, if its kernels are used.
     #[cfg(feature = "gpu")]
-    pub fn card(&self) -> Option<&cuda::Card> {
+    pub fn gpu(&self) -> Option<&cuda::Gpu> {
         match &self.backend {
-            Backend::Reference | Backend::Cpu(_) => None,
-            Backend::Card(card) => Some(card),
+            ComputeBackend::Reference | ComputeBackend::Cpu(_) => None,
+            ComputeBackend::Gpu(gpu) => Some(gpu),
         }
     }
 
-    /// Whether the kernels of a card are used.
-    pub fn has_card(&self) -> bool {
+    /// Whether the kernels of a GPU are used.
+    pub fn has_gpu(&self) -> bool {
         match &self.backend {
-            Backend::Reference | Backend::Cpu(_) => false,
+            ComputeBackend::Reference | ComputeBackend::Cpu(_) => false,
             #[cfg(feature = "gpu")]
-            Backend::Card(_) => true,
+            ComputeBackend::Gpu(_) => true,
         }
     }
 
@@ -81,12 +87,12 @@ impl Ops {
         &self.device
     }
 
-    /// The same operations, with only the portable kernels of a card.
+    /// The same operations, with only the portable kernels of a GPU.
     #[cfg(feature = "gpu")]
     pub(crate) fn without_tensor_cores(&self) -> Self {
         let backend = match &self.backend {
-            Backend::Reference | Backend::Cpu(_) => self.backend.clone(),
-            Backend::Card(card) => Backend::Card(card.without_tensor_cores()),
+            ComputeBackend::Reference | ComputeBackend::Cpu(_) => self.backend.clone(),
+            ComputeBackend::Gpu(gpu) => ComputeBackend::Gpu(gpu.without_tensor_cores()),
         };
         let device = self.device.clone();
         Self { backend, device }

@@ -1,11 +1,11 @@
-//! The kernels for cards, written in CubeCL for the tensors of Burn's CUDA backend.
+//! The kernels for GPUs, written in CubeCL for the tensors of Burn's CUDA backend.
 //!
 //! Only builds with the feature `cuda` or `wgpu` have them. `wgpu` runs the same kernels through
-//! Vulkan, which lets Mesa's lavapipe test them without a card.
+//! Vulkan, which lets Mesa's lavapipe test them without a GPU.
 //!
-//! A *plane* is CubeCL's word for a warp, and a *cube* for a thread block. Activations and sums are
-//! f32. Each of our kernels adds in an order that depends only on the row itself, so a row has the
-//! same bits in any batch. On NVIDIA's cards, `tensor_cores` takes over the products and the attention.
+//! CubeCL calls a warp a *plane*, a thread block a *cube*, and a thread a *unit*. Activations and accumulators are f32.
+//! Our kernels are batch-invariant: each adds in an order that depends only on the row itself, so a row has the same
+//! bits in any batch. On NVIDIA's GPUs, `tensor_cores` takes over the matmuls and the attention.
 //!
 //! CubeCL's autotuning stays off, because it might choose a different algorithm at every start.
 #![cfg_attr(
@@ -21,13 +21,7 @@
 #[cfg(feature = "gpu")]
 mod attention;
 #[cfg(feature = "gpu")]
-mod cache;
-#[cfg(feature = "gpu")]
-mod card;
-#[cfg(feature = "gpu")]
 pub mod check;
-#[cfg(feature = "cuda-tests")]
-pub(crate) mod choices;
 #[cfg(feature = "cuda")]
 mod compiled;
 #[cfg(feature = "cuda")]
@@ -40,36 +34,42 @@ mod experts;
 #[cfg(feature = "gpu")]
 mod gates;
 #[cfg(feature = "gpu")]
+mod gpu;
+#[cfg(feature = "gpu")]
 mod inputs;
 #[cfg(feature = "gpu")]
-mod kept;
+mod kv_cache;
 #[cfg(feature = "gpu")]
 mod linear;
 #[cfg(feature = "gpu")]
-mod low_rank;
+mod lora;
+#[cfg(feature = "gpu")]
+mod matmul_check;
 #[cfg(feature = "gpu")]
 mod matrix;
 #[cfg(feature = "gpu")]
+mod nccl;
+#[cfg(feature = "gpu")]
 mod nvidia;
 #[cfg(feature = "gpu")]
-mod product_check;
+mod prequantized;
 #[cfg(feature = "gpu")]
 mod radix;
 #[cfg(feature = "gpu")]
 mod recurrent;
 pub mod refusals;
 #[cfg(feature = "gpu")]
-mod ring;
+mod residual_streams;
 #[cfg(feature = "gpu")]
 mod rows;
 #[cfg(feature = "gpu")]
 mod sampler;
+#[cfg(feature = "cuda-tests")]
+pub(crate) mod score_replay;
 #[cfg(feature = "gpu")]
 mod sparse;
 #[cfg(feature = "gpu")]
 mod step;
-#[cfg(feature = "gpu")]
-mod streams;
 #[cfg(feature = "gpu")]
 mod tensor_cores;
 #[cfg(all(test, feature = "wgpu-tests"))]
@@ -81,29 +81,29 @@ use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 
-use izar_common::wire::agent::{Cards, Device};
+use izar_common::wire::agent::{ComputeDevice, CudaInventory};
 
 use crate::AllReduce;
 
 #[cfg(feature = "gpu")]
 pub use {
-    self::ring::Ring,
-    attention::thresholds as attention_thresholds,
-    cache::{Cache, Keys},
-    card::{Buffer, Card, configure},
-    experts::Experts,
-    inputs::{Inputs, Staged, Table},
-    linear::Epilogue,
-    matrix::{Coding, Matrix, Stack},
-    recurrent::{Recurrence, Routes},
-    step::{Plan, Steps, bucket},
-    windowed::Turn,
+    self::nccl::NcclCommunicator,
+    attention::row_thresholds as attention_thresholds,
+    experts::GpuExperts,
+    gpu::{Gpu, GpuBuffer, configure},
+    inputs::{GpuStepInputs, HostBlockTable, HostStepInputs},
+    kv_cache::{BlockTable, GpuKvCache},
+    linear::MatmulEpilogue,
+    matrix::{GpuMatrix, MatrixStackBuilder, WeightEncoding},
+    recurrent::{GpuDeltaRule, GpuStateSlotTable},
+    step::{GpuAttentionMetadata, GpuStepRunner, bucket_rows},
+    windowed::RopeMode,
 };
 
-/// Whether this build can use NVIDIA cards.
-pub const IS_BUILT: bool = cfg!(feature = "cuda");
+/// Whether this build can use NVIDIA GPUs.
+pub const IS_CUDA_BUILT: bool = cfg!(feature = "cuda");
 
-/// Why a card cannot be used. Each message says what to do.
+/// Why a GPU cannot be used. Each message says what to do.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     #[error(
@@ -111,7 +111,7 @@ pub enum Error {
          or deploy with the device cpu"
     )]
     NotBuilt {
-        device: Device,
+        device: ComputeDevice,
         feature: &'static str,
     },
     #[error(
@@ -120,15 +120,15 @@ pub enum Error {
     )]
     NoDriver(u16),
     #[error("device cuda: only a deployment chooses its cards; name one, such as cuda:0")]
-    Unnamed,
+    NoDeviceIndex,
     #[error("device cuda:{index}: the driver does not start, with {error}: {remedy}")]
-    Init {
+    DriverInit {
         index: u16,
         error: String,
         remedy: &'static str,
     },
     #[error("device cuda:{index}: this server's last card is cuda:{}", count - 1)]
-    NoCard { index: u16, count: usize },
+    NoGpu { index: u16, count: usize },
     #[error(
         "device cuda:{0}: libnvrtc.so cannot be loaded, which compiles the kernels: install CUDA's runtime compiler \
          (PyPI has it as nvidia-cuda-nvrtc-cu12), and name the library's folder in LD_LIBRARY_PATH"
@@ -154,77 +154,84 @@ pub enum Error {
     )]
     NoNccl,
     #[error("split: {0}, but {1}: choose cards of one type with --device and --split")]
-    MixedCards(String, String),
+    MixedGpus(String, String),
     #[error(
         "device wgpu: no Vulkan device answers: install a driver, such as Debian's mesa-vulkan-drivers, or deploy \
          with the device cpu"
     )]
     NoVulkan,
     #[error(
-        "device {device}: {what} failed the check against the CPU: {why}; use another card, and send the report of \
+        "device {device}: {subject} failed the check against the CPU: {reason}; use another card, and send the report of \
          `izar-agent probe --kernels --device {device}` to Izar's maintainers"
     )]
-    Wrong {
-        device: Device,
-        what: String,
-        why: String,
+    CheckFailed {
+        device: ComputeDevice,
+        subject: String,
+        reason: String,
     },
     #[error(
         "device {0}: a known sum over NCCL failed: {1}; set NCCL_DEBUG=WARN to see NCCL's reasons"
     )]
-    Sum(Device, String),
+    AllReduceFailed(ComputeDevice, String),
     #[error("a card's driver has refused some work: {0}; look at `nvidia-smi` and the kernel log")]
-    Refused(String),
-    #[error("device {device}: {name} {lacks}")]
-    Unsuited {
-        device: Device,
+    DriverRefused(String),
+    #[error("device {device}: {name} {shortcoming}")]
+    UnsupportedGpu {
+        device: ComputeDevice,
         name: String,
-        lacks: String,
+        shortcoming: String,
     },
 }
 
-/// Opens a card for Burn. This checks everything that it needs, because Burn panics if a library
+/// Opens a GPU for Burn. This checks everything that it needs, because Burn panics if a library
 /// is missing.
-pub fn open(device: Device) -> Result<burn::tensor::Device, Error> {
+pub fn open(device: ComputeDevice) -> Result<burn::tensor::Device, Error> {
     match device {
-        Device::Cpu => Ok(burn::tensor::Device::flex()),
-        Device::AnyCuda => Err(Error::Unnamed),
+        ComputeDevice::Cpu => Ok(burn::tensor::Device::flex()),
+        ComputeDevice::AnyCuda => Err(Error::NoDeviceIndex),
         #[cfg(feature = "cuda")]
-        Device::Cuda(index) => driver::open(index),
+        ComputeDevice::Cuda(index) => driver::open(index),
         #[cfg(feature = "wgpu")]
-        Device::Wgpu => card::open_vulkan(),
+        ComputeDevice::Wgpu => gpu::open_vulkan(),
         #[cfg(not(feature = "cuda"))]
-        Device::Cuda(_) => Err(Error::NotBuilt {
+        ComputeDevice::Cuda(_) => Err(Error::NotBuilt {
             device,
             feature: "cuda",
         }),
         #[cfg(not(feature = "wgpu"))]
-        Device::Wgpu => Err(Error::NotBuilt {
+        ComputeDevice::Wgpu => Err(Error::NotBuilt {
             device,
             feature: "wgpu",
         }),
     }
 }
 
-/// The cards of a split model, once they are connected.
-pub struct Connection {
-    /// Each card's end.
-    pub links: Vec<Arc<dyn AllReduce>>,
-    /// The memory that a sum in a graph takes of a card, as measured. `None` if they must do without graphs.
-    pub graph_sum_bytes: Option<u64>,
+/// The GPUs of a split model, once they are connected.
+pub struct NcclGroup {
+    /// The communicator of each rank.
+    pub communicators: Vec<Arc<dyn AllReduce>>,
+    /// The measured GPU memory that one all-reduce takes in a CUDA graph. `None` if the GPUs must run without graphs.
+    pub graph_all_reduce_bytes: Option<u64>,
 }
 
-/// Connects the cards of a split model. Checks that they sum correctly, and, if `graphs` are wanted, in a graph too.
+/// Connects the GPUs of a split model. Checks their all-reduce, and with `use_graphs` also in a CUDA graph.
 #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
-pub fn connect(devices: &[Device], sums_in_bf16: bool, graphs: bool) -> Result<Connection, Error> {
+pub fn connect(
+    devices: &[ComputeDevice],
+    reduce_in_bf16: bool,
+    use_graphs: bool,
+) -> Result<NcclGroup, Error> {
     #[cfg(feature = "gpu")]
-    return Ring::connect(devices, sums_in_bf16).and_then(|rings| {
-        Ok(Connection {
-            graph_sum_bytes: match graphs {
-                true => ring::try_graphs(&rings)?,
+    return NcclCommunicator::connect(devices, reduce_in_bf16).and_then(|communicators| {
+        Ok(NcclGroup {
+            graph_all_reduce_bytes: match use_graphs {
+                true => nccl::try_graphs(&communicators)?,
                 false => None,
             },
-            links: rings.into_iter().map(|ring| Arc::new(ring) as _).collect(),
+            communicators: communicators
+                .into_iter()
+                .map(|communicator| Arc::new(communicator) as _)
+                .collect(),
         })
     });
     #[cfg(not(feature = "gpu"))]
@@ -234,37 +241,37 @@ pub fn connect(devices: &[Device], sums_in_bf16: bool, graphs: bool) -> Result<C
     })
 }
 
-/// Without kernels for cards, there is nothing to set up.
+/// Without kernels for GPUs, there is nothing to set up.
 #[cfg(not(feature = "gpu"))]
 pub fn configure(_is_split: bool) {}
 
-/// Checks every NVIDIA card as [`open`] does, without taking any of its memory.
-pub fn cards() -> Cards {
+/// Checks every NVIDIA GPU as [`open`] does, without taking any of its memory.
+pub fn gpus() -> CudaInventory {
     #[cfg(feature = "cuda")]
-    return driver::cards();
+    return driver::gpus();
     #[cfg(not(feature = "cuda"))]
-    Cards::unusable("its izar-agent is built without CUDA; install a release, or build with `--features izar-agent/cuda`".into())
+    CudaInventory::unusable("its izar-agent is built without CUDA; install a release, or build with `--features izar-agent/cuda`".into())
 }
 
-/// Returns a card's name and the architecture that its kernels are compiled for.
-pub fn name(device: Device) -> Result<String, Error> {
+/// Returns a GPU's name and the architecture that its kernels are compiled for.
+pub fn gpu_name(device: ComputeDevice) -> Result<String, Error> {
     let _opened = open(device)?;
     #[cfg(feature = "gpu")]
-    if let Some(card) = _opened.identity() {
-        return Ok(format!("{} {}", card.name, card.fingerprint));
+    if let Some(gpu) = _opened.identity() {
+        return Ok(format!("{} {}", gpu.name, gpu.fingerprint));
     }
     Ok(device.to_string())
 }
 
-/// Describes a card and its libraries, for a report.
-pub fn describe(device: Device) -> Result<String, Error> {
-    let name = name(device)?;
+/// Describes a GPU and its libraries, for a report.
+pub fn describe(device: ComputeDevice) -> Result<String, Error> {
+    let name = gpu_name(device)?;
     #[cfg(feature = "cuda")]
-    if let Some(memory) = memory(device) {
+    if let Some(memory) = memory_stats(device) {
         return Ok(format!(
             "{name}, {} MiB free; {}",
             memory.free_bytes >> 20,
-            driver::libraries()
+            driver::library_versions()
         ));
     }
     Ok(name)
@@ -276,22 +283,22 @@ pub fn set_environment() {
     driver::set_environment();
 }
 
-/// Whether a card of this process has stopped using its tensor cores, which changes its results.
+/// Whether a GPU of this process has stopped using its tensor cores, which changes its results.
 pub fn has_fallen_back() -> bool {
     #[cfg(feature = "gpu")]
-    return check::HAS_FALLEN_BACK.load(std::sync::atomic::Ordering::Relaxed);
+    return check::TENSOR_CORES_DISABLED.load(std::sync::atomic::Ordering::Relaxed);
     #[cfg(not(feature = "gpu"))]
     false
 }
 
-/// Keeps the kernels that were compiled so far for the next start.
-pub fn save_kernels() {
+/// Writes the kernels that were compiled so far to the disk cache, for the next start.
+pub fn save_kernel_cache() {
     #[cfg(feature = "cuda")]
     compiled::save();
 }
 
 /// Computes a step, and returns the error of a kernel that is refused or fails its check on the way.
-pub fn checked<T>(step: impl FnOnce() -> T) -> Result<T, Error> {
+pub fn catch_gpu_errors<T>(step: impl FnOnce() -> T) -> Result<T, Error> {
     let result = catch_unwind(AssertUnwindSafe(step));
     let result = result.map_err(|panic| {
         *panic
@@ -314,19 +321,19 @@ pub fn panic_message(panic: &(dyn Any + Send)) -> String {
         })
 }
 
-/// What the driver says about a card's memory.
+/// What the driver says about a GPU's memory.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Memory {
+pub struct GpuMemoryStats {
     pub free_bytes: u64,
-    /// The peak, from the clock and the width of the bus.
+    /// The peak bandwidth, from the memory clock and the width of the bus.
     pub bytes_per_s: f64,
 }
 
-/// Asks the driver of an open card. Only CUDA answers.
-pub fn memory(device: Device) -> Option<Memory> {
+/// Queries the driver of an open GPU. Returns `None` for any device but a CUDA GPU.
+pub fn memory_stats(device: ComputeDevice) -> Option<GpuMemoryStats> {
     match device {
         #[cfg(feature = "cuda")]
-        Device::Cuda(index) => driver::memory(index),
+        ComputeDevice::Cuda(index) => driver::memory_stats(index),
         _ => None,
     }
 }
@@ -336,10 +343,10 @@ mod unusable {
     use super::*;
 
     #[test]
-    fn a_card_that_cannot_be_used_is_refused_with_what_to_do() {
-        // No machine has that many cards. The error depends on the driver and on the feature
+    fn a_gpu_that_cannot_be_used_is_refused_with_what_to_do() {
+        // No machine has that many GPUs. The error depends on the driver and on the feature
         // `cuda`.
-        let error = open(Device::Cuda(999)).unwrap_err();
+        let error = open(ComputeDevice::Cuda(999)).unwrap_err();
         let expected = match &error {
             Error::NotBuilt { .. } => "--features izar-agent/cuda",
             Error::NoDriver(_) => "nvidia-smi",
@@ -354,6 +361,6 @@ mod unusable {
             cfg!(feature = "cuda"),
             !matches!(error, Error::NotBuilt { .. })
         );
-        assert_eq!(name(Device::Cuda(999)).unwrap_err(), error);
+        assert_eq!(gpu_name(ComputeDevice::Cuda(999)).unwrap_err(), error);
     }
 }

@@ -1,4 +1,4 @@
-//! A dry run, in which simulated cards keep their accounts and compute nothing; see `tests/gpu/full_size.py`.
+//! A dry run, in which simulated GPUs count memory and launches but compute nothing; see `tests/gpu/full_size.py`.
 //!
 //! Everything is allocated, compiled and launched as usual, checks included. But weights are neither
 //! converted nor copied, and neither are the rows of n-gram tables. Wrong numbers fail no check.
@@ -9,29 +9,29 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 #[cfg(feature = "cuda-tests")]
-static IS_ON: AtomicBool = AtomicBool::new(false);
+static IS_DRY_RUN: AtomicBool = AtomicBool::new(false);
 
 /// Makes the rest of this process a dry run.
 #[cfg(feature = "cuda-tests")]
 pub fn begin() {
-    IS_ON.store(true, Relaxed);
+    IS_DRY_RUN.store(true, Relaxed);
 }
 
 #[inline]
 pub fn is_on() -> bool {
     #[cfg(feature = "cuda-tests")]
-    return IS_ON.load(Relaxed);
+    return IS_DRY_RUN.load(Relaxed);
     #[cfg(not(feature = "cuda-tests"))]
     false
 }
 
 /// Lets a check of numbers pass in a dry run.
-pub fn excuse(verdict: Result<(), String>) -> Result<(), String> {
-    if is_on() { Ok(()) } else { verdict }
+pub fn ignore_failure(result: Result<(), String>) -> Result<(), String> {
+    if is_on() { Ok(()) } else { result }
 }
 
 /// How long a step has taken. A dry run must get the largest chunks, however slow its machine is.
-pub fn duration(begun: Instant) -> Duration {
+pub fn step_duration(begun: Instant) -> Duration {
     match is_on() {
         true => Duration::from_millis(1),
         false => begun.elapsed(),

@@ -6,43 +6,49 @@
 use burn::tensor::activation::sigmoid;
 use burn::tensor::{Tensor, s};
 
-use crate::{Backend, Grouped, Ops, cpu, host, values};
+use crate::{ComputeBackend, DeviceOps, GqaShape, cpu, host, values};
 
-impl Ops {
-    /// Returns the input of [`Ops::attend`] from the projections of gated attention.
-    pub fn without_gates(&self, shape: Grouped, projected: Tensor<2>) -> Tensor<2> {
+impl DeviceOps {
+    /// Returns the input of [`DeviceOps::attend_gqa`] from the projections of gated attention.
+    pub fn strip_gates(&self, shape: GqaShape, projected: Tensor<2>) -> Tensor<2> {
         match &self.backend {
-            Backend::Reference | Backend::Cpu(_) => {
+            ComputeBackend::Reference | ComputeBackend::Cpu(_) => {
                 let rest = projected
                     .clone()
-                    .slice(s![.., 2 * shape.heads * shape.dim..]);
-                Tensor::cat(vec![half(shape, projected, 0), rest], 1)
+                    .slice(s![.., 2 * shape.heads * shape.head_dim..]);
+                Tensor::cat(vec![queries_or_gates(shape, projected, 0), rest], 1)
             }
             #[cfg(feature = "gpu")]
-            Backend::Card(card) => card.without_gates(shape, projected),
+            ComputeBackend::Gpu(gpu) => gpu.strip_gates(shape, projected),
         }
     }
 
-    /// Multiplies the result of [`Ops::attend`] by the gates in the same projections.
-    pub fn gate_heads(&self, shape: Grouped, x: Tensor<2>, projected: Tensor<2>) -> Tensor<2> {
+    /// Multiplies the result of [`DeviceOps::attend_gqa`] by the gates in the same projections.
+    pub fn gate_heads(&self, shape: GqaShape, x: Tensor<2>, projected: Tensor<2>) -> Tensor<2> {
         match &self.backend {
-            Backend::Reference => x * sigmoid(half(shape, projected, 1)),
-            Backend::Cpu(isa) => {
+            ComputeBackend::Reference => x * sigmoid(queries_or_gates(shape, projected, 1)),
+            ComputeBackend::Cpu(isa) => {
                 let dims = x.dims();
                 let mut x = values(x);
-                cpu::recurrent::gate_heads(*isa, &mut x, &values(projected), dims[0], shape.dim);
+                cpu::recurrent::gate_heads(
+                    *isa,
+                    &mut x,
+                    &values(projected),
+                    dims[0],
+                    shape.head_dim,
+                );
                 self.tensor(x, dims)
             }
             #[cfg(feature = "gpu")]
-            Backend::Card(card) => card.gate(x, projected, Some(shape.dim)),
+            ComputeBackend::Gpu(gpu) => gpu.apply_gates(x, projected, Some(shape.head_dim)),
         }
     }
 
     /// Multiplies each row of `x` by the sigmoid of its logit. `logits` is `[rows, 1]`.
     pub fn gate_rows(&self, x: Tensor<2>, logits: Tensor<2>) -> Tensor<2> {
         match &self.backend {
-            Backend::Reference | Backend::Cpu(_) => {
-                // Burn's sigmoid might round a row differently, depending on its place in a vector.
+            ComputeBackend::Reference | ComputeBackend::Cpu(_) => {
+                // Burn's sigmoid might round a row differently, depending on its position in a SIMD vector.
                 let dims = logits.dims();
                 x * self.tensor(
                     values(logits).into_iter().map(host::sigmoid).collect(),
@@ -50,15 +56,21 @@ impl Ops {
                 )
             }
             #[cfg(feature = "gpu")]
-            Backend::Card(card) => card.gate(x, logits, None),
+            ComputeBackend::Gpu(gpu) => gpu.apply_gates(x, logits, None),
         }
     }
 }
 
 /// The queries (0) or the logits (1), `[rows, heads * dim]`.
-fn half(Grouped { heads, dim, .. }: Grouped, projected: Tensor<2>, side: usize) -> Tensor<2> {
+fn queries_or_gates(
+    GqaShape {
+        heads, head_dim, ..
+    }: GqaShape,
+    projected: Tensor<2>,
+    side: usize,
+) -> Tensor<2> {
     let [rows, width] = projected.dims();
-    let all = projected.reshape([rows, width / (2 * dim), 2 * dim]);
-    let own = all.slice(s![.., ..heads, side * dim..(side + 1) * dim]);
-    own.reshape([rows, heads * dim])
+    let paired = projected.reshape([rows, width / (2 * head_dim), 2 * head_dim]);
+    let selected = paired.slice(s![.., ..heads, side * head_dim..(side + 1) * head_dim]);
+    selected.reshape([rows, heads * head_dim])
 }

@@ -19,27 +19,30 @@ use burn::tensor::{Device, Tensor};
 use burn_flex::FlexTensor;
 
 use super::cpu::isa::Isa;
-use super::cpu::memory::room;
-use super::cpu::{done, made, pool, rows, slice, whole};
+use super::cpu::memory::take_buffer;
+use super::cpu::{as_f32_slice, make_contiguous, pool, recycle_tensor, rows, tensor_from_vec};
 use super::host::{add_scaled, inverse_rms};
-pub use attention::{Sequences, attend};
-pub use projection::{Frozen, LOGIT_ROWS, Pause, Projection, cross_entropy, project};
+pub use attention::{PackedSequences, attend};
+pub use projection::{
+    FrozenLinear, FrozenProjection, LOGIT_CHUNK_ROWS, ThrottleHook, cross_entropy,
+    project_with_lora,
+};
 
-/// Rows in one task.
-const ROWS: usize = 16;
+/// The rows in one task of the thread pool.
+const ROWS_PER_TASK: usize = 16;
 
 /// Returns the gradient of each input, from the inputs and the gradient of the result.
-type Derive<const N: usize> = dyn Fn([&[f32]; N], &[f32]) -> [Vec<f32>; N] + Send + Sync;
+type BackwardFn<const N: usize> = dyn Fn([&[f32]; N], &[f32]) -> [Vec<f32>; N] + Send + Sync;
 
 /// What a node keeps for the backward pass.
 #[derive(Clone)]
-struct Saved<const N: usize> {
+struct SavedForBackward<const N: usize> {
     inputs: [FlexTensor; N],
-    derive: Arc<Derive<N>>,
+    backward: Arc<BackwardFn<N>>,
 }
 
 #[derive(Debug)]
-struct Node;
+struct AutodiffNode;
 
 /// A matrix with `width` columns that can take part in a graph.
 pub fn input(values: Vec<f32>, width: usize) -> Tensor<2> {
@@ -47,7 +50,7 @@ pub fn input(values: Vec<f32>, width: usize) -> Tensor<2> {
     super::tensor(values, [rows, width], &Device::flex().autodiff())
 }
 
-/// Normalizes the first columns of each row in groups of `group`, like [`super::Ops::rms_norm`].
+/// Normalizes the first columns of each row in groups of `group`, like [`super::DeviceOps::rms_norm`].
 /// `weights` has one for each of these columns. The others stay as they are.
 pub fn rms_norm(x: Tensor<2>, weights: &Arc<Vec<f32>>, group: usize, epsilon: f32) -> Tensor<2> {
     let (width, saved) = (x.dims()[1], weights.clone());
@@ -58,20 +61,23 @@ pub fn rms_norm(x: Tensor<2>, weights: &Arc<Vec<f32>>, group: usize, epsilon: f3
             }
         })
     };
-    node([x], width, forward, move |[x], outer| {
-        [map_rows(outer, width, |row, inner| {
+    custom_op([x], width, forward, move |[x], grad_output| {
+        [map_rows(grad_output, width, |row, grad_input| {
             let groups = x[row * width..]
                 .chunks_exact(group)
-                .zip(inner.chunks_exact_mut(group));
-            for ((x, inner), weights) in groups.zip(saved.chunks_exact(group)) {
+                .zip(grad_input.chunks_exact_mut(group));
+            for ((x, grad_input), weights) in groups.zip(saved.chunks_exact(group)) {
                 let scale = inverse_rms(x, epsilon);
-                inner
+                grad_input
                     .iter_mut()
                     .zip(weights)
                     .for_each(|(d, w)| *d *= w * scale);
-                let along = inner.iter().zip(x).map(|(d, x)| d * x).sum::<f32>();
+                let along = grad_input.iter().zip(x).map(|(d, x)| d * x).sum::<f32>();
                 let along = along * scale * scale / group as f32;
-                inner.iter_mut().zip(x).for_each(|(d, x)| *d -= along * x);
+                grad_input
+                    .iter_mut()
+                    .zip(x)
+                    .for_each(|(d, x)| *d -= along * x);
             }
         })]
     })
@@ -80,40 +86,46 @@ pub fn rms_norm(x: Tensor<2>, weights: &Arc<Vec<f32>>, group: usize, epsilon: f3
 /// Adds two matrices of the same shape. Burn's own sum would use one thread, and fresh memory.
 pub fn add(a: Tensor<2>, b: Tensor<2>) -> Tensor<2> {
     let width = a.dims()[1];
-    node(
+    custom_op(
         [a, b],
         width,
         |[a, b]| map_rows(a, width, |row, sum| add_scaled(sum, 1.0, &b[row * width..])),
-        move |_, outer| [(); 2].map(|()| map_rows(outer, width, |_, _| ())),
+        move |_, grad_output| [(); 2].map(|()| map_rows(grad_output, width, |_, _| ())),
     )
 }
 
-/// See [`super::Ops::swiglu`].
+/// See [`super::DeviceOps::swiglu`].
 pub fn swiglu(isa: Isa, gate_up: Tensor<2>) -> Tensor<2> {
     let width = gate_up.dims()[1] / 2;
-    let forward = |[both]: [&[f32]; 1]| {
-        let mut out = room(both.len() / 2);
-        rows::swiglu(isa, both, width, &mut out);
+    let forward = |[gate_up_values]: [&[f32]; 1]| {
+        let mut out = take_buffer(gate_up_values.len() / 2);
+        rows::swiglu(isa, gate_up_values, width, &mut out);
         out
     };
-    node([gate_up], width, forward, move |[both], outer| {
-        let inner = map_rows(both, 2 * width, |row, inner| {
-            let (gates, ups) = inner.split_at_mut(width);
-            let all = gates.iter_mut().zip(ups).zip(&outer[row * width..]);
-            super::cpu::with_instructions(
-                isa,
-                #[inline(always)]
-                || {
-                    for ((gate, up), outer) in all {
-                        let open = 1.0 / (1.0 + rows::exp(-*gate));
-                        let slope = open * (1.0 + *gate * (1.0 - open));
-                        (*gate, *up) = (outer * *up * slope, outer * *gate * open);
-                    }
-                },
-            );
-        });
-        [inner]
-    })
+    custom_op(
+        [gate_up],
+        width,
+        forward,
+        move |[gate_up_values], grad_output| {
+            let grad_input = map_rows(gate_up_values, 2 * width, |row, grad_input| {
+                let (gates, ups) = grad_input.split_at_mut(width);
+                let all = gates.iter_mut().zip(ups).zip(&grad_output[row * width..]);
+                super::cpu::with_isa(
+                    isa,
+                    #[inline(always)]
+                    || {
+                        for ((gate, up), grad_output) in all {
+                            let sigmoid = 1.0 / (1.0 + rows::exp(-*gate));
+                            let slope = sigmoid * (1.0 + *gate * (1.0 - sigmoid));
+                            (*gate, *up) =
+                                (grad_output * *up * slope, grad_output * *gate * sigmoid);
+                        }
+                    },
+                );
+            });
+            [grad_input]
+        },
+    )
 }
 
 /// Copies rows of `width` numbers and lets `change` work on each, with its index, on all threads.
@@ -126,9 +138,9 @@ fn map_rows(x: &[f32], width: usize, change: impl Fn(usize, &mut [f32]) + Sync) 
 
 /// Lets `write` fill each row of a new matrix, on all threads.
 fn make_rows(rows: usize, width: usize, write: impl Fn(usize, &mut [f32]) + Sync) -> Vec<f32> {
-    let mut out = room(rows * width);
-    pool::chunks(&mut out, ROWS * width, |task, some| {
-        for (row, out) in (task * ROWS..).zip(some.chunks_exact_mut(width)) {
+    let mut out = take_buffer(rows * width);
+    pool::for_each_chunk(&mut out, ROWS_PER_TASK * width, |task, chunk| {
+        for (row, out) in (task * ROWS_PER_TASK..).zip(chunk.chunks_exact_mut(width)) {
             write(row, out);
         }
     });
@@ -136,11 +148,11 @@ fn make_rows(rows: usize, width: usize, write: impl Fn(usize, &mut [f32]) + Sync
 }
 
 /// Adds a node to the graph. `forward` returns a matrix with `width` columns.
-fn node<const N: usize>(
+fn custom_op<const N: usize>(
     inputs: [Tensor<2>; N],
     width: usize,
     forward: impl FnOnce([&[f32]; N]) -> Vec<f32>,
-    derive: impl Fn([&[f32]; N], &[f32]) -> [Vec<f32>; N] + Send + Sync + 'static,
+    backward: impl Fn([&[f32]; N], &[f32]) -> [Vec<f32>; N] + Send + Sync + 'static,
 ) -> Tensor<2> {
     let tracked = inputs.map(|input| {
         let primitive = input.try_into_primitive::<Autodiff<Flex>>();
@@ -148,38 +160,49 @@ fn node<const N: usize>(
     });
     let inputs = tracked
         .each_ref()
-        .map(|input| whole(input.primitive().clone()));
-    let values = forward(inputs.each_ref().map(slice));
+        .map(|input| make_contiguous(input.primitive().clone()));
+    let values = forward(inputs.each_ref().map(as_f32_slice));
     let shape = vec![values.len() / width, width];
-    let result = made(values, shape);
+    let result = tensor_from_vec(values, shape);
 
     let parents = tracked.each_ref().map(|input| input.node());
-    let prepared = Backward::<Flex, N>::prepare::<NoCheckpointing>(Node, parents);
-    let derive = Arc::new(derive);
+    let prepared = Backward::<Flex, N>::prepare::<NoCheckpointing>(AutodiffNode, parents);
+    let backward = Arc::new(backward);
     Tensor::from_primitive::<Autodiff<Flex>>(match prepared.compute_bound().stateful() {
-        OpsKind::Tracked(node) => node.finish(Saved { inputs, derive }, result),
+        OpsKind::Tracked(node) => node.finish(SavedForBackward { inputs, backward }, result),
         OpsKind::UnTracked(node) => node.finish(result),
     })
 }
 
-impl<const N: usize> Backward<Flex, N> for Node {
-    type State = Saved<N>;
+impl<const N: usize> Backward<Flex, N> for AutodiffNode {
+    type State = SavedForBackward<N>;
 
-    fn backward(self, ops: Ops<Saved<N>, N>, all: &mut Gradients, _: &mut Checkpointer) {
-        let Saved { inputs, derive } = ops.state;
-        let outer = whole(all.consume::<Flex>(&ops.node));
-        let inner = derive(inputs.each_ref().map(slice), slice(&outer));
-        for ((parent, input), values) in ops.parents.into_iter().zip(inputs).zip(inner) {
+    fn backward(
+        self,
+        ops: Ops<SavedForBackward<N>, N>,
+        gradients: &mut Gradients,
+        _: &mut Checkpointer,
+    ) {
+        let SavedForBackward { inputs, backward } = ops.state;
+        let grad_output = make_contiguous(gradients.consume::<Flex>(&ops.node));
+        let grad_input = backward(
+            inputs.each_ref().map(as_f32_slice),
+            as_f32_slice(&grad_output),
+        );
+        for ((parent, input), values) in ops.parents.into_iter().zip(inputs).zip(grad_input) {
             if let Some(parent) = parent {
-                all.register::<Flex>(parent.id, made(values, input.layout().shape().to_vec()));
+                gradients.register::<Flex>(
+                    parent.id,
+                    tensor_from_vec(values, input.layout().shape().to_vec()),
+                );
             }
-            done(input);
+            recycle_tensor(input);
         }
-        done(outer);
+        recycle_tensor(grad_output);
     }
 }
 
-impl<const N: usize> fmt::Debug for Saved<N> {
+impl<const N: usize> fmt::Debug for SavedForBackward<N> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Saved")
     }
@@ -187,19 +210,19 @@ impl<const N: usize> fmt::Debug for Saved<N> {
 
 /// Turns logits into probabilities. Returns the logarithm of the sum of their exponentials.
 fn softmax(isa: Isa, row: &mut [f32]) -> f32 {
-    super::cpu::with_instructions(
+    super::cpu::with_isa(
         isa,
         #[inline(always)]
         || {
-            let largest = row.iter().fold(f32::NEG_INFINITY, |most, x| most.max(*x));
+            let largest = row.iter().fold(f32::NEG_INFINITY, |max, x| max.max(*x));
             // Numbers near the smallest ones are slow, and of no consequence.
             row.iter_mut()
                 .for_each(|x| *x = rows::exp((*x - largest).max(-40.0)));
             let mut sums = [0.0; 16];
-            for some in row.chunks(16) {
-                sums.iter_mut().zip(some).for_each(|(sum, x)| *sum += x);
+            for chunk in row.chunks(16) {
+                sums.iter_mut().zip(chunk).for_each(|(sum, x)| *sum += x);
             }
-            let sum = rows::total(&sums);
+            let sum = rows::horizontal_sum(&sums);
             row.iter_mut().for_each(|x| *x /= sum);
             largest + sum.ln()
         },

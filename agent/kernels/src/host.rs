@@ -7,14 +7,14 @@ pub mod entries;
 pub mod streams;
 
 use super::cpu::isa::{Isa, LANES};
-use super::cpu::rows::total;
-use super::cpu::select;
+use super::cpu::rows::horizontal_sum;
+use super::cpu::top_k;
 
-/// The sines and cosines of one position, for pairs of neighbouring channels.
+/// The RoPE sines and cosines of one position, for interleaved pairs of channels.
 #[derive(Debug, Clone)]
-pub struct Angles(Vec<(f32, f32)>);
+pub struct RopeAngles(Vec<(f32, f32)>);
 
-impl Angles {
+impl RopeAngles {
     pub fn new(frequencies: &[f32], position: usize) -> Self {
         Self(
             frequencies
@@ -24,8 +24,8 @@ impl Angles {
         )
     }
 
-    /// The cosine and the sine of each pair, as a card reads them.
-    pub fn numbers(&self) -> Vec<f32> {
+    /// The cosine and the sine of each pair, as a GPU reads them.
+    pub fn cos_sin(&self) -> Vec<f32> {
         self.0.iter().flat_map(|(sin, cos)| [*cos, *sin]).collect()
     }
 
@@ -59,10 +59,10 @@ pub fn inverse_rms(x: &[f32], epsilon: f32) -> f32 {
         .iter_mut()
         .zip(tail)
         .for_each(|(sum, x)| *sum += x * x);
-    1.0 / (total(&squares) / x.len() as f32 + epsilon).sqrt()
+    1.0 / (horizontal_sum(&squares) / x.len() as f32 + epsilon).sqrt()
 }
 
-/// Like [`super::Ops::rms_norm`], in place.
+/// Like [`super::DeviceOps::rms_norm`], in place.
 pub fn rms_norm(rows: &mut [f32], weight: &[f32], epsilon: f32) {
     for row in rows.chunks_exact_mut(weight.len()) {
         let scale = inverse_rms(row, epsilon);
@@ -92,8 +92,8 @@ pub fn softmax(logits: &[f32]) -> Vec<f32> {
 
 /// Returns the indexes of the `count` largest values, in ascending order. Among equals the lowest index
 /// wins, and NaN comes last.
-pub fn largest(values: &[f32], count: usize) -> Vec<usize> {
-    select::largest(Isa::best(), values, count)
+pub fn top_k_indexes(values: &[f32], count: usize) -> Vec<usize> {
+    top_k::largest_indexes(Isa::best(), values, count)
 }
 
 #[cfg(test)]
@@ -103,7 +103,7 @@ mod tests {
     #[test]
     fn ties_go_to_the_lowest_index_whatever_the_sign_of_zero() {
         assert_eq!(
-            largest(&[f32::NAN, -0.0, -1.0, 0.0, 0.0, 2.0], 3),
+            top_k_indexes(&[f32::NAN, -0.0, -1.0, 0.0, 0.0, 2.0], 3),
             [1, 3, 5]
         );
     }

@@ -1,10 +1,10 @@
-//! Counts what this process asks of its cards: kernels, bytes and waits.
+//! The ledger (`--ledger`): counts the kernels, bytes and host syncs of this process on its GPUs.
 //!
-//! A decode step is as fast as the card reads memory, unless the host makes the card wait. These
-//! counts show both without a card. CubeCL reports every kernel, also Burn's own. Bytes are stated
-//! by our kernels as they are launched: each buffer counts once, as if the card's caches were
+//! A decode step is as fast as the GPU reads memory, unless the host makes the GPU wait. These
+//! counts show both without a GPU. CubeCL reports every kernel, also Burn's own. Bytes are stated
+//! by our kernels as they are launched: each buffer counts once, as if the GPU's caches were
 //! perfect. Experts and sparse attention count the most that they can read. Of a split model, only
-//! the first card counts.
+//! the first GPU counts.
 
 use std::cell::Cell;
 use std::ops::{AddAssign, Sub};
@@ -12,16 +12,16 @@ use std::sync::{Mutex, PoisonError};
 
 use serde::Serialize;
 
-static TOTAL: Mutex<Option<Ledger>> = Mutex::new(None);
-static LAST_STEP: Mutex<Option<Ledger>> = Mutex::new(None);
+static TOTAL_COUNTERS: Mutex<Option<GpuCounters>> = Mutex::new(None);
+static LAST_STEP_COUNTERS: Mutex<Option<GpuCounters>> = Mutex::new(None);
 
-thread_local!(static IS_IGNORED: Cell<bool> = const { Cell::new(false) });
+thread_local!(static IS_THREAD_UNCOUNTED: Cell<bool> = const { Cell::new(false) });
 
 /// Counts since the start of the process, or between two moments.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
-pub struct Ledger {
+pub struct GpuCounters {
     pub steps: u64,
-    /// The tokens in the cache of each step's sequences, including the new ones.
+    /// The tokens in the KV cache of each step's sequences, including the new ones.
     pub positions: u64,
     /// Kernels that ran, in graphs or alone.
     pub kernels: u64,
@@ -29,9 +29,9 @@ pub struct Ledger {
     pub launches: u64,
     pub read_bytes: u64,
     pub written_bytes: u64,
-    /// How often the host waited for the card.
+    /// How often the host waited for the GPU.
     pub syncs: u64,
-    /// How often the threads of a split model's cards waited for each other.
+    /// How often the threads of a split model's GPUs waited for each other.
     pub barriers: u64,
     /// Bytes that were copied to the host.
     pub returned_bytes: u64,
@@ -42,64 +42,72 @@ pub struct Ledger {
 }
 
 /// Returns the counts so far.
-pub fn total() -> Ledger {
-    let total = TOTAL.lock().unwrap_or_else(PoisonError::into_inner);
+pub fn total() -> GpuCounters {
+    let total = TOTAL_COUNTERS
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
     total.unwrap_or_default()
 }
 
 /// Returns the counts of the last step that has ended.
-pub fn last_step() -> Ledger {
-    let last = LAST_STEP.lock().unwrap_or_else(PoisonError::into_inner);
+pub fn last_step() -> GpuCounters {
+    let last = LAST_STEP_COUNTERS
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
     last.unwrap_or_default()
 }
 
 /// Counts what `compute` does as one step.
-pub fn step<T>(positions: usize, compute: impl FnOnce() -> T) -> T {
+pub fn measure_step<T>(positions: usize, compute: impl FnOnce() -> T) -> T {
     let before = total();
     let result = compute();
-    count(|total| {
+    update(|total| {
         total.steps += 1;
         total.positions += positions as u64;
     });
-    *LAST_STEP.lock().unwrap_or_else(PoisonError::into_inner) = Some(total() - before);
+    *LAST_STEP_COUNTERS
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner) = Some(total() - before);
     result
 }
 
 /// Sets whether the work of the calling thread is left out of the counts.
 pub fn ignore_thread(is_ignored: bool) {
-    IS_IGNORED.set(is_ignored);
+    IS_THREAD_UNCOUNTED.set(is_ignored);
 }
 
 pub fn is_thread_ignored() -> bool {
-    IS_IGNORED.get()
+    IS_THREAD_UNCOUNTED.get()
 }
 
 /// Changes the counts.
-pub fn count(change: impl FnOnce(&mut Ledger)) {
-    if IS_IGNORED.get() {
+pub fn update(change: impl FnOnce(&mut GpuCounters)) {
+    if IS_THREAD_UNCOUNTED.get() {
         return;
     }
-    let mut total = TOTAL.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut total = TOTAL_COUNTERS
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
     change(total.get_or_insert_default());
 }
 
 /// Counts the memory traffic of a kernel.
-pub fn moved(read_bytes: usize, written_bytes: usize) {
-    count(|total| {
+pub fn record_traffic(read_bytes: usize, written_bytes: usize) {
+    update(|total| {
         total.read_bytes += read_bytes as u64;
         total.written_bytes += written_bytes as u64;
     });
 }
 
-/// Counts a wait for the card that returns these bytes.
-pub fn waited(returned_bytes: usize) {
-    count(|total| {
+/// Counts a wait for the GPU that returns these bytes.
+pub fn record_sync(returned_bytes: usize) {
+    update(|total| {
         total.syncs += 1;
         total.returned_bytes += returned_bytes as u64;
     });
 }
 
-impl Ledger {
+impl GpuCounters {
     fn combine(self, other: Self, with: impl Fn(u64, u64) -> u64) -> Self {
         Self {
             steps: with(self.steps, other.steps),
@@ -116,13 +124,13 @@ impl Ledger {
     }
 }
 
-impl AddAssign for Ledger {
+impl AddAssign for GpuCounters {
     fn add_assign(&mut self, other: Self) {
         *self = self.combine(other, u64::saturating_add);
     }
 }
 
-impl Sub for Ledger {
+impl Sub for GpuCounters {
     type Output = Self;
 
     fn sub(self, earlier: Self) -> Self {

@@ -1,20 +1,18 @@
 //! The operations that models are built from.
 //!
-//! [`Ops`] has one of three backends (`backend`). The kernels in `cpu` and `cuda` are our own, and work on
-//! Burn's tensors. `reference` uses plain Burn operations and runs on any device; tests compare the
-//! kernels with it. A model consists of [`Linear`] layers and one [`Cache`] per layer, and passes
-//! Burn tensors from one operation to the next. Layers and caches belong to the backend that made them.
+//! [`DeviceOps`] has one of three backends (`backend`). The kernels in `cpu` and `cuda` are our own, and work on Burn's
+//! tensors. `reference` uses plain Burn operations and runs on any device; tests compare the kernels with it. A model
+//! consists of [`Linear`] layers and one [`KvCache`] per layer, and passes Burn tensors from one operation to the next.
+//! Layers and KV caches belong to the backend that made them.
 //!
-//! This crate owns the choice of the backend, and the cards: their kernels, their drivers, and the
-//! deadlines while one is set up (`startup`). It uses `izar-cpu`, `izar-common` and `izar-formats`, and
-//! knows no model family, no job and no text.
+//! This crate owns the choice of the backend, and the GPUs: their kernels, their drivers, and the timeouts while one is
+//! set up (`startup`). It uses `izar-cpu`, `izar-common` and `izar-formats`, and knows no model family, no job and no
+//! text.
 #![deny(unsafe_code)]
 
 mod all_reduce;
 mod backend;
-pub mod choices;
 pub mod cuda;
-mod draw;
 pub mod dry_run;
 pub mod experts;
 mod gates;
@@ -23,156 +21,176 @@ pub mod host;
 pub mod ledger;
 mod linear;
 mod logits;
-mod low_rank;
+mod lora;
 pub mod patches;
 pub mod probe;
-mod recall;
 pub mod recurrent;
 pub mod reference;
+mod sampling;
+pub mod score_replay;
 pub mod self_test;
 pub mod sparse;
 pub mod startup;
 mod steps;
+mod unpaged_cache;
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use burn::tensor::{Device, Tensor, s};
-use izar_formats::model::quantized::Quantized;
+use izar_formats::model::quantized::QuantizedMatrix;
 
-pub use all_reduce::{AllReduce, Block};
-use backend::Backend;
-pub use backend::Path;
-pub use cpu::attention::{Grouped, Latent, Span, TOKENS};
+pub use all_reduce::{AllReduce, ShardForward};
+use backend::ComputeBackend;
+pub use backend::KernelChoice;
+pub use cpu::attention::{BLOCK_TOKENS, GqaShape, MlaShape, SequenceSpan};
 use cpu::isa::Isa;
-use cpu::pack::Packed;
-pub use cpu::pack::{Format, Row};
-use cpu::sparse::{Key, Keys};
-pub use cpu::{CacheFormat, HeadNorms};
-pub use draw::{Draw, Edit};
+use cpu::pack::PackedWeights;
+pub use cpu::pack::{PackedWeightFormat, WeightRow};
+use cpu::sparse::{CachedKey, SparseKeyLookup};
+pub use cpu::{KvCacheFormat, QkNorms};
 pub use izar_cpu as cpu;
-pub use linear::{Heads, Input, Linear, Mlp};
+pub use linear::{GatedMlp, Linear, LinearInput, PerHeadLinear};
 pub use logits::Logits;
-pub use low_rank::LowRank;
-pub use recall::Recall;
+pub use lora::LoraWeights;
 pub use reference::{tensor, values};
-pub use steps::Steps;
+pub use sampling::{GpuSamplingParams, LogitEdit};
+pub use steps::StepRunner;
+pub use unpaged_cache::UnpagedKvCache;
 
 /// The version of the CPU's kernels, part of the numerics id. Increase it with every change that affects
 /// results, even in the last bit.
-pub const KERNELS: u32 = 6;
+pub const CPU_KERNELS_VERSION: u32 = 6;
 
-/// The same for cards, so that a change to their kernels leaves the id of CPUs as it is.
-pub const CARD_KERNELS: u32 = 5;
+/// Like [`CPU_KERNELS_VERSION`], for GPUs, so that a change to their kernels leaves the id of CPUs as it is.
+pub const GPU_KERNELS_VERSION: u32 = 5;
 
 /// The operations on one device.
 #[derive(Debug, Clone)]
-pub struct Ops {
-    backend: Backend,
+pub struct DeviceOps {
+    backend: ComputeBackend,
     device: Device,
 }
 
-impl Ops {
+impl DeviceOps {
     pub fn tensor<const D: usize>(&self, values: Vec<f32>, shape: [usize; D]) -> Tensor<D> {
         match &self.backend {
-            Backend::Reference | Backend::Cpu(_) => tensor(values, shape, &self.device),
+            ComputeBackend::Reference | ComputeBackend::Cpu(_) => {
+                tensor(values, shape, &self.device)
+            }
             #[cfg(feature = "gpu")]
-            Backend::Card(card) => card.tensor(values, shape),
+            ComputeBackend::Gpu(gpu) => gpu.tensor(values, shape),
         }
     }
 
-    /// The rows that a step with this many tokens should have. A card checks each new size of a product.
-    pub fn padded(&self, rows: usize) -> usize {
+    /// The rows that a step with this many tokens should have. A GPU checks each new size of a matmul.
+    pub fn padded_rows(&self, rows: usize) -> usize {
         match &self.backend {
-            Backend::Reference | Backend::Cpu(_) => rows,
+            ComputeBackend::Reference | ComputeBackend::Cpu(_) => rows,
             #[cfg(feature = "gpu")]
-            Backend::Card(_) => cuda::bucket(rows),
+            ComputeBackend::Gpu(_) => cuda::bucket_rows(rows),
         }
     }
 
-    /// Returns the rows of `x` with these indexes. A card adds rows until they fill a bucket.
-    pub fn select(&self, x: Tensor<2>, rows: &[usize]) -> Tensor<2> {
+    /// Returns the rows of `x` with these indexes. A GPU adds rows until they fill a bucket.
+    pub fn select_rows(&self, x: Tensor<2>, rows: &[usize]) -> Tensor<2> {
         match &self.backend {
-            Backend::Reference | Backend::Cpu(_) => {
+            ComputeBackend::Reference | ComputeBackend::Cpu(_) => {
                 x.select(0, reference::indices(rows.iter().copied(), &self.device))
             }
             #[cfg(feature = "gpu")]
-            Backend::Card(card) => card.select(x, rows),
+            ComputeBackend::Gpu(gpu) => gpu.select_rows(x, rows),
         }
     }
 
-    /// Waits for a result that nobody will read. A card reports a failed kernel only through the
-    /// tensors that depend on it, so without this a cache could stay unwritten unnoticed.
-    pub fn finish(&self, result: Tensor<2>) {
+    /// Waits for a result that nobody will read. A GPU reports a failed kernel only through the tensors that depend on
+    /// it, so without this a KV cache could stay unwritten unnoticed.
+    pub fn wait_for(&self, result: Tensor<2>) {
         match &self.backend {
-            Backend::Reference | Backend::Cpu(_) => drop(result),
+            ComputeBackend::Reference | ComputeBackend::Cpu(_) => drop(result),
             #[cfg(feature = "gpu")]
-            Backend::Card(card) => card.check(result),
+            ComputeBackend::Gpu(gpu) => gpu.wait_for(result),
         }
     }
 
-    /// Returns to a card's driver what was only needed for loading.
+    /// Returns to a GPU's driver what was only needed for loading.
     pub fn release_memory(&self) {
         match &self.backend {
-            Backend::Reference | Backend::Cpu(_) => {}
+            ComputeBackend::Reference | ComputeBackend::Cpu(_) => {}
             #[cfg(feature = "gpu")]
-            Backend::Card(card) => card.release_memory(),
+            ComputeBackend::Gpu(gpu) => gpu.release_memory(),
         }
     }
 
     /// Creates a linear layer. `row` returns the weights of each output.
     pub fn linear<'a>(
         &self,
-        format: Format,
+        format: PackedWeightFormat,
         outputs: usize,
         inputs: usize,
-        row: impl Fn(usize) -> Row<'a> + Sync,
+        row: impl Fn(usize) -> WeightRow<'a> + Sync,
         bias: Option<Vec<f32>>,
         terms: usize,
     ) -> Linear {
         match &self.backend {
-            Backend::Reference => Linear::reference(
-                Packed::new(format, outputs, inputs, row),
+            ComputeBackend::Reference => Linear::reference(
+                PackedWeights::new(format, outputs, inputs, row),
                 bias,
                 &self.device,
             ),
-            Backend::Cpu(isa) => {
-                Linear::cpu(*isa, Packed::new(format, outputs, inputs, row), bias, terms)
-            }
+            ComputeBackend::Cpu(isa) => Linear::cpu(
+                *isa,
+                PackedWeights::new(format, outputs, inputs, row),
+                bias,
+                terms,
+            ),
             #[cfg(feature = "gpu")]
-            Backend::Card(card) => {
-                Linear::Card(cuda::Matrix::new(card, format, [outputs, inputs], row, bias).into())
+            ComputeBackend::Gpu(gpu) => {
+                Linear::Gpu(cuda::GpuMatrix::new(gpu, format, [outputs, inputs], row, bias).into())
             }
         }
     }
 
-    /// Creates a linear layer that keeps the weights of a result of [`Quantized::cut`].
-    pub fn keep(&self, matrix: &Quantized, bias: Option<Vec<f32>>, terms: usize) -> Linear {
+    /// Creates a linear layer that keeps the weights of a result of [`QuantizedMatrix::slice`].
+    pub fn linear_from_quantized(
+        &self,
+        matrix: &QuantizedMatrix,
+        bias: Option<Vec<f32>>,
+        terms: usize,
+    ) -> Linear {
         match &self.backend {
-            Backend::Reference => Linear::reference(Packed::keep(matrix), bias, &self.device),
-            Backend::Cpu(isa) => Linear::cpu(*isa, Packed::keep(matrix), bias, terms),
+            ComputeBackend::Reference => {
+                Linear::reference(PackedWeights::from_prequantized(matrix), bias, &self.device)
+            }
+            ComputeBackend::Cpu(isa) => {
+                Linear::cpu(*isa, PackedWeights::from_prequantized(matrix), bias, terms)
+            }
             #[cfg(feature = "gpu")]
-            Backend::Card(card) => Linear::Card(cuda::Matrix::keep(card, matrix, bias).into()),
+            ComputeBackend::Gpu(gpu) => {
+                Linear::Gpu(cuda::GpuMatrix::from_quantized(gpu, matrix, bias).into())
+            }
         }
     }
 
     /// Scales each row of `x`, `[rows, width]`, to a root mean square of 1, then multiplies it by
-    /// `weight`, `[width]`. A card has no kernel for this alone: see [`Ops::normed`].
+    /// `weight`, `[width]`. A GPU has no kernel for this alone: see [`DeviceOps::normed_input`].
     pub fn rms_norm(&self, x: Tensor<2>, weight: &Tensor<1>, epsilon: f32) -> Tensor<2> {
         match &self.backend {
-            Backend::Reference => reference::rms_norm(x, weight, epsilon),
-            Backend::Cpu(isa) => cpu::rms_norm(*isa, x, weight, epsilon),
+            ComputeBackend::Reference => reference::rms_norm(x, weight, epsilon),
+            ComputeBackend::Cpu(isa) => cpu::rms_norm(*isa, x, weight, epsilon),
             #[cfg(feature = "gpu")]
-            Backend::Card(_) => reference::rms_norm(x, weight, epsilon),
+            ComputeBackend::Gpu(_) => reference::rms_norm(x, weight, epsilon),
         }
     }
 
-    /// Like [`Ops::rms_norm`], for the input of linear layers. A card leaves the work to them.
-    pub fn normed(&self, x: Tensor<2>, weight: &Tensor<1>, epsilon: f32) -> Input {
+    /// Like [`DeviceOps::rms_norm`], for the input of linear layers. A GPU fuses the norm into their kernel.
+    pub fn normed_input(&self, x: Tensor<2>, weight: &Tensor<1>, epsilon: f32) -> LinearInput {
         match &self.backend {
-            Backend::Reference | Backend::Cpu(_) => self.rms_norm(x, weight, epsilon).into(),
+            ComputeBackend::Reference | ComputeBackend::Cpu(_) => {
+                self.rms_norm(x, weight, epsilon).into()
+            }
             #[cfg(feature = "gpu")]
-            Backend::Card(_) => Input {
+            ComputeBackend::Gpu(_) => LinearInput {
                 rows: x,
                 norm: Some((weight.clone(), epsilon)),
             },
@@ -183,10 +201,10 @@ impl Ops {
     /// first.
     pub fn swiglu(&self, gate_up: Tensor<2>) -> Tensor<2> {
         match &self.backend {
-            Backend::Reference => reference::swiglu(gate_up),
-            Backend::Cpu(isa) => cpu::swiglu(*isa, gate_up),
+            ComputeBackend::Reference => reference::swiglu(gate_up),
+            ComputeBackend::Cpu(isa) => cpu::swiglu(*isa, gate_up),
             #[cfg(feature = "gpu")]
-            Backend::Card(card) => card.swiglu(gate_up),
+            ComputeBackend::Gpu(gpu) => gpu.swiglu(gate_up),
         }
     }
 
@@ -199,20 +217,20 @@ impl Ops {
             epsilon,
         } = norm;
         match &self.backend {
-            Backend::Reference => reference::layer_norm(x, weight, bias, *epsilon),
-            Backend::Cpu(isa) => cpu::layer_norm(*isa, x, weight, bias, *epsilon),
+            ComputeBackend::Reference => reference::layer_norm(x, weight, bias, *epsilon),
+            ComputeBackend::Cpu(isa) => cpu::layer_norm(*isa, x, weight, bias, *epsilon),
             #[cfg(feature = "gpu")]
-            Backend::Card(card) => card.layer_norm(x, norm),
+            ComputeBackend::Gpu(gpu) => gpu.layer_norm(x, norm),
         }
     }
 
     /// Computes the activation x Φ(x), with the normal distribution's Φ.
     pub fn gelu(&self, x: Tensor<2>) -> Tensor<2> {
         match &self.backend {
-            Backend::Reference => reference::gelu(x),
-            Backend::Cpu(isa) => cpu::gelu(*isa, x),
+            ComputeBackend::Reference => reference::gelu(x),
+            ComputeBackend::Cpu(isa) => cpu::gelu(*isa, x),
             #[cfg(feature = "gpu")]
-            Backend::Card(card) => card.gelu(x),
+            ComputeBackend::Gpu(gpu) => gpu.gelu(x),
         }
     }
 
@@ -220,131 +238,162 @@ impl Ops {
     ///
     /// `qkv` is `[rows, 3 * heads * dim]`, and `lengths` are the rows of each input. Returns `[rows,
     /// heads * dim]`.
-    pub fn encode(&self, shape: Grouped, qkv: Tensor<2>, lengths: &Arc<Vec<usize>>) -> Tensor<2> {
+    pub fn encoder_attention(
+        &self,
+        shape: GqaShape,
+        qkv: Tensor<2>,
+        lengths: &Arc<Vec<usize>>,
+    ) -> Tensor<2> {
         match &self.backend {
-            Backend::Reference => reference::encode(shape, qkv, lengths),
-            Backend::Cpu(isa) => cpu::encode(*isa, shape, qkv, lengths),
+            ComputeBackend::Reference => reference::encoder_attention(shape, qkv, lengths),
+            ComputeBackend::Cpu(isa) => cpu::encoder_attention(*isa, shape, qkv, lengths),
             #[cfg(feature = "gpu")]
-            Backend::Card(card) => card.encode(shape, qkv, lengths),
+            ComputeBackend::Gpu(gpu) => gpu.encoder_attention(shape, qkv, lengths),
         }
     }
 
-    /// Prepares a step: the position of each row, and its rotation.
+    /// Builds the metadata of a step: the position of each row, and its RoPE angles.
     ///
     /// `frequencies` are radians per position, one for each pair. Cosines and sines are multiplied
     /// by `magnitude`.
-    pub fn plan(&self, spans: Vec<Span>, frequencies: &[f32], magnitude: f32) -> Plan {
-        let positions = spans.iter().flat_map(|s| s.start..s.start + s.rows.len());
+    pub fn attention_metadata(
+        &self,
+        spans: Vec<SequenceSpan>,
+        frequencies: &[f32],
+        magnitude: f32,
+    ) -> AttentionMetadata {
+        let positions = spans
+            .iter()
+            .flat_map(|s| s.start_position..s.start_position + s.rows.len());
         let angles: Vec<f32> = positions
             .flat_map(|p| frequencies.iter().map(move |f| p as f32 * f))
             .collect();
-        self.plan_with(spans, &angles, frequencies.len(), magnitude)
+        self.attention_metadata_with_angles(spans, &angles, frequencies.len(), magnitude)
     }
 
-    /// Like [`Ops::plan`], with any `angles`, `[rows, pairs]`.
-    pub fn plan_with(
+    /// Like [`DeviceOps::attention_metadata`], with any `angles`, `[rows, pairs]`.
+    pub fn attention_metadata_with_angles(
         &self,
-        spans: Vec<Span>,
+        spans: Vec<SequenceSpan>,
         angles: &[f32],
-        pairs: usize,
+        rope_pairs: usize,
         magnitude: f32,
-    ) -> Plan {
+    ) -> AttentionMetadata {
         let cos: Vec<f32> = angles.iter().map(|a| a.cos() * magnitude).collect();
         let sin: Vec<f32> = angles.iter().map(|a| a.sin() * magnitude).collect();
-        let shape = [angles.len() / pairs.max(1), 1, pairs];
-        let prepared = match &self.backend {
-            Backend::Reference => {
+        let shape = [angles.len() / rope_pairs.max(1), 1, rope_pairs];
+        let backend = match &self.backend {
+            ComputeBackend::Reference => {
                 let cos = self.tensor(cos.clone(), shape);
                 let sin = self.tensor(sin.clone(), shape);
-                Prepared::Reference(reference::Rotation::new(cos, sin))
+                BackendMetadata::Reference(reference::ReferenceRope::new(cos, sin))
             }
-            Backend::Cpu(_) => Prepared::Host,
+            ComputeBackend::Cpu(_) => BackendMetadata::Host,
             #[cfg(feature = "gpu")]
-            Backend::Card(_) => Prepared::Host,
+            ComputeBackend::Gpu(_) => BackendMetadata::Host,
         };
-        Plan {
-            step: Arc::new(cpu::Step { spans, cos, sin }),
-            prepared,
+        AttentionMetadata {
+            step: Arc::new(cpu::StepPositions { spans, cos, sin }),
+            backend,
         }
     }
 
-    /// Rotates pairs along the last axis of `x`, `[rows, heads, dim]`, by each row's position. With
-    /// `neighbours`, the pairs are (0, 1), (2, 3), …; otherwise (i, i + dim / 2).
-    pub fn rotate(&self, x: Tensor<3>, plan: &Plan, neighbours: bool) -> Tensor<3> {
-        match &self.backend {
-            Backend::Reference => plan.rotation().apply(x, neighbours),
-            Backend::Cpu(isa) => cpu::rotate(*isa, x, &plan.step, neighbours),
-            #[cfg(feature = "gpu")]
-            Backend::Card(card) => card.rotate(x, plan.on_card(), neighbours),
-        }
-    }
-
-    /// Normalizes and rotates the parts of latent attention. Returns the queries, `[rows, heads,
-    /// width]`, and the new rows of the cache, `[rows, width]`.
-    pub fn join_latent(
+    /// Applies RoPE along the last axis of `x`, `[rows, heads, dim]`, by each row's position. If `interleaved`, the
+    /// pairs are (0, 1), (2, 3), … (GPT-J style); otherwise (i, i + dim / 2) (NeoX style).
+    pub fn apply_rope(
         &self,
-        shape: Latent,
-        parts: LatentParts<'_>,
-        plan: &Plan,
+        x: Tensor<3>,
+        metadata: &AttentionMetadata,
+        interleaved: bool,
+    ) -> Tensor<3> {
+        match &self.backend {
+            ComputeBackend::Reference => metadata.rotation().apply(x, interleaved),
+            ComputeBackend::Cpu(isa) => cpu::rope(*isa, x, &metadata.step, interleaved),
+            #[cfg(feature = "gpu")]
+            ComputeBackend::Gpu(gpu) => gpu.apply_rope(x, metadata.on_gpu(), interleaved),
+        }
+    }
+
+    /// Applies the norm and RoPE to the projections of MLA. Returns the queries, `[rows, heads, key_dim]`, and the new
+    /// rows of the KV cache, `[rows, key_dim]`.
+    pub fn prepare_mla(
+        &self,
+        shape: MlaShape,
+        projections: MlaProjections<'_>,
+        metadata: &AttentionMetadata,
     ) -> (Tensor<3>, Tensor<2>) {
         match &self.backend {
-            Backend::Reference => self.join_latent_unfused(shape, parts, plan),
-            Backend::Cpu(isa) => {
-                let call = cpu::heads::Join {
+            ComputeBackend::Reference => self.prepare_mla_unfused(shape, projections, metadata),
+            ComputeBackend::Cpu(isa) => {
+                let call = cpu::mla_heads::MlaJoinArgs {
                     isa: *isa,
                     shape,
-                    epsilon: parts.epsilon,
-                    neighbours: parts.neighbours,
-                    step: plan.step.clone(),
+                    epsilon: projections.epsilon,
+                    interleaved: projections.interleaved,
+                    step: metadata.step.clone(),
                 };
-                cpu::heads::join(call, parts.queries, parts.absorbed, parts.kv, parts.norm)
+                cpu::mla_heads::join(
+                    call,
+                    projections.queries,
+                    projections.absorbed,
+                    projections.kv,
+                    projections.norm_weight,
+                )
             }
             #[cfg(feature = "gpu")]
-            Backend::Card(card) => card.join_latent(shape, parts, plan.on_card()),
+            ComputeBackend::Gpu(gpu) => gpu.prepare_mla(shape, projections, metadata.on_gpu()),
         }
     }
 
-    fn join_latent_unfused(
+    fn prepare_mla_unfused(
         &self,
-        shape: Latent,
-        parts: LatentParts<'_>,
-        plan: &Plan,
+        shape: MlaShape,
+        projections: MlaProjections<'_>,
+        metadata: &AttentionMetadata,
     ) -> (Tensor<3>, Tensor<2>) {
-        let ([rows, _, query_width], rank) = (parts.queries.dims(), shape.rank);
-        let rotated = shape.width - rank;
+        let ([rows, _, query_width], latent_dim) = (projections.queries.dims(), shape.value_dim);
+        let rope_dim = shape.key_dim - latent_dim;
         let latent = self.rms_norm(
-            parts.kv.clone().slice(s![.., 0..rank]),
-            parts.norm,
-            parts.epsilon,
+            projections.kv.clone().slice(s![.., 0..latent_dim]),
+            projections.norm_weight,
+            projections.epsilon,
         );
-        let key = parts.kv.slice(s![.., rank..]).reshape([rows, 1, rotated]);
-        let key = self.rotate(key, plan, parts.neighbours);
-        let turned = parts.queries.slice(s![.., .., query_width - rotated..]);
-        let turned = self.rotate(turned, plan, parts.neighbours);
+        let key = projections
+            .kv
+            .slice(s![.., latent_dim..])
+            .reshape([rows, 1, rope_dim]);
+        let key = self.apply_rope(key, metadata, projections.interleaved);
+        let query_rope = projections
+            .queries
+            .slice(s![.., .., query_width - rope_dim..]);
+        let query_rope = self.apply_rope(query_rope, metadata, projections.interleaved);
         (
-            Tensor::cat(vec![parts.absorbed, turned], 2),
-            Tensor::cat(vec![latent, key.reshape([rows, rotated])], 1),
+            Tensor::cat(vec![projections.absorbed, query_rope], 2),
+            Tensor::cat(vec![latent, key.reshape([rows, rope_dim])], 1),
         )
     }
 
-    /// The most blocks in a cache with `width` numbers for each token. Their ids have 32 bits, and on a
-    /// card they lie in one buffer.
+    /// The most blocks in a KV cache with `width` elements for each token. Their ids have 32 bits, and on a GPU they
+    /// lie in one buffer.
     #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
-    pub fn block_limit(&self, format: CacheFormat, width: usize) -> u64 {
-        let size = format.bytes();
+    pub fn max_kv_blocks(&self, format: KvCacheFormat, width: usize) -> u64 {
+        let element_bytes = format.bytes();
         match &self.backend {
-            Backend::Reference | Backend::Cpu(_) => u32::MAX.into(),
+            ComputeBackend::Reference | ComputeBackend::Cpu(_) => u32::MAX.into(),
             #[cfg(feature = "gpu")]
-            Backend::Card(card) => card.buffer_limit(size as u64) / (TOKENS * width * size) as u64,
+            ComputeBackend::Gpu(gpu) => {
+                gpu.max_buffer_bytes(element_bytes as u64)
+                    / (BLOCK_TOKENS * width * element_bytes) as u64
+            }
         }
     }
 
-    /// Creates the empty cache of a layer with grouped-query attention.
-    pub fn grouped_cache(&self, shape: Grouped, format: CacheFormat, blocks: usize) -> Cache {
+    /// Creates the empty KV cache of a layer with grouped-query attention (GQA).
+    pub fn new_gqa_cache(&self, shape: GqaShape, format: KvCacheFormat, blocks: usize) -> KvCache {
         match &self.backend {
-            Backend::Reference => {
-                let heads = [shape.kv_heads, shape.dim];
-                Cache::Reference(reference::Cache::new(
+            ComputeBackend::Reference => {
+                let heads = [shape.kv_heads, shape.head_dim];
+                KvCache::Reference(reference::ReferenceKvCache::new(
                     format,
                     blocks,
                     heads,
@@ -352,76 +401,92 @@ impl Ops {
                     &self.device,
                 ))
             }
-            Backend::Cpu(isa) => Cache::Cpu(
+            ComputeBackend::Cpu(isa) => KvCache::Cpu(
                 *isa,
-                cpu::Cache::grouped(shape, format, blocks, &self.device),
+                cpu::CpuKvCache::new_gqa(shape, format, blocks, &self.device),
             ),
             #[cfg(feature = "gpu")]
-            Backend::Card(card) => {
-                let width = 2 * shape.kv_heads * shape.dim;
-                Cache::Card(cuda::Cache::new(card, format, blocks, TOKENS, width))
+            ComputeBackend::Gpu(gpu) => {
+                let width = 2 * shape.kv_heads * shape.head_dim;
+                KvCache::Gpu(cuda::GpuKvCache::new(
+                    gpu,
+                    format,
+                    blocks,
+                    BLOCK_TOKENS,
+                    width,
+                ))
             }
         }
     }
-    /// Creates the empty cache of a layer with latent attention.
-    pub fn latent_cache(&self, shape: Latent, format: CacheFormat, blocks: usize) -> Cache {
+    /// Creates the empty KV cache of a layer with multi-head latent attention (MLA).
+    pub fn new_mla_cache(&self, shape: MlaShape, format: KvCacheFormat, blocks: usize) -> KvCache {
         match &self.backend {
-            Backend::Reference => Cache::Reference(reference::Cache::new(
+            ComputeBackend::Reference => KvCache::Reference(reference::ReferenceKvCache::new(
                 format,
                 blocks,
-                [1, shape.width],
+                [1, shape.key_dim],
                 None,
                 &self.device,
             )),
-            Backend::Cpu(isa) => Cache::Cpu(
+            ComputeBackend::Cpu(isa) => KvCache::Cpu(
                 *isa,
-                cpu::Cache::latent(shape, format, blocks, &self.device),
+                cpu::CpuKvCache::new_mla(shape, format, blocks, &self.device),
             ),
             #[cfg(feature = "gpu")]
-            Backend::Card(card) => {
-                Cache::Card(cuda::Cache::new(card, format, blocks, TOKENS, shape.width))
-            }
+            ComputeBackend::Gpu(gpu) => KvCache::Gpu(cuda::GpuKvCache::new(
+                gpu,
+                format,
+                blocks,
+                BLOCK_TOKENS,
+                shape.key_dim,
+            )),
         }
     }
 
-    /// Grouped-query attention: normalizes the heads (if there are `norms`), rotates queries and
-    /// keys, stores keys and values, and attends each row to its own sequence, up to its own
-    /// position.
+    /// Paged GQA: applies the QK norm (if there are `norms`) and RoPE, stores keys and values, and attends each row to
+    /// its own sequence, up to its own position.
     ///
     /// `qkv` is `[rows, (heads + 2 * kv_heads) * dim]`. Returns `[rows, heads * dim]`. Cost: O(rows
     /// * context) multiply-adds.
-    pub fn attend(
+    pub fn attend_gqa(
         &self,
-        shape: Grouped,
-        norms: Option<&HeadNorms>,
+        shape: GqaShape,
+        norms: Option<&QkNorms>,
         qkv: Tensor<2>,
-        cache: &mut Cache,
-        plan: &Plan,
+        kv_cache: &mut KvCache,
+        metadata: &AttentionMetadata,
     ) -> Tensor<2> {
-        match cache {
-            Cache::Reference(cache) => {
-                reference::grouped(shape, norms, qkv, cache, &plan.step.spans, plan.rotation())
+        match kv_cache {
+            KvCache::Reference(kv_cache) => reference::attend_gqa(
+                shape,
+                norms,
+                qkv,
+                kv_cache,
+                &metadata.step.spans,
+                metadata.rotation(),
+            ),
+            KvCache::Cpu(isa, kv_cache) => {
+                cpu::gqa_attention(*isa, shape, norms, qkv, kv_cache, &metadata.step)
             }
-            Cache::Cpu(isa, cache) => cpu::grouped(*isa, shape, norms, qkv, cache, &plan.step),
             #[cfg(feature = "gpu")]
-            Cache::Card(cache) => cache.attend_grouped(shape, norms, qkv, plan.on_card()),
+            KvCache::Gpu(kv_cache) => kv_cache.attend_gqa(shape, norms, qkv, metadata.on_gpu()),
         }
     }
 
-    /// Attends the heads of one token to chosen keys, each `[width]`, whose first `rank` numbers are the values.
-    /// `queries` is `[heads, width]` and `out` is `[heads, rank]`. `sinks`, `[heads]`, are further logits
-    /// that only enlarge the denominator of the softmax.
-    pub fn attend_chosen(
+    /// Attends the heads of one token to selected keys, each `[key_dim]`, whose first `value_dim` elements are the
+    /// values. `queries` is `[heads, key_dim]` and `out` is `[heads, value_dim]`. `sinks`, `[heads]`, are further
+    /// logits that only enlarge the denominator of the softmax.
+    pub fn attend_selected(
         &self,
-        shape: Latent,
+        shape: MlaShape,
         queries: &[f32],
         keys: &[&[f32]],
         sinks: Option<&[f32]>,
         out: &mut [f32],
     ) {
-        let keys = Keys {
+        let keys = SparseKeyLookup {
             counts: &[keys.len()],
-            get: &|_, key| Key::F32(keys[key]),
+            get: &|_, key| CachedKey::F32(keys[key]),
         };
         self.attend_rows(shape, Some(queries), keys, sinks, out);
     }
@@ -431,35 +496,37 @@ impl Ops {
     pub fn index_scores(&self, queries: &[f32], weights: &[f32], keys: &[f32]) -> Vec<f32> {
         let dim = queries.len() / weights.len();
         let mut scores = vec![0.0; keys.len() / dim];
-        let keys = Keys {
+        let keys = SparseKeyLookup {
             counts: &[scores.len()],
-            get: &|_, key| Key::F32(&keys[key * dim..][..dim]),
+            get: &|_, key| CachedKey::F32(&keys[key * dim..][..dim]),
         };
         self.score_rows(queries, weights, keys, &mut scores);
         scores
     }
 
-    /// Latent attention in its absorbed form: stores `new`, `[rows, width]`, and attends `queries`,
-    /// `[rows, heads, width]`, to the stored rows, whose first `rank` numbers are the values. The
-    /// inputs must already be rotated. Returns `[rows, heads, rank]`.
-    pub fn attend_latent(
+    /// MLA in its absorbed form: stores `new_kv`, `[rows, key_dim]`, and attends `queries`, `[rows, heads, key_dim]`,
+    /// to the cached rows, whose first `value_dim` elements are the values. RoPE must already be applied to the inputs.
+    /// Returns `[rows, heads, value_dim]`.
+    pub fn attend_mla(
         &self,
-        shape: Latent,
+        shape: MlaShape,
         queries: Tensor<3>,
-        new: Tensor<2>,
-        cache: &mut Cache,
-        plan: &Plan,
+        new_kv: Tensor<2>,
+        kv_cache: &mut KvCache,
+        metadata: &AttentionMetadata,
     ) -> Tensor<3> {
-        match cache {
-            Cache::Reference(cache) => {
-                reference::latent(shape, queries, new, cache, &plan.step.spans)
+        match kv_cache {
+            KvCache::Reference(kv_cache) => {
+                reference::attend_mla(shape, queries, new_kv, kv_cache, &metadata.step.spans)
             }
-            Cache::Cpu(isa, cache) => cpu::latent(*isa, shape, queries, new, cache, &plan.step),
+            KvCache::Cpu(isa, kv_cache) => {
+                cpu::mla_attention(*isa, shape, queries, new_kv, kv_cache, &metadata.step)
+            }
             #[cfg(feature = "gpu")]
-            Cache::Card(cache) => {
-                let keys = &plan.on_card().keys;
-                cache.put(new, keys);
-                cache.attend_latent(shape, queries, keys)
+            KvCache::Gpu(kv_cache) => {
+                let block_table = &metadata.on_gpu().block_table;
+                kv_cache.store(new_kv, block_table);
+                kv_cache.attend_mla(shape, queries, block_table)
             }
         }
     }
@@ -473,95 +540,99 @@ pub struct LayerNorm {
     pub epsilon: f32,
 }
 
-/// The projections that latent attention starts from.
-pub struct LatentParts<'a> {
+/// The projections that MLA starts from.
+pub struct MlaProjections<'a> {
     /// `[rows, heads, dim]`. The last channels of each head are rotated.
     pub queries: Tensor<3>,
-    /// Their other channels in the latent space, `[rows, heads, rank]`.
+    /// The queries' other channels, absorbed into the latent space, `[rows, heads, value_dim]`.
     pub absorbed: Tensor<3>,
-    /// `[rows, width]`: the latent vector, then the part of the key that is rotated.
+    /// `[rows, key_dim]`: the latent vector, then the part of the key that is rotated.
     pub kv: Tensor<2>,
-    /// The norm of the latent vector.
-    pub norm: &'a Tensor<1>,
+    /// The weight of the latent vector's RMSNorm.
+    pub norm_weight: &'a Tensor<1>,
     pub epsilon: f32,
-    /// See [`Ops::rotate`].
-    pub neighbours: bool,
+    /// See [`DeviceOps::apply_rope`].
+    pub interleaved: bool,
 }
 
-/// The data that all layers of a step share.
+/// The positions, block tables and RoPE angles that all layers of a step share.
 #[derive(Debug, Clone)]
-pub struct Plan {
-    step: Arc<cpu::Step>,
-    prepared: Prepared,
+pub struct AttentionMetadata {
+    step: Arc<cpu::StepPositions>,
+    backend: BackendMetadata,
 }
 
 /// What a backend has made of a step's positions and angles.
 #[derive(Debug, Clone)]
 #[allow(clippy::large_enum_variant, reason = "a step has only one")]
-enum Prepared {
-    /// Nothing: the CPU's kernels read them in place, and a card gets its copy in [`Steps::run`].
+enum BackendMetadata {
+    /// Nothing: the CPU's kernels read them in place, and a GPU gets its copy in [`StepRunner::run`].
     Host,
-    Reference(reference::Rotation),
+    Reference(reference::ReferenceRope),
     #[cfg(feature = "gpu")]
-    Card(cuda::Plan),
+    Gpu(cuda::GpuAttentionMetadata),
 }
 
-impl Plan {
-    pub fn spans(&self) -> &[Span] {
+impl AttentionMetadata {
+    pub fn spans(&self) -> &[SequenceSpan] {
         &self.step.spans
     }
-    /// The step's copy on the card, which [`cuda::Steps`] has made.
+    /// The step's copy on the GPU, which [`cuda::StepRunner`] has made.
     #[cfg(feature = "gpu")]
-    pub fn on_card(&self) -> &cuda::Plan {
-        let Prepared::Card(plan) = &self.prepared else {
+    pub fn on_gpu(&self) -> &cuda::GpuAttentionMetadata {
+        let BackendMetadata::Gpu(metadata) = &self.backend else {
             unreachable!("the step is on the card")
         };
-        plan
+        metadata
     }
 
-    fn rotation(&self) -> &reference::Rotation {
-        let Prepared::Reference(rotation) = &self.prepared else {
+    fn rotation(&self) -> &reference::ReferenceRope {
+        let BackendMetadata::Reference(rotation) = &self.backend else {
             unreachable!("a model has plans of its own backend")
         };
         rotation
     }
 }
 
-/// Creates a [`Span`].
-pub fn span(rows: Range<usize>, start: usize, blocks: Vec<u32>) -> Span {
-    Span {
+/// Creates a [`SequenceSpan`].
+pub fn sequence_span(
+    rows: Range<usize>,
+    start_position: usize,
+    block_table: Vec<u32>,
+) -> SequenceSpan {
+    SequenceSpan {
         rows,
-        start,
-        blocks,
+        start_position,
+        block_table,
     }
 }
 
-/// The keys and values of a layer, in blocks.
+/// The paged keys and values of a layer.
 #[derive(Debug)]
-pub enum Cache {
-    Cpu(Isa, cpu::Cache),
-    Reference(reference::Cache),
+pub enum KvCache {
+    Cpu(Isa, cpu::CpuKvCache),
+    Reference(reference::ReferenceKvCache),
     #[cfg(feature = "gpu")]
-    Card(cuda::Cache),
+    Gpu(cuda::GpuKvCache),
 }
 
-impl Cache {
+impl KvCache {
     /// Resets blocks to zero.
-    pub fn clear(&mut self, blocks: &[u32]) {
+    pub fn clear_blocks(&mut self, blocks: &[u32]) {
         match self {
-            Self::Cpu(_, cache) => cache.clear(blocks),
-            Self::Reference(cache) => cache.clear(blocks),
+            Self::Cpu(_, cache) => cache.clear_blocks(blocks),
+            Self::Reference(cache) => cache.clear_blocks(blocks),
             #[cfg(feature = "gpu")]
-            Self::Card(cache) => cache.clear(blocks),
+            Self::Gpu(cache) => cache.clear_blocks(blocks),
         }
     }
     /// Copies whole blocks, given as `(from, to)`.
-    pub fn copy(&mut self, blocks: &[(u32, u32)]) {
+    pub fn copy_blocks(&mut self, blocks: &[(u32, u32)]) {
         match self {
-            Self::Cpu(_, cache) => cache.copy(blocks),
-            Self::Reference(cache) => cache.copy(blocks),
+            Self::Cpu(_, cache) => cache.copy_blocks(blocks),
+            Self::Reference(cache) => cache.copy_blocks(blocks),
             #[cfg(feature = "gpu")]
-            Self::Card(cache) => cache.copy(blocks),
+            Self::Gpu(cache) => cache.copy_blocks(blocks),
         }
     }
 }

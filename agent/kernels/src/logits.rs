@@ -1,112 +1,114 @@
-//! The result of a step. On a card it stays there, unless somebody asks for its numbers.
+//! The logits of a step. On a GPU they stay there, unless the host reads them.
 
 use std::sync::OnceLock;
 
 use burn::tensor::Tensor;
-use izar_common::chat::Token;
+use izar_common::chat::TokenId;
 
 #[cfg(feature = "gpu")]
-use crate::cuda::Card;
-use crate::{Backend, Draw, Ops};
+use crate::cuda::Gpu;
+use crate::{ComputeBackend, DeviceOps, GpuSamplingParams};
 
-/// Logits `[rows, vocabulary]`, with one row for each requested token, in the batch's order. Use them
-/// before the model's next step.
+/// Logits `[rows, vocab_size]`, with one row for each requested token, in the batch's order. Use them before the
+/// model's next step.
 #[derive(Debug, Clone)]
 pub struct Logits {
     values: OnceLock<Vec<f32>>,
     rows: usize,
-    vocabulary: usize,
+    vocab_size: usize,
     #[cfg(feature = "gpu")]
-    card: Option<(Card, Tensor<2>)>,
+    gpu: Option<(Gpu, Tensor<2>)>,
 }
 
 impl Logits {
-    pub fn new(values: Vec<f32>, vocabulary: usize) -> Self {
+    pub fn new(values: Vec<f32>, vocab_size: usize) -> Self {
         assert!(
-            vocabulary > 0 && values.len().is_multiple_of(vocabulary),
+            vocab_size > 0 && values.len().is_multiple_of(vocab_size),
             "logits are whole rows"
         );
         Self {
-            rows: values.len() / vocabulary,
+            rows: values.len() / vocab_size,
             values: values.into(),
-            vocabulary,
+            vocab_size,
             #[cfg(feature = "gpu")]
-            card: None,
+            gpu: None,
         }
     }
 
-    /// Takes the first `rows` rows of a tensor. Only a card has more.
+    /// Takes the first `rows` rows of a tensor. Only a GPU has more.
     #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
-    pub fn of(ops: &Ops, logits: Tensor<2>, rows: usize) -> Self {
-        let vocabulary = logits.dims()[1];
+    pub fn from_tensor(ops: &DeviceOps, logits: Tensor<2>, rows: usize) -> Self {
+        let vocab_size = logits.dims()[1];
         match &ops.backend {
-            Backend::Reference | Backend::Cpu(_) => Self::new(crate::values(logits), vocabulary),
+            ComputeBackend::Reference | ComputeBackend::Cpu(_) => {
+                Self::new(crate::values(logits), vocab_size)
+            }
             #[cfg(feature = "gpu")]
-            Backend::Card(card) => Self {
+            ComputeBackend::Gpu(gpu) => Self {
                 values: OnceLock::new(),
                 rows,
-                vocabulary,
-                card: Some((card.clone(), logits)),
+                vocab_size,
+                gpu: Some((gpu.clone(), logits)),
             },
         }
     }
 
-    /// Returns the rows. A card's are copied at the first call, which waits for the step.
+    /// Returns the rows. A GPU's are copied at the first call, which waits for the step.
     pub fn rows(&self) -> impl ExactSizeIterator<Item = &[f32]> {
         let values = self.values.get_or_init(|| {
             #[cfg(feature = "gpu")]
-            if let Some((_, logits)) = &self.card {
+            if let Some((_, logits)) = &self.gpu {
                 return crate::values(logits.clone());
             }
             unreachable!("logits are on the host or on a card")
         });
-        values.chunks_exact(self.vocabulary).take(self.rows)
+        values.chunks_exact(self.vocab_size).take(self.rows)
     }
 
-    /// Returns some rows. A card's are copied into `copy`, which waits for the step, and no others are.
+    /// Returns some rows. A GPU copies only these into `host_copy`, which waits for the step.
     #[cfg_attr(not(feature = "gpu"), allow(unused_variables, clippy::ptr_arg))]
-    pub fn rows_at<'a>(&'a self, rows: &[usize], copy: &'a mut Vec<f32>) -> Vec<&'a [f32]> {
+    pub fn rows_at<'a>(&'a self, rows: &[usize], host_copy: &'a mut Vec<f32>) -> Vec<&'a [f32]> {
         if rows.is_empty() {
             return Vec::new();
         }
         #[cfg(feature = "gpu")]
-        if let Some((card, logits)) = &self.card {
-            *copy = card.read_rows(logits.clone(), rows);
-            return copy.chunks_exact(self.vocabulary).collect();
+        if let Some((gpu, logits)) = &self.gpu {
+            *host_copy = gpu.read_rows(logits.clone(), rows);
+            return host_copy.chunks_exact(self.vocab_size).collect();
         }
         let all: Vec<_> = self.rows().collect();
         rows.iter().map(|row| all[*row]).collect()
     }
 
-    pub fn vocabulary(&self) -> usize {
-        self.vocabulary
+    pub fn vocab_size(&self) -> usize {
+        self.vocab_size
     }
 
-    /// Whether they are on a card, which then also draws from them.
-    pub fn is_on_card(&self) -> bool {
+    /// Whether the logits are on a GPU, which then also samples from them.
+    pub fn is_on_gpu(&self) -> bool {
         #[cfg(feature = "gpu")]
-        return self.card.is_some();
+        return self.gpu.is_some();
         #[cfg(not(feature = "gpu"))]
         false
     }
 
-    /// Waits for the token of each draw. A draw has none if no allowed logit is a number.
+    /// Samples a token for each of `all_params`, and waits for them. A row has none if no allowed logit is a number.
     ///
-    /// Panics unless the logits are on a card.
+    /// Panics unless the logits are on a GPU.
     #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
-    pub fn draw_on_card(&self, draws: &[Draw]) -> Vec<Option<Token>> {
+    pub fn sample_on_gpu(&self, all_params: &[GpuSamplingParams]) -> Vec<Option<TokenId>> {
         #[cfg(feature = "gpu")]
-        if let Some((card, logits)) = &self.card {
-            return card.draw(logits.clone(), draws);
+        if let Some((gpu, logits)) = &self.gpu {
+            return gpu.sample(logits.clone(), all_params);
         }
         unreachable!("the host draws from its own logits")
     }
 
-    /// Like [`Ops::finish`], for logits that nobody will read.
-    pub fn finish(self) {
+    /// Like [`DeviceOps::wait_for`], for logits that nobody will read.
+    pub fn wait_for(self) {
         #[cfg(feature = "gpu")]
-        if let Some((card, logits)) = &self.card {
-            card.check(logits.clone());
+        if let Some((gpu, logits)) = &self.gpu {
+            gpu.wait_for(logits.clone());
         }
     }
 }
@@ -122,6 +124,6 @@ impl Drop for Logits {
         self.values
             .take()
             .into_iter()
-            .for_each(crate::cpu::memory::spare);
+            .for_each(crate::cpu::memory::recycle_buffer);
     }
 }

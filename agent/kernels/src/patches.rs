@@ -1,171 +1,183 @@
-//! What vision layers need beyond encoders, on any device. They compute the patches of a view in pieces,
-//! so their attention takes keys, and then queries, a few rows at a time.
+//! What vision layers need beyond encoders, on any device. They compute the patches of a view in chunks, so their
+//! attention takes keys, and then queries, a few rows at a time.
 
 use burn::tensor::{Tensor, activation, s};
 
 use crate::cpu::isa::Isa;
-use crate::cpu::memory::{room, spare};
-use crate::cpu::rows::{GELU_CUBIC, GELU_LINEAR};
+use crate::cpu::memory::{recycle_buffer, take_buffer};
+use crate::cpu::rows::{GELU_CUBIC_COEFF, GELU_LINEAR_COEFF};
 #[cfg(feature = "gpu")]
 use crate::cuda;
-use crate::{Backend, Grouped, Ops, cpu, reference, values};
+use crate::{ComputeBackend, DeviceOps, GqaShape, cpu, reference, values};
 
 /// The keys and values of one view in one layer.
 #[derive(Debug)]
-pub struct Patches {
-    shape: Grouped,
-    stored: Stored,
+pub struct PatchKvCache {
+    shape: GqaShape,
+    storage: PatchKvStorage,
     /// The patches so far.
-    count: usize,
+    patch_count: usize,
 }
 
 #[derive(Debug)]
-enum Stored {
-    Cpu(Isa, cpu::attention::Patches),
+enum PatchKvStorage {
+    Cpu(Isa, cpu::attention::ImagePatchKv),
     /// Each is `[rows, 2 * heads * dim]`.
     Reference(Vec<Tensor<2>>),
     #[cfg(feature = "gpu")]
-    Card(Box<cuda::Cache>),
+    Gpu(Box<cuda::GpuKvCache>),
 }
 
-/// A rotation for each row of a piece.
+/// The RoPE angles for each row of a chunk of patches.
 #[derive(Debug)]
-pub struct Angles(Turns);
+pub struct PatchRope(PatchRopeTables);
 
 #[derive(Debug)]
-enum Turns {
+enum PatchRopeTables {
     /// Cosines and sines, each `[rows, dim / 2]`.
     Cpu(Vec<f32>, Vec<f32>),
-    /// Also on a card, which has no kernel for this rotation.
-    Reference(Box<reference::Rotation>),
+    /// Also on a GPU, which has no kernel for this rotation.
+    Reference(Box<reference::ReferenceRope>),
 }
 
-impl Ops {
-    /// The approximation of [`Ops::gelu`] that uses tanh. A card has no kernel for it.
+impl DeviceOps {
+    /// The approximation of [`DeviceOps::gelu`] that uses tanh. A GPU has no kernel for it.
     pub fn gelu_tanh(&self, x: Tensor<2>) -> Tensor<2> {
         let with_burn = |x: Tensor<2>| {
-            let factor = (x.clone() * x.clone()).mul_scalar(GELU_CUBIC);
-            x.clone() * activation::sigmoid(x * factor.add_scalar(GELU_LINEAR))
+            let factor = (x.clone() * x.clone()).mul_scalar(GELU_CUBIC_COEFF);
+            x.clone() * activation::sigmoid(x * factor.add_scalar(GELU_LINEAR_COEFF))
         };
         match &self.backend {
-            Backend::Reference => with_burn(x),
-            Backend::Cpu(isa) => {
+            ComputeBackend::Reference => with_burn(x),
+            ComputeBackend::Cpu(isa) => {
                 let shape = x.dims();
                 let mut x = values(x);
                 cpu::rows::gelu_tanh(*isa, &mut x);
                 self.tensor(x, shape)
             }
             #[cfg(feature = "gpu")]
-            Backend::Card(_) => with_burn(x),
+            ComputeBackend::Gpu(_) => with_burn(x),
         }
     }
 }
 
-impl Patches {
-    /// Has room for `rows`, including any padding. Each head has its own keys.
-    pub fn new(ops: &Ops, shape: Grouped, rows: usize) -> Self {
-        let stored = match &ops.backend {
-            Backend::Reference => Stored::Reference(Vec::new()),
-            Backend::Cpu(isa) => Stored::Cpu(*isa, cpu::attention::Patches::new(shape, rows)),
+impl PatchKvCache {
+    /// Has capacity for `rows`, including any padding. Each head has its own keys.
+    pub fn new(ops: &DeviceOps, shape: GqaShape, rows: usize) -> Self {
+        let storage = match &ops.backend {
+            ComputeBackend::Reference => PatchKvStorage::Reference(Vec::new()),
+            ComputeBackend::Cpu(isa) => {
+                PatchKvStorage::Cpu(*isa, cpu::attention::ImagePatchKv::new(shape, rows))
+            }
             #[cfg(feature = "gpu")]
-            Backend::Card(card) => Stored::Card(cuda::Cache::unpaged(card, shape, rows).into()),
+            ComputeBackend::Gpu(gpu) => {
+                PatchKvStorage::Gpu(cuda::GpuKvCache::unpaged(gpu, shape, rows).into())
+            }
         };
         Self {
             shape,
-            stored,
-            count: 0,
+            storage,
+            patch_count: 0,
         }
     }
 
-    /// Adds the keys and values of a piece, `[rows, 3 * heads * dim]`, and returns it. It has `count`
-    /// patches; only the last piece may have [padding](Ops::padded) after them.
-    pub fn extend(&mut self, ops: &Ops, qkv: Tensor<2>, count: usize) -> Tensor<2> {
-        let qkv = match &mut self.stored {
-            Stored::Cpu(_, patches) => {
+    /// Adds the keys and values of a chunk, `[rows, 3 * heads * dim]`, and returns it. It has `count` patches; only the
+    /// last chunk may have [padding](DeviceOps::padded_rows) after them.
+    pub fn extend(&mut self, ops: &DeviceOps, qkv: Tensor<2>, count: usize) -> Tensor<2> {
+        let qkv = match &mut self.storage {
+            PatchKvStorage::Cpu(_, patches) => {
                 let (shape, qkv) = (qkv.dims(), values(qkv));
                 patches.extend(&qkv[..count * shape[1]]);
                 ops.tensor(qkv, shape)
             }
-            Stored::Reference(pieces) => {
-                let width = self.shape.heads * self.shape.dim;
-                pieces.push(qkv.clone().slice(s![..count, width..]));
+            PatchKvStorage::Reference(chunks) => {
+                let width = self.shape.heads * self.shape.head_dim;
+                chunks.push(qkv.clone().slice(s![..count, width..]));
                 qkv
             }
             #[cfg(feature = "gpu")]
-            Stored::Card(cache) => {
-                cache.put_from(self.shape, self.count, qkv.clone());
+            PatchKvStorage::Gpu(kv_cache) => {
+                kv_cache.store_from(self.shape, self.patch_count, qkv.clone());
                 qkv
             }
         };
-        self.count += count;
+        self.patch_count += count;
         qkv
     }
 
-    /// Attends the queries of a piece to all patches. Returns `[rows, heads * dim]`.
-    pub fn attend(&self, ops: &Ops, qkv: Tensor<2>) -> Tensor<2> {
-        let (heads, dim) = (self.shape.heads, self.shape.dim);
+    /// Attends the queries of a chunk to all patches. Returns `[rows, heads * dim]`.
+    pub fn attend(&self, ops: &DeviceOps, qkv: Tensor<2>) -> Tensor<2> {
+        let (heads, dim) = (self.shape.heads, self.shape.head_dim);
         let (rows, width) = (qkv.dims()[0], heads * dim);
-        match &self.stored {
-            Stored::Cpu(isa, patches) => {
-                let (qkv, mut out) = (values(qkv), room(rows * width));
+        match &self.storage {
+            PatchKvStorage::Cpu(isa, patches) => {
+                let (qkv, mut out) = (values(qkv), take_buffer(rows * width));
                 patches.attend(*isa, &qkv, &mut out);
-                spare(qkv);
+                recycle_buffer(qkv);
                 ops.tensor(out, [rows, width])
             }
-            Stored::Reference(pieces) => {
-                let part = |x: Tensor<2>, first: usize| {
+            PatchKvStorage::Reference(chunks) => {
+                let split_heads = |x: Tensor<2>, first: usize| {
                     let rows = x.dims()[0];
-                    let part = x.slice(s![.., first..first + width]);
-                    part.reshape([rows, heads, dim])
+                    let split_heads = x.slice(s![.., first..first + width]);
+                    split_heads.reshape([rows, heads, dim])
                 };
-                let both = Tensor::cat(pieces.clone(), 0);
-                let queries = part(qkv, 0).swap_dims(0, 1).mul_scalar(self.shape.scale);
-                reference::mixed(queries, part(both.clone(), 0), part(both, width), None)
+                let keys_values = Tensor::cat(chunks.clone(), 0);
+                let queries = split_heads(qkv, 0)
                     .swap_dims(0, 1)
-                    .reshape([rows, width])
+                    .mul_scalar(self.shape.scale);
+                reference::softmax_attention(
+                    queries,
+                    split_heads(keys_values.clone(), 0),
+                    split_heads(keys_values, width),
+                    None,
+                )
+                .swap_dims(0, 1)
+                .reshape([rows, width])
             }
             #[cfg(feature = "gpu")]
-            Stored::Card(cache) => {
-                cache.attend_runs(self.shape, qkv, [(rows, self.count)].into_iter())
+            PatchKvStorage::Gpu(kv_cache) => {
+                kv_cache.attend_varlen(self.shape, qkv, [(rows, self.patch_count)].into_iter())
             }
         }
     }
 }
 
-impl Angles {
+impl PatchRope {
     /// `radians` is `[rows, dim / 2]`.
-    pub fn new(ops: &Ops, radians: &[f32], dim: usize) -> Self {
+    pub fn new(ops: &DeviceOps, radians: &[f32], dim: usize) -> Self {
         let cos = radians.iter().map(|angle| angle.cos()).collect();
         let sin = radians.iter().map(|angle| angle.sin()).collect();
         let with_burn = |cos, sin| {
             let shape = [2 * radians.len() / dim, 1, dim / 2];
-            let rotation = reference::Rotation::new(ops.tensor(cos, shape), ops.tensor(sin, shape));
-            Turns::Reference(rotation.into())
+            let rotation =
+                reference::ReferenceRope::new(ops.tensor(cos, shape), ops.tensor(sin, shape));
+            PatchRopeTables::Reference(rotation.into())
         };
         Self(match &ops.backend {
-            Backend::Reference => with_burn(cos, sin),
-            Backend::Cpu(_) => Turns::Cpu(cos, sin),
+            ComputeBackend::Reference => with_burn(cos, sin),
+            ComputeBackend::Cpu(_) => PatchRopeTables::Cpu(cos, sin),
             #[cfg(feature = "gpu")]
-            Backend::Card(_) => with_burn(cos, sin),
+            ComputeBackend::Gpu(_) => with_burn(cos, sin),
         })
     }
 
     /// Rotates the pairs (i, i + dim / 2) of the queries and keys in `qkv`, `[rows, 3 * heads * dim]`.
-    pub fn rotate(&self, ops: &Ops, shape: Grouped, qkv: Tensor<2>) -> Tensor<2> {
-        let ([rows, width], dim) = (qkv.dims(), shape.dim);
+    pub fn rotate(&self, ops: &DeviceOps, shape: GqaShape, qkv: Tensor<2>) -> Tensor<2> {
+        let ([rows, width], dim) = (qkv.dims(), shape.head_dim);
         let rotated = 2 * shape.heads * dim;
         match &self.0 {
-            Turns::Cpu(cos, sin) => {
+            PatchRopeTables::Cpu(cos, sin) => {
                 let mut qkv = values(qkv);
-                let turns = cos.chunks_exact(dim / 2).zip(sin.chunks_exact(dim / 2));
-                for (row, (cos, sin)) in qkv.chunks_exact_mut(width).zip(turns) {
+                let angles = cos.chunks_exact(dim / 2).zip(sin.chunks_exact(dim / 2));
+                for (row, (cos, sin)) in qkv.chunks_exact_mut(width).zip(angles) {
                     for head in row[..rotated].chunks_exact_mut(dim) {
-                        cpu::rows::rotate(head, cos, sin, false);
+                        cpu::rows::apply_rope(head, cos, sin, false);
                     }
                 }
                 ops.tensor(qkv, [rows, width])
             }
-            Turns::Reference(rotation) => {
+            PatchRopeTables::Reference(rotation) => {
                 let heads = qkv.clone().slice(s![.., ..rotated]);
                 let heads = rotation.apply(heads.reshape([rows, 2 * shape.heads, dim]), false);
                 let values = qkv.slice(s![.., rotated..]);

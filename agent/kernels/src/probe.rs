@@ -1,104 +1,118 @@
-//! Test questions with known answers for a device: a product of matrices, and patterns that are
-//! written to its memory and read back.
+//! Health checks with known results for a device: a matmul, and patterns that are written to its memory and read back.
 //!
-//! f32 represents all numbers and all their sums exactly, in any order, so an answer is either
-//! right to the last bit or wrong, without a tolerance. Factors are below 2^3, which is exact in
-//! f16 and TF32, too, and sums of 512 products stay below 2^24 (IEEE 754: binary32 has 24 bits).
+//! f32 represents all numbers and all their sums exactly, in any order, so a result is either right to the last bit or
+//! wrong, without a tolerance. Factors are below 2^3, which is exact in f16 and TF32, too, and sums of 512 products
+//! stay below 2^24 (IEEE 754: binary32 has 24 bits).
 
 use burn::tensor::Device as Tensors;
-use izar_common::wire::agent::Device;
+use izar_common::wire::agent::ComputeDevice;
 
 use super::cuda::Error;
-use super::{Ops, Path, tensor, values};
+use super::{DeviceOps, KernelChoice, tensor, values};
 
-/// The number of rows, of columns, and of products in each sum.
-const SIDE: usize = 512;
+/// The M, N and K of the matmul.
+const PROBE_MATMUL_DIM: usize = 512;
 
-/// How many numbers a pattern has: 64 MiB.
-const NUMBERS: usize = 16 << 20;
+/// The elements of a memory pattern: 64 MiB.
+const MEMORY_PATTERN_ELEMENTS: usize = 16 << 20;
 
 /// Spreads neighbouring numbers over all bits: 2^32 divided by the golden ratio (Knuth, TAOCP 3,
 /// 6.4).
-const SPREAD: u32 = 0x9e37_79b9;
+const GOLDEN_RATIO_MULTIPLIER: u32 = 0x9e37_79b9;
 
-/// A device's answer.
+/// The result of probing a device.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
-    Right,
+pub enum DeviceProbeResult {
+    Passed,
     /// The test cannot run there.
     Skipped(String),
     /// The device computed a wrong result.
-    Wrong(String),
-    /// No answer in any attempt.
-    Silent(String),
+    WrongResult(String),
+    /// The device did not respond in any attempt.
+    Unresponsive(String),
 }
 
 /// Tests a device.
-pub fn ask(device: Device) -> Answer {
-    match Ops::open(device, Path::Reference, false) {
-        Ok(ops) => match product(ops.device()).and_then(|()| memory(ops.device(), NUMBERS)) {
-            Ok(()) => Answer::Right,
-            Err(why) => Answer::Wrong(why),
+pub fn run(device: ComputeDevice) -> DeviceProbeResult {
+    match DeviceOps::open(device, KernelChoice::Reference, false) {
+        Ok(ops) => match check_matmul(ops.device())
+            .and_then(|()| check_memory(ops.device(), MEMORY_PATTERN_ELEMENTS))
+        {
+            Ok(()) => DeviceProbeResult::Passed,
+            Err(reason) => DeviceProbeResult::WrongResult(reason),
         },
-        Err(error @ (Error::NoDriver(_) | Error::Init { .. } | Error::NoCard { .. })) => {
-            Answer::Silent(error.to_string())
+        Err(error @ (Error::NoDriver(_) | Error::DriverInit { .. } | Error::NoGpu { .. })) => {
+            DeviceProbeResult::Unresponsive(error.to_string())
         }
-        Err(error) => Answer::Skipped(error.to_string()),
+        Err(error) => DeviceProbeResult::Skipped(error.to_string()),
     }
 }
 
 /// Returns an integer between -7 and 7.
-fn factor(at: usize) -> f32 {
-    ((at as u32).wrapping_mul(SPREAD) >> 16) as i32 as f32 % 15.0 - 7.0
+fn matrix_element(at: usize) -> f32 {
+    ((at as u32).wrapping_mul(GOLDEN_RATIO_MULTIPLIER) >> 16) as i32 as f32 % 15.0 - 7.0
 }
 
 /// Multiplies two matrices, and compares the result with integer arithmetic.
-fn product(device: &Tensors) -> Result<(), String> {
-    let a: Vec<f32> = (0..SIDE * SIDE).map(factor).collect();
-    let b: Vec<f32> = (0..SIDE * SIDE)
-        .map(|at| factor(at + SIDE * SIDE))
+fn check_matmul(device: &Tensors) -> Result<(), String> {
+    let a: Vec<f32> = (0..PROBE_MATMUL_DIM * PROBE_MATMUL_DIM)
+        .map(matrix_element)
         .collect();
-    let left = tensor(a.clone(), [SIDE, SIDE], device);
-    let given = values(left.matmul(tensor(b.clone(), [SIDE, SIDE], device)));
-    let mut known = vec![0_i32; SIDE * SIDE];
-    for (row, out) in known.chunks_exact_mut(SIDE).enumerate() {
-        for inner in 0..SIDE {
-            let factor = a[row * SIDE + inner] as i32;
-            for (out, b) in out.iter_mut().zip(&b[inner * SIDE..]) {
+    let b: Vec<f32> = (0..PROBE_MATMUL_DIM * PROBE_MATMUL_DIM)
+        .map(|at| matrix_element(at + PROBE_MATMUL_DIM * PROBE_MATMUL_DIM))
+        .collect();
+    let left = tensor(a.clone(), [PROBE_MATMUL_DIM, PROBE_MATMUL_DIM], device);
+    let actual = values(left.matmul(tensor(
+        b.clone(),
+        [PROBE_MATMUL_DIM, PROBE_MATMUL_DIM],
+        device,
+    )));
+    let mut expected = vec![0_i32; PROBE_MATMUL_DIM * PROBE_MATMUL_DIM];
+    for (row, out) in expected.chunks_exact_mut(PROBE_MATMUL_DIM).enumerate() {
+        for inner in 0..PROBE_MATMUL_DIM {
+            let factor = a[row * PROBE_MATMUL_DIM + inner] as i32;
+            for (out, b) in out.iter_mut().zip(&b[inner * PROBE_MATMUL_DIM..]) {
                 *out += factor * *b as i32;
             }
         }
     }
     compare(
         "product",
-        &given,
-        known.into_iter().map(|known| known as f32),
+        &actual,
+        expected.into_iter().map(|expected| expected as f32),
     )
 }
 
 /// Writes a pattern and its complement to the device's memory, lets the device double the numbers,
 /// and reads them back.
-fn memory(device: &Tensors, numbers: usize) -> Result<(), String> {
-    const BITS: u32 = (1 << 23) - 1;
-    for flip in [0, BITS] {
-        let number = |at: usize| ((((at as u32).wrapping_mul(SPREAD) >> 9) ^ flip) & BITS) as f32;
-        let pattern: Vec<f32> = (0..numbers).map(number).collect();
-        let given = values(tensor(pattern, [numbers], device).mul_scalar(2.0));
-        compare("memory", &given, (0..numbers).map(|at| 2.0 * number(at)))?;
+fn check_memory(device: &Tensors, elements: usize) -> Result<(), String> {
+    const MANTISSA_MASK: u32 = (1 << 23) - 1;
+    for flip in [0, MANTISSA_MASK] {
+        let number = |at: usize| {
+            ((((at as u32).wrapping_mul(GOLDEN_RATIO_MULTIPLIER) >> 9) ^ flip) & MANTISSA_MASK)
+                as f32
+        };
+        let pattern: Vec<f32> = (0..elements).map(number).collect();
+        let actual = values(tensor(pattern, [elements], device).mul_scalar(2.0));
+        compare("memory", &actual, (0..elements).map(|at| 2.0 * number(at)))?;
     }
     Ok(())
 }
 
-fn compare(what: &str, given: &[f32], known: impl Iterator<Item = f32>) -> Result<(), String> {
-    let mut wrong = given
+fn compare(
+    test_name: &str,
+    actual: &[f32],
+    expected: impl Iterator<Item = f32>,
+) -> Result<(), String> {
+    let mut wrong = actual
         .iter()
-        .zip(known)
+        .zip(expected)
         .enumerate()
-        .filter(|(_, (given, known))| **given != *known);
+        .filter(|(_, (actual, expected))| **actual != *expected);
     match wrong.next() {
         None => Ok(()),
-        Some((at, (given, known))) => Err(format!(
-            "{what}: element {at} is {given} for {known}, and {} more are wrong",
+        Some((at, (actual, expected))) => Err(format!(
+            "{test_name}: element {at} is {actual} for {expected}, and {} more are wrong",
             wrong.count()
         )),
     }
@@ -110,10 +124,10 @@ mod tests {
 
     #[test]
     fn a_cpu_gives_the_known_answers() {
-        let ops = Ops::cpu(Path::Reference);
-        assert_eq!(product(ops.device()), Ok(()));
-        assert_eq!(memory(ops.device(), 1 << 16), Ok(()));
-        let all: Vec<f32> = (0..1000).map(factor).collect();
+        let ops = DeviceOps::cpu(KernelChoice::Reference);
+        assert_eq!(check_matmul(ops.device()), Ok(()));
+        assert_eq!(check_memory(ops.device(), 1 << 16), Ok(()));
+        let all: Vec<f32> = (0..1000).map(matrix_element).collect();
         assert!(
             all.iter().all(|x| x.fract() == 0.0 && x.abs() <= 7.0)
                 && all.contains(&-7.0)
@@ -135,13 +149,13 @@ mod tests {
     }
 
     #[test]
-    fn a_card_that_this_build_cannot_use_is_skipped_and_one_that_is_not_there_gives_no_answer() {
-        let answer = ask(Device::Cuda(999));
+    fn a_gpu_that_this_build_cannot_use_is_skipped_and_one_that_is_not_there_gives_no_answer() {
+        let result = run(ComputeDevice::Cuda(999));
         let expected = if cfg!(feature = "cuda") {
-            matches!(answer, Answer::Silent(_))
+            matches!(result, DeviceProbeResult::Unresponsive(_))
         } else {
-            matches!(answer, Answer::Skipped(_))
+            matches!(result, DeviceProbeResult::Skipped(_))
         };
-        assert!(expected, "{answer:?}");
+        assert!(expected, "{result:?}");
     }
 }

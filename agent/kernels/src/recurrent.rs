@@ -1,8 +1,9 @@
-//! The gated delta rule on every backend: attention that keeps a state of fixed size instead of keys.
+//! The gated delta rule (Gated DeltaNet) on every backend: linear attention, which keeps a state of fixed size instead
+//! of a KV cache.
 //!
-//! A short causal convolution makes queries, keys and values. Each head then has a matrix `S`, and
-//! for each token computes `S = decay S`, `S += strength k (v - kᵀ S)`, and the output `qᵀ S`, which is
-//! normalized and gated. States are f32 and lie in numbered *slots*, which the caller assigns.
+//! A short causal convolution makes queries, keys and values. Each head then has a matrix `S`, and for each token
+//! computes `S = decay S`, `S += beta k (v - kᵀ S)`, and the output `qᵀ S`, which is normalized and gated. States are
+//! f32 and lie in numbered *slots*, which the caller assigns.
 //!
 //! Source: Yang, Kautz and Hatamizadeh 2025, "Gated Delta Networks". Checked against golden/qwen3.5.
 
@@ -11,73 +12,82 @@ mod reference;
 use burn::tensor::Tensor;
 
 use crate::cpu::isa::Isa;
-use crate::cpu::memory::{spare, zeros};
-use crate::cpu::recurrent::recur;
-pub use crate::cpu::recurrent::{Projected, Route, Shape, Weights};
+use crate::cpu::memory::{recycle_buffer, zeros};
+use crate::cpu::recurrent::gated_delta_rule;
+pub use crate::cpu::recurrent::{
+    DeltaNetProjections, DeltaNetShape, DeltaNetWeights, RecurrentStateSlots,
+};
 #[cfg(feature = "gpu")]
 use crate::cuda;
-use crate::{Backend, Ops, values};
+use crate::{ComputeBackend, DeviceOps, values};
 
-/// The rule of one layer, with its slots.
+/// The gated delta rule of one layer, with its state slots.
 #[derive(Debug)]
-pub enum Recurrence {
+pub enum GatedDeltaRule {
     Cpu {
         isa: Isa,
-        shape: Shape,
-        weights: Weights,
+        shape: DeltaNetShape,
+        weights: DeltaNetWeights,
         slots: Vec<f32>,
     },
-    Reference(reference::Recurrence),
+    Reference(reference::ReferenceDeltaRule),
     #[cfg(feature = "gpu")]
-    Card(Box<cuda::Recurrence>),
+    Gpu(Box<cuda::GpuDeltaRule>),
 }
 
-/// The routes of the current step, for all layers.
+/// The state slots that each sequence of the current step reads and writes, for all layers.
 #[derive(Debug)]
-pub struct Routes {
-    routes: Vec<Route>,
+pub struct StateSlotTable {
+    sequences: Vec<RecurrentStateSlots>,
     #[cfg(feature = "gpu")]
-    card: Option<cuda::Routes>,
+    gpu: Option<cuda::GpuStateSlotTable>,
 }
 
-impl Recurrence {
-    pub fn new(ops: &Ops, shape: Shape, weights: Weights, slots: usize) -> Self {
+impl GatedDeltaRule {
+    pub fn new(
+        ops: &DeviceOps,
+        shape: DeltaNetShape,
+        weights: DeltaNetWeights,
+        slots: usize,
+    ) -> Self {
         match &ops.backend {
-            Backend::Reference => Self::Reference(reference::Recurrence::new(shape, weights)),
-            Backend::Cpu(isa) => Self::Cpu {
+            ComputeBackend::Reference => {
+                Self::Reference(reference::ReferenceDeltaRule::new(shape, weights))
+            }
+            ComputeBackend::Cpu(isa) => Self::Cpu {
                 isa: *isa,
                 shape,
                 weights,
-                slots: zeros(slots * shape.slot()),
+                slots: zeros(slots * shape.slot_len()),
             },
             #[cfg(feature = "gpu")]
-            Backend::Card(card) => {
-                Self::Card(cuda::Recurrence::new(card, shape, &weights, slots).into())
+            ComputeBackend::Gpu(gpu) => {
+                Self::Gpu(cuda::GpuDeltaRule::new(gpu, shape, &weights, slots).into())
             }
         }
     }
 
     /// Copies slots, given as `(from, to)`, one after the other.
-    pub fn copy(&mut self, moves: &[(u32, u32)]) {
+    pub fn copy_slots(&mut self, moves: &[(u32, u32)]) {
         match self {
             Self::Cpu { shape, slots, .. } => {
-                let start = |slot: u32| slot as usize * shape.slot();
+                let start = |slot: u32| slot as usize * shape.slot_len();
                 for &(from, to) in moves {
                     slots.copy_within(start(from)..start(from + 1), start(to));
                 }
             }
-            Self::Reference(rule) => rule.copy(moves),
+            Self::Reference(delta_rule) => delta_rule.copy_slots(moves),
             #[cfg(feature = "gpu")]
-            Self::Card(rule) => rule.copy(moves),
+            Self::Gpu(delta_rule) => delta_rule.copy_slots(moves),
         }
     }
 
     /// Advances the states of a step's sequences. Returns `[rows, heads * value_dim]`.
     pub fn forward(
         &mut self,
-        ops: &Ops,
-        input: Projected<Tensor<2>>,
-        routes: &Routes,
+        ops: &DeviceOps,
+        input: DeltaNetProjections<Tensor<2>>,
+        slot_table: &StateSlotTable,
     ) -> Tensor<2> {
         match self {
             Self::Cpu {
@@ -88,42 +98,49 @@ impl Recurrence {
             } => {
                 let dims = input.gates.dims();
                 let input = input.map(values);
-                let borrowed = Projected {
+                let borrowed = DeltaNetProjections {
                     qkv: &input.qkv[..],
                     gates: &input.gates,
-                    controls: &input.controls,
+                    beta_dt: &input.beta_dt,
                 };
-                let out = recur(*isa, *shape, weights, borrowed, &routes.routes, slots);
-                input.map(spare);
+                let out = gated_delta_rule(
+                    *isa,
+                    *shape,
+                    weights,
+                    borrowed,
+                    &slot_table.sequences,
+                    slots,
+                );
+                input.map(recycle_buffer);
                 ops.tensor(out, dims)
             }
-            Self::Reference(rule) => rule.forward(input, &routes.routes),
+            Self::Reference(delta_rule) => delta_rule.forward(input, &slot_table.sequences),
             #[cfg(feature = "gpu")]
-            Self::Card(rule) => rule.forward(
+            Self::Gpu(delta_rule) => delta_rule.forward(
                 input,
-                routes.card.as_ref().expect("the step is on the card"),
+                slot_table.gpu.as_ref().expect("the step is on the card"),
             ),
         }
     }
 }
 
 #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
-impl Routes {
-    pub fn new(ops: &Ops) -> Self {
+impl StateSlotTable {
+    pub fn new(ops: &DeviceOps) -> Self {
         Self {
-            routes: Vec::new(),
+            sequences: Vec::new(),
             #[cfg(feature = "gpu")]
-            card: ops.card().map(cuda::Routes::new),
+            gpu: ops.gpu().map(cuda::GpuStateSlotTable::new),
         }
     }
 
-    /// Sets the routes of the next step, which has `rows` rows. Call it outside of `Steps::run`. A card
-    /// also takes no routes at all, and then changes no slot.
-    pub fn set(&mut self, routes: &[Route], rows: usize) {
-        self.routes = routes.to_vec();
+    /// Sets the state slots of the next step, which has `rows` rows. Call it outside of `StepRunner::run`. A GPU also
+    /// accepts no `sequences` at all, and then changes no slot.
+    pub fn set(&mut self, sequences: &[RecurrentStateSlots], rows: usize) {
+        self.sequences = sequences.to_vec();
         #[cfg(feature = "gpu")]
-        if let Some(card) = &mut self.card {
-            card.set(routes, rows);
+        if let Some(gpu) = &mut self.gpu {
+            gpu.set(sequences, rows);
         }
     }
 }

@@ -1,18 +1,17 @@
 //! The reference operations, in f32 and in the simplest form that Burn's tensors allow.
 //!
-//! Each row is a token of a ragged step. Its result depends only on the row itself and, in
-//! attention, on the cache of its own sequence. There is one concession to speed: on a CPU, a
-//! [`Linear`] layer stores its weights in blocks of outputs, with a stack of blocks for each
-//! thread, because Flex multiplies a few rows on a single thread. Sums are never split between
-//! threads.
+//! Each row is a token of a ragged step. Its result depends only on the row itself and, in attention, on the KV cache
+//! of its own sequence. There is one concession to speed: on a CPU, a [`ReferenceLinear`] layer stores its weights in
+//! blocks of outputs, with a stack of blocks for each thread, because Flex multiplies a few rows on a single thread.
+//! Sums are never split between threads.
 
 use std::ops::Range;
 
 use burn::tensor::{Bool, DType, Device, Int, Tensor, TensorData, activation, s};
 use rayon::prelude::*;
 
-use super::cpu::attention::Span;
-use super::{CacheFormat, Grouped, HeadNorms, Latent, TOKENS};
+use super::cpu::attention::SequenceSpan;
+use super::{BLOCK_TOKENS, GqaShape, KvCacheFormat, MlaShape, QkNorms};
 
 /// Creates a tensor of f32 values.
 pub fn tensor<const D: usize>(values: Vec<f32>, shape: [usize; D], device: &Device) -> Tensor<D> {
@@ -23,7 +22,7 @@ pub fn tensor<const D: usize>(values: Vec<f32>, shape: [usize; D], device: &Devi
 pub fn values<const D: usize>(tensor: Tensor<D>) -> Vec<f32> {
     #[cfg(feature = "gpu")]
     if tensor.device() != Device::flex() {
-        super::ledger::waited(4 * tensor.shape().num_elements());
+        super::ledger::record_sync(4 * tensor.shape().num_elements());
     }
     tensor
         .into_data()
@@ -33,37 +32,36 @@ pub fn values<const D: usize>(tensor: Tensor<D>) -> Vec<f32> {
 
 /// The layout of a layer's weights.
 #[derive(Debug, Clone, Copy)]
-pub struct Stacks {
-    /// The most stacks.
-    count: usize,
+pub struct WeightStackLayout {
+    max_stacks: usize,
     /// Outputs in a block; `None` puts all outputs into one.
-    block: Option<usize>,
+    block_outputs: Option<usize>,
 }
 
-impl Stacks {
+impl WeightStackLayout {
     /// Blocks, with a stack of them for each thread of a CPU.
-    pub fn of_threads(threads: usize) -> Self {
+    pub fn per_thread(threads: usize) -> Self {
         Self {
-            count: threads,
-            block: Some(BLOCK),
+            max_stacks: threads,
+            block_outputs: Some(WEIGHT_BLOCK_OUTPUTS),
         }
     }
     /// A single matrix.
-    pub fn one() -> Self {
+    pub fn single_matrix() -> Self {
         Self {
-            count: 1,
-            block: None,
+            max_stacks: 1,
+            block_outputs: None,
         }
     }
 }
 
 /// A linear layer, `y = x W + b`.
 #[derive(Debug, Clone)]
-pub struct Linear {
+pub struct ReferenceLinear {
     /// Stacks of blocks of outputs, each block `[inputs, block]`.
     stacks: Vec<Tensor<3>>,
     /// Outputs in a block.
-    block: usize,
+    block_outputs: usize,
     outputs: usize,
     /// `[1, outputs]`.
     bias: Option<Tensor<2>>,
@@ -72,39 +70,42 @@ pub struct Linear {
 /// Outputs in a block: as many as Flex computes at once. Blocks are read from memory sequentially.
 /// A single `[inputs, outputs]` matrix would be read in strides, which is six times slower with 8
 /// rows (Zen 3, 49152 outputs).
-const BLOCK: usize = 16;
+const WEIGHT_BLOCK_OUTPUTS: usize = 16;
 
 /// Fewest weights in a stack. With less work, waking a thread costs more than it saves.
-const STACK_WEIGHTS: usize = 64 << 10;
+const MIN_WEIGHTS_PER_THREAD: usize = 64 << 10;
 
-impl Linear {
+impl ReferenceLinear {
     /// Creates a layer from weights in the order of checkpoints: `[outputs, inputs]`, row-major.
     pub fn new(
         rows: &[f32],
         outputs: usize,
         inputs: usize,
-        shape: Stacks,
+        layout: WeightStackLayout,
         device: &Device,
     ) -> Self {
         assert_eq!(rows.len(), outputs * inputs, "weights fill their shape");
-        let block = shape.block.unwrap_or(outputs);
-        let blocks = outputs.div_ceil(block);
-        let count = shape.count.min(rows.len() / STACK_WEIGHTS).clamp(1, blocks);
+        let block_outputs = layout.block_outputs.unwrap_or(outputs);
+        let blocks = outputs.div_ceil(block_outputs);
+        let count = layout
+            .max_stacks
+            .min(rows.len() / MIN_WEIGHTS_PER_THREAD)
+            .clamp(1, blocks);
         let stack = |range: Range<usize>| {
-            let end = (range.end * block).min(outputs);
+            let end = (range.end * block_outputs).min(outputs);
             let values = interleave(
-                &rows[range.start * block * inputs..end * inputs],
+                &rows[range.start * block_outputs * inputs..end * inputs],
                 inputs,
-                block,
+                block_outputs,
             );
-            tensor(values, [range.len(), inputs, block], device)
+            tensor(values, [range.len(), inputs, block_outputs], device)
         };
         let stacks = (0..count)
             .map(|i| stack(i * blocks / count..(i + 1) * blocks / count))
             .collect();
         Self {
             stacks,
-            block,
+            block_outputs,
             outputs,
             bias: None,
         }
@@ -140,7 +141,7 @@ impl Linear {
                 0,
             ),
         };
-        let padded = y.dims()[0] * self.block;
+        let padded = y.dims()[0] * self.block_outputs;
         let y = y
             .slice(s![.., 0..rows, ..])
             .swap_dims(0, 1)
@@ -219,53 +220,56 @@ pub fn gelu(x: Tensor<2>) -> Tensor<2> {
     activation::gelu(x)
 }
 
-/// See [`super::Ops::encode`].
-pub fn encode(shape: Grouped, qkv: Tensor<2>, lengths: &[usize]) -> Tensor<2> {
-    let Grouped {
-        heads, dim, scale, ..
+/// See [`super::DeviceOps::encoder_attention`].
+pub fn encoder_attention(shape: GqaShape, qkv: Tensor<2>, lengths: &[usize]) -> Tensor<2> {
+    let GqaShape {
+        heads,
+        head_dim,
+        scale,
+        ..
     } = shape;
     let mut end = 0;
-    let one = |length: &usize| {
+    let attend_input = |length: &usize| {
         let rows = end..end + length;
         end = rows.end;
         let qkv = qkv.clone().slice(s![rows, ..]);
         let part = |kind: usize| {
-            let columns = kind * heads * dim..(kind + 1) * heads * dim;
+            let columns = kind * heads * head_dim..(kind + 1) * heads * head_dim;
             qkv.clone()
                 .slice(s![.., columns])
-                .reshape([*length, heads, dim])
+                .reshape([*length, heads, head_dim])
         };
         let q = part(0).swap_dims(0, 1).mul_scalar(scale);
-        mixed(q, part(1), part(2), None)
+        softmax_attention(q, part(1), part(2), None)
             .swap_dims(0, 1)
-            .reshape([*length, heads * dim])
+            .reshape([*length, heads * head_dim])
     };
-    Tensor::cat(lengths.iter().map(one).collect(), 0)
+    Tensor::cat(lengths.iter().map(attend_input).collect(), 0)
 }
 
-/// The cosines and sines for the positions of a step's rows, each `[rows, 1, pairs]`.
+/// The RoPE cosines and sines for the positions of a step's rows, each `[rows, 1, pairs]`.
 #[derive(Debug, Clone)]
-pub struct Rotation {
+pub struct ReferenceRope {
     cos: Tensor<3>,
     sin: Tensor<3>,
 }
 
-impl Rotation {
+impl ReferenceRope {
     pub fn new(cos: Tensor<3>, sin: Tensor<3>) -> Self {
         Self { cos, sin }
     }
-    /// Rotates pairs of numbers in every head: (i, i + dim / 2), or (2 i, 2 i + 1) if `neighbours`.
-    /// `x` is `[rows, heads, dim]`. With fewer angles than pairs, the last channels stay as they are.
+    /// Rotates pairs of channels in every head: (i, i + dim / 2), or (2 i, 2 i + 1) if `interleaved`. `x` is
+    /// `[rows, heads, dim]`. With fewer angles than pairs, the last channels stay as they are.
     ///
     /// Source: Su et al. 2021; the pairs (i, i + dim / 2) are those of Hugging Face checkpoints.
-    pub fn apply(&self, x: Tensor<3>, neighbours: bool) -> Tensor<3> {
+    pub fn apply(&self, x: Tensor<3>, interleaved: bool) -> Tensor<3> {
         let [rows, heads, dim] = x.dims();
         let half = self.cos.dims()[2];
         if 2 * half < dim {
-            let turned = self.apply(x.clone().slice(s![.., .., ..2 * half]), neighbours);
-            return Tensor::cat(vec![turned, x.slice(s![.., .., 2 * half..])], 2);
+            let rotated = self.apply(x.clone().slice(s![.., .., ..2 * half]), interleaved);
+            return Tensor::cat(vec![rotated, x.slice(s![.., .., 2 * half..])], 2);
         }
-        let (a, b) = if neighbours {
+        let (a, b) = if interleaved {
             let pairs = x.reshape([rows, heads, half, 2]);
             let side = |i: usize| {
                 pairs
@@ -282,7 +286,7 @@ impl Rotation {
         };
         let first = a.clone() * self.cos.clone() - b.clone() * self.sin.clone();
         let second = b * self.cos.clone() + a * self.sin.clone();
-        if neighbours {
+        if interleaved {
             let pairs = [first, second].map(|x| x.reshape([rows, heads, half, 1]));
             Tensor::cat(pairs.into(), 3).reshape([rows, heads, dim])
         } else {
@@ -291,29 +295,28 @@ impl Rotation {
     }
 }
 
-/// The keys and values of a layer, each `[blocks * TOKENS, heads, dim]`. With latent attention
-/// there are no values.
+/// The keys and values of a layer, each `[blocks * BLOCK_TOKENS, heads, dim]`. With MLA there are no values.
 ///
 /// Changes move a tensor out, write to it and move it back, because a second owner would force Burn
 /// to copy it.
 #[derive(Debug)]
-pub struct Cache {
+pub struct ReferenceKvCache {
     keys: Option<Tensor<3>>,
     values: Option<Tensor<3>>,
-    format: CacheFormat,
+    format: KvCacheFormat,
 }
 
-impl Cache {
+impl ReferenceKvCache {
     /// Creates an empty cache. `keys` and `values` are `[heads, dim]`.
     pub fn new(
-        format: CacheFormat,
+        format: KvCacheFormat,
         blocks: usize,
         keys: [usize; 2],
         values: Option<[usize; 2]>,
         device: &Device,
     ) -> Self {
         let pool = |[heads, dim]: [usize; 2]| {
-            Tensor::zeros([blocks * TOKENS, heads, dim], (device, DType::F32))
+            Tensor::zeros([blocks * BLOCK_TOKENS, heads, dim], (device, DType::F32))
         };
         Self {
             keys: Some(pool(keys)),
@@ -321,23 +324,24 @@ impl Cache {
             format,
         }
     }
-    pub fn clear(&mut self, blocks: &[u32]) {
+    pub fn clear_blocks(&mut self, blocks: &[u32]) {
         for pool in [&mut self.keys, &mut self.values] {
             *pool = pool.take().map(|pool| {
                 let [_, heads, dim] = pool.dims();
-                let zeros = Tensor::zeros([TOKENS, heads, dim], (&pool.device(), pool.dtype()));
+                let zeros =
+                    Tensor::zeros([BLOCK_TOKENS, heads, dim], (&pool.device(), pool.dtype()));
                 blocks.iter().fold(pool, |pool, block| {
-                    pool.slice_assign(s![of(*block), .., ..], zeros.clone())
+                    pool.slice_assign(s![block_slots(*block), .., ..], zeros.clone())
                 })
             });
         }
     }
-    pub fn copy(&mut self, blocks: &[(u32, u32)]) {
+    pub fn copy_blocks(&mut self, blocks: &[(u32, u32)]) {
         for pool in [&mut self.keys, &mut self.values] {
             *pool = pool.take().map(|pool| {
                 blocks.iter().fold(pool, |pool, (from, to)| {
-                    let block = pool.clone().slice(s![of(*from), .., ..]);
-                    pool.slice_assign(s![of(*to), .., ..], block)
+                    let block = pool.clone().slice(s![block_slots(*from), .., ..]);
+                    pool.slice_assign(s![block_slots(*to), .., ..], block)
                 })
             });
         }
@@ -347,41 +351,47 @@ impl Cache {
     /// `[rows, heads, dim]`.
     fn extend(
         &mut self,
-        span: &Span,
+        span: &SequenceSpan,
         k: Tensor<3>,
         v: Option<Tensor<3>>,
     ) -> (Tensor<3>, Option<Tensor<3>>) {
         let format = self.format;
         let pools = [(&mut self.keys, Some(k)), (&mut self.values, v)];
-        let [keys, values] = pools.map(|(pool, new)| {
+        let [keys, values] = pools.map(|(pool, new_kv)| {
             let changed = pool
                 .take()
-                .zip(new)
-                .map(|(pool, new)| stored(pool, span, new, format));
+                .zip(new_kv)
+                .map(|(pool, new_kv)| store_span(pool, span, new_kv, format));
             *pool = changed;
-            pool.as_ref().map(|pool| gathered(pool, span))
+            pool.as_ref().map(|pool| gather_sequence(pool, span))
         });
         (keys.expect("there are keys"), values)
     }
 }
 
-fn of(block: u32) -> Range<usize> {
-    block as usize * TOKENS..(block as usize + 1) * TOKENS
+fn block_slots(block: u32) -> Range<usize> {
+    block as usize * BLOCK_TOKENS..(block as usize + 1) * BLOCK_TOKENS
 }
 
 /// Writes a span's new rows to their slots, rounded to the cache's format.
-fn stored(pool: Tensor<3>, span: &Span, new: Tensor<3>, format: CacheFormat) -> Tensor<3> {
-    let new = match format {
-        CacheFormat::F16 => new.cast(DType::F16).cast(DType::F32),
-        CacheFormat::Bf16 => new.cast(DType::BF16).cast(DType::F32),
-        CacheFormat::F32 => new,
+fn store_span(
+    pool: Tensor<3>,
+    span: &SequenceSpan,
+    new_kv: Tensor<3>,
+    format: KvCacheFormat,
+) -> Tensor<3> {
+    let new_kv = match format {
+        KvCacheFormat::F16 => new_kv.cast(DType::F16).cast(DType::F32),
+        KvCacheFormat::Bf16 => new_kv.cast(DType::BF16).cast(DType::F32),
+        KvCacheFormat::F32 => new_kv,
     };
     let (mut pool, mut done) = (pool, 0);
     while done < span.rows.len() {
-        let position = span.start + done;
-        let count = (TOKENS - position % TOKENS).min(span.rows.len() - done);
-        let slot = span.blocks[position / TOKENS] as usize * TOKENS + position % TOKENS;
-        let rows = new.clone().slice(s![done..done + count, .., ..]);
+        let position = span.start_position + done;
+        let count = (BLOCK_TOKENS - position % BLOCK_TOKENS).min(span.rows.len() - done);
+        let slot = span.block_table[position / BLOCK_TOKENS] as usize * BLOCK_TOKENS
+            + position % BLOCK_TOKENS;
+        let rows = new_kv.clone().slice(s![done..done + count, .., ..]);
         pool = pool.slice_assign(s![slot..slot + count, .., ..], rows);
         done += count;
     }
@@ -389,10 +399,11 @@ fn stored(pool: Tensor<3>, span: &Span, new: Tensor<3>, format: CacheFormat) -> 
 }
 
 /// Reads the rows of a sequence in order of position.
-fn gathered(pool: &Tensor<3>, span: &Span) -> Tensor<3> {
-    let context = span.start + span.rows.len();
-    let slot =
-        |position: usize| span.blocks[position / TOKENS] as usize * TOKENS + position % TOKENS;
+fn gather_sequence(pool: &Tensor<3>, span: &SequenceSpan) -> Tensor<3> {
+    let context = span.start_position + span.rows.len();
+    let slot = |position: usize| {
+        span.block_table[position / BLOCK_TOKENS] as usize * BLOCK_TOKENS + position % BLOCK_TOKENS
+    };
     pool.clone()
         .select(0, indices((0..context).map(slot), &pool.device()))
 }
@@ -401,23 +412,23 @@ fn gathered(pool: &Tensor<3>, span: &Span) -> Tensor<3> {
 /// position.
 ///
 /// Returns `None` for a single row, which sees all keys.
-fn causal_mask(span: &Span, group: usize, device: &Device) -> Option<Tensor<3, Bool>> {
+fn causal_mask(span: &SequenceSpan, group: usize, device: &Device) -> Option<Tensor<3, Bool>> {
     let rows = span.rows.len();
     if rows == 1 {
         return None;
     }
-    let context = span.start + rows;
-    let row = |query: usize| (0..context).map(move |key| key > span.start + query);
-    let hidden: Vec<bool> = (0..group).flat_map(|_| (0..rows).flat_map(row)).collect();
+    let context = span.start_position + rows;
+    let row = |query: usize| (0..context).map(move |key| key > span.start_position + query);
+    let masked: Vec<bool> = (0..group).flat_map(|_| (0..rows).flat_map(row)).collect();
     Some(Tensor::from_data(
-        TensorData::new(hidden, [1, group * rows, context]),
+        TensorData::new(masked, [1, group * rows, context]),
         device,
     ))
 }
 
 /// Softmax attention for scaled queries. `q` is `[kv_heads, group * rows, dim]`; `keys` and
 /// `values` are `[context, kv_heads, dim]`.
-pub(crate) fn mixed(
+pub(crate) fn softmax_attention(
     q: Tensor<3>,
     keys: Tensor<3>,
     values: Tensor<3>,
@@ -435,27 +446,27 @@ pub(crate) fn mixed(
     activation::softmax(scores, 2).matmul(values.swap_dims(0, 1))
 }
 
-/// See [`super::Ops::attend`]. Heads that share keys become rows of one product.
-pub fn grouped(
-    shape: Grouped,
-    norms: Option<&HeadNorms>,
+/// See [`super::DeviceOps::attend_gqa`]. Heads that share keys become rows of one matmul.
+pub fn attend_gqa(
+    shape: GqaShape,
+    norms: Option<&QkNorms>,
     qkv: Tensor<2>,
-    cache: &mut Cache,
-    spans: &[Span],
-    rotation: &Rotation,
+    kv_cache: &mut ReferenceKvCache,
+    spans: &[SequenceSpan],
+    rotation: &ReferenceRope,
 ) -> Tensor<2> {
-    let Grouped {
+    let GqaShape {
         heads,
         kv_heads,
-        dim,
+        head_dim,
         scale,
     } = shape;
     let (rows, device) = (qkv.dims()[0], qkv.device());
-    let qkv = qkv.reshape([rows, heads + 2 * kv_heads, dim]);
-    let normed = |x: Tensor<3>, pick: fn(&HeadNorms) -> &Vec<f32>| match norms {
+    let qkv = qkv.reshape([rows, heads + 2 * kv_heads, head_dim]);
+    let normed = |x: Tensor<3>, pick: fn(&QkNorms) -> &Vec<f32>| match norms {
         Some(norms) => rms_norm(
             x,
-            &tensor(pick(norms).clone(), [dim], &device),
+            &tensor(pick(norms).clone(), [head_dim], &device),
             norms.epsilon,
         ),
         None => x,
@@ -468,72 +479,72 @@ pub fn grouped(
     let v = qkv.slice(s![.., heads + kv_heads.., ..]);
     let q = rotation.apply(q, false).mul_scalar(scale);
     let k = rotation.apply(k, false);
-    let one = |span: &Span| {
+    let attend_span = |span: &SequenceSpan| {
         let take = |x: &Tensor<3>| x.clone().slice(s![span.rows.clone(), .., ..]);
         let (rows, group) = (span.rows.len(), heads / kv_heads);
-        let (keys, values) = cache.extend(span, take(&k), Some(take(&v)));
+        let (keys, values) = kv_cache.extend(span, take(&k), Some(take(&v)));
         let q = take(&q)
             .swap_dims(0, 1)
-            .reshape([kv_heads, group * rows, dim]);
-        let out = mixed(
+            .reshape([kv_heads, group * rows, head_dim]);
+        let out = softmax_attention(
             q,
             keys,
             values.expect("there are values"),
             causal_mask(span, group, &device),
         );
-        out.reshape([heads, rows, dim])
+        out.reshape([heads, rows, head_dim])
             .swap_dims(0, 1)
-            .reshape([rows, heads * dim])
+            .reshape([rows, heads * head_dim])
     };
-    Tensor::cat(spans.iter().map(one).collect(), 0)
+    Tensor::cat(spans.iter().map(attend_span).collect(), 0)
 }
 
-/// See [`super::Ops::attend_latent`]: all heads share one key, whose first numbers are the value.
-pub fn latent(
-    shape: Latent,
+/// See [`super::DeviceOps::attend_mla`]: all heads share one key, whose first numbers are the value.
+pub fn attend_mla(
+    shape: MlaShape,
     queries: Tensor<3>,
-    new: Tensor<2>,
-    cache: &mut Cache,
-    spans: &[Span],
+    new_kv: Tensor<2>,
+    kv_cache: &mut ReferenceKvCache,
+    spans: &[SequenceSpan],
 ) -> Tensor<3> {
-    let Latent {
+    let MlaShape {
         heads,
-        width,
-        rank,
+        key_dim,
+        value_dim,
         scale,
     } = shape;
     let device = queries.device();
     let queries = queries.mul_scalar(scale);
-    let one = |span: &Span| {
+    let attend_span = |span: &SequenceSpan| {
         let rows = span.rows.len();
-        let new = new
+        let new_kv = new_kv
             .clone()
             .slice(s![span.rows.clone(), ..])
-            .reshape([rows, 1, width]);
-        let (keys, _) = cache.extend(span, new, None);
-        let values = keys.clone().slice(s![.., .., 0..rank]);
+            .reshape([rows, 1, key_dim]);
+        let (keys, _) = kv_cache.extend(span, new_kv, None);
+        let values = keys.clone().slice(s![.., .., 0..value_dim]);
         let q = queries
             .clone()
             .slice(s![span.rows.clone(), .., ..])
             .swap_dims(0, 1)
-            .reshape([1, heads * rows, width]);
-        let out = mixed(q, keys, values, causal_mask(span, heads, &device));
-        out.reshape([heads, rows, rank]).swap_dims(0, 1)
+            .reshape([1, heads * rows, key_dim]);
+        let out = softmax_attention(q, keys, values, causal_mask(span, heads, &device));
+        out.reshape([heads, rows, value_dim]).swap_dims(0, 1)
     };
-    Tensor::cat(spans.iter().map(one).collect(), 0)
+    Tensor::cat(spans.iter().map(attend_span).collect(), 0)
 }
 
-/// See [`super::Ops::attend_chosen`].
-pub fn attend_chosen(
-    shape: Latent,
+/// See [`super::DeviceOps::attend_selected`].
+pub fn attend_selected(
+    shape: MlaShape,
     queries: &[f32],
     keys: &[&[f32]],
     sinks: Option<&[f32]>,
     device: &Device,
 ) -> Vec<f32> {
     let count = keys.len();
-    let keys = tensor(keys.concat(), [count, shape.width], device);
-    let queries = tensor(queries.to_vec(), [shape.heads, shape.width], device);
+    let keys = tensor(keys.concat(), [count, shape.key_dim], device);
+    let queries = tensor(queries.to_vec(), [shape.heads, shape.key_dim], device);
     let mut logits = vec![
         queries
             .mul_scalar(shape.scale)
@@ -541,10 +552,10 @@ pub fn attend_chosen(
     ];
     logits.extend(sinks.map(|sinks| tensor(sinks.to_vec(), [shape.heads, 1], device)));
     let weights = activation::softmax(Tensor::cat(logits, 1), 1).slice(s![.., 0..count]);
-    values(weights.matmul(keys.slice(s![.., 0..shape.rank])))
+    values(weights.matmul(keys.slice(s![.., 0..shape.value_dim])))
 }
 
-/// See [`super::Ops::index_scores`].
+/// See [`super::DeviceOps::index_scores`].
 pub fn index_scores(queries: &[f32], weights: &[f32], keys: &[f32], device: &Device) -> Vec<f32> {
     let (heads, dim) = (weights.len(), queries.len() / weights.len());
     let keys = tensor(keys.to_vec(), [keys.len() / dim, dim], device);
@@ -582,11 +593,11 @@ mod tests {
             })
             .collect();
         for (shape, stacks) in [
-            (Stacks::of_threads(1), 1),
-            (Stacks::of_threads(3), 3),
-            (Stacks::one(), 1),
+            (WeightStackLayout::per_thread(1), 1),
+            (WeightStackLayout::per_thread(3), 3),
+            (WeightStackLayout::single_matrix(), 1),
         ] {
-            let linear = Linear::new(&rows, outputs, inputs, shape, &device);
+            let linear = ReferenceLinear::new(&rows, outputs, inputs, shape, &device);
             assert_eq!(linear.stacks.len(), stacks);
             let y = values(linear.forward(tensor(x.clone(), [3, inputs], &device)));
             assert_eq!(y.len(), expected.len());
@@ -605,8 +616,14 @@ mod tests {
     #[test]
     fn a_bias_is_added_to_every_row() {
         let device = Device::flex();
-        let linear = Linear::new(&[1.0, 2.0], 2, 1, Stacks::one(), &device)
-            .with_bias(vec![10.0, 20.0], &device);
+        let linear = ReferenceLinear::new(
+            &[1.0, 2.0],
+            2,
+            1,
+            WeightStackLayout::single_matrix(),
+            &device,
+        )
+        .with_bias(vec![10.0, 20.0], &device);
         let y = linear.forward(tensor(vec![1.0, 3.0], [2, 1], &device));
         assert_eq!(values(y), [11.0, 22.0, 13.0, 26.0]);
     }

@@ -1,6 +1,6 @@
-//! Sparse attention: an indexer scores all cached keys cheaply, and a token attends to the best of them.
+//! Sparse attention: an indexer scores all cached keys cheaply, and a token attends to the top k of them.
 //!
-//! [`Entries`] and [`Indexer`] also serve windowed attention. Many scores are exactly zero, so
+//! [`SparseKvCache`] and [`IndexerProjections`] also serve windowed attention. Many scores are exactly zero, so
 //! ties are common; the lowest position wins. Source: DeepSeek-V3.2 (2025), section 2.1.
 
 mod visible;
@@ -10,336 +10,394 @@ use half::f16;
 use half::slice::HalfFloatSliceExt;
 use izar_formats::model::config;
 
-use crate::cpu::division::Part;
 use crate::cpu::memory::zeros;
-use crate::cpu::sparse::Key;
+use crate::cpu::scaling::ProfileSection;
+use crate::cpu::sparse::CachedKey;
 #[cfg(feature = "gpu")]
 use crate::cuda;
-use crate::host::largest;
-use crate::{Backend, CacheFormat, Input, Latent, LayerNorm, Linear, Ops, Plan, TOKENS, values};
-pub use visible::{Among, Visible};
+use crate::host::top_k_indexes;
+use crate::{
+    AttentionMetadata, BLOCK_TOKENS, ComputeBackend, DeviceOps, KvCacheFormat, LayerNorm, Linear,
+    LinearInput, MlaShape, values,
+};
+pub use visible::{KvEntrySubset, VisibleKeys};
 
-/// A paged cache with one entry for every `ratio` tokens. An entry lies in the block of its
-/// last token, because the earlier blocks may be shared.
+/// A paged KV cache with one entry for every `ratio` tokens. An entry lies in the block of its last token, because the
+/// earlier blocks may be shared.
 #[derive(Debug)]
-pub struct Entries {
-    numbers: Numbers,
+pub struct SparseKvCache {
+    storage: SparseKvStorage,
     pub width: usize,
     ratio: usize,
 }
 
 #[derive(Debug)]
-enum Numbers {
+enum SparseKvStorage {
     F16(Vec<f16>),
     F32(Vec<f32>),
     #[cfg(feature = "gpu")]
-    Card(Box<cuda::Cache>),
+    Gpu(Box<cuda::GpuKvCache>),
 }
 
 /// The projections to an indexer's queries and to the weights of its heads.
 #[derive(Debug)]
-pub struct Indexer {
-    pub shape: config::Indexer,
+pub struct IndexerProjections {
+    pub shape: config::SparseIndexerSpec,
     pub query: Linear,
-    pub weights: Linear,
+    pub head_weights: Linear,
 }
 
-/// Latent attention to chosen positions, with its cache.
+/// MLA over selected positions (DeepSeek Sparse Attention), with its KV cache.
 #[derive(Debug)]
-pub struct SparseLatent {
-    pub shape: Latent,
-    /// Without one, the layer uses the choice of an earlier layer.
-    pub chooser: Option<Chooser>,
-    pub latents: Entries,
+pub struct SparseMla {
+    pub shape: MlaShape,
+    /// Without an indexer, the layer uses the selection of an earlier layer.
+    pub indexer: Option<LightningIndexer>,
+    pub kv_cache: SparseKvCache,
 }
 
-/// An indexer that makes and caches its own keys.
+/// An indexer that computes and caches its own keys.
 #[derive(Debug)]
-pub struct Chooser {
-    pub indexer: Indexer,
+pub struct LightningIndexer {
+    pub projections: IndexerProjections,
     pub key: Linear,
     pub key_norm: LayerNorm,
-    pub keys: Entries,
-    /// How many of a head's first channels are rotated. For `neighbours` see [`Ops::rotate`].
-    pub rotary: usize,
-    pub neighbours: bool,
+    pub key_cache: SparseKvCache,
+    /// How many of a head's first channels are rotated. For `interleaved` see [`DeviceOps::apply_rope`].
+    pub rotary_dim: usize,
+    pub interleaved: bool,
 }
 
 /// The positions that each row of a step attends to.
 #[derive(Debug)]
-pub enum Choice {
+pub enum TopKPositions {
     Host(Vec<Vec<usize>>),
     #[cfg(feature = "gpu")]
-    Card(cuda::Keys),
+    Gpu(cuda::BlockTable),
 }
 
-impl Numbers {
-    fn new(ops: &Ops, format: CacheFormat, blocks: usize, block: usize, width: usize) -> Self {
+impl SparseKvStorage {
+    fn new(
+        ops: &DeviceOps,
+        format: KvCacheFormat,
+        blocks: usize,
+        block_size: usize,
+        width: usize,
+    ) -> Self {
         match &ops.backend {
-            Backend::Reference | Backend::Cpu(_) => match format {
-                CacheFormat::F16 => Self::F16(zeros(blocks * block * width)),
-                CacheFormat::F32 => Self::F32(zeros(blocks * block * width)),
-                CacheFormat::Bf16 => unreachable!("only cards have caches in bf16"),
+            ComputeBackend::Reference | ComputeBackend::Cpu(_) => match format {
+                KvCacheFormat::F16 => Self::F16(zeros(blocks * block_size * width)),
+                KvCacheFormat::F32 => Self::F32(zeros(blocks * block_size * width)),
+                KvCacheFormat::Bf16 => unreachable!("only cards have caches in bf16"),
             },
             #[cfg(feature = "gpu")]
-            Backend::Card(card) => {
-                Self::Card(cuda::Cache::new(card, format, blocks, block, width).into())
+            ComputeBackend::Gpu(gpu) => {
+                Self::Gpu(cuda::GpuKvCache::new(gpu, format, blocks, block_size, width).into())
             }
         }
     }
 }
 
-impl Entries {
-    pub fn new(ops: &Ops, format: CacheFormat, blocks: usize, ratio: usize, width: usize) -> Self {
+impl SparseKvCache {
+    pub fn new(
+        ops: &DeviceOps,
+        format: KvCacheFormat,
+        blocks: usize,
+        ratio: usize,
+        width: usize,
+    ) -> Self {
         Self {
-            numbers: Numbers::new(ops, format, blocks, TOKENS.div_ceil(ratio), width),
+            storage: SparseKvStorage::new(ops, format, blocks, BLOCK_TOKENS.div_ceil(ratio), width),
             width,
             ratio,
         }
     }
 
     /// Clears and copies blocks before a step.
-    pub fn prepare(&mut self, cleared: &[u32], copied: &[(u32, u32)]) {
-        let size = TOKENS.div_ceil(self.ratio) * self.width;
-        match &mut self.numbers {
-            Numbers::F16(numbers) => prepare(numbers, size, cleared, copied),
-            Numbers::F32(numbers) => prepare(numbers, size, cleared, copied),
+    pub fn prepare_blocks(&mut self, cleared: &[u32], copied: &[(u32, u32)]) {
+        let size = BLOCK_TOKENS.div_ceil(self.ratio) * self.width;
+        match &mut self.storage {
+            SparseKvStorage::F16(numbers) => clear_and_copy_blocks(numbers, size, cleared, copied),
+            SparseKvStorage::F32(numbers) => clear_and_copy_blocks(numbers, size, cleared, copied),
             #[cfg(feature = "gpu")]
-            Numbers::Card(cache) => {
-                cache.clear(cleared);
-                cache.copy(copied);
+            SparseKvStorage::Gpu(kv_cache) => {
+                kv_cache.clear_blocks(cleared);
+                kv_cache.copy_blocks(copied);
             }
         }
     }
 
-    /// Stores `rows`, `[places, width]`. A place is a sequence's blocks and the number of an entry.
-    pub fn put(&mut self, places: &[(&[u32], usize)], rows: &[f32]) {
+    /// Stores `rows`, `[locations, width]`. A location is a sequence's block table and the index of an entry.
+    pub fn store(&mut self, locations: &[(&[u32], usize)], rows: &[f32]) {
         let width = self.width;
-        let slots: Vec<_> = places
+        let slots: Vec<_> = locations
             .iter()
             .map(|(blocks, entry)| Self::slot(self.ratio, blocks, *entry))
             .collect();
-        let each = slots.iter().zip(rows.chunks_exact(width));
-        match &mut self.numbers {
-            Numbers::F16(numbers) => {
-                each.for_each(|(slot, row)| {
+        let slots_and_rows = slots.iter().zip(rows.chunks_exact(width));
+        match &mut self.storage {
+            SparseKvStorage::F16(numbers) => {
+                slots_and_rows.for_each(|(slot, row)| {
                     numbers[slot * width..][..width].convert_from_f32_slice(row)
                 });
             }
-            Numbers::F32(numbers) => {
-                each.for_each(|(slot, row)| numbers[slot * width..][..width].copy_from_slice(row));
+            SparseKvStorage::F32(numbers) => {
+                slots_and_rows
+                    .for_each(|(slot, row)| numbers[slot * width..][..width].copy_from_slice(row));
             }
             #[cfg(feature = "gpu")]
-            Numbers::Card(_) => unreachable!("a card writes its entries itself"),
+            SparseKvStorage::Gpu(_) => unreachable!("a card writes its entries itself"),
         }
     }
 
-    /// The numbers of entries that are on a card.
+    /// The storage of a cache that is on a GPU.
     #[cfg(feature = "gpu")]
-    pub fn on_card(&self) -> &cuda::Cache {
-        match &self.numbers {
-            Numbers::Card(cache) => cache,
+    pub fn on_gpu(&self) -> &cuda::GpuKvCache {
+        match &self.storage {
+            SparseKvStorage::Gpu(kv_cache) => kv_cache,
             _ => unreachable!("a model has caches of its own backend"),
         }
     }
 
-    /// An entry of a sequence with these `blocks`. Not on a card.
-    fn get(&self, blocks: &[u32], entry: usize) -> Key<'_> {
+    /// An entry of the sequence with this `block_table`. Not on a GPU.
+    fn get(&self, block_table: &[u32], entry: usize) -> CachedKey<'_> {
         // With a constant ratio there are no divisions, which take a third as long as scoring the entry.
         let slot = match self.ratio {
-            1 => Self::slot(1, blocks, entry),
-            2 => Self::slot(2, blocks, entry),
-            4 => Self::slot(4, blocks, entry),
-            ratio => Self::slot(ratio, blocks, entry),
+            1 => Self::slot(1, block_table, entry),
+            2 => Self::slot(2, block_table, entry),
+            4 => Self::slot(4, block_table, entry),
+            ratio => Self::slot(ratio, block_table, entry),
         };
-        match &self.numbers {
-            Numbers::F16(numbers) => Key::F16(&numbers[slot * self.width..][..self.width]),
-            Numbers::F32(numbers) => Key::F32(&numbers[slot * self.width..][..self.width]),
+        match &self.storage {
+            SparseKvStorage::F16(numbers) => {
+                CachedKey::F16(&numbers[slot * self.width..][..self.width])
+            }
+            SparseKvStorage::F32(numbers) => {
+                CachedKey::F32(&numbers[slot * self.width..][..self.width])
+            }
             #[cfg(feature = "gpu")]
-            Numbers::Card(_) => unreachable!("a card reads its entries itself"),
+            SparseKvStorage::Gpu(_) => unreachable!("a card reads its entries itself"),
         }
     }
 
-    /// Where an entry of a sequence with these `blocks` lies.
-    pub fn slot(ratio: usize, blocks: &[u32], entry: usize) -> usize {
+    /// The slot of an entry of the sequence with this `block_table`.
+    pub fn slot(ratio: usize, block_table: &[u32], entry: usize) -> usize {
         let last = (entry + 1) * ratio - 1;
-        blocks[last / TOKENS] as usize * TOKENS.div_ceil(ratio) + last % TOKENS / ratio
+        block_table[last / BLOCK_TOKENS] as usize * BLOCK_TOKENS.div_ceil(ratio)
+            + last % BLOCK_TOKENS / ratio
     }
 
-    /// The entries in each block if all have equally many, and otherwise 1.
-    pub fn run(ratio: usize) -> usize {
-        match TOKENS.is_multiple_of(ratio) {
-            true => TOKENS / ratio,
+    /// The block size for a block table: the entries in each block if all have equally many, and otherwise 1.
+    pub fn table_block_size(ratio: usize) -> usize {
+        match BLOCK_TOKENS.is_multiple_of(ratio) {
+            true => BLOCK_TOKENS / ratio,
             false => 1,
         }
     }
 }
 
-impl Indexer {
+impl IndexerProjections {
     pub fn bytes(&self) -> usize {
-        self.query.bytes() + self.weights.bytes()
+        self.query.bytes() + self.head_weights.bytes()
     }
 }
 
-impl SparseLatent {
-    pub fn prepare(&mut self, cleared: &[u32], copied: &[(u32, u32)]) {
-        if let Some(chooser) = &mut self.chooser {
-            chooser.keys.prepare(cleared, copied);
+impl SparseMla {
+    pub fn prepare_blocks(&mut self, cleared: &[u32], copied: &[(u32, u32)]) {
+        if let Some(indexer) = &mut self.indexer {
+            indexer.key_cache.prepare_blocks(cleared, copied);
         }
-        self.latents.prepare(cleared, copied);
+        self.kv_cache.prepare_blocks(cleared, copied);
     }
 
-    /// Like [`Ops::attend_latent`], for the positions that the indexer chooses. Its `inputs` are the
-    /// layer's own, `[rows, hidden]`, and that of the query projection, `[rows, q_rank]`.
+    /// Like [`DeviceOps::attend_mla`], for the positions that the indexer selects. Its `inputs` are the layer's own,
+    /// `[rows, hidden]`, and that of the query projection, `[rows, q_rank]`.
     pub fn attend(
         &mut self,
-        ops: &Ops,
-        inputs: [Input; 2],
+        ops: &DeviceOps,
+        inputs: [LinearInput; 2],
         queries: Tensor<3>,
-        new: Tensor<2>,
-        plan: &Plan,
-        choice: &mut Option<Choice>,
+        new_kv: Tensor<2>,
+        metadata: &AttentionMetadata,
+        selection: &mut Option<TopKPositions>,
     ) -> Tensor<3> {
-        if let Some(chooser) = &mut self.chooser {
-            *choice = Some(chooser.choose(ops, inputs, plan));
+        if let Some(indexer) = &mut self.indexer {
+            *selection = Some(indexer.select(ops, inputs, metadata));
         }
-        match choice.as_ref().expect("the first layer has an indexer") {
-            Choice::Host(chosen) => self.attend_chosen(ops, queries, new, chosen, plan),
+        match selection.as_ref().expect("the first layer has an indexer") {
+            TopKPositions::Host(selected) => {
+                self.attend_on_host(ops, queries, new_kv, selected, metadata)
+            }
             #[cfg(feature = "gpu")]
-            Choice::Card(chosen) => {
-                let latents = self.latents.on_card();
-                latents.put(new, &plan.on_card().keys);
-                latents.attend_latent(self.shape, queries, chosen)
+            TopKPositions::Gpu(selected) => {
+                let latents = self.kv_cache.on_gpu();
+                latents.store(new_kv, &metadata.on_gpu().block_table);
+                latents.attend_mla(self.shape, queries, selected)
             }
         }
     }
 
-    fn attend_chosen(
+    fn attend_on_host(
         &mut self,
-        ops: &Ops,
+        ops: &DeviceOps,
         queries: Tensor<3>,
-        new: Tensor<2>,
-        chosen: &[Vec<usize>],
-        plan: &Plan,
+        new_kv: Tensor<2>,
+        selected: &[Vec<usize>],
+        metadata: &AttentionMetadata,
     ) -> Tensor<3> {
-        let (shape, places, queries) = (self.shape, places(plan), values(queries));
-        self.latents.put(&places, &values(new));
-        let rows = places
+        let (shape, locations, queries) = (self.shape, row_locations(metadata), values(queries));
+        self.kv_cache.store(&locations, &values(new_kv));
+        let rows = locations
             .iter()
-            .zip(chosen)
-            .map(|((blocks, _), chosen)| Visible {
+            .zip(selected)
+            .map(|((block_table, _), selected)| VisibleKeys {
                 window: &[],
-                blocks,
-                entries: Among::Listed(chosen),
+                block_table,
+                entries: KvEntrySubset::Listed(selected),
             });
         let out = ops.attend_visible(
             shape,
             queries,
             None,
-            Some(&self.latents),
+            Some(&self.kv_cache),
             &Vec::from_iter(rows),
         );
-        ops.tensor(out, [places.len(), shape.heads, shape.rank])
+        ops.tensor(out, [locations.len(), shape.heads, shape.value_dim])
     }
 
     pub fn bytes(&self) -> usize {
-        self.chooser
-            .as_ref()
-            .map_or(0, |chooser| chooser.indexer.bytes() + chooser.key.bytes())
+        self.indexer.as_ref().map_or(0, |indexer| {
+            indexer.projections.bytes() + indexer.key.bytes()
+        })
     }
 }
 
-impl Chooser {
+impl LightningIndexer {
     /// Stores the index keys, and returns the positions that each row attends to.
-    fn choose(&mut self, ops: &Ops, inputs: [Input; 2], plan: &Plan) -> Choice {
+    fn select(
+        &mut self,
+        ops: &DeviceOps,
+        inputs: [LinearInput; 2],
+        metadata: &AttentionMetadata,
+    ) -> TopKPositions {
         match &ops.backend {
-            Backend::Reference | Backend::Cpu(_) => self.choose_on_host(ops, inputs, plan),
+            ComputeBackend::Reference | ComputeBackend::Cpu(_) => {
+                self.select_on_host(ops, inputs, metadata)
+            }
             #[cfg(feature = "gpu")]
-            Backend::Card(_) => self.choose_on_card(ops, inputs, plan),
+            ComputeBackend::Gpu(_) => self.select_on_gpu(ops, inputs, metadata),
         }
     }
 
     #[cfg(feature = "gpu")]
-    fn choose_on_card(&self, ops: &Ops, [x, low_rank]: [Input; 2], plan: &Plan) -> Choice {
-        let config::Indexer { heads, dim, top_k } = self.indexer.shape;
-        let (rows, all) = (x.rows.dims()[0], &plan.on_card().keys);
-        // The card's rotation leaves the channels beyond the plan's pairs alone.
-        let rotated =
-            |x: Tensor<2>, heads| ops.rotate(x.reshape([rows, heads, dim]), plan, self.neighbours);
-        let keys = self.keys.on_card();
+    fn select_on_gpu(
+        &self,
+        ops: &DeviceOps,
+        [x, query_latent]: [LinearInput; 2],
+        metadata: &AttentionMetadata,
+    ) -> TopKPositions {
+        let config::SparseIndexerSpec {
+            heads,
+            head_dim,
+            top_k,
+        } = self.projections.shape;
+        let (rows, block_table) = (x.rows.dims()[0], &metadata.on_gpu().block_table);
+        // The GPU's RoPE leaves the channels beyond the metadata's pairs alone.
+        let rotated = |x: Tensor<2>, heads| {
+            ops.apply_rope(
+                x.reshape([rows, heads, head_dim]),
+                metadata,
+                self.interleaved,
+            )
+        };
+        let key_cache = self.key_cache.on_gpu();
         let key = ops.layer_norm(self.key.forward(x.clone()), &self.key_norm);
-        keys.put(rotated(key, 1).reshape([rows, dim]), all);
-        let asking = rotated(self.indexer.query.forward(low_rank), heads);
-        let scores = keys.index_scores(asking, self.indexer.weights.forward(x), all);
-        Choice::Card(keys.card().choose(scores, all, top_k))
+        key_cache.store(rotated(key, 1).reshape([rows, head_dim]), block_table);
+        let queries = rotated(self.projections.query.forward(query_latent), heads);
+        let scores = key_cache.index_scores(
+            queries,
+            self.projections.head_weights.forward(x),
+            block_table,
+        );
+        TopKPositions::Gpu(key_cache.gpu().select_top_k(scores, block_table, top_k))
     }
 
-    fn choose_on_host(&mut self, ops: &Ops, [x, low_rank]: [Input; 2], plan: &Plan) -> Choice {
-        let config::Indexer { heads, dim, top_k } = self.indexer.shape;
-        let _part = Part::Indexer.enter();
-        let (places, rotary) = (places(plan), self.rotary);
+    fn select_on_host(
+        &mut self,
+        ops: &DeviceOps,
+        [x, query_latent]: [LinearInput; 2],
+        metadata: &AttentionMetadata,
+    ) -> TopKPositions {
+        let config::SparseIndexerSpec {
+            heads,
+            head_dim,
+            top_k,
+        } = self.projections.shape;
+        let _section = ProfileSection::Indexer.enter();
+        let (locations, rotary_dim) = (row_locations(metadata), self.rotary_dim);
         // Unlike the attention itself, the indexer rotates its first channels.
         let rotated = |x: Tensor<2>, heads: usize| {
-            let x = x.reshape([places.len(), heads, dim]);
-            let first = ops.rotate(
-                x.clone().slice(s![.., .., 0..rotary]),
-                plan,
-                self.neighbours,
+            let x = x.reshape([locations.len(), heads, head_dim]);
+            let first = ops.apply_rope(
+                x.clone().slice(s![.., .., 0..rotary_dim]),
+                metadata,
+                self.interleaved,
             );
-            values(x.slice_assign(s![.., .., 0..rotary], first))
+            values(x.slice_assign(s![.., .., 0..rotary_dim], first))
         };
         let keys = rotated(
             ops.layer_norm(self.key.forward(x.clone()), &self.key_norm),
             1,
         );
-        self.keys.put(&places, &keys);
+        self.key_cache.store(&locations, &keys);
 
-        let queries = rotated(self.indexer.query.forward(low_rank), heads);
-        let weights = values(self.indexer.weights.forward(x));
+        let queries = rotated(self.projections.query.forward(query_latent), heads);
+        let weights = values(self.projections.head_weights.forward(x));
         // A row that keeps all of its positions needs no scores.
-        let rows = places.iter().map(|&(blocks, position)| {
+        let rows = locations.iter().map(|&(blocks, position)| {
             (
                 blocks,
-                Among::First(if position < top_k { 0 } else { position + 1 }),
+                KvEntrySubset::First(if position < top_k { 0 } else { position + 1 }),
             )
         });
-        let choose = |row: usize, scores: &[f32]| match scores {
-            [] => (0..=places[row].1).collect(),
-            _ => largest(scores, top_k),
+        let select = |row: usize, scores: &[f32]| match scores {
+            [] => (0..=locations[row].1).collect(),
+            _ => top_k_indexes(scores, top_k),
         };
-        let chosen = ops.score_entries(
-            &self.keys,
+        let selected = ops.score_entries(
+            &self.key_cache,
             &queries,
             &weights,
             &Vec::from_iter(rows),
-            choose,
+            select,
         );
-        Choice::Host(chosen)
+        TopKPositions::Host(selected)
     }
 }
 
-/// The blocks and the position of each row.
-fn places(plan: &Plan) -> Vec<(&[u32], usize)> {
-    plan.spans()
+/// The block table and the position of each row.
+fn row_locations(metadata: &AttentionMetadata) -> Vec<(&[u32], usize)> {
+    metadata
+        .spans()
         .iter()
         .flat_map(|span| {
             span.positions()
-                .map(|position| (&span.blocks[..], position))
+                .map(|position| (&span.block_table[..], position))
         })
         .collect()
 }
 
-fn prepare<T: Copy + Default>(
+fn clear_and_copy_blocks<T: Copy + Default>(
     numbers: &mut [T],
-    size: usize,
+    block_len: usize,
     cleared: &[u32],
     copied: &[(u32, u32)],
 ) {
-    let of = |block: &u32| *block as usize * size..(*block as usize + 1) * size;
+    let block_range = |block: &u32| *block as usize * block_len..(*block as usize + 1) * block_len;
     cleared
         .iter()
-        .for_each(|block| numbers[of(block)].fill(T::default()));
+        .for_each(|block| numbers[block_range(block)].fill(T::default()));
     copied
         .iter()
-        .for_each(|(from, to)| numbers.copy_within(of(from), of(to).start));
+        .for_each(|(from, to)| numbers.copy_within(block_range(from), block_range(to).start));
 }

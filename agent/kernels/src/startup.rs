@@ -1,43 +1,44 @@
-//! The steps in which a worker starts on a card: their deadlines, and what the worker tells about them.
+//! The stages in which a worker starts on a GPU: their timeouts, and the events that the worker reports about them.
 //!
-//! A call into a card's driver cannot be cancelled, so another thread watches each step. The cards
-//! belong to the whole process, and so does the listener: the agent's socket in a worker, the report
-//! in a probe, and otherwise standard error.
+//! A call into a GPU's driver cannot be cancelled, so a watchdog thread times each stage. The GPUs belong to the whole
+//! process, and so does the listener: the agent's socket in a worker, the report in a probe, and otherwise standard
+//! error.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use izar_common::wire::agent::Device;
+use izar_common::wire::agent::ComputeDevice;
 
-/// The environment variable with the deadline in seconds. An agent sets it for its workers.
-pub const TIMEOUT_VARIABLE: &str = "IZAR_CARD_TIMEOUT_S";
+/// The environment variable with the timeout in seconds. An agent sets it for its workers.
+pub const GPU_TIMEOUT_ENV_VAR: &str = "IZAR_CARD_TIMEOUT_S";
 
-/// The environment variable that turns graphs off with 0. An agent sets it for its workers.
-pub const GRAPHS_VARIABLE: &str = "IZAR_CARD_GRAPHS";
+/// The environment variable that turns CUDA graphs off with 0. An agent sets it for its workers.
+pub const CUDA_GRAPHS_ENV_VAR: &str = "IZAR_CARD_GRAPHS";
 
-/// How the steps begin that replay graphs, and what a worker says of any step that hangs. Its agent looks for these.
-pub const TRYING_GRAPHS: &str = "trying a graph with sums";
-pub const WARMING_UP: &str = "warming up";
-pub const LATE: &str = "did not finish within";
+/// How the names of the stages that replay CUDA graphs begin, and what a worker says of any stage that hangs. Its agent
+/// looks for these texts.
+pub const GRAPH_CHECK_STAGE_NAME: &str = "trying a graph with sums";
+pub const WARMUP_STAGE_NAME: &str = "warming up";
+pub const STAGE_TIMEOUT_MESSAGE: &str = "did not finish within";
 
-/// Long enough to compile the kernels of a step, and short enough to report a hang within a minute.
-const TIMEOUT: Duration = Duration::from_secs(50);
+/// Long enough to compile the kernels of a stage, and short enough to report a hang within a minute.
+const DEFAULT_STARTUP_STAGE_TIMEOUT: Duration = Duration::from_secs(50);
 
-/// The deadlines that can be set, in seconds.
-pub const TIMEOUTS_S: std::ops::RangeInclusive<u64> = 1..=86_400;
+/// The timeouts that can be set, in seconds.
+pub const STARTUP_TIMEOUT_RANGE_S: std::ops::RangeInclusive<u64> = 1..=86_400;
 
-/// A matrix may take this many deadlines to reach the card: one core converts the largest in minutes.
-const TIMEOUTS_PER_MATRIX: u32 = 10;
+/// A matrix may take this many timeouts to reach the GPU: one core converts the largest in minutes.
+const WEIGHT_UPLOAD_TIMEOUT_FACTOR: u32 = 10;
 
-type Listener = Box<dyn Fn(Event) + Send>;
+type StartupListener = Box<dyn Fn(StartupEvent) + Send>;
 
-static LISTENER: Mutex<Option<Listener>> = Mutex::new(None);
-static UPLOADS: AtomicU64 = AtomicU64::new(0);
+static STARTUP_LISTENER: Mutex<Option<StartupListener>> = Mutex::new(None);
+static WEIGHT_UPLOAD_COUNT: AtomicU64 = AtomicU64::new(0);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Event {
+pub enum StartupEvent {
     Began(String),
     Ended(String, Duration),
     /// A fast path has failed its check, and a slower one replaces it.
@@ -48,109 +49,127 @@ pub enum Event {
     Failed(String),
 }
 
-/// A step, which ends when it is dropped.
-pub struct Step {
+/// A stage of the start, which ends when it is dropped.
+pub struct StartupStageGuard {
     name: String,
     begun: Instant,
-    _watcher: SyncSender<()>,
+    _watchdog: SyncSender<()>,
 }
 
 /// Sends the events of this process to `listener`.
-pub fn listen(listener: impl Fn(Event) + Send + 'static) {
-    *LISTENER.lock().unwrap_or_else(PoisonError::into_inner) = Some(Box::new(listener));
+pub fn set_listener(listener: impl Fn(StartupEvent) + Send + 'static) {
+    *STARTUP_LISTENER
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner) = Some(Box::new(listener));
 }
 
-/// The deadline that the environment sets, or the default.
+/// The timeout that the environment sets, or the default.
 pub fn timeout() -> anyhow::Result<Duration> {
-    let Some(text) = std::env::var_os(TIMEOUT_VARIABLE) else {
-        return Ok(TIMEOUT);
+    let Some(text) = std::env::var_os(GPU_TIMEOUT_ENV_VAR) else {
+        return Ok(DEFAULT_STARTUP_STAGE_TIMEOUT);
     };
     match text.to_string_lossy().parse() {
-        Ok(seconds) if TIMEOUTS_S.contains(&seconds) => Ok(Duration::from_secs(seconds)),
+        Ok(seconds) if STARTUP_TIMEOUT_RANGE_S.contains(&seconds) => {
+            Ok(Duration::from_secs(seconds))
+        }
         _ => anyhow::bail!(
-            "{TIMEOUT_VARIABLE}: {text:?} is not a number of seconds from 1 to {}",
-            TIMEOUTS_S.end()
+            "{GPU_TIMEOUT_ENV_VAR}: {text:?} is not a number of seconds from 1 to {}",
+            STARTUP_TIMEOUT_RANGE_S.end()
         ),
     }
 }
 
 /// Whether the environment allows graphs.
 pub fn allows_graphs() -> anyhow::Result<bool> {
-    match std::env::var_os(GRAPHS_VARIABLE) {
+    match std::env::var_os(CUDA_GRAPHS_ENV_VAR) {
         Some(text) if text == "0" => Ok(false),
         Some(text) if text != "1" => {
-            anyhow::bail!("{GRAPHS_VARIABLE}: {text:?} is neither 0 nor 1")
+            anyhow::bail!("{CUDA_GRAPHS_ENV_VAR}: {text:?} is neither 0 nor 1")
         }
         _ => Ok(true),
     }
 }
 
-/// Begins a step. A CPU has none.
+/// Begins a stage. A CPU has none.
 #[must_use]
-pub fn step(device: Device, action: &str) -> Option<Step> {
-    begin(device, action, 1, || 0)
+pub fn begin_stage(device: ComputeDevice, action: &str) -> Option<StartupStageGuard> {
+    begin_with_watchdog(device, action, 1, || 0)
 }
 
-/// Begins the step that reads the weights. It may go on for as long as [`uploaded`] is called.
+/// Begins the stage that reads the weights. It may go on for as long as [`record_upload`] is called.
 #[must_use]
-pub fn reading_weights(device: Device) -> Option<Step> {
-    let uploads = || UPLOADS.load(Relaxed);
-    begin(device, "reading the weights", TIMEOUTS_PER_MATRIX, uploads)
+pub fn begin_reading_weights(device: ComputeDevice) -> Option<StartupStageGuard> {
+    let uploads = || WEIGHT_UPLOAD_COUNT.load(Relaxed);
+    begin_with_watchdog(
+        device,
+        "reading the weights",
+        WEIGHT_UPLOAD_TIMEOUT_FACTOR,
+        uploads,
+    )
 }
 
-/// Notes that some weights have reached a card.
-pub fn uploaded() {
-    UPLOADS.fetch_add(1, Relaxed);
+/// Notes that some weights have reached a GPU.
+pub fn record_upload() {
+    WEIGHT_UPLOAD_COUNT.fetch_add(1, Relaxed);
 }
 
-pub fn report(event: Event) {
-    let listener = LISTENER.lock().unwrap_or_else(PoisonError::into_inner);
+pub fn report(event: StartupEvent) {
+    let listener = STARTUP_LISTENER
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
     match (&*listener, event) {
         (Some(listener), event) => listener(event),
-        (None, Event::Began(_) | Event::Ended(..)) => {}
-        (None, Event::FellBack(reason)) => eprintln!("izar-agent: {reason}"),
-        (None, Event::Warning(reason)) => eprintln!("izar-agent: warning: {reason}"),
-        (None, Event::Failed(reason)) => {
+        (None, StartupEvent::Began(_) | StartupEvent::Ended(..)) => {}
+        (None, StartupEvent::FellBack(reason)) => eprintln!("izar-agent: {reason}"),
+        (None, StartupEvent::Warning(reason)) => eprintln!("izar-agent: warning: {reason}"),
+        (None, StartupEvent::Failed(reason)) => {
             eprintln!("izar-agent: {reason}");
-            crate::cuda::exit::now(1);
+            crate::cuda::exit::immediately(1);
         }
     }
 }
 
-fn begin(device: Device, action: &str, timeouts: u32, progress: fn() -> u64) -> Option<Step> {
+fn begin_with_watchdog(
+    device: ComputeDevice,
+    action: &str,
+    timeout_factor: u32,
+    progress: fn() -> u64,
+) -> Option<StartupStageGuard> {
     let limit = match device {
-        Device::Cpu => return None,
+        ComputeDevice::Cpu => return None,
         // `main` has refused a variable that is not valid.
-        Device::Cuda(_) | Device::AnyCuda => timeout().unwrap_or(TIMEOUT) * timeouts,
+        ComputeDevice::Cuda(_) | ComputeDevice::AnyCuda => {
+            timeout().unwrap_or(DEFAULT_STARTUP_STAGE_TIMEOUT) * timeout_factor
+        }
         // Lavapipe can take minutes for anything.
-        Device::Wgpu => Duration::MAX,
+        ComputeDevice::Wgpu => Duration::MAX,
     };
     let name = format!("{device}: {action}");
-    report(Event::Began(name.clone()));
-    let late = format!(
-        "{name} {LATE} {} s; look for a fault with `nvidia-smi`, or raise \
-         engine.card_timeout_s ({TIMEOUT_VARIABLE})",
+    report(StartupEvent::Began(name.clone()));
+    let timeout_message = format!(
+        "{name} {STAGE_TIMEOUT_MESSAGE} {} s; look for a fault with `nvidia-smi`, or raise \
+         engine.card_timeout_s ({GPU_TIMEOUT_ENV_VAR})",
         limit.as_secs()
     );
     let (watcher, ended) = sync_channel(0);
     std::thread::spawn(move || {
-        let mut seen = progress();
+        let mut last_progress = progress();
         while ended.recv_timeout(limit) == Err(RecvTimeoutError::Timeout) {
-            if std::mem::replace(&mut seen, progress()) == seen {
-                return report(Event::Failed(late));
+            if std::mem::replace(&mut last_progress, progress()) == last_progress {
+                return report(StartupEvent::Failed(timeout_message));
             }
         }
     });
-    Some(Step {
+    Some(StartupStageGuard {
         name,
         begun: Instant::now(),
-        _watcher: watcher,
+        _watchdog: watcher,
     })
 }
 
-impl Drop for Step {
+impl Drop for StartupStageGuard {
     fn drop(&mut self) {
         let name = std::mem::take(&mut self.name);
-        report(Event::Ended(name, self.begun.elapsed()));
+        report(StartupEvent::Ended(name, self.begun.elapsed()));
     }
 }

@@ -3,10 +3,10 @@
 use super::cpu::tests::{isas, numbers};
 use super::*;
 
-fn paths() -> Vec<Ops> {
+fn paths() -> Vec<DeviceOps> {
     isas()
-        .map(|isa| Ops::cpu(Path::Kernels(isa)))
-        .chain([Ops::cpu(Path::Reference)])
+        .map(|isa| DeviceOps::cpu(KernelChoice::Kernels(isa)))
+        .chain([DeviceOps::cpu(KernelChoice::Reference)])
         .collect()
 }
 
@@ -22,19 +22,19 @@ pub fn near(a: &[f32], b: &[f32], tolerance: f32) {
 }
 
 /// Runs one computation on every backend and compares the results.
-fn check(tolerance: f32, run: impl Fn(&Ops) -> Vec<f32>) {
-    let expected = run(&Ops::cpu(Path::Reference));
+fn check(tolerance: f32, run: impl Fn(&DeviceOps) -> Vec<f32>) {
+    let expected = run(&DeviceOps::cpu(KernelChoice::Reference));
     paths()
         .iter()
         .for_each(|ops| near(&run(ops), &expected, tolerance));
 }
 
 /// Three sequences in one step: a beginning, a middle over a border of blocks, and one token.
-pub fn spans() -> Vec<Span> {
+pub fn spans() -> Vec<SequenceSpan> {
     vec![
-        span(0..20, 0, vec![4, 1]),
-        span(20..29, 12, vec![0, 3]),
-        span(29..30, 16, vec![2, 5]),
+        sequence_span(0..20, 0, vec![4, 1]),
+        sequence_span(20..29, 12, vec![0, 3]),
+        sequence_span(29..30, 16, vec![2, 5]),
     ]
 }
 
@@ -43,13 +43,13 @@ fn linear_layers_agree_in_every_format() {
     let (rows, x, bias) = (numbers(40 * 96, 1), numbers(7 * 96, 2), numbers(40, 3));
     // Kernels round activations to 8 bits where weights have 8 or 4.
     for (format, tolerance) in [
-        (Format::F32, 1e-6),
-        (Format::F16, 1e-6),
-        (Format::Int8, 0.01),
-        (Format::Int4, 0.01),
+        (PackedWeightFormat::F32, 1e-6),
+        (PackedWeightFormat::F16, 1e-6),
+        (PackedWeightFormat::Int8, 0.01),
+        (PackedWeightFormat::Int4, 0.01),
     ] {
         check(tolerance, |ops| {
-            let row = |output: usize| Row::F32(&rows[output * 96..][..96]);
+            let row = |output: usize| WeightRow::F32(&rows[output * 96..][..96]);
             let linear = ops.linear(format, 40, 96, row, Some(bias.clone()), 1);
             let (x, residual) = (
                 ops.tensor(x.clone(), [7, 96]),
@@ -68,13 +68,13 @@ fn norms_gates_and_rotations_agree() {
     check(1e-5, |ops| {
         let x = ops.tensor(numbers(30 * 64, 1), [30, 64]);
         let weight = ops.tensor(numbers(64, 2), [64]);
-        let plan = ops.plan(spans(), &[0.5, 0.25, 0.125, 0.01], 1.5);
+        let plan = ops.attention_metadata(spans(), &[0.5, 0.25, 0.125, 0.01], 1.5);
         let turned = x.clone().reshape([30, 8, 8]);
         [
             values(ops.rms_norm(x.clone(), &weight, 1e-5)),
             values(ops.swiglu(x)),
-            values(ops.rotate(turned.clone(), &plan, false)),
-            values(ops.rotate(turned, &plan, true)),
+            values(ops.apply_rope(turned.clone(), &plan, false)),
+            values(ops.apply_rope(turned, &plan, true)),
         ]
         .concat()
     });
@@ -82,10 +82,10 @@ fn norms_gates_and_rotations_agree() {
 
 #[test]
 fn the_operations_of_encoders_agree() {
-    let shape = Grouped {
+    let shape = GqaShape {
         heads: 4,
         kv_heads: 4,
-        dim: 12,
+        head_dim: 12,
         scale: 0.3,
     };
     check(1e-5, |ops| {
@@ -98,7 +98,7 @@ fn the_operations_of_encoders_agree() {
         [
             values(ops.layer_norm(x.clone(), &norm)),
             values(ops.gelu(x.clone().mul_scalar(4.0))),
-            values(ops.encode(shape, x, &Arc::new(vec![20, 1, 9]))),
+            values(ops.encoder_attention(shape, x, &Arc::new(vec![20, 1, 9]))),
         ]
         .concat()
     });
@@ -106,28 +106,31 @@ fn the_operations_of_encoders_agree() {
 
 #[test]
 fn grouped_attention_agrees() {
-    let shape = Grouped {
+    let shape = GqaShape {
         heads: 6,
         kv_heads: 2,
-        dim: 12,
+        head_dim: 12,
         scale: 0.3,
     };
-    let norms = HeadNorms {
+    let norms = QkNorms {
         q: Arc::new(numbers(12, 7)),
         k: Arc::new(numbers(12, 8)),
         epsilon: 1e-6,
     };
-    for format in [CacheFormat::F32, CacheFormat::F16] {
+    for format in [KvCacheFormat::F32, KvCacheFormat::F16] {
         for norms in [None, Some(&norms)] {
             check(1e-5, |ops| {
-                let mut cache = ops.grouped_cache(shape, format, 6);
+                let mut kv_cache = ops.new_gqa_cache(shape, format, 6);
                 let frequencies = [1.0, 0.5, 0.25, 0.1, 0.05, 0.01];
                 // What the second and third sequence have already.
-                let before = vec![span(0..12, 0, vec![0]), span(12..28, 0, vec![2])];
-                let mut run = |spans: Vec<Span>, rows: usize, seed| {
-                    let plan = ops.plan(spans, &frequencies, 1.0);
+                let before = vec![
+                    sequence_span(0..12, 0, vec![0]),
+                    sequence_span(12..28, 0, vec![2]),
+                ];
+                let mut run = |spans: Vec<SequenceSpan>, rows: usize, seed| {
+                    let plan = ops.attention_metadata(spans, &frequencies, 1.0);
                     let qkv = ops.tensor(numbers(rows * 120, seed), [rows, 120]);
-                    values(ops.attend(shape, norms, qkv, &mut cache, &plan))
+                    values(ops.attend_gqa(shape, norms, qkv, &mut kv_cache, &plan))
                 };
                 [run(before, 28, 1), run(spans(), 30, 2)].concat()
             });
@@ -137,21 +140,24 @@ fn grouped_attention_agrees() {
 
 #[test]
 fn latent_attention_agrees() {
-    let shape = Latent {
+    let shape = MlaShape {
         heads: 3,
-        width: 20,
-        rank: 12,
+        key_dim: 20,
+        value_dim: 12,
         scale: 0.3,
     };
-    for format in [CacheFormat::F32, CacheFormat::F16] {
+    for format in [KvCacheFormat::F32, KvCacheFormat::F16] {
         check(1e-5, |ops| {
-            let mut cache = ops.latent_cache(shape, format, 6);
-            let before = vec![span(0..12, 0, vec![0]), span(12..28, 0, vec![2])];
-            let mut run = |spans: Vec<Span>, rows: usize, seed| {
-                let plan = ops.plan(spans, &[1.0], 1.0);
+            let mut kv_cache = ops.new_mla_cache(shape, format, 6);
+            let before = vec![
+                sequence_span(0..12, 0, vec![0]),
+                sequence_span(12..28, 0, vec![2]),
+            ];
+            let mut run = |spans: Vec<SequenceSpan>, rows: usize, seed| {
+                let plan = ops.attention_metadata(spans, &[1.0], 1.0);
                 let queries = ops.tensor(numbers(rows * 60, seed), [rows, 3, 20]);
                 let new = ops.tensor(numbers(rows * 20, seed + 1), [rows, 20]);
-                values(ops.attend_latent(shape, queries, new, &mut cache, &plan))
+                values(ops.attend_mla(shape, queries, new, &mut kv_cache, &plan))
             };
             [run(before, 28, 1), run(spans(), 30, 2)].concat()
         });
@@ -160,32 +166,57 @@ fn latent_attention_agrees() {
 
 #[test]
 fn blocks_are_cleared_and_copied() {
-    let shape = Grouped {
+    let shape = GqaShape {
         heads: 1,
         kv_heads: 1,
-        dim: 2,
+        head_dim: 2,
         scale: 1.0,
     };
     for ops in paths() {
-        let mut cache = ops.grouped_cache(shape, CacheFormat::F16, 3);
-        let mut run =
-            |change: &dyn Fn(&mut Cache), start: usize, rows: usize, block: u32, qkv: Vec<f32>| {
-                change(&mut cache);
-                let plan = ops.plan(vec![span(0..rows, start, vec![block])], &[0.0], 1.0);
-                values(ops.attend(shape, None, ops.tensor(qkv, [rows, 6]), &mut cache, &plan))
-            };
+        let mut kv_cache = ops.new_gqa_cache(shape, KvCacheFormat::F16, 3);
+        let mut run = |change: &dyn Fn(&mut KvCache),
+                       start: usize,
+                       rows: usize,
+                       block: u32,
+                       qkv: Vec<f32>| {
+            change(&mut kv_cache);
+            let plan = ops.attention_metadata(
+                vec![sequence_span(0..rows, start, vec![block])],
+                &[0.0],
+                1.0,
+            );
+            values(ops.attend_gqa(
+                shape,
+                None,
+                ops.tensor(qkv, [rows, 6]),
+                &mut kv_cache,
+                &plan,
+            ))
+        };
         let first = [0.0, 0.0, 0.0, 0.0, 8.0, -8.0];
         run(&|_| {}, 0, 1, 0, first.into());
         // The second position of a copied block sees the first one's value; a cleared block holds
         // zeros.
         let second = [0.0, 0.0, 0.0, 0.0, 2.0, 2.0];
         near(
-            &run(&|cache| cache.copy(&[(0, 2)]), 1, 1, 2, second.into()),
+            &run(
+                &|kv_cache| kv_cache.copy_blocks(&[(0, 2)]),
+                1,
+                1,
+                2,
+                second.into(),
+            ),
             &[5.0, -3.0],
             1e-5,
         );
         near(
-            &run(&|cache| cache.clear(&[2]), 1, 1, 2, second.into()),
+            &run(
+                &|kv_cache| kv_cache.clear_blocks(&[2]),
+                1,
+                1,
+                2,
+                second.into(),
+            ),
             &[1.0, 1.0],
             1e-5,
         );
@@ -199,7 +230,7 @@ fn any_number_of_heads_and_chosen_keys_agrees_with_the_reference() {
             .map(|i| ((i * i) as f32).sin())
             .collect::<Vec<_>>()
     };
-    for (heads, count, width, rank) in [
+    for (heads, count, key_dim, value_dim) in [
         (1, 1, 8, 8),
         (7, 6, 40, 40),
         (16, 13, 48, 32),
@@ -207,32 +238,32 @@ fn any_number_of_heads_and_chosen_keys_agrees_with_the_reference() {
         (5, 200, 150, 70),
     ] {
         let (queries, keys, sinks) = (
-            numbers(heads * width),
-            numbers(count * width),
+            numbers(heads * key_dim),
+            numbers(count * key_dim),
             numbers(heads),
         );
-        let compute = |path| {
-            let (ops, mut out) = (Ops::cpu(path), vec![0.0; heads * rank]);
-            let shape = Latent {
+        let compute = |kernel_choice| {
+            let (ops, mut out) = (DeviceOps::cpu(kernel_choice), vec![0.0; heads * value_dim]);
+            let shape = MlaShape {
                 heads,
-                width,
-                rank,
+                key_dim,
+                value_dim,
                 scale: 0.3,
             };
-            ops.attend_chosen(
+            ops.attend_selected(
                 shape,
                 &queries,
-                &keys.chunks(width).collect::<Vec<_>>(),
+                &keys.chunks(key_dim).collect::<Vec<_>>(),
                 Some(&sinks),
                 &mut out,
             );
             [out, ops.index_scores(&queries, &sinks, &keys)].concat()
         };
-        let got = compute(Path::Kernels(Isa::best()));
-        assert_eq!(got, compute(Path::Kernels(Isa::Portable)));
+        let got = compute(KernelChoice::Kernels(Isa::best()));
+        assert_eq!(got, compute(KernelChoice::Kernels(Isa::Portable)));
         assert!(
             got.iter()
-                .zip(compute(Path::Reference))
+                .zip(compute(KernelChoice::Reference))
                 .all(|(a, b)| (a - b).abs() < 1e-4),
             "{heads} heads"
         );

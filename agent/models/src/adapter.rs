@@ -1,9 +1,9 @@
-//! Adapters while they are served: each sequence of a batch can have its own.
+//! Serves LoRA adapters: each sequence of a batch can have its own.
 //!
-//! An adapter adds to the rows of its own sequences, after the shared product. So a sequence's result is
-//! the same to the last bit in any batch, and sequences without an adapter are not affected at all.
+//! An adapter adds to the rows of its own sequences, after the base model's matmul. So a sequence's result is the same
+//! to the last bit in any batch, and sequences without an adapter are not affected at all.
 
-mod loading;
+mod loader;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -11,17 +11,17 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use burn::tensor::Tensor;
 use izar_common::blob;
 use izar_common::id::Hash;
-use izar_formats::adapter::Adapter;
-use izar_formats::model::config::Config;
-use izar_formats::model::weights::Source;
-use izar_kernels::{Input, Linear, LowRank, Mlp, Ops};
+use izar_formats::adapter::LoraAdapter;
+use izar_formats::model::config::DecoderConfig;
+use izar_formats::model::weights::WeightSource;
+use izar_kernels::{DeviceOps, GatedMlp, Linear, LinearInput, LoraWeights};
 
-use super::{Batch, Error};
-pub use loading::Loading;
+use super::{Error, ForwardBatch};
+pub use loader::LoraLoader;
 
-/// A product in a layer of the decoder.
+/// A matmul of a decoder layer that LoRA can adapt.
 #[derive(Debug, Clone, Copy)]
-pub enum Site {
+pub enum LoraTarget {
     Qkv,
     Output,
     GateUp,
@@ -30,51 +30,59 @@ pub enum Site {
 
 /// A model that can have adapters.
 #[derive(Debug, Clone)]
-pub struct Base {
-    pub config: Config,
+pub struct LoraBaseModel {
+    pub config: DecoderConfig,
     /// The hash of the last norm's weights. Further training changes them, but quantization does not.
     pub fingerprint: Hash,
 }
 
 /// An adapter, ready to be served. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Lora(Arc<Mutex<Shares>>);
+pub struct LoadedLora(Arc<Mutex<LoraShardsByRank>>);
 
-/// Identifies a [`Lora`] without keeping it in memory.
-pub struct WeakLora(Weak<Mutex<Shares>>);
+/// Identifies a [`LoadedLora`] without keeping it in memory.
+pub struct WeakLoadedLora(Weak<Mutex<LoraShardsByRank>>);
 
-/// By the ranks of a split model's members.
-type Shares = BTreeMap<usize, Arc<Share>>;
+/// An adapter's shards, by tensor-parallel rank.
+type LoraShardsByRank = BTreeMap<usize, Arc<LoraShard>>;
 
-/// What one member computes of an adapter: the matrices of each product, in the order of a step.
+/// One rank's shard of an adapter: the LoRA matrices of each matmul, in the order of the forward pass.
 #[derive(Debug, Default)]
-pub struct Share(Vec<Vec<LowRank>>);
+pub struct LoraShard(Vec<Vec<LoraWeights>>);
 
 /// The adapter of each row in a step. Empty if no row has one.
 #[derive(Debug, Default)]
-pub struct Rows(Vec<Option<Arc<Share>>>);
+pub struct RowAdapters(Vec<Option<Arc<LoraShard>>>);
 
 /// The adapters of a step at one layer.
 #[derive(Clone, Copy)]
-pub struct Adapted<'a> {
-    rows: &'a Rows,
+pub struct LayerAdapters<'a> {
+    row_adapters: &'a RowAdapters,
     layer: usize,
 }
 
-impl Site {
+impl LoraTarget {
     pub const ALL: [Self; 4] = [Self::Qkv, Self::Output, Self::GateUp, Self::Down];
 
-    /// Returns the number of inputs, and the name and the number of outputs of each of its layers.
-    pub fn shape(self, config: &Config, layer: usize) -> (usize, Vec<(String, usize)>) {
+    /// Returns the number of inputs, and the name and the number of outputs of each projection that the matmul fuses.
+    pub fn shape(self, config: &DecoderConfig, layer: usize) -> (usize, Vec<(String, usize)>) {
         let spec = &config.layers[layer];
-        let hidden = config.hidden;
-        let inner = spec.intermediate();
-        let [heads, kv] = [spec.heads, spec.kv_heads()].map(|count| count * spec.head_dim());
-        let (inputs, block, parts): (_, _, &[_]) = match self {
-            Self::Qkv => (hidden, "self_attn", &[("q", heads), ("k", kv), ("v", kv)]),
-            Self::Output => (heads, "self_attn", &[("o", hidden)]),
-            Self::GateUp => (hidden, "mlp", &[("gate", inner), ("up", inner)]),
-            Self::Down => (inner, "mlp", &[("down", hidden)]),
+        let hidden = config.hidden_size;
+        let intermediate = spec.intermediate_size();
+        let [q_dim, kv_dim] = [spec.heads, spec.kv_heads()].map(|count| count * spec.head_dim());
+        let (inputs, block, projections): (_, _, &[_]) = match self {
+            Self::Qkv => (
+                hidden,
+                "self_attn",
+                &[("q", q_dim), ("k", kv_dim), ("v", kv_dim)],
+            ),
+            Self::Output => (q_dim, "self_attn", &[("o", hidden)]),
+            Self::GateUp => (
+                hidden,
+                "mlp",
+                &[("gate", intermediate), ("up", intermediate)],
+            ),
+            Self::Down => (intermediate, "mlp", &[("down", hidden)]),
         };
         let named = |(part, outputs): &(&str, usize)| {
             (
@@ -82,25 +90,25 @@ impl Site {
                 *outputs,
             )
         };
-        (inputs, parts.iter().map(named).collect())
+        (inputs, projections.iter().map(named).collect())
     }
 
-    /// Its index among the products of all layers.
-    fn product(self, layer: usize) -> usize {
+    /// The target's index among the matmuls of all layers.
+    fn matmul_index(self, layer: usize) -> usize {
         layer * Self::ALL.len() + self as usize
     }
 }
 
-impl Base {
-    pub fn of(source: &Source) -> Result<Self, Error> {
+impl LoraBaseModel {
+    pub fn from_weights(source: &WeightSource) -> Result<Self, Error> {
         let config = source.config()?;
-        if !config.takes_adapters() {
-            return Err(Error::Options(format!(
+        if !config.supports_adapters() {
+            return Err(Error::InvalidOptions(format!(
                 "adapters work with dense Llama and Qwen models, such as DeepSeek-R1's distillations, but not with {}",
                 config.family.name()
             )));
         }
-        let norm = source.rows(&config, "model.norm.weight", &[config.hidden])?;
+        let norm = source.read_f32(&config, "model.norm.weight", &[config.hidden_size])?;
         let bytes: Vec<u8> = norm.iter().flat_map(|x| x.to_le_bytes()).collect();
         let fingerprint = blob::hash(&bytes);
         Ok(Self {
@@ -110,7 +118,7 @@ impl Base {
     }
 
     /// Checks that an adapter was made for this model.
-    pub fn check(&self, adapter: &Adapter) -> Result<(), String> {
+    pub fn check_adapter(&self, adapter: &LoraAdapter) -> Result<(), String> {
         let pairs = adapter.pairs.iter();
         let shapes = pairs.map(|(name, pair)| (&name[..], [pair.outputs(), pair.inputs()]));
         self.check_shapes(adapter.base, shapes.collect())
@@ -122,19 +130,19 @@ impl Base {
         trained_for: Option<Hash>,
         mut shapes: BTreeMap<&str, [usize; 2]>,
     ) -> Result<(), String> {
-        let other = |reason: &str| {
+        let mismatch = |reason: &str| {
             Err(format!(
                 "the adapter was trained for another base model: {reason}"
             ))
         };
         if trained_for.is_some_and(|base| base != self.fingerprint) {
-            return other("the weights differ");
+            return mismatch("the weights differ");
         }
-        for (inputs, parts) in self.sites() {
-            for (name, outputs) in parts {
+        for (inputs, projections) in self.target_shapes() {
+            for (name, outputs) in projections {
                 let found = shapes.remove(&name[..]);
                 if let Some(found) = found.filter(|found| *found != [outputs, inputs]) {
-                    return other(&format!(
+                    return mismatch(&format!(
                         "`{name}` has the shape {found:?} there, and {:?} here",
                         [outputs, inputs]
                     ));
@@ -142,57 +150,59 @@ impl Base {
             }
         }
         match shapes.keys().next() {
-            Some(name) => other(&format!(
+            Some(name) => mismatch(&format!(
                 "this one has no layer `{name:.200}` that can be adapted"
             )),
             None => Ok(()),
         }
     }
 
-    /// The [`Site::shape`] of every site, layer by layer.
-    pub fn sites(&self) -> impl Iterator<Item = (usize, Vec<(String, usize)>)> {
+    /// The [`LoraTarget::shape`] of every target, layer by layer.
+    pub fn target_shapes(&self) -> impl Iterator<Item = (usize, Vec<(String, usize)>)> {
         (0..self.config.layers.len())
-            .flat_map(|layer| Site::ALL.map(|site| site.shape(&self.config, layer)))
+            .flat_map(|layer| LoraTarget::ALL.map(|target| target.shape(&self.config, layer)))
     }
 }
 
-impl Lora {
-    /// For a model that is not split. See [`Loading`] for others.
-    pub fn new(base: &Base, adapter: &Adapter) -> Result<Self, String> {
+impl LoadedLora {
+    /// For a model that is not split. See [`LoraLoader`] for others.
+    pub fn new(base: &LoraBaseModel, adapter: &LoraAdapter) -> Result<Self, String> {
         let file = adapter.to_bytes();
-        let lora = Loading::new(base, 1, &file, file.len())?.push(&file)?;
+        let lora = LoraLoader::new(base, 1, &file, file.len())?.push(&file)?;
         Ok(lora.expect("the file is whole"))
     }
 
-    /// An adapter with the shares of these ranks.
-    pub fn of(shares: impl IntoIterator<Item = (usize, Share)>) -> Self {
-        let shares = shares
+    /// An adapter with the shards of these ranks.
+    pub fn from_shards(shards: impl IntoIterator<Item = (usize, LoraShard)>) -> Self {
+        let shards = shards
             .into_iter()
-            .map(|(rank, share)| (rank, Arc::new(share)));
-        Self(Arc::new(Mutex::new(shares.collect())))
+            .map(|(rank, shard)| (rank, Arc::new(shard)));
+        Self(Arc::new(Mutex::new(shards.collect())))
     }
 
-    /// Removes a share, to move it to the process that computes it.
-    pub fn take_share(&self, rank: usize) -> Arc<Share> {
-        self.shares().remove(&rank).expect("a share moves once")
+    /// Removes a rank's shard, to move it to the process that computes it.
+    pub fn take_shard(&self, rank: usize) -> Arc<LoraShard> {
+        self.lock_shards()
+            .remove(&rank)
+            .expect("a share moves once")
     }
 
-    /// Whether anything else holds it, such as a sequence or a step.
+    /// Whether anything else holds the adapter, such as a sequence or a step.
     pub fn has_clones(&self) -> bool {
         Arc::strong_count(&self.0) > 1
     }
 
-    pub fn downgrade(&self) -> WeakLora {
-        WeakLora(Arc::downgrade(&self.0))
+    pub fn downgrade(&self) -> WeakLoadedLora {
+        WeakLoadedLora(Arc::downgrade(&self.0))
     }
 
-    fn shares(&self) -> MutexGuard<'_, Shares> {
+    fn lock_shards(&self) -> MutexGuard<'_, LoraShardsByRank> {
         self.0.lock().expect("a panic ends the worker")
     }
 }
 
-impl WeakLora {
-    pub fn is(&self, lora: &Lora) -> bool {
+impl WeakLoadedLora {
+    pub fn points_to(&self, lora: &LoadedLora) -> bool {
         self.0.as_ptr() == Arc::as_ptr(&lora.0)
     }
 
@@ -201,46 +211,49 @@ impl WeakLora {
     }
 }
 
-impl Share {
-    pub fn add(&mut self, product: usize, matrices: LowRank) {
-        self.0.resize_with(self.0.len().max(product + 1), Vec::new);
-        self.0[product].push(matrices);
+impl LoraShard {
+    pub fn add(&mut self, matmul_index: usize, matrices: LoraWeights) {
+        self.0
+            .resize_with(self.0.len().max(matmul_index + 1), Vec::new);
+        self.0[matmul_index].push(matrices);
     }
 
-    /// All that was added.
-    pub fn matrices(&self) -> impl Iterator<Item = (usize, &LowRank)> {
-        let products = self.0.iter().enumerate();
-        products.flat_map(|(product, parts)| parts.iter().map(move |part| (product, part)))
+    /// All matrices that were added, each with the index of its matmul.
+    pub fn matrices(&self) -> impl Iterator<Item = (usize, &LoraWeights)> {
+        let matmuls = self.0.iter().enumerate();
+        matmuls.flat_map(|(matmul_index, projections)| {
+            projections.iter().map(move |part| (matmul_index, part))
+        })
     }
 }
 
-impl PartialEq for Lora {
+impl PartialEq for LoadedLora {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 }
 
-impl Eq for Lora {}
+impl Eq for LoadedLora {}
 
-impl Rows {
-    /// For the member with this rank.
-    pub fn of(batch: &Batch, rank: usize) -> Self {
+impl RowAdapters {
+    /// The adapters of a batch's rows, for this tensor-parallel rank.
+    pub fn for_batch(batch: &ForwardBatch, rank: usize) -> Self {
         if batch.chunks.iter().all(|chunk| chunk.adapter.is_none()) {
             return Self::default();
         }
         let mut rows = Vec::new();
         for chunk in &batch.chunks {
-            let share = chunk
+            let shard = chunk
                 .adapter
                 .as_ref()
-                .map(|lora| lora.shares()[&rank].clone());
-            rows.extend(std::iter::repeat_n(share, chunk.tokens));
+                .map(|lora| lora.lock_shards()[&rank].clone());
+            rows.extend(std::iter::repeat_n(shard, chunk.tokens));
         }
         Self(rows)
     }
 
     /// Keeps only these rows.
-    pub fn select(&mut self, rows: &[usize]) {
+    pub fn select_rows(&mut self, rows: &[usize]) {
         self.0 = rows
             .iter()
             .filter_map(|row| self.0.get(*row).cloned())
@@ -248,42 +261,61 @@ impl Rows {
     }
 
     /// `None` if the step has no adapters.
-    pub fn at(&self, layer: usize) -> Option<Adapted<'_>> {
-        (!self.0.is_empty()).then_some(Adapted { rows: self, layer })
+    pub fn for_layer(&self, layer: usize) -> Option<LayerAdapters<'_>> {
+        (!self.0.is_empty()).then_some(LayerAdapters {
+            row_adapters: self,
+            layer,
+        })
     }
 }
 
-impl Adapted<'_> {
-    /// Like [`Mlp::forward_onto`]. Models that can have adapters have no `limit`.
-    pub fn mlp_onto(self, ops: &Ops, mlp: &Mlp, x: Input, residual: Tensor<2>) -> Tensor<2> {
-        let inner = ops.swiglu(self.forward(ops, Site::GateUp, &mlp.gate_up, x, None));
-        self.forward(ops, Site::Down, &mlp.down, inner.into(), Some(residual))
+impl LayerAdapters<'_> {
+    /// Like [`GatedMlp::forward_onto`]. Models that can have adapters have no `swiglu_limit`.
+    pub fn forward_mlp_onto(
+        self,
+        ops: &DeviceOps,
+        mlp: &GatedMlp,
+        x: LinearInput,
+        residual: Tensor<2>,
+    ) -> Tensor<2> {
+        let activated = ops.swiglu(self.forward(ops, LoraTarget::GateUp, &mlp.gate_up, x, None));
+        self.forward(
+            ops,
+            LoraTarget::Down,
+            &mlp.down,
+            activated.into(),
+            Some(residual),
+        )
     }
 
     /// Like [`Linear::forward`], or [`Linear::forward_onto`] if there is a `residual`.
     pub fn forward(
         self,
-        ops: &Ops,
-        site: Site,
+        ops: &DeviceOps,
+        target: LoraTarget,
         linear: &Linear,
-        x: Input,
+        x: LinearInput,
         residual: Option<Tensor<2>>,
     ) -> Tensor<2> {
-        let shared = match residual {
+        let base_output = match residual {
             Some(residual) => linear.forward_onto(x.clone().into_tensor(), residual),
             None => linear.forward(x.clone()),
         };
-        let mut runs = Vec::new();
+        let mut segments = Vec::new();
         let mut end = 0;
-        let address = |row: &Option<Arc<Share>>| row.as_ref().map(Arc::as_ptr);
-        for run in self.rows.0.chunk_by(|a, b| address(a) == address(b)) {
+        let address = |row: &Option<Arc<LoraShard>>| row.as_ref().map(Arc::as_ptr);
+        for run in self
+            .row_adapters
+            .0
+            .chunk_by(|a, b| address(a) == address(b))
+        {
             end += run.len();
-            if let Some(share) = &run[0]
-                && let Some(parts) = share.0.get(site.product(self.layer))
+            if let Some(shard) = &run[0]
+                && let Some(projections) = shard.0.get(target.matmul_index(self.layer))
             {
-                runs.push((end - run.len()..end, &parts[..]));
+                segments.push((end - run.len()..end, &projections[..]));
             }
         }
-        ops.add_low_rank(x, shared, &runs)
+        ops.add_lora(x, base_output, &segments)
     }
 }

@@ -1,162 +1,171 @@
-//! The attention of a layer: grouped-query attention, DeepSeek's latent attention, or `recurrent`.
+//! The attention of a decoder layer: grouped-query attention (GQA), DeepSeek's multi-head latent attention (MLA), or
+//! `recurrent`.
 
 use std::sync::Arc;
 
 use burn::tensor::Tensor;
-use izar_formats::model::config::{self, Config, LayerSpec};
-use izar_kernels::recurrent::Routes;
-use izar_kernels::sparse::{Choice, SparseLatent};
+use izar_formats::model::config::{self, DecoderConfig, LayerSpec};
+use izar_kernels::recurrent::StateSlotTable;
+use izar_kernels::sparse::{SparseMla, TopKPositions};
 use izar_kernels::{
-    Cache, Grouped, HeadNorms, Heads, Input, Latent, LatentParts, Linear, Ops, Plan,
+    AttentionMetadata, DeviceOps, GqaShape, KvCache, Linear, LinearInput, MlaProjections, MlaShape,
+    PerHeadLinear, QkNorms,
 };
 
-use super::adapter::{Adapted, Site};
-use super::layers::{Cut, Loading};
-use super::recurrent::RecurrentAttention;
-use super::{Batch, Error, sparse};
+use super::adapter::{LayerAdapters, LoraTarget};
+use super::layers::{AxisShard, LayerLoader};
+use super::recurrent::DeltaNetAttention;
+use super::{Error, ForwardBatch, sparse};
 
 /// The epsilon of the norms inside latent attention. No configuration file contains it; the value
 /// is the one in transformers.
-const LATENT_EPSILON: f32 = 1e-6;
+const MLA_NORM_EPSILON: f32 = 1e-6;
 
-/// The attention part of a layer, with its cache.
+/// The attention block of a layer, with its KV cache.
 #[derive(Debug)]
-pub enum Attention {
-    Grouped(Box<GroupedAttention>),
-    Latent(Box<LatentAttention>),
-    Recurrent(Box<RecurrentAttention>),
+pub enum DecoderAttention {
+    Gqa(Box<GqaAttention>),
+    Mla(Box<MlaAttention>),
+    Recurrent(Box<DeltaNetAttention>),
 }
 
-/// What the layers of one step share.
-pub struct Shared<'a> {
-    pub plan: &'a Plan,
-    pub routes: &'a Routes,
-    /// What the last indexer has chosen.
-    pub choice: Option<Choice>,
+/// What the attention blocks of one step share.
+pub struct AttentionStepState<'a> {
+    pub metadata: &'a AttentionMetadata,
+    pub slot_table: &'a StateSlotTable,
+    /// The top-k positions that the last indexer has selected.
+    pub selection: Option<TopKPositions>,
 }
 
-impl Attention {
-    pub fn load(loading: &Loading<'_>, layer: &str, spec: &LayerSpec) -> Result<Self, Error> {
+impl DecoderAttention {
+    pub fn load(loader: &LayerLoader<'_>, layer: &str, spec: &LayerSpec) -> Result<Self, Error> {
         let name = &format!("{layer}.self_attn");
         Ok(match spec.attention {
-            config::Attention::Grouped { .. } => {
-                Self::Grouped(GroupedAttention::load(loading, name, spec)?.into())
+            config::AttentionSpec::Gqa { .. } => {
+                Self::Gqa(GqaAttention::load(loader, name, spec)?.into())
             }
-            config::Attention::Latent(latent) => {
-                Self::Latent(LatentAttention::load(loading, name, spec, latent)?.into())
+            config::AttentionSpec::Mla(mla) => {
+                Self::Mla(MlaAttention::load(loader, name, spec, mla)?.into())
             }
-            config::Attention::Recurrent(sizes) => {
+            config::AttentionSpec::Recurrent(sizes) => {
                 let name = format!("{layer}.linear_attn");
-                Self::Recurrent(RecurrentAttention::load(loading, &name, spec.heads, sizes)?.into())
+                Self::Recurrent(DeltaNetAttention::load(loader, &name, spec.heads, sizes)?.into())
             }
-            config::Attention::Windowed(_) => {
+            config::AttentionSpec::Windowed(_) => {
                 unreachable!("windowed attention comes with hyper-connections")
             }
         })
     }
-    /// Clears and copies blocks before a step, or copies the `slots` of states.
-    pub fn prepare(&mut self, batch: &Batch, slots: &[(u32, u32)]) {
-        let cache = match self {
-            Self::Recurrent(attention) => return attention.rule.copy(slots),
-            Self::Grouped(attention) => &mut attention.cache,
-            Self::Latent(attention) => match &mut attention.keys {
-                Keys::All(cache) => cache,
-                Keys::Chosen(sparse) => return sparse.prepare(&batch.cleared, &batch.copied),
+    /// Clears and copies KV blocks before a step, or makes the `slot_copies` of recurrent states.
+    pub fn prepare_cache(&mut self, batch: &ForwardBatch, slot_copies: &[(u32, u32)]) {
+        let kv_cache = match self {
+            Self::Recurrent(attention) => return attention.delta_rule.copy_slots(slot_copies),
+            Self::Gqa(attention) => &mut attention.kv_cache,
+            Self::Mla(attention) => match &mut attention.kv_cache {
+                MlaKvCache::Dense(kv_cache) => kv_cache,
+                MlaKvCache::Sparse(sparse) => {
+                    return sparse.prepare_blocks(&batch.cleared, &batch.copied);
+                }
             },
         };
-        cache.clear(&batch.cleared);
-        cache.copy(&batch.copied);
+        kv_cache.clear_blocks(&batch.cleared);
+        kv_cache.copy_blocks(&batch.copied);
     }
 
     /// Computes attention and adds the result to `residual`. Both `x` and `residual` are `[rows,
     /// hidden]`.
     pub fn forward_onto(
         &mut self,
-        ops: &Ops,
-        x: Input,
+        ops: &DeviceOps,
+        x: LinearInput,
         residual: Tensor<2>,
-        step: &mut Shared<'_>,
-        adapted: Option<Adapted<'_>>,
+        step: &mut AttentionStepState<'_>,
+        adapters: Option<LayerAdapters<'_>>,
     ) -> Tensor<2> {
         match self {
-            Self::Grouped(attention) => {
-                attention.forward_onto(ops, x, residual, step.plan, adapted)
+            Self::Gqa(attention) => {
+                attention.forward_onto(ops, x, residual, step.metadata, adapters)
             }
-            Self::Latent(attention) => attention.forward_onto(ops, x, residual, step),
-            Self::Recurrent(attention) => attention.forward_onto(ops, x, residual, step.routes),
+            Self::Mla(attention) => attention.forward_onto(ops, x, residual, step),
+            Self::Recurrent(attention) => attention.forward_onto(ops, x, residual, step.slot_table),
         }
     }
-    pub fn bytes(&self) -> usize {
+    pub fn weight_bytes(&self) -> usize {
         match self {
-            Self::Grouped(attention) => attention.qkv.bytes() + attention.output.bytes(),
-            Self::Latent(attention) => attention.bytes(),
-            Self::Recurrent(attention) => attention.bytes(),
+            Self::Gqa(attention) => attention.qkv.bytes() + attention.output.bytes(),
+            Self::Mla(attention) => attention.weight_bytes(),
+            Self::Recurrent(attention) => attention.weight_bytes(),
         }
     }
 }
 
-pub(super) fn grouped(config: &Config, spec: &LayerSpec) -> Grouped {
-    Grouped {
+pub(super) fn gqa_shape(config: &DecoderConfig, spec: &LayerSpec) -> GqaShape {
+    GqaShape {
         heads: spec.heads,
         kv_heads: spec.kv_heads(),
-        dim: spec.head_dim(),
-        scale: config.score_scale(spec),
+        head_dim: spec.head_dim(),
+        scale: config.softmax_scale(spec),
     }
 }
 
-fn shape(config: &Config, spec: &LayerSpec, latent: config::Latent) -> Latent {
-    let (rank, width) = (latent.kv_rank, latent.kv_rank + latent.rope_dim);
-    Latent {
+fn mla_shape(config: &DecoderConfig, spec: &LayerSpec, mla: config::MlaSpec) -> MlaShape {
+    let (value_dim, key_dim) = (mla.kv_lora_rank, mla.kv_lora_rank + mla.rope_dim);
+    MlaShape {
         heads: spec.heads,
-        width,
-        rank,
-        scale: config.score_scale(spec),
+        key_dim,
+        value_dim,
+        scale: config.softmax_scale(spec),
     }
 }
 
 /// Attention whose heads share keys and values in groups.
 #[derive(Debug)]
-pub struct GroupedAttention {
-    shape: Grouped,
-    norms: Option<HeadNorms>,
+pub struct GqaAttention {
+    shape: GqaShape,
+    qk_norms: Option<QkNorms>,
     /// The outputs are queries, then keys, then values.
     qkv: Linear,
     /// Whether each query is followed by the gates of its head.
     is_gated: bool,
     output: Linear,
-    cache: Cache,
+    kv_cache: KvCache,
 }
 
-impl GroupedAttention {
-    fn load(loading: &Loading<'_>, name: &str, spec: &LayerSpec) -> Result<Self, Error> {
-        let whole @ Grouped { kv_heads, dim, .. } = grouped(loading.config, spec);
-        let (config, format) = (loading.config, loading.options.format);
+impl GqaAttention {
+    fn load(loader: &LayerLoader<'_>, name: &str, spec: &LayerSpec) -> Result<Self, Error> {
+        let full_shape @ GqaShape {
+            kv_heads, head_dim, ..
+        } = gqa_shape(loader.config, spec);
+        let (config, format) = (loader.config, loader.options.weight_format);
         let [q, k, v, o] =
             ["q_proj", "k_proj", "v_proj", "o_proj"].map(|part| format!("{name}.{part}"));
-        let own = loading.options.group.heads(kv_heads, spec.heads)?;
-        let (width, kv_width) = (
-            Cut::heads(&own.heads, spec.heads, dim),
-            Cut::heads(&own.groups, kv_heads, dim),
+        let head_shard = loader.options.tp_group.shard_heads(kv_heads, spec.heads)?;
+        let (q_shard, kv_shard) = (
+            AxisShard::of_heads(&head_shard.heads, spec.heads, head_dim),
+            AxisShard::of_heads(&head_shard.groups, kv_heads, head_dim),
         );
-        let query_dim = dim * (1 + usize::from(spec.output_gate));
+        let query_dim = head_dim * (1 + usize::from(spec.output_gate));
         let projections = [
-            (&q[..], Cut::heads(&own.heads, spec.heads, query_dim)),
-            (&k[..], kv_width.clone()),
-            (&v[..], kv_width),
+            (
+                &q[..],
+                AxisShard::of_heads(&head_shard.heads, spec.heads, query_dim),
+            ),
+            (&k[..], kv_shard.clone()),
+            (&v[..], kv_shard),
         ];
-        let shape = Grouped {
-            heads: own.heads.len(),
-            kv_heads: own.groups.len(),
-            ..whole
+        let shape = GqaShape {
+            heads: head_shard.heads.len(),
+            kv_heads: head_shard.groups.len(),
+            ..full_shape
         };
-        let hidden = Cut::whole(config.hidden);
+        let hidden = AxisShard::full(config.hidden_size);
         let norm = |part: &str| {
             Ok::<_, Error>(Arc::new(
-                loading.rows(&format!("{name}.{part}.weight"), &[dim])?,
+                loader.read_f32(&format!("{name}.{part}.weight"), &[head_dim])?,
             ))
         };
-        let norms = match spec.qk_norm {
-            true => Some(HeadNorms {
+        let qk_norms = match spec.qk_norm {
+            true => Some(QkNorms {
                 q: norm("q_norm")?,
                 k: norm("k_norm")?,
                 epsilon: config.norm_epsilon,
@@ -165,209 +174,239 @@ impl GroupedAttention {
         };
         Ok(Self {
             shape,
-            norms,
-            qkv: loading.cut(format, &projections, &hidden, spec.qkv_bias)?,
+            qk_norms,
+            qkv: loader.load_sharded_linear(format, &projections, &hidden, spec.qkv_bias)?,
             is_gated: spec.output_gate,
-            output: loading.projection(&o, hidden, width)?,
-            cache: loading
-                .ops
-                .grouped_cache(shape, loading.options.cache, loading.blocks),
+            output: loader.load_projection(&o, hidden, q_shard)?,
+            kv_cache: loader.ops.new_gqa_cache(
+                shape,
+                loader.options.kv_cache_format,
+                loader.kv_blocks,
+            ),
         })
     }
     fn forward_onto(
         &mut self,
-        ops: &Ops,
-        x: Input,
+        ops: &DeviceOps,
+        x: LinearInput,
         residual: Tensor<2>,
-        plan: &Plan,
-        adapted: Option<Adapted<'_>>,
+        metadata: &AttentionMetadata,
+        adapters: Option<LayerAdapters<'_>>,
     ) -> Tensor<2> {
-        let qkv = match adapted {
-            Some(adapted) => adapted.forward(ops, Site::Qkv, &self.qkv, x, None),
+        let qkv = match adapters {
+            Some(adapters) => adapters.forward(ops, LoraTarget::Qkv, &self.qkv, x, None),
             None => self.qkv.forward(x),
         };
         let shape = self.shape;
-        let mut attend = |qkv| ops.attend(shape, self.norms.as_ref(), qkv, &mut self.cache, plan);
-        let mixed = match self.is_gated {
-            true => ops.gate_heads(shape, attend(ops.without_gates(shape, qkv.clone())), qkv),
+        let mut attend = |qkv| {
+            ops.attend_gqa(
+                shape,
+                self.qk_norms.as_ref(),
+                qkv,
+                &mut self.kv_cache,
+                metadata,
+            )
+        };
+        let attn_output = match self.is_gated {
+            true => ops.gate_heads(shape, attend(ops.strip_gates(shape, qkv.clone())), qkv),
             false => attend(qkv),
         };
-        match adapted {
-            Some(adapted) => adapted.forward(
+        match adapters {
+            Some(adapters) => adapters.forward(
                 ops,
-                Site::Output,
+                LoraTarget::Output,
                 &self.output,
-                mixed.into(),
+                attn_output.into(),
                 Some(residual),
             ),
-            None => self.output.forward_onto(mixed, residual),
+            None => self.output.forward_onto(attn_output, residual),
         }
     }
 }
 
-/// Latent attention in its absorbed form. The projections from the latent vector to keys are
-/// applied to the queries instead, and those to values after attention. So the cache contains only
-/// the latent vector, and every head reads the same. Prefill and decoding use the same computation.
+/// MLA in its absorbed form. The projections from the latent vector to keys are applied to the queries instead, and
+/// those to values after attention. So the KV cache contains only the latent vector, and every head reads the same.
+/// Prefill and decode use the same computation.
 ///
 /// Source: DeepSeek-V2 (2024), section 2.1.
 #[derive(Debug)]
-pub struct LatentAttention {
-    sizes: config::Latent,
-    shape: Latent,
+pub struct MlaAttention {
+    spec: config::MlaSpec,
+    shape: MlaShape,
     /// Compresses and normalizes the input before the query projection, in models that do so.
-    compress: Option<(Linear, Tensor<1>)>,
+    q_a: Option<(Linear, Tensor<1>)>,
     query: Linear,
     /// The outputs are the latent vector, then the part of the key that gets rotated.
     kv_a: Linear,
     kv_norm: Tensor<1>,
     /// For each head, the projection from the unrotated query to the latent space.
-    absorb: Heads,
+    k_absorb: PerHeadLinear,
     /// For each head, the projection from the latent space to the value.
-    expand: Heads,
+    v_up: PerHeadLinear,
     output: Linear,
-    keys: Keys,
+    kv_cache: MlaKvCache,
 }
 
-/// Which of the earlier tokens a token attends to.
+/// The KV cache of an MLA layer. A token attends to all earlier tokens, or to those that an indexer selects.
 #[derive(Debug)]
-enum Keys {
-    All(Box<Cache>),
-    Chosen(Box<SparseLatent>),
+enum MlaKvCache {
+    Dense(Box<KvCache>),
+    Sparse(Box<SparseMla>),
 }
 
-impl LatentAttention {
+impl MlaAttention {
     fn load(
-        loading: &Loading<'_>,
+        loader: &LayerLoader<'_>,
         name: &str,
         spec: &LayerSpec,
-        sizes: config::Latent,
+        mla: config::MlaSpec,
     ) -> Result<Self, Error> {
-        let (config, format) = (loading.config, loading.options.format);
-        let (hidden, heads) = (config.hidden, spec.heads);
+        let (config, format) = (loader.config, loader.options.weight_format);
+        let (hidden, heads) = (config.hidden_size, spec.heads);
         let named = |part: &str| format!("{name}.{part}");
         let linear = |part: &str, outputs, inputs| {
-            loading.linear(format, &[(&named(part), outputs)], inputs, false)
+            loader.load_linear(format, &[(&named(part), outputs)], inputs, false)
         };
-        let own = loading.options.group.heads(1, heads)?.heads;
-        let shape = Latent {
-            heads: own.len(),
-            ..shape(config, spec, sizes)
+        let head_shard = loader.options.tp_group.shard_heads(1, heads)?.heads;
+        let shape = MlaShape {
+            heads: head_shard.len(),
+            ..mla_shape(config, spec, mla)
         };
         let query = |part, inputs| {
-            loading.projection(
+            loader.load_projection(
                 &named(part),
-                Cut::heads(&own, heads, sizes.query_dim()),
-                Cut::whole(inputs),
+                AxisShard::of_heads(&head_shard, heads, mla.query_dim()),
+                AxisShard::full(inputs),
             )
         };
-        let (compress, query) = match sizes.q_rank {
+        let (q_a, query) = match mla.q_lora_rank {
             None => (None, query("q_proj", hidden)?),
             Some(rank) => {
-                let norm = loading.vector(&named("q_a_layernorm.weight"), rank)?;
+                let norm = loader.load_vector(&named("q_a_layernorm.weight"), rank)?;
                 (
                     Some((linear("q_a_proj", rank, hidden)?, norm)),
                     query("q_b_proj", rank)?,
                 )
             }
         };
-        let (nope, rank, value) = (sizes.nope_dim, sizes.kv_rank, sizes.value_dim);
-        let kv_b = loading.rows(&named("kv_b_proj.weight"), &[heads * (nope + value), rank])?;
-        let derived = super::format_of(loading.storage.derived());
-        // Keys and values can differ in size by any factor, so each are checked alone.
-        for part in [0..nope * rank, nope * rank..(nope + value) * rank] {
-            let heads = kv_b.chunks_exact((nope + value) * rank);
+        let (nope_dim, rank, value_dim) = (mla.nope_dim, mla.kv_lora_rank, mla.value_dim);
+        let kv_b = loader.read_f32(
+            &named("kv_b_proj.weight"),
+            &[heads * (nope_dim + value_dim), rank],
+        )?;
+        let derived_format = super::packed_format_of(loader.storage.mla_derived_quant());
+        // Keys and values can differ in magnitude by any factor, so each half is checked alone.
+        for part in [
+            0..nope_dim * rank,
+            nope_dim * rank..(nope_dim + value_dim) * rank,
+        ] {
+            let heads = kv_b.chunks_exact((nope_dim + value_dim) * rank);
             let rows: Vec<_> = heads.map(|head| &head[part.clone()]).collect();
-            loading.check_rounding(&named("kv_b_proj"), derived, &rows.concat(), rank);
+            loader.check_quantization_loss(
+                &named("kv_b_proj"),
+                derived_format,
+                &rows.concat(),
+                rank,
+            );
         }
         let (mut absorb, mut expand) = (Vec::with_capacity(heads), Vec::with_capacity(heads));
         for head in kv_b
-            .chunks_exact((nope + value) * rank)
-            .take(own.end)
-            .skip(own.start)
+            .chunks_exact((nope_dim + value_dim) * rank)
+            .take(head_shard.end)
+            .skip(head_shard.start)
         {
-            let (keys, values) = head.split_at(nope * rank);
-            let turned: Vec<f32> = (0..rank)
-                .flat_map(|r| (0..nope).map(move |n| keys[n * rank + r]))
+            let (keys, values) = head.split_at(nope_dim * rank);
+            let transposed: Vec<f32> = (0..rank)
+                .flat_map(|r| (0..nope_dim).map(move |n| keys[n * rank + r]))
                 .collect();
-            absorb.push(loading.linear_of(derived, &turned, rank, nope));
-            expand.push(loading.linear_of(derived, values, value, rank));
+            absorb.push(loader.pack_linear(derived_format, &transposed, rank, nope_dim));
+            expand.push(loader.pack_linear(derived_format, values, value_dim, rank));
         }
         Ok(Self {
-            sizes,
+            spec: mla,
             shape,
-            keys: match sizes.q_rank {
-                Some(q_rank) if spec.indexer.is_some() || spec.reuses_choice => {
-                    Keys::Chosen(sparse::load_latent(loading, name, shape, spec, q_rank)?.into())
-                }
-                _ => Keys::All(
-                    loading
+            kv_cache: match mla.q_lora_rank {
+                Some(q_rank) if spec.indexer.is_some() || spec.reuses_top_k => MlaKvCache::Sparse(
+                    sparse::load_sparse_mla(loader, name, shape, spec, q_rank)?.into(),
+                ),
+                _ => MlaKvCache::Dense(
+                    loader
                         .ops
-                        .latent_cache(shape, loading.options.cache, loading.blocks)
+                        .new_mla_cache(shape, loader.options.kv_cache_format, loader.kv_blocks)
                         .into(),
                 ),
             },
-            compress,
+            q_a,
             query,
-            kv_a: linear("kv_a_proj_with_mqa", rank + sizes.rope_dim, hidden)?,
-            kv_norm: loading.vector(&named("kv_a_layernorm.weight"), rank)?,
-            absorb: Heads::new(absorb),
-            expand: Heads::new(expand),
-            output: loading.projection(
+            kv_a: linear("kv_a_proj_with_mqa", rank + mla.rope_dim, hidden)?,
+            kv_norm: loader.load_vector(&named("kv_a_layernorm.weight"), rank)?,
+            k_absorb: PerHeadLinear::new(absorb),
+            v_up: PerHeadLinear::new(expand),
+            output: loader.load_projection(
                 &named("o_proj"),
-                Cut::whole(hidden),
-                Cut::heads(&own, heads, value),
+                AxisShard::full(hidden),
+                AxisShard::of_heads(&head_shard, heads, value_dim),
             )?,
         })
     }
     fn forward_onto(
         &mut self,
-        ops: &Ops,
-        x: Input,
+        ops: &DeviceOps,
+        x: LinearInput,
         residual: Tensor<2>,
-        step: &mut Shared<'_>,
+        step: &mut AttentionStepState<'_>,
     ) -> Tensor<2> {
-        let plan = step.plan;
+        let metadata = step.metadata;
         let (rows, heads) = (residual.dims()[0], self.shape.heads);
         let kv = self.kv_a.forward(x.clone());
-        let from = match &self.compress {
-            Some((linear, norm)) => ops.normed(linear.forward(x.clone()), norm, LATENT_EPSILON),
+        let query_input = match &self.q_a {
+            Some((linear, norm)) => {
+                ops.normed_input(linear.forward(x.clone()), norm, MLA_NORM_EPSILON)
+            }
             None => x.clone(),
         };
-        let queries = self.query.forward(from.clone());
-        let queries = queries.reshape([rows, heads, self.sizes.query_dim()]);
-        let parts = LatentParts {
-            absorbed: self.absorb.forward(queries.clone(), self.sizes.nope_dim),
+        let queries = self.query.forward(query_input.clone());
+        let queries = queries.reshape([rows, heads, self.spec.query_dim()]);
+        let projections = MlaProjections {
+            absorbed: self.k_absorb.forward(queries.clone(), self.spec.nope_dim),
             queries,
             kv,
-            norm: &self.kv_norm,
-            epsilon: LATENT_EPSILON,
-            neighbours: self.sizes.interleaved,
+            norm_weight: &self.kv_norm,
+            epsilon: MLA_NORM_EPSILON,
+            interleaved: self.spec.interleaved,
         };
-        let (queries, new) = ops.join_latent(self.shape, parts, plan);
-        let mixed = match &mut self.keys {
-            Keys::All(cache) => ops.attend_latent(self.shape, queries, new, cache, plan),
-            Keys::Chosen(sparse) => {
-                sparse.attend(ops, [x, from], queries, new, plan, &mut step.choice)
+        let (queries, new_kv) = ops.prepare_mla(self.shape, projections, metadata);
+        let attn_output = match &mut self.kv_cache {
+            MlaKvCache::Dense(kv_cache) => {
+                ops.attend_mla(self.shape, queries, new_kv, kv_cache, metadata)
             }
+            MlaKvCache::Sparse(sparse) => sparse.attend(
+                ops,
+                [x, query_input],
+                queries,
+                new_kv,
+                metadata,
+                &mut step.selection,
+            ),
         };
-        let mixed = self.expand.forward(mixed, self.shape.rank);
+        let attn_output = self.v_up.forward(attn_output, self.shape.value_dim);
         self.output.forward_onto(
-            mixed.reshape([rows, heads * self.sizes.value_dim]),
+            attn_output.reshape([rows, heads * self.spec.value_dim]),
             residual,
         )
     }
-    fn bytes(&self) -> usize {
-        let indexer = match &self.keys {
-            Keys::All(_) => 0,
-            Keys::Chosen(sparse) => sparse.bytes(),
+    fn weight_bytes(&self) -> usize {
+        let indexer = match &self.kv_cache {
+            MlaKvCache::Dense(_) => 0,
+            MlaKvCache::Sparse(sparse) => sparse.bytes(),
         };
-        let compress = self.compress.iter().map(|(linear, _)| linear);
+        let compress = self.q_a.iter().map(|(linear, _)| linear);
         let linears = [&self.query, &self.kv_a, &self.output]
             .into_iter()
             .chain(compress);
         linears.map(Linear::bytes).sum::<usize>()
-            + self.absorb.bytes()
-            + self.expand.bytes()
+            + self.k_absorb.bytes()
+            + self.v_up.bytes()
             + indexer
     }
 }

@@ -1,98 +1,104 @@
-//! The decoder with one residual stream. It builds each layer from its specification: grouped,
-//! latent or recurrent attention, then a dense feed-forward block or experts.
+//! The decoder with one residual stream. It builds each layer from its specification: GQA, MLA or recurrent attention,
+//! then a dense MLP or a mixture of experts (MoE).
 //!
-//! All tokens of a step pass through the linear layers together. Attention treats each token with
-//! the blocks of its own sequence. Checked against `tests/golden`, with a tolerance of 1e-4 of the
-//! largest logit.
+//! All tokens of a step pass through the linear layers together. In attention, each token reads the KV blocks of its
+//! own sequence. Checked against `tests/golden`, with a tolerance of 1e-4 of the largest logit.
 
 mod mtp;
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use burn::tensor::Tensor;
-use izar_formats::model::config::draft::{self, Draft};
-use izar_formats::model::config::{self, Config, LayerSpec};
-use izar_kernels::experts::Experts;
-use izar_kernels::recurrent::{Route, Routes};
-use izar_kernels::{Format, Input, Linear, Logits, Mlp, Ops, Plan, Steps};
+use izar_formats::model::config::draft::{self, DraftLayerConfig};
+use izar_formats::model::config::{self, DecoderConfig, LayerSpec};
+use izar_kernels::experts::MoeLayer;
+use izar_kernels::recurrent::{RecurrentStateSlots, StateSlotTable};
+use izar_kernels::{
+    AttentionMetadata, DeviceOps, GatedMlp, Linear, LinearInput, Logits, PackedWeightFormat,
+    StepRunner,
+};
 use rayon::prelude::*;
 
-use super::adapter::{Adapted, Rows};
-use super::attention::{Attention, Shared};
-use super::group::Group;
-use super::images::ImageRows;
-use super::layers::{Loading, Vocabulary};
-use super::rotary::Rotary;
-use super::slots::Slots;
-use super::{Batch, CausalLm, Error, LAYERS, experts};
+use super::adapter::{LayerAdapters, RowAdapters};
+use super::attention::{AttentionStepState, DecoderAttention};
+use super::images::ImagePlaceholderRows;
+use super::layers::{EmbeddingAndLmHead, LayerLoader};
+use super::rotary::RotaryEmbedding;
+use super::state_slots::StateSlotAllocator;
+use super::tensor_parallel::TensorParallelGroup;
+use super::{CausalLm, Error, ForwardBatch, LAYER_PROGRESS_COUNTER, experts};
 
 /// With recurrent states, a step of up to this many rows is never aborted. It is short, and keeping the
 /// old states would slow down decoding.
-const SHORT_ROWS: usize = 8;
+const MAX_UNABORTABLE_ROWS: usize = 8;
 
 #[derive(Debug)]
-enum FeedForward {
-    Dense(Mlp),
-    Experts(Experts),
+enum FeedForwardBlock {
+    Dense(GatedMlp),
+    Moe(MoeLayer),
 }
 
-/// An expert that every token uses, with a weight of its own.
+/// A shared expert: every token uses it, scaled by a gate of its own.
 #[derive(Debug)]
-struct GatedExpert {
-    mlp: Mlp,
+struct GatedSharedExpert {
+    mlp: GatedMlp,
     gate: Linear,
 }
 
 #[derive(Debug)]
-struct Layer {
-    epsilon: f32,
-    group: Group,
+struct DecoderLayer {
+    norm_epsilon: f32,
+    tp_group: TensorParallelGroup,
     attention_norm: Tensor<1>,
-    attention: Attention,
+    attention: DecoderAttention,
     mlp_norm: Tensor<1>,
-    feed_forward: FeedForward,
-    gated_expert: Option<GatedExpert>,
+    feed_forward: FeedForwardBlock,
+    gated_expert: Option<GatedSharedExpert>,
 }
 
-/// A loaded decoder and the cache of its sequences.
-struct Decoder {
-    config: Config,
-    rotary: Rotary,
-    network: Network,
-    steps: Steps,
-    /// Its place in a split model.
+/// A loaded decoder and the KV cache of its sequences.
+struct DecoderModel {
+    config: DecoderConfig,
+    rope: RotaryEmbedding,
+    stack: DecoderStack,
+    step_runner: StepRunner,
+    /// Its tensor-parallel rank.
     rank: usize,
     /// Only with recurrent layers.
-    slots: Option<Slots>,
+    state_slots: Option<StateSlotAllocator>,
 }
 
-struct Network {
-    ops: Ops,
-    epsilon: f32,
-    vocabulary: Vocabulary,
-    layers: Vec<Layer>,
-    norm: Tensor<1>,
-    routes: Routes,
-    /// Whether a step ends after the last layer, and returns its rows in place of logits.
-    returns_hidden: bool,
+struct DecoderStack {
+    ops: DeviceOps,
+    norm_epsilon: f32,
+    embeddings: EmbeddingAndLmHead,
+    layers: Vec<DecoderLayer>,
+    final_norm: Tensor<1>,
+    slot_table: StateSlotTable,
+    /// Whether a step ends after the last layer, and returns its hidden states in place of logits.
+    returns_hidden_states: bool,
 }
 
-/// Reads the weights, and allocates the cache.
-pub fn load(loading: &Loading<'_>, draft: Option<&Draft>) -> Result<Box<dyn CausalLm>, Error> {
+/// Reads the weights, and allocates the KV cache.
+pub fn load(
+    loader: &LayerLoader<'_>,
+    draft: Option<&DraftLayerConfig>,
+) -> Result<Box<dyn CausalLm>, Error> {
     Ok(match draft.map(|draft| (draft, &draft.kind)) {
-        None => Box::new(Decoder::load(loading)?),
-        Some((draft, draft::Kind::Joined(parts))) => {
-            Box::new(mtp::Drafting::load(loading, draft, parts)?)
+        None => Box::new(DecoderModel::load(loader)?),
+        Some((draft, draft::DraftLayerKind::Mtp(tensor_names))) => {
+            Box::new(mtp::DecoderWithMtp::load(loader, draft, tensor_names)?)
         }
         Some(_) => unreachable!("other draft layers come with hyper-connections"),
     })
 }
 
-impl Decoder {
-    fn load(loading: &Loading<'_>) -> Result<Self, Error> {
-        let config = loading.config;
-        let vocabulary = Vocabulary::load(loading, "model.embed_tokens", "lm_head")?;
-        let layer = |(index, spec)| Layer::load(loading, &format!("model.layers.{index}"), spec);
+impl DecoderModel {
+    fn load(loader: &LayerLoader<'_>) -> Result<Self, Error> {
+        let config = loader.config;
+        let embeddings = EmbeddingAndLmHead::load(loader, "model.embed_tokens", "lm_head")?;
+        let layer =
+            |(index, spec)| DecoderLayer::load(loader, &format!("model.layers.{index}"), spec);
         let layers = config
             .layers
             .par_iter()
@@ -100,179 +106,219 @@ impl Decoder {
             .map(layer)
             .collect::<Result<_, _>>()?;
         Ok(Self {
-            rotary: Rotary::load(loading)?,
-            network: Network {
-                ops: loading.ops.clone(),
-                epsilon: config.norm_epsilon,
-                vocabulary,
+            rope: RotaryEmbedding::load(loader)?,
+            stack: DecoderStack {
+                ops: loader.ops.clone(),
+                norm_epsilon: config.norm_epsilon,
+                embeddings,
                 layers,
-                norm: loading.vector("model.norm.weight", config.hidden)?,
-                routes: Routes::new(&loading.ops),
-                returns_hidden: false,
+                final_norm: loader.load_vector("model.norm.weight", config.hidden_size)?,
+                slot_table: StateSlotTable::new(&loader.ops),
+                returns_hidden_states: false,
             },
-            slots: (loading.slots > 0).then(|| Slots::new(loading.slots)),
+            state_slots: (loader.state_slots > 0)
+                .then(|| StateSlotAllocator::new(loader.state_slots)),
             config: config.clone(),
-            steps: loading.steps(),
-            rank: loading.options.group.rank(),
+            step_runner: loader.new_step_runner(),
+            rank: loader.options.tp_group.rank(),
         })
     }
 }
 
-impl Layer {
-    fn load(loading: &Loading<'_>, layer: &str, spec: &LayerSpec) -> Result<Self, Error> {
+impl DecoderLayer {
+    fn load(loader: &LayerLoader<'_>, layer: &str, spec: &LayerSpec) -> Result<Self, Error> {
         let name = |part: &str| format!("{layer}.{part}");
-        let config = loading.config;
+        let config = loader.config;
         let mlp = name("mlp");
         Ok(Self {
-            epsilon: config.norm_epsilon,
-            group: loading.options.group.clone(),
-            attention_norm: loading.vector(&name("input_layernorm.weight"), config.hidden)?,
-            attention: Attention::load(loading, layer, spec)?,
-            mlp_norm: loading.vector(&name("post_attention_layernorm.weight"), config.hidden)?,
+            norm_epsilon: config.norm_epsilon,
+            tp_group: loader.options.tp_group.clone(),
+            attention_norm: loader
+                .load_vector(&name("input_layernorm.weight"), config.hidden_size)?,
+            attention: DecoderAttention::load(loader, layer, spec)?,
+            mlp_norm: loader
+                .load_vector(&name("post_attention_layernorm.weight"), config.hidden_size)?,
             feed_forward: match &spec.feed_forward {
-                config::FeedForward::Experts(rule) => {
-                    FeedForward::Experts(experts::load(loading, &mlp, rule)?)
+                config::FeedForwardSpec::Moe(moe_spec) => {
+                    FeedForwardBlock::Moe(experts::load(loader, &mlp, moe_spec)?)
                 }
-                config::FeedForward::Dense(width) => {
-                    FeedForward::Dense(loading.dense(&mlp, *width, None)?)
-                }
+                config::FeedForwardSpec::Dense(intermediate_size) => FeedForwardBlock::Dense(
+                    loader.load_dense_mlp(&mlp, *intermediate_size, None)?,
+                ),
             },
             gated_expert: spec
-                .gated_expert
-                .map(|width| GatedExpert::load(loading, &mlp, width))
+                .gated_expert_size
+                .map(|intermediate_size| GatedSharedExpert::load(loader, &mlp, intermediate_size))
                 .transpose()?,
         })
     }
 
     /// Adds the result of attention to `x`, `[rows, hidden]`.
-    fn attend(
+    fn forward_attention(
         &mut self,
-        ops: &Ops,
+        ops: &DeviceOps,
         x: Tensor<2>,
-        step: &mut Shared<'_>,
-        adapted: Option<Adapted<'_>>,
+        step: &mut AttentionStepState<'_>,
+        adapters: Option<LayerAdapters<'_>>,
     ) -> Tensor<2> {
-        let normed = ops.normed(x.clone(), &self.attention_norm, self.epsilon);
-        self.group.sum_onto(ops, x, |x| {
-            self.attention.forward_onto(ops, normed, x, step, adapted)
+        let normed = ops.normed_input(x.clone(), &self.attention_norm, self.norm_epsilon);
+        self.tp_group.all_reduce_onto(ops, x, |x| {
+            self.attention.forward_onto(ops, normed, x, step, adapters)
         })
     }
 
     /// Adds the result of the feed-forward block to `x`.
-    fn feed_forward(&self, ops: &Ops, x: Tensor<2>, adapted: Option<Adapted<'_>>) -> Tensor<2> {
-        let normed = ops.normed(x.clone(), &self.mlp_norm, self.epsilon);
-        self.group.sum_onto(ops, x, |x| match &self.feed_forward {
-            FeedForward::Dense(mlp) => match adapted {
-                Some(adapted) => adapted.mlp_onto(ops, mlp, normed, x),
-                None => mlp.forward_onto(ops, normed, x),
-            },
-            FeedForward::Experts(experts) => {
-                let x = match &self.gated_expert {
-                    Some(expert) => expert.forward_onto(ops, normed.clone(), x),
-                    None => x,
-                };
-                experts.forward_onto(ops, normed, x)
-            }
-        })
+    fn forward_mlp(
+        &self,
+        ops: &DeviceOps,
+        x: Tensor<2>,
+        adapters: Option<LayerAdapters<'_>>,
+    ) -> Tensor<2> {
+        let normed = ops.normed_input(x.clone(), &self.mlp_norm, self.norm_epsilon);
+        self.tp_group
+            .all_reduce_onto(ops, x, |x| match &self.feed_forward {
+                FeedForwardBlock::Dense(mlp) => match adapters {
+                    Some(adapters) => adapters.forward_mlp_onto(ops, mlp, normed, x),
+                    None => mlp.forward_onto(ops, normed, x),
+                },
+                FeedForwardBlock::Moe(experts) => {
+                    let x = match &self.gated_expert {
+                        Some(expert) => expert.forward_onto(ops, normed.clone(), x),
+                        None => x,
+                    };
+                    experts.forward_onto(ops, normed, x)
+                }
+            })
     }
 
-    fn bytes(&self) -> usize {
+    fn weight_bytes(&self) -> usize {
         let feed_forward = match &self.feed_forward {
-            FeedForward::Dense(mlp) => mlp.bytes(),
-            FeedForward::Experts(experts) => experts.bytes(),
+            FeedForwardBlock::Dense(mlp) => mlp.bytes(),
+            FeedForwardBlock::Moe(experts) => experts.bytes(),
         };
-        let gated = self.gated_expert.as_ref().map_or(0, GatedExpert::bytes);
-        self.attention.bytes() + feed_forward + gated
+        let gated = self
+            .gated_expert
+            .as_ref()
+            .map_or(0, GatedSharedExpert::weight_bytes);
+        self.attention.weight_bytes() + feed_forward + gated
     }
 }
 
-impl GatedExpert {
-    fn load(loading: &Loading<'_>, block: &str, width: usize) -> Result<Self, Error> {
+impl GatedSharedExpert {
+    fn load(
+        loader: &LayerLoader<'_>,
+        block: &str,
+        intermediate_size: usize,
+    ) -> Result<Self, Error> {
         let gate = format!("{block}.shared_expert_gate");
         Ok(Self {
-            mlp: loading.dense(&format!("{block}.shared_expert"), width, None)?,
-            gate: loading.linear(Format::F32, &[(&gate, 1)], loading.config.hidden, false)?,
+            mlp: loader.load_dense_mlp(
+                &format!("{block}.shared_expert"),
+                intermediate_size,
+                None,
+            )?,
+            gate: loader.load_linear(
+                PackedWeightFormat::F32,
+                &[(&gate, 1)],
+                loader.config.hidden_size,
+                false,
+            )?,
         })
     }
 
-    fn forward_onto(&self, ops: &Ops, x: Input, residual: Tensor<2>) -> Tensor<2> {
-        // The last projection is linear, so the weight can come before it.
-        let inner = self.mlp.gate_up.gated(ops, x.clone(), None);
-        let weighted = ops.gate_rows(inner, self.gate.forward(x));
+    fn forward_onto(&self, ops: &DeviceOps, x: LinearInput, residual: Tensor<2>) -> Tensor<2> {
+        // The down projection is linear, so the gate can scale its input instead of its output.
+        let activated = self.mlp.gate_up.forward_swiglu(ops, x.clone(), None);
+        let weighted = ops.gate_rows(activated, self.gate.forward(x));
         self.mlp.down.forward_onto(weighted, residual)
     }
 
-    fn bytes(&self) -> usize {
+    fn weight_bytes(&self) -> usize {
         self.mlp.bytes() + self.gate.bytes()
     }
 }
 
-impl Network {
-    /// Returns the logits of the `wanted` rows of a step with `rows` tokens, whose embeddings are `x`.
-    /// Returns `None` if no row is wanted, or soon after `stop` is set.
-    fn compute(
+impl DecoderStack {
+    /// Returns the logits of the `logit_rows` of a step with `rows` tokens, whose embeddings are `x`. Returns `None` if
+    /// there are no such rows, or soon after `stop` is set.
+    fn forward(
         &mut self,
         mut x: Tensor<2>,
-        plan: &Plan,
-        (wanted, rows): (&[usize], usize),
-        mut adapters: Rows,
-        images: &ImageRows<'_>,
+        metadata: &AttentionMetadata,
+        (logit_rows, rows): (&[usize], usize),
+        mut adapters: RowAdapters,
+        images: &ImagePlaceholderRows<'_>,
         stop: &AtomicBool,
     ) -> Option<Tensor<2>> {
-        let (ops, last) = (&self.ops, self.layers.len());
-        let mut step = Shared {
-            plan,
-            routes: &self.routes,
-            choice: None,
+        let (ops, layer_count) = (&self.ops, self.layers.len());
+        let mut step = AttentionStepState {
+            metadata,
+            slot_table: &self.slot_table,
+            selection: None,
         };
         for (number, layer) in (1..).zip(&mut self.layers) {
             if stop.load(Relaxed) {
                 return None;
             }
-            LAYERS.fetch_add(1, Relaxed);
-            x = layer.attend(ops, x, &mut step, adapters.at(number - 1));
-            // After the last attention, nothing depends on rows whose logits nobody wants.
-            if number == last && wanted.len() < rows {
-                if wanted.is_empty() {
-                    ops.finish(x);
+            LAYER_PROGRESS_COUNTER.fetch_add(1, Relaxed);
+            x = layer.forward_attention(ops, x, &mut step, adapters.for_layer(number - 1));
+            // After the last attention, nothing depends on rows whose logits are not needed.
+            if number == layer_count && logit_rows.len() < rows {
+                if logit_rows.is_empty() {
+                    ops.wait_for(x);
                     return None;
                 }
-                x = ops.select(x, wanted);
-                adapters.select(wanted);
+                x = ops.select_rows(x, logit_rows);
+                adapters.select_rows(logit_rows);
             }
-            x = layer.feed_forward(ops, x, adapters.at(number - 1));
-            x = images.add_after(number, ops, x);
+            x = layer.forward_mlp(ops, x, adapters.for_layer(number - 1));
+            x = images.add_deepstack_features(number, ops, x);
         }
-        Some(match self.returns_hidden {
+        Some(match self.returns_hidden_states {
             true => x,
             false => self.logits(x),
         })
     }
 
-    /// `x` is the result of the last layer.
+    /// `x` is the hidden states after the last layer.
     fn logits(&self, x: Tensor<2>) -> Tensor<2> {
-        let normed = self.ops.normed(x, &self.norm, self.epsilon);
-        self.vocabulary.logits(&self.ops, normed)
+        let normed = self
+            .ops
+            .normed_input(x, &self.final_norm, self.norm_epsilon);
+        self.embeddings.logits(&self.ops, normed)
     }
 }
 
-impl Decoder {
-    /// Like [`Decoder::step`], and advances the recurrent states unless the step is aborted.
-    fn advance(&mut self, slots: &mut Slots, batch: &Batch, stop: &AtomicBool) -> Option<Logits> {
-        let (rows, never) = (batch.tokens.len(), AtomicBool::new(false));
-        let update = slots.begin(batch, rows > SHORT_ROWS && !self.network.ops.has_card());
-        let must_record = batch.wanted().len() == rows && self.steps.would_repeat(rows);
-        let mut step = |routes: &[Route], stop| {
-            self.network.routes.set(routes, rows);
-            self.step(batch, stop)
+impl DecoderModel {
+    /// Like [`DecoderModel::forward_step`], and advances the recurrent states unless the step is aborted.
+    fn forward_recurrent(
+        &mut self,
+        slots: &mut StateSlotAllocator,
+        batch: &ForwardBatch,
+        stop: &AtomicBool,
+    ) -> Option<Logits> {
+        let (rows, never_stop) = (batch.tokens.len(), AtomicBool::new(false));
+        let update = slots.begin_step(
+            batch,
+            rows > MAX_UNABORTABLE_ROWS && !self.stack.ops.has_gpu(),
+        );
+        let must_capture =
+            batch.logit_rows().len() == rows && self.step_runner.would_capture_graph(rows);
+        let mut step = |chunk_slots: &[RecurrentStateSlots], stop| {
+            self.stack.slot_table.set(chunk_slots, rows);
+            self.forward_step(batch, stop)
         };
-        if must_record && !update.is_repeatable() {
-            // Recording a graph repeats the step, so it must not touch the states.
-            step(&[], &never);
+        if must_capture && !update.is_repeatable() {
+            // Capturing a CUDA graph repeats the step, so it must not touch the states.
+            step(&[], &never_stop);
         }
         let logits = step(
-            &update.routes,
-            if update.is_repeatable() { stop } else { &never },
+            &update.chunk_slots,
+            if update.is_repeatable() {
+                stop
+            } else {
+                &never_stop
+            },
         );
         match logits {
             Some(_) => slots.commit(update),
@@ -282,61 +328,72 @@ impl Decoder {
     }
 
     /// Computes a step that has chunks. Returns `None` if it was aborted.
-    fn step(&mut self, batch: &Batch, stop: &AtomicBool) -> Option<Logits> {
-        let wanted = &batch.wanted()[..];
-        let (network, rows) = (&mut self.network, batch.tokens.len());
-        let plan = self.rotary.plan(&network.ops, batch);
-        let images = ImageRows::of(batch);
-        // On a card, launching takes so little time that there is nothing to stop.
-        let never = AtomicBool::new(false);
-        let stop = if network.ops.has_card() { &never } else { stop };
-        // A graph would keep the adapters and images of the step that it has recorded.
-        let is_regular = wanted.len() == rows
+    fn forward_step(&mut self, batch: &ForwardBatch, stop: &AtomicBool) -> Option<Logits> {
+        let logit_rows = &batch.logit_rows()[..];
+        let (stack, rows) = (&mut self.stack, batch.tokens.len());
+        let metadata = self.rope.attention_metadata(&stack.ops, batch);
+        let images = ImagePlaceholderRows::for_batch(batch);
+        // On a GPU, launching takes so little time that there is nothing to stop.
+        let never_stop = AtomicBool::new(false);
+        let stop = if stack.ops.has_gpu() {
+            &never_stop
+        } else {
+            stop
+        };
+        // A CUDA graph would keep the adapters and images of the step that it has captured.
+        let can_use_graph = logit_rows.len() == rows
             && images.is_empty()
             && batch.chunks.iter().all(|chunk| chunk.adapter.is_none());
-        let logits = self
-            .steps
-            .run(&plan, &batch.tokens, is_regular, &mut |plan| {
-                let x = network
-                    .vocabulary
-                    .embed(&network.ops, &batch.tokens, Some(plan));
-                let x = images.embed(&network.ops, x);
-                let adapters = Rows::of(batch, self.rank);
-                network.compute(x, plan, (wanted, rows), adapters, &images, stop)
-            });
+        let logits =
+            self.step_runner
+                .run(&metadata, &batch.tokens, can_use_graph, &mut |metadata| {
+                    let x = stack
+                        .embeddings
+                        .embed(&stack.ops, &batch.tokens, Some(metadata));
+                    let x = images.replace_embeddings(&stack.ops, x);
+                    let adapters = RowAdapters::for_batch(batch, self.rank);
+                    stack.forward(x, metadata, (logit_rows, rows), adapters, &images, stop)
+                });
         match logits {
-            Some(logits) => Some(Logits::of(&network.ops, logits, wanted.len())),
-            None => (!stop.load(Relaxed)).then(|| Logits::new(Vec::new(), self.config.vocabulary)),
+            Some(logits) => Some(Logits::from_tensor(&stack.ops, logits, logit_rows.len())),
+            None => (!stop.load(Relaxed)).then(|| Logits::new(Vec::new(), self.config.vocab_size)),
         }
     }
 }
 
-impl CausalLm for Decoder {
-    fn forward(&mut self, batch: &Batch) -> Logits {
-        self.forward_unless(batch, &AtomicBool::new(false))
+impl CausalLm for DecoderModel {
+    fn forward(&mut self, batch: &ForwardBatch) -> Logits {
+        self.forward_unless_stopped(batch, &AtomicBool::new(false))
             .expect("it is never stopped")
     }
-    fn forward_unless(&mut self, batch: &Batch, stop: &AtomicBool) -> Option<Logits> {
-        let copies = self.slots.as_mut().map(|slots| slots.apply(&batch.states));
-        for layer in &mut self.network.layers {
+    fn forward_unless_stopped(
+        &mut self,
+        batch: &ForwardBatch,
+        stop: &AtomicBool,
+    ) -> Option<Logits> {
+        let slot_copies = self
+            .state_slots
+            .as_mut()
+            .map(|slots| slots.apply(&batch.states));
+        for layer in &mut self.stack.layers {
             layer
                 .attention
-                .prepare(batch, copies.as_deref().unwrap_or_default());
+                .prepare_cache(batch, slot_copies.as_deref().unwrap_or_default());
         }
         if batch.chunks.is_empty() {
-            return Some(Logits::new(Vec::new(), self.config.vocabulary));
+            return Some(Logits::new(Vec::new(), self.config.vocab_size));
         }
-        let Some(mut slots) = self.slots.take() else {
-            return self.step(batch, stop);
+        let Some(mut slots) = self.state_slots.take() else {
+            return self.forward_step(batch, stop);
         };
-        let logits = self.advance(&mut slots, batch, stop);
-        self.slots = Some(slots);
+        let logits = self.forward_recurrent(&mut slots, batch, stop);
+        self.state_slots = Some(slots);
         logits
     }
     fn weight_bytes(&self) -> usize {
-        let Network {
-            vocabulary, layers, ..
-        } = &self.network;
-        vocabulary.bytes() + layers.iter().map(Layer::bytes).sum::<usize>()
+        let DecoderStack {
+            embeddings, layers, ..
+        } = &self.stack;
+        embeddings.weight_bytes() + layers.iter().map(DecoderLayer::weight_bytes).sum::<usize>()
     }
 }

@@ -1,42 +1,48 @@
-//! What a model does for speculative decoding: it checks proposed tokens, and may propose some itself.
+//! What a model does for speculative decoding: it verifies draft tokens, and may propose some itself.
 //!
-//! **Checking.** The proposals follow a sequence's next token in an ordinary chunk that wants all logits.
-//! Rejected ones stay in the cache until later tokens overwrite them. For what a model keeps outside of
-//! the cache, the chunk says how many tokens are [`tentative`](crate::state::StateUse::tentative), and a
-//! later [`Keep`](crate::state::StateChange::Keep) says how many remain.
+//! **Verifying.** The draft tokens follow a sequence's next token in an ordinary chunk that asks for all logits.
+//! Rejected ones stay in the KV cache until later tokens overwrite them. For what a model keeps outside of the KV
+//! cache, the chunk says how many tokens are [`tentative`](crate::state::ChunkStateUse::tentative), and a later
+//! [`Keep`](crate::state::StateChange::Keep) says how many remain.
 //!
-//! **Proposing.** With [`Options::draft_layers`](crate::Options::draft_layers), a model loads its
-//! checkpoint's draft layers, and fills their cache in every ordinary step. A *round* of proposals is a
-//! series of batches with [`Batch::draft`] 0, 1, 2, … Each chunk has one token and gets one row of logits,
-//! from which the engine draws the next proposal:
+//! **Proposing.** With [`ModelOptions::loads_draft_layers`](crate::ModelOptions::loads_draft_layers), a model loads its
+//! checkpoint's draft layers, and fills their KV cache in every ordinary step. A *round* of proposals is a series of
+//! batches with [`ForwardBatch::draft`] 0, 1, 2, … Each chunk has one token and gets one row of logits, from which the
+//! engine samples the next draft token:
 //!
-//! - At depth 0, the chunk starts after the tokens that the model has kept. Its token was drawn for that
-//!   position, and is not computed yet.
-//! - At depth `d`, it starts `d` positions later, and its token is the last proposal. Sequences may leave
-//!   a round at any depth.
+//! - At depth 0, the chunk starts after the tokens that the model has kept. Its token was sampled for that
+//! position, and is not computed yet.
+//! - At depth `d`, it starts `d` positions later, and its token is the last draft token. Sequences may leave
+//! a round at any depth.
 //!
-//! Such a batch changes neither blocks nor states beforehand, and a round may be repeated. Its logits never
-//! affect an answer. The layers need the hidden row before a chunk, so with them every model has state.
+//! Such a batch changes neither KV blocks nor states beforehand, and a round may be repeated. Its logits never affect
+//! an answer. Draft layers need the hidden state before a chunk, so with them every model has state.
 
-use izar_common::chat::Token;
+use izar_common::chat::TokenId;
 use izar_common::draft::DraftModel;
 use izar_common::wire::agent::EngineOptions;
-use izar_formats::model::weights::Source;
-use izar_kernels::TOKENS;
-use izar_sizing::{Footprint, draft_options};
+use izar_formats::model::weights::WeightSource;
+use izar_kernels::BLOCK_TOKENS;
+use izar_sizing::{ModelFootprint, draft_options};
 
-use crate::{Batch, Chunk, Error, Loaded, Options, Wants};
+use crate::{Error, ForwardBatch, LoadedModel, LogitsSelection, ModelOptions, SequenceChunk};
 
 /// The most tokens that are proposed for a sequence in one step. With the token before them, they
 /// complete at most one block.
-pub const MOST_TOKENS: usize = TOKENS - 1;
+pub const MAX_DRAFT_TOKENS: usize = BLOCK_TOKENS - 1;
 
-/// The most rows in a step with proposals, which is the largest graph of a card.
-pub const MOST_ROWS: usize = 128;
+/// The most rows in a step with draft tokens, which is the size of the largest CUDA graph.
+pub const MAX_DRAFT_STEP_ROWS: usize = 128;
 
-impl Batch {
+impl ForwardBatch {
     /// Adds tokens for the sequence of another batch's chunk.
-    pub fn push_like(&mut self, chunk: &Chunk, start: usize, tokens: &[Token], wants: Wants) {
+    pub fn push_for_sequence(
+        &mut self,
+        chunk: &SequenceChunk,
+        start: usize,
+        tokens: &[TokenId],
+        wants: LogitsSelection,
+    ) {
         self.push(start, tokens, wants, &chunk.blocks);
         let added = self.chunks.last_mut().expect("it was just added");
         added.state.sequence = chunk.state.sequence;
@@ -45,22 +51,26 @@ impl Batch {
 }
 
 /// Reads the headers of a draft model.
-pub fn footprint(draft: &DraftModel) -> Result<Footprint, Error> {
-    Source::of(&draft.manifest, &draft.files, draft.key.as_ref())
-        .and_then(|source| Footprint::read(&source))
-        .map_err(|error| failed(draft, error.into()))
+pub fn read_footprint(draft: &DraftModel) -> Result<ModelFootprint, Error> {
+    WeightSource::from_manifest(&draft.manifest, &draft.files, draft.key.as_ref())
+        .and_then(|source| ModelFootprint::read(&source))
+        .map_err(|error| draft_error(draft, error.into()))
 }
 
-/// Loads a draft model beside a model with these options and this many blocks.
-pub fn load(draft: &DraftModel, engine: &EngineOptions, blocks: usize) -> Result<Loaded, Error> {
+/// Loads a draft model beside a target model with these options and this many KV blocks.
+pub fn load(
+    draft: &DraftModel,
+    engine: &EngineOptions,
+    kv_blocks: usize,
+) -> Result<LoadedModel, Error> {
     let mut engine = draft_options(engine);
-    let cache = footprint(draft)?.cache(&engine);
-    engine.cache_bytes = cache.bytes_for((blocks * TOKENS) as u64);
-    let options = Options::of(&engine)?;
+    let cache_sizing = read_footprint(draft)?.kv_cache(&engine);
+    engine.cache_bytes = cache_sizing.bytes_for((kv_blocks * BLOCK_TOKENS) as u64);
+    let options = ModelOptions::from_engine_options(&engine)?;
     crate::load(&draft.manifest, &draft.files, draft.key.as_ref(), &options)
-        .map_err(|error| failed(draft, error))
+        .map_err(|error| draft_error(draft, error))
 }
 
-fn failed(draft: &DraftModel, error: Error) -> Error {
-    Error::Draft(draft.manifest.name.clone(), error.into())
+fn draft_error(draft: &DraftModel, error: Error) -> Error {
+    Error::DraftModel(draft.manifest.name.clone(), error.into())
 }

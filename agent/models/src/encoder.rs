@@ -1,5 +1,5 @@
-//! Encoders, which make embeddings: every input is computed whole, and its tokens' vectors become one. A
-//! cross-encoder turns that vector into a score.
+//! Text encoders, which make embeddings: every input is computed whole, and its tokens' hidden states are pooled into
+//! one vector. A cross-encoder turns that vector into a score.
 //!
 //! The inputs of a step follow each other without padding. All their tokens pass through the linear
 //! layers together, and attention treats each input alone, so a vector depends only on its own
@@ -10,135 +10,143 @@ mod causal;
 
 use std::sync::atomic::AtomicBool;
 
-use izar_common::chat::Token;
-use izar_common::wire::agent::{Activations, Device};
-use izar_formats::model::encoder::{self as shape, Kind};
-use izar_formats::model::weights::Source;
-use izar_kernels::Format;
-use izar_text::{Embedding, Pooling};
+use izar_common::chat::TokenId;
+use izar_common::wire::agent::{ActivationPrecision, ComputeDevice};
+use izar_formats::model::encoder::{self as shape, EncoderKind};
+use izar_formats::model::weights::WeightSource;
+use izar_kernels::PackedWeightFormat;
+use izar_text::{EmbeddingConfig, PoolingMode};
 
-use super::{CHUNK, Error, Options, memory, warm_up};
-use bert::Bert;
-use causal::Causal;
+use super::{Error, MAX_ENCODER_STEP_ROWS, ModelOptions, memory, warm_up};
+use bert::BertModel;
+use causal::CausalEncoder;
 
-/// A loaded encoder.
-pub struct Encoder {
-    network: Network,
-    embedding: Embedding,
-    hidden: usize,
+/// A loaded embedding model or reranker.
+pub struct TextEncoder {
+    backbone: EncoderBackbone,
+    embedding_config: EmbeddingConfig,
+    hidden_size: usize,
 }
 
-enum Network {
-    Bert(Box<Bert>),
-    Causal(Box<Causal>),
+enum EncoderBackbone {
+    Bert(Box<BertModel>),
+    Causal(Box<CausalEncoder>),
 }
 
-impl Encoder {
+impl TextEncoder {
     /// Reads the weights, and computes a few inputs, so that no request pays for what is set up at first use.
     pub fn load(
-        shape: shape::Encoder,
-        embedding: Embedding,
-        source: &Source,
-        options: &Options,
+        config: shape::EncoderConfig,
+        embedding_config: EmbeddingConfig,
+        source: &WeightSource,
+        options: &ModelOptions,
     ) -> Result<Self, Error> {
         let mut options = options.clone();
-        if (options.activations, options.format) == (Activations::Auto, Format::Int8) {
-            options.activations = Activations::Int16;
+        if (options.activations, options.weight_format)
+            == (ActivationPrecision::Auto, PackedWeightFormat::Int8)
+        {
+            options.activations = ActivationPrecision::Int16;
         }
         options.max_context = match options.max_context {
-            0 => shape.context,
-            asked => asked.min(shape.context),
+            0 => config.max_context,
+            requested => requested.min(config.max_context),
         };
-        let ops = options.open()?;
-        if ops.has_card() && options.format == Format::Int16 {
-            // A card would use f16 instead, in which the activations of a model in bf16 can overflow.
-            options.format = Format::F16;
-            options.is_native = true;
+        let ops = options.open_device()?;
+        if ops.has_gpu() && options.weight_format == PackedWeightFormat::Int16 {
+            // A GPU would use f16 instead, in which the activations of a model in bf16 can overflow.
+            options.weight_format = PackedWeightFormat::F16;
+            options.keeps_native_format = true;
         }
         // About three times the longest input's hidden states are alive at once.
-        memory::check_fixed(
+        memory::check_stateless_model_fits(
             &options,
-            &shape.tensors(),
-            3 * 4 * options.max_context * shape.hidden,
+            &config.tensors(),
+            3 * 4 * options.max_context * config.hidden_size,
         )?;
-        let pooling = embedding.pooling;
-        let network = match &shape.kind {
-            Kind::Causal(causal) => {
-                Network::Causal(Causal::load(ops, causal, pooling, source, &options)?.into())
-            }
-            _ => Network::Bert(Bert::load(ops, &shape, pooling, source, &options)?.into()),
+        let pooling = embedding_config.pooling;
+        let backbone = match &config.kind {
+            EncoderKind::Causal(causal) => EncoderBackbone::Causal(
+                CausalEncoder::load(ops, causal, pooling, source, &options)?.into(),
+            ),
+            _ => EncoderBackbone::Bert(
+                BertModel::load(ops, &config, pooling, source, &options)?.into(),
+            ),
         };
 
         let mut encoder = Self {
-            network,
-            embedding,
-            hidden: shape.hidden,
+            backbone,
+            embedding_config,
+            hidden_size: config.hidden_size,
         };
-        let mut sizes = match options.device {
-            Device::Cpu | Device::Wgpu => vec![2],
-            Device::Cuda(_) | Device::AnyCuda => vec![2, 4, 8, 32, 128, CHUNK],
+        let mut warmup_rows = match options.device {
+            ComputeDevice::Cpu | ComputeDevice::Wgpu => vec![2],
+            ComputeDevice::Cuda(_) | ComputeDevice::AnyCuda => {
+                vec![2, 4, 8, 32, 128, MAX_ENCODER_STEP_ROWS]
+            }
         };
-        sizes.retain(|rows| *rows <= options.max_context);
+        warmup_rows.retain(|rows| *rows <= options.max_context);
         // With weights in f32, an encoder keeps its keys in f32 too.
-        let remedy = warm_up::remedy(&options, None);
-        for rows in sizes {
+        let remedy = warm_up::overflow_advice(&options, None);
+        for rows in warmup_rows {
             let action = format!("warming up with a step of size {rows}");
-            warm_up::once(options.device, remedy, &action, || {
+            warm_up::run_once(options.device, remedy, &action, || {
                 encoder.embed(&[&vec![0; rows]]).concat()
             })?;
         }
         Ok(encoder)
     }
 
-    /// Returns the vector of each input. Inputs have 1 to `context` tokens, all of the vocabulary.
-    pub fn embed(&mut self, inputs: &[&[Token]]) -> Vec<Vec<f32>> {
-        self.embed_unless(inputs, &AtomicBool::new(false))
+    /// Returns the vector of each input. Inputs have 1 to `max_context` tokens, all of the vocabulary.
+    pub fn embed(&mut self, inputs: &[&[TokenId]]) -> Vec<Vec<f32>> {
+        self.embed_unless_stopped(inputs, &AtomicBool::new(false))
             .expect("it is never stopped")
     }
 
     /// Like `embed`, but returns `None` soon after `stop` is set.
-    pub fn embed_unless(
+    pub fn embed_unless_stopped(
         &mut self,
-        inputs: &[&[Token]],
+        inputs: &[&[TokenId]],
         stop: &AtomicBool,
     ) -> Option<Vec<Vec<f32>>> {
-        let states = match &mut self.network {
-            Network::Bert(bert) => bert.states(inputs, stop)?,
-            Network::Causal(causal) => causal.states(inputs, stop)?,
+        let hidden_states = match &mut self.backbone {
+            EncoderBackbone::Bert(bert) => bert.hidden_states(inputs, stop)?,
+            EncoderBackbone::Causal(causal) => causal.hidden_states(inputs, stop)?,
         };
-        let mut rest = &states[..];
-        let one = |input: &&[Token]| {
-            let rows = rest.split_off(..input.len() * self.hidden);
+        let mut rest = &hidden_states[..];
+        let embed_one = |input: &&[TokenId]| {
+            let rows = rest.split_off(..input.len() * self.hidden_size);
             let vector = self.pool(rows.expect("each token has a state"));
-            match &self.network {
-                Network::Bert(bert) => bert.classify(vector),
-                Network::Causal(causal) => causal.classify(vector),
+            match &self.backbone {
+                EncoderBackbone::Bert(bert) => bert.classify(vector),
+                EncoderBackbone::Causal(causal) => causal.classify(vector),
             }
         };
-        Some(inputs.iter().map(one).collect())
+        Some(inputs.iter().map(embed_one).collect())
     }
 
-    /// Makes one vector of those of an input's tokens, `[tokens, hidden]`.
+    /// Pools the hidden states of an input's tokens, `[tokens, hidden]`, into one vector.
     fn pool(&self, rows: &[f32]) -> Vec<f32> {
-        let hidden = self.hidden;
-        let mut vector = match self.embedding.pooling {
-            Pooling::Mean | Pooling::First | Pooling::Score { .. } => rows[..hidden].to_vec(),
-            Pooling::Last | Pooling::LastScore | Pooling::Verdict { .. } => {
+        let hidden = self.hidden_size;
+        let mut vector = match self.embedding_config.pooling {
+            PoolingMode::Mean | PoolingMode::First | PoolingMode::Score { .. } => {
+                rows[..hidden].to_vec()
+            }
+            PoolingMode::Last | PoolingMode::LastScore | PoolingMode::Verdict { .. } => {
                 rows[rows.len() - hidden..].to_vec()
             }
         };
-        if self.embedding.pooling == Pooling::Mean {
+        if self.embedding_config.pooling == PoolingMode::Mean {
             for row in rows[hidden..].chunks_exact(hidden) {
                 vector.iter_mut().zip(row).for_each(|(sum, x)| *sum += x);
             }
             let count = (rows.len() / hidden) as f32;
             vector.iter_mut().for_each(|x| *x /= count);
         }
-        if self.embedding.normalized {
-            let length = vector.iter().map(|x| x * x).sum::<f32>().sqrt();
+        if self.embedding_config.normalized {
+            let norm = vector.iter().map(|x| x * x).sum::<f32>().sqrt();
             // As in PyTorch, so that a vector of zeros stays one.
-            let length = length.max(1e-12);
-            vector.iter_mut().for_each(|x| *x /= length);
+            let norm = norm.max(1e-12);
+            vector.iter_mut().for_each(|x| *x /= norm);
         }
         vector
     }

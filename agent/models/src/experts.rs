@@ -1,69 +1,84 @@
-//! Reads a mixture of experts from a checkpoint.
+//! Loads an MoE layer from a checkpoint: its router, its routed experts and its shared experts.
 
 use izar_formats::model::config;
-use izar_kernels::Format;
-use izar_kernels::experts::{Experts, Router};
+use izar_kernels::PackedWeightFormat;
+use izar_kernels::experts::{MoeLayer, MoeRouter};
 
 use super::Error;
-use super::layers::{Cut, Loading};
+use super::layers::{AxisShard, LayerLoader};
 
-/// Reads this process's experts of a layer. `name` is the name of the block.
-pub fn load(loading: &Loading<'_>, name: &str, rule: &config::Experts) -> Result<Experts, Error> {
+/// Reads this rank's experts of a layer. `name` is the name of the block.
+pub fn load(
+    loader: &LayerLoader<'_>,
+    name: &str,
+    spec: &config::MoeSpec,
+) -> Result<MoeLayer, Error> {
     let gate = format!("{name}.gate");
-    let name_of_bias = rule.bias_name().filter(|_| !rule.is_hashed);
-    let read = |bias: &str| loading.rows(&format!("{gate}.{bias}"), &[rule.count]);
-    let mut bias = name_of_bias.map(read).transpose()?;
+    let bias_name = spec.bias_name().filter(|_| !spec.is_hashed);
+    let read = |bias: &str| loader.read_f32(&format!("{gate}.{bias}"), &[spec.count]);
+    let mut bias = bias_name.map(read).transpose()?;
     if let Some(bias) = &mut bias
-        && loading.source.has(&format!("{gate}.bias_vl"))
+        && loader.source.has_tensor(&format!("{gate}.bias_vl"))
     {
         bias.extend(read("bias_vl")?);
     }
-    let router = Router {
-        rule: *rule,
-        gate: loading.linear(
-            Format::F32,
-            &[(&gate, rule.count)],
-            loading.config.hidden,
+    let router = MoeRouter {
+        config: *spec,
+        gate: loader.load_linear(
+            PackedWeightFormat::F32,
+            &[(&gate, spec.count)],
+            loader.config.hidden_size,
             false,
         )?,
         bias,
-        table: rule
+        hash_table: spec
             .is_hashed
-            .then(|| table(loading, name, rule))
+            .then(|| load_hash_table(loader, name, spec))
             .transpose()?,
     };
-    let shared = match rule.shared * rule.intermediate {
+    let shared = match spec.shared * spec.intermediate_size {
         0 => None,
-        width => {
-            Some(loading.dense(&format!("{name}.shared_experts"), width, rule.swiglu_limit)?)
-        }
+        intermediate_size => Some(loader.load_dense_mlp(
+            &format!("{name}.shared_experts"),
+            intermediate_size,
+            spec.swiglu_limit,
+        )?),
     };
-    let own = loading.options.group.part(rule.count);
-    let experts = own.clone().map(|index| {
-        loading.mlp(
+    let local_experts = loader.options.tp_group.shard_range(spec.count);
+    let experts = local_experts.clone().map(|index| {
+        loader.load_expert_mlp(
             &format!("{name}.experts.{index}"),
-            Cut::whole(rule.intermediate),
-            rule.swiglu_limit,
+            AxisShard::full(spec.intermediate_size),
+            spec.swiglu_limit,
         )
     });
-    Experts::new(&loading.ops, router, own.start, experts, shared, |why| {
-        Error::Options(format!("the experts of {name} {why}"))
-    })
+    MoeLayer::new(
+        &loader.ops,
+        router,
+        local_experts.start,
+        experts,
+        shared,
+        |reason| Error::InvalidOptions(format!("the experts of {name} {reason}")),
+    )
 }
 
-/// Reads the experts of each token.
-fn table(loading: &Loading<'_>, name: &str, rule: &config::Experts) -> Result<Vec<u32>, Error> {
+/// Reads the table of hash routing, which has the experts of each token id.
+fn load_hash_table(
+    loader: &LayerLoader<'_>,
+    name: &str,
+    spec: &config::MoeSpec,
+) -> Result<Vec<u32>, Error> {
     let name = format!("{name}.gate.tid2eid");
-    let table = loading.rows(&name, &[loading.config.vocabulary, rule.per_token])?;
+    let table = loader.read_f32(&name, &[loader.config.vocab_size, spec.per_token])?;
     match table
         .iter()
-        .find(|expert| !(0.0..rule.count as f32).contains(*expert))
+        .find(|expert| !(0.0..spec.count as f32).contains(*expert))
     {
-        Some(expert) => Err(loading
+        Some(expert) => Err(loader
             .source
-            .bad(
+            .tensor_error(
                 &name,
-                format!("names expert {expert}, but there are only {}", rule.count),
+                format!("names expert {expert}, but there are only {}", spec.count),
             )
             .into()),
         None => Ok(table.into_iter().map(|expert| expert as u32).collect()),

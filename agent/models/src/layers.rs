@@ -1,274 +1,349 @@
 //! The layers of decoders, and how they are read from a checkpoint.
 
-mod blank;
-mod input_sizes;
-mod part;
+mod dry_run_weights;
+mod input_magnitudes;
+mod linear;
 
 use std::ops::Range;
 
 use burn::tensor::Tensor;
-use izar_common::chat::Token;
-use izar_common::wire::agent::Activations;
-use izar_formats::model::config::Config;
-use izar_formats::model::weights::Source;
-use izar_kernels::sparse::Entries;
-use izar_kernels::{Format, Input, Linear, Mlp, Ops, Plan, Row, Steps, dry_run};
-use izar_sizing::Storage;
+use izar_common::chat::TokenId;
+use izar_common::wire::agent::ActivationPrecision;
+use izar_formats::model::config::DecoderConfig;
+use izar_formats::model::weights::WeightSource;
+use izar_kernels::sparse::SparseKvCache;
+use izar_kernels::{
+    AttentionMetadata, DeviceOps, GatedMlp, Linear, LinearInput, PackedWeightFormat, StepRunner,
+    WeightRow, dry_run,
+};
+use izar_sizing::WeightStoragePolicy;
 
-use super::group::{Group, scaled};
-use super::{Error, Options, rounding};
-use part::Role;
+use super::tensor_parallel::{TensorParallelGroup, channel_range};
+use super::{Error, ModelOptions, quant_loss};
+use linear::LinearRole;
 
-/// The embedding and the output layer, for this process's part of the vocabulary.
+/// The token embedding and the LM head, for this rank's shard of the vocabulary.
 #[derive(Debug)]
-pub struct Vocabulary {
+pub struct EmbeddingAndLmHead {
     embedding: Linear,
-    /// `None` if it is the embedding.
-    head: Option<Linear>,
-    tokens: Cut,
-    group: Group,
+    /// `None` if it is tied to the embedding.
+    lm_head: Option<Linear>,
+    vocab_shard: AxisShard,
+    tp_group: TensorParallelGroup,
 }
 
-impl Vocabulary {
-    pub fn load(loading: &Loading<'_>, embedding: &str, head: &str) -> Result<Self, Error> {
-        let Config { tied, hidden, .. } = *loading.config;
-        Self::of_width(loading, embedding, (!tied).then_some(head), hidden)
+impl EmbeddingAndLmHead {
+    pub fn load(loader: &LayerLoader<'_>, embedding: &str, head: &str) -> Result<Self, Error> {
+        let DecoderConfig {
+            has_tied_embeddings,
+            hidden_size,
+            ..
+        } = *loader.config;
+        Self::load_with_dim(
+            loader,
+            embedding,
+            (!has_tied_embeddings).then_some(head),
+            hidden_size,
+        )
     }
 
-    /// Reads tables with `width` numbers for each token.
-    pub fn of_width(
-        loading: &Loading<'_>,
+    /// Reads tables with `dim` numbers for each token.
+    pub fn load_with_dim(
+        loader: &LayerLoader<'_>,
         embedding: &str,
         head: Option<&str>,
-        width: usize,
+        dim: usize,
     ) -> Result<Self, Error> {
-        let (config, group) = (loading.config, loading.options.group.clone());
-        let tokens = Cut {
-            kept: group.channels(config.vocabulary)?,
-            of: config.vocabulary,
+        let (config, tp_group) = (loader.config, loader.options.tp_group.clone());
+        let vocab_shard = AxisShard {
+            range: tp_group.shard_channels(config.vocab_size)?,
+            full_len: config.vocab_size,
         };
-        let table = |name: &str| loading.table(name, &tokens, width);
+        let table = |name: &str| loader.load_token_table(name, &vocab_shard, dim);
         Ok(Self {
             embedding: table(embedding)?,
-            head: head.map(table).transpose()?,
-            tokens,
-            group,
+            lm_head: head.map(table).transpose()?,
+            vocab_shard,
+            tp_group,
         })
     }
 
-    /// Returns `[tokens, hidden]`. Within a step, pass its `plan`. A card adds rows until they fill a bucket.
-    pub fn embed(&self, ops: &Ops, tokens: &[Token], plan: Option<&Plan>) -> Tensor<2> {
-        self.embed_with(ops, |table, kept| {
-            table.embed_tokens(ops, tokens, plan, kept)
+    /// Returns `[tokens, hidden]`. Within a step, pass its `metadata`. A GPU adds rows until they fill a bucket.
+    pub fn embed(
+        &self,
+        ops: &DeviceOps,
+        tokens: &[TokenId],
+        metadata: Option<&AttentionMetadata>,
+    ) -> Tensor<2> {
+        self.embed_with(ops, |table, token_range| {
+            table.embed_tokens(ops, tokens, metadata, token_range)
         })
     }
 
-    /// Sums what each process finds in its part of the table, which has the rows of these tokens.
+    /// All-reduces what `look_up` finds in each rank's shard of the table. It gets the shard, and the token ids of its
+    /// rows.
     pub fn embed_with(
         &self,
-        ops: &Ops,
+        ops: &DeviceOps,
         look_up: impl FnOnce(&Linear, &Range<usize>) -> Tensor<2>,
     ) -> Tensor<2> {
-        self.group
-            .sum(ops, look_up(&self.embedding, &self.tokens.kept))
+        self.tp_group
+            .all_reduce(ops, look_up(&self.embedding, &self.vocab_shard.range))
     }
 
-    /// `x` is `[rows, hidden]`, after the last norm. Returns `[rows, vocabulary]`; see [`Group::gather`].
-    pub fn logits(&self, ops: &Ops, x: Input) -> Tensor<2> {
-        self.gather(ops, self.own_logits(x))
+    /// `x` is `[rows, hidden]`, after the final norm. Returns `[rows, vocabulary]`; see
+    /// [`TensorParallelGroup::gather_columns`].
+    pub fn logits(&self, ops: &DeviceOps, x: LinearInput) -> Tensor<2> {
+        self.gather_logits(ops, self.shard_logits(x))
     }
 
-    /// Like [`Vocabulary::logits`], for this process's tokens alone.
-    pub fn own_logits(&self, x: Input) -> Tensor<2> {
-        self.output().forward(x)
+    /// Like [`EmbeddingAndLmHead::logits`], for this rank's shard of the vocabulary alone.
+    pub fn shard_logits(&self, x: LinearInput) -> Tensor<2> {
+        self.output_layer().forward(x)
     }
 
-    /// Like [`Vocabulary::logits`], added to the [`Vocabulary::own_logits`] of another vocabulary.
-    pub fn logits_onto(&self, ops: &Ops, x: Tensor<2>, own: Tensor<2>) -> Tensor<2> {
-        self.gather(ops, self.output().forward_onto(x, own))
+    /// Like [`EmbeddingAndLmHead::logits`], added to the [`EmbeddingAndLmHead::shard_logits`] of another head.
+    pub fn logits_onto(&self, ops: &DeviceOps, x: Tensor<2>, shard_logits: Tensor<2>) -> Tensor<2> {
+        self.gather_logits(ops, self.output_layer().forward_onto(x, shard_logits))
     }
 
-    pub fn bytes(&self) -> usize {
-        self.embedding.bytes() + self.head.as_ref().map_or(0, Linear::bytes)
+    pub fn weight_bytes(&self) -> usize {
+        self.embedding.bytes() + self.lm_head.as_ref().map_or(0, Linear::bytes)
     }
 
-    fn output(&self) -> &Linear {
-        self.head.as_ref().unwrap_or(&self.embedding)
+    fn output_layer(&self) -> &Linear {
+        self.lm_head.as_ref().unwrap_or(&self.embedding)
     }
 
-    fn gather(&self, ops: &Ops, own: Tensor<2>) -> Tensor<2> {
-        let Cut { kept, of } = &self.tokens;
-        if self.tokens.is_whole() {
-            return own;
+    fn gather_logits(&self, ops: &DeviceOps, shard_logits: Tensor<2>) -> Tensor<2> {
+        let AxisShard { range, full_len } = &self.vocab_shard;
+        if self.vocab_shard.is_full() {
+            return shard_logits;
         }
-        self.group.gather(ops, own, kept.clone(), *of)
+        self.tp_group
+            .gather_columns(ops, shard_logits, range.clone(), *full_len)
     }
 }
 
-/// The part of an axis of weights that this process keeps.
+/// The range of one axis of a weight matrix that this rank keeps.
 #[derive(Debug, Clone)]
-pub struct Cut {
-    pub kept: Range<usize>,
-    pub of: usize,
+pub struct AxisShard {
+    pub range: Range<usize>,
+    pub full_len: usize,
 }
 
-impl Cut {
-    pub fn whole(of: usize) -> Self {
-        Self { kept: 0..of, of }
-    }
-
-    /// The channels of some of `count` heads, each of which is `width` wide.
-    pub fn heads(kept: &Range<usize>, count: usize, width: usize) -> Self {
+impl AxisShard {
+    pub fn full(full_len: usize) -> Self {
         Self {
-            kept: scaled(kept, width),
-            of: count * width,
+            range: 0..full_len,
+            full_len,
         }
     }
 
-    fn is_whole(&self) -> bool {
-        self.kept.len() == self.of
+    /// The channels of a `range` of `total_heads`, each of which has `head_dim` channels.
+    pub fn of_heads(range: &Range<usize>, total_heads: usize, head_dim: usize) -> Self {
+        Self {
+            range: channel_range(range, head_dim),
+            full_len: total_heads * head_dim,
+        }
+    }
+
+    fn is_full(&self) -> bool {
+        self.range.len() == self.full_len
     }
 }
 
-/// The context for reading layers.
-pub struct Loading<'a> {
-    pub config: &'a Config,
-    pub source: &'a Source,
-    pub options: &'a Options,
-    pub storage: Storage,
-    pub ops: Ops,
-    /// The number of blocks in the cache.
-    pub blocks: usize,
+/// Loads a decoder's layers from a checkpoint, and allocates their caches.
+pub struct LayerLoader<'a> {
+    pub config: &'a DecoderConfig,
+    pub source: &'a WeightSource,
+    pub options: &'a ModelOptions,
+    pub storage: WeightStoragePolicy,
+    pub ops: DeviceOps,
+    /// The number of blocks in the KV cache.
+    pub kv_blocks: usize,
     /// The number of recurrent states.
-    pub slots: usize,
+    pub state_slots: usize,
     /// The most tokens of a sequence.
-    pub context: usize,
+    pub max_context: usize,
 }
 
-impl Loading<'_> {
+impl LayerLoader<'_> {
     /// Reads a tensor as f32 numbers.
-    pub fn rows(&self, name: &str, shape: &[usize]) -> Result<Vec<f32>, Error> {
+    pub fn read_f32(&self, name: &str, shape: &[usize]) -> Result<Vec<f32>, Error> {
         if dry_run::is_on() {
             return Ok(vec![0.0; shape.iter().product()]);
         }
-        Ok(self.source.rows(self.config, name, shape)?)
+        Ok(self.source.read_f32(self.config, name, shape)?)
     }
-    pub fn vector(&self, name: &str, width: usize) -> Result<Tensor<1>, Error> {
-        Ok(self.ops.tensor(self.rows(name, &[width])?, [width]))
+    pub fn load_vector(&self, name: &str, len: usize) -> Result<Tensor<1>, Error> {
+        Ok(self.ops.tensor(self.read_f32(name, &[len])?, [len]))
     }
 
-    /// Warns if `format` loses much of the matrix `name`, whose `weights` are `[outputs, inputs]`.
-    pub(crate) fn check_rounding(
+    /// Warns if quantization to `format` loses much of the matrix `name`, whose `weights` are `[outputs, inputs]`.
+    pub(crate) fn check_quantization_loss(
         &self,
         name: &str,
-        format: Format,
+        format: PackedWeightFormat,
         weights: &[f32],
         inputs: usize,
     ) {
-        let sizes = || self.input_sizes(name, inputs);
-        rounding::check(&self.ops, name, format, weights, inputs, sizes);
+        let magnitudes = || self.input_magnitudes(name, inputs);
+        quant_loss::check(&self.ops, name, format, weights, inputs, magnitudes);
     }
 
-    /// What runs the model's steps.
-    pub fn steps(&self) -> Steps {
-        let context = self.options.graphs.then_some(self.context);
-        Steps::new(&self.ops, context, self.options.group.link())
+    /// Creates the runner of the model's steps, which may capture CUDA graphs.
+    pub fn new_step_runner(&self) -> StepRunner {
+        let graph_context = self.options.uses_cuda_graphs.then_some(self.max_context);
+        StepRunner::new(
+            &self.ops,
+            graph_context,
+            self.options.tp_group.communicator(),
+        )
     }
 
-    /// Allocates a cache with an entry of `width` numbers for every `ratio` tokens.
-    pub fn entries(&self, ratio: usize, width: usize) -> Entries {
-        Entries::new(&self.ops, self.options.cache, self.blocks, ratio, width)
+    /// Allocates a KV cache with an entry of `dim` numbers for every `ratio` tokens.
+    pub fn new_sparse_cache(&self, ratio: usize, dim: usize) -> SparseKvCache {
+        SparseKvCache::new(
+            &self.ops,
+            self.options.kv_cache_format,
+            self.kv_blocks,
+            ratio,
+            dim,
+        )
     }
 
     /// Creates a linear layer from weights `[outputs, inputs]`.
-    pub fn linear_of(&self, format: Format, rows: &[f32], outputs: usize, inputs: usize) -> Linear {
+    pub fn pack_linear(
+        &self,
+        format: PackedWeightFormat,
+        weights: &[f32],
+        outputs: usize,
+        inputs: usize,
+    ) -> Linear {
         self.ops.linear(
             format,
             outputs,
             inputs,
-            |output| Row::F32(&rows[output * inputs..][..inputs]),
+            |output| WeightRow::F32(&weights[output * inputs..][..inputs]),
             None,
-            1 + usize::from(self.options.activations == Activations::Int16),
+            1 + usize::from(self.options.activations == ActivationPrecision::Int16),
         )
     }
 
     /// Reads several projections of the same input as one layer. Their outputs follow each other.
-    pub fn linear(
+    pub fn load_linear(
         &self,
-        format: Format,
+        format: PackedWeightFormat,
         projections: &[(&str, usize)],
         inputs: usize,
-        biased: bool,
+        has_bias: bool,
     ) -> Result<Linear, Error> {
-        let whole: Vec<_> = projections
+        let unsharded: Vec<_> = projections
             .iter()
-            .map(|(name, outputs)| (*name, Cut::whole(*outputs)))
+            .map(|(name, outputs)| (*name, AxisShard::full(*outputs)))
             .collect();
-        self.cut(format, &whole, &Cut::whole(inputs), biased)
+        self.load_sharded_linear(format, &unsharded, &AxisShard::full(inputs), has_bias)
     }
 
     /// Reads one projection without a bias, in the deployment's format.
-    pub fn projection(&self, name: &str, outputs: Cut, inputs: Cut) -> Result<Linear, Error> {
-        self.cut(self.options.format, &[(name, outputs)], &inputs, false)
-    }
-
-    /// Like [`Loading::linear`], for a part of the outputs or inputs.
-    pub fn cut(
+    pub fn load_projection(
         &self,
-        format: Format,
-        projections: &[(&str, Cut)],
-        inputs: &Cut,
-        biased: bool,
+        name: &str,
+        outputs: AxisShard,
+        inputs: AxisShard,
     ) -> Result<Linear, Error> {
-        let role = match format == self.options.format {
-            true => Role::Projection,
-            false => Role::Fixed(format),
-        };
-        self.layer(role, projections, inputs, biased)
-    }
-
-    /// Reads a table with a row for each token: the embedding or the output layer.
-    fn table(&self, name: &str, tokens: &Cut, width: usize) -> Result<Linear, Error> {
-        let inputs = Cut::whole(width);
-        self.layer(Role::Table, &[(name, tokens.clone())], &inputs, false)
-    }
-
-    /// Reads this process's part of a feed-forward block that every token uses.
-    pub fn dense(&self, name: &str, intermediate: usize, limit: Option<f32>) -> Result<Mlp, Error> {
-        let role = limit.map_or(Role::Projection, |_| Role::Limited);
-        self.block(
-            role,
-            name,
-            Cut {
-                kept: self.options.group.channels(intermediate)?,
-                of: intermediate,
-            },
-            limit,
+        self.load_sharded_linear(
+            self.options.weight_format,
+            &[(name, outputs)],
+            &inputs,
+            false,
         )
     }
 
-    /// Reads the feed-forward block of a routed expert.
-    pub fn mlp(&self, name: &str, inner: Cut, limit: Option<f32>) -> Result<Mlp, Error> {
-        self.block(Role::Routed, name, inner, limit)
+    /// Like [`LayerLoader::load_linear`], for a shard of the outputs or inputs.
+    pub fn load_sharded_linear(
+        &self,
+        format: PackedWeightFormat,
+        projections: &[(&str, AxisShard)],
+        inputs: &AxisShard,
+        has_bias: bool,
+    ) -> Result<Linear, Error> {
+        let role = match format == self.options.weight_format {
+            true => LinearRole::Projection,
+            false => LinearRole::FixedFormat(format),
+        };
+        self.load_fused_linear(role, projections, inputs, has_bias)
     }
 
-    fn block(&self, role: Role, name: &str, inner: Cut, limit: Option<f32>) -> Result<Mlp, Error> {
-        let hidden = Cut::whole(self.config.hidden);
+    /// Reads a table with a row for each token: the embedding or the LM head.
+    fn load_token_table(
+        &self,
+        name: &str,
+        vocab_shard: &AxisShard,
+        dim: usize,
+    ) -> Result<Linear, Error> {
+        let inputs = AxisShard::full(dim);
+        self.load_fused_linear(
+            LinearRole::TokenTable,
+            &[(name, vocab_shard.clone())],
+            &inputs,
+            false,
+        )
+    }
+
+    /// Reads this rank's shard of an MLP that every token uses.
+    pub fn load_dense_mlp(
+        &self,
+        name: &str,
+        intermediate_size: usize,
+        swiglu_limit: Option<f32>,
+    ) -> Result<GatedMlp, Error> {
+        let role = swiglu_limit.map_or(LinearRole::Projection, |_| LinearRole::ClampedMlp);
+        self.load_gated_mlp(
+            role,
+            name,
+            AxisShard {
+                range: self.options.tp_group.shard_channels(intermediate_size)?,
+                full_len: intermediate_size,
+            },
+            swiglu_limit,
+        )
+    }
+
+    /// Reads the MLP of a routed expert.
+    pub fn load_expert_mlp(
+        &self,
+        name: &str,
+        intermediate: AxisShard,
+        swiglu_limit: Option<f32>,
+    ) -> Result<GatedMlp, Error> {
+        self.load_gated_mlp(LinearRole::RoutedExpert, name, intermediate, swiglu_limit)
+    }
+
+    fn load_gated_mlp(
+        &self,
+        role: LinearRole,
+        name: &str,
+        intermediate: AxisShard,
+        swiglu_limit: Option<f32>,
+    ) -> Result<GatedMlp, Error> {
+        let hidden = AxisShard::full(self.config.hidden_size);
         let [gate, up, down] = self
             .config
             .family
             .layout
             .mlp_names
             .map(|part| format!("{name}.{part}"));
-        Ok(Mlp {
-            gate_up: self.layer(
+        Ok(GatedMlp {
+            gate_up: self.load_fused_linear(
                 role,
-                &[(&gate, inner.clone()), (&up, inner.clone())],
+                &[(&gate, intermediate.clone()), (&up, intermediate.clone())],
                 &hidden,
                 false,
             )?,
-            down: self.layer(role, &[(&down, hidden)], &inner, false)?,
-            limit,
+            down: self.load_fused_linear(role, &[(&down, hidden)], &intermediate, false)?,
+            swiglu_limit,
         })
     }
 }

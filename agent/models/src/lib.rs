@@ -1,11 +1,10 @@
 //! The interface of a language model to the engine, and how a model is loaded.
 //!
-//! A step is a ragged batch: chunks of prompts and single tokens of running answers are computed
-//! together. Each chunk has a table of the cache blocks that hold its sequence. The planner owns
-//! these tables; a model knows only blocks, not sequences. `izar_formats::model` reads the model
-//! files. Encoders, which make embeddings, have neither a cache nor this interface: see [`encoder`].
-//! Nor has [`whisper`], which transcribes speech. [`adapter`] serves LoRA adapters, and [`training`]
-//! trains them.
+//! A step is a ragged batch: prefill chunks and the single tokens of decoding sequences are computed together. Each
+//! chunk has a block table with the KV blocks that hold its sequence. The planner owns these tables; a model knows only
+//! blocks, not sequences. `izar_formats::model` reads the model files. Encoders, which make embeddings, have neither a
+//! KV cache nor this interface: see [`encoder`]. Nor has [`whisper`], which transcribes speech. [`adapter`] serves LoRA
+//! adapters, and [`training`] trains them.
 //!
 //! A language model is a list of layer specifications, which its family reads from the checkpoint
 //! (`izar_formats::model::config::family`). [`decoder`] computes the lists on one residual
@@ -13,26 +12,26 @@
 //! What a layer keeps for a sequence outside of the cache's blocks belongs in [`state`].
 //!
 //! This crate owns layers and what they keep for a sequence. It computes through `izar-kernels`, may
-//! use the crates in `common`, and knows no jobs. Only [`v4`] has code of its own for cards.
+//! use the crates in `common`, and knows no jobs. Only [`v4`] has code of its own for GPUs.
 #![forbid(unsafe_code)]
 
 pub mod adapter;
 pub mod attention;
-mod biased;
+mod biased_layers;
 pub mod decoder;
 pub mod draft;
 pub mod encoder;
 pub mod experts;
-pub mod group;
 pub mod images;
 pub mod layers;
 pub mod memory;
+mod quant_loss;
 mod recurrent;
 mod rotary;
-mod rounding;
-mod slots;
 pub mod sparse;
 pub mod state;
+mod state_slots;
+pub mod tensor_parallel;
 pub mod training;
 pub mod v4;
 mod vision;
@@ -43,88 +42,99 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
-use izar_common::chat::Token;
-use izar_common::manifest::{Kind, Manifest, VISION_SUFFIX};
+use izar_common::chat::TokenId;
+use izar_common::manifest::{Manifest, ModelFormat, VISION_SUFFIX};
 use izar_common::seal::DataKey;
-use izar_common::wire::agent::{Activations, CACHE_BYTES, Device, EngineOptions, Kernels, Quant};
-use izar_formats::model::config::draft::Draft;
-use izar_formats::model::config::{Attention, Config, Residual};
-use izar_formats::model::weights::Source;
+use izar_common::wire::agent::{
+    ActivationPrecision, ComputeDevice, DEFAULT_KV_CACHE_BYTES, EngineOptions, KernelBackend,
+    WeightQuantization,
+};
+use izar_formats::model::config::draft::DraftLayerConfig;
+use izar_formats::model::config::{AttentionSpec, DecoderConfig, ResidualKind};
+use izar_formats::model::weights::WeightSource;
 use izar_kernels::cpu::isa::Isa;
-use izar_kernels::self_test::Shapes;
+use izar_kernels::self_test::SelfTestShapes;
 use izar_kernels::startup;
-use izar_kernels::{CacheFormat, Format, Logits, Ops, Span, TOKENS};
+use izar_kernels::{
+    BLOCK_TOKENS, DeviceOps, KvCacheFormat, Logits, PackedWeightFormat, SequenceSpan,
+};
 use serde::{Deserialize, Serialize};
 
-use group::Group;
-use images::{ChunkImages, Tower};
-use layers::Loading;
-use state::{StateChange, StateUse};
-pub use warm_up::WarmUp;
+use images::{ChunkImages, VisionTower};
+use layers::LayerLoader;
+use state::{ChunkStateUse, StateChange};
+use tensor_parallel::TensorParallelGroup;
+pub use warm_up::WarmUpPlan;
 
 /// Counts the layers that this process has begun. A step of a large model takes minutes, and this shows that
 /// it is not hung.
-pub static LAYERS: AtomicU64 = AtomicU64::new(0);
+pub static LAYER_PROGRESS_COUNTER: AtomicU64 = AtomicU64::new(0);
 
 /// The most rows in a step of an encoder or a vision tower.
-const CHUNK: usize = 512;
+const MAX_ENCODER_STEP_ROWS: usize = 512;
 
 /// For which of a chunk's tokens the logits are needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Wants {
+pub enum LogitsSelection {
     /// For none: the middle of a prompt.
     Nothing,
-    /// For the last one, to draw the next token.
+    /// For the last one, to sample the next token.
     Last,
     /// For all of them, to score a prompt.
     All,
 }
 
-/// The part of a step that belongs to one sequence: the next tokens that are not in the cache yet.
+/// The part of a step that belongs to one sequence: the next tokens that are not in the KV cache yet.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Chunk {
-    /// How many tokens of the sequence are already in the cache.
+pub struct SequenceChunk {
+    /// How many tokens of the sequence are already in the KV cache.
     pub start: usize,
     /// How many of the batch's tokens belong to this chunk; at least 1.
     pub tokens: usize,
-    pub wants: Wants,
-    /// The blocks of positions 0, 16, 32, … up to the last token. No other chunk uses the blocks
+    pub wants: LogitsSelection,
+    /// The block table: the KV blocks of positions 0, 16, 32, … up to the last token. No other chunk uses the blocks
     /// that this one writes.
     pub blocks: Vec<u32>,
-    pub state: StateUse,
+    pub state: ChunkStateUse,
     pub images: ChunkImages,
-    /// The processes of a split model get it apart from the batch, and only once.
+    /// The ranks of a split model get the adapter apart from the batch, and only once.
     #[serde(skip)]
-    pub adapter: Option<adapter::Lora>,
+    pub adapter: Option<adapter::LoadedLora>,
 }
 
-/// The input of a step: its tokens, chunk after chunk, and the changes to the cache before it.
+/// The input of a forward pass: its tokens, chunk after chunk, and the changes to the KV cache before it.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
-pub struct Batch {
+pub struct ForwardBatch {
     /// Blocks to clear, because they pass to another tenant.
     pub cleared: Vec<u32>,
     /// Blocks to copy, as `(from, to)`, after the clearing.
     pub copied: Vec<(u32, u32)>,
     pub states: Vec<StateChange>,
-    pub tokens: Vec<Token>,
-    pub chunks: Vec<Chunk>,
+    pub tokens: Vec<TokenId>,
+    pub chunks: Vec<SequenceChunk>,
     /// Set in a batch for the draft layers alone: its depth in their round. See [`draft`].
     pub draft: Option<usize>,
 }
 
-impl Batch {
+impl ForwardBatch {
     /// Adds the next tokens of a sequence. Its first block identifies its state.
-    pub fn push(&mut self, start: usize, tokens: &[Token], wants: Wants, blocks: &[u32]) {
+    pub fn push(
+        &mut self,
+        start: usize,
+        tokens: &[TokenId],
+        wants: LogitsSelection,
+        blocks: &[u32],
+    ) {
         assert!(!tokens.is_empty(), "a chunk has tokens");
-        let blocks = blocks[..(start + tokens.len()).div_ceil(TOKENS)].to_vec();
+        let blocks = blocks[..(start + tokens.len()).div_ceil(BLOCK_TOKENS)].to_vec();
         self.tokens.extend_from_slice(tokens);
-        self.chunks.push(Chunk {
+        self.chunks.push(SequenceChunk {
             start,
             tokens: tokens.len(),
             wants,
-            state: StateUse {
+            state: ChunkStateUse {
                 sequence: blocks[0].into(),
-                ..StateUse::default()
+                ..ChunkStateUse::default()
             },
             blocks,
             images: ChunkImages::default(),
@@ -132,43 +142,51 @@ impl Batch {
         });
     }
     /// The rows, positions and blocks of each chunk.
-    pub fn spans(&self) -> Vec<Span> {
+    pub fn spans(&self) -> Vec<SequenceSpan> {
         let mut rows = 0;
-        let span = |chunk: &Chunk| {
+        let span = |chunk: &SequenceChunk| {
             rows += chunk.tokens;
-            izar_kernels::span(rows - chunk.tokens..rows, chunk.start, chunk.blocks.clone())
+            izar_kernels::sequence_span(
+                rows - chunk.tokens..rows,
+                chunk.start,
+                chunk.blocks.clone(),
+            )
         };
         self.chunks.iter().map(span).collect()
     }
 
     /// Returns the indices of the batch's tokens whose logits are needed, in order.
-    pub fn wanted(&self) -> Vec<usize> {
-        let mut wanted = Vec::new();
+    pub fn logit_rows(&self) -> Vec<usize> {
+        let mut rows = Vec::new();
         let mut end = 0;
         for chunk in &self.chunks {
             let start = end;
             end += chunk.tokens;
             match chunk.wants {
-                Wants::Nothing => {}
-                Wants::Last => wanted.push(end - 1),
-                Wants::All => wanted.extend(start..end),
+                LogitsSelection::Nothing => {}
+                LogitsSelection::Last => rows.push(end - 1),
+                LogitsSelection::All => rows.extend(start..end),
             }
         }
-        wanted
+        rows
     }
 }
 
-/// A causal language model with its cache, owned by one thread.
+/// A causal language model with its KV cache, owned by one thread.
 pub trait CausalLm: Send {
-    /// Computes a step: clears and copies blocks of the cache, adds each chunk's tokens to it, and
-    /// returns the requested logits.
+    /// Computes a step: clears and copies KV blocks, adds each chunk's tokens to the KV cache, and returns the
+    /// requested logits.
     ///
     /// Panics if a block does not exist, which would be a bug in the planner.
-    fn forward(&mut self, batch: &Batch) -> Logits;
+    fn forward(&mut self, batch: &ForwardBatch) -> Logits;
     /// Like `forward`, but returns `None` soon after `stop` is set. Blocks have then been cleared
     /// and copied. Other writes to the cache are incomplete, and computing the same tokens again
     /// repairs them. Models that cannot stop may ignore `stop`.
-    fn forward_unless(&mut self, batch: &Batch, stop: &AtomicBool) -> Option<Logits> {
+    fn forward_unless_stopped(
+        &mut self,
+        batch: &ForwardBatch,
+        stop: &AtomicBool,
+    ) -> Option<Logits> {
         let _ = stop;
         Some(self.forward(batch))
     }
@@ -180,138 +198,143 @@ pub trait CausalLm: Send {
 
 /// How a model is stored and computed.
 #[derive(Debug, Clone)]
-pub struct Options {
-    pub device: Device,
-    /// The format of the weights.
-    pub format: Format,
-    /// On a card: whether tensors keep the checkpoint's format if it has kernels, instead of f16.
-    pub is_native: bool,
-    /// Whether routed experts are stored in int4. `format` is then int8.
+pub struct ModelOptions {
+    pub device: ComputeDevice,
+    pub weight_format: PackedWeightFormat,
+    /// On a GPU: whether tensors keep the checkpoint's format if it has kernels, instead of f16.
+    pub keeps_native_format: bool,
+    /// Whether routed experts are stored in int4. `weight_format` is then int8.
     pub int4_experts: bool,
-    /// On a card: whether tensor cores are used, which round activations to 16 bits.
-    pub tensor_cores: bool,
-    /// On a card: whether small steps are replayed as graphs.
-    pub graphs: bool,
-    /// The memory that a sum over cards takes in a graph, as measured.
-    pub graph_sum_bytes: u64,
+    /// On a GPU: whether tensor cores are used, which round activations to 16 bits.
+    pub uses_tensor_cores: bool,
+    /// On a GPU: whether small steps are replayed as CUDA graphs.
+    pub uses_cuda_graphs: bool,
+    /// The memory that one all-reduce takes in a CUDA graph, as measured.
+    pub graph_all_reduce_bytes: u64,
     /// The precision of activations for integer weights, if kernels are used.
-    pub activations: Activations,
+    pub activations: ActivationPrecision,
     /// Chooses the backend, together with `device`.
-    pub path: izar_kernels::Path,
+    pub kernel_choice: izar_kernels::KernelChoice,
     /// The format of keys and values.
-    pub cache: CacheFormat,
-    /// Memory for keys and values, in bytes. 0 means what is left of an NVIDIA card.
-    pub cache_bytes: u64,
+    pub kv_cache_format: KvCacheFormat,
+    /// Memory for keys and values, in bytes. 0 means what is left of an NVIDIA GPU.
+    pub kv_cache_bytes: u64,
     /// Maximum number of tokens in prompt and answer together. 0 means the model's own limit, or
     /// what the cache can hold if that is less.
     pub max_context: usize,
     /// The most sequences in a step.
     pub max_batch: usize,
-    /// Decides which part of the model this process computes.
-    pub group: Group,
-    /// Whether steps have proposed tokens, from any source.
-    pub drafts: bool,
+    /// Decides which shard of the model this process computes.
+    pub tp_group: TensorParallelGroup,
+    /// Whether steps have draft tokens, from any source.
+    pub has_draft_tokens: bool,
     /// Whether the checkpoint's draft layers are loaded.
-    pub draft_layers: bool,
+    pub loads_draft_layers: bool,
     /// The draft model, for which memory must be left.
-    pub draft_model: Option<Arc<izar_sizing::Footprint>>,
+    pub draft_model: Option<Arc<izar_sizing::ModelFootprint>>,
 }
 
-impl Default for Options {
+impl Default for ModelOptions {
     fn default() -> Self {
         Self {
-            device: Device::Cpu,
-            format: Format::Int4,
-            is_native: false,
+            device: ComputeDevice::Cpu,
+            weight_format: PackedWeightFormat::Int4,
+            keeps_native_format: false,
             int4_experts: false,
-            tensor_cores: false,
-            graphs: true,
-            graph_sum_bytes: 0,
-            activations: Activations::Auto,
-            path: izar_kernels::Path::Kernels(Isa::best()),
-            cache: CacheFormat::F16,
-            cache_bytes: CACHE_BYTES,
+            uses_tensor_cores: false,
+            uses_cuda_graphs: true,
+            graph_all_reduce_bytes: 0,
+            activations: ActivationPrecision::Auto,
+            kernel_choice: izar_kernels::KernelChoice::Kernels(Isa::best()),
+            kv_cache_format: KvCacheFormat::F16,
+            kv_cache_bytes: DEFAULT_KV_CACHE_BYTES,
             max_context: 0,
             max_batch: 32,
-            group: Group::default(),
-            drafts: false,
-            draft_layers: false,
+            tp_group: TensorParallelGroup::default(),
+            has_draft_tokens: false,
+            loads_draft_layers: false,
             draft_model: None,
         }
     }
 }
 
-impl Options {
+impl ModelOptions {
     /// Converts the options of a deployment.
-    pub fn of(options: &EngineOptions) -> Result<Self, Error> {
-        options.check().map_err(Error::Options)?;
-        let forced = |isa: Isa| match isa.available() {
-            true => Ok(izar_kernels::Path::Kernels(isa)),
-            false => Err(Error::Kernels(isa.name())),
+    pub fn from_engine_options(options: &EngineOptions) -> Result<Self, Error> {
+        options.check().map_err(Error::InvalidOptions)?;
+        let forced = |isa: Isa| match isa.is_available() {
+            true => Ok(izar_kernels::KernelChoice::Kernels(isa)),
+            false => Err(Error::UnsupportedKernels(isa.name())),
         };
         Ok(Self {
             device: options.device,
             activations: options.activations,
-            is_native: options.quant == Quant::Native,
-            int4_experts: options.quant == Quant::Int4Experts,
-            tensor_cores: options.device != Device::Cpu
-                && options.kernels == Kernels::Auto
-                && options.quant != Quant::F32,
-            graphs: startup::allows_graphs().map_err(|error| Error::Options(error.to_string()))?,
-            graph_sum_bytes: 0,
-            format: format_of(options.quant),
-            path: match options.kernels {
-                Kernels::Auto => izar_kernels::Path::Kernels(Isa::best()),
-                Kernels::Reference => izar_kernels::Path::Reference,
-                Kernels::Portable => forced(Isa::Portable)?,
-                Kernels::Avx2 => forced(Isa::Avx2)?,
-                Kernels::Avx512 => forced(Isa::Avx512)?,
+            keeps_native_format: options.quant == WeightQuantization::Native,
+            int4_experts: options.quant == WeightQuantization::Int4Experts,
+            uses_tensor_cores: options.device != ComputeDevice::Cpu
+                && options.kernels == KernelBackend::Auto
+                && options.quant != WeightQuantization::F32,
+            uses_cuda_graphs: startup::allows_graphs()
+                .map_err(|error| Error::InvalidOptions(error.to_string()))?,
+            graph_all_reduce_bytes: 0,
+            weight_format: packed_format_of(options.quant),
+            kernel_choice: match options.kernels {
+                KernelBackend::Auto => izar_kernels::KernelChoice::Kernels(Isa::best()),
+                KernelBackend::Reference => izar_kernels::KernelChoice::Reference,
+                KernelBackend::Portable => forced(Isa::Portable)?,
+                KernelBackend::Avx2 => forced(Isa::Avx2)?,
+                KernelBackend::Avx512 => forced(Isa::Avx512)?,
             },
-            cache: options.cache.into(),
-            cache_bytes: options.cache_budget(),
+            kv_cache_format: options.cache.into(),
+            kv_cache_bytes: options.kv_cache_budget(),
             max_context: options.max_context as usize,
             max_batch: options.max_batch as usize,
-            group: Group::default(),
-            drafts: options.draft.is_some(),
-            draft_layers: options.uses_draft_layers(),
+            tp_group: TensorParallelGroup::default(),
+            has_draft_tokens: options.draft.is_some(),
+            loads_draft_layers: options.uses_draft_layers(),
             draft_model: None,
         })
     }
     /// The checkpoint's draft layers, if they are used.
-    fn draft_of(&self, config: &Config, source: &Source) -> Result<Option<Draft>, Error> {
-        let draft = self.draft_layers.then(|| source.check_draft(config));
+    fn draft_layer_config(
+        &self,
+        config: &DecoderConfig,
+        source: &WeightSource,
+    ) -> Result<Option<DraftLayerConfig>, Error> {
+        let draft = self.loads_draft_layers.then(|| source.check_draft(config));
         Ok(draft.transpose()?)
     }
-    /// Like `ops`, for the first use of a device, which has a deadline.
-    fn open(&self) -> Result<Ops, Error> {
-        let _step = startup::step(self.device, "opening the card");
-        self.ops()
+    /// Like `device_ops`, for the first use of a device, which has a timeout.
+    fn open_device(&self) -> Result<DeviceOps, Error> {
+        let _step = startup::begin_stage(self.device, "opening the card");
+        self.device_ops()
     }
-    pub(crate) fn ops(&self) -> Result<Ops, Error> {
-        Ops::open(self.device, self.path, self.tensor_cores).map_err(Error::Device)
+    pub(crate) fn device_ops(&self) -> Result<DeviceOps, Error> {
+        DeviceOps::open(self.device, self.kernel_choice, self.uses_tensor_cores)
+            .map_err(Error::Device)
     }
 }
 
 /// A loaded model, and what the planner must know about it.
-pub struct Loaded {
+pub struct LoadedModel {
     pub model: Box<dyn CausalLm>,
     /// Set if the model reads images.
-    pub tower: Option<Arc<dyn Tower>>,
+    pub vision_tower: Option<Arc<dyn VisionTower>>,
     /// Maximum number of tokens in prompt and answer together.
-    pub context: usize,
-    pub vocabulary: usize,
+    pub max_context: usize,
+    pub vocab_size: usize,
     /// Tokens that end an answer.
-    pub eos: Vec<Token>,
-    /// The number of blocks in the cache.
-    pub blocks: usize,
-    /// How many checkpoints fit into the cache, if the model has state.
-    pub checkpoints: Option<usize>,
-    pub warm_up: WarmUp,
-    /// Whether the next step is planned while one runs. That keeps a card busy, but a new job may wait
+    pub eos_tokens: Vec<TokenId>,
+    /// The number of blocks in the KV cache.
+    pub kv_blocks: usize,
+    /// How many state checkpoints fit into the cache's memory, if the model has state.
+    pub max_checkpoints: Option<usize>,
+    pub warm_up: WarmUpPlan,
+    /// Whether the next step is planned while one runs. That keeps a GPU busy, but a new job may wait
     /// one step longer, which is too long on a CPU.
     pub plans_ahead: bool,
     /// The most tokens that its draft layers propose in a round; 0 if none are loaded.
-    pub draft_tokens: usize,
+    pub max_draft_tokens: usize,
     /// Whether each tentative token takes the state slot of a sequence.
     pub is_recurrent: bool,
 }
@@ -325,28 +348,31 @@ pub enum Error {
         "cache_bytes: {budget} bytes hold the keys and values of {holds} tokens, but a sequence may have {context}: set \
          it to {needs}, or set a smaller max_context"
     )]
-    Cache {
+    KvCacheTooSmall {
         budget: u64,
         holds: usize,
         context: usize,
         needs: u64,
     },
     #[error("{0}")]
-    Options(String),
+    InvalidOptions(String),
     #[error("device {device}: {reason}")]
-    Memory { device: Device, reason: String },
+    OutOfMemory {
+        device: ComputeDevice,
+        reason: String,
+    },
     #[error("the model's results are not finite, so it cannot answer: {0}")]
     NotFinite(&'static str),
     #[error("draft model {0}")]
-    Draft(String, #[source] Box<Error>),
+    DraftModel(String, #[source] Box<Error>),
     #[error("split: {0}")]
     Split(String),
     #[error("kernels {0}: this processor does not support them; use auto")]
-    Kernels(&'static str),
+    UnsupportedKernels(&'static str),
     #[error(transparent)]
     Device(izar_kernels::cuda::Error),
     #[error("{what} is {manifest} in the model's manifest, but {files} in its files")]
-    Manifest {
+    ManifestMismatch {
         what: &'static str,
         manifest: String,
         files: String,
@@ -359,141 +385,164 @@ pub fn load(
     manifest: &Manifest,
     files: &[PathBuf],
     key: Option<&DataKey>,
-    options: &Options,
-) -> Result<Loaded, Error> {
+    options: &ModelOptions,
+) -> Result<LoadedModel, Error> {
     // Fail before reading gigabytes if the device cannot be used.
-    if options.group.is_alone() {
-        options.open()?;
+    if options.tp_group.is_single_rank() {
+        options.open_device()?;
     }
-    let source = Source::of(manifest, files, key)?;
+    let source = WeightSource::from_manifest(manifest, files, key)?;
     let config = source.check()?;
-    let refused = |what, manifest: &dyn ToString, files: &dyn ToString| {
-        Err(Error::Manifest {
+    let mismatch = |what, manifest: &dyn ToString, files: &dyn ToString| {
+        Err(Error::ManifestMismatch {
             what,
             manifest: manifest.to_string(),
             files: files.to_string(),
         })
     };
     let architecture = match manifest.kind {
-        Kind::Gguf => config.family.ggml_name(),
-        Kind::Safetensors | Kind::Echo { .. } => config.family.name(),
+        ModelFormat::Gguf => config.family.ggml_name(),
+        ModelFormat::Safetensors | ModelFormat::Echo { .. } => config.family.name(),
     };
     let suffix = source.check_vision()?.map_or("", |_| VISION_SUFFIX);
     let architecture = format!("{architecture}{suffix}");
     if manifest.architecture != architecture {
-        return refused("architecture", &manifest.architecture, &architecture);
+        return mismatch("architecture", &manifest.architecture, &architecture);
     }
     // Models often have more rows than their tokenizer has tokens. The opposite is an error: some
     // tokens would have no row.
-    if manifest.vocabulary as usize > config.vocabulary {
-        return refused("vocabulary", &manifest.vocabulary, &config.vocabulary);
+    if manifest.vocabulary as usize > config.vocab_size {
+        return mismatch("vocabulary", &manifest.vocabulary, &config.vocab_size);
     }
-    let eos = source.eos()?;
-    // A split model checks all of its cards before it loads the first.
-    if options.group.is_alone() {
-        check_device(&config, &source, options)?;
+    let eos_tokens = source.eos_tokens()?;
+    // A split model checks all of its GPUs before it loads the first.
+    if options.tp_group.is_single_rank() {
+        self_test_device(&config, &source, options)?;
     }
-    let _step = startup::reading_weights(options.device);
-    Ok(Loaded {
-        eos,
+    let _step = startup::begin_reading_weights(options.device);
+    Ok(LoadedModel {
+        eos_tokens,
         ..build(&config, &source, options)?
     })
 }
 
-/// Compares the kernels of a card with the CPU, in the shapes of its part of a model. Other devices pass.
-pub fn check_device(config: &Config, source: &Source, options: &Options) -> Result<(), Error> {
-    let ops = options.ops()?;
-    if !ops.has_card() {
+/// Compares the kernels of a GPU with the CPU, in the shapes of its shard of a model. Other devices pass.
+pub fn self_test_device(
+    config: &DecoderConfig,
+    source: &WeightSource,
+    options: &ModelOptions,
+) -> Result<(), Error> {
+    let ops = options.device_ops()?;
+    if !ops.has_gpu() {
         return Ok(());
     }
-    let room = memory::room(config, source, options, &ops)?;
+    let capacity = memory::kv_cache_capacity(config, source, options, &ops)?;
     let mut layers = config.layers.clone();
     for layer in &mut layers {
-        let own = options.group.heads(layer.head_groups(), layer.heads)?;
-        if let Attention::Recurrent(sizes) = &mut layer.attention {
-            sizes.key_heads = recurrent::own_heads(&options.group, layer.heads, *sizes)?
-                .groups
-                .len();
+        let head_shard = options
+            .tp_group
+            .shard_heads(layer.head_groups(), layer.heads)?;
+        if let AttentionSpec::Recurrent(spec) = &mut layer.attention {
+            spec.key_heads =
+                recurrent::shard_delta_net_heads(&options.tp_group, layer.heads, *spec)?
+                    .groups
+                    .len();
         }
-        layer.heads = own.heads.len();
-        if let Attention::Grouped { kv_heads, .. } = &mut layer.attention {
-            *kv_heads = own.groups.len();
+        layer.heads = head_shard.heads.len();
+        if let AttentionSpec::Gqa { kv_heads, .. } = &mut layer.attention {
+            *kv_heads = head_shard.groups.len();
         }
     }
-    let shapes = Shapes {
-        hidden: config.hidden,
-        vocabulary: config.vocabulary,
+    let shapes = SelfTestShapes {
+        hidden_size: config.hidden_size,
+        vocab_size: config.vocab_size,
         layers,
         streams: match config.residual {
-            Residual::HyperConnections(shape) => Some(shape),
-            Residual::Single => None,
+            ResidualKind::HyperConnections(shape) => Some(shape),
+            ResidualKind::Single => None,
         },
-        format: options.format,
-        cache: options.cache,
-        blocks: room.blocks,
-        context: room.context,
-        rows: (memory::CARD_CHUNK + options.max_batch).min(options.max_batch * room.context),
+        weight_format: options.weight_format,
+        cache_format: options.kv_cache_format,
+        kv_blocks: capacity.kv_blocks,
+        max_context: capacity.max_context,
+        max_rows: (memory::MAX_GPU_PREFILL_TOKENS + options.max_batch)
+            .min(options.max_batch * capacity.max_context),
     };
     ops.self_test(options.device, &shapes)
         .map_err(Error::Device)?;
-    // These operations now own the memory for adapters. It must be free again when the cache is sized.
+    // `ops` now owns the memory for adapters. That memory must be free again when the KV cache is sized.
     drop(ops);
-    options.ops()?.release_memory();
+    options.device_ops()?.release_memory();
     Ok(())
 }
 
 /// The format to which floats are converted.
-fn format_of(quant: Quant) -> Format {
+fn packed_format_of(quant: WeightQuantization) -> PackedWeightFormat {
     match quant {
-        Quant::F32 => Format::F32,
-        Quant::F16 | Quant::Native => Format::F16,
-        Quant::Int16 => Format::Int16,
-        Quant::Int8 | Quant::Int4Experts => Format::Int8,
-        Quant::Int4 => Format::Int4,
+        WeightQuantization::F32 => PackedWeightFormat::F32,
+        WeightQuantization::F16 | WeightQuantization::Native => PackedWeightFormat::F16,
+        WeightQuantization::Int16 => PackedWeightFormat::Int16,
+        WeightQuantization::Int8 | WeightQuantization::Int4Experts => PackedWeightFormat::Int8,
+        WeightQuantization::Int4 => PackedWeightFormat::Int4,
     }
 }
 
-/// Builds the decoder for a configuration. Leaves `eos` empty.
-pub fn build(config: &Config, source: &Source, options: &Options) -> Result<Loaded, Error> {
-    let ops = options.ops()?;
-    let memory::Room {
-        context,
-        blocks,
-        checkpoints,
-        slots,
-    } = memory::room(config, source, options, &ops)?;
-    let vision = source.check_vision()?.filter(|_| options.group.is_first());
-    let tower = vision.map(|vision| vision::load(&vision, source, &ops, options));
-    let tower = tower.transpose()?;
-    let loading = Loading {
-        storage: izar_sizing::Storage::new(config, source, &memory::engine(options)),
+/// Builds the decoder for a configuration. Leaves `eos_tokens` empty.
+pub fn build(
+    config: &DecoderConfig,
+    source: &WeightSource,
+    options: &ModelOptions,
+) -> Result<LoadedModel, Error> {
+    let ops = options.device_ops()?;
+    let memory::KvCacheCapacity {
+        max_context,
+        kv_blocks,
+        max_checkpoints,
+        state_slots,
+    } = memory::kv_cache_capacity(config, source, options, &ops)?;
+    let vision = source
+        .check_vision()?
+        .filter(|_| options.tp_group.is_first_rank());
+    let vision_tower = vision.map(|vision| vision::load(&vision, source, &ops, options));
+    let vision_tower = vision_tower.transpose()?;
+    let loader = LayerLoader {
+        storage: izar_sizing::WeightStoragePolicy::new(
+            config,
+            source,
+            &memory::engine_options(options),
+        ),
         config,
         source,
         options,
         ops,
-        blocks,
-        slots,
-        context,
+        kv_blocks,
+        state_slots,
+        max_context,
     };
-    let layers = options.draft_of(config, source)?;
-    let layers = layers.as_ref();
+    let draft_layers = options.draft_layer_config(config, source)?;
+    let draft_layers = draft_layers.as_ref();
     let model = match config.residual {
-        Residual::HyperConnections(shape) => v4::load(&loading, shape, checkpoints, layers)?,
-        Residual::Single => decoder::load(&loading, layers)?,
+        ResidualKind::HyperConnections(shape) => {
+            v4::load(&loader, shape, max_checkpoints, draft_layers)?
+        }
+        ResidualKind::Single => decoder::load(&loader, draft_layers)?,
     };
-    loading.ops.release_memory();
-    Ok(Loaded {
+    loader.ops.release_memory();
+    Ok(LoadedModel {
         model,
-        tower,
-        checkpoints: (config.state_bytes().is_some() || layers.is_some()).then_some(checkpoints),
-        context,
-        vocabulary: config.vocabulary,
-        eos: Vec::new(),
-        blocks,
-        warm_up: WarmUp::new(options, context),
-        plans_ahead: options.device != Device::Cpu,
-        draft_tokens: layers.map_or(0, |layers| layers.most_tokens().min(draft::MOST_TOKENS)),
-        is_recurrent: slots > 0,
+        vision_tower,
+        max_checkpoints: (config.state_bytes().is_some() || draft_layers.is_some())
+            .then_some(max_checkpoints),
+        max_context,
+        vocab_size: config.vocab_size,
+        eos_tokens: Vec::new(),
+        kv_blocks,
+        warm_up: WarmUpPlan::new(options, max_context),
+        plans_ahead: options.device != ComputeDevice::Cpu,
+        max_draft_tokens: draft_layers.map_or(0, |draft_layers| {
+            draft_layers.max_tokens().min(draft::MAX_DRAFT_TOKENS)
+        }),
+        is_recurrent: state_slots > 0,
     })
 }
 
@@ -503,12 +552,12 @@ mod tests {
 
     #[test]
     fn requested_rows_are_counted_across_chunks() {
-        let mut batch = Batch::default();
-        batch.push(0, &[1, 2, 3], Wants::Nothing, &[0]);
-        batch.push(31, &[4], Wants::Last, &[1, 2, 9]);
-        batch.push(0, &[5, 6], Wants::All, &[3]);
-        batch.push(0, &[7, 8], Wants::Last, &[4]);
-        assert_eq!(batch.wanted(), [3, 4, 5, 7]);
+        let mut batch = ForwardBatch::default();
+        batch.push(0, &[1, 2, 3], LogitsSelection::Nothing, &[0]);
+        batch.push(31, &[4], LogitsSelection::Last, &[1, 2, 9]);
+        batch.push(0, &[5, 6], LogitsSelection::All, &[3]);
+        batch.push(0, &[7, 8], LogitsSelection::Last, &[4]);
+        assert_eq!(batch.logit_rows(), [3, 4, 5, 7]);
         assert_eq!(
             batch.chunks[1].blocks,
             [1, 2],

@@ -1,163 +1,177 @@
-//! How large a worker's cache can be. `izar_sizing` knows that before any weight is read, so a model
-//! that cannot fit is refused at once.
+//! How large a worker's KV cache can be. `izar_sizing` knows that before any weight is read, so a model that cannot fit
+//! is refused at once.
 //!
-//! On a card, the cache takes what the weights and the steps leave of the memory that the driver reports as
+//! On a GPU, the cache takes what the weights and the steps leave of the memory that the driver reports as
 //! free. It never grows: when it is full, the planner preempts.
 
-use izar_common::draft::Draft;
-use izar_common::wire::agent::{CACHE_BYTES, CacheType, EngineOptions, Kernels, Quant};
-use izar_formats::model::config::{Config, Wanted};
-use izar_formats::model::weights::Source;
-use izar_kernels::{CacheFormat, Format, Ops, TOKENS, cuda};
-pub use izar_sizing::{CARD_CHUNK, CARD_PAIRS, EXTRA_SEQUENCES};
-use izar_sizing::{Cache, FORMATS, Footprint, connection_bytes};
+use izar_common::draft::DraftMethod;
+use izar_common::wire::agent::{
+    DEFAULT_KV_CACHE_BYTES, EngineOptions, KernelBackend, KvCacheDtype, WeightQuantization,
+};
+use izar_formats::model::config::{DecoderConfig, TensorSpec};
+use izar_formats::model::weights::WeightSource;
+use izar_kernels::{BLOCK_TOKENS, DeviceOps, KvCacheFormat, PackedWeightFormat, cuda};
+pub use izar_sizing::{EXTRA_SEQUENCE_SLOTS, MAX_GPU_PREFILL_TOKENS, MAX_GPU_QUERY_KEY_PAIRS};
+use izar_sizing::{KvCacheSizing, ModelFootprint, PORTABLE_QUANT_FORMATS, nccl_bytes};
 
-use super::{Error, Options};
+use super::{Error, ModelOptions};
 
-/// The most cards that a refusal suggests.
-const SERVER_CARDS: u32 = 8;
+/// The most GPUs that a refusal suggests.
+const MAX_SUGGESTED_GPUS: u32 = 8;
 
-/// A refusal names NCCL's memory for graphs if it is more than this.
-const NOTABLE_GRAPH_BYTES: u64 = 1 << 30;
+/// A refusal names NCCL's memory for CUDA graphs if it is more than this.
+const MIN_REPORTED_GRAPH_BYTES: u64 = 1 << 30;
 
-/// The size of a cache.
+/// What a KV cache holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Room {
+pub struct KvCacheCapacity {
     /// The most tokens of a sequence.
-    pub context: usize,
-    pub blocks: usize,
-    pub checkpoints: usize,
+    pub max_context: usize,
+    pub kv_blocks: usize,
+    pub max_checkpoints: usize,
     /// The number of recurrent states, for sequences and checkpoints together.
-    pub slots: usize,
+    pub state_slots: usize,
 }
 
-/// Sizes the cache.
-pub(super) fn room(
-    config: &Config,
-    source: &Source,
-    options: &Options,
-    ops: &Ops,
-) -> Result<Room, Error> {
-    let budget = budget(config, source, options)?;
-    let engine = engine(options);
-    let cache = Cache::new(config, &engine)
-        .with_layers(options.draft_of(config, source)?.as_ref(), config, &engine)
-        .beside(options.draft_model.as_deref(), &engine);
-    let blocks = cache
+/// Sizes the KV cache.
+pub(super) fn kv_cache_capacity(
+    config: &DecoderConfig,
+    source: &WeightSource,
+    options: &ModelOptions,
+    ops: &DeviceOps,
+) -> Result<KvCacheCapacity, Error> {
+    let budget = kv_cache_budget(config, source, options)?;
+    let engine = engine_options(options);
+    let sizing = KvCacheSizing::new(config, &engine)
+        .with_draft_layers(
+            options.draft_layer_config(config, source)?.as_ref(),
+            config,
+            &engine,
+        )
+        .with_draft_model(options.draft_model.as_deref(), &engine);
+    let kv_blocks = sizing
         .blocks(budget)
-        .min(ops.block_limit(options.cache, cache.width)) as usize;
-    let holds = blocks.saturating_mul(TOKENS);
-    let context = match options.max_context {
+        .min(ops.max_kv_blocks(options.kv_cache_format, sizing.max_token_elements))
+        as usize;
+    let holds = kv_blocks.saturating_mul(BLOCK_TOKENS);
+    let max_context = match options.max_context {
         // Without an explicit context length, the cache may limit it.
-        0 => config.context.min(holds),
-        asked => config.context.min(asked),
+        0 => config.max_context.min(holds),
+        requested => config.max_context.min(requested),
     };
-    if context > holds || holds == 0 {
-        let context = context.max(TOKENS);
-        let needs = cache.bytes_for(context as u64);
-        return Err(Error::Cache {
+    if max_context > holds || holds == 0 {
+        let max_context = max_context.max(BLOCK_TOKENS);
+        let needs = sizing.bytes_for(max_context as u64);
+        return Err(Error::KvCacheTooSmall {
             budget,
             holds,
-            context,
+            context: max_context,
             needs,
         });
     }
-    if ops.has_card() {
-        let bytes = blocks as u64 * cache.block_bytes;
-        log::info!(device:% = options.device, bytes, tokens = holds, context; "sized the cache");
+    if ops.has_gpu() {
+        let bytes = kv_blocks as u64 * sizing.block_bytes;
+        log::info!(device:% = options.device, bytes, tokens = holds, context = max_context; "sized the cache");
     }
-    Ok(Room {
-        context,
-        blocks,
-        checkpoints: cache.checkpoints(budget) as usize,
-        slots: cache.slots(budget) as usize,
+    Ok(KvCacheCapacity {
+        max_context,
+        kv_blocks,
+        max_checkpoints: sizing.state_checkpoints(budget) as usize,
+        state_slots: sizing.state_slots(budget) as usize,
     })
 }
 
-/// Returns the bytes for the cache. On an NVIDIA card, checks that they and the weights fit.
-pub fn budget(config: &Config, source: &Source, options: &Options) -> Result<u64, Error> {
-    let Some(cuda::Memory { free_bytes, .. }) = cuda::memory(options.device) else {
-        return Ok(match options.cache_bytes {
-            0 => CACHE_BYTES,
+/// Returns the bytes for the KV cache. On an NVIDIA GPU, checks that they and the weights fit.
+pub fn kv_cache_budget(
+    config: &DecoderConfig,
+    source: &WeightSource,
+    options: &ModelOptions,
+) -> Result<u64, Error> {
+    let Some(cuda::GpuMemoryStats { free_bytes, .. }) = cuda::memory_stats(options.device) else {
+        return Ok(match options.kv_cache_bytes {
+            0 => DEFAULT_KV_CACHE_BYTES,
             bytes => bytes,
         });
     };
-    let footprint = Footprint::new(config, source).with_draft(options.draft_model.clone());
-    let engine = engine(options);
-    let weights = footprint.weight_bytes(&engine) + footprint.draft_bytes(&engine);
-    // The cards are connected by now, so NCCL's buffers are missing from what is free.
-    let graphs = options.graph_sum_bytes * footprint.graph_sums();
-    let steps = footprint.step_bytes(&engine) - connection_bytes(&engine) + graphs;
-    let refused = |reason| Error::Memory {
+    let footprint = ModelFootprint::new(config, source).with_draft(options.draft_model.clone());
+    let engine = engine_options(options);
+    let weight_bytes = footprint.weight_bytes(&engine) + footprint.draft_bytes(&engine);
+    // The GPUs are connected by now, so NCCL's buffers are missing from what is free.
+    let graph_bytes = options.graph_all_reduce_bytes * footprint.graph_all_reduces();
+    let step_bytes = footprint.step_bytes(&engine) - nccl_bytes(&engine) + graph_bytes;
+    let out_of_memory = |reason| Error::OutOfMemory {
         device: options.device,
         reason,
     };
-    let least_cache = match options.cache_bytes {
+    let min_cache_bytes = match options.kv_cache_bytes {
         0 => footprint
-            .cache(&engine)
-            .bytes_for(options.max_context.min(config.context).max(1) as u64),
+            .kv_cache(&engine)
+            .bytes_for(options.max_context.min(config.max_context).max(1) as u64),
         _ => 0,
     };
-    let missing = (weights + steps + least_cache).saturating_sub(free_bytes);
-    if missing > 0 {
-        let states = footprint.cache(&engine).reserved_bytes();
+    let missing_bytes = (weight_bytes + step_bytes + min_cache_bytes).saturating_sub(free_bytes);
+    if missing_bytes > 0 {
+        let state_bytes = footprint.kv_cache(&engine).reserved_bytes();
         let mut reason = format!(
             "{} MiB are missing: the weights need {} MiB, the steps {} MiB and the cache at least {} MiB, but {} MiB \
              are free; {}",
-            missing.div_ceil(1 << 20),
-            mib(weights),
-            mib(steps),
-            mib(least_cache),
+            missing_bytes.div_ceil(1 << 20),
+            mib(weight_bytes),
+            mib(step_bytes),
+            mib(min_cache_bytes),
             mib(free_bytes),
-            advice(
+            suggest_options(
                 &footprint,
                 &engine,
-                free_bytes.saturating_sub(graphs),
-                free_bytes.saturating_sub(weights + steps)
+                free_bytes.saturating_sub(graph_bytes),
+                free_bytes.saturating_sub(weight_bytes + step_bytes)
             ),
         );
-        if mib(states) > 0 {
+        if mib(state_bytes) > 0 {
             reason += &format!(
                 "; {} MiB of the steps are recurrent states, which a smaller --max-batch reduces",
-                mib(states)
+                mib(state_bytes)
             );
         }
-        if graphs > NOTABLE_GRAPH_BYTES {
+        if graph_bytes > MIN_REPORTED_GRAPH_BYTES {
             reason += &format!(
                 "; NCCL takes {} MiB of the steps for graphs, which NCCL_CUMEM_ENABLE=0 or engine.card_graphs = false saves",
-                mib(graphs)
+                mib(graph_bytes)
             );
         }
-        return Err(refused(reason));
+        return Err(out_of_memory(reason));
     }
-    let left = free_bytes - weights - steps;
-    match options.cache_bytes {
-        0 => Ok(footprint.rest_of_card(&engine, left)),
-        bytes if bytes <= left => Ok(bytes),
-        bytes => Err(refused(format!(
+    let left_bytes = free_bytes - weight_bytes - step_bytes;
+    match options.kv_cache_bytes {
+        0 => Ok(footprint.default_gpu_cache_bytes(&engine, left_bytes)),
+        bytes if bytes <= left_bytes => Ok(bytes),
+        bytes => Err(out_of_memory(format!(
             "a cache of {} MiB does not fit, because the weights and the steps leave {} MiB; use at \
              most that, or 0 for all that is left",
             mib(bytes),
-            mib(left)
+            mib(left_bytes)
         ))),
     }
 }
 
-/// Says what would fit on cards with `free_bytes`, of which this deployment leaves `left_bytes` for its cache.
-fn advice(
-    footprint: &Footprint,
+/// Says what would fit on GPUs with `free_bytes`, of which this deployment leaves `left_bytes` for its cache.
+fn suggest_options(
+    footprint: &ModelFootprint,
     engine: &EngineOptions,
     free_bytes: u64,
     left_bytes: u64,
 ) -> String {
     let fits = |other: EngineOptions| {
-        let context = footprint.context(engine).min(engine.max_context.into());
-        let cache = footprint.cache(&other).bytes_for(context).max(CACHE_BYTES);
-        footprint.fixed_bytes(&other) + cache <= free_bytes + connection_bytes(engine)
+        let context = footprint.max_context(engine).min(engine.max_context.into());
+        let cache = footprint
+            .kv_cache(&other)
+            .bytes_for(context)
+            .max(DEFAULT_KV_CACHE_BYTES);
+        footprint.fixed_bytes(&other) + cache <= free_bytes + nccl_bytes(engine)
     };
-    let mut formats = FORMATS.to_vec();
-    if footprint.has_experts() {
-        formats.insert(1, Quant::Int4Experts);
+    let mut formats = PORTABLE_QUANT_FORMATS.to_vec();
+    if footprint.is_moe() {
+        formats.insert(1, WeightQuantization::Int4Experts);
     }
     let quant = formats.into_iter().rev().find(|&quant| {
         fits(EngineOptions {
@@ -165,7 +179,7 @@ fn advice(
             ..engine.clone()
         })
     });
-    let mut splits = engine.split + 1..=footprint.max_split().min(SERVER_CARDS);
+    let mut splits = engine.split + 1..=footprint.max_split().min(MAX_SUGGESTED_GPUS);
     let split = splits.find(|&split| {
         fits(EngineOptions {
             split,
@@ -173,8 +187,8 @@ fn advice(
         })
     });
     let context = footprint
-        .cache(engine)
-        .tokens(footprint.rest_of_card(engine, left_bytes));
+        .kv_cache(engine)
+        .tokens(footprint.default_gpu_cache_bytes(engine, left_bytes));
     let choices = [
         (context > 0).then(|| format!("--max-context {context}")),
         quant.map(|quant| format!("--quant {quant}")),
@@ -195,62 +209,64 @@ fn mib(bytes: u64) -> u64 {
     bytes >> 20
 }
 
-/// Checks that an NVIDIA card holds a model that keeps nothing between its steps.
-pub(super) fn check_fixed(
-    options: &Options,
-    tensors: &[Wanted],
+/// Checks that an NVIDIA GPU holds a model that keeps nothing between its steps.
+pub(super) fn check_stateless_model_fits(
+    options: &ModelOptions,
+    tensors: &[TensorSpec],
     step_bytes: usize,
 ) -> Result<(), Error> {
-    let bits = match options.format {
-        Format::F32 => 32,
-        Format::F16 | Format::Int16 => 16,
-        Format::Int8 => 9,
-        Format::Int4 => 5,
+    let bits = match options.weight_format {
+        PackedWeightFormat::F32 => 32,
+        PackedWeightFormat::F16 | PackedWeightFormat::Int16 => 16,
+        PackedWeightFormat::Int8 => 9,
+        PackedWeightFormat::Int4 => 5,
     };
     let weights: usize = tensors
         .iter()
         .map(|tensor| tensor.shape.iter().product::<usize>())
         .sum();
     let bytes = (weights * bits / 8 + step_bytes) as u64;
-    match cuda::memory(options.device) {
-        Some(cuda::Memory { free_bytes, .. }) if free_bytes < bytes => Err(Error::Memory {
-            device: options.device,
-            reason: format!(
-                "the model needs {} MiB, but {} MiB are free; free the card, or use a smaller --quant",
-                bytes >> 20,
-                free_bytes >> 20
-            ),
-        }),
+    match cuda::memory_stats(options.device) {
+        Some(cuda::GpuMemoryStats { free_bytes, .. }) if free_bytes < bytes => {
+            Err(Error::OutOfMemory {
+                device: options.device,
+                reason: format!(
+                    "the model needs {} MiB, but {} MiB are free; free the card, or use a smaller --quant",
+                    bytes >> 20,
+                    free_bytes >> 20
+                ),
+            })
+        }
         _ => Ok(()),
     }
 }
 
 /// The options that affect memory, as a deployment states them.
-pub(super) fn engine(options: &Options) -> EngineOptions {
+pub(super) fn engine_options(options: &ModelOptions) -> EngineOptions {
     EngineOptions {
         device: options.device,
-        quant: match options.format {
-            _ if options.is_native => Quant::Native,
-            _ if options.int4_experts => Quant::Int4Experts,
-            Format::F32 => Quant::F32,
-            Format::F16 => Quant::F16,
-            Format::Int16 => Quant::Int16,
-            Format::Int8 => Quant::Int8,
-            Format::Int4 => Quant::Int4,
+        quant: match options.weight_format {
+            _ if options.keeps_native_format => WeightQuantization::Native,
+            _ if options.int4_experts => WeightQuantization::Int4Experts,
+            PackedWeightFormat::F32 => WeightQuantization::F32,
+            PackedWeightFormat::F16 => WeightQuantization::F16,
+            PackedWeightFormat::Int16 => WeightQuantization::Int16,
+            PackedWeightFormat::Int8 => WeightQuantization::Int8,
+            PackedWeightFormat::Int4 => WeightQuantization::Int4,
         },
-        kernels: match options.path {
-            izar_kernels::Path::Reference => Kernels::Reference,
-            izar_kernels::Path::Kernels(_) => Kernels::Auto,
+        kernels: match options.kernel_choice {
+            izar_kernels::KernelChoice::Reference => KernelBackend::Reference,
+            izar_kernels::KernelChoice::Kernels(_) => KernelBackend::Auto,
         },
-        cache: match options.cache {
-            CacheFormat::F16 => CacheType::F16,
-            CacheFormat::F32 => CacheType::F32,
-            CacheFormat::Bf16 => CacheType::Bf16,
+        cache: match options.kv_cache_format {
+            KvCacheFormat::F16 => KvCacheDtype::F16,
+            KvCacheFormat::F32 => KvCacheDtype::F32,
+            KvCacheFormat::Bf16 => KvCacheDtype::Bf16,
         },
         max_context: options.max_context as u32,
         max_batch: options.max_batch as u32,
-        split: options.group.size() as u32,
-        draft: options.draft_layers.then_some(Draft::Mtp),
+        split: options.tp_group.size() as u32,
+        draft: options.loads_draft_layers.then_some(DraftMethod::Mtp),
         ..EngineOptions::default()
     }
 }

@@ -1,4 +1,4 @@
-//! The rotary positions of a step's rows.
+//! The rotary positions (RoPE) of a step's rows.
 //!
 //! In most families, a token's position is its index. In Qwen's with vision, the tokens of an image share
 //! one position, to which some pairs of channels add the token's row and others its column. The text
@@ -6,32 +6,32 @@
 //!
 //! Source: Bai et al. 2025 (interleaved M-RoPE).
 
-use izar_formats::model::vision::Vision;
-use izar_kernels::{Ops, Plan};
+use izar_formats::model::vision::VisionConfig;
+use izar_kernels::{AttentionMetadata, DeviceOps};
 
-use super::images::Place;
-use super::layers::Loading;
-use super::{Batch, Error};
+use super::images::PlaceholderRange;
+use super::layers::LayerLoader;
+use super::{Error, ForwardBatch};
 
 /// How a decoder rotates queries and keys.
-pub struct Rotary {
+pub struct RotaryEmbedding {
     /// Radians per position, for each pair of channels.
     frequencies: Vec<f32>,
-    magnitude: f32,
-    grid: Option<Grid>,
+    attention_factor: f32,
+    mrope: Option<MropeLayout>,
 }
 
 /// How the tokens of an image get their positions.
-struct Grid {
+struct MropeLayout {
     /// The side of a token's square, in pixels.
-    cell: usize,
-    /// For each pair, its index into [`Grid::positions`].
+    token_side_pixels: usize,
+    /// For each pair of channels, its index into [`MropeLayout::positions`].
     axes: Vec<usize>,
 }
 
-impl Rotary {
-    pub fn load(loading: &Loading<'_>) -> Result<Self, Error> {
-        let Loading { config, source, .. } = *loading;
+impl RotaryEmbedding {
+    pub fn load(loader: &LayerLoader<'_>) -> Result<Self, Error> {
+        let LayerLoader { config, source, .. } = *loader;
         let mut frequencies = config.rope_frequencies();
         if let Some(divisors) = source.rope_divisors(config.rotary_dim() / 2)? {
             frequencies
@@ -39,14 +39,14 @@ impl Rotary {
                 .zip(divisors)
                 .for_each(|(f, d)| *f /= d);
         }
-        let grid = match source.check_vision()? {
-            Some(Vision::Qwen(qwen)) => {
+        let mrope = match source.check_vision()? {
+            Some(VisionConfig::Qwen(qwen)) => {
                 let axis = |pair: usize| match pair % 3 {
-                    axis @ 1.. if pair / 3 < qwen.sections[axis - 1] => axis,
+                    axis @ 1.. if pair / 3 < qwen.mrope_sections[axis - 1] => axis,
                     _ => 0,
                 };
-                Some(Grid {
-                    cell: qwen.patch * qwen.merge,
+                Some(MropeLayout {
+                    token_side_pixels: qwen.patch_size * qwen.merge_size,
                     axes: (0..frequencies.len()).map(axis).collect(),
                 })
             }
@@ -54,47 +54,47 @@ impl Rotary {
         };
         Ok(Self {
             frequencies,
-            magnitude: config.rope_magnitude(),
-            grid,
+            attention_factor: config.rope_attention_factor(),
+            mrope,
         })
     }
 
-    pub fn plan(&self, ops: &Ops, batch: &Batch) -> Plan {
-        let Some(grid) = &self.grid else {
-            return ops.plan(batch.spans(), &self.frequencies, self.magnitude);
+    pub fn attention_metadata(&self, ops: &DeviceOps, batch: &ForwardBatch) -> AttentionMetadata {
+        let Some(mrope) = &self.mrope else {
+            return ops.attention_metadata(batch.spans(), &self.frequencies, self.attention_factor);
         };
         let mut angles = Vec::new();
         for chunk in &batch.chunks {
             for index in chunk.start..chunk.start + chunk.tokens {
-                let positions = grid.positions(&chunk.images.places, index);
-                let pairs = grid.axes.iter().zip(&self.frequencies);
+                let positions = mrope.positions(&chunk.images.places, index);
+                let pairs = mrope.axes.iter().zip(&self.frequencies);
                 angles.extend(pairs.map(|(axis, f)| positions[*axis] as f32 * f));
             }
         }
-        ops.plan_with(
+        ops.attention_metadata_with_angles(
             batch.spans(),
             &angles,
             self.frequencies.len(),
-            self.magnitude,
+            self.attention_factor,
         )
     }
 }
 
-impl Grid {
+impl MropeLayout {
     /// The position of a sequence's token: plain, with its row, and with its column.
-    fn positions(&self, places: &[Place], index: usize) -> [usize; 3] {
-        let mut saved = 0;
-        for place in places.iter().take_while(|place| place.start <= index) {
+    fn positions(&self, images: &[PlaceholderRange], index: usize) -> [usize; 3] {
+        let mut skipped_positions = 0;
+        for image in images.iter().take_while(|image| image.start <= index) {
             // The tower refuses an image with other views, but possibly only after this step was planned.
-            let tokens = place.end - place.start;
-            let width = place.views.first().map_or(0, |view| view.width as usize);
-            let columns = (width / self.cell).min(tokens).max(1);
-            if index < place.end {
-                let (first, inner) = (place.start - saved, index - place.start);
-                return [first, first + inner / columns, first + inner % columns];
+            let tokens = image.end - image.start;
+            let width = image.views.first().map_or(0, |view| view.width as usize);
+            let columns = (width / self.token_side_pixels).min(tokens).max(1);
+            if index < image.end {
+                let (first, offset) = (image.start - skipped_positions, index - image.start);
+                return [first, first + offset / columns, first + offset % columns];
             }
-            saved += tokens.saturating_sub(columns.max(tokens / columns));
+            skipped_positions += tokens.saturating_sub(columns.max(tokens / columns));
         }
-        [index - saved; 3]
+        [index - skipped_positions; 3]
     }
 }

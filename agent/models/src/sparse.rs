@@ -1,76 +1,78 @@
 //! Reads the parts of sparse attention from a checkpoint.
 
 use izar_formats::model::config;
-use izar_kernels::sparse::{Chooser, Indexer, SparseLatent};
-use izar_kernels::{Format, Latent, LayerNorm};
+use izar_kernels::sparse::{IndexerProjections, LightningIndexer, SparseMla};
+use izar_kernels::{LayerNorm, MlaShape, PackedWeightFormat};
 
 use super::Error;
-use super::layers::{Cut, Loading};
+use super::layers::{AxisShard, LayerLoader};
 
-/// No configuration states it; the value is the one in transformers.
-const KEY_EPSILON: f32 = 1e-6;
+/// The epsilon of the indexer's key norm. No configuration states it; the value is the one in transformers.
+const INDEXER_KEY_NORM_EPSILON: f32 = 1e-6;
 
-/// Reads what an indexer adds to latent attention, and allocates both caches.
-pub fn load_latent(
-    loading: &Loading<'_>,
+/// Reads what an indexer adds to MLA, and allocates the KV cache and the indexer's key cache.
+pub fn load_sparse_mla(
+    loader: &LayerLoader<'_>,
     name: &str,
-    shape: Latent,
+    shape: MlaShape,
     spec: &config::LayerSpec,
-    q_rank: usize,
-) -> Result<SparseLatent, Error> {
-    let chooser = |indexer| load_chooser(loading, name, spec, indexer, q_rank);
-    Ok(SparseLatent {
+    q_lora_rank: usize,
+) -> Result<SparseMla, Error> {
+    let lightning_indexer =
+        |indexer| load_lightning_indexer(loader, name, spec, indexer, q_lora_rank);
+    Ok(SparseMla {
         shape,
-        chooser: spec.indexer.map(chooser).transpose()?,
-        latents: loading.entries(1, shape.width),
+        indexer: spec.indexer.map(lightning_indexer).transpose()?,
+        kv_cache: loader.new_sparse_cache(1, shape.key_dim),
     })
 }
 
-fn load_chooser(
-    loading: &Loading<'_>,
+fn load_lightning_indexer(
+    loader: &LayerLoader<'_>,
     name: &str,
     spec: &config::LayerSpec,
-    indexer: config::Indexer,
-    q_rank: usize,
-) -> Result<Chooser, Error> {
-    let norm = |part| loading.vector(&format!("{name}.indexer.k_norm.{part}"), indexer.dim);
-    Ok(Chooser {
-        indexer: load_indexer(loading, name, indexer, q_rank)?,
-        key: loading.projection(
+    indexer: config::SparseIndexerSpec,
+    q_lora_rank: usize,
+) -> Result<LightningIndexer, Error> {
+    let norm =
+        |part| loader.load_vector(&format!("{name}.indexer.k_norm.{part}"), indexer.head_dim);
+    Ok(LightningIndexer {
+        projections: load_indexer_projections(loader, name, indexer, q_lora_rank)?,
+        key: loader.load_projection(
             &format!("{name}.indexer.wk"),
-            Cut::whole(indexer.dim),
-            Cut::whole(loading.config.hidden),
+            AxisShard::full(indexer.head_dim),
+            AxisShard::full(loader.config.hidden_size),
         )?,
         key_norm: LayerNorm {
             weight: norm("weight")?,
             bias: norm("bias")?,
-            epsilon: KEY_EPSILON,
+            epsilon: INDEXER_KEY_NORM_EPSILON,
         },
-        keys: loading.entries(1, indexer.dim),
-        rotary: spec.rotary_dim(),
-        neighbours: spec.index_interleaved,
+        key_cache: loader.new_sparse_cache(1, indexer.head_dim),
+        rotary_dim: spec.rotary_dim(),
+        interleaved: spec.index_interleaved,
     })
 }
 
-/// `name` is that of the attention. Every process of a split model has the whole indexer.
-pub fn load_indexer(
-    loading: &Loading<'_>,
+/// `name` is that of the attention. Every tensor-parallel rank has the whole indexer.
+pub fn load_indexer_projections(
+    loader: &LayerLoader<'_>,
     name: &str,
-    shape: config::Indexer,
-    q_rank: usize,
-) -> Result<Indexer, Error> {
+    shape: config::SparseIndexerSpec,
+    q_lora_rank: usize,
+) -> Result<IndexerProjections, Error> {
     let [query, weights] = ["wq_b", "weights_proj"].map(|part| format!("{name}.indexer.{part}"));
-    Ok(Indexer {
+    Ok(IndexerProjections {
         shape,
-        query: loading.projection(
+        query: loader.load_projection(
             &query,
-            Cut::whole(shape.heads * shape.dim),
-            Cut::whole(q_rank),
+            AxisShard::full(shape.heads * shape.head_dim),
+            AxisShard::full(q_lora_rank),
         )?,
-        weights: loading.linear(
-            Format::F32,
+        head_weights: loader.load_linear(
+            PackedWeightFormat::F32,
             &[(&weights, shape.heads)],
-            loading.config.hidden,
+            loader.config.hidden_size,
             false,
         )?,
     })

@@ -1,4 +1,4 @@
-//! Trains an adapter for a dense decoder, on the CPU.
+//! Trains a LoRA adapter for a dense decoder, on the CPU.
 //!
 //! The base model is read again from its files, so the adapter does not depend on how a deployment
 //! quantizes it. The optimizer is Adam, with PyTorch's defaults and gradients clipped to a norm of 1.
@@ -11,92 +11,104 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use burn::tensor::Tensor;
-use izar_common::tune::{Example, batches};
-use izar_formats::adapter::{Adapter, Pair};
-use izar_formats::model::weights::Source;
+use izar_common::tune::{TrainingExample, batches};
+use izar_formats::adapter::{LoraAdapter, LoraPair};
+use izar_formats::model::weights::WeightSource;
 use izar_kernels::cpu::isa::Isa;
 use izar_kernels::cpu::memory;
-use izar_kernels::cpu::pack::Packed;
-use izar_kernels::cpu::small::View;
-use izar_kernels::gradients::{self, Frozen, Pause, Projection, Sequences};
-use izar_kernels::{Format, Grouped, values};
+use izar_kernels::cpu::pack::PackedWeights;
+use izar_kernels::cpu::small_matmul::MatrixView;
+use izar_kernels::gradients::{
+    self, FrozenLinear, FrozenProjection, PackedSequences, ThrottleHook,
+};
+use izar_kernels::{GqaShape, PackedWeightFormat, values};
 
 use super::Error;
-use super::adapter::Base;
+use super::adapter::LoraBaseModel;
 
-/// Examples share a pass up to this many tokens. More would take more memory, and hardly less time.
-const PASS_TOKENS: usize = 512;
+/// Examples share a micro-batch up to this many tokens. More would take more memory, and hardly less time.
+const MICRO_BATCH_TOKENS: usize = 512;
 
 /// How much of the moments of the gradients each step keeps.
-const DECAYS: [f32; 2] = [0.9, 0.999];
-const EPSILON: f32 = 1e-8;
+const ADAM_BETAS: [f32; 2] = [0.9, 0.999];
+const ADAM_EPSILON: f32 = 1e-8;
 
-/// The frozen model.
-pub struct Network {
-    base: Base,
+/// The base model with frozen weights, through which gradients reach an adapter.
+pub struct FrozenBaseModel {
+    base: LoraBaseModel,
     isa: Isa,
-    frequencies: Vec<f32>,
-    /// `None` if it is the output layer.
-    embedding: Option<Packed>,
-    layers: Vec<Layer>,
-    /// In the order of [`Base::sites`].
-    projections: Vec<Arc<Projection>>,
-    norm: Arc<Vec<f32>>,
-    head: Frozen,
-    /// The most tokens that a pass has had.
-    longest_pass: Cell<usize>,
+    rope_frequencies: Vec<f32>,
+    /// `None` if it is tied to the LM head.
+    embedding: Option<PackedWeights>,
+    layer_norms: Vec<LayerNormWeights>,
+    /// In the order of [`LoraBaseModel::target_shapes`].
+    projections: Vec<Arc<FrozenProjection>>,
+    final_norm: Arc<Vec<f32>>,
+    lm_head: FrozenLinear,
+    /// The most tokens that a micro-batch has had.
+    longest_micro_batch: Cell<usize>,
 }
 
-/// What a [`Network`] takes, in bytes.
-pub struct Memory {
-    pub weights: u64,
+/// What a [`FrozenBaseModel`] takes, in bytes.
+pub struct TrainingMemoryEstimate {
+    pub weight_bytes: u64,
     /// Only while it loads: the largest matrix as f32, and its transpose.
-    pub loading: u64,
-    pub activations: u64,
+    pub loading_bytes: u64,
+    pub activation_bytes: u64,
 }
 
 /// The weights of a layer's norms.
-struct Layer {
+struct LayerNormWeights {
     attention: Arc<Vec<f32>>,
-    /// Those of all query heads, then of all key heads.
-    heads: Option<Arc<Vec<f32>>>,
+    /// The QK norms: the weights of all query heads, then of all key heads.
+    qk: Option<Arc<Vec<f32>>>,
     mlp: Arc<Vec<f32>>,
 }
 
-/// An adapter in training.
+/// An adapter in training, with the state of its optimizer.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Run {
-    pub adapter: Adapter,
-    /// The moving means of the gradients and of their squares.
-    moments: [Adapter; 2],
+pub struct LoraTrainingState {
+    pub adapter: LoraAdapter,
+    /// Adam's moments: the moving means of the gradients and of their squares.
+    moments: [LoraAdapter; 2],
 }
 
-impl Network {
+impl FrozenBaseModel {
     /// About how much memory it takes to train on examples of this length, without the adapter.
-    pub fn memory(base: &Base, tokens: usize) -> Memory {
-        let table = base.config.vocabulary * base.config.hidden;
-        let mut weights = table + if base.config.tied { 0 } else { table / 2 };
-        let mut largest = table;
-        let mut row = 0;
-        for (inputs, parts) in base.sites() {
+    pub fn estimate_memory(base: &LoraBaseModel, tokens: usize) -> TrainingMemoryEstimate {
+        let embedding_elements = base.config.vocab_size * base.config.hidden_size;
+        let mut weights = embedding_elements
+            + if base.config.has_tied_embeddings {
+                0
+            } else {
+                embedding_elements / 2
+            };
+        let mut largest = embedding_elements;
+        let mut activations_per_token = 0;
+        for (inputs, parts) in base.target_shapes() {
             let outputs: usize = parts.iter().map(|(_, outputs)| outputs).sum();
             weights += inputs * outputs;
             largest = largest.max(inputs * outputs);
-            row += inputs + outputs;
+            activations_per_token += inputs + outputs;
         }
-        let logits = gradients::LOGIT_ROWS * base.config.vocabulary;
-        Memory {
-            weights: 4 * weights as u64,
-            loading: 8 * largest as u64,
-            activations: 6 * (row * tokens.max(PASS_TOKENS) + logits) as u64,
+        let logits = gradients::LOGIT_CHUNK_ROWS * base.config.vocab_size;
+        TrainingMemoryEstimate {
+            weight_bytes: 4 * weights as u64,
+            loading_bytes: 8 * largest as u64,
+            activation_bytes: 6
+                * (activations_per_token * tokens.max(MICRO_BATCH_TOKENS) + logits) as u64,
         }
     }
 
-    pub fn load(base: Base, source: &Source, pause: &Pause) -> Result<Self, Error> {
+    pub fn load(
+        base: LoraBaseModel,
+        source: &WeightSource,
+        throttle: &ThrottleHook,
+    ) -> Result<Self, Error> {
         let (config, isa) = (&base.config, Isa::best());
-        let read = |name: &str, shape: &[usize]| source.rows(config, name, shape);
+        let read = |name: &str, shape: &[usize]| source.read_f32(config, name, shape);
         let mut projections = Vec::new();
-        for (at, (inputs, parts)) in base.sites().enumerate() {
+        for (at, (inputs, parts)) in base.target_shapes().enumerate() {
             let mut weights = Vec::new();
             let mut bias = (at % 4 == 0 && config.layers[at / 4].qkv_bias).then(Vec::new);
             for (name, outputs) in &parts {
@@ -105,13 +117,13 @@ impl Network {
                     bias.extend(read(&format!("{name}.bias"), &[*outputs])?);
                 }
             }
-            projections.push(Arc::new(Projection {
-                frozen: Frozen::new(isa, &weights, inputs, bias, pause.clone()),
+            projections.push(Arc::new(FrozenProjection {
+                frozen: FrozenLinear::new(isa, &weights, inputs, bias, throttle.clone()),
                 widths: parts.iter().map(|(_, outputs)| *outputs).collect(),
             }));
         }
 
-        let mut layers = Vec::new();
+        let mut layer_norms = Vec::new();
         for (layer, spec) in config.layers.iter().enumerate() {
             let norm =
                 |part: &str, width| read(&format!("model.layers.{layer}.{part}.weight"), &[width]);
@@ -120,36 +132,43 @@ impl Network {
                 let keys = norm("self_attn.k_norm", spec.head_dim())?.repeat(spec.kv_heads());
                 Ok::<_, Error>(Arc::new([queries, keys].concat()))
             };
-            layers.push(Layer {
-                attention: norm("input_layernorm", config.hidden)?.into(),
-                heads: spec.qk_norm.then(heads).transpose()?,
-                mlp: norm("post_attention_layernorm", config.hidden)?.into(),
+            layer_norms.push(LayerNormWeights {
+                attention: norm("input_layernorm", config.hidden_size)?.into(),
+                qk: spec.qk_norm.then(heads).transpose()?,
+                mlp: norm("post_attention_layernorm", config.hidden_size)?.into(),
             });
         }
 
-        let mut frequencies = config.rope_frequencies();
-        let divisors = source.rope_divisors(frequencies.len())?.unwrap_or_default();
-        frequencies
+        let mut rope_frequencies = config.rope_frequencies();
+        let divisors = source
+            .rope_divisors(rope_frequencies.len())?
+            .unwrap_or_default();
+        rope_frequencies
             .iter_mut()
             .zip(divisors)
             .for_each(|(f, d)| *f /= d);
 
-        let shape = [config.vocabulary, config.hidden];
+        let shape = [config.vocab_size, config.hidden_size];
         let (mut table, mut embedding) = (read("model.embed_tokens.weight", &shape)?, None);
-        if !config.tied {
-            embedding = Some(Packed::from_rows(Format::Int16, &table, shape[0], shape[1]));
+        if !config.has_tied_embeddings {
+            embedding = Some(PackedWeights::from_rows(
+                PackedWeightFormat::Int16,
+                &table,
+                shape[0],
+                shape[1],
+            ));
             table = read("lm_head.weight", &shape)?;
         }
         Ok(Self {
-            head: Frozen::new(isa, &table, config.hidden, None, pause.clone()),
-            norm: read("model.norm.weight", &[config.hidden])?.into(),
+            lm_head: FrozenLinear::new(isa, &table, config.hidden_size, None, throttle.clone()),
+            final_norm: read("model.norm.weight", &[config.hidden_size])?.into(),
             base,
             isa,
-            frequencies,
+            rope_frequencies,
             embedding,
-            layers,
+            layer_norms,
             projections,
-            longest_pass: Cell::new(0),
+            longest_micro_batch: Cell::new(0),
         })
     }
 
@@ -157,24 +176,28 @@ impl Network {
     /// adapter. Each example must have such a token. Returns `None` soon after `stop` is set.
     pub fn gradient(
         &self,
-        adapter: &Adapter,
-        examples: &[Example],
+        adapter: &LoraAdapter,
+        examples: &[TrainingExample],
         stop: &AtomicBool,
-    ) -> Option<(f32, Adapter)> {
-        let share = 1.0 / examples.iter().map(Example::predicted).sum::<usize>() as f32;
-        let (mut loss, mut sum) = (0.0, zeros(adapter));
-        for pass in batches(examples, PASS_TOKENS) {
+    ) -> Option<(f32, LoraAdapter)> {
+        let token_weight = 1.0
+            / examples
+                .iter()
+                .map(TrainingExample::predicted_tokens)
+                .sum::<usize>() as f32;
+        let (mut loss, mut gradient_sum) = (0.0, zeros_like(adapter));
+        for micro_batch in batches(examples, MICRO_BATCH_TOKENS) {
             if stop.load(Relaxed) {
                 return None;
             }
-            self.reuse_memory(pass.iter().map(|example| example.tokens.len()).sum());
-            let leaves = self.leaves(adapter).into_iter();
+            self.reuse_memory(micro_batch.iter().map(|example| example.tokens.len()).sum());
+            let leaves = self.lora_leaves(adapter).into_iter();
             let leaves: Vec<_> = leaves.map(|pair| pair.map(Tensor::require_grad)).collect();
-            let total = self.loss(&leaves, pass);
-            let mut gradients = total.backward();
-            loss += share * values(total)[0];
-            for (leaves, (_, parts)) in leaves.into_iter().zip(self.base.sites()) {
-                let width = leaves[1].dims()[1];
+            let loss_sum = self.forward_loss(&leaves, micro_batch);
+            let mut gradients = loss_sum.backward();
+            loss += token_weight * values(loss_sum)[0];
+            for (leaves, (_, parts)) in leaves.into_iter().zip(self.base.target_shapes()) {
+                let total_outputs = leaves[1].dims()[1];
                 let [a, b] = leaves.map(|leaf| {
                     values(
                         leaf.grad_remove(&mut gradients)
@@ -183,73 +206,90 @@ impl Network {
                 });
                 let (mut a, mut first) = (&a[..], 0);
                 for (name, outputs) in parts {
-                    let pair = sum.pairs.get_mut(&name).expect("a run adapts every layer");
-                    let own = a
+                    let pair = gradient_sum
+                        .pairs
+                        .get_mut(&name)
+                        .expect("a run adapts every layer");
+                    let part_gradient = a
                         .split_off(..pair.a.len())
                         .expect("each layer has its rows");
-                    izar_kernels::host::add_scaled(&mut pair.a, share, own);
-                    let own = View::new(&b, width).columns(first..first + outputs);
-                    izar_kernels::host::add_scaled(&mut pair.b, share, &own.transposed().to_vec());
+                    izar_kernels::host::add_scaled(&mut pair.a, token_weight, part_gradient);
+                    let part_gradient =
+                        MatrixView::new(&b, total_outputs).columns(first..first + outputs);
+                    izar_kernels::host::add_scaled(
+                        &mut pair.b,
+                        token_weight,
+                        &part_gradient.transposed().to_vec(),
+                    );
                     first += outputs;
                 }
             }
         }
-        Some((loss, sum))
+        Some((loss, gradient_sum))
     }
 
-    /// Like [`Network::gradient`], but returns only the loss, and so keeps no activations.
+    /// Like [`FrozenBaseModel::gradient`], but returns only the loss, and so keeps no activations.
     pub fn evaluate(
         &self,
-        adapter: &Adapter,
-        examples: &[Example],
+        adapter: &LoraAdapter,
+        examples: &[TrainingExample],
         stop: &AtomicBool,
     ) -> Option<f32> {
-        let leaves = self.leaves(adapter);
+        let leaves = self.lora_leaves(adapter);
         let mut sum = 0.0;
-        for pass in batches(examples, PASS_TOKENS) {
+        for micro_batch in batches(examples, MICRO_BATCH_TOKENS) {
             if stop.load(Relaxed) {
                 return None;
             }
-            sum += values(self.loss(&leaves, pass))[0];
+            sum += values(self.forward_loss(&leaves, micro_batch))[0];
         }
-        Some(sum / examples.iter().map(Example::predicted).sum::<usize>() as f32)
+        Some(
+            sum / examples
+                .iter()
+                .map(TrainingExample::predicted_tokens)
+                .sum::<usize>() as f32,
+        )
     }
 
-    /// Lets a pass use the memory of earlier ones. If it is longer than all of them, their memory would
-    /// not fit, and is freed.
+    /// Lets a micro-batch use the memory of earlier ones. If it is longer than all of them, their memory would not fit,
+    /// and is freed.
     fn reuse_memory(&self, tokens: usize) {
-        if tokens > self.longest_pass.get() {
-            self.longest_pass.set(tokens);
-            memory::keep(Self::memory(&self.base, tokens).activations as usize);
+        if tokens > self.longest_micro_batch.get() {
+            self.longest_micro_batch.set(tokens);
+            memory::set_reuse_budget(
+                Self::estimate_memory(&self.base, tokens).activation_bytes as usize,
+            );
         }
     }
 
-    /// The matrices of each projection, in the form that [`gradients::project`] takes.
-    fn leaves(&self, adapter: &Adapter) -> Vec<[Tensor<2>; 2]> {
-        let site = |(inputs, parts): (usize, Vec<(String, usize)>)| {
-            let pairs: Vec<&Pair> = parts.iter().map(|(name, _)| &adapter.pairs[name]).collect();
+    /// The LoRA matrices of each projection as autodiff leaves, in the form that [`gradients::project_with_lora`]
+    /// takes.
+    fn lora_leaves(&self, adapter: &LoraAdapter) -> Vec<[Tensor<2>; 2]> {
+        let leaves_of = |(inputs, parts): (usize, Vec<(String, usize)>)| {
+            let pairs: Vec<&LoraPair> =
+                parts.iter().map(|(name, _)| &adapter.pairs[name]).collect();
             let a = pairs.iter().flat_map(|pair| &pair.a).copied().collect();
             let b: Vec<f32> = pairs.iter().flat_map(|pair| &pair.b).copied().collect();
             let (rank, outputs) = (pairs[0].rank, b.len() / pairs[0].rank);
-            let b = View::new(&b, rank).transposed().to_vec();
+            let b = MatrixView::new(&b, rank).transposed().to_vec();
             [gradients::input(a, inputs), gradients::input(b, outputs)]
         };
-        self.base.sites().map(site).collect()
+        self.base.target_shapes().map(leaves_of).collect()
     }
 
     /// The forward pass. Returns the sum of the losses.
-    fn loss(&self, leaves: &[[Tensor<2>; 2]], examples: &[Example]) -> Tensor<2> {
+    fn forward_loss(&self, leaves: &[[Tensor<2>; 2]], examples: &[TrainingExample]) -> Tensor<2> {
         let (config, isa) = (&self.base.config, self.isa);
-        let (hidden, epsilon) = (config.hidden, config.norm_epsilon);
-        let table = self.embedding.as_ref().unwrap_or(self.head.weights());
+        let (hidden, epsilon) = (config.hidden_size, config.norm_epsilon);
+        let table = self.embedding.as_ref().unwrap_or(self.lm_head.weights());
         let (mut x, mut rows, mut targets) = (Vec::new(), Vec::new(), Vec::new());
-        for Example { tokens, prompt } in examples {
+        for TrainingExample { tokens, prompt } in examples {
             let first = x.len() / hidden;
             // The last token predicts nothing.
             rows.push(first..first + tokens.len() - 1);
             x.resize((first + tokens.len() - 1) * hidden, 0.0);
             for (row, token) in x[first * hidden..].chunks_exact_mut(hidden).zip(tokens) {
-                table.row(*token as usize, row);
+                table.unpack_row(*token as usize, row);
             }
             targets.extend(
                 (first..)
@@ -257,83 +297,83 @@ impl Network {
                     .skip(*prompt as usize - 1),
             );
         }
-        let sequences = Arc::new(Sequences::new(
+        let sequences = Arc::new(PackedSequences::new(
             rows,
-            &self.frequencies,
-            config.rope_magnitude(),
+            &self.rope_frequencies,
+            config.rope_attention_factor(),
         ));
-        // `Base` has checked that all layers are alike.
+        // `LoraBaseModel` has checked that all layers are alike.
         let spec = &config.layers[0];
-        let shape = Grouped {
+        let shape = GqaShape {
             heads: spec.heads,
             kv_heads: spec.kv_heads(),
-            dim: spec.head_dim(),
-            scale: config.score_scale(spec),
+            head_dim: spec.head_dim(),
+            scale: config.softmax_scale(spec),
         };
 
-        let mut sites = self.projections.iter().zip(leaves);
+        let mut lora_targets = self.projections.iter().zip(leaves);
         let mut project = |x| {
-            let (projection, [a, b]) = sites.next().expect("a layer has four sites");
-            gradients::project(projection, x, a.clone(), b.clone())
+            let (projection, [a, b]) = lora_targets.next().expect("a layer has four sites");
+            gradients::project_with_lora(projection, x, a.clone(), b.clone())
         };
         let mut x = gradients::input(x, hidden);
-        for layer in &self.layers {
+        for layer in &self.layer_norms {
             let mut qkv = project(gradients::rms_norm(
                 x.clone(),
                 &layer.attention,
                 hidden,
                 epsilon,
             ));
-            if let Some(weights) = &layer.heads {
-                qkv = gradients::rms_norm(qkv, weights, shape.dim, epsilon);
+            if let Some(weights) = &layer.qk {
+                qkv = gradients::rms_norm(qkv, weights, shape.head_dim, epsilon);
             }
             x = gradients::add(project(gradients::attend(isa, shape, qkv, &sequences)), x);
             let gate_up = project(gradients::rms_norm(x.clone(), &layer.mlp, hidden, epsilon));
             x = gradients::add(project(gradients::swiglu(isa, gate_up)), x);
         }
-        let x = gradients::rms_norm(x, &self.norm, hidden, epsilon);
-        gradients::cross_entropy(&self.head, x, &targets)
+        let x = gradients::rms_norm(x, &self.final_norm, hidden, epsilon);
+        gradients::cross_entropy(&self.lm_head, x, &targets)
     }
 }
 
-impl Run {
-    /// About the size of a run, and of its checkpoint.
-    pub fn bytes(base: &Base, rank: usize) -> usize {
-        let site = |(inputs, parts): (usize, Vec<(String, usize)>)| {
+impl LoraTrainingState {
+    /// About the size of the training state, and of its checkpoint.
+    pub fn estimate_bytes(base: &LoraBaseModel, rank: usize) -> usize {
+        let channels_of = |(inputs, parts): (usize, Vec<(String, usize)>)| {
             parts
                 .iter()
                 .map(|(_, outputs)| inputs + outputs)
                 .sum::<usize>()
         };
-        3 * size_of::<f32>() * rank * base.sites().map(site).sum::<usize>()
+        3 * size_of::<f32>() * rank * base.target_shapes().map(channels_of).sum::<usize>()
     }
 
     /// Begins with an adapter that changes nothing, for every projection.
-    pub fn new(base: &Base, rank: usize) -> Self {
-        let pairs = base.sites().flat_map(|(inputs, parts)| {
+    pub fn new(base: &LoraBaseModel, rank: usize) -> Self {
+        let pairs = base.target_shapes().flat_map(|(inputs, parts)| {
             parts.into_iter().map(move |(name, outputs)| {
-                let pair = Pair::initial(&name, rank, outputs, inputs);
+                let pair = LoraPair::initial(&name, rank, outputs, inputs);
                 (name, pair)
             })
         });
-        let adapter = Adapter {
+        let adapter = LoraAdapter {
             base: Some(base.fingerprint),
             pairs: pairs.collect(),
         };
         Self {
-            moments: [zeros(&adapter), zeros(&adapter)],
+            moments: [zeros_like(&adapter), zeros_like(&adapter)],
             adapter,
         }
     }
 
-    /// The length of its [checkpoint](izar_common::tune::Content::Checkpoint), and the `wanted` bytes.
-    /// Writing all of it at once would keep the worker from its requests.
-    pub fn checkpoint(&self, wanted: Range<usize>) -> (usize, Vec<u8>) {
+    /// The length of its [checkpoint](izar_common::tune::Content::Checkpoint), and the bytes in `byte_range`. Writing
+    /// all of it at once would keep the worker from its requests.
+    pub fn checkpoint_range(&self, byte_range: Range<usize>) -> (usize, Vec<u8>) {
         let (mut total, mut part) = (0, Vec::new());
-        // Passes over the next bytes, and returns which of them are wanted.
+        // Passes over the next bytes, and returns which of them lie in `byte_range`.
         let mut advance = |bytes: usize| {
             let [from, to] =
-                [wanted.start, wanted.end].map(|at| at.saturating_sub(total).min(bytes));
+                [byte_range.start, byte_range.end].map(|at| at.saturating_sub(total).min(bytes));
             total += bytes;
             from..to
         };
@@ -351,22 +391,27 @@ impl Run {
         (total, part)
     }
 
-    pub fn from_checkpoint(base: &Base, bytes: &[u8]) -> Result<Self, String> {
-        let third = |at: usize| {
+    pub fn from_checkpoint(base: &LoraBaseModel, bytes: &[u8]) -> Result<Self, String> {
+        let read_third = |at: usize| {
             let bytes = bytes[at * bytes.len() / 3..(at + 1) * bytes.len() / 3].to_vec();
-            let adapter = Adapter::from_bytes(bytes).map_err(|error| error.to_string())?;
-            base.check(&adapter).map(|()| adapter)
+            let adapter = LoraAdapter::from_bytes(bytes).map_err(|error| error.to_string())?;
+            base.check_adapter(&adapter).map(|()| adapter)
         };
         Ok(Self {
-            adapter: third(0)?,
-            moments: [third(1)?, third(2)?],
+            adapter: read_third(0)?,
+            moments: [read_third(1)?, read_third(2)?],
         })
     }
 
-    /// Takes the step with this number, from 1. Returns false if the gradient is not finite.
-    pub fn update(&mut self, gradient: &Adapter, number: u32, learning_rate: f32) -> bool {
+    /// Takes the Adam step with this number, from 1. Returns false if the gradient is not finite.
+    pub fn optimizer_step(
+        &mut self,
+        gradient: &LoraAdapter,
+        step_number: u32,
+        learning_rate: f32,
+    ) -> bool {
         let norm = gradient
-            .numbers()
+            .weights()
             .map(|x| f64::from(*x).powi(2))
             .sum::<f64>()
             .sqrt() as f32;
@@ -374,24 +419,26 @@ impl Run {
             return false;
         }
         let clip = 1.0 / norm.max(1.0);
-        let [early, late] = DECAYS.map(|decay| 1.0 / (1.0 - decay.powf(number as f32)));
+        let [first_correction, second_correction] =
+            ADAM_BETAS.map(|decay| 1.0 / (1.0 - decay.powf(step_number as f32)));
         let [first, second] = self
             .moments
             .each_mut()
             .map(|moment| moment.pairs.values_mut());
         let pairs = self.adapter.pairs.values_mut().zip(gradient.pairs.values());
-        for ((own, gradient), (first, second)) in pairs.zip(first.zip(second)) {
-            let a = (&mut own.a, &gradient.a, &mut first.a, &mut second.a);
-            let b = (&mut own.b, &gradient.b, &mut first.b, &mut second.b);
+        for ((pair, gradient), (first, second)) in pairs.zip(first.zip(second)) {
+            let a = (&mut pair.a, &gradient.a, &mut first.a, &mut second.a);
+            let b = (&mut pair.b, &gradient.b, &mut first.b, &mut second.b);
             for (weights, gradient, first, second) in [a, b] {
                 let moments = first.iter_mut().zip(second.iter_mut());
-                for ((weight, slope), (mean, square)) in
+                for ((weight, grad), (mean, square)) in
                     weights.iter_mut().zip(gradient).zip(moments)
                 {
-                    let slope = slope * clip;
-                    *mean += (1.0 - DECAYS[0]) * (slope - *mean);
-                    *square += (1.0 - DECAYS[1]) * (slope * slope - *square);
-                    *weight -= learning_rate * *mean * early / ((*square * late).sqrt() + EPSILON);
+                    let grad = grad * clip;
+                    *mean += (1.0 - ADAM_BETAS[0]) * (grad - *mean);
+                    *square += (1.0 - ADAM_BETAS[1]) * (grad * grad - *square);
+                    *weight -= learning_rate * *mean * first_correction
+                        / ((*square * second_correction).sqrt() + ADAM_EPSILON);
                 }
             }
         }
@@ -399,8 +446,8 @@ impl Run {
     }
 }
 
-fn zeros(like: &Adapter) -> Adapter {
-    let mut zeros = like.clone();
-    zeros.numbers_mut().for_each(|x| *x = 0.0);
+fn zeros_like(adapter: &LoraAdapter) -> LoraAdapter {
+    let mut zeros = adapter.clone();
+    zeros.weights_mut().for_each(|x| *x = 0.0);
     zeros
 }

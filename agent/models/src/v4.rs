@@ -1,10 +1,10 @@
 //! The decoder of DeepSeek-V4 and V4.1.
 //!
-//! A token is several residual `streams`. Its `attention` sees a window of recent tokens, and entries that
-//! a `compressor` builds from all earlier ones. Entries live in the paged cache; a sequence's other state
-//! is in `windows`. V4.1 shares entries between layers and adds an n-gram memory (`engram`).
+//! A token's hidden state is several residual `streams`. Its `attention` sees a sliding window of recent tokens, and
+//! entries that a `compressor` builds from all earlier ones. Entries live in the paged KV cache; a sequence's other
+//! state is in `windows`. V4.1 shares entries between layers and adds an n-gram memory (`engram`).
 //!
-//! On a CPU, activations are plain vectors; `card` computes with the same weights on a card. Checked
+//! On a CPU, activations are plain vectors; `gpu` computes with the same weights on a GPU. Checked
 //! against `tests/golden`, with a tolerance of 1e-4 of the largest logit. The caches are not rounded to
 //! the FP8 and FP4 used in training.
 //!
@@ -14,21 +14,21 @@
 //! rest differs in more than its kernels:
 //!
 //! - The host keeps windows as shared rows in f32, and commits them after the step, so it can stop at any
-//!   layer. A card writes pages in place, in the cache's format, through tables that are planned beforehand.
-//! - The host compresses only the groups that end, and skips the indexer while all entries fit. A card
+//!   layer. A GPU writes pages in place, in the cache's format, through tables that are planned beforehand.
+//! - The host compresses only the groups that end, and skips the indexer while all entries fit. A GPU
 //!   replays graphs, so it must launch the same kernels at every position.
-//! - The host drops a prompt's early rows after the attention of each late layer. A card must upload its
+//! - The host drops a prompt's early rows after the attention of each late layer. A GPU must upload its
 //!   tables again to do so. It drops them at most twice, and keeps one row to see whether a kernel failed.
-//! - The host normalizes a block's input as it folds the streams. A card does so inside the next product.
+//! - The host normalizes a block's input as it reads the streams. A GPU does so inside the next matmul.
 //!
 //! Only the order of the blocks is the same, and a trait to share it would be longer than either loop.
 //! So a change to the model belongs in both passes; `tests/gpu/run sparse` compares them.
 
 mod attention;
-#[cfg(feature = "gpu")]
-mod card;
 mod compressor;
 mod engram;
+#[cfg(feature = "gpu")]
+mod gpu;
 mod mtp;
 mod streams;
 mod vector;
@@ -36,176 +36,185 @@ mod windows;
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use izar_common::chat::Token;
-use izar_formats::model::config::draft::Draft;
-use izar_formats::model::config::family::deepseek_v4::V4;
-use izar_formats::model::config::{Config, HyperConnections, LayerSpec, Scaling, Windowed};
-use izar_kernels::experts::Experts;
-use izar_kernels::host::Angles;
-use izar_kernels::{Logits, Ops, values};
+use izar_common::chat::TokenId;
+use izar_formats::model::config::draft::DraftLayerConfig;
+use izar_formats::model::config::family::deepseek_v4::DEEPSEEK_V4;
+use izar_formats::model::config::{
+    DecoderConfig, HyperConnectionSpec, LayerSpec, RopeScaling, WindowedAttentionSpec,
+};
+use izar_kernels::experts::MoeLayer;
+use izar_kernels::host::RopeAngles;
+use izar_kernels::{DeviceOps, Logits, values};
 use rayon::prelude::*;
 
-use super::group::Group;
-use super::images::ImageRows;
-use super::layers::{Loading, Vocabulary};
-use super::state::States;
-use super::{Batch, CausalLm, Chunk, Error, LAYERS, Wants, experts};
-use attention::Attention;
-use compressor::Compressed;
-use engram::Memory;
-use mtp::{Drafting, Taps};
-use streams::{Mixer, Streams};
-use vector::Vector;
-use windows::{Update, Window};
+use super::images::ImagePlaceholderRows;
+use super::layers::{EmbeddingAndLmHead, LayerLoader};
+use super::state::SequenceStates;
+use super::tensor_parallel::TensorParallelGroup;
+use super::{
+    CausalLm, Error, ForwardBatch, LAYER_PROGRESS_COUNTER, LogitsSelection, SequenceChunk, experts,
+};
+use attention::V4Attention;
+use compressor::CompressedKvCache;
+use engram::EngramMemory;
+use mtp::{HiddenStateTaps, V4DecoderWithDraft};
+use streams::{HyperConnectionMixer, ResidualStreams};
+use vector::HostDeviceVector;
+use windows::{SequenceWindows, StepWindowUpdate};
 
-/// Reads the weights, and allocates the cache. A card also needs room for this many `checkpoints`.
+/// Reads the weights, and allocates the KV cache. A GPU also needs memory for this many state `checkpoints`.
 #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
 pub fn load(
-    loading: &Loading<'_>,
-    shape: HyperConnections,
+    loader: &LayerLoader<'_>,
+    hc_spec: HyperConnectionSpec,
     checkpoints: usize,
-    draft: Option<&Draft>,
+    draft: Option<&DraftLayerConfig>,
 ) -> Result<Box<dyn CausalLm>, Error> {
-    let layers = draft
-        .map(|draft| mtp::Layers::load(loading, shape, draft))
+    let draft_module = draft
+        .map(|draft| mtp::V4DraftModule::load(loader, hc_spec, draft))
         .transpose()?;
-    let model = Decoder::load(loading, shape, layers.as_ref().map(mtp::Layers::taps))?;
+    let model = V4Decoder::load(
+        loader,
+        hc_spec,
+        draft_module.as_ref().map(mtp::V4DraftModule::taps),
+    )?;
     #[cfg(feature = "gpu")]
-    if let Some(card) = loading.ops.card() {
-        let mut model = card::OnCard::new(loading, card, model, checkpoints);
-        let layers = layers.map(|layers| model.adopt(layers));
-        return Ok(Drafting::around(model, layers));
+    if let Some(gpu) = loader.ops.gpu() {
+        let mut model = gpu::V4GpuDecoder::new(loader, gpu, model, checkpoints);
+        let draft_module = draft_module.map(|draft_module| model.prepare_draft(draft_module));
+        return Ok(V4DecoderWithDraft::wrap(model, draft_module));
     }
-    Ok(Drafting::around(model, layers))
+    Ok(V4DecoderWithDraft::wrap(model, draft_module))
 }
 
 /// A loaded model, with the caches and windows of its sequences.
-struct Decoder {
-    config: Config,
-    shape: HyperConnections,
-    ops: Ops,
-    group: Group,
-    /// For layers with only a window, and for the others.
-    frequencies: [Vec<f32>; 2],
-    vocabulary: Vocabulary,
-    layers: Vec<Layer>,
-    memory: Option<Memory>,
-    /// Folds the streams at the end. V4.1 has none.
-    mixer: Option<Mixer>,
-    norm: Vector,
-    windows: States<Window>,
+struct V4Decoder {
+    config: DecoderConfig,
+    hc_spec: HyperConnectionSpec,
+    ops: DeviceOps,
+    tp_group: TensorParallelGroup,
+    /// For layers with only a sliding window, and for the others.
+    rope_frequencies: [Vec<f32>; 2],
+    embeddings: EmbeddingAndLmHead,
+    layers: Vec<V4Layer>,
+    engram: Option<EngramMemory>,
+    /// Combines the residual streams after the last layer. V4.1 has none.
+    final_mixer: Option<HyperConnectionMixer>,
+    final_norm: HostDeviceVector,
+    windows: SequenceStates<SequenceWindows>,
     /// Only with draft layers.
-    taps: Option<Taps>,
+    taps: Option<HiddenStateTaps>,
 }
 
-struct Layer {
+struct V4Layer {
     /// For the attention, then for the experts.
-    mixers: [Mixer; 2],
-    norms: [Vector; 2],
-    compressed: Option<Compressed>,
-    attention: Attention,
-    experts: Experts,
+    mixers: [HyperConnectionMixer; 2],
+    norms: [HostDeviceVector; 2],
+    compressed_kv: Option<CompressedKvCache>,
+    attention: V4Attention,
+    moe: MoeLayer,
 }
 
 /// What the parts of the model share during a step.
-struct Step<'a> {
-    ops: &'a Ops,
-    epsilon: f32,
-    rows: Vec<Row<'a>>,
-    windows: Update<'a>,
+struct V4StepState<'a> {
+    ops: &'a DeviceOps,
+    norm_epsilon: f32,
+    rows: Vec<V4TokenRow<'a>>,
+    windows: StepWindowUpdate<'a>,
 }
 
 /// One token of a step.
-struct Row<'a> {
-    token: Token,
-    chunk: usize,
+struct V4TokenRow<'a> {
+    token: TokenId,
+    chunk_index: usize,
     position: usize,
-    blocks: &'a [u32],
-    is_wanted: bool,
-    /// For layers with only a window, and for the others.
-    angles: [Angles; 2],
-    /// The entries that the last indexer has chosen; `None` means all.
-    chosen: Option<Vec<usize>>,
-    /// The blocks of entries that later indexers may choose from, and their size; `None` means all.
+    block_table: &'a [u32],
+    is_output: bool,
+    /// The RoPE angles for layers with only a sliding window, and for the others.
+    angles: [RopeAngles; 2],
+    /// The entries that the last indexer has selected; `None` means all.
+    selected_entries: Option<Vec<usize>>,
+    /// The blocks of entries that later indexers may select from, and their size; `None` means all.
     candidates: Option<(Vec<usize>, usize)>,
     /// The means of its streams that draft layers read, on a CPU.
     tapped: Vec<f32>,
 }
 
-impl Decoder {
+impl V4Decoder {
     fn load(
-        loading: &Loading<'_>,
-        shape: HyperConnections,
-        taps: Option<Taps>,
+        loader: &LayerLoader<'_>,
+        hc_spec: HyperConnectionSpec,
+        taps: Option<HiddenStateTaps>,
     ) -> Result<Self, Error> {
-        let config = loading.config;
-        let layer = |(index, spec)| Layer::load(loading, shape, &format!("layers.{index}"), spec);
+        let config = loader.config;
+        let layer =
+            |(index, spec)| V4Layer::load(loader, hc_spec, &format!("layers.{index}"), spec);
         let layers = config.layers.par_iter().enumerate().map(layer);
-        let has_mixer = *config.family == V4;
+        let has_mixer = *config.family == DEEPSEEK_V4;
         Ok(Self {
             config: config.clone(),
-            shape,
-            ops: loading.ops.clone(),
-            group: loading.options.group.clone(),
-            frequencies: frequencies(config),
-            vocabulary: Vocabulary::load(loading, "embed", "head")?,
+            hc_spec,
+            ops: loader.ops.clone(),
+            tp_group: loader.options.tp_group.clone(),
+            rope_frequencies: rope_frequencies(config),
+            embeddings: EmbeddingAndLmHead::load(loader, "embed", "head")?,
             layers: layers.collect::<Result<_, _>>()?,
-            memory: config
+            engram: config
                 .engram
                 .as_ref()
-                .map(|engram| Memory::load(loading, engram, shape.streams))
+                .map(|engram| EngramMemory::load(loader, engram, hc_spec.streams))
                 .transpose()?,
-            mixer: has_mixer
-                .then(|| Mixer::load(loading, "hc_head", &[shape.streams]))
+            final_mixer: has_mixer
+                .then(|| HyperConnectionMixer::load(loader, "hc_head", &[hc_spec.streams]))
                 .transpose()?,
-            norm: Vector::load(loading, "norm.weight", &[config.hidden])?,
-            windows: States::default(),
+            final_norm: HostDeviceVector::load(loader, "norm.weight", &[config.hidden_size])?,
+            windows: SequenceStates::default(),
             taps,
         })
     }
 
-    /// Applies the changes to states and blocks that precede a step.
-    fn prepare(&mut self, batch: &Batch) {
+    /// Applies the changes to states and KV blocks that precede a step.
+    fn prepare_cache(&mut self, batch: &ForwardBatch) {
         self.windows.apply(&batch.states);
         for compressed in self
             .layers
             .iter_mut()
-            .flat_map(|layer| &mut layer.compressed)
+            .flat_map(|layer| &mut layer.compressed_kv)
         {
-            compressed.prepare(batch);
+            compressed.prepare_blocks(batch);
         }
     }
 
-    fn rows<'a>(&self, batch: &'a Batch) -> Vec<Row<'a>> {
+    fn token_rows<'a>(&self, batch: &'a ForwardBatch) -> Vec<V4TokenRow<'a>> {
         let mut rows = Vec::with_capacity(batch.tokens.len());
         for (index, chunk) in batch.chunks.iter().enumerate() {
             for position in chunk.start..chunk.start + chunk.tokens {
-                rows.push(Row {
-                    blocks: &chunk.blocks,
-                    is_wanted: match self.taps {
+                rows.push(V4TokenRow {
+                    block_table: &chunk.blocks,
+                    is_output: match self.taps {
                         Some(_) => position >= chunk.state.needed_from,
-                        None => is_wanted(chunk, position),
+                        None => needs_logits(chunk, position),
                     },
-                    ..self.row(batch.tokens[rows.len()], index, position)
+                    ..self.new_row(batch.tokens[rows.len()], index, position)
                 });
             }
         }
         rows
     }
 
-    /// A wanted row without blocks.
-    fn row<'a>(&self, token: Token, chunk: usize, position: usize) -> Row<'a> {
-        Row {
+    /// An output row without a block table.
+    fn new_row<'a>(&self, token: TokenId, chunk_index: usize, position: usize) -> V4TokenRow<'a> {
+        V4TokenRow {
             token,
-            chunk,
+            chunk_index,
             position,
-            blocks: &[],
-            is_wanted: true,
+            block_table: &[],
+            is_output: true,
             angles: self
-                .frequencies
+                .rope_frequencies
                 .each_ref()
-                .map(|frequencies| Angles::new(frequencies, position)),
-            chosen: None,
+                .map(|frequencies| RopeAngles::new(frequencies, position)),
+            selected_entries: None,
             candidates: None,
             tapped: Vec::new(),
         }
@@ -213,166 +222,187 @@ impl Decoder {
 
     /// The last layer that every token of a prompt must reach.
     fn last_full_layer(&self) -> usize {
-        let source = self
+        let last_compressor = self
             .layers
             .iter()
-            .rposition(|layer| layer.compressed.is_some());
-        let memories = self.config.engram.iter().flat_map(|engram| &engram.tables);
-        memories
+            .rposition(|layer| layer.compressed_kv.is_some());
+        let engram_tables = self.config.engram.iter().flat_map(|engram| &engram.tables);
+        engram_tables
             .map(|table| table.layer)
-            .chain(source)
+            .chain(last_compressor)
             .max()
             .unwrap_or(0)
     }
 }
 
-impl Layer {
+impl V4Layer {
     fn load(
-        loading: &Loading<'_>,
-        shape: HyperConnections,
+        loader: &LayerLoader<'_>,
+        hc_spec: HyperConnectionSpec,
         name: &str,
         spec: &LayerSpec,
     ) -> Result<Self, Error> {
-        let (name, streams) = (|part| format!("{name}.{part}"), shape.streams);
-        let mixer =
-            |part| Mixer::load(loading, &name(part), &[streams, streams, streams * streams]);
-        let norm = |part| Vector::load(loading, &name(part), &[loading.config.hidden]);
-        let rule = spec.experts().expect("every layer of V4 has experts");
+        let (name, streams) = (|part| format!("{name}.{part}"), hc_spec.streams);
+        let mixer = |part| {
+            HyperConnectionMixer::load(loader, &name(part), &[streams, streams, streams * streams])
+        };
+        let norm = |part| HostDeviceVector::load(loader, &name(part), &[loader.config.hidden_size]);
+        let moe_spec = spec.moe().expect("every layer of V4 has experts");
         Ok(Self {
             mixers: [mixer("hc_attn")?, mixer("hc_ffn")?],
             norms: [norm("attn_norm.weight")?, norm("ffn_norm.weight")?],
-            compressed: Compressed::load(loading, &name("attn"), spec)?,
-            attention: Attention::load(loading, &name("attn"), spec)?,
-            experts: experts::load(loading, &name("ffn"), rule)?,
+            compressed_kv: CompressedKvCache::load(loader, &name("attn"), spec)?,
+            attention: V4Attention::load(loader, &name("attn"), spec)?,
+            moe: experts::load(loader, &name("ffn"), moe_spec)?,
         })
     }
 
-    fn bytes(&self) -> usize {
-        let compressed = self.compressed.as_ref().map_or(0, Compressed::bytes);
-        2 * self.mixers[0].bytes() + compressed + self.attention.bytes() + self.experts.bytes()
+    fn weight_bytes(&self) -> usize {
+        let compressed = self
+            .compressed_kv
+            .as_ref()
+            .map_or(0, CompressedKvCache::weight_bytes);
+        2 * self.mixers[0].weight_bytes()
+            + compressed
+            + self.attention.weight_bytes()
+            + self.moe.bytes()
     }
 }
 
-impl Step<'_> {
+impl V4StepState<'_> {
     /// Drops the rows that are no longer needed.
-    fn retain(&mut self, streams: &mut Streams<'_>, is_needed: impl Fn(&Row<'_>) -> bool) {
+    fn retain_rows(
+        &mut self,
+        streams: &mut ResidualStreams<'_>,
+        is_needed: impl Fn(&V4TokenRow<'_>) -> bool,
+    ) {
         if !self.rows.iter().all(&is_needed) {
-            streams.retain(|row| is_needed(&self.rows[row]));
+            streams.retain_rows(|row| is_needed(&self.rows[row]));
             self.rows.retain(is_needed);
         }
     }
 }
 
-impl CausalLm for Decoder {
-    fn forward(&mut self, batch: &Batch) -> Logits {
-        self.forward_unless(batch, &AtomicBool::new(false))
+impl CausalLm for V4Decoder {
+    fn forward(&mut self, batch: &ForwardBatch) -> Logits {
+        self.forward_unless_stopped(batch, &AtomicBool::new(false))
             .expect("it is never stopped")
     }
 
-    fn forward_unless(&mut self, batch: &Batch, stop: &AtomicBool) -> Option<Logits> {
-        self.prepare(batch);
-        let (ops, config, last_full) = (&self.ops, &self.config, self.last_full_layer());
+    fn forward_unless_stopped(
+        &mut self,
+        batch: &ForwardBatch,
+        stop: &AtomicBool,
+    ) -> Option<Logits> {
+        self.prepare_cache(batch);
+        let (ops, config, last_full_layer) = (&self.ops, &self.config, self.last_full_layer());
         if batch.chunks.is_empty() {
-            return Some(Logits::new(Vec::new(), config.vocabulary));
+            return Some(Logits::new(Vec::new(), config.vocab_size));
         }
-        let mut step = Step {
+        let mut step = V4StepState {
             ops,
-            epsilon: config.norm_epsilon,
-            rows: self.rows(batch),
-            windows: Update::begin(&self.windows, batch),
+            norm_epsilon: config.norm_epsilon,
+            rows: self.token_rows(batch),
+            windows: StepWindowUpdate::begin(&self.windows, batch),
         };
         let lookup = self
-            .memory
+            .engram
             .as_ref()
-            .map(|memory| memory.prefetch(&mut step));
-        let x = self.vocabulary.embed(ops, &batch.tokens, None);
-        let x = values(ImageRows::of(batch).embed(ops, x));
-        let mut streams = Streams::new(ops, config, &self.shape, &x);
+            .map(|engram| engram.prefetch(&mut step));
+        let x = self.embeddings.embed(ops, &batch.tokens, None);
+        let x = values(ImagePlaceholderRows::for_batch(batch).replace_embeddings(ops, x));
+        let mut streams = ResidualStreams::from_embeddings(ops, config, &self.hc_spec, &x);
 
-        let mut source = None;
+        let mut kv_source = None;
         for (index, layer) in self.layers.iter_mut().enumerate() {
             if stop.load(Relaxed) {
                 return None;
             }
-            LAYERS.fetch_add(1, Relaxed);
+            LAYER_PROGRESS_COUNTER.fetch_add(1, Relaxed);
             if let Some(lookup) = &lookup {
-                lookup.add(&step, index, &mut streams.values);
+                lookup.add_to_streams(&step, index, &mut streams.values);
             }
             if let Some(taps) = &self.taps {
-                taps.read(index, &streams, &mut step.rows);
+                taps.tap_stream_means(index, &streams, &mut step.rows);
             }
-            let x = streams.fold(Some(&layer.mixers[0]), &layer.norms[0]);
-            if let Some(compressed) = &mut layer.compressed {
-                compressed.extend(&mut step, &x, &self.frequencies[1]);
-                source = Some(&*compressed);
+            let x = streams.read(Some(&layer.mixers[0]), &layer.norms[0]);
+            if let Some(compressed) = &mut layer.compressed_kv {
+                compressed.store_entries(&mut step, &x, &self.rope_frequencies[1]);
+                kv_source = Some(&*compressed);
             }
-            streams.spread(&self.group, layer.attention.forward(&mut step, x, source));
+            streams.write(
+                &self.tp_group,
+                layer.attention.forward(&mut step, x, kv_source),
+            );
 
             // From here on, a token affects later ones only through windows, one window further in each
             // layer. In V4.1, most of a long prompt thus skips half of the model.
-            if index >= last_full {
-                let reach = reach(&config.layers[index + 1..]);
-                step.retain(&mut streams, |row| {
-                    row.position + reach >= batch.chunks[row.chunk].state.needed_from
+            if index >= last_full_layer {
+                let field_tokens = receptive_field(&config.layers[index + 1..]);
+                step.retain_rows(&mut streams, |row| {
+                    row.position + field_tokens >= batch.chunks[row.chunk_index].state.needed_from
                 });
             }
             if index + 1 == config.layers.len() {
-                step.retain(&mut streams, |row| row.is_wanted);
+                step.retain_rows(&mut streams, |row| row.is_output);
             }
             if step.rows.is_empty() {
                 break;
             }
             let tokens: Vec<_> = step.rows.iter().map(|row| row.token).collect();
-            let x = streams.fold(Some(&layer.mixers[1]), &layer.norms[1]);
-            streams.spread(&self.group, layer.experts.forward(ops, x, &tokens));
+            let x = streams.read(Some(&layer.mixers[1]), &layer.norms[1]);
+            streams.write(&self.tp_group, layer.moe.forward(ops, x, &tokens));
         }
 
         step.windows.commit(&mut self.windows);
         Some(match step.rows.len() {
-            0 => Logits::new(Vec::new(), config.vocabulary),
+            0 => Logits::new(Vec::new(), config.vocab_size),
             rows => {
-                let x = streams.fold(self.mixer.as_ref(), &self.norm);
+                let x = streams.read(self.final_mixer.as_ref(), &self.final_norm);
                 if let Some(taps) = &self.taps {
-                    taps.read(config.layers.len(), &streams, &mut step.rows);
-                    return Some(taps.output(&streams, &step.rows, &x));
+                    taps.tap_stream_means(config.layers.len(), &streams, &mut step.rows);
+                    return Some(taps.step_output(&streams, &step.rows, &x));
                 }
-                let x = ops.tensor(x, [rows, config.hidden]);
-                Logits::of(ops, self.vocabulary.logits(ops, x.into()), rows)
+                let x = ops.tensor(x, [rows, config.hidden_size]);
+                Logits::from_tensor(ops, self.embeddings.logits(ops, x.into()), rows)
             }
         })
     }
 
     fn weight_bytes(&self) -> usize {
-        self.vocabulary.bytes()
-            + self.memory.as_ref().map_or(0, Memory::bytes)
-            + self.layers.iter().map(Layer::bytes).sum::<usize>()
+        self.embeddings.weight_bytes()
+            + self.engram.as_ref().map_or(0, EngramMemory::weight_bytes)
+            + self.layers.iter().map(V4Layer::weight_bytes).sum::<usize>()
     }
 }
 
 /// Whether the logits of a position in the chunk are needed.
-fn is_wanted(chunk: &Chunk, position: usize) -> bool {
+fn needs_logits(chunk: &SequenceChunk, position: usize) -> bool {
     match chunk.wants {
-        Wants::Nothing => false,
-        Wants::Last => position + 1 == chunk.start + chunk.tokens,
-        Wants::All => true,
+        LogitsSelection::Nothing => false,
+        LogitsSelection::Last => position + 1 == chunk.start + chunk.tokens,
+        LogitsSelection::All => true,
     }
 }
 
-fn frequencies(config: &Config) -> [Vec<f32>; 2] {
-    let sizes = windowed(&config.layers[0]);
+fn rope_frequencies(config: &DecoderConfig) -> [Vec<f32>; 2] {
+    let spec = windowed_spec(&config.layers[0]);
     [
-        Scaling::None.frequencies(config.rope_theta, sizes.rope_dim),
+        RopeScaling::None.frequencies(config.rope_theta, spec.rope_dim),
         config
             .rope_scaling
-            .frequencies(sizes.compress_theta, sizes.rope_dim),
+            .frequencies(spec.compress_rope_theta, spec.rope_dim),
     ]
 }
 
-/// How many positions back these layers see through their windows.
-fn reach(layers: &[LayerSpec]) -> usize {
-    layers.iter().map(|layer| windowed(layer).window - 1).sum()
+/// How many positions back these layers see through their sliding windows.
+fn receptive_field(layers: &[LayerSpec]) -> usize {
+    layers
+        .iter()
+        .map(|layer| windowed_spec(layer).window - 1)
+        .sum()
 }
 
-fn windowed(layer: &LayerSpec) -> &Windowed {
+fn windowed_spec(layer: &LayerSpec) -> &WindowedAttentionSpec {
     layer.windowed().expect("every layer of V4 has a window")
 }

@@ -1,82 +1,102 @@
-//! The steps that a model computes before its first request. On a card they compile kernels, check
-//! them, and record graphs, so they have the sizes that the deployment can meet.
-//! On any device, a model whose results are not finite never becomes ready.
+//! The steps that a model computes before its first request. On a GPU they compile kernels, check them, and capture
+//! CUDA graphs, so they have the sizes that the deployment can meet. On any device, a model whose results are not
+//! finite never becomes ready.
 
-use izar_common::chat::Token;
-use izar_common::wire::agent::Device;
-use izar_kernels::startup::{self, WARMING_UP};
-use izar_kernels::{CacheFormat, Format, TOKENS, cuda};
-use izar_sizing::{CARD_CHUNK, GRAPHS};
+use izar_common::chat::TokenId;
+use izar_common::wire::agent::ComputeDevice;
+use izar_kernels::startup::{self, WARMUP_STAGE_NAME};
+use izar_kernels::{BLOCK_TOKENS, KvCacheFormat, PackedWeightFormat, cuda};
+use izar_sizing::{CUDA_GRAPH_BATCH_SIZES, MAX_GPU_PREFILL_TOKENS};
 
-use super::{Batch, CausalLm, Error, Options, Wants, draft};
+use super::{CausalLm, Error, ForwardBatch, LogitsSelection, ModelOptions, draft};
 
-/// Chunks of prompts, up to the largest that the planner makes.
-const CHUNKS: [usize; 10] = [4, 8, 16, 32, 64, 128, 256, 512, 1024, CARD_CHUNK];
+/// The sizes of prefill chunks, up to the largest that the planner makes.
+const WARMUP_PREFILL_SIZES: [usize; 10] = [
+    4,
+    8,
+    16,
+    32,
+    64,
+    128,
+    256,
+    512,
+    1024,
+    MAX_GPU_PREFILL_TOKENS,
+];
 
 /// A prime that spreads a step's tokens over the vocabulary, whose first ones are often untrained.
-const TOKEN_STRIDE: usize = 7919;
+const WARMUP_TOKEN_STRIDE: usize = 7919;
 
 #[derive(Debug)]
-pub struct WarmUp {
-    device: Device,
-    remedy: &'static str,
+pub struct WarmUpPlan {
+    device: ComputeDevice,
+    overflow_advice: &'static str,
     is_split: bool,
     has_draft_layers: bool,
     /// The rows of each step. In decoding, all of them have logits.
-    steps: Vec<(usize, Wants)>,
+    steps: Vec<(usize, LogitsSelection)>,
 }
 
-impl WarmUp {
+impl WarmUpPlan {
     pub const NONE: Self = Self {
-        device: Device::Cpu,
-        remedy: "",
+        device: ComputeDevice::Cpu,
+        overflow_advice: "",
         is_split: false,
         has_draft_layers: false,
         steps: Vec::new(),
     };
 
-    pub fn new(options: &Options, context: usize) -> Self {
-        let most = match options.drafts {
-            true => draft::MOST_ROWS.min(options.max_batch * (1 + draft::MOST_TOKENS)),
+    pub fn new(options: &ModelOptions, max_context: usize) -> Self {
+        let max_rows = match options.has_draft_tokens {
+            true => {
+                draft::MAX_DRAFT_STEP_ROWS.min(options.max_batch * (1 + draft::MAX_DRAFT_TOKENS))
+            }
             false => options.max_batch,
         };
-        let graphs = GRAPHS.partition_point(|rows| *rows < most) + 1;
-        let (decoding, chunks): (&[usize], &[usize]) = match options.device {
-            Device::Cpu => (&[2], &[TOKENS]),
-            Device::Wgpu => (&[1, 2], &[]),
-            Device::Cuda(_) | Device::AnyCuda => (&GRAPHS[..graphs.min(GRAPHS.len())], &CHUNKS),
+        let graph_count = CUDA_GRAPH_BATCH_SIZES.partition_point(|rows| *rows < max_rows) + 1;
+        let (decode_sizes, prefill_sizes): (&[usize], &[usize]) = match options.device {
+            ComputeDevice::Cpu => (&[2], &[BLOCK_TOKENS]),
+            ComputeDevice::Wgpu => (&[1, 2], &[]),
+            ComputeDevice::Cuda(_) | ComputeDevice::AnyCuda => (
+                &CUDA_GRAPH_BATCH_SIZES[..graph_count.min(CUDA_GRAPH_BATCH_SIZES.len())],
+                &WARMUP_PREFILL_SIZES,
+            ),
         };
-        let decoding = decoding.iter().map(|rows| (context.min(*rows), Wants::All));
-        let chunks = chunks.iter().map(|rows| (context.min(*rows), Wants::Last));
-        let mut steps: Vec<_> = decoding.chain(chunks).collect();
+        let decode_sizes = decode_sizes
+            .iter()
+            .map(|rows| (max_context.min(*rows), LogitsSelection::All));
+        let prefill_sizes = prefill_sizes
+            .iter()
+            .map(|rows| (max_context.min(*rows), LogitsSelection::Last));
+        let mut steps: Vec<_> = decode_sizes.chain(prefill_sizes).collect();
         steps.dedup_by(|(next, _), (kept, _)| next <= kept);
         Self {
             device: options.device,
-            remedy: remedy(options, Some(options.cache)),
-            is_split: !options.group.is_alone(),
-            has_draft_layers: options.draft_layers && context > 2,
+            overflow_advice: overflow_advice(options, Some(options.kv_cache_format)),
+            is_split: !options.tp_group.is_single_rank(),
+            has_draft_layers: options.loads_draft_layers && max_context > 2,
             steps,
         }
     }
 
-    pub fn run(&self, model: &mut dyn CausalLm, vocabulary: usize) -> Result<(), Error> {
-        let sums = if self.is_split {
+    pub fn run(&self, model: &mut dyn CausalLm, vocab_size: usize) -> Result<(), Error> {
+        let action_suffix = if self.is_split {
             " and sums over NCCL"
         } else {
             ""
         };
         for &(rows, wants) in &self.steps {
-            let action = format!("{WARMING_UP} with a step of size {rows}{sums}");
-            let _step = startup::step(self.device, &action);
-            let table: Vec<u32> = (0..rows.div_ceil(TOKENS) as u32).collect();
+            let action = format!("{WARMUP_STAGE_NAME} with a step of size {rows}{action_suffix}");
+            let _step = startup::begin_stage(self.device, &action);
+            let block_table: Vec<u32> = (0..rows.div_ceil(BLOCK_TOKENS) as u32).collect();
             let tokens: Vec<_> = (0..rows)
-                .map(|row| (row * TOKEN_STRIDE % vocabulary) as Token)
+                .map(|row| (row * WARMUP_TOKEN_STRIDE % vocab_size) as TokenId)
                 .collect();
-            let mut batch = Batch {
-                cleared: table.clone(),
-                ..Batch::default()
+            let mut batch = ForwardBatch {
+                cleared: block_table.clone(),
+                ..ForwardBatch::default()
             };
-            batch.push(0, &tokens, wants, &table);
+            batch.push(0, &tokens, wants, &block_table);
             let step = || {
                 model
                     .forward(&batch)
@@ -84,23 +104,24 @@ impl WarmUp {
                     .flatten()
                     .all(|x| x.is_finite())
             };
-            if !cuda::checked(step).map_err(Error::Device)? {
-                return Err(Error::NotFinite(self.remedy));
+            if !cuda::catch_gpu_errors(step).map_err(Error::Device)? {
+                return Err(Error::NotFinite(self.overflow_advice));
             }
-            cuda::save_kernels();
+            cuda::save_kernel_cache();
         }
         if self.has_draft_layers {
-            once(
+            run_once(
                 self.device,
-                self.remedy,
+                self.overflow_advice,
                 "warming up the draft layers",
                 || {
-                    let (mut prompt, mut round) = (Batch::default(), Batch::default());
+                    let (mut prompt, mut round) =
+                        (ForwardBatch::default(), ForwardBatch::default());
                     prompt.cleared.push(0);
-                    prompt.push(0, &[0], Wants::Last, &[0]);
+                    prompt.push(0, &[0], LogitsSelection::Last, &[0]);
                     model.forward(&prompt);
                     round.draft = Some(0);
-                    round.push(1, &[0], Wants::Last, &[0]);
+                    round.push(1, &[0], LogitsSelection::Last, &[0]);
                     model.forward(&round).rows().flatten().copied().collect()
                 },
             )?;
@@ -109,26 +130,29 @@ impl WarmUp {
     }
 }
 
-/// Runs a first step of an encoder, of Whisper or of draft layers, in which a card checks its products.
-pub(crate) fn once(
-    device: Device,
-    remedy: &'static str,
+/// Runs a first step of an encoder, of Whisper or of draft layers, in which a GPU checks its matmuls.
+pub(crate) fn run_once(
+    device: ComputeDevice,
+    overflow_advice: &'static str,
     action: &str,
     step: impl FnOnce() -> Vec<f32>,
 ) -> Result<(), Error> {
-    let _step = startup::step(device, action);
-    let numbers = cuda::checked(step).map_err(Error::Device)?;
+    let _step = startup::begin_stage(device, action);
+    let numbers = cuda::catch_gpu_errors(step).map_err(Error::Device)?;
     if !numbers.iter().all(|x| x.is_finite()) {
-        return Err(Error::NotFinite(remedy));
+        return Err(Error::NotFinite(overflow_advice));
     }
-    cuda::save_kernels();
+    cuda::save_kernel_cache();
     Ok(())
 }
 
 /// Names the options that give a model's numbers a wider range.
-pub(crate) fn remedy(options: &Options, cache: Option<CacheFormat>) -> &'static str {
-    let is_cache_narrow = cache == Some(CacheFormat::F16);
-    let are_weights_narrow = options.format != Format::F32;
+pub(crate) fn overflow_advice(
+    options: &ModelOptions,
+    kv_cache_format: Option<KvCacheFormat>,
+) -> &'static str {
+    let is_cache_narrow = kv_cache_format == Some(KvCacheFormat::F16);
+    let are_weights_narrow = options.weight_format != PackedWeightFormat::F32;
     match (
         is_cache_narrow,
         options.device.is_cuda(),
@@ -140,7 +164,9 @@ pub(crate) fn remedy(options: &Options, cache: Option<CacheFormat>) -> &'static 
         (true, false, _) => {
             "deploy it with --cache-type f32, and if that is not enough, with --quant f32"
         }
-        (false, true, true) if !options.is_native => "deploy it with --quant native or f32",
+        (false, true, true) if !options.keeps_native_format => {
+            "deploy it with --quant native or f32"
+        }
         (false, _, true) => "deploy it with --quant f32",
         (false, _, false) => "no format has a wider range, so check its files",
     }
@@ -151,14 +177,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_card_warms_up_with_the_sizes_that_its_deployment_can_meet() {
+    fn a_gpu_warms_up_with_the_sizes_that_its_deployment_can_meet() {
         let rows = |max_batch, context| -> Vec<usize> {
-            let options = Options {
-                device: Device::Cuda(0),
+            let options = ModelOptions {
+                device: ComputeDevice::Cuda(0),
                 max_batch,
-                ..Options::default()
+                ..ModelOptions::default()
             };
-            let steps = WarmUp::new(&options, context).steps;
+            let steps = WarmUpPlan::new(&options, context).steps;
             steps.into_iter().map(|(rows, _)| rows).collect()
         };
         assert_eq!(rows(2, 50), [1, 2, 4, 8, 16, 32, 50]);

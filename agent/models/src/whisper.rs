@@ -1,43 +1,43 @@
-//! Whisper: an encoder that hears 30 s of sound, and a decoder that writes what was said.
+//! Whisper: an encoder for 30 s of audio, and a decoder that generates its transcript.
 //!
 //! Source: Radford et al. 2022; the order of operations is that of transformers, `modeling_whisper.py`.
 //! `tests/golden/speech` has its transcript of a recording.
 
+mod decoding;
 mod mel;
-mod rules;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use burn::tensor::Tensor;
-use izar_common::chat::{Logprobs, Token};
-use izar_formats::model::weights::Source;
-use izar_formats::model::whisper::{self as shape, POSITIONS, Stack};
+use izar_common::chat::{TokenId, TokenLogprobs};
+use izar_formats::model::weights::WeightSource;
+use izar_formats::model::whisper::{self as shape, WHISPER_ENCODER_POSITIONS, WhisperLayersConfig};
 use izar_kernels::cpu::isa::Isa;
-use izar_kernels::cpu::small::View;
-use izar_kernels::{LayerNorm, Linear, Ops, Recall, startup, values};
-use izar_text::Speech;
+use izar_kernels::cpu::small_matmul::MatrixView;
+use izar_kernels::{DeviceOps, LayerNorm, Linear, UnpagedKvCache, startup, values};
+use izar_text::WhisperTokens;
 
-use super::biased::{Reader, attention};
-use super::{Error, LAYERS, Options, memory, warm_up};
-use mel::Mel;
+use super::biased_layers::{BiasedLayerLoader, mha_shape};
+use super::{Error, LAYER_PROGRESS_COUNTER, ModelOptions, memory, warm_up};
+use mel::LogMelExtractor;
 
-/// A piece counts as silent if the model thinks so with this probability, and the mean log-probability
-/// of its transcript is below [`DOUBTFUL`]. Both are the values of OpenAI's implementation.
-const SILENT: f32 = 0.6;
-const DOUBTFUL: f32 = -1.0;
+/// An audio chunk counts as silent if the no-speech token has more than this probability, and the mean log-probability
+/// of its transcript is below [`LOW_LOGPROB_THRESHOLD`]. Both are the values of OpenAI's implementation.
+const NO_SPEECH_THRESHOLD: f32 = 0.6;
+const LOW_LOGPROB_THRESHOLD: f32 = -1.0;
 
-/// What the model has heard in one piece.
-pub struct Transcript {
-    pub tokens: Vec<Token>,
-    /// How sure it is, as [`izar_common::chat::Task::Transcribe`] describes.
-    pub confidence: Logprobs,
+/// The transcript of one audio chunk.
+pub struct WhisperTranscript {
+    pub tokens: Vec<TokenId>,
+    /// The model's confidence, as [`izar_common::chat::JobTask::Transcribe`] describes.
+    pub confidence: TokenLogprobs,
 }
 
-/// How tokens are drawn if not the likeliest are taken.
+/// How tokens are sampled if decoding is not greedy.
 #[derive(Clone, Copy)]
-pub struct Chance<'a> {
+pub struct WhisperSamplingParams<'a> {
     /// Above 0.
     pub temperature: f32,
     /// A number in [0, 1) for each position of the transcript.
@@ -45,36 +45,36 @@ pub struct Chance<'a> {
 }
 
 /// A loaded model.
-pub struct Whisper {
-    ops: Ops,
-    shape: shape::Whisper,
-    speech: Speech,
-    mel: Mel,
+pub struct WhisperModel {
+    ops: DeviceOps,
+    config: shape::WhisperConfig,
+    special_tokens: WhisperTokens,
+    feature_extractor: LogMelExtractor,
     convolutions: [Linear; 2],
-    /// `[POSITIONS, hidden]`.
-    times: Tensor<2>,
-    encoder: Vec<Layer>,
+    /// `[WHISPER_ENCODER_POSITIONS, hidden]`.
+    encoder_positions: Tensor<2>,
+    encoder_layers: Vec<WhisperLayer>,
     encoder_norm: LayerNorm,
-    /// The embedding, which is also the output layer.
-    words: Linear,
-    /// `[context, hidden]`.
-    positions: Vec<f32>,
-    decoder: Vec<(Layer, Cross)>,
+    /// The token embedding, which is also the LM head.
+    token_embedding: Linear,
+    /// `[max_context, hidden]`.
+    decoder_positions: Vec<f32>,
+    decoder_layers: Vec<(WhisperLayer, WhisperCrossAttention)>,
     decoder_norm: LayerNorm,
 }
 
-struct Layer {
+struct WhisperLayer {
     attention_norm: LayerNorm,
     /// The outputs are queries, then keys, then values.
     qkv: Linear,
     output: Linear,
-    norm: LayerNorm,
+    mlp_norm: LayerNorm,
     up: Linear,
     down: Linear,
 }
 
-/// The decoder's attention to the sound.
-struct Cross {
+/// The decoder's attention to the encoder's output.
+struct WhisperCrossAttention {
     norm: LayerNorm,
     query: Linear,
     /// The outputs are keys, then values.
@@ -82,176 +82,220 @@ struct Cross {
     output: Linear,
 }
 
-/// What a layer of the decoder attends to.
-struct Memory {
-    sound: Recall,
-    tokens: Recall,
+/// The KV caches of one decoder layer.
+struct WhisperKvCache {
+    cross_attention: UnpagedKvCache,
+    self_attention: UnpagedKvCache,
 }
 
-impl Whisper {
-    /// Reads the weights. A card is checked first, and warmed up last.
+impl WhisperModel {
+    /// Reads the weights. A GPU is checked first, and warmed up last.
     pub fn load(
-        shape: shape::Whisper,
-        speech: Speech,
-        source: &Source,
-        options: &Options,
+        config: shape::WhisperConfig,
+        special_tokens: WhisperTokens,
+        source: &WeightSource,
+        options: &ModelOptions,
     ) -> Result<Self, Error> {
-        let ops = options.open()?;
-        let Stack { layers, heads, .. } = shape.decoder;
-        let recall_bytes = 8 * layers * (POSITIONS + shape.context) * shape.hidden;
-        memory::check_fixed(options, &shape.tensors(), recall_bytes)?;
-        for (heads, rows) in [(shape.encoder.heads, POSITIONS), (heads, 1)] {
-            ops.self_test_encoder(options.device, attention(shape.hidden, heads), rows)
+        let ops = options.open_device()?;
+        let WhisperLayersConfig { layers, heads, .. } = config.decoder;
+        let kv_cache_bytes =
+            8 * layers * (WHISPER_ENCODER_POSITIONS + config.max_context) * config.hidden_size;
+        memory::check_stateless_model_fits(options, &config.tensors(), kv_cache_bytes)?;
+        for (heads, rows) in [
+            (config.encoder.heads, WHISPER_ENCODER_POSITIONS),
+            (heads, 1),
+        ] {
+            ops.self_test_encoder(options.device, mha_shape(config.hidden_size, heads), rows)
                 .map_err(Error::Device)?;
         }
-        let whisper = Self::read(ops, shape, speech, source, options)?;
-        let remedy = warm_up::remedy(options, None);
-        warm_up::once(options.device, remedy, "warming up with silence", || {
-            let x = whisper.decode(whisper.speech.start, 0, &mut whisper.listen(&[]));
-            values(whisper.words.forward(x))
+        let whisper = Self::load_weights(ops, config, special_tokens, source, options)?;
+        let remedy = warm_up::overflow_advice(options, None);
+        warm_up::run_once(options.device, remedy, "warming up with silence", || {
+            let x = whisper.decode_token(
+                whisper.special_tokens.start,
+                0,
+                &mut whisper.encode_audio(&[]),
+            );
+            values(whisper.token_embedding.forward(x))
         })?;
         Ok(whisper)
     }
 
-    fn read(
-        ops: Ops,
-        shape: shape::Whisper,
-        speech: Speech,
-        source: &Source,
-        options: &Options,
+    fn load_weights(
+        ops: DeviceOps,
+        config: shape::WhisperConfig,
+        special_tokens: WhisperTokens,
+        source: &WeightSource,
+        options: &ModelOptions,
     ) -> Result<Self, Error> {
-        let _step = startup::reading_weights(options.device);
-        let hidden = shape.hidden;
-        let loading = Reader {
+        let _step = startup::begin_reading_weights(options.device);
+        let hidden_size = config.hidden_size;
+        let loader = BiasedLayerLoader {
             source,
             ops: &ops,
             prefix: "model.",
-            format: options.format,
-            terms: 2,
-            hidden,
-            epsilon: 1e-5,
+            format: options.weight_format,
+            activation_terms: 2,
+            hidden_size,
+            norm_epsilon: 1e-5,
         };
-        let encoder =
-            |at| loading.layer(&format!("encoder.layers.{at}"), shape.encoder.intermediate);
+        let encoder = |at| {
+            loader.load_whisper_layer(
+                &format!("encoder.layers.{at}"),
+                config.encoder.intermediate_size,
+            )
+        };
         let decoder = |at| {
             let name = format!("decoder.layers.{at}");
             Ok::<_, Error>((
-                loading.layer(&name, shape.decoder.intermediate)?,
-                loading.cross(&name)?,
+                loader.load_whisper_layer(&name, config.decoder.intermediate_size)?,
+                loader.load_cross_attention(&name)?,
             ))
         };
-        let times = loading.read("encoder.embed_positions.weight", &[POSITIONS, hidden])?;
-        let words = loading.read("decoder.embed_tokens.weight", &[shape.vocabulary, hidden])?;
+        let times = loader.read_f32(
+            "encoder.embed_positions.weight",
+            &[WHISPER_ENCODER_POSITIONS, hidden_size],
+        )?;
+        let words = loader.read_f32(
+            "decoder.embed_tokens.weight",
+            &[config.vocab_size, hidden_size],
+        )?;
         Ok(Self {
-            mel: Mel::new(Isa::best(), shape.mels),
+            feature_extractor: LogMelExtractor::new(Isa::best(), config.mel_bins),
             convolutions: [
-                loading.convolution("conv1", shape.mels)?,
-                loading.convolution("conv2", hidden)?,
+                loader.load_convolution("conv1", config.mel_bins)?,
+                loader.load_convolution("conv2", hidden_size)?,
             ],
-            times: ops.tensor(times, [POSITIONS, hidden]),
-            encoder: (0..shape.encoder.layers)
+            encoder_positions: ops.tensor(times, [WHISPER_ENCODER_POSITIONS, hidden_size]),
+            encoder_layers: (0..config.encoder.layers)
                 .map(encoder)
                 .collect::<Result<_, _>>()?,
-            encoder_norm: loading.norm("encoder.layer_norm")?,
-            words: loading.pack(&words, hidden, None),
-            positions: loading.read("decoder.embed_positions.weight", &[shape.context, hidden])?,
-            decoder: (0..shape.decoder.layers)
+            encoder_norm: loader.load_norm("encoder.layer_norm")?,
+            token_embedding: loader.pack_linear(&words, hidden_size, None),
+            decoder_positions: loader.read_f32(
+                "decoder.embed_positions.weight",
+                &[config.max_context, hidden_size],
+            )?,
+            decoder_layers: (0..config.decoder.layers)
                 .map(decoder)
                 .collect::<Result<_, _>>()?,
-            decoder_norm: loading.norm("decoder.layer_norm")?,
+            decoder_norm: loader.load_norm("decoder.layer_norm")?,
             ops,
-            shape,
-            speech,
+            config,
+            special_tokens,
         })
     }
 
-    /// Continues a prompt with the transcript of at most 30 s of sound, greedily unless there is a
-    /// `chance`. If the prompt lacks the language, the result begins with it. Returns `None` soon after
-    /// `stop` is set.
+    /// Continues a prompt with the transcript of at most 30 s of audio, greedily unless `sampling` is set. If the
+    /// prompt lacks the language, the result begins with it. Returns `None` soon after `stop` is set.
     ///
-    /// The prompt has 1 to `context` tokens, all of the vocabulary.
+    /// The prompt has 1 to `max_context` tokens, all of the vocabulary.
     pub fn transcribe(
         &self,
         samples: &[i16],
-        prompt: &[Token],
-        most: usize,
-        chance: Option<Chance<'_>>,
+        prompt: &[TokenId],
+        max_tokens: usize,
+        sampling: Option<WhisperSamplingParams<'_>>,
         stop: &AtomicBool,
-    ) -> Option<Transcript> {
-        let (speech, mut memories) = (&self.speech, self.listen(samples));
-        let (mut tokens, mut begin) = (prompt.to_vec(), prompt.len());
-        let (mut silence, mut logprob) = (f32::NEG_INFINITY, 0.0);
-        for position in 0..self.shape.context.min(prompt.len() + most) - 1 {
+    ) -> Option<WhisperTranscript> {
+        let (special_tokens, mut kv_caches) = (&self.special_tokens, self.encode_audio(samples));
+        let (mut tokens, mut transcript_start) = (prompt.to_vec(), prompt.len());
+        let (mut no_speech_logprob, mut logprob_sum) = (f32::NEG_INFINITY, 0.0);
+        for position in 0..self.config.max_context.min(prompt.len() + max_tokens) - 1 {
             if stop.load(Relaxed) {
                 return None;
             }
-            let x = self.decode(tokens[position], position, &mut memories);
+            let x = self.decode_token(tokens[position], position, &mut kv_caches);
             let (is_start, is_last) = (
-                tokens[position] == speech.start,
+                tokens[position] == special_tokens.start,
                 position + 1 == tokens.len(),
             );
             if !is_start && !is_last {
                 continue;
             }
-            let mut logits = values(self.words.forward(x));
+            let mut logits = values(self.token_embedding.forward(x));
             if is_start {
-                silence = logits[speech.silence as usize] - rules::log_sum(&logits);
+                no_speech_logprob =
+                    logits[special_tokens.silence as usize] - decoding::log_sum_exp(&logits);
             }
-            if is_last && is_start && !speech.languages.is_empty() {
-                tokens.extend([rules::language(speech, &logits), speech.transcribe]);
-                begin = tokens.len();
+            if is_last && is_start && !special_tokens.languages.is_empty() {
+                tokens.extend([
+                    decoding::detect_language(special_tokens, &logits),
+                    special_tokens.transcribe,
+                ]);
+                transcript_start = tokens.len();
             } else if is_last {
-                let (token, its) = rules::draw(speech, &tokens[begin..], &mut logits, chance);
-                logprob += its;
-                if token == speech.end {
+                let (token, token_logprob) = decoding::sample_next_token(
+                    special_tokens,
+                    &tokens[transcript_start..],
+                    &mut logits,
+                    sampling,
+                );
+                logprob_sum += token_logprob;
+                if token == special_tokens.end {
                     break;
                 }
                 tokens.push(token);
             }
         }
-        let mean = logprob / (tokens.len() - begin + 1) as f32;
-        if silence.exp() > SILENT && mean < DOUBTFUL {
+        let mean_logprob = logprob_sum / (tokens.len() - transcript_start + 1) as f32;
+        if no_speech_logprob.exp() > NO_SPEECH_THRESHOLD && mean_logprob < LOW_LOGPROB_THRESHOLD {
             tokens.clear();
         }
-        Some(Transcript {
-            tokens: tokens.into_iter().skip(prompt.len()).take(most).collect(),
-            confidence: Logprobs {
-                logprob: mean,
-                top: vec![(speech.silence, silence)],
+        Some(WhisperTranscript {
+            tokens: tokens
+                .into_iter()
+                .skip(prompt.len())
+                .take(max_tokens)
+                .collect(),
+            confidence: TokenLogprobs {
+                logprob: mean_logprob,
+                top: vec![(special_tokens.silence, no_speech_logprob)],
             },
         })
     }
 
-    /// Runs the encoder, and returns what each layer of the decoder starts with.
-    fn listen(&self, samples: &[i16]) -> Vec<Memory> {
-        let (ops, hidden, heads) = (&self.ops, self.shape.hidden, self.shape.encoder.heads);
+    /// Runs the encoder, and returns the initial KV caches of each decoder layer.
+    fn encode_audio(&self, samples: &[i16]) -> Vec<WhisperKvCache> {
+        let (ops, hidden, heads) = (
+            &self.ops,
+            self.config.hidden_size,
+            self.config.encoder.heads,
+        );
         let [first, second] = &self.convolutions;
-        let x = self.convolve(first, &self.mel.spectrogram(samples), self.shape.mels, 1);
-        let mut x = self.convolve(second, &values(x), hidden, 2) + self.times.clone();
+        let x = self.convolve(
+            first,
+            &self.feature_extractor.spectrogram(samples),
+            self.config.mel_bins,
+            1,
+        );
+        let mut x = self.convolve(second, &values(x), hidden, 2) + self.encoder_positions.clone();
 
-        let lengths = Arc::new(vec![POSITIONS]);
-        for layer in &self.encoder {
+        let lengths = Arc::new(vec![WHISPER_ENCODER_POSITIONS]);
+        for layer in &self.encoder_layers {
             let qkv = layer
                 .qkv
                 .forward(ops.layer_norm(x.clone(), &layer.attention_norm));
-            x = layer
-                .output
-                .forward_onto(ops.encode(attention(hidden, heads), qkv, &lengths), x);
-            x = layer.feed_forward(ops, x);
+            x = layer.output.forward_onto(
+                ops.encoder_attention(mha_shape(hidden, heads), qkv, &lengths),
+                x,
+            );
+            x = layer.forward_mlp(ops, x);
         }
         let x = ops.layer_norm(x, &self.encoder_norm);
 
-        let empty =
-            |positions| Recall::new(ops, attention(hidden, self.shape.decoder.heads), positions);
-        let memory = |(_, cross): &(Layer, Cross)| {
-            let mut sound = empty(POSITIONS);
-            sound.extend(cross.kv.forward(x.clone()));
-            Memory {
-                sound,
-                tokens: empty(self.shape.context),
+        let new_cache = |positions| {
+            UnpagedKvCache::new(ops, mha_shape(hidden, self.config.decoder.heads), positions)
+        };
+        let layer_cache = |(_, cross): &(WhisperLayer, WhisperCrossAttention)| {
+            let mut cross_attention = new_cache(WHISPER_ENCODER_POSITIONS);
+            cross_attention.extend(cross.kv.forward(x.clone()));
+            WhisperKvCache {
+                cross_attention,
+                self_attention: new_cache(self.config.max_context),
             }
         };
-        self.decoder.iter().map(memory).collect()
+        self.decoder_layers.iter().map(layer_cache).collect()
     }
 
     /// Applies a convolution over three rows of `x`, `[rows, width]`, and then GELU.
@@ -265,70 +309,84 @@ impl Whisper {
         self.ops.gelu(kernel.forward(windows))
     }
 
-    /// Reads one token. Returns the input of the output layer, `[1, hidden]`.
-    fn decode(&self, token: Token, position: usize, memories: &mut [Memory]) -> Tensor<2> {
-        let (ops, hidden) = (&self.ops, self.shape.hidden);
+    /// Runs the decoder on one token. Returns the input of the LM head, `[1, hidden]`.
+    fn decode_token(
+        &self,
+        token: TokenId,
+        position: usize,
+        kv_caches: &mut [WhisperKvCache],
+    ) -> Tensor<2> {
+        let (ops, hidden) = (&self.ops, self.config.hidden_size);
         let row = |values| ops.tensor(values, [1, hidden]);
-        let x = self.words.embed(ops, [token as usize].into_iter());
-        let mut x = x + row(self.positions[position * hidden..][..hidden].to_vec());
-        for ((layer, cross), memory) in self.decoder.iter().zip(memories) {
+        let x = self
+            .token_embedding
+            .embed(ops, [token as usize].into_iter());
+        let mut x = x + row(self.decoder_positions[position * hidden..][..hidden].to_vec());
+        for ((layer, cross), kv_cache) in self.decoder_layers.iter().zip(kv_caches) {
             let qkv = layer
                 .qkv
                 .forward(ops.layer_norm(x.clone(), &layer.attention_norm));
-            memory.tokens.extend(qkv.clone());
-            x = layer.output.forward_onto(memory.tokens.attend(ops, qkv), x);
+            kv_cache.self_attention.extend(qkv.clone());
+            x = layer
+                .output
+                .forward_onto(kv_cache.self_attention.attend(ops, qkv), x);
 
             let query = cross.query.forward(ops.layer_norm(x.clone(), &cross.norm));
             x = cross
                 .output
-                .forward_onto(memory.sound.attend(ops, query), x);
-            x = layer.feed_forward(ops, x);
+                .forward_onto(kv_cache.cross_attention.attend(ops, query), x);
+            x = layer.forward_mlp(ops, x);
         }
         ops.layer_norm(x, &self.decoder_norm)
     }
 }
 
-impl Layer {
-    fn feed_forward(&self, ops: &Ops, x: Tensor<2>) -> Tensor<2> {
-        LAYERS.fetch_add(1, Relaxed);
-        let inner = ops.gelu(self.up.forward(ops.layer_norm(x.clone(), &self.norm)));
-        self.down.forward_onto(inner, x)
+impl WhisperLayer {
+    fn forward_mlp(&self, ops: &DeviceOps, x: Tensor<2>) -> Tensor<2> {
+        LAYER_PROGRESS_COUNTER.fetch_add(1, Relaxed);
+        let activated = ops.gelu(self.up.forward(ops.layer_norm(x.clone(), &self.mlp_norm)));
+        self.down.forward_onto(activated, x)
     }
 }
 
-impl Reader<'_> {
+impl BiasedLayerLoader<'_> {
     /// Reads a convolution as a layer whose input is three rows in succession.
-    fn convolution(&self, name: &str, channels: usize) -> Result<Linear, Error> {
-        let weights = self.read(
+    fn load_convolution(&self, name: &str, channels: usize) -> Result<Linear, Error> {
+        let weights = self.read_f32(
             &format!("encoder.{name}.weight"),
-            &[self.hidden, channels, 3],
+            &[self.hidden_size, channels, 3],
         )?;
-        let turned = |output| View::new(output, 3).transposed().to_vec();
+        let transposed = |output| MatrixView::new(output, 3).transposed().to_vec();
         let weights: Vec<f32> = weights
             .chunks_exact(3 * channels)
-            .flat_map(turned)
+            .flat_map(transposed)
             .collect();
-        let bias = self.read(&format!("encoder.{name}.bias"), &[self.hidden])?;
-        Ok(self.pack(&weights, 3 * channels, Some(bias)))
+        let bias = self.read_f32(&format!("encoder.{name}.bias"), &[self.hidden_size])?;
+        Ok(self.pack_linear(&weights, 3 * channels, Some(bias)))
     }
 
-    fn layer(&self, name: &str, intermediate: usize) -> Result<Layer, Error> {
-        let (attention, hidden) = (format!("{name}.self_attn."), self.hidden);
-        Ok(Layer {
-            attention_norm: self.norm(&format!("{name}.self_attn_layer_norm"))?,
-            qkv: self.linear(&attention, &["q_proj", "k_proj", "v_proj"], hidden, hidden)?,
-            output: self.linear(&attention, &["out_proj"], hidden, hidden)?,
-            norm: self.norm(&format!("{name}.final_layer_norm"))?,
-            up: self.linear(name, &[".fc1"], intermediate, hidden)?,
-            down: self.linear(name, &[".fc2"], hidden, intermediate)?,
+    fn load_whisper_layer(
+        &self,
+        name: &str,
+        intermediate_size: usize,
+    ) -> Result<WhisperLayer, Error> {
+        let (attention, hidden) = (format!("{name}.self_attn."), self.hidden_size);
+        Ok(WhisperLayer {
+            attention_norm: self.load_norm(&format!("{name}.self_attn_layer_norm"))?,
+            qkv: self.load_linear(&attention, &["q_proj", "k_proj", "v_proj"], hidden, hidden)?,
+            output: self.load_linear(&attention, &["out_proj"], hidden, hidden)?,
+            mlp_norm: self.load_norm(&format!("{name}.final_layer_norm"))?,
+            up: self.load_linear(name, &[".fc1"], intermediate_size, hidden)?,
+            down: self.load_linear(name, &[".fc2"], hidden, intermediate_size)?,
         })
     }
 
-    fn cross(&self, name: &str) -> Result<Cross, Error> {
+    fn load_cross_attention(&self, name: &str) -> Result<WhisperCrossAttention, Error> {
         let attention = format!("{name}.encoder_attn.");
-        let linear = |parts| self.linear(&attention, parts, self.hidden, self.hidden);
-        Ok(Cross {
-            norm: self.norm(&format!("{name}.encoder_attn_layer_norm"))?,
+        let linear =
+            |parts| self.load_linear(&attention, parts, self.hidden_size, self.hidden_size);
+        Ok(WhisperCrossAttention {
+            norm: self.load_norm(&format!("{name}.encoder_attn_layer_norm"))?,
             query: linear(&["q_proj"])?,
             kv: linear(&["k_proj", "v_proj"])?,
             output: linear(&["out_proj"])?,

@@ -1,32 +1,35 @@
 //! The options of a benchmark's engine: those of a deployment, as command-line arguments.
 
 use clap::Args;
-use izar_common::wire::agent::{Activations, CacheType, Device, EngineOptions, Kernels, Quant};
+use izar_common::wire::agent::{
+    ActivationPrecision, ComputeDevice, EngineOptions, KernelBackend, KvCacheDtype,
+    WeightQuantization,
+};
 use izar_kernels::cpu::isa::Isa;
 
-/// Most megabytes (2^20 bytes) of cache: more than any machine has.
-const CACHE_MB_LIMIT: u64 = 1 << 24;
+/// The largest KV cache, in MiB: more than any machine has.
+const MAX_KV_CACHE_MIB: u64 = 1 << 24;
 
 /// How an engine runs its model, regardless of the format of the weights.
 #[derive(Debug, Clone, Args)]
-pub struct EngineArguments {
+pub struct EngineArgs {
     /// Number of threads [default: all cores]
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     pub threads: u32,
     /// The device: cpu, cuda:0 for the first card, or wgpu
     #[arg(long, default_value = "cpu")]
-    pub device: Device,
+    pub device: ComputeDevice,
     /// Precision of activations for int4 and int8 weights: auto, int8 or int16
     #[arg(long, default_value = "auto")]
-    pub activations: Activations,
+    pub activations: ActivationPrecision,
     /// The kernels: auto, reference, portable, avx2 or avx512
     #[arg(long, default_value = "auto")]
-    pub kernels: Kernels,
+    pub kernels: KernelBackend,
     /// Format of keys and values: f16, f32, or on a card bf16
     #[arg(long, default_value = "f16")]
-    pub cache_type: CacheType,
+    pub cache_type: KvCacheDtype,
     /// Memory for keys and values in MiB [default: 512, or what is left of a card]
-    #[arg(long, default_value_t = 0, hide_default_value = true, value_parser = clap::value_parser!(u64).range(..=CACHE_MB_LIMIT))]
+    #[arg(long, default_value_t = 0, hide_default_value = true, value_parser = clap::value_parser!(u64).range(..=MAX_KV_CACHE_MIB))]
     pub cache_mb: u64,
     /// Maximum number of tokens in prompt and answer together [default: the model's own limit, or
     /// what fits into the cache]
@@ -37,9 +40,9 @@ pub struct EngineArguments {
     pub split: u32,
 }
 
-impl EngineArguments {
+impl EngineArgs {
     /// Returns the options for an engine with this many streams.
-    pub fn options(&self, quant: Quant, streams: usize) -> EngineOptions {
+    pub fn engine_options(&self, quant: WeightQuantization, streams: usize) -> EngineOptions {
         EngineOptions {
             external: None,
             draft: None,
@@ -56,16 +59,16 @@ impl EngineArguments {
         }
     }
     /// The number of threads.
-    pub fn threads(&self) -> usize {
+    pub fn thread_count(&self) -> usize {
         match self.threads {
             0 => izar_kernels::cpu::cores::count(),
             threads => threads as usize,
         }
     }
     /// The name of the kernels in use.
-    pub fn kernels(&self) -> &'static str {
+    pub fn kernels_name(&self) -> &'static str {
         match self.kernels {
-            Kernels::Auto if self.device == Device::Cpu => Isa::best().name(),
+            KernelBackend::Auto if self.device == ComputeDevice::Cpu => Isa::best().name(),
             forced => forced.as_str(),
         }
     }

@@ -6,23 +6,23 @@ use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use izar_common::chat::{INPUTS, JobEvent};
-use izar_common::wire::agent::Quant;
-use izar_engine::embedder::{Embedder, Facts};
-use izar_engine::inputs::Limits;
-use izar_formats::model::weights::Source;
-use izar_kernels::cpu::pool::Threads;
-use izar_models::encoder::Encoder;
-use izar_text::{Bundle, Text};
+use izar_common::chat::{JobEvent, MAX_EMBEDDING_INPUTS};
+use izar_common::wire::agent::WeightQuantization;
+use izar_engine::embedder::{EmbeddingEngine, EmbeddingModelProperties};
+use izar_engine::inputs::InputLimits;
+use izar_formats::model::weights::WeightSource;
+use izar_kernels::cpu::pool::ThreadPoolConfig;
+use izar_models::encoder::TextEncoder;
+use izar_text::{ModelTokenizer, TokenizerBundle};
 use serde::Serialize;
 
-use super::arguments::EngineArguments;
-use super::drive::Drive;
+use super::arguments::EngineArgs;
+use super::driver::EngineDriver;
 use super::median;
 
 /// What to measure.
 #[derive(Debug, Clone, Args)]
-pub struct Options {
+pub struct EmbeddingBenchArgs {
     /// A folder in the format of sentence-transformers
     #[arg(long)]
     pub model: PathBuf,
@@ -34,60 +34,60 @@ pub struct Options {
     pub rounds: usize,
     /// Format of the weights: f32, f16, int16, int8 or int4
     #[arg(long, default_value = "int16")]
-    pub quant: Quant,
+    pub quant: WeightQuantization,
     #[command(flatten)]
-    pub engine: EngineArguments,
+    pub engine: EngineArgs,
     /// Print JSON, with the vectors, instead of a table
     #[arg(long)]
     pub json: bool,
 }
 
-/// The results.
+/// The results of `bench embeddings`.
 #[derive(Debug, Serialize)]
-pub struct Report {
+pub struct EmbeddingBenchReport {
     pub model: String,
-    pub quant: Quant,
+    pub quant: WeightQuantization,
     pub kernels: String,
     pub threads: usize,
     pub texts: usize,
     pub tokens: usize,
     pub texts_per_s: f64,
-    /// Those of each round.
+    /// The texts per second of each round.
     pub all_rounds: Vec<f64>,
     pub vectors: Vec<Vec<f32>>,
 }
 
 /// Runs the benchmark.
-pub fn measure(options: &Options) -> anyhow::Result<Report> {
-    let read = || format!("read {}", options.texts.display());
-    let file = std::fs::read_to_string(&options.texts).with_context(read)?;
+pub fn measure(args: &EmbeddingBenchArgs) -> anyhow::Result<EmbeddingBenchReport> {
+    let read = || format!("read {}", args.texts.display());
+    let file = std::fs::read_to_string(&args.texts).with_context(read)?;
     let texts: Vec<&str> = file.lines().filter(|line| !line.is_empty()).collect();
     ensure!(
-        (1..=INPUTS).contains(&texts.len()),
-        "{} has {} texts; use 1 to {INPUTS}",
-        options.texts.display(),
+        (1..=MAX_EMBEDDING_INPUTS).contains(&texts.len()),
+        "{} has {} texts; use 1 to {MAX_EMBEDDING_INPUTS}",
+        args.texts.display(),
         texts.len()
     );
-    ensure!(options.rounds > 0, "--rounds 0: nothing would be measured");
-    let (text, mut drive) = start(options)?;
+    ensure!(args.rounds > 0, "--rounds 0: nothing would be measured");
+    let (tokenizer, mut driver) = start_engine(args)?;
     let (mut rounds, mut tokens, mut vectors) = (Vec::new(), 0, Vec::new());
     // The first round is not counted: it pays for what is set up at first use.
-    for _ in 0..=options.rounds {
-        let begun = Instant::now();
-        let inputs = texts.iter().map(|line| text.encode(line));
+    for _ in 0..=args.rounds {
+        let started = Instant::now();
+        let inputs = texts.iter().map(|line| tokenizer.encode(line));
         let inputs = inputs
             .collect::<Result<Vec<_>, _>>()
             .context("tokenize the texts")?;
-        vectors = embed(&mut drive, &inputs)?;
-        rounds.push(texts.len() as f64 / begun.elapsed().as_secs_f64());
+        vectors = embed(&mut driver, &inputs)?;
+        rounds.push(texts.len() as f64 / started.elapsed().as_secs_f64());
         tokens = inputs.iter().map(Vec::len).sum();
     }
     rounds.remove(0);
-    Ok(Report {
-        model: options.model.display().to_string(),
-        quant: options.quant,
-        kernels: options.engine.kernels().to_owned(),
-        threads: options.engine.threads(),
+    Ok(EmbeddingBenchReport {
+        model: args.model.display().to_string(),
+        quant: args.quant,
+        kernels: args.engine.kernels_name().to_owned(),
+        threads: args.engine.thread_count(),
         texts: texts.len(),
         tokens,
         texts_per_s: median(&rounds).expect("there is at least one round"),
@@ -97,45 +97,54 @@ pub fn measure(options: &Options) -> anyhow::Result<Report> {
 }
 
 /// Reads the tokenizer and starts the engine.
-fn start(options: &Options) -> anyhow::Result<(Text, Drive)> {
+fn start_engine(options: &EmbeddingBenchArgs) -> anyhow::Result<(ModelTokenizer, EngineDriver)> {
     let context = || format!("open the model {}", options.model.display());
-    let bundle = Bundle::from_encoder_folder(&options.model).with_context(context)?;
-    let text = Text::new(&bundle).with_context(context)?;
-    let source = Source::open(&options.model).with_context(context)?;
+    let bundle = TokenizerBundle::from_encoder_folder(&options.model).with_context(context)?;
+    let tokenizer = ModelTokenizer::new(&bundle).with_context(context)?;
+    let source = WeightSource::open(&options.model).with_context(context)?;
     let embedding = bundle.embedding.context("the model makes no embeddings")?;
-    let shape = embedding.check(&source).with_context(context)?;
-    let how = izar_models::Options::of(&options.engine.options(options.quant, 1))?;
-    let facts = Facts {
-        limits: Limits {
-            context: embedding
-                .context
-                .map_or(shape.context, |limit| shape.context.min(limit as usize)),
-            vocabulary: shape.vocabulary,
+    let shape = embedding.check_weights(&source).with_context(context)?;
+    let load_options = izar_models::ModelOptions::from_engine_options(
+        &options.engine.engine_options(options.quant, 1),
+    )?;
+    let facts = EmbeddingModelProperties {
+        limits: InputLimits {
+            max_context: embedding.context.map_or(shape.max_context, |limit| {
+                shape.max_context.min(limit as usize)
+            }),
+            vocab_size: shape.vocab_size,
         },
-        dimensions: shape.hidden,
+        dimensions: shape.hidden_size,
     };
-    let threads = Threads::any(options.engine.threads());
-    let load = move || Ok((Encoder::load(shape, embedding, &source, &how)?, facts));
-    let drive = Drive::run(|wake| Ok(Box::new(Embedder::start(threads, 1, load, wake)?)))?;
-    Ok((text, drive))
+    let threads = ThreadPoolConfig::unpinned(options.engine.thread_count());
+    let load = move || {
+        Ok((
+            TextEncoder::load(shape, embedding, &source, &load_options)?,
+            facts,
+        ))
+    };
+    let driver = EngineDriver::start_with(|wake| {
+        Ok(Box::new(EmbeddingEngine::start(threads, 1, load, wake)?))
+    })?;
+    Ok((tokenizer, driver))
 }
 
-fn embed(drive: &mut Drive, inputs: &[Vec<u32>]) -> anyhow::Result<Vec<Vec<f32>>> {
-    drive.embed(inputs);
-    let mut all = Vec::with_capacity(inputs.len());
-    while all.len() < inputs.len() {
-        for (_, event) in drive.events()? {
+fn embed(driver: &mut EngineDriver, inputs: &[Vec<u32>]) -> anyhow::Result<Vec<Vec<f32>>> {
+    driver.submit_embeddings(inputs);
+    let mut embeddings = Vec::with_capacity(inputs.len());
+    while embeddings.len() < inputs.len() {
+        for (_, event) in driver.next_events()? {
             if let JobEvent::Embeddings { vectors, .. } = event {
-                all.extend(vectors);
+                embeddings.extend(vectors);
             }
         }
     }
-    Ok(all)
+    Ok(embeddings)
 }
 
-impl Report {
+impl EmbeddingBenchReport {
     /// Formats the results for people.
-    pub fn text(&self) -> String {
+    pub fn to_text(&self) -> String {
         format!(
             "{}, {}, kernels {}, {} threads\n{} texts with {} tokens: {:.1} texts/s, {:.0} tokens/s\n",
             self.model,
@@ -159,7 +168,7 @@ mod tests {
     #[derive(Debug, Parser)]
     struct Line {
         #[command(flatten)]
-        options: Options,
+        options: EmbeddingBenchArgs,
     }
 
     #[test]
@@ -177,7 +186,7 @@ mod tests {
             (report.texts, report.tokens, report.vectors.len()),
             (2, 8, 2)
         );
-        assert!(report.texts_per_s > 0.0 && report.text().contains("2 texts with 8 tokens"));
+        assert!(report.texts_per_s > 0.0 && report.to_text().contains("2 texts with 8 tokens"));
         let decoder = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden/llama");
         assert!(line(decoder).is_err());
     }

@@ -1,5 +1,4 @@
-//! `bench engine`: how fast the engine reads prompts and generates tokens, compared with the
-//! machine's memory bandwidth.
+//! `bench engine`: the engine's prefill and decode rates, compared with the machine's memory bandwidth.
 //!
 //! Each figure is the median of several rounds. Every round measures everything once, so that a
 //! disturbance does not affect a single figure only. Decoding is measured from the moment when
@@ -13,48 +12,48 @@ use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use izar_common::chat::{JobEvent, Token};
-use izar_common::wire::agent::{CacheType, Device, Quant};
-use izar_engine::pace;
+use izar_common::chat::{JobEvent, TokenId};
+use izar_common::wire::agent::{ComputeDevice, KvCacheDtype, WeightQuantization};
+use izar_engine::token_budget;
 use izar_kernels::cpu::machine;
 use izar_kernels::cuda;
-use izar_kernels::ledger::{self, Ledger};
+use izar_kernels::ledger::{self, GpuCounters};
 use serde::Serialize;
 
-use super::arguments::EngineArguments;
-use super::beside::{self, ANSWER_PROMPT, Beside};
-use super::drive::{Drive, Ends};
-use super::ledger::Account;
-use super::local::Local;
+use super::arguments::EngineArgs;
+use super::driver::{EngineDriver, EosPolicy};
+use super::interference::{self, MAX_BACKGROUND_PROMPT_TOKENS, PrefillInterference};
+use super::ledger::DecodeStepCost;
+use super::local::LocalModel;
 use super::median;
 
 /// The default numbers of prompt tokens, and of tokens that each stream generates.
-const DEFAULT_PROMPT: usize = 128;
-const DEFAULT_TOKENS: usize = 64;
+const DEFAULT_PROMPT_TOKENS: usize = 128;
+const DEFAULT_DECODE_TOKENS: usize = 64;
 
 /// The longest prompt that warms up a CPU: one full step.
-const WARM_UP_TOKENS: usize = 512;
+const MAX_CPU_WARM_UP_TOKENS: usize = 512;
 
-/// Most streams: more than any deployment's batch.
-const MAX_STREAMS: usize = 1024;
+/// More than any deployment's batch.
+const MAX_BENCH_STREAMS: usize = 1024;
 
-/// Most rounds: more would take hours.
-const MAX_ROUNDS: usize = 1000;
+/// More rounds would take hours.
+const MAX_BENCH_ROUNDS: usize = 1000;
 
 /// What to measure.
 #[derive(Debug, Clone, Args)]
-pub struct Options {
+pub struct EngineBenchArgs {
     /// A .gguf file, or a folder in Hugging Face's format
     #[arg(long)]
     pub model: PathBuf,
     /// Number of prompt tokens
-    #[arg(long, default_value_t = DEFAULT_PROMPT)]
+    #[arg(long, default_value_t = DEFAULT_PROMPT_TOKENS)]
     pub prompt: usize,
     /// Numbers of parallel streams
     #[arg(long, value_delimiter = ',', default_value = "1,8,32")]
     pub batch: Vec<usize>,
     /// Tokens that each stream generates
-    #[arg(long, default_value_t = DEFAULT_TOKENS)]
+    #[arg(long, default_value_t = DEFAULT_DECODE_TOKENS)]
     pub tokens: usize,
     /// Number of rounds; the result is their median
     #[arg(long, default_value_t = 3)]
@@ -73,9 +72,9 @@ pub struct Options {
     pub shared_prefix: bool,
     /// Format of the weights: f32, f16, int8, int4, or on a card native
     #[arg(long, default_value = "int4")]
-    pub quant: Quant,
+    pub quant: WeightQuantization,
     #[command(flatten)]
-    pub engine: EngineArguments,
+    pub engine: EngineArgs,
     /// Also print the ledger of a decode step on a card: kernels, bytes and waits
     #[arg(long)]
     pub ledger: bool,
@@ -86,14 +85,14 @@ pub struct Options {
 
 /// The results. Rates are in tokens per second, sizes in bytes.
 #[derive(Debug, Serialize)]
-pub struct Report {
+pub struct EngineBenchReport {
     pub model: String,
     pub architecture: String,
     pub instruction_sets: String,
-    pub quant: Quant,
+    pub quant: WeightQuantization,
     pub device: String,
     pub kernels: String,
-    pub cache: CacheType,
+    pub cache: KvCacheDtype,
     pub threads: usize,
     pub prompt: usize,
     pub tokens: usize,
@@ -116,124 +115,124 @@ pub struct Report {
     pub ttft_ms: f64,
     /// The time to the first token when the same prompt comes a second time.
     pub ttft_again_ms: f64,
-    pub decode: Vec<Decode>,
+    pub decode: Vec<DecodeThroughput>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub beside: Vec<Beside>,
+    pub beside: Vec<PrefillInterference>,
     pub bandwidth_bytes_per_s: f64,
     /// The rate at which a single stream reads weights, as a share of the bandwidth.
     pub bandwidth_share: Option<f64>,
-    /// With `--ledger`: a decode step for each number of streams, on the first card.
+    /// With `--ledger`: a decode step for each number of streams, on the first GPU.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub ledger: Vec<Account>,
+    pub ledger: Vec<DecodeStepCost>,
     /// The figures of each round.
-    pub all_rounds: Vec<Round>,
+    pub all_rounds: Vec<BenchRound>,
 }
 
-/// The speed of several parallel streams.
+/// The total decode rate of several parallel streams.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct Decode {
+pub struct DecodeThroughput {
     pub streams: usize,
     pub tokens_per_s: f64,
 }
 
 /// One measurement of everything.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct Round {
+pub struct BenchRound {
     pub ttft_s: f64,
     pub ttft_again_s: f64,
-    pub decode: Vec<Decode>,
+    pub decode: Vec<DecodeThroughput>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub beside: Vec<Beside>,
+    pub beside: Vec<PrefillInterference>,
     /// The last step of each `decode`.
     #[serde(skip)]
-    steps: Vec<Ledger>,
+    last_steps: Vec<GpuCounters>,
 }
 
 /// Runs the benchmark.
-pub fn measure(options: &Options) -> anyhow::Result<Report> {
-    let model = Local::open(&options.model)?;
-    check(options, &model)?;
-    let streams = options
+pub fn measure(args: &EngineBenchArgs) -> anyhow::Result<EngineBenchReport> {
+    let model = LocalModel::open(&args.model)?;
+    check_args(args, &model)?;
+    let streams = args
         .batch
         .iter()
         .copied()
         .max()
         .context("--batch: no number of streams")?;
-    let with_prompt = options.beside.iter().map(|answers| answers + 1);
+    let with_prompt = args.beside.iter().map(|answers| answers + 1);
     let streams = with_prompt.fold(streams, usize::max);
-    let begun = Instant::now();
-    let engine = options.engine.options(options.quant, streams);
-    let mut drive = Drive::start(&model, &engine)?;
-    let load_s = begun.elapsed().as_secs_f64();
-    drive.top_p = options.top_p;
-    let (resident_loaded_bytes, _) = machine::resident()?;
-    let mut bench = Bench {
-        options,
+    let started = Instant::now();
+    let engine = args.engine.engine_options(args.quant, streams);
+    let mut driver = EngineDriver::start(&model, &engine)?;
+    let load_s = started.elapsed().as_secs_f64();
+    driver.top_p = args.top_p;
+    let (resident_loaded_bytes, _) = machine::resident_bytes()?;
+    let mut bench = EngineBench {
+        options: args,
         model: &model,
-        drive: &mut drive,
-        prompts: 0,
+        drive: &mut driver,
+        prompt_count: 0,
     };
     bench.warm_up()?;
-    let rounds = (0..options.rounds)
-        .map(|_| bench.round())
+    let rounds = (0..args.rounds)
+        .map(|_| bench.run_round())
         .collect::<anyhow::Result<Vec<_>>>()?;
-    let (_, resident_peak_bytes) = machine::resident()?;
-    let weights_bytes = drive.weight_bytes() * u64::from(options.engine.split);
-    drop(drive);
-    let threads = options.engine.threads();
-    let bandwidth = match cuda::memory(options.engine.device) {
-        Some(card) => card.bytes_per_s * f64::from(options.engine.split),
+    let (_, resident_peak_bytes) = machine::resident_bytes()?;
+    let weights_bytes = driver.weight_bytes() * u64::from(args.engine.split);
+    drop(driver);
+    let threads = args.engine.thread_count();
+    let bandwidth = match cuda::memory_stats(args.engine.device) {
+        Some(gpu) => gpu.bytes_per_s * f64::from(args.engine.split),
         None => machine::read_bandwidth(threads),
     };
-    let middle = |of: &dyn Fn(&Round) -> f64| {
-        let values: Vec<f64> = rounds.iter().map(of).collect();
+    let median_of = |figure: &dyn Fn(&BenchRound) -> f64| {
+        let values: Vec<f64> = rounds.iter().map(figure).collect();
         median(&values).context("--rounds 0: nothing would be measured")
     };
-    let ttft = middle(&|r| r.ttft_s)?;
+    let ttft = median_of(&|r| r.ttft_s)?;
     let mut decode = Vec::new();
-    for (i, streams) in options.batch.iter().enumerate() {
-        decode.push(Decode {
+    for (i, streams) in args.batch.iter().enumerate() {
+        decode.push(DecodeThroughput {
             streams: *streams,
-            tokens_per_s: middle(&|r| r.decode[i].tokens_per_s)?,
+            tokens_per_s: median_of(&|r| r.decode[i].tokens_per_s)?,
         });
     }
-    let mut beside = Vec::new();
-    for (i, streams) in options.beside.iter().enumerate() {
-        beside.push(Beside {
+    let mut interference = Vec::new();
+    for (i, streams) in args.beside.iter().enumerate() {
+        interference.push(PrefillInterference {
             streams: *streams,
-            ttft_ms: middle(&|r| r.beside[i].ttft_ms)?,
-            pause_ms: middle(&|r| r.beside[i].pause_ms)?,
+            ttft_ms: median_of(&|r| r.beside[i].ttft_ms)?,
+            pause_ms: median_of(&|r| r.beside[i].pause_ms)?,
         });
     }
     let read_bytes = model.read_bytes(weights_bytes, &engine);
     let single = decode.iter().find(|d| d.streams == 1);
-    let account = |(streams, step): (&usize, &Ledger)| {
-        Account::new(
+    let step_cost = |(streams, step): (&usize, &GpuCounters)| {
+        DecodeStepCost::new(
             &model.config,
-            options,
+            args,
             *streams,
             *step,
-            read_bytes / u64::from(options.engine.split),
-            bandwidth / f64::from(options.engine.split),
+            read_bytes / u64::from(args.engine.split),
+            bandwidth / f64::from(args.engine.split),
         )
     };
-    let steps = options.batch.iter().zip(&rounds[rounds.len() - 1].steps);
-    Ok(Report {
-        ledger: steps.filter(|_| options.ledger).map(account).collect(),
+    let steps = args.batch.iter().zip(&rounds[rounds.len() - 1].last_steps);
+    Ok(EngineBenchReport {
+        ledger: steps.filter(|_| args.ledger).map(step_cost).collect(),
         model: model.name(),
         architecture: model.manifest.architecture.clone(),
         instruction_sets: machine::instruction_sets(),
-        quant: options.quant,
-        device: options.engine.device.to_string(),
-        kernels: options.engine.kernels().to_owned(),
-        cache: options.engine.cache_type,
+        quant: args.quant,
+        device: args.engine.device.to_string(),
+        kernels: args.engine.kernels_name().to_owned(),
+        cache: args.engine.cache_type,
         threads,
-        prompt: options.prompt,
-        tokens: options.tokens,
-        rounds: options.rounds,
-        temperature: options.temperature,
-        top_p: options.top_p,
-        shared_prefix: options.shared_prefix,
+        prompt: args.prompt,
+        tokens: args.tokens,
+        rounds: args.rounds,
+        temperature: args.temperature,
+        top_p: args.top_p,
+        shared_prefix: args.shared_prefix,
         load_s,
         resident_loaded_bytes,
         resident_peak_bytes,
@@ -241,26 +240,26 @@ pub fn measure(options: &Options) -> anyhow::Result<Report> {
         stored_bytes: model.stored_bytes,
         weights_bytes,
         read_bytes,
-        prefill_tokens_per_s: options.prompt as f64 / ttft,
+        prefill_tokens_per_s: args.prompt as f64 / ttft,
         ttft_ms: ttft * 1e3,
-        ttft_again_ms: middle(&|r| r.ttft_again_s)? * 1e3,
+        ttft_again_ms: median_of(&|r| r.ttft_again_s)? * 1e3,
         bandwidth_share: single.map(|d| d.tokens_per_s * read_bytes as f64 / bandwidth),
         decode,
-        beside,
+        beside: interference,
         bandwidth_bytes_per_s: bandwidth,
         all_rounds: rounds,
     })
 }
 
 /// Measures only decoding, once.
-pub fn decode_alone(
-    model: &Local,
+pub fn measure_decode_only(
+    model: &LocalModel,
     batch: &[usize],
-    engine: &EngineArguments,
-    quant: Quant,
-) -> anyhow::Result<Vec<Decode>> {
-    let (prompt, tokens, batch) = (DEFAULT_PROMPT, DEFAULT_TOKENS, batch.to_vec());
-    let options = Options {
+    engine: &EngineArgs,
+    quant: WeightQuantization,
+) -> anyhow::Result<Vec<DecodeThroughput>> {
+    let (prompt, tokens, batch) = (DEFAULT_PROMPT_TOKENS, DEFAULT_DECODE_TOKENS, batch.to_vec());
+    let args = EngineBenchArgs {
         model: model.path.clone(),
         prompt,
         batch,
@@ -275,197 +274,210 @@ pub fn decode_alone(
         ledger: false,
         json: false,
     };
-    check(&options, model)?;
-    let streams = options
+    check_args(&args, model)?;
+    let streams = args
         .batch
         .iter()
         .copied()
         .max()
         .context("no number of streams")?;
-    let mut drive = Drive::start(model, &engine.options(quant, streams))?;
-    let mut bench = Bench {
-        options: &options,
+    let mut driver = EngineDriver::start(model, &engine.engine_options(quant, streams))?;
+    let mut bench = EngineBench {
+        options: &args,
         model,
-        drive: &mut drive,
-        prompts: 0,
+        drive: &mut driver,
+        prompt_count: 0,
     };
     bench.warm_up()?;
-    Ok(bench.round()?.decode)
+    Ok(bench.run_round()?.decode)
 }
 
-fn check(options: &Options, model: &Local) -> anyhow::Result<()> {
+fn check_args(args: &EngineBenchArgs, model: &LocalModel) -> anyhow::Result<()> {
     ensure!(
-        (1..=MAX_ROUNDS).contains(&options.rounds),
-        "--rounds {}: use 1 to {MAX_ROUNDS}",
-        options.rounds
+        (1..=MAX_BENCH_ROUNDS).contains(&args.rounds),
+        "--rounds {}: use 1 to {MAX_BENCH_ROUNDS}",
+        args.rounds
     );
     ensure!(
-        options.prompt >= 1,
+        args.prompt >= 1,
         "--prompt 0: a prompt has at least one token"
     );
     ensure!(
-        !options.ledger || options.engine.device != Device::Cpu,
+        !args.ledger || args.engine.device != ComputeDevice::Cpu,
         "--ledger counts the work of a card; add --device cuda:0 or --device wgpu"
     );
-    ensure!(options.tokens >= 1, "--tokens 0: nothing would be measured");
+    ensure!(args.tokens >= 1, "--tokens 0: nothing would be measured");
     ensure!(
-        options.top_p > 0.0 && options.top_p <= 1.0,
+        args.top_p > 0.0 && args.top_p <= 1.0,
         "--top-p {}: use more than 0, and at most 1",
-        options.top_p
+        args.top_p
     );
-    for streams in &options.beside {
+    for streams in &args.beside {
         ensure!(
-            (1..=MAX_STREAMS).contains(streams),
-            "--beside {streams}: use 1 to {MAX_STREAMS} streams"
+            (1..=MAX_BENCH_STREAMS).contains(streams),
+            "--beside {streams}: use 1 to {MAX_BENCH_STREAMS} streams"
         );
         let (tokens, context) = (
-            beside::answer_tokens(*streams, options.prompt),
-            context(options, model),
+            interference::answer_tokens(*streams, args.prompt),
+            max_context(args, model),
         );
         ensure!(
-            options.prompt.min(ANSWER_PROMPT) + tokens <= context,
+            args.prompt.min(MAX_BACKGROUND_PROMPT_TOKENS) + tokens <= context,
             "--beside {streams}: answers of up to {tokens} tokens do not fit the context of {context}"
         );
     }
-    for streams in &options.batch {
+    for streams in &args.batch {
         ensure!(
-            (1..=MAX_STREAMS).contains(streams),
-            "--batch {streams}: use 1 to {MAX_STREAMS} streams"
+            (1..=MAX_BENCH_STREAMS).contains(streams),
+            "--batch {streams}: use 1 to {MAX_BENCH_STREAMS} streams"
         );
         let (longest, context) = (
-            options.prompt + answer(options, *streams),
-            context(options, model),
+            args.prompt + answer_tokens(args, *streams),
+            max_context(args, model),
         );
         ensure!(
             longest <= context,
             "--batch {streams}: prompts of {} and answers of up to {} tokens do not fit the context of {context}",
-            options.prompt,
-            answer(options, *streams)
+            args.prompt,
+            answer_tokens(args, *streams)
         );
     }
     Ok(())
 }
 
-fn context(options: &Options, model: &Local) -> usize {
-    match options.engine.max_context as usize {
-        0 => model.config.context,
-        asked => asked.min(model.config.context),
+fn max_context(args: &EngineBenchArgs, model: &LocalModel) -> usize {
+    match args.engine.max_context as usize {
+        0 => model.config.max_context,
+        requested => requested.min(model.config.max_context),
     }
 }
 
 /// Returns the length of the answers: the tokens that are measured, plus those that a stream may
 /// generate while others are still starting.
-fn answer(options: &Options, streams: usize) -> usize {
-    let ahead = (streams - 1) * options.prompt.div_ceil(pace::LEAST);
-    options.tokens + 2 + ahead
+fn answer_tokens(args: &EngineBenchArgs, streams: usize) -> usize {
+    let ahead = (streams - 1) * args.prompt.div_ceil(token_budget::MIN_PREFILL_TOKENS);
+    args.tokens + 2 + ahead
 }
 
-struct Bench<'a> {
-    options: &'a Options,
-    model: &'a Local,
-    drive: &'a mut Drive,
+struct EngineBench<'a> {
+    options: &'a EngineBenchArgs,
+    model: &'a LocalModel,
+    drive: &'a mut EngineDriver,
     /// How many prompts have been created.
-    prompts: u64,
+    prompt_count: u64,
 }
 
-impl Bench<'_> {
+impl EngineBench<'_> {
     /// Runs a few jobs first, so that one-time setup is not measured.
     fn warm_up(&mut self) -> anyhow::Result<()> {
-        let mut prompt = self.prompt();
-        // A card compiles further kernels for longer contexts.
-        if self.options.engine.device == Device::Cpu {
-            prompt.truncate(WARM_UP_TOKENS);
+        let mut prompt = self.next_prompt();
+        // A GPU compiles further kernels for longer contexts.
+        if self.options.engine.device == ComputeDevice::Cpu {
+            prompt.truncate(MAX_CPU_WARM_UP_TOKENS);
         }
-        self.first(&prompt)?;
+        self.measure_ttft(&prompt)?;
         Ok(())
     }
-    fn round(&mut self) -> anyhow::Result<Round> {
-        let prompt = self.prompt();
-        let (ttft_s, ttft_again_s) = (self.first(&prompt)?, self.first(&prompt)?);
-        let (mut decode, mut steps) = (Vec::new(), Vec::new());
+    fn run_round(&mut self) -> anyhow::Result<BenchRound> {
+        let prompt = self.next_prompt();
+        let (ttft_s, ttft_again_s) = (self.measure_ttft(&prompt)?, self.measure_ttft(&prompt)?);
+        let (mut decode, mut last_steps) = (Vec::new(), Vec::new());
         for streams in &self.options.batch {
-            let (tokens_per_s, step) = self.decode(*streams, &prompt)?;
-            decode.push(Decode {
+            let (tokens_per_s, step) = self.measure_decode(*streams, &prompt)?;
+            decode.push(DecodeThroughput {
                 streams: *streams,
                 tokens_per_s,
             });
-            steps.push(step);
+            last_steps.push(step);
         }
-        let mut beside = Vec::new();
+        let mut interference = Vec::new();
         for streams in &self.options.beside {
-            beside.push(self.beside(*streams)?);
+            interference.push(self.measure_interference(*streams)?);
         }
-        Ok(Round {
+        Ok(BenchRound {
             ttft_s,
             ttft_again_s,
             decode,
-            beside,
-            steps,
+            beside: interference,
+            last_steps,
         })
     }
     /// Returns a new prompt.
-    fn prompt(&mut self) -> Vec<Token> {
-        self.prompts += 1;
-        self.model.prompt(self.prompts, self.options.prompt)
+    fn next_prompt(&mut self) -> Vec<TokenId> {
+        self.prompt_count += 1;
+        self.model
+            .synthetic_prompt(self.prompt_count, self.options.prompt)
     }
     /// Measures the time to the first token, in seconds.
-    fn first(&mut self, prompt: &[Token]) -> anyhow::Result<f64> {
-        let begun = Instant::now();
+    fn measure_ttft(&mut self, prompt: &[TokenId]) -> anyhow::Result<f64> {
+        let started = Instant::now();
         self.drive
-            .submit(prompt, 1, self.options.temperature, Ends::Ignored);
-        self.drive.events()?;
-        let seconds = begun.elapsed().as_secs_f64();
-        self.drive.settle()?;
+            .submit(prompt, 1, self.options.temperature, EosPolicy::Ignore);
+        self.drive.next_events()?;
+        let seconds = started.elapsed().as_secs_f64();
+        self.drive.wait_until_idle()?;
         Ok(seconds)
     }
-    /// Measures a new prompt beside this many answers.
-    fn beside(&mut self, streams: usize) -> anyhow::Result<Beside> {
-        let mut others: Vec<_> = (0..streams).map(|_| self.prompt()).collect();
-        for other in &mut others {
-            other.truncate(ANSWER_PROMPT);
+    /// Measures the prefill of a new prompt while this many answers are running.
+    fn measure_interference(&mut self, streams: usize) -> anyhow::Result<PrefillInterference> {
+        let mut background_prompts: Vec<_> = (0..streams).map(|_| self.next_prompt()).collect();
+        for other in &mut background_prompts {
+            other.truncate(MAX_BACKGROUND_PROMPT_TOKENS);
         }
-        let prompt = self.prompt();
-        beside::measure(self.drive, &others, &prompt, self.options.temperature)
+        let prompt = self.next_prompt();
+        interference::measure(
+            self.drive,
+            &background_prompts,
+            &prompt,
+            self.options.temperature,
+        )
     }
     /// Measures the total speed of several streams, in tokens per second. Also returns their last step.
     /// The first stream has the `cached` prompt, which saves time.
-    fn decode(&mut self, streams: usize, cached: &[Token]) -> anyhow::Result<(f64, Ledger)> {
-        let length = answer(self.options, streams);
+    fn measure_decode(
+        &mut self,
+        streams: usize,
+        cached: &[TokenId],
+    ) -> anyhow::Result<(f64, GpuCounters)> {
+        let max_tokens = answer_tokens(self.options, streams);
         let mut jobs = Vec::new();
         for stream in 0..streams {
             let prompt = if self.options.shared_prefix || stream == 0 {
                 cached.to_vec()
             } else {
-                self.prompt()
+                self.next_prompt()
             };
-            jobs.push(
-                self.drive
-                    .submit(&prompt, length, self.options.temperature, Ends::Ignored),
-            );
+            jobs.push(self.drive.submit(
+                &prompt,
+                max_tokens,
+                self.options.temperature,
+                EosPolicy::Ignore,
+            ));
         }
         self.drive.await_first_tokens(&jobs)?;
-        let (begun, wanted, mut counted) = (Instant::now(), streams * self.options.tokens, 0);
-        while counted < wanted {
-            for (_, event) in self.drive.events()? {
+        let (started, target_tokens, mut counted) =
+            (Instant::now(), streams * self.options.tokens, 0);
+        while counted < target_tokens {
+            for (_, event) in self.drive.next_events()? {
                 match event {
                     JobEvent::Tokens { tokens, .. } => counted += tokens.len(),
-                    // On a card, the step after the last one that counts may have ended, too.
-                    _ if counted >= wanted => {}
+                    // On a GPU, the step after the last one that counts may have ended, too.
+                    _ if counted >= target_tokens => {}
                     _ => anyhow::bail!("a stream ended while it was measured"),
                 }
             }
         }
-        let rate = counted as f64 / begun.elapsed().as_secs_f64();
+        let rate = counted as f64 / started.elapsed().as_secs_f64();
         let step = ledger::last_step();
         jobs.into_iter().for_each(|job| self.drive.cancel(job));
-        self.drive.settle()?;
+        self.drive.wait_until_idle()?;
         Ok((rate, step))
     }
 }
 
-impl Report {
+impl EngineBenchReport {
     /// Formats the results as a table.
-    pub fn text(&self) -> String {
+    pub fn to_text(&self) -> String {
         let mut out = String::new();
         let mut line = |name: &str, value: String| {
             writeln!(out, "{name:<16}{value}").expect("a string takes all")
@@ -514,12 +526,12 @@ impl Report {
             "  again",
             format!("{:.2} ms for the same prompt", self.ttft_again_ms),
         );
-        for beside in &self.beside {
+        for interference in &self.beside {
             line(
-                &format!("  beside {}", beside.streams),
+                &format!("  beside {}", interference.streams),
                 format!(
                     "{:.2} ms; the answers pause for up to {:.2} ms",
-                    beside.ttft_ms, beside.pause_ms
+                    interference.ttft_ms, interference.pause_ms
                 ),
             );
         }
@@ -548,7 +560,7 @@ impl Report {
                 share.unwrap_or_default()
             ),
         );
-        for (name, value) in self.ledger.iter().flat_map(Account::lines) {
+        for (name, value) in self.ledger.iter().flat_map(DecodeStepCost::table_rows) {
             line(&name, value);
         }
         out
@@ -558,17 +570,17 @@ impl Report {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use izar_formats::model::config::FeedForward;
+    use izar_formats::model::config::FeedForwardSpec;
 
     use super::*;
 
     #[derive(Debug, Parser)]
     struct Line {
         #[command(flatten)]
-        options: Options,
+        options: EngineBenchArgs,
     }
 
-    fn options(more: &[&str]) -> Options {
+    fn options(more: &[&str]) -> EngineBenchArgs {
         let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden/llama");
         let line = [
             "bench",
@@ -601,24 +613,32 @@ mod tests {
                 .chain([report.prefill_tokens_per_s, report.bandwidth_bytes_per_s])
                 .all(|r| r > 0.0)
         );
-        assert!(report.text().contains("decode 3 "), "{}", report.text());
+        assert!(
+            report.to_text().contains("decode 3 "),
+            "{}",
+            report.to_text()
+        );
         assert_eq!(report.all_rounds.len(), 1);
     }
 
     #[test]
     fn a_token_reads_only_its_own_experts() {
-        let mut options = options(&["--batch", "1", "--quant", "f32"]);
-        options.model.set_file_name("deepseek-v2-lite");
-        let report = measure(&options).unwrap();
-        let config = Local::open(&options.model).unwrap().config;
-        let mut unused = if config.tied { 0 } else { config.vocabulary };
+        let mut args = options(&["--batch", "1", "--quant", "f32"]);
+        args.model.set_file_name("deepseek-v2-lite");
+        let report = measure(&args).unwrap();
+        let config = LocalModel::open(&args.model).unwrap().config;
+        let mut unused = if config.has_tied_embeddings {
+            0
+        } else {
+            config.vocab_size
+        };
         for layer in &config.layers {
-            if let FeedForward::Experts(rule) = layer.feed_forward {
-                unused += 3 * rule.intermediate * (rule.count - rule.per_token);
+            if let FeedForwardSpec::Moe(rule) = layer.feed_forward {
+                unused += 3 * rule.intermediate_size * (rule.count - rule.per_token);
             }
         }
-        let ratio =
-            (report.weights_bytes - report.read_bytes) as f64 / (4 * unused * config.hidden) as f64;
+        let ratio = (report.weights_bytes - report.read_bytes) as f64
+            / (4 * unused * config.hidden_size) as f64;
         // Such narrow experts are counted with some padding.
         assert!((0.9..1.1).contains(&ratio), "{ratio}");
     }
@@ -633,7 +653,11 @@ mod tests {
         for own in &report.beside {
             assert!(0.0 < own.pause_ms && own.pause_ms <= own.ttft_ms, "{own:?}");
         }
-        assert!(report.text().contains("beside 3 "), "{}", report.text());
+        assert!(
+            report.to_text().contains("beside 3 "),
+            "{}",
+            report.to_text()
+        );
     }
 
     #[test]

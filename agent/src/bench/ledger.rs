@@ -1,37 +1,38 @@
-//! `bench engine --ledger`: what a decode step asks of a card, beside the least that it could.
+//! `bench engine --ledger`: the kernels and memory traffic of a decode step on a GPU, compared with the theoretical
+//! minimum.
 
-use izar_formats::model::config::Config;
-use izar_kernels::ledger::Ledger;
-use izar_sizing::Cache;
+use izar_formats::model::config::DecoderConfig;
+use izar_kernels::ledger::GpuCounters;
+use izar_sizing::KvCacheSizing;
 use serde::Serialize;
 
-use super::engine::Options;
+use super::engine::EngineBenchArgs;
 
-/// One decode step.
+/// The cost of one decode step.
 #[derive(Debug, Serialize)]
-pub struct Account {
+pub struct DecodeStepCost {
     pub streams: usize,
     #[serde(flatten)]
-    pub counts: Ledger,
-    /// All kernels of the step, also those of the embedding, the output layer and the draw.
+    pub counts: GpuCounters,
+    /// Counts all kernels of the step, including those of the embedding, the output layer and sampling.
     pub kernels_per_layer: f64,
-    /// The weights and the cache that no engine can avoid reading, with the experts of one token.
+    /// The weights and the KV cache that no engine can avoid reading, with the experts of one token.
     pub needed_bytes: u64,
     /// The time that the device's memory takes for the bytes read and written.
     pub least_ms: f64,
 }
 
-impl Account {
+impl DecodeStepCost {
     pub fn new(
-        config: &Config,
-        options: &Options,
+        config: &DecoderConfig,
+        args: &EngineBenchArgs,
         streams: usize,
-        counts: Ledger,
+        counts: GpuCounters,
         weight_bytes: u64,
         bytes_per_s: f64,
     ) -> Self {
         let token_bytes =
-            Cache::new(config, &options.engine.options(options.quant, 1)).token_bytes();
+            KvCacheSizing::new(config, &args.engine.engine_options(args.quant, 1)).token_bytes();
         Self {
             streams,
             counts,
@@ -42,7 +43,7 @@ impl Account {
     }
 
     /// The names and values of its lines in the table.
-    pub fn lines(&self) -> Vec<(String, String)> {
+    pub fn table_rows(&self) -> Vec<(String, String)> {
         let counts = &self.counts;
         let mut lines = vec![
             (

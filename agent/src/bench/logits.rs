@@ -2,54 +2,55 @@
 //! use them to compare weight formats.
 
 use anyhow::Context;
-use izar_common::chat::Token;
-use izar_common::wire::agent::{CacheType, EngineOptions, Quant};
-use izar_kernels::TOKENS;
+use izar_common::chat::TokenId;
+use izar_common::wire::agent::{EngineOptions, KvCacheDtype, WeightQuantization};
+use izar_kernels::BLOCK_TOKENS;
 use izar_kernels::cpu::pool;
-use izar_models::{Batch, CausalLm, Wants};
+use izar_models::{CausalLm, ForwardBatch, LogitsSelection};
 
-use super::arguments::EngineArguments;
-use super::local::Local;
+use super::arguments::EngineArgs;
+use super::local::LocalModel;
 
 /// Positions to compute at once. 128 rows of 150,000 logits take 77 MB.
-const CHUNK: usize = 128;
+const CHUNK_TOKENS: usize = 128;
 
-/// A model with threads to compute it.
-pub struct Plain {
+/// A loaded model and its threads, which computes logits without an engine.
+pub struct LogitsRunner {
     model: Box<dyn CausalLm>,
     /// For Burn's own operations. Kernels use the process's pool.
     threads: rayon::ThreadPool,
-    context: usize,
+    max_context: usize,
 }
 
-impl Plain {
+impl LogitsRunner {
     /// Loads a model.
-    pub fn load(local: &Local, options: &EngineOptions) -> anyhow::Result<Self> {
+    pub fn load(local: &LocalModel, options: &EngineOptions) -> anyhow::Result<Self> {
         let context = || format!("load {}", local.path.display());
-        pool::start(&pool::Threads::any(options.threads as usize));
+        pool::start(&pool::ThreadPoolConfig::unpinned(options.threads as usize));
         let threads = rayon::ThreadPoolBuilder::new()
             .num_threads(options.threads as usize)
             .build();
         let threads = threads.context("start threads")?;
-        let how = izar_models::Options::of(options).with_context(context)?;
+        let load_options =
+            izar_models::ModelOptions::from_engine_options(options).with_context(context)?;
         let loaded = threads
-            .install(|| izar_models::load(&local.manifest, &local.files, None, &how))
+            .install(|| izar_models::load(&local.manifest, &local.files, None, &load_options))
             .with_context(context)?;
         Ok(Self {
             model: loaded.model,
             threads,
-            context: loaded.context,
+            max_context: loaded.max_context,
         })
     }
-    /// Loads a model without any rounding, as the reference for the others.
-    pub fn exact(local: &Local, engine: &EngineArguments) -> anyhow::Result<Self> {
-        let options = engine.options(Quant::F32, 1);
+    /// Loads a model without any quantization, as the reference for the other formats.
+    pub fn load_f32_reference(local: &LocalModel, engine: &EngineArgs) -> anyhow::Result<Self> {
+        let options = engine.engine_options(WeightQuantization::F32, 1);
         // f32 takes twice the memory for the same number of tokens.
-        let cache_bytes = options.cache_budget() * 2;
+        let cache_bytes = options.kv_cache_budget() * 2;
         Self::load(
             local,
             &EngineOptions {
-                cache: CacheType::F32,
+                cache: KvCacheDtype::F32,
                 cache_bytes,
                 ..options
             },
@@ -61,27 +62,27 @@ impl Plain {
         self.model.weight_bytes() as u64
     }
 
-    /// Computes a text and calls `row` with each position and the logits of the token after it.
-    pub fn read(
+    /// Runs a prefill of a text, and calls `on_row` with each position and the logits of the token after it.
+    pub fn for_each_logits(
         &mut self,
-        tokens: &[Token],
-        mut row: impl FnMut(usize, &[f32]),
+        tokens: &[TokenId],
+        mut on_row: impl FnMut(usize, &[f32]),
     ) -> anyhow::Result<()> {
-        let (length, context) = (tokens.len(), self.context);
+        let (length, context) = (tokens.len(), self.max_context);
         anyhow::ensure!(
             length <= context,
             "a text has {length} tokens, the context holds {context}"
         );
-        let blocks: Vec<u32> = (0..length.div_ceil(TOKENS) as u32).collect();
+        let block_table: Vec<u32> = (0..length.div_ceil(BLOCK_TOKENS) as u32).collect();
         let mut start = 0;
-        for chunk in tokens.chunks(CHUNK) {
-            let mut batch = Batch::default();
-            batch.push(start, chunk, Wants::All, &blocks);
+        for chunk in tokens.chunks(CHUNK_TOKENS) {
+            let mut batch = ForwardBatch::default();
+            batch.push(start, chunk, LogitsSelection::All, &block_table);
             let logits = self.threads.install(|| self.model.forward(&batch));
             logits
                 .rows()
                 .enumerate()
-                .for_each(|(at, logits)| row(start + at, logits));
+                .for_each(|(at, logits)| on_row(start + at, logits));
             start += chunk.len();
         }
         Ok(())

@@ -3,36 +3,40 @@
 
 use std::time::Duration;
 
-use izar_common::controllers::Known;
+use izar_common::controllers::KnownControllers;
 use izar_common::health::{WorkerReport, WorkerState};
 use izar_common::service;
 use tokio::sync::watch;
 
-use crate::worker::Workers;
+use crate::worker::WorkerSupervisor;
 
 /// The line changes at most this often: workers change with every step.
-const GAP: Duration = Duration::from_secs(1);
+const MIN_STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Updates the line until the agent stops.
-pub async fn report(mut sessions: watch::Receiver<usize>, controllers: Known, workers: Workers) {
-    let (mut changes, mut shown) = (workers.changes(), String::new());
-    let mut lists = controllers.changes();
+pub async fn update_status_line(
+    mut sessions: watch::Receiver<usize>,
+    controllers: KnownControllers,
+    workers: WorkerSupervisor,
+) {
+    let (mut changes, mut last_line) = (workers.changes(), String::new());
+    let mut controller_changes = controllers.subscribe();
     loop {
         changes.mark_unchanged();
         let line = status_line(
             *sessions.borrow_and_update(),
-            controllers.current().len(),
-            &workers.report(),
+            controllers.current_addresses().len(),
+            &workers.reports(),
         );
-        if line != shown {
-            service::status(&line);
-            shown = line;
+        if line != last_line {
+            service::set_status(&line);
+            last_line = line;
         }
-        tokio::time::sleep(GAP).await;
+        tokio::time::sleep(MIN_STATUS_INTERVAL).await;
         let changed = tokio::select! {
             changed = sessions.changed() => changed,
             changed = changes.changed() => changed,
-            changed = lists.changed() => changed,
+            changed = controller_changes.changed() => changed,
         };
         if changed.is_err() {
             return;

@@ -1,25 +1,25 @@
-//! Differences of counters that only grow, and sums over a recent time window. Pure.
+//! Deltas of monotonic counters, and event counts over a sliding time window. Pure.
 
 use std::collections::VecDeque;
 
-use super::limits::Rate;
+use super::limits::ErrorRateThreshold;
 
-/// A window is divided into this many steps, which bounds its memory: it forgets whole steps.
-const STEPS: u64 = 60;
+/// A window is divided into this many buckets, which bounds its memory: whole buckets expire.
+const WINDOW_BUCKETS: u64 = 60;
 
-/// Counts events within the time span of a rate.
+/// Counts events within the time span of a threshold.
 #[derive(Debug, Clone)]
-pub struct Window {
-    rate: Rate,
-    /// The start of each step, and its number of events.
-    steps: VecDeque<(u64, u64)>,
+pub struct SlidingWindowCounter {
+    threshold: ErrorRateThreshold,
+    /// The start of each bucket, and its number of events.
+    buckets: VecDeque<(u64, u64)>,
 }
 
-impl Window {
-    pub fn new(rate: Rate) -> Self {
+impl SlidingWindowCounter {
+    pub fn new(threshold: ErrorRateThreshold) -> Self {
         Self {
-            rate,
-            steps: VecDeque::new(),
+            threshold,
+            buckets: VecDeque::new(),
         }
     }
 
@@ -28,49 +28,47 @@ impl Window {
         if n == 0 {
             return;
         }
-        let step_ms = (self.rate.within_ms / STEPS).max(1);
-        match self.steps.back_mut() {
-            Some((began, count)) if now_ms.saturating_sub(*began) < step_ms => {
+        let bucket_ms = (self.threshold.window_ms / WINDOW_BUCKETS).max(1);
+        match self.buckets.back_mut() {
+            Some((start_ms, count)) if now_ms.saturating_sub(*start_ms) < bucket_ms => {
                 *count = count.saturating_add(n)
             }
-            _ => self.steps.push_back((now_ms, n)),
+            _ => self.buckets.push_back((now_ms, n)),
         }
-        self.forget(now_ms);
+        self.expire_buckets(now_ms);
     }
 
-    fn forget(&mut self, now_ms: u64) {
-        while self
-            .steps
-            .front()
-            .is_some_and(|(began, _)| now_ms.saturating_sub(*began) >= self.rate.within_ms)
-        {
-            self.steps.pop_front();
+    fn expire_buckets(&mut self, now_ms: u64) {
+        while self.buckets.front().is_some_and(|(start_ms, _)| {
+            now_ms.saturating_sub(*start_ms) >= self.threshold.window_ms
+        }) {
+            self.buckets.pop_front();
         }
     }
 
-    /// Returns the number of events in the window if it reaches the rate's limit.
-    pub fn excess(&mut self, now_ms: u64) -> Option<u64> {
+    /// Returns the number of events in the window if it reaches the threshold.
+    pub fn total_at_threshold(&mut self, now_ms: u64) -> Option<u64> {
         let total = self.total(now_ms);
-        (total >= self.rate.count).then_some(total)
+        (total >= self.threshold.count).then_some(total)
     }
 
     /// Returns the number of events in the window.
     pub fn total(&mut self, now_ms: u64) -> u64 {
-        self.forget(now_ms);
-        self.steps
+        self.expire_buckets(now_ms);
+        self.buckets
             .iter()
             .fold(0_u64, |sum, (_, n)| sum.saturating_add(*n))
     }
 }
 
-/// The last value of a counter.
+/// The last value of one of the driver's counters.
 #[derive(Debug, Clone, Default)]
-pub struct Counter(Option<u64>);
+pub struct CounterDelta(Option<u64>);
 
-impl Counter {
+impl CounterDelta {
     /// Returns by how much the counter has grown. Returns 0 for the first value, for a lower one
     /// (the driver was reloaded), and if the driver gives none.
-    pub fn grown(&mut self, value: Option<u64>) -> u64 {
+    pub fn advance(&mut self, value: Option<u64>) -> u64 {
         let Some(value) = value else { return 0 };
         let before = self.0.replace(value);
         before.map_or(0, |before| value.saturating_sub(before))
@@ -84,7 +82,7 @@ mod tests {
 
     #[test]
     fn a_counter_returns_only_growth() {
-        let mut counter = Counter::default();
+        let mut counter = CounterDelta::default();
         let values = [
             Some(70),
             Some(70),
@@ -95,7 +93,7 @@ mod tests {
             Some(4),
         ];
         assert_eq!(
-            values.map(|value| counter.grown(value)),
+            values.map(|value| counter.advance(value)),
             [0, 0, 3, 0, 1, 0, 2]
         );
     }
@@ -103,17 +101,17 @@ mod tests {
     proptest! {
         #[test]
         fn a_window_counts_its_time_span_to_within_a_step(events in prop::collection::vec((0..400_u64, 0..5_u64), 1..120)) {
-            let rate = Rate { count: 1, within_ms: 6_000 };
-            let (mut window, mut now, mut seen) = (Window::new(rate), 0, Vec::new());
+            let threshold = ErrorRateThreshold { count: 1, window_ms: 6_000 };
+            let (mut window, mut now, mut seen) = (SlidingWindowCounter::new(threshold), 0, Vec::new());
             for (pause, n) in events {
                 now += pause;
                 window.add(now, n);
                 seen.push((now, n));
                 let within = |span: u64| seen.iter().filter(|(at, _)| now - at < span).map(|(_, n)| n).sum::<u64>();
-                let total = window.excess(now).unwrap_or(0);
+                let total = window.total_at_threshold(now).unwrap_or(0);
                 // A step may have started up to one step's length before the events it counts.
-                prop_assert!(total <= within(rate.within_ms) && total >= within(rate.within_ms - rate.within_ms / STEPS));
-                prop_assert!(window.steps.len() as u64 <= STEPS + 1);
+                prop_assert!(total <= within(threshold.window_ms) && total >= within(threshold.window_ms - threshold.window_ms / WINDOW_BUCKETS));
+                prop_assert!(window.buckets.len() as u64 <= WINDOW_BUCKETS + 1);
             }
         }
     }

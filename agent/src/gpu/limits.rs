@@ -1,28 +1,30 @@
-//! All limits for judging GPUs, in one table.
+//! All thresholds for evaluating the health of GPUs, in one table.
 //!
-//! The values come from NVIDIA and from operators of large fleets. An agent's configuration
-//! (`[gpu.limits]`) can change what degrades a GPU and how long it is then watched. What cordons a
-//! GPU is fixed here. All counts start when the agent starts: earlier errors are old news.
+//! The values come from NVIDIA and from operators of large fleets. An agent's configuration (`[gpu.limits]`) can change
+//! what degrades a GPU and how long it is then watched. What cordons a GPU is fixed here. All counts start when the
+//! agent starts, so earlier errors are ignored.
 
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-const SECOND: u64 = 1_000;
-const MINUTE: u64 = 60 * SECOND;
-const HOUR: u64 = 60 * MINUTE;
-pub const DAY: u64 = 24 * HOUR;
+const SECOND_MS: u64 = 1_000;
+const MINUTE_MS: u64 = 60 * SECOND_MS;
+const HOUR_MS: u64 = 60 * MINUTE_MS;
+pub const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// `count` events within `within_ms` are too many.
+/// `count` events within `window_ms` are too many.
 #[derive(Debug, Clone, Copy)]
-pub struct Rate {
+pub struct ErrorRateThreshold {
     pub count: u64,
-    pub within_ms: u64,
+    pub window_ms: u64,
 }
 
 /// The configurable limits, `[gpu.limits]`. [`Limits::check`] has the range of each field.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-pub struct Limits {
+#[serde(expecting = "struct Limits")]
+#[schemars(rename = "Limits")]
+pub struct GpuHealthLimits {
     /// Corrected (single-bit) errors of the memory within an hour. Default: 10.
     pub corrected_per_hour: u64,
     /// Replays on the PCI bus within a minute. Default: 9, more than eight.
@@ -51,7 +53,7 @@ pub struct Limits {
     pub probation_minutes: u64,
 }
 
-impl Default for Limits {
+impl Default for GpuHealthLimits {
     fn default() -> Self {
         Self {
             corrected_per_hour: 10,
@@ -69,38 +71,42 @@ impl Default for Limits {
     }
 }
 
-impl Limits {
+impl GpuHealthLimits {
     /// Fails with the first limit that is out of its range. 0 would always be reached, and very
     /// high values never.
     pub fn check(&self) -> Result<(), String> {
-        const COUNT: u64 = 1_000_000;
+        const MAX_THRESHOLD_COUNT: u64 = 1_000_000;
         let ranges = [
-            ("corrected_per_hour", self.corrected_per_hour, 1..=COUNT),
+            (
+                "corrected_per_hour",
+                self.corrected_per_hour,
+                1..=MAX_THRESHOLD_COUNT,
+            ),
             (
                 "pcie_replays_per_minute",
                 self.pcie_replays_per_minute,
-                1..=COUNT,
+                1..=MAX_THRESHOLD_COUNT,
             ),
             (
                 "nvlink_errors_per_10_s",
                 self.nvlink_errors_per_10_s,
-                1..=COUNT,
+                1..=MAX_THRESHOLD_COUNT,
             ),
             (
                 "slowdowns_per_10_minutes",
                 self.slowdowns_per_10_minutes,
-                1..=COUNT,
+                1..=MAX_THRESHOLD_COUNT,
             ),
             ("slow_minutes_of_10", self.slow_minutes_of_10, 1..=9),
             (
                 "program_errors_per_hour",
                 self.program_errors_per_hour,
-                1..=COUNT,
+                1..=MAX_THRESHOLD_COUNT,
             ),
             (
                 "many_corrected_per_day",
                 self.many_corrected_per_day,
-                1..=COUNT,
+                1..=MAX_THRESHOLD_COUNT,
             ),
             ("hot_celsius", u64::from(self.hot_celsius), 40..=120),
             ("hot_minutes", self.hot_minutes, 1..=60),
@@ -120,85 +126,84 @@ impl Limits {
         ))
     }
 
-    pub(super) fn corrected(&self) -> Rate {
-        Rate {
+    pub(super) fn corrected_errors(&self) -> ErrorRateThreshold {
+        ErrorRateThreshold {
             count: self.corrected_per_hour,
-            within_ms: HOUR,
+            window_ms: HOUR_MS,
         }
     }
-    pub(super) fn pcie_replays(&self) -> Rate {
-        Rate {
+    pub(super) fn pcie_replays(&self) -> ErrorRateThreshold {
+        ErrorRateThreshold {
             count: self.pcie_replays_per_minute,
-            within_ms: MINUTE,
+            window_ms: MINUTE_MS,
         }
     }
-    pub(super) fn nvlink_errors(&self) -> Rate {
-        Rate {
+    pub(super) fn nvlink_errors(&self) -> ErrorRateThreshold {
+        ErrorRateThreshold {
             count: self.nvlink_errors_per_10_s,
-            within_ms: 10 * SECOND,
+            window_ms: 10 * SECOND_MS,
         }
     }
-    pub(super) fn slowdowns(&self) -> Rate {
-        Rate {
+    pub(super) fn slowdowns(&self) -> ErrorRateThreshold {
+        ErrorRateThreshold {
             count: self.slowdowns_per_10_minutes,
-            within_ms: 10 * MINUTE,
+            window_ms: 10 * MINUTE_MS,
         }
     }
-    /// Counts milliseconds.
-    pub(super) fn slow(&self) -> Rate {
-        Rate {
-            count: self.slow_minutes_of_10 * MINUTE,
-            within_ms: 10 * MINUTE,
+    /// The time spent throttled. Its `count` is in milliseconds.
+    pub(super) fn throttled_time(&self) -> ErrorRateThreshold {
+        ErrorRateThreshold {
+            count: self.slow_minutes_of_10 * MINUTE_MS,
+            window_ms: 10 * MINUTE_MS,
         }
     }
-    pub(super) fn program_errors(&self) -> Rate {
-        Rate {
+    pub(super) fn program_errors(&self) -> ErrorRateThreshold {
+        ErrorRateThreshold {
             count: self.program_errors_per_hour,
-            within_ms: HOUR,
+            window_ms: HOUR_MS,
         }
     }
-    pub(super) fn many_corrected(&self) -> Rate {
-        Rate {
+    pub(super) fn high_sbe_rate_xids(&self) -> ErrorRateThreshold {
+        ErrorRateThreshold {
             count: self.many_corrected_per_day,
-            within_ms: DAY,
+            window_ms: DAY_MS,
         }
     }
     pub(super) fn hot_ms(&self) -> u64 {
-        self.hot_minutes * MINUTE
+        self.hot_minutes * MINUTE_MS
     }
     pub(super) fn degraded_ms(&self) -> u64 {
-        self.degraded_minutes * MINUTE
+        self.degraded_minutes * MINUTE_MS
     }
     pub(super) fn probation_ms(&self) -> u64 {
-        self.probation_minutes * MINUTE
+        self.probation_minutes * MINUTE_MS
     }
 }
 
 /// A reset clears an NVLink error (Xid 74). If the error comes back after a reset, within this
 /// time, the hardware is broken.
-pub const NVLINK_MS: u64 = DAY;
+pub const NVLINK_RECURRENCE_WINDOW_MS: u64 = DAY_MS;
 
 /// A fault that shows in readings counts as repaired after this many readings without it.
-pub const GOOD_READINGS: u32 = 3;
+pub const REQUIRED_CLEAN_READINGS: u32 = 3;
 
 /// The driver reports Xid 45 when it cleans up after another Xid. It counts by itself only if there
 /// is no other within this time.
-pub const CLEANUP_MS: u64 = 5 * SECOND;
+pub const XID_CLEANUP_WINDOW_MS: u64 = 5 * SECOND_MS;
 
 /// NVML and the kernel's log both report each Xid, and the log may have a line for each link or
 /// processor. The same Xid within this time is one incident. The log may lag by a second or two,
 /// while a failed worker needs longer than this to start and fail again. The time runs from the
 /// first report, so an error that never stops counts again and again.
-pub const INCIDENT_MS: u64 = 5 * SECOND;
+pub const XID_INCIDENT_WINDOW_MS: u64 = 5 * SECOND_MS;
 
-/// Most incidents remembered for each GPU. So many different Xids never come within seconds, so the
-/// oldest may be forgotten.
-pub const INCIDENTS: usize = 64;
+/// Applies to each GPU. So many different Xids never come within seconds, so the oldest incident may be forgotten.
+pub const MAX_XID_INCIDENTS: usize = 64;
 
 /// If a call to NVML takes this long, the server counts as faulty.
-pub const STUCK_MS: u64 = 10 * SECOND;
+pub const NVML_CALL_TIMEOUT_MS: u64 = 10 * SECOND_MS;
 
 /// Time between two readings, and the shortest time after an event. Errors can come by the hundred,
 /// and each reading queries every GPU.
-pub const READ_EVERY_MS: u64 = SECOND;
-pub const READ_AGAIN_MS: u64 = 100;
+pub const GPU_READ_INTERVAL_MS: u64 = SECOND_MS;
+pub const MIN_GPU_READ_INTERVAL_MS: u64 = 100;

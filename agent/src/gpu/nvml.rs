@@ -20,37 +20,36 @@ use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::structs::device::FieldId;
 use nvml_wrapper::{Device, EventSet, Nvml};
 
-use super::verdict::Reading;
+use super::fault_rules::GpuReading;
 
 /// NVIDIA's file name, which the dynamic linker resolves.
-const SYSTEM: &str = "libnvidia-ml.so.1";
+const NVML_LIBRARY_NAME: &str = "libnvidia-ml.so.1";
 
 /// Ids of fields for which the wrapper has no function.
-const REMAP_PENDING: u32 = 144;
-const REMAP_FAILED: u32 = 145;
-const RECOVERY_ACTION: u32 = 230;
+const NVML_FIELD_REMAP_PENDING: u32 = 144;
+const NVML_FIELD_REMAP_FAILED: u32 = 145;
+const NVML_FIELD_RECOVERY_ACTION: u32 = 230;
 
-/// Most NVLink links of a GPU.
-const LINKS: u32 = 18;
+const MAX_NVLINKS_PER_GPU: u32 = 18;
 
-/// The open library.
-pub struct Library {
+/// Reads all GPUs through the open library.
+pub struct NvmlReader {
     nvml: Nvml,
     /// The name it was opened by, for error messages.
-    name: OsString,
+    library_name: OsString,
     /// The GPU last seen at each index, because a lost GPU no longer identifies itself.
-    known: Vec<Option<Who>>,
+    known_gpus: Vec<Option<NvmlIdentity>>,
 }
 
-/// Identifies a GPU.
+/// Identifies a GPU, as NVML reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Who {
+pub struct NvmlIdentity {
     pub id: GpuId,
     pub index: u32,
     pub name: String,
-    pub bus: String,
+    pub pci_address: String,
     /// The indexes of the GPUs that it reaches through NVLink.
-    pub nvlink: Vec<u32>,
+    pub nvlink_peers: Vec<u32>,
 }
 
 /// Why NVML cannot be used.
@@ -65,7 +64,7 @@ pub enum Error {
 
 /// Opens the system's library, or the one at `path`.
 pub fn open(path: Option<&Path>) -> Result<Nvml, Error> {
-    let name = path.map_or(OsStr::new(SYSTEM), Path::as_os_str);
+    let name = path.map_or(OsStr::new(NVML_LIBRARY_NAME), Path::as_os_str);
     match Nvml::builder().lib_path(name).init() {
         Ok(nvml) => Ok(nvml),
         // Only for the default path: a configured file must exist. Without a driver, the library
@@ -73,14 +72,14 @@ pub fn open(path: Option<&Path>) -> Result<Nvml, Error> {
         Err(error @ (NvmlError::LibloadingError(_) | NvmlError::DriverNotLoaded))
             if path.is_none() =>
         {
-            Err(Error::Absent(explain(name, &error)))
+            Err(Error::Absent(explain_error(name, &error)))
         }
-        Err(error) => Err(Error::Broken(explain(name, &error))),
+        Err(error) => Err(Error::Broken(explain_error(name, &error))),
     }
 }
 
 /// Explains what is wrong with the library, and how to fix it.
-fn explain(name: &OsStr, error: &NvmlError) -> String {
+fn explain_error(name: &OsStr, error: &NvmlError) -> String {
     let name = name.display();
     match error {
         NvmlError::LibloadingError(why) => {
@@ -103,18 +102,18 @@ fn explain(name: &OsStr, error: &NvmlError) -> String {
 }
 
 /// Returns the driver's version.
-pub fn driver(nvml: &Nvml) -> String {
+pub fn driver_version(nvml: &Nvml) -> String {
     nvml.sys_driver_version().unwrap_or_default()
 }
 
 /// Collects the results of calls, and records errors that concern the whole GPU.
-struct Asked {
-    reading: Reading,
+struct ReadingBuilder {
+    reading: GpuReading,
 }
 
-impl Asked {
-    fn take<T>(&mut self, answer: Result<T, NvmlError>) -> Option<T> {
-        match answer {
+impl ReadingBuilder {
+    fn value_of<T>(&mut self, result: Result<T, NvmlError>) -> Option<T> {
+        match result {
             Ok(value) => return Some(value),
             Err(NvmlError::GpuLost) => self.reading.lost = true,
             Err(NvmlError::ResetRequired) => self.reading.reset_required = true,
@@ -124,73 +123,84 @@ impl Asked {
     }
 }
 
-impl Library {
+impl NvmlReader {
     /// `path` is the one it was opened with.
     pub fn new(nvml: Nvml, path: Option<&Path>) -> Self {
-        let name = path.map_or(OsStr::new(SYSTEM), Path::as_os_str).to_owned();
+        let library_name = path
+            .map_or(OsStr::new(NVML_LIBRARY_NAME), Path::as_os_str)
+            .to_owned();
         Self {
             nvml,
-            name,
-            known: Vec::new(),
+            library_name,
+            known_gpus: Vec::new(),
         }
     }
 
     /// Fails if the library lacks a function that is essential. Otherwise GPUs that cannot be read
     /// would count as healthy.
-    fn has<T>(
+    fn require_symbol<T>(
         &self,
-        what: &str,
-        answer: Result<T, NvmlError>,
+        operation: &str,
+        result: Result<T, NvmlError>,
     ) -> Result<Result<T, NvmlError>, String> {
-        match answer {
-            Err(error @ NvmlError::FailedToLoadSymbol(_)) => {
-                Err(format!("{what}: {}", explain(&self.name, &error)))
-            }
-            answer => Ok(answer),
+        match result {
+            Err(error @ NvmlError::FailedToLoadSymbol(_)) => Err(format!(
+                "{operation}: {}",
+                explain_error(&self.library_name, &error)
+            )),
+            result => Ok(result),
         }
     }
 
-    /// Reads every GPU once. `ours` takes a GPU's index and a process, and tells whether that may use it.
-    pub fn read(&mut self, ours: impl Fn(u32, u32) -> bool) -> Result<Vec<(Who, Reading)>, String> {
-        let count = self.has("count the GPUs", self.nvml.device_count())?;
+    /// Reads every GPU once. `is_ours` takes a GPU's index and a process id, and returns whether that process may use
+    /// the GPU.
+    pub fn read_all(
+        &mut self,
+        is_ours: impl Fn(u32, u32) -> bool,
+    ) -> Result<Vec<(NvmlIdentity, GpuReading)>, String> {
+        let count = self.require_symbol("count the GPUs", self.nvml.device_count())?;
         let count = count.map_err(|error| format!("count the GPUs: {error}"))?;
-        self.known.resize(count as usize, None);
-        let mut all = Vec::new();
+        self.known_gpus.resize(count as usize, None);
+        let mut readings = Vec::new();
         for index in 0..count {
-            match self.has("find a GPU", self.nvml.device_by_index(index))? {
+            match self.require_symbol("find a GPU", self.nvml.device_by_index(index))? {
                 Ok(device) => {
-                    if let Ok(who) = self
-                        .has("ask a GPU who it is", device.uuid())?
-                        .map(|uuid| who(&device, index, count, &uuid))
+                    if let Ok(identity) = self
+                        .require_symbol("ask a GPU who it is", device.uuid())?
+                        .map(|uuid| identify(&device, index, count, &uuid))
                     {
-                        self.known[index as usize] = who.or(self.known[index as usize].take());
+                        self.known_gpus[index as usize] =
+                            identity.or(self.known_gpus[index as usize].take());
                     }
-                    if let Some(who) = &self.known[index as usize] {
-                        all.push((who.clone(), read(&device, &|pid| ours(index, pid))));
+                    if let Some(identity) = &self.known_gpus[index as usize] {
+                        readings.push((
+                            identity.clone(),
+                            read_device(&device, &|pid| is_ours(index, pid)),
+                        ));
                     }
                 }
                 // A GPU that was never seen is not reported as lost; `gpu.expected` detects that it
                 // is missing.
                 Err(error) => {
-                    if let Some(who) = &self.known[index as usize] {
+                    if let Some(identity) = &self.known_gpus[index as usize] {
                         let reset_required = matches!(error, NvmlError::ResetRequired);
-                        all.push((
-                            who.clone(),
-                            Reading {
+                        readings.push((
+                            identity.clone(),
+                            GpuReading {
                                 lost: !reset_required,
                                 reset_required,
-                                ..Reading::default()
+                                ..GpuReading::default()
                             },
                         ));
                     }
                 }
             }
         }
-        Ok(all)
+        Ok(readings)
     }
 }
 
-fn who(device: &Device<'_>, index: u32, count: u32, uuid: &str) -> Option<Who> {
+fn identify(device: &Device<'_>, index: u32, count: u32, uuid: &str) -> Option<NvmlIdentity> {
     let is_linked = |other: &u32| {
         let status = |other| device.p2p_status(&other, P2pCapabilitiesIndex::NvLink);
         *other != index
@@ -201,82 +211,88 @@ fn who(device: &Device<'_>, index: u32, count: u32, uuid: &str) -> Option<Who> {
     };
     let id = GpuId::new(&uuid.to_ascii_lowercase()).ok()?;
     let name = device.name().unwrap_or_default();
-    let bus = device
+    let pci_address = device
         .pci_info()
         .map(|pci| pci.bus_id.to_ascii_lowercase())
         .unwrap_or_default();
-    Some(Who {
+    Some(NvmlIdentity {
         id,
         index,
         name,
-        bus,
-        nvlink: (0..count).filter(is_linked).collect(),
+        pci_address,
+        nvlink_peers: (0..count).filter(is_linked).collect(),
     })
 }
 
-fn read(device: &Device<'_>, ours: &impl Fn(u32) -> bool) -> Reading {
-    let mut asked = Asked {
-        reading: Reading::default(),
+fn read_device(device: &Device<'_>, is_ours: &impl Fn(u32) -> bool) -> GpuReading {
+    let mut builder = ReadingBuilder {
+        reading: GpuReading::default(),
     };
-    let temperature_c = asked.take(device.temperature(TemperatureSensor::Gpu));
-    let memory = asked.take(device.memory_info());
-    let utilization = asked.take(device.utilization_rates());
-    let power_mw = asked.take(device.power_usage());
-    let corrected =
-        asked.take(device.total_ecc_errors(MemoryError::Corrected, EccCounter::Volatile));
-    let uncorrected =
-        asked.take(device.total_ecc_errors(MemoryError::Uncorrected, EccCounter::Volatile));
-    let pcie_replays = asked.take(device.pcie_replay_counter()).map(u64::from);
-    let throttle = asked.take(device.current_throttle_reasons());
-    let ecc = asked
-        .take(device.is_ecc_enabled())
+    let temperature_c = builder.value_of(device.temperature(TemperatureSensor::Gpu));
+    let memory = builder.value_of(device.memory_info());
+    let utilization = builder.value_of(device.utilization_rates());
+    let power_mw = builder.value_of(device.power_usage());
+    let corrected_errors =
+        builder.value_of(device.total_ecc_errors(MemoryError::Corrected, EccCounter::Volatile));
+    let uncorrected_errors =
+        builder.value_of(device.total_ecc_errors(MemoryError::Uncorrected, EccCounter::Volatile));
+    let pcie_replays = builder
+        .value_of(device.pcie_replay_counter())
+        .map(u64::from);
+    let throttle = builder.value_of(device.current_throttle_reasons());
+    let ecc_enabled = builder
+        .value_of(device.is_ecc_enabled())
         .map(|mode| mode.currently_enabled);
-    let persistence = asked.take(device.is_in_persistent_mode());
-    let processes = asked
-        .take(device.running_compute_processes())
+    let persistence_mode = builder.value_of(device.is_in_persistent_mode());
+    let processes = builder
+        .value_of(device.running_compute_processes())
         .unwrap_or_default();
-    let nvlink_crc = crc(device, &mut asked);
-    let [pending, failed, recovery_action] = fields(
+    let nvlink_crc = nvlink_crc_errors(device, &mut builder);
+    let [pending, failed, recovery_action] = read_fields(
         device,
-        &mut asked,
-        [REMAP_PENDING, REMAP_FAILED, RECOVERY_ACTION],
+        &mut builder,
+        [
+            NVML_FIELD_REMAP_PENDING,
+            NVML_FIELD_REMAP_FAILED,
+            NVML_FIELD_RECOVERY_ACTION,
+        ],
     );
-    let slowing = ThrottleReasons::HW_SLOWDOWN
+    let slowdown_reasons = ThrottleReasons::HW_SLOWDOWN
         | ThrottleReasons::HW_THERMAL_SLOWDOWN
         | ThrottleReasons::HW_POWER_BRAKE_SLOWDOWN;
-    Reading {
+    GpuReading {
         temperature_c,
         memory_used_bytes: memory.as_ref().map(|memory| memory.used),
         memory_bytes: memory.map(|memory| memory.total),
         utilization_percent: utilization.map(|rates| rates.gpu),
         power_mw,
-        corrected,
-        uncorrected,
+        corrected_errors,
+        uncorrected_errors,
         pcie_replays,
-        nvlink_crc,
-        slowdown: throttle.map(|reasons| reasons.intersects(slowing)),
+        nvlink_crc_errors: nvlink_crc,
+        is_throttled: throttle.map(|reasons| reasons.intersects(slowdown_reasons)),
         remap_pending: pending.map(|value| value != 0),
         remap_failed: failed.map(|value| value != 0),
         recovery_action: recovery_action.and_then(|value| u32::try_from(value).ok()),
-        ecc,
-        persistence,
-        foreign: processes
+        ecc_enabled,
+        persistence_mode,
+        foreign_pid: processes
             .iter()
             .map(|process| process.pid)
-            .find(|pid| !ours(*pid)),
-        ..asked.reading
+            .find(|pid| !is_ours(*pid)),
+        ..builder.reading
     }
 }
 
 /// Sums the checksum errors of all links; `None` without links.
-fn crc(device: &Device<'_>, asked: &mut Asked) -> Option<u64> {
+fn nvlink_crc_errors(device: &Device<'_>, builder: &mut ReadingBuilder) -> Option<u64> {
     let mut total = None;
-    for link in 0..LINKS {
+    for link in 0..MAX_NVLINKS_PER_GPU {
         let link = device.link_wrapper_for(link);
-        if asked.take(link.is_active()) != Some(true) {
+        if builder.value_of(link.is_active()) != Some(true) {
             break;
         }
-        if let Some(errors) = asked.take(link.error_counter(ErrorCounter::DlCrcFlit)) {
+        if let Some(errors) = builder.value_of(link.error_counter(ErrorCounter::DlCrcFlit)) {
             total = Some(total.unwrap_or(0_u64).saturating_add(errors));
         }
     }
@@ -284,13 +300,13 @@ fn crc(device: &Device<'_>, asked: &mut Asked) -> Option<u64> {
 }
 
 /// Reads the values of fields; `None` for each that the driver does not know.
-fn fields<const N: usize>(
+fn read_fields<const N: usize>(
     device: &Device<'_>,
-    asked: &mut Asked,
+    builder: &mut ReadingBuilder,
     ids: [u32; N],
 ) -> [Option<u64>; N] {
-    let samples = asked
-        .take(device.field_values_for(&ids.map(FieldId)))
+    let samples = builder
+        .value_of(device.field_values_for(&ids.map(FieldId)))
         .unwrap_or_default();
     ids.map(|id| {
         let sample = samples
@@ -306,9 +322,9 @@ fn fields<const N: usize>(
     })
 }
 
-/// Something that happened on a GPU.
+/// The result of waiting for an event on any GPU.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Happened {
+pub enum NvmlEvent {
     Xid {
         id: GpuId,
         code: u32,
@@ -316,48 +332,54 @@ pub enum Happened {
     /// Another event, or one on a GPU that cannot be identified. The next reading shows more.
     Other,
     /// A GPU is lost. Until it is back, every wait returns this at once.
-    Lost,
-    Nothing,
+    GpuLost,
+    TimedOut,
 }
 
 /// The events of all GPUs.
-pub struct Events<'a> {
+pub struct NvmlEventListener<'a> {
     set: EventSet<'a>,
     /// GPUs that report no events, and why.
-    pub silent: Vec<(u32, String)>,
+    pub unsupported_gpus: Vec<(u32, String)>,
 }
 
-impl<'a> Events<'a> {
+impl<'a> NvmlEventListener<'a> {
     /// Registers for the events of every GPU that supports them. Fails if none does.
-    pub fn of(nvml: &'a Nvml) -> Result<Self, String> {
+    pub fn register_all(nvml: &'a Nvml) -> Result<Self, String> {
         let count = nvml.device_count().map_err(|error| error.to_string())?;
-        let mut silent: Vec<(u32, String)> = Vec::new();
+        let mut unsupported_gpus: Vec<(u32, String)> = Vec::new();
         // If a GPU refuses, the whole set is lost. So start over without that GPU, at most once for
         // each.
         loop {
-            let left_out: BTreeSet<u32> = silent.iter().map(|(index, _)| *index).collect();
-            if left_out.len() as u32 == count {
-                return Err(silent
+            let excluded: BTreeSet<u32> =
+                unsupported_gpus.iter().map(|(index, _)| *index).collect();
+            if excluded.len() as u32 == count {
+                return Err(unsupported_gpus
                     .pop()
                     .map_or_else(|| "there is no GPU".to_owned(), |(_, why)| why));
             }
             let set = nvml.create_event_set().map_err(|error| error.to_string())?;
-            let mut asked = (0..count).filter(|index| !left_out.contains(index));
-            match asked.try_fold(set, |set, index| {
+            let mut candidates = (0..count).filter(|index| !excluded.contains(index));
+            match candidates.try_fold(set, |set, index| {
                 register(nvml, index, set).map_err(|why| (index, why))
             }) {
-                Ok(set) => return Ok(Self { set, silent }),
-                Err(refused) => silent.push(refused),
+                Ok(set) => {
+                    return Ok(Self {
+                        set,
+                        unsupported_gpus,
+                    });
+                }
+                Err(refused) => unsupported_gpus.push(refused),
             }
         }
     }
 
-    /// Waits for the next event, for at most `ms` milliseconds.
-    pub fn wait(&self, ms: u32) -> Result<Happened, String> {
-        let event = match self.set.wait(ms) {
+    /// Waits for the next event, for at most `timeout_ms`.
+    pub fn wait(&self, timeout_ms: u32) -> Result<NvmlEvent, String> {
+        let event = match self.set.wait(timeout_ms) {
             Ok(event) => event,
-            Err(NvmlError::Timeout) => return Ok(Happened::Nothing),
-            Err(NvmlError::GpuLost) => return Ok(Happened::Lost),
+            Err(NvmlError::Timeout) => return Ok(NvmlEvent::TimedOut),
+            Err(NvmlError::GpuLost) => return Ok(NvmlEvent::GpuLost),
             Err(error) => return Err(error.to_string()),
         };
         let id = event
@@ -366,24 +388,24 @@ impl<'a> Events<'a> {
             .ok()
             .and_then(|uuid| GpuId::new(&uuid.to_ascii_lowercase()).ok());
         Ok(match (event.event_data, id) {
-            (Some(XidError::Value(code)), Some(id)) => Happened::Xid {
+            (Some(XidError::Value(code)), Some(id)) => NvmlEvent::Xid {
                 id,
                 code: u32::try_from(code).unwrap_or(u32::MAX),
             },
-            _ => Happened::Other,
+            _ => NvmlEvent::Other,
         })
     }
 }
 
 /// Adds a GPU's events to a set, as far as the GPU supports them.
 fn register<'a>(nvml: &'a Nvml, index: u32, set: EventSet<'a>) -> Result<EventSet<'a>, String> {
-    let wanted = EventTypes::CRITICAL_XID_ERROR | EventTypes::DOUBLE_BIT_ECC_ERROR;
+    let desired = EventTypes::CRITICAL_XID_ERROR | EventTypes::DOUBLE_BIT_ECC_ERROR;
     let device = nvml
         .device_by_index(index)
         .map_err(|error| error.to_string())?;
     let events = match device.supported_event_types() {
-        Ok(supported) => wanted & supported,
-        Err(NvmlError::FailedToLoadSymbol(_) | NvmlError::NotSupported) => wanted,
+        Ok(supported) => desired & supported,
+        Err(NvmlError::FailedToLoadSymbol(_) | NvmlError::NotSupported) => desired,
         Err(error) => return Err(error.to_string()),
     };
     if events.is_empty() {
@@ -401,7 +423,7 @@ mod tests {
     #[test]
     fn a_library_that_does_not_fit_says_which_it_is_and_how_to_fix_it() {
         let check = |error: NvmlError, expected: &str| {
-            let message = explain(OsStr::new("libnvidia-ml.so.1"), &error);
+            let message = explain_error(OsStr::new("libnvidia-ml.so.1"), &error);
             assert!(
                 message.starts_with("libnvidia-ml.so.1 ") && message.contains(expected),
                 "{message}"

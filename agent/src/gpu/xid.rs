@@ -1,4 +1,4 @@
-//! What the driver's error codes (Xids) mean: one table, with every code in exactly one class.
+//! What the driver's error codes (Xids) mean: one table, with every code in exactly one category.
 //!
 //! Pure. Follows NVIDIA's catalogue as of 2026-11-24. An unknown code is logged and changes
 //! nothing.
@@ -7,18 +7,18 @@ use std::ops::RangeInclusive;
 
 /// What an Xid requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Class {
+pub enum XidCategory {
     /// An error of the program, which the driver has ended, so the worker fails and is restarted.
     /// Not the GPU's fault, unless it keeps happening.
     Application,
     /// The GPU must be reset.
-    Reset,
+    NeedsReset,
     /// The server must be restarted.
-    Restart,
-    /// Depends on other signs; see `verdict`.
-    Rule,
+    NeedsReboot,
+    /// Depends on other signs; see `fault_rules`.
+    ContextDependent,
     /// Only recorded.
-    Record,
+    RecordOnly,
     /// The GPU is broken.
     Hardware,
     /// An error of the driver or its firmware, which an operator should look into.
@@ -27,21 +27,20 @@ pub enum Class {
     Unknown,
 }
 
-/// Xids that `verdict` treats individually.
-pub const DOUBLE_BIT: u32 = 48;
-pub const NVLINK: u32 = 74;
-pub const CLEANUP: u32 = 45;
-pub const FELL_OFF: u32 = 79;
-pub const MANY_CORRECTED: u32 = 92;
-pub const CONTAINED: u32 = 94;
-pub const UNCONTAINED: u32 = 95;
+/// Xids that `fault_rules` treats individually.
+pub const XID_DOUBLE_BIT_ECC: u32 = 48;
+pub const XID_NVLINK_ERROR: u32 = 74;
+pub const XID_PREEMPTIVE_CLEANUP: u32 = 45;
+pub const XID_FELL_OFF_BUS: u32 = 79;
+pub const XID_HIGH_SBE_RATE: u32 = 92;
+pub const XID_CONTAINED_ECC: u32 = 94;
+pub const XID_UNCONTAINED_ECC: u32 = 95;
 
-type Codes = &'static [RangeInclusive<u32>];
+type XidRanges = &'static [RangeInclusive<u32>];
 
-/// The table.
-const CLASSES: [(Class, Codes); 7] = [
+const XID_CATEGORIES: [(XidCategory, XidRanges); 7] = [
     (
-        Class::Application,
+        XidCategory::Application,
         &[
             8..=8,
             11..=11,
@@ -62,7 +61,7 @@ const CLASSES: [(Class, Codes); 7] = [
         ],
     ),
     (
-        Class::Reset,
+        XidCategory::NeedsReset,
         &[
             46..=46,
             62..=62,
@@ -77,10 +76,13 @@ const CLASSES: [(Class, Codes); 7] = [
             158..=158,
         ],
     ),
-    (Class::Restart, &[79..=79]),
-    (Class::Rule, &[45..=45, 48..=48, 74..=74, 154..=154]),
+    (XidCategory::NeedsReboot, &[79..=79]),
     (
-        Class::Record,
+        XidCategory::ContextDependent,
+        &[45..=45, 48..=48, 74..=74, 154..=154],
+    ),
+    (
+        XidCategory::RecordOnly,
         &[
             37..=38,
             43..=44,
@@ -96,17 +98,18 @@ const CLASSES: [(Class, Codes); 7] = [
             160..=161,
         ],
     ),
-    (Class::Hardware, &[54..=54]),
-    (Class::Software, &[78..=78, 151..=151]),
+    (XidCategory::Hardware, &[54..=54]),
+    (XidCategory::Software, &[78..=78, 151..=151]),
 ];
 
-/// Returns the class of an Xid code.
-pub fn class(code: u32) -> Class {
-    let holds = |(_, codes): &&(Class, Codes)| codes.iter().any(|range| range.contains(&code));
-    CLASSES
+/// Returns the category of an Xid code.
+pub fn category(code: u32) -> XidCategory {
+    let has_code =
+        |(_, codes): &&(XidCategory, XidRanges)| codes.iter().any(|range| range.contains(&code));
+    XID_CATEGORIES
         .iter()
-        .find(holds)
-        .map_or(Class::Unknown, |(class, _)| *class)
+        .find(has_code)
+        .map_or(XidCategory::Unknown, |(category, _)| *category)
 }
 
 #[cfg(test)]
@@ -116,17 +119,19 @@ mod tests {
     #[test]
     fn every_code_has_exactly_one_class() {
         for code in 0..1000 {
-            let rows = CLASSES
-                .iter()
-                .flat_map(|(class, codes)| codes.iter().map(move |range| (class, range)));
-            let classes: Vec<&Class> = rows
+            let rows = XID_CATEGORIES.iter().flat_map(|(xid_category, codes)| {
+                codes.iter().map(move |range| (xid_category, range))
+            });
+            let classes: Vec<&XidCategory> = rows
                 .filter(|(_, range)| range.contains(&code))
-                .map(|(class, _)| class)
+                .map(|(xid_category, _)| xid_category)
                 .collect();
             assert!(classes.len() <= 1, "Xid {code} is in {classes:?}");
             assert_eq!(
-                class(code),
-                classes.first().map_or(Class::Unknown, |class| **class),
+                category(code),
+                classes
+                    .first()
+                    .map_or(XidCategory::Unknown, |xid_category| **xid_category),
                 "Xid {code}"
             );
         }
@@ -134,41 +139,46 @@ mod tests {
 
     #[test]
     fn the_classes_are_those_of_the_catalogue() {
-        let count = |class| {
+        let count = |xid_category| {
             (0..1000)
-                .filter(|code| super::class(*code) == class)
+                .filter(|code| super::category(*code) == xid_category)
                 .count()
         };
         assert_eq!(
             [
-                Class::Application,
-                Class::Reset,
-                Class::Restart,
-                Class::Rule
+                XidCategory::Application,
+                XidCategory::NeedsReset,
+                XidCategory::NeedsReboot,
+                XidCategory::ContextDependent
             ]
             .map(count),
             [48, 14, 1, 4]
         );
         assert_eq!(
-            [Class::Record, Class::Hardware, Class::Software].map(count),
+            [
+                XidCategory::RecordOnly,
+                XidCategory::Hardware,
+                XidCategory::Software
+            ]
+            .map(count),
             [19, 1, 2]
         );
         for (code, expected) in [
-            (13, Class::Application),
-            (31, Class::Application),
-            (94, Class::Application),
-            (48, Class::Rule),
-            (74, Class::Rule),
-            (63, Class::Record),
-            (64, Class::Reset),
-            (95, Class::Reset),
-            (119, Class::Reset),
-            (79, Class::Restart),
-            (54, Class::Hardware),
-            (151, Class::Software),
-            (1, Class::Unknown),
+            (13, XidCategory::Application),
+            (31, XidCategory::Application),
+            (94, XidCategory::Application),
+            (48, XidCategory::ContextDependent),
+            (74, XidCategory::ContextDependent),
+            (63, XidCategory::RecordOnly),
+            (64, XidCategory::NeedsReset),
+            (95, XidCategory::NeedsReset),
+            (119, XidCategory::NeedsReset),
+            (79, XidCategory::NeedsReboot),
+            (54, XidCategory::Hardware),
+            (151, XidCategory::Software),
+            (1, XidCategory::Unknown),
         ] {
-            assert_eq!(class(code), expected, "Xid {code}");
+            assert_eq!(category(code), expected, "Xid {code}");
         }
     }
 }

@@ -5,117 +5,134 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use izar_common::chat::JobEvent;
-use izar_common::quic::{self, Connection, Receiver, Sender};
-use izar_common::wire::agent::{Recall, Recalled, Resume, Resumed, Submit};
-use izar_common::wire::computed::{ComputedReply, ComputedRequest};
-use izar_common::wire::faults::Origin;
-use izar_common::wire::handshake::Open;
-use izar_common::wire::{self, Tagged, Wire};
+use izar_common::quic::{self, PeerConnection, StreamReceiver, StreamSender};
+use izar_common::wire::agent::{
+    FetchSealedRequest, ResumeJobRequest, ResumeJobResponse, SealedRequestResponse, SubmitJob,
+};
+use izar_common::wire::computed_tokens::{ComputedTokensRequest, ComputedTokensResponse};
+use izar_common::wire::faults::JobOrigin;
+use izar_common::wire::handshake::StreamKind;
+use izar_common::wire::{self, Tagged, WireMessage};
 
-use super::Parts;
-use super::counts::Counts;
-use super::kept::{GRACE, Kept};
-use crate::worker::{RunningJob, Workers};
+use super::LinkShared;
+use super::replay_buffer::{AnswerReplayBuffer, TAKEOVER_GRACE_PERIOD};
+use super::token_counts::JobTokenCounts;
+use crate::worker::{RunningJob, WorkerSupervisor};
 
 /// How long the job itself, and then its images, may take to arrive. The largest jobs are a few
 /// megabytes, and their images 256 MiB.
-const SUBMIT_LIMIT: Duration = Duration::from_secs(30);
+const REQUEST_RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long to wait until the controller has received the end of an answer. Otherwise a stopping
 /// agent could close the connection too early.
-const LAST_WORDS: Duration = Duration::from_secs(2);
+const FINAL_EVENT_ACK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// If several events are ready at once, up to this many bytes are sent together.
-const FLUSH_BYTES: usize = 64 << 10;
+const EVENT_FLUSH_BYTES: usize = 64 << 10;
 
 /// Serves a job's stream until the job ends or the controller cancels it. If the connection is
-/// lost, the job runs on for [`GRACE`], because another controller may take over its turn.
-pub(super) async fn serve(
-    open: Open,
-    parts: Arc<Parts>,
-    connection: Connection,
-    mut tx: Sender,
-    mut rx: Receiver,
+/// lost, the job runs on for [`TAKEOVER_GRACE_PERIOD`], because another controller may take over its turn.
+pub(super) async fn serve_job(
+    stream_kind: StreamKind,
+    shared: Arc<LinkShared>,
+    connection: PeerConnection,
+    mut tx: StreamSender,
+    mut rx: StreamReceiver,
 ) {
-    let Parts {
+    let LinkShared {
         workers,
-        kept,
-        counts,
-        pixels,
+        replay_buffer,
+        token_counts,
+        pixel_cache,
         ..
-    } = &*parts;
-    let (Submit { worker, mut job }, origin) =
-        match tokio::time::timeout(SUBMIT_LIMIT, receive(open, &mut rx)).await {
-            Ok(Ok(submit)) => submit,
-            Ok(Err(error)) => {
-                connection.refuse_frame(&error);
-                return quic::reset(&mut tx);
-            }
-            Err(_) => return quic::reset(&mut tx),
-        };
-    let mut count = counts.begin(job.turn, job.choice, job.delivered.len());
-    let fetching = pixels.fetch(&mut job, &mut tx, &mut rx);
-    let Ok(fetched) = tokio::time::timeout(SUBMIT_LIMIT, fetching).await else {
+    } = &*shared;
+    let (SubmitJob { worker, mut job }, origin) = match tokio::time::timeout(
+        REQUEST_RECEIVE_TIMEOUT,
+        receive_job(stream_kind, &mut rx),
+    )
+    .await
+    {
+        Ok(Ok(submit)) => submit,
+        Ok(Err(error)) => {
+            connection.refuse_frame(&error);
+            return quic::reset(&mut tx);
+        }
+        Err(_) => return quic::reset(&mut tx),
+    };
+    let mut token_counter = token_counts.start_counting(job.turn, job.choice, job.delivered.len());
+    let fetching = pixel_cache.fetch(&mut job, &mut tx, &mut rx);
+    let Ok(fetched) = tokio::time::timeout(REQUEST_RECEIVE_TIMEOUT, fetching).await else {
         return quic::reset(&mut tx);
     };
-    let entry = kept.begin(&mut job, &worker, workers.numerics(&worker), Instant::now());
-    let failed = |reason| JobEvent::Failed {
+    let buffered =
+        replay_buffer.start_answer(&mut job, &worker, workers.numerics(&worker), Instant::now());
+    let failure = |reason| JobEvent::Failed {
         reason,
         retryable: true,
     };
     let submitted = match (&fetched, origin) {
-        (Err(error), _) => Err(failed(format!("{error:#}"))),
-        (Ok(_memory), None) => workers.submit(&worker, job).map_err(failed),
+        (Err(error), _) => Err(failure(format!("{error:#}"))),
+        (Ok(_memory), None) => workers.submit(&worker, job).map_err(failure),
         (Ok(_memory), Some(origin)) => tokio::select! {
             biased;
-            watched = workers.watch(&worker, job, origin) => {
-                watched.map_err(|loss| JobEvent::Lost(Box::new(Tagged(loss))))
+            result = workers.submit_watched(&worker, job, origin) => {
+                result.map_err(|loss| JobEvent::Lost(Box::new(Tagged(loss))))
             }
-            () = abandoned(&mut tx, &mut rx) => return kept.forget(&entry, Instant::now()),
+            () = until_abandoned(&mut tx, &mut rx) => return replay_buffer.discard_answer(&buffered, Instant::now()),
         },
     };
     let job = match submitted {
         Ok(job) => job,
-        Err(failed) => {
-            kept.push(&entry, &failed, Instant::now());
-            if tx.send(&failed).await.is_ok() {
+        Err(failure) => {
+            replay_buffer.push(&buffered, &failure, Instant::now());
+            if tx.send(&failure).await.is_ok() {
                 quic::finish(&mut tx);
             }
             return;
         }
     };
-    let passed = pass_events(&job, &mut tx, &mut rx, |event| {
-        count.add(event);
-        kept.push(&entry, event, Instant::now())
+    let forwarded = forward_events(&job, &mut tx, &mut rx, |event| {
+        token_counter.count_event(event);
+        replay_buffer.push(&buffered, event, Instant::now())
     })
     .await;
-    count.detach(Instant::now());
-    match passed {
-        Ok(true) => drop(tokio::time::timeout(LAST_WORDS, quic::stopped(&mut tx)).await),
+    token_counter.detach(Instant::now());
+    match forwarded {
+        Ok(true) => {
+            drop(tokio::time::timeout(FINAL_EVENT_ACK_TIMEOUT, quic::stopped(&mut tx)).await)
+        }
         // The controller cancelled the job. Dropping `job` cancels it in the worker.
-        Ok(false) if connection.close_reason().is_none() => kept.forget(&entry, Instant::now()),
+        Ok(false) if connection.close_reason().is_none() => {
+            replay_buffer.discard_answer(&buffered, Instant::now())
+        }
         _ => {
-            let rest = async {
+            let buffer_remaining = async {
                 loop {
-                    let event = job.next().await;
-                    count.add(&event);
-                    kept.push(&entry, &event, Instant::now());
+                    let event = job.next_event().await;
+                    token_counter.count_event(&event);
+                    replay_buffer.push(&buffered, &event, Instant::now());
                     if event.is_last() {
                         return;
                     }
                 }
             };
-            if tokio::time::timeout(GRACE, rest).await.is_err() {
-                kept.forget(&entry, Instant::now());
+            if tokio::time::timeout(TAKEOVER_GRACE_PERIOD, buffer_remaining)
+                .await
+                .is_err()
+            {
+                replay_buffer.discard_answer(&buffered, Instant::now());
             }
         }
     }
 }
 
-async fn receive(open: Open, rx: &mut Receiver) -> Result<(Submit, Option<Origin>), wire::Error> {
+async fn receive_job(
+    stream_kind: StreamKind,
+    rx: &mut StreamReceiver,
+) -> Result<(SubmitJob, Option<JobOrigin>), wire::Error> {
     let submit = rx.expect().await?;
-    match open {
-        Open::WatchedJob => Ok((submit, Some(rx.expect().await?))),
+    match stream_kind {
+        StreamKind::WatchedJob => Ok((submit, Some(rx.expect().await?))),
         _ => Ok((submit, None)),
     }
 }
@@ -123,31 +140,31 @@ async fn receive(open: Open, rx: &mut Receiver) -> Result<(Submit, Option<Origin
 /// Sends the job's events to the controller, and passes each to `record` first. Events that are
 /// ready at the same time are sent together. Returns true after the last event, and false if the
 /// controller no longer wants the job.
-async fn pass_events(
+async fn forward_events(
     job: &RunningJob,
-    tx: &mut Sender,
-    rx: &mut Receiver,
+    tx: &mut StreamSender,
+    rx: &mut StreamReceiver,
     record: impl Fn(&JobEvent),
 ) -> std::io::Result<bool> {
     loop {
         let mut next = Some(tokio::select! {
             biased;
-            event = job.next() => event,
-            () = abandoned(tx, rx) => return Ok(false),
+            event = job.next_event() => event,
+            () = until_abandoned(tx, rx) => return Ok(false),
         });
-        let mut last = false;
+        let mut is_last = false;
         while let Some(event) = next {
-            last = event.is_last();
+            is_last = event.is_last();
             record(&event);
-            tx.put(&event);
-            next = if last || tx.buffered() >= FLUSH_BYTES {
+            tx.enqueue(&event);
+            next = if is_last || tx.buffered_bytes() >= EVENT_FLUSH_BYTES {
                 None
             } else {
-                job.ready()
+                job.try_next_event()
             };
         }
         let flushed = tx.flush().await;
-        if last {
+        if is_last {
             if flushed.is_ok() {
                 quic::finish(tx);
             }
@@ -158,111 +175,137 @@ async fn pass_events(
 }
 
 /// Sends a job's events to another controller: all past ones, then new ones as they come.
-pub(super) async fn resume(kept: Kept, connection: Connection, mut tx: Sender, mut rx: Receiver) {
-    let Resume { turn, choice } =
-        match tokio::time::timeout(SUBMIT_LIMIT, rx.expect::<Resume>()).await {
-            Ok(Ok(resume)) => resume,
-            Ok(Err(error)) => {
-                connection.refuse_frame(&error);
-                return quic::reset(&mut tx);
-            }
-            Err(_) => return quic::reset(&mut tx),
-        };
-    let Some(entry) = kept.find(turn, choice) else {
-        if tx.send(&Resumed::Missing).await.is_ok() {
-            quic::finish(&mut tx);
-        }
-        return;
-    };
-    tx.put(&Resumed::Found {
-        worker: entry.worker.clone(),
-        numerics: entry.numerics,
-    });
-    let reading = async {
-        let (mut growth, mut position) = (entry.growth(), 0);
-        loop {
-            growth.mark_unchanged();
-            while let Some(mut event) = entry.after(position) {
-                if let JobEvent::Lost(loss) = &event
-                    && connection.level() < wire::level::FOURTH
-                {
-                    event = JobEvent::Failed {
-                        reason: loss.reason.clone(),
-                        retryable: true,
-                    };
-                }
-                tx.put(&event);
-                let JobEvent::Tokens { tokens, .. } = &event else {
-                    tx.flush().await?;
-                    quic::finish(&mut tx);
-                    return Ok(());
-                };
-                position += tokens.len();
-                if tx.buffered() >= FLUSH_BYTES {
-                    tx.flush().await?;
-                }
-            }
-            tx.flush().await?;
-            if growth.changed().await.is_err() {
-                return Ok::<(), std::io::Error>(());
-            }
-        }
-    };
-    // An error means that this controller is gone as well.
-    let _ = reading.await;
-}
-
-/// Sends another controller the capsule of a turn: the sealed request, which this agent cannot
-/// open.
-pub(super) async fn recall(kept: Kept, connection: Connection, tx: Sender, rx: Receiver) {
-    reply(connection, tx, rx, |Recall { turn }| Recalled {
-        capsule: kept.recall(turn),
-    })
-    .await;
-}
-
-/// Serves the stream of one order.
-pub(super) async fn remedy(workers: Workers, connection: Connection, mut rx: Receiver) {
-    match tokio::time::timeout(SUBMIT_LIMIT, rx.expect()).await {
-        Ok(Ok(remedy)) => workers.remedy(remedy),
-        Ok(Err(error)) => connection.refuse_frame(&error),
-        Err(_) => {}
-    }
-}
-
-/// Tells the leader how many tokens some turns got here.
-pub(super) async fn computed(counts: Counts, connection: Connection, tx: Sender, rx: Receiver) {
-    reply(connection, tx, rx, |ComputedRequest(wanted)| {
-        ComputedReply(Tagged(counts.computed(&wanted.turns, Instant::now())))
-    })
-    .await;
-}
-
-/// Serves a stream that has one question and one answer.
-pub(super) async fn reply<Q: Wire, A: Wire>(
-    connection: Connection,
-    mut tx: Sender,
-    mut rx: Receiver,
-    answer: impl FnOnce(Q) -> A,
+pub(super) async fn serve_resume(
+    replay_buffer: AnswerReplayBuffer,
+    connection: PeerConnection,
+    mut tx: StreamSender,
+    mut rx: StreamReceiver,
 ) {
-    let question = match tokio::time::timeout(SUBMIT_LIMIT, rx.expect()).await {
-        Ok(Ok(question)) => question,
+    let ResumeJobRequest { turn, choice } = match tokio::time::timeout(
+        REQUEST_RECEIVE_TIMEOUT,
+        rx.expect::<ResumeJobRequest>(),
+    )
+    .await
+    {
+        Ok(Ok(resume)) => resume,
         Ok(Err(error)) => {
             connection.refuse_frame(&error);
             return quic::reset(&mut tx);
         }
         Err(_) => return quic::reset(&mut tx),
     };
-    if tx.send(&answer(question)).await.is_ok() {
+    let Some(buffered) = replay_buffer.find(turn, choice) else {
+        if tx.send(&ResumeJobResponse::Missing).await.is_ok() {
+            quic::finish(&mut tx);
+        }
+        return;
+    };
+    tx.enqueue(&ResumeJobResponse::Found {
+        worker: buffered.worker.clone(),
+        numerics: buffered.numerics,
+    });
+    let replaying = async {
+        let (mut changes, mut position) = (buffered.subscribe(), 0);
+        loop {
+            changes.mark_unchanged();
+            while let Some(mut event) = buffered.event_after(position) {
+                if let JobEvent::Lost(loss) = &event
+                    && connection.level() < wire::level::FEATURE_LEVEL_4
+                {
+                    event = JobEvent::Failed {
+                        reason: loss.reason.clone(),
+                        retryable: true,
+                    };
+                }
+                tx.enqueue(&event);
+                let JobEvent::Tokens { tokens, .. } = &event else {
+                    tx.flush().await?;
+                    quic::finish(&mut tx);
+                    return Ok(());
+                };
+                position += tokens.len();
+                if tx.buffered_bytes() >= EVENT_FLUSH_BYTES {
+                    tx.flush().await?;
+                }
+            }
+            tx.flush().await?;
+            if changes.changed().await.is_err() {
+                return Ok::<(), std::io::Error>(());
+            }
+        }
+    };
+    // An error means that this controller is gone as well.
+    let _ = replaying.await;
+}
+
+/// Sends another controller the sealed request of a turn, which this agent cannot open.
+pub(super) async fn serve_sealed_request(
+    replay_buffer: AnswerReplayBuffer,
+    connection: PeerConnection,
+    tx: StreamSender,
+    rx: StreamReceiver,
+) {
+    serve_request(connection, tx, rx, |FetchSealedRequest { turn }| {
+        SealedRequestResponse {
+            sealed_request: replay_buffer.sealed_request(turn),
+        }
+    })
+    .await;
+}
+
+/// Serves a stream with one remedy for a worker's fault. It has no response.
+pub(super) async fn serve_remedy(
+    workers: WorkerSupervisor,
+    connection: PeerConnection,
+    mut rx: StreamReceiver,
+) {
+    match tokio::time::timeout(REQUEST_RECEIVE_TIMEOUT, rx.expect()).await {
+        Ok(Ok(remedy)) => workers.apply_remedy(remedy),
+        Ok(Err(error)) => connection.refuse_frame(&error),
+        Err(_) => {}
+    }
+}
+
+/// Tells the leader how many tokens some turns got here.
+pub(super) async fn serve_computed_tokens(
+    token_counts: JobTokenCounts,
+    connection: PeerConnection,
+    tx: StreamSender,
+    rx: StreamReceiver,
+) {
+    serve_request(connection, tx, rx, |ComputedTokensRequest(query)| {
+        ComputedTokensResponse(Tagged(
+            token_counts.computed_tokens(&query.turns, Instant::now()),
+        ))
+    })
+    .await;
+}
+
+/// Serves a stream that has one request and one response.
+pub(super) async fn serve_request<Q: WireMessage, A: WireMessage>(
+    connection: PeerConnection,
+    mut tx: StreamSender,
+    mut rx: StreamReceiver,
+    respond: impl FnOnce(Q) -> A,
+) {
+    let request = match tokio::time::timeout(REQUEST_RECEIVE_TIMEOUT, rx.expect()).await {
+        Ok(Ok(request)) => request,
+        Ok(Err(error)) => {
+            connection.refuse_frame(&error);
+            return quic::reset(&mut tx);
+        }
+        Err(_) => return quic::reset(&mut tx),
+    };
+    if tx.send(&respond(request)).await.is_ok() {
         quic::finish(&mut tx);
     }
 }
 
 /// Resolves when the controller no longer wants the job: it stopped our stream, reset its own, or
 /// is gone. A controller that has only finished its own stream is still waiting for the answer.
-async fn abandoned(tx: &mut Sender, rx: &mut Receiver) {
+async fn until_abandoned(tx: &mut StreamSender, rx: &mut StreamReceiver) {
     let reset = async {
-        if let Ok(None) = rx.next::<Submit>().await {
+        if let Ok(None) = rx.next::<SubmitJob>().await {
             std::future::pending::<()>().await;
         }
     };

@@ -1,38 +1,38 @@
-//! `izar-agent probe --kernels`: runs a worker's checks of a card, and prints a report with timings.
+//! `izar-agent probe --kernels`: runs a worker's checks of a GPU, and prints a report with timings.
 //!
-//! Each line is printed as soon as it is known, so the report survives a card that hangs.
+//! Each line is printed as soon as it is known, so the report survives a GPU that hangs.
 
 use std::io::Write;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use anyhow::ensure;
-use izar_common::wire::agent::{CacheType, Device, EngineOptions, Quant};
+use izar_common::wire::agent::{ComputeDevice, EngineOptions, KvCacheDtype, WeightQuantization};
 use izar_kernels::cuda;
-use izar_kernels::startup::{self, Event};
+use izar_kernels::startup::{self, StartupEvent};
 
-use crate::bench::local::Local;
+use crate::bench::local::LocalModel;
 
-static FAILURES: AtomicUsize = AtomicUsize::new(0);
-static FALL_BACKS: AtomicUsize = AtomicUsize::new(0);
+static FAILED_CHECK_COUNT: AtomicUsize = AtomicUsize::new(0);
+static KERNEL_FALLBACK_COUNT: AtomicUsize = AtomicUsize::new(0);
 
 #[derive(Debug, clap::Args)]
 #[group(id = "kernel-options", requires = "kernels")]
 #[command(next_help_heading = "Options of --kernels")]
-pub struct Arguments {
+pub struct KernelProbeArgs {
     /// Check this many cards from --device on, and sums between them
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     split: u32,
     /// Format of keys and values: f16, bf16 or f32
     #[arg(long, default_value = "f16")]
-    cache_type: CacheType,
+    cache_type: KvCacheDtype,
     /// Start this model (a folder or a GGUF file) as a worker would [default: check all formats with
     /// seeded weights]
     #[arg(long)]
     model: Option<PathBuf>,
     /// Format of the model's weights: native, f32, f16, int8 or int4
     #[arg(long, default_value = "native", requires = "model")]
-    quant: Quant,
+    quant: WeightQuantization,
     /// The most sequences in a step
     #[arg(long, default_value_t = 32, requires = "model", value_parser = clap::value_parser!(u32).range(1..=1024))]
     max_batch: u32,
@@ -47,127 +47,132 @@ pub struct Arguments {
 }
 
 /// Fails unless every check passes on its fastest path.
-pub fn run(device: Device, arguments: &Arguments) -> anyhow::Result<()> {
+pub fn run(device: ComputeDevice, args: &KernelProbeArgs) -> anyhow::Result<()> {
     ensure!(
-        device != Device::Cpu,
+        device != ComputeDevice::Cpu,
         "--kernels compares a card with the CPU: name one, such as --device cuda:0"
     );
     let options = EngineOptions {
         device,
-        split: arguments.split,
-        cache: arguments.cache_type,
-        quant: arguments.quant,
-        max_batch: arguments.max_batch,
-        max_context: arguments.max_context,
+        split: args.split,
+        cache: args.cache_type,
+        quant: args.quant,
+        max_batch: args.max_batch,
+        max_context: args.max_context,
         cache_bytes: 0,
         ..EngineOptions::default()
     };
     options.check().map_err(anyhow::Error::msg)?;
-    let model = arguments.model.as_deref().map(Local::open).transpose()?;
+    let model = args.model.as_deref().map(LocalModel::open).transpose()?;
     izar_common::logging::init(Some("warn"));
-    startup::listen(print_event);
+    startup::set_listener(print_event);
 
-    let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    print(
+    let linux_release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    print_line(
         "program",
         &format!(
             "izar-agent {} on Linux {}",
             env!("CARGO_PKG_VERSION"),
-            kernel.trim()
+            linux_release.trim()
         ),
     );
-    match std::panic::catch_unwind(|| check(&options, model.as_ref())) {
+    match std::panic::catch_unwind(|| run_checks(&options, model.as_ref())) {
         Ok(Ok(())) => {}
         Ok(Err(error)) => print_failure(&format!("{error:#}")),
         Err(panic) => print_failure(&cuda::panic_message(panic.as_ref())),
     }
-    let result = match (FAILURES.load(Relaxed), FALL_BACKS.load(Relaxed)) {
+    let result = match (
+        FAILED_CHECK_COUNT.load(Relaxed),
+        KERNEL_FALLBACK_COUNT.load(Relaxed),
+    ) {
         (0, 0) => Ok("all checks passed"),
         (0, _) => Err("a worker would serve, but with slower kernels"),
-        _ => Err(REFUSAL),
+        _ => Err(WORKER_WOULD_REFUSE_MESSAGE),
     };
-    print("result", result.unwrap_or_else(|text| text));
+    print_line("result", result.unwrap_or_else(|text| text));
     result.map(drop).map_err(anyhow::Error::msg)
 }
 
-const REFUSAL: &str = "a worker would refuse to serve";
+const WORKER_WOULD_REFUSE_MESSAGE: &str = "a worker would refuse to serve";
 
-fn check(options: &EngineOptions, model: Option<&Local>) -> anyhow::Result<()> {
+fn run_checks(options: &EngineOptions, model: Option<&LocalModel>) -> anyhow::Result<()> {
     let devices: Vec<_> = match options.device {
-        Device::Cuda(_) => options.cards().map(Device::Cuda).collect(),
+        ComputeDevice::Cuda(_) => options.gpus().map(ComputeDevice::Cuda).collect(),
         other => vec![other],
     };
     cuda::configure(devices.len() > 1);
     for device in &devices {
-        let _step = startup::step(*device, "asking the driver");
-        print("card", &format!("{device}: {}", cuda::describe(*device)?));
+        let _step = startup::begin_stage(*device, "asking the driver");
+        print_line("card", &format!("{device}: {}", cuda::describe(*device)?));
     }
-    print("cache", options.cache.as_str());
+    print_line("cache", options.cache.as_str());
     if let Some(model) = model {
         let (config, quant) = (&model.config, options.quant);
-        print(
+        print_line(
             "model",
             &format!(
                 "{}, {} layers of width {}, {quant}",
                 config.family.name(),
                 config.layers.len(),
-                config.hidden
+                config.hidden_size
             ),
         );
         let (batch, context) = (options.max_batch, options.max_context);
-        print(
+        print_line(
             "limits",
             &format!("--max-batch {batch} --max-context {context}"),
         );
-        let mut loaded = model.load(options).model()?;
+        let mut loaded = model.load_request(options).load_model()?;
         return Ok(loaded
             .warm_up
-            .run(loaded.model.as_mut(), loaded.vocabulary)?);
+            .run(loaded.model.as_mut(), loaded.vocab_size)?);
     }
-    let whole = izar_models::Options::of(options)?;
+    let load_options = izar_models::ModelOptions::from_engine_options(options)?;
     if devices.len() > 1 {
-        let connection = cuda::connect(&devices, true, whole.graphs)?;
-        if let Some(bytes) = connection.graph_sum_bytes {
-            print(
+        let connection = cuda::connect(&devices, true, load_options.uses_cuda_graphs)?;
+        if let Some(bytes) = connection.graph_all_reduce_bytes {
+            print_line(
                 "graphs",
                 &format!("a sum takes {} KiB of each card", bytes >> 10),
             );
         }
     }
     for device in devices {
-        let ops = izar_kernels::Ops::open(device, whole.path, true)?;
-        ops.survey(device, whole.cache, |error| {
+        let ops = izar_kernels::DeviceOps::open(device, load_options.kernel_choice, true)?;
+        ops.self_test_all_kernels(device, load_options.kv_cache_format, |error| {
             print_failure(&error.to_string())
         });
     }
     Ok(())
 }
 
-fn print_event(event: Event) {
+fn print_event(event: StartupEvent) {
     match event {
-        Event::Began(_) => {}
-        Event::Ended(step, took) => print(&format!("{:.2} s", took.as_secs_f64()), &step),
-        Event::FellBack(reason) => {
-            FALL_BACKS.fetch_add(1, Relaxed);
-            print("SLOWER", &reason);
+        StartupEvent::Began(_) => {}
+        StartupEvent::Ended(step, took) => {
+            print_line(&format!("{:.2} s", took.as_secs_f64()), &step)
         }
-        Event::Warning(reason) => print("WARNING", &reason),
-        Event::Failed(reason) => {
+        StartupEvent::FellBack(reason) => {
+            KERNEL_FALLBACK_COUNT.fetch_add(1, Relaxed);
+            print_line("SLOWER", &reason);
+        }
+        StartupEvent::Warning(reason) => print_line("WARNING", &reason),
+        StartupEvent::Failed(reason) => {
             print_failure(&reason);
-            print("result", REFUSAL);
-            cuda::exit::now(1);
+            print_line("result", WORKER_WOULD_REFUSE_MESSAGE);
+            cuda::exit::immediately(1);
         }
     }
 }
 
 fn print_failure(reason: &str) {
-    FAILURES.fetch_add(1, Relaxed);
-    print("FAILED", reason);
+    FAILED_CHECK_COUNT.fetch_add(1, Relaxed);
+    print_line("FAILED", reason);
 }
 
-fn print(label: &str, text: &str) {
+fn print_line(label: &str, text: &str) {
     if let Err(error) = writeln!(std::io::stdout(), "{label:>9}  {text}") {
         eprintln!("izar-agent: write the report: {error}");
-        cuda::exit::now(1);
+        cuda::exit::immediately(1);
     }
 }

@@ -9,19 +9,19 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-/// How long an answer may take. systemd ends the helper after 120 s.
-const LIMIT: Duration = Duration::from_secs(130);
+/// How long a response may take. systemd ends the helper after 120 s.
+const HELPER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(130);
 
-/// Most bytes of an answer, which includes the output of a failed program.
-const ANSWER_BYTES: u64 = 4096;
+/// A response includes the output of a failed program.
+const MAX_HELPER_RESPONSE_BYTES: u64 = 4096;
 
 /// Returns a GPU's UUID in the driver's spelling.
-pub fn uuid(gpu: &GpuId) -> String {
+pub fn driver_uuid(gpu: &GpuId) -> String {
     format!("GPU-{}", gpu.as_str().trim_start_matches("gpu-"))
 }
 
 /// Fails if the socket does not exist.
-pub fn is_there(socket: &Path) -> Result<(), String> {
+pub fn check_socket(socket: &Path) -> Result<(), String> {
     match std::fs::metadata(socket) {
         Ok(found) if found.file_type().is_socket() => Ok(()),
         Ok(_) => Err(format!("{} is not a socket", socket.display())),
@@ -32,23 +32,29 @@ pub fn is_there(socket: &Path) -> Result<(), String> {
     }
 }
 
-/// Sends a request. Fails with the helper's answer, or with why there is none.
-pub async fn ask(socket: &Path, request: &str) -> Result<(), String> {
-    let asking = async {
+/// Sends a request. Fails with the helper's response, or with why there is none.
+pub async fn send_request(socket: &Path, request: &str) -> Result<(), String> {
+    let round_trip = async {
         let mut stream = UnixStream::connect(socket).await?;
         stream.write_all(format!("{request}\n").as_bytes()).await?;
-        let mut answer = Vec::new();
-        stream.take(ANSWER_BYTES).read_to_end(&mut answer).await?;
-        Ok::<_, std::io::Error>(String::from_utf8_lossy(&answer).trim().to_owned())
+        let mut response = Vec::new();
+        stream
+            .take(MAX_HELPER_RESPONSE_BYTES)
+            .read_to_end(&mut response)
+            .await?;
+        Ok::<_, std::io::Error>(String::from_utf8_lossy(&response).trim().to_owned())
     };
-    match timeout(LIMIT, asking).await {
-        Ok(Ok(answer)) if answer == "ok" || answer.starts_with("ok ") => Ok(()),
-        Ok(Ok(answer)) if answer.is_empty() => {
+    match timeout(HELPER_RESPONSE_TIMEOUT, round_trip).await {
+        Ok(Ok(response)) if response == "ok" || response.starts_with("ok ") => Ok(()),
+        Ok(Ok(response)) if response.is_empty() => {
             Err(format!("{request}: {} gave no answer", socket.display()))
         }
-        Ok(Ok(answer)) => Err(format!("{request}: {answer}")),
+        Ok(Ok(response)) => Err(format!("{request}: {response}")),
         Ok(Err(error)) => Err(format!("{request}: {}: {error}", socket.display())),
-        Err(_) => Err(format!("{request}: no answer within {} s", LIMIT.as_secs())),
+        Err(_) => Err(format!(
+            "{request}: no answer within {} s",
+            HELPER_RESPONSE_TIMEOUT.as_secs()
+        )),
     }
 }
 
@@ -60,11 +66,14 @@ mod tests {
     #[test]
     fn uuids_are_spelled_as_the_driver_does() {
         let gpu = "gpu-5f2a1c3e-0b1d-4c5e-9f80-aabbccddeeff".parse().unwrap();
-        assert_eq!(uuid(&gpu), "GPU-5f2a1c3e-0b1d-4c5e-9f80-aabbccddeeff");
+        assert_eq!(
+            driver_uuid(&gpu),
+            "GPU-5f2a1c3e-0b1d-4c5e-9f80-aabbccddeeff"
+        );
     }
 
     /// Returns the result for an answer of the helper.
-    async fn answered(answer: &'static str) -> Result<(), String> {
+    async fn answered(response: &'static str) -> Result<(), String> {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("gpu.sock");
         let listener = UnixListener::bind(&socket).unwrap();
@@ -72,12 +81,12 @@ mod tests {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut line = [0; 7];
             stream.read_exact(&mut line).await.unwrap();
-            stream.write_all(answer.as_bytes()).await.unwrap();
+            stream.write_all(response.as_bytes()).await.unwrap();
             line
         });
-        let answer = ask(&socket, "reboot").await;
+        let response = send_request(&socket, "reboot").await;
         assert_eq!(&helper.await.unwrap(), b"reboot\n");
-        answer
+        response
     }
 
     #[tokio::test]
@@ -95,13 +104,13 @@ mod tests {
     async fn the_error_names_a_missing_socket() {
         let nowhere = Path::new("/nowhere/gpu.sock");
         for error in [
-            ask(nowhere, "reboot").await.unwrap_err(),
-            is_there(nowhere).unwrap_err(),
+            send_request(nowhere, "reboot").await.unwrap_err(),
+            check_socket(nowhere).unwrap_err(),
         ] {
             assert!(error.contains("/nowhere/gpu.sock"), "{error}");
         }
         assert!(
-            is_there(Path::new("/"))
+            check_socket(Path::new("/"))
                 .unwrap_err()
                 .contains("not a socket")
         );

@@ -8,13 +8,13 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use izar_common::durable::{self, Readers};
+use izar_common::durable::{self, ReadPermission};
 use izar_common::health::gpu::RepairOutcome;
 use serde::{Deserialize, Serialize};
 
 /// The last order that was begun.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
+pub struct RepairJournalEntry {
     pub id: u64,
     /// The server's boot in which it began.
     pub boot: String,
@@ -24,12 +24,12 @@ pub struct Entry {
 
 /// Reads and writes the file.
 #[derive(Debug)]
-pub struct Journal {
+pub struct RepairJournal {
     folder: PathBuf,
 }
 
-impl Journal {
-    pub fn at(folder: &Path) -> Self {
+impl RepairJournal {
+    pub fn new(folder: &Path) -> Self {
         Self {
             folder: folder.to_owned(),
         }
@@ -39,7 +39,7 @@ impl Journal {
         self.folder.join("order.json")
     }
 
-    pub fn last(&self) -> anyhow::Result<Option<Entry>> {
+    pub fn last_entry(&self) -> anyhow::Result<Option<RepairJournalEntry>> {
         let path = self.path();
         match std::fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes)
@@ -51,8 +51,8 @@ impl Journal {
     }
 
     /// Records that a repair begins. When this returns, the record is on disk.
-    pub fn begin(&self, id: u64, boot: &str) -> anyhow::Result<()> {
-        self.write(&Entry {
+    pub fn record_start(&self, id: u64, boot: &str) -> anyhow::Result<()> {
+        self.write(&RepairJournalEntry {
             id,
             boot: boot.to_owned(),
             ended: None,
@@ -60,24 +60,24 @@ impl Journal {
     }
 
     /// Records how the repair ended.
-    pub fn end(
+    pub fn record_end(
         &self,
         id: u64,
         boot: &str,
         outcome: RepairOutcome,
         reason: &str,
     ) -> anyhow::Result<()> {
-        self.write(&Entry {
+        self.write(&RepairJournalEntry {
             id,
             boot: boot.to_owned(),
             ended: Some((outcome, reason.to_owned())),
         })
     }
 
-    fn write(&self, entry: &Entry) -> anyhow::Result<()> {
+    fn write(&self, entry: &RepairJournalEntry) -> anyhow::Result<()> {
         let path = self.path();
         let bytes = serde_json::to_vec(entry).context("write an order as JSON")?;
-        durable::write(&path, &bytes, Readers::Any)
+        durable::write(&path, &bytes, ReadPermission::Any)
             .with_context(|| format!("write {}", path.display()))
     }
 }
@@ -89,21 +89,26 @@ mod tests {
     #[test]
     fn the_next_process_knows_the_last_order() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(Journal::at(dir.path()).last().unwrap(), None);
-        Journal::at(dir.path()).begin(7, "b1").unwrap();
-        let entry = Entry {
+        assert_eq!(RepairJournal::new(dir.path()).last_entry().unwrap(), None);
+        RepairJournal::new(dir.path())
+            .record_start(7, "b1")
+            .unwrap();
+        let entry = RepairJournalEntry {
             id: 7,
             boot: "b1".into(),
             ended: None,
         };
-        assert_eq!(Journal::at(dir.path()).last().unwrap(), Some(entry.clone()));
-        Journal::at(dir.path())
-            .end(7, "b1", RepairOutcome::Failed, "in use")
+        assert_eq!(
+            RepairJournal::new(dir.path()).last_entry().unwrap(),
+            Some(entry.clone())
+        );
+        RepairJournal::new(dir.path())
+            .record_end(7, "b1", RepairOutcome::Failed, "in use")
             .unwrap();
         let ended = Some((RepairOutcome::Failed, "in use".to_owned()));
         assert_eq!(
-            Journal::at(dir.path()).last().unwrap(),
-            Some(Entry { ended, ..entry })
+            RepairJournal::new(dir.path()).last_entry().unwrap(),
+            Some(RepairJournalEntry { ended, ..entry })
         );
     }
 
@@ -111,10 +116,10 @@ mod tests {
     fn a_file_that_cannot_be_read_or_written_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("order.json"), "{\"id\":").unwrap();
-        assert!(Journal::at(dir.path()).last().is_err());
+        assert!(RepairJournal::new(dir.path()).last_entry().is_err());
         assert!(
-            Journal::at(&dir.path().join("nowhere"))
-                .begin(7, "b1")
+            RepairJournal::new(&dir.path().join("nowhere"))
+                .record_start(7, "b1")
                 .is_err()
         );
     }

@@ -3,51 +3,55 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use izar_common::blob::Store;
+use izar_common::blob::BlobStore;
 use izar_common::tasks;
-use izar_common::wire::agent::{Assignment, ModelDisk, Prune};
+use izar_common::wire::agent::{AgentAssignment, ModelDiskUsage, PruneModelFiles};
 use tokio::sync::watch;
 
 use super::sweep;
 
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const DISK_USAGE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The latest measurement, and the latest order to prune. Cheap to clone.
+/// The latest measurement, and the latest request to prune. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub struct Disk {
-    pub measured: watch::Sender<Option<ModelDisk>>,
-    pub prune: watch::Sender<Prune>,
+pub struct ModelDiskMonitor {
+    pub usage: watch::Sender<Option<ModelDiskUsage>>,
+    pub prune_request: watch::Sender<PruneModelFiles>,
 }
 
-impl Disk {
+impl ModelDiskMonitor {
     /// Runs for ever.
-    pub async fn watch(self, assignments: watch::Receiver<Option<Assignment>>, store: Store) {
-        let mut orders = self.prune.subscribe();
+    pub async fn watch(
+        self,
+        assignments: watch::Receiver<Option<AgentAssignment>>,
+        store: BlobStore,
+    ) {
+        let mut prune_requests = self.prune_request.subscribe();
         loop {
-            let measuring = store.clone();
-            let measured = tasks::blocking(move || measure(&measuring)).await;
-            if *self.measured.borrow() != measured {
-                self.measured.send_replace(measured);
+            let task_store = store.clone();
+            let usage = tasks::blocking(move || measure_usage(&task_store)).await;
+            if *self.usage.borrow() != usage {
+                self.usage.send_replace(usage);
             }
 
-            if tokio::time::timeout(LOOK_EVERY, orders.changed())
+            if tokio::time::timeout(DISK_USAGE_POLL_INTERVAL, prune_requests.changed())
                 .await
                 .is_ok()
             {
-                let keep: BTreeSet<u64> = orders.borrow_and_update().keep.clone();
+                let keep: BTreeSet<u64> = prune_requests.borrow_and_update().keep.clone();
                 // While files are being fetched, nothing is deleted. The operator sees that, and can ask again.
-                sweep::sweep(&assignments, &store, Some(keep)).await;
+                sweep::try_sweep(&assignments, &store, Some(keep)).await;
             }
         }
     }
 }
 
-/// The scrub reports a folder that cannot be listed.
-fn measure(store: &Store) -> Option<ModelDisk> {
-    let sizes = store.sizes().ok()?.into_iter();
+/// Returns `None` if the folder cannot be listed, which the scrub reports.
+fn measure_usage(store: &BlobStore) -> Option<ModelDiskUsage> {
+    let sizes = store.file_sizes().ok()?.into_iter();
     let files = sizes.map(|(hash, bytes)| (hash.short(), bytes));
-    Some(ModelDisk {
-        files: files.take(ModelDisk::FILES).collect(),
+    Some(ModelDiskUsage {
+        files: files.take(ModelDiskUsage::MAX_LISTED_FILES).collect(),
         spare_bytes: store.spare_bytes(),
     })
 }

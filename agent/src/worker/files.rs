@@ -11,46 +11,46 @@ use std::time::Duration;
 use anyhow::Context;
 use futures_util::future::try_join_all;
 use futures_util::stream::{FuturesUnordered, TryStreamExt};
-use izar_common::blob::{self, FetchError, Loss, Store};
+use izar_common::blob::{self, BlobFetchError, BlobLoss, BlobStore};
 use izar_common::id::Hash;
-use izar_common::manifest::{File, Kind, Manifest};
-use izar_common::quic::Connection;
+use izar_common::manifest::{Manifest, ManifestFile, ModelFormat};
+use izar_common::quic::PeerConnection;
 use izar_common::seal::DataKey;
-use izar_common::wire::agent::{KeyReply, KeyRequest};
-use izar_common::wire::handshake::Open;
+use izar_common::wire::agent::{ModelKeyRequest, ModelKeyResponse};
+use izar_common::wire::handshake::StreamKind;
 use izar_common::wire::level;
-use izar_spread::{Fetcher, Swarm, is_spread};
+use izar_spread::{AgentSwarm, ModelFileFetcher, is_sent_in_pieces};
 use tokio::sync::Semaphore;
 
-/// How many files an agent fetches whole at once. They share a connection with answers.
-const WHOLE_AT_ONCE: usize = 1;
+/// How many files an agent fetches at once without splitting them into pieces. They share a connection with answers.
+const MAX_CONCURRENT_WHOLE_FETCHES: usize = 1;
 /// How many files of a model are requested at once. Controllers hash the later ones while the first
 /// ones arrive.
-const REQUESTED_AT_ONCE: usize = 6;
+const MAX_CONCURRENT_FILE_REQUESTS: usize = 6;
 /// How many files of a model are hashed at once, each on a thread: enough for a fast disk.
-const CHECKED_AT_ONCE: usize = 8;
+const MAX_CONCURRENT_FILE_CHECKS: usize = 8;
 /// A model up to this size is hashed at every load, which takes about a second. Of a larger one, only
 /// the files are hashed that this agent has not checked yet, or that have changed since.
-const ALWAYS_HASHED_BYTES: u64 = 1 << 30;
-/// The pause before a file that no controller has is requested again.
-const ASK_AGAIN: Duration = Duration::from_millis(500);
+const MAX_ALWAYS_HASHED_MODEL_BYTES: u64 = 1 << 30;
+/// The backoff before a file that no controller has is requested again.
+const MISSING_FILE_RETRY_BACKOFF: Duration = Duration::from_millis(500);
 /// How long a controller may take to send a model's key: longer than it waits for its KMS.
-const KEY_WITHIN: Duration = Duration::from_secs(10);
+const MODEL_KEY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The controllers with an open session, from which files can be fetched.
 #[derive(Clone)]
-pub struct Sources {
-    connections: Arc<Mutex<BTreeMap<SocketAddr, Connection>>>,
-    turn: Arc<Semaphore>,
+pub struct ModelFileSources {
+    connections: Arc<Mutex<BTreeMap<SocketAddr, PeerConnection>>>,
+    whole_fetch_permits: Arc<Semaphore>,
     /// Without it, every file comes whole from one controller.
-    swarm: Option<Arc<Swarm>>,
+    swarm: Option<Arc<AgentSwarm>>,
 }
 
-impl Default for Sources {
+impl Default for ModelFileSources {
     fn default() -> Self {
         Self {
             connections: Arc::default(),
-            turn: Arc::new(Semaphore::new(WHOLE_AT_ONCE)),
+            whole_fetch_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_WHOLE_FETCHES)),
             swarm: None,
         }
     }
@@ -58,11 +58,11 @@ impl Default for Sources {
 
 /// The paths of a model's files.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Files {
+pub struct ModelFilePaths {
     /// In the manifest's order.
     pub model: Vec<PathBuf>,
-    /// The text bundle; `None` for the echo model, whose vocabulary is built in.
-    pub text: Option<PathBuf>,
+    /// `None` for the echo model, whose vocabulary is built in.
+    pub tokenizer_bundle: Option<PathBuf>,
 }
 
 /// Why a model's files could not be fetched.
@@ -75,16 +75,19 @@ pub enum Error {
     )]
     Missing { file: String },
     #[error("fetching {file}: {source}")]
-    Fetch { file: String, source: FetchError },
+    Fetch {
+        file: String,
+        source: BlobFetchError,
+    },
     #[error("fetching {file}: {source}")]
-    Spread {
+    PieceFetch {
         file: String,
         source: izar_spread::Error,
     },
     #[error("no controller can provide the model's key: {0}")]
     Key(String),
     #[error("{0}")]
-    Room(std::io::Error),
+    NoSpace(std::io::Error),
     #[error("cannot check {}: {source}", path.display())]
     Check {
         path: PathBuf,
@@ -92,28 +95,29 @@ pub enum Error {
     },
 }
 
-/// Fails before the first byte, rather than hours later at the last file.
-async fn check_room(files: &[&File], store: &Store) -> Result<(), Error> {
+/// Checks the free disk space, so that a fetch fails before the first byte, rather than hours later at the last file.
+async fn check_free_space(files: &[&ManifestFile], store: &BlobStore) -> Result<(), Error> {
     let sizes: BTreeMap<Hash, u64> = files.iter().map(|file| (file.hash, file.bytes)).collect();
     let store = store.clone();
     let check = move || {
-        let missing = |(hash, bytes): (Hash, u64)| bytes.saturating_sub(store.allocated(&hash));
-        store.check_room(sizes.into_iter().map(missing).sum())
+        let missing =
+            |(hash, bytes): (Hash, u64)| bytes.saturating_sub(store.allocated_bytes(&hash));
+        store.check_free_space(sizes.into_iter().map(missing).sum())
     };
     izar_common::tasks::blocking(check)
         .await
-        .map_err(Error::Room)
+        .map_err(Error::NoSpace)
 }
 
 /// Returns the reason to stop a worker, once a file of its models is found to be damaged.
-pub async fn damaged(manifests: &[&Manifest], store: &Store) -> String {
+pub async fn until_damaged(manifests: &[&Manifest], store: &BlobStore) -> String {
     let files: Vec<_> = manifests
         .iter()
         .flat_map(|model| model.all_files())
         .collect();
-    let mut losses = store.losses();
+    let mut losses = store.subscribe_losses();
     loop {
-        if let Ok(Loss::Damaged(hash)) = losses.recv().await
+        if let Ok(BlobLoss::Damaged(hash)) = losses.recv().await
             && let Some(file) = files.iter().find(|file| file.hash == hash)
         {
             return format!("{} is damaged", file.name);
@@ -121,8 +125,8 @@ pub async fn damaged(manifests: &[&Manifest], store: &Store) -> String {
     }
 }
 
-impl Sources {
-    pub fn new(swarm: Arc<Swarm>) -> Self {
+impl ModelFileSources {
+    pub fn new(swarm: Arc<AgentSwarm>) -> Self {
         Self {
             swarm: Some(swarm),
             ..Self::default()
@@ -130,24 +134,24 @@ impl Sources {
     }
 
     /// Notes the files that a controller allows this agent to pass on.
-    pub fn allow(&self, session: &Connection, files: &[u64]) {
+    pub fn allow_sharing(&self, session: &PeerConnection, files: &[u64]) {
         if let Some(swarm) = &self.swarm {
-            swarm.allow(session, files);
+            swarm.allow_sharing(session, files);
         }
     }
 
-    fn connections(&self) -> MutexGuard<'_, BTreeMap<SocketAddr, Connection>> {
+    fn connections(&self) -> MutexGuard<'_, BTreeMap<SocketAddr, PeerConnection>> {
         self.connections
             .lock()
             .expect("no panic while the lock is held")
     }
-    pub fn add(&self, controller: SocketAddr, connection: Connection) {
+    pub fn add_controller(&self, controller: SocketAddr, connection: PeerConnection) {
         if let Some(swarm) = &self.swarm {
-            swarm.join(&connection);
+            swarm.add_controller(&connection);
         }
         self.connections().insert(controller, connection);
     }
-    pub fn remove(&self, controller: SocketAddr) {
+    pub fn remove_controller(&self, controller: SocketAddr) {
         self.connections().remove(&controller);
     }
 
@@ -157,63 +161,65 @@ impl Sources {
     pub async fn fetch(
         &self,
         manifest: &Manifest,
-        store: &Store,
+        store: &BlobStore,
         progress: impl Fn(String) + Sync,
-    ) -> Result<Files, Error> {
-        let _hold = store.hold().await;
+    ) -> Result<ModelFilePaths, Error> {
+        let _sweep_blocker = store.block_sweeps().await;
         progress("checking the model's files".into());
-        check(manifest, store).await?;
-        let text = Some(&manifest.text).filter(|_| !matches!(manifest.kind, Kind::Echo { .. }));
-        let mut missing: Vec<_> = manifest.files.iter().chain(text).collect();
+        verify_files(manifest, store).await?;
+        let tokenizer_bundle =
+            Some(&manifest.text).filter(|_| !matches!(manifest.kind, ModelFormat::Echo { .. }));
+        let mut missing: Vec<_> = manifest.files.iter().chain(tokenizer_bundle).collect();
         missing.retain(|file| !store.has(&file.hash));
-        check_room(&missing, store).await?;
+        check_free_space(&missing, store).await?;
         self.fetch_all(&missing, store, &progress).await?;
         let model = manifest
             .files
             .iter()
             .map(|file| store.path(&file.hash))
             .collect();
-        Ok(Files {
+        Ok(ModelFilePaths {
             model,
-            text: text.map(|file| store.path(&file.hash)),
+            tokenizer_bundle: tokenizer_bundle.map(|file| store.path(&file.hash)),
         })
     }
 
     /// Asks one controller after the other for the key of an encrypted model.
-    pub async fn key(&self, revision: Hash) -> Result<DataKey, Error> {
-        let ask = async |connection: &Connection| -> anyhow::Result<DataKey> {
-            let (mut tx, mut rx) = connection.open_bi(Open::ModelKey).await?;
-            tx.send(&KeyRequest { revision }).await?;
-            let KeyReply(reply) = rx.next().await?.context("the controller did not reply")?;
+    pub async fn fetch_key(&self, revision: Hash) -> Result<DataKey, Error> {
+        let request_key = async |connection: &PeerConnection| -> anyhow::Result<DataKey> {
+            let (mut tx, mut rx) = connection.open_bi(StreamKind::ModelKey).await?;
+            tx.send(&ModelKeyRequest { revision }).await?;
+            let ModelKeyResponse(reply) =
+                rx.next().await?.context("the controller did not reply")?;
             reply.map_err(anyhow::Error::msg)
         };
         let connections: Vec<_> = self.connections().values().cloned().collect();
-        let mut failed = Error::NoController;
+        let mut last_error = Error::NoController;
         for connection in connections {
-            failed = Error::Key(
-                match tokio::time::timeout(KEY_WITHIN, ask(&connection)).await {
+            last_error = Error::Key(
+                match tokio::time::timeout(MODEL_KEY_TIMEOUT, request_key(&connection)).await {
                     Ok(Ok(key)) => return Ok(key),
                     Ok(Err(error)) => error.to_string(),
                     Err(_) => "the controller did not reply in time".to_owned(),
                 },
             );
         }
-        Err(failed)
+        Err(last_error)
     }
 
     async fn fetch_all(
         &self,
-        files: &[&File],
-        store: &Store,
+        files: &[&ManifestFile],
+        store: &BlobStore,
         report: &(dyn Fn(String) + Sync),
     ) -> Result<(), Error> {
-        let fetcher = &self.swarm.clone().map(Fetcher::new);
-        let requested = &Semaphore::new(REQUESTED_AT_ONCE);
-        let progress = &Progress::new(files, report);
+        let fetcher = &self.swarm.clone().map(ModelFileFetcher::new);
+        let request_permits = &Semaphore::new(MAX_CONCURRENT_FILE_REQUESTS);
+        let progress = &FetchProgress::new(files, report);
         let fetches = (0..files.len()).map(|index| async move {
-            let _request = requested.acquire().await;
+            let _permit = request_permits.acquire().await;
             let file = files[index];
-            let on_bytes = |bytes| progress.note(index, bytes);
+            let on_bytes = |bytes| progress.update(index, bytes);
             on_bytes(0);
             while let Err(error) = self
                 .fetch_one(fetcher.as_ref(), file, store, &on_bytes)
@@ -224,7 +230,7 @@ impl Sources {
                     return Err(error);
                 };
                 report(error.to_string());
-                tokio::time::sleep(ASK_AGAIN).await;
+                tokio::time::sleep(MISSING_FILE_RETRY_BACKOFF).await;
             }
             on_bytes(file.bytes);
             Ok(())
@@ -238,9 +244,9 @@ impl Sources {
 
     async fn fetch_one(
         &self,
-        fetcher: Option<&Fetcher>,
-        file: &File,
-        store: &Store,
+        fetcher: Option<&ModelFileFetcher>,
+        file: &ManifestFile,
+        store: &BlobStore,
         progress: &(dyn Fn(u64) + Sync),
     ) -> Result<(), Error> {
         let mut connections: Vec<_> = self.connections().values().cloned().collect();
@@ -248,86 +254,90 @@ impl Sources {
             return Err(Error::NoController);
         }
         let name = || file.name.clone();
-        let mut failed = Error::Missing { file: name() };
-        if let Some(fetcher) = fetcher.filter(|_| is_spread(file.bytes)) {
+        let mut last_error = Error::Missing { file: name() };
+        if let Some(fetcher) = fetcher.filter(|_| is_sent_in_pieces(file.bytes)) {
             match fetcher.fetch(file, progress).await {
                 Ok(_) => return Ok(()),
                 Err(izar_spread::Error::Missing) => {}
                 Err(source) => {
-                    failed = Error::Spread {
+                    last_error = Error::PieceFetch {
                         file: name(),
                         source,
                     }
                 }
             }
             // Controllers of version 0.1.0 send only whole files.
-            connections.retain(|connection| connection.level() < level::SECOND);
+            connections.retain(|connection| connection.level() < level::FEATURE_LEVEL_2);
         }
 
-        let _turn = self
-            .turn
+        let _permit = self
+            .whole_fetch_permits
             .acquire()
             .await
             .expect("the semaphore is never closed");
         for connection in &connections {
             match blob::fetch(connection, file, store, progress).await {
                 Ok(()) => return Ok(()),
-                Err(FetchError::Missing { .. }) => {}
+                Err(BlobFetchError::Missing { .. }) => {}
                 Err(source) => {
-                    failed = Error::Fetch {
+                    last_error = Error::Fetch {
                         file: name(),
                         source,
                     }
                 }
             }
         }
-        Err(failed)
+        Err(last_error)
     }
 }
 
 /// Adds up the bytes of several files, and reports each new percentage.
-struct Progress<'a> {
-    bytes: Vec<AtomicU64>,
-    total: u64,
-    percent: AtomicU64,
+struct FetchProgress<'a> {
+    bytes_per_file: Vec<AtomicU64>,
+    total_bytes: u64,
+    last_percent: AtomicU64,
     report: &'a (dyn Fn(String) + Sync),
 }
 
-impl<'a> Progress<'a> {
-    fn new(files: &[&File], report: &'a (dyn Fn(String) + Sync)) -> Self {
+impl<'a> FetchProgress<'a> {
+    fn new(files: &[&ManifestFile], report: &'a (dyn Fn(String) + Sync)) -> Self {
         Self {
-            bytes: files.iter().map(|_| AtomicU64::new(0)).collect(),
-            total: files.iter().map(|file| file.bytes).sum(),
-            percent: AtomicU64::new(u64::MAX),
+            bytes_per_file: files.iter().map(|_| AtomicU64::new(0)).collect(),
+            total_bytes: files.iter().map(|file| file.bytes).sum(),
+            last_percent: AtomicU64::new(u64::MAX),
             report,
         }
     }
 
-    fn note(&self, index: usize, bytes: u64) {
-        self.bytes[index].store(bytes, Relaxed);
-        let done: u64 = self.bytes.iter().map(|bytes| bytes.load(Relaxed)).sum();
-        let percent = done.saturating_mul(100) / self.total.max(1);
-        if self.percent.swap(percent, Relaxed) != percent {
+    fn update(&self, index: usize, bytes: u64) {
+        self.bytes_per_file[index].store(bytes, Relaxed);
+        let done: u64 = self
+            .bytes_per_file
+            .iter()
+            .map(|bytes| bytes.load(Relaxed))
+            .sum();
+        let percent = done.saturating_mul(100) / self.total_bytes.max(1);
+        if self.last_percent.swap(percent, Relaxed) != percent {
             (self.report)(format!(
                 "model files: {percent} % of {} MB",
-                self.total.div_ceil(1_000_000)
+                self.total_bytes.div_ceil(1_000_000)
             ));
         }
     }
 }
 
-/// Sets the damaged files of a model aside, so that they count as missing.
-async fn check(manifest: &Manifest, store: &Store) -> Result<(), Error> {
+/// Verifies the hashes of a model's files. Damaged ones are moved away, so that they count as missing.
+async fn verify_files(manifest: &Manifest, store: &BlobStore) -> Result<(), Error> {
     let bytes: u64 = manifest.all_files().map(|file| file.bytes).sum();
-    let max_age = if bytes <= ALWAYS_HASHED_BYTES {
+    let max_age = if bytes <= MAX_ALWAYS_HASHED_MODEL_BYTES {
         Duration::ZERO
     } else {
         Duration::MAX
     };
-    let threads = &Semaphore::new(CHECKED_AT_ONCE);
+    let thread_permits = &Semaphore::new(MAX_CONCURRENT_FILE_CHECKS);
     let hashes: Vec<Hash> = manifest.all_files().map(|file| file.hash).collect();
     let checks = hashes.into_iter().map(|hash| async move {
-        let _thread = threads.acquire().await;
+        let _permit = thread_permits.acquire().await;
         store
             .verify(hash, max_age)
             .await

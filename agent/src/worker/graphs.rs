@@ -1,30 +1,33 @@
-//! Decides whether a worker's next process records graphs. Pure.
+//! Decides whether a worker's next process captures CUDA graphs. Pure.
 //!
-//! A graph that hangs would hang at every start, each time after minutes of loading. So the process after a hang
-//! does without graphs. If that one hangs too, they were not the cause, and they come back.
+//! A graph that hangs would hang at every start, each time after minutes of loading. So the process after a hang does
+//! without graphs. If that one hangs too, graphs were not the cause, and they are enabled again.
 
 use izar_kernels::startup;
 
-use super::process::CARD_HANGS;
+use super::process::GPU_HANG_REASON_SUFFIXES;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Graphs {
+pub enum CudaGraphMode {
     On,
-    /// By the operator.
+    /// Disabled by the operator.
     Off,
+    /// Disabled, because the last process hung with graphs.
     Suspected,
 }
 
-impl Graphs {
+impl CudaGraphMode {
     pub fn new(are_allowed: bool) -> Self {
         if are_allowed { Self::On } else { Self::Off }
     }
 
-    /// Takes the reason why a process has ended.
-    pub fn after(self, failure: &str) -> Self {
-        let hung_serving = CARD_HANGS.iter().any(|hang| failure.contains(hang));
-        let hung_starting = failure.contains(startup::LATE);
-        let steps = [startup::TRYING_GRAPHS, startup::WARMING_UP];
+    /// Returns the mode for the next process, given why the last one has ended.
+    pub fn after_failure(self, failure: &str) -> Self {
+        let hung_serving = GPU_HANG_REASON_SUFFIXES
+            .iter()
+            .any(|hang| failure.contains(hang));
+        let hung_starting = failure.contains(startup::STAGE_TIMEOUT_MESSAGE);
+        let steps = [startup::GRAPH_CHECK_STAGE_NAME, startup::WARMUP_STAGE_NAME];
         let had_graphs = steps.iter().any(|step| failure.contains(step));
         match self {
             Self::On if hung_serving || hung_starting && had_graphs => Self::Suspected,
@@ -33,8 +36,8 @@ impl Graphs {
         }
     }
 
-    /// What to tell the operator.
-    pub fn fall_back(self) -> Option<&'static str> {
+    /// Returns the reason to show to the operator, if graphs are disabled after a hang.
+    pub fn fallback_reason(self) -> Option<&'static str> {
         (self == Self::Suspected).then_some(
             "plain launches replace graphs, because the worker hung with them; restart the agent to try them \
              again, or set engine.card_graphs = false",
@@ -47,21 +50,25 @@ mod tests {
     use super::*;
 
     fn late(step: &str) -> String {
-        format!("cuda:0: {step} {} 50 s", startup::LATE)
+        format!("cuda:0: {step} {} 50 s", startup::STAGE_TIMEOUT_MESSAGE)
     }
 
     #[test]
     fn only_a_hang_that_graphs_can_explain_turns_them_off() {
-        let starting = [startup::TRYING_GRAPHS, startup::WARMING_UP].map(late);
-        for hang in starting.iter().map(String::as_str).chain(CARD_HANGS) {
-            let next = Graphs::On.after(hang);
-            assert_eq!(next, Graphs::Suspected, "{hang}");
-            assert_eq!(next.after("the worker died"), next);
-            assert_eq!(next.after(hang), Graphs::On);
-            assert_eq!(Graphs::Off.after(hang), Graphs::Off);
+        let starting = [startup::GRAPH_CHECK_STAGE_NAME, startup::WARMUP_STAGE_NAME].map(late);
+        for hang in starting
+            .iter()
+            .map(String::as_str)
+            .chain(GPU_HANG_REASON_SUFFIXES)
+        {
+            let next = CudaGraphMode::On.after_failure(hang);
+            assert_eq!(next, CudaGraphMode::Suspected, "{hang}");
+            assert_eq!(next.after_failure("the worker died"), next);
+            assert_eq!(next.after_failure(hang), CudaGraphMode::On);
+            assert_eq!(CudaGraphMode::Off.after_failure(hang), CudaGraphMode::Off);
         }
         for other in [&late("reading the weights"), "the worker died"] {
-            assert_eq!(Graphs::On.after(other), Graphs::On);
+            assert_eq!(CudaGraphMode::On.after_failure(other), CudaGraphMode::On);
         }
     }
 }

@@ -1,173 +1,192 @@
 //! The jobs of one worker process: an outbox for frames to the worker, and an inbox for each job's
 //! events.
 //!
-//! A slow reader holds up nothing here. When the worker dies, every job fails at once. A watched job
-//! that the worker fails gets its error only once a probe has shown that the worker still works.
+//! A slow reader blocks nothing here. When the worker dies, every job fails at once. A watched job is one whose request
+//! is remembered if the worker crashes. If the worker fails such a job, the job gets its error only once a probe has
+//! shown that the worker still works.
 
 mod inbox;
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use izar_common::chat::{Job, JobEvent};
+use izar_common::chat::{JobEvent, WorkerJob};
 use izar_common::wire::Tagged;
-use izar_common::wire::faults::{Crash, Loss, Origin, Suspect, Suspicion};
-use izar_common::wire::worker::ToWorker;
+use izar_common::wire::faults::{
+    CrashSuspicion, JobOrigin, SuspectRequest, WorkerCrash, WorkerLoss,
+};
+use izar_common::wire::worker::AgentToWorker;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-use inbox::Inbox;
+use inbox::JobEventInbox;
 
-/// Most jobs in one worker, in multiples of its batch size. Each controller stops at 8; the rest
-/// allows for controllers that act on late reports.
-pub const BATCHES_PER_WORKER: usize = 32;
+/// The limit of a worker's jobs, in multiples of its batch size. Each controller stops at 8; the rest allows for
+/// controllers that act on late reports.
+pub const MAX_JOBS_PER_BATCH_SLOT: usize = 32;
 
-/// Most frames that wait for the worker to read them. It reads after every step, so a worker this
-/// far behind is stuck, and new jobs are refused as retryable. Cancellations may exceed the limit:
-/// there is at most one for each accepted job.
-const OUTBOX: usize = 256;
+/// The limit of frames that wait for the worker to read them. It reads after every step, so a worker this far behind is
+/// stuck, and new jobs are refused as retryable. Cancellations may exceed the limit: there is at most one for each
+/// accepted job.
+const MAX_OUTBOX_FRAMES: usize = 256;
 
 /// Cancelled jobs that are kept as suspects.
-const ABANDONED: usize = 8;
+const MAX_CANCELLED_SUSPECTS: usize = 8;
 
 /// The jobs of one worker process, by ids that start at 1 for each process.
 #[derive(Debug)]
-pub struct Jobs {
-    table: Mutex<Table>,
+pub struct WorkerJobTable {
+    state: Mutex<JobTableState>,
     /// Notified when the outbox is filled.
-    filled: Notify,
+    outbox_filled: Notify,
     /// Notified when the worker has failed a watched job.
-    doubted: Notify,
-    limit: usize,
-    /// Keeps suspects apart: a bystander takes one of `limit` permits, and any other suspect all.
-    apart: Arc<Semaphore>,
+    job_failed: Notify,
+    max_jobs: usize,
+    /// Isolates suspects from each other: a bystander takes one of `max_jobs` permits, and any other suspect takes all.
+    isolation_permits: Arc<Semaphore>,
 }
 
 #[derive(Debug, Default)]
-struct Table {
+struct JobTableState {
     /// Why the worker will never take jobs again.
-    closed: Option<String>,
-    /// Why it takes no jobs for now.
-    fenced: Option<String>,
-    /// Why it takes only probes.
-    suspended: Option<String>,
-    /// Watched jobs that it has failed, with their errors. They count towards its limit.
-    failed: Vec<(Arc<Inbox>, JobEvent)>,
-    /// Watched jobs that were cancelled since its last output. A client may give up before a hang is noticed.
-    abandoned: Vec<Arc<Inbox>>,
+    closed_reason: Option<String>,
+    /// Why the worker takes no jobs for now.
+    fenced_reason: Option<String>,
+    /// Why the worker takes only probes.
+    suspended_reason: Option<String>,
+    /// Watched jobs that the worker has failed, with their errors. They count towards `max_jobs`.
+    failed_jobs: Vec<(Arc<JobEventInbox>, JobEvent)>,
+    /// Watched jobs that were cancelled since the worker's last output. A client may give up before a hang is noticed.
+    cancelled_suspects: Vec<Arc<JobEventInbox>>,
     /// Counts the outputs for watched jobs.
-    outputs: u64,
-    /// Its crash, for the suspects that were waiting for their turn.
-    crash: Option<Crash>,
+    output_count: u64,
+    /// The worker's crash, for the suspects that were waiting for an isolation permit.
+    crash: Option<WorkerCrash>,
     last_id: u64,
-    inboxes: HashMap<u64, Arc<Inbox>>,
-    outbox: Vec<ToWorker>,
+    inboxes: HashMap<u64, Arc<JobEventInbox>>,
+    outbox: Vec<AgentToWorker>,
 }
 
-impl Jobs {
+impl WorkerJobTable {
     /// `max_batch` is the number of sequences in the worker's batch.
     pub fn new(max_batch: u32) -> Self {
-        let limit = BATCHES_PER_WORKER * max_batch.max(1) as usize;
+        let max_jobs = MAX_JOBS_PER_BATCH_SLOT * max_batch.max(1) as usize;
         Self {
-            table: Mutex::default(),
-            filled: Notify::new(),
-            doubted: Notify::new(),
-            limit,
-            apart: Arc::new(Semaphore::new(limit)),
+            state: Mutex::default(),
+            outbox_filled: Notify::new(),
+            job_failed: Notify::new(),
+            max_jobs,
+            isolation_permits: Arc::new(Semaphore::new(max_jobs)),
         }
     }
 
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().expect("no panic while the lock is held")
+    fn lock(&self) -> MutexGuard<'_, JobTableState> {
+        self.state.lock().expect("no panic while the lock is held")
     }
 
     /// Gives the worker a job, or returns why it cannot take it now.
-    pub fn submit(self: &Arc<Self>, job: Job) -> Result<RunningJob, String> {
+    pub fn submit(self: &Arc<Self>, job: WorkerJob) -> Result<RunningJob, String> {
         self.admit(job, None)
     }
 
-    /// The same for a watched job. A suspect first waits for those that it must not run beside.
+    /// Like [`WorkerJobTable::submit`], for a watched job. A suspect first waits for those that it must not run beside.
     /// Cancellation-safe.
-    pub async fn watch(self: &Arc<Self>, job: Job, origin: Origin) -> Result<RunningJob, Loss> {
+    pub async fn submit_watched(
+        self: &Arc<Self>,
+        job: WorkerJob,
+        origin: JobOrigin,
+    ) -> Result<RunningJob, WorkerLoss> {
         let permits = match origin.suspicion {
-            Suspicion::None => 0,
-            Suspicion::Bystander => 1,
-            Suspicion::Likely | Suspicion::LastChance => self.limit as u32,
+            CrashSuspicion::None => 0,
+            CrashSuspicion::Bystander => 1,
+            CrashSuspicion::Likely | CrashSuspicion::LastChance => self.max_jobs as u32,
         };
-        let mut apart = None;
+        let mut isolation_permit = None;
         if permits > 0 {
-            apart = self.apart.clone().acquire_many_owned(permits).await.ok();
+            isolation_permit = self
+                .isolation_permits
+                .clone()
+                .acquire_many_owned(permits)
+                .await
+                .ok();
         }
-        let mut running = self.admit(job, Some(origin)).map_err(|reason| Loss {
+        let mut running = self.admit(job, Some(origin)).map_err(|reason| WorkerLoss {
             reason,
-            crash: self.table().crash.clone().map(Tagged),
+            crash: self.lock().crash.clone().map(Tagged),
         })?;
-        running.apart = apart;
+        running.isolation_permit = isolation_permit;
         Ok(running)
     }
 
     /// Gives the worker a job whatever its state and load.
-    pub fn probe(self: &Arc<Self>, job: Job) -> RunningJob {
-        self.enter(self.table(), job, None)
+    pub fn submit_probe(self: &Arc<Self>, job: WorkerJob) -> RunningJob {
+        self.enqueue(self.lock(), job, None)
     }
 
-    fn admit(self: &Arc<Self>, job: Job, origin: Option<Origin>) -> Result<RunningJob, String> {
-        let table = self.table();
-        let paused = table.fenced.as_ref().or(table.suspended.as_ref());
-        if let Some(reason) = table.closed.as_ref().or(paused) {
+    fn admit(
+        self: &Arc<Self>,
+        job: WorkerJob,
+        origin: Option<JobOrigin>,
+    ) -> Result<RunningJob, String> {
+        let state = self.lock();
+        let paused_reason = state
+            .fenced_reason
+            .as_ref()
+            .or(state.suspended_reason.as_ref());
+        if let Some(reason) = state.closed_reason.as_ref().or(paused_reason) {
             return Err(reason.clone());
         }
-        if table.inboxes.len() + table.failed.len() >= self.limit {
-            return Err(format!("the worker has {} jobs already", self.limit));
+        if state.inboxes.len() + state.failed_jobs.len() >= self.max_jobs {
+            return Err(format!("the worker has {} jobs already", self.max_jobs));
         }
-        if table.outbox.len() >= OUTBOX {
+        if state.outbox.len() >= MAX_OUTBOX_FRAMES {
             return Err("the worker takes no jobs at the moment".into());
         }
-        Ok(self.enter(table, job, origin))
+        Ok(self.enqueue(state, job, origin))
     }
 
-    fn enter(
+    fn enqueue(
         self: &Arc<Self>,
-        mut table: MutexGuard<'_, Table>,
-        job: Job,
-        origin: Option<Origin>,
+        mut state: MutexGuard<'_, JobTableState>,
+        job: WorkerJob,
+        origin: Option<JobOrigin>,
     ) -> RunningJob {
-        let inbox = Arc::new(Inbox::new(&job, origin));
-        table.last_id += 1;
-        let id = table.last_id;
-        table.inboxes.insert(id, inbox.clone());
-        table.outbox.push(ToWorker::Submit { id, job });
-        drop(table);
-        self.filled.notify_one();
+        let inbox = Arc::new(JobEventInbox::new(&job, origin));
+        state.last_id += 1;
+        let id = state.last_id;
+        state.inboxes.insert(id, inbox.clone());
+        state.outbox.push(AgentToWorker::Submit { id, job });
+        drop(state);
+        self.outbox_filled.notify_one();
         RunningJob {
             jobs: self.clone(),
             id,
             inbox,
-            apart: None,
+            isolation_permit: None,
         }
     }
 
     /// Returns whether the worker has a job.
-    pub fn busy(&self) -> bool {
-        let table = self.table();
-        !table.inboxes.is_empty() || !table.failed.is_empty()
+    pub fn is_busy(&self) -> bool {
+        let state = self.lock();
+        !state.inboxes.is_empty() || !state.failed_jobs.is_empty()
     }
 
     /// Waits until there are frames for the worker and takes all of them. Cancellation-safe.
-    pub async fn outgoing(&self) -> Vec<ToWorker> {
+    pub async fn take_outgoing(&self) -> Vec<AgentToWorker> {
         loop {
-            let frames = std::mem::take(&mut self.table().outbox);
+            let frames = std::mem::take(&mut self.lock().outbox);
             if !frames.is_empty() {
                 return frames;
             }
-            self.filled.notified().await;
+            self.outbox_filled.notified().await;
         }
     }
 
     /// Distributes the events of a step. Events of cancelled jobs are dropped.
     pub fn deliver(&self, events: Vec<(u64, JobEvent)>) {
-        let table = &mut *self.table();
+        let state = &mut *self.lock();
         for (id, event) in events {
-            let Some(inbox) = table.inboxes.get(&id) else {
+            let Some(inbox) = state.inboxes.get(&id) else {
                 continue;
             };
             if inbox.origin.is_some() {
@@ -175,39 +194,39 @@ impl Jobs {
                     retryable: true, ..
                 } = event
                 {
-                    table.failed.push((inbox.clone(), event));
-                    table.inboxes.remove(&id);
-                    self.doubted.notify_one();
+                    state.failed_jobs.push((inbox.clone(), event));
+                    state.inboxes.remove(&id);
+                    self.job_failed.notify_one();
                     continue;
                 }
-                table.outputs += 1;
-                table.abandoned.clear();
+                state.output_count += 1;
+                state.cancelled_suspects.clear();
             }
             if inbox.push(event) {
-                table.inboxes.remove(&id);
+                state.inboxes.remove(&id);
             }
         }
     }
 
     /// A number that grows while the worker answers requests.
-    pub fn outputs(&self) -> u64 {
-        self.table().outputs
+    pub fn output_count(&self) -> u64 {
+        self.lock().output_count
     }
 
     /// Waits until the worker has failed watched jobs, and returns their number.
-    pub async fn until_failed(&self) -> usize {
+    pub async fn wait_for_failed_jobs(&self) -> usize {
         loop {
-            let count = self.table().failed.len();
+            let count = self.lock().failed_jobs.len();
             if count > 0 {
                 return count;
             }
-            self.doubted.notified().await;
+            self.job_failed.notified().await;
         }
     }
 
     /// Gives the first `count` failed jobs their errors. Later ones need a probe of their own.
-    pub fn release(&self, count: usize) {
-        let failed = &mut self.table().failed;
+    pub fn release_failed_jobs(&self, count: usize) {
+        let failed = &mut self.lock().failed_jobs;
         for (inbox, error) in failed.drain(..count.min(failed.len())) {
             inbox.push(error);
         }
@@ -215,45 +234,56 @@ impl Jobs {
 
     /// Fails every job as retryable, and refuses later ones: the worker is gone.
     pub fn close(&self, reason: &str) {
-        self.table().closed.get_or_insert_with(|| reason.to_owned());
+        self.lock()
+            .closed_reason
+            .get_or_insert_with(|| reason.to_owned());
         self.evict(reason, |_| None);
-        self.table().outbox.clear();
+        self.lock().outbox.clear();
     }
 
     /// With a reason, refuses new jobs and fails the running ones as retryable. With `None`, takes
     /// jobs again.
     pub fn fence(&self, reason: Option<&str>) {
-        self.table().fenced = reason.map(str::to_owned);
+        self.lock().fenced_reason = reason.map(str::to_owned);
         if let Some(reason) = reason {
             self.evict(reason, |_| None);
         }
     }
 
-    /// Like [`Jobs::fence`], but the running jobs stay.
+    /// Like [`WorkerJobTable::fence`], but the running jobs stay.
     pub fn suspend(&self, reason: Option<&str>) {
-        let mut table = self.table();
-        table.suspended = reason.map(str::to_owned);
-        table.crash = None;
+        let mut state = self.lock();
+        state.suspended_reason = reason.map(str::to_owned);
+        state.crash = None;
     }
 
     /// Ends every job, so that it continues elsewhere. `blame` gets the watched ones, and returns their crash.
-    pub fn evict(&self, reason: &str, blame: impl FnOnce(Vec<Suspect>) -> Option<Crash>) {
-        let table = &mut *self.table();
-        let mut ended = std::mem::take(&mut table.abandoned);
-        ended.extend(table.failed.drain(..).map(|(inbox, _)| inbox));
-        for (id, inbox) in table.inboxes.drain() {
+    pub fn evict(
+        &self,
+        reason: &str,
+        blame: impl FnOnce(Vec<SuspectRequest>) -> Option<WorkerCrash>,
+    ) {
+        let state = &mut *self.lock();
+        let mut ended = std::mem::take(&mut state.cancelled_suspects);
+        ended.extend(state.failed_jobs.drain(..).map(|(inbox, _)| inbox));
+        for (id, inbox) in state.inboxes.drain() {
             ended.push(inbox);
-            table.outbox.push(ToWorker::Cancel { id });
+            state.outbox.push(AgentToWorker::Cancel { id });
         }
-        if let Some(crash) = blame(ended.iter().filter_map(|inbox| inbox.suspect()).collect()) {
-            table.crash = Some(crash);
+        if let Some(crash) = blame(
+            ended
+                .iter()
+                .filter_map(|inbox| inbox.to_suspect())
+                .collect(),
+        ) {
+            state.crash = Some(crash);
         }
         for inbox in ended {
             let reason = reason.to_owned();
             inbox.push(match inbox.origin {
                 Some(_) => {
-                    let crash = table.crash.clone().map(Tagged);
-                    JobEvent::Lost(Box::new(Tagged(Loss { reason, crash })))
+                    let crash = state.crash.clone().map(Tagged);
+                    JobEvent::Lost(Box::new(Tagged(WorkerLoss { reason, crash })))
                 }
                 None => JobEvent::Failed {
                     reason,
@@ -261,20 +291,22 @@ impl Jobs {
                 },
             });
         }
-        self.filled.notify_one();
+        self.outbox_filled.notify_one();
     }
 
     fn cancel(&self, id: u64) {
-        let mut table = self.table();
-        if let Some(inbox) = table.inboxes.remove(&id) {
-            // One that had outputs has usually reached a stop string.
-            let is_unanswered = inbox.suspect().is_some_and(|one| one.outputs == 0);
-            if is_unanswered && table.abandoned.len() < ABANDONED {
-                table.abandoned.push(inbox);
+        let mut state = self.lock();
+        if let Some(inbox) = state.inboxes.remove(&id) {
+            // A cancelled job that had outputs has usually reached a stop string.
+            let is_unanswered = inbox
+                .to_suspect()
+                .is_some_and(|suspect| suspect.outputs == 0);
+            if is_unanswered && state.cancelled_suspects.len() < MAX_CANCELLED_SUSPECTS {
+                state.cancelled_suspects.push(inbox);
             }
-            table.outbox.push(ToWorker::Cancel { id });
-            drop(table);
-            self.filled.notify_one();
+            state.outbox.push(AgentToWorker::Cancel { id });
+            drop(state);
+            self.outbox_filled.notify_one();
         }
     }
 }
@@ -282,24 +314,24 @@ impl Jobs {
 /// A job in a worker. Dropping it cancels the job, unless it has ended.
 #[derive(Debug)]
 pub struct RunningJob {
-    jobs: Arc<Jobs>,
+    jobs: Arc<WorkerJobTable>,
     id: u64,
-    inbox: Arc<Inbox>,
-    apart: Option<OwnedSemaphorePermit>,
+    inbox: Arc<JobEventInbox>,
+    isolation_permit: Option<OwnedSemaphorePermit>,
 }
 
 impl RunningJob {
     /// Waits for the next event. Never returns after the last one. Cancellation-safe.
-    pub async fn next(&self) -> JobEvent {
+    pub async fn next_event(&self) -> JobEvent {
         loop {
-            if let Some(event) = self.ready() {
+            if let Some(event) = self.try_next_event() {
                 return event;
             }
             self.inbox.filled.notified().await;
         }
     }
     /// Returns the next event if it has already arrived.
-    pub fn ready(&self) -> Option<JobEvent> {
+    pub fn try_next_event(&self) -> Option<JobEvent> {
         self.inbox.pop()
     }
 }
@@ -315,36 +347,36 @@ mod interleavings;
 
 #[cfg(test)]
 mod tests {
-    use izar_common::chat::{Inputs, Logprobs, Task, Token};
+    use izar_common::chat::{EmbeddingInputs, JobTask, TokenId, TokenLogprobs};
 
     use super::*;
-    use izar_common::chat::{Class, Finish, Sampling, Usage};
+    use izar_common::chat::{FinishReason, PriorityClass, SamplingOptions, TokenUsage};
     use izar_common::id::{Hash, TurnId};
-    use izar_common::wire::{self, Wire};
+    use izar_common::wire::{self, WireMessage};
 
-    fn job(max_tokens: u32, delivered: usize) -> Job {
-        let sampling = Sampling {
+    fn job(max_tokens: u32, delivered: usize) -> WorkerJob {
+        let sampling = SamplingOptions {
             max_tokens,
-            ..Sampling::default()
+            ..SamplingOptions::default()
         };
-        Job {
+        WorkerJob {
             turn: TurnId(1),
             choice: 0,
             attempt: 0,
             deployment: "m".parse().unwrap(),
             revision: Hash([0; 32]),
-            task: Task::Answer,
+            task: JobTask::Answer,
             prompt: vec![1],
             delivered: vec![9; delivered],
             sampling,
             cache_salt: [0; 16],
             numerics: None,
-            class: Class::default(),
-            capsule: Vec::new(),
+            class: PriorityClass::default(),
+            sealed_request: Vec::new(),
         }
     }
 
-    fn tokens(position: u32, tokens: &[Token]) -> JobEvent {
+    fn tokens(position: u32, tokens: &[TokenId]) -> JobEvent {
         JobEvent::Tokens {
             position,
             tokens: tokens.to_vec(),
@@ -354,24 +386,24 @@ mod tests {
 
     fn done() -> JobEvent {
         JobEvent::Done {
-            finish: Finish::Stop,
-            usage: Usage::default(),
+            finish: FinishReason::Stop,
+            usage: TokenUsage::default(),
         }
     }
 
     fn drain(job: &RunningJob) -> Vec<JobEvent> {
-        std::iter::from_fn(|| job.ready()).collect()
+        std::iter::from_fn(|| job.try_next_event()).collect()
     }
 
     #[test]
     fn vectors_come_in_events_that_fit_a_frame_and_in_order() {
-        let jobs = Arc::new(Jobs::new(1));
-        let task = Task::Embed(Inputs {
+        let jobs = Arc::new(WorkerJobTable::new(1));
+        let task = JobTask::Embed(EmbeddingInputs {
             lengths: vec![1; 100],
             delivered: 10,
         });
         let running = jobs
-            .submit(Job {
+            .submit(WorkerJob {
                 task,
                 prompt: vec![7; 100],
                 ..job(0, 0)
@@ -386,7 +418,7 @@ mod tests {
         let mut next = 10;
         let events = drain(&running);
         for event in &events[..events.len() - 1] {
-            assert!(wire::to_bytes(event).len() <= JobEvent::LIMIT);
+            assert!(wire::to_bytes(event).len() <= JobEvent::MAX_PAYLOAD_BYTES);
             let JobEvent::Embeddings { first, vectors } = event else {
                 panic!("{event:?}")
             };
@@ -398,22 +430,22 @@ mod tests {
 
     #[test]
     fn text_for_a_job_that_embeds_fails_it() {
-        let jobs = Arc::new(Jobs::new(1));
-        let task = Task::Embed(Inputs {
+        let jobs = Arc::new(WorkerJobTable::new(1));
+        let task = JobTask::Embed(EmbeddingInputs {
             lengths: vec![1],
             delivered: 0,
         });
-        let running = jobs.submit(Job { task, ..job(5, 0) }).unwrap();
+        let running = jobs.submit(WorkerJob { task, ..job(5, 0) }).unwrap();
         jobs.deliver(vec![(1, tokens(0, &[1]))]);
         assert!(matches!(drain(&running)[..], [JobEvent::Failed { .. }]));
     }
 
     #[tokio::test]
     async fn consecutive_tokens_are_merged_while_nobody_reads() {
-        let jobs = Arc::new(Jobs::new(1));
+        let jobs = Arc::new(WorkerJobTable::new(1));
         let running = jobs.submit(job(100, 2)).unwrap();
         jobs.deliver(vec![(1, tokens(2, &[5])), (77, done())]);
-        assert_eq!(running.next().await, tokens(2, &[5]));
+        assert_eq!(running.next_event().await, tokens(2, &[5]));
         jobs.deliver(vec![
             (1, tokens(3, &[6])),
             (1, tokens(4, &[7, 8])),
@@ -421,10 +453,10 @@ mod tests {
             (1, done()),
         ]);
         assert_eq!(drain(&running), [tokens(3, &[6, 7, 8]), done()]);
-        let sent = jobs.outgoing().await;
+        let sent = jobs.take_outgoing().await;
         drop(running);
         assert_eq!(
-            (sent.len(), jobs.table().outbox.len()),
+            (sent.len(), jobs.lock().outbox.len()),
             (1, 0),
             "a job that has ended is not cancelled"
         );
@@ -432,7 +464,7 @@ mod tests {
 
     #[test]
     fn a_long_backlog_is_split_into_frames() {
-        let jobs = Arc::new(Jobs::new(1));
+        let jobs = Arc::new(WorkerJobTable::new(1));
         let running = jobs.submit(job(10_000, 0)).unwrap();
         jobs.deliver(vec![(1, tokens(0, &vec![1; 9000]))]);
         let lengths = drain(&running).into_iter().map(|event| match event {
@@ -449,13 +481,13 @@ mod tests {
 
     #[test]
     fn log_probabilities_stay_with_their_tokens_and_fit_their_frames() {
-        let jobs = Arc::new(Jobs::new(1));
+        let jobs = Arc::new(WorkerJobTable::new(1));
         let mut asking = job(10_000, 0);
         asking.sampling.logprobs = Some(20);
         let running = jobs.submit(asking.clone()).unwrap();
-        let of = |token: Token| Logprobs {
+        let of = |token: TokenId| TokenLogprobs {
             logprob: -(token as f32),
-            top: vec![(Token::MAX, f32::MIN); 20],
+            top: vec![(TokenId::MAX, f32::MIN); 20],
         };
         for token in 0..600 {
             let (position, tokens) = (token, vec![token]);
@@ -499,7 +531,7 @@ mod tests {
             (tokens(0, &[1, 2, 3, 4]), 0),
             (tokens(0, &[1, 2, 3]), 1),
         ] {
-            let jobs = Arc::new(Jobs::new(1));
+            let jobs = Arc::new(WorkerJobTable::new(1));
             let running = jobs.submit(job(3, 0)).unwrap();
             jobs.deliver(vec![(1, first), (1, tokens(4, &[1]))]);
             let events = drain(&running);
@@ -519,7 +551,7 @@ mod tests {
 
     #[test]
     fn a_dead_worker_fails_its_jobs_and_refuses_new_ones() {
-        let jobs = Arc::new(Jobs::new(1));
+        let jobs = Arc::new(WorkerJobTable::new(1));
         let running = jobs.submit(job(3, 0)).unwrap();
         jobs.deliver(vec![(1, tokens(0, &[1]))]);
         jobs.close("it died");
@@ -533,7 +565,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_fenced_worker_fails_its_jobs_and_takes_new_ones_once_released() {
-        let jobs = Arc::new(Jobs::new(1));
+        let jobs = Arc::new(WorkerJobTable::new(1));
         let running = jobs.submit(job(3, 0)).unwrap();
         jobs.deliver(vec![(1, tokens(0, &[1]))]);
         jobs.fence(Some("its GPU is cordoned"));
@@ -542,14 +574,17 @@ mod tests {
             retryable: true,
         };
         assert_eq!(drain(&running), [tokens(0, &[1]), failed]);
-        assert!(!jobs.busy());
+        assert!(!jobs.is_busy());
         assert_eq!(jobs.submit(job(3, 0)).unwrap_err(), "its GPU is cordoned");
         drop(running);
-        let sent = jobs.outgoing().await;
+        let sent = jobs.take_outgoing().await;
         assert!(
             matches!(
                 sent[..],
-                [ToWorker::Submit { id: 1, .. }, ToWorker::Cancel { id: 1 }]
+                [
+                    AgentToWorker::Submit { id: 1, .. },
+                    AgentToWorker::Cancel { id: 1 }
+                ]
             ),
             "{sent:?}"
         );
@@ -559,13 +594,16 @@ mod tests {
 
     #[tokio::test]
     async fn a_dropped_job_is_cancelled_once() {
-        let jobs = Arc::new(Jobs::new(1));
+        let jobs = Arc::new(WorkerJobTable::new(1));
         drop(jobs.submit(job(3, 0)).unwrap());
-        let sent = jobs.outgoing().await;
+        let sent = jobs.take_outgoing().await;
         assert!(
             matches!(
                 sent[..],
-                [ToWorker::Submit { id: 1, .. }, ToWorker::Cancel { id: 1 }]
+                [
+                    AgentToWorker::Submit { id: 1, .. },
+                    AgentToWorker::Cancel { id: 1 }
+                ]
             ),
             "{sent:?}"
         );
@@ -573,8 +611,8 @@ mod tests {
 
     #[tokio::test]
     async fn jobs_beyond_the_limit_or_a_stuck_worker_are_refused() {
-        let jobs = Arc::new(Jobs::new(1));
-        let running: Vec<_> = (0..BATCHES_PER_WORKER)
+        let jobs = Arc::new(WorkerJobTable::new(1));
+        let running: Vec<_> = (0..MAX_JOBS_PER_BATCH_SLOT)
             .map(|_| jobs.submit(job(1, 0)).unwrap())
             .collect();
         assert_eq!(
@@ -582,14 +620,14 @@ mod tests {
             "the worker has 32 jobs already"
         );
         drop(running);
-        while jobs.table().outbox.len() < OUTBOX {
+        while jobs.lock().outbox.len() < MAX_OUTBOX_FRAMES {
             drop(jobs.submit(job(1, 0)).unwrap());
         }
         assert_eq!(
             jobs.submit(job(1, 0)).unwrap_err(),
             "the worker takes no jobs at the moment"
         );
-        assert_eq!(jobs.outgoing().await.len(), OUTBOX);
+        assert_eq!(jobs.take_outgoing().await.len(), MAX_OUTBOX_FRAMES);
         assert!(jobs.submit(job(1, 0)).is_ok());
     }
 }

@@ -15,22 +15,24 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
 use izar_common::draft::DraftModel;
-use izar_common::health::Load;
+use izar_common::health::WorkerLoad;
 use izar_common::id::{NumericsId, WorkerId};
 use izar_common::logging;
-use izar_common::manifest::{Kind, Manifest};
-use izar_common::prefix::Sketch;
+use izar_common::manifest::{Manifest, ModelFormat};
+use izar_common::prefix::PrefixCacheSketch;
 use izar_common::seal::DataKey;
 use izar_common::tasks::spawn_blocking;
-use izar_common::vitals::Vital;
+use izar_common::watchdog::WatchdogHandle;
 use izar_common::wire::agent::EngineOptions;
-use izar_common::wire::worker::{FromWorker, REPORTS, ToWorker, WARNINGS};
-use izar_common::wire::{Reader, Tagged, Writer, pixels};
-use izar_external::ending::Ending;
-use izar_external::processes::{GRACE, end_group, is_stopped, was_signalled};
+use izar_common::wire::worker::{
+    AgentToWorker, STARTUP_REPORTS_ENV, WORKER_WARNINGS_ENV, WorkerToAgent,
+};
+use izar_common::wire::{FrameReader, FrameWriter, Tagged, pixels};
+use izar_external::exit_cause::EngineExitCause;
+use izar_external::processes::{ENGINE_SHUTDOWN_GRACE, is_stopped, terminate_group, was_signalled};
 use izar_external::settings::Settings;
-use izar_external::worker::{SETUP, Setup};
-use izar_kernels::startup::TIMEOUT_VARIABLE;
+use izar_external::worker::{EXTERNAL_WORKER_SETUP_ENV, ExternalWorkerSetup};
+use izar_kernels::startup::GPU_TIMEOUT_ENV_VAR;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use tempfile::TempDir;
@@ -38,73 +40,73 @@ use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::process::{Child, Command};
 
-use super::crashes::Cause;
-use super::files::Files;
-use super::jobs::Jobs;
-use super::pulse::Pulse;
-use super::tail::Tail;
+use super::crashes::WorkerExitCause;
+use super::files::ModelFilePaths;
+use super::hang_detector::HangDetector;
+use super::jobs::WorkerJobTable;
+use super::tail::WorkerLogTail;
 
-/// How long a model may take to load, plus a second for each `LOAD_RATE` bytes. One core converts about
+/// How long a model may take to load, plus a second for each `MIN_LOAD_BYTES_PER_SECOND` bytes. One core converts about
 /// 15 MB of FP4 weights to int4 in a second.
-const LOAD_LIMIT: Duration = Duration::from_secs(30 * 60);
-const LOAD_RATE: u64 = 10_000_000;
+const BASE_MODEL_LOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+const MIN_LOAD_BYTES_PER_SECOND: u64 = 10_000_000;
 
 /// How long a worker may take to exit after its socket is closed, before it is killed.
-const END_LIMIT: Duration = Duration::from_secs(2);
+const WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often to check a worker with jobs, and one without. Two checks in a row must find a worker
 /// stopped, so its jobs lose at most twice this time.
-const WATCH: Duration = Duration::from_millis(200);
-const WATCH_IDLE: Duration = Duration::from_secs(1);
+const BUSY_LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+const IDLE_LIVENESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What is added to the reason why a worker has hung while serving: on one card, and on several.
-pub const CARD_HANGS: [&str; 2] = [
+/// What is added to the reason why a worker has hung while serving: on one GPU, and on several.
+pub const GPU_HANG_REASON_SUFFIXES: [&str; 2] = [
     "; the card did not answer within engine.card_timeout_s",
     "; a card or a sum over NCCL did not return within engine.card_timeout_s",
 ];
 
-/// A worker that has loaded its model.
+/// What a worker has reported by the time its model is loaded.
 #[derive(Debug)]
-pub struct Ready {
+pub struct WorkerStartupReport {
     pub numerics: NumericsId,
     /// Why it uses slower kernels, if it does.
-    pub fall_backs: Vec<String>,
+    pub kernel_fallbacks: Vec<String>,
     /// The first of its warnings. Its log has the others.
     pub warning: Option<String>,
 }
 
 /// A running worker process.
-pub struct Process {
+pub struct WorkerProcess {
     child: Child,
     /// The child forgets its id once it has been waited for.
     pid: Option<u32>,
-    /// The socket and the files of an external engine.
-    private: Option<TempDir>,
+    /// The folder for the socket and the files of an external engine.
+    private_dir: Option<TempDir>,
     /// Whether an external engine may have had a request.
-    is_exposed: Arc<AtomicBool>,
+    engine_saw_requests: Arc<AtomicBool>,
     /// Whether the model computes in steps. The echo model only waits, for as long as configured,
     /// so its silence means nothing. The worker of an external engine watches that itself.
-    steps: bool,
+    computes_in_steps: bool,
     engine: EngineOptions,
-    card_timeout: Duration,
-    rx: Reader<OwnedReadHalf>,
-    tx: Writer<OwnedWriteHalf>,
+    gpu_timeout: Duration,
+    rx: FrameReader<OwnedReadHalf>,
+    tx: FrameWriter<OwnedWriteHalf>,
 }
 
-impl Process {
+impl WorkerProcess {
     /// Starts `exe worker` in its own process group, so that Ctrl-C in a terminal reaches only the
     /// agent, which then stops the worker properly.
     pub fn spawn(
         exe: &Path,
         name: &WorkerId,
         log_level: Option<&str>,
-        card_timeout: Duration,
+        gpu_timeout: Duration,
         environment: Vec<(&str, OsString)>,
-        tail: &Tail,
+        log_tail: &WorkerLogTail,
         external: Option<&Settings>,
     ) -> std::io::Result<Self> {
-        let (ours, theirs) = StdStream::pair()?;
-        ours.set_nonblocking(true)?;
+        let (agent_end, worker_end) = StdStream::pair()?;
+        agent_end.set_nonblocking(true)?;
         let mut command = Command::new(exe);
         command
             .arg("worker")
@@ -112,47 +114,55 @@ impl Process {
             .arg(name.as_str())
             .process_group(0)
             .kill_on_drop(true);
-        // By default CUDA numbers cards by speed, and `cuda:0` would not be the card that NVML
+        // By default CUDA numbers GPUs by speed, and `cuda:0` would not be the GPU that NVML
         // calls 0.
         command.env("CUDA_DEVICE_ORDER", "PCI_BUS_ID");
-        command.env(REPORTS, "1").env(WARNINGS, "1");
-        command.env(TIMEOUT_VARIABLE, card_timeout.as_secs().to_string());
+        command
+            .env(STARTUP_REPORTS_ENV, "1")
+            .env(WORKER_WARNINGS_ENV, "1");
+        command.env(GPU_TIMEOUT_ENV_VAR, gpu_timeout.as_secs().to_string());
         command.envs(environment);
         if logging::is_under_journald() {
-            command.env(logging::JOURNAL_VARIABLE, "1");
+            command.env(logging::LOG_TO_JOURNAL_ENV, "1");
         }
-        let mut private = None;
+        let mut private_dir = None;
         if let Some(settings) = external.cloned() {
             let folder = tempfile::Builder::new()
                 .prefix("izar-")
                 .permissions(PermissionsExt::from_mode(0o700))
                 .tempdir()?;
-            let private = private.insert(folder).path().to_owned();
-            command.env(SETUP, serde_json::to_string(&Setup { settings, private })?);
+            let private_dir = private_dir.insert(folder).path().to_owned();
+            command.env(
+                EXTERNAL_WORKER_SETUP_ENV,
+                serde_json::to_string(&ExternalWorkerSetup {
+                    settings,
+                    private: private_dir,
+                })?,
+            );
         }
         if let Some(level) = log_level {
             command.arg("--log-level").arg(level);
         }
-        let is_exposed = Arc::new(AtomicBool::new(false));
+        let engine_saw_requests = Arc::new(AtomicBool::new(false));
         command
-            .stdin(Stdio::from(OwnedFd::from(theirs)))
+            .stdin(Stdio::from(OwnedFd::from(worker_end)))
             .stdout(Stdio::null())
-            .stderr(tail.pipe(is_exposed.clone())?);
+            .stderr(log_tail.stderr_pipe(engine_saw_requests.clone())?);
         let child = command.spawn()?;
         // The command still holds the child's end of the socket. As long as this process has it
         // open, the child's death would go unnoticed.
         drop(command);
-        let (rx, tx) = UnixStream::from_std(ours)?.into_split();
+        let (rx, tx) = UnixStream::from_std(agent_end)?.into_split();
         Ok(Self {
             pid: child.id(),
             child,
-            private,
-            is_exposed,
-            steps: false,
+            private_dir,
+            engine_saw_requests,
+            computes_in_steps: false,
             engine: EngineOptions::default(),
-            card_timeout,
-            rx: Reader::new(rx),
-            tx: Writer::new(tx),
+            gpu_timeout,
+            rx: FrameReader::new(rx),
+            tx: FrameWriter::new(tx),
         })
     }
 
@@ -160,9 +170,9 @@ impl Process {
         self.pid
     }
 
-    /// Makes the next [`Process::load`] load a draft model too.
-    pub fn add_draft(&mut self, draft: DraftModel) {
-        self.tx.put(&ToWorker::DraftModel(Tagged(draft)));
+    /// Makes the next [`WorkerProcess::load`] load a draft model too.
+    pub fn add_draft_model(&mut self, draft: DraftModel) {
+        self.tx.enqueue(&AgentToWorker::DraftModel(Tagged(draft)));
     }
 
     /// Makes the worker load its model. Fails with the reason if it cannot. Calls `on_step` when a
@@ -170,22 +180,23 @@ impl Process {
     pub async fn load(
         &mut self,
         manifest: &Manifest,
-        files: Files,
+        files: ModelFilePaths,
         key: Option<DataKey>,
         engine: EngineOptions,
         cpus: Vec<u32>,
         on_step: impl Fn(String),
-    ) -> Result<Ready, String> {
-        self.steps = engine.external.is_none() && !matches!(manifest.kind, Kind::Echo { .. });
+    ) -> Result<WorkerStartupReport, String> {
+        self.computes_in_steps =
+            engine.external.is_none() && !matches!(manifest.kind, ModelFormat::Echo { .. });
         self.engine = engine.clone();
         // These engines also get requests that this agent does not see.
         let is_follower = engine.group().is_some_and(|group| group.rank > 0);
-        self.is_exposed
+        self.engine_saw_requests
             .store(is_follower || engine.is_attached(), SeqCst);
-        let load = ToWorker::Load {
+        let load = AgentToWorker::Load {
             manifest: manifest.clone(),
             files: files.model,
-            text: files.text,
+            text: files.tokenizer_bundle,
             key,
             engine,
             cpus,
@@ -194,87 +205,90 @@ impl Process {
             return Err(format!("the worker died before it could load: {error}"));
         }
         let bytes: u64 = manifest.files.iter().map(|file| file.bytes).sum();
-        let limit = LOAD_LIMIT + Duration::from_secs(bytes / LOAD_RATE);
-        let (pid, limit) = (self.pid(), limit.max(self.card_timeout));
+        let load_timeout =
+            BASE_MODEL_LOAD_TIMEOUT + Duration::from_secs(bytes / MIN_LOAD_BYTES_PER_SECOND);
+        let (pid, load_timeout) = (self.pid(), load_timeout.max(self.gpu_timeout));
         tokio::select! {
-            ready = self.until_ready(on_step) => ready,
-            reason = until_stopped(pid, || WATCH_IDLE) => Err(reason),
-            () = tokio::time::sleep(limit) => {
-                Err(format!("the model was not loaded within {} s", limit.as_secs()))
+            ready = self.wait_until_ready(on_step) => ready,
+            reason = until_stopped(pid, || IDLE_LIVENESS_CHECK_INTERVAL) => Err(reason),
+            () = tokio::time::sleep(load_timeout) => {
+                Err(format!("the model was not loaded within {} s", load_timeout.as_secs()))
             }
         }
     }
 
-    async fn until_ready(&mut self, on_step: impl Fn(String)) -> Result<Ready, String> {
-        let mut fall_backs = Vec::new();
+    async fn wait_until_ready(
+        &mut self,
+        on_step: impl Fn(String),
+    ) -> Result<WorkerStartupReport, String> {
+        let mut kernel_fallbacks = Vec::new();
         let mut warning = None;
         loop {
-            let frame = self.rx.next::<FromWorker>().await;
+            let frame = self.rx.next::<WorkerToAgent>().await;
             let frame = frame.map_err(|error| format!("the worker died while loading: {error}"))?;
             match frame.ok_or("the worker died while loading")? {
-                FromWorker::Starting { step } => on_step(step),
-                FromWorker::FellBack { reason } => fall_backs.push(reason),
-                FromWorker::Warning(next) => warning = warning.or(Some(next.0.reason)),
-                FromWorker::Ready { numerics } => {
-                    return Ok(Ready {
+                WorkerToAgent::Starting { step } => on_step(step),
+                WorkerToAgent::FellBack { reason } => kernel_fallbacks.push(reason),
+                WorkerToAgent::Warning(next) => warning = warning.or(Some(next.0.reason)),
+                WorkerToAgent::Ready { numerics } => {
+                    return Ok(WorkerStartupReport {
                         numerics,
-                        fall_backs,
+                        kernel_fallbacks,
                         warning,
                     });
                 }
-                FromWorker::Unloadable { reason } => {
+                WorkerToAgent::Unloadable { reason } => {
                     return Err(format!("the model cannot be loaded: {reason}"));
                 }
-                FromWorker::Step { .. } | FromWorker::Sketch(_) => {
+                WorkerToAgent::Step { .. } | WorkerToAgent::Sketch(_) => {
                     return Err("the worker answered before it was ready".into());
                 }
             }
         }
     }
 
-    /// Passes jobs to the worker and its events back, until the worker is lost; returns why. Calls
-    /// `on_load` after each step, and `on_sketch` when the worker sends a sketch of its cached
-    /// prompts.
-    pub async fn carry(
+    /// Passes jobs to the worker and its events back, until the worker is lost; returns why. Calls `on_load` after each
+    /// step, and `on_sketch` when the worker sends a sketch of its prefix cache.
+    pub async fn relay_jobs(
         &mut self,
-        jobs: &Jobs,
-        on_load: impl Fn(Load),
-        on_sketch: impl Fn(Sketch),
-        on_fall_back: impl Fn(String),
-    ) -> (String, Cause) {
-        let (pid, steps) = (self.pid, self.steps);
-        let earlier_kills = out_of_memory_kills();
-        let pulse = Pulse::new(Instant::now(), self.engine.device, self.card_timeout);
-        let cause = match self.engine.cards().len() {
+        jobs: &WorkerJobTable,
+        on_load: impl Fn(WorkerLoad),
+        on_sketch: impl Fn(PrefixCacheSketch),
+        on_fallback: impl Fn(String),
+    ) -> (String, WorkerExitCause) {
+        let (pid, computes_in_steps) = (self.pid, self.computes_in_steps);
+        let earlier_oom_kills = out_of_memory_kills();
+        let hang_detector = HangDetector::new(Instant::now(), self.engine.device, self.gpu_timeout);
+        let cause = match self.engine.gpus().len() {
             0 => "",
-            1 => CARD_HANGS[0],
-            _ => CARD_HANGS[1],
+            1 => GPU_HANG_REASON_SUFFIXES[0],
+            _ => GPU_HANG_REASON_SUFFIXES[1],
         };
         let (rx, tx) = (&mut self.rx, &mut self.tx);
-        let frames = AtomicU64::new(0);
+        let step_count = AtomicU64::new(0);
         let reading = async {
             loop {
-                match rx.next::<FromWorker>().await {
-                    Ok(Some(FromWorker::Step { events, load })) => {
-                        frames.fetch_add(1, Relaxed);
+                match rx.next::<WorkerToAgent>().await {
+                    Ok(Some(WorkerToAgent::Step { events, load })) => {
+                        step_count.fetch_add(1, Relaxed);
                         jobs.deliver(events);
                         on_load(load);
                     }
                     // Not counted as progress: a worker whose step hangs still sends sketches.
-                    Ok(Some(FromWorker::Sketch(sketch))) => on_sketch(sketch),
-                    Ok(Some(FromWorker::Unloadable { reason })) => {
-                        let cause = match Ending::of(&reason) {
-                            Ending::Failed => Cause::Crashed,
-                            Ending::Vanished => Cause::Vanished,
-                            Ending::Signalled => Cause::Signalled,
+                    Ok(Some(WorkerToAgent::Sketch(sketch))) => on_sketch(sketch),
+                    Ok(Some(WorkerToAgent::Unloadable { reason })) => {
+                        let cause = match EngineExitCause::from_reason(&reason) {
+                            EngineExitCause::Failed => WorkerExitCause::Crashed,
+                            EngineExitCause::Vanished => WorkerExitCause::Vanished,
+                            EngineExitCause::Signalled => WorkerExitCause::Signalled,
                         };
                         return (reason, Some(cause));
                     }
-                    Ok(Some(FromWorker::FellBack { reason })) => on_fall_back(reason),
-                    Ok(Some(FromWorker::Starting { .. } | FromWorker::Warning(_))) => {}
-                    Ok(Some(FromWorker::Ready { .. })) => {
+                    Ok(Some(WorkerToAgent::FellBack { reason })) => on_fallback(reason),
+                    Ok(Some(WorkerToAgent::Starting { .. } | WorkerToAgent::Warning(_))) => {}
+                    Ok(Some(WorkerToAgent::Ready { .. })) => {
                         let reason = "the worker reported twice that it is ready";
-                        return (reason.to_owned(), Some(Cause::Crashed));
+                        return (reason.to_owned(), Some(WorkerExitCause::Crashed));
                     }
                     Ok(None) => return ("the worker died".to_owned(), None),
                     Err(error) => return (format!("the worker died: {error}"), None),
@@ -283,34 +297,35 @@ impl Process {
         };
         let writing = async {
             loop {
-                let outgoing = jobs.outgoing().await;
-                self.is_exposed.store(self.private.is_some(), SeqCst);
-                if let Err(error) = write(tx, outgoing).await {
+                let outgoing = jobs.take_outgoing().await;
+                self.engine_saw_requests
+                    .store(self.private_dir.is_some(), SeqCst);
+                if let Err(error) = write_frames(tx, outgoing).await {
                     return format!("the worker died: {error}");
                 }
             }
         };
-        let (reason, known) = tokio::select! {
+        let (reason, known_cause) = tokio::select! {
             ended = reading => ended,
             reason = writing => (reason, None),
-            reason = until_stopped(pid, || gap(jobs)) => return (reason, Cause::Ended),
-            reason = until_hung(jobs, &frames, pulse), if steps => return (reason + cause, Cause::Crashed),
+            reason = until_stopped(pid, || check_interval(jobs)) => return (reason, WorkerExitCause::Terminated),
+            reason = until_hung(jobs, &step_count, hang_detector), if computes_in_steps => return (reason + cause, WorkerExitCause::Crashed),
         };
         jobs.suspend(Some(&reason));
-        let cause = match known {
+        let cause = match known_cause {
             Some(cause) => cause,
-            None => match tokio::time::timeout(END_LIMIT, self.child.wait()).await {
-                Ok(Ok(status)) if was_signalled(status) => Cause::Ended,
-                Ok(_) => Cause::Crashed,
-                Err(_) => Cause::Vanished,
+            None => match tokio::time::timeout(WORKER_EXIT_TIMEOUT, self.child.wait()).await {
+                Ok(Ok(status)) if was_signalled(status) => WorkerExitCause::Terminated,
+                Ok(_) => WorkerExitCause::Crashed,
+                Err(_) => WorkerExitCause::Vanished,
             },
         };
-        // The kernel sends the same signal as an operator.
-        let is_out_of_memory = out_of_memory_kills() != earlier_kills;
+        // The kernel's OOM killer sends the same signal as an operator.
+        let is_out_of_memory = out_of_memory_kills() != earlier_oom_kills;
         (
             reason,
             if is_out_of_memory {
-                Cause::Crashed
+                WorkerExitCause::Crashed
             } else {
                 cause
             },
@@ -319,26 +334,26 @@ impl Process {
 
     /// Closes the socket, waits for the process, and kills it if necessary. Returns its exit status
     /// in words, unless that is 0 and explains nothing.
-    pub async fn end(self) -> Option<String> {
+    pub async fn terminate(self) -> Option<String> {
         let Self {
             mut child,
             pid,
             rx,
             tx,
-            private,
+            private_dir,
             ..
         } = self;
         drop((rx, tx));
         // An external engine is in its worker's process group, and must end even if the worker was killed.
-        let group = private
+        let group = private_dir
             .as_ref()
             .and(pid)
             .map(|pid| Pid::from_raw(pid as i32));
         let signal = |signal| group.map(|group| killpg(group, signal));
         signal(Signal::SIGCONT);
-        let limit = group.map_or(END_LIMIT, |_| 4 * GRACE);
-        let ended = match tokio::time::timeout(limit, child.wait()).await {
-            Ok(ended) => ended,
+        let exit_timeout = group.map_or(WORKER_EXIT_TIMEOUT, |_| 4 * ENGINE_SHUTDOWN_GRACE);
+        let exit = match tokio::time::timeout(exit_timeout, child.wait()).await {
+            Ok(exit) => exit,
             Err(_) => {
                 // An error means that the process has just ended, and then `wait` returns.
                 let _ = child.start_kill();
@@ -346,11 +361,11 @@ impl Process {
             }
         };
         if let Some(worker) = group.and(pid) {
-            // Its successor needs the engine's cards and ports.
-            let _ = spawn_blocking(move || end_group(worker)).await;
+            // The next worker needs the engine's GPUs and ports.
+            let _ = spawn_blocking(move || terminate_group(worker)).await;
         }
         signal(Signal::SIGKILL);
-        match ended {
+        match exit {
             Ok(status) => (!status.success()).then(|| status.to_string()),
             Err(error) => Some(error.to_string()),
         }
@@ -358,14 +373,17 @@ impl Process {
 }
 
 /// Sends frames to the worker, each job after the pixels of its images.
-async fn write(tx: &mut Writer<OwnedWriteHalf>, frames: Vec<ToWorker>) -> std::io::Result<()> {
+async fn write_frames(
+    tx: &mut FrameWriter<OwnedWriteHalf>,
+    frames: Vec<AgentToWorker>,
+) -> std::io::Result<()> {
     for frame in frames {
-        if let ToWorker::Submit { job, .. } = &frame {
-            for part in job.task.images().iter().flat_map(pixels::parts) {
-                tx.send(&ToWorker::Pixels(part)).await?;
+        if let AgentToWorker::Submit { job, .. } = &frame {
+            for chunk in job.task.images().iter().flat_map(pixels::chunks) {
+                tx.send(&AgentToWorker::Pixels(chunk)).await?;
             }
         }
-        tx.put(&frame);
+        tx.enqueue(&frame);
     }
     tx.flush().await
 }
@@ -383,34 +401,44 @@ fn out_of_memory_kills() -> Option<u64> {
         .find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok())
 }
 
-/// Time until the next check.
-fn gap(jobs: &Jobs) -> Duration {
-    if jobs.busy() { WATCH } else { WATCH_IDLE }
+/// The time until the next liveness check.
+fn check_interval(jobs: &WorkerJobTable) -> Duration {
+    if jobs.is_busy() {
+        BUSY_LIVENESS_CHECK_INTERVAL
+    } else {
+        IDLE_LIVENESS_CHECK_INTERVAL
+    }
 }
 
 /// Returns when the worker has jobs but has finished no step for too long.
-async fn until_hung(jobs: &Jobs, frames: &AtomicU64, mut pulse: Pulse) -> String {
-    let mut seen = 0;
+async fn until_hung(
+    jobs: &WorkerJobTable,
+    step_count: &AtomicU64,
+    mut hang_detector: HangDetector,
+) -> String {
+    let mut last_count = 0;
     loop {
-        tokio::time::sleep(gap(jobs)).await;
-        let now = frames.load(Relaxed);
-        if let Some(silence) = pulse.check(Instant::now(), jobs.busy(), now != seen) {
+        tokio::time::sleep(check_interval(jobs)).await;
+        let count = step_count.load(Relaxed);
+        if let Some(silence) =
+            hang_detector.check(Instant::now(), jobs.is_busy(), count != last_count)
+        {
             return format!("the worker hangs: no step for {} ms", silence.as_millis());
         }
-        seen = now;
+        last_count = count;
     }
 }
 
 /// Returns when a signal has stopped the process.
-async fn until_stopped(pid: Option<u32>, gap: impl Fn() -> Duration) -> String {
-    let vital = Vital::new("watch of a worker");
-    let mut looks = 0;
+async fn until_stopped(pid: Option<u32>, interval: impl Fn() -> Duration) -> String {
+    let watchdog = WatchdogHandle::new("watch of a worker");
+    let mut stopped_checks = 0;
     // Two checks in a row, because a debugger or profiler may stop the process for a moment.
-    while looks < 2 {
-        vital.promise(WATCH_IDLE);
-        tokio::time::sleep(gap()).await;
-        looks = if pid.is_some_and(is_stopped) {
-            looks + 1
+    while stopped_checks < 2 {
+        watchdog.set_deadline(IDLE_LIVENESS_CHECK_INTERVAL);
+        tokio::time::sleep(interval()).await;
+        stopped_checks = if pid.is_some_and(is_stopped) {
+            stopped_checks + 1
         } else {
             0
         };
@@ -424,7 +452,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use izar_common::id::Hash;
-    use izar_common::manifest::File;
+    use izar_common::manifest::ManifestFile;
     use nix::sys::signal::{Signal, kill};
     use nix::unistd::Pid;
 
@@ -437,26 +465,26 @@ mod tests {
         // It never answers.
         std::fs::write(&exe, "#!/bin/sh\nexec sleep 600\n").unwrap();
         std::fs::set_permissions(&exe, Permissions::from_mode(0o700)).unwrap();
-        let mut process = Process::spawn(
+        let mut process = WorkerProcess::spawn(
             &exe,
             &WorkerId::new("w.0").unwrap(),
             None,
-            LOAD_LIMIT,
+            BASE_MODEL_LOAD_TIMEOUT,
             Vec::new(),
-            &Tail::default(),
+            &WorkerLogTail::default(),
             None,
         )
         .unwrap();
         let pid = process.pid().unwrap();
         kill(Pid::from_raw(pid as i32), Signal::SIGSTOP).unwrap();
-        let text = File {
+        let text = ManifestFile {
             name: "text.json".into(),
             hash: Hash([0; 32]),
             bytes: 0,
         };
         let manifest = Manifest {
             name: "m".into(),
-            kind: Kind::Gguf,
+            kind: ModelFormat::Gguf,
             files: Vec::new(),
             text,
             context: 1,
@@ -467,9 +495,9 @@ mod tests {
         let loaded = process
             .load(
                 &manifest,
-                Files {
+                ModelFilePaths {
                     model: Vec::new(),
-                    text: None,
+                    tokenizer_bundle: None,
                 },
                 None,
                 EngineOptions::default(),
@@ -478,7 +506,7 @@ mod tests {
             )
             .await;
         assert_eq!(loaded.unwrap_err(), "the worker was stopped by a signal");
-        process.end().await;
+        process.terminate().await;
         assert!(
             !Path::new(&format!("/proc/{pid}")).exists(),
             "it is not left behind"

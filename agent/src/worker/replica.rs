@@ -6,122 +6,121 @@ mod faults;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
-use izar_common::blob::Store;
-use izar_common::chat::Job;
-use izar_common::draft::{Draft, DraftModel};
+use izar_common::blob::BlobStore;
+use izar_common::chat::WorkerJob;
+use izar_common::draft::{DraftMethod, DraftModel};
 use izar_common::events;
-use izar_common::health::{Load, WorkerReport, WorkerState};
+use izar_common::health::{WorkerLoad, WorkerReport, WorkerState};
 use izar_common::id::{Hash, NumericsId};
 use izar_common::manifest::Manifest;
-use izar_common::prefix::Sketch;
+use izar_common::prefix::PrefixCacheSketch;
 use izar_common::seal::DataKey;
-use izar_common::wire::agent::{EngineOptions, Threads, WorkerSpec};
+use izar_common::wire::agent::{EngineOptions, ThreadAllocation, WorkerSpec};
 use izar_external::settings::offers;
-use izar_kernels::startup::GRAPHS_VARIABLE;
+use izar_kernels::startup::CUDA_GRAPHS_ENV_VAR;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::Options;
-use super::crashes::{Cause, Crashes};
-use super::files::{self, Files, Sources, damaged};
-use super::graphs::Graphs;
-use super::jobs::Jobs;
-use super::process::{Process, Ready};
-use super::tail::Tail;
-use crate::backoff::Backoff;
-use crate::gpu::Fit;
+use super::WorkerLaunchOptions;
+use super::crashes::{CrashHistory, WorkerExitCause};
+use super::files::{self, ModelFilePaths, ModelFileSources, until_damaged};
+use super::graphs::CudaGraphMode;
+use super::jobs::WorkerJobTable;
+use super::process::{WorkerProcess, WorkerStartupReport};
+use super::tail::WorkerLogTail;
+use crate::backoff::ExponentialBackoff;
+use crate::gpu::WorkShare;
 use crate::threads;
 
-/// Waits before a restart: short after a single crash, long for a worker that keeps crashing.
-const RESTART_FIRST: Duration = Duration::from_millis(50);
-const RESTART_MOST: Duration = Duration::from_secs(10);
+/// The backoff before a restart: short after a single crash, long for a worker that keeps crashing.
+const INITIAL_RESTART_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_RESTART_BACKOFF: Duration = Duration::from_secs(10);
 
-/// A worker that was ready for this long counts as healthy: its next crash starts over with the
-/// shortest wait.
-const HEALTHY: Duration = Duration::from_secs(60);
+/// A worker that was ready for this long counts as healthy: its next crash starts over with the initial backoff.
+const MIN_HEALTHY_UPTIME: Duration = Duration::from_secs(60);
 
-/// After this many crashes in a row, none after [`HEALTHY`], a person must look at the worker.
-const FAILURES_REPORTED: u32 = 5;
+/// After this many crashes in a row, none after [`MIN_HEALTHY_UPTIME`], a person must look at the worker.
+const CRASH_LOOP_THRESHOLD: u32 = 5;
 
-/// Most characters in a report's detail: the reports of 64 workers must fit into a frame of 1 MiB.
-const DETAIL: usize = 500;
+/// Limits the detail of a worker's report: the reports of 64 workers must fit into a frame of 1 MiB.
+const MAX_STATUS_DETAIL_CHARS: usize = 500;
 
-/// The most fall-backs that are reported for one process, so that they fit into a frame.
-const FALL_BACKS: usize = 64;
+/// Applies to one process, so that its kernel fallbacks fit into a frame.
+const MAX_REPORTED_KERNEL_FALLBACKS: usize = 64;
 
 /// The state and jobs of one worker, as other tasks see them.
 pub struct Replica {
     pub spec: WorkerSpec,
     /// The number of engine threads, and the CPUs they are bound to, if any.
-    pub threads: Threads,
+    pub threads: ThreadAllocation,
     pub cpus: Vec<u32>,
     /// The key of an encrypted model. It is kept, so that a restart does not depend on the KMS.
     key: OnceLock<DataKey>,
     draft_key: OnceLock<DataKey>,
-    pub tail: Tail,
-    seen: Mutex<Seen>,
-    /// Those of the whole agent, because they outlast their workers.
-    crashes: Arc<Mutex<Crashes>>,
+    pub log_tail: WorkerLogTail,
+    state: Mutex<ReplicaState>,
+    /// The crashes of the whole agent, because they outlast their workers.
+    crashes: Arc<Mutex<CrashHistory>>,
     /// Notified whenever a new report would differ.
     changed: watch::Sender<()>,
 }
 
 #[derive(Clone, PartialEq, Eq)]
-struct Status {
+struct ReplicaStatus {
     state: WorkerState,
     pid: Option<u32>,
-    load: Load,
+    load: WorkerLoad,
     restarts: u32,
     numerics: Option<NumericsId>,
     detail: String,
     /// Why its last process ended.
     last_failure: Option<String>,
     /// How much work the health of its GPU allows.
-    fit: Fit,
+    work_share: WorkShare,
 }
 
-struct Seen {
-    status: Status,
+struct ReplicaState {
+    status: ReplicaStatus,
     /// Set while the worker is ready.
-    jobs: Option<Arc<Jobs>>,
-    /// The worker's last sketch of its cached prompts.
-    sketch: Option<Arc<Sketch>>,
+    jobs: Option<Arc<WorkerJobTable>>,
+    /// The worker's last sketch of its prefix cache.
+    prefix_sketch: Option<Arc<PrefixCacheSketch>>,
     /// Why its process uses slower kernels.
-    fall_backs: Vec<String>,
+    kernel_fallbacks: Vec<String>,
     /// Its process has failed its probes.
     is_broken: bool,
     /// Ends its process, with a reason.
-    restart: Option<oneshot::Sender<String>>,
+    restart_tx: Option<oneshot::Sender<String>>,
 }
 
 /// Why one run of the worker ended.
-enum End {
+enum WorkerRunOutcome {
     Stopped,
-    /// The worker failed. `ready` says for how long it had been ready, if at all.
+    /// The worker failed. `uptime` says for how long it had been ready, if at all.
     Failed {
         reason: String,
-        ready: Option<Duration>,
+        uptime: Option<Duration>,
     },
 }
 
 impl Replica {
     pub fn new(
         spec: WorkerSpec,
-        threads: Threads,
+        threads: ThreadAllocation,
         cpus: Vec<u32>,
-        fit: Fit,
-        crashes: Arc<Mutex<Crashes>>,
+        work_share: WorkShare,
+        crashes: Arc<Mutex<CrashHistory>>,
         changed: watch::Sender<()>,
     ) -> Self {
-        let status = Status {
+        let status = ReplicaStatus {
             state: WorkerState::Fetching,
             pid: None,
-            load: Load::default(),
+            load: WorkerLoad::default(),
             restarts: 0,
             numerics: None,
             detail: "starting".to_owned(),
             last_failure: None,
-            fit,
+            work_share,
         };
         Self {
             spec,
@@ -129,55 +128,60 @@ impl Replica {
             cpus,
             key: OnceLock::new(),
             draft_key: OnceLock::new(),
-            tail: Tail::default(),
-            seen: Mutex::new(Seen {
+            log_tail: WorkerLogTail::default(),
+            state: Mutex::new(ReplicaState {
                 status,
                 jobs: None,
-                sketch: None,
-                fall_backs: Vec::new(),
+                prefix_sketch: None,
+                kernel_fallbacks: Vec::new(),
                 is_broken: false,
-                restart: None,
+                restart_tx: None,
             }),
             crashes,
             changed,
         }
     }
 
-    fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.seen
+    fn lock(&self) -> MutexGuard<'_, ReplicaState> {
+        self.state
             .lock()
             .expect("no panic while a worker's state is held")
     }
 
     /// Changes the status, and notifies the sessions if a report would differ.
-    fn note(&self, change: impl FnOnce(&mut Status)) {
-        let mut seen = self.seen();
-        let before = seen.status.clone();
-        change(&mut seen.status);
-        // The number of used blocks changes at almost every step. It alone is no reason to report.
-        let quiet = Load {
+    fn update_status(&self, change: impl FnOnce(&mut ReplicaStatus)) {
+        let mut state = self.lock();
+        let before = state.status.clone();
+        change(&mut state.status);
+        // The number of used KV blocks changes at almost every step. It alone is no reason to report.
+        let load_ignoring_blocks = WorkerLoad {
             blocks_used: before.load.blocks_used,
-            ..seen.status.load
+            ..state.status.load
         };
-        if seen.status.detail.len() > DETAIL {
-            seen.status.detail = seen.status.detail.chars().take(DETAIL).collect();
+        if state.status.detail.len() > MAX_STATUS_DETAIL_CHARS {
+            state.status.detail = state
+                .status
+                .detail
+                .chars()
+                .take(MAX_STATUS_DETAIL_CHARS)
+                .collect();
         }
-        if (Status {
-            load: quiet,
-            ..seen.status.clone()
+        if (ReplicaStatus {
+            load: load_ignoring_blocks,
+            ..state.status.clone()
         }) != before
         {
-            drop(seen);
+            drop(state);
             self.changed.send_replace(());
         }
     }
 
     pub fn report(&self) -> WorkerReport {
-        let mut status = self.seen().status.clone();
-        if status.fit.share == 0 && status.state == WorkerState::Ready {
-            (status.state, status.detail) = (WorkerState::Fenced, status.fit.reason);
+        let mut status = self.lock().status.clone();
+        if status.work_share.percent == 0 && status.state == WorkerState::Ready {
+            (status.state, status.detail) = (WorkerState::Fenced, status.work_share.reason);
         }
-        // A back-off can be too short for anybody to see its reason.
+        // A backoff can be too short for anybody to see its reason.
         if let (WorkerState::Fetching | WorkerState::Loading, Some(reason)) =
             (status.state, status.last_failure)
         {
@@ -194,113 +198,121 @@ impl Replica {
             restarts: status.restarts,
             numerics: status.numerics,
             detail: status.detail,
-            share: status.fit.share,
+            share: status.work_share.percent,
         }
     }
 
-    /// A sketch of the prompts in the worker's cache, if it has sent one.
-    pub fn sketch(&self) -> Option<Arc<Sketch>> {
-        self.seen().sketch.clone()
+    /// A sketch of the worker's prefix cache, if it has sent one.
+    pub fn prefix_sketch(&self) -> Option<Arc<PrefixCacheSketch>> {
+        self.lock().prefix_sketch.clone()
     }
 
     /// Why the worker uses slower kernels, if it does.
-    pub fn fall_backs(&self) -> Vec<String> {
-        self.seen().fall_backs.clone()
+    pub fn kernel_fallbacks(&self) -> Vec<String> {
+        self.lock().kernel_fallbacks.clone()
     }
 
-    /// Keeps a fall-back for the controllers, which get it with the next report.
-    fn note_fall_back(&self, reason: &str) {
-        let mut seen = self.seen();
-        if seen.fall_backs.len() < FALL_BACKS {
-            seen.fall_backs.push(reason.chars().take(DETAIL).collect());
+    /// Keeps a kernel fallback for the controllers, which get it with the next report.
+    fn record_fallback(&self, reason: &str) {
+        let mut state = self.lock();
+        if state.kernel_fallbacks.len() < MAX_REPORTED_KERNEL_FALLBACKS {
+            state
+                .kernel_fallbacks
+                .push(reason.chars().take(MAX_STATUS_DETAIL_CHARS).collect());
         }
     }
 
     /// Sets how much work the worker may get. At a share of 0 its jobs fail at once, so that they
     /// continue on another worker.
-    pub fn set_fitness(&self, fit: Fit) {
-        let mut seen = self.seen();
-        if seen.status.fit == fit {
+    pub fn set_work_share(&self, work_share: WorkShare) {
+        let mut state = self.lock();
+        if state.status.work_share == work_share {
             return;
         }
-        if (fit.share == 0) != (seen.status.fit.share == 0) {
+        if (work_share.percent == 0) != (state.status.work_share.percent == 0) {
             let worker = &self.spec.worker;
-            match fit.share {
+            match work_share.percent {
                 0 => {
-                    log::warn!(worker:%, reason = fit.reason; "worker fenced");
-                    self.crashes().withdraw(worker);
+                    log::warn!(worker:%, reason = work_share.reason; "worker fenced");
+                    self.crashes().withdraw_crash(worker);
                 }
                 share => log::info!(worker:%, share; "worker no longer fenced"),
             }
         }
-        if let Some(jobs) = &seen.jobs {
-            jobs.fence((fit.share == 0).then_some(fit.reason.as_str()));
+        if let Some(jobs) = &state.jobs {
+            jobs.fence((work_share.percent == 0).then_some(work_share.reason.as_str()));
         }
-        seen.status.fit = fit;
-        drop(seen);
+        state.status.work_share = work_share;
+        drop(state);
         self.changed.send_replace(());
     }
 
-    /// The jobs that this one can join, or why the worker cannot take it now.
-    pub fn jobs_for(&self, job: &Job) -> Result<Arc<Jobs>, String> {
+    /// Returns the job table that takes this job, or why the worker cannot take it now.
+    pub fn jobs_for(&self, job: &WorkerJob) -> Result<Arc<WorkerJobTable>, String> {
         if job.revision != self.spec.revision {
             return Err("the worker runs another revision of the model".into());
         }
-        let jobs = self.seen().jobs.clone();
+        let jobs = self.lock().jobs.clone();
         jobs.ok_or_else(|| "the worker is not ready".into())
     }
 
     /// Returns whether the worker has a job.
-    pub fn busy(&self) -> bool {
-        self.seen().jobs.as_ref().is_some_and(|jobs| jobs.busy())
+    pub fn is_busy(&self) -> bool {
+        self.lock().jobs.as_ref().is_some_and(|jobs| jobs.is_busy())
     }
 
     /// Runs the worker until `stop` is cancelled; then no process is left.
     pub async fn run(
         &self,
-        options: &Options,
-        store: &Store,
-        sources: &Sources,
+        options: &WorkerLaunchOptions,
+        store: &BlobStore,
+        file_sources: &ModelFileSources,
         stop: &CancellationToken,
     ) {
         let worker = &self.spec.worker;
-        let (mut backoff, mut failures) = (Backoff::new(RESTART_FIRST, RESTART_MOST), 0u32);
-        let mut graphs = Graphs::new(options.card_graphs);
+        let (mut backoff, mut failures) = (
+            ExponentialBackoff::new(INITIAL_RESTART_BACKOFF, MAX_RESTART_BACKOFF),
+            0u32,
+        );
+        let mut graph_mode = CudaGraphMode::new(options.allow_cuda_graphs);
         loop {
-            let (reason, ready) = match self.live(options, graphs, store, sources, stop).await {
-                End::Stopped => break,
-                End::Failed { reason, ready } => (reason, ready),
+            let (reason, uptime) = match self
+                .run_once(options, graph_mode, store, file_sources, stop)
+                .await
+            {
+                WorkerRunOutcome::Stopped => break,
+                WorkerRunOutcome::Failed { reason, uptime } => (reason, uptime),
             };
-            graphs = graphs.after(&reason);
+            graph_mode = graph_mode.after_failure(&reason);
             // An attached server refuses connections while it restarts.
-            if ready.is_none() && !self.spec.engine.is_attached() {
-                self.crashes().failed_to_start(worker);
+            if uptime.is_none() && !self.spec.engine.is_attached() {
+                self.crashes().record_failed_start(worker);
             }
-            if ready.is_some_and(|time| time >= HEALTHY) {
+            if uptime.is_some_and(|time| time >= MIN_HEALTHY_UPTIME) {
                 backoff.reset();
                 failures = 0;
             }
             failures = failures.saturating_add(1);
-            if failures == FAILURES_REPORTED {
+            if failures == CRASH_LOOP_THRESHOLD {
                 log::error!(message_id = events::WORKER_FAILS, worker:%, failures, reason; "worker fails again and again");
             }
-            self.tail.note(&reason);
-            let wait = backoff.wait();
-            log::warn!(worker:%, reason, wait_ms = wait.as_millis() as u64; "worker failed and will be started again");
-            self.note(|status| {
-                *status = Status {
+            self.log_tail.add_note(&reason);
+            let delay = backoff.next_delay();
+            log::warn!(worker:%, reason, wait_ms = delay.as_millis() as u64; "worker failed and will be started again");
+            self.update_status(|status| {
+                *status = ReplicaStatus {
                     state: WorkerState::Backoff,
                     pid: None,
-                    load: Load::default(),
+                    load: WorkerLoad::default(),
                     restarts: status.restarts + 1,
                     numerics: None,
-                    last_failure: Some(reason.chars().take(DETAIL).collect()),
+                    last_failure: Some(reason.chars().take(MAX_STATUS_DETAIL_CHARS).collect()),
                     detail: reason,
-                    fit: status.fit.clone(),
+                    work_share: status.work_share.clone(),
                 };
             });
             if stop
-                .run_until_cancelled(tokio::time::sleep(wait))
+                .run_until_cancelled(tokio::time::sleep(delay))
                 .await
                 .is_none()
             {
@@ -311,23 +323,23 @@ impl Replica {
     }
 
     /// Runs the worker once, from fetching its files to the end of the process.
-    async fn live(
+    async fn run_once(
         &self,
-        options: &Options,
-        graphs: Graphs,
-        store: &Store,
-        sources: &Sources,
+        options: &WorkerLaunchOptions,
+        graph_mode: CudaGraphMode,
+        store: &BlobStore,
+        file_sources: &ModelFileSources,
         stop: &CancellationToken,
-    ) -> End {
-        let failed = |reason| End::Failed {
+    ) -> WorkerRunOutcome {
+        let failed = |reason| WorkerRunOutcome::Failed {
             reason,
-            ready: None,
+            uptime: None,
         };
-        self.note(|status| status.state = WorkerState::Fetching);
+        self.update_status(|status| status.state = WorkerState::Fetching);
         let external = self.spec.engine.external.as_ref();
         // The settings may have changed since the worker was placed.
         if let Some(Err(why)) = external.map(|external| {
-            offers(&options.engines)
+            offers(&options.external_engines)
                 .find(external)
                 .and(external.check())
         }) {
@@ -337,23 +349,27 @@ impl Replica {
         if self.spec.engine.is_attached() {
             manifest.files.clear();
         }
-        let fetching = self.fetch(&manifest, store, sources);
+        let fetching = self.fetch(&manifest, store, file_sources);
         let (files, draft) = match stop.run_until_cancelled(fetching).await {
-            None => return End::Stopped,
+            None => return WorkerRunOutcome::Stopped,
             Some(Err(error)) => return failed(error.to_string()),
             Some(Ok(fetched)) => fetched,
         };
         let mut environment = threads::environment(&self.spec, self.threads, &options.data_dir);
-        let has_graphs = if graphs == Graphs::On { "1" } else { "0" };
-        environment.push((GRAPHS_VARIABLE, has_graphs.into()));
-        let spawned = Process::spawn(
+        let has_graphs = if graph_mode == CudaGraphMode::On {
+            "1"
+        } else {
+            "0"
+        };
+        environment.push((CUDA_GRAPHS_ENV_VAR, has_graphs.into()));
+        let spawned = WorkerProcess::spawn(
             &options.exe,
             &self.spec.worker,
             options.log_level.as_deref(),
-            options.card_timeout,
+            options.gpu_timeout,
             environment,
-            &self.tail,
-            external.map(|external| &options.engines[&external.name]),
+            &self.log_tail,
+            external.map(|external| &options.external_engines[&external.name]),
         );
         let mut process = match spawned {
             Ok(process) => process,
@@ -361,7 +377,7 @@ impl Replica {
                 return failed(format!("cannot start {}: {error}", options.exe.display()));
             }
         };
-        self.note(|status| {
+        self.update_status(|status| {
             status.state = WorkerState::Loading;
             status.pid = process.pid();
             status.detail = "loading the model".into();
@@ -371,37 +387,37 @@ impl Replica {
             .into_iter()
             .chain([&self.spec.manifest])
             .collect();
-        let served = tokio::select! {
-            served = stop.run_until_cancelled(self.serve(&mut process, files, draft, graphs)) => served,
-            reason = damaged(&manifests, store) => Some((reason, None)),
+        let failure = tokio::select! {
+            failure = stop.run_until_cancelled(self.serve(&mut process, files, draft, graph_mode)) => failure,
+            reason = until_damaged(&manifests, store) => Some((reason, None)),
             reason = self.until_fenced(), if self.spec.engine.group().is_some() => Some((reason, None)),
         };
         // The worker was stopped or has failed. End its jobs before waiting for the process, so
         // that they continue elsewhere without delay.
         let jobs = {
-            let mut seen = self.seen();
-            seen.sketch = None;
-            seen.fall_backs.clear();
-            seen.is_broken = false;
-            seen.jobs.take()
+            let mut state = self.lock();
+            state.prefix_sketch = None;
+            state.kernel_fallbacks.clear();
+            state.is_broken = false;
+            state.jobs.take()
         };
         if let Some(jobs) = jobs {
             jobs.close("the worker was stopped");
         }
-        self.note(|status| {
-            (status.state, status.load) = (WorkerState::Backoff, Load::default());
+        self.update_status(|status| {
+            (status.state, status.load) = (WorkerState::Backoff, WorkerLoad::default());
             status.numerics = None;
             status.detail = "ending".into();
         });
-        let status = process.end().await;
-        match served {
-            None => End::Stopped,
-            Some((reason, ready)) => End::Failed {
+        let status = process.terminate().await;
+        match failure {
+            None => WorkerRunOutcome::Stopped,
+            Some((reason, uptime)) => WorkerRunOutcome::Failed {
                 reason: match status {
                     Some(status) => format!("{reason} ({status})"),
                     None => reason,
-                } + &external.map_or_else(String::new, |_| self.tail.last_words()),
-                ready,
+                } + &external.map_or_else(String::new, |_| self.log_tail.failure_excerpt()),
+                uptime,
             },
         }
     }
@@ -410,20 +426,23 @@ impl Replica {
     async fn fetch(
         &self,
         manifest: &Manifest,
-        store: &Store,
-        sources: &Sources,
-    ) -> Result<(Files, Option<DraftModel>), files::Error> {
-        let on_progress = |detail| self.note(|status| status.detail = detail);
-        let files = sources.fetch(manifest, store, on_progress).await?;
+        store: &BlobStore,
+        file_sources: &ModelFileSources,
+    ) -> Result<(ModelFilePaths, Option<DraftModel>), files::Error> {
+        let on_progress = |detail| self.update_status(|status| status.detail = detail);
+        let files = file_sources.fetch(manifest, store, on_progress).await?;
         if manifest.encryption.is_some() && self.key.get().is_none() {
-            drop(self.key.set(sources.key(self.spec.revision).await?));
+            drop(
+                self.key
+                    .set(file_sources.fetch_key(self.spec.revision).await?),
+            );
         }
         let Some((revision, manifest)) = self.draft_model() else {
             return Ok((files, None));
         };
-        let draft_files = sources.fetch(manifest, store, on_progress).await?;
+        let draft_files = file_sources.fetch(manifest, store, on_progress).await?;
         if manifest.encryption.is_some() && self.draft_key.get().is_none() {
-            drop(self.draft_key.set(sources.key(revision).await?));
+            drop(self.draft_key.set(file_sources.fetch_key(revision).await?));
         }
         let draft = DraftModel {
             manifest: manifest.clone(),
@@ -435,41 +454,42 @@ impl Replica {
 
     fn draft_model(&self) -> Option<(Hash, &Manifest)> {
         match self.spec.engine.draft.as_ref()? {
-            Draft::Model { revision, manifest } => Some((*revision, manifest.as_deref()?)),
-            Draft::Ngram | Draft::Mtp => None,
+            DraftMethod::Model { revision, manifest } => Some((*revision, manifest.as_deref()?)),
+            DraftMethod::Ngram | DraftMethod::Mtp => None,
         }
     }
 
-    /// Returns when the worker's GPUs are faulty. A part of a replica then ends, which stops all the others.
+    /// Returns when the worker's GPUs are faulty. If the replica spans several workers, this one then ends, which stops
+    /// all the others.
     async fn until_fenced(&self) -> String {
         let mut changes = self.changed.subscribe();
-        while self.seen().status.fit.share > 0 {
+        while self.lock().status.work_share.percent > 0 {
             let _ = changes.changed().await;
         }
-        self.seen().status.fit.reason.clone()
+        self.lock().status.work_share.reason.clone()
     }
 
     /// Loads the model and serves jobs until the worker fails. Returns why it failed, and for how
     /// long it had been ready.
     async fn serve(
         &self,
-        process: &mut Process,
-        files: Files,
+        process: &mut WorkerProcess,
+        files: ModelFilePaths,
         draft: Option<DraftModel>,
-        graphs: Graphs,
+        graph_mode: CudaGraphMode,
     ) -> (String, Option<Duration>) {
         let worker = &self.spec.worker;
-        let begun = Instant::now();
+        let started = Instant::now();
         let engine = EngineOptions {
             threads: self.threads.count,
             ..self.spec.engine.clone()
         };
         if let Some(draft) = draft {
-            process.add_draft(draft);
+            process.add_draft_model(draft);
         }
-        let Ready {
+        let WorkerStartupReport {
             numerics,
-            mut fall_backs,
+            mut kernel_fallbacks,
             warning,
         } = match process
             .load(
@@ -479,8 +499,8 @@ impl Replica {
                 engine,
                 self.cpus.clone(),
                 |step| {
-                    self.tail.note(&step);
-                    self.note(|status| status.detail = step);
+                    self.log_tail.add_note(&step);
+                    self.update_status(|status| status.detail = step);
                 },
             )
             .await
@@ -488,54 +508,59 @@ impl Replica {
             Ok(ready) => ready,
             Err(reason) => return (reason, None),
         };
-        if let Some(reason) = graphs.fall_back() {
+        if let Some(reason) = graph_mode.fallback_reason() {
             log::warn!(worker:%, reason; "the worker falls back to slower kernels");
-            fall_backs.push(reason.to_owned());
+            kernel_fallbacks.push(reason.to_owned());
         }
-        for reason in &fall_backs {
-            self.note_fall_back(reason);
+        for reason in &kernel_fallbacks {
+            self.record_fallback(reason);
         }
-        self.tail.note("the worker is ready");
+        self.log_tail.add_note("the worker is ready");
         let ready = Instant::now();
-        log::info!(worker:%, pid = process.pid(), load_ms = begun.elapsed().as_millis() as u64, numerics:%; "worker ready");
-        let jobs = Arc::new(Jobs::new(self.spec.engine.max_batch));
-        let (restart, ordered) = oneshot::channel();
-        self.crashes().restarted(worker);
+        log::info!(worker:%, pid = process.pid(), load_ms = started.elapsed().as_millis() as u64, numerics:%; "worker ready");
+        let jobs = Arc::new(WorkerJobTable::new(self.spec.engine.max_batch));
+        let (restart, restart_rx) = oneshot::channel();
+        self.crashes().record_restart(worker);
         {
-            let mut seen = self.seen();
-            seen.restart = Some(restart);
-            jobs.fence((seen.status.fit.share == 0).then_some(seen.status.fit.reason.as_str()));
-            seen.jobs = Some(jobs.clone());
+            let mut state = self.lock();
+            state.restart_tx = Some(restart);
+            jobs.fence(
+                (state.status.work_share.percent == 0)
+                    .then_some(state.status.work_share.reason.as_str()),
+            );
+            state.jobs = Some(jobs.clone());
         }
         let warning = warning.map(|reason| format!("warning: {reason}"));
-        let remarks: Vec<_> = warning.into_iter().chain(fall_backs).collect();
-        self.note(|status| {
+        let remarks: Vec<_> = warning.into_iter().chain(kernel_fallbacks).collect();
+        self.update_status(|status| {
             status.state = WorkerState::Ready;
             status.numerics = Some(numerics);
             status.detail = remarks.join("; ");
         });
-        let load = |load| self.note(|status| status.load = load);
-        let hold = |sketch| {
-            self.seen().sketch = Some(Arc::new(sketch));
+        let load = |load| self.update_status(|status| status.load = load);
+        let on_sketch = |sketch| {
+            self.lock().prefix_sketch = Some(Arc::new(sketch));
             self.changed.send_replace(());
         };
-        let fall_back = |reason: String| {
-            self.note_fall_back(&reason);
-            // Its kernels are no longer those of the id that it has reported.
-            self.note(|status| status.numerics = Some(NumericsId::SEVERAL));
-            self.note(|status| match status.detail.is_empty() {
+        let on_fallback = |reason: String| {
+            self.record_fallback(&reason);
+            // The worker's kernels no longer match the numerics id that it has reported.
+            self.update_status(|status| status.numerics = Some(NumericsId::NOT_REPRODUCIBLE));
+            self.update_status(|status| match status.detail.is_empty() {
                 true => status.detail = reason,
                 false => status.detail += &format!("; {reason}"),
             })
         };
-        let load_time = ready - begun;
+        let load_time = ready - started;
         let (reason, cause) = tokio::select! {
-            ended = process.carry(&jobs, load, hold, fall_back) => ended,
-            reason = self.examine(&jobs, load_time) => (reason, Cause::Ended),
-            Ok(reason) = ordered => (reason, Cause::Ended),
+            ended = process.relay_jobs(&jobs, load, on_sketch, on_fallback) => ended,
+            reason = self.diagnose_failures(&jobs, load_time) => (reason, WorkerExitCause::Terminated),
+            Ok(reason) = restart_rx => (reason, WorkerExitCause::Terminated),
         };
         jobs.suspend(Some(&reason));
-        jobs.evict(&reason, |present| self.record(cause, present, load_time));
+        jobs.evict(&reason, |candidates| {
+            self.record_crash(cause, candidates, load_time)
+        });
         jobs.close(&reason);
         (reason, Some(ready.elapsed()))
     }

@@ -4,33 +4,44 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use izar_common::wire::logs::{Collected, REPORT_BYTES, WORKERS, WorkerLines};
+use izar_common::wire::logs::{
+    AgentSupportBundle, MAX_BUNDLE_WORKERS, MAX_KERNEL_REPORT_BYTES, WorkerLogLines,
+};
 
-use super::Workers;
+use super::WorkerSupervisor;
 
-impl Workers {
-    pub fn collect(&self, with_engine_output: bool) -> Collected {
-        let options = &self.inner.options;
-        let kernel_report = read_report(&options.kernel_report)
+impl WorkerSupervisor {
+    pub fn support_bundle(&self, with_engine_output: bool) -> AgentSupportBundle {
+        let options = &self.shared.options;
+        let kernel_report = read_kernel_report(&options.kernel_report)
             .map_err(|error| format!("{}: {error}", options.kernel_report.display()));
 
-        let slots = self.inner.slots();
-        let mut running: Vec<_> = slots.running.values().map(|slot| &slot.replica).collect();
+        let replicas = self.shared.replicas();
+        let mut running: Vec<_> = replicas
+            .running
+            .values()
+            .map(|entry| &entry.replica)
+            .collect();
         running.sort_by_cached_key(|replica| replica.report().restarts == 0);
-        let running = running.iter().map(|one| (&one.spec.worker, &one.tail));
-        let removed = slots.removed.iter().map(|(worker, tail)| (worker, tail));
+        let running = running
+            .iter()
+            .map(|replica| (&replica.spec.worker, &replica.log_tail));
+        let removed = replicas
+            .removed_logs
+            .iter()
+            .map(|(worker, tail)| (worker, tail));
         let mut tails = removed.chain(running);
         let workers = tails
             .by_ref()
-            .take(WORKERS)
-            .map(|(worker, tail)| WorkerLines {
+            .take(MAX_BUNDLE_WORKERS)
+            .map(|(worker, tail)| WorkerLogLines {
                 worker: worker.clone(),
                 lines: match with_engine_output {
                     true => tail.lines(),
                     false => tail.shareable_lines(),
                 },
             });
-        Collected {
+        AgentSupportBundle {
             workers: workers.collect(),
             more_workers: tails.count() as u32,
             kernel_report,
@@ -38,10 +49,10 @@ impl Workers {
     }
 }
 
-fn read_report(path: &Path) -> std::io::Result<String> {
+fn read_kernel_report(path: &Path) -> std::io::Result<String> {
     let mut bytes = Vec::new();
     File::open(path)?
-        .take(REPORT_BYTES as u64)
+        .take(MAX_KERNEL_REPORT_BYTES as u64)
         .read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }

@@ -6,28 +6,28 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use izar_common::blob::Store;
+use izar_common::blob::BlobStore;
 use izar_common::id::Hash;
 use izar_common::tasks::spawn_blocking;
-use izar_common::wire::agent::Assignment;
+use izar_common::wire::agent::AgentAssignment;
 use tokio::sync::watch;
 
 /// Wait between attempts while files are being fetched.
-const RETRY: Duration = Duration::from_secs(2);
+const SWEEP_RETRY_BACKOFF: Duration = Duration::from_secs(2);
 
 /// Sweeps after the start and whenever the set of registered files changes.
-pub async fn run(mut assignments: watch::Receiver<Option<Assignment>>, store: Store) {
-    let mut swept = None;
+pub async fn run(mut assignments: watch::Receiver<Option<AgentAssignment>>, store: BlobStore) {
+    let mut swept_files = None;
     loop {
         let newest = assignments
             .borrow_and_update()
             .as_ref()
             .map(|assignment| assignment.files.clone());
-        if newest.is_some() && newest != swept {
-            while !sweep(&assignments, &store, None).await {
-                tokio::time::sleep(RETRY).await;
+        if newest.is_some() && newest != swept_files {
+            while !try_sweep(&assignments, &store, None).await {
+                tokio::time::sleep(SWEEP_RETRY_BACKOFF).await;
             }
-            swept = newest;
+            swept_files = newest;
         }
         if assignments.changed().await.is_err() {
             return;
@@ -36,22 +36,22 @@ pub async fn run(mut assignments: watch::Receiver<Option<Assignment>>, store: St
 }
 
 /// With `keep`, only those files of registered models stay. Returns false if the sweep must be tried again later.
-pub(super) async fn sweep(
-    assignments: &watch::Receiver<Option<Assignment>>,
-    store: &Store,
+pub(super) async fn try_sweep(
+    assignments: &watch::Receiver<Option<AgentAssignment>>,
+    store: &BlobStore,
     keep: Option<BTreeSet<u64>>,
 ) -> bool {
     let (assignments, store) = (assignments.clone(), store.clone());
     let work = move || {
-        let Some(sweep) = store.sweep()? else {
+        let Some(sweep) = store.start_sweep()? else {
             return Ok(None);
         };
         // A worker that needs files for a newer assignment waits until this sweep ends.
-        let Some(Assignment { workers, files, .. }) = assignments.borrow().clone() else {
+        let Some(AgentAssignment { workers, files, .. }) = assignments.borrow().clone() else {
             return Ok(None);
         };
         let keep = keep.unwrap_or_else(|| BTreeSet::from_iter(files));
-        let needed = |hash: &Hash| {
+        let is_needed = |hash: &Hash| {
             let assigned = workers
                 .iter()
                 .filter(|worker| !worker.engine.is_attached())
@@ -59,7 +59,7 @@ pub(super) async fn sweep(
                 .any(|file| file.hash == *hash);
             assigned || keep.contains(&hash.short())
         };
-        sweep.keep_only(needed).map(Some)
+        sweep.keep_only(is_needed).map(Some)
     };
     match spawn_blocking(work)
         .await
@@ -82,20 +82,20 @@ pub(super) async fn sweep(
 
 #[cfg(test)]
 mod tests {
-    use izar_common::health::Generation;
+    use izar_common::health::AssignmentGeneration;
 
     use super::*;
 
     #[tokio::test]
     async fn files_that_no_registered_model_has_are_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(dir.path()).unwrap();
+        let store = BlobStore::open(dir.path()).unwrap();
         let (kept, old) = (
             store.add_bytes(b"kept").unwrap(),
             store.add_bytes(b"old").unwrap(),
         );
-        let assignment = |applied, files| Assignment {
-            generation: Generation {
+        let assignment = |applied, files| AgentAssignment {
+            generation: AssignmentGeneration {
                 incarnation: 1,
                 applied,
             },

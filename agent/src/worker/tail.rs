@@ -1,7 +1,8 @@
-//! The last lines of a worker, over all its restarts, for `izar models logs`. They are kept only in memory;
-//! the agent's own log gets them too.
+//! The last log lines of a worker, over all its restarts, for `izar models logs`. They are kept only in memory; the
+//! agent's own log gets them too.
 //!
-//! Once an external engine has had a request, its lines may quote one. Those are marked, and kept from bundles.
+//! Once an external engine has had a request, its lines may quote one. Those lines are marked, and left out of support
+//! bundles.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, PipeWriter, Read, Write};
@@ -9,68 +10,68 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use izar_common::clock::wall_ms;
+use izar_common::engine_quotes::{self, ENGINE_OUTPUT_MARKER};
 use izar_common::logging;
-use izar_common::quotes::{self, OUTPUT};
 use izar_common::tasks;
-use izar_common::wire::logs::{LINE_BYTES, LINES};
+use izar_common::wire::logs::{MAX_LOG_LINE_BYTES, MAX_WORKER_LOG_LINES};
 
-/// A line that is longer still is read in pieces.
-const READ_BYTES: u64 = 64 << 10;
+/// A longer line is read in pieces.
+const MAX_LINE_READ_BYTES: u64 = 64 << 10;
 /// How many lines, and how much of each, fit into a report beside a reason.
-const LAST_LINES: usize = 3;
-const LAST_BYTES: usize = 130;
+const FAILURE_EXCERPT_LINES: usize = 3;
+const FAILURE_EXCERPT_LINE_BYTES: usize = 130;
 
 #[derive(Clone, Default)]
-pub struct Tail(Arc<Mutex<VecDeque<(Writer, String)>>>);
+pub struct WorkerLogTail(Arc<Mutex<VecDeque<(LogLineOrigin, String)>>>);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Writer {
+enum LogLineOrigin {
     Agent,
     Worker,
     /// An external engine that may have had a request.
     ExposedEngine,
 }
 
-impl Tail {
-    /// Returns a standard error for a process. A thread reads it until the process and its children end.
-    /// Set `is_exposed` before an external engine gets a request.
-    pub fn pipe(&self, is_exposed: Arc<AtomicBool>) -> io::Result<PipeWriter> {
+impl WorkerLogTail {
+    /// Returns a standard error for a process. A thread reads it until the process and its children end. Set
+    /// `engine_saw_requests` before an external engine gets a request.
+    pub fn stderr_pipe(&self, engine_saw_requests: Arc<AtomicBool>) -> io::Result<PipeWriter> {
         let (reader, writer) = io::pipe()?;
-        let tail = self.clone();
+        let log_tail = self.clone();
         tasks::thread("worker-log", move || {
-            tail.follow(
+            log_tail.capture_output(
                 BufReader::new(reader),
-                logging::Stderr,
+                logging::NonBlockingStderr,
                 logging::is_under_journald(),
-                &is_exposed,
+                &engine_saw_requests,
             )
         })?;
         Ok(writer)
     }
 
-    /// Adds what the agent has seen of the worker.
-    pub fn note(&self, text: &str) {
+    /// Adds a line of the agent's own about the worker.
+    pub fn add_note(&self, text: &str) {
         self.push(
-            Writer::Agent,
-            &format!("{} agent: {text}", logging::timestamp(wall_ms())),
+            LogLineOrigin::Agent,
+            &format!("{} agent: {text}", logging::format_timestamp(wall_ms())),
         );
     }
 
     pub fn lines(&self) -> Vec<String> {
-        self.kept().iter().map(|(_, line)| line.clone()).collect()
+        self.lock().iter().map(|(_, line)| line.clone()).collect()
     }
 
     /// The lines without anything that may quote a request.
     pub fn shareable_lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
-        for run in self.kept().make_contiguous().chunk_by(|a, b| a.0 == b.0) {
+        for run in self.lock().make_contiguous().chunk_by(|a, b| a.0 == b.0) {
             let texts = run.iter().map(|(_, line)| line.clone());
             match run[0].0 {
-                Writer::Worker => lines.extend(texts),
-                Writer::Agent => {
-                    lines.extend(texts.map(|line| quotes::strip(&line).unwrap_or(line)))
+                LogLineOrigin::Worker => lines.extend(texts),
+                LogLineOrigin::Agent => {
+                    lines.extend(texts.map(|line| engine_quotes::strip(&line).unwrap_or(line)))
                 }
-                Writer::ExposedEngine => {
+                LogLineOrigin::ExposedEngine => {
                     lines.push(format!("(engine output left out, lines: {})", run.len()))
                 }
             }
@@ -79,66 +80,70 @@ impl Tail {
     }
 
     /// The last lines since the agent's last note, to follow the reason of a failure.
-    pub fn last_words(&self) -> String {
-        let kept = self.kept();
-        let written = kept
+    pub fn failure_excerpt(&self) -> String {
+        let lines = self.lock();
+        let written = lines
             .iter()
             .rev()
-            .take_while(|(writer, _)| *writer != Writer::Agent)
+            .take_while(|(origin, _)| *origin != LogLineOrigin::Agent)
             .map(|(_, line)| line);
         let last: Vec<_> = written
             .filter(|line| !line.is_empty())
-            .take(LAST_LINES)
+            .take(FAILURE_EXCERPT_LINES)
             .collect();
         // Engines begin their lines with times and process ids.
-        let end = |line: &&String| {
+        let line_end = |line: &&String| {
             format!(
-                "{OUTPUT}{}",
-                &line[line.ceil_char_boundary(line.len().saturating_sub(LAST_BYTES))..]
+                "{ENGINE_OUTPUT_MARKER}{}",
+                &line[line
+                    .ceil_char_boundary(line.len().saturating_sub(FAILURE_EXCERPT_LINE_BYTES))..]
             )
         };
-        last.iter().rev().map(end).collect()
+        last.iter().rev().map(line_end).collect()
     }
 
-    fn follow(
+    fn capture_output(
         &self,
         mut input: impl BufRead,
         mut output: impl Write,
         is_under_journald: bool,
-        is_exposed: &AtomicBool,
+        engine_saw_requests: &AtomicBool,
     ) {
         let mut bytes = Vec::new();
         while let Ok(1..) = input
             .by_ref()
-            .take(READ_BYTES)
+            .take(MAX_LINE_READ_BYTES)
             .read_until(b'\n', &mut bytes)
         {
             let line = String::from_utf8_lossy(&bytes);
-            let (writer, mark) = match is_exposed.load(SeqCst) {
-                true => (Writer::ExposedEngine, format!("engine{OUTPUT}")),
-                false => (Writer::Worker, String::new()),
+            let (origin, prefix) = match engine_saw_requests.load(SeqCst) {
+                true => (
+                    LogLineOrigin::ExposedEngine,
+                    format!("engine{ENGINE_OUTPUT_MARKER}"),
+                ),
+                false => (LogLineOrigin::Worker, String::new()),
             };
             // The worker has sent its records to the journal itself, with their fields.
             if !(is_under_journald && logging::is_record(&line)) {
-                let _ = output.write_all(&[mark.as_bytes(), &bytes].concat());
+                let _ = output.write_all(&[prefix.as_bytes(), &bytes].concat());
             }
-            self.push(writer, line.trim_end());
+            self.push(origin, line.trim_end());
             bytes.clear();
         }
     }
 
-    fn push(&self, writer: Writer, line: &str) {
-        let mut kept = self.kept();
-        if kept.len() == LINES {
-            kept.pop_front();
+    fn push(&self, origin: LogLineOrigin, line: &str) {
+        let mut lines = self.lock();
+        if lines.len() == MAX_WORKER_LOG_LINES {
+            lines.pop_front();
         }
-        kept.push_back((
-            writer,
-            line[..line.floor_char_boundary(LINE_BYTES)].to_owned(),
+        lines.push_back((
+            origin,
+            line[..line.floor_char_boundary(MAX_LOG_LINE_BYTES)].to_owned(),
         ));
     }
 
-    fn kept(&self) -> MutexGuard<'_, VecDeque<(Writer, String)>> {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<(LogLineOrigin, String)>> {
         self.0.lock().expect("no panic while the lines are held")
     }
 }
@@ -150,26 +155,26 @@ mod tests {
     #[test]
     fn everything_is_passed_on_and_only_the_end_is_kept() {
         let input = [
-            "old\n".repeat(LINES).as_bytes(),
+            "old\n".repeat(MAX_WORKER_LOG_LINES).as_bytes(),
             "显".repeat(1000).as_bytes(),
             b"\n\xffend",
         ]
         .concat();
-        let (tail, mut output) = (Tail::default(), Vec::new());
-        tail.follow(&input[..], &mut output, false, &false.into());
+        let (log_tail, mut output) = (WorkerLogTail::default(), Vec::new());
+        log_tail.capture_output(&input[..], &mut output, false, &false.into());
         assert_eq!(output, input);
         assert_eq!(
-            tail.lines()[LINES - 2..],
-            ["显".repeat(LINE_BYTES / 3), "\u{fffd}end".into()]
+            log_tail.lines()[MAX_WORKER_LOG_LINES - 2..],
+            ["显".repeat(MAX_LOG_LINE_BYTES / 3), "\u{fffd}end".into()]
         );
     }
 
     #[test]
     fn the_journal_gets_no_record_twice() {
         let input = b"2026-11-24T12:00:00.000Z INFO  izar_engine loaded\nNCCL WARN no route\n";
-        let (tail, mut output) = (Tail::default(), Vec::new());
-        tail.follow(&input[..], &mut output, true, &false.into());
+        let (log_tail, mut output) = (WorkerLogTail::default(), Vec::new());
+        log_tail.capture_output(&input[..], &mut output, true, &false.into());
         assert_eq!(output, b"NCCL WARN no route\n");
-        assert_eq!(tail.lines().len(), 2);
+        assert_eq!(log_tail.lines().len(), 2);
     }
 }

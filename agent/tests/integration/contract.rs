@@ -11,16 +11,18 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::{Duration, Instant};
 
-use izar_common::chat::{Class, Job, JobEvent, Logprobs, Sampling, Task, Token};
+use izar_common::chat::{
+    JobEvent, JobTask, PriorityClass, SamplingOptions, TokenId, TokenLogprobs, WorkerJob,
+};
 use izar_common::id::{DeploymentId, Hash, TurnId};
-use izar_engine::executor::Executor;
-use izar_engine::sampler::Grammars;
-use izar_engine::{Engine, Events, Lm, State};
-use izar_formats::model::weights::Source;
+use izar_engine::executor::ModelExecutor;
+use izar_engine::sampler::GrammarBackend;
+use izar_engine::{EngineState, InferenceEngine, JobEvents, LanguageModelEngine};
+use izar_formats::model::weights::WeightSource;
 use izar_kernels::cpu::isa::Isa;
-use izar_kernels::cpu::pool::Threads;
-use izar_kernels::{Format, TOKENS};
-use izar_models::{Batch, CausalLm, Options, Wants};
+use izar_kernels::cpu::pool::ThreadPoolConfig;
+use izar_kernels::{BLOCK_TOKENS, PackedWeightFormat};
+use izar_models::{CausalLm, ForwardBatch, LogitsSelection, ModelOptions};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -28,7 +30,7 @@ use rand::{Rng, SeedableRng};
 const LIMIT: Duration = Duration::from_secs(180);
 
 /// The smallest vocabulary of the checkpoints.
-const VOCABULARY: Token = 461;
+const VOCABULARY: TokenId = 461;
 
 fn folders() -> Vec<PathBuf> {
     let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden"));
@@ -44,24 +46,24 @@ fn folders() -> Vec<PathBuf> {
 }
 
 fn kernels() -> impl Iterator<Item = Isa> {
-    Isa::ALL.into_iter().filter(|isa| isa.available())
+    Isa::ALL.into_iter().filter(|isa| isa.is_available())
 }
 
-fn options(isa: Isa, format: Format) -> Options {
-    Options {
-        format,
-        path: izar_kernels::Path::Kernels(isa),
-        cache_bytes: 16 << 20,
-        ..Options::default()
+fn options(isa: Isa, weight_format: PackedWeightFormat) -> ModelOptions {
+    ModelOptions {
+        weight_format,
+        kernel_choice: izar_kernels::KernelChoice::Kernels(isa),
+        kv_cache_bytes: 16 << 20,
+        ..ModelOptions::default()
     }
 }
 
-fn build(folder: &Path, options: &Options) -> izar_models::Loaded {
-    let source = Source::open(folder).unwrap();
+fn build(folder: &Path, options: &ModelOptions) -> izar_models::LoadedModel {
+    let source = WeightSource::open(folder).unwrap();
     izar_models::build(&source.config().unwrap(), &source, options).unwrap()
 }
 
-fn tokens(rng: &mut StdRng, count: usize) -> Vec<Token> {
+fn tokens(rng: &mut StdRng, count: usize) -> Vec<TokenId> {
     (0..count)
         .map(|_| rng.random_range(3..VOCABULARY))
         .collect()
@@ -73,20 +75,24 @@ fn bits(rows: impl Iterator<Item = impl AsRef<[f32]>>) -> Vec<Vec<u32>> {
 }
 
 /// The logits of every position, computed alone in a single step.
-fn alone(model: &mut dyn CausalLm, tokens: &[Token]) -> Vec<Vec<u32>> {
-    let blocks: Vec<u32> = (0..tokens.len().div_ceil(TOKENS) as u32).collect();
-    let mut batch = Batch {
+fn alone(model: &mut dyn CausalLm, tokens: &[TokenId]) -> Vec<Vec<u32>> {
+    let blocks: Vec<u32> = (0..tokens.len().div_ceil(BLOCK_TOKENS) as u32).collect();
+    let mut batch = ForwardBatch {
         cleared: blocks.clone(),
-        ..Batch::default()
+        ..ForwardBatch::default()
     };
-    batch.push(0, tokens, Wants::All, &blocks);
+    batch.push(0, tokens, LogitsSelection::All, &blocks);
     bits(model.forward(&batch).rows())
 }
 
 #[test]
 fn logits_are_identical_in_any_batch_and_any_split() {
     for folder in folders() {
-        for format in [Format::Int4, Format::Int8, Format::F16] {
+        for format in [
+            PackedWeightFormat::Int4,
+            PackedWeightFormat::Int8,
+            PackedWeightFormat::F16,
+        ] {
             let mut expected: Option<Vec<Vec<Vec<u32>>>> = None;
             for isa in kernels() {
                 let mut model = build(&folder, &options(isa, format)).model;
@@ -108,7 +114,7 @@ fn check_logits(
     expected: &mut Option<Vec<Vec<Vec<u32>>>>,
 ) {
     let mut sequences_rng = StdRng::seed_from_u64(1);
-    let sequences: Vec<Vec<Token>> = [45, 7, 33]
+    let sequences: Vec<Vec<TokenId>> = [45, 7, 33]
         .iter()
         .map(|n| tokens(&mut sequences_rng, *n))
         .collect();
@@ -129,7 +135,7 @@ fn check_logits(
         .zip(&sequences)
         .any(|(done, tokens)| *done < tokens.len())
     {
-        let mut batch = Batch::default();
+        let mut batch = ForwardBatch::default();
         let mut order = Vec::new();
         for (i, tokens) in sequences.iter().enumerate() {
             let count = rng.random_range(0..12).min(tokens.len() - done[i]);
@@ -138,7 +144,7 @@ fn check_logits(
                 batch.push(
                     done[i],
                     &tokens[done[i]..done[i] + count],
-                    Wants::All,
+                    LogitsSelection::All,
                     &blocks,
                 );
                 done[i] += count;
@@ -158,11 +164,16 @@ fn check_logits(
     }
     // Continue in a copy of the second block after 9 of its tokens. The rest of the block must not
     // matter.
-    let mut batch = Batch {
+    let mut batch = ForwardBatch {
         copied: vec![(27, 40)],
-        ..Batch::default()
+        ..ForwardBatch::default()
     };
-    batch.push(16 + 9, &sequences[0][16 + 9..], Wants::All, &[30, 40, 41]);
+    batch.push(
+        16 + 9,
+        &sequences[0][16 + 9..],
+        LogitsSelection::All,
+        &[30, 40, 41],
+    );
     let logits = bits(model.forward(&batch).rows());
     assert!(
         logits == expected[0][16 + 9..],
@@ -172,23 +183,23 @@ fn check_logits(
 
 /// An engine in this process, with its answers by job.
 struct Running {
-    engine: Lm,
+    engine: LanguageModelEngine,
     woken: Receiver<()>,
-    tokens: HashMap<u64, Vec<Token>>,
-    logprobs: HashMap<u64, Vec<Logprobs>>,
+    tokens: HashMap<u64, Vec<TokenId>>,
+    logprobs: HashMap<u64, Vec<TokenLogprobs>>,
     ended: usize,
 }
 
 impl Running {
-    fn start(folder: &Path, options: Options, max_batch: usize) -> Self {
+    fn start(folder: &Path, options: ModelOptions, max_batch: usize) -> Self {
         let (say, woken) = sync_channel(16);
         let folder = folder.to_owned();
         let load = move || Ok(build(&folder, &options));
-        let executor = Executor::start(Threads::any(2), load, move || {
+        let executor = ModelExecutor::start(ThreadPoolConfig::unpinned(2), load, move || {
             say.send(()).expect("the test waits")
         })
         .unwrap();
-        let engine = Lm::new(executor, Grammars::new(None), max_batch);
+        let engine = LanguageModelEngine::new(executor, GrammarBackend::new(None), max_batch);
         let mut running = Self {
             engine,
             woken,
@@ -197,10 +208,10 @@ impl Running {
             ended: 0,
         };
         running.step();
-        assert_eq!(*running.engine.state(), State::Ready);
+        assert_eq!(*running.engine.state(), EngineState::Ready);
         running
     }
-    fn submit(&mut self, number: u64, job: Job) {
+    fn submit(&mut self, number: u64, job: WorkerJob) {
         self.engine.submit(Instant::now(), number, job);
         self.poll();
     }
@@ -213,7 +224,7 @@ impl Running {
         self.woken.recv_timeout(LIMIT).expect("an outcome in time");
         self.poll();
     }
-    fn take(&mut self, events: Events) {
+    fn take(&mut self, events: JobEvents) {
         for (number, event) in events {
             match event {
                 JobEvent::Tokens {
@@ -240,32 +251,32 @@ impl Running {
 }
 
 /// A job with temperature 1. Every second one scores its prompt.
-fn job(prompt: Vec<Token>, delivered: &[Token], seed: u64, max_tokens: u32) -> Job {
+fn job(prompt: Vec<TokenId>, delivered: &[TokenId], seed: u64, max_tokens: u32) -> WorkerJob {
     let echo = seed % 2 == 1;
     let logprobs = echo.then_some(2);
-    Job {
+    WorkerJob {
         turn: TurnId(1),
         choice: 0,
         attempt: 0,
         deployment: DeploymentId::new("contract").unwrap(),
         revision: Hash([0; 32]),
-        task: Task::Answer,
+        task: JobTask::Answer,
         prompt,
         delivered: delivered.to_vec(),
-        sampling: Sampling {
+        sampling: SamplingOptions {
             temperature: 1.0,
             seed,
             max_tokens,
             ignore_eos: true,
             echo,
             logprobs,
-            ..Sampling::default()
+            ..SamplingOptions::default()
         },
         cache_salt: [(seed / 2 % 2) as u8; 16],
         numerics: None,
         // Urgent jobs abort the steps of the others, which then wait.
-        class: Class::ALL[seed as usize % 3],
-        capsule: Vec::new(),
+        class: PriorityClass::ALL[seed as usize % 3],
+        sealed_request: Vec::new(),
     }
 }
 
@@ -289,7 +300,7 @@ fn check_text(folder: &Path, isa: Isa) {
     let name = format!("{} {isa:?}", folder.display());
     let mut rng = StdRng::seed_from_u64(7);
     let system = tokens(&mut rng, 37);
-    let jobs: Vec<(Vec<Token>, u64, u32)> = (0..10_u64)
+    let jobs: Vec<(Vec<TokenId>, u64, u32)> = (0..10_u64)
         .map(|seed| {
             let own = rng.random_range(1..30);
             let begin = if seed % 3 == 0 {
@@ -305,10 +316,10 @@ fn check_text(folder: &Path, isa: Isa) {
         })
         .collect();
     // One after another, with enough room and nothing to share.
-    let expected: Vec<(Vec<Token>, Vec<Logprobs>)> = jobs
+    let expected: Vec<(Vec<TokenId>, Vec<TokenLogprobs>)> = jobs
         .iter()
         .map(|(prompt, seed, count)| {
-            let mut running = Running::start(folder, options(isa, Format::Int4), 1);
+            let mut running = Running::start(folder, options(isa, PackedWeightFormat::Int4), 1);
             running.submit(0, job(prompt.clone(), &[], *seed, *count));
             while running.ended == 0 {
                 running.step();
@@ -320,13 +331,13 @@ fn check_text(folder: &Path, isa: Isa) {
         })
         .collect();
     // All together in a cache that is too small; some are cancelled, some resumed.
-    let small = build(folder, &options(isa, Format::Int4));
-    let bytes = (16_u64 << 20) / small.blocks as u64 * 20;
+    let small = build(folder, &options(isa, PackedWeightFormat::Int4));
+    let bytes = (16_u64 << 20) / small.kv_blocks as u64 * 20;
     drop(small);
-    let small = Options {
-        cache_bytes: bytes,
+    let small = ModelOptions {
+        kv_cache_bytes: bytes,
         max_context: 160,
-        ..options(isa, Format::Int4)
+        ..options(isa, PackedWeightFormat::Int4)
     };
     let mut running = Running::start(folder, small, 6);
     for (number, (prompt, seed, count)) in jobs.iter().enumerate() {

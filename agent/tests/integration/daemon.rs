@@ -5,13 +5,15 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use izar_common::health::{Generation, WorkerState};
-use izar_common::id::{ClusterId, Hash, Identity, Role};
-use izar_common::manifest::{File, Kind, Manifest};
-use izar_common::quic::{Connection, Endpoint, Receiver, Sender};
+use izar_common::health::{AssignmentGeneration, WorkerState};
+use izar_common::id::{ClusterId, Hash, NodeIdentity, NodeRole};
+use izar_common::manifest::{Manifest, ManifestFile, ModelFormat};
+use izar_common::quic::{PeerConnection, QuicEndpoint, StreamReceiver, StreamSender};
 use izar_common::tls::{Files, NodeTls, pki};
-use izar_common::wire::agent::{Assignment, Down, EngineOptions, Up, WorkerSpec};
-use izar_common::wire::handshake::Open;
+use izar_common::wire::agent::{
+    AgentAssignment, AgentToController, ControllerToAgent, EngineOptions, WorkerSpec,
+};
+use izar_common::wire::handshake::StreamKind;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::process::{Child, Command};
@@ -27,7 +29,7 @@ async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
 /// A folder with a CA, a certificate for `c1` (controller) and `a1` (agent), and `agent.toml`.
 struct Place {
     dir: tempfile::TempDir,
-    controller: Endpoint,
+    controller: QuicEndpoint,
 }
 
 impl Place {
@@ -35,9 +37,9 @@ impl Place {
         let dir = tempfile::tempdir().unwrap();
         let cluster = ClusterId::new("test").unwrap();
         pki::init(dir.path(), &cluster).unwrap();
-        for (role, node) in [(Role::Controller, "c1"), (Role::Agent, "a1")] {
+        for (role, node) in [(NodeRole::Controller, "c1"), (NodeRole::Agent, "a1")] {
             let (cluster, site) = (cluster.clone(), "east".parse().unwrap());
-            let identity = Identity {
+            let identity = NodeIdentity {
                 cluster,
                 site,
                 role,
@@ -51,7 +53,7 @@ impl Place {
             cert: file("c1.pem"),
             key: file("c1.key"),
         };
-        let controller = Endpoint::bind(
+        let controller = QuicEndpoint::bind(
             "127.0.0.1:0".parse().unwrap(),
             &NodeTls::load(&files).unwrap(),
         )
@@ -86,17 +88,23 @@ key = "a1.key"
         let connection = within("an agent dials", self.controller.accept())
             .await
             .unwrap();
-        let (open, tx, rx) = within("a session", connection.accept_bi()).await.unwrap();
-        assert_eq!(open, Open::Session);
+        let (stream_kind, tx, rx) = within("a session", connection.accept_bi()).await.unwrap();
+        assert_eq!(stream_kind, StreamKind::Session);
         let mut session = Session {
             _connection: connection,
             tx,
             rx,
         };
-        session.tx.send(&Down::Assignment(echo())).await.unwrap();
+        session
+            .tx
+            .send(&ControllerToAgent::Assignment(echo()))
+            .await
+            .unwrap();
         let ready = async {
             loop {
-                let Up::Report(report) = session.rx.expect::<Up>().await.unwrap() else {
+                let AgentToController::Report(report) =
+                    session.rx.expect::<AgentToController>().await.unwrap()
+                else {
                     continue;
                 };
                 if let Some(worker) = report
@@ -114,20 +122,20 @@ key = "a1.key"
 }
 
 struct Session {
-    _connection: Connection,
-    tx: Sender,
-    rx: Receiver,
+    _connection: PeerConnection,
+    tx: StreamSender,
+    rx: StreamReceiver,
 }
 
-fn echo() -> Assignment {
+fn echo() -> AgentAssignment {
     let manifest = Manifest {
         name: "m".into(),
-        kind: Kind::Echo {
+        kind: ModelFormat::Echo {
             first_token_us: 100,
             next_token_us: 100,
         },
         files: Vec::new(),
-        text: File {
+        text: ManifestFile {
             name: "text.json".into(),
             hash: Hash([9; 32]),
             bytes: 0,
@@ -144,8 +152,8 @@ fn echo() -> Assignment {
         manifest,
         engine: EngineOptions::default(),
     };
-    Assignment {
-        generation: Generation {
+    AgentAssignment {
+        generation: AssignmentGeneration {
             incarnation: 1,
             applied: 1,
         },

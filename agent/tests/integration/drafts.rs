@@ -9,20 +9,23 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::{Duration, Instant};
 
-use izar_common::chat::{Class, Grammar, Job, JobEvent, Logprobs, Sampling, Task, Token};
+use izar_common::chat::{
+    JobEvent, JobTask, OutputGrammar, PriorityClass, SamplingOptions, TokenId, TokenLogprobs,
+    WorkerJob,
+};
 use izar_common::id::{DeploymentId, Hash, TurnId};
-use izar_engine::draft::{Drafting, Proposer};
-use izar_engine::executor::Executor;
-use izar_engine::sampler::Grammars;
-use izar_engine::{Engine, Lm, State};
-use izar_formats::model::weights::Source;
-use izar_kernels::Format;
-use izar_kernels::cpu::pool::Threads;
-use izar_models::adapter::{Base, Lora};
-use izar_models::draft::MOST_TOKENS;
-use izar_models::training::Run;
-use izar_models::{Loaded, Options};
-use izar_text::Bundle;
+use izar_engine::draft::{DraftProposer, DraftSetup};
+use izar_engine::executor::ModelExecutor;
+use izar_engine::sampler::GrammarBackend;
+use izar_engine::{EngineState, InferenceEngine, LanguageModelEngine};
+use izar_formats::model::weights::WeightSource;
+use izar_kernels::PackedWeightFormat;
+use izar_kernels::cpu::pool::ThreadPoolConfig;
+use izar_models::adapter::{LoadedLora, LoraBaseModel};
+use izar_models::draft::MAX_DRAFT_TOKENS;
+use izar_models::training::LoraTrainingState;
+use izar_models::{LoadedModel, ModelOptions};
+use izar_text::TokenizerBundle;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -31,12 +34,12 @@ use crate::golden::load;
 
 const REQUESTS: usize = 1000;
 
-/// How long to wait for the engine's next outcome, even on a simulated card.
+/// How long to wait for the engine's next outcome, even on a simulated GPU.
 const LIMIT: Duration = Duration::from_secs(600);
 
 /// The smallest vocabulary of the checkpoints, and the end token of their grammars.
-const VOCABULARY: Token = 461;
-const EOS: Token = 1;
+const VOCABULARY: TokenId = 461;
+const EOS: TokenId = 1;
 
 const CONTEXT: usize = 112;
 const MAX_BATCH: usize = 6;
@@ -53,18 +56,18 @@ enum Kind {
 }
 
 /// A job, and its adapter.
-type Request = (Job, Option<Lora>);
+type Request = (WorkerJob, Option<LoadedLora>);
 
 #[derive(Debug, Clone, Default, PartialEq)]
 struct Answer {
-    tokens: Vec<Token>,
-    logprobs: Vec<Logprobs>,
+    tokens: Vec<TokenId>,
+    logprobs: Vec<TokenLogprobs>,
     end: Option<JobEvent>,
 }
 
 /// An engine in this process.
 struct Running {
-    engine: Lm,
+    engine: LanguageModelEngine,
     woken: Receiver<()>,
     answers: HashMap<u64, Answer>,
     /// The numbers of accepted proposals before a rejected one, and in steps that rejected none.
@@ -108,12 +111,12 @@ fn a_draft_model_may_have_other_states_and_another_number_of_rows() {
 
 #[cfg(feature = "wgpu-tests")]
 #[test]
-fn drafts_change_no_answer_on_a_card() {
-    let (_turn, card) = crate::golden::card::card();
-    let options = Options {
+fn drafts_change_no_answer_on_a_gpu() {
+    let (_turn, gpu) = crate::golden::gpu::gpu();
+    let options = ModelOptions {
         max_context: CONTEXT,
         max_batch: MAX_BATCH,
-        ..card
+        ..gpu
     };
     for (model, kind) in [
         ("llama", Kind::Rounded),
@@ -130,13 +133,13 @@ fn golden(name: &str) -> PathBuf {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden")).join(name)
 }
 
-fn options() -> Options {
-    Options {
-        format: Format::Int8,
-        cache_bytes: 2 << 20,
+fn options() -> ModelOptions {
+    ModelOptions {
+        weight_format: PackedWeightFormat::Int8,
+        kv_cache_bytes: 2 << 20,
         max_context: CONTEXT,
         max_batch: MAX_BATCH,
-        ..Options::default()
+        ..ModelOptions::default()
     }
 }
 
@@ -155,28 +158,32 @@ fn compare_all(root: &Path, kind: Kind) {
     }
     let most = match kind {
         Kind::Layers => *all_accepted.last().unwrap(),
-        _ => MOST_TOKENS as u32,
+        _ => MAX_DRAFT_TOKENS as u32,
     };
     assert_eq!(rejected_after, (0..most).collect(), "{kind:?}");
     assert_eq!(all_accepted, (1..=most).collect(), "{kind:?}");
 }
 
-fn compare(folder: &Path, options: &Options, kind: Kind, count: usize) -> Running {
+fn compare(folder: &Path, options: &ModelOptions, kind: Kind, count: usize) -> Running {
     let name = folder.file_name().unwrap().to_str().unwrap();
     let seed = name.bytes().map(u64::from).sum();
     let rng = &mut StdRng::seed_from_u64(seed);
     let text = tempfile::NamedTempFile::new().unwrap();
-    serde_json::to_writer(&text, &Bundle::from_folder(&golden("llama")).unwrap()).unwrap();
-    let grammars = Grammars::new(Some(text.path().to_owned()));
-    let adapter = adapter(folder).filter(|_| options.device == Options::default().device);
+    serde_json::to_writer(
+        &text,
+        &TokenizerBundle::from_folder(&golden("llama")).unwrap(),
+    )
+    .unwrap();
+    let grammar_backend = GrammarBackend::new(Some(text.path().to_owned()));
+    let adapter = adapter(folder).filter(|_| options.device == ModelOptions::default().device);
 
     // Later requests continue earlier ones, and so the blocks and checkpoints that drafting has left.
-    let mut plain = Running::start(folder, options, None, &grammars);
+    let mut plain = Running::start(folder, options, None, &grammar_backend);
     let mut requests: Vec<Request> = Vec::new();
     for number in 0..count as u64 {
         let earlier = rng.random_range(number.saturating_sub(8)..=number);
         let before = requests.get(earlier as usize).map(|(job, _)| {
-            let answer = &plain.answers[&earlier].tokens[job.echoed()..];
+            let answer = &plain.answers[&earlier].tokens[job.echoed_len()..];
             [&job.prompt, answer].concat()
         });
         let mut job = job(rng, before.unwrap_or_default());
@@ -188,7 +195,7 @@ fn compare(folder: &Path, options: &Options, kind: Kind, count: usize) -> Runnin
         plain.run_until(0);
     }
 
-    let mut drafting = Running::start(folder, options, Some(kind), &grammars);
+    let mut drafting = Running::start(folder, options, Some(kind), &grammar_backend);
     let mut expected = plain.answers;
     for (number, (mut job, adapter)) in (0..).zip(requests) {
         if rng.random_bool(0.15) {
@@ -224,18 +231,21 @@ fn compare(folder: &Path, options: &Options, kind: Kind, count: usize) -> Runnin
 }
 
 /// A random adapter, if the model can have one.
-fn adapter(folder: &Path) -> Option<Lora> {
-    let base = Base::of(&Source::open(folder).unwrap()).ok()?;
-    let (mut adapter, mut rng) = (Run::new(&base, 2).adapter, StdRng::seed_from_u64(1));
+fn adapter(folder: &Path) -> Option<LoadedLora> {
+    let base = LoraBaseModel::from_weights(&WeightSource::open(folder).unwrap()).ok()?;
+    let (mut adapter, mut rng) = (
+        LoraTrainingState::new(&base, 2).adapter,
+        StdRng::seed_from_u64(1),
+    );
     for pair in adapter.pairs.values_mut() {
         pair.b.fill_with(|| rng.random_range(-0.2..0.2));
     }
-    Some(Lora::new(&base, &adapter).unwrap())
+    Some(LoadedLora::new(&base, &adapter).unwrap())
 }
 
-fn job(rng: &mut StdRng, mut prompt: Vec<Token>) -> Job {
-    let few: Vec<Token> = tokens(rng, 1..4);
-    let mut sampling = Sampling {
+fn job(rng: &mut StdRng, mut prompt: Vec<TokenId>) -> WorkerJob {
+    let few: Vec<TokenId> = tokens(rng, 1..4);
+    let mut sampling = SamplingOptions {
         temperature: *[0.0, 0.0, 0.3, 0.7, 1.5].choose(rng).unwrap(),
         top_p: *[1.0, 1.0, 0.6].choose(rng).unwrap(),
         top_k: *[0, 0, 3].choose(rng).unwrap(),
@@ -245,7 +255,7 @@ fn job(rng: &mut StdRng, mut prompt: Vec<Token>) -> Job {
         max_tokens: rng.random_range(1..60),
         min_tokens: rng.random_range(0..20),
         include_stop: rng.random(),
-        ..Sampling::default()
+        ..SamplingOptions::default()
     };
     sampling.echo = sampling.logprobs.is_some() && rng.random_bool(0.1);
     if rng.random_bool(0.3) {
@@ -260,20 +270,20 @@ fn job(rng: &mut StdRng, mut prompt: Vec<Token>) -> Job {
         sampling.bad_words = vec![vec![few[0]; rng.random_range(2..17)]];
     }
     match rng.random_range(0..6) {
-        0 => sampling.grammar = Some(Grammar::Regex("(1234|56){3,9}7".into())),
+        0 => sampling.grammar = Some(OutputGrammar::Regex("(1234|56){3,9}7".into())),
         1 => sampling.logit_bias = vec![(few[0], rng.random_range(5.0..20.0))],
         2..5 => sampling.allowed_tokens = BTreeSet::from_iter(few).into_iter().collect(),
         _ => {}
     }
     prompt.truncate(rng.random_range(40..90));
     prompt.extend(tokens(rng, 1..20));
-    Job {
+    WorkerJob {
         turn: TurnId(1),
         choice: rng.random_range(0..2),
         attempt: 0,
         deployment: DeploymentId::new("drafts").unwrap(),
         revision: Hash([0; 32]),
-        task: Task::Answer,
+        task: JobTask::Answer,
         prompt,
         delivered: Vec::new(),
         sampling,
@@ -281,58 +291,64 @@ fn job(rng: &mut StdRng, mut prompt: Vec<Token>) -> Job {
         numerics: None,
         // Urgent jobs abort the steps of the others, and take their blocks.
         class: match rng.random_range(0..10) {
-            0 => Class::Urgent,
-            1..4 => Class::Batch,
-            _ => Class::Interactive,
+            0 => PriorityClass::Urgent,
+            1..4 => PriorityClass::Batch,
+            _ => PriorityClass::Interactive,
         },
-        capsule: Vec::new(),
+        sealed_request: Vec::new(),
     }
 }
 
-fn tokens(rng: &mut StdRng, count: std::ops::Range<usize>) -> Vec<Token> {
+fn tokens(rng: &mut StdRng, count: std::ops::Range<usize>) -> Vec<TokenId> {
     (0..rng.random_range(count))
         .map(|_| rng.random_range(3..VOCABULARY))
         .collect()
 }
 
 impl Running {
-    fn start(folder: &Path, options: &Options, kind: Option<Kind>, grammars: &Grammars) -> Self {
+    fn start(
+        folder: &Path,
+        options: &ModelOptions,
+        kind: Option<Kind>,
+        grammar_backend: &GrammarBackend,
+    ) -> Self {
         let (say, woken) = sync_channel(16);
         let folder = folder.to_owned();
-        let options = Options {
-            draft_layers: kind == Some(Kind::Layers),
+        let options = ModelOptions {
+            loads_draft_layers: kind == Some(Kind::Layers),
             ..options.clone()
         };
         let load = move || {
-            let draft = Options {
-                format: Format::Int4,
+            let draft = ModelOptions {
+                weight_format: PackedWeightFormat::Int4,
                 max_batch: 2 * MAX_BATCH,
                 // Shorter than some answers.
                 max_context: CONTEXT - 8,
                 ..options.clone()
             };
-            let drafting = kind.map(|kind| Drafting {
+            let draft_setup = kind.map(|kind| DraftSetup {
                 is_eager: true,
                 proposer: match kind {
-                    Kind::Ngram => Proposer::Ngram,
-                    Kind::Layers => Proposer::Layers,
-                    Kind::Rounded => Proposer::Model(load(&folder, &draft).into()),
-                    Kind::Model(name) => Proposer::Model(load(&golden(name), &draft).into()),
+                    Kind::Ngram => DraftProposer::Ngram,
+                    Kind::Layers => DraftProposer::DraftLayers,
+                    Kind::Rounded => DraftProposer::Model(load(&folder, &draft).into()),
+                    Kind::Model(name) => DraftProposer::Model(load(&golden(name), &draft).into()),
                 },
             });
-            let loaded = Loaded {
-                blocks: BLOCKS,
-                eos: vec![EOS],
+            let loaded = LoadedModel {
+                kv_blocks: BLOCKS,
+                eos_tokens: vec![EOS],
                 plans_ahead: kind.is_some(),
                 ..load(&folder, &options)
             };
-            Ok((loaded, drafting))
+            Ok((loaded, draft_setup))
         };
         // The test may have ended before the last wake-up.
         let wake = move || say.send(()).unwrap_or_default();
-        let executor = Executor::start_drafting(Threads::any(1), load, wake).unwrap();
+        let executor =
+            ModelExecutor::start_with_draft(ThreadPoolConfig::unpinned(1), load, wake).unwrap();
         let mut running = Self {
-            engine: Lm::new(executor, grammars.clone(), MAX_BATCH),
+            engine: LanguageModelEngine::new(executor, grammar_backend.clone(), MAX_BATCH),
             woken,
             answers: HashMap::new(),
             rejected_after: BTreeSet::new(),
@@ -340,12 +356,12 @@ impl Running {
             cached_tokens: 0,
         };
         running.step();
-        assert_eq!(*running.engine.state(), State::Ready);
+        assert_eq!(*running.engine.state(), EngineState::Ready);
         running
     }
 
     fn submit(&mut self, number: u64, (job, adapter): Request) {
-        self.engine.submit_with(number, job, adapter);
+        self.engine.submit_with_adapter(number, job, adapter);
         self.poll();
     }
 
@@ -358,7 +374,7 @@ impl Running {
 
     /// Waits for the next outcome, if one will come.
     fn step(&mut self) {
-        if self.engine.due().is_some() || *self.engine.state() == State::Loading {
+        if self.engine.next_poll_at().is_some() || *self.engine.state() == EngineState::Loading {
             self.woken.recv_timeout(LIMIT).expect("an outcome in time");
         }
         self.poll();

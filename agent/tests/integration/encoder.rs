@@ -9,18 +9,20 @@ use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 use std::time::{Duration, Instant};
 
-use izar_common::chat::{Class, Inputs, Job, JobEvent, Sampling, Task, Token};
+use izar_common::chat::{
+    EmbeddingInputs, JobEvent, JobTask, PriorityClass, SamplingOptions, TokenId, WorkerJob,
+};
 use izar_common::id::{DeploymentId, Hash, TurnId};
-use izar_common::manifest::{File, Kind, Manifest};
-use izar_common::wire::agent::{EngineOptions, Quant};
-use izar_engine::State;
+use izar_common::manifest::{Manifest, ManifestFile, ModelFormat};
+use izar_common::wire::agent::{EngineOptions, WeightQuantization};
+use izar_engine::EngineState;
 use izar_engine::{registry, split};
-use izar_formats::model::weights::Source;
-use izar_kernels::Format;
+use izar_formats::model::weights::WeightSource;
+use izar_kernels::PackedWeightFormat;
 use izar_kernels::cpu::isa::Isa;
-use izar_models::Options;
-use izar_models::encoder::Encoder;
-use izar_text::{Bundle, Embedding, Pooling, Text};
+use izar_models::ModelOptions;
+use izar_models::encoder::TextEncoder;
+use izar_text::{EmbeddingConfig, ModelTokenizer, PoolingMode, TokenizerBundle};
 use serde::Deserialize;
 
 /// The largest accepted error of a number in a vector of length 1.
@@ -37,7 +39,7 @@ struct Golden {
 #[derive(Deserialize)]
 struct Case {
     text: String,
-    tokens: Vec<Token>,
+    tokens: Vec<TokenId>,
     /// What sentence-transformers returns: the mean, with length 1.
     vector: Vec<f32>,
     /// The vector of the first token.
@@ -53,25 +55,31 @@ fn cases() -> Vec<Case> {
     serde_json::from_slice::<Golden>(&text).unwrap().cases
 }
 
-fn bundle() -> Bundle {
-    Bundle::from_encoder_folder(&folder()).unwrap()
+fn bundle() -> TokenizerBundle {
+    TokenizerBundle::from_encoder_folder(&folder()).unwrap()
 }
 
-fn load(embedding: Embedding, path: izar_kernels::Path, format: Format) -> Encoder {
-    let source = Source::open(&folder()).unwrap();
+fn load(
+    embedding: EmbeddingConfig,
+    kernel_choice: izar_kernels::KernelChoice,
+    weight_format: PackedWeightFormat,
+) -> TextEncoder {
+    let source = WeightSource::open(&folder()).unwrap();
     let shape = source.check_encoder().unwrap().expect("it is an encoder");
-    let options = Options {
-        format,
-        path,
-        ..Options::default()
+    let options = ModelOptions {
+        weight_format,
+        kernel_choice,
+        ..ModelOptions::default()
     };
-    Encoder::load(shape, embedding, &source, &options).unwrap()
+    TextEncoder::load(shape, embedding, &source, &options).unwrap()
 }
 
-fn paths() -> Vec<izar_kernels::Path> {
-    let available = Isa::ALL.into_iter().filter(|isa| isa.available());
-    let kernels = available.map(izar_kernels::Path::Kernels);
-    kernels.chain([izar_kernels::Path::Reference]).collect()
+fn paths() -> Vec<izar_kernels::KernelChoice> {
+    let available = Isa::ALL.into_iter().filter(|isa| isa.is_available());
+    let kernels = available.map(izar_kernels::KernelChoice::Kernels);
+    kernels
+        .chain([izar_kernels::KernelChoice::Reference])
+        .collect()
 }
 
 fn close(got: &[f32], expected: &[f32], tolerance: f32, what: &str) {
@@ -91,30 +99,33 @@ fn bits(vectors: &[Vec<f32>]) -> Vec<u32> {
 /// The checkpoint's tokenizer pads and truncates to 8 tokens, which must have no effect.
 #[test]
 fn texts_have_the_tokens_of_the_reference() {
-    let text = Text::new(&bundle()).unwrap();
+    let tokenizer = ModelTokenizer::new(&bundle()).unwrap();
     for case in cases() {
         assert_eq!(
-            text.encode(&case.text).unwrap(),
+            tokenizer.encode(&case.text).unwrap(),
             case.tokens,
             "{}",
             case.text
         );
     }
-    assert_eq!((text.dimensions(), text.has_answers()), (Some(40), false));
+    assert_eq!(
+        (tokenizer.embedding_dimensions(), tokenizer.generates_text()),
+        (Some(40), false)
+    );
 }
 
 #[test]
 fn vectors_agree_with_sentence_transformers() {
     let cases = cases();
-    let inputs: Vec<&[Token]> = cases.iter().map(|case| &case.tokens[..]).collect();
+    let inputs: Vec<&[TokenId]> = cases.iter().map(|case| &case.tokens[..]).collect();
     let made = bundle().embedding.unwrap();
-    let first = Embedding {
-        pooling: Pooling::First,
+    let first = EmbeddingConfig {
+        pooling: PoolingMode::First,
         normalized: false,
         ..made
     };
     for path in paths() {
-        let vectors = load(made, path, Format::F32).embed(&inputs);
+        let vectors = load(made, path, PackedWeightFormat::F32).embed(&inputs);
         for (case, vector) in cases.iter().zip(&vectors) {
             close(
                 vector,
@@ -124,12 +135,12 @@ fn vectors_agree_with_sentence_transformers() {
             );
         }
         // The format of a deployment, unless it names another.
-        let vectors = load(made, path, Format::Int16).embed(&inputs);
+        let vectors = load(made, path, PackedWeightFormat::Int16).embed(&inputs);
         for (case, vector) in cases.iter().zip(&vectors) {
             let cosine: f32 = vector.iter().zip(&case.vector).map(|(a, b)| a * b).sum();
             assert!(cosine > 0.9999, "{path:?} {}: {cosine}", case.text);
         }
-        let vectors = load(first, path, Format::F32).embed(&inputs);
+        let vectors = load(first, path, PackedWeightFormat::F32).embed(&inputs);
         for (case, vector) in cases.iter().zip(&vectors) {
             close(
                 vector,
@@ -144,16 +155,24 @@ fn vectors_agree_with_sentence_transformers() {
 #[test]
 fn a_vector_has_the_same_bits_alone_and_in_any_batch_and_with_every_instruction_set() {
     let cases = cases();
-    let inputs: Vec<&[Token]> = cases.iter().map(|case| &case.tokens[..]).collect();
+    let inputs: Vec<&[TokenId]> = cases.iter().map(|case| &case.tokens[..]).collect();
     let made = bundle().embedding.unwrap();
-    for format in [Format::F32, Format::Int16, Format::Int8] {
-        let portable =
-            load(made, izar_kernels::Path::Kernels(Isa::Portable), format).embed(&inputs);
-        for isa in Isa::ALL.into_iter().filter(|isa| isa.available()) {
-            let mut encoder = load(made, izar_kernels::Path::Kernels(isa), format);
+    for format in [
+        PackedWeightFormat::F32,
+        PackedWeightFormat::Int16,
+        PackedWeightFormat::Int8,
+    ] {
+        let portable = load(
+            made,
+            izar_kernels::KernelChoice::Kernels(Isa::Portable),
+            format,
+        )
+        .embed(&inputs);
+        for isa in Isa::ALL.into_iter().filter(|isa| isa.is_available()) {
+            let mut encoder = load(made, izar_kernels::KernelChoice::Kernels(isa), format);
             let alone: Vec<Vec<f32>> = inputs.iter().flat_map(|i| encoder.embed(&[i])).collect();
             assert_eq!(bits(&alone), bits(&portable), "{isa:?} {format:?}");
-            let mut reversed: Vec<&[Token]> = inputs.iter().rev().copied().collect();
+            let mut reversed: Vec<&[TokenId]> = inputs.iter().rev().copied().collect();
             reversed.push(inputs[0]);
             let mut vectors = encoder.embed(&reversed);
             vectors.pop();
@@ -170,28 +189,31 @@ fn a_cross_encoder_cuts_and_scores_pairs_like_transformers() {
         query: String,
         document: String,
         most: usize,
-        tokens: Vec<Token>,
+        tokens: Vec<TokenId>,
         logit: f32,
     }
     let folder = folder().with_file_name("bert-cross");
     let cases = std::fs::read(folder.join("scores.json")).unwrap();
     let cases: Vec<Pair> = serde_json::from_slice(&cases).unwrap();
-    let bundle = Bundle::from_encoder_folder(&folder).unwrap();
-    let text = Text::new(&bundle).unwrap();
+    let bundle = TokenizerBundle::from_encoder_folder(&folder).unwrap();
+    let tokenizer = ModelTokenizer::new(&bundle).unwrap();
     for case in &cases {
-        let query = text.query(&case.query, usize::MAX, None).unwrap();
+        let query = tokenizer
+            .rerank_query(&case.query, usize::MAX, None)
+            .unwrap();
         assert_eq!(
             query
-                .pair(&case.document, usize::MAX, case.most)
+                .pair_with(&case.document, usize::MAX, case.most)
                 .unwrap()
                 .tokens,
             case.tokens
         );
     }
     let pair = |query| {
-        text.query(query, 40, None)
+        tokenizer
+            .rerank_query(query, 40, None)
             .unwrap()
-            .pair("a", 40, 40)
+            .pair_with("a", 40, 40)
             .unwrap()
     };
     assert_eq!(
@@ -200,29 +222,29 @@ fn a_cross_encoder_cuts_and_scores_pairs_like_transformers() {
         "only one separator begins the document"
     );
 
-    let source = Source::open(&folder).unwrap();
-    let inputs: Vec<&[Token]> = cases.iter().map(|case| &case.tokens[..]).collect();
+    let source = WeightSource::open(&folder).unwrap();
+    let inputs: Vec<&[TokenId]> = cases.iter().map(|case| &case.tokens[..]).collect();
     let expected: Vec<f32> = cases.iter().map(|case| case.logit).collect();
-    for path in paths() {
+    for kernel_choice in paths() {
         let shape = source.check_encoder().unwrap().unwrap();
-        let options = Options {
-            format: Format::F32,
-            path,
-            ..Options::default()
+        let options = ModelOptions {
+            weight_format: PackedWeightFormat::F32,
+            kernel_choice,
+            ..ModelOptions::default()
         };
         let mut encoder =
-            Encoder::load(shape, bundle.embedding.unwrap(), &source, &options).unwrap();
+            TextEncoder::load(shape, bundle.embedding.unwrap(), &source, &options).unwrap();
         close(
             &encoder.embed(&inputs).concat(),
             &expected,
             1e-4,
-            &format!("{path:?}"),
+            &format!("{kernel_choice:?}"),
         );
     }
 }
 
 fn manifest(folder: &Path) -> (Manifest, Vec<PathBuf>) {
-    let file = |name: &str| File {
+    let file = |name: &str| ManifestFile {
         name: name.into(),
         hash: Hash([0; 32]),
         bytes: 0,
@@ -230,7 +252,7 @@ fn manifest(folder: &Path) -> (Manifest, Vec<PathBuf>) {
     let names = ["config.json", "model.safetensors"];
     let manifest = Manifest {
         name: "tiny".into(),
-        kind: Kind::Safetensors,
+        kind: ModelFormat::Safetensors,
         files: names.map(file).into(),
         text: file("text.json"),
         context: 32,
@@ -247,7 +269,7 @@ fn a_worker_embeds_jobs_side_by_side_and_refuses_to_write_text() {
     let text = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(text.path(), serde_json::to_vec(&bundle()).unwrap()).unwrap();
     let options = EngineOptions {
-        quant: Quant::F32,
+        quant: WeightQuantization::F32,
         threads: 2,
         ..EngineOptions::default()
     };
@@ -257,7 +279,7 @@ fn a_worker_embeds_jobs_side_by_side_and_refuses_to_write_text() {
         let _ = say.try_send(());
     };
     let bundle = Some(text.path().to_owned());
-    let model = split::Load {
+    let model = split::ModelLoadSpec {
         draft: None,
         manifest,
         files,
@@ -266,13 +288,13 @@ fn a_worker_embeds_jobs_side_by_side_and_refuses_to_write_text() {
         cpus: Vec::new(),
     };
     let mut engine = registry::start(model, bundle, Arc::new(wake)).unwrap();
-    while *engine.state() == State::Loading {
+    while *engine.state() == EngineState::Loading {
         woken.recv_timeout(LIMIT).expect("the model loads in time");
         engine.poll(Instant::now());
     }
-    assert_eq!(*engine.state(), State::Ready);
+    assert_eq!(*engine.state(), EngineState::Ready);
     let (now, cases) = (Instant::now(), cases());
-    let job = |task, prompt| Job {
+    let job = |task, prompt| WorkerJob {
         turn: TurnId(1),
         choice: 0,
         attempt: 0,
@@ -281,16 +303,16 @@ fn a_worker_embeds_jobs_side_by_side_and_refuses_to_write_text() {
         task,
         prompt,
         delivered: Vec::new(),
-        sampling: Sampling::default(),
+        sampling: SamplingOptions::default(),
         cache_salt: [0; 16],
         numerics: None,
-        class: Class::default(),
-        capsule: Vec::new(),
+        class: PriorityClass::default(),
+        sealed_request: Vec::new(),
     };
     let embed = |cases: &[Case]| {
         let tokens = cases.iter().map(|case| &case.tokens[..]);
         let lengths = tokens.clone().map(|tokens| tokens.len() as u32).collect();
-        let task = Task::Embed(Inputs {
+        let task = JobTask::Embed(EmbeddingInputs {
             lengths,
             delivered: 0,
         });
@@ -298,7 +320,7 @@ fn a_worker_embeds_jobs_side_by_side_and_refuses_to_write_text() {
     };
     engine.submit(now, 1, embed(&cases[..4]));
     engine.submit(now, 2, embed(&cases[4..]));
-    engine.submit(now, 3, job(Task::Answer, vec![1, 2]));
+    engine.submit(now, 3, job(JobTask::Answer, vec![1, 2]));
     let (mut vectors, mut ended) = ([Vec::new(), Vec::new()], 0);
     while ended < 3 {
         for (number, event) in engine.poll(now) {

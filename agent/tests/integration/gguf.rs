@@ -2,21 +2,24 @@
 
 use std::path::Path;
 
-use izar_common::chat::Token;
-use izar_formats::gguf::{Value, Writer};
-use izar_formats::model::config::Config;
+use izar_common::chat::TokenId;
+use izar_formats::gguf::{GgufValue, GgufWriter};
+use izar_formats::model::config::DecoderConfig;
 use izar_formats::model::gguf;
-use izar_formats::model::weights::Source;
-use izar_kernels::{CacheFormat, Format};
-use izar_models::{Batch, Options, Wants};
+use izar_formats::model::weights::WeightSource;
+use izar_kernels::{KvCacheFormat, PackedWeightFormat};
+use izar_models::{ForwardBatch, LogitsSelection, ModelOptions};
 
-fn metadata(config: &Config) -> Writer {
-    Writer::default()
+fn metadata(config: &DecoderConfig) -> GgufWriter {
+    GgufWriter::default()
         .key("general.architecture", "llama")
-        .key("llama.context_length", config.context)
+        .key("llama.context_length", config.max_context)
         .key("llama.block_count", config.layers.len())
-        .key("llama.embedding_length", config.hidden)
-        .key("llama.feed_forward_length", config.layers[0].intermediate())
+        .key("llama.embedding_length", config.hidden_size)
+        .key(
+            "llama.feed_forward_length",
+            config.layers[0].intermediate_size(),
+        )
         .key("llama.attention.head_count", config.layers[0].heads)
         .key("llama.attention.head_count_kv", config.layers[0].kv_heads())
         .key("llama.rope.dimension_count", config.layers[0].head_dim())
@@ -27,9 +30,9 @@ fn metadata(config: &Config) -> Writer {
         .key("llama.rope.freq_base", config.rope_theta)
         .key(
             "tokenizer.ggml.tokens",
-            (0..config.vocabulary)
-                .map(|i| Value::String(format!("t{i}")))
-                .collect::<Value>(),
+            (0..config.vocab_size)
+                .map(|i| GgufValue::String(format!("t{i}")))
+                .collect::<GgufValue>(),
         )
 }
 
@@ -47,8 +50,8 @@ fn interleave(rows: &[f32], heads: usize, columns: usize) -> Vec<f32> {
     out
 }
 
-fn names(config: &Config) -> Vec<(String, Vec<usize>)> {
-    let (hidden, wide) = (config.hidden, config.layers[0].intermediate());
+fn names(config: &DecoderConfig) -> Vec<(String, Vec<usize>)> {
+    let (hidden, wide) = (config.hidden_size, config.layers[0].intermediate_size());
     let (q, kv) = (
         config.layers[0].heads * config.layers[0].head_dim(),
         config.layers[0].kv_heads() * config.layers[0].head_dim(),
@@ -56,10 +59,10 @@ fn names(config: &Config) -> Vec<(String, Vec<usize>)> {
     let mut all = vec![
         (
             "model.embed_tokens".to_owned(),
-            vec![config.vocabulary, hidden],
+            vec![config.vocab_size, hidden],
         ),
         ("model.norm".to_owned(), vec![hidden]),
-        ("lm_head".to_owned(), vec![config.vocabulary, hidden]),
+        ("lm_head".to_owned(), vec![config.vocab_size, hidden]),
     ];
     for layer in 0..config.layers.len() {
         for (part, shape) in [
@@ -82,32 +85,34 @@ fn names(config: &Config) -> Vec<(String, Vec<usize>)> {
 }
 
 /// Converts a llama checkpoint.
-fn convert(source: &Source, config: &Config) -> Writer {
+fn convert(source: &WeightSource, config: &DecoderConfig) -> GgufWriter {
     let mut writer = metadata(config);
     for (name, shape) in names(config) {
-        let rows = source.rows(config, &name, &shape).unwrap();
+        let rows = source.read_f32(config, &name, &shape).unwrap();
         let rows = match &name {
-            n if n.contains("q_proj") => interleave(&rows, config.layers[0].heads, config.hidden),
+            n if n.contains("q_proj") => {
+                interleave(&rows, config.layers[0].heads, config.hidden_size)
+            }
             n if n.contains("k_proj") => {
-                interleave(&rows, config.layers[0].kv_heads(), config.hidden)
+                interleave(&rows, config.layers[0].kv_heads(), config.hidden_size)
             }
             _ => rows,
         };
-        writer = writer.f32s(&gguf::place(&name).unwrap().name, &shape, &rows);
+        writer = writer.f32s(&gguf::locate(&name).unwrap().name, &shape, &rows);
     }
     writer
 }
 
-fn logits(config: &Config, source: &Source, prompt: &[Token]) -> Vec<f32> {
-    let options = Options {
-        format: Format::F32,
-        cache: CacheFormat::F32,
-        cache_bytes: 1 << 24,
-        ..Options::default()
+fn logits(config: &DecoderConfig, source: &WeightSource, prompt: &[TokenId]) -> Vec<f32> {
+    let options = ModelOptions {
+        weight_format: PackedWeightFormat::F32,
+        kv_cache_format: KvCacheFormat::F32,
+        kv_cache_bytes: 1 << 24,
+        ..ModelOptions::default()
     };
     let mut model = izar_models::build(config, source, &options).unwrap().model;
-    let mut batch = Batch::default();
-    batch.push(0, prompt, Wants::Last, &[0, 1, 2, 3]);
+    let mut batch = ForwardBatch::default();
+    batch.push(0, prompt, LogitsSelection::Last, &[0, 1, 2, 3]);
     model.forward(&batch).rows().next().unwrap().to_vec()
 }
 
@@ -117,12 +122,12 @@ fn a_converted_checkpoint_gives_the_same_logits() {
         env!("CARGO_MANIFEST_DIR"),
         "/../tests/golden/llama"
     ));
-    let checkpoint = Source::open(folder).unwrap();
+    let checkpoint = WeightSource::open(folder).unwrap();
     let config = checkpoint.config().unwrap();
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("llama.gguf");
     std::fs::write(&path, convert(&checkpoint, &config).finish()).unwrap();
-    let converted = Source::open(&path).unwrap();
+    let converted = WeightSource::open(&path).unwrap();
     assert_eq!(converted.config().unwrap(), config);
     let prompt = [413, 5, 77, 500, 2, 3, 4];
     assert_eq!(
@@ -136,10 +141,10 @@ fn a_converted_checkpoint_gives_the_same_logits() {
 #[test]
 fn quantized_deepseek_checkpoints_give_the_same_logits_as_their_converted_twins() {
     let golden = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden"));
-    let prompt: Vec<Token> = (0..60).map(|at| at * 37 % 461).collect();
+    let prompt: Vec<TokenId> = (0..60).map(|at| at * 37 % 461).collect();
     for name in ["deepseek-v3.2-fp8", "deepseek-v4-fp4", "deepseek-v4.1-fp4"] {
         let [original, twin] = [name.to_owned(), format!("ggml/{name}.gguf")].map(|path| {
-            let source = Source::open(&golden.join(path)).unwrap();
+            let source = WeightSource::open(&golden.join(path)).unwrap();
             let config = source.check().unwrap();
             (logits(&config, &source, &prompt), config)
         });

@@ -4,10 +4,10 @@
 //!
 //! Each case is computed alone, in chunks, and in a ragged batch with all others, with our kernels
 //! and with Burn's own operations; continuations also run through the engine. `IZAR_GOLDEN` can
-//! name another folder with such checkpoints. `card` does the same with the kernels for cards.
+//! name another folder with such checkpoints. `gpu` does the same with the kernels for GPUs.
 
 #[cfg(feature = "cuda-tests")]
-pub mod card;
+pub mod gpu;
 mod images;
 mod memory;
 mod mtp;
@@ -23,23 +23,25 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use izar_common::chat::{Class, Job, JobEvent, Logprobs, Sampling, Task, Token};
+use izar_common::chat::{
+    JobEvent, JobTask, PriorityClass, SamplingOptions, TokenId, TokenLogprobs, WorkerJob,
+};
 use izar_common::id::{DeploymentId, Hash, TurnId};
-use izar_engine::executor::Executor;
-use izar_engine::sampler::Grammars;
-use izar_engine::{Engine, Lm, State};
-use izar_formats::model::weights::Source;
+use izar_engine::executor::ModelExecutor;
+use izar_engine::sampler::GrammarBackend;
+use izar_engine::{EngineState, InferenceEngine, LanguageModelEngine};
+use izar_formats::model::weights::WeightSource;
 use izar_kernels::cpu::isa::Isa;
-use izar_kernels::cpu::pool::Threads;
-use izar_kernels::{CacheFormat, Format};
-use izar_models::group::Group;
-use izar_models::{Batch, CausalLm, Loaded, Options, Wants};
+use izar_kernels::cpu::pool::ThreadPoolConfig;
+use izar_kernels::{KvCacheFormat, PackedWeightFormat};
+use izar_models::tensor_parallel::TensorParallelGroup;
+use izar_models::{CausalLm, ForwardBatch, LoadedModel, LogitsSelection, ModelOptions};
 use serde::Deserialize;
 
 /// The largest accepted error of a logit, relative to the largest logit in its row.
 const TOLERANCE: f32 = 1e-4;
 
-/// How long the engine may take for all continuations of a checkpoint, even on a simulated card.
+/// How long the engine may take for all continuations of a checkpoint, even on a simulated GPU.
 const LIMIT: Duration = Duration::from_secs(600);
 
 #[derive(Deserialize)]
@@ -49,10 +51,10 @@ struct Golden {
 
 #[derive(Deserialize)]
 struct Case {
-    prompt: Vec<Token>,
+    prompt: Vec<TokenId>,
     last_logits: Vec<f32>,
-    argmax_per_position: Vec<Token>,
-    greedy: Vec<Token>,
+    argmax_per_position: Vec<TokenId>,
+    greedy: Vec<TokenId>,
 }
 
 /// Returns every checkpoint: its folder and the reference results.
@@ -81,31 +83,33 @@ fn checkpoints_in(root: &Path) -> Vec<(PathBuf, Golden)> {
 }
 
 /// Options with everything in f32, for one path.
-fn exact(path: izar_kernels::Path) -> Options {
-    Options {
-        format: Format::F32,
-        cache: CacheFormat::F32,
-        path,
-        cache_bytes: 64 << 20,
-        ..Options::default()
+fn exact(kernel_choice: izar_kernels::KernelChoice) -> ModelOptions {
+    ModelOptions {
+        weight_format: PackedWeightFormat::F32,
+        kv_cache_format: KvCacheFormat::F32,
+        kernel_choice,
+        kv_cache_bytes: 64 << 20,
+        ..ModelOptions::default()
     }
 }
 
-fn paths() -> Vec<izar_kernels::Path> {
+fn paths() -> Vec<izar_kernels::KernelChoice> {
     let kernels = Isa::ALL
         .into_iter()
-        .filter(|isa| isa.available())
-        .map(izar_kernels::Path::Kernels);
-    kernels.chain([izar_kernels::Path::Reference]).collect()
+        .filter(|isa| isa.is_available())
+        .map(izar_kernels::KernelChoice::Kernels);
+    kernels
+        .chain([izar_kernels::KernelChoice::Reference])
+        .collect()
 }
 
-pub fn load(folder: &Path, options: &Options) -> Loaded {
-    let source = Source::open(folder).unwrap();
+pub fn load(folder: &Path, options: &ModelOptions) -> LoadedModel {
+    let source = WeightSource::open(folder).unwrap();
     izar_models::build(&source.config().unwrap(), &source, options).unwrap()
 }
 
-fn argmax(row: &[f32]) -> Token {
-    (0..row.len()).fold(0, |best, i| if row[i] > row[best] { i } else { best }) as Token
+fn argmax(row: &[f32]) -> TokenId {
+    (0..row.len()).fold(0, |best, i| if row[i] > row[best] { i } else { best }) as TokenId
 }
 
 /// Returns the largest difference between two rows of logits, relative to the largest logit.
@@ -131,13 +135,13 @@ fn worst_row(got: &[Vec<f32>], expected: &[Vec<f32>]) -> f32 {
 }
 
 /// Runs chunks of several sequences in one step, and returns the rows of each.
-fn step(model: &mut dyn CausalLm, chunks: &[(u64, usize, &[Token])]) -> Vec<Vec<Vec<f32>>> {
-    let mut batch = Batch::default();
+fn step(model: &mut dyn CausalLm, chunks: &[(u64, usize, &[TokenId])]) -> Vec<Vec<Vec<f32>>> {
+    let mut batch = ForwardBatch::default();
     for (id, start, tokens) in chunks {
         // The blocks of the sequences are mixed and out of order.
-        let count = (start + tokens.len()).div_ceil(izar_kernels::TOKENS) as u32;
+        let count = (start + tokens.len()).div_ceil(izar_kernels::BLOCK_TOKENS) as u32;
         let blocks: Vec<u32> = (0..count).map(|i| (i ^ 7) * 8 + *id as u32).collect();
-        batch.push(*start, tokens, Wants::All, &blocks);
+        batch.push(*start, tokens, LogitsSelection::All, &blocks);
     }
     let logits = model.forward(&batch);
     let mut rows = logits.rows().map(<[f32]>::to_vec);
@@ -148,7 +152,7 @@ fn step(model: &mut dyn CausalLm, chunks: &[(u64, usize, &[Token])]) -> Vec<Vec<
 }
 
 fn check_rows(name: &str, case: &Case, rows: &[Vec<f32>]) {
-    let best: Vec<Token> = rows.iter().map(|row| argmax(row)).collect();
+    let best: Vec<TokenId> = rows.iter().map(|row| argmax(row)).collect();
     assert_eq!(
         best, case.argmax_per_position,
         "{name}: best token at each position"
@@ -192,13 +196,13 @@ fn logits_and_best_tokens_agree_in_a_ragged_batch_and_in_chunks() {
         // some end with one.
         let cut = |case: &Case| (case.prompt.len() / 3).max(1);
         let cases: Vec<(u64, &Case)> = (0..).zip(cases).collect();
-        let first: Vec<(u64, usize, &[Token])> = cases
+        let first: Vec<(u64, usize, &[TokenId])> = cases
             .iter()
             .map(|(id, c)| (*id, 0, &c.prompt[..cut(c)]))
             .collect();
         let mut rows = step(model, &first);
         let rest = cases.iter().filter(|(_, c)| c.prompt.len() > cut(c));
-        let second: Vec<(u64, usize, &[Token])> = rest
+        let second: Vec<(u64, usize, &[TokenId])> = rest
             .map(|(id, c)| (*id, cut(c), &c.prompt[cut(c)..]))
             .collect();
         for ((id, ..), more) in second.iter().zip(step(model, &second)) {
@@ -210,31 +214,31 @@ fn logits_and_best_tokens_agree_in_a_ragged_batch_and_in_chunks() {
     });
 }
 
-fn job(case: &Case, delivered: usize) -> Job {
-    Job {
+fn job(case: &Case, delivered: usize) -> WorkerJob {
+    WorkerJob {
         turn: TurnId(1),
         choice: 0,
         attempt: 0,
         deployment: DeploymentId::new("golden").unwrap(),
         revision: Hash([0; 32]),
-        task: Task::Answer,
+        task: JobTask::Answer,
         prompt: case.prompt.clone(),
         delivered: case.greedy[..delivered].to_vec(),
-        sampling: Sampling {
+        sampling: SamplingOptions {
             temperature: 0.0,
             max_tokens: case.greedy.len() as u32,
             ignore_eos: true,
-            ..Sampling::default()
+            ..SamplingOptions::default()
         },
         cache_salt: [0; 16],
         numerics: None,
-        class: Class::default(),
-        capsule: Vec::new(),
+        class: PriorityClass::default(),
+        sealed_request: Vec::new(),
     }
 }
 
 /// Runs jobs through an engine until all have ended, and returns the tokens of each.
-fn answers(folder: PathBuf, max_batch: usize, jobs: Vec<Job>) -> Vec<Vec<Token>> {
+fn answers(folder: PathBuf, max_batch: usize, jobs: Vec<WorkerJob>) -> Vec<Vec<TokenId>> {
     scored_answers(folder, (max_batch, usize::MAX), jobs)
         .into_iter()
         .map(|(tokens, _)| tokens)
@@ -245,10 +249,10 @@ fn answers(folder: PathBuf, max_batch: usize, jobs: Vec<Job>) -> Vec<Vec<Token>>
 fn scored_answers(
     folder: PathBuf,
     limits: (usize, usize),
-    jobs: Vec<Job>,
-) -> Vec<(Vec<Token>, Vec<Logprobs>)> {
+    jobs: Vec<WorkerJob>,
+) -> Vec<(Vec<TokenId>, Vec<TokenLogprobs>)> {
     answers_with(
-        exact(izar_kernels::Path::Kernels(Isa::best())),
+        exact(izar_kernels::KernelChoice::Kernels(Isa::best())),
         folder,
         limits,
         jobs,
@@ -256,36 +260,36 @@ fn scored_answers(
 }
 
 fn answers_with(
-    options: Options,
+    options: ModelOptions,
     folder: PathBuf,
     (max_batch, blocks): (usize, usize),
-    jobs: Vec<Job>,
-) -> Vec<(Vec<Token>, Vec<Logprobs>)> {
+    jobs: Vec<WorkerJob>,
+) -> Vec<(Vec<TokenId>, Vec<TokenLogprobs>)> {
     let (say, woken) = std::sync::mpsc::sync_channel(16);
     let load = move || {
         let loaded = load(&folder, &options);
-        Ok(Loaded {
-            blocks: loaded.blocks.min(blocks),
-            // As on a card, but not for the answers alone that the others are compared with.
+        Ok(LoadedModel {
+            kv_blocks: loaded.kv_blocks.min(blocks),
+            // As on a GPU, but not for the answers alone that the others are compared with.
             plans_ahead: max_batch > 1,
             ..loaded
         })
     };
     // The test may have ended before the last wake-up.
     let wake = move || say.send(()).unwrap_or_default();
-    let executor = Executor::start(Threads::any(1), load, wake).unwrap();
-    let mut engine = Lm::new(executor, Grammars::new(None), max_batch);
+    let executor = ModelExecutor::start(ThreadPoolConfig::unpinned(1), load, wake).unwrap();
+    let mut engine = LanguageModelEngine::new(executor, GrammarBackend::new(None), max_batch);
     let until = Instant::now() + LIMIT;
-    let wait = |engine: &mut Lm| {
+    let wait = |engine: &mut LanguageModelEngine| {
         woken
             .recv_timeout(until.saturating_duration_since(Instant::now()))
             .expect("an outcome in time");
         engine.poll(Instant::now())
     };
-    while *engine.state() == State::Loading {
+    while *engine.state() == EngineState::Loading {
         wait(&mut engine);
     }
-    assert_eq!(*engine.state(), State::Ready);
+    assert_eq!(*engine.state(), EngineState::Ready);
     let mut given = vec![(Vec::new(), Vec::new()); jobs.len()];
     let mut left = jobs.len();
     (0..)
@@ -347,7 +351,7 @@ fn a_scored_prompt_agrees_with_the_reference() {
         let scored = |case: &Case| {
             let mut job = job(case, 0);
             job.prompt.push(case.greedy[0]);
-            job.sampling = Sampling {
+            job.sampling = SamplingOptions {
                 logprobs: Some(1),
                 echo: true,
                 max_tokens: 0,
@@ -369,7 +373,7 @@ fn a_scored_prompt_agrees_with_the_reference() {
                 [&case.prompt[1..], &case.greedy[..1]].concat(),
                 "{name}"
             );
-            let best: Vec<Token> = logprobs.iter().map(|logprobs| logprobs.top[0].0).collect();
+            let best: Vec<TokenId> = logprobs.iter().map(|logprobs| logprobs.top[0].0).collect();
             assert_eq!(
                 best, case.argmax_per_position,
                 "{name}: best token at each position"
@@ -409,9 +413,9 @@ fn greedy_continuations_agree_after_preemption() {
     for (folder, golden) in checkpoints() {
         let case = golden.cases.last().unwrap();
         // Both prompts fit, with the one block that admission reserves, but there is no room for both answers.
-        let blocks = 2 * case.prompt.len().div_ceil(izar_kernels::TOKENS) + 1;
+        let blocks = 2 * case.prompt.len().div_ceil(izar_kernels::BLOCK_TOKENS) + 1;
         let jobs = (0..2)
-            .map(|tenant| Job {
+            .map(|tenant| WorkerJob {
                 cache_salt: [tenant; 16],
                 ..job(case, 0)
             })
@@ -467,17 +471,22 @@ fn a_benchmark_outlives_the_processes_of_its_split_model() {
 fn a_split_model_has_the_logits_of_a_whole_one_and_the_same_bits_in_every_member() {
     for (folder, golden) in checkpoints() {
         let prompt = &golden.cases.last().unwrap().prompt;
-        let logits = |group| {
-            let options = Options {
-                group,
-                ..exact(izar_kernels::Path::Kernels(Isa::best()))
+        let logits = |tp_group| {
+            let options = ModelOptions {
+                tp_group,
+                ..exact(izar_kernels::KernelChoice::Kernels(Isa::best()))
             };
             step(load(&folder, &options).model.as_mut(), &[(0, 0, prompt)])
                 .concat()
                 .concat()
         };
-        let whole = logits(Group::default());
-        let heads = Source::open(&folder).unwrap().config().unwrap().layers[0].heads;
+        let whole = logits(TensorParallelGroup::default());
+        let heads = WeightSource::open(&folder)
+            .unwrap()
+            .config()
+            .unwrap()
+            .layers[0]
+            .heads;
         for size in 2..=heads.min(4) {
             let two_runs = group(size).chain(group(size));
             let all: Vec<_> = std::thread::scope(|scope| {
@@ -500,13 +509,13 @@ fn a_split_model_has_the_logits_of_a_whole_one_and_the_same_bits_in_every_member
 }
 
 /// The members of a split model, for threads of this process.
-fn group(size: usize) -> impl Iterator<Item = Group> {
+fn group(size: usize) -> impl Iterator<Item = TensorParallelGroup> {
     let memory = tempfile::tempfile().unwrap();
     let (first, others): (Vec<_>, Vec<_>) = (1..size).map(|_| UnixStream::pair().unwrap()).unzip();
     let sockets = [first]
         .into_iter()
         .chain(others.into_iter().map(|socket| vec![socket]));
-    sockets
-        .enumerate()
-        .map(move |(rank, sockets)| Group::new(rank, size, memory.try_clone().unwrap(), sockets))
+    sockets.enumerate().map(move |(rank, sockets)| {
+        TensorParallelGroup::new(rank, size, memory.try_clone().unwrap(), sockets)
+    })
 }

@@ -5,19 +5,21 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use izar_agent::gpu::Gpus;
-use izar_agent::link::{Facts, Link, Watched};
-use izar_agent::worker::files::Sources;
-use izar_agent::worker::{Options, Workers};
-use izar_common::blob::{self, Store};
+use izar_agent::gpu::GpuMonitor;
+use izar_agent::link::{ControllerLink, MachineFacts, MachineMonitors};
+use izar_agent::worker::files::ModelFileSources;
+use izar_agent::worker::{WorkerLaunchOptions, WorkerSupervisor};
+use izar_common::blob::{self, BlobStore};
 use izar_common::chat::JobEvent;
-use izar_common::health::{Generation, Report, WorkerState};
-use izar_common::id::{ClusterId, Hash, Identity, Role};
-use izar_common::manifest::{File, Kind, Manifest};
-use izar_common::quic::{self, Connection, Endpoint, Receiver, Sender};
-use izar_common::tls::{Certificates, Files, NodeTls, pki};
-use izar_common::wire::agent::{Assignment, Down, EngineOptions, Submit, Up, WorkerSpec};
-use izar_common::wire::handshake::Open;
+use izar_common::health::{AgentReport, AssignmentGeneration, WorkerState};
+use izar_common::id::{ClusterId, Hash, NodeIdentity, NodeRole};
+use izar_common::manifest::{Manifest, ManifestFile, ModelFormat};
+use izar_common::quic::{self, PeerConnection, QuicEndpoint, StreamReceiver, StreamSender};
+use izar_common::tls::{DaemonCertificates, Files, NodeTls, pki};
+use izar_common::wire::agent::{
+    AgentAssignment, AgentToController, ControllerToAgent, EngineOptions, SubmitJob, WorkerSpec,
+};
+use izar_common::wire::handshake::StreamKind;
 
 use super::worker::job;
 
@@ -29,12 +31,12 @@ async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
         .unwrap_or_else(|_| panic!("not reached: {what}"))
 }
 
-fn node_tls(dir: &Path, role: Role, node: &str) -> NodeTls {
+fn node_tls(dir: &Path, role: NodeRole, node: &str) -> NodeTls {
     let cluster = ClusterId::new("test").unwrap();
     if !dir.join("ca.pem").exists() {
         pki::init(dir, &cluster).unwrap();
     }
-    let identity = Identity {
+    let identity = NodeIdentity {
         cluster,
         site: "east".parse().unwrap(),
         role,
@@ -49,55 +51,58 @@ fn node_tls(dir: &Path, role: Role, node: &str) -> NodeTls {
     NodeTls::load(&files).unwrap()
 }
 
-fn bind(tls: &NodeTls) -> Endpoint {
-    Endpoint::bind("127.0.0.1:0".parse().unwrap(), tls).unwrap()
+fn bind(tls: &NodeTls) -> QuicEndpoint {
+    QuicEndpoint::bind("127.0.0.1:0".parse().unwrap(), tls).unwrap()
 }
 
 /// An agent with a link to the given controllers.
 struct Agent {
-    link: Link,
-    workers: Workers,
-    endpoint: Arc<Endpoint>,
+    link: ControllerLink,
+    workers: WorkerSupervisor,
+    endpoint: Arc<QuicEndpoint>,
 }
 
 impl Agent {
     fn start(dir: &Path, controllers: &[SocketAddr]) -> Self {
-        let tls = node_tls(dir, Role::Agent, "a1");
+        let tls = node_tls(dir, NodeRole::Agent, "a1");
         let endpoint = Arc::new(bind(&tls));
-        let watched = Watched {
-            certificates: Arc::new(Certificates::new(tls, None)),
-            disk: Arc::default(),
-            models: Default::default(),
-            cards: tokio::sync::watch::channel(None).1,
-            troubles: tokio::sync::watch::channel(Default::default()).1,
+        let monitors = MachineMonitors {
+            certificates: Arc::new(DaemonCertificates::new(tls, None)),
+            disk_space: Arc::default(),
+            model_disk: Default::default(),
+            cuda_inventory: tokio::sync::watch::channel(None).1,
+            incidents: tokio::sync::watch::channel(Default::default()).1,
         };
-        let store = Store::open(dir.join("agent-blobs")).unwrap();
+        let store = BlobStore::open(dir.join("agent-blobs")).unwrap();
         let exe = env!("CARGO_BIN_EXE_izar-agent").into();
-        let options = Options {
-            engines: Default::default(),
+        let options = WorkerLaunchOptions {
+            external_engines: Default::default(),
             exe,
             threads: 1,
             cpus: Vec::new(),
-            cores: 1,
-            gpus: 0,
+            logical_cores: 1,
+            gpu_count: 0,
             data_dir: std::env::temp_dir(),
-            card_timeout: Duration::from_secs(50),
-            card_graphs: true,
+            gpu_timeout: Duration::from_secs(50),
+            allow_cuda_graphs: true,
             kernel_report: "/dev/null".into(),
             log_level: None,
         };
-        let sources = Sources::default();
-        let workers = Workers::start(options, store, sources.clone());
-        let facts = Facts::of_this_machine(Default::default());
-        let gpus = Gpus::start(Default::default(), Default::default(), dir);
-        let link = Link::start(
+        let file_sources = ModelFileSources::default();
+        let workers = WorkerSupervisor::start(options, store, file_sources.clone());
+        let facts = MachineFacts::of_this_machine(Default::default());
+        let gpu_monitor = GpuMonitor::start(Default::default(), Default::default(), dir);
+        let link = ControllerLink::start(
             endpoint.clone(),
-            izar_common::controllers::Known::open(controllers, dir.join("controllers.json")),
+            izar_common::controllers::KnownControllers::open(
+                controllers,
+                dir.join("controllers.json"),
+            ),
             workers.clone(),
-            sources,
+            file_sources,
             facts,
-            watched,
-            gpus,
+            monitors,
+            gpu_monitor,
         );
         Self {
             link,
@@ -114,24 +119,30 @@ impl Agent {
 
 /// The controller's side of a session.
 struct Session {
-    connection: Connection,
-    tx: Sender,
-    rx: Receiver,
+    connection: PeerConnection,
+    tx: StreamSender,
+    rx: StreamReceiver,
 }
 
 impl Session {
-    async fn accept(endpoint: &Endpoint) -> Self {
+    async fn accept(endpoint: &QuicEndpoint) -> Self {
         let connection = within("an agent dials", endpoint.accept())
             .await
             .expect("the endpoint is open");
-        let (open, tx, rx) = within("a session", connection.accept_bi()).await.unwrap();
-        assert_eq!(open, Open::Session);
+        let (stream_kind, tx, rx) = within("a session", connection.accept_bi()).await.unwrap();
+        assert_eq!(stream_kind, StreamKind::Session);
         Self { connection, tx, rx }
     }
-    async fn report_until(&mut self, what: &str, test: impl Fn(&Report) -> bool) -> Report {
+    async fn report_until(
+        &mut self,
+        what: &str,
+        test: impl Fn(&AgentReport) -> bool,
+    ) -> AgentReport {
         let reading = async {
             loop {
-                let Up::Report(report) = self.rx.expect::<Up>().await.unwrap() else {
+                let AgentToController::Report(report) =
+                    self.rx.expect::<AgentToController>().await.unwrap()
+                else {
                     continue;
                 };
                 if test(&report) {
@@ -152,12 +163,12 @@ impl Session {
                 manifest: (*manifest).clone(),
                 engine: EngineOptions::default(),
             });
-        let generation = Generation {
+        let generation = AssignmentGeneration {
             incarnation: 1,
             applied,
         };
         self.tx
-            .send(&Down::Assignment(Assignment {
+            .send(&ControllerToAgent::Assignment(AgentAssignment {
                 generation,
                 workers: workers.collect(),
                 holds: Vec::new(),
@@ -172,10 +183,10 @@ impl Session {
         worker: &str,
         manifest: &Manifest,
         max_tokens: u32,
-    ) -> (Sender, Receiver) {
+    ) -> (StreamSender, StreamReceiver) {
         let job = job(manifest, max_tokens);
-        let (mut tx, rx) = self.connection.open_bi(Open::Job).await.unwrap();
-        tx.send(&Submit {
+        let (mut tx, rx) = self.connection.open_bi(StreamKind::Job).await.unwrap();
+        tx.send(&SubmitJob {
             worker: worker.parse().unwrap(),
             job,
         })
@@ -186,14 +197,14 @@ impl Session {
 }
 
 fn echo(next_token_us: u64) -> Manifest {
-    let text = File {
+    let text = ManifestFile {
         name: "text.json".into(),
         hash: Hash([9; 32]),
         bytes: 0,
     };
     Manifest {
         name: "m".into(),
-        kind: Kind::Echo {
+        kind: ModelFormat::Echo {
             first_token_us: 100,
             next_token_us,
         },
@@ -206,14 +217,14 @@ fn echo(next_token_us: u64) -> Manifest {
     }
 }
 
-fn is_ready(report: &Report) -> bool {
+fn is_ready(report: &AgentReport) -> bool {
     report
         .workers
         .first()
         .is_some_and(|worker| worker.state == WorkerState::Ready)
 }
 
-async fn read_all(rx: &mut Receiver) -> (usize, JobEvent) {
+async fn read_all(rx: &mut StreamReceiver) -> (usize, JobEvent) {
     let mut count = 0;
     loop {
         match within("an event", rx.expect::<JobEvent>()).await.unwrap() {
@@ -226,13 +237,13 @@ async fn read_all(rx: &mut Receiver) -> (usize, JobEvent) {
 #[tokio::test(flavor = "multi_thread")]
 async fn jobs_reach_their_worker_and_events_come_back() {
     let dir = tempfile::tempdir().unwrap();
-    let controller = bind(&node_tls(dir.path(), Role::Controller, "c1"));
+    let controller = bind(&node_tls(dir.path(), NodeRole::Controller, "c1"));
     let agent = Agent::start(dir.path(), &[controller.local_addr()]);
     let mut session = Session::accept(&controller).await;
     let first = session.report_until("a first report", |_| true).await;
     assert_eq!(
         (first.workers.len(), first.generation),
-        (0, Generation::default())
+        (0, AssignmentGeneration::default())
     );
     assert!(first.memory_bytes > 0 && first.cores > 0 && first.pid == std::process::id());
 
@@ -265,7 +276,7 @@ async fn jobs_reach_their_worker_and_events_come_back() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_controller_cancels_by_stopping_or_resetting_a_stream() {
     let dir = tempfile::tempdir().unwrap();
-    let controller = bind(&node_tls(dir.path(), Role::Controller, "c1"));
+    let controller = bind(&node_tls(dir.path(), NodeRole::Controller, "c1"));
     let agent = Agent::start(dir.path(), &[controller.local_addr()]);
     let mut session = Session::accept(&controller).await;
     let model = echo(20_000);
@@ -296,8 +307,8 @@ async fn a_controller_cancels_by_stopping_or_resetting_a_stream() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_newest_assignment_counts_whoever_sent_it() {
     let dir = tempfile::tempdir().unwrap();
-    let one = bind(&node_tls(dir.path(), Role::Controller, "c1"));
-    let two = bind(&node_tls(dir.path(), Role::Controller, "c2"));
+    let one = bind(&node_tls(dir.path(), NodeRole::Controller, "c1"));
+    let two = bind(&node_tls(dir.path(), NodeRole::Controller, "c2"));
     let agent = Agent::start(dir.path(), &[one.local_addr(), two.local_addr()]);
     let (mut first, mut second) = tokio::join!(Session::accept(&one), Session::accept(&two));
     let model = echo(100);
@@ -321,12 +332,12 @@ async fn the_newest_assignment_counts_whoever_sent_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_model_is_fetched_from_the_controller_that_has_it() {
     let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(dir.path().join("blobs")).unwrap();
+    let store = BlobStore::open(dir.path().join("blobs")).unwrap();
     let bytes: Vec<u8> = (0..3_000_000_u32).map(|i| i as u8).collect();
     let hash = store.add_bytes(&bytes).unwrap();
-    let one = bind(&node_tls(dir.path(), Role::Controller, "c1"));
-    let two = bind(&node_tls(dir.path(), Role::Controller, "c2"));
-    let empty = Store::open(dir.path().join("empty")).unwrap();
+    let one = bind(&node_tls(dir.path(), NodeRole::Controller, "c1"));
+    let two = bind(&node_tls(dir.path(), NodeRole::Controller, "c2"));
+    let empty = BlobStore::open(dir.path().join("empty")).unwrap();
     let agent = Agent::start(dir.path(), &[one.local_addr(), two.local_addr()]);
     let (first, mut second) = tokio::join!(Session::accept(&one), Session::accept(&two));
     for (connection, store) in [
@@ -334,13 +345,13 @@ async fn a_model_is_fetched_from_the_controller_that_has_it() {
         (second.connection.clone(), store),
     ] {
         tokio::spawn(async move {
-            while let Ok((Open::Blob, tx, rx)) = connection.accept_bi().await {
+            while let Ok((StreamKind::Blob, tx, rx)) = connection.accept_bi().await {
                 blob::serve(&store, tx, rx).await.unwrap();
             }
         });
     }
     let mut model = echo(100);
-    model.files = vec![File {
+    model.files = vec![ManifestFile {
         name: "weights".into(),
         hash,
         bytes: bytes.len() as u64,
@@ -348,7 +359,7 @@ async fn a_model_is_fetched_from_the_controller_that_has_it() {
     second.assign(1, &[&model]).await;
     second.report_until("a ready worker", is_ready).await;
     assert!(
-        Store::open(dir.path().join("agent-blobs"))
+        BlobStore::open(dir.path().join("agent-blobs"))
             .unwrap()
             .has(&hash)
     );

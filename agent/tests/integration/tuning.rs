@@ -4,19 +4,19 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use izar_common::tune::Example;
-use izar_formats::model::weights::Source;
-use izar_kernels::Format;
-use izar_kernels::gradients::Pause;
-use izar_models::adapter::{Base, Lora};
-use izar_models::training::{Network, Run};
-use izar_models::{Batch, CausalLm, Options, Wants};
+use izar_common::tune::TrainingExample;
+use izar_formats::model::weights::WeightSource;
+use izar_kernels::PackedWeightFormat;
+use izar_kernels::gradients::ThrottleHook;
+use izar_models::adapter::{LoadedLora, LoraBaseModel};
+use izar_models::training::{FrozenBaseModel, LoraTrainingState};
+use izar_models::{CausalLm, ForwardBatch, LogitsSelection, ModelOptions};
 
 #[derive(serde::Deserialize)]
 struct Golden {
     rank: usize,
     learning_rate: f32,
-    examples: Vec<Example>,
+    examples: Vec<TrainingExample>,
     /// Before each step, by checkpoint.
     losses: BTreeMap<String, Vec<f32>>,
 }
@@ -29,17 +29,26 @@ fn golden() -> Golden {
     serde_json::from_slice(&std::fs::read(path("lora/losses.json")).unwrap()).unwrap()
 }
 
-fn base(name: &str) -> Base {
-    Base::of(&Source::open(&path(name)).unwrap()).unwrap()
+fn base(name: &str) -> LoraBaseModel {
+    LoraBaseModel::from_weights(&WeightSource::open(&path(name)).unwrap()).unwrap()
 }
 
-fn network(name: &str) -> Network {
-    let pause: Pause = Arc::new(|| ());
-    Network::load(base(name), &Source::open(&path(name)).unwrap(), &pause).unwrap()
+fn network(name: &str) -> FrozenBaseModel {
+    let pause: ThrottleHook = Arc::new(|| ());
+    FrozenBaseModel::load(
+        base(name),
+        &WeightSource::open(&path(name)).unwrap(),
+        &pause,
+    )
+    .unwrap()
 }
 
 /// Takes steps, and returns the loss before each.
-fn train(network: &Network, run: &mut Run, steps: std::ops::RangeInclusive<u32>) -> Vec<f32> {
+fn train(
+    network: &FrozenBaseModel,
+    run: &mut LoraTrainingState,
+    steps: std::ops::RangeInclusive<u32>,
+) -> Vec<f32> {
     let golden = golden();
     let step = |number| {
         let (loss, gradient) = network
@@ -47,18 +56,18 @@ fn train(network: &Network, run: &mut Run, steps: std::ops::RangeInclusive<u32>)
             .unwrap();
         let evaluated = network.evaluate(&run.adapter, &golden.examples, &false.into());
         assert!((evaluated.unwrap() - loss).abs() < 1e-5);
-        assert!(run.update(&gradient, number, golden.learning_rate));
+        assert!(run.optimizer_step(&gradient, number, golden.learning_rate));
         loss
     };
     steps.map(step).collect()
 }
 
-fn served(name: &str, format: Format) -> Box<dyn CausalLm> {
-    let source = Source::open(&path(name)).unwrap();
-    let options = Options {
-        format,
-        cache_bytes: 16 << 20,
-        ..Options::default()
+fn served(name: &str, weight_format: PackedWeightFormat) -> Box<dyn CausalLm> {
+    let source = WeightSource::open(&path(name)).unwrap();
+    let options = ModelOptions {
+        weight_format,
+        kv_cache_bytes: 16 << 20,
+        ..ModelOptions::default()
     };
     izar_models::build(&source.config().unwrap(), &source, &options)
         .unwrap()
@@ -68,10 +77,10 @@ fn served(name: &str, format: Format) -> Box<dyn CausalLm> {
 /// The logits of sequences in one batch, each with its adapter.
 fn logits(
     model: &mut dyn CausalLm,
-    wants: Wants,
-    sequences: &[(&Example, Option<&Lora>)],
+    wants: LogitsSelection,
+    sequences: &[(&TrainingExample, Option<&LoadedLora>)],
 ) -> Vec<Vec<f32>> {
-    let mut batch = Batch::default();
+    let mut batch = ForwardBatch::default();
     for (first, (example, adapter)) in (0..).step_by(3).zip(sequences) {
         batch.push(0, &example.tokens, wants, &[first, first + 1, first + 2]);
         batch.chunks.last_mut().unwrap().adapter = adapter.cloned();
@@ -83,17 +92,21 @@ fn logits(
 fn training_and_then_serving_give_the_losses_of_peft() {
     let golden = golden();
     for (name, expected) in &golden.losses {
-        let mut run = Run::new(&base(name), golden.rank);
+        let mut run = LoraTrainingState::new(&base(name), golden.rank);
         let mut losses = train(&network(name), &mut run, 1..=4);
 
         // The last loss comes from the decoder that answers requests.
         let (adapter, mut model) = (
-            Lora::new(&base(name), &run.adapter).unwrap(),
-            served(name, Format::F32),
+            LoadedLora::new(&base(name), &run.adapter).unwrap(),
+            served(name, PackedWeightFormat::F32),
         );
         let mut each = Vec::new();
         for example in &golden.examples {
-            let rows = logits(model.as_mut(), Wants::All, &[(example, Some(&adapter))]);
+            let rows = logits(
+                model.as_mut(),
+                LogitsSelection::All,
+                &[(example, Some(&adapter))],
+            );
             for (row, next) in rows
                 .iter()
                 .zip(&example.tokens[1..])
@@ -115,14 +128,14 @@ fn training_and_then_serving_give_the_losses_of_peft() {
 
 #[test]
 fn a_run_that_continues_from_a_checkpoint_ends_with_the_same_bits() {
-    let (network, mut run) = (network("llama"), Run::new(&base("llama"), 4));
+    let (network, mut run) = (network("llama"), LoraTrainingState::new(&base("llama"), 4));
     train(&network, &mut run, 1..=2);
-    let offsets = (0..run.checkpoint(0..0).0).step_by(1001);
+    let offsets = (0..run.checkpoint_range(0..0).0).step_by(1001);
     let checkpoint: Vec<u8> = offsets
-        .flat_map(|at| run.checkpoint(at..at + 1001).1)
+        .flat_map(|at| run.checkpoint_range(at..at + 1001).1)
         .collect();
     assert!(checkpoint.starts_with(&run.adapter.to_bytes()));
-    let mut resumed = Run::from_checkpoint(&base("llama"), &checkpoint).unwrap();
+    let mut resumed = LoraTrainingState::from_checkpoint(&base("llama"), &checkpoint).unwrap();
     train(&network, &mut run, 3..=4);
     train(&network, &mut resumed, 3..=4);
     assert!(run == resumed);
@@ -130,19 +143,19 @@ fn a_run_that_continues_from_a_checkpoint_ends_with_the_same_bits() {
 
 #[test]
 fn a_sequence_has_the_same_logits_whatever_adapters_share_its_batch() {
-    mixed_batch(served("qwen3", Format::Int4));
+    mixed_batch(served("qwen3", PackedWeightFormat::Int4));
 }
 
 /// Checks a batch with several adapters against its sequences alone, and returns its logits.
 fn mixed_batch(mut model: Box<dyn CausalLm>) -> Vec<f32> {
     let (network, mut run, examples) = (
         network("qwen3"),
-        Run::new(&base("qwen3"), 4),
+        LoraTrainingState::new(&base("qwen3"), 4),
         golden().examples,
     );
     let [first, second] = [1, 2].map(|step| {
         train(&network, &mut run, step..=step);
-        Lora::new(&base("qwen3"), &run.adapter).unwrap()
+        LoadedLora::new(&base("qwen3"), &run.adapter).unwrap()
     });
     let all = [
         (&examples[0], Some(&first)),
@@ -151,7 +164,7 @@ fn mixed_batch(mut model: Box<dyn CausalLm>) -> Vec<f32> {
         (&examples[2], Some(&second)),
         (&examples[1], Some(&first)),
     ];
-    for wants in [Wants::All, Wants::Last] {
+    for wants in [LogitsSelection::All, LogitsSelection::Last] {
         let alone: Vec<_> = all
             .iter()
             .map(|one| logits(model.as_mut(), wants, &[*one]))
@@ -159,23 +172,23 @@ fn mixed_batch(mut model: Box<dyn CausalLm>) -> Vec<f32> {
         assert!(alone[0] != alone[1], "the adapter matters");
         assert!(logits(model.as_mut(), wants, &all) == alone.concat());
     }
-    logits(model.as_mut(), Wants::Last, &all).concat()
+    logits(model.as_mut(), LogitsSelection::Last, &all).concat()
 }
 
 #[test]
 fn an_adapter_for_another_model_is_refused() {
-    let mut adapter = Run::new(&base("llama"), 2).adapter;
-    let refusal = Lora::new(&base("qwen3"), &adapter).unwrap_err();
+    let mut adapter = LoraTrainingState::new(&base("llama"), 2).adapter;
+    let refusal = LoadedLora::new(&base("qwen3"), &adapter).unwrap_err();
     assert!(refusal.contains("another base model"), "{refusal}");
     // One from another program does not say what it was trained for.
     adapter.base = None;
     assert!(
-        Lora::new(&base("qwen3"), &adapter)
+        LoadedLora::new(&base("qwen3"), &adapter)
             .unwrap_err()
             .contains("has the shape")
     );
 
-    let experts = Base::of(&Source::open(&path("deepseek-v3")).unwrap());
+    let experts = LoraBaseModel::from_weights(&WeightSource::open(&path("deepseek-v3")).unwrap());
     assert!(
         experts
             .unwrap_err()
@@ -185,17 +198,17 @@ fn an_adapter_for_another_model_is_refused() {
 }
 
 #[cfg(feature = "wgpu-tests")]
-mod card {
+mod gpu {
     use super::*;
 
     #[test]
     fn adapters_agree_with_the_cpu_and_do_not_affect_each_other() {
-        let (_turn, options) = crate::golden::card::card();
-        let [got, expected] = [options.device, Options::default().device].map(|device| {
+        let (_turn, options) = crate::golden::gpu::gpu();
+        let [got, expected] = [options.device, ModelOptions::default().device].map(|device| {
             mixed_batch(
                 crate::golden::load(
                     &path("qwen3"),
-                    &Options {
+                    &ModelOptions {
                         device,
                         ..options.clone()
                     },

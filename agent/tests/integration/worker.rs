@@ -3,39 +3,41 @@
 
 use std::time::Duration;
 
-use izar_agent::worker::files::Sources;
-use izar_agent::worker::{Options, RunningJob, Workers};
-use izar_common::blob::Store;
-use izar_common::chat::{Class, Finish, Job, JobEvent, Sampling, Task};
-use izar_common::health::{Generation, WorkerReport, WorkerState};
+use izar_agent::worker::files::ModelFileSources;
+use izar_agent::worker::{RunningJob, WorkerLaunchOptions, WorkerSupervisor};
+use izar_common::blob::BlobStore;
+use izar_common::chat::{
+    FinishReason, JobEvent, JobTask, PriorityClass, SamplingOptions, WorkerJob,
+};
+use izar_common::health::{AssignmentGeneration, WorkerReport, WorkerState};
 use izar_common::id::{Hash, TurnId, WorkerId};
-use izar_common::manifest::{File, Kind, Manifest};
-use izar_common::wire::agent::{Assignment, EngineOptions, WorkerSpec};
+use izar_common::manifest::{Manifest, ManifestFile, ModelFormat};
+use izar_common::wire::agent::{AgentAssignment, EngineOptions, WorkerSpec};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 /// Far longer than anything here takes, even on a busy machine.
 const LIMIT: Duration = Duration::from_secs(180);
 
-fn options() -> Options {
+fn options() -> WorkerLaunchOptions {
     let exe = env!("CARGO_BIN_EXE_izar-agent").into();
-    Options {
-        engines: Default::default(),
+    WorkerLaunchOptions {
+        external_engines: Default::default(),
         exe,
         threads: 1,
         cpus: Vec::new(),
-        cores: 1,
-        gpus: 0,
+        logical_cores: 1,
+        gpu_count: 0,
         data_dir: std::env::temp_dir(),
-        card_timeout: Duration::from_secs(50),
-        card_graphs: true,
+        gpu_timeout: Duration::from_secs(50),
+        allow_cuda_graphs: true,
         kernel_report: "/dev/null".into(),
         log_level: Some("debug".into()),
     }
 }
 
-fn manifest(kind: Kind, files: Vec<File>) -> Manifest {
-    let text = File {
+fn manifest(kind: ModelFormat, files: Vec<ManifestFile>) -> Manifest {
+    let text = ManifestFile {
         name: "text.json".into(),
         hash: Hash([9; 32]),
         bytes: 0,
@@ -55,7 +57,7 @@ fn manifest(kind: Kind, files: Vec<File>) -> Manifest {
 
 fn echo(next_token_us: u64) -> Manifest {
     manifest(
-        Kind::Echo {
+        ModelFormat::Echo {
             first_token_us: 100,
             next_token_us,
         },
@@ -63,7 +65,7 @@ fn echo(next_token_us: u64) -> Manifest {
     )
 }
 
-fn assignment(applied: u64, workers: &[(&str, Manifest)]) -> Assignment {
+fn assignment(applied: u64, workers: &[(&str, Manifest)]) -> AgentAssignment {
     let spec = |(worker, manifest): &(&str, Manifest)| WorkerSpec {
         worker: worker.parse().unwrap(),
         deployment: "m".parse().unwrap(),
@@ -72,8 +74,8 @@ fn assignment(applied: u64, workers: &[(&str, Manifest)]) -> Assignment {
         engine: EngineOptions::default(),
     };
     let workers = workers.iter().map(spec).collect();
-    Assignment {
-        generation: Generation {
+    AgentAssignment {
+        generation: AssignmentGeneration {
             incarnation: 1,
             applied,
         },
@@ -85,41 +87,41 @@ fn assignment(applied: u64, workers: &[(&str, Manifest)]) -> Assignment {
 }
 
 /// A job for a replica of the model.
-pub fn job(manifest: &Manifest, max_tokens: u32) -> Job {
-    let sampling = Sampling {
+pub fn job(manifest: &Manifest, max_tokens: u32) -> WorkerJob {
+    let sampling = SamplingOptions {
         temperature: 0.0,
         seed: 1,
         max_tokens,
-        ..Sampling::default()
+        ..SamplingOptions::default()
     };
-    Job {
+    WorkerJob {
         turn: TurnId(1),
         choice: 0,
         attempt: 0,
         deployment: "m".parse().unwrap(),
         revision: manifest.revision(),
-        task: Task::Answer,
+        task: JobTask::Answer,
         prompt: vec![104, 105],
         delivered: Vec::new(),
         sampling,
         cache_salt: [0; 16],
         numerics: None,
-        class: Class::default(),
-        capsule: Vec::new(),
+        class: PriorityClass::default(),
+        sealed_request: Vec::new(),
     }
 }
 
 struct Agent {
-    workers: Workers,
-    store: Store,
+    workers: WorkerSupervisor,
+    store: BlobStore,
     _dir: tempfile::TempDir,
 }
 
 fn agent() -> Agent {
     let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(dir.path().join("blobs")).unwrap();
+    let store = BlobStore::open(dir.path().join("blobs")).unwrap();
     Agent {
-        workers: Workers::start(options(), store.clone(), Sources::default()),
+        workers: WorkerSupervisor::start(options(), store.clone(), ModelFileSources::default()),
         store,
         _dir: dir,
     }
@@ -132,7 +134,7 @@ impl Agent {
         let wait = async {
             loop {
                 changes.mark_unchanged();
-                let report = self.workers.report();
+                let report = self.workers.reports();
                 if test(&report) {
                     return report;
                 }
@@ -140,7 +142,7 @@ impl Agent {
             }
         };
         let limited = tokio::time::timeout(LIMIT, wait).await;
-        limited.unwrap_or_else(|_| panic!("not reached: {what}; {:?}", self.workers.report()))
+        limited.unwrap_or_else(|_| panic!("not reached: {what}; {:?}", self.workers.reports()))
     }
     async fn ready(&self) -> WorkerReport {
         self.until("ready", |all| {
@@ -149,7 +151,7 @@ impl Agent {
         .await
         .remove(0)
     }
-    fn submit(&self, job: Job) -> Result<RunningJob, String> {
+    fn submit(&self, job: WorkerJob) -> Result<RunningJob, String> {
         self.workers.submit(&worker(), job)
     }
 }
@@ -159,7 +161,7 @@ fn worker() -> WorkerId {
 }
 
 async fn next(job: &RunningJob) -> JobEvent {
-    tokio::time::timeout(LIMIT, job.next())
+    tokio::time::timeout(LIMIT, job.next_event())
         .await
         .expect("an event comes in time")
 }
@@ -189,7 +191,7 @@ async fn a_worker_serves_many_jobs_at_once() {
     let (agent, model) = (agent(), echo(100));
     agent
         .workers
-        .offer(assignment(1, &[("m.0", model.clone())]));
+        .offer_assignment(assignment(1, &[("m.0", model.clone())]));
     assert!(
         agent.submit(job(&model, 4)).is_err(),
         "nothing is ready yet"
@@ -204,7 +206,7 @@ async fn a_worker_serves_many_jobs_at_once() {
             matches!(
                 last,
                 JobEvent::Done {
-                    finish: Finish::Length,
+                    finish: FinishReason::Length,
                     ..
                 }
             ),
@@ -225,7 +227,7 @@ async fn a_killed_worker_fails_its_jobs_as_retryable_and_comes_back() {
     let (agent, model) = (agent(), echo(20_000));
     agent
         .workers
-        .offer(assignment(1, &[("m.0", model.clone())]));
+        .offer_assignment(assignment(1, &[("m.0", model.clone())]));
     let pid = agent.ready().await.pid.unwrap();
     let running = agent.submit(job(&model, 10_000)).unwrap();
     assert!(matches!(next(&running).await, JobEvent::Tokens { .. }));
@@ -258,7 +260,7 @@ async fn a_dropped_job_is_cancelled_in_the_worker() {
     let (agent, model) = (agent(), echo(20_000));
     agent
         .workers
-        .offer(assignment(1, &[("m.0", model.clone())]));
+        .offer_assignment(assignment(1, &[("m.0", model.clone())]));
     agent.ready().await;
     let running = agent.submit(job(&model, 10_000)).unwrap();
     next(&running).await;
@@ -275,12 +277,12 @@ async fn only_newer_assignments_count_and_a_changed_one_replaces_the_process() {
     let (agent, first, second) = (agent(), echo(100), echo(200));
     agent
         .workers
-        .offer(assignment(5, &[("m.0", first.clone())]));
+        .offer_assignment(assignment(5, &[("m.0", first.clone())]));
     let before = agent.ready().await.pid.unwrap();
-    agent.workers.offer(assignment(4, &[]));
+    agent.workers.offer_assignment(assignment(4, &[]));
     agent
         .workers
-        .offer(assignment(6, &[("m.0", second.clone())]));
+        .offer_assignment(assignment(6, &[("m.0", second.clone())]));
     let revision = second.revision();
     let replaced =
         |all: &[WorkerReport]| all[0].state == WorkerState::Ready && all[0].revision == revision;
@@ -295,7 +297,7 @@ async fn only_newer_assignments_count_and_a_changed_one_replaces_the_process() {
         "the old one has ended before the new one began"
     );
     assert_eq!(agent.workers.generation().applied, 6);
-    agent.workers.offer(assignment(7, &[]));
+    agent.workers.offer_assignment(assignment(7, &[]));
     agent.until("gone", <[_]>::is_empty).await;
     agent.workers.stop().await;
     assert!(!lives(after), "a retired worker is waited for");
@@ -306,8 +308,8 @@ async fn a_worker_that_cannot_get_or_load_its_model_reports_the_reason() {
     let agent = agent();
     let hash = agent.store.add_bytes(b"this is no model").unwrap();
     let mut here = manifest(
-        Kind::Gguf,
-        vec![File {
+        ModelFormat::Gguf,
+        vec![ManifestFile {
             name: "m.gguf".into(),
             hash,
             bytes: 16,
@@ -315,8 +317,8 @@ async fn a_worker_that_cannot_get_or_load_its_model_reports_the_reason() {
     );
     here.text.hash = agent.store.add_bytes(b"{}").unwrap();
     let away = manifest(
-        Kind::Gguf,
-        vec![File {
+        ModelFormat::Gguf,
+        vec![ManifestFile {
             name: "m.gguf".into(),
             hash: Hash([1; 32]),
             bytes: 16,
@@ -324,7 +326,7 @@ async fn a_worker_that_cannot_get_or_load_its_model_reports_the_reason() {
     );
     agent
         .workers
-        .offer(assignment(1, &[("m.0", here), ("m.1", away)]));
+        .offer_assignment(assignment(1, &[("m.0", here), ("m.1", away)]));
     let failed =
         |report: &WorkerReport| report.state == WorkerState::Backoff && report.restarts > 0;
     let all = agent

@@ -1,4 +1,4 @@
-//! A client of the admin API, on its socket or over HTTPS: one JSON answer for each request.
+//! A client of the admin API, on its socket or over HTTPS: one JSON response for each request.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -11,63 +11,63 @@ use hyper::body::Frame;
 use hyper::body::{Bytes, Incoming};
 use hyper::http::request;
 use hyper::{Method, Request, Response, StatusCode};
-use izar_http::{Body, Client, Connector, Error, Route};
+use izar_http::{ClientConnector, ConnectionRoute, Error, HttpClient, RequestBody};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio_util::io::ReaderStream;
 
-use crate::http::{Endpoint, bearer};
+use crate::http::{ServerEndpoint, bearer_header};
 
 /// The admin socket of a controller that systemd started.
-pub const DEFAULT_SOCKET: &str = "/run/izar/admin.sock";
+pub const DEFAULT_ADMIN_SOCKET: &str = "/run/izar/admin.sock";
 
-/// Longest wait for an answer. A controller stops waiting for its quorum earlier.
-const TIMEOUT: Duration = Duration::from_secs(30);
+/// Longest wait for a response. A controller stops waiting for its quorum earlier.
+const ADMIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Longest wait for an import, which reads and copies a whole model: a terabyte at 12 MB/s.
-pub const IMPORT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+pub const MODEL_IMPORT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
-/// Largest answer. 10,000 turns take about 4 MiB.
-const ANSWER_LIMIT: usize = 64 << 20;
+/// Largest response. 10,000 turns take about 4 MiB.
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
-/// The message of an answer with status 404.
+/// The message of a response with status 404.
 #[derive(Debug)]
-struct NotFound(String);
+struct NotFoundError(String);
 
-impl std::fmt::Display for NotFound {
+impl std::fmt::Display for NotFoundError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-/// A controller's admin API.
+/// A client of a controller's admin API.
 #[derive(Clone)]
-pub enum Admin {
+pub enum AdminClient {
     Socket(PathBuf),
-    Remote(Remote),
+    Remote(RemoteAdminClient),
 }
 
 /// A controller's API address. It is checked at the first call, because some commands make none.
 #[derive(Clone)]
-pub struct Remote {
+pub struct RemoteAdminClient {
     address: Option<String>,
     /// An API key with roles, or an OIDC token.
     key: Option<String>,
     ca: PathBuf,
-    checked: Arc<OnceLock<(Endpoint, Client)>>,
+    connection: Arc<OnceLock<(ServerEndpoint, HttpClient)>>,
 }
 
-impl Admin {
+impl AdminClient {
     pub fn new(socket: PathBuf) -> Self {
         Self::Socket(socket)
     }
 
     pub fn remote(address: Option<String>, key: Option<String>, ca: PathBuf) -> Self {
-        Self::Remote(Remote {
+        Self::Remote(RemoteAdminClient {
             address,
             key,
             ca,
-            checked: Arc::default(),
+            connection: Arc::default(),
         })
     }
 
@@ -80,20 +80,31 @@ impl Admin {
     }
 
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
-        self.call(Method::GET, path, Body::default(), TIMEOUT).await
+        self.call(
+            Method::GET,
+            path,
+            RequestBody::default(),
+            ADMIN_REQUEST_TIMEOUT,
+        )
+        .await
     }
 
     /// Like `get`; `None` if the controller is too old to have this route.
     pub async fn get_if_known<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<Option<T>> {
         match self.get(path).await {
-            Err(error) if error.is::<NotFound>() => Ok(None),
-            answer => answer.map(Some),
+            Err(error) if error.is::<NotFoundError>() => Ok(None),
+            response => response.map(Some),
         }
     }
 
     pub async fn delete<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
-        self.call(Method::DELETE, path, Body::default(), TIMEOUT)
-            .await
+        self.call(
+            Method::DELETE,
+            path,
+            RequestBody::default(),
+            ADMIN_REQUEST_TIMEOUT,
+        )
+        .await
     }
 
     pub async fn post<T: DeserializeOwned>(
@@ -101,7 +112,8 @@ impl Admin {
         path: &str,
         body: &impl Serialize,
     ) -> anyhow::Result<T> {
-        self.post_within(path, body, TIMEOUT).await
+        self.post_with_timeout(path, body, ADMIN_REQUEST_TIMEOUT)
+            .await
     }
 
     pub async fn put<T: DeserializeOwned>(
@@ -110,42 +122,52 @@ impl Admin {
         body: &impl Serialize,
     ) -> anyhow::Result<T> {
         let body = serde_json::to_vec(body).context("encode the request")?;
-        self.call(Method::PUT, path, izar_http::body(body), TIMEOUT)
-            .await
+        self.call(
+            Method::PUT,
+            path,
+            izar_http::body(body),
+            ADMIN_REQUEST_TIMEOUT,
+        )
+        .await
     }
 
     /// Like `post`, with a timeout for long requests.
-    pub async fn post_within<T: DeserializeOwned>(
+    pub async fn post_with_timeout<T: DeserializeOwned>(
         &self,
         path: &str,
         body: &impl Serialize,
-        limit: Duration,
+        timeout: Duration,
     ) -> anyhow::Result<T> {
         let body = serde_json::to_vec(body).context("encode the request")?;
-        self.call(Method::POST, path, izar_http::body(body), limit)
+        self.call(Method::POST, path, izar_http::body(body), timeout)
             .await
     }
 
     /// Sends bytes with PUT, and waits until a slow disk has taken them.
     pub async fn put_bytes(&self, path: &str, bytes: Vec<u8>) -> anyhow::Result<()> {
-        self.call(Method::PUT, path, izar_http::body(bytes), IMPORT_TIMEOUT)
-            .await
+        self.call(
+            Method::PUT,
+            path,
+            izar_http::body(bytes),
+            MODEL_IMPORT_TIMEOUT,
+        )
+        .await
     }
 
-    /// Sends a file with PUT, for as long as the controller reads it. `report` gets the size of each piece.
+    /// Sends a file with PUT, for as long as the controller reads it. `on_progress` gets the size of each piece.
     pub async fn upload<T: DeserializeOwned>(
         &self,
         path: &str,
         file: tokio::fs::File,
-        report: impl Fn(usize) + Send + 'static,
+        on_progress: impl Fn(usize) + Send + 'static,
     ) -> anyhow::Result<T> {
         let pieces = ReaderStream::with_capacity(file, 256 << 10)
-            .inspect_ok(move |piece| report(piece.len()))
+            .inspect_ok(move |piece| on_progress(piece.len()))
             .map_ok(Frame::data);
         self.call(
             Method::PUT,
             path,
-            Body::new(StreamBody::new(pieces)),
+            RequestBody::new(StreamBody::new(pieces)),
             Duration::MAX,
         )
         .await
@@ -153,14 +175,14 @@ impl Admin {
 
     /// Returns the metrics in Prometheus format.
     pub async fn metrics(&self) -> anyhow::Result<String> {
-        let answer = tokio::time::timeout(
-            TIMEOUT,
-            self.exchange(Method::GET, "/metrics", Body::default()),
+        let response = tokio::time::timeout(
+            ADMIN_REQUEST_TIMEOUT,
+            self.send_and_read(Method::GET, "/metrics", RequestBody::default()),
         )
         .await;
-        let (status, bytes) = answer.context("the controller did not answer within 30 s")??;
+        let (status, bytes) = response.context("the controller did not answer within 30 s")??;
         if !status.is_success() {
-            bail!("{}", refusal(status.as_u16(), &bytes));
+            bail!("{}", error_message(status.as_u16(), &bytes));
         }
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
@@ -169,70 +191,80 @@ impl Admin {
         &self,
         method: Method,
         path: &str,
-        body: Body,
-        limit: Duration,
+        body: RequestBody,
+        timeout: Duration,
     ) -> anyhow::Result<T> {
-        let listing = method == Method::GET;
+        let is_get = method == Method::GET;
         let unknown_route = format!("there is no {method} /");
-        let (status, bytes) = within(limit, self.exchange(method, path, body)).await?;
+        let (status, bytes) = with_timeout(timeout, self.send_and_read(method, path, body)).await?;
         if status == StatusCode::NOT_FOUND {
-            let mut message = refusal(status.as_u16(), &bytes);
+            let mut message = error_message(status.as_u16(), &bytes);
             if message.starts_with(&unknown_route) {
                 message += match message.ends_with('/') {
                     true => "; the name is empty",
                     false => "; the controller may be older than this command",
                 };
             }
-            bail!(NotFound(message));
+            bail!(NotFoundError(message));
         }
         if !status.is_success() {
-            let hint = if status == StatusCode::SERVICE_UNAVAILABLE && listing {
+            let hint = if status == StatusCode::SERVICE_UNAVAILABLE && is_get {
                 "; --stale shows what this node knows"
             } else {
                 ""
             };
-            bail!("{}{hint}", refusal(status.as_u16(), &bytes));
+            bail!("{}{hint}", error_message(status.as_u16(), &bytes));
         }
         serde_json::from_slice(&bytes)
             .with_context(|| format!("parse the controller's answer to {path}"))
     }
 
-    /// Starts a download. The timeout applies to the beginning of the answer, not to its body.
-    pub async fn open(&self, path: &str) -> anyhow::Result<Incoming> {
-        let response = within(TIMEOUT, self.send(Method::GET, path, Body::default())).await?;
+    /// Starts a download. The timeout applies to the head of the response, not to its body.
+    pub async fn download(&self, path: &str) -> anyhow::Result<Incoming> {
+        let response = with_timeout(
+            ADMIN_REQUEST_TIMEOUT,
+            self.send(Method::GET, path, RequestBody::default()),
+        )
+        .await?;
         let status = response.status();
         if !status.is_success() {
-            bail!("{}", refusal(status.as_u16(), &read(response).await?));
+            bail!(
+                "{}",
+                error_message(status.as_u16(), &read_body(response).await?)
+            );
         }
         Ok(response.into_body())
     }
 
-    async fn exchange(
+    async fn send_and_read(
         &self,
         method: Method,
         path: &str,
-        body: Body,
+        body: RequestBody,
     ) -> anyhow::Result<(StatusCode, Bytes)> {
         let response = self.send(method, path, body).await?;
-        Ok((response.status(), read(response).await?))
+        Ok((response.status(), read_body(response).await?))
     }
 
     async fn send(
         &self,
         method: Method,
         path: &str,
-        body: Body,
+        body: RequestBody,
     ) -> anyhow::Result<Response<Incoming>> {
         // Proxies and older controllers record URLs.
         ensure!(
-            !izar_common::key_text::has_secret(path.as_bytes()),
+            !izar_common::secret_scan::has_secret(path.as_bytes()),
             "an argument is the secret of an API key, so nothing was sent; use the key's id, which this shows: izar keys identify -"
         );
         let (client, request) = match self {
             Self::Remote(remote) => remote.prepare(path)?,
-            // The socket has few places, and checks the caller's groups once for each connection.
+            // The admin socket accepts few connections, and checks the caller's groups once for each.
             Self::Socket(socket) => (
-                Client::unpooled(Connector::new(Route::Socket(socket.clone()), None)),
+                HttpClient::unpooled(ClientConnector::new(
+                    ConnectionRoute::Socket(socket.clone()),
+                    None,
+                )),
                 Request::get(format!("http://izar{path}")),
             ),
         };
@@ -265,9 +297,9 @@ impl Admin {
     }
 }
 
-impl Remote {
+impl RemoteAdminClient {
     /// Returns the client, and the head of a request for a path of the admin socket.
-    fn prepare(&self, path: &str) -> anyhow::Result<(Client, request::Builder)> {
+    fn prepare(&self, path: &str) -> anyhow::Result<(HttpClient, request::Builder)> {
         let address = self
             .address
             .as_ref()
@@ -275,17 +307,17 @@ impl Remote {
         let key = self.key.as_ref().with_context(|| {
             format!("{address} needs a key with roles (izar keys create --roles); set IZAR_KEY, or put --key before the command")
         })?;
-        let bearer = bearer(key)?;
-        let (endpoint, client) = match self.checked.get() {
+        let bearer = bearer_header(key)?;
+        let (endpoint, client) = match self.connection.get() {
             Some(checked) => checked,
             None => {
-                let endpoint = Endpoint::new(address, Some(&self.ca))?.for_uploads();
+                let endpoint = ServerEndpoint::new(address, Some(&self.ca))?.for_uploads();
                 ensure!(
                     endpoint.is_private(),
                     "{address} would send the key unencrypted; use https://"
                 );
-                let client = Client::pooled(endpoint.connector.clone());
-                self.checked.get_or_init(|| (endpoint, client))
+                let client = HttpClient::pooled(endpoint.connector.clone());
+                self.connection.get_or_init(|| (endpoint, client))
             }
         };
         let request = endpoint.request(&format!("/admin{path}"));
@@ -293,34 +325,37 @@ impl Remote {
     }
 }
 
-async fn within<T>(
-    limit: Duration,
+async fn with_timeout<T>(
+    timeout: Duration,
     call: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
-    tokio::time::timeout(limit, call)
-        .await
-        .map_err(|_| anyhow!("the controller did not answer within {} s", limit.as_secs()))?
+    tokio::time::timeout(timeout, call).await.map_err(|_| {
+        anyhow!(
+            "the controller did not answer within {} s",
+            timeout.as_secs()
+        )
+    })?
 }
 
-async fn read(response: Response<Incoming>) -> anyhow::Result<Bytes> {
-    let body = izar_http::read(response.into_body(), ANSWER_LIMIT).await;
+async fn read_body(response: Response<Incoming>) -> anyhow::Result<Bytes> {
+    let body = izar_http::read_body(response.into_body(), MAX_RESPONSE_BYTES).await;
     body.map_err(|error| anyhow!("read the controller's answer: {error}"))
 }
 
-/// The message of an error answer.
-fn refusal(status: u16, body: &[u8]) -> String {
+/// The message of an error response.
+fn error_message(status: u16, body: &[u8]) -> String {
     #[derive(serde::Deserialize)]
-    struct Body {
+    struct ErrorResponseBody {
         error: String,
     }
-    match serde_json::from_slice::<Body>(body) {
+    match serde_json::from_slice::<ErrorResponseBody>(body) {
         Ok(body) => body.error,
         Err(_) => format!("the controller answered with status {status}"),
     }
 }
 
 /// Escapes text for a path or a query.
-pub fn escape(text: &str) -> String {
+pub fn percent_encode(text: &str) -> String {
     text.bytes().fold(String::new(), |mut out, b| {
         match b {
             b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' => out.push(char::from(b)),
@@ -337,18 +372,18 @@ mod tests {
     #[test]
     fn an_error_shows_the_controllers_message() {
         assert_eq!(
-            refusal(404, br#"{"error":"there is no key k"}"#),
+            error_message(404, br#"{"error":"there is no key k"}"#),
             "there is no key k"
         );
         assert_eq!(
-            refusal(500, b"oops"),
+            error_message(500, b"oops"),
             "the controller answered with status 500"
         );
     }
 
     #[test]
     fn paths_are_escaped() {
-        assert_eq!(escape("key-1.a_b"), "key-1.a_b");
-        assert_eq!(escape("a/b ?é"), "a%2Fb%20%3F%C3%A9");
+        assert_eq!(percent_encode("key-1.a_b"), "key-1.a_b");
+        assert_eq!(percent_encode("a/b ?é"), "a%2Fb%20%3F%C3%A9");
     }
 }

@@ -1,10 +1,10 @@
-//! The load generator of `izar bench api`: `load` sends requests on a `schedule`, and `stats` sums them up.
+//! The load generator of `izar bench api`: `load` sends requests on a `schedule`, and `stats` aggregates the results.
 
-pub mod ceiling;
+pub mod canned_server;
 pub mod client;
 pub mod cpu;
+pub mod key_pair;
 pub mod load;
-pub mod pair;
 pub mod parser;
 pub mod report;
 pub mod schedule;

@@ -11,41 +11,43 @@ use anyhow::{Context, anyhow, bail, ensure};
 use hyper::body::Incoming;
 use hyper::http::{HeaderValue, request};
 use hyper::{Method, Request, Response};
-use izar_common::tls::MinVersion;
-use izar_http::{Client, Connector, Error, Io, Route, Server, Tls};
+use izar_common::tls::MinTlsVersion;
+use izar_http::{
+    ClientConnector, ClientTls, ConnectionRoute, ConnectionStream, Error, HttpClient, ServerAddress,
+};
 
 /// Limit for connecting, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A server that loses power closes no connection. It counts as gone if its kernel is silent for this long.
-const SILENCE: Duration = Duration::from_secs(3);
+const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The same limits for uploads. The kernel also counts it as silence if a busy server does not read,
 /// and a resolver takes 5 s to try its second name server.
 const UPLOAD_CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
-const UPLOAD_SILENCE: Duration = Duration::from_secs(180);
+const UPLOAD_DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The address of an API.
 #[derive(Clone)]
-pub struct Endpoint {
-    server: Server,
-    pub(crate) connector: Connector,
+pub struct ServerEndpoint {
+    server: ServerAddress,
+    pub(crate) connector: ClientConnector,
 }
 
-impl Endpoint {
+impl ServerEndpoint {
     /// Parses `https://host:port`, which needs the CA's file, or `http://host:port`. A trailing
     /// `/v1` is ignored.
     pub fn new(url: &str, ca: Option<&Path>) -> anyhow::Result<Self> {
-        let server = parse(url)?;
+        let server = parse_url(url)?;
         let mut tls = None;
         if server.is_encrypted {
             let ca = ca.with_context(|| format!("{url}: https needs the CA's file (--ca)"))?;
-            tls = Some(Tls::new(ca, MinVersion::Tls13)?);
-            server.name().context("the host's name")?;
+            tls = Some(ClientTls::new(ca, MinTlsVersion::Tls13)?);
+            server.tls_name().context("the host's name")?;
         }
-        let connector = Connector {
-            route: Route::Server(server.clone()),
+        let connector = ClientConnector {
+            route: ConnectionRoute::Server(server.clone()),
             tls,
             timeout: CONNECT_TIMEOUT,
-            silence: Some(SILENCE),
+            dead_peer_timeout: Some(DEAD_PEER_TIMEOUT),
         };
         Ok(Self { server, connector })
     }
@@ -54,7 +56,7 @@ impl Endpoint {
     pub fn for_uploads(&self) -> Self {
         let mut endpoint = self.clone();
         endpoint.connector.timeout = UPLOAD_CONNECT_TIMEOUT;
-        endpoint.connector.silence = Some(UPLOAD_SILENCE);
+        endpoint.connector.dead_peer_timeout = Some(UPLOAD_DEAD_PEER_TIMEOUT);
         endpoint
     }
 
@@ -72,11 +74,11 @@ impl Endpoint {
     }
 
     /// Opens a bare connection.
-    pub async fn connect(&self) -> anyhow::Result<Box<dyn Io>> {
+    pub async fn connect(&self) -> anyhow::Result<Box<dyn ConnectionStream>> {
         Ok(self.connector.connect(&self.server).await?)
     }
 
-    /// Sends one request on its own connection, which closes after the answer.
+    /// Sends one request on its own connection, which closes after the response.
     pub async fn send(
         &self,
         method: Method,
@@ -84,13 +86,13 @@ impl Endpoint {
         key: Option<&str>,
         body: Vec<u8>,
     ) -> anyhow::Result<Response<Incoming>> {
-        self.send_after(None, method, path, key, body).await
+        self.send_resuming(None, method, path, key, body).await
     }
 
     /// Like `send`, but resumes an interrupted stream after an event.
-    pub async fn send_after(
+    pub async fn send_resuming(
         &self,
-        event: Option<&str>,
+        last_event_id: Option<&str>,
         method: Method,
         path: &str,
         key: Option<&str>,
@@ -100,12 +102,13 @@ impl Endpoint {
             ("content-type", "application/json"),
             ("x-izar-event-ids", "true"),
         ];
-        headers.extend(event.map(|event| ("last-event-id", event)));
-        self.send_as(&headers, method, path, key, body).await
+        headers.extend(last_event_id.map(|last_event_id| ("last-event-id", last_event_id)));
+        self.send_with_headers(&headers, method, path, key, body)
+            .await
     }
 
     /// Like `send`, with headers of the caller's choice.
-    pub async fn send_as(
+    pub async fn send_with_headers(
         &self,
         headers: &[(&str, &str)],
         method: Method,
@@ -117,24 +120,24 @@ impl Endpoint {
             .await
     }
 
-    /// Like `send_as`, with a body that need not be in memory.
+    /// Like `send_with_headers`, with a body that need not be in memory.
     pub async fn send_body(
         &self,
         headers: &[(&str, &str)],
         method: Method,
         path: &str,
         key: Option<&str>,
-        body: izar_http::Body,
+        body: izar_http::RequestBody,
     ) -> anyhow::Result<Response<Incoming>> {
         let mut request = self.request(path).method(method);
         if let Some(key) = key {
-            request = request.header("authorization", bearer(key)?);
+            request = request.header("authorization", bearer_header(key)?);
         }
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
         let request = request.body(body).context("build the request")?;
-        let client = Client::unpooled(self.connector.clone());
+        let client = HttpClient::unpooled(self.connector.clone());
         client.send(request).await.map_err(|error| match error {
             Error::Exchange { .. } => {
                 anyhow!(error).context(format!("send a request to {}", self.server))
@@ -154,8 +157,8 @@ impl Endpoint {
     }
 }
 
-fn parse(url: &str) -> anyhow::Result<Server> {
-    let (secure, rest) = if let Some(rest) = url.strip_prefix("https://") {
+fn parse_url(url: &str) -> anyhow::Result<ServerAddress> {
+    let (is_encrypted, rest) = if let Some(rest) = url.strip_prefix("https://") {
         (true, rest)
     } else if let Some(rest) = url.strip_prefix("http://") {
         (false, rest)
@@ -168,12 +171,15 @@ fn parse(url: &str) -> anyhow::Result<Server> {
         !authority.contains('/'),
         "`{url}` is not an endpoint: only /v1 may follow the address"
     );
-    let default = if secure { 443 } else { 80 };
+    let default = if is_encrypted { 443 } else { 80 };
     let (host, port) = match authority.strip_prefix('[').and_then(|a| a.split_once(']')) {
         Some((host, "")) => (host, default),
-        Some((host, port)) => (host, number(url, port.strip_prefix(':').unwrap_or(port))?),
+        Some((host, port)) => (
+            host,
+            parse_port(url, port.strip_prefix(':').unwrap_or(port))?,
+        ),
         None => match authority.split_once(':') {
-            Some((host, port)) => (host, number(url, port)?),
+            Some((host, port)) => (host, parse_port(url, port)?),
             None => (authority, default),
         },
     };
@@ -181,20 +187,20 @@ fn parse(url: &str) -> anyhow::Result<Server> {
         !host.is_empty(),
         "`{url}` is not an endpoint: the host is missing"
     );
-    Ok(Server {
+    Ok(ServerAddress {
         host: host.to_owned(),
         port,
-        is_encrypted: secure,
+        is_encrypted,
     })
 }
 
-fn number(url: &str, port: &str) -> anyhow::Result<u16> {
+fn parse_port(url: &str, port: &str) -> anyhow::Result<u16> {
     port.parse()
         .map_err(|_| anyhow!("`{url}` is not an endpoint: `{port}` is not a port"))
 }
 
 /// The value of `Authorization`. A key from a file or a command often has a line end around it.
-pub(crate) fn bearer(key: &str) -> anyhow::Result<HeaderValue> {
+pub(crate) fn bearer_header(key: &str) -> anyhow::Result<HeaderValue> {
     HeaderValue::try_from(format!("Bearer {}", key.trim()))
         .ok()
         .context("the key must be one line of text; in a script, take it with: izar --json keys create | jq -r .key")
@@ -206,8 +212,8 @@ mod tests {
 
     #[test]
     fn a_key_may_have_a_line_end_around_it_but_not_within() {
-        assert_eq!(bearer(" sk-1\r\n").unwrap(), "Bearer sk-1");
-        let refusal = bearer("created\nsk-1").unwrap_err().to_string();
+        assert_eq!(bearer_header(" sk-1\r\n").unwrap(), "Bearer sk-1");
+        let refusal = bearer_header("created\nsk-1").unwrap_err().to_string();
         assert!(refusal.contains("one line") && !refusal.contains("sk-1"));
     }
 
@@ -219,7 +225,7 @@ mod tests {
             ("http://[::1]:80/v1", (false, "::1", 80)),
             ("http://host", (false, "host", 80)),
         ] {
-            let server = parse(url).unwrap();
+            let server = parse_url(url).unwrap();
             let parts = (server.is_encrypted, server.host.as_str(), server.port);
             assert_eq!(parts, expected, "{url}");
         }
@@ -228,7 +234,7 @@ mod tests {
     #[test]
     fn plain_http_is_private_only_on_loopback() {
         let is_private = |host| {
-            Endpoint::new(&format!("http://{host}"), None)
+            ServerEndpoint::new(&format!("http://{host}"), None)
                 .unwrap()
                 .is_private()
         };
@@ -253,11 +259,11 @@ mod tests {
             "http://h/other",
             "ftp://h",
         ] {
-            let error = parse(url).unwrap_err().to_string();
+            let error = parse_url(url).unwrap_err().to_string();
             assert!(error.contains(url), "{error}");
         }
         assert!(
-            Endpoint::new("https://h", None)
+            ServerEndpoint::new("https://h", None)
                 .err()
                 .unwrap()
                 .to_string()

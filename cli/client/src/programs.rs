@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use anyhow::{Context, ensure};
 
 /// The path of `izar-controller` or `izar-agent`.
-pub fn beside(name: &str) -> anyhow::Result<PathBuf> {
-    let own = std::env::current_exe().context("find this program")?;
-    let path = own.with_file_name(name);
+pub fn find_sibling(name: &str) -> anyhow::Result<PathBuf> {
+    let own_path = std::env::current_exe().context("find this program")?;
+    let path = own_path.with_file_name(name);
     ensure!(
         path.is_file(),
         "{} does not exist; build all programs with `cargo build`, in the same profile",

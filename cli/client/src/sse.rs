@@ -2,34 +2,34 @@
 //! a load generator.
 
 /// Longest line, far longer than any event of a chat.
-const LINE_LIMIT: usize = 1 << 20;
+const MAX_SSE_LINE_BYTES: usize = 1 << 20;
 
 /// The server sent a line that is too long.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a line of the event stream is longer than {LINE_LIMIT} bytes")]
-pub struct TooLong;
+#[error("a line of the event stream is longer than {MAX_SSE_LINE_BYTES} bytes")]
+pub struct SseLineTooLong;
 
 /// Keeps the incomplete line at the end of a piece until the rest arrives.
 #[derive(Debug, Default)]
-pub struct Scanner {
-    half: Vec<u8>,
+pub struct SseScanner {
+    partial_line: Vec<u8>,
     /// `None` if ids are not needed.
-    ids: Option<Ids>,
+    ids: Option<SseEventIds>,
 }
 
 /// The id of the last complete event, and the id of the event that is still arriving. A client
 /// resumes after the last complete event.
 #[derive(Debug, Default)]
-struct Ids {
+struct SseEventIds {
     last: Vec<u8>,
     next: Vec<u8>,
 }
 
-impl Scanner {
+impl SseScanner {
     /// A scanner that keeps the id of the last event.
     pub fn with_ids() -> Self {
         Self {
-            ids: Some(Ids::default()),
+            ids: Some(SseEventIds::default()),
             ..Self::default()
         }
     }
@@ -41,30 +41,33 @@ impl Scanner {
             .and_then(|id| std::str::from_utf8(id).ok())
     }
 
-    /// Calls `event` with the data of each `data:` line that `bytes` completes. Ignores comments
-    /// and other fields.
-    pub fn push(&mut self, bytes: &[u8], mut event: impl FnMut(&[u8])) -> Result<(), TooLong> {
+    /// Calls `on_data` with the data of each `data:` line that `bytes` completes. Ignores comments and other fields.
+    pub fn push(
+        &mut self,
+        bytes: &[u8],
+        mut on_data: impl FnMut(&[u8]),
+    ) -> Result<(), SseLineTooLong> {
         let mut rest = bytes;
         while let Some(end) = rest.iter().position(|&b| b == b'\n') {
-            if self.half.is_empty() {
-                line(&rest[..end], &mut self.ids, &mut event);
+            if self.partial_line.is_empty() {
+                handle_line(&rest[..end], &mut self.ids, &mut on_data);
             } else {
-                self.half.extend_from_slice(&rest[..end]);
-                line(&self.half, &mut self.ids, &mut event);
-                self.half.clear();
+                self.partial_line.extend_from_slice(&rest[..end]);
+                handle_line(&self.partial_line, &mut self.ids, &mut on_data);
+                self.partial_line.clear();
             }
             rest = &rest[end + 1..];
         }
-        if self.half.len() + rest.len() > LINE_LIMIT {
-            return Err(TooLong);
+        if self.partial_line.len() + rest.len() > MAX_SSE_LINE_BYTES {
+            return Err(SseLineTooLong);
         }
-        self.half.extend_from_slice(rest);
+        self.partial_line.extend_from_slice(rest);
         Ok(())
     }
 
     /// Prepares for the next stream of the same answer.
     pub fn clear(&mut self) {
-        self.half.clear();
+        self.partial_line.clear();
         if let Some(ids) = &mut self.ids {
             ids.next.clear();
         }
@@ -79,7 +82,7 @@ impl Scanner {
     }
 }
 
-fn line(line: &[u8], ids: &mut Option<Ids>, event: &mut impl FnMut(&[u8])) {
+fn handle_line(line: &[u8], ids: &mut Option<SseEventIds>, on_data: &mut impl FnMut(&[u8])) {
     if let (Some(ids), Some(id)) = (&mut *ids, line.strip_prefix(b"id: ")) {
         ids.next.clear();
         ids.next.extend_from_slice(id.trim_ascii_end());
@@ -87,7 +90,7 @@ fn line(line: &[u8], ids: &mut Option<Ids>, event: &mut impl FnMut(&[u8])) {
     }
     if let Some(data) = line.strip_prefix(b"data:") {
         let data = data.strip_prefix(b" ").unwrap_or(data);
-        event(data.strip_suffix(b"\r").unwrap_or(data));
+        on_data(data.strip_suffix(b"\r").unwrap_or(data));
         if let Some(ids) = ids.as_mut().filter(|ids| !ids.next.is_empty()) {
             std::mem::swap(&mut ids.last, &mut ids.next);
             ids.next.clear();
@@ -114,7 +117,7 @@ mod tests {
     use super::*;
 
     fn scan(pieces: &[&str]) -> Vec<String> {
-        let (mut scanner, mut seen) = (Scanner::default(), Vec::new());
+        let (mut scanner, mut seen) = (SseScanner::default(), Vec::new());
         for piece in pieces {
             scanner
                 .push(piece.as_bytes(), |e| {
@@ -145,10 +148,10 @@ mod tests {
 
     #[test]
     fn a_line_that_is_too_long_is_refused() {
-        let mut scanner = Scanner::default();
+        let mut scanner = SseScanner::default();
         assert_eq!(
-            scanner.push(&vec![b'x'; LINE_LIMIT + 1], |_| ()),
-            Err(TooLong)
+            scanner.push(&vec![b'x'; MAX_SSE_LINE_BYTES + 1], |_| ()),
+            Err(SseLineTooLong)
         );
     }
 
@@ -168,7 +171,7 @@ mod tests {
 
     #[test]
     fn ids_are_kept_for_resuming() {
-        let mut scanner = Scanner::with_ids();
+        let mut scanner = SseScanner::with_ids();
         assert_eq!(scanner.last_id(), None);
         scanner.push(b"id: 1-a\ndata: x\n\nid: 2", |_| ()).unwrap();
         assert_eq!(scanner.last_id(), Some("1-a"));
@@ -188,7 +191,7 @@ mod tests {
         );
         scanner.reset();
         assert_eq!(scanner.last_id(), None);
-        let mut plain = Scanner::default();
+        let mut plain = SseScanner::default();
         plain.push(b"id: 1\n", |_| ()).unwrap();
         assert_eq!(plain.last_id(), None);
     }

@@ -5,153 +5,169 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use hyper::{Method, StatusCode};
-use izar_admin_types::access::Role;
+use izar_admin_types::access::AdminRole;
 use izar_admin_types::{
-    CreatedKey, DeploymentView, Deployments, KeyStatus, Keys, ModelView, ReplicaState, Status,
+    ApiKeyList, ApiKeyStatus, ControllerStatus, CreatedApiKey, DeploymentList, DeploymentView,
+    ModelView, ReplicaState,
 };
-use izar_client::admin::{Admin, IMPORT_TIMEOUT};
-use izar_client::http::Endpoint;
+use izar_client::admin::{AdminClient, MODEL_IMPORT_TIMEOUT};
+use izar_client::http::ServerEndpoint;
 use izar_common::id::Hash;
-use izar_common::wire::agent::{CACHE_BYTES, Device, Quant};
+use izar_common::wire::agent::{ComputeDevice, DEFAULT_KV_CACHE_BYTES, WeightQuantization};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::children::{Children, State};
-use super::layout::{Controller, Layout};
-use super::model::Model;
-use crate::ready::write_private;
+use super::children::{ChildDaemons, DaemonProcessState};
+use super::layout::{ControllerAddresses, DevClusterLayout};
+use super::model::DevModelSource;
+use crate::ready_file::write_private;
 
 /// Longest wait until every controller answers, knows a leader and is connected to the agents. An
 /// election takes less than a second.
-const START_LIMIT: Duration = Duration::from_secs(60);
+const CONTROLLER_START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Longest wait until all replicas are ready, unless a worker is still loading. Every agent has to
 /// download the model, perhaps from a slow disk.
-const SERVE_LIMIT: Duration = Duration::from_secs(900);
+const REPLICAS_READY_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// How long a worker counts as loading after it was last seen so. A busy controller may miss a check.
-const LOADING_GRACE: Duration = Duration::from_secs(60);
+/// How long a worker counts as loading after it was last seen loading. A busy controller may miss a poll.
+const LOADING_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
-/// Pause between two checks.
-const PAUSE: Duration = Duration::from_millis(30);
+/// The time between two polls.
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(30);
 
-/// Pause between two checks of a slow start, which needs the processor itself.
-const LONG_PAUSE: Duration = Duration::from_millis(500);
+/// The time between two polls once a start is slow, because the starting daemons need the processor.
+const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// After this time without progress, the reason is printed.
-const SPEAK_AFTER: Duration = Duration::from_secs(10);
+const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(10);
 
-/// After this many deaths in a row, a daemon is considered broken.
-const HOPELESS: u32 = 3;
+/// After this many crashes in a row, a daemon is considered broken.
+const MAX_CONSECUTIVE_CRASHES: u32 = 3;
 
 /// Log lines to show for a broken daemon.
-const TAIL_LINES: usize = 5;
+const LOG_TAIL_LINES: usize = 5;
 
 /// The deployment to create.
 #[derive(Debug)]
-pub struct Wanted<'a> {
-    pub model: &'a Model,
+pub struct DevDeploymentSpec<'a> {
+    pub model: &'a DevModelSource,
     pub replicas: u32,
     pub max_batch: Option<u32>,
     pub max_context: Option<u32>,
-    pub quant: Option<Quant>,
-    pub device: Device,
+    pub quant: Option<WeightQuantization>,
+    pub device: ComputeDevice,
     pub engine: Option<&'a str>,
 }
 
 /// The keys of the cluster. Neither has a quota, and the bearer key has every administrator role.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct DevKeys {
-    pub bearer: CreatedKey,
-    pub pair: CreatedKey,
+pub struct DevApiKeys {
+    pub bearer: CreatedApiKey,
+    pub pair: CreatedApiKey,
 }
 
 /// Gets the cluster ready and returns its keys. `keep_key` stores them for the next run in
 /// the same folder.
 pub async fn run(
-    layout: &Layout,
-    wanted: &Wanted<'_>,
-    children: &Children,
+    layout: &DevClusterLayout,
+    spec: &DevDeploymentSpec<'_>,
+    children: &ChildDaemons,
     keep_key: bool,
-) -> anyhow::Result<DevKeys> {
-    let deaths = async {
+) -> anyhow::Result<DevApiKeys> {
+    let crash_loop = async {
         let mut states = children.states();
         // The children outlive this wait, so the channel does not close.
         match states
-            .wait_for(|states| states.iter().any(|s| s.deaths >= HOPELESS))
+            .wait_for(|states| states.iter().any(|s| s.crashes >= MAX_CONSECUTIVE_CRASHES))
             .await
         {
-            Ok(states) => states.iter().find(|s| s.deaths >= HOPELESS).cloned(),
+            Ok(states) => states
+                .iter()
+                .find(|s| s.crashes >= MAX_CONSECUTIVE_CRASHES)
+                .cloned(),
             Err(_) => None,
         }
     };
     tokio::select! {
-        key = steps(layout, wanted, keep_key) => key,
-        dead = deaths => Err(hopeless(layout, dead)),
+        keys = run_steps(layout, spec, keep_key) => keys,
+        crashed = crash_loop => Err(crash_loop_error(layout, crashed)),
     }
 }
 
-fn hopeless(layout: &Layout, dead: Option<State>) -> anyhow::Error {
-    let Some(dead) = dead else {
+fn crash_loop_error(
+    layout: &DevClusterLayout,
+    crashed: Option<DaemonProcessState>,
+) -> anyhow::Error {
+    let Some(crashed) = crashed else {
         return anyhow!("the daemons are gone");
     };
-    let path = layout.log(&dead.id);
+    let path = layout.log_file(&crashed.id);
     let text = std::fs::read(&path)
         .map(|b| String::from_utf8_lossy(&b).into_owned())
         .unwrap_or_default();
     let lines: Vec<&str> = text.lines().collect();
-    let tail = lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n  ");
+    let tail = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n  ");
     anyhow!(
         "{} ended {} times before it was ready; last lines of {}:\n  {tail}",
-        dead.id,
-        dead.deaths,
+        crashed.id,
+        crashed.crashes,
         path.display()
     )
 }
 
-async fn steps(layout: &Layout, wanted: &Wanted<'_>, keep_key: bool) -> anyhow::Result<DevKeys> {
+async fn run_steps(
+    layout: &DevClusterLayout,
+    spec: &DevDeploymentSpec<'_>,
+    keep_key: bool,
+) -> anyhow::Result<DevApiKeys> {
     for controller in &layout.controllers {
         wait_for_nodes(controller, layout.agents.len() / layout.sites.len()).await?;
     }
-    let first = layout
+    let first_controller = layout
         .controllers
         .first()
         .context("the cluster has no controller")?;
-    let admin = Admin::new(first.socket.clone());
+    let admin = AdminClient::new(first_controller.admin_socket.clone());
     // Before the deployment, so that a second site has them when it is ready.
-    let keys = keys(layout, &admin, keep_key)
+    let keys = load_or_create_keys(layout, &admin, keep_key)
         .await
         .context("create an API key")?;
-    let order = wanted.model.import_order(wanted.engine)?;
+    let request = spec.model.import_request(spec.engine)?;
     let model: ModelView = admin
-        .post_within("/v1/models", &order, IMPORT_TIMEOUT)
+        .post_with_timeout("/v1/models", &request, MODEL_IMPORT_TIMEOUT)
         .await
         .context("import the model")?;
-    let order = json!({
-        "name": wanted.model.name(),
-        "model": kept_revision(&admin, wanted).await?.unwrap_or(model.revision),
-        "replicas": wanted.replicas,
-        "max_batch": wanted.max_batch,
-        "max_context": wanted.max_context,
-        "quant": wanted.quant,
-        "device": wanted.device,
-        "engine": wanted.engine.unwrap_or("izar"),
-        // The agents share one card, so none may take all of it.
-        "cache_bytes": (wanted.device != Device::Cpu && wanted.engine.is_none()).then_some(CACHE_BYTES),
+    let request = json!({
+        "name": spec.model.name(),
+        "model": existing_revision(&admin, spec).await?.unwrap_or(model.revision),
+        "replicas": spec.replicas,
+        "max_batch": spec.max_batch,
+        "max_context": spec.max_context,
+        "quant": spec.quant,
+        "device": spec.device,
+        "engine": spec.engine.unwrap_or("izar"),
+        // The agents share one GPU, so none may take all of it.
+        "cache_bytes": (spec.device != ComputeDevice::Cpu && spec.engine.is_none()).then_some(DEFAULT_KV_CACHE_BYTES),
         // The default model is so small that 8-bit activations cost it correct answers, here as in
         // llama.cpp.
-        "activations": wanted.engine.is_none().then_some("int16"),
-        "sampling": wanted.model.sampling(),
+        "activations": spec.engine.is_none().then_some("int16"),
+        "sampling": spec.model.sampling_defaults(),
     });
     let deployment: DeploymentView = admin
-        .post("/v1/deployments", &order)
+        .post("/v1/deployments", &request)
         .await
         .context("deploy the model")?;
 
-    let say = |text: &str| eprintln!("izar dev: still waiting: {text}");
-    for first in layout.first_controllers() {
-        wait_for_replicas(&Admin::new(first.socket.clone()), &deployment, say).await?;
+    let notify = |text: &str| eprintln!("izar dev: still waiting: {text}");
+    for first_controller in layout.first_controllers() {
+        wait_for_replicas(
+            &AdminClient::new(first_controller.admin_socket.clone()),
+            &deployment,
+            notify,
+        )
+        .await?;
     }
     for controller in &layout.controllers {
         wait_for_readiness(layout, controller, &keys.bearer.key).await?;
@@ -159,27 +175,30 @@ async fn steps(layout: &Layout, wanted: &Wanted<'_>, keep_key: bool) -> anyhow::
     Ok(keys)
 }
 
-/// The revision of the default model that a kept cluster already serves. Release 0.1.0 had other
-/// weights under this name, to which the deployment's precision and its adapters belong.
-async fn kept_revision(admin: &Admin, wanted: &Wanted<'_>) -> anyhow::Result<Option<Hash>> {
-    if *wanted.model != Model::smollm2() || wanted.engine.is_some() {
+/// The revision of the default model that a cluster from an earlier run already serves. Release 0.1.0 had other weights
+/// under this name, to which the deployment's precision and its adapters belong.
+async fn existing_revision(
+    admin: &AdminClient,
+    spec: &DevDeploymentSpec<'_>,
+) -> anyhow::Result<Option<Hash>> {
+    if *spec.model != DevModelSource::smollm2() || spec.engine.is_some() {
         return Ok(None);
     }
-    let all: Deployments = admin.get("/v1/deployments").await?;
-    let kept = all
+    let list: DeploymentList = admin.get("/v1/deployments").await?;
+    let existing = list
         .deployments
         .iter()
-        .find(|d| d.name.as_str() == wanted.model.name() && d.engine.is_none());
-    Ok(kept.map(|d| d.revision))
+        .find(|d| d.name.as_str() == spec.model.name() && d.engine.is_none());
+    Ok(existing.map(|d| d.revision))
 }
 
 /// Waits until a controller knows a leader and all agents, so that replicas are spread over all
 /// agents from the start.
-async fn wait_for_nodes(controller: &Controller, agents: usize) -> anyhow::Result<()> {
-    let admin = Admin::new(controller.socket.clone());
-    let deadline = Instant::now() + START_LIMIT;
+async fn wait_for_nodes(controller: &ControllerAddresses, agents: usize) -> anyhow::Result<()> {
+    let admin = AdminClient::new(controller.admin_socket.clone());
+    let deadline = Instant::now() + CONTROLLER_START_TIMEOUT;
     loop {
-        let seen = match admin.get::<Status>("/v1/status").await {
+        let problem = match admin.get::<ControllerStatus>("/v1/status").await {
             Ok(status) => match status.agents.iter().filter(|agent| agent.connected).count() {
                 _ if status.leader.is_none() => anyhow!("it knows no leader"),
                 connected if connected < agents => {
@@ -190,38 +209,42 @@ async fn wait_for_nodes(controller: &Controller, agents: usize) -> anyhow::Resul
             Err(error) => error,
         };
         if Instant::now() > deadline {
-            return Err(seen.context(format!(
+            return Err(problem.context(format!(
                 "{} did not start within {} s",
                 controller.id,
-                START_LIMIT.as_secs()
+                CONTROLLER_START_TIMEOUT.as_secs()
             )));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(FAST_POLL_INTERVAL).await;
     }
 }
 
 /// The stored keys if they are still valid, else new ones.
-async fn keys(layout: &Layout, admin: &Admin, keep: bool) -> anyhow::Result<DevKeys> {
+async fn load_or_create_keys(
+    layout: &DevClusterLayout,
+    admin: &AdminClient,
+    keep: bool,
+) -> anyhow::Result<DevApiKeys> {
     let file = layout.key_file();
-    if let Some(kept) = std::fs::read(&file)
+    if let Some(stored) = std::fs::read(&file)
         .ok()
-        .and_then(|text| serde_json::from_slice::<DevKeys>(&text).ok())
+        .and_then(|text| serde_json::from_slice::<DevApiKeys>(&text).ok())
     {
-        let keys: Keys = admin.get("/v1/keys").await?;
-        let is_active = |kept: &CreatedKey| {
+        let keys: ApiKeyList = admin.get("/v1/keys").await?;
+        let is_active = |stored: &CreatedApiKey| {
             keys.keys
                 .iter()
-                .any(|k| k.id == kept.view.id && k.status == KeyStatus::Active)
+                .any(|k| k.id == stored.view.id && k.status == ApiKeyStatus::Active)
         };
-        if is_active(&kept.bearer) && is_active(&kept.pair) {
-            return Ok(kept);
+        if is_active(&stored.bearer) && is_active(&stored.pair) {
+            return Ok(stored);
         }
     }
     let unlimited = json!({ "calls_per_day": null, "requests_per_second": null });
     let bearer =
-        json!({ "note": "izar dev", "roles": Role::ALL, "policy": { "operations": null } });
+        json!({ "note": "izar dev", "roles": AdminRole::ALL, "policy": { "operations": null } });
     let pair = json!({ "note": "izar dev", "pair": true, "policy": unlimited });
-    let created = DevKeys {
+    let created = DevApiKeys {
         bearer: admin.post("/v1/keys", &bearer).await?,
         pair: admin.post("/v1/keys", &pair).await?,
     };
@@ -231,96 +254,108 @@ async fn keys(layout: &Layout, admin: &Admin, keep: bool) -> anyhow::Result<DevK
     Ok(created)
 }
 
-/// Waits until a deployment has all its replicas. `say` gets the reason if that takes long.
+/// Waits until a deployment has all its replicas. `notify` gets the reason if that takes long.
 pub async fn wait_for_replicas(
-    admin: &Admin,
+    admin: &AdminClient,
     deployment: &DeploymentView,
-    say: impl Fn(&str),
+    notify: impl Fn(&str),
 ) -> anyhow::Result<()> {
     let began = Instant::now();
-    let mut limit = SERVE_LIMIT;
+    let mut timeout = REPLICAS_READY_TIMEOUT;
     let (mut printed, mut quiet_since) = (String::new(), Instant::now());
     loop {
-        let seen: anyhow::Result<Deployments> = admin.get("/v1/deployments").await;
-        let now = seen
+        let listing: anyhow::Result<DeploymentList> = admin.get("/v1/deployments").await;
+        let current = listing
             .as_ref()
             .ok()
             .and_then(|all| all.deployments.iter().find(|d| d.name == deployment.name));
-        if now.is_some_and(|d| d.ready >= deployment.wanted) {
+        if current.is_some_and(|d| d.ready >= deployment.wanted) {
             return Ok(());
         }
-        let text = match (&seen, now) {
+        let text = match (&listing, current) {
             (Err(error), _) => format!("{error:#}"),
-            (Ok(_), Some(d)) => progress(d),
+            (Ok(_), Some(d)) => describe_progress(d),
             (Ok(_), None) => format!("deployment {} no longer exists", deployment.name),
         };
-        let workers = now.iter().flat_map(|d| &d.workers);
+        let workers = current.iter().flat_map(|d| &d.workers);
         let states: Vec<ReplicaState> = workers.map(|worker| worker.state).collect();
         let has_failed = |d: &DeploymentView| {
-            d.engine.is_some() && d.workers.iter().any(|w| w.restarts >= HOPELESS)
+            d.engine.is_some()
+                && d.workers
+                    .iter()
+                    .any(|w| w.restarts >= MAX_CONSECUTIVE_CRASHES)
         };
-        anyhow::ensure!(!now.is_some_and(has_failed), "{text}");
+        anyhow::ensure!(!current.is_some_and(has_failed), "{text}");
         let waited = began.elapsed();
-        limit = next_limit(limit, waited, &states);
-        if waited > limit {
+        timeout = next_timeout(timeout, waited, &states);
+        if waited > timeout {
             bail!(
                 "{} was not ready within {} s: {text}",
                 deployment.name,
                 waited.as_secs()
             );
         }
-        if text != printed && quiet_since.elapsed() > SPEAK_AFTER {
-            say(&text);
+        if text != printed && quiet_since.elapsed() > WAIT_NOTICE_DELAY {
+            notify(&text);
             (printed, quiet_since) = (text, Instant::now());
         }
-        let is_slow = waited > SPEAK_AFTER;
-        tokio::time::sleep(if is_slow { LONG_PAUSE } else { PAUSE }).await;
+        let is_slow = waited > WAIT_NOTICE_DELAY;
+        tokio::time::sleep(if is_slow {
+            SLOW_POLL_INTERVAL
+        } else {
+            FAST_POLL_INTERVAL
+        })
+        .await;
     }
 }
 
-/// The limit of the wait for replicas, given the states of their workers after `waited`.
+/// The timeout of the wait for replicas, given the states of their workers after `waited`.
 ///
 /// A loading worker extends it: compiling and checking kernels can take long, and the agent ends a
 /// worker that hangs. A failed worker cancels the extension, so that restarts cannot prolong the wait
 /// for ever.
-fn next_limit(limit: Duration, waited: Duration, states: &[ReplicaState]) -> Duration {
+fn next_timeout(timeout: Duration, waited: Duration, states: &[ReplicaState]) -> Duration {
     if states.contains(&ReplicaState::Backoff) {
-        SERVE_LIMIT
+        REPLICAS_READY_TIMEOUT
     } else if states.contains(&ReplicaState::Loading) {
-        limit.max(waited + LOADING_GRACE)
+        timeout.max(waited + LOADING_GRACE_PERIOD)
     } else {
-        limit
+        timeout
     }
 }
 
 /// Why a deployment is not complete yet.
-fn progress(d: &DeploymentView) -> String {
+fn describe_progress(deployment: &DeploymentView) -> String {
     let mut text = format!(
         "{} of {} replicas of {} are ready",
-        d.ready, d.wanted, d.name
+        deployment.ready, deployment.wanted, deployment.name
     );
-    for w in d.workers.iter().filter(|w| w.state != ReplicaState::Ready) {
-        text += &format!("; {} on {}: {}", w.worker, w.agent, w.state);
-        if !w.detail.is_empty() {
-            text += &format!(" ({})", w.detail);
+    for worker in deployment
+        .workers
+        .iter()
+        .filter(|worker| worker.state != ReplicaState::Ready)
+    {
+        text += &format!("; {} on {}: {}", worker.worker, worker.agent, worker.state);
+        if !worker.detail.is_empty() {
+            text += &format!(" ({})", worker.detail);
         }
     }
-    if d.unplaced > 0 {
-        text += &format!("; {} not placed", d.unplaced);
+    if deployment.unplaced > 0 {
+        text += &format!("; {} not placed", deployment.unplaced);
     }
     text
 }
 
 /// Waits until a controller reports that it can answer requests.
 async fn wait_for_readiness(
-    layout: &Layout,
-    controller: &Controller,
+    layout: &DevClusterLayout,
+    controller: &ControllerAddresses,
     key: &str,
 ) -> anyhow::Result<()> {
-    let endpoint = Endpoint::new(&controller.endpoint(), Some(&layout.ca()))?;
-    let deadline = Instant::now() + START_LIMIT;
+    let endpoint = ServerEndpoint::new(&controller.endpoint(), Some(&layout.ca_file()))?;
+    let deadline = Instant::now() + CONTROLLER_START_TIMEOUT;
     loop {
-        let seen = match endpoint
+        let problem = match endpoint
             .send(Method::GET, "/readyz", Some(key), Vec::new())
             .await
         {
@@ -328,26 +363,29 @@ async fn wait_for_readiness(
             Ok(response) => anyhow!(
                 "/readyz answers {}: {}",
                 response.status(),
-                text(response).await
+                read_error_message(response).await
             ),
             Err(error) => error,
         };
         if Instant::now() > deadline {
-            return Err(seen.context(format!(
+            return Err(problem.context(format!(
                 "{} was not ready within {} s",
                 controller.id,
-                START_LIMIT.as_secs()
+                CONTROLLER_START_TIMEOUT.as_secs()
             )));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(FAST_POLL_INTERVAL).await;
     }
 }
 
-/// The error message in an answer, or its first characters.
-async fn text(response: hyper::Response<hyper::body::Incoming>) -> String {
+/// The error message in a response, or its first characters.
+async fn read_error_message(response: hyper::Response<hyper::body::Incoming>) -> String {
     use http_body_util::{BodyExt, Limited};
-    const LIMIT: usize = 64 << 10;
-    let Ok(body) = Limited::new(response.into_body(), LIMIT).collect().await else {
+    const MAX_ERROR_BODY_BYTES: usize = 64 << 10;
+    let Ok(body) = Limited::new(response.into_body(), MAX_ERROR_BODY_BYTES)
+        .collect()
+        .await
+    else {
         return String::new();
     };
     let bytes = body.to_bytes();
@@ -364,10 +402,10 @@ mod tests {
 
     /// The minute in which the wait ends, if it does within ten hours.
     fn gives_up(states_at: impl Fn(u64) -> Vec<ReplicaState>) -> Option<u64> {
-        let mut limit = SERVE_LIMIT;
+        let mut limit = REPLICAS_READY_TIMEOUT;
         (0..600).find(|&minute| {
             let waited = Duration::from_secs(60 * minute);
-            limit = next_limit(limit, waited, &states_at(minute));
+            limit = next_timeout(limit, waited, &states_at(minute));
             waited > limit
         })
     }

@@ -20,29 +20,29 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::faults::Faults;
-use crate::ready::Role;
+use crate::faults::InjectedFaults;
+use crate::ready_file::ProcessRole;
 
-/// Pause before a child is restarted. It doubles each time, up to the longest.
-const FIRST_BACKOFF: Duration = Duration::from_millis(200);
-const LONGEST_BACKOFF: Duration = Duration::from_secs(5);
+/// The backoff before a child is restarted. It doubles each time, up to the maximum.
+const INITIAL_RESTART_BACKOFF: Duration = Duration::from_millis(200);
+const MAX_RESTART_BACKOFF: Duration = Duration::from_secs(5);
 
-/// A child that ran for this long is healthy, and the count of its deaths starts again.
-const HEALTHY: Duration = Duration::from_secs(10);
+/// A child that ran for this long is healthy, and the count of its crashes starts again.
+const MIN_HEALTHY_UPTIME: Duration = Duration::from_secs(10);
 
 /// How long a child may take to stop before it is killed. A controller's drain is shorter.
-const STOP_LIMIT: Duration = Duration::from_secs(15);
+const DAEMON_STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long the workers of an ended agent may take to exit, which they do when the agent's socket
 /// closes.
-const ORPHAN_LIMIT: Duration = Duration::from_secs(3);
+const ORPHAN_EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A daemon to run.
 #[derive(Debug, Clone)]
-pub struct Spec {
+pub struct DaemonSpec {
     pub id: String,
     pub site: &'static str,
-    pub role: Role,
+    pub role: ProcessRole,
     pub program: PathBuf,
     pub config: PathBuf,
     pub log: PathBuf,
@@ -50,55 +50,58 @@ pub struct Spec {
 
 /// The state of a child.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct State {
+pub struct DaemonProcessState {
     pub id: String,
     pub site: &'static str,
-    pub role: Role,
+    pub role: ProcessRole,
     /// `None` unless it is running.
     pub pid: Option<u32>,
-    /// Deaths since its last healthy run.
-    pub deaths: u32,
+    /// Crashes since its last healthy run.
+    pub crashes: u32,
 }
 
 /// The running children.
 #[derive(Debug)]
-pub struct Children {
-    states: watch::Sender<Vec<State>>,
-    supervisors: Vec<Supervisor>,
+pub struct ChildDaemons {
+    states: watch::Sender<Vec<DaemonProcessState>>,
+    supervisors: Vec<DaemonSupervisor>,
 }
 
 /// The task that keeps one child running.
 #[derive(Debug)]
-struct Supervisor {
-    role: Role,
+struct DaemonSupervisor {
+    role: ProcessRole,
     stop: CancellationToken,
-    ended: TaskTracker,
+    task: TaskTracker,
 }
 
-impl Children {
-    /// Starts all of them.
-    pub fn start(specs: Vec<Spec>, faults: watch::Receiver<Faults>) -> anyhow::Result<Self> {
+impl ChildDaemons {
+    /// Starts all daemons.
+    pub fn start(
+        specs: Vec<DaemonSpec>,
+        faults: watch::Receiver<InjectedFaults>,
+    ) -> anyhow::Result<Self> {
         nix::sys::prctl::set_child_subreaper(true)
             .context("become the subreaper of orphaned workers")?;
-        let state = |spec: &Spec| State {
+        let state = |spec: &DaemonSpec| DaemonProcessState {
             id: spec.id.clone(),
             site: spec.site,
             role: spec.role,
             pid: None,
-            deaths: 0,
+            crashes: 0,
         };
         let states = watch::Sender::new(specs.iter().map(state).collect::<Vec<_>>());
-        let supervisor = |(index, spec): (usize, Spec)| {
-            let (role, stop, ended) = (spec.role, CancellationToken::new(), TaskTracker::new());
-            ended.spawn(supervise(
+        let supervisor = |(index, spec): (usize, DaemonSpec)| {
+            let (role, stop, task) = (spec.role, CancellationToken::new(), TaskTracker::new());
+            task.spawn(supervise(
                 index,
                 spec,
                 states.clone(),
                 faults.clone(),
                 stop.clone(),
             ));
-            ended.close();
-            Supervisor { role, stop, ended }
+            task.close();
+            DaemonSupervisor { role, stop, task }
         };
         let supervisors = specs.into_iter().enumerate().map(supervisor).collect();
         Ok(Self {
@@ -107,7 +110,7 @@ impl Children {
         })
     }
 
-    pub fn states(&self) -> watch::Receiver<Vec<State>> {
+    pub fn states(&self) -> watch::Receiver<Vec<DaemonProcessState>> {
         self.states.subscribe()
     }
 
@@ -119,14 +122,14 @@ impl Children {
         let (controllers, agents): (Vec<_>, Vec<_>) = self
             .supervisors
             .iter()
-            .partition(|s| s.role == Role::Controller);
+            .partition(|s| s.role == ProcessRole::Controller);
         agents.iter().for_each(|agent| agent.stop.cancel());
         for controller in controllers {
             controller.stop.cancel();
-            controller.ended.wait().await;
+            controller.task.wait().await;
         }
         for agent in agents {
-            agent.ended.wait().await;
+            agent.task.wait().await;
         }
     }
 }
@@ -134,16 +137,16 @@ impl Children {
 /// Keeps one daemon running until `stop` is cancelled.
 async fn supervise(
     index: usize,
-    spec: Spec,
-    states: watch::Sender<Vec<State>>,
-    mut faults: watch::Receiver<Faults>,
+    spec: DaemonSpec,
+    states: watch::Sender<Vec<DaemonProcessState>>,
+    mut faults: watch::Receiver<InjectedFaults>,
     stop: CancellationToken,
 ) {
-    let is_off = |faults: &Faults| faults.off.as_deref() == Some(spec.site);
-    let mut backoff = FIRST_BACKOFF;
+    let is_off = |faults: &InjectedFaults| faults.off.as_deref() == Some(spec.site);
+    let mut backoff = INITIAL_RESTART_BACKOFF;
     loop {
         let started = Instant::now();
-        let how = match spawn(&spec) {
+        let exit_description = match spawn(&spec) {
             Err(error) => format!("did not start ({error:#})"),
             Ok(mut child) => {
                 let pid = child.id();
@@ -159,14 +162,14 @@ async fn supervise(
                     () = stop.cancelled() => None,
                 };
                 if status.is_none() {
-                    end(&mut child).await;
+                    terminate(&mut child).await;
                 }
                 drop(lifeline);
                 states.send_modify(|s| s[index].pid = None);
                 reap_orphans(&states).await;
                 match status {
                     None => return,
-                    Some(Ok(status)) => format!("ended ({})", describe(status)),
+                    Some(Ok(status)) => format!("ended ({})", describe_exit(status)),
                     Some(Err(error)) => format!("was lost ({error})"),
                 }
             }
@@ -180,18 +183,18 @@ async fn supervise(
                 None => return,
             }
         }
-        if started.elapsed() >= HEALTHY {
-            backoff = FIRST_BACKOFF;
+        if started.elapsed() >= MIN_HEALTHY_UPTIME {
+            backoff = INITIAL_RESTART_BACKOFF;
         }
         states.send_modify(|s| {
-            s[index].deaths = if started.elapsed() >= HEALTHY {
+            s[index].crashes = if started.elapsed() >= MIN_HEALTHY_UPTIME {
                 1
             } else {
-                s[index].deaths + 1
+                s[index].crashes + 1
             }
         });
         eprintln!(
-            "izar dev: {} {how}; restarting it in {} ms",
+            "izar dev: {} {exit_description}; restarting it in {} ms",
             spec.id,
             backoff.as_millis()
         );
@@ -202,11 +205,11 @@ async fn supervise(
         {
             return;
         }
-        backoff = (backoff * 2).min(LONGEST_BACKOFF);
+        backoff = (backoff * 2).min(MAX_RESTART_BACKOFF);
     }
 }
 
-fn spawn(spec: &Spec) -> anyhow::Result<Child> {
+fn spawn(spec: &DaemonSpec) -> anyhow::Result<Child> {
     let log = OpenOptions::new().create(true).append(true).open(&spec.log);
     let log = log.with_context(|| format!("open {}", spec.log.display()))?;
     let errors = log.try_clone().context("share the log file")?;
@@ -226,43 +229,43 @@ fn spawn(spec: &Spec) -> anyhow::Result<Child> {
 }
 
 /// Stops a child: SIGTERM first, SIGKILL if that takes too long.
-async fn end(child: &mut Child) {
+async fn terminate(child: &mut Child) {
     let Some(pid) = child.id() else { return };
     // If it has exited already, `wait` below returns its status.
     let _ = kill(as_pid(pid), Signal::SIGTERM);
-    if tokio::time::timeout(STOP_LIMIT, child.wait())
+    if tokio::time::timeout(DAEMON_STOP_TIMEOUT, child.wait())
         .await
         .is_err()
     {
         eprintln!(
             "izar dev: process {pid} did not stop within {} s; killing it",
-            STOP_LIMIT.as_secs()
+            DAEMON_STOP_TIMEOUT.as_secs()
         );
         let _ = child.kill().await;
     }
 }
 
 /// Waits for the orphaned processes of a child that ended, and kills them after a while.
-async fn reap_orphans(states: &watch::Sender<Vec<State>>) {
+async fn reap_orphans(states: &watch::Sender<Vec<DaemonProcessState>>) {
     let begun = Instant::now();
     loop {
         // There is no await between spawning a child and storing its pid, so every unknown process
         // is an orphan.
-        let known: Vec<u32> = states.borrow().iter().filter_map(|s| s.pid).collect();
-        let mut left = false;
+        let daemon_pids: Vec<u32> = states.borrow().iter().filter_map(|s| s.pid).collect();
+        let mut has_live_orphans = false;
         for orphan in children_of(std::process::id())
             .into_iter()
-            .filter(|pid| !known.contains(pid))
+            .filter(|pid| !daemon_pids.contains(pid))
             .map(as_pid)
         {
             if waitpid(orphan, Some(WaitPidFlag::WNOHANG)) == Ok(WaitStatus::StillAlive) {
-                left = true;
-                if begun.elapsed() >= ORPHAN_LIMIT {
+                has_live_orphans = true;
+                if begun.elapsed() >= ORPHAN_EXIT_TIMEOUT {
                     let _ = kill(orphan, Signal::SIGKILL);
                 }
             }
         }
-        if !left {
+        if !has_live_orphans {
             return;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -299,7 +302,7 @@ fn as_pid(pid: u32) -> Pid {
     Pid::from_raw(pid.cast_signed())
 }
 
-fn describe(status: ExitStatus) -> String {
+fn describe_exit(status: ExitStatus) -> String {
     use std::os::unix::process::ExitStatusExt;
     match (status.code(), status.signal()) {
         (Some(code), _) => format!("exit status {code}"),
@@ -317,14 +320,14 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     /// A shell script as a daemon, which has a child process.
-    fn script(dir: &std::path::Path, text: &str) -> Spec {
+    fn script(dir: &std::path::Path, text: &str) -> DaemonSpec {
         let program = dir.join("daemon");
         std::fs::write(&program, format!("#!/bin/sh\n{text}\n")).unwrap();
         std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
-        Spec {
+        DaemonSpec {
             site: "local",
             id: "d".into(),
-            role: Role::Agent,
+            role: ProcessRole::Agent,
             program,
             config: dir.join("c"),
             log: dir.join("log"),
@@ -349,7 +352,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let spec = script(dir.path(), "sleep 1000 &\necho $!\nread line");
         let log = spec.log.clone();
-        let children = Children::start(vec![spec], watch::channel(Faults::default()).1).unwrap();
+        let children =
+            ChildDaemons::start(vec![spec], watch::channel(InjectedFaults::default()).1).unwrap();
         let mut states = children.states();
         let limit = Duration::from_secs(180);
         let first = tokio::time::timeout(limit, states.wait_for(|s| s[0].pid.is_some()))
@@ -361,7 +365,7 @@ mod tests {
         kill(as_pid(first.unwrap()), Signal::SIGKILL).unwrap();
         let again = states.wait_for(|s| s[0].pid.is_some() && s[0].pid != first);
         let again = tokio::time::timeout(limit, again).await.unwrap().unwrap()[0].clone();
-        assert_eq!(again.deaths, 1);
+        assert_eq!(again.crashes, 1);
         // Both scripts wrote the pid of their sleeping child. None of these processes may remain.
         let sleepers = wait_for_lines(&log, 2).await;
         tokio::time::timeout(limit, children.stop()).await.unwrap();
@@ -376,7 +380,7 @@ mod tests {
     #[test]
     fn ends_are_described() {
         use std::os::unix::process::ExitStatusExt;
-        assert_eq!(describe(ExitStatus::from_raw(9)), "killed by SIGKILL");
-        assert_eq!(describe(ExitStatus::from_raw(1 << 8)), "exit status 1");
+        assert_eq!(describe_exit(ExitStatus::from_raw(9)), "killed by SIGKILL");
+        assert_eq!(describe_exit(ExitStatus::from_raw(1 << 8)), "exit status 1");
     }
 }

@@ -3,8 +3,8 @@
 use anyhow::ensure;
 
 /// Fails before anything is downloaded if the program is missing.
-pub fn check(kind: &str) -> anyhow::Result<()> {
-    let program = command(kind)[0];
+pub fn check_installed(kind: &str) -> anyhow::Result<()> {
+    let program = command_line(kind)[0];
     let path = std::env::var_os("PATH").unwrap_or_default();
     let is_found = std::env::split_paths(&path).any(|folder| folder.join(program).is_file());
     ensure!(
@@ -14,15 +14,15 @@ pub fn check(kind: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Its entry in each agent's settings.
-pub fn settings(kind: &str) -> String {
-    let command = command(kind);
+/// The engine's table in each agent's settings.
+pub fn settings_toml(kind: &str) -> String {
+    let command = command_line(kind);
     format!(
         "\n[engines.{kind:?}]\nkind = {kind:?}\ncommand = {command:?}\naddress = \"127.0.0.1\"\n"
     )
 }
 
-fn command(kind: &str) -> Vec<&str> {
+fn command_line(kind: &str) -> Vec<&str> {
     match kind {
         "llama.cpp" => vec!["llama-server"],
         _ => vec![kind, "serve"],

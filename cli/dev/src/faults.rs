@@ -1,5 +1,5 @@
-//! Faults for trying out two sites. `izar dev` follows `DIR/faults.json`, and relays all traffic between
-//! the sites, so that it can be delayed, lost or cut.
+//! Fault injection for two sites. `izar dev` watches `DIR/faults.json`, and relays all traffic between the sites, so
+//! that it can be delayed, lost or cut.
 
 use std::collections::{HashMap, hash_map::Entry};
 use std::io;
@@ -15,18 +15,18 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 /// How often the file is read.
-const LOOK: Duration = Duration::from_millis(20);
+const FAULTS_FILE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Larger than any datagram of the controllers.
-const DATAGRAM_BYTES: usize = 2048;
+const MAX_DATAGRAM_BYTES: usize = 2048;
 /// The limit on datagrams in flight in one direction. Any more are dropped, as in a router.
-const QUEUE: usize = 8192;
+const MAX_DATAGRAMS_IN_FLIGHT: usize = 8192;
 /// The most senders that a relay serves. A site has up to five controllers.
-const SENDERS: usize = 16;
+const MAX_RELAY_SENDERS: usize = 16;
 
 /// The content of `faults.json`. No file means no faults.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Faults {
+pub struct InjectedFaults {
     /// The link drops everything.
     cut: bool,
     /// This site cannot open connections to the other one.
@@ -42,15 +42,15 @@ pub struct Faults {
 
 /// Forwards the connections that the controllers of one site open to a controller of the other.
 #[derive(Clone)]
-pub struct Relay {
-    pub from: &'static str,
-    pub faults: watch::Receiver<Faults>,
+pub struct SiteLinkRelay {
+    pub from_site: &'static str,
+    pub faults: watch::Receiver<InjectedFaults>,
 }
 
-/// Datagrams, and when they arrive.
-type Line = mpsc::Sender<(Instant, Vec<u8>)>;
+/// A queue of datagrams, each with the time at which it is to be delivered.
+type DatagramDelayQueue = mpsc::Sender<(Instant, Vec<u8>)>;
 
-impl Faults {
+impl InjectedFaults {
     fn parse(text: &str, sites: &[&str]) -> anyhow::Result<Self> {
         let faults: Self = serde_json::from_str(text.trim_start_matches('\u{feff}'))?;
         ensure!(
@@ -71,68 +71,83 @@ impl Faults {
 }
 
 /// Publishes the file's content whenever it changes. A file from an earlier run is removed.
-pub async fn follow(file: PathBuf, sites: &[&str], faults: watch::Sender<Faults>) {
+pub async fn watch_file(file: PathBuf, sites: &[&str], faults: watch::Sender<InjectedFaults>) {
     let _ = std::fs::remove_file(&file);
-    let mut known = String::new();
+    let mut last_text = String::new();
     loop {
         let bytes = std::fs::read(&file).unwrap_or_else(|_| "{}".into());
         let text = String::from_utf8_lossy(&bytes).into_owned();
-        // It is empty while a shell writes it.
-        if text != known && !text.is_empty() {
-            match Faults::parse(&text, sites) {
+        // The file is empty while a shell writes it.
+        if text != last_text && !text.is_empty() {
+            match InjectedFaults::parse(&text, sites) {
                 Ok(new) => drop(faults.send_replace(new)),
                 Err(error) => eprintln!("izar dev: ignoring {}: {error}", file.display()),
             }
-            known = text;
+            last_text = text;
         }
-        sleep(LOOK).await;
+        sleep(FAULTS_FILE_POLL_INTERVAL).await;
     }
 }
 
-impl Relay {
+impl SiteLinkRelay {
     /// Forwards from one port on loopback to another.
     pub async fn start(self, port: u16, target: u16) -> io::Result<()> {
-        tokio::spawn(self.forward(bind(port).await?, (Ipv4Addr::LOCALHOST, target).into()));
+        tokio::spawn(
+            self.forward_outbound(bind(port).await?, (Ipv4Addr::LOCALHOST, target).into()),
+        );
         Ok(())
     }
 
-    async fn forward(self, near: Arc<UdpSocket>, target: SocketAddr) -> io::Result<()> {
-        let (mut lines, mut buffer) = (HashMap::new(), [0; DATAGRAM_BYTES]);
+    async fn forward_outbound(
+        self,
+        listen_socket: Arc<UdpSocket>,
+        target: SocketAddr,
+    ) -> io::Result<()> {
+        let (mut queues, mut buffer) = (HashMap::new(), [0; MAX_DATAGRAM_BYTES]);
         loop {
-            let (length, sender) = near.recv_from(&mut buffer).await?;
-            if lines.len() < SENDERS
-                && let Entry::Vacant(new) = lines.entry(sender)
+            let (length, sender) = listen_socket.recv_from(&mut buffer).await?;
+            if queues.len() < MAX_RELAY_SENDERS
+                && let Entry::Vacant(new) = queues.entry(sender)
             {
-                let far = bind(0).await?;
-                new.insert(line(far.clone(), target));
-                tokio::spawn(self.clone().answer(far, line(near.clone(), sender)));
+                let upstream_socket = bind(0).await?;
+                new.insert(spawn_delay_queue(upstream_socket.clone(), target));
+                tokio::spawn(self.clone().forward_responses(
+                    upstream_socket,
+                    spawn_delay_queue(listen_socket.clone(), sender),
+                ));
             }
-            if let Some(line) = lines.get(&sender) {
-                self.pass(&buffer[..length], line, true);
+            if let Some(queue) = queues.get(&sender) {
+                self.relay_datagram(&buffer[..length], queue, true);
             }
         }
     }
 
-    async fn answer(self, far: Arc<UdpSocket>, back: Line) {
-        let mut buffer = [0; DATAGRAM_BYTES];
-        while let Ok(length) = far.recv(&mut buffer).await {
-            self.pass(&buffer[..length], &back, false);
+    async fn forward_responses(
+        self,
+        upstream_socket: Arc<UdpSocket>,
+        response_queue: DatagramDelayQueue,
+    ) {
+        let mut buffer = [0; MAX_DATAGRAM_BYTES];
+        while let Ok(length) = upstream_socket.recv(&mut buffer).await {
+            self.relay_datagram(&buffer[..length], &response_queue, false);
         }
     }
 
-    /// `is_outward`: the datagram comes from the site `from`, not from the other one.
-    fn pass(&self, datagram: &[u8], line: &Line, is_outward: bool) {
+    /// Drops or delays a datagram, as the faults require. `is_outward`: it comes from `from_site`, not from the other
+    /// site.
+    fn relay_datagram(&self, datagram: &[u8], queue: &DatagramDelayQueue, is_outward: bool) {
         let faults = self.faults.borrow();
         let is_lost = faults.cut
-            || faults.firewalled.as_deref() == Some(self.from)
+            || faults.firewalled.as_deref() == Some(self.from_site)
             || faults
                 .muted
                 .as_deref()
-                .is_some_and(|site| (site == self.from) == is_outward)
+                .is_some_and(|site| (site == self.from_site) == is_outward)
             || rand::random::<f64>() < faults.loss;
         if !is_lost {
-            let arrives = Instant::now() + Duration::from_millis(faults.round_trip_ms.into()) / 2;
-            let _ = line.try_send((arrives, datagram.to_vec()));
+            let deliver_at =
+                Instant::now() + Duration::from_millis(faults.round_trip_ms.into()) / 2;
+            let _ = queue.try_send((deliver_at, datagram.to_vec()));
         }
     }
 }
@@ -143,17 +158,17 @@ async fn bind(port: u16) -> io::Result<Arc<UdpSocket>> {
         .map(Arc::new)
 }
 
-fn line(socket: Arc<UdpSocket>, to: SocketAddr) -> Line {
-    let (line, mut under_way): (Line, _) = mpsc::channel(QUEUE);
+fn spawn_delay_queue(socket: Arc<UdpSocket>, to: SocketAddr) -> DatagramDelayQueue {
+    let (queue, mut in_flight): (DatagramDelayQueue, _) = mpsc::channel(MAX_DATAGRAMS_IN_FLIGHT);
     tokio::spawn(async move {
-        while let Some((arrives, datagram)) = under_way.recv().await {
-            if arrives > Instant::now() {
-                sleep_until(arrives).await;
+        while let Some((deliver_at, datagram)) = in_flight.recv().await {
+            if deliver_at > Instant::now() {
+                sleep_until(deliver_at).await;
             }
             let _ = socket.send_to(&datagram, to).await;
         }
     });
-    line
+    queue
 }
 
 #[cfg(test)]
@@ -162,7 +177,7 @@ mod tests {
 
     #[test]
     fn a_fault_that_cannot_happen_is_refused() {
-        let parse = |text| Faults::parse(text, &["a", "b"]);
+        let parse = |text| InjectedFaults::parse(text, &["a", "b"]);
         assert!(parse("\u{feff}{\"loss\": 1, \"muted\": \"a\", \"off\": \"b\"}").is_ok());
         for (text, reason) in [
             (r#"{"loss": 7}"#, "from 0 to 1"),

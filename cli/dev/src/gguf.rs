@@ -5,12 +5,12 @@ use std::path::Path;
 
 use anyhow::Context;
 use izar_common::durable;
-use izar_formats::gguf::{self, GgmlType, Writer};
-use izar_formats::model::weights::Source;
+use izar_formats::gguf::{self, GgmlType, GgufWriter};
+use izar_formats::model::weights::WeightSource;
 use serde_json::Value;
 
 /// Parts of tensors' names, in the checkpoint and in GGUF.
-const NAMES: [(&str, &str); 9] = [
+const TENSOR_NAME_REPLACEMENTS: [(&str, &str); 9] = [
     ("model.embed_tokens", "token_embd"),
     ("model.norm", "output_norm"),
     ("model.layers", "blk"),
@@ -21,7 +21,8 @@ const NAMES: [(&str, &str); 9] = [
     ("mlp.", "ffn_"),
     ("_proj", ""),
 ];
-const KEYS: [(&str, &str); 10] = [
+/// Keys of `config.json`, and their names in GGUF's metadata.
+const GGUF_METADATA_KEYS: [(&str, &str); 10] = [
     ("max_position_embeddings", "llama.context_length"),
     ("hidden_size", "llama.embedding_length"),
     ("num_hidden_layers", "llama.block_count"),
@@ -34,7 +35,7 @@ const KEYS: [(&str, &str); 10] = [
     ("eos_token_id", "tokenizer.ggml.eos_token_id"),
 ];
 /// The rows of an attention head.
-const HEAD: usize = 64;
+const HEAD_DIM: usize = 64;
 
 /// Does nothing if `target` exists. Blocks.
 pub fn convert(folder: &Path, target: &Path) -> anyhow::Result<()> {
@@ -42,31 +43,34 @@ pub fn convert(folder: &Path, target: &Path) -> anyhow::Result<()> {
         return Ok(());
     }
     let json = |name| anyhow::Ok(serde_json::from_slice(&std::fs::read(folder.join(name))?)?);
-    let writer = metadata(
+    let writer = writer_with_metadata(
         &json("config.json")?,
         &json("tokenizer.json")?,
         &json("tokenizer_config.json")?,
     );
     let mut writer = writer.context("the folder does not hold SmolLM2")?;
 
-    let source = Source::open(folder)?;
+    let source = WeightSource::open(folder)?;
     let config = source.check()?;
     for tensor in config.tensors() {
-        let name = NAMES.iter().fold(tensor.name.clone(), |name, (from, to)| {
-            name.replace(from, to)
-        });
-        let values = source.rows(&config, &tensor.name, &tensor.shape)?;
+        let name = TENSOR_NAME_REPLACEMENTS
+            .iter()
+            .fold(tensor.name.clone(), |name, (from, to)| {
+                name.replace(from, to)
+            });
+        let values = source.read_f32(&config, &tensor.name, &tensor.shape)?;
         let [rows, columns] = tensor.shape[..] else {
             writer = writer.f32s(&name, &tensor.shape, &values);
             continue;
         };
-        let is_rotated = name.contains("attn_q") || name.contains("attn_k");
+        let has_rope = name.contains("attn_q") || name.contains("attn_k");
         let mut bytes = Vec::new();
         for row in 0..rows {
-            // The checkpoint rotates the halves of a head against each other; ggml rotates neighbours.
-            let paired = row / HEAD * HEAD + row % 2 * HEAD / 2 + row % HEAD / 2;
-            let start = columns * if is_rotated { paired } else { row };
-            gguf::put_q8_0(&values[start..][..columns], &mut bytes);
+            // For RoPE, the checkpoint rotates the halves of a head against each other; ggml rotates neighbours.
+            let interleaved_row =
+                row / HEAD_DIM * HEAD_DIM + row % 2 * HEAD_DIM / 2 + row % HEAD_DIM / 2;
+            let start = columns * if has_rope { interleaved_row } else { row };
+            gguf::quantize_q8_0(&values[start..][..columns], &mut bytes);
         }
         writer = writer.tensor(
             &name,
@@ -83,9 +87,13 @@ pub fn convert(folder: &Path, target: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn metadata(config: &Value, tokenizer: &Value, options: &Value) -> Option<Writer> {
-    let mut writer = Writer::default().key("general.architecture", "llama");
-    for (from, to) in KEYS {
+fn writer_with_metadata(
+    config: &Value,
+    tokenizer: &Value,
+    tokenizer_config: &Value,
+) -> Option<GgufWriter> {
+    let mut writer = GgufWriter::default().key("general.architecture", "llama");
+    for (from, to) in GGUF_METADATA_KEYS {
         writer = match from {
             "rope_theta" | "rms_norm_eps" => writer.key(to, config[from].as_f64()? as f32),
             _ => writer.key(to, config[from].as_u64()?),
@@ -94,8 +102,8 @@ fn metadata(config: &Value, tokenizer: &Value, options: &Value) -> Option<Writer
     let mut tokens = Vec::from_iter(tokenizer["model"]["vocab"].as_object()?);
     tokens.sort_by_key(|(_, id)| id.as_u64());
     // The special tokens come first. Their type is 3.
-    let special = tokenizer["added_tokens"].as_array()?.len();
-    let types = (0..tokens.len()).map(|id| if id < special { 3 } else { 1 });
+    let special_count = tokenizer["added_tokens"].as_array()?.len();
+    let types = (0..tokens.len()).map(|id| if id < special_count { 3 } else { 1 });
     let merges = tokenizer["model"]["merges"]
         .as_array()?
         .iter()
@@ -107,16 +115,19 @@ fn metadata(config: &Value, tokenizer: &Value, options: &Value) -> Option<Writer
             .key("tokenizer.ggml.add_bos_token", false)
             .key(
                 "tokenizer.ggml.tokens",
-                gguf::Value::from_iter(tokens.iter().map(|(text, _)| text.as_str())),
+                gguf::GgufValue::from_iter(tokens.iter().map(|(text, _)| text.as_str())),
             )
-            .key("tokenizer.ggml.token_type", gguf::Value::from_iter(types))
+            .key(
+                "tokenizer.ggml.token_type",
+                gguf::GgufValue::from_iter(types),
+            )
             .key(
                 "tokenizer.ggml.merges",
-                merges.collect::<Option<gguf::Value>>()?,
+                merges.collect::<Option<gguf::GgufValue>>()?,
             )
             .key(
                 "tokenizer.chat_template",
-                options["chat_template"].as_str()?,
+                tokenizer_config["chat_template"].as_str()?,
             ),
     )
 }

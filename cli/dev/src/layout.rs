@@ -13,32 +13,32 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
-use izar_common::id::{ClusterId, Hash, Identity, NodeId, Role, SiteId};
+use izar_common::id::{ClusterId, Hash, NodeId, NodeIdentity, NodeRole, SiteId};
 use izar_common::tls::pki;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::children::Spec;
-use crate::ports::{Kind, Ports};
-use crate::ready;
-use crate::ready::write_private;
+use super::children::DaemonSpec;
+use crate::ports::{PortProtocol, PortReservations};
+use crate::ready_file;
+use crate::ready_file::write_private;
 use izar_client::programs;
 
-const CLUSTER: &str = "dev";
+const DEV_CLUSTER_NAME: &str = "dev";
 /// The site names for a cluster with one site, and with two.
-const SITES: [&[&str]; 2] = [&["local"], &["a", "b"]];
+const SITE_NAMES: [&[&str]; 2] = [&["local"], &["a", "b"]];
 
 /// The file with the token for the controllers' `/metrics`.
-const METRICS_TOKEN: &str = "metrics-token";
+const METRICS_TOKEN_FILE: &str = "metrics-token";
 
 /// Longest path of a Unix socket on Linux.
-const SOCKET_LIMIT: usize = 107;
+const MAX_SOCKET_PATH_BYTES: usize = 107;
 
 /// The cluster to prepare.
 #[derive(Debug, Clone)]
-pub struct Wanted {
+pub struct DevClusterSpec {
     pub sites: usize,
-    /// At each site, like `agents`.
+    /// The number at each site, like `agents`.
     pub controllers: usize,
     pub agents: usize,
     pub plaintext: bool,
@@ -47,45 +47,45 @@ pub struct Wanted {
     pub threads_per_agent: usize,
     pub log_level: String,
     /// The tables of external engines, as TOML.
-    pub engines: String,
+    pub engines_toml: String,
     /// The URL of the object store.
-    pub objects: Option<String>,
+    pub object_store_url: Option<String>,
 }
 
 /// A prepared folder. It is locked, so that only one `izar dev` uses it.
 #[derive(Debug)]
-pub struct Layout {
+pub struct DevClusterLayout {
     pub dir: PathBuf,
-    pub controllers: Vec<Controller>,
+    pub controllers: Vec<ControllerAddresses>,
     /// The site and the name of each agent.
     pub agents: Vec<(&'static str, String)>,
     pub sites: &'static [&'static str],
     /// The lock and the reserved ports are released when the layout is dropped.
     _lock: File,
-    _ports: Ports,
+    _ports: PortReservations,
 }
 
 /// A controller and its addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Controller {
+pub struct ControllerAddresses {
     pub id: String,
     pub site: &'static str,
-    pub link: Option<Link>,
-    pub quic: u16,
-    pub api: u16,
-    pub plaintext: Option<u16>,
-    pub socket: PathBuf,
+    pub link: Option<SiteLinkPorts>,
+    pub quic_port: u16,
+    pub api_port: u16,
+    pub plaintext_port: Option<u16>,
+    pub admin_socket: PathBuf,
 }
 
 /// The ports through which the other site reaches a controller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Link {
+pub struct SiteLinkPorts {
     pub partner: &'static str,
-    pub relay: u16,
-    pub listen: u16,
+    pub relay_port: u16,
+    pub listen_port: u16,
 }
 
-impl Wanted {
+impl DevClusterSpec {
     /// The site and the name of each node, with `count` at each site.
     fn nodes(&self, letter: char, count: usize) -> Vec<(&'static str, String)> {
         let name = |site, number| match self.sites {
@@ -93,55 +93,58 @@ impl Wanted {
             _ => format!("{site}-{letter}{number}"),
         };
         let of_site = |&site| (1..=count).map(move |number| (site, name(site, number)));
-        SITES[self.sites - 1].iter().flat_map(of_site).collect()
+        SITE_NAMES[self.sites - 1]
+            .iter()
+            .flat_map(of_site)
+            .collect()
     }
 }
 
-impl Controller {
+impl ControllerAddresses {
     pub fn endpoint(&self) -> String {
-        format!("https://127.0.0.1:{}", self.api)
+        format!("https://127.0.0.1:{}", self.api_port)
     }
     pub fn plaintext_endpoint(&self) -> Option<String> {
-        self.plaintext
+        self.plaintext_port
             .map(|port| format!("http://127.0.0.1:{port}"))
     }
 }
 
-/// `cluster.json`.
+/// The content of `cluster.json`.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Saved {
-    controllers: Vec<SavedController>,
+struct SavedClusterPorts {
+    controllers: Vec<SavedControllerPorts>,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-struct SavedController {
+struct SavedControllerPorts {
     quic: u16,
     api: u16,
     plaintext: Option<u16>,
 }
 
-impl Layout {
+impl DevClusterLayout {
     /// Creates what is missing in the folder, and rewrites all configuration files.
-    pub fn prepare(dir: &Path, wanted: &Wanted) -> anyhow::Result<Self> {
-        let lock = lock(dir)?;
-        let saved = read_saved(&dir.join("cluster.json"))?;
+    pub fn prepare(dir: &Path, spec: &DevClusterSpec) -> anyhow::Result<Self> {
+        let lock = lock_folder(dir)?;
+        let saved = read_saved_ports(&dir.join("cluster.json"))?;
         if let Some(saved) = &saved {
             ensure!(
-                saved.controllers.len() == wanted.sites * wanted.controllers,
+                saved.controllers.len() == spec.sites * spec.controllers,
                 "{} holds a cluster of {} controllers; use the same number, or another --dir",
                 dir.display(),
                 saved.controllers.len(),
             );
         }
-        let mut ports = Ports::default();
-        let controllers = choose_ports(&mut ports, dir, wanted, saved.as_ref())?;
-        let longest = controllers
+        let mut ports = PortReservations::default();
+        let controllers = choose_ports(&mut ports, dir, spec, saved.as_ref())?;
+        let longest_socket_path = controllers
             .iter()
-            .map(|c| c.socket.as_os_str().len())
+            .map(|c| c.admin_socket.as_os_str().len())
             .max()
             .unwrap_or(0);
         ensure!(
-            longest <= SOCKET_LIMIT,
+            longest_socket_path <= MAX_SOCKET_PATH_BYTES,
             "--dir: {} is too long, because it will hold Unix sockets; use a shorter path",
             dir.display()
         );
@@ -149,36 +152,38 @@ impl Layout {
         let layout = Self {
             dir: dir.to_owned(),
             controllers,
-            agents: wanted.nodes('a', wanted.agents),
-            sites: SITES[wanted.sites - 1],
+            agents: spec.nodes('a', spec.agents),
+            sites: SITE_NAMES[spec.sites - 1],
             _lock: lock,
             _ports: ports,
         };
-        layout.certificates().context("create certificates")?;
-        layout.secrets()?;
-        layout.configurations(wanted)?;
-        layout.save()?;
+        layout
+            .create_certificates()
+            .context("create certificates")?;
+        layout.create_secrets()?;
+        layout.write_configs(spec)?;
+        layout.save_ports()?;
         Ok(layout)
     }
 
-    pub fn controllers_of(&self, site: &str) -> impl Iterator<Item = &Controller> {
+    pub fn controllers_of(&self, site: &str) -> impl Iterator<Item = &ControllerAddresses> {
         self.controllers
             .iter()
             .filter(move |controller| controller.site == site)
     }
 
     /// The first controller of each site.
-    pub fn first_controllers(&self) -> impl Iterator<Item = &Controller> {
+    pub fn first_controllers(&self) -> impl Iterator<Item = &ControllerAddresses> {
         self.sites
             .iter()
             .filter_map(|site| self.controllers_of(site).next())
     }
 
-    pub fn ca(&self) -> PathBuf {
+    pub fn ca_file(&self) -> PathBuf {
         self.dir.join("pki/ca.pem")
     }
 
-    pub fn log(&self, id: &str) -> PathBuf {
+    pub fn log_file(&self, id: &str) -> PathBuf {
         self.dir.join(format!("logs/{id}.log"))
     }
 
@@ -188,38 +193,43 @@ impl Layout {
     }
 
     /// The daemons to start, controllers first.
-    pub fn specs(&self) -> anyhow::Result<Vec<Spec>> {
+    pub fn daemon_specs(&self) -> anyhow::Result<Vec<DaemonSpec>> {
         let (controller, agent) = (
-            programs::beside("izar-controller")?,
-            programs::beside("izar-agent")?,
+            programs::find_sibling("izar-controller")?,
+            programs::find_sibling("izar-agent")?,
         );
-        let spec = |site, id: &str, role, program: &Path, config: &str| Spec {
+        let spec = |site, id: &str, role, program: &Path, config: &str| DaemonSpec {
             site,
             id: id.to_owned(),
             role,
             program: program.to_owned(),
             config: self.dir.join(id).join(config),
-            log: self.log(id),
+            log: self.log_file(id),
         };
         let controllers = self.controllers.iter().map(|c| {
             spec(
                 c.site,
                 &c.id,
-                ready::Role::Controller,
+                ready_file::ProcessRole::Controller,
                 &controller,
                 "controller.toml",
             )
         });
-        let agents = self
-            .agents
-            .iter()
-            .map(|(site, id)| spec(site, id, ready::Role::Agent, &agent, "agent.toml"));
+        let agents = self.agents.iter().map(|(site, id)| {
+            spec(
+                site,
+                id,
+                ready_file::ProcessRole::Agent,
+                &agent,
+                "agent.toml",
+            )
+        });
         Ok(controllers.chain(agents).collect())
     }
 
-    fn certificates(&self) -> anyhow::Result<()> {
+    fn create_certificates(&self) -> anyhow::Result<()> {
         let (pki, api) = (self.dir.join("pki"), self.dir.join("api"));
-        let cluster = ClusterId::new(CLUSTER)?;
+        let cluster = ClusterId::new(DEV_CLUSTER_NAME)?;
         if !pki.join("ca.pem").exists() {
             pki::init(&pki, &cluster)?;
         }
@@ -231,14 +241,14 @@ impl Layout {
         let nodes = self
             .controllers
             .iter()
-            .map(|c| (c.site, c.id.as_str(), Role::Controller));
+            .map(|c| (c.site, c.id.as_str(), NodeRole::Controller));
         for (site, id, role) in nodes.chain(
             self.agents
                 .iter()
-                .map(|(site, id)| (*site, id.as_str(), Role::Agent)),
+                .map(|(site, id)| (*site, id.as_str(), NodeRole::Agent)),
         ) {
             if !pki.join(format!("{id}.pem")).exists() {
-                let identity = Identity {
+                let identity = NodeIdentity {
                     cluster: cluster.clone(),
                     site: SiteId::new(site)?,
                     role,
@@ -255,13 +265,13 @@ impl Layout {
     }
 
     fn metrics_token_sha256(&self) -> anyhow::Result<Hash> {
-        let path = self.dir.join(METRICS_TOKEN);
+        let path = self.dir.join(METRICS_TOKEN_FILE);
         let token = std::fs::read(&path).with_context(|| format!("read {}", path.display()))?;
         Ok(izar_common::blob::hash(&token))
     }
 
-    fn secrets(&self) -> anyhow::Result<()> {
-        for name in ["pepper", "master.key", METRICS_TOKEN] {
+    fn create_secrets(&self) -> anyhow::Result<()> {
+        for name in ["pepper", "master.key", METRICS_TOKEN_FILE] {
             let path = self.dir.join(name);
             if !path.exists() {
                 let secret = Hash(rand::random()).to_string();
@@ -271,20 +281,20 @@ impl Layout {
         Ok(())
     }
 
-    fn configurations(&self, wanted: &Wanted) -> anyhow::Result<()> {
+    fn write_configs(&self, spec: &DevClusterSpec) -> anyhow::Result<()> {
         let logs = self.dir.join("logs");
         std::fs::create_dir_all(&logs).with_context(|| format!("create {}", logs.display()))?;
-        let metrics = self.metrics_token_sha256()?;
+        let metrics_token_hash = self.metrics_token_sha256()?;
         for controller in &self.controllers {
-            let mut text = self.controller_toml(controller, wanted, metrics);
-            if let Some(url) = &wanted.objects {
-                text +=
-                    &super::objects::table(url, controller.site, &self.dir).context("--objects")?;
+            let mut text = self.controller_toml(controller, spec, metrics_token_hash);
+            if let Some(url) = &spec.object_store_url {
+                text += &super::objects::settings_toml(url, controller.site, &self.dir)
+                    .context("--objects")?;
             }
             self.write_config(&controller.id, "controller.toml", &text)?;
         }
         for (site, agent) in &self.agents {
-            self.write_config(agent, "agent.toml", &self.agent_toml(site, agent, wanted))?;
+            self.write_config(agent, "agent.toml", &self.agent_toml(site, agent, spec))?;
         }
         Ok(())
     }
@@ -296,72 +306,87 @@ impl Layout {
         std::fs::write(&path, text).with_context(|| format!("write {}", path.display()))
     }
 
-    fn controller_toml(&self, controller: &Controller, wanted: &Wanted, metrics: Hash) -> String {
+    fn controller_toml(
+        &self,
+        controller: &ControllerAddresses,
+        spec: &DevClusterSpec,
+        metrics_token_hash: Hash,
+    ) -> String {
         let mut text = self.node_toml(controller.site, &controller.id);
-        text += &format!("[quic]\nlisten = \"127.0.0.1:{}\"\n\n", controller.quic);
+        text += &format!(
+            "[quic]\nlisten = \"127.0.0.1:{}\"\n\n",
+            controller.quic_port
+        );
         for (i, member) in self.controllers_of(controller.site).enumerate() {
             text += &format!(
                 "[[members]]\nid = {}\nnode = \"{}\"\naddress = \"127.0.0.1:{}\"\n\n",
                 i + 1,
                 member.id,
-                member.quic
+                member.quic_port
             );
         }
-        if let Some(Link {
-            partner, listen, ..
+        if let Some(SiteLinkPorts {
+            partner,
+            listen_port,
+            ..
         }) = controller.link
         {
-            let relay = |other: &Controller| Some(format!("127.0.0.1:{}", other.link?.relay));
+            let relay =
+                |other: &ControllerAddresses| Some(format!("127.0.0.1:{}", other.link?.relay_port));
             let relays: Vec<_> = self.controllers_of(partner).filter_map(relay).collect();
-            text += &format!("[partner]\nsite = \"{partner}\"\nlisten = \"127.0.0.1:{listen}\"\n");
+            text +=
+                &format!("[partner]\nsite = \"{partner}\"\nlisten = \"127.0.0.1:{listen_port}\"\n");
             // Slow enough to watch the small model cross the link.
             text += &format!("controllers = {relays:?}\ndrills = true\nmodel_mbit = 50\n\n");
         }
         let file = |name: &str| toml_string(&self.dir.join(name));
-        text += &format!("[api]\nlisten = \"127.0.0.1:{}\"\n", controller.api);
+        text += &format!("[api]\nlisten = \"127.0.0.1:{}\"\n", controller.api_port);
         text += &format!(
             "cert = {}\nkey = {}\n",
             file("api/api.pem"),
             file("api/api.key")
         );
-        text += &format!("metrics_token_sha256 = \"{metrics}\"\n");
-        if let Some(port) = controller.plaintext {
+        text += &format!("metrics_token_sha256 = \"{metrics_token_hash}\"\n");
+        if let Some(port) = controller.plaintext_port {
             text += &format!("plaintext_listen = \"127.0.0.1:{port}\"\n");
         }
         let origins: Vec<String> = self
             .controllers_of(controller.site)
-            .flat_map(|one| [Some(one.endpoint()), one.plaintext_endpoint()])
+            .flat_map(|member| [Some(member.endpoint()), member.plaintext_endpoint()])
             .flatten()
             .collect();
         text += &format!("\n[console]\ncontrollers = {origins:?}\n");
-        text += &format!("\n[admin]\nsocket = {}\n", toml_string(&controller.socket));
+        text += &format!(
+            "\n[admin]\nsocket = {}\n",
+            toml_string(&controller.admin_socket)
+        );
         text += &format!(
             "\n[secrets]\npepper = {}\nmaster_key = {}\n",
             file("pepper"),
             file("master.key")
         );
-        text + &format!("\n[log]\nlevel = \"{}\"\n", wanted.log_level)
+        text + &format!("\n[log]\nlevel = \"{}\"\n", spec.log_level)
     }
 
-    fn agent_toml(&self, site: &str, id: &str, wanted: &Wanted) -> String {
+    fn agent_toml(&self, site: &str, id: &str, spec: &DevClusterSpec) -> String {
         let addresses: Vec<String> = self
             .controllers_of(site)
-            .map(|c| format!("\"127.0.0.1:{}\"", c.quic))
+            .map(|c| format!("\"127.0.0.1:{}\"", c.quic_port))
             .collect();
         format!("controllers = [{}]\n", addresses.join(", "))
             + &self.node_toml(site, id)
             + &format!(
                 "[engine]\nthreads = {}\n\n[log]\nlevel = \"{}\"\n",
-                wanted.threads_per_agent, wanted.log_level
+                spec.threads_per_agent, spec.log_level
             )
-            + &wanted.engines
+            + &spec.engines_toml
     }
 
     /// The part that both daemons' configurations have in common.
     fn node_toml(&self, site: &str, id: &str) -> String {
         let file = |name: &str| toml_string(&self.dir.join(name));
         format!(
-            "cluster = \"{CLUSTER}\"\nsite = \"{site}\"\nnode = \"{id}\"\ndata_dir = {}\n\n\
+            "cluster = \"{DEV_CLUSTER_NAME}\"\nsite = \"{site}\"\nnode = \"{id}\"\ndata_dir = {}\n\n\
              [tls]\nca = {}\ncert = {}\nkey = {}\n\n",
             file(&format!("{id}/data")),
             file("pki/ca.pem"),
@@ -370,18 +395,18 @@ impl Layout {
         )
     }
 
-    fn save(&self) -> anyhow::Result<()> {
+    fn save_ports(&self) -> anyhow::Result<()> {
         let controllers: Vec<_> = self
             .controllers
             .iter()
-            .map(|c| json!({ "quic": c.quic, "api": c.api, "plaintext": c.plaintext }))
+            .map(|c| json!({ "quic": c.quic_port, "api": c.api_port, "plaintext": c.plaintext_port }))
             .collect();
         let text = serde_json::to_vec_pretty(&json!({ "controllers": controllers }))?;
         write_private(&self.dir.join("cluster.json"), &text)
     }
 }
 
-fn lock(dir: &Path) -> anyhow::Result<File> {
+fn lock_folder(dir: &Path) -> anyhow::Result<File> {
     let path = dir.join("lock");
     let file = File::create(&path).with_context(|| format!("create {}", path.display()))?;
     match file.try_lock() {
@@ -395,7 +420,7 @@ fn lock(dir: &Path) -> anyhow::Result<File> {
     }
 }
 
-fn read_saved(path: &Path) -> anyhow::Result<Option<Saved>> {
+fn read_saved_ports(path: &Path) -> anyhow::Result<Option<SavedClusterPorts>> {
     match std::fs::read(path) {
         Ok(text) => serde_json::from_slice(&text)
             .map(Some)
@@ -406,57 +431,56 @@ fn read_saved(path: &Path) -> anyhow::Result<Option<Saved>> {
 }
 
 fn choose_ports(
-    ports: &mut Ports,
+    ports: &mut PortReservations,
     dir: &Path,
-    wanted: &Wanted,
-    saved: Option<&Saved>,
-) -> anyhow::Result<Vec<Controller>> {
+    spec: &DevClusterSpec,
+    saved: Option<&SavedClusterPorts>,
+) -> anyhow::Result<Vec<ControllerAddresses>> {
     let mut controllers = Vec::new();
-    for (i, (site, id)) in wanted
-        .nodes('c', wanted.controllers)
-        .into_iter()
-        .enumerate()
-    {
+    for (i, (site, id)) in spec.nodes('c', spec.controllers).into_iter().enumerate() {
         let earlier = saved.and_then(|s| s.controllers.get(i)).copied();
-        let api = match wanted.api_port {
-            Some(0) => ports.any(Kind::Tcp)?,
+        let api_port = match spec.api_port {
+            Some(0) => ports.reserve_any(PortProtocol::Tcp)?,
             Some(first) => {
                 let port = first
                     .checked_add(i as u16)
                     .context("--api-port: there are not enough ports after it")?;
-                ports.exactly(Kind::Tcp, port)?
+                ports.reserve_exact(PortProtocol::Tcp, port)?
             }
             // The first controller uses the well-known port, if possible.
-            None => ports.again(
-                Kind::Tcp,
+            None => ports.reserve_preferred(
+                PortProtocol::Tcp,
                 earlier
                     .map(|e| e.api)
-                    .or((i == 0).then_some(wanted.default_port)),
+                    .or((i == 0).then_some(spec.default_port)),
             )?,
         };
-        let plaintext = if wanted.plaintext {
-            Some(ports.again(Kind::Tcp, earlier.and_then(|e| e.plaintext))?)
+        let plaintext_port = if spec.plaintext {
+            Some(ports.reserve_preferred(PortProtocol::Tcp, earlier.and_then(|e| e.plaintext))?)
         } else {
             None
         };
-        let quic = ports.again(Kind::Udp, earlier.map(|e| e.quic))?;
-        let link = match SITES[wanted.sites - 1].iter().find(|other| **other != site) {
-            Some(partner) => Some(Link {
+        let quic_port = ports.reserve_preferred(PortProtocol::Udp, earlier.map(|e| e.quic))?;
+        let link = match SITE_NAMES[spec.sites - 1]
+            .iter()
+            .find(|other| **other != site)
+        {
+            Some(partner) => Some(SiteLinkPorts {
                 partner,
-                relay: ports.any(Kind::Udp)?,
-                listen: ports.any(Kind::Udp)?,
+                relay_port: ports.reserve_any(PortProtocol::Udp)?,
+                listen_port: ports.reserve_any(PortProtocol::Udp)?,
             }),
             None => None,
         };
-        let socket = dir.join(&id).join("admin.sock");
-        controllers.push(Controller {
+        let admin_socket = dir.join(&id).join("admin.sock");
+        controllers.push(ControllerAddresses {
             id,
             site,
             link,
-            quic,
-            api,
-            plaintext,
-            socket,
+            quic_port,
+            api_port,
+            plaintext_port,
+            admin_socket,
         });
     }
     Ok(controllers)
@@ -471,8 +495,8 @@ fn toml_string(path: &Path) -> String {
 mod tests {
     use super::*;
 
-    fn wanted(controllers: usize) -> Wanted {
-        Wanted {
+    fn wanted(controllers: usize) -> DevClusterSpec {
+        DevClusterSpec {
             sites: 1,
             controllers,
             agents: 2,
@@ -481,44 +505,48 @@ mod tests {
             default_port: 8443,
             threads_per_agent: 1,
             log_level: "info".into(),
-            engines: String::new(),
-            objects: None,
+            engines_toml: String::new(),
+            object_store_url: None,
         }
     }
 
     #[test]
     fn a_folder_keeps_its_cluster_and_serves_one_run_at_a_time() {
         let dir = tempfile::tempdir().unwrap();
-        let first = Layout::prepare(dir.path(), &wanted(3)).unwrap();
-        let error = Layout::prepare(dir.path(), &wanted(3))
+        let first = DevClusterLayout::prepare(dir.path(), &wanted(3)).unwrap();
+        let error = DevClusterLayout::prepare(dir.path(), &wanted(3))
             .unwrap_err()
             .to_string();
         assert!(error.contains("another izar dev"), "{error}");
-        let ports: Vec<u16> = first.controllers.iter().map(|c| c.quic).collect();
-        let ca = std::fs::read(first.ca()).unwrap();
+        let ports: Vec<u16> = first.controllers.iter().map(|c| c.quic_port).collect();
+        let ca = std::fs::read(first.ca_file()).unwrap();
         drop(first);
-        let error = Layout::prepare(dir.path(), &wanted(1))
+        let error = DevClusterLayout::prepare(dir.path(), &wanted(1))
             .unwrap_err()
             .to_string();
         assert!(error.contains("cluster of 3 controllers"), "{error}");
-        let again = Layout::prepare(dir.path(), &wanted(3)).unwrap();
+        let again = DevClusterLayout::prepare(dir.path(), &wanted(3)).unwrap();
         assert_eq!(
-            again.controllers.iter().map(|c| c.quic).collect::<Vec<_>>(),
+            again
+                .controllers
+                .iter()
+                .map(|c| c.quic_port)
+                .collect::<Vec<_>>(),
             ports
         );
-        assert_eq!(std::fs::read(again.ca()).unwrap(), ca);
+        assert_eq!(std::fs::read(again.ca_file()).unwrap(), ca);
     }
 
     #[test]
     fn the_controller_accepts_the_written_configuration() {
         let dir = tempfile::tempdir().unwrap();
-        let layout = Layout::prepare(dir.path(), &wanted(3)).unwrap();
+        let layout = DevClusterLayout::prepare(dir.path(), &wanted(3)).unwrap();
         for controller in &layout.controllers {
             let path = dir.path().join(&controller.id).join("controller.toml");
             let config = izar_config::Config::load(&path).unwrap();
             assert_eq!(config.members.len(), 3);
-            assert_eq!(config.admin.socket, controller.socket);
-            assert_eq!(config.api.listen.port(), controller.api);
+            assert_eq!(config.admin.socket, controller.admin_socket);
+            assert_eq!(config.api.listen.port(), controller.api_port);
         }
     }
 
@@ -528,7 +556,7 @@ mod tests {
         let long = dir.path().join("x".repeat(100));
         std::fs::create_dir(&long).unwrap();
         assert!(
-            Layout::prepare(&long, &wanted(1))
+            DevClusterLayout::prepare(&long, &wanted(1))
                 .unwrap_err()
                 .to_string()
                 .contains("shorter path")

@@ -1,9 +1,9 @@
 //! `izar dev`: runs a whole cluster on this machine until Ctrl-C, with separate processes and real
 //! certificates.
 //!
-//! It prepares a folder, downloads the model, starts the daemons and deploys the model. After that,
-//! it restarts daemons that die and keeps the ready file up to date. At the end, it stops every
-//! process, including workers. Other commands find its cluster through `running` and `ready`.
+//! It prepares a folder, downloads the model, starts the daemons and deploys the model. After that, it restarts daemons
+//! that die and keeps the ready file up to date. At the end, it stops every process, including workers. Other commands
+//! find its cluster through `discovery` and `ready_file`.
 //!
 //! It treats the daemons as an operator does: through their programs, settings files and the admin API.
 //! Of the controller's crates, it uses only `izar-admin-types`, `izar-config` and the clients of hubs and
@@ -12,41 +12,41 @@
 
 mod bring_up;
 mod children;
+pub mod discovery;
 mod engine;
-mod extras;
+mod extra_models;
 mod faults;
 mod gguf;
+mod hub_model;
 mod layout;
 mod model;
 mod objects;
 mod ports;
-mod published;
-pub mod ready;
-mod roster;
-pub mod running;
+mod process_list;
+pub mod ready_file;
 
 use std::path::PathBuf;
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
-use izar_common::wire::agent::{Device, EngineOptions, Quant};
+use izar_common::wire::agent::{ComputeDevice, EngineOptions, WeightQuantization};
 use izar_terminal::show;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-use crate::ready::Ready;
-use children::Children;
-use layout::Layout;
-pub use model::{Model, SMOLLM2};
+use crate::ready_file::ReadyFile;
+use children::ChildDaemons;
+use layout::DevClusterLayout;
+pub use model::{DevModelSource, SMOLLM2_NAME};
 
 /// With more agents than this on one machine, tests would measure the machine, not Izar.
 const MAX_AGENTS: usize = 16;
 
 /// Port of the first controller if it is free and `--api-port` names no other.
-const DEFAULT_PORT: u16 = 8443;
+const DEFAULT_API_PORT: u16 = 8443;
 
 #[derive(Debug, Args)]
-pub struct Options {
+pub struct DevArgs {
     /// Number of controllers at each site: 1, 3 or 5
     #[arg(long, default_value_t = 1)]
     controllers: usize,
@@ -58,7 +58,7 @@ pub struct Options {
     sites: usize,
     /// Model to serve: smollm2-135m, echo (returns fixed words, needs no download), the path of
     /// a .gguf file or a model folder, or OWNER/NAME[:QUANTIZATION] on Hugging Face or $HF_ENDPOINT
-    #[arg(long, default_value = model::SMOLLM2)]
+    #[arg(long, default_value = model::SMOLLM2_NAME)]
     model: String,
     /// Echo model: milliseconds until the first token
     #[arg(long, default_value_t = 5.0)]
@@ -89,11 +89,11 @@ pub struct Options {
     /// Weight format in memory: f32, f16, int16, int8, int4, int4-experts, or on a GPU native (as in the
     /// checkpoint) [default: as for `izar models deploy`]
     #[arg(long)]
-    quant: Option<Quant>,
+    quant: Option<WeightQuantization>,
     /// Device that runs the model: cpu, cuda:0, or wgpu; the last two need an izar-agent that is built
     /// with the feature cuda or wgpu
     #[arg(long, default_value = "cpu")]
-    device: Device,
+    device: ComputeDevice,
     /// Serve the model with this external engine, whose program is on the PATH
     #[arg(long, value_parser = ["llama.cpp", "vllm", "sglang"], conflicts_with = "quant")]
     engine: Option<String>,
@@ -121,8 +121,8 @@ pub struct Options {
     log_level: String,
 }
 
-impl Options {
-    fn check(&self) -> anyhow::Result<()> {
+impl DevArgs {
+    fn validate(&self) -> anyhow::Result<()> {
         ensure!(
             matches!(self.sites, 1 | 2),
             "--sites {}: use 1 or 2",
@@ -151,7 +151,7 @@ impl Options {
                 self.model != "echo",
                 "--engine: the echo model has no weights"
             );
-            engine::check(name)?;
+            engine::check_installed(name)?;
         }
         let levels = ["error", "warn", "info", "debug", "trace"];
         ensure!(
@@ -172,45 +172,49 @@ impl Options {
         Ok(())
     }
 
-    fn ready_file(&self, layout: &Layout) -> PathBuf {
+    fn ready_file(&self, layout: &DevClusterLayout) -> PathBuf {
         self.ready_file
             .clone()
             .unwrap_or_else(|| layout.dir.join("ready.json"))
     }
 
-    fn model(&self) -> anyhow::Result<Model> {
-        let us = |ms: f64| (ms * 1000.0).round() as u64;
-        Model::parse(&self.model, us(self.echo_first_ms), us(self.echo_next_ms))
+    fn model(&self) -> anyhow::Result<DevModelSource> {
+        let to_micros = |ms: f64| (ms * 1000.0).round() as u64;
+        DevModelSource::parse(
+            &self.model,
+            to_micros(self.echo_first_ms),
+            to_micros(self.echo_next_ms),
+        )
     }
 
-    fn plan(&self) -> layout::Wanted {
+    fn cluster_spec(&self) -> layout::DevClusterSpec {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        layout::Wanted {
+        layout::DevClusterSpec {
             controllers: self.controllers,
             sites: self.sites,
             agents: self.agents,
             plaintext: self.plaintext,
             api_port: self.api_port,
-            default_port: DEFAULT_PORT,
+            default_port: DEFAULT_API_PORT,
             // Agents do not know of each other, so several must divide the machine.
             threads_per_agent: match self.sites * self.agents {
                 1 => 0,
                 agents => (cores / agents).max(1),
             },
             log_level: self.log_level.clone(),
-            objects: self.objects.clone(),
-            engines: self
+            object_store_url: self.objects.clone(),
+            engines_toml: self
                 .engine
                 .as_deref()
-                .map(engine::settings)
+                .map(engine::settings_toml)
                 .unwrap_or_default(),
         }
     }
 }
 
-pub async fn run(options: Options, json: bool) -> anyhow::Result<()> {
-    options.check()?;
-    let model = options.model()?;
+pub async fn run(args: DevArgs, json: bool) -> anyhow::Result<()> {
+    args.validate()?;
+    let model = args.model()?;
     // From here on, Ctrl-C stops the whole cluster, not only this process.
     let mut interrupt = signal(SignalKind::interrupt()).context("listen for SIGINT")?;
     let mut terminate = signal(SignalKind::terminate()).context("listen for SIGTERM")?;
@@ -224,45 +228,47 @@ pub async fn run(options: Options, json: bool) -> anyhow::Result<()> {
     };
     tokio::pin!(stop_signal);
 
-    let (folder, _temporary) = folder(options.dir.as_deref())?;
+    let (folder, _temporary) = create_cluster_folder(args.dir.as_deref())?;
     let model = tokio::select! {
-        model = model.fetch(options.engine.is_some()) => model?,
+        model = model.fetch(args.engine.is_some()) => model?,
         () = &mut stop_signal => return Ok(()),
     };
-    let layout = Layout::prepare(&folder, &options.plan())?;
-    let children = Children::start(layout.specs()?, link(&layout).await?)?;
+    let layout = DevClusterLayout::prepare(&folder, &args.cluster_spec())?;
+    let children = ChildDaemons::start(layout.daemon_specs()?, link_sites(&layout).await?)?;
     let result = tokio::select! {
-        result = serve(&options, &layout, &model, &children, json) => result,
+        result = serve(&args, &layout, &model, &children, json) => result,
         () = &mut stop_signal => Ok(()),
     };
     eprintln!("izar dev: stopping");
-    running::forget(&options.ready_file(&layout));
+    discovery::unregister(&args.ready_file(&layout));
     children.stop().await;
-    if let Some(file) = &options.ready_file {
+    if let Some(file) = &args.ready_file {
         // Its processes no longer exist.
         let _ = std::fs::remove_file(file);
     }
     result
 }
 
-/// Links the sites, if there are two. Returns the faults that the user asks for.
-async fn link(layout: &Layout) -> anyhow::Result<watch::Receiver<faults::Faults>> {
-    let (publish, faults) = watch::channel(faults::Faults::default());
+/// Links the sites, if there are two. Returns the faults that the user injects.
+async fn link_sites(
+    layout: &DevClusterLayout,
+) -> anyhow::Result<watch::Receiver<faults::InjectedFaults>> {
+    let (publish, faults) = watch::channel(faults::InjectedFaults::default());
     if layout.sites.len() > 1 {
         let file = layout.dir.join("faults.json");
-        tokio::spawn(faults::follow(file, layout.sites, publish));
+        tokio::spawn(faults::watch_file(file, layout.sites, publish));
     }
     for link in layout
         .controllers
         .iter()
         .filter_map(|controller| controller.link)
     {
-        let relay = faults::Relay {
-            from: link.partner,
+        let relay = faults::SiteLinkRelay {
+            from_site: link.partner,
             faults: faults.clone(),
         };
         relay
-            .start(link.relay, link.listen)
+            .start(link.relay_port, link.listen_port)
             .await
             .context("start the relay between the sites")?;
     }
@@ -272,36 +278,36 @@ async fn link(layout: &Layout) -> anyhow::Result<watch::Receiver<faults::Faults>
 /// Starts serving, prints how to use the cluster, and keeps the ready file up to date. Returns only
 /// on an error.
 async fn serve(
-    options: &Options,
-    layout: &Layout,
-    model: &Model,
-    children: &Children,
+    args: &DevArgs,
+    layout: &DevClusterLayout,
+    model: &DevModelSource,
+    children: &ChildDaemons,
     json: bool,
 ) -> anyhow::Result<()> {
-    let wanted = bring_up::Wanted {
+    let deployment_spec = bring_up::DevDeploymentSpec {
         model,
-        replicas: options.replicas.unwrap_or(options.agents as u32),
-        max_batch: options.max_batch.or(model.default_batch()),
-        max_context: options.max_context,
-        quant: options.quant,
-        device: options.device,
-        engine: options.engine.as_deref(),
+        replicas: args.replicas.unwrap_or(args.agents as u32),
+        max_batch: args.max_batch.or(model.default_max_batch()),
+        max_context: args.max_context,
+        quant: args.quant,
+        device: args.device,
+        engine: args.engine.as_deref(),
     };
-    let keys = bring_up::run(layout, &wanted, children, options.dir.is_some()).await?;
-    let file = options.ready_file(layout);
+    let keys = bring_up::run(layout, &deployment_spec, children, args.dir.is_some()).await?;
+    let file = args.ready_file(layout);
     let first = layout
         .controllers
         .first()
         .context("the cluster has no controller")?;
-    let site = |first: &layout::Controller| crate::ready::Site {
+    let site = |first: &layout::ControllerAddresses| crate::ready_file::DevSiteEndpoints {
         id: first.site.to_owned(),
         endpoint: first.endpoint(),
         plaintext_endpoint: first.plaintext_endpoint(),
     };
-    let ready = Ready {
+    let ready = ReadyFile {
         endpoint: first.endpoint(),
         plaintext_endpoint: first.plaintext_endpoint(),
-        ca: layout.ca(),
+        ca: layout.ca_file(),
         key: keys.bearer.key,
         access_key: keys.pair.view.access_key.unwrap_or_default(),
         secret_key: keys.pair.key,
@@ -311,55 +317,55 @@ async fn serve(
         processes: Vec::new(),
     };
     // A script may run its first command as soon as the ready file appears.
-    if let Err(error) = running::note(&file) {
+    if let Err(error) = discovery::register(&file) {
         eprintln!("izar: other commands cannot find this cluster by themselves: {error:#}");
     }
-    let written = |ready: &Ready| {
+    let on_first_write = |ready: &ReadyFile| {
         if json {
-            return show::json_line(ready);
+            return show::print_json_line(ready);
         }
-        print(ready, layout);
+        print_usage(ready, layout);
         Ok(())
     };
-    let embeddings = async {
-        if options.embeddings && !matches!(model, Model::Echo { .. }) {
-            extras::serve(layout, &extras::ENCODERS, json).await;
+    let serve_extra_models = async {
+        if args.embeddings && !matches!(model, DevModelSource::Echo { .. }) {
+            extra_models::serve(layout, &extra_models::ENCODER_MODELS, json).await;
         }
-        if options.speech {
-            extras::serve(layout, &extras::SPEECH, json).await;
+        if args.speech {
+            extra_models::serve(layout, &extra_models::SPEECH_MODELS, json).await;
         }
-        if options.vision {
-            extras::serve(layout, &extras::VISION, json).await;
+        if args.vision {
+            extra_models::serve(layout, &extra_models::VISION_MODELS, json).await;
         }
         std::future::pending().await
     };
     tokio::select! {
-        failed = roster::follow(layout, children, ready, &file, written) => failed,
-        never = embeddings => never,
+        failed = process_list::keep_updated(layout, children, ready, &file, on_first_write) => failed,
+        never = serve_extra_models => never,
     }
 }
 
 /// Prints how to use the cluster.
-fn print(ready: &Ready, layout: &Layout) {
-    let others: Vec<String> = layout
+fn print_usage(ready: &ReadyFile, layout: &DevClusterLayout) {
+    let other_endpoints: Vec<String> = layout
         .controllers
         .iter()
         .skip(1)
         .map(|c| c.endpoint())
         .collect();
-    let more = if others.is_empty() {
+    let also_text = if other_endpoints.is_empty() {
         String::new()
     } else {
-        format!("  (also {})", others.join(", "))
+        format!("  (also {})", other_endpoints.join(", "))
     };
     println!(
         "{} is ready: {}, {}, folder {}\n",
         ready.model,
-        count(layout.controllers.len(), "controller"),
-        count(layout.agents.len(), "agent"),
+        count_with_noun(layout.controllers.len(), "controller"),
+        count_with_noun(layout.agents.len(), "agent"),
         layout.dir.display()
     );
-    println!("endpoint  {}{more}", ready.endpoint);
+    println!("endpoint  {}{also_text}", ready.endpoint);
     if let Some(plain) = &ready.plaintext_endpoint {
         println!("plain     {plain}");
     }
@@ -371,7 +377,7 @@ fn print(ready: &Ready, layout: &Layout) {
             "site {}    {}  --socket {}",
             first.site,
             first.endpoint(),
-            first.socket.display()
+            first.admin_socket.display()
         );
     }
     // Browsers do not know the cluster's CA.
@@ -380,33 +386,33 @@ fn print(ready: &Ready, layout: &Layout) {
     println!("ca        {}", ready.ca.display());
     println!("key       {}", ready.key);
     println!("key pair  {} {}\n", ready.access_key, ready.secret_key);
-    println!("{}\n", curl(ready));
+    println!("{}\n", curl_example(ready));
     println!("In another terminal, try `izar chat`, `izar top` or `izar models list`.");
     println!("Ctrl-C stops everything.");
 }
 
 /// "1 agent", "2 agents".
-fn count(number: usize, what: &str) -> String {
+fn count_with_noun(number: usize, noun: &str) -> String {
     let plural = if number == 1 { "" } else { "s" };
-    format!("{number} {what}{plural}")
+    format!("{number} {noun}{plural}")
 }
 
 /// A command that streams an answer.
-fn curl(ready: &Ready) -> String {
+fn curl_example(ready: &ReadyFile) -> String {
     let body = format!(
         r#"{{"model": "{}", "messages": [{{"role": "user", "content": "What is the capital of France?"}}], "temperature": 0, "max_tokens": 64, "stream": true}}"#,
         ready.model
     );
     format!(
         "curl --cacert {} -N -H 'Authorization: Bearer {}' -H 'Content-Type: application/json' -d '{body}' {}/v1/chat/completions",
-        quote(&ready.ca.display().to_string()),
+        shell_quote(&ready.ca.display().to_string()),
         ready.key,
         ready.endpoint
     )
 }
 
 /// Quotes text for a shell, if necessary.
-fn quote(text: &str) -> String {
+fn shell_quote(text: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-:".contains(c);
     if text.chars().all(plain) {
         text.to_owned()
@@ -416,22 +422,22 @@ fn quote(text: &str) -> String {
 }
 
 /// The cluster's folder. A temporary one is removed when the second value is dropped.
-fn folder(
-    wanted: Option<&std::path::Path>,
+fn create_cluster_folder(
+    requested_dir: Option<&std::path::Path>,
 ) -> anyhow::Result<(PathBuf, Option<tempfile::TempDir>)> {
     use std::os::unix::fs::DirBuilderExt;
-    let Some(dir) = wanted else {
+    let Some(dir) = requested_dir else {
         let temporary = tempfile::Builder::new()
             .prefix("izar-dev-")
             .tempdir()
             .context("create a temporary folder")?;
         return Ok((temporary.path().to_owned(), Some(temporary)));
     };
-    let made = std::fs::DirBuilder::new()
+    let created = std::fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(dir);
-    made.with_context(|| format!("--dir: create {}", dir.display()))?;
+    created.with_context(|| format!("--dir: create {}", dir.display()))?;
     let dir = dir
         .canonicalize()
         .with_context(|| format!("--dir: find {}", dir.display()))?;
@@ -449,12 +455,12 @@ mod tests {
     #[derive(Debug, Parser)]
     struct Line {
         #[command(flatten)]
-        options: Options,
+        options: DevArgs,
     }
 
     fn check(arguments: &[&str], expected: Result<(), &str>) {
-        let options = Line::parse_from(["dev"].iter().chain(arguments)).options;
-        match (options.check(), expected) {
+        let args = Line::parse_from(["dev"].iter().chain(arguments)).options;
+        match (args.validate(), expected) {
             (Ok(()), Ok(())) => {}
             (Err(error), Err(part)) => assert!(error.to_string().contains(part), "{error}"),
             (got, _) => panic!("{arguments:?}: {got:?}"),
@@ -477,7 +483,10 @@ mod tests {
 
     #[test]
     fn the_printed_command_can_be_pasted() {
-        assert_eq!(quote("/tmp/izar-dev-1/ca.pem"), "/tmp/izar-dev-1/ca.pem");
-        assert_eq!(quote("/tmp/it's here"), r"'/tmp/it'\''s here'");
+        assert_eq!(
+            shell_quote("/tmp/izar-dev-1/ca.pem"),
+            "/tmp/izar-dev-1/ca.pem"
+        );
+        assert_eq!(shell_quote("/tmp/it's here"), r"'/tmp/it'\''s here'");
     }
 }

@@ -4,52 +4,62 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow, bail};
 use izar_common::id::DeploymentId;
-use izar_hub::{Reference, locate};
+use izar_hub::{HubModelRef, resolve_local_path};
 use izar_text::Defaults;
 use serde_json::{Value, json};
 
-use super::published::Published;
+use super::hub_model::CachedHubModel;
 use izar_terminal::progress;
 
 /// The default model: 135 million parameters in bf16, Apache-2.0.
-pub const SMOLLM2: &str = "smollm2-135m";
+pub const SMOLLM2_NAME: &str = "smollm2-135m";
 const SMOLLM2_REPOSITORY: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
-const SMOLLM2_WEIGHTS: &str = "5af571cbf074e6d21a03528d2330792e532ca608f24ac70a143f6b369968ab8c";
+const SMOLLM2_WEIGHTS_SHA256: &str =
+    "5af571cbf074e6d21a03528d2330792e532ca608f24ac70a143f6b369968ab8c";
 
 /// A model to serve.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Model {
-    Hub { source: Published, name: String },
-    Echo { first_us: u64, next_us: u64 },
-    Path { path: PathBuf, name: String },
+pub enum DevModelSource {
+    Hub {
+        source: CachedHubModel,
+        name: String,
+    },
+    Echo {
+        first_us: u64,
+        next_us: u64,
+    },
+    Path {
+        path: PathBuf,
+        name: String,
+    },
 }
 
-impl Model {
+impl DevModelSource {
     /// The default model.
     pub fn smollm2() -> Self {
         Self::Hub {
-            source: Published::pinned(SMOLLM2_REPOSITORY, SMOLLM2_WEIGHTS),
-            name: SMOLLM2.to_owned(),
+            source: CachedHubModel::pinned(SMOLLM2_REPOSITORY, SMOLLM2_WEIGHTS_SHA256),
+            name: SMOLLM2_NAME.to_owned(),
         }
     }
 
     /// Parses `--model`. An existing path takes precedence over a hub.
     pub fn parse(text: &str, first_us: u64, next_us: u64) -> anyhow::Result<Self> {
         match text {
-            SMOLLM2 => Ok(Self::smollm2()),
+            SMOLLM2_NAME => Ok(Self::smollm2()),
             "echo" => Ok(Self::Echo { first_us, next_us }),
             path if Path::new(path).exists() => {
-                let path = locate(path.as_ref())?;
-                let name = name_of(&path);
+                let path = resolve_local_path(path.as_ref())?;
+                let name = deployment_name_from_path(&path);
                 Ok(Self::Path { path, name })
             }
             _ => {
-                let reference = Reference::unless_file(text).with_context(|| format!("--model {text}: use {SMOLLM2}, echo, OWNER/NAME, or the path of an existing model"))?;
+                let reference = HubModelRef::parse_unless_file(text).with_context(|| format!("--model {text}: use {SMOLLM2_NAME}, echo, OWNER/NAME, or the path of an existing model"))?;
                 Ok(Self::Hub {
                     name: deployment_name(reference.name()),
-                    source: Published {
+                    source: CachedHubModel {
                         reference,
-                        weights: None,
+                        weights_sha256: None,
                     },
                 })
             }
@@ -64,13 +74,13 @@ impl Model {
     }
 
     /// The echo model hardly computes anything, so its batches are large.
-    pub fn default_batch(&self) -> Option<u32> {
+    pub fn default_max_batch(&self) -> Option<u32> {
         matches!(self, Self::Echo { .. }).then_some(256)
     }
 
     /// Sampling defaults. For the default model: always the likeliest token, so that a
     /// tutorial gives every reader the same answers.
-    pub fn sampling(&self) -> Option<Defaults> {
+    pub fn sampling_defaults(&self) -> Option<Defaults> {
         (*self == Self::smollm2()).then_some(Defaults {
             temperature: Some(0.0),
             ..Defaults::default()
@@ -78,12 +88,12 @@ impl Model {
     }
 
     /// The request that imports it (`POST /v1/models`).
-    pub fn import_order(&self, engine: Option<&str>) -> anyhow::Result<Value> {
+    pub fn import_request(&self, engine: Option<&str>) -> anyhow::Result<Value> {
         Ok(match self {
             _ if engine == Some("llama.cpp") && *self == Self::smollm2() => {
                 let file = self.path()?.with_extension("Q8_0.gguf");
                 crate::gguf::convert(&self.path()?, &file).context("convert the model to GGUF")?;
-                json!({ "name": SMOLLM2, "path": file, "engine": engine })
+                json!({ "name": SMOLLM2_NAME, "path": file, "engine": engine })
             }
             Self::Echo { first_us, next_us } => {
                 json!({ "name": "echo", "echo": { "first_token_us": first_us, "next_token_us": next_us } })
@@ -105,16 +115,17 @@ impl Model {
     pub async fn fetch(self, is_external: bool) -> anyhow::Result<Self> {
         if let Self::Hub { source, .. } = &self {
             let folder = source.path()?;
-            let progress = progress::download(source.reference.to_string());
+            let progress = progress::download_reporter(source.reference.to_string());
             let fetched = source.fetch(is_external, progress).await;
-            fetched.map_err(|error| help(&error, &source.reference, &folder))?;
+            fetched
+                .map_err(|error| explain_download_failure(&error, &source.reference, &folder))?;
         }
         Ok(self)
     }
 }
 
 /// Makes a deployment name from a file name, without the extension.
-fn name_of(path: &Path) -> String {
+fn deployment_name_from_path(path: &Path) -> String {
     let stem = if path.is_dir() {
         path.file_name()
     } else {
@@ -146,7 +157,11 @@ fn deployment_name(text: &str) -> String {
 }
 
 /// Explains what to do if the download fails.
-fn help(error: &anyhow::Error, model: &Reference, folder: &Path) -> anyhow::Error {
+fn explain_download_failure(
+    error: &anyhow::Error,
+    model: &HubModelRef,
+    folder: &Path,
+) -> anyhow::Error {
     anyhow!(
         "cannot download {model}: {error:#}\n\
          Try one of these:\n  \
@@ -166,24 +181,27 @@ mod tests {
     #[test]
     fn models_have_a_known_name_or_a_path() {
         assert_eq!(
-            Model::parse("smollm2-135m", 1, 2).unwrap(),
-            Model::smollm2()
+            DevModelSource::parse("smollm2-135m", 1, 2).unwrap(),
+            DevModelSource::smollm2()
         );
         assert_eq!(
-            Model::parse("echo", 1, 2).unwrap(),
-            Model::Echo {
+            DevModelSource::parse("echo", 1, 2).unwrap(),
+            DevModelSource::Echo {
                 first_us: 1,
                 next_us: 2
             }
         );
-        let error = Model::parse("gpt-5", 0, 0).unwrap_err().to_string();
+        let error = DevModelSource::parse("gpt-5", 0, 0)
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("smollm2-135m, echo"), "{error}");
         let file = tempfile::Builder::new()
             .prefix("My Model")
             .suffix(".Q4_0.gguf")
             .tempfile()
             .unwrap();
-        let Model::Path { path, name } = Model::parse(file.path().to_str().unwrap(), 0, 0).unwrap()
+        let DevModelSource::Path { path, name } =
+            DevModelSource::parse(file.path().to_str().unwrap(), 0, 0).unwrap()
         else {
             panic!()
         };
@@ -204,7 +222,7 @@ mod tests {
             &format!("/m/{}.gguf", "x".repeat(200)),
         ] {
             assert!(
-                DeploymentId::new(&name_of(Path::new(path))).is_ok(),
+                DeploymentId::new(&deployment_name_from_path(Path::new(path))).is_ok(),
                 "{path}"
             );
         }

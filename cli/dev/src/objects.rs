@@ -3,16 +3,16 @@
 use std::path::Path;
 
 use anyhow::ensure;
-use izar_common::tls::MinVersion;
-use izar_s3::Access;
+use izar_common::tls::MinTlsVersion;
+use izar_s3::S3Access;
 use serde_json::json;
 
-use crate::ready::write_private;
+use crate::ready_file::write_private;
 
 /// Writes the secret into `dir`, and returns the `[objects]` table. Each site gets a prefix of its own.
-pub fn table(url: &str, site: &str, dir: &Path) -> anyhow::Result<String> {
-    izar_config::objects::split(url)?;
-    let access = Access::from_environment()?;
+pub fn settings_toml(url: &str, site: &str, dir: &Path) -> anyhow::Result<String> {
+    izar_config::objects::split_bucket_url(url)?;
+    let access = S3Access::from_environment()?;
     ensure!(
         access.token.is_none(),
         "AWS_SESSION_TOKEN is set, but controllers need a permanent access key"
@@ -30,9 +30,9 @@ pub fn table(url: &str, site: &str, dir: &Path) -> anyhow::Result<String> {
         ("region", json!(access.region)),
         ("access_key_id", json!(access.key_id)),
         ("secret_file", json!(secret_file.to_string_lossy())),
-        ("virtual_host", json!(access.is_virtual)),
+        ("virtual_host", json!(access.is_virtual_hosted)),
     ];
-    if access.min_tls == MinVersion::Tls12 {
+    if access.min_tls == MinTlsVersion::Tls12 {
         settings.push(("min_tls", json!("1.2")));
     }
     if let Some(ca) = access.ca {

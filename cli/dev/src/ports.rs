@@ -11,53 +11,62 @@ use anyhow::{Context, ensure};
 use rand::Rng;
 
 /// Ports to choose from. The kernel's range for outgoing connections begins at 32768.
-const RANGE: std::ops::Range<u16> = 20_000..32_000;
+const PORT_RANGE: std::ops::Range<u16> = 20_000..32_000;
 
 /// Attempts before giving up. Even if half of all ports were in use, one would be found.
-const TRIES: usize = 200;
+const MAX_PORT_ATTEMPTS: usize = 200;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum PortProtocol {
     Tcp,
     Udp,
 }
 
 /// Keeps the picked ports reserved until it is dropped.
 #[derive(Debug, Default)]
-pub struct Ports {
-    given: Vec<UnixListener>,
+pub struct PortReservations {
+    markers: Vec<UnixListener>,
 }
 
-impl Ports {
+impl PortReservations {
     /// Takes `port`, unless it is in use or reserved by another run.
-    pub fn claim(&mut self, kind: Kind, port: u16) -> bool {
-        let taken = mark(port).ok().filter(|_| is_free(kind, port));
-        let free = taken.is_some();
-        self.given.extend(taken);
-        free
+    pub fn try_reserve(&mut self, protocol: PortProtocol, port: u16) -> bool {
+        let marker = bind_marker(port).ok().filter(|_| is_free(protocol, port));
+        let is_reserved = marker.is_some();
+        self.markers.extend(marker);
+        is_reserved
     }
 
     /// Takes any free port.
-    pub fn any(&mut self, kind: Kind) -> anyhow::Result<u16> {
+    pub fn reserve_any(&mut self, protocol: PortProtocol) -> anyhow::Result<u16> {
         let mut random = rand::rng();
-        (0..TRIES)
-            .map(|_| random.random_range(RANGE))
-            .find(|&port| self.claim(kind, port))
-            .with_context(|| format!("no free port between {} and {}", RANGE.start, RANGE.end))
+        (0..MAX_PORT_ATTEMPTS)
+            .map(|_| random.random_range(PORT_RANGE))
+            .find(|&port| self.try_reserve(protocol, port))
+            .with_context(|| {
+                format!(
+                    "no free port between {} and {}",
+                    PORT_RANGE.start, PORT_RANGE.end
+                )
+            })
     }
 
     /// Takes the port of an earlier run if it is still free, else any.
-    pub fn again(&mut self, kind: Kind, earlier: Option<u16>) -> anyhow::Result<u16> {
+    pub fn reserve_preferred(
+        &mut self,
+        protocol: PortProtocol,
+        earlier: Option<u16>,
+    ) -> anyhow::Result<u16> {
         match earlier {
-            Some(port) if self.claim(kind, port) => Ok(port),
-            _ => self.any(kind),
+            Some(port) if self.try_reserve(protocol, port) => Ok(port),
+            _ => self.reserve_any(protocol),
         }
     }
 
     /// Takes exactly this port, or returns an error if it is in use.
-    pub fn exactly(&mut self, kind: Kind, port: u16) -> anyhow::Result<u16> {
+    pub fn reserve_exact(&mut self, protocol: PortProtocol, port: u16) -> anyhow::Result<u16> {
         ensure!(
-            self.claim(kind, port),
+            self.try_reserve(protocol, port),
             "port {port} is in use; choose another with --api-port, or 0 for any"
         );
         Ok(port)
@@ -65,17 +74,17 @@ impl Ports {
 }
 
 /// Reserves a port among all runs. Fails if it is reserved already.
-fn mark(port: u16) -> std::io::Result<UnixListener> {
+fn bind_marker(port: u16) -> std::io::Result<UnixListener> {
     UnixListener::bind_addr(&SocketAddr::from_abstract_name(format!(
         "izar-dev-port-{port}"
     ))?)
 }
 
-fn is_free(kind: Kind, port: u16) -> bool {
+fn is_free(protocol: PortProtocol, port: u16) -> bool {
     let address = (Ipv4Addr::LOCALHOST, port);
-    match kind {
-        Kind::Tcp => TcpListener::bind(address).is_ok(),
-        Kind::Udp => UdpSocket::bind(address).is_ok(),
+    match protocol {
+        PortProtocol::Tcp => TcpListener::bind(address).is_ok(),
+        PortProtocol::Udp => UdpSocket::bind(address).is_ok(),
     }
 }
 
@@ -85,27 +94,32 @@ mod tests {
 
     #[test]
     fn ports_in_use_or_reserved_are_not_picked() {
-        let mut ports = Ports::default();
-        let first = ports.any(Kind::Tcp).unwrap();
-        assert!(RANGE.contains(&first));
-        assert!(!ports.claim(Kind::Tcp, first));
+        let mut ports = PortReservations::default();
+        let first = ports.reserve_any(PortProtocol::Tcp).unwrap();
+        assert!(PORT_RANGE.contains(&first));
+        assert!(!ports.try_reserve(PortProtocol::Tcp, first));
         assert!(
-            !Ports::default().claim(Kind::Tcp, first),
+            !PortReservations::default().try_reserve(PortProtocol::Tcp, first),
             "another run cannot take it either, although nothing listens there yet"
         );
         let held = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let port = held.local_addr().unwrap().port();
         assert!(
             ports
-                .exactly(Kind::Tcp, port)
+                .reserve_exact(PortProtocol::Tcp, port)
                 .unwrap_err()
                 .to_string()
                 .contains("in use")
         );
-        assert_ne!(ports.again(Kind::Tcp, Some(port)).unwrap(), port);
+        assert_ne!(
+            ports
+                .reserve_preferred(PortProtocol::Tcp, Some(port))
+                .unwrap(),
+            port
+        );
         drop(ports);
         assert!(
-            Ports::default().claim(Kind::Tcp, first),
+            PortReservations::default().try_reserve(PortProtocol::Tcp, first),
             "it is free again after the first run ended"
         );
     }

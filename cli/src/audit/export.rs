@@ -7,32 +7,35 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use futures_util::TryStreamExt;
 use http_body_util::BodyExt;
-use izar_admin_types::audit::proof::Proofs;
-use izar_cluster::audit::export::{self, Trail};
-use izar_cluster::audit::verify::{self, Report, TrailReport};
+use izar_admin_types::audit::proof::AuditProofBundle;
+use izar_cluster::audit::export::{self, ExportedAuditTrail};
+use izar_cluster::audit::verify::{self, ExportVerificationReport, TrailVerificationReport};
 use izar_common::id::Hash;
 use serde_json::json;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
-use super::Period;
-use crate::{Common, show};
+use super::AuditPeriodArgs;
+use crate::{GlobalArgs, show};
 
-const BUFFER_BYTES: usize = 1 << 20;
+const DOWNLOAD_BUFFER_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Args)]
-pub struct Options {
+pub struct AuditExportArgs {
     /// A new or empty folder
     #[arg(long, value_name = "DIR")]
     to: PathBuf,
     // The export has whole segments, so it can begin earlier and end later.
     #[command(flatten)]
-    period: Period,
+    period: AuditPeriodArgs,
     /// Also write the records in the Common Event Format
     #[arg(long)]
     cef: bool,
 }
 
-pub async fn run(Options { to, period, cef }: Options, common: &Common) -> anyhow::Result<()> {
+pub async fn run(
+    AuditExportArgs { to, period, cef }: AuditExportArgs,
+    globals: &GlobalArgs,
+) -> anyhow::Result<()> {
     let name = to.display().to_string();
     let listing = std::fs::create_dir_all(&to).and_then(|()| std::fs::read_dir(&to));
     let is_empty = listing
@@ -41,35 +44,42 @@ pub async fn run(Options { to, period, cef }: Options, common: &Common) -> anyho
         .is_none();
     ensure!(is_empty, "{name} is not empty");
 
-    let path = common.listing(&format!("/v1/audit/export?{}", period.parameters()));
-    let body = common.admin().open(&path).await?.into_data_stream();
+    let path = globals.listing_path(&format!("/v1/audit/export?{}", period.query_parameters()));
+    let body = globals.admin().download(&path).await?.into_data_stream();
     let stream = SyncIoBridge::new(StreamReader::new(body.map_err(std::io::Error::other)));
-    let receive = move || export::receive(BufReader::with_capacity(BUFFER_BYTES, stream), &to, cef);
+    let receive = move || {
+        export::receive(
+            BufReader::with_capacity(DOWNLOAD_BUFFER_BYTES, stream),
+            &to,
+            cef,
+        )
+    };
     let manifest = tokio::task::spawn_blocking(receive).await?;
     let manifest = manifest.with_context(|| format!("the export in {name} is incomplete"))?;
-    show::print(common.json, &manifest, |manifest| {
-        let describe = |(trail, Trail { runs, .. }): (&String, &Trail)| {
-            let records: u64 = runs.iter().map(|(first, last)| last + 1 - first).sum();
-            format!("wrote {records} records to {name}/{trail}.jsonl\n")
-        };
+    show::print(globals.json, &manifest, |manifest| {
+        let describe =
+            |(trail, ExportedAuditTrail { runs, .. }): (&String, &ExportedAuditTrail)| {
+                let records: u64 = runs.iter().map(|(first, last)| last + 1 - first).sum();
+                format!("wrote {records} records to {name}/{trail}.jsonl\n")
+            };
         manifest.trails.iter().map(describe).collect()
     })
 }
 
-pub fn verify(path: &Path, trusted: Option<Hash>, as_json: bool) -> anyhow::Result<()> {
+pub fn verify(path: &Path, trusted_key: Option<Hash>, as_json: bool) -> anyhow::Result<()> {
     if !path.is_dir() {
-        return verify_proofs(path, trusted, as_json);
+        return verify_proofs(path, trusted_key, as_json);
     }
-    let report = verify::export(path, trusted)?;
+    let report = verify::verify_export(path, trusted_key)?;
     let is_intact = report.trails.iter().all(|trail| trail.faults.is_empty());
     show::print(as_json, &report, |report| {
-        let mut text = describe(report);
+        let mut text = format_report(report);
         if is_intact {
             text += &format!(
                 "the export of {} UTC is intact\n",
                 show::time(report.created_ms)
             );
-            text += &signer(report.public_key, trusted);
+            text += &untrusted_key_warning(report.public_key, trusted_key);
         }
         text
     })?;
@@ -77,12 +87,17 @@ pub fn verify(path: &Path, trusted: Option<Hash>, as_json: bool) -> anyhow::Resu
     Ok(())
 }
 
-fn verify_proofs(path: &Path, trusted: Option<Hash>, as_json: bool) -> anyhow::Result<()> {
+fn verify_proofs(path: &Path, trusted_key: Option<Hash>, as_json: bool) -> anyhow::Result<()> {
     let read = || anyhow::Ok(serde_json::from_slice(&std::fs::read(path)?)?);
-    let file: Proofs = read().with_context(|| format!("read the proof {}", path.display()))?;
-    ensure!(!file.proofs.is_empty(), "{} proves nothing", path.display());
-    let public_key = trusted.unwrap_or(file.public_key);
-    let records = file.verify(public_key)?;
+    let bundle: AuditProofBundle =
+        read().with_context(|| format!("read the proof {}", path.display()))?;
+    ensure!(
+        !bundle.proofs.is_empty(),
+        "{} proves nothing",
+        path.display()
+    );
+    let public_key = trusted_key.unwrap_or(bundle.public_key);
+    let records = bundle.verify(public_key)?;
     show::print(
         as_json,
         &json!({"public_key": public_key, "records": records}),
@@ -94,13 +109,13 @@ fn verify_proofs(path: &Path, trusted: Option<Hash>, as_json: bool) -> anyhow::R
                     record.seq, record.site
                 )
             });
-            lines.collect::<String>() + &signer(public_key, trusted)
+            lines.collect::<String>() + &untrusted_key_warning(public_key, trusted_key)
         },
     )
 }
 
-fn describe(report: &Report) -> String {
-    let row = |trail: &TrailReport| {
+fn format_report(report: &ExportVerificationReport) -> String {
+    let row = |trail: &TrailVerificationReport| {
         vec![
             trail.name.clone(),
             format!("{} to {}", trail.first, trail.last),
@@ -125,13 +140,13 @@ fn describe(report: &Report) -> String {
         &rows,
     );
     text.extend(report.trails.iter().filter_map(describe_beginning));
-    for TrailReport { name, faults, .. } in &report.trails {
+    for TrailVerificationReport { name, faults, .. } in &report.trails {
         text.extend(faults.iter().map(|fault| format!("{name}: {fault}\n")));
     }
     text
 }
 
-fn describe_beginning(trail: &TrailReport) -> Option<String> {
+fn describe_beginning(trail: &TrailVerificationReport) -> Option<String> {
     let name = &trail.name;
     let Some(beginning) = trail.beginning else {
         let first = trail.first;
@@ -150,9 +165,10 @@ fn describe_beginning(trail: &TrailReport) -> Option<String> {
     }
 }
 
-/// Whoever can change an export can also sign it with a key of their own.
-fn signer(public_key: Hash, trusted: Option<Hash>) -> String {
-    match trusted {
+/// Warns unless the user gave a trusted key, because whoever can change an export can also sign it with a key of their
+/// own.
+fn untrusted_key_warning(public_key: Hash, trusted_key: Option<Hash>) -> String {
+    match trusted_key {
         Some(_) => String::new(),
         None => format!(
             "this holds only if {public_key} is the cluster's key; compare it, or pass --key\n"

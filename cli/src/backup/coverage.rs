@@ -3,24 +3,28 @@
 use std::collections::BTreeSet;
 
 use anyhow::ensure;
-use izar_admin_types::storage::{Coverage, Sent};
-use izar_backup::Header;
-use izar_client::admin::Admin;
-use izar_store::place::Place;
+use izar_admin_types::storage::{BackupCoverage, SentBackupReport};
+use izar_backup::BackupHeader;
+use izar_client::admin::AdminClient;
+use izar_store::location::BackupLocation;
 
-/// Asks the controller about a backup that it has just sent.
-pub async fn ask(admin: &Admin, header: &Header, place: &Place) -> anyhow::Result<Coverage> {
+/// Asks the controller what is missing from a backup that it has just sent.
+pub async fn fetch_coverage(
+    admin: &AdminClient,
+    header: &BackupHeader,
+    location: &BackupLocation,
+) -> anyhow::Result<BackupCoverage> {
     if let Some(sent) = admin
-        .get_if_known::<Sent>(&format!("/v1/backup/sent/{}", header.nonce))
+        .get_if_known::<SentBackupReport>(&format!("/v1/backup/sent/{}", header.nonce))
         .await?
     {
         if let Some(why) = &sent.full_because {
             eprintln!("this is a full backup: {why}");
         }
-        return in_place(sent, place).await;
+        return check_stored_segments(sent, location).await;
     }
     eprintln!("this controller is too old to report missing texts; run izar backup verify");
-    let mut coverage = Coverage::default();
+    let mut coverage = BackupCoverage::default();
     if header.damaged_files > 0 {
         coverage
             .missing
@@ -29,20 +33,23 @@ pub async fn ask(admin: &Admin, header: &Header, place: &Place) -> anyhow::Resul
     Ok(coverage)
 }
 
-/// Adds the audit segments that are not next to the backup.
-pub async fn in_place(sent: Sent, place: &Place) -> anyhow::Result<Coverage> {
-    let there: BTreeSet<_> = place.names().await?.into_iter().collect();
+/// Returns the reported coverage, in which audit segments that are not stored next to the backup count as missing.
+pub async fn check_stored_segments(
+    sent: SentBackupReport,
+    location: &BackupLocation,
+) -> anyhow::Result<BackupCoverage> {
+    let stored_names: BTreeSet<_> = location.names().await?.into_iter().collect();
     let mut coverage = sent.coverage;
     coverage.missing.extend(
         sent.segments
             .into_iter()
-            .filter(|name| !there.contains(name)),
+            .filter(|name| !stored_names.contains(name)),
     );
     Ok(coverage)
 }
 
-/// A line for each thing that is not in the backup.
-pub fn lines(coverage: &Coverage) -> String {
+/// Formats a line for each thing that is not in the backup.
+pub fn format_gaps(coverage: &BackupCoverage) -> String {
     let omitted = coverage
         .omitted
         .iter()
@@ -55,7 +62,7 @@ pub fn lines(coverage: &Coverage) -> String {
 }
 
 /// Fails if the backup lacks something that it is meant to hold.
-pub fn require(coverage: &Coverage) -> anyhow::Result<()> {
+pub fn ensure_complete(coverage: &BackupCoverage) -> anyhow::Result<()> {
     ensure!(
         coverage.missing.is_empty(),
         "the backup is incomplete: it lacks {}; see docs/backup.md",

@@ -1,21 +1,21 @@
-//! `izar backup list`: the backups in a place, their histories, and what each incremental one needs.
+//! `izar backup list`: the backups in a location, their histories, and the bases that each incremental one needs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use izar_backup::lineage::Lineage;
-use izar_store::place::{Place, Stored};
-use izar_store::survey::Survey;
+use izar_backup::lineage::SiteLineage;
+use izar_store::location::{BackupLocation, StoredBackup};
+use izar_store::ownership::BackupOwnership;
 use serde::Serialize;
 use serde_json::json;
 use tokio::time::timeout;
 
 use super::history;
-use crate::{Common, show};
+use crate::{GlobalArgs, show};
 
 /// How long to wait for a controller. The list must also work when the cluster is gone.
-const ASK_TIMEOUT: Duration = Duration::from_secs(10);
-const COLUMNS: [&str; 9] = [
+const LINEAGE_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const BACKUP_TABLE_HEADERS: [&str; 9] = [
     "BACKUP",
     "TAKEN (UTC)",
     "OF",
@@ -28,9 +28,9 @@ const COLUMNS: [&str; 9] = [
 ];
 
 #[derive(Serialize)]
-struct Listed<'a> {
+struct BackupListEntry<'a> {
     #[serde(flatten)]
-    stored: &'a Stored,
+    stored: &'a StoredBackup,
     /// The files that a restore also reads, newest first.
     bases: Vec<String>,
     /// Whether another history made it under its site's name.
@@ -40,24 +40,31 @@ struct Listed<'a> {
     broken: Option<String>,
 }
 
-pub(super) async fn run(to: &str, common: &Common) -> anyhow::Result<()> {
-    let mut all = Place::parse(to)?.list().await?;
-    all.sort_by_key(|stored| stored.header.as_ref().map_or(0, |header| header.taken_ms));
-    let asked = timeout(ASK_TIMEOUT, history::ask(&common.admin(), &all)).await;
-    let lineage = asked.ok().and_then(Result::ok).flatten();
-    let foreign = find_foreign(&all, lineage.as_ref());
-    let listed = all.iter().map(|stored| {
-        let bases = stored.bases(&all);
-        Listed {
+pub(super) async fn run(to: &str, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let mut backups = BackupLocation::parse(to)?.list().await?;
+    backups.sort_by_key(|stored| stored.header.as_ref().map_or(0, |header| header.taken_ms));
+    let response = timeout(
+        LINEAGE_REQUEST_TIMEOUT,
+        history::fetch_lineage(&globals.admin(), &backups),
+    )
+    .await;
+    let lineage = response.ok().and_then(Result::ok).flatten();
+    let foreign = find_foreign(&backups, lineage.as_ref());
+    let entries = backups.iter().map(|stored| {
+        let bases = stored.base_names(&backups);
+        BackupListEntry {
             stored,
             foreign: foreign.contains(&stored.name),
             broken: bases.as_ref().err().map(ToString::to_string),
             bases: bases.unwrap_or_default(),
         }
     });
-    let listed: Vec<_> = listed.collect();
-    show::print(common.json, &json!({ "backups": listed }), |_| {
-        show::table(&COLUMNS, &listed.iter().map(row).collect::<Vec<_>>())
+    let entries: Vec<_> = entries.collect();
+    show::print(globals.json, &json!({ "backups": entries }), |_| {
+        show::table(
+            &BACKUP_TABLE_HEADERS,
+            &entries.iter().map(table_row).collect::<Vec<_>>(),
+        )
     })?;
     if !foreign.is_empty() {
         if lineage.is_none() {
@@ -73,10 +80,11 @@ pub(super) async fn run(to: &str, common: &Common) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Judges each site by its controller's lineage, or else by its last backup in `all`.
-fn find_foreign(all: &[Stored], lineage: Option<&Lineage>) -> BTreeSet<String> {
+/// Finds the backups of other histories. Uses the controller's lineage for its own site, and the latest of `backups`
+/// for any other site.
+fn find_foreign(backups: &[StoredBackup], lineage: Option<&SiteLineage>) -> BTreeSet<String> {
     let mut latest = BTreeMap::new();
-    for header in all.iter().flat_map(|one| &one.header) {
+    for header in backups.iter().flat_map(|backup| &backup.header) {
         let last = latest
             .entry((&header.cluster, &header.site))
             .or_insert(header);
@@ -86,25 +94,27 @@ fn find_foreign(all: &[Stored], lineage: Option<&Lineage>) -> BTreeSet<String> {
             *last = header;
         }
     }
-    let surveys = latest.into_values().map(|latest| match lineage {
-        Some(lineage) if lineage.is_namesake(latest) => Survey::by_lineage(all.to_vec(), lineage),
-        _ => Survey::by_headers(all.to_vec(), latest),
+    let ownerships = latest.into_values().map(|latest| match lineage {
+        Some(lineage) if lineage.is_same_site(latest) => {
+            BackupOwnership::by_lineage(backups.to_vec(), lineage)
+        }
+        _ => BackupOwnership::by_headers(backups.to_vec(), latest),
     });
-    surveys.flat_map(|survey| survey.foreign).collect()
+    ownerships.flat_map(|ownership| ownership.foreign).collect()
 }
 
-fn row(listed: &Listed<'_>) -> Vec<String> {
-    let name = listed.stored.name.as_str();
-    let size = show::bytes(listed.stored.bytes);
-    let Some(header) = &listed.stored.header else {
+fn table_row(entry: &BackupListEntry<'_>) -> Vec<String> {
+    let name = entry.stored.name.as_str();
+    let size = show::bytes(entry.stored.bytes);
+    let Some(header) = &entry.stored.header else {
         return [name, "DAMAGED", "-", "-", "-", &size, "-", "-", "-"]
             .map(String::from)
             .into();
     };
-    let kind = match (&listed.broken, listed.bases.len()) {
+    let kind = match (&entry.broken, entry.bases.len()) {
         (Some(why), _) => format!("BROKEN: {why}"),
         (None, 0) => "full".to_owned(),
-        (None, place) => format!("incremental {place}"),
+        (None, depth) => format!("incremental {depth}"),
     };
     let id = show::or_dash(header.history_id());
     vec![
@@ -115,7 +125,7 @@ fn row(listed: &Listed<'_>) -> Vec<String> {
         header.applied.to_string(),
         size,
         if header.models { "with weights" } else { "-" }.to_owned(),
-        if listed.foreign {
+        if entry.foreign {
             format!("{id} FOREIGN")
         } else {
             id

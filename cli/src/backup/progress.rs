@@ -9,46 +9,46 @@ use std::time::{Duration, Instant};
 use crate::show;
 
 /// A terminal gets one line that is rewritten, and a log gets a new line each time.
-const TERMINAL_EVERY: Duration = Duration::from_millis(500);
-const LOG_EVERY: Duration = Duration::from_secs(5);
-const CLEAR_LINE: &str = "\r\x1b[K";
+const TERMINAL_PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+const LOG_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+const ANSI_CLEAR_LINE: &str = "\r\x1b[K";
 
-/// Prints until it is dropped.
-pub struct Progress {
-    pub counter: Counter,
+/// Prints a transfer's progress from its own thread, until it is dropped.
+pub struct TransferProgress {
+    pub counter: ByteCounter,
     stop: mpsc::SyncSender<()>,
     printer: Option<JoinHandle<()>>,
 }
 
-/// The bytes so far. Cheap to clone.
+/// Counts the bytes that were transferred so far. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Counter(Arc<AtomicU64>);
+pub struct ByteCounter(Arc<AtomicU64>);
 
 /// A reader that counts its bytes.
-pub struct Counted<R>(pub R, pub Counter);
+pub struct CountingReader<R>(pub R, pub ByteCounter);
 
-impl Progress {
-    /// `doing` begins each line.
-    pub fn start(doing: &'static str) -> Self {
-        let counter = Counter::default();
+impl TransferProgress {
+    /// Starts printing. `label` begins each line.
+    pub fn start(label: &'static str) -> Self {
+        let counter = ByteCounter::default();
         let bytes = counter.0.clone();
         let (stop, stopped) = mpsc::sync_channel(1);
         let printer = thread::spawn(move || {
             let began = Instant::now();
-            let (every, before, after) = match io::stderr().is_terminal() {
-                true => (TERMINAL_EVERY, CLEAR_LINE, ""),
-                false => (LOG_EVERY, "", "\n"),
+            let (interval, line_start, line_end) = match io::stderr().is_terminal() {
+                true => (TERMINAL_PROGRESS_INTERVAL, ANSI_CLEAR_LINE, ""),
+                false => (LOG_PROGRESS_INTERVAL, "", "\n"),
             };
             // A closed standard error must not end the transfer.
-            while stopped.recv_timeout(every).is_err() {
-                let moved = show::bytes(bytes.load(Relaxed));
+            while stopped.recv_timeout(interval).is_err() {
+                let transferred = show::bytes(bytes.load(Relaxed));
                 let seconds = began.elapsed().as_secs();
                 let _ = write!(
                     io::stderr(),
-                    "{before}{doing}: {moved} in {seconds} s{after}"
+                    "{line_start}{label}: {transferred} in {seconds} s{line_end}"
                 );
             }
-            let _ = write!(io::stderr(), "{before}");
+            let _ = write!(io::stderr(), "{line_start}");
         });
         Self {
             counter,
@@ -58,7 +58,7 @@ impl Progress {
     }
 }
 
-impl Drop for Progress {
+impl Drop for TransferProgress {
     fn drop(&mut self) {
         let _ = self.stop.send(());
         if let Some(printer) = self.printer.take() {
@@ -67,14 +67,14 @@ impl Drop for Progress {
     }
 }
 
-impl Counter {
+impl ByteCounter {
     pub fn add(&self, bytes: usize) {
         self.0.fetch_add(bytes as u64, Relaxed);
     }
 }
 
-impl<R: Read> Read for Counted<R> {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        self.0.read(into).inspect(|bytes| self.1.add(*bytes))
+impl<R: Read> Read for CountingReader<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.read(buffer).inspect(|bytes| self.1.add(*bytes))
     }
 }

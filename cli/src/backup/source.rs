@@ -4,20 +4,21 @@ use std::io::Read;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use izar_backup::chain::Beside;
+use izar_backup::chain::SiblingFileOpener;
 use izar_backup::tenant;
-use izar_store::place;
+use izar_store::location;
 
-use super::progress::{Counted, Progress};
+use super::progress::{CountingReader, TransferProgress};
 
-/// Gives `read` the backup's name and a way to open files, and shows its progress.
-pub async fn read<T: Send + 'static>(
+/// Calls `read` on a blocking thread with the backup's name and a function that opens files in its folder, and shows
+/// the progress.
+pub async fn read_with_progress<T: Send + 'static>(
     file: &str,
-    doing: &'static str,
-    read: impl FnOnce(&str, Beside<'_>) -> anyhow::Result<T> + Send + 'static,
+    label: &'static str,
+    read: impl FnOnce(&str, SiblingFileOpener<'_>) -> anyhow::Result<T> + Send + 'static,
 ) -> anyhow::Result<T> {
     ensure!(
-        !file.ends_with(tenant::ENDING),
+        !file.ends_with(tenant::TENANT_BACKUP_EXTENSION),
         "{file} is a tenant's backup, not a cluster's; only `izar tenants restore` reads it"
     );
     ensure!(
@@ -28,11 +29,11 @@ pub async fn read<T: Send + 'static>(
     let path = file.to_owned();
     // This needs its own thread, because reading may wait for a download on this one.
     let reading = tokio::task::spawn_blocking(move || {
-        let progress = Progress::start(doing);
+        let progress = TransferProgress::start(label);
         let (folder, name) = path.split_at(path.rfind('/').map_or(0, |slash| slash + 1));
         let open = |name: &str| -> anyhow::Result<Box<dyn Read>> {
-            let input = runtime.block_on(place::open(&format!("{folder}{name}")))?;
-            Ok(Box::new(Counted(input, progress.counter.clone())))
+            let input = runtime.block_on(location::open(&format!("{folder}{name}")))?;
+            Ok(Box::new(CountingReader(input, progress.counter.clone())))
         };
         read(name, &open)
     });

@@ -1,21 +1,21 @@
 //! `izar backup verify`: reads a backup and the files next to it, and says what they hold and lack.
 
 use anyhow::Context;
-use izar_admin_types::storage::Coverage;
-use izar_backup::chain::{Beside, Chain};
-use izar_backup::load::{NeededModel, verify};
-use izar_backup::{Header, erasures, segment};
+use izar_admin_types::storage::BackupCoverage;
+use izar_backup::chain::{BackupChain, SiblingFileOpener};
+use izar_backup::load::{ReferencedModel, verify};
+use izar_backup::{BackupHeader, erasures, segment};
 use izar_common::id::Hash;
 use serde::Serialize;
 
-use super::{KeySource, coverage, lists, source};
-use crate::{Common, show};
+use super::{MasterKeyArgs, coverage, erasure_lists, source};
+use crate::{GlobalArgs, show};
 
 /// The contents of a verified backup.
 #[derive(Debug, Serialize)]
-struct Verified {
+struct VerifiedBackupReport {
     #[serde(flatten)]
-    header: Header,
+    header: BackupHeader,
     /// The files that it inherits from, newest first.
     bases: Vec<String>,
     digest: Hash,
@@ -26,22 +26,26 @@ struct Verified {
     /// Audit segments that are not stored next to it.
     missing_segments: usize,
     deployments: Vec<String>,
-    models: Vec<NeededModel>,
+    models: Vec<ReferencedModel>,
     #[serde(flatten)]
-    coverage: Coverage,
+    coverage: BackupCoverage,
 }
 
-pub(super) async fn run(file: &str, key: &KeySource, common: &Common) -> anyhow::Result<()> {
+pub(super) async fn run(
+    file: &str,
+    key: &MasterKeyArgs,
+    globals: &GlobalArgs,
+) -> anyhow::Result<()> {
     let key = key.load()?;
-    let shown = file.to_owned();
-    let load = move |name: &str, beside: Beside<'_>| {
-        let chain = Chain::open(beside(name)?, &key, beside)?;
+    let backup_path = file.to_owned();
+    let load = move |name: &str, open_sibling: SiblingFileOpener<'_>| {
+        let chain = BackupChain::open(open_sibling(name)?, &key, open_sibling)?;
         let bases: Vec<_> = chain.bases.iter().map(|base| base.name.clone()).collect();
         let mut loaded = verify(chain)?;
         let mut missing = 0;
         for sealed in &loaded.segments.sealed {
-            let name = segment::name_beside(&loaded.header, &loaded.state, sealed);
-            match beside(&name).ok() {
+            let name = segment::file_name_for_backup(&loaded.header, &loaded.state, sealed);
+            match open_sibling(&name).ok() {
                 Some(input) => {
                     drop(segment::read(sealed, &key, input).with_context(|| name.clone())?)
                 }
@@ -53,38 +57,39 @@ pub(super) async fn run(file: &str, key: &KeySource, common: &Common) -> anyhow:
         }
         let header = &loaded.header;
         if header.conversations {
-            let lists = lists::find(&shown, header, &key, beside)?;
-            if let Some(locked) = &lists.locked {
+            let lists = erasure_lists::select(&backup_path, header, &key, open_sibling)?;
+            if let Some(locked) = &lists.missing_key_message {
                 eprintln!("warning: for a restore, {locked}");
             } else if !lists.has_own() {
                 loaded.coverage.missing.push("an .izarerased file".into());
             }
-            erasures::verify(&lists.usable, &key, beside)?;
+            erasures::verify(&lists.usable, &key, open_sibling)?;
         }
         anyhow::Ok((loaded, bases, missing))
     };
-    let (loaded, bases, missing_segments) = source::read(file, "verifying", load).await?;
+    let (loaded, bases, missing_segments) =
+        source::read_with_progress(file, "verifying", load).await?;
     let (config, models) = (loaded.state.config_snapshot(), loaded.models());
-    let verified = Verified {
+    let report = VerifiedBackupReport {
         bases,
         digest: loaded.summary.digest,
         keys: config.keys.len(),
         turns: loaded.state.turns().count(),
-        open_turns: loaded.state.open_turns(),
-        audit_records: loaded.records,
+        open_turns: loaded.state.open_turn_count(),
+        audit_records: loaded.last_audit_seq,
         missing_segments,
         deployments: config.deployments.keys().map(ToString::to_string).collect(),
         models,
         header: loaded.header,
         coverage: loaded.coverage,
     };
-    show::print(common.json, &verified, human)?;
-    coverage::require(&verified.coverage)
+    show::print(globals.json, &report, format_report)?;
+    coverage::ensure_complete(&report.coverage)
 }
 
-fn human(v: &Verified) -> String {
-    let h = &v.header;
-    let verdict = if v.coverage.missing.is_empty() {
+fn format_report(report: &VerifiedBackupReport) -> String {
+    let header = &report.header;
+    let verdict = if report.coverage.missing.is_empty() {
         "complete"
     } else {
         "INCOMPLETE"
@@ -92,34 +97,34 @@ fn human(v: &Verified) -> String {
     let mut out = format!(
         "{verdict}: cluster {}, site {}, life {}, applied {}, taken {} by {} (version {})\n\
          {} keys, {} turns ({} open), {} audit records, deployments: {}\n",
-        h.cluster,
-        h.site,
-        h.incarnation,
-        h.applied,
-        show::time(h.taken_ms),
-        h.node,
-        h.version,
-        v.keys,
-        v.turns,
-        v.open_turns,
-        v.audit_records,
-        if v.deployments.is_empty() {
+        header.cluster,
+        header.site,
+        header.incarnation,
+        header.applied,
+        show::time(header.taken_ms),
+        header.node,
+        header.version,
+        report.keys,
+        report.turns,
+        report.open_turns,
+        report.audit_records,
+        if report.deployments.is_empty() {
             "none".to_owned()
         } else {
-            v.deployments.join(", ")
+            report.deployments.join(", ")
         },
     );
-    for base in &v.bases {
+    for base in &report.bases {
         out += &format!("inherits from {base}\n");
     }
-    out += &models(&v.models);
-    out += &coverage::lines(&v.coverage);
-    out += &missing_trail(v.missing_segments);
+    out += &format_models(&report.models);
+    out += &coverage::format_gaps(&report.coverage);
+    out += &missing_segments_warning(report.missing_segments);
     out
 }
 
 /// A warning about audit segments that are missing next to a backup.
-pub fn missing_trail(segments: usize) -> String {
+pub fn missing_segments_warning(segments: usize) -> String {
     match segments {
         0 => String::new(),
         count => format!(
@@ -128,10 +133,10 @@ pub fn missing_trail(segments: usize) -> String {
     }
 }
 
-/// A line for each model: whether its files are in the backup.
-pub fn models(models: &[NeededModel]) -> String {
-    let line = |m: &NeededModel| {
-        let here = match (m.text, m.weights) {
+/// Formats a line for each model, which says whether its files are in the backup.
+pub fn format_models(models: &[ReferencedModel]) -> String {
+    let line = |model: &ReferencedModel| {
+        let presence = match (model.text, model.weights) {
             (true, true) => "complete in the backup",
             (true, false) => {
                 "its weights are not in the backup. Agents that have them continue to use them; otherwise import it again"
@@ -139,10 +144,10 @@ pub fn models(models: &[NeededModel]) -> String {
             (false, _) => "not in the backup: import it again",
         };
         format!(
-            "model {} {} ({}): {here}\n",
-            m.name,
-            show::short(&m.revision),
-            show::bytes(m.bytes)
+            "model {} {} ({}): {presence}\n",
+            model.name,
+            show::short_hash(&model.revision),
+            show::bytes(model.bytes)
         )
     };
     models.iter().map(line).collect()

@@ -1,4 +1,4 @@
-//! `izar bench engine` runs `izar-agent bench engine`, because only the agent can compute. Without
+//! `izar bench engine` runs `izar-agent bench engine`, because only the agent has the inference engine. Without
 //! `--model`, or with the small model's name, it downloads the small model as `izar dev` does.
 
 use std::ffi::{OsStr, OsString};
@@ -9,28 +9,30 @@ use anyhow::Context;
 use clap::Args;
 
 use izar_client::programs;
-use izar_dev::{Model, SMOLLM2};
+use izar_dev::{DevModelSource, SMOLLM2_NAME};
 
 /// The arguments of `izar-agent bench engine`.
 #[derive(Debug, Args)]
-pub struct Options {
+pub struct ForwardedBenchArgs {
     /// See --help
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     arguments: Vec<OsString>,
 }
 
 /// Replaces this process with `izar-agent bench engine`.
-pub fn run(options: Options, json: bool) -> anyhow::Result<()> {
-    let program = programs::beside("izar-agent")?;
+pub fn run(args: ForwardedBenchArgs, json: bool) -> anyhow::Result<()> {
+    let program = programs::find_sibling("izar-agent")?;
     let mut command = Command::new(&program);
-    command
-        .args(["bench", "engine"])
-        .args(arguments(options.arguments, json, small_model)?);
+    command.args(["bench", "engine"]).args(forwarded_arguments(
+        args.arguments,
+        json,
+        fetch_small_model,
+    )?);
     Err(command.exec()).with_context(|| format!("run {}", program.display()))
 }
 
 /// Replaces this process with `acceptance NAME`, which was `izar bench NAME` in an earlier release.
-pub fn run_moved(name: &str, options: Options, json: bool) -> anyhow::Result<()> {
+pub fn run_acceptance(name: &str, args: ForwardedBenchArgs, json: bool) -> anyhow::Result<()> {
     let program = std::env::current_exe()
         .context("find this program")?
         .with_file_name("acceptance");
@@ -45,58 +47,61 @@ pub fn run_moved(name: &str, options: Options, json: bool) -> anyhow::Result<()>
         "overload" => command
             .args(json.then_some("--json"))
             .arg(name)
-            .args(options.arguments),
-        _ => command
-            .arg(name)
-            .args(arguments(options.arguments, json, small_model)?),
+            .args(args.arguments),
+        _ => command.arg(name).args(forwarded_arguments(
+            args.arguments,
+            json,
+            fetch_small_model,
+        )?),
     };
     Err(command.exec()).with_context(|| format!("run {}", program.display()))
 }
 
-/// Replaces the small model's name with its path, which `small` returns.
-fn arguments(
-    mut given: Vec<OsString>,
+/// Builds the arguments to forward. The model is the small one if none is named, and its name is replaced with the path
+/// that `default_model_path` returns.
+fn forwarded_arguments(
+    mut words: Vec<OsString>,
     json: bool,
-    small: impl FnOnce() -> anyhow::Result<OsString>,
+    default_model_path: impl FnOnce() -> anyhow::Result<OsString>,
 ) -> anyhow::Result<Vec<OsString>> {
-    if json && !given.iter().any(|a| a == "--json") {
-        given.push("--json".into());
+    if json && !words.iter().any(|a| a == "--json") {
+        words.push("--json".into());
     }
-    if given.iter().any(|a| a == "--help" || a == "-h") {
-        return Ok(given);
+    if words.iter().any(|a| a == "--help" || a == "-h") {
+        return Ok(words);
     }
-    let named = given
+    let model_value_at = words
         .iter()
         .position(|a| a == "--model")
         .map(|at| at + 1)
-        .filter(|at| *at < given.len());
-    let joined = given
+        .filter(|at| *at < words.len());
+    let joined_flag_at = words
         .iter()
-        .position(|a| a == OsStr::new(&format!("--model={SMOLLM2}")));
-    match (named, joined) {
-        (Some(at), _) if given[at] == SMOLLM2 => given[at] = small()?,
+        .position(|a| a == OsStr::new(&format!("--model={SMOLLM2_NAME}")));
+    match (model_value_at, joined_flag_at) {
+        (Some(at), _) if words[at] == SMOLLM2_NAME => words[at] = default_model_path()?,
         (Some(_), _) => {}
         (None, Some(at)) => {
-            given[at] = "--model".into();
-            given.insert(at + 1, small()?);
+            words[at] = "--model".into();
+            words.insert(at + 1, default_model_path()?);
         }
         (None, None)
-            if given
+            if words
                 .iter()
                 .any(|a| a.to_string_lossy().starts_with("--model")) => {}
-        (None, None) => given.extend(["--model".into(), small()?]),
+        (None, None) => words.extend(["--model".into(), default_model_path()?]),
     }
-    Ok(given)
+    Ok(words)
 }
 
 /// Downloads the small model if necessary, and returns its path.
-fn small_model() -> anyhow::Result<OsString> {
+fn fetch_small_model() -> anyhow::Result<OsString> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .context("start the runtime")?;
     Ok(runtime
-        .block_on(Model::smollm2().fetch(false))?
+        .block_on(DevModelSource::smollm2().fetch(false))?
         .path()?
         .into_os_string())
 }
@@ -107,7 +112,7 @@ mod tests {
 
     fn check(given: &str, json: bool, expected: &str) {
         let given = given.split_whitespace().map(OsString::from).collect();
-        let out = arguments(given, json, || Ok("/c/small.gguf".into())).unwrap();
+        let out = forwarded_arguments(given, json, || Ok("/c/small.gguf".into())).unwrap();
         assert_eq!(out.join(OsStr::new(" ")), OsString::from(expected));
     }
 

@@ -7,30 +7,32 @@ use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use izar_cluster::audit::index::Indexes;
-use izar_cluster::audit::search::{self, Query, Start};
+use izar_cluster::audit::index::AuditIndexStore;
+use izar_cluster::audit::search::{self, AuditScanStart, AuditSearchQuery};
 use izar_cluster::audit::{export, verify};
-use izar_common::chat::{Finish, Usage};
+use izar_common::chat::{FinishReason, TokenUsage};
 use izar_common::clock::{Hlc, wall_ms};
 use izar_common::id::{Hash, KeyId, ProjectId, SiteId, TurnId};
 use izar_common::seal::MasterKey;
 use izar_common::seal::audit::AuditKey;
-use izar_consensus::store::{Reader, Store, Write};
-use izar_state::audit::{Checkpoint, Event, Frames, Record};
-use izar_state::base::merkle::{self, Tree};
-use izar_state::command::Origin;
-use izar_state::turns::{Closing, Course, Details, Opening, Outcome, Terms};
+use izar_consensus::store::{StateStore, StateWriteBatch, StoreReader};
+use izar_state::audit::{AuditCheckpoint, AuditEvent, AuditFrameBuffer, AuditRecord};
+use izar_state::base::merkle::{self, MerkleFrontier};
+use izar_state::command::ControllerIncarnation;
+use izar_state::turns::{
+    AdmissionTerms, AnswerDetails, RequestDetails, TurnClosing, TurnOpening, TurnOutcome,
+};
 use serde_json::{Map, json};
 
 use crate::show;
 
 /// Turns between two checkpoints. One of them belongs to a rare key, and one fails.
-const TURNS: u64 = 5_000;
-const KEYS: u64 = 1_000;
-const PAGE: usize = 100;
+const TURNS_PER_CHECKPOINT: u64 = 5_000;
+const SIMULATED_API_KEYS: u64 = 1_000;
+const SEARCH_PAGE_RECORDS: usize = 100;
 
 #[derive(Debug, Args)]
-pub struct Options {
+pub struct AuditBenchArgs {
     /// Number of records; each needs about 900 bytes of disk space
     #[arg(long, default_value_t = 1_000_000)]
     records: u64,
@@ -39,49 +41,64 @@ pub struct Options {
     dir: Option<PathBuf>,
 }
 
-pub fn run(options: &Options, as_json: bool) -> anyhow::Result<()> {
-    let parent = options.dir.clone().unwrap_or_else(std::env::temp_dir);
+pub fn run(args: &AuditBenchArgs, as_json: bool) -> anyhow::Result<()> {
+    let parent = args.dir.clone().unwrap_or_else(std::env::temp_dir);
     let folder =
         tempfile::tempdir_in(&parent).with_context(|| format!("use {}", parent.display()))?;
     let (site, key): (SiteId, _) = ("a".parse()?, AuditKey::new(&MasterKey::generate()));
-    let (disk, middle) = fill(folder.path(), &site, &key, options.records)?;
-    let (indexes, mut report) = (Indexes::new(folder.path()), Map::new());
+    let (store_reader, middle_turn) = write_trail(folder.path(), &site, &key, args.records)?;
+    let (indexes, mut report) = (AuditIndexStore::new(folder.path()), Map::new());
     let rate =
-        |begun: Instant| json!((options.records as f64 / begun.elapsed().as_secs_f64()) as u64);
+        |started: Instant| json!((args.records as f64 / started.elapsed().as_secs_f64()) as u64);
 
-    let begun = Instant::now();
-    while indexes.complete(&disk)? > 0 {}
-    report.insert("indexed_per_s".into(), rate(begun));
+    let started = Instant::now();
+    while indexes.build_missing(&store_reader)? > 0 {}
+    report.insert("indexed_per_s".into(), rate(started));
 
-    for (name, query) in queries(middle)? {
-        let begun = Instant::now();
-        let page = search::page(&disk, &indexes, &query, Start::NEWEST, PAGE)?;
-        let ms = begun.elapsed().as_millis() as u64;
+    for (name, query) in benchmark_queries(middle_turn)? {
+        let started = Instant::now();
+        let page = search::find_page(
+            &store_reader,
+            &indexes,
+            &query,
+            AuditScanStart::FROM_NEWEST,
+            SEARCH_PAGE_RECORDS,
+        )?;
+        let ms = started.elapsed().as_millis() as u64;
         report.insert(
             format!("search_{name}"),
             json!({"ms": ms, "found": page.records.len()}),
         );
     }
 
-    let (exported, begun) = (tempfile::tempdir_in(folder.path())?, Instant::now());
+    let (exported, started) = (tempfile::tempdir_in(folder.path())?, Instant::now());
     let (reader, writer) = std::io::pipe()?;
     std::thread::scope(|scope| {
-        scope.spawn(|| export::send(&disk, &site, (0, u64::MAX), &key, Vec::new(), writer));
+        scope.spawn(|| {
+            export::send(
+                &store_reader,
+                &site,
+                (0, u64::MAX),
+                &key,
+                Vec::new(),
+                writer,
+            )
+        });
         export::receive(
             BufReader::with_capacity(1 << 20, reader),
             exported.path(),
             false,
         )
     })?;
-    report.insert("exported_per_s".into(), rate(begun));
+    report.insert("exported_per_s".into(), rate(started));
 
-    let begun = Instant::now();
-    let verified = verify::export(exported.path(), Some(key.public()))?;
+    let started = Instant::now();
+    let verified = verify::verify_export(exported.path(), Some(key.public_key()))?;
     ensure!(
         verified.trails.iter().all(|trail| trail.faults.is_empty()),
         "{verified:?}"
     );
-    report.insert("verified_per_s".into(), rate(begun));
+    report.insert("verified_per_s".into(), rate(started));
     show::print(as_json, &report, |report| {
         report
             .iter()
@@ -91,22 +108,24 @@ pub fn run(options: &Options, as_json: bool) -> anyhow::Result<()> {
 }
 
 /// Writes the trail. Returns its reader, and a turn in its middle.
-fn fill(
+fn write_trail(
     folder: &Path,
     site: &SiteId,
     key: &AuditKey,
     records: u64,
-) -> anyhow::Result<(Reader, TurnId)> {
-    let mut store = Store::open(&folder.join("state"), &folder.join("audit"), site, &[1])?.store;
-    let (mut written, first_ms, mut middle) = (Tree::default(), wall_ms() - records, TurnId(0));
-    let mut signed = Tree::default();
+) -> anyhow::Result<(StoreReader, TurnId)> {
+    let mut store =
+        StateStore::open(&folder.join("state"), &folder.join("audit"), site, &[1])?.store;
+    let (mut written, first_ms, mut middle_turn) =
+        (MerkleFrontier::default(), wall_ms() - records, TurnId(0));
+    let mut signed = MerkleFrontier::default();
     while written.size < records {
-        let mut audit = Frames::default();
-        let mut push = |written: &mut Tree, what| {
+        let mut audit = AuditFrameBuffer::default();
+        let mut push = |written: &mut MerkleFrontier, what| {
             let (seq, at) = (written.size + 1, Hlc::from_ms(first_ms + written.size));
-            written.push(merkle::leaf(
+            written.push(merkle::leaf_hash(
                 audit
-                    .push(&Record {
+                    .push(&AuditRecord {
                         site: site.clone(),
                         seq,
                         at,
@@ -115,42 +134,42 @@ fn fill(
                     .payload(),
             ));
         };
-        for number in 0..TURNS {
+        for number in 0..TURNS_PER_CHECKPOINT {
             let turn = TurnId::random(first_ms + written.size);
             if written.size <= records / 2 {
-                middle = turn;
+                middle_turn = turn;
             }
-            for event in events(turn, number)? {
+            for event in turn_events(turn, number)? {
                 push(&mut written, event);
             }
         }
-        let checkpoint = Checkpoint::new(
+        let checkpoint = AuditCheckpoint::new(
             site,
             std::mem::replace(&mut signed, written.clone()),
             &written,
             key,
         );
-        push(&mut written, Event::Checkpoint(checkpoint));
-        store.put(Write {
-            applied: written.size,
+        push(&mut written, AuditEvent::Checkpoint(checkpoint));
+        store.put(StateWriteBatch {
+            applied_index: written.size,
             changes: Vec::new(),
             audit,
         });
         store.flush()?;
     }
-    Ok((store.reader(), middle))
+    Ok((store.reader(), middle_turn))
 }
 
-fn events(turn: TurnId, number: u64) -> anyhow::Result<[Event; 2]> {
-    let owner = rand::random_range(0..KEYS);
+fn turn_events(turn: TurnId, number: u64) -> anyhow::Result<[AuditEvent; 2]> {
+    let owner = rand::random_range(0..SIMULATED_API_KEYS);
     let key: KeyId = if number == 0 {
         "rare".parse()?
     } else {
         format!("key-{owner}").parse()?
     };
     let project: ProjectId = format!("project-{}", owner % 50).parse()?;
-    let (node, usage) = ("c1".parse()?, Usage::default());
-    let opening = Opening {
+    let (node, usage) = ("c1".parse()?, TokenUsage::default());
+    let opening = TurnOpening {
         turn,
         tenant: "default".parse()?,
         project: project.clone(),
@@ -160,90 +179,93 @@ fn events(turn: TurnId, number: u64) -> anyhow::Result<[Event; 2]> {
         prompt_tokens: rand::random_range(1..4_000),
         max_tokens: 1_000,
         stream: true,
-        origin: Origin {
+        origin: ControllerIncarnation {
             node,
             incarnation: 1,
         },
         once: None,
         provisional: false,
-        terms: Terms::default(),
-        details: Box::new(Details {
+        terms: AdmissionTerms::default(),
+        details: Box::new(RequestDetails {
             address: Some([192, 0, 2, owner as u8].into()),
             route: "/v1/chat/completions".to_owned(),
             parameters: "temperature=0.7".to_owned(),
             request_digest: Some(Hash(rand::random())),
-            ..Details::default()
+            ..RequestDetails::default()
         }),
     };
-    let course = Box::new(Course {
+    let answer_details = Box::new(AnswerDetails {
         answers: vec![Hash(rand::random())],
         total_ms: rand::random_range(1..9_000),
         agents: vec!["a1".parse()?],
-        ..Course::default()
+        ..AnswerDetails::default()
     });
     let outcome = match number {
-        1 => Outcome::Abandoned,
-        _ => Outcome::Finished {
-            finish: Finish::Stop,
+        1 => TurnOutcome::Abandoned,
+        _ => TurnOutcome::Finished {
+            finish: FinishReason::Stop,
             usage,
             inexact: false,
             numerics: None,
-            course,
+            course: answer_details,
         },
     };
-    let closing = Closing {
+    let closing = TurnClosing {
         turn,
         project,
         key,
         status: outcome.status(),
         outcome,
     };
-    Ok([Event::TurnOpened { opening }, Event::TurnClosed(closing)])
+    Ok([
+        AuditEvent::TurnOpened { opening },
+        AuditEvent::TurnClosed(closing),
+    ])
 }
 
-fn queries(middle: TurnId) -> anyhow::Result<[(&'static str, Query); 6]> {
+fn benchmark_queries(middle_turn: TurnId) -> anyhow::Result<[(&'static str, AuditSearchQuery); 6]> {
     let (all, failed) = (
-        Query::default,
+        AuditSearchQuery::default,
         Some("5xx".parse().map_err(anyhow::Error::msg)?),
     );
-    let rare = Query {
+    let rare = AuditSearchQuery {
         key: Some("rare".to_owned()),
         ..all()
     };
     Ok([
         (
             "request",
-            Query {
-                request: Some(middle),
+            AuditSearchQuery {
+                request: Some(middle_turn),
                 ..all()
             },
         ),
         (
             "time",
-            Query {
-                until_ms: Some(middle.ms()),
+            AuditSearchQuery {
+                until_ms: Some(middle_turn.ms()),
                 ..all()
             },
         ),
         (
             "project",
-            Query {
+            AuditSearchQuery {
                 project: Some("project-7".to_owned()),
                 ..all()
             },
         ),
         (
             "rare_status",
-            Query {
+            AuditSearchQuery {
                 status: failed,
                 ..all()
             },
         ),
         ("rare_key", rare.clone()),
-        // Every segment has both, but never in one record.
+        // Every segment has the rare key and a failure, but never in the same record.
         (
             "nothing",
-            Query {
+            AuditSearchQuery {
                 status: failed,
                 ..rare
             },

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use izar_state::filter::{Findings, List, Screen, Side, Syntax};
+use izar_state::filter::{FilterDirection, FilterFindings, TextFilter, TextSyntax, WordList};
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike;
 use serde_json::json;
@@ -13,48 +13,51 @@ use serde_json::json;
 use crate::{filters, show};
 
 /// About the length of a token.
-const TOKEN_BYTES: usize = 4;
-/// Lists take turns, so that a busy machine slows them alike.
-const TURNS: usize = 20;
-const TURN_SECONDS: f64 = 0.05;
+const APPROX_BYTES_PER_TOKEN: usize = 4;
+/// The lists are measured in alternating rounds, so that a busy machine slows them alike.
+const MEASUREMENT_ROUNDS: usize = 20;
+const ROUND_CPU_SECONDS: f64 = 0.05;
 
 #[derive(Debug, Args)]
-pub struct Options {
+pub struct FilterBenchArgs {
     /// The word list
     list: PathBuf,
     /// A file with the text; it is checked as an answer
     text: PathBuf,
 }
 
-pub fn run(options: &Options, as_json: bool) -> anyhow::Result<()> {
-    let (written, list) = filters::read(&options.list)?;
-    let name = options.text.display();
-    let text = std::fs::read_to_string(&options.text).with_context(|| format!("read {name}"))?;
+pub fn run(args: &FilterBenchArgs, as_json: bool) -> anyhow::Result<()> {
+    let (list_source, list) = filters::read_word_list(&args.list)?;
+    let name = args.text.display();
+    let text = std::fs::read_to_string(&args.text).with_context(|| format!("read {name}"))?;
     ensure!(!text.is_empty(), "{name} is empty");
     let (mut tokens, mut rest) = (Vec::new(), &text[..]);
     while !rest.is_empty() {
         let token;
-        (token, rest) = rest.split_at(rest.ceil_char_boundary(TOKEN_BYTES));
+        (token, rest) = rest.split_at(rest.ceil_char_boundary(APPROX_BYTES_PER_TOKEN));
         tokens.push(token);
     }
 
-    let findings = check(&list, &[&text]);
+    let findings = run_filter(&list, &[&text]);
     ensure!(
-        findings.stop(&list).is_none(),
+        findings.stopping_category(&list).is_none(),
         "the list blocks or refuses this text before its end; measure with `mask`"
     );
     let mut lists = vec![list.clone()];
-    if list.count() > 0 && !list.numbers().is_empty() {
-        lists.push(List::parse(&written)?.without_numbers().into());
+    if list.term_count() > 0 && !list.pii_kind_names().is_empty() {
+        lists.push(WordList::parse(&list_source)?.without_pii().into());
     }
-    let (whole, stream) = (seconds(&lists, &[&text])?, seconds(&lists, &tokens)?);
+    let (whole, stream) = (
+        measure_seconds(&lists, &[&text])?,
+        measure_seconds(&lists, &tokens)?,
+    );
 
     let mb_per_s = text.len() as f64 / whole[0] / 1e6;
     let token_us = stream[0] / tokens.len() as f64 * 1e6;
-    let (terms, hits) = (list.count(), findings.hits(&list));
+    let (terms, hits) = (list.term_count(), findings.hits(&list));
     let mut report =
         json!({"terms": terms, "hits": hits, "mb_per_s": mb_per_s, "token_us": token_us});
-    let found = filters::describe(&hits);
+    let found = filters::describe_hits(&hits);
     let mut lines = format!(
         "{terms} terms: {mb_per_s:.0} MB/s whole, {token_us:.2} µs a token as a stream; found {found}\n"
     );
@@ -66,34 +69,34 @@ pub fn run(options: &Options, as_json: bool) -> anyhow::Result<()> {
     show::print(as_json, &report, |_| lines.clone())
 }
 
-/// How long each list takes to check the text once.
-fn seconds(lists: &[Arc<List>], pieces: &[&str]) -> anyhow::Result<Vec<f64>> {
+/// Measures the CPU seconds that each list takes to check the text once.
+fn measure_seconds(lists: &[Arc<WordList>], pieces: &[&str]) -> anyhow::Result<Vec<f64>> {
     let mut totals = vec![(0.0, 0.0); lists.len()];
     // Reading the clock takes longer than checking a short text.
     let repeats = (64_usize << 10).div_ceil(pieces.iter().map(|piece| piece.len()).sum());
-    for _ in 0..TURNS {
-        for (list, (seconds, rounds)) in lists.iter().zip(&mut totals) {
-            let begun = cpu_seconds()?;
-            while cpu_seconds()? - begun < TURN_SECONDS {
-                (0..repeats).for_each(|_| drop(check(list, pieces)));
-                *rounds += repeats as f64;
+    for _ in 0..MEASUREMENT_ROUNDS {
+        for (list, (seconds, checks)) in lists.iter().zip(&mut totals) {
+            let started = cpu_seconds()?;
+            while cpu_seconds()? - started < ROUND_CPU_SECONDS {
+                (0..repeats).for_each(|_| drop(run_filter(list, pieces)));
+                *checks += repeats as f64;
             }
-            *seconds += cpu_seconds()? - begun;
+            *seconds += cpu_seconds()? - started;
         }
     }
     Ok(totals
         .iter()
-        .map(|(seconds, rounds)| seconds / rounds)
+        .map(|(seconds, checks)| seconds / checks)
         .collect())
 }
 
-fn check(list: &Arc<List>, pieces: &[&str]) -> Findings {
-    let mut screen = Screen::new(list.clone(), Side::Output, Syntax::Plain);
-    let mut findings = Findings::default();
+fn run_filter(list: &Arc<WordList>, pieces: &[&str]) -> FilterFindings {
+    let mut text_filter = TextFilter::new(list.clone(), FilterDirection::Output, TextSyntax::Plain);
+    let mut findings = FilterFindings::default();
     for piece in pieces {
-        screen.push(piece, &mut findings);
+        text_filter.push(piece, &mut findings);
     }
-    screen.finish(&mut findings);
+    text_filter.finish(&mut findings);
     findings
 }
 

@@ -1,4 +1,4 @@
-//! The files of a bundle. Whatever is added loses its secrets, and what could not be read is listed.
+//! The files of a support bundle. Secrets are redacted from whatever is added, and what could not be read is listed.
 
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
@@ -6,21 +6,21 @@ use std::path::Path;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use izar_common::clock::wall_ms;
-use izar_common::quotes;
+use izar_common::engine_quotes;
 use izar_terminal::redact::redact;
 use serde_json::Value;
 
 /// Folder in the archive that holds all files.
-const FOLDER: &str = "izar-support";
+const ARCHIVE_ROOT_FOLDER: &str = "izar-support";
 
-pub struct Archive {
-    /// Whether to keep what external engines have said after their first request.
+pub struct SupportArchive {
+    /// Whether to keep what external engines have printed after their first request.
     pub has_engine_output: bool,
     files: Vec<(String, String)>,
     missing: Vec<String>,
 }
 
-impl Archive {
+impl SupportArchive {
     pub fn new(has_engine_output: bool) -> Self {
         Self {
             has_engine_output,
@@ -39,7 +39,7 @@ impl Archive {
 
     pub fn add_json(&mut self, name: &str, value: anyhow::Result<Value>) {
         let text = value.map(|mut value| {
-            self.strip_all(&mut value);
+            self.strip_engine_output_in_json(&mut value);
             format!("{value:#}\n")
         });
         self.add(name, text);
@@ -49,13 +49,13 @@ impl Archive {
         self.missing.push(redact(&format!("{what}: {why}")));
     }
 
-    /// One message, without an engine's words unless they were asked for.
-    pub fn strip(&self, message: &str) -> String {
-        let stripped = quotes::strip(message).filter(|_| !self.has_engine_output);
+    /// Removes the quoted output of an external engine from a message, unless `--engine-output` was given.
+    pub fn strip_engine_output(&self, message: &str) -> String {
+        let stripped = engine_quotes::strip(message).filter(|_| !self.has_engine_output);
         stripped.unwrap_or_else(|| message.to_owned())
     }
 
-    pub fn names(&self) -> Vec<&str> {
+    pub fn file_names(&self) -> Vec<&str> {
         self.files.iter().map(|(name, _)| name.as_str()).collect()
     }
 
@@ -76,18 +76,26 @@ impl Archive {
             header.set_mode(0o600);
             header.set_mtime(wall_ms() / 1000);
             header.set_size(text.len() as u64);
-            archive.append_data(&mut header, format!("{FOLDER}/{name}"), text.as_bytes())?;
+            archive.append_data(
+                &mut header,
+                format!("{ARCHIVE_ROOT_FOLDER}/{name}"),
+                text.as_bytes(),
+            )?;
         }
         let file = archive.into_inner()?.finish()?;
         file.sync_all()?;
         Ok(file.metadata()?.len())
     }
 
-    fn strip_all(&self, value: &mut Value) {
+    fn strip_engine_output_in_json(&self, value: &mut Value) {
         match value {
-            Value::String(text) => *text = self.strip(text),
-            Value::Array(all) => all.iter_mut().for_each(|one| self.strip_all(one)),
-            Value::Object(all) => all.values_mut().for_each(|one| self.strip_all(one)),
+            Value::String(text) => *text = self.strip_engine_output(text),
+            Value::Array(children) => children
+                .iter_mut()
+                .for_each(|child| self.strip_engine_output_in_json(child)),
+            Value::Object(children) => children
+                .values_mut()
+                .for_each(|child| self.strip_engine_output_in_json(child)),
             Value::Null | Value::Bool(_) | Value::Number(_) => {}
         }
     }

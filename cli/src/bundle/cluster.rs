@@ -1,20 +1,20 @@
-//! What a bundle gets from the controller, and through it from each agent.
+//! Collects what a support bundle gets from the controller, and through it from each agent.
 
 use futures_util::{StreamExt, stream};
-use izar_admin_types::logs::AgentSupport;
-use izar_client::admin::{Admin, escape};
+use izar_admin_types::logs::AgentSupportBundle;
+use izar_client::admin::{AdminClient, percent_encode};
 use izar_terminal::redact::redact;
 use serde_json::Value;
 
-use super::archive::Archive;
+use super::archive::SupportArchive;
 use crate::printable;
 
 /// Only the newest failed and abandoned requests are explained.
-const EXPLAINED: usize = 20;
-/// An agent that does not answer takes seconds.
-const AGENTS_AT_ONCE: usize = 8;
+const MAX_EXPLAINED_REQUESTS: usize = 20;
+/// Agents are queried concurrently, because one that does not respond takes seconds.
+const MAX_CONCURRENT_AGENT_REQUESTS: usize = 8;
 
-const LISTINGS: [(&str, &str); 11] = [
+const BUNDLED_LISTING_PATHS: [(&str, &str); 11] = [
     ("status", "/v1/status"),
     ("alerts", "/v1/alerts"),
     ("agents", "/v1/agents?stale=true"),
@@ -29,23 +29,24 @@ const LISTINGS: [(&str, &str); 11] = [
     ("turns", "/v1/turns?stale=true&limit=500"),
 ];
 
-pub async fn collect(admin: &Admin, archive: &mut Archive) {
-    for (name, path) in LISTINGS {
-        let mut answer = admin.get::<Value>(path).await;
-        match (name, &mut answer) {
-            ("changes", Ok(changes)) => review_changes(changes, archive),
-            ("turns", Ok(turns)) => explain(admin, turns, archive).await,
-            ("agents", Ok(agents)) => ask_agents(admin, agents, archive).await,
+pub async fn collect(admin: &AdminClient, archive: &mut SupportArchive) {
+    for (name, path) in BUNDLED_LISTING_PATHS {
+        let mut response = admin.get::<Value>(path).await;
+        match (name, &mut response) {
+            ("changes", Ok(changes)) => redact_changes(changes, archive),
+            ("turns", Ok(turns)) => explain_failed_turns(admin, turns, archive).await,
+            ("agents", Ok(agents)) => collect_from_agents(admin, agents, archive).await,
             ("agents", Err(_)) => archive.note_missing("agents/", "the agents could not be listed"),
             _ => {}
         }
-        archive.add_json(&format!("{name}.json"), answer);
+        archive.add_json(&format!("{name}.json"), response);
     }
     archive.add("metrics.txt", admin.metrics().await);
 }
 
-/// Secrets are recognized by their names, and a difference keeps its name apart from its values.
-fn review_changes(listing: &mut Value, archive: &mut Archive) {
+/// Redacts secrets in the list of changes, and notes if the list is incomplete. The archive recognizes a secret by its
+/// name, but a difference has the name and the values in separate fields.
+fn redact_changes(listing: &mut Value, archive: &mut SupportArchive) {
     if listing["is_complete"] == false {
         archive.note_missing(
             "some of changes.json",
@@ -67,29 +68,34 @@ fn review_changes(listing: &mut Value, archive: &mut Archive) {
     }
 }
 
-async fn ask_agents(admin: &Admin, listing: &Value, archive: &mut Archive) {
+async fn collect_from_agents(admin: &AdminClient, listing: &Value, archive: &mut SupportArchive) {
     let engine_output = archive.has_engine_output;
     let agents = listing["agents"].as_array().into_iter().flatten();
-    let mut answers = stream::iter(agents)
+    let mut responses = stream::iter(agents)
         .map(|agent| async move {
             let name = agent["agent"].as_str().unwrap_or_default();
             let path = format!(
                 "/v1/agents/{}/support?engine_output={engine_output}",
-                escape(name)
+                percent_encode(name)
             );
             (name, agent["gpus"] != 0, admin.get(&path).await)
         })
-        .buffered(AGENTS_AT_ONCE);
-    while let Some((name, has_cards, answer)) = answers.next().await {
+        .buffered(MAX_CONCURRENT_AGENT_REQUESTS);
+    while let Some((name, has_gpus, response)) = responses.next().await {
         let folder = format!("agents/{name}/");
-        match answer {
-            Ok(support) => add_agent(&folder, support, has_cards, archive),
+        match response {
+            Ok(support) => add_agent(&folder, support, has_gpus, archive),
             Err(error) => archive.note_missing(&folder, &format!("{error:#}")),
         }
     }
 }
 
-fn add_agent(folder: &str, support: AgentSupport, has_cards: bool, archive: &mut Archive) {
+fn add_agent(
+    folder: &str,
+    support: AgentSupportBundle,
+    has_gpus: bool,
+    archive: &mut SupportArchive,
+) {
     let mut text = String::new();
     for log in support.workers {
         text += &format!("== {}\n", log.worker);
@@ -110,21 +116,23 @@ fn add_agent(folder: &str, support: AgentSupport, has_cards: bool, archive: &mut
     let kernels = format!("{folder}kernels.txt");
     if let Some(report) = support.kernel_report {
         archive.add(&kernels, Ok(report));
-    } else if let Some(error) = support.kernel_report_error.filter(|_| has_cards) {
+    } else if let Some(error) = support.kernel_report_error.filter(|_| has_gpus) {
         let why = format!("{error}; save the output of `izar-agent probe --kernels` there");
         archive.note_missing(&kernels, &why);
     }
 }
 
-/// What happened to the newest failed and abandoned requests.
-async fn explain(admin: &Admin, turns: &Value, archive: &mut Archive) {
-    for id in failed(turns) {
-        let answer = admin.get(&format!("/v1/requests/{}", escape(&id))).await;
-        archive.add_json(&format!("explained/{id}.json"), answer);
+/// Adds an explanation of each of the newest failed and abandoned requests.
+async fn explain_failed_turns(admin: &AdminClient, turns: &Value, archive: &mut SupportArchive) {
+    for id in failed_turn_ids(turns) {
+        let response = admin
+            .get(&format!("/v1/requests/{}", percent_encode(&id)))
+            .await;
+        archive.add_json(&format!("explained/{id}.json"), response);
     }
 }
 
-fn failed(turns: &Value) -> Vec<String> {
+fn failed_turn_ids(turns: &Value) -> Vec<String> {
     let has_failed = |turn: &&Value| {
         ["failed", "abandoned"]
             .iter()
@@ -137,7 +145,7 @@ fn failed(turns: &Value) -> Vec<String> {
         .filter(has_failed);
     turns
         .filter_map(|turn| turn["turn"].as_str().map(str::to_owned))
-        .take(EXPLAINED)
+        .take(MAX_EXPLAINED_REQUESTS)
         .collect()
 }
 
@@ -154,8 +162,8 @@ mod tests {
             {"field": "engine.max_batch", "before": "16", "after": "1"},
         ]);
         let mut listing = json!({"changes": [{"differences": differences}], "is_complete": false});
-        let mut archive = Archive::new(false);
-        review_changes(&mut listing, &mut archive);
+        let mut archive = SupportArchive::new(false);
+        redact_changes(&mut listing, &mut archive);
         assert!(!listing.to_string().contains("hunter"), "{listing}");
         assert_eq!(listing["changes"][0]["differences"][1], differences[1]);
         assert_eq!(archive.missing().len(), 1);
@@ -165,6 +173,6 @@ mod tests {
     fn failed_and_abandoned_requests_are_explained() {
         let turn = |id: &str, outcome: &str| json!({ "turn": id, "outcome": outcome });
         let turns = json!({ "turns": [turn("a", "finished"), turn("b", "failed"), turn("c", "abandoned")] });
-        assert_eq!(failed(&turns), ["b", "c"]);
+        assert_eq!(failed_turn_ids(&turns), ["b", "c"]);
     }
 }

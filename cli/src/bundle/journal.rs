@@ -5,46 +5,50 @@ use std::process::Command;
 use anyhow::{Context, anyhow};
 use serde_json::{Map, Value};
 
-use super::archive::Archive;
+use super::archive::SupportArchive;
 use crate::show;
 
-/// Some hours of a quiet node.
-const LINES: usize = 5000;
-/// The beginnings of fields that say where a record came from, not what happened.
-const ORIGINS: [&str; 7] = [
+/// Covers some hours of a quiet node.
+const MAX_JOURNAL_LINES: usize = 5000;
+/// The prefixes of fields that say where a record came from, not what happened.
+const JOURNAL_METADATA_PREFIXES: [&str; 7] = [
     "_", "CODE_", "SYSLOG_", "MESSAGE", "PRIORITY", "TARGET", "TID",
 ];
 
 /// Recent entries, from the namespace that the units log to and from the units themselves.
-pub fn read(archive: &Archive) -> anyhow::Result<String> {
+pub fn read(archive: &SupportArchive) -> anyhow::Result<String> {
     let mut text = String::new();
-    let mut complaint = String::new();
+    let mut stderr = String::new();
     for source in ["--namespace=izar", "--unit=izar-*"] {
         let output = Command::new("journalctl")
             .args([source, "--no-pager", "--output=json", "--all"])
-            .arg(format!("--lines={LINES}"))
+            .arg(format!("--lines={MAX_JOURNAL_LINES}"))
             .output()
             .context("run journalctl; without journald, add the daemons' logs yourself")?;
-        complaint = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
         if !output.stdout.is_empty() {
             text += &format!("== {source}\n");
             let entries = String::from_utf8_lossy(&output.stdout);
-            text.extend(entries.lines().filter_map(|entry| line(entry, archive)));
+            text.extend(
+                entries
+                    .lines()
+                    .filter_map(|entry| format_entry(entry, archive)),
+            );
         }
     }
     match text.is_empty() {
         true => Err(anyhow!(
-            "this user sees no entries of Izar in the journal. {complaint}"
+            "this user sees no entries of Izar in the journal. {stderr}"
         )),
         false => Ok(text),
     }
 }
 
-fn line(entry: &str, archive: &Archive) -> Option<String> {
+fn format_entry(entry: &str, archive: &SupportArchive) -> Option<String> {
     let Ok(fields) = serde_json::from_str::<Map<String, Value>>(entry) else {
-        return Some(archive.strip(entry) + "\n");
+        return Some(archive.strip_engine_output(entry) + "\n");
     };
-    let field = |name: &str| fields.get(name).map(text).unwrap_or_default();
+    let field = |name: &str| fields.get(name).map(field_text).unwrap_or_default();
     let program = field("SYSLOG_IDENTIFIER");
     // An agent passes on its engines' output this way, and older agents do not mark what follows a request.
     let may_quote = program == "izar-agent" && field("_TRANSPORT") == "stdout";
@@ -53,22 +57,29 @@ fn line(entry: &str, archive: &Archive) -> Option<String> {
     }
 
     let at_us: u64 = field("__REALTIME_TIMESTAMP").parse().unwrap_or(0);
-    let message = archive.strip(&field("MESSAGE"));
+    let message = archive.strip_engine_output(&field("MESSAGE"));
     let mut line = format!(
         "{} {program}[{}]: {message}",
         show::time(at_us / 1000),
         field("_PID")
     );
     for (name, value) in &fields {
-        if !ORIGINS.iter().any(|origin| name.starts_with(origin)) {
-            line += &format!(" {}={}", name.to_lowercase(), archive.strip(&text(value)));
+        if !JOURNAL_METADATA_PREFIXES
+            .iter()
+            .any(|prefix| name.starts_with(prefix))
+        {
+            line += &format!(
+                " {}={}",
+                name.to_lowercase(),
+                archive.strip_engine_output(&field_text(value))
+            );
         }
     }
     Some(line + "\n")
 }
 
-/// journalctl writes a value with control characters as a list of bytes.
-fn text(value: &Value) -> String {
+/// Returns a field's text. journalctl writes a value with control characters as a list of bytes.
+fn field_text(value: &Value) -> String {
     if let Some(text) = value.as_str() {
         return text.to_owned();
     }
@@ -92,12 +103,15 @@ mod tests {
             })
             .to_string()
         };
-        let record = line(&entry("journal"), &Archive::new(false)).unwrap();
+        let record = format_entry(&entry("journal"), &SupportArchive::new(false)).unwrap();
         let expected = " izar-agent[7]: worker failed reason=the engine ended (engine output left out) worker=m.0\n";
         assert!(record.ends_with(expected), "{record}");
-        assert_eq!(line(&entry("stdout"), &Archive::new(false)), None);
+        assert_eq!(
+            format_entry(&entry("stdout"), &SupportArchive::new(false)),
+            None
+        );
         assert!(
-            line(&entry("stdout"), &Archive::new(true))
+            format_entry(&entry("stdout"), &SupportArchive::new(true))
                 .unwrap()
                 .contains("张伟")
         );

@@ -5,17 +5,17 @@ use std::path::Path;
 
 use anyhow::{Context, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use izar_documents::image::{FILE_BYTES, check_start};
+use izar_documents::image::{MAX_IMAGE_FILE_BYTES, check_start};
 use serde_json::{Value, json};
 
-/// Reads a file as a part of a message.
-pub fn part(path: &Path) -> anyhow::Result<Value> {
+/// Reads an image file as a content part of a message.
+pub fn read_image_part(path: &Path) -> anyhow::Result<Value> {
     let url = data_url(path).with_context(|| format!("--image {}", path.display()))?;
     Ok(json!({"type": "image_url", "image_url": {"url": url}}))
 }
 
 /// The content of a message, with any images before its text.
-pub fn content(images: &[Value], text: String) -> Value {
+pub fn message_content(images: &[Value], text: String) -> Value {
     if images.is_empty() {
         return text.into();
     }
@@ -23,8 +23,8 @@ pub fn content(images: &[Value], text: String) -> Value {
     images.iter().cloned().chain([text]).collect()
 }
 
-/// Leaves only the models in `/v1/models` that read images.
-pub fn keep_readers(list: &mut Value) -> anyhow::Result<()> {
+/// Keeps only those models of `/v1/models` that accept images.
+pub fn retain_vision_models(list: &mut Value) -> anyhow::Result<()> {
     let models = list["data"]
         .as_array_mut()
         .context("parse the list of models")?;
@@ -42,7 +42,7 @@ pub fn keep_readers(list: &mut Value) -> anyhow::Result<()> {
 fn data_url(path: &Path) -> anyhow::Result<String> {
     let mut file = Vec::new();
     std::fs::File::open(path)?
-        .take(FILE_BYTES as u64 + 1)
+        .take(MAX_IMAGE_FILE_BYTES as u64 + 1)
         .read_to_end(&mut file)?;
     let media_type = check_start(&file)?;
     Ok(format!(

@@ -1,21 +1,30 @@
 //! Reports the alarms that a controller raises about itself.
 
-use izar_admin_types::Status;
-use izar_admin_types::alerts::Alarm;
+use izar_admin_types::ControllerStatus;
+use izar_admin_types::alerts::ControllerAlarm;
 
-use super::Finding;
+use super::DoctorFinding;
 
-const FIX: &str = "find its alert with izar alerts list, and look that up in docs/operating.md";
+const ALARM_FIX_HINT: &str =
+    "find its alert with izar alerts list, and look that up in docs/operating.md";
 
-pub fn judge(status: &Status) -> Vec<Finding> {
+pub fn evaluate(status: &ControllerStatus) -> Vec<DoctorFinding> {
     let mut findings = Vec::new();
     for (kind, cause) in &status.alarms {
         let check = kind.replace('_', " ");
-        // Damage has a check of its own, which tells what is mended from what is not.
-        if kind == Alarm::NotReady.name() {
-            findings.push(Finding::failure(&check, cause.clone(), FIX));
-        } else if kind != Alarm::Damage.name() {
-            findings.push(Finding::warning(&check, cause.clone(), FIX));
+        // Damaged data has a check of its own, which distinguishes repaired from unrepaired damage.
+        if kind == ControllerAlarm::NotReady.name() {
+            findings.push(DoctorFinding::failure(
+                &check,
+                cause.clone(),
+                ALARM_FIX_HINT,
+            ));
+        } else if kind != ControllerAlarm::DataDamaged.name() {
+            findings.push(DoctorFinding::warning(
+                &check,
+                cause.clone(),
+                ALARM_FIX_HINT,
+            ));
         }
     }
     findings

@@ -1,34 +1,35 @@
-//! Checks that a running controller answers: the leader, unreachable nodes, clocks, versions, the
-//! age of the last backup, and problems with agents and deployments.
+//! The checks that query a running controller: the leader, unreachable nodes, clocks, versions, the age of the last
+//! backup, and problems with agents and deployments.
 
 use std::io::ErrorKind;
 use std::path::Path;
 
-use izar_admin_types::gpus::{Gpu, Gpus};
+use izar_admin_types::gpus::{GpuListing, GpuListingRow};
 use izar_admin_types::{
-    AgentDetail, Agents, KeyStatus, Keys, Peer, Peers, Standing, Status, TERMS,
+    AgentDetail, AgentList, ApiKeyList, ApiKeyStatus, ControllerStatus, MAX_TERMS_PER_LIFE,
+    PeerControllerList, PeerControllerStatus, Standing,
 };
-use izar_client::admin::Admin;
+use izar_client::admin::AdminClient;
 use izar_common::clock::wall_ms;
-use izar_common::health::gpu::State;
+use izar_common::health::gpu::GpuState;
 use izar_common::id::NodeId;
-use izar_common::seal::Under;
+use izar_common::seal::PepperGeneration;
 use tokio::net::UnixStream;
 
-use super::machine::{CERTIFICATE_FIX, DAYS_WARNING};
-use super::unit::Unit;
-use super::{Daemon, Finding};
+use super::machine::{CERT_EXPIRY_WARNING_DAYS, CERTIFICATE_FIX_HINT};
+use super::systemd::SystemdUnitState;
+use super::{ControllerProcessState, DoctorFinding};
 use crate::show;
 
-/// Hybrid time follows the fastest clock of the group. A clock that is this far ahead puts wrong
-/// times into records, and makes certificates and deadlines unreliable.
-const AHEAD_MS: u64 = 500;
+/// The hybrid logical clock follows the fastest clock of the group. A clock that is this far ahead puts wrong times
+/// into records, and makes certificates and deadlines unreliable.
+const MAX_CLOCK_SKEW_MS: u64 = 500;
 /// Backups run every hour, so after this time several have failed.
-const BACKUP_OLD_MS: u64 = 4 * 60 * 60 * 1000;
+const MAX_BACKUP_AGE_MS: u64 = 4 * 60 * 60 * 1000;
 
 /// Whether a controller is behind a socket. This does not start a stopped one.
-pub async fn is_there(socket: &Path) -> bool {
-    if Unit::behind(socket).stopped {
+pub async fn has_controller_at(socket: &Path) -> bool {
+    if SystemdUnitState::for_socket(socket).is_stopped {
         return true;
     }
     match UnixStream::connect(socket).await {
@@ -38,80 +39,92 @@ pub async fn is_there(socket: &Path) -> bool {
 }
 
 /// Runs every check for a controller. Also returns the state of its process.
-pub async fn examine(admin: &Admin) -> (Vec<Finding>, Daemon) {
+pub async fn run_checks(admin: &AdminClient) -> (Vec<DoctorFinding>, ControllerProcessState) {
     let Some(socket) = admin.socket() else {
         let fix = "check the address and the key, or run izar doctor on the controller's machine";
-        return (ask(admin, fix).await, Daemon::Unseen);
+        return (
+            run_api_checks(admin, fix).await,
+            ControllerProcessState::Unknown,
+        );
     };
-    let unit = Unit::behind(socket);
-    if unit.stopped {
+    let unit = SystemdUnitState::for_socket(socket);
+    if unit.is_stopped {
         let fix = "unless a backup is being restored here, start it: systemctl start izar-controller.socket izar-controller.service. journalctl --namespace=+izar -u izar-controller shows why it stopped";
         let found = "stopped; the cluster was not checked, because that would start it";
         return (
-            vec![Finding::failure("controller", found, fix)],
-            Daemon::Stopped,
+            vec![DoctorFinding::failure("controller", found, fix)],
+            ControllerProcessState::Stopped,
         );
     }
-    let daemon = match UnixStream::connect(socket).await {
-        Ok(stream) => process(&stream, unit.pid).map_or(Daemon::Unseen, Daemon::Runs),
+    let process_state = match UnixStream::connect(socket).await {
+        Ok(stream) => peer_pid(&stream, unit.pid).map_or(
+            ControllerProcessState::Unknown,
+            ControllerProcessState::Running,
+        ),
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
             let fix = "run this as root, or as a member of the socket's group (izar-admin); other checks were skipped, too";
             let found = format!("cannot connect to {}: {error}", socket.display());
-            let daemon = unit.pid.map_or(Daemon::Unseen, Daemon::Runs);
-            return (vec![Finding::warning("controller", found, fix)], daemon);
+            let process_state = unit.pid.map_or(
+                ControllerProcessState::Unknown,
+                ControllerProcessState::Running,
+            );
+            return (
+                vec![DoctorFinding::warning("controller", found, fix)],
+                process_state,
+            );
         }
-        Err(_) => Daemon::Stopped,
+        Err(_) => ControllerProcessState::Stopped,
     };
     let fix = "start it (systemctl start izar-controller), or see why it stopped (journalctl --namespace=+izar -u izar-controller)";
-    (ask(admin, fix).await, daemon)
+    (run_api_checks(admin, fix).await, process_state)
 }
 
-/// The checks that need only the admin API. `fix` is for a controller that does not answer.
-async fn ask(admin: &Admin, fix: &str) -> Vec<Finding> {
-    let status: Status = match admin.get("/v1/status").await {
+/// Runs the checks that need only the admin API. `fix` is the hint for a controller that does not respond.
+async fn run_api_checks(admin: &AdminClient, fix: &str) -> Vec<DoctorFinding> {
+    let status: ControllerStatus = match admin.get("/v1/status").await {
         Ok(status) => status,
         Err(error) => {
             let found = format!("does not answer: {error:#}");
-            return vec![Finding::failure("controller", found, fix)];
+            return vec![DoctorFinding::failure("controller", found, fix)];
         }
     };
-    let mut findings = judge(&status, wall_ms());
-    findings.extend(super::alarms::judge(&status));
-    findings.extend(super::outages::examine(admin, &status.node).await);
-    match admin.get::<Peers>("/v1/peers").await {
+    let mut findings = evaluate_status(&status, wall_ms());
+    findings.extend(super::alarms::evaluate(&status));
+    findings.extend(super::outages::run_checks(admin, &status.node).await);
+    match admin.get::<PeerControllerList>("/v1/peers").await {
         Ok(peers) => findings.extend(
             peers
                 .peers
                 .iter()
-                .map(|peer| judge_peer(peer, &status.version)),
+                .map(|peer| evaluate_peer(peer, &status.version)),
         ),
         Err(error) => {
             let fix = "restart the daemon after an upgrade, or use izar in the same version";
-            findings.push(Finding::warning("peer", format!("{error:#}"), fix));
+            findings.push(DoctorFinding::warning("peer", format!("{error:#}"), fix));
         }
     }
-    findings.extend(super::members::examine(admin).await);
-    findings.extend(super::sites::examine(admin).await);
-    findings.push(super::reader::examine(admin).await);
-    findings.push(super::separation::examine(admin).await);
-    findings.extend(super::master_key::examine(admin).await);
-    findings.extend(super::damage::controller(admin).await);
-    findings.extend(super::objects::examine(admin).await);
-    findings.extend(super::knowledge::examine(admin).await);
+    findings.extend(super::members::run_checks(admin).await);
+    findings.extend(super::sites::run_checks(admin).await);
+    findings.push(super::reader::run_check(admin).await);
+    findings.push(super::separation::run_check(admin).await);
+    findings.extend(super::master_key::run_check(admin).await);
+    findings.extend(super::damage::check_controller(admin).await);
+    findings.extend(super::objects::run_check(admin).await);
+    findings.extend(super::knowledge::run_checks(admin).await);
     // From here on, this node's own view is enough. The quorum was checked above.
-    findings.extend(super::damage::missing_weights(admin).await);
-    findings.extend(super::routes::examine(admin).await);
-    findings.extend(super::providers::examine(admin).await);
-    findings.extend(super::word_lists::examine(admin).await);
-    let gpus = match admin.get::<Gpus>("/v1/gpus").await {
+    findings.extend(super::damage::check_missing_weights(admin).await);
+    findings.extend(super::routes::run_checks(admin).await);
+    findings.extend(super::providers::run_checks(admin).await);
+    findings.extend(super::word_lists::run_checks(admin).await);
+    let gpus = match admin.get::<GpuListing>("/v1/gpus").await {
         Ok(gpus) => gpus,
         Err(error) => {
-            findings.push(Finding::warning(
+            findings.push(DoctorFinding::warning(
                 "gpu",
                 format!("{error:#}"),
                 "try again: izar gpus",
             ));
-            Gpus {
+            GpuListing {
                 gpus: vec![],
                 agents: vec![],
                 remembered: vec![],
@@ -119,17 +132,17 @@ async fn ask(admin: &Admin, fix: &str) -> Vec<Finding> {
             }
         }
     };
-    match admin.get::<Keys>("/v1/keys?stale=true").await {
-        Ok(keys) => findings.extend(judge_keys(&keys)),
-        Err(error) => findings.push(Finding::warning(
+    match admin.get::<ApiKeyList>("/v1/keys?stale=true").await {
+        Ok(keys) => findings.extend(evaluate_keys(&keys)),
+        Err(error) => findings.push(DoctorFinding::warning(
             "keys",
             format!("{error:#}"),
             "try again: izar keys list",
         )),
     }
-    match admin.get::<Agents>("/v1/agents?stale=true").await {
-        Ok(agents) => findings.extend(judge_agents(&agents.agents, &gpus, wall_ms())),
-        Err(error) => findings.push(Finding::warning(
+    match admin.get::<AgentList>("/v1/agents?stale=true").await {
+        Ok(agents) => findings.extend(evaluate_agents(&agents.agents, &gpus, wall_ms())),
+        Err(error) => findings.push(DoctorFinding::warning(
             "agents",
             format!("{error:#}"),
             "try again: izar agents list",
@@ -140,38 +153,38 @@ async fn ask(admin: &Admin, fix: &str) -> Vec<Finding> {
 
 /// The process at the other end of the socket. If systemd created the socket, the kernel names
 /// systemd, and the unit's process is returned instead.
-fn process(stream: &UnixStream, of_unit: Option<u32>) -> Option<u32> {
+fn peer_pid(stream: &UnixStream, unit_pid: Option<u32>) -> Option<u32> {
     let pid = stream
         .peer_cred()
         .ok()?
         .pid()
         .and_then(|pid| pid.try_into().ok())?;
-    if pid == 1 { of_unit } else { Some(pid) }
+    if pid == 1 { unit_pid } else { Some(pid) }
 }
 
-fn judge(status: &Status, now_ms: u64) -> Vec<Finding> {
-    let own = env!("CARGO_PKG_VERSION");
-    let mut findings = vec![if status.version == own {
-        Finding::ok(
+fn evaluate_status(status: &ControllerStatus, now_ms: u64) -> Vec<DoctorFinding> {
+    let own_version = env!("CARGO_PKG_VERSION");
+    let mut findings = vec![if status.version == own_version {
+        DoctorFinding::ok(
             "controller",
-            format!("{} is running version {own}", status.node),
+            format!("{} is running version {own_version}", status.node),
         )
     } else {
         let found = format!(
-            "{} is running version {}, but this program is version {own}",
+            "{} is running version {}, but this program is version {own_version}",
             status.node, status.version
         );
-        Finding::warning(
+        DoctorFinding::warning(
             "controller",
             found,
             "restart the daemon after an upgrade, or use izar in the same version",
         )
     }];
     findings.push(match &status.leader {
-        Some(leader) => Finding::ok("quorum", format!("{leader} is the leader in term {}", status.term % TERMS)),
+        Some(leader) => DoctorFinding::ok("quorum", format!("{leader} is the leader in term {}", status.term % MAX_TERMS_PER_LIFE)),
         None => {
             let fix = "a majority of the members must be running and connected to each other. Start those that are down; if they are lost for good, see docs/backup.md";
-            Finding::failure("quorum", "no leader: nothing can be changed or recorded", fix)
+            DoctorFinding::failure("quorum", "no leader: nothing can be changed or recorded", fix)
         }
     });
     for away in &status.away {
@@ -182,28 +195,28 @@ fn judge(status: &Status, now_ms: u64) -> Vec<Finding> {
         );
         let fix =
             "check whether it is running, and whether a firewall blocks UDP between the two nodes";
-        findings.push(Finding::warning("member", found, fix));
+        findings.push(DoctorFinding::warning("member", found, fix));
     }
-    let ahead = status.latest_ms.saturating_sub(now_ms);
-    findings.push(if ahead > AHEAD_MS {
+    let ahead_ms = status.latest_ms.saturating_sub(now_ms);
+    findings.push(if ahead_ms > MAX_CLOCK_SKEW_MS {
         let found = format!(
             "the clock of a controller is {} ahead of this machine",
-            show::duration(ahead)
+            show::duration(ahead_ms)
         );
-        Finding::warning(
+        DoctorFinding::warning(
             "clock offset",
             found,
             "compare the clocks of the controllers, and synchronize them with NTP",
         )
     } else {
-        Finding::ok(
+        DoctorFinding::ok(
             "clock offset",
             "no controller's clock is ahead of this machine",
         )
     });
-    findings.push(backup(status, now_ms));
+    findings.push(evaluate_backup(status, now_ms));
     if status.draining {
-        findings.push(Finding::warning(
+        findings.push(DoctorFinding::warning(
             "drain",
             "this controller is draining: clients move to other controllers",
             "izar undrain cancels this",
@@ -214,7 +227,7 @@ fn judge(status: &Status, now_ms: u64) -> Vec<Finding> {
             "{}: {} of {} replicas are ready",
             deployment.name, deployment.ready, deployment.wanted
         );
-        findings.push(Finding::warning(
+        findings.push(DoctorFinding::warning(
             "deployment",
             found,
             format!("izar models list shows the reason, and izar models logs {} the workers' last lines", deployment.name),
@@ -223,11 +236,11 @@ fn judge(status: &Status, now_ms: u64) -> Vec<Finding> {
     findings
 }
 
-fn backup(status: &Status, now_ms: u64) -> Finding {
-    const CHECK: &str = "backup";
-    const FIX: &str = "create one with izar backup --to PLACE. For the timer, see docs/backup.md, and journalctl --namespace=izar -u izar-backup on every controller";
+fn evaluate_backup(status: &ControllerStatus, now_ms: u64) -> DoctorFinding {
+    const CHECK_NAME: &str = "backup";
+    const BACKUP_FIX_HINT: &str = "create one with izar backup --to PLACE. For the timer, see docs/backup.md, and journalctl --namespace=izar -u izar-backup on every controller";
     let Some(last) = &status.last_backup else {
-        return Finding::warning(CHECK, "there is no backup yet", FIX);
+        return DoctorFinding::warning(CHECK_NAME, "there is no backup yet", BACKUP_FIX_HINT);
     };
     let age_ms = now_ms.saturating_sub(last.taken_ms);
     let found = format!(
@@ -235,76 +248,76 @@ fn backup(status: &Status, now_ms: u64) -> Finding {
         show::duration(age_ms),
         last.kept_as
     );
-    if age_ms > BACKUP_OLD_MS {
-        Finding::warning(CHECK, found, FIX)
+    if age_ms > MAX_BACKUP_AGE_MS {
+        DoctorFinding::warning(CHECK_NAME, found, BACKUP_FIX_HINT)
     } else {
-        Finding::ok(CHECK, found)
+        DoctorFinding::ok(CHECK_NAME, found)
     }
 }
 
-/// Compares another controller with this one, which runs version `own`.
-fn judge_peer(peer: &Peer, own: &str) -> Finding {
-    const CHECK: &str = "peer";
+/// Compares another controller with this one, which runs version `own_version`.
+fn evaluate_peer(peer: &PeerControllerStatus, own_version: &str) -> DoctorFinding {
+    const CHECK_NAME: &str = "peer";
     let node = &peer.node;
     let (Some(version), Some(ahead_ms)) = (&peer.version, peer.ahead_ms) else {
         let fix = "check whether it is running, whether a firewall blocks UDP between the two nodes, and whether it runs a very old version";
-        return Finding::warning(
-            CHECK,
+        return DoctorFinding::warning(
+            CHECK_NAME,
             format!("{node} does not report its version and clock"),
             fix,
         );
     };
-    let apart = show::duration(ahead_ms.unsigned_abs());
+    let skew = show::duration(ahead_ms.unsigned_abs());
     let clock = if ahead_ms < 0 {
-        format!("{apart} behind")
+        format!("{skew} behind")
     } else {
-        format!("{apart} ahead")
+        format!("{skew} ahead")
     };
-    if ahead_ms.unsigned_abs() > AHEAD_MS {
+    if ahead_ms.unsigned_abs() > MAX_CLOCK_SKEW_MS {
         let fix = "compare the clocks of the controllers, and synchronize them with NTP";
-        return Finding::warning(
-            CHECK,
+        return DoctorFinding::warning(
+            CHECK_NAME,
             format!("the clock of {node} is {clock} of this controller"),
             fix,
         );
     }
-    if version != own {
+    if version != own_version {
         let fix = "an upgrade is running or was interrupted. Run playbooks/upgrade.yml to finish it, or restart the older node (docs/upgrading.md)";
-        return Finding::warning(
-            CHECK,
-            format!("{node} is running version {version}, this controller {own}"),
+        return DoctorFinding::warning(
+            CHECK_NAME,
+            format!("{node} is running version {version}, this controller {own_version}"),
             fix,
         );
     }
-    Finding::ok(
-        CHECK,
+    DoctorFinding::ok(
+        CHECK_NAME,
         format!("{node} is running version {version}; its clock is {clock}"),
     )
 }
 
 /// Finds keys that need the previous pepper, or one that this controller does not have.
-fn judge_keys(
-    Keys {
+fn evaluate_keys(
+    ApiKeyList {
         keys,
         previous_pepper,
-    }: &Keys,
-) -> Vec<Finding> {
-    const CHECK: &str = "keys";
-    let active = || keys.iter().filter(|key| key.status == KeyStatus::Active);
-    let under = |pepper| active().filter(|key| key.pepper == pepper).count();
+    }: &ApiKeyList,
+) -> Vec<DoctorFinding> {
+    const CHECK_NAME: &str = "keys";
+    let active = || keys.iter().filter(|key| key.status == ApiKeyStatus::Active);
+    let count_with_pepper = |pepper| active().filter(|key| key.pepper == pepper).count();
     let mut findings = Vec::new();
-    let unknown = under(Under::Unknown);
+    let unknown = count_with_pepper(PepperGeneration::Unknown);
     if unknown > 0 {
         let found = format!(
             "{unknown} keys do not work, because this controller does not have the pepper that they were created with"
         );
         let fix = "set secrets.previous_pepper to that pepper, or create new keys and revoke the old ones (izar keys list)";
-        findings.push(Finding::failure(CHECK, found, fix));
+        findings.push(DoctorFinding::failure(CHECK_NAME, found, fix));
     }
-    match under(Under::Previous) {
+    match count_with_pepper(PepperGeneration::Previous) {
         0 if *previous_pepper => {
-            findings.push(Finding::ok(
-                CHECK,
+            findings.push(DoctorFinding::ok(
+                CHECK_NAME,
                 "no key needs the previous pepper any more; you can remove secrets.previous_pepper",
             ));
         }
@@ -314,68 +327,70 @@ fn judge_keys(
                 "{waiting} keys still need the previous pepper, because they were not used since it changed"
             );
             let fix = "keep secrets.previous_pepper until they are used, or revoke them (izar keys list shows them)";
-            findings.push(Finding::warning(CHECK, found, fix));
+            findings.push(DoctorFinding::warning(CHECK_NAME, found, fix));
         }
     }
     findings
 }
 
-/// GPUs that get less work or none. A quarantined one is a failure, because it stays unused until
-/// an operator releases it.
-fn judge_gpus(agent: &NodeId, gpus: &Gpus) -> Vec<Finding> {
-    const FIX: &str = "izar gpus shows the necessary repair (docs/gpus.md)";
+/// Reports GPUs that get less work or none. A quarantined one is a failure, because it stays unused until an operator
+/// releases it.
+fn evaluate_gpus(agent: &NodeId, gpus: &GpuListing) -> Vec<DoctorFinding> {
+    const GPU_FIX_HINT: &str = "izar gpus shows the necessary repair (docs/gpus.md)";
     let mut findings = Vec::new();
-    for Gpu { view, .. } in gpus.gpus.iter().filter(|gpu| gpu.agent == *agent) {
+    for GpuListingRow { view, .. } in gpus.gpus.iter().filter(|gpu| gpu.agent == *agent) {
         let found = format!(
             "GPU {} of {agent} is {}: {}",
             view.index, view.state, view.reason
         );
         match view.state {
-            State::Quarantined => findings.push(Finding::failure("gpu", found, FIX)),
-            State::Unknown | State::Healthy | State::Probation => {}
-            _ => findings.push(Finding::warning("gpu", found, FIX)),
+            GpuState::Quarantined => {
+                findings.push(DoctorFinding::failure("gpu", found, GPU_FIX_HINT))
+            }
+            GpuState::Unknown | GpuState::Healthy | GpuState::Probation => {}
+            _ => findings.push(DoctorFinding::warning("gpu", found, GPU_FIX_HINT)),
         }
     }
     findings
 }
 
 /// Whole days until a time in Unix seconds. Negative if it has passed.
-fn days_left(until: i64, now_ms: u64) -> i64 {
-    until
+fn days_left(until_s: i64, now_ms: u64) -> i64 {
+    until_s
         .saturating_sub((now_ms / 1000) as i64)
         .div_euclid(86_400)
 }
 
-fn judge_agents(agents: &[AgentDetail], gpus: &Gpus, now_ms: u64) -> Vec<Finding> {
+fn evaluate_agents(agents: &[AgentDetail], gpus: &GpuListing, now_ms: u64) -> Vec<DoctorFinding> {
     if agents.is_empty() {
-        return vec![Finding::warning(
+        return vec![DoctorFinding::warning(
             "agents",
             "no agent has connected yet",
             "start one with izar-agent --config agent.toml",
         )];
     }
-    let judge = |agent: &AgentDetail| {
-        let (name, own) = (&agent.agent, env!("CARGO_PKG_VERSION"));
+    let evaluate_agent = |agent: &AgentDetail| {
+        let (name, own_version) = (&agent.agent, env!("CARGO_PKG_VERSION"));
         match &agent.version {
             _ if !agent.connected => {
                 let found = format!(
                     "{name} has been disconnected since {}",
                     show::time(agent.last_report_ms)
                 );
-                Finding::warning(
+                DoctorFinding::warning(
                     "agent",
                     found,
                     "see its journal, and check whether it can reach this controller over UDP",
                 )
             }
-            _ if agent.cloned => Finding::failure(
+            _ if agent.cloned => DoctorFinding::failure(
                 "agent",
                 format!("two agents have the name {name}"),
                 "the controller's log has their addresses; stop one, and give it its own certificate (izar pki issue)",
             ),
-            Some(version) if version != own => Finding::warning(
+            Some(version) if version != own_version => DoctorFinding::warning(
                 "agent",
-                format!("{name} is running version {version}, not {own}"),
+                format!("{name} is running version {version}, not {own_version}"),
                 "upgrade it",
             ),
             _ => match gpus
@@ -385,7 +400,7 @@ fn judge_agents(agents: &[AgentDetail], gpus: &Gpus, now_ms: u64) -> Vec<Finding
             {
                 Some(server) => {
                     let fix = "izar gpus shows the necessary repair (docs/gpus.md); run izar doctor on that server for details";
-                    Finding::failure(
+                    DoctorFinding::failure(
                         "agent",
                         format!("{name} gets no work: {}", server.fault),
                         fix,
@@ -395,13 +410,13 @@ fn judge_agents(agents: &[AgentDetail], gpus: &Gpus, now_ms: u64) -> Vec<Finding
                     .machine
                     .map(|machine| days_left(machine.certificate_expires, now_ms))
                 {
-                    Some(days) if days < DAYS_WARNING => {
+                    Some(days) if days < CERT_EXPIRY_WARNING_DAYS => {
                         let found = if days < 0 {
                             format!("the certificate of {name} has expired")
                         } else {
                             format!("the certificate of {name} expires in {days} days")
                         };
-                        Finding::warning("agent", found, CERTIFICATE_FIX)
+                        DoctorFinding::warning("agent", found, CERTIFICATE_FIX_HINT)
                     }
                     _ => match agent.standing {
                         Some(standing) => {
@@ -413,9 +428,9 @@ fn judge_agents(agents: &[AgentDetail], gpus: &Gpus, now_ms: u64) -> Vec<Finding
                             let fix = format!(
                                 "when maintenance is finished: izar agents uncordon {name}"
                             );
-                            Finding::warning("agent", found, fix)
+                            DoctorFinding::warning("agent", found, fix)
                         }
-                        None => Finding::ok("agent", format!("{name} is connected")),
+                        None => DoctorFinding::ok("agent", format!("{name} is connected")),
                     },
                 },
             },
@@ -423,19 +438,25 @@ fn judge_agents(agents: &[AgentDetail], gpus: &Gpus, now_ms: u64) -> Vec<Finding
     };
     agents
         .iter()
-        .flat_map(|agent| [vec![judge(agent)], judge_gpus(&agent.agent, gpus)].concat())
+        .flat_map(|agent| {
+            [
+                vec![evaluate_agent(agent)],
+                evaluate_gpus(&agent.agent, gpus),
+            ]
+            .concat()
+        })
         .collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use izar_admin_types::KeyView;
-    use izar_common::health::Machine;
+    use izar_admin_types::ApiKeyView;
+    use izar_common::health::MachineStatus;
 
-    use super::super::Verdict;
+    use super::super::DoctorVerdict;
     use super::*;
 
-    fn status(leader: Option<&str>) -> Status {
+    fn status(leader: Option<&str>) -> ControllerStatus {
         serde_json::from_value(serde_json::json!({
             "node": "c1", "version": env!("CARGO_PKG_VERSION"), "role": "follower", "leader": leader, "term": 3,
             "applied": 9, "members": [], "api": {"endpoint": "https://127.0.0.1:8443", "plaintext_endpoint": null},
@@ -445,96 +466,99 @@ mod tests {
         .unwrap()
     }
 
-    fn bad(findings: &[Finding]) -> Vec<(&str, Verdict)> {
-        let bad = findings.iter().filter(|f| f.verdict != Verdict::Ok);
+    fn bad(findings: &[DoctorFinding]) -> Vec<(&str, DoctorVerdict)> {
+        let bad = findings.iter().filter(|f| f.verdict != DoctorVerdict::Ok);
         bad.map(|f| (f.check.as_str(), f.verdict)).collect()
     }
 
     #[test]
     fn a_healthy_cluster_has_no_problems() {
-        assert_eq!(bad(&judge(&status(Some("c2")), 10_000)), []);
+        assert_eq!(bad(&evaluate_status(&status(Some("c2")), 10_000)), []);
     }
 
     #[test]
     fn a_lost_quorum_is_a_failure_and_a_fast_clock_a_warning() {
         assert_eq!(
-            bad(&judge(&status(None), 10_000)),
-            [("quorum", Verdict::Failure)]
+            bad(&evaluate_status(&status(None), 10_000)),
+            [("quorum", DoctorVerdict::Failure)]
         );
         assert_eq!(
-            bad(&judge(&status(Some("c2")), 9_000)),
-            [("clock offset", Verdict::Warning)]
+            bad(&evaluate_status(&status(Some("c2")), 9_000)),
+            [("clock offset", DoctorVerdict::Warning)]
         );
-        let old = Status {
+        let old = ControllerStatus {
             version: "0.0.1".into(),
             draining: true,
             ..status(Some("c2"))
         };
         assert_eq!(
-            bad(&judge(&old, 10_000)),
+            bad(&evaluate_status(&old, 10_000)),
             [
-                ("controller", Verdict::Warning),
-                ("drain", Verdict::Warning)
+                ("controller", DoctorVerdict::Warning),
+                ("drain", DoctorVerdict::Warning)
             ]
         );
     }
 
     #[test]
     fn an_old_or_missing_backup_is_a_warning() {
-        let late = 10_000 + BACKUP_OLD_MS;
-        let well = Status {
+        let late = 10_000 + MAX_BACKUP_AGE_MS;
+        let well = ControllerStatus {
             latest_ms: late,
             ..status(Some("c2"))
         };
-        assert_eq!(bad(&judge(&well, late)), [("backup", Verdict::Warning)]);
         assert_eq!(
-            bad(&judge(
-                &Status {
+            bad(&evaluate_status(&well, late)),
+            [("backup", DoctorVerdict::Warning)]
+        );
+        assert_eq!(
+            bad(&evaluate_status(
+                &ControllerStatus {
                     last_backup: None,
                     ..well
                 },
                 late
             )),
-            [("backup", Verdict::Warning)]
+            [("backup", DoctorVerdict::Warning)]
         );
     }
 
     #[test]
     fn a_peer_with_another_clock_or_version_is_a_warning() {
         let judged = |version: Option<&str>, ahead_ms: Option<i64>| {
-            let peer = Peer {
+            let peer = PeerControllerStatus {
                 node: "c2".parse().unwrap(),
                 version: version.map(str::to_owned),
                 presence: None,
                 ahead_ms,
             };
-            let finding = judge_peer(&peer, "0.2.0");
+            let finding = evaluate_peer(&peer, "0.2.0");
             (finding.verdict, finding.found)
         };
-        assert_eq!(judged(Some("0.2.0"), Some(-3)).0, Verdict::Ok);
+        assert_eq!(judged(Some("0.2.0"), Some(-3)).0, DoctorVerdict::Ok);
         let (verdict, found) = judged(Some("0.2.0"), Some(-3_000));
         assert!(
-            verdict == Verdict::Warning && found.contains("3 s behind"),
+            verdict == DoctorVerdict::Warning && found.contains("3 s behind"),
             "{found}"
         );
         let (verdict, found) = judged(Some("0.1.0"), Some(3));
         assert!(
-            verdict == Verdict::Warning && found.contains("c2 is running version 0.1.0"),
+            verdict == DoctorVerdict::Warning && found.contains("c2 is running version 0.1.0"),
             "{found}"
         );
-        assert_eq!(judged(None, None).0, Verdict::Warning);
+        assert_eq!(judged(None, None).0, DoctorVerdict::Warning);
     }
 
     #[test]
     fn the_previous_pepper_can_go_when_no_key_needs_it() {
-        let judged = |peppers: &[Under], previous_pepper| {
-            let key = |pepper: &Under| {
+        let judged = |peppers: &[PepperGeneration], previous_pepper| {
+            let key = |pepper: &PepperGeneration| {
                 let (id, project, status) = (
                     "k".parse().unwrap(),
                     "p".parse().unwrap(),
-                    KeyStatus::Active,
+                    ApiKeyStatus::Active,
                 );
-                KeyView {
+                ApiKeyView {
                     pending_at: None,
                     last_used_ms: None,
                     last_used_day: None,
@@ -551,35 +575,44 @@ mod tests {
                     pepper: *pepper,
                 }
             };
-            let keys = Keys {
+            let keys = ApiKeyList {
                 keys: peppers.iter().map(key).collect(),
                 previous_pepper,
             };
-            judge_keys(&keys)
+            evaluate_keys(&keys)
                 .iter()
                 .map(|finding| finding.verdict)
                 .collect::<Vec<_>>()
         };
-        assert_eq!(judged(&[Under::Current], false), []);
+        assert_eq!(judged(&[PepperGeneration::Current], false), []);
         assert_eq!(
-            judged(&[Under::Current, Under::Previous], true),
-            [Verdict::Warning]
+            judged(
+                &[PepperGeneration::Current, PepperGeneration::Previous],
+                true
+            ),
+            [DoctorVerdict::Warning]
         );
-        assert_eq!(judged(&[Under::Current], true), [Verdict::Ok]);
-        assert_eq!(judged(&[Under::Unknown], false), [Verdict::Failure]);
+        assert_eq!(
+            judged(&[PepperGeneration::Current], true),
+            [DoctorVerdict::Ok]
+        );
+        assert_eq!(
+            judged(&[PepperGeneration::Unknown], false),
+            [DoctorVerdict::Failure]
+        );
     }
 
     #[test]
     fn a_cluster_without_agents_is_a_warning() {
-        let none = Gpus {
+        let none = GpuListing {
             gpus: vec![],
             agents: vec![],
             remembered: vec![],
             repairs: vec![],
         };
         assert_eq!(
-            bad(&judge_agents(&[], &none, 0)),
-            [("agents", Verdict::Warning)]
+            bad(&evaluate_agents(&[], &none, 0)),
+            [("agents", DoctorVerdict::Warning)]
         );
     }
 
@@ -593,7 +626,7 @@ mod tests {
 
     #[test]
     fn a_draining_agent_is_a_warning() {
-        let none = Gpus {
+        let none = GpuListing {
             gpus: vec![],
             agents: vec![],
             remembered: vec![],
@@ -601,26 +634,26 @@ mod tests {
         };
         let mut agent = connected_agent();
         agent.standing = Some(Standing::Draining { within_ms: 1 });
-        let finding = judge_agents(&[agent], &none, 0).remove(0);
+        let finding = evaluate_agents(&[agent], &none, 0).remove(0);
         assert_eq!(
             (
                 finding.verdict,
                 finding.fix.unwrap().contains("izar agents uncordon a1")
             ),
-            (Verdict::Warning, true)
+            (DoctorVerdict::Warning, true)
         );
     }
 
     #[test]
     fn an_agents_certificate_is_a_warning_in_its_last_month() {
-        let none = Gpus {
+        let none = GpuListing {
             gpus: vec![],
             agents: vec![],
             remembered: vec![],
             repairs: vec![],
         };
         let judged = |days: i64| {
-            let machine = Machine {
+            let machine = MachineStatus {
                 certificate_expires: days * 86_400 + 60,
                 disk_free_bytes: 0,
                 disk_bytes: 0,
@@ -629,10 +662,10 @@ mod tests {
                 machine: Some(machine),
                 ..connected_agent()
             };
-            judge_agents(&[agent], &none, 0).remove(0)
+            evaluate_agents(&[agent], &none, 0).remove(0)
         };
-        assert_eq!(judged(30).verdict, Verdict::Ok);
+        assert_eq!(judged(30).verdict, DoctorVerdict::Ok);
         assert_eq!(judged(29).found, "the certificate of a1 expires in 29 days");
-        assert_eq!(judged(-1).verdict, Verdict::Warning);
+        assert_eq!(judged(-1).verdict, DoctorVerdict::Warning);
     }
 }

@@ -6,12 +6,12 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::Finding;
+use super::DoctorFinding;
 
 /// Where systemd looks for the file of a credential with a relative path (systemd.exec(5),
 /// `LoadCredential=`). For an encrypted one, it first searches the same folders with the suffix
 /// `.encrypted`.
-const STORES: [&str; 4] = [
+const CREDENTIAL_STORE_DIRS: [&str; 4] = [
     "/etc/credstore",
     "/run/credstore",
     "/usr/local/lib/credstore",
@@ -19,22 +19,22 @@ const STORES: [&str; 4] = [
 ];
 
 /// The result of decrypting a credential, or `None` if that was not possible to try.
-type Opened = Option<Result<(), String>>;
+type CredentialDecryptResult = Option<Result<(), String>>;
 
 /// Decrypts a credential, which only root can do.
-fn open(name: &str, file: &Path) -> Opened {
+fn try_decrypt(name: &str, file: &Path) -> CredentialDecryptResult {
     if !nix::unistd::geteuid().is_root() {
         return None;
     }
-    let mut opener = Command::new("systemd-creds");
+    let mut command = Command::new("systemd-creds");
     // The decrypted content is discarded.
-    opener
+    command
         .arg("decrypt")
         .arg(format!("--name={name}"))
         .arg(file)
         .arg("-")
         .stdin(Stdio::null());
-    let output = opener
+    let output = command
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .output()
@@ -48,112 +48,119 @@ fn open(name: &str, file: &Path) -> Opened {
 }
 
 /// Checks the credential `name` of a unit.
-pub fn given(check: &str, unit: &str, name: &str) -> Finding {
-    let asked = Command::new("systemctl")
+pub fn check_credential(check: &str, unit: &str, name: &str) -> DoctorFinding {
+    let systemctl_output = Command::new("systemctl")
         .args(["cat", unit])
         .output()
         .ok()
         .filter(|output| output.status.success());
-    let text = asked.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
-    judge(
+    let unit_text =
+        systemctl_output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
+    evaluate(
         check,
         unit,
         name,
-        text.as_deref(),
+        unit_text.as_deref(),
         |file| file.metadata().map(drop),
-        |file| open(name, file),
+        |file| try_decrypt(name, file),
     )
 }
 
-/// The decision behind `given`, from the text of the unit, if it exists. `look` checks a file, and
-/// `open` decrypts it.
-fn judge(
+/// The logic of `check_credential`. `unit_text` is `None` if the unit does not exist. `stat` checks that a file exists,
+/// and `decrypt` decrypts it.
+fn evaluate(
     check: &str,
     unit: &str,
     name: &str,
-    text: Option<&str>,
-    look: impl Fn(&Path) -> io::Result<()>,
-    open: impl Fn(&Path) -> Opened,
-) -> Finding {
-    let unseen = |why: &str| Finding::ok(check, format!("credential {name}, not checked: {why}"));
-    let Some(text) = text else {
-        return unseen(&format!("this machine has no unit {unit}"));
+    unit_text: Option<&str>,
+    stat: impl Fn(&Path) -> io::Result<()>,
+    decrypt: impl Fn(&Path) -> CredentialDecryptResult,
+) -> DoctorFinding {
+    let not_checked =
+        |why: &str| DoctorFinding::ok(check, format!("credential {name}, not checked: {why}"));
+    let Some(unit_text) = unit_text else {
+        return not_checked(&format!("this machine has no unit {unit}"));
     };
-    let Some(Source { file, encrypted }) = source(text, name) else {
-        if text.contains("SetCredential") || text.contains("ImportCredential") {
-            return unseen("the unit sets or imports credentials");
+    let Some(CredentialSource { file, encrypted }) = find_source(unit_text, name) else {
+        if unit_text.contains("SetCredential") || unit_text.contains("ImportCredential") {
+            return not_checked("the unit sets or imports credentials");
         }
         let fix =
             format!("add LoadCredentialEncrypted={name}:FILE to the unit (systemctl edit {unit})");
-        return Finding::failure(
+        return DoctorFinding::failure(
             check,
             format!("{unit} does not load the credential {name}"),
             fix,
         );
     };
-    let again = |place: &Path| {
-        let place = place.display();
+    let recreate_hint = |path: &Path| {
+        let path = path.display();
         match encrypted {
             true => format!(
-                "systemd-creds encrypt --tpm2-pcrs=16 --name={name} KEY {place} (docs/systemd.md)"
+                "systemd-creds encrypt --tpm2-pcrs=16 --name={name} KEY {path} (docs/systemd.md)"
             ),
-            false => format!("run site.yml again, or put the secret at {place} (docs/systemd.md)"),
+            false => format!("run site.yml again, or put the secret at {path} (docs/systemd.md)"),
         }
     };
-    let sealed = STORES
+    let encrypted_stores = CREDENTIAL_STORE_DIRS
         .iter()
         .filter(|_| encrypted)
         .map(|store| format!("{store}.encrypted"));
-    let stores = sealed.chain(STORES.map(str::to_owned));
-    let places: Vec<PathBuf> = stores.map(|store| Path::new(&store).join(&file)).collect();
+    let stores = encrypted_stores.chain(CREDENTIAL_STORE_DIRS.map(str::to_owned));
+    let candidate_paths: Vec<PathBuf> = stores.map(|store| Path::new(&store).join(&file)).collect();
     let mut unreadable = None;
-    for place in &places {
-        match look(place) {
+    for path in &candidate_paths {
+        match stat(path) {
             Ok(()) => {
-                let found = format!("credential {name} is at {}", place.display());
-                return match encrypted.then(|| open(place)).flatten() {
-                    None => Finding::ok(check, found),
-                    Some(Ok(())) => Finding::ok(check, format!("{found}, and can be decrypted")),
+                let found = format!("credential {name} is at {}", path.display());
+                return match encrypted.then(|| decrypt(path)).flatten() {
+                    None => DoctorFinding::ok(check, found),
+                    Some(Ok(())) => {
+                        DoctorFinding::ok(check, format!("{found}, and can be decrypted"))
+                    }
                     Some(Err(why)) => {
                         let found = format!(
                             "{found}, but cannot be decrypted, so {unit} does not start: {why}"
                         );
-                        Finding::failure(check, found, again(place))
+                        DoctorFinding::failure(check, found, recreate_hint(path))
                     }
                 };
             }
             Err(error)
                 if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {}
-            Err(error) => unreadable = Some(format!("{}: {error}", place.display())),
+            Err(error) => unreadable = Some(format!("{}: {error}", path.display())),
         }
         if file.is_absolute() {
             break;
         }
     }
     if let Some(why) = unreadable {
-        return unseen(&format!("{why}; run this as root"));
+        return not_checked(&format!("{why}; run this as root"));
     }
     let found = format!(
         "credential {name} is not at {}, so {unit} does not start",
-        places[0].display()
+        candidate_paths[0].display()
     );
-    Finding::failure(check, found, again(&places[0]))
+    DoctorFinding::failure(check, found, recreate_hint(&candidate_paths[0]))
 }
 
 /// Where a unit gets a credential from.
-struct Source {
+struct CredentialSource {
     file: PathBuf,
     encrypted: bool,
 }
 
-/// Finds the last line about a credential, which is the one that counts.
-fn source(text: &str, name: &str) -> Option<Source> {
+/// Finds the unit's last line about a credential, which overrides earlier ones.
+fn find_source(unit_text: &str, name: &str) -> Option<CredentialSource> {
     let mut loaded = None;
     // Before systemd 247, the unit names a folder of plain files itself.
     let mut in_folder = None;
-    for (key, value) in text.lines().filter_map(|line| line.trim().split_once('=')) {
+    for (key, value) in unit_text
+        .lines()
+        .filter_map(|line| line.trim().split_once('='))
+    {
         let encrypted = key == "LoadCredentialEncrypted";
-        let source = |file| Some(Source { file, encrypted });
+        let source = |file| Some(CredentialSource { file, encrypted });
         if encrypted || key == "LoadCredential" {
             match value.split_once(':').unwrap_or((value, value)) {
                 ("", _) => loaded = None,
@@ -171,7 +178,7 @@ fn source(text: &str, name: &str) -> Option<Source> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Verdict;
+    use super::super::DoctorVerdict;
     use super::*;
 
     const UNIT: &str =
@@ -181,25 +188,25 @@ mod tests {
     /// decrypting gives `opens`.
     fn finding(
         name: &str,
-        text: Option<&str>,
+        unit_text: Option<&str>,
         there: &[&str],
         elsewhere: ErrorKind,
-        opens: Opened,
-    ) -> Finding {
+        opens: CredentialDecryptResult,
+    ) -> DoctorFinding {
         let look = |path: &Path| match there.iter().any(|file| Path::new(file) == path) {
             true => Ok(()),
             false => Err(elsewhere.into()),
         };
-        judge("c", "u", name, text, look, |_| opens.clone())
+        evaluate("c", "u", name, unit_text, look, |_| opens.clone())
     }
 
     fn check(
         name: &str,
-        text: Option<&str>,
+        unit_text: Option<&str>,
         there: &[&str],
         elsewhere: ErrorKind,
-    ) -> (Verdict, String) {
-        let finding = finding(name, text, there, elsewhere, None);
+    ) -> (DoctorVerdict, String) {
+        let finding = finding(name, unit_text, there, elsewhere, None);
         (finding.verdict, finding.found)
     }
 
@@ -212,7 +219,7 @@ mod tests {
         let check = |name, opens| finding(name, Some(UNIT), there, ErrorKind::NotFound, opens);
         let opened = check("master-key", Some(Ok(())));
         assert!(
-            opened.verdict == Verdict::Ok && opened.found.ends_with(", and can be decrypted"),
+            opened.verdict == DoctorVerdict::Ok && opened.found.ends_with(", and can be decrypted"),
             "{opened:?}"
         );
         let sealed = check("master-key", Some(Err("Bad message".into())));
@@ -228,7 +235,7 @@ mod tests {
         );
         assert_eq!(
             check("pepper", Some(Err("it is plain".into()))).verdict,
-            Verdict::Ok,
+            DoctorVerdict::Ok,
             "it is not encrypted"
         );
     }
@@ -239,37 +246,40 @@ mod tests {
         let at = |name, file: &str| check(name, Some(UNIT), &[file], missing);
         assert_eq!(
             at("master-key", "/etc/credstore.encrypted/izar.master-key").0,
-            Verdict::Ok
+            DoctorVerdict::Ok
         );
         assert_eq!(
             at("master-key", "/usr/lib/credstore/izar.master-key").0,
-            Verdict::Ok
+            DoctorVerdict::Ok
         );
         let (verdict, found) = at("master-key", "/etc/credstore.encrypted/master-key");
-        assert_eq!(verdict, Verdict::Failure);
+        assert_eq!(verdict, DoctorVerdict::Failure);
         assert!(
             found.contains("/etc/credstore.encrypted/izar.master-key"),
             "{found}"
         );
-        assert_eq!(at("pepper", "/etc/credstore/pepper").0, Verdict::Ok);
+        assert_eq!(at("pepper", "/etc/credstore/pepper").0, DoctorVerdict::Ok);
         assert_eq!(
             at("pepper", "/etc/credstore.encrypted/pepper").0,
-            Verdict::Failure,
+            DoctorVerdict::Failure,
             "the daemon would get the encrypted text"
         );
         let later = format!("{UNIT}# drop-in\nLoadCredentialEncrypted=master-key:/srv/key\n");
         assert_eq!(
             check("master-key", Some(&later), &["/srv/key"], missing).0,
-            Verdict::Ok
+            DoctorVerdict::Ok
         );
         assert_eq!(
             check("master-key", Some(&later), &["/etc/credstore/key"], missing).0,
-            Verdict::Failure
+            DoctorVerdict::Failure
         );
         let (verdict, found) = check("api.key", Some(UNIT), &[], missing);
         assert_eq!(
             (verdict, &*found),
-            (Verdict::Failure, "u does not load the credential api.key")
+            (
+                DoctorVerdict::Failure,
+                "u does not load the credential api.key"
+            )
         );
     }
 
@@ -282,7 +292,10 @@ mod tests {
         ] {
             let unit = format!("{UNIT}LoadCredential=\n{line}\n");
             let at = |name, file| finding(name, Some(&unit), &[file], missing, None);
-            assert_eq!(at("master-key", "/srv/master-key").verdict, Verdict::Ok);
+            assert_eq!(
+                at("master-key", "/srv/master-key").verdict,
+                DoctorVerdict::Ok
+            );
             assert!(at("pepper", "/etc/credstore/pepper").is_failure());
             let fix = at("master-key", "/elsewhere").fix.unwrap();
             assert!(fix.contains("put the secret at /srv/master-key"), "{fix}");
@@ -291,14 +304,14 @@ mod tests {
 
     #[test]
     fn what_cannot_be_checked_is_not_a_failure() {
-        for (text, kind) in [
+        for (unit_text, kind) in [
             (None, ErrorKind::NotFound),
             (Some(UNIT), ErrorKind::PermissionDenied),
             (Some("SetCredential=master-key:x"), ErrorKind::NotFound),
         ] {
-            let (verdict, found) = check("master-key", text, &[], kind);
+            let (verdict, found) = check("master-key", unit_text, &[], kind);
             assert!(
-                verdict == Verdict::Ok && found.contains("not checked"),
+                verdict == DoctorVerdict::Ok && found.contains("not checked"),
                 "{found}"
             );
         }

@@ -3,35 +3,39 @@
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use izar_admin_types::Models;
-use izar_admin_types::storage::Damage;
-use izar_client::admin::Admin;
+use izar_admin_types::ModelList;
+use izar_admin_types::storage::DamageReport;
+use izar_client::admin::AdminClient;
 use izar_common::blob;
-use izar_common::scrub::Report;
+use izar_common::scrub::ScrubReport;
 
-use super::{Finding, machine};
+use super::{DoctorFinding, machine};
 use crate::show;
 
-const FIX: &str =
+const DAMAGE_FIX_HINT: &str =
     "check the disk. Izar fetches what another controller has; if this stays, see docs/damage.md";
 
-/// Asks a running controller.
-pub async fn controller(admin: &Admin) -> Vec<Finding> {
-    const CHECK: &str = "stored data";
+/// Asks a running controller for its damage report.
+pub async fn check_controller(admin: &AdminClient) -> Vec<DoctorFinding> {
+    const CHECK_NAME: &str = "stored data";
     match admin.get_if_known("/v1/damage").await {
-        Ok(damage) => damage.map_or_else(Vec::new, |damage| judge(CHECK, damage)),
-        Err(error) => vec![Finding::warning(CHECK, format!("{error:#}"), FIX)],
+        Ok(damage) => damage.map_or_else(Vec::new, |damage| evaluate(CHECK_NAME, damage)),
+        Err(error) => vec![DoctorFinding::warning(
+            CHECK_NAME,
+            format!("{error:#}"),
+            DAMAGE_FIX_HINT,
+        )],
     }
 }
 
 /// Finds models whose files this controller lacks, as after a restore without them.
-pub async fn missing_weights(admin: &Admin) -> Vec<Finding> {
-    const CHECK: &str = "model files";
-    let models = match admin.get::<Models>("/v1/models?stale=true").await {
+pub async fn check_missing_weights(admin: &AdminClient) -> Vec<DoctorFinding> {
+    const CHECK_NAME: &str = "model files";
+    let models = match admin.get::<ModelList>("/v1/models?stale=true").await {
         Ok(listing) => listing.models,
         Err(error) => {
-            return vec![Finding::warning(
-                CHECK,
+            return vec![DoctorFinding::warning(
+                CHECK_NAME,
                 format!("{error:#}"),
                 "try again: izar models list",
             )];
@@ -43,42 +47,45 @@ pub async fn missing_weights(admin: &Admin) -> Vec<Finding> {
         let found = format!(
             "this controller lacks {missing} of the weights of {} ({})",
             model.name,
-            show::short(&model.revision)
+            show::short_hash(&model.revision)
         );
         let fix = format!(
             "if no other controller has them, as after a restore without weights, import the same files again: izar models import PATH --name {}",
             model.name
         );
-        findings.push(Finding::warning(CHECK, found, fix));
+        findings.push(DoctorFinding::warning(CHECK_NAME, found, fix));
     }
     findings
 }
 
-/// Looks into an agent's folders.
-pub fn agent(data_dir: &Path) -> Vec<Finding> {
-    const CHECK: &str = "agent model files";
-    let look = || -> io::Result<_> {
-        let scrub = Report::read(data_dir)?;
+/// Reads the scrub report and the list of damaged files from an agent's folders.
+pub fn check_agent(data_dir: &Path) -> Vec<DoctorFinding> {
+    const CHECK_NAME: &str = "agent model files";
+    let read_findings = || -> io::Result<_> {
+        let scrub = ScrubReport::read(data_dir)?;
         let folder = scrub.models_folder.clone();
-        let mut findings = judge(
-            CHECK,
-            Damage {
-                files: blob::damaged_in(&folder)?,
+        let mut findings = evaluate(
+            CHECK_NAME,
+            DamageReport {
+                files: blob::list_damaged(&folder)?,
                 scrub,
-                ..Damage::default()
+                ..DamageReport::default()
             },
         );
         if !folder.starts_with(std::path::absolute(data_dir)?) {
-            findings.push(machine::space(&folder, machine::MODELS_FIX));
+            findings.push(machine::check_disk_space(
+                &folder,
+                machine::MODELS_DISK_FIX_HINT,
+            ));
         }
         Ok(findings)
     };
-    match look() {
+    match read_findings() {
         Ok(findings) => findings,
         // The agent has not run yet.
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-        Err(error) => vec![Finding::warning(
-            CHECK,
+        Err(error) => vec![DoctorFinding::warning(
+            CHECK_NAME,
             format!(
                 "cannot read the scrub's report in {}: {error}",
                 data_dir.display()
@@ -88,7 +95,7 @@ pub fn agent(data_dir: &Path) -> Vec<Finding> {
     }
 }
 
-fn judge(check: &str, damage: Damage) -> Vec<Finding> {
+fn evaluate(check: &str, damage: DamageReport) -> Vec<DoctorFinding> {
     let mut problems = damage.scrub.errors;
     problems.extend(
         damage
@@ -98,7 +105,7 @@ fn judge(check: &str, damage: Damage) -> Vec<Finding> {
     );
     let mut findings: Vec<_> = problems
         .into_iter()
-        .map(|found| Finding::failure(check, found, FIX))
+        .map(|found| DoctorFinding::failure(check, found, DAMAGE_FIX_HINT))
         .collect();
     // Only a warning, because a member that was just restored or replaced lacks these too.
     for (count, what) in [
@@ -106,10 +113,10 @@ fn judge(check: &str, damage: Damage) -> Vec<Finding> {
         (damage.missing_segments, "audit segments"),
     ] {
         if count > 0 {
-            findings.push(Finding::warning(
+            findings.push(DoctorFinding::warning(
                 check,
                 format!("this controller lacks {count} of the {what}"),
-                FIX,
+                DAMAGE_FIX_HINT,
             ));
         }
     }
@@ -118,7 +125,10 @@ fn judge(check: &str, damage: Damage) -> Vec<Finding> {
             Some(ms) => format!("the last scrub ended {} UTC", show::time(ms)),
             None => "the first scrub has not ended yet".into(),
         };
-        findings.push(Finding::ok(check, format!("no damage is known; {scrub}")));
+        findings.push(DoctorFinding::ok(
+            check,
+            format!("no damage is known; {scrub}"),
+        ));
     }
     findings
 }

@@ -1,17 +1,17 @@
-//! Reminds operators of a replacement of the master key that is not finished.
+//! Reminds operators of an unfinished rotation of the master key.
 
-use izar_admin_types::master_key::Replacement;
-use izar_client::admin::Admin;
+use izar_admin_types::master_key::KeyRotationStatus;
+use izar_client::admin::AdminClient;
 
-use super::Finding;
-use crate::master_key::{next_step, summary};
+use super::DoctorFinding;
+use crate::master_key::{describe_stage, next_step};
 
-pub async fn examine(admin: &Admin) -> Option<Finding> {
+pub async fn run_check(admin: &AdminClient) -> Option<DoctorFinding> {
     // The first release has no such route, and cannot replace its key.
-    let status: Replacement = admin.get("/v1/master-key").await.ok()?;
-    Some(Finding::warning(
+    let status: KeyRotationStatus = admin.get("/v1/master-key").await.ok()?;
+    Some(DoctorFinding::warning(
         "master key",
-        summary(&status),
+        describe_stage(&status),
         next_step(&status)?,
     ))
 }

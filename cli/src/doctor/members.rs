@@ -1,40 +1,51 @@
-//! Finds changes of controllers that were left unfinished.
+//! Finds Raft membership changes that were left unfinished.
 
-use izar_admin_types::controllers::{ControllerList, Stage};
-use izar_client::admin::Admin;
+use izar_admin_types::controllers::{ControllerList, RaftMemberStage};
+use izar_client::admin::AdminClient;
 
-use super::Finding;
+use super::DoctorFinding;
 
-const CHECK: &str = "members";
+const CHECK_NAME: &str = "members";
 
-pub async fn examine(admin: &Admin) -> Vec<Finding> {
+pub async fn run_checks(admin: &AdminClient) -> Vec<DoctorFinding> {
     match admin.get_if_known("/v1/controllers").await {
-        Ok(list) => list.as_ref().map(judge).unwrap_or_default(),
+        Ok(list) => list.as_ref().map(evaluate).unwrap_or_default(),
         Err(error) => {
             let fix = "try again: izar controllers list";
-            vec![Finding::warning(CHECK, format!("{error:#}"), fix)]
+            vec![DoctorFinding::warning(
+                CHECK_NAME,
+                format!("{error:#}"),
+                fix,
+            )]
         }
     }
 }
 
-fn judge(list: &ControllerList) -> Vec<Finding> {
-    let at = |stage: Stage| {
+fn evaluate(list: &ControllerList) -> Vec<DoctorFinding> {
+    let in_stage = |stage: RaftMemberStage| {
         list.controllers
             .iter()
-            .filter(move |one| one.stage == stage)
+            .filter(move |controller| controller.stage == stage)
     };
     let mut findings = Vec::new();
-    for one in at(Stage::Joining) {
-        let found = format!("{} is still joining, and erasures wait for it", one.node);
+    for controller in in_stage(RaftMemberStage::Joining) {
+        let found = format!(
+            "{} is still joining, and erasures wait for it",
+            controller.node
+        );
         let fix = "start it and read its log, or run izar controllers remove";
-        findings.push(Finding::warning(CHECK, found, fix));
+        findings.push(DoctorFinding::warning(CHECK_NAME, found, fix));
     }
-    let voters = at(Stage::Voting).count();
+    let voters = in_stage(RaftMemberStage::Voting).count();
     if voters.is_multiple_of(2) {
         let found = format!(
             "{voters} controllers vote, and an even number tolerates no more failures than one fewer"
         );
-        findings.push(Finding::warning(CHECK, found, "add or remove a controller"));
+        findings.push(DoctorFinding::warning(
+            CHECK_NAME,
+            found,
+            "add or remove a controller",
+        ));
     }
     if list.file_differs {
         let found = format!(
@@ -42,7 +53,7 @@ fn judge(list: &ControllerList) -> Vec<Finding> {
             list.node
         );
         let fix = "copy izar controllers list into its configuration: a restore, or a start with an empty disk, depends on it";
-        findings.push(Finding::warning(CHECK, found, fix));
+        findings.push(DoctorFinding::warning(CHECK_NAME, found, fix));
     }
     findings
 }

@@ -1,20 +1,20 @@
 //! Reports what a controller knows about its object store.
 
-use izar_admin_types::storage::ObjectStore;
-use izar_client::admin::Admin;
+use izar_admin_types::storage::ObjectStoreStatus;
+use izar_client::admin::AdminClient;
 
-use super::Finding;
-use crate::objects::{VERSIONED, VERSIONED_FIX};
+use super::DoctorFinding;
+use crate::objects::{VERSIONED_BUCKET_FIX, VERSIONED_BUCKET_WARNING};
 
-const CHECK: &str = "object store";
+const CHECK_NAME: &str = "object store";
 
 /// `None` if the site has no object store.
-pub async fn examine(admin: &Admin) -> Option<Finding> {
-    let store: ObjectStore = match admin.get_if_known("/v1/objects").await {
+pub async fn run_check(admin: &AdminClient) -> Option<DoctorFinding> {
+    let store: ObjectStoreStatus = match admin.get_if_known("/v1/objects").await {
         Ok(store) => store?,
         Err(error) => {
-            return Some(Finding::warning(
-                CHECK,
+            return Some(DoctorFinding::warning(
+                CHECK_NAME,
                 format!("{error:#}"),
                 "try again: izar objects",
             ));
@@ -22,28 +22,28 @@ pub async fn examine(admin: &Admin) -> Option<Finding> {
     };
     if let Some(problem) = store.problem {
         let fix = "repair the store or the [objects] table; see docs/object-store.md";
-        return Some(Finding::failure(CHECK, problem, fix));
+        return Some(DoctorFinding::failure(CHECK_NAME, problem, fix));
     }
     let url = store.url?;
     Some(if store.needs_adoption {
         let found = format!("erasures do not reach the objects in {url} from before the restore");
-        Finding::warning(
-            CHECK,
+        DoctorFinding::warning(
+            CHECK_NAME,
             found,
             "if this site replaces the original, run: izar objects adopt",
         )
     } else if store.versioned {
-        Finding::warning(CHECK, VERSIONED, VERSIONED_FIX)
+        DoctorFinding::warning(CHECK_NAME, VERSIONED_BUCKET_WARNING, VERSIONED_BUCKET_FIX)
     } else if store.read_only {
-        Finding::ok(
-            CHECK,
+        DoctorFinding::ok(
+            CHECK_NAME,
             format!("{url} is only read, because this is a drill"),
         )
     } else if store.active {
-        Finding::ok(CHECK, format!("{url} is in use"))
+        DoctorFinding::ok(CHECK_NAME, format!("{url} is in use"))
     } else {
-        Finding::warning(
-            CHECK,
+        DoctorFinding::warning(
+            CHECK_NAME,
             format!("{url} takes files from feature level 2"),
             "see: izar level",
         )

@@ -1,51 +1,54 @@
-//! Checks what the process that reads uploads can reach, within the controller's unit or container.
+//! Checks the sandbox of the process that parses uploaded documents, within the controller's unit or container.
 
-use izar_admin_types::reader::{Confinement, Status};
-use izar_client::admin::Admin;
+use izar_admin_types::reader::{DocumentReaderStatus, SandboxRestrictions};
+use izar_client::admin::AdminClient;
 
-use super::Finding;
+use super::DoctorFinding;
 
-const CHECK: &str = "reader";
+const CHECK_NAME: &str = "reader";
 
-pub async fn examine(admin: &Admin) -> Finding {
-    match admin.get::<Status>("/v1/reader").await {
-        Ok(status) => judge(status),
-        Err(error) => Finding::warning(
-            CHECK,
+pub async fn run_check(admin: &AdminClient) -> DoctorFinding {
+    match admin.get::<DocumentReaderStatus>("/v1/reader").await {
+        Ok(status) => evaluate(status),
+        Err(error) => DoctorFinding::warning(
+            CHECK_NAME,
             format!("{error:#}"),
             "upgrade the controller if it is older; otherwise check its limits on processes and memory",
         ),
     }
 }
 
-fn judge(status: Status) -> Finding {
-    const SECCOMP: &str =
+fn evaluate(status: DocumentReaderStatus) -> DoctorFinding {
+    const SECCOMP_FIX_HINT: &str =
         "allow the system call seccomp in the controller's unit or container (docs/documents.md)";
-    const LANDLOCK: &str = "use Linux 5.13 or newer with Landlock enabled, allow its system calls, or remove LibreOffice";
-    let Confinement { seccomp, landlock } = status.confinement;
+    const LANDLOCK_FIX_HINT: &str = "use Linux 5.13 or newer with Landlock enabled, allow its system calls, or remove LibreOffice";
+    let SandboxRestrictions { seccomp, landlock } = status.confinement;
     let office = match status.libreoffice {
         true => "LibreOffice is installed",
         false => "without LibreOffice, .doc, .ppt, .rtf and WPS files are refused",
     };
     match (seccomp, landlock) {
-        (true, true) => Finding::ok(CHECK, format!("confined by seccomp and Landlock; {office}")),
+        (true, true) => DoctorFinding::ok(
+            CHECK_NAME,
+            format!("confined by seccomp and Landlock; {office}"),
+        ),
         (true, false) if !status.libreoffice => {
-            Finding::ok(CHECK, format!("confined by seccomp; {office}"))
+            DoctorFinding::ok(CHECK_NAME, format!("confined by seccomp; {office}"))
         }
-        (true, false) => Finding::warning(
-            CHECK,
+        (true, false) => DoctorFinding::warning(
+            CHECK_NAME,
             "confined by seccomp, but without Landlock, LibreOffice can open the controller's keys and data",
-            LANDLOCK,
+            LANDLOCK_FIX_HINT,
         ),
-        (false, true) => Finding::warning(
-            CHECK,
+        (false, true) => DoctorFinding::warning(
+            CHECK_NAME,
             "without seccomp, it can reach the network and the admin socket",
-            SECCOMP,
+            SECCOMP_FIX_HINT,
         ),
-        (false, false) => Finding::warning(
-            CHECK,
+        (false, false) => DoctorFinding::warning(
+            CHECK_NAME,
             "not confined: it can reach the network, and the controller's keys and data",
-            SECCOMP,
+            SECCOMP_FIX_HINT,
         ),
     }
 }
@@ -57,11 +60,11 @@ mod tests {
     #[test]
     fn an_old_kernel_is_a_problem_only_for_libreoffice() {
         let needs_fix = |seccomp, libreoffice| {
-            let confinement = Confinement {
+            let confinement = SandboxRestrictions {
                 seccomp,
                 landlock: false,
             };
-            judge(Status {
+            evaluate(DocumentReaderStatus {
                 confinement,
                 libreoffice,
             })

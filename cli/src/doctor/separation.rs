@@ -1,19 +1,25 @@
 //! Checks whether one administrator role is enough to read the data of tenants, as in the first release.
 
-use izar_admin_types::access::Separation;
-use izar_client::admin::Admin;
+use izar_admin_types::access::DutySeparationStatus;
+use izar_client::admin::AdminClient;
 
-use super::Finding;
+use super::DoctorFinding;
 use crate::keys;
 
-const CHECK: &str = "separation";
-const FIX: &str =
+const CHECK_NAME: &str = "separation";
+const DUTY_SEPARATION_FIX_HINT: &str =
     "read docs/administrators.md; once every node is upgraded, run: izar keys separation on";
 
-pub async fn examine(admin: &Admin) -> Finding {
-    match admin.get::<Separation>("/v1/separation").await {
-        Ok(view) if view.enabled => Finding::ok(CHECK, keys::separation(&view)),
-        Ok(view) => Finding::warning(CHECK, keys::separation(&view), FIX),
-        Err(error) => Finding::warning(CHECK, format!("{error:#}"), FIX),
+pub async fn run_check(admin: &AdminClient) -> DoctorFinding {
+    match admin.get::<DutySeparationStatus>("/v1/separation").await {
+        Ok(view) if view.enabled => DoctorFinding::ok(CHECK_NAME, keys::describe_separation(&view)),
+        Ok(view) => DoctorFinding::warning(
+            CHECK_NAME,
+            keys::describe_separation(&view),
+            DUTY_SEPARATION_FIX_HINT,
+        ),
+        Err(error) => {
+            DoctorFinding::warning(CHECK_NAME, format!("{error:#}"), DUTY_SEPARATION_FIX_HINT)
+        }
     }
 }

@@ -1,30 +1,36 @@
 //! Checks the link to the other site. A missing partner is only a warning, because this site works alone.
 
-use izar_admin_types::sites::Overview;
-use izar_client::admin::Admin;
+use izar_admin_types::sites::SitesOverview;
+use izar_client::admin::AdminClient;
 
-use super::Finding;
+use super::DoctorFinding;
 use crate::show;
 
 /// The threshold of the alert `IzarPartnerLags`.
-const LAG_MS: u64 = 10_000;
-const CHECK: &str = "other site";
-const FIX: &str = "see izar sites at both sites, and docs/sites.md";
+const MAX_PARTNER_LAG_MS: u64 = 10_000;
+const CHECK_NAME: &str = "other site";
+const PARTNER_SITE_FIX_HINT: &str = "see izar sites at both sites, and docs/sites.md";
 
-pub async fn examine(admin: &Admin) -> Vec<Finding> {
+pub async fn run_checks(admin: &AdminClient) -> Vec<DoctorFinding> {
     let report = match admin.get("/v1/sites").await {
-        Ok(Overview {
+        Ok(SitesOverview {
             partner: Some(report),
             ..
         }) => report,
         Ok(_) => return Vec::new(),
-        Err(error) => return vec![Finding::warning(CHECK, format!("{error:#}"), FIX)],
+        Err(error) => {
+            return vec![DoctorFinding::warning(
+                CHECK_NAME,
+                format!("{error:#}"),
+                PARTNER_SITE_FIX_HINT,
+            )];
+        }
     };
     let (site, lag) = (&report.site, show::duration(report.outgoing.lag_ms));
     let summary = if report.catching_up {
         let fix = format!("connect {site}; if it is gone for good: izar sites declare-lost {site}");
-        Finding::failure(
-            CHECK,
+        DoctorFinding::failure(
+            CHECK_NAME,
             format!("requests are refused until the data from {site} has arrived"),
             fix,
         )
@@ -34,22 +40,26 @@ pub async fn examine(admin: &Admin) -> Vec<Finding> {
         } else {
             "disconnected"
         };
-        Finding::warning(
-            CHECK,
+        DoctorFinding::warning(
+            CHECK_NAME,
             format!("{site} is {state}; this site is serving alone"),
-            FIX,
+            PARTNER_SITE_FIX_HINT,
         )
-    } else if report.outgoing.lag_ms > LAG_MS {
-        Finding::warning(CHECK, format!("{site} is up to {lag} behind"), FIX)
+    } else if report.outgoing.lag_ms > MAX_PARTNER_LAG_MS {
+        DoctorFinding::warning(
+            CHECK_NAME,
+            format!("{site} is up to {lag} behind"),
+            PARTNER_SITE_FIX_HINT,
+        )
     } else {
-        Finding::ok(
-            CHECK,
+        DoctorFinding::ok(
+            CHECK_NAME,
             format!("{site} is connected, and at most {lag} behind"),
         )
     };
     let problems = report
         .problems
         .iter()
-        .map(|problem| Finding::warning(CHECK, problem, FIX));
+        .map(|problem| DoctorFinding::warning(CHECK_NAME, problem, PARTNER_SITE_FIX_HINT));
     std::iter::once(summary).chain(problems).collect()
 }

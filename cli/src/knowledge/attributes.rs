@@ -4,48 +4,52 @@ use anyhow::ensure;
 use serde_json::{Value, json};
 
 use super::list;
-use crate::api::{Api, Refused, text};
+use crate::api::{ApiClient, ApiErrorResponse, json_text};
 use crate::{printable, show};
 
-/// How often the change is computed, if others change the same document at the same time.
-const ATTEMPTS: usize = 64;
+/// How often the change is tried, if others change the same document at the same time.
+const MAX_UPDATE_ATTEMPTS: usize = 64;
 
 pub async fn run(
-    api: &Api,
-    store: &str,
+    api: &ApiClient,
+    store_id: &str,
     name: &str,
     set: Value,
     unset: &[String],
     as_json: bool,
 ) -> anyhow::Result<()> {
-    let is_outdated =
-        |error: &anyhow::Error| matches!(error.downcast_ref(), Some(Refused { status: 409, .. }));
+    let is_conflict = |error: &anyhow::Error| {
+        matches!(
+            error.downcast_ref(),
+            Some(ApiErrorResponse { status: 409, .. })
+        )
+    };
     let mut attempt = 1;
     let changed = loop {
-        match try_change(api, store, name, &set, unset).await {
-            Err(error) if is_outdated(&error) && attempt < ATTEMPTS => attempt += 1,
-            ended => break ended?,
+        match try_change(api, store_id, name, &set, unset).await {
+            Err(error) if is_conflict(&error) && attempt < MAX_UPDATE_ATTEMPTS => attempt += 1,
+            result => break result?,
         }
     };
     show::print(as_json, &changed, |changed| {
-        let name = text(&changed["filename"]);
+        let name = json_text(&changed["filename"]);
         printable::line(&format!("{name} now has {}", changed["attributes"])) + "\n"
     })
 }
 
 async fn try_change(
-    api: &Api,
-    store: &str,
+    api: &ApiClient,
+    store_id: &str,
     name: &str,
     set: &Value,
     unset: &[String],
 ) -> anyhow::Result<Value> {
-    let document = list::only(api, store, name).await?;
-    let was = document["attributes"]
+    let document = list::find_one_document(api, store_id, name).await?;
+    let previous = document["attributes"]
         .as_object()
         .cloned()
         .unwrap_or_default();
-    let mut attributes = was.clone();
+    let mut attributes = previous.clone();
     for key in unset {
         ensure!(
             attributes.remove(key).is_some(),
@@ -60,8 +64,11 @@ async fn try_change(
         attributes.insert(key, value);
     }
 
-    let path = format!("/v1/vector_stores/{store}/files/{}", text(&document["id"]));
+    let path = format!(
+        "/v1/vector_stores/{store_id}/files/{}",
+        json_text(&document["id"])
+    );
     // Older controllers ignore the second field.
-    let body = json!({"attributes": attributes, "expected_attributes": was});
+    let body = json!({"attributes": attributes, "expected_attributes": previous});
     api.post(&path, &body).await
 }

@@ -23,14 +23,14 @@ pub fn expand(paths: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// `seen` ends cycles of links.
+/// Collects the files below a folder. `visited` stops cycles of symbolic links.
 fn walk(
     folder: &Path,
-    seen: &mut HashSet<PathBuf>,
+    visited: &mut HashSet<PathBuf>,
     files: &mut Vec<PathBuf>,
 ) -> anyhow::Result<()> {
     let context = || format!("read the folder {}", folder.display());
-    if !seen.insert(folder.canonicalize().with_context(context)?) {
+    if !visited.insert(folder.canonicalize().with_context(context)?) {
         return Ok(());
     }
     let mut entries: Vec<_> = folder
@@ -41,7 +41,7 @@ fn walk(
     entries.sort_by_key(|entry| entry.file_name());
     for path in entries.iter().map(|entry| entry.path()) {
         if path.is_dir() {
-            walk(&path, seen, files)?;
+            walk(&path, visited, files)?;
         } else if path.is_file() || !path.exists() {
             // A broken link is reported like any file that cannot be read. A pipe would block.
             files.push(path);
@@ -50,7 +50,7 @@ fn walk(
     Ok(())
 }
 
-/// Includes what Office, Windows and macOS leave in folders.
+/// Hidden files include those that Office, Windows and macOS leave in folders.
 fn is_hidden(name: &str) -> bool {
     name.starts_with('.')
         || name.starts_with("~$")

@@ -5,10 +5,10 @@ use izar_common::blob;
 use serde_json::Value;
 
 use super::read;
-use crate::api::{Api, Refused, table, text};
+use crate::api::{ApiClient, ApiErrorResponse, json_table, json_text};
 use crate::show;
 
-const COLUMNS: [(&str, &str); 4] = [
+const DOCUMENT_TABLE_COLUMNS: [(&str, &str); 4] = [
     ("FILE", "/filename"),
     ("ID", "/id"),
     ("STATUS", "/status"),
@@ -16,17 +16,17 @@ const COLUMNS: [(&str, &str); 4] = [
 ];
 
 /// Prints a JSON array element by element, if JSON is wanted.
-pub struct JsonArray {
+pub struct JsonArrayPrinter {
     as_json: bool,
     is_empty: bool,
 }
 
 /// `izar knowledge list NAME`.
-pub async fn run(api: &Api, store: &str, as_json: bool) -> anyhow::Result<()> {
-    let mut output = JsonArray::new(as_json);
-    let mut pages = api.pages(&format!("/v1/vector_stores/{store}/files"), "");
+pub async fn run(api: &ApiClient, store_id: &str, as_json: bool) -> anyhow::Result<()> {
+    let mut output = JsonArrayPrinter::new(as_json);
+    let mut pages = api.paginate(&format!("/v1/vector_stores/{store_id}/files"), "");
     let mut printed_headers = 0;
-    while let Some(mut documents) = pages.next().await? {
+    while let Some(mut documents) = pages.next_page().await? {
         documents
             .iter()
             .try_for_each(|document| output.push(document))?;
@@ -34,7 +34,7 @@ pub async fn run(api: &Api, store: &str, as_json: bool) -> anyhow::Result<()> {
             for document in documents.iter_mut().filter(|one| one["withdrawn"] == true) {
                 document["status"] = "withdrawn".into();
             }
-            let table = table(&documents, &COLUMNS);
+            let table = json_table(&documents, &DOCUMENT_TABLE_COLUMNS);
             show::write(
                 &table
                     .split_inclusive('\n')
@@ -49,31 +49,35 @@ pub async fn run(api: &Api, store: &str, as_json: bool) -> anyhow::Result<()> {
 }
 
 /// The filter for the documents with a name. Version 0.1.0 ignores it, so callers check what they get.
-pub fn named(name: &str) -> String {
+pub fn filename_filter(name: &str) -> String {
     format!("&filename_sha256={}", blob::hash(name.as_bytes()))
 }
 
-/// The documents that have this name or id. `path` is the route of a knowledge base's documents.
-pub async fn called(api: &Api, path: &str, name: &str) -> anyhow::Result<Vec<Value>> {
-    let mut all = Vec::from_iter(with_id(api, path, name).await?);
-    let mut pages = api.pages(path, &named(name));
-    while let Some(mut documents) = pages.next().await? {
+/// Finds the documents that have this name or id. `path` is the API path of a knowledge base's documents.
+pub async fn find_documents(api: &ApiClient, path: &str, name: &str) -> anyhow::Result<Vec<Value>> {
+    let mut matches = Vec::from_iter(find_by_id(api, path, name).await?);
+    let mut pages = api.paginate(path, &filename_filter(name));
+    while let Some(mut documents) = pages.next_page().await? {
         documents.retain(|document| document["filename"] == *name);
-        all.extend(documents);
+        matches.extend(documents);
     }
-    Ok(all)
+    Ok(matches)
 }
 
-/// The same if there must be exactly one.
-pub async fn only(api: &Api, store: &str, name: &str) -> anyhow::Result<Value> {
-    let all = called(api, &format!("/v1/vector_stores/{store}/files"), name).await?;
-    at_most_one(all)?.with_context(|| format!("the knowledge base has no file {name}"))
+/// Like `find_documents`, but fails unless there is exactly one.
+pub async fn find_one_document(
+    api: &ApiClient,
+    store_id: &str,
+    name: &str,
+) -> anyhow::Result<Value> {
+    let matches = find_documents(api, &format!("/v1/vector_stores/{store_id}/files"), name).await?;
+    at_most_one(matches)?.with_context(|| format!("the knowledge base has no file {name}"))
 }
 
 pub fn at_most_one(mut documents: Vec<Value>) -> anyhow::Result<Option<Value>> {
     // Both sites may have added one file.
     documents.dedup_by(|a, b| a["id"] == b["id"]);
-    let ids = Vec::from_iter(documents.iter().map(|document| text(&document["id"])));
+    let ids = Vec::from_iter(documents.iter().map(|document| json_text(&document["id"])));
     ensure!(
         ids.len() < 2,
         "several documents have this name; use one of their ids: {}",
@@ -82,18 +86,25 @@ pub fn at_most_one(mut documents: Vec<Value>) -> anyhow::Result<Option<Value>> {
     Ok(documents.pop())
 }
 
-async fn with_id(api: &Api, path: &str, id: &str) -> anyhow::Result<Option<Value>> {
+async fn find_by_id(api: &ApiClient, path: &str, id: &str) -> anyhow::Result<Option<Value>> {
     let digits = id.strip_prefix("file-");
     if !digits.is_some_and(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit())) {
         return Ok(None);
     }
     match api.get(&format!("{path}/{id}")).await {
-        Err(error) if matches!(error.downcast_ref(), Some(Refused { status: 404, .. })) => Ok(None),
+        Err(error)
+            if matches!(
+                error.downcast_ref(),
+                Some(ApiErrorResponse { status: 404, .. })
+            ) =>
+        {
+            Ok(None)
+        }
         document => document.map(Some),
     }
 }
 
-impl JsonArray {
+impl JsonArrayPrinter {
     pub fn new(as_json: bool) -> Self {
         Self {
             as_json,
@@ -105,12 +116,12 @@ impl JsonArray {
         if !self.as_json {
             return Ok(());
         }
-        let before = if std::mem::take(&mut self.is_empty) {
+        let separator = if std::mem::take(&mut self.is_empty) {
             '['
         } else {
             ','
         };
-        show::write(&format!("{before}\n{element:#}").replace('\n', "\n  "))
+        show::write(&format!("{separator}\n{element:#}").replace('\n', "\n  "))
     }
 
     pub fn finish(self) -> anyhow::Result<()> {

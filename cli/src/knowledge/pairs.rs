@@ -6,49 +6,63 @@ use clap::Args;
 use izar_documents::attribute;
 use serde_json::{Value, json};
 
-use crate::api::Api;
+use crate::api::ApiClient;
 use crate::printable;
 
 #[derive(Debug, Args)]
-pub struct Only {
+pub struct AttributeFilterArgs {
     /// Only documents with this attribute, or in a search with KEY!=VALUE without it; can be repeated
-    #[arg(long = "where", value_name = "KEY=VALUE", value_parser = pair)]
+    #[arg(long = "where", value_name = "KEY=VALUE", value_parser = parse_pair)]
     pub conditions: Vec<(String, String)>,
 }
 
-impl Only {
-    /// The filter of a search. Warns of a condition that fits no document, because a slip in it would
-    /// let through what it should leave out.
-    pub async fn filter(&self, api: &Api, store: &str) -> Value {
+impl AttributeFilterArgs {
+    /// Builds the filter of a search. Warns of a condition that matches no document, because a typo in it would let
+    /// through what it should leave out.
+    pub async fn search_filter(&self, api: &ApiClient, store_id: &str) -> Value {
         for (key, value) in &self.conditions {
             let key = key.strip_suffix('!').unwrap_or(key);
             // A key that may only search cannot list the documents.
-            if !is_used(api, store, key, value).await.unwrap_or(true) {
+            if !is_attribute_used(api, store_id, key, value)
+                .await
+                .unwrap_or(true)
+            {
                 let shown = printable::line(&format!("{key}={value}"));
-                let why = slip(key, value).map_or(String::new(), |slip| format!("; it has {slip}"));
+                let why =
+                    find_typo(key, value).map_or(String::new(), |typo| format!("; it has {typo}"));
                 eprintln!("izar: warning: no document has the attribute {shown}{why}");
             }
         }
-        let one = |(key, value): &(String, String)| match key.strip_suffix('!') {
-            Some(key) => json!({"type": "nin", "key": key, "value": meanings(value)}),
-            None => json!({"type": "in", "key": key, "value": meanings(value)}),
+        let to_comparison = |(key, value): &(String, String)| match key.strip_suffix('!') {
+            Some(key) => json!({"type": "nin", "key": key, "value": json_interpretations(value)}),
+            None => json!({"type": "in", "key": key, "value": json_interpretations(value)}),
         };
         match &self.conditions[..] {
             [] => Value::Null,
-            all => json!({"type": "and", "filters": all.iter().map(one).collect::<Value>()}),
+            all => {
+                json!({"type": "and", "filters": all.iter().map(to_comparison).collect::<Value>()})
+            }
         }
     }
 }
 
-/// A value matches as text, and also as the number or boolean that it spells.
-pub fn meanings(value: &str) -> Vec<Value> {
+/// The JSON values that `value` matches: its text, and also the number or boolean that it spells.
+pub fn json_interpretations(value: &str) -> Vec<Value> {
     value.parse().into_iter().chain([value.into()]).collect()
 }
 
-/// The filters of the lists that together have every document with an attribute.
-pub fn list_filters(key: &str, value: &str) -> BTreeSet<String> {
-    let filter = |meant| format!("&attribute_sha256={}", attribute::hash(key, &meant));
-    meanings(value).into_iter().map(filter).collect()
+/// The query filters whose listings together contain every document with an attribute.
+pub fn listing_filters(key: &str, value: &str) -> BTreeSet<String> {
+    let filter = |interpretation| {
+        format!(
+            "&attribute_sha256={}",
+            attribute::hash(key, &interpretation)
+        )
+    };
+    json_interpretations(value)
+        .into_iter()
+        .map(filter)
+        .collect()
 }
 
 /// A key that is given twice keeps its last value.
@@ -56,9 +70,9 @@ pub fn collect_attributes(pairs: Vec<(String, String)>) -> Value {
     let mut attributes = serde_json::Map::new();
     for (key, value) in pairs {
         let shown = printable::line(&key);
-        if let Some(slip) = slip(&key, &value) {
+        if let Some(typo) = find_typo(&key, &value) {
             eprintln!(
-                "izar: warning: the attribute {shown} has {slip}; filters and erasures must match it exactly"
+                "izar: warning: the attribute {shown} has {typo}; filters and erasures must match it exactly"
             );
         }
         if attributes.insert(key, value.into()).is_some() {
@@ -68,14 +82,19 @@ pub fn collect_attributes(pairs: Vec<(String, String)>) -> Value {
     attributes.into()
 }
 
-pub fn pair(text: &str) -> Result<(String, String), &'static str> {
+pub fn parse_pair(text: &str) -> Result<(String, String), &'static str> {
     let (key, value) = text.split_once('=').ok_or("use KEY=VALUE")?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
-async fn is_used(api: &Api, store: &str, key: &str, value: &str) -> anyhow::Result<bool> {
-    for filter in list_filters(key, value) {
-        let path = format!("/v1/vector_stores/{store}/files?limit=1{filter}");
+async fn is_attribute_used(
+    api: &ApiClient,
+    store_id: &str,
+    key: &str,
+    value: &str,
+) -> anyhow::Result<bool> {
+    for filter in listing_filters(key, value) {
+        let path = format!("/v1/vector_stores/{store_id}/files?limit=1{filter}");
         if api.get(&path).await?["data"][0].is_object() {
             return Ok(true);
         }
@@ -83,8 +102,8 @@ async fn is_used(api: &Api, store: &str, key: &str, value: &str) -> anyhow::Resu
     Ok(false)
 }
 
-/// What makes an attribute differ from the one that it looks like.
-fn slip(key: &str, value: &str) -> Option<&'static str> {
+/// Describes a likely typo, which makes an attribute differ from the one that it looks like.
+fn find_typo(key: &str, value: &str) -> Option<&'static str> {
     let is_full_width = |c| matches!(c, '０'..='９' | 'Ａ'..='Ｚ' | 'ａ'..='ｚ');
     if key.contains(is_full_width) || value.contains(is_full_width) {
         Some("full-width digits or letters")

@@ -4,23 +4,23 @@ use std::io::Read;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use izar_documents::document::{Content, Scans};
+use izar_documents::document::{DocumentContent, ScanPolicy};
 use izar_documents::reader;
 use serde_json::Value;
 
-use crate::api::text;
+use crate::api::json_text;
 use crate::{printable, show};
 
 /// The reader process has no memory for more.
-const FILE_BYTES: u64 = 512 << 20;
+const MAX_DOCUMENT_FILE_BYTES: u64 = 512 << 20;
 
 /// `izar knowledge read`. It uses the same confined process as a controller.
 pub async fn run(file: &Path, as_json: bool) -> anyhow::Result<()> {
     let name = file.display().to_string();
-    let content = read(file).await.with_context(|| name.clone())?;
-    show::print(as_json, &content, human)?;
+    let content = read_file(file).await.with_context(|| name.clone())?;
+    show::print(as_json, &content, format_content)?;
     for warning in content.warnings.iter().filter(|_| !as_json) {
-        warn(&name, &warning.message);
+        print_warning(&name, &warning.message);
     }
     Ok(())
 }
@@ -28,27 +28,30 @@ pub async fn run(file: &Path, as_json: bool) -> anyhow::Result<()> {
 /// Prints the warnings of a document as the API returns it.
 pub fn show_warnings(document: &Value) {
     for warning in document["warnings"].as_array().into_iter().flatten() {
-        warn(&text(&document["filename"]), &text(&warning["message"]));
+        print_warning(
+            &json_text(&document["filename"]),
+            &json_text(&warning["message"]),
+        );
     }
 }
 
-async fn read(file: &Path) -> anyhow::Result<Content> {
+async fn read_file(file: &Path) -> anyhow::Result<DocumentContent> {
     ensure!(!file.is_dir(), "it is a folder; name one file");
     let mut bytes = Vec::new();
     std::fs::File::open(file)?
-        .take(FILE_BYTES + 1)
+        .take(MAX_DOCUMENT_FILE_BYTES + 1)
         .read_to_end(&mut bytes)?;
     ensure!(
-        bytes.len() as u64 <= FILE_BYTES,
+        bytes.len() as u64 <= MAX_DOCUMENT_FILE_BYTES,
         "the file has more than 512 MiB; split it"
     );
-    reader::document(&file.to_string_lossy(), Scans::Omit, &bytes, |_| {
+    reader::read_document(&file.to_string_lossy(), ScanPolicy::Omit, &bytes, |_| {
         anyhow::Ok(())
     })
     .await
 }
 
-fn human(content: &Content) -> String {
+fn format_content(content: &DocumentContent) -> String {
     let mut sections = Vec::new();
     for section in content
         .paragraphs
@@ -70,7 +73,7 @@ fn human(content: &Content) -> String {
     sections.join("\n")
 }
 
-fn warn(name: &str, message: &str) {
+fn print_warning(name: &str, message: &str) {
     eprintln!(
         "{}",
         printable::line(&format!("warning: {name}: {message}"))

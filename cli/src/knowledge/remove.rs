@@ -6,43 +6,53 @@ use anyhow::ensure;
 use izar_documents::attribute;
 use serde_json::Value;
 
-use super::list::{self, JsonArray};
-use super::pairs::{Only, list_filters, meanings};
-use crate::api::{Api, text};
+use super::list::{self, JsonArrayPrinter};
+use super::pairs::{AttributeFilterArgs, json_interpretations, listing_filters};
+use crate::api::{ApiClient, json_text};
 use crate::{erase, printable, show};
 
-/// How many files the question before an erasure names.
-const NAMED: usize = 100;
+/// How many files the confirmation prompt names.
+const MAX_FILES_IN_CONFIRMATION: usize = 100;
 
 pub async fn run(
-    api: &Api,
-    store: &str,
+    api: &ApiClient,
+    store_id: &str,
     files: &[String],
-    only: &Only,
-    all: bool,
-    consent: erase::Consent,
+    attribute_filter: &AttributeFilterArgs,
+    removes_base: bool,
+    confirmation: erase::ConfirmationArgs,
     as_json: bool,
 ) -> anyhow::Result<()> {
-    let path = format!("/v1/vector_stores/{store}/files");
-    let names = select(api, &path, files, only).await?;
+    let path = format!("/v1/vector_stores/{store_id}/files");
+    let names = select_files(api, &path, files, attribute_filter).await?;
     ensure!(
-        all || !names.is_empty(),
+        removes_base || !names.is_empty(),
         "no document has these attributes; nothing was removed"
     );
-    if consent.is_needed(as_json) {
-        let mut what: Vec<_> = names.values().rev().take(NAMED).cloned().collect();
-        what.extend((names.len() > NAMED).then(|| format!("{} more files", names.len() - NAMED)));
-        what.extend(all.then(|| "the knowledge base".into()));
-        erase::confirm(&(what.join(", ") + " and the stored turns that used them")).await?;
+    if confirmation.is_needed(as_json) {
+        let mut listed: Vec<_> = names
+            .values()
+            .rev()
+            .take(MAX_FILES_IN_CONFIRMATION)
+            .cloned()
+            .collect();
+        listed.extend(
+            (names.len() > MAX_FILES_IN_CONFIRMATION)
+                .then(|| format!("{} more files", names.len() - MAX_FILES_IN_CONFIRMATION)),
+        );
+        listed.extend(removes_base.then(|| "the knowledge base".into()));
+        erase::confirm(&(listed.join(", ") + " and the stored turns that used them")).await?;
     }
 
-    let mut output = JsonArray::new(as_json);
+    let mut output = JsonArrayPrinter::new(as_json);
     let mut erased = BTreeSet::new();
     for (id, name) in names.iter().rev() {
         let document = api.get(&format!("{path}/{id}")).await?;
-        // Oldest first, so that a run that is interrupted strands none of them.
+        // Erase the earlier versions oldest first, so that an interrupted run leaves none of them without a reference.
         let earlier = document["replaces"].as_array().into_iter().flatten().rev();
-        let earlier = earlier.map(text).filter(|file| !names.contains_key(file));
+        let earlier = earlier
+            .map(json_text)
+            .filter(|file| !names.contains_key(file));
         for file in earlier.chain([id.clone()]) {
             if erased.insert(file.clone()) {
                 api.delete(&format!("/v1/files/{file}")).await?;
@@ -53,8 +63,8 @@ pub async fn run(
             show::write(&format!("removed {name}\n"))?;
         }
     }
-    if all {
-        api.delete(&format!("/v1/vector_stores/{store}")).await?;
+    if removes_base {
+        api.delete(&format!("/v1/vector_stores/{store_id}")).await?;
         if !as_json {
             show::write("removed the knowledge base\n")?;
         }
@@ -63,33 +73,33 @@ pub async fn run(
 }
 
 /// The names of the files to remove, by their ids.
-async fn select(
-    api: &Api,
+async fn select_files(
+    api: &ApiClient,
     path: &str,
     files: &[String],
-    only: &Only,
+    attribute_filter: &AttributeFilterArgs,
 ) -> anyhow::Result<BTreeMap<String, String>> {
     let mut names = BTreeMap::new();
     let mut consider = |document: &Value| {
-        let has = |(key, value): &(String, String)| {
-            document["attributes"].get(key).is_some_and(|own| {
-                meanings(value)
+        let has_attribute = |(key, value): &(String, String)| {
+            document["attributes"].get(key).is_some_and(|stored| {
+                json_interpretations(value)
                     .iter()
-                    .any(|meant| attribute::is_same(own, meant))
+                    .any(|interpretation| attribute::is_same(stored, interpretation))
             })
         };
-        if only.conditions.iter().all(has) {
+        if attribute_filter.conditions.iter().all(has_attribute) {
             names.insert(
-                text(&document["id"]),
-                printable::line(&text(&document["filename"])),
+                json_text(&document["id"]),
+                printable::line(&json_text(&document["filename"])),
             );
         }
     };
     if files.is_empty() {
-        visit_candidates(api, path, only, &mut consider).await?;
+        visit_candidates(api, path, attribute_filter, &mut consider).await?;
     }
     for name in files {
-        let documents = list::called(api, path, name).await?;
+        let documents = list::find_documents(api, path, name).await?;
         documents.iter().for_each(&mut consider);
         ensure!(
             !documents.is_empty(),
@@ -101,25 +111,30 @@ async fn select(
 
 /// Visits at least the documents that have all attributes, some more than once.
 ///
-/// The lists for any one condition have them all. The conditions take turns, so the rarest ends the search.
+/// The listings for any one condition contain all such documents. The conditions are paged round-robin, so the rarest
+/// one ends the search.
 async fn visit_candidates(
-    api: &Api,
+    api: &ApiClient,
     path: &str,
-    only: &Only,
+    attribute_filter: &AttributeFilterArgs,
     mut visit: impl FnMut(&Value),
 ) -> anyhow::Result<()> {
-    let lists = |(key, value): &(String, String)| {
-        let filters = list_filters(key, value);
-        Vec::from_iter(filters.iter().map(|filter| api.pages(path, filter)))
+    let paginators_for = |(key, value): &(String, String)| {
+        let filters = listing_filters(key, value);
+        Vec::from_iter(filters.iter().map(|filter| api.paginate(path, filter)))
     };
-    let mut conditions: Vec<_> = only.conditions.iter().map(lists).collect();
+    let mut conditions: Vec<_> = attribute_filter
+        .conditions
+        .iter()
+        .map(paginators_for)
+        .collect();
     if conditions.is_empty() {
-        conditions.push(vec![api.pages(path, "")]);
+        conditions.push(vec![api.paginate(path, "")]);
     }
-    while let Some(mut list) = conditions[0].pop() {
-        if let Some(documents) = list.next().await? {
+    while let Some(mut paginator) = conditions[0].pop() {
+        if let Some(documents) = paginator.next_page().await? {
             documents.iter().for_each(&mut visit);
-            conditions[0].push(list);
+            conditions[0].push(paginator);
             conditions.rotate_left(1);
         }
     }

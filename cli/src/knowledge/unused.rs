@@ -1,19 +1,25 @@
 //! `izar knowledge unused`: the uploads that are left over, such as from a removed knowledge base.
 //!
-//! Files for other purposes, such as batches, images and training, are not meant for a base.
+//! Files for other purposes, such as batches, images and training, are not meant for a knowledge base and are not
+//! listed.
 
 use anyhow::ensure;
 
-use crate::api::{Api, table, text};
+use crate::api::{ApiClient, json_table, json_text};
 use crate::{erase, show};
 
-const COLUMNS: [(&str, &str); 3] = [("FILE", "/filename"), ("ID", "/id"), ("BYTES", "/bytes")];
+const UNUSED_FILE_TABLE_COLUMNS: [(&str, &str); 3] =
+    [("FILE", "/filename"), ("ID", "/id"), ("BYTES", "/bytes")];
 
-/// Lists them, and with `erasing` also erases them.
-pub async fn run(api: &Api, erasing: Option<erase::Consent>, as_json: bool) -> anyhow::Result<()> {
+/// Lists the unused files, and with `erasing` also erases them.
+pub async fn run(
+    api: &ApiClient,
+    erasing: Option<erase::ConfirmationArgs>,
+    as_json: bool,
+) -> anyhow::Result<()> {
     let mut files = Vec::new();
-    let mut pages = api.pages("/v1/files", "&purpose=assistants&unused=true");
-    while let Some(page) = pages.next().await? {
+    let mut pages = api.paginate("/v1/files", "&purpose=assistants&unused=true");
+    while let Some(page) = pages.next_page().await? {
         // An older controller ignores the filter, and lists the documents that are in use too.
         ensure!(
             page.iter().all(|file| file["unused"] == true),
@@ -21,16 +27,18 @@ pub async fn run(api: &Api, erasing: Option<erase::Consent>, as_json: bool) -> a
         );
         files.extend(page);
     }
-    show::print(as_json, &files, |files| table(files, &COLUMNS))?;
-    let Some(consent) = erasing.filter(|_| !files.is_empty()) else {
+    show::print(as_json, &files, |files| {
+        json_table(files, &UNUSED_FILE_TABLE_COLUMNS)
+    })?;
+    let Some(confirmation) = erasing.filter(|_| !files.is_empty()) else {
         return Ok(());
     };
 
-    if consent.is_needed(as_json) {
+    if confirmation.is_needed(as_json) {
         erase::confirm("these files and the stored turns that used them").await?;
     }
     for file in &files {
-        api.delete(&format!("/v1/files/{}", text(&file["id"])))
+        api.delete(&format!("/v1/files/{}", json_text(&file["id"])))
             .await?;
     }
     if !as_json {

@@ -4,12 +4,17 @@ use anyhow::ensure;
 use serde_json::{Value, json};
 
 use super::list;
-use crate::api::{Api, text};
+use crate::api::{ApiClient, json_text};
 use crate::{printable, show};
 
-pub async fn withdraw(api: &Api, store: &str, name: &str, as_json: bool) -> anyhow::Result<()> {
-    let document = post(api, store, name, "withdraw").await?;
-    report("withdrew", &document, as_json)?;
+pub async fn withdraw(
+    api: &ApiClient,
+    store_id: &str,
+    name: &str,
+    as_json: bool,
+) -> anyhow::Result<()> {
+    let document = post_action(api, store_id, name, "withdraw").await?;
+    print_outcome("withdrew", &document, as_json)?;
     if let Err(error) = warn_of_copies(api, &document).await {
         let reason = printable::line(&format!("{error:#}"));
         eprintln!("izar: warning: cannot look for copies in other knowledge bases: {reason}");
@@ -17,26 +22,36 @@ pub async fn withdraw(api: &Api, store: &str, name: &str, as_json: bool) -> anyh
     Ok(())
 }
 
-pub async fn reinstate(api: &Api, store: &str, name: &str, as_json: bool) -> anyhow::Result<()> {
-    let document = post(api, store, name, "reinstate").await?;
-    report("reinstated", &document, as_json)
+pub async fn reinstate(
+    api: &ApiClient,
+    store_id: &str,
+    name: &str,
+    as_json: bool,
+) -> anyhow::Result<()> {
+    let document = post_action(api, store_id, name, "reinstate").await?;
+    print_outcome("reinstated", &document, as_json)
 }
 
-async fn post(api: &Api, store: &str, name: &str, verb: &str) -> anyhow::Result<Value> {
-    let document = list::only(api, store, name).await?;
+async fn post_action(
+    api: &ApiClient,
+    store_id: &str,
+    name: &str,
+    action: &str,
+) -> anyhow::Result<Value> {
+    let document = list::find_one_document(api, store_id, name).await?;
     ensure!(
         document["withdrawn"].is_boolean(),
-        "this controller is too old to {verb} a document; upgrade it"
+        "this controller is too old to {action} a document; upgrade it"
     );
-    let id = text(&document["id"]);
-    let path = format!("/v1/vector_stores/{store}/files/{id}/{verb}");
+    let id = json_text(&document["id"]);
+    let path = format!("/v1/vector_stores/{store_id}/files/{id}/{action}");
     api.post(&path, &json!({})).await
 }
 
-fn report(done: &str, document: &Value, as_json: bool) -> anyhow::Result<()> {
-    let name = printable::line(&text(&document["filename"]));
+fn print_outcome(outcome: &str, document: &Value, as_json: bool) -> anyhow::Result<()> {
+    let name = printable::line(&json_text(&document["filename"]));
     show::print(as_json, document, |_| {
-        format!("{done} {name} ({})\n", text(&document["id"]))
+        format!("{outcome} {name} ({})\n", json_text(&document["id"]))
     })?;
     if let Some(site) = document["pending_at"].as_str() {
         eprintln!(
@@ -47,21 +62,25 @@ fn report(done: &str, document: &Value, as_json: bool) -> anyhow::Result<()> {
 }
 
 /// Names the documents with the same name and size that searches still find, in any base of the project.
-async fn warn_of_copies(api: &Api, document: &Value) -> anyhow::Result<()> {
-    let named = list::named(&text(&document["filename"]));
+async fn warn_of_copies(api: &ApiClient, document: &Value) -> anyhow::Result<()> {
+    let name_filter = list::filename_filter(&json_text(&document["filename"]));
     let filters = format!(
-        "{named}&file_bytes={}&filter=completed",
+        "{name_filter}&file_bytes={}&filter=completed",
         document["file_bytes"]
     );
-    for store in api.list("/v1/vector_stores").await? {
-        let path = format!("/v1/vector_stores/{}/files", text(&store["id"]));
-        let copies = api.pages(&path, &filters).next().await?.unwrap_or_default();
+    for store in api.list_all("/v1/vector_stores").await? {
+        let path = format!("/v1/vector_stores/{}/files", json_text(&store["id"]));
+        let copies = api
+            .paginate(&path, &filters)
+            .next_page()
+            .await?
+            .unwrap_or_default();
         if let Some(copy) = copies.iter().find(|copy| copy["withdrawn"] == false) {
             eprintln!(
                 "izar: warning: {} has the same name and size, and is still found in {} ({})",
-                text(&copy["id"]),
-                printable::line(&text(&store["name"])),
-                text(&store["id"])
+                json_text(&copy["id"]),
+                printable::line(&json_text(&store["name"])),
+                json_text(&store["id"])
             );
         }
     }

@@ -4,12 +4,12 @@
 
 use clap::Command;
 
-const EXAMPLES: &str = include_str!("examples.txt");
+const HELP_EXAMPLES_TEXT: &str = include_str!("examples.txt");
 
 /// Adds the examples to the subcommands of `izar`.
 pub fn with_examples(mut root: Command) -> Command {
     let header = *root.get_styles().get_header();
-    for paragraph in EXAMPLES.split("\n\n") {
+    for paragraph in HELP_EXAMPLES_TEXT.split("\n\n") {
         let mut lines = paragraph.lines();
         let title = lines.next().unwrap_or_default().trim_matches(['[', ']']);
         let mut command = &mut root;
@@ -33,7 +33,10 @@ mod tests {
 
     #[test]
     fn every_example_is_a_valid_command() {
-        for line in EXAMPLES.lines().filter(|line| line.starts_with("izar ")) {
+        for line in HELP_EXAMPLES_TEXT
+            .lines()
+            .filter(|line| line.starts_with("izar "))
+        {
             let mut words = Vec::new();
             for (index, part) in line.split('"').enumerate() {
                 match index % 2 {
@@ -41,7 +44,7 @@ mod tests {
                     _ => words.push(part),
                 }
             }
-            if let Err(error) = crate::parse(words.into_iter().map(OsString::from)) {
+            if let Err(error) = crate::parse_args(words.into_iter().map(OsString::from)) {
                 panic!("{line}: {error}");
             }
         }

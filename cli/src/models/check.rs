@@ -1,10 +1,10 @@
 //! `izar models check`: whether a running deployment computes its model correctly.
 //!
-//! A misread setting or a damaged tensor leaves answers fluent, so each part measures something that
-//! such a fault changes. What the parts measure is the [`Evidence`], which can be saved, and serves as the
-//! reference of a later check.
+//! A misread setting or a damaged tensor leaves answers fluent, so each part of the check measures something that such
+//! a fault changes. The parts collect [`CheckMeasurements`], which can be saved as the reference of a later check.
 
 mod chat;
+mod deployment;
 mod distance;
 mod equality;
 mod perplexity;
@@ -12,7 +12,6 @@ mod recall;
 mod replicas;
 mod report;
 mod scores;
-mod subject;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -21,16 +20,18 @@ use anyhow::{Context, bail, ensure};
 use clap::Args;
 use izar_terminal::printable;
 
-use super::trial;
-use crate::api::Api;
-use crate::chat::Access;
-use crate::{Common, show};
-use report::{Evidence, Finding, Part, Report, Verdict};
-use scores::Text;
-use subject::Subject;
+use super::evaluation;
+use crate::api::ApiClient;
+use crate::chat::ApiConnectionArgs;
+use crate::{GlobalArgs, show};
+use deployment::DeploymentUnderTest;
+use report::{
+    CheckMeasurements, CheckPartResult, ModelCheckPart, ModelCheckReport, ModelCheckVerdict,
+};
+use scores::EvaluationText;
 
 #[derive(Debug, Args)]
-pub struct Options {
+pub struct ModelCheckArgs {
     /// Name of the deployment
     name: String,
     /// Compare with a report from --save, or with another deployment
@@ -61,70 +62,87 @@ pub struct Options {
     max_distance: Option<f64>,
     /// Run only these parts, separated by commas; --against adds `distance`
     #[arg(long, value_name = "PARTS", value_delimiter = ',')]
-    only: Vec<Part>,
+    only: Vec<ModelCheckPart>,
     #[command(flatten)]
-    access: Access,
+    access: ApiConnectionArgs,
 }
 
-pub async fn run(options: Options, common: &Common) -> anyhow::Result<()> {
-    options.check()?;
-    let mut texts = Text::read_all(&options.texts)?;
-    let against = options.against.as_deref();
-    let file = against
+pub async fn run(args: ModelCheckArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
+    args.validate()?;
+    let mut texts = EvaluationText::read_all(&args.texts)?;
+    let against = args.against.as_deref();
+    let reference_file = against
         .map(Path::new)
         .filter(|path| path.exists() && !path.is_dir());
-    let saved = file.map(Report::read).transpose()?;
+    let saved = reference_file
+        .map(ModelCheckReport::read_measurements)
+        .transpose()?;
     if let Some(saved) = &saved {
         for (text, original) in texts.iter_mut().zip(&saved.texts) {
             text.restore_spacing(original);
         }
     }
 
-    let api = Api::new(&options.access, common)?;
-    let subject = Subject::find(&api, &options.name, common).await?;
-    recall::check_lengths(&options.lengths, subject.context)?;
-    let evidence = Evidence::begin(&subject, &texts).await?;
+    let api = ApiClient::new(&args.access, globals)?;
+    let deployment = DeploymentUnderTest::find(&api, &args.name, globals).await?;
+    recall::check_lengths(&args.lengths, deployment.max_context)?;
+    let measurements = CheckMeasurements::prepare(&deployment, &texts).await?;
 
     let reference = match (against, saved) {
         (None, _) => None,
-        (Some(file), Some(saved)) => {
-            evidence.check_comparable(&saved, file)?;
+        (Some(reference_file), Some(saved)) => {
+            measurements.check_comparable(&saved, reference_file)?;
             Some(saved)
         }
         (Some(name), None) => {
-            let other = Subject::find(&api, name, common).await;
-            let other = other.with_context(|| format!("--against: there is no file {name}"))?;
-            let begun = Evidence::begin(&other, &texts).await?;
-            evidence.check_comparable(&begun, name)?;
-            let parts = [Part::Perplexity, Part::Recall, Part::Chat];
-            let (report, measured) = examine(&other, begun, None, &parts, &options).await;
-            if matches!(report.verdict, Verdict::Failed | Verdict::Error) {
+            let other_deployment = DeploymentUnderTest::find(&api, name, globals).await;
+            let other_deployment =
+                other_deployment.with_context(|| format!("--against: there is no file {name}"))?;
+            let other_measurements = CheckMeasurements::prepare(&other_deployment, &texts).await?;
+            measurements.check_comparable(&other_measurements, name)?;
+            let parts = [
+                ModelCheckPart::Perplexity,
+                ModelCheckPart::Recall,
+                ModelCheckPart::Chat,
+            ];
+            let (report, measured) =
+                run_parts(&other_deployment, other_measurements, None, &parts, &args).await;
+            if matches!(
+                report.verdict,
+                ModelCheckVerdict::Failed | ModelCheckVerdict::Error
+            ) {
                 eprintln!(
                     "warning: the reference has not passed its own check:\n{}",
-                    report.human()
+                    report.to_text()
                 );
             }
             Some(measured)
         }
     };
 
-    let (report, evidence) =
-        examine(&subject, evidence, reference.as_ref(), &Part::ALL, &options).await;
+    let (report, measurements) = run_parts(
+        &deployment,
+        measurements,
+        reference.as_ref(),
+        &ModelCheckPart::ALL,
+        &args,
+    )
+    .await;
     // A full disk must not lose the result of a long run.
-    let written = options
+    let save_result = args
         .save
         .as_deref()
-        .map(|path| report.save(path, &evidence));
-    show::print(common.json, &report, Report::human)?;
-    written.transpose()?;
-    if report.verdict != Verdict::Passed {
+        .map(|path| report.save(path, &measurements));
+    show::print(globals.json, &report, ModelCheckReport::to_text)?;
+    save_result.transpose()?;
+    if report.verdict != ModelCheckVerdict::Passed {
         bail!(report.conclusion());
     }
     Ok(())
 }
 
-impl Options {
-    fn check(&self) -> anyhow::Result<()> {
+impl ModelCheckArgs {
+    fn validate(&self) -> anyhow::Result<()> {
         let is_valid = |limit: f64| limit.is_finite() && limit >= 0.0;
         ensure!(
             self.max_distance.is_none_or(is_valid),
@@ -134,51 +152,69 @@ impl Options {
         inputs.extend(self.against.as_deref().map(Path::new));
         self.save
             .as_deref()
-            .map_or(Ok(()), |path| trial::check_output(path, &inputs))
+            .map_or(Ok(()), |path| evaluation::check_output_path(path, &inputs))
     }
 
-    fn wants(&self, part: Part) -> bool {
+    fn should_run(&self, part: ModelCheckPart) -> bool {
         let is_implied = match part {
-            Part::Perplexity => self.against.is_some() || self.save.is_some(),
-            Part::Distance => self.against.is_some(),
+            ModelCheckPart::Perplexity => self.against.is_some() || self.save.is_some(),
+            ModelCheckPart::Distance => self.against.is_some(),
             _ => false,
         };
         is_implied || self.only.is_empty() || self.only.contains(&part)
     }
 }
 
-/// Runs parts in turn. One whose request fails does not stop the others.
-async fn examine(
-    subject: &Subject<'_>,
-    mut evidence: Evidence,
-    reference: Option<&Evidence>,
-    parts: &[Part],
-    options: &Options,
-) -> (Report, Evidence) {
-    let budget = Duration::from_secs(options.budget.into());
-    let limit = options.max_distance;
+/// Runs the parts one after the other. A part whose request fails does not stop the others.
+async fn run_parts(
+    deployment: &DeploymentUnderTest<'_>,
+    mut measurements: CheckMeasurements,
+    reference: Option<&CheckMeasurements>,
+    parts: &[ModelCheckPart],
+    args: &ModelCheckArgs,
+) -> (ModelCheckReport, CheckMeasurements) {
+    let budget = Duration::from_secs(args.budget.into());
+    let max_distance = args.max_distance;
     let mut findings = Vec::new();
-    for &part in parts.iter().filter(|part| options.wants(**part)) {
-        let found = match part {
-            Part::Perplexity => perplexity::run(subject, &mut evidence.texts).await,
-            Part::Recall => {
-                recall::run(subject, &options.lengths, budget, &mut evidence, reference).await
+    for &part in parts.iter().filter(|part| args.should_run(**part)) {
+        let result = match part {
+            ModelCheckPart::Perplexity => {
+                perplexity::run(deployment, &mut measurements.texts).await
             }
-            Part::Chat => chat::run(subject, options.max_tokens, &mut evidence, reference).await,
-            Part::Equality => equality::run(subject, &evidence.texts[0]).await,
-            Part::Replicas => replicas::run(subject, &evidence.texts[0], reference, limit).await,
-            Part::Distance => Ok(distance::judge(&evidence, reference, limit)),
+            ModelCheckPart::Recall => {
+                recall::run(
+                    deployment,
+                    &args.lengths,
+                    budget,
+                    &mut measurements,
+                    reference,
+                )
+                .await
+            }
+            ModelCheckPart::Chat => {
+                chat::run(deployment, args.max_tokens, &mut measurements, reference).await
+            }
+            ModelCheckPart::Equality => equality::run(deployment, &measurements.texts[0]).await,
+            ModelCheckPart::Replicas => {
+                replicas::run(deployment, &measurements.texts[0], reference, max_distance).await
+            }
+            ModelCheckPart::Distance => {
+                Ok(distance::evaluate(&measurements, reference, max_distance))
+            }
         };
-        let finding = found.unwrap_or_else(|error| Finding::of_error(&error));
-        progress(subject, &format!("{part}: {}", finding.verdict));
-        findings.push((part, finding));
+        let part_result = result.unwrap_or_else(|error| CheckPartResult::from_error(&error));
+        print_progress(deployment, &format!("{part}: {}", part_result.verdict));
+        findings.push((part, part_result));
     }
-    (Report::new(&evidence, reference, findings), evidence)
+    (
+        ModelCheckReport::new(&measurements, reference, findings),
+        measurements,
+    )
 }
 
-fn progress(subject: &Subject<'_>, step: &str) {
+fn print_progress(deployment: &DeploymentUnderTest<'_>, step: &str) {
     eprintln!(
         "{}",
-        printable::line(&format!("{}: {step}", subject.setup.name))
+        printable::line(&format!("{}: {step}", deployment.setup.name))
     );
 }

@@ -18,19 +18,19 @@ use izar_terminal::printable;
 use serde::Serialize;
 use serde_json::json;
 
-use super::trial::{self, Model};
-use crate::api::{Api, Refused};
-use crate::chat::Access;
-use crate::{Common, show};
-use questions::Question;
-use rules::Rule;
-use summary::Summary;
+use super::evaluation::{self, ModelClient};
+use crate::api::{ApiClient, ApiErrorResponse};
+use crate::chat::ApiConnectionArgs;
+use crate::{GlobalArgs, show};
+use questions::ComparisonQuestion;
+use rules::AnswerMatchRule;
+use summary::ComparisonSummary;
 
-const FILE_MIB: u64 = 64;
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_QUESTIONS_FILE_MIB: u64 = 64;
+const PROGRESS_PRINT_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
-pub struct Options {
+pub struct CompareArgs {
     /// A deployment, an adapter or a route
     a: String,
     /// The one to compare it with
@@ -43,7 +43,7 @@ pub struct Options {
     csv: Option<PathBuf>,
     /// When an answer meets the expected one; case, punctuation and spacing never count
     #[arg(long = "match", value_name = "RULE", default_value = "contains")]
-    rule: Rule,
+    rule: AnswerMatchRule,
     /// System message for questions that have none of their own
     #[arg(long)]
     system: Option<String>,
@@ -54,54 +54,57 @@ pub struct Options {
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=256))]
     concurrency: u16,
     #[command(flatten)]
-    access: Access,
+    access: ApiConnectionArgs,
 }
 
-/// What one model has made of one question.
+/// One model's answer to one question, or its failure.
 #[derive(Debug, Default, Serialize)]
-struct Reply {
+struct GradedAnswer {
     text: String,
     /// `None` without an expected answer, or after an error.
     met: Option<bool>,
     error: Option<String>,
-    /// It has reached the limit of tokens.
+    /// The answer has reached the token limit.
     cut: bool,
-    /// For a route, its target.
+    /// The model that answered. For a route, this is one of its targets.
     answered_by: String,
     latency_ms: u64,
     prompt_tokens: u64,
     answer_tokens: u64,
 }
 
-pub async fn run(options: Options, common: &Common) -> anyhow::Result<()> {
-    let file = options.questions.as_path();
-    let questions = questions::read(&trial::read_text(file, FILE_MIB)?);
+pub async fn run(args: CompareArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let file = args.questions.as_path();
+    let questions = questions::parse(&evaluation::read_text(file, MAX_QUESTIONS_FILE_MIB)?);
     let questions = questions.with_context(|| format!("read {}", file.display()))?;
-    if let Some(path) = &options.csv {
-        trial::check_output(path, &[file])?;
+    if let Some(path) = &args.csv {
+        evaluation::check_output_path(path, &[file])?;
     }
-    let api = Api::new(&options.access, common)?;
-    let a = Model::new(&api, &options.a);
-    let b = Model::new(&api, &options.b);
-    a.look_up().await?;
-    b.look_up().await?;
-    if questions.iter().all(|one| one.expected.is_empty()) {
+    let api = ApiClient::new(&args.access, globals)?;
+    let a = ModelClient::new(&api, &args.a);
+    let b = ModelClient::new(&api, &args.b);
+    a.fetch_listing().await?;
+    b.fetch_listing().await?;
+    if questions
+        .iter()
+        .all(|question| question.expected.is_empty())
+    {
         eprintln!("no answer will be judged; for that, fill a column named `expected`");
     }
 
-    // One after the other, because they may share their processors.
-    let replies = [
-        ask_all(a, &questions, &options).await?,
-        ask_all(b, &questions, &options).await?,
+    // The models run one after the other, because they may share their processors.
+    let answers = [
+        ask_all(a, &questions, &args).await?,
+        ask_all(b, &questions, &args).await?,
     ];
-    let summary = Summary::new([a.name, b.name], questions, replies);
+    let summary = ComparisonSummary::new([a.name, b.name], questions, answers);
     // A full disk must not lose the result of a long run.
-    let written = options
+    let save_result = args
         .csv
         .as_deref()
-        .map(|path| trial::save(path, &summary.csv()?));
-    show::print(common.json, &summary, Summary::human)?;
-    written.transpose()?;
+        .map(|path| evaluation::save(path, &summary.csv()?));
+    show::print(globals.json, &summary, ComparisonSummary::to_text)?;
+    save_result.transpose()?;
     ensure!(
         summary.left_out == 0,
         "the comparison leaves out {} of the questions, for lack of an answer",
@@ -111,80 +114,87 @@ pub async fn run(options: Options, common: &Common) -> anyhow::Result<()> {
 }
 
 async fn ask_all(
-    model: Model<'_>,
-    questions: &[Question],
-    options: &Options,
-) -> anyhow::Result<Vec<Reply>> {
+    model: ModelClient<'_>,
+    questions: &[ComparisonQuestion],
+    args: &CompareArgs,
+) -> anyhow::Result<Vec<GradedAnswer>> {
     let name = printable::line(model.name);
     let plural = if questions.len() == 1 { "" } else { "s" };
     eprintln!("{name}: asking {} question{plural}", questions.len());
     let mut pending = stream::iter(questions)
-        .map(|question| ask(model, question, options))
-        .buffered(options.concurrency.into());
+        .map(|question| ask_and_grade(model, question, args))
+        .buffered(args.concurrency.into());
 
-    let mut replies: Vec<Reply> = Vec::new();
-    let mut last_line = Instant::now();
-    while let Some(reply) = pending.next().await {
-        let is_denied = |refused: &Refused| matches!(refused.status, 401 | 403);
-        replies.push(match reply {
-            Ok(reply) => reply,
+    let mut answers: Vec<GradedAnswer> = Vec::new();
+    let mut last_progress = Instant::now();
+    while let Some(result) = pending.next().await {
+        let is_denied = |refused: &ApiErrorResponse| matches!(refused.status, 401 | 403);
+        answers.push(match result {
+            Ok(result) => result,
             Err(error)
-                if replies.is_empty() && error.downcast_ref::<Refused>().is_some_and(is_denied) =>
+                if answers.is_empty()
+                    && error
+                        .downcast_ref::<ApiErrorResponse>()
+                        .is_some_and(is_denied) =>
             {
                 return Err(error);
             }
             Err(error) => {
                 let cause = format!("{error:#}");
-                // The rest may take hours, and fail in the same way.
-                if replies.iter().all(|earlier| earlier.error.is_none()) {
-                    let number = replies.len() + 1;
+                // Show the first failure at once: the other questions may take hours, and fail in the same way.
+                if answers.iter().all(|earlier| earlier.error.is_none()) {
+                    let number = answers.len() + 1;
                     eprintln!(
                         "{name}: question {number} failed: {}",
                         printable::line(&cause)
                     );
                 }
-                Reply {
+                GradedAnswer {
                     error: Some(cause),
-                    ..Reply::default()
+                    ..GradedAnswer::default()
                 }
             }
         });
-        if last_line.elapsed() >= PROGRESS_INTERVAL {
-            eprintln!("{name}: {} of {}", replies.len(), questions.len());
-            last_line = Instant::now();
+        if last_progress.elapsed() >= PROGRESS_PRINT_INTERVAL {
+            eprintln!("{name}: {} of {}", answers.len(), questions.len());
+            last_progress = Instant::now();
         }
     }
-    Ok(replies)
+    Ok(answers)
 }
 
-async fn ask(model: Model<'_>, question: &Question, options: &Options) -> anyhow::Result<Reply> {
-    let system = question.system.as_ref().or(options.system.as_ref());
+async fn ask_and_grade(
+    model: ModelClient<'_>,
+    question: &ComparisonQuestion,
+    args: &CompareArgs,
+) -> anyhow::Result<GradedAnswer> {
+    let system = question.system.as_ref().or(args.system.as_ref());
     let mut messages =
         Vec::from_iter(system.map(|text| json!({ "role": "system", "content": text })));
     messages.push(json!({ "role": "user", "content": question.question }));
     let answer = model
-        .chat(json!({ "messages": messages, "max_tokens": options.max_tokens }))
+        .chat(json!({ "messages": messages, "max_tokens": args.max_tokens }))
         .await?;
     let text = answer.text.trim();
-    if answer.is_cut && answer.has_thought && text.is_empty() {
+    if answer.is_truncated && answer.has_reasoning && text.is_empty() {
         bail!(
             "the model was still thinking after {} tokens; raise --max-tokens",
-            answer.tokens
+            answer.completion_tokens
         );
     }
 
     let is_met = question
         .expected
         .iter()
-        .any(|expected| options.rule.is_met(expected, text));
-    Ok(Reply {
+        .any(|expected| args.rule.is_met(expected, text));
+    Ok(GradedAnswer {
         text: text.to_owned(),
         met: (!question.expected.is_empty()).then_some(is_met),
         error: None,
-        cut: answer.is_cut,
+        cut: answer.is_truncated,
         answered_by: answer.model,
         latency_ms: answer.latency.as_millis() as u64,
         prompt_tokens: answer.prompt_tokens,
-        answer_tokens: answer.tokens,
+        answer_tokens: answer.completion_tokens,
     })
 }

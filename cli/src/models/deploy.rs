@@ -2,18 +2,20 @@
 
 use anyhow::ensure;
 use clap::Args;
-use izar_admin_types::{Change, Deployed, DeploymentPlan, DeploymentView, Split};
-use izar_client::admin::{Admin, escape};
-use izar_common::wire::agent::{Activations, CacheType, Device, Kernels, Quant};
+use izar_admin_types::{DeployResult, DeploymentPlan, DeploymentView, SettingChange, SplitSetting};
+use izar_client::admin::{AdminClient, percent_encode};
+use izar_common::wire::agent::{
+    ActivationPrecision, ComputeDevice, KernelBackend, KvCacheDtype, WeightQuantization,
+};
 use izar_text::Defaults;
 use serde_json::{Value, json};
 
 use super::{scaling, wait};
-use crate::names::{Kind, warn_if_similar};
-use crate::{Common, show};
+use crate::names::{ResourceKind, warn_if_similar};
+use crate::{GlobalArgs, show};
 
 #[derive(Debug, Args)]
-pub struct Deploy {
+pub struct DeployArgs {
     /// Name of a model (uses its newest revision), the first digits of a revision, or the name of a
     /// deployment (keeps its revision)
     model: String,
@@ -34,33 +36,33 @@ pub struct Deploy {
     /// Device that runs the model: cpu, cuda (Izar chooses the GPUs), cuda:N for one GPU of
     /// each server, or wgpu [default: cpu]
     #[arg(long)]
-    device: Option<Device>,
+    device: Option<ComputeDevice>,
     /// Weight format in memory: f32, f16, int16, int8, int4, int4-experts (int8, with routed experts in
     /// int4), or on a GPU native (as in the checkpoint) [default: native on a GPU, int8 on a CPU, less
     /// only if nothing else fits; int16 for embedding models]
     #[arg(long)]
-    quant: Option<Quant>,
+    quant: Option<WeightQuantization>,
     /// Precision of activations with int4 and int8 weights: int8, int16, or auto (int8, with
     /// exceptions such as embedding models) [default: auto]
     #[arg(long)]
-    activations: Option<Activations>,
+    activations: Option<ActivationPrecision>,
     /// Kernels: auto (the fastest for the processor), reference, portable (on a GPU: without
     /// tensor cores), avx2 or avx512 [default: auto]
     #[arg(long)]
-    kernels: Option<Kernels>,
+    kernels: Option<KernelBackend>,
     /// Format of the key-value cache: f16, f32, or on a GPU bf16 [default: f16]
     #[arg(long)]
-    cache_type: Option<CacheType>,
+    cache_type: Option<KvCacheDtype>,
     /// Size of the key-value cache of each replica, or of each part of a split one, in MiB [default: what is left of a GPU; on a CPU one full context, and at least 512]
     #[arg(long)]
     cache_mib: Option<u64>,
     /// Split each replica over this many processes, or GPUs from --device on, of one agent; each
     /// has its own cache; auto takes the fewest GPUs that fit [default: auto with --device cuda, else 1]
     #[arg(long)]
-    split: Option<Split>,
+    split: Option<SplitSetting>,
     /// Threads of each replica; auto or 0 means the agent's engine.threads, or else all cores, shared with
     /// other busy models [default: auto]
-    #[arg(long, value_parser = threads)]
+    #[arg(long, value_parser = parse_threads)]
     threads: Option<u32>,
     /// What proposes tokens, which speeds up answers and never changes them: ngram (from the prompt),
     /// mtp (the checkpoint's draft layers), a smaller model with the same tokenizer, or none [default:
@@ -88,7 +90,7 @@ pub struct Deploy {
     #[arg(long)]
     gpus: Option<u32>,
     /// Label that agents must have; repeatable, replaces earlier labels
-    #[arg(long, value_name = "KEY=VALUE", value_parser = label)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
     label: Vec<(String, String)>,
     /// Remove all required labels
     #[arg(long, conflicts_with = "label")]
@@ -104,14 +106,14 @@ pub struct Deploy {
     all_sites: bool,
     /// Sampling defaults for requests that set none, such as temperature=0.2,top_p=0.9 (also top_k,
     /// min_p and repetition_penalty); `model` uses the recommendation in the model's files
-    #[arg(long, value_name = "KEY=VALUE,…", value_parser = sampling)]
+    #[arg(long, value_name = "KEY=VALUE,…", value_parser = parse_sampling)]
     sampling: Option<Defaults>,
     /// Unload the model after this long without requests, such as 10m; the next request loads it
     /// again; 0 keeps it loaded [default: 0]
-    #[arg(long, value_name = "TIME", value_parser = idle_seconds)]
+    #[arg(long, value_name = "TIME", value_parser = parse_idle_seconds)]
     idle_after: Option<u32>,
     #[command(flatten)]
-    scaling: scaling::Scaling,
+    scaling: scaling::AutoscalingArgs,
     /// Show progress until all replicas are ready; fail if one has no place or cannot load
     #[arg(long)]
     wait: bool,
@@ -120,21 +122,21 @@ pub struct Deploy {
     dry_run: bool,
 }
 
-fn threads(text: &str) -> Result<u32, &'static str> {
+fn parse_threads(text: &str) -> Result<u32, &'static str> {
     match text {
         "auto" => Ok(0),
         _ => text.parse().map_err(|_| "expected a whole number, or auto"),
     }
 }
 
-fn label(text: &str) -> Result<(String, String), String> {
+fn parse_label(text: &str) -> Result<(String, String), String> {
     let (key, value) = text
         .split_once('=')
         .ok_or("expected KEY=VALUE, such as rack=r7")?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
-fn sampling(text: &str) -> Result<Defaults, String> {
+fn parse_sampling(text: &str) -> Result<Defaults, String> {
     if text == "model" {
         return Ok(Defaults::default());
     }
@@ -151,53 +153,56 @@ fn sampling(text: &str) -> Result<Defaults, String> {
     serde_json::from_value(Value::Object(values)).map_err(|e| e.to_string())
 }
 
-pub fn idle_seconds(text: &str) -> Result<u32, &'static str> {
+pub fn parse_idle_seconds(text: &str) -> Result<u32, &'static str> {
     match text {
         "0" | "never" => Ok(0),
-        _ => crate::duration::seconds(text),
+        _ => crate::duration::parse_seconds(text),
     }
 }
 
-pub async fn run(deploy: &Deploy, common: &Common) -> anyhow::Result<()> {
-    warn_of_repeated_labels(&deploy.label);
-    if deploy.dry_run {
-        return dry_run(deploy, common).await;
+pub async fn run(args: &DeployArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
+    warn_of_repeated_labels(&args.label);
+    if args.dry_run {
+        return dry_run(args, globals).await;
     }
-    let admin = common.admin();
-    let mut deployed: Deployed = admin.post("/v1/deployments", &deploy_body(deploy)).await?;
-    deployed.warnings.iter().for_each(|text| warn(text));
-    warn_if_unintended(deploy, &deployed, &admin).await;
-    if !common.json {
-        show::print(false, &deployed, human_deployed)?;
+    let admin = globals.admin();
+    let mut result: DeployResult = admin.post("/v1/deployments", &deploy_body(args)).await?;
+    result.warnings.iter().for_each(|text| print_warning(text));
+    warn_if_unintended(args, &result, &admin).await;
+    if !globals.json {
+        show::print(false, &result, format_deploy_result)?;
     }
-    if deploy.wait {
-        deployed.deployment = wait::until_ready(&admin, &deployed.deployment).await?;
+    if args.wait {
+        result.deployment = wait::until_ready(&admin, &result.deployment).await?;
     }
-    if deploy.wait || common.json {
-        show::print(common.json, &deployed, |deployed| {
-            human_state(&deployed.deployment)
+    if args.wait || globals.json {
+        show::print(globals.json, &result, |result| {
+            format_state(&result.deployment)
         })?;
     }
     Ok(())
 }
 
-pub async fn scale(name: &str, replicas: u32, common: &Common) -> anyhow::Result<()> {
-    let path = format!("/v1/deployments/{}/replicas", escape(name));
-    let deployed: Deployed = common
+pub async fn scale(name: &str, replicas: u32, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let path = format!("/v1/deployments/{}/replicas", percent_encode(name));
+    let result: DeployResult = globals
         .admin()
         .put(&path, &json!({ "replicas": replicas }))
         .await?;
-    show::print(common.json, &deployed, human_deployed)
+    show::print(globals.json, &result, format_deploy_result)
 }
 
-async fn dry_run(deploy: &Deploy, common: &Common) -> anyhow::Result<()> {
-    let admin = common.admin();
+async fn dry_run(args: &DeployArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let admin = globals.admin();
     let plan: DeploymentPlan = admin
-        .post("/v1/deployment-plan", &deploy_body(deploy))
+        .post("/v1/deployment-plan", &deploy_body(args))
         .await?;
-    plan.outcome.warnings.iter().for_each(|text| warn(text));
-    warn_if_unintended(deploy, &plan.outcome, &admin).await;
-    show::print(common.json, &plan, human_plan)?;
+    plan.outcome
+        .warnings
+        .iter()
+        .for_each(|text| print_warning(text));
+    warn_if_unintended(args, &plan.outcome, &admin).await;
+    show::print(globals.json, &plan, format_plan)?;
     ensure!(
         plan.fits != Some(false),
         "{} does not fit",
@@ -206,19 +211,19 @@ async fn dry_run(deploy: &Deploy, common: &Common) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub fn warn(text: &str) {
+pub fn print_warning(text: &str) {
     eprintln!("warning: {}", crate::printable::text(text));
 }
 
 /// Says why the last change does not start, and what runs instead.
-pub fn failed_change(view: &DeploymentView) -> Option<String> {
+pub fn describe_failed_change(view: &DeploymentView) -> Option<String> {
     let failure = view.failed_change.as_ref()?;
-    let sequel = match failure.reverted {
+    let consequence = match failure.reverted {
         true => "the previous settings run until you deploy again",
         false => "Izar keeps trying",
     };
     Some(format!(
-        "the last change cannot start ({}); {sequel}",
+        "the last change cannot start ({}); {consequence}",
         failure.reason
     ))
 }
@@ -234,17 +239,17 @@ fn warn_of_repeated_labels(labels: &[(String, String)]) {
 }
 
 /// Warns of a new deployment that may have been meant as a change: its name is mistyped, or was left out.
-async fn warn_if_unintended(deploy: &Deploy, deployed: &Deployed, admin: &Admin) {
-    if !deployed.created {
+async fn warn_if_unintended(args: &DeployArgs, result: &DeployResult, admin: &AdminClient) {
+    if !result.created {
         return;
     }
-    let DeploymentView { name, model, .. } = &deployed.deployment;
-    let known = Kind::DEPLOYMENT.list(admin).await;
-    if deploy.name.is_some() {
-        let others = known.names().filter(|other| *other != name.as_str());
+    let DeploymentView { name, model, .. } = &result.deployment;
+    let deployments = ResourceKind::DEPLOYMENT.list(admin).await;
+    if args.name.is_some() {
+        let others = deployments.names().filter(|other| *other != name.as_str());
         return warn_if_similar("deployment", name.as_str(), others);
     }
-    let serving = known.rows().filter(|row| row["model"] == *model);
+    let serving = deployments.rows().filter(|row| row["model"] == *model);
     let mut serving = serving.filter_map(|row| row["name"].as_str());
     if let Some(other) = serving.find(|other| *other != name.as_str()) {
         eprintln!(
@@ -254,79 +259,78 @@ async fn warn_if_unintended(deploy: &Deploy, deployed: &Deployed, admin: &Admin)
 }
 
 /// Options that were not given are null: the controller leaves these settings unchanged.
-fn deploy_body(deploy: &Deploy) -> Value {
-    let labels = (deploy.no_label || !deploy.label.is_empty()).then(|| {
-        deploy
-            .label
+fn deploy_body(args: &DeployArgs) -> Value {
+    let labels = (args.no_label || !args.label.is_empty()).then(|| {
+        args.label
             .iter()
             .cloned()
             .collect::<std::collections::BTreeMap<_, _>>()
     });
     let mut body = json!({
-        "name": deploy.name,
-        "model": deploy.model,
-        "replicas": deploy.replicas,
-        "max_batch": deploy.max_batch,
-        "max_context": deploy.max_context,
-        "quant": deploy.quant,
-        "device": deploy.device,
-        "split": deploy.split,
-        "activations": deploy.activations,
-        "kernels": deploy.kernels,
-        "cache_type": deploy.cache_type,
-        "cache_bytes": deploy.cache_mib.map(|mib| mib.saturating_mul(1 << 20)),
+        "name": args.name,
+        "model": args.model,
+        "replicas": args.replicas,
+        "max_batch": args.max_batch,
+        "max_context": args.max_context,
+        "quant": args.quant,
+        "device": args.device,
+        "split": args.split,
+        "activations": args.activations,
+        "kernels": args.kernels,
+        "cache_type": args.cache_type,
+        "cache_bytes": args.cache_mib.map(|mib| mib.saturating_mul(1 << 20)),
         "constraints": {
-            "memory_bytes": deploy.memory_mib.map(|mib| mib.saturating_mul(1 << 20)),
-            "gpus": deploy.gpus,
+            "memory_bytes": args.memory_mib.map(|mib| mib.saturating_mul(1 << 20)),
+            "gpus": args.gpus,
             "labels": labels,
-            "apart": deploy.apart,
-            "sites": (deploy.all_sites || !deploy.sites.is_empty()).then_some(&deploy.sites),
+            "apart": args.apart,
+            "sites": (args.all_sites || !args.sites.is_empty()).then_some(&args.sites),
         },
-        "sampling": deploy.sampling,
+        "sampling": args.sampling,
     });
-    let options = deploy
+    let options = args
         .engine_option
         .iter()
         .map(|option| option.split_once('=').unwrap_or((option, "")));
-    let has_options = deploy.no_engine_option || !deploy.engine_option.is_empty();
+    let has_options = args.no_engine_option || !args.engine_option.is_empty();
     // A controller of the first release refuses these fields, even if they are null.
     for (field, value) in [
-        ("idle_after_s", json!(deploy.idle_after)),
-        ("draft", json!(deploy.draft)),
-        ("engine", json!(deploy.engine)),
+        ("idle_after_s", json!(args.idle_after)),
+        ("draft", json!(args.draft)),
+        ("engine", json!(args.engine)),
         (
             "engine_options",
             json!(has_options.then(|| Value::from_iter(options))),
         ),
-        ("nodes", json!(deploy.nodes)),
-        ("threads", json!(deploy.threads)),
+        ("nodes", json!(args.nodes)),
+        ("threads", json!(args.threads)),
     ] {
         if !value.is_null() {
             body[field] = value;
         }
     }
-    deploy.scaling.add_to(&mut body);
+    args.scaling.add_to(&mut body);
     body
 }
 
 /// Describes each setting that changed, and how far the deployment is.
-fn human_deployed(deployed: &Deployed) -> String {
-    let view = &deployed.deployment;
-    let heading = match &deployed.changes[..] {
-        _ if deployed.created => format!("created deployment {}\n", view.name),
+fn format_deploy_result(result: &DeployResult) -> String {
+    let view = &result.deployment;
+    let heading = match &result.changes[..] {
+        _ if result.created => format!("created deployment {}\n", view.name),
         [] => "nothing changed: ".to_owned(),
         _ => format!("{} changed:\n", view.name),
     };
-    heading + &human_changes(deployed) + &human_state(view) + &human_remarks(deployed)
+    heading + &format_changes(result) + &format_state(view) + &format_remarks(result)
 }
 
-fn human_plan(plan: &DeploymentPlan) -> String {
+fn format_plan(plan: &DeploymentPlan) -> String {
     let outcome = &plan.outcome;
     let name = &outcome.deployment.name;
     let mut text = match &outcome.changes[..] {
         _ if outcome.created => format!("{name} would be created\n"),
         [] => format!("{name} would not change\n"),
-        _ => format!("{name} would change:\n{}", human_changes(outcome)),
+        _ => format!("{name} would change:\n{}", format_changes(outcome)),
     };
     if let Some(bytes) = plan.least_bytes {
         text += &format!(
@@ -339,69 +343,69 @@ fn human_plan(plan: &DeploymentPlan) -> String {
         Some(false) => "it does not fit",
         None => "this controller cannot tell whether it fits",
     };
-    text += &format!("{verdict}: {}\n", served(&outcome.deployment));
-    text + &human_remarks(outcome) + "Nothing was changed.\n"
+    text += &format!("{verdict}: {}\n", describe_replicas(&outcome.deployment));
+    text + &format_remarks(outcome) + "Nothing was changed.\n"
 }
 
-fn human_changes(deployed: &Deployed) -> String {
+fn format_changes(result: &DeployResult) -> String {
     let mut text = String::new();
-    for Change { setting, from, to } in &deployed.changes {
-        let [from, to] = [from, to].map(|value| setting_value(setting, value));
+    for SettingChange { setting, from, to } in &result.changes {
+        let [from, to] = [from, to].map(|value| format_setting_value(setting, value));
         text += &format!("  {setting}: {from} -> {to}\n");
     }
     text
 }
 
-fn human_remarks(deployed: &Deployed) -> String {
-    let view = &deployed.deployment;
+fn format_remarks(result: &DeployResult) -> String {
+    let view = &result.deployment;
     let mut text = String::new();
     if !view.blocked.is_empty() {
         text += &format!("  {}\n", view.blocked);
     }
     if view.scaling.is_some() {
-        text += &format!("{} {}\n", view.name, scaling::rule(&view.options));
+        text += &format!("{} {}\n", view.name, scaling::describe_rule(&view.options));
     }
-    for note in &deployed.notes {
+    for note in &result.notes {
         text += &format!("note: {note}\n");
     }
     text
 }
 
-fn human_state(view: &DeploymentView) -> String {
+fn format_state(view: &DeploymentView) -> String {
     let DeploymentView {
         name,
         wanted,
         ready,
         ..
     } = view;
-    let what = served(view);
-    if let Some(failure) = failed_change(view) {
+    let replicas_text = describe_replicas(view);
+    if let Some(failure) = describe_failed_change(view) {
         format!("{name}: {failure}\n")
     } else if view.asleep {
-        format!("{name} is asleep; the next request loads {what}\n")
+        format!("{name} is asleep; the next request loads {replicas_text}\n")
     } else if ready >= wanted {
-        format!("{name} serves {what}\n")
+        format!("{name} serves {replicas_text}\n")
     } else if view.blocked.is_empty() {
-        format!("{name} is starting {what}; see izar models list\n")
+        format!("{name} is starting {replicas_text}; see izar models list\n")
     } else {
-        format!("{name} is saved, but cannot run {what} until there is room:\n")
+        format!("{name} is saved, but cannot run {replicas_text} until there is room:\n")
     }
 }
 
-fn served(view: &DeploymentView) -> String {
+fn describe_replicas(view: &DeploymentView) -> String {
     let model = &view.model;
-    let count = view.wanted_now();
+    let count = view.desired_replicas();
     let replicas = if count == 1 { "replica" } else { "replicas" };
     format!(
         "{model} (revision {}, {}) with {count} {replicas}{}",
-        show::short(&view.revision),
-        view.computed_by(),
-        limited_to(&view.constraints.sites)
+        show::short_hash(&view.revision),
+        view.describe_engine(),
+        describe_site_limit(&view.constraints.sites)
     )
 }
 
 /// What `--idle-after` means for a deployment.
-pub fn idling(seconds: u32) -> String {
+pub fn describe_idle_timeout(seconds: u32) -> String {
     match u64::from(seconds) {
         0 => "stays loaded".to_owned(),
         seconds => format!(
@@ -411,7 +415,7 @@ pub fn idling(seconds: u32) -> String {
     }
 }
 
-pub fn limited_to(sites: &std::collections::BTreeSet<izar_common::id::SiteId>) -> String {
+pub fn describe_site_limit(sites: &std::collections::BTreeSet<izar_common::id::SiteId>) -> String {
     match sites.first() {
         Some(site) if sites.len() == 1 => format!(" here (limited to site {site})"),
         _ => String::new(),
@@ -419,7 +423,7 @@ pub fn limited_to(sites: &std::collections::BTreeSet<izar_common::id::SiteId>) -
 }
 
 /// Shortens revisions, and removes the quotes from strings.
-fn setting_value(setting: &str, value: &Value) -> String {
+fn format_setting_value(setting: &str, value: &Value) -> String {
     match value.as_str() {
         Some(hash) if setting == "revision" => hash.chars().take(12).collect(),
         Some(word) => word.to_owned(),
@@ -436,7 +440,7 @@ mod tests {
     #[derive(Debug, Parser)]
     struct Line {
         #[command(flatten)]
-        deploy: Deploy,
+        deploy: DeployArgs,
     }
 
     fn deploy(arguments: &[&str]) -> Value {
@@ -477,7 +481,7 @@ mod tests {
 
     #[test]
     fn sampling_defaults_are_parsed() {
-        let read = sampling("temperature=0.2,top_k=40").unwrap();
+        let read = parse_sampling("temperature=0.2,top_k=40").unwrap();
         assert_eq!(
             read,
             Defaults {
@@ -486,13 +490,13 @@ mod tests {
                 ..Defaults::default()
             }
         );
-        assert_eq!(sampling("model"), Ok(Defaults::default()));
+        assert_eq!(parse_sampling("model"), Ok(Defaults::default()));
         for (wrong, part) in [
             ("warm", "expected KEY=VALUE"),
             ("top_p=much", "top_p"),
             ("heat=1", "heat"),
         ] {
-            assert!(sampling(wrong).unwrap_err().contains(part), "{wrong}");
+            assert!(parse_sampling(wrong).unwrap_err().contains(part), "{wrong}");
         }
     }
 }

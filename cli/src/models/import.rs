@@ -7,19 +7,19 @@ use std::time::Duration;
 use anyhow::bail;
 use clap::Args;
 use izar_admin_types::ModelView;
-use izar_client::admin::{Admin, IMPORT_TIMEOUT};
-use izar_common::blob::Progress;
-use izar_hub::locate;
+use izar_client::admin::{AdminClient, MODEL_IMPORT_TIMEOUT};
+use izar_common::blob::ImportProgress;
+use izar_hub::resolve_local_path;
 use serde_json::{Value, json};
 
-use crate::names::Kind;
-use crate::{Common, show};
+use crate::names::ResourceKind;
+use crate::{GlobalArgs, show};
 
 /// How often an import's progress is polled.
-const PROGRESS_EVERY: Duration = Duration::from_secs(2);
+const PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
-pub struct Import {
+pub struct ModelImportArgs {
     /// A .gguf file (any part of a split one) or a folder in Hugging Face format, readable by the
     /// controller
     #[arg(required_unless_present = "echo", conflicts_with = "echo")]
@@ -63,48 +63,57 @@ pub struct Import {
     encrypt: bool,
 }
 
-pub async fn run(import: &Import, common: &Common) -> anyhow::Result<()> {
-    let local = import.path.as_deref().filter(|_| common.url().is_none());
-    if let Some(file) = local.and_then(izar_hub::gguf_in) {
+pub async fn run(args: &ModelImportArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let local = args.path.as_deref().filter(|_| globals.url().is_none());
+    if let Some(file) = local.and_then(izar_hub::find_gguf) {
         let file = crate::printable::line(&file.to_string_lossy());
         eprintln!("importing {file}, the only model directly in this folder");
     }
     register(
-        &common.admin(),
-        &import_body(import, common.url().is_some())?,
+        &globals.admin(),
+        &import_body(args, globals.url().is_some())?,
         "copied",
-        common.json,
+        globals.json,
     )
     .await
 }
 
-/// Orders an import, and prints its progress and result. `verb` says what happens to the files.
-pub async fn register(admin: &Admin, order: &Value, verb: &str, json: bool) -> anyhow::Result<()> {
-    let before = Kind::MODEL.list(admin).await;
-    let shown = Cell::new(0);
+/// Requests an import, and prints its progress and result. `verb` says what happens to the files.
+pub async fn register(
+    admin: &AdminClient,
+    request: &Value,
+    verb: &str,
+    json: bool,
+) -> anyhow::Result<()> {
+    let models_before = ResourceKind::MODEL.list(admin).await;
+    let shown_percent = Cell::new(0);
     let model: anyhow::Result<ModelView> = tokio::select! {
-        model = admin.post_within("/v1/models", order, IMPORT_TIMEOUT) => model,
-        never = show_progress(admin, verb, &shown), if !json => match never {},
+        model = admin.post_with_timeout("/v1/models", request, MODEL_IMPORT_TIMEOUT) => model,
+        never = show_progress(admin, verb, &shown_percent), if !json => match never {},
     };
-    if model.is_err() && shown.get() > 0 {
+    if model.is_err() && shown_percent.get() > 0 {
         eprintln!("to continue the import, run this command again");
     }
     let model = model?;
-    before.warn_if_similar(&model.name);
+    models_before.warn_if_similar(&model.name);
     show::print(json, &model, |m| {
         format!("{} is registered as revision {}\n", m.name, m.revision)
     })
 }
 
 /// Prints a line whenever an import has done another percent.
-async fn show_progress(admin: &Admin, verb: &str, shown: &Cell<u64>) -> std::convert::Infallible {
+async fn show_progress(
+    admin: &AdminClient,
+    verb: &str,
+    shown_percent: &Cell<u64>,
+) -> std::convert::Infallible {
     loop {
-        tokio::time::sleep(PROGRESS_EVERY).await;
-        if let Ok(Progress { done, total }) = admin.get("/v1/import").await
-            && 100 * done / total.max(1) > shown.get()
+        tokio::time::sleep(PROGRESS_POLL_INTERVAL).await;
+        if let Ok(ImportProgress { done, total }) = admin.get("/v1/import").await
+            && 100 * done / total.max(1) > shown_percent.get()
         {
             let percent = 100 * done / total;
-            shown.set(percent);
+            shown_percent.set(percent);
             eprintln!(
                 "{verb} {} of {} ({percent}%)",
                 show::bytes(done),
@@ -114,10 +123,10 @@ async fn show_progress(admin: &Admin, verb: &str, shown: &Cell<u64>) -> std::con
     }
 }
 
-fn import_body(import: &Import, is_remote: bool) -> anyhow::Result<Value> {
-    let name = &import.name;
-    let Some(path) = &import.path else {
-        let us = |ms: f64, flag: &str| -> anyhow::Result<u64> {
+fn import_body(args: &ModelImportArgs, is_remote: bool) -> anyhow::Result<Value> {
+    let name = &args.name;
+    let Some(path) = &args.path else {
+        let to_micros = |ms: f64, flag: &str| -> anyhow::Result<u64> {
             anyhow::ensure!(
                 (0.0..=60_000.0).contains(&ms),
                 "{flag} {ms}: use 0 to 60000 milliseconds"
@@ -125,21 +134,21 @@ fn import_body(import: &Import, is_remote: bool) -> anyhow::Result<Value> {
             Ok((ms * 1000.0).round() as u64)
         };
         let echo = json!({
-            "first_token_us": us(import.first_ms, "--first-ms")?,
-            "next_token_us": us(import.next_ms, "--next-ms")?,
+            "first_token_us": to_micros(args.first_ms, "--first-ms")?,
+            "next_token_us": to_micros(args.next_ms, "--next-ms")?,
         });
         return Ok(json!({ "name": name, "echo": echo }));
     };
     let path = match is_remote {
-        false => locate(path)?,
+        false => resolve_local_path(path)?,
         true if path.is_absolute() => path.clone(),
         true => bail!(
             "with --address, give the absolute path on the controller's machine, or use izar models pull"
         ),
     };
-    let mut body = json!({ "name": name, "path": path, "sha256": import.sha256, "pre_tokenizer": import.pre_tokenizer, "encrypt": import.encrypt });
+    let mut body = json!({ "name": name, "path": path, "sha256": args.sha256, "pre_tokenizer": args.pre_tokenizer, "encrypt": args.encrypt });
     // A controller of the first release refuses the field, even if it is null.
-    if let Some(engine) = &import.engine {
+    if let Some(engine) = &args.engine {
         body["engine"] = json!(engine);
     }
     Ok(body)
@@ -154,10 +163,10 @@ mod tests {
     #[derive(Debug, Parser)]
     struct Line {
         #[command(flatten)]
-        import: Import,
+        import: ModelImportArgs,
     }
 
-    fn import(arguments: &[&str]) -> Result<Import, clap::Error> {
+    fn import(arguments: &[&str]) -> Result<ModelImportArgs, clap::Error> {
         Ok(Line::try_parse_from(["import"].iter().chain(arguments))?.import)
     }
 

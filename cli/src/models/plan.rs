@@ -5,37 +5,37 @@ use std::path::Path;
 
 use anyhow::{Context, anyhow, ensure};
 use clap::Args;
-use izar_admin_types::Models;
-use izar_client::admin::escape;
-use izar_common::wire::agent::Quant;
-use izar_formats::model::weights::Source;
-use izar_formats::{gguf, published};
-use izar_hub::Reference;
-use izar_scheduler::disks::{Disk, Need};
-use izar_scheduler::sizing::MEMORY_SHARE;
-use izar_scheduler::sizing::hardware::Hardware;
-use izar_scheduler::sizing::report::{Given, Layout, Report, Server};
-use izar_sizing::Footprint;
+use izar_admin_types::ModelList;
+use izar_client::admin::percent_encode;
+use izar_common::wire::agent::WeightQuantization;
+use izar_formats::model::weights::WeightSource;
+use izar_formats::{gguf, hub_files};
+use izar_hub::HubModelRef;
+use izar_scheduler::disks::{DiskRequirement, ModelDiskSpace};
+use izar_scheduler::sizing::USABLE_HOST_MEMORY_PERCENT;
+use izar_scheduler::sizing::hardware::ServerHardware;
+use izar_scheduler::sizing::report::{ReplicaLayout, ServerSizing, SizingInputs, SizingReport};
+use izar_sizing::ModelFootprint;
 use serde_json::Value;
 
-use crate::hub::HubOptions;
-use crate::{Common, show};
+use crate::hub::ModelHubArgs;
+use crate::{GlobalArgs, show};
 
 /// Configurations have a few kilobytes.
-const CONFIG_LIMIT: u64 = 1 << 20;
+const MAX_MODEL_CONFIG_BYTES: u64 = 1 << 20;
 
-const NAME_GPUS: &str = "name the GPUs to plan for, as in --gpus 8xA100-80GB";
+const GPUS_FLAG_HINT: &str = "name the GPUs to plan for, as in --gpus 8xA100-80GB";
 
 #[derive(Debug, Args)]
-pub struct Plan {
+pub struct ModelPlanArgs {
     /// An imported model, OWNER/NAME[:QUANTIZATION] on a hub, or on this machine a folder, a .gguf file or a config.json
     model: String,
     /// The GPUs of one server, such as 8xA100-80GB; files then need no cluster [default: the connected servers]
     #[arg(long)]
-    gpus: Option<Hardware>,
+    gpus: Option<ServerHardware>,
     /// Show only this weight format [default: the best, and each smaller one]
     #[arg(long)]
-    quant: Option<Quant>,
+    quant: Option<WeightQuantization>,
     /// Require this context, and count requests of this length [default: count those of 4096 tokens]
     #[arg(long, value_name = "TOKENS")]
     max_context: Option<u32>,
@@ -46,128 +46,134 @@ pub struct Plan {
     #[arg(long, value_name = "ngram|mtp|none|MODEL")]
     draft: Option<String>,
     #[command(flatten)]
-    hub: HubOptions,
+    hub: ModelHubArgs,
 }
 
-pub async fn run(plan: &Plan, common: &Common) -> anyhow::Result<()> {
-    let path = Path::new(&plan.model);
+pub async fn run(args: &ModelPlanArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let path = Path::new(&args.model);
     let report = if path.exists() {
-        let footprint = read(path).with_context(|| format!("read {}", path.display()))?;
-        compute(plan, &footprint, file_bytes(path), common).await?
-    } else if let Some(model) = Reference::unless_file(&plan.model)
-        && !is_imported(&plan.model, common).await
+        let footprint = read_footprint(path).with_context(|| format!("read {}", path.display()))?;
+        compute_sizing(args, &footprint, local_weights_bytes(path), globals).await?
+    } else if let Some(model) = HubModelRef::parse_unless_file(&args.model)
+        && !is_imported(&args.model, globals).await
     {
-        let outline = plan
+        let download_plan = args
             .hub
-            .outline(&model, izar_hub::Purpose::default())
+            .fetch_download_plan(&model, izar_hub::ModelPullOptions::default())
             .await?;
-        let footprint = outline.footprint().context(
+        let footprint = download_plan.footprint().context(
             "only language models need a plan; others take about the size of their files",
         )?;
-        let weights = outline
+        let weights = download_plan
             .files()
             .iter()
             .filter(|file| is_weights(file.path.as_str()));
         let file_bytes = weights.map(|file| file.bytes).sum();
-        compute(plan, footprint, Some(file_bytes), common).await?
+        compute_sizing(args, footprint, Some(file_bytes), globals).await?
     } else {
-        let asked = common.admin().get(&question(plan)).await;
-        asked
-            .with_context(|| format!("there is no file {}, so the cluster was asked", plan.model))?
+        let response = globals.admin().get(&plan_request_path(args)).await;
+        response
+            .with_context(|| format!("there is no file {}, so the cluster was asked", args.model))?
     };
     ensure!(
         !report.servers.is_empty(),
-        "no agent is connected; {NAME_GPUS}"
+        "no agent is connected; {GPUS_FLAG_HINT}"
     );
-    show::print(common.json, &report, human)
+    show::print(globals.json, &report, format_report)
 }
 
 /// The names of imported models may have a slash too.
-async fn is_imported(name: &str, common: &Common) -> bool {
-    let listed = common.admin().get::<Models>("/v1/models?stale=true").await;
-    listed.is_ok_and(|listed| listed.models.iter().any(|model| model.name == name))
+async fn is_imported(name: &str, globals: &GlobalArgs) -> bool {
+    let model_list = globals
+        .admin()
+        .get::<ModelList>("/v1/models?stale=true")
+        .await;
+    model_list.is_ok_and(|model_list| model_list.models.iter().any(|model| model.name == name))
 }
 
-fn read(path: &Path) -> anyhow::Result<Footprint> {
+fn read_footprint(path: &Path) -> anyhow::Result<ModelFootprint> {
     let has_extension =
-        |path: &Path, wanted: &str| path.extension().is_some_and(|found| found == wanted);
+        |path: &Path, extension: &str| path.extension().is_some_and(|found| found == extension);
     let config = if path.is_dir() {
         // The weights may be missing, or still on their way.
-        match Source::open(path).and_then(|source| Footprint::read(&source)) {
+        match WeightSource::open(path).and_then(|source| ModelFootprint::read(&source)) {
             Ok(footprint) => return Ok(footprint),
             Err(_) => path.join("config.json"),
         }
     } else if has_extension(path, "json") {
         path.to_owned()
     } else {
-        return Ok(Footprint::read(&Source::open(path)?)?);
+        return Ok(ModelFootprint::read(&WeightSource::open(path)?)?);
     };
     let file = std::fs::File::open(&config)
         .context("open config.json (for GGUF, name the file itself)")?;
     let mut text = Vec::new();
-    file.take(CONFIG_LIMIT + 1).read_to_end(&mut text)?;
+    file.take(MAX_MODEL_CONFIG_BYTES + 1)
+        .read_to_end(&mut text)?;
     ensure!(
-        text.len() as u64 <= CONFIG_LIMIT,
-        "it has more than {CONFIG_LIMIT} bytes; name the model's config.json"
+        text.len() as u64 <= MAX_MODEL_CONFIG_BYTES,
+        "it has more than {MAX_MODEL_CONFIG_BYTES} bytes; name the model's config.json"
     );
-    Ok(Footprint::from_json("config.json", &text)?)
+    Ok(ModelFootprint::from_json("config.json", &text)?)
 }
 
 /// Plans a model that is not imported.
-async fn compute(
-    plan: &Plan,
-    footprint: &Footprint,
+async fn compute_sizing(
+    args: &ModelPlanArgs,
+    footprint: &ModelFootprint,
     file_bytes: Option<u64>,
-    common: &Common,
-) -> anyhow::Result<Report> {
-    let hardware = match &plan.gpus {
+    globals: &GlobalArgs,
+) -> anyhow::Result<SizingReport> {
+    let hardware = match &args.gpus {
         Some(gpus) => vec![gpus.clone()],
-        None => servers(common)
+        None => fetch_server_hardware(globals)
             .await
-            .with_context(|| format!("without a cluster, {NAME_GPUS}"))?,
+            .with_context(|| format!("without a cluster, {GPUS_FLAG_HINT}"))?,
     };
-    let given = Given {
-        quant: plan.quant,
-        max_context: plan.max_context,
-        max_batch: plan.max_batch,
-        uses_draft_layers: plan.draft.as_deref() == Some("mtp"),
-        level: None,
+    let inputs = SizingInputs {
+        quant: args.quant,
+        max_context: args.max_context,
+        max_batch: args.max_batch,
+        uses_draft_layers: args.draft.as_deref() == Some("mtp"),
+        feature_level: None,
     };
-    let draft = match plan.draft.as_deref() {
+    let draft = match args.draft.as_deref() {
         None | Some("ngram" | "mtp" | "none") => None,
-        Some(path) => Some(read(Path::new(path)).with_context(|| format!("--draft: read {path}"))?),
+        Some(path) => {
+            Some(read_footprint(Path::new(path)).with_context(|| format!("--draft: read {path}"))?)
+        }
     };
     let footprint = &footprint.clone().with_draft(draft.map(Into::into));
-    let mut report = Report::new(footprint, hardware, given).map_err(|why| anyhow!(why))?;
+    let mut report = SizingReport::new(footprint, hardware, inputs).map_err(|why| anyhow!(why))?;
     if let Some(file_bytes) = file_bytes {
-        let mut disks: Vec<Disk> = match plan.gpus {
+        let mut disks: Vec<ModelDiskSpace> = match args.gpus {
             Some(_) => Vec::new(),
             // A controller of version 0.2.0 lists none.
-            None => {
-                serde_json::from_value(known(common).await?["disks"].take()).unwrap_or_default()
-            }
+            None => serde_json::from_value(fetch_hardware_listing(globals).await?["disks"].take())
+                .unwrap_or_default(),
         };
         for disk in &mut disks {
             disk.needed_bytes = file_bytes;
         }
-        report.disks = Some(Need::new(file_bytes, disks));
+        report.disks = Some(DiskRequirement::new(file_bytes, disks));
     }
     Ok(report)
 }
 
 fn is_weights(name: &str) -> bool {
-    published::is_weights(name) || name.ends_with(".gguf")
+    hub_files::is_weights(name) || name.ends_with(".gguf")
 }
 
 /// The size of a local model's weights, if all of them are there.
-fn file_bytes(path: &Path) -> Option<u64> {
-    Source::open(path).ok()?;
+fn local_weights_bytes(path: &Path) -> Option<u64> {
+    WeightSource::open(path).ok()?;
     let files = match path.is_dir() {
         true => {
             let entries = std::fs::read_dir(path).ok()?.flatten();
             let names =
                 Vec::from_iter(entries.filter_map(|entry| entry.file_name().into_string().ok()));
-            let weights = published::weights(&Vec::from_iter(names.iter().map(String::as_str)));
+            let weights =
+                hub_files::choose_weight_files(&Vec::from_iter(names.iter().map(String::as_str)));
             weights.iter().map(|name| path.join(name)).collect()
         }
         false => gguf::parts(path).ok()?,
@@ -179,41 +185,41 @@ fn file_bytes(path: &Path) -> Option<u64> {
 }
 
 /// The kinds of servers that are connected.
-pub async fn servers(common: &Common) -> anyhow::Result<Vec<Hardware>> {
+pub async fn fetch_server_hardware(globals: &GlobalArgs) -> anyhow::Result<Vec<ServerHardware>> {
     Ok(serde_json::from_value(
-        known(common).await?["servers"].take(),
+        fetch_hardware_listing(globals).await?["servers"].take(),
     )?)
 }
 
-async fn known(common: &Common) -> anyhow::Result<Value> {
-    common.admin().get("/v1/hardware").await
+async fn fetch_hardware_listing(globals: &GlobalArgs) -> anyhow::Result<Value> {
+    globals.admin().get("/v1/hardware").await
 }
 
-fn question(plan: &Plan) -> String {
+fn plan_request_path(args: &ModelPlanArgs) -> String {
     let pairs = [
-        plan.gpus
+        args.gpus
             .as_ref()
-            .map(|server| format!("gpus={}x{}", server.gpus, escape(&server.name))),
-        plan.quant.map(|quant| format!("quant={quant}")),
-        plan.max_context
+            .map(|server| format!("gpus={}x{}", server.gpus, percent_encode(&server.name))),
+        args.quant.map(|quant| format!("quant={quant}")),
+        args.max_context
             .map(|tokens| format!("max_context={tokens}")),
-        plan.max_batch
+        args.max_batch
             .map(|requests| format!("max_batch={requests}")),
-        plan.draft
+        args.draft
             .as_ref()
-            .map(|draft| format!("draft={}", escape(draft))),
+            .map(|draft| format!("draft={}", percent_encode(draft))),
     ];
     let pairs: Vec<String> = pairs.into_iter().flatten().collect();
     format!(
         "/v1/models/{}/plan?{}",
-        escape(&plan.model),
+        percent_encode(&args.model),
         pairs.join("&")
     )
 }
 
-fn human(report: &Report) -> String {
-    let tables: String = report.servers.iter().map(human_server).collect();
-    let disks: String = report.disks.iter().map(human_disks).collect();
+fn format_report(report: &SizingReport) -> String {
+    let tables: String = report.servers.iter().map(format_server).collect();
+    let disks: String = report.disks.iter().map(format_disks).collect();
     format!(
         "{tables}Memory is for each GPU or host, with nothing else on it. The full context has {} tokens.\n\
          REQUESTS of {} tokens fit the cache together; a replica runs up to {} at once (--max-batch).\n{disks}",
@@ -221,12 +227,12 @@ fn human(report: &Report) -> String {
     )
 }
 
-fn human_disks(need: &Need) -> String {
+fn format_disks(requirement: &DiskRequirement) -> String {
     let mut text = format!(
         "The files take {} of disk on every controller, and on every agent that runs the model.\n",
-        show::bytes(need.file_bytes)
+        show::bytes(requirement.file_bytes)
     );
-    for disk in &need.too_small {
+    for disk in &requirement.too_small {
         let [spare, needed] = [disk.spare_bytes, disk.needed_bytes].map(show::bytes);
         let (role, node) = (disk.role, &disk.node);
         text += &format!(
@@ -236,13 +242,13 @@ fn human_disks(need: &Need) -> String {
     text
 }
 
-fn human_server(server: &Server) -> String {
+fn format_server(server: &ServerSizing) -> String {
     let (hardware, layouts) = (&server.hardware, &server.layouts);
     let size = |bytes: u64| match bytes >> 30 {
         0 => format!("{} MiB", bytes.div_ceil(1 << 20)),
         _ => format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30)),
     };
-    let row = |layout: &Layout| {
+    let row = |layout: &ReplicaLayout| {
         let if_fits = |text: String| show::or_dash(layout.fits.then_some(text));
         vec![
             layout.split.min(hardware.gpus).to_string(),
@@ -266,7 +272,7 @@ fn human_server(server: &Server) -> String {
         gpus => (format!("{gpus} x {}", hardware.name), "cuda"),
     };
     let verdict = match layouts.iter().find(|layout| layout.default) {
-        Some(Layout { quant, split, .. }) => {
+        Some(ReplicaLayout { quant, split, .. }) => {
             format!("deploy chooses: --device {device} --quant {quant} --split {split}")
         }
         None if layouts.is_empty() => "this --quant needs a GPU".to_owned(),
@@ -277,7 +283,7 @@ fn human_server(server: &Server) -> String {
             format!("the model does not fit: {why}")
         }
     };
-    let more = match server.full_context_split {
+    let split_note = match server.full_context_split {
         Some(split) => format!("\nthe full context needs --split {split}"),
         None => String::new(),
     };
@@ -293,10 +299,13 @@ fn human_server(server: &Server) -> String {
         ),
         _ => String::new(),
     };
-    format!("{title}\n{table}{verdict}{more}{adapters}\n\n")
+    format!("{title}\n{table}{verdict}{split_note}{adapters}\n\n")
 }
 
 /// The flag that describes an agent with this much memory in all.
 pub(super) fn agent_memory_flag(bytes: u64) -> String {
-    format!("--agent-memory={}", bytes / 100 * MEMORY_SHARE)
+    format!(
+        "--agent-memory={}",
+        bytes / 100 * USABLE_HOST_MEMORY_PERCENT
+    )
 }

@@ -2,28 +2,30 @@
 
 use std::time::Duration;
 
-use izar_admin_types::Pruned;
+use izar_admin_types::ModelPruneResult;
 
-use crate::{Common, show};
+use crate::{GlobalArgs, show};
 
 /// The controller waits for its agents, and deleting a large copy takes time too.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const PRUNE_TIMEOUT: Duration = Duration::from_secs(120);
 
-pub async fn run(common: &Common) -> anyhow::Result<()> {
-    let admin = common.admin();
-    let order = serde_json::json!({});
-    let pruned: Pruned = admin.post_within("/v1/prune", &order, TIMEOUT).await?;
-    show::print(common.json, &pruned, human)
+pub async fn run(globals: &GlobalArgs) -> anyhow::Result<()> {
+    let admin = globals.admin();
+    let request = serde_json::json!({});
+    let pruned: ModelPruneResult = admin
+        .post_with_timeout("/v1/prune", &request, PRUNE_TIMEOUT)
+        .await?;
+    show::print(globals.json, &pruned, format_prune_result)
 }
 
-fn human(pruned: &Pruned) -> String {
-    let own = show::bytes(pruned.controller_bytes);
-    let busy = if pruned.importing {
+fn format_prune_result(pruned: &ModelPruneResult) -> String {
+    let controller_freed = show::bytes(pruned.controller_bytes);
+    let import_note = if pruned.importing {
         "; it deletes nothing during an import"
     } else {
         ""
     };
-    let mut text = format!("this controller: freed {own}{busy}\n");
+    let mut text = format!("this controller: freed {controller_freed}{import_note}\n");
     for agent in &pruned.agents {
         let problem = agent.problem.as_ref();
         let problem = problem.map_or(String::new(), |problem| format!("; {problem}"));

@@ -4,29 +4,31 @@ use std::path::PathBuf;
 
 use anyhow::{Context, anyhow, ensure};
 use clap::Args;
-use izar_admin_types::Begun;
-use izar_client::admin::{Admin, IMPORT_TIMEOUT, escape};
+use izar_admin_types::ModelPullSession;
+use izar_client::admin::{AdminClient, MODEL_IMPORT_TIMEOUT, percent_encode};
 use izar_common::id::{Hash, NodeId};
-use izar_common::wire::agent::Quant;
-use izar_hub::{Destination, File, Folder, Outline, Purpose, Reference};
-use izar_scheduler::sizing::hardware::Hardware;
-use izar_scheduler::sizing::report::{Given, Report};
-use izar_sizing::Footprint;
+use izar_common::wire::agent::WeightQuantization;
+use izar_hub::{
+    DownloadDestination, DownloadFolder, DownloadPlan, File, HubModelRef, ModelPullOptions,
+};
+use izar_scheduler::sizing::hardware::ServerHardware;
+use izar_scheduler::sizing::report::{SizingInputs, SizingReport};
+use izar_sizing::ModelFootprint;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 
 use super::import::register;
 use super::plan;
-use crate::hub::HubOptions;
-use crate::{Common, show};
+use crate::hub::ModelHubArgs;
+use crate::{GlobalArgs, show};
 use izar_terminal::progress;
 
 #[derive(Debug, Args)]
-pub struct Pull {
+pub struct ModelPullArgs {
     /// OWNER/NAME; among GGUF files, OWNER/NAME:QUANTIZATION (such as Q8_0) or OWNER/NAME:FILE
     #[arg(required_unless_present = "discard")]
-    model: Option<Reference>,
+    model: Option<HubModelRef>,
     /// Name of the model in the cluster [default: its NAME on the hub]
     #[arg(long)]
     name: Option<String>,
@@ -34,7 +36,7 @@ pub struct Pull {
     #[arg(long, value_name = "DIR", conflicts_with = "encrypt")]
     to: Option<PathBuf>,
     #[command(flatten)]
-    hub: HubOptions,
+    hub: ModelHubArgs,
     /// Pre-tokenizer of a GGUF file that does not state it, as for `izar models import`
     #[arg(long, value_name = "NAME")]
     pre_tokenizer: Option<String>,
@@ -53,109 +55,115 @@ pub struct Pull {
 }
 
 /// A controller as the destination of a download. It checks the hashes when it imports.
-struct Controller {
-    admin: Admin,
+struct ControllerDestination {
+    admin: AdminClient,
     runtime: Handle,
     name: String,
     encrypt: bool,
-    pull: Option<Hash>,
+    pull_id: Option<Hash>,
 }
 
-pub async fn run(pull: Pull, common: &Common) -> anyhow::Result<()> {
-    let admin = common.admin();
-    let Some(model) = &pull.model else {
-        let answer: Value = admin.delete("/v1/pulls").await?;
-        return show::print(common.json, &answer, |answer| {
-            format!("unfinished pulls deleted: {}\n", answer["discarded"])
+pub async fn run(args: ModelPullArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let admin = globals.admin();
+    let Some(model) = &args.model else {
+        let response: Value = admin.delete("/v1/pulls").await?;
+        return show::print(globals.json, &response, |response| {
+            format!("unfinished pulls deleted: {}\n", response["discarded"])
         });
     };
-    let name = pull.name.as_deref().unwrap_or(model.name());
-    let purpose = Purpose {
-        pre_tokenizer: pull.pre_tokenizer.clone(),
-        is_external: pull.engine.is_some(),
+    let name = args.name.as_deref().unwrap_or(model.name());
+    let pull_options = ModelPullOptions {
+        pre_tokenizer: args.pre_tokenizer.clone(),
+        is_external: args.engine.is_some(),
     };
-    let outline = pull.hub.outline(model, purpose).await?;
-    if let Some(dir) = &pull.to {
+    let plan = args.hub.fetch_download_plan(model, pull_options).await?;
+    if let Some(dir) = &args.to {
         let dir = std::path::absolute(dir).context("--to")?;
         let path = dir.display();
-        let engine = pull
+        let engine = args
             .engine
             .as_ref()
             .map_or(String::new(), |engine| format!(" --engine {engine}"));
-        let pulled = json!({ "model": model.to_string(), "hub_revision": outline.revision(), "path": path.to_string(), "files": outline.files() });
-        download(model, outline, Folder::new(dir.clone())).await?;
-        return show::print(common.json, &pulled, |_| {
+        let pulled = json!({ "model": model.to_string(), "hub_revision": plan.revision(), "path": path.to_string(), "files": plan.files() });
+        download(model, plan, DownloadFolder::new(dir.clone())).await?;
+        return show::print(globals.json, &pulled, |_| {
             format!(
                 "{model} is in {path}\ncarry the folder to a controller, and run: izar models import FOLDER --name {name}{engine}\n"
             )
         });
     }
 
-    let servers = plan::servers(common)
+    let servers = plan::fetch_server_hardware(globals)
         .await
         .map_err(|error| anyhow!("{error:#}; without a cluster, use --to DIR"))?;
-    if let Some(footprint) = outline.footprint() {
+    if let Some(footprint) = plan.footprint() {
         ensure!(
-            pull.force || servers.is_empty() || fits(footprint, &servers),
+            args.force || servers.is_empty() || fits_any_server(footprint, &servers),
             "{model} fits on no connected agent, even at 4 bits; `izar models plan {model}` shows what it needs, and --force downloads it anyway"
         );
     }
-    let controller = Controller {
+    let controller = ControllerDestination {
         admin: admin.clone(),
         runtime: Handle::current(),
         name: name.to_owned(),
-        encrypt: pull.encrypt,
-        pull: None,
+        encrypt: args.encrypt,
+        pull_id: None,
     };
-    let id = download(model, outline, controller).await?.pull;
-    let order = json!({ "name": name, "pull": id, "engine": pull.engine, "pre_tokenizer": pull.pre_tokenizer, "encrypt": pull.encrypt });
-    register(&admin, &order, "checked", common.json).await.map_err(|error| {
+    let pull_id = download(model, plan, controller).await?.pull_id;
+    let request = json!({ "name": name, "pull": pull_id, "engine": args.engine, "pre_tokenizer": args.pre_tokenizer, "encrypt": args.encrypt });
+    register(&admin, &request, "checked", globals.json).await.map_err(|error| {
         anyhow!("{error:#}; the intact files are kept: run this command again, or `izar models pull --discard`")
     })
 }
 
 /// Whether any server could run the model, if nothing else ran there.
-fn fits(footprint: &Footprint, servers: &[Hardware]) -> bool {
+fn fits_any_server(footprint: &ModelFootprint, servers: &[ServerHardware]) -> bool {
     // A plan shows int4 for a mixture of experts only on request.
-    [None, Some(Quant::Int4)].into_iter().any(|quant| {
-        let given = Given {
-            quant,
-            ..Given::default()
-        };
-        let report = Report::new(footprint, servers.to_vec(), given);
-        let servers = report.expect("no context is demanded").servers;
-        let mut layouts = servers.iter().flat_map(|server| &server.layouts);
-        layouts.any(|layout| layout.fits)
-    })
+    [None, Some(WeightQuantization::Int4)]
+        .into_iter()
+        .any(|quant| {
+            let inputs = SizingInputs {
+                quant,
+                ..SizingInputs::default()
+            };
+            let report = SizingReport::new(footprint, servers.to_vec(), inputs);
+            let servers = report.expect("no context is demanded").servers;
+            let mut layouts = servers.iter().flat_map(|server| &server.layouts);
+            layouts.any(|layout| layout.fits)
+        })
 }
 
-async fn download<D: Destination + Send + 'static>(
-    model: &Reference,
-    outline: Outline,
+async fn download<D: DownloadDestination + Send + 'static>(
+    model: &HubModelRef,
+    plan: DownloadPlan,
     mut destination: D,
 ) -> anyhow::Result<D> {
-    let report = progress::download(model.to_string());
+    let report_progress = progress::download_reporter(model.to_string());
     spawn_blocking(move || {
-        outline
-            .download(&mut destination, report)
+        plan.download(&mut destination, report_progress)
             .map(|()| destination)
     })
     .await?
 }
 
-impl Destination for Controller {
+impl DownloadDestination for ControllerDestination {
     fn begin(&mut self, files: &[File]) -> anyhow::Result<Vec<u64>> {
-        let order = json!({ "name": self.name, "files": files, "encrypt": self.encrypt });
+        let request = json!({ "name": self.name, "files": files, "encrypt": self.encrypt });
         // The controller may have to read the files that it already has.
-        let call = self.admin.post_within("/v1/pulls", &order, IMPORT_TIMEOUT);
-        let begun: Begun = self.runtime.block_on(call)?;
-        self.pull = Some(begun.id);
-        Ok(begun.received)
+        let call = self
+            .admin
+            .post_with_timeout("/v1/pulls", &request, MODEL_IMPORT_TIMEOUT);
+        let session: ModelPullSession = self.runtime.block_on(call)?;
+        self.pull_id = Some(session.id);
+        Ok(session.received)
     }
 
     fn append(&self, file: &File, offset: u64, piece: Vec<u8>) -> anyhow::Result<()> {
-        let id = self.pull.expect("a download calls `begin` first");
-        let path = format!("/v1/pulls/{id}/{}/{offset}", escape(file.path.as_str()));
+        let id = self.pull_id.expect("a download calls `begin` first");
+        let path = format!(
+            "/v1/pulls/{id}/{}/{offset}",
+            percent_encode(file.path.as_str())
+        );
         self.runtime.block_on(self.admin.put_bytes(&path, piece))
     }
 }

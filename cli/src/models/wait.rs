@@ -7,72 +7,79 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use izar_admin_types::{DeploymentView, Deployments, ReplicaState, ReplicaView};
-use izar_client::admin::Admin;
+use izar_admin_types::{DeploymentList, DeploymentView, ReplicaState, ReplicaView};
+use izar_client::admin::AdminClient;
 
 use super::deploy;
 use crate::printable;
 
-const POLL: Duration = Duration::from_millis(200);
+const DEPLOYMENT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Details such as percentages are printed at most this often.
-const DETAIL_EVERY: Duration = Duration::from_secs(2);
+const MIN_DETAIL_PRINT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long replicas may lack a place. Agents may be connecting, or a card may just have been freed.
-const BLOCKED_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long replicas may remain unplaced. Agents may be connecting, or a GPU may just have been freed.
+const UNPLACED_REPLICA_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a controller or an agent may be away. The planner replaces a lost agent within this time.
-const AWAY_TIMEOUT: Duration = Duration::from_secs(75);
+const UNREACHABLE_NODE_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// Returns the deployment once all replicas of its minimum are ready. Progress goes to standard error.
-pub async fn until_ready(admin: &Admin, first: &DeploymentView) -> anyhow::Result<DeploymentView> {
-    let name = &first.name;
-    let mut progress = Progress::default();
+pub async fn until_ready(
+    admin: &AdminClient,
+    initial_view: &DeploymentView,
+) -> anyhow::Result<DeploymentView> {
+    let name = &initial_view.name;
+    let mut progress = DeployProgressPrinter::default();
     // How long the present obstacle may last, and when it began.
-    let mut obstructed = None;
+    let mut obstacle_timer = None;
     let mut still_serves = false;
     loop {
-        let obstacle = match admin.get::<Deployments>("/v1/deployments").await {
-            Ok(all) => {
-                let view = all.deployments.into_iter().find(|view| view.name == *name);
+        let obstacle = match admin.get::<DeploymentList>("/v1/deployments").await {
+            Ok(list) => {
+                let view = list.deployments.into_iter().find(|view| view.name == *name);
                 let view = view.with_context(|| format!("{name} was removed meanwhile"))?;
                 progress.print(&view);
                 if view
                     .failed_change
                     .as_ref()
                     .is_some_and(|failure| failure.reverted)
-                    && let Some(why) = deploy::failed_change(&view)
+                    && let Some(reason) = deploy::describe_failed_change(&view)
                 {
-                    bail!("{name} is not ready: {why}");
+                    bail!("{name} is not ready: {reason}");
                 }
                 if is_ready(&view) {
                     return Ok(view);
                 }
                 let mut workers = view.workers.iter();
-                still_serves = workers.any(|one| one.outdated && one.state == ReplicaState::Ready);
-                obstacle(first, &view)
+                still_serves =
+                    workers.any(|worker| worker.outdated && worker.state == ReplicaState::Ready);
+                find_obstacle(initial_view, &view)
             }
-            Err(error) => Some((format!("{error:#}"), AWAY_TIMEOUT)),
+            Err(error) => Some((format!("{error:#}"), UNREACHABLE_NODE_TIMEOUT)),
         };
-        obstructed = obstructed
-            .filter(|(kind, _)| obstacle.as_ref().is_some_and(|(_, limit)| limit == kind));
-        if let Some((why, limit)) = obstacle
-            && obstructed
-                .get_or_insert((limit, Instant::now()))
+        obstacle_timer = obstacle_timer.filter(|(current_timeout, _)| {
+            obstacle
+                .as_ref()
+                .is_some_and(|(_, timeout)| timeout == current_timeout)
+        });
+        if let Some((reason, timeout)) = obstacle
+            && obstacle_timer
+                .get_or_insert((timeout, Instant::now()))
                 .1
                 .elapsed()
-                >= limit
+                >= timeout
         {
             if still_serves {
                 bail!(
-                    "{name} is not ready: {why}\nPrevious workers still serve; correct the change, or undo it"
+                    "{name} is not ready: {reason}\nPrevious workers still serve; correct the change, or undo it"
                 );
             }
             bail!(
-                "{name} is not ready: {why}\nIzar keeps trying, or restarts the previous workers if it has stopped any; change the deployment, or run: izar models undeploy {name}"
+                "{name} is not ready: {reason}\nIzar keeps trying, or restarts the previous workers if it has stopped any; change the deployment, or run: izar models undeploy {name}"
             );
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(DEPLOYMENT_POLL_INTERVAL).await;
     }
 }
 
@@ -81,12 +88,16 @@ fn is_ready(view: &DeploymentView) -> bool {
 }
 
 /// What keeps a deployment from becoming ready, and how long that may last.
-fn obstacle(first: &DeploymentView, view: &DeploymentView) -> Option<(String, Duration)> {
-    let worker = |state| parts(view).find(|worker| worker.is_current() && worker.state == state);
+fn find_obstacle(
+    initial_view: &DeploymentView,
+    view: &DeploymentView,
+) -> Option<(String, Duration)> {
+    let worker =
+        |state| replica_parts(view).find(|worker| worker.is_current() && worker.state == state);
     // The first back-offs are shorter than a poll, so count restarts.
     let has_failed = |worker: &&ReplicaView| {
-        let before =
-            parts(first).find(|old| (&old.worker, &old.agent) == (&worker.worker, &worker.agent));
+        let before = replica_parts(initial_view)
+            .find(|old| (&old.worker, &old.agent) == (&worker.worker, &worker.agent));
         // A process that is still ending has no reason yet.
         let is_ending = worker.state == ReplicaState::Backoff && worker.pid.is_some();
         worker.is_current()
@@ -100,53 +111,62 @@ fn obstacle(first: &DeploymentView, view: &DeploymentView) -> Option<(String, Du
         .find(|worker| worker.parts().any(|part| has_failed(&part)))
     {
         Some((
-            Vec::from_iter(failed.parts().map(describe)).join("\n"),
+            Vec::from_iter(failed.parts().map(describe_worker)).join("\n"),
             Duration::ZERO,
         ))
     } else if !view.blocked.is_empty() {
-        Some((view.blocked.clone(), BLOCKED_TIMEOUT))
+        Some((view.blocked.clone(), UNPLACED_REPLICA_TIMEOUT))
     } else {
         let away = worker(ReplicaState::AgentAway).or(worker(ReplicaState::Fenced));
-        away.map(|worker| (describe(worker), AWAY_TIMEOUT))
+        away.map(|worker| (describe_worker(worker), UNREACHABLE_NODE_TIMEOUT))
     }
 }
 
-fn parts(view: &DeploymentView) -> impl Iterator<Item = &ReplicaView> {
+fn replica_parts(view: &DeploymentView) -> impl Iterator<Item = &ReplicaView> {
     view.workers.iter().flat_map(ReplicaView::parts)
 }
 
-fn describe(worker: &ReplicaView) -> String {
-    let state = format!("{} on {}: {}", worker.worker, worker.place(), worker.state);
+fn describe_worker(worker: &ReplicaView) -> String {
+    let state = format!(
+        "{} on {}: {}",
+        worker.worker,
+        worker.describe_location(),
+        worker.state
+    );
     match &worker.detail[..] {
         "" => state,
         detail => format!("{state} ({detail})"),
     }
 }
 
-/// What was printed last.
+/// Prints the changes of a deployment. Its fields are what it printed last.
 #[derive(Default)]
-struct Progress {
+struct DeployProgressPrinter {
     states: Vec<ReplicaState>,
     lines: BTreeSet<String>,
-    time: Option<Instant>,
+    printed_at: Option<Instant>,
 }
 
-impl Progress {
+impl DeployProgressPrinter {
     fn print(&mut self, view: &DeploymentView) {
-        let workers = || parts(view).filter(|worker| worker.is_current());
+        let workers = || replica_parts(view).filter(|worker| worker.is_current());
         let states: Vec<_> = workers().map(|worker| worker.state).collect();
-        if states == self.states && self.time.is_some_and(|time| time.elapsed() < DETAIL_EVERY) {
+        if states == self.states
+            && self
+                .printed_at
+                .is_some_and(|time| time.elapsed() < MIN_DETAIL_PRINT_INTERVAL)
+        {
             return;
         }
         let unmet = (!view.unmet.is_empty()).then(|| format!("waiting: {}", view.unmet));
-        let lines: BTreeSet<_> = workers().map(describe).chain(unmet).collect();
+        let lines: BTreeSet<_> = workers().map(describe_worker).chain(unmet).collect();
         for line in lines.difference(&self.lines) {
             eprintln!("{}", printable::text(line));
         }
         *self = Self {
             states,
             lines,
-            time: Some(Instant::now()),
+            printed_at: Some(Instant::now()),
         };
     }
 }

@@ -1,32 +1,32 @@
 //! Finds the name that somebody probably meant. Pure.
 
-/// A shorter name is one slip away from too many others.
-const SHORTEST: usize = 3;
-/// From this length on, a name may have two slips.
-const LONG: usize = 8;
+/// A shorter name is one typo away from too many others.
+const MIN_CHARS_FOR_ONE_TYPO: usize = 3;
+/// From this length on, a name may have two typos.
+const MIN_CHARS_FOR_TWO_TYPOS: usize = 8;
 
 /// `; did you mean risk?`, or nothing if no name is close.
-pub fn hint<'a>(typed: &str, names: impl Iterator<Item = &'a str>) -> String {
-    closest(typed, names).map_or_else(String::new, |name| format!("; did you mean {name}?"))
+pub fn did_you_mean<'a>(typed: &str, names: impl Iterator<Item = &'a str>) -> String {
+    closest_name(typed, names).map_or_else(String::new, |name| format!("; did you mean {name}?"))
 }
 
-/// Like [`hint`], for a name that was just created. `ward2` beside `ward1` is no slip.
-pub fn hint_for_new<'a>(typed: &str, names: impl Iterator<Item = &'a str>) -> String {
+/// Like [`did_you_mean`], for a name that was just created. `ward2` beside `ward1` is no typo.
+pub fn did_you_mean_for_new<'a>(typed: &str, names: impl Iterator<Item = &'a str>) -> String {
     let stem = |name: &str| name.replace(|c: char| c.is_ascii_digit(), "");
-    hint(typed, names.filter(|name| stem(name) != stem(typed)))
+    did_you_mean(typed, names.filter(|name| stem(name) != stem(typed)))
 }
 
-/// A slip is a wrong, missing or additional character, or two swapped ones. Case does not count.
-fn closest<'a>(typed: &str, names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+/// A typo is a wrong, missing or additional character, or two swapped ones. Case does not count.
+fn closest_name<'a>(typed: &str, names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let length = typed.chars().count();
-    let allowed = match length {
-        0..SHORTEST => 0,
-        SHORTEST..LONG => 1,
+    let max_typos = match length {
+        0..MIN_CHARS_FOR_ONE_TYPO => 0,
+        MIN_CHARS_FOR_ONE_TYPO..MIN_CHARS_FOR_TWO_TYPOS => 1,
         _ => 2,
     };
     let lower = typed.to_lowercase();
-    let (slips, _, name) = names
-        .filter(|name| name.chars().count().abs_diff(length) <= allowed)
+    let (typos, _, name) = names
+        .filter(|name| name.chars().count().abs_diff(length) <= max_typos)
         .map(|name| {
             (
                 strsim::osa_distance(&lower, &name.to_lowercase()),
@@ -35,7 +35,7 @@ fn closest<'a>(typed: &str, names: impl Iterator<Item = &'a str>) -> Option<&'a 
             )
         })
         .min()?;
-    (slips <= allowed && name != typed).then_some(name)
+    (typos <= max_typos && name != typed).then_some(name)
 }
 
 #[cfg(test)]
@@ -57,13 +57,13 @@ mod tests {
             ("pr", None),
             ("", None),
         ] {
-            assert_eq!(closest(typed, NAMES.into_iter()), meant, "{typed}");
+            assert_eq!(closest_name(typed, NAMES.into_iter()), meant, "{typed}");
         }
     }
 
     #[test]
     fn a_new_name_may_differ_in_its_number() {
-        let hints = ["ward2", "wrad1"].map(|typed| hint_for_new(typed, NAMES.into_iter()));
+        let hints = ["ward2", "wrad1"].map(|typed| did_you_mean_for_new(typed, NAMES.into_iter()));
         assert_eq!(hints, ["", "; did you mean ward1?"]);
     }
 }

@@ -11,17 +11,17 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use izar_admin_types::audit::{Event, Record};
-use izar_admin_types::sites::{Page, Run};
-use izar_common::blob::Hasher;
+use izar_admin_types::audit::{AuditEvent, AuditRecord};
+use izar_admin_types::sites::{AuditRecordRun, AuditSegmentPage};
+use izar_common::blob::Sha256Hasher;
 use izar_common::id::Hash;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::{Common, show};
+use crate::{GlobalArgs, show};
 
 #[derive(Debug, Args)]
-pub struct Options {
+pub struct SitesAuditArgs {
     /// Leave out records with a lower number
     #[arg(long, default_value_t = 1, value_name = "NUMBER")]
     first: u64,
@@ -34,7 +34,7 @@ pub struct Options {
 }
 
 #[derive(Debug, Serialize)]
-struct Summary {
+struct SiteTrailSummary {
     /// The site, and for a copy also the life that wrote it.
     trail: String,
     first: u64,
@@ -43,38 +43,39 @@ struct Summary {
     sha256: Option<Hash>,
 }
 
-/// A trail that is being read.
-struct Trail {
-    summary: Summary,
-    hasher: Hasher,
-    file: Option<std::io::BufWriter<File>>,
+/// Checks the numbering of an audit trail while it is read, hashes it, and optionally exports it.
+struct SiteTrailVerifier {
+    summary: SiteTrailSummary,
+    hasher: Sha256Hasher,
+    export_file: Option<std::io::BufWriter<File>>,
 }
 
-pub async fn run(options: Options, common: &Common) -> anyhow::Result<()> {
-    let wanted = options.first..=options.last.unwrap_or(u64::MAX);
+pub async fn run(args: SitesAuditArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let seq_range = args.first..=args.last.unwrap_or(u64::MAX);
     let (mut trails, mut conflicts, mut next) = (BTreeMap::new(), Vec::new(), Some(0));
     while let Some(from) = next {
-        let page: Page = common
+        let page: AuditSegmentPage = globals
             .admin()
-            .get(&common.listing(&format!("/v1/sites/audit?from={from}")))
+            .get(&globals.listing_path(&format!("/v1/sites/audit?from={from}")))
             .await?;
         next = page.next;
-        for Run { life, lines } in page.runs {
+        for AuditRecordRun { life, lines } in page.runs {
             for line in lines.split_inclusive('\n') {
-                let record: Record = serde_json::from_str(line).context("read an audit record")?;
-                if !wanted.contains(&record.seq) {
+                let record: AuditRecord =
+                    serde_json::from_str(line).context("read an audit record")?;
+                if !seq_range.contains(&record.seq) {
                     continue;
                 }
                 let trail = match trails.entry(life.clone()) {
                     Entry::Occupied(known) => known.into_mut(),
-                    Entry::Vacant(new) => new.insert(Trail::begin(
+                    Entry::Vacant(new) => new.insert(SiteTrailVerifier::new(
                         &record,
                         life.as_deref(),
-                        options.export.as_deref(),
+                        args.export.as_deref(),
                     )?),
                 };
                 trail.add(record.seq, line)?;
-                if matches!(record.what, Event::Conflict { .. }) {
+                if matches!(record.what, AuditEvent::Conflict { .. }) {
                     conflicts.push(record);
                 }
             }
@@ -83,15 +84,15 @@ pub async fn run(options: Options, common: &Common) -> anyhow::Result<()> {
 
     let trails: Vec<_> = trails
         .into_values()
-        .map(Trail::finish)
+        .map(SiteTrailVerifier::finish)
         .collect::<Result<_, _>>()?;
     if trails.is_empty() {
         eprintln!("warning: no record lies between --first and --last, so nothing was checked");
     }
     show::print(
-        common.json,
+        globals.json,
         &json!({"trails": trails, "conflicts": conflicts}),
-        |_| describe(&trails, &conflicts),
+        |_| format_trails(&trails, &conflicts),
     )?;
     ensure!(
         trails.iter().all(|trail| trail.gaps == 0),
@@ -100,8 +101,8 @@ pub async fn run(options: Options, common: &Common) -> anyhow::Result<()> {
     Ok(())
 }
 
-impl Trail {
-    fn begin(first: &Record, life: Option<&str>, export: Option<&Path>) -> anyhow::Result<Self> {
+impl SiteTrailVerifier {
+    fn new(first: &AuditRecord, life: Option<&str>, export: Option<&Path>) -> anyhow::Result<Self> {
         let trail = life.map_or(first.site.to_string(), |life| {
             format!("{}.{life}", first.site)
         });
@@ -112,15 +113,15 @@ impl Trail {
                 .with_context(|| format!("create {}", path.display()))
         };
         Ok(Self {
-            file: export.map(create).transpose()?.map(std::io::BufWriter::new),
-            summary: Summary {
+            export_file: export.map(create).transpose()?.map(std::io::BufWriter::new),
+            summary: SiteTrailSummary {
                 trail,
                 first: first.seq,
                 last: first.seq.saturating_sub(1),
                 gaps: 0,
                 sha256: None,
             },
-            hasher: Hasher::default(),
+            hasher: Sha256Hasher::default(),
         })
     }
 
@@ -128,40 +129,40 @@ impl Trail {
         self.summary.gaps += u64::from(seq != self.summary.last + 1);
         self.summary.last = seq;
         self.hasher.update(line.as_bytes());
-        self.file
+        self.export_file
             .iter_mut()
             .try_for_each(|file| file.write_all(line.as_bytes()))
             .context("write the export")
     }
 
-    fn finish(mut self) -> anyhow::Result<Summary> {
-        self.file
+    fn finish(mut self) -> anyhow::Result<SiteTrailSummary> {
+        self.export_file
             .iter_mut()
             .try_for_each(Write::flush)
             .context("write the export")?;
-        Ok(Summary {
+        Ok(SiteTrailSummary {
             sha256: Some(self.hasher.finish()),
             ..self.summary
         })
     }
 }
 
-fn describe(trails: &[Summary], conflicts: &[Record]) -> String {
-    let row = |t: &Summary| {
+fn format_trails(trails: &[SiteTrailSummary], conflicts: &[AuditRecord]) -> String {
+    let row = |summary: &SiteTrailSummary| {
         vec![
-            t.trail.clone(),
-            t.first.to_string(),
-            t.last.to_string(),
-            t.gaps.to_string(),
-            show::or_dash(t.sha256),
+            summary.trail.clone(),
+            summary.first.to_string(),
+            summary.last.to_string(),
+            summary.gaps.to_string(),
+            show::or_dash(summary.sha256),
         ]
     };
     let mut text = show::table(
         &["TRAIL", "FIRST", "LAST", "GAPS", "SHA-256"],
         &trails.iter().map(row).collect::<Vec<_>>(),
     );
-    for Record { site, at, what, .. } in conflicts {
-        if let Event::Conflict { subject, conflict } = what {
+    for AuditRecord { site, at, what, .. } in conflicts {
+        if let AuditEvent::Conflict { subject, conflict } = what {
             text += &format!(
                 "{} UTC, conflict at {site}: {} {}: kept {}, lost {}\n",
                 show::time(at.ms()),

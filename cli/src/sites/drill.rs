@@ -10,44 +10,46 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use clap::Args;
 use futures_util::future;
-use izar_admin_types::access::Administrator;
-use izar_admin_types::sites::{Comparison, LONGEST_DRILL_S, Overview};
-use izar_admin_types::{REMEMBERED, Turns};
-use izar_client::admin::Admin;
-use izar_client::generator::client::{Client, Requests, Sample, Targets, chat_request};
+use izar_admin_types::access::AdminIdentity;
+use izar_admin_types::sites::{DigestComparison, MAX_DRILL_DURATION_S, SitesOverview};
+use izar_admin_types::{MAX_CLOSED_TURNS, TurnList};
+use izar_client::admin::AdminClient;
+use izar_client::generator::client::{
+    AnswerMeasurement, LoadClient, LoadTargets, RequestPool, chat_request,
+};
 use izar_common::clock::wall_ms;
 use izar_common::id::SiteId;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use crate::chat::Target;
-use crate::duration::{self, SECOND_MS};
-use crate::{Common, show};
+use crate::chat::ChatTargetArgs;
+use crate::duration::{self, MS_PER_SECOND};
+use crate::{GlobalArgs, show};
 
 /// Load before the fault, which also collects undisturbed answers.
-const WARM_UP: Duration = Duration::from_secs(2);
+const WARM_UP_DURATION: Duration = Duration::from_secs(2);
 /// Pause between two requests of a client, so that the controllers remember all turns of a drill.
-const PAUSE: Duration = Duration::from_millis(50);
+const DRILL_REQUEST_INTERVAL: Duration = Duration::from_millis(50);
 /// Longest wait for an answer, and for the sites to agree.
-const PATIENCE: Duration = Duration::from_secs(60);
+const DRILL_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Several rounds of comparisons at the default `compare_s`.
-const REPAIR_WITHIN: Duration = Duration::from_secs(600);
+const ROW_REPAIR_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Args)]
-pub struct Options {
+pub struct SiteDrillArgs {
     /// What fails: the other site's controllers, the link, or the delivery of one row
     #[arg(long, default_value = "site", value_parser = ["site", "link", "row"])]
     fault: String,
     /// Duration of the fault: seconds, or such as 1m
-    #[arg(long, default_value_t = 10, value_parser = fault_seconds)]
+    #[arg(long, default_value_t = 10, value_parser = parse_fault_seconds)]
     seconds: u64,
     #[command(flatten)]
-    target: Target,
+    target: ChatTargetArgs,
 }
 
 #[derive(Debug, Serialize)]
-struct Report {
+struct SiteDrillReport {
     operator: String,
     version: &'static str,
     site: SiteId,
@@ -75,70 +77,79 @@ struct Report {
 }
 
 /// What a client saw of one request.
-struct Probe {
-    sample: Sample,
-    ended: Instant,
-    wait: Duration,
+struct DrillRequestResult {
+    measurement: AnswerMeasurement,
+    ended_at: Instant,
+    longest_token_wait: Duration,
 }
 
-pub async fn run(options: Options, common: &Common) -> anyhow::Result<()> {
-    let admin = common.admin();
-    let Overview { site, partner, .. } = admin.get("/v1/sites").await?;
+pub async fn run(args: SiteDrillArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let admin = globals.admin();
+    let SitesOverview { site, partner, .. } = admin.get("/v1/sites").await?;
     let partner = partner
         .filter(|partner| partner.connected)
         .context("a drill needs two connected sites; see: izar sites")?
         .site;
-    if options.fault == "row" {
-        return lose_row(&admin, common).await;
+    if args.fault == "row" {
+        return run_lost_row_drill(&admin, globals).await;
     }
-    let (count, targets) = targets(&options.target, common).await?;
-    let (probes, is_over) = (RefCell::default(), Cell::new(false));
+    let (endpoint_count, targets) = resolve_load_targets(&args.target, globals).await?;
+    let (results, is_over) = (RefCell::default(), Cell::new(false));
 
     let fault = async {
-        let fault = fault(&admin, &options, &probes).await;
+        let fault = inject_fault(&admin, &args, &results).await;
         is_over.set(true);
         fault
     };
-    let clients = future::join_all((0..count).map(|at| probe(&targets, at, &probes, &is_over)));
-    let (began, known) = tokio::join!(fault, clients).0?;
-    let ended = began + Duration::from_secs(options.seconds);
-    tokio::time::sleep_until(ended.into()).await;
-    let converged = timeout(PATIENCE, converge(&admin))
+    let clients = future::join_all(
+        (0..endpoint_count).map(|at| run_client(&targets, at, &results, &is_over)),
+    );
+    let (fault_began, finished_turns) = tokio::join!(fault, clients).0?;
+    let fault_ended = fault_began + Duration::from_secs(args.seconds);
+    tokio::time::sleep_until(fault_ended.into()).await;
+    let converged = timeout(DRILL_WAIT_TIMEOUT, wait_for_convergence(&admin))
         .await
         .ok()
-        .map(|()| ended.elapsed());
-    let recorded = recorded(&admin, |_| true).await?;
+        .map(|()| fault_ended.elapsed());
+    let recorded_ids = fetch_recorded_turns(&admin, |_| true).await?;
 
-    let probes = probes.take();
+    let results = results.take();
     let ms = |time: Duration| time.as_millis() as u64;
-    let answered = || probes.iter().filter(|probe| probe.sample.whole);
-    let resumed = || answered().filter(|probe| !probe.sample.pauses.is_empty());
+    let answered = || {
+        results
+            .iter()
+            .filter(|result| result.measurement.is_complete)
+    };
+    let resumed = || answered().filter(|result| !result.measurement.resume_delays.is_empty());
     let at_risk = || {
-        answered().filter(|probe| probe.ended < began && !known.contains(&probe.sample.request_id))
+        answered().filter(|result| {
+            result.ended_at < fault_began
+                && !finished_turns.contains(&result.measurement.request_id)
+        })
     };
     let longest_wait = |before| {
         answered()
-            .filter(|probe| (probe.ended < began) == before)
-            .map(|probe| ms(probe.wait))
+            .filter(|result| (result.ended_at < fault_began) == before)
+            .map(|result| ms(result.longest_token_wait))
             .max()
             .unwrap_or(0)
     };
-    let failed = probes.len() - answered().count();
+    let failed = results.len() - answered().count();
     let different = resumed()
-        .filter(|probe| targets.is_exact(0, probe.sample.digest) != Some(true))
+        .filter(|result| targets.is_exact(0, result.measurement.digest) != Some(true))
         .count();
     let lost = answered()
-        .filter(|probe| !recorded.contains(&probe.sample.request_id))
+        .filter(|result| !recorded_ids.contains(&result.measurement.request_id))
         .count();
-    let report = Report {
-        operator: admin.get::<Administrator>("/v1/whoami").await?.name,
+    let report = SiteDrillReport {
+        operator: admin.get::<AdminIdentity>("/v1/whoami").await?.name,
         version: env!("CARGO_PKG_VERSION"),
         site,
         partner,
-        fault: options.fault,
-        fault_ms: wall_ms() - ms(began.elapsed()),
-        seconds: options.seconds,
-        requests: probes.len(),
+        fault: args.fault,
+        fault_ms: wall_ms() - ms(fault_began.elapsed()),
+        seconds: args.seconds,
+        requests: results.len(),
         failed,
         resumed: resumed().count(),
         different,
@@ -146,21 +157,24 @@ pub async fn run(options: Options, common: &Common) -> anyhow::Result<()> {
         longest_wait_ms: longest_wait(false),
         at_risk: at_risk().count(),
         at_risk_ms: at_risk()
-            .map(|probe| ms(began - probe.ended))
+            .map(|result| ms(fault_began - result.ended_at))
             .max()
             .unwrap_or(0),
         converged_ms: converged.map(ms),
         lost,
         passed: failed + different + lost == 0 && converged.is_some(),
     };
-    show::print(common.json, &report, describe)?;
+    show::print(globals.json, &report, format_report)?;
     ensure!(report.passed, "the drill failed");
     Ok(())
 }
 
 /// Returns the number of endpoints, and the endpoints with the request to send.
-async fn targets(target: &Target, common: &Common) -> anyhow::Result<(usize, Arc<Targets>)> {
-    let (endpoints, key, model) = target.resolve(common, false).await?;
+async fn resolve_load_targets(
+    target: &ChatTargetArgs,
+    globals: &GlobalArgs,
+) -> anyhow::Result<(usize, Arc<LoadTargets>)> {
+    let (endpoints, key, model) = target.resolve(globals, false).await?;
     ensure!(
         endpoints.len() > 1,
         "--endpoint: list the controllers of both sites"
@@ -171,30 +185,30 @@ async fn targets(target: &Target, common: &Common) -> anyhow::Result<(usize, Arc
     });
     let with_request = |endpoint| {
         let request = chat_request(&endpoint, &key, &body);
-        (endpoint, Requests::new(vec![request]))
+        (endpoint, RequestPool::new(vec![request]))
     };
     Ok((
         endpoints.len(),
-        Targets::new(endpoints.into_iter().map(with_request).collect()).into(),
+        LoadTargets::new(endpoints.into_iter().map(with_request).collect()).into(),
     ))
 }
 
-fn fault_seconds(text: &str) -> Result<u64, String> {
-    match duration::count::<SECOND_MS, _>(text)? {
-        seconds @ 3..=LONGEST_DRILL_S => Ok(seconds),
-        _ => Err(format!("use 3 to {LONGEST_DRILL_S} seconds")),
+fn parse_fault_seconds(text: &str) -> Result<u64, String> {
+    match duration::parse_units::<MS_PER_SECOND, _>(text)? {
+        seconds @ 3..=MAX_DRILL_DURATION_S => Ok(seconds),
+        _ => Err(format!("use 3 to {MAX_DRILL_DURATION_S} seconds")),
     }
 }
 
-/// Injects the fault. Returns when it began, and the finished turns that this site knew shortly before it ended.
-async fn lose_row(admin: &Admin, common: &Common) -> anyhow::Result<()> {
-    let (order, began) = (json!({"fault": "row", "seconds": 1}), Instant::now());
-    admin.post::<Value>("/v1/sites/drill", &order).await?;
-    let Comparison { differing, .. } = admin.get("/v1/sites/comparison").await?;
-    let repaired = timeout(REPAIR_WITHIN, async {
+/// Drops the delivery of one row, and reports how long the sites take to repair the difference.
+async fn run_lost_row_drill(admin: &AdminClient, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let (request, began) = (json!({"fault": "row", "seconds": 1}), Instant::now());
+    admin.post::<Value>("/v1/sites/drill", &request).await?;
+    let DigestComparison { differing, .. } = admin.get("/v1/sites/comparison").await?;
+    let repaired = timeout(ROW_REPAIR_TIMEOUT, async {
         // A comparison reads all shared rows.
         while admin
-            .get::<Comparison>("/v1/sites/comparison")
+            .get::<DigestComparison>("/v1/sites/comparison")
             .await?
             .differing
             > 0
@@ -207,7 +221,7 @@ async fn lose_row(admin: &Admin, common: &Common) -> anyhow::Result<()> {
         .await
         .context("the sites still differ; see: izar sites")??;
     show::print(
-        common.json,
+        globals.json,
         &json!({"differing": differing, "repaired_ms": ms}),
         |_| {
             format!(
@@ -218,74 +232,82 @@ async fn lose_row(admin: &Admin, common: &Common) -> anyhow::Result<()> {
     )
 }
 
-async fn fault(
-    admin: &Admin,
-    options: &Options,
-    probes: &RefCell<Vec<Probe>>,
+/// Injects the fault. Returns when it began, and the finished turns that this site knew shortly before it ended.
+async fn inject_fault(
+    admin: &AdminClient,
+    args: &SiteDrillArgs,
+    results: &RefCell<Vec<DrillRequestResult>>,
 ) -> anyhow::Result<(Instant, BTreeSet<String>)> {
-    while probes.borrow().is_empty() {
-        sleep(WARM_UP).await;
+    while results.borrow().is_empty() {
+        sleep(WARM_UP_DURATION).await;
     }
     ensure!(
-        probes.borrow().iter().all(|probe| probe.sample.whole),
+        results
+            .borrow()
+            .iter()
+            .all(|result| result.measurement.is_complete),
         "requests fail even without a fault, so none was injected; check with: izar chat"
     );
     let _: Value = admin
         .post(
             "/v1/sites/drill",
-            &json!({"fault": options.fault, "seconds": options.seconds}),
+            &json!({"fault": args.fault, "seconds": args.seconds}),
         )
         .await?;
     let began = Instant::now();
-    sleep(Duration::from_secs(options.seconds - 1)).await;
+    sleep(Duration::from_secs(args.seconds - 1)).await;
     Ok((
         began,
-        recorded(admin, |outcome| outcome == "finished").await?,
+        fetch_recorded_turns(admin, |outcome| outcome == "finished").await?,
     ))
 }
 
-/// One client, which begins at endpoint `at`.
-async fn probe(
-    targets: &Arc<Targets>,
-    at: usize,
-    probes: &RefCell<Vec<Probe>>,
+/// Runs one client, which begins at the endpoint with the index `first_endpoint`.
+async fn run_client(
+    targets: &Arc<LoadTargets>,
+    first_endpoint: usize,
+    results: &RefCell<Vec<DrillRequestResult>>,
     is_over: &Cell<bool>,
 ) {
-    let mut client = Client::new(targets.clone(), at);
+    let mut client = LoadClient::new(targets.clone(), first_endpoint);
     while !is_over.get() {
-        let (sent, mut sample) = (Instant::now(), Sample::default());
-        let result = timeout(PATIENCE, client.exchange(&mut sample)).await;
-        sample.whole &= matches!(result, Ok(Ok(())));
-        if sample.whole && sample.pauses.is_empty() {
-            targets.hear(&sample);
+        let (sent, mut measurement) = (Instant::now(), AnswerMeasurement::default());
+        let result = timeout(DRILL_WAIT_TIMEOUT, client.send_next(&mut measurement)).await;
+        measurement.is_complete &= matches!(result, Ok(Ok(())));
+        if measurement.is_complete && measurement.resume_delays.is_empty() {
+            targets.record_reference(&measurement);
         }
-        let earlier = std::iter::once(&sent).chain(&sample.tokens_at);
-        let wait = earlier
-            .zip(&sample.tokens_at)
+        let earlier = std::iter::once(&sent).chain(&measurement.tokens_at);
+        let longest_token_wait = earlier
+            .zip(&measurement.tokens_at)
             .map(|(from, to)| *to - *from)
             .max()
             .unwrap_or_default();
-        probes.borrow_mut().push(Probe {
-            sample,
-            ended: Instant::now(),
-            wait,
+        results.borrow_mut().push(DrillRequestResult {
+            measurement,
+            ended_at: Instant::now(),
+            longest_token_wait,
         });
-        sleep(PAUSE).await;
+        sleep(DRILL_REQUEST_INTERVAL).await;
     }
 }
 
 /// Waits until both directions have delivered everything from before this call, and the digests are equal.
-async fn converge(admin: &Admin) {
+async fn wait_for_convergence(admin: &AdminClient) {
     let begun = Instant::now();
     let is_converged = async || {
         let waited_ms = begun.elapsed().as_millis() as u64;
-        let report = admin.get::<Overview>("/v1/sites").await.ok()?.partner?;
+        let report = admin
+            .get::<SitesOverview>("/v1/sites")
+            .await
+            .ok()?
+            .partner?;
         let is_current =
             report.connected && report.outgoing.lag_ms.max(report.incoming?.lag_ms) < waited_ms;
         Some(
             is_current
                 && admin
-                    .get::<Comparison>("/v1/sites/comparison")
+                    .get::<DigestComparison>("/v1/sites/comparison")
                     .await
                     .ok()?
                     .differing
@@ -293,21 +315,26 @@ async fn converge(admin: &Admin) {
         )
     };
     while is_converged().await != Some(true) {
-        sleep(PAUSE).await;
+        sleep(DRILL_REQUEST_INTERVAL).await;
     }
 }
 
-async fn recorded(admin: &Admin, is_wanted: fn(&str) -> bool) -> anyhow::Result<BTreeSet<String>> {
-    let Turns { turns, .. } = admin.get(&format!("/v1/turns?limit={REMEMBERED}")).await?;
+async fn fetch_recorded_turns(
+    admin: &AdminClient,
+    accepts_outcome: fn(&str) -> bool,
+) -> anyhow::Result<BTreeSet<String>> {
+    let TurnList { turns, .. } = admin
+        .get(&format!("/v1/turns?limit={MAX_CLOSED_TURNS}"))
+        .await?;
     Ok(turns
         .iter()
-        .filter(|turn| is_wanted(&turn.outcome))
+        .filter(|turn| accepts_outcome(&turn.outcome))
         .map(|turn| turn.turn.to_string())
         .collect())
 }
 
-fn describe(report: &Report) -> String {
-    let Report {
+fn format_report(report: &SiteDrillReport) -> String {
+    let SiteDrillReport {
         operator,
         version,
         site,

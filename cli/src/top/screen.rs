@@ -1,159 +1,167 @@
 //! What `izar top` shows, and what each key does. Pure.
 
 use izar_admin_types::Standing;
-use izar_admin_types::overview::Overview;
+use izar_admin_types::overview::DashboardOverview;
 use izar_common::id::{NodeId, TurnId};
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
-use super::tables::{Sheet, Tab, Target};
+use super::tables::{TopRowTarget, TopTab, TopTable};
 
 /// How long running answers may take to finish in a drain, as in `izar agents drain`.
-const DRAIN: Standing = Standing::Draining { within_ms: 30_000 };
+const DRAINING_STANDING: Standing = Standing::Draining { within_ms: 30_000 };
 /// The rows that Page Up and Page Down move.
-const PAGE: isize = 10;
+const PAGE_SCROLL_ROWS: isize = 10;
 
-pub struct Screen {
-    pub overview: Overview,
+pub struct TopScreenState {
+    pub overview: DashboardOverview,
     /// Why the overview is out of date.
     pub error: Option<String>,
-    pub tab: Tab,
-    pub sheet: Sheet,
-    pub selected: usize,
-    pub find: String,
-    pub mode: Mode,
+    pub tab: TopTab,
+    pub table: TopTable,
+    pub selected_row: usize,
+    pub search: String,
+    pub mode: TopInputMode,
 }
 
-pub enum Mode {
+pub enum TopInputMode {
     Browsing,
-    /// Keys change the text to find.
-    Finding,
+    /// Keys edit the search text.
+    Searching,
     /// A question, and what a yes does.
-    Confirming(String, Call),
+    Confirming(String, TopAdminCall),
     /// A text, and how far it is scrolled.
     Reading(String, u16),
 }
 
-pub enum Action {
+pub enum TopKeyAction {
     Quit,
     Refresh,
-    Call(Call),
+    Call(TopAdminCall),
 }
 
-pub enum Call {
+pub enum TopAdminCall {
     Explain(TurnId),
     SetStanding(NodeId, Option<Standing>),
 }
 
-impl Screen {
-    pub fn new(overview: Overview) -> Self {
+impl TopScreenState {
+    pub fn new(overview: DashboardOverview) -> Self {
         Self {
-            sheet: Tab::Agents.sheet(&overview),
+            table: TopTab::Agents.table(&overview),
             overview,
             error: None,
-            tab: Tab::Agents,
-            selected: 0,
-            find: String::new(),
-            mode: Mode::Browsing,
+            tab: TopTab::Agents,
+            selected_row: 0,
+            search: String::new(),
+            mode: TopInputMode::Browsing,
         }
     }
 
     /// Shows new data. The selection stays on the same thing, even if its row moves.
-    pub fn update(&mut self, overview: anyhow::Result<Overview>) {
+    pub fn update(&mut self, overview: anyhow::Result<DashboardOverview>) {
         self.error = overview.as_ref().err().map(|error| format!("{error:#}"));
         let Ok(overview) = overview else { return };
         let name = self
-            .sheet
+            .table
             .rows
-            .get(self.selected)
+            .get(self.selected_row)
             .map(|row| row.cells[0].clone());
-        self.sheet = self.tab.sheet(&overview);
+        self.table = self.tab.table(&overview);
         self.overview = overview;
-        let is_selected = |i: &usize| Some(&self.sheet.rows[*i].cells[0]) == name.as_ref();
-        let candidates = (0..self.sheet.rows.len()).filter(is_selected);
-        let nearest = candidates.min_by_key(|i| i.abs_diff(self.selected));
-        self.selected = nearest.unwrap_or(self.selected);
-        self.step(0);
+        let is_selected = |i: &usize| Some(&self.table.rows[*i].cells[0]) == name.as_ref();
+        let candidates = (0..self.table.rows.len()).filter(is_selected);
+        let nearest = candidates.min_by_key(|i| i.abs_diff(self.selected_row));
+        self.selected_row = nearest.unwrap_or(self.selected_row);
+        self.move_selection(0);
     }
 
-    pub fn press(&mut self, key: KeyEvent) -> Option<Action> {
+    pub fn handle_key(&mut self, key: KeyEvent) -> Option<TopKeyAction> {
         if key.modifiers.contains(KeyModifiers::CONTROL) {
-            return (key.code == KeyCode::Char('c')).then_some(Action::Quit);
+            return (key.code == KeyCode::Char('c')).then_some(TopKeyAction::Quit);
         }
-        match (std::mem::replace(&mut self.mode, Mode::Browsing), key.code) {
-            (Mode::Browsing, code) => return self.browse(code),
-            (Mode::Confirming(_, call), KeyCode::Char('y')) => return Some(Action::Call(call)),
-            (Mode::Finding, code) => return self.edit(code),
-            (Mode::Reading(text, top), KeyCode::Down) => {
-                self.mode = Mode::Reading(text, top.saturating_add(1))
+        match (
+            std::mem::replace(&mut self.mode, TopInputMode::Browsing),
+            key.code,
+        ) {
+            (TopInputMode::Browsing, code) => return self.handle_browse_key(code),
+            (TopInputMode::Confirming(_, call), KeyCode::Char('y')) => {
+                return Some(TopKeyAction::Call(call));
             }
-            (Mode::Reading(text, top), KeyCode::Up) => {
-                self.mode = Mode::Reading(text, top.saturating_sub(1))
+            (TopInputMode::Searching, code) => return self.handle_search_key(code),
+            (TopInputMode::Reading(text, top), KeyCode::Down) => {
+                self.mode = TopInputMode::Reading(text, top.saturating_add(1))
             }
-            (Mode::Confirming(..) | Mode::Reading(..), _) => {}
+            (TopInputMode::Reading(text, top), KeyCode::Up) => {
+                self.mode = TopInputMode::Reading(text, top.saturating_sub(1))
+            }
+            (TopInputMode::Confirming(..) | TopInputMode::Reading(..), _) => {}
         }
         None
     }
 
-    pub fn target(&self) -> Option<&Target> {
-        self.sheet.rows.get(self.selected)?.target.as_ref()
+    pub fn selected_target(&self) -> Option<&TopRowTarget> {
+        self.table.rows.get(self.selected_row)?.target.as_ref()
     }
 
-    fn browse(&mut self, code: KeyCode) -> Option<Action> {
-        let (at, tabs) = (self.tab as usize, Tab::ALL.len());
-        match (code, self.target().cloned()) {
-            (KeyCode::Char('q'), _) => return Some(Action::Quit),
-            (KeyCode::Esc, _) => return self.edit(code),
-            (KeyCode::Char('/'), _) => self.mode = Mode::Finding,
-            (KeyCode::Down | KeyCode::Char('j'), _) => self.step(1),
-            (KeyCode::Up | KeyCode::Char('k'), _) => self.step(-1),
-            (KeyCode::PageDown, _) => self.step(PAGE),
-            (KeyCode::PageUp, _) => self.step(-PAGE),
-            (KeyCode::Tab | KeyCode::Right, _) => self.open((at + 1) % tabs),
-            (KeyCode::BackTab | KeyCode::Left, _) => self.open((at + tabs - 1) % tabs),
-            (KeyCode::Char(digit @ '1'..='9'), _) => self.open(digit as usize - '1' as usize),
-            (KeyCode::Enter | KeyCode::Char('e'), Some(Target::Request(turn))) => {
-                return Some(Action::Call(Call::Explain(turn)));
+    fn handle_browse_key(&mut self, code: KeyCode) -> Option<TopKeyAction> {
+        let (tab_index, tab_count) = (self.tab as usize, TopTab::ALL.len());
+        match (code, self.selected_target().cloned()) {
+            (KeyCode::Char('q'), _) => return Some(TopKeyAction::Quit),
+            (KeyCode::Esc, _) => return self.handle_search_key(code),
+            (KeyCode::Char('/'), _) => self.mode = TopInputMode::Searching,
+            (KeyCode::Down | KeyCode::Char('j'), _) => self.move_selection(1),
+            (KeyCode::Up | KeyCode::Char('k'), _) => self.move_selection(-1),
+            (KeyCode::PageDown, _) => self.move_selection(PAGE_SCROLL_ROWS),
+            (KeyCode::PageUp, _) => self.move_selection(-PAGE_SCROLL_ROWS),
+            (KeyCode::Tab | KeyCode::Right, _) => self.open_tab((tab_index + 1) % tab_count),
+            (KeyCode::BackTab | KeyCode::Left, _) => {
+                self.open_tab((tab_index + tab_count - 1) % tab_count)
+            }
+            (KeyCode::Char(digit @ '1'..='9'), _) => self.open_tab(digit as usize - '1' as usize),
+            (KeyCode::Enter | KeyCode::Char('e'), Some(TopRowTarget::Request(turn))) => {
+                return Some(TopKeyAction::Call(TopAdminCall::Explain(turn)));
             }
             (KeyCode::Enter, _) => {
-                self.mode = Mode::Reading(self.sheet.describe(self.selected)?, 0);
+                self.mode = TopInputMode::Reading(self.table.describe_row(self.selected_row)?, 0);
             }
-            (KeyCode::Char(letter), Some(Target::Agent(agent))) => {
+            (KeyCode::Char(letter), Some(TopRowTarget::Agent(agent))) => {
                 let (verb, standing) = match letter {
                     'c' => ("Cordon", Some(Standing::Cordoned)),
-                    'd' => ("Drain", Some(DRAIN)),
+                    'd' => ("Drain", Some(DRAINING_STANDING)),
                     'u' => ("Uncordon", None),
                     _ => return None,
                 };
                 let question = format!("{verb} agent {agent}?");
-                self.mode = Mode::Confirming(question, Call::SetStanding(agent, standing));
+                self.mode =
+                    TopInputMode::Confirming(question, TopAdminCall::SetStanding(agent, standing));
             }
             _ => {}
         }
         None
     }
 
-    fn edit(&mut self, code: KeyCode) -> Option<Action> {
+    fn handle_search_key(&mut self, code: KeyCode) -> Option<TopKeyAction> {
         match code {
-            KeyCode::Char(letter) => self.find.push(letter),
-            KeyCode::Backspace => drop(self.find.pop()),
-            KeyCode::Esc => self.find.clear(),
+            KeyCode::Char(letter) => self.search.push(letter),
+            KeyCode::Backspace => drop(self.search.pop()),
+            KeyCode::Esc => self.search.clear(),
             _ => {}
         }
         if !matches!(code, KeyCode::Enter | KeyCode::Esc) {
-            self.mode = Mode::Finding;
+            self.mode = TopInputMode::Searching;
         }
-        Some(Action::Refresh)
+        Some(TopKeyAction::Refresh)
     }
 
-    fn open(&mut self, index: usize) {
-        if let Some(tab) = Tab::ALL.get(index) {
-            (self.tab, self.selected) = (*tab, 0);
-            self.sheet = tab.sheet(&self.overview);
+    fn open_tab(&mut self, index: usize) {
+        if let Some(tab) = TopTab::ALL.get(index) {
+            (self.tab, self.selected_row) = (*tab, 0);
+            self.table = tab.table(&self.overview);
         }
     }
 
-    fn step(&mut self, rows: isize) {
-        let last = self.sheet.rows.len().saturating_sub(1);
-        self.selected = self.selected.saturating_add_signed(rows).min(last);
+    fn move_selection(&mut self, rows: isize) {
+        let last = self.table.rows.len().saturating_sub(1);
+        self.selected_row = self.selected_row.saturating_add_signed(rows).min(last);
     }
 }

@@ -1,17 +1,17 @@
 //! The tabs of `izar top`, as rows of text. Pure.
 
 use izar_admin_types::ReplicaState;
-use izar_admin_types::alerts::Status;
-use izar_admin_types::overview::{Overview, Table};
+use izar_admin_types::alerts::AlertStatus;
+use izar_admin_types::overview::{DashboardOverview, TruncatedTable};
 use izar_common::health::gpu;
 use izar_common::id::{NodeId, TurnId};
 
 use crate::alerts;
-use crate::listings::tokens_in;
+use crate::listings::format_prompt_tokens;
 use crate::show::{bytes, or_dash, time};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Tab {
+pub enum TopTab {
     Agents,
     Workers,
     Models,
@@ -22,22 +22,22 @@ pub enum Tab {
 }
 
 /// The table of a tab.
-pub struct Sheet {
+pub struct TopTable {
     pub headers: &'static [&'static str],
-    pub rows: Vec<Row>,
+    pub rows: Vec<TopTableRow>,
     /// Includes the rows that were not fetched.
     pub total: usize,
 }
 
-pub struct Row {
+pub struct TopTableRow {
     pub cells: Vec<String>,
     pub needs_attention: bool,
-    pub target: Option<Target>,
+    pub target: Option<TopRowTarget>,
 }
 
 /// What keys act on when a row is selected.
 #[derive(Clone)]
-pub enum Target {
+pub enum TopRowTarget {
     Agent(NodeId),
     Request(TurnId),
 }
@@ -47,7 +47,7 @@ macro_rules! cells {
     ($($value:expr),* $(,)?) => { vec![$($value.to_string()),*] };
 }
 
-impl Tab {
+impl TopTab {
     pub const ALL: [Self; 7] = [
         Self::Agents,
         Self::Workers,
@@ -64,26 +64,30 @@ impl Tab {
         ][self as usize]
     }
 
-    pub fn sheet(self, site: &Overview) -> Sheet {
+    pub fn table(self, overview: &DashboardOverview) -> TopTable {
         match self {
-            Self::Agents => agents(site),
-            Self::Workers => workers(site),
-            Self::Models => deployments(site),
-            Self::Gpus => gpus(site),
-            Self::Requests => requests(site),
-            Self::Usage => usage(site),
-            Self::Alerts => Sheet::of(&site.alerts, &alerts::HEADERS, |alert| Row {
-                cells: alerts::row(alert, site.now_ms),
-                needs_attention: alert.status == Status::Firing,
-                target: None,
-            }),
+            Self::Agents => agents_table(overview),
+            Self::Workers => workers_table(overview),
+            Self::Models => deployments_table(overview),
+            Self::Gpus => gpus_table(overview),
+            Self::Requests => requests_table(overview),
+            Self::Usage => usage_table(overview),
+            Self::Alerts => {
+                TopTable::from_truncated(&overview.alerts, &alerts::ALERT_TABLE_HEADERS, |alert| {
+                    TopTableRow {
+                        cells: alerts::alert_row(alert, overview.now_ms),
+                        needs_attention: alert.status == AlertStatus::Firing,
+                        target: None,
+                    }
+                })
+            }
         }
     }
 }
 
-impl Sheet {
+impl TopTable {
     /// A row in full, with a line for each cell.
-    pub fn describe(&self, index: usize) -> Option<String> {
+    pub fn describe_row(&self, index: usize) -> Option<String> {
         let cells = self.headers.iter().zip(&self.rows.get(index)?.cells);
         let lines: Vec<_> = cells
             .map(|(name, cell)| format!("{name:<14}{cell}"))
@@ -91,7 +95,11 @@ impl Sheet {
         Some(lines.join("\n"))
     }
 
-    fn of<T>(table: &Table<T>, headers: &'static [&'static str], row: impl Fn(&T) -> Row) -> Self {
+    fn from_truncated<T>(
+        table: &TruncatedTable<T>,
+        headers: &'static [&'static str],
+        row: impl Fn(&T) -> TopTableRow,
+    ) -> Self {
         Self {
             headers,
             rows: table.rows.iter().map(row).collect(),
@@ -100,11 +108,11 @@ impl Sheet {
     }
 }
 
-fn agents(site: &Overview) -> Sheet {
+fn agents_table(overview: &DashboardOverview) -> TopTable {
     let headers = &[
         "AGENT", "STATE", "WORKERS", "RUNNING", "CORES", "MEMORY", "GPUS", "DETAIL",
     ];
-    Sheet::of(&site.agents, headers, |agent| Row {
+    TopTable::from_truncated(&overview.agents, headers, |agent| TopTableRow {
         cells: cells![
             agent.agent,
             agent.state,
@@ -116,13 +124,13 @@ fn agents(site: &Overview) -> Sheet {
             agent.detail,
         ],
         needs_attention: agent.state != "connected" || !agent.detail.is_empty(),
-        target: Some(Target::Agent(agent.agent.clone())),
+        target: Some(TopRowTarget::Agent(agent.agent.clone())),
     })
 }
 
-fn workers(site: &Overview) -> Sheet {
+fn workers_table(overview: &DashboardOverview) -> TopTable {
     let headers = &["WORKER", "AGENT", "STATE", "BATCH", "RESTARTS", "DETAIL"];
-    Sheet::of(&site.workers, headers, |worker| Row {
+    TopTable::from_truncated(&overview.workers, headers, |worker| TopTableRow {
         cells: cells![
             worker.worker,
             worker.agent,
@@ -132,30 +140,30 @@ fn workers(site: &Overview) -> Sheet {
             worker.detail,
         ],
         needs_attention: worker.state != ReplicaState::Ready,
-        target: Some(Target::Agent(worker.agent.clone())),
+        target: Some(TopRowTarget::Agent(worker.agent.clone())),
     })
 }
 
-fn deployments(site: &Overview) -> Sheet {
+fn deployments_table(overview: &DashboardOverview) -> TopTable {
     let headers = &["DEPLOYMENT", "READY", "QUEUED", "TTFT P95 MS", "DETAIL"];
-    Sheet::of(&site.deployments, headers, |one| Row {
+    TopTable::from_truncated(&overview.deployments, headers, |deployment| TopTableRow {
         cells: cells![
-            one.name,
-            format!("{}/{}", one.ready, one.wanted),
-            one.queued,
-            or_dash(one.p95_ms),
-            one.detail,
+            deployment.name,
+            format!("{}/{}", deployment.ready, deployment.wanted),
+            deployment.queued,
+            or_dash(deployment.p95_ms),
+            deployment.detail,
         ],
-        needs_attention: one.ready < one.wanted,
+        needs_attention: deployment.ready < deployment.wanted,
         target: None,
     })
 }
 
-fn gpus(site: &Overview) -> Sheet {
+fn gpus_table(overview: &DashboardOverview) -> TopTable {
     let headers = &[
         "GPU", "STATE", "BUSY %", "USED", "MEMORY", "°C", "MODEL", "DETAIL",
     ];
-    Sheet::of(&site.gpus, headers, |gpu| Row {
+    TopTable::from_truncated(&overview.gpus, headers, |gpu| TopTableRow {
         cells: cells![
             format!("{}/gpu{}", gpu.agent, gpu.index),
             gpu.state.as_str(),
@@ -166,12 +174,12 @@ fn gpus(site: &Overview) -> Sheet {
             gpu.name,
             gpu.detail,
         ],
-        needs_attention: gpu.state != gpu::State::Healthy,
-        target: Some(Target::Agent(gpu.agent.clone())),
+        needs_attention: gpu.state != gpu::GpuState::Healthy,
+        target: Some(TopRowTarget::Agent(gpu.agent.clone())),
     })
 }
 
-fn requests(site: &Overview) -> Sheet {
+fn requests_table(overview: &DashboardOverview) -> TopTable {
     let headers = &[
         "REQUEST",
         "OUTCOME",
@@ -182,23 +190,23 @@ fn requests(site: &Overview) -> Sheet {
         "PROJECT",
         "ARRIVED (UTC)",
     ];
-    Sheet::of(&site.requests, headers, |turn| Row {
+    TopTable::from_truncated(&overview.requests, headers, |turn| TopTableRow {
         cells: cells![
             turn.turn,
             turn.outcome,
             or_dash(turn.duration_ms),
-            tokens_in(turn),
+            format_prompt_tokens(turn),
             turn.completion_tokens,
             turn.deployment,
             turn.project,
             time(turn.arrived_ms),
         ],
         needs_attention: matches!(turn.outcome.as_str(), "failed" | "abandoned"),
-        target: Some(Target::Request(turn.turn)),
+        target: Some(TopRowTarget::Request(turn.turn)),
     })
 }
 
-fn usage(site: &Overview) -> Sheet {
+fn usage_table(overview: &DashboardOverview) -> TopTable {
     let headers = &[
         "PROJECT",
         "TENANT",
@@ -208,7 +216,7 @@ fn usage(site: &Overview) -> Sheet {
         "SHARE",
         "TOP KEY",
     ];
-    Sheet::of(&site.usage, headers, |usage| Row {
+    TopTable::from_truncated(&overview.usage, headers, |usage| TopTableRow {
         cells: cells![
             usage.project,
             usage.tenant,

@@ -6,58 +6,67 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 use serde_json::Value;
 
-use super::{JOBS, ready};
-use crate::api::{Api, Refused, text};
+use super::{TUNING_JOBS_PATH, format_adapter_ready};
+use crate::api::{ApiClient, ApiErrorResponse, json_text};
 use crate::show;
 
-/// How often to ask for progress, and for how long the API may be unreachable meanwhile.
-const LOOK: Duration = Duration::from_secs(1);
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How often the job's progress is polled, and for how long the API may be unreachable meanwhile.
+const JOB_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const API_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How often the estimated finish is shown.
-const ESTIMATE_INTERVAL: Duration = Duration::from_secs(60);
+const FINISH_ESTIMATE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Prints new events to standard error. A controller may fail meanwhile.
-pub async fn follow(api: &Api, id: &str, as_json: bool) -> anyhow::Result<()> {
-    let mut shown = HashSet::new();
-    let mut answered = Instant::now();
+pub async fn follow(api: &ApiClient, id: &str, as_json: bool) -> anyhow::Result<()> {
+    let mut shown_event_ids = HashSet::new();
+    let mut last_response = Instant::now();
     let mut next_estimate = Instant::now();
     loop {
-        let look = async {
-            let job = api.get(&format!("{JOBS}/{id}")).await?;
-            anyhow::Ok((job, events(api, id, &shown).await?))
+        let poll = async {
+            let job = api.get(&format!("{TUNING_JOBS_PATH}/{id}")).await?;
+            anyhow::Ok((job, fetch_new_events(api, id, &shown_event_ids).await?))
         };
-        let looked = look.await;
-        match looked {
-            Err(error) if is_final(&error) || answered.elapsed() > PATIENCE => return Err(error),
+        let polled = poll.await;
+        match polled {
+            Err(error)
+                if is_permanent_error(&error)
+                    || last_response.elapsed() > API_UNREACHABLE_TIMEOUT =>
+            {
+                return Err(error);
+            }
             Err(_) => {}
             Ok((job, events)) => {
-                answered = Instant::now();
+                last_response = Instant::now();
                 for event in events.iter().rev() {
-                    if shown.insert(text(&event["id"])) {
+                    if shown_event_ids.insert(json_text(&event["id"])) {
                         let prefix = if event["level"] == "warn" {
                             "warning: "
                         } else {
                             ""
                         };
-                        eprintln!("{prefix}{}", text(&event["message"]));
+                        eprintln!("{prefix}{}", json_text(&event["message"]));
                     }
                 }
-                if let Some(time) = estimated_finish(&job).filter(|_| answered >= next_estimate) {
+                if let Some(time) =
+                    estimated_finish(&job).filter(|_| last_response >= next_estimate)
+                {
                     eprintln!("Estimated finish: {time} UTC");
-                    next_estimate = answered + ESTIMATE_INTERVAL;
+                    next_estimate = last_response + FINISH_ESTIMATE_INTERVAL;
                 }
-                match &*text(&job["status"]) {
+                match &*json_text(&job["status"]) {
                     "succeeded" => {
-                        return show::print(as_json, &job, |job| ready(&job["fine_tuned_model"]));
+                        return show::print(as_json, &job, |job| {
+                            format_adapter_ready(&job["fine_tuned_model"])
+                        });
                     }
-                    "failed" => bail!("the job failed: {}", text(&job["error"]["message"])),
+                    "failed" => bail!("the job failed: {}", json_text(&job["error"]["message"])),
                     "cancelled" => bail!("the job was cancelled"),
                     _ => {}
                 }
             }
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(JOB_POLL_INTERVAL).await;
     }
 }
 
@@ -69,34 +78,40 @@ pub fn estimated_finish(job: &Value) -> Option<String> {
 
 /// The events back to one that was shown, newest first. Beyond the first page, steps that have only a
 /// training loss are left out.
-async fn events(api: &Api, id: &str, shown: &HashSet<String>) -> anyhow::Result<Vec<Value>> {
-    let mut all = Vec::new();
+async fn fetch_new_events(
+    api: &ApiClient,
+    id: &str,
+    shown_event_ids: &HashSet<String>,
+) -> anyhow::Result<Vec<Value>> {
+    let mut new_events = Vec::new();
     let mut query = "limit=100".to_owned();
     loop {
-        let page = api.get(&format!("{JOBS}/{id}/events?{query}")).await?;
+        let page = api
+            .get(&format!("{TUNING_JOBS_PATH}/{id}/events?{query}"))
+            .await?;
         let events = page["data"]
             .as_array()
             .map(Vec::as_slice)
             .unwrap_or_default();
-        let is_first = all.is_empty();
-        let wanted = events.iter().filter(|event| {
-            is_first || event["type"] != "metrics" || !event["data"]["valid_loss"].is_null()
+        let is_first_page = new_events.is_empty();
+        let relevant = events.iter().filter(|event| {
+            is_first_page || event["type"] != "metrics" || !event["data"]["valid_loss"].is_null()
         });
-        all.extend(wanted.cloned());
+        new_events.extend(relevant.cloned());
 
-        let is_known = events
+        let has_shown_event = events
             .iter()
-            .any(|event| shown.contains(&text(&event["id"])));
+            .any(|event| shown_event_ids.contains(&json_text(&event["id"])));
         match events.last() {
-            Some(last) if page["has_more"] == true && !is_known => {
-                query = format!("limit=10000&after={}", text(&last["id"]));
+            Some(last) if page["has_more"] == true && !has_shown_event => {
+                query = format!("limit=10000&after={}", json_text(&last["id"]));
             }
-            _ => return Ok(all),
+            _ => return Ok(new_events),
         }
     }
 }
 
-fn is_final(error: &anyhow::Error) -> bool {
-    let refused = error.downcast_ref::<Refused>();
+fn is_permanent_error(error: &anyhow::Error) -> bool {
+    let refused = error.downcast_ref::<ApiErrorResponse>();
     refused.is_some_and(|refused| refused.status < 429)
 }

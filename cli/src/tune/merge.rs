@@ -12,15 +12,15 @@ use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use izar_formats::adapter::{Adapter, Pair};
+use izar_formats::adapter::{LoraAdapter, LoraPair};
 use rand::Rng;
 use serde_json::json;
 
-use super::peft::Folder;
+use super::peft::PeftAdapter;
 use crate::show;
 
 #[derive(Debug, Args)]
-pub struct Options {
+pub struct AdapterMergeArgs {
     /// Folders written by `izar tune export`
     #[arg(required = true, num_args = 2..)]
     folders: Vec<PathBuf>,
@@ -41,13 +41,13 @@ pub struct Options {
     no_noise: bool,
 }
 
-pub fn run(options: &Options, as_json: bool) -> anyhow::Result<()> {
-    let Options {
+pub fn run(args: &AdapterMergeArgs, as_json: bool) -> anyhow::Result<()> {
+    let AdapterMergeArgs {
         epsilon,
         delta,
         clip,
         ..
-    } = *options;
+    } = *args;
     let is_positive =
         |number: Option<f64>| number.is_none_or(|number| number.is_finite() && number > 0.0);
     ensure!(
@@ -59,13 +59,13 @@ pub fn run(options: &Options, as_json: bool) -> anyhow::Result<()> {
         "--delta must be between 0 and 1"
     );
 
-    let folders = options
+    let folders = args
         .folders
         .iter()
-        .map(|path| Folder::read(path))
+        .map(|path| PeftAdapter::read(path))
         .collect::<anyhow::Result<Vec<_>>>()?;
-    let (start, mut inputs) = (initial(&folders[0].adapter), Vec::new());
-    for (folder, path) in folders.iter().zip(&options.folders) {
+    let (initial_adapter, mut inputs) = (untrained_adapter(&folders[0].adapter), Vec::new());
+    for (folder, path) in folders.iter().zip(&args.folders) {
         let examples = folder
             .examples
             .filter(|examples| *examples > 0 && folder.adapter.base.is_some());
@@ -76,98 +76,102 @@ pub fn run(options: &Options, as_json: bool) -> anyhow::Result<()> {
             )
         })?;
         ensure!(
-            initial(&folder.adapter) == start,
+            untrained_adapter(&folder.adapter) == initial_adapter,
             "{} has another base model or rank than {}",
             path.display(),
-            options.folders[0].display()
+            args.folders[0].display()
         );
         inputs.push((&folder.adapter, examples));
     }
 
     let examples: u64 = inputs.iter().map(|(_, examples)| examples).sum();
-    let largest = inputs
+    let largest_share = inputs
         .iter()
         .map(|(_, examples)| *examples)
         .max()
         .unwrap_or(0) as f64
         / examples as f64;
     let sigma = epsilon.zip(clip).map_or(0.0, |(epsilon, clip)| {
-        noise(2.0 * clip * largest, epsilon, delta)
+        noise_std_dev(2.0 * clip * largest_share, epsilon, delta)
     });
-    let (mut change, norms) = average(&start, &inputs, clip.unwrap_or(f64::INFINITY));
-    let ratio = sigma * (change.len() as f64).sqrt() / norm(&change);
+    let (mut change, norms) =
+        average_clipped_changes(&initial_adapter, &inputs, clip.unwrap_or(f64::INFINITY));
+    let noise_to_signal = sigma * (change.len() as f64).sqrt() / l2_norm(&change);
     add_noise(&mut change, sigma);
-    let mut adapter = start;
+    let mut adapter = initial_adapter;
     adapter
-        .numbers_mut()
+        .weights_mut()
         .zip(change)
         .for_each(|(x, change)| *x = (f64::from(*x) + change) as f32);
 
     let privacy = epsilon.map(|epsilon| json!({"unit": "institution", "epsilon": epsilon, "delta": delta, "clip": clip, "sigma": sigma}));
-    let base = folders[0].base.clone();
-    Folder {
+    let base_model = folders[0].base_model.clone();
+    PeftAdapter {
         adapter,
-        base,
+        base_model,
         examples: Some(examples),
     }
-    .write(&options.out, json!(privacy))?;
-    let report =
-        json!({"examples": examples, "norms": norms, "privacy": privacy, "noise_to_signal": ratio});
+    .write(&args.out, json!(privacy))?;
+    let report = json!({"examples": examples, "norms": norms, "privacy": privacy, "noise_to_signal": noise_to_signal});
     show::print(as_json, &report, |_| {
         let guarantee = match epsilon {
             None => "no noise was added, so there is no guarantee of privacy".to_owned(),
             Some(epsilon) => format!(
-                "each institution is protected with epsilon {epsilon} and delta {delta}; the noise is {ratio:.1} times as large as what was learned"
+                "each institution is protected with epsilon {epsilon} and delta {delta}; the noise is {noise_to_signal:.1} times as large as what was learned"
             ),
         };
-        let warning = if ratio > 1.0 {
+        let warning = if noise_to_signal > 1.0 {
             "test the result: with this much noise, it may have learned nothing\n"
         } else {
             ""
         };
         format!(
             "wrote {}, from {examples} examples; the changes had the norms {norms:.2?}\n{guarantee}\n{warning}",
-            options.out.display()
+            args.out.display()
         )
     })
 }
 
 /// The adapter before its training.
-fn initial(adapter: &Adapter) -> Adapter {
-    let pair = |(layer, pair): (&String, &Pair)| {
+fn untrained_adapter(adapter: &LoraAdapter) -> LoraAdapter {
+    let pair = |(layer, pair): (&String, &LoraPair)| {
         (
             layer.clone(),
-            Pair::initial(layer, pair.rank, pair.outputs(), pair.inputs()),
+            LoraPair::initial(layer, pair.rank, pair.outputs(), pair.inputs()),
         )
     };
-    Adapter {
+    LoraAdapter {
         base: adapter.base,
         pairs: adapter.pairs.iter().map(pair).collect(),
     }
 }
 
 /// Returns the weighted mean of the clipped changes, and the norm that each had.
-fn average(start: &Adapter, inputs: &[(&Adapter, u64)], clip: f64) -> (Vec<f64>, Vec<f64>) {
+fn average_clipped_changes(
+    initial_adapter: &LoraAdapter,
+    inputs: &[(&LoraAdapter, u64)],
+    clip: f64,
+) -> (Vec<f64>, Vec<f64>) {
     let total: u64 = inputs.iter().map(|(_, examples)| examples).sum();
-    let (mut mean, mut norms) = (vec![0.0; start.numbers().count()], Vec::new());
+    let (mut mean, mut norms) = (vec![0.0; initial_adapter.weights().count()], Vec::new());
     for (adapter, examples) in inputs {
-        let both = adapter.numbers().zip(start.numbers());
+        let both = adapter.weights().zip(initial_adapter.weights());
         let change: Vec<f64> = both
             .map(|(now, before)| f64::from(*now) - f64::from(*before))
             .collect();
-        let length = norm(&change);
-        let factor = *examples as f64 / total as f64 * (clip / length).min(1.0);
+        let change_norm = l2_norm(&change);
+        let factor = *examples as f64 / total as f64 * (clip / change_norm).min(1.0);
         mean.iter_mut()
             .zip(change)
             .for_each(|(mean, x)| *mean += factor * x);
-        norms.push(length);
+        norms.push(change_norm);
     }
     (mean, norms)
 }
 
 /// The standard deviation that hides a difference with the norm `sensitivity`. Such noise is ρ-zCDP with
 /// ρ = sensitivity² / 2σ², which implies ε = ρ + 2 sqrt(ρ ln(1/δ)) for every ε.
-fn noise(sensitivity: f64, epsilon: f64, delta: f64) -> f64 {
+fn noise_std_dev(sensitivity: f64, epsilon: f64, delta: f64) -> f64 {
     let root_of_rho = (epsilon - delta.ln()).sqrt() - (-delta.ln()).sqrt();
     sensitivity / (std::f64::consts::SQRT_2 * root_of_rho)
 }
@@ -181,7 +185,7 @@ fn add_noise(values: &mut [f64], sigma: f64) {
     }
 }
 
-fn norm(values: &[f64]) -> f64 {
+fn l2_norm(values: &[f64]) -> f64 {
     values.iter().map(|x| x * x).sum::<f64>().sqrt()
 }
 
@@ -191,18 +195,18 @@ mod tests {
 
     #[test]
     fn changes_are_clipped_and_then_weighted_by_their_examples() {
-        let with = |b: [f32; 2]| Adapter {
+        let with = |b: [f32; 2]| LoraAdapter {
             base: None,
             pairs: [(
                 "x".to_owned(),
-                Pair {
+                LoraPair {
                     b: b.to_vec(),
-                    ..Pair::initial("x", 1, 2, 1)
+                    ..LoraPair::initial("x", 1, 2, 1)
                 },
             )]
             .into(),
         };
-        let (mean, norms) = average(
+        let (mean, norms) = average_clipped_changes(
             &with([0.0; 2]),
             &[(&with([1.0, 0.0]), 3), (&with([0.0, 8.0]), 1)],
             2.0,
@@ -213,10 +217,10 @@ mod tests {
     #[test]
     fn the_noise_has_the_size_that_the_budget_asks_for() {
         // ρ = 0.5 gives ε = 0.5 + 2 sqrt(0.5 ln(100,000)).
-        let sigma = noise(3.0, 5.298_526, 1e-5);
+        let sigma = noise_std_dev(3.0, 5.298_526, 1e-5);
         assert!((sigma - 3.0).abs() < 1e-5, "{sigma}");
         let mut values = vec![0.0; 90_000];
         add_noise(&mut values, sigma);
-        assert!((norm(&values) / 300.0 - sigma).abs() < 0.1);
+        assert!((l2_norm(&values) / 300.0 - sigma).abs() < 0.1);
     }
 }

@@ -9,51 +9,71 @@ use http_body_util::BodyExt;
 use izar_terminal::printable;
 use serde_json::Value;
 
-use super::ADAPTERS;
-use super::peft::{self, NewFolder};
-use crate::api::{Api, Refused, text};
+use super::ADAPTERS_PATH;
+use super::peft::{self, PeftFolderWriter};
+use crate::api::{ApiClient, ApiErrorResponse, json_text};
 
 /// Imports a folder, and returns the new model.
-pub async fn import(api: &Api, folder: &Path, model: &str, suffix: &str) -> anyhow::Result<Value> {
-    // It is converted here, because older controllers would ignore its settings.
-    let (file, settings) = peft::open(folder)?;
-    // A bad number must not look like a broken connection.
-    for index in 0..file.parts() {
-        file.part(index).with_context(|| peft::unusable(folder))?;
+pub async fn import(
+    api: &ApiClient,
+    folder: &Path,
+    model: &str,
+    suffix: &str,
+) -> anyhow::Result<Value> {
+    // The adapter is converted here, because older controllers would ignore its settings.
+    let (converter, settings) = peft::open(folder)?;
+    // Read all parts before the upload, so that an invalid weight does not look like a broken connection.
+    for index in 0..converter.part_count() {
+        converter
+            .read_part(index)
+            .with_context(|| peft::unusable_adapter_message(folder))?;
     }
-    let base = settings.base.unwrap_or_default();
+    let base_model = settings.base_model.unwrap_or_default();
     let fields = [
         ("model", model),
         ("suffix", suffix),
-        ("base_model_name_or_path", base.as_str()),
+        ("base_model_name_or_path", base_model.as_str()),
     ];
-    let bytes = file.bytes();
-    let parts = (0..file.parts())
-        .map(move |index| file.part(index).map(Bytes::from).map_err(io::Error::other));
+    let bytes = converter.bytes();
+    let parts = (0..converter.part_count()).map(move |index| {
+        converter
+            .read_part(index)
+            .map(Bytes::from)
+            .map_err(io::Error::other)
+    });
     let imported = api
-        .form_of_parts(ADAPTERS, &fields, peft::WEIGHTS, bytes, parts)
+        .post_multipart_stream(
+            ADAPTERS_PATH,
+            &fields,
+            peft::ADAPTER_WEIGHTS_FILE,
+            bytes,
+            parts,
+        )
         .await
-        .map_err(|error| explain_size(error, bytes))?;
+        .map_err(|error| explain_size_refusal(error, bytes))?;
     for warning in imported["warnings"].as_array().into_iter().flatten() {
-        eprintln!("warning: {}", printable::line(&text(warning)));
+        eprintln!("warning: {}", printable::line(&json_text(warning)));
     }
     Ok(imported)
 }
 
 /// Writes an adapter to a new folder, and returns its model.
-pub async fn export(api: &Api, adapter: &str, path: &Path) -> anyhow::Result<Value> {
-    let mut content = api.stream(&format!("{ADAPTERS}/{adapter}/content")).await?;
+pub async fn export(api: &ApiClient, adapter: &str, path: &Path) -> anyhow::Result<Value> {
+    let mut content = api
+        .stream(&format!("{ADAPTERS_PATH}/{adapter}/content"))
+        .await?;
     let model = match api.get(&format!("/v1/models/{adapter}")).await {
         Ok(model) => model,
         // Its base model may be undeployed. Older controllers have no list.
         Err(error) => {
-            let all = api.list(ADAPTERS).await.unwrap_or_default();
-            all.into_iter()
+            let adapters = api.list_all(ADAPTERS_PATH).await.unwrap_or_default();
+            adapters
+                .into_iter()
                 .find(|one| one["id"] == adapter)
                 .ok_or(error)?
         }
     };
-    let mut folder = NewFolder::create(path)?;
+    let mut folder = PeftFolderWriter::create(path)?;
     let download = async {
         while let Some(frame) = content.frame().await {
             let data = frame.context("download the adapter")?.into_data();
@@ -68,7 +88,7 @@ pub async fn export(api: &Api, adapter: &str, path: &Path) -> anyhow::Result<Val
         _ = tokio::signal::ctrl_c() => anyhow::bail!("the export was interrupted"),
     }
     folder.finish(
-        &text(&model["parent"]),
+        &json_text(&model["parent"]),
         model["examples"].as_u64(),
         Value::Null,
     )?;
@@ -76,12 +96,12 @@ pub async fn export(api: &Api, adapter: &str, path: &Path) -> anyhow::Result<Val
 }
 
 /// Says how large an adapter is, if that is why it was refused.
-fn explain_size(error: anyhow::Error, bytes: usize) -> anyhow::Error {
-    let advice = match error.downcast_ref::<Refused>() {
-        Some(Refused { status: 413, .. }) => {
+fn explain_size_refusal(error: anyhow::Error, bytes: usize) -> anyhow::Error {
+    let advice = match error.downcast_ref::<ApiErrorResponse>() {
+        Some(ApiErrorResponse { status: 413, .. }) => {
             "raise the proxy's limit for bodies, or limits.memory_bytes on controllers before 0.4.0"
         }
-        Some(Refused { code, .. }) if code == "storage_full" => {
+        Some(ApiErrorResponse { code, .. }) if code == "storage_full" => {
             "all of it must fit into the tenant's storage, which `izar tenants set --context-mib` raises"
         }
         _ => return error,

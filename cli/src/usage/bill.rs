@@ -2,17 +2,19 @@
 
 use std::collections::HashMap;
 
-use izar_admin_types::{Gap, GapReason, KeyView, Usage, UsageLine};
-use izar_terminal::sheet;
+use izar_admin_types::{ApiKeyView, UsageGap, UsageGapReason, UsageLine, UsageReport};
+use izar_terminal::spreadsheet;
 
 use crate::show;
 
-pub fn warning(Gap { reason, from, to }: &Gap) -> String {
+pub fn describe_gap(UsageGap { reason, from, to }: &UsageGap) -> String {
     let reason = match reason {
-        GapReason::Dropped => "before feature level 3, old days were dropped to save memory",
-        GapReason::Restored => "the site was restored from a backup",
-        GapReason::OtherSite => "the other site's usage has not arrived; see izar sites",
-        GapReason::TooLong => "the report is too long; use --monthly, --project or an earlier --to",
+        UsageGapReason::Dropped => "before feature level 3, old days were dropped to save memory",
+        UsageGapReason::Restored => "the site was restored from a backup",
+        UsageGapReason::OtherSite => "the other site's usage has not arrived; see izar sites",
+        UsageGapReason::TooLong => {
+            "the report is too long; use --monthly, --project or an earlier --to"
+        }
     };
     match from {
         Some(from) => format!("usage from {from} to {to} may be incomplete: {reason}"),
@@ -20,7 +22,7 @@ pub fn warning(Gap { reason, from, to }: &Gap) -> String {
     }
 }
 
-pub fn table(report: &Usage, is_monthly: bool) -> String {
+pub fn format_table(report: &UsageReport, is_monthly: bool) -> String {
     let period = if is_monthly { "MONTH" } else { "DAY" };
     let mut headers = vec![
         period,
@@ -32,7 +34,7 @@ pub fn table(report: &Usage, is_monthly: bool) -> String {
         "COMPLETION",
         "RESERVED",
     ];
-    let mut rows = with_counts(&report.usage, |line| {
+    let mut rows = rows_with_totals(&report.usage, |line| {
         [
             line.day.clone(),
             line.project.to_string(),
@@ -47,12 +49,16 @@ pub fn table(report: &Usage, is_monthly: bool) -> String {
             row.push(name);
         }
     }
-    headers.extend(add_estimates(report, &mut rows).then_some("ESTIMATED"));
+    headers.extend(add_estimates_column(report, &mut rows).then_some("ESTIMATED"));
     show::table(&headers, &rows)
 }
 
 /// The row of totals carries the warnings, so that they reach whoever gets the file.
-pub fn csv(report: &Usage, is_monthly: bool, keys: &[KeyView]) -> anyhow::Result<String> {
+pub fn format_csv(
+    report: &UsageReport,
+    is_monthly: bool,
+    keys: &[ApiKeyView],
+) -> anyhow::Result<String> {
     let period = if is_monthly { "month" } else { "day" };
     let mut columns = vec![
         period,
@@ -70,7 +76,7 @@ pub fn csv(report: &Usage, is_monthly: bool, keys: &[KeyView]) -> anyhow::Result
         "incomplete",
     ];
     let notes: HashMap<_, _> = keys.iter().map(|key| (&key.id, key.note.clone())).collect();
-    let mut rows = with_counts(&report.usage, |line| {
+    let mut rows = rows_with_totals(&report.usage, |line| {
         [
             line.day.clone(),
             line.tenant
@@ -95,17 +101,17 @@ pub fn csv(report: &Usage, is_monthly: bool, keys: &[KeyView]) -> anyhow::Result
             String::new(),
         ]
     });
-    let warnings: Vec<_> = report.incomplete.iter().map(warning).collect();
+    let warnings: Vec<_> = report.incomplete.iter().map(describe_gap).collect();
     let total = [String::new(), String::new(), warnings.join(". ")];
     for (row, cells) in rows.iter_mut().zip(names.chain([total])) {
         row.extend(cells);
     }
-    columns.extend(add_estimates(report, &mut rows).then_some("estimated_tokens"));
-    Ok(sheet::header(&columns) + &sheet::lines(&rows)?)
+    columns.extend(add_estimates_column(report, &mut rows).then_some("estimated_tokens"));
+    Ok(spreadsheet::header(&columns) + &spreadsheet::lines(&rows)?)
 }
 
-/// Adds a column if the report has estimates, and returns whether it has.
-fn add_estimates(report: &Usage, rows: &mut [Vec<String>]) -> bool {
+/// Adds a column if the report has estimates, and returns whether it added one.
+fn add_estimates_column(report: &UsageReport, rows: &mut [Vec<String>]) -> bool {
     let tokens = report
         .usage
         .iter()
@@ -119,7 +125,7 @@ fn add_estimates(report: &Usage, rows: &mut [Vec<String>]) -> bool {
     total > 0
 }
 
-fn project_name(report: &Usage, line: &UsageLine) -> String {
+fn project_name(report: &UsageReport, line: &UsageLine) -> String {
     report
         .project_names
         .get(&line.project)
@@ -128,7 +134,7 @@ fn project_name(report: &Usage, line: &UsageLine) -> String {
 }
 
 /// A row for each line, with its `labels` and its counts, and then a row with the totals.
-fn with_counts<const N: usize>(
+fn rows_with_totals<const N: usize>(
     usage: &[UsageLine],
     labels: impl Fn(&UsageLine) -> [String; N],
 ) -> Vec<Vec<String>> {

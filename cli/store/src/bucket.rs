@@ -10,41 +10,41 @@ use std::io::{self, Read};
 use anyhow::{Context, anyhow, bail, ensure};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use hyper::body::Bytes;
-use izar_backup::{ENDING, HEADER_LIMIT, Header};
-use izar_config::objects::split;
-use izar_s3::{Access, Client};
+use izar_backup::{BACKUP_EXTENSION, BackupHeader, MAX_HEADER_BYTES};
+use izar_config::objects::split_bucket_url;
+use izar_s3::{S3Access, S3Client};
 use object_store::path::Path;
 use object_store::{MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload};
 use tokio::sync::mpsc;
 
-use super::place::Stored;
+use super::location::StoredBackup;
 
 /// Size of the first parts, without and with weights. One part is in memory at a time.
-const PART_BYTES: usize = 16 << 20;
-const LARGE_PART_BYTES: usize = 128 << 20;
+const UPLOAD_PART_BYTES: usize = 16 << 20;
+const LARGE_UPLOAD_PART_BYTES: usize = 128 << 20;
 /// Most parts that a store accepts.
-const PARTS: usize = 10_000;
+const MAX_UPLOAD_PARTS: usize = 10_000;
 /// How many headers are read at a time when backups are listed.
-const READERS: usize = 8;
+const MAX_CONCURRENT_HEADER_READS: usize = 8;
 /// Downloaded pieces that wait for the reader of a backup. Each has about 100 KB.
-const PIECES: usize = 16;
+const MAX_BUFFERED_DOWNLOAD_PIECES: usize = 16;
 /// How often a failing request is repeated. If that is not enough, there is another backup an hour later.
-const RETRIES: usize = 5;
+const MAX_S3_RETRIES: usize = 5;
 
 /// Backups under one prefix of a bucket.
 #[derive(Debug, Clone)]
-pub struct Bucket {
-    client: Client,
+pub struct BackupBucket {
+    client: S3Client,
 }
 
-impl Bucket {
+impl BackupBucket {
     /// Parses `s3://bucket/prefix`, without connecting to the store.
     pub fn parse(url: &str) -> anyhow::Result<Self> {
-        split(url)?;
-        let mut access = Access::from_environment()?;
+        split_bucket_url(url)?;
+        let mut access = S3Access::from_environment()?;
         let system_ca = Some(izar_config::system_ca()).filter(|ca| ca.exists());
         access.ca = access.ca.or(system_ca);
-        let client = Client::new(url, access, RETRIES)?;
+        let client = S3Client::new(url, access, MAX_S3_RETRIES)?;
         Ok(Self { client })
     }
 
@@ -52,49 +52,53 @@ impl Bucket {
         self.client.prefix.clone().join(name)
     }
 
-    fn shown(&self, name: &str) -> String {
+    fn object_url(&self, name: &str) -> String {
         format!("s3://{}/{}", self.client.bucket, self.path(name))
     }
 
-    /// Starts to store a backup. `large` means that it includes weights.
+    /// Starts to store a backup. `is_large` means that it includes weights.
     ///
     /// This would replace an object with the same name, so callers look for one first.
-    pub async fn begin(&self, name: &str, large: bool) -> anyhow::Result<Upload> {
-        let parts = self
+    pub async fn begin_upload(&self, name: &str, is_large: bool) -> anyhow::Result<BucketUpload> {
+        let multipart = self
             .client
-            .upload(&self.path(name))
+            .begin_multipart_upload(&self.path(name))
             .await
             .map_err(|error| self.explain(error))?;
-        let part_bytes = if large { LARGE_PART_BYTES } else { PART_BYTES };
-        let shown = self.shown(name);
-        Ok(Upload {
+        let part_bytes = if is_large {
+            LARGE_UPLOAD_PART_BYTES
+        } else {
+            UPLOAD_PART_BYTES
+        };
+        let url = self.object_url(name);
+        Ok(BucketUpload {
             bucket: self.clone(),
-            shown,
-            sent: 0,
+            url,
+            sent_parts: 0,
             bytes: 0,
             part_bytes,
             part: Vec::new(),
-            filled: 0,
-            parts,
+            buffered_bytes: 0,
+            multipart,
         })
     }
 
     /// All backups under the prefix, in no particular order.
-    pub async fn list(&self) -> anyhow::Result<Vec<Stored>> {
+    pub async fn list(&self) -> anyhow::Result<Vec<StoredBackup>> {
         let prefix = Some(&self.client.prefix).filter(|prefix| !prefix.as_ref().is_empty());
-        let found = self
+        let listing = self
             .client
             .store
             .list_with_delimiter(prefix)
             .await
             .map_err(|error| self.explain(error))?;
-        let backups = found
+        let backups = listing
             .objects
             .into_iter()
-            .filter(|object| object.location.as_ref().ends_with(ENDING));
+            .filter(|object| object.location.as_ref().ends_with(BACKUP_EXTENSION));
         stream::iter(backups)
-            .map(|object| self.look(object))
-            .buffered(READERS)
+            .map(|object| self.read_header(object))
+            .buffered(MAX_CONCURRENT_HEADER_READS)
             .try_collect()
             .await
     }
@@ -102,13 +106,13 @@ impl Bucket {
     /// The names of all objects under the prefix.
     pub async fn names(&self) -> anyhow::Result<Vec<String>> {
         let prefix = Some(&self.client.prefix).filter(|prefix| !prefix.as_ref().is_empty());
-        let found = self
+        let listing = self
             .client
             .store
             .list_with_delimiter(prefix)
             .await
             .map_err(|error| self.explain(error))?;
-        Ok(found
+        Ok(listing
             .objects
             .iter()
             .filter_map(|object| object.location.filename())
@@ -116,19 +120,21 @@ impl Bucket {
             .collect())
     }
 
-    async fn look(&self, object: ObjectMeta) -> anyhow::Result<Stored> {
+    async fn read_header(&self, object: ObjectMeta) -> anyhow::Result<StoredBackup> {
         let name = object.location.filename().unwrap_or_default().to_owned();
-        let begin = match object.size.min(12 + HEADER_LIMIT as u64) {
+        let prefix = match object.size.min(12 + MAX_HEADER_BYTES as u64) {
             0 => Bytes::new(),
-            some => self
+            length => self
                 .client
                 .store
-                .get_range(&object.location, 0..some)
+                .get_range(&object.location, 0..length)
                 .await
                 .map_err(|error| self.explain(error))?,
         };
-        let header = Header::read(&mut &begin[..]).ok().map(|(header, _)| header);
-        Ok(Stored {
+        let header = BackupHeader::read(&mut &prefix[..])
+            .ok()
+            .map(|(header, _)| header);
+        Ok(StoredBackup {
             name,
             bytes: object.size,
             header,
@@ -140,31 +146,31 @@ impl Bucket {
         let removed = self.client.store.delete(&self.path(name)).await;
         removed
             .map_err(|error| self.explain(error))
-            .with_context(|| format!("remove {}", self.shown(name)))
+            .with_context(|| format!("remove {}", self.object_url(name)))
     }
 
     /// Opens a backup, which only a thread that may block can read. A task of this runtime
     /// downloads it.
-    pub async fn open(&self, name: &str) -> anyhow::Result<Fetched> {
+    pub async fn open(&self, name: &str) -> anyhow::Result<BlockingObjectReader> {
         let found = self
             .client
             .store
             .get(&self.path(name))
             .await
             .map_err(|error| self.explain(error))?;
-        let (mut came, bucket) = (found.into_stream(), self.clone());
-        let (sender, pieces) = mpsc::channel(PIECES);
+        let (mut body, bucket) = (found.into_stream(), self.clone());
+        let (sender, pieces) = mpsc::channel(MAX_BUFFERED_DOWNLOAD_PIECES);
         tokio::spawn(async move {
-            while let Some(piece) = came.next().await {
+            while let Some(piece) = body.next().await {
                 let piece =
                     piece.map_err(|error| io::Error::other(format!("{:#}", bucket.explain(error))));
-                let last = piece.is_err();
-                if sender.send(piece).await.is_err() || last {
+                let is_last = piece.is_err();
+                if sender.send(piece).await.is_err() || is_last {
                     return;
                 }
             }
         });
-        Ok(Fetched {
+        Ok(BlockingObjectReader {
             pieces,
             piece: Bytes::new(),
         })
@@ -182,9 +188,9 @@ impl Bucket {
     }
 }
 
-/// Splits the URL of a backup into the place and the name.
-pub fn split_object(url: &str) -> anyhow::Result<(&str, &str)> {
-    match split(url)? {
+/// Splits the URL of a backup into the location and the name.
+pub fn split_object_url(url: &str) -> anyhow::Result<(&str, &str)> {
+    match split_bucket_url(url)? {
         (_, "") => bail!("`{url}` has no backup name; use s3://BUCKET/PREFIX/NAME"),
         _ => Ok(url
             .rsplit_once('/')
@@ -193,79 +199,79 @@ pub fn split_object(url: &str) -> anyhow::Result<(&str, &str)> {
 }
 
 /// A backup that is being uploaded.
-pub struct Upload {
-    bucket: Bucket,
-    shown: String,
-    parts: Box<dyn MultipartUpload>,
+pub struct BucketUpload {
+    bucket: BackupBucket,
+    url: String,
+    multipart: Box<dyn MultipartUpload>,
     /// Parts uploaded so far.
-    sent: usize,
+    sent_parts: usize,
     bytes: u64,
     part_bytes: usize,
     /// The next part, and its size so far.
     part: Vec<Bytes>,
-    filled: usize,
+    buffered_bytes: usize,
 }
 
-impl Upload {
+impl BucketUpload {
     pub async fn write(&mut self, mut piece: Bytes) -> anyhow::Result<()> {
         self.bytes += piece.len() as u64;
         while !piece.is_empty() {
-            let now = piece.split_to(piece.len().min(self.part_bytes - self.filled));
-            self.filled += now.len();
-            self.part.push(now);
-            if self.filled == self.part_bytes {
-                self.send().await?;
+            let chunk = piece.split_to(piece.len().min(self.part_bytes - self.buffered_bytes));
+            self.buffered_bytes += chunk.len();
+            self.part.push(chunk);
+            if self.buffered_bytes == self.part_bytes {
+                self.send_part().await?;
             }
         }
         Ok(())
     }
 
-    async fn send(&mut self) -> anyhow::Result<()> {
+    async fn send_part(&mut self) -> anyhow::Result<()> {
         ensure!(
-            self.sent < PARTS,
-            "{} would have more than {PARTS} parts of {} bytes",
-            self.shown,
+            self.sent_parts < MAX_UPLOAD_PARTS,
+            "{} would have more than {MAX_UPLOAD_PARTS} parts of {} bytes",
+            self.url,
             self.part_bytes
         );
-        self.filled = 0;
+        self.buffered_bytes = 0;
         let part = PutPayload::from_iter(std::mem::take(&mut self.part));
-        self.parts
+        self.multipart
             .put_part(part)
             .await
             .map_err(|error| self.bucket.explain(error))?;
-        self.sent += 1;
-        self.part_bytes = self.part_bytes.max(grown_part_bytes(self.sent));
+        self.sent_parts += 1;
+        self.part_bytes = self.part_bytes.max(grown_part_bytes(self.sent_parts));
         Ok(())
     }
 
     /// Completes the upload. Returns the location and size of the backup.
     pub async fn finish(&mut self) -> anyhow::Result<(String, u64)> {
-        if self.filled > 0 {
-            self.send().await?;
+        if self.buffered_bytes > 0 {
+            self.send_part().await?;
         }
-        self.parts
+        self.multipart
             .complete()
             .await
             .map_err(|error| self.bucket.explain(error))?;
-        Ok((self.shown.clone(), self.bytes))
+        Ok((self.url.clone(), self.bytes))
     }
 
     /// Removes the uploaded parts.
     pub async fn abort(&mut self) -> anyhow::Result<()> {
         let aborted = self
-            .parts
+            .multipart
             .abort()
             .await
             .map_err(|error| self.bucket.explain(error));
-        aborted.with_context(|| format!("parts of {} may be left in the bucket", self.shown))
+        aborted.with_context(|| format!("parts of {} may be left in the bucket", self.url))
     }
 }
 
-/// The size of the part after `sent` others. Parts grow because their number is limited, and the size
-/// of a backup is not known in advance. They stay below 100 MiB for 700 GB, and are enough for 5 TB.
-fn grown_part_bytes(sent: usize) -> usize {
-    match sent {
-        ..1_000 => PART_BYTES,
+/// The size of the part after `sent_parts` others. Parts grow because their number is limited, and the size of a backup
+/// is not known in advance. They stay below 100 MiB for 700 GB, and are enough for 5 TB.
+fn grown_part_bytes(sent_parts: usize) -> usize {
+    match sent_parts {
+        ..1_000 => UPLOAD_PART_BYTES,
         1_000..8_000 => 96 << 20,
         8_000..8_500 => 512 << 20,
         _ => 3 << 30,
@@ -273,12 +279,12 @@ fn grown_part_bytes(sent: usize) -> usize {
 }
 
 /// Reads what a task downloads. Only for a thread that may block.
-pub struct Fetched {
+pub struct BlockingObjectReader {
     pieces: mpsc::Receiver<io::Result<Bytes>>,
     piece: Bytes,
 }
 
-impl Read for Fetched {
+impl Read for BlockingObjectReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         while self.piece.is_empty() {
             match self.pieces.blocking_recv() {
@@ -286,9 +292,9 @@ impl Read for Fetched {
                 None => return Ok(0),
             }
         }
-        let now = self.piece.split_to(self.piece.len().min(out.len()));
-        out[..now.len()].copy_from_slice(&now);
-        Ok(now.len())
+        let chunk = self.piece.split_to(self.piece.len().min(out.len()));
+        out[..chunk.len()].copy_from_slice(&chunk);
+        Ok(chunk.len())
     }
 }
 
@@ -298,25 +304,28 @@ mod tests {
 
     #[test]
     fn urls_are_split() {
-        assert_eq!(split("s3://b").unwrap(), ("b", ""));
-        assert_eq!(split("s3://b/izar/east/").unwrap(), ("b", "izar/east"));
+        assert_eq!(split_bucket_url("s3://b").unwrap(), ("b", ""));
         assert_eq!(
-            split_object("s3://b/izar/x.izarbak").unwrap(),
+            split_bucket_url("s3://b/izar/east/").unwrap(),
+            ("b", "izar/east")
+        );
+        assert_eq!(
+            split_object_url("s3://b/izar/x.izarbak").unwrap(),
             ("s3://b/izar", "x.izarbak")
         );
         assert_eq!(
-            split_object("s3://b/x.izarbak").unwrap(),
+            split_object_url("s3://b/x.izarbak").unwrap(),
             ("s3://b", "x.izarbak")
         );
         assert!(
-            split("s3:///x").is_err()
-                && split_object("s3://b").is_err()
-                && split_object("s3://b/").is_err()
+            split_bucket_url("s3:///x").is_err()
+                && split_object_url("s3://b").is_err()
+                && split_object_url("s3://b/").is_err()
         );
     }
 
     #[test]
     fn the_parts_of_an_upload_hold_five_terabytes() {
-        assert!((0..PARTS).map(grown_part_bytes).sum::<usize>() > 5_000_000_000_000);
+        assert!((0..MAX_UPLOAD_PARTS).map(grown_part_bytes).sum::<usize>() > 5_000_000_000_000);
     }
 }

@@ -2,210 +2,230 @@
 
 use std::collections::BTreeSet;
 
-use izar_backup::label::{self, Name};
-use izar_backup::lineage::Descent;
-use izar_backup::{Header, segment};
+use izar_backup::erasure_label::{self, ErasureListName};
+use izar_backup::lineage::BackupAncestry;
+use izar_backup::{BackupHeader, segment};
 
-use super::place::{Place, Stored};
-use super::survey::Survey;
+use super::location::{BackupLocation, StoredBackup};
+use super::ownership::BackupOwnership;
 
 /// Removes the site's outdated backups of the same kind as the one just created, and audit segments that
 /// no backup needs. Returns their names. Also removes the lists of erasures that the new one replaces.
 pub async fn run(
-    place: &Place,
-    survey: &Survey,
-    like: &Header,
+    location: &BackupLocation,
+    ownership: &BackupOwnership,
+    latest: &BackupHeader,
     keep: usize,
 ) -> anyhow::Result<Vec<String>> {
-    let mut removed = outdated(survey, like, keep);
+    let mut removed = outdated_backups(ownership, latest, keep);
     for name in &removed {
-        place.remove(name).await?;
+        location.remove(name).await?;
     }
-    let files = place.names().await?;
-    let left = place.list().await?.into_iter();
-    let left: Vec<Header> = left.filter_map(|stored| stored.header).collect();
-    for name in replaced_lists(&files, survey, &left, like) {
-        place.remove(name).await?;
+    let files = location.names().await?;
+    let remaining = location.list().await?.into_iter();
+    let remaining: Vec<BackupHeader> = remaining.filter_map(|stored| stored.header).collect();
+    for name in replaced_erasure_lists(&files, ownership, &remaining, latest) {
+        location.remove(name).await?;
     }
-    for name in unneeded(files, &left, like) {
-        place.remove(&name).await?;
+    for name in unneeded_segments(files, &remaining, latest) {
+        location.remove(&name).await?;
         removed.push(name);
     }
     Ok(removed)
 }
 
-/// Names of the foreign backups, and of their lists and audit segments among `files`. `segments` are the
-/// site's own, from the first one of `like` on.
+/// Names of the foreign backups, and of their erasure lists and audit segments among `files`. `segments` are the site's
+/// own, from the first one of `latest` on.
 ///
 /// A list stays if it continues one of the site's own backups, because their restore applies it.
-pub fn foreign(
-    survey: &Survey,
-    like: &Header,
+pub fn foreign_files(
+    ownership: &BackupOwnership,
+    latest: &BackupHeader,
     files: Vec<String>,
     segments: &[String],
 ) -> Vec<String> {
-    let own: Vec<_> = survey.headers(&survey.own).collect();
-    let own_lists: BTreeSet<_> = own.iter().map(|header| label::file_name(header)).collect();
-    let lists: BTreeSet<_> = survey
-        .headers(&survey.foreign)
-        .filter(|other| !own.iter().any(|own| Descent::of(own, []).leads_to(other)))
-        .map(label::file_name)
+    let own: Vec<_> = ownership.headers(&ownership.own).collect();
+    let own_lists: BTreeSet<_> = own
+        .iter()
+        .map(|header| erasure_label::file_name(header))
+        .collect();
+    let lists: BTreeSet<_> = ownership
+        .headers(&ownership.foreign)
+        .filter(|other| {
+            !own.iter()
+                .any(|own| BackupAncestry::new(own, []).is_ancestor_of(other))
+        })
+        .map(erasure_label::file_name)
         .collect();
 
     // Older backups may need segments that have expired at the site.
-    let staying = survey
+    let staying = ownership
         .all
         .iter()
-        .filter(|one| !survey.foreign.contains(&one.name));
-    let mut staying = staying.flat_map(|one| &one.header);
-    let knows_segments = like.trail_from > 0
-        || !staying.any(|other| other.is_namesake(like) && other.trail_from > 0);
-    let parse = |name: &String| segment::parse_name(name, &like.cluster, &like.site);
+        .filter(|backup| !ownership.foreign.contains(&backup.name));
+    let mut staying = staying.flat_map(|backup| &backup.header);
+    let knows_segments = latest.trail_from > 0
+        || !staying.any(|other| other.is_same_site(latest) && other.trail_from > 0);
+    let parse = |name: &String| segment::parse_file_name(name, &latest.cluster, &latest.site);
     let segments: BTreeSet<_> = segments.iter().filter_map(parse).collect();
     let is_foreign = |name: &String| match parse(name) {
-        Some(found) => knows_segments && found.0 >= like.trail_from && !segments.contains(&found),
+        Some(found) => knows_segments && found.0 >= latest.trail_from && !segments.contains(&found),
         None => lists.contains(name) && !own_lists.contains(name),
     };
-    let backups = survey.foreign.iter().rev().cloned();
+    let backups = ownership.foreign.iter().rev().cloned();
     backups
         .chain(files.into_iter().filter(is_foreign))
         .collect()
 }
 
-/// Names of the site's earlier lists from the life of `like`. `left` are the backups that remain.
-fn replaced_lists<'a>(
+/// Names of the site's earlier erasure lists from the life of `latest`. `remaining` are the backups that remain.
+fn replaced_erasure_lists<'a>(
     files: &'a [String],
-    survey: &Survey,
-    left: &[Header],
-    like: &Header,
+    ownership: &BackupOwnership,
+    remaining: &[BackupHeader],
+    latest: &BackupHeader,
 ) -> Vec<&'a String> {
-    // A list without an id is known by its backup. Earlier versions can restore that only with this list.
-    let unnamed: BTreeSet<_> = survey
-        .headers(&survey.own)
-        .filter(|own| like.history.is_none() || !left.contains(own))
-        .map(label::file_name)
+    // A list without a history id is identified by its backup. Earlier versions can restore that backup only with this
+    // list.
+    let unnamed: BTreeSet<_> = ownership
+        .headers(&ownership.own)
+        .filter(|own| latest.history.is_none() || !remaining.contains(own))
+        .map(erasure_label::file_name)
         .collect();
     let is_replaced = |file: &&String| {
-        Name::parse(file, &like.cluster, &like.site).is_some_and(|name| {
+        ErasureListName::parse(file, &latest.cluster, &latest.site).is_some_and(|name| {
             let is_own = match name.history {
-                Some(_) => name.history == like.history_id(),
+                Some(_) => name.history == latest.history_id(),
                 None => unnamed.contains(*file),
             };
-            is_own && name.life == like.incarnation && name.applied < like.applied
+            is_own && name.life == latest.incarnation && name.applied < latest.applied
         })
     };
     files.iter().filter(is_replaced).collect()
 }
 
 /// Names of the audit segments that no backup of the same cluster and site needs any more.
-fn unneeded(names: Vec<String>, backups: &[Header], like: &Header) -> Vec<String> {
-    let same = backups
+fn unneeded_segments(
+    names: Vec<String>,
+    backups: &[BackupHeader],
+    latest: &BackupHeader,
+) -> Vec<String> {
+    let same_site = backups
         .iter()
-        .filter(|h| (&h.cluster, &h.site) == (&like.cluster, &like.site));
+        .filter(|h| (&h.cluster, &h.site) == (&latest.cluster, &latest.site));
     // Backups without an audit trail need no segments.
-    let oldest = same
+    let oldest = same_site
         .map(|h| h.trail_from)
         .filter(|from| *from > 0)
         .min()
         .unwrap_or(0);
     let is_old = |name: &String| {
-        segment::parse_name(name, &like.cluster, &like.site).is_some_and(|(n, _)| n < oldest)
+        segment::parse_file_name(name, &latest.cluster, &latest.site)
+            .is_some_and(|(n, _)| n < oldest)
     };
     names.into_iter().filter(is_old).collect()
 }
 
-/// Names of the backups to remove, so that `keep` remain of the same kind as `like`: the same
-/// history and master key, and with or without weights. `like` itself always remains. The
-/// order follows the log position in the backups, because a clock may have been wrong.
+/// Names of the backups to remove, so that `keep` remain of the same kind as `latest`: the same history and master key,
+/// and with or without weights. `latest` itself always remains. The order follows the log position in the backups,
+/// because a clock may have been wrong.
 ///
-/// The bases of those that remain stay too. The newest come first, so an interruption breaks no chain.
-/// If `like` is incremental, nothing has read its bases, so the newest other whole chain also stays.
-fn outdated(survey: &Survey, like: &Header, keep: usize) -> Vec<String> {
-    let stored = &survey.all;
-    let others: Vec<_> = survey.headers(&survey.foreign).collect();
+/// The bases of the remaining backups stay too. The newest come first, so an interruption breaks no chain. If `latest`
+/// is incremental, nothing has read its bases, so the newest other complete chain also stays.
+fn outdated_backups(
+    ownership: &BackupOwnership,
+    latest: &BackupHeader,
+    keep: usize,
+) -> Vec<String> {
+    let stored = &ownership.all;
+    let foreign_headers: Vec<_> = ownership.headers(&ownership.foreign).collect();
     let with_header = stored
         .iter()
-        .filter_map(|one| Some((one.header.as_ref()?, one)));
+        .filter_map(|backup| Some((backup.header.as_ref()?, backup)));
     let mut newest_first: Vec<_> = with_header.collect();
     newest_first.sort_by_key(|(h, _)| std::cmp::Reverse((h.incarnation, h.applied, h.taken_ms)));
 
-    let own = newest_first.iter().find(|(header, _)| *header == like);
-    let own_full = own.and_then(|(_, one)| full_backup(one, stored));
-    let mut needs_spare = like.base.is_some();
-    let mut room = keep.saturating_sub(1);
+    let latest_entry = newest_first.iter().find(|(header, _)| *header == latest);
+    let latest_full = latest_entry.and_then(|(_, backup)| full_backup_name(backup, stored));
+    let mut needs_spare = latest.base.is_some();
+    let mut free_slots = keep.saturating_sub(1);
     let mut needed = BTreeSet::new();
     let mut outdated = Vec::new();
-    for (header, one) in newest_first {
-        let is_candidate = header != like
-            && survey.own.contains(&one.name)
-            && (&header.master_key, header.models) == (&like.master_key, like.models)
-            && !is_shared(header, like, &others);
-        let full = full_backup(one, stored);
-        if needs_spare && is_candidate && full.is_some() && full != own_full {
-            needed.insert(&one.name);
+    for (header, backup) in newest_first {
+        let is_candidate = header != latest
+            && ownership.own.contains(&backup.name)
+            && (&header.master_key, header.models) == (&latest.master_key, latest.models)
+            && !is_shared(header, latest, &foreign_headers);
+        let full = full_backup_name(backup, stored);
+        if needs_spare && is_candidate && full.is_some() && full != latest_full {
+            needed.insert(&backup.name);
             needs_spare = false;
         }
-        if is_candidate && room == 0 && !needed.contains(&one.name) {
-            outdated.push(one.name.clone());
+        if is_candidate && free_slots == 0 && !needed.contains(&backup.name) {
+            outdated.push(backup.name.clone());
             continue;
         }
         needed.extend(header.base.as_ref().map(|base| &base.name));
         // A broken chain must not take the place of one that can be restored.
         if is_candidate && full.is_some() {
-            room = room.saturating_sub(1);
+            free_slots = free_slots.saturating_sub(1);
         }
     }
     outdated
 }
 
-/// Whether the site of `like` inherited a backup from a history that went on without it, or that another
-/// copy continues too. That one may be the real site.
-fn is_shared(backup: &Header, like: &Header, foreign: &[&Header]) -> bool {
-    let is_inherited = backup.incarnation != like.incarnation
-        || (backup.history.is_some() && backup.history_id() != like.history_id());
+/// Whether the site of `latest` inherited a backup from a history that continued without it, or that another copy
+/// continues too. That other copy may be the real site.
+fn is_shared(backup: &BackupHeader, latest: &BackupHeader, foreign: &[&BackupHeader]) -> bool {
+    let is_inherited = backup.incarnation != latest.incarnation
+        || (backup.history.is_some() && backup.history_id() != latest.history_id());
     is_inherited
         && foreign
             .iter()
-            .any(|other| Descent::of(backup, []).leads_to(other))
+            .any(|other| BackupAncestry::new(backup, []).is_ancestor_of(other))
 }
 
 /// The name of the full backup that a chain starts with, or `None` if the chain is broken.
-fn full_backup(newest: &Stored, all: &[Stored]) -> Option<String> {
-    let mut bases = newest.bases(all).ok()?;
+fn full_backup_name(newest: &StoredBackup, all: &[StoredBackup]) -> Option<String> {
+    let mut bases = newest.base_names(all).ok()?;
     Some(bases.pop().unwrap_or_else(|| newest.name.clone()))
 }
 
 #[cfg(test)]
 mod tests {
-    use izar_backup::lineage::{Lineage, Recorded};
-    use izar_backup::{History, HistoryId};
+    use izar_backup::lineage::{AuditedBackups, SiteLineage};
+    use izar_backup::{SiteHistory, SiteHistoryId};
 
     use super::*;
 
-    /// As the site of `like` sees `all`, if its audit trail mentions `recorded`.
-    fn survey(all: &[Stored], recorded: &[Stored], like: &Header) -> Survey {
-        let headers = recorded.iter().flat_map(|one| &one.header);
-        let lineage = Lineage {
-            cluster: like.cluster.clone(),
-            site: like.site.clone(),
-            history: like.history.clone(),
-            recorded: Some(Recorded {
-                names: headers.map(Header::file_name).collect(),
+    /// As the site of `latest` sees `all`, if its audit trail mentions `recorded`.
+    fn survey(
+        all: &[StoredBackup],
+        recorded: &[StoredBackup],
+        latest: &BackupHeader,
+    ) -> BackupOwnership {
+        let headers = recorded.iter().flat_map(|backup| &backup.header);
+        let lineage = SiteLineage {
+            cluster: latest.cluster.clone(),
+            site: latest.site.clone(),
+            history: latest.history.clone(),
+            recorded: Some(AuditedBackups {
+                names: headers.map(BackupHeader::file_name).collect(),
                 restored: Vec::new(),
             }),
         };
-        Survey::by_lineage(all.to_vec(), &lineage)
+        BackupOwnership::by_lineage(all.to_vec(), &lineage)
     }
 
-    fn outdated(all: Vec<Stored>, like: &Header, keep: usize) -> Vec<String> {
-        super::outdated(&survey(&all, &all, like), like, keep)
+    fn outdated(all: Vec<StoredBackup>, latest: &BackupHeader, keep: usize) -> Vec<String> {
+        super::outdated_backups(&survey(&all, &all, latest), latest, keep)
     }
 
     /// A backup whose number is its last entry.
-    fn named(id: u64, applied: u64, ancestors: &[(HistoryId, u64)]) -> Stored {
+    fn named(id: u64, applied: u64, ancestors: &[(SiteHistoryId, u64)]) -> StoredBackup {
         let mut backup = stored("east", applied);
-        backup.header.as_mut().unwrap().history = Some(History {
-            id: HistoryId(id),
+        backup.header.as_mut().unwrap().history = Some(SiteHistory {
+            id: SiteHistoryId(id),
             life: 1,
             serial: applied,
             ancestors: ancestors.to_vec(),
@@ -214,8 +234,8 @@ mod tests {
         backup
     }
 
-    fn stored(site: &str, applied: u64) -> Stored {
-        let header = Header {
+    fn stored(site: &str, applied: u64) -> StoredBackup {
+        let header = BackupHeader {
             format: 1,
             cluster: "bank".parse().unwrap(),
             site: site.parse().unwrap(),
@@ -234,7 +254,7 @@ mod tests {
             base: None,
             history: None,
         };
-        Stored {
+        StoredBackup {
             name: format!("{site}{applied}"),
             bytes: 1,
             header: Some(header),
@@ -243,7 +263,7 @@ mod tests {
 
     #[test]
     fn only_older_backups_of_the_same_site_are_outdated() {
-        let damaged = Stored {
+        let damaged = StoredBackup {
             name: "damaged".into(),
             bytes: 1,
             header: None,
@@ -257,10 +277,10 @@ mod tests {
                 damaged.clone(),
             ]
         };
-        let like = stored("east", 3).header.unwrap();
-        assert_eq!(outdated(all(), &like, 2), ["east1"]);
-        assert_eq!(outdated(all(), &like, 1), ["east2", "east1"]);
-        assert!(outdated(all(), &like, 3).is_empty());
+        let latest = stored("east", 3).header.unwrap();
+        assert_eq!(outdated(all(), &latest, 2), ["east1"]);
+        assert_eq!(outdated(all(), &latest, 1), ["east2", "east1"]);
+        assert!(outdated(all(), &latest, 3).is_empty());
     }
 
     #[test]
@@ -272,11 +292,11 @@ mod tests {
             named(2, 7, &[]),
             named(1, 8, &[]),
         ];
-        let like = all[4].header.as_ref().unwrap();
-        let survey = survey(&all, &all[..1], like);
-        assert_eq!(super::outdated(&survey, like, 1), ["east3"]);
+        let latest = all[4].header.as_ref().unwrap();
+        let ownership = survey(&all, &all[..1], latest);
+        assert_eq!(super::outdated_backups(&ownership, latest, 1), ["east3"]);
         assert_eq!(
-            Vec::from_iter(&survey.foreign),
+            Vec::from_iter(&ownership.foreign),
             ["east2", "east7", "east99"]
         );
     }
@@ -284,20 +304,20 @@ mod tests {
     #[test]
     fn an_inherited_backup_stays_while_another_history_continues_it() {
         let source = named(1, 6, &[]);
-        let copy = named(2, 9, &[(HistoryId(1), 6)]);
-        let like = copy.header.clone().unwrap();
+        let copy = named(2, 9, &[(SiteHistoryId(1), 6)]);
+        let latest = copy.header.clone().unwrap();
         assert_eq!(
-            outdated(vec![source.clone(), copy.clone()], &like, 1),
+            outdated(vec![source.clone(), copy.clone()], &latest, 1),
             ["east6"]
         );
-        assert!(outdated(vec![source, named(1, 7, &[]), copy], &like, 1).is_empty());
+        assert!(outdated(vec![source, named(1, 7, &[]), copy], &latest, 1).is_empty());
     }
 
     #[test]
     fn foreign_backups_take_along_only_their_own_lists_and_segments() {
         let mut all = [named(1, 8, &[]), named(2, 7, &[]), stored("west", 1)];
         all[0].header.as_mut().unwrap().trail_from = 4;
-        let like = all[0].header.as_ref().unwrap();
+        let latest = all[0].header.as_ref().unwrap();
         let segment = |number: u64, digit: &str, key: &str| {
             format!("bank-east-{number:012}-{}{key}.izaraudit", digit.repeat(64))
         };
@@ -307,8 +327,17 @@ mod tests {
             segment(3, "a", ""),
             segment(4, "f", ""),
         ];
-        files.extend(all.iter().flat_map(|one| &one.header).map(label::file_name));
-        let removed = foreign(&survey(&all, &[], like), like, files.clone(), &files[..1]);
+        files.extend(
+            all.iter()
+                .flat_map(|backup| &backup.header)
+                .map(erasure_label::file_name),
+        );
+        let removed = foreign_files(
+            &survey(&all, &[], latest),
+            latest,
+            files.clone(),
+            &files[..1],
+        );
         assert_eq!(removed, ["east7", &files[3], &files[5]]);
     }
 
@@ -317,25 +346,25 @@ mod tests {
         // Three chains: 1 to 3, 4 to 6, and 7 to 9.
         let link = |applied: u64| {
             let mut link = stored("east", applied);
-            let base = izar_backup::Base {
+            let base = izar_backup::BaseBackupRef {
                 name: format!("east{}", applied - 1),
                 nonce: "0".into(),
             };
             link.header.as_mut().unwrap().base = (applied % 3 != 1).then_some(base);
             link
         };
-        let like = link(9).header.unwrap();
+        let latest = link(9).header.unwrap();
         let all = || (1..=9).map(link).collect();
-        assert_eq!(outdated(all(), &like, 1), ["east3", "east2", "east1"]);
-        assert!(outdated(all(), &like, 7).is_empty());
+        assert_eq!(outdated(all(), &latest, 1), ["east3", "east2", "east1"]);
+        assert!(outdated(all(), &latest, 7).is_empty());
 
-        let like = link(7).header.unwrap();
-        assert!(outdated([1, 5, 6, 7].map(link).into(), &like, 2).is_empty());
+        let latest = link(7).header.unwrap();
+        assert!(outdated([1, 5, 6, 7].map(link).into(), &latest, 2).is_empty());
     }
 
     #[test]
     fn audit_segments_are_removed_when_no_backup_needs_them() {
-        let from = |site: &str, trail_from| Header {
+        let from = |site: &str, trail_from| BackupHeader {
             trail_from,
             ..stored(site, 1).header.unwrap()
         };
@@ -349,42 +378,42 @@ mod tests {
                 "bank-east-notes".to_owned(),
             ]
         };
-        let like = from("east", 5);
+        let latest = from("east", 5);
         assert_eq!(
-            unneeded(
+            unneeded_segments(
                 names(),
-                &[like.clone(), from("east", 4), from("west", 9)],
-                &like
+                &[latest.clone(), from("east", 4), from("west", 9)],
+                &latest
             ),
             [name(3)]
         );
-        assert!(unneeded(names(), &[from("east", 0)], &like).is_empty());
+        assert!(unneeded_segments(names(), &[from("east", 0)], &latest).is_empty());
     }
 
     #[test]
     fn the_new_backup_always_remains() {
-        let change = |change: &dyn Fn(&mut Header)| {
+        let change = |change: &dyn Fn(&mut BackupHeader)| {
             let mut other = stored("east", 1);
             change(other.header.as_mut().unwrap());
             other
         };
-        let like = stored("east", 2).header.unwrap();
+        let latest = stored("east", 2).header.unwrap();
         // Backups from a clock that was ahead, with weights, under another key, and from a later
         // life.
         let future = change(&|h| h.taken_ms = u64::MAX);
         assert_eq!(
-            outdated(vec![stored("east", 2), future], &like, 1),
+            outdated(vec![stored("east", 2), future], &latest, 1),
             ["east1"]
         );
         for other in [
             change(&|h| h.models = true),
             change(&|h| h.master_key = "1".into()),
         ] {
-            assert!(outdated(vec![stored("east", 2), other], &like, 1).is_empty());
+            assert!(outdated(vec![stored("east", 2), other], &latest, 1).is_empty());
         }
         let later = change(&|h| h.incarnation = 2);
         assert_eq!(
-            outdated(vec![stored("east", 2), later], &like, 1),
+            outdated(vec![stored("east", 2), later], &latest, 1),
             ["east1"]
         );
     }

@@ -7,5 +7,5 @@
 pub mod printable;
 pub mod progress;
 pub mod redact;
-pub mod sheet;
 pub mod show;
+pub mod spreadsheet;

@@ -1,4 +1,4 @@
-//! Keeps what tenants and models have written from controlling an administrator's terminal. Pure.
+//! Escapes text that tenants and models have written, so that it cannot control an administrator's terminal. Pure.
 //!
 //! Escapes have the form `\u001b`, so JSON keeps its meaning.
 

@@ -2,18 +2,18 @@
 
 use std::time::{Duration, Instant};
 
-use izar_common::blob::Progress;
+use izar_common::blob::ImportProgress;
 
 use crate::show;
 
-/// Progress is a line at each percent, within these intervals. Lines also suit a log.
-const SHORTEST_GAP: Duration = Duration::from_secs(2);
-const LONGEST_GAP: Duration = Duration::from_secs(30);
+/// A line is printed at each percent, within these intervals. Lines also suit a log.
+const MIN_PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Returns a function that prints the progress of a download.
-pub fn download(model: String) -> impl FnMut(Progress) + Send {
+pub fn download_reporter(model: String) -> impl FnMut(ImportProgress) + Send {
     let mut last_line: Option<(Instant, u64)> = None;
-    move |Progress { done, total }| {
+    move |ImportProgress { done, total }| {
         let percent = |bytes: u64| bytes.saturating_mul(100) / total.max(1);
         let amount = format!(
             "{} of {} ({}%)",
@@ -24,16 +24,16 @@ pub fn download(model: String) -> impl FnMut(Progress) + Send {
         match last_line {
             None if done == 0 => eprintln!("downloading {model}, {}", show::bytes(total)),
             None => eprintln!("resuming {model} at {amount}"),
-            Some((then, before)) => {
-                let gap = if percent(done) > percent(before) {
-                    SHORTEST_GAP
+            Some((last_time, last_done)) => {
+                let interval = if percent(done) > percent(last_done) {
+                    MIN_PROGRESS_INTERVAL
                 } else {
-                    LONGEST_GAP
+                    MAX_PROGRESS_INTERVAL
                 };
-                if then.elapsed() < gap && done < total {
+                if last_time.elapsed() < interval && done < total {
                     return;
                 }
-                let rate = (done - before) as f64 / then.elapsed().as_secs_f64();
+                let rate = (done - last_done) as f64 / last_time.elapsed().as_secs_f64();
                 eprintln!("downloaded {amount}, {}/s", show::bytes(rate as u64));
             }
         }

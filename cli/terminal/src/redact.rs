@@ -5,9 +5,9 @@
 //! If in doubt, it removes too much: everything after the name of a secret, up to the end of the
 //! quotes, brackets or line. Names, paths and counts remain.
 
-const GONE: &str = "(redacted)";
+const REDACTED_PLACEHOLDER: &str = "(redacted)";
 /// The value of a setting is secret if its name contains one of these, unless the value is a path.
-const NAMES: [&str; 8] = [
+const SECRET_NAME_PARTS: [&str; 8] = [
     "secret",
     "password",
     "passwd",
@@ -19,20 +19,20 @@ const NAMES: [&str; 8] = [
 ];
 /// Beginnings of paths. Other values with a slash may be secrets, because one in 64 base64 texts
 /// begins with one.
-const ROOTS: [&str; 12] = [
+const PUBLIC_PATH_PREFIXES: [&str; 12] = [
     "/etc/", "/var/", "/run/", "/srv/", "/opt/", "/usr/", "/home/", "/root/", "/tmp/", "/mnt/",
     "/data/", "/dev/",
 ];
 /// The prefix of Izar's API keys.
-const OUR_KEY: &str = "sk-izar-";
+const API_KEY_PREFIX: &str = "sk-izar-";
 /// A number after a name that contains this is a count, such as `prompt_tokens`.
-const COUNTED: &str = "token";
+const TOKEN_COUNT_NAME_PART: &str = "token";
 /// JSON keys in listings whose values are public hashes.
-const HASHES: [&str; 3] = ["revision", "hash", "digest"];
+const PUBLIC_HASH_JSON_KEYS: [&str; 3] = ["revision", "hash", "digest"];
 /// Number of digits in a key file.
-const KEY_DIGITS: usize = 64;
+const KEY_FILE_HEX_DIGITS: usize = 64;
 /// Characters that end a value without quotes.
-const ENDS: [char; 8] = [' ', '\t', '\n', ',', ';', '}', ']', ')'];
+const VALUE_TERMINATORS: [char; 8] = [' ', '\t', '\n', ',', ';', '}', ']', ')'];
 
 /// Returns the text without anything that looks like a secret.
 pub fn redact(text: &str) -> String {
@@ -42,17 +42,17 @@ pub fn redact(text: &str) -> String {
     for mut line in text.split_inclusive('\n') {
         if line.contains("-----BEGIN ") && line.contains("PRIVATE KEY") {
             in_key = true;
-            out += GONE;
+            out += REDACTED_PLACEHOLDER;
             out.push('\n');
         }
         if !in_key {
             if let Some(value) = &mut open {
-                match end(value, line) {
+                match find_value_end(value, line) {
                     Some(at) => line = &line[at..],
                     None => continue,
                 }
             }
-            open = self::line(line, &mut out);
+            open = self::redact_line(line, &mut out);
         }
         if line.contains("-----END ") {
             in_key = false;
@@ -62,7 +62,7 @@ pub fn redact(text: &str) -> String {
 }
 
 /// A value that spans several lines.
-enum Open {
+enum MultilineSecret {
     Quotes(&'static str),
     /// Number of open brackets.
     Brackets(usize),
@@ -70,9 +70,9 @@ enum Open {
     NextLine,
 }
 
-impl Open {
+impl MultilineSecret {
     /// Detects the beginning of such a value, and returns its length.
-    fn begins(value: &str) -> Option<(Self, usize)> {
+    fn detect_start(value: &str) -> Option<(Self, usize)> {
         let quotes = ["\"\"\"", "'''"]
             .into_iter()
             .find(|quotes| value.starts_with(quotes));
@@ -86,11 +86,11 @@ impl Open {
 }
 
 /// Where a value from an earlier line ends.
-fn end(open: &mut Open, text: &str) -> Option<usize> {
+fn find_value_end(open: &mut MultilineSecret, text: &str) -> Option<usize> {
     let depth = match open {
-        Open::Quotes(quotes) => return text.find(*quotes).map(|at| at + quotes.len()),
-        Open::NextLine => return Some(text.trim_end().len()),
-        Open::Brackets(depth) => depth,
+        MultilineSecret::Quotes(quotes) => return text.find(*quotes).map(|at| at + quotes.len()),
+        MultilineSecret::NextLine => return Some(text.trim_end().len()),
+        MultilineSecret::Brackets(depth) => depth,
     };
     let (mut quote, mut escaped) = (None, false);
     for (at, c) in text.char_indices() {
@@ -114,54 +114,54 @@ fn end(open: &mut Open, text: &str) -> Option<usize> {
 }
 
 /// Adds the public part of a line to `out`. Returns a value that continues on the next line.
-fn line(line: &str, out: &mut String) -> Option<Open> {
-    let line = addresses(line);
-    let hash = HASHES.iter().any(|key| {
+fn redact_line(line: &str, out: &mut String) -> Option<MultilineSecret> {
+    let line = redact_url_credentials(line);
+    let has_public_hash = PUBLIC_HASH_JSON_KEYS.iter().any(|key| {
         line.trim_start()
             .to_ascii_lowercase()
             .starts_with(&format!("\"{key}\""))
     });
     let mut rest = &line[..];
-    while let Some((at, name)) = named(rest) {
-        *out += &words(&rest[..at], hash);
+    while let Some((at, name)) = find_secret_name(rest) {
+        *out += &redact_words(&rest[..at], has_public_hash);
         rest = &rest[at..];
         if name.starts_with("__") && rest.trim().is_empty() {
-            *out += GONE;
-            return Some(Open::NextLine);
+            *out += REDACTED_PLACEHOLDER;
+            return Some(MultilineSecret::NextLine);
         }
-        if let Some((mut open, begun)) = Open::begins(rest) {
-            *out += GONE;
-            match end(&mut open, &rest[begun..]) {
-                Some(at) => rest = &rest[begun + at..],
+        if let Some((mut open, opener_len)) = MultilineSecret::detect_start(rest) {
+            *out += REDACTED_PLACEHOLDER;
+            match find_value_end(&mut open, &rest[opener_len..]) {
+                Some(at) => rest = &rest[opener_len + at..],
                 None => return Some(open),
             }
             continue;
         }
         let quote = rest.chars().next().filter(|c| ['"', '\''].contains(c));
         let value = match quote {
-            Some(quote) => quoted(rest, quote),
-            None => Some(&rest[..rest.find(ENDS).unwrap_or(rest.len())]),
+            Some(quote) => quoted_prefix(rest, quote),
+            None => Some(&rest[..rest.find(VALUE_TERMINATORS).unwrap_or(rest.len())]),
         };
         match value {
-            Some(value) if public(value, &name) => *out += value,
+            Some(value) if is_public(value, &name) => *out += value,
             Some(value) if quote.is_some() => {
                 let quote = &value[..1];
-                *out += &format!("{quote}{GONE}{quote}");
+                *out += &format!("{quote}{REDACTED_PLACEHOLDER}{quote}");
             }
             _ => {
-                *out += GONE;
+                *out += REDACTED_PLACEHOLDER;
                 rest = if rest.ends_with('\n') { "\n" } else { "" };
                 break;
             }
         }
         rest = &rest[value.map_or(0, str::len)..];
     }
-    *out += &words(rest, hash);
+    *out += &redact_words(rest, has_public_hash);
     None
 }
 
 /// Finds the name of a secret followed by `=` or `:`, or a flag for one. Returns where the value begins, and the name.
-fn named(text: &str) -> Option<(usize, String)> {
+fn find_secret_name(text: &str) -> Option<(usize, String)> {
     let is_name = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
     let lower = text.to_ascii_lowercase();
     let mut rest = &lower[..];
@@ -171,13 +171,17 @@ fn named(text: &str) -> Option<(usize, String)> {
         rest = after;
         // Names in headers have dashes.
         let name = name.replace('-', "_");
-        if NAMES.iter().any(|secret| name.contains(secret)) {
+        if SECRET_NAME_PARTS.iter().any(|secret| name.contains(secret)) {
             let value = after.trim_start_matches(['"', '\'', '\\', ' ', '\t']);
             if value.starts_with(['=', ':']) {
                 let value = value.trim_start_matches(['=', ':', '>', ' ', '\t']);
                 return Some((text.len() - value.len(), name));
             }
-            if name.starts_with("__") && NAMES.iter().any(|secret| name.ends_with(secret)) {
+            if name.starts_with("__")
+                && SECRET_NAME_PARTS
+                    .iter()
+                    .any(|secret| name.ends_with(secret))
+            {
                 let value = after
                     .trim_start_matches(['"', '\''])
                     .trim_start_matches([',', ' ']);
@@ -190,7 +194,7 @@ fn named(text: &str) -> Option<(usize, String)> {
 
 /// The quoted string at the beginning of a text, with its quotes, or `None` if it does not end
 /// there.
-fn quoted(text: &str, quote: char) -> Option<&str> {
+fn quoted_prefix(text: &str, quote: char) -> Option<&str> {
     let mut escaped = false;
     for (at, c) in text.char_indices().skip(1) {
         match c {
@@ -199,7 +203,7 @@ fn quoted(text: &str, quote: char) -> Option<&str> {
             c if c == quote => {
                 let (value, after) = text.split_at(at + 1);
                 // In a shell, text right after the quotes belongs to the value.
-                return (after.is_empty() || after.starts_with(ENDS)).then_some(value);
+                return (after.is_empty() || after.starts_with(VALUE_TERMINATORS)).then_some(value);
             }
             _ => {}
         }
@@ -208,20 +212,23 @@ fn quoted(text: &str, quote: char) -> Option<&str> {
 }
 
 /// Values that are not secret: paths, counts, and empty values in JSON.
-fn public(value: &str, name: &str) -> bool {
+fn is_public(value: &str, name: &str) -> bool {
     let bare = value.trim_matches(['"', '\'']);
-    let count = name.contains(COUNTED) && value.parse::<f64>().is_ok();
-    count || is_path(bare) || ["null", "true", "false", ""].contains(&bare)
+    let is_count = name.contains(TOKEN_COUNT_NAME_PART) && value.parse::<f64>().is_ok();
+    is_count || is_path(bare) || ["null", "true", "false", ""].contains(&bare)
 }
 
 fn is_path(value: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-".contains(c);
-    ROOTS.iter().any(|root| value.starts_with(root)) && value.chars().all(plain)
+    PUBLIC_PATH_PREFIXES
+        .iter()
+        .any(|root| value.starts_with(root))
+        && value.chars().all(plain)
 }
 
 /// The length of an escape sequence at the beginning of a text, such as `\n` in a JSON string. The
 /// text after it is a new word.
-fn escape(text: &str) -> Option<usize> {
+fn escape_len(text: &str) -> Option<usize> {
     let after = text.strip_prefix('\\')?;
     match after.chars().next()? {
         'u' => (after.len() >= 5 && after.is_char_boundary(5)).then_some(6),
@@ -230,7 +237,7 @@ fn escape(text: &str) -> Option<usize> {
 }
 
 /// Removes user names and passwords from URLs.
-fn addresses(line: &str) -> String {
+fn redact_url_credentials(line: &str) -> String {
     let (mut out, mut rest) = (String::with_capacity(line.len()), line);
     while let Some(at) = rest.find("://") {
         let (before, after) = rest.split_at(at + 3);
@@ -240,7 +247,7 @@ fn addresses(line: &str) -> String {
             .unwrap_or(after.len());
         rest = match after[..host].rfind('@') {
             Some(user) => {
-                out += GONE;
+                out += REDACTED_PLACEHOLDER;
                 &after[user..]
             }
             None => after,
@@ -249,34 +256,38 @@ fn addresses(line: &str) -> String {
     out + rest
 }
 
-/// Removes words that are secrets by themselves. With `hash`, a word of hexadecimal digits is
-/// public.
-fn words(text: &str, hash: bool) -> String {
+/// Removes words that are secrets by themselves. With `has_public_hash`, a word of hexadecimal digits is public.
+fn redact_words(text: &str, has_public_hash: bool) -> String {
     let is_word = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
     let (mut out, mut rest) = (String::with_capacity(text.len()), text);
-    let mut bearer = false;
+    let mut follows_bearer = false;
     while let Some(c) = rest.chars().next() {
         if !is_word(c) {
-            let (sign, after) = rest.split_at(escape(rest).unwrap_or(c.len_utf8()));
+            let (sign, after) = rest.split_at(escape_len(rest).unwrap_or(c.len_utf8()));
             out.push_str(sign);
             rest = after;
             continue;
         }
         let mut word = &rest[..rest.find(|c| !is_word(c)).unwrap_or(rest.len())];
-        if bearer {
+        if follows_bearer {
             // A token may contain any character that does not end a value.
             word = &rest[..rest
                 .find(|c: char| c.is_whitespace() || "\"',;".contains(c))
                 .unwrap_or(rest.len())];
         }
-        let digits = word.len() == KEY_DIGITS && word.bytes().all(|b| b.is_ascii_hexdigit());
-        let secret = word.starts_with("sk-")
+        let is_hex_key =
+            word.len() == KEY_FILE_HEX_DIGITS && word.bytes().all(|b| b.is_ascii_hexdigit());
+        let is_secret = word.starts_with("sk-")
             || word.starts_with("SK_")
-            || word.contains(OUR_KEY)
-            || (digits && !hash)
-            || bearer;
-        out += if secret { GONE } else { word };
-        bearer = word.eq_ignore_ascii_case("bearer");
+            || word.contains(API_KEY_PREFIX)
+            || (is_hex_key && !has_public_hash)
+            || follows_bearer;
+        out += if is_secret {
+            REDACTED_PLACEHOLDER
+        } else {
+            word
+        };
+        follows_bearer = word.eq_ignore_ascii_case("bearer");
         rest = &rest[word.len()..];
     }
     out

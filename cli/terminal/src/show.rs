@@ -9,9 +9,13 @@ use crate::printable;
 /// A table with two spaces between columns. Numbers are right-aligned, and lines have no trailing
 /// spaces.
 pub fn table(headers: &[&str], rows: &[Vec<String>]) -> String {
-    let escape = |row: &Vec<String>| row.iter().map(|cell| printable::line(cell)).collect();
+    let escape = |row: &Vec<String>| {
+        row.iter()
+            .map(|cell_width| printable::line(cell_width))
+            .collect()
+    };
     let rows: Vec<Vec<String>> = rows.iter().map(escape).collect();
-    let cell = |row: &'_ Vec<String>, i: usize| row.get(i).map_or(0, |c| width(c));
+    let cell_width = |row: &'_ Vec<String>, i: usize| row.get(i).map_or(0, |c| width(c));
     let mut out = String::new();
     let columns: Vec<(usize, bool)> = headers
         .iter()
@@ -19,20 +23,20 @@ pub fn table(headers: &[&str], rows: &[Vec<String>]) -> String {
         .map(|(i, header)| {
             let widest = rows
                 .iter()
-                .map(|row| cell(row, i))
+                .map(|row| cell_width(row, i))
                 .max()
                 .unwrap_or(0)
                 .max(width(header));
-            let numbers = !rows.is_empty()
+            let is_numeric_column = !rows.is_empty()
                 && rows
                     .iter()
-                    .all(|row| row.get(i).is_some_and(|c| numeric(c)));
-            (widest, numbers)
+                    .all(|row| row.get(i).is_some_and(|c| is_numeric(c)));
+            (widest, is_numeric_column)
         })
         .collect();
-    line(&mut out, &columns, headers.iter().copied());
+    push_row(&mut out, &columns, headers.iter().copied());
     for row in rows {
-        line(&mut out, &columns, row.iter().map(String::as_str));
+        push_row(&mut out, &columns, row.iter().map(String::as_str));
     }
     out
 }
@@ -42,11 +46,11 @@ pub fn width(text: &str) -> usize {
     text.width()
 }
 
-fn line<'a>(out: &mut String, columns: &[(usize, bool)], cells: impl Iterator<Item = &'a str>) {
+fn push_row<'a>(out: &mut String, columns: &[(usize, bool)], cells: impl Iterator<Item = &'a str>) {
     let mut text = String::new();
-    for ((widest, right), cell) in columns.iter().zip(cells) {
+    for ((widest, is_right_aligned), cell) in columns.iter().zip(cells) {
         let pad = " ".repeat(widest.saturating_sub(width(cell)));
-        let _ = if *right {
+        let _ = if *is_right_aligned {
             write!(text, "{pad}{cell}  ")
         } else {
             write!(text, "{cell}{pad}  ")
@@ -56,22 +60,22 @@ fn line<'a>(out: &mut String, columns: &[(usize, bool)], cells: impl Iterator<It
     out.push('\n');
 }
 
-fn numeric(cell: &str) -> bool {
+fn is_numeric(cell: &str) -> bool {
     cell == "-" || cell.parse::<f64>().is_ok()
 }
 
 /// `98.4 MB`, with units in powers of ten.
 pub fn bytes(n: u64) -> String {
-    const UNITS: [&str; 5] = ["B", "kB", "MB", "GB", "TB"];
+    const BYTE_UNITS: [&str; 5] = ["B", "kB", "MB", "GB", "TB"];
     let (mut value, mut unit) = (n as f64, 0);
-    while value >= 1000.0 && unit + 1 < UNITS.len() {
+    while value >= 1000.0 && unit + 1 < BYTE_UNITS.len() {
         value /= 1000.0;
         unit += 1;
     }
     if unit == 0 {
         format!("{n} B")
     } else {
-        format!("{value:.1} {}", UNITS[unit])
+        format!("{value:.1} {}", BYTE_UNITS[unit])
     }
 }
 
@@ -98,7 +102,7 @@ pub fn latency(ms: u64) -> String {
 /// Unix milliseconds as UTC, `2026-11-24 12:00:00`.
 pub fn time(ms: u64) -> String {
     let (days, second) = (ms / 86_400_000, ms / 1000 % 86_400);
-    let (year, month, day) = izar_common::clock::civil(days as i64);
+    let (year, month, day) = izar_common::clock::civil_from_days(days as i64);
     format!(
         "{year:04}-{month:02}-{day:02} {:02}:{:02}:{:02}",
         second / 3600,
@@ -108,7 +112,7 @@ pub fn time(ms: u64) -> String {
 }
 
 /// The first 12 digits of a hash, which are enough to identify a revision.
-pub fn short(hash: &izar_common::id::Hash) -> String {
+pub fn short_hash(hash: &izar_common::id::Hash) -> String {
     hash.to_string()[..12].to_owned()
 }
 
@@ -132,7 +136,7 @@ pub fn print<T: serde::Serialize>(
 }
 
 /// Prints JSON on one line, for a command that keeps running.
-pub fn json_line(value: &impl serde::Serialize) -> anyhow::Result<()> {
+pub fn print_json_line(value: &impl serde::Serialize) -> anyhow::Result<()> {
     write(&(serde_json::to_string(value)? + "\n"))
 }
 
@@ -149,9 +153,9 @@ pub fn write(text: &str) -> anyhow::Result<()> {
 }
 
 /// Prints an error, which may quote what a tenant has written.
-pub fn error(error: &anyhow::Error) {
+pub fn print_error(error: &anyhow::Error) {
     let message = format!("{error:#}");
-    let message = izar_common::key_text::redact(&message);
+    let message = izar_common::secret_scan::redact(&message);
     eprintln!("izar: {}", printable::text(&message));
 }
 

@@ -3,11 +3,11 @@
 //!
 //! Model files are untrusted input. Every count, length and range is checked against the file
 //! before memory is allocated for it, and no input can cause a panic. Nothing is dequantized here.
-//! Large models come in several files, of which the first contains the metadata; they are read as
-//! one. Source: ggml's `docs/gguf.md`, versions 2 and 3 (little-endian).
+//! Large models come in several files (shards), of which the first contains the metadata; they are read as one. Source:
+//! ggml's `docs/gguf.md`, versions 2 and 3 (little-endian).
 
 mod parse;
-mod parts;
+mod shards;
 mod types;
 pub mod vocabulary;
 mod write;
@@ -18,10 +18,10 @@ use std::path::{Path, PathBuf};
 
 use izar_common::seal::DataKey;
 
-use crate::source::{Extent, Location, Source};
-pub use parts::find as parts;
-pub use types::{GgmlType, Value};
-pub use write::{Writer, put_q8_0};
+use crate::byte_source::{ByteSource, ModelFileLocation, TensorExtent};
+pub use shards::find as parts;
+pub use types::{GgmlType, GgufValue};
+pub use write::{GgufWriter, quantize_q8_0};
 
 /// Why a GGUF file cannot be used. Names the key or the tensor; the caller adds the file.
 #[derive(Debug, thiserror::Error)]
@@ -36,46 +36,46 @@ pub enum Error {
     Corrupt(String),
     #[error(
         "tensor `{tensor}` is stored as {kind}, which is not supported; supported are {}",
-        types::names()
+        types::supported_names()
     )]
     Unsupported { tensor: String, kind: String },
     #[error("the model is in {count} files, and `{name}` is missing")]
-    MissingPart { name: String, count: usize },
-    /// The files of one model do not belong together.
+    MissingShard { name: String, count: usize },
+    /// The shards of one model do not belong together.
     #[error("{0}")]
-    Parts(String),
+    InconsistentShards(String),
     #[error("file {number} of {count} cannot be used")]
-    Part {
+    Shard {
         number: usize,
         count: usize,
         source: Box<Error>,
     },
     #[error("metadata key `{0}` is missing")]
-    Missing(String),
-    #[error("metadata key `{key}` is not {wanted}")]
-    WrongType { key: String, wanted: &'static str },
+    MissingKey(String),
+    #[error("metadata key `{key}` is not {expected}")]
+    WrongType { key: String, expected: &'static str },
     #[error("{name} is invalid: {reason}")]
     Invalid { name: String, reason: String },
     #[error("there is no tensor `{0}`")]
     NoTensor(String),
 }
 
-/// One tensor in the file's list.
+/// Describes one tensor in a GGUF file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Tensor {
+pub struct GgufTensor {
     pub name: String,
     /// Elements along each axis, in ggml's order: the innermost, contiguous axis first. One to four
     /// axes.
     pub dims: Vec<u64>,
     pub ggml_type: GgmlType,
-    /// Index of the model's file that contains it, from 0.
-    pub part: usize,
+    /// Index of the shard that contains the tensor, from 0.
+    pub shard: usize,
     /// Where its bytes begin in that file.
     pub offset: u64,
     pub bytes: u64,
 }
 
-impl Tensor {
+impl GgufTensor {
     /// The number of elements.
     pub fn elements(&self) -> u64 {
         self.dims.iter().product()
@@ -84,30 +84,30 @@ impl Tensor {
 
 /// A model in one or several GGUF files whose headers have been read and checked.
 #[derive(Debug)]
-pub struct File {
-    sources: Vec<Source>,
-    meta: HashMap<String, Value>,
-    tensors: Vec<Tensor>,
+pub struct GgufFile {
+    sources: Vec<ByteSource>,
+    metadata: HashMap<String, GgufValue>,
+    tensors: Vec<GgufTensor>,
     by_name: HashMap<String, usize>,
 }
 
-impl File {
+impl GgufFile {
     /// Opens a model and reads everything except the tensors' data. If the model has several files,
     /// `path` may be any of them; the others must be in the same folder.
     pub fn open(path: &Path) -> Result<Self, Error> {
-        Self::open_all(&parts::find(path)?, None)
+        Self::open_shards(&shards::find(path)?, None)
     }
-    /// Opens all files of a model in order, whatever their names are. `key` decrypts encrypted files.
-    pub fn open_all(
-        paths: &[impl Into<Location> + Clone],
+    /// Opens all shards of a model in order, whatever their names are. `key` decrypts encrypted files.
+    pub fn open_shards(
+        paths: &[impl Into<ModelFileLocation> + Clone],
         key: Option<&DataKey>,
     ) -> Result<Self, Error> {
         let count = paths.len();
         let mut files = Vec::with_capacity(count);
         for (index, path) in paths.iter().enumerate() {
-            let opened = open(path.clone(), key).map_err(|source| match count {
+            let opened = open_shard(path.clone(), key).map_err(|source| match count {
                 1 => source,
-                _ => Error::Part {
+                _ => Error::Shard {
                     number: index + 1,
                     count,
                     source: Box::new(source),
@@ -116,19 +116,19 @@ impl File {
             files.push(opened?);
         }
         let (sources, headers) = files.into_iter().unzip();
-        Ok(Self::new(sources, parts::join(headers)?))
+        Ok(Self::new(sources, shards::merge_headers(headers)?))
     }
     /// Opens a model only for its metadata. Its tensors may have any format.
     pub fn open_metadata(paths: &[PathBuf]) -> Result<Self, Error> {
-        let mut meta = HashMap::new();
+        let mut metadata = HashMap::new();
         for path in paths.iter().rev() {
-            let (source, length) = Source::open(path, None).map_err(Error::Read)?;
-            meta = parse::lenient_header(source.reader(length), length)?.meta;
+            let (source, length) = ByteSource::open(path, None).map_err(Error::Read)?;
+            metadata = parse::read_lenient_header(source.reader(length), length)?.metadata;
         }
         Ok(Self::new(
             Vec::new(),
-            parse::Header {
-                meta,
+            parse::GgufHeader {
+                metadata,
                 tensors: Vec::new(),
             },
         ))
@@ -136,13 +136,13 @@ impl File {
 
     /// Reads a file that is already in memory (for tests).
     pub fn from_bytes(bytes: Vec<u8>) -> Result<Self, Error> {
-        let header = parse::header(Cursor::new(&bytes), bytes.len() as u64)?;
+        let header = parse::read_header(Cursor::new(&bytes), bytes.len() as u64)?;
         Ok(Self::new(
-            vec![Source::Memory(bytes.into())],
-            parts::join(vec![header])?,
+            vec![ByteSource::Memory(bytes.into())],
+            shards::merge_headers(vec![header])?,
         ))
     }
-    fn new(sources: Vec<Source>, header: parse::Header) -> Self {
+    fn new(sources: Vec<ByteSource>, header: parse::GgufHeader) -> Self {
         let by_name = header
             .tensors
             .iter()
@@ -151,65 +151,67 @@ impl File {
             .collect();
         Self {
             sources,
-            meta: header.meta,
+            metadata: header.metadata,
             tensors: header.tensors,
             by_name,
         }
     }
 
     /// All metadata keys with their values, in no particular order.
-    pub fn metadata(&self) -> impl Iterator<Item = (&str, &Value)> {
-        self.meta.iter().map(|(key, value)| (key.as_str(), value))
+    pub fn metadata(&self) -> impl Iterator<Item = (&str, &GgufValue)> {
+        self.metadata
+            .iter()
+            .map(|(key, value)| (key.as_str(), value))
     }
-    pub fn meta(&self, key: &str) -> Option<&Value> {
-        self.meta.get(key)
+    pub fn value(&self, key: &str) -> Option<&GgufValue> {
+        self.metadata.get(key)
     }
-    fn get<'a, T>(
+    fn typed_value<'a, T>(
         &'a self,
         key: &str,
-        wanted: &'static str,
-        read: impl FnOnce(&'a Value) -> Option<T>,
+        expected: &'static str,
+        read: impl FnOnce(&'a GgufValue) -> Option<T>,
     ) -> Result<T, Error> {
         let value = self
-            .meta
+            .metadata
             .get(key)
-            .ok_or_else(|| Error::Missing(key.to_owned()))?;
+            .ok_or_else(|| Error::MissingKey(key.to_owned()))?;
         read(value).ok_or_else(|| Error::WrongType {
             key: key.to_owned(),
-            wanted,
+            expected,
         })
     }
     pub fn str(&self, key: &str) -> Result<&str, Error> {
-        self.get(key, "a string", Value::as_str)
+        self.typed_value(key, "a string", GgufValue::as_str)
     }
     /// An integer of any width and sign whose value fits.
     pub fn u32(&self, key: &str) -> Result<u32, Error> {
-        self.get(key, "an integer of 32 bits", |v| {
+        self.typed_value(key, "an integer of 32 bits", |v| {
             v.as_u64().and_then(|n| n.try_into().ok())
         })
     }
     pub fn u64(&self, key: &str) -> Result<u64, Error> {
-        self.get(key, "an integer", Value::as_u64)
+        self.typed_value(key, "an integer", GgufValue::as_u64)
     }
     pub fn f32(&self, key: &str) -> Result<f32, Error> {
-        self.get(key, "a number", |v| v.as_f64().map(|n| n as f32))
+        self.typed_value(key, "a number", |v| v.as_f64().map(|n| n as f32))
     }
     pub fn bool(&self, key: &str) -> Result<bool, Error> {
-        self.get(key, "true or false", Value::as_bool)
+        self.typed_value(key, "true or false", GgufValue::as_bool)
     }
     pub fn strings(&self, key: &str) -> Result<Vec<&str>, Error> {
-        self.get(key, "a list of strings", |v| {
-            v.as_array()?.iter().map(Value::as_str).collect()
+        self.typed_value(key, "a list of strings", |v| {
+            v.as_array()?.iter().map(GgufValue::as_str).collect()
         })
     }
     pub fn u32s(&self, key: &str) -> Result<Vec<u32>, Error> {
-        let integer = |v: &Value| v.as_u64().and_then(|n| n.try_into().ok());
-        self.get(key, "a list of integers", |v| {
+        let integer = |v: &GgufValue| v.as_u64().and_then(|n| n.try_into().ok());
+        self.typed_value(key, "a list of integers", |v| {
             v.as_array()?.iter().map(integer).collect()
         })
     }
     pub fn f32s(&self, key: &str) -> Result<Vec<f32>, Error> {
-        self.get(key, "a list of numbers", |v| {
+        self.typed_value(key, "a list of numbers", |v| {
             v.as_array()?
                 .iter()
                 .map(|n| n.as_f64().map(|n| n as f32))
@@ -218,60 +220,67 @@ impl File {
     }
 
     /// All tensors, in the file's order.
-    pub fn tensors(&self) -> impl ExactSizeIterator<Item = &Tensor> {
+    pub fn tensors(&self) -> impl ExactSizeIterator<Item = &GgufTensor> {
         self.tensors.iter()
     }
-    pub fn tensor(&self, name: &str) -> Option<&Tensor> {
+    pub fn tensor(&self, name: &str) -> Option<&GgufTensor> {
         self.by_name.get(name).map(|&i| &self.tensors[i])
     }
     /// Reads one tensor's bytes as they are stored. Callers hold one tensor at a time, never the
     /// whole file.
-    pub fn data(&self, name: &str) -> Result<(&Tensor, Vec<u8>), Error> {
+    pub fn read_tensor(&self, name: &str) -> Result<(&GgufTensor, Vec<u8>), Error> {
         let tensor = self
             .tensor(name)
             .ok_or_else(|| Error::NoTensor(name.to_owned()))?;
-        Ok((tensor, self.read(tensor.part, tensor.offset, tensor.bytes)?))
+        Ok((
+            tensor,
+            self.read(tensor.shard, tensor.offset, tensor.bytes)?,
+        ))
     }
-    /// Reads one of `parts` equal parts of a tensor, such as one expert.
+    /// Reads one of `slices` equal slices of a tensor, such as one expert.
     ///
-    /// Panics if the tensor cannot be divided this way or has no such part; callers check shapes
-    /// first.
-    pub fn part(&self, name: &str, part: u64, parts: u64) -> Result<(&Tensor, Vec<u8>), Error> {
+    /// Panics if the tensor cannot be divided this way or has no such slice; callers check shapes first.
+    pub fn read_slice(
+        &self,
+        name: &str,
+        slice: u64,
+        slices: u64,
+    ) -> Result<(&GgufTensor, Vec<u8>), Error> {
         let tensor = self
             .tensor(name)
             .ok_or_else(|| Error::NoTensor(name.to_owned()))?;
         assert!(
-            part < parts && tensor.bytes.is_multiple_of(parts),
-            "part {part} of {parts} of `{name}`"
+            slice < slices && tensor.bytes.is_multiple_of(slices),
+            "part {slice} of {slices} of `{name}`"
         );
-        let bytes = tensor.bytes / parts;
+        let bytes = tensor.bytes / slices;
         Ok((
             tensor,
-            self.read(tensor.part, tensor.offset + part * bytes, bytes)?,
+            self.read(tensor.shard, tensor.offset + slice * bytes, bytes)?,
         ))
     }
-    pub(crate) fn extent(&self, tensor: &Tensor) -> Extent {
-        Extent {
-            source: self.sources[tensor.part].clone(),
+    pub(crate) fn extent(&self, tensor: &GgufTensor) -> TensorExtent {
+        TensorExtent {
+            source: self.sources[tensor.shard].clone(),
             offset: tensor.offset,
         }
     }
-    fn read(&self, part: usize, offset: u64, bytes: u64) -> Result<Vec<u8>, Error> {
-        self.sources[part].read(offset, bytes).map_err(Error::Read)
+    fn read(&self, shard: usize, offset: u64, bytes: u64) -> Result<Vec<u8>, Error> {
+        self.sources[shard].read(offset, bytes).map_err(Error::Read)
     }
 }
 
 /// Checks the header of a file of `length` bytes, and reads nothing beyond it. Tensors may have any format.
 pub fn check_header(input: &mut dyn Read, length: u64) -> Result<(), Error> {
-    parse::lenient_header(input, length).map(drop)
+    parse::read_lenient_header(input, length).map(drop)
 }
 
-fn open(
-    path: impl Into<Location>,
+fn open_shard(
+    path: impl Into<ModelFileLocation>,
     key: Option<&DataKey>,
-) -> Result<(Source, parse::Header), Error> {
-    let (source, length) = Source::open(path, key).map_err(Error::Read)?;
-    let header = parse::header(source.reader(length), length)?;
+) -> Result<(ByteSource, parse::GgufHeader), Error> {
+    let (source, length) = ByteSource::open(path, key).map_err(Error::Read)?;
+    let header = parse::read_header(source.reader(length), length)?;
     Ok((source, header))
 }
 

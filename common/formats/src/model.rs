@@ -1,5 +1,4 @@
-//! Model files as a decoder or an encoder needs them: the shape of the model, and its weights by
-//! canonical names.
+//! Model files as a decoder or an encoder needs them: the model's config, and its weights by canonical names.
 //!
 //! Both daemons use this module. At import, a controller refuses whatever a worker could not load,
 //! with the same message; only the values of the weights are checked by the worker alone. Nothing
@@ -8,10 +7,10 @@
 mod classes;
 pub mod config;
 pub mod encoder;
+mod extra_layers;
 pub mod gguf;
 pub mod minifloat;
 pub mod quantized;
-mod surplus;
 pub mod vision;
 pub mod weights;
 pub mod whisper;
@@ -35,7 +34,7 @@ pub enum Error {
         source: std::io::Error,
     },
     #[error("the tokenizer of {file} cannot be used")]
-    Text {
+    Tokenizer {
         file: String,
         source: crate::gguf::Error,
     },

@@ -8,15 +8,18 @@ mod pickle;
 
 use zip::{CompressionMethod, ZipArchive};
 
-use crate::source::Source;
-use crate::tensor::Tensor;
-use pickle::View;
+use crate::byte_source::ByteSource;
+use crate::tensor::CheckpointTensor;
+use pickle::TensorStorageView;
 
 /// The largest `data.pkl`. A tensor takes about 150 bytes.
-const PICKLE_BYTES: u64 = 4 << 20;
+const MAX_PICKLE_BYTES: u64 = 4 << 20;
 
 /// Returns the tensors of a file of `length` bytes.
-pub(crate) fn read(source: &Source, length: u64) -> Result<Vec<Tensor>, String> {
+pub(crate) fn read_tensors(
+    source: &ByteSource,
+    length: u64,
+) -> Result<Vec<CheckpointTensor>, String> {
     let mut archive = ZipArchive::new(source.reader(length))
         .map_err(|_| "it is truncated, or from a PyTorch before 1.6")?;
     let folder = archive
@@ -27,30 +30,30 @@ pub(crate) fn read(source: &Source, length: u64) -> Result<Vec<Tensor>, String> 
     let mut locate = |name: &str| {
         let entry = archive.by_name(&format!("{folder}/{name}")).ok()?;
         let start = entry.data_start()?;
-        let is_whole = start.checked_add(entry.size())? <= length;
-        (is_whole && entry.compression() == CompressionMethod::Stored)
+        let is_in_file = start.checked_add(entry.size())? <= length;
+        (is_in_file && entry.compression() == CompressionMethod::Stored)
             .then_some((start, entry.size()))
     };
     if locate("byteorder").is_some_and(|(_, bytes)| bytes != "little".len() as u64) {
         return Err("its numbers are big-endian".into());
     }
     let (start, bytes) = locate("data.pkl")
-        .filter(|(_, bytes)| *bytes <= PICKLE_BYTES)
+        .filter(|(_, bytes)| *bytes <= MAX_PICKLE_BYTES)
         .ok_or_else(|| {
-            format!("its data.pkl is compressed, or has more than {PICKLE_BYTES} bytes")
+            format!("its data.pkl is compressed, or has more than {MAX_PICKLE_BYTES} bytes")
         })?;
     let program = source
         .read(start, bytes)
         .map_err(|error| error.to_string())?;
 
     let mut tensors = Vec::new();
-    for (name, view) in pickle::tensors(&program)? {
+    for (name, view) in pickle::read_tensors(&program)? {
         let mut tensor = locate(&format!("data/{}", view.storage))
-            .and_then(|storage| place(name, &view, storage))
+            .and_then(|storage| locate_tensor(name, &view, storage))
             .ok_or_else(|| format!("the numbers of tensor {name:?} are missing"))?;
         let axes = view.shape.iter().zip(&view.strides);
-        let is_transposed = !is_dense(axes.clone().rev());
-        if is_transposed && !(axes.len() == 2 && is_dense(axes)) {
+        let is_transposed = !is_contiguous(axes.clone().rev());
+        if is_transposed && !(axes.len() == 2 && is_contiguous(axes)) {
             return Err(format!("tensor {name:?} has gaps between its numbers"));
         }
         tensor.column_stride = is_transposed.then(|| view.shape[0]);
@@ -60,7 +63,7 @@ pub(crate) fn read(source: &Source, length: u64) -> Result<Vec<Tensor>, String> 
 }
 
 /// Whether axes with these sizes and strides, innermost first, leave no gaps.
-fn is_dense<'a>(mut axes: impl Iterator<Item = (&'a u64, &'a u64)>) -> bool {
+fn is_contiguous<'a>(mut axes: impl Iterator<Item = (&'a u64, &'a u64)>) -> bool {
     let next = |inner: u64, (size, stride): (&u64, &u64)| {
         inner
             .checked_mul(*size)
@@ -69,19 +72,23 @@ fn is_dense<'a>(mut axes: impl Iterator<Item = (&'a u64, &'a u64)>) -> bool {
     axes.try_fold(1, next).is_some()
 }
 
-/// `None` unless the tensor lies within its storage.
-fn place(name: &str, view: &View<'_>, (start, storage_bytes): (u64, u64)) -> Option<Tensor> {
-    let number_bytes = view.dtype.bits() / 8;
+/// Locates a tensor in the file. Returns `None` unless it lies within its storage.
+fn locate_tensor(
+    name: &str,
+    view: &TensorStorageView<'_>,
+    (start, storage_bytes): (u64, u64),
+) -> Option<CheckpointTensor> {
+    let element_bytes = view.dtype.bits() / 8;
     let bytes = view
         .shape
         .iter()
-        .try_fold(number_bytes, |bytes, size| bytes.checked_mul(*size))?;
-    let before = view.first.checked_mul(number_bytes)?;
-    (before.checked_add(bytes)? <= storage_bytes).then(|| Tensor {
+        .try_fold(element_bytes, |bytes, size| bytes.checked_mul(*size))?;
+    let offset = view.storage_offset.checked_mul(element_bytes)?;
+    (offset.checked_add(bytes)? <= storage_bytes).then(|| CheckpointTensor {
         name: name.to_owned(),
         dtype: view.dtype,
         shape: view.shape.clone(),
-        offset: start + before,
+        offset: start + offset,
         bytes,
         column_stride: None,
     })
@@ -98,7 +105,7 @@ mod tests {
 
     #[test]
     fn a_pickle_that_names_other_functions_is_refused() {
-        let error = pickle::tensors(b"\x80\x02cbuiltins\nprint\n)R.").unwrap_err();
+        let error = pickle::read_tensors(b"\x80\x02cbuiltins\nprint\n)R.").unwrap_err();
         assert!(error.contains("builtins.print"), "{error}");
     }
 
@@ -111,7 +118,7 @@ mod tests {
             let mut bytes = FILE.to_vec();
             bytes[at.rem_euclid(FILE.len() as isize) as usize] = byte;
             let length = FILE.len() as u64;
-            for tensor in read(&Source::Memory(bytes.into()), length).unwrap_or_default() {
+            for tensor in read_tensors(&ByteSource::Memory(bytes.into()), length).unwrap_or_default() {
                 prop_assert!(tensor.offset + tensor.bytes <= length);
             }
         }

@@ -14,10 +14,10 @@ use std::ops::Range;
 
 use izar_common::seal::DataKey;
 
+use crate::byte_source::{ByteSource, ColumnMajorMatrix, ModelFileLocation, TensorExtent};
 use crate::pytorch;
-use crate::source::{Extent, Location, Source, Transposed};
-pub use crate::tensor::{Dtype, Tensor};
-pub use checkpoint::{Checkpoint, Fault, INDEX};
+pub use crate::tensor::{CheckpointTensor, Dtype};
+pub use checkpoint::{CheckpointFileError, SHARD_INDEX_FILE, ShardedCheckpoint};
 
 /// Why a file cannot be used. Names the tensor; the caller adds the file.
 #[derive(Debug, thiserror::Error)]
@@ -34,39 +34,39 @@ pub enum Error {
     NoTensor(String),
     /// The files contradict each other or the index.
     #[error("{0}")]
-    Contradiction(String),
+    Inconsistent(String),
 }
 
 /// A file whose header has been read and checked.
 #[derive(Debug)]
-pub struct File {
-    source: Source,
-    tensors: Vec<Tensor>,
+pub struct SafetensorsFile {
+    source: ByteSource,
+    tensors: Vec<CheckpointTensor>,
     by_name: HashMap<String, usize>,
 }
 
-impl File {
+impl SafetensorsFile {
     /// Opens a file and reads everything except the tensors' data. `key` decrypts an encrypted file.
-    pub fn open(path: impl Into<Location>, key: Option<&DataKey>) -> Result<Self, Error> {
-        let (source, length) = Source::open(path, key).map_err(Error::Read)?;
+    pub fn open(path: impl Into<ModelFileLocation>, key: Option<&DataKey>) -> Result<Self, Error> {
+        let (source, length) = ByteSource::open(path, key).map_err(Error::Read)?;
         let tensors = header::read(source.reader(length), length)?;
         Ok(Self::new(source, tensors))
     }
-    /// Like [`File::open`], for a file that `torch.save` has written.
+    /// Like [`SafetensorsFile::open`], for a file that `torch.save` has written.
     pub(crate) fn open_pytorch(
-        path: impl Into<Location>,
+        path: impl Into<ModelFileLocation>,
         key: Option<&DataKey>,
     ) -> Result<Self, Error> {
-        let (source, length) = Source::open(path, key).map_err(Error::Read)?;
-        let tensors = pytorch::read(&source, length).map_err(Error::Pytorch)?;
+        let (source, length) = ByteSource::open(path, key).map_err(Error::Read)?;
+        let tensors = pytorch::read_tensors(&source, length).map_err(Error::Pytorch)?;
         Ok(Self::new(source, tensors))
     }
     /// Reads a file that is already in memory (for tests).
     pub fn from_bytes(bytes: Vec<u8>) -> Result<Self, Error> {
         let tensors = header::read(&bytes[..], bytes.len() as u64)?;
-        Ok(Self::new(Source::Memory(bytes.into()), tensors))
+        Ok(Self::new(ByteSource::Memory(bytes.into()), tensors))
     }
-    fn new(source: Source, tensors: Vec<Tensor>) -> Self {
+    fn new(source: ByteSource, tensors: Vec<CheckpointTensor>) -> Self {
         let by_name = tensors
             .iter()
             .enumerate()
@@ -80,49 +80,53 @@ impl File {
     }
 
     /// All tensors, in the order of their data.
-    pub fn tensors(&self) -> impl ExactSizeIterator<Item = &Tensor> {
+    pub fn tensors(&self) -> impl ExactSizeIterator<Item = &CheckpointTensor> {
         self.tensors.iter()
     }
-    pub fn tensor(&self, name: &str) -> Option<&Tensor> {
+    pub fn tensor(&self, name: &str) -> Option<&CheckpointTensor> {
         self.by_name.get(name).map(|&i| &self.tensors[i])
     }
     /// Reads one tensor's bytes.
-    pub fn data(&self, name: &str) -> Result<Vec<u8>, Error> {
+    pub fn read_tensor(&self, name: &str) -> Result<Vec<u8>, Error> {
         let tensor = self
             .tensor(name)
             .ok_or_else(|| Error::NoTensor(name.to_owned()))?;
         self.extent(tensor)
-            .row(0, tensor.bytes)
+            .read_row(0, tensor.bytes)
             .map_err(Error::Read)
     }
 
     /// Reads the bytes of some elements of a tensor, each of which must have whole bytes.
-    pub(crate) fn elements(&self, tensor: &Tensor, range: Range<u64>) -> std::io::Result<Vec<u8>> {
+    pub(crate) fn read_elements(
+        &self,
+        tensor: &CheckpointTensor,
+        range: Range<u64>,
+    ) -> std::io::Result<Vec<u8>> {
         let size = tensor.dtype.bits() / 8;
-        let Extent { source, offset } = self.extent(tensor);
+        let TensorExtent { source, offset } = self.extent(tensor);
         source.read(
             offset + size * range.start,
             size * (range.end - range.start),
         )
     }
 
-    fn extent(&self, tensor: &Tensor) -> Extent {
-        let stored = Extent {
+    fn extent(&self, tensor: &CheckpointTensor) -> TensorExtent {
+        let stored = TensorExtent {
             source: self.source.clone(),
             offset: tensor.offset,
         };
         let Some(stride) = tensor.column_stride else {
             return stored;
         };
-        let matrix = Transposed {
+        let matrix = ColumnMajorMatrix {
             stored,
             rows: tensor.shape[0],
             columns: tensor.shape[1],
             stride,
-            number_bytes: tensor.dtype.bits() / 8,
+            element_bytes: tensor.dtype.bits() / 8,
         };
-        Extent {
-            source: Source::Transposed(matrix.into()),
+        TensorExtent {
+            source: ByteSource::Transposed(matrix.into()),
             offset: 0,
         }
     }

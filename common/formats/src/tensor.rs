@@ -1,11 +1,11 @@
-//! Describes a tensor in a safetensors or PyTorch file: its number format, its shape and where its
-//! bytes are. Number formats have the names that safetensors gives them.
+//! Describes a tensor in a safetensors or PyTorch file: its dtype, its shape and where its bytes are. Dtypes have the
+//! names that safetensors gives them.
 
 use std::fmt;
 
 /// One tensor of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Tensor {
+pub struct CheckpointTensor {
     pub name: String,
     pub dtype: Dtype,
     /// Elements along each axis, outermost first.
@@ -13,11 +13,11 @@ pub struct Tensor {
     /// Where its bytes begin in the file.
     pub offset: u64,
     pub bytes: u64,
-    /// Set for a matrix that is stored column by column: the numbers from one's beginning to the next.
+    /// Set for a column-major matrix: the elements from the beginning of one column to the next.
     pub(crate) column_stride: Option<u64>,
 }
 
-impl Tensor {
+impl CheckpointTensor {
     /// The number of elements.
     pub fn elements(&self) -> u64 {
         self.bytes * 8 / self.dtype.bits()

@@ -10,14 +10,14 @@ use anyhow::Context;
 use hyper::Uri;
 use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
 use hyper_util::rt::TokioIo;
-use izar_common::descriptors::Direction;
+use izar_common::descriptors::ConnectionDirection;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::rustls::pki_types::ServerName;
 use tower::{Service, ServiceExt};
 
-use crate::error::Cause;
-use crate::{Error, Proxy, Tls};
+use crate::error::RootCause;
+use crate::{ClientTls, Error, HttpProxy};
 
 /// A resolver takes 5 s to try its second name server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -25,32 +25,32 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How a client connects.
 #[derive(Clone)]
-pub struct Connector {
-    pub route: Route,
-    /// Without it, connecting to an HTTPS server fails.
-    pub tls: Option<Tls>,
+pub struct ClientConnector {
+    pub route: ConnectionRoute,
+    /// Without TLS settings, connecting to an HTTPS server fails.
+    pub tls: Option<ClientTls>,
     /// Includes resolving the name, the tunnel and the TLS handshake.
     pub timeout: Duration,
     /// Turns on TCP keep-alives: the server counts as gone if its kernel is silent for this long.
-    pub silence: Option<Duration>,
+    pub dead_peer_timeout: Option<Duration>,
 }
 
 /// Where connections go.
 #[derive(Clone)]
-pub enum Route {
+pub enum ConnectionRoute {
     /// To the server in each request's URL.
     Direct,
-    /// The same through a proxy, except for the hosts that it leaves out.
-    Proxy(Proxy),
+    /// The same through a proxy, except for the hosts in `NO_PROXY`.
+    Proxy(HttpProxy),
     /// To this server, whatever the URL says.
-    Server(Server),
+    Server(ServerAddress),
     /// To this Unix socket, whatever the URL says.
     Socket(PathBuf),
 }
 
 /// The address of a server. It is displayed as `host:port`.
 #[derive(Debug, Clone)]
-pub struct Server {
+pub struct ServerAddress {
     /// Without the brackets of an IPv6 address.
     pub host: String,
     pub port: u16,
@@ -58,68 +58,77 @@ pub struct Server {
 }
 
 /// The byte stream of a connection.
-pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
+pub trait ConnectionStream: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> ConnectionStream for T {}
 
-impl Connector {
-    /// Has the usual timeout, and no keep-alives.
-    pub fn new(route: Route, tls: Option<Tls>) -> Self {
+impl ClientConnector {
+    /// Creates a connector with the default timeout, and no keep-alives.
+    pub fn new(route: ConnectionRoute, tls: Option<ClientTls>) -> Self {
         Self {
             route,
             tls,
             timeout: CONNECT_TIMEOUT,
-            silence: None,
+            dead_peer_timeout: None,
         }
     }
 
     /// Opens a connection on the caller's runtime, outside of any pool.
-    pub async fn connect(&self, server: &Server) -> Result<Box<dyn Io>, Error> {
+    pub async fn connect(
+        &self,
+        server: &ServerAddress,
+    ) -> Result<Box<dyn ConnectionStream>, Error> {
         let server = match &self.route {
-            Route::Server(only) => only,
+            ConnectionRoute::Server(fixed_server) => fixed_server,
             _ => server,
         };
-        let connecting = async { self.encrypt(self.reach(server).await?, server).await };
+        let connecting = async {
+            self.start_tls(self.open_transport(server).await?, server)
+                .await
+        };
         tokio::time::timeout(self.timeout, connecting)
             .await
-            .map_err(|_| self.timed_out(server))?
+            .map_err(|_| self.timeout_error(server))?
     }
 
-    async fn reach(&self, server: &Server) -> Result<Box<dyn Io>, Error> {
+    async fn open_transport(
+        &self,
+        server: &ServerAddress,
+    ) -> Result<Box<dyn ConnectionStream>, Error> {
         match &self.route {
-            Route::Socket(path) => match UnixStream::connect(path).await {
+            ConnectionRoute::Socket(path) => match UnixStream::connect(path).await {
                 Ok(stream) => Ok(Box::new(stream)),
-                Err(error) => Err(Error::Socket(Cause::of(error))),
+                Err(error) => Err(Error::Socket(RootCause::of(error))),
             },
-            Route::Proxy(proxy) if proxy.serves(server) => {
+            ConnectionRoute::Proxy(proxy) if proxy.is_used_for(server) => {
                 let stream = self.dial(&proxy.server).await?;
-                let stream = self.encrypt(stream, &proxy.server).await?;
+                let stream = self.start_tls(stream, &proxy.server).await?;
                 let tunnel = proxy.tunnel(stream, server).await;
-                tunnel.map_err(|error| Error::Proxy(Cause::of(error)))
+                tunnel.map_err(|error| Error::Proxy(RootCause::of(error)))
             }
             _ => self.dial(server).await,
         }
     }
 
-    async fn dial(&self, server: &Server) -> Result<Box<dyn Io>, Error> {
-        let error = match self.tcp(server).await {
+    async fn dial(&self, server: &ServerAddress) -> Result<Box<dyn ConnectionStream>, Error> {
+        let error = match self.connect_tcp(server).await {
             Ok(stream) => return Ok(Box::new(stream)),
             Err(error) => error,
         };
         match error.root_cause().downcast_ref().map(io::Error::kind) {
-            Some(io::ErrorKind::TimedOut) => Err(self.timed_out(server)),
-            _ => Err(Error::Connect(server.clone(), Cause::of(error))),
+            Some(io::ErrorKind::TimedOut) => Err(self.timeout_error(server)),
+            _ => Err(Error::Connect(server.clone(), RootCause::of(error))),
         }
     }
 
-    async fn tcp(&self, server: &Server) -> anyhow::Result<TcpStream> {
+    async fn connect_tcp(&self, server: &ServerAddress) -> anyhow::Result<TcpStream> {
         let mut tcp = HttpConnector::new();
         tcp.set_nodelay(true);
-        // A name's addresses share this time, so that a dead one does not use it up.
+        // A host's addresses share this timeout, so that a dead one does not use it up.
         tcp.set_connect_timeout(Some(self.timeout));
-        if self.silence.is_some() {
+        if self.dead_peer_timeout.is_some() {
             tcp.set_keepalive(Some(KEEPALIVE_INTERVAL));
             tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
-            tcp.set_tcp_user_timeout(self.silence);
+            tcp.set_tcp_user_timeout(self.dead_peer_timeout);
         }
         // Such names are this machine (RFC 6761), but not every resolver knows that.
         let url = if server.host.ends_with(".localhost") {
@@ -130,27 +139,31 @@ impl Connector {
         let uri: Uri = url.parse()?;
         let stream = tcp.oneshot(uri).await?.into_inner();
         anyhow::ensure!(
-            Direction::Outgoing.has_room_for(&stream),
+            ConnectionDirection::Outgoing.has_capacity_for(&stream),
             "this process is near its limit of open files"
         );
         Ok(stream)
     }
 
-    async fn encrypt(&self, stream: Box<dyn Io>, server: &Server) -> Result<Box<dyn Io>, Error> {
+    async fn start_tls(
+        &self,
+        stream: Box<dyn ConnectionStream>,
+        server: &ServerAddress,
+    ) -> Result<Box<dyn ConnectionStream>, Error> {
         if !server.is_encrypted {
             return Ok(stream);
         }
         let handshake = async {
-            let Tls(tls) = self.tls.as_ref().context("no CA is trusted")?;
-            anyhow::Ok(tls.connect(server.name()?, stream).await?)
+            let ClientTls(tls) = self.tls.as_ref().context("no CA is trusted")?;
+            anyhow::Ok(tls.connect(server.tls_name()?, stream).await?)
         };
         match handshake.await {
             Ok(stream) => Ok(Box::new(stream)),
-            Err(error) => Err(Error::Tls(server.clone(), Cause::of(error))),
+            Err(error) => Err(Error::Tls(server.clone(), RootCause::of(error))),
         }
     }
 
-    fn timed_out(&self, server: &Server) -> Error {
+    fn timeout_error(&self, server: &ServerAddress) -> Error {
         Error::ConnectTimeout {
             server: server.clone(),
             limit: self.timeout,
@@ -158,8 +171,8 @@ impl Connector {
     }
 }
 
-impl Service<Uri> for Connector {
-    type Response = TokioIo<Box<dyn Io>>;
+impl Service<Uri> for ClientConnector {
+    type Response = TokioIo<Box<dyn ConnectionStream>>;
     type Error = Error;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Error>> + Send>>;
 
@@ -169,31 +182,36 @@ impl Service<Uri> for Connector {
 
     fn call(&mut self, uri: Uri) -> Self::Future {
         let connector = self.clone();
-        Box::pin(async move { connector.connect(&Server::of(&uri)).await.map(TokioIo::new) })
+        Box::pin(async move {
+            connector
+                .connect(&ServerAddress::of(&uri))
+                .await
+                .map(TokioIo::new)
+        })
     }
 }
 
-impl Connection for Box<dyn Io> {
+impl Connection for Box<dyn ConnectionStream> {
     fn connected(&self) -> Connected {
         Connected::new()
     }
 }
 
-impl Server {
+impl ServerAddress {
     /// The server that a URL names.
     pub fn of(uri: &Uri) -> Self {
         let host = uri.host().unwrap_or_default();
         let is_encrypted = uri.scheme_str() == Some("https");
-        let usual_port = if is_encrypted { 443 } else { 80 };
+        let default_port = if is_encrypted { 443 } else { 80 };
         Self {
             host: host.trim_matches(['[', ']']).to_owned(),
-            port: uri.port_u16().unwrap_or(usual_port),
+            port: uri.port_u16().unwrap_or(default_port),
             is_encrypted,
         }
     }
 
-    /// What its certificate must name. Fails if the host is neither a DNS name nor an IP address.
-    pub fn name(&self) -> anyhow::Result<ServerName<'static>> {
+    /// The name that the server's certificate must have. Fails if the host is neither a DNS name nor an IP address.
+    pub fn tls_name(&self) -> anyhow::Result<ServerName<'static>> {
         Ok(self.host.clone().try_into()?)
     }
 
@@ -207,7 +225,7 @@ impl Server {
     }
 }
 
-impl fmt::Display for Server {
+impl fmt::Display for ServerAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.url_host(), self.port)
     }

@@ -5,25 +5,28 @@ use std::time::Duration;
 
 use hyper_util::client::legacy;
 
-use crate::Server;
+use crate::ServerAddress;
 
-/// Why there is no answer. Only after `Exchange` may the server have received the request.
+/// Why there is no response. Only after `Exchange` may the server have received the request.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
     #[error("connect to {0}")]
-    Connect(Server, #[source] Cause),
+    Connect(ServerAddress, #[source] RootCause),
     #[error("{server} did not answer within {} s", limit.as_secs())]
-    ConnectTimeout { server: Server, limit: Duration },
+    ConnectTimeout {
+        server: ServerAddress,
+        limit: Duration,
+    },
     #[error(transparent)]
-    Socket(Cause),
+    Socket(RootCause),
     #[error("CONNECT proxy failed")]
-    Proxy(#[source] Cause),
+    Proxy(#[source] RootCause),
     #[error("TLS with {0}")]
-    Tls(Server, #[source] Cause),
+    Tls(ServerAddress, #[source] RootCause),
     #[error("{message}")]
     Exchange {
         message: String,
-        source: Option<Cause>,
+        source: Option<RootCause>,
         /// The server answered in another protocol.
         is_not_http: bool,
     },
@@ -32,9 +35,9 @@ pub enum Error {
 /// The innermost reason of a failure. It is text, because the pool only lends us its errors.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{0}")]
-pub struct Cause(String);
+pub struct RootCause(String);
 
-impl Cause {
+impl RootCause {
     pub(crate) fn of(error: impl Into<anyhow::Error>) -> Self {
         Self(error.into().root_cause().to_string())
     }
@@ -43,10 +46,10 @@ impl Cause {
 impl From<legacy::Error> for Error {
     fn from(error: legacy::Error) -> Self {
         let inner = error.source().unwrap_or(&error);
-        let of_connector = inner.downcast_ref().cloned();
-        of_connector.unwrap_or_else(|| Self::Exchange {
+        let connector_error = inner.downcast_ref().cloned();
+        connector_error.unwrap_or_else(|| Self::Exchange {
             message: inner.to_string(),
-            source: inner.source().map(|cause| Cause(cause.to_string())),
+            source: inner.source().map(|cause| RootCause(cause.to_string())),
             is_not_http: inner.downcast_ref().is_some_and(hyper::Error::is_parse),
         })
     }

@@ -10,75 +10,80 @@ use hyper::{Request, Uri};
 use hyper_util::rt::TokioIo;
 use ipnet::IpNet;
 
-use crate::{Body, Io, Server, USER_AGENT, basic, credentials};
+use crate::{
+    ConnectionStream, RequestBody, ServerAddress, USER_AGENT, basic_auth_value, url_credentials,
+};
 
-/// The first of these with a valid address counts.
-const VARIABLES: &str = "ALL_PROXY all_proxy HTTPS_PROXY https_proxy HTTP_PROXY http_proxy";
+/// The first of these environment variables with a valid address counts.
+const PROXY_ENV_VARIABLES: &str =
+    "ALL_PROXY all_proxy HTTPS_PROXY https_proxy HTTP_PROXY http_proxy";
 
 /// A proxy. It is not `Debug`, because it may contain a password.
 #[derive(Clone)]
-pub struct Proxy {
+pub struct HttpProxy {
     /// SOCKS is not supported: such a proxy serves no host.
     pub is_socks: bool,
-    pub(crate) server: Server,
+    pub(crate) server: ServerAddress,
     authorization: Option<String>,
     /// The value of `NO_PROXY`, in lower case.
-    exceptions: String,
+    no_proxy: String,
 }
 
-impl Proxy {
+impl HttpProxy {
     /// Parses `[SCHEME://][USER:PASSWORD@]HOST[:PORT]`. `NO_PROXY` does not apply.
     pub fn new(address: &str) -> anyhow::Result<Self> {
-        const INVALID: &str = "invalid proxy url";
+        const INVALID_URL_MESSAGE: &str = "invalid proxy url";
         let uri = address.parse::<Uri>().ok();
-        let uri = uri.filter(|uri| uri.host().is_some()).context(INVALID)?;
+        let uri = uri
+            .filter(|uri| uri.host().is_some())
+            .context(INVALID_URL_MESSAGE)?;
         let is_socks = match &*uri.scheme_str().unwrap_or("http").to_ascii_lowercase() {
             "http" | "https" => false,
             "socks" | "socks4" | "socks4a" | "socks5" | "socks5h" => true,
-            _ => bail!(INVALID),
+            _ => bail!(INVALID_URL_MESSAGE),
         };
         Ok(Self {
             is_socks,
-            server: Server::of(&uri),
-            authorization: credentials(&uri).map(basic),
-            exceptions: String::new(),
+            server: ServerAddress::of(&uri),
+            authorization: url_credentials(&uri).map(basic_auth_value),
+            no_proxy: String::new(),
         })
     }
 
     /// Signs in to the proxy with basic authentication.
     pub fn with_password(mut self, user: &str, password: &str) -> Self {
-        self.authorization = Some(basic(format!("{user}:{password}")));
+        self.authorization = Some(basic_auth_value(format!("{user}:{password}")));
         self
     }
 
     /// The proxy that `HTTPS_PROXY` or a similar variable names.
     pub fn from_environment() -> Option<Self> {
-        Self::read(|name| std::env::var(name).ok())
+        Self::from_variables(|name| std::env::var(name).ok())
     }
 
-    pub(crate) fn read(variable: impl Fn(&str) -> Option<String>) -> Option<Self> {
-        let mut addresses = VARIABLES.split(' ').filter_map(&variable);
+    pub(crate) fn from_variables(variable: impl Fn(&str) -> Option<String>) -> Option<Self> {
+        let mut addresses = PROXY_ENV_VARIABLES.split(' ').filter_map(&variable);
         let mut proxy = addresses.find_map(|address| Self::new(&address).ok())?;
         let exceptions = ["no_proxy", "NO_PROXY"]
             .into_iter()
             .filter_map(&variable)
             .find(|list| !list.is_empty());
-        proxy.exceptions = exceptions.unwrap_or_default().to_ascii_lowercase();
+        proxy.no_proxy = exceptions.unwrap_or_default().to_ascii_lowercase();
         Some(proxy)
     }
 
-    pub(crate) fn serves(&self, server: &Server) -> bool {
+    pub(crate) fn is_used_for(&self, server: &ServerAddress) -> bool {
         let host = server.host.trim_end_matches('.').to_ascii_lowercase();
-        let mut entries = self.exceptions.split([',', ' ', '\t']);
-        !self.is_socks && !entries.any(|entry| covers(entry, &host))
+        let mut entries = self.no_proxy.split([',', ' ', '\t']);
+        !self.is_socks && !entries.any(|entry| no_proxy_matches(entry, &host))
     }
 
     /// Turns a connection to the proxy into one to `server`.
     pub(crate) async fn tunnel(
         &self,
-        stream: Box<dyn Io>,
-        server: &Server,
-    ) -> anyhow::Result<Box<dyn Io>> {
+        stream: Box<dyn ConnectionStream>,
+        server: &ServerAddress,
+    ) -> anyhow::Result<Box<dyn ConnectionStream>> {
         let mut request = Request::connect(server.to_string())
             .header("host", server.to_string())
             .header("user-agent", USER_AGENT)
@@ -92,7 +97,9 @@ impl Proxy {
             .await?;
 
         let upgrade = async {
-            let response = sender.send_request(request.body(Body::default())?).await?;
+            let response = sender
+                .send_request(request.body(RequestBody::default())?)
+                .await?;
             let status = response.status().as_u16();
             ensure!(status == 200, "proxy server responded {status}");
             Ok(hyper::upgrade::on(response).await?)
@@ -105,7 +112,7 @@ impl Proxy {
 
 /// Whether an entry of `NO_PROXY` names a host. As in curl, a name covers its subdomains, an address or a network
 /// covers only addresses, and no name is resolved. `*.example`, `10.*` and `10.` work too.
-fn covers(entry: &str, host: &str) -> bool {
+fn no_proxy_matches(entry: &str, host: &str) -> bool {
     if let Some(end) = entry.strip_prefix('*') {
         return host.ends_with(end);
     }

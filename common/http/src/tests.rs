@@ -5,13 +5,13 @@ use std::sync::Mutex;
 use std::time::Instant;
 
 use izar_common::id::ClusterId;
-use izar_common::tls::{MinVersion, https_server, pki};
+use izar_common::tls::{MinTlsVersion, https_server_config, pki};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, UnixListener};
 use tokio_rustls::TlsAcceptor;
 
 use super::*;
-use crate::blocking::Timeout;
+use crate::blocking::CallTimeout;
 
 const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok";
 const HALF: &str = "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nok";
@@ -36,10 +36,11 @@ impl Mock {
             ..Self::default()
         };
         let server = mock.clone();
-        RUNTIME.spawn(async move {
+        HTTP_CLIENT_RUNTIME.spawn(async move {
             let listener = TcpListener::from_std(listener).unwrap();
             for number in 0.. {
-                let mut stream: Box<dyn Io> = Box::new(listener.accept().await.unwrap().0);
+                let mut stream: Box<dyn ConnectionStream> =
+                    Box::new(listener.accept().await.unwrap().0);
                 if let Some(tls) = &tls {
                     let Ok(encrypted) = tls.accept(stream).await else {
                         continue;
@@ -52,7 +53,12 @@ impl Mock {
         mock
     }
 
-    async fn serve(self, mut stream: Box<dyn Io>, number: usize, answers: &'static [&'static str]) {
+    async fn serve(
+        self,
+        mut stream: Box<dyn ConnectionStream>,
+        number: usize,
+        answers: &'static [&'static str],
+    ) {
         for answer in answers {
             let mut head = String::new();
             while !head.ends_with("\r\n\r\n") {
@@ -92,20 +98,20 @@ impl Mock {
     }
 }
 
-fn client(route: Route) -> Client {
-    Client::pooled(Connector::new(route, None))
+fn client(route: ConnectionRoute) -> HttpClient {
+    HttpClient::pooled(ClientConnector::new(route, None))
 }
 
-fn request(url: &str) -> Request<Body> {
-    Request::get(url).body(Body::default()).unwrap()
+fn request(url: &str) -> Request<RequestBody> {
+    Request::get(url).body(RequestBody::default()).unwrap()
 }
 
 /// The text of the answer, or of the error.
-fn get(client: &Client, url: &str) -> String {
-    get_within(client, url, Timeout::Stall(LONG))
+fn get(client: &HttpClient, url: &str) -> String {
+    get_within(client, url, CallTimeout::Stall(LONG))
 }
 
-fn get_within(client: &Client, url: &str, timeout: Timeout) -> String {
+fn get_within(client: &HttpClient, url: &str, timeout: CallTimeout) -> String {
     let mut text = String::new();
     let read = blocking::send(client, request(url), timeout)
         .and_then(|response| Ok(response.into_body().read_to_string(&mut text)?));
@@ -114,17 +120,17 @@ fn get_within(client: &Client, url: &str, timeout: Timeout) -> String {
 
 #[test]
 fn only_a_pool_reuses_connections_and_they_outlive_the_callers_runtime() {
-    let connector = Connector::new(Route::Direct, None);
+    let connector = ClientConnector::new(ConnectionRoute::Direct, None);
     for (client, reuses) in [
-        (Client::pooled(connector.clone()), true),
-        (Client::unpooled(connector), false),
+        (HttpClient::pooled(connector.clone()), true),
+        (HttpClient::unpooled(connector), false),
     ] {
         let mock = Mock::start(&[OK; 20], None);
         for _ in 0..10 {
             let runtime = tokio::runtime::Builder::new_current_thread().build();
             runtime.unwrap().block_on(async {
                 let response = client.send(request(&mock.url())).await.unwrap();
-                assert_eq!(read(response.into_body(), 2).await.unwrap(), "ok");
+                assert_eq!(read_body(response.into_body(), 2).await.unwrap(), "ok");
             });
         }
         let distinct = std::collections::BTreeSet::from_iter(mock.connections());
@@ -135,7 +141,7 @@ fn only_a_pool_reuses_connections_and_they_outlive_the_callers_runtime() {
 #[tokio::test]
 async fn a_connection_that_the_server_has_closed_is_replaced() {
     let mock = Mock::start(&[OK], None);
-    let client = client(Route::Direct);
+    let client = client(ConnectionRoute::Direct);
     assert_eq!(get(&client, &mock.url()), "ok");
     mock.until_closed().await;
     assert_eq!(get(&client, &mock.url()), "ok");
@@ -144,7 +150,7 @@ async fn a_connection_that_the_server_has_closed_is_replaced() {
 #[test]
 fn a_request_that_was_sent_is_not_repeated() {
     let mock = Mock::start(&[OK, ""], None);
-    let client = client(Route::Direct);
+    let client = client(ConnectionRoute::Direct);
     let failed = (1..100).find(|_| get(&client, &mock.url()) != "ok");
     assert_eq!(failed, Some(mock.connections().len()));
 }
@@ -152,7 +158,7 @@ fn a_request_that_was_sent_is_not_repeated() {
 #[test]
 fn a_redirect_is_not_followed() {
     let mock = Mock::start(&["HTTP/1.1 302 Found\r\nlocation: /b\r\n\r\nmoved"], None);
-    assert_eq!(get(&client(Route::Direct), &mock.url()), "moved");
+    assert_eq!(get(&client(ConnectionRoute::Direct), &mock.url()), "moved");
     assert_eq!(mock.connections(), [0]);
 }
 
@@ -165,30 +171,39 @@ fn only_the_named_ca_is_trusted() {
     });
     let dir = ours.path();
     pki::issue_server(dir, "api", &["127.0.0.1".to_owned()], dir).unwrap();
-    let tls = https_server(&dir.join("api.pem"), &dir.join("api.key")).unwrap();
+    let tls = https_server_config(&dir.join("api.pem"), &dir.join("api.key")).unwrap();
     let mock = Mock::start(&["HTTP/1.0 200 OK\r\n\r\nok"], Some(tls.into()));
     let url = format!("https://{}/secret", mock.address);
 
     for (dir, expected) in [(&ours, "ok"), (&other, "io: invalid peer certificate")] {
         let ca = dir.path().join("ca.pem");
-        let mut cas = Cas::default();
-        cas.add(&std::fs::read(&ca).unwrap()).unwrap();
-        for tls in [Tls::new(&ca, MinVersion::Tls13), Tls::for_web(cas)] {
-            let client = Client::pooled(Connector::new(Route::Direct, Some(tls.unwrap())));
+        let mut ca_bundle = CaBundle::default();
+        ca_bundle.add(&std::fs::read(&ca).unwrap()).unwrap();
+        for tls in [
+            ClientTls::new(&ca, MinTlsVersion::Tls13),
+            ClientTls::for_web(ca_bundle),
+        ] {
+            let client = HttpClient::pooled(ClientConnector::new(
+                ConnectionRoute::Direct,
+                Some(tls.unwrap()),
+            ));
             let text = get(&client, &url);
             assert!(text.starts_with(expected), "{text}");
         }
     }
-    assert_eq!(get(&client(Route::Direct), &url), "io: no CA is trusted");
+    assert_eq!(
+        get(&client(ConnectionRoute::Direct), &url),
+        "io: no CA is trusted"
+    );
 }
 
 #[tokio::test]
 async fn a_stalled_answer_times_out_and_its_connection_closes() {
     for answers in [&["", OK], &[HALF, OK]] {
         let mock = Mock::start(answers, None);
-        let get = |timeout| get_within(&client(Route::Direct), &mock.url(), timeout);
-        assert_eq!(get(Timeout::Stall(SHORT)), "timeout: per read");
-        let deadline = Timeout::Deadline(Instant::now() + SHORT);
+        let get = |timeout| get_within(&client(ConnectionRoute::Direct), &mock.url(), timeout);
+        assert_eq!(get(CallTimeout::Stall(SHORT)), "timeout: per read");
+        let deadline = CallTimeout::Deadline(Instant::now() + SHORT);
         assert_eq!(get(deadline), "timeout: global");
         mock.until_closed().await;
     }
@@ -196,9 +211,11 @@ async fn a_stalled_answer_times_out_and_its_connection_closes() {
 
 #[tokio::test]
 async fn a_body_that_is_too_long_or_cut_off_is_an_error() {
-    let client = client(Route::Direct);
+    let client = client(ConnectionRoute::Direct);
     let response = client.send(request(&Mock::start(&[OK], None).url())).await;
-    let error = read(response.unwrap().into_body(), 1).await.unwrap_err();
+    let error = read_body(response.unwrap().into_body(), 1)
+        .await
+        .unwrap_err();
     assert_eq!(error.to_string(), "length limit exceeded");
     let text = get(&client, &Mock::start(&[HALF], None).url());
     assert!(text.contains("end of file"), "{text}");
@@ -211,7 +228,7 @@ async fn an_error_names_the_step_but_not_the_path() {
     socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let address = socket.local_addr().unwrap();
     let url = format!("http://{address}/secret");
-    let client = client(Route::Direct);
+    let client = client(ConnectionRoute::Direct);
     let error = anyhow::anyhow!(client.send(request(&url)).await.unwrap_err());
     let cause = "Connection refused (os error 111)";
     assert_eq!(
@@ -235,7 +252,9 @@ fn the_path_is_sent_unchanged_and_the_host_without_its_default_port() {
         ("https://[::1]:80", "[::1]:80"),
     ] {
         let mock = Mock::start(&[OK], None);
-        let client = client(Route::Server(Server::of(&mock.url().parse().unwrap())));
+        let client = client(ConnectionRoute::Server(ServerAddress::of(
+            &mock.url().parse().unwrap(),
+        )));
         assert_eq!(get(&client, &format!("{origin}/a/../%2E?b")), "ok");
         let head = mock.head(0);
         assert!(head.starts_with("GET /a/../%2E?b HTTP/1.1"), "{head}");
@@ -247,7 +266,7 @@ fn the_path_is_sent_unchanged_and_the_host_without_its_default_port() {
 async fn a_unix_socket_is_reached() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("socket");
-    let client = client(Route::Socket(path.clone()));
+    let client = client(ConnectionRoute::Socket(path.clone()));
     let send = || client.send(request("http://izar/"));
     assert!(matches!(send().await, Err(Error::Socket(_))));
 
@@ -263,13 +282,13 @@ async fn a_unix_socket_is_reached() {
 fn the_proxy_and_the_server_each_get_only_their_own_password() {
     let mock = Mock::start(&["HTTP/1.0 200 Connection established\r\n\r\n", OK], None);
     let address = &mock.address;
-    let proxy = Proxy::new(&format!("a:b%40@{address}")).unwrap();
+    let proxy = HttpProxy::new(&format!("a:b%40@{address}")).unwrap();
     let url = format!("http://c:d%40%2F@{address}/");
-    assert_eq!(get(&client(Route::Proxy(proxy)), &url), "ok");
+    assert_eq!(get(&client(ConnectionRoute::Proxy(proxy)), &url), "ok");
 
     assert!(mock.head(0).starts_with(&format!("CONNECT {address} ")));
     for (head, credentials) in [(mock.head(0), "a:b@"), (mock.head(1), "c:d@/")] {
-        assert!(head.contains(&basic(credentials)), "{head}");
+        assert!(head.contains(&basic_auth_value(credentials)), "{head}");
         assert_eq!(head.matches("Basic").count(), 1, "{head}");
     }
 }
@@ -281,16 +300,17 @@ fn a_proxy_that_refuses_or_is_silent_is_reported() {
         (&["", OK], SHORT, "timeout: connect"),
     ] {
         let url = Mock::start(answers, None).url();
-        let mut connector = Connector::new(Route::Proxy(Proxy::new(&url).unwrap()), None);
+        let mut connector =
+            ClientConnector::new(ConnectionRoute::Proxy(HttpProxy::new(&url).unwrap()), None);
         connector.timeout = timeout;
-        let text = get(&Client::pooled(connector), &url);
+        let text = get(&HttpClient::pooled(connector), &url);
         assert!(text.contains(expected), "{text}");
     }
 }
 
 #[test]
 fn the_environment_names_a_proxy_and_its_exceptions() {
-    let proxy = Proxy::read(|name| match name {
+    let proxy = HttpProxy::from_variables(|name| match name {
         "ALL_PROXY" => Some(String::new()),
         "https_proxy" => Some("first:1".into()),
         "HTTP_PROXY" => Some("second:2".into()),
@@ -299,7 +319,7 @@ fn the_environment_names_a_proxy_and_its_exceptions() {
     });
     let proxy = proxy.unwrap();
     assert_eq!(proxy.server.to_string(), "first:1");
-    let serves = |host: &str| proxy.serves(&Server::of(&host.parse().unwrap()));
+    let serves = |host: &str| proxy.is_used_for(&ServerAddress::of(&host.parse().unwrap()));
     let direct = "exact x.exact exact. a x.a x.B x.dot 10.0.0.1 [::1] [0::1] 192.0.2.127 [fd00::7]";
     for host in direct.split(' ') {
         assert!(!serves(host), "{host}");

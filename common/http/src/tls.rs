@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use izar_common::tls::{self, MinVersion};
+use izar_common::tls::{self, MinTlsVersion};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
@@ -11,25 +11,25 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 /// The CAs and TLS versions that a client accepts.
 #[derive(Clone)]
-pub struct Tls(pub(crate) TlsConnector);
+pub struct ClientTls(pub(crate) TlsConnector);
 
 /// The certificates of one or more bundles.
 #[derive(Default)]
-pub struct Cas(Vec<CertificateDer<'static>>);
+pub struct CaBundle(Vec<CertificateDer<'static>>);
 
-impl Tls {
+impl ClientTls {
     /// For controllers and object stores.
-    pub fn new(ca: &Path, min: MinVersion) -> anyhow::Result<Self> {
-        let mut config = Arc::unwrap_or_clone(tls::service_client(ca, min)?);
+    pub fn new(ca: &Path, min_version: MinTlsVersion) -> anyhow::Result<Self> {
+        let mut config = Arc::unwrap_or_clone(tls::service_client_config(ca, min_version)?);
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         Ok(Self(Arc::new(config).into()))
     }
 
     /// For services on the web: allows TLS 1.2, and skips the CAs that rustls cannot use.
-    pub fn for_web(cas: Cas) -> anyhow::Result<Self> {
+    pub fn for_web(ca_bundle: CaBundle) -> anyhow::Result<Self> {
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(cas.0);
-        let config = ClientConfig::builder_with_provider(tls::provider())
+        roots.add_parsable_certificates(ca_bundle.0);
+        let config = ClientConfig::builder_with_provider(tls::crypto_provider())
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_no_client_auth();
@@ -37,7 +37,7 @@ impl Tls {
     }
 }
 
-impl Cas {
+impl CaBundle {
     /// Adds the certificates in the text of a PEM file.
     pub fn add(&mut self, pem: &[u8]) -> anyhow::Result<()> {
         for certificate in CertificateDer::pem_slice_iter(pem) {

@@ -2,69 +2,74 @@
 
 use izar_common::wire::agent::EngineOptions;
 use izar_formats::model::Error;
-use izar_formats::model::config::Config;
-use izar_formats::model::config::draft::{Draft, Kind};
+use izar_formats::model::config::DecoderConfig;
+use izar_formats::model::config::draft::{DraftLayerConfig, DraftLayerKind};
 
-use crate::weights::{Checkpoint, Weights};
-use crate::{Cache, Footprint};
+use crate::weights::{CheckpointFormats, WeightFootprint};
+use crate::{KvCacheSizing, ModelFootprint};
 
-/// The draft layers of a checkpoint.
+/// The config and the weight memory of a checkpoint's draft layers.
 #[derive(Debug, Clone, PartialEq)]
-pub struct DraftLayers {
-    pub shape: Draft,
-    pub weights: Weights,
+pub struct DraftLayerFootprint {
+    pub config: DraftLayerConfig,
+    pub weights: WeightFootprint,
 }
 
-impl DraftLayers {
-    /// Fails with the reason why the checkpoint has none that can be used.
+impl DraftLayerFootprint {
+    /// Fails with the reason why the checkpoint has no usable draft layers.
     pub fn new(
-        found: Result<Draft, Error>,
-        config: &Config,
-        decoder: &Weights,
-        checkpoint: &Checkpoint<'_>,
+        draft_result: Result<DraftLayerConfig, Error>,
+        config: &DecoderConfig,
+        decoder: &WeightFootprint,
+        formats: &CheckpointFormats<'_>,
     ) -> Result<Self, String> {
-        let shape = found.map_err(|error| error.to_string())?;
+        let draft = draft_result.map_err(|error| error.to_string())?;
         Ok(Self {
-            weights: decoder.of_draft(config, &shape, checkpoint),
-            shape,
+            weights: decoder.for_draft_layers(config, &draft, formats),
+            config: draft,
         })
     }
 }
 
-impl Footprint {
+impl ModelFootprint {
     /// Says why a worker cannot propose tokens with the checkpoint's own layers.
     pub fn check_draft_layers(&self) -> Result<(), String> {
         self.draft_layers.as_ref().map(drop).map_err(String::clone)
     }
 
-    pub(crate) fn used_layers(&self, engine: &EngineOptions) -> Option<&DraftLayers> {
+    pub(crate) fn active_draft_layers(
+        &self,
+        engine: &EngineOptions,
+    ) -> Option<&DraftLayerFootprint> {
         let layers = self.draft_layers.as_ref().ok();
         layers.filter(|_| engine.uses_draft_layers())
     }
 }
 
-impl Cache {
-    /// Adds what draft layers keep. Their part of a sequence's state is always in host memory.
-    pub fn with_layers(
+impl KvCacheSizing {
+    /// Adds the KV cache and the state of draft layers. Their part of a sequence's state is always in host memory.
+    pub fn with_draft_layers(
         mut self,
-        draft: Option<&Draft>,
-        config: &Config,
+        draft: Option<&DraftLayerConfig>,
+        config: &DecoderConfig,
         engine: &EngineOptions,
     ) -> Self {
         let Some(draft) = draft else {
             return self;
         };
-        if let Kind::Joined(_) = draft.kind {
-            let alone = Config {
+        if let DraftLayerKind::Mtp(_) = draft.kind {
+            let draft_only = DecoderConfig {
                 layers: vec![draft.layer],
                 ..config.clone()
             };
             // The layer has two blocks for each of the decoder's.
-            let own = Self::new(&alone, engine);
-            self.block_bytes += 2 * own.block_bytes;
-            self.width = self.width.max(2 * own.width);
+            let draft_cache = Self::new(&draft_only, engine);
+            self.block_bytes += 2 * draft_cache.block_bytes;
+            self.max_token_elements = self
+                .max_token_elements
+                .max(2 * draft_cache.max_token_elements);
         }
-        if !self.is_on_card {
+        if !self.is_on_gpu {
             self.state_bytes += draft.state_bytes(config) as u64;
         }
         self

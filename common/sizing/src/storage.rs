@@ -1,150 +1,191 @@
-//! Decides which quantized matrices a deployment keeps as they are, and what becomes of the others.
-//! Workers load by these rules, and their memory is planned by them.
+//! Decides which quantized matrices a deployment keeps as they are, and to which format it converts the others. Workers
+//! load by these rules, and their memory is planned by them.
 
-use izar_common::wire::agent::{Device, EngineOptions, Quant};
-use izar_formats::model::config::Config;
-use izar_formats::model::quantized::{BLOCK, Code, Factors, Scheme};
-use izar_formats::model::weights::Source;
+use izar_common::wire::agent::{ComputeDevice, EngineOptions, WeightQuantization};
+use izar_formats::model::config::DecoderConfig;
+use izar_formats::model::quantized::{
+    GroupScaleFormat, QUANT_BLOCK_SIZE, QuantCodeType, QuantScheme,
+};
+use izar_formats::model::weights::WeightSource;
 
 /// Bits of a weight in Izar's own formats, with its share of the scales.
-pub(crate) const INT8_BITS: f64 = 8.5;
-pub(crate) const INT4_BITS: f64 = 5.0;
+pub(crate) const INT8_BITS_PER_WEIGHT: f64 = 8.5;
+pub(crate) const INT4_BITS_PER_WEIGHT: f64 = 5.0;
 
 /// How a deployment stores the matrices of a checkpoint.
 #[derive(Debug, Clone, Copy)]
-pub struct Storage {
-    quant: Quant,
+pub struct WeightStoragePolicy {
+    quant: WeightQuantization,
     /// The format of routed experts.
-    routed: Quant,
-    on_card: bool,
-    is_for_tables: bool,
-    precision: Precision,
+    expert_quant: WeightQuantization,
+    on_gpu: bool,
+    is_for_embeddings: bool,
+    precision: CheckpointPrecision,
 }
 
-/// What most of the weights in a checkpoint's layers are.
+/// The precision of most of the weights in a checkpoint's layers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Precision {
+pub(crate) enum CheckpointPrecision {
     Floats,
     Quantized,
     /// Some have 4 bits, and most at most 5: `Q4_K_M` gives that many to rows of some lengths.
     FourBits,
 }
 
-impl Storage {
-    pub fn new(config: &Config, source: &Source, engine: &EngineOptions) -> Self {
-        let precision = Precision::of(config, |name, shape| source.scheme(config, name, shape));
-        Self::of(precision, engine.quant, engine.device)
+impl WeightStoragePolicy {
+    pub fn new(config: &DecoderConfig, source: &WeightSource, engine: &EngineOptions) -> Self {
+        let precision =
+            CheckpointPrecision::of(config, |name, shape| source.scheme(config, name, shape));
+        Self::from_precision(precision, engine.quant, engine.device)
     }
 
-    pub(crate) fn of(precision: Precision, quant: Quant, device: Device) -> Self {
-        let on_card = device != Device::Cpu || quant == Quant::Native;
-        let (quant, routed) = match quant {
-            Quant::Int4Experts => (Quant::Int8, Quant::Int4),
+    pub(crate) fn from_precision(
+        precision: CheckpointPrecision,
+        quant: WeightQuantization,
+        device: ComputeDevice,
+    ) -> Self {
+        let on_gpu = device != ComputeDevice::Cpu || quant == WeightQuantization::Native;
+        let (quant, expert_quant) = match quant {
+            WeightQuantization::Int4Experts => (WeightQuantization::Int8, WeightQuantization::Int4),
             other => (other, other),
         };
         Self {
             quant,
-            routed,
-            on_card,
-            is_for_tables: false,
+            expert_quant,
+            on_gpu,
+            is_for_embeddings: false,
             precision,
         }
     }
 
-    /// Whether a matrix with this many inputs is kept.
-    pub fn keeps(self, scheme: Scheme, inputs: usize) -> bool {
-        // Smaller groups would mostly be padding. A card looks up embeddings without an order.
-        if scheme.group < BLOCK / 2
-            || self.on_card && self.is_for_tables && scheme.needs_order(inputs)
+    /// Whether a matrix with this many inputs keeps the checkpoint's quantization.
+    pub fn keeps_scheme(self, scheme: QuantScheme, inputs: usize) -> bool {
+        // Smaller groups would mostly be padding. A GPU looks up embeddings without a permutation.
+        if scheme.group_size < QUANT_BLOCK_SIZE / 2
+            || self.on_gpu && self.is_for_embeddings && scheme.needs_permutation(inputs)
         {
             return false;
         }
         let fits = |bits| self.row_bits(scheme, inputs, inputs) <= bits * inputs as f64;
-        match self.others() {
-            Quant::F32 | Quant::F16 | Quant::Int16 => false,
-            // A card has `native` to keep everything, so these two are there to limit its memory.
-            Quant::Int8 if self.on_card => fits(INT8_BITS),
-            Quant::Int4 if self.on_card => fits(INT4_BITS),
-            Quant::Int4 => scheme.code == Code::Integer(4),
-            Quant::Int8 | Quant::Int4Experts | Quant::Native => true,
+        match self.fallback_quant() {
+            WeightQuantization::F32 | WeightQuantization::F16 | WeightQuantization::Int16 => false,
+            // A GPU has `native` to keep everything, so int8 and int4 are chosen there to limit its memory.
+            WeightQuantization::Int8 if self.on_gpu => fits(INT8_BITS_PER_WEIGHT),
+            WeightQuantization::Int4 if self.on_gpu => fits(INT4_BITS_PER_WEIGHT),
+            WeightQuantization::Int4 => scheme.code == QuantCodeType::Integer(4),
+            WeightQuantization::Int8
+            | WeightQuantization::Int4Experts
+            | WeightQuantization::Native => true,
         }
     }
 
-    /// The format of matrices that are not kept. What the publisher of a 4-bit checkpoint has left more
-    /// precise is not rounded to 4 bits.
-    pub fn others(self) -> Quant {
+    /// The format of matrices that do not keep their scheme. What the publisher of a 4-bit checkpoint has left more
+    /// precise is not quantized to 4 bits.
+    pub fn fallback_quant(self) -> WeightQuantization {
         match (self.quant, self.precision) {
-            (Quant::Int4, Precision::FourBits) if !self.on_card => Quant::Int8,
+            (WeightQuantization::Int4, CheckpointPrecision::FourBits) if !self.on_gpu => {
+                WeightQuantization::Int8
+            }
             _ => self.quant,
         }
     }
 
-    /// The rules for the embedding and the output layer. Rounding errors matter most in these two,
-    /// because one is the input of everything, and the other decides between tokens.
-    pub fn for_tables(self) -> Self {
+    /// The rules for the embedding and the LM head. Quantization errors matter most in these two, because one is the
+    /// input of everything, and the other decides between tokens.
+    pub fn for_embeddings(self) -> Self {
         let quant = match self.quant {
-            Quant::Int4 => Quant::Int8,
+            WeightQuantization::Int4 => WeightQuantization::Int8,
             other => other,
         };
         Self {
             quant,
-            is_for_tables: true,
+            is_for_embeddings: true,
             ..self
         }
     }
 
-    /// The rules for routed experts. They are nearly all of a large mixture's weights, but a token meets
-    /// only a few of them, so their errors matter least.
+    /// The rules for routed experts. They are nearly all of a large MoE model's weights, but a token uses only a few of
+    /// them, so their errors matter least.
     pub fn for_routed_experts(self) -> Self {
         Self {
-            quant: self.routed,
+            quant: self.expert_quant,
             ..self
         }
     }
 
-    /// The format of the matrices that latent attention derives, which have lost their groups.
-    pub fn derived(self) -> Quant {
-        match self.others() {
-            Quant::Native => Quant::F16,
-            Quant::Int8 if !self.on_card && self.precision != Precision::Floats => Quant::F16,
+    /// The format of the matrices that MLA derives from `kv_b_proj`, which have lost their quantization groups.
+    pub fn mla_derived_quant(self) -> WeightQuantization {
+        match self.fallback_quant() {
+            WeightQuantization::Native => WeightQuantization::F16,
+            WeightQuantization::Int8
+                if !self.on_gpu && self.precision != CheckpointPrecision::Floats =>
+            {
+                WeightQuantization::F16
+            }
             other => other,
         }
     }
 
-    /// The memory of a kept row, in a process that has `own` of its `inputs`.
-    pub(crate) fn row_bits(self, scheme: Scheme, inputs: usize, own: usize) -> f64 {
+    /// The bits of a row that keeps its scheme, on a rank that has `shard_inputs` of its `inputs`.
+    pub(crate) fn row_bits(self, scheme: QuantScheme, inputs: usize, shard_inputs: usize) -> f64 {
         let bits = scheme.code.bits();
-        if scheme.factors == Factors::Own {
-            return own as f64 * if bits == 4 { INT4_BITS } else { INT8_BITS };
+        if scheme.scale_format == GroupScaleFormat::Builtin {
+            return shard_inputs as f64
+                * if bits == 4 {
+                    INT4_BITS_PER_WEIGHT
+                } else {
+                    INT8_BITS_PER_WEIGHT
+                };
         }
-        // A part of a scattered row has some inputs of every group. On average, half a block pads them.
-        let is_ragged = scheme.is_scattered && own < inputs && scheme.group < inputs;
-        let groups = if is_ragged { inputs } else { own }.div_ceil(scheme.group);
+        // With act-order, a shard of a row has some inputs of every group. On average, half a block pads them.
+        let is_ragged = scheme.has_act_order && shard_inputs < inputs && scheme.group_size < inputs;
+        let groups = if is_ragged { inputs } else { shard_inputs }.div_ceil(scheme.group_size);
         let columns = match is_ragged {
-            true => groups * BLOCK.max(own / groups + BLOCK / 2),
-            false => own + (groups - 1) * (scheme.group.next_multiple_of(BLOCK) - scheme.group),
+            true => groups * QUANT_BLOCK_SIZE.max(shard_inputs / groups + QUANT_BLOCK_SIZE / 2),
+            false => {
+                shard_inputs
+                    + (groups - 1)
+                        * (scheme.group_size.next_multiple_of(QUANT_BLOCK_SIZE) - scheme.group_size)
+            }
         };
 
-        if self.on_card {
-            let is_even =
-                |size| !is_ragged && scheme.group.is_multiple_of(size) && own.is_multiple_of(size);
-            let group = scheme.even_group(|size| groups == 1 || is_even(size));
-            let bits = if bits == 4 && group >= BLOCK { 4 } else { 8 };
-            let factor_bits = if scheme.code == Code::E4m3 { 32 } else { 64 };
-            return (columns.div_ceil(group) * (group * bits + factor_bits)) as f64;
+        if self.on_gpu {
+            let is_even = |size| {
+                !is_ragged
+                    && scheme.group_size.is_multiple_of(size)
+                    && shard_inputs.is_multiple_of(size)
+            };
+            let group = scheme.uniform_group_size(|size| groups == 1 || is_even(size));
+            let bits = if bits == 4 && group >= QUANT_BLOCK_SIZE {
+                4
+            } else {
+                8
+            };
+            let scale_bits = if scheme.code == QuantCodeType::E4m3 {
+                32
+            } else {
+                64
+            };
+            return (columns.div_ceil(group) * (group * bits + scale_bits)) as f64;
         }
-        let numbers = if scheme.factors == Factors::Short {
+        let values_per_scale = if scheme.scale_format == GroupScaleFormat::HalfAndZeroPoint {
             1
         } else {
             2
         };
-        let runs = scheme.run.map_or(0, |run| columns / run);
-        (columns.next_multiple_of(BLOCK) * bits + numbers * (32 * groups + 8 * runs)) as f64
+        let sub_blocks = scheme
+            .sub_block_size
+            .map_or(0, |sub_block_size| columns / sub_block_size);
+        (columns.next_multiple_of(QUANT_BLOCK_SIZE) * bits
+            + values_per_scale * (32 * groups + 8 * sub_blocks)) as f64
     }
 }
 
-impl Precision {
-    pub(crate) fn of(config: &Config, scheme: impl Fn(&str, [usize; 2]) -> Option<Scheme>) -> Self {
+impl CheckpointPrecision {
+    pub(crate) fn of(
+        config: &DecoderConfig,
+        scheme: impl Fn(&str, [usize; 2]) -> Option<QuantScheme>,
+    ) -> Self {
         // The number of weights for each number of bits; floats count as 16.
         let mut weights = [0.0; 17];
         for tensor in config.tensors() {

@@ -1,19 +1,21 @@
-//! The memory of a model's weights in each format, and the share of it that one part of a split has.
+//! The memory of a model's weights in each format, and the shard of it that one rank of a split has.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use izar_common::wire::agent::{Device, Quant};
-use izar_formats::model::config::draft::Draft;
-use izar_formats::model::config::quantization::{Method, Quantization, Rule};
-use izar_formats::model::config::{Attention, Config, LayerSpec, Wanted};
-use izar_formats::model::quantized::{Factors, Scheme};
-use izar_formats::model::weights::{Entry, Source};
+use izar_common::wire::agent::{ComputeDevice, WeightQuantization};
+use izar_formats::model::config::draft::DraftLayerConfig;
+use izar_formats::model::config::quantization::{QuantMethod, QuantRule, QuantizationConfig};
+use izar_formats::model::config::{AttentionSpec, DecoderConfig, LayerSpec, TensorSpec};
+use izar_formats::model::quantized::{GroupScaleFormat, QuantScheme};
+use izar_formats::model::weights::{TensorSummary, WeightSource};
 use serde_json::Value;
 
-use super::storage::{INT4_BITS, INT8_BITS, Precision, Storage};
+use super::storage::{
+    CheckpointPrecision, INT4_BITS_PER_WEIGHT, INT8_BITS_PER_WEIGHT, WeightStoragePolicy,
+};
 
 /// The small projections that stay in f32: routers, and what controls a recurrent state.
-const UNROUNDED: [&str; 4] = [
+const UNQUANTIZED_TENSOR_SUFFIXES: [&str; 4] = [
     ".gate.weight",
     ".shared_expert_gate.weight",
     ".in_proj_a.weight",
@@ -21,96 +23,102 @@ const UNROUNDED: [&str; 4] = [
 ];
 
 /// Quantized weights share a scale among this many inputs, and a split keeps them together.
-const GROUP: usize = 32;
+const QUANT_GROUP_SIZE: usize = 32;
 
 /// The CPU's kernels pad a matrix to a multiple of this many outputs.
-const LANES: usize = 16;
+const CPU_OUTPUT_ALIGNMENT: usize = 16;
 
 /// Bits of a weight in memory, with its share of the scales.
-pub const INT16_BITS: f64 = 16.25;
-const FP4_BITS: f64 = 4.25;
+pub const INT16_BITS_PER_WEIGHT: f64 = 16.25;
+const FP4_BITS_PER_WEIGHT: f64 = 4.25;
 
-/// The tensors of a model, summed up.
+/// The tensors of a model, summed up to compute their memory.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Weights {
-    pub precision: Precision,
-    /// How many there are of each kind.
-    matrices: BTreeMap<Matrix, u64>,
-    /// Routers, norms and the like stay in f32, and every part has them.
+pub struct WeightFootprint {
+    pub precision: CheckpointPrecision,
+    /// How many matrices there are of each kind.
+    matrices: BTreeMap<MatrixFootprint, u64>,
+    /// Routers, norms and the like stay in f32, and every rank has them.
     other_bytes: u64,
 }
 
 /// Everything that decides the memory of a matrix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Matrix {
-    role: Role,
-    division: Division,
+struct MatrixFootprint {
+    role: MatrixRole,
+    sharding: TensorSharding,
     outputs: usize,
     inputs: usize,
-    scheme: Option<Scheme>,
+    scheme: Option<QuantScheme>,
     /// The bits of a row in `native`, if it has no scheme.
     native_row_bits: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Role {
-    Table,
-    /// It belongs to a routed expert.
-    Routed,
-    /// Latent attention derives other matrices from it.
-    Derived,
-    /// The last matrix of a block. A split divides its inputs.
-    Last,
+enum MatrixRole {
+    Embedding,
+    /// A matrix of a routed expert.
+    RoutedExpert,
+    /// MLA's `kv_b_proj`, from which other matrices are derived.
+    MlaKvProjection,
+    /// The last matrix of a block. Tensor parallelism shards its inputs.
+    RowParallel,
     Other,
 }
 
-/// A tensor consists of equal units, such as heads or experts. A split keeps groups of them together
+/// A sharded tensor consists of equal units, such as heads or experts. A split keeps groups of them on one rank
 /// if there are enough groups; see `izar_models::group`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Division {
+struct TensorSharding {
     groups: usize,
     units: usize,
 }
 
 /// What is known about the formats in a model's files.
-pub enum Checkpoint<'a> {
-    /// The bits of each tensor's weights on a card, and the width of an FP8 tile, to which rows are padded.
-    Tensors(&'a Source, HashMap<String, f64>, Option<usize>),
+pub enum CheckpointFormats<'a> {
+    /// The bits of each tensor's weights on a GPU, and the width of an FP8 tile, to which rows are padded.
+    FromHeaders(&'a WeightSource, HashMap<String, f64>, Option<usize>),
     /// The bits that `config.json` implies.
-    Declared {
-        floats: f64,
-        layers: f64,
-        experts: f64,
-        tile: Option<usize>,
+    FromConfig {
+        float_bits: f64,
+        layer_bits: f64,
+        expert_bits: f64,
+        tile_width: Option<usize>,
         /// How layers are quantized, unless they are `ignored`.
-        rule: Option<Rule>,
+        rule: Option<QuantRule>,
         ignored: HashSet<String>,
     },
 }
 
-impl Weights {
-    pub fn new(config: &Config, checkpoint: &Checkpoint<'_>) -> Self {
-        let precision = Precision::of(config, |name, shape| checkpoint.scheme(config, name, shape));
-        let layer = |name: &str| {
+impl WeightFootprint {
+    pub fn new(config: &DecoderConfig, formats: &CheckpointFormats<'_>) -> Self {
+        let precision =
+            CheckpointPrecision::of(config, |name, shape| formats.scheme(config, name, shape));
+        let layer_of = |name: &str| {
             let number: usize = name.split('.').find_map(|word| word.parse().ok())?;
             config.layers.get(number).copied()
         };
-        Self::of(config, checkpoint, precision, config.tensors(), layer)
+        Self::from_tensors(config, formats, precision, config.tensors(), layer_of)
     }
 
     /// The weights of this decoder's draft layers.
-    pub fn of_draft(&self, config: &Config, draft: &Draft, checkpoint: &Checkpoint<'_>) -> Self {
-        let (tensors, layer) = (draft.tensors(config), |_: &str| Some(draft.layer));
-        Self::of(config, checkpoint, self.precision, tensors, layer)
+    pub fn for_draft_layers(
+        &self,
+        config: &DecoderConfig,
+        draft: &DraftLayerConfig,
+        formats: &CheckpointFormats<'_>,
+    ) -> Self {
+        let (tensors, layer_of) = (draft.tensors(config), |_: &str| Some(draft.layer));
+        Self::from_tensors(config, formats, self.precision, tensors, layer_of)
     }
 
-    /// `layer` finds the layer that a tensor belongs to.
-    fn of(
-        config: &Config,
-        checkpoint: &Checkpoint<'_>,
-        precision: Precision,
-        tensors: Vec<Wanted>,
-        layer: impl Fn(&str) -> Option<LayerSpec>,
+    /// `layer_of` finds the layer that a tensor belongs to.
+    fn from_tensors(
+        config: &DecoderConfig,
+        formats: &CheckpointFormats<'_>,
+        precision: CheckpointPrecision,
+        tensors: Vec<TensorSpec>,
+        layer_of: impl Fn(&str) -> Option<LayerSpec>,
     ) -> Self {
         let mut weights = Self {
             precision,
@@ -119,17 +127,19 @@ impl Weights {
         };
         for tensor in tensors {
             let name = &tensor.name;
-            let is_projection =
-                name.ends_with(".weight") && !UNROUNDED.iter().any(|end| name.ends_with(end));
+            let is_projection = name.ends_with(".weight")
+                && !UNQUANTIZED_TENSOR_SUFFIXES
+                    .iter()
+                    .any(|end| name.ends_with(end));
             match tensor.shape[..] {
                 [outputs, inputs] if is_projection => {
-                    let matrix = Matrix {
-                        role: Role::of(name),
-                        division: Division::of(layer(name), name, outputs, inputs),
+                    let matrix = MatrixFootprint {
+                        role: MatrixRole::of(name),
+                        sharding: TensorSharding::of(layer_of(name), name, outputs, inputs),
                         outputs,
                         inputs,
-                        scheme: checkpoint.scheme(config, name, [outputs, inputs]),
-                        native_row_bits: checkpoint.native_row_bits(name, inputs),
+                        scheme: formats.scheme(config, name, [outputs, inputs]),
+                        native_row_bits: formats.native_row_bits(name, inputs),
                     };
                     *weights.matrices.entry(matrix).or_default() += 1;
                 }
@@ -139,77 +149,81 @@ impl Weights {
         weights
     }
 
-    /// The memory of the largest of `split` parts.
-    pub fn bytes(&self, quant: Quant, device: Device, split: usize) -> u64 {
-        let storage = Storage::of(self.precision, quant, device);
-        let each = self
+    /// The memory of the largest of `split` shards.
+    pub fn bytes(&self, quant: WeightQuantization, device: ComputeDevice, split: usize) -> u64 {
+        let storage = WeightStoragePolicy::from_precision(self.precision, quant, device);
+        let bits = self
             .matrices
             .iter()
             .map(|(matrix, count)| *count as f64 * matrix.bits(storage, split));
-        self.other_bytes + (each.sum::<f64>() / 8.0).ceil() as u64
+        self.other_bytes + (bits.sum::<f64>() / 8.0).ceil() as u64
     }
 
     /// The memory of all routed experts.
-    pub fn routed_bytes(&self, quant: Quant, device: Device) -> u64 {
-        let storage = Storage::of(self.precision, quant, device);
+    pub fn routed_expert_bytes(&self, quant: WeightQuantization, device: ComputeDevice) -> u64 {
+        let storage = WeightStoragePolicy::from_precision(self.precision, quant, device);
         let routed = self
             .matrices
             .iter()
-            .filter(|(matrix, _)| matrix.role == Role::Routed);
-        let each = routed.map(|(matrix, count)| *count as f64 * matrix.bits(storage, 1));
-        (each.sum::<f64>() / 8.0) as u64
+            .filter(|(matrix, _)| matrix.role == MatrixRole::RoutedExpert);
+        let bits = routed.map(|(matrix, count)| *count as f64 * matrix.bits(storage, 1));
+        (bits.sum::<f64>() / 8.0) as u64
     }
 }
 
-impl Matrix {
-    /// The memory of the largest of `split` parts.
-    fn bits(self, storage: Storage, split: usize) -> f64 {
+impl MatrixFootprint {
+    /// The memory of the largest of `split` shards.
+    fn bits(self, storage: WeightStoragePolicy, split: usize) -> f64 {
         let Self { role, inputs, .. } = self;
         let storage = match role {
-            Role::Table => storage.for_tables(),
-            Role::Routed => storage.for_routed_experts(),
+            MatrixRole::Embedding => storage.for_embeddings(),
+            MatrixRole::RoutedExpert => storage.for_routed_experts(),
             _ => storage,
         };
-        let share = self.division.largest_share(split);
-        let rows = self.outputs.next_multiple_of(LANES) as f64;
-        let kept = self.scheme.filter(|scheme| storage.keeps(*scheme, inputs));
-        let quant = match (role, kept) {
-            (Role::Derived, _) => storage.derived(),
-            (Role::Last, Some(scheme)) => {
-                let own = (inputs as f64 * share).round().max(1.0) as usize;
-                return rows * storage.row_bits(scheme, inputs, own);
+        let share = self.sharding.largest_share(split);
+        let rows = self.outputs.next_multiple_of(CPU_OUTPUT_ALIGNMENT) as f64;
+        let kept_scheme = self
+            .scheme
+            .filter(|scheme| storage.keeps_scheme(*scheme, inputs));
+        let quant = match (role, kept_scheme) {
+            (MatrixRole::MlaKvProjection, _) => storage.mla_derived_quant(),
+            (MatrixRole::RowParallel, Some(scheme)) => {
+                let shard_inputs = (inputs as f64 * share).round().max(1.0) as usize;
+                return rows * storage.row_bits(scheme, inputs, shard_inputs);
             }
             (_, Some(scheme)) => return share * rows * storage.row_bits(scheme, inputs, inputs),
-            (_, None) => storage.others(),
+            (_, None) => storage.fallback_quant(),
         };
-        let padded = inputs.next_multiple_of(GROUP) as f64;
+        let padded = inputs.next_multiple_of(QUANT_GROUP_SIZE) as f64;
         let row_bits = match quant {
-            Quant::Native if self.scheme.is_none() => self.native_row_bits as f64,
-            Quant::F32 => 32.0 * inputs as f64,
-            Quant::F16 | Quant::Native => 16.0 * inputs as f64,
-            Quant::Int16 => INT16_BITS * inputs as f64,
-            Quant::Int8 | Quant::Int4Experts => INT8_BITS * padded,
-            Quant::Int4 => INT4_BITS * padded,
+            WeightQuantization::Native if self.scheme.is_none() => self.native_row_bits as f64,
+            WeightQuantization::F32 => 32.0 * inputs as f64,
+            WeightQuantization::F16 | WeightQuantization::Native => 16.0 * inputs as f64,
+            WeightQuantization::Int16 => INT16_BITS_PER_WEIGHT * inputs as f64,
+            WeightQuantization::Int8 | WeightQuantization::Int4Experts => {
+                INT8_BITS_PER_WEIGHT * padded
+            }
+            WeightQuantization::Int4 => INT4_BITS_PER_WEIGHT * padded,
         };
         share * rows * row_bits
     }
 }
 
-impl Role {
+impl MatrixRole {
     fn of(name: &str) -> Self {
         match name.rsplit('.').nth(1).unwrap_or_default() {
-            _ if is_table(name) => Self::Table,
-            _ if name.contains(".experts.") => Self::Routed,
-            "kv_b_proj" => Self::Derived,
-            "down_proj" | "w2" | "o_proj" | "out_proj" | "wo_b" => Self::Last,
+            _ if is_embedding(name) => Self::Embedding,
+            _ if name.contains(".experts.") => Self::RoutedExpert,
+            "kv_b_proj" => Self::MlaKvProjection,
+            "down_proj" | "w2" | "o_proj" | "out_proj" | "wo_b" => Self::RowParallel,
             _ => Self::Other,
         }
     }
 }
 
-impl Division {
-    /// Every part has the whole tensor.
-    const COPIED: Self = Self::even(1);
+impl TensorSharding {
+    /// Every rank has the whole tensor.
+    const REPLICATED: Self = Self::even(1);
 
     const fn even(units: usize) -> Self {
         Self {
@@ -219,19 +233,19 @@ impl Division {
     }
 
     fn of(layer: Option<LayerSpec>, name: &str, outputs: usize, inputs: usize) -> Self {
-        let channels = |width: usize| Self::even(width.div_ceil(GROUP));
-        let Some(layer) = layer.filter(|_| !is_table(name)) else {
+        let channels = |width: usize| Self::even(width.div_ceil(QUANT_GROUP_SIZE));
+        let Some(layer) = layer.filter(|_| !is_embedding(name)) else {
             return channels(outputs);
         };
-        if let Some(experts) = layer.experts().filter(|_| name.contains(".experts.")) {
+        if let Some(experts) = layer.moe().filter(|_| name.contains(".experts.")) {
             return Self::even(experts.count);
         }
         let groups = match layer.attention {
-            Attention::Latent(_) => 1,
+            AttentionSpec::Mla(_) => 1,
             _ => layer.head_groups(),
         };
         match name.rsplit('.').nth(1).unwrap_or_default() {
-            _ if name.contains(".indexer.") => Self::COPIED,
+            _ if name.contains(".indexer.") => Self::REPLICATED,
             "gate_proj" | "up_proj" | "w1" | "w3" => channels(outputs),
             "down_proj" | "w2" => channels(inputs),
             "k_proj" | "v_proj" | "in_proj_qkv" | "wo_b" => Self::even(groups),
@@ -240,128 +254,130 @@ impl Division {
                 groups,
                 units: layer.heads,
             },
-            _ => Self::COPIED,
+            _ => Self::REPLICATED,
         }
     }
 
     fn largest_share(self, split: usize) -> f64 {
-        largest_part(self.groups, self.units, split) as f64 / self.units as f64
+        largest_shard(self.groups, self.units, split) as f64 / self.units as f64
     }
 }
 
-/// The units in the largest part of a [`Division`].
-pub fn largest_part(groups: usize, units: usize, split: usize) -> usize {
-    let each = units / groups;
+/// The number of units in the largest shard of a [`TensorSharding`].
+pub fn largest_shard(groups: usize, units: usize, split: usize) -> usize {
+    let per_group = units / groups;
     match groups >= split {
-        true => each * groups.div_ceil(split),
-        false => each.div_ceil(split / groups),
+        true => per_group * groups.div_ceil(split),
+        false => per_group.div_ceil(split / groups),
     }
 }
 
-impl<'a> Checkpoint<'a> {
-    pub fn read(source: &'a Source) -> Self {
-        let Source::Safetensors(folder) = source else {
-            // What has no scheme becomes f16.
-            return Self::Tensors(source, HashMap::new(), None);
+impl<'a> CheckpointFormats<'a> {
+    pub fn read(source: &'a WeightSource) -> Self {
+        let WeightSource::Safetensors(folder) = source else {
+            // A GGUF matrix without a quantization scheme becomes f16.
+            return Self::FromHeaders(source, HashMap::new(), None);
         };
-        let bits = |entry: Entry| {
-            let bits = match (&entry.kind[..], folder.tile()) {
+        let bits = |summary: TensorSummary| {
+            let bits = match (&summary.dtype[..], folder.fp8_tile()) {
                 ("F32", _) => 32.0,
                 ("F8_E4M3", Some([_, width])) => fp8_bits(width),
-                ("F4_E2M1", _) => FP4_BITS,
+                ("F4_E2M1", _) => FP4_BITS_PER_WEIGHT,
                 _ => 16.0,
             };
-            (entry.name, bits)
+            (summary.name, bits)
         };
-        Self::Tensors(
+        Self::FromHeaders(
             source,
-            source.entries().into_iter().map(bits).collect(),
-            folder.tile().map(|[_, width]| width),
+            source.tensor_summaries().into_iter().map(bits).collect(),
+            folder.fp8_tile().map(|[_, width]| width),
         )
     }
 
     /// Reads a `config.json` that has been checked.
-    pub fn declared(text: &[u8]) -> Self {
+    pub fn from_config(text: &[u8]) -> Self {
         let json: Value =
-            serde_json::from_str(izar_formats::published::text(text).unwrap_or_default())
+            serde_json::from_str(izar_formats::hub_files::decode_text(text).unwrap_or_default())
                 .unwrap_or_default();
         let quantization = &json["quantization_config"];
-        let says = |key: &str, word: &str| {
+        let has_value = |key: &str, word: &str| {
             [&json, &json["text_config"], quantization]
                 .iter()
                 .any(|keys| keys[key] == word)
         };
-        let is_f32 = says("dtype", "float32") || says("torch_dtype", "float32");
-        let floats = if is_f32 { 32.0 } else { 16.0 };
-        let declared = Quantization::from_json(text);
-        let tile = declared
+        let is_f32 = has_value("dtype", "float32") || has_value("torch_dtype", "float32");
+        let float_bits = if is_f32 { 32.0 } else { 16.0 };
+        let declared = QuantizationConfig::from_json(text);
+        let tile_width = declared
             .as_ref()
-            .and_then(Quantization::fp8_tile)
+            .and_then(QuantizationConfig::fp8_tile)
             .map(|[_, width]| width);
-        let layers = tile.map_or(floats, fp8_bits);
-        let experts = if says("expert_dtype", "fp4") {
-            FP4_BITS
+        let layer_bits = tile_width.map_or(float_bits, fp8_bits);
+        let expert_bits = if has_value("expert_dtype", "fp4") {
+            FP4_BITS_PER_WEIGHT
         } else {
-            layers
+            layer_bits
         };
-        Self::Declared {
-            floats,
-            layers,
-            experts,
-            tile,
+        Self::FromConfig {
+            float_bits,
+            layer_bits,
+            expert_bits,
+            tile_width,
             ignored: declared
                 .iter()
                 .flat_map(|declared| &declared.ignored)
-                .map(|pattern| literal(pattern))
+                .map(|pattern| pattern_literal(pattern))
                 .collect(),
             rule: declared
-                .filter(|declared| declared.method != Method::Fp8)
+                .filter(|declared| declared.method != QuantMethod::Fp8)
                 .map(|declared| declared.rules[0]),
         }
     }
 
-    fn scheme(&self, config: &Config, name: &str, shape: [usize; 2]) -> Option<Scheme> {
+    fn scheme(&self, config: &DecoderConfig, name: &str, shape: [usize; 2]) -> Option<QuantScheme> {
         let (rule, ignored) = match self {
-            Self::Tensors(source, ..) => return source.scheme(config, name, shape),
-            Self::Declared { rule, ignored, .. } => ((*rule)?, ignored),
+            Self::FromHeaders(source, ..) => return source.scheme(config, name, shape),
+            Self::FromConfig { rule, ignored, .. } => ((*rule)?, ignored),
         };
         let words: Vec<_> = name.split('.').collect();
         let mut phrases = (1..=words.len()).flat_map(|length| words.windows(length));
         let is_ignored = phrases.any(|phrase| ignored.contains(&phrase.join(".")));
-        (name.contains("layers.") && !is_ignored).then(|| rule.scheme(shape[1], Factors::Short))
+        (name.contains("layers.") && !is_ignored)
+            .then(|| rule.scheme(shape[1], GroupScaleFormat::HalfAndZeroPoint))
     }
 
     fn native_row_bits(&self, name: &str, inputs: usize) -> u64 {
         let bits = self.native_bits(name);
-        let (Self::Tensors(_, _, tile) | Self::Declared { tile, .. }) = self;
-        let unit = match tile {
+        let (Self::FromHeaders(_, _, tile_width) | Self::FromConfig { tile_width, .. }) = self;
+        let unit = match tile_width {
             _ if bits >= 16.0 => 1,
             Some(width) if bits == fp8_bits(*width) => *width,
-            _ => GROUP,
+            _ => QUANT_GROUP_SIZE,
         };
         (inputs.next_multiple_of(unit) as f64 * bits).round() as u64
     }
 
     fn native_bits(&self, name: &str) -> f64 {
-        let stays_float =
-            || is_table(name) || name.contains(".compressor.") || name.contains(".weights_proj.");
+        let stays_float = || {
+            is_embedding(name) || name.contains(".compressor.") || name.contains(".weights_proj.")
+        };
         match self {
-            Self::Tensors(_, bits, _) => bits.get(name).copied().unwrap_or(16.0),
-            Self::Declared { experts, .. } if name.contains(".experts.") => *experts,
-            Self::Declared { floats, .. } if stays_float() => *floats,
-            Self::Declared { layers, .. } => *layers,
+            Self::FromHeaders(_, bits, _) => bits.get(name).copied().unwrap_or(16.0),
+            Self::FromConfig { expert_bits, .. } if name.contains(".experts.") => *expert_bits,
+            Self::FromConfig { float_bits, .. } if stays_float() => *float_bits,
+            Self::FromConfig { layer_bits, .. } => *layer_bits,
         }
     }
 }
 
-/// Whether a matrix has a row for each token.
-fn is_table(name: &str) -> bool {
+/// Whether a matrix has a row for each token, like the embedding and the LM head.
+fn is_embedding(name: &str) -> bool {
     name.contains(".markov_head.") || !(name.contains("layers.") || name.starts_with("mtp."))
 }
 
 /// The part of a name that a pattern such as `re:.*self_attn.*` stands for. More elaborate ones then
 /// match nothing, which is good enough for a plan.
-fn literal(pattern: &str) -> String {
+fn pattern_literal(pattern: &str) -> String {
     let plain = pattern
         .trim_start_matches("re:")
         .replace('\\', "")
@@ -369,7 +385,7 @@ fn literal(pattern: &str) -> String {
     plain.trim_matches(['.', '*', '^', '$']).to_owned()
 }
 
-/// A card has an f32 scale for each row of a tile, and converts tiles that its kernels cannot read.
+/// A GPU has an f32 scale for each row of a tile, and converts tiles that its kernels cannot read.
 fn fp8_bits(tile_width: usize) -> f64 {
     match tile_width.is_multiple_of(8) {
         true => 8.0 + 32.0 / tile_width as f64,

@@ -1,4 +1,4 @@
-//! A file that is arriving: its checked pieces are on disk, where other agents can get them.
+//! A file that is being downloaded. Its verified pieces are on disk, where other agents can get them.
 //!
 //! Nothing records which pieces have arrived. After an interruption they are found by their hashes,
 //! so a crash cannot leave a wrong record.
@@ -7,71 +7,77 @@ use std::io;
 use std::sync::Mutex;
 use std::sync::atomic::AtomicBool;
 
-use izar_common::blob::Sparse;
-use izar_common::id::{Hash, Role};
+use izar_common::blob::SparseBlob;
+use izar_common::id::{Hash, NodeRole};
 use tokio::sync::watch;
 
 use crate::lock;
-use crate::picker::Picker;
-use crate::pieces::{Layout, List};
+use crate::picker::PiecePicker;
+use crate::pieces::{PieceHashList, PieceLayout};
 
 /// Where the bytes of a file came from.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Received {
+pub struct DownloadedBytes {
     /// From an earlier download.
-    pub kept: u64,
+    pub from_earlier_download: u64,
     pub from_controllers: u64,
     pub from_agents: u64,
 }
 
-impl Received {
+impl DownloadedBytes {
     pub fn total(self) -> u64 {
-        self.kept + self.from_controllers + self.from_agents
+        self.from_earlier_download + self.from_controllers + self.from_agents
     }
 }
 
-pub struct Written {
-    pieces: Vec<bool>,
-    received: Received,
+/// Which pieces of a download are on disk.
+pub struct DownloadProgress {
+    has_piece: Vec<bool>,
+    received: DownloadedBytes,
     /// Why a piece could not be written. It ends the download.
-    failure: Option<io::Error>,
+    write_error: Option<io::Error>,
 }
 
-/// `recover`, `add` and `read` block on the disk.
-pub struct Download {
+/// One file's download. `recover_piece`, `add_piece` and `read_piece` block on the disk.
+pub struct FileDownload {
     pub hash: Hash,
-    pub layout: Layout,
-    pub file: Sparse,
-    pub picker: Mutex<Picker>,
-    pub written: watch::Sender<Written>,
+    pub layout: PieceLayout,
+    pub file: SparseBlob,
+    pub picker: Mutex<PiecePicker>,
+    pub progress: watch::Sender<DownloadProgress>,
     /// Whether another agent has got a damaged piece from here.
     pub is_suspect: AtomicBool,
-    list: List,
+    piece_hashes: PieceHashList,
 }
 
-impl Download {
-    pub fn new(hash: Hash, layout: Layout, list: List, file: Sparse) -> Self {
+impl FileDownload {
+    pub fn new(
+        hash: Hash,
+        layout: PieceLayout,
+        piece_hashes: PieceHashList,
+        file: SparseBlob,
+    ) -> Self {
         Self {
             hash,
             layout,
             file,
-            picker: Mutex::new(Picker::new(0..layout.count())),
-            written: watch::Sender::new(Written {
-                pieces: vec![false; layout.count() as usize],
-                received: Received::default(),
-                failure: None,
+            picker: Mutex::new(PiecePicker::new(0..layout.piece_count())),
+            progress: watch::Sender::new(DownloadProgress {
+                has_piece: vec![false; layout.piece_count() as usize],
+                received: DownloadedBytes::default(),
+                write_error: None,
             }),
             is_suspect: AtomicBool::new(false),
-            list,
+            piece_hashes,
         }
     }
 
     /// Keeps a piece that an earlier download left, if it is intact. Returns false at the file's end.
-    pub fn recover(&self, index: u32) -> bool {
-        match self.read(index) {
-            Ok(piece) if self.list.matches(index, &piece) => {
+    pub fn recover_piece(&self, index: u32) -> bool {
+        match self.read_piece(index) {
+            Ok(piece) if self.piece_hashes.matches(index, &piece) => {
                 lock(&self.picker).finish(index);
-                self.note(index, None);
+                self.record_piece(index, None);
                 true
             }
             Ok(_) => true,
@@ -80,51 +86,51 @@ impl Download {
     }
 
     /// Checks and stores a piece. Returns whether it is intact.
-    pub fn add(&self, index: u32, piece: &[u8], from: Role) -> bool {
-        if !self.list.matches(index, piece) {
+    pub fn add_piece(&self, index: u32, piece: &[u8], from: NodeRole) -> bool {
+        if !self.piece_hashes.matches(index, piece) {
             return false;
         }
         let is_first = lock(&self.picker).finish(index);
         if is_first {
             match self.file.write(piece, self.layout.offset(index)) {
-                Ok(()) => self.note(index, Some(from)),
+                Ok(()) => self.record_piece(index, Some(from)),
                 Err(error) => self
-                    .written
-                    .send_modify(|written| written.failure = Some(error)),
+                    .progress
+                    .send_modify(|progress| progress.write_error = Some(error)),
             }
         }
         true
     }
 
-    /// Those of the pieces that are on disk.
-    pub fn among(&self, wanted: &[u32]) -> Vec<u32> {
-        let written = self.written.borrow();
-        let has = |index: &u32| written.pieces.get(*index as usize) == Some(&true);
-        wanted.iter().copied().filter(has).collect()
+    /// Returns those of the `requested` pieces that are on disk.
+    pub fn available_pieces(&self, requested: &[u32]) -> Vec<u32> {
+        let progress = self.progress.borrow();
+        let has = |index: &u32| progress.has_piece.get(*index as usize) == Some(&true);
+        requested.iter().copied().filter(has).collect()
     }
 
-    pub fn read(&self, index: u32) -> io::Result<Vec<u8>> {
+    pub fn read_piece(&self, index: u32) -> io::Result<Vec<u8>> {
         let mut piece = vec![0; self.layout.length(index)];
         self.file.read(&mut piece, self.layout.offset(index))?;
         Ok(piece)
     }
 
     /// What has arrived so far, or why the rest cannot be stored.
-    pub fn received(&self) -> io::Result<Received> {
-        let written = self.written.borrow();
-        match &written.failure {
+    pub fn downloaded_bytes(&self) -> io::Result<DownloadedBytes> {
+        let progress = self.progress.borrow();
+        match &progress.write_error {
             Some(error) => Err(io::Error::new(error.kind(), error.to_string())),
-            None => Ok(written.received),
+            None => Ok(progress.received),
         }
     }
 
-    fn note(&self, index: u32, from: Option<Role>) {
-        self.written.send_modify(|written| {
-            written.pieces[index as usize] = true;
+    fn record_piece(&self, index: u32, from: Option<NodeRole>) {
+        self.progress.send_modify(|progress| {
+            progress.has_piece[index as usize] = true;
             let count = match from {
-                None => &mut written.received.kept,
-                Some(Role::Controller) => &mut written.received.from_controllers,
-                Some(Role::Agent) => &mut written.received.from_agents,
+                None => &mut progress.received.from_earlier_download,
+                Some(NodeRole::Controller) => &mut progress.received.from_controllers,
+                Some(NodeRole::Agent) => &mut progress.received.from_agents,
             };
             *count += self.layout.length(index) as u64;
         });

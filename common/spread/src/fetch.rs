@@ -1,4 +1,4 @@
-//! Fetches a file: gets its list, keeps what is already here, and keeps sources busy with the rest.
+//! Fetches a file: gets its piece hashes, keeps the pieces that are already here, and keeps sources busy with the rest.
 
 use std::collections::HashMap;
 use std::io;
@@ -7,31 +7,31 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use izar_common::id::Role;
-use izar_common::manifest::File;
-use izar_common::quic::{Connection, bulk};
+use izar_common::id::NodeRole;
+use izar_common::manifest::ManifestFile;
+use izar_common::quic::{PeerConnection, bulk};
 use izar_common::tasks;
 use rand::seq::SliceRandom;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use crate::download::{Download, Received};
-use crate::pieces::{Layout, List};
-use crate::protocol::{Answer, Peer, Request, ask};
-use crate::source::{Failure, REDIAL, Source};
-use crate::swarm::Swarm;
-use crate::{blocking, lock};
+use crate::download::{DownloadedBytes, FileDownload};
+use crate::pieces::{PieceHashList, PieceLayout};
+use crate::protocol::{PieceRequest, PieceResponse, SwarmPeer, send_request};
+use crate::source::{PieceSource, PieceSourceError, REDIAL_BACKOFF};
+use crate::swarm::AgentSwarm;
+use crate::{lock, offload_io};
 
 /// Agents that a file is pulled from at once, in addition to all controllers.
-const AGENTS: usize = 8;
-/// Pauses between searches for sources. They start short, because agents start together.
-const SEARCH_FIRST: Duration = Duration::from_millis(100);
-const SEARCH_MOST: Duration = Duration::from_secs(2);
+const MAX_AGENT_SOURCES_PER_FILE: usize = 8;
+/// The intervals between searches for sources. They start short, because agents start together.
+const INITIAL_PEER_SEARCH_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_PEER_SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a source is left alone if it lacks the file, and if it sent a damaged piece.
-const AFTER_MISSING: Duration = Duration::from_millis(500);
-const AFTER_DAMAGE: Duration = Duration::from_secs(600);
+const MISSING_FILE_BACKOFF: Duration = Duration::from_millis(500);
+const DAMAGED_PIECE_BACKOFF: Duration = Duration::from_secs(600);
 /// A fetch fails if no piece arrives for this long.
-const GIVE_UP: Duration = Duration::from_secs(90);
+const DOWNLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Why a file was not fetched. The next attempt keeps the pieces that have arrived.
 #[derive(Debug, thiserror::Error)]
@@ -45,13 +45,13 @@ pub enum Error {
 }
 
 /// Fetches the files of one model. Its connections, at most one to each node, close with it.
-pub struct Fetcher {
-    swarm: Arc<Swarm>,
-    sources: Mutex<HashMap<Peer, Arc<Source>>>,
+pub struct ModelFileFetcher {
+    swarm: Arc<AgentSwarm>,
+    sources: Mutex<HashMap<SwarmPeer, Arc<PieceSource>>>,
 }
 
-impl Fetcher {
-    pub fn new(swarm: Arc<Swarm>) -> Self {
+impl ModelFileFetcher {
+    pub fn new(swarm: Arc<AgentSwarm>) -> Self {
         Self {
             swarm,
             sources: Mutex::default(),
@@ -61,122 +61,130 @@ impl Fetcher {
     /// Brings a file into the store. `progress` gets the bytes that are here. Cancellation-safe.
     pub async fn fetch(
         &self,
-        file: &File,
+        file: &ManifestFile,
         progress: &(dyn Fn(u64) + Sync),
-    ) -> Result<Received, Error> {
+    ) -> Result<DownloadedBytes, Error> {
         let store = &self.swarm.store;
-        let list = self.list(file).await?;
-        let Some(sparse) = store.sparse(file.hash, file.bytes).await? else {
-            return Ok(Received {
-                kept: file.bytes,
-                ..Received::default()
+        let piece_hashes = self.fetch_piece_hashes(file).await?;
+        let Some(sparse) = store.open_sparse(file.hash, file.bytes).await? else {
+            return Ok(DownloadedBytes {
+                from_earlier_download: file.bytes,
+                ..DownloadedBytes::default()
             });
         };
-        let download = Arc::new(Download::new(file.hash, Layout(file.bytes), list, sparse));
-        let _shared = self.swarm.share(&download);
-        for index in 0..download.layout.count() {
-            let earlier = download.clone();
-            if !blocking(move || Ok(earlier.recover(index))).await? {
+        let download = Arc::new(FileDownload::new(
+            file.hash,
+            PieceLayout(file.bytes),
+            piece_hashes,
+            sparse,
+        ));
+        let _sharing = self.swarm.share(&download);
+        for index in 0..download.layout.piece_count() {
+            let recovering = download.clone();
+            if !offload_io(move || Ok(recovering.recover_piece(index))).await? {
                 break;
             }
-            progress(download.received()?.total());
+            progress(download.downloaded_bytes()?.total());
         }
 
-        let turn = self.swarm.download_turns.acquire().await;
-        let received = self.pull(&download, progress).await?;
-        drop(turn);
+        let permit = self.swarm.download_permits.acquire().await;
+        let received = self.pull_pieces(&download, progress).await?;
+        drop(permit);
 
-        let whole = download.clone();
-        blocking(move || whole.file.complete()).await?;
+        let finished = download.clone();
+        offload_io(move || finished.file.complete()).await?;
         if download.is_suspect.load(Relaxed) && !store.rehash(file.hash, |_| Duration::ZERO).await?
         {
             return Err(io::Error::other("it was damaged on this disk").into());
         }
-        let Received {
-            kept,
+        let DownloadedBytes {
+            from_earlier_download,
             from_controllers,
             from_agents,
         } = received;
-        log::info!(file = file.name, kept, from_controllers, from_agents; "fetched a model file");
+        log::info!(file = file.name, kept = from_earlier_download, from_controllers, from_agents; "fetched a model file");
         Ok(received)
     }
 
-    async fn list(&self, file: &File) -> Result<List, Error> {
+    async fn fetch_piece_hashes(&self, file: &ManifestFile) -> Result<PieceHashList, Error> {
         // All agents ask the same controller first, so that only that one reads the whole file.
-        let mut sessions = self.swarm.controllers();
+        let mut sessions = self.swarm.controller_sessions();
         let first = file.hash.short() as usize % sessions.len().max(1);
         sessions.rotate_left(first);
 
-        let mut failed = Error::Missing;
+        let mut last_error = Error::Missing;
         for session in sessions {
-            let source = self.source(peer_of(&session), Role::Controller);
+            let source = self.source(peer_of(&session), NodeRole::Controller);
             let connection = source.connect().await.unwrap_or(session);
-            match list_from(&connection, file).await {
-                Ok(Some(list)) => return Ok(list),
+            match request_piece_hashes(&connection, file).await {
+                Ok(Some(piece_hashes)) => return Ok(piece_hashes),
                 Ok(None) => {}
-                Err(error) => failed = Error::Sources(format!("{}: {error:#}", source.peer.node)),
+                Err(error) => {
+                    last_error = Error::Sources(format!("{}: {error:#}", source.peer.node))
+                }
             }
         }
-        Err(failed)
+        Err(last_error)
     }
 
-    async fn pull(
+    async fn pull_pieces(
         &self,
-        download: &Arc<Download>,
+        download: &Arc<FileDownload>,
         progress: &(dyn Fn(u64) + Sync),
-    ) -> Result<Received, Error> {
-        let mut written = download.written.subscribe();
-        let mut pulls = Pulls::default();
+    ) -> Result<DownloadedBytes, Error> {
+        let mut download_progress = download.progress.subscribe();
+        let mut pulls = ActivePulls::default();
         let mut searches = JoinSet::new();
-        let mut pause = SEARCH_FIRST;
+        let mut search_interval = INITIAL_PEER_SEARCH_INTERVAL;
         let mut next_search = Instant::now();
-        let mut last_piece = Instant::now();
+        let mut last_piece_at = Instant::now();
         loop {
-            let received = download.received()?;
+            let received = download.downloaded_bytes()?;
             progress(received.total());
             if received.total() == download.layout.0 {
                 return Ok(received);
             }
             tokio::select! {
-                _ = written.changed() => last_piece = Instant::now(),
-                () = sleep_until(last_piece + GIVE_UP) => {
+                _ = download_progress.changed() => last_piece_at = Instant::now(),
+                () = sleep_until(last_piece_at + DOWNLOAD_STALL_TIMEOUT) => {
                     return Err(Error::Sources(pulls.last_failure.unwrap_or("none answers".into())));
                 }
                 () = sleep_until(next_search) => {
-                    self.use_controllers(download, &mut pulls);
-                    self.search(download, &mut searches);
-                    next_search = Instant::now() + pause;
-                    pause = SEARCH_MOST.min(pause * 2);
+                    self.pull_from_controllers(download, &mut pulls);
+                    self.search_peers(download, &mut searches);
+                    next_search = Instant::now() + search_interval;
+                    search_interval = MAX_PEER_SEARCH_INTERVAL.min(search_interval * 2);
                 }
                 Some(found) = searches.join_next() => {
                     for peer in found.unwrap_or_default() {
-                        pulls.start(self.source(peer, Role::Agent), download, None);
+                        pulls.start(self.source(peer, NodeRole::Agent), download, None);
                     }
                 }
                 Some(Ok((peer, result))) = pulls.tasks.join_next() => {
-                    pulls.ended(peer, result);
-                    self.use_controllers(download, &mut pulls);
+                    pulls.handle_result(peer, result);
+                    self.pull_from_controllers(download, &mut pulls);
                 }
             }
         }
     }
 
-    fn use_controllers(&self, download: &Arc<Download>, pulls: &mut Pulls) {
-        for session in self.swarm.controllers() {
-            let source = self.source(peer_of(&session), Role::Controller);
+    fn pull_from_controllers(&self, download: &Arc<FileDownload>, pulls: &mut ActivePulls) {
+        for session in self.swarm.controller_sessions() {
+            let source = self.source(peer_of(&session), NodeRole::Controller);
             pulls.start(source, download, Some(session));
         }
     }
 
     /// Asks every controller for agents, so that every one learns of this download.
-    fn search(&self, download: &Download, searches: &mut JoinSet<Vec<Peer>>) {
+    fn search_peers(&self, download: &FileDownload, searches: &mut JoinSet<Vec<SwarmPeer>>) {
         if !self.swarm.between_agents {
             return;
         }
-        for session in self.swarm.controllers() {
-            let request = Request::Locate(download.hash);
+        for session in self.swarm.controller_sessions() {
+            let request = PieceRequest::Locate(download.hash);
             searches.spawn(tasks::job("piece-search", async move {
-                let Ok(Answer::Peers(mut peers)) = ask(&session, &request).await else {
+                let Ok(PieceResponse::Peers(mut peers)) = send_request(&session, &request).await
+                else {
                     return Vec::new();
                 };
                 peers.shuffle(&mut rand::rng());
@@ -185,9 +193,14 @@ impl Fetcher {
         }
     }
 
-    fn source(&self, peer: Peer, role: Role) -> Arc<Source> {
-        let new =
-            |peer: &Peer| Arc::new(Source::new(self.swarm.endpoint.clone(), peer.clone(), role));
+    fn source(&self, peer: SwarmPeer, role: NodeRole) -> Arc<PieceSource> {
+        let new = |peer: &SwarmPeer| {
+            Arc::new(PieceSource::new(
+                self.swarm.endpoint.clone(),
+                peer.clone(),
+                role,
+            ))
+        };
         lock(&self.sources)
             .entry(peer)
             .or_insert_with_key(new)
@@ -195,31 +208,35 @@ impl Fetcher {
     }
 }
 
-/// The sources of one file. Dropping this stops them.
+/// The running pulls of one file, one for each source. Dropping this stops them.
 #[derive(Default)]
-struct Pulls {
-    tasks: JoinSet<(Peer, Result<(), Failure>)>,
-    active: HashMap<Peer, Role>,
-    not_before: HashMap<Peer, Instant>,
+struct ActivePulls {
+    tasks: JoinSet<(SwarmPeer, Result<(), PieceSourceError>)>,
+    active: HashMap<SwarmPeer, NodeRole>,
+    backoff_until: HashMap<SwarmPeer, Instant>,
     last_failure: Option<String>,
 }
 
-impl Pulls {
+impl ActivePulls {
     /// Starts to pull, unless the source is in use, has failed recently or is one too many.
     fn start(
         &mut self,
-        source: Arc<Source>,
-        download: &Arc<Download>,
-        session: Option<Connection>,
+        source: Arc<PieceSource>,
+        download: &Arc<FileDownload>,
+        session: Option<PeerConnection>,
     ) {
         let peer = source.peer.clone();
-        let agents = self.active.values().filter(|role| **role == Role::Agent);
-        let is_surplus = source.role == Role::Agent && agents.count() >= AGENTS;
-        let has_failed = self
-            .not_before
+        let agents = self
+            .active
+            .values()
+            .filter(|role| **role == NodeRole::Agent);
+        let is_surplus =
+            source.role == NodeRole::Agent && agents.count() >= MAX_AGENT_SOURCES_PER_FILE;
+        let is_backing_off = self
+            .backoff_until
             .get(&peer)
             .is_some_and(|when| *when > Instant::now());
-        if is_surplus || has_failed || self.active.contains_key(&peer) {
+        if is_surplus || is_backing_off || self.active.contains_key(&peer) {
             return;
         }
         self.active.insert(peer.clone(), source.role);
@@ -229,46 +246,51 @@ impl Pulls {
             .spawn_on(tasks::job("piece-download", pull), bulk::runtime());
     }
 
-    fn ended(&mut self, peer: Peer, result: Result<(), Failure>) {
+    fn handle_result(&mut self, peer: SwarmPeer, result: Result<(), PieceSourceError>) {
         let role = self.active.remove(&peer);
         let Err(failure) = result else {
             return;
         };
-        let pause = match failure {
-            Failure::Missing => AFTER_MISSING,
-            Failure::Damaged => AFTER_DAMAGE,
-            Failure::Lost(_) if role == Some(Role::Controller) => SEARCH_MOST,
-            Failure::Lost(_) => REDIAL,
+        let backoff = match failure {
+            PieceSourceError::Missing => MISSING_FILE_BACKOFF,
+            PieceSourceError::Damaged => DAMAGED_PIECE_BACKOFF,
+            PieceSourceError::Connection(_) if role == Some(NodeRole::Controller) => {
+                MAX_PEER_SEARCH_INTERVAL
+            }
+            PieceSourceError::Connection(_) => REDIAL_BACKOFF,
         };
         log::debug!(source:% = peer.node, failure:%; "a source of a model file failed");
         self.last_failure = Some(format!("{}: {failure}", peer.node));
-        self.not_before.insert(peer, Instant::now() + pause);
+        self.backoff_until.insert(peer, Instant::now() + backoff);
     }
 }
 
-fn peer_of(session: &Connection) -> Peer {
-    Peer {
+fn peer_of(session: &PeerConnection) -> SwarmPeer {
+    SwarmPeer {
         node: session.peer().node.clone(),
         address: session.remote_addr(),
     }
 }
 
-/// Waits for a list for as long as the controller makes progress. `None` if it lacks the file.
-async fn list_from(connection: &Connection, file: &File) -> anyhow::Result<Option<List>> {
-    let mut hashed = None;
+/// Waits for a file's piece hashes for as long as the controller makes progress. `None` if it lacks the file.
+async fn request_piece_hashes(
+    connection: &PeerConnection,
+    file: &ManifestFile,
+) -> anyhow::Result<Option<PieceHashList>> {
+    let mut last_progress = None;
     loop {
-        match ask(connection, &Request::List(file.hash)).await? {
-            Answer::List(bytes) => {
-                let list = List::new(bytes, file.hash, Layout(file.bytes));
-                return list
+        match send_request(connection, &PieceRequest::List(file.hash)).await? {
+            PieceResponse::List(bytes) => {
+                let piece_hashes = PieceHashList::new(bytes, file.hash, PieceLayout(file.bytes));
+                return piece_hashes
                     .map(Some)
                     .context("its list of pieces does not fit the file");
             }
-            Answer::Hashing(now) => ensure!(
-                hashed.replace(now) != Some(now),
+            PieceResponse::Hashing(progress) => ensure!(
+                last_progress.replace(progress) != Some(progress),
                 "reading the file has stalled"
             ),
-            Answer::Missing => return Ok(None),
+            PieceResponse::Missing => return Ok(None),
             _ => bail!("its answer does not fit the request"),
         }
     }

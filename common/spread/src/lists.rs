@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use izar_common::blob::{self, Hasher, Store};
+use izar_common::blob::{self, BlobStore, Sha256Hasher};
 use izar_common::id::Hash;
 use izar_common::quic::bulk;
 use izar_common::tasks;
@@ -16,92 +16,104 @@ use izar_common::wire;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
-use crate::pieces::is_spread;
-use crate::protocol::Answer;
-use crate::stored::Stored;
-use crate::{blocking, lock};
+use crate::complete_file::CompleteFile;
+use crate::pieces::is_sent_in_pieces;
+use crate::protocol::PieceResponse;
+use crate::{lock, offload_io};
 
 /// Files that are hashed at once, each on two threads.
-const AT_ONCE: usize = 4;
-/// How long a request waits for a list before it is told the progress.
-const WAIT: Duration = Duration::from_secs(5);
+const MAX_CONCURRENT_FILE_HASHES: usize = 4;
+/// How long a request waits for a hash list before it gets the progress instead.
+const HASH_LIST_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a result stays in memory, for agents that ask at about the same time.
-const REMEMBER: Duration = Duration::from_secs(5);
+const HASH_LIST_CACHE_TTL: Duration = Duration::from_secs(5);
 
-pub struct Lists {
-    store: Store,
+pub struct PieceHashStore {
+    store: BlobStore,
     /// At most one for each stored file.
-    recent: Mutex<HashMap<Hash, watch::Receiver<Option<Arc<Answer>>>>>,
-    hashing: Semaphore,
+    recent: Mutex<HashMap<Hash, watch::Receiver<Option<Arc<PieceResponse>>>>>,
+    hashing_permits: Semaphore,
     hashed_pieces: AtomicU64,
 }
 
-impl Lists {
-    pub fn new(store: Store) -> Self {
+impl PieceHashStore {
+    pub fn new(store: BlobStore) -> Self {
         Self {
             store,
             recent: Mutex::default(),
-            hashing: Semaphore::new(AT_ONCE),
+            hashing_permits: Semaphore::new(MAX_CONCURRENT_FILE_HASHES),
             hashed_pieces: AtomicU64::new(0),
         }
     }
 
-    /// Answers `Request::List`.
-    pub async fn answer(self: &Arc<Self>, hash: Hash, file: Stored) -> Arc<Answer> {
+    /// Responds to `PieceRequest::List`.
+    pub async fn respond(self: &Arc<Self>, hash: Hash, file: CompleteFile) -> Arc<PieceResponse> {
         let mut result = lock(&self.recent)
             .entry(hash)
-            .or_insert_with(|| self.clone().start(hash, file))
+            .or_insert_with(|| self.clone().spawn_load(hash, file))
             .clone();
-        drop(timeout(WAIT, result.wait_for(Option::is_some)).await);
-        let answer = result.borrow().clone();
-        answer.unwrap_or_else(|| Arc::new(Answer::Hashing(self.hashed_pieces.load(Relaxed))))
+        drop(timeout(HASH_LIST_WAIT_TIMEOUT, result.wait_for(Option::is_some)).await);
+        let response = result.borrow().clone();
+        response
+            .unwrap_or_else(|| Arc::new(PieceResponse::Hashing(self.hashed_pieces.load(Relaxed))))
     }
 
     /// The list on disk, if it is intact.
-    pub async fn saved(&self, hash: Hash) -> Option<Answer> {
-        let frame = tokio::fs::read(self.store.piece_list(&hash)).await.ok()?;
-        let (answer, _) = wire::decode::<Answer>(&frame).ok()?;
-        matches!(&answer, Answer::List(list) if list.starts_with(&hash.0)).then_some(answer)
+    pub async fn read_saved(&self, hash: Hash) -> Option<PieceResponse> {
+        let frame = tokio::fs::read(self.store.piece_list_path(&hash))
+            .await
+            .ok()?;
+        let (response, _) = wire::decode::<PieceResponse>(&frame).ok()?;
+        matches!(&response, PieceResponse::List(list) if list.starts_with(&hash.0))
+            .then_some(response)
     }
 
-    /// Has a list made again when it is next needed.
-    pub async fn forget(&self, hash: Hash) {
-        let path = self.store.piece_list(&hash);
-        // Usually another controller has made it.
-        let _ = blocking(move || std::fs::remove_file(path)).await;
+    /// Deletes a saved list, so that it is computed again when it is next needed.
+    pub async fn invalidate(&self, hash: Hash) {
+        let path = self.store.piece_list_path(&hash);
+        // The file is usually absent, because another controller has made the list.
+        let _ = offload_io(move || std::fs::remove_file(path)).await;
     }
 
-    fn start(self: Arc<Self>, hash: Hash, file: Stored) -> watch::Receiver<Option<Arc<Answer>>> {
+    fn spawn_load(
+        self: Arc<Self>,
+        hash: Hash,
+        file: CompleteFile,
+    ) -> watch::Receiver<Option<Arc<PieceResponse>>> {
         let (done, result) = watch::channel(None);
-        bulk::runtime().spawn(tasks::indispensable("piece-list", async move {
-            let answer = match self.clone().load(hash, file).await {
+        bulk::runtime().spawn(tasks::vital_until_done("piece-list", async move {
+            let response = match self.clone().load_or_compute(hash, file).await {
                 Ok(list) => list,
                 Err(error) => {
-                    // Sets a damaged copy aside, so that the controller fetches it again.
+                    // Moves a damaged copy away, so that the controller fetches it again.
                     let store = self.store.clone();
                     tokio::spawn(tasks::job("file-check", async move {
                         store.verify(hash, Duration::ZERO).await
                     }));
-                    Answer::Failed(error.to_string())
+                    PieceResponse::Failed(error.to_string())
                 }
             };
-            done.send_replace(Some(Arc::new(answer)));
-            sleep(REMEMBER).await;
+            done.send_replace(Some(Arc::new(response)));
+            sleep(HASH_LIST_CACHE_TTL).await;
             lock(&self.recent).remove(&hash);
         }));
         result
     }
 
-    async fn load(self: Arc<Self>, hash: Hash, file: Stored) -> io::Result<Answer> {
-        let path = self.store.piece_list(&hash);
-        if let Some(list) = self.saved(hash).await {
+    async fn load_or_compute(
+        self: Arc<Self>,
+        hash: Hash,
+        file: CompleteFile,
+    ) -> io::Result<PieceResponse> {
+        let path = self.store.piece_list_path(&hash);
+        if let Some(list) = self.read_saved(hash).await {
             return Ok(list);
         }
 
-        let _turn = self.hashing.acquire().await;
+        let _permit = self.hashing_permits.acquire().await;
         let lists = self.clone();
-        blocking(move || {
-            let list = Answer::List(lists.make(hash, &file)?);
+        offload_io(move || {
+            let list = PieceResponse::List(lists.compute(hash, &file)?);
             // The frame's checksum finds an interrupted write.
             if let Err(error) = std::fs::write(&path, wire::to_bytes(&list)) {
                 log::warn!(path:% = path.display(), error:%; "cannot save the hashes of a file's pieces");
@@ -111,24 +123,28 @@ impl Lists {
         .await
     }
 
-    fn make(&self, hash: Hash, file: &Stored) -> io::Result<Vec<u8>> {
-        if !is_spread(file.layout.0) {
+    fn compute(&self, hash: Hash, file: &CompleteFile) -> io::Result<Vec<u8>> {
+        if !is_sent_in_pieces(file.layout.0) {
             return Err(io::Error::other("its copy has the wrong size"));
         }
         let mut list = hash.0.to_vec();
-        let mut whole = Hasher::default();
+        let mut file_hasher = Sha256Hasher::default();
         std::thread::scope(|scope| {
             let (pieces, queue) = std::sync::mpsc::sync_channel::<Vec<u8>>(1);
-            scope.spawn(|| queue.into_iter().for_each(|piece| whole.update(&piece)));
-            for index in 0..file.layout.count() {
-                let piece = file.read(index)?;
+            scope.spawn(|| {
+                queue
+                    .into_iter()
+                    .for_each(|piece| file_hasher.update(&piece))
+            });
+            for index in 0..file.layout.piece_count() {
+                let piece = file.read_piece(index)?;
                 list.extend(blob::hash(&piece).0);
                 pieces.send(piece).map_err(io::Error::other)?;
                 self.hashed_pieces.fetch_add(1, Relaxed);
             }
             io::Result::Ok(())
         })?;
-        if whole.finish() != hash {
+        if file_hasher.finish() != hash {
             return Err(io::Error::other("its copy is damaged"));
         }
         Ok(list)

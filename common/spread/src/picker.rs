@@ -5,32 +5,34 @@ use std::time::{Duration, Instant};
 
 /// A source chooses among the first missing pieces: enough for a hundred agents to get different
 /// ones, and few enough to be in the page cache when they are passed on.
-pub const WINDOW: usize = 256;
-/// At the end of a file, a piece that takes this long is also requested from another source.
-const OVERDUE: Duration = Duration::from_secs(2);
+pub const REQUEST_WINDOW_PIECES: usize = 256;
+/// At the end of a file, a piece that takes this long is also requested from another source (endgame mode).
+const ENDGAME_PIECE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The missing pieces, each with the time when a source began to send it.
-pub struct Picker(BTreeMap<u32, Option<Instant>>);
+pub struct PiecePicker(BTreeMap<u32, Option<Instant>>);
 
-impl Picker {
+impl PiecePicker {
     pub fn new(missing: impl Iterator<Item = u32>) -> Self {
         Self(missing.map(|index| (index, None)).collect())
     }
 
-    pub fn wanted(&self, now: Instant) -> Vec<u32> {
-        let is_end = self.0.values().all(Option::is_some);
+    pub fn pieces_to_request(&self, now: Instant) -> Vec<u32> {
+        let is_endgame = self.0.values().all(Option::is_some);
         self.0
             .iter()
-            .filter(|(_, since)| since.is_none_or(|since| is_end && now >= since + OVERDUE))
+            .filter(|(_, since)| {
+                since.is_none_or(|since| is_endgame && now >= since + ENDGAME_PIECE_TIMEOUT)
+            })
             .map(|(index, _)| *index)
-            .take(WINDOW)
+            .take(REQUEST_WINDOW_PIECES)
             .collect()
     }
 
     /// Notes that a piece begins to arrive. Returns false if it is not needed from this source.
     pub fn claim(&mut self, index: u32, now: Instant) -> bool {
         match self.0.get_mut(&index) {
-            Some(since) if since.is_none_or(|since| now >= since + OVERDUE) => {
+            Some(since) if since.is_none_or(|since| now >= since + ENDGAME_PIECE_TIMEOUT) => {
                 *since = Some(now);
                 true
             }
@@ -39,9 +41,9 @@ impl Picker {
     }
 
     /// Ends the claim that was made at this time.
-    pub fn release(&mut self, index: u32, claimed: Instant) {
+    pub fn release(&mut self, index: u32, claimed_at: Instant) {
         if let Some(since) = self.0.get_mut(&index) {
-            since.take_if(|since| *since == claimed);
+            since.take_if(|since| *since == claimed_at);
         }
     }
 
@@ -58,17 +60,17 @@ mod tests {
     #[test]
     fn a_piece_is_requested_twice_only_if_it_is_late_and_no_other_is_left() {
         let start = Instant::now();
-        let late = start + OVERDUE;
-        let mut picker = Picker::new(0..2);
+        let late = start + ENDGAME_PIECE_TIMEOUT;
+        let mut picker = PiecePicker::new(0..2);
         assert!(picker.claim(0, start) && !picker.claim(0, start) && !picker.claim(2, start));
-        assert_eq!(picker.wanted(late), [1]);
+        assert_eq!(picker.pieces_to_request(late), [1]);
 
         assert!(picker.claim(1, late));
-        assert_eq!(picker.wanted(late), [0]);
+        assert_eq!(picker.pieces_to_request(late), [0]);
         assert!(picker.claim(0, late));
         picker.release(0, start);
         picker.release(1, late);
-        assert_eq!(picker.wanted(late), [1]);
+        assert_eq!(picker.pieces_to_request(late), [1]);
         assert!(picker.finish(0) && !picker.finish(0));
     }
 }

@@ -1,26 +1,26 @@
-//! The messages of an `Open::Pieces` stream, which an agent opens for one request. Needs level 2.
+//! The messages of a `StreamKind::Pieces` stream, which an agent opens for one request. Needs level 2.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use izar_common::id::{Hash, NodeId};
-use izar_common::quic::{Connection, Receiver, Sender};
-use izar_common::wire::handshake::Open;
-use izar_common::wire::peer::raw;
-use izar_common::wire::{Tagged, Wire};
+use izar_common::quic::{PeerConnection, StreamReceiver, StreamSender};
+use izar_common::wire::handshake::StreamKind;
+use izar_common::wire::peer::raw_bytes;
+use izar_common::wire::{Tagged, WireMessage};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 /// The longest wait for a message, or for more bytes of a piece.
-pub(crate) const STALL: Duration = Duration::from_secs(30);
+pub(crate) const STREAM_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The most files that a controller remembers for one agent.
-pub(crate) const FILES: usize = 8192;
+pub(crate) const MAX_TRACKED_FILES_PER_AGENT: usize = 8192;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Request {
+pub enum PieceRequest {
     /// To a controller, at the start of a session. Answered by `Noted`.
-    Offer(Tagged<Offer>),
+    Offer(Tagged<FileOffer>),
     /// To a controller: which agents have pieces of this file? The asking one will have some, too.
     Locate(Hash),
     /// To a controller: the hashes of a file's pieces. Answered by `List` or `Hashing`.
@@ -32,14 +32,14 @@ pub enum Request {
     /// A piece of this file arrived with a wrong hash. Answered by `Noted`.
     Damaged(Hash),
 }
-impl Wire for Request {
-    const TYPE: u16 = 90;
-    const LIMIT: usize = 10 * FILES;
+impl WireMessage for PieceRequest {
+    const MESSAGE_TYPE: u16 = 90;
+    const MAX_PAYLOAD_BYTES: usize = 10 * MAX_TRACKED_FILES_PER_AGENT;
 }
 
 /// What an agent passes on to others.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Offer {
+pub struct FileOffer {
     /// Its UDP port, at the address that its session comes from.
     pub port: u16,
     /// [`Hash::short`] of each file.
@@ -47,14 +47,14 @@ pub struct Offer {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum PieceResponse {
     Noted,
-    Peers(Vec<Tagged<Peer>>),
+    Peers(Vec<Tagged<SwarmPeer>>),
     /// The hash of the file, and then that of each piece.
-    List(#[serde(with = "raw")] Vec<u8>),
+    List(#[serde(with = "raw_bytes")] Vec<u8>),
     /// The list is not ready. The number grows for as long as the controller makes progress.
     Hashing(u64),
-    /// The source is free to send.
+    /// The source has granted an upload slot, and is free to send.
     Turn,
     /// The raw bytes of this piece follow.
     Piece(u32),
@@ -64,40 +64,46 @@ pub enum Answer {
     Missing,
     Failed(String),
 }
-impl Wire for Answer {
-    const TYPE: u16 = 91;
+impl WireMessage for PieceResponse {
+    const MESSAGE_TYPE: u16 = 91;
     /// The list of the largest file.
-    const LIMIT: usize = 17 << 20;
+    const MAX_PAYLOAD_BYTES: usize = 17 << 20;
 }
 
 /// A node that has pieces.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Peer {
+pub struct SwarmPeer {
     pub node: NodeId,
     pub address: SocketAddr,
 }
 
-/// Sends a request on a new stream, and returns its answer.
-pub(crate) async fn ask(connection: &Connection, request: &Request) -> anyhow::Result<Answer> {
-    let (mut tx, mut rx) = connection.open_bi(Open::Pieces).await?;
-    exchange(&mut tx, &mut rx, request).await
+/// Sends a request on a new stream, and returns its response.
+pub(crate) async fn send_request(
+    connection: &PeerConnection,
+    request: &PieceRequest,
+) -> anyhow::Result<PieceResponse> {
+    let (mut tx, mut rx) = connection.open_bi(StreamKind::Pieces).await?;
+    round_trip(&mut tx, &mut rx, request).await
 }
 
-pub(crate) async fn exchange(
-    tx: &mut Sender,
-    rx: &mut Receiver,
-    request: &Request,
-) -> anyhow::Result<Answer> {
-    timeout(STALL, tx.send(request)).await??;
-    match timeout(STALL, rx.expect::<Answer>())
+pub(crate) async fn round_trip(
+    tx: &mut StreamSender,
+    rx: &mut StreamReceiver,
+    request: &PieceRequest,
+) -> anyhow::Result<PieceResponse> {
+    timeout(STREAM_STALL_TIMEOUT, tx.send(request)).await??;
+    match timeout(STREAM_STALL_TIMEOUT, rx.expect::<PieceResponse>())
         .await
         .context("no answer")??
     {
-        Answer::Failed(reason) => bail!("{reason:.500}"),
-        answer => Ok(answer),
+        PieceResponse::Failed(reason) => bail!("{reason:.500}"),
+        response => Ok(response),
     }
 }
 
-pub(crate) async fn reply(tx: &mut Sender, answer: &Answer) -> anyhow::Result<()> {
-    Ok(timeout(STALL, tx.send(answer)).await??)
+pub(crate) async fn send_response(
+    tx: &mut StreamSender,
+    response: &PieceResponse,
+) -> anyhow::Result<()> {
+    Ok(timeout(STREAM_STALL_TIMEOUT, tx.send(response)).await??)
 }

@@ -1,89 +1,98 @@
-//! A controller's part: it answers agents with lists, pieces and each other's addresses.
+//! A controller's part: it serves hash lists and pieces to agents, and tells them each other's addresses.
 
 use std::sync::{Arc, Mutex};
 
 use anyhow::bail;
-use izar_common::blob::Store;
-use izar_common::quic::{Connection, Receiver, Sender, bulk};
+use izar_common::blob::BlobStore;
+use izar_common::quic::{PeerConnection, StreamReceiver, StreamSender, bulk};
 use izar_common::tasks;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::lists::Lists;
+use crate::lists::PieceHashStore;
 use crate::lock;
-use crate::protocol::{Answer, Request, STALL, reply};
-use crate::tracker::Tracker;
-use crate::upload::Uploads;
+use crate::protocol::{PieceRequest, PieceResponse, STREAM_STALL_TIMEOUT, send_response};
+use crate::tracker::PeerTracker;
+use crate::upload::PieceUploader;
 
-/// Requests for lists that are answered at once. The list of a 690 GB file has 5 MB.
-const LISTS: usize = 16;
+/// The hash list of a 690 GB file has 5 MB.
+const MAX_CONCURRENT_HASH_LIST_SENDS: usize = 16;
 
 /// Serves the model files of a controller.
-pub struct Seed {
-    uploads: Uploads,
-    lists: Arc<Lists>,
-    sending_lists: Semaphore,
-    tracker: Mutex<Tracker>,
+pub struct ControllerSeeder {
+    uploader: PieceUploader,
+    hash_lists: Arc<PieceHashStore>,
+    hash_list_permits: Semaphore,
+    tracker: Mutex<PeerTracker>,
 }
 
-impl Seed {
-    pub fn new(store: Store) -> Arc<Self> {
+impl ControllerSeeder {
+    pub fn new(store: BlobStore) -> Arc<Self> {
         Arc::new(Self {
-            uploads: Uploads::new(store.clone()),
-            lists: Arc::new(Lists::new(store)),
-            sending_lists: Semaphore::new(LISTS),
+            uploader: PieceUploader::new(store.clone()),
+            hash_lists: Arc::new(PieceHashStore::new(store)),
+            hash_list_permits: Semaphore::new(MAX_CONCURRENT_HASH_LIST_SENDS),
             tracker: Mutex::default(),
         })
     }
 
-    /// Answers an agent's `Open::Pieces` stream in the background.
-    pub fn serve(self: &Arc<Self>, connection: &Connection, tx: Sender, rx: Receiver) {
-        let (seed, connection) = (self.clone(), connection.clone());
+    /// Serves an agent's `StreamKind::Pieces` stream in the background.
+    pub fn serve(
+        self: &Arc<Self>,
+        connection: &PeerConnection,
+        tx: StreamSender,
+        rx: StreamReceiver,
+    ) {
+        let (seeder, connection) = (self.clone(), connection.clone());
         bulk::runtime().spawn(tasks::job("piece-request", async move {
-            if let Err(error) = seed.answer(&connection, tx, rx).await {
+            if let Err(error) = seeder.handle_request(&connection, tx, rx).await {
                 log::debug!(agent:% = connection.peer().node, error:%; "a request for pieces ended early");
             }
         }));
     }
 
-    async fn answer(
+    async fn handle_request(
         &self,
-        connection: &Connection,
-        mut tx: Sender,
-        mut rx: Receiver,
+        connection: &PeerConnection,
+        mut tx: StreamSender,
+        mut rx: StreamReceiver,
     ) -> anyhow::Result<()> {
-        let request = timeout(STALL, rx.expect::<Request>()).await?;
-        let answer = match request.inspect_err(|error| connection.refuse_frame(error))? {
-            Request::Want(hash, wanted) => {
-                return self.uploads.serve(hash, &wanted, None, tx, rx).await;
+        let request = timeout(STREAM_STALL_TIMEOUT, rx.expect::<PieceRequest>()).await?;
+        let response = match request.inspect_err(|error| connection.refuse_frame(error))? {
+            PieceRequest::Want(hash, requested) => {
+                return self.uploader.serve(hash, &requested, None, tx, rx).await;
             }
-            Request::Offer(offer) => {
-                lock(&self.tracker).offer(connection, offer.0);
-                Answer::Noted
+            PieceRequest::Offer(offer) => {
+                lock(&self.tracker).record_offer(connection, offer.0);
+                PieceResponse::Noted
             }
-            Request::Locate(hash) => {
-                Answer::Peers(lock(&self.tracker).locate(&connection.peer().node, hash))
+            PieceRequest::Locate(hash) => {
+                PieceResponse::Peers(lock(&self.tracker).locate(&connection.peer().node, hash))
             }
-            Request::List(hash) => match self.uploads.open(hash).await {
+            PieceRequest::List(hash) => match self.uploader.open(hash).await {
                 Ok(file) => {
-                    let list = self.lists.answer(hash, file).await;
-                    let _turn = self.sending_lists.acquire().await;
-                    return reply(&mut tx, &list).await;
+                    let list = self.hash_lists.respond(hash, file).await;
+                    let _permit = self.hash_list_permits.acquire().await;
+                    return send_response(&mut tx, &list).await;
                 }
                 // If this copy is lost, agents may still have theirs.
-                Err(answer) => {
-                    let _turn = self.sending_lists.acquire().await;
-                    return reply(&mut tx, &self.lists.saved(hash).await.unwrap_or(answer)).await;
+                Err(response) => {
+                    let _permit = self.hash_list_permits.acquire().await;
+                    return send_response(
+                        &mut tx,
+                        &self.hash_lists.read_saved(hash).await.unwrap_or(response),
+                    )
+                    .await;
                 }
             },
-            Request::Damaged(hash) => {
-                // Either the file or its list is wrong.
-                self.uploads.check(hash);
-                self.lists.forget(hash).await;
-                Answer::Noted
+            PieceRequest::Damaged(hash) => {
+                // Either the file or its hash list is wrong.
+                self.uploader.verify_in_background(hash);
+                self.hash_lists.invalidate(hash).await;
+                PieceResponse::Noted
             }
-            Request::Take(_) => bail!("it is not the agent's turn"),
+            PieceRequest::Take(_) => bail!("it is not the agent's turn"),
         };
-        reply(&mut tx, &answer).await
+        send_response(&mut tx, &response).await
     }
 }

@@ -5,186 +5,196 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, ensure};
 use futures_util::future::try_join_all;
-use izar_common::id::Role;
-use izar_common::quic::{Connection, Endpoint, Profile, Receiver};
+use izar_common::id::NodeRole;
+use izar_common::quic::{ConnectionProfile, PeerConnection, QuicEndpoint, StreamReceiver};
 use izar_common::tasks;
-use izar_common::wire::handshake::Open;
+use izar_common::wire::handshake::StreamKind;
 use tokio::io::AsyncReadExt;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
-use crate::download::Download;
-use crate::protocol::{Answer, Peer, Request, STALL, ask, exchange};
-use crate::{blocking, lock};
+use crate::download::FileDownload;
+use crate::protocol::{
+    PieceRequest, PieceResponse, STREAM_STALL_TIMEOUT, SwarmPeer, round_trip, send_request,
+};
+use crate::{lock, offload_io};
 
 /// Requests at once to a controller, which may be the only source, and may read from an object store.
-const CONTROLLER_REQUESTS: usize = 4;
-/// After this time a source makes room for another, which may be faster or have other pieces.
-const ROTATE: Duration = Duration::from_secs(20);
-/// The pause while all missing pieces are on their way.
-const IDLE: Duration = Duration::from_millis(200);
-/// The pause before an unreachable node is dialled again.
-pub const REDIAL: Duration = Duration::from_secs(10);
+const PARALLEL_REQUESTS_PER_CONTROLLER: usize = 4;
+/// After this time a source is replaced by another, which may be faster or have other pieces.
+const SOURCE_ROTATION_INTERVAL: Duration = Duration::from_secs(20);
+/// How often to check for new work while all missing pieces are in flight.
+const PICKER_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The backoff before an unreachable node is dialled again.
+pub const REDIAL_BACKOFF: Duration = Duration::from_secs(10);
 
 /// Why a source is given up.
 #[derive(Debug, thiserror::Error)]
-pub enum Failure {
+pub enum PieceSourceError {
     #[error("it does not have the file")]
     Missing,
     #[error("it sent a damaged piece")]
     Damaged,
     #[error("{0:#}")]
-    Lost(#[from] anyhow::Error),
+    Connection(#[from] anyhow::Error),
 }
 
-pub struct Source {
-    pub peer: Peer,
-    pub role: Role,
-    endpoint: Endpoint,
+/// A controller or agent that pieces are pulled from.
+pub struct PieceSource {
+    pub peer: SwarmPeer,
+    pub role: NodeRole,
+    endpoint: QuicEndpoint,
     /// Held while dialling, so that all files share one connection.
-    link: Mutex<Link>,
+    connection_state: Mutex<SourceConnectionState>,
 }
 
-enum Link {
+enum SourceConnectionState {
     New,
-    Open(Connection),
+    Open(PeerConnection),
     Unreachable(Instant),
 }
 
-/// A piece that is on its way. If this is dropped before it has arrived, it is wanted again.
-struct Claim<'a> {
-    download: &'a Download,
+/// A piece that is in flight. If this is dropped before the piece has arrived, it is requested again.
+struct PieceClaim<'a> {
+    download: &'a FileDownload,
     index: u32,
-    since: Instant,
+    claimed_at: Instant,
 }
 
-impl Drop for Claim<'_> {
+impl Drop for PieceClaim<'_> {
     fn drop(&mut self) {
-        lock(&self.download.picker).release(self.index, self.since);
+        lock(&self.download.picker).release(self.index, self.claimed_at);
     }
 }
 
-impl Source {
-    pub fn new(endpoint: Endpoint, peer: Peer, role: Role) -> Self {
+impl PieceSource {
+    pub fn new(endpoint: QuicEndpoint, peer: SwarmPeer, role: NodeRole) -> Self {
         Self {
             peer,
             role,
             endpoint,
-            link: Mutex::new(Link::New),
+            connection_state: Mutex::new(SourceConnectionState::New),
         }
     }
 
     /// Pulls pieces for a while. A controller's `session` is used if no other connection gets through.
     pub async fn pull(
         &self,
-        download: &Arc<Download>,
-        session: Option<Connection>,
-    ) -> Result<(), Failure> {
+        download: &Arc<FileDownload>,
+        session: Option<PeerConnection>,
+    ) -> Result<(), PieceSourceError> {
         let connection = &self
             .connect()
             .await
             .or(session)
             .context("it is unreachable")?;
         let requests = match self.role {
-            Role::Controller => CONTROLLER_REQUESTS,
-            Role::Agent => 1,
+            NodeRole::Controller => PARALLEL_REQUESTS_PER_CONTROLLER,
+            NodeRole::Agent => 1,
         };
-        let end = Instant::now() + ROTATE;
+        let deadline = Instant::now() + SOURCE_ROTATION_INTERVAL;
         let loops = (0..requests).map(|_| async move {
-            while Instant::now() < end {
-                pull_one(connection, download).await?;
+            while Instant::now() < deadline {
+                pull_piece(connection, download).await?;
             }
-            Ok::<(), Failure>(())
+            Ok::<(), PieceSourceError>(())
         });
         let pulled = try_join_all(loops).await;
 
-        if let Err(Failure::Damaged) = pulled {
+        if let Err(PieceSourceError::Damaged) = pulled {
             log::warn!(source:% = self.peer.node, hash:% = download.hash; "a piece of a model file arrived damaged; using other sources");
             // In its own task, because the download may end first.
-            let (connection, complaint) = (connection.clone(), Request::Damaged(download.hash));
+            let (connection, damage_report) =
+                (connection.clone(), PieceRequest::Damaged(download.hash));
             tokio::spawn(tasks::job("piece-complaint", async move {
-                ask(&connection, &complaint).await
+                send_request(&connection, &damage_report).await
             }));
         }
         pulled.map(drop)
     }
 
-    pub async fn connect(&self) -> Option<Connection> {
-        let mut link = self.link.lock().await;
-        match &*link {
-            Link::Open(connection) if connection.close_reason().is_none() => {
+    pub async fn connect(&self) -> Option<PeerConnection> {
+        let mut state = self.connection_state.lock().await;
+        match &*state {
+            SourceConnectionState::Open(connection) if connection.close_reason().is_none() => {
                 return Some(connection.clone());
             }
-            Link::Unreachable(since) if since.elapsed() < REDIAL => return None,
+            SourceConnectionState::Unreachable(since) if since.elapsed() < REDIAL_BACKOFF => {
+                return None;
+            }
             _ => {}
         }
-        let Peer { node, address } = &self.peer;
+        let SwarmPeer { node, address } = &self.peer;
         match self
             .endpoint
-            .connect(*address, self.role, Some(node), Profile::Bulk)
+            .connect(*address, self.role, Some(node), ConnectionProfile::Bulk)
             .await
         {
             Ok(connection) => {
-                *link = Link::Open(connection.clone());
+                *state = SourceConnectionState::Open(connection.clone());
                 Some(connection)
             }
             Err(error) => {
-                if !matches!(*link, Link::Unreachable(_)) {
+                if !matches!(*state, SourceConnectionState::Unreachable(_)) {
                     log::info!(source:% = node, error:%; "cannot reach a source of model files");
                 }
-                *link = Link::Unreachable(Instant::now());
+                *state = SourceConnectionState::Unreachable(Instant::now());
                 None
             }
         }
     }
 }
 
-async fn pull_one(connection: &Connection, download: &Arc<Download>) -> Result<(), Failure> {
-    let wanted = || lock(&download.picker).wanted(Instant::now());
-    let pieces = wanted();
+async fn pull_piece(
+    connection: &PeerConnection,
+    download: &Arc<FileDownload>,
+) -> Result<(), PieceSourceError> {
+    let pieces_to_request = || lock(&download.picker).pieces_to_request(Instant::now());
+    let pieces = pieces_to_request();
     if pieces.is_empty() {
-        sleep(IDLE).await;
+        sleep(PICKER_POLL_INTERVAL).await;
         return Ok(());
     }
     let (mut tx, mut rx) = connection
-        .open_bi(Open::Pieces)
+        .open_bi(StreamKind::Pieces)
         .await
         .context("ask for a piece")?;
-    let mut answer = exchange(&mut tx, &mut rx, &Request::Want(download.hash, pieces)).await?;
-    if answer == Answer::Turn {
-        answer = exchange(&mut tx, &mut rx, &Request::Take(wanted())).await?;
+    let mut response =
+        round_trip(&mut tx, &mut rx, &PieceRequest::Want(download.hash, pieces)).await?;
+    if response == PieceResponse::Turn {
+        response = round_trip(&mut tx, &mut rx, &PieceRequest::Take(pieces_to_request())).await?;
     }
-    let index = match answer {
-        Answer::Piece(index) => index,
-        Answer::NotYet => return Ok(()),
-        Answer::Missing => return Err(Failure::Missing),
+    let index = match response {
+        PieceResponse::Piece(index) => index,
+        PieceResponse::NotYet => return Ok(()),
+        PieceResponse::Missing => return Err(PieceSourceError::Missing),
         _ => return Err(anyhow!("its answer does not fit the request").into()),
     };
 
-    let since = Instant::now();
-    if !lock(&download.picker).claim(index, since) {
+    let claimed_at = Instant::now();
+    if !lock(&download.picker).claim(index, claimed_at) {
         // Another source has just chosen it, too. Dropping the stream stops this one.
         return Ok(());
     }
-    let _claim = Claim {
+    let _claim = PieceClaim {
         download,
         index,
-        since,
+        claimed_at,
     };
-    let piece = receive(rx, download.layout.length(index)).await?;
+    let piece = receive_piece(rx, download.layout.length(index)).await?;
     let (download, from) = (download.clone(), connection.peer().role);
-    let is_intact = blocking(move || Ok(download.add(index, &piece, from)))
+    let is_intact = offload_io(move || Ok(download.add_piece(index, &piece, from)))
         .await
         .context("check a piece")?;
-    is_intact.then_some(()).ok_or(Failure::Damaged)
+    is_intact.then_some(()).ok_or(PieceSourceError::Damaged)
 }
 
-async fn receive(rx: Receiver, length: usize) -> anyhow::Result<Vec<u8>> {
-    let (mut stream, start) = rx.into_parts();
+async fn receive_piece(rx: StreamReceiver, length: usize) -> anyhow::Result<Vec<u8>> {
+    let (mut stream, buffered) = rx.into_parts();
     let mut piece = Vec::with_capacity(length);
-    piece.extend_from_slice(&start);
+    piece.extend_from_slice(&buffered);
     while piece.len() < length {
-        let count = timeout(STALL, stream.read_buf(&mut piece))
+        let count = timeout(STREAM_STALL_TIMEOUT, stream.read_buf(&mut piece))
             .await
             .context("it stopped sending")??;
         ensure!(count > 0, "it cannot read the file");

@@ -10,29 +10,34 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, bail};
-use izar_common::blob::Store;
+use izar_common::blob::BlobStore;
 use izar_common::id::Hash;
-use izar_common::quic::{Connection, Endpoint, Receiver, Sender, bulk};
+use izar_common::quic::{PeerConnection, QuicEndpoint, StreamReceiver, StreamSender, bulk};
 use izar_common::tasks;
-use izar_common::wire::handshake::Open;
+use izar_common::wire::handshake::StreamKind;
 use izar_common::wire::{Tagged, level};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::download::Download;
-use crate::protocol::{Answer, FILES, Offer, Request, STALL, ask, reply};
-use crate::upload::Uploads;
-use crate::{blocking, lock};
+use crate::download::FileDownload;
+use crate::protocol::{
+    FileOffer, MAX_TRACKED_FILES_PER_AGENT, PieceRequest, PieceResponse, STREAM_STALL_TIMEOUT,
+    send_request, send_response,
+};
+use crate::upload::PieceUploader;
+use crate::{lock, offload_io};
 
 /// Files that an agent downloads at once, so that the end of one does not leave the link idle.
-const DOWNLOADS: usize = 3;
+const MAX_CONCURRENT_DOWNLOADS: usize = 3;
 
 /// How agents pass model files on to each other.
 #[derive(Debug, Clone, Copy, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-pub struct Settings {
+#[serde(expecting = "struct Settings")]
+#[schemars(rename = "Settings")]
+pub struct SpreadSettings {
     /// Whether this agent exchanges model files with other agents. Default true. If not, it fetches
     /// them only from controllers.
     pub between_agents: bool,
@@ -40,7 +45,7 @@ pub struct Settings {
     pub port: u16,
 }
 
-impl Default for Settings {
+impl Default for SpreadSettings {
     fn default() -> Self {
         Self {
             between_agents: true,
@@ -49,47 +54,47 @@ impl Default for Settings {
     }
 }
 
-/// An agent's exchange of model files with the other nodes of its site.
-pub struct Swarm {
-    pub(crate) endpoint: Endpoint,
-    pub(crate) store: Store,
+/// An agent's transfers of model files to and from the other nodes of its site.
+pub struct AgentSwarm {
+    pub(crate) endpoint: QuicEndpoint,
+    pub(crate) store: BlobStore,
     pub(crate) between_agents: bool,
-    pub(crate) download_turns: Semaphore,
-    downloads: Mutex<HashMap<Hash, Arc<Download>>>,
-    sessions: Mutex<Vec<Session>>,
-    uploads: Uploads,
+    pub(crate) download_permits: Semaphore,
+    downloads: Mutex<HashMap<Hash, Arc<FileDownload>>>,
+    sessions: Mutex<Vec<ControllerSession>>,
+    uploader: PieceUploader,
 }
 
-struct Session {
-    connection: Connection,
+struct ControllerSession {
+    connection: PeerConnection,
     /// The `files` of its last assignment.
-    allowed: Vec<u64>,
+    allowed_files: Vec<u64>,
 }
 
-impl Swarm {
+impl AgentSwarm {
     /// Binds a socket beside the agent's `endpoint`, and serves other agents until `stop`.
     pub fn start(
-        endpoint: &Endpoint,
-        store: Store,
-        settings: Settings,
+        endpoint: &QuicEndpoint,
+        store: BlobStore,
+        settings: SpreadSettings,
     ) -> anyhow::Result<Arc<Self>> {
         let swarm = Arc::new(Self {
             endpoint: endpoint
-                .for_files(settings.port, settings.between_agents)
+                .bind_file_port(settings.port, settings.between_agents)
                 .context("spread.port")?,
-            uploads: Uploads::new(store.clone()),
+            uploader: PieceUploader::new(store.clone()),
             store,
             between_agents: settings.between_agents,
-            download_turns: Semaphore::new(DOWNLOADS),
+            download_permits: Semaphore::new(MAX_CONCURRENT_DOWNLOADS),
             downloads: Mutex::default(),
             sessions: Mutex::default(),
         });
         let serving = swarm.clone();
-        bulk::runtime().spawn(tasks::indispensable("piece-listener", async move {
+        bulk::runtime().spawn(tasks::vital_until_done("piece-listener", async move {
             while let Some(connection) = serving.endpoint.accept().await {
                 tokio::spawn(tasks::job(
                     "piece-connection",
-                    serving.clone().serve(connection),
+                    serving.clone().serve_connection(connection),
                 ));
             }
         }));
@@ -97,35 +102,36 @@ impl Swarm {
     }
 
     /// Uses a controller for as long as this session is open, unless it is too old.
-    pub fn join(&self, session: &Connection) {
-        if session.level() < level::SECOND {
+    pub fn add_controller(&self, session: &PeerConnection) {
+        if session.level() < level::FEATURE_LEVEL_2 {
             return;
         }
         let mut sessions = lock(&self.sessions);
-        sessions.retain(Session::is_open);
-        sessions.push(Session {
+        sessions.retain(ControllerSession::is_open);
+        sessions.push(ControllerSession {
             connection: session.clone(),
-            allowed: Vec::new(),
+            allowed_files: Vec::new(),
         });
     }
 
     /// Notes the `files` of an assignment. The first ones make this agent a source for others.
-    pub fn allow(self: &Arc<Self>, connection: &Connection, files: &[u64]) {
+    pub fn allow_sharing(self: &Arc<Self>, connection: &PeerConnection, files: &[u64]) {
         let mut sessions = lock(&self.sessions);
-        let is_same =
-            |session: &&mut Session| session.connection.stable_id() == connection.stable_id();
+        let is_same = |session: &&mut ControllerSession| {
+            session.connection.stable_id() == connection.stable_id()
+        };
         let Some(session) = sessions.iter_mut().find(is_same) else {
             return;
         };
-        if self.between_agents && session.allowed.is_empty() && !files.is_empty() {
+        if self.between_agents && session.allowed_files.is_empty() && !files.is_empty() {
             let (swarm, connection) = (self.clone(), connection.clone());
             tokio::spawn(tasks::job("piece-offer", async move {
-                if let Err(error) = swarm.offer(&connection).await {
+                if let Err(error) = swarm.send_offer(&connection).await {
                     log::debug!(error:%; "cannot tell a controller which model files are here");
                 }
             }));
         }
-        session.allowed = files.to_vec();
+        session.allowed_files = files.to_vec();
     }
 
     /// Closes the socket and all transfers.
@@ -134,7 +140,7 @@ impl Swarm {
     }
 
     /// The open sessions, in the same order on every agent.
-    pub(crate) fn controllers(&self) -> Vec<Connection> {
+    pub(crate) fn controller_sessions(&self) -> Vec<PeerConnection> {
         let sessions = lock(&self.sessions);
         let open = sessions.iter().filter(|session| session.is_open());
         let mut connections: Vec<_> = open.map(|session| session.connection.clone()).collect();
@@ -143,25 +149,27 @@ impl Swarm {
     }
 
     /// Passes on the pieces of a download until the result is dropped.
-    pub(crate) fn share(&self, download: &Arc<Download>) -> Shared<'_> {
+    pub(crate) fn share(&self, download: &Arc<FileDownload>) -> DownloadShareGuard<'_> {
         lock(&self.downloads).insert(download.hash, download.clone());
-        Shared(self, download.hash)
+        DownloadShareGuard(self, download.hash)
     }
 
-    async fn offer(&self, session: &Connection) -> anyhow::Result<()> {
+    async fn send_offer(&self, session: &PeerConnection) -> anyhow::Result<()> {
         let store = self.store.clone();
-        let offer = Offer {
+        let offer = FileOffer {
             port: self.endpoint.local_addr().port(),
-            files: blocking(move || files_in(&store)).await?,
+            files: offload_io(move || list_files(&store)).await?,
         };
-        ask(session, &Request::Offer(Tagged(offer))).await.map(drop)
+        send_request(session, &PieceRequest::Offer(Tagged(offer)))
+            .await
+            .map(drop)
     }
 
-    async fn serve(self: Arc<Self>, connection: Connection) {
-        while let Ok((Open::Pieces, tx, rx)) = connection.accept_bi().await {
+    async fn serve_connection(self: Arc<Self>, connection: PeerConnection) {
+        while let Ok((StreamKind::Pieces, tx, rx)) = connection.accept_bi().await {
             let (swarm, connection) = (self.clone(), connection.clone());
             tokio::spawn(tasks::job("piece-request", async move {
-                if let Err(error) = swarm.answer(&connection, tx, rx).await {
+                if let Err(error) = swarm.handle_request(&connection, tx, rx).await {
                     log::debug!(agent:% = connection.peer().node, error:%; "a request for pieces ended early");
                 }
             }));
@@ -169,63 +177,64 @@ impl Swarm {
         connection.close("done");
     }
 
-    async fn answer(
+    async fn handle_request(
         &self,
-        connection: &Connection,
-        mut tx: Sender,
-        mut rx: Receiver,
+        connection: &PeerConnection,
+        mut tx: StreamSender,
+        mut rx: StreamReceiver,
     ) -> anyhow::Result<()> {
-        let request = timeout(STALL, rx.expect::<Request>()).await?;
+        let request = timeout(STREAM_STALL_TIMEOUT, rx.expect::<PieceRequest>()).await?;
         match request.inspect_err(|error| connection.refuse_frame(error))? {
-            Request::Want(hash, _) | Request::Damaged(hash) if !self.is_allowed(hash) => {
-                reply(&mut tx, &Answer::Missing).await
+            PieceRequest::Want(hash, _) | PieceRequest::Damaged(hash) if !self.is_allowed(hash) => {
+                send_response(&mut tx, &PieceResponse::Missing).await
             }
-            Request::Want(hash, wanted) => {
-                self.uploads
-                    .serve(hash, &wanted, self.download(hash), tx, rx)
+            PieceRequest::Want(hash, requested) => {
+                self.uploader
+                    .serve(hash, &requested, self.download(hash), tx, rx)
                     .await
             }
-            Request::Damaged(hash) => {
+            PieceRequest::Damaged(hash) => {
                 match self.download(hash) {
                     Some(download) => download.is_suspect.store(true, Relaxed),
-                    None => self.uploads.check(hash),
+                    None => self.uploader.verify_in_background(hash),
                 }
-                reply(&mut tx, &Answer::Noted).await
+                send_response(&mut tx, &PieceResponse::Noted).await
             }
             _ => bail!("agents do not answer this request"),
         }
     }
 
     fn is_allowed(&self, hash: Hash) -> bool {
-        let allows = |session: &Session| {
-            session.is_open() && session.allowed.binary_search(&hash.short()).is_ok()
+        let allows = |session: &ControllerSession| {
+            session.is_open() && session.allowed_files.binary_search(&hash.short()).is_ok()
         };
         lock(&self.sessions).iter().any(allows)
     }
 
-    fn download(&self, hash: Hash) -> Option<Arc<Download>> {
+    fn download(&self, hash: Hash) -> Option<Arc<FileDownload>> {
         lock(&self.downloads).get(&hash).cloned()
     }
 }
 
-impl Session {
+impl ControllerSession {
     fn is_open(&self) -> bool {
         self.connection.close_reason().is_none()
     }
 }
 
-pub(crate) struct Shared<'a>(&'a Swarm, Hash);
+/// Keeps a download available to other agents until it is dropped.
+pub(crate) struct DownloadShareGuard<'a>(&'a AgentSwarm, Hash);
 
-impl Drop for Shared<'_> {
+impl Drop for DownloadShareGuard<'_> {
     fn drop(&mut self) {
         lock(&self.0.downloads).remove(&self.1);
     }
 }
 
-/// Complete files and partial ones. Blocks on the disk.
-fn files_in(store: &Store) -> io::Result<Vec<u64>> {
+/// Returns the short hashes of the store's complete and partial files. Blocks on the disk.
+fn list_files(store: &BlobStore) -> io::Result<Vec<u64>> {
     let mut files = Vec::new();
-    for entry in std::fs::read_dir(store.dir())?.take(FILES) {
+    for entry in std::fs::read_dir(store.dir())?.take(MAX_TRACKED_FILES_PER_AGENT) {
         let path = entry?.path();
         let stem = path.file_stem().unwrap_or_default().to_string_lossy();
         files.extend(stem.parse::<Hash>().ok().map(|hash| hash.short()));

@@ -4,55 +4,59 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 
 use izar_common::id::{Hash, NodeId};
-use izar_common::quic::Connection;
+use izar_common::quic::PeerConnection;
 use izar_common::wire::Tagged;
 use rand::seq::IteratorRandom;
 
-use crate::protocol::{FILES, Offer, Peer};
+use crate::protocol::{FileOffer, MAX_TRACKED_FILES_PER_AGENT, SwarmPeer};
 
-/// Agents in one answer, chosen at random.
-const PEERS: usize = 16;
+/// The agents in a response are chosen at random.
+const MAX_PEERS_PER_RESPONSE: usize = 16;
 
 /// At most one entry for each agent with a certificate.
 #[derive(Default)]
-pub struct Tracker(HashMap<NodeId, Holder>);
+pub struct PeerTracker(HashMap<NodeId, TrackedAgent>);
 
-struct Holder {
-    session: Connection,
+struct TrackedAgent {
+    session: PeerConnection,
     address: SocketAddr,
     files: BTreeSet<u64>,
 }
 
-impl Tracker {
-    pub fn offer(&mut self, session: &Connection, offer: Offer) {
-        let holder = Holder {
+impl PeerTracker {
+    pub fn record_offer(&mut self, session: &PeerConnection, offer: FileOffer) {
+        let agent = TrackedAgent {
             session: session.clone(),
             // Not an address that the agent names, so that it cannot direct others to a third host.
             address: SocketAddr::new(session.remote_addr().ip().to_canonical(), offer.port),
-            files: offer.files.into_iter().take(FILES).collect(),
+            files: offer
+                .files
+                .into_iter()
+                .take(MAX_TRACKED_FILES_PER_AGENT)
+                .collect(),
         };
-        self.0.insert(session.peer().node.clone(), holder);
+        self.0.insert(session.peer().node.clone(), agent);
     }
 
-    /// Returns other agents with a file, and counts the asking one among them from now on.
-    pub fn locate(&mut self, asking: &NodeId, hash: Hash) -> Vec<Tagged<Peer>> {
+    /// Returns other agents with a file, and counts the requester among them from now on.
+    pub fn locate(&mut self, requester: &NodeId, hash: Hash) -> Vec<Tagged<SwarmPeer>> {
         self.0
-            .retain(|_, holder| holder.session.close_reason().is_none());
-        if let Some(holder) = self.0.get_mut(asking) {
-            if holder.files.len() >= FILES {
-                holder.files.pop_first();
+            .retain(|_, agent| agent.session.close_reason().is_none());
+        if let Some(agent) = self.0.get_mut(requester) {
+            if agent.files.len() >= MAX_TRACKED_FILES_PER_AGENT {
+                agent.files.pop_first();
             }
-            holder.files.insert(hash.short());
+            agent.files.insert(hash.short());
         }
         self.0
             .iter()
-            .filter(|(node, holder)| *node != asking && holder.files.contains(&hash.short()))
-            .map(|(node, holder)| {
-                Tagged(Peer {
+            .filter(|(node, agent)| *node != requester && agent.files.contains(&hash.short()))
+            .map(|(node, agent)| {
+                Tagged(SwarmPeer {
                     node: node.clone(),
-                    address: holder.address,
+                    address: agent.address,
                 })
             })
-            .choose_multiple(&mut rand::rng(), PEERS)
+            .choose_multiple(&mut rand::rng(), MAX_PEERS_PER_RESPONSE)
     }
 }

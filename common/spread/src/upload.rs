@@ -8,150 +8,168 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
-use izar_common::blob::Store;
+use izar_common::blob::BlobStore;
 use izar_common::id::Hash;
-use izar_common::quic::{self, Receiver, Sender, bulk};
+use izar_common::quic::{self, StreamReceiver, StreamSender, bulk};
 use izar_common::tasks;
 use rand::seq::SliceRandom;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::download::Download;
-use crate::picker::WINDOW;
-use crate::pieces::Layout;
-use crate::protocol::{Answer, Request, STALL, reply};
-use crate::stored::Stored;
-use crate::{blocking, lock};
+use crate::complete_file::CompleteFile;
+use crate::download::FileDownload;
+use crate::picker::REQUEST_WINDOW_PIECES;
+use crate::pieces::PieceLayout;
+use crate::protocol::{PieceRequest, PieceResponse, STREAM_STALL_TIMEOUT, send_response};
+use crate::{lock, offload_io};
 
-/// Pieces that are sent at once. After `TURN`, a slow receiver no longer counts.
-const TURNS: usize = 8;
-const TURN: Duration = Duration::from_secs(2);
+/// Pieces that are sent at once. After `UPLOAD_SLOT_HOLD_TIMEOUT`, a slow receiver no longer occupies a slot.
+const MAX_CONCURRENT_UPLOADS: usize = 8;
+const UPLOAD_SLOT_HOLD_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pieces in memory, including those for slow receivers: at most 128 MiB.
-const BUFFERS: usize = 32;
-/// How long a request waits for one of its pieces to arrive here, and then for its turn.
-const PIECE_WAIT: Duration = Duration::from_secs(1);
-const TURN_WAIT: Duration = Duration::from_secs(15);
-/// The longest time for one piece.
-const SEND_WITHIN: Duration = Duration::from_secs(120);
-/// Files whose sent pieces are counted, and files that are being checked.
-const FILES: usize = 64;
-/// However many agents complain, an unchanged file is read only once in this time.
-const CHECK_AGAIN: Duration = Duration::from_secs(600);
+const MAX_BUFFERED_PIECES: usize = 32;
+/// How long a request waits for one of its pieces to arrive here, and then for an upload slot.
+const PIECE_AVAILABILITY_TIMEOUT: Duration = Duration::from_secs(1);
+const UPLOAD_SLOT_WAIT_TIMEOUT: Duration = Duration::from_secs(15);
+const PIECE_SEND_TIMEOUT: Duration = Duration::from_secs(120);
+/// Limits the files whose sent pieces are counted, and the files that are being verified.
+const MAX_UPLOADER_TRACKED_FILES: usize = 64;
+/// However many agents report damage, an unchanged file is read only once in this time.
+const MIN_FILE_REVERIFY_INTERVAL: Duration = Duration::from_secs(600);
 
-pub struct Uploads {
-    store: Store,
-    turns: Semaphore,
-    buffers: Semaphore,
+pub struct PieceUploader {
+    store: BlobStore,
+    upload_slots: Semaphore,
+    buffer_permits: Semaphore,
     /// How often each piece of a file was sent.
-    sent: Mutex<HashMap<Hash, Vec<u8>>>,
-    checking: Arc<Mutex<HashSet<Hash>>>,
+    send_counts: Mutex<HashMap<Hash, Vec<u8>>>,
+    verifying: Arc<Mutex<HashSet<Hash>>>,
 }
 
-enum Content {
-    Complete(Stored),
-    Arriving(Arc<Download>),
+enum UploadableFile {
+    Complete(CompleteFile),
+    Downloading(Arc<FileDownload>),
 }
 
-impl Uploads {
-    pub fn new(store: Store) -> Self {
+impl PieceUploader {
+    pub fn new(store: BlobStore) -> Self {
         Self {
             store,
-            turns: Semaphore::new(TURNS),
-            buffers: Semaphore::new(BUFFERS),
-            sent: Mutex::default(),
-            checking: Arc::default(),
+            upload_slots: Semaphore::new(MAX_CONCURRENT_UPLOADS),
+            buffer_permits: Semaphore::new(MAX_BUFFERED_PIECES),
+            send_counts: Mutex::default(),
+            verifying: Arc::default(),
         }
     }
 
-    /// Answers `Request::Want`, from the file's download if it has one.
+    /// Responds to `PieceRequest::Want`, from the file's download if it has one.
     pub async fn serve(
         &self,
         hash: Hash,
-        wanted: &[u32],
-        download: Option<Arc<Download>>,
-        mut tx: Sender,
-        rx: Receiver,
+        requested: &[u32],
+        download: Option<Arc<FileDownload>>,
+        mut tx: StreamSender,
+        rx: StreamReceiver,
     ) -> anyhow::Result<()> {
-        ensure!(wanted.len() <= WINDOW, "too many pieces are requested");
-        let content = match download {
-            Some(download) => Content::Arriving(download),
+        ensure!(
+            requested.len() <= REQUEST_WINDOW_PIECES,
+            "too many pieces are requested"
+        );
+        let file = match download {
+            Some(download) => UploadableFile::Downloading(download),
             None => match self.open(hash).await {
-                Ok(stored) => Content::Complete(stored),
-                Err(answer) => return reply(&mut tx, &answer).await,
+                Ok(complete) => UploadableFile::Complete(complete),
+                Err(response) => return send_response(&mut tx, &response).await,
             },
         };
-        if wanted
+        if requested
             .iter()
-            .any(|index| *index >= content.layout().count())
+            .any(|index| *index >= file.layout().piece_count())
         {
-            self.check(hash);
-            return reply(&mut tx, &Answer::Failed("its copy is too short".into())).await;
+            self.verify_in_background(hash);
+            return send_response(
+                &mut tx,
+                &PieceResponse::Failed("its copy is too short".into()),
+            )
+            .await;
         }
-        if timeout(PIECE_WAIT, content.wait_for(wanted)).await.is_err() {
-            return reply(&mut tx, &Answer::NotYet).await;
+        if timeout(PIECE_AVAILABILITY_TIMEOUT, file.wait_for_any(requested))
+            .await
+            .is_err()
+        {
+            return send_response(&mut tx, &PieceResponse::NotYet).await;
         }
-        let queued = async { (self.buffers.acquire().await, self.turns.acquire().await) };
-        let Ok((_buffer, turn)) = timeout(TURN_WAIT, queued).await else {
-            return reply(&mut tx, &Answer::NotYet).await;
+        let queued = async {
+            (
+                self.buffer_permits.acquire().await,
+                self.upload_slots.acquire().await,
+            )
+        };
+        let Ok((_buffer, slot)) = timeout(UPLOAD_SLOT_WAIT_TIMEOUT, queued).await else {
+            return send_response(&mut tx, &PieceResponse::NotYet).await;
         };
 
-        let mut sending = std::pin::pin!(self.send(hash, content, tx, rx));
-        if let Ok(sent) = timeout(TURN, &mut sending).await {
+        let mut sending = std::pin::pin!(self.send_piece(hash, file, tx, rx));
+        if let Ok(sent) = timeout(UPLOAD_SLOT_HOLD_TIMEOUT, &mut sending).await {
             return sent;
         }
-        drop(turn);
-        timeout(SEND_WITHIN, sending).await?
+        drop(slot);
+        timeout(PIECE_SEND_TIMEOUT, sending).await?
     }
 
-    /// Opens a complete file, or returns what to answer instead.
-    pub async fn open(&self, hash: Hash) -> Result<Stored, Answer> {
+    /// Opens a complete file, or returns the response to send instead.
+    pub async fn open(&self, hash: Hash) -> Result<CompleteFile, PieceResponse> {
         let store = self.store.clone();
-        blocking(move || Stored::open(&store, &hash))
+        offload_io(move || CompleteFile::open(&store, &hash))
             .await
             .map_err(|error| {
-                self.check(hash);
+                self.verify_in_background(hash);
                 match error.kind() {
-                    io::ErrorKind::NotFound => Answer::Missing,
-                    _ => Answer::Failed(format!("cannot open the file: {error}")),
+                    io::ErrorKind::NotFound => PieceResponse::Missing,
+                    _ => PieceResponse::Failed(format!("cannot open the file: {error}")),
                 }
             })
     }
 
-    /// Checks a file in the background. If it is damaged or lost, the store reports that.
-    pub fn check(&self, hash: Hash) {
-        let mut running = lock(&self.checking);
-        if running.len() >= FILES || !running.insert(hash) {
+    /// Verifies a file in the background. If it is damaged or lost, the store reports that.
+    pub fn verify_in_background(&self, hash: Hash) {
+        let mut running = lock(&self.verifying);
+        if running.len() >= MAX_UPLOADER_TRACKED_FILES || !running.insert(hash) {
             return;
         }
-        let (store, checking) = (self.store.clone(), self.checking.clone());
+        let (store, checking) = (self.store.clone(), self.verifying.clone());
         bulk::runtime().spawn(tasks::job("file-check", async move {
-            if let Err(error) = store.verify(hash, CHECK_AGAIN).await {
+            if let Err(error) = store.verify(hash, MIN_FILE_REVERIFY_INTERVAL).await {
                 log::debug!(hash:%, error:%; "cannot check a file that was requested");
             }
             lock(&checking).remove(&hash);
         }));
     }
 
-    async fn send(
+    async fn send_piece(
         &self,
         hash: Hash,
-        content: Content,
-        mut tx: Sender,
-        mut rx: Receiver,
+        file: UploadableFile,
+        mut tx: StreamSender,
+        mut rx: StreamReceiver,
     ) -> anyhow::Result<()> {
-        reply(&mut tx, &Answer::Turn).await?;
-        let Request::Take(wanted) = timeout(STALL, rx.expect::<Request>()).await?? else {
+        send_response(&mut tx, &PieceResponse::Turn).await?;
+        let PieceRequest::Take(requested) =
+            timeout(STREAM_STALL_TIMEOUT, rx.expect::<PieceRequest>()).await??
+        else {
             bail!("the agent did not say which pieces it takes");
         };
-        let Some(index) = self.least_sent(hash, content.layout(), content.among(&wanted)) else {
-            return reply(&mut tx, &Answer::NotYet).await;
+        let Some(index) =
+            self.pick_least_sent(hash, file.layout(), file.available_pieces(&requested))
+        else {
+            return send_response(&mut tx, &PieceResponse::NotYet).await;
         };
         // Before reading, so that the agent stops asking others for this piece.
-        reply(&mut tx, &Answer::Piece(index)).await?;
+        send_response(&mut tx, &PieceResponse::Piece(index)).await?;
 
-        let piece = blocking(move || content.read(index))
+        let piece = offload_io(move || file.read_piece(index))
             .await
-            .inspect_err(|_| self.check(hash))?;
+            .inspect_err(|_| self.verify_in_background(hash))?;
         // Behind other requests, and behind tokens if this is a session's connection.
         tx.get_mut().set_priority(-1)?;
         tx.get_mut().write_chunk(piece.into()).await?;
@@ -160,14 +178,19 @@ impl Uploads {
         Ok(())
     }
 
-    fn least_sent(&self, hash: Hash, layout: Layout, mut pieces: Vec<u32>) -> Option<u32> {
+    fn pick_least_sent(
+        &self,
+        hash: Hash,
+        layout: PieceLayout,
+        mut pieces: Vec<u32>,
+    ) -> Option<u32> {
         pieces.shuffle(&mut rand::rng());
-        let mut sent = lock(&self.sent);
-        if sent.len() >= FILES {
-            sent.retain(|file, _| *file == hash);
+        let mut send_counts = lock(&self.send_counts);
+        if send_counts.len() >= MAX_UPLOADER_TRACKED_FILES {
+            send_counts.retain(|file, _| *file == hash);
         }
-        let counts = sent.entry(hash).or_default();
-        counts.resize(layout.count() as usize, 0);
+        let counts = send_counts.entry(hash).or_default();
+        counts.resize(layout.piece_count() as usize, 0);
 
         let index = pieces
             .into_iter()
@@ -177,37 +200,39 @@ impl Uploads {
     }
 }
 
-impl Content {
-    fn layout(&self) -> Layout {
+impl UploadableFile {
+    fn layout(&self) -> PieceLayout {
         match self {
-            Self::Complete(stored) => stored.layout,
-            Self::Arriving(download) => download.layout,
+            Self::Complete(file) => file.layout,
+            Self::Downloading(download) => download.layout,
         }
     }
 
-    fn among(&self, wanted: &[u32]) -> Vec<u32> {
-        let count = self.layout().count();
+    fn available_pieces(&self, requested: &[u32]) -> Vec<u32> {
+        let count = self.layout().piece_count();
         match self {
-            Self::Complete(_) => wanted
+            Self::Complete(_) => requested
                 .iter()
                 .copied()
                 .filter(|index| *index < count)
                 .collect(),
-            Self::Arriving(download) => download.among(wanted),
+            Self::Downloading(download) => download.available_pieces(requested),
         }
     }
 
-    async fn wait_for(&self, wanted: &[u32]) {
-        if let Self::Arriving(download) = self {
-            let mut written = download.written.subscribe();
-            while download.among(wanted).is_empty() && written.changed().await.is_ok() {}
+    async fn wait_for_any(&self, requested: &[u32]) {
+        if let Self::Downloading(download) = self {
+            let mut progress = download.progress.subscribe();
+            while download.available_pieces(requested).is_empty()
+                && progress.changed().await.is_ok()
+            {}
         }
     }
 
-    fn read(&self, index: u32) -> io::Result<Vec<u8>> {
+    fn read_piece(&self, index: u32) -> io::Result<Vec<u8>> {
         match self {
-            Self::Complete(stored) => stored.read(index),
-            Self::Arriving(download) => download.read(index),
+            Self::Complete(file) => file.read_piece(index),
+            Self::Downloading(download) => download.read_piece(index),
         }
     }
 }

@@ -4,22 +4,22 @@ use std::fs::File;
 use std::io;
 use std::sync::{Arc, Weak};
 
-use super::Store;
+use super::BlobStore;
 use crate::id::Hash;
 use crate::read_at::ReadAt;
 
 /// An object store that holds files in place of the folder. No method blocks.
-pub trait Remote: Send + Sync {
-    /// `None` unless it has the whole file.
+pub trait RemoteBlobStore: Send + Sync {
+    /// Returns `None` unless the object store has the whole file.
     fn open(&self, hash: &Hash) -> Option<Arc<dyn ReadAt>>;
 
     /// Whether new files move there, so that nodes need not copy them from each other.
-    fn takes_files(&self) -> bool;
+    fn accepts_new_files(&self) -> bool;
 }
 
-impl Store {
-    /// Sets where files are that the folder lacks. Only the first call has an effect.
-    pub fn set_remote(&self, remote: Weak<dyn Remote>) {
+impl BlobStore {
+    /// Sets the object store that has the files that the folder lacks. Only the first call has an effect.
+    pub fn set_remote(&self, remote: Weak<dyn RemoteBlobStore>) {
         self.0.remote.get_or_init(|| remote);
     }
 
@@ -36,22 +36,23 @@ impl Store {
         self.open_remote(hash).is_some()
     }
 
-    /// See [`Remote::takes_files`].
-    pub fn moves_files(&self) -> bool {
-        self.remote().is_some_and(|remote| remote.takes_files())
+    /// See [`RemoteBlobStore::accepts_new_files`].
+    pub fn moves_files_to_remote(&self) -> bool {
+        self.remote()
+            .is_some_and(|remote| remote.accepts_new_files())
     }
 
-    /// Like [`Store::received`], but a file in the object store counts in full.
-    pub fn available(&self, hash: &Hash) -> u64 {
+    /// Like [`BlobStore::received_bytes`], but a file in the object store counts in full.
+    pub fn available_bytes(&self, hash: &Hash) -> u64 {
         let remote = self.open_remote(hash).and_then(|file| file.length().ok());
-        remote.unwrap_or_else(|| self.received(hash))
+        remote.unwrap_or_else(|| self.received_bytes(hash))
     }
 
     fn open_remote(&self, hash: &Hash) -> Option<Arc<dyn ReadAt>> {
         self.remote()?.open(hash)
     }
 
-    fn remote(&self) -> Option<Arc<dyn Remote>> {
+    fn remote(&self) -> Option<Arc<dyn RemoteBlobStore>> {
         self.0.remote.get()?.upgrade()
     }
 }

@@ -1,4 +1,4 @@
-//! A partial file whose pieces arrive in any order. Its user checks their hashes.
+//! A partial file whose pieces arrive in any order. The caller checks their hashes.
 
 use std::fs::File;
 use std::io;
@@ -7,31 +7,32 @@ use std::path::PathBuf;
 
 use tokio::sync::OwnedMutexGuard;
 
-use super::Store;
-use super::transfer::blocking;
+use super::BlobStore;
+use super::transfer::blocking_io;
 use crate::id::Hash;
 
-pub(super) const PIECES: &str = ".pieces";
+pub(super) const PIECE_LIST_SUFFIX: &str = ".pieces";
 
-/// Nobody else fetches the file while this exists. All methods block on disk I/O.
-pub struct Sparse {
-    store: Store,
+/// A partial file that is written by offset. Nobody else fetches the file while this exists. All methods block on disk
+/// I/O.
+pub struct SparseBlob {
+    store: BlobStore,
     hash: Hash,
     file: File,
-    _alone: OwnedMutexGuard<()>,
+    _fetch_guard: OwnedMutexGuard<()>,
 }
 
-impl Store {
+impl BlobStore {
     /// Waits for other fetches of a file, and opens what they left. `None` if the file is complete.
-    pub async fn sparse(&self, hash: Hash, bytes: u64) -> io::Result<Option<Sparse>> {
-        let alone = self.fetch_lock(&hash).lock_owned().await;
+    pub async fn open_sparse(&self, hash: Hash, bytes: u64) -> io::Result<Option<SparseBlob>> {
+        let fetch_guard = self.fetch_lock(&hash).lock_owned().await;
         let store = self.clone();
-        blocking(move || {
+        blocking_io(move || {
             if store.has(&hash) {
                 return Ok(None);
             }
-            let path = store.partial(&hash);
-            store.check_room(bytes.saturating_sub(store.allocated(&hash)))?;
+            let path = store.partial_path(&hash);
+            store.check_free_space(bytes.saturating_sub(store.allocated_bytes(&hash)))?;
 
             let file = File::options()
                 .read(true)
@@ -42,35 +43,36 @@ impl Store {
             if file.metadata()?.len() > bytes {
                 file.set_len(bytes)?;
             }
-            Ok(Some(Sparse {
+            Ok(Some(SparseBlob {
                 store,
                 hash,
                 file,
-                _alone: alone,
+                _fetch_guard: fetch_guard,
             }))
         })
         .await
     }
 
     /// Where the hashes of a file's pieces may be kept. A sweep removes them with the file.
-    pub fn piece_list(&self, hash: &Hash) -> PathBuf {
-        self.0.dir.join(format!("{hash}{PIECES}"))
+    pub fn piece_list_path(&self, hash: &Hash) -> PathBuf {
+        self.0.dir.join(format!("{hash}{PIECE_LIST_SUFFIX}"))
     }
 }
 
-impl Sparse {
-    pub fn read(&self, into: &mut [u8], offset: u64) -> io::Result<()> {
-        self.file.read_exact_at(into, offset)
+impl SparseBlob {
+    pub fn read(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        self.file.read_exact_at(buffer, offset)
     }
 
     pub fn write(&self, piece: &[u8], offset: u64) -> io::Result<()> {
-        // Others write to this disk meanwhile.
-        self.store.check_room(piece.len() as u64)?;
+        // Other writers may fill this disk meanwhile.
+        self.store.check_free_space(piece.len() as u64)?;
         self.file.write_all_at(piece, offset)
     }
 
-    /// Gives the file its name. Every piece must have been checked.
+    /// Publishes the file under its hash. Every piece must have been checked.
     pub fn complete(&self) -> io::Result<()> {
-        self.store.name(&self.store.partial(&self.hash), &self.hash)
+        self.store
+            .publish(&self.store.partial_path(&self.hash), &self.hash)
     }
 }

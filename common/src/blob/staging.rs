@@ -14,126 +14,128 @@ use ring::digest;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Hasher, PIECE_BYTES, Store, finish, hash, hash_file, hash_reader};
+use super::{
+    BlobStore, IO_PIECE_BYTES, Sha256Hasher, digest_to_hash, hash, hash_file, hash_reader,
+};
 use crate::id::Hash;
 use crate::seal::{self, DataKey};
 
-const ENDING: &str = "staged";
-/// Each stretch is on disk before the next one begins, so a power cut can only damage the last.
-const STRETCH_BYTES: u64 = if cfg!(test) { 1000 } else { 64 << 20 };
+const STAGED_EXTENSION: &str = "staged";
+/// A copy is synced after each step of this size, so a power cut can only damage the last step.
+const COPY_SYNC_BYTES: u64 = if cfg!(test) { 1000 } else { 64 << 20 };
 
 /// An import's progress, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "common.blob.staging.Progress")]
-pub struct Progress {
+pub struct ImportProgress {
     pub done: u64,
     pub total: u64,
 }
 
-/// A complete copy that has no name in the store yet.
+/// A complete copy that is not yet published under its hash.
 #[derive(Debug)]
-pub struct Staged {
+pub struct StagedBlob {
     /// `None` if the store has the file already.
-    copy: Option<PathBuf>,
+    copy_path: Option<PathBuf>,
     /// The hash of the copy.
     pub hash: Hash,
     pub bytes: u64,
     /// The hash of the original, which is the same unless the copy is encrypted.
-    pub original: Hash,
+    pub original_hash: Hash,
 }
 
 /// A file that is hashed while it is read.
-struct Original<'a> {
+struct HashingReader<'a> {
     file: File,
-    hasher: Hasher,
-    done: u64,
-    report: &'a dyn Fn(u64) -> io::Result<()>,
+    hasher: Sha256Hasher,
+    read_bytes: u64,
+    on_progress: &'a dyn Fn(u64) -> io::Result<()>,
 }
 
-impl Store {
+impl BlobStore {
     /// Copies and hashes the files that the store lacks, and encrypts them if there is a key. Before the first
     /// byte, `admit` gets their size, and may refuse.
     ///
-    /// Blocks on disk I/O. Only one call may run at a time, and the store must be held.
+    /// Blocks on disk I/O. Only one call may run at a time, and the caller must have a [`super::SweepBlocker`].
     pub fn stage(
         &self,
         paths: &[PathBuf],
         key: Option<&DataKey>,
         admit: &dyn Fn(u64) -> anyhow::Result<()>,
-        report: &dyn Fn(Progress),
-    ) -> anyhow::Result<Vec<Staged>> {
+        on_progress: &dyn Fn(ImportProgress),
+    ) -> anyhow::Result<Vec<StagedBlob>> {
         let copies: Vec<_> = paths
             .iter()
-            .map(|path| self.copy_of(path, key))
+            .map(|path| self.staged_path_and_size(path, key))
             .collect::<Result<_, _>>()?;
         self.remove_staged(|old| copies.iter().any(|(copy, _)| copy == old))?;
         let total = copies.iter().map(|(_, bytes)| bytes).sum();
         let stored = match key {
             Some(_) => vec![None; paths.len()],
-            None => self.find_stored(paths, &|done| report(Progress { done, total }))?,
+            None => self.find_stored(paths, &|done| on_progress(ImportProgress { done, total }))?,
         };
-        let new = || {
+        let new_copies = || {
             let pairs = copies.iter().zip(&stored);
             pairs.filter_map(|(copy, hash)| hash.is_none().then_some(copy))
         };
         let uncopied = |(copy, bytes): &(PathBuf, u64)| {
             bytes.saturating_sub(copy.metadata().map_or(0, |copy| copy.len()))
         };
-        let new_bytes = new().map(|(_, bytes)| bytes).sum();
-        self.check_room(new().map(uncopied).sum())?;
+        let new_bytes = new_copies().map(|(_, bytes)| bytes).sum();
+        self.check_free_space(new_copies().map(uncopied).sum())?;
         admit(new_bytes)?;
 
-        let (mut staged, mut before) = (Vec::new(), total - new_bytes);
+        let (mut staged, mut done_bytes) = (Vec::new(), total - new_bytes);
         for ((path, (copy, bytes)), stored) in paths.iter().zip(copies).zip(stored) {
             if let Some(hash) = stored {
-                staged.push(Staged::plain(None, hash, bytes));
+                staged.push(StagedBlob::plain(None, hash, bytes));
                 continue;
             }
             let advance = |done| {
-                report(Progress {
-                    done: before + done,
+                on_progress(ImportProgress {
+                    done: done_bytes + done,
                     total,
                 });
                 // Others write to this disk meanwhile.
-                self.check_room(STRETCH_BYTES.min(bytes.saturating_sub(done)))
+                self.check_free_space(COPY_SYNC_BYTES.min(bytes.saturating_sub(done)))
             };
-            let made = match key {
+            let new_blob = match key {
                 Some(key) => encrypt(path, &copy, key, &advance),
-                None => resume(path, &copy, &advance)
-                    .map(|hash| Staged::plain(Some(copy.clone()), hash, bytes)),
+                None => resume_copy(path, &copy, &advance)
+                    .map(|hash| StagedBlob::plain(Some(copy.clone()), hash, bytes)),
             };
             // A full disk must not stay full: the Raft log may be on it.
-            if made
+            if new_blob
                 .as_ref()
                 .is_err_and(|error| error.kind() == io::ErrorKind::StorageFull)
             {
                 self.remove_staged(|_| false)?;
             }
-            let made = made
+            let new_blob = new_blob
                 .with_context(|| format!("copy {} to {}", path.display(), self.0.dir.display()))?;
             ensure!(
-                self.copy_of(path, key)?.0 == copy,
+                self.staged_path_and_size(path, key)?.0 == copy,
                 "{} changed while it was being copied",
                 path.display()
             );
-            before += bytes;
-            staged.push(made);
+            done_bytes += bytes;
+            staged.push(new_blob);
         }
         Ok(staged)
     }
 
-    /// Gives a copy its name.
-    pub fn commit(&self, staged: &Staged) -> io::Result<()> {
-        let name = |copy: &PathBuf| self.name(copy, &staged.hash);
-        staged.copy.iter().try_for_each(name)
+    /// Publishes a staged copy under its hash.
+    pub fn commit(&self, staged: &StagedBlob) -> io::Result<()> {
+        let publish = |copy: &PathBuf| self.publish(copy, &staged.hash);
+        staged.copy_path.iter().try_for_each(publish)
     }
 
     /// Removes what interrupted imports have left, and returns its size. No import may be running.
-    pub fn remove_staged(&self, stays: impl Fn(&Path) -> bool) -> io::Result<u64> {
+    pub fn remove_staged(&self, should_keep: impl Fn(&Path) -> bool) -> io::Result<u64> {
         let mut bytes = 0;
         for entry in std::fs::read_dir(&self.0.dir)? {
             let old = entry?.path();
-            if old.extension() == Some(ENDING.as_ref()) && !stays(&old) {
+            if old.extension() == Some(STAGED_EXTENSION.as_ref()) && !should_keep(&old) {
                 bytes += old.metadata()?.len();
                 std::fs::remove_file(old)?;
             }
@@ -141,7 +143,11 @@ impl Store {
         Ok(bytes)
     }
 
-    fn copy_of(&self, path: &Path, key: Option<&DataKey>) -> anyhow::Result<(PathBuf, u64)> {
+    fn staged_path_and_size(
+        &self,
+        path: &Path,
+        key: Option<&DataKey>,
+    ) -> anyhow::Result<(PathBuf, u64)> {
         let file = std::fs::metadata(path).with_context(|| format!("read {}", path.display()))?;
         let stamp = hash(
             format!(
@@ -153,11 +159,14 @@ impl Store {
             )
             .as_bytes(),
         );
-        Ok((self.0.dir.join(format!("{stamp}.{ENDING}")), file.len()))
+        Ok((
+            self.0.dir.join(format!("{stamp}.{STAGED_EXTENSION}")),
+            file.len(),
+        ))
     }
 }
 
-impl Staged {
+impl StagedBlob {
     /// Hashes a file that is already on the store's disk. Committing it moves the file.
     pub fn in_place(path: &Path) -> io::Result<Self> {
         let (hash, bytes) = hash_file(path)?;
@@ -166,25 +175,25 @@ impl Staged {
 
     /// Removes a copy that is wrong, so that the next attempt reads the original again.
     pub fn discard(&self) -> io::Result<()> {
-        self.copy.iter().try_for_each(std::fs::remove_file)
+        self.copy_path.iter().try_for_each(std::fs::remove_file)
     }
 
-    fn plain(copy: Option<PathBuf>, hash: Hash, bytes: u64) -> Self {
+    fn plain(copy_path: Option<PathBuf>, hash: Hash, bytes: u64) -> Self {
         Self {
-            copy,
+            copy_path,
             hash,
             bytes,
-            original: hash,
+            original_hash: hash,
         }
     }
 }
 
-impl Read for Original<'_> {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let count = self.file.read(into)?;
-        self.hasher.update(&into[..count]);
-        self.done += count as u64;
-        (self.report)(self.done)?;
+impl Read for HashingReader<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.file.read(buffer)?;
+        self.hasher.update(&buffer[..count]);
+        self.read_bytes += count as u64;
+        (self.on_progress)(self.read_bytes)?;
         Ok(count)
     }
 }
@@ -193,29 +202,33 @@ fn encrypt(
     path: &Path,
     copy: &Path,
     key: &DataKey,
-    report: &dyn Fn(u64) -> io::Result<()>,
-) -> io::Result<Staged> {
-    let mut from = Original {
+    on_progress: &dyn Fn(u64) -> io::Result<()>,
+) -> io::Result<StagedBlob> {
+    let mut from = HashingReader {
         file: File::open(path)?,
-        hasher: Hasher::default(),
-        done: 0,
-        report,
+        hasher: Sha256Hasher::default(),
+        read_bytes: 0,
+        on_progress,
     };
     let length = from.file.metadata()?.len();
-    let mut to = BufWriter::with_capacity(PIECE_BYTES, File::create(copy)?);
+    let mut to = BufWriter::with_capacity(IO_PIECE_BYTES, File::create(copy)?);
     seal::file::seal(key, &mut from, length, &mut to)?;
     to.flush()?;
     let (hash, bytes) = hash_file(copy)?;
-    Ok(Staged {
-        copy: Some(copy.to_owned()),
+    Ok(StagedBlob {
+        copy_path: Some(copy.to_owned()),
         hash,
         bytes,
-        original: from.hasher.finish(),
+        original_hash: from.hasher.finish(),
     })
 }
 
 /// Completes a copy, and returns its hash.
-fn resume(path: &Path, copy: &Path, report: &dyn Fn(u64) -> io::Result<()>) -> io::Result<Hash> {
+fn resume_copy(
+    path: &Path,
+    copy: &Path,
+    on_progress: &dyn Fn(u64) -> io::Result<()>,
+) -> io::Result<Hash> {
     let (mut from, mut to) = (
         File::open(path)?,
         File::options()
@@ -224,24 +237,24 @@ fn resume(path: &Path, copy: &Path, report: &dyn Fn(u64) -> io::Result<()>) -> i
             .truncate(false)
             .open(copy)?,
     );
-    let kept = to.metadata()?.len().saturating_sub(1) / STRETCH_BYTES * STRETCH_BYTES;
-    to.set_len(kept)?;
-    from.seek(SeekFrom::Start(kept))?;
-    to.seek(SeekFrom::Start(kept))?;
+    let synced_bytes = to.metadata()?.len().saturating_sub(1) / COPY_SYNC_BYTES * COPY_SYNC_BYTES;
+    to.set_len(synced_bytes)?;
+    from.seek(SeekFrom::Start(synced_bytes))?;
+    to.seek(SeekFrom::Start(synced_bytes))?;
 
     let (copied, mut digest, mut done) =
         (File::open(copy)?, digest::Context::new(&digest::SHA256), 0);
     loop {
-        if done >= kept {
+        if done >= synced_bytes {
             // The kernel copies the bytes, or shares their blocks if the file system supports that.
-            io::copy(&mut (&from).take(STRETCH_BYTES), &mut to)?;
+            io::copy(&mut (&from).take(COPY_SYNC_BYTES), &mut to)?;
             to.sync_data()?;
         }
-        match hash_reader(&mut (&copied).take(STRETCH_BYTES), &mut digest)? {
-            0 => return Ok(finish(digest.finish())),
+        match hash_reader(&mut (&copied).take(COPY_SYNC_BYTES), &mut digest)? {
+            0 => return Ok(digest_to_hash(digest.finish())),
             bytes => done += bytes,
         }
-        report(done)?;
+        on_progress(done)?;
     }
 }
 
@@ -254,7 +267,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (paths, blobs) = ([dir.path().join("shard")], dir.path().join("blobs"));
         let stage = || {
-            Store::open(&blobs)
+            BlobStore::open(&blobs)
                 .unwrap()
                 .stage(&paths, None, &|_| Ok(()), &|_| ())
                 .unwrap()
@@ -262,7 +275,7 @@ mod tests {
         };
         std::fs::write(&paths[0], [1; 3500]).unwrap();
         // The copy gets different bytes, to show which part is not copied again.
-        std::fs::write(stage().copy.unwrap(), [2; 2000]).unwrap();
+        std::fs::write(stage().copy_path.unwrap(), [2; 2000]).unwrap();
         assert_eq!(stage().hash, hash(&[&[2; 1000][..], &[1; 2500]].concat()));
 
         std::fs::write(&paths[0], [3; 3600]).unwrap();

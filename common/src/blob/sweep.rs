@@ -1,89 +1,87 @@
-//! Removes files that nobody needs any more, but never one that is being added or read.
+//! Garbage collection: removes files that nobody needs any more, but never one that is being added or read.
 //!
-//! Whoever adds files before they are registered as needed holds the store meanwhile. A sweep first
-//! lists the existing files and only then asks which are needed, so files that are added during a
-//! sweep are safe.
+//! Whoever adds files before they are registered as needed has a [`SweepBlocker`] meanwhile. A sweep first lists the
+//! existing files and only then asks which are needed, so files that are added during a sweep are safe.
 
 use std::io;
 
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard};
 
-use super::Store;
-use super::check::DAMAGED;
-use super::sparse::PIECES;
+use super::BlobStore;
+use super::check::DAMAGED_SUFFIX;
+use super::sparse::PIECE_LIST_SUFFIX;
 use crate::id::Hash;
 
 /// No file is removed while this exists.
 #[derive(Debug)]
-pub struct Hold {
-    _shared: OwnedRwLockReadGuard<()>,
+pub struct SweepBlocker {
+    _read_guard: OwnedRwLockReadGuard<()>,
 }
 
-/// The files that were in a store when a sweep began. Nobody gets a [`Hold`] while it exists.
+/// The files that were in a store when a sweep began. Nobody gets a [`SweepBlocker`] while it exists.
 #[derive(Debug)]
-pub struct Sweep {
-    store: Store,
-    found: Vec<Hash>,
-    _alone: OwnedRwLockWriteGuard<()>,
+pub struct BlobSweep {
+    store: BlobStore,
+    hashes: Vec<Hash>,
+    _write_guard: OwnedRwLockWriteGuard<()>,
 }
 
 /// What a sweep removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Removed {
+pub struct SweepStats {
     pub files: u64,
     pub bytes: u64,
 }
 
-impl Store {
-    /// Keeps every file until the hold is dropped.
-    pub async fn hold(&self) -> Hold {
-        Hold {
-            _shared: self.0.held.clone().read_owned().await,
+impl BlobStore {
+    /// Keeps every file until the returned guard is dropped.
+    pub async fn block_sweeps(&self) -> SweepBlocker {
+        SweepBlocker {
+            _read_guard: self.0.sweep_lock.clone().read_owned().await,
         }
     }
 
-    /// Starts a sweep. Returns `None` if somebody holds the store; try again later. Blocks on disk
-    /// I/O.
-    pub fn sweep(&self) -> io::Result<Option<Sweep>> {
-        let Ok(alone) = self.0.held.clone().try_write_owned() else {
+    /// Starts a sweep. Returns `None` if somebody blocks sweeps; try again later. Blocks on disk I/O.
+    pub fn start_sweep(&self) -> io::Result<Option<BlobSweep>> {
+        let Ok(write_guard) = self.0.sweep_lock.clone().try_write_owned() else {
             return Ok(None);
         };
-        let mut found = Vec::new();
+        let mut hashes = Vec::new();
         for entry in std::fs::read_dir(&self.0.dir)? {
             let name = entry?.file_name();
             let name = name.to_string_lossy();
             // A partial or damaged file is removed together with its hash.
-            found.extend(
-                name.trim_end_matches(PARTIAL)
-                    .trim_end_matches(DAMAGED)
-                    .trim_end_matches(PIECES)
+            hashes.extend(
+                name.trim_end_matches(PARTIAL_SUFFIX)
+                    .trim_end_matches(DAMAGED_SUFFIX)
+                    .trim_end_matches(PIECE_LIST_SUFFIX)
                     .parse::<Hash>()
                     .ok(),
             );
         }
-        found.sort_unstable();
-        found.dedup();
-        Ok(Some(Sweep {
+        hashes.sort_unstable();
+        hashes.dedup();
+        Ok(Some(BlobSweep {
             store: self.clone(),
-            found,
-            _alone: alone,
+            hashes,
+            _write_guard: write_guard,
         }))
     }
 }
 
 /// The extension of a file that has not arrived completely.
-pub(super) const PARTIAL: &str = ".partial";
+pub(super) const PARTIAL_SUFFIX: &str = ".partial";
 
-impl Sweep {
+impl BlobSweep {
     /// Removes every file of the sweep that is not `needed`. Blocks on disk I/O.
-    pub fn keep_only(self, needed: impl Fn(&Hash) -> bool) -> io::Result<Removed> {
-        let mut removed = Removed::default();
-        for hash in self.found.iter().filter(|hash| !needed(hash)) {
+    pub fn keep_only(self, needed: impl Fn(&Hash) -> bool) -> io::Result<SweepStats> {
+        let mut removed = SweepStats::default();
+        for hash in self.hashes.iter().filter(|hash| !needed(hash)) {
             for path in [
                 self.store.path(hash),
-                self.store.partial(hash),
-                self.store.damaged(hash),
-                self.store.piece_list(hash),
+                self.store.partial_path(hash),
+                self.store.damaged_path(hash),
+                self.store.piece_list_path(hash),
             ] {
                 match std::fs::metadata(&path) {
                     Ok(file) => removed.bytes += file.len(),
@@ -92,7 +90,7 @@ impl Sweep {
                 }
                 std::fs::remove_file(&path)?;
             }
-            self.store.intact().remove(hash);
+            self.store.intact_files().remove(hash);
             removed.files += 1;
         }
         Ok(removed)
@@ -106,33 +104,33 @@ mod tests {
     #[tokio::test]
     async fn only_unneeded_files_are_removed_and_none_while_the_store_is_held() {
         let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(dir.path()).unwrap();
+        let store = BlobStore::open(dir.path()).unwrap();
         let (kept, old) = (
             store.add_bytes(b"kept").unwrap(),
             store.add_bytes(b"old").unwrap(),
         );
         let half = crate::blob::hash(b"half");
-        std::fs::write(store.partial(&half), "ha").unwrap();
+        std::fs::write(store.partial_path(&half), "ha").unwrap();
         std::fs::write(dir.path().join("notes.txt"), "not a blob").unwrap();
 
-        let hold = store.hold().await;
+        let hold = store.block_sweeps().await;
         assert!(
-            store.sweep().unwrap().is_none(),
+            store.start_sweep().unwrap().is_none(),
             "somebody is bringing files"
         );
         drop(hold);
 
-        let sweep = store.sweep().unwrap().unwrap();
+        let sweep = store.start_sweep().unwrap().unwrap();
         let late = store.add_bytes(b"came during the sweep").unwrap();
         let removed = sweep.keep_only(|hash| *hash == kept).unwrap();
-        assert_eq!(removed, Removed { files: 2, bytes: 5 });
+        assert_eq!(removed, SweepStats { files: 2, bytes: 5 });
         assert!(
             store.has(&kept)
                 && store.has(&late)
                 && !store.has(&old)
-                && !store.partial(&half).exists()
+                && !store.partial_path(&half).exists()
         );
         assert!(dir.path().join("notes.txt").exists());
-        assert!(store.sweep().unwrap().is_some(), "the sweep is over");
+        assert!(store.start_sweep().unwrap().is_some(), "the sweep is over");
     }
 }

@@ -1,6 +1,6 @@
-//! Transfers a file by its hash over a stream: `BlobRequest`, `BlobAnswer`, then the raw bytes.
+//! Transfers a file by its hash over a stream: `BlobRequest`, `BlobResponse`, then the raw bytes.
 //!
-//! A separate thread writes to disk (`Landing`), fed through a short queue, so that network and
+//! A separate thread writes to disk (`PartialFileWriter`), fed through a short queue, so that network and
 //! disk do not wait for each other at every piece.
 
 use std::fs::{File, OpenOptions};
@@ -14,29 +14,29 @@ use tokio::io::AsyncReadExt as _;
 use tokio::sync::{OwnedMutexGuard, mpsc};
 use tokio::time::timeout;
 
-use super::{PIECE_BYTES, Store, finish, hash_reader};
+use super::{BlobStore, IO_PIECE_BYTES, digest_to_hash, hash_reader};
 use crate::id::Hash;
 use crate::manifest;
-use crate::quic::{self, Connection, Receiver, Sender};
-use crate::read_at::Sequential;
+use crate::quic::{self, PeerConnection, StreamReceiver, StreamSender};
+use crate::read_at::SequentialReader;
 use crate::tasks;
 use crate::tasks::spawn_blocking;
 use crate::wire;
-use crate::wire::handshake::Open;
-use crate::wire::peer::{BlobAnswer, BlobRequest};
+use crate::wire::handshake::StreamKind;
+use crate::wire::peer::{BlobRequest, BlobResponse};
 
-/// The longest time without any progress. It covers a busy disk or waiting for a turn.
-const STALL: Duration = Duration::from_secs(30);
+/// The longest time without any progress. It covers a busy disk, or the wait for a send permit.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pieces between the network and the disk: enough to keep both busy.
-const PIECES_IN_FLIGHT: usize = 4;
+const MAX_PIECES_IN_FLIGHT: usize = 4;
 /// Lower than the connection's other streams: a model may take a minute, a token must not.
-const PRIORITY: i32 = -1;
+const BLOB_STREAM_PRIORITY: i32 = -1;
 /// A file that is sent to many peers is checked only once in this time.
-const CHECK_AGAIN: Duration = Duration::from_secs(600);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Why a file could not be fetched.
 #[derive(Debug, thiserror::Error)]
-pub enum FetchError {
+pub enum BlobFetchError {
     /// Another peer may have it.
     #[error("the peer does not have the file {0}")]
     Missing(Hash),
@@ -59,56 +59,56 @@ pub enum FetchError {
 /// dropped keeps its data, unless the hash was wrong, and the next fetch resumes there. If two
 /// fetch the same file, the second one waits.
 pub async fn fetch(
-    conn: &Connection,
-    file: &manifest::File,
-    store: &Store,
+    conn: &PeerConnection,
+    file: &manifest::ManifestFile,
+    store: &BlobStore,
     progress: impl Fn(u64) + Send,
-) -> Result<(), FetchError> {
+) -> Result<(), BlobFetchError> {
     let hash = file.hash;
-    let alone = store.fetch_lock(&hash).lock_owned().await;
+    let fetch_guard = store.fetch_lock(&hash).lock_owned().await;
     if store.has(&hash) {
         progress(file.bytes);
         return Ok(());
     }
-    let disk = |reason| FetchError::Disk { hash, reason };
-    let (path, expected) = (store.partial(&hash), file.bytes);
+    let disk = |reason| BlobFetchError::Disk { hash, reason };
+    let (path, expected) = (store.partial_path(&hash), file.bytes);
     let target = store.clone();
-    let landing = blocking(move || {
-        target.check_room(expected.saturating_sub(target.received(&hash)))?;
-        Landing::open(path, expected, alone)
+    let writer = blocking_io(move || {
+        target.check_free_space(expected.saturating_sub(target.received_bytes(&hash)))?;
+        PartialFileWriter::open(path, expected, fetch_guard)
     })
     .await
     .map_err(disk)?;
-    let mut here = landing.bytes;
-    progress(here);
+    let mut received_bytes = writer.bytes;
+    progress(received_bytes);
 
-    let (pieces, queue) = mpsc::channel::<Bytes>(PIECES_IN_FLIGHT);
+    let (pieces, queue) = mpsc::channel::<Bytes>(MAX_PIECES_IN_FLIGHT);
     let target = store.clone();
-    let keeper = spawn_blocking(move || landing.take(queue, &target));
+    let write_task = spawn_blocking(move || writer.write_pieces(queue, &target));
     // If everything has arrived and only the check is missing, there is nothing to request.
-    let received = if here == file.bytes {
+    let received = if received_bytes == file.bytes {
         drop(pieces);
         Ok(())
     } else {
-        receive(conn, file, &mut here, &progress, pieces).await
+        receive(conn, file, &mut received_bytes, &progress, pieces).await
     };
-    let landing = keeper
+    let writer = write_task
         .await
         .map_err(|error| disk(io::Error::other(error)))?
         .map_err(disk)?;
     received?;
     let store = store.clone();
-    if blocking(move || landing.keep(&store, &hash))
+    if blocking_io(move || writer.verify_and_publish(&store, &hash))
         .await
         .map_err(disk)?
     {
         Ok(())
     } else {
-        Err(FetchError::WrongHash(hash))
+        Err(BlobFetchError::WrongHash(hash))
     }
 }
 
-pub(super) async fn blocking<T: Send + 'static>(
+pub(super) async fn blocking_io<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     spawn_blocking(work).await.map_err(io::Error::other)?
@@ -117,54 +117,61 @@ pub(super) async fn blocking<T: Send + 'static>(
 /// Requests the rest of a file and passes it on in pieces, including those that arrived before the
 /// peer disconnected.
 async fn receive(
-    conn: &Connection,
-    file: &manifest::File,
-    here: &mut u64,
+    conn: &PeerConnection,
+    file: &manifest::ManifestFile,
+    received_bytes: &mut u64,
     progress: &(impl Fn(u64) + Send),
     pieces: mpsc::Sender<Bytes>,
-) -> Result<(), FetchError> {
+) -> Result<(), BlobFetchError> {
     let hash = file.hash;
-    let interrupted = |reason: String| FetchError::Interrupted { hash, reason };
-    let ask = async {
-        let (mut tx, mut rx) = conn.open_bi(Open::Blob).await.map_err(|e| e.to_string())?;
+    let interrupted = |reason: String| BlobFetchError::Interrupted { hash, reason };
+    let request = async {
+        let (mut tx, mut rx) = conn
+            .open_bi(StreamKind::Blob)
+            .await
+            .map_err(|e| e.to_string())?;
         tx.send(&BlobRequest {
             hash,
-            offset: *here,
+            offset: *received_bytes,
         })
         .await
         .map_err(|e| e.to_string())?;
         quic::finish(&mut tx);
-        let answer = rx.expect::<BlobAnswer>().await.map_err(|e: wire::Error| {
-            conn.refuse_frame(&e);
-            e.to_string()
-        })?;
-        Ok::<_, String>((answer, rx))
+        let response = rx
+            .expect::<BlobResponse>()
+            .await
+            .map_err(|e: wire::Error| {
+                conn.refuse_frame(&e);
+                e.to_string()
+            })?;
+        Ok::<_, String>((response, rx))
     };
-    let (answer, rx) = match timeout(STALL, ask).await {
-        Ok(asked) => asked.map_err(interrupted)?,
+    let (response, rx) = match timeout(STALL_TIMEOUT, request).await {
+        Ok(result) => result.map_err(interrupted)?,
         Err(_) => return Err(interrupted("no answer".into())),
     };
-    match answer {
-        BlobAnswer::Missing => return Err(FetchError::Missing(hash)),
-        BlobAnswer::Found { bytes } if bytes != file.bytes => {
-            return Err(FetchError::WrongLength {
+    match response {
+        BlobResponse::Missing => return Err(BlobFetchError::Missing(hash)),
+        BlobResponse::Found { bytes } if bytes != file.bytes => {
+            return Err(BlobFetchError::WrongLength {
                 hash,
                 got: bytes,
                 expected: file.bytes,
             });
         }
-        BlobAnswer::Found { .. } => {}
+        BlobResponse::Found { .. } => {}
     }
     let (mut stream, mut piece) = rx.into_parts();
-    let mut left = file.bytes - *here - (piece.len() as u64).min(file.bytes - *here);
+    let mut remaining =
+        file.bytes - *received_bytes - (piece.len() as u64).min(file.bytes - *received_bytes);
     loop {
         let mut failed = None;
-        while left > 0 && piece.len() < PIECE_BYTES {
-            piece.reserve(PIECE_BYTES - piece.len());
-            let mut limited = (&mut stream).take(left);
-            match timeout(STALL, limited.read_buf(&mut piece)).await {
+        while remaining > 0 && piece.len() < IO_PIECE_BYTES {
+            piece.reserve(IO_PIECE_BYTES - piece.len());
+            let mut limited = (&mut stream).take(remaining);
+            match timeout(STALL_TIMEOUT, limited.read_buf(&mut piece)).await {
                 Ok(Ok(0)) => failed = Some("the stream ended".to_owned()),
-                Ok(Ok(count)) => left -= count as u64,
+                Ok(Ok(count)) => remaining -= count as u64,
                 Ok(Err(error)) => failed = Some(error.to_string()),
                 Err(_) => failed = Some("no data arrived for too long".to_owned()),
             }
@@ -178,30 +185,30 @@ async fn receive(
         if pieces.send(full).await.is_err() {
             return Ok(());
         }
-        *here += count;
-        progress((*here).min(file.bytes));
+        *received_bytes += count;
+        progress((*received_bytes).min(file.bytes));
         match failed {
             Some(reason) => return Err(interrupted(reason)),
-            None if left == 0 => return Ok(()),
+            None if remaining == 0 => return Ok(()),
             None => {}
         }
     }
 }
 
 /// A partial file that is being completed.
-struct Landing {
+struct PartialFileWriter {
     path: PathBuf,
     file: File,
     digest: digest::Context,
     bytes: u64,
     /// Held until the last piece is written, even if the fetch itself is dropped.
-    _alone: OwnedMutexGuard<()>,
+    _fetch_guard: OwnedMutexGuard<()>,
 }
 
-impl Landing {
+impl PartialFileWriter {
     /// Opens the partial file and hashes its content. If it is longer than `expected`, it belongs
     /// to another file and starts again from nothing.
-    fn open(path: PathBuf, expected: u64, alone: OwnedMutexGuard<()>) -> io::Result<Self> {
+    fn open(path: PathBuf, expected: u64, fetch_guard: OwnedMutexGuard<()>) -> io::Result<Self> {
         let mut file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -218,15 +225,19 @@ impl Landing {
             file,
             digest,
             bytes,
-            _alone: alone,
+            _fetch_guard: fetch_guard,
         })
     }
 
     /// Writes pieces until the queue ends.
-    fn take(mut self, mut pieces: mpsc::Receiver<Bytes>, store: &Store) -> io::Result<Self> {
+    fn write_pieces(
+        mut self,
+        mut pieces: mpsc::Receiver<Bytes>,
+        store: &BlobStore,
+    ) -> io::Result<Self> {
         while let Some(piece) = pieces.blocking_recv() {
             // Others write to this disk meanwhile.
-            store.check_room(piece.len() as u64)?;
+            store.check_free_space(piece.len() as u64)?;
             self.file.write_all(&piece)?;
             self.digest.update(&piece);
             self.bytes += piece.len() as u64;
@@ -234,52 +245,61 @@ impl Landing {
         Ok(self)
     }
 
-    /// Gives the file its name if the hash is right; otherwise deletes it and returns false.
-    fn keep(self, store: &Store, hash: &Hash) -> io::Result<bool> {
-        if finish(self.digest.finish()) != *hash {
+    /// Publishes the file if its hash is right; otherwise deletes it and returns false.
+    fn verify_and_publish(self, store: &BlobStore, hash: &Hash) -> io::Result<bool> {
+        if digest_to_hash(self.digest.finish()) != *hash {
             std::fs::remove_file(&self.path)?;
             return Ok(false);
         }
-        store.name(&self.path, hash)?;
+        store.publish(&self.path, hash)?;
         Ok(true)
     }
 }
 
-/// Answers one request for a file, on the stream that a peer opened with `Open::Blob`.
-pub async fn serve(store: &Store, tx: Sender, rx: Receiver) -> anyhow::Result<()> {
-    serve_from([store, store], tx, rx).await
+/// Answers one request for a file, on the stream that a peer opened with `StreamKind::Blob`.
+pub async fn serve(store: &BlobStore, tx: StreamSender, rx: StreamReceiver) -> anyhow::Result<()> {
+    serve_from_either([store, store], tx, rx).await
 }
 
 /// Like `serve`, from whichever of two stores has the file.
-pub async fn serve_from(stores: [&Store; 2], tx: Sender, rx: Receiver) -> anyhow::Result<()> {
-    answer(stores, None, tx, rx).await
+pub async fn serve_from_either(
+    stores: [&BlobStore; 2],
+    tx: StreamSender,
+    rx: StreamReceiver,
+) -> anyhow::Result<()> {
+    handle_request(stores, None, tx, rx).await
 }
 
 /// Like `serve`, at no more than this many bytes per second.
-pub async fn serve_at(rate: u64, store: &Store, tx: Sender, rx: Receiver) -> anyhow::Result<()> {
-    answer([store, store], Some(rate), tx, rx).await
+pub async fn serve_throttled(
+    bytes_per_s: u64,
+    store: &BlobStore,
+    tx: StreamSender,
+    rx: StreamReceiver,
+) -> anyhow::Result<()> {
+    handle_request([store, store], Some(bytes_per_s), tx, rx).await
 }
 
-async fn answer(
-    stores: [&Store; 2],
-    rate: Option<u64>,
-    tx: Sender,
-    mut rx: Receiver,
+async fn handle_request(
+    stores: [&BlobStore; 2],
+    bytes_per_s: Option<u64>,
+    tx: StreamSender,
+    mut rx: StreamReceiver,
 ) -> anyhow::Result<()> {
-    let request: BlobRequest = timeout(STALL, rx.expect()).await??;
+    let request: BlobRequest = timeout(STALL_TIMEOUT, rx.expect()).await??;
     let store = if stores[1].has(&request.hash) {
         stores[1]
     } else {
         stores[0]
     };
     let hash = request.hash;
-    let sent = send(store, request, rate, tx).await;
+    let sent = send(store, request, bytes_per_s, tx).await;
 
-    // The peer checks what it gets, but does not report back. A check before sending would make it wait
-    // too long, and one in this task would delay a shutdown.
+    // The peer checks what it receives, but does not report back, so this node verifies its own copy. A check before
+    // sending would make the peer wait too long, and one in this task would delay a shutdown.
     let store = store.clone();
     tokio::spawn(tasks::job("file-check", async move {
-        if let Err(error) = store.verify(hash, CHECK_AGAIN).await {
+        if let Err(error) = store.verify(hash, RECHECK_INTERVAL).await {
             log::debug!(hash:%, error:%; "cannot check a file that was requested");
         }
     }));
@@ -287,20 +307,20 @@ async fn answer(
 }
 
 async fn send(
-    store: &Store,
+    store: &BlobStore,
     request: BlobRequest,
-    rate: Option<u64>,
-    mut tx: Sender,
+    bytes_per_s: Option<u64>,
+    mut tx: StreamSender,
 ) -> anyhow::Result<()> {
-    let _turn = store
+    let _permit = store
         .0
-        .serving
+        .send_permits
         .acquire()
         .await
         .expect("the semaphore is never closed");
     let source = store.clone();
-    let opened = blocking(move || {
-        let file = Sequential::new(source.reader(&request.hash)?, request.offset)?;
+    let opened = blocking_io(move || {
+        let file = SequentialReader::new(source.reader(&request.hash)?, request.offset)?;
         let bytes = file.length;
         Ok((file, bytes))
     })
@@ -308,15 +328,15 @@ async fn send(
     let (file, bytes) = match opened {
         Ok(opened) => opened,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            tx.send(&BlobAnswer::Missing).await?;
+            tx.send(&BlobResponse::Missing).await?;
             quic::finish(&mut tx);
             return Ok(());
         }
         Err(error) => return Err(error.into()),
     };
-    let _ = tx.get_mut().set_priority(PRIORITY);
-    tx.send(&BlobAnswer::Found { bytes }).await?;
-    let sent = send_rest(&mut tx, file, rate).await;
+    let _ = tx.get_mut().set_priority(BLOB_STREAM_PRIORITY);
+    tx.send(&BlobResponse::Found { bytes }).await?;
+    let sent = send_rest(&mut tx, file, bytes_per_s).await;
     // A truncated file must not look complete.
     if sent.is_ok() {
         quic::finish(&mut tx)
@@ -326,26 +346,31 @@ async fn send(
     sent
 }
 
-async fn send_rest(tx: &mut Sender, mut file: Sequential, rate: Option<u64>) -> anyhow::Result<()> {
+async fn send_rest(
+    tx: &mut StreamSender,
+    mut file: SequentialReader,
+    bytes_per_s: Option<u64>,
+) -> anyhow::Result<()> {
     loop {
-        let begun = tokio::time::Instant::now();
-        let (back, piece) = blocking(move || {
-            let mut piece = Vec::with_capacity(PIECE_BYTES);
+        let started = tokio::time::Instant::now();
+        let (returned_file, piece) = blocking_io(move || {
+            let mut piece = Vec::with_capacity(IO_PIECE_BYTES);
             (&mut file)
-                .take(PIECE_BYTES as u64)
+                .take(IO_PIECE_BYTES as u64)
                 .read_to_end(&mut piece)?;
             Ok((file, piece))
         })
         .await?;
-        file = back;
+        file = returned_file;
         if piece.is_empty() {
             return Ok(());
         }
-        let due =
-            rate.map(|rate| begun + Duration::from_secs_f64(piece.len() as f64 / rate as f64));
-        // A piece may leave in parts as the peer's window allows. On any usable link, the whole
-        // piece takes less than a stall.
-        timeout(STALL, tx.get_mut().write_chunk(piece.into())).await??;
+        let due = bytes_per_s.map(|bytes_per_s| {
+            started + Duration::from_secs_f64(piece.len() as f64 / bytes_per_s as f64)
+        });
+        // A piece may leave in parts as the peer's window allows. On any usable link, the whole piece takes less than
+        // `STALL_TIMEOUT`.
+        timeout(STALL_TIMEOUT, tx.get_mut().write_chunk(piece.into())).await??;
         if let Some(due) = due {
             tokio::time::sleep_until(due).await;
         }

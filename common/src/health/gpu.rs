@@ -2,7 +2,7 @@
 //! server.
 //!
 //! The agent decides about a GPU's state, because it is closest and can react fast. Controllers
-//! remember what must outlive the agent (`Hold`). Counters are those of the driver; values that it
+//! remember what must outlive the agent (`GpuRestriction`). Counters are those of the driver; values that it
 //! does not know are absent.
 
 use std::fmt;
@@ -14,15 +14,15 @@ use crate::id::GpuId;
 
 /// The most GPUs that one server reports. Reports must fit into their frame, and no server has
 /// more.
-pub const GPUS: usize = 64;
+pub const MAX_GPUS_PER_SERVER: usize = 64;
 
 /// The longest reason in bytes, so that 64 GPUs fit into a report.
-pub const REASON: usize = 240;
+pub const MAX_REASON_BYTES: usize = 240;
 
 /// Truncates a reason to the length that a report allows.
-pub fn reason(mut text: String) -> String {
-    if text.len() > REASON {
-        let end = (0..=REASON)
+pub fn truncate_reason(mut text: String) -> String {
+    if text.len() > MAX_REASON_BYTES {
+        let end = (0..=MAX_REASON_BYTES)
             .rev()
             .find(|end| text.is_char_boundary(*end))
             .unwrap_or(0);
@@ -37,7 +37,7 @@ pub fn reason(mut text: String) -> String {
 )]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "common.health.gpu.State")]
-pub enum State {
+pub enum GpuState {
     /// It has not been read yet.
     Unknown,
     Healthy,
@@ -56,7 +56,7 @@ pub enum State {
     Quarantined,
 }
 
-impl State {
+impl GpuState {
     pub const ALL: [Self; 8] = [
         Self::Unknown,
         Self::Healthy,
@@ -82,7 +82,7 @@ impl State {
     }
 
     /// Percentage of a healthy GPU's work that it should get.
-    pub fn share(self) -> u8 {
+    pub fn work_share_percent(self) -> u8 {
         match self {
             Self::Healthy => 100,
             Self::Degraded => 50,
@@ -96,7 +96,7 @@ impl State {
     }
 }
 
-impl fmt::Display for State {
+impl fmt::Display for GpuState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.as_str())
     }
@@ -108,7 +108,7 @@ impl fmt::Display for State {
 )]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "common.health.gpu.Repair")]
-pub enum Repair {
+pub enum RequiredRepair {
     None,
     /// Reset the GPU.
     Reset,
@@ -118,7 +118,7 @@ pub enum Repair {
     Replace,
 }
 
-impl fmt::Display for Repair {
+impl fmt::Display for RequiredRepair {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::None => "nothing",
@@ -133,7 +133,7 @@ impl fmt::Display for Repair {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "common.health.gpu.Mode")]
-pub enum Mode {
+pub enum GpuHealthMode {
     /// It is only reported.
     Observe,
     /// It gets no work, and operators are told how to repair it.
@@ -149,14 +149,14 @@ pub enum Mode {
 )]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "common.health.gpu.Action")]
-pub enum Action {
+pub enum RepairAction {
     /// Reset each of the GPUs.
     Reset,
     /// Restart their server.
     Restart,
 }
 
-impl Action {
+impl RepairAction {
     pub const ALL: [Self; 2] = [Self::Reset, Self::Restart];
 
     pub fn as_str(self) -> &'static str {
@@ -167,7 +167,7 @@ impl Action {
     }
 }
 
-impl fmt::Display for Action {
+impl fmt::Display for RepairAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.as_str())
     }
@@ -175,10 +175,10 @@ impl fmt::Display for Action {
 
 /// A repair that an agent must carry out once.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RepairOrder {
+pub struct GpuRepairOrder {
     /// Index of the log entry that ordered it. It is unique, and increases with each order.
     pub id: u64,
-    pub action: Action,
+    pub action: RepairAction,
     pub gpus: Vec<GpuId>,
     /// The agent must not start the repair after this time (Unix milliseconds), when the leader
     /// counts it as failed.
@@ -229,7 +229,7 @@ impl fmt::Display for RepairOutcome {
 
 /// An agent's report about a repair. It is repeated until the order is withdrawn.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RepairReport {
+pub struct GpuRepairReport {
     pub id: u64,
     pub outcome: RepairOutcome,
     /// What went wrong, for people; empty if nothing did.
@@ -239,7 +239,7 @@ pub struct RepairReport {
 /// The state and readings of one GPU.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "common.health.gpu.View")]
-pub struct View {
+pub struct GpuStatus {
     pub id: GpuId,
     /// Its number on the server, as in `nvidia-smi`.
     pub index: u32,
@@ -250,10 +250,10 @@ pub struct View {
     pub bus: String,
     /// The indexes of the GPUs that it reaches through NVLink.
     pub nvlink: Vec<u32>,
-    pub state: State,
+    pub state: GpuState,
     /// Why it is in that state; empty while it is healthy.
     pub reason: String,
-    pub repair: Repair,
+    pub repair: RequiredRepair,
     /// Whether the reason is visible in the GPU's readings. The state then ends when the readings
     /// are normal again.
     pub standing: bool,
@@ -279,9 +279,9 @@ pub struct View {
     pub fell_ms: Option<u64>,
 }
 
-impl View {
+impl GpuStatus {
     /// A GPU of which only the state is known.
-    pub fn new(id: GpuId, index: u32, state: State) -> Self {
+    pub fn new(id: GpuId, index: u32, state: GpuState) -> Self {
         Self {
             id,
             index,
@@ -291,7 +291,7 @@ impl View {
             nvlink: Vec::new(),
             state,
             reason: String::new(),
-            repair: Repair::None,
+            repair: RequiredRepair::None,
             standing: false,
             since_ms: 0,
             temperature_c: None,
@@ -312,37 +312,37 @@ impl View {
 
 /// The health of all GPUs of a server.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Health {
-    pub mode: Mode,
+pub struct ServerGpuHealth {
+    pub mode: GpuHealthMode,
     /// Why the server as a whole is faulty; empty if it is not.
     pub fault: String,
-    /// Identifies the server's current start. If a GPU was cordoned during an earlier one, it has
-    /// been reset since.
+    /// Identifies the server's current boot. If a GPU was cordoned during an earlier boot, it has been reset since.
     pub boot: String,
     pub driver: String,
-    pub gpus: Vec<View>,
+    pub gpus: Vec<GpuStatus>,
     /// The result of the last ordered repair, reported until the order is withdrawn.
-    pub last_repair: Option<RepairReport>,
+    pub last_repair: Option<GpuRepairReport>,
 }
 
-impl Health {
+impl ServerGpuHealth {
     /// Why the server must get no work at all; `None` if it may.
-    pub fn blocked(&self) -> Option<&str> {
-        (self.mode != Mode::Observe && !self.fault.is_empty()).then_some(self.fault.as_str())
+    pub fn blocking_fault(&self) -> Option<&str> {
+        (self.mode != GpuHealthMode::Observe && !self.fault.is_empty())
+            .then_some(self.fault.as_str())
     }
 
     /// The GPU with this number in deployments.
-    pub fn cuda(&self, number: u16) -> Option<&View> {
+    pub fn by_cuda_index(&self, number: u16) -> Option<&GpuStatus> {
         self.gpus.iter().find(|gpu| gpu.cuda == Some(number))
     }
 
     /// Whether NVLink connects each of these GPUs with all the others.
-    pub fn are_linked(&self, cards: std::ops::Range<u16>) -> bool {
+    pub fn are_fully_linked(&self, gpus: std::ops::Range<u16>) -> bool {
         let reaches = |a, b| {
-            let pair = self.cuda(a).zip(self.cuda(b));
+            let pair = self.by_cuda_index(a).zip(self.by_cuda_index(b));
             a == b || pair.is_some_and(|(a, b)| a.nvlink.contains(&b.index))
         };
-        cards.clone().all(|a| cards.clone().all(|b| reaches(a, b)))
+        gpus.clone().all(|a| gpus.clone().all(|b| reaches(a, b)))
     }
 }
 
@@ -350,13 +350,13 @@ impl Health {
 /// outlives the agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "common.health.gpu.Hold")]
-pub struct Hold {
+pub struct GpuRestriction {
     pub gpu: GpuId,
     /// Whether only an operator can lift it. Otherwise, a restart of the server also does.
     pub quarantined: bool,
     pub reason: String,
     /// The repair that the GPU needs.
-    pub repair: Repair,
+    pub repair: RequiredRepair,
     /// Whether normal readings also lift it.
     pub standing: bool,
     /// The server's start during which it began.
@@ -369,31 +369,34 @@ mod tests {
 
     #[test]
     fn only_usable_gpus_get_work() {
-        let used: Vec<State> = State::ALL
+        let used: Vec<GpuState> = GpuState::ALL
             .into_iter()
-            .filter(|state| state.share() > 0)
+            .filter(|state| state.work_share_percent() > 0)
             .collect();
-        assert_eq!(used, [State::Healthy, State::Degraded, State::Probation]);
+        assert_eq!(
+            used,
+            [GpuState::Healthy, GpuState::Degraded, GpuState::Probation]
+        );
     }
 
     #[test]
     fn in_observe_mode_nothing_is_blocked() {
-        let mut health = Health {
+        let mut health = ServerGpuHealth {
             fault: "2 GPUs of 4".into(),
-            ..Health::default()
+            ..ServerGpuHealth::default()
         };
-        assert_eq!(health.blocked(), Some("2 GPUs of 4"));
-        health.mode = Mode::Observe;
-        assert_eq!(health.blocked(), None);
+        assert_eq!(health.blocking_fault(), Some("2 GPUs of 4"));
+        health.mode = GpuHealthMode::Observe;
+        assert_eq!(health.blocking_fault(), None);
     }
 
     #[test]
     fn a_long_reason_is_truncated_between_characters() {
-        let cut = reason("ä".repeat(REASON));
+        let cut = truncate_reason("ä".repeat(MAX_REASON_BYTES));
         assert!(
-            cut.len() <= REASON && cut.chars().all(|c| c == 'ä'),
+            cut.len() <= MAX_REASON_BYTES && cut.chars().all(|c| c == 'ä'),
             "{cut}"
         );
-        assert_eq!(reason("short".into()), "short");
+        assert_eq!(truncate_reason("short".into()), "short");
     }
 }

@@ -4,9 +4,9 @@ use log::kv::{Key, Value, VisitSource};
 use log::{Level, Record};
 use systemd_journal_logger::JournalLog;
 
-use super::MESSAGE_ID;
+use super::MESSAGE_ID_KEY;
 
-pub struct OwnedRecord {
+pub struct OwnedLogRecord {
     level: Level,
     target: String,
     module: Option<&'static str>,
@@ -16,7 +16,7 @@ pub struct OwnedRecord {
     fields: Vec<(String, String)>,
 }
 
-impl OwnedRecord {
+impl OwnedLogRecord {
     pub fn new(record: &Record<'_>) -> Self {
         let mut owned = Self {
             level: record.level(),
@@ -35,7 +35,7 @@ impl OwnedRecord {
     /// Any field may hold the secret, so the redacted line replaces them all.
     pub fn redact(&mut self, line: &str) {
         self.message = line.trim_end().to_owned();
-        self.fields.retain(|(key, _)| key == MESSAGE_ID);
+        self.fields.retain(|(key, _)| key == MESSAGE_ID_KEY);
     }
 
     /// Blocks while journald does not read.
@@ -54,7 +54,7 @@ impl OwnedRecord {
     }
 }
 
-impl<'kvs> VisitSource<'kvs> for OwnedRecord {
+impl<'kvs> VisitSource<'kvs> for OwnedLogRecord {
     fn visit_pair(&mut self, key: Key<'kvs>, value: Value<'kvs>) -> Result<(), log::kv::Error> {
         self.fields.push((key.to_string(), value.to_string()));
         Ok(())

@@ -11,69 +11,70 @@ use std::time::Duration;
 use quinn::ConnectionId;
 use tokio::runtime::{Builder, Handle, Runtime};
 
-const MARK: &[u8] = b"bulk";
-/// A quarter of the cores, up to this many, encrypt and send.
-const THREADS: usize = 8;
+const BULK_CONNECTION_ID_PREFIX: &[u8] = b"bulk";
+/// Bulk transfers encrypt and send on a quarter of the cores, up to this many threads.
+const MAX_BULK_THREADS: usize = 8;
 /// The most time that packets should spend in queues.
-const QUEUE_DELAY: Duration = Duration::from_millis(5);
+const TARGET_QUEUE_DELAY: Duration = Duration::from_millis(5);
 /// How often the window is adjusted, unless a round trip takes longer.
-const ADJUST_EVERY: Duration = Duration::from_millis(20);
+const WINDOW_ADJUST_INTERVAL: Duration = Duration::from_millis(20);
 /// Limits of unacknowledged bytes. The lower one keeps a transfer going on a link that others fill.
-const WINDOW_MIN: u64 = 16 << 10;
-const WINDOW_MAX: u64 = 16 << 20;
+const MIN_SEND_WINDOW_BYTES: u64 = 16 << 10;
+const MAX_SEND_WINDOW_BYTES: u64 = 16 << 20;
 
 /// The threads for large transfers, including blocking ones. They start at the first call.
 pub fn runtime() -> &'static Handle {
-    static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
+    static BULK_RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Builder::new_multi_thread()
-            .worker_threads((cores / 4).clamp(1, THREADS))
+            .worker_threads((cores / 4).clamp(1, MAX_BULK_THREADS))
             .thread_name("bulk")
             .on_thread_start(crate::priority::lower)
             .enable_all()
             .build()
             .expect("the process may start threads")
     });
-    RUNTIME.handle()
+    BULK_RUNTIME.handle()
 }
 
 /// Starts a connection. quinn drives it on the runtime that is current at this moment.
-pub(super) fn drive_if<T>(is_bulk: bool, start: impl FnOnce() -> T) -> T {
-    let _threads = is_bulk.then(|| runtime().enter());
+pub(super) fn enter_runtime_if<T>(is_bulk: bool, start: impl FnOnce() -> T) -> T {
+    let _runtime_guard = is_bulk.then(|| runtime().enter());
     start()
 }
 
 pub(super) fn marked_id() -> ConnectionId {
-    ConnectionId::new(&[MARK, &rand::random::<[u8; 16]>()].concat())
+    ConnectionId::new(&[BULK_CONNECTION_ID_PREFIX, &rand::random::<[u8; 16]>()].concat())
 }
 
 pub(super) fn is_marked(id: &ConnectionId) -> bool {
-    id.starts_with(MARK)
+    id.starts_with(BULK_CONNECTION_ID_PREFIX)
 }
 
-/// Adjusts how much a connection may send ahead, until the peer closes it or is gone.
-pub(super) async fn yield_to_others(connection: quinn::Connection) {
-    let mut window = WINDOW_MIN;
-    let mut shortest = connection.rtt();
-    let mut sent = 0;
+/// Delay-based congestion control: adjusts a connection's send window until the peer closes it or is gone.
+pub(super) async fn adjust_send_window(connection: quinn::Connection) {
+    let mut window = MIN_SEND_WINDOW_BYTES;
+    let mut min_rtt = connection.rtt();
+    let mut sent_bytes = 0;
     while connection.close_reason().is_none() {
         connection.set_send_window(window);
-        tokio::time::sleep(connection.rtt().max(ADJUST_EVERY)).await;
+        tokio::time::sleep(connection.rtt().max(WINDOW_ADJUST_INTERVAL)).await;
 
         let stats = connection.stats();
-        shortest = shortest.min(stats.path.rtt);
+        min_rtt = min_rtt.min(stats.path.rtt);
         // A window that was not used says nothing about the link.
-        if stats.udp_tx.bytes - sent >= window {
-            window = next_window(window, shortest, stats.path.rtt);
-            sent = stats.udp_tx.bytes;
+        if stats.udp_tx.bytes - sent_bytes >= window {
+            window = next_window(window, min_rtt, stats.path.rtt);
+            sent_bytes = stats.udp_tx.bytes;
         }
     }
 }
 
-/// The window with which a round trip would take `QUEUE_DELAY` longer than the shortest one.
-fn next_window(window: u64, shortest: Duration, rtt: Duration) -> u64 {
-    let factor = (shortest + QUEUE_DELAY).div_duration_f64(rtt);
-    ((window as f64 * factor.clamp(0.5, 2.0)) as u64).clamp(WINDOW_MIN, WINDOW_MAX)
+/// The window with which a round trip would take `TARGET_QUEUE_DELAY` longer than the shortest one.
+fn next_window(window: u64, min_rtt: Duration, rtt: Duration) -> u64 {
+    let factor = (min_rtt + TARGET_QUEUE_DELAY).div_duration_f64(rtt);
+    ((window as f64 * factor.clamp(0.5, 2.0)) as u64)
+        .clamp(MIN_SEND_WINDOW_BYTES, MAX_SEND_WINDOW_BYTES)
 }
 
 #[cfg(test)]
@@ -85,10 +86,10 @@ mod tests {
         for (bytes_per_s, base_us) in [(12.5e6, 200), (1.25e9, 100), (125e6, 30_000)] {
             let base = Duration::from_micros(base_us);
             let rtt = |window| base.max(Duration::from_secs_f64(window as f64 / bytes_per_s));
-            for first in [WINDOW_MIN, WINDOW_MAX] {
+            for first in [MIN_SEND_WINDOW_BYTES, MAX_SEND_WINDOW_BYTES] {
                 let window = (0..50).fold(first, |now, _| next_window(now, base, rtt(now)));
                 let queued = rtt(window) - base;
-                assert!(queued > Duration::ZERO && queued < 2 * QUEUE_DELAY);
+                assert!(queued > Duration::ZERO && queued < 2 * TARGET_QUEUE_DELAY);
             }
         }
     }

@@ -11,94 +11,94 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::endpoint::describe;
-use super::refusal::{Kind, Refusals};
-use super::{Error, Receiver, Sender, code, round_trips};
-use crate::id::{Identity, Role};
+use super::endpoint::describe_close;
+use super::refusal::{PeerRefusalKind, PeerRefusalLog};
+use super::{Error, StreamReceiver, StreamSender, close_code, round_trips};
+use crate::id::{NodeIdentity, NodeRole};
 use crate::tasks;
 use crate::wire;
-use crate::wire::handshake::Open;
+use crate::wire::handshake::StreamKind;
 
 /// How long to wait for the first frame of a new stream. It usually arrives in the same packet.
-const FIRST_FRAME: Duration = Duration::from_secs(2);
+const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many streams of each direction may wait for their first frame. Beyond that, new streams are
 /// not accepted until one is ready.
-const LATE_STREAMS: usize = 64;
+const MAX_PENDING_STREAMS: usize = 64;
 /// How long to wait until the peer allows another stream. A peer that takes longer already has a
 /// thousand open streams and is overloaded.
-const ROOM: Duration = Duration::from_secs(5);
+const OPEN_STREAM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// quinn's own ids are addresses, which differ from run to run and are used again.
-static NEXT_ID: AtomicUsize = AtomicUsize::new(0);
+static NEXT_CONNECTION_ID: AtomicUsize = AtomicUsize::new(0);
 
 /// A connection to a node whose identity was checked. Cheap to clone; it closes when the last clone
 /// and the last stream are dropped.
 #[derive(Clone)]
-pub struct Connection(pub(super) Arc<Inner>);
+pub struct PeerConnection(pub(super) Arc<ConnectionShared>);
 
-pub(super) struct Inner {
+pub(super) struct ConnectionShared {
     pub(super) quinn: quinn::Connection,
-    pub(super) peer: Identity,
+    pub(super) peer: NodeIdentity,
     id: usize,
     level: u16,
-    own_role: Role,
-    refusals: Arc<Refusals>,
-    // The accepting caller holds the lock while it waits, so several callers take turns.
-    late_bi: Mutex<JoinSet<Arrived<(Sender, Receiver)>>>,
-    late_uni: Mutex<JoinSet<Arrived<Receiver>>>,
+    own_role: NodeRole,
+    refusals: Arc<PeerRefusalLog>,
+    // The accepting caller holds the lock while it waits, so several callers accept one after another.
+    pending_bi: Mutex<JoinSet<StreamWithFirstFrame<(StreamSender, StreamReceiver)>>>,
+    pending_uni: Mutex<JoinSet<StreamWithFirstFrame<StreamReceiver>>>,
 }
 
 /// A stream and its first frame; `None` if the frame did not arrive in time.
-type Arrived<S> = (S, Option<Result<Open, wire::Error>>);
+type StreamWithFirstFrame<S> = (S, Option<Result<StreamKind, wire::Error>>);
 
-/// The two directions of streams.
+/// Whether both ends write to a stream, or only its opener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Direction {
-    Both,
-    One,
+enum StreamDirection {
+    Bidirectional,
+    Unidirectional,
 }
 
-/// Reads the first frame of a stream of either direction.
-trait Arriving: Send + 'static {
-    fn receiver(&mut self) -> &mut Receiver;
+/// A bidirectional or unidirectional stream whose first frame can be read.
+trait IncomingStream: Send + 'static {
+    fn receiver(&mut self) -> &mut StreamReceiver;
 }
-impl Arriving for (Sender, Receiver) {
-    fn receiver(&mut self) -> &mut Receiver {
+impl IncomingStream for (StreamSender, StreamReceiver) {
+    fn receiver(&mut self) -> &mut StreamReceiver {
         &mut self.1
     }
 }
-impl Arriving for Receiver {
-    fn receiver(&mut self) -> &mut Receiver {
+impl IncomingStream for StreamReceiver {
+    fn receiver(&mut self) -> &mut StreamReceiver {
         self
     }
 }
 
-impl Connection {
+impl PeerConnection {
     pub(super) fn new(
         quinn: quinn::Connection,
-        peer: Identity,
+        peer: NodeIdentity,
         level: u16,
-        own_role: Role,
-        refusals: Arc<Refusals>,
+        own_role: NodeRole,
+        refusals: Arc<PeerRefusalLog>,
     ) -> Self {
-        let (late_bi, late_uni) = (Mutex::default(), Mutex::default());
-        let inner = Arc::new(Inner {
+        let (pending_bi, pending_uni) = (Mutex::default(), Mutex::default());
+        let shared = Arc::new(ConnectionShared {
             quinn,
             peer,
-            id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
+            id: NEXT_CONNECTION_ID.fetch_add(1, Ordering::Relaxed),
             level,
             own_role,
             refusals,
-            late_bi,
-            late_uni,
+            pending_bi,
+            pending_uni,
         });
-        let watching = round_trips::close_if_above(Arc::downgrade(&inner), round_trips::LIMIT);
-        tokio::spawn(tasks::job("round-trips", watching));
-        Self(inner)
+        let rtt_watch = round_trips::close_if_above(Arc::downgrade(&shared), round_trips::MAX_RTT);
+        tokio::spawn(tasks::job("round-trips", rtt_watch));
+        Self(shared)
     }
 
     /// The peer's identity, from its certificate.
-    pub fn peer(&self) -> &Identity {
+    pub fn peer(&self) -> &NodeIdentity {
         &self.0.peer
     }
 
@@ -115,48 +115,56 @@ impl Connection {
 
     /// Opens a bidirectional stream. Waits while the peer allows no more streams.
     ///
-    /// For `Job`, `Blob` and `Pieces`, the opener sends the first message. Their `Open` frame stays in
+    /// For `Job`, `Blob` and `Pieces`, the opener sends the first message. Their `StreamKind` frame stays in
     /// the buffer until then, so that both leave in one packet; before that, the peer does not see
     /// the stream.
-    pub async fn open_bi(&self, open: Open) -> Result<(Sender, Receiver), Error> {
-        self.may_open(open, Direction::Both)?;
-        let (tx, rx) = timeout(ROOM, self.0.quinn.open_bi())
+    pub async fn open_bi(
+        &self,
+        stream_kind: StreamKind,
+    ) -> Result<(StreamSender, StreamReceiver), Error> {
+        self.check_may_open(stream_kind, StreamDirection::Bidirectional)?;
+        let (tx, rx) = timeout(OPEN_STREAM_TIMEOUT, self.0.quinn.open_bi())
             .await
             .map_err(|_| Error::Busy)?
-            .map_err(lost)?;
-        let mut tx = Sender::new(tx);
-        tx.put(&open);
+            .map_err(connection_lost)?;
+        let mut tx = StreamSender::new(tx);
+        tx.enqueue(&stream_kind);
         if !matches!(
-            open,
-            Open::Job | Open::WatchedJob | Open::Blob | Open::Pieces
+            stream_kind,
+            StreamKind::Job | StreamKind::WatchedJob | StreamKind::Blob | StreamKind::Pieces
         ) {
             tx.flush()
                 .await
                 .map_err(|error| Error::Lost(error.to_string()))?;
         }
-        Ok((tx, Receiver::new(rx)))
+        Ok((tx, StreamReceiver::new(rx)))
     }
 
     /// Opens a stream that only this side writes to. Waits while the peer allows no more streams.
-    pub async fn open_uni(&self, open: Open) -> Result<Sender, Error> {
-        self.may_open(open, Direction::One)?;
-        let tx = timeout(ROOM, self.0.quinn.open_uni())
+    pub async fn open_uni(&self, stream_kind: StreamKind) -> Result<StreamSender, Error> {
+        self.check_may_open(stream_kind, StreamDirection::Unidirectional)?;
+        let tx = timeout(OPEN_STREAM_TIMEOUT, self.0.quinn.open_uni())
             .await
             .map_err(|_| Error::Busy)?
-            .map_err(lost)?;
-        let mut tx = Sender::new(tx);
-        tx.send(&open)
+            .map_err(connection_lost)?;
+        let mut tx = StreamSender::new(tx);
+        tx.send(&stream_kind)
             .await
             .map_err(|error| Error::Lost(error.to_string()))?;
         Ok(tx)
     }
 
-    fn may_open(&self, open: Open, direction: Direction) -> Result<(), Error> {
-        let allowed = allowed(self.0.own_role, self.0.peer.role, open) == Some(direction);
+    fn check_may_open(
+        &self,
+        stream_kind: StreamKind,
+        direction: StreamDirection,
+    ) -> Result<(), Error> {
+        let allowed =
+            allowed_direction(self.0.own_role, self.0.peer.role, stream_kind) == Some(direction);
         if allowed {
             Ok(())
         } else {
-            Err(Error::Forbidden(open))
+            Err(Error::Forbidden(stream_kind))
         }
     }
 
@@ -164,60 +172,66 @@ impl Connection {
     ///
     /// Closes the connection if the peer's role does not allow the stream, or if the first frame is
     /// invalid.
-    pub async fn accept_bi(&self) -> Result<(Open, Sender, Receiver), Error> {
-        let mut late = self.0.late_bi.lock().await;
+    pub async fn accept_bi(&self) -> Result<(StreamKind, StreamSender, StreamReceiver), Error> {
+        let mut pending = self.0.pending_bi.lock().await;
         loop {
             let arrived = tokio::select! {
-                Some(done) = late.join_next(), if !late.is_empty() => done.ok(),
-                stream = self.0.quinn.accept_bi(), if late.len() < LATE_STREAMS => {
-                    let (tx, rx) = stream.map_err(lost)?;
-                    first_frame((Sender::new(tx), Receiver::new(rx)), &mut late)
+                Some(done) = pending.join_next(), if !pending.is_empty() => done.ok(),
+                stream = self.0.quinn.accept_bi(), if pending.len() < MAX_PENDING_STREAMS => {
+                    let (tx, rx) = stream.map_err(connection_lost)?;
+                    read_first_frame((StreamSender::new(tx), StreamReceiver::new(rx)), &mut pending)
                 }
             };
             if let Some(arrived) = arrived
-                && let Some(((tx, rx), open)) = self.check(arrived, Direction::Both)?
+                && let Some(((tx, rx), stream_kind)) =
+                    self.check_incoming(arrived, StreamDirection::Bidirectional)?
             {
-                return Ok((open, tx, rx));
+                return Ok((stream_kind, tx, rx));
             }
         }
     }
 
     /// Like `accept_bi`, for streams that only the peer writes to.
-    pub async fn accept_uni(&self) -> Result<(Open, Receiver), Error> {
-        let mut late = self.0.late_uni.lock().await;
+    pub async fn accept_uni(&self) -> Result<(StreamKind, StreamReceiver), Error> {
+        let mut pending = self.0.pending_uni.lock().await;
         loop {
             let arrived = tokio::select! {
-                Some(done) = late.join_next(), if !late.is_empty() => done.ok(),
-                stream = self.0.quinn.accept_uni(), if late.len() < LATE_STREAMS => {
-                    first_frame(Receiver::new(stream.map_err(lost)?), &mut late)
+                Some(done) = pending.join_next(), if !pending.is_empty() => done.ok(),
+                stream = self.0.quinn.accept_uni(), if pending.len() < MAX_PENDING_STREAMS => {
+                    read_first_frame(StreamReceiver::new(stream.map_err(connection_lost)?), &mut pending)
                 }
             };
             if let Some(arrived) = arrived
-                && let Some((rx, open)) = self.check(arrived, Direction::One)?
+                && let Some((rx, stream_kind)) =
+                    self.check_incoming(arrived, StreamDirection::Unidirectional)?
             {
-                return Ok((open, rx));
+                return Ok((stream_kind, rx));
             }
         }
     }
 
     /// Accepts a stream, ignores one that was abandoned, or closes the connection because of it.
-    fn check<S>(
+    fn check_incoming<S>(
         &self,
-        (stream, first): Arrived<S>,
-        direction: Direction,
-    ) -> Result<Option<(S, Open)>, Error> {
-        match first {
-            Some(Ok(open))
-                if allowed(self.0.peer.role, self.0.own_role, open) == Some(direction) =>
+        (stream, first_frame_result): StreamWithFirstFrame<S>,
+        direction: StreamDirection,
+    ) -> Result<Option<(S, StreamKind)>, Error> {
+        match first_frame_result {
+            Some(Ok(stream_kind))
+                if allowed_direction(self.0.peer.role, self.0.own_role, stream_kind)
+                    == Some(direction) =>
             {
-                Ok(Some((stream, open)))
+                Ok(Some((stream, stream_kind)))
             }
-            Some(Ok(open)) => {
-                let reason = format!("{} may not open a {open:?} stream here", self.0.peer.role);
-                Err(self.violation(Kind::Role, reason))
+            Some(Ok(stream_kind)) => {
+                let reason = format!(
+                    "{} may not open a {stream_kind:?} stream here",
+                    self.0.peer.role
+                );
+                Err(self.close_for_violation(PeerRefusalKind::Role, reason))
             }
-            Some(Err(error)) if !error.is_lost() => {
-                Err(self.violation(Kind::Frame, error.to_string()))
+            Some(Err(error)) if !error.is_disconnect() => {
+                Err(self.close_for_violation(PeerRefusalKind::Frame, error.to_string()))
             }
             // The peer cancelled the stream, or sent nothing for too long. Other streams are not
             // affected.
@@ -225,13 +239,14 @@ impl Connection {
         }
     }
 
-    fn violation(&self, kind: Kind, reason: String) -> Error {
+    fn close_for_violation(&self, kind: PeerRefusalKind, reason: String) -> Error {
         self.0
             .refusals
             .report(kind, self.remote_addr(), Some(&self.0.peer.node), &reason);
-        self.0
-            .quinn
-            .close(code::VIOLATION.into(), reason.as_bytes());
+        self.0.quinn.close(
+            close_code::CLOSE_PROTOCOL_VIOLATION.into(),
+            reason.as_bytes(),
+        );
         Error::Violation(reason)
     }
 
@@ -240,22 +255,25 @@ impl Connection {
     /// Call this with every error from reading a stream. It ignores errors that only mean that the
     /// peer is gone.
     pub fn refuse_frame(&self, error: &wire::Error) {
-        if !error.is_lost() {
-            self.violation(Kind::Frame, error.to_string());
+        if !error.is_disconnect() {
+            self.close_for_violation(PeerRefusalKind::Frame, error.to_string());
         }
     }
 
     /// Closes the connection because the peer's certificate was revoked.
-    pub(super) fn revoked(&self) {
-        self.0.refusals.add();
-        self.0
-            .quinn
-            .close(code::REFUSED.into(), b"the certificate is revoked");
+    pub(super) fn close_revoked(&self) {
+        self.0.refusals.increment();
+        self.0.quinn.close(
+            close_code::CLOSE_REFUSED.into(),
+            b"the certificate is revoked",
+        );
     }
 
     /// Closes the connection and all its streams at once.
     pub fn close(&self, reason: &str) {
-        self.0.quinn.close(code::DONE.into(), reason.as_bytes());
+        self.0
+            .quinn
+            .close(close_code::CLOSE_NORMAL.into(), reason.as_bytes());
     }
 
     /// Waits until the connection is closed by either side.
@@ -265,7 +283,10 @@ impl Connection {
 
     /// Why the connection was closed, or `None` while it is open.
     pub fn close_reason(&self) -> Option<String> {
-        self.0.quinn.close_reason().map(|error| describe(&error))
+        self.0
+            .quinn
+            .close_reason()
+            .map(|error| describe_close(&error))
     }
 
     /// Distinguishes this connection from all others of this process. Later ones have higher ids.
@@ -279,61 +300,79 @@ impl Connection {
     }
 }
 
-impl std::fmt::Debug for Connection {
+impl std::fmt::Debug for PeerConnection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Connection({} at {})", self.0.peer, self.remote_addr())
     }
 }
 
-fn lost(error: quinn::ConnectionError) -> Error {
-    Error::Lost(describe(&error))
+fn connection_lost(error: quinn::ConnectionError) -> Error {
+    Error::Lost(describe_close(&error))
 }
 
 /// Reads a stream's first frame if it has already arrived, which is the usual case; otherwise
 /// leaves that to a task.
-fn first_frame<S: Arriving>(mut stream: S, late: &mut JoinSet<Arrived<S>>) -> Option<Arrived<S>> {
+fn read_first_frame<S: IncomingStream>(
+    mut stream: S,
+    pending: &mut JoinSet<StreamWithFirstFrame<S>>,
+) -> Option<StreamWithFirstFrame<S>> {
     // Polled once without a real waker; the task below polls again with its own.
     let mut context = Context::from_waker(Waker::noop());
-    let polled = pin!(stream.receiver().expect::<Open>()).poll(&mut context);
-    if let Poll::Ready(first) = polled {
-        return Some((stream, Some(first)));
+    let polled = pin!(stream.receiver().expect::<StreamKind>()).poll(&mut context);
+    if let Poll::Ready(first_frame_result) = polled {
+        return Some((stream, Some(first_frame_result)));
     }
-    late.spawn(tasks::job("first-frame", async move {
-        let first = timeout(FIRST_FRAME, stream.receiver().expect::<Open>())
-            .await
-            .ok();
-        (stream, first)
+    pending.spawn(tasks::job("first-frame", async move {
+        let first_frame_result = timeout(
+            FIRST_FRAME_TIMEOUT,
+            stream.receiver().expect::<StreamKind>(),
+        )
+        .await
+        .ok();
+        (stream, first_frame_result)
     }));
     None
 }
 
 /// The direction of a stream that `opener` may open to `other`, or `None` if it may not.
-fn allowed(opener: Role, other: Role, open: Open) -> Option<Direction> {
-    use Role::{Agent, Controller};
-    match (opener, other, open) {
-        (Agent, Controller, Open::Session | Open::Blob | Open::ModelKey) => Some(Direction::Both),
-        (Agent, Controller | Agent, Open::Pieces) => Some(Direction::Both),
+fn allowed_direction(
+    opener: NodeRole,
+    other: NodeRole,
+    stream_kind: StreamKind,
+) -> Option<StreamDirection> {
+    use NodeRole::{Agent, Controller};
+    match (opener, other, stream_kind) {
+        (Agent, Controller, StreamKind::Session | StreamKind::Blob | StreamKind::ModelKey) => {
+            Some(StreamDirection::Bidirectional)
+        }
+        (Agent, Controller | Agent, StreamKind::Pieces) => Some(StreamDirection::Bidirectional),
         (
             Controller,
             Agent,
-            Open::Job | Open::Resume | Open::Recall | Open::Logs | Open::Computed,
+            StreamKind::Job
+            | StreamKind::Resume
+            | StreamKind::Recall
+            | StreamKind::Logs
+            | StreamKind::Computed,
         )
-        | (Controller, Agent, Open::WatchedJob | Open::Remedy | Open::Support)
+        | (Controller, Agent, StreamKind::WatchedJob | StreamKind::Remedy | StreamKind::Support)
         | (
             Controller,
             Controller,
-            Open::Blob
-            | Open::Explain
-            | Open::Rejoin
-            | Open::About
-            | Open::Partner
-            | Open::Reading
-            | Open::Members
-            | Open::Report,
-        ) => Some(Direction::Both),
-        (Controller, Controller, Open::RaftUrgent | Open::RaftBulk | Open::Propose) => {
-            Some(Direction::One)
-        }
+            StreamKind::Blob
+            | StreamKind::Explain
+            | StreamKind::Rejoin
+            | StreamKind::About
+            | StreamKind::Partner
+            | StreamKind::Reading
+            | StreamKind::Members
+            | StreamKind::Report,
+        ) => Some(StreamDirection::Bidirectional),
+        (
+            Controller,
+            Controller,
+            StreamKind::RaftUrgent | StreamKind::RaftBulk | StreamKind::Propose,
+        ) => Some(StreamDirection::Unidirectional),
         _ => None,
     }
 }
@@ -344,44 +383,44 @@ mod tests {
 
     #[test]
     fn only_controllers_may_open_raft_and_job_streams() {
-        use Role::{Agent, Controller};
+        use NodeRole::{Agent, Controller};
         let all = [
-            Open::Session,
-            Open::Job,
-            Open::Blob,
-            Open::RaftUrgent,
-            Open::RaftBulk,
-            Open::Propose,
-            Open::Resume,
-            Open::Explain,
-            Open::Recall,
-            Open::Rejoin,
-            Open::About,
-            Open::ModelKey,
+            StreamKind::Session,
+            StreamKind::Job,
+            StreamKind::Blob,
+            StreamKind::RaftUrgent,
+            StreamKind::RaftBulk,
+            StreamKind::Propose,
+            StreamKind::Resume,
+            StreamKind::Explain,
+            StreamKind::Recall,
+            StreamKind::Rejoin,
+            StreamKind::About,
+            StreamKind::ModelKey,
         ];
-        let may = |opener, other| -> Vec<Open> {
+        let may = |opener, other| -> Vec<StreamKind> {
             all.into_iter()
-                .filter(|open| allowed(opener, other, *open).is_some())
+                .filter(|stream_kind| allowed_direction(opener, other, *stream_kind).is_some())
                 .collect()
         };
         assert_eq!(
             may(Agent, Controller),
-            [Open::Session, Open::Blob, Open::ModelKey]
+            [StreamKind::Session, StreamKind::Blob, StreamKind::ModelKey]
         );
         assert_eq!(
             may(Controller, Agent),
-            [Open::Job, Open::Resume, Open::Recall]
+            [StreamKind::Job, StreamKind::Resume, StreamKind::Recall]
         );
         assert_eq!(
             may(Controller, Controller),
             [
-                Open::Blob,
-                Open::RaftUrgent,
-                Open::RaftBulk,
-                Open::Propose,
-                Open::Explain,
-                Open::Rejoin,
-                Open::About
+                StreamKind::Blob,
+                StreamKind::RaftUrgent,
+                StreamKind::RaftBulk,
+                StreamKind::Propose,
+                StreamKind::Explain,
+                StreamKind::Rejoin,
+                StreamKind::About
             ]
         );
         assert_eq!(may(Agent, Agent), []);

@@ -11,124 +11,132 @@ use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::connection::Connection;
-use super::ports::Ports;
-use super::refusal::{Kind, Refusals};
-use super::registry::Registry;
-use super::{ConnectError, Profile, Receiver, Sender, bulk, code, settings};
-use crate::id::{ClusterId, Identity, NodeId, Role};
+use super::connection::PeerConnection;
+use super::ports::SourcePortPool;
+use super::refusal::{PeerRefusalKind, PeerRefusalLog};
+use super::registry::ConnectionRegistry;
+use super::{
+    ConnectionProfile, PeerConnectError, StreamReceiver, StreamSender, bulk, close_code, settings,
+};
+use crate::id::{ClusterId, NodeId, NodeIdentity, NodeRole};
 use crate::tasks;
 use crate::tls::{NodeTls, Revocation, identity_of_peer};
-use crate::wire::handshake::{Hello, Welcome};
+use crate::wire::handshake::{HandshakeHello, HandshakeResponse};
 use crate::wire::{self, level};
 
 /// The feature levels that the handshake announces.
-const LEVELS: RangeInclusive<u16> = level::FIRST..=level::NEWEST;
-/// From the first packet to `Welcome`. Between the nodes of a site this takes milliseconds.
-const HANDSHAKE: Duration = Duration::from_secs(2);
+const SUPPORTED_FEATURE_LEVELS: RangeInclusive<u16> =
+    level::FEATURE_LEVEL_1..=level::NEWEST_FEATURE_LEVEL;
+/// From the first packet to `HandshakeResponse`. Between the nodes of a site this takes milliseconds.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most handshakes at once, including connections that wait for `accept`. A site has some
 /// hundred nodes; if too many connect at once, the rest is refused and retries.
-const HANDSHAKES: usize = 64;
-/// Connections that wait for `accept`.
-const ACCEPTED: usize = 16;
+const MAX_CONCURRENT_HANDSHAKES: usize = 64;
+/// The most connections that wait for `accept`.
+const ACCEPT_BACKLOG: usize = 16;
 /// How long to wait for a refusal to reach the peer before the connection is closed.
-const FAREWELL: Duration = Duration::from_millis(500);
+const REFUSAL_SEND_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long to wait for the last packets when an endpoint closes.
-const DRAIN: Duration = Duration::from_secs(1);
-/// The longest reason that is sent or logged. It must fit into `Welcome`, and a peer's text may be
+const ENDPOINT_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The longest reason that is sent or logged. It must fit into `HandshakeResponse`, and a peer's text may be
 /// long.
-const REASON_CHARS: usize = 200;
+const MAX_REASON_CHARS: usize = 200;
 /// QUIC requires a server name. It is never sent; the identity in the certificate is checked
 /// instead.
-const SERVER_NAME: &str = "izar.invalid";
+const PLACEHOLDER_SERVER_NAME: &str = "izar.invalid";
 
 /// A UDP socket for connections with the nodes of this site. Cheap to clone.
 ///
 /// When the last clone is dropped, no more connections are accepted. Existing ones stay open until
 /// they are dropped or `close` is called.
 #[derive(Clone)]
-pub struct Endpoint(Arc<Inner>);
+pub struct QuicEndpoint(Arc<EndpointShared>);
 
-struct Inner {
-    ports: std::sync::Mutex<Ports>,
+struct EndpointShared {
+    ports: std::sync::Mutex<SourcePortPool>,
     tls: NodeTls,
-    local: SocketAddr,
-    refusals: Arc<Refusals>,
-    registry: Arc<Registry>,
-    accepted: Mutex<mpsc::Receiver<Connection>>,
-    answering: AbortHandle,
+    local_addr: SocketAddr,
+    refusals: Arc<PeerRefusalLog>,
+    registry: Arc<ConnectionRegistry>,
+    accept_queue: Mutex<mpsc::Receiver<PeerConnection>>,
+    accept_task: AbortHandle,
 }
 
-impl Drop for Inner {
+impl Drop for EndpointShared {
     fn drop(&mut self) {
-        self.answering.abort();
+        self.accept_task.abort();
     }
 }
 
-impl Endpoint {
+impl QuicEndpoint {
     /// Binds a UDP socket and starts to accept connections. Needs a tokio runtime.
     pub fn bind(addr: SocketAddr, tls: &NodeTls) -> anyhow::Result<Self> {
-        Self::bind_with(addr, tls, Arc::new(Registry::new(tls.clone())), false)
+        Self::bind_with(
+            addr,
+            tls,
+            Arc::new(ConnectionRegistry::new(tls.clone())),
+            false,
+        )
     }
 
     /// Binds another port, for model files. It shares this endpoint's revocations, and is the only
     /// kind on which an agent can accept other agents.
-    pub fn for_files(&self, port: u16, between_agents: bool) -> anyhow::Result<Self> {
-        let _threads = bulk::runtime().enter();
-        let addr = SocketAddr::new(self.0.local.ip(), port);
+    pub fn bind_file_port(&self, port: u16, between_agents: bool) -> anyhow::Result<Self> {
+        let _runtime_guard = bulk::runtime().enter();
+        let addr = SocketAddr::new(self.0.local_addr.ip(), port);
         Self::bind_with(addr, &self.0.tls, self.0.registry.clone(), between_agents)
     }
 
     fn bind_with(
         addr: SocketAddr,
         tls: &NodeTls,
-        registry: Arc<Registry>,
+        registry: Arc<ConnectionRegistry>,
         between_agents: bool,
     ) -> anyhow::Result<Self> {
         let socket = std::net::UdpSocket::bind(addr)
             .with_context(|| format!("bind the UDP address {addr}"))?;
-        settings::enlarge(&socket);
+        settings::enlarge_buffers(&socket);
         let server = settings::server(tls)?;
         let runtime = Arc::new(quinn::TokioRuntime);
         let quinn = quinn::Endpoint::new(settings::endpoint(tls), Some(server), socket, runtime)
             .with_context(|| format!("use the UDP address {addr}"))?;
-        let local = quinn.local_addr().context("ask for the bound address")?;
-        let refusals = Arc::new(Refusals::default());
-        let (accepting, accepted) = mpsc::channel(ACCEPTED);
-        let answerer = Answerer {
-            own: tls.identity().clone(),
+        let local_addr = quinn.local_addr().context("ask for the bound address")?;
+        let refusals = Arc::new(PeerRefusalLog::default());
+        let (accept_sender, accept_queue) = mpsc::channel(ACCEPT_BACKLOG);
+        let acceptor = ConnectionAcceptor {
+            own_identity: tls.identity().clone(),
             between_agents,
             refusals: refusals.clone(),
             registry: registry.clone(),
         };
-        let answering = tokio::spawn(tasks::indispensable(
+        let accept_task = tokio::spawn(tasks::vital_until_done(
             "quic-listener",
-            answer_all(quinn.clone(), Arc::new(answerer), accepting),
+            accept_loop(quinn.clone(), Arc::new(acceptor), accept_sender),
         ))
         .abort_handle();
-        let accepted = Mutex::new(accepted);
-        Ok(Self(Arc::new(Inner {
-            ports: Ports::new(quinn, settings::endpoint(tls)).into(),
+        let accept_queue = Mutex::new(accept_queue);
+        Ok(Self(Arc::new(EndpointShared {
+            ports: SourcePortPool::new(quinn, settings::endpoint(tls)).into(),
             tls: tls.clone(),
-            local,
+            local_addr,
             refusals,
             registry,
-            accepted,
-            answering,
+            accept_queue,
+            accept_task,
         })))
     }
 
     /// The bound address; its port is never 0.
     pub fn local_addr(&self) -> SocketAddr {
-        self.0.local
+        self.0.local_addr
     }
 
     /// Waits for the next peer that connected and was accepted; `None` once the endpoint is closed.
     ///
     /// Cancellation-safe. Refused peers are counted and logged, but not returned.
-    pub async fn accept(&self) -> Option<Connection> {
-        // The lock is held while waiting on purpose, so that several callers take turns.
-        self.0.accepted.lock().await.recv().await
+    pub async fn accept(&self) -> Option<PeerConnection> {
+        // The lock is held while waiting on purpose, so that several callers accept one after another.
+        self.0.accept_queue.lock().await.recv().await
     }
 
     /// Connects to a node of this site, which must have this role and, if given, this name. Takes
@@ -136,48 +144,54 @@ impl Endpoint {
     pub async fn connect(
         &self,
         addr: SocketAddr,
-        role: Role,
+        role: NodeRole,
         node: Option<&NodeId>,
-        profile: Profile,
-    ) -> Result<Connection, ConnectError> {
-        let unreachable = |reason: String| ConnectError::Unreachable { addr, reason };
+        profile: ConnectionProfile,
+    ) -> Result<PeerConnection, PeerConnectError> {
+        let unreachable = |reason: String| PeerConnectError::Unreachable { addr, reason };
         let config = settings::client(&self.0.tls, Some(role), node, profile)
             .map_err(|error| unreachable(format!("{error:#}")))?;
         let port = self.ports().choose(addr, Instant::now());
-        let connecting = bulk::drive_if(profile == Profile::Bulk, || {
-            port.connect_with(config, addr, SERVER_NAME)
+        let connecting = bulk::enter_runtime_if(profile == ConnectionProfile::Bulk, || {
+            port.connect_with(config, addr, PLACEHOLDER_SERVER_NAME)
         })
         .map_err(|error| unreachable(error.to_string()))?;
-        let dialled = timeout(HANDSHAKE, self.greet(addr, connecting))
+        let dialled = timeout(HANDSHAKE_TIMEOUT, self.client_handshake(addr, connecting))
             .await
             .unwrap_or_else(|_| Err(unreachable("no answer in time".into())));
         match &dialled {
-            Ok(_) | Err(ConnectError::Refused { .. }) => self.ports().answered(addr, port),
-            // No answer of the peer: an old flow may lead to a node that has its former address.
-            Err(ConnectError::WrongPeer { .. }) => self.0.refusals.add(),
-            Err(ConnectError::Unreachable { .. }) => {}
+            Ok(_) | Err(PeerConnectError::Refused { .. }) => {
+                self.ports().record_response(addr, port)
+            }
+            // This does not count as the peer's response: an old NAT flow may lead to a node that has the peer's former
+            // address.
+            Err(PeerConnectError::WrongPeer { .. }) => self.0.refusals.increment(),
+            Err(PeerConnectError::Unreachable { .. }) => {}
         }
         dialled
     }
 
-    fn ports(&self) -> MutexGuard<'_, Ports> {
+    fn ports(&self) -> MutexGuard<'_, SourcePortPool> {
         self.0.ports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn greet(
+    async fn client_handshake(
         &self,
         addr: SocketAddr,
         connecting: quinn::Connecting,
-    ) -> Result<Connection, ConnectError> {
+    ) -> Result<PeerConnection, PeerConnectError> {
         let quinn = connecting.await.map_err(|error| dial_error(addr, error))?;
-        let peer =
-            identity_of_peer(quinn.peer_identity()).map_err(|error| ConnectError::WrongPeer {
+        let peer = identity_of_peer(quinn.peer_identity()).map_err(|error| {
+            PeerConnectError::WrongPeer {
                 addr,
                 reason: error.to_string(),
-            })?;
-        match exchange(&quinn, &self.0.tls.identity().cluster).await {
-            Ok(Welcome::Accepted { schema, .. }) if LEVELS.contains(&schema) => {
-                let connection = Connection::new(
+            }
+        })?;
+        match exchange_hello(&quinn, &self.0.tls.identity().cluster).await {
+            Ok(HandshakeResponse::Accepted { schema, .. })
+                if SUPPORTED_FEATURE_LEVELS.contains(&schema) =>
+            {
+                let connection = PeerConnection::new(
                     quinn,
                     peer,
                     schema,
@@ -186,23 +200,23 @@ impl Endpoint {
                 );
                 Ok(self.0.registry.add(connection))
             }
-            Ok(Welcome::Accepted { schema, .. }) => {
+            Ok(HandshakeResponse::Accepted { schema, .. }) => {
                 let reason =
                     format!("the peer chose schema {schema}, which this build does not speak");
-                Err(ConnectError::WrongPeer { addr, reason })
+                Err(PeerConnectError::WrongPeer { addr, reason })
             }
-            Ok(Welcome::Refused { reason }) => Err(ConnectError::Refused {
+            Ok(HandshakeResponse::Refused { reason }) => Err(PeerConnectError::Refused {
                 addr,
-                reason: clip(&reason),
+                reason: truncate_reason(&reason),
             }),
             // The reason why the connection was closed is more useful than the stream's error.
             Err(error) => Err(match quinn.close_reason() {
                 Some(closed) => dial_error(addr, closed),
-                None if error.is_lost() => ConnectError::Unreachable {
+                None if error.is_disconnect() => PeerConnectError::Unreachable {
                     addr,
                     reason: error.to_string(),
                 },
-                None => ConnectError::WrongPeer {
+                None => PeerConnectError::WrongPeer {
                     addr,
                     reason: error.to_string(),
                 },
@@ -214,7 +228,7 @@ impl Endpoint {
     /// one of them.
     pub fn revoke(&self, revocations: impl IntoIterator<Item = Revocation>) {
         if self.0.tls.revoke(revocations) {
-            self.0.registry.check_all();
+            self.0.registry.close_all_revoked();
         }
     }
 
@@ -226,7 +240,7 @@ impl Endpoint {
             node,
             before_s,
         } = &revocation;
-        let newest = self.0.registry.newest_of(*role, node);
+        let newest = self.0.registry.newest_certificate_start(*role, node);
         anyhow::ensure!(
             newest.is_none_or(|s| s <= *before_s),
             "{role} {node} uses a newer certificate: give that one"
@@ -235,7 +249,7 @@ impl Endpoint {
     }
 
     /// Number of peers refused since the start, whichever side dialled.
-    pub fn refused(&self) -> u64 {
+    pub fn refused_count(&self) -> u64 {
         self.0.refusals.count()
     }
 
@@ -244,28 +258,36 @@ impl Endpoint {
     pub async fn close(&self) {
         let ports = self.ports().stop();
         for port in &ports {
-            port.close(code::DONE.into(), b"shutting down");
+            port.close(close_code::CLOSE_NORMAL.into(), b"shutting down");
         }
-        let deadline = Instant::now() + DRAIN;
+        let deadline = Instant::now() + ENDPOINT_CLOSE_TIMEOUT;
         for port in &ports {
             let _ = timeout_at(deadline, port.wait_idle()).await;
         }
     }
 }
 
-impl std::fmt::Debug for Endpoint {
+impl std::fmt::Debug for QuicEndpoint {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Endpoint({} at {})", self.0.tls.identity(), self.0.local)
+        write!(
+            f,
+            "Endpoint({} at {})",
+            self.0.tls.identity(),
+            self.0.local_addr
+        )
     }
 }
 
 /// Sends `Hello` on the first stream and waits for the reply.
-async fn exchange(quinn: &quinn::Connection, cluster: &ClusterId) -> Result<Welcome, wire::Error> {
+async fn exchange_hello(
+    quinn: &quinn::Connection,
+    cluster: &ClusterId,
+) -> Result<HandshakeResponse, wire::Error> {
     let (tx, rx) = quinn.open_bi().await.map_err(std::io::Error::from)?;
-    let (mut tx, mut rx) = (Sender::new(tx), Receiver::new(rx));
-    let hello = Hello {
-        schema_min: level::FIRST,
-        schema_max: level::NEWEST,
+    let (mut tx, mut rx) = (StreamSender::new(tx), StreamReceiver::new(rx));
+    let hello = HandshakeHello {
+        schema_min: level::FEATURE_LEVEL_1,
+        schema_max: level::NEWEST_FEATURE_LEVEL,
         cluster: cluster.clone(),
         version: env!("CARGO_PKG_VERSION").into(),
     };
@@ -275,175 +297,200 @@ async fn exchange(quinn: &quinn::Connection, cluster: &ClusterId) -> Result<Welc
 }
 
 /// Classifies a failed connection attempt for the caller.
-fn dial_error(addr: SocketAddr, error: ConnectionError) -> ConnectError {
-    let reason = clip(&describe(&error));
+fn dial_error(addr: SocketAddr, error: ConnectionError) -> PeerConnectError {
+    let reason = truncate_reason(&describe_close(&error));
     match &error {
-        ConnectionError::TransportError(e) if is_tls(e.code) => {
-            ConnectError::WrongPeer { addr, reason }
+        ConnectionError::TransportError(e) if is_tls_alert(e.code) => {
+            PeerConnectError::WrongPeer { addr, reason }
         }
-        ConnectionError::ConnectionClosed(e) if is_tls(e.error_code) => {
-            ConnectError::Refused { addr, reason }
+        ConnectionError::ConnectionClosed(e) if is_tls_alert(e.error_code) => {
+            PeerConnectError::Refused { addr, reason }
         }
-        ConnectionError::ApplicationClosed(e) if e.error_code == code::REFUSED.into() => {
-            ConnectError::Refused { addr, reason }
+        ConnectionError::ApplicationClosed(e)
+            if e.error_code == close_code::CLOSE_REFUSED.into() =>
+        {
+            PeerConnectError::Refused { addr, reason }
         }
-        _ => ConnectError::Unreachable { addr, reason },
+        _ => PeerConnectError::Unreachable { addr, reason },
     }
 }
 
 /// TLS alerts occupy a range of QUIC's error codes. Source: RFC 9001, section 4.8.
-fn is_tls(code: quinn::TransportErrorCode) -> bool {
+fn is_tls_alert(code: quinn::TransportErrorCode) -> bool {
     (0x100..0x200).contains(&u64::from(code))
 }
 
 /// Describes why a connection ended. If the peer gave a reason, only that is shown.
-pub(super) fn describe(error: &ConnectionError) -> String {
+pub(super) fn describe_close(error: &ConnectionError) -> String {
     match error {
         ConnectionError::ApplicationClosed(close) if !close.reason.is_empty() => {
-            clip(&String::from_utf8_lossy(&close.reason))
+            truncate_reason(&String::from_utf8_lossy(&close.reason))
         }
         other => other.to_string(),
     }
 }
 
-fn clip(text: &str) -> String {
-    text.chars().take(REASON_CHARS).collect()
+fn truncate_reason(text: &str) -> String {
+    text.chars().take(MAX_REASON_CHARS).collect()
 }
 
 /// Handles each incoming connection in its own task, so that slow peers delay nobody.
-async fn answer_all(
+async fn accept_loop(
     quinn: quinn::Endpoint,
-    answerer: Arc<Answerer>,
-    accepting: mpsc::Sender<Connection>,
+    acceptor: Arc<ConnectionAcceptor>,
+    accept_sender: mpsc::Sender<PeerConnection>,
 ) {
-    let handshakes = Arc::new(Semaphore::new(HANDSHAKES));
+    let handshakes = Arc::new(Semaphore::new(MAX_CONCURRENT_HANDSHAKES));
     while let Some(incoming) = quinn.accept().await {
         let Ok(permit) = handshakes.clone().try_acquire_owned() else {
             let from = incoming.remote_address();
-            answerer
-                .refusals
-                .report(Kind::Crowd, from, None, "too many handshakes at once");
+            acceptor.refusals.report(
+                PeerRefusalKind::TooManyHandshakes,
+                from,
+                None,
+                "too many handshakes at once",
+            );
             incoming.refuse();
             continue;
         };
         // Under load, a peer first has to prove that it receives packets at its source address.
-        if handshakes.available_permits() < HANDSHAKES / 2 && incoming.may_retry() {
+        if handshakes.available_permits() < MAX_CONCURRENT_HANDSHAKES / 2 && incoming.may_retry() {
             let _ = incoming.retry();
             continue;
         }
         tokio::spawn(tasks::job(
             "handshake",
-            answerer.clone().answer(incoming, permit, accepting.clone()),
+            acceptor
+                .clone()
+                .handle_incoming(incoming, permit, accept_sender.clone()),
         ));
     }
 }
 
 /// Why a handshake failed.
-enum Failed {
+enum HandshakeFailure {
     /// The peer disconnected or refused us, which is no fault of this node.
     Gone(String),
-    Refused(Refused),
+    Refused(HandshakeRefusal),
 }
 
-struct Refused {
-    kind: Kind,
+struct HandshakeRefusal {
+    kind: PeerRefusalKind,
     node: Option<NodeId>,
     reason: String,
-    /// A stream on which the peer can still be told why.
-    farewell: Option<(quinn::Connection, Sender)>,
+    /// The stream on which the reason can still be sent to the peer.
+    reply_stream: Option<(quinn::Connection, StreamSender)>,
 }
 
-struct Answerer {
-    own: Identity,
+/// Runs the server side of handshakes.
+struct ConnectionAcceptor {
+    own_identity: NodeIdentity,
     between_agents: bool,
-    refusals: Arc<Refusals>,
-    registry: Arc<Registry>,
+    refusals: Arc<PeerRefusalLog>,
+    registry: Arc<ConnectionRegistry>,
 }
 
-impl Answerer {
+impl ConnectionAcceptor {
     /// Keeps its permit until the connection is accepted, so that waiting connections are bounded
     /// as well.
-    async fn answer(
+    async fn handle_incoming(
         self: Arc<Self>,
         incoming: quinn::Incoming,
         permit: OwnedSemaphorePermit,
-        accepting: mpsc::Sender<Connection>,
+        accept_sender: mpsc::Sender<PeerConnection>,
     ) {
         let from = incoming.remote_address();
-        match timeout(HANDSHAKE, self.shake(incoming)).await {
-            Ok(Ok(connection)) => drop(accepting.send(connection).await),
-            Ok(Err(Failed::Gone(reason))) => {
+        match timeout(HANDSHAKE_TIMEOUT, self.server_handshake(incoming)).await {
+            Ok(Ok(connection)) => drop(accept_sender.send(connection).await),
+            Ok(Err(HandshakeFailure::Gone(reason))) => {
                 log::debug!(from:% = from, reason; "handshake cancelled by the peer")
             }
-            Ok(Err(Failed::Refused(refused))) => {
+            Ok(Err(HandshakeFailure::Refused(refusal))) => {
                 self.refusals
-                    .report(refused.kind, from, refused.node.as_ref(), &refused.reason);
-                if let Some((quinn, tx)) = refused.farewell {
-                    refuse(&quinn, tx, refused.reason).await;
+                    .report(refusal.kind, from, refusal.node.as_ref(), &refusal.reason);
+                if let Some((quinn, tx)) = refusal.reply_stream {
+                    refuse(&quinn, tx, refusal.reason).await;
                 }
             }
-            Err(_) => self
-                .refusals
-                .report(Kind::Slow, from, None, "no handshake in time"),
+            Err(_) => {
+                self.refusals
+                    .report(PeerRefusalKind::Slow, from, None, "no handshake in time")
+            }
         }
         drop(permit);
     }
 
-    async fn shake(&self, incoming: quinn::Incoming) -> Result<Connection, Failed> {
+    async fn server_handshake(
+        &self,
+        incoming: quinn::Incoming,
+    ) -> Result<PeerConnection, HandshakeFailure> {
         let is_bulk = bulk::is_marked(&incoming.orig_dst_cid());
-        let accepting = bulk::drive_if(is_bulk, || incoming.into_future());
+        let accepting = bulk::enter_runtime_if(is_bulk, || incoming.into_future());
         let quinn = accepting.await.map_err(|error| match &error {
-            ConnectionError::TransportError(e) if is_tls(e.code) => {
-                let (kind, reason) = (Kind::Certificate, clip(&e.reason));
-                Failed::Refused(Refused {
+            ConnectionError::TransportError(e) if is_tls_alert(e.code) => {
+                let (kind, reason) = (PeerRefusalKind::Certificate, truncate_reason(&e.reason));
+                HandshakeFailure::Refused(HandshakeRefusal {
                     kind,
                     node: None,
                     reason,
-                    farewell: None,
+                    reply_stream: None,
                 })
             }
-            _ => Failed::Gone(describe(&error)),
+            _ => HandshakeFailure::Gone(describe_close(&error)),
         })?;
         let peer = identity_of_peer(quinn.peer_identity())
-            .map_err(|error| Failed::Gone(error.to_string()))?;
+            .map_err(|error| HandshakeFailure::Gone(error.to_string()))?;
         let (tx, rx) = quinn
             .accept_bi()
             .await
-            .map_err(|error| Failed::Gone(describe(&error)))?;
-        let (mut tx, mut rx) = (Sender::new(tx), Receiver::new(rx));
+            .map_err(|error| HandshakeFailure::Gone(describe_close(&error)))?;
+        let (mut tx, mut rx) = (StreamSender::new(tx), StreamReceiver::new(rx));
         let node = Some(peer.node.clone());
-        let verdict = match rx.expect::<Hello>().await {
-            Ok(hello) => negotiate(&self.own, &peer, &hello, LEVELS, self.between_agents),
-            Err(error) if error.is_lost() => return Err(Failed::Gone(error.to_string())),
-            Err(error) => Err((Kind::Hello, error.to_string())),
+        let negotiated = match rx.expect::<HandshakeHello>().await {
+            Ok(hello) => negotiate(
+                &self.own_identity,
+                &peer,
+                &hello,
+                SUPPORTED_FEATURE_LEVELS,
+                self.between_agents,
+            ),
+            Err(error) if error.is_disconnect() => {
+                return Err(HandshakeFailure::Gone(error.to_string()));
+            }
+            Err(error) => Err((PeerRefusalKind::Hello, error.to_string())),
         };
-        match verdict {
+        match negotiated {
             Ok(schema) => {
-                let welcome = Welcome::Accepted {
+                let response = HandshakeResponse::Accepted {
                     schema,
                     version: env!("CARGO_PKG_VERSION").into(),
                 };
-                tx.send(&welcome)
+                tx.send(&response)
                     .await
-                    .map_err(|error| Failed::Gone(error.to_string()))?;
+                    .map_err(|error| HandshakeFailure::Gone(error.to_string()))?;
                 super::finish(&mut tx);
                 if is_bulk {
                     bulk::runtime().spawn(tasks::job(
                         "bulk-pacing",
-                        bulk::yield_to_others(quinn.clone()),
+                        bulk::adjust_send_window(quinn.clone()),
                     ));
                 }
-                let connection =
-                    Connection::new(quinn, peer, schema, self.own.role, self.refusals.clone());
+                let connection = PeerConnection::new(
+                    quinn,
+                    peer,
+                    schema,
+                    self.own_identity.role,
+                    self.refusals.clone(),
+                );
                 Ok(self.registry.add(connection))
             }
             Err((kind, reason)) => {
-                let farewell = Some((quinn, tx));
-                Err(Failed::Refused(Refused {
+                let reply_stream = Some((quinn, tx));
+                Err(HandshakeFailure::Refused(HandshakeRefusal {
                     kind,
                     node,
-                    reason: clip(&reason),
-                    farewell,
+                    reason: truncate_reason(&reason),
+                    reply_stream,
                 }))
             }
         }
@@ -452,24 +499,24 @@ impl Answerer {
 
 /// Decides whether to accept a peer with a valid certificate; returns the connection's level.
 fn negotiate(
-    own: &Identity,
-    peer: &Identity,
-    hello: &Hello,
+    own_identity: &NodeIdentity,
+    peer: &NodeIdentity,
+    hello: &HandshakeHello,
     schemas: RangeInclusive<u16>,
     between_agents: bool,
-) -> Result<u16, (Kind, String)> {
-    if hello.cluster != own.cluster {
+) -> Result<u16, (PeerRefusalKind, String)> {
+    if hello.cluster != own_identity.cluster {
         return Err((
-            Kind::Cluster,
+            PeerRefusalKind::Cluster,
             format!(
                 "the peer belongs to cluster {}, this node to {}",
-                hello.cluster, own.cluster
+                hello.cluster, own_identity.cluster
             ),
         ));
     }
-    if (peer.role, own.role) == (Role::Agent, Role::Agent) && !between_agents {
+    if (peer.role, own_identity.role) == (NodeRole::Agent, NodeRole::Agent) && !between_agents {
         return Err((
-            Kind::Role,
+            PeerRefusalKind::Role,
             "agents do not talk to agents on this port".into(),
         ));
     }
@@ -485,16 +532,16 @@ fn negotiate(
             schemas.start(),
             schemas.end()
         );
-        return Err((Kind::Schema, reason));
+        return Err((PeerRefusalKind::Schema, reason));
     }
     Ok(newest)
 }
 
 /// Tells a peer why it is refused, and closes the connection.
-async fn refuse(quinn: &quinn::Connection, mut tx: Sender, reason: String) {
-    let farewell = async {
+async fn refuse(quinn: &quinn::Connection, mut tx: StreamSender, reason: String) {
+    let send_refusal = async {
         if tx
-            .send(&Welcome::Refused {
+            .send(&HandshakeResponse::Refused {
                 reason: reason.clone(),
             })
             .await
@@ -504,16 +551,21 @@ async fn refuse(quinn: &quinn::Connection, mut tx: Sender, reason: String) {
             super::stopped(&mut tx).await;
         }
     };
-    let _ = timeout(FAREWELL, farewell).await;
-    quinn.close(code::REFUSED.into(), reason.as_bytes());
+    let _ = timeout(REFUSAL_SEND_TIMEOUT, send_refusal).await;
+    quinn.close(close_code::CLOSE_REFUSED.into(), reason.as_bytes());
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn check(peer: &str, hello_cluster: &str, schemas: (u16, u16), expected: Result<u16, Kind>) {
-        let hello = Hello {
+    fn check(
+        peer: &str,
+        hello_cluster: &str,
+        schemas: (u16, u16),
+        expected: Result<u16, PeerRefusalKind>,
+    ) {
+        let hello = HandshakeHello {
             schema_min: schemas.0,
             schema_max: schemas.1,
             cluster: hello_cluster.parse().unwrap(),
@@ -537,7 +589,7 @@ mod tests {
             check(peer, "dev", schemas, expected);
         }
         for schemas in [(1, 2), (6, 9), (5, 3)] {
-            check(peer, "dev", schemas, Err(Kind::Schema));
+            check(peer, "dev", schemas, Err(PeerRefusalKind::Schema));
         }
     }
 
@@ -547,8 +599,13 @@ mod tests {
             "izar://dev/local/controller/c1",
             "prod",
             (3, 5),
-            Err(Kind::Cluster),
+            Err(PeerRefusalKind::Cluster),
         );
-        check("izar://dev/local/agent/a2", "dev", (3, 5), Err(Kind::Role));
+        check(
+            "izar://dev/local/agent/a2",
+            "dev",
+            (3, 5),
+            Err(PeerRefusalKind::Role),
+        );
     }
 }

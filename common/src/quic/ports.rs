@@ -1,11 +1,11 @@
 //! Chooses the UDP port from which a peer is dialled.
 //!
-//! A NAT, such as a Kubernetes Service, remembers where a flow went for as long as packets follow it.
-//! If the peer has moved, only another source port reaches it. A firewall without connection tracking
-//! passes only the listening port. So while an address is silent, its dials alternate between a fresh
-//! port and the listening one, and they stay with the port that gets an answer.
+//! A NAT, such as a Kubernetes Service, remembers where a flow went for as long as packets follow it. If the peer has
+//! moved, only another source port reaches it. A firewall without connection tracking passes only the listening port.
+//! So while an address is silent, its dials alternate between an ephemeral port and the listening one, and they stay
+//! with the port that gets a response.
 //!
-//! Turns go by time, not by dials: several callers dial one address at once, and some give up early.
+//! Ports alternate by time, not with each dial: several callers dial one address at once, and some give up early.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, UdpSocket};
@@ -17,44 +17,44 @@ use tokio::time::Instant;
 
 use super::settings;
 
-/// After this time without an answer, the next dial takes another port. It is shorter than a dial's
-/// timeout, and long enough for two retransmissions.
-const SILENCE: Duration = Duration::from_millis(1_500);
-/// An address that is not dialled for this long starts anew. Linux forgets a flow by then.
-const FORGET_AFTER: Duration = Duration::from_secs(180);
-/// The most fresh ports, each with a descriptor and up to 3 MiB of buffers. That is several for each
-/// controller of a site. Further dials use the listening port.
-const FRESH_PORTS: usize = 32;
+/// After this time without a response, the next dial uses another port. It is shorter than a dial's timeout, and long
+/// enough for two retransmissions.
+const PORT_SWITCH_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// The port choice for an address expires if it is not dialled for this long. Linux forgets a flow by then.
+const PORT_CHOICE_TTL: Duration = Duration::from_secs(180);
+/// The most ephemeral ports, each with a descriptor and up to 3 MiB of buffers. That is several for each controller of
+/// a site. Further dials use the listening port.
+const MAX_EPHEMERAL_PORTS: usize = 32;
 /// The most addresses that are remembered. Further ones are dialled from the listening port.
-const ADDRESSES: usize = 256;
+const MAX_TRACKED_ADDRESSES: usize = 256;
 
 /// A socket that can dial.
-pub(super) type Port = Arc<quinn::Endpoint>;
+pub(super) type SourcePort = Arc<quinn::Endpoint>;
 
-/// The listening port of an endpoint, and the fresh ones, which accept no connections.
-pub(super) struct Ports {
-    listening: Port,
-    fresh: Vec<Port>,
-    /// The addresses that have not answered yet, or have answered on a fresh port.
-    choices: BTreeMap<SocketAddr, Choice>,
+/// The listening port of an endpoint, and the ephemeral ones, which accept no connections.
+pub(super) struct SourcePortPool {
+    listening: SourcePort,
+    ephemeral: Vec<SourcePort>,
+    /// The addresses that have not responded yet, or have responded on an ephemeral port.
+    choices: BTreeMap<SocketAddr, SourcePortChoice>,
     config: quinn::EndpointConfig,
     /// Drives the listening port. A caller's own runtime may have a lower priority.
     runtime: Handle,
     is_closed: bool,
 }
 
-struct Choice {
-    port: Port,
-    /// The first dial from this port since the last answer.
+struct SourcePortChoice {
+    port: SourcePort,
+    /// The first dial from this port since the last response.
     silent_since: Option<Instant>,
     last_dial: Instant,
 }
 
-impl Ports {
+impl SourcePortPool {
     pub(super) fn new(listening: quinn::Endpoint, config: quinn::EndpointConfig) -> Self {
         Self {
             listening: Arc::new(listening),
-            fresh: Vec::new(),
+            ephemeral: Vec::new(),
             choices: BTreeMap::new(),
             config,
             runtime: Handle::current(),
@@ -63,18 +63,20 @@ impl Ports {
     }
 
     /// Returns the port for a dial that starts now.
-    pub(super) fn choose(&mut self, peer: SocketAddr, now: Instant) -> Port {
+    pub(super) fn choose(&mut self, peer: SocketAddr, now: Instant) -> SourcePort {
         self.release_unused(now);
 
         let (port, silent_since) = match self.choices.remove(&peer) {
             None => (self.listening.clone(), now),
             Some(choice) => match choice.silent_since {
-                Some(since) if now - since >= SILENCE => (self.next_after(&choice.port), now),
+                Some(since) if now - since >= PORT_SWITCH_TIMEOUT => {
+                    (self.alternative_to(&choice.port), now)
+                }
                 since => (choice.port, since.unwrap_or(now)),
             },
         };
-        if self.choices.len() < ADDRESSES {
-            let choice = Choice {
+        if self.choices.len() < MAX_TRACKED_ADDRESSES {
+            let choice = SourcePortChoice {
                 port: port.clone(),
                 silent_since: Some(silent_since),
                 last_dial: now,
@@ -84,8 +86,8 @@ impl Ports {
         port
     }
 
-    /// Notes that a dial from this port got an answer, even if that was a refusal.
-    pub(super) fn answered(&mut self, peer: SocketAddr, port: Port) {
+    /// Records that a dial from this port got a response, even if that was a refusal.
+    pub(super) fn record_response(&mut self, peer: SocketAddr, port: SourcePort) {
         if Arc::ptr_eq(&port, &self.listening) {
             self.choices.remove(&peer);
         } else if let Some(choice) = self.choices.get_mut(&peer) {
@@ -95,24 +97,24 @@ impl Ports {
     }
 
     /// Returns all ports, for the caller to close. No more are opened.
-    pub(super) fn stop(&mut self) -> Vec<Port> {
+    pub(super) fn stop(&mut self) -> Vec<SourcePort> {
         self.is_closed = true;
-        let mut all = self.fresh.clone();
-        all.push(self.listening.clone());
-        all
+        let mut ports = self.ephemeral.clone();
+        ports.push(self.listening.clone());
+        ports
     }
 
     fn release_unused(&mut self, now: Instant) {
         self.choices
-            .retain(|_, choice| now - choice.last_dial < FORGET_AFTER);
-        self.fresh
+            .retain(|_, choice| now - choice.last_dial < PORT_CHOICE_TTL);
+        self.ephemeral
             .retain(|port| Arc::strong_count(port) > 1 || port.open_connections() > 0);
     }
 
-    fn next_after(&mut self, silent: &Port) -> Port {
-        let may_open = !self.is_closed && self.fresh.len() < FRESH_PORTS;
+    fn alternative_to(&mut self, silent: &SourcePort) -> SourcePort {
+        let may_open = !self.is_closed && self.ephemeral.len() < MAX_EPHEMERAL_PORTS;
         if may_open && Arc::ptr_eq(silent, &self.listening) {
-            match self.open() {
+            match self.open_ephemeral() {
                 Ok(port) => return port,
                 Err(error) => log::debug!(error:%; "cannot open a fresh UDP port"),
             }
@@ -120,18 +122,18 @@ impl Ports {
         self.listening.clone()
     }
 
-    fn open(&mut self) -> std::io::Result<Port> {
+    fn open_ephemeral(&mut self) -> std::io::Result<SourcePort> {
         // Firewalls know this node by the address that it listens on.
         let mut address = self.listening.local_addr()?;
         address.set_port(0);
         let socket = UdpSocket::bind(address)?;
-        settings::enlarge(&socket);
+        settings::enlarge_buffers(&socket);
 
-        let _threads = self.runtime.enter();
+        let _runtime_guard = self.runtime.enter();
         let runtime = Arc::new(quinn::TokioRuntime);
         let endpoint = quinn::Endpoint::new(self.config.clone(), None, socket, runtime)?;
         let port = Arc::new(endpoint);
-        self.fresh.push(port.clone());
+        self.ephemeral.push(port.clone());
         Ok(port)
     }
 }
@@ -144,9 +146,9 @@ mod tests {
         SocketAddr::from(([127, 0, 0, 1], port as u16))
     }
 
-    fn ports() -> Ports {
+    fn ports() -> SourcePortPool {
         let listening = quinn::Endpoint::client(address(0)).unwrap();
-        Ports::new(listening, quinn::EndpointConfig::default())
+        SourcePortPool::new(listening, quinn::EndpointConfig::default())
     }
 
     #[tokio::test]
@@ -155,9 +157,9 @@ mod tests {
         let start = Instant::now();
         let mut chosen = Vec::new();
         for turn in 0..4 {
-            let now = start + SILENCE * turn;
+            let now = start + PORT_SWITCH_TIMEOUT * turn;
             let port = ports.choose(address(1), now);
-            let concurrent = ports.choose(address(1), now + SILENCE / 2);
+            let concurrent = ports.choose(address(1), now + PORT_SWITCH_TIMEOUT / 2);
             assert!(Arc::ptr_eq(&port, &concurrent));
             assert_eq!(Arc::ptr_eq(&port, &ports.listening), turn % 2 == 0);
             assert_eq!(port.local_addr().unwrap().ip(), address(0).ip());
@@ -171,9 +173,10 @@ mod tests {
         for turn in 0..2 {
             let mut ports = ports();
             let start = Instant::now();
-            let tried = [start, start + SILENCE].map(|now| ports.choose(address(1), now));
-            ports.answered(address(1), tried[turn].clone());
-            let later = ports.choose(address(1), start + SILENCE * 10);
+            let tried =
+                [start, start + PORT_SWITCH_TIMEOUT].map(|now| ports.choose(address(1), now));
+            ports.record_response(address(1), tried[turn].clone());
+            let later = ports.choose(address(1), start + PORT_SWITCH_TIMEOUT * 10);
             assert!(Arc::ptr_eq(&later, &tried[turn]));
         }
     }
@@ -182,16 +185,16 @@ mod tests {
     async fn ports_and_addresses_are_limited_and_released() {
         let mut ports = ports();
         let start = Instant::now();
-        for now in [start, start + SILENCE] {
-            for peer in 0..=ADDRESSES {
+        for now in [start, start + PORT_SWITCH_TIMEOUT] {
+            for peer in 0..=MAX_TRACKED_ADDRESSES {
                 ports.choose(address(peer), now);
             }
         }
-        assert_eq!(ports.fresh.len(), FRESH_PORTS);
-        assert_eq!(ports.choices.len(), ADDRESSES);
+        assert_eq!(ports.ephemeral.len(), MAX_EPHEMERAL_PORTS);
+        assert_eq!(ports.choices.len(), MAX_TRACKED_ADDRESSES);
 
-        ports.choose(address(1), start + SILENCE + FORGET_AFTER);
-        assert_eq!((ports.fresh.len(), ports.choices.len()), (0, 1));
+        ports.choose(address(1), start + PORT_SWITCH_TIMEOUT + PORT_CHOICE_TTL);
+        assert_eq!((ports.ephemeral.len(), ports.choices.len()), (0, 1));
     }
 
     #[tokio::test]
@@ -200,7 +203,7 @@ mod tests {
         let start = Instant::now();
         ports.choose(address(1), start);
         ports.stop();
-        ports.choose(address(1), start + SILENCE);
-        assert!(ports.fresh.is_empty());
+        ports.choose(address(1), start + PORT_SWITCH_TIMEOUT);
+        assert!(ports.ephemeral.is_empty());
     }
 }

@@ -11,11 +11,11 @@ use crate::id::NodeId;
 /// How many reasons and addresses are remembered as logged. When the set is full it is cleared, so
 /// that a flood from many addresses writes a bounded number of lines and new problems are still
 /// logged.
-const REMEMBERED: usize = 1024;
+const MAX_LOGGED_REFUSALS: usize = 1024;
 
 /// Why a peer was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum Kind {
+pub(super) enum PeerRefusalKind {
     /// It has no certificate of our CA, or one that is not for a node.
     Certificate,
     /// It did not finish the handshake in time.
@@ -29,54 +29,63 @@ pub(super) enum Kind {
     /// A frame that does not decode or is too large.
     Frame,
     /// Too many handshakes were in progress.
-    Crowd,
+    TooManyHandshakes,
 }
 
-impl Kind {
+impl PeerRefusalKind {
     fn name(self) -> &'static str {
         match self {
-            Kind::Certificate => "certificate",
-            Kind::Slow => "slow",
-            Kind::Hello => "hello",
-            Kind::Cluster => "cluster",
-            Kind::Schema => "schema",
-            Kind::Role => "role",
-            Kind::Frame => "frame",
-            Kind::Crowd => "crowd",
+            PeerRefusalKind::Certificate => "certificate",
+            PeerRefusalKind::Slow => "slow",
+            PeerRefusalKind::Hello => "hello",
+            PeerRefusalKind::Cluster => "cluster",
+            PeerRefusalKind::Schema => "schema",
+            PeerRefusalKind::Role => "role",
+            PeerRefusalKind::Frame => "frame",
+            PeerRefusalKind::TooManyHandshakes => "crowd",
         }
     }
 }
 
 /// Counts refusals and logs the first of each kind.
 #[derive(Debug, Default)]
-pub(super) struct Refusals {
+pub(super) struct PeerRefusalLog {
     count: AtomicU64,
-    seen: Mutex<HashSet<(Kind, IpAddr, Option<NodeId>)>>,
+    logged: Mutex<HashSet<(PeerRefusalKind, IpAddr, Option<NodeId>)>>,
 }
 
-impl Refusals {
+impl PeerRefusalLog {
     pub(super) fn count(&self) -> u64 {
         self.count.load(Ordering::Relaxed)
     }
 
     /// Counts a refusal whose reason the caller receives as an error.
-    pub(super) fn add(&self) {
+    pub(super) fn increment(&self) {
         self.count.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Counts a refusal, and logs it if it is the first of its kind from this address and node.
-    pub(super) fn report(&self, kind: Kind, from: SocketAddr, node: Option<&NodeId>, reason: &str) {
-        self.add();
+    pub(super) fn report(
+        &self,
+        kind: PeerRefusalKind,
+        from: SocketAddr,
+        node: Option<&NodeId>,
+        reason: &str,
+    ) {
+        self.increment();
         if self.is_new(kind, from.ip(), node) {
             // A slow peer may have died or be under load; every other kind means that something is
             // wrong.
-            let level = if kind == Kind::Slow {
+            let level = if kind == PeerRefusalKind::Slow {
                 log::Level::Info
             } else {
                 log::Level::Warn
             };
             let (node, kind_name) = (node.map_or("unknown", NodeId::as_str), kind.name());
-            if matches!(kind, Kind::Certificate | Kind::Cluster) {
+            if matches!(
+                kind,
+                PeerRefusalKind::Certificate | PeerRefusalKind::Cluster
+            ) {
                 log::log!(level, message_id = events::FOREIGN_PEER, kind = kind_name, from:% = from, node, reason; "refused a peer");
             } else {
                 log::log!(level, kind = kind_name, from:% = from, node, reason; "refused a peer");
@@ -84,12 +93,12 @@ impl Refusals {
         }
     }
 
-    fn is_new(&self, kind: Kind, from: IpAddr, node: Option<&NodeId>) -> bool {
-        let mut seen = self.seen.lock().expect("no panic while the set is held");
-        if seen.len() >= REMEMBERED {
-            seen.clear();
+    fn is_new(&self, kind: PeerRefusalKind, from: IpAddr, node: Option<&NodeId>) -> bool {
+        let mut logged = self.logged.lock().expect("no panic while the set is held");
+        if logged.len() >= MAX_LOGGED_REFUSALS {
+            logged.clear();
         }
-        seen.insert((kind, from, node.cloned()))
+        logged.insert((kind, from, node.cloned()))
     }
 }
 
@@ -99,27 +108,34 @@ mod tests {
 
     #[test]
     fn every_refusal_is_counted_and_the_first_of_each_kind_is_logged() {
-        let refusals = Refusals::default();
+        let refusals = PeerRefusalLog::default();
         let ip: IpAddr = "10.0.0.1".parse().unwrap();
         let node = "n1".parse().unwrap();
         assert!(
-            refusals.is_new(Kind::Schema, ip, None) && !refusals.is_new(Kind::Schema, ip, None)
+            refusals.is_new(PeerRefusalKind::Schema, ip, None)
+                && !refusals.is_new(PeerRefusalKind::Schema, ip, None)
         );
         assert!(
-            refusals.is_new(Kind::Schema, ip, Some(&node)) && refusals.is_new(Kind::Role, ip, None)
+            refusals.is_new(PeerRefusalKind::Schema, ip, Some(&node))
+                && refusals.is_new(PeerRefusalKind::Role, ip, None)
         );
         for _ in 0..3 {
-            refusals.report(Kind::Frame, SocketAddr::new(ip, 9), None, "too large");
+            refusals.report(
+                PeerRefusalKind::Frame,
+                SocketAddr::new(ip, 9),
+                None,
+                "too large",
+            );
         }
         assert_eq!(refusals.count(), 3);
     }
 
     #[test]
     fn the_memory_of_logged_refusals_is_bounded() {
-        let refusals = Refusals::default();
-        for i in 0..3 * REMEMBERED as u32 {
-            assert!(refusals.is_new(Kind::Slow, IpAddr::V4(i.into()), None));
+        let refusals = PeerRefusalLog::default();
+        for i in 0..3 * MAX_LOGGED_REFUSALS as u32 {
+            assert!(refusals.is_new(PeerRefusalKind::Slow, IpAddr::V4(i.into()), None));
         }
-        assert!(refusals.seen.lock().unwrap().len() <= REMEMBERED);
+        assert!(refusals.logged.lock().unwrap().len() <= MAX_LOGGED_REFUSALS);
     }
 }

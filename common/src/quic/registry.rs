@@ -2,17 +2,17 @@
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use super::connection::{Connection, Inner};
-use crate::id::{NodeId, Role};
+use super::connection::{ConnectionShared, PeerConnection};
+use crate::id::{NodeId, NodeRole};
 use crate::tls::NodeTls;
 
 /// All open connections of an endpoint, and the revocations to check them against.
-pub(super) struct Registry {
+pub(super) struct ConnectionRegistry {
     tls: NodeTls,
-    connections: Mutex<Vec<Weak<Inner>>>,
+    connections: Mutex<Vec<Weak<ConnectionShared>>>,
 }
 
-impl Registry {
+impl ConnectionRegistry {
     pub(super) fn new(tls: NodeTls) -> Self {
         Self {
             tls,
@@ -21,22 +21,22 @@ impl Registry {
     }
 
     /// Adds a new connection, and closes it if its certificate was revoked during the handshake.
-    pub(super) fn add(&self, connection: Connection) -> Connection {
+    pub(super) fn add(&self, connection: PeerConnection) -> PeerConnection {
         let mut connections = self
             .connections
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        connections.retain(|one| one.strong_count() > 0);
+        connections.retain(|weak| weak.strong_count() > 0);
         connections.push(Arc::downgrade(&connection.0));
         drop(connections);
         // Only after it is in the list: a revocation at this moment either finds it there or is
         // found by this check.
-        self.check(&connection);
+        self.close_if_revoked(&connection);
         connection
     }
 
     /// Checks every connection against the revocations again.
-    pub(super) fn check_all(&self) {
+    pub(super) fn close_all_revoked(&self) {
         let connections = self
             .connections
             .lock()
@@ -45,28 +45,28 @@ impl Registry {
         connections
             .iter()
             .filter_map(Weak::upgrade)
-            .for_each(|inner| self.check(&Connection(inner)));
+            .for_each(|shared| self.close_if_revoked(&PeerConnection(shared)));
     }
 
     /// The start of validity of the newest certificate that a node uses here, in Unix seconds.
-    pub(super) fn newest_of(&self, role: Role, node: &NodeId) -> Option<i64> {
+    pub(super) fn newest_certificate_start(&self, role: NodeRole, node: &NodeId) -> Option<i64> {
         let connections = self
             .connections
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .clone();
-        let all = connections.iter().filter_map(Weak::upgrade);
-        let of_node = all.filter(|inner| (inner.peer.role, &inner.peer.node) == (role, node));
+        let open = connections.iter().filter_map(Weak::upgrade);
+        let of_node = open.filter(|shared| (shared.peer.role, &shared.peer.node) == (role, node));
         of_node
-            .filter_map(|inner| NodeTls::valid_since(inner.quinn.peer_identity()))
+            .filter_map(|shared| NodeTls::valid_since(shared.quinn.peer_identity()))
             .max()
     }
 
-    fn check(&self, connection: &Connection) {
-        if self.tls.has_revoked(connection.0.quinn.peer_identity()) {
+    fn close_if_revoked(&self, connection: &PeerConnection) {
+        if self.tls.is_peer_revoked(connection.0.quinn.peer_identity()) {
             let (role, node) = (connection.peer().role, &connection.peer().node);
             log::warn!(role:%, node:%, from:% = connection.remote_addr(); "closed a connection with a revoked certificate");
-            connection.revoked();
+            connection.close_revoked();
         }
     }
 }

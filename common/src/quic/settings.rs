@@ -9,49 +9,49 @@ use quinn::{
     TransportConfig,
 };
 
-use super::{Profile, bulk};
-use crate::id::{NodeId, Role};
+use super::{ConnectionProfile, bulk};
+use crate::id::{NodeId, NodeRole};
 use crate::tls::NodeTls;
 
 /// One stream for each running request. Beyond this number, requests wait on the side that opens
 /// streams.
-const BIDI_STREAMS: u32 = 4096;
+const MAX_BIDI_STREAMS: u32 = 4096;
 /// Raft and proposals need three. The rest allows reconnecting while old streams end.
-const UNI_STREAMS: u32 = 64;
+const MAX_UNI_STREAMS: u32 = 64;
 /// The most unacknowledged data of one stream. It allows a model file 10 Gbit/s at 6 ms round-trip
 /// time, or 600 Mbit/s at 100 ms.
-const STREAM_WINDOW: u32 = 8 << 20;
+const STREAM_RECEIVE_WINDOW_BYTES: u32 = 8 << 20;
 /// The most received data that one peer can make us buffer.
-const CONNECTION_WINDOW: u32 = 32 << 20;
+const CONNECTION_RECEIVE_WINDOW_BYTES: u32 = 32 << 20;
 /// The most sent data that waits for a peer's acknowledgement.
-const SEND_WINDOW: u64 = 32 << 20;
+const SEND_WINDOW_BYTES: u64 = 32 << 20;
 /// With this, a lost handshake packet is sent again after about 300 ms. The default for the
 /// internet is one second.
 const INITIAL_RTT: Duration = Duration::from_millis(100);
 /// The idle timeout of the accepting side. The dialling side proposes a shorter one, and the
 /// shorter one applies.
-const ACCEPTED_IDLE: Duration = Duration::from_secs(10);
+const SERVER_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most handshakes of unknown peers that wait to be processed; each holds at most
-/// `INCOMING_BYTES`.
-const INCOMING: usize = 256;
-const INCOMING_BYTES: u64 = 64 << 10;
-const INCOMING_BYTES_TOTAL: u64 = 4 << 20;
+/// `MAX_HANDSHAKE_BUFFER_BYTES`.
+const MAX_PENDING_HANDSHAKES: usize = 256;
+const MAX_HANDSHAKE_BUFFER_BYTES: u64 = 64 << 10;
+const MAX_TOTAL_HANDSHAKE_BYTES: u64 = 4 << 20;
 /// The socket buffer that is requested from the kernel, which may grant less. It absorbs bursts
 /// from many peers while the process is busy.
-const SOCKET_BYTES: usize = 8 << 20;
+const SOCKET_BUFFER_BYTES: usize = 8 << 20;
 /// The shortest interval between stateless resets, with which a restarted process tells peers that
 /// their old connections are gone.
-const RESET_INTERVAL: Duration = Duration::from_millis(20);
+const MIN_STATELESS_RESET_INTERVAL: Duration = Duration::from_millis(20);
 
 fn transport(idle: Duration, keep_alive: Option<Duration>) -> Arc<TransportConfig> {
     let mut config = TransportConfig::default();
     let idle = IdleTimeout::try_from(idle).expect("seconds fit");
     config
-        .max_concurrent_bidi_streams(BIDI_STREAMS.into())
-        .max_concurrent_uni_streams(UNI_STREAMS.into())
-        .stream_receive_window(STREAM_WINDOW.into())
-        .receive_window(CONNECTION_WINDOW.into())
-        .send_window(SEND_WINDOW)
+        .max_concurrent_bidi_streams(MAX_BIDI_STREAMS.into())
+        .max_concurrent_uni_streams(MAX_UNI_STREAMS.into())
+        .stream_receive_window(STREAM_RECEIVE_WINDOW_BYTES.into())
+        .receive_window(CONNECTION_RECEIVE_WINDOW_BYTES.into())
+        .send_window(SEND_WINDOW_BYTES)
         .initial_rtt(INITIAL_RTT)
         .max_idle_timeout(Some(idle))
         .keep_alive_interval(keep_alive)
@@ -60,35 +60,35 @@ fn transport(idle: Duration, keep_alive: Option<Duration>) -> Arc<TransportConfi
     Arc::new(config)
 }
 
-/// Settings of the answering side.
+/// Settings of the accepting side.
 pub(super) fn server(tls: &NodeTls) -> anyhow::Result<ServerConfig> {
     let crypto = QuicServerConfig::try_from(tls.quic_server()?)?;
     let mut config = ServerConfig::with_crypto(Arc::new(crypto));
     config
-        .transport_config(transport(ACCEPTED_IDLE, None))
+        .transport_config(transport(SERVER_IDLE_TIMEOUT, None))
         .migration(false)
-        .max_incoming(INCOMING)
-        .incoming_buffer_size(INCOMING_BYTES)
-        .incoming_buffer_size_total(INCOMING_BYTES_TOTAL);
+        .max_incoming(MAX_PENDING_HANDSHAKES)
+        .incoming_buffer_size(MAX_HANDSHAKE_BUFFER_BYTES)
+        .incoming_buffer_size_total(MAX_TOTAL_HANDSHAKE_BYTES);
     Ok(config)
 }
 
 /// Settings of the dialling side.
 pub(super) fn client(
     tls: &NodeTls,
-    role: Option<Role>,
+    role: Option<NodeRole>,
     node: Option<&NodeId>,
-    profile: Profile,
+    profile: ConnectionProfile,
 ) -> anyhow::Result<ClientConfig> {
     let crypto = QuicClientConfig::try_from(tls.quic_client_to(role, node)?)?;
     let (idle, keep_alive) = match profile {
-        Profile::Raft => (Duration::from_secs(3), Duration::from_millis(500)),
-        Profile::Requests => (Duration::from_secs(5), Duration::from_secs(1)),
-        Profile::Bulk => (ACCEPTED_IDLE, Duration::from_secs(1)),
+        ConnectionProfile::Raft => (Duration::from_secs(3), Duration::from_millis(500)),
+        ConnectionProfile::Requests => (Duration::from_secs(5), Duration::from_secs(1)),
+        ConnectionProfile::Bulk => (SERVER_IDLE_TIMEOUT, Duration::from_secs(1)),
     };
     let mut config = ClientConfig::new(Arc::new(crypto));
     config.transport_config(transport(idle, Some(keep_alive)));
-    if profile == Profile::Bulk {
+    if profile == ConnectionProfile::Bulk {
         config.initial_dst_cid_provider(Arc::new(bulk::marked_id));
     }
     Ok(config)
@@ -101,23 +101,23 @@ pub(super) fn client(
 /// the idle timeout.
 pub(super) fn endpoint(tls: &NodeTls) -> EndpointConfig {
     let mut config = EndpointConfig::new(Arc::new(tls.derived_key("izar quic stateless reset")));
-    config.min_reset_interval(RESET_INTERVAL);
+    config.min_reset_interval(MIN_STATELESS_RESET_INTERVAL);
     // quinn's default generator rejects ids of an earlier process before a reset can be sent.
-    config.cid_generator(|| Box::new(RandomIds));
+    config.cid_generator(|| Box::new(RandomConnectionIdGenerator));
     config
 }
 
 /// Random connection ids. Any id may have been ours, so none is rejected.
-struct RandomIds;
+struct RandomConnectionIdGenerator;
 
-const ID_BYTES: usize = 8;
+const CONNECTION_ID_BYTES: usize = 8;
 
-impl ConnectionIdGenerator for RandomIds {
+impl ConnectionIdGenerator for RandomConnectionIdGenerator {
     fn generate_cid(&mut self) -> ConnectionId {
-        ConnectionId::new(&rand::random::<[u8; ID_BYTES]>())
+        ConnectionId::new(&rand::random::<[u8; CONNECTION_ID_BYTES]>())
     }
     fn cid_len(&self) -> usize {
-        ID_BYTES
+        CONNECTION_ID_BYTES
     }
     fn cid_lifetime(&self) -> Option<Duration> {
         None
@@ -125,10 +125,10 @@ impl ConnectionIdGenerator for RandomIds {
 }
 
 /// Enlarges a socket's buffers as much as the kernel allows.
-pub(super) fn enlarge(socket: &std::net::UdpSocket) {
+pub(super) fn enlarge_buffers(socket: &std::net::UdpSocket) {
     if let Ok(state) = quinn::udp::UdpSocketState::new(socket.into()) {
         // A smaller buffer only costs speed.
-        let _ = state.set_recv_buffer_size(socket.into(), SOCKET_BYTES);
-        let _ = state.set_send_buffer_size(socket.into(), SOCKET_BYTES);
+        let _ = state.set_recv_buffer_size(socket.into(), SOCKET_BUFFER_BYTES);
+        let _ = state.set_send_buffer_size(socket.into(), SOCKET_BUFFER_BYTES);
     }
 }

@@ -6,11 +6,11 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::*;
-use crate::id::Role;
+use crate::id::NodeRole;
 use crate::tls::NodeTls;
 use crate::tls::tests::Pki;
-use crate::wire::handshake::{Hello, Welcome};
-use crate::wire::peer::{BlobAnswer, BlobRequest, Proposal};
+use crate::wire::handshake::{HandshakeHello, HandshakeResponse};
+use crate::wire::peer::{BlobRequest, BlobResponse, ForwardedProposal};
 
 /// The longest that a test waits for anything.
 const LIMIT: Duration = Duration::from_secs(180);
@@ -23,23 +23,28 @@ async fn soon<T>(future: impl Future<Output = T>) -> T {
     timeout(LIMIT, future).await.expect("it comes in time")
 }
 
-fn bind(tls: &NodeTls) -> Endpoint {
-    Endpoint::bind("127.0.0.1:0".parse().unwrap(), tls).unwrap()
+fn bind(tls: &NodeTls) -> QuicEndpoint {
+    QuicEndpoint::bind("127.0.0.1:0".parse().unwrap(), tls).unwrap()
 }
 
 /// Two nodes of one cluster, the first dialled by the second.
 struct Pair {
-    answering: Endpoint,
-    dialling: Endpoint,
-    answered: Connection,
-    dialled: Connection,
+    answering: QuicEndpoint,
+    dialling: QuicEndpoint,
+    answered: PeerConnection,
+    dialled: PeerConnection,
 }
 
 async fn pair(first: &str, second: &str) -> Pair {
     let pki = Pki::new("dev");
     let (answering, dialling) = (bind(&pki.node(first)), bind(&pki.node(second)));
-    let role = first.parse::<crate::id::Identity>().unwrap().role;
-    let dial = dialling.connect(answering.local_addr(), role, None, Profile::Requests);
+    let role = first.parse::<crate::id::NodeIdentity>().unwrap().role;
+    let dial = dialling.connect(
+        answering.local_addr(),
+        role,
+        None,
+        ConnectionProfile::Requests,
+    );
     let (dialled, answered) = soon(async { tokio::join!(dial, answering.accept()) }).await;
     Pair {
         dialled: dialled.unwrap(),
@@ -53,22 +58,26 @@ async fn pair(first: &str, second: &str) -> Pair {
 /// sends.
 async fn raw(tls: &NodeTls, addr: SocketAddr) -> quinn::Connection {
     let mut endpoint = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
-    endpoint
-        .set_default_client_config(settings::client(tls, None, None, Profile::Requests).unwrap());
+    endpoint.set_default_client_config(
+        settings::client(tls, None, None, ConnectionProfile::Requests).unwrap(),
+    );
     soon(endpoint.connect(addr, "izar.invalid").unwrap())
         .await
         .unwrap()
 }
 
-async fn raw_hello(conn: &quinn::Connection, hello: &Hello) -> Result<Welcome, wire::Error> {
+async fn raw_hello(
+    conn: &quinn::Connection,
+    hello: &HandshakeHello,
+) -> Result<HandshakeResponse, wire::Error> {
     let (tx, rx) = conn.open_bi().await.unwrap();
-    let (mut tx, mut rx) = (Sender::new(tx), Receiver::new(rx));
+    let (mut tx, mut rx) = (StreamSender::new(tx), StreamReceiver::new(rx));
     tx.send(hello).await?;
     soon(rx.expect()).await
 }
 
-fn hello() -> Hello {
-    Hello {
+fn hello() -> HandshakeHello {
+    HandshakeHello {
         schema_min: 1,
         schema_max: 1,
         cluster: "dev".parse().unwrap(),
@@ -77,14 +86,14 @@ fn hello() -> Hello {
 }
 
 /// Waits until this many peers were refused.
-async fn until_refused(endpoint: &Endpoint, count: u64) {
+async fn until_refused(endpoint: &QuicEndpoint, count: u64) {
     soon(async {
-        while endpoint.refused() < count {
+        while endpoint.refused_count() < count {
             tokio::task::yield_now().await;
         }
     })
     .await;
-    assert_eq!(endpoint.refused(), count);
+    assert_eq!(endpoint.refused_count(), count);
 }
 
 #[tokio::test]
@@ -92,7 +101,13 @@ async fn each_side_sees_the_identity_of_the_other() {
     let pair = pair(C1, A1).await;
     assert_eq!(pair.answered.peer().to_string(), A1);
     assert_eq!(pair.dialled.peer().to_string(), C1);
-    assert_eq!((pair.answering.refused(), pair.dialling.refused()), (0, 0));
+    assert_eq!(
+        (
+            pair.answering.refused_count(),
+            pair.dialling.refused_count()
+        ),
+        (0, 0)
+    );
     pair.dialled.close("enough");
     soon(pair.answered.closed()).await;
     assert_eq!(pair.answered.close_reason().as_deref(), Some("enough"));
@@ -101,38 +116,43 @@ async fn each_side_sees_the_identity_of_the_other() {
 #[tokio::test]
 async fn messages_go_both_ways_on_a_stream() {
     let pair = pair(C1, C2).await;
-    let (mut tx, mut rx) = pair.dialled.open_bi(Open::Blob).await.unwrap();
+    let (mut tx, mut rx) = pair.dialled.open_bi(StreamKind::Blob).await.unwrap();
     let request = BlobRequest {
         hash: crate::blob::hash(b"x"),
         offset: 7,
     };
     tx.send(&request).await.unwrap();
-    let (open, mut back, mut got) = soon(pair.answered.accept_bi()).await.unwrap();
-    assert_eq!(open, Open::Blob);
+    let (stream_kind, mut back, mut got) = soon(pair.answered.accept_bi()).await.unwrap();
+    assert_eq!(stream_kind, StreamKind::Blob);
     assert_eq!(soon(got.expect::<BlobRequest>()).await.unwrap(), request);
-    back.send(&BlobAnswer::Missing).await.unwrap();
+    back.send(&BlobResponse::Missing).await.unwrap();
     assert_eq!(
-        soon(rx.expect::<BlobAnswer>()).await.unwrap(),
-        BlobAnswer::Missing
+        soon(rx.expect::<BlobResponse>()).await.unwrap(),
+        BlobResponse::Missing
     );
 
-    let mut tx = pair.answered.open_uni(Open::Propose).await.unwrap();
-    tx.send(&Proposal(vec![1])).await.unwrap();
+    let mut tx = pair.answered.open_uni(StreamKind::Propose).await.unwrap();
+    tx.send(&ForwardedProposal(vec![1])).await.unwrap();
     finish(&mut tx);
-    let (open, mut rx) = soon(pair.dialled.accept_uni()).await.unwrap();
-    assert_eq!(open, Open::Propose);
+    let (stream_kind, mut rx) = soon(pair.dialled.accept_uni()).await.unwrap();
+    assert_eq!(stream_kind, StreamKind::Propose);
     assert_eq!(
-        soon(rx.next::<Proposal>()).await.unwrap(),
-        Some(Proposal(vec![1]))
+        soon(rx.next::<ForwardedProposal>()).await.unwrap(),
+        Some(ForwardedProposal(vec![1]))
     );
-    assert!(soon(rx.next::<Proposal>()).await.unwrap().is_none());
+    assert!(
+        soon(rx.next::<ForwardedProposal>())
+            .await
+            .unwrap()
+            .is_none()
+    );
     soon(stopped(&mut tx)).await;
 }
 
 #[tokio::test]
 async fn a_cancelled_stream_is_noticed_on_both_sides() {
     let pair = pair(C1, A1).await;
-    let (mut tx, mut rx) = pair.answered.open_bi(Open::Job).await.unwrap();
+    let (mut tx, mut rx) = pair.answered.open_bi(StreamKind::Job).await.unwrap();
     tx.flush().await.unwrap();
     let (_, mut back, mut got) = soon(pair.dialled.accept_bi()).await.unwrap();
     stop(&mut rx);
@@ -141,9 +161,9 @@ async fn a_cancelled_stream_is_noticed_on_both_sides() {
     assert!(
         soon(got.next::<BlobRequest>())
             .await
-            .is_err_and(|error| error.is_lost())
+            .is_err_and(|error| error.is_disconnect())
     );
-    assert_eq!(pair.dialling.refused(), 0);
+    assert_eq!(pair.dialling.refused_count(), 0);
 }
 
 #[tokio::test]
@@ -173,14 +193,18 @@ async fn a_node_of_another_ca_is_refused_and_counted() {
 
     // The other way round: our node does not trust their CA.
     let stranger = bind(&theirs.node("izar://dev/local/controller/c9"));
-    let error =
-        soon(controller.connect(stranger.local_addr(), Role::Controller, None, Profile::Raft))
-            .await;
+    let error = soon(controller.connect(
+        stranger.local_addr(),
+        NodeRole::Controller,
+        None,
+        ConnectionProfile::Raft,
+    ))
+    .await;
     assert!(
-        matches!(error, Err(ConnectError::WrongPeer { .. })),
+        matches!(error, Err(PeerConnectError::WrongPeer { .. })),
         "{error:?}"
     );
-    assert_eq!(controller.refused(), 2);
+    assert_eq!(controller.refused_count(), 2);
 }
 
 #[tokio::test]
@@ -189,16 +213,21 @@ async fn the_dialler_refuses_another_role_or_node() {
     let (controller, other) = (bind(&pki.node(C1)), bind(&pki.node(C2)));
     let addr = controller.local_addr();
     let name = "c3".parse().unwrap();
-    let wrong_node = soon(other.connect(addr, Role::Controller, Some(&name), Profile::Raft))
-        .await
-        .unwrap_err();
+    let wrong_node = soon(other.connect(
+        addr,
+        NodeRole::Controller,
+        Some(&name),
+        ConnectionProfile::Raft,
+    ))
+    .await
+    .unwrap_err();
     assert!(
         wrong_node
             .to_string()
             .contains("the peer is node c1, expected c3"),
         "{wrong_node}"
     );
-    let wrong_role = soon(other.connect(addr, Role::Agent, None, Profile::Raft))
+    let wrong_role = soon(other.connect(addr, NodeRole::Agent, None, ConnectionProfile::Raft))
         .await
         .unwrap_err();
     assert!(
@@ -207,7 +236,7 @@ async fn the_dialler_refuses_another_role_or_node() {
             .contains("the peer is controller c1, expected role agent"),
         "{wrong_role}"
     );
-    assert_eq!((other.refused(), controller.refused()), (2, 0));
+    assert_eq!((other.refused_count(), controller.refused_count()), (2, 0));
 }
 
 #[tokio::test]
@@ -218,14 +247,14 @@ async fn a_node_of_another_site_with_the_same_name_is_refused_whichever_side_dia
     let name = "c2".parse().unwrap();
     let error = soon(here.connect(
         there.local_addr(),
-        Role::Controller,
+        NodeRole::Controller,
         Some(&name),
-        Profile::Raft,
+        ConnectionProfile::Raft,
     ))
     .await
     .unwrap_err();
     assert!(
-        matches!(&error, ConnectError::WrongPeer { .. }),
+        matches!(&error, PeerConnectError::WrongPeer { .. }),
         "{error:?}"
     );
     assert!(
@@ -254,15 +283,15 @@ async fn a_revoked_certificate_loses_its_connections_and_gets_no_new_one() {
     pki.node(A1);
     let thief = bind(&pki.stolen("a1"));
     // Returns both ends of a connection, or why there is none.
-    let dial = async |endpoint: &Endpoint| {
+    let dial = async |endpoint: &QuicEndpoint| {
         let dial = endpoint.connect(
             controller.local_addr(),
-            Role::Controller,
+            NodeRole::Controller,
             None,
-            Profile::Requests,
+            ConnectionProfile::Requests,
         );
         let dialled = soon(dial).await?;
-        Ok::<_, ConnectError>((dialled, soon(controller.accept()).await.unwrap()))
+        Ok::<_, PeerConnectError>((dialled, soon(controller.accept()).await.unwrap()))
     };
     let (stolen, _accepted) = dial(&thief).await.unwrap();
     let old = std::fs::read_to_string(pki.path("a1.pem")).unwrap();
@@ -279,7 +308,8 @@ async fn a_revoked_certificate_loses_its_connections_and_gets_no_new_one() {
     );
     let refused = dial(&thief).await.unwrap_err();
     assert!(
-        matches!(&refused, ConnectError::Refused { .. }) && refused.to_string().contains("evoked"),
+        matches!(&refused, PeerConnectError::Refused { .. })
+            && refused.to_string().contains("evoked"),
         "{refused}"
     );
     assert!(living.close_reason().is_none(), "the agent itself stays");
@@ -300,14 +330,14 @@ async fn a_revoked_certificate_loses_its_connections_and_gets_no_new_one() {
     agent.revoke([agent.revocation_before(&new).unwrap()]);
     let refused = soon(agent.connect(
         theft.local_addr(),
-        Role::Controller,
+        NodeRole::Controller,
         None,
-        Profile::Requests,
+        ConnectionProfile::Requests,
     ))
     .await
     .unwrap_err();
     assert!(
-        matches!(&refused, ConnectError::WrongPeer { .. })
+        matches!(&refused, PeerConnectError::WrongPeer { .. })
             && refused.to_string().contains("evoked"),
         "{refused}"
     );
@@ -318,18 +348,18 @@ async fn a_connection_keeps_the_highest_level_that_both_ends_know() {
     let pki = Pki::new("dev");
     let controller = bind(&pki.node(C1));
     let agent = pki.node(A1);
-    for (schema_max, level) in [(1, 1), (900, crate::wire::level::NEWEST)] {
+    for (schema_max, level) in [(1, 1), (900, crate::wire::level::NEWEST_FEATURE_LEVEL)] {
         let conn = raw(&agent, controller.local_addr()).await;
-        let welcome = raw_hello(
+        let response = raw_hello(
             &conn,
-            &Hello {
+            &HandshakeHello {
                 schema_max,
                 ..hello()
             },
         )
         .await
         .unwrap();
-        assert!(matches!(welcome, Welcome::Accepted { schema, .. } if schema == level));
+        assert!(matches!(response, HandshakeResponse::Accepted { schema, .. } if schema == level));
         assert_eq!(soon(controller.accept()).await.unwrap().level(), level);
     }
 }
@@ -339,9 +369,9 @@ async fn a_peer_without_a_common_schema_is_told_why_it_is_refused() {
     let pki = Pki::new("dev");
     let controller = bind(&pki.node(C1));
     let conn = raw(&pki.node(A1), controller.local_addr()).await;
-    let welcome = raw_hello(
+    let response = raw_hello(
         &conn,
-        &Hello {
+        &HandshakeHello {
             schema_min: 900,
             schema_max: 901,
             ..hello()
@@ -349,17 +379,17 @@ async fn a_peer_without_a_common_schema_is_told_why_it_is_refused() {
     )
     .await
     .unwrap();
-    let newest = crate::wire::level::NEWEST;
+    let newest = crate::wire::level::NEWEST_FEATURE_LEVEL;
     let reason = &format!("the peer speaks schemas 900 to 901, this node 1 to {newest}");
     assert_eq!(
-        welcome,
-        Welcome::Refused {
+        response,
+        HandshakeResponse::Refused {
             reason: reason.into()
         }
     );
     let closed = soon(conn.closed()).await;
     assert!(closed.to_string().contains(reason), "{closed}");
-    assert_eq!(controller.refused(), 1);
+    assert_eq!(controller.refused_count(), 1);
 }
 
 #[tokio::test]
@@ -369,15 +399,23 @@ async fn a_refusal_reaches_the_dialling_side_with_its_reason() {
         bind(&pki.node(A1)),
         bind(&pki.node("izar://dev/local/agent/a2")),
     );
-    let error = soon(second.connect(first.local_addr(), Role::Agent, None, Profile::Raft))
-        .await
-        .unwrap_err();
-    assert!(matches!(&error, ConnectError::Refused { .. }), "{error:?}");
+    let error = soon(second.connect(
+        first.local_addr(),
+        NodeRole::Agent,
+        None,
+        ConnectionProfile::Raft,
+    ))
+    .await
+    .unwrap_err();
+    assert!(
+        matches!(&error, PeerConnectError::Refused { .. }),
+        "{error:?}"
+    );
     assert!(
         error.to_string().contains("agents do not talk to agents"),
         "{error}"
     );
-    assert_eq!((first.refused(), second.refused()), (1, 0));
+    assert_eq!((first.refused_count(), second.refused_count()), (1, 0));
 }
 
 #[tokio::test]
@@ -389,9 +427,11 @@ async fn an_oversized_hello_is_refused() {
     let mut frame = wire::to_bytes(&hello());
     frame[8..12].copy_from_slice(&u32::MAX.to_be_bytes());
     tx.write_all(&frame).await.unwrap();
-    let answer = soon(Receiver::new(rx).expect::<Welcome>()).await.unwrap();
+    let answer = soon(StreamReceiver::new(rx).expect::<HandshakeResponse>())
+        .await
+        .unwrap();
     assert!(
-        matches!(answer, Welcome::Refused { reason } if reason.contains("the limit of this type is 1024"))
+        matches!(answer, HandshakeResponse::Refused { reason } if reason.contains("the limit of this type is 1024"))
     );
     until_refused(&controller, 1).await;
 }
@@ -405,7 +445,7 @@ async fn an_oversized_frame_on_a_stream_closes_the_connection() {
     let conn = soon(controller.accept()).await.unwrap();
     // As the first frame.
     let (mut tx, _rx) = raw.open_bi().await.unwrap();
-    let mut frame = wire::to_bytes(&Open::Session);
+    let mut frame = wire::to_bytes(&StreamKind::Session);
     frame[8..12].copy_from_slice(&4096u32.to_be_bytes());
     tx.write_all(&frame).await.unwrap();
     assert!(matches!(
@@ -418,18 +458,18 @@ async fn an_oversized_frame_on_a_stream_closes_the_connection() {
             .to_string()
             .contains("the limit of this type is 16")
     );
-    assert_eq!(controller.refused(), 1);
+    assert_eq!(controller.refused_count(), 1);
 }
 
 #[tokio::test]
 async fn a_later_oversized_frame_closes_the_connection_as_well() {
     let pair = pair(C1, A1).await;
-    let (mut tx, _rx) = pair.dialled.open_bi(Open::Session).await.unwrap();
-    let mut frame = wire::to_bytes(&BlobAnswer::Missing);
+    let (mut tx, _rx) = pair.dialled.open_bi(StreamKind::Session).await.unwrap();
+    let mut frame = wire::to_bytes(&BlobResponse::Missing);
     frame[8..12].copy_from_slice(&4096u32.to_be_bytes());
     tx.get_mut().write_all(&frame).await.unwrap();
     let (_, _back, mut rx) = soon(pair.answered.accept_bi()).await.unwrap();
-    let error = soon(rx.next::<BlobAnswer>()).await.unwrap_err();
+    let error = soon(rx.next::<BlobResponse>()).await.unwrap_err();
     pair.answered.refuse_frame(&error);
     soon(pair.dialled.closed()).await;
     assert!(
@@ -438,7 +478,7 @@ async fn a_later_oversized_frame_closes_the_connection_as_well() {
             .unwrap()
             .contains("the limit of this type is 64")
     );
-    assert_eq!(pair.answering.refused(), 1);
+    assert_eq!(pair.answering.refused_count(), 1);
 }
 
 #[tokio::test]
@@ -449,11 +489,11 @@ async fn an_agent_that_opens_a_raft_stream_is_disconnected() {
     raw_hello(&raw, &hello()).await.unwrap();
     let conn = soon(controller.accept()).await.unwrap();
     assert!(matches!(
-        conn.open_uni(Open::RaftBulk).await,
-        Err(Error::Forbidden(Open::RaftBulk))
+        conn.open_uni(StreamKind::RaftBulk).await,
+        Err(Error::Forbidden(StreamKind::RaftBulk))
     ));
-    let mut tx = Sender::new(raw.open_uni().await.unwrap());
-    tx.send(&Open::RaftUrgent).await.unwrap();
+    let mut tx = StreamSender::new(raw.open_uni().await.unwrap());
+    tx.send(&StreamKind::RaftUrgent).await.unwrap();
     assert!(matches!(
         soon(conn.accept_uni()).await,
         Err(Error::Violation(_))
@@ -464,7 +504,7 @@ async fn an_agent_that_opens_a_raft_stream_is_disconnected() {
             .to_string()
             .contains("agent may not open a RaftUrgent stream here")
     );
-    assert_eq!(controller.refused(), 1);
+    assert_eq!(controller.refused_count(), 1);
 }
 
 #[tokio::test]
@@ -475,9 +515,9 @@ async fn a_peer_that_never_says_hello_delays_nobody() {
     let agent = bind(&pki.node("izar://dev/local/agent/a2"));
     let dial = agent.connect(
         controller.local_addr(),
-        Role::Controller,
+        NodeRole::Controller,
         None,
-        Profile::Requests,
+        ConnectionProfile::Requests,
     );
     let (dialled, accepted) = soon(async { tokio::join!(dial, controller.accept()) }).await;
     assert_eq!(accepted.unwrap().peer().node.as_str(), "a2");
@@ -493,12 +533,15 @@ async fn a_stream_whose_first_frame_is_late_delays_no_other() {
     let raw = raw(&pki.node(A1), controller.local_addr()).await;
     raw_hello(&raw, &hello()).await.unwrap();
     let conn = soon(controller.accept()).await.unwrap();
-    let frame = wire::to_bytes(&Open::Session);
+    let frame = wire::to_bytes(&StreamKind::Session);
     let (mut late, _rx) = raw.open_bi().await.unwrap();
     late.write_all(&frame[..5]).await.unwrap();
     let (mut quick, _rx) = raw.open_bi().await.unwrap();
-    quick.write_all(&wire::to_bytes(&Open::Blob)).await.unwrap();
-    assert_eq!(soon(conn.accept_bi()).await.unwrap().0, Open::Blob);
+    quick
+        .write_all(&wire::to_bytes(&StreamKind::Blob))
+        .await
+        .unwrap();
+    assert_eq!(soon(conn.accept_bi()).await.unwrap().0, StreamKind::Blob);
     // Cancelling an accept loses no stream.
     assert!(
         timeout(Duration::from_millis(1), conn.accept_bi())
@@ -506,7 +549,7 @@ async fn a_stream_whose_first_frame_is_late_delays_no_other() {
             .is_err()
     );
     late.write_all(&frame[5..]).await.unwrap();
-    assert_eq!(soon(conn.accept_bi()).await.unwrap().0, Open::Session);
+    assert_eq!(soon(conn.accept_bi()).await.unwrap().0, StreamKind::Session);
 }
 
 #[tokio::test]
@@ -528,13 +571,13 @@ async fn an_unreachable_address_is_reported_in_time() {
     let dial = bind(&pki.node(A1));
     let error = soon(dial.connect(
         nobody.local_addr().unwrap(),
-        Role::Controller,
+        NodeRole::Controller,
         None,
-        Profile::Raft,
+        ConnectionProfile::Raft,
     ))
     .await;
     assert!(
-        matches!(error, Err(ConnectError::Unreachable { .. })),
+        matches!(error, Err(PeerConnectError::Unreachable { .. })),
         "{error:?}"
     );
 }
@@ -562,7 +605,14 @@ async fn a_fresh_port_gets_around_a_dead_flow_and_closes_with_its_endpoint() {
     let service = socket.local_addr().unwrap();
     tokio::spawn(relay(socket, answering.local_addr(), dialling.local_addr()));
 
-    let dial = || dialling.connect(service, Role::Controller, None, Profile::Requests);
+    let dial = || {
+        dialling.connect(
+            service,
+            NodeRole::Controller,
+            None,
+            ConnectionProfile::Requests,
+        )
+    };
     assert!(dial().await.is_err());
     let _dialled = dial().await.unwrap();
     let answered = soon(answering.accept()).await.unwrap();
@@ -589,7 +639,7 @@ fn peers_notice_a_restarted_node_at_once() {
     let addr = answering.local_addr();
     let dialling = here.block_on(async { bind(&agent) });
     let dialled = here.block_on(async {
-        soon(dialling.connect(addr, Role::Controller, None, Profile::Raft))
+        soon(dialling.connect(addr, NodeRole::Controller, None, ConnectionProfile::Raft))
             .await
             .unwrap()
     });
@@ -600,7 +650,7 @@ fn peers_notice_a_restarted_node_at_once() {
     here.block_on(async {
         let _second_life = soon(async {
             loop {
-                match Endpoint::bind(addr, &controller) {
+                match QuicEndpoint::bind(addr, &controller) {
                     Ok(endpoint) => break endpoint,
                     Err(_) => tokio::task::yield_now().await,
                 }

@@ -12,16 +12,16 @@ use std::sync::Arc;
 
 use ring::aead;
 
-use super::stream::{Broken, nonce};
-use super::{DataKey, TAG_BYTES, random};
+use super::stream::{SealedStreamError, nonce};
+use super::{DataKey, GCM_TAG_BYTES, random_bytes};
 use crate::read_at::ReadAt;
 
-const MAGIC: &[u8; 8] = b"izarsf01";
-const HEADER_BYTES: usize = MAGIC.len() + 16;
+const SEALED_FILE_MAGIC: &[u8; 8] = b"izarsf01";
+const SEALED_FILE_HEADER_BYTES: usize = SEALED_FILE_MAGIC.len() + 16;
 /// Small enough to decrypt one for a single row of a table, large enough that system calls do not count.
-const CHUNK_BYTES: u64 = 32 << 10;
-const STORED_BYTES: u64 = CHUNK_BYTES + TAG_BYTES as u64;
-const PURPOSE: &str = "file";
+const PLAIN_CHUNK_BYTES: u64 = 32 << 10;
+const SEALED_CHUNK_BYTES: u64 = PLAIN_CHUNK_BYTES + GCM_TAG_BYTES as u64;
+const KEY_DERIVATION_LABEL: &str = "file";
 
 /// A sealed file that is open for reading.
 #[derive(Debug)]
@@ -29,16 +29,16 @@ pub struct SealedFile {
     file: Arc<dyn ReadAt>,
     key: aead::LessSafeKey,
     /// The length of its plain content.
-    pub bytes: u64,
+    pub plain_bytes: u64,
 }
 
 /// Seals a file whose length is not known in advance.
-pub struct Sealer<W> {
+pub struct SealedFileWriter<W> {
     out: W,
     key: aead::LessSafeKey,
-    /// Held back until it is known whether it is the last.
+    /// The current chunk. It is buffered until it is known whether it is the last one.
     chunk: Vec<u8>,
-    number: u64,
+    chunk_index: u64,
 }
 
 /// Seals exactly `bytes` bytes of `plain`.
@@ -48,34 +48,34 @@ pub fn seal(
     bytes: u64,
     out: &mut impl Write,
 ) -> io::Result<()> {
-    let mut sealer = Sealer::new(key, out)?;
-    let last = last_chunk(bytes);
-    for number in 0..=last {
-        let length = CHUNK_BYTES.min(bytes - number * CHUNK_BYTES);
-        sealer.chunk.resize(length as usize, 0);
-        plain.read_exact(&mut sealer.chunk)?;
-        sealer.write_chunk(number == last)?;
+    let mut writer = SealedFileWriter::new(key, out)?;
+    let last = last_chunk_index(bytes);
+    for chunk_index in 0..=last {
+        let length = PLAIN_CHUNK_BYTES.min(bytes - chunk_index * PLAIN_CHUNK_BYTES);
+        writer.chunk.resize(length as usize, 0);
+        plain.read_exact(&mut writer.chunk)?;
+        writer.write_chunk(chunk_index == last)?;
     }
     Ok(())
 }
 
-impl<W: Write> Sealer<W> {
+impl<W: Write> SealedFileWriter<W> {
     pub fn new(key: &DataKey, mut out: W) -> io::Result<Self> {
-        let header = [&MAGIC[..], &random::<16>()].concat();
+        let header = [&SEALED_FILE_MAGIC[..], &random_bytes::<16>()].concat();
         out.write_all(&header)?;
         Ok(Self {
             out,
-            key: key.cipher().stream_key(PURPOSE, &header),
+            key: key.cipher().stream_key(KEY_DERIVATION_LABEL, &header),
             chunk: Vec::new(),
-            number: 0,
+            chunk_index: 0,
         })
     }
 
     /// Appends to the content. After an error, the file is lost.
     pub fn write(&mut self, mut plain: &[u8]) -> io::Result<()> {
         loop {
-            let room = (CHUNK_BYTES as usize).saturating_sub(self.chunk.len());
-            let (fitting, rest) = plain.split_at(room.min(plain.len()));
+            let free_bytes = (PLAIN_CHUNK_BYTES as usize).saturating_sub(self.chunk.len());
+            let (fitting, rest) = plain.split_at(free_bytes.min(plain.len()));
             self.chunk.extend_from_slice(fitting);
             if rest.is_empty() {
                 return Ok(());
@@ -93,8 +93,8 @@ impl<W: Write> Sealer<W> {
     }
 
     fn write_chunk(&mut self, is_last: bool) -> io::Result<()> {
-        let nonce = nonce(self.number, is_last);
-        self.number += 1;
+        let nonce = nonce(self.chunk_index, is_last);
+        self.chunk_index += 1;
         self.key
             .seal_in_place_append_tag(nonce, aead::Aad::empty(), &mut self.chunk)
             .expect("a chunk is shorter than AES-GCM's 64 GiB");
@@ -110,28 +110,40 @@ impl SealedFile {
 
     /// Like `open`, for a file that need not be on a disk.
     pub fn new(file: Arc<dyn ReadAt>, key: &DataKey) -> io::Result<Self> {
-        let mut header = [0; HEADER_BYTES];
+        let mut header = [0; SEALED_FILE_HEADER_BYTES];
         file.read_range(&mut header, 0)?;
-        let stored = file.length()?.saturating_sub(HEADER_BYTES as u64);
+        let stored = file
+            .length()?
+            .saturating_sub(SEALED_FILE_HEADER_BYTES as u64);
         let sealed = Self {
-            key: key.cipher().stream_key(PURPOSE, &header),
-            bytes: stored.saturating_sub(stored.div_ceil(STORED_BYTES) * TAG_BYTES as u64),
+            key: key.cipher().stream_key(KEY_DERIVATION_LABEL, &header),
+            plain_bytes: stored
+                .saturating_sub(stored.div_ceil(SEALED_CHUNK_BYTES) * GCM_TAG_BYTES as u64),
             file,
         };
-        sealed.chunk(last_chunk(sealed.bytes), &mut [0; STORED_BYTES as usize])?;
+        sealed.read_chunk(
+            last_chunk_index(sealed.plain_bytes),
+            &mut [0; SEALED_CHUNK_BYTES as usize],
+        )?;
         Ok(sealed)
     }
 
     /// Decrypts a range. Every byte that it returns has been authenticated.
     pub fn read(&self, offset: u64, bytes: u64) -> io::Result<Vec<u8>> {
-        if offset.checked_add(bytes).is_none_or(|end| end > self.bytes) {
+        if offset
+            .checked_add(bytes)
+            .is_none_or(|end| end > self.plain_bytes)
+        {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         // Chunks are decrypted where they belong; each overwrites the tag of the one before.
-        let (mut plain, mut filled) = (vec![0; (bytes + STORED_BYTES) as usize], 0);
+        let (mut plain, mut filled) = (vec![0; (bytes + SEALED_CHUNK_BYTES) as usize], 0);
         while filled < bytes {
             let (at, rest) = (offset + filled, &mut plain[filled as usize..]);
-            let (length, skipped) = (self.chunk(at / CHUNK_BYTES, rest)?, at % CHUNK_BYTES);
+            let (length, skipped) = (
+                self.read_chunk(at / PLAIN_CHUNK_BYTES, rest)?,
+                at % PLAIN_CHUNK_BYTES,
+            );
             if skipped > 0 {
                 rest.copy_within(skipped as usize..length as usize, 0);
             }
@@ -141,28 +153,31 @@ impl SealedFile {
         Ok(plain)
     }
 
-    /// The file, and where in it a plain offset is stored.
+    /// Returns the file, the position of the chunk that holds a plaintext offset, and the size of a sealed chunk.
     pub fn locate(&self, offset: u64) -> (&dyn ReadAt, u64, u64) {
-        let at = HEADER_BYTES as u64 + offset / CHUNK_BYTES * STORED_BYTES;
-        (&*self.file, at, STORED_BYTES)
+        let at = SEALED_FILE_HEADER_BYTES as u64 + offset / PLAIN_CHUNK_BYTES * SEALED_CHUNK_BYTES;
+        (&*self.file, at, SEALED_CHUNK_BYTES)
     }
 
-    /// Decrypts a chunk to the beginning of `into`; returns its length.
-    fn chunk(&self, number: u64, into: &mut [u8]) -> io::Result<u64> {
-        let length = CHUNK_BYTES.min(self.bytes - number * CHUNK_BYTES);
-        let stored = &mut into[..length as usize + TAG_BYTES];
+    /// Decrypts a chunk to the beginning of `buffer`; returns its length.
+    fn read_chunk(&self, chunk_index: u64, buffer: &mut [u8]) -> io::Result<u64> {
+        let length = PLAIN_CHUNK_BYTES.min(self.plain_bytes - chunk_index * PLAIN_CHUNK_BYTES);
+        let stored = &mut buffer[..length as usize + GCM_TAG_BYTES];
         self.file
-            .read_range(stored, self.locate(number * CHUNK_BYTES).1)?;
-        let nonce = nonce(number, number == last_chunk(self.bytes));
+            .read_range(stored, self.locate(chunk_index * PLAIN_CHUNK_BYTES).1)?;
+        let nonce = nonce(
+            chunk_index,
+            chunk_index == last_chunk_index(self.plain_bytes),
+        );
         match self.key.open_in_place(nonce, aead::Aad::empty(), stored) {
             Ok(_) => Ok(length),
-            Err(_) => Err(Broken::Damaged(number).into()),
+            Err(_) => Err(SealedStreamError::Damaged(chunk_index).into()),
         }
     }
 }
 
-fn last_chunk(bytes: u64) -> u64 {
-    bytes.saturating_sub(1) / CHUNK_BYTES
+fn last_chunk_index(bytes: u64) -> u64 {
+    bytes.saturating_sub(1) / PLAIN_CHUNK_BYTES
 }
 
 #[cfg(test)]
@@ -184,25 +199,31 @@ mod tests {
     #[test]
     fn a_file_of_unknown_length_is_sealed_piece_by_piece() {
         let key = DataKey::generate();
-        for bytes in [0, 1, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES] {
+        for bytes in [
+            0,
+            1,
+            PLAIN_CHUNK_BYTES,
+            PLAIN_CHUNK_BYTES + 1,
+            3 * PLAIN_CHUNK_BYTES,
+        ] {
             let plain: Vec<u8> = (0..bytes).map(|at| (at % 251) as u8).collect();
-            let mut sealer = Sealer::new(&key, tempfile::tempfile().unwrap()).unwrap();
+            let mut writer = SealedFileWriter::new(&key, tempfile::tempfile().unwrap()).unwrap();
             for piece in plain.chunks(40_000) {
-                sealer.write(piece).unwrap();
+                writer.write(piece).unwrap();
             }
-            let file = SealedFile::open(sealer.finish().unwrap(), &key).unwrap();
-            assert_eq!(file.read(0, file.bytes).unwrap(), plain);
+            let file = SealedFile::open(writer.finish().unwrap(), &key).unwrap();
+            assert_eq!(file.read(0, file.plain_bytes).unwrap(), plain);
         }
     }
 
     #[test]
     fn every_range_reads_as_it_was_written() {
-        let (key, chunk) = (DataKey::generate(), CHUNK_BYTES);
+        let (key, chunk) = (DataKey::generate(), PLAIN_CHUNK_BYTES);
         let edges = [0, 1, chunk - 1, chunk, chunk + 1, 2 * chunk, 3 * chunk + 7];
         for length in edges {
             let plain: Vec<u8> = (0..length).map(|at| (at % 251) as u8).collect();
             let file = open(&key, &sealed(&key, &plain)).unwrap();
-            assert_eq!(file.bytes, length);
+            assert_eq!(file.plain_bytes, length);
             for (from, to) in edges.iter().flat_map(|from| edges.map(|to| (*from, to))) {
                 if from <= to {
                     let read = file.read(from, to - from).ok();
@@ -214,21 +235,26 @@ mod tests {
 
     #[test]
     fn a_wrong_key_and_changed_moved_or_missing_chunks_are_refused() {
-        let (key, size) = (DataKey::generate(), STORED_BYTES as usize);
-        let good = sealed(&key, &vec![7; 3 * CHUNK_BYTES as usize]);
+        let (key, size) = (DataKey::generate(), SEALED_CHUNK_BYTES as usize);
+        let good = sealed(&key, &vec![7; 3 * PLAIN_CHUNK_BYTES as usize]);
         let is_refused = |key, sealed: &[u8]| {
-            let read = open(key, sealed).and_then(|file| file.read(0, file.bytes));
+            let read = open(key, sealed).and_then(|file| file.read(0, file.plain_bytes));
             read.is_err()
         };
         assert!(!is_refused(&key, &good));
         let other = DataKey::generate();
         assert!(is_refused(&other, &good));
-        for length in [0, HEADER_BYTES, HEADER_BYTES + 5, good.len() - size] {
+        for length in [
+            0,
+            SEALED_FILE_HEADER_BYTES,
+            SEALED_FILE_HEADER_BYTES + 5,
+            good.len() - size,
+        ] {
             assert!(is_refused(&key, &good[..length]), "{length}");
         }
         let (mut changed, mut moved) = (good.clone(), good);
         changed[size] ^= 1;
-        moved[HEADER_BYTES..][..2 * size].rotate_left(size);
+        moved[SEALED_FILE_HEADER_BYTES..][..2 * size].rotate_left(size);
         assert!(is_refused(&key, &changed) && is_refused(&key, &moved));
     }
 }

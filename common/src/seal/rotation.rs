@@ -1,4 +1,4 @@
-//! The other keys that a master key accepts while it is being replaced.
+//! Key rotation: the other keys that a master key accepts while it is being replaced.
 //!
 //! Sealed values do not name their key, so each accepted one is tried. A value that is sealed again
 //! therefore keeps its length, which is all that the replicated state knows of a text.
@@ -6,18 +6,18 @@
 use super::{Error, MasterKey};
 
 impl MasterKey {
-    /// Also opens what these keys open. It still seals with its own.
-    pub fn accepting(mut self, others: impl IntoIterator<Item = Self>) -> Self {
+    /// Accepts these keys for opening too. Sealing still uses this key.
+    pub fn with_accepted(mut self, others: impl IntoIterator<Item = Self>) -> Self {
         for mut other in others {
-            self.others.append(&mut other.others);
-            self.others.push(other);
+            self.decrypt_only_keys.append(&mut other.decrypt_only_keys);
+            self.decrypt_only_keys.push(other);
         }
         self
     }
 
     /// All accepted keys, this one first.
     pub fn accepted(&self) -> impl Iterator<Item = &Self> {
-        std::iter::once(self).chain(&self.others)
+        std::iter::once(self).chain(&self.decrypt_only_keys)
     }
 
     /// Whether an accepted key has this fingerprint.
@@ -25,9 +25,9 @@ impl MasterKey {
         self.accepted().any(|key| key.fingerprint() == fingerprint)
     }
 
-    /// Moves a value from another accepted key to this one. Returns `None` if it is there already.
+    /// Re-encrypts a value from another accepted key with this one. Returns `None` if this key has sealed it already.
     pub fn reseal(&self, aad: &[u8], sealed: &[u8]) -> Result<Option<Vec<u8>>, Error> {
-        let Err(error) = self.open_own(aad, sealed) else {
+        let Err(error) = self.open_with_own_key(aad, sealed) else {
             return Ok(None);
         };
         let plain = self.open_with_others(aad, sealed).ok_or(error)?;
@@ -35,8 +35,8 @@ impl MasterKey {
     }
 
     pub(super) fn open_with_others(&self, aad: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
-        let mut others = self.others.iter();
-        others.find_map(|key| key.open_own(aad, sealed).ok())
+        let mut others = self.decrypt_only_keys.iter();
+        others.find_map(|key| key.open_with_own_key(aad, sealed).ok())
     }
 }
 
@@ -45,7 +45,7 @@ mod tests {
     use std::io::{Read, Write};
 
     use super::*;
-    use crate::seal::stream::CHUNK_BYTES;
+    use crate::seal::stream::MAX_STREAM_CHUNK_BYTES;
 
     fn key(byte: u8) -> MasterKey {
         MasterKey::from_bytes([byte; 32])
@@ -54,8 +54,8 @@ mod tests {
     #[test]
     fn a_resealed_value_keeps_its_length_and_only_the_new_key_opens_it() {
         let tenant = "ward".parse().unwrap();
-        let [old, new, unknown] = [1, 2, 3].map(|byte| key(byte).of_tenant(&tenant));
-        let both = key(2).accepting([key(1)]).of_tenant(&tenant);
+        let [old, new, unknown] = [1, 2, 3].map(|byte| key(byte).derive_for_tenant(&tenant));
+        let both = key(2).with_accepted([key(1)]).derive_for_tenant(&tenant);
 
         let sealed = old.seal(b"here", b"secret");
         assert_eq!(both.open(b"here", &sealed).unwrap(), b"secret");
@@ -71,13 +71,13 @@ mod tests {
 
     #[test]
     fn a_stream_opens_with_any_accepted_key_but_not_with_a_mix() {
-        let plain = vec![7; CHUNK_BYTES + 1];
+        let plain = vec![7; MAX_STREAM_CHUNK_BYTES + 1];
         let streams = [1, 2, 3, 4].map(|byte| {
             let mut sealing = key(byte).seal_stream("test", b"", Vec::new());
             sealing.write_all(&plain).unwrap();
             sealing.finish().unwrap()
         });
-        let ring = key(1).accepting([key(2).accepting([key(3)])]);
+        let ring = key(1).with_accepted([key(2).with_accepted([key(3)])]);
         let opens = |sealed: &Vec<u8>| {
             let mut opened = Vec::new();
             let mut opening = ring.open_stream("test", b"", &sealed[..]);
@@ -85,7 +85,7 @@ mod tests {
         };
         assert_eq!(streams.each_ref().map(opens), [true, true, true, false]);
 
-        let second = 4 + CHUNK_BYTES + 16;
+        let second = 4 + MAX_STREAM_CHUNK_BYTES + 16;
         let mixed = [&streams[0][..second], &streams[1][second..]].concat();
         assert!(!opens(&mixed));
     }

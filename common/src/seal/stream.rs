@@ -14,15 +14,15 @@ use std::io::{self, Read, Write};
 
 use ring::{aead, hmac};
 
-use super::{MasterKey, TAG_BYTES, nonce_of};
+use super::{GCM_TAG_BYTES, MasterKey, nonce_of};
 
 /// The most plain bytes in a chunk.
-pub const CHUNK_BYTES: usize = 1 << 20;
-const LAST: u32 = 1 << 31;
+pub const MAX_STREAM_CHUNK_BYTES: usize = 1 << 20;
+const LAST_CHUNK_FLAG: u32 = 1 << 31;
 
 /// Why a stream does not open. It is the inner error of an `io::Error`.
 #[derive(Debug, thiserror::Error)]
-pub enum Broken {
+pub enum SealedStreamError {
     #[error("it is truncated after {0} complete chunks: it was not written or copied completely")]
     Truncated(u64),
     #[error("chunk {0} is damaged, changed or in the wrong place")]
@@ -31,9 +31,9 @@ pub enum Broken {
     Trailing,
 }
 
-impl From<Broken> for io::Error {
-    fn from(broken: Broken) -> Self {
-        io::Error::new(io::ErrorKind::InvalidData, broken)
+impl From<SealedStreamError> for io::Error {
+    fn from(error: SealedStreamError) -> Self {
+        io::Error::new(io::ErrorKind::InvalidData, error)
     }
 }
 
@@ -41,7 +41,7 @@ impl MasterKey {
     /// Identifies the key without revealing anything about it, to tell a wrong key from a damaged
     /// file.
     pub fn fingerprint(&self) -> String {
-        let tag = self.derived(&[b"fingerprint"]);
+        let tag = self.derive(&[b"fingerprint"]);
         tag.as_ref()[..8]
             .iter()
             .map(|byte| format!("{byte:02x}"))
@@ -49,41 +49,51 @@ impl MasterKey {
     }
 
     /// Starts sealing a stream. No two streams may have the same `header`.
-    pub fn seal_stream<W: Write>(&self, purpose: &str, header: &[u8], out: W) -> Sealing<W> {
-        Sealing {
+    pub fn seal_stream<W: Write>(
+        &self,
+        purpose: &str,
+        header: &[u8],
+        out: W,
+    ) -> SealedStreamWriter<W> {
+        SealedStreamWriter {
             key: self.stream_key(purpose, header),
-            number: 0,
-            plain: Vec::with_capacity(CHUNK_BYTES),
+            chunk_index: 0,
+            plain: Vec::with_capacity(MAX_STREAM_CHUNK_BYTES),
             out,
         }
     }
 
     /// Starts opening what `seal_stream` wrote with an accepted key and the same purpose and header.
-    pub fn open_stream<R: Read>(&self, purpose: &str, header: &[u8], inner: R) -> Opening<R> {
-        Opening {
+    pub fn open_stream<R: Read>(
+        &self,
+        purpose: &str,
+        header: &[u8],
+        inner: R,
+    ) -> SealedStreamReader<R> {
+        SealedStreamReader {
             key: self.stream_key(purpose, header),
-            others: self
-                .others
+            candidate_keys: self
+                .decrypt_only_keys
                 .iter()
                 .map(|other| other.stream_key(purpose, header))
                 .collect(),
-            number: 0,
+            chunk_index: 0,
             plain: Vec::new(),
-            at: 0,
-            ended: false,
+            position: 0,
+            has_ended: false,
             inner,
         }
     }
 
     pub(super) fn stream_key(&self, purpose: &str, header: &[u8]) -> aead::LessSafeKey {
-        let key = self.derived(&[b"stream", purpose.as_bytes(), header]);
+        let key = self.derive(&[b"stream", purpose.as_bytes(), header]);
         let key = aead::UnboundKey::new(&aead::AES_256_GCM, key.as_ref())
             .expect("AES-256 takes 32 bytes");
         aead::LessSafeKey::new(key)
     }
 
     /// HMAC-SHA256 of the parts, including each part's length.
-    pub(super) fn derived(&self, parts: &[&[u8]]) -> hmac::Tag {
+    pub(super) fn derive(&self, parts: &[&[u8]]) -> hmac::Tag {
         let mut context = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, &self.bytes));
         for part in parts {
             context.update(&(part.len() as u64).to_be_bytes());
@@ -93,42 +103,46 @@ impl MasterKey {
     }
 }
 
-pub(super) fn nonce(number: u64, last: bool) -> aead::Nonce {
+pub(super) fn nonce(chunk_index: u64, is_last: bool) -> aead::Nonce {
     let mut bytes = [0; 12];
-    bytes[0] = u8::from(last);
-    bytes[4..].copy_from_slice(&number.to_be_bytes());
+    bytes[0] = u8::from(is_last);
+    bytes[4..].copy_from_slice(&chunk_index.to_be_bytes());
     nonce_of(bytes)
 }
 
 /// Seals what is written to it. Without `finish` the stream lacks its end and cannot be opened
 /// completely.
-pub struct Sealing<W> {
+pub struct SealedStreamWriter<W> {
     key: aead::LessSafeKey,
-    number: u64,
+    chunk_index: u64,
     plain: Vec<u8>,
     out: W,
 }
 
-impl<W: Write> Sealing<W> {
+impl<W: Write> SealedStreamWriter<W> {
     /// Writes the last chunk; returns the underlying writer.
     pub fn finish(mut self) -> io::Result<W> {
-        self.chunk(true)?;
+        self.write_chunk(true)?;
         self.out.flush()?;
         Ok(self.out)
     }
 
     /// Writes a chunk now, however short, so that a waiting receiver sees progress.
     pub fn heartbeat(&mut self) -> io::Result<()> {
-        self.chunk(false)
+        self.write_chunk(false)
     }
 
-    fn chunk(&mut self, last: bool) -> io::Result<()> {
+    fn write_chunk(&mut self, is_last: bool) -> io::Result<()> {
         let mut chunk = std::mem::take(&mut self.plain);
-        let length = chunk.len() as u32 | if last { LAST } else { 0 };
+        let length = chunk.len() as u32 | if is_last { LAST_CHUNK_FLAG } else { 0 };
         self.key
-            .seal_in_place_append_tag(nonce(self.number, last), aead::Aad::empty(), &mut chunk)
+            .seal_in_place_append_tag(
+                nonce(self.chunk_index, is_last),
+                aead::Aad::empty(),
+                &mut chunk,
+            )
             .expect("a chunk is shorter than AES-GCM's 64 GiB");
-        self.number += 1;
+        self.chunk_index += 1;
         self.out.write_all(&length.to_be_bytes())?;
         self.out.write_all(&chunk)?;
         chunk.clear();
@@ -137,14 +151,14 @@ impl<W: Write> Sealing<W> {
     }
 }
 
-impl<W: Write> Write for Sealing<W> {
+impl<W: Write> Write for SealedStreamWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.plain.len() == CHUNK_BYTES {
-            self.chunk(false)?;
+        if self.plain.len() == MAX_STREAM_CHUNK_BYTES {
+            self.write_chunk(false)?;
         }
-        let taken = bytes.len().min(CHUNK_BYTES - self.plain.len());
-        self.plain.extend_from_slice(&bytes[..taken]);
-        Ok(taken)
+        let count = bytes.len().min(MAX_STREAM_CHUNK_BYTES - self.plain.len());
+        self.plain.extend_from_slice(&bytes[..count]);
+        Ok(count)
     }
     /// Does nothing: chunks are written when they are full.
     fn flush(&mut self) -> io::Result<()> {
@@ -154,62 +168,67 @@ impl<W: Write> Write for Sealing<W> {
 
 /// Opens a sealed stream. A read returns 0 bytes only if the stream was complete and nothing
 /// follows it.
-pub struct Opening<R> {
+pub struct SealedStreamReader<R> {
     key: aead::LessSafeKey,
     /// Other accepted keys, until the first chunk has shown which one is right.
-    others: Vec<aead::LessSafeKey>,
-    number: u64,
+    candidate_keys: Vec<aead::LessSafeKey>,
+    chunk_index: u64,
     plain: Vec<u8>,
-    at: usize,
-    ended: bool,
+    position: usize,
+    has_ended: bool,
     inner: R,
 }
 
-impl<R: Read> Opening<R> {
+impl<R: Read> SealedStreamReader<R> {
     /// Reads the next chunk, which must exist.
-    fn chunk(&mut self) -> io::Result<()> {
+    fn read_chunk(&mut self) -> io::Result<()> {
         let mut length = [0; 4];
-        self.whole(&mut length)?;
+        self.read_exact_or_truncated(&mut length)?;
         let length = u32::from_be_bytes(length);
-        let (last, length) = (length & LAST != 0, (length & !LAST) as usize);
-        if length > CHUNK_BYTES {
-            return Err(Broken::Damaged(self.number).into());
+        let (is_last, length) = (
+            length & LAST_CHUNK_FLAG != 0,
+            (length & !LAST_CHUNK_FLAG) as usize,
+        );
+        if length > MAX_STREAM_CHUNK_BYTES {
+            return Err(SealedStreamError::Damaged(self.chunk_index).into());
         }
         let mut chunk = std::mem::take(&mut self.plain);
-        chunk.resize(length + TAG_BYTES, 0);
-        self.whole(&mut chunk)?;
-        for other in std::mem::take(&mut self.others) {
+        chunk.resize(length + GCM_TAG_BYTES, 0);
+        self.read_exact_or_truncated(&mut chunk)?;
+        for other in std::mem::take(&mut self.candidate_keys) {
             // A failed attempt destroys its input.
             let mut copy = chunk.clone();
-            let opened = other.open_in_place(nonce(0, last), aead::Aad::empty(), &mut copy);
+            let opened = other.open_in_place(nonce(0, is_last), aead::Aad::empty(), &mut copy);
             if opened.is_ok() {
                 self.key = other;
             }
         }
-        let opened =
-            self.key
-                .open_in_place(nonce(self.number, last), aead::Aad::empty(), &mut chunk);
-        opened.map_err(|_| Broken::Damaged(self.number))?;
+        let opened = self.key.open_in_place(
+            nonce(self.chunk_index, is_last),
+            aead::Aad::empty(),
+            &mut chunk,
+        );
+        opened.map_err(|_| SealedStreamError::Damaged(self.chunk_index))?;
         chunk.truncate(length);
-        (self.plain, self.at, self.ended) = (chunk, 0, last);
-        self.number += 1;
+        (self.plain, self.position, self.has_ended) = (chunk, 0, is_last);
+        self.chunk_index += 1;
         Ok(())
     }
 
-    fn whole(&mut self, buffer: &mut [u8]) -> io::Result<()> {
+    fn read_exact_or_truncated(&mut self, buffer: &mut [u8]) -> io::Result<()> {
         match self.inner.read_exact(buffer) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                Err(Broken::Truncated(self.number).into())
+                Err(SealedStreamError::Truncated(self.chunk_index).into())
             }
             other => other,
         }
     }
 
-    fn nothing_follows(&mut self) -> io::Result<()> {
+    fn expect_end(&mut self) -> io::Result<()> {
         loop {
             match self.inner.read(&mut [0]) {
                 Ok(0) => return Ok(()),
-                Ok(_) => return Err(Broken::Trailing.into()),
+                Ok(_) => return Err(SealedStreamError::Trailing.into()),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
@@ -217,18 +236,18 @@ impl<R: Read> Opening<R> {
     }
 }
 
-impl<R: Read> Read for Opening<R> {
+impl<R: Read> Read for SealedStreamReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.at == self.plain.len() && !buffer.is_empty() {
-            if self.ended {
-                self.nothing_follows()?;
+        while self.position == self.plain.len() && !buffer.is_empty() {
+            if self.has_ended {
+                self.expect_end()?;
                 return Ok(0);
             }
-            self.chunk()?;
+            self.read_chunk()?;
         }
-        let count = buffer.len().min(self.plain.len() - self.at);
-        buffer[..count].copy_from_slice(&self.plain[self.at..self.at + count]);
-        self.at += count;
+        let count = buffer.len().min(self.plain.len() - self.position);
+        buffer[..count].copy_from_slice(&self.plain[self.position..self.position + count]);
+        self.position += count;
         Ok(count)
     }
 }
@@ -256,8 +275,9 @@ mod tests {
     fn chunks(sealed: &[u8]) -> Vec<Vec<u8>> {
         let (mut chunks, mut rest) = (Vec::new(), sealed);
         while let Some((length, _)) = rest.split_first_chunk::<4>() {
-            let (chunk, after) =
-                rest.split_at(4 + (u32::from_be_bytes(*length) & !LAST) as usize + TAG_BYTES);
+            let (chunk, after) = rest.split_at(
+                4 + (u32::from_be_bytes(*length) & !LAST_CHUNK_FLAG) as usize + GCM_TAG_BYTES,
+            );
             chunks.push(chunk.to_vec());
             rest = after;
         }
@@ -269,10 +289,10 @@ mod tests {
         for length in [
             0,
             1,
-            CHUNK_BYTES - 1,
-            CHUNK_BYTES,
-            CHUNK_BYTES + 1,
-            3 * CHUNK_BYTES,
+            MAX_STREAM_CHUNK_BYTES - 1,
+            MAX_STREAM_CHUNK_BYTES,
+            MAX_STREAM_CHUNK_BYTES + 1,
+            3 * MAX_STREAM_CHUNK_BYTES,
         ] {
             let plain: Vec<u8> = (0..length).map(|i| (i * 31 / 8) as u8).collect();
             assert!(open(&seal(&plain)).unwrap() == plain, "{length} bytes");
@@ -281,7 +301,7 @@ mod tests {
 
     #[test]
     fn swapped_repeated_missing_and_truncated_chunks_are_detected() {
-        let whole = chunks(&seal(&vec![5; 3 * CHUNK_BYTES + 9]));
+        let whole = chunks(&seal(&vec![5; 3 * MAX_STREAM_CHUNK_BYTES + 9]));
         let [a, b, c, d] = &whole[..] else {
             panic!("{} chunks", whole.len())
         };

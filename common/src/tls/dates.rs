@@ -11,35 +11,35 @@ use crate::clock;
 
 /// The period in which a certificate is valid, in Unix milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Validity {
+pub struct CertificateValidity {
     pub from_ms: i64,
     pub until_ms: i64,
 }
 
 /// Reads the validity of every certificate in a PEM file, which must contain at least one.
-pub fn validities(path: &Path) -> anyhow::Result<Vec<Validity>> {
-    let read = || -> anyhow::Result<Vec<Validity>> {
-        let mut all = Vec::new();
+pub fn read_validities(path: &Path) -> anyhow::Result<Vec<CertificateValidity>> {
+    let read = || -> anyhow::Result<Vec<CertificateValidity>> {
+        let mut validities = Vec::new();
         for der in CertificateDer::pem_file_iter(path)? {
             let der = der?;
             let (_, cert) = X509Certificate::from_der(&der)
                 .map_err(|_| anyhow::anyhow!("a certificate does not parse"))?;
             let validity = cert.validity();
             let ms = |time: &x509_parser::time::ASN1Time| time.timestamp() * 1000;
-            all.push(Validity {
+            validities.push(CertificateValidity {
                 from_ms: ms(&validity.not_before),
                 until_ms: ms(&validity.not_after),
             });
         }
-        anyhow::ensure!(!all.is_empty(), "it contains no certificate");
-        Ok(all)
+        anyhow::ensure!(!validities.is_empty(), "it contains no certificate");
+        Ok(validities)
     };
     read().with_context(|| format!("read the certificates in {}", path.display()))
 }
 
 /// The date of a Unix time in seconds, as in `2026-11-28`.
-pub fn day(seconds: i64) -> String {
-    let (year, month, day) = clock::civil(seconds.div_euclid(86_400));
+pub fn format_date(seconds: i64) -> String {
+    let (year, month, day) = clock::civil_from_days(seconds.div_euclid(86_400));
     format!("{year:04}-{month:02}-{day:02}")
 }
 
@@ -51,7 +51,7 @@ mod tests {
     fn the_validity_of_a_certificate_is_read() {
         let dir = tempfile::tempdir().unwrap();
         super::super::pki::init(dir.path(), &"bank".parse().unwrap()).unwrap();
-        let [ca] = validities(&dir.path().join("ca.pem")).unwrap()[..] else {
+        let [ca] = read_validities(&dir.path().join("ca.pem")).unwrap()[..] else {
             panic!("one certificate")
         };
         let now = crate::clock::wall_ms() as i64;
@@ -59,7 +59,7 @@ mod tests {
         let path = dir.path().join("empty.pem");
         std::fs::write(&path, "").unwrap();
         assert!(
-            validities(&path)
+            read_validities(&path)
                 .unwrap_err()
                 .to_string()
                 .contains("empty.pem")

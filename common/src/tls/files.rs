@@ -17,75 +17,78 @@ use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
-use super::{Roots, identity_of, provider};
+use super::{SharedRootStore, crypto_provider, identity_of};
 use crate::seal::read_private;
 
 /// The shortest interval between checks. A replaced certificate takes effect soon, and many
 /// handshakes cost only one `stat` in this time.
-const CHECK_EVERY: Duration = Duration::from_secs(5);
+const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Files younger than this wait for the next check, because a certificate and its key are not
 /// written in one step.
-const SETTLED: Duration = Duration::from_secs(2);
+const MIN_RELOAD_FILE_AGE: Duration = Duration::from_secs(2);
 
 /// A value that is loaded from files, and reloaded when they change.
-pub(super) struct Renewed<T> {
+pub(super) struct ReloadableFromFiles<T> {
     paths: Vec<PathBuf>,
-    make: fn(&[PathBuf], Option<&T>) -> anyhow::Result<T>,
+    load: fn(&[PathBuf], Option<&T>) -> anyhow::Result<T>,
     value: ArcSwap<T>,
-    checked: Mutex<Checked>,
+    last_check: Mutex<LastFileCheck>,
 }
 
-struct Checked {
-    at: Instant,
+struct LastFileCheck {
+    checked_at: Instant,
     /// Modification times and sizes of the files in use, or of those that failed to load.
-    stamp: Vec<Option<(SystemTime, u64)>>,
+    file_stamps: Vec<Option<(SystemTime, u64)>>,
 }
 
-impl<T> Renewed<T> {
+impl<T> ReloadableFromFiles<T> {
     /// Loads the files. An error here prevents the daemon from starting.
     pub(super) fn new(
         paths: Vec<PathBuf>,
-        make: fn(&[PathBuf], Option<&T>) -> anyhow::Result<T>,
+        load: fn(&[PathBuf], Option<&T>) -> anyhow::Result<T>,
     ) -> anyhow::Result<Self> {
-        let checked = Checked {
-            at: Instant::now(),
-            stamp: stamp(&paths),
+        let last_check = LastFileCheck {
+            checked_at: Instant::now(),
+            file_stamps: read_file_stamps(&paths),
         };
-        let value = ArcSwap::from_pointee(make(&paths, None)?);
+        let value = ArcSwap::from_pointee(load(&paths, None)?);
         Ok(Self {
             paths,
-            make,
+            load,
             value,
-            checked: Mutex::new(checked),
+            last_check: Mutex::new(last_check),
         })
     }
 
     /// Returns the value, after checking the files if the last check was long ago.
     pub(super) fn get(&self) -> Arc<T> {
         // If another thread is checking the files, the current value is good enough.
-        if let Ok(mut checked) = self.checked.try_lock()
-            && checked.at.elapsed() >= CHECK_EVERY
+        if let Ok(mut last_check) = self.last_check.try_lock()
+            && last_check.checked_at.elapsed() >= RELOAD_CHECK_INTERVAL
         {
-            checked.at = Instant::now();
-            self.check(&mut checked, SETTLED);
+            last_check.checked_at = Instant::now();
+            self.reload_if_changed(&mut last_check, MIN_RELOAD_FILE_AGE);
         }
         self.value.load_full()
     }
 
     /// Loads the current files without using the result yet. Other callers do not try these files
     /// again until they change.
-    pub(super) fn make_now(&self) -> anyhow::Result<T> {
+    pub(super) fn load_now(&self) -> anyhow::Result<T> {
         // No panic can leave this half changed.
-        let mut checked = self.checked.lock().unwrap_or_else(PoisonError::into_inner);
-        *checked = Checked {
-            at: Instant::now(),
-            stamp: stamp(&self.paths),
+        let mut last_check = self
+            .last_check
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        *last_check = LastFileCheck {
+            checked_at: Instant::now(),
+            file_stamps: read_file_stamps(&self.paths),
         };
-        (self.make)(&self.paths, Some(&self.value.load()))
+        (self.load)(&self.paths, Some(&self.value.load()))
     }
 
     /// Uses this value from now on.
-    pub(super) fn put(&self, value: T) {
+    pub(super) fn set(&self, value: T) {
         self.value.store(Arc::new(value));
     }
 
@@ -97,22 +100,22 @@ impl<T> Renewed<T> {
     /// Checks the files now, regardless of the last check.
     #[cfg(test)]
     pub(super) fn check_now(&self) {
-        self.check(&mut self.checked.lock().unwrap(), Duration::ZERO);
+        self.reload_if_changed(&mut self.last_check.lock().unwrap(), Duration::ZERO);
     }
 
-    fn check(&self, checked: &mut Checked, settled: Duration) {
-        let stamp = stamp(&self.paths);
+    fn reload_if_changed(&self, last_check: &mut LastFileCheck, min_age: Duration) {
+        let stamp = read_file_stamps(&self.paths);
         let newest = stamp.iter().flatten().map(|(modified, _)| *modified).max();
         // A modification time in the future has no age, so such files are loaded at once.
-        let young = newest
+        let is_too_new = newest
             .and_then(|time| time.elapsed().ok())
-            .is_some_and(|age| age < settled);
-        if stamp == checked.stamp || young {
+            .is_some_and(|age| age < min_age);
+        if stamp == last_check.file_stamps || is_too_new {
             return;
         }
-        checked.stamp = stamp;
+        last_check.file_stamps = stamp;
         let file = self.paths[0].display();
-        match (self.make)(&self.paths, Some(&self.value.load())) {
+        match (self.load)(&self.paths, Some(&self.value.load())) {
             Ok(value) => {
                 self.value.store(Arc::new(value));
                 log::info!(file:% = file; "certificate renewed");
@@ -124,30 +127,30 @@ impl<T> Renewed<T> {
     }
 }
 
-impl<T> std::fmt::Debug for Renewed<T> {
+impl<T> std::fmt::Debug for ReloadableFromFiles<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("Renewed").field(&self.paths).finish()
     }
 }
 
-fn stamp(paths: &[PathBuf]) -> Vec<Option<(SystemTime, u64)>> {
-    let one = |path: &PathBuf| {
+fn read_file_stamps(paths: &[PathBuf]) -> Vec<Option<(SystemTime, u64)>> {
+    let stamp_of = |path: &PathBuf| {
         let meta = std::fs::metadata(path).ok()?;
         Some((meta.modified().ok()?, meta.len()))
     };
-    paths.iter().map(one).collect()
+    paths.iter().map(stamp_of).collect()
 }
 
 /// A certificate chain and its private key.
-pub(super) struct Held {
-    pub(super) key: Arc<CertifiedKey>,
+pub(super) struct TlsKeypair {
+    pub(super) certified_key: Arc<CertifiedKey>,
     /// The bytes of the private key, from which other secrets are derived.
-    pub(super) secret: Vec<u8>,
+    pub(super) private_key_der: Vec<u8>,
     /// When the first certificate of the chain expires, in Unix seconds.
     pub(super) expires: i64,
 }
 
-impl Held {
+impl TlsKeypair {
     /// `paths`: the certificate and its key. A new certificate must have the identity that the node
     /// started with.
     pub(super) fn load(paths: &[PathBuf], old: Option<&Self>) -> anyhow::Result<Self> {
@@ -159,44 +162,45 @@ impl Held {
             anyhow::anyhow!("the key {} does not parse: {error}", key.display())
         })?;
         if let Some(old) = old
-            && let Ok(before) = identity_of(&old.key.cert[0])
+            && let Ok(old_identity) = identity_of(&old.certified_key.cert[0])
         {
-            let now = identity_of(&chain[0])?;
+            let new_identity = identity_of(&chain[0])?;
             ensure!(
-                now == before,
-                "the new certificate names {now}, this node is {before}"
+                new_identity == old_identity,
+                "the new certificate names {new_identity}, this node is {old_identity}"
             );
         }
-        let secret = private.secret_der().to_vec();
-        let expires = first_expiry(&chain);
-        let certified = CertifiedKey::from_der(chain, private, &provider()).with_context(|| {
-            format!(
-                "the certificate {} and the key {}",
-                cert.display(),
-                key.display()
-            )
-        })?;
+        let private_key_der = private.secret_der().to_vec();
+        let expires = earliest_expiry(&chain);
+        let certified =
+            CertifiedKey::from_der(chain, private, &crypto_provider()).with_context(|| {
+                format!(
+                    "the certificate {} and the key {}",
+                    cert.display(),
+                    key.display()
+                )
+            })?;
         Ok(Self {
-            key: Arc::new(certified),
-            secret,
+            certified_key: Arc::new(certified),
+            private_key_der,
             expires,
         })
     }
 }
 
-impl ResolvesServerCert for Renewed<Held> {
+impl ResolvesServerCert for ReloadableFromFiles<TlsKeypair> {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.get().key.clone())
+        Some(self.get().certified_key.clone())
     }
 }
 
-impl ResolvesClientCert for Renewed<Held> {
+impl ResolvesClientCert for ReloadableFromFiles<TlsKeypair> {
     fn resolve(
         &self,
         _hints: &[&[u8]],
         _schemes: &[rustls::SignatureScheme],
     ) -> Option<Arc<CertifiedKey>> {
-        Some(self.get().key.clone())
+        Some(self.get().certified_key.clone())
     }
     fn has_certs(&self) -> bool {
         true
@@ -204,20 +208,20 @@ impl ResolvesClientCert for Renewed<Held> {
 }
 
 /// The trusted CAs.
-pub(super) struct Trust {
-    pub(super) roots: Roots,
+pub(super) struct TrustedCas {
+    pub(super) roots: SharedRootStore,
     /// When the first of them expires, in Unix seconds.
     pub(super) expires: i64,
 }
 
-impl Trust {
+impl TrustedCas {
     pub(super) fn load(paths: &[PathBuf], _old: Option<&Self>) -> anyhow::Result<Self> {
         let [ca] = paths else {
             unreachable!("trust has one path")
         };
         Ok(Self {
             roots: Arc::new(read_roots(ca)?),
-            expires: first_expiry(&read_certs(ca)?),
+            expires: earliest_expiry(&read_certs(ca)?),
         })
     }
 }
@@ -252,7 +256,7 @@ pub(super) fn read_certs(path: &Path) -> anyhow::Result<Vec<CertificateDer<'stat
 
 /// When the first of these certificates expires, in Unix seconds. Certificates that do not parse
 /// are ignored here and refused elsewhere.
-pub(super) fn first_expiry(certs: &[CertificateDer<'_>]) -> i64 {
+pub(super) fn earliest_expiry(certs: &[CertificateDer<'_>]) -> i64 {
     use x509_parser::prelude::{FromDer as _, X509Certificate};
     let parsed = certs
         .iter()

@@ -13,22 +13,22 @@ use rcgen::{
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 
-use crate::durable::{self, Readers};
-use crate::id::{ClusterId, Identity};
+use crate::durable::{self, ReadPermission};
+use crate::id::{ClusterId, NodeIdentity};
 use crate::seal::{create_private, read_private};
 
-const CA_DAYS: i64 = 3650;
-const DAY_SECONDS: u64 = 24 * 3600;
+const CA_VALIDITY_DAYS: i64 = 3650;
+const SECONDS_PER_DAY: u64 = 24 * 3600;
 /// Validity of the issued certificates: more than two years, so one missed yearly renewal does no
 /// harm. Renewal needs no restart.
-const LEAF_DAYS: i64 = 825;
+const LEAF_VALIDITY_DAYS: i64 = 825;
 /// The prefix before the cluster's name in the CA's common name.
-const CA_NAME: &str = "izar ca ";
+const CA_COMMON_NAME_PREFIX: &str = "izar ca ";
 
 /// Creates a CA for a cluster: `ca.pem`, and `ca.key`, which only its owner may read. Never
 /// overwrites either.
 pub fn init(dir: &Path, cluster: &ClusterId) -> anyhow::Result<()> {
-    durable::create_folder(dir, Readers::Any)
+    durable::create_folder(dir, ReadPermission::Any)
         .with_context(|| format!("create the folder {}", dir.display()))?;
     let (cert_path, key_path) = (dir.join("ca.pem"), dir.join("ca.key"));
     for path in [&cert_path, &key_path] {
@@ -38,7 +38,10 @@ pub fn init(dir: &Path, cluster: &ClusterId) -> anyhow::Result<()> {
             path.display()
         );
     }
-    let mut params = params(&format!("{CA_NAME}{cluster}"), CA_DAYS);
+    let mut params = base_params(
+        &format!("{CA_COMMON_NAME_PREFIX}{cluster}"),
+        CA_VALIDITY_DAYS,
+    );
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let key = KeyPair::generate().context("make the CA's key")?;
@@ -52,21 +55,26 @@ pub fn init(dir: &Path, cluster: &ClusterId) -> anyhow::Result<()> {
 
 /// Issues a node's certificate: `<out>/<node>.pem` and `<node>.key`, with the identity as URI and
 /// `hosts` as names. Replaces the node's previous one.
-pub fn issue(dir: &Path, identity: &Identity, hosts: &[String], out: &Path) -> anyhow::Result<()> {
-    issue_until(dir, identity, hosts, out, LEAF_DAYS)
+pub fn issue(
+    dir: &Path,
+    identity: &NodeIdentity,
+    hosts: &[String],
+    out: &Path,
+) -> anyhow::Result<()> {
+    issue_until(dir, identity, hosts, out, LEAF_VALIDITY_DAYS)
 }
 
 /// Like [`issue`], but valid until the start of the day that is `days` from now; with 0 it has
 /// already expired.
 pub fn issue_until(
     dir: &Path,
-    identity: &Identity,
+    identity: &NodeIdentity,
     hosts: &[String],
     out: &Path,
     days: i64,
 ) -> anyhow::Result<()> {
-    let mut params = params(identity.node.as_str(), days);
-    params.subject_alt_names = sans(hosts)?;
+    let mut params = base_params(identity.node.as_str(), days);
+    params.subject_alt_names = subject_alt_names(hosts)?;
     params
         .subject_alt_names
         .push(SanType::URI(identity.to_string().try_into()?));
@@ -75,7 +83,7 @@ pub fn issue_until(
         ExtendedKeyUsagePurpose::ServerAuth,
         ExtendedKeyUsagePurpose::ClientAuth,
     ];
-    let ca = Ca::load(dir)?;
+    let ca = CertificateAuthority::load(dir)?;
     ensure!(
         ca.cluster == identity.cluster.as_str(),
         "the CA in {} belongs to cluster {}, not to {}",
@@ -97,23 +105,23 @@ pub fn issue_server(dir: &Path, name: &str, hosts: &[String], out: &Path) -> any
         !hosts.is_empty(),
         "a server's certificate needs at least one host"
     );
-    let mut params = params(name, LEAF_DAYS);
-    params.subject_alt_names = sans(hosts)?;
+    let mut params = base_params(name, LEAF_VALIDITY_DAYS);
+    params.subject_alt_names = subject_alt_names(hosts)?;
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    Ca::load(dir)?.sign(params, name, out)
+    CertificateAuthority::load(dir)?.sign(params, name, out)
 }
 
 /// Parameters that all certificates share. They are valid from 24 hours ago, since clocks differ.
 /// The start is exact to the second: among a node's certificates, the one that starts later is the
 /// newer one, and revocations depend on that.
-fn params(common_name: &str, days: i64) -> CertificateParams {
+fn base_params(common_name: &str, days: i64) -> CertificateParams {
     let now_s = crate::clock::wall_ms() / 1000;
     let (today, time) = (
-        (now_s / DAY_SECONDS) as i64,
-        Duration::from_secs(now_s % DAY_SECONDS),
+        (now_s / SECONDS_PER_DAY) as i64,
+        Duration::from_secs(now_s % SECONDS_PER_DAY),
     );
     let date = |day: i64| {
-        rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(day.max(0) as u64 * DAY_SECONDS)
+        rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(day.max(0) as u64 * SECONDS_PER_DAY)
     };
     let mut params = CertificateParams::default();
     (params.not_before, params.not_after) = (date(today - 1) + time, date(today + days));
@@ -124,23 +132,23 @@ fn params(common_name: &str, days: i64) -> CertificateParams {
     params
 }
 
-fn sans(hosts: &[String]) -> anyhow::Result<Vec<SanType>> {
-    let one = |host: &String| match host.parse::<IpAddr>() {
+fn subject_alt_names(hosts: &[String]) -> anyhow::Result<Vec<SanType>> {
+    let parse_host = |host: &String| match host.parse::<IpAddr>() {
         Ok(address) => Ok(SanType::IpAddress(address)),
         Err(_) if rustls_pki_types::DnsName::try_from(host.as_str()).is_ok() => {
             Ok(SanType::DnsName(host.clone().try_into()?))
         }
         Err(_) => bail!("`{host}` is neither a host name nor an address"),
     };
-    hosts.iter().map(one).collect()
+    hosts.iter().map(parse_host).collect()
 }
 
-struct Ca {
+struct CertificateAuthority {
     cluster: String,
     issuer: Issuer<'static, KeyPair>,
 }
 
-impl Ca {
+impl CertificateAuthority {
     fn load(dir: &Path) -> anyhow::Result<Self> {
         let (cert_path, key_path) = (dir.join("ca.pem"), dir.join("ca.key"));
         let pem = std::fs::read_to_string(&cert_path)
@@ -163,15 +171,15 @@ impl Ca {
         let cert = params
             .signed_by(&key, &self.issuer)
             .context("sign a certificate")?;
-        durable::create_folder(out, Readers::Any)
+        durable::create_folder(out, ReadPermission::Any)
             .with_context(|| format!("create the folder {}", out.display()))?;
         // The key is written first. A daemon that checks the files in between finds that they do
         // not match, and checks again later.
-        replace(
+        replace_file(
             &out.join(format!("{name}.key")),
             key.serialize_pem().as_bytes(),
         )?;
-        replace(&out.join(format!("{name}.pem")), cert.pem().as_bytes())
+        replace_file(&out.join(format!("{name}.pem")), cert.pem().as_bytes())
     }
 }
 
@@ -180,12 +188,16 @@ fn cluster_of(pem: &str) -> Option<String> {
     let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
     let (_, cert) = X509Certificate::from_der(&der).ok()?;
     let name = cert.subject().iter_common_name().next()?.as_str().ok()?;
-    Some(name.strip_prefix(CA_NAME)?.to_owned())
+    Some(name.strip_prefix(CA_COMMON_NAME_PREFIX)?.to_owned())
 }
 
 /// Replaces a file atomically. Keys stay readable only by their owner.
-fn replace(path: &Path, content: &[u8]) -> anyhow::Result<()> {
+fn replace_file(path: &Path, content: &[u8]) -> anyhow::Result<()> {
     let is_key = path.extension().is_some_and(|extension| extension == "key");
-    let readers = if is_key { Readers::Owner } else { Readers::Any };
-    durable::write(path, content, readers).with_context(|| format!("write {}", path.display()))
+    let permission = if is_key {
+        ReadPermission::Owner
+    } else {
+        ReadPermission::Any
+    };
+    durable::write(path, content, permission).with_context(|| format!("write {}", path.display()))
 }

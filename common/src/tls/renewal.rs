@@ -15,23 +15,23 @@ use crate::{clock, events};
 
 /// How often the expiry dates are checked, and how many days before expiry the warnings begin:
 /// renewal needs people, and people take holidays.
-const CHECK_EVERY: Duration = Duration::from_secs(24 * 3600);
-const TOLD_DAYS: i64 = 30;
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+const EXPIRY_WARNING_DAYS: i64 = 30;
 
 /// From this many days before expiry, the warning is an error.
-const URGENT_DAYS: i64 = 7;
+const EXPIRY_ERROR_DAYS: i64 = 7;
 
-const DAY_SECONDS: i64 = 24 * 3600;
+const SECONDS_PER_DAY: i64 = 24 * 3600;
 
 /// The certificates of this daemon.
 #[derive(Debug)]
-pub struct Certificates {
+pub struct DaemonCertificates {
     node: NodeTls,
     api: Option<ApiTls>,
     renewed: Notify,
 }
 
-impl Certificates {
+impl DaemonCertificates {
     pub fn new(node: NodeTls, api: Option<ApiTls>) -> Self {
         Self {
             node,
@@ -42,22 +42,25 @@ impl Certificates {
 
     /// Reads all files again, and uses either all of them or none.
     pub fn reload(&self) -> anyhow::Result<()> {
-        let (own, trust) = (self.node.own.make_now()?, self.node.trust.make_now()?);
-        self.node.check(&own, &trust)?;
+        let (keypair, trusted_cas) = (
+            self.node.keypair.load_now()?,
+            self.node.trusted_cas.load_now()?,
+        );
+        self.node.check_keypair(&keypair, &trusted_cas)?;
         let mut renewed_api = None;
         if let Some(api) = &self.api {
-            let own = api.own.make_now()?;
+            let keypair = api.keypair.load_now()?;
             ensure!(
-                own.expires > now(),
+                keypair.expires > now_s(),
                 "the certificate {} has expired",
-                api.own.path().display()
+                api.keypair.path().display()
             );
-            renewed_api = Some((api, own));
+            renewed_api = Some((api, keypair));
         }
-        self.node.own.put(own);
-        self.node.trust.put(trust);
-        if let Some((api, own)) = renewed_api {
-            api.own.put(own);
+        self.node.keypair.set(keypair);
+        self.node.trusted_cas.set(trusted_cas);
+        if let Some((api, keypair)) = renewed_api {
+            api.keypair.set(keypair);
         }
         self.renewed.notify_one();
         Ok(())
@@ -65,18 +68,18 @@ impl Certificates {
 
     /// Warns about certificates that expire soon: at once, every day, and after a reload. Runs
     /// until it is dropped.
-    pub async fn watch_dates(&self) {
+    pub async fn watch_expiry(&self) {
         loop {
             for (file, expires) in self.expiries() {
-                let days = expires.saturating_sub(now()).div_euclid(DAY_SECONDS);
+                let days = expires.saturating_sub(now_s()).div_euclid(SECONDS_PER_DAY);
                 if days < 0 {
                     log::error!(message_id = events::CERTIFICATE_EXPIRES, file:% = file.display(), days; "a certificate has expired");
-                } else if let Some(level) = urgency(days) {
+                } else if let Some(level) = expiry_log_level(days) {
                     log::log!(level, message_id = events::CERTIFICATE_EXPIRES, file:% = file.display(), days; "a certificate expires soon");
                 }
             }
             tokio::select! {
-                () = tokio::time::sleep(CHECK_EVERY) => {}
+                () = tokio::time::sleep(EXPIRY_CHECK_INTERVAL) => {}
                 () = self.renewed.notified() => {}
             }
         }
@@ -85,30 +88,30 @@ impl Certificates {
     /// Each certificate file, and when the first of its certificates in use expires, in Unix
     /// seconds.
     pub fn expiries(&self) -> Vec<(PathBuf, i64)> {
-        let (own, trust) = (&self.node.own, &self.node.trust);
+        let (keypair, trusted_cas) = (&self.node.keypair, &self.node.trusted_cas);
         let mut expiries = vec![
-            (own.path().to_owned(), own.get().expires),
-            (trust.path().to_owned(), trust.get().expires),
+            (keypair.path().to_owned(), keypair.get().expires),
+            (trusted_cas.path().to_owned(), trusted_cas.get().expires),
         ];
         expiries.extend(
             self.api
                 .iter()
-                .map(|api| (api.own.path().to_owned(), api.own.get().expires)),
+                .map(|api| (api.keypair.path().to_owned(), api.keypair.get().expires)),
         );
         expiries
     }
 }
 
 /// Unix seconds.
-fn now() -> i64 {
+fn now_s() -> i64 {
     i64::try_from(clock::wall_ms() / 1000).unwrap_or(i64::MAX)
 }
 
 /// The log level for a certificate with this many days left, if it is worth a record.
-fn urgency(days: i64) -> Option<log::Level> {
+fn expiry_log_level(days: i64) -> Option<log::Level> {
     match days {
-        ..URGENT_DAYS => Some(log::Level::Error),
-        URGENT_DAYS..TOLD_DAYS => Some(log::Level::Warn),
+        ..EXPIRY_ERROR_DAYS => Some(log::Level::Error),
+        EXPIRY_ERROR_DAYS..EXPIRY_WARNING_DAYS => Some(log::Level::Warn),
         _ => None,
     }
 }
@@ -120,7 +123,7 @@ mod tests {
 
     #[test]
     fn expiry_is_a_warning_a_month_before_and_an_error_in_the_last_week() {
-        let told = |days| urgency(days);
+        let told = |days| expiry_log_level(days);
         assert_eq!(
             (told(30), told(29), told(7)),
             (None, Some(log::Level::Warn), Some(log::Level::Warn))
@@ -135,11 +138,11 @@ mod tests {
     fn the_dates_of_every_file_are_known() {
         let pki = Pki::new("dev");
         let node = pki.node("izar://dev/local/controller/c1");
-        let certificates = Certificates::new(node, Some(pki.api()));
+        let certificates = DaemonCertificates::new(node, Some(pki.api()));
         let days: Vec<_> = certificates
             .expiries()
             .iter()
-            .map(|(_, end)| (end - now()) / DAY_SECONDS)
+            .map(|(_, end)| (end - now_s()) / SECONDS_PER_DAY)
             .collect();
         assert!(
             days[0] > 800 && days[1] > 3_600 && days[2] > 800,
@@ -151,10 +154,21 @@ mod tests {
     fn a_reload_replaces_all_certificates_or_none() {
         let pki = Pki::new("dev");
         let uri = "izar://dev/local/controller/c1";
-        let certificates = Certificates::new(pki.node(uri), Some(pki.api()));
-        let used = |certificates: &Certificates| {
-            let api = certificates.api.as_ref().unwrap().own.get().key.cert[0].clone();
-            (certificates.node.own.get().key.cert[0].clone(), api)
+        let certificates = DaemonCertificates::new(pki.node(uri), Some(pki.api()));
+        let used = |certificates: &DaemonCertificates| {
+            let api = certificates
+                .api
+                .as_ref()
+                .unwrap()
+                .keypair
+                .get()
+                .certified_key
+                .cert[0]
+                .clone();
+            (
+                certificates.node.keypair.get().certified_key.cert[0].clone(),
+                api,
+            )
         };
         let first = used(&certificates);
         // The node's new certificate is valid, the API's is garbage.
@@ -175,15 +189,30 @@ mod tests {
     fn a_valid_reload_replaces_all_certificates_at_once() {
         let pki = Pki::new("dev");
         let uri = "izar://dev/local/controller/c1";
-        let certificates = Certificates::new(pki.node(uri), Some(pki.api()));
-        let node = certificates.node.own.get().key.cert[0].clone();
-        let api = certificates.api.as_ref().unwrap().own.get().key.cert[0].clone();
+        let certificates = DaemonCertificates::new(pki.node(uri), Some(pki.api()));
+        let node = certificates.node.keypair.get().certified_key.cert[0].clone();
+        let api = certificates
+            .api
+            .as_ref()
+            .unwrap()
+            .keypair
+            .get()
+            .certified_key
+            .cert[0]
+            .clone();
         pki.node(uri);
         pki.api();
         certificates.reload().unwrap();
-        assert_ne!(certificates.node.own.get().key.cert[0], node);
+        assert_ne!(certificates.node.keypair.get().certified_key.cert[0], node);
         assert_ne!(
-            certificates.api.as_ref().unwrap().own.get().key.cert[0],
+            certificates
+                .api
+                .as_ref()
+                .unwrap()
+                .keypair
+                .get()
+                .certified_key
+                .cert[0],
             api
         );
     }

@@ -22,7 +22,7 @@ impl Pki {
         }
     }
     fn issue(&self, uri: &str) -> Files {
-        let identity: Identity = uri.parse().unwrap();
+        let identity: NodeIdentity = uri.parse().unwrap();
         pki::issue(
             self.0.path(),
             &identity,
@@ -37,7 +37,11 @@ impl Pki {
     }
     /// Like `node`, but waits until the new certificate is newer by at least a second.
     pub(crate) fn renewed(&self, uri: &str) -> NodeTls {
-        let begins = |tls: &NodeTls| holder_of(&tls.own.get().key.cert[0]).unwrap().valid_from_s;
+        let begins = |tls: &NodeTls| {
+            holder_of(&tls.keypair.get().certified_key.cert[0])
+                .unwrap()
+                .valid_from_s
+        };
         let old = begins(&self.node(uri));
         std::iter::repeat_with(|| self.node(uri))
             .find(|new| begins(new) > old)
@@ -99,7 +103,7 @@ fn nodes_of_one_cluster_accept_each_other() {
     );
     let c1 = "c1".parse().unwrap();
     let client = agent
-        .quic_client_to(Some(Role::Controller), Some(&c1))
+        .quic_client_to(Some(NodeRole::Controller), Some(&c1))
         .unwrap();
     shake(client, controller.quic_server().unwrap()).unwrap();
 }
@@ -119,7 +123,8 @@ fn the_dialling_side_refuses_another_role_or_node_by_name() {
         .to_string()
     };
     assert!(
-        dial(Some(Role::Agent), None).contains("the peer is controller c1, expected role agent")
+        dial(Some(NodeRole::Agent), None)
+            .contains("the peer is controller c1, expected role agent")
     );
     assert!(dial(None, Some(&c2)).contains("the peer is node c1, expected c2"));
 }
@@ -147,7 +152,10 @@ fn certificates_of_another_ca_are_refused_by_both_sides() {
     assert!(
         format!("{:#}", NodeTls::load(&mixed).unwrap_err()).contains("was not issued by the CA")
     );
-    assert!(format!("{:#}", without_key(&mixed).unwrap_err()).contains("was not issued by the CA"));
+    assert!(
+        format!("{:#}", check_without_key(&mixed).unwrap_err())
+            .contains("was not issued by the CA")
+    );
     let mut client = controller.quic_client().unwrap();
     client.client_auth_cert_resolver = stranger.quic_client().unwrap().client_auth_cert_resolver;
     let error = shake(client, controller.quic_server().unwrap()).unwrap_err();
@@ -166,7 +174,7 @@ fn a_certificate_without_an_identity_is_refused() {
     assert!(
         format!("{:#}", NodeTls::load(&api).unwrap_err()).contains("has 0 URIs, one is needed")
     );
-    let server = https_server(&api.cert, &api.key).unwrap();
+    let server = https_server_config(&api.cert, &api.key).unwrap();
     let mut client = controller.quic_client().unwrap();
     client.alpn_protocols.clear();
     let error = shake(client, server).unwrap_err();
@@ -180,8 +188,8 @@ fn a_certificate_without_an_identity_is_refused() {
 fn a_client_without_certificate_is_refused() {
     let pki = Pki::new("dev");
     let controller = pki.node("izar://dev/local/controller/c1");
-    let mut client = (*https_client(&pki.files("ca").ca).unwrap()).clone();
-    client.alpn_protocols = vec![ALPN.to_vec()];
+    let mut client = (*https_client_config(&pki.files("ca").ca).unwrap()).clone();
+    client.alpn_protocols = vec![NODE_ALPN_PROTOCOL.to_vec()];
     assert!(matches!(
         shake(client, controller.quic_server().unwrap()),
         Err(rustls::Error::NoCertificatesPresented)
@@ -199,8 +207,12 @@ fn the_api_speaks_tls_1_3_and_nothing_older() {
     )
     .unwrap();
     let api = pki.files("api");
-    let server = https_server(&api.cert, &api.key).unwrap();
-    shake((*https_client(&api.ca).unwrap()).clone(), server.clone()).unwrap();
+    let server = https_server_config(&api.cert, &api.key).unwrap();
+    shake(
+        (*https_client_config(&api.ca).unwrap()).clone(),
+        server.clone(),
+    )
+    .unwrap();
 
     // A ClientHello of TLS 1.2: no extension offers a newer version.
     let mut body = vec![3, 3];
@@ -228,20 +240,20 @@ fn a_renewed_certificate_is_used_and_an_invalid_one_is_not() {
     let pki = Pki::new("dev");
     let files = pki.issue("izar://dev/local/controller/c1");
     let tls = NodeTls::load(&files).unwrap();
-    let first = tls.own.get().key.cert[0].clone();
+    let first = tls.keypair.get().certified_key.cert[0].clone();
     pki.issue("izar://dev/local/controller/c1");
-    tls.own.check_now();
-    let second = tls.own.get().key.cert[0].clone();
+    tls.keypair.check_now();
+    let second = tls.keypair.get().certified_key.cert[0].clone();
     assert_ne!(first, second);
     // Puts another node's certificate in the same place.
     let other = pki.issue("izar://dev/local/controller/c2");
     std::fs::copy(&other.cert, &files.cert).unwrap();
     std::fs::copy(&other.key, &files.key).unwrap();
-    tls.own.check_now();
-    assert_eq!(tls.own.get().key.cert[0], second);
+    tls.keypair.check_now();
+    assert_eq!(tls.keypair.get().certified_key.cert[0], second);
     std::fs::write(&files.cert, "rubbish").unwrap();
-    tls.own.check_now();
-    assert_eq!(tls.own.get().key.cert[0], second);
+    tls.keypair.check_now();
+    assert_eq!(tls.keypair.get().certified_key.cert[0], second);
 }
 
 #[test]
@@ -252,7 +264,7 @@ fn a_ca_is_never_overwritten_and_serves_its_own_cluster() {
         error.to_string().contains("a CA is never overwritten"),
         "{error}"
     );
-    let foreign: Identity = "izar://prod/local/agent/a1".parse().unwrap();
+    let foreign: NodeIdentity = "izar://prod/local/agent/a1".parse().unwrap();
     let error = pki::issue(pki.0.path(), &foreign, &[], pki.0.path()).unwrap_err();
     assert!(
         error
@@ -303,15 +315,15 @@ fn an_expired_certificate_is_reported_with_and_without_its_key() {
     let pki = Pki::new("dev");
     let files = pki.issue("izar://dev/local/agent/a1");
     assert_eq!(
-        without_key(&files).unwrap().to_string(),
+        check_without_key(&files).unwrap().to_string(),
         "izar://dev/local/agent/a1"
     );
     let identity = "izar://dev/local/agent/a1".parse().unwrap();
     pki::issue_until(pki.0.path(), &identity, &[], pki.0.path(), 0).unwrap();
-    let today = dates::day((crate::clock::wall_ms() / 1000) as i64);
+    let today = dates::format_date((crate::clock::wall_ms() / 1000) as i64);
     let said = [
         NodeTls::load(&files).map(drop).unwrap_err(),
-        without_key(&files).map(drop).unwrap_err(),
+        check_without_key(&files).map(drop).unwrap_err(),
     ];
     for error in said {
         let expected = format!("a1.pem has expired (on {today})");
@@ -321,9 +333,9 @@ fn an_expired_certificate_is_reported_with_and_without_its_key() {
 
 #[test]
 fn the_oldest_version_is_read_with_or_without_quotes() {
-    let read = serde_json::from_str::<MinVersion>;
-    assert_eq!(read("1.2").unwrap(), MinVersion::Tls12);
-    assert_eq!(read("\"1.3\"").unwrap(), MinVersion::Tls13);
+    let read = serde_json::from_str::<MinTlsVersion>;
+    assert_eq!(read("1.2").unwrap(), MinTlsVersion::Tls12);
+    assert_eq!(read("\"1.3\"").unwrap(), MinTlsVersion::Tls13);
     assert!(
         read("1.1")
             .unwrap_err()

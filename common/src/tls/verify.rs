@@ -14,43 +14,43 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-use super::files::{Renewed, Trust};
-use super::{Expected, holder_of, provider, revoked};
+use super::files::{ReloadableFromFiles, TrustedCas};
+use super::{ExpectedPeer, crypto_provider, holder_of, revocation};
 
 /// The certificate is genuine, but belongs to another peer than expected. Callers only see its
 /// text.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct WrongPeer(String);
+struct WrongPeerError(String);
 
 /// Checks peers' certificates against the current CAs and an expected identity.
 #[derive(Debug)]
 pub(super) struct PeerVerifier {
-    trust: Arc<Renewed<Trust>>,
-    expected: Expected,
-    revoked: Arc<revoked::Known>,
+    trusted_cas: Arc<ReloadableFromFiles<TrustedCas>>,
+    expected: ExpectedPeer,
+    revocations: Arc<revocation::RevocationStore>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl PeerVerifier {
     pub(super) fn new(
-        trust: Arc<Renewed<Trust>>,
-        expected: Expected,
-        revoked: Arc<revoked::Known>,
+        trusted_cas: Arc<ReloadableFromFiles<TrustedCas>>,
+        expected: ExpectedPeer,
+        revocations: Arc<revocation::RevocationStore>,
     ) -> Self {
         Self {
-            trust,
+            trusted_cas,
             expected,
-            revoked,
-            algorithms: provider().signature_verification_algorithms,
+            revocations,
+            algorithms: crypto_provider().signature_verification_algorithms,
         }
     }
 
     fn check_identity(&self, cert: &CertificateDer<'_>) -> Result<(), Error> {
         let wrong = |text: String| {
-            Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(WrongPeer(
-                text,
-            )))))
+            Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(
+                WrongPeerError(text),
+            ))))
         };
         let peer = holder_of(cert).map_err(|error| wrong(error.to_string()))?;
         if let Some(text) = self.expected.mismatch(&peer.identity) {
@@ -58,7 +58,7 @@ impl PeerVerifier {
         }
         // A specific error, because TLS sends it to the peer: if somebody forgot to renew a
         // certificate, that node's log says so.
-        if self.revoked.has(&peer) {
+        if self.revocations.is_revoked(&peer) {
             Err(CertificateError::Revoked.into())
         } else {
             Ok(())
@@ -67,9 +67,12 @@ impl PeerVerifier {
 }
 
 /// Checks this node's own chain against the CAs, as a peer that it dials would.
-pub(super) fn check_own(chain: &[CertificateDer<'_>], roots: &RootCertStore) -> Result<(), Error> {
-    let (own, intermediates) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
-    check_chain(own, intermediates, roots, UnixTime::now())
+pub(super) fn check_own_chain(
+    chain: &[CertificateDer<'_>],
+    roots: &RootCertStore,
+) -> Result<(), Error> {
+    let (leaf, intermediates) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
+    check_chain(leaf, intermediates, roots, UnixTime::now())
 }
 
 fn check_chain(
@@ -79,7 +82,7 @@ fn check_chain(
     now: UnixTime,
 ) -> Result<(), Error> {
     let cert = ParsedCertificate::try_from(end_entity)?;
-    let algorithms = provider().signature_verification_algorithms;
+    let algorithms = crypto_provider().signature_verification_algorithms;
     verify_server_cert_signed_by_trust_anchor(&cert, roots, intermediates, now, algorithms.all)
 }
 
@@ -92,7 +95,12 @@ impl ServerCertVerifier for PeerVerifier {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        check_chain(end_entity, intermediates, &self.trust.get().roots, now)?;
+        check_chain(
+            end_entity,
+            intermediates,
+            &self.trusted_cas.get().roots,
+            now,
+        )?;
         self.check_identity(end_entity)?;
         Ok(ServerCertVerified::assertion())
     }
@@ -129,8 +137,8 @@ impl ClientCertVerifier for PeerVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let roots = self.trust.get().roots.clone();
-        let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
+        let roots = self.trusted_cas.get().roots.clone();
+        let verifier = WebPkiClientVerifier::builder_with_provider(roots, crypto_provider())
             .build()
             .map_err(|error| Error::General(error.to_string()))?;
         let verified = verifier.verify_client_cert(end_entity, intermediates, now)?;

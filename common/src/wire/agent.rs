@@ -1,7 +1,7 @@
 //! Messages between a controller and an agent: reports, complete assignments, and a stream for each
 //! job.
 
-mod stored;
+mod options_encoding;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -10,87 +10,89 @@ use std::str::FromStr;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::external::{External, Group, Offers};
-use super::{Tagged, Wire, level};
-use crate::chat::{CAPSULE_BYTES, Job, JobEvent};
-use crate::draft::Draft;
-use crate::health::gpu::{Hold, RepairOrder};
-use crate::health::{Generation, Machine, Report};
+use super::external::{ExternalEngineOffers, ExternalEngineSpec, MultiNodeGroup};
+use super::{Tagged, WireMessage, level};
+use crate::chat::{JobEvent, MAX_SEALED_REQUEST_BYTES, WorkerJob};
+use crate::draft::DraftMethod;
+use crate::health::gpu::{GpuRepairOrder, GpuRestriction};
+use crate::health::{AgentReport, AssignmentGeneration, MachineStatus};
 use crate::id::{DeploymentId, Hash, NumericsId, TurnId, WorkerId};
-use crate::manifest::{File, Manifest};
-use crate::prefix::Sketch;
+use crate::manifest::{Manifest, ManifestFile};
+use crate::prefix::PrefixCacheSketch;
 use crate::seal::DataKey;
 use crate::tls::Revocation;
 
 /// From an agent, on its session stream.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum Up {
+pub enum AgentToController {
     /// Boxed, because it is much larger than the other variants.
-    Report(Box<Report>),
+    Report(Box<AgentReport>),
     /// Which prompt prefixes a worker has cached. Separate from reports, which are sent many times
     /// a second: a sketch is sent once, and again when it changes.
     Sketch {
         worker: WorkerId,
-        sketch: Sketch,
+        sketch: PrefixCacheSketch,
     },
     /// The state of the agent's machine: sent at the start and after changes, at most once a
     /// minute.
-    Machine(Machine),
+    Machine(MachineStatus),
     /// Sent after a report that names the worker, and again when it changes.
-    FellBack(Tagged<FellBack>),
+    FellBack(Tagged<KernelFallbacks>),
     /// Sent once it is known, and again when it changes.
-    Cards(Tagged<Cards>),
+    Cards(Tagged<CudaInventory>),
     /// Sent after a report. Reports alone miss the jobs that begin and end between two of them.
-    Used(Tagged<Used>),
+    Used(Tagged<RecentlyUsedWorkers>),
     /// Sent before the first report, if the agent has external engines.
-    Engines(Tagged<Offers>),
+    Engines(Tagged<ExternalEngineOffers>),
     /// Sent when it changes.
-    Troubles(Tagged<Troubles>),
+    Troubles(Tagged<AgentIncidents>),
     /// Sent when it changes.
-    ModelDisk(Tagged<ModelDisk>),
-    Faults(Tagged<super::faults::Faults>),
+    ModelDisk(Tagged<ModelDiskUsage>),
+    Faults(Tagged<super::faults::WorkerFaultReport>),
     /// Sent when it changes.
-    Threads(Tagged<WorkerThreads>),
+    Threads(Tagged<WorkerThreadsReport>),
 }
-impl Wire for Up {
-    const TYPE: u16 = 16;
-    const LIMIT: usize = 1 << 20;
+impl WireMessage for AgentToController {
+    const MESSAGE_TYPE: u16 = 16;
+    const MAX_PAYLOAD_BYTES: usize = 1 << 20;
 }
 
-impl Up {
+impl AgentToController {
     /// The feature level that a connection needs for this message.
     pub fn level(&self) -> u16 {
         match self {
-            Self::Report(_) | Self::Sketch { .. } | Self::Machine(_) => level::FIRST,
-            Self::FellBack(_) | Self::Cards(_) | Self::Used(_) | Self::Engines(_) => level::SECOND,
-            Self::Troubles(_) | Self::ModelDisk(_) => level::THIRD,
-            Self::Faults(_) | Self::Threads(_) => level::FOURTH,
+            Self::Report(_) | Self::Sketch { .. } | Self::Machine(_) => level::FEATURE_LEVEL_1,
+            Self::FellBack(_) | Self::Cards(_) | Self::Used(_) | Self::Engines(_) => {
+                level::FEATURE_LEVEL_2
+            }
+            Self::Troubles(_) | Self::ModelDisk(_) => level::FEATURE_LEVEL_3,
+            Self::Faults(_) | Self::Threads(_) => level::FEATURE_LEVEL_4,
         }
     }
 }
 
 /// What is wrong on an agent, in sentences for operators.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Troubles {
+pub struct AgentIncidents {
     pub panics: Vec<String>,
     pub damage: Vec<String>,
 }
 
 /// The disk on which an agent keeps model files.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ModelDisk {
-    /// How many more bytes models may take; `None` if the file system does not tell.
+pub struct ModelDiskUsage {
+    /// How many more bytes models may use; `None` if the file system reports no size.
     pub spare_bytes: Option<u64>,
-    /// The bytes that it has of each file, by [`Hash::short`].
+    /// The bytes that the agent has of each file, by [`Hash::short`].
     pub files: BTreeMap<u64, u64>,
 }
 
-impl ModelDisk {
+impl ModelDiskUsage {
     /// The most files that are listed, so that they fit a frame.
-    pub const FILES: usize = 40_000;
+    pub const MAX_LISTED_FILES: usize = 40_000;
 
-    /// How many bytes of these files it still has to fetch. Each file counts once.
-    pub fn missing_bytes<'a>(&self, files: impl IntoIterator<Item = &'a File>) -> u64 {
+    /// How many bytes of these files the agent still has to fetch. Each file counts once.
+    pub fn missing_bytes<'a>(&self, files: impl IntoIterator<Item = &'a ManifestFile>) -> u64 {
         let sizes = files
             .into_iter()
             .map(|file| (file.hash.short(), file.bytes));
@@ -103,13 +105,14 @@ impl ModelDisk {
 
 /// The threads of an agent's workers that compute on CPUs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WorkerThreads {
-    pub workers: BTreeMap<WorkerId, Threads>,
+pub struct WorkerThreadsReport {
+    pub workers: BTreeMap<WorkerId, ThreadAllocation>,
 }
 
 /// The threads that compute for a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Threads {
+#[schemars(rename = "Threads")]
+pub struct ThreadAllocation {
     pub count: u32,
     /// It uses fewer while other workers of its agent are busy.
     pub shared: bool,
@@ -117,32 +120,32 @@ pub struct Threads {
 
 /// The fast paths that a worker has replaced with slower kernels.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FellBack {
+pub struct KernelFallbacks {
     pub worker: WorkerId,
     /// One for each fall-back of its current process; none after that has ended.
     pub reasons: Vec<String>,
 }
 
-/// The NVIDIA cards that an agent's workers can use. NVML may show more, or be missing.
+/// The NVIDIA GPUs that an agent's workers can use. NVML may show more, or be missing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Cards {
+pub struct CudaInventory {
     /// Whether the program has found CUDA's driver. If not, the server may simply have no GPU.
     pub has_driver: bool,
-    /// Each card by CUDA's number, or why it is unusable. A single error may apply to all.
-    pub cards: Vec<Result<Card, String>>,
+    /// Each GPU by CUDA's number, or why it is unusable. A single error may apply to all.
+    pub cards: Vec<Result<CudaDeviceDescription, String>>,
     /// Why a model cannot be split over them.
     pub split_problem: Option<String>,
 }
 
-/// A card as CUDA describes it.
+/// A GPU as CUDA describes it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Card {
+pub struct CudaDeviceDescription {
     pub name: String,
     pub memory_bytes: u64,
 }
 
-impl Cards {
-    /// No card can be used.
+impl CudaInventory {
+    /// No GPU can be used.
     pub fn unusable(reason: String) -> Self {
         Self {
             has_driver: false,
@@ -154,14 +157,14 @@ impl Cards {
 
 /// The workers that were given a job since the last such message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Used {
+pub struct RecentlyUsedWorkers {
     pub workers: Vec<WorkerId>,
 }
 
 /// From a controller, on an agent's session stream.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum Down {
-    Assignment(Assignment),
+pub enum ControllerToAgent {
+    Assignment(AgentAssignment),
     /// The secret with which the agent opens its tripwire: a TCP connection to the same address and
     /// port as this session. The kernel closes it as soon as the agent's process dies.
     Tripwire([u8; 16]),
@@ -169,50 +172,50 @@ pub enum Down {
     /// after each change.
     Revoked(Vec<Revocation>),
     /// The site's controllers. Sent on every session, and after each change. Level 2.
-    Controllers(Tagged<super::peer::Controllers>),
+    Controllers(Tagged<super::peer::ControllerAddressList>),
     /// An operator wants unused model files deleted. Level 3.
-    Prune(Tagged<Prune>),
+    Prune(Tagged<PruneModelFiles>),
 }
-impl Wire for Down {
-    const TYPE: u16 = 17;
-    const LIMIT: usize = 4 << 20;
+impl WireMessage for ControllerToAgent {
+    const MESSAGE_TYPE: u16 = 17;
+    const MAX_PAYLOAD_BYTES: usize = 4 << 20;
 }
 
 /// What stays when an agent deletes model files, besides the files of its workers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Prune {
+pub struct PruneModelFiles {
     /// By [`Hash::short`].
     pub keep: BTreeSet<u64>,
 }
 
 /// From an agent that is about to load an encrypted model.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct KeyRequest {
+pub struct ModelKeyRequest {
     pub revision: Hash,
 }
-impl Wire for KeyRequest {
-    const TYPE: u16 = 26;
-    const LIMIT: usize = 64;
+impl WireMessage for ModelKeyRequest {
+    const MESSAGE_TYPE: u16 = 26;
+    const MAX_PAYLOAD_BYTES: usize = 64;
 }
 
 /// The model's key, or why the agent cannot have it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct KeyReply(pub Result<DataKey, String>);
-impl Wire for KeyReply {
-    const TYPE: u16 = 27;
-    const LIMIT: usize = 4 << 10;
+pub struct ModelKeyResponse(pub Result<DataKey, String>);
+impl WireMessage for ModelKeyResponse {
+    const MESSAGE_TYPE: u16 = 27;
+    const MAX_PAYLOAD_BYTES: usize = 4 << 10;
 }
 
 /// Everything that an agent should run. Always the complete list: the agent compares it with what
 /// is running.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Assignment {
-    pub generation: Generation,
+pub struct AgentAssignment {
+    pub generation: AssignmentGeneration,
     pub workers: Vec<WorkerSpec>,
     /// Restrictions on the agent's GPUs that controllers remember.
-    pub holds: Vec<Hold>,
+    pub holds: Vec<GpuRestriction>,
     /// The repair that the agent should carry out on its GPUs.
-    pub order: Option<RepairOrder>,
+    pub order: Option<GpuRepairOrder>,
     /// The files of all registered models, as sorted [`Hash::short`] values. Any other file that
     /// the agent has belongs to a removed model.
     pub files: Vec<u64>,
@@ -230,7 +233,10 @@ pub struct WorkerSpec {
 
 /// How a worker's engine runs its model.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "stored::Options", into = "stored::Options")]
+#[serde(
+    from = "options_encoding::EncodedEngineOptions",
+    into = "options_encoding::EncodedEngineOptions"
+)]
 pub struct EngineOptions {
     /// The most sequences in a step. Default 32.
     pub max_batch: u32,
@@ -239,27 +245,27 @@ pub struct EngineOptions {
     /// Number of threads; 0 lets the agent decide.
     pub threads: u32,
     /// The device that stores the model and computes it. Default: the CPU.
-    pub device: Device,
+    pub device: ComputeDevice,
     /// Format of the weights in memory. A new deployment gets the best that fits.
-    pub quant: Quant,
+    pub quant: WeightQuantization,
     /// Precision of activations that are multiplied with integer weights. Default auto.
-    pub activations: Activations,
+    pub activations: ActivationPrecision,
     /// The kernels that compute the model. Default auto.
-    pub kernels: Kernels,
+    pub kernels: KernelBackend,
     /// Format of cached keys and values. Default f16.
-    pub cache: CacheType,
-    /// Memory for keys and values; 0 means [`CACHE_BYTES`], or on an NVIDIA card all that is left.
+    pub cache: KvCacheDtype,
+    /// Memory for keys and values; 0 means [`DEFAULT_KV_CACHE_BYTES`], or on an NVIDIA GPU all that is left.
     pub cache_bytes: u64,
-    /// The number of processes or cards that each compute a part of the model. Default 1.
+    /// The number of processes or GPUs that each compute a part of the model. Default 1.
     pub split: u32,
     /// The program that computes instead of Izar's own kernels. It chooses its own formats.
-    pub external: Option<Box<External>>,
+    pub external: Option<Box<ExternalEngineSpec>>,
     /// What proposes tokens. Never set for an external engine.
-    pub draft: Option<Draft>,
+    pub draft: Option<DraftMethod>,
 }
 
 /// The size that `cache_bytes` 0 stands for: 512 MiB.
-pub const CACHE_BYTES: u64 = 512 << 20;
+pub const DEFAULT_KV_CACHE_BYTES: u64 = 512 << 20;
 
 impl Default for EngineOptions {
     fn default() -> Self {
@@ -267,11 +273,11 @@ impl Default for EngineOptions {
             max_batch: 32,
             max_context: 0,
             threads: 0,
-            device: Device::Cpu,
-            quant: Quant::Int4,
-            activations: Activations::Auto,
-            kernels: Kernels::Auto,
-            cache: CacheType::F16,
+            device: ComputeDevice::Cpu,
+            quant: WeightQuantization::Int4,
+            activations: ActivationPrecision::Auto,
+            kernels: KernelBackend::Auto,
+            cache: KvCacheDtype::F16,
             cache_bytes: 0,
             split: 1,
             external: None,
@@ -281,51 +287,51 @@ impl Default for EngineOptions {
 }
 
 impl EngineOptions {
-    /// Memory for keys and values, with the default applied. 0 means what is left of the card.
-    pub fn cache_budget(&self) -> u64 {
+    /// Memory for keys and values, with the default applied. 0 means what is left of the GPU.
+    pub fn kv_cache_budget(&self) -> u64 {
         match (self.cache_bytes, self.device) {
-            (0, Device::Cpu | Device::Wgpu) => CACHE_BYTES,
+            (0, ComputeDevice::Cpu | ComputeDevice::Wgpu) => DEFAULT_KV_CACHE_BYTES,
             (bytes, _) => bytes,
         }
     }
 
-    /// CUDA's numbers of the cards that a worker uses: its device and, if it is split, the next ones.
-    pub fn cards(&self) -> std::ops::Range<u16> {
+    /// CUDA's numbers of the GPUs that a worker uses: its device and, if it is split, the next ones.
+    pub fn gpus(&self) -> std::ops::Range<u16> {
         match self.device {
-            Device::Cuda(first) => first..first.saturating_add(self.split.max(1) as u16),
-            Device::Cpu | Device::Wgpu | Device::AnyCuda => 0..0,
+            ComputeDevice::Cuda(first) => first..first.saturating_add(self.split.max(1) as u16),
+            ComputeDevice::Cpu | ComputeDevice::Wgpu | ComputeDevice::AnyCuda => 0..0,
         }
     }
 
-    /// Whether two workers run a model in the same way, if perhaps on different cards.
-    pub fn is_like(&self, other: &Self) -> bool {
+    /// Whether two workers run a model in the same way, even if on different GPUs.
+    pub fn equals_ignoring_placement(&self, other: &Self) -> bool {
         let device = match self.device.is_cuda() && other.device.is_cuda() {
             true => other.device,
             false => self.device,
         };
-        let unplaced = |engine: &Self, device| Self {
+        let without_placement = |engine: &Self, device| Self {
             device,
             external: engine
                 .external
                 .as_ref()
-                .map(|external| Box::new(external.unplaced())),
+                .map(|external| Box::new(external.without_placement())),
             draft: engine.draft.clone(),
             ..*engine
         };
-        unplaced(self, device) == unplaced(other, other.device)
+        without_placement(self, device) == without_placement(other, other.device)
     }
 
-    /// The servers of each replica.
+    /// The number of servers of each replica.
     pub fn nodes(&self) -> u32 {
         self.external.as_ref().map_or(1, |external| external.nodes)
     }
 
     /// Set for a worker on several servers.
-    pub fn group(&self) -> Option<&Group> {
+    pub fn group(&self) -> Option<&MultiNodeGroup> {
         self.external.as_ref()?.group.as_deref()
     }
 
-    /// Whether a server computes that Izar does not start.
+    /// Whether the engine is a server that Izar does not start.
     pub fn is_attached(&self) -> bool {
         self.external
             .as_ref()
@@ -334,29 +340,31 @@ impl EngineOptions {
 
     /// Whether the checkpoint's draft layers are loaded.
     pub fn uses_draft_layers(&self) -> bool {
-        self.draft == Some(Draft::Mtp)
+        self.draft == Some(DraftMethod::Mtp)
     }
 
     /// The revision of the draft model, if there is one.
     pub fn draft_model(&self) -> Option<Hash> {
         match self.draft {
-            Some(Draft::Model { revision, .. }) => Some(revision),
+            Some(DraftMethod::Model { revision, .. }) => Some(revision),
             _ => None,
         }
     }
 
-    /// The revisions that a worker of this one loads.
-    pub fn revisions(&self, own: Hash) -> impl Iterator<Item = Hash> + use<> {
-        std::iter::once(own).chain(self.draft_model())
+    /// The revisions that a worker of `base_revision` loads: that one, and its draft model's.
+    pub fn revisions(&self, base_revision: Hash) -> impl Iterator<Item = Hash> + use<> {
+        std::iter::once(base_revision).chain(self.draft_model())
     }
 
     /// The feature level that a reader needs.
     pub fn level(&self) -> u16 {
         match self.device {
-            _ if self.quant == Quant::Int4Experts => level::THIRD,
-            _ if self.external.is_some() || self.draft.is_some() => level::SECOND,
-            Device::AnyCuda => level::SECOND,
-            Device::Cpu | Device::Cuda(_) | Device::Wgpu => level::FIRST,
+            _ if self.quant == WeightQuantization::Int4Experts => level::FEATURE_LEVEL_3,
+            _ if self.external.is_some() || self.draft.is_some() => level::FEATURE_LEVEL_2,
+            ComputeDevice::AnyCuda => level::FEATURE_LEVEL_2,
+            ComputeDevice::Cpu | ComputeDevice::Cuda(_) | ComputeDevice::Wgpu => {
+                level::FEATURE_LEVEL_1
+            }
         }
     }
 
@@ -366,16 +374,20 @@ impl EngineOptions {
             return external.check();
         }
         let (device, kernels) = (self.device, self.kernels);
-        let has_card_kernels = device != Device::Cpu && kernels != Kernels::Reference;
-        if device != Device::Cpu && matches!(kernels, Kernels::Avx2 | Kernels::Avx512) {
+        let has_gpu_kernels = device != ComputeDevice::Cpu && kernels != KernelBackend::Reference;
+        if device != ComputeDevice::Cpu
+            && matches!(kernels, KernelBackend::Avx2 | KernelBackend::Avx512)
+        {
             Err(format!(
                 "kernels: {kernels} run on a CPU, not on {device}; use auto"
             ))
-        } else if self.quant == Quant::Native && !has_card_kernels {
+        } else if self.quant == WeightQuantization::Native && !has_gpu_kernels {
             Err("quant: native needs the kernels of a card; use f16, int8 or int4".into())
-        } else if self.cache == CacheType::Bf16 && (!has_card_kernels || device == Device::Wgpu) {
+        } else if self.cache == KvCacheDtype::Bf16
+            && (!has_gpu_kernels || device == ComputeDevice::Wgpu)
+        {
             Err("cache_type: bf16 needs the kernels of an NVIDIA card; use f16".into())
-        } else if self.split > 1 && device != Device::Cpu && !has_card_kernels {
+        } else if self.split > 1 && device != ComputeDevice::Cpu && !has_gpu_kernels {
             Err("split: the reference kernels use a single card; use kernels auto".into())
         } else {
             Ok(())
@@ -403,11 +415,11 @@ macro_rules! words {
             }
         }
         impl FromStr for $name {
-            type Err = UnknownWord;
-            fn from_str(word: &str) -> Result<Self, UnknownWord> {
+            type Err = UnknownOptionValue;
+            fn from_str(word: &str) -> Result<Self, UnknownOptionValue> {
                 match word {
                     $($word => Ok(Self::$variant),)*
-                    _ => Err(UnknownWord { word: word.to_owned(), known: [$($word),*].join(", ") }),
+                    _ => Err(UnknownOptionValue { word: word.to_owned(), known: [$($word),*].join(", ") }),
                 }
             }
         }
@@ -418,7 +430,7 @@ macro_rules! words {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "String", into = "String")]
 #[schemars(rename = "common.wire.agent.Device")]
-pub enum Device {
+pub enum ComputeDevice {
     Cpu,
     Cuda(u16),
     /// The kernels for cards, through Vulkan. For trying and testing them without a card.
@@ -427,13 +439,13 @@ pub enum Device {
     AnyCuda,
 }
 
-impl Device {
+impl ComputeDevice {
     pub fn is_cuda(self) -> bool {
         matches!(self, Self::Cuda(_) | Self::AnyCuda)
     }
 }
 
-impl fmt::Display for Device {
+impl fmt::Display for ComputeDevice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Cpu => f.write_str("cpu"),
@@ -444,9 +456,9 @@ impl fmt::Display for Device {
     }
 }
 
-impl FromStr for Device {
-    type Err = UnknownWord;
-    fn from_str(word: &str) -> Result<Self, UnknownWord> {
+impl FromStr for ComputeDevice {
+    type Err = UnknownOptionValue;
+    fn from_str(word: &str) -> Result<Self, UnknownOptionValue> {
         let cuda = || word.strip_prefix("cuda:")?.parse().ok().map(Self::Cuda);
         match word {
             "cpu" => Some(Self::Cpu),
@@ -454,22 +466,22 @@ impl FromStr for Device {
             "cuda" => Some(Self::AnyCuda),
             _ => cuda(),
         }
-        .ok_or_else(|| UnknownWord {
+        .ok_or_else(|| UnknownOptionValue {
             word: word.to_owned(),
             known: "cpu, wgpu, cuda, cuda:0, cuda:1, …".to_owned(),
         })
     }
 }
 
-impl TryFrom<String> for Device {
-    type Error = UnknownWord;
-    fn try_from(word: String) -> Result<Self, UnknownWord> {
+impl TryFrom<String> for ComputeDevice {
+    type Error = UnknownOptionValue;
+    fn try_from(word: String) -> Result<Self, UnknownOptionValue> {
         word.parse()
     }
 }
 
-impl From<Device> for String {
-    fn from(device: Device) -> Self {
+impl From<ComputeDevice> for String {
+    fn from(device: ComputeDevice) -> Self {
         device.to_string()
     }
 }
@@ -477,7 +489,7 @@ impl From<Device> for String {
 /// The option does not accept this word.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{word}` is not one of {known}")]
-pub struct UnknownWord {
+pub struct UnknownOptionValue {
     word: String,
     known: String,
 }
@@ -485,14 +497,14 @@ pub struct UnknownWord {
 words! {
     /// Format of weights in memory. Smaller formats are faster and less exact.
     #[schemars(rename = "common.wire.agent.Quant")]
-    Quant {
+    WeightQuantization {
         F32 = "f32",
         F16 = "f16",
         Int8 = "int8",
         Int4 = "int4",
         /// For embeddings: nearly as exact as f32 and faster.
         Int16 = "int16",
-        /// On a card: each tensor as the checkpoint has it, such as bf16, FP8 or FP4.
+        /// On a GPU: each tensor as the checkpoint has it, such as bf16, FP8 or FP4.
         Native = "native",
         /// For a mixture of experts: routed experts as in int4, and everything else as in int8. Level 3.
         Int4Experts = "int4-experts",
@@ -502,7 +514,7 @@ words! {
     /// Precision of activations for integer weights. 16 bits nearly halve the speed
     /// of large batches, hardly slow down a single stream, and leave a negligible error.
     #[schemars(rename = "common.wire.agent.Activations")]
-    Activations {
+    ActivationPrecision {
         /// 8 bits.
         Auto = "auto",
         Int8 = "int8",
@@ -512,12 +524,12 @@ words! {
 words! {
     /// The kernels that compute a model.
     #[schemars(rename = "common.wire.agent.Kernels")]
-    Kernels {
+    KernelBackend {
         /// The fastest kernels that the processor supports.
         Auto = "auto",
         /// Burn's own operations, the reference for all others.
         Reference = "reference",
-        /// Plain Rust for any processor. On a card: no tensor cores.
+        /// Plain Rust for any processor. On a GPU: no tensor cores.
         Portable = "portable",
         Avx2 = "avx2",
         /// AVX-512 with VNNI.
@@ -527,42 +539,42 @@ words! {
 words! {
     /// Format of cached keys and values.
     #[schemars(rename = "common.wire.agent.CacheType")]
-    CacheType {
+    KvCacheDtype {
         F16 = "f16",
         F32 = "f32",
-        /// On an NVIDIA card, for models whose keys exceed the range of f16.
+        /// On an NVIDIA GPU, for models whose keys exceed the range of f16.
         Bf16 = "bf16",
     }
 }
 
-/// The first frame of a job stream, after `Open::Job`. The controller cancels by resetting the
+/// The first frame of a job stream, after `StreamKind::Job`. The controller cancels by resetting the
 /// stream.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Submit {
+pub struct SubmitJob {
     /// The worker that the scheduler selected.
     pub worker: WorkerId,
-    pub job: Job,
+    pub job: WorkerJob,
 }
-impl Wire for Submit {
-    const TYPE: u16 = 18;
+impl WireMessage for SubmitJob {
+    const MESSAGE_TYPE: u16 = 18;
     /// A prompt of a million tokens with up to five bytes each, plus some room.
-    const LIMIT: usize = 8 << 20;
+    const MAX_PAYLOAD_BYTES: usize = 8 << 20;
 }
 
 /// The first frame of a stream that takes over the answer of another controller's job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Resume {
+pub struct ResumeJobRequest {
     pub turn: TurnId,
     pub choice: u32,
 }
-impl Wire for Resume {
-    const TYPE: u16 = 20;
-    const LIMIT: usize = 64;
+impl WireMessage for ResumeJobRequest {
+    const MESSAGE_TYPE: u16 = 20;
+    const MAX_PAYLOAD_BYTES: usize = 64;
 }
 
 /// The agent's reply. After `Found`, the job's events follow from the beginning of the answer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Resumed {
+pub enum ResumeJobResponse {
     Found {
         worker: WorkerId,
         /// The numerics that computed the answer so far, if the worker reported them.
@@ -570,35 +582,36 @@ pub enum Resumed {
     },
     Missing,
 }
-impl Wire for Resumed {
-    const TYPE: u16 = 21;
-    const LIMIT: usize = 256;
+impl WireMessage for ResumeJobResponse {
+    const MESSAGE_TYPE: u16 = 21;
+    const MAX_PAYLOAD_BYTES: usize = 256;
 }
 
 /// The first frame of a stream that asks for the request of another controller's turn.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Recall {
+pub struct FetchSealedRequest {
     pub turn: TurnId,
 }
-impl Wire for Recall {
-    const TYPE: u16 = 24;
-    const LIMIT: usize = 64;
+impl WireMessage for FetchSealedRequest {
+    const MESSAGE_TYPE: u16 = 24;
+    const MAX_PAYLOAD_BYTES: usize = 64;
 }
 
-/// The reply, and the stream's only frame: the capsule of the turn's jobs, if the agent has one.
+/// The response, and the stream's only frame: the sealed request of the turn's jobs, if the agent has one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Recalled {
-    pub capsule: Option<Vec<u8>>,
+pub struct SealedRequestResponse {
+    #[serde(rename = "capsule")]
+    pub sealed_request: Option<Vec<u8>>,
 }
-impl Wire for Recalled {
-    const TYPE: u16 = 25;
-    const LIMIT: usize = CAPSULE_BYTES + 64;
+impl WireMessage for SealedRequestResponse {
+    const MESSAGE_TYPE: u16 = 25;
+    const MAX_PAYLOAD_BYTES: usize = MAX_SEALED_REQUEST_BYTES + 64;
 }
 
 /// The frames that a job stream returns; the last one is `Done` or `Failed`.
-impl Wire for JobEvent {
-    const TYPE: u16 = 19;
-    const LIMIT: usize = crate::tune::PART_BYTES + 64;
+impl WireMessage for JobEvent {
+    const MESSAGE_TYPE: u16 = 19;
+    const MAX_PAYLOAD_BYTES: usize = crate::tune::MAX_ADAPTER_PART_BYTES + 64;
 }
 
 #[cfg(test)]
@@ -608,43 +621,46 @@ mod tests {
     #[test]
     fn options_have_the_same_names_everywhere() {
         for word in ["f32", "f16", "int8", "int4", "int16", "int4-experts"] {
-            let quant: Quant = word.parse().unwrap();
+            let quant: WeightQuantization = word.parse().unwrap();
             assert_eq!(
                 (quant.to_string(), serde_json::to_value(quant).unwrap()),
                 (word.to_owned(), word.into())
             );
         }
         assert_eq!(
-            "int5".parse::<Quant>().unwrap_err().to_string(),
+            "int5"
+                .parse::<WeightQuantization>()
+                .unwrap_err()
+                .to_string(),
             "`int5` is not one of f32, f16, int8, int4, int16, native, int4-experts"
         );
         assert_eq!(
             "sse"
-                .parse::<Kernels>()
+                .parse::<KernelBackend>()
                 .unwrap_err()
                 .to_string()
                 .matches(',')
                 .count(),
             4
         );
-        assert!("F16".parse::<CacheType>().is_err());
+        assert!("F16".parse::<KvCacheDtype>().is_err());
         for (word, device) in [
-            ("cpu", Device::Cpu),
-            ("cuda:0", Device::Cuda(0)),
-            ("cuda:11", Device::Cuda(11)),
-            ("wgpu", Device::Wgpu),
-            ("cuda", Device::AnyCuda),
+            ("cpu", ComputeDevice::Cpu),
+            ("cuda:0", ComputeDevice::Cuda(0)),
+            ("cuda:11", ComputeDevice::Cuda(11)),
+            ("wgpu", ComputeDevice::Wgpu),
+            ("cuda", ComputeDevice::AnyCuda),
         ] {
             assert_eq!(
                 (word.parse(), device.to_string()),
                 (Ok(device), word.to_owned())
             );
             assert_eq!(
-                serde_json::from_value::<Device>(word.into()).unwrap(),
+                serde_json::from_value::<ComputeDevice>(word.into()).unwrap(),
                 device
             );
         }
-        let unknown = |word: &str| word.parse::<Device>().unwrap_err().to_string();
+        let unknown = |word: &str| word.parse::<ComputeDevice>().unwrap_err().to_string();
         assert_eq!(
             unknown("gpu"),
             "`gpu` is not one of cpu, wgpu, cuda, cuda:0, cuda:1, …"
@@ -654,13 +670,16 @@ mod tests {
 
     #[test]
     fn a_cache_budget_of_0_means_the_default() {
-        assert_eq!(EngineOptions::default().cache_budget(), CACHE_BYTES);
+        assert_eq!(
+            EngineOptions::default().kv_cache_budget(),
+            DEFAULT_KV_CACHE_BYTES
+        );
         assert_eq!(
             EngineOptions {
                 cache_bytes: 5,
                 ..EngineOptions::default()
             }
-            .cache_budget(),
+            .kv_cache_budget(),
             5
         );
     }

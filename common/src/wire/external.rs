@@ -11,21 +11,21 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Tagged;
-use crate::chat::Sampling;
+use crate::chat::SamplingOptions;
 use crate::id::NodeId;
 
 /// The most servers of one replica.
-pub const NODE_LIMIT: u32 = 16;
+pub const MAX_SERVERS_PER_REPLICA: u32 = 16;
 /// The most bytes of a deployment's options, which every worker in a plan repeats.
-pub const OPTIONS_BYTES: usize = 1024;
+pub const MAX_ENGINE_OPTIONS_BYTES: usize = 1024;
 /// The ports of a replica on its first server: one for Izar's workers, and the rest for the engine.
-pub const GROUP_PORTS: u16 = 16;
+pub const PORTS_PER_REPLICA: u16 = 16;
 
 /// The command line and the HTTP API that an engine has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "common.wire.external.Kind")]
-pub enum Kind {
+pub enum ExternalEngineKind {
     Vllm,
     Sglang,
     #[serde(rename = "llama.cpp")]
@@ -34,15 +34,15 @@ pub enum Kind {
 
 /// The engines of an agent, by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Offers {
-    pub engines: BTreeMap<String, Tagged<Offer>>,
+pub struct ExternalEngineOffers {
+    pub engines: BTreeMap<String, Tagged<ExternalEngineOffer>>,
 }
 
 /// One engine of an agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "common.wire.external.Offer")]
-pub struct Offer {
-    pub kind: Kind,
+pub struct ExternalEngineOffer {
+    pub kind: ExternalEngineKind,
     /// It is a server that Izar does not start.
     pub attached: bool,
     /// The options that deployments may set.
@@ -56,9 +56,9 @@ pub struct Offer {
 /// The engine of a deployment or a worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "common.wire.external.External")]
-pub struct External {
+pub struct ExternalEngineSpec {
     pub name: String,
-    pub kind: Kind,
+    pub kind: ExternalEngineKind,
     pub attached: bool,
     /// Flags without their dashes. A switch has an empty value.
     pub options: BTreeMap<String, String>,
@@ -66,13 +66,13 @@ pub struct External {
     pub nodes: u32,
     /// Set by the planner, if there are several.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub group: Option<Tagged<Group>>,
+    pub group: Option<Tagged<MultiNodeGroup>>,
 }
 
 /// A replica on several servers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "common.wire.external.Group")]
-pub struct Group {
+pub struct MultiNodeGroup {
     /// Where the first server, which gets the jobs, waits for the others.
     pub head: SocketAddr,
     /// The servers of ranks 1 and up, each with its first card.
@@ -81,9 +81,9 @@ pub struct Group {
     pub rank: u32,
 }
 
-impl Kind {
+impl ExternalEngineKind {
     /// The first field of a request that such an engine would ignore or misread.
-    pub fn unsupported(self, sampling: &Sampling) -> Option<&'static str> {
+    pub fn unsupported_field(self, sampling: &SamplingOptions) -> Option<&'static str> {
         let has_grammar = sampling.grammar.is_some();
         let fields = [
             ("ignore_eos", has_grammar && sampling.ignore_eos),
@@ -104,7 +104,7 @@ impl Kind {
     }
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for ExternalEngineKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Vllm => "vllm",
@@ -114,25 +114,25 @@ impl fmt::Display for Kind {
     }
 }
 
-impl External {
+impl ExternalEngineSpec {
     /// What a deployment has asked for, without the planner's choices.
-    pub fn unplaced(&self) -> Self {
+    pub fn without_placement(&self) -> Self {
         Self {
             group: None,
             ..self.clone()
         }
     }
 
-    /// Checks that no value can be taken for a flag, a path or a file of further options.
+    /// Checks that no value can be mistaken for a flag, a path or a file of further options.
     pub fn check(&self) -> Result<(), String> {
         let bytes: usize = self
             .options
             .iter()
             .map(|(name, value)| name.len() + value.len())
             .sum();
-        if bytes > OPTIONS_BYTES {
+        if bytes > MAX_ENGINE_OPTIONS_BYTES {
             return Err(format!(
-                "engine_options: they have {bytes} bytes; the limit is {OPTIONS_BYTES}"
+                "engine_options: they have {bytes} bytes; the limit is {MAX_ENGINE_OPTIONS_BYTES}"
             ));
         }
         let is_plain = |value: &str| {
@@ -150,20 +150,20 @@ impl External {
     }
 }
 
-impl Offers {
+impl ExternalEngineOffers {
     /// Returns the engine for a deployment. An error continues a sentence that begins with the agent's name.
-    pub fn find(&self, wanted: &External) -> Result<&Offer, String> {
-        let name = &wanted.name;
+    pub fn find(&self, spec: &ExternalEngineSpec) -> Result<&ExternalEngineOffer, String> {
+        let name = &spec.name;
         let offer = self
             .engines
             .get(name)
             .ok_or_else(|| format!("has no [engines.{name}] in agent.toml"))?;
-        if (offer.kind, offer.attached) != (wanted.kind, wanted.attached) {
+        if (offer.kind, offer.attached) != (spec.kind, spec.attached) {
             return Err(format!(
                 "has another sort of engine under the name {name}; deploy again with --engine {name}"
             ));
         }
-        if let Some(option) = wanted
+        if let Some(option) = spec
             .options
             .keys()
             .find(|option| !offer.options.contains(*option))
@@ -173,7 +173,7 @@ impl Offers {
                 "does not allow the option {option:?}; engines.{name}.options in agent.toml is {listed:?}"
             ));
         }
-        if wanted.nodes > 1 && offer.address.is_none() {
+        if spec.nodes > 1 && offer.address.is_none() {
             return Err(format!(
                 "has no engines.{name}.address in agent.toml, which a replica on several servers needs"
             ));

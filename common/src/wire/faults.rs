@@ -1,122 +1,124 @@
-//! What agents and controllers tell each other about workers that fail, and about the requests that may be the
-//! cause. Needs level 4.
+//! Messages between agents and controllers about workers that crash, and about the requests that may be the cause
+//! (poison requests). Needs level 4.
 //!
-//! Agents remember crashes and tell every controller. So the memory needs no quorum, and outlasts a controller.
+//! Agents remember crashes and report them to every controller. So the crash history needs no quorum, and outlasts a
+//! controller.
 
 use serde::{Deserialize, Serialize};
 
-use super::{Tagged, Wire};
-use crate::chat::{Sampling, Task, Token};
+use super::{Tagged, WireMessage};
+use crate::chat::{JobTask, SamplingOptions, TokenId};
 use crate::id::{DeploymentId, Hash, KeyId, ProjectId, WorkerId};
-use crate::seal::Pepper;
+use crate::seal::HmacPepper;
 
 /// How long a crash counts against its suspects. A large model must be able to load three times in it.
-pub const CRASH_MEMORY_MS: u64 = 30 * 60_000;
+pub const CRASH_RETENTION_MS: u64 = 30 * 60_000;
 
 /// Identifies a request across its retries, by keyed digests that differ between projects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fingerprint {
-    /// Of what one deployment's workers get, whichever dialect has brought it.
+pub struct RequestFingerprint {
+    /// The digest of what one deployment's workers get, whichever API dialect the request used.
     pub work: u64,
-    /// Of the body, if it names a route, whose models each get other tokens.
+    /// The digest of the body, if it names a route, because each of a route's models gets other tokens.
     pub body: Option<u64>,
 }
 
-/// Follows `Submit` on an `Open::WatchedJob`. Every job has one, so it is not [`Tagged`].
+/// The request behind a job. Follows `SubmitJob` on a `StreamKind::WatchedJob`. Every job has one, so it is not
+/// [`Tagged`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Origin {
-    pub request: Fingerprint,
+pub struct JobOrigin {
+    pub request: RequestFingerprint,
     pub key: KeyId,
-    pub suspicion: Suspicion,
+    pub suspicion: CrashSuspicion,
 }
-impl Wire for Origin {
-    const TYPE: u16 = 42;
-    const LIMIT: usize = 1 << 10;
+impl WireMessage for JobOrigin {
+    const MESSAGE_TYPE: u16 = 42;
+    const MAX_PAYLOAD_BYTES: usize = 1 << 10;
 }
 
-/// What speaks against a request when it is placed.
+/// How strongly a request is suspected of crashing workers, at the time when it is placed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Suspicion {
+pub enum CrashSuspicion {
     #[default]
     None,
-    /// It had run for a while when a worker crashed. It may run beside others of its kind.
+    /// The request had run for a while when a worker crashed. It may run beside other bystanders.
     Bystander,
-    /// It had just begun when a worker crashed. It runs beside no other suspect.
+    /// The request had just begun when a worker crashed. It runs beside no other suspect.
     Likely,
-    /// It was in two crashes. It runs beside no other suspect, and the next crash is its own.
+    /// The request was in two crashes. It runs beside no other suspect, and the next crash is blamed on it.
     LastChance,
 }
 
 /// From an agent: sent on every session, and when it changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Faults {
+pub struct WorkerFaultReport {
     /// The number of the last crash, even if that no longer counts.
     pub last: u64,
     /// The oldest first.
-    pub crashes: Vec<Tagged<Crash>>,
-    /// Workers that have failed their probes, and wait for their turn to restart.
+    pub crashes: Vec<Tagged<WorkerCrash>>,
+    /// Workers that have failed their probes, and are queued for a restart.
     pub broken: Vec<WorkerId>,
 }
 
 /// A worker has crashed, hung or stopped answering while it had requests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Crash {
+pub struct WorkerCrash {
     /// Counts the crashes on its agent.
     pub number: u64,
     pub deployment: DeploymentId,
     pub worker: WorkerId,
     /// The worker is not ready yet, but is still expected back.
     pub is_awaited: bool,
-    /// Each request once.
-    pub suspects: Vec<Suspect>,
+    /// The worker's requests, each listed once.
+    pub suspects: Vec<SuspectRequest>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Suspect {
-    pub origin: Origin,
-    /// Tokens or vectors that it had got from this worker.
+pub struct SuspectRequest {
+    pub origin: JobOrigin,
+    /// Tokens or vectors that the request had received from this worker.
     pub outputs: u32,
 }
 
 /// Ends a watched job whose worker is gone or takes no jobs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Loss {
+pub struct WorkerLoss {
     pub reason: String,
-    /// The controller must know this before it places the job again, which is sooner than the next [`Faults`].
-    pub crash: Option<Tagged<Crash>>,
+    /// The controller must know this before it places the job again, which is sooner than the next [`WorkerFaultReport`].
+    pub crash: Option<Tagged<WorkerCrash>>,
 }
 
-/// From a controller: the only frame of an `Open::Remedy`.
+/// From a controller: the only frame of an `StreamKind::Remedy`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Remedy {
-    Restart(Tagged<Restart>),
+pub enum FaultRemedy {
+    Restart(Tagged<RestartWorker>),
     /// The request has finished, so it has caused no crash.
-    Acquit(Fingerprint),
+    Acquit(RequestFingerprint),
 }
-impl Wire for Remedy {
-    const TYPE: u16 = 43;
-    const LIMIT: usize = 8 << 10;
+impl WireMessage for FaultRemedy {
+    const MESSAGE_TYPE: u16 = 43;
+    const MAX_PAYLOAD_BYTES: usize = 8 << 10;
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Restart {
+pub struct RestartWorker {
     pub worker: WorkerId,
-    /// As last reported, so that the orders of several controllers restart it once.
+    /// The worker's restart count as last reported, so that requests from several controllers restart it once.
     pub restarts: u32,
     pub reason: String,
 }
 
-impl Fingerprint {
+impl RequestFingerprint {
     /// Leaves out the seed and the answer's length, which Izar may choose anew for each retry.
     pub fn new(
-        pepper: &Pepper,
+        pepper: &HmacPepper,
         project: &ProjectId,
         deployment: &DeploymentId,
-        (task, prompt, sampling): (&Task, &[Token], &Sampling),
+        (task, prompt, sampling): (&JobTask, &[TokenId], &SamplingOptions),
         body: Option<Hash>,
     ) -> Self {
-        let form = (&sampling.grammar, sampling.logprobs, sampling.echo);
-        let work = super::payload(&(deployment, task, prompt, form));
+        let output_options = (&sampling.grammar, sampling.logprobs, sampling.echo);
+        let work = super::encode_payload(&(deployment, task, prompt, output_options));
         let digest = |bytes: &[u8]| {
             let parts = [b"fingerprint", project.as_str().as_bytes(), bytes];
             pepper.keyed_hash_of(&parts).short()
@@ -133,13 +135,13 @@ impl Fingerprint {
     }
 }
 
-impl Crash {
-    pub fn suspect(&self, request: &Fingerprint) -> Option<&Suspect> {
+impl WorkerCrash {
+    pub fn find_suspect(&self, request: &RequestFingerprint) -> Option<&SuspectRequest> {
         let mut suspects = self.suspects.iter();
         suspects.find(|suspect| suspect.origin.request.matches(request))
     }
 
-    pub fn acquit(&mut self, request: &Fingerprint) {
+    pub fn clear_suspect(&mut self, request: &RequestFingerprint) {
         self.suspects
             .retain(|suspect| !suspect.origin.request.matches(request));
     }

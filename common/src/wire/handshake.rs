@@ -2,26 +2,26 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Wire;
+use super::WireMessage;
 use crate::id::ClusterId;
 
 /// Sent by the dialling side on the first bidirectional stream of a connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hello {
+pub struct HandshakeHello {
     /// The lowest and the highest feature level that it knows (`wire::level`).
     pub schema_min: u16,
     pub schema_max: u16,
     pub cluster: ClusterId,
     pub version: String,
 }
-impl Wire for Hello {
-    const TYPE: u16 = 1;
-    const LIMIT: usize = 1 << 10;
+impl WireMessage for HandshakeHello {
+    const MESSAGE_TYPE: u16 = 1;
+    const MAX_PAYLOAD_BYTES: usize = 1 << 10;
 }
 
 /// The accepting side's reply, which completes the connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Welcome {
+pub enum HandshakeResponse {
     /// `schema` is the highest feature level that both sides know.
     Accepted {
         schema: u16,
@@ -31,14 +31,14 @@ pub enum Welcome {
         reason: String,
     },
 }
-impl Wire for Welcome {
-    const TYPE: u16 = 2;
-    const LIMIT: usize = 1 << 10;
+impl WireMessage for HandshakeResponse {
+    const MESSAGE_TYPE: u16 = 2;
+    const MAX_PAYLOAD_BYTES: usize = 1 << 10;
 }
 
 /// The purpose of a stream. The peer's role decides which ones it may open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Open {
+pub enum StreamKind {
     /// Agent to controller, bidirectional: reports up, assignments down (`wire::agent`).
     Session,
     /// Controller to agent, bidirectional: one job (`wire::agent`).
@@ -66,7 +66,7 @@ pub enum Open {
     /// Controller to controller, bidirectional: version, state and clock of the other one
     /// (`wire::peer`).
     About,
-    /// Controller to a controller of the other site, bidirectional: one request and its answer
+    /// Controller to a controller of the other site, bidirectional: one request and its response
     /// (`cluster/sites/protocol`).
     Partner,
     /// Controller to controller, bidirectional: the other one's counters (`wire::peer`).
@@ -82,16 +82,16 @@ pub enum Open {
     /// Controller to controller, bidirectional: both report on their logs, disks and secrets
     /// (`consensus/raft/reports`).
     Report,
-    /// Controller to agent, bidirectional: the tokens that it has computed for some turns (`wire::computed`).
+    /// Controller to agent, bidirectional: the tokens that it has computed for some turns (`wire::computed_tokens`).
     Computed,
     /// Like `Job`, for a request that is remembered if its worker crashes (`wire::faults`).
     WatchedJob,
-    /// Controller to agent, bidirectional: one order, without an answer (`wire::faults`).
+    /// Controller to agent, bidirectional: one command, without a response (`wire::faults`).
     Remedy,
     /// Controller to agent, bidirectional: its part of a support bundle (`wire::logs`).
     Support,
 }
-impl Wire for Open {
-    const TYPE: u16 = 3;
-    const LIMIT: usize = 16;
+impl WireMessage for StreamKind {
+    const MESSAGE_TYPE: u16 = 3;
+    const MAX_PAYLOAD_BYTES: usize = 16;
 }

@@ -1,73 +1,75 @@
-//! The last lines of a worker's log, on a stream that a controller opens to its agent. Needs level 2.
-//! Its part of a support bundle has those of all its workers, and needs level 4.
+//! The last lines of a worker's log, on a stream that a controller opens to its agent. Needs level 2. An agent's part
+//! of a support bundle has the lines of all its workers, and needs level 4.
 
 use serde::{Deserialize, Serialize};
 
-use super::{Tagged, Wire};
+use super::{Tagged, WireMessage};
 use crate::id::WorkerId;
 
 /// How many lines an agent keeps for each worker, and how much of each.
-pub const LINES: usize = 200;
-pub const LINE_BYTES: usize = 2048;
+pub const MAX_WORKER_LOG_LINES: usize = 200;
+pub const MAX_LOG_LINE_BYTES: usize = 2048;
 /// How many workers' lines, and how much of the kernels' report, an agent adds to a bundle.
-pub const WORKERS: usize = 32;
-pub const REPORT_BYTES: usize = 512 << 10;
+pub const MAX_BUNDLE_WORKERS: usize = 32;
+pub const MAX_KERNEL_REPORT_BYTES: usize = 512 << 10;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LogRequest(pub Tagged<Wanted>);
+pub struct WorkerLogRequest(pub Tagged<WorkerLogQuery>);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wanted {
+pub struct WorkerLogQuery {
     pub worker: WorkerId,
 }
 
 /// Oldest first; none if the agent does not have the worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LogLines(pub Vec<String>);
+pub struct WorkerLogResponse(pub Vec<String>);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SupportRequest(pub Tagged<Collect>);
+pub struct SupportBundleRequest(pub Tagged<SupportBundleOptions>);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Collect {
+pub struct SupportBundleOptions {
     /// Also the lines that may quote requests.
     pub with_engine_output: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SupportReply(pub Tagged<Collected>);
+pub struct SupportBundleResponse(pub Tagged<AgentSupportBundle>);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Collected {
+pub struct AgentSupportBundle {
     /// Removed workers come first, then those that have restarted.
-    pub workers: Vec<WorkerLines>,
+    pub workers: Vec<WorkerLogLines>,
     /// How many were left out.
     pub more_workers: u32,
     pub kernel_report: Result<String, String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WorkerLines {
+pub struct WorkerLogLines {
     pub worker: WorkerId,
     pub lines: Vec<String>,
 }
 
-impl Wire for SupportRequest {
-    const TYPE: u16 = 38;
-    const LIMIT: usize = 1 << 10;
+impl WireMessage for SupportBundleRequest {
+    const MESSAGE_TYPE: u16 = 38;
+    const MAX_PAYLOAD_BYTES: usize = 1 << 10;
 }
 
-impl Wire for SupportReply {
-    const TYPE: u16 = 39;
-    const LIMIT: usize = WORKERS * LINES * (LINE_BYTES + 64) + 4 * REPORT_BYTES;
+impl WireMessage for SupportBundleResponse {
+    const MESSAGE_TYPE: u16 = 39;
+    const MAX_PAYLOAD_BYTES: usize =
+        MAX_BUNDLE_WORKERS * MAX_WORKER_LOG_LINES * (MAX_LOG_LINE_BYTES + 64)
+            + 4 * MAX_KERNEL_REPORT_BYTES;
 }
 
-impl Wire for LogRequest {
-    const TYPE: u16 = 30;
-    const LIMIT: usize = 1 << 10;
+impl WireMessage for WorkerLogRequest {
+    const MESSAGE_TYPE: u16 = 30;
+    const MAX_PAYLOAD_BYTES: usize = 1 << 10;
 }
 
-impl Wire for LogLines {
-    const TYPE: u16 = 31;
-    const LIMIT: usize = 2 * LINES * LINE_BYTES;
+impl WireMessage for WorkerLogResponse {
+    const MESSAGE_TYPE: u16 = 31;
+    const MAX_PAYLOAD_BYTES: usize = 2 * MAX_WORKER_LOG_LINES * MAX_LOG_LINE_BYTES;
 }

@@ -10,12 +10,12 @@ use std::net::SocketAddr;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Wire;
+use super::WireMessage;
 use crate::id::{Hash, NodeId, TurnId};
 
 /// Encodes bytes in one piece. The frame is the same as for a sequence of bytes, but without a call
 /// for each byte.
-pub mod raw {
+pub mod raw_bytes {
     use serde::de::{Error, Visitor};
     use serde::{Deserializer, Serializer};
 
@@ -24,8 +24,8 @@ pub mod raw {
     }
 
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
-        struct Bytes;
-        impl Visitor<'_> for Bytes {
+        struct BytesVisitor;
+        impl Visitor<'_> for BytesVisitor {
             type Value = Vec<u8>;
             fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
                 f.write_str("bytes")
@@ -37,11 +37,11 @@ pub mod raw {
                 Ok(bytes)
             }
         }
-        deserializer.deserialize_byte_buf(Bytes)
+        deserializer.deserialize_byte_buf(BytesVisitor)
     }
 }
 
-/// Mirrors `eraftpb::Message`.
+/// Mirrors `eraftpb::ChatMessage`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RaftMessage {
     pub msg_type: i32,
@@ -56,39 +56,39 @@ pub struct RaftMessage {
     pub request_snapshot: u64,
     pub reject: bool,
     pub reject_hint: u64,
-    #[serde(with = "raw")]
+    #[serde(with = "raw_bytes")]
     pub context: Vec<u8>,
     pub priority: i64,
 }
 
-/// Mirrors `eraftpb::Entry`.
+/// Mirrors `eraftpb::QueuedLogEntry`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RaftEntry {
     /// 0 normal, 1 and 2 membership.
     pub entry_type: i32,
     pub term: u64,
     pub index: u64,
-    #[serde(with = "raw")]
+    #[serde(with = "raw_bytes")]
     pub data: Vec<u8>,
-    #[serde(with = "raw")]
+    #[serde(with = "raw_bytes")]
     pub context: Vec<u8>,
 }
 
 /// Raft messages that travel together on one stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RaftBatch(pub Vec<RaftMessage>);
-impl Wire for RaftBatch {
-    const TYPE: u16 = 48;
-    const LIMIT: usize = 32 << 20;
+pub struct RaftMessageBatch(pub Vec<RaftMessage>);
+impl WireMessage for RaftMessageBatch {
+    const MESSAGE_TYPE: u16 = 48;
+    const MAX_PAYLOAD_BYTES: usize = 32 << 20;
 }
 
 /// A batch of commands (encoded by `state/command`), forwarded to the leader. There is
 /// no reply: the sender sees the entry when it applies it, and otherwise sends it again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Proposal(#[serde(with = "raw")] pub Vec<u8>);
-impl Wire for Proposal {
-    const TYPE: u16 = 49;
-    const LIMIT: usize = 8 << 20;
+pub struct ForwardedProposal(#[serde(with = "raw_bytes")] pub Vec<u8>);
+impl WireMessage for ForwardedProposal {
+    const MESSAGE_TYPE: u16 = 49;
+    const MAX_PAYLOAD_BYTES: usize = 8 << 20;
 }
 
 /// Requests a file, starting at `offset`.
@@ -97,46 +97,46 @@ pub struct BlobRequest {
     pub hash: Hash,
     pub offset: u64,
 }
-impl Wire for BlobRequest {
-    const TYPE: u16 = 50;
-    const LIMIT: usize = 256;
+impl WireMessage for BlobRequest {
+    const MESSAGE_TYPE: u16 = 50;
+    const MAX_PAYLOAD_BYTES: usize = 256;
 }
 
 /// The reply: the file's total length, followed by the raw bytes from the offset on; or that the
 /// file is missing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum BlobAnswer {
+pub enum BlobResponse {
     Found { bytes: u64 },
     Missing,
 }
-impl Wire for BlobAnswer {
-    const TYPE: u16 = 51;
-    const LIMIT: usize = 64;
+impl WireMessage for BlobResponse {
+    const MESSAGE_TYPE: u16 = 51;
+    const MAX_PAYLOAD_BYTES: usize = 64;
 }
 
 /// Asks what happened to a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ExplainRequest {
+pub struct ExplainTurnRequest {
     pub turn: TurnId,
 }
-impl Wire for ExplainRequest {
-    const TYPE: u16 = 52;
-    const LIMIT: usize = 64;
+impl WireMessage for ExplainTurnRequest {
+    const MESSAGE_TYPE: u16 = 52;
+    const MAX_PAYLOAD_BYTES: usize = 64;
 }
 
 /// The reply: the request's history as JSON for people; `None` if the controller does not know the
 /// request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ExplainAnswer {
+pub struct ExplainTurnResponse {
     pub trace: Option<String>,
 }
-impl Wire for ExplainAnswer {
-    const TYPE: u16 = 53;
+impl WireMessage for ExplainTurnResponse {
+    const MESSAGE_TYPE: u16 = 53;
     /// 65 events of at most 700 bytes each.
-    const LIMIT: usize = 1 << 16;
+    const MAX_PAYLOAD_BYTES: usize = 1 << 16;
 }
 
-/// What a member requests whose data is lost or too old.
+/// A request from a member whose data is lost or too old.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RejoinRequest {
     /// The group's current term and leader.
@@ -146,14 +146,14 @@ pub enum RejoinRequest {
     /// The state on the member's disk, for a member that was away for too long.
     State,
 }
-impl Wire for RejoinRequest {
-    const TYPE: u16 = 54;
-    const LIMIT: usize = 16;
+impl WireMessage for RejoinRequest {
+    const MESSAGE_TYPE: u16 = 54;
+    const MAX_PAYLOAD_BYTES: usize = 16;
 }
 
 /// The reply to a `RejoinRequest`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum RejoinAnswer {
+pub enum RejoinResponse {
     /// The newest term that the member knows (0 if it has not started), that term's leader, and
     /// whether the state there contains an earlier process of the asking member.
     Standing {
@@ -170,22 +170,22 @@ pub enum RejoinAnswer {
     /// `applied`, which is of `term`.
     State { applied: u64, term: u64 },
 }
-impl Wire for RejoinAnswer {
-    const TYPE: u16 = 55;
-    const LIMIT: usize = 1 << 10;
+impl WireMessage for RejoinResponse {
+    const MESSAGE_TYPE: u16 = 55;
+    const MAX_PAYLOAD_BYTES: usize = 1 << 10;
 }
 
 /// The newest list of members that a controller knows, as JSON under the master key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SealedMembers(#[serde(with = "raw")] pub Vec<u8>);
-impl Wire for SealedMembers {
-    const TYPE: u16 = 63;
-    const LIMIT: usize = 16 << 10;
+pub struct SealedMemberList(#[serde(with = "raw_bytes")] pub Vec<u8>);
+impl WireMessage for SealedMemberList {
+    const MESSAGE_TYPE: u16 = 63;
+    const MAX_PAYLOAD_BYTES: usize = 16 << 10;
 }
 
 /// The controllers of a site, for its agents or the other site.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Controllers {
+pub struct ControllerAddressList {
     /// The life of the site, from 1.
     pub life: u64,
     /// Counts the changes in that life. While it is 0, only configured addresses are used.
@@ -199,7 +199,7 @@ pub struct Controllers {
 )]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "common.wire.peer.Presence")]
-pub enum Presence {
+pub enum ControllerLifecycle {
     Serves,
     /// It is draining: clients are asked to move to other controllers.
     Drains,
@@ -209,25 +209,25 @@ pub enum Presence {
 
 /// A controller's description of itself. Opening the stream is the request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct About {
+pub struct ControllerSelfReport {
     pub version: String,
-    pub presence: Presence,
+    pub presence: ControllerLifecycle,
     /// Its clock when it replied, in Unix milliseconds.
     pub now_ms: u64,
 }
-impl Wire for About {
-    const TYPE: u16 = 56;
-    const LIMIT: usize = 256;
+impl WireMessage for ControllerSelfReport {
+    const MESSAGE_TYPE: u16 = 56;
+    const MAX_PAYLOAD_BYTES: usize = 256;
 }
 
 /// A controller's counters as JSON, so that versions can add some (`admin/monitor`). Opening the
 /// stream is the request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReadingAnswer(pub String);
-impl Wire for ReadingAnswer {
-    const TYPE: u16 = 57;
+pub struct CountersResponse(pub String);
+impl WireMessage for CountersResponse {
+    const MESSAGE_TYPE: u16 = 57;
     /// 1,024 deployments and as many targets of routes, of at most 12 KiB each, and the errors of receivers.
-    const LIMIT: usize = 32 << 20;
+    const MAX_PAYLOAD_BYTES: usize = 32 << 20;
 }
 
 #[cfg(test)]
@@ -238,17 +238,17 @@ mod tests {
     fn raw_bytes_are_encoded_like_a_sequence() {
         #[derive(Serialize, Deserialize)]
         struct AsSequence(Vec<u8>);
-        impl Wire for AsSequence {
-            const TYPE: u16 = Proposal::TYPE;
-            const LIMIT: usize = Proposal::LIMIT;
+        impl WireMessage for AsSequence {
+            const MESSAGE_TYPE: u16 = ForwardedProposal::MESSAGE_TYPE;
+            const MAX_PAYLOAD_BYTES: usize = ForwardedProposal::MAX_PAYLOAD_BYTES;
         }
         for length in [0, 1, 250, 251, 70_000] {
             let bytes: Vec<u8> = (0..length).map(|i: u32| i as u8).collect();
-            let frame = crate::wire::to_bytes(&Proposal(bytes.clone()));
+            let frame = crate::wire::to_bytes(&ForwardedProposal(bytes.clone()));
             assert_eq!(frame, crate::wire::to_bytes(&AsSequence(bytes.clone())));
             assert_eq!(
-                crate::wire::decode::<Proposal>(&frame).unwrap().0,
-                Proposal(bytes)
+                crate::wire::decode::<ForwardedProposal>(&frame).unwrap().0,
+                ForwardedProposal(bytes)
             );
         }
     }

@@ -13,12 +13,12 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::ser::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::peer::raw;
+use super::peer::raw_bytes;
 
-/// Wraps a struct with named fields. Never rename, reorder or remove one.
+/// Wraps a struct with named fields, so that it can gain optional ones. Never rename, reorder or remove a field.
 ///
-/// A nested struct that may grow needs a `Tagged` of its own. In JSON the wrapper is invisible, and
-/// fields that are `None` are left out there too.
+/// A nested struct that may grow needs an `Tagged` of its own. In JSON the wrapper is invisible, and fields that are
+/// `None` are left out there too.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tagged<T>(pub T);
 
@@ -47,7 +47,7 @@ impl<T: JsonSchema> JsonSchema for Tagged<T> {
 impl<T: Serialize> Serialize for Tagged<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         if !serializer.is_human_readable() {
-            return raw::serialize(&encode(&self.0).map_err(S::Error::custom)?, serializer);
+            return raw_bytes::serialize(&encode(&self.0).map_err(S::Error::custom)?, serializer);
         }
         let mut json = serde_json::to_value(&self.0).map_err(S::Error::custom)?;
         if let Some(fields) = json.as_object_mut() {
@@ -62,7 +62,7 @@ impl<'de, T: Serialize + DeserializeOwned> Deserialize<'de> for Tagged<T> {
         if deserializer.is_human_readable() {
             return T::deserialize(deserializer).map(Self);
         }
-        let bytes = raw::deserialize(deserializer)?;
+        let bytes = raw_bytes::deserialize(deserializer)?;
         decode(&bytes).map(Self).map_err(D::Error::custom)
     }
 }
@@ -97,7 +97,7 @@ mod tests {
 
     use super::*;
     use crate::id::{Hash, TurnId};
-    use crate::wire::{self, Wire};
+    use crate::wire::{self, WireMessage};
 
     #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
     struct Old {
@@ -117,9 +117,9 @@ mod tests {
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct List<T>(Vec<T>);
 
-    impl<T: Serialize + DeserializeOwned> Wire for List<T> {
-        const TYPE: u16 = 0xfff1;
-        const LIMIT: usize = 1 << 20;
+    impl<T: Serialize + DeserializeOwned> WireMessage for List<T> {
+        const MESSAGE_TYPE: u16 = 0xfff1;
+        const MAX_PAYLOAD_BYTES: usize = 1 << 20;
     }
 
     fn old() -> impl Strategy<Value = Tagged<Old>> {

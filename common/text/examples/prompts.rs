@@ -8,21 +8,21 @@
 use std::io::{BufRead, Write, stdin, stdout};
 use std::sync::Arc;
 
-use izar_common::chat::{Conversation, Message, Tool};
-use izar_text::{Bundle, Error, Text};
+use izar_common::chat::{ChatMessage, ChatTool, Conversation};
+use izar_text::{Error, ModelTokenizer, TokenizerBundle};
 use serde_json::{Map, Value, json};
 
 #[derive(serde::Deserialize)]
-struct Case {
-    bundle: Bundle,
-    chats: Vec<Chat>,
+struct TemplateCase {
+    bundle: TokenizerBundle,
+    chats: Vec<ChatInput>,
     now_ms: u64,
 }
 
 #[derive(serde::Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Chat {
-    messages: Vec<Message>,
+struct ChatInput {
+    messages: Vec<ChatMessage>,
     /// Definitions as in OpenAI's API.
     #[serde(default)]
     tools: Vec<Value>,
@@ -32,9 +32,9 @@ struct Chat {
     continues: bool,
 }
 
-impl From<Chat> for Conversation {
-    fn from(chat: Chat) -> Self {
-        let tool = |definition: Value| Tool {
+impl From<ChatInput> for Conversation {
+    fn from(chat: ChatInput) -> Self {
+        let tool = |definition: Value| ChatTool {
             name: definition["function"]["name"]
                 .as_str()
                 .unwrap_or_default()
@@ -45,8 +45,8 @@ impl From<Chat> for Conversation {
             format: None,
             messages: chat.messages,
             tools: chat.tools.into_iter().map(tool).collect(),
-            variables: chat.variables,
-            continues: chat.continues,
+            template_variables: chat.variables,
+            continues_last_message: chat.continues,
             images: Vec::new(),
         }
     }
@@ -54,11 +54,13 @@ impl From<Chat> for Conversation {
 
 fn main() -> anyhow::Result<()> {
     for line in stdin().lock().lines() {
-        let case: Case = serde_json::from_str(&line?)?;
-        let text = Text::new(&case.bundle).map(Arc::new);
-        let answer = |chat: Chat| {
+        let case: TemplateCase = serde_json::from_str(&line?)?;
+        let text = ModelTokenizer::new(&case.bundle).map(Arc::new);
+        let reply_for = |chat: ChatInput| {
             let prompt = match &text {
-                Ok(text) => prompt(text, &chat.into(), case.now_ms).map_err(|e| e.to_string()),
+                Ok(text) => {
+                    render_prompt(text, &chat.into(), case.now_ms).map_err(|e| e.to_string())
+                }
                 Err(error) => Err(error.to_string()),
             };
             prompt.map_or_else(
@@ -66,16 +68,21 @@ fn main() -> anyhow::Result<()> {
                 |text| json!({"text": text}),
             )
         };
-        let answers: Vec<Value> = case.chats.into_iter().map(answer).collect();
-        writeln!(stdout(), "{}", Value::from(answers))?;
+        let replies: Vec<Value> = case.chats.into_iter().map(reply_for).collect();
+        writeln!(stdout(), "{}", Value::from(replies))?;
     }
     Ok(())
 }
 
-fn prompt(text: &Arc<Text>, chat: &Conversation, now_ms: u64) -> Result<String, Error> {
-    let mut decoder = text.decoder();
+fn render_prompt(
+    tokenizer: &Arc<ModelTokenizer>,
+    chat: &Conversation,
+    now_ms: u64,
+) -> Result<String, Error> {
+    let mut decoder = tokenizer.detokenizer();
     let mut prompt = String::new();
-    text.encode_chat_at(chat, now_ms)?
+    tokenizer
+        .encode_chat_at(chat, now_ms)?
         .into_iter()
         .for_each(|token| decoder.push_to(token, &mut prompt));
     Ok(prompt + &decoder.finish())

@@ -1,4 +1,4 @@
-//! Measures what it costs to find the calls of tools in an answer, for each format.
+//! Measures what it costs to parse the tool calls in an answer, for each format.
 //!
 //!     cargo run --release -p izar-text --example replies
 //!
@@ -9,21 +9,21 @@ use std::hint::black_box;
 use std::path::Path;
 use std::time::Instant;
 
-use izar_common::chat::Tool;
-use izar_text::reply::Kind;
-use izar_text::{Bundle, Text};
+use izar_common::chat::ChatTool;
+use izar_text::answer_parser::AnswerPartKind;
+use izar_text::{ModelTokenizer, TokenizerBundle};
 use serde_json::json;
 
-const TOKENS: usize = 2000;
-const ROUNDS: usize = 200;
+const SECTION_TOKENS: usize = 2000;
+const BENCH_ROUNDS: usize = 200;
 
 /// Shows tools and calls, with the markers of a format in place of `MARKERS`.
-const TEMPLATE: &str = "{% for t in tools or [] %}{{ t.function.name }}{% endfor %}\
+const TOOL_CHAT_TEMPLATE: &str = "{% for t in tools or [] %}{{ t.function.name }}{% endfor %}\
     {% for m in messages %}{{ m.content }}{% for c in m.tool_calls or [] %}MARKERS{{ c.function.name }}\
     {{ c.function.arguments | tojson }}{% endfor %}{% endfor %}";
 
 /// For each format, the markers that its templates write, and how a call begins and ends.
-const FORMATS: [(&str, &str, &str, &str); 6] = [
+const TOOL_CALL_FORMATS: [(&str, &str, &str, &str); 6] = [
     (
         "Hermes",
         "",
@@ -66,51 +66,59 @@ fn main() -> anyhow::Result<()> {
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/golden/llama");
     let parameters = json!({"type": "object", "properties": {"text": {"type": "string"}}});
     let function = json!({"name": "note", "parameters": parameters});
-    let tools = [Tool {
+    let tools = [ChatTool {
         name: "note".to_owned(),
         definition: json!({"type": "function", "function": function}),
     }];
     println!("{:15}{:>12}{:>12}", "µs a token", "text", "arguments");
-    for (name, markers, begin, end) in FORMATS {
-        let mut bundle = Bundle::from_folder(&golden)?;
-        bundle.chat_template = Some(TEMPLATE.replace("MARKERS", markers));
-        let text = Text::new(&bundle)?;
+    for (name, markers, begin, end) in TOOL_CALL_FORMATS {
+        let mut bundle = TokenizerBundle::from_folder(&golden)?;
+        bundle.chat_template = Some(TOOL_CHAT_TEMPLATE.replace("MARKERS", markers));
+        let tokenizer = ModelTokenizer::new(&bundle)?;
         let prose: String = "All [work] is <b>here</b>, {a}.\n"
             .chars()
             .cycle()
-            .take(4 * TOKENS)
+            .take(4 * SECTION_TOKENS)
             .collect();
         let words: String = "So it was, and is. "
             .chars()
             .cycle()
-            .take(4 * TOKENS)
+            .take(4 * SECTION_TOKENS)
             .collect();
-        let (mut in_text, mut in_call) = (0.0, 0.0);
-        for _ in 0..ROUNDS {
-            let mut reader = text.reader(&[], &tools).expect("there is a tool");
+        let (mut text_seconds, mut call_seconds) = (0.0, 0.0);
+        for _ in 0..BENCH_ROUNDS {
+            let mut reader = tokenizer
+                .answer_parser(&[], &tools)
+                .expect("there is a tool");
             let mut parts = Vec::new();
-            let mut read = |answer: &str| {
-                let pieces: Vec<&str> = pieces(answer);
-                let begun = Instant::now();
+            let mut time_parsing = |answer: &str| {
+                let pieces: Vec<&str> = split_like_tokens(answer);
+                let started = Instant::now();
                 for piece in pieces {
                     reader.push(piece, &mut parts);
                     black_box(&parts);
                 }
-                begun.elapsed().as_secs_f64()
+                started.elapsed().as_secs_f64()
             };
-            in_text += read(&prose);
-            in_call += read(&format!("\n{begin}{words}{end}"));
-            let called = parts.iter().any(|part| part.kind == Kind::Call(0));
+            text_seconds += time_parsing(&prose);
+            call_seconds += time_parsing(&format!("\n{begin}{words}{end}"));
+            let called = parts
+                .iter()
+                .any(|part| part.kind == AnswerPartKind::Call(0));
             anyhow::ensure!(called, "{name}: the call was not found");
         }
-        let each = 1e6 / (TOKENS * ROUNDS) as f64;
-        println!("{name:15}{:12.3}{:12.3}", in_text * each, in_call * each);
+        let micros_per_token = 1e6 / (SECTION_TOKENS * BENCH_ROUNDS) as f64;
+        println!(
+            "{name:15}{:12.3}{:12.3}",
+            text_seconds * micros_per_token,
+            call_seconds * micros_per_token
+        );
     }
     Ok(())
 }
 
 /// Cuts an answer as tokens do.
-fn pieces(mut text: &str) -> Vec<&str> {
+fn split_like_tokens(mut text: &str) -> Vec<&str> {
     let mut pieces = Vec::new();
     while !text.is_empty() {
         let end = text.char_indices().nth(4).map_or(text.len(), |(at, _)| at);

@@ -5,17 +5,17 @@
 //! cause, so an unknown name is an error. Source: llama.cpp `src/llama-vocab.cpp` and the
 //! `tokenizer.json` files of the models named below.
 
-use izar_formats::gguf::File;
+use izar_formats::gguf::GgufFile;
 use serde_json::{Value, json};
 
 use crate::Error;
-use crate::ggml::{Parts, malformed};
+use crate::ggml::{TokenizerComponents, malformed};
 
 /// The metadata key that names the rule.
-const PRE: &str = "tokenizer.ggml.pre";
+const PRE_TOKENIZER_KEY: &str = "tokenizer.ggml.pre";
 
 /// The supported rules, by the names that an operator may choose.
-const RULES: [&str; 14] = [
+const PRE_TOKENIZER_NAMES: [&str; 14] = [
     "gpt-2",
     "smollm",
     "llama-bpe",
@@ -32,22 +32,30 @@ const RULES: [&str; 14] = [
     "minimax-m2",
 ];
 
-/// Reads the parts of a `tokenizer.json` that are specific to this kind. `chosen` overrides the
-/// rule that the file names.
-pub(super) fn parts(file: &File, chosen: Option<&str>) -> Result<Parts, Error> {
+/// Reads the components of a `tokenizer.json` that are specific to byte-level BPE. `override_name` overrides the
+/// pre-tokenizer that the file names.
+pub(super) fn read_components(
+    file: &GgufFile,
+    override_name: Option<&str>,
+) -> Result<TokenizerComponents, Error> {
     let unknown = |reason: String| Error::PreTokenizer {
         reason,
-        known: RULES.join(", "),
+        known: PRE_TOKENIZER_NAMES.join(", "),
     };
-    let rule = match chosen {
-        Some(name) => Rule::find(name)
+    let rule = match override_name {
+        Some(name) => PreTokenizerRule::by_name(name)
             .ok_or_else(|| unknown(format!("there is no pre-tokenizer `{name}`")))?,
         // Converters write `default` if they do not know the model; older ones write nothing.
-        None if file.meta(PRE).is_none() => return Err(unknown(format!("`{PRE}` is missing"))),
+        None if file.value(PRE_TOKENIZER_KEY).is_none() => {
+            return Err(unknown(format!("`{PRE_TOKENIZER_KEY}` is missing")));
+        }
         None => {
-            let name = file.str(PRE)?;
-            Rule::find(name)
-                .ok_or_else(|| unknown(format!("`{PRE}` is `{name}`, which is not supported")))?
+            let name = file.str(PRE_TOKENIZER_KEY)?;
+            PreTokenizerRule::by_name(name).ok_or_else(|| {
+                unknown(format!(
+                    "`{PRE_TOKENIZER_KEY}` is `{name}`, which is not supported"
+                ))
+            })?
         }
     };
     let mut merges = Vec::new();
@@ -58,18 +66,18 @@ pub(super) fn parts(file: &File, chosen: Option<&str>) -> Result<Parts, Error> {
             .ok_or_else(|| malformed("merges", format!("`{merge}` is not two tokens")))?;
         merges.push(json!([left, right]));
     }
-    Ok(rule.with(merges))
+    Ok(rule.with_merges(merges))
 }
 
-/// The parts for Kimi's merges.
-pub(super) fn kimi(merges: Vec<Value>) -> Parts {
-    Rule::find("kimi-k2")
+/// The tokenizer components for Kimi's merges.
+pub(super) fn kimi_components(merges: Vec<Value>) -> TokenizerComponents {
+    PreTokenizerRule::by_name("kimi-k2")
         .expect("it is a known rule")
-        .with(merges)
+        .with_merges(merges)
 }
 
 /// How text is prepared before merges apply.
-struct Rule {
+struct PreTokenizerRule {
     normalizer: Value,
     splits: Vec<Value>,
     /// A word that is itself a token is used directly, without applying merges.
@@ -77,16 +85,16 @@ struct Rule {
 }
 
 /// Shared by Llama 3 and Qwen 2, which differ only in how many digits form a number.
-const LETTERS: &str = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|";
-const REST: &str = r"| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
+const WORDS_REGEX: &str = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|";
+const PUNCTUATION_AND_SPACE_REGEX: &str = r"| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
 
 /// Qwen 2's rule, in which combining marks count as letters.
-const QWEN35: &str = concat!(
+const QWEN35_SPLIT_REGEX: &str = concat!(
     r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?[\p{L}\p{M}]+|\p{N}",
     r"| ?[^\s\p{L}\p{M}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
 );
 
-const DEEPSEEK_V3: &str = concat!(
+const DEEPSEEK_V3_SPLIT_REGEX: &str = concat!(
     r##"[!"#$%&'()*+,\-./:;<=>?@\[\\\]^_`{|}~][A-Za-z]+|[^"##,
     "\r\n",
     r"\p{L}\p{P}\p{S}]?[\p{L}\p{M}]+| ?[\p{P}\p{S}]+[",
@@ -97,10 +105,10 @@ const DEEPSEEK_V3: &str = concat!(
 );
 
 /// Chinese, Japanese and Korean characters, as DeepSeek's first tokenizers define them.
-const CJK: &str = "[\u{4E00}-\u{9FA5}\u{800}-\u{4E00}\u{AC00}-\u{D7FF}]+";
+const CJK_RUN_REGEX: &str = "[\u{4E00}-\u{9FA5}\u{800}-\u{4E00}\u{AC00}-\u{D7FF}]+";
 
 /// Letters with upper and lower case, as DeepSeek's first tokenizers list them.
-const CASED: &str = concat!(
+const CASED_LETTER_RANGES: &str = concat!(
     "A-Za-z\u{B5}\u{C0}-\u{D6}\u{D8}-\u{F6}\u{F8}-\u{1BA}\u{1BC}-\u{1BF}\u{1C4}-\u{293}\u{295}-\u{2AF}",
     "\u{370}-\u{373}\u{376}\u{377}\u{37B}-\u{37D}\u{37F}\u{386}\u{388}-\u{38A}\u{38C}\u{38E}-\u{3A1}",
     "\u{3A3}-\u{3F5}\u{3F7}-\u{481}\u{48A}-\u{52F}\u{531}-\u{556}\u{10A0}-\u{10C5}\u{13A0}-\u{13F5}",
@@ -116,30 +124,30 @@ const CASED: &str = concat!(
     "\u{118A0}-\u{118DF}\u{1E900}-\u{1E943}",
 );
 
-/// The rule of GPT-4o, where a capital letter begins a word. `except` narrows the classes of letters, and
-/// `after_signs` may follow punctuation.
-fn cased_words(except: &str, after_signs: &str) -> String {
+/// The split regex of GPT-4o, where a capital letter begins a word. `except` narrows the classes of letters, and
+/// `after_punctuation` may follow punctuation.
+fn cased_words_regex(except: &str, after_punctuation: &str) -> String {
     let upper = format!(r"[^\r\n\p{{L}}\p{{N}}]?[\p{{Lu}}\p{{Lt}}\p{{Lm}}\p{{Lo}}\p{{M}}{except}]");
     let lower = format!(r"[\p{{Ll}}\p{{Lm}}\p{{Lo}}\p{{M}}{except}]");
     let suffix = "(?i:'s|'t|'re|'ve|'m|'ll|'d)?";
-    let rest = REST.replacen(r"\r\n", after_signs, 1);
+    let rest = PUNCTUATION_AND_SPACE_REGEX.replacen(r"\r\n", after_punctuation, 1);
     format!(r"{upper}*{lower}+{suffix}|{upper}+{lower}*{suffix}|\p{{N}}{{1,3}}{rest}")
 }
 
-impl Rule {
-    fn with(self, merges: Vec<Value>) -> Parts {
-        Parts {
+impl PreTokenizerRule {
+    fn with_merges(self, merges: Vec<Value>) -> TokenizerComponents {
+        TokenizerComponents {
             normalizer: self.normalizer,
             pre_tokenizer: json!({"type": "Sequence", "pretokenizers": self.splits}),
             decoder: json!({"type": "ByteLevel", "add_prefix_space": false, "trim_offsets": true, "use_regex": true}),
             merges,
             ignore_merges: self.ignore_merges,
             byte_fallback: false,
-            unknown: None,
+            unk_token: None,
         }
     }
 
-    fn find(name: &str) -> Option<Self> {
+    fn by_name(name: &str) -> Option<Self> {
         let split = |regex: &str| json!({"type": "Split", "pattern": {"Regex": regex}, "behavior": "Isolated", "invert": false});
         let bytes = |use_regex: bool| json!({"type": "ByteLevel", "add_prefix_space": false, "trim_offsets": true, "use_regex": use_regex});
         let digits = json!({"type": "Digits", "individual_digits": true});
@@ -154,28 +162,32 @@ impl Rule {
             "llama-bpe" | "llama-v3" | "llama3" | "glm4" | "glm5" | "chatglm-bpe" => Self {
                 ignore_merges: true,
                 ..rule(vec![
-                    split(&format!(r"{LETTERS}\p{{N}}{{1,3}}{REST}")),
+                    split(&format!(
+                        r"{WORDS_REGEX}\p{{N}}{{1,3}}{PUNCTUATION_AND_SPACE_REGEX}"
+                    )),
                     bytes(false),
                 ])
             },
             "qwen2" | "deepseek-r1-qwen" => Self {
                 normalizer: json!({"type": "NFC"}),
                 ..rule(vec![
-                    split(&format!(r"{LETTERS}\p{{N}}{REST}")),
+                    split(&format!(
+                        r"{WORDS_REGEX}\p{{N}}{PUNCTUATION_AND_SPACE_REGEX}"
+                    )),
                     bytes(false),
                 ])
             },
             "qwen35" => Self {
-                splits: vec![split(QWEN35), bytes(false)],
-                ..Self::find("qwen2")?
+                splits: vec![split(QWEN35_SPLIT_REGEX), bytes(false)],
+                ..Self::by_name("qwen2")?
             },
             "gpt-4o" => Self {
                 ignore_merges: true,
-                ..rule(vec![split(&cased_words("", r"\r\n/")), bytes(false)])
+                ..rule(vec![split(&cased_words_regex("", r"\r\n/")), bytes(false)])
             },
-            "minimax-m2" => rule(Self::find("gpt-4o")?.splits),
+            "minimax-m2" => rule(Self::by_name("gpt-4o")?.splits),
             "kimi-k2" => {
-                let words = cased_words(r"&&[^\p{Han}]", r"\r\n");
+                let words = cased_words_regex(r"&&[^\p{Han}]", r"\r\n");
                 Self {
                     ignore_merges: true,
                     ..rule(vec![split(&format!(r"\p{{Han}}+|{words}")), bytes(false)])
@@ -183,12 +195,12 @@ impl Rule {
             }
             "deepseek-llm" => rule(vec![
                 split(r"[\r\n]"),
-                split(&format!(r"\s?[{CASED}]+")),
+                split(&format!(r"\s?[{CASED_LETTER_RANGES}]+")),
                 split(
                     "\\s?[!-/:-~\u{FF01}-\u{FF0F}\u{FF1A}-\u{FF5E}\u{2018}-\u{201F}\u{3000}-\u{3002}]+",
                 ),
                 split(r"\s+$"),
-                split(CJK),
+                split(CJK_RUN_REGEX),
                 digits,
                 bytes(false),
             ]),
@@ -196,7 +208,7 @@ impl Rule {
                 split(r"[\r\n]"),
                 split(r"\s?\p{L}+"),
                 split(r"\s?\p{P}+"),
-                split(CJK),
+                split(CJK_RUN_REGEX),
                 digits,
                 bytes(false),
             ]),
@@ -204,7 +216,7 @@ impl Rule {
             "deepseek-v3" | "joyai-llm" => rule(vec![
                 split(r"\p{N}{1,3}"),
                 split("[一-龥぀-ゟ゠-ヿ]+"),
-                split(DEEPSEEK_V3),
+                split(DEEPSEEK_V3_SPLIT_REGEX),
                 bytes(false),
             ]),
             _ => return None,
@@ -219,7 +231,7 @@ mod tests {
     use super::*;
 
     fn check(rule: &str, text: &str, expected: &[&str]) {
-        let json = json!({"type": "Sequence", "pretokenizers": Rule::find(rule).unwrap().splits});
+        let json = json!({"type": "Sequence", "pretokenizers": PreTokenizerRule::by_name(rule).unwrap().splits});
         let splitter: tokenizers::PreTokenizerWrapper = serde_json::from_value(json).unwrap();
         let mut split = PreTokenizedString::from(text);
         splitter.pre_tokenize(&mut split).unwrap();
@@ -279,25 +291,25 @@ mod tests {
     fn a_file_without_a_known_rule_is_refused_until_one_is_chosen() {
         let file = |pre: Option<&str>| {
             let writer =
-                izar_formats::gguf::Writer::default().key("tokenizer.ggml.merges", ["a b"]);
+                izar_formats::gguf::GgufWriter::default().key("tokenizer.ggml.merges", ["a b"]);
             let writer = if let Some(pre) = pre {
-                writer.key(PRE, pre)
+                writer.key(PRE_TOKENIZER_KEY, pre)
             } else {
                 writer
             };
-            File::from_bytes(writer.finish()).unwrap()
+            GgufFile::from_bytes(writer.finish()).unwrap()
         };
         for (pre, said) in [
             (None, "is missing"),
             (Some("default"), "`default`"),
             (Some("tekken"), "`tekken`"),
         ] {
-            let error = parts(&file(pre), None).err().unwrap().to_string();
+            let error = read_components(&file(pre), None).err().unwrap().to_string();
             let wanted = [said, "--pre-tokenizer", "llama-bpe, qwen2"];
             assert!(wanted.iter().all(|part| error.contains(part)), "{error}");
-            assert!(parts(&file(pre), Some("qwen2")).is_ok());
+            assert!(read_components(&file(pre), Some("qwen2")).is_ok());
         }
-        let error = parts(&file(None), Some("tekken"))
+        let error = read_components(&file(None), Some("tekken"))
             .err()
             .unwrap()
             .to_string();
@@ -305,6 +317,10 @@ mod tests {
             error.contains("there is no pre-tokenizer `tekken`"),
             "{error}"
         );
-        assert!(RULES.iter().all(|name| Rule::find(name).is_some()));
+        assert!(
+            PRE_TOKENIZER_NAMES
+                .iter()
+                .all(|name| PreTokenizerRule::by_name(name).is_some())
+        );
     }
 }

@@ -4,27 +4,26 @@
 use std::io::Read;
 use std::path::Path;
 
-use izar_common::chat::Token;
+use izar_common::chat::TokenId;
 use izar_formats::gguf::{self, vocabulary};
-use izar_formats::published;
-use izar_vision::{Files, Processor};
+use izar_formats::hub_files;
+use izar_vision::{ImageProcessor, ProcessorConfigFiles};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::embedding::{Embedding, Prompts};
-use crate::reply::{Format, harmony};
-use crate::{DeepSeek, Error, Speech, ggml, tiktoken};
+use crate::answer_parser::{ToolCallFormat, harmony};
+use crate::embedding::{EmbeddingConfig, EmbeddingPrompts};
+use crate::{DeepSeekPromptFormat, Error, WhisperTokens, ggml, tiktoken};
 
 /// The name of the template for conversations with tools, where a model has several.
-const TOOL_TEMPLATE: &str = "tool_use";
+const TOOL_TEMPLATE_NAME: &str = "tool_use";
 /// The largest file that is read from a folder. The largest known `tokenizer.json` has 33 MB.
-const FILE_LIMIT: u64 = 64 << 20;
+const MAX_FILE_BYTES: u64 = 64 << 20;
 
-/// Tokenizer, chat template, and the first and last tokens. Its JSON is the file that a manifest
-/// calls `text`.
+/// A model's tokenizer, chat template, and BOS and EOS tokens. Its JSON is the file that a manifest calls `text`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Bundle {
+pub struct TokenizerBundle {
     /// A `tokenizer.json`; `None` means the echo model's own vocabulary.
     pub tokenizer: Option<Value>,
     pub chat_template: Option<String>,
@@ -33,30 +32,30 @@ pub struct Bundle {
     pub tool_template: Option<String>,
     /// Set for models whose prompts are defined by code. They have no template.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub deepseek: Option<DeepSeek>,
+    pub deepseek: Option<DeepSeekPromptFormat>,
     /// The template's variable `bos_token`.
     pub bos: Option<String>,
     /// The template's variable `eos_token`.
     pub eos_text: Option<String>,
     /// The tokens that end an answer, beginning with the model's own.
-    pub eos: Vec<Token>,
+    pub eos: Vec<TokenId>,
     /// Plain prompts start with `bos`, even if the tokenizer's post-processor does not add it.
     pub add_bos: bool,
     /// Sampling defaults that the model's authors recommend.
     #[serde(default, skip_serializing_if = "Defaults::is_empty")]
     pub defaults: Defaults,
-    /// What the model returns for a text, if it makes embeddings. Such a model writes no text.
+    /// Set for an embedding model or a reranker: what it returns for a text. Such a model writes no text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub embedding: Option<Embedding>,
-    /// What such a model expects around its texts.
+    pub embedding: Option<EmbeddingConfig>,
+    /// The prompts that an embedding model or a reranker expects around its inputs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub prompts: Option<Prompts>,
+    pub prompts: Option<EmbeddingPrompts>,
     /// Set if the model transcribes speech.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub speech: Option<Speech>,
+    pub speech: Option<WhisperTokens>,
     /// Set if the model reads images.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub vision: Option<Processor>,
+    pub vision: Option<ImageProcessor>,
 }
 
 /// Sampling defaults that a model's authors recommend. They are stored here and not in the
@@ -79,7 +78,7 @@ pub struct Defaults {
 impl Defaults {
     /// For models whose authors recommend nothing. At the API's default temperature of 1, small
     /// models ramble.
-    pub const CAREFUL: Self = Self {
+    pub const CONSERVATIVE: Self = Self {
         temperature: Some(0.6),
         top_p: Some(0.9),
         top_k: None,
@@ -91,45 +90,45 @@ impl Defaults {
         *self == Self::default()
     }
 
-    /// Uses the careful defaults if the authors recommend nothing about sampling.
-    fn or_careful(self) -> Self {
-        let said = self.temperature.is_some()
+    /// Uses the conservative defaults if the authors recommend nothing about sampling.
+    fn or_conservative(self) -> Self {
+        let has_recommendation = self.temperature.is_some()
             || self.top_p.is_some()
             || self.top_k.is_some()
             || self.min_p.is_some();
-        if said {
+        if has_recommendation {
             self
         } else {
             Self {
                 repetition_penalty: self.repetition_penalty,
-                ..Self::CAREFUL
+                ..Self::CONSERVATIVE
             }
         }
     }
 
-    /// Reads them from the metadata of a GGUF file (`general.sampling.*`, written by converters
-    /// since the end of 2025).
-    fn from_gguf(file: &gguf::File) -> Result<Self, Error> {
-        const NAMES: [(&str, &str); 5] = [
+    /// Reads the defaults from the metadata of a GGUF file (`general.sampling.*`, written by converters since the end
+    /// of 2025).
+    fn from_gguf(file: &gguf::GgufFile) -> Result<Self, Error> {
+        const GGUF_SAMPLING_KEYS: [(&str, &str); 5] = [
             ("temperature", "temp"),
             ("top_p", "top_p"),
             ("top_k", "top_k"),
             ("min_p", "min_p"),
             ("repetition_penalty", "penalty_repeat"),
         ];
-        let mut found = serde_json::Map::new();
-        for (ours, theirs) in NAMES {
+        let mut values = serde_json::Map::new();
+        for (key, gguf_key) in GGUF_SAMPLING_KEYS {
             let number = file
-                .meta(&format!("general.sampling.{theirs}"))
-                .and_then(gguf::Value::as_f64);
-            found.extend(number.map(|number| (ours.to_owned(), number.into())));
+                .value(&format!("general.sampling.{gguf_key}"))
+                .and_then(gguf::GgufValue::as_f64);
+            values.extend(number.map(|number| (key.to_owned(), number.into())));
         }
-        Self::read("general.sampling", &Value::Object(found))
+        Self::from_json("general.sampling", &Value::Object(values))
     }
 
-    /// Reads them from a `generation_config.json`, or from what `source` names. Values that are
-    /// invalid in a request are errors here as well; otherwise every request would be refused.
-    fn read(source: &str, generation: &Value) -> Result<Self, Error> {
+    /// Reads the defaults from a `generation_config.json`, or from what `source` names. Values that are invalid in a
+    /// request are errors here as well; otherwise every request would be refused.
+    fn from_json(source: &str, generation: &Value) -> Result<Self, Error> {
         let number = |key: &str, range: std::ops::RangeInclusive<f64>| match &generation[key] {
             Value::Null => Ok(None),
             value => match value.as_f64().filter(|n| range.contains(n)) {
@@ -158,8 +157,8 @@ impl Defaults {
     }
 }
 
-impl Bundle {
-    /// The echo model's: prompts are bytes, answers are words.
+impl TokenizerBundle {
+    /// The bundle of the echo model: prompts are bytes, answers are words.
     pub fn echo() -> Self {
         Self {
             tokenizer: None,
@@ -178,27 +177,27 @@ impl Bundle {
         }
     }
 
-    /// Reads it from a GGUF file's metadata.
-    pub fn from_gguf(file: &gguf::File) -> Result<Self, Error> {
-        Self::from_gguf_split_as(file, None)
+    /// Reads the bundle from a GGUF file's metadata.
+    pub fn from_gguf(file: &gguf::GgufFile) -> Result<Self, Error> {
+        Self::from_gguf_with_pre_tokenizer(file, None)
     }
 
     /// Like `from_gguf`, for files that name no pre-tokenizer or a wrong one.
-    pub fn from_gguf_split_as(
-        file: &gguf::File,
+    pub fn from_gguf_with_pre_tokenizer(
+        file: &gguf::GgufFile,
         pre_tokenizer: Option<&str>,
     ) -> Result<Self, Error> {
-        let found = ggml::from_gguf(file, pre_tokenizer)?;
-        let token = |key| vocabulary::named_token(file, key, found.tokens.len());
+        let tokenizer = ggml::from_gguf(file, pre_tokenizer)?;
+        let token = |key| vocabulary::named_token(file, key, tokenizer.tokens.len());
         let (bos, eos) = (token("bos")?, token("eos")?);
-        let ends = vocabulary::ends(file)?;
-        let string = |id: Token| found.tokens[id as usize].clone();
-        let optional = |key: &str| file.meta(key).is_some();
-        let add_bos = match optional("tokenizer.ggml.add_bos_token") {
+        let eos_tokens = vocabulary::eos_tokens(file)?;
+        let string = |id: TokenId| tokenizer.tokens[id as usize].clone();
+        let has_key = |key: &str| file.value(key).is_some();
+        let add_bos = match has_key("tokenizer.ggml.add_bos_token") {
             true => file.bool("tokenizer.ggml.add_bos_token")?,
-            false => found.add_bos && bos.is_some(),
+            false => tokenizer.add_bos && bos.is_some(),
         };
-        let template = |key: &str| match optional(key) {
+        let template = |key: &str| match has_key(key) {
             true => Ok(Some(file.str(key)?.to_owned())),
             false => Ok::<_, Error>(None),
         };
@@ -206,18 +205,18 @@ impl Bundle {
             bos: bos.map(string),
             eos_text: eos.map(string),
             chat_template: template("tokenizer.chat_template")?,
-            tool_template: template(&format!("tokenizer.chat_template.{TOOL_TEMPLATE}"))?,
-            eos: ends,
+            tool_template: template(&format!("tokenizer.chat_template.{TOOL_TEMPLATE_NAME}"))?,
+            eos: eos_tokens,
             add_bos,
-            tokenizer: Some(found.json),
-            defaults: Defaults::from_gguf(file)?.or_careful(),
+            tokenizer: Some(tokenizer.json),
+            defaults: Defaults::from_gguf(file)?.or_conservative(),
             embedding: None,
             prompts: None,
             speech: None,
             vision: None,
             deepseek: None,
         }
-        .with_ends_of_turns()
+        .with_family_eos_tokens()
         .for_architecture(file.str("general.architecture").ok()))
     }
 
@@ -227,55 +226,69 @@ impl Bundle {
         all.into_iter().flatten().map(String::as_str)
     }
 
-    /// Reads it from `tokenizer.json` (or `tiktoken.model`) and `config.json`, and from `tokenizer_config.json`,
-    /// `generation_config.json`, `chat_template.jinja`, `additional_chat_templates` and the files of an
-    /// image processor if they exist.
+    /// Reads the bundle from `tokenizer.json` (or `tiktoken.model`) and `config.json`, and from
+    /// `tokenizer_config.json`, `generation_config.json`, `chat_template.jinja`, `additional_chat_templates` and the
+    /// files of an image processor if they exist.
     pub fn from_folder(folder: &Path) -> Result<Self, Error> {
-        let options = json(folder, "tokenizer_config.json")?.unwrap_or_default();
-        let tokenizer = match json(folder, "tokenizer.json")? {
+        let tokenizer_config = read_json_file(folder, "tokenizer_config.json")?.unwrap_or_default();
+        let tokenizer = match read_json_file(folder, "tokenizer.json")? {
             Some(tokenizer) => tokenizer,
             None => {
                 let missing = Error::Missing {
                     name: "tokenizer.json",
                 };
-                tiktoken::tokenizer(&read(folder, tiktoken::FILE)?.ok_or(missing)?, &options)?
+                tiktoken::build_tokenizer(
+                    &read_text_file(folder, tiktoken::RANKS_FILE)?.ok_or(missing)?,
+                    &tokenizer_config,
+                )?
             }
         };
-        let config = json(folder, "config.json")?.ok_or(Error::Missing {
+        let config = read_json_file(folder, "config.json")?.ok_or(Error::Missing {
             name: "config.json",
         })?;
-        let generation = json(folder, "generation_config.json")?.unwrap_or_default();
-        let vision = vision(folder, &config)?;
-        let (chat_template, tool_template) = match read(folder, "chat_template.jinja")? {
+        let generation = read_json_file(folder, "generation_config.json")?.unwrap_or_default();
+        let vision = read_image_processor(folder, &config)?;
+        let (chat_template, tool_template) = match read_text_file(folder, "chat_template.jinja")? {
             Some(template) => {
-                let more = format!("additional_chat_templates/{TOOL_TEMPLATE}.jinja");
-                (Some(template), read(folder, &more)?)
+                let tool_template_file =
+                    format!("additional_chat_templates/{TOOL_TEMPLATE_NAME}.jinja");
+                (Some(template), read_text_file(folder, &tool_template_file)?)
             }
             // A processor's template knows images; the tokenizer's may not.
             None if vision.is_some() => {
-                let of_processor = json(folder, "chat_template.json")?;
-                templates_of(&of_processor.as_ref().unwrap_or(&options)["chat_template"])?
+                let processor_template = read_json_file(folder, "chat_template.json")?;
+                parse_chat_templates(
+                    &processor_template.as_ref().unwrap_or(&tokenizer_config)["chat_template"],
+                )?
             }
-            None => templates_of(&options["chat_template"])?,
+            None => parse_chat_templates(&tokenizer_config["chat_template"])?,
         };
         // Models that also read images describe their language model in `text_config`.
-        let configured = |key: &str| ids(&config[key]).or_else(|| ids(&config["text_config"][key]));
-        let declared = ids(&generation["eos_token_id"]).or_else(|| configured("eos_token_id"));
+        let configured =
+            |key: &str| token_ids(&config[key]).or_else(|| token_ids(&config["text_config"][key]));
+        let declared =
+            token_ids(&generation["eos_token_id"]).or_else(|| configured("eos_token_id"));
         // `null` means that prompts have no such token, whatever the model's own configuration
         // says.
-        let token = |name: &str, id: Option<Token>| match options.get(name) {
+        let token = |name: &str, id: Option<TokenId>| match tokenizer_config.get(name) {
             Some(named) => token_text(named),
-            None => text_of(&tokenizer, id),
+            None => added_token_text(&tokenizer, id),
         };
         let bos = token(
             "bos_token",
             configured("bos_token_id").and_then(|ids| ids.first().copied()),
         );
-        let eos_text = token_text(&options["eos_token"]);
+        let eos_text = token_text(&tokenizer_config["eos_token"]);
         let mut eos = Vec::new();
-        declared.iter().flatten().for_each(|id| add(&mut eos, *id));
-        if let Some(id) = eos_text.as_deref().and_then(|text| id_of(&tokenizer, text)) {
-            add(&mut eos, id);
+        declared
+            .iter()
+            .flatten()
+            .for_each(|id| push_unique(&mut eos, *id));
+        if let Some(id) = eos_text
+            .as_deref()
+            .and_then(|text| find_token_id(&tokenizer, text))
+        {
+            push_unique(&mut eos, id);
         }
         if eos.is_empty() {
             let name = "generation_config.json, config.json or tokenizer_config.json".to_owned();
@@ -286,9 +299,9 @@ impl Bundle {
         }
         let mut bundle = Self {
             eos_text: token("eos_token", eos.first().copied()),
-            add_bos: bos.is_some() && options["add_bos_token"] == Value::Bool(true),
+            add_bos: bos.is_some() && tokenizer_config["add_bos_token"] == Value::Bool(true),
             tokenizer: Some(tokenizer),
-            defaults: Defaults::read("generation_config.json", &generation)?.or_careful(),
+            defaults: Defaults::from_json("generation_config.json", &generation)?.or_conservative(),
             embedding: None,
             prompts: None,
             speech: None,
@@ -299,45 +312,49 @@ impl Bundle {
             eos,
             deepseek: None,
         };
-        if let Some(Processor::DeepSeekOcr2(_)) = bundle.vision {
-            crate::deepseek::ocr::complete(&mut bundle);
+        if let Some(ImageProcessor::DeepSeekOcr2(_)) = bundle.vision {
+            crate::deepseek::ocr::complete_bundle(&mut bundle);
         }
         Ok(bundle
-            .with_ends_of_turns()
+            .with_family_eos_tokens()
             .for_architecture(config["model_type"].as_str()))
     }
 
-    /// Some families end a turn with one of several tokens, and their files often name only one.
-    fn with_ends_of_turns(mut self) -> Self {
+    /// Some families end a message with one of several EOS tokens, and their files often name only one.
+    fn with_family_eos_tokens(mut self) -> Self {
         let (Some(template), Some(tokenizer)) = (&self.chat_template, &self.tokenizer) else {
             return self;
         };
-        let ends: &[&str] = match Format::of(template) {
-            Format::Glm45 | Format::Glm47 => &["<|user|>", "<|observation|>"],
-            Format::Kimi => &["<|im_end|>"],
-            Format::Harmony => {
-                // In other families this ends a turn; here it ends the thinking.
+        let eos_names: &[&str] = match ToolCallFormat::detect(template) {
+            ToolCallFormat::Glm45 | ToolCallFormat::Glm47 => &["<|user|>", "<|observation|>"],
+            ToolCallFormat::Kimi => &["<|im_end|>"],
+            ToolCallFormat::Harmony => {
+                // In other families this token ends the answer; here it ends the thinking.
                 self.eos
-                    .retain(|id| Some(*id) != id_of(tokenizer, harmony::END));
+                    .retain(|id| Some(*id) != find_token_id(tokenizer, harmony::END_MARKER));
                 &["<|return|>", "<|call|>"]
             }
             _ => &[],
         };
-        for id in ends.iter().filter_map(|end| id_of(tokenizer, end)) {
-            add(&mut self.eos, id);
+        for id in eos_names
+            .iter()
+            .filter_map(|end| find_token_id(tokenizer, end))
+        {
+            push_unique(&mut self.eos, id);
         }
         self
     }
 
-    /// The templates that circulate for V4 and V4.1 are not the vendor's, and some are wrong. V3.2-Exp does
-    /// have a template of its own, with the tool calls of V3.1.
+    /// Replaces the chat template by DeepSeek's prompt encoder where the architecture has one. The templates that
+    /// circulate for V4 and V4.1 are not the vendor's, and some are wrong. V3.2-Exp does have a template of its own,
+    /// with the tool calls of V3.1.
     fn for_architecture(self, architecture: Option<&str>) -> Self {
-        match architecture.and_then(DeepSeek::of) {
+        match architecture.and_then(DeepSeekPromptFormat::from_architecture) {
             None => self,
-            Some(DeepSeek::V32)
-                if self
-                    .templates()
-                    .any(|template| Format::of(template) == Format::DeepSeekV31) =>
+            Some(DeepSeekPromptFormat::V32)
+                if self.templates().any(|template| {
+                    ToolCallFormat::detect(template) == ToolCallFormat::DeepSeekV31
+                }) =>
             {
                 self
             }
@@ -351,38 +368,38 @@ impl Bundle {
     }
 }
 
-impl Bundle {
-    /// Reads that of a Whisper model.
+impl TokenizerBundle {
+    /// Reads the bundle of a Whisper model.
     pub fn from_speech_folder(folder: &Path) -> Result<Self, Error> {
         let bundle = Self::from_folder(folder)?;
         Ok(Self {
-            speech: Some(Speech::from_folder(folder, bundle.eos[0])?),
+            speech: Some(WhisperTokens::from_folder(folder, bundle.eos[0])?),
             ..bundle
         })
     }
 }
 
-fn vision(folder: &Path, config: &Value) -> Result<Option<Processor>, Error> {
-    const PREPROCESSOR: &str = "preprocessor_config.json";
-    let files = Files {
+fn read_image_processor(folder: &Path, config: &Value) -> Result<Option<ImageProcessor>, Error> {
+    const PREPROCESSOR_CONFIG_FILE: &str = "preprocessor_config.json";
+    let files = ProcessorConfigFiles {
         config: config.clone(),
-        preprocessor: json(folder, PREPROCESSOR)?.unwrap_or_default(),
-        processor: json(folder, "processor_config.json")?.unwrap_or_default(),
+        preprocessor: read_json_file(folder, PREPROCESSOR_CONFIG_FILE)?.unwrap_or_default(),
+        processor: read_json_file(folder, "processor_config.json")?.unwrap_or_default(),
     };
-    Processor::read(&files).map_err(|error| Error::Malformed {
-        name: PREPROCESSOR.to_owned(),
+    ImageProcessor::read(&files).map_err(|error| Error::Malformed {
+        name: PREPROCESSOR_CONFIG_FILE.to_owned(),
         reason: error.to_string(),
     })
 }
 
-fn add(ids: &mut Vec<Token>, id: Token) {
+fn push_unique(ids: &mut Vec<TokenId>, id: TokenId) {
     if !ids.contains(&id) {
         ids.push(id);
     }
 }
 
 /// Reads a file of the folder, if it exists.
-pub(super) fn read(folder: &Path, name: &str) -> Result<Option<String>, Error> {
+pub(super) fn read_text_file(folder: &Path, name: &str) -> Result<Option<String>, Error> {
     let failed = |source| Error::Read {
         name: name.to_owned(),
         source,
@@ -393,19 +410,21 @@ pub(super) fn read(folder: &Path, name: &str) -> Result<Option<String>, Error> {
         Err(error) => return Err(failed(error)),
     };
     let mut bytes = Vec::new();
-    file.take(FILE_LIMIT + 1)
+    file.take(MAX_FILE_BYTES + 1)
         .read_to_end(&mut bytes)
         .map_err(failed)?;
-    if bytes.len() as u64 > FILE_LIMIT {
+    if bytes.len() as u64 > MAX_FILE_BYTES {
         return Err(Error::Malformed {
             name: name.to_owned(),
-            reason: format!("it is larger than {FILE_LIMIT} bytes"),
+            reason: format!("it is larger than {MAX_FILE_BYTES} bytes"),
         });
     }
-    Ok(Some(published::text(&bytes).map_err(failed)?.to_owned()))
+    Ok(Some(
+        hub_files::decode_text(&bytes).map_err(failed)?.to_owned(),
+    ))
 }
 
-pub(super) fn json(folder: &Path, name: &str) -> Result<Option<Value>, Error> {
+pub(super) fn read_json_file(folder: &Path, name: &str) -> Result<Option<Value>, Error> {
     let parse = |text: String| {
         let value: Value = serde_json::from_str(&text).map_err(|e| e.to_string())?;
         if value.is_object() {
@@ -414,7 +433,7 @@ pub(super) fn json(folder: &Path, name: &str) -> Result<Option<Value>, Error> {
             Err("it is not a JSON object".to_owned())
         }
     };
-    let parsed = read(folder, name)?.map(parse).transpose();
+    let parsed = read_text_file(folder, name)?.map(parse).transpose();
     parsed.map_err(|reason| Error::Malformed {
         name: name.to_owned(),
         reason,
@@ -423,8 +442,8 @@ pub(super) fn json(folder: &Path, name: &str) -> Result<Option<Value>, Error> {
 
 /// The template for chats, and the one for chats with tools if there are several: a text, or a list
 /// of texts with names.
-fn templates_of(value: &Value) -> Result<(Option<String>, Option<String>), Error> {
-    let wrong = |reason: &str| Error::Malformed {
+fn parse_chat_templates(value: &Value) -> Result<(Option<String>, Option<String>), Error> {
+    let malformed = |reason: &str| Error::Malformed {
         name: "tokenizer_config.json".to_owned(),
         reason: format!("`chat_template` is {reason}"),
     };
@@ -436,10 +455,11 @@ fn templates_of(value: &Value) -> Result<(Option<String>, Option<String>), Error
                 let template = all.iter().find(|template| template["name"] == name)?;
                 template["template"].as_str().map(str::to_owned)
             };
-            let default = named("default").ok_or_else(|| wrong("a list without a `default`"))?;
-            Ok((Some(default), named(TOOL_TEMPLATE)))
+            let default =
+                named("default").ok_or_else(|| malformed("a list without a `default`"))?;
+            Ok((Some(default), named(TOOL_TEMPLATE_NAME)))
         }
-        _ => Err(wrong("neither a text nor a list")),
+        _ => Err(malformed("neither a text nor a list")),
     }
 }
 
@@ -452,7 +472,7 @@ fn token_text(value: &Value) -> Option<String> {
 }
 
 /// A token id or a list of them.
-fn ids(value: &Value) -> Option<Vec<Token>> {
+fn token_ids(value: &Value) -> Option<Vec<TokenId>> {
     let id = |v: &Value| v.as_u64().and_then(|n| n.try_into().ok());
     match value {
         Value::Array(list) => list.iter().map(id).collect(),
@@ -460,22 +480,22 @@ fn ids(value: &Value) -> Option<Vec<Token>> {
     }
 }
 
-fn first_id(value: &Value) -> Option<Token> {
-    ids(value)?.first().copied()
+fn first_token_id(value: &Value) -> Option<TokenId> {
+    token_ids(value)?.first().copied()
 }
 
-pub(super) fn id_of(tokenizer: &Value, text: &str) -> Option<Token> {
+pub(super) fn find_token_id(tokenizer: &Value, text: &str) -> Option<TokenId> {
     let added = tokenizer["added_tokens"]
         .as_array()?
         .iter()
         .find(|t| t["content"] == text);
     added
-        .and_then(|t| first_id(&t["id"]))
-        .or_else(|| first_id(&tokenizer["model"]["vocab"][text]))
+        .and_then(|t| first_token_id(&t["id"]))
+        .or_else(|| first_token_id(&tokenizer["model"]["vocab"][text]))
 }
 
 /// The text of a special token.
-fn text_of(tokenizer: &Value, id: Option<Token>) -> Option<String> {
+fn added_token_text(tokenizer: &Value, id: Option<TokenId>) -> Option<String> {
     let id = id?;
     let added = tokenizer["added_tokens"]
         .as_array()?
@@ -516,7 +536,7 @@ mod tests {
                 "chat_template": [{"name": "tool_use", "template": "t"}, {"name": "default", "template": "d"}]}),
             ),
         ]);
-        let bundle = Bundle::from_folder(dir.path()).unwrap();
+        let bundle = TokenizerBundle::from_folder(dir.path()).unwrap();
         assert_eq!(bundle.templates().collect::<Vec<_>>(), ["d", "t"]);
         assert_eq!(
             (&*bundle.eos, bundle.eos_text.as_deref()),
@@ -533,7 +553,7 @@ mod tests {
             ("tokenizer_config.json", json!({"chat_template": "old"})),
             ("chat_template.jinja", json!("new")),
         ]);
-        let bundle = Bundle::from_folder(dir.path()).unwrap();
+        let bundle = TokenizerBundle::from_folder(dir.path()).unwrap();
         assert_eq!(bundle.chat_template.as_deref(), Some("new"));
         assert_eq!(
             (bundle.eos, bundle.eos_text.as_deref()),
@@ -551,7 +571,7 @@ mod tests {
                 ("tokenizer_config.json", options),
             ];
             assert_eq!(
-                Bundle::from_folder(folder(&files).path())
+                TokenizerBundle::from_folder(folder(&files).path())
                     .unwrap()
                     .bos
                     .as_deref(),
@@ -565,7 +585,7 @@ mod tests {
     #[test]
     fn missing_and_invalid_files_are_named() {
         let check = |files: &[(&str, Value)], words: &str| {
-            let error = Bundle::from_folder(folder(files).path())
+            let error = TokenizerBundle::from_folder(folder(files).path())
                 .unwrap_err()
                 .to_string();
             assert!(error.contains(words), "`{error}` does not say `{words}`");
@@ -595,7 +615,7 @@ mod tests {
                 config,
                 ("generation_config.json", generation),
             ]);
-            Bundle::from_folder(dir.path())
+            TokenizerBundle::from_folder(dir.path())
                 .map(|bundle| bundle.defaults)
                 .map_err(|e| e.to_string())
         };
@@ -610,7 +630,7 @@ mod tests {
         assert_eq!(read(all), Ok(expected));
         assert_eq!(
             read(json!({"do_sample": true})),
-            Ok(Defaults::CAREFUL),
+            Ok(Defaults::CONSERVATIVE),
             "the makers recommend nothing"
         );
         for (wrong, key) in [
@@ -631,13 +651,14 @@ mod tests {
             top_k: Some(20),
             ..Defaults::default()
         };
-        let bundle = Bundle {
+        let bundle = TokenizerBundle {
             tokenizer: Some(tokenizer()),
             eos: vec![1],
             defaults,
-            ..Bundle::echo()
+            ..TokenizerBundle::echo()
         };
-        let back: Bundle = serde_json::from_slice(&serde_json::to_vec(&bundle).unwrap()).unwrap();
+        let back: TokenizerBundle =
+            serde_json::from_slice(&serde_json::to_vec(&bundle).unwrap()).unwrap();
         assert_eq!(back, bundle);
     }
 }

@@ -10,18 +10,18 @@ use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 
-use izar_common::chat::Token;
+use izar_common::chat::TokenId;
 use serde_json::Value;
 
-use crate::reply::Markers;
-use crate::{Error, Text};
+use crate::answer_parser::SpecialMarkers;
+use crate::{Error, ModelTokenizer};
 
 /// The largest supported vocabulary; the largest known ones have 260,000 tokens.
-const VOCABULARY_LIMIT: u32 = 1 << 20;
+const MAX_VOCAB_SIZE: u32 = 1 << 20;
 
 /// What happens to spaces at the start of an answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Leading {
+pub(super) enum LeadingSpaces {
     Keep,
     StripOne,
     StripAll,
@@ -29,15 +29,18 @@ pub(super) enum Leading {
 
 /// The bytes of all tokens, in one allocation.
 #[derive(Debug)]
-pub(super) struct Table {
+pub(super) struct TokenBytesTable {
     bytes: Vec<u8>,
     /// Where each token's bytes end. They begin where the previous token's end.
     ends: Vec<u32>,
-    leading: Leading,
+    leading_spaces: LeadingSpaces,
 }
 
-impl Table {
-    pub(super) fn from_pieces(pieces: impl Iterator<Item = Vec<u8>>, leading: Leading) -> Self {
+impl TokenBytesTable {
+    pub(super) fn from_pieces(
+        pieces: impl Iterator<Item = Vec<u8>>,
+        leading_spaces: LeadingSpaces,
+    ) -> Self {
         let (mut bytes, mut ends) = (Vec::new(), Vec::new());
         for piece in pieces {
             bytes.extend(piece);
@@ -46,7 +49,7 @@ impl Table {
         Self {
             bytes,
             ends,
-            leading,
+            leading_spaces,
         }
     }
 
@@ -55,17 +58,17 @@ impl Table {
     pub(super) fn new(
         tokenizer: &tokenizers::Tokenizer,
         decoder: &Value,
-        hidden: &[Token],
+        hidden: &[TokenId],
     ) -> Result<Self, Error> {
-        let steps = Steps::new(decoder)?;
+        let steps = DecoderSteps::new(decoder)?;
         let vocabulary = tokenizer.get_vocab(true);
         let count = vocabulary
             .values()
             .max()
             .map_or(0, |max| max.saturating_add(1));
-        if count > VOCABULARY_LIMIT {
+        if count > MAX_VOCAB_SIZE {
             return Err(Error::Tokenizer(format!(
-                "{count} tokens are more than the limit of {VOCABULARY_LIMIT}"
+                "{count} tokens are more than the limit of {MAX_VOCAB_SIZE}"
             )));
         }
         let mut pieces = vec![Vec::new(); count as usize];
@@ -86,7 +89,7 @@ impl Table {
                 piece.clear();
             }
         }
-        Ok(Self::from_pieces(pieces.into_iter(), steps.leading))
+        Ok(Self::from_pieces(pieces.into_iter(), steps.leading_spaces))
     }
 
     pub(super) fn len(&self) -> u32 {
@@ -94,7 +97,7 @@ impl Table {
     }
     /// A token's bytes. Tokens outside the vocabulary have none: models have padding rows without a
     /// meaning.
-    pub(super) fn get(&self, token: Token) -> &[u8] {
+    pub(super) fn get(&self, token: TokenId) -> &[u8] {
         let index = token as usize;
         let Some(end) = self.ends.get(index) else {
             return &[];
@@ -105,7 +108,7 @@ impl Table {
 }
 
 /// Spaces that the decoder of WordPiece removes again. Source: `cleanup` in the library tokenizers.
-const CLEANUP: [(&str, &str); 11] = [
+const WORDPIECE_CLEANUP_RULES: [(&str, &str); 11] = [
     (" .", "."),
     (" ?", "?"),
     (" !", "!"),
@@ -120,28 +123,28 @@ const CLEANUP: [(&str, &str); 11] = [
 ];
 
 /// A tokenizer's decoder, reduced to what it does with each single token.
-struct Steps {
+struct DecoderSteps {
     byte_level: Option<HashMap<char, u8>>,
     byte_fallback: bool,
-    replace: Vec<(String, String)>,
+    replacements: Vec<(String, String)>,
     /// The prefix of tokens that continue a word (`##`). All others begin one, after a space.
-    continued: Option<String>,
-    leading: Leading,
+    subword_prefix: Option<String>,
+    leading_spaces: LeadingSpaces,
 }
 
-impl Steps {
+impl DecoderSteps {
     fn new(decoder: &Value) -> Result<Self, Error> {
         let mut steps = Self {
             byte_level: None,
             byte_fallback: false,
-            replace: Vec::new(),
-            continued: None,
-            leading: Leading::Keep,
+            replacements: Vec::new(),
+            subword_prefix: None,
+            leading_spaces: LeadingSpaces::Keep,
         };
         match decoder["type"].as_str() {
             Some("Sequence") => {
-                for one in decoder["decoders"].as_array().into_iter().flatten() {
-                    steps.add(one)?;
+                for step in decoder["decoders"].as_array().into_iter().flatten() {
+                    steps.add(step)?;
                 }
             }
             _ => steps.add(decoder)?,
@@ -151,35 +154,36 @@ impl Steps {
     fn add(&mut self, decoder: &Value) -> Result<(), Error> {
         let text = |key: &str| decoder[key].as_str().unwrap_or_default();
         match text("type") {
-            "ByteLevel" => self.byte_level = Some(byte_chars()),
+            "ByteLevel" => self.byte_level = Some(byte_level_alphabet()),
             "ByteFallback" => self.byte_fallback = true,
             "Fuse" => {}
             "Replace" if decoder["pattern"]["String"].is_string() => {
                 let pattern = decoder["pattern"]["String"].as_str().unwrap_or_default();
-                self.replace
+                self.replacements
                     .push((pattern.to_owned(), text("content").to_owned()));
             }
             "Metaspace" => {
-                self.replace
+                self.replacements
                     .push((text("replacement").to_owned(), " ".to_owned()));
                 let prefix = text("prepend_scheme") != "never"
                     && decoder["add_prefix_space"] != Value::Bool(false);
-                self.leading = if prefix {
-                    Leading::StripAll
+                self.leading_spaces = if prefix {
+                    LeadingSpaces::StripAll
                 } else {
-                    Leading::Keep
+                    LeadingSpaces::Keep
                 };
             }
             "WordPiece" => {
-                self.continued = Some(text("prefix").to_owned());
-                self.leading = Leading::StripOne;
+                self.subword_prefix = Some(text("prefix").to_owned());
+                self.leading_spaces = LeadingSpaces::StripOne;
                 if decoder["cleanup"] == Value::Bool(true) {
-                    let cleaned = CLEANUP.map(|(from, to)| (from.to_owned(), to.to_owned()));
-                    self.replace.extend(cleaned);
+                    let cleaned =
+                        WORDPIECE_CLEANUP_RULES.map(|(from, to)| (from.to_owned(), to.to_owned()));
+                    self.replacements.extend(cleaned);
                 }
             }
             "Strip" if text("content") == " " && decoder["start"] == 1 && decoder["stop"] == 0 => {
-                self.leading = Leading::StripOne;
+                self.leading_spaces = LeadingSpaces::StripOne;
             }
             "Strip" if decoder["start"] == 0 && decoder["stop"] == 0 => {}
             _ => {
@@ -205,7 +209,7 @@ impl Steps {
         {
             return vec![byte];
         }
-        let word = match &self.continued {
+        let word = match &self.subword_prefix {
             Some(prefix) => match token.strip_prefix(prefix.as_str()) {
                 Some(rest) => rest.to_owned(),
                 None => format!(" {token}"),
@@ -213,7 +217,7 @@ impl Steps {
             None => token.to_owned(),
         };
         let replaced = self
-            .replace
+            .replacements
             .iter()
             .fold(word, |text, (from, to)| text.replace(from, to));
         replaced.into_bytes()
@@ -221,7 +225,7 @@ impl Steps {
 }
 
 /// GPT-2's alphabet: printable Latin-1 bytes stand for themselves, the others start at U+0100.
-pub(super) fn byte_chars() -> HashMap<char, u8> {
+pub(super) fn byte_level_alphabet() -> HashMap<char, u8> {
     let mut next = 0x100;
     let mut map = HashMap::new();
     for byte in 0..=u8::MAX {
@@ -239,24 +243,24 @@ pub(super) fn byte_chars() -> HashMap<char, u8> {
 
 /// Which special tokens add their names to an answer. Those that end it never do.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub enum Special {
+pub enum ShownSpecialTokens {
     #[default]
     None,
-    Only(Vec<Token>),
+    Only(Vec<TokenId>),
     All,
 }
 
 /// Decodes one answer token by token. The concatenated pieces equal the text of all tokens decoded
 /// at once.
 pub struct Detokenizer {
-    text: Arc<Text>,
+    tokenizer: Arc<ModelTokenizer>,
     /// The bytes of an incomplete character, at most three.
     pending: Vec<u8>,
     /// Whether a leading space may still come.
-    leading: Leading,
+    leading_spaces: LeadingSpaces,
     /// Special tokens that add their names.
-    markers: Markers,
-    special: Special,
+    markers: SpecialMarkers,
+    shown_special: ShownSpecialTokens,
 }
 
 /// Does not print the answer.
@@ -269,75 +273,75 @@ impl fmt::Debug for Detokenizer {
 }
 
 impl Detokenizer {
-    pub(super) fn new(text: Arc<Text>) -> Self {
-        let leading = text.table.leading;
+    pub(super) fn new(tokenizer: Arc<ModelTokenizer>) -> Self {
+        let leading_spaces = tokenizer.token_table.leading_spaces;
         Self {
-            text,
+            tokenizer,
             pending: Vec::new(),
-            leading,
-            markers: Markers::default(),
-            special: Special::None,
+            leading_spaces,
+            markers: SpecialMarkers::default(),
+            shown_special: ShownSpecialTokens::None,
         }
     }
     /// Also shows these special tokens.
-    pub fn with_markers(mut self, markers: &Markers) -> Self {
+    pub fn with_markers(mut self, markers: &SpecialMarkers) -> Self {
         self.markers = markers.clone();
         self
     }
-    /// Also shows the special tokens that a client has asked for.
-    pub fn with_special(mut self, special: Special) -> Self {
-        self.special = special;
+    /// Also shows the special tokens that a client has requested.
+    pub fn with_special_tokens(mut self, special: ShownSpecialTokens) -> Self {
+        self.shown_special = special;
         self
     }
     /// For an answer that continues a text: keeps a space at its beginning, which separates the
     /// two.
-    pub fn after_text(mut self) -> Self {
-        self.leading = Leading::Keep;
+    pub fn keep_leading_space(mut self) -> Self {
+        self.leading_spaces = LeadingSpaces::Keep;
         self
     }
     /// Adds a token and returns the text that it completes, which is often empty. Special tokens
     /// add nothing.
-    pub fn push(&mut self, token: Token) -> String {
+    pub fn push(&mut self, token: TokenId) -> String {
         let mut out = String::new();
         self.push_to(token, &mut out);
         out
     }
     /// Like `push`, but appends to `out`.
-    pub fn push_to(&mut self, token: Token, out: &mut String) {
+    pub fn push_to(&mut self, token: TokenId, out: &mut String) {
         let name;
-        let mut bytes = self.text.table.get(token);
-        if bytes.is_empty() && self.shows(token) {
-            name = self.text.token_name(token);
+        let mut bytes = self.tokenizer.token_table.get(token);
+        if bytes.is_empty() && self.shows_special_token(token) {
+            name = self.tokenizer.token_name(token);
             bytes = &name;
         } else if bytes.is_empty()
             && let Some((_, name)) = self.markers.iter().find(|(marker, _)| *marker == token)
         {
             bytes = name.as_bytes();
         }
-        if self.leading != Leading::Keep && !bytes.is_empty() {
+        if self.leading_spaces != LeadingSpaces::Keep && !bytes.is_empty() {
             let spaces = bytes.iter().take_while(|b| **b == b' ').count();
-            bytes = &bytes[if self.leading == Leading::StripOne {
+            bytes = &bytes[if self.leading_spaces == LeadingSpaces::StripOne {
                 spaces.min(1)
             } else {
                 spaces
             }..];
-            self.leading = Leading::Keep;
+            self.leading_spaces = LeadingSpaces::Keep;
         }
         if self.pending.is_empty() {
-            self.pending = release(bytes, out).to_vec();
+            self.pending = decode_complete_chars(bytes, out).to_vec();
         } else {
             let mut joined = std::mem::take(&mut self.pending);
             joined.extend_from_slice(bytes);
-            self.pending = release(&joined, out).to_vec();
+            self.pending = decode_complete_chars(&joined, out).to_vec();
         }
     }
-    fn shows(&self, token: Token) -> bool {
-        let is_wanted = match &self.special {
-            Special::None => false,
-            Special::Only(tokens) => tokens.contains(&token),
-            Special::All => true,
+    fn shows_special_token(&self, token: TokenId) -> bool {
+        let is_requested = match &self.shown_special {
+            ShownSpecialTokens::None => false,
+            ShownSpecialTokens::Only(tokens) => tokens.contains(&token),
+            ShownSpecialTokens::All => true,
         };
-        is_wanted && !self.text.eos.contains(&token)
+        is_requested && !self.tokenizer.eos.contains(&token)
     }
     /// Ends the answer. An incomplete character becomes U+FFFD.
     pub fn finish(&mut self) -> String {
@@ -348,7 +352,7 @@ impl Detokenizer {
 
 /// Appends the complete characters to `out`, with U+FFFD for each invalid sequence. Returns the
 /// incomplete rest.
-fn release<'a>(mut bytes: &'a [u8], out: &mut String) -> &'a [u8] {
+fn decode_complete_chars<'a>(mut bytes: &'a [u8], out: &mut String) -> &'a [u8] {
     loop {
         let error = match std::str::from_utf8(bytes) {
             Ok(text) => {
@@ -357,13 +361,13 @@ fn release<'a>(mut bytes: &'a [u8], out: &mut String) -> &'a [u8] {
             }
             Err(error) => error,
         };
-        let (good, rest) = bytes.split_at(error.valid_up_to());
-        out.push_str(std::str::from_utf8(good).expect("it is valid up to here"));
-        let Some(broken) = error.error_len() else {
+        let (valid, rest) = bytes.split_at(error.valid_up_to());
+        out.push_str(std::str::from_utf8(valid).expect("it is valid up to here"));
+        let Some(invalid_bytes) = error.error_len() else {
             return rest;
         };
         out.push(char::REPLACEMENT_CHARACTER);
-        bytes = &rest[broken..];
+        bytes = &rest[invalid_bytes..];
     }
 }
 
@@ -374,23 +378,26 @@ mod tests {
 
     use super::*;
 
-    fn text(pieces: Vec<Vec<u8>>, leading: Leading) -> Arc<Text> {
-        let table = Table::from_pieces(pieces.into_iter(), leading);
-        Arc::new(Text {
-            description: crate::Description {
+    fn text(pieces: Vec<Vec<u8>>, leading: LeadingSpaces) -> Arc<ModelTokenizer> {
+        let token_table = TokenBytesTable::from_pieces(pieces.into_iter(), leading);
+        Arc::new(ModelTokenizer {
+            prompt_format: crate::PromptFormat {
                 bos: None,
                 eos: None,
                 chat_template: None,
             },
-            language: crate::Language::Echo,
-            table,
+            backend: crate::TokenizerBackend::Echo,
+            token_table,
             eos: Vec::new(),
-            defaults: Default::default(),
-            prompts: Default::default(),
+            sampling_defaults: Default::default(),
+            embedding_prompts: Default::default(),
         })
     }
-    fn stream(text: &Arc<Text>, tokens: impl IntoIterator<Item = Token>) -> Vec<String> {
-        let mut decoder = text.decoder();
+    fn stream(
+        tokenizer: &Arc<ModelTokenizer>,
+        tokens: impl IntoIterator<Item = TokenId>,
+    ) -> Vec<String> {
+        let mut decoder = tokenizer.detokenizer();
         let mut out: Vec<String> = tokens.into_iter().map(|t| decoder.push(t)).collect();
         out.push(decoder.finish());
         out
@@ -400,7 +407,7 @@ mod tests {
     fn a_split_character_is_released_whole() {
         let euro = text(
             vec![vec![0xe2], vec![0x82], vec![0xac, b'!']],
-            Leading::Keep,
+            LeadingSpaces::Keep,
         );
         assert_eq!(stream(&euro, [0, 1, 2]), ["", "", "€!", ""]);
         assert_eq!(stream(&euro, [0, 1]), ["", "", "\u{fffd}"]);
@@ -420,18 +427,18 @@ mod tests {
                 expected
             );
         };
-        check(Leading::Keep, "  a b");
-        check(Leading::StripOne, " a b");
-        check(Leading::StripAll, "a b");
-        let mut goes_on = text(pieces.clone(), Leading::StripAll)
-            .decoder()
-            .after_text();
+        check(LeadingSpaces::Keep, "  a b");
+        check(LeadingSpaces::StripOne, " a b");
+        check(LeadingSpaces::StripAll, "a b");
+        let mut goes_on = text(pieces.clone(), LeadingSpaces::StripAll)
+            .detokenizer()
+            .keep_leading_space();
         assert_eq!([0, 1, 2].map(|token| goes_on.push(token)).concat(), "  a b");
     }
 
     #[test]
     fn sentencepiece_tokens_become_spaces_and_bytes() {
-        let steps = Steps::new(&json!({"type": "Sequence", "decoders": [
+        let steps = DecoderSteps::new(&json!({"type": "Sequence", "decoders": [
             {"type": "Replace", "pattern": {"String": "▁"}, "content": " "},
             {"type": "ByteFallback"}, {"type": "Fuse"},
             {"type": "Strip", "content": " ", "start": 1, "stop": 0}]}))
@@ -439,22 +446,22 @@ mod tests {
         assert_eq!(steps.apply("▁the▁"), b" the ");
         assert_eq!(steps.apply("<0xE2>"), [0xe2]);
         assert_eq!(steps.apply("<0xZZ>"), b"<0xZZ>");
-        assert_eq!(steps.leading, Leading::StripOne);
+        assert_eq!(steps.leading_spaces, LeadingSpaces::StripOne);
     }
 
     #[test]
     fn an_unknown_decoder_is_refused_by_name() {
-        let error = Steps::new(&json!({"type": "CTC"}))
+        let error = DecoderSteps::new(&json!({"type": "CTC"}))
             .err()
             .unwrap()
             .to_string();
         assert!(error.contains("CTC"), "{error}");
-        assert!(Steps::new(&Value::Null).is_err());
+        assert!(DecoderSteps::new(&Value::Null).is_err());
     }
 
     #[test]
     fn the_byte_alphabet_is_that_of_gpt2() {
-        let map = byte_chars();
+        let map = byte_level_alphabet();
         assert_eq!(map.len(), 256);
         assert_eq!(
             (map[&'Ġ'], map[&'Ċ'], map[&'a'], map[&'é']),
@@ -472,8 +479,8 @@ mod tests {
             // Real characters cut anywhere, among random bytes.
             pieces.extend(words.concat().as_bytes().chunks(2).map(<[u8]>::to_vec));
             let whole = pieces.concat();
-            let count = pieces.len() as Token;
-            let streamed = stream(&text(pieces, Leading::Keep), 0..count).concat();
+            let count = pieces.len() as TokenId;
+            let streamed = stream(&text(pieces, LeadingSpaces::Keep), 0..count).concat();
             prop_assert_eq!(streamed, String::from_utf8_lossy(&whole));
         }
     }

@@ -18,36 +18,36 @@ use deepseek_recipe_core::tools::{ToolChoice, ToolDefinition};
 use deepseek_recipe_encoding::PromptEncoding;
 use deepseek_recipe_encoding::v4::dsv4::DeepseekV4Encoding;
 use deepseek_recipe_encoding::v4::dsv41::DeepseekV41Encoding;
-use izar_common::chat::{Conversation, Grammar, Message, Role, Token, Tool};
-use izar_vision::DeepSeekV41;
+use izar_common::chat::{ChatMessage, ChatTool, Conversation, MessageRole, OutputGrammar, TokenId};
+use izar_vision::DeepSeekV41Processor;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokenizers::{AddedVocabulary, Tokenizer};
 
-use crate::{Error, beginning, refuse_long, special};
+use crate::{Error, check_prefix_length, probe_prefix, special};
 
-const THINKING: &str = "thinking";
-const EFFORT: &str = "reasoning_effort";
+const THINKING_VARIABLE: &str = "thinking";
+const EFFORT_VARIABLE: &str = "reasoning_effort";
 
-static V4: LazyLock<DeepseekV4Encoding> = LazyLock::new(DeepseekV4Encoding::new);
-static V41: LazyLock<DeepseekV41Encoding> = LazyLock::new(DeepseekV41Encoding::new);
-static NO_MARKERS: LazyLock<AddedVocabulary> = LazyLock::new(AddedVocabulary::new);
+static V4_ENCODER: LazyLock<DeepseekV4Encoding> = LazyLock::new(DeepseekV4Encoding::new);
+static V41_ENCODER: LazyLock<DeepseekV41Encoding> = LazyLock::new(DeepseekV41Encoding::new);
+static EMPTY_ADDED_VOCABULARY: LazyLock<AddedVocabulary> = LazyLock::new(AddedVocabulary::new);
 
 /// A prompt format that replaces the chat template.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum DeepSeek {
+pub enum DeepSeekPromptFormat {
     V32,
     V4,
     V41,
 }
 
-impl DeepSeek {
+impl DeepSeekPromptFormat {
     /// What the vendor puts between the parts of a message.
-    pub(super) const SEPARATOR: &str = "\n\n";
+    pub(super) const PART_SEPARATOR: &str = "\n\n";
 
-    /// Finds it by a `model_type` or a GGUF architecture.
-    pub(super) fn of(architecture: &str) -> Option<Self> {
+    /// Finds the prompt format of a `model_type` or a GGUF architecture.
+    pub(super) fn from_architecture(architecture: &str) -> Option<Self> {
         match architecture {
             "deepseek_v32" | "deepseek32" => Some(Self::V32),
             "deepseek_v4" | "deepseek4" => Some(Self::V4),
@@ -56,54 +56,54 @@ impl DeepSeek {
         }
     }
 
-    /// See [`crate::Text::places_late_system`].
-    pub(super) fn places_late_system(self) -> bool {
+    /// See [`crate::ModelTokenizer::supports_late_system_message`].
+    pub(super) fn supports_late_system_message(self) -> bool {
         self == Self::V41
     }
 
-    pub(super) fn knows_variable(self, name: &str) -> bool {
-        name == THINKING || (name == EFFORT && self != Self::V32)
+    pub(super) fn reads_variable(self, name: &str) -> bool {
+        name == THINKING_VARIABLE || (name == EFFORT_VARIABLE && self != Self::V32)
     }
 
-    /// See [`crate::Text::encode_chat_within`].
+    /// See [`crate::ModelTokenizer::encode_chat_with_limit`].
     pub(super) fn encode(
         self,
         tokenizer: &Tokenizer,
         chat: &Conversation,
-        most: usize,
-    ) -> Result<Vec<Token>, Error> {
+        max_tokens: usize,
+    ) -> Result<Vec<TokenId>, Error> {
         let (text, markers) = self.render(chat)?;
-        refuse_long(tokenizer, beginning(&text, most), most)?;
-        let plain = |text| {
+        check_prefix_length(tokenizer, probe_prefix(&text, max_tokens), max_tokens)?;
+        let encode_plain = |text| {
             special::tokenize(
                 tokenizer,
-                NO_MARKERS.extract_and_normalize(tokenizer.get_normalizer(), text),
+                EMPTY_ADDED_VOCABULARY.extract_and_normalize(tokenizer.get_normalizer(), text),
             )
             .map_err(|error| Error::Encode(error.to_string()))
         };
-        let (mut tokens, mut done) = (Vec::new(), 0);
+        let (mut tokens, mut consumed) = (Vec::new(), 0);
         for marker in markers {
             // The tokenizers of test models lack the markers, and encode them as plain text.
             if let Some(token) = tokenizer.token_to_id(&text[marker.clone()]) {
-                tokens.extend(plain(&text[done..marker.start])?);
+                tokens.extend(encode_plain(&text[consumed..marker.start])?);
                 tokens.push(token);
-                done = marker.end;
+                consumed = marker.end;
             }
         }
-        tokens.extend(plain(&text[done..])?);
+        tokens.extend(encode_plain(&text[consumed..])?);
         Ok(tokens)
     }
 
     /// The prompt, and where its markers are.
     fn render(self, chat: &Conversation) -> Result<(String, Vec<Range<usize>>), Error> {
-        let conversation = convert(chat)?;
+        let conversation = to_vendor_conversation(chat)?;
         let rendered = match self {
             Self::V32 => return Ok(v32::render(conversation, &chat.tools).into_parts()),
-            Self::V4 => V4.render_conversation(&conversation),
-            Self::V41 => V41.render_conversation(&conversation),
+            Self::V4 => V4_ENCODER.render_conversation(&conversation),
+            Self::V41 => V41_ENCODER.render_conversation(&conversation),
         };
         let mut images = rendered.image_sources.iter().zip(0..);
-        if !images.all(|(image, number)| *image == numbered(number)) {
+        if !images.all(|(image, number)| *image == numbered_image(number)) {
             return Err(Error::Image(
                 "results with images must be in the order of their calls",
             ));
@@ -112,16 +112,16 @@ impl DeepSeek {
     }
 }
 
-fn convert(chat: &Conversation) -> Result<vendor::Conversation, Error> {
+fn to_vendor_conversation(chat: &Conversation) -> Result<vendor::Conversation, Error> {
     let thinks = chat
-        .variables
-        .get(THINKING)
+        .template_variables
+        .get(THINKING_VARIABLE)
         .map_or(Some(true), Value::as_bool);
-    let thinks =
-        thinks.ok_or_else(|| Error::Refused(format!("`{THINKING}` must be true or false")))?;
+    let thinks = thinks
+        .ok_or_else(|| Error::Refused(format!("`{THINKING_VARIABLE}` must be true or false")))?;
     let effort = match chat
-        .variables
-        .get(EFFORT)
+        .template_variables
+        .get(EFFORT_VARIABLE)
         .map_or(Some("high"), Value::as_str)
     {
         Some("minimal" | "low") => ReasoningEffort::Low,
@@ -129,18 +129,18 @@ fn convert(chat: &Conversation) -> Result<vendor::Conversation, Error> {
         Some("max") => ReasoningEffort::Max,
         _ => {
             return Err(Error::Refused(format!(
-                "`{EFFORT}` must be low, high or max"
+                "`{EFFORT_VARIABLE}` must be low, high or max"
             )));
         }
     };
-    let mut images = 0..;
+    let mut image_numbers = 0..;
     let mut messages: Vec<_> = chat
         .messages
         .iter()
-        .filter_map(|one| message(one, thinks, &mut images))
+        .filter_map(|message| to_vendor_message(message, thinks, &mut image_numbers))
         .collect();
     match messages.last_mut() {
-        _ if !chat.continues => {}
+        _ if !chat.continues_last_message => {}
         Some(InputMessage::Assistant {
             tool_calls: None,
             prefix,
@@ -155,13 +155,13 @@ fn convert(chat: &Conversation) -> Result<vendor::Conversation, Error> {
     Ok(vendor::Conversation {
         messages,
         thinking_mode: thinks,
-        tools: chat.tools.iter().map(tool).collect(),
+        tools: chat.tools.iter().map(to_vendor_tool).collect(),
         // A grammar enforces a required call, which also works after thinking.
         tool_choice: ToolChoice::Auto,
         reasoning_effort: Some(effort),
         response_format: match &chat.format {
-            Some(Grammar::JsonObject) => ResponseFormat::JsonObject,
-            Some(Grammar::JsonSchema(schema)) => serde_json::from_str(schema)
+            Some(OutputGrammar::JsonObject) => ResponseFormat::JsonObject,
+            Some(OutputGrammar::JsonSchema(schema)) => serde_json::from_str(schema)
                 .map(ResponseFormat::JsonSchema)
                 .unwrap_or_default(),
             _ => ResponseFormat::Text,
@@ -169,8 +169,8 @@ fn convert(chat: &Conversation) -> Result<vendor::Conversation, Error> {
     })
 }
 
-/// Stands for an image, because the encoder reorders the results of tools.
-fn numbered(number: usize) -> ImageSource {
+/// A numbered placeholder for an image. The number is needed because the encoder reorders the results of tools.
+fn numbered_image(number: usize) -> ImageSource {
     ImageSource::Url {
         url: number.to_string(),
         detail: ImageDetail::High,
@@ -178,28 +178,32 @@ fn numbered(number: usize) -> ImageSource {
     }
 }
 
-/// Texts and images are parts alike.
-fn content(message: &Message) -> Prompt {
-    let (mut parts, mut done) = (Vec::new(), 0);
-    let places = message.attachments.iter().map(|image| Some(image.at));
-    for place in places.chain([None]) {
-        let end = place.unwrap_or(message.content.len());
-        let text = message.content.get(done..end);
+/// Joins a message's texts and images; both count as parts.
+fn join_parts(message: &ChatMessage) -> Prompt {
+    let (mut parts, mut consumed) = (Vec::new(), 0);
+    let offsets = message.attachments.iter().map(|image| Some(image.offset));
+    for offset in offsets.chain([None]) {
+        let end = offset.unwrap_or(message.content.len());
+        let text = message.content.get(consumed..end);
         if let Some(text) = text.filter(|text| !text.is_empty()) {
             parts.push(Prompt::plain(text));
-            done = end;
+            consumed = end;
         }
-        parts.extend(place.map(|_| Prompt::special(DeepSeekV41::MARKER)));
+        parts.extend(offset.map(|_| Prompt::special(DeepSeekV41Processor::IMAGE_MARKER)));
     }
-    Prompt::join(&parts, DeepSeek::SEPARATOR)
+    Prompt::join(&parts, DeepSeekPromptFormat::PART_SEPARATOR)
 }
 
-/// `images` gives the numbers of its images.
-fn message(message: &Message, thinks: bool, images: &mut RangeFrom<usize>) -> Option<InputMessage> {
-    let content = content(message);
-    let image_sources = images
+/// Converts a message. `image_numbers` supplies the numbers of its images.
+fn to_vendor_message(
+    message: &ChatMessage,
+    thinks: bool,
+    image_numbers: &mut RangeFrom<usize>,
+) -> Option<InputMessage> {
+    let content = join_parts(message);
+    let image_sources = image_numbers
         .take(message.attachments.len())
-        .map(numbered)
+        .map(numbered_image)
         .collect();
     let calls = message.calls.iter().map(|call| ToolCall {
         id: call.id.clone(),
@@ -212,22 +216,22 @@ fn message(message: &Message, thinks: bool, images: &mut RangeFrom<usize>) -> Op
         },
     });
     Some(match message.role {
-        Role::System | Role::Developer if content.is_empty() => return None,
-        Role::System | Role::Developer => InputMessage::System {
+        MessageRole::System | MessageRole::Developer if content.is_empty() => return None,
+        MessageRole::System | MessageRole::Developer => InputMessage::System {
             content,
             image_sources,
             tools: None,
         },
-        Role::User => InputMessage::User {
+        MessageRole::User => InputMessage::User {
             content,
             image_sources,
         },
-        Role::Tool => InputMessage::Tool {
+        MessageRole::Tool => InputMessage::Tool {
             content,
             image_sources,
             tool_call_id: message.call_id.clone(),
         },
-        Role::Assistant => InputMessage::Assistant {
+        MessageRole::Assistant => InputMessage::Assistant {
             content: content.into_parts().0,
             reasoning_content: thinks.then(|| message.reasoning.clone().unwrap_or_default()),
             tool_calls: (!message.calls.is_empty()).then(|| calls.collect()),
@@ -236,7 +240,7 @@ fn message(message: &Message, thinks: bool, images: &mut RangeFrom<usize>) -> Op
     })
 }
 
-fn tool(tool: &Tool) -> ToolDefinition {
+fn to_vendor_tool(tool: &ChatTool) -> ToolDefinition {
     let function = &tool.definition["function"];
     ToolDefinition {
         name: tool.name.clone(),

@@ -1,16 +1,16 @@
 //! The echo model's vocabulary: prompts are bytes, answers are words. It needs no files, so tests
 //! and benchmarks run anywhere.
 
-use izar_common::chat::{Message, Role, Token};
+use izar_common::chat::{ChatMessage, MessageRole, TokenId};
 
-use crate::decode::{Leading, Table};
+use crate::decode::{LeadingSpaces, TokenBytesTable};
 
 /// The first token that is a word; lower ones are bytes.
-pub const FIRST_WORD: Token = 256;
+pub const FIRST_WORD_TOKEN: TokenId = 256;
 
-/// The words of answers; token `FIRST_WORD + i` decodes to a space and `WORDS[i]`.
+/// The words of answers; token `FIRST_WORD_TOKEN + i` decodes to a space and `ANSWER_WORDS[i]`.
 #[rustfmt::skip]
-pub const WORDS: [&str; 256] = [
+pub const ANSWER_WORDS: [&str; 256] = [
     "the", "of", "and", "to", "in", "is", "you", "that", "it", "he", "was", "for", "on", "are", "as", "with",
     "his", "they", "at", "be", "this", "have", "from", "or", "one", "had", "by", "word", "but", "not", "what", "all",
     "were", "we", "when", "your", "can", "said", "there", "use", "an", "each", "which", "she", "do", "how", "their", "if",
@@ -29,39 +29,43 @@ pub const WORDS: [&str; 256] = [
     "paper", "together", "got", "group", "often", "run", "important", "until", "children", "side", "feet", "car", "mile", "night", "walk", "white",
 ];
 
-/// The length of its embeddings.
-pub const DIMENSIONS: u32 = 16;
+/// The length of the echo model's embeddings.
+pub const EMBEDDING_DIMENSIONS: u32 = 16;
 
 /// The total number of tokens.
-pub const VOCABULARY: u32 = FIRST_WORD + WORDS.len() as u32;
+pub const VOCAB_SIZE: u32 = FIRST_WORD_TOKEN + ANSWER_WORDS.len() as u32;
 
 /// A prompt's bytes.
-pub fn encode(text: &str) -> Vec<Token> {
-    text.bytes().map(Token::from).collect()
+pub fn encode(text: &str) -> Vec<TokenId> {
+    text.bytes().map(TokenId::from).collect()
 }
 
 /// The bytes of `role: content` lines.
-pub fn encode_chat(messages: &[Message]) -> Vec<Token> {
+pub fn encode_chat(messages: &[ChatMessage]) -> Vec<TokenId> {
     messages
         .iter()
-        .flat_map(|m| encode(&format!("{}: {}\n", role(m.role), m.content)))
+        .flat_map(|m| encode(&format!("{}: {}\n", role_name(m.role), m.content)))
         .collect()
 }
 
-fn role(role: Role) -> &'static str {
+fn role_name(role: MessageRole) -> &'static str {
     match role {
-        Role::System | Role::Developer => "system",
-        Role::User => "user",
-        Role::Assistant => "assistant",
-        Role::Tool => "tool",
+        MessageRole::System | MessageRole::Developer => "system",
+        MessageRole::User => "user",
+        MessageRole::Assistant => "assistant",
+        MessageRole::Tool => "tool",
     }
 }
 
-pub(super) fn table() -> Table {
+pub(super) fn token_table() -> TokenBytesTable {
     let bytes = (0..=u8::MAX).map(|byte| vec![byte]);
-    Table::from_pieces(
-        bytes.chain(WORDS.iter().map(|word| format!(" {word}").into_bytes())),
-        Leading::Keep,
+    TokenBytesTable::from_pieces(
+        bytes.chain(
+            ANSWER_WORDS
+                .iter()
+                .map(|word| format!(" {word}").into_bytes()),
+        ),
+        LeadingSpaces::Keep,
     )
 }
 
@@ -74,9 +78,12 @@ mod tests {
 
     #[test]
     fn words_are_distinct_and_plain() {
-        assert_eq!(WORDS.iter().collect::<HashSet<_>>().len(), WORDS.len());
+        assert_eq!(
+            ANSWER_WORDS.iter().collect::<HashSet<_>>().len(),
+            ANSWER_WORDS.len()
+        );
         assert!(
-            WORDS
+            ANSWER_WORDS
                 .iter()
                 .all(|w| w.bytes().all(|b| b.is_ascii_lowercase()))
         );
@@ -84,22 +91,27 @@ mod tests {
 
     #[test]
     fn bytes_and_words_decode() {
-        let text = Arc::new(crate::Text::new(&crate::Bundle::echo()).unwrap());
-        let mut decoder = text.decoder();
-        let tokens =
-            text.encode("é")
-                .unwrap()
-                .into_iter()
-                .chain([FIRST_WORD, FIRST_WORD + 255, VOCABULARY]);
+        let tokenizer =
+            Arc::new(crate::ModelTokenizer::new(&crate::TokenizerBundle::echo()).unwrap());
+        let mut decoder = tokenizer.detokenizer();
+        let tokens = tokenizer.encode("é").unwrap().into_iter().chain([
+            FIRST_WORD_TOKEN,
+            FIRST_WORD_TOKEN + 255,
+            VOCAB_SIZE,
+        ]);
         assert_eq!(
             tokens.map(|t| decoder.push(t)).collect::<String>(),
             "é the white"
         );
         assert_eq!(
-            (text.vocabulary(), text.eos().len(), text.has_chat()),
-            (VOCABULARY, 0, true)
+            (
+                tokenizer.vocab_size(),
+                tokenizer.eos().len(),
+                tokenizer.supports_chat()
+            ),
+            (VOCAB_SIZE, 0, true)
         );
-        let chat = vec![Message::new(Role::User, "hi")].into();
-        assert_eq!(text.encode_chat(&chat).unwrap(), encode("user: hi\n"));
+        let chat = vec![ChatMessage::new(MessageRole::User, "hi")].into();
+        assert_eq!(tokenizer.encode_chat(&chat).unwrap(), encode("user: hi\n"));
     }
 }

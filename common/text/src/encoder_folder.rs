@@ -1,28 +1,27 @@
-//! Reads the text bundle of an embedder or a reranker from a folder in the format of sentence-transformers.
+//! Reads the tokenizer bundle of an embedder or a reranker from a folder in the format of sentence-transformers.
 //!
-//! Such a folder lists its steps in `modules.json`: the encoder, pooling or scoring, and perhaps
-//! normalization. Steps and options that would change the vectors and are not supported are refused
-//! by name.
+//! Such a folder lists its steps in `modules.json`: the encoder, pooling or scoring, and perhaps normalization. Steps
+//! and options that would change the vectors and are not supported are refused by name.
 
 use std::path::Path;
 
-use izar_common::manifest::{BERT, XLM_ROBERTA};
+use izar_common::manifest::{BERT_ARCHITECTURE, XLM_ROBERTA_ARCHITECTURE};
 use izar_formats::model::encoder::has_classifier;
 use serde_json::{Value, json};
 
-use crate::bundle::{id_of, json, read};
-use crate::{Bundle, Embedding, Error, Pooling, Prompts, wordpiece};
+use crate::bundle::{find_token_id, read_json_file, read_text_file};
+use crate::{EmbeddingConfig, EmbeddingPrompts, Error, PoolingMode, TokenizerBundle, wordpiece};
 
-const CONFIG: &str = "config.json";
-const MODULES: &str = "modules.json";
-const OPTIONS: &str = "sentence_bert_config.json";
-const OLDER_OPTIONS: &str = "sentence_xlm-roberta_config.json";
-const PROMPTS: &str = "config_sentence_transformers.json";
-const TOKENIZER: &str = "tokenizer.json";
-const TOKENIZER_OPTIONS: &str = "tokenizer_config.json";
+const CONFIG_FILE: &str = "config.json";
+const MODULES_FILE: &str = "modules.json";
+const SENTENCE_CONFIG_FILE: &str = "sentence_bert_config.json";
+const LEGACY_SENTENCE_CONFIG_FILE: &str = "sentence_xlm-roberta_config.json";
+const PROMPTS_CONFIG_FILE: &str = "config_sentence_transformers.json";
+const TOKENIZER_FILE: &str = "tokenizer.json";
+const TOKENIZER_CONFIG_FILE: &str = "tokenizer_config.json";
 
 /// The prompt that Qwen3-Reranker was trained with. Its first folders state it only in their model card.
-const QWEN3_PAIR: &str = "<|im_start|>system\nJudge whether the Document meets the requirements based on the \
+const QWEN3_RERANKER_TEMPLATE: &str = "<|im_start|>system\nJudge whether the Document meets the requirements based on the \
     Query and the Instruct provided. Note that the answer can only be \"yes\" or \"no\".<|im_end|>\n\
     <|im_start|>user\n<Instruct>: {{ instruction or \
     'Given a web search query, retrieve relevant passages that answer the query' }}\n\
@@ -30,109 +29,117 @@ const QWEN3_PAIR: &str = "<|im_start|>system\nJudge whether the Document meets t
     <|im_start|>assistant\n<think>\n\n</think>{{ '\n\n' }}";
 
 /// A folder with the files that several decisions depend on.
-struct Folder<'a> {
+struct EncoderFolder<'a> {
     path: &'a Path,
     config: Value,
-    /// Each with the last part of its type, and its folder.
+    /// The modules of `modules.json`: the last part of each one's type, and its folder.
     modules: Vec<(String, String)>,
 }
 
-impl Bundle {
+impl TokenizerBundle {
     /// Whether a folder holds an embedder or a reranker. Some have the `config.json` of a language model.
     pub fn is_encoder_folder(path: &Path) -> Result<bool, Error> {
-        let folder = Folder::open(path)?;
-        Ok(folder.is_bidirectional() || folder.module("Pooling").is_some() || folder.ranks())
+        let folder = EncoderFolder::open(path)?;
+        Ok(folder.is_bidirectional()
+            || folder.module_config_path("Pooling").is_some()
+            || folder.is_reranker())
     }
 
-    /// Reads that of an embedder or a reranker.
+    /// Reads the bundle of an embedder or a reranker.
     pub fn from_encoder_folder(path: &Path) -> Result<Self, Error> {
-        let folder = Folder::open(path)?;
+        let folder = EncoderFolder::open(path)?;
         folder.refuse_unsupported()?;
-        let tokenizer_options = json(path, TOKENIZER_OPTIONS)?.unwrap_or_default();
-        let mut tokenizer = match json(path, TOKENIZER)? {
+        let tokenizer_config = read_json_file(path, TOKENIZER_CONFIG_FILE)?.unwrap_or_default();
+        let mut tokenizer = match read_json_file(path, TOKENIZER_FILE)? {
             Some(tokenizer) => tokenizer,
             None => {
-                let words =
-                    read(path, wordpiece::FILE)?.ok_or(Error::Missing { name: TOKENIZER })?;
-                wordpiece::tokenizer(&words, &tokenizer_options)?
+                let words = read_text_file(path, wordpiece::VOCAB_FILE)?.ok_or(Error::Missing {
+                    name: TOKENIZER_FILE,
+                })?;
+                wordpiece::build_tokenizer(&words, &tokenizer_config)?
             }
         };
-        let options = json(path, OPTIONS)?
-            .or(json(path, OLDER_OPTIONS)?)
+        let sentence_config = read_json_file(path, SENTENCE_CONFIG_FILE)?
+            .or(read_json_file(path, LEGACY_SENTENCE_CONFIG_FILE)?)
             .unwrap_or_default();
-        if options["processing_kwargs"]
+        if sentence_config["processing_kwargs"]
             .as_object()
             .is_some_and(|all| !all.is_empty())
             && !folder.is_bidirectional()
         {
             return Err(Error::Unsupported(format!(
-                "`processing_kwargs` in {OPTIONS}"
+                "`processing_kwargs` in {SENTENCE_CONFIG_FILE}"
             )));
         }
-        if options["do_lower_case"] == true && tokenizer["normalizer"]["lowercase"] != true {
+        if sentence_config["do_lower_case"] == true && tokenizer["normalizer"]["lowercase"] != true
+        {
             // BERT's own `lowercase` would strip accents too.
             let mut steps = vec![json!({"type": "Lowercase"}), tokenizer["normalizer"].take()];
             steps.retain(Value::is_object);
             tokenizer["normalizer"] = json!({"type": "Sequence", "normalizers": steps});
         }
 
-        let mut prompts = folder.prompts()?;
-        let (dimensions, pooling) = match folder.ranks() {
-            true => (1, folder.scoring(&tokenizer)?),
-            false => folder.pooling(&prompts)?,
+        let mut prompts = folder.read_prompts()?;
+        let (dimensions, pooling) = match folder.is_reranker() {
+            true => (1, folder.read_scoring(&tokenizer)?),
+            false => folder.read_pooling(&prompts)?,
         };
         if pooling.is_score() && !folder.is_bidirectional() {
-            prompts.pair_template = Some(folder.pair_template(&tokenizer_options)?);
+            prompts.pair_template = Some(folder.pair_template(&tokenizer_config)?);
         }
-        // Without a limit, the second is a number with 31 digits.
+        // If the model has no limit, `model_max_length` is a number with 31 digits.
         let limits = [
-            &options["max_seq_length"],
-            &tokenizer_options["model_max_length"],
+            &sentence_config["max_seq_length"],
+            &tokenizer_config["model_max_length"],
         ];
         Ok(Self {
-            embedding: Some(Embedding {
+            embedding: Some(EmbeddingConfig {
                 dimensions,
                 context: limits
                     .into_iter()
-                    .find_map(size)
+                    .find_map(as_u32)
                     .filter(|tokens| *tokens > 0),
                 pooling,
-                normalized: folder.module("Normalize").is_some() && !pooling.is_score(),
+                normalized: folder.module_config_path("Normalize").is_some() && !pooling.is_score(),
             }),
-            prompts: (prompts != Prompts::default()).then_some(prompts),
+            prompts: (prompts != EmbeddingPrompts::default()).then_some(prompts),
             tokenizer: Some(tokenizer),
             ..Self::echo()
         })
     }
 }
 
-impl<'a> Folder<'a> {
+impl<'a> EncoderFolder<'a> {
     fn open(path: &'a Path) -> Result<Self, Error> {
         Ok(Self {
             path,
-            config: json(path, CONFIG)?.ok_or(Error::Missing { name: CONFIG })?,
-            modules: modules(path)?,
+            config: read_json_file(path, CONFIG_FILE)?
+                .ok_or(Error::Missing { name: CONFIG_FILE })?,
+            modules: read_modules(path)?,
         })
     }
 
     fn is_bidirectional(&self) -> bool {
-        matches!(self.config["model_type"].as_str(), Some(BERT | XLM_ROBERTA))
+        matches!(
+            self.config["model_type"].as_str(),
+            Some(BERT_ARCHITECTURE | XLM_ROBERTA_ARCHITECTURE)
+        )
     }
 
-    /// The name of a module's configuration.
-    fn module(&self, wanted: &str) -> Option<String> {
-        let (_, folder) = self.modules.iter().find(|(kind, _)| kind == wanted)?;
-        Some(format!("{folder}/{CONFIG}"))
+    /// The path of a module's `config.json`, if the folder has that module.
+    fn module_config_path(&self, module_type: &str) -> Option<String> {
+        let (_, folder) = self.modules.iter().find(|(kind, _)| kind == module_type)?;
+        Some(format!("{folder}/{CONFIG_FILE}"))
     }
 
-    fn required(&self, name: &str) -> Result<Value, Error> {
-        json(self.path, name)?.ok_or_else(|| malformed(name, "it is missing"))
+    fn read_required(&self, name: &str) -> Result<Value, Error> {
+        read_json_file(self.path, name)?.ok_or_else(|| malformed(name, "it is missing"))
     }
 
-    fn ranks(&self) -> bool {
+    fn is_reranker(&self) -> bool {
         let is_tagged = || {
             // A model card that cannot be read must not stop the import of a language model.
-            let card = read(self.path, "README.md")
+            let card = read_text_file(self.path, "README.md")
                 .ok()
                 .flatten()
                 .unwrap_or_default();
@@ -142,7 +149,7 @@ impl<'a> Folder<'a> {
         };
         let is_bare_qwen3 = self.config["model_type"] == "qwen3" && self.modules.is_empty();
         has_classifier(&self.config["architectures"])
-            || (self.module("LogitScore").is_some() && !self.is_bidirectional())
+            || (self.module_config_path("LogitScore").is_some() && !self.is_bidirectional())
             || (is_bare_qwen3 && (self.config["is_original_qwen3_reranker"] == true || is_tagged()))
     }
 
@@ -154,7 +161,7 @@ impl<'a> Folder<'a> {
             .find(|(kind, _)| !known.contains(&&**kind))
         {
             return Err(Error::Unsupported(format!(
-                "the module {kind} in {MODULES}"
+                "the module {kind} in {MODULES_FILE}"
             )));
         }
         if self
@@ -165,36 +172,40 @@ impl<'a> Folder<'a> {
             > 1
         {
             return Err(Error::Unsupported(format!(
-                "a second module Pooling in {MODULES}"
+                "a second module Pooling in {MODULES_FILE}"
             )));
         }
         // Such code usually lets each token see the later ones.
         if !self.is_bidirectional() && !self.config["auto_map"]["AutoModel"].is_null() {
             return Err(Error::Unsupported(format!(
-                "an encoder with code of its own (`auto_map` in {CONFIG})"
+                "an encoder with code of its own (`auto_map` in {CONFIG_FILE})"
             )));
         }
         Ok(())
     }
 
-    fn prompts(&self) -> Result<Prompts, Error> {
-        let file = json(self.path, PROMPTS)?.unwrap_or_default();
+    fn read_prompts(&self) -> Result<EmbeddingPrompts, Error> {
+        let file = read_json_file(self.path, PROMPTS_CONFIG_FILE)?.unwrap_or_default();
         let all = file["prompts"].as_object().into_iter().flatten();
-        let mut prompts = Prompts {
+        let mut prompts = EmbeddingPrompts {
             named: all
                 .filter_map(|(name, text)| Some((name.clone(), text.as_str()?.to_owned())))
                 .collect(),
-            ..Prompts::default()
+            ..EmbeddingPrompts::default()
         };
         match file["default_prompt_name"].as_str() {
             Some(name) => {
-                let unknown =
-                    || malformed(PROMPTS, "`default_prompt_name` names none of its `prompts`");
+                let unknown = || {
+                    malformed(
+                        PROMPTS_CONFIG_FILE,
+                        "`default_prompt_name` names none of its `prompts`",
+                    )
+                };
                 prompts.default = prompts.named.get(name).ok_or_else(unknown)?.clone();
             }
-            // Version 0.1.0 imports these without prompts. With them, the same folder would become
-            // another revision, which its knowledge bases refuse.
-            None if self.config["model_type"] == BERT => prompts.named.clear(),
+            // Version 0.1.0 imports BERT models without prompts. With prompts, the same folder would become another
+            // revision, which its knowledge bases refuse.
+            None if self.config["model_type"] == BERT_ARCHITECTURE => prompts.named.clear(),
             None => {}
         }
         if prompts.named.values().all(String::is_empty) {
@@ -204,25 +215,25 @@ impl<'a> Folder<'a> {
     }
 
     /// Returns the length of the vectors, and how they are made.
-    fn pooling(&self, prompts: &Prompts) -> Result<(u32, Pooling), Error> {
-        let Some(name) = self.module("Pooling") else {
+    fn read_pooling(&self, prompts: &EmbeddingPrompts) -> Result<(u32, PoolingMode), Error> {
+        let Some(name) = self.module_config_path("Pooling") else {
             // sentence-transformers would take the mean of any model. That is safe only for a base model,
             // whose folder cannot have lost its modules.
             let architecture = self.config["architectures"][0].as_str().unwrap_or_default();
-            return match size(&self.config["hidden_size"]) {
+            return match as_u32(&self.config["hidden_size"]) {
                 _ if !self.modules.is_empty() => {
-                    Err(malformed(MODULES, "it has no module for pooling"))
+                    Err(malformed(MODULES_FILE, "it has no module for pooling"))
                 }
                 Some(hidden) if architecture.ends_with("ForMaskedLM") => {
-                    Ok((hidden, Pooling::Mean))
+                    Ok((hidden, PoolingMode::Mean))
                 }
-                _ => Err(Error::Missing { name: MODULES }),
+                _ => Err(Error::Missing { name: MODULES_FILE }),
             };
         };
-        let config = self.required(&name)?;
-        let pooling = pooling(&name, &config)?;
+        let config = self.read_required(&name)?;
+        let pooling = parse_pooling_mode(&name, &config)?;
         if config["include_prompt"] == false
-            && pooling != Pooling::Last
+            && pooling != PoolingMode::Last
             && !prompts.named.is_empty()
         {
             return Err(Error::Unsupported(format!(
@@ -231,102 +242,103 @@ impl<'a> Folder<'a> {
         }
         let dimensions = ["word_embedding_dimension", "embedding_dimension"]
             .into_iter()
-            .find_map(|key| size(&config[key]))
+            .find_map(|key| as_u32(&config[key]))
             .ok_or_else(|| malformed(&name, "`word_embedding_dimension` is missing"))?;
         Ok((dimensions, pooling))
     }
 
-    fn scoring(&self, tokenizer: &Value) -> Result<Pooling, Error> {
+    fn read_scoring(&self, tokenizer: &Value) -> Result<PoolingMode, Error> {
         let token = |text| {
-            id_of(tokenizer, text)
-                .ok_or_else(|| malformed(TOKENIZER, &format!("it has no token {text}")))
+            find_token_id(tokenizer, text)
+                .ok_or_else(|| malformed(TOKENIZER_FILE, &format!("it has no token {text}")))
         };
         if self.is_bidirectional() {
-            let separator = id_of(tokenizer, "[SEP]").map_or_else(|| token("</s>"), Ok)?;
-            return Ok(Pooling::Score { separator });
+            let separator = find_token_id(tokenizer, "[SEP]").map_or_else(|| token("</s>"), Ok)?;
+            return Ok(PoolingMode::Score { separator });
         }
         if has_classifier(&self.config["architectures"])
             && self.config["classifier_from_token"].is_null()
         {
-            return Ok(Pooling::LastScore);
+            return Ok(PoolingMode::LastScore);
         }
-        let (name, yes, no) = match self.module("LogitScore") {
+        let (name, yes, no) = match self.module_config_path("LogitScore") {
             Some(name) => {
-                let config = self.required(&name)?;
+                let config = self.read_required(&name)?;
                 (
                     name,
-                    size(&config["true_token_id"]),
-                    size(&config["false_token_id"]),
+                    as_u32(&config["true_token_id"]),
+                    as_u32(&config["false_token_id"]),
                 )
             }
             None => (
-                TOKENIZER.to_owned(),
+                TOKENIZER_FILE.to_owned(),
                 Some(token("yes")?),
                 Some(token("no")?),
             ),
         };
-        let yes = yes.filter(|_| yes.max(no) < size(&self.config["vocab_size"]));
+        let yes = yes.filter(|_| yes.max(no) < as_u32(&self.config["vocab_size"]));
         let yes = yes.ok_or_else(|| {
             malformed(
                 &name,
                 "`true_token_id` or `false_token_id` is no token of the model",
             )
         })?;
-        Ok(Pooling::Verdict { yes, no })
+        Ok(PoolingMode::Verdict { yes, no })
     }
 
-    fn pair_template(&self, tokenizer_options: &Value) -> Result<String, Error> {
-        const FILE: &str = "chat_template.jinja";
-        let own = read(self.path, FILE)?;
-        let own = own
+    fn pair_template(&self, tokenizer_config: &Value) -> Result<String, Error> {
+        const CHAT_TEMPLATE_FILE: &str = "chat_template.jinja";
+        let folder_template = read_text_file(self.path, CHAT_TEMPLATE_FILE)?;
+        let folder_template = folder_template
             .as_deref()
-            .or(tokenizer_options["chat_template"].as_str());
-        own.filter(|template| template.to_lowercase().contains("document"))
-            .or((self.config["model_type"] == "qwen3").then_some(QWEN3_PAIR))
+            .or(tokenizer_config["chat_template"].as_str());
+        folder_template
+            .filter(|template| template.to_lowercase().contains("document"))
+            .or((self.config["model_type"] == "qwen3").then_some(QWEN3_RERANKER_TEMPLATE))
             .map(str::to_owned)
             .ok_or_else(|| {
                 malformed(
-                    FILE,
+                    CHAT_TEMPLATE_FILE,
                     "a reranker needs one for the roles `query` and `document`",
                 )
             })
     }
 }
 
-/// Reads [`Folder::modules`]. Rerankers often have none.
-fn modules(folder: &Path) -> Result<Vec<(String, String)>, Error> {
-    let text = read(folder, MODULES)?.unwrap_or_else(|| "[]".into());
+/// Reads [`EncoderFolder::modules`]. Rerankers often have none.
+fn read_modules(folder: &Path) -> Result<Vec<(String, String)>, Error> {
+    let text = read_text_file(folder, MODULES_FILE)?.unwrap_or_else(|| "[]".into());
     let modules: Vec<Value> =
-        serde_json::from_str(&text).map_err(|error| malformed(MODULES, &error.to_string()))?;
+        serde_json::from_str(&text).map_err(|error| malformed(MODULES_FILE, &error.to_string()))?;
     let word = |value: &Value| value.as_str().map(str::to_owned);
-    let one = |module: &Value| {
+    let parse_module = |module: &Value| {
         let kind = word(&module["type"])?;
         let kind = kind.rsplit('.').next().unwrap_or_default().to_owned();
         Some((kind, word(&module["path"])?))
     };
     modules
         .iter()
-        .map(one)
+        .map(parse_module)
         .collect::<Option<_>>()
-        .ok_or_else(|| malformed(MODULES, "a module has no `type` or `path`"))
+        .ok_or_else(|| malformed(MODULES_FILE, "a module has no `type` or `path`"))
 }
 
 /// Reads the pooling: a flag for each kind, or one word in newer files.
-fn pooling(name: &str, config: &Value) -> Result<Pooling, Error> {
-    const FLAG: &str = "pooling_mode_";
+fn parse_pooling_mode(name: &str, config: &Value) -> Result<PoolingMode, Error> {
+    const POOLING_FLAG_PREFIX: &str = "pooling_mode_";
     let flags = config.as_object().into_iter().flatten();
     let mut modes: Vec<&str> = flags
         .filter(|(_, value)| **value == Value::Bool(true))
-        .filter_map(|(key, _)| key.strip_prefix(FLAG))
+        .filter_map(|(key, _)| key.strip_prefix(POOLING_FLAG_PREFIX))
         .collect();
     match &config["pooling_mode"] {
         Value::Array(several) => modes.extend(several.iter().filter_map(Value::as_str)),
-        one => modes.extend(one.as_str()),
+        mode => modes.extend(mode.as_str()),
     }
     match modes[..] {
-        ["mean_tokens" | "mean"] => Ok(Pooling::Mean),
-        ["cls_token" | "cls"] => Ok(Pooling::First),
-        ["lasttoken"] => Ok(Pooling::Last),
+        ["mean_tokens" | "mean"] => Ok(PoolingMode::Mean),
+        ["cls_token" | "cls"] => Ok(PoolingMode::First),
+        ["lasttoken"] => Ok(PoolingMode::Last),
         [] => Err(malformed(name, "it names no kind of pooling")),
         _ => Err(Error::Unsupported(format!(
             "pooling by {} in {name}",
@@ -335,7 +347,7 @@ fn pooling(name: &str, config: &Value) -> Result<Pooling, Error> {
     }
 }
 
-fn size(value: &Value) -> Option<u32> {
+fn as_u32(value: &Value) -> Option<u32> {
     value.as_u64().and_then(|n| u32::try_from(n).ok())
 }
 
@@ -351,13 +363,13 @@ mod tests {
     use super::*;
 
     /// Reads a folder whose files were changed by `change`.
-    fn read_changed(change: impl Fn(&str, &mut Value)) -> Result<Embedding, String> {
+    fn read_changed(change: impl Fn(&str, &mut Value)) -> Result<EmbeddingConfig, String> {
         let folder = tempfile::tempdir().unwrap();
         std::fs::create_dir(folder.path().join("1_Pooling")).unwrap();
         let module = |kind: &str, path: &str| json!({"type": format!("sentence_transformers.models.{kind}"), "path": path});
         for (name, mut value) in [
             (
-                MODULES,
+                MODULES_FILE,
                 json!([
                     module("Transformer", ""),
                     module("Pooling", "1_Pooling"),
@@ -369,43 +381,46 @@ mod tests {
                 json!({"word_embedding_dimension": 384, "pooling_mode_cls_token": false, "pooling_mode_mean_tokens": true}),
             ),
             (
-                OPTIONS,
+                SENTENCE_CONFIG_FILE,
                 json!({"max_seq_length": 256, "do_lower_case": false}),
             ),
-            (PROMPTS, json!({"prompts": {}, "default_prompt_name": null})),
-            (TOKENIZER_OPTIONS, json!({"model_max_length": 512})),
-            (TOKENIZER, json!({})),
-            (CONFIG, json!({"model_type": "bert"})),
+            (
+                PROMPTS_CONFIG_FILE,
+                json!({"prompts": {}, "default_prompt_name": null}),
+            ),
+            (TOKENIZER_CONFIG_FILE, json!({"model_max_length": 512})),
+            (TOKENIZER_FILE, json!({})),
+            (CONFIG_FILE, json!({"model_type": "bert"})),
         ] {
             change(name, &mut value);
             std::fs::write(folder.path().join(name), value.to_string()).unwrap();
         }
-        let bundle =
-            Bundle::from_encoder_folder(folder.path()).map_err(|error| error.to_string())?;
+        let bundle = TokenizerBundle::from_encoder_folder(folder.path())
+            .map_err(|error| error.to_string())?;
         Ok(bundle.embedding.unwrap())
     }
 
     #[test]
     fn a_folder_of_sentence_transformers_says_what_a_vector_is() {
-        let whole = Embedding {
+        let whole = EmbeddingConfig {
             dimensions: 384,
             context: Some(256),
-            pooling: Pooling::Mean,
+            pooling: PoolingMode::Mean,
             normalized: true,
         };
         assert_eq!(read_changed(|_, _| {}), Ok(whole));
         let first = read_changed(|name, value| match name {
-            MODULES => drop(value.as_array_mut().unwrap().pop()),
+            MODULES_FILE => drop(value.as_array_mut().unwrap().pop()),
             "1_Pooling/config.json" => {
                 *value = json!({"embedding_dimension": 8, "pooling_mode": "cls"})
             }
-            TOKENIZER_OPTIONS => {}
+            TOKENIZER_CONFIG_FILE => {}
             _ => *value = json!({}),
         });
-        let expected = Embedding {
+        let expected = EmbeddingConfig {
             dimensions: 8,
             context: Some(512),
-            pooling: Pooling::First,
+            pooling: PoolingMode::First,
             normalized: false,
         };
         assert_eq!(first, Ok(expected));
@@ -425,10 +440,13 @@ mod tests {
         assert!(refused(pooling, "pooling_mode_max_tokens", true.into()).contains("max_tokens"));
         assert!(refused(pooling, "pooling_mode", json!(["mean", "max"])).contains("and max"));
         assert!(refused(pooling, "word_embedding_dimension", Value::Null).contains("is missing"));
-        assert!(refused(PROMPTS, "default_prompt_name", "query".into()).contains("default_prompt"));
+        assert!(
+            refused(PROMPTS_CONFIG_FILE, "default_prompt_name", "query".into())
+                .contains("default_prompt")
+        );
         for kind in ["Dense", "Pooling"] {
             let bundle = read_changed(|name, value| {
-                if name == MODULES {
+                if name == MODULES_FILE {
                     value[2]["type"] = format!("sentence_transformers.models.{kind}").into();
                 }
             });

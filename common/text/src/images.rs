@@ -8,24 +8,24 @@
 //! image it stands for. So the template first sees each image as a private character in the text, which
 //! shows where it ends up.
 
-use izar_common::chat::{Conversation, Token};
-use izar_common::image::{Image, is_placeholder};
-use izar_vision::Processor;
+use izar_common::chat::{Conversation, TokenId};
+use izar_common::image::{DecodedImage, is_placeholder};
+use izar_vision::ImageProcessor;
 use tokenizers::Tokenizer;
 
-use crate::special::{self, Guard};
+use crate::special::{self, SpecialTokenEscaper};
 use crate::{Error, template};
 
 /// How a model's prompts show images.
-pub(super) struct Vision {
-    pub processor: Processor,
-    pub marker: Token,
+pub(super) struct ImagePrompter {
+    pub processor: ImageProcessor,
+    pub image_token: TokenId,
 }
 
-/// A conversation whose messages have a private character in the place of each image.
-pub(super) struct Marked {
+/// A conversation whose messages have a private-use character in the place of each image.
+pub(super) struct ImageMarkedChat {
     pub chat: Conversation,
-    /// In the order of the images.
+    /// The private-use characters, in the order of the images.
     marks: Vec<char>,
 }
 
@@ -34,19 +34,19 @@ pub(super) fn count(chat: &Conversation) -> usize {
     messages.map(|message| message.attachments.len()).sum()
 }
 
-impl Vision {
+impl ImagePrompter {
     pub(super) fn new(
-        processor: &Processor,
+        processor: &ImageProcessor,
         tokenizer: &Tokenizer,
-        guard: &Guard,
+        escaper: &SpecialTokenEscaper,
     ) -> Result<Self, Error> {
         let name = processor.marker();
-        // Otherwise a message could contain it.
+        // The marker must be a control token. Otherwise a message could contain it.
         let marker = tokenizer.token_to_id(name);
-        let marker = marker.filter(|token| guard.is_marker(*token));
+        let marker = marker.filter(|token| escaper.is_marker(*token));
         Ok(Self {
             processor: processor.clone(),
-            marker: marker.ok_or_else(|| {
+            image_token: marker.ok_or_else(|| {
                 Error::Tokenizer(format!("it lacks `{name}`, the special token for images"))
             })?,
         })
@@ -56,13 +56,13 @@ impl Vision {
     /// characters that it is given into image parts.
     pub(super) fn render(
         &self,
-        marked: &Marked,
+        marked: &ImageMarkedChat,
         render: impl Fn(&[char]) -> Result<String, Error>,
     ) -> Result<String, Error> {
         let marks = &marked.marks[..];
         let as_text = render(&[])?;
-        let shown = as_text.chars().filter(|c| marks.contains(c));
-        if !shown.eq(marks.iter().copied()) {
+        let rendered_marks = as_text.chars().filter(|c| marks.contains(c));
+        if !rendered_marks.eq(marks.iter().copied()) {
             return Err(Error::Image(
                 "the chat template leaves out, repeats or moves a message that has one; put images \
                  into messages of the user",
@@ -74,7 +74,7 @@ impl Vision {
             }
             Err(refusal @ Error::Refused(_)) => Err(refusal),
             // The template expects only text in some role, such as a tool's.
-            _ => Ok(as_text.replace(marks, self.processor.written())),
+            _ => Ok(as_text.replace(marks, self.processor.template_text())),
         }
     }
 
@@ -82,18 +82,18 @@ impl Vision {
     pub(super) fn expand(
         &self,
         tokenizer: &Tokenizer,
-        prompt: &[Token],
+        prompt: &[TokenId],
         chat: &Conversation,
-    ) -> Result<Vec<Token>, Error> {
-        let markers = prompt.iter().filter(|t| **t == self.marker).count();
+    ) -> Result<Vec<TokenId>, Error> {
+        let markers = prompt.iter().filter(|t| **t == self.image_token).count();
         if count(chat) != chat.images.len() || markers != chat.images.len() {
             return Err(Error::Image("the prompt has no place for one of them"));
         }
 
-        let mut texts = prompt.split(|token| *token == self.marker);
+        let mut texts = prompt.split(|token| *token == self.image_token);
         let mut tokens = texts.next().unwrap_or_default().to_vec();
         for (image, text) in chat.images.iter().zip(texts) {
-            tokens.extend(self.tokens_of(tokenizer, image)?);
+            tokens.extend(self.image_tokens(tokenizer, image)?);
             tokens.extend(text);
         }
         Ok(tokens)
@@ -103,16 +103,16 @@ impl Vision {
     pub(super) fn collapse(
         &self,
         tokenizer: &Tokenizer,
-        mut prompt: &[Token],
-        images: &[Image],
-    ) -> Option<Vec<Token>> {
-        let first = |tokens: &[Token]| tokens.iter().copied().position(is_placeholder);
+        mut prompt: &[TokenId],
+        images: &[DecodedImage],
+    ) -> Option<Vec<TokenId>> {
+        let first = |tokens: &[TokenId]| tokens.iter().copied().position(is_placeholder);
         let mut tokens = Vec::new();
         for image in images {
-            let expanded = self.tokens_of(tokenizer, image).ok()?;
+            let expanded = self.image_tokens(tokenizer, image).ok()?;
             let start = first(prompt)?.checked_sub(first(&expanded)?)?;
             tokens.extend(&prompt[..start]);
-            tokens.push(self.marker);
+            tokens.push(self.image_token);
             prompt = prompt[start..].strip_prefix(&expanded[..])?;
         }
         tokens.extend(prompt);
@@ -120,11 +120,18 @@ impl Vision {
     }
 
     /// The placeholders of an image, with the tokens around and between them.
-    fn tokens_of(&self, tokenizer: &Tokenizer, image: &Image) -> Result<Vec<Token>, Error> {
-        let spelled = tokenizer.encode_fast(self.processor.spell(image), false);
-        let spelled = spelled.map_err(|e| Error::Encode(e.to_string()))?;
-        let mut tokens = spelled.get_ids().to_vec();
-        let markers: Vec<_> = tokens.iter_mut().filter(|t| **t == self.marker).collect();
+    fn image_tokens(
+        &self,
+        tokenizer: &Tokenizer,
+        image: &DecodedImage,
+    ) -> Result<Vec<TokenId>, Error> {
+        let encoding = tokenizer.encode_fast(self.processor.expand_marker(image), false);
+        let encoding = encoding.map_err(|e| Error::Encode(e.to_string()))?;
+        let mut tokens = encoding.get_ids().to_vec();
+        let markers: Vec<_> = tokens
+            .iter_mut()
+            .filter(|t| **t == self.image_token)
+            .collect();
         if markers.len() != image.tokens as usize {
             return Err(Error::Image("one was prepared for another model"));
         }
@@ -135,25 +142,27 @@ impl Vision {
     }
 }
 
-impl Marked {
+impl ImageMarkedChat {
     pub(super) fn new(chat: &Conversation) -> Result<Self, Error> {
-        let texts = template::texts(chat);
-        let mut free = special::free_characters(texts.iter().map(|text| &**text));
+        let texts = template::client_texts(chat);
+        let mut unused_chars = special::unused_private_chars(texts.iter().map(|text| &**text));
 
         let mut chat = chat.clone();
         let mut marks = Vec::new();
         for message in &mut chat.messages {
             let text = std::mem::take(&mut message.content);
-            let mut done = 0;
+            let mut consumed = 0;
             for attachment in &message.attachments {
-                let before = text.get(done..attachment.at);
+                let before = text.get(consumed..attachment.offset);
                 message.content += before.ok_or(Error::Image("one is outside its message"))?;
-                let mark = free.next().ok_or_else(special::exhausted)?;
+                let mark = unused_chars
+                    .next()
+                    .ok_or_else(special::no_private_chars_left)?;
                 message.content.push(mark);
                 marks.push(mark);
-                done = attachment.at;
+                consumed = attachment.offset;
             }
-            message.content += &text[done..];
+            message.content += &text[consumed..];
         }
         Ok(Self { chat, marks })
     }

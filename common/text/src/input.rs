@@ -1,27 +1,27 @@
-//! Encodes and decodes texts that are not part of an answer: the inputs of embedding models, and
-//! what `/tokenize` and `/detokenize` are asked for.
+//! Encodes and decodes texts that are not part of an answer: the inputs of embedding models, and the requests to
+//! `/tokenize` and `/detokenize`.
 
 use std::sync::Arc;
 
-use izar_common::chat::Token;
+use izar_common::chat::TokenId;
 
-use crate::{Error, Text};
+use crate::{Error, ModelTokenizer};
 
-impl Text {
-    /// Encodes a text like [`Text::encode`], and keeps at most `most` tokens: its first ones, and
-    /// those that the model expects at the end of every input, such as `[SEP]`.
-    pub fn encode_beginning(&self, text: &str, most: usize) -> Result<Vec<Token>, Error> {
+impl ModelTokenizer {
+    /// Encodes a text like [`ModelTokenizer::encode`], and keeps at most `max_tokens`: its first tokens, and those that
+    /// the model expects at the end of every input, such as `[SEP]`.
+    pub fn encode_truncated(&self, text: &str, max_tokens: usize) -> Result<Vec<TokenId>, Error> {
         let tokens = self.encode(text)?;
-        if tokens.len() <= most {
+        if tokens.len() <= max_tokens {
             return Ok(tokens);
         }
-        let last = self.last_tokens()?;
-        Ok(cut(tokens, last, most))
+        let suffix_len = self.suffix_token_count()?;
+        Ok(truncate_keeping_suffix(tokens, suffix_len, max_tokens))
     }
 
     /// The text of any tokens, with the names of special ones.
-    pub fn decode(self: &Arc<Self>, tokens: &[Token]) -> String {
-        let (mut decoder, mut out) = (self.decoder(), String::new());
+    pub fn decode(self: &Arc<Self>, tokens: &[TokenId]) -> String {
+        let (mut decoder, mut out) = (self.detokenizer(), String::new());
         for token in tokens {
             if self.token_bytes(*token).is_empty() {
                 out.push_str(&decoder.finish());
@@ -35,49 +35,59 @@ impl Text {
     }
 
     /// How many tokens the model expects after every text.
-    fn last_tokens(&self) -> Result<usize, Error> {
-        let (without, with) = (self.encode_part("a")?, self.encode("a")?);
-        let text = with
-            .windows(without.len().max(1))
-            .rposition(|part| part == without);
-        Ok(text.map_or(0, |at| with.len() - at - without.len()))
+    fn suffix_token_count(&self) -> Result<usize, Error> {
+        let (bare, framed) = (self.encode_fragment("a")?, self.encode("a")?);
+        let text = framed
+            .windows(bare.len().max(1))
+            .rposition(|part| part == bare);
+        Ok(text.map_or(0, |at| framed.len() - at - bare.len()))
     }
 }
 
-/// Removes tokens before the `last` ones until `most` are left.
-fn cut(mut tokens: Vec<Token>, last: usize, most: usize) -> Vec<Token> {
-    let last = last.min(most);
-    let end = tokens.len() - last;
-    tokens.drain(most - last..end);
+/// Removes tokens before the last `suffix_len` ones until `max_tokens` are left.
+fn truncate_keeping_suffix(
+    mut tokens: Vec<TokenId>,
+    suffix_len: usize,
+    max_tokens: usize,
+) -> Vec<TokenId> {
+    let suffix_len = suffix_len.min(max_tokens);
+    let end = tokens.len() - suffix_len;
+    tokens.drain(max_tokens - suffix_len..end);
     tokens
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Bundle, echo};
+    use crate::{TokenizerBundle, echo};
 
     #[test]
     fn a_text_is_cut_before_the_tokens_that_end_it() {
-        assert_eq!(cut(vec![1, 7, 8, 9, 2], 1, 3), [1, 7, 2]);
-        assert_eq!(cut(vec![7, 8, 9], 0, 2), [7, 8]);
-        assert_eq!(cut(vec![1, 7, 2, 3], 2, 1), [3]);
+        assert_eq!(
+            truncate_keeping_suffix(vec![1, 7, 8, 9, 2], 1, 3),
+            [1, 7, 2]
+        );
+        assert_eq!(truncate_keeping_suffix(vec![7, 8, 9], 0, 2), [7, 8]);
+        assert_eq!(truncate_keeping_suffix(vec![1, 7, 2, 3], 2, 1), [3]);
     }
 
     #[test]
     fn a_short_text_is_not_cut() {
-        let text = Text::new(&Bundle::echo()).unwrap();
+        let tokenizer = ModelTokenizer::new(&TokenizerBundle::echo()).unwrap();
         assert_eq!(
-            text.encode_beginning("abc", 3).unwrap(),
+            tokenizer.encode_truncated("abc", 3).unwrap(),
             echo::encode("abc")
         );
-        assert_eq!(text.encode_beginning("abc", 2).unwrap(), echo::encode("ab"));
+        assert_eq!(
+            tokenizer.encode_truncated("abc", 2).unwrap(),
+            echo::encode("ab")
+        );
     }
 
     #[test]
     fn decoding_returns_the_text_that_was_encoded() {
-        let text = Arc::new(Text::new(&Bundle::echo()).unwrap());
-        assert_eq!(text.decode(&echo::encode("naïve €")), "naïve €");
-        assert_eq!(text.decode(&echo::encode("€")[..2]), "\u{fffd}");
+        let tokenizer = Arc::new(ModelTokenizer::new(&TokenizerBundle::echo()).unwrap());
+        assert_eq!(tokenizer.decode(&echo::encode("naïve €")), "naïve €");
+        assert_eq!(tokenizer.decode(&echo::encode("€")[..2]), "\u{fffd}");
     }
 }

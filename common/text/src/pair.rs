@@ -3,71 +3,75 @@
 //! A pair that is too long loses the end of its longer text first, as by `longest_first` in transformers. Its
 //! markers and its template always stay whole, because the score is read from them.
 
-use izar_common::chat::Token;
+use izar_common::chat::TokenId;
 use tokenizers::PostProcessor;
 
-use crate::{Error, Language, Model, Pooling, Text};
+use crate::{Error, LoadedTokenizer, ModelTokenizer, PoolingMode, TokenizerBackend};
 
 /// The markers of BERT's `[CLS] query [SEP] document [SEP]`. RoBERTa has two separators in the middle.
-const BERT_MARKERS: usize = 3;
+const BERT_PAIR_SPECIAL_TOKENS: usize = 3;
 
 /// In a template, the ends of both texts can merge with their neighbours, which saves about this many tokens.
-const MERGED_TOKENS: usize = 4;
+const PAIR_MERGE_SLACK_TOKENS: usize = 4;
 
 /// A query that is ready to be paired with documents.
-pub struct Query<'a> {
-    model: &'a Model,
+pub struct RerankQuery<'a> {
+    model: &'a LoadedTokenizer,
     instruction: &'a str,
-    text: Tokenized<'a>,
-    /// A pair of empty texts.
-    frame: Vec<Token>,
+    text: TokenizedText<'a>,
+    /// The tokens of a pair of empty texts.
+    empty_pair: Vec<TokenId>,
 }
 
 /// A query with one document.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Pair {
-    pub tokens: Vec<Token>,
+pub struct RerankPair {
+    pub tokens: Vec<TokenId>,
     /// Whether a text was cut to make the pair fit.
-    pub is_cut: bool,
+    pub is_truncated: bool,
 }
 
-struct Tokenized<'a> {
+struct TokenizedText<'a> {
     text: &'a str,
-    /// Each with the byte at which it begins.
-    tokens: Vec<(Token, usize)>,
+    /// Each token with the byte offset at which it begins.
+    tokens: Vec<(TokenId, usize)>,
 }
 
-impl Text {
+impl ModelTokenizer {
     /// Whether the model has a template for pairs, which is the only place for an instruction.
-    pub fn reads_instruction(&self) -> bool {
-        matches!(&self.language, Language::Model(model) if model.pair_template.is_some())
+    pub fn accepts_instruction(&self) -> bool {
+        matches!(&self.backend, TokenizerBackend::Model(model) if model.pair_template.is_some())
     }
 
-    /// Prepares the first `most` tokens of a query for a cross-encoder.
-    pub fn query<'a>(
+    /// Prepares the first `max_tokens` of a query for a cross-encoder.
+    pub fn rerank_query<'a>(
         &'a self,
         text: &'a str,
-        most: usize,
+        max_tokens: usize,
         instruction: Option<&'a str>,
-    ) -> Result<Query<'a>, Error> {
-        let Language::Model(model) = &self.language else {
+    ) -> Result<RerankQuery<'a>, Error> {
+        let TokenizerBackend::Model(model) = &self.backend else {
             return Err(Error::Unsupported("a pair of texts".into()));
         };
-        let mut query = Query {
+        let mut query = RerankQuery {
             model,
-            instruction: instruction.unwrap_or(&self.prompts.default),
-            text: Tokenized::new(model, text, most)?,
-            frame: Vec::new(),
+            instruction: instruction.unwrap_or(&self.embedding_prompts.default),
+            text: TokenizedText::new(model, text, max_tokens)?,
+            empty_pair: Vec::new(),
         };
-        let Some(Pooling::Score { separator }) = model.embedding.map(|made| made.pooling) else {
-            query.frame = query.render("", "")?;
+        let Some(PoolingMode::Score { separator }) =
+            model.embedding.map(|embedding| embedding.pooling)
+        else {
+            query.empty_pair = query.render("", "")?;
             return Ok(query);
         };
         let processor = model.tokenizer.get_post_processor();
         let markers = processor.map_or(0, |processor| processor.added_tokens(true));
-        query.frame = self.encode("")?;
-        query.frame.resize(markers.max(BERT_MARKERS), separator);
-        if markers <= BERT_MARKERS {
+        query.empty_pair = self.encode("")?;
+        query
+            .empty_pair
+            .resize(markers.max(BERT_PAIR_SPECIAL_TOKENS), separator);
+        if markers <= BERT_PAIR_SPECIAL_TOKENS {
             // Workers find BERT's document by the first separator.
             query.text.tokens.retain(|(token, _)| *token != separator);
         }
@@ -75,77 +79,83 @@ impl Text {
     }
 }
 
-impl Query<'_> {
-    /// The shortest pair that has a token of each text.
-    pub fn least_tokens(&self) -> usize {
-        self.frame.len() + 2
+impl RerankQuery<'_> {
+    /// The length of the shortest pair that has a token of each text.
+    pub fn min_pair_tokens(&self) -> usize {
+        self.empty_pair.len() + 2
     }
 
-    /// Joins the query and the first `share` tokens of a document. The pair has at most `most` tokens, which
-    /// must be at least [`Query::least_tokens`].
-    pub fn pair(&self, document: &str, share: usize, most: usize) -> Result<Pair, Error> {
-        let document = Tokenized::new(self.model, document, share)?;
+    /// Joins the query and the first `max_document_tokens` of a document. The pair has at most `max_tokens`, which must
+    /// be at least [`RerankQuery::min_pair_tokens`].
+    pub fn pair_with(
+        &self,
+        document: &str,
+        max_document_tokens: usize,
+        max_tokens: usize,
+    ) -> Result<RerankPair, Error> {
+        let document = TokenizedText::new(self.model, document, max_document_tokens)?;
         let lengths = [self.text.tokens.len(), document.tokens.len()];
-        let mut room = (most + MERGED_TOKENS).saturating_sub(self.frame.len());
+        let mut budget =
+            (max_tokens + PAIR_MERGE_SLACK_TOKENS).saturating_sub(self.empty_pair.len());
         loop {
-            let kept @ [of_query, of_document] = longest_first(lengths, room);
-            let tokens = match (&self.model.pair_template, &self.frame[..]) {
+            let kept_lengths @ [query_tokens, document_tokens] = longest_first(lengths, budget);
+            let tokens = match (&self.model.pair_template, &self.empty_pair[..]) {
                 (None, [first, middle @ .., last]) => [
                     &[*first],
-                    &self.text.ids(of_query)[..],
+                    &self.text.ids(query_tokens)[..],
                     middle,
-                    &document.ids(of_document),
+                    &document.ids(document_tokens),
                     &[*last],
                 ]
                 .concat(),
                 _ => self.render(
-                    self.text.beginning(of_query),
-                    document.beginning(of_document),
+                    self.text.prefix(query_tokens),
+                    document.prefix(document_tokens),
                 )?,
             };
-            if tokens.len() <= most || room == 0 {
-                return Ok(Pair {
+            if tokens.len() <= max_tokens || budget == 0 {
+                return Ok(RerankPair {
                     tokens,
-                    is_cut: kept != lengths,
+                    is_truncated: kept_lengths != lengths,
                 });
             }
-            // In proportion, because a marker that stays text takes several tokens.
+            // Shrink the budget in proportion, because a marker that stays text takes several tokens.
             let [allowed, used] =
-                [most, tokens.len()].map(|count| count.saturating_sub(self.frame.len()));
-            room = (of_query + of_document) * allowed / used.max(1);
+                [max_tokens, tokens.len()].map(|count| count.saturating_sub(self.empty_pair.len()));
+            budget = (query_tokens + document_tokens) * allowed / used.max(1);
         }
     }
 
     /// Markers inside the texts stay text, so a document cannot write its own verdict.
-    fn render(&self, query: &str, document: &str) -> Result<Vec<Token>, Error> {
+    fn render(&self, query: &str, document: &str) -> Result<Vec<TokenId>, Error> {
         let template = self.model.pair_template.as_ref().ok_or(Error::NoTemplate)?;
         let texts = [self.instruction, query, document];
-        let disguise = self.model.guard.disguise(texts.into_iter())?;
-        let [instruction, query, document] = texts.map(|text| disguise.hide(text));
+        let escapes = self.model.escaper.escapes_for(texts.into_iter())?;
+        let [instruction, query, document] = texts.map(|text| escapes.escape(text));
         let rendered = template.render_pair(&instruction, &query, &document)?;
-        disguise
+        escapes
             .encode(&self.model.tokenizer, &rendered)
             .map_err(|error| Error::Encode(error.to_string()))
     }
 }
 
-impl<'a> Tokenized<'a> {
-    fn new(model: &Model, text: &'a str, most: usize) -> Result<Self, Error> {
+impl<'a> TokenizedText<'a> {
+    fn new(model: &LoadedTokenizer, text: &'a str, max_tokens: usize) -> Result<Self, Error> {
         let encoding = model
             .tokenizer
             .encode(text, false)
             .map_err(|error| Error::Encode(error.to_string()))?;
         let starts = encoding.get_offsets().iter().map(|(start, _)| *start);
-        let mut whole = Self {
+        let mut tokenized = Self {
             text,
             tokens: encoding.get_ids().iter().copied().zip(starts).collect(),
         };
-        whole.text = whole.beginning(most);
-        whole.tokens.truncate(most);
-        Ok(whole)
+        tokenized.text = tokenized.prefix(max_tokens);
+        tokenized.tokens.truncate(max_tokens);
+        Ok(tokenized)
     }
 
-    fn ids(&self, count: usize) -> Vec<Token> {
+    fn ids(&self, count: usize) -> Vec<TokenId> {
         self.tokens[..count]
             .iter()
             .map(|(token, _)| *token)
@@ -153,7 +163,7 @@ impl<'a> Tokenized<'a> {
     }
 
     /// The text of the first `count` tokens, in whole characters.
-    fn beginning(&self, count: usize) -> &'a str {
+    fn prefix(&self, count: usize) -> &'a str {
         let end = self
             .tokens
             .get(count)
@@ -162,13 +172,13 @@ impl<'a> Tokenized<'a> {
     }
 }
 
-/// How many tokens of a query and a document fit into `room`.
-fn longest_first([query, document]: [usize; 2], room: usize) -> [usize; 2] {
-    let shorter = query.min(document).min(room / 2);
-    let of_query = if query > document {
-        query.min(room - shorter)
+/// How many tokens of a query and a document fit into `budget`.
+fn longest_first([query, document]: [usize; 2], budget: usize) -> [usize; 2] {
+    let shorter = query.min(document).min(budget / 2);
+    let query_tokens = if query > document {
+        query.min(budget - shorter)
     } else {
         shorter
     };
-    [of_query, document.min(room - of_query)]
+    [query_tokens, document.min(budget - query_tokens)]
 }

@@ -7,26 +7,30 @@
 
 use std::collections::HashMap;
 
-use izar_formats::gguf::File;
+use izar_formats::gguf::GgufFile;
 use serde_json::{Value, json};
 
 use crate::Error;
-use crate::ggml::{Parts, UNKNOWN, malformed};
+use crate::ggml::{TOKEN_TYPE_UNKNOWN, TokenizerComponents, malformed};
 
 /// How spaces are written within tokens.
-const SPACE: &str = "▁";
+const METASPACE_CHAR: &str = "▁";
 
 /// The most characters of a token. A longer one would add too many merges; the longest known have
 /// some hundred.
-const TOKEN_LIMIT: usize = 512;
+const MAX_TOKEN_CHARS: usize = 512;
 
 /// GGUF's `token_type` for ordinary text.
-const NORMAL: u32 = 1;
+const TOKEN_TYPE_NORMAL: u32 = 1;
 
-/// Reads the parts of a `tokenizer.json` that are specific to this kind.
-pub(super) fn parts(file: &File, tokens: &[&str], types: &[u32]) -> Result<Parts, Error> {
+/// Reads the components of a `tokenizer.json` that are specific to SentencePiece.
+pub(super) fn read_components(
+    file: &GgufFile,
+    tokens: &[&str],
+    types: &[u32],
+) -> Result<TokenizerComponents, Error> {
     let flag = |key: &str, default| {
-        if file.meta(key).is_some() {
+        if file.value(key).is_some() {
             file.bool(key)
         } else {
             Ok(default)
@@ -40,7 +44,7 @@ pub(super) fn parts(file: &File, tokens: &[&str], types: &[u32]) -> Result<Parts
             return Err(Error::Unsupported(format!("the key `{key}`")));
         }
     }
-    if file.meta("tokenizer.ggml.precompiled_charsmap").is_some() {
+    if file.value("tokenizer.ggml.precompiled_charsmap").is_some() {
         return Err(Error::Unsupported(
             "the key `tokenizer.ggml.precompiled_charsmap`".to_owned(),
         ));
@@ -58,59 +62,59 @@ pub(super) fn parts(file: &File, tokens: &[&str], types: &[u32]) -> Result<Parts
             format!("token {id} has the score {}", scores[id]),
         ));
     }
-    let prefix = flag("tokenizer.ggml.add_space_prefix", true)?;
-    let space = json!({"type": "Replace", "pattern": {"String": " "}, "content": SPACE});
+    let adds_space_prefix = flag("tokenizer.ggml.add_space_prefix", true)?;
+    let space = json!({"type": "Replace", "pattern": {"String": " "}, "content": METASPACE_CHAR});
     let mut normalizers = vec![space];
     let mut decoders = vec![
-        json!({"type": "Replace", "pattern": {"String": SPACE}, "content": " "}),
+        json!({"type": "Replace", "pattern": {"String": METASPACE_CHAR}, "content": " "}),
         json!({"type": "ByteFallback"}),
         json!({"type": "Fuse"}),
     ];
-    if prefix {
-        normalizers.insert(0, json!({"type": "Prepend", "prepend": SPACE}));
+    if adds_space_prefix {
+        normalizers.insert(0, json!({"type": "Prepend", "prepend": METASPACE_CHAR}));
         decoders.push(json!({"type": "Strip", "content": " ", "start": 1, "stop": 0}));
     }
-    let unknown = types.iter().position(|kind| *kind == UNKNOWN);
-    Ok(Parts {
+    let unknown = types.iter().position(|kind| *kind == TOKEN_TYPE_UNKNOWN);
+    Ok(TokenizerComponents {
         normalizer: json!({"type": "Sequence", "normalizers": normalizers}),
         pre_tokenizer: Value::Null,
         decoder: json!({"type": "Sequence", "decoders": decoders}),
-        merges: merges(tokens, types, &scores)?,
+        merges: derive_merges(tokens, types, &scores)?,
         ignore_merges: false,
         byte_fallback: true,
-        unknown: unknown.map(|id| tokens[id].to_owned()),
+        unk_token: unknown.map(|id| tokens[id].to_owned()),
     })
 }
 
 /// Every way to split a token into two tokens, ordered by the whole token's score, highest first.
-fn merges(tokens: &[&str], types: &[u32], scores: &[f32]) -> Result<Vec<Value>, Error> {
+fn derive_merges(tokens: &[&str], types: &[u32], scores: &[f32]) -> Result<Vec<Value>, Error> {
     let ids: HashMap<&str, usize> = tokens
         .iter()
         .enumerate()
         .map(|(id, text)| (*text, id))
         .collect();
-    let normal = (0..tokens.len()).filter(|id| types[*id] == NORMAL);
-    let mut all = Vec::new();
-    for whole in normal {
-        let text = tokens[whole];
-        if text.chars().count() > TOKEN_LIMIT {
+    let normal = (0..tokens.len()).filter(|id| types[*id] == TOKEN_TYPE_NORMAL);
+    let mut merges = Vec::new();
+    for merged_id in normal {
+        let text = tokens[merged_id];
+        if text.chars().count() > MAX_TOKEN_CHARS {
             return Err(malformed(
                 "tokens",
-                format!("token {whole} is longer than {TOKEN_LIMIT} characters"),
+                format!("token {merged_id} is longer than {MAX_TOKEN_CHARS} characters"),
             ));
         }
         for (at, _) in text.char_indices().skip(1) {
             let (left, right) = text.split_at(at);
             if let (Some(a), Some(b)) = (ids.get(left), ids.get(right)) {
-                all.push((whole, *a, *b));
+                merges.push((merged_id, *a, *b));
             }
         }
     }
     let best_first = |x: &(usize, usize, usize), y: &(usize, usize, usize)| {
         scores[y.0].total_cmp(&scores[x.0]).then_with(|| x.cmp(y))
     };
-    all.sort_by(best_first);
-    Ok(all
+    merges.sort_by(best_first);
+    Ok(merges
         .into_iter()
         .map(|(_, a, b)| json!([tokens[a], tokens[b]]))
         .collect())
@@ -120,10 +124,10 @@ fn merges(tokens: &[&str], types: &[u32], scores: &[f32]) -> Result<Vec<Value>, 
 mod tests {
     use std::sync::Arc;
 
-    use izar_formats::gguf::Writer;
+    use izar_formats::gguf::GgufWriter;
 
     use super::*;
-    use crate::{Bundle, Text};
+    use crate::{ModelTokenizer, TokenizerBundle};
 
     const TOKENS: [&str; 13] = [
         "<unk>", "<s>", "</s>", "<0x21>", "▁", "H", "e", "l", "o", "▁H", "He", "lo", "▁Hello",
@@ -131,26 +135,29 @@ mod tests {
 
     /// In this vocabulary `▁Hello` can be built from `▁H`, `e`, `l` and `lo`, but not with the best
     /// merges.
-    fn writer() -> Writer {
+    fn writer() -> GgufWriter {
         let types = [2_i32, 3, 3, 6, 1, 1, 1, 1, 1, 1, 1, 1, 1];
         let scores: Vec<f32> = (0..13).map(|i| -(i as f32)).collect();
-        Writer::default()
+        GgufWriter::default()
             .key("tokenizer.ggml.model", "llama")
             .key("tokenizer.ggml.tokens", TOKENS)
             .key("tokenizer.ggml.token_type", types)
             .key(
                 "tokenizer.ggml.scores",
-                scores.into_iter().collect::<izar_formats::gguf::Value>(),
+                scores
+                    .into_iter()
+                    .collect::<izar_formats::gguf::GgufValue>(),
             )
             .key("tokenizer.ggml.bos_token_id", 1_u32)
             .key("tokenizer.ggml.eos_token_id", 2_u32)
     }
-    fn text(writer: Writer) -> Result<Arc<Text>, Error> {
-        let file = File::from_bytes(writer.finish()).unwrap();
-        Text::new(&Bundle::from_gguf(&file)?).map(Arc::new)
+    fn text(writer: GgufWriter) -> Result<Arc<ModelTokenizer>, Error> {
+        let file = GgufFile::from_bytes(writer.finish()).unwrap();
+        ModelTokenizer::new(&TokenizerBundle::from_gguf(&file)?).map(Arc::new)
     }
-    fn words(text: &Text, prompt: &str) -> Vec<&'static str> {
-        text.encode(prompt)
+    fn words(tokenizer: &ModelTokenizer, prompt: &str) -> Vec<&'static str> {
+        tokenizer
+            .encode(prompt)
             .unwrap()
             .into_iter()
             .map(|id| TOKENS[id as usize])
@@ -159,14 +166,14 @@ mod tests {
 
     #[test]
     fn the_best_score_is_merged_first_and_unknown_characters_become_bytes() {
-        let text = text(writer()).unwrap();
+        let tokenizer = text(writer()).unwrap();
         assert_eq!(
-            words(&text, "Hello!"),
+            words(&tokenizer, "Hello!"),
             ["<s>", "▁H", "e", "l", "lo", "<0x21>"]
         );
-        assert_eq!(words(&text, "o lo"), ["<s>", "▁", "o", "▁", "lo"]);
-        let mut decoder = text.decoder();
-        let said: String = text
+        assert_eq!(words(&tokenizer, "o lo"), ["<s>", "▁", "o", "▁", "lo"]);
+        let mut decoder = tokenizer.detokenizer();
+        let said: String = tokenizer
             .encode("Hello o!")
             .unwrap()
             .into_iter()
@@ -177,17 +184,17 @@ mod tests {
 
     #[test]
     fn a_space_prefix_is_only_added_if_the_file_says_so() {
-        let text = text(
+        let tokenizer = text(
             writer()
                 .key("tokenizer.ggml.add_space_prefix", false)
                 .key("tokenizer.ggml.add_bos_token", false),
         );
-        assert_eq!(words(&text.unwrap(), "He lo"), ["He", "▁", "lo"]);
+        assert_eq!(words(&tokenizer.unwrap(), "He lo"), ["He", "▁", "lo"]);
     }
 
     #[test]
     fn unsupported_and_invalid_metadata_is_refused_by_its_key() {
-        let check = |writer: Writer, words: &str| {
+        let check = |writer: GgufWriter, words: &str| {
             let error = format!(
                 "{:#}",
                 anyhow::Error::new(text(writer).expect_err("this tokenizer is wrong"))
@@ -203,7 +210,7 @@ mod tests {
             "`tokenizer.ggml.precompiled_charsmap`",
         );
         let plain = || {
-            Writer::default()
+            GgufWriter::default()
                 .key("tokenizer.ggml.model", "llama")
                 .key("tokenizer.ggml.tokens", ["a", "b"])
         };
@@ -225,7 +232,7 @@ mod tests {
             "token 1 has the score NaN",
         );
         check(types(), "`tokenizer.ggml.scores` is missing");
-        let other = Writer::default()
+        let other = GgufWriter::default()
             .key("tokenizer.ggml.model", "bert")
             .key("tokenizer.ggml.tokens", ["a"]);
         check(

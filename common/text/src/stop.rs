@@ -8,7 +8,7 @@ use std::fmt;
 
 /// The text that may be sent to the client.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Released {
+pub struct StopMatcherOutput {
     pub text: String,
     /// A stop string occurred, so the answer ends after `text`.
     pub stopped: bool,
@@ -18,11 +18,11 @@ pub struct Released {
 pub struct StopMatcher {
     stops: Vec<String>,
     /// Held back: the longest end of the text so far that is the start of a stop string.
-    held: String,
-    /// How many bytes of `held` came too early to complete a stop string.
-    early: usize,
+    pending: String,
+    /// How many bytes of `pending` came before the answer's minimum length, so that no stop string may end in them.
+    early_bytes: usize,
     /// Whether the text includes the stop string that ends it.
-    includes: bool,
+    includes_stop_string: bool,
     /// The stop string that ended the text.
     matched: Option<usize>,
 }
@@ -42,46 +42,49 @@ impl StopMatcher {
         stops.retain(|s| !s.is_empty());
         Self {
             stops,
-            held: String::new(),
-            early: 0,
-            includes: false,
+            pending: String::new(),
+            early_bytes: 0,
+            includes_stop_string: false,
             matched: None,
         }
     }
     /// Decides whether the text includes the stop string that ends it.
-    pub fn including(self, includes: bool) -> Self {
-        Self { includes, ..self }
+    pub fn include_stop_string(self, includes_stop_string: bool) -> Self {
+        Self {
+            includes_stop_string,
+            ..self
+        }
     }
     /// Adds the next piece. After a stop, all further text is dropped.
-    pub fn push(&mut self, piece: &str) -> Released {
+    pub fn push(&mut self, piece: &str) -> StopMatcherOutput {
         if self.matched.is_some() {
-            return Released {
+            return StopMatcherOutput {
                 text: String::new(),
                 stopped: true,
             };
         }
         if self.stops.is_empty() {
-            return Released {
+            return StopMatcherOutput {
                 text: piece.to_owned(),
                 stopped: false,
             };
         }
-        let mut text = std::mem::take(&mut self.held);
+        let mut text = std::mem::take(&mut self.pending);
         text.push_str(piece);
         if let Some((start, stop)) = self.first_match(&text) {
-            let end = match self.includes {
+            let end = match self.includes_stop_string {
                 true => start + self.stops[stop].len(),
                 false => start,
             };
             text.truncate(end);
             self.matched = Some(stop);
-            return Released {
+            return StopMatcherOutput {
                 text,
                 stopped: true,
             };
         }
-        self.hold(&mut text);
-        Released {
+        self.hold_back_partial_match(&mut text);
+        StopMatcherOutput {
             text,
             stopped: false,
         }
@@ -89,21 +92,21 @@ impl StopMatcher {
     /// Adds the next piece of a text that is still too short to end. Stop strings may begin in the
     /// piece, but those that are complete have no effect.
     pub fn push_early(&mut self, piece: &str) -> String {
-        let mut text = std::mem::take(&mut self.held);
+        let mut text = std::mem::take(&mut self.pending);
         text.push_str(piece);
-        self.early = text.len();
-        self.hold(&mut text);
+        self.early_bytes = text.len();
+        self.hold_back_partial_match(&mut text);
         text
     }
-    /// Moves the end of a text to `held` if it may be the start of a stop string.
-    fn hold(&mut self, text: &mut String) {
-        let released = text.len() - self.half_match(text.as_bytes());
-        self.held = text.split_off(released);
-        self.early = self.early.saturating_sub(released);
+    /// Moves the end of a text to `pending` if it may be the start of a stop string.
+    fn hold_back_partial_match(&mut self, text: &mut String) {
+        let released = text.len() - self.partial_match_len(text.as_bytes());
+        self.pending = text.split_off(released);
+        self.early_bytes = self.early_bytes.saturating_sub(released);
     }
     /// Ends the text and returns what was held back.
     pub fn finish(&mut self) -> String {
-        std::mem::take(&mut self.held)
+        std::mem::take(&mut self.pending)
     }
 
     /// The stop string that ended the text.
@@ -115,7 +118,7 @@ impl StopMatcher {
     fn first_match(&self, text: &str) -> Option<(usize, usize)> {
         let matches = self.stops.iter().enumerate().filter_map(|(i, stop)| {
             // It must not end within the early part.
-            let from = text.ceil_char_boundary((self.early + 1).saturating_sub(stop.len()));
+            let from = text.ceil_char_boundary((self.early_bytes + 1).saturating_sub(stop.len()));
             let start = from + text[from..].find(stop.as_str())?;
             Some((start + stop.len(), start, i))
         });
@@ -123,7 +126,7 @@ impl StopMatcher {
     }
     /// How many bytes at the end of `text` are the start of a stop string. They begin at a
     /// character boundary, because the stop string does.
-    fn half_match(&self, text: &[u8]) -> usize {
+    fn partial_match_len(&self, text: &[u8]) -> usize {
         let longest = |stop: &String| {
             let limit = text.len().min(stop.len() - 1);
             (1..=limit)
@@ -202,7 +205,7 @@ mod tests {
 
     #[test]
     fn a_text_can_include_the_stop_string_that_ends_it() {
-        let mut matcher = StopMatcher::new(vec!["END".into()]).including(true);
+        let mut matcher = StopMatcher::new(vec!["END".into()]).include_stop_string(true);
         assert_eq!(matcher.push("a E").text, "a ");
         let released = matcher.push("NDx");
         assert_eq!((released.text.as_str(), released.stopped), ("END", true));

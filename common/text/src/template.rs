@@ -4,13 +4,13 @@
 //! A template comes with the model and is a program, so it gets a limited number of steps and no
 //! access to anything else.
 //!
-//! Templates differ in what they do with tools, and do not say so. Therefore a few small
-//! conversations are rendered when a template is compiled (`habits`), and later conversations are
-//! shown to it in the form that it understands (`message`, `generic`).
+//! Templates differ in what they do with tools, and do not say so. Therefore a few small conversations are rendered
+//! when a template is compiled (`capabilities`), and later conversations are shown to it in the form that it
+//! understands (`message`, `generic`).
 
-mod continued;
+mod capabilities;
+mod continuation;
 mod generic;
-mod habits;
 pub(super) mod history;
 mod jinja2;
 mod message;
@@ -20,69 +20,69 @@ mod typescript;
 
 use std::borrow::Cow;
 
-use izar_common::chat::{Conversation, Role, Tool};
+use izar_common::chat::{ChatTool, Conversation, MessageRole};
 use minijinja::value::Value;
 use minijinja::{Environment, ErrorKind, context};
 use serde_json::Value as Json;
 
 use crate::Error;
-use habits::Findings;
+use capabilities::ChatTemplateProfile;
 use message::map_strings;
 
 /// The template's name in minijinja's error messages.
-const NAME: &str = "chat_template";
+const TEMPLATE_NAME: &str = "chat_template";
 /// The most steps of one rendering. A conversation of 1,000 messages takes about 50,000.
-const FUEL: u64 = 20_000_000;
+const MAX_RENDER_STEPS: u64 = 20_000_000;
 /// The most steps of each small conversation that is rendered when a template is compiled.
-const STUDY_FUEL: u64 = 200_000;
+const MAX_PROBE_RENDER_STEPS: u64 = 200_000;
 
-/// Changes a client's text before a template sees it.
-pub(super) type Hide<'h> = &'h dyn for<'a> Fn(&'a str) -> Cow<'a, str>;
+/// Escapes the special tokens in a client's text before a template sees it.
+pub(super) type TextEscapeFn<'h> = &'h dyn for<'a> Fn(&'a str) -> Cow<'a, str>;
 
 /// A compiled template.
-pub(super) struct Template {
+pub(super) struct ChatTemplate {
     environment: Environment<'static>,
     bos: Option<String>,
     eos: Option<String>,
-    findings: Findings,
-    /// It prefers its tools as [`typescript`].
+    profile: ChatTemplateProfile,
+    /// The template prefers its tools as [`typescript`].
     reads_typescript: bool,
-    /// It shows a message's content only if that is a list of parts.
-    needs_parts: bool,
+    /// The template shows a message's content only if that is a list of parts.
+    needs_content_parts: bool,
 }
 
 /// Returns every text of a conversation that may contain the names of tokens.
-pub(super) fn texts(chat: &Conversation) -> Vec<Cow<'_, str>> {
-    let mut all = Vec::with_capacity(chat.messages.len());
+pub(super) fn client_texts(chat: &Conversation) -> Vec<Cow<'_, str>> {
+    let mut texts = Vec::with_capacity(chat.messages.len());
     for message in &chat.messages {
-        all.push(Cow::Borrowed(&*message.content));
-        all.extend(message.reasoning.as_deref().map(Cow::Borrowed));
-        all.extend(message.call_id.as_deref().map(Cow::Borrowed));
+        texts.push(Cow::Borrowed(&*message.content));
+        texts.extend(message.reasoning.as_deref().map(Cow::Borrowed));
+        texts.extend(message.call_id.as_deref().map(Cow::Borrowed));
         for call in &message.calls {
-            all.extend([&*call.id, &*call.name, &*call.arguments].map(Cow::Borrowed));
+            texts.extend([&*call.id, &*call.name, &*call.arguments].map(Cow::Borrowed));
             // Only then do its strings contain characters that the JSON text does not.
             if call.arguments.contains('\\') {
                 let arguments = serde_json::from_str(&call.arguments).unwrap_or_default();
-                strings(&arguments, &mut |text| all.push(text.to_owned().into()));
+                for_each_string(&arguments, &mut |text| texts.push(text.to_owned().into()));
             }
         }
     }
     let definitions = chat.tools.iter().map(|tool| &tool.definition);
-    for value in definitions.chain(chat.variables.values()) {
-        strings(value, &mut |text| all.push(text.into()));
+    for value in definitions.chain(chat.template_variables.values()) {
+        for_each_string(value, &mut |text| texts.push(text.into()));
     }
-    all
+    texts
 }
 
 /// Visits all strings in a JSON value, and the keys of its objects.
-fn strings<'a>(value: &'a Json, visit: &mut dyn FnMut(&'a str)) {
+fn for_each_string<'a>(value: &'a Json, visit: &mut dyn FnMut(&'a str)) {
     match value {
         Json::String(text) => visit(text),
-        Json::Array(items) => items.iter().for_each(|item| strings(item, visit)),
+        Json::Array(items) => items.iter().for_each(|item| for_each_string(item, visit)),
         Json::Object(fields) => {
             for (key, value) in fields {
                 visit(key);
-                strings(value, visit);
+                for_each_string(value, visit);
             }
         }
         Json::Null | Json::Bool(_) | Json::Number(_) => {}
@@ -91,25 +91,25 @@ fn strings<'a>(value: &'a Json, visit: &mut dyn FnMut(&'a str)) {
 
 fn has_calls(chat: &Conversation) -> bool {
     let mut messages = chat.messages.iter();
-    messages.any(|message| message.role == Role::Tool || !message.calls.is_empty())
+    messages.any(|message| message.role == MessageRole::Tool || !message.calls.is_empty())
 }
 
 /// Marks errors that a template raises on purpose.
 #[derive(Debug, thiserror::Error)]
 #[error("raised by the template")]
-struct Raised;
+struct TemplateException;
 
-impl Template {
+impl ChatTemplate {
     pub(super) fn new(source: &str, bos: Option<&str>, eos: Option<&str>) -> Result<Self, Error> {
         let mut template = Self::compile(source, bos, eos)?;
-        template.needs_parts = habits::needs_parts(&template);
-        template.findings = habits::study(&template)?;
-        template.environment.set_fuel(Some(FUEL));
+        template.needs_content_parts = capabilities::needs_content_parts(&template);
+        template.profile = capabilities::detect_profile(&template)?;
+        template.environment.set_fuel(Some(MAX_RENDER_STEPS));
         Ok(template)
     }
 
     /// Compiles the template of a reranker, which must show both texts.
-    pub(super) fn for_pairs(source: &str) -> Result<Self, Error> {
+    pub(super) fn for_reranker(source: &str) -> Result<Self, Error> {
         let template = Self::compile(source, None, None)?;
         let [query, document] = ["a first text", "a second text"];
         let rendered = template.render_pair("", query, document)?;
@@ -133,11 +133,11 @@ impl Template {
             ("query", query),
             ("document", document),
         ];
-        let shown = all.into_iter().skip(usize::from(instruction.is_empty()));
-        let messages: Vec<_> = shown
+        let included = all.into_iter().skip(usize::from(instruction.is_empty()));
+        let messages: Vec<_> = included
             .map(|(role, content)| context! { role, content })
             .collect();
-        self.run(match instruction {
+        self.render_context(match instruction {
             "" => context! { messages },
             _ => context! { messages, instruction },
         })
@@ -145,102 +145,115 @@ impl Template {
 
     fn compile(source: &str, bos: Option<&str>, eos: Option<&str>) -> Result<Self, Error> {
         let mut environment = jinja2::environment();
-        environment.set_fuel(Some(STUDY_FUEL));
+        environment.set_fuel(Some(MAX_PROBE_RENDER_STEPS));
         environment.add_function(
             "raise_exception",
             |message: String| -> Result<Value, minijinja::Error> {
-                Err(minijinja::Error::new(ErrorKind::InvalidOperation, message).with_source(Raised))
+                Err(minijinja::Error::new(ErrorKind::InvalidOperation, message)
+                    .with_source(TemplateException))
             },
         );
         let reads_typescript = source.contains("tools_ts_str");
-        let source = history::without_queue(&jinja2::without_generation_marks(source));
+        let source = history::remove_kimi_id_queue(&jinja2::remove_generation_tags(source));
         environment
-            .add_template_owned(NAME, source)
+            .add_template_owned(TEMPLATE_NAME, source)
             .map_err(|e| Error::Template(e.to_string()))?;
         Ok(Self {
             environment,
             bos: bos.map(str::to_owned),
             eos: eos.map(str::to_owned),
-            findings: Findings::default(),
+            profile: ChatTemplateProfile::default(),
             reads_typescript,
-            needs_parts: false,
+            needs_content_parts: false,
         })
     }
 
-    /// Renders a conversation, ready for the assistant's answer or inside the message that it
-    /// continues. `hide` changes every text of the client before the template sees it. The
-    /// characters in `images` become image parts.
+    /// Renders a conversation, ready for the assistant's answer or inside the message that it continues. `escape`
+    /// changes every text of the client before the template sees it. The characters in `images` become image parts.
     pub(super) fn render(
         &self,
         chat: &Conversation,
-        hide: Hide<'_>,
+        hide: TextEscapeFn<'_>,
         images: &[char],
         now_ms: u64,
     ) -> Result<String, Error> {
-        let Findings {
-            habits, example, ..
-        } = &self.findings;
-        let mut messages = match habits.calls || !has_calls(chat) {
-            true => message::all(&chat.messages, hide, habits),
-            false => generic::messages(&chat.messages, hide)?,
+        let ChatTemplateProfile {
+            capabilities,
+            example_call,
+            ..
+        } = &self.profile;
+        let mut messages = match capabilities.supports_tool_calls || !has_calls(chat) {
+            true => message::convert_all(&chat.messages, hide, capabilities),
+            false => generic::inline_tool_messages(&chat.messages, hide)?,
         };
-        if !habits.tools && !chat.tools.is_empty() {
-            generic::describe(&chat.tools, example, &mut messages, habits.system, hide)?;
+        if !capabilities.supports_tools && !chat.tools.is_empty() {
+            generic::describe_tools(
+                &chat.tools,
+                example_call,
+                &mut messages,
+                capabilities.supports_system,
+                hide,
+            )?;
         }
-        let begun = match chat.continues {
-            true => Some(continued::mark(chat, &mut messages)?),
+        let continued_text = match chat.continues_last_message {
+            true => Some(continuation::mark_last_message(chat, &mut messages)?),
             false => None,
         };
-        let tools: &[Tool] = if habits.tools { &chat.tools } else { &[] };
-        let messages = message::values(&messages, images, self.needs_parts);
-        let rendered = self.run(self.values(messages, tools, chat, hide, now_ms))?;
-        match begun {
-            Some(begun) => continued::cut(rendered, &begun),
+        let tools: &[ChatTool] = if capabilities.supports_tools {
+            &chat.tools
+        } else {
+            &[]
+        };
+        let messages = message::to_template_value(&messages, images, self.needs_content_parts);
+        let rendered =
+            self.render_context(self.build_context(messages, tools, chat, hide, now_ms))?;
+        match continued_text {
+            Some(continued_text) => continuation::cut_at_mark(rendered, &continued_text),
             None => Ok(rendered),
         }
     }
 
     /// A call as the model writes it. Empty if the template shows tools, but no message that ends
     /// with a call.
-    pub(super) fn example(&self) -> &str {
-        &self.findings.example
+    pub(super) fn example_call(&self) -> &str {
+        &self.profile.example_call
     }
 
-    /// See [`crate::Text::places_late_system`].
-    pub(super) fn places_late_system(&self) -> bool {
-        self.findings.places_late_system
+    /// See [`crate::ModelTokenizer::supports_late_system_message`].
+    pub(super) fn supports_late_system_message(&self) -> bool {
+        self.profile.supports_late_system_message
     }
 
     /// Whether the template shows tools itself.
-    pub(super) fn shows_tools(&self) -> bool {
-        self.findings.habits.tools
+    pub(super) fn supports_tools(&self) -> bool {
+        self.profile.capabilities.supports_tools
     }
 
     /// Whether the template reads a variable that a client can set.
-    pub(super) fn knows_variable(&self, name: &str) -> bool {
-        self.findings.variables.contains(name)
+    pub(super) fn reads_variable(&self, name: &str) -> bool {
+        self.profile.variables.contains(name)
     }
 
     /// Everything that the template can read.
-    fn values(
+    fn build_context(
         &self,
         messages: Value,
-        tools: &[Tool],
+        tools: &[ChatTool],
         chat: &Conversation,
-        hide: Hide<'_>,
+        hide: TextEscapeFn<'_>,
         now_ms: u64,
     ) -> Value {
-        let hidden = |value: &Json| Value::from_serialize(map_strings(value, hide));
+        let escaped = |value: &Json| Value::from_serialize(map_strings(value, hide));
         let definitions = tools.iter().map(|tool| map_strings(&tool.definition, hide));
         let declared = self
             .reads_typescript
-            .then(|| typescript::declare(definitions))
+            .then(|| typescript::declare_tools(definitions))
             .flatten();
         let tools = match tools {
             [] => Value::from(()),
-            tools => tools.iter().map(|tool| hidden(&tool.definition)).collect(),
+            tools => tools.iter().map(|tool| escaped(&tool.definition)).collect(),
         };
-        let documents = chat.variables.get("documents");
+        let documents = chat.template_variables.get("documents");
         let strftime_now = move |format: &str| {
             time::strftime(format, now_ms)
                 .map_err(|e| minijinja::Error::new(ErrorKind::InvalidOperation, e))
@@ -248,38 +261,38 @@ impl Template {
         let text = |text: &Option<String>| text.as_deref().map_or(Value::UNDEFINED, Value::from);
         let values = context! {
             messages,
-            add_generation_prompt => !chat.continues,
+            add_generation_prompt => !chat.continues_last_message,
             bos_token => text(&self.bos),
             eos_token => text(&self.eos),
             tools,
             tools_ts_str => text(&declared),
-            documents => documents.map_or(Value::from(()), hidden),
+            documents => documents.map_or(Value::from(()), escaped),
             strftime_now => Value::from_function(strftime_now),
         };
-        if chat.variables.is_empty() {
+        if chat.template_variables.is_empty() {
             return values;
         }
-        let variables = chat.variables.iter();
+        let variables = chat.template_variables.iter();
         let variables: Value = variables
-            .map(|(name, value)| (name.as_str(), hidden(value)))
+            .map(|(name, value)| (name.as_str(), escaped(value)))
             .collect();
         context! { ..values, ..variables }
     }
 
-    fn run(&self, values: Value) -> Result<String, Error> {
+    fn render_context(&self, values: Value) -> Result<String, Error> {
         let template = self
             .environment
-            .get_template(NAME)
+            .get_template(TEMPLATE_NAME)
             .expect("it was added when this was built");
-        template.render(values).map_err(explain)
+        template.render(values).map_err(convert_error)
     }
 }
 
 /// Distinguishes what the template refuses from errors in the template.
-fn explain(error: minijinja::Error) -> Error {
+fn convert_error(error: minijinja::Error) -> Error {
     let mut source = std::error::Error::source(&error);
     while let Some(cause) = source {
-        if cause.is::<Raised>() {
+        if cause.is::<TemplateException>() {
             return Error::Refused(error.detail().unwrap_or_default().to_owned());
         }
         source = cause.source();
@@ -287,34 +300,34 @@ fn explain(error: minijinja::Error) -> Error {
     Error::Template(error.to_string())
 }
 
-/// Renders a conversation with a template that has no names for the first and the last token.
+/// Renders a conversation with a template that has no BOS and EOS tokens.
 #[cfg(test)]
 fn prompt(source: &str, chat: &Conversation) -> Result<String, Error> {
-    Template::new(source, None, None)?.render(chat, &|text| Cow::Borrowed(text), &[], 0)
+    ChatTemplate::new(source, None, None)?.render(chat, &|text| Cow::Borrowed(text), &[], 0)
 }
 
 #[cfg(test)]
 mod tests {
-    use izar_common::chat::Message;
+    use izar_common::chat::ChatMessage;
 
     use super::*;
 
     /// 2026-11-24 09:05:07 UTC, a Tuesday.
     const NOW_MS: u64 = 1_795_511_107_000;
 
-    fn render(source: &str, messages: &[(Role, &str)]) -> Result<String, Error> {
+    fn render(source: &str, messages: &[(MessageRole, &str)]) -> Result<String, Error> {
         let messages = messages
             .iter()
-            .map(|(role, text)| Message::new(*role, *text));
+            .map(|(role, text)| ChatMessage::new(*role, *text));
         let chat = messages.collect::<Vec<_>>().into();
-        Template::new(source, Some("<s>"), None)?.render(
+        ChatTemplate::new(source, Some("<s>"), None)?.render(
             &chat,
             &|text| Cow::Borrowed(text),
             &[],
             NOW_MS,
         )
     }
-    fn check(source: &str, messages: &[(Role, &str)], expected: &str) {
+    fn check(source: &str, messages: &[(MessageRole, &str)], expected: &str) {
         assert_eq!(render(source, messages).unwrap(), expected);
     }
 
@@ -322,7 +335,10 @@ mod tests {
     fn messages_and_tokens_are_rendered_and_developer_messages_become_system() {
         check(
             "{{ bos_token }}{% for m in messages %}[{{ m['role'] }}]{{ m.content }}{% endfor %}{{ eos_token }}",
-            &[(Role::Developer, "be brief"), (Role::User, "<b>")],
+            &[
+                (MessageRole::Developer, "be brief"),
+                (MessageRole::User, "<b>"),
+            ],
             "<s>[system]be brief[user]<b>",
         );
     }
@@ -331,12 +347,12 @@ mod tests {
     fn blocks_are_trimmed_and_python_methods_work() {
         check(
             "{% for m in messages %}\n  {% if true %}\n{{ m.content.strip().upper() }}\n  {% endif %}\n{% endfor %}",
-            &[(Role::User, " a "), (Role::User, "b")],
+            &[(MessageRole::User, " a "), (MessageRole::User, "b")],
             "A\nB\n",
         );
         check(
             "{%- for m in messages -%}{% if loop.last %}{% break %}{% endif %}{{ m.content }}{%- endfor -%}",
-            &[(Role::User, "a"), (Role::User, "b")],
+            &[(MessageRole::User, "a"), (MessageRole::User, "b")],
             "a",
         );
     }
@@ -345,7 +361,7 @@ mod tests {
     fn json_is_written_as_python_writes_it() {
         check(
             "{{ messages | tojson }}",
-            &[(Role::User, "é<")],
+            &[(MessageRole::User, "é<")],
             r#"[{"role": "user", "content": "é<"}]"#,
         );
         check("{{ [1, []] | tojson(indent=2) }}", &[], "[\n  1,\n  []\n]");
@@ -431,7 +447,7 @@ mod tests {
         // As Qwen3, gpt-oss and Muse Spark read theirs.
         let source = "{%- set effort = effort | default('low') -%}{{ effort }}{% if messages[1] and enable_thinking \
             is false %} quiet{% endif %}{% set local = 1 %}{{ local }}{{ range(1) | length }}";
-        let template = Template::new(source, None, None).unwrap();
+        let template = ChatTemplate::new(source, None, None).unwrap();
         let known = [
             "effort",
             "enable_thinking",
@@ -440,12 +456,12 @@ mod tests {
             "messages",
             "other",
         ];
-        let known = known.map(|name| template.knows_variable(name));
+        let known = known.map(|name| template.reads_variable(name));
         assert_eq!(known, [true, true, false, false, false, false]);
         let variables = serde_json::json!({"effort": "high", "enable_thinking": false});
         let chat = Conversation {
-            messages: vec![Message::new(Role::User, "a"); 2],
-            variables: variables.as_object().cloned().unwrap(),
+            messages: vec![ChatMessage::new(MessageRole::User, "a"); 2],
+            template_variables: variables.as_object().cloned().unwrap(),
             ..Conversation::default()
         };
         assert_eq!(prompt(source, &chat).unwrap(), "high quiet11");

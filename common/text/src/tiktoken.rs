@@ -6,30 +6,30 @@
 use std::collections::{HashMap, HashSet};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use izar_formats::gguf::vocabulary::CONTROL;
+use izar_formats::gguf::vocabulary::CONTROL_TOKEN_TYPE;
 use serde_json::{Value, json};
 
 use crate::{Error, bpe, decode, ggml};
 
-pub const FILE: &str = "tiktoken.model";
+pub const RANKS_FILE: &str = "tiktoken.model";
 /// How many ids after the last rank belong to added tokens, at most.
-const RESERVED: usize = 258;
+const MAX_ADDED_TOKENS: usize = 258;
 /// The longest token in bytes. Finding its merges takes quadratic time.
-const TOKEN_BYTES: usize = 1024;
+const MAX_TOKEN_BYTES: usize = 1024;
 
-/// `options` is the model's `tokenizer_config.json`.
-pub fn tokenizer(ranks: &str, options: &Value) -> Result<Value, Error> {
+/// Builds the `tokenizer.json`. `tokenizer_config` is the model's `tokenizer_config.json`.
+pub fn build_tokenizer(ranks: &str, tokenizer_config: &Value) -> Result<Value, Error> {
     let invalid = |reason: String| Error::Malformed {
-        name: FILE.to_owned(),
+        name: RANKS_FILE.to_owned(),
         reason,
     };
-    if options["tokenizer_class"] != "TikTokenTokenizer" {
+    if tokenizer_config["tokenizer_class"] != "TikTokenTokenizer" {
         return Err(Error::Tokenizer(format!(
-            "{FILE} does not say how text is split, and tokenizer_config.json does not name Kimi's \
+            "{RANKS_FILE} does not say how text is split, and tokenizer_config.json does not name Kimi's \
              `TikTokenTokenizer`; convert it to a tokenizer.json with transformers"
         )));
     }
-    let letters: HashMap<u8, char> = decode::byte_chars()
+    let alphabet: HashMap<u8, char> = decode::byte_level_alphabet()
         .into_iter()
         .map(|(c, byte)| (byte, c))
         .collect();
@@ -38,30 +38,30 @@ pub fn tokenizer(ranks: &str, options: &Value) -> Result<Value, Error> {
         let bytes = line
             .strip_suffix(&format!(" {rank}"))
             .and_then(|token| BASE64_STANDARD.decode(token).ok());
-        let bytes = bytes.filter(|bytes| (1..=TOKEN_BYTES).contains(&bytes.len())).ok_or_else(|| {
-            invalid(format!("line {} must have 1 to {TOKEN_BYTES} bytes in Base64 and the rank {rank}; download the file again", rank + 1))
+        let bytes = bytes.filter(|bytes| (1..=MAX_TOKEN_BYTES).contains(&bytes.len())).ok_or_else(|| {
+            invalid(format!("line {} must have 1 to {MAX_TOKEN_BYTES} bytes in Base64 and the rank {rank}; download the file again", rank + 1))
         })?;
-        tokens.push(bytes.iter().map(|byte| letters[byte]).collect());
+        tokens.push(bytes.iter().map(|byte| alphabet[byte]).collect());
     }
-    let parts = bpe::kimi(merges(&tokens));
+    let parts = bpe::kimi_components(derive_merges(&tokens));
 
-    let first = tokens.len();
-    let added = &options["added_tokens_decoder"];
-    let mut end = first;
+    let first_added_id = tokens.len();
+    let added = &tokenizer_config["added_tokens_decoder"];
+    let mut end = first_added_id;
     for id in added.as_object().into_iter().flat_map(|all| all.keys()) {
         let number = id
             .parse::<usize>()
             .ok()
-            .filter(|id| (first..first + RESERVED).contains(id));
+            .filter(|id| (first_added_id..first_added_id + MAX_ADDED_TOKENS).contains(id));
         let misplaced = || {
             invalid(format!(
-                "its {first} tokens do not fit the added token {id}; download the file again"
+                "its {first_added_id} tokens do not fit the added token {id}; download the file again"
             ))
         };
         end = end.max(number.ok_or_else(misplaced)? + 1);
     }
-    let mut types = vec![ggml::NORMAL; first];
-    for id in first..end {
+    let mut types = vec![ggml::TOKEN_TYPE_NORMAL; first_added_id];
+    for id in first_added_id..end {
         let token = &added[id.to_string()];
         tokens.push(
             token["content"]
@@ -69,17 +69,17 @@ pub fn tokenizer(ranks: &str, options: &Value) -> Result<Value, Error> {
                 .map_or_else(|| format!("<|reserved_token_{id}|>"), str::to_owned),
         );
         types.push(if token["special"] == false {
-            ggml::USER_DEFINED
+            ggml::TOKEN_TYPE_USER_DEFINED
         } else {
-            CONTROL
+            CONTROL_TOKEN_TYPE
         });
     }
     let tokens: Vec<&str> = tokens.iter().map(String::as_str).collect();
-    Ok(ggml::assemble(&tokens, &types, &parts))
+    Ok(ggml::build_tokenizer_json(&tokens, &types, &parts))
 }
 
 /// tiktoken joins any two neighbours that make a token, lowest rank first.
-fn merges(tokens: &[String]) -> Vec<Value> {
+fn derive_merges(tokens: &[String]) -> Vec<Value> {
     let known: HashSet<&str> = tokens.iter().map(String::as_str).collect();
     tokens
         .iter()

@@ -1,15 +1,15 @@
-//! Builds a `tokenizer.json` from BERT's `vocab.txt`, which has a token on each line. Older Chinese models
-//! have nothing else.
+//! Builds a `tokenizer.json` from BERT's `vocab.txt`, which has a token on each line. Older Chinese models have nothing
+//! else.
 
 use serde_json::{Map, Value, json};
 
 use crate::Error;
 
-pub const FILE: &str = "vocab.txt";
+pub const VOCAB_FILE: &str = "vocab.txt";
 
-/// `options` is the model's `tokenizer_config.json`.
-pub fn tokenizer(words: &str, options: &Value) -> Result<Value, Error> {
-    if let Some(class) = options["tokenizer_class"]
+/// Builds the `tokenizer.json`. `tokenizer_config` is the model's `tokenizer_config.json`.
+pub fn build_tokenizer(words: &str, tokenizer_config: &Value) -> Result<Value, Error> {
+    if let Some(class) = tokenizer_config["tokenizer_class"]
         .as_str()
         .filter(|class| !class.starts_with("BertTokenizer"))
     {
@@ -25,7 +25,7 @@ pub fn tokenizer(words: &str, options: &Value) -> Result<Value, Error> {
     let mut added = Vec::new();
     for marker in ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]"] {
         let id = ids.get(marker).ok_or_else(|| Error::Malformed {
-            name: FILE.to_owned(),
+            name: VOCAB_FILE.to_owned(),
             reason: format!("it has no token {marker}"),
         })?;
         added.push(
@@ -38,9 +38,9 @@ pub fn tokenizer(words: &str, options: &Value) -> Result<Value, Error> {
         "normalizer": {
             "type": "BertNormalizer",
             "clean_text": true,
-            "handle_chinese_chars": options["tokenize_chinese_chars"] != false,
-            "strip_accents": options["strip_accents"],
-            "lowercase": options["do_lower_case"] != false,
+            "handle_chinese_chars": tokenizer_config["tokenize_chinese_chars"] != false,
+            "strip_accents": tokenizer_config["strip_accents"],
+            "lowercase": tokenizer_config["do_lower_case"] != false,
         },
         "pre_tokenizer": {"type": "BertPreTokenizer"},
         "post_processor": {"type": "BertProcessing", "cls": ["[CLS]", ids["[CLS]"]], "sep": ["[SEP]", ids["[SEP]"]]},

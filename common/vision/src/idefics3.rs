@@ -2,22 +2,22 @@
 //!
 //! The views are the grid and then that overview. A grid of one tile has no overview.
 
-use izar_common::image::{Image, Size};
+use izar_common::image::{DecodedImage, ImageSize};
 use serde::{Deserialize, Serialize};
 
-use crate::files::{number, wrong};
-use crate::{Error, Files, Filter, Picture, Rounding};
+use crate::settings::{read_integer, setting_error};
+use crate::{Error, ProcessorConfigFiles, ResampleFilter, ResampleRounding, RgbPicture};
 
-pub(crate) const MARKER: &str = "<image>";
-const BORDER: &str = "<fake_token_around_image>";
-const OVERVIEW: &str = "<global-img>";
+pub(crate) const IMAGE_MARKER: &str = "<image>";
+const IMAGE_BORDER_TOKEN: &str = "<fake_token_around_image>";
+const GLOBAL_IMAGE_TOKEN: &str = "<global-img>";
 
 /// transformers scales no image beyond this.
-const LONGEST_EDGE: u32 = 4096;
+const MAX_RESIZED_EDGE_PIXELS: u32 = 4096;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Idefics3 {
+pub struct Idefics3Processor {
     /// Every image is first scaled, up or down, until its longer side has this many pixels.
     pub longest_edge: u32,
     /// The side of a tile, in pixels.
@@ -25,42 +25,52 @@ pub struct Idefics3 {
     /// If not, every image becomes a single tile.
     pub splits: bool,
     pub tokens_per_tile: u32,
-    pub filter: Filter,
+    pub filter: ResampleFilter,
 }
 
-impl Idefics3 {
-    pub(crate) fn read(files: &Files) -> Result<Option<Self>, Error> {
+impl Idefics3Processor {
+    pub(crate) fn read(files: &ProcessorConfigFiles) -> Result<Option<Self>, Error> {
         let (config, settings) = (&files.config, files.settings());
         if settings.is_null() {
             return Ok(None);
         }
         files.check_normalization([0.5; 3], [0.5; 3])?;
         if !settings["size"].is_null() && settings["size"]["longest_edge"].is_null() {
-            return Err(wrong("size", &settings["size"], "a `longest_edge`"));
+            return Err(setting_error("size", &settings["size"], "a `longest_edge`"));
         }
 
-        let tile = number(config, "vision_config.image_size", 224, 1..=LONGEST_EDGE)?;
+        let tile = read_integer(
+            config,
+            "vision_config.image_size",
+            224,
+            1..=MAX_RESIZED_EDGE_PIXELS,
+        )?;
         // The encoder has learned positions for this size alone.
-        number(settings, "max_image_size.longest_edge", 364, tile..=tile)?;
-        let patches = tile / number(config, "vision_config.patch_size", 32, 1..=tile)?;
-        let tokens_per_side = patches / number(config, "scale_factor", 2, 1..=patches)?;
+        read_integer(settings, "max_image_size.longest_edge", 364, tile..=tile)?;
+        let patches = tile / read_integer(config, "vision_config.patch_size", 32, 1..=tile)?;
+        let tokens_per_side = patches / read_integer(config, "scale_factor", 2, 1..=patches)?;
         Ok(Some(Self {
-            longest_edge: number(settings, "size.longest_edge", 4 * 364, 1..=LONGEST_EDGE)?,
+            longest_edge: read_integer(
+                settings,
+                "size.longest_edge",
+                4 * 364,
+                1..=MAX_RESIZED_EDGE_PIXELS,
+            )?,
             tile,
             splits: files.flag("do_image_splitting", true)?,
             tokens_per_tile: tokens_per_side.pow(2),
-            filter: files.filter(Filter::Lanczos)?,
+            filter: files.filter(ResampleFilter::Lanczos)?,
         }))
     }
 
-    pub(crate) fn prepare(&self, picture: Picture<'_>) -> Image {
-        let tile = Size {
+    pub(crate) fn preprocess(&self, picture: RgbPicture<'_>) -> DecodedImage {
+        let tile = ImageSize {
             width: self.tile,
             height: self.tile,
         };
         let even = |side: u32| side.next_multiple_of(2).max(1);
         let fitted = with_longer_side(picture.size, self.longest_edge, even);
-        let fitted = picture.resize(fitted, self.filter, Rounding::Torch);
+        let fitted = picture.resize(fitted, self.filter, ResampleRounding::Torch);
         let grid = match self.splits {
             true => {
                 let whole_tiles = |side: u32| side.max(1).next_multiple_of(self.tile);
@@ -69,42 +79,42 @@ impl Idefics3 {
             }
             false => tile,
         };
-        let grid = fitted.resize(grid, self.filter, Rounding::Torch);
+        let grid = fitted.resize(grid, self.filter, ResampleRounding::Torch);
         if grid.size == tile {
-            return Picture::join(&[&grid], self.tokens_per_tile);
+            return RgbPicture::join_views(&[&grid], self.tokens_per_tile);
         }
 
-        let overview = grid.resize(tile, self.filter, Rounding::Torch);
+        let overview = grid.resize(tile, self.filter, ResampleRounding::Torch);
         let tiles = (grid.size.pixels() / tile.pixels()) as u32;
-        Picture::join(&[&grid, &overview], (tiles + 1) * self.tokens_per_tile)
+        RgbPicture::join_views(&[&grid, &overview], (tiles + 1) * self.tokens_per_tile)
     }
 
-    pub(crate) fn spell(&self, image: &Image) -> String {
-        let tile = MARKER.repeat(self.tokens_per_tile as usize);
+    pub(crate) fn expand_marker(&self, image: &DecodedImage) -> String {
+        let tile = IMAGE_MARKER.repeat(self.tokens_per_tile as usize);
         let mut text = String::new();
         if let [grid, _] = image.views[..] {
             for row in 1..=grid.height / self.tile {
                 for column in 1..=grid.width / self.tile {
-                    text += &format!("{BORDER}<row_{row}_col_{column}>{tile}");
+                    text += &format!("{IMAGE_BORDER_TOKEN}<row_{row}_col_{column}>{tile}");
                 }
                 text.push('\n');
             }
             text.push('\n');
         }
-        text + &format!("{BORDER}{OVERVIEW}{tile}{BORDER}")
+        text + &format!("{IMAGE_BORDER_TOKEN}{GLOBAL_IMAGE_TOKEN}{tile}{IMAGE_BORDER_TOKEN}")
     }
 }
 
-/// Keeps the proportions, and passes the shorter side through `round`. The arithmetic is
-/// that of transformers, because a side that is one pixel longer can add a row of tiles.
-fn with_longer_side(size: Size, longer: u32, round: impl Fn(u32) -> u32) -> Size {
+/// Keeps the aspect ratio, and passes the shorter side through `round`. The arithmetic is that of transformers, because
+/// a side that is one pixel longer can add a row of tiles.
+fn with_longer_side(size: ImageSize, longer: u32, round: impl Fn(u32) -> u32) -> ImageSize {
     let ratio = f64::from(size.width) / f64::from(size.height);
     match size.width >= size.height {
-        true => Size {
+        true => ImageSize {
             width: longer,
             height: round((f64::from(longer) / ratio) as u32),
         },
-        false => Size {
+        false => ImageSize {
             width: round((f64::from(longer) * ratio) as u32),
             height: longer,
         },

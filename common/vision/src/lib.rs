@@ -1,28 +1,29 @@
-//! Scales an image to the sizes that a model reads, and says how it appears in a prompt. Pure.
+//! Image preprocessing: resizes an image to the sizes that a model reads, and expands its placeholder in a prompt. It
+//! does no I/O.
 //!
-//! Uses only `izar-common`. Each family has one file, which follows its processor in transformers to
-//! the pixel. Image files are decoded in `izar-documents`, and bytes become numbers in `izar-models`.
+//! Uses only `izar-common`. Each family has one file, which follows its processor in transformers to the pixel. Image
+//! files are decoded in `izar-documents`, and pixels are normalized in `izar-models`.
 #![forbid(unsafe_code)]
 
 mod deepseek_ocr2;
 mod deepseek_v41;
-mod files;
 mod idefics3;
 mod picture;
 mod qwen;
+mod settings;
 
-use izar_common::image::{Image, Size};
+use izar_common::image::{DecodedImage, ImageSize};
 use serde::{Deserialize, Serialize};
 
-pub use deepseek_ocr2::DeepSeekOcr2;
-pub use deepseek_v41::DeepSeekV41;
-pub use files::Files;
-pub use idefics3::Idefics3;
-pub use picture::{Filter, Picture, Rounding};
-pub use qwen::Qwen;
+pub use deepseek_ocr2::DeepSeekOcr2Processor;
+pub use deepseek_v41::DeepSeekV41Processor;
+pub use idefics3::Idefics3Processor;
+pub use picture::{ResampleFilter, ResampleRounding, RgbPicture};
+pub use qwen::QwenVlProcessor;
+pub use settings::ProcessorConfigFiles;
 
 /// The longest side of an image, which is also JPEG's limit. The memory for scaling grows with it.
-pub const SIDE: u32 = 65_535;
+pub const MAX_IMAGE_SIDE_PIXELS: u32 = 65_535;
 
 /// Why a checkpoint's settings or an image cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -34,71 +35,71 @@ pub enum Error {
         expected: String,
     },
     #[error("the image has {} x {} pixels, but {reason}", size.width, size.height)]
-    Shape { size: Size, reason: String },
+    Shape { size: ImageSize, reason: String },
 }
 
-/// How a model wants its images. Its JSON is stored with the model.
+/// How a model's images are preprocessed. Its JSON is stored with the model.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Processor {
-    Idefics3(Idefics3),
-    Qwen(Qwen),
+pub enum ImageProcessor {
+    Idefics3(Idefics3Processor),
+    Qwen(QwenVlProcessor),
     #[serde(rename = "deepseek_v41")]
-    DeepSeekV41(DeepSeekV41),
+    DeepSeekV41(DeepSeekV41Processor),
     #[serde(rename = "deepseek_ocr2")]
-    DeepSeekOcr2(DeepSeekOcr2),
+    DeepSeekOcr2(DeepSeekOcr2Processor),
 }
 
-impl Processor {
+impl ImageProcessor {
     /// `None` if the family reads no images, or the checkpoint does not say how.
-    pub fn read(files: &Files) -> Result<Option<Self>, Error> {
+    pub fn read(files: &ProcessorConfigFiles) -> Result<Option<Self>, Error> {
         Ok(match files.config["model_type"].as_str() {
-            Some("idefics3" | "smolvlm") => Idefics3::read(files)?.map(Self::Idefics3),
+            Some("idefics3" | "smolvlm") => Idefics3Processor::read(files)?.map(Self::Idefics3),
             Some("qwen3_vl" | "qwen3_vl_moe" | "qwen3_5" | "qwen3_5_moe") => {
-                Qwen::read(files)?.map(Self::Qwen)
+                QwenVlProcessor::read(files)?.map(Self::Qwen)
             }
-            Some("deepseek_v41") => DeepSeekV41::read(files)?.map(Self::DeepSeekV41),
-            _ if DeepSeekOcr2::is_in(&files.config) => {
-                Some(Self::DeepSeekOcr2(DeepSeekOcr2::read(files)?))
+            Some("deepseek_v41") => DeepSeekV41Processor::read(files)?.map(Self::DeepSeekV41),
+            _ if DeepSeekOcr2Processor::matches_config(&files.config) => {
+                Some(Self::DeepSeekOcr2(DeepSeekOcr2Processor::read(files)?))
             }
             _ => None,
         })
     }
 
-    /// Scales an upright image. `rgb` has its rows, with a byte each for red, green and blue.
-    pub fn prepare(&self, size: Size, rgb: &[u8]) -> Result<Image, Error> {
-        let picture = Picture::new(size, rgb)?;
+    /// Resizes an upright image. `rgb` has its rows, with a byte each for red, green and blue.
+    pub fn preprocess(&self, size: ImageSize, rgb: &[u8]) -> Result<DecodedImage, Error> {
+        let picture = RgbPicture::new(size, rgb)?;
         match self {
-            Self::Idefics3(family) => Ok(family.prepare(picture)),
-            Self::Qwen(family) => family.prepare(picture),
-            Self::DeepSeekV41(family) => Ok(family.prepare(picture)),
-            Self::DeepSeekOcr2(family) => Ok(family.prepare(picture)),
+            Self::Idefics3(family) => Ok(family.preprocess(picture)),
+            Self::Qwen(family) => family.preprocess(picture),
+            Self::DeepSeekV41(family) => Ok(family.preprocess(picture)),
+            Self::DeepSeekOcr2(family) => Ok(family.preprocess(picture)),
         }
     }
 
     /// The special token that stands for an image in the output of the chat template.
     pub fn marker(&self) -> &'static str {
         match self {
-            Self::Idefics3(_) => idefics3::MARKER,
-            Self::Qwen(_) => qwen::MARKER,
-            Self::DeepSeekV41(_) => DeepSeekV41::MARKER,
-            Self::DeepSeekOcr2(_) => deepseek_ocr2::MARKER,
+            Self::Idefics3(_) => idefics3::IMAGE_MARKER,
+            Self::Qwen(_) => qwen::IMAGE_MARKER,
+            Self::DeepSeekV41(_) => DeepSeekV41Processor::IMAGE_MARKER,
+            Self::DeepSeekOcr2(_) => deepseek_ocr2::IMAGE_MARKER,
         }
     }
 
     /// All that the chat template writes for an image: the marker, and any tokens around it.
-    pub fn written(&self) -> &'static str {
+    pub fn template_text(&self) -> &'static str {
         match self {
-            Self::Qwen(_) => qwen::WRITTEN,
+            Self::Qwen(_) => qwen::IMAGE_TEMPLATE_TEXT,
             _ => self.marker(),
         }
     }
 
-    /// The text that replaces the marker of a prepared image. It has a marker for each placeholder,
-    /// and begins and ends with a special token, so it can be encoded by itself.
-    pub fn spell(&self, image: &Image) -> String {
+    /// The text that replaces the marker of a preprocessed image. It has a marker for each placeholder, and begins and
+    /// ends with a special token, so it can be tokenized by itself.
+    pub fn expand_marker(&self, image: &DecodedImage) -> String {
         match self {
-            Self::Idefics3(family) => family.spell(image),
+            Self::Idefics3(family) => family.expand_marker(image),
             _ => self.marker().repeat(image.tokens as usize),
         }
     }

@@ -11,21 +11,21 @@ fn golden(name: &str) -> Value {
     serde_json::from_slice(&std::fs::read(format!("{folder}/{name}")).unwrap()).unwrap()
 }
 
-fn files() -> Files {
-    Files {
+fn files() -> ProcessorConfigFiles {
+    ProcessorConfigFiles {
         config: golden("config.json"),
         preprocessor: golden("processor_config.json")["image_processor"].take(),
         processor: Value::Null,
     }
 }
 
-fn size(pair: &Value) -> Size {
+fn size(pair: &Value) -> ImageSize {
     let [width, height] = serde_json::from_value(pair.clone()).unwrap();
-    Size { width, height }
+    ImageSize { width, height }
 }
 
 /// As in `tests/golden/pictures.py`.
-fn draw(Size { width, height }: Size) -> Vec<u8> {
+fn draw(ImageSize { width, height }: ImageSize) -> Vec<u8> {
     let byte =
         |x: u32, y: u32, c: u32| (x * (3 + 2 * c) + y * (7 - c) + x * y / 5 + width + 40 * c) as u8;
     let pixel = |at: u32| [0, 1, 2].map(|colour| byte(at % width, at / width, colour));
@@ -41,10 +41,10 @@ fn checksum(bytes: &[u8]) -> u64 {
 fn every_filter_gives_the_bytes_of_torchvision_and_pillow() {
     let from = size(&json!([91, 57]));
     let rgb = draw(from);
-    let picture = Picture::new(from, &rgb).unwrap();
+    let picture = RgbPicture::new(from, &rgb).unwrap();
     for case in golden("scaled.json")["resized"].as_array().unwrap() {
         let filter = serde_json::from_value(case["filter"].clone()).unwrap();
-        let sums = [Rounding::Torch, Rounding::Pillow]
+        let sums = [ResampleRounding::Torch, ResampleRounding::Pillow]
             .map(|rounding| checksum(&picture.resize(size(&case["size"]), filter, rounding).rgb));
         assert_eq!(json!(sums), case["checksums"], "{case}");
     }
@@ -55,13 +55,13 @@ fn tiles_have_the_bytes_of_transformers_in_any_shape() {
     for case in golden("scaled.json")["tiled"].as_array().unwrap() {
         let mut files = files();
         files.preprocessor["do_image_splitting"] = case["splits"].clone();
-        let processor = Processor::read(&files).unwrap().unwrap();
+        let processor = ImageProcessor::read(&files).unwrap().unwrap();
         let size = size(&case["shape"]);
-        let image = processor.prepare(size, &draw(size)).unwrap();
+        let image = processor.preprocess(size, &draw(size)).unwrap();
 
         assert_eq!(image.tokens / 9, case["tiles"], "{case}");
         assert_eq!(checksum(&image.pixels), case["checksum"], "{case}");
-        let spelled = processor.spell(&image);
+        let spelled = processor.expand_marker(&image);
         let markers = spelled.matches(processor.marker()).count();
         assert_eq!(markers, image.tokens as usize, "{case}");
     }
@@ -69,13 +69,13 @@ fn tiles_have_the_bytes_of_transformers_in_any_shape() {
 
 #[test]
 fn impossible_shapes_are_refused() {
-    let processor = Processor::read(&files()).unwrap().unwrap();
+    let processor = ImageProcessor::read(&files()).unwrap().unwrap();
     for (pair, bytes, reason) in [
         ([0, 5], 0, "each side must have from 1 to 65535"),
-        ([1, SIDE + 1], 3 << 16, "each side"),
+        ([1, MAX_IMAGE_SIDE_PIXELS + 1], 3 << 16, "each side"),
         ([2, 2], 11, "2 x 2 pixels, but 11 bytes"),
     ] {
-        let error = processor.prepare(size(&json!(pair)), &vec![0; bytes]);
+        let error = processor.preprocess(size(&json!(pair)), &vec![0; bytes]);
         let error = error.unwrap_err().to_string();
         assert!(error.contains(reason), "{error}");
     }
@@ -96,12 +96,12 @@ fn settings_that_would_be_misread_are_refused_by_name() {
     ] {
         let mut files = files();
         files.preprocessor[key] = value;
-        let error = Processor::read(&files).unwrap_err().to_string();
+        let error = ImageProcessor::read(&files).unwrap_err().to_string();
         assert!(error.contains(key), "{error}");
     }
-    let without = Files {
+    let without = ProcessorConfigFiles {
         preprocessor: Value::Null,
         ..files()
     };
-    assert_eq!(Processor::read(&without), Ok(None));
+    assert_eq!(ImageProcessor::read(&without), Ok(None));
 }

@@ -4,23 +4,23 @@ use std::collections::BTreeSet;
 
 use izar_common::id::KeyId;
 use izar_common::tls::Revocation;
-pub use izar_state::access::keys::Role;
+pub use izar_state::access::keys::AdminRole;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// An identified caller.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.access.Administrator")]
-pub struct Administrator {
+pub struct AdminIdentity {
     /// As in audit records.
     pub name: String,
-    pub roles: BTreeSet<Role>,
+    pub roles: BTreeSet<AdminRole>,
 }
 
 /// `GET /v1/separation`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.access.Separation")]
-pub struct Separation {
+pub struct DutySeparationStatus {
     pub enabled: bool,
     /// Active keys that have both a role and access to their project's data.
     pub mixed_keys: Vec<KeyId>,
@@ -36,6 +36,6 @@ pub struct Revoke {
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.access.Revocations")]
-pub struct Revocations {
+pub struct RevokedCertificates {
     pub revocations: Vec<Revocation>,
 }

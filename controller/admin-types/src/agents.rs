@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use izar_common::health::{Generation, Machine, WorkerReport};
+use izar_common::health::{AssignmentGeneration, MachineStatus, WorkerReport};
 use izar_common::id::{NodeId, WorkerId};
 use izar_common::wire::Tagged;
-use izar_common::wire::external::Offer;
+use izar_common::wire::external::ExternalEngineOffer;
 pub use izar_state::Standing;
-use izar_state::deployments::repairs::OpenRepair;
+use izar_state::deployments::repairs::OpenGpuRepair;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -28,15 +28,15 @@ pub struct AgentDetail {
     pub gpus: Option<u32>,
     pub labels: BTreeMap<String, String>,
     /// When its certificates expire, and its free disk space.
-    pub machine: Option<Machine>,
+    pub machine: Option<MachineStatus>,
     /// Set by an operator: `cordoned` or `draining`.
     pub standing: Option<Standing>,
     /// A repair of its GPUs, for which its workers move away.
-    pub repair: Option<OpenRepair>,
+    pub repair: Option<OpenGpuRepair>,
     /// Number of workers that the plan places on it.
     pub planned: usize,
     /// The assignment that it has applied.
-    pub generation: Option<Generation>,
+    pub generation: Option<AssignmentGeneration>,
     /// Number of jobs that this controller has sent to it.
     pub jobs: u32,
     pub workers: Vec<WorkerReport>,
@@ -45,12 +45,12 @@ pub struct AgentDetail {
     pub fall_backs: BTreeMap<WorkerId, Vec<String>>,
     /// Its external engines.
     #[serde(default)]
-    pub engines: BTreeMap<String, Tagged<Offer>>,
+    pub engines: BTreeMap<String, Tagged<ExternalEngineOffer>>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.agents.Agents")]
-pub struct Agents {
+pub struct AgentList {
     pub agents: Vec<AgentDetail>,
 }
 
@@ -67,7 +67,7 @@ pub struct AgentSummary {
 pub fn agent_state(
     connected: bool,
     standing: Option<Standing>,
-    repair: Option<&OpenRepair>,
+    repair: Option<&OpenGpuRepair>,
 ) -> &'static str {
     match (connected, standing) {
         (false, _) => "disconnected",

@@ -1,7 +1,7 @@
 //! Alerts, their rules and silences.
 
-pub use izar_config::alerts::rules::Threshold;
-pub use izar_state::cluster::alerts::{Name, Silence};
+pub use izar_config::alerts::rules::AlertThreshold;
+pub use izar_state::cluster::alerts::{AlertId, AlertSilence};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -10,12 +10,12 @@ use serde::{Deserialize, Serialize};
 )]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "admin_types.alerts.Severity")]
-pub enum Severity {
+pub enum AlertSeverity {
     Critical,
     Warning,
 }
 
-impl Severity {
+impl AlertSeverity {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Critical => "critical",
@@ -27,10 +27,10 @@ impl Severity {
 /// `GET /v1/alerts`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.alerts.Listing")]
-pub struct Listing {
+pub struct AlertListing {
     /// The most urgent first.
     pub alerts: Vec<AlertView>,
-    pub silences: Vec<Silence>,
+    pub silences: Vec<AlertSilence>,
     pub receivers: Vec<String>,
     /// Rules that cannot be evaluated, and outside services that cannot be reached.
     pub problems: Vec<String>,
@@ -41,9 +41,9 @@ pub struct Listing {
 #[schemars(rename = "admin_types.alerts.AlertView")]
 pub struct AlertView {
     #[serde(flatten)]
-    pub name: Name,
-    pub status: Status,
-    pub severity: Severity,
+    pub name: AlertId,
+    pub status: AlertStatus,
+    pub severity: AlertSeverity,
     /// When it entered this status, in Unix milliseconds.
     pub since_ms: u64,
     /// The current value or reason, or the one with which it fired.
@@ -57,7 +57,7 @@ pub struct AlertView {
 )]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "admin_types.alerts.Status")]
-pub enum Status {
+pub enum AlertStatus {
     Firing,
     /// It fires, but nobody is notified.
     Silenced,
@@ -66,7 +66,7 @@ pub enum Status {
     Resolved,
 }
 
-impl Status {
+impl AlertStatus {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Firing => "firing",
@@ -80,11 +80,11 @@ impl Status {
 /// An element of `GET /v1/alerts/rules`. Texts are in English and in Chinese.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.alerts.RuleView")]
-pub struct RuleView {
+pub struct AlertRuleView {
     pub name: String,
-    pub severity: Severity,
+    pub severity: AlertSeverity,
     pub for_s: u64,
-    pub threshold: Threshold,
+    pub threshold: AlertThreshold,
     pub title: [String; 2],
     pub advice: [String; 2],
 }
@@ -92,63 +92,63 @@ pub struct RuleView {
 /// An element of `POST /v1/alerts/test`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.alerts.Tested")]
-pub struct Tested {
+pub struct ReceiverTestResult {
     pub receiver: String,
     pub error: Option<String>,
 }
 
-/// A condition that a controller finds in itself. Each has an alert rule.
+/// A fault that a controller detects in itself. Each has an alert rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Alarm {
-    Task,
-    Damage,
-    Kms,
+pub enum ControllerAlarm {
+    TaskFailing,
+    DataDamaged,
+    KmsFailing,
     DateUnconfirmed,
     DataOverdue,
     WrongClock,
     NotReady,
-    OldCopy,
+    RolledBack,
     WrongSecret,
-    NoRoom,
-    PartnerLife,
+    StorageRefused,
+    PartnerLifeUnconfirmed,
     ForeignBackups,
 }
 
-impl Alarm {
+impl ControllerAlarm {
     /// Its name in metrics and JSON.
     pub fn name(self) -> &'static str {
         match self {
-            Self::Task => "task",
-            Self::Damage => "damage",
-            Self::Kms => "kms",
+            Self::TaskFailing => "task",
+            Self::DataDamaged => "damage",
+            Self::KmsFailing => "kms",
             Self::DateUnconfirmed => "date_unconfirmed",
             Self::DataOverdue => "data_overdue",
             Self::WrongClock => "wrong_clock",
             Self::NotReady => "not_ready",
-            Self::OldCopy => "old_copy",
+            Self::RolledBack => "old_copy",
             Self::WrongSecret => "wrong_secret",
-            Self::NoRoom => "no_room",
-            Self::PartnerLife => "partner_life",
+            Self::StorageRefused => "no_room",
+            Self::PartnerLifeUnconfirmed => "partner_life",
             Self::ForeignBackups => "foreign_backups",
         }
     }
 }
 
-/// A kind of outside service that controllers call. Each has an alert rule.
+/// A kind of external service that controllers call. Each has an alert rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Neighbour {
+pub enum ExternalService {
     Guard,
     Provider,
     Syslog,
     Redis,
     Oidc,
-    Receiver,
-    Traces,
+    AlertReceiver,
+    TraceCollector,
     ObjectStore,
     Kms,
 }
 
-impl Neighbour {
+impl ExternalService {
     /// The kind that an alert rule is about.
     pub fn of_rule(rule: &str) -> Option<Self> {
         Some(match rule {
@@ -157,8 +157,8 @@ impl Neighbour {
             "IzarSyslogDown" => Self::Syslog,
             "IzarRedisDown" => Self::Redis,
             "IzarOidcDown" => Self::Oidc,
-            "IzarReceiverDown" => Self::Receiver,
-            "IzarTraceCollectorDown" => Self::Traces,
+            "IzarReceiverDown" => Self::AlertReceiver,
+            "IzarTraceCollectorDown" => Self::TraceCollector,
             "IzarObjectStoreFails" => Self::ObjectStore,
             "IzarKmsFails" => Self::Kms,
             _ => return None,
@@ -173,8 +173,8 @@ impl Neighbour {
             Self::Syslog => "syslog",
             Self::Redis => "redis",
             Self::Oidc => "oidc",
-            Self::Receiver => "receiver",
-            Self::Traces => "traces",
+            Self::AlertReceiver => "receiver",
+            Self::TraceCollector => "traces",
             Self::ObjectStore => "object_store",
             Self::Kms => "kms",
         }

@@ -7,9 +7,9 @@ pub mod proof;
 use std::net::IpAddr;
 
 use izar_common::id::TurnId;
-use izar_state::audit::acts::Act;
-pub use izar_state::audit::{Event, LegalHold, Position, Record};
-pub use izar_state::turns::facts::RequestFacts;
+use izar_state::audit::acts::AdminAct;
+pub use izar_state::audit::{AuditEvent, AuditRecord, AuditTrailPosition, LegalHold};
+pub use izar_state::turns::facts::RequestRoutingFacts;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -17,47 +17,47 @@ use serde_json::value::RawValue;
 /// A page of acts.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.audit.Acts")]
-pub struct Acts {
-    pub acts: Vec<Line>,
+pub struct AdminActPage {
+    pub acts: Vec<AdminActRecord>,
     /// The value of `before` for the next page, if there may be one.
-    pub next: Option<Position>,
+    pub next: Option<AuditTrailPosition>,
 }
 
 /// An act with the number and the time of its record.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.audit.Line")]
-pub struct Line {
+pub struct AdminActRecord {
     pub seq: u64,
     pub at_ms: u64,
     #[serde(flatten)]
-    pub act: Box<Act>,
+    pub act: Box<AdminAct>,
 }
 
-pub const PAGE_LIMIT: u32 = 1_000;
+pub const MAX_AUDIT_PAGE_RECORDS: u32 = 1_000;
 
 /// `GET /v1/audit/holds`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.audit.Holds")]
-pub struct Holds {
+pub struct LegalHoldList {
     pub holds: Vec<LegalHold>,
 }
 
 /// Matching records, in the order in which they were found.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "cluster.audit.search.Page")]
-pub struct Page {
-    pub records: Vec<Entry>,
+pub struct AuditSearchPage {
+    pub records: Vec<AuditSearchEntry>,
     /// Whether the page is full, so that more may follow after its last record.
     pub is_full: bool,
     /// The end of the trail when it was searched.
-    pub end: Position,
+    pub end: AuditTrailPosition,
 }
 
 /// A record, with the fields that people look at first.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "cluster.audit.search.Entry")]
-pub struct Entry {
-    pub position: Position,
+pub struct AuditSearchEntry {
+    pub position: AuditTrailPosition,
     pub at_ms: u64,
     pub site: String,
     pub seq: u64,
@@ -86,7 +86,7 @@ pub struct Entry {
     pub is_reservation: bool,
     /// What an administrator's act has changed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub differences: Vec<differences::Difference>,
+    pub differences: Vec<differences::FieldDifference>,
     /// Exactly as it is stored and signed.
     pub record: Box<RawValue>,
 }
@@ -94,14 +94,14 @@ pub struct Entry {
 /// What was asked and answered in a turn.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "cluster.audit.texts.Texts")]
-pub struct Texts {
+pub struct AuditedTurnTexts {
     /// The request's body.
     pub request: String,
     /// The choices as JSON. A turn that was resumed or moved to the other site can have several.
     pub answers: Vec<String>,
 }
 
-impl Entry {
+impl AuditSearchEntry {
     /// The project that made the request, or that was changed.
     pub fn any_project(&self) -> Option<String> {
         self.project
@@ -117,16 +117,16 @@ impl Entry {
                 .summary
                 .replacen(" prompt tokens", " tokens reserved for the prompt", 1);
         }
-        match differences::in_words(&self.differences).as_str() {
+        match differences::describe_differences(&self.differences).as_str() {
             "" => self.summary.clone(),
             changed => format!("{}: {changed}", self.summary),
         }
     }
 }
 
-impl Page {
+impl AuditSearchPage {
     /// Where the next page begins, if there may be one.
-    pub fn next(&self) -> Option<Position> {
+    pub fn next_position(&self) -> Option<AuditTrailPosition> {
         let last = self.records.last().filter(|_| self.is_full);
         last.map(|last| last.position)
     }

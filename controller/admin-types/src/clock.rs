@@ -1,15 +1,15 @@
-//! The date by which stored data ages.
+//! The date by which stored data expires.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// The most conversations that are counted for [`Clock::expiring_conversations`].
-pub const COUNTED: usize = 100_000;
+/// The most conversations that are counted for [`RetentionClockStatus::expiring_conversations`].
+pub const MAX_COUNTED_CONVERSATIONS: usize = 100_000;
 
 /// `GET /v1/clock`, and the answer to a confirmation.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.clock.Clock")]
-pub struct Clock {
+pub struct RetentionClockStatus {
     /// Whether data ages by the clocks. Otherwise it ages by elapsed time only.
     pub confirmed: bool,
     /// What a majority of the controllers' clocks shows, if there is one.

@@ -1,9 +1,9 @@
-//! The controllers of a site, and how far their changes have got.
+//! The controllers of a site, and the progress of membership changes.
 
 use std::net::SocketAddr;
 
 use izar_common::id::NodeId;
-pub use izar_state::cluster::members::{Addresses, Stage};
+pub use izar_state::cluster::members::{Addresses, RaftMemberStage};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -28,7 +28,7 @@ pub struct ControllerView {
     pub id: u64,
     pub address: SocketAddr,
     pub partner_address: Option<SocketAddr>,
-    pub stage: Stage,
+    pub stage: RaftMemberStage,
     /// Whether the answering controller is connected to it.
     pub connected: bool,
 }

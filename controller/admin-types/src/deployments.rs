@@ -2,11 +2,14 @@
 
 use izar_common::health::WorkerState;
 use izar_common::id::{DeploymentId, Hash, NodeId, NumericsId, WorkerId};
-use izar_common::manifest::Kind;
-use izar_common::wire::agent::{Activations, CacheType, Device, Kernels, Quant, Threads};
-use izar_common::wire::external::External;
-use izar_state::Constraints;
-pub use izar_state::deployments::options::Options;
+use izar_common::manifest::ModelFormat;
+use izar_common::wire::agent::{
+    ActivationPrecision, ComputeDevice, KernelBackend, KvCacheDtype, ThreadAllocation,
+    WeightQuantization,
+};
+use izar_common::wire::external::ExternalEngineSpec;
+use izar_state::PlacementConstraints;
+pub use izar_state::deployments::options::ServingOptions;
 use izar_state::deployments::scaling::ScalingChange;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -17,7 +20,7 @@ use serde_json::Value;
 pub struct ModelView {
     pub revision: Hash,
     pub name: String,
-    pub kind: Kind,
+    pub kind: ModelFormat,
     pub architecture: String,
     pub context: u32,
     pub vocabulary: u32,
@@ -44,14 +47,14 @@ pub struct ModelView {
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.deployments.Models")]
-pub struct Models {
+pub struct ModelList {
     pub models: Vec<ModelView>,
 }
 
 /// A pull that can receive bytes.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "cluster.import.pulls.Begun")]
-pub struct Begun {
+pub struct ModelPullSession {
     pub id: Hash,
     /// How many bytes of each file are here.
     pub received: Vec<u64>,
@@ -60,12 +63,12 @@ pub struct Begun {
 /// `POST /v1/prune`: what was deleted.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.deployments.Pruned")]
-pub struct Pruned {
+pub struct ModelPruneResult {
     /// What interrupted imports had left on this controller.
     pub controller_bytes: u64,
     /// An import is running there, so nothing was deleted.
     pub importing: bool,
-    pub agents: Vec<PrunedAgent>,
+    pub agents: Vec<AgentPruneResult>,
     /// Revisions that no deployment uses. Their files stay on the controllers until they are removed.
     pub undeployed: Vec<Hash>,
 }
@@ -73,7 +76,7 @@ pub struct Pruned {
 /// What one agent has deleted.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.deployments.PrunedAgent")]
-pub struct PrunedAgent {
+pub struct AgentPruneResult {
     pub agent: NodeId,
     pub freed_bytes: u64,
     /// Why it may still have unused files.
@@ -95,11 +98,11 @@ pub struct DeploymentView {
     pub max_batch: u32,
     /// 0 means the model's own limit.
     pub max_context: u32,
-    pub quant: Quant,
-    pub kernels: Kernels,
-    pub device: Device,
-    pub activations: Activations,
-    pub cache_type: CacheType,
+    pub quant: WeightQuantization,
+    pub kernels: KernelBackend,
+    pub device: ComputeDevice,
+    pub activations: ActivationPrecision,
+    pub cache_type: KvCacheDtype,
     /// Size of each replica's key-value cache. If it is not set, this is the default.
     pub cache_bytes: u64,
     /// The number of processes in each worker.
@@ -109,16 +112,16 @@ pub struct DeploymentView {
     pub threads: u32,
     /// Its external engine, to which the formats and kernels above do not apply.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub engine: Option<Box<External>>,
+    pub engine: Option<Box<ExternalEngineSpec>>,
     /// What proposes tokens: `ngram`, `mtp`, or a draft model's name and the beginning of its revision.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub draft: Option<String>,
-    pub constraints: Constraints,
+    pub constraints: PlacementConstraints,
     /// Sampling defaults for requests that set none. Empty values come from the model's files.
     #[serde(default)]
-    pub sampling: Sampling,
+    pub sampling: SamplingDefaultsView,
     #[serde(default)]
-    pub options: Options,
+    pub options: ServingOptions,
     /// Other names of the deployment.
     pub aliases: Vec<DeploymentId>,
     /// Replicas that are not placed on an agent yet.
@@ -133,10 +136,10 @@ pub struct DeploymentView {
     pub asleep: bool,
     /// Present if it scales with the load at this site.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub scaling: Option<ScalingView>,
+    pub scaling: Option<AutoscalingView>,
     /// Present if its workers cannot start at this site since its last change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub failed_change: Option<FailedChange>,
+    pub failed_change: Option<FailedDeploymentChange>,
     pub workers: Vec<ReplicaView>,
     /// Whether the model's files hold its layers in 4 bits. Missing if Izar cannot read them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -145,7 +148,8 @@ pub struct DeploymentView {
 
 /// A saved change whose workers cannot start.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct FailedChange {
+#[schemars(rename = "FailedChange")]
+pub struct FailedDeploymentChange {
     pub reason: String,
     /// The previous workers were started again. Only deploying again makes another attempt.
     pub reverted: bool,
@@ -153,7 +157,8 @@ pub struct FailedChange {
 
 /// How a deployment follows the load of this site.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct ScalingView {
+#[schemars(rename = "ScalingView")]
+pub struct AutoscalingView {
     /// The number of replicas that it should have now.
     pub replicas: u32,
     /// It is below its maximum, but no server has room for another replica.
@@ -165,7 +170,7 @@ pub struct ScalingView {
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "text.bundle.Defaults")]
-pub struct Sampling {
+pub struct SamplingDefaultsView {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub temperature: Option<f32>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -181,13 +186,13 @@ pub struct Sampling {
 /// The answer to a change: the deployment, and what has changed.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.deployments.Deployed")]
-pub struct Deployed {
+pub struct DeployResult {
     #[serde(flatten)]
     pub deployment: DeploymentView,
     /// Whether the deployment is new.
     pub created: bool,
     /// The changed settings.
-    pub changes: Vec<Change>,
+    pub changes: Vec<SettingChange>,
     /// What the settings cost, such as precision or context.
     #[serde(default)]
     pub notes: Vec<String>,
@@ -200,7 +205,7 @@ pub struct Deployed {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct DeploymentPlan {
     #[serde(flatten)]
-    pub outcome: Deployed,
+    pub outcome: DeployResult,
     /// Whether every replica would find a place at this site, and start there. If not, `blocked` or `notes`
     /// says why. Null if it runs only at the other site, or if the model or the GPUs are not examined yet.
     pub fits: Option<bool>,
@@ -212,13 +217,13 @@ pub struct DeploymentPlan {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case", expecting = "expected a number or auto")]
 #[schemars(rename = "admin_types.deployments.Split")]
-pub enum Split {
+pub enum SplitSetting {
     Auto,
     #[serde(untagged)]
     Parts(u32),
 }
 
-impl std::str::FromStr for Split {
+impl std::str::FromStr for SplitSetting {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -235,7 +240,7 @@ impl std::str::FromStr for Split {
 /// A changed setting.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.deployments.Change")]
-pub struct Change {
+pub struct SettingChange {
     pub setting: String,
     pub from: Value,
     pub to: Value,
@@ -243,7 +248,7 @@ pub struct Change {
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.deployments.Deployments")]
-pub struct Deployments {
+pub struct DeploymentList {
     pub deployments: Vec<DeploymentView>,
 }
 
@@ -269,7 +274,7 @@ pub struct ReplicaView {
     pub numerics: Option<NumericsId>,
     /// Present if it computes on CPUs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub threads: Option<Threads>,
+    pub threads: Option<ThreadAllocation>,
     /// Why it is not ready. May be empty.
     pub detail: String,
     /// Its parts on further servers.
@@ -307,14 +312,14 @@ impl From<WorkerState> for ReplicaState {
 }
 
 impl DeploymentView {
-    /// `wanted`, and the replicas that the load has added.
-    pub fn wanted_now(&self) -> u32 {
+    /// `wanted`, plus the replicas that autoscaling has added.
+    pub fn desired_replicas(&self) -> u32 {
         let scaled = self.scaling.as_ref().map_or(0, |scaling| scaling.replicas);
         scaled.max(self.wanted)
     }
 
-    /// What computes it, for people: `int8 on cpu`, `vllm on cuda in 8 parts on each of 2 servers`.
-    pub fn computed_by(&self) -> String {
+    /// Describes its engine for people: `int8 on cpu`, `vllm on cuda in 8 parts on each of 2 servers`.
+    pub fn describe_engine(&self) -> String {
         let mut text = match &self.engine {
             Some(engine) if engine.attached => return format!("attached to {}", engine.name),
             Some(engine) => format!("{} on {}", engine.name, self.device),
@@ -339,11 +344,11 @@ impl ReplicaView {
         std::iter::once(self).chain(&self.members)
     }
 
-    /// Its agent and its cards, for people.
-    pub fn place(&self) -> String {
+    /// Its agent and its GPUs, for people.
+    pub fn describe_location(&self) -> String {
         match self.cards[..] {
             [] => self.agent.to_string(),
-            [card] => format!("{} cuda:{card}", self.agent),
+            [gpu] => format!("{} cuda:{gpu}", self.agent),
             [first, .., last] => format!("{} cuda:{first}-{last}", self.agent),
         }
     }

@@ -3,27 +3,27 @@
 use std::sync::Arc;
 
 use izar_common::id::{Hash, ProjectId};
-use izar_common::seal::Namer;
-pub use izar_state::access::filters::Filter;
-use izar_state::filter::{Findings, Labels, Pseudonyms, Screen, Syntax};
-pub use izar_state::filter::{Hit, List, Side, Verdict};
+use izar_common::seal::KeyedHasher;
+pub use izar_state::access::filters::ProjectWordList;
+pub use izar_state::filter::{CategoryHit, FilterDirection, FilterVerdict, WordList};
+use izar_state::filter::{FilterFindings, MaskLabeler, PseudonymTable, TextFilter, TextSyntax};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// A request draws its own.
-const SAMPLE_TAG: u64 = 12_345_678_901;
+/// The pseudonym tag for tests of a list. A real request has a random one.
+const EXAMPLE_PSEUDONYM_TAG: u64 = 12_345_678_901;
 
 /// `GET /v1/filters`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.filters.Filters")]
-pub struct Filters {
-    pub filters: Vec<Summary>,
+pub struct WordListSummaries {
+    pub filters: Vec<WordListSummary>,
 }
 
 /// A list without its terms.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.filters.Summary")]
-pub struct Summary {
+pub struct WordListSummary {
     pub project: ProjectId,
     pub version: Hash,
     pub bytes: u64,
@@ -35,33 +35,36 @@ pub struct Summary {
 /// What a list does to a text, as a prompt or as an answer.
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "admin_types.filters.Trial")]
-pub struct Trial {
+pub struct WordListTestResult {
     /// A masked number has stars here, also where a model gets a label.
     pub passed: String,
     /// What a provider gets, with made-up labels and placeholders. Only for a prompt, if the list pseudonymizes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hosted: Option<String>,
-    pub hits: Vec<Hit>,
+    pub hits: Vec<CategoryHit>,
     /// The verdict that ends the request.
-    pub stop: Option<Verdict>,
+    pub stop: Option<FilterVerdict>,
 }
 
-impl Trial {
-    pub fn new(list: &Arc<List>, side: Side, text: &str) -> Self {
-        let mut findings = Findings::default();
-        let mut passed = Screen::new(list.clone(), side, Syntax::Plain).check(text, &mut findings);
-        let stop = findings.stop(list).map(|category| category.verdict);
+impl WordListTestResult {
+    pub fn new(list: &Arc<WordList>, direction: FilterDirection, text: &str) -> Self {
+        let mut findings = FilterFindings::default();
+        let mut passed =
+            TextFilter::new(list.clone(), direction, TextSyntax::Plain).check(text, &mut findings);
+        let stop = findings
+            .stopping_category(list)
+            .map(|category| category.verdict);
         // No part of a prompt that is stopped reaches the model.
-        if stop.is_some() && side == Side::Input {
+        if stop.is_some() && direction == FilterDirection::Input {
             passed.clear();
         }
-        let hosted = (side == Side::Input && list.pseudonymizes()).then(|| {
-            let labels = Labels::new(|number| Namer::new(b"sample").name(number));
-            let mut pseudonyms = Pseudonyms::new(SAMPLE_TAG);
-            findings = Findings::default();
-            Screen::new(list.clone(), side, Syntax::Plain).prompt(
+        let hosted = (direction == FilterDirection::Input && list.pseudonymizes()).then(|| {
+            let labeler = MaskLabeler::new(|number| KeyedHasher::new(b"sample").hash(number));
+            let mut pseudonyms = PseudonymTable::new(EXAMPLE_PSEUDONYM_TAG);
+            findings = FilterFindings::default();
+            TextFilter::new(list.clone(), direction, TextSyntax::Plain).check_prompt(
                 text,
-                &labels,
+                &labeler,
                 Some(&mut pseudonyms),
                 &mut findings,
             )

@@ -1,33 +1,33 @@
 //! The GPUs of a site, and their repairs.
 
-use izar_common::health::gpu::{Mode, View};
+use izar_common::health::gpu::{GpuHealthMode, GpuStatus};
 use izar_common::id::{GpuId, NodeId};
-pub use izar_state::GpuRecord;
-use izar_state::deployments::repairs::OpenRepair;
+pub use izar_state::GpuHealthRecord;
+use izar_state::deployments::repairs::OpenGpuRepair;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// `GET /v1/gpus`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.gpus.Gpus")]
-pub struct Gpus {
+pub struct GpuListing {
     /// Sorted by agent, then by index.
-    pub gpus: Vec<Gpu>,
+    pub gpus: Vec<GpuListingRow>,
     /// Agents that have GPUs, or should.
-    pub agents: Vec<Server>,
+    pub agents: Vec<GpuServerStatus>,
     /// Records of GPUs, including disconnected ones.
-    pub remembered: Vec<GpuRecord>,
+    pub remembered: Vec<GpuHealthRecord>,
     /// Repairs that are not finished.
-    pub repairs: Vec<OpenRepair>,
+    pub repairs: Vec<OpenGpuRepair>,
 }
 
 /// One GPU, as its agent reports it.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.gpus.Gpu")]
-pub struct Gpu {
+pub struct GpuListingRow {
     pub agent: NodeId,
     #[serde(flatten)]
-    pub view: View,
+    pub view: GpuStatus,
     /// The GPU stays in this state until it is repaired or released.
     pub held: bool,
 }
@@ -35,11 +35,11 @@ pub struct Gpu {
 /// A server with GPUs.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.gpus.Server")]
-pub struct Server {
+pub struct GpuServerStatus {
     pub agent: NodeId,
     pub connected: bool,
     pub last_report_ms: u64,
-    pub mode: Mode,
+    pub mode: GpuHealthMode,
     /// Why the agent gets no work at all. Empty if it does.
     pub fault: String,
     pub driver: String,
@@ -48,7 +48,7 @@ pub struct Server {
 /// The released GPU, and why it was held.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.gpus.Released")]
-pub struct Released {
+pub struct ReleasedGpu {
     pub agent: NodeId,
     pub gpu: GpuId,
     pub quarantined: bool,

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 /// `GET /v1/guards`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-pub struct Guards {
+#[schemars(rename = "Guards")]
+pub struct GuardListing {
     /// The services in this controller's settings.
     pub services: Vec<String>,
     pub guards: Vec<ProjectGuard>,
@@ -45,7 +46,8 @@ pub struct TestGuard {
 
 /// What a guard makes of a text.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-pub struct GuardTrial {
+#[schemars(rename = "GuardTrial")]
+pub struct GuardTestResult {
     /// `passed`, `flagged` (it intervened without a change), `changed` or `blocked`.
     pub verdict: String,
     /// What passes.

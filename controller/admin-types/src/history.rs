@@ -6,11 +6,11 @@ use izar_common::id::SiteId;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::audit::differences::Difference;
-use crate::overview::Table;
+use crate::audit::differences::FieldDifference;
+use crate::overview::TruncatedTable;
 
 /// The name under which quiet projects or models are counted together when the history is full.
-pub const OTHERS: &str = "(others)";
+pub const OTHERS_GROUP_NAME: &str = "(others)";
 
 /// `GET /v1/history`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
@@ -19,12 +19,12 @@ pub struct TrafficReport {
     pub since_ms: u64,
     pub until_ms: u64,
     pub step_ms: u64,
-    pub total: Figures,
+    pub total: TrafficStats,
     /// Oldest first. The first and the last one may be shorter than `step_ms`.
-    pub steps: Vec<Step>,
+    pub steps: Vec<TrafficInterval>,
     /// The 100 busiest of each.
-    pub models: Table<Share>,
-    pub projects: Table<Share>,
+    pub models: TruncatedTable<TrafficShare>,
+    pub projects: TruncatedTable<TrafficShare>,
     /// Newest first.
     pub changes: Vec<ServingChange>,
     /// False if this controller is still reading the audit trail, or lacks a part of it.
@@ -35,25 +35,28 @@ pub struct TrafficReport {
 
 /// The requests that arrived in one step.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct Step {
+#[schemars(rename = "Step")]
+pub struct TrafficInterval {
     /// Its beginning.
     pub at_ms: u64,
     #[serde(flatten)]
-    pub figures: Figures,
+    pub figures: TrafficStats,
 }
 
 /// The requests of one model or project.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct Share {
+#[schemars(rename = "Share")]
+pub struct TrafficShare {
     /// `None` for requests that were refused before it was known.
     pub name: Option<String>,
     #[serde(flatten)]
-    pub figures: Figures,
+    pub figures: TrafficStats,
 }
 
 /// What happened to some requests.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-pub struct Figures {
+#[schemars(rename = "Figures")]
+pub struct TrafficStats {
     /// Including those that were refused or failed.
     pub requests: u64,
     /// They were accepted, and ended in a server error.
@@ -76,7 +79,8 @@ pub struct Figures {
 
 /// `GET /v1/changes`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct Changes {
+#[schemars(rename = "Changes")]
+pub struct ServingChangeList {
     /// Newest first.
     pub changes: Vec<ServingChange>,
     /// False if this controller is still reading the audit trail, or lacks a part of it.
@@ -89,17 +93,18 @@ pub struct ServingChange {
     pub at_ms: u64,
     /// Where it was made.
     pub site: SiteId,
-    pub kind: ChangeKind,
+    pub kind: ServingChangeKind,
     pub name: String,
     /// The administrator; `None` for autoscaling.
     pub actor: Option<String>,
-    pub differences: Vec<Difference>,
+    pub differences: Vec<FieldDifference>,
 }
 
 /// What was changed. An alias counts as a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-pub enum ChangeKind {
+#[schemars(rename = "ChangeKind")]
+pub enum ServingChangeKind {
     Deployment,
     Route,
 }

@@ -1,4 +1,5 @@
-//! `GET /v1/knowledge`: what each knowledge base needs. Their names are their projects' data, and stay out.
+//! `GET /v1/knowledge`: what each knowledge base needs. The names of the bases are left out, because they are their
+//! projects' data.
 
 use izar_common::id::{DeploymentId, Hash, ProjectId};
 use schemars::JsonSchema;
@@ -6,15 +7,15 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.knowledge.Bases")]
-pub struct Bases {
-    pub bases: Vec<Base>,
+pub struct KnowledgeBaseList {
+    pub bases: Vec<KnowledgeBaseView>,
     /// The projects with a base whose settings cannot be read now, such as while their KMS is down.
     pub unreadable: Vec<ProjectId>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.knowledge.Base")]
-pub struct Base {
+pub struct KnowledgeBaseView {
     pub project: ProjectId,
     pub id: String,
     /// How many documents can be searched.

@@ -1,11 +1,11 @@
-//! The JSON answers of the admin API, which `izar` and scripts read. Pure.
+//! The JSON responses of the admin API, which `izar` and scripts read. Pure.
 //!
 //! Field names do not change, but new fields may be added. Times are Unix milliseconds. Controllers also
 //! send some of these types to each other.
 //!
-//! The crates that produce a report use its type from here, and `izar-admin` builds the other answers.
-//! Uses only `izar-common`, `izar-config` and `izar-state`. A stored type that is also public JSON, such
-//! as a policy or an audit record, is defined once, there, and re-exported for clients.
+//! The crates that produce a report use its type from here, and `izar-admin` builds the other responses. Uses only
+//! `izar-common`, `izar-config` and `izar-state`. A stored type that is also public JSON, such as a policy or an audit
+//! record, is defined once, there, and re-exported for clients.
 #![forbid(unsafe_code)]
 
 pub mod access;
@@ -36,33 +36,40 @@ pub mod users;
 use std::collections::{BTreeMap, BTreeSet};
 
 use izar_common::id::{DeploymentId, Hash, KeyId, NodeId, ProjectId, SiteId, TenantId};
-use izar_common::seal::{Pepper, Under};
-use izar_common::wire::peer::Presence;
-use izar_state::Key;
+use izar_common::seal::{HmacPepper, PepperGeneration};
+use izar_common::wire::peer::ControllerLifecycle;
+use izar_state::ApiKey;
 pub use izar_state::access::keys::access_key;
-use izar_state::access::keys::{Credential, Role};
+use izar_state::access::keys::{AdminRole, KeyCredential};
 pub use izar_state::access::policy::Policy;
 use izar_state::cluster::last_backup::LastBackup;
-use izar_state::cluster::level::Program;
-pub use izar_state::cluster::rebirth::{ENTRIES, TERMS};
-pub use izar_state::reports::{ContextLine, ContextPage, Gap, GapReason, QuotaMeter, UsageLine};
-use izar_state::turns::last_use::LastUse;
-pub use izar_state::{KeyStatus, Project, Tenant};
+use izar_state::cluster::level::ProgramVersion;
+pub use izar_state::cluster::new_life::{MAX_ENTRIES_PER_LIFE, MAX_TERMS_PER_LIFE};
+pub use izar_state::reports::{
+    ContextListPage, ContextSummary, DailyQuotaUsage, UsageGap, UsageGapReason, UsageLine,
+};
+use izar_state::turns::last_use::ApiKeyLastUse;
+pub use izar_state::{ApiKeyStatus, Project, Tenant};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-pub use agents::{AgentDetail, AgentSummary, Agents, Standing, agent_state};
+pub use agents::{AgentDetail, AgentList, AgentSummary, Standing, agent_state};
 pub use deployments::{
-    Begun, Change, Deployed, DeploymentPlan, DeploymentView, Deployments, FailedChange, ModelView,
-    Models, Options, Pruned, PrunedAgent, ReplicaState, ReplicaView, Sampling, ScalingView, Split,
+    AgentPruneResult, AutoscalingView, DeployResult, DeploymentList, DeploymentPlan,
+    DeploymentView, FailedDeploymentChange, ModelList, ModelPruneResult, ModelPullSession,
+    ModelView, ReplicaState, ReplicaView, SamplingDefaultsView, ServingOptions, SettingChange,
+    SplitSetting,
 };
-pub use old_names::WithOldNames;
-pub use requests::{Explained, REMEMBERED, Requests, Running, Stage, Story, TurnView, Turns};
+pub use old_names::WithOldFieldNames;
+pub use requests::{
+    ControllerTrace, MAX_CLOSED_TURNS, RunningTurnList, RunningTurnView, TurnExplanation, TurnList,
+    TurnStage, TurnView,
+};
 
 /// `GET /v1/status`. Also works without a quorum; then `leader` is null.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.Status")]
-pub struct Status {
+pub struct ControllerStatus {
     pub node: NodeId,
     pub version: String,
     /// `leader`, `follower`, or `alone` while no leader is known.
@@ -82,9 +89,9 @@ pub struct Status {
     pub level: u16,
     /// What a higher level waits for.
     #[serde(default)]
-    pub upgrade: Option<Level>,
-    pub members: Vec<Member>,
-    pub api: Api,
+    pub upgrade: Option<FeatureLevelStatus>,
+    pub members: Vec<RaftMemberView>,
+    pub api: ApiEndpoints,
     pub agents: Vec<AgentSummary>,
     pub deployments: Vec<DeploymentSummary>,
     /// Requests running on this controller.
@@ -97,7 +104,7 @@ pub struct Status {
     pub rejoined: bool,
     /// Members that this node cannot reach.
     #[serde(default)]
-    pub away: Vec<Away>,
+    pub away: Vec<UnreachableMember>,
     /// The latest time in any record, as far as a controller's clock has reached it.
     #[serde(default)]
     pub latest_ms: u64,
@@ -106,12 +113,12 @@ pub struct Status {
     pub last_backup: Option<LastBackup>,
     /// Set while another member copies this one's state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub sending_state: Option<SendingState>,
+    pub sending_state: Option<SnapshotProgress>,
     /// Refused connections since the start: `peers` with a wrong certificate, role or protocol
     /// version, and callers of this socket (`admin`).
     pub refused: BTreeMap<String, u64>,
     #[serde(default)]
-    pub cache: CacheUse,
+    pub cache: AnswerCacheStats,
     /// The alarms that this controller raises, by kind, each with its cause.
     #[serde(default)]
     pub alarms: BTreeMap<String, String>,
@@ -120,7 +127,7 @@ pub struct Status {
 /// How this controller's answer cache was used since its start.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "inference.cache_use.CacheUse")]
-pub struct CacheUse {
+pub struct AnswerCacheStats {
     pub hits: u64,
     pub misses: u64,
     /// `None` if Redis is not configured.
@@ -130,7 +137,7 @@ pub struct CacheUse {
 /// How far another member has got with copying the state.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.SendingState")]
-pub struct SendingState {
+pub struct SnapshotProgress {
     pub to: NodeId,
     pub bytes: u64,
 }
@@ -138,19 +145,19 @@ pub struct SendingState {
 /// `GET /v1/peers`: the current answers of the other controllers.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.Peers")]
-pub struct Peers {
-    pub peers: Vec<Peer>,
+pub struct PeerControllerList {
+    pub peers: Vec<PeerControllerStatus>,
 }
 
 /// Another controller. Fields are `None` if it did not answer, or is too old for this question.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "cluster.peers.Peer")]
-pub struct Peer {
+pub struct PeerControllerStatus {
     pub node: NodeId,
     pub version: Option<String>,
     /// Whether it serves clients, is draining (`drains`), or is stopping (`stops`).
     #[serde(default)]
-    pub presence: Option<Presence>,
+    pub presence: Option<ControllerLifecycle>,
     /// How far its clock is ahead of this controller. Negative if it is behind.
     pub ahead_ms: Option<i64>,
 }
@@ -158,7 +165,7 @@ pub struct Peer {
 /// `POST /v1/drain` and `POST /v1/undrain`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.Drain")]
-pub struct Drain {
+pub struct ControllerDrainStatus {
     pub node: NodeId,
     pub draining: bool,
     pub leader: Option<NodeId>,
@@ -168,18 +175,18 @@ pub struct Drain {
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.Member")]
-pub struct Member {
+pub struct RaftMemberView {
     pub node: NodeId,
     pub address: String,
     /// Its program version, as reported at its last start.
     #[serde(default)]
-    pub program: Option<Program>,
+    pub program: Option<ProgramVersion>,
 }
 
 /// A member that cannot be reached.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.Away")]
-pub struct Away {
+pub struct UnreachableMember {
     pub node: NodeId,
     pub for_ms: u64,
 }
@@ -187,7 +194,7 @@ pub struct Away {
 /// The addresses of this controller's API.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.Api")]
-pub struct Api {
+pub struct ApiEndpoints {
     pub endpoint: String,
     pub plaintext_endpoint: Option<String>,
 }
@@ -204,22 +211,22 @@ pub struct DeploymentSummary {
 /// A key, without its secret.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.KeyView")]
-pub struct KeyView {
+pub struct ApiKeyView {
     pub id: KeyId,
     pub project: ProjectId,
-    pub status: KeyStatus,
+    pub status: ApiKeyStatus,
     pub max_concurrent: u32,
     pub created_ms: u64,
     pub note: String,
     /// The pepper that its hash was made with. Key pairs need none, and show `current`.
-    pub pepper: Under,
+    pub pepper: PepperGeneration,
     /// Set for key pairs.
     pub access_key: Option<String>,
     /// How many secrets are valid: two during a rotation.
     pub secrets: usize,
     pub policy: Policy,
     #[serde(default)]
-    pub roles: BTreeSet<Role>,
+    pub roles: BTreeSet<AdminRole>,
     /// In the answer to a revocation: the site that has not confirmed it yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pending_at: Option<SiteId>,
@@ -233,8 +240,8 @@ pub struct KeyView {
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.Keys")]
-pub struct Keys {
-    pub keys: Vec<KeyView>,
+pub struct ApiKeyList {
+    pub keys: Vec<ApiKeyView>,
     /// Whether the previous pepper is still accepted.
     pub previous_pepper: bool,
 }
@@ -242,22 +249,22 @@ pub struct Keys {
 /// The answer to creating or rotating a key, the only one that contains a secret.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.CreatedKey")]
-pub struct CreatedKey {
+pub struct CreatedApiKey {
     /// The bearer key, or the secret key of a pair.
     pub key: String,
     #[serde(flatten)]
-    pub view: KeyView,
+    pub view: ApiKeyView,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.Tenants")]
-pub struct Tenants {
+pub struct TenantList {
     pub tenants: Vec<WithDisplayName<Tenant>>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.Projects")]
-pub struct Projects {
+pub struct ProjectList {
     pub projects: Vec<WithDisplayName<Project>>,
 }
 
@@ -275,14 +282,14 @@ pub struct WithDisplayName<T> {
 /// `GET /v1/usage`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.Usage")]
-pub struct Usage {
+pub struct UsageReport {
     pub usage: Vec<UsageLine>,
     /// The tenant of each project, removed ones included.
     #[serde(default)]
     pub tenants: BTreeMap<String, String>,
     /// The days of the period on which more may have been used.
     #[serde(default)]
-    pub incomplete: Vec<Gap>,
+    pub incomplete: Vec<UsageGap>,
     /// Display names, also of removed tenants.
     #[serde(default)]
     pub tenant_names: BTreeMap<TenantId, String>,
@@ -293,15 +300,16 @@ pub struct Usage {
 
 /// `GET /v1/quotas`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-pub struct Quotas {
-    pub quotas: Vec<QuotaMeter>,
+#[schemars(rename = "Quotas")]
+pub struct QuotaList {
+    pub quotas: Vec<DailyQuotaUsage>,
 }
 
 /// What an erasure deleted, or would.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(rename = "admin_types.DeletedContexts")]
-pub struct DeletedContexts {
+pub struct ErasureSummary {
     pub contexts: usize,
     pub dry_run: bool,
     pub files: usize,
@@ -315,18 +323,20 @@ pub struct DeletedContexts {
     pub held: Vec<ProjectId>,
 }
 
-impl KeyView {
-    pub fn new(key: &Key, pepper: &Pepper, last_use: Option<LastUse>) -> Self {
+impl ApiKeyView {
+    pub fn new(key: &ApiKey, pepper: &HmacPepper, last_use: Option<ApiKeyLastUse>) -> Self {
         let (last_used_ms, last_used_day) = match last_use {
-            Some(LastUse::At(ms)) => (Some(ms), None),
-            Some(LastUse::On(day)) => (None, Some(day.to_string())),
+            Some(ApiKeyLastUse::At(ms)) => (Some(ms), None),
+            Some(ApiKeyLastUse::On(day)) => (None, Some(day.to_string())),
             None => (None, None),
         };
         let (pepper, access_key, secrets) = match &key.credential {
-            Credential::Bearer { pepper: name, .. } => (pepper.under(*name), None, 1),
-            Credential::Pair { secrets } => {
-                (Under::Current, Some(access_key(&key.id)), secrets.len())
-            }
+            KeyCredential::Bearer { pepper: name, .. } => (pepper.generation_of(*name), None, 1),
+            KeyCredential::Pair { secrets } => (
+                PepperGeneration::Current,
+                Some(access_key(&key.id)),
+                secrets.len(),
+            ),
         };
         Self {
             id: key.id.clone(),
@@ -350,7 +360,7 @@ impl KeyView {
 /// `GET /v1/level`. What it says about other controllers can be a few seconds old.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.Level")]
-pub struct Level {
+pub struct FeatureLevelStatus {
     /// The level of this site. Programs that do not know it refuse to start.
     pub level: u16,
     /// The level whose features work: the lower one of the two sites.

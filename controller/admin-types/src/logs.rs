@@ -1,4 +1,4 @@
-//! The last lines of a deployment's workers, or of an agent's.
+//! The last log lines of a deployment's workers, or of an agent's.
 
 use izar_common::id::{NodeId, WorkerId};
 use schemars::JsonSchema;
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.logs.Logs")]
-pub struct Logs {
+pub struct WorkerLogList {
     pub workers: Vec<WorkerLog>,
 }
 
@@ -23,7 +23,8 @@ pub struct WorkerLog {
 
 /// An agent's part of a support bundle.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-pub struct AgentSupport {
+#[schemars(rename = "AgentSupport")]
+pub struct AgentSupportBundle {
     /// Also some that were removed after they had failed.
     pub workers: Vec<WorkerLog>,
     /// How many workers were left out.

@@ -1,29 +1,29 @@
-//! The progress of a replacement of the master key.
+//! The progress of a rotation of the master key.
 
 use std::collections::BTreeSet;
 
 use izar_common::id::{NodeId, SiteId};
-use izar_config::secrets::Held;
+use izar_config::secrets::HeldMasterKeyIds;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// What a controller says about its master keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "cluster.rotation.rules.KeyReport")]
-pub struct KeyReport {
-    pub held: Held,
+pub struct MasterKeyReport {
+    pub held: HeldMasterKeyIds,
     /// Counts the steps that its site has taken.
     pub round: u64,
     /// The keys that its data may be sealed with.
     pub in_use: BTreeSet<String>,
-    pub resealing: Option<Resealing>,
+    pub resealing: Option<ResealingProgress>,
 }
 
 /// How far a controller has moved its data to the new key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "cluster.rotation.rules.Resealing")]
-pub struct Resealing {
-    pub pass: Pass,
+pub struct ResealingProgress {
+    pub pass: ResealingPass,
     /// Texts on this controller.
     pub total: u64,
     /// Texts that this pass has read.
@@ -42,7 +42,7 @@ pub struct Resealing {
 )]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "cluster.rotation.rules.Pass")]
-pub enum Pass {
+pub enum ResealingPass {
     #[default]
     First,
     Waiting,
@@ -53,30 +53,30 @@ pub enum Pass {
 /// A controller of either site.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "cluster.rotation.rules.Holder")]
-pub struct Holder {
+pub struct MasterKeyHolder {
     pub site: SiteId,
     pub node: NodeId,
     /// Absent if it did not answer.
-    pub report: Option<KeyReport>,
+    pub report: Option<MasterKeyReport>,
 }
 
 /// How far the replacement of the master key is, at both sites.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "cluster.rotation.rules.Replacement")]
-pub struct Replacement {
+pub struct KeyRotationStatus {
     /// The key that the answering controller seals with.
     pub current: String,
-    pub stage: KeyStage,
+    pub stage: KeyRotationStage,
     /// What keeps any step from being taken.
     pub obstacle: Option<String>,
-    pub controllers: Vec<Holder>,
+    pub controllers: Vec<MasterKeyHolder>,
 }
 
 /// The steps of a replacement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "cluster.rotation.rules.KeyStage")]
-pub enum KeyStage {
+pub enum KeyRotationStage {
     /// There is only one key.
     Idle,
     /// There is an obstacle.
@@ -90,8 +90,8 @@ pub enum KeyStage {
     Removable,
 }
 
-impl KeyReport {
-    /// Whether it knows only one key.
+impl MasterKeyReport {
+    /// Whether the controller knows only one key.
     pub fn is_idle(&self) -> bool {
         self.held.next.is_none() && self.held.previous.is_none() && self.in_use.len() <= 1
     }
@@ -102,31 +102,34 @@ impl KeyReport {
     }
 }
 
-impl Replacement {
+impl KeyRotationStatus {
     /// Whether all controllers of both sites use one key, and are at least this far.
-    pub fn have_reached(&self, pass: Pass) -> bool {
-        let has_reached = |report: &KeyReport| {
+    pub fn have_reached(&self, pass: ResealingPass) -> bool {
+        let has_reached = |report: &MasterKeyReport| {
             report.needs_only_current()
-                || report.resealing.as_ref().is_some_and(|it| it.pass >= pass)
+                || report
+                    .resealing
+                    .as_ref()
+                    .is_some_and(|resealing| resealing.pass >= pass)
         };
         self.obstacle.is_none() && self.have_switched() && self.reports().all(has_reached)
     }
 
     /// Whether all controllers seal with one key, and have no next one.
     pub fn have_switched(&self) -> bool {
-        self.wanted().len() == 1
+        self.sealing_keys().len() == 1
     }
 
     /// The keys that any controller seals with, now or soon.
-    pub fn wanted(&self) -> BTreeSet<String> {
+    pub fn sealing_keys(&self) -> BTreeSet<String> {
         self.reports()
-            .flat_map(|it| it.held.wanted())
+            .flat_map(|report| report.held.sealing_keys())
             .cloned()
             .collect()
     }
 
     /// The reports of the controllers that answered.
-    pub fn reports(&self) -> impl Iterator<Item = &KeyReport> {
-        self.controllers.iter().flat_map(|it| &it.report)
+    pub fn reports(&self) -> impl Iterator<Item = &MasterKeyReport> {
+        self.controllers.iter().flat_map(|holder| &holder.report)
     }
 }

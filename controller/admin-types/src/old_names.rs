@@ -7,17 +7,17 @@ use serde::{Serialize, Serializer};
 use serde_json::Value;
 
 /// Today's name of each field, and its old one.
-const NAMES: [(&str, &str); 3] = [
+const RENAMED_JSON_FIELDS: [(&str, &str); 3] = [
     ("repair", "remedy"),
     ("repairs", "remedies"),
     ("fix", "mend"),
 ];
 
 /// Serializes a view with both names. The keys of its objects must all be field names, not data.
-pub struct WithOldNames<T>(pub T);
+pub struct WithOldFieldNames<T>(pub T);
 
 /// Only today's names are described.
-impl<T: JsonSchema> JsonSchema for WithOldNames<T> {
+impl<T: JsonSchema> JsonSchema for WithOldFieldNames<T> {
     fn schema_name() -> Cow<'static, str> {
         T::schema_name()
     }
@@ -31,23 +31,23 @@ impl<T: JsonSchema> JsonSchema for WithOldNames<T> {
     }
 }
 
-impl<T: Serialize> Serialize for WithOldNames<T> {
+impl<T: Serialize> Serialize for WithOldFieldNames<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         // Through text, because `to_value` would widen an f32 and give it more digits.
         let mut value = serde_json::to_vec(&self.0)
             .and_then(|text| serde_json::from_slice(&text))
             .map_err(serde::ser::Error::custom)?;
-        add(&mut value);
+        add_old_names(&mut value);
         value.serialize(serializer)
     }
 }
 
-fn add(value: &mut Value) {
+fn add_old_names(value: &mut Value) {
     match value {
-        Value::Array(items) => items.iter_mut().for_each(add),
+        Value::Array(items) => items.iter_mut().for_each(add_old_names),
         Value::Object(fields) => {
-            fields.values_mut().for_each(add);
-            for (name, old) in NAMES {
+            fields.values_mut().for_each(add_old_names);
+            for (name, old) in RENAMED_JSON_FIELDS {
                 if let Some(copy) = fields.get(name).cloned() {
                     fields.insert(old.to_owned(), copy);
                 }

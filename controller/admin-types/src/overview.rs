@@ -3,41 +3,41 @@
 use izar_common::health::gpu;
 use izar_common::id::{ClusterId, DeploymentId, NodeId, ProjectId, SiteId, TenantId, WorkerId};
 use izar_state::Standing;
-use izar_state::cluster::alerts::Silence;
+use izar_state::cluster::alerts::AlertSilence;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::alerts::AlertView;
-use crate::sites::Report;
+use crate::sites::PartnerSiteReport;
 use crate::{ReplicaState, TurnView};
 
 /// The site as one controller sees it. Times are Unix milliseconds.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.overview.Overview")]
-pub struct Overview {
+pub struct DashboardOverview {
     pub now_ms: u64,
     pub cluster: ClusterId,
     pub site: SiteId,
     pub node: NodeId,
     pub leader: Option<NodeId>,
     pub controllers: Vec<ControllerRow>,
-    pub partner: Option<Report>,
-    pub counts: Counts,
+    pub partner: Option<PartnerSiteReport>,
+    pub counts: HealthCounts,
     /// The last ten seconds; `None` right after the start.
-    pub current: Option<Point>,
+    pub current: Option<TrafficPoint>,
     /// The last ten minutes, oldest first.
-    pub points: Vec<Point>,
-    pub deployments: Table<DeploymentRow>,
-    pub workers: Table<WorkerRow>,
-    pub agents: Table<AgentRow>,
-    pub gpus: Table<GpuRow>,
+    pub points: Vec<TrafficPoint>,
+    pub deployments: TruncatedTable<DeploymentRow>,
+    pub workers: TruncatedTable<WorkerRow>,
+    pub agents: TruncatedTable<AgentRow>,
+    pub gpus: TruncatedTable<GpuRow>,
     /// Today's, in each tenant's time zone.
-    pub usage: Table<UsageRow>,
-    pub requests: Table<TurnView>,
-    pub alerts: Table<AlertView>,
+    pub usage: TruncatedTable<UsageRow>,
+    pub requests: TruncatedTable<TurnView>,
+    pub alerts: TruncatedTable<AlertView>,
     /// The number of alerts that fire and are not silenced.
     pub firing: usize,
-    pub silences: Table<Silence>,
+    pub silences: TruncatedTable<AlertSilence>,
     pub receivers: Vec<String>,
     pub problems: Vec<String>,
 }
@@ -45,7 +45,7 @@ pub struct Overview {
 /// The first rows of a table.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
-pub struct Table<T> {
+pub struct TruncatedTable<T> {
     pub rows: Vec<T>,
     /// The number of all rows that match.
     pub total: usize,
@@ -54,7 +54,7 @@ pub struct Table<T> {
 /// The site's traffic in one interval.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.overview.Point")]
-pub struct Point {
+pub struct TrafficPoint {
     pub at_ms: u64,
     /// Answers, errors and generated tokens per second.
     pub requests: f32,
@@ -73,7 +73,7 @@ pub struct Point {
 /// For each kind of thing: how many are fine, and how many there are or should be.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.overview.Counts")]
-pub struct Counts {
+pub struct HealthCounts {
     pub agents: [usize; 2],
     pub workers: [usize; 2],
     pub gpus: [usize; 2],
@@ -139,7 +139,7 @@ pub struct GpuRow {
     pub agent: NodeId,
     pub index: u32,
     pub name: String,
-    pub state: gpu::State,
+    pub state: gpu::GpuState,
     pub utilization_percent: Option<u32>,
     pub memory_used_bytes: Option<u64>,
     pub memory_bytes: Option<u64>,

@@ -1,34 +1,34 @@
 //! Requests: running ones, recorded ones, and what happened to one of them.
 
-use izar_common::chat::{Finish, Usage};
+use izar_common::chat::{FinishReason, TokenUsage};
 use izar_common::clock::Hlc;
 use izar_common::id::{DeploymentId, Hash, KeyId, NodeId, ProjectId, SiteId, TurnId, WorkerId};
-use izar_state::filter::Hit;
-pub use izar_state::turns::REMEMBERED;
-use izar_state::turns::{Details, Outcome, Turn};
+use izar_state::filter::CategoryHit;
+pub use izar_state::turns::MAX_CLOSED_TURNS;
+use izar_state::turns::{RequestDetails, TurnOutcome, TurnRecord};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::trace::Trace;
+use crate::trace::RequestTrace;
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.requests.Requests")]
-pub struct Requests {
+pub struct RunningTurnList {
     /// Oldest first
-    pub requests: Vec<Running>,
+    pub requests: Vec<RunningTurnView>,
 }
 
 /// A running turn, as `izar requests list` shows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "inference.running.Running")]
-pub struct Running {
+pub struct RunningTurnView {
     pub turn: TurnId,
     pub key: KeyId,
     pub deployment: DeploymentId,
     pub stream: bool,
     pub agent: Option<NodeId>,
     pub worker: Option<WorkerId>,
-    pub state: Stage,
+    pub state: TurnStage,
     pub prompt_tokens: u32,
     /// Tokens of the answer so far.
     pub tokens: u32,
@@ -43,7 +43,7 @@ pub struct Running {
 #[serde(rename_all = "lowercase")]
 #[repr(u8)]
 #[schemars(rename = "inference.running.Stage")]
-pub enum Stage {
+pub enum TurnStage {
     /// It is being recorded, and its jobs are being placed.
     Opening,
     /// Its jobs are placed, but no token has arrived.
@@ -58,12 +58,12 @@ pub enum Stage {
 /// `GET /v1/requests/{id}`: the record of a request, and what each controller knows about it.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.requests.Explained")]
-pub struct Explained {
+pub struct TurnExplanation {
     pub turn: TurnId,
     /// `None` if the request was refused, or if its record has expired.
     pub record: Option<TurnView>,
     /// Oldest first
-    pub stories: Vec<Story>,
+    pub stories: Vec<ControllerTrace>,
     /// Controllers that did not answer.
     pub unreachable: Vec<NodeId>,
     /// The other site, if none of its controllers answered.
@@ -73,10 +73,10 @@ pub struct Explained {
 /// What happened to a request on one controller.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.requests.Story")]
-pub struct Story {
+pub struct ControllerTrace {
     pub node: NodeId,
     #[serde(flatten)]
-    pub trace: Trace,
+    pub trace: RequestTrace,
 }
 
 /// The record of a request.
@@ -106,7 +106,7 @@ pub struct TurnView {
     pub waited_ms: Option<u64>,
     /// `running`, `finished`, `cancelled`, `failed` or `abandoned`.
     pub outcome: String,
-    pub finish: Option<Finish>,
+    pub finish: Option<FinishReason>,
     pub reason: Option<String>,
     /// Known from the start, even while the turn is running.
     pub prompt_tokens: u32,
@@ -118,14 +118,14 @@ pub struct TurnView {
     /// The answer continued on a worker with another numerics id.
     pub inexact: bool,
     #[serde(flatten)]
-    pub details: Box<Details>,
+    pub details: Box<RequestDetails>,
     /// What the word filter found in the answer.
-    pub answer_hits: Vec<Hit>,
+    pub answer_hits: Vec<CategoryHit>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.requests.Turns")]
-pub struct Turns {
+pub struct TurnList {
     /// Newest first
     pub turns: Vec<TurnView>,
     /// Set if a search ran out of time: turns before this moment may be missing.
@@ -134,23 +134,23 @@ pub struct Turns {
 }
 
 impl TurnView {
-    pub fn at(site: &SiteId, turn: &Turn) -> Self {
+    pub fn new(site: &SiteId, turn: &TurnRecord) -> Self {
         let opening = &turn.opening;
         let (outcome, finish, reason, usage) =
             match turn.closed.as_ref().map(|(_, outcome)| outcome) {
-                None => ("running", None, None, Usage::default()),
-                Some(Outcome::Finished { finish, usage, .. }) => {
+                None => ("running", None, None, TokenUsage::default()),
+                Some(TurnOutcome::Finished { finish, usage, .. }) => {
                     ("finished", Some(*finish), None, *usage)
                 }
-                Some(Outcome::Cancelled { usage, .. }) => ("cancelled", None, None, *usage),
-                Some(Outcome::Failed { reason, usage, .. }) => {
+                Some(TurnOutcome::Cancelled { usage, .. }) => ("cancelled", None, None, *usage),
+                Some(TurnOutcome::Failed { reason, usage, .. }) => {
                     ("failed", None, Some(reason.clone()), *usage)
                 }
-                Some(Outcome::Abandoned) => ("abandoned", None, None, Usage::default()),
+                Some(TurnOutcome::Abandoned) => ("abandoned", None, None, TokenUsage::default()),
             };
         let inexact = matches!(
             turn.closed,
-            Some((_, Outcome::Finished { inexact: true, .. }))
+            Some((_, TurnOutcome::Finished { inexact: true, .. }))
         );
         let arrived_ms = opening.turn.ms();
         let since_arrival =
@@ -185,24 +185,24 @@ impl TurnView {
             answer_hits: turn
                 .closed
                 .as_ref()
-                .and_then(|(_, outcome)| outcome.course())
-                .map_or_else(Vec::new, |course| course.hits.clone()),
+                .and_then(|(_, outcome)| outcome.answer_details())
+                .map_or_else(Vec::new, |answer_details| answer_details.hits.clone()),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use izar_state::command::Origin;
-    use izar_state::turns::Opening;
+    use izar_state::command::ControllerIncarnation;
+    use izar_state::turns::TurnOpening;
 
     use super::*;
 
     #[test]
     fn a_turn_lasts_from_its_arrival_to_its_end() {
         let node = NodeId::new("c1").unwrap();
-        let mut turn = Turn {
-            opening: Opening {
+        let mut turn = TurnRecord {
+            opening: TurnOpening {
                 // The first 48 bits are the time of arrival.
                 turn: TurnId(10_000 << 80 | 7),
                 tenant: "default".parse().unwrap(),
@@ -213,7 +213,7 @@ mod tests {
                 prompt_tokens: 1,
                 max_tokens: 1,
                 stream: true,
-                origin: Origin {
+                origin: ControllerIncarnation {
                     node,
                     incarnation: 1,
                 },
@@ -225,12 +225,12 @@ mod tests {
             opened: Hlc::from_ms(11_535),
             closed: None,
         };
-        let seen = |turn: &Turn| {
-            let view = TurnView::at(&"east".parse().unwrap(), turn);
+        let seen = |turn: &TurnRecord| {
+            let view = TurnView::new(&"east".parse().unwrap(), turn);
             (view.arrived_ms, view.waited_ms, view.duration_ms)
         };
         assert_eq!(seen(&turn), (10_000, Some(1_535), None));
-        turn.closed = Some((Hlc::from_ms(12_939), Outcome::Abandoned));
+        turn.closed = Some((Hlc::from_ms(12_939), TurnOutcome::Abandoned));
         assert_eq!(seen(&turn), (10_000, Some(1_535), Some(2_939)));
         turn.opening.provisional = true;
         assert_eq!(

@@ -9,7 +9,9 @@ use serde::{Deserialize, Serialize};
 /// The models behind a name.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-pub struct SetRoute {
+#[serde(expecting = "struct SetRoute")]
+#[schemars(rename = "SetRoute")]
+pub struct SetRouteRequest {
     pub targets: Vec<RouteTarget>,
     pub fallbacks: Vec<DeploymentId>,
     /// A hosted model, as `provider/model`. It is tried last. Targets and fall-backs may be hosted too.
@@ -31,7 +33,8 @@ pub struct SetWeights {
 
 /// A route or an alias.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct RouteInfo {
+#[schemars(rename = "RouteInfo")]
+pub struct RouteView {
     pub name: DeploymentId,
     pub is_alias: bool,
     pub targets: Vec<RouteTarget>,
@@ -59,13 +62,14 @@ pub struct RouteTraffic {
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
-pub struct ProviderInfo {
+#[schemars(rename = "ProviderInfo")]
+pub struct ProviderView {
     pub name: String,
     /// Absent if this controller's settings lack the provider.
     pub url: Option<String>,
     pub models: Vec<DeploymentId>,
     /// Those that may reach it.
-    pub projects: Vec<ProviderProject>,
+    pub projects: Vec<ProviderPermission>,
     /// Whether its settings allow plain HTTP to another host.
     #[serde(default)]
     pub allow_http: bool,
@@ -85,7 +89,8 @@ pub struct TestProvider {
 
 /// What a controller has found by sending fixed questions to a hosted model.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct ProviderTrial {
+#[schemars(rename = "ProviderTrial")]
+pub struct ProviderTestResult {
     pub model: DeploymentId,
     /// Whether it answers plain chats. If not, the last check says why.
     pub works: bool,
@@ -101,14 +106,17 @@ pub struct ProviderCheck {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct ProviderProject {
+#[schemars(rename = "ProviderProject")]
+pub struct ProviderPermission {
     pub project: ProjectId,
     pub documents: bool,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-pub struct AllowProvider {
+#[serde(expecting = "struct AllowProvider")]
+#[schemars(rename = "AllowProvider")]
+pub struct AllowProviderRequest {
     /// Passages of knowledge bases, stored history, images and attachments may leave too.
     pub documents: bool,
 }

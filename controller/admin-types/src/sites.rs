@@ -2,27 +2,27 @@
 
 use izar_common::id::{KeyId, SiteId};
 use izar_state::audit;
-pub use izar_state::sites::feed::Backlog;
+pub use izar_state::sites::feed::ReplicationBacklog;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The longest drill, in seconds.
-pub const LONGEST_DRILL_S: u64 = 60;
+pub const MAX_DRILL_DURATION_S: u64 = 60;
 
 /// `GET /v1/sites`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.sites.Overview")]
-pub struct Overview {
+pub struct SitesOverview {
     pub site: SiteId,
-    pub partner: Option<Report>,
+    pub partner: Option<PartnerSiteReport>,
     /// The status of one of the partner's controllers, with its agents and deployments.
-    pub partner_status: Option<crate::Status>,
+    pub partner_status: Option<crate::ControllerStatus>,
 }
 
 /// This site's view of its partner.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "cluster.sites.report.Report")]
-pub struct Report {
+pub struct PartnerSiteReport {
     pub site: SiteId,
     /// A controller with a quorum answers, and the two sites have recognized each other.
     pub connected: bool,
@@ -32,9 +32,9 @@ pub struct Report {
     /// Turns wait for the partner if their project asks for that.
     pub synchronous: bool,
     /// What the partner lacks.
-    pub outgoing: Backlog,
+    pub outgoing: ReplicationBacklog,
     /// What this site lacks; `None` without any contact since this controller started.
-    pub incoming: Option<Backlog>,
+    pub incoming: Option<ReplicationBacklog>,
     pub pending_revocations: Vec<KeyId>,
     pub pending_erasures: usize,
     pub conflicts: u64,
@@ -47,7 +47,7 @@ pub struct Report {
 /// The result of comparing digests, in buckets.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "cluster.sites.report.Comparison")]
-pub struct Comparison {
+pub struct DigestComparison {
     pub differing: usize,
     /// Not compared, because rows are in flight.
     pub unsettled: usize,
@@ -56,8 +56,8 @@ pub struct Comparison {
 /// `GET /v1/sites/audit`: the audit records in one segment, with their checksums verified.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.sites.Page")]
-pub struct Page {
-    pub runs: Vec<Run>,
+pub struct AuditSegmentPage {
+    pub runs: Vec<AuditRecordRun>,
     /// The value of `from` for the next page, if there is one.
     pub next: Option<u64>,
 }
@@ -65,19 +65,23 @@ pub struct Page {
 /// Consecutive records of one trail.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.sites.Run")]
-pub struct Run {
+pub struct AuditRecordRun {
     /// The partner's life that wrote them; `None` for this site's own.
     pub life: Option<String>,
     /// One line of JSON for each, exactly as it was written.
     pub lines: String,
 }
 
-impl Page {
-    pub fn push(&mut self, life: Option<String>, frame: audit::Frame<'_>) -> anyhow::Result<()> {
+impl AuditSegmentPage {
+    pub fn push(
+        &mut self,
+        life: Option<String>,
+        frame: audit::AuditFrame<'_>,
+    ) -> anyhow::Result<()> {
         let lines = format!("{}\n", std::str::from_utf8(frame.payload())?);
         match self.runs.iter_mut().find(|run| run.life == life) {
             Some(run) => run.lines += &lines,
-            None => self.runs.push(Run { life, lines }),
+            None => self.runs.push(AuditRecordRun { life, lines }),
         }
         Ok(())
     }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use izar_common::id::TenantId;
-use izar_common::scrub::Report;
+use izar_common::scrub::ScrubReport;
 pub use izar_state::cluster::last_backup::LastBackup;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 /// `GET /v1/backup/segments`: the file names of this controller's sealed audit segments.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.storage.Names")]
-pub struct Names {
+pub struct AuditSegmentNames {
     pub names: Vec<String>,
 }
 
@@ -31,7 +31,7 @@ pub struct Kept {
 /// `GET /v1/objects`: the object store, as one controller sees it.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.storage.ObjectStore")]
-pub struct ObjectStore {
+pub struct ObjectStoreStatus {
     /// Its bucket and prefix, if one is configured.
     pub url: Option<String>,
     /// New files go there. That needs feature level 2.
@@ -57,7 +57,8 @@ pub struct ObjectStore {
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "admin_types.storage.Adoption")]
-pub struct Adoption {
+#[serde(expecting = "struct Adoption")]
+pub struct AdoptObjectsRequest {
     /// Folders that the store lacks are gone for good.
     #[serde(default)]
     pub lost: bool,
@@ -66,7 +67,7 @@ pub struct Adoption {
 /// What was emptied.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.storage.Cleared")]
-pub struct Cleared {
+pub struct CacheClearResult {
     /// `None` means all tenants.
     pub tenant: Option<TenantId>,
     /// The other site has a cache of its own, which stays.
@@ -76,20 +77,20 @@ pub struct Cleared {
 /// The result of a restore.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.storage.Imported")]
-pub struct Imported {
+pub struct TenantRestoreResult {
     /// Turns of the backup that can be read now.
     pub restored: usize,
     /// Turns that were erased, have expired, or were replaced by others.
     pub skipped: usize,
     /// Absent if the backup has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub items: Option<ImportedItems>,
+    pub items: Option<RestoredItemCounts>,
 }
 
 /// What a restore did with files, batches, knowledge bases, tuning jobs and adapters.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.storage.ImportedItems")]
-pub struct ImportedItems {
+pub struct RestoredItemCounts {
     /// Those that exist now.
     pub restored: usize,
     /// Those that were erased, or belong to something that was.
@@ -99,7 +100,7 @@ pub struct ImportedItems {
 /// How far the latest erasure has got, and with it all earlier ones.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.storage.Progress")]
-pub struct Progress {
+pub struct ErasureProgress {
     /// This controller can write to the storage of every tenant, and no damage there hides a text.
     pub storage_usable: bool,
     /// Every controller has received it, and the log is purged of the texts.
@@ -117,8 +118,8 @@ pub struct Progress {
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(rename = "consensus.scrub.Damage")]
-pub struct Damage {
-    pub scrub: Report,
+pub struct DamageReport {
+    pub scrub: ScrubReport,
     /// Files that are kept although they are damaged.
     pub files: Vec<PathBuf>,
     pub missing_texts: usize,
@@ -128,9 +129,9 @@ pub struct Damage {
 /// What the controller knows about a backup that it has sent.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "consensus.backup.coverage.Sent")]
-pub struct Sent {
+pub struct SentBackupReport {
     #[serde(flatten)]
-    pub coverage: Coverage,
+    pub coverage: BackupCoverage,
     /// The files of audit segments that must be next to it.
     pub segments: Vec<String>,
     /// Why it is a full backup although a base was named.
@@ -141,20 +142,22 @@ pub struct Sent {
 /// What is not in a backup, in phrases for operators.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "consensus.backup.coverage.Coverage")]
-pub struct Coverage {
+pub struct BackupCoverage {
     /// What it is meant to hold. Any of this makes it incomplete.
     pub missing: Vec<String>,
     /// What it leaves out by design.
     pub omitted: Vec<String>,
 }
 
-impl Coverage {
+impl BackupCoverage {
     /// The phrase for what stays in the object store.
-    pub const OBJECTS: &str =
+    pub const OMITTED_OBJECTS_PHRASE: &str =
         "the content of uploaded files in the object store; izar tenants backup includes it";
 
     /// Whether the site has objects in an object store, which a backup leaves out.
     pub fn omits_objects(&self) -> bool {
-        self.omitted.iter().any(|what| what == Self::OBJECTS)
+        self.omitted
+            .iter()
+            .any(|phrase| phrase == Self::OMITTED_OBJECTS_PHRASE)
     }
 }

@@ -2,19 +2,19 @@
 
 use std::fmt;
 
-use izar_common::chat::Class;
-use izar_common::draft::Drafted;
+use izar_common::chat::PriorityClass;
+use izar_common::draft::DraftTokenCounts;
 use izar_common::id::{KeyId, NodeId, TurnId, WorkerId};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// How many events of a request are kept. Further ones are only counted.
-pub const EVENTS: usize = 64;
+pub const MAX_TRACE_EVENTS: usize = 64;
 
 /// Everything that happened to one request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "inference.trace.Trace")]
-pub struct Trace {
+pub struct RequestTrace {
     pub turn: TurnId,
     pub key: KeyId,
     /// The deployment, or the name that the client sent if the request was refused early.
@@ -22,7 +22,7 @@ pub struct Trace {
     /// Unix time in milliseconds.
     pub started_ms: u64,
     pub running: bool,
-    pub events: Vec<Event>,
+    pub events: Vec<TraceEvent>,
     /// How many events there were beyond [`EVENTS`].
     pub more: u32,
     /// What was left out of the request. It is no event, because older controllers refuse unknown ones.
@@ -30,28 +30,28 @@ pub struct Trace {
     pub omitted: Vec<String>,
     /// The tokens that were proposed for its answers, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub drafted: Option<Drafted>,
+    pub drafted: Option<DraftTokenCounts>,
 }
 
 /// Something that happened to a request, in milliseconds after it started on this controller.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "inference.trace.Event")]
-pub struct Event {
+pub struct TraceEvent {
     pub at_ms: u64,
     #[serde(flatten)]
-    pub what: EventKind,
+    pub what: TraceEventKind,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "what", rename_all = "snake_case")]
 #[schemars(rename = "inference.trace.EventKind")]
-pub enum EventKind {
+pub enum TraceEventKind {
     /// The client resumed its stream, or repeated its request.
     Resumed,
     /// It waited in a queue. `ahead`: how many requests of its class or of more urgent ones were
     /// waiting when it arrived.
     Waited {
-        class: Class,
+        class: PriorityClass,
         ahead: u32,
         waited_ms: u64,
     },
@@ -59,7 +59,7 @@ pub enum EventKind {
         choice: u32,
         agent: NodeId,
         worker: WorkerId,
-        why: Box<Decision>,
+        why: Box<RoutingDecision>,
     },
     /// An agent still had the answer, or was still computing it, and the choice is read from there.
     Attached {
@@ -88,12 +88,12 @@ pub enum EventKind {
 /// Why this worker was chosen.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "scheduler.routing.Decision")]
-pub struct Decision {
+pub struct RoutingDecision {
     /// Tokens that were already known: the prompt, and the delivered part of the answer.
     pub tokens: u32,
-    pub chosen: Candidate,
+    pub chosen: RoutingCandidate,
     /// The best of the other workers, if another one could have taken the job.
-    pub other: Option<Candidate>,
+    pub other: Option<RoutingCandidate>,
     /// Number of workers that could have taken the job.
     pub candidates: u32,
 }
@@ -101,7 +101,7 @@ pub struct Decision {
 /// The properties of a worker that matter for a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "scheduler.routing.Candidate")]
-pub struct Candidate {
+pub struct RoutingCandidate {
     pub worker: WorkerId,
     /// Known tokens that are in its cache.
     pub cached_tokens: u32,
@@ -116,22 +116,22 @@ pub struct Candidate {
     pub doubtful: bool,
 }
 
-impl fmt::Display for Decision {
+impl fmt::Display for RoutingDecision {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
             "{}, best of {}",
-            self.chosen.words(self.tokens),
+            self.chosen.describe(self.tokens),
             self.candidates
         )?;
         self.other.as_ref().map_or(Ok(()), |other| {
-            write!(f, "; then {}", other.words(self.tokens))
+            write!(f, "; then {}", other.describe(self.tokens))
         })
     }
 }
 
-impl Candidate {
-    fn words(&self, tokens: u32) -> String {
+impl RoutingCandidate {
+    fn describe(&self, tokens: u32) -> String {
         let Self {
             worker,
             cached_tokens,

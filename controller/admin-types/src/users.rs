@@ -9,7 +9,8 @@ use serde_json::Value;
 
 /// A page of a user's stored turns, by conversation, oldest first.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
-pub struct UserTurns {
+#[schemars(rename = "UserTurns")]
+pub struct UserTurnPage {
     pub turns: Vec<UserTurn>,
     /// The value of `after` for the next page, if there may be one.
     pub next: Option<String>,
@@ -31,7 +32,8 @@ pub struct UserTurn {
 
 /// What the erasure of a user deleted at this site, or would.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-pub struct ErasedUser {
+#[schemars(rename = "ErasedUser")]
+pub struct UserErasureSummary {
     /// The conversations with turns of the user, and the user's unanswered background requests.
     pub contexts: usize,
     /// Those that others may share. Their earlier turns, with any metadata, and their other branches remain.

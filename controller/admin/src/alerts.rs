@@ -1,10 +1,11 @@
-//! Alerts without Prometheus: rules are evaluated on every snapshot, and receivers are notified of changes.
+//! Alerts without Prometheus: rules are evaluated on every snapshot of the monitor, and receivers are notified of
+//! changes.
 //!
-//! `rules` says what is wrong, `judge` when that becomes an alert, and `state/cluster/alerts` who knows about it.
-//! The leader sends a notification first and records it afterwards. So none is lost, and one is repeated
-//! if the leader changes between the two steps.
+//! `rules` says what is wrong, `evaluator` decides when that becomes an alert, and `state/cluster/alerts` records which
+//! receivers were notified. The leader sends a notification first and records it afterwards. So none is lost, and one
+//! is repeated if the leader changes between the two steps.
 
-mod judge;
+mod evaluator;
 mod mail;
 mod notification;
 pub mod rules;
@@ -17,136 +18,164 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures_util::future;
-use izar_admin_types::alerts::{self, Neighbour};
-use izar_cluster::metrics::{Kind, Metrics};
-use izar_cluster::problems::Problems;
-use izar_cluster::sites::Sites;
+use izar_admin_types::alerts::{self, ExternalService};
+use izar_cluster::metrics::{ControllerMetrics, MetricKind};
+use izar_cluster::problems::ProblemRegistry;
+use izar_cluster::sites::PartnerSiteLink;
 use izar_common::clock::wall_ms;
 use izar_common::id::{ClusterId, NodeId, SiteId};
 use izar_common::tasks::spawn_blocking;
-use izar_config::alerts::Settings;
+use izar_config::alerts::AlertSettings;
 use izar_consensus::raft::Raft;
-use izar_state::calendar::Calendar;
-use izar_state::cluster::alerts::{self as stored, Alert, Order};
+use izar_state::calendar::TimeZoneCalendar;
+use izar_state::cluster::alerts::{self as stored, Alert, AlertCommand};
 use izar_state::command::Command;
 use izar_state::reports;
 
-use crate::monitor::{Monitor, Snapshot, TICK};
-use judge::{Judge, Verdict};
-use notification::{ALERT_LIMIT, Notification};
-use rules::{Facts, NO_LEADER};
+use crate::monitor::{MONITOR_POLL_INTERVAL, MonitorSnapshot, SiteMonitor};
+use evaluator::{AlertEvaluator, AlertTransitions};
+use notification::{AlertNotification, MAX_ALERTS_PER_NOTIFICATION};
+use rules::{AlertRuleInputs, NO_LEADER_RULE};
 
 /// The longest time for one notification. Mail takes many round trips.
-const LONGEST_SEND: Duration = Duration::from_secs(120);
-/// The longest wait for an answer of a receiver.
-const TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause after a failed notification doubles, up to this.
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
-/// The pause after a notification. Chat bots block senders of more than 20 messages a minute.
-const PAUSE: Duration = Duration::from_secs(4);
+const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(120);
+/// The longest wait for one response of a receiver.
+const RECEIVER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The backoff after a failed notification doubles, up to this.
+const MAX_NOTIFY_BACKOFF: Duration = Duration::from_secs(60);
+/// The delay after a notification. Chat bots block senders of more than 20 messages a minute.
+const MIN_NOTIFICATION_INTERVAL: Duration = Duration::from_secs(4);
 
-/// What the alerts work with.
-pub struct Parts {
+/// What an [`AlertService`] is built from.
+pub struct AlertServiceDeps {
     pub raft: Raft,
-    pub sites: Sites,
-    pub monitor: Monitor,
-    pub problems: Problems,
+    pub sites: PartnerSiteLink,
+    pub monitor: SiteMonitor,
+    pub problems: ProblemRegistry,
     pub cluster: ClusterId,
     pub site: SiteId,
     /// Where browsers find the manual, if anywhere.
     pub manual_url: Option<String>,
 }
 
-/// The alerts of a controller.
-pub struct Alerts {
-    parts: Parts,
-    settings: Settings,
-    receivers: Vec<Arc<Receiver>>,
-    judge: Mutex<Judge>,
+/// Evaluates the alert rules on one controller, and notifies the receivers.
+pub struct AlertService {
+    deps: AlertServiceDeps,
+    settings: AlertSettings,
+    receivers: Vec<Arc<AlertReceiver>>,
+    evaluator: Mutex<AlertEvaluator>,
     /// The alert that there is no leader. It cannot be replicated.
-    local: Mutex<stored::Alerts>,
+    local_alerts: Mutex<stored::AlertTable>,
 }
 
-/// Where notifications go.
-pub struct Receiver {
+/// A mail or webhook destination of notifications.
+pub struct AlertReceiver {
     /// Its key in the configuration, such as `mail.ops`.
     name: String,
-    channel: Channel,
+    channel: NotificationChannel,
 }
 
-enum Channel {
-    Mail(Box<mail::Mail>),
-    Webhook(webhook::Webhook),
+enum NotificationChannel {
+    Mail(Box<mail::MailSender>),
+    Webhook(webhook::WebhookSender),
 }
 
-/// Reads the files of all receivers.
-pub fn receivers(settings: &Settings) -> anyhow::Result<Vec<Arc<Receiver>>> {
+/// Builds all configured receivers, and reads the files that their settings name.
+pub fn load_receivers(settings: &AlertSettings) -> anyhow::Result<Vec<Arc<AlertReceiver>>> {
     let mails = settings.mail.iter().map(|(name, settings)| {
-        let mail = mail::Mail::new(settings).map(|mail| Channel::Mail(mail.into()));
+        let mail =
+            mail::MailSender::new(settings).map(|mail| NotificationChannel::Mail(mail.into()));
         (format!("mail.{name}"), mail)
     });
     let webhooks = settings.webhooks.iter().map(|(name, settings)| {
-        let webhook = webhook::Webhook::new(settings).map(Channel::Webhook);
+        let webhook = webhook::WebhookSender::new(settings).map(NotificationChannel::Webhook);
         (format!("webhooks.{name}"), webhook)
     });
-    let receiver = |(name, channel): (String, anyhow::Result<Channel>)| {
+    let receiver = |(name, channel): (String, anyhow::Result<NotificationChannel>)| {
         let channel = channel.with_context(|| format!("alerts.{name}"))?;
-        Ok(Arc::new(Receiver { name, channel }))
+        Ok(Arc::new(AlertReceiver { name, channel }))
     };
     mails.chain(webhooks).map(receiver).collect()
 }
 
-impl Alerts {
-    pub fn new(settings: Settings, receivers: Vec<Arc<Receiver>>, parts: Parts) -> Arc<Self> {
-        let judge = Judge::new(rules::enabled(&settings), settings.keep_firing_s, wall_ms());
+impl AlertService {
+    pub fn new(
+        settings: AlertSettings,
+        receivers: Vec<Arc<AlertReceiver>>,
+        deps: AlertServiceDeps,
+    ) -> Arc<Self> {
+        let evaluator = AlertEvaluator::new(
+            rules::enabled_rules(&settings),
+            settings.keep_firing_s,
+            wall_ms(),
+        );
         Arc::new(Self {
-            parts,
+            deps,
             settings,
             receivers,
-            judge: Mutex::new(judge),
-            local: Mutex::default(),
+            evaluator: Mutex::new(evaluator),
+            local_alerts: Mutex::default(),
         })
     }
 
     /// Evaluates and notifies for ever. A receiver that hangs delays no other one. Cancellation-safe.
     pub async fn run(self: Arc<Self>) {
-        let notifying = self.receivers.iter().map(|one| self.keep_notifying(one));
-        tokio::join!(self.keep_evaluating(), future::join_all(notifying));
+        let notifying = self
+            .receivers
+            .iter()
+            .map(|receiver| self.run_notification_loop(receiver));
+        tokio::join!(self.run_evaluation_loop(), future::join_all(notifying));
     }
 
     /// Every alert and silence, as this controller knows them. Needs no quorum.
-    pub fn listing(&self) -> alerts::Listing {
-        let mut known = self.parts.raft.state().read(|state| state.alerts().clone());
-        known.alerts.extend(lock(&self.local).alerts.clone());
-        let receivers = self.receivers.iter().map(|one| one.name.clone()).collect();
+    pub fn listing(&self) -> alerts::AlertListing {
+        let mut alert_table = self.deps.raft.state().read(|state| state.alerts().clone());
+        alert_table
+            .alerts
+            .extend(lock(&self.local_alerts).alerts.clone());
+        let receivers = self
+            .receivers
+            .iter()
+            .map(|receiver| receiver.name.clone())
+            .collect();
         let snapshot = self.snapshot();
-        view::listing(&lock(&self.judge), &known, receivers, &snapshot, wall_ms())
+        view::listing(
+            &lock(&self.evaluator),
+            &alert_table,
+            receivers,
+            &snapshot,
+            wall_ms(),
+        )
     }
 
     /// The rules that are enabled.
-    pub fn rules(&self) -> Vec<alerts::RuleView> {
-        let judge = lock(&self.judge);
-        judge.rules.iter().map(alerts::RuleView::from).collect()
+    pub fn rules(&self) -> Vec<alerts::AlertRuleView> {
+        let evaluator = lock(&self.evaluator);
+        evaluator
+            .rules
+            .iter()
+            .map(alerts::AlertRuleView::from)
+            .collect()
     }
 
     /// Adds the metric of recurring failures, most of which Prometheus would miss between its scrapes.
-    pub fn measure(self: &Arc<Self>, metrics: &Metrics) {
-        // The alerts hold the metrics, through the monitor.
+    pub fn register_metrics(self: &Arc<Self>, metrics: &ControllerMetrics) {
+        // The service holds the metrics, through the monitor, so a strong reference would be a cycle.
         let alerts = Arc::downgrade(self);
         let help = "Failures in a row of something that keeps failing and recovering.";
-        metrics.numbers(
+        metrics.register_labeled(
             "izar_recurring_failures",
             help,
-            Kind::Gauge,
+            MetricKind::Gauge,
             move |samples| {
                 let Some(alerts) = alerts.upgrade() else {
                     return;
                 };
-                let recurring = lock(&alerts.judge).recurring();
+                let recurring = lock(&alerts.evaluator).recurring_failures();
                 for (name, failures) in recurring {
                     // To a follower with a bad network, everything seems to fail.
-                    let is_confirmed = alerts.leads()
-                        || alerts.parts.raft.state().read(|state| {
+                    let is_confirmed = alerts.is_leader()
+                        || alerts.deps.raft.state().read(|state| {
                             state
                                 .alerts()
                                 .alerts
@@ -167,36 +196,38 @@ impl Alerts {
 
     /// Resolves the alerts about an agent that is gone for good, if this controller leads. Returns whether
     /// there were any.
-    pub async fn forget(&self, agent: &NodeId) -> bool {
-        let is_about_it = |alert: &&Alert| {
+    pub async fn resolve_agent_alerts(&self, agent: &NodeId) -> bool {
+        let is_about_agent = |alert: &&Alert| {
             alert.is_firing() && rules::agent_of(&alert.name) == Some(agent.as_str())
         };
-        let resolve: Vec<_> = self.parts.raft.state().read(|state| {
-            let found = state.alerts().alerts.values().filter(is_about_it);
+        let resolve: Vec<_> = self.deps.raft.state().read(|state| {
+            let found = state.alerts().alerts.values().filter(is_about_agent);
             found.map(|alert| alert.name.clone()).collect()
         });
         let fire = Vec::new();
-        !resolve.is_empty() && self.leads() && self.propose(Order::Update { fire, resolve }).await
+        !resolve.is_empty()
+            && self.is_leader()
+            && self.propose(AlertCommand::Update { fire, resolve }).await
     }
 
     /// Sends a test notification to every receiver.
-    pub async fn test(&self) -> Vec<alerts::Tested> {
-        let test = async |receiver: &Arc<Receiver>| alerts::Tested {
+    pub async fn test_receivers(&self) -> Vec<alerts::ReceiverTestResult> {
+        let test = async |receiver: &Arc<AlertReceiver>| alerts::ReceiverTestResult {
             receiver: receiver.name.clone(),
             error: self.send(receiver, Vec::new()).await.unwrap_or_else(Some),
         };
         future::join_all(self.receivers.iter().map(test)).await
     }
 
-    async fn keep_evaluating(&self) {
-        let mut snapshots = self.parts.monitor.snapshots();
+    async fn run_evaluation_loop(&self) {
+        let mut snapshots = self.deps.monitor.snapshots();
         while snapshots.changed().await.is_ok() {
             let snapshot = snapshots.borrow_and_update().clone();
-            let Verdict { fire, resolve } = self.evaluate(&snapshot);
-            if self.leads() && !(fire.is_empty() && resolve.is_empty()) {
+            let AlertTransitions { fire, resolve } = self.evaluate(&snapshot);
+            if self.is_leader() && !(fire.is_empty() && resolve.is_empty()) {
                 let (fired, resolved) = (fire.len(), resolve.len());
-                // After a failure, the next evaluation comes to the same verdict.
-                if self.propose(Order::Update { fire, resolve }).await {
+                // After a failure, the next evaluation finds the same transitions.
+                if self.propose(AlertCommand::Update { fire, resolve }).await {
                     log::info!(fired, resolved; "alerts changed");
                 }
             }
@@ -204,29 +235,29 @@ impl Alerts {
     }
 
     /// Updates the local alert, and returns what must change in the replicated ones.
-    fn evaluate(&self, snapshot: &Snapshot) -> Verdict {
-        let (raft, now_ms) = (&self.parts.raft, wall_ms());
+    fn evaluate(&self, snapshot: &MonitorSnapshot) -> AlertTransitions {
+        let (raft, now_ms) = (&self.deps.raft, wall_ms());
         let window = Duration::from_secs(self.settings.window_s);
         let recent = snapshot.history.recent(window);
-        let (known, last_backup_ms) = raft.state().read(|state| {
+        let (replicated_alerts, last_backup_ms) = raft.state().read(|state| {
             let last_backup_ms = state.last_backup().map(|backup| backup.taken_ms);
             (state.alerts().clone(), last_backup_ms)
         });
         let config = raft.config().borrow().clone();
         let has_leader = raft.leadership().borrow().leader.is_some();
         let term = raft.leadership().borrow().term;
-        let partner = self.parts.sites.numbers();
+        let partner = self.deps.sites.report_without_problems();
         let conflicts: Vec<_> = raft
             .state()
             .read(|state| state.recent_conflicts().cloned().collect());
         let quotas = raft
             .state()
-            .read(|state| reports::quotas(state, &Calendar::default(), now_ms));
+            .read(|state| reports::list_quotas(state, &TimeZoneCalendar::default(), now_ms));
 
-        let mut judge = lock(&self.judge);
-        judge.observe(&Facts {
+        let mut evaluator = lock(&self.evaluator);
+        evaluator.evaluate_rules(&AlertRuleInputs {
             now_ms,
-            site: &self.parts.site,
+            site: &self.deps.site,
             node: &raft.origin().node,
             has_leader,
             term,
@@ -237,52 +268,58 @@ impl Alerts {
             conflicts: &conflicts,
             last_backup_ms,
             quotas: &quotas,
-            known: &known,
+            alerts: &replicated_alerts,
         });
 
-        let mut local = lock(&self.local);
-        let mut verdict = judge.verdict(&local, now_ms, |rule| rule == NO_LEADER);
-        // Of the controllers that can reach each other, only the first one speaks.
-        let first = snapshot.readings().next().map(|(node, _)| node);
-        verdict.fire.retain(|_| first == Some(&raft.origin().node));
-        local.silences = known.silences.clone();
-        local.update(&verdict.fire, &verdict.resolve, now_ms);
-        local.remove_expired(now_ms);
+        let mut local_alerts = lock(&self.local_alerts);
+        let mut transitions =
+            evaluator.transitions(&local_alerts, now_ms, |rule| rule == NO_LEADER_RULE);
+        // Of the controllers that can reach each other, only the first one fires the local alert.
+        let first_node = snapshot.readings().next().map(|(node, _)| node);
+        transitions
+            .fire
+            .retain(|_| first_node == Some(&raft.origin().node));
+        local_alerts.silences = replicated_alerts.silences.clone();
+        local_alerts.update(&transitions.fire, &transitions.resolve, now_ms);
+        local_alerts.remove_expired(now_ms);
 
-        judge.verdict(&known, now_ms, |rule| rule != NO_LEADER)
+        evaluator.transitions(&replicated_alerts, now_ms, |rule| rule != NO_LEADER_RULE)
     }
 
-    async fn keep_notifying(&self, receiver: &Arc<Receiver>) {
-        let mut retry = TICK;
+    async fn run_notification_loop(&self, receiver: &Arc<AlertReceiver>) {
+        let mut backoff = MONITOR_POLL_INTERVAL;
         loop {
             let result = self.notify(receiver).await;
             let describe = |error| format!("cannot notify {}: {error}", receiver.name);
             let problem = result.as_ref().err().map(describe);
-            self.parts
-                .problems
-                .note_neighbour(Neighbour::Receiver, &receiver.name, problem);
-            let pause = match result {
-                Ok(0) => TICK / 4,
-                Ok(_) => PAUSE,
-                Err(_) => retry,
+            self.deps.problems.set_service_outage(
+                ExternalService::AlertReceiver,
+                &receiver.name,
+                problem,
+            );
+            let delay = match result {
+                Ok(0) => MONITOR_POLL_INTERVAL / 4,
+                Ok(_) => MIN_NOTIFICATION_INTERVAL,
+                Err(_) => backoff,
             };
-            retry = (2 * pause).clamp(TICK, LONGEST_PAUSE);
-            tokio::time::sleep(pause).await;
+            backoff = (2 * delay).clamp(MONITOR_POLL_INTERVAL, MAX_NOTIFY_BACKOFF);
+            tokio::time::sleep(delay).await;
         }
     }
 
-    /// Sends what a receiver does not know yet, and returns the number of alerts.
-    async fn notify(&self, receiver: &Arc<Receiver>) -> Result<usize, String> {
-        let due = |known: &stored::Alerts| -> Vec<Alert> {
-            let due = known.due(&receiver.name, wall_ms());
-            due.take(ALERT_LIMIT).cloned().collect()
+    /// Sends the changes that a receiver has not been notified of yet, and returns the number of alerts.
+    async fn notify(&self, receiver: &Arc<AlertReceiver>) -> Result<usize, String> {
+        let due = |alert_table: &stored::AlertTable| -> Vec<Alert> {
+            let due = alert_table.pending_for(&receiver.name, wall_ms());
+            due.take(MAX_ALERTS_PER_NOTIFICATION).cloned().collect()
         };
-        let replicated = || self.parts.raft.state().read(|state| due(state.alerts()));
-        let local = due(&lock(&self.local));
+        let replicated = || self.deps.raft.state().read(|state| due(state.alerts()));
+        let local = due(&lock(&self.local_alerts));
         let is_local = !local.is_empty();
         let alerts = if is_local {
             local
-        } else if self.leads() && !replicated().is_empty() && self.is_current().await {
+        } else if self.is_leader() && !replicated().is_empty() && self.is_up_to_date_leader().await
+        {
             replicated()
         } else {
             Vec::new()
@@ -291,18 +328,18 @@ impl Alerts {
             return Ok(0);
         }
 
-        let changes: Vec<_> = alerts.iter().map(Alert::change).collect();
+        let changes: Vec<_> = alerts.iter().map(Alert::last_change).collect();
         let count = changes.len();
         let refused = self.send(receiver, alerts).await?;
         let addresses = format!("{}.to", receiver.name);
-        self.parts.problems.note(&addresses, refused);
+        self.deps.problems.set_problem(&addresses, refused);
         if is_local {
-            lock(&self.local).notified(&receiver.name, &changes);
+            lock(&self.local_alerts).mark_notified(&receiver.name, &changes);
         } else {
             let (receiver, alerts) = (receiver.name.clone(), changes);
-            let order = Order::Notified { receiver, alerts };
-            while !self.propose(order.clone()).await {
-                tokio::time::sleep(TICK / 4).await;
+            let command = AlertCommand::Notified { receiver, alerts };
+            while !self.propose(command.clone()).await {
+                tokio::time::sleep(MONITOR_POLL_INTERVAL / 4).await;
             }
         }
         Ok(count)
@@ -311,44 +348,44 @@ impl Alerts {
     /// After a success, returns a warning if some of the receiver's addresses were refused.
     async fn send(
         &self,
-        receiver: &Arc<Receiver>,
+        receiver: &Arc<AlertReceiver>,
         alerts: Vec<Alert>,
     ) -> Result<Option<String>, String> {
-        let notification = Notification {
-            cluster: self.parts.cluster.clone(),
-            site: self.parts.site.clone(),
+        let notification = AlertNotification {
+            cluster: self.deps.cluster.clone(),
+            site: self.deps.site.clone(),
             language: self.settings.language,
-            manual_url: self.parts.manual_url.clone(),
+            manual_url: self.deps.manual_url.clone(),
             alerts,
             now_ms: wall_ms(),
         };
         let receiver = receiver.clone();
         let sent = spawn_blocking(move || match &receiver.channel {
-            Channel::Mail(mail) => mail.send(&notification),
-            Channel::Webhook(webhook) => webhook.send(&notification).map(|()| None),
+            NotificationChannel::Mail(mail) => mail.send(&notification),
+            NotificationChannel::Webhook(webhook) => webhook.send(&notification).map(|()| None),
         });
-        let sent = tokio::time::timeout(LONGEST_SEND, sent).await;
+        let sent = tokio::time::timeout(NOTIFICATION_TIMEOUT, sent).await;
         let sent = sent.map_err(|_| "the server is too slow; check its load".to_owned())?;
         let sent = sent.unwrap_or_else(|panic| Err(panic.into()));
         sent.map_err(|error| format!("{error:#}"))
     }
 
-    fn leads(&self) -> bool {
-        self.parts.raft.leadership().borrow().here
+    fn is_leader(&self) -> bool {
+        self.deps.raft.leadership().borrow().is_leader
     }
 
     /// Whether this controller has applied everything that earlier leaders recorded, and still leads.
-    async fn is_current(&self) -> bool {
-        self.parts.raft.read_index().await.is_ok() && self.leads()
+    async fn is_up_to_date_leader(&self) -> bool {
+        self.deps.raft.read_index().await.is_ok() && self.is_leader()
     }
 
-    async fn propose(&self, order: Order) -> bool {
-        let proposed = self.parts.raft.propose(Command::Alerts(order));
+    async fn propose(&self, command: AlertCommand) -> bool {
+        let proposed = self.deps.raft.propose(Command::Alerts(command));
         proposed.await.is_ok()
     }
 
-    fn snapshot(&self) -> Arc<Snapshot> {
-        self.parts.monitor.snapshots().borrow().clone()
+    fn snapshot(&self) -> Arc<MonitorSnapshot> {
+        self.deps.monitor.snapshots().borrow().clone()
     }
 }
 

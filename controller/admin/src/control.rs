@@ -1,24 +1,26 @@
 //! The admin API: HTTP and JSON over a Unix socket for operators on this machine, and the same under
 //! `/admin` of the API's address, which the web console (`console`) uses.
 //!
-//! `peer` and `identity` identify the caller, and `routes` says which role each call needs.
-//! `view` defines the JSON answers, `listings` reads the
-//! state, and the other modules change it. Every change is a replicated command, and its answer
-//! comes once this node has applied the command. It never shows stored keys. Only the audit role can
-//! read texts: those in the audit trail, and an end user's conversations.
+//! `socket` and `identity` identify the caller, and `routes` says which role each call needs. `izar_admin_types`
+//! defines the JSON responses, `listings` reads the state, and the other modules change it. Every change is a command
+//! that goes through Raft (`proposals`), and its response comes once this node has applied the command. The API never
+//! shows stored keys. Only the audit role can read texts: those in the audit trail, and an end user's conversations.
 
 pub mod acts;
 mod agents;
 mod alerts;
 pub mod audit;
 pub mod backup;
+pub mod backup_history;
 pub mod cache;
+mod call_audit;
 mod clock;
 pub mod console;
 mod controllers;
 mod deploy;
 mod disks;
 mod display_names;
+mod document_reader;
 mod download;
 mod drain;
 mod error;
@@ -26,7 +28,6 @@ pub mod explain;
 pub mod filters;
 pub mod gpus;
 mod guards;
-pub mod history;
 mod identity;
 mod keys;
 mod knowledge;
@@ -40,13 +41,11 @@ mod models;
 mod objects;
 pub mod oidc;
 mod options;
-mod orders;
 pub mod overview;
-pub mod peer;
 mod policy;
+mod proposals;
 mod providers;
 mod pulls;
-mod reader;
 mod redeploy;
 mod removals;
 pub mod revocations;
@@ -55,12 +54,12 @@ mod routes;
 pub mod separation;
 pub mod sites;
 mod sizing;
+pub mod socket;
 pub mod storage;
 mod tenants;
 mod traffic;
 mod usage;
 mod users;
-mod visits;
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -75,174 +74,180 @@ use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use izar_admin_types::{self as view, access};
-use izar_cluster::agents::Agents;
-use izar_cluster::audit::Audit;
-use izar_cluster::catalog::Catalog;
+use izar_cluster::agents::AgentPool;
+use izar_cluster::audit::AuditTrail;
+use izar_cluster::catalog::ModelCatalog;
 use izar_cluster::kms::Keyring;
-use izar_cluster::leave::Leaving;
-use izar_cluster::metrics::Metrics;
-use izar_cluster::objects::Objects;
-use izar_cluster::rotation::Rotation;
-use izar_cluster::sites::Sites;
-use izar_cluster::upgrade::Upgrade;
+use izar_cluster::lifecycle::ControllerDrainer;
+use izar_cluster::metrics::ControllerMetrics;
+use izar_cluster::objects::ObjectStore;
+use izar_cluster::rotation::MasterKeyRotation;
+use izar_cluster::sites::PartnerSiteLink;
+use izar_cluster::upgrade::FeatureLevelVoter;
 use izar_common::id::ClusterId;
-use izar_common::seal::{MasterKey, Pepper};
+use izar_common::seal::{HmacPepper, MasterKey};
 use izar_common::tasks::spawn_blocking;
 use izar_common::{blob, quic, tasks};
 use izar_config::admin::Groups;
 use izar_consensus::raft::Raft;
-use izar_inference::contexts::Contexts;
-use izar_inference::guards::Guards;
-use izar_inference::health::Health;
-use izar_inference::items::Items;
-use izar_inference::keys::Keys;
-use izar_inference::models::Models;
-use izar_inference::turns::Turns;
-use izar_services::knowledge::Knowledge;
-use izar_state::calendar::Calendar;
+use izar_inference::contexts::ContextStore;
+use izar_inference::guards::GuardServices;
+use izar_inference::health::ControllerHealth;
+use izar_inference::items::ItemStore;
+use izar_inference::keys::KeyAuthenticator;
+use izar_inference::models::ModelResolver;
+use izar_inference::turns::TurnLookup;
+use izar_services::knowledge::KnowledgeService;
+use izar_state::calendar::TimeZoneCalendar;
 use tokio::net::UnixStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::alerts::Alerts;
-use crate::monitor::Monitor;
+use crate::alerts::AlertService;
+use crate::monitor::SiteMonitor;
 use error::Error;
-use peer::{Caller, Gate};
-pub use peer::{Listener, bind, inherit};
-pub use routes::document;
+pub use routes::openapi_document;
+pub use socket::{AdminSocketListener, bind_socket, inherit_socket};
+use socket::{SocketAccessPolicy, UnixPeerCredentials};
 
 /// Most connections at the same time, from operators and their scripts. Others wait in the socket's
 /// backlog.
-const CONNECTIONS: usize = 64;
+const MAX_ADMIN_CONNECTIONS: usize = 64;
 
 /// How long a caller may take to send the headers, so that a script that hangs does not block a
 /// connection forever.
-const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
+const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Pause after a failed accept, for example without free file descriptors, to avoid a busy loop.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
+/// Backoff after a failed accept, for example without free file descriptors, to avoid a busy loop.
+const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(200);
 
-/// Everything that the admin socket needs.
-pub struct Parts {
+/// What a [`ControlApi`] is built from.
+pub struct ControlApiDeps {
     pub raft: Raft,
-    pub dates: izar_cluster::dates::Dates,
-    pub sites: Sites,
-    pub agents: Agents,
-    pub health: Arc<Health>,
-    pub guards: Arc<Guards>,
-    pub keys: Arc<Keys>,
-    pub turns: Arc<Turns>,
-    pub models: Arc<Models>,
-    pub contexts: Arc<Contexts>,
-    pub items: Arc<Items>,
-    pub catalog: Catalog,
-    pub objects: Arc<Objects>,
-    pub metrics: Arc<Metrics>,
-    pub knowledge: Knowledge,
-    pub audit: Audit,
+    pub dates: izar_cluster::dates::SiteDateTracker,
+    pub sites: PartnerSiteLink,
+    pub agents: AgentPool,
+    pub health: Arc<ControllerHealth>,
+    pub guards: Arc<GuardServices>,
+    pub keys: Arc<KeyAuthenticator>,
+    pub turns: Arc<TurnLookup>,
+    pub models: Arc<ModelResolver>,
+    pub contexts: Arc<ContextStore>,
+    pub items: Arc<ItemStore>,
+    pub catalog: ModelCatalog,
+    pub objects: Arc<ObjectStore>,
+    pub metrics: Arc<ControllerMetrics>,
+    pub knowledge: KnowledgeService,
+    pub audit: AuditTrail,
     pub keyring: Keyring,
-    pub rotation: Rotation,
-    pub monitor: Monitor,
-    pub upgrade: Upgrade,
-    pub alerts: Arc<Alerts>,
+    pub rotation: MasterKeyRotation,
+    pub monitor: SiteMonitor,
+    pub upgrade: FeatureLevelVoter,
+    pub alerts: Arc<AlertService>,
     pub data_dir: std::path::PathBuf,
     /// Storage for imported files.
-    pub store: blob::Store,
-    pub pepper: Arc<Pepper>,
-    pub sending: izar_consensus::rejoin::Sending,
+    pub blob_store: blob::BlobStore,
+    pub pepper: Arc<HmacPepper>,
+    pub snapshot_progress: izar_consensus::rejoin::SnapshotSendProgress,
     /// Encrypts backups and the secrets of key pairs.
     pub master_key: Arc<MasterKey>,
     pub cluster: ClusterId,
     /// Whether this controller is draining or stopping.
-    pub leaving: Leaving,
+    pub drainer: ControllerDrainer,
     /// Connections to other controllers, and the number of refused peers.
-    pub peers: Arc<quic::Endpoint>,
+    pub quic_endpoint: Arc<quic::QuicEndpoint>,
     /// The addresses of the API.
-    pub api: view::Api,
+    pub api_endpoints: view::ApiEndpoints,
     /// The Unix groups that have each role; `None`: every user of the socket has all roles.
-    pub roles: Option<Groups>,
+    pub role_groups: Option<Groups>,
 }
 
 /// The admin API of a controller.
-pub struct Control {
-    /// Behind `dyn`, or the compiler proves every part `Send` again for each route, which nearly doubles this
+pub struct ControlApi {
+    /// Behind `dyn`, or the compiler proves every dependency `Send` again for each route, which nearly doubles this
     /// crate's build time.
-    parts: Box<dyn Deref<Target = Parts> + Send + Sync>,
+    deps: Box<dyn Deref<Target = ControlApiDeps> + Send + Sync>,
     /// Allows one import at a time, because each reads and writes whole models.
-    importing: Arc<Semaphore>,
-    imported: tokio::sync::watch::Sender<izar_common::blob::Progress>,
-    download: download::Latest,
+    import_slot: Arc<Semaphore>,
+    import_progress: tokio::sync::watch::Sender<izar_common::blob::ImportProgress>,
+    latest_download: download::LatestDownload,
     /// Allows one backup at a time, because each reads everything on the disk.
-    backing_up: Arc<Semaphore>,
-    sent_backups: std::sync::Mutex<backup::Recent>,
+    backup_slot: Arc<Semaphore>,
+    sent_backups: std::sync::Mutex<backup::RecentSentBackups>,
     /// Number of refused callers.
-    refused: AtomicU64,
-    recent_reads: visits::RecentReads,
-    calendar: Calendar,
+    refused_callers: AtomicU64,
+    recent_reads: call_audit::AuditedReadDeduplicator,
+    calendar: TimeZoneCalendar,
 }
 
-type Shared = axum::extract::State<Arc<Control>>;
+type ControlApiState = axum::extract::State<Arc<ControlApi>>;
 
-impl Control {
-    pub fn new(parts: Parts) -> Arc<Self> {
+impl ControlApi {
+    pub fn new(deps: ControlApiDeps) -> Arc<Self> {
         let control = Arc::new(Self {
-            parts: Box::new(Box::new(parts)),
-            importing: Arc::new(Semaphore::new(1)),
-            imported: Default::default(),
-            download: Default::default(),
-            backing_up: Arc::new(Semaphore::new(1)),
+            deps: Box::new(Box::new(deps)),
+            import_slot: Arc::new(Semaphore::new(1)),
+            import_progress: Default::default(),
+            latest_download: Default::default(),
+            backup_slot: Arc::new(Semaphore::new(1)),
             sent_backups: Default::default(),
-            refused: AtomicU64::new(0),
+            refused_callers: AtomicU64::new(0),
             recent_reads: Default::default(),
-            calendar: Calendar::default(),
+            calendar: TimeZoneCalendar::default(),
         });
-        let informant = Arc::downgrade(&control);
-        control.parts.sites.inform_with(Box::new(move |question| {
-            sites::inform(&informant, question)
+        let weak_control = Arc::downgrade(&control);
+        control.deps.sites.set_query_handler(Box::new(move |query| {
+            sites::handle_partner_query(&weak_control, query)
         }));
         control
     }
 
     /// Serves the socket until `stop` is cancelled. Then it waits for running calls, and removes
     /// the socket's file if it created it.
-    pub async fn serve(self: Arc<Self>, listener: Listener, stop: CancellationToken) {
-        let (places, connections) = (Arc::new(Semaphore::new(CONNECTIONS)), TaskTracker::new());
-        let app = routes::all(&self);
-        while let Some(Some((stream, place))) =
-            stop.run_until_cancelled(accept(&listener, &places)).await
+    pub async fn serve(self: Arc<Self>, listener: AdminSocketListener, stop: CancellationToken) {
+        let (connection_slots, connections) = (
+            Arc::new(Semaphore::new(MAX_ADMIN_CONNECTIONS)),
+            TaskTracker::new(),
+        );
+        let app = routes::build_router(&self);
+        while let Some(Some((stream, permit))) = stop
+            .run_until_cancelled(accept(&listener, &connection_slots))
+            .await
         {
-            let (control, app, gate, stop) = (
+            let (control, app, access_policy, stop) = (
                 self.clone(),
                 app.clone(),
-                listener.gate.clone(),
+                listener.access_policy.clone(),
                 stop.clone(),
             );
             connections.spawn(tasks::job("admin-connection", async move {
-                control.connection(stream, app, gate, stop).await;
-                drop(place);
+                control
+                    .serve_connection(stream, app, access_policy, stop)
+                    .await;
+                drop(permit);
             }));
         }
-        let own = listener.own.clone();
+        let owned_path = listener.owned_path.clone();
         drop(listener);
-        if let Some(Err(error)) = own.map(std::fs::remove_file) {
+        if let Some(Err(error)) = owned_path.map(std::fs::remove_file) {
             log::debug!(error:%; "cannot remove the admin socket's file");
         }
         connections.close();
         connections.wait().await;
     }
 
-    async fn connection(
+    async fn serve_connection(
         self: Arc<Self>,
         stream: UnixStream,
         app: Router,
-        gate: Gate,
+        access_policy: SocketAccessPolicy,
         stop: CancellationToken,
     ) {
-        let caller = self.identify(&stream, gate).await;
+        let caller = self.identify_caller(&stream, access_policy).await;
         let app = TowerToHyperService::new(match caller {
             Some(_) => app,
-            None => Router::new().fallback(refuse),
+            None => Router::new().fallback(refuse_caller),
         });
         // A layer on the router would build every route again for each connection.
         let service = service_fn(move |mut request: hyper::Request<Incoming>| {
@@ -254,7 +259,7 @@ impl Control {
         let mut builder = hyper::server::conn::http1::Builder::new();
         builder
             .timer(TokioTimer::new())
-            .header_read_timeout(HEADER_TIMEOUT);
+            .header_read_timeout(HEADER_READ_TIMEOUT);
         let connection = builder.serve_connection(TokioIo::new(stream), service);
         tokio::pin!(connection);
         let ended = tokio::select! {
@@ -270,9 +275,13 @@ impl Control {
     }
 
     /// Returns the caller, if it may use the socket.
-    async fn identify(&self, stream: &UnixStream, gate: Gate) -> Option<access::Administrator> {
+    async fn identify_caller(
+        &self,
+        stream: &UnixStream,
+        access_policy: SocketAccessPolicy,
+    ) -> Option<access::AdminIdentity> {
         let caller = match stream.peer_cred() {
-            Ok(cred) => Caller {
+            Ok(cred) => UnixPeerCredentials {
                 uid: cred.uid(),
                 gid: cred.gid(),
                 pid: cred.pid(),
@@ -282,49 +291,49 @@ impl Control {
                 return None;
             }
         };
-        if let Some(owner) = gate.owner(caller) {
+        if let Some(owner) = access_policy.identify_owner(caller) {
             return Some(owner);
         }
         // The user database may be a remote directory server, so this can block.
-        let groups = self.parts.roles.clone();
+        let groups = self.deps.role_groups.clone();
         let look_up = move || {
-            gate.admits(caller)
+            access_policy
+                .admits(caller)
                 .then(|| caller.identify(groups.as_ref()))
         };
         let admitted = spawn_blocking(look_up).await.ok().flatten();
         if admitted.is_none() {
-            self.refused.fetch_add(1, Relaxed);
+            self.refused_callers.fetch_add(1, Relaxed);
             log::warn!(uid = caller.uid, gid = caller.gid, pid = caller.pid.unwrap_or(0); "refused a caller of the admin socket");
         }
         admitted
     }
 
     /// The routes under `/admin`, for the API's listener.
-    pub fn over_https(self: &Arc<Self>, oidc: Option<Arc<oidc::Oidc>>) -> Router {
+    pub fn https_router(self: &Arc<Self>, oidc: Option<Arc<oidc::OidcAuthenticator>>) -> Router {
         let identify = from_fn_with_state((self.clone(), oidc), identity::authenticate);
-        let routes = routes::all(self).layer(identify);
+        let routes = routes::build_router(self).layer(identify);
         Router::new().nest_service("/admin", routes)
     }
 }
 
-/// Waits until there are fewer than `CONNECTIONS`, then accepts the next one. Retries after a
-/// failed accept.
+/// Waits until there are fewer than `MAX_ADMIN_CONNECTIONS`, then accepts the next one. Retries after a failed accept.
 async fn accept(
-    listener: &Listener,
-    places: &Arc<Semaphore>,
+    listener: &AdminSocketListener,
+    connection_slots: &Arc<Semaphore>,
 ) -> Option<(UnixStream, OwnedSemaphorePermit)> {
-    let place = places.clone().acquire_owned().await.ok()?;
+    let permit = connection_slots.clone().acquire_owned().await.ok()?;
     loop {
         match listener.socket.accept().await {
-            Ok((stream, _)) => return Some((stream, place)),
+            Ok((stream, _)) => return Some((stream, permit)),
             Err(error) => {
                 log::warn!(error:%; "the admin socket cannot accept a connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_ERROR_BACKOFF).await;
             }
         }
     }
 }
 
-async fn refuse() -> Error {
+async fn refuse_caller() -> Error {
     Error::Forbidden
 }

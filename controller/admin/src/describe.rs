@@ -1,16 +1,16 @@
-//! Builds the admin API's answers from the state, the agents' reports and Raft's leadership. Pure.
+//! Builds the admin API's responses from the state, the agents' reports and Raft's leadership. Pure.
 
 mod agents;
 mod deployments;
 
-use izar_consensus::raft::Leadership;
+use izar_consensus::raft::LeadershipStatus;
 
 pub use agents::{agent, agent_summary};
 pub use deployments::{deployment, draft_name, model, replica};
 
 /// A node's role in its Raft group.
-pub fn role(leadership: &Leadership) -> &'static str {
-    match (&leadership.leader, leadership.here) {
+pub fn raft_role(leadership: &LeadershipStatus) -> &'static str {
+    match (&leadership.leader, leadership.is_leader) {
         (_, true) => "leader",
         (Some(_), false) => "follower",
         (None, false) => "alone",
@@ -26,11 +26,11 @@ mod tests {
     #[test]
     fn a_node_without_a_leader_is_alone() {
         let node = NodeId::new("c1").unwrap();
-        let of = |leader, here| {
-            role(&Leadership {
+        let of = |leader, is_leader| {
+            raft_role(&LeadershipStatus {
                 leader,
-                here,
-                ..Leadership::default()
+                is_leader,
+                ..LeadershipStatus::default()
             })
         };
         assert_eq!(of(Some(node.clone()), true), "leader");

@@ -1,6 +1,6 @@
 //! Watches the whole site: every controller reads the counters of all controllers, and keeps the last minutes.
 //!
-//! Alerts, the console and `izar top` all use the same [`Snapshot`]. It is soft state. Every controller
+//! Alerts, the console and `izar top` all use the same [`MonitorSnapshot`]. It is soft state. Every controller
 //! has its own, so a new leader needs no time to collect one, and it is there without a quorum.
 
 pub mod comparison;
@@ -15,143 +15,143 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::future;
-use izar_admin_types::alerts::{Alarm, Neighbour};
-use izar_admin_types::master_key::KeyReport;
-use izar_cluster::agents::Agents;
-use izar_cluster::metrics::Metrics;
-use izar_cluster::objects::Objects;
-use izar_cluster::problems::{Alarms, Outage, Problems};
-use izar_cluster::rotation::Rotation;
-use izar_cluster::upgrade::{Obstacles, Upgrade};
+use izar_admin_types::alerts::{ControllerAlarm, ExternalService};
+use izar_admin_types::master_key::MasterKeyReport;
+use izar_cluster::agents::AgentPool;
+use izar_cluster::metrics::ControllerMetrics;
+use izar_cluster::objects::ObjectStore;
+use izar_cluster::problems::{ProblemRegistry, RaisedAlarms, ServiceOutage};
+use izar_cluster::rotation::MasterKeyRotation;
+use izar_cluster::upgrade::{FeatureLevelVoter, UpgradeBlockers};
 use izar_common::clock::wall_ms;
-use izar_common::health::Machine;
+use izar_common::health::MachineStatus;
 use izar_common::id::NodeId;
-use izar_common::quic::{self, Sender};
-use izar_common::wire::handshake::Open;
-use izar_common::wire::peer::ReadingAnswer;
+use izar_common::quic::{self, StreamSender};
+use izar_common::wire::handshake::StreamKind;
+use izar_common::wire::peer::CountersResponse;
 use izar_common::{disk, tls};
-use izar_consensus::raft::{Fingerprints, Raft};
-use izar_inference::health::Health;
-use izar_scheduler::fleet::Fleet;
+use izar_consensus::raft::{Raft, StateFingerprints};
+use izar_inference::health::ControllerHealth;
+use izar_scheduler::fleet::FleetView;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use history::{History, Traffic};
+use history::{RecentTrafficHistory, TrafficCounters};
 
 /// The time between two snapshots.
-pub const TICK: Duration = Duration::from_secs(2);
-/// A controller that takes longer to answer is missing from that snapshot.
-const PEER_LIMIT: Duration = Duration::from_millis(1500);
+pub const MONITOR_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// A controller that takes longer to respond is missing from that snapshot.
+const PEER_READING_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// What one controller says about itself.
+/// The counters and the health that one controller reports about itself.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Reading {
+pub struct ControllerHealthReading {
     pub version: String,
     /// Changes when the process restarts, and its counters with it.
     pub incarnation: u64,
     pub draining: bool,
     /// Since the process started.
-    pub traffic: Traffic,
+    pub traffic: TrafficCounters,
     /// Requests that were admitted, including those in a queue.
     pub running: u64,
     /// Requests in a queue, by deployment.
     pub queued: BTreeMap<String, u64>,
-    pub machine: Option<Machine>,
+    pub machine: Option<MachineStatus>,
     /// How far another controller's clock is ahead.
     pub clock_ahead_ms: u64,
     pub problems: Vec<String>,
-    pub alarms: Alarms,
-    pub outages: Vec<Outage>,
+    pub alarms: RaisedAlarms,
+    pub outages: Vec<ServiceOutage>,
     /// Why it cannot use the object store, for versions without `outages`.
     pub object_store: Option<String>,
     /// What keeps it from agreeing to a higher feature level.
-    pub obstacles: Obstacles,
-    pub fingerprints: Fingerprints,
-    pub master_key: Option<KeyReport>,
+    pub obstacles: UpgradeBlockers,
+    pub fingerprints: StateFingerprints,
+    pub master_key: Option<MasterKeyReport>,
     /// The latest erasure that its search indexes have carried out. Version 0.1.0 stores none.
     pub indexes_purged: Option<u64>,
 }
 
 /// The site at one moment.
 #[derive(Debug, Clone, Default)]
-pub struct Snapshot {
-    /// Every member; `None` if it did not answer.
-    pub controllers: BTreeMap<NodeId, Option<Reading>>,
-    pub fleet: Fleet,
-    pub history: History,
+pub struct MonitorSnapshot {
+    /// Every member; `None` if it did not respond.
+    pub controllers: BTreeMap<NodeId, Option<ControllerHealthReading>>,
+    pub fleet: FleetView,
+    pub history: RecentTrafficHistory,
 }
 
-/// What the monitor reads.
-pub struct Parts {
+/// What a [`SiteMonitor`] is built from, and reads.
+pub struct SiteMonitorDeps {
     pub raft: Raft,
-    pub agents: Agents,
-    pub health: Arc<Health>,
-    pub objects: Arc<Objects>,
-    pub metrics: Arc<Metrics>,
+    pub agents: AgentPool,
+    pub health: Arc<ControllerHealth>,
+    pub objects: Arc<ObjectStore>,
+    pub metrics: Arc<ControllerMetrics>,
     /// The log index of the latest erasure of which nothing is left in this controller's search indexes.
     pub indexes_purged: Arc<AtomicU64>,
-    pub certificates: Arc<tls::Certificates>,
-    pub disk: Arc<disk::Seen>,
+    pub certificates: Arc<tls::DaemonCertificates>,
+    pub disk: Arc<disk::DiskSpaceGauge>,
     pub clock_ahead_ms: Arc<AtomicU64>,
-    pub problems: Problems,
-    pub upgrade: Upgrade,
-    pub rotation: Rotation,
+    pub problems: ProblemRegistry,
+    pub upgrade: FeatureLevelVoter,
+    pub rotation: MasterKeyRotation,
 }
 
 /// A handle to the monitor. Cheap to clone.
 #[derive(Clone)]
-pub struct Monitor {
-    parts: Arc<Parts>,
-    snapshots: watch::Sender<Arc<Snapshot>>,
+pub struct SiteMonitor {
+    deps: Arc<SiteMonitorDeps>,
+    snapshots: watch::Sender<Arc<MonitorSnapshot>>,
 }
 
-impl Monitor {
-    pub fn new(parts: Parts) -> Self {
+impl SiteMonitor {
+    pub fn new(deps: SiteMonitorDeps) -> Self {
         Self {
-            parts: Arc::new(parts),
+            deps: Arc::new(deps),
             snapshots: watch::Sender::default(),
         }
     }
 
     /// The newest snapshot, and those that follow.
-    pub fn snapshots(&self) -> watch::Receiver<Arc<Snapshot>> {
+    pub fn snapshots(&self) -> watch::Receiver<Arc<MonitorSnapshot>> {
         self.snapshots.subscribe()
     }
 
     /// Takes snapshots for ever. Cancellation-safe.
     pub async fn run(self) {
-        let mut ticks = tokio::time::interval(TICK);
+        let mut ticks = tokio::time::interval(MONITOR_POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut last = Instant::now();
+        let mut last_tick = Instant::now();
         loop {
             ticks.tick().await;
-            let (own, now, now_ms) = (self.reading(), Instant::now(), wall_ms());
-            let others = self.parts.raft.others().into_iter();
-            let asked = others.map(|(node, _)| ask(&self.parts.raft, node));
+            let (local_reading, now, now_ms) = (self.local_reading(), Instant::now(), wall_ms());
+            let others = self.deps.raft.peer_addresses().into_iter();
+            let fetches = others.map(|(node, _)| fetch_peer_reading(&self.deps.raft, node));
             let mut controllers: BTreeMap<_, _> =
-                future::join_all(asked).await.into_iter().collect();
-            controllers.insert(self.parts.raft.origin().node.clone(), Some(own));
+                future::join_all(fetches).await.into_iter().collect();
+            controllers.insert(self.deps.raft.origin().node.clone(), Some(local_reading));
 
             let keys = controllers.iter().map(|(node, reading)| {
                 let report = reading.as_ref().and_then(|it| it.master_key.clone());
                 (node.clone(), report)
             });
-            self.parts.rotation.observe(keys.collect());
+            self.deps.rotation.update_member_reports(keys.collect());
 
             let before = self.snapshots.borrow().clone();
             let mut history = before.history.clone();
-            history.add(now_ms, now - last, &before.controllers, &controllers);
-            last = now;
-            let snapshot = Snapshot {
+            history.add(now_ms, now - last_tick, &before.controllers, &controllers);
+            last_tick = now;
+            let snapshot = MonitorSnapshot {
                 controllers,
-                fleet: self.parts.agents.fleet(),
+                fleet: self.deps.agents.fleet(),
                 history,
             };
-            let known = before.compare().differences;
-            for difference in snapshot.compare().differences {
-                if !known.contains(&difference) {
+            let old_differences = before.compare_fingerprints().differences;
+            for difference in snapshot.compare_fingerprints().differences {
+                if !old_differences.contains(&difference) {
                     log::error!(difference; "controllers have different data; see docs/upgrading.md");
                 }
             }
@@ -160,83 +160,86 @@ impl Monitor {
     }
 
     /// This controller's alarms, at this moment.
-    pub fn alarms(&self) -> Alarms {
-        self.parts.problems.alarms()
+    pub fn alarms(&self) -> RaisedAlarms {
+        self.deps.problems.raised_alarms()
     }
 
-    /// Answers another controller.
-    pub async fn serve(&self, mut tx: Sender) -> anyhow::Result<()> {
-        let json = serde_json::to_string(&self.reading())?;
-        tx.send(&ReadingAnswer(json)).await?;
+    /// Sends this controller's reading to another controller.
+    pub async fn serve_peer(&self, mut tx: StreamSender) -> anyhow::Result<()> {
+        let json = serde_json::to_string(&self.local_reading())?;
+        tx.send(&CountersResponse(json)).await?;
         quic::finish(&mut tx);
         Ok(())
     }
 
-    fn reading(&self) -> Reading {
-        let parts = &*self.parts;
-        let (disk_free_bytes, disk_bytes) = parts.disk.bytes();
-        let expiries = parts.certificates.expiries().into_iter();
-        let machine = |certificate_expires| Machine {
+    fn local_reading(&self) -> ControllerHealthReading {
+        let deps = &*self.deps;
+        let (disk_free_bytes, disk_bytes) = deps.disk.free_and_total_bytes();
+        let expiries = deps.certificates.expiries().into_iter();
+        let machine = |certificate_expires| MachineStatus {
             certificate_expires,
             disk_free_bytes,
             disk_bytes,
         };
-        Reading {
+        ControllerHealthReading {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            incarnation: parts.raft.origin().incarnation,
-            draining: *parts.health.draining().borrow(),
-            traffic: Traffic::of(&parts.metrics),
-            running: parts.metrics.running_requests.get().max(0) as u64,
-            queued: parts.health.queued(),
+            incarnation: deps.raft.origin().incarnation,
+            draining: *deps.health.watch_draining().borrow(),
+            traffic: TrafficCounters::from_metrics(&deps.metrics),
+            running: deps.metrics.running_requests.get().max(0) as u64,
+            queued: deps.health.queue_lengths(),
             machine: expiries.map(|(_, expires)| expires).min().map(machine),
-            clock_ahead_ms: parts.clock_ahead_ms.load(Relaxed),
-            problems: parts.problems.list(),
+            clock_ahead_ms: deps.clock_ahead_ms.load(Relaxed),
+            problems: deps.problems.list(),
             alarms: self.alarms(),
-            outages: parts.problems.outages(),
-            object_store: parts.objects.problem(),
-            obstacles: parts.upgrade.obstacles(),
-            fingerprints: parts.raft.fingerprints(),
-            master_key: Some(parts.rotation.report()),
-            indexes_purged: Some(parts.indexes_purged.load(Relaxed)),
+            outages: deps.problems.outages(),
+            object_store: deps.objects.problem(),
+            obstacles: deps.upgrade.blockers(),
+            fingerprints: deps.raft.fingerprints(),
+            master_key: Some(deps.rotation.report()),
+            indexes_purged: Some(deps.indexes_purged.load(Relaxed)),
         }
     }
 }
 
-impl Reading {
-    /// The neighbours of one kind that this controller cannot use.
-    pub fn outages_of(&self, kind: Neighbour) -> Vec<Outage> {
+impl ControllerHealthReading {
+    /// The external services of one kind that this controller cannot use.
+    pub fn outages_of(&self, kind: ExternalService) -> Vec<ServiceOutage> {
         if !self.outages.is_empty() {
             let all = self.outages.iter();
             return all.filter(|one| one.kind == kind.name()).cloned().collect();
         }
         // Versions before 0.4.0 report only these two.
         let cause = match kind {
-            Neighbour::ObjectStore => self.object_store.clone(),
-            Neighbour::Kms => self.alarms.get(Alarm::Kms.name()).cloned(),
+            ExternalService::ObjectStore => self.object_store.clone(),
+            ExternalService::Kms => self.alarms.get(ControllerAlarm::KmsFailing.name()).cloned(),
             _ => None,
         };
-        Vec::from_iter(cause.map(|cause| Outage::new(kind, String::new(), cause)))
+        Vec::from_iter(cause.map(|cause| ServiceOutage::new(kind, String::new(), cause)))
     }
 }
 
-impl Snapshot {
-    /// The controllers that answered.
-    pub fn readings(&self) -> impl Iterator<Item = (&NodeId, &Reading)> {
+impl MonitorSnapshot {
+    /// The controllers that responded.
+    pub fn readings(&self) -> impl Iterator<Item = (&NodeId, &ControllerHealthReading)> {
         let all = self.controllers.iter();
         all.filter_map(|(node, reading)| Some((node, reading.as_ref()?)))
     }
 }
 
-async fn ask(raft: &Raft, node: NodeId) -> (NodeId, Option<Reading>) {
-    let asking = async {
+async fn fetch_peer_reading(
+    raft: &Raft,
+    node: NodeId,
+) -> (NodeId, Option<ControllerHealthReading>) {
+    let fetching = async {
         let connection = raft.connection_to(&node).await?;
-        let (mut tx, mut rx) = connection.open_bi(Open::Reading).await.ok()?;
+        let (mut tx, mut rx) = connection.open_bi(StreamKind::Reading).await.ok()?;
         quic::finish(&mut tx);
-        let ReadingAnswer(json) = rx.expect().await.ok()?;
-        let mut reading: Reading = serde_json::from_str(&json).ok()?;
-        reading.traffic.estimate_missing();
+        let CountersResponse(json) = rx.expect().await.ok()?;
+        let mut reading: ControllerHealthReading = serde_json::from_str(&json).ok()?;
+        reading.traffic.estimate_missing_latencies();
         Some(reading)
     };
-    let reading = tokio::time::timeout(PEER_LIMIT, asking).await;
+    let reading = tokio::time::timeout(PEER_READING_TIMEOUT, fetching).await;
     (node, reading.ok().flatten())
 }

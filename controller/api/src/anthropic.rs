@@ -1,22 +1,24 @@
 //! Anthropic's API as a dialect: `POST /v1/messages`, which many coding tools speak.
 //!
 //! It supports text, images, documents, thinking and tools. Other content and features are refused, or left out and
-//! named if agents send them unasked. The API is documented at
-//! docs.anthropic.com under "Messages"; stories run the `anthropic` package against it.
+//! reported if coding agents send them by default. The API is documented at docs.anthropic.com under "Messages";
+//! stories run the `anthropic` package against it.
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Response, header};
-use izar_common::chat::{Finish, Usage};
-use izar_gateway::dialect::{Dialect, Proof};
+use izar_common::chat::{FinishReason, TokenUsage};
+use izar_gateway::dialect::{ApiDialect, RequestCredential};
 use izar_gateway::response::status_code;
 use izar_gateway::{body, headers};
-use izar_inference::error::{Error, Fault};
-use izar_inference::input::Request;
-use izar_inference::output::{self, Answer, Choice, Ending, Events, Head};
+use izar_inference::error::{Error, ProviderFault};
+use izar_inference::input::InferenceRequest;
+use izar_inference::output::{
+    self, AnswerChoice, AnswerMetadata, ChoiceEnding, CompleteAnswer, StreamEventWriter,
+};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::openapi::Shape;
+use crate::openapi::JsonShape;
 
 pub mod count;
 mod document;
@@ -25,78 +27,79 @@ mod messages;
 pub mod models;
 mod request;
 
-pub use document::routes as documented;
+pub use document::route_docs as documented;
 
 /// `false` tells clients not to retry automatically. OpenAI's packages know it as well, because the
 /// same generator writes them.
-const SHOULD_RETRY: HeaderName = HeaderName::from_static("x-should-retry");
+const SHOULD_RETRY_HEADER: HeaderName = HeaderName::from_static("x-should-retry");
 
 /// The name of this API in metrics.
-pub const NAME: &str = "anthropic";
+pub const ANTHROPIC_API_NAME: &str = "anthropic";
 
 /// The dialect of `POST /v1/messages`.
-pub struct Messages;
+pub struct AnthropicDialect;
 
-impl Messages {
+impl AnthropicDialect {
     /// The fields that it reads, for `/openapi.json`.
-    pub fn body() -> Shape {
-        Shape::read_by::<request::Body>()
+    pub fn body_shape() -> JsonShape {
+        JsonShape::of_type::<request::Body>()
     }
 }
 
-impl Dialect for Messages {
+impl ApiDialect for AnthropicDialect {
     fn name(&self) -> &'static str {
-        NAME
+        ANTHROPIC_API_NAME
     }
 
     fn route(&self) -> &'static str {
         "/v1/messages"
     }
 
-    fn proof<'a>(&self, headers: &'a HeaderMap) -> Result<Proof<'a>, Error> {
-        let key = match headers.get(headers::API_KEY) {
-            Some(key) => key.to_str().map_err(|_| Error::WrongKey),
-            None => headers::bearer(headers),
+    fn read_credential<'a>(&self, headers: &'a HeaderMap) -> Result<RequestCredential<'a>, Error> {
+        let key = match headers.get(headers::API_KEY_HEADER) {
+            Some(key) => key.to_str().map_err(|_| Error::InvalidApiKey),
+            None => headers::bearer_token(headers),
         };
-        key.map(Proof::Bearer)
+        key.map(RequestCredential::Bearer)
     }
 
-    fn parse(&self, body: &[u8]) -> Result<Request, Error> {
-        let body: request::Body = body::parse(body)?;
-        body.read()
+    fn parse_request(&self, body: &[u8]) -> Result<InferenceRequest, Error> {
+        let body: request::Body = body::parse_json(body)?;
+        body.into_request()
     }
 
-    fn answer(&self, head: &Head, answer: &Answer) -> Vec<u8> {
+    fn write_answer(&self, metadata: &AnswerMetadata, answer: &CompleteAnswer) -> Vec<u8> {
         let choice = &answer.choices[0];
-        let blocks = blocks(head, choice);
-        let message = MessageOut::new(head, blocks, Some(&choice.ending), answer.usage);
+        let blocks = content_blocks(metadata, choice);
+        let message =
+            AnthropicMessageOut::new(metadata, blocks, Some(&choice.ending), answer.usage);
         serde_json::to_vec(&message).expect("strings and numbers are JSON")
     }
 
-    fn events(&self, head: &Head) -> Box<dyn Events> {
-        Box::new(events::Writer::new(head))
+    fn event_writer(&self, metadata: &AnswerMetadata) -> Box<dyn StreamEventWriter> {
+        Box::new(events::AnthropicEventWriter::new(metadata))
     }
 
-    fn error(&self, error: &Error, retry: bool) -> Response<Body> {
-        let row = error.row();
+    fn error_response(&self, error: &Error, may_retry: bool) -> Response<Body> {
+        let spec = error.http_spec();
         let body = serde_json::to_vec(&error_json(error)).expect("strings are JSON");
         let mut response = Response::new(Body::from(body));
-        *response.status_mut() = status_code(row.status);
+        *response.status_mut() = status_code(spec.status);
         let headers = response.headers_mut();
         let json = HeaderValue::from_static("application/json");
         headers.insert(header::CONTENT_TYPE, json);
-        if let Some(seconds) = row.retry_after_s {
+        if let Some(seconds) = spec.retry_after_s {
             headers.insert(header::RETRY_AFTER, HeaderValue::from(seconds));
         }
-        if !retry {
-            headers.insert(SHOULD_RETRY, HeaderValue::from_static("false"));
+        if !may_retry {
+            headers.insert(SHOULD_RETRY_HEADER, HeaderValue::from_static("false"));
         }
         response
     }
 }
 
 fn error_json(error: &Error) -> Value {
-    let kind = match error.row().status {
+    let error_type = match error.http_spec().status {
         401 => "authentication_error",
         403 => "permission_error",
         404 => "not_found_error",
@@ -106,33 +109,47 @@ fn error_json(error: &Error) -> Value {
         400..500 => "invalid_request_error",
         _ => "api_error",
     };
-    json!({"type": "error", "error": {"type": kind, "message": message(error)}})
+    json!({"type": "error", "error": {"type": error_type, "message": error_message(error)}})
 }
 
 /// Clients shorten their conversation only if an overflow is reported in Anthropic's words.
-fn message(error: &Error) -> String {
-    let (tokens, context, note) = match error {
-        Error::ContextTooShort {
-            context, prompt, ..
-        } => (*prompt as usize, *context, ""),
-        Error::PromptTooLong { context, least, .. } => (
-            least.saturating_add(1),
-            *context,
+fn error_message(error: &Error) -> String {
+    let (tokens, max_context, note) = match error {
+        Error::ContextLengthExceeded {
+            max_context,
+            prompt: prompt_tokens,
+            ..
+        } => (*prompt_tokens as usize, *max_context, ""),
+        Error::PromptTooLong {
+            max_context,
+            min_tokens,
+            ..
+        } => (
+            min_tokens.saturating_add(1),
+            *max_context,
             " (the rest was not counted)",
         ),
         Error::Provider {
-            fault: Fault::TooLong { context, prompt },
+            fault:
+                ProviderFault::PromptTooLong {
+                    max_context,
+                    prompt_tokens,
+                },
             ..
-        } => (*prompt as usize, *context, " (both are estimates)"),
+        } => (
+            *prompt_tokens as usize,
+            *max_context,
+            " (both are estimates)",
+        ),
         _ => return error.to_string(),
     };
     // A prompt that fills the context exactly leaves no room for an answer.
-    let most = (context as usize).min(tokens.saturating_sub(1));
-    format!("prompt is too long: {tokens} tokens > {most} maximum{note}")
+    let max_tokens = (max_context as usize).min(tokens.saturating_sub(1));
+    format!("prompt is too long: {tokens} tokens > {max_tokens} maximum{note}")
 }
 
-/// What Anthropic's schema requires in a message's `usage`, and Izar has nothing to say about.
-const NULL_IN_USAGE: [&str; 5] = [
+/// Fields that Anthropic's schema requires in a message's `usage`, and for which Izar has no values.
+const NULL_USAGE_FIELDS: [&str; 5] = [
     "cache_creation",
     "inference_geo",
     "output_tokens_details",
@@ -142,12 +159,12 @@ const NULL_IN_USAGE: [&str; 5] = [
 
 /// An answer: the whole one, or the empty one at the beginning of a stream.
 #[derive(Serialize)]
-struct MessageOut<'a> {
+struct AnthropicMessageOut<'a> {
     id: String,
     r#type: &'static str,
     role: &'static str,
     model: &'a str,
-    content: Vec<Block<'a>>,
+    content: Vec<AnthropicContentBlock<'a>>,
     stop_reason: Option<&'static str>,
     stop_sequence: Option<&'a str>,
     /// Always `null`, but Anthropic's schema requires them.
@@ -159,7 +176,7 @@ struct MessageOut<'a> {
 /// A content block of a whole answer.
 #[derive(Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
-enum Block<'a> {
+enum AnthropicContentBlock<'a> {
     Thinking {
         thinking: &'a str,
         signature: String,
@@ -176,22 +193,22 @@ enum Block<'a> {
     },
 }
 
-impl<'a> MessageOut<'a> {
+impl<'a> AnthropicMessageOut<'a> {
     fn new(
-        head: &'a Head,
-        content: Vec<Block<'a>>,
-        ending: Option<&'a Ending>,
-        usage: Usage,
+        metadata: &'a AnswerMetadata,
+        content: Vec<AnthropicContentBlock<'a>>,
+        ending: Option<&'a ChoiceEnding>,
+        usage: TokenUsage,
     ) -> Self {
         let mut usage = usage_json(usage);
-        for field in NULL_IN_USAGE {
+        for field in NULL_USAGE_FIELDS {
             usage[field] = Value::Null;
         }
         Self {
-            id: format!("msg_{:032x}", head.turn.0),
+            id: format!("msg_{:032x}", metadata.turn.0),
             r#type: "message",
             role: "assistant",
-            model: head.model.as_str(),
+            model: metadata.model.as_str(),
             content,
             stop_reason: ending.map(stop_reason),
             stop_sequence: ending.and_then(|ending| ending.stop.as_deref()),
@@ -203,34 +220,35 @@ impl<'a> MessageOut<'a> {
 }
 
 /// The content blocks of a whole answer. There is always at least one.
-fn blocks<'a>(head: &Head, choice: &'a Choice) -> Vec<Block<'a>> {
+fn content_blocks<'a>(
+    metadata: &AnswerMetadata,
+    choice: &'a AnswerChoice,
+) -> Vec<AnthropicContentBlock<'a>> {
     let mut blocks = Vec::new();
     if !choice.reasoning.is_empty() {
-        blocks.push(Block::Thinking {
+        blocks.push(AnthropicContentBlock::Thinking {
             thinking: &choice.reasoning,
-            signature: signature(head),
+            signature: thinking_signature(metadata),
         });
     }
-    if !choice.text.is_empty() || choice.calls.is_empty() {
-        blocks.push(Block::Text {
+    if !choice.text.is_empty() || choice.tool_calls.is_empty() {
+        blocks.push(AnthropicContentBlock::Text {
             text: &choice.text,
             citations: [],
         });
     }
-    blocks.extend(
-        (0..)
-            .zip(&choice.calls)
-            .map(|(number, call)| Block::ToolUse {
-                id: output::call_id(head.turn, 0, number),
-                name: &call.name,
-                input: input(&call.arguments),
-            }),
-    );
+    blocks.extend((0..).zip(&choice.tool_calls).map(|(number, call)| {
+        AnthropicContentBlock::ToolUse {
+            id: output::tool_call_id(metadata.turn, 0, number),
+            name: &call.name,
+            input: parse_tool_input(&call.arguments),
+        }
+    }));
     blocks
 }
 
-/// The arguments of a call. Those of an answer that was cut are not complete; `stop_reason` says so.
-fn input(arguments: &str) -> Value {
+/// Parses the arguments of a tool call. Those of a truncated answer are incomplete; `stop_reason` says so.
+fn parse_tool_input(arguments: &str) -> Value {
     match serde_json::from_str(arguments) {
         Ok(input @ Value::Object(_)) => input,
         _ => json!({}),
@@ -239,22 +257,22 @@ fn input(arguments: &str) -> Value {
 
 /// Clients send thinking back with its signature, and refuse thinking that has none. Izar reads the
 /// thinking itself and checks nothing.
-fn signature(head: &Head) -> String {
-    format!("{:032x}", head.turn.0)
+fn thinking_signature(metadata: &AnswerMetadata) -> String {
+    format!("{:032x}", metadata.turn.0)
 }
 
-fn stop_reason(ending: &Ending) -> &'static str {
+fn stop_reason(ending: &ChoiceEnding) -> &'static str {
     match (ending.finish, &ending.stop) {
         _ if ending.filtered => "refusal",
-        (Finish::Length, _) => "max_tokens",
-        (Finish::Stop, Some(_)) => "stop_sequence",
-        (Finish::Stop, None) if ending.calls => "tool_use",
-        (Finish::Stop, None) => "end_turn",
+        (FinishReason::Length, _) => "max_tokens",
+        (FinishReason::Stop, Some(_)) => "stop_sequence",
+        (FinishReason::Stop, None) if ending.calls => "tool_use",
+        (FinishReason::Stop, None) => "end_turn",
     }
 }
 
 /// Anthropic counts cached prompt tokens separately from the others.
-fn usage_json(usage: Usage) -> Value {
+fn usage_json(usage: TokenUsage) -> Value {
     json!({
         "input_tokens": usage.prompt_tokens - usage.cached_tokens,
         "cache_creation_input_tokens": 0,

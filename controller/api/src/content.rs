@@ -9,32 +9,32 @@ use serde::de::{self, Deserialize, Deserializer, SeqAccess, Visitor};
 /// A text, or an array of parts.
 #[derive(Debug, JsonSchema)]
 #[schemars(untagged)]
-pub enum Content<T> {
+pub enum TextOrParts<T> {
     Text(String),
     Parts(Vec<T>),
 }
 
 /// Written by hand, because the errors of an untagged enum would not name the path of the invalid
 /// value.
-impl<'de, T: Deserialize<'de>> Deserialize<'de> for Content<T> {
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for TextOrParts<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Either<T>(PhantomData<T>);
-        impl<'de, T: Deserialize<'de>> Visitor<'de> for Either<T> {
-            type Value = Content<T>;
+        struct TextOrPartsVisitor<T>(PhantomData<T>);
+        impl<'de, T: Deserialize<'de>> Visitor<'de> for TextOrPartsVisitor<T> {
+            type Value = TextOrParts<T>;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a string or an array")
             }
-            fn visit_str<E: de::Error>(self, text: &str) -> Result<Content<T>, E> {
-                Ok(Content::Text(text.to_owned()))
+            fn visit_str<E: de::Error>(self, text: &str) -> Result<TextOrParts<T>, E> {
+                Ok(TextOrParts::Text(text.to_owned()))
             }
-            fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Content<T>, A::Error> {
+            fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<TextOrParts<T>, A::Error> {
                 let mut parts = Vec::new();
                 while let Some(part) = seq.next_element()? {
                     parts.push(part);
                 }
-                Ok(Content::Parts(parts))
+                Ok(TextOrParts::Parts(parts))
             }
         }
-        deserializer.deserialize_any(Either(PhantomData))
+        deserializer.deserialize_any(TextOrPartsVisitor(PhantomData))
     }
 }

@@ -7,23 +7,23 @@ use std::fmt;
 use base64::Engine;
 use base64::alphabet::STANDARD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
-use izar_common::chat::Message;
-use izar_common::image::Source;
-use izar_inference::attached::{Attached, Medium};
+use izar_common::chat::ChatMessage;
+use izar_common::image::AttachmentSource;
+use izar_inference::attachments::{AttachmentKind, RequestAttachments};
 use izar_inference::error::Error;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::{self, Deserializer, MapAccess, Visitor};
 
-use crate::content::Content;
+use crate::content::TextOrParts;
 
-const BASE64: GeneralPurpose = GeneralPurpose::new(
+const LENIENT_BASE64: GeneralPurpose = GeneralPurpose::new(
     &STANDARD,
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
 
 /// What clients write in place of base64's own characters: its URL-safe form, and a URL's escapes.
-const SPELLINGS: [(&str, &str); 8] = [
+const BASE64_REPLACEMENTS: [(&str, &str); 8] = [
     ("-", "+"),
     ("_", "/"),
     ("%2B", "+"),
@@ -37,7 +37,7 @@ const SPELLINGS: [(&str, &str); 8] = [
 /// OpenAI's `image_url` or Anthropic's `source`: an object, or only the URL.
 #[derive(Debug, Default, JsonSchema)]
 #[schemars(schema_with = "crate::openapi::object_or::<String>")]
-pub struct Location(Fields);
+pub struct AttachmentLocation(Fields);
 
 #[derive(Debug, Default, Deserialize)]
 struct Fields {
@@ -45,7 +45,7 @@ struct Fields {
     data: Option<String>,
     file_id: Option<String>,
     r#type: Option<String>,
-    content: Option<Content<TextPart>>,
+    content: Option<TextOrParts<TextPart>>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -62,37 +62,43 @@ pub struct FileIn {
     pub filename: Option<String>,
 }
 
-impl Location {
+impl AttachmentLocation {
     /// The texts of one of Anthropic's documents, if it has them instead of a file.
     pub fn take_texts(&mut self, field: &str) -> Result<Option<Vec<String>>, Error> {
         let Self(fields) = self;
         let texts = match (fields.r#type.as_deref(), fields.content.take()) {
             (Some("text"), _) => fields.data.take().map(|text| vec![text]),
-            (Some("content"), Some(Content::Text(text))) => Some(vec![text]),
-            (Some("content"), Some(Content::Parts(parts))) => {
+            (Some("content"), Some(TextOrParts::Text(text))) => Some(vec![text]),
+            (Some("content"), Some(TextOrParts::Parts(parts))) => {
                 parts.into_iter().map(|part| part.text).collect()
             }
             (Some("content"), None) => None,
             _ => return Ok(None),
         };
-        let lacking = || wrong(field, "such a source must have text, and nothing else");
-        texts.map(Some).ok_or_else(lacking)
+        let missing_text_error =
+            || invalid_field_error(field, "such a source must have text, and nothing else");
+        texts.map(Some).ok_or_else(missing_text_error)
     }
 }
 
 impl FileIn {
     /// Adds the file to a message, as the part at `field`.
-    pub fn attach(self, message: &mut Message, field: String, attached: &mut Attached) {
-        let location = Location(Fields {
+    pub fn attach(
+        self,
+        message: &mut ChatMessage,
+        field: String,
+        attachments: &mut RequestAttachments,
+    ) {
+        let location = AttachmentLocation(Fields {
             data: self.file_data,
             url: self.file_url,
             ..Fields::default()
         });
-        let source = source(&field, Some(location), self.file_id);
-        attached.add(
+        let source = read_source(&field, Some(location), self.file_id);
+        attachments.add(
             message,
             field,
-            Medium::File(self.filename.unwrap_or_default()),
+            AttachmentKind::File(self.filename.unwrap_or_default()),
             source,
         );
     }
@@ -104,46 +110,61 @@ pub fn is_image(part_type: &str) -> bool {
 }
 
 /// Reads the content of the part at `field`. Some dialects have `file_id` beside the location.
-pub fn source(
+pub fn read_source(
     field: &str,
-    location: Option<Location>,
+    location: Option<AttachmentLocation>,
     file_id: Option<String>,
-) -> Result<Source, Error> {
-    let Location(fields) = location.unwrap_or_default();
-    let given = |text: &String| !text.is_empty();
-    let data = fields.data.filter(given).or(fields.url.filter(given));
-    match (data, fields.file_id.or(file_id).filter(given)) {
-        (Some(data), None) => inline(field, &data),
-        (None, Some(id)) => Ok(Source::File(id)),
-        (Some(_), Some(_)) => Err(wrong(field, "it has both data and a `file_id`; send one")),
-        (None, None) => Err(wrong(field, "it has neither data nor a `file_id`")),
+) -> Result<AttachmentSource, Error> {
+    let AttachmentLocation(fields) = location.unwrap_or_default();
+    let is_present = |text: &String| !text.is_empty();
+    let data = fields
+        .data
+        .filter(is_present)
+        .or(fields.url.filter(is_present));
+    match (data, fields.file_id.or(file_id).filter(is_present)) {
+        (Some(data), None) => decode_inline(field, &data),
+        (None, Some(id)) => Ok(AttachmentSource::File(id)),
+        (Some(_), Some(_)) => Err(invalid_field_error(
+            field,
+            "it has both data and a `file_id`; send one",
+        )),
+        (None, None) => Err(invalid_field_error(
+            field,
+            "it has neither data nor a `file_id`",
+        )),
     }
 }
 
 /// Reads a `data:` URL, or base64 alone.
-pub fn inline(field: &str, text: &str) -> Result<Source, Error> {
+pub fn decode_inline(field: &str, text: &str) -> Result<AttachmentSource, Error> {
     let text = text.trim();
     let encoded = match text.rsplit_once(',') {
         Some((head, encoded)) if is_data_url(head) => {
             if !head.to_ascii_lowercase().contains("base64") {
-                return Err(wrong(field, "its data URL must have `;base64,`"));
+                return Err(invalid_field_error(
+                    field,
+                    "its data URL must have `;base64,`",
+                ));
             }
             encoded
         }
         _ if !is_data_url(text) && text.contains([':', '.']) => {
             let reason = "Izar fetches no URL and opens no path; send the content itself, as in \
                           `data:image/jpeg;base64,…`, or upload it to /v1/files";
-            return Err(wrong(field, reason));
+            return Err(invalid_field_error(field, reason));
         }
         _ => text,
     };
-    let file = BASE64
+    let file = LENIENT_BASE64
         .decode(encoded)
-        .or_else(|_| BASE64.decode(standard(encoded)));
+        .or_else(|_| LENIENT_BASE64.decode(normalize_base64(encoded)));
     match file {
-        Ok(file) => Ok(Source::Data(file.into())),
+        Ok(file) => Ok(AttachmentSource::Data(file.into())),
         // The library's message would quote a byte of the image.
-        Err(_) => Err(wrong(field, "its data is not base64, or is cut off")),
+        Err(_) => Err(invalid_field_error(
+            field,
+            "its data is not base64, or is cut off",
+        )),
     }
 }
 
@@ -152,24 +173,27 @@ fn is_data_url(text: &str) -> bool {
         .is_some_and(|scheme| scheme.eq_ignore_ascii_case("data:"))
 }
 
-/// Spaces within a line stay, and are refused: they were `+`, and without them the bits would shift.
-fn standard(encoded: &str) -> String {
+/// Converts the variants of base64 into its standard form. Spaces within a line stay, and are refused: they were `+`,
+/// and without them the bits would shift.
+fn normalize_base64(encoded: &str) -> String {
     let joined: String = encoded.lines().map(str::trim).collect();
-    SPELLINGS
+    BASE64_REPLACEMENTS
         .iter()
-        .fold(joined, |text, (other, own)| text.replace(other, own))
+        .fold(joined, |text, (variant, standard)| {
+            text.replace(variant, standard)
+        })
 }
 
-fn wrong(field: &str, reason: &str) -> Error {
+fn invalid_field_error(field: &str, reason: &str) -> Error {
     Error::invalid(field, format!("`{field}`: {reason}"))
 }
 
 /// Written by hand, because the errors of an untagged enum would not name the path of the invalid
 /// value.
-impl<'de> Deserialize<'de> for Location {
+impl<'de> Deserialize<'de> for AttachmentLocation {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Either;
-        impl<'de> Visitor<'de> for Either {
+        struct UrlOrObjectVisitor;
+        impl<'de> Visitor<'de> for UrlOrObjectVisitor {
             type Value = Fields;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a string or an object")
@@ -184,7 +208,7 @@ impl<'de> Deserialize<'de> for Location {
                 Fields::deserialize(de::value::MapAccessDeserializer::new(map))
             }
         }
-        deserializer.deserialize_any(Either).map(Self)
+        deserializer.deserialize_any(UrlOrObjectVisitor).map(Self)
     }
 }
 
@@ -210,10 +234,10 @@ mod tests {
                     " DATA:application/octet-stream;name=a,b.png;BASE64, ",
                     "data:image/jpeg;base64,data:image/png;base64,",
                 ] {
-                    let read = inline("f", &format!("{head}{encoded}\n"));
+                    let read = decode_inline("f", &format!("{head}{encoded}\n"));
                     assert_eq!(
                         read,
-                        Ok(Source::Data(file.clone().into())),
+                        Ok(AttachmentSource::Data(file.clone().into())),
                         "{head}{encoded}"
                     );
                 }
@@ -233,7 +257,7 @@ mod tests {
             ("data:image/png;base64,AAAAA", "cut off"),
             ("data:图片", "not base64"),
         ] {
-            let error = inline("f", text).unwrap_err();
+            let error = decode_inline("f", text).unwrap_err();
             assert_eq!(error.field(), Some("f"));
             assert!(error.to_string().contains(reason), "{text}: {error}");
         }

@@ -22,7 +22,7 @@ mod user_field;
 
 pub use openai::batch_endpoints;
 pub use routes::DIALECTS;
-pub use server::{Closing, Listening, Parts, Server};
+pub use server::{ApiServer, ApiServerDeps, ClosingApiServer, ListeningApiServer};
 
 #[cfg(test)]
 mod tests;

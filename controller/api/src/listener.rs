@@ -5,9 +5,9 @@
 //! slow request heads, idle connections, and clients that do not read. TLS is 1.3 only; no setting
 //! allows 1.2.
 //!
-//! While the controller drains, connections are closed so that clients move to another controller:
-//! an HTTP/1.1 connection after its next answer, an HTTP/2 connection as soon as GOAWAY cannot
-//! cost its client a request (see `goaway`).
+//! While the controller drains, connections are closed so that clients move to another controller: an HTTP/1.1
+//! connection after its next response, an HTTP/2 connection as soon as GOAWAY cannot cost its client a request (see
+//! `goaway`).
 
 use std::future::poll_fn;
 use std::net::{IpAddr, SocketAddr};
@@ -25,11 +25,11 @@ use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use izar_common::descriptors::Direction;
+use izar_common::descriptors::ConnectionDirection;
 use izar_common::tasks;
 use izar_config::api::proxies::TrustedProxies;
-use izar_config::limits::Limits;
-use izar_gateway::front::Front;
+use izar_config::limits::ApiLimits;
+use izar_gateway::front::FrontMiddleware;
 use izar_inference::permits::Permit;
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -42,78 +42,77 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::paths;
-use clients::Clients;
-use expect::{Inviting, Streams};
-use goaway::Goaway;
-use head::{Active, HeadTimeout, Requests};
-use source::Source;
+use clients::ClientConnectionLimiter;
+use expect::{ExpectContinueSocket, PendingHttp2Streams};
+use goaway::GoawaySender;
+use head_timeout::{ConnectionRequestCounts, HeadTimeoutStream, RunningRequestGuard};
+use source::ConnectionSource;
 
 mod clients;
 mod expect;
 mod frames;
 mod goaway;
-mod head;
+mod head_timeout;
 mod proxy_header;
 mod source;
 
-/// Pause after `accept` has failed, usually because no file descriptor is free. Without it, the
-/// loop would spin.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// The backoff after `accept` has failed, usually because no file descriptor is free. Without it, the loop would spin.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// TCP keep-alive: seconds of silence before the first probe, seconds between probes, and how many
 /// may stay unanswered. The client's kernel answers them. An HTTP/2 PING would need an answer from
 /// the client program, and Python's clients do not read while they are idle.
-const KEEPALIVE_IDLE_S: u32 = 20;
-const KEEPALIVE_INTERVAL_S: u32 = 5;
-const KEEPALIVE_PROBES: u32 = 4;
+const TCP_KEEPALIVE_IDLE_S: u32 = 20;
+const TCP_KEEPALIVE_INTERVAL_S: u32 = 5;
+const TCP_KEEPALIVE_PROBES: u32 = 4;
 
 /// The HTTP/2 flow-control window of a stream: how much of a body a client may send before we read
 /// any of it.
-const STREAM_WINDOW_BYTES: u32 = 64 << 10;
+const HTTP2_STREAM_WINDOW_BYTES: u32 = 64 << 10;
 /// The largest window that HTTP/2 allows.
-const WINDOW_LIMIT: u32 = i32::MAX as u32;
+const MAX_HTTP2_WINDOW_BYTES: u32 = i32::MAX as u32;
 
 /// While the controller drains, an HTTP/2 connection gets GOAWAY after this long without a request,
 /// unless its client handles GOAWAY well. Python's clients do not reuse a connection after 5 s.
-const QUIET: Duration = Duration::from_secs(6);
-/// The same for a connection that was busy for `BUSY`, and when the daemon stops.
-const BRIEFLY_QUIET: Duration = Duration::from_millis(300);
-/// How long a client that never pauses for `QUIET` may stay on a draining controller. If it does
-/// not even pause for `BRIEFLY_QUIET`, it gets GOAWAY after twice this time, in the middle of its
+const GOAWAY_QUIET_PERIOD: Duration = Duration::from_secs(6);
+/// The quiet period for a connection that was busy for `BUSY_DRAIN_TIMEOUT`, and when the daemon stops.
+const GOAWAY_SHORT_QUIET_PERIOD: Duration = Duration::from_millis(300);
+/// How long a client that never pauses for `GOAWAY_QUIET_PERIOD` may stay on a draining controller. If it does
+/// not even pause for `GOAWAY_SHORT_QUIET_PERIOD`, it gets GOAWAY after twice this time, in the middle of its
 /// answers.
-const BUSY: Duration = Duration::from_secs(300);
+const BUSY_DRAIN_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long a connection stays half open after GOAWAY, so that the client can notice it.
-const GOAWAY_LINGER: Duration = Duration::from_secs(10);
-/// The same once the daemon stops.
-const GOAWAY_LINGER_AT_STOP: Duration = Duration::from_millis(500);
+const GOAWAY_LINGER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a connection stays half open after GOAWAY once the daemon stops.
+const SHUTDOWN_LINGER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// User agents of clients that finish reading running answers after GOAWAY. They get it as soon as
 /// the drain begins.
-const HANDLE_GOAWAY: [&str; 3] = ["Go-http-client/", "OpenAI/Go ", "curl/"];
+const GOAWAY_SAFE_USER_AGENTS: [&str; 3] = ["Go-http-client/", "OpenAI/Go ", "curl/"];
 
 /// The plaintext listener was given an address that other machines can reach.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0} is not a loopback address; plain HTTP is only for programs on this machine")]
-pub struct NotLoopback(pub SocketAddr);
+pub struct NotLoopbackError(pub SocketAddr);
 
 /// A listening socket and its protocol.
-pub enum Listener {
+pub enum HttpListener {
     Https(TcpListener, Arc<ServerConfig>),
     Plain(TcpListener),
 }
 
-impl Listener {
+impl HttpListener {
     pub fn https(socket: TcpListener, config: Arc<ServerConfig>) -> Self {
         Self::Https(socket, config)
     }
 
     /// Uses a socket for plain HTTP, if only this machine can reach it.
-    pub fn plain(socket: TcpListener) -> std::io::Result<Result<Self, NotLoopback>> {
+    pub fn plain(socket: TcpListener) -> std::io::Result<Result<Self, NotLoopbackError>> {
         let address = socket.local_addr()?;
         Ok(if address.ip().is_loopback() {
             Ok(Self::Plain(socket))
         } else {
-            Err(NotLoopback(address))
+            Err(NotLoopbackError(address))
         })
     }
 
@@ -124,15 +123,14 @@ impl Listener {
     }
 }
 
-/// Accepts connections and serves them. All listeners of a gateway share one, because they share
-/// the limits.
-pub struct Acceptor {
-    front: Arc<Front>,
-    builder: auto::Builder<TokioExecutor>,
-    connections: Arc<Semaphore>,
-    clients: Arc<Clients>,
+/// Accepts connections and serves them. All listeners of a gateway share one acceptor, because they share the limits.
+pub struct ConnectionAcceptor {
+    middleware: Arc<FrontMiddleware>,
+    connection_builder: auto::Builder<TokioExecutor>,
+    connection_permits: Arc<Semaphore>,
+    clients: Arc<ClientConnectionLimiter>,
     /// Limits how many TLS handshakes are computed at the same time.
-    handshakes: Semaphore,
+    handshake_permits: Semaphore,
     tasks: TaskTracker,
     /// Whether clients should move to another controller.
     draining: watch::Receiver<bool>,
@@ -142,23 +140,23 @@ pub struct Acceptor {
     abort: CancellationToken,
 }
 
-impl Acceptor {
+impl ConnectionAcceptor {
     pub fn new(
-        front: Front,
+        middleware: FrontMiddleware,
         proxies: TrustedProxies,
         draining: watch::Receiver<bool>,
         stop: CancellationToken,
         abort: CancellationToken,
     ) -> Arc<Self> {
-        let limits = &front.limits;
+        let limits = &middleware.limits;
         Arc::new(Self {
-            builder: builder(limits),
-            connections: Arc::new(Semaphore::new(
+            connection_builder: connection_builder(limits),
+            connection_permits: Arc::new(Semaphore::new(
                 limits.connections.min(Semaphore::MAX_PERMITS),
             )),
-            clients: Arc::new(Clients::new(proxies, &front)),
-            handshakes: Semaphore::new(limits.handshakes.min(Semaphore::MAX_PERMITS)),
-            front: Arc::new(front),
+            clients: Arc::new(ClientConnectionLimiter::new(proxies, &middleware)),
+            handshake_permits: Semaphore::new(limits.handshakes.min(Semaphore::MAX_PERMITS)),
+            middleware: Arc::new(middleware),
             tasks: TaskTracker::new(),
             draining,
             stop,
@@ -166,9 +164,8 @@ impl Acceptor {
         })
     }
 
-    /// Accepts connections until `stop`. Each one runs in a task of its own; `ended` waits for
-    /// them.
-    pub async fn accept(self: Arc<Self>, listener: Listener) {
+    /// Accepts connections until `stop`. Each one runs in a task of its own; `wait_for_connections` waits for them.
+    pub async fn accept_connections(self: Arc<Self>, listener: HttpListener) {
         loop {
             let accepted = tokio::select! {
                 accepted = listener.socket().accept() => accepted,
@@ -178,131 +175,167 @@ impl Acceptor {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     log::warn!(error:%; "cannot accept a connection");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
                     continue;
                 }
             };
-            let place = self.connections.clone().try_acquire_owned().ok();
-            let Some(place) = place.filter(|_| Direction::Incoming.has_room_for(&stream)) else {
-                self.front.metrics.refused.with(&["connections"]).add(1);
+            let connection_permit = self.connection_permits.clone().try_acquire_owned().ok();
+            let Some(connection_permit) = connection_permit
+                .filter(|_| ConnectionDirection::Incoming.has_capacity_for(&stream))
+            else {
+                self.middleware
+                    .metrics
+                    .refused
+                    .with_labels(&["connections"])
+                    .add(1);
                 continue;
             };
             let acceptor = self.clone();
             let tls = match &listener {
-                Listener::Https(_, tls) => Some(tls.clone()),
-                Listener::Plain(_) => None,
+                HttpListener::Https(_, tls) => Some(tls.clone()),
+                HttpListener::Plain(_) => None,
             };
-            let source = self.clients.source(peer.ip());
-            // Counted here, so that it is the newest connection that is refused, and costs no task.
-            let permit = match source {
-                Source::Client(address) if tls.is_some() => match self.clients.connect(address) {
-                    None => continue,
-                    permit => permit,
-                },
+            let source = self.clients.classify_peer(peer.ip());
+            // The client's connections are counted here, so that its newest one is refused, and costs no task.
+            let client_permit = match source {
+                ConnectionSource::Client(address) if tls.is_some() => {
+                    match self.clients.admit_connection(address) {
+                        None => continue,
+                        client_permit => client_permit,
+                    }
+                }
                 _ => None,
             };
             self.tasks.spawn(tasks::job("connection", async move {
-                let _places = (place, permit);
-                acceptor.connection(stream, source, tls).await;
+                let _permits = (connection_permit, client_permit);
+                acceptor.handle_connection(stream, source, tls).await;
             }));
         }
     }
 
     /// Waits until every connection has ended.
-    pub async fn ended(&self) {
+    pub async fn wait_for_connections(&self) {
         self.tasks.close();
         self.tasks.wait().await;
     }
 
-    async fn connection(
+    /// Reads the PROXY header, if one is due, and serves the connection.
+    async fn handle_connection(
         &self,
         mut stream: TcpStream,
-        mut source: Source,
+        mut source: ConnectionSource,
         tls: Option<Arc<ServerConfig>>,
     ) {
-        let _open = self.front.metrics.connections.hold();
-        let _permit;
-        if let Source::Unnamed(proxy) = source {
-            let header = self.clients.read_header(&mut stream, proxy);
-            let Some(Some(named)) = self.stop.run_until_cancelled(header).await else {
+        let _connection_gauge = self.middleware.metrics.connections.track();
+        let _client_permit;
+        if let ConnectionSource::UnresolvedProxy(proxy) = source {
+            let header = self.clients.read_proxy_header(&mut stream, proxy);
+            let Some(Some(proxied_source)) = self.stop.run_until_cancelled(header).await else {
                 return;
             };
-            source = named;
-            if let (Source::Client(address) | Source::Unnamed(address), Some(_)) = (source, &tls) {
-                let Some(permit) = self.clients.connect(address) else {
+            source = proxied_source;
+            if let (
+                ConnectionSource::Client(address) | ConnectionSource::UnresolvedProxy(address),
+                Some(_),
+            ) = (source, &tls)
+            {
+                let Some(permit) = self.clients.admit_connection(address) else {
                     return;
                 };
-                _permit = permit;
+                _client_permit = permit;
             }
         }
         match tls {
-            Some(tls) => self.https(stream, source, tls).await,
-            None => self.plain(stream, source).await,
+            Some(tls) => self.serve_https(stream, source, tls).await,
+            None => self.serve_plain(stream, source).await,
         }
     }
 
-    async fn https(&self, stream: TcpStream, source: Source, tls: Arc<ServerConfig>) {
+    async fn serve_https(
+        &self,
+        stream: TcpStream,
+        source: ConnectionSource,
+        tls: Arc<ServerConfig>,
+    ) {
         let handshake = async {
-            let stream = Paced::new(stream, self.front.limits.write_stall())?;
+            let stream =
+                WriteTimeoutStream::new(stream, self.middleware.limits.write_stall_timeout())?;
             let hello = LazyConfigAcceptor::new(server::Acceptor::default(), stream).await?;
-            let accept = {
+            let finishing_handshake = {
                 // `into_stream` computes keys and signatures, so only this step needs a permit. A
                 // client that sends nothing before or after it delays no other handshake.
                 let _permit = self
-                    .handshakes
+                    .handshake_permits
                     .acquire()
                     .await
                     .expect("the semaphore is never closed");
                 hello.into_stream(tls)
             };
-            accept.await
+            finishing_handshake.await
         };
         let result = tokio::select! {
-            result = tokio::time::timeout(self.front.limits.handshake(), handshake) => result,
+            result = tokio::time::timeout(self.middleware.limits.handshake_timeout(), handshake) => result,
             () = self.stop.cancelled() => return,
         };
         let stream = match result {
             Ok(Ok(stream)) => stream,
             Ok(Err(error)) => {
                 log::debug!(error:%; "a TLS handshake failed");
-                return self.front.metrics.refused.with(&["handshake"]).add(1);
+                return self
+                    .middleware
+                    .metrics
+                    .refused
+                    .with_labels(&["handshake"])
+                    .add(1);
             }
             Err(_) => {
                 return self
-                    .front
+                    .middleware
                     .metrics
                     .refused
-                    .with(&["handshake_timeout"])
+                    .with_labels(&["handshake_timeout"])
                     .add(1);
             }
         };
         // The protocol that TLS has negotiated. Guessing it from the first bytes would let a silent
         // client stall here.
-        let http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
-        self.serve(Box::new(stream), source, http2).await;
+        let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
+        self.serve_connection(Box::new(stream), source, is_http2)
+            .await;
     }
 
-    async fn plain(&self, stream: TcpStream, source: Source) {
-        if let Ok(stream) = Paced::new(stream, self.front.limits.write_stall()) {
-            self.serve(Box::new(stream), source, false).await;
+    async fn serve_plain(&self, stream: TcpStream, source: ConnectionSource) {
+        if let Ok(stream) =
+            WriteTimeoutStream::new(stream, self.middleware.limits.write_stall_timeout())
+        {
+            self.serve_connection(Box::new(stream), source, false).await;
         }
     }
 
-    async fn serve(&self, stream: Box<dyn Io>, source: Source, http2: bool) {
-        if !http2 {
-            self.drive(stream, source, None).await;
+    /// Serves a connection, and closes an HTTP/2 connection with our own GOAWAY if `drive_connection` asks for it.
+    async fn serve_connection(
+        &self,
+        stream: Box<dyn ConnectionIo>,
+        source: ConnectionSource,
+        is_http2: bool,
+    ) {
+        if !is_http2 {
+            self.drive_connection(stream, source, None).await;
             return;
         }
-        let (stream, goaway) = goaway::watch(stream);
-        if !self.drive(Box::new(stream), source, Some(&goaway)).await {
+        let (stream, goaway) = goaway::track_streams(stream);
+        if !self
+            .drive_connection(Box::new(stream), source, Some(&goaway))
+            .await
+        {
             return;
         }
         let stopped = async {
             self.stop.cancelled().await;
-            tokio::time::sleep(GOAWAY_LINGER_AT_STOP).await;
+            tokio::time::sleep(SHUTDOWN_LINGER_TIMEOUT).await;
         };
         tokio::select! {
-            _ = tokio::time::timeout(GOAWAY_LINGER, goaway.send()) => {}
+            _ = tokio::time::timeout(GOAWAY_LINGER_TIMEOUT, goaway.send()) => {}
             () = stopped => {}
             () = self.abort.cancelled() => {}
         }
@@ -310,84 +343,92 @@ impl Acceptor {
 
     /// Serves a connection until it ends. Returns true if it is an HTTP/2 connection (`goaway`)
     /// that should now get GOAWAY from us.
-    async fn drive(
+    async fn drive_connection(
         &self,
-        stream: Box<dyn Io>,
-        source: Source,
-        goaway: Option<&Goaway<Box<dyn Io>>>,
+        stream: Box<dyn ConnectionIo>,
+        source: ConnectionSource,
+        goaway: Option<&GoawaySender<Box<dyn ConnectionIo>>>,
     ) -> bool {
-        let http2 = goaway.is_some();
+        let is_http2 = goaway.is_some();
         // Cleared by the first request from a client that loses answers after GOAWAY.
         let client_handles_goaway = Arc::new(AtomicBool::new(true));
-        let requests = Arc::new(Requests::default());
-        let streams = http2.then(Streams::default);
-        let stream: Box<dyn Io> = match &streams {
-            Some(streams) => Box::new(Inviting::new(stream, streams.clone())),
+        let request_counts = Arc::new(ConnectionRequestCounts::default());
+        let pending_streams = is_http2.then(PendingHttp2Streams::default);
+        let stream: Box<dyn ConnectionIo> = match &pending_streams {
+            Some(pending_streams) => {
+                Box::new(ExpectContinueSocket::new(stream, pending_streams.clone()))
+            }
             None => stream,
         };
         let service = {
-            let (front, requests, draining) =
-                (self.front.clone(), requests.clone(), self.draining.clone());
+            let (middleware, request_counts, draining) = (
+                self.middleware.clone(),
+                request_counts.clone(),
+                self.draining.clone(),
+            );
             let client_handles_goaway = client_handles_goaway.clone();
             let clients = self.clients.clone();
             service_fn(move |mut request: Request<Incoming>| {
-                if let Some(streams) = &streams {
-                    streams.deliver(request.headers());
+                if let Some(pending_streams) = &pending_streams {
+                    pending_streams.on_request_delivered(request.headers());
                 }
-                paths::rename(request.uri_mut());
-                if http2 && !handles_goaway(request.headers()) {
+                paths::canonicalize(request.uri_mut());
+                if is_http2 && !handles_goaway(request.headers()) {
                     client_handles_goaway.store(false, Relaxed);
                 }
-                let (client, permit) = match clients.admit(source, &request) {
-                    Ok((address, permit)) => (Ok(address), permit),
+                let (client_address, client_permit) = match clients.admit_request(source, &request)
+                {
+                    Ok((address, client_permit)) => (Ok(address), client_permit),
                     Err(refusal) => (Err(refusal), None),
                 };
-                let (front, active, draining) =
-                    (front.clone(), Active::new(&requests), draining.clone());
+                let (middleware, running_request, draining) = (
+                    middleware.clone(),
+                    RunningRequestGuard::new(&request_counts),
+                    draining.clone(),
+                );
                 async move {
-                    let mut response = front.handle(request, client).await;
-                    if !http2 && *draining.borrow() {
+                    let mut response = middleware.handle_request(request, client_address).await;
+                    if !is_http2 && *draining.borrow() {
                         response
                             .headers_mut()
                             .insert(header::CONNECTION, HeaderValue::from_static("close"));
                     }
-                    Ok::<_, std::convert::Infallible>(response.map(|body| Answer {
+                    Ok::<_, std::convert::Infallible>(response.map(|body| TrackedResponseBody {
                         body,
-                        _active: active,
-                        _permit: permit,
+                        _running_request: running_request,
+                        _client_permit: client_permit,
                     }))
                 }
             })
         };
-        let builder = self.builder.clone();
-        let builder = if http2 {
+        let builder = self.connection_builder.clone();
+        let builder = if is_http2 {
             builder.http2_only()
         } else {
             builder.http1_only()
         };
-        let limits = &self.front.limits;
-        let header_timeout = (!http2).then(|| limits.header());
-        let stream = HeadTimeout::new(stream, requests.clone(), header_timeout);
+        let limits = &self.middleware.limits;
+        let header_timeout = (!is_http2).then(|| limits.header_timeout());
+        let stream = HeadTimeoutStream::new(stream, request_counts.clone(), header_timeout);
         let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
 
         let (mut stop, mut abort) = (pin!(self.stop.cancelled()), pin!(self.abort.cancelled()));
-        let mut stopping = false;
+        let mut is_stopping = false;
 
         // How many requests had been served when the connection was last found idle.
-        let mut idle_after = None;
-        let mut idle_timer = pin!(tokio::time::sleep(limits.idle()));
+        let mut count_when_idle = None;
+        let mut idle_timer = pin!(tokio::time::sleep(limits.idle_timeout()));
 
-        // The rest is about HTTP/2. While `leaving`, the connection gets GOAWAY once it has been
-        // quiet for `quiet`. hyper can also send GOAWAY itself, but then the client may lose
-        // requests (see `goaway`): this is done at once for clients that handle it well, and as a
-        // last resort for those that are always busy.
+        // The remaining variables are for HTTP/2. While `is_closing`, the connection gets GOAWAY once it has been quiet
+        // for `quiet_period`. hyper can also send GOAWAY itself, but then the client may lose requests (see `goaway`):
+        // this is done at once for clients that handle it well, and as a last resort for those that are always busy.
         let mut draining = self.draining.clone();
         // The drain may have begun before this connection.
         draining.mark_changed();
-        let mut leaving = false;
-        let (mut quiet, mut was_quiet) = (QUIET, false);
-        let mut quiet_timer = pin!(tokio::time::sleep(QUIET));
-        let mut busy_timer = pin!(tokio::time::sleep(BUSY));
+        let mut is_closing = false;
+        let (mut quiet_period, mut was_quiet) = (GOAWAY_QUIET_PERIOD, false);
+        let mut quiet_timer = pin!(tokio::time::sleep(GOAWAY_QUIET_PERIOD));
+        let mut busy_timer = pin!(tokio::time::sleep(BUSY_DRAIN_TIMEOUT));
         let mut hyper_sent_goaway = false;
         loop {
             tokio::select! {
@@ -403,54 +444,54 @@ impl Acceptor {
                 // whenever the connection has made progress. A new connection is kept until its
                 // first answer.
                 () = poll_fn(|cx| {
-                    let is_quiet = goaway.is_some_and(|goaway| goaway.is_quiet() && (stopping || goaway.is_used()));
+                    let is_quiet = goaway.is_some_and(|goaway| goaway.is_quiet() && (is_stopping || goaway.has_seen_request()));
                     if is_quiet && !was_quiet {
-                        quiet_timer.as_mut().reset(Instant::now() + quiet);
+                        quiet_timer.as_mut().reset(Instant::now() + quiet_period);
                     }
                     was_quiet = is_quiet;
                     if is_quiet { quiet_timer.as_mut().poll(cx) } else { Poll::Pending }
-                }), if leaving => return true,
-                Ok(()) = draining.changed(), if http2 && !stopping => {
-                    leaving = *draining.borrow_and_update();
-                    busy_timer.as_mut().reset(Instant::now() + BUSY);
-                    let safe = client_handles_goaway.load(Relaxed) && goaway.is_some_and(Goaway::is_used);
-                    if leaving && safe && !hyper_sent_goaway {
+                }), if is_closing => return true,
+                Ok(()) = draining.changed(), if is_http2 && !is_stopping => {
+                    is_closing = *draining.borrow_and_update();
+                    busy_timer.as_mut().reset(Instant::now() + BUSY_DRAIN_TIMEOUT);
+                    let is_goaway_safe = client_handles_goaway.load(Relaxed) && goaway.is_some_and(GoawaySender::has_seen_request);
+                    if is_closing && is_goaway_safe && !hyper_sent_goaway {
                         hyper_sent_goaway = true;
                         connection.as_mut().graceful_shutdown();
                     }
                 }
-                () = &mut stop, if !stopping => {
-                    (stopping, leaving) = (true, http2);
-                    (quiet, was_quiet) = (BRIEFLY_QUIET, false);
-                    match http2 {
+                () = &mut stop, if !is_stopping => {
+                    (is_stopping, is_closing) = (true, is_http2);
+                    (quiet_period, was_quiet) = (GOAWAY_SHORT_QUIET_PERIOD, false);
+                    match is_http2 {
                         // New requests are accepted for half of the time. The other half is for
                         // answers that still run.
-                        true => busy_timer.as_mut().reset(Instant::now() + self.front.limits.shutdown() / 2),
+                        true => busy_timer.as_mut().reset(Instant::now() + self.middleware.limits.shutdown_timeout() / 2),
                         false => connection.as_mut().graceful_shutdown(),
                     }
                 }
-                () = &mut busy_timer, if leaving && !hyper_sent_goaway => {
-                    if quiet == QUIET {
-                        (quiet, was_quiet) = (BRIEFLY_QUIET, false);
-                        busy_timer.as_mut().reset(Instant::now() + BUSY);
+                () = &mut busy_timer, if is_closing && !hyper_sent_goaway => {
+                    if quiet_period == GOAWAY_QUIET_PERIOD {
+                        (quiet_period, was_quiet) = (GOAWAY_SHORT_QUIET_PERIOD, false);
+                        busy_timer.as_mut().reset(Instant::now() + BUSY_DRAIN_TIMEOUT);
                     } else {
                         hyper_sent_goaway = true;
                         connection.as_mut().graceful_shutdown();
                     }
                 }
                 () = &mut abort => return false,
-                () = &mut idle_timer, if !stopping => {
+                () = &mut idle_timer, if !is_stopping => {
                     // Closes a connection that was already idle the last time, if no request has
                     // come since.
-                    let before = std::mem::replace(&mut idle_after, requests.idle_after());
-                    if idle_after.is_some() && idle_after == before {
-                        if http2 {
+                    let previous_count = std::mem::replace(&mut count_when_idle, request_counts.count_if_idle());
+                    if count_when_idle.is_some() && count_when_idle == previous_count {
+                        if is_http2 {
                             return true;
                         }
-                        stopping = true;
+                        is_stopping = true;
                         connection.as_mut().graceful_shutdown();
                     }
-                    idle_timer.as_mut().reset(Instant::now() + limits.idle());
+                    idle_timer.as_mut().reset(Instant::now() + limits.idle_timeout());
                 }
             }
         }
@@ -459,52 +500,54 @@ impl Acceptor {
 
 /// Whether a client finishes reading its answers after GOAWAY.
 fn handles_goaway(headers: &HeaderMap) -> bool {
-    let agent = headers
+    let user_agent = headers
         .get(header::USER_AGENT)
-        .and_then(|agent| agent.to_str().ok())
+        .and_then(|user_agent| user_agent.to_str().ok())
         .unwrap_or_default();
-    HANDLE_GOAWAY.iter().any(|known| agent.starts_with(known))
+    GOAWAY_SAFE_USER_AGENTS
+        .iter()
+        .any(|known| user_agent.starts_with(known))
 }
 
-fn builder(limits: &Limits) -> auto::Builder<TokioExecutor> {
+fn connection_builder(limits: &ApiLimits) -> auto::Builder<TokioExecutor> {
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder
         .http1()
         .timer(TokioTimer::new())
-        // `HeadTimeout` does this.
+        // `HeadTimeoutStream` does this.
         .header_read_timeout(None)
         .max_buf_size(limits.header_bytes);
     builder
         .http2()
         .timer(TokioTimer::new())
         .max_concurrent_streams(limits.http2_streams)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_stream_window_size(HTTP2_STREAM_WINDOW_BYTES)
         // Has room for the windows of all streams, so that unread bodies do not block the one that
         // is being read.
         .initial_connection_window_size(
             limits
                 .http2_streams
-                .saturating_mul(STREAM_WINDOW_BYTES)
-                .min(WINDOW_LIMIT),
+                .saturating_mul(HTTP2_STREAM_WINDOW_BYTES)
+                .min(MAX_HTTP2_WINDOW_BYTES),
         )
         .max_header_list_size(limits.header_bytes as u32);
     builder
 }
 
 /// Any kind of connection. With a single type for all of them, hyper is compiled only once.
-trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
+trait ConnectionIo: AsyncRead + AsyncWrite + Unpin + Send {}
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Io for S {}
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> ConnectionIo for S {}
 
-/// The body of an answer, which keeps its connection from counting as idle.
-struct Answer {
+/// The body of a response, which keeps its connection from counting as idle.
+struct TrackedResponseBody {
     body: Body,
-    _active: Active,
+    _running_request: RunningRequestGuard,
     /// Counts a forwarded request for its client.
-    _permit: Option<Permit<IpAddr>>,
+    _client_permit: Option<Permit<IpAddr>>,
 }
 
-impl HttpBody for Answer {
+impl HttpBody for TrackedResponseBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -524,31 +567,31 @@ impl HttpBody for Answer {
 
 /// A TCP stream that fails if a write has been blocked for too long because the peer does not read.
 #[derive(Debug)]
-struct Paced {
+struct WriteTimeoutStream {
     stream: TcpStream,
-    stall: Duration,
+    write_timeout: Duration,
     /// Set while a write is blocked.
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
-impl Paced {
-    fn new(stream: TcpStream, stall: Duration) -> std::io::Result<Self> {
+impl WriteTimeoutStream {
+    fn new(stream: TcpStream, write_timeout: Duration) -> std::io::Result<Self> {
         // Events are small. Nagle's algorithm would hold them back until earlier ones are
         // acknowledged.
         stream.set_nodelay(true)?;
         setsockopt(&stream, sockopt::KeepAlive, &true)?;
-        setsockopt(&stream, sockopt::TcpKeepIdle, &KEEPALIVE_IDLE_S)?;
-        setsockopt(&stream, sockopt::TcpKeepInterval, &KEEPALIVE_INTERVAL_S)?;
-        setsockopt(&stream, sockopt::TcpKeepCount, &KEEPALIVE_PROBES)?;
+        setsockopt(&stream, sockopt::TcpKeepIdle, &TCP_KEEPALIVE_IDLE_S)?;
+        setsockopt(&stream, sockopt::TcpKeepInterval, &TCP_KEEPALIVE_INTERVAL_S)?;
+        setsockopt(&stream, sockopt::TcpKeepCount, &TCP_KEEPALIVE_PROBES)?;
         Ok(Self {
             stream,
-            stall,
+            write_timeout,
             deadline: None,
         })
     }
 
-    /// Passes on the result of a write, or fails if writes have been blocked for `stall`.
-    fn pace<T>(
+    /// Passes on the result of a write, or fails if writes have been blocked for `write_timeout`.
+    fn apply_timeout<T>(
         &mut self,
         cx: &mut Context<'_>,
         written: Poll<std::io::Result<T>>,
@@ -557,7 +600,7 @@ impl Paced {
             self.deadline = None;
             return written;
         }
-        let stall = self.stall;
+        let stall = self.write_timeout;
         let deadline = self
             .deadline
             .get_or_insert_with(|| Box::pin(tokio::time::sleep(stall)));
@@ -566,7 +609,7 @@ impl Paced {
     }
 }
 
-impl AsyncRead for Paced {
+impl AsyncRead for WriteTimeoutStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -576,14 +619,14 @@ impl AsyncRead for Paced {
     }
 }
 
-impl AsyncWrite for Paced {
+impl AsyncWrite for WriteTimeoutStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<std::io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.pace(cx, written)
+        self.apply_timeout(cx, written)
     }
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
@@ -591,7 +634,7 @@ impl AsyncWrite for Paced {
         slices: &[std::io::IoSlice<'_>],
     ) -> Poll<std::io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
-        self.pace(cx, written)
+        self.apply_timeout(cx, written)
     }
     fn is_write_vectored(&self) -> bool {
         self.stream.is_write_vectored()

@@ -17,35 +17,35 @@ use axum::Router;
 use axum::body::Body;
 use axum::http::Response;
 use axum::routing::{any, get, post};
-use izar_gateway::dialect::Dialect;
-use izar_gateway::request::{Endpoint, Taken, vectors};
+use izar_gateway::dialect::ApiDialect;
+use izar_gateway::request::{ApiEndpoint, AuthorizedRequest, vectors};
 use izar_gateway::{Gateway, body};
-use izar_inference::Handles;
+use izar_inference::InferenceHandles;
 use izar_inference::error::Error;
-use izar_inference::input::Request;
-use izar_inference::output::{Answer, Events, Head};
-use izar_state::access::policy::Operation;
+use izar_inference::input::InferenceRequest;
+use izar_inference::output::{AnswerMetadata, CompleteAnswer, StreamEventWriter};
+use izar_state::access::policy::ApiOperation;
 use serde_json::json;
 
 use crate::openai;
-use answer::{Form, Writer};
-pub use document::routes as documented;
+use answer::{OllamaAnswerWriter, OllamaRouteKind};
+pub use document::route_docs as documented;
 
 /// The name of this API in metrics.
-pub const NAME: &str = "ollama";
+pub const OLLAMA_API_NAME: &str = "ollama";
 
 /// A stream has a line of JSON for each event.
-const LINES: &str = "application/x-ndjson";
+const NDJSON_MEDIA_TYPE: &str = "application/x-ndjson";
 
-const VECTORS: [(&str, vectors::Parse); 2] = [
-    ("/api/embed", embed::parse),
-    ("/api/embeddings", embed::parse_one),
+const OLLAMA_EMBEDDING_ROUTES: [(&str, vectors::VectorRequestParser); 2] = [
+    ("/api/embed", embed::parse_embed),
+    ("/api/embeddings", embed::parse_single),
 ];
 
-const LISTS: [&str; 4] = ["/api/tags", "/api/ps", "/api/show", "/api/version"];
+const OLLAMA_LISTING_PATHS: [&str; 4] = ["/api/tags", "/api/ps", "/api/show", "/api/version"];
 
 /// The routes that manage models, and what an operator runs instead.
-const MANAGING: [(&str, &str); 6] = [
+const MODEL_MANAGEMENT_ROUTES: [(&str, &str); 6] = [
     ("/api/pull", "izar models pull"),
     ("/api/create", "izar models import"),
     ("/api/blobs/{digest}", "izar models import"),
@@ -55,48 +55,48 @@ const MANAGING: [(&str, &str); 6] = [
 ];
 
 /// The dialect of `POST /api/chat`.
-pub struct Chat;
+pub struct OllamaChatDialect;
 
 /// The dialect of `POST /api/generate`.
-pub struct Generate;
+pub struct OllamaGenerateDialect;
 
-impl Dialect for Chat {
+impl ApiDialect for OllamaChatDialect {
     fn name(&self) -> &'static str {
-        NAME
+        OLLAMA_API_NAME
     }
 
     fn route(&self) -> &'static str {
         "/api/chat"
     }
 
-    fn parse(&self, body: &[u8]) -> Result<Request, Error> {
-        body::parse::<request::Body>(body)?.read_chat()
+    fn parse_request(&self, body: &[u8]) -> Result<InferenceRequest, Error> {
+        body::parse_json::<request::Body>(body)?.into_chat_request()
     }
 
-    fn answer(&self, head: &Head, answer: &Answer) -> Vec<u8> {
-        Writer::new(Form::Chat, head).whole(answer)
+    fn write_answer(&self, metadata: &AnswerMetadata, answer: &CompleteAnswer) -> Vec<u8> {
+        OllamaAnswerWriter::new(OllamaRouteKind::Chat, metadata).write_complete(answer)
     }
 
-    fn unprompted(&self, request: &Request) -> Vec<u8> {
-        answer::loaded(Form::Chat, &request.options.repeated)
+    fn write_no_prompt_response(&self, request: &InferenceRequest) -> Vec<u8> {
+        answer::model_loaded_json(OllamaRouteKind::Chat, &request.options.echoed_fields)
     }
 
-    fn stream_type(&self) -> &'static str {
-        LINES
+    fn stream_media_type(&self) -> &'static str {
+        NDJSON_MEDIA_TYPE
     }
 
-    fn events(&self, head: &Head) -> Box<dyn Events> {
-        Box::new(Writer::new(Form::Chat, head))
+    fn event_writer(&self, metadata: &AnswerMetadata) -> Box<dyn StreamEventWriter> {
+        Box::new(OllamaAnswerWriter::new(OllamaRouteKind::Chat, metadata))
     }
 
-    fn error(&self, error: &Error, retry: bool) -> Response<Body> {
-        refuse(error, retry)
+    fn error_response(&self, error: &Error, may_retry: bool) -> Response<Body> {
+        error_response(error, may_retry)
     }
 }
 
-impl Dialect for Generate {
+impl ApiDialect for OllamaGenerateDialect {
     fn name(&self) -> &'static str {
-        NAME
+        OLLAMA_API_NAME
     }
 
     fn route(&self) -> &'static str {
@@ -104,93 +104,104 @@ impl Dialect for Generate {
     }
 
     /// With `raw`, the client writes the whole prompt.
-    fn operation(&self) -> Operation {
-        Operation::Completions
+    fn operation(&self) -> ApiOperation {
+        ApiOperation::Completions
     }
 
-    fn parse(&self, body: &[u8]) -> Result<Request, Error> {
-        body::parse::<request::Body>(body)?.read_prompt()
+    fn parse_request(&self, body: &[u8]) -> Result<InferenceRequest, Error> {
+        body::parse_json::<request::Body>(body)?.into_generate_request()
     }
 
-    fn answer(&self, head: &Head, answer: &Answer) -> Vec<u8> {
-        Writer::new(Form::Generate, head).whole(answer)
+    fn write_answer(&self, metadata: &AnswerMetadata, answer: &CompleteAnswer) -> Vec<u8> {
+        OllamaAnswerWriter::new(OllamaRouteKind::Generate, metadata).write_complete(answer)
     }
 
-    fn unprompted(&self, request: &Request) -> Vec<u8> {
-        answer::loaded(Form::Generate, &request.options.repeated)
+    fn write_no_prompt_response(&self, request: &InferenceRequest) -> Vec<u8> {
+        answer::model_loaded_json(OllamaRouteKind::Generate, &request.options.echoed_fields)
     }
 
-    fn stream_type(&self) -> &'static str {
-        LINES
+    fn stream_media_type(&self) -> &'static str {
+        NDJSON_MEDIA_TYPE
     }
 
-    fn events(&self, head: &Head) -> Box<dyn Events> {
-        Box::new(Writer::new(Form::Generate, head))
+    fn event_writer(&self, metadata: &AnswerMetadata) -> Box<dyn StreamEventWriter> {
+        Box::new(OllamaAnswerWriter::new(OllamaRouteKind::Generate, metadata))
     }
 
-    fn error(&self, error: &Error, retry: bool) -> Response<Body> {
-        refuse(error, retry)
+    fn error_response(&self, error: &Error, may_retry: bool) -> Response<Body> {
+        error_response(error, may_retry)
     }
 }
 
-/// The route in metrics of a path that belongs to this API, but to no dialect.
-pub fn route(path: &str) -> Option<&'static str> {
-    let known = VECTORS.iter().map(|(route, _)| *route).chain(LISTS);
-    let mut known = known.chain(MANAGING.map(|(route, _)| route));
-    let other = path.starts_with("/api/") && !path.starts_with("/api/v1/");
+/// The route label in metrics for a path that belongs to this API, but to no dialect.
+pub fn route_label(path: &str) -> Option<&'static str> {
+    let known = OLLAMA_EMBEDDING_ROUTES
+        .iter()
+        .map(|(route, _)| *route)
+        .chain(OLLAMA_LISTING_PATHS);
+    let mut known = known.chain(MODEL_MANAGEMENT_ROUTES.map(|(route, _)| route));
+    let is_ollama_path = path.starts_with("/api/") && !path.starts_with("/api/v1/");
     known
         .find(|route| *route == path)
-        .or(other.then_some("other"))
+        .or(is_ollama_path.then_some("other"))
 }
 
-/// The routes that do not answer with text.
-pub fn routes(handles: &Handles) -> Router<Gateway> {
-    let models = &Arc::new(models::Handles {
+/// The routes that do not generate text.
+pub fn routes(handles: &InferenceHandles) -> Router<Gateway> {
+    let models = &Arc::new(models::OllamaModelRouteDeps {
         models: handles.models.clone(),
         health: handles.health.clone(),
     });
-    let listing = |endpoint: Endpoint| endpoint.available().counted();
+    let listing = |endpoint: ApiEndpoint| endpoint.available_without_quorum().rate_limited();
     let mut router = Router::new()
         .route(
             "/api/tags",
-            get(listing(Endpoint::new(
-                &Chat,
-                Operation::Models,
+            get(listing(ApiEndpoint::new(
+                &OllamaChatDialect,
+                ApiOperation::Models,
                 models,
-                models::tags,
+                models::list_all,
             ))),
         )
         .route(
             "/api/ps",
-            get(listing(Endpoint::new(
-                &Chat,
-                Operation::Models,
+            get(listing(ApiEndpoint::new(
+                &OllamaChatDialect,
+                ApiOperation::Models,
                 models,
-                models::running,
+                models::list_ready,
             ))),
         )
         .route(
             "/api/show",
-            post(listing(Endpoint::new(
-                &Chat,
-                Operation::Models,
+            post(listing(ApiEndpoint::new(
+                &OllamaChatDialect,
+                ApiOperation::Models,
                 models,
                 models::show,
             ))),
         )
         .route(
             "/api/version",
-            get(listing(Endpoint::new(&Chat, None, models, models::version))),
+            get(listing(ApiEndpoint::new(
+                &OllamaChatDialect,
+                None,
+                models,
+                models::version,
+            ))),
         );
-    for (route, parse) in VECTORS {
-        let answer = move |gateway, taken| vectors::answer(gateway, taken, parse);
+    for (route, parse) in OLLAMA_EMBEDDING_ROUTES {
+        let handler = move |gateway, request| vectors::respond(gateway, request, parse);
         router = router.route(
             route,
-            post(Endpoint::on_gateway(&Chat, Operation::Embeddings, answer).opens_turn()),
+            post(
+                ApiEndpoint::with_gateway(&OllamaChatDialect, ApiOperation::Embeddings, handler)
+                    .confirmed_by_turn_commit(),
+            ),
         );
     }
-    for (route, command) in MANAGING {
-        let answer = move |_, _: Taken| {
+    for (route, command) in MODEL_MANAGEMENT_ROUTES {
+        let handler = move |_, _: AuthorizedRequest| {
             let message =
                 format!("this API does not manage models; ask an operator to run `{command}`");
             std::future::ready(Err(Error::Invalid {
@@ -200,21 +211,26 @@ pub fn routes(handles: &Handles) -> Router<Gateway> {
         };
         router = router.route(
             route,
-            any(listing(Endpoint::on_gateway(&Chat, None, answer))),
+            any(listing(ApiEndpoint::with_gateway(
+                &OllamaChatDialect,
+                None,
+                handler,
+            ))),
         );
     }
     router
 }
 
 /// Writes an error with the status and the headers that it has everywhere.
-fn refuse(error: &Error, retry: bool) -> Response<Body> {
-    let response = openai::error::response(error, retry);
+fn error_response(error: &Error, may_retry: bool) -> Response<Body> {
+    let response = openai::error::to_response(error, may_retry);
     response.map(|_| json!({"error": error.to_string()}).to_string().into())
 }
 
-/// The name of a model here. Ollama's names end in a tag, which is `latest` unless they have another one.
-fn model_name(given: Option<&str>) -> Result<String, Error> {
-    let name = given
+/// Converts a model's name from Ollama's form to Izar's. Ollama's names end in a tag, which is `latest` unless they
+/// have another one.
+fn parse_model_name(ollama_name: Option<&str>) -> Result<String, Error> {
+    let name = ollama_name
         .filter(|name| !name.is_empty())
         .ok_or_else(|| Error::required("model"))?;
     Ok(name

@@ -13,25 +13,25 @@ use axum::body::Body;
 use axum::extract::{FromRequestParts, Path};
 use axum::http::{HeaderValue, Response, header};
 use axum::routing::{get, post};
-use izar_common::chat::{Finish, Usage};
+use izar_common::chat::{FinishReason, TokenUsage};
 use izar_common::id::NumericsId;
 use izar_gateway::Gateway;
-use izar_gateway::request::vectors::{self, Parse};
-use izar_gateway::request::{Endpoint, Taken, query};
-use izar_inference::Handles;
+use izar_gateway::request::vectors::{self, VectorRequestParser};
+use izar_gateway::request::{ApiEndpoint, AuthorizedRequest, parse_query};
+use izar_inference::InferenceHandles;
 use izar_inference::error::Error;
-use izar_inference::output::Ending;
-use izar_inference::quota::Quotas;
-use izar_state::access::policy::Operation;
+use izar_inference::output::ChoiceEnding;
+use izar_inference::quota::QuotaAccounting;
+use izar_state::access::policy::ApiOperation;
 use serde::Serialize;
 
-use crate::{Parts, anthropic};
+use crate::{ApiServerDeps, anthropic};
 
 pub use batches::endpoints as batch_endpoints;
-pub use chat::Chat;
-pub use completions::Completions;
-pub use document::routes as documented;
-pub use responses::Responses;
+pub use chat::OpenAiChatDialect;
+pub use completions::OpenAiCompletionsDialect;
+pub use document::route_docs as documented;
+pub use responses::ResponsesDialect;
 
 mod audio;
 mod batches;
@@ -61,19 +61,19 @@ pub(crate) mod tools;
 pub(crate) mod values;
 
 /// The name of this API in metrics.
-pub const NAME: &str = "openai";
+pub const OPENAI_API_NAME: &str = "openai";
 
-/// Which of the two dialects a request is in, for what they share.
+/// Whether a request is a chat or a text completion, for the code that the two dialects share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum CompletionKind {
     Chat,
     Completion,
 }
 
-/// The routes of requests for vectors, with what reads them. vLLM serves rankings at all three
-/// paths; Cohere's clients use `/v2`.
-const VECTORS: [(&str, Parse); 6] = [
-    ("/v1/embeddings", embeddings::parse),
+/// The routes of embeddings and rankings, with their parsers. vLLM serves rankings at all three paths; Cohere's clients
+/// use `/v2`.
+const VECTOR_ROUTES: [(&str, VectorRequestParser); 6] = [
+    ("/v1/embeddings", embeddings::parse_request),
     ("/v1/rerank", rerank::parse),
     ("/rerank", rerank::parse),
     ("/v2/rerank", rerank::parse),
@@ -81,9 +81,9 @@ const VECTORS: [(&str, Parse); 6] = [
     ("/score", score::parse),
 ];
 
-/// Other routes of this API, for metrics.
-const OTHERS: [&str; 8] = [
-    moderations::ROUTE,
+/// The other paths of this API that have their own label in metrics.
+const OTHER_LABELED_PATHS: [&str; 8] = [
+    moderations::MODERATIONS_ROUTE,
     "/v1/key",
     "/v1/usage",
     "/v1/models",
@@ -93,186 +93,243 @@ const OTHERS: [&str; 8] = [
     "/v1/user/balance",
 ];
 
-/// Routes that count as one in metrics, each with all paths that continue it.
-const FAMILIES: [&str; 8] = [
-    batches::ROUTE,
+/// Path prefixes under which all paths share one label in metrics.
+const LABELED_PATH_PREFIXES: [&str; 8] = [
+    batches::BATCHES_ROUTE,
     "/v1/files",
     "/v1/vector_stores",
     "/v1/fine_tuning/jobs",
     "/v1/fine_tuning/adapters",
-    responses::conversations::ROUTE,
-    audio::ROUTE,
-    audio::TRANSLATIONS,
+    responses::conversations::CONVERSATIONS_ROUTE,
+    audio::TRANSCRIPTIONS_ROUTE,
+    audio::TRANSLATIONS_ROUTE,
 ];
 
-/// Finds the route that serves a path, unless it belongs to a dialect.
-pub fn route(path: &str) -> Option<&'static str> {
-    let mut routes = VECTORS.iter().map(|(route, _)| *route).chain(OTHERS);
-    routes
-        .find(|route| *route == path)
-        .or_else(|| FAMILIES.into_iter().find(|family| path.starts_with(family)))
+/// The route label in metrics for a path, unless it belongs to a dialect.
+pub fn route_label(path: &str) -> Option<&'static str> {
+    let mut routes = VECTOR_ROUTES
+        .iter()
+        .map(|(route, _)| *route)
+        .chain(OTHER_LABELED_PATHS);
+    routes.find(|route| *route == path).or_else(|| {
+        LABELED_PATH_PREFIXES
+            .into_iter()
+            .find(|prefix| path.starts_with(prefix))
+    })
 }
 
-/// The routes that do not answer with text.
-pub fn routes(handles: &Handles, parts: &Parts) -> Router<Gateway> {
-    let tokens = Arc::new(tokens::Handles {
+/// The routes that do not generate text.
+pub fn routes(handles: &InferenceHandles, server_deps: &ApiServerDeps) -> Router<Gateway> {
+    let token_deps = Arc::new(tokens::TokenizerRouteDeps {
         inference: handles.inference.clone(),
         models: handles.models.clone(),
         budget: handles.budget.clone(),
     });
-    let models = Arc::new(models::Handles {
+    let model_deps = Arc::new(models::ModelRouteDeps {
         models: handles.models.clone(),
         health: handles.health.clone(),
     });
-    let mut router = audio::routes(stored_routes(handles, parts), &parts.transcriber);
-    for (route, parse) in VECTORS {
-        let answer = move |gateway, taken| vectors::answer(gateway, taken, parse);
+    let mut router = audio::routes(
+        stored_object_routes(handles, server_deps),
+        &server_deps.transcriber,
+    );
+    for (route, parse) in VECTOR_ROUTES {
+        let handler = move |gateway, request| vectors::respond(gateway, request, parse);
         router = router.route(
             route,
-            post(Endpoint::on_gateway(&Chat, Operation::Embeddings, answer).opens_turn()),
+            post(
+                ApiEndpoint::with_gateway(&OpenAiChatDialect, ApiOperation::Embeddings, handler)
+                    .confirmed_by_turn_commit(),
+            ),
         );
     }
     router
         .route(
-            moderations::ROUTE,
+            moderations::MODERATIONS_ROUTE,
             post(
-                Endpoint::new(
-                    &Chat,
-                    Operation::Chat,
+                ApiEndpoint::new(
+                    &OpenAiChatDialect,
+                    ApiOperation::Chat,
                     &handles.inference,
                     moderations::create,
                 )
-                .available()
-                .counted(),
+                .available_without_quorum()
+                .rate_limited(),
             ),
         )
         .route(
             "/tokenize",
             post(
-                Endpoint::new(&Chat, Operation::Models, &tokens, tokens::tokenize)
-                    .available()
-                    .for_images()
-                    .counted(),
+                ApiEndpoint::new(
+                    &OpenAiChatDialect,
+                    ApiOperation::Models,
+                    &token_deps,
+                    tokens::tokenize,
+                )
+                .available_without_quorum()
+                .accepting_images()
+                .rate_limited(),
             ),
         )
         .route(
             "/detokenize",
             post(
-                Endpoint::new(&Chat, Operation::Models, &tokens, tokens::detokenize)
-                    .available()
-                    .counted(),
+                ApiEndpoint::new(
+                    &OpenAiChatDialect,
+                    ApiOperation::Models,
+                    &token_deps,
+                    tokens::detokenize,
+                )
+                .available_without_quorum()
+                .rate_limited(),
             ),
         )
         .route(
             "/tokenizer_info",
-            get(
-                Endpoint::new(&Chat, Operation::Models, &tokens, tokens::describe)
-                    .available()
-                    .counted(),
-            ),
+            get(ApiEndpoint::new(
+                &OpenAiChatDialect,
+                ApiOperation::Models,
+                &token_deps,
+                tokens::tokenizer_info,
+            )
+            .available_without_quorum()
+            .rate_limited()),
         )
         .route(
             "/v1/user/balance",
-            get(Endpoint::new(&Chat, None, &handles.quotas, key::balance)
-                .available()
-                .counted()),
+            get(
+                ApiEndpoint::new(&OpenAiChatDialect, None, &handles.quotas, key::balance)
+                    .available_without_quorum()
+                    .rate_limited(),
+            ),
         )
         .route(
             "/v1/key",
-            get(Endpoint::new(&Chat, None, &handles.quotas, key::show)
-                .available()
-                .counted()),
+            get(
+                ApiEndpoint::new(&OpenAiChatDialect, None, &handles.quotas, key::show)
+                    .available_without_quorum()
+                    .rate_limited(),
+            ),
         )
         .route(
             "/v1/usage",
-            get(Endpoint::new(&Chat, Operation::Usage, &handles.quotas, usage).counted()),
+            get(ApiEndpoint::new(
+                &OpenAiChatDialect,
+                ApiOperation::Usage,
+                &handles.quotas,
+                list_usage,
+            )
+            .rate_limited()),
         )
         .route(
             "/v1/models",
-            get(
-                Endpoint::new(&Chat, Operation::Models, &models, list_models)
-                    .available()
-                    .counted(),
-            ),
+            get(ApiEndpoint::new(
+                &OpenAiChatDialect,
+                ApiOperation::Models,
+                &model_deps,
+                list_models,
+            )
+            .available_without_quorum()
+            .rate_limited()),
         )
         // A model's name may contain slashes, either plain or encoded as `%2F`.
         .route(
             "/v1/models/{*id}",
-            get(Endpoint::new(&Chat, Operation::Models, &models, show_model)
-                .available()
-                .counted()),
+            get(ApiEndpoint::new(
+                &OpenAiChatDialect,
+                ApiOperation::Models,
+                &model_deps,
+                show_model,
+            )
+            .available_without_quorum()
+            .rate_limited()),
         )
 }
 
-/// The routes of what a project stores.
-fn stored_routes(handles: &Handles, parts: &Parts) -> Router<Gateway> {
-    let responses = Arc::new(responses::routes::Handles {
-        gateway: parts.gateway.clone(),
+/// The routes for the objects that a project stores.
+fn stored_object_routes(
+    handles: &InferenceHandles,
+    server_deps: &ApiServerDeps,
+) -> Router<Gateway> {
+    let response_deps = Arc::new(responses::routes::ResponseRouteDeps {
+        gateway: server_deps.gateway.clone(),
         contexts: handles.contexts.clone(),
         quotas: handles.quotas.clone(),
     });
-    let files = Arc::new(files::Handles {
+    let file_deps = Arc::new(files::FileRouteDeps {
         items: handles.items.clone(),
         budget: handles.budget.clone(),
-        tags: parts.tags.clone(),
-        batches: parts.batches.clone(),
-        tuning: parts.tuning.clone(),
+        tags: server_deps.tags.clone(),
+        batches: server_deps.batches.clone(),
+        tuning: server_deps.tuning.clone(),
     });
-    let stores = Arc::new(stores::Handles {
+    let store_deps = Arc::new(stores::VectorStoreRouteDeps {
         items: handles.items.clone(),
         budget: handles.budget.clone(),
-        tags: parts.tags.clone(),
-        knowledge: parts.knowledge.clone(),
+        tags: server_deps.tags.clone(),
+        knowledge: server_deps.knowledge.clone(),
     });
-    let jobs = Arc::new(jobs::Handles {
+    let job_deps = Arc::new(jobs::TuningRouteDeps {
         items: handles.items.clone(),
         budget: handles.budget.clone(),
         models: handles.models.clone(),
-        tags: parts.tags.clone(),
-        tuning: parts.tuning.clone(),
+        tags: server_deps.tags.clone(),
+        tuning: server_deps.tuning.clone(),
     });
-    let batches = Arc::new(batches::Handles {
+    let batch_deps = Arc::new(batches::BatchRouteDeps {
         items: handles.items.clone(),
-        tags: parts.tags.clone(),
-        batches: parts.batches.clone(),
+        tags: server_deps.tags.clone(),
+        batches: server_deps.batches.clone(),
     });
-    let conversations = Arc::new(responses::conversations::Handles {
+    let conversation_deps = Arc::new(responses::conversations::ConversationRouteDeps {
         inference: handles.inference.clone(),
         contexts: handles.contexts.clone(),
         budget: handles.budget.clone(),
     });
 
-    let router = responses::routes::all(responses);
-    let router = responses::conversations::routes(router, conversations);
-    let router = files::routes(router, files);
-    let router = stores::routes(router, stores);
-    let router = jobs::routes(router, jobs);
-    batches::routes(router, batches)
+    let router = responses::routes::router(response_deps);
+    let router = responses::conversations::routes(router, conversation_deps);
+    let router = files::routes(router, file_deps);
+    let router = stores::routes(router, store_deps);
+    let router = jobs::routes(router, job_deps);
+    batches::routes(router, batch_deps)
 }
 
-async fn usage(quotas: Arc<Quotas>, taken: Taken) -> Result<Response<Body>, Error> {
-    let report = quotas.usage(&taken.caller, query(&taken.head.uri)?)?;
+async fn list_usage(
+    quotas: Arc<QuotaAccounting>,
+    request: AuthorizedRequest,
+) -> Result<Response<Body>, Error> {
+    let report = quotas.usage_report(&request.caller, parse_query(&request.http_head.uri)?)?;
     let list = serde_json::json!({"object": "list", "data": report.lines, "incomplete": report.incomplete});
-    Ok(json(list.to_string().into_bytes()))
+    Ok(json_response(list.to_string().into_bytes()))
 }
 
-async fn list_models(handles: Arc<models::Handles>, taken: Taken) -> Result<Response<Body>, Error> {
-    let list = models::list(&handles, &taken.caller);
-    Ok(json(anthropic::models::adapt(&taken.head.headers, list)))
+async fn list_models(
+    deps: Arc<models::ModelRouteDeps>,
+    request: AuthorizedRequest,
+) -> Result<Response<Body>, Error> {
+    let list = models::list(&deps, &request.caller);
+    Ok(json_response(anthropic::models::adapt_for_client(
+        &request.http_head.headers,
+        list,
+    )))
 }
 
 async fn show_model(
-    handles: Arc<models::Handles>,
-    mut taken: Taken,
+    deps: Arc<models::ModelRouteDeps>,
+    mut request: AuthorizedRequest,
 ) -> Result<Response<Body>, Error> {
     // A name that is not UTF-8 is as unknown as an empty one.
-    let name = Path::<String>::from_request_parts(&mut taken.head, &()).await;
+    let name = Path::<String>::from_request_parts(&mut request.http_head, &()).await;
     let name = name.map(|Path(name)| name).unwrap_or_default();
-    let model = models::one(&handles, &taken.caller, &name)?;
-    Ok(json(anthropic::models::adapt(&taken.head.headers, model)))
+    let model = models::show(&deps, &request.caller, &name)?;
+    Ok(json_response(anthropic::models::adapt_for_client(
+        &request.http_head.headers,
+        model,
+    )))
 }
 
-fn json(body: Vec<u8>) -> Response<Body> {
+fn json_response(body: Vec<u8>) -> Response<Body> {
     let mut response = Response::new(Body::from(body));
     response.headers_mut().insert(
         header::CONTENT_TYPE,
@@ -283,11 +340,11 @@ fn json(body: Vec<u8>) -> Response<Body> {
 
 /// Usage as OpenAI writes it.
 #[derive(Debug, Clone, Copy, Serialize)]
-struct UsageOut {
+struct OpenAiUsageOut {
     prompt_tokens: u32,
-    prompt_tokens_details: PromptTokens,
+    prompt_tokens_details: PromptTokensDetails,
     completion_tokens: u32,
-    completion_tokens_details: CompletionTokens,
+    completion_tokens_details: CompletionTokensDetails,
     total_tokens: u32,
     /// DeepSeek's names for the cached tokens of the prompt, and for the others.
     prompt_cache_hit_tokens: u32,
@@ -297,23 +354,24 @@ struct UsageOut {
 }
 
 #[derive(Debug, Clone, Copy, Serialize)]
-struct PromptTokens {
+struct PromptTokensDetails {
     cached_tokens: u32,
 }
 
 #[derive(Debug, Clone, Copy, Serialize)]
-struct CompletionTokens {
+struct CompletionTokensDetails {
     reasoning_tokens: u32,
-    /// Both only if tokens were proposed. Unlike OpenAI's, rejected ones are no completion tokens.
+    /// These two are only present if tokens were drafted. Unlike at OpenAI, rejected ones do not count as completion
+    /// tokens.
     #[serde(skip_serializing_if = "Option::is_none")]
     accepted_prediction_tokens: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     rejected_prediction_tokens: Option<u32>,
 }
 
-impl From<Usage> for UsageOut {
-    fn from(usage: Usage) -> Self {
-        let Usage {
+impl From<TokenUsage> for OpenAiUsageOut {
+    fn from(usage: TokenUsage) -> Self {
+        let TokenUsage {
             prompt_tokens,
             cached_tokens,
             completion_tokens,
@@ -323,12 +381,12 @@ impl From<Usage> for UsageOut {
         } = usage;
         Self {
             prompt_tokens,
-            prompt_tokens_details: PromptTokens { cached_tokens },
+            prompt_tokens_details: PromptTokensDetails { cached_tokens },
             completion_tokens,
-            completion_tokens_details: CompletionTokens {
+            completion_tokens_details: CompletionTokensDetails {
                 reasoning_tokens,
-                accepted_prediction_tokens: drafted.any().map(|drafted| drafted.accepted),
-                rejected_prediction_tokens: drafted.any().map(|drafted| drafted.rejected),
+                accepted_prediction_tokens: drafted.non_zero().map(|drafted| drafted.accepted),
+                rejected_prediction_tokens: drafted.non_zero().map(|drafted| drafted.rejected),
             },
             total_tokens: prompt_tokens + completion_tokens,
             prompt_cache_hit_tokens: cached_tokens,
@@ -339,15 +397,15 @@ impl From<Usage> for UsageOut {
 }
 
 /// `system_fingerprint`: with the same fingerprint and seed, a request gets the same answer.
-fn fingerprint(numerics: NumericsId) -> String {
+fn system_fingerprint(numerics: NumericsId) -> String {
     format!("fp_{numerics}")
 }
 
-fn finish_reason(ending: &Ending) -> &'static str {
+fn finish_reason(ending: &ChoiceEnding) -> &'static str {
     match ending.finish {
         _ if ending.filtered => "content_filter",
-        Finish::Stop if ending.calls => "tool_calls",
-        Finish::Stop => "stop",
-        Finish::Length => "length",
+        FinishReason::Stop if ending.calls => "tool_calls",
+        FinishReason::Stop => "stop",
+        FinishReason::Length => "length",
     }
 }

@@ -1,8 +1,8 @@
 //! `GET /openapi.json`: a description of the API for programs that generate clients, pages or tests.
 //!
-//! It is written from what runs: bodies from the types that read them (`shape`), answers and errors
-//! from the dialects that write them (`samples`, `errors`). Only texts and ranges are written down
-//! by hand, next to each dialect.
+//! The document is derived from the code that runs: request bodies from the types that parse them (`shape`), responses
+//! and errors from the dialects that write them (`samples`, `errors`). Only descriptions and ranges are written by
+//! hand, next to each dialect.
 //!
 //! The admin API describes itself, and the daemon passes that part in.
 
@@ -12,163 +12,179 @@ use axum::body::Body;
 use axum::http::Response;
 use futures_util::FutureExt;
 use http_body_util::BodyExt;
-use izar_gateway::dialect::Dialect;
+use izar_gateway::dialect::ApiDialect;
 use izar_inference::error::Error;
-use izar_state::access::tenants::DEADLINE_LIMIT_MS;
+use izar_state::access::tenants::MAX_DEADLINE_MS;
 use serde_json::{Value, json};
 
-pub use schema::{ANY, Limit, Note, note};
-pub use shape::{Shape, object_or};
+pub use schema::{FieldConstraint, FieldDoc, NO_UPPER_LIMIT, field_doc};
+pub use shape::{JsonShape, object_or};
 
 mod errors;
 mod samples;
 mod schema;
 mod shape;
 
-/// The API of routes that belong to no dialect.
-const OWN: &str = "izar";
+/// The API name of routes that belong to no dialect.
+const NO_DIALECT_API_NAME: &str = "izar";
 
-const JSON: &str = "application/json";
-const EVENTS: &str = "text/event-stream";
+const JSON_MEDIA_TYPE: &str = "application/json";
+const SSE_MEDIA_TYPE: &str = "text/event-stream";
 
 /// The security scheme of API keys, and that of the token for metrics.
-const KEY: &str = "key";
-const METRICS_TOKEN: &str = "metrics_token";
+const API_KEY_SECURITY_SCHEME: &str = "key";
+const METRICS_SECURITY_SCHEME: &str = "metrics_token";
 
 /// The security schemes of the signed API, which are all needed together.
-const SIGNATURE: &[Note] = &[
-    note(
+const SIGNATURE_HEADER_DOCS: &[FieldDoc] = &[
+    field_doc(
         "X-DS-AccessKey",
         "The access key of a pair (`izar keys create --pair`).",
     ),
-    note(
+    field_doc(
         "X-DS-Timestamp",
         "Unix seconds or RFC 3339, within 300 s of the server's clock.",
     ),
-    note(
+    field_doc(
         "X-DS-Nonce",
         "16 to 64 ASCII characters, new for every attempt.",
     ),
-    note(
+    field_doc(
         "X-DS-Signature",
         "HMAC-SHA256 under the secret key, of six lines: the method, the path, the sorted and percent-encoded query, the timestamp, the nonce, and the body's SHA-256. Both hashes are in lower-case hexadecimal.",
     ),
 ];
 
 /// Headers that every route with a model reads.
-const URGENCY: &[Note] = &[
-    note(
+const URGENCY_HEADER_DOCS: &[FieldDoc] = &[
+    field_doc(
         "X-Izar-Deadline-Ms",
         "The milliseconds within which you need the whole answer. If that is impossible, the request is refused at once.",
     )
-    .within(&[Limit::Range(1.0, DEADLINE_LIMIT_MS as f64)]),
-    note(
+    .constrained(&[FieldConstraint::Range(1.0, MAX_DEADLINE_MS as f64)]),
+    field_doc(
         "X-Izar-Class",
         "How urgent the request is, up to what its project allows.",
     )
-    .within(&[Limit::Texts(&["urgent", "interactive", "batch"])]),
+    .constrained(&[FieldConstraint::OneOf(&["urgent", "interactive", "batch"])]),
 ];
 
-/// Headers that dialects read as well.
-const REPEATING: &[Note] = &[
-    note(
+/// Further headers that the routes of dialects read.
+const DIALECT_HEADER_DOCS: &[FieldDoc] = &[
+    field_doc(
         "X-Izar-Replica",
         "The only replica that may answer, such as `prod.0`. It needs a key with the system role.",
     ),
-    note(
+    field_doc(
         "Idempotency-Key",
         "Makes the request safe to repeat: the same key and body get the same answer.",
     )
-    .within(&[Limit::Length(1, 255)]),
-    note(
+    .constrained(&[FieldConstraint::StringLength(1, 255)]),
+    field_doc(
         "Last-Event-ID",
         "Resumes a stream after the event with this id.",
     ),
-    note(
+    field_doc(
         "X-Izar-Event-Ids",
         "`true` also sends the ids of events as `id:` lines, as browsers' `EventSource` expects them.",
     )
-    .within(&[Limit::Texts(&["true", "false"])]),
+    .constrained(&[FieldConstraint::OneOf(&["true", "false"])]),
 ];
 
-/// Which errors a route can answer with.
+/// The set of errors that a route can respond with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Errors {
+pub enum RouteErrorSet {
     Never,
-    /// Those about the API key.
-    Key,
-    /// Also that the model is unknown.
-    Model,
-    /// Also all those of running a model.
-    Run,
-    /// The same with a signature instead of a key.
+    /// Errors about the API key.
+    ApiKey,
+    /// Errors about the API key, and an unknown model.
+    ModelLookup,
+    /// The errors of `ModelLookup`, and all errors of running a model.
+    Inference,
+    /// The errors of `Inference`, with a signature instead of a key.
     Signed,
-    /// Those about the token for metrics.
+    /// Errors about the token for metrics.
     Metrics,
 }
 
-/// One route of the API.
-pub struct Route {
+/// The OpenAPI description of one route.
+pub struct RouteDoc {
     /// In lower case, as OpenAPI writes it.
     method: &'static str,
     path: &'static str,
     summary: &'static str,
     /// Which API it belongs to. Its errors have the same form on every route.
     api: &'static str,
-    query: &'static [Note],
-    /// The schema and an example of what it reads.
-    body: Option<Value>,
-    /// The same for what it answers with, by media type.
-    answers: BTreeMap<&'static str, Value>,
-    /// A status other than 200 that is no error, and what it means.
-    other: Option<(u16, &'static str)>,
-    errors: Errors,
+    query_params: &'static [FieldDoc],
+    /// The schema and an example of the request body.
+    request_body: Option<Value>,
+    /// The schema and an example of the response, by media type.
+    responses: BTreeMap<&'static str, Value>,
+    /// A status other than 200 that has the same kind of body, and what it means.
+    other_status: Option<(u16, &'static str)>,
+    error_set: RouteErrorSet,
     write_error: fn(&Error) -> Response<Body>,
 }
 
-impl Route {
-    /// A route that is read with GET.
-    pub fn get(
+impl RouteDoc {
+    /// Starts the description of a route. Its method is GET, unless `post`, `post_with_body` or `delete` changes it.
+    pub fn new(
         path: &'static str,
         summary: &'static str,
-        errors: Errors,
+        error_set: RouteErrorSet,
         write_error: fn(&Error) -> Response<Body>,
     ) -> Self {
         Self {
             method: "get",
             path,
             summary,
-            api: OWN,
-            query: &[],
-            body: None,
-            answers: BTreeMap::new(),
-            other: None,
-            errors,
+            api: NO_DIALECT_API_NAME,
+            query_params: &[],
+            request_body: None,
+            responses: BTreeMap::new(),
+            other_status: None,
+            error_set,
             write_error,
         }
     }
 
-    /// The route of a dialect. `notes` are about its answers.
-    pub fn of(
-        dialect: &dyn Dialect,
+    /// Describes the route of a dialect. `field_docs` describe the fields of its responses.
+    pub fn for_dialect(
+        dialect: &dyn ApiDialect,
         summary: &'static str,
-        notes: &[Note],
+        field_docs: &[FieldDoc],
         write_error: fn(&Error) -> Response<Body>,
     ) -> Self {
-        let route = Self::get(dialect.route(), summary, Errors::Run, write_error);
-        let route = route.answers(samples::answers(dialect), notes);
-        let streams = dialect.stream_type().split(';').next().unwrap_or(EVENTS);
+        let route = Self::new(
+            dialect.route(),
+            summary,
+            RouteErrorSet::Inference,
+            write_error,
+        );
+        let route = route.json_response(samples::json_responses(dialect), field_docs);
+        let stream_media_type = dialect
+            .stream_media_type()
+            .split(';')
+            .next()
+            .unwrap_or(SSE_MEDIA_TYPE);
         Self {
             api: dialect.name(),
-            ..route.text(streams, &samples::stream(dialect))
+            ..route.text_response(stream_media_type, &samples::streamed_response(dialect))
         }
     }
 
-    /// Adds the body that it takes, which makes it a route for POST.
-    pub fn reads(self, body: &Shape, notes: &[Note], example: Value) -> Self {
-        let body = Some(json!({"schema": schema::schema(body, notes), "example": example}));
+    /// Makes it a POST route with this request body.
+    pub fn post_with_body(
+        self,
+        request_body: &JsonShape,
+        field_docs: &[FieldDoc],
+        example: Value,
+    ) -> Self {
+        let request_body = Some(
+            json!({"schema": schema::to_schema(request_body, field_docs), "example": example}),
+        );
         Self {
-            body,
+            request_body,
             ..self.post()
         }
     }
@@ -189,76 +205,87 @@ impl Route {
         }
     }
 
-    /// Adds optional parameters.
-    pub fn query(self, query: &'static [Note]) -> Self {
-        Self { query, ..self }
+    /// Adds optional query parameters.
+    pub fn with_query(self, query_params: &'static [FieldDoc]) -> Self {
+        Self {
+            query_params,
+            ..self
+        }
     }
 
     /// Makes it a route that needs a signature.
     pub fn signed(self) -> Self {
         Self {
-            errors: Errors::Signed,
+            error_set: RouteErrorSet::Signed,
             ..self
         }
     }
 
     /// Moves it to another path.
-    pub fn at(self, path: &'static str) -> Self {
+    pub fn with_path(self, path: &'static str) -> Self {
         Self { path, ..self }
     }
 
-    /// Adds the JSON that it answers with: its schema covers all `examples`.
-    pub fn answers(mut self, examples: Vec<Value>, notes: &[Note]) -> Self {
-        let shapes = examples.iter().map(Shape::of);
-        let shape = shapes.reduce(Shape::or).expect("there is an example");
+    /// Adds the route's JSON response. Its schema covers all `examples`.
+    pub fn json_response(mut self, examples: Vec<Value>, field_docs: &[FieldDoc]) -> Self {
+        let shapes = examples.iter().map(JsonShape::of_value);
+        let shape = shapes
+            .reduce(JsonShape::union)
+            .expect("there is an example");
         let example = examples.into_iter().next().expect("there is an example");
-        let schema = schema::schema(&shape, notes);
-        self.answers
-            .insert(JSON, json!({"schema": schema, "example": example}));
+        let schema = schema::to_schema(&shape, field_docs);
+        self.responses.insert(
+            JSON_MEDIA_TYPE,
+            json!({"schema": schema, "example": example}),
+        );
         self
     }
 
-    /// Adds a text that it answers with. Events have no schema: it would be that of the whole stream
-    /// to some programs, and that of each event to others.
-    pub fn text(mut self, kind: &'static str, example: &str) -> Self {
+    /// Adds a text response. Event streams have no schema: some programs would apply it to the whole stream, and others
+    /// to each event.
+    pub fn text_response(mut self, media_type: &'static str, example: &str) -> Self {
         let mut content = json!({"example": example});
-        if kind != EVENTS && !kind.ends_with("ndjson") {
+        if media_type != SSE_MEDIA_TYPE && !media_type.ends_with("ndjson") {
             content["schema"] = json!({"type": "string"});
         }
-        self.answers.insert(kind, content);
+        self.responses.insert(media_type, content);
         self
     }
 
     fn operation(&self) -> Value {
-        let mut operation = json!({"summary": self.summary, "operationId": self.id()});
+        let mut operation = json!({"summary": self.summary, "operationId": self.operation_id()});
         let parameters = self.parameters();
         if !parameters.is_empty() {
             operation["parameters"] = parameters.into();
         }
-        if let Some(body) = &self.body {
-            operation["requestBody"] = json!({"content": {JSON: body}, "required": true});
+        if let Some(body) = &self.request_body {
+            operation["requestBody"] =
+                json!({"content": {JSON_MEDIA_TYPE: body}, "required": true});
         }
 
         let responses = &mut operation["responses"];
-        for (status, text) in [(200, "The answer.")].into_iter().chain(self.other) {
-            responses[status.to_string()] = json!({"description": text, "content": self.answers});
+        for (status, text) in [(200, "The answer.")].into_iter().chain(self.other_status) {
+            responses[status.to_string()] = json!({"description": text, "content": self.responses});
         }
-        for status in self.errors().into_keys() {
-            let error = format!("#/components/responses/{}", self.error_name(status));
+        for status in self.errors_by_status().into_keys() {
+            let error = format!(
+                "#/components/responses/{}",
+                self.error_component_name(status)
+            );
             responses[status.to_string()] = json!({"$ref": error});
         }
 
-        operation["security"] = match self.errors {
-            Errors::Never => json!([]),
-            Errors::Metrics => json!([{METRICS_TOKEN: []}]),
-            Errors::Signed => {
-                let all: Value = SIGNATURE
+        operation["security"] = match self.error_set {
+            RouteErrorSet::Never => json!([]),
+            RouteErrorSet::Metrics => json!([{METRICS_SECURITY_SCHEME: []}]),
+            RouteErrorSet::Signed => {
+                let schemes: Value = SIGNATURE_HEADER_DOCS
                     .iter()
-                    .map(|note| (note.field, json!([])))
+                    .map(|field_doc| (field_doc.path, json!([])))
                     .collect();
-                json!([all])
+                json!([schemes])
             }
-            _ => json!([{KEY: []}]),
+            _ => json!([{API_KEY_SECURITY_SCHEME: []}]),
         };
         operation
     }
@@ -271,64 +298,76 @@ impl Route {
                 json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}}),
             );
         }
-        parameters.extend(self.query.iter().map(|note| parameter(note, "query")));
-        if self.body.is_some() {
-            let repeating = if self.api == OWN { &[] } else { REPEATING };
-            let headers = URGENCY.iter().chain(repeating);
-            parameters.extend(headers.map(|note| parameter(note, "header")));
+        parameters.extend(
+            self.query_params
+                .iter()
+                .map(|field_doc| parameter_object(field_doc, "query")),
+        );
+        if self.request_body.is_some() {
+            let dialect_headers = if self.api == NO_DIALECT_API_NAME {
+                &[]
+            } else {
+                DIALECT_HEADER_DOCS
+            };
+            let headers = URGENCY_HEADER_DOCS.iter().chain(dialect_headers);
+            parameters.extend(headers.map(|field_doc| parameter_object(field_doc, "header")));
         }
         parameters
     }
 
     /// A name for generated clients, such as `post_v1_chat_completions`.
-    fn id(&self) -> String {
+    fn operation_id(&self) -> String {
         let words = self.path.split(|c: char| !c.is_alphanumeric());
         let words = words.filter(|word| !word.is_empty());
         words.fold(self.method.to_owned(), |id, word| format!("{id}_{word}"))
     }
 
-    /// The name of an error's form. Routes that belong to no dialect can have any form.
-    fn error_name(&self, status: u16) -> String {
+    /// The name of an error response among the document's components. Routes that belong to no dialect can have any
+    /// error format, so each gets its own name.
+    fn error_component_name(&self, status: u16) -> String {
         match self.api {
-            _ if self.errors == Errors::Signed => format!("signed_{status}"),
-            OWN => format!("{}_{status}", self.id()),
+            _ if self.error_set == RouteErrorSet::Signed => format!("signed_{status}"),
+            NO_DIALECT_API_NAME => format!("{}_{status}", self.operation_id()),
             api => format!("{api}_{status}"),
         }
     }
 
-    /// Its errors by status.
-    fn errors(&self) -> BTreeMap<u16, Vec<Error>> {
-        let mut all = BTreeMap::<_, Vec<_>>::new();
-        for error in errors::of(self.errors) {
+    /// The route's errors, grouped by HTTP status.
+    fn errors_by_status(&self) -> BTreeMap<u16, Vec<Error>> {
+        let mut by_status = BTreeMap::<_, Vec<_>>::new();
+        for error in errors::examples(self.error_set) {
             let status = (self.write_error)(&error).status().as_u16();
-            all.entry(status).or_default().push(error);
+            by_status.entry(status).or_default().push(error);
         }
-        all
+        by_status
     }
 
-    /// The form of errors with the same status, with an example for each code.
-    fn error(&self, errors: &[Error]) -> Value {
-        let write = |error| {
+    /// The response object for errors with the same status, with an example for each code.
+    fn error_component(&self, errors: &[Error]) -> Value {
+        let to_json = |error| {
             let body = (self.write_error)(error).into_body();
             let body = body.collect().now_or_never();
             let body = body.and_then(Result::ok).expect("errors are in memory");
             serde_json::from_slice::<Value>(&body.to_bytes()).expect("errors are JSON")
         };
-        let examples: Vec<_> = errors.iter().map(write).collect();
-        let shape = examples.iter().map(Shape::of).reduce(Shape::or);
-        let schema = schema::schema(&shape.unwrap_or_default(), &[]);
-        let codes: Vec<_> = errors.iter().map(|error| error.row().code).collect();
+        let examples: Vec<_> = errors.iter().map(to_json).collect();
+        let shape = examples
+            .iter()
+            .map(JsonShape::of_value)
+            .reduce(JsonShape::union);
+        let schema = schema::to_schema(&shape.unwrap_or_default(), &[]);
+        let codes: Vec<_> = errors.iter().map(|error| error.http_spec().code).collect();
         let examples = codes.iter().zip(examples);
         let examples: Value = examples
             .map(|(code, json)| (*code, json!({"value": json})))
             .collect();
         let mut response = json!({
             "description": format!("Why the request failed: `{}`.", codes.join("`, `")),
-            "content": {JSON: {"schema": schema, "examples": examples}},
+            "content": {JSON_MEDIA_TYPE: {"schema": schema, "examples": examples}},
         });
         if errors
             .iter()
-            .any(|error| error.row().retry_after_s.is_some())
+            .any(|error| error.http_spec().retry_after_s.is_some())
         {
             response["headers"] = json!({"Retry-After": {"schema": {"type": "integer"}}});
         }
@@ -336,69 +375,69 @@ impl Route {
     }
 }
 
-fn parameter(note: &Note, place: &str) -> Value {
-    let is_number = matches!(note.limits, [Limit::Range(..)]);
-    let shape = Shape {
+fn parameter_object(field_doc: &FieldDoc, location: &str) -> Value {
+    let is_number = matches!(field_doc.constraints, [FieldConstraint::Range(..)]);
+    let shape = JsonShape {
         integer: is_number,
         string: !is_number,
-        ..Shape::default()
+        ..JsonShape::default()
     };
-    let value = Note {
-        field: "",
-        text: "",
-        ..*note
+    let value = FieldDoc {
+        path: "",
+        description: "",
+        ..*field_doc
     };
     json!({
-        "name": note.field,
-        "in": place,
-        "description": note.text,
+        "name": field_doc.path,
+        "in": location,
+        "description": field_doc.description,
         "required": false,
-        "schema": schema::schema(&shape, &[value]),
+        "schema": schema::to_schema(&shape, &[value]),
     })
 }
 
-fn bearer(text: &str) -> Value {
-    json!({"type": "http", "scheme": "bearer", "description": text})
+fn bearer_scheme(description: &str) -> Value {
+    json!({"type": "http", "scheme": "bearer", "description": description})
 }
 
 /// The routes that belong to no API: those for operators and load balancers, and this document.
-pub fn operating(write_error: fn(&Error) -> Response<Body>) -> Vec<Route> {
-    let get = |path, summary, errors| Route::get(path, summary, errors, write_error);
-    let is_running = "Says whether the process is running";
-    let health = |path| Route {
-        other: Some((503, "One of the controller's loops hangs.")),
-        ..get(path, is_running, Errors::Never).text("text/plain", "ok\n")
+pub fn operational_routes(write_error: fn(&Error) -> Response<Body>) -> Vec<RouteDoc> {
+    let get = |path, summary, error_set| RouteDoc::new(path, summary, error_set, write_error);
+    let health_summary = "Says whether the process is running";
+    let health = |path| RouteDoc {
+        other_status: Some((503, "One of the controller's loops hangs.")),
+        ..get(path, health_summary, RouteErrorSet::Never).text_response("text/plain", "ok\n")
     };
     let readiness =
         json!({"ready": true, "available": false, "deployments": ["smollm2-135m"], "reasons": []});
-    let missing = json!({"ready": false, "available": false, "deployments": [], "reasons": ["no leader is known"]});
+    let not_ready = json!({"ready": false, "available": false, "deployments": [], "reasons": ["no leader is known"]});
     let readyz = get(
         "/readyz",
         "Says whether the controller can generate answers; with an API key, also why not",
-        Errors::Never,
+        RouteErrorSet::Never,
     );
     vec![
         health("/healthz"),
         health("/health"),
-        Route {
-            other: Some((503, "The controller cannot generate answers now.")),
-            ..readyz.answers(vec![readiness, missing], &[])
+        RouteDoc {
+            other_status: Some((503, "The controller cannot generate answers now.")),
+            ..readyz.json_response(vec![readiness, not_ready], &[])
         },
-        get("/metrics", "Prometheus metrics", Errors::Metrics)
-            .text("text/plain", "izar_requests_memory_bytes 0\n"),
-        get("/openapi.json", "This document", Errors::Never)
-            .answers(vec![json!({"openapi": "3.1.0"})], &[]),
+        get("/metrics", "Prometheus metrics", RouteErrorSet::Metrics)
+            .text_response("text/plain", "izar_requests_memory_bytes 0\n"),
+        get("/openapi.json", "This document", RouteErrorSet::Never)
+            .json_response(vec![json!({"openapi": "3.1.0"})], &[]),
         get(
             "/v1/streams/{id}",
             "Resumes a stream after the event with this id, without repeating the request",
-            Errors::Run,
+            RouteErrorSet::Inference,
         )
-        .text(EVENTS, "data: [DONE]\n\n"),
+        .text_response(SSE_MEDIA_TYPE, "data: [DONE]\n\n"),
     ]
 }
 
 /// Writes the document, with the paths and components in `admin`.
-pub fn document(routes: &[Route], admin: Value) -> Vec<u8> {
+pub fn write_document(routes: &[RouteDoc], admin: Value) -> Vec<u8> {
     let mut document = json!({
         "openapi": "3.1.0",
         "info": {
@@ -410,8 +449,9 @@ pub fn document(routes: &[Route], admin: Value) -> Vec<u8> {
     });
     for route in routes {
         document["paths"][route.path][route.method] = route.operation();
-        for (status, errors) in route.errors() {
-            document["components"]["responses"][route.error_name(status)] = route.error(&errors);
+        for (status, errors) in route.errors_by_status() {
+            document["components"]["responses"][route.error_component_name(status)] =
+                route.error_component(&errors);
         }
     }
     if let Some(paths) = document["paths"].as_object_mut() {
@@ -419,25 +459,24 @@ pub fn document(routes: &[Route], admin: Value) -> Vec<u8> {
     }
 
     let schemes = &mut document["components"]["securitySchemes"];
-    for note in SIGNATURE {
-        schemes[note.field] =
-            json!({"type": "apiKey", "in": "header", "name": note.field, "description": note.text});
+    for field_doc in SIGNATURE_HEADER_DOCS {
+        schemes[field_doc.path] = json!({"type": "apiKey", "in": "header", "name": field_doc.path, "description": field_doc.description});
     }
-    schemes[KEY] = bearer("An API key (`izar keys create`).");
-    schemes[METRICS_TOKEN] = bearer("The token for metrics.");
+    schemes[API_KEY_SECURITY_SCHEME] = bearer_scheme("An API key (`izar keys create`).");
+    schemes[METRICS_SECURITY_SCHEME] = bearer_scheme("The token for metrics.");
 
-    merge(&mut document, admin);
+    merge_json(&mut document, admin);
     document.to_string().into()
 }
 
-fn merge(into: &mut Value, more: Value) {
-    match more {
-        Value::Object(fields) if into.is_object() => {
+fn merge_json(target: &mut Value, source: Value) {
+    match source {
+        Value::Object(fields) if target.is_object() => {
             for (name, field) in fields {
-                merge(&mut into[name], field);
+                merge_json(&mut target[name], field);
             }
         }
-        _ => *into = more,
+        _ => *target = source,
     }
 }
 
@@ -447,10 +486,10 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::routes::{DIALECTS, documented};
+    use crate::routes::{DIALECTS, route_docs};
 
     fn written() -> Value {
-        serde_json::from_slice(&document(&documented(), json!({}))).unwrap()
+        serde_json::from_slice(&write_document(&route_docs(), json!({}))).unwrap()
     }
 
     /// The paths in the sources of the gateway. Those of the form `/v1/models/` are only prefixes.
@@ -524,8 +563,8 @@ mod tests {
     #[test]
     fn answers_may_repeat_what_a_request_sets() {
         let document = written();
-        let answer =
-            &document["paths"]["/v1/responses"]["post"]["responses"]["200"]["content"][JSON];
+        let answer = &document["paths"]["/v1/responses"]["post"]["responses"]["200"]["content"]
+            [JSON_MEDIA_TYPE];
         let limit = &answer["schema"]["properties"]["max_output_tokens"]["type"];
         assert_eq!(*limit, json!(["integer", "null"]));
     }
@@ -536,7 +575,8 @@ mod tests {
         let document = written();
         let mut checked = 0;
         for dialect in DIALECTS {
-            let body = &document["paths"][dialect.route()]["post"]["requestBody"]["content"][JSON];
+            let body = &document["paths"][dialect.route()]["post"]["requestBody"]["content"]
+                [JSON_MEDIA_TYPE];
             let mut request = body["example"].clone();
             if dialect.route().ends_with("chat/completions") {
                 request["logprobs"] = true.into();
@@ -547,7 +587,7 @@ mod tests {
                     true => (value as i64).into(),
                     false => value.into(),
                 };
-                let error = dialect.parse(request.to_string().as_bytes()).err();
+                let error = dialect.parse_request(request.to_string().as_bytes()).err();
                 error.is_some_and(|error| error.field() == Some(field))
             };
             for (field, schema) in body["schema"]["properties"].as_object().unwrap() {

@@ -9,47 +9,47 @@ use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, head
 use axum::routing::{get, post};
 use axum::{Extension, Router};
 use bytes::Bytes;
-use izar_cluster::metrics::Metrics;
-use izar_common::vitals;
-use izar_gateway::access::Access;
-use izar_gateway::dialect::Dialect;
-use izar_gateway::request::{self, Endpoint};
-use izar_gateway::response::typed;
+use izar_cluster::metrics::ControllerMetrics;
+use izar_common::watchdog;
+use izar_gateway::access::HttpAccessRules;
+use izar_gateway::dialect::ApiDialect;
+use izar_gateway::request::{self, ApiEndpoint};
+use izar_gateway::response::typed_response;
 use izar_gateway::{Gateway, front, headers};
 use izar_inference::error::Error;
-use izar_inference::health::Health;
-use izar_inference::keys::Keys;
-use izar_inference::request_context::Label;
-use izar_inference::{Handles, auth};
-use izar_state::access::policy::Operation;
+use izar_inference::health::ControllerHealth;
+use izar_inference::keys::KeyAuthenticator;
+use izar_inference::request_context::RequestMetricLabels;
+use izar_inference::{InferenceHandles, auth};
+use izar_state::access::policy::ApiOperation;
 use serde_json::Value;
 
-use crate::{Parts, anthropic, ollama, openai, openapi, signed, spans};
+use crate::{ApiServerDeps, anthropic, ollama, openai, openapi, signed, spans};
 
 /// How long `/readyz` tries to catch up before it checks a key. A controller that lags must still be
 /// able to say so.
-const READYZ_CATCH_UP: Duration = Duration::from_secs(1);
+const READYZ_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Every dialect that clients can speak.
-pub static DIALECTS: &[&dyn Dialect] = &[
-    &openai::Chat,
-    &openai::Completions,
-    &openai::Responses,
-    &anthropic::Messages,
-    &ollama::Chat,
-    &ollama::Generate,
-    &signed::Chat,
+pub static DIALECTS: &[&dyn ApiDialect] = &[
+    &openai::OpenAiChatDialect,
+    &openai::OpenAiCompletionsDialect,
+    &openai::ResponsesDialect,
+    &anthropic::AnthropicDialect,
+    &ollama::OllamaChatDialect,
+    &ollama::OllamaGenerateDialect,
+    &signed::SignedChatDialect,
 ];
 
-/// Gives each group of routes the handles that it needs.
-pub fn router(handles: &Handles, parts: &Parts) -> Router {
-    let Parts {
+/// Builds the router, and gives each group of routes the dependencies that it needs.
+pub fn router(handles: &InferenceHandles, server_deps: &ApiServerDeps) -> Router {
+    let ApiServerDeps {
         gateway,
         access,
         traces,
         ..
-    } = parts;
-    let signed = Arc::new(signed::Handles {
+    } = server_deps;
+    let signed_deps = Arc::new(signed::SignedRouteDeps {
         contexts: handles.contexts.clone(),
         items: handles.items.clone(),
         models: handles.models.clone(),
@@ -57,117 +57,125 @@ pub fn router(handles: &Handles, parts: &Parts) -> Router {
         budget: handles.budget.clone(),
     });
     let readyz = get(readyz).with_state((handles.keys.clone(), handles.health.clone()));
-    let metrics = get(metrics).layer(Extension((access.clone(), parts.metrics.clone())));
-    let admin_document = parts.admin_document;
+    let metrics = get(metrics).layer(Extension((access.clone(), server_deps.metrics.clone())));
+    let admin_document = server_deps.admin_document;
     let mut router = Router::new()
-        .route("/healthz", get(health))
+        .route("/healthz", get(healthz))
         // The path that vLLM uses. Some load generators check it first.
-        .route("/health", get(health))
+        .route("/health", get(healthz))
         .route("/readyz", readyz)
         .route("/metrics", metrics)
-        .route("/openapi.json", get(move || document(admin_document)))
-        .route("/v1/streams/{id}", get(request::resume))
         .route(
-            anthropic::count::ROUTE,
+            "/openapi.json",
+            get(move || serve_openapi_document(admin_document)),
+        )
+        .route("/v1/streams/{id}", get(request::resume_stream))
+        .route(
+            anthropic::count::COUNT_TOKENS_ROUTE,
             post(
-                Endpoint::new(
-                    &anthropic::Messages,
-                    Operation::Chat,
+                ApiEndpoint::new(
+                    &anthropic::AnthropicDialect,
+                    ApiOperation::Chat,
                     &handles.inference,
-                    anthropic::count::count,
+                    anthropic::count::count_tokens,
                 )
-                .for_images()
-                .available()
-                .counted(),
+                .accepting_images()
+                .available_without_quorum()
+                .rate_limited(),
             ),
         )
-        .merge(openai::routes(handles, parts))
+        .merge(openai::routes(handles, server_deps))
         .merge(ollama::routes(handles))
-        .merge(signed::routes(signed));
+        .merge(signed::routes(signed_deps));
     for dialect in DIALECTS.iter().copied() {
-        router = router.route(dialect.route(), post(Endpoint::of(dialect)));
+        router = router.route(dialect.route(), post(ApiEndpoint::for_dialect(dialect)));
     }
-    let mut router = complete(router.with_state(gateway.clone()));
-    if traces.is_on() {
+    let mut router = with_fallbacks(router.with_state(gateway.clone()));
+    if traces.is_enabled() {
         router = router.layer(axum::middleware::from_fn_with_state(
             (handles.turns.clone(), traces.clone()),
-            spans::follow,
+            spans::trace_request,
         ));
     }
     // The outermost layer, so that browsers can also read errors.
-    match access.cors() {
+    match access.api_cors_layer() {
         Some(cors) => router.layer(cors),
         None => router,
     }
 }
 
 /// Finds the dialect that takes requests at a path.
-pub fn dialect_at(route: &str) -> Option<&'static dyn Dialect> {
+pub fn dialect_at(route: &str) -> Option<&'static dyn ApiDialect> {
     let mut dialects = DIALECTS.iter().copied();
     dialects.find(|dialect| dialect.route() == route)
 }
 
 /// The labels of a path in metrics.
-pub fn label(path: &str) -> Label {
+pub fn metric_label(path: &str) -> RequestMetricLabels {
     if let Some(dialect) = dialect_at(path) {
-        return Label {
+        return RequestMetricLabels {
             dialect: dialect.name(),
             route: dialect.route(),
         };
     }
-    if let Some(route) = openai::route(path) {
-        let dialect = openai::NAME;
-        return Label { dialect, route };
+    if let Some(route) = openai::route_label(path) {
+        let dialect = openai::OPENAI_API_NAME;
+        return RequestMetricLabels { dialect, route };
     }
-    if let Some(route) = signed::route(path) {
-        let dialect = signed::NAME;
-        return Label { dialect, route };
+    if let Some(route) = signed::route_label(path) {
+        let dialect = signed::DIALECT_LABEL;
+        return RequestMetricLabels { dialect, route };
     }
-    if let Some(route) = ollama::route(path) {
-        let dialect = ollama::NAME;
-        return Label { dialect, route };
+    if let Some(route) = ollama::route_label(path) {
+        let dialect = ollama::OLLAMA_API_NAME;
+        return RequestMetricLabels { dialect, route };
     }
     let (dialect, route) = match path {
-        anthropic::count::ROUTE => (anthropic::NAME, anthropic::count::ROUTE),
-        path if path.starts_with("/v1/models/") => (openai::NAME, "/v1/models/{id}"),
-        path if path.starts_with("/v1/responses/") => (openai::NAME, "/v1/responses/{id}"),
+        anthropic::count::COUNT_TOKENS_ROUTE => (
+            anthropic::ANTHROPIC_API_NAME,
+            anthropic::count::COUNT_TOKENS_ROUTE,
+        ),
+        path if path.starts_with("/v1/models/") => (openai::OPENAI_API_NAME, "/v1/models/{id}"),
+        path if path.starts_with("/v1/responses/") => {
+            (openai::OPENAI_API_NAME, "/v1/responses/{id}")
+        }
         path if path.starts_with("/admin/") => ("none", "admin"),
-        path if path.starts_with("/v1/streams/") => (openai::NAME, "/v1/streams/{id}"),
-        path if path.starts_with("/v1/") => (openai::NAME, "other"),
+        path if path.starts_with("/v1/streams/") => (openai::OPENAI_API_NAME, "/v1/streams/{id}"),
+        path if path.starts_with("/v1/") => (openai::OPENAI_API_NAME, "other"),
         "/healthz" | "/health" => ("none", "/healthz"),
         "/readyz" => ("none", "/readyz"),
         "/metrics" => ("none", "/metrics"),
         "/openapi.json" => ("none", "/openapi.json"),
         _ => ("none", "other"),
     };
-    Label { dialect, route }
+    RequestMetricLabels { dialect, route }
 }
 
 /// Writes an error in the dialect of a route.
-pub fn refuse(label: Label, error: &Error) -> Response<Body> {
+pub fn dialect_error_response(metric_labels: RequestMetricLabels, error: &Error) -> Response<Body> {
     match DIALECTS
         .iter()
-        .find(|dialect| dialect.name() == label.dialect)
+        .find(|dialect| dialect.name() == metric_labels.dialect)
     {
-        Some(dialect) => dialect.error(error, false),
+        Some(dialect) => dialect.error_response(error, false),
         None => write_error(error),
     }
 }
 
-/// Like [`refuse`], but also for the admin API, whose clients expect `error` to be a text.
-pub fn refuse_at_front(label: Label, error: &Error) -> Response<Body> {
-    let mut response = refuse(label, error);
-    if label.route == "admin" {
+/// Like [`dialect_error_response`], but also for the admin API, whose clients expect `error` to be a string.
+pub fn front_error_response(metric_labels: RequestMetricLabels, error: &Error) -> Response<Body> {
+    let mut response = dialect_error_response(metric_labels, error);
+    if metric_labels.route == "admin" {
         let body = serde_json::json!({ "error": error.to_string() });
         *response.body_mut() = body.to_string().into();
     }
     response
 }
 
-/// Answers paths and methods that have no route.
-pub fn complete(router: Router) -> Router {
+/// Adds error responses for paths and methods that have no route.
+pub fn with_fallbacks(router: Router) -> Router {
     let shorten = |uri: &Uri| uri.path().chars().take(200).collect();
-    let refuse = |uri: &Uri, error: &Error| refuse(label(uri.path()), error);
+    let refuse = |uri: &Uri, error: &Error| dialect_error_response(metric_label(uri.path()), error);
     router
         .fallback(move |method: Method, uri: Uri| async move {
             refuse(
@@ -191,12 +199,12 @@ pub fn complete(router: Router) -> Router {
 
 /// Writes an error that belongs to no dialect, in the form that most clients know.
 pub fn write_error(error: &Error) -> Response<Body> {
-    openai::error::response(error, error.row().repeatable)
+    openai::error::to_response(error, error.http_spec().is_retryable)
 }
 
-/// Fails only for what a restart may mend, so never because of a missing quorum or model.
-async fn health() -> (StatusCode, String) {
-    let hanging = vitals::hanging();
+/// Handles `/healthz`. It fails only for what a restart may fix, so never because of a missing quorum or model.
+async fn healthz() -> (StatusCode, String) {
+    let hanging = watchdog::hanging_loops();
     if hanging.is_empty() {
         return (StatusCode::OK, "ok\n".into());
     }
@@ -207,29 +215,32 @@ async fn health() -> (StatusCode, String) {
 /// Without an API key, only the status is returned, which is enough for load balancers. With a key,
 /// the body lists the deployments and what is missing.
 async fn readyz(
-    State((keys, health)): State<(Arc<Keys>, Arc<Health>)>,
+    State((keys, health)): State<(Arc<KeyAuthenticator>, Arc<ControllerHealth>)>,
     request: Request,
 ) -> Response<Body> {
     let mut is_unconfirmed = false;
-    if headers::bearer(request.headers()).is_ok() {
+    if headers::bearer_token(request.headers()).is_ok() {
         let was_starting = keys.is_starting();
-        let caught_up = tokio::time::timeout(READYZ_CATCH_UP, keys.catch_up()).await;
+        let caught_up = tokio::time::timeout(READYZ_CATCH_UP_TIMEOUT, keys.catch_up()).await;
         is_unconfirmed = was_starting && !matches!(caught_up, Ok(Ok(_)));
     }
     let readiness = health.readiness();
-    let ctx = front::context(request.extensions());
-    let caller = headers::bearer(request.headers()).and_then(|secret| keys.authenticate(secret));
+    let ctx = front::request_context(request.extensions());
+    let caller =
+        headers::bearer_token(request.headers()).and_then(|secret| keys.authenticate(secret));
     // The body names every deployment.
-    let sees_all = |caller: auth::Caller| {
-        caller.check_in(Operation::Models, &ctx).is_ok()
+    let may_see_all_models = |caller: auth::ApiCaller| {
+        caller
+            .check_request_scopes(ApiOperation::Models, &ctx)
+            .is_ok()
             && (!is_unconfirmed || caller.project.available)
             && caller
                 .policies()
                 .iter()
                 .all(|policy| policy.models.is_none())
     };
-    let mut response = match caller.is_ok_and(sees_all) {
-        true => typed(
+    let mut response = match caller.is_ok_and(may_see_all_models) {
+        true => typed_response(
             "application/json",
             serde_json::to_vec(&readiness).expect("strings are JSON"),
         ),
@@ -246,31 +257,32 @@ async fn readyz(
 
 async fn metrics(
     State(gateway): State<Gateway>,
-    Extension((access, metrics)): Extension<(Access, Arc<Metrics>)>,
+    Extension((access, metrics)): Extension<(HttpAccessRules, Arc<ControllerMetrics>)>,
     headers: HeaderMap,
 ) -> Response<Body> {
-    if let Err(error) = access.check_metrics(&headers) {
+    if let Err(error) = access.check_metrics_token(&headers) {
         return gateway.refuse(&error);
     }
-    typed(
+    typed_response(
         "text/plain; version=0.0.4; charset=utf-8",
         metrics.render().into_bytes(),
     )
 }
 
 /// Describes the API to programs. Needs no key, because it is the same everywhere.
-async fn document(admin: fn() -> Value) -> Response<Body> {
-    static DOCUMENT: OnceLock<Bytes> = OnceLock::new();
-    let document = DOCUMENT.get_or_init(|| openapi::document(&documented(), admin()).into());
-    typed("application/json", document.clone())
+async fn serve_openapi_document(admin: fn() -> Value) -> Response<Body> {
+    static OPENAPI_DOCUMENT: OnceLock<Bytes> = OnceLock::new();
+    let document =
+        OPENAPI_DOCUMENT.get_or_init(|| openapi::write_document(&route_docs(), admin()).into());
+    typed_response("application/json", document.clone())
 }
 
 /// Every route, for `/openapi.json`.
-pub fn documented() -> Vec<openapi::Route> {
-    let mut routes = openapi::operating(write_error);
+pub fn route_docs() -> Vec<openapi::RouteDoc> {
+    let mut routes = openapi::operational_routes(write_error);
     routes.extend(openai::documented());
     routes.extend(anthropic::documented());
     routes.extend(ollama::documented());
-    routes.extend(signed::documented());
+    routes.extend(signed::route_docs());
     routes
 }

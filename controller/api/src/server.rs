@@ -4,21 +4,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use izar_cluster::metrics::Metrics;
-use izar_cluster::traces::Traces;
+use izar_cluster::metrics::ControllerMetrics;
+use izar_cluster::traces::RequestTracer;
 use izar_common::tasks;
 use izar_config::api::proxies::TrustedProxies;
 use izar_gateway::Gateway;
-use izar_gateway::access::Access;
-use izar_gateway::front::Front;
-use izar_inference::health::Health;
-use izar_inference::turns::Turns;
-use izar_inference::{Handles, Inference};
-use izar_services::batches::Batches;
-use izar_services::file_tags::FileTags;
-use izar_services::knowledge::Knowledge;
+use izar_gateway::access::HttpAccessRules;
+use izar_gateway::front::FrontMiddleware;
+use izar_inference::health::ControllerHealth;
+use izar_inference::turns::TurnLookup;
+use izar_inference::{InferenceHandles, InferenceService};
+use izar_services::batches::BatchService;
+use izar_services::file_tags::FileTagger;
+use izar_services::knowledge::KnowledgeService;
 use izar_services::speech::Transcriber;
-use izar_services::tuning::Tuning;
+use izar_services::tuning::TuningService;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -26,185 +26,190 @@ use tokio_rustls::rustls::ServerConfig;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::listener::{Acceptor, Listener};
-use crate::routes::{label, refuse_at_front, router};
+use crate::listener::{ConnectionAcceptor, HttpListener};
+use crate::routes::{front_error_response, metric_label, router};
 
 /// When the daemon stops, turns that are still running are interrupted. This is the time to send
 /// their clients an error and to record how they ended.
-const LAST_WORDS: Duration = Duration::from_millis(1500);
+const INTERRUPT_GRACE_PERIOD: Duration = Duration::from_millis(1500);
 
-/// What the routes need besides the handles of the inference API.
-pub struct Parts {
+/// What the server is built from, besides the `InferenceHandles`.
+pub struct ApiServerDeps {
     pub gateway: Gateway,
-    pub access: Access,
+    pub access: HttpAccessRules,
     pub proxies: TrustedProxies,
-    pub traces: Traces,
+    pub traces: RequestTracer,
     /// Writes the admin API's part of `/openapi.json`.
     pub admin_document: fn() -> serde_json::Value,
-    pub metrics: Arc<Metrics>,
-    pub tags: Arc<FileTags>,
-    pub knowledge: Knowledge,
-    pub tuning: Arc<Tuning>,
+    pub metrics: Arc<ControllerMetrics>,
+    pub tags: Arc<FileTagger>,
+    pub knowledge: KnowledgeService,
+    pub tuning: Arc<TuningService>,
     pub transcriber: Arc<Transcriber>,
-    pub batches: Arc<Batches>,
+    pub batches: Arc<BatchService>,
 }
 
 /// The API of one controller.
-pub struct Server {
-    access: Access,
+pub struct ApiServer {
+    access: HttpAccessRules,
     proxies: TrustedProxies,
-    inference: Arc<Inference>,
-    health: Arc<Health>,
-    turns: Arc<Turns>,
-    kill: CancellationToken,
-    front: Front,
+    inference: Arc<InferenceService>,
+    health: Arc<ControllerHealth>,
+    turns: Arc<TurnLookup>,
+    interrupt: CancellationToken,
+    front: FrontMiddleware,
 }
 
 /// A server that accepts connections.
 #[must_use = "a server that is not drained loses its answers"]
-pub struct Listening {
-    server: Server,
-    acceptor: Arc<Acceptor>,
-    accepting: TaskTracker,
-    dispatch: JoinHandle<()>,
+pub struct ListeningApiServer {
+    server: ApiServer,
+    acceptor: Arc<ConnectionAcceptor>,
+    listener_tasks: TaskTracker,
+    dispatch_task: JoinHandle<()>,
     /// Stops the listeners.
     stop: CancellationToken,
-    /// Ends the remaining connections, and `dispatch`.
+    /// Ends the remaining connections, and `dispatch_task`.
     abort: CancellationToken,
 }
 
 /// A server whose listeners were told to stop, while its last requests still run.
 #[must_use = "a server that is not finished loses its answers"]
-pub struct Closing {
-    listening: Listening,
+pub struct ClosingApiServer {
+    listening: ListeningApiServer,
     deadline: Instant,
 }
 
-impl Server {
-    pub fn new(handles: &Handles, parts: Parts) -> Self {
-        let front = Front {
-            router: router(handles, &parts),
-            label,
-            refuse: refuse_at_front,
+impl ApiServer {
+    pub fn new(handles: &InferenceHandles, server_deps: ApiServerDeps) -> Self {
+        let middleware = FrontMiddleware {
+            router: router(handles, &server_deps),
+            metric_labels_for: metric_label,
+            error_response: front_error_response,
             limits: handles.limits.clone(),
-            metrics: parts.metrics,
+            metrics: server_deps.metrics,
             tasks: handles.tasks.clone(),
         };
         Self {
-            access: parts.access,
-            proxies: parts.proxies,
+            access: server_deps.access,
+            proxies: server_deps.proxies,
             inference: handles.inference.clone(),
             health: handles.health.clone(),
             turns: handles.turns.clone(),
-            kill: handles.kill.clone(),
-            front,
+            interrupt: handles.interrupt.clone(),
+            front: middleware,
         }
     }
 
     /// Begins to serve the API, and the routes in `admin`.
     ///
-    /// It starts to accept connections once the controller can answer. Earlier ones wait in the
-    /// kernel's backlog; otherwise they would be refused because of agents that connect a moment
-    /// later. `shutdown` ends that wait.
+    /// The server starts to accept connections once the controller can answer. Earlier connections wait in the kernel's
+    /// backlog; otherwise their requests would be refused only because agents connect a moment later. `shutdown` ends
+    /// that wait.
     ///
     /// A plaintext listener on an address that other machines can reach is not served; this is
     /// logged as an error.
     pub async fn listen(
         mut self,
         https: Option<(TcpListener, Arc<ServerConfig>)>,
-        plain: Option<TcpListener>,
+        plaintext: Option<TcpListener>,
         admin: Router,
         shutdown: CancellationToken,
-    ) -> Listening {
-        let admin = admin.layer(self.access.admin_cors());
+    ) -> ListeningApiServer {
+        let admin = admin.layer(self.access.admin_cors_layer());
         self.front.router = self.front.router.merge(admin);
-        shutdown.run_until_cancelled(self.health.settle()).await;
+        shutdown
+            .run_until_cancelled(self.health.wait_for_startup())
+            .await;
         let (stop, abort) = (CancellationToken::new(), CancellationToken::new());
-        let acceptor = Acceptor::new(
+        let acceptor = ConnectionAcceptor::new(
             self.front.clone(),
             self.proxies.clone(),
-            self.health.draining(),
+            self.health.watch_draining(),
             stop.clone(),
             abort.clone(),
         );
-        let accepting = TaskTracker::new();
+        let listener_tasks = TaskTracker::new();
         if let Some((socket, config)) = https {
-            accepting.spawn(tasks::vital(
+            listener_tasks.spawn(tasks::vital(
                 "https-listener",
-                acceptor.clone().accept(Listener::https(socket, config)),
+                acceptor
+                    .clone()
+                    .accept_connections(HttpListener::https(socket, config)),
             ));
         }
-        match plain.map(Listener::plain) {
+        match plaintext.map(HttpListener::plain) {
             None => {}
-            Some(Ok(Ok(listener))) => drop(accepting.spawn(tasks::vital(
+            Some(Ok(Ok(listener))) => drop(listener_tasks.spawn(tasks::vital(
                 "plaintext-listener",
-                acceptor.clone().accept(listener),
+                acceptor.clone().accept_connections(listener),
             ))),
             Some(Ok(Err(refused))) => log::error!(refused:%; "not serving the plaintext listener"),
             Some(Err(error)) => {
                 log::error!(error:%; "cannot read the address of the plaintext listener")
             }
         }
-        let dispatch = self.inference.clone().dispatch();
-        let dispatch = tokio::spawn(tasks::vital(
+        let dispatch_task = self.inference.clone().run_background_loops();
+        let dispatch_task = tokio::spawn(tasks::vital(
             "dispatch",
-            abort.clone().run_until_cancelled_owned(dispatch),
+            abort.clone().run_until_cancelled_owned(dispatch_task),
         ));
-        Listening {
+        ListeningApiServer {
             server: self,
             acceptor,
-            accepting,
-            dispatch,
+            listener_tasks,
+            dispatch_task,
             stop,
             abort,
         }
     }
 }
 
-impl Listening {
+impl ListeningApiServer {
     /// Gives clients `limits.drain_ms` to move to another controller, and then stops the listeners.
-    pub async fn drain(self) -> Closing {
+    pub async fn drain(self) -> ClosingApiServer {
         let limits = &self.server.front.limits;
-        let deadline = Instant::now() + limits.shutdown();
-        self.server.health.drain(true);
-        let _ = tokio::time::timeout(limits.drain(), self.acceptor.ended()).await;
+        let deadline = Instant::now() + limits.shutdown_timeout();
+        self.server.health.set_draining(true);
+        let _ =
+            tokio::time::timeout(limits.drain_period(), self.acceptor.wait_for_connections()).await;
         self.stop.cancel();
-        Closing {
+        ClosingApiServer {
             listening: self,
             deadline,
         }
     }
 }
 
-impl Closing {
-    /// Lets running requests finish, until `limits.shutdown_ms` after the drain began. Then the remaining
-    /// turns are interrupted, their clients get an error, and their ends are recorded, for which there is
-    /// `LAST_WORDS`. Whatever else begins turns must have ended before this is called.
+impl ClosingApiServer {
+    /// Lets running requests finish, until `limits.shutdown_ms` after the drain began. Then the remaining turns are
+    /// interrupted, their clients get an error, and their ends are recorded, all within `INTERRUPT_GRACE_PERIOD`.
+    /// Whatever else begins turns must have ended before this is called.
     pub async fn finish(self) {
-        let Listening {
+        let ListeningApiServer {
             server,
             acceptor,
-            accepting,
-            dispatch,
+            listener_tasks,
+            dispatch_task,
             abort,
             ..
         } = self.listening;
-        accepting.close();
-        accepting.wait().await;
-        let ended = || async {
-            acceptor.ended().await;
+        listener_tasks.close();
+        listener_tasks.wait().await;
+        let wait_until_idle = || async {
+            acceptor.wait_for_connections().await;
             server.front.tasks.close();
             server.front.tasks.wait().await;
         };
-        if tokio::time::timeout_at(self.deadline, ended())
+        if tokio::time::timeout_at(self.deadline, wait_until_idle())
             .await
             .is_err()
         {
-            log::warn!(running = server.turns.running().len(); "interrupting requests that are still running");
-            server.kill.cancel();
-            let _ = tokio::time::timeout(LAST_WORDS, ended()).await;
+            log::warn!(running = server.turns.list_running().len(); "interrupting requests that are still running");
+            server.interrupt.cancel();
+            let _ = tokio::time::timeout(INTERRUPT_GRACE_PERIOD, wait_until_idle()).await;
         }
         abort.cancel();
-        let _ = dispatch.await;
+        let _ = dispatch_task.await;
     }
 }

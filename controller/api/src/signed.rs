@@ -1,8 +1,8 @@
-//! The signed API under `/api/v1`: requests carry a signature instead of a key, and every answer has
-//! the form `{"code", "message", "data"}`.
+//! The signed API under `/api/v1`: requests carry an HMAC signature instead of a key, and every response has the form
+//! `{"code", "message", "data"}`.
 //!
-//! `chat` is its dialect. The other routes are here. Each of them must use up its request's nonce,
-//! either by opening a turn or through [`plain`].
+//! `chat` is its dialect. The other routes are here. Each of them must use up its request's nonce, either by opening a
+//! turn or through [`endpoint_without_turn`].
 
 use std::sync::Arc;
 
@@ -11,179 +11,225 @@ use axum::body::Body;
 use axum::http::{Response, header};
 use axum::routing::{get, post};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use izar_common::chat::INPUTS;
+use izar_common::chat::MAX_EMBEDDING_INPUTS;
 use izar_common::id::ContextId;
 use izar_documents::image::check_start;
-use izar_gateway::request::vectors::{self, Asked};
-use izar_gateway::request::{Endpoint, Taken, query};
-use izar_gateway::response::{status_code, typed};
+use izar_gateway::request::vectors::{self, VectorRequest};
+use izar_gateway::request::{ApiEndpoint, AuthorizedRequest, parse_query};
+use izar_gateway::response::{status_code, typed_response};
 use izar_gateway::{Gateway, body};
-use izar_inference::admit::images::{attachments, item_id};
-use izar_inference::admit::inputs::{Cut, Inputs};
-use izar_inference::aside::at_length;
-use izar_inference::budget::Budget;
-use izar_inference::contexts::{Contexts, Past};
+use izar_inference::admit::embedding_inputs::{EmbeddingRequest, InputTruncation};
+use izar_inference::admit::images::{all_attachments, attachment_item_id};
+use izar_inference::budget::ResourceBudget;
+use izar_inference::contexts::{ContextStore, PastTurn};
 use izar_inference::error::Error;
 use izar_inference::input::Prompt;
-use izar_inference::items::Items;
-use izar_inference::memory::{BODY_COPIES, Charge};
-use izar_inference::models::{self, Models, Wanted};
-use izar_inference::output::Head;
-use izar_inference::quota::Quotas;
-use izar_state::access::policy::Operation;
+use izar_inference::items::ItemStore;
+use izar_inference::memory::{BODY_COPIES_IN_MEMORY, MemoryReservation};
+use izar_inference::models::{self, ModelResolver, ModelTask};
+use izar_inference::offload::offload_if_large;
+use izar_inference::output::AnswerMetadata;
+use izar_inference::quota::QuotaAccounting;
+use izar_state::access::policy::ApiOperation;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::content::Content;
-use crate::user_field::UserField;
-pub use chat::Chat;
-pub use document::documented;
+use crate::content::TextOrParts;
+use crate::user_field::EndUserField;
+pub use chat::SignedChatDialect;
+pub use document::route_docs;
 
 mod chat;
 mod document;
 
 /// The name of this API in metrics.
-pub const NAME: &str = "signed";
+pub const DIALECT_LABEL: &str = "signed";
 
-const EMBEDDINGS: &str = "/api/v1/embeddings";
-const MODELS: &str = "/api/v1/models";
-const USAGE: &str = "/api/v1/usage";
-const CONTEXTS: &str = "/api/v1/contexts";
-const CONTEXT: &str = "/api/v1/contexts/{id}";
+const EMBEDDINGS_ROUTE: &str = "/api/v1/embeddings";
+const MODELS_ROUTE: &str = "/api/v1/models";
+const USAGE_ROUTE: &str = "/api/v1/usage";
+const CONTEXT_LIST_ROUTE: &str = "/api/v1/contexts";
+const CONTEXT_BY_ID_ROUTE: &str = "/api/v1/contexts/{id}";
 
-/// What these routes may use.
-pub struct Handles {
-    pub contexts: Arc<Contexts>,
-    pub items: Arc<Items>,
-    pub models: Arc<Models>,
-    pub quotas: Arc<Quotas>,
-    pub budget: Arc<Budget>,
+/// The dependencies of the signed API's routes.
+pub struct SignedRouteDeps {
+    pub contexts: Arc<ContextStore>,
+    pub items: Arc<ItemStore>,
+    pub models: Arc<ModelResolver>,
+    pub quotas: Arc<QuotaAccounting>,
+    pub budget: Arc<ResourceBudget>,
 }
 
 #[derive(Serialize)]
-struct Envelope<'a, T> {
+struct SignedApiEnvelope<'a, T> {
     code: u32,
     message: &'a str,
     data: T,
 }
 
 /// The route of a path in metrics, if the path belongs to this API.
-pub fn route(path: &str) -> Option<&'static str> {
+pub fn route_label(path: &str) -> Option<&'static str> {
     if path.strip_prefix("/api/v1/")?.starts_with("contexts/") {
-        return Some(CONTEXT);
+        return Some(CONTEXT_BY_ID_ROUTE);
     }
-    let mut routes = [EMBEDDINGS, MODELS, USAGE, CONTEXTS].into_iter();
+    let mut routes = [
+        EMBEDDINGS_ROUTE,
+        MODELS_ROUTE,
+        USAGE_ROUTE,
+        CONTEXT_LIST_ROUTE,
+    ]
+    .into_iter();
     Some(routes.find(|route| *route == path).unwrap_or("other"))
 }
 
-/// The routes that do not answer with text.
-pub fn routes(handles: Arc<Handles>) -> Router<Gateway> {
-    let embed = |gateway, taken| vectors::answer(gateway, taken, embeddings);
+/// The routes that do not generate text.
+pub fn routes(deps: Arc<SignedRouteDeps>) -> Router<Gateway> {
+    let embed = |gateway, request| vectors::respond(gateway, request, parse_embeddings_request);
     Router::new()
         .route(
-            EMBEDDINGS,
-            post(Endpoint::on_gateway(&Chat, Operation::Embeddings, embed).opens_turn()),
-        )
-        .route(MODELS, get(plain(&handles, Operation::Models, list_models)))
-        .route(USAGE, get(plain(&handles, Operation::Usage, usage)))
-        .route(
-            CONTEXTS,
-            get(plain(&handles, Operation::Chat, list_contexts)),
+            EMBEDDINGS_ROUTE,
+            post(
+                ApiEndpoint::with_gateway(&SignedChatDialect, ApiOperation::Embeddings, embed)
+                    .confirmed_by_turn_commit(),
+            ),
         )
         .route(
-            CONTEXT,
-            get(plain(&handles, Operation::Chat, export_context)).delete(plain(
-                &handles,
-                Operation::Chat,
+            MODELS_ROUTE,
+            get(endpoint_without_turn(
+                &deps,
+                ApiOperation::Models,
+                list_models,
+            )),
+        )
+        .route(
+            USAGE_ROUTE,
+            get(endpoint_without_turn(&deps, ApiOperation::Usage, usage)),
+        )
+        .route(
+            CONTEXT_LIST_ROUTE,
+            get(endpoint_without_turn(
+                &deps,
+                ApiOperation::Chat,
+                list_contexts,
+            )),
+        )
+        .route(
+            CONTEXT_BY_ID_ROUTE,
+            get(endpoint_without_turn(
+                &deps,
+                ApiOperation::Chat,
+                export_context,
+            ))
+            .delete(endpoint_without_turn(
+                &deps,
+                ApiOperation::Chat,
                 delete_context,
             )),
         )
 }
 
-/// A route that opens no turn. `data` returns that part of its answer.
-fn plain<F>(
-    handles: &Arc<Handles>,
-    operation: Operation,
-    data: fn(Arc<Handles>, Taken) -> F,
-) -> Endpoint
+/// An endpoint that opens no turn. `handler` returns the `data` field of its response.
+fn endpoint_without_turn<F>(
+    deps: &Arc<SignedRouteDeps>,
+    operation: ApiOperation,
+    handler: fn(Arc<SignedRouteDeps>, AuthorizedRequest) -> F,
+) -> ApiEndpoint
 where
     F: Future<Output = Result<Value, Error>> + Send + 'static,
 {
-    Endpoint::new(
-        &Chat,
+    ApiEndpoint::new(
+        &SignedChatDialect,
         operation,
-        handles,
-        move |handles, mut taken| async move {
-            handles.quotas.count_request(&mut taken.caller).await?;
-            Ok(typed("application/json", ok(data(handles, taken).await?)))
+        deps,
+        move |deps, mut request| async move {
+            deps.quotas.count_request(&mut request.caller).await?;
+            Ok(typed_response(
+                "application/json",
+                success_json(handler(deps, request).await?),
+            ))
         },
     )
 }
 
-async fn list_models(handles: Arc<Handles>, taken: Taken) -> Result<Value, Error> {
-    let config = handles.models.config();
+async fn list_models(
+    deps: Arc<SignedRouteDeps>,
+    request: AuthorizedRequest,
+) -> Result<Value, Error> {
+    let config = deps.models.config();
     let mut listed = Vec::new();
-    for (name, deployment) in models::listed(&config, &taken.caller) {
+    for (name, deployment) in models::list_deployments(&config, &request.caller) {
         if let Some(model) = config.models.get(&deployment.revision) {
-            let length = models::context(model, deployment);
-            let reads = handles.models.modalities(deployment);
+            let context_length = models::context_len(model, deployment);
+            let modalities = deps.models.input_modalities(deployment);
             listed.push(
-                json!({"model_id": name, "context_length": length, "input_modalities": reads}),
+                json!({"model_id": name, "context_length": context_length, "input_modalities": modalities}),
             );
         }
     }
-    for (name, model) in handles.models.listed_hosted(&taken.caller) {
-        let (length, reads) = (model.settings.context, model.modalities());
-        listed.push(json!({"model_id": name, "context_length": length, "input_modalities": reads}));
+    for (name, model) in deps.models.list_hosted_routes(&request.caller) {
+        let (context_length, modalities) = (model.settings.context, model.modalities());
+        listed.push(json!({"model_id": name, "context_length": context_length, "input_modalities": modalities}));
     }
     Ok(json!({"models": listed}))
 }
 
-async fn usage(handles: Arc<Handles>, taken: Taken) -> Result<Value, Error> {
-    let report = handles
+async fn usage(deps: Arc<SignedRouteDeps>, request: AuthorizedRequest) -> Result<Value, Error> {
+    let report = deps
         .quotas
-        .usage(&taken.caller, query(&taken.head.uri)?)?;
+        .usage_report(&request.caller, parse_query(&request.http_head.uri)?)?;
     Ok(json!({"usage": report.lines, "incomplete": report.incomplete}))
 }
 
-async fn list_contexts(handles: Arc<Handles>, taken: Taken) -> Result<Value, Error> {
+async fn list_contexts(
+    deps: Arc<SignedRouteDeps>,
+    request: AuthorizedRequest,
+) -> Result<Value, Error> {
     #[derive(Deserialize)]
-    struct Page {
+    struct ContextListQuery {
         after: Option<String>,
     }
-    let Page { after } = query(&taken.head.uri)?;
+    let ContextListQuery { after } = parse_query(&request.http_head.uri)?;
     let after = after.map(|id| id.parse()).transpose();
     let after = after.map_err(|_| Error::invalid("after", "`after` must be a context id"))?;
-    let page = handles.contexts.list(&taken.caller, after).await?;
+    let page = deps.contexts.list(&request.caller, after).await?;
     Ok(json!(page))
 }
 
-async fn export_context(handles: Arc<Handles>, taken: Taken) -> Result<Value, Error> {
+async fn export_context(
+    deps: Arc<SignedRouteDeps>,
+    request: AuthorizedRequest,
+) -> Result<Value, Error> {
     #[derive(Deserialize)]
-    struct Wanted {
+    struct ContextExportQuery {
         image: Option<usize>,
     }
-    let (id, Wanted { image }) = (context_id(&taken)?, query(&taken.head.uri)?);
-    let chain = handles.contexts.chain(&taken.caller, id)?;
-    let mut memory = handles
+    let (id, ContextExportQuery { image }) = (
+        context_id_from_path(&request)?,
+        parse_query(&request.http_head.uri)?,
+    );
+    let chain = deps.contexts.find_chain(&request.caller, id)?;
+    let mut memory = deps
         .budget
-        .open(&taken.caller.tenant, &taken.caller.key.id);
-    let pasts = handles.contexts.read(&chain, &mut memory).await?;
+        .new_reservation(&request.caller.tenant, &request.caller.key.id);
+    let past_turns = deps.contexts.read_past_turns(&chain, &mut memory).await?;
     if let Some(number) = image {
-        let image = export_image(&handles, &taken, &pasts, number, memory).await?;
+        let image = export_image(&deps, &request, &past_turns, number, memory).await?;
         return Ok(json!({"context_id": id.to_string(), "image": image}));
     }
 
-    let (mut messages, mut numbers) = (Vec::new(), 0_usize..);
-    for (past, exchange) in pasts.into_iter().zip(&chain) {
-        for said in past.messages {
+    let (mut messages, mut image_numbers) = (Vec::new(), 0_usize..);
+    for (past, exchange) in past_turns.into_iter().zip(&chain) {
+        for stored_message in past.messages {
             let mut message = json!({
-                "role": said.role, "content": said.content,
+                "role": stored_message.role, "content": stored_message.content,
                 "request_id": past.turn, "parent_id": exchange.link.parent,
             });
-            if !said.attachments.is_empty() {
-                message["images"] = numbers.by_ref().take(said.attachments.len()).collect();
+            if !stored_message.attachments.is_empty() {
+                message["images"] = image_numbers
+                    .by_ref()
+                    .take(stored_message.attachments.len())
+                    .collect();
             }
             messages.push(message);
         }
@@ -191,40 +237,43 @@ async fn export_context(handles: Arc<Handles>, taken: Taken) -> Result<Value, Er
     Ok(json!({"context_id": id.to_string(), "messages": messages}))
 }
 
-/// One image of a context, as a data URL. All together might not fit into memory.
+/// One image of a context, as a data URL. All of its images together might not fit into memory.
 async fn export_image(
-    handles: &Handles,
-    taken: &Taken,
-    pasts: &[Past],
+    deps: &SignedRouteDeps,
+    request: &AuthorizedRequest,
+    past_turns: &[PastTurn],
     number: usize,
-    mut memory: Charge,
+    mut memory: MemoryReservation,
 ) -> Result<String, Error> {
-    let image = pasts
+    let image = past_turns
         .iter()
-        .flat_map(|past| attachments(&past.messages))
+        .flat_map(|past| all_attachments(&past.messages))
         .nth(number);
-    let id = image.and_then(item_id).ok_or_else(|| {
+    let id = image.and_then(attachment_item_id).ok_or_else(|| {
         Error::invalid(
             "image",
             "`image` must be a number from the `images` of a message",
         )
     })?;
-    let item = handles.items.find(&taken.caller.project.id, id, |_| true)?;
-    memory.reserve(BODY_COPIES * item.bytes as usize)?;
-    let file = handles.items.content(&item).await?;
+    let item = deps.items.find(&request.caller.project.id, id, |_| true)?;
+    memory.grow_for_file(BODY_COPIES_IN_MEMORY * item.bytes as usize)?;
+    let file = deps.items.read_content(&item).await?;
     let media_type = check_start(&file).unwrap_or("application/octet-stream");
-    let data = at_length(file.len(), || BASE64_STANDARD.encode(&file));
+    let data = offload_if_large(file.len(), || BASE64_STANDARD.encode(&file));
     Ok(format!("data:{media_type};base64,{data}"))
 }
 
-async fn delete_context(handles: Arc<Handles>, taken: Taken) -> Result<Value, Error> {
-    let id = context_id(&taken)?;
-    handles.contexts.erase(&taken.caller, id.0).await?;
+async fn delete_context(
+    deps: Arc<SignedRouteDeps>,
+    request: AuthorizedRequest,
+) -> Result<Value, Error> {
+    let id = context_id_from_path(&request)?;
+    deps.contexts.erase(&request.caller, id.0).await?;
     Ok(json!({"context_id": id.to_string(), "deleted": true}))
 }
 
-fn context_id(taken: &Taken) -> Result<ContextId, Error> {
-    let last = taken.head.uri.path().rsplit('/').next();
+fn context_id_from_path(request: &AuthorizedRequest) -> Result<ContextId, Error> {
+    let last = request.http_head.uri.path().rsplit('/').next();
     last.and_then(|id| id.parse().ok())
         .ok_or(Error::UnknownContext)
 }
@@ -234,62 +283,62 @@ fn context_id(taken: &Taken) -> Result<ContextId, Error> {
 struct EmbeddingFields {
     #[serde(alias = "model")]
     model_id: String,
-    input: Content<String>,
+    input: TextOrParts<String>,
     dimensions: Option<u32>,
-    user: Option<UserField>,
+    user: Option<EndUserField>,
     truncate_prompt_tokens: Option<i64>,
 }
 
-fn embeddings(json: &[u8]) -> Result<Asked, Error> {
+fn parse_embeddings_request(json: &[u8]) -> Result<VectorRequest, Error> {
     #[derive(Serialize)]
-    struct Data<'a> {
+    struct SignedEmbeddingsPayload<'a> {
         embeddings: Vec<Vec<f32>>,
         model_id: &'a str,
         usage: Value,
         request_id: String,
     }
 
-    let fields: EmbeddingFields = body::parse(json)?;
-    let user = fields.user.and_then(UserField::user);
+    let fields: EmbeddingFields = body::parse_json(json)?;
+    let user = fields.user.and_then(EndUserField::name_hash);
     let texts = match fields.input {
-        Content::Text(text) => vec![text],
-        Content::Parts(texts) => texts,
+        TextOrParts::Text(text) => vec![text],
+        TextOrParts::Parts(texts) => texts,
     };
-    if !(1..=INPUTS).contains(&texts.len()) || texts.iter().any(String::is_empty) {
-        let message = format!("`input` must contain 1 to {INPUTS} non-empty strings");
+    if !(1..=MAX_EMBEDDING_INPUTS).contains(&texts.len()) || texts.iter().any(String::is_empty) {
+        let message = format!("`input` must contain 1 to {MAX_EMBEDDING_INPUTS} non-empty strings");
         return Err(Error::invalid("input", message));
     }
-    let inputs = Inputs {
-        model: fields.model_id,
-        wanted: Wanted::Embeddings,
-        prompting: Default::default(),
-        shares: Default::default(),
+    let inputs = EmbeddingRequest {
+        model_name: fields.model_id,
+        task: ModelTask::Embeddings,
+        prefix: Default::default(),
+        pools: Default::default(),
         texts: texts.into_iter().map(Prompt::Text).collect(),
-        queries: 0,
-        field: Box::new(|at| format!("input[{at}]")),
-        cut: fields
+        query_count: 0,
+        field_of: Box::new(|at| format!("input[{at}]")),
+        truncation: fields
             .truncate_prompt_tokens
-            .map(|most| Cut::read(most.into()))
+            .map(|max_tokens| InputTruncation::parse(max_tokens.into()))
             .transpose()?,
         dimensions: fields.dimensions,
     };
-    let write = Box::new(|head: &Head, embeddings| {
-        ok(Data {
+    let write_response = Box::new(|metadata: &AnswerMetadata, embeddings| {
+        success_json(SignedEmbeddingsPayload {
             embeddings,
-            model_id: head.model.as_str(),
-            usage: json!({"prompt_tokens": head.prompt_tokens, "total_tokens": head.prompt_tokens}),
-            request_id: head.turn.to_string(),
+            model_id: metadata.model.as_str(),
+            usage: json!({"prompt_tokens": metadata.prompt_tokens, "total_tokens": metadata.prompt_tokens}),
+            request_id: metadata.turn.to_string(),
         })
     });
-    Ok(Asked {
+    Ok(VectorRequest {
         inputs,
-        write,
+        write_response,
         user,
     })
 }
 
-fn ok(data: impl Serialize) -> Vec<u8> {
-    let envelope = Envelope {
+fn success_json(data: impl Serialize) -> Vec<u8> {
+    let envelope = SignedApiEnvelope {
         code: 0,
         message: "ok",
         data,
@@ -298,12 +347,12 @@ fn ok(data: impl Serialize) -> Vec<u8> {
 }
 
 fn error_json(error: &Error) -> Vec<u8> {
-    let mut data = json!({"field": error.field(), "retry_after": error.row().retry_after_s});
-    if let Error::Skewed { now_ms } = error {
+    let mut data = json!({"field": error.field(), "retry_after": error.http_spec().retry_after_s});
+    if let Error::ClockSkew { now_ms } = error {
         data["server_time"] = (now_ms / 1000).into();
     }
-    let envelope = Envelope {
-        code: error.number().0,
+    let envelope = SignedApiEnvelope {
+        code: error.signed_api_code().0,
         message: &error.to_string(),
         data,
     };
@@ -311,9 +360,9 @@ fn error_json(error: &Error) -> Vec<u8> {
 }
 
 fn error_response(error: &Error) -> Response<Body> {
-    let mut response = typed("application/json", error_json(error));
-    *response.status_mut() = status_code(error.number().1);
-    if let Some(seconds) = error.row().retry_after_s {
+    let mut response = typed_response("application/json", error_json(error));
+    *response.status_mut() = status_code(error.signed_api_code().1);
+    if let Some(seconds) = error.http_spec().retry_after_s {
         response
             .headers_mut()
             .insert(header::RETRY_AFTER, seconds.into());

@@ -1,6 +1,6 @@
-//! Gives each API request a span, with a child for each phase: queue, prefill and decode.
+//! Gives each API request a tracing span, with a child for each phase: queue, prefill and decode.
 //!
-//! The phases are taken afterwards from the events that `izar explain` shows, so the path of a token
+//! The phases are derived afterwards from the events that `izar explain` shows, so the code that runs for each token
 //! knows nothing about tracing.
 
 use std::sync::Arc;
@@ -11,23 +11,23 @@ use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
 use http_body_util::BodyExt;
-use izar_admin_types::trace::{EventKind, Trace};
-use izar_cluster::traces::{self, Span, TRACEPARENT, Traces};
+use izar_admin_types::trace::{RequestTrace, TraceEventKind};
+use izar_cluster::traces::{self, RequestTraceSpan, RequestTracer, TRACEPARENT_HEADER};
 use izar_common::id::{NodeId, TurnId, WorkerId};
-use izar_common::key_text::redact;
-use izar_gateway::front::{REQUEST_ID, Streamed, context};
-use izar_inference::turns::Turns;
+use izar_common::secret_scan::redact;
+use izar_gateway::front::{REQUEST_ID_HEADER, StreamedResponseMarker, request_context};
+use izar_inference::turns::TurnLookup;
 
 /// Completes a span when the response is over, or the client has left.
-struct Ending {
-    span: Span,
-    turns: Arc<Turns>,
+struct RequestSpanGuard {
+    span: RequestTraceSpan,
+    turns: Arc<TurnLookup>,
     turn: TurnId,
 }
 
-/// A part of a request. Times are milliseconds since its start.
+/// A phase of a request. Times are milliseconds since the request's start.
 #[derive(Debug, PartialEq, Eq)]
-struct Phase {
+struct RequestPhase {
     name: &'static str,
     start_ms: u64,
     /// `None` if it lasted until the end.
@@ -35,49 +35,54 @@ struct Phase {
     attributes: Vec<(&'static str, String)>,
 }
 
-pub(super) async fn follow(
-    State((turns, traces)): State<(Arc<Turns>, Traces)>,
+pub(super) async fn trace_request(
+    State((turns, traces)): State<(Arc<TurnLookup>, RequestTracer)>,
     request: Request,
     next: Next,
 ) -> Response {
-    let (ctx, headers) = (context(request.extensions()), request.headers());
-    let (method, route) = (redact(request.method().as_str()), ctx.label.route);
-    let is_api = ctx.label.dialect != "none";
+    let (ctx, headers) = (request_context(request.extensions()), request.headers());
+    let (method, route) = (redact(request.method().as_str()), ctx.metric_labels.route);
+    let is_api = ctx.metric_labels.dialect != "none";
     let name = || format!("{method} {route}");
-    let span = is_api.then(|| traces.span(name, headers)).flatten();
+    let span = is_api.then(|| traces.start_span(name, headers)).flatten();
     if span.is_none() {
         return next.run(request).await;
     }
 
-    let traceparent = traces::traceparent(span.as_ref(), headers).map(|value| (TRACEPARENT, value));
-    let ending = span.filter(Span::is_sampled).map(|span| {
-        span.set("http.request.method", method.to_string());
-        span.set("http.route", route);
+    let traceparent =
+        traces::traceparent(span.as_ref(), headers).map(|value| (TRACEPARENT_HEADER, value));
+    let guard = span.filter(RequestTraceSpan::is_sampled).map(|span| {
+        span.set_attribute("http.request.method", method.to_string());
+        span.set_attribute("http.route", route);
         let turn = ctx.turn;
-        Ending { span, turns, turn }
+        RequestSpanGuard { span, turns, turn }
     });
     let mut response = next.run(request).await;
     response.headers_mut().extend(traceparent);
-    match ending {
-        Some(ending) => ending.attach(response),
+    match guard {
+        Some(guard) => guard.attach(response),
         None => response,
     }
 }
 
-impl Ending {
+impl RequestSpanGuard {
     fn attach(mut self, response: Response) -> Response {
         let status = response.status();
         self.span
-            .set("http.response.status_code", i64::from(status.as_u16()));
+            .set_attribute("http.response.status_code", i64::from(status.as_u16()));
         if status.is_server_error() {
-            self.span.fail();
+            self.span.mark_failed();
         }
         // A resumed stream keeps the id of its turn.
-        let resumed = response.headers().get(REQUEST_ID);
+        let resumed = response.headers().get(REQUEST_ID_HEADER);
         let resumed = resumed.and_then(|id| id.to_str().ok()?.parse().ok());
         self.turn = resumed.unwrap_or(self.turn);
 
-        if response.extensions().get::<Streamed>().is_none() {
+        if response
+            .extensions()
+            .get::<StreamedResponseMarker>()
+            .is_none()
+        {
             return response;
         }
         response.map(|body| {
@@ -89,56 +94,58 @@ impl Ending {
     }
 }
 
-impl Drop for Ending {
+impl Drop for RequestSpanGuard {
     fn drop(&mut self) {
         let span = &self.span;
-        span.set("izar.request.id", self.turn.to_string());
+        span.set_attribute("izar.request.id", self.turn.to_string());
         let Some(trace) = self.turns.explain(self.turn) else {
             return;
         };
-        span.set("izar.key.id", trace.key.to_string());
+        span.set_attribute("izar.key.id", trace.key.to_string());
         if !trace.omitted.is_empty() {
-            span.set("izar.omitted", trace.omitted.join(", "));
+            span.set_attribute("izar.omitted", trace.omitted.join(", "));
         }
         for event in &trace.events {
             match &event.what {
-                EventKind::Ended { outcome, tokens } => {
-                    span.set("gen_ai.request.model", trace.model.clone());
-                    span.set("gen_ai.usage.output_tokens", i64::from(*tokens));
-                    span.set("izar.outcome", outcome.clone());
+                TraceEventKind::Ended { outcome, tokens } => {
+                    span.set_attribute("gen_ai.request.model", trace.model.clone());
+                    span.set_attribute("gen_ai.usage.output_tokens", i64::from(*tokens));
+                    span.set_attribute("izar.outcome", outcome.clone());
                     if outcome == "failed" {
-                        span.fail();
+                        span.mark_failed();
                     }
                 }
-                EventKind::Refused { code, .. } => span.set("error.type", code.clone()),
+                TraceEventKind::Refused { code, .. } => {
+                    span.set_attribute("error.type", code.clone())
+                }
                 _ => {}
             }
         }
 
         let at = |ms| SystemTime::UNIX_EPOCH + Duration::from_millis(trace.started_ms + ms);
-        for phase in phases(&trace) {
+        for phase in request_phases(&trace) {
             let end = phase.end_ms.map_or_else(SystemTime::now, at);
-            span.child(phase.name, [at(phase.start_ms), end], &phase.attributes);
+            span.add_child(phase.name, [at(phase.start_ms), end], &phase.attributes);
         }
     }
 }
 
-/// The phases of a request. If it has several choices, they follow the first one.
-fn phases(trace: &Trace) -> Vec<Phase> {
-    let place = |agent: &NodeId, worker: &WorkerId| {
+/// The phases of a request. If it has several choices, these are the phases of the first one.
+fn request_phases(trace: &RequestTrace) -> Vec<RequestPhase> {
+    let worker_attributes = |agent: &NodeId, worker: &WorkerId| {
         vec![
             ("izar.agent", agent.to_string()),
             ("izar.worker", worker.to_string()),
         ]
     };
-    let mut phases: Vec<Phase> = Vec::new();
+    let mut phases: Vec<RequestPhase> = Vec::new();
     let mut has_tokens = false;
     for event in &trace.events {
         let next = match &event.what {
-            EventKind::Waited {
+            TraceEventKind::Waited {
                 class, waited_ms, ..
             } => {
-                phases.push(Phase {
+                phases.push(RequestPhase {
                     name: "queue",
                     start_ms: event.at_ms.saturating_sub(*waited_ms),
                     end_ms: Some(event.at_ms),
@@ -146,33 +153,33 @@ fn phases(trace: &Trace) -> Vec<Phase> {
                 });
                 continue;
             }
-            EventKind::Placed {
+            TraceEventKind::Placed {
                 choice: 0,
                 agent,
                 worker,
                 ..
             }
-            | EventKind::Attached {
+            | TraceEventKind::Attached {
                 choice: 0,
                 agent,
                 worker,
             } => Some((
                 if has_tokens { "decode" } else { "prefill" },
-                place(agent, worker),
+                worker_attributes(agent, worker),
             )),
-            EventKind::FirstToken => {
+            TraceEventKind::FirstToken => {
                 has_tokens = true;
                 phases
                     .last()
                     .map(|prefill| ("decode", prefill.attributes.clone()))
             }
-            EventKind::Lost { choice: 0, .. } | EventKind::Ended { .. } => None,
+            TraceEventKind::Lost { choice: 0, .. } | TraceEventKind::Ended { .. } => None,
             _ => continue,
         };
         if let Some(last) = phases.last_mut() {
             last.end_ms.get_or_insert(event.at_ms);
         }
-        phases.extend(next.map(|(name, attributes)| Phase {
+        phases.extend(next.map(|(name, attributes)| RequestPhase {
             name,
             start_ms: event.at_ms,
             end_ms: None,

@@ -14,12 +14,12 @@ mod streams;
 mod tools;
 mod world;
 
-use izar_common::chat::{Finish, Usage};
-use izar_state::turns::{Outcome, Turn};
+use izar_common::chat::{FinishReason, TokenUsage};
+use izar_state::turns::{TurnOutcome, TurnRecord};
 
 /// Whether a turn has ended normally, with this usage.
-fn has_finished(turn: &Turn, expected: Usage) -> bool {
-    matches!(turn.closed, Some((_, Outcome::Finished { finish: Finish::Stop, usage, inexact: false, numerics: None, .. })) if usage == expected)
+fn has_finished(turn: &TurnRecord, expected: TokenUsage) -> bool {
+    matches!(turn.closed, Some((_, TurnOutcome::Finished { finish: FinishReason::Stop, usage, inexact: false, numerics: None, .. })) if usage == expected)
 }
 
 /// Tokens of the prompt `user: say\n` in the echo model.

@@ -1,42 +1,42 @@
 //! The tools of a request, as far as every dialect treats them alike.
 //!
-//! Clients describe tools by JSON schemas, and agents send dozens of them with every request. Parsed
-//! JSON needs many times the memory of its text, so a definition is measured before it is parsed.
-//! Whether a schema can be enforced is checked in `admit`, and only if the model must call a tool.
+//! Clients describe tools by JSON schemas, and client agents send dozens of them with every request. Parsed JSON needs
+//! many times the memory of its text, so a definition is measured before it is parsed. Whether a schema can be enforced
+//! is checked during admission, and only if the model must call a tool.
 
 use std::collections::HashMap;
 
-use izar_common::chat::Tool;
+use izar_common::chat::ChatTool;
 use izar_inference::error::Error;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
 /// The most JSON values in the tools of a request. Parsed, they take about 7 MB. A hundred tools of
 /// common agents have about 5,000.
-const VALUES: usize = 50_000;
+const MAX_TOOL_JSON_VALUES: usize = 50_000;
 /// The longest name of a tool. Agents join the names of an MCP server and its tool.
-const NAME_BYTES: usize = 256;
+const MAX_TOOL_NAME_BYTES: usize = 256;
 
-/// Characters that end a name, or begin a marker, in the calls of some model.
-const DELIMITERS: &str = "\"\\`<>[]{}|｜";
+/// Characters that end a name, or begin a marker, in some model's syntax for tool calls.
+const FORBIDDEN_TOOL_NAME_CHARS: &str = "\"\\`<>[]{}|｜";
 
 /// Collects the tools of a request.
 #[derive(Debug, Default)]
-pub struct Tools {
-    all: Vec<Tool>,
-    /// Where each is in the body, by its name.
+pub struct RequestTools {
+    definitions: Vec<ChatTool>,
+    /// The path of each tool in the body, by the tool's name.
     paths: HashMap<String, String>,
-    /// How many JSON values they have.
-    values: usize,
+    /// How many JSON values the tools have together.
+    json_value_count: usize,
 }
 
-impl Tools {
+impl RequestTools {
     /// Parses a part of a tool's definition, which the client sent in `field`.
-    pub fn parse(&mut self, field: &str, json: &RawValue) -> Result<Value, Error> {
-        self.values += values(json.get());
-        if self.values > VALUES {
+    pub fn parse_json(&mut self, field: &str, json: &RawValue) -> Result<Value, Error> {
+        self.json_value_count += count_json_values(json.get());
+        if self.json_value_count > MAX_TOOL_JSON_VALUES {
             let message = format!(
-                "`{field}`: the tools of a request may have at most {VALUES} JSON values together"
+                "`{field}`: the tools of a request may have at most {MAX_TOOL_JSON_VALUES} JSON values together"
             );
             return Err(Error::invalid(field, message));
         }
@@ -46,10 +46,11 @@ impl Tools {
 
     /// Adds a tool. `field` is where the client sent its name.
     pub fn add(&mut self, field: &str, name: &str, definition: Value) -> Result<(), Error> {
-        let is_bad = |c: char| c.is_whitespace() || c.is_control() || DELIMITERS.contains(c);
-        if !(1..=NAME_BYTES).contains(&name.len()) || name.contains(is_bad) {
+        let is_forbidden =
+            |c: char| c.is_whitespace() || c.is_control() || FORBIDDEN_TOOL_NAME_CHARS.contains(c);
+        if !(1..=MAX_TOOL_NAME_BYTES).contains(&name.len()) || name.contains(is_forbidden) {
             let message = format!(
-                "`{field}` must have 1 to {NAME_BYTES} bytes, without blanks or any of {DELIMITERS}"
+                "`{field}` must have 1 to {MAX_TOOL_NAME_BYTES} bytes, without blanks or any of {FORBIDDEN_TOOL_NAME_CHARS}"
             );
             return Err(Error::invalid(field, message));
         }
@@ -63,7 +64,7 @@ impl Tools {
                 format!("`{field}`: another tool is called `{name}`, too; names must be unique");
             return Err(Error::invalid(field, message));
         }
-        self.all.push(Tool {
+        self.definitions.push(ChatTool {
             name: name.to_owned(),
             definition,
         });
@@ -71,11 +72,11 @@ impl Tools {
     }
 
     /// Checks that a tool exists, whose name the client sent in `field`.
-    pub fn find(&self, field: &str, name: &str) -> Result<(), Error> {
-        if self.all.iter().any(|tool| tool.name == name) {
+    pub fn check_exists(&self, field: &str, name: &str) -> Result<(), Error> {
+        if self.definitions.iter().any(|tool| tool.name == name) {
             return Ok(());
         }
-        let name: String = name.chars().take(NAME_BYTES).collect();
+        let name: String = name.chars().take(MAX_TOOL_NAME_BYTES).collect();
         let message = format!("`{field}` is `{name}`, but `tools` has no tool with this name");
         Err(Error::invalid(field, message))
     }
@@ -86,26 +87,26 @@ impl Tools {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.definitions.is_empty()
     }
 
     /// Keeps only the tools with these names.
     pub fn retain(&mut self, names: &[String]) {
-        self.all.retain(|tool| names.contains(&tool.name));
+        self.definitions.retain(|tool| names.contains(&tool.name));
     }
 
-    pub fn into_vec(self) -> Vec<Tool> {
-        self.all
+    pub fn into_vec(self) -> Vec<ChatTool> {
+        self.definitions
     }
 }
 
-/// Counts the values of a JSON text without parsing it. Each one but the first follows one of these
-/// characters.
-fn values(json: &str) -> usize {
-    let (mut quoted, mut escaped, mut count) = (false, false, 1);
+/// Counts the values of a JSON text without parsing it. Each value but the first follows a comma, a colon or an opening
+/// bracket.
+fn count_json_values(json: &str) -> usize {
+    let (mut in_string, mut escaped, mut count) = (false, false, 1);
     for byte in json.bytes() {
-        count += usize::from(!quoted && matches!(byte, b',' | b':' | b'[' | b'{'));
-        quoted ^= byte == b'"' && !escaped;
+        count += usize::from(!in_string && matches!(byte, b',' | b':' | b'[' | b'{'));
+        in_string ^= byte == b'"' && !escaped;
         escaped = byte == b'\\' && !escaped;
     }
     count
@@ -121,25 +122,25 @@ mod tests {
 
     #[test]
     fn values_are_counted_without_parsing() {
-        assert_eq!(values("1"), 1);
-        assert_eq!(values(r#"{"a, b: \"[": [1, 2], "c": "{\\"}"#), 7);
+        assert_eq!(count_json_values("1"), 1);
+        assert_eq!(count_json_values(r#"{"a, b: \"[": [1, 2], "c": "{\\"}"#), 7);
     }
 
     #[test]
     fn a_definition_that_would_need_too_much_memory_is_not_parsed() {
-        let mut tools = Tools::default();
+        let mut tools = RequestTools::default();
         // Parsing this number would fail with another error.
-        let many = raw(&format!("[{}1e999]", "0,".repeat(VALUES)));
-        let error = tools.parse("tools[3]", &many).unwrap_err();
+        let many = raw(&format!("[{}1e999]", "0,".repeat(MAX_TOOL_JSON_VALUES)));
+        let error = tools.parse_json("tools[3]", &many).unwrap_err();
         assert!(error.to_string().contains("at most 50000"), "{error}");
         assert_eq!(error.field(), Some("tools[3]"));
-        let cut = Tools::default().parse("tools[0]", &raw(r#"{"a": "\ud83d"}"#));
+        let cut = RequestTools::default().parse_json("tools[0]", &raw(r#"{"a": "\ud83d"}"#));
         assert_eq!(cut.unwrap_err().field(), Some("tools[0]"));
     }
 
     #[test]
     fn names_are_unique() {
-        let mut tools = Tools::default();
+        let mut tools = RequestTools::default();
         tools.add("tools[0].name", "a", Value::Null).unwrap();
         tools.add("tools[1].name", "b", Value::Null).unwrap();
         let error = tools.add("tools[2].name", "a", Value::Null).unwrap_err();
@@ -148,7 +149,7 @@ mod tests {
 
     #[test]
     fn a_name_is_any_word_that_models_can_write_in_a_call() {
-        let add = |name: &str| Tools::default().add("tools[0].name", name, Value::Null);
+        let add = |name: &str| RequestTools::default().add("tools[0].name", name, Value::Null);
         for good in [
             "a",
             "get_weather-2",

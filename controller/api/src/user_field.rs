@@ -2,43 +2,43 @@
 
 use std::fmt;
 
-use izar_inference::end_user::{EndUser, parse};
+use izar_inference::end_user::{EndUserNameHash, parse};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::de::{self, Deserialize, Deserializer, Visitor};
 
 /// A name, or a whole number, which stands for its digits.
 #[derive(Debug, Clone, Copy, JsonSchema)]
-#[schemars(schema_with = "schema")]
-pub struct UserField(Option<EndUser>);
+#[schemars(schema_with = "string_or_integer_schema")]
+pub struct EndUserField(Option<EndUserNameHash>);
 
-impl UserField {
-    pub fn user(self) -> Option<EndUser> {
+impl EndUserField {
+    pub fn name_hash(self) -> Option<EndUserNameHash> {
         self.0
     }
 }
 
-impl<'de> Deserialize<'de> for UserField {
+impl<'de> Deserialize<'de> for EndUserField {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Name;
-        impl Visitor<'_> for Name {
-            type Value = UserField;
+        struct EndUserFieldVisitor;
+        impl Visitor<'_> for EndUserFieldVisitor {
+            type Value = EndUserField;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a string")
             }
-            fn visit_str<E: de::Error>(self, name: &str) -> Result<UserField, E> {
-                parse(name).map(UserField).map_err(E::custom)
+            fn visit_str<E: de::Error>(self, name: &str) -> Result<EndUserField, E> {
+                parse(name).map(EndUserField).map_err(E::custom)
             }
-            fn visit_u64<E: de::Error>(self, number: u64) -> Result<UserField, E> {
+            fn visit_u64<E: de::Error>(self, number: u64) -> Result<EndUserField, E> {
                 self.visit_str(&number.to_string())
             }
-            fn visit_i64<E: de::Error>(self, number: i64) -> Result<UserField, E> {
+            fn visit_i64<E: de::Error>(self, number: i64) -> Result<EndUserField, E> {
                 self.visit_str(&number.to_string())
             }
         }
-        deserializer.deserialize_any(Name)
+        deserializer.deserialize_any(EndUserFieldVisitor)
     }
 }
 
-fn schema(_: &mut SchemaGenerator) -> Schema {
+fn string_or_integer_schema(_: &mut SchemaGenerator) -> Schema {
     json_schema!({"type": ["string", "integer"]})
 }

@@ -25,56 +25,59 @@ use std::time::Instant;
 use anyhow::{Context, bail, ensure};
 use izar_common::id::Hash;
 use izar_common::seal::MasterKey;
-use izar_common::seal::stream::{Opening, Sealing};
-use izar_common::wire::{self, Wire};
-use izar_disk::Sealed;
-use izar_state::base::text::{Text, TextId};
+use izar_common::seal::stream::{SealedStreamReader, SealedStreamWriter};
+use izar_common::wire::{self, WireMessage};
+use izar_disk::SealedAuditSegment;
+use izar_state::base::text::{SealedText, SealedTextId};
 use serde::{Deserialize, Serialize};
 
-use super::format0::convert::Converter;
-use super::{FORMAT, HEADER_LIMIT, HEARTBEAT, Header, MAGIC, PURPOSE, none};
+use super::format0::convert::Format0Converter;
+use super::{
+    BACKUP_KEY_PURPOSE, BACKUP_MAGIC, BackupHeader, HEARTBEAT_INTERVAL, MAX_HEADER_BYTES,
+    NEWEST_FORMAT_VERSION, is_zero,
+};
 
-const ROW: u8 = 1;
-const SEGMENT: u8 = 2;
-const FILE: u8 = 3;
-const LISTED: u8 = 4;
-const TEXT: u8 = 5;
-const GROUP: u8 = 6;
-const INHERITED: u8 = 7;
-const SLICE: u8 = 8;
-const END: u8 = 9;
+const ROW_TAG: u8 = 1;
+const SEGMENT_TAG: u8 = 2;
+const FILE_TAG: u8 = 3;
+const LISTED_SEGMENT_TAG: u8 = 4;
+const TEXT_TAG: u8 = 5;
+const GROUP_TAG: u8 = 6;
+const INHERITED_GROUP_TAG: u8 = 7;
+const SEGMENT_SLICE_TAG: u8 = 8;
+const END_TAG: u8 = 9;
 
 /// Longest row; the state has the same limit.
-const ROW_LIMIT: usize = 8 << 20;
-const SUMMARY_LIMIT: usize = 4 << 10;
+const MAX_ROW_BYTES: usize = 8 << 20;
+const MAX_SUMMARY_BYTES: usize = 4 << 10;
 /// Segments and files are split into pieces of this size.
-const PIECE_BYTES: usize = 1 << 20;
-const UNUSABLE: &str = "the backup is unusable: try another copy or an earlier backup; if the site still runs, take a full backup";
+const READ_PIECE_BYTES: usize = 1 << 20;
+const UNUSABLE_BACKUP_MESSAGE: &str = "the backup is unusable: try another copy or an earlier backup; if the site still runs, take a full backup";
 
-/// Names a group by its content.
-pub type GroupId = [u8; 16];
+/// Identifies a deduplication group by the hash of its content.
+pub type DedupGroupId = [u8; 16];
 
 /// The final item: what the backup contains.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Summary {
-    /// Includes inherited ones.
+pub struct BackupSummary {
+    /// Includes the rows of inherited groups.
     pub rows: u64,
     pub segments: u64,
     pub audit_bytes: u64,
     pub files: u64,
     pub file_bytes: u64,
     /// Model files that were left out. Version 0.1.0 counts them only in the header.
-    #[serde(default, skip_serializing_if = "none")]
+    #[serde(default, skip_serializing_if = "is_zero")]
     pub damaged_files: u64,
     /// Fingerprint of the rows, as members compare it.
     pub digest: Hash,
 }
 
-/// One item, or a piece of the segment or file that came last.
+/// One item of a backup, or a piece of the segment or file that was announced last.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Item {
+pub enum ArchiveItem {
     Row(Vec<u8>),
-    Text(Text),
+    Text(SealedText),
     Segment {
         number: u64,
         bytes: u64,
@@ -84,15 +87,15 @@ pub enum Item {
         bytes: u64,
     },
     /// An audit segment that is not in the backup and can be fetched by its name.
-    Listed(Sealed),
+    ListedSegment(SealedAuditSegment),
     Piece(Vec<u8>),
-    End(Summary),
+    End(BackupSummary),
     /// The beginning of a group.
-    Group(GroupId),
-    /// A group that is in a base.
-    Inherited(GroupId),
+    Group(DedupGroupId),
+    /// A group that is stored in a base backup.
+    InheritedGroup(DedupGroupId),
     /// A part of the open audit segment.
-    Slice {
+    SegmentSlice {
         number: u64,
         offset: u64,
         frames: Vec<u8>,
@@ -100,26 +103,26 @@ pub enum Item {
 }
 
 /// Writes a backup.
-pub struct Writer<W: Write> {
-    out: Sealing<W>,
-    summary: Summary,
+pub struct ArchiveWriter<W: Write> {
+    out: SealedStreamWriter<W>,
+    summary: BackupSummary,
     last_heartbeat: Instant,
 }
 
-impl<W: Write> Writer<W> {
+impl<W: Write> ArchiveWriter<W> {
     /// Starts with the header.
-    pub fn begin(mut out: W, header: &Header, key: &MasterKey) -> io::Result<Self> {
+    pub fn begin(mut out: W, header: &BackupHeader, key: &MasterKey) -> io::Result<Self> {
         let json = serde_json::to_vec(header)?;
         assert!(
-            json.len() <= HEADER_LIMIT && header.format <= FORMAT,
+            json.len() <= MAX_HEADER_BYTES && header.format <= NEWEST_FORMAT_VERSION,
             "a header of ours is short and of our format"
         );
-        out.write_all(MAGIC)?;
+        out.write_all(BACKUP_MAGIC)?;
         out.write_all(&(json.len() as u32).to_be_bytes())?;
         out.write_all(&json)?;
-        let out = key.seal_stream(PURPOSE, &json, out);
+        let out = key.seal_stream(BACKUP_KEY_PURPOSE, &json, out);
         let digest = Hash([0; 32]);
-        let summary = Summary {
+        let summary = BackupSummary {
             rows: 0,
             segments: 0,
             audit_bytes: 0,
@@ -137,82 +140,87 @@ impl<W: Write> Writer<W> {
 
     /// Sends something if the receiver has waited for some time. Call it often.
     pub fn keep_alive(&mut self) -> io::Result<()> {
-        if self.last_heartbeat.elapsed() >= HEARTBEAT {
+        if self.last_heartbeat.elapsed() >= HEARTBEAT_INTERVAL {
             self.out.heartbeat()?;
             self.last_heartbeat = Instant::now();
         }
         Ok(())
     }
 
-    pub fn group(&mut self, id: GroupId) -> io::Result<()> {
-        self.out.write_all(&[GROUP])?;
+    pub fn begin_group(&mut self, id: DedupGroupId) -> io::Result<()> {
+        self.out.write_all(&[GROUP_TAG])?;
         self.out.write_all(&id)
     }
 
-    /// Refers to a group of a base, which has this many rows.
-    pub fn inherited(&mut self, id: GroupId, rows: u64) -> io::Result<()> {
+    /// Writes a reference to a group of a base backup. `rows` is the number of rows in that group.
+    pub fn write_inherited_group(&mut self, id: DedupGroupId, rows: u64) -> io::Result<()> {
         self.summary.rows += rows;
-        self.out.write_all(&[INHERITED])?;
+        self.out.write_all(&[INHERITED_GROUP_TAG])?;
         self.out.write_all(&id)
     }
 
-    pub fn slice(&mut self, number: u64, offset: u64, frames: &[u8]) -> io::Result<()> {
+    pub fn write_segment_slice(
+        &mut self,
+        number: u64,
+        offset: u64,
+        frames: &[u8],
+    ) -> io::Result<()> {
         self.summary.audit_bytes += frames.len() as u64;
-        self.out.write_all(&[SLICE])?;
+        self.out.write_all(&[SEGMENT_SLICE_TAG])?;
         self.out.write_all(&number.to_be_bytes())?;
         self.out.write_all(&offset.to_be_bytes())?;
-        self.short(frames)
+        self.write_length_prefixed(frames)
     }
 
     /// Counts a model file that is left out.
-    pub(crate) fn damaged_file(&mut self) {
+    pub(crate) fn count_damaged_file(&mut self) {
         self.summary.damaged_files += 1;
     }
 
-    pub fn row(&mut self, row: &[u8]) -> io::Result<()> {
+    pub fn write_row(&mut self, row: &[u8]) -> io::Result<()> {
         self.summary.rows += 1;
-        self.out.write_all(&[ROW])?;
-        self.short(row)
+        self.out.write_all(&[ROW_TAG])?;
+        self.write_length_prefixed(row)
     }
 
-    pub fn text(&mut self, text: &Text) -> io::Result<()> {
-        self.out.write_all(&[TEXT])?;
-        self.short(text.tenant.as_str().as_bytes())?;
+    pub fn write_text(&mut self, text: &SealedText) -> io::Result<()> {
+        self.out.write_all(&[TEXT_TAG])?;
+        self.write_length_prefixed(text.tenant.as_str().as_bytes())?;
         self.out.write_all(&text.id.0)?;
-        self.short(&text.sealed)
+        self.write_length_prefixed(&text.sealed)
     }
 
-    fn short(&mut self, bytes: &[u8]) -> io::Result<()> {
+    fn write_length_prefixed(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.out.write_all(&(bytes.len() as u32).to_be_bytes())?;
         self.out.write_all(bytes)
     }
 
     /// Writes a segment: exactly `bytes` bytes of `input`.
-    pub fn segment(&mut self, number: u64, bytes: u64, input: impl Read) -> io::Result<()> {
+    pub fn write_segment(&mut self, number: u64, bytes: u64, input: impl Read) -> io::Result<()> {
         self.summary.segments += 1;
         self.summary.audit_bytes += bytes;
-        self.out.write_all(&[SEGMENT])?;
+        self.out.write_all(&[SEGMENT_TAG])?;
         self.out.write_all(&number.to_be_bytes())?;
-        self.body(bytes, input)
+        self.write_body(bytes, input)
     }
 
     /// Lists a segment that is not in the backup.
-    pub fn listed(&mut self, sealed: &Sealed) -> io::Result<()> {
+    pub fn write_listed_segment(&mut self, sealed: &SealedAuditSegment) -> io::Result<()> {
         let frame = wire::to_bytes(sealed);
-        self.out.write_all(&[LISTED])?;
-        self.short(&frame)
+        self.out.write_all(&[LISTED_SEGMENT_TAG])?;
+        self.write_length_prefixed(&frame)
     }
 
     /// Writes a file: exactly `bytes` bytes of `input`.
-    pub fn file(&mut self, hash: &Hash, bytes: u64, input: impl Read) -> io::Result<()> {
+    pub fn write_file(&mut self, hash: &Hash, bytes: u64, input: impl Read) -> io::Result<()> {
         self.summary.files += 1;
         self.summary.file_bytes += bytes;
-        self.out.write_all(&[FILE])?;
+        self.out.write_all(&[FILE_TAG])?;
         self.out.write_all(&hash.0)?;
-        self.body(bytes, input)
+        self.write_body(bytes, input)
     }
 
-    fn body(&mut self, bytes: u64, input: impl Read) -> io::Result<()> {
+    fn write_body(&mut self, bytes: u64, input: impl Read) -> io::Result<()> {
         self.out.write_all(&bytes.to_be_bytes())?;
         if io::copy(&mut input.take(bytes), &mut self.out)? < bytes {
             return Err(io::Error::other("a file is shorter than before"));
@@ -221,10 +229,10 @@ impl<W: Write> Writer<W> {
     }
 
     /// Writes the final item.
-    pub fn finish(mut self, digest: Hash) -> io::Result<(W, Summary)> {
+    pub fn finish(mut self, digest: Hash) -> io::Result<(W, BackupSummary)> {
         self.summary.digest = digest;
         let json = serde_json::to_vec(&self.summary)?;
-        self.out.write_all(&[END])?;
+        self.out.write_all(&[END_TAG])?;
         self.out.write_all(&(json.len() as u32).to_be_bytes())?;
         self.out.write_all(&json)?;
         Ok((self.out.finish()?, self.summary))
@@ -232,22 +240,22 @@ impl<W: Write> Writer<W> {
 }
 
 /// Reads a backup.
-pub struct Reader<R: Read> {
-    pub header: Header,
-    input: Opening<R>,
+pub struct ArchiveReader<R: Read> {
+    pub header: BackupHeader,
+    input: SealedStreamReader<R>,
     /// Bytes of the current segment or file that have not been read yet.
-    left: u64,
-    ended: bool,
+    remaining_bytes: u64,
+    has_ended: bool,
     /// Set if the backup has format 0.
-    converter: Option<Converter>,
+    converter: Option<Format0Converter>,
     /// Items that were read or converted, but not returned yet.
-    ready: VecDeque<Item>,
+    ready_items: VecDeque<ArchiveItem>,
 }
 
-impl<R: Read> Reader<R> {
+impl<R: Read> ArchiveReader<R> {
     /// Reads the header and checks that the key is the right one.
     pub fn open(mut input: R, key: &MasterKey) -> anyhow::Result<Self> {
-        let (header, bytes) = Header::read(&mut input)?;
+        let (header, bytes) = BackupHeader::read(&mut input)?;
         let fingerprint = key.fingerprint();
         ensure!(
             key.accepts(&header.master_key),
@@ -257,15 +265,15 @@ impl<R: Read> Reader<R> {
         );
         let mut reader = Self {
             header,
-            input: key.open_stream(PURPOSE, &bytes, input),
-            left: 0,
-            ended: false,
+            input: key.open_stream(BACKUP_KEY_PURPOSE, &bytes, input),
+            remaining_bytes: 0,
+            has_ended: false,
             converter: None,
-            ready: VecDeque::new(),
+            ready_items: VecDeque::new(),
         };
-        if let Some(first) = reader.read().context(UNUSABLE)? {
-            reader.converter = Converter::detect(&first, &reader.header, key);
-            reader.queue(first)?;
+        if let Some(first) = reader.read_item().context(UNUSABLE_BACKUP_MESSAGE)? {
+            reader.converter = Format0Converter::detect(&first, &reader.header, key);
+            reader.enqueue(first)?;
         }
         Ok(reader)
     }
@@ -276,97 +284,101 @@ impl<R: Read> Reader<R> {
     }
 
     /// Reads the next item; `None` at the end of a complete backup.
-    pub fn item(&mut self) -> anyhow::Result<Option<Item>> {
-        while self.ready.is_empty()
-            && let Some(item) = self.read().context(UNUSABLE)?
+    pub fn next_item(&mut self) -> anyhow::Result<Option<ArchiveItem>> {
+        while self.ready_items.is_empty()
+            && let Some(item) = self.read_item().context(UNUSABLE_BACKUP_MESSAGE)?
         {
-            self.queue(item)?;
+            self.enqueue(item)?;
         }
-        Ok(self.ready.pop_front())
+        Ok(self.ready_items.pop_front())
     }
 
-    fn queue(&mut self, item: Item) -> anyhow::Result<()> {
+    fn enqueue(&mut self, item: ArchiveItem) -> anyhow::Result<()> {
         match &mut self.converter {
-            Some(converter) => converter.take(item, &mut self.ready).context(UNUSABLE)?,
-            None => self.ready.push_back(item),
+            Some(converter) => converter
+                .convert_item(item, &mut self.ready_items)
+                .context(UNUSABLE_BACKUP_MESSAGE)?,
+            None => self.ready_items.push_back(item),
         }
         Ok(())
     }
 
-    fn read(&mut self) -> anyhow::Result<Option<Item>> {
-        if self.left > 0 {
-            let piece = self.bytes(self.left.min(PIECE_BYTES as u64) as usize)?;
-            self.left -= piece.len() as u64;
-            return Ok(Some(Item::Piece(piece)));
+    fn read_item(&mut self) -> anyhow::Result<Option<ArchiveItem>> {
+        if self.remaining_bytes > 0 {
+            let piece =
+                self.read_bytes(self.remaining_bytes.min(READ_PIECE_BYTES as u64) as usize)?;
+            self.remaining_bytes -= piece.len() as u64;
+            return Ok(Some(ArchiveItem::Piece(piece)));
         }
-        if self.ended {
+        if self.has_ended {
             ensure!(
                 self.input.read(&mut [0])? == 0,
                 "there is more data after its last item"
             );
             return Ok(None);
         }
-        let [kind] = self.array()?;
-        Ok(Some(match kind {
-            ROW => Item::Row(self.short(ROW_LIMIT)?),
-            TEXT => Item::Text(Text {
-                tenant: String::from_utf8(self.short(ROW_LIMIT)?)?.parse()?,
-                id: TextId(self.array()?),
-                sealed: self.short(ROW_LIMIT)?.into(),
+        let [tag] = self.read_array()?;
+        Ok(Some(match tag {
+            ROW_TAG => ArchiveItem::Row(self.read_length_prefixed(MAX_ROW_BYTES)?),
+            TEXT_TAG => ArchiveItem::Text(SealedText {
+                tenant: String::from_utf8(self.read_length_prefixed(MAX_ROW_BYTES)?)?.parse()?,
+                id: SealedTextId(self.read_array()?),
+                sealed: self.read_length_prefixed(MAX_ROW_BYTES)?.into(),
             }),
-            SEGMENT => {
-                let number = u64::from_be_bytes(self.array()?);
-                self.left = u64::from_be_bytes(self.array()?);
-                Item::Segment {
+            SEGMENT_TAG => {
+                let number = u64::from_be_bytes(self.read_array()?);
+                self.remaining_bytes = u64::from_be_bytes(self.read_array()?);
+                ArchiveItem::Segment {
                     number,
-                    bytes: self.left,
+                    bytes: self.remaining_bytes,
                 }
             }
-            LISTED => {
-                let frame = self.short(2 * Sealed::LIMIT)?;
-                Item::Listed(wire::decode::<Sealed>(&frame)?.0)
+            LISTED_SEGMENT_TAG => {
+                let frame = self.read_length_prefixed(2 * SealedAuditSegment::MAX_PAYLOAD_BYTES)?;
+                ArchiveItem::ListedSegment(wire::decode::<SealedAuditSegment>(&frame)?.0)
             }
-            FILE => {
-                let hash = Hash(self.array()?);
-                self.left = u64::from_be_bytes(self.array()?);
-                Item::File {
+            FILE_TAG => {
+                let hash = Hash(self.read_array()?);
+                self.remaining_bytes = u64::from_be_bytes(self.read_array()?);
+                ArchiveItem::File {
                     hash,
-                    bytes: self.left,
+                    bytes: self.remaining_bytes,
                 }
             }
-            GROUP => Item::Group(self.array()?),
-            INHERITED => Item::Inherited(self.array()?),
-            SLICE => Item::Slice {
-                number: u64::from_be_bytes(self.array()?),
-                offset: u64::from_be_bytes(self.array()?),
-                frames: self.short(PIECE_BYTES)?,
+            GROUP_TAG => ArchiveItem::Group(self.read_array()?),
+            INHERITED_GROUP_TAG => ArchiveItem::InheritedGroup(self.read_array()?),
+            SEGMENT_SLICE_TAG => ArchiveItem::SegmentSlice {
+                number: u64::from_be_bytes(self.read_array()?),
+                offset: u64::from_be_bytes(self.read_array()?),
+                frames: self.read_length_prefixed(READ_PIECE_BYTES)?,
             },
-            END => {
-                self.ended = true;
-                Item::End(
-                    serde_json::from_slice(&self.short(SUMMARY_LIMIT)?).context("its last item")?,
+            END_TAG => {
+                self.has_ended = true;
+                ArchiveItem::End(
+                    serde_json::from_slice(&self.read_length_prefixed(MAX_SUMMARY_BYTES)?)
+                        .context("its last item")?,
                 )
             }
             other => bail!("it has an item of kind {other}, which this version does not know"),
         }))
     }
 
-    fn short(&mut self, limit: usize) -> anyhow::Result<Vec<u8>> {
-        let length = u32::from_be_bytes(self.array()?) as usize;
+    fn read_length_prefixed(&mut self, max_bytes: usize) -> anyhow::Result<Vec<u8>> {
+        let length = u32::from_be_bytes(self.read_array()?) as usize;
         ensure!(
-            length <= limit,
-            "an item of {length} bytes, the limit is {limit}"
+            length <= max_bytes,
+            "an item of {length} bytes, the limit is {max_bytes}"
         );
-        self.bytes(length)
+        self.read_bytes(length)
     }
 
-    fn bytes(&mut self, length: usize) -> anyhow::Result<Vec<u8>> {
+    fn read_bytes(&mut self, length: usize) -> anyhow::Result<Vec<u8>> {
         let mut bytes = vec![0; length];
         self.input.read_exact(&mut bytes)?;
         Ok(bytes)
     }
 
-    fn array<const N: usize>(&mut self) -> anyhow::Result<[u8; N]> {
+    fn read_array<const N: usize>(&mut self) -> anyhow::Result<[u8; N]> {
         let mut bytes = [0; N];
         self.input.read_exact(&mut bytes)?;
         Ok(bytes)

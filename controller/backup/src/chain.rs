@@ -10,132 +10,144 @@ use std::io::Read;
 use anyhow::{Context, bail, ensure};
 use izar_common::seal::MasterKey;
 
-use super::archive::{GroupId, Item, Reader};
-use super::{Base, Header};
+use super::archive::{ArchiveItem, ArchiveReader, DedupGroupId};
+use super::{BackupHeader, BaseBackupRef};
 
 /// The most backups in a chain, including the full one. A restore reads all of them.
-pub const LIMIT: usize = 24;
+pub const MAX_CHAIN_LENGTH: usize = 24;
 
 /// Opens a file that is stored next to a backup, by its name.
-pub type Beside<'a> = &'a dyn Fn(&str) -> anyhow::Result<Box<dyn Read>>;
+pub type SiblingFileOpener<'a> = &'a dyn Fn(&str) -> anyhow::Result<Box<dyn Read>>;
 
-/// The [`Beside`] of a backup that has no files next to it.
-pub fn alone(name: &str) -> anyhow::Result<Box<dyn Read>> {
+/// The [`SiblingFileOpener`] of a backup that has no files next to it.
+pub fn no_sibling_files(name: &str) -> anyhow::Result<Box<dyn Read>> {
     bail!("there is no file {name}")
 }
 
 /// The bases of a backup, newest first. `header_of` reads the header of a file next to it.
-pub fn bases(
-    header: &Header,
-    header_of: impl Fn(&str) -> anyhow::Result<Header>,
-) -> anyhow::Result<Vec<Base>> {
+pub fn resolve_bases(
+    header: &BackupHeader,
+    header_of: impl Fn(&str) -> anyhow::Result<BackupHeader>,
+) -> anyhow::Result<Vec<BaseBackupRef>> {
     let mut bases = Vec::new();
     let mut next = header.base.clone();
     while let Some(base) = next {
         ensure!(
-            bases.len() + 1 < LIMIT,
-            "its chain has more than {LIMIT} backups"
+            bases.len() + 1 < MAX_CHAIN_LENGTH,
+            "its chain has more than {MAX_CHAIN_LENGTH} backups"
         );
-        let found = header_of(&base.name).with_context(|| {
+        let base_header = header_of(&base.name).with_context(|| {
             format!(
                 "it is incremental, and needs its base {} next to it",
                 base.name
             )
         })?;
-        base.check(&found)?;
-        next = found.base;
+        base.check_header(&base_header)?;
+        next = base_header.base;
         bases.push(base);
     }
     Ok(bases)
 }
 
-/// A backup whose bases, if it has any, are known to be there.
-pub struct Chain<'a, R: Read> {
-    pub newest: Reader<R>,
-    pub bases: Vec<Base>,
+/// A backup whose base backups, if it has any, are known to exist.
+pub struct BackupChain<'a, R: Read> {
+    pub newest: ArchiveReader<R>,
+    pub bases: Vec<BaseBackupRef>,
     pub(super) key: &'a MasterKey,
-    pub(super) beside: Beside<'a>,
+    pub(super) open_sibling: SiblingFileOpener<'a>,
 }
 
-/// What is collected along a chain.
-struct Walk<S> {
+/// Merges the items of a chain's files into those of one full backup.
+struct ChainMerger<S> {
     /// Inherited groups that have not been found yet.
-    wanted: BTreeSet<GroupId>,
+    missing_groups: BTreeSet<DedupGroupId>,
     /// The open audit segment, by its number and the offset of each slice.
     slices: BTreeMap<(u64, u64), Vec<u8>>,
     sink: S,
 }
 
-impl<'a, R: Read> Chain<'a, R> {
+impl<'a, R: Read> BackupChain<'a, R> {
     /// Reads the headers of the backup and of its bases.
-    pub fn open(input: R, key: &'a MasterKey, beside: Beside<'a>) -> anyhow::Result<Self> {
-        let newest = Reader::open(input, key)?;
-        let bases = bases(&newest.header, |name| {
-            Ok(Header::read(&mut beside(name)?)?.0)
+    pub fn open(
+        input: R,
+        key: &'a MasterKey,
+        open_sibling: SiblingFileOpener<'a>,
+    ) -> anyhow::Result<Self> {
+        let newest = ArchiveReader::open(input, key)?;
+        let bases = resolve_bases(&newest.header, |name| {
+            Ok(BackupHeader::read(&mut open_sibling(name)?)?.0)
         })?;
         Ok(Self {
             newest,
             bases,
             key,
-            beside,
+            open_sibling,
         })
     }
 
     /// Passes the items of a full backup to `sink`: no groups and no slices.
-    pub fn read(mut self, sink: impl FnMut(Item) -> anyhow::Result<()>) -> anyhow::Result<()> {
-        let mut walk = Walk {
-            wanted: BTreeSet::new(),
+    pub fn read(
+        mut self,
+        sink: impl FnMut(ArchiveItem) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let mut merger = ChainMerger {
+            missing_groups: BTreeSet::new(),
             slices: BTreeMap::new(),
             sink,
         };
         let mut summary = None;
-        while let Some(item) = self.newest.item()? {
+        while let Some(item) = self.newest.next_item()? {
             match item {
-                Item::Group(_) => {}
-                Item::Inherited(id) => {
-                    walk.wanted.insert(id);
+                ArchiveItem::Group(_) => {}
+                ArchiveItem::InheritedGroup(id) => {
+                    merger.missing_groups.insert(id);
                 }
-                Item::End(last) => summary = Some(last),
-                item => walk.take(item)?,
+                ArchiveItem::End(last) => summary = Some(last),
+                item => merger.handle_item(item)?,
             }
         }
         for base in &self.bases {
             let mut read = || {
-                let reader = Reader::open((self.beside)(&base.name)?, self.key)?;
-                base.check(&reader.header)?;
-                walk.read_base(reader)
+                let reader = ArchiveReader::open((self.open_sibling)(&base.name)?, self.key)?;
+                base.check_header(&reader.header)?;
+                merger.read_base(reader)
             };
             read().with_context(|| format!("read its base {}", base.name))?;
         }
         ensure!(
-            walk.wanted.is_empty(),
+            merger.missing_groups.is_empty(),
             "its bases lack {} of the groups that it inherits; take a full backup",
-            walk.wanted.len()
+            merger.missing_groups.len()
         );
-        walk.give_segment()?;
-        walk.take(Item::End(summary.context("the backup is incomplete")?))
+        merger.emit_open_segment()?;
+        merger.handle_item(ArchiveItem::End(
+            summary.context("the backup is incomplete")?,
+        ))
     }
 }
 
-impl<S: FnMut(Item) -> anyhow::Result<()>> Walk<S> {
-    fn read_base(&mut self, mut base: Reader<impl Read>) -> anyhow::Result<()> {
+impl<S: FnMut(ArchiveItem) -> anyhow::Result<()>> ChainMerger<S> {
+    fn read_base(&mut self, mut base: ArchiveReader<impl Read>) -> anyhow::Result<()> {
         let mut is_wanted = false;
-        while let Some(item) = base.item()? {
+        while let Some(item) = base.next_item()? {
             match item {
-                Item::Group(id) => is_wanted = self.wanted.remove(&id),
-                Item::Inherited(_) | Item::Segment { .. } | Item::Listed(_) | Item::End(_) => {
+                ArchiveItem::Group(id) => is_wanted = self.missing_groups.remove(&id),
+                ArchiveItem::InheritedGroup(_)
+                | ArchiveItem::Segment { .. }
+                | ArchiveItem::ListedSegment(_)
+                | ArchiveItem::End(_) => {
                     is_wanted = false;
                 }
-                item if is_wanted => self.take(item)?,
+                item if is_wanted => self.handle_item(item)?,
                 _ => {}
             }
         }
         Ok(())
     }
 
-    fn take(&mut self, item: Item) -> anyhow::Result<()> {
+    fn handle_item(&mut self, item: ArchiveItem) -> anyhow::Result<()> {
         match item {
-            Item::Slice {
+            ArchiveItem::SegmentSlice {
                 number,
                 offset,
                 frames,
@@ -147,15 +159,15 @@ impl<S: FnMut(Item) -> anyhow::Result<()>> Walk<S> {
         }
     }
 
-    fn give_segment(&mut self) -> anyhow::Result<()> {
+    fn emit_open_segment(&mut self) -> anyhow::Result<()> {
         let slices = std::mem::take(&mut self.slices);
         let Some(&(number, _)) = slices.keys().next() else {
             return Ok(());
         };
         let bytes = slices.values().map(|slice| slice.len() as u64).sum();
-        self.take(Item::Segment { number, bytes })?;
+        self.handle_item(ArchiveItem::Segment { number, bytes })?;
         slices
             .into_values()
-            .try_for_each(|slice| self.take(Item::Piece(slice)))
+            .try_for_each(|slice| self.handle_item(ArchiveItem::Piece(slice)))
     }
 }

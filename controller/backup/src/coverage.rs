@@ -4,36 +4,36 @@
 
 use std::collections::BTreeMap;
 
-use izar_admin_types::storage::Coverage;
+use izar_admin_types::storage::BackupCoverage;
 use izar_common::id::{Hash, TenantId};
-use izar_state::State;
+use izar_state::ReplicatedState;
 
-use super::Header;
-use super::archive::Summary;
+use super::BackupHeader;
+use super::archive::BackupSummary;
 
 /// A number of texts for each tenant.
 #[derive(Debug, Default)]
-pub struct TextCounts(BTreeMap<TenantId, i64>);
+pub struct TenantTextCounts(BTreeMap<TenantId, i64>);
 
-impl TextCounts {
+impl TenantTextCounts {
     pub fn add(&mut self, tenant: &TenantId, count: i64) {
         *self.0.entry(tenant.clone()).or_default() += count;
     }
 
-    /// The tenants that have any.
+    /// The tenants whose count is positive.
     pub fn iter(&self) -> impl Iterator<Item = (&TenantId, &i64)> {
         self.0.iter().filter(|(_, count)| **count > 0)
     }
 }
 
-/// The coverage of a backup without the `absent` texts, and with these model files.
-pub fn of(
-    state: &State,
-    header: &Header,
-    summary: &Summary,
-    absent: &TextCounts,
+/// Computes the coverage of a backup that lacks the `absent` texts. `has_file` says which model files it has.
+pub fn compute(
+    state: &ReplicatedState,
+    header: &BackupHeader,
+    summary: &BackupSummary,
+    absent: &TenantTextCounts,
     has_file: impl Fn(&Hash) -> bool,
-) -> Coverage {
+) -> BackupCoverage {
     let config = state.config_snapshot();
     let mut missing = Vec::new();
     let mut omitted = Vec::new();
@@ -51,7 +51,7 @@ pub fn of(
     }
 
     if !state.spaces().is_empty() {
-        omitted.push(Coverage::OBJECTS.to_owned());
+        omitted.push(BackupCoverage::OMITTED_OBJECTS_PHRASE.to_owned());
     }
 
     for (revision, manifest) in state.manifests() {
@@ -77,7 +77,7 @@ pub fn of(
             && config
                 .deployments
                 .values()
-                .all(|deployment| !deployment.uses(*revision));
+                .all(|deployment| !deployment.uses_revision(*revision));
         if !header.models {
             omitted.push(format!("the weights of model {name}"));
         } else if is_elsewhere {
@@ -92,5 +92,5 @@ pub fn of(
             );
         }
     }
-    Coverage { missing, omitted }
+    BackupCoverage { missing, omitted }
 }

@@ -12,73 +12,74 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use izar_common::id::ProjectId;
-use izar_common::planted::Bug;
+use izar_common::planted_bugs::PlantedBug;
 use izar_common::seal::MasterKey;
 use izar_common::tasks::spawn_blocking;
 use izar_common::{blob, durable, wire};
-use izar_state::command::{Command, Rejection, Reply};
-use izar_state::erasures::Erasure;
+use izar_state::command::{Command, CommandRejection, CommandReply};
+use izar_state::erasures::ErasureRecord;
 
-use super::chain::Beside;
-use super::{label, list};
+use super::chain::SiblingFileOpener;
+use super::{erasure_label, sealed_records};
 use izar_consensus::raft::Raft;
 
 /// The file in a restored data directory with the erasures that are still to be proposed: a JSON
 /// array with one on each line, or with all on one line if version 0.1.0 wrote it.
-const PENDING: &str = "erasures.json";
-/// Its hash. Without it, a changed or lost list would bring erased data back unnoticed.
-const PENDING_HASH: &str = "erasures.sha256";
-const PURPOSE: &str = "erasures";
-/// Erasures in one command.
-const AT_ONCE: usize = 1000;
-/// Pause after a proposal that found no quorum.
-const AGAIN: Duration = Duration::from_millis(200);
+const PENDING_ERASURES_FILE: &str = "erasures.json";
+/// The file with the hash of [`PENDING_ERASURES_FILE`]. Without it, a changed or lost list would bring erased data back
+/// unnoticed.
+const PENDING_ERASURES_HASH_FILE: &str = "erasures.sha256";
+const ERASURES_KEY_PURPOSE: &str = "erasures";
+/// The most erasures in one command.
+const MAX_ERASURES_PER_COMMAND: usize = 1000;
+/// The wait after a proposal that found no quorum.
+const PROPOSE_RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
-/// A list next to a backup.
+/// A file with a list of erasures, next to a backup.
 #[derive(Debug, Clone)]
-pub struct List {
+pub struct ErasureListFile {
     pub name: String,
-    /// Whether its history continues the backup. If not, it erases only the ids that it names: another
+    /// Whether the list's history continues the backup. If not, the list erases only the ids that it names: another
     /// history's project of the same name holds other data.
-    pub is_own: bool,
+    pub is_own_history: bool,
 }
 
 pub fn write<W: Write>(
-    erasures: impl Iterator<Item = Erasure>,
+    erasures: impl Iterator<Item = ErasureRecord>,
     key: &MasterKey,
     out: W,
 ) -> anyhow::Result<W> {
-    let mut list = list::Writer::begin(out, key, PURPOSE)?;
+    let mut list = sealed_records::SealedRecordWriter::begin(out, key, ERASURES_KEY_PURPOSE)?;
     for erasure in erasures {
         list.push(&wire::to_bytes(&erasure))?;
     }
     Ok(list.finish()?)
 }
 
-/// Checks every byte of these lists, of which the own ones come first. Returns the names of the projects
+/// Checks every byte of these lists. Those of the backup's own history come first. Returns the names of the projects
 /// and tenants that only other histories erased as a whole.
 pub fn verify(
-    lists: &[List],
+    lists: &[ErasureListFile],
     key: &MasterKey,
-    beside: Beside<'_>,
+    open_sibling: SiblingFileOpener<'_>,
 ) -> anyhow::Result<BTreeSet<ProjectId>> {
-    read(lists, key, beside, |_| Ok(()))
+    read_lists(lists, key, open_sibling, |_| Ok(()))
 }
 
-/// Leaves the erasures of these lists in a restored data directory.
-pub(super) fn leave(
-    lists: &[List],
+/// Writes the erasures of these lists into a restored data directory, where they wait to be proposed.
+pub(super) fn write_pending(
+    lists: &[ErasureListFile],
     key: &MasterKey,
-    beside: Beside<'_>,
+    open_sibling: SiblingFileOpener<'_>,
     data_dir: &Path,
 ) -> anyhow::Result<()> {
-    let path = data_dir.join(PENDING);
+    let path = data_dir.join(PENDING_ERASURES_FILE);
     let mut file = BufWriter::new(File::create_new(&path)?);
     let mut is_empty = true;
-    read(lists, key, beside, |erasure| {
-        let before = if is_empty { "[" } else { ",\n" };
+    read_lists(lists, key, open_sibling, |erasure| {
+        let separator = if is_empty { "[" } else { ",\n" };
         is_empty = false;
-        file.write_all(before.as_bytes())?;
+        file.write_all(separator.as_bytes())?;
         Ok(serde_json::to_writer(&mut file, &erasure)?)
     })?;
     if is_empty {
@@ -87,31 +88,36 @@ pub(super) fn leave(
     file.write_all(b"]")?;
     file.into_inner()?.sync_all()?;
 
-    let mut hash_file = File::create_new(data_dir.join(PENDING_HASH))?;
+    let mut hash_file = File::create_new(data_dir.join(PENDING_ERASURES_HASH_FILE))?;
     write!(hash_file, "{}", blob::hash_file(&path)?.0)?;
     Ok(hash_file.sync_all()?)
 }
 
-/// Passes each erasure that applies to `sink`, once. Returns the projects and tenants of the others.
-fn read(
-    lists: &[List],
+/// Passes each erasure that applies to `sink`, once. Returns the projects and tenants of the erasures that do not
+/// apply.
+fn read_lists(
+    lists: &[ErasureListFile],
     key: &MasterKey,
-    beside: Beside<'_>,
-    mut sink: impl FnMut(Erasure) -> anyhow::Result<()>,
+    open_sibling: SiblingFileOpener<'_>,
+    mut sink: impl FnMut(ErasureRecord) -> anyhow::Result<()>,
 ) -> anyhow::Result<BTreeSet<ProjectId>> {
     let mut spared = BTreeSet::new();
-    let mut seen = HashSet::new();
-    let mut read_one = |input: Box<dyn Read>, is_own: bool| {
-        let mut list = list::Reader::open(label::split(input)?.1, key, PURPOSE)?;
+    let mut seen_hashes = HashSet::new();
+    let mut read_one = |input: Box<dyn Read>, is_own_history: bool| {
+        let mut list = sealed_records::SealedRecordReader::open(
+            erasure_label::read(input)?.1,
+            key,
+            ERASURES_KEY_PURPOSE,
+        )?;
         while let Some(frame) = list
-            .next()
+            .next_record()
             .context("it is damaged, or sealed with another master key")?
         {
-            if lists.len() > 1 && !seen.insert(blob::hash(&frame)) {
+            if lists.len() > 1 && !seen_hashes.insert(blob::hash(&frame)) {
                 continue;
             }
-            let erasure: Erasure = wire::decode(&frame)?.0;
-            if is_own || erasure.names_one_id() {
+            let erasure: ErasureRecord = wire::decode(&frame)?.0;
+            if is_own_history || erasure.targets_one_id() {
                 sink(erasure)?;
             } else {
                 spared.insert(erasure.project);
@@ -119,47 +125,54 @@ fn read(
         }
         anyhow::Ok(())
     };
-    for List { name, is_own } in lists {
-        read_one(beside(name)?, *is_own).with_context(|| name.clone())?;
+    for ErasureListFile {
+        name,
+        is_own_history,
+    } in lists
+    {
+        read_one(open_sibling(name)?, *is_own_history).with_context(|| name.clone())?;
     }
     Ok(spared)
 }
 
-/// Reads what a restore has left in a data directory. The future proposes it, and waits for a quorum
-/// as long as it takes.
-pub fn repeat(raft: Raft, data_dir: &Path) -> anyhow::Result<impl Future<Output = ()> + use<>> {
-    let path = data_dir.join(PENDING);
-    let hash_path = data_dir.join(PENDING_HASH);
+/// Checks the pending erasures that a restore has left in a data directory. The returned future proposes them, and
+/// waits for a quorum as long as it takes.
+pub fn propose_pending(
+    raft: Raft,
+    data_dir: &Path,
+) -> anyhow::Result<impl Future<Output = ()> + use<>> {
+    let path = data_dir.join(PENDING_ERASURES_FILE);
+    let hash_path = data_dir.join(PENDING_ERASURES_HASH_FILE);
     if let Some(expected) = read_if_present(&hash_path)? {
         ensure!(
             blob::hash_file(&path).is_ok_and(|(hash, _)| hash.to_string().as_bytes() == expected),
-            "{} is missing or does not match {PENDING_HASH}; restore the backup again",
+            "{} is missing or does not match {PENDING_ERASURES_HASH_FILE}; restore the backup again",
             path.display()
         );
     }
-    pending(&path)
+    read_pending(&path)
         .and_then(|mut lines| lines.try_for_each(|line| line.map(drop)))
         .with_context(|| format!("read {}", path.display()))?;
 
-    let lines = pending(&path)?;
+    let lines = read_pending(&path)?;
     Ok(async move {
-        let (put, mut batches) = tokio::sync::mpsc::channel(1);
+        let (sender, mut batches) = tokio::sync::mpsc::channel(1);
         let reading = spawn_blocking(move || {
             let mut batch = Vec::new();
             for line in lines {
                 batch.extend(line?);
-                while batch.len() >= AT_ONCE {
-                    put.blocking_send(batch.drain(..AT_ONCE).collect())?;
+                while batch.len() >= MAX_ERASURES_PER_COMMAND {
+                    sender.blocking_send(batch.drain(..MAX_ERASURES_PER_COMMAND).collect())?;
                 }
             }
             if !batch.is_empty() {
-                put.blocking_send(batch)?;
+                sender.blocking_send(batch)?;
             }
             anyhow::Ok(())
         });
         while let Some(batch) = batches.recv().await {
-            if !Bug::SkipsErasuresAfterRestore.is_planted() {
-                insist(&raft, Command::RepeatErasures(batch)).await;
+            if !PlantedBug::SkipsErasuresAfterRestore.is_planted() {
+                propose_until_applied(&raft, Command::RepeatErasures(batch)).await;
             }
         }
         if !matches!(reading.await, Ok(Ok(()))) {
@@ -177,15 +190,18 @@ pub fn repeat(raft: Raft, data_dir: &Path) -> anyhow::Result<impl Future<Output 
     })
 }
 
-/// The feature level that the erasures left by a restore need. [`repeat`] reports a list that cannot be read.
+/// The feature level that the pending erasures of a restore need. [`propose_pending`] reports a list that cannot be
+/// read.
 pub fn pending_level(data_dir: &Path) -> Option<u16> {
-    let lines = pending(&data_dir.join(PENDING)).ok()?;
+    let lines = read_pending(&data_dir.join(PENDING_ERASURES_FILE)).ok()?;
     let erasures = lines.map_while(Result::ok).flatten();
     erasures.map(|erasure| erasure.level()).max()
 }
 
-/// The erasures on each line of [`PENDING`]; none if there is no such file.
-fn pending(path: &Path) -> io::Result<impl Iterator<Item = io::Result<Vec<Erasure>>> + use<>> {
+/// The erasures on each line of [`PENDING_ERASURES_FILE`]; none if there is no such file.
+fn read_pending(
+    path: &Path,
+) -> io::Result<impl Iterator<Item = io::Result<Vec<ErasureRecord>>> + use<>> {
     let file = path.try_exists()?.then(|| File::open(path)).transpose()?;
     let lines = file
         .into_iter()
@@ -197,12 +213,12 @@ fn pending(path: &Path) -> io::Result<impl Iterator<Item = io::Result<Vec<Erasur
 }
 
 /// Proposes a command until it is applied.
-pub(super) async fn insist(raft: &Raft, command: Command) {
+pub(super) async fn propose_until_applied(raft: &Raft, command: Command) {
     let mut has_warned = false;
     loop {
         match raft.propose(command.clone()).await {
             // A list can be from a higher feature level than its backup.
-            Ok(Reply::Rejected(Rejection::Level { needed, .. })) => {
+            Ok(CommandReply::Rejected(CommandRejection::Level { needed, .. })) => {
                 if !std::mem::replace(&mut has_warned, true) {
                     log::warn!(needed; "the erasures to repeat need a higher feature level; this controller serves once it has risen; see: izar level");
                 }
@@ -210,7 +226,7 @@ pub(super) async fn insist(raft: &Raft, command: Command) {
             Ok(_) => return,
             Err(_) => {}
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(PROPOSE_RETRY_BACKOFF).await;
     }
 }
 

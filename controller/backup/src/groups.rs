@@ -1,79 +1,80 @@
-//! Writes a backup in groups, and leaves out those that its base has.
+//! Writes a backup in groups, the units of deduplication, and leaves out the groups that its base has.
 //!
-//! A group is a run of rows with their texts, a slice of the open audit segment, or a model file. It is
-//! named by a hash. Whether a row ends its run depends only on that row, so a change affects one or two
-//! groups (content-defined chunking). A text does not change while its row exists, so inherited texts
-//! are not even read. The exception are pointers into the object store.
+//! A group is a run of rows with their texts, a slice of the open audit segment, or a model file. It is named by a
+//! hash. Whether a row ends its run depends only on that row, so a change affects one or two groups (content-defined
+//! chunking). A text does not change while its row exists, so inherited texts are not even read. Pointers into the
+//! object store are the exception.
 
 use std::io::{self, Write};
 
-use izar_common::blob::{self, Hasher};
+use izar_common::blob::{self, Sha256Hasher};
 use izar_common::id::{Hash, TenantId};
 use izar_common::wire;
-use izar_state::base::rows::Row;
-use izar_state::base::text::{Text, TextId};
-use izar_state::describe;
-use izar_state::items::{Kind, Part};
+use izar_state::base::rows::EncodedRow;
+use izar_state::base::text::{SealedText, SealedTextId};
+use izar_state::describe_row;
+use izar_state::items::{ItemKind, ItemPart};
 
-use super::archive::{GroupId, Writer};
-use super::coverage::TextCounts;
-use super::inventory::Inventory;
-use izar_consensus::texts::Pinned;
+use super::archive::{ArchiveWriter, DedupGroupId};
+use super::coverage::TenantTextCounts;
+use super::inventory::BackupInventory;
+use izar_consensus::texts::PinnedTexts;
 
-/// A run is in memory until it ends, so it ends at this size at the latest. Its texts do not count.
-const RUN_BYTES: usize = 2 << 20;
-const SLICE_BYTES: usize = 32 << 10;
+/// A run of rows is in memory until it ends, so it ends at this size at the latest. Its texts do not count.
+const MAX_ROW_RUN_BYTES: usize = 2 << 20;
+const SEGMENT_SLICE_BYTES: usize = 32 << 10;
 
-/// A backup that is being written. Without an inventory, it has format 1, which knows no groups.
-pub struct Groups<'a, W: Write> {
-    pub writer: Writer<W>,
-    pub inventory: Option<&'a mut Inventory>,
+/// Writes the groups of a backup. Without an inventory it writes format 1, which has no groups.
+pub struct DedupGroupWriter<'a, W: Write> {
+    pub writer: ArchiveWriter<W>,
+    pub inventory: Option<&'a mut BackupInventory>,
 }
 
 /// Where the texts of rows come from, and which of them were not written.
-pub struct TextSource<'a> {
-    pub texts: &'a Pinned,
+pub struct RowTextSource<'a> {
+    pub texts: &'a PinnedTexts,
     pub is_included: &'a dyn Fn(&TenantId) -> bool,
     /// Whether the texts of uploaded files may be pointers into an object store.
     pub has_pointers: bool,
-    pub absent: TextCounts,
+    pub absent: TenantTextCounts,
 }
 
 /// A row, and the tenant, id and size of its text.
-struct Described {
-    row: Row,
-    text: Option<(TenantId, TextId, u32)>,
+struct RowWithTextRef {
+    row: EncodedRow,
+    text: Option<(TenantId, SealedTextId, u32)>,
 }
 
-impl<W: Write> Groups<'_, W> {
+impl<W: Write> DedupGroupWriter<'_, W> {
     /// Writes all rows with their texts. Returns the fingerprint of the rows.
-    pub fn rows(
+    pub fn write_rows(
         &mut self,
-        rows: impl Iterator<Item = anyhow::Result<Row>>,
-        source: &mut TextSource<'_>,
+        rows: impl Iterator<Item = anyhow::Result<EncodedRow>>,
+        source: &mut RowTextSource<'_>,
     ) -> anyhow::Result<Hash> {
         let group_bytes = self
             .inventory
             .as_ref()
             .map(|inventory| inventory.group_bytes);
-        let mut fingerprint = Hasher::default();
-        let mut run: Vec<Described> = Vec::new();
+        let mut fingerprint = Sha256Hasher::default();
+        let mut run: Vec<RowWithTextRef> = Vec::new();
         let mut run_bytes = 0;
         let mut rows = rows.peekable();
         while let Some(row) = rows.next() {
             let row = row?;
-            let text = describe(&row.value)?.text;
-            let described = Described { row, text };
-            let row = &described.row;
+            let text = describe_row(&row.value)?.text;
+            let entry = RowWithTextRef { row, text };
+            let row = &entry.row;
             row.hash_into(&mut fingerprint);
             run_bytes += row.value.len();
-            let kind_goes_on = matches!(rows.peek(), Some(Ok(next)) if next.key[0] == row.key[0]);
-            let is_last = !kind_goes_on
-                || run_bytes >= RUN_BYTES
-                || group_bytes.is_none_or(|bytes| ends_run(&described, bytes));
-            run.push(described);
+            let next_has_same_kind =
+                matches!(rows.peek(), Some(Ok(next)) if next.key[0] == row.key[0]);
+            let is_last = !next_has_same_kind
+                || run_bytes >= MAX_ROW_RUN_BYTES
+                || group_bytes.is_none_or(|bytes| ends_run(&entry, bytes));
+            run.push(entry);
             if is_last {
-                self.run(&run, source)?;
+                self.write_run(&run, source)?;
                 run.clear();
                 run_bytes = 0;
             }
@@ -81,10 +82,14 @@ impl<W: Write> Groups<'_, W> {
         Ok(fingerprint.finish())
     }
 
-    fn run(&mut self, run: &[Described], source: &mut TextSource<'_>) -> io::Result<()> {
-        let mut hasher = Hasher::default();
+    fn write_run(
+        &mut self,
+        run: &[RowWithTextRef],
+        source: &mut RowTextSource<'_>,
+    ) -> io::Result<()> {
+        let mut hasher = Sha256Hasher::default();
         let mut included = Vec::new();
-        for Described { row, text } in run {
+        for RowWithTextRef { row, text } in run {
             hasher.update(&row.value);
             match text {
                 Some((tenant, id, _)) if (source.is_included)(tenant) => {
@@ -103,90 +108,94 @@ impl<W: Write> Groups<'_, W> {
         }
 
         let hash = hasher.finish();
-        if self.inherit(&hash, run.len() as u64)? {
+        if self.try_inherit(&hash, run.len() as u64)? {
             return Ok(());
         }
-        self.group(&hash, |writer| {
+        self.write_group(&hash, |writer| {
             run.iter()
-                .try_for_each(|described| writer.row(&described.row.value))?;
-            let mut is_whole = true;
+                .try_for_each(|entry| writer.write_row(&entry.row.value))?;
+            let mut is_complete = true;
             for (tenant, id) in included {
                 // An unreadable text is no error: the state is more important.
                 if let Some(sealed) = source.texts.read(id) {
-                    writer.text(&Text {
+                    writer.write_text(&SealedText {
                         tenant: tenant.clone(),
                         id,
                         sealed,
                     })?;
                 } else {
                     source.absent.add(tenant, 1);
-                    is_whole = false;
+                    is_complete = false;
                 }
                 writer.keep_alive()?;
             }
-            Ok(is_whole)
+            Ok(is_complete)
         })
     }
 
     /// Writes the open audit segment. It only grows, so its base has all but its last slices.
-    pub fn open_segment(&mut self, number: u64, frames: &[u8]) -> io::Result<()> {
+    pub fn write_open_segment(&mut self, number: u64, frames: &[u8]) -> io::Result<()> {
         if self.inventory.is_none() || frames.is_empty() {
-            return self.writer.segment(number, frames.len() as u64, frames);
+            return self
+                .writer
+                .write_segment(number, frames.len() as u64, frames);
         }
-        for (index, slice) in frames.chunks(SLICE_BYTES).enumerate() {
-            let offset = (index * SLICE_BYTES) as u64;
+        for (index, slice) in frames.chunks(SEGMENT_SLICE_BYTES).enumerate() {
+            let offset = (index * SEGMENT_SLICE_BYTES) as u64;
             let hash =
                 blob::hash(&[&number.to_be_bytes()[..], &offset.to_be_bytes(), slice].concat());
-            if !self.inherit(&hash, 0)? {
-                self.group(&hash, |writer| {
-                    writer.slice(number, offset, slice).map(|()| true)
+            if !self.try_inherit(&hash, 0)? {
+                self.write_group(&hash, |writer| {
+                    writer
+                        .write_segment_slice(number, offset, slice)
+                        .map(|()| true)
                 })?;
             }
         }
         Ok(())
     }
 
-    /// Refers to a group with this many rows, if the base has it.
-    pub fn inherit(&mut self, hash: &Hash, rows: u64) -> io::Result<bool> {
+    /// Writes a reference to a group with this many rows, if the base has the group. Returns whether it has.
+    pub fn try_inherit(&mut self, hash: &Hash, rows: u64) -> io::Result<bool> {
         self.writer.keep_alive()?;
-        let id = id_of(hash);
+        let id = group_id_of(hash);
         let Some(inventory) = self.inventory.as_mut().filter(|own| own.can_inherit(id)) else {
             return Ok(false);
         };
         inventory.add(id);
-        self.writer.inherited(id, rows)?;
+        self.writer.write_inherited_group(id, rows)?;
         Ok(true)
     }
 
-    /// Writes a group. `write` returns whether it is whole; if not, the next backup writes it again.
-    pub fn group(
+    /// Writes a group. `write` returns whether the group is complete; if not, the next backup writes it again.
+    pub fn write_group(
         &mut self,
         hash: &Hash,
-        write: impl FnOnce(&mut Writer<W>) -> io::Result<bool>,
+        write: impl FnOnce(&mut ArchiveWriter<W>) -> io::Result<bool>,
     ) -> io::Result<()> {
         let Some(inventory) = &mut self.inventory else {
             return write(&mut self.writer).map(drop);
         };
-        self.writer.group(id_of(hash))?;
+        self.writer.begin_group(group_id_of(hash))?;
         if write(&mut self.writer)? {
-            inventory.add(id_of(hash));
+            inventory.add(group_id_of(hash));
         }
         Ok(())
     }
 }
 
 /// True with a probability of the row's size over `group_bytes`, so runs have that size on average.
-fn ends_run(Described { row, text }: &Described, group_bytes: u64) -> bool {
+fn ends_run(RowWithTextRef { row, text }: &RowWithTextRef, group_bytes: u64) -> bool {
     let bytes = row.value.len() as u64 + text.as_ref().map_or(0, |(.., bytes)| u64::from(*bytes));
-    let draw = u128::from_be_bytes(id_of(&blob::hash(&row.key))) as u64;
-    draw % group_bytes < bytes
+    let key_hash = u128::from_be_bytes(group_id_of(&blob::hash(&row.key))) as u64;
+    key_hash % group_bytes < bytes
 }
 
-fn is_part_of_file(row: &Row) -> bool {
-    wire::decode::<Part>(&row.value)
-        .is_ok_and(|(part, _)| matches!(part.item.kind, Kind::File { .. }))
+fn is_part_of_file(row: &EncodedRow) -> bool {
+    wire::decode::<ItemPart>(&row.value)
+        .is_ok_and(|(part, _)| matches!(part.item.kind, ItemKind::File { .. }))
 }
 
-fn id_of(hash: &Hash) -> GroupId {
+fn group_id_of(hash: &Hash) -> DedupGroupId {
     *hash.0.first_chunk().expect("a hash is longer than an id")
 }

@@ -11,26 +11,26 @@ use anyhow::{Context, ensure};
 use izar_common::seal::MasterKey;
 use serde::{Deserialize, Serialize};
 
-use super::archive::GroupId;
-use super::{Base, Header, chain, list};
+use super::archive::DedupGroupId;
+use super::{BackupHeader, BaseBackupRef, chain, sealed_records};
 
-const FOLDER: &str = "inventories";
-const PURPOSE: &str = "backup inventory";
-/// Files that are kept: enough for a daily backup to one place between hourly ones to another.
-const FILES: usize = 32;
-/// A full backup is split into about this many groups, but not into smaller ones than this.
-const GROUPS: u64 = 1 << 18;
-const SMALLEST_GROUP_BYTES: u64 = 16 << 10;
-/// The most ids in an inventory, 16 MiB. Further groups are stored again by every backup.
-const ID_LIMIT: usize = 1 << 20;
-const IDS_AT_ONCE: usize = 4096;
+const INVENTORY_FOLDER: &str = "inventories";
+const INVENTORY_KEY_PURPOSE: &str = "backup inventory";
+/// The inventories that are kept: enough for a daily backup to one location between hourly ones to another.
+const MAX_INVENTORY_FILES: usize = 32;
+/// A full backup is split into about this many groups, unless they would be smaller than [`MIN_GROUP_BYTES`].
+const TARGET_GROUP_COUNT: u64 = 1 << 18;
+const MIN_GROUP_BYTES: u64 = 16 << 10;
+/// The most group ids in an inventory, 16 MiB. Further groups are stored again by every backup.
+const MAX_INVENTORY_GROUPS: usize = 1 << 20;
+const GROUP_IDS_PER_RECORD: usize = 4096;
 /// A chain ends after this time, because erased data stays in its files until all are removed.
-const CHAIN_DAYS: u64 = 7;
+const MAX_CHAIN_AGE_DAYS: u64 = 7;
 
 /// What one backup contains, by itself or through its bases.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Inventory {
-    pub header: Header,
+pub struct BackupInventory {
+    pub header: BackupHeader,
     /// The average size of a group. It is the same along a chain, or no group would match.
     pub group_bytes: u64,
     /// The number of backups in the chain, and the time of the full one.
@@ -42,24 +42,24 @@ pub struct Inventory {
     #[serde(default)]
     pub chain_bytes: u64,
     #[serde(skip)]
-    ids: Vec<GroupId>,
-    /// Those of its base, sorted.
+    group_ids: Vec<DedupGroupId>,
+    /// The groups of its base, sorted.
     #[serde(skip)]
-    inheritable: Vec<GroupId>,
+    base_group_ids: Vec<DedupGroupId>,
 }
 
-impl Inventory {
+impl BackupInventory {
     /// Starts the inventory of a full backup of about `bytes`.
-    pub fn new(header: Header, bytes: u64) -> Self {
+    pub fn new(header: BackupHeader, bytes: u64) -> Self {
         Self {
-            group_bytes: (bytes / GROUPS).max(SMALLEST_GROUP_BYTES),
+            group_bytes: (bytes / TARGET_GROUP_COUNT).max(MIN_GROUP_BYTES),
             length: 1,
             key_round: None,
             chain_bytes: 0,
             full_ms: header.taken_ms,
             header,
-            ids: Vec::new(),
-            inheritable: Vec::new(),
+            group_ids: Vec::new(),
+            base_group_ids: Vec::new(),
         }
     }
 
@@ -80,16 +80,16 @@ impl Inventory {
             "the site was rolled back or cloned, and has begun a new history"
         );
         ensure!(
-            base.length < chain::LIMIT,
+            base.length < chain::MAX_CHAIN_LENGTH,
             "the chain has reached {} backups",
-            chain::LIMIT
+            chain::MAX_CHAIN_LENGTH
         );
         ensure!(
-            new.taken_ms.abs_diff(base.full_ms) < CHAIN_DAYS * 86_400_000,
-            "the last full backup is {CHAIN_DAYS} days old"
+            new.taken_ms.abs_diff(base.full_ms) < MAX_CHAIN_AGE_DAYS * 86_400_000,
+            "the last full backup is {MAX_CHAIN_AGE_DAYS} days old"
         );
 
-        self.header.base = Some(Base {
+        self.header.base = Some(BaseBackupRef {
             name: old.file_name(),
             nonce: old.nonce.clone(),
         });
@@ -97,19 +97,19 @@ impl Inventory {
         self.length = base.length + 1;
         self.full_ms = base.full_ms;
         self.chain_bytes = base.chain_bytes;
-        self.inheritable = base.ids;
-        self.inheritable.sort_unstable();
+        self.base_group_ids = base.group_ids;
+        self.base_group_ids.sort_unstable();
         Ok(())
     }
 
-    pub fn can_inherit(&self, id: GroupId) -> bool {
-        self.inheritable.binary_search(&id).is_ok()
+    pub fn can_inherit(&self, id: DedupGroupId) -> bool {
+        self.base_group_ids.binary_search(&id).is_ok()
     }
 
-    /// Notes that the backup has all of a group.
-    pub fn add(&mut self, id: GroupId) {
-        if self.ids.len() < ID_LIMIT {
-            self.ids.push(id);
+    /// Records that the backup has a complete group.
+    pub fn add(&mut self, id: DedupGroupId) {
+        if self.group_ids.len() < MAX_INVENTORY_GROUPS {
+            self.group_ids.push(id);
         }
     }
 
@@ -120,15 +120,17 @@ impl Inventory {
             .split(',')
             .find_map(|base| {
                 let (nonce, bytes) = base.split_once(':').unwrap_or((base, ""));
-                let file = File::open(path(data_dir, nonce).ok()?).ok()?;
+                let file = File::open(inventory_path(data_dir, nonce).ok()?).ok()?;
                 Some((file, bytes))
             })
             .context("the place has no recent backup from this controller")?;
         let read = || {
-            let mut list = list::Reader::open(file, key, PURPOSE)?;
-            let mut inventory: Self = serde_json::from_slice(&list.next()?.unwrap_or_default())?;
-            while let Some(ids) = list.next()? {
-                inventory.ids.extend_from_slice(ids.as_chunks().0);
+            let mut list =
+                sealed_records::SealedRecordReader::open(file, key, INVENTORY_KEY_PURPOSE)?;
+            let mut inventory: Self =
+                serde_json::from_slice(&list.next_record()?.unwrap_or_default())?;
+            while let Some(ids) = list.next_record()? {
+                inventory.group_ids.extend_from_slice(ids.as_chunks().0);
             }
             anyhow::Ok(inventory)
         };
@@ -143,9 +145,9 @@ impl Inventory {
         Ok(inventory)
     }
 
-    /// Writes it, and removes the oldest ones. A file that a crash cuts short does not open.
+    /// Writes the inventory, and removes the oldest ones. A file that a crash has truncated does not open.
     pub fn save(&self, data_dir: &Path, key: &MasterKey) -> anyhow::Result<()> {
-        let folder = data_dir.join(FOLDER);
+        let folder = data_dir.join(INVENTORY_FOLDER);
         fs::create_dir_all(&folder)?;
         let mut files = Vec::new();
         for entry in fs::read_dir(folder)? {
@@ -153,14 +155,14 @@ impl Inventory {
             files.push((entry.metadata()?.modified()?, entry.path()));
         }
         files.sort_unstable();
-        for (_, old) in files.iter().rev().skip(FILES - 1) {
+        for (_, old) in files.iter().rev().skip(MAX_INVENTORY_FILES - 1) {
             fs::remove_file(old)?;
         }
 
-        let file = File::create(path(data_dir, &self.header.nonce)?)?;
-        let mut list = list::Writer::begin(file, key, PURPOSE)?;
+        let file = File::create(inventory_path(data_dir, &self.header.nonce)?)?;
+        let mut list = sealed_records::SealedRecordWriter::begin(file, key, INVENTORY_KEY_PURPOSE)?;
         list.push(&serde_json::to_vec(self)?)?;
-        for ids in self.ids.chunks(IDS_AT_ONCE) {
+        for ids in self.group_ids.chunks(GROUP_IDS_PER_RECORD) {
             list.push(ids.as_flattened())?;
         }
         list.finish()?;
@@ -168,7 +170,9 @@ impl Inventory {
     }
 }
 
-fn path(data_dir: &Path, nonce: &str) -> anyhow::Result<PathBuf> {
+fn inventory_path(data_dir: &Path, nonce: &str) -> anyhow::Result<PathBuf> {
     let nonce = u128::from_str_radix(nonce, 16)?;
-    Ok(data_dir.join(FOLDER).join(format!("{nonce:032x}")))
+    Ok(data_dir
+        .join(INVENTORY_FOLDER)
+        .join(format!("{nonce:032x}")))
 }

@@ -20,46 +20,46 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use izar_common::id::{ClusterId, NodeId, SiteId};
-pub use izar_state::cluster::histories::{History, HistoryId};
+pub use izar_state::cluster::histories::{SiteHistory, SiteHistoryId};
 use serde::{Deserialize, Serialize};
 
 pub mod archive;
 pub mod chain;
 pub mod contents;
-pub mod copy;
 pub mod coverage;
+pub mod erasure_label;
 pub mod erasures;
 pub mod format0;
 mod groups;
 mod inventory;
-pub mod label;
 pub mod lineage;
-mod list;
 pub mod load;
 mod models;
 pub mod receipt;
 pub mod restore;
+mod sealed_records;
 pub mod segment;
+pub mod snapshot_codec;
 pub mod take;
 pub mod tenant;
 
-const MAGIC: &[u8; 8] = b"izar.bak";
+const BACKUP_MAGIC: &[u8; 8] = b"izar.bak";
 /// The file format that version 0.1.0 reads too.
-const PLAIN_FORMAT: u32 = 1;
+const PLAIN_FORMAT_VERSION: u32 = 1;
 /// The newest file format. It has groups, so it can be a part of a chain.
-pub const FORMAT: u32 = 2;
-/// The longest silence of a writer that is busy. Receivers wait for at least 30 s.
-const HEARTBEAT: Duration = Duration::from_secs(2);
+pub const NEWEST_FORMAT_VERSION: u32 = 2;
+/// The longest time that a busy writer sends nothing. Receivers wait for at least 30 s.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// Derives the key of the stream from the master key for this purpose.
-const PURPOSE: &str = "backup";
+const BACKUP_KEY_PURPOSE: &str = "backup";
 /// Longest header that is accepted; a real one has about 500 bytes.
-pub const HEADER_LIMIT: usize = 4 << 10;
+pub const MAX_HEADER_BYTES: usize = 4 << 10;
 /// The extension of a backup's file name.
-pub const ENDING: &str = ".izarbak";
+pub const BACKUP_EXTENSION: &str = ".izarbak";
 
-/// What a backup says about itself without a key.
+/// The unencrypted header of a backup, which can be read without a key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Header {
+pub struct BackupHeader {
     pub format: u32,
     pub cluster: ClusterId,
     pub site: SiteId,
@@ -70,7 +70,7 @@ pub struct Header {
     /// Index of the last entry in it.
     pub applied: u64,
     /// Term of that entry, in an export of `izar migrate`; otherwise 0.
-    #[serde(default, skip_serializing_if = "none")]
+    #[serde(default, skip_serializing_if = "is_zero")]
     pub term: u64,
     pub taken_ms: u64,
     /// The program version that made it.
@@ -82,35 +82,35 @@ pub struct Header {
     /// Whether the state had conversations. Restoring it then needs the list of `erasures`.
     #[serde(default)]
     pub conversations: bool,
-    /// Number of damaged model files that were left out. `Summary` also counts those found later.
-    #[serde(default, skip_serializing_if = "none")]
+    /// Number of damaged model files that were left out. `BackupSummary` also counts those that were found later.
+    #[serde(default, skip_serializing_if = "is_zero")]
     pub damaged_files: u64,
     /// Number of the oldest audit segment that is stored next to it; 0 if none is.
-    #[serde(default, skip_serializing_if = "none")]
+    #[serde(default, skip_serializing_if = "is_zero")]
     pub trail_from: u64,
     /// Makes every header unique.
     pub nonce: String,
     /// Set if it is incremental.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub base: Option<Base>,
+    pub base: Option<BaseBackupRef>,
     /// The history that it belongs to; `None` before feature level 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub history: Option<History>,
+    pub history: Option<SiteHistory>,
 }
 
 /// The backup from which an incremental one inherits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Base {
+pub struct BaseBackupRef {
     /// The name of its file, in the same folder.
     pub name: String,
     pub nonce: String,
 }
 
-impl Base {
-    /// Refuses another backup under its name.
-    fn check(&self, found: &Header) -> anyhow::Result<()> {
+impl BaseBackupRef {
+    /// Refuses a file that has the base's name, but is another backup.
+    fn check_header(&self, header: &BackupHeader) -> anyhow::Result<()> {
         ensure!(
-            found.nonce == self.nonce,
+            header.nonce == self.nonce,
             "the file {} is not its base, but another backup",
             self.name
         );
@@ -118,51 +118,51 @@ impl Base {
     }
 }
 
-fn none(count: &u64) -> bool {
+fn is_zero(count: &u64) -> bool {
     *count == 0
 }
 
 /// The only field that every newer format is sure to have.
 #[derive(Deserialize)]
-struct Version {
+struct FormatVersionProbe {
     format: u32,
 }
 
-impl Header {
+impl BackupHeader {
     /// Reads the beginning of a backup. Returns the header and its bytes, which the seal also
     /// covers.
     pub fn read(input: &mut impl Read) -> anyhow::Result<(Self, Vec<u8>)> {
-        let mut begin = [0; 12];
-        let is_none = |error: io::Error| match error.kind() {
+        let mut prefix = [0; 12];
+        let explain_too_short = |error: io::Error| match error.kind() {
             io::ErrorKind::UnexpectedEof => anyhow::anyhow!("it is not a backup: it is too short"),
             _ => error.into(),
         };
-        input.read_exact(&mut begin).map_err(is_none)?;
-        let (magic, length) = begin.split_at(MAGIC.len());
-        ensure!(magic == MAGIC, "it is not a backup of izar");
+        input.read_exact(&mut prefix).map_err(explain_too_short)?;
+        let (magic, length) = prefix.split_at(BACKUP_MAGIC.len());
+        ensure!(magic == BACKUP_MAGIC, "it is not a backup of izar");
         let length = u32::from_be_bytes(length.try_into().expect("four bytes")) as usize;
         ensure!(
-            length <= HEADER_LIMIT,
+            length <= MAX_HEADER_BYTES,
             "its header is damaged: take a full backup"
         );
         let mut bytes = vec![0; length];
-        input.read_exact(&mut bytes).map_err(is_none)?;
+        input.read_exact(&mut bytes).map_err(explain_too_short)?;
         let damaged = "its header is damaged: take a full backup";
-        let Version { format } = serde_json::from_slice(&bytes).context(damaged)?;
+        let FormatVersionProbe { format } = serde_json::from_slice(&bytes).context(damaged)?;
         ensure!(
-            format <= FORMAT,
-            "it has format {format}, but this version knows only up to {FORMAT}: install a newer izar"
+            format <= NEWEST_FORMAT_VERSION,
+            "it has format {format}, but this version knows only up to {NEWEST_FORMAT_VERSION}: install a newer izar"
         );
         Ok((serde_json::from_slice(&bytes).context(damaged)?, bytes))
     }
 
     /// Reads the header from the first bytes of a backup; `None` if there are not enough bytes yet.
-    pub fn of_prefix(bytes: &[u8]) -> anyhow::Result<Option<Self>> {
-        let whole = bytes.get(8..12).map(|length| {
+    pub fn from_prefix(bytes: &[u8]) -> anyhow::Result<Option<Self>> {
+        let is_complete = bytes.get(8..12).map(|length| {
             let length = u32::from_be_bytes(length.try_into().expect("four bytes")) as usize;
-            bytes.len() >= 12 + length.min(HEADER_LIMIT)
+            bytes.len() >= 12 + length.min(MAX_HEADER_BYTES)
         });
-        if whole == Some(true) || bytes.len() >= 12 + HEADER_LIMIT {
+        if is_complete == Some(true) || bytes.len() >= 12 + MAX_HEADER_BYTES {
             return Ok(Some(Self::read(&mut &bytes[..])?.0));
         }
         Ok(None)
@@ -179,27 +179,27 @@ impl Header {
             ..
         } = self;
         format!(
-            "{cluster}-{site}-{}-{applied}-{node}{ENDING}",
-            time_in_name(*taken_ms)
+            "{cluster}-{site}-{}-{applied}-{node}{BACKUP_EXTENSION}",
+            file_name_timestamp(*taken_ms)
         )
     }
 
-    /// Its life and its last entry, which order the backups of one history.
+    /// The backup's life and its last log entry, which order the backups of one history.
     pub fn position(&self) -> (u64, u64) {
         (self.incarnation, self.applied)
     }
 
-    pub fn history_id(&self) -> Option<HistoryId> {
+    pub fn history_id(&self) -> Option<SiteHistoryId> {
         self.history.as_ref().map(|history| history.id)
     }
 
-    /// Whether both name the same cluster and site.
-    pub fn is_namesake(&self, other: &Self) -> bool {
+    /// Whether both backups name the same cluster and site.
+    pub fn is_same_site(&self, other: &Self) -> bool {
         (&self.cluster, &self.site) == (&other.cluster, &other.site)
     }
 
     /// Refuses a backup of another cluster or site.
-    pub fn belongs_to(&self, cluster: &ClusterId, site: &SiteId) -> anyhow::Result<()> {
+    pub fn check_site(&self, cluster: &ClusterId, site: &SiteId) -> anyhow::Result<()> {
         if self.cluster != *cluster || self.site != *site {
             bail!(
                 "it is a backup of cluster {}, site {}, but the configuration is for cluster {cluster}, site {site}",
@@ -212,8 +212,8 @@ impl Header {
 }
 
 /// Returns for example `20261124T120000Z`.
-fn time_in_name(ms: u64) -> String {
-    let (year, month, day) = izar_common::clock::civil((ms / 86_400_000) as i64);
+fn file_name_timestamp(ms: u64) -> String {
+    let (year, month, day) = izar_common::clock::civil_from_days((ms / 86_400_000) as i64);
     let second = ms / 1000 % 86_400;
     format!(
         "{year:04}{month:02}{day:02}T{:02}{:02}{:02}Z",

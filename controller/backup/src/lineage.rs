@@ -1,7 +1,7 @@
 //! Decides which backups belong to one history. Pure.
 //!
-//! A running site knows its own ([`Lineage`]). Without one, headers decide ([`Descent`]): exactly if they name
-//! their history, and otherwise by their order.
+//! A running site knows its own history ([`SiteLineage`]). Without a running site, the headers decide
+//! ([`BackupAncestry`]): exactly if they name their history, and otherwise by their order.
 
 use std::collections::BTreeSet;
 
@@ -9,45 +9,46 @@ use izar_common::id::{ClusterId, SiteId};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Header, History};
+use super::{BackupHeader, SiteHistory};
 
 /// `GET /v1/backup/history`: what a site knows about its past.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "consensus.backup.lineage.Lineage")]
-pub struct Lineage {
+pub struct SiteLineage {
     pub cluster: ClusterId,
     pub site: SiteId,
     /// `None` before its first backup at feature level 3.
-    pub history: Option<History>,
+    pub history: Option<SiteHistory>,
     /// `None` if the audit trail was not searched.
-    pub recorded: Option<Recorded>,
+    pub recorded: Option<AuditedBackups>,
 }
 
 /// The backups that a site's audit trail mentions.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "consensus.backup.lineage.Recorded")]
-pub struct Recorded {
+pub struct AuditedBackups {
     /// The file names of those that it made.
     pub names: BTreeSet<String>,
     /// The last entries of those that it was restored from.
     pub restored: Vec<u64>,
 }
 
-/// Finds the backups that continue a given one.
-pub struct Descent<'a> {
-    from: &'a Header,
-    /// When a site of its name was first seen at an earlier position, and so had begun anew.
+/// Decides which backups descend from a given one.
+pub struct BackupAncestry<'a> {
+    ancestor: &'a BackupHeader,
+    /// When a site of the same name was first seen at an earlier position, which means that it had started from
+    /// scratch.
     restart_ms: u64,
 }
 
-impl Lineage {
-    /// Whether a backup has this site's name.
-    pub fn is_namesake(&self, backup: &Header) -> bool {
+impl SiteLineage {
+    /// Whether a backup names this cluster and site.
+    pub fn is_same_site(&self, backup: &BackupHeader) -> bool {
         (&backup.cluster, &backup.site) == (&self.cluster, &self.site)
     }
 
-    /// Whether a backup with this site's name is from its past. `None` if only the trail can tell.
-    pub fn owns(&self, backup: &Header) -> Option<bool> {
+    /// Whether a backup that names this site is from its own past. `None` if only the audit trail can tell.
+    pub fn owns(&self, backup: &BackupHeader) -> Option<bool> {
         match (&self.history, &backup.history) {
             (Some(own), Some(other)) => Some(own.includes(other)),
             (None, Some(_)) => Some(false),
@@ -60,25 +61,28 @@ impl Lineage {
     }
 }
 
-impl<'a> Descent<'a> {
-    /// `beside` are the backups in the same place.
-    pub fn of<'b>(from: &'a Header, beside: impl IntoIterator<Item = &'b Header>) -> Self {
-        let restarts = beside.into_iter().filter(|other| {
-            other.taken_ms > from.taken_ms
-                && other.position() < from.position()
+impl<'a> BackupAncestry<'a> {
+    /// `siblings` are the backups in the same location.
+    pub fn new<'b>(
+        ancestor: &'a BackupHeader,
+        siblings: impl IntoIterator<Item = &'b BackupHeader>,
+    ) -> Self {
+        let restarts = siblings.into_iter().filter(|other| {
+            other.taken_ms > ancestor.taken_ms
+                && other.position() < ancestor.position()
                 && other.history.is_none()
-                && other.is_namesake(from)
+                && other.is_same_site(ancestor)
         });
         let first_ms = restarts.map(|other| other.taken_ms).min();
         Self {
-            from,
+            ancestor,
             restart_ms: first_ms.unwrap_or(u64::MAX),
         }
     }
 
     /// Whether `later` is the same backup, or was made by a site that has it in its past.
-    pub fn leads_to(&self, later: &Header) -> bool {
-        let from = self.from;
+    pub fn is_ancestor_of(&self, later: &BackupHeader) -> bool {
+        let from = self.ancestor;
         let is_related = match (&from.history, &later.history) {
             (Some(earlier), Some(history)) => history.includes(earlier),
             (Some(_), None) => false,
@@ -91,11 +95,11 @@ impl<'a> Descent<'a> {
     }
 }
 
-/// The cause of foreign backups in a place, and the remedy.
-pub fn advice(place: &str, count: u64) -> String {
+/// Explains why a location holds foreign backups, and what to do about them.
+pub fn foreign_backups_advice(location: &str, count: u64) -> String {
     format!(
-        "{place} holds backups of another history of this site ({count}), left by a reinstallation, a \
+        "{location} holds backups of another history of this site ({count}), left by a reinstallation, a \
          restore or a copy. --keep never removes them, and erased data stays in them. Check them with: izar \
-         backup list --to {place}. Then move them away, or run: izar backup --to {place} --remove-foreign"
+         backup list --to {location}. Then move them away, or run: izar backup --to {location} --remove-foreign"
     )
 }

@@ -7,42 +7,42 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 
 use anyhow::{Context, ensure};
-use izar_admin_types::storage::Coverage;
-use izar_common::blob::Hasher;
+use izar_admin_types::storage::BackupCoverage;
+use izar_common::blob::Sha256Hasher;
 use izar_common::id::Hash;
-use izar_common::wire::{self, Wire};
-use izar_disk::{SEGMENT_LIMIT, Segments};
-use izar_state::access::nonces::Nonce;
-use izar_state::base::rows::Row;
-use izar_state::{Described, State, describe};
+use izar_common::wire::{self, WireMessage};
+use izar_disk::{InitialAuditSegments, MAX_AUDIT_SEGMENT_BYTES};
+use izar_state::access::nonces::RequestNonce;
+use izar_state::base::rows::EncodedRow;
+use izar_state::{ReplicatedState, RowDescription, describe_row};
 use serde::{Deserialize, Serialize};
 
-use super::Header;
-use super::archive::{Item, Summary};
-use super::chain::Chain;
-use super::contents::{after, follow};
-use super::coverage::{self, TextCounts};
+use super::BackupHeader;
+use super::archive::{ArchiveItem, BackupSummary};
+use super::chain::BackupChain;
+use super::contents::{check_listed_sequence, check_segment_sequence};
+use super::coverage::{self, TenantTextCounts};
 
 /// A backup that was read completely and is intact.
 #[derive(Debug)]
-pub struct Loaded {
-    pub header: Header,
-    pub summary: Summary,
+pub struct VerifiedBackup {
+    pub header: BackupHeader,
+    pub summary: BackupSummary,
     /// The state without its bulk rows and nonces.
-    pub state: State,
+    pub state: ReplicatedState,
     /// Its audit segments.
-    pub segments: Segments,
+    pub segments: InitialAuditSegments,
     /// Number of the last audit record.
-    pub records: u64,
+    pub last_audit_seq: u64,
     /// The model files in it.
-    pub files: BTreeSet<Hash>,
-    /// Says nothing about the files next to it.
-    pub coverage: Coverage,
+    pub model_files: BTreeSet<Hash>,
+    /// What the backup lacks. The files next to the backup are not considered.
+    pub coverage: BackupCoverage,
 }
 
 /// A model that the state in the backup refers to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NeededModel {
+pub struct ReferencedModel {
     pub name: String,
     pub revision: Hash,
     pub bytes: u64,
@@ -52,19 +52,19 @@ pub struct NeededModel {
     pub weights: bool,
 }
 
-impl Loaded {
+impl VerifiedBackup {
     /// The models that the state refers to.
-    pub fn models(&self) -> Vec<NeededModel> {
+    pub fn models(&self) -> Vec<ReferencedModel> {
         let needed =
-            |(revision, manifest): (&Hash, &izar_common::manifest::Manifest)| NeededModel {
+            |(revision, manifest): (&Hash, &izar_common::manifest::Manifest)| ReferencedModel {
                 name: manifest.name.clone(),
                 revision: *revision,
                 bytes: manifest.all_files().map(|file| file.bytes).sum(),
-                text: self.files.contains(&manifest.text.hash),
+                text: self.model_files.contains(&manifest.text.hash),
                 weights: manifest
                     .files
                     .iter()
-                    .all(|file| self.files.contains(&file.hash)),
+                    .all(|file| self.model_files.contains(&file.hash)),
             };
         self.state.manifests().map(needed).collect()
     }
@@ -72,7 +72,7 @@ impl Loaded {
 
 /// The segment or file that is being read.
 #[derive(Default)]
-enum Part {
+enum StreamedItem {
     #[default]
     None,
     Segment {
@@ -81,181 +81,188 @@ enum Part {
     },
     File {
         hash: Hash,
-        hasher: Box<Hasher>,
+        hasher: Box<Sha256Hasher>,
     },
 }
 
-/// What was read so far.
+/// Checks the items of a backup, and holds what was read so far.
 #[derive(Default)]
-struct Load {
+struct BackupVerifier {
     rows: u64,
-    fingerprint: Hasher,
-    /// The rows of `Loaded::state`, by key.
-    resident: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// The texts that rows have named, less those that came.
-    absent: TextCounts,
-    part: Part,
-    segments: Segments,
-    records: Option<u64>,
-    files: BTreeSet<Hash>,
+    fingerprint: Sha256Hasher,
+    /// The rows of `VerifiedBackup::state`, by key.
+    resident_rows: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// The texts that rows refer to, minus those that have arrived.
+    absent_texts: TenantTextCounts,
+    current: StreamedItem,
+    segments: InitialAuditSegments,
+    last_audit_seq: Option<u64>,
+    model_files: BTreeSet<Hash>,
 }
 
-/// Reads the backup. `bulk` gets the rows that the returned state lacks, and `sink` all items but
-/// rows. A segment or file is known to be intact only when the next item arrives.
+/// Reads and checks the backup. `on_bulk_row` gets the rows that the returned state lacks, and `on_item` all items
+/// except rows. A segment or file is known to be intact only when the next item arrives.
 pub fn load<R: Read>(
-    chain: Chain<'_, R>,
-    mut bulk: impl FnMut(Row) -> anyhow::Result<()>,
-    mut sink: impl FnMut(&Item) -> anyhow::Result<()>,
-) -> anyhow::Result<Loaded> {
+    chain: BackupChain<'_, R>,
+    mut on_bulk_row: impl FnMut(EncodedRow) -> anyhow::Result<()>,
+    mut on_item: impl FnMut(&ArchiveItem) -> anyhow::Result<()>,
+) -> anyhow::Result<VerifiedBackup> {
     let header = chain.newest.header.clone();
-    let mut load = Load::default();
+    let mut verifier = BackupVerifier::default();
     let mut end = None;
     chain.read(|item| match item {
-        Item::Row(value) => {
-            let row = load
-                .take_row(value, &header)
+        ArchiveItem::Row(value) => {
+            let row = verifier
+                .handle_row(value, &header)
                 .context("read the state's rows")?;
-            row.map_or(Ok(()), &mut bulk)
+            row.map_or(Ok(()), &mut on_bulk_row)
         }
         item => {
-            end = load.take(&item)?;
-            sink(&item)
+            end = verifier.handle_item(&item)?;
+            on_item(&item)
         }
     })?;
     let summary = end.context("the backup is incomplete")?;
-    let state = State::from_rows(
+    let state = ReplicatedState::from_rows(
         header.site.clone(),
         header.applied,
-        load.resident.into_values(),
+        verifier.resident_rows.into_values(),
     )
     .context("read the state's rows")?;
     let has_rows = match header.base {
-        // A chain's rows come out of order. Its seals and the ids of its groups vouch for them.
-        Some(_) => load.rows == summary.rows,
-        None => load.fingerprint.finish() == summary.digest,
+        // A chain's rows come out of order. Its seals and the ids of its groups authenticate them.
+        Some(_) => verifier.rows == summary.rows,
+        None => verifier.fingerprint.finish() == summary.digest,
     };
-    let same = has_rows && state.incarnation() == header.incarnation;
+    let is_consistent = has_rows && state.incarnation() == header.incarnation;
     ensure!(
-        same,
+        is_consistent,
         "the state in the backup does not match its fingerprint: take a full backup"
     );
-    let (records, counted) = (load.records.unwrap_or(0), state.audit_seq());
+    let (last_audit_seq, counted) = (verifier.last_audit_seq.unwrap_or(0), state.audit_seq());
     ensure!(
-        records == counted,
-        "the audit trail in the backup ends at record {records}, but the state counts {counted}: take a full backup"
+        last_audit_seq == counted,
+        "the audit trail in the backup ends at record {last_audit_seq}, but the state counts {counted}: take a full backup"
     );
-    let Load {
+    let BackupVerifier {
         segments,
-        files,
-        absent,
+        model_files,
+        absent_texts,
         ..
-    } = load;
-    Ok(Loaded {
-        coverage: coverage::of(&state, &header, &summary, &absent, |hash| {
-            files.contains(hash)
+    } = verifier;
+    Ok(VerifiedBackup {
+        coverage: coverage::compute(&state, &header, &summary, &absent_texts, |hash| {
+            model_files.contains(hash)
         }),
         header,
         summary,
         state,
         segments,
-        records,
-        files,
+        last_audit_seq,
+        model_files,
     })
 }
 
 /// Reads a backup only to check it.
-pub fn verify<R: Read>(chain: Chain<'_, R>) -> anyhow::Result<Loaded> {
+pub fn verify<R: Read>(chain: BackupChain<'_, R>) -> anyhow::Result<VerifiedBackup> {
     load(chain, |_| Ok(()), |_| Ok(()))
 }
 
-impl Load {
-    fn take_row(&mut self, value: Vec<u8>, header: &Header) -> anyhow::Result<Option<Row>> {
-        let Described { key, is_bulk, text } = describe(&value)?;
-        let row = Row { key, value };
+impl BackupVerifier {
+    fn handle_row(
+        &mut self,
+        value: Vec<u8>,
+        header: &BackupHeader,
+    ) -> anyhow::Result<Option<EncodedRow>> {
+        let RowDescription { key, is_bulk, text } = describe_row(&value)?;
+        let row = EncodedRow { key, value };
         if row.key == [0] {
-            // The head refuses a later level by name, before rows of that level fail to decode.
-            State::from_rows(header.site.clone(), header.applied, [&row.value])?;
+            // The head row comes first. It refuses a later feature level with a clear error, before rows of that level
+            // fail to decode.
+            ReplicatedState::from_rows(header.site.clone(), header.applied, [&row.value])?;
         }
         self.rows += 1;
         row.hash_into(&mut self.fingerprint);
         if let Some((tenant, ..)) = text {
-            self.absent.add(&tenant, 1);
+            self.absent_texts.add(&tenant, 1);
         }
         // A busy site has millions of nonces, and a restore needs none of them in memory.
-        if is_bulk || wire::type_of(&row.value)? == Nonce::TYPE {
+        if is_bulk || wire::type_of(&row.value)? == RequestNonce::MESSAGE_TYPE {
             return Ok(Some(row));
         }
-        self.resident.insert(row.key, row.value);
+        self.resident_rows.insert(row.key, row.value);
         Ok(None)
     }
 
-    fn take(&mut self, item: &Item) -> anyhow::Result<Option<Summary>> {
-        if let Item::Piece(piece) = item {
-            match &mut self.part {
-                Part::None => anyhow::bail!("a piece without a segment or file"),
-                Part::Segment { bytes, .. } => bytes.extend_from_slice(piece),
-                Part::File { hasher, .. } => hasher.update(piece),
+    fn handle_item(&mut self, item: &ArchiveItem) -> anyhow::Result<Option<BackupSummary>> {
+        if let ArchiveItem::Piece(piece) = item {
+            match &mut self.current {
+                StreamedItem::None => anyhow::bail!("a piece without a segment or file"),
+                StreamedItem::Segment { bytes, .. } => bytes.extend_from_slice(piece),
+                StreamedItem::File { hasher, .. } => hasher.update(piece),
             }
             return Ok(None);
         }
-        self.part_ends()?;
+        self.finish_current()?;
         match item {
-            Item::Text(text) => self.absent.add(&text.tenant, -1),
-            Item::Segment { number, bytes } => {
+            ArchiveItem::Text(text) => self.absent_texts.add(&text.tenant, -1),
+            ArchiveItem::Segment { number, bytes } => {
                 ensure!(
-                    *number > self.segments.open,
+                    *number > self.segments.open_number,
                     "audit segment {number} follows {}",
-                    self.segments.open
+                    self.segments.open_number
                 );
                 ensure!(
-                    *bytes <= SEGMENT_LIMIT,
-                    "an audit segment has {bytes} bytes, but the limit is {SEGMENT_LIMIT}"
+                    *bytes <= MAX_AUDIT_SEGMENT_BYTES,
+                    "an audit segment has {bytes} bytes, but the limit is {MAX_AUDIT_SEGMENT_BYTES}"
                 );
-                self.part = Part::Segment {
+                self.current = StreamedItem::Segment {
                     number: *number,
                     bytes: Vec::new(),
                 };
             }
-            Item::Listed(sealed) => {
-                let before = self.segments.open;
+            ArchiveItem::ListedSegment(sealed) => {
+                let before = self.segments.open_number;
                 ensure!(
                     sealed.number > before,
                     "audit segment {} follows {before}",
                     sealed.number
                 );
-                self.records = Some(after(self.records, sealed)?);
-                self.segments.open = sealed.number;
+                self.last_audit_seq = Some(check_listed_sequence(self.last_audit_seq, sealed)?);
+                self.segments.open_number = sealed.number;
                 self.segments.sealed.push(sealed.clone());
             }
-            Item::File { hash, .. } => {
-                self.part = Part::File {
+            ArchiveItem::File { hash, .. } => {
+                self.current = StreamedItem::File {
                     hash: *hash,
                     hasher: Box::default(),
                 }
             }
-            Item::End(summary) => return Ok(Some(summary.clone())),
-            Item::Row(_) | Item::Piece(_) => unreachable!("taken above"),
-            Item::Group(_) | Item::Inherited(_) | Item::Slice { .. } => {
+            ArchiveItem::End(summary) => return Ok(Some(summary.clone())),
+            ArchiveItem::Row(_) | ArchiveItem::Piece(_) => unreachable!("taken above"),
+            ArchiveItem::Group(_)
+            | ArchiveItem::InheritedGroup(_)
+            | ArchiveItem::SegmentSlice { .. } => {
                 unreachable!("the chain resolves groups")
             }
         }
         Ok(None)
     }
 
-    fn part_ends(&mut self) -> anyhow::Result<()> {
-        match std::mem::replace(&mut self.part, Part::None) {
-            Part::None => {}
-            Part::Segment { number, bytes } => {
-                self.records = follow(self.records, &bytes)
+    fn finish_current(&mut self) -> anyhow::Result<()> {
+        match std::mem::replace(&mut self.current, StreamedItem::None) {
+            StreamedItem::None => {}
+            StreamedItem::Segment { number, bytes } => {
+                self.last_audit_seq = check_segment_sequence(self.last_audit_seq, &bytes)
                     .with_context(|| format!("audit segment {number}"))?;
-                self.segments.open = number;
+                self.segments.open_number = number;
             }
-            Part::File { hash, hasher } => {
+            StreamedItem::File { hash, hasher } => {
                 ensure!(
                     hasher.finish() == hash,
                     "the content of the model file {hash} does not match its name"
                 );
-                self.files.insert(hash);
+                self.model_files.insert(hash);
             }
         }
         Ok(())

@@ -7,28 +7,28 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use izar_common::clock::wall_ms;
-use izar_state::audit::acts::Call;
+use izar_state::audit::acts::AdminCall;
 use izar_state::calendar::format_time;
-use izar_state::command::{Command, Effect};
+use izar_state::command::{AdminCallEffect, Command};
 use nix::unistd::{Uid, User};
 use serde::{Deserialize, Serialize};
 
-use super::Header;
-use super::erasures::{insist, read_if_present};
+use super::BackupHeader;
+use super::erasures::{propose_until_applied, read_if_present};
 use izar_consensus::raft::Raft;
 
-pub(super) const FILE: &str = "restored.json";
+pub(super) const RESTORE_RECEIPT_FILE: &str = "restored.json";
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct Receipt {
+pub(super) struct RestoreReceipt {
     actor: String,
     backup: String,
     restored_ms: u64,
 }
 
-impl Receipt {
+impl RestoreReceipt {
     /// The receipt of a restore that this process does now.
-    pub fn new(backup: &Header) -> Self {
+    pub fn new(backup: &BackupHeader) -> Self {
         let uid = Uid::current();
         let user = User::from_uid(uid).ok().flatten();
         let mut actor = format!(
@@ -46,19 +46,19 @@ impl Receipt {
     }
 }
 
-/// Records the receipt in a data directory, if there is one. Waits for a quorum as long as it takes.
+/// Records the receipt of a data directory in the audit trail, if there is one. Waits for a quorum as long as it takes.
 pub async fn record(raft: Raft, data_dir: PathBuf) -> anyhow::Result<()> {
-    let path = data_dir.join(FILE);
+    let path = data_dir.join(RESTORE_RECEIPT_FILE);
     let Some(json) = read_if_present(&path)? else {
         return Ok(());
     };
-    let receipt: Receipt =
+    let receipt: RestoreReceipt =
         serde_json::from_slice(&json).with_context(|| format!("read {}", path.display()))?;
-    let call = Call {
+    let call = AdminCall {
         actor: receipt.actor,
         request: "izar restore".into(),
     };
-    let effect = Effect::Local {
+    let effect = AdminCallEffect::Local {
         before: String::new(),
         after: format!(
             "restored {} at {}",
@@ -66,6 +66,6 @@ pub async fn record(raft: Raft, data_dir: PathBuf) -> anyhow::Result<()> {
             format_time(receipt.restored_ms)
         ),
     };
-    insist(&raft, Command::Administer { call, effect }).await;
+    propose_until_applied(&raft, Command::Administer { call, effect }).await;
     std::fs::remove_file(&path).with_context(|| format!("remove {}", path.display()))
 }

@@ -1,5 +1,5 @@
-//! Turns a backup into a member with a new data directory. The member belongs to a new life of the
-//! cluster; `copy` fills one of the current life.
+//! Turns a backup into a member with a new data directory. The member belongs to a new life of the cluster;
+//! `snapshot_codec` fills a member of the current life.
 //!
 //! In a new life, every member is restored from the same file and begins with the same rows, so
 //! Raft does not have to send them. The directory only becomes usable when everything is on disk;
@@ -12,30 +12,30 @@ use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use izar_admin_types::storage::Coverage;
+use izar_admin_types::storage::BackupCoverage;
 use izar_common::blob;
 use izar_common::durable;
 use izar_common::id::{Hash, ProjectId};
 use izar_common::seal::MasterKey;
 use izar_config::drill;
-use izar_disk::Segments;
-use izar_state::Config;
-use izar_state::base::text::TextChange;
-use izar_state::cluster::rebirth::LAST_LIFE;
+use izar_disk::InitialAuditSegments;
+use izar_state::ReplicatedConfig;
+use izar_state::base::text::SealedTextChange;
+use izar_state::cluster::new_life::MAX_LIFE_NUMBER;
 use serde::{Deserialize, Serialize};
 
-use super::archive::Item;
-use super::chain::{Beside, Chain};
-use super::erasures::{self, List};
-use super::load::{Loaded, NeededModel, load};
-use super::receipt::{self, Receipt};
+use super::archive::ArchiveItem;
+use super::chain::{BackupChain, SiblingFileOpener};
+use super::erasures::{self, ErasureListFile};
+use super::load::{ReferencedModel, VerifiedBackup, load};
+use super::receipt::{self, RestoreReceipt};
 use super::segment;
 use izar_consensus::raft::{self, rebuild};
 use izar_consensus::texts;
 
 /// Describes a restored member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Restored {
+pub struct RestoreReport {
     pub data_dir: PathBuf,
     pub incarnation: u64,
     pub applied: u64,
@@ -51,7 +51,7 @@ pub struct Restored {
     pub missing_segments: usize,
     /// Fingerprint of the state: the same on every member.
     pub digest: Hash,
-    pub models: Vec<NeededModel>,
+    pub models: Vec<ReferencedModel>,
     /// Whether it is an isolated copy.
     #[serde(default)]
     pub drill: bool,
@@ -59,193 +59,215 @@ pub struct Restored {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub spared_projects: BTreeSet<ProjectId>,
     #[serde(flatten)]
-    pub coverage: Coverage,
+    pub coverage: BackupCoverage,
 }
 
 /// How to restore a member.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Choices<'a> {
+pub struct RestoreOptions<'a> {
     /// The number of the new life; `None` means the one after the backup's.
     pub incarnation: Option<u64>,
     /// The lists next to the backup, whose erasures the member repeats before it serves.
-    pub lists: &'a [List],
-    /// Whether to go on if none of them is the backup's own.
+    pub erasure_lists: &'a [ErasureListFile],
+    /// Whether to continue if none of the lists is from the backup's own history.
     pub without_erasures: bool,
     pub is_drill: bool,
 }
 
 /// Restores a member.
 pub fn restore<R: Read>(
-    chain: Chain<'_, R>,
-    options: &raft::Options,
+    chain: BackupChain<'_, R>,
+    options: &raft::RaftOptions,
     models_folder: &Path,
-    choices: Choices<'_>,
-) -> anyhow::Result<Restored> {
-    let (reader, key, beside) = (&chain.newest, chain.key, chain.beside);
-    reader.header.belongs_to(&options.cluster, &options.site)?;
-    let life = choices.incarnation.unwrap_or(reader.header.incarnation + 1);
+    restore_options: RestoreOptions<'_>,
+) -> anyhow::Result<RestoreReport> {
+    let (reader, key, open_sibling) = (&chain.newest, chain.key, chain.open_sibling);
+    reader.header.check_site(&options.cluster, &options.site)?;
+    let life = restore_options
+        .incarnation
+        .unwrap_or(reader.header.incarnation + 1);
     ensure!(
         life > reader.header.incarnation,
         "--incarnation: {life} is not above the backup's own, {}",
         reader.header.incarnation
     );
     ensure!(
-        life <= LAST_LIFE,
-        "--incarnation: {life} is above {LAST_LIFE}: take the next number after the last life's"
+        life <= MAX_LIFE_NUMBER,
+        "--incarnation: {life} is above {MAX_LIFE_NUMBER}: take the next number after the last life's"
     );
     ensure!(
-        choices.lists.iter().any(|list| list.is_own)
-            || choices.without_erasures
+        restore_options
+            .erasure_lists
+            .iter()
+            .any(|list| list.is_own_history)
+            || restore_options.without_erasures
             || !reader.header.conversations,
         "there is no .izarerased file next to the backup that is as new and of its history, so erased conversations could come back; copy the newest one there, or add --without-erasures"
     );
-    let spared = erasures::verify(choices.lists, key, beside)?;
+    let spared_projects = erasures::verify(restore_options.erasure_lists, key, open_sibling)?;
 
     let existed = options.data_dir.exists();
-    rebuild::claim(options)?;
-    fill(chain, options, models_folder, life, choices, spared).map_err(|error| {
-        match rebuild::release(options, existed) {
-            Ok(()) => error,
-            Err(cause) => {
-                error.context(format!("the failed restore left files behind ({cause:#})"))
-            }
-        }
+    rebuild::claim_for_restore(options)?;
+    write_member(
+        chain,
+        options,
+        models_folder,
+        life,
+        restore_options,
+        spared_projects,
+    )
+    .map_err(|error| match rebuild::abort_restore(options, existed) {
+        Ok(()) => error,
+        Err(cause) => error.context(format!("the failed restore left files behind ({cause:#})")),
     })
 }
 
 /// Writes the member of a new life into its claimed directory.
-fn fill<R: Read>(
-    chain: Chain<'_, R>,
-    options: &raft::Options,
+fn write_member<R: Read>(
+    chain: BackupChain<'_, R>,
+    options: &raft::RaftOptions,
     models_folder: &Path,
     life: u64,
-    choices: Choices<'_>,
+    restore_options: RestoreOptions<'_>,
     spared_projects: BTreeSet<ProjectId>,
-) -> anyhow::Result<Restored> {
-    let (key, beside) = (chain.key, chain.beside);
-    // First, because `--keep` may replace a list during a long restore.
-    erasures::leave(choices.lists, key, beside, &options.data_dir).context("copy the erasures")?;
-    let mut loaded = receive(chain, options, models_folder)?;
-    let missing_segments = bring(&loaded, key, options, beside)?;
-    let receipt = serde_json::to_vec(&Receipt::new(&loaded.header))?;
-    write_synced(&options.data_dir.join(receipt::FILE), &receipt)?;
-    if choices.is_drill {
+) -> anyhow::Result<RestoreReport> {
+    let (key, open_sibling) = (chain.key, chain.open_sibling);
+    // The erasures are copied first, because `--keep` may replace a list during a long restore.
+    erasures::write_pending(
+        restore_options.erasure_lists,
+        key,
+        open_sibling,
+        &options.data_dir,
+    )
+    .context("copy the erasures")?;
+    let mut verified = unpack(chain, options, models_folder)?;
+    let missing_segments = restore_listed_segments(&verified, key, options, open_sibling)?;
+    let receipt = serde_json::to_vec(&RestoreReceipt::new(&verified.header))?;
+    write_synced(
+        &options.data_dir.join(receipt::RESTORE_RECEIPT_FILE),
+        &receipt,
+    )?;
+    if restore_options.is_drill {
         drill::mark(&options.data_dir).context("mark the copy as a drill")?;
-        loaded.state.forget_partner();
+        verified.state.forget_partner();
     } else if let Some(partner) = &options.partner {
-        loaded.state.expect_partner(partner);
+        verified.state.expect_partner(partner);
     }
-    let rebirth = loaded.state.begin_life(life);
-    let models = loaded.models();
-    let segments = Segments {
-        open: loaded.segments.open + 1,
-        ..loaded.segments
+    let new_life = verified.state.begin_life(life);
+    let models = verified.models();
+    let segments = InitialAuditSegments {
+        open_number: verified.segments.open_number + 1,
+        ..verified.segments
     };
     write_synced(
-        &rebuild::audit_segment(options, segments.open),
-        rebirth.audit.bytes(),
+        &rebuild::audit_segment_path(options, segments.open_number),
+        new_life.audit.bytes(),
     )?;
-    rebuild::finish(options, &loaded.state, &rebirth, &segments)?;
-    give_to_owner(&options.data_dir, &options.data_dir)?;
-    if !loaded.files.is_empty() {
+    rebuild::finish_restore(options, &verified.state, &new_life, &segments)?;
+    chown_to_owner(&options.data_dir, &options.data_dir)?;
+    if !verified.model_files.is_empty() {
         durable::sync_folder(models_folder)?;
-        give_to_owner(models_folder, &options.data_dir)?;
+        chown_to_owner(models_folder, &options.data_dir)?;
     }
-    let state = &loaded.state;
-    Ok(Restored {
+    let state = &verified.state;
+    Ok(RestoreReport {
         data_dir: options.data_dir.clone(),
         incarnation: state.incarnation(),
-        applied: state.applied(),
-        taken_ms: loaded.header.taken_ms,
-        abandoned: rebirth.abandoned,
+        applied: state.applied_index(),
+        taken_ms: verified.header.taken_ms,
+        abandoned: new_life.abandoned_turns,
         keys: state.config_snapshot().keys.len(),
         turns: state.turns().count(),
         records: state.audit_seq(),
         missing_segments,
-        digest: rebuild::digest(options)?,
+        digest: rebuild::row_digest(options)?,
         models,
-        drill: choices.is_drill,
+        drill: restore_options.is_drill,
         spared_projects,
-        coverage: loaded.coverage,
+        coverage: verified.coverage,
     })
 }
 
-/// Reads a backup and writes its bulk rows, texts, audit segments and model files to their places.
-pub(crate) fn receive<R: Read>(
-    chain: Chain<'_, R>,
-    options: &raft::Options,
+/// Reads a backup and writes its bulk rows, texts, audit segments and model files to disk.
+pub(crate) fn unpack<R: Read>(
+    chain: BackupChain<'_, R>,
+    options: &raft::RaftOptions,
     models_folder: &Path,
-) -> anyhow::Result<Loaded> {
-    let mut files = Files {
+) -> anyhow::Result<VerifiedBackup> {
+    let mut item_writer = RestoredItemWriter {
         options,
         models_folder,
-        texts: rebuild::texts(options)?,
-        open: None,
+        texts: rebuild::text_writer(options)?,
+        open_file: None,
     };
-    let mut rows = rebuild::rows(options)?;
-    let loaded = load(chain, |row| rows.push(row), |item| files.take(item))?;
+    let mut rows = rebuild::row_importer(options)?;
+    let verified = load(
+        chain,
+        |row| rows.push(row),
+        |item| item_writer.write_item(item),
+    )?;
     rows.flush()?;
-    files.close()?;
-    files.texts.flush(&Config::default())?;
-    Ok(loaded)
+    item_writer.close()?;
+    item_writer.texts.flush(&ReplicatedConfig::default())?;
+    Ok(verified)
 }
 
-/// Writes the audit segments that are stored next to a backup to their places. Returns how many are
-/// missing or unreadable: this does not stop the restore, because the state is more important than
-/// a part of the trail, and another member may have that part.
-fn bring(
-    loaded: &Loaded,
+/// Copies the audit segments that are stored next to a backup into the data directory. Returns how many are missing or
+/// unreadable: this does not stop the restore, because the state is more important than a part of the trail, and
+/// another member may have that part.
+fn restore_listed_segments(
+    verified: &VerifiedBackup,
     key: &MasterKey,
-    options: &raft::Options,
-    beside: Beside<'_>,
+    options: &raft::RaftOptions,
+    open_sibling: SiblingFileOpener<'_>,
 ) -> anyhow::Result<usize> {
-    let into = blob::Store::open(rebuild::sealed_segments(options))?;
+    let segment_store = blob::BlobStore::open(rebuild::sealed_segments_dir(options))?;
     let mut missing = 0;
-    for sealed in &loaded.segments.sealed {
-        let name = segment::name_beside(&loaded.header, &loaded.state, sealed);
-        match beside(&name).and_then(|input| segment::read(sealed, key, input)) {
-            Ok(file) => drop(into.add_bytes(&file)?),
+    for sealed in &verified.segments.sealed {
+        let name = segment::file_name_for_backup(&verified.header, &verified.state, sealed);
+        match open_sibling(&name).and_then(|input| segment::read(sealed, key, input)) {
+            Ok(file) => drop(segment_store.add_bytes(&file)?),
             Err(_) => missing += 1,
         }
     }
     Ok(missing)
 }
 
-/// Writes segments and model files as they arrive.
-struct Files<'a> {
-    options: &'a raft::Options,
+/// Writes texts, audit segments and model files as they arrive.
+struct RestoredItemWriter<'a> {
+    options: &'a raft::RaftOptions,
     models_folder: &'a Path,
-    texts: texts::Writer,
+    texts: texts::TextWriter,
     /// The file that is being written, its partial name, and the name that it gets when it is
     /// complete.
-    open: Option<(File, PathBuf, PathBuf)>,
+    open_file: Option<(File, PathBuf, PathBuf)>,
 }
 
-impl Files<'_> {
-    fn take(&mut self, item: &Item) -> anyhow::Result<()> {
-        if let Item::Piece(piece) = item {
+impl RestoredItemWriter<'_> {
+    fn write_item(&mut self, item: &ArchiveItem) -> anyhow::Result<()> {
+        if let ArchiveItem::Piece(piece) = item {
             let (file, path, _) = self
-                .open
+                .open_file
                 .as_mut()
                 .context("a piece without a segment or file")?;
             return file
                 .write_all(piece)
                 .with_context(|| format!("write {}", path.display()));
         }
-        // The loader has checked the previous file by now.
+        // The verifier has checked the previous file by now.
         self.close()?;
         match item {
-            Item::Text(text) => {
-                self.texts.apply(TextChange::Put(text.clone()))?;
-                if self.texts.is_full() {
-                    self.texts.flush(&Config::default())?;
+            ArchiveItem::Text(text) => {
+                self.texts.apply(SealedTextChange::Put(text.clone()))?;
+                if self.texts.needs_flush() {
+                    self.texts.flush(&ReplicatedConfig::default())?;
                 }
                 Ok(())
             }
-            Item::Segment { number, .. } => {
-                self.create(rebuild::audit_segment(self.options, *number))
+            ArchiveItem::Segment { number, .. } => {
+                self.create(rebuild::audit_segment_path(self.options, *number))
             }
-            Item::File { hash, .. } => {
+            ArchiveItem::File { hash, .. } => {
                 let blobs = self.models_folder;
                 match fs::create_dir(blobs) {
                     Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
@@ -266,12 +288,12 @@ impl Files<'_> {
         let _ = fs::remove_file(&partial);
         let file =
             File::create_new(&partial).with_context(|| format!("create {}", partial.display()))?;
-        self.open = Some((file, partial, path));
+        self.open_file = Some((file, partial, path));
         Ok(())
     }
 
     fn close(&mut self) -> anyhow::Result<()> {
-        let Some((_, partial, path)) = self.open.take() else {
+        let Some((_, partial, path)) = self.open_file.take() else {
             return Ok(());
         };
         durable::replace(&partial, &path).with_context(|| format!("write {}", path.display()))
@@ -289,7 +311,7 @@ fn write_synced(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
 
 /// If root restores into another user's directory, the files must belong to that user, who runs the
 /// daemon. Links are not followed, because they can point to anyone's files.
-fn give_to_owner(dir: &Path, data_dir: &Path) -> anyhow::Result<()> {
+fn chown_to_owner(dir: &Path, data_dir: &Path) -> anyhow::Result<()> {
     let owner =
         fs::metadata(data_dir).with_context(|| format!("look at {}", data_dir.display()))?;
     if !nix::unistd::Uid::effective().is_root() || owner.uid() == 0 {
@@ -300,20 +322,20 @@ fn give_to_owner(dir: &Path, data_dir: &Path) -> anyhow::Result<()> {
         rebuild::refuse_links(dir)?;
         lchown(dir, uid, gid).with_context(|| format!("change the owner of {}", dir.display()))?;
     }
-    let mut left = vec![dir.to_owned()];
-    while let Some(path) = left.pop() {
+    let mut pending_folders = vec![dir.to_owned()];
+    while let Some(path) = pending_folders.pop() {
         for entry in fs::read_dir(&path).with_context(|| format!("list {}", path.display()))? {
             let path = entry
                 .with_context(|| format!("list {}", path.display()))?
                 .path();
-            let give = || -> io::Result<bool> {
+            let chown_entry = || -> io::Result<bool> {
                 lchown(&path, uid, gid)?;
                 Ok(fs::symlink_metadata(&path)?.is_dir())
             };
-            if give()
+            if chown_entry()
                 .with_context(|| format!("give {} to its directory's owner", path.display()))?
             {
-                left.push(path);
+                pending_folders.push(path);
             }
         }
     }

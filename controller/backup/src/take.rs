@@ -6,78 +6,78 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use izar_admin_types::storage::Sent;
+use izar_admin_types::storage::SentBackupReport;
 use izar_common::blob;
 use izar_common::clock::wall_ms;
 use izar_common::id::ClusterId;
 use izar_common::seal::MasterKey;
 use izar_common::wire::level;
-use izar_consensus::pieces::{Giving, give};
-use izar_consensus::rejoin::Frozen;
-use izar_disk::{Cut, Reader, Snapshot};
+use izar_consensus::chunk_pipe::{ChunkWriter, spawn_chunk_writer};
+use izar_consensus::rejoin::RaftSnapshot;
+use izar_disk::{AuditTrailSnapshot, RowSnapshot, StoreReader};
 use tokio::sync::mpsc;
 
-use super::archive::Summary;
-use super::contents::{Contents, Maker, Tenants};
-use super::inventory::Inventory;
-use super::{FORMAT, Header};
+use super::archive::BackupSummary;
+use super::contents::{BackupContents, BackupOrigin, IncludedTenants};
+use super::inventory::BackupInventory;
+use super::{BackupHeader, NEWEST_FORMAT_VERSION};
 use izar_consensus::raft::Raft;
-use izar_consensus::texts::Pinned;
+use izar_consensus::texts::PinnedTexts;
 
-/// A backup that is being made.
-pub struct Taking {
-    maker: Maker,
+/// A backup of a running member that is prepared, but not written yet.
+pub struct PendingBackup {
+    origin: BackupOrigin,
     key: Arc<MasterKey>,
-    cut: Cut,
-    texts: Pinned,
-    snapshot: Snapshot,
-    chaining: Option<Chaining>,
-    tenants: Tenants,
+    cut: AuditTrailSnapshot,
+    texts: PinnedTexts,
+    snapshot: RowSnapshot,
+    chain_options: Option<ChainOptions>,
+    tenants: IncludedTenants,
     /// Whether to include the weights of models.
-    models: bool,
-    /// Whether sealed audit segments are only listed.
-    trail_listed: bool,
+    has_weights: bool,
+    /// Whether sealed audit segments are only listed, instead of included.
+    lists_sealed_segments: bool,
 }
 
 /// What a backup needs to become a part of a chain.
-pub struct Chaining {
+pub struct ChainOptions {
     /// Where the inventories are.
     pub data_dir: PathBuf,
-    /// The nonces of backups to inherit from, separated by commas. `None` asks for a full one.
-    pub bases: Option<String>,
+    /// The nonces of backups to inherit from, separated by commas. `None` requests a full backup.
+    pub base_nonces: Option<String>,
 }
 
-impl Taking {
+impl PendingBackup {
     /// Prepares a backup of what a running member has on disk now.
-    pub async fn of(
+    pub async fn prepare(
         raft: &Raft,
-        disk: Reader,
+        disk: StoreReader,
         cluster: &ClusterId,
         key: &Arc<MasterKey>,
-        models: bool,
+        has_weights: bool,
     ) -> anyhow::Result<Self> {
         Ok(Self::new(
-            Frozen::of(raft, disk).await?,
+            RaftSnapshot::capture(raft, disk).await?,
             cluster,
             key,
-            models,
+            has_weights,
         ))
     }
 
     pub(crate) fn new(
-        frozen: Frozen,
+        snapshot: RaftSnapshot,
         cluster: &ClusterId,
         key: &Arc<MasterKey>,
-        models: bool,
+        has_weights: bool,
     ) -> Self {
-        let Frozen {
+        let RaftSnapshot {
             site,
             node,
-            cut,
-            snapshot,
+            audit_trail,
+            rows,
             texts,
-        } = frozen;
-        let maker = Maker {
+        } = snapshot;
+        let origin = BackupOrigin {
             cluster: cluster.clone(),
             site,
             node,
@@ -85,29 +85,29 @@ impl Taking {
             nonce: rand::random(),
         };
         Self {
-            maker,
+            origin,
             key: key.clone(),
-            cut,
+            cut: audit_trail,
             texts,
-            snapshot,
-            chaining: None,
-            tenants: Tenants::All,
-            models,
-            trail_listed: false,
+            snapshot: rows,
+            chain_options: None,
+            tenants: IncludedTenants::All,
+            has_weights,
+            lists_sealed_segments: false,
         }
     }
 
     /// Lists the sealed audit segments instead of including them: they are stored or fetched
     /// separately.
-    pub fn with_trail_listed(self) -> Self {
+    pub fn with_segments_listed(self) -> Self {
         Self {
-            trail_listed: true,
+            lists_sealed_segments: true,
             ..self
         }
     }
 
     /// Includes only the texts of these tenants, read through a pin that is older than the state on disk.
-    pub fn of_tenants(self, tenants: Tenants, texts: Pinned) -> Self {
+    pub fn with_tenants(self, tenants: IncludedTenants, texts: PinnedTexts) -> Self {
         Self {
             tenants,
             texts,
@@ -116,56 +116,59 @@ impl Taking {
     }
 
     /// Writes format 2, unless the site can still roll back to a version that does not read it.
-    pub fn with_chaining(self, chaining: Option<Chaining>) -> Self {
-        Self { chaining, ..self }
+    pub fn with_chain_options(self, chain_options: Option<ChainOptions>) -> Self {
+        Self {
+            chain_options,
+            ..self
+        }
     }
 
-    /// Starts the thread. A backup is complete only if it ends with an empty piece. `done` is
-    /// called before that, or dropped after an error.
+    /// Starts the thread. A backup is complete only if it ends with an empty piece. `on_done` is called before that, or
+    /// dropped after an error.
     pub fn start(
         self,
-        files: blob::Store,
-        done: impl FnOnce(Header, Sent) + Send + 'static,
+        model_store: blob::BlobStore,
+        on_done: impl FnOnce(BackupHeader, SentBackupReport) + Send + 'static,
     ) -> mpsc::Receiver<io::Result<Bytes>> {
-        give(move |out| {
-            let (header, sent) = self.write(&files, out)?;
-            done(header, sent);
+        spawn_chunk_writer(move |out| {
+            let (header, report) = self.write(&model_store, out)?;
+            on_done(header, report);
             Ok(())
         })
     }
 
     pub(crate) fn write(
         self,
-        files: &blob::Store,
-        out: &mut Giving,
-    ) -> anyhow::Result<(Header, Sent)> {
+        model_store: &blob::BlobStore,
+        out: &mut ChunkWriter,
+    ) -> anyhow::Result<(BackupHeader, SentBackupReport)> {
         let Self {
-            maker,
+            origin,
             key,
-            cut,
+            cut: trail,
             texts,
             snapshot,
-            chaining,
+            chain_options,
             tenants,
-            models,
-            trail_listed,
+            has_weights,
+            lists_sealed_segments,
         } = self;
-        let contents = Contents::of_snapshot(cut, snapshot)?
+        let contents = BackupContents::from_running_member(trail, snapshot)?
             .with_texts(texts, tenants)
-            .with_files_of(models, files);
-        let contents = if trail_listed {
-            contents.with_trail_listed()
+            .with_model_files_from_store(has_weights, model_store);
+        let contents = if lists_sealed_segments {
+            contents.with_segments_listed()
         } else {
             contents
         };
-        let header = contents.header(&maker, &key);
-        let (header, summary, sent) = match chaining {
-            Some(chaining) if contents.state().level() >= level::SECOND => {
-                chaining.write(&contents, header, &key, out)?
+        let header = contents.header(&origin, &key);
+        let (header, summary, report) = match chain_options {
+            Some(chain_options) if contents.state().level() >= level::FEATURE_LEVEL_2 => {
+                chain_options.write(&contents, header, &key, out)?
             }
             _ => {
-                let (_, summary, sent) = contents.write(&header, &key, out)?;
-                (header, summary, sent)
+                let (_, summary, report) = contents.write(&header, &key, out)?;
+                (header, summary, report)
             }
         };
         let (applied, rows, bytes) = (
@@ -174,19 +177,19 @@ impl Taking {
             summary.audit_bytes + summary.file_bytes,
         );
         log::info!(applied, rows, bytes, models = header.models; "sent a backup");
-        Ok((header, sent))
+        Ok((header, report))
     }
 }
 
-impl Chaining {
+impl ChainOptions {
     /// Writes an incremental backup if the base allows it, and otherwise a full one.
     pub(super) fn write(
         &self,
-        contents: &Contents,
-        header: Header,
+        contents: &BackupContents,
+        header: BackupHeader,
         key: &MasterKey,
         out: impl Write,
-    ) -> anyhow::Result<(Header, Summary, Sent)> {
+    ) -> anyhow::Result<(BackupHeader, BackupSummary, SentBackupReport)> {
         let state = contents.state();
         let config = state.config_snapshot();
         let bytes = config
@@ -194,37 +197,38 @@ impl Chaining {
             .keys()
             .map(|tenant| state.context_bytes(tenant))
             .sum();
-        let mut inventory = Inventory::new(
-            Header {
-                format: FORMAT,
+        let mut inventory = BackupInventory::new(
+            BackupHeader {
+                format: NEWEST_FORMAT_VERSION,
                 ..header
             },
             bytes,
         );
         let keys = state.master_keys();
-        inventory.key_round = keys.is_changing().then_some(keys.round);
-        let continued = self.bases.iter().try_for_each(|bases| {
-            inventory.continue_from(Inventory::load(&self.data_dir, bases, key)?)
+        inventory.key_round = keys.is_rotating().then_some(keys.round);
+        let continued = self.base_nonces.iter().try_for_each(|bases| {
+            inventory.continue_from(BackupInventory::load(&self.data_dir, bases, key)?)
         });
 
-        let counted = Counted { out, bytes: 0 };
-        let (counted, summary, mut sent) = contents.write_chained(&mut inventory, key, counted)?;
-        inventory.chain_bytes += counted.bytes;
-        sent.full_because = continued.err().map(|why| why.to_string());
+        let counter = CountingWriter { out, bytes: 0 };
+        let (counter, summary, mut report) =
+            contents.write_chained(&mut inventory, key, counter)?;
+        inventory.chain_bytes += counter.bytes;
+        report.full_because = continued.err().map(|reason| reason.to_string());
         if let Err(error) = inventory.save(&self.data_dir, key) {
             log::warn!(error = format!("{error:#}"); "cannot store a backup's inventory; the next backup will be a full one");
         }
-        Ok((inventory.header, summary, sent))
+        Ok((inventory.header, summary, report))
     }
 }
 
 /// A writer that counts its bytes.
-struct Counted<W> {
+struct CountingWriter<W> {
     out: W,
     bytes: u64,
 }
 
-impl<W: Write> Write for Counted<W> {
+impl<W: Write> Write for CountingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.out.write(bytes)?;
         self.bytes += written as u64;

@@ -10,25 +10,25 @@ use std::time::Duration;
 use izar_common::clock::Hlc;
 use izar_common::id::Hash;
 use izar_common::seal::MasterKey;
-use izar_disk::{Opened, Segment, Store, Write};
-use izar_state::State;
-use izar_state::audit::{Frames, Record};
-use izar_state::cluster::level::Program;
-use izar_state::fixture::{registered, two_turns};
+use izar_disk::{AuditSegment, OpenedStateStore, StateStore, StateWriteBatch};
+use izar_state::ReplicatedState;
+use izar_state::audit::{AuditFrameBuffer, AuditRecord};
+use izar_state::cluster::level::ProgramVersion;
+use izar_state::fixture::{register_model_write, two_turn_writes};
 
-use super::chain::{Beside, Chain};
-use super::contents::{Contents, Maker};
-use super::restore::{Choices, Restored, restore};
+use super::chain::{BackupChain, SiblingFileOpener};
+use super::contents::{BackupContents, BackupOrigin};
+use super::restore::{RestoreOptions, RestoreReport, restore};
 use super::*;
-use izar_consensus::raft::rebuild::{remains, sealed_segments};
-use izar_consensus::raft::{Member, Options};
+use izar_consensus::raft::rebuild::{replay_stopped_member, sealed_segments_dir};
+use izar_consensus::raft::{RaftOptions, RaftPeer};
 
 fn key() -> MasterKey {
     MasterKey::from_bytes([3; 32])
 }
 
-fn maker() -> Maker {
-    Maker {
+fn maker() -> BackupOrigin {
+    BackupOrigin {
         cluster: "bank".parse().unwrap(),
         site: "east".parse().unwrap(),
         node: "c1".parse().unwrap(),
@@ -37,31 +37,31 @@ fn maker() -> Maker {
     }
 }
 
-fn options(dir: &Path, node: &str) -> Options {
-    let member = |id: u64| Member {
+fn options(dir: &Path, node: &str) -> RaftOptions {
+    let member = |id: u64| RaftPeer {
         id,
         node: format!("c{id}").parse().unwrap(),
         address: format!("127.0.0.1:{id}").parse().unwrap(),
     };
-    Options {
+    RaftOptions {
         partner: None,
         data_dir: dir.join(node),
         cluster: "bank".parse().unwrap(),
         site: "east".parse().unwrap(),
         node: node.parse().unwrap(),
         members: (1..=3).map(member).collect(),
-        tick: Duration::from_millis(20),
+        tick_interval: Duration::from_millis(20),
         election_ticks: 10,
         heartbeat_ticks: 2,
-        program: Program::own(),
-        log_bytes: 1 << 30,
-        audit_ms: u64::MAX,
+        program: ProgramVersion::current(),
+        max_log_bytes: 1 << 30,
+        audit_retention_ms: u64::MAX,
     }
 }
 
 /// Creates a store with a model, a key, a closed turn and an open one; returns its state and a
 /// sealed backup.
-fn backed_up(dir: &Path, weights: bool) -> (State, Vec<u8>) {
+fn backed_up(dir: &Path, weights: bool) -> (ReplicatedState, Vec<u8>) {
     let (state, contents) = lived(dir, weights);
     let (bytes, ..) = contents
         .write(&contents.header(&maker(), &key()), &key(), Vec::new())
@@ -70,18 +70,18 @@ fn backed_up(dir: &Path, weights: bool) -> (State, Vec<u8>) {
 }
 
 /// The same before it is written. One of the model files is damaged if it already exists in `dir`.
-fn lived(dir: &Path, weights: bool) -> (State, Contents) {
+fn lived(dir: &Path, weights: bool) -> (ReplicatedState, BackupContents) {
     let (path, audit, site) = (
         dir.join("state.redb"),
         dir.join("audit"),
         "east".parse().unwrap(),
     );
-    let Opened {
+    let OpenedStateStore {
         mut store,
         mut state,
         ..
-    } = Store::open(&path, &audit, &site, &[1, 2, 3]).unwrap();
-    for write in two_turns(&mut state) {
+    } = StateStore::open(&path, &audit, &site, &[1, 2, 3]).unwrap();
+    for write in two_turn_writes(&mut state) {
         store.put(write);
     }
     fs::create_dir_all(dir.join("blobs")).unwrap();
@@ -93,46 +93,46 @@ fn lived(dir: &Path, weights: bool) -> (State, Contents) {
         }
         hash
     });
-    store.put(registered(&mut state, text, file));
+    store.put(register_model_write(&mut state, text, file));
     store.flush().unwrap();
     let contents = contents_of(&store);
-    let contents = contents.with_files(weights, |hash: &Hash| {
+    let contents = contents.with_model_files(weights, |hash: &Hash| {
         dir.join("blobs").join(hash.to_string())
     });
     (state, contents)
 }
 
-fn contents_of(store: &Store) -> Contents {
-    let (cut, snapshot) = store.reader().trail_and_snapshot().unwrap();
-    Contents::of_snapshot(cut, snapshot).unwrap()
+fn contents_of(store: &StateStore) -> BackupContents {
+    let (cut, snapshot) = store.reader().audit_trail_and_rows().unwrap();
+    BackupContents::from_running_member(cut, snapshot).unwrap()
 }
 
-fn verify(bytes: &[u8], key: &MasterKey) -> Result<load::Loaded, String> {
-    let loaded = Chain::open(bytes, key, &chain::alone).and_then(load::verify);
-    loaded.map_err(|error| format!("{error:#}"))
+fn verify(bytes: &[u8], key: &MasterKey) -> Result<load::VerifiedBackup, String> {
+    let verified = BackupChain::open(bytes, key, &chain::no_sibling_files).and_then(load::verify);
+    verified.map_err(|error| format!("{error:#}"))
 }
 
-fn restored(bytes: &[u8], options: &Options) -> Result<Restored, String> {
-    restored_with(bytes, options, None, &chain::alone)
+fn restored(bytes: &[u8], options: &RaftOptions) -> Result<RestoreReport, String> {
+    restored_with(bytes, options, None, &chain::no_sibling_files)
 }
 
 fn restored_with(
     bytes: &[u8],
-    options: &Options,
+    options: &RaftOptions,
     life: Option<u64>,
-    beside: Beside<'_>,
-) -> Result<Restored, String> {
+    beside: SiblingFileOpener<'_>,
+) -> Result<RestoreReport, String> {
     let blobs = options.data_dir.join("blobs");
-    Chain::open(bytes, &key(), beside)
+    BackupChain::open(bytes, &key(), beside)
         .and_then(|chain| {
             restore(
                 chain,
                 options,
                 &blobs,
-                Choices {
+                RestoreOptions {
                     incarnation: life,
                     without_erasures: true,
-                    ..Choices::default()
+                    ..RestoreOptions::default()
                 },
             )
         })
@@ -143,27 +143,30 @@ fn restored_with(
 fn a_backup_holds_the_state_and_the_whole_trail_and_weights_only_if_asked_for() {
     let dir = tempfile::tempdir().unwrap();
     let (state, bytes) = backed_up(dir.path(), false);
-    let loaded = verify(&bytes, &key()).unwrap();
-    assert_eq!(loaded.state.digest(), state.digest());
+    let verified = verify(&bytes, &key()).unwrap();
+    assert_eq!(verified.state.digest(), state.digest());
     assert_eq!(
-        (loaded.records, loaded.header.applied),
-        (state.audit_seq(), state.applied())
+        (verified.last_audit_seq, verified.header.applied),
+        (state.audit_seq(), state.applied_index())
     );
-    let [model] = &loaded.models()[..] else {
-        panic!("{:?}", loaded.models())
+    let [model] = &verified.models()[..] else {
+        panic!("{:?}", verified.models())
     };
     assert!(model.text && !model.weights);
-    assert!(loaded.coverage.missing.is_empty());
-    assert!(loaded.coverage.omitted[0].starts_with("the weights"));
+    assert!(verified.coverage.missing.is_empty());
+    assert!(verified.coverage.omitted[0].starts_with("the weights"));
     assert_eq!(
-        loaded.header.file_name(),
-        format!("bank-east-20261124T120000Z-{}-c1.izarbak", state.applied())
+        verified.header.file_name(),
+        format!(
+            "bank-east-20261124T120000Z-{}-c1.izarbak",
+            state.applied_index()
+        )
     );
     assert_eq!(
-        Header::of_prefix(&bytes).unwrap().as_ref(),
-        Some(&loaded.header)
+        BackupHeader::from_prefix(&bytes).unwrap().as_ref(),
+        Some(&verified.header)
     );
-    assert_eq!(Header::of_prefix(&bytes[..20]).unwrap(), None);
+    assert_eq!(BackupHeader::from_prefix(&bytes[..20]).unwrap(), None);
     let other = tempfile::tempdir().unwrap();
     assert!(
         verify(&backed_up(other.path(), true).1, &key())
@@ -211,7 +214,7 @@ fn all_restored_members_have_the_same_state_and_a_daemon_can_start_on_it() {
     let [one, other] = ["c1", "c2"].map(|node| {
         let options = options(dir.path(), node);
         let restored = restored(&bytes, &options).unwrap();
-        (restored, remains(&options).unwrap())
+        (restored, replay_stopped_member(&options).unwrap())
     });
     assert_eq!(one.1.state.digest(), other.1.state.digest());
     assert_eq!(
@@ -225,7 +228,7 @@ fn all_restored_members_have_the_same_state_and_a_daemon_can_start_on_it() {
     );
     let trail: Vec<u8> = one
         .1
-        .segments
+        .audit_segments
         .iter()
         .flat_map(|segment| segment.read().unwrap())
         .collect();
@@ -250,30 +253,30 @@ fn audit_segments_next_to_the_backup_are_restored_and_missing_ones_are_counted()
         dir.path().join("audit"),
         "east".parse().unwrap(),
     );
-    let Opened {
+    let OpenedStateStore {
         mut store,
         mut state,
         ..
-    } = Store::open(&path, &audit, &site, &[1, 2, 3]).unwrap();
-    let writes = two_turns(&mut state);
+    } = StateStore::open(&path, &audit, &site, &[1, 2, 3]).unwrap();
+    let writes = two_turn_writes(&mut state);
     let days = [0, 9, 18].map(|day| Hlc::from_ms((1 << 40) + day * 86_400_000));
     for (write, at) in writes.into_iter().zip(days) {
-        let mut audit = Frames::default();
+        let mut audit = AuditFrameBuffer::default();
         for record in izar_state::audit::decode(write.audit.bytes()).unwrap() {
-            audit.push(&Record { at, ..record });
+            audit.push(&AuditRecord { at, ..record });
         }
-        store.put(Write { audit, ..write });
+        store.put(StateWriteBatch { audit, ..write });
     }
     store.flush().unwrap();
-    let sealed = store.reader().here().unwrap();
+    let sealed = store.reader().local_segments().unwrap();
     assert_eq!(sealed.len(), 2);
-    let contents = contents_of(&store).with_trail_listed();
+    let contents = contents_of(&store).with_segments_listed();
     let header = contents.header(&maker(), &key());
     let (bytes, summary, sent) = contents.write(&header, &key(), Vec::new()).unwrap();
     assert_eq!((header.trail_from, summary.segments), (1, 1));
     assert_eq!(sent.segments.len(), 2);
     let kept = sealed.iter().map(|sealed| {
-        let path = store.reader().sealed().path(&sealed.hash);
+        let path = store.reader().sealed_store().path(&sealed.hash);
         (
             segment::file_name(&header.cluster, &site, sealed),
             super::segment::write(sealed, &path, &key(), Vec::new()).unwrap(),
@@ -294,9 +297,14 @@ fn audit_segments_next_to_the_backup_are_restored_and_missing_ones_are_counted()
         };
         let restored = restored_with(&bytes, &options, None, &beside).unwrap();
         assert_eq!(restored.missing_segments, if all { 0 } else { 2 });
-        let remains = remains(&options).unwrap();
-        let read = |segment: &Segment| segment.read().ok();
-        let trail: Vec<u8> = remains.segments.iter().filter_map(read).flatten().collect();
+        let remains = replay_stopped_member(&options).unwrap();
+        let read = |segment: &AuditSegment| segment.read().ok();
+        let trail: Vec<u8> = remains
+            .audit_segments
+            .iter()
+            .filter_map(read)
+            .flatten()
+            .collect();
         let seqs: Vec<u64> = izar_state::audit::decode(&trail)
             .unwrap()
             .iter()
@@ -306,17 +314,17 @@ fn audit_segments_next_to_the_backup_are_restored_and_missing_ones_are_counted()
         assert_eq!(seqs, (first..=restored.records).collect::<Vec<_>>());
         // A backup of a member that lacks old segments lists them.
         if all {
-            let files = izar_common::blob::Store::open(sealed_segments(&options)).unwrap();
+            let files = izar_common::blob::BlobStore::open(sealed_segments_dir(&options)).unwrap();
             fs::remove_file(files.path(&sealed[0].hash)).unwrap();
         }
-        let contents = Contents::of_remains(remains);
+        let contents = BackupContents::from_stopped_member(remains);
         let (again, ..) = contents
             .write(&contents.header(&maker(), &key()), &key(), Vec::new())
             .unwrap();
-        let loaded = verify(&again, &key()).unwrap();
+        let verified = verify(&again, &key()).unwrap();
         let named = if all { 1 } else { 2 };
         assert_eq!(
-            (loaded.segments.sealed, loaded.header.trail_from),
+            (verified.segments.sealed, verified.header.trail_from),
             (sealed[..named].to_vec(), 1)
         );
     }
@@ -327,7 +335,7 @@ fn a_restore_into_a_used_directory_or_of_another_cluster_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let (_, bytes) = backed_up(dir.path(), false);
     let mine = options(dir.path(), "c1");
-    let other = Options {
+    let other = RaftOptions {
         cluster: "shop".parse().unwrap(),
         ..mine.clone()
     };
@@ -338,10 +346,10 @@ fn a_restore_into_a_used_directory_or_of_another_cluster_changes_nothing() {
     );
     assert!(!mine.data_dir.exists());
     assert!(
-        restored_with(&bytes, &mine, Some(1), &chain::alone).is_err(),
+        restored_with(&bytes, &mine, Some(1), &chain::no_sibling_files).is_err(),
         "a life that was there"
     );
-    let said = restored_with(&bytes, &mine, Some(u64::MAX), &chain::alone).unwrap_err();
+    let said = restored_with(&bytes, &mine, Some(u64::MAX), &chain::no_sibling_files).unwrap_err();
     assert!(
         said.contains("take the next number") && !mine.data_dir.exists(),
         "{said}"
@@ -360,11 +368,11 @@ fn a_damaged_backup_never_becomes_a_member() {
     assert!(!mine.data_dir.exists(), "the first chunk is read first");
 
     // A wrong fingerprint is found only at the end.
-    let (header, _) = Header::read(&mut &bytes[..]).unwrap();
-    let writer = archive::Writer::begin(Vec::new(), &header, &key()).unwrap();
+    let (header, _) = BackupHeader::read(&mut &bytes[..]).unwrap();
+    let writer = archive::ArchiveWriter::begin(Vec::new(), &header, &key()).unwrap();
     let (wrong, _) = writer.finish(Hash([0; 32])).unwrap();
     restored(&wrong, &mine).unwrap_err();
-    assert!(remains(&mine).is_err());
+    assert!(replay_stopped_member(&mine).is_err());
     restored(&bytes, &mine).unwrap();
 }
 
@@ -380,13 +388,13 @@ fn a_damaged_text_is_left_out_and_reported_and_a_damaged_trail_prevents_the_back
     )
     .unwrap();
     let (state, bytes) = backed_up(dir.path(), true);
-    let loaded = verify(&bytes, &key()).unwrap();
+    let verified = verify(&bytes, &key()).unwrap();
     assert_eq!(
-        (loaded.header.damaged_files, loaded.state.digest()),
+        (verified.header.damaged_files, verified.state.digest()),
         (1, state.digest())
     );
-    assert!(!loaded.models()[0].text && loaded.models()[0].weights);
-    assert!(loaded.coverage.missing[0].starts_with("the tokenizer"));
+    assert!(!verified.models()[0].text && verified.models()[0].weights);
+    assert!(verified.coverage.missing[0].starts_with("the tokenizer"));
 
     let dir = tempfile::tempdir().unwrap();
     let (_, contents) = lived(dir.path(), false);
@@ -404,11 +412,11 @@ fn a_damaged_text_is_left_out_and_reported_and_a_damaged_trail_prevents_the_back
 fn a_backup_of_the_first_version_is_still_read() {
     // A file that the first build with backups wrote.
     let golden = izar_golden();
-    let loaded = verify(&golden, &key()).unwrap();
+    let verified = verify(&golden, &key()).unwrap();
     assert_eq!(
         (
-            loaded.header.format,
-            loaded.state.config_snapshot().keys.len()
+            verified.header.format,
+            verified.state.config_snapshot().keys.len()
         ),
         (1, 1)
     );

@@ -1,4 +1,4 @@
-//! Sessions with agents: assignments go down, reports come up, and each job has its own stream.
+//! The controller's sessions with agents. It sends assignments, receives reports, and opens one stream for each job.
 //!
 //! Every controller has a session with every agent of its site and can place jobs there; only the
 //! leader plans. Everything known about agents is soft state: a restarted controller learns it
@@ -10,20 +10,20 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use izar_common::blob::Store;
-use izar_common::chat::Job;
+use izar_common::blob::BlobStore;
+use izar_common::chat::WorkerJob;
 use izar_common::clock::wall_ms;
-use izar_common::health::gpu::{Action, RepairOutcome};
+use izar_common::health::gpu::{RepairAction, RepairOutcome};
 use izar_common::id::{DeploymentId, Hash, NodeId, TurnId, WorkerId};
-use izar_common::quic::Connection;
+use izar_common::quic::PeerConnection;
 use izar_common::tasks;
 use izar_consensus::raft::Raft;
-use izar_scheduler::fleet::{Fleet, Unsized};
-use izar_scheduler::queue::Room;
-use izar_sizing::Footprint;
-use izar_spread::Seed;
-use izar_state::deployments::repairs::OpenRepair;
-use izar_state::{Config, Deployment, Model};
+use izar_scheduler::fleet::{FleetView, UnknownFootprint};
+use izar_scheduler::queue::DispatchCapacity;
+use izar_sizing::ModelFootprint;
+use izar_spread::ControllerSeeder;
+use izar_state::deployments::repairs::OpenGpuRepair;
+use izar_state::{Deployment, RegisteredModel, ReplicatedConfig};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -34,89 +34,89 @@ mod assignment;
 mod footprints;
 mod job;
 mod keys;
-mod lead;
+mod leader;
 mod logs;
-mod roster;
+mod registry;
 mod scaling;
 mod session;
-mod settle;
+mod settlement;
 mod sleep;
 #[cfg(test)]
 mod tests;
 mod tripwire;
 
-pub use izar_scheduler::routing::NoPlace;
+pub use izar_scheduler::routing::RoutingError;
 
-pub use job::{AgentLost, JobStream, Seat, Watch};
-use roster::Roster;
-use tripwire::Tripwires;
+pub use job::{AgentLostError, CrashWatch, JobEventStream, JobLocation};
+use registry::AgentRegistry;
+use tripwire::LivenessTripwireServer;
 
 /// A handle that accepts the connections of agents and sends jobs to their workers.
 #[derive(Clone)]
-pub struct Agents {
-    inner: Arc<Inner>,
+pub struct AgentPool {
+    shared: Arc<AgentPoolShared>,
 }
 
-struct Inner {
+struct AgentPoolShared {
     raft: Raft,
-    store: Store,
-    seed: Arc<Seed>,
+    blob_store: BlobStore,
+    seed: Arc<ControllerSeeder>,
     keyring: Keyring,
-    roster: Arc<Roster>,
-    tripwires: Arc<Tripwires>,
-    /// Agents whose sessions were ended because they seemed to have failed.
-    given_up: AtomicU64,
+    registry: Arc<AgentRegistry>,
+    tripwires: Arc<LivenessTripwireServer>,
+    /// The number of sessions that were closed because their agent seemed to have failed.
+    presumed_dead_count: AtomicU64,
     /// GPU repairs that ended while this controller led.
-    repairs: Mutex<BTreeMap<(Action, RepairOutcome), u64>>,
-    /// Marked when an operator wants the agents' disks pruned.
-    prune: tokio::sync::watch::Sender<()>,
-    queued: OnceLock<scaling::Queued>,
+    repair_counts: Mutex<BTreeMap<(RepairAction, RepairOutcome), u64>>,
+    /// Marked as changed when an operator asks to prune the agents' disks.
+    prune_signal: tokio::sync::watch::Sender<()>,
+    queued_deployments: OnceLock<scaling::QueuedDeploymentsFn>,
     stop: CancellationToken,
     tasks: TaskTracker,
 }
 
-impl Inner {
-    fn count_repair(&self, action: Action, outcome: RepairOutcome) {
+impl AgentPoolShared {
+    fn count_repair(&self, action: RepairAction, outcome: RepairOutcome) {
         let mut counts = self
-            .repairs
+            .repair_counts
             .lock()
             .expect("no panic while the counts are held");
         *counts.entry((action, outcome)).or_default() += 1;
     }
 }
 
-impl Agents {
-    /// Starts planning, which only has an effect while this controller leads. `store` has the model
+impl AgentPool {
+    /// Starts the background loops. Planning only has an effect while this controller leads. `blob_store` has the model
     /// files that agents fetch.
-    pub fn start(raft: Raft, store: Store, keyring: Keyring) -> Self {
-        let roster = Arc::new(Roster::new(raft.config()));
-        let tripwires = Arc::new(Tripwires::default());
-        let inner = Inner {
+    pub fn start(raft: Raft, blob_store: BlobStore, keyring: Keyring) -> Self {
+        let registry = Arc::new(AgentRegistry::new(raft.config()));
+        let tripwires = Arc::new(LivenessTripwireServer::default());
+        let shared = AgentPoolShared {
             raft,
-            seed: Seed::new(store.clone()),
-            store,
+            seed: ControllerSeeder::new(blob_store.clone()),
+            blob_store,
             keyring,
-            roster,
+            registry,
             tripwires,
-            given_up: AtomicU64::new(0),
-            repairs: Mutex::default(),
-            prune: Default::default(),
-            queued: OnceLock::new(),
+            presumed_dead_count: AtomicU64::new(0),
+            repair_counts: Mutex::default(),
+            prune_signal: Default::default(),
+            queued_deployments: OnceLock::new(),
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
         };
         let agents = Self {
-            inner: Arc::new(inner),
+            shared: Arc::new(shared),
         };
-        let inner = agents.inner.clone();
-        agents.inner.tasks.spawn(tasks::vital("agents", async move {
+        let shared = agents.shared.clone();
+        agents.shared.tasks.spawn(tasks::vital("agents", async move {
             tokio::select! {
-                () = tasks::restarting("planner", (), |()| lead::run(&inner)) => {}
-                () = tasks::restarting("footprints", (), |()| footprints::run(&inner)) => {}
-                () = tasks::restarting("scaling", (), |()| scaling::run(&inner)) => {}
-                () = tasks::restarting("sick-workers", (), |()| inner.roster.treat()) => {}
-                () = tasks::restarting("settling", (), |()| settle::run(&inner)) => {}
-                () = inner.stop.cancelled() => {}
+                () = tasks::restarting("planner", (), |()| leader::run(&shared)) => {}
+                () = tasks::restarting("footprints", (), |()| footprints::run(&shared)) => {}
+                () = tasks::restarting("scaling", (), |()| scaling::run(&shared)) => {}
+                () = tasks::restarting("sick-workers", (), |()| shared.registry.run_remedies()) => {}
+                () = tasks::restarting("settling", (), |()| settlement::run(&shared)) => {}
+                () = shared.stop.cancelled() => {}
             }
         }));
         agents
@@ -125,93 +125,115 @@ impl Agents {
     /// Accepts the tripwire connections of agents. The listener should have the port at which
     /// agents reach this controller.
     pub fn serve_tripwires(&self, listener: TcpListener) {
-        let inner = &self.inner;
+        let shared = &self.shared;
         let serving =
-            inner
+            shared
                 .tripwires
                 .clone()
-                .serve(listener, inner.stop.clone(), inner.tasks.clone());
-        inner.tasks.spawn(tasks::vital("tripwires", serving));
+                .serve(listener, shared.stop.clone(), shared.tasks.clone());
+        shared.tasks.spawn(tasks::vital("tripwires", serving));
     }
 
     /// Serves an accepted connection of an agent until it ends. A second connection of the same
     /// agent replaces the first.
-    pub async fn serve(&self, connection: Connection) {
+    pub async fn serve(&self, connection: PeerConnection) {
         session::serve(self, connection).await;
     }
 
-    /// Sends a job to the worker that has the least to do for it, or returns why none can take it.
+    /// Sends a job to the worker with the lowest estimated cost for it, or returns why none can take it.
     ///
     /// Dropping the future or the stream cancels the job.
-    pub async fn submit(&self, job: Job, watch: &Watch) -> Result<JobStream, NoPlace> {
-        self.inner.roster.submit(job, &[], Some(watch)).await
+    pub async fn submit(
+        &self,
+        job: WorkerJob,
+        crash_watch: &CrashWatch,
+    ) -> Result<JobEventStream, RoutingError> {
+        self.shared
+            .registry
+            .submit(job, &[], Some(crash_watch))
+            .await
     }
 
     /// Like `submit`, for a job that some workers have just failed: they get it only if no other
     /// worker can take it.
     pub async fn submit_avoiding(
         &self,
-        job: Job,
+        job: WorkerJob,
         avoid: &[WorkerId],
-        watch: Option<&Watch>,
-    ) -> Result<JobStream, NoPlace> {
-        self.inner.roster.submit(job, avoid, watch).await
+        crash_watch: Option<&CrashWatch>,
+    ) -> Result<JobEventStream, RoutingError> {
+        self.shared.registry.submit(job, avoid, crash_watch).await
     }
 
-    /// Sends a job to the worker that had an earlier one, whatever its load.
-    pub async fn submit_to(&self, seat: &Seat, job: Job, watch: Option<&Watch>) -> JobStream {
-        self.inner.roster.submit_to(seat, job, watch).await
+    /// Sends a job to the worker that ran an earlier job, whatever its load.
+    pub async fn submit_to(
+        &self,
+        location: &JobLocation,
+        job: WorkerJob,
+        crash_watch: Option<&CrashWatch>,
+    ) -> JobEventStream {
+        self.shared
+            .registry
+            .submit_to(location, job, crash_watch)
+            .await
     }
 
     /// Fails for a request that is known to crash workers.
-    pub fn check(&self, watch: &Watch) -> Result<(), NoPlace> {
-        let judge = |fleet: &mut Fleet| fleet.suspects.judge(&watch.request);
-        self.inner.roster.with_fleet(judge).map(drop)
+    pub fn check_not_crashing(&self, crash_watch: &CrashWatch) -> Result<(), RoutingError> {
+        let evaluate = |fleet: &mut FleetView| fleet.suspects.evaluate(&crash_watch.fingerprint);
+        self.shared.registry.with_fleet(evaluate).map(drop)
     }
 
-    /// Counts a request that `worker` has finished, after the workers `failed` had answered it with an error.
-    pub fn finished(&self, watch: &Watch, worker: &WorkerId, failed: &[WorkerId]) {
-        self.inner.roster.finished(&watch.request, worker, failed);
+    /// Records that `worker` has finished a request on which `failed_workers` had failed.
+    pub fn record_finished(
+        &self,
+        crash_watch: &CrashWatch,
+        worker: &WorkerId,
+        failed_workers: &[WorkerId],
+    ) {
+        self.shared
+            .registry
+            .record_finished(&crash_watch.fingerprint, worker, failed_workers);
     }
 
     /// Returns how many jobs the workers of a deployment can take.
-    pub fn room(&self, deployment: &DeploymentId, revision: Hash) -> Room {
-        self.inner.roster.room(deployment, revision)
+    pub fn dispatch_capacity(&self, deployment: &DeploymentId, revision: Hash) -> DispatchCapacity {
+        self.shared.registry.dispatch_capacity(deployment, revision)
     }
 
-    /// Resolves when there may be more room than before. Only one task may wait.
-    pub async fn freed(&self) {
-        self.inner.roster.freed.notified().await;
+    /// Resolves when workers may have more capacity than before. Only one task may wait.
+    pub async fn capacity_freed(&self) {
+        self.shared.registry.capacity_freed.notified().await;
     }
 
     /// Reads the answer of a job that another controller started, if an agent still has it.
-    pub async fn attach(&self, turn: TurnId, choice: u32) -> Option<JobStream> {
-        self.inner.roster.attach(turn, choice).await
+    pub async fn attach(&self, turn: TurnId, choice: u32) -> Option<JobEventStream> {
+        self.shared.registry.attach(turn, choice).await
     }
 
     /// Returns the sealed request of a turn that another controller started, if an agent still has
     /// it.
-    pub async fn recall(&self, turn: TurnId) -> Option<Vec<u8>> {
-        self.inner.roster.recall(turn).await
+    pub async fn fetch_sealed_request(&self, turn: TurnId) -> Option<Vec<u8>> {
+        self.shared.registry.fetch_sealed_request(turn).await
     }
 
-    /// Number of agents that seemed to have failed. Each one that had not was a false alarm.
-    pub fn given_up(&self) -> u64 {
-        self.inner.given_up.load(Relaxed)
+    /// How often an agent was presumed dead. The count includes false alarms.
+    pub fn presumed_dead_count(&self) -> u64 {
+        self.shared.presumed_dead_count.load(Relaxed)
     }
 
     /// GPU repairs that ended while this controller led.
-    pub fn repairs(&self) -> BTreeMap<(Action, RepairOutcome), u64> {
-        self.inner
-            .repairs
+    pub fn repair_counts(&self) -> BTreeMap<(RepairAction, RepairOutcome), u64> {
+        self.shared
+            .repair_counts
             .lock()
             .expect("no panic while the counts are held")
             .clone()
     }
 
     /// Repairs that agents were ordered to do and that have not ended.
-    pub fn open_repairs(&self) -> Vec<OpenRepair> {
-        self.inner
+    pub fn open_repairs(&self) -> Vec<OpenGpuRepair> {
+        self.shared
             .raft
             .config()
             .borrow()
@@ -222,45 +244,49 @@ impl Agents {
     }
 
     /// The revision of a deployment that new requests are tokenized for.
-    pub fn revision(&self, config: &Config, deployment: &Deployment) -> Hash {
-        self.inner.roster.revision(config, deployment)
+    pub fn serving_revision(&self, config: &ReplicatedConfig, deployment: &Deployment) -> Hash {
+        self.shared.registry.serving_revision(config, deployment)
     }
 
-    /// Returns the memory that a language model needs. The fleet knows it from then on.
-    pub async fn footprint(&self, model: &Model) -> Result<Arc<Footprint>, Unsized> {
-        footprints::get(&self.inner, model).await
+    /// Returns the memory that a language model needs, and caches it in the fleet view.
+    pub async fn footprint(
+        &self,
+        model: &RegisteredModel,
+    ) -> Result<Arc<ModelFootprint>, UnknownFootprint> {
+        footprints::get_or_read(&self.shared, model).await
     }
 
     /// Asks the connected agents to delete the model files that they do not use.
-    pub fn prune(&self) {
-        self.inner.prune.send_replace(());
+    pub fn prune_disks(&self) {
+        self.shared.prune_signal.send_replace(());
     }
 
     /// Returns a copy of what is known about all agents.
-    pub fn fleet(&self) -> Fleet {
-        self.inner.roster.fleet()
+    pub fn fleet(&self) -> FleetView {
+        self.shared.registry.fleet()
     }
 
-    /// How many agents are connected, or have reported within this time.
-    pub fn heard_within(&self, time: Duration) -> usize {
+    /// Counts the agents that are connected, or have reported within `window`.
+    pub fn count_recently_seen(&self, window: Duration) -> usize {
         let now_ms = wall_ms();
-        let is_recent = |at_ms| Duration::from_millis(now_ms.abs_diff(at_ms)) < time;
-        self.inner.roster.with_fleet(|fleet| {
-            let all = fleet.agents.values();
-            all.filter(|view| view.connected || is_recent(view.last_report_ms))
+        let is_recent = |at_ms| Duration::from_millis(now_ms.abs_diff(at_ms)) < window;
+        self.shared.registry.with_fleet(|fleet| {
+            let views = fleet.agents.values();
+            views
+                .filter(|view| view.connected || is_recent(view.last_report_ms))
                 .count()
         })
     }
 
     /// Forgets a disconnected agent; returns whether there was one.
-    pub fn forget(&self, agent: &NodeId) -> bool {
-        self.inner.roster.forget(agent)
+    pub fn forget_agent(&self, agent: &NodeId) -> bool {
+        self.shared.registry.forget_agent(agent)
     }
 
     /// Closes every session and waits until all tasks have ended.
     pub async fn stop(&self) {
-        self.inner.stop.cancel();
-        self.inner.tasks.close();
-        self.inner.tasks.wait().await;
+        self.shared.stop.cancel();
+        self.shared.tasks.close();
+        self.shared.tasks.wait().await;
     }
 }

@@ -3,7 +3,6 @@
 //! The replicated state writes the records and hashes them as they are committed (`state/audit`). So the
 //! leader signs what was decided, and never what it finds on a disk.
 
-mod brief;
 mod calls;
 pub mod estimates;
 pub mod export;
@@ -13,6 +12,7 @@ pub mod index;
 pub mod proof;
 mod refusals;
 pub mod search;
+mod search_fields;
 pub mod signers;
 pub mod syslog;
 #[cfg(test)]
@@ -31,55 +31,55 @@ use izar_common::id::TenantId;
 use izar_common::seal::MasterKey;
 use izar_common::seal::audit::AuditKey;
 use izar_common::tasks::spawn_blocking;
-use izar_config::audit::Settings;
+use izar_config::audit::AuditSettings;
 use izar_consensus::raft::{Raft, Unavailable};
-use izar_history::History;
-use izar_state::audit::refusals::Refusal;
-use izar_state::audit::{Call, Checkpoint, Order};
+use izar_history::TrafficHistory;
+use izar_state::audit::refusals::RefusalGroup;
+use izar_state::audit::{AuditCheckpoint, AuditCommand, AuditedApiCall};
 use izar_state::command::Command;
-use izar_state::turns::facts::RequestFacts;
+use izar_state::turns::facts::RequestRoutingFacts;
 use tokio::sync::watch;
 
 use crate::kms::Keyring;
-use crate::problems::Problems;
+use crate::problems::ProblemRegistry;
 
-/// How often checkpoints, indexes and free space are looked at.
-const TICK: Duration = Duration::from_secs(1);
+/// How often checkpoints, indexes and free space are checked.
+const AUDIT_MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// A record is signed after this time, or when this many are unsigned. A checkpoint is as large as two
 /// records, and a proof reads all records between two of them.
-const SIGN_AFTER: Duration = Duration::from_secs(30);
-const SIGN_RECORDS: u64 = 10_000;
-/// The default reserve, and the largest share of a small disk that it takes.
-const RESERVE_MIB: u64 = 256;
-const RESERVE_PART: u64 = 20;
+const MAX_UNSIGNED_AGE: Duration = Duration::from_secs(30);
+const MAX_UNSIGNED_RECORDS: u64 = 10_000;
+/// The free space that is reserved by default. On a small disk, it is at most the disk's size over the divisor.
+const DEFAULT_DISK_RESERVE_MIB: u64 = 256;
+const DISK_RESERVE_DIVISOR: u64 = 20;
 
 /// A handle to the audit trail. Cheap to clone.
 #[derive(Clone)]
-pub struct Audit(Arc<Inner>);
+pub struct AuditTrail(Arc<AuditTrailShared>);
 
-struct Inner {
+struct AuditTrailShared {
     raft: Raft,
     key: AuditKey,
-    master: MasterKey,
+    master_key: MasterKey,
     keyring: Keyring,
     data_dir: PathBuf,
-    calls: calls::Queue,
-    refusals: refusals::Counter,
+    calls: calls::AuditedCallQueue,
+    refusals: refusals::RefusalCounter,
     /// `None` until it is first needed.
-    history: Mutex<Option<History>>,
+    history: Mutex<Option<TrafficHistory>>,
     is_full: watch::Sender<bool>,
 }
 
-impl Audit {
+impl AuditTrail {
     pub fn new(raft: Raft, master: &MasterKey, keyring: Keyring, data_dir: &Path) -> Self {
-        Self(Arc::new(Inner {
+        Self(Arc::new(AuditTrailShared {
             raft,
             key: AuditKey::new(master),
-            master: master.clone(),
+            master_key: master.clone(),
             keyring,
             data_dir: data_dir.to_owned(),
-            calls: calls::Queue::default(),
-            refusals: refusals::Counter::default(),
+            calls: calls::AuditedCallQueue::default(),
+            refusals: refusals::RefusalCounter::default(),
             history: Mutex::default(),
             is_full: watch::Sender::new(false),
         }))
@@ -89,17 +89,22 @@ impl Audit {
         &self.0.key
     }
 
-    pub fn indexes(&self) -> index::Indexes {
-        index::Indexes::new(&self.0.data_dir)
+    pub fn indexes(&self) -> index::AuditIndexStore {
+        index::AuditIndexStore::new(&self.0.data_dir)
     }
 
-    /// Records a call soon, without waiting for that.
-    pub fn note(&self, tenant: Option<TenantId>, call: Call, facts: RequestFacts) {
+    /// Queues an API call for the trail, without waiting until it is recorded.
+    pub fn queue_call(
+        &self,
+        tenant: Option<TenantId>,
+        call: AuditedApiCall,
+        facts: RequestRoutingFacts,
+    ) {
         self.0.calls.push(tenant, call, facts);
     }
 
     /// Counts a refusal for the history of traffic.
-    pub fn count_refusal(&self, refusal: Refusal) {
+    pub fn count_refusal(&self, refusal: RefusalGroup) {
         self.0.refusals.add(refusal);
     }
 
@@ -108,13 +113,13 @@ impl Audit {
         *self.0.is_full.borrow()
     }
 
-    /// Follows [`Audit::is_full`].
-    pub fn fullness(&self) -> watch::Receiver<bool> {
+    /// Follows [`AuditTrail::is_full`].
+    pub fn subscribe_is_full(&self) -> watch::Receiver<bool> {
         self.0.is_full.subscribe()
     }
 
     /// Does the trail's background work for ever. Cancellation-safe.
-    pub async fn run(self, settings: Settings, problems: Problems) {
+    pub async fn run(self, settings: AuditSettings, problems: ProblemRegistry) {
         let forward = async {
             if let Some(syslog) = &settings.syslog {
                 syslog::forward(syslog, &self.0.raft, &self.indexes(), &problems).await;
@@ -122,23 +127,23 @@ impl Audit {
         };
         let record_calls = async {
             loop {
-                tokio::time::sleep(calls::EVERY).await;
+                tokio::time::sleep(calls::CALL_FLUSH_INTERVAL).await;
                 if self.may_record() {
-                    self.0.calls.record(&self.0.raft).await;
+                    self.0.calls.flush(&self.0.raft).await;
                 }
             }
         };
         let record_refusals = async {
             loop {
-                tokio::time::sleep(refusals::EVERY).await;
+                tokio::time::sleep(refusals::REFUSAL_FLUSH_INTERVAL).await;
                 if self.may_record() {
-                    self.0.refusals.record(&self.0.raft).await;
+                    self.0.refusals.flush(&self.0.raft).await;
                 }
             }
         };
         tokio::join!(
-            self.keep_signed(),
-            self.keep_indexed(),
+            self.run_signer(),
+            self.run_indexer(),
             self.watch_disk(settings.reserve_mib, &problems),
             record_calls,
             record_refusals,
@@ -147,10 +152,10 @@ impl Audit {
     }
 
     /// Records the calls and the counts of refusals that are waiting, if that is possible now.
-    pub async fn record_calls(&self) {
+    pub async fn flush_pending(&self) {
         if self.may_record() {
-            self.0.calls.record(&self.0.raft).await;
-            self.0.refusals.record(&self.0.raft).await;
+            self.0.calls.flush(&self.0.raft).await;
+            self.0.refusals.flush(&self.0.raft).await;
         }
     }
 
@@ -163,25 +168,28 @@ impl Audit {
     pub async fn sign(&self) -> Result<(), Unavailable> {
         let raft = &self.0.raft;
         raft.read_index().await?;
-        let wanted = raft.state().read(|state| state.audit_seq());
+        let target_seq = raft.state().read(|state| state.audit_seq());
         loop {
             let (site, progress) = raft
                 .state()
                 .read(|state| (state.site().clone(), state.audit_progress().clone()));
-            if progress.signed.size >= wanted {
+            if progress.signed.size >= target_seq {
                 return Ok(());
             }
             let tree = progress.written;
-            let checkpoint = Checkpoint::new(&site, progress.signed, &tree, self.key());
-            raft.propose(Command::Audit(Order::Checkpoint { checkpoint, tree }))
-                .await?;
+            let checkpoint = AuditCheckpoint::new(&site, progress.signed, &tree, self.key());
+            raft.propose(Command::Audit(AuditCommand::Checkpoint {
+                checkpoint,
+                tree,
+            }))
+            .await?;
         }
     }
 
-    async fn keep_signed(&self) {
+    async fn run_signer(&self) {
         let (raft, mut unsigned_since) = (&self.0.raft, None);
         loop {
-            tokio::time::sleep(TICK).await;
+            tokio::time::sleep(AUDIT_MAINTENANCE_INTERVAL).await;
             let (written, signed) = raft
                 .state()
                 .read(|state| (state.audit_seq(), state.audit_progress().signed.size));
@@ -191,44 +199,46 @@ impl Audit {
                 continue;
             }
             let since = unsigned_since.get_or_insert_with(Instant::now);
-            let is_due = since.elapsed() >= SIGN_AFTER || written - signed >= SIGN_RECORDS;
-            let leads = raft.leadership().borrow().here;
-            if is_due && leads && self.sign().await.is_ok() {
+            let is_due =
+                since.elapsed() >= MAX_UNSIGNED_AGE || written - signed >= MAX_UNSIGNED_RECORDS;
+            let is_leader = raft.leadership().borrow().is_leader;
+            if is_due && is_leader && self.sign().await.is_ok() {
                 unsigned_since = None;
             }
         }
     }
 
-    async fn keep_indexed(&self) {
+    async fn run_indexer(&self) {
         loop {
-            tokio::time::sleep(10 * TICK).await;
-            let (indexes, disk) = (self.indexes(), self.0.raft.on_disk());
-            let made = spawn_blocking(move || indexes.complete(&disk));
-            // A search makes the indexes that it lacks, and reports what is wrong.
-            if let Ok(Err(error)) = made.await {
+            tokio::time::sleep(10 * AUDIT_MAINTENANCE_INTERVAL).await;
+            let (indexes, disk) = (self.indexes(), self.0.raft.disk_reader());
+            let built = spawn_blocking(move || indexes.build_missing(&disk));
+            // A search builds the indexes that it lacks, and reports what is wrong.
+            if let Ok(Err(error)) = built.await {
                 log::debug!(error = format!("{error:#}"); "cannot index the audit trail");
             }
         }
     }
 
-    async fn watch_disk(&self, reserve_mib: Option<u64>, problems: &Problems) {
+    async fn watch_disk(&self, reserve_mib: Option<u64>, problems: &ProblemRegistry) {
         loop {
             let folder = self.0.data_dir.clone();
-            let room = spawn_blocking(move || disk::room(&folder)).await;
-            if let Ok(Some((free_mib, total_mib))) = room {
-                let reserve_mib = reserve_mib.unwrap_or(RESERVE_MIB.min(total_mib / RESERVE_PART));
+            let space = spawn_blocking(move || disk::free_and_total_mib(&folder)).await;
+            if let Ok(Some((free_mib, total_mib))) = space {
+                let reserve_mib = reserve_mib
+                    .unwrap_or(DEFAULT_DISK_RESERVE_MIB.min(total_mib / DISK_RESERVE_DIVISOR));
                 let is_full = free_mib < reserve_mib;
                 let describe = || {
                     format!(
                         "the audit trail's disk has less than {reserve_mib} MiB free, so new requests are not recorded; make room"
                     )
                 };
-                problems.note("audit disk", is_full.then(describe));
+                problems.set_problem("audit disk", is_full.then(describe));
                 self.0
                     .is_full
                     .send_if_modified(|was| std::mem::replace(was, is_full) != is_full);
             }
-            tokio::time::sleep(TICK).await;
+            tokio::time::sleep(AUDIT_MAINTENANCE_INTERVAL).await;
         }
     }
 }

@@ -1,15 +1,15 @@
-//! The catalog: keeps every registered model's files on this controller, and its text (tokenizer
-//! and chat template) ready in memory.
+//! The model catalog: keeps every registered model's files on this controller, and its tokenizer (with the chat
+//! template) ready in memory.
 //!
-//! Any controller can receive a request for any model, and agents fetch files from whichever
-//! controller they reach, so every controller has the same files. Missing files come from the other
-//! controllers, or else from the other site; weights cross that link only once they are deployed here.
-//! Texts are fetched in a lane of their own, so that requests do not wait for another
-//! model's gigabytes of weights. The files of removed models are deleted (`sweep`).
+//! Any controller can receive a request for any model, and agents fetch files from whichever controller they reach, so
+//! every controller has the same files. Missing files come from the other controllers, or else from the other site;
+//! weights cross that link only once they are deployed here. Tokenizers have a fetch queue of their own, so that
+//! requests do not wait for another model's gigabytes of weights. The files of removed models are deleted (`sweep`).
 //!
-//! With an object store, controllers copy only texts from each other. Whoever has the weights moves them there.
+//! With an object store, controllers copy only tokenizers from each other. Whoever has the weights moves them to that
+//! store.
 
-mod lane;
+mod fetch_queue;
 pub mod sweep;
 
 use std::collections::{BTreeMap, HashMap};
@@ -19,29 +19,29 @@ use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use izar_common::blob;
-use izar_common::id::{Hash, NodeId, Role};
-use izar_common::manifest::File;
-use izar_common::quic::{self, Endpoint, Profile};
+use izar_common::id::{Hash, NodeId, NodeRole};
+use izar_common::manifest::ManifestFile;
+use izar_common::quic::{self, ConnectionProfile, QuicEndpoint};
 use izar_common::tasks::{self, spawn_blocking};
-use izar_state::Config;
-use izar_text::{Bundle, Text};
+use izar_state::ReplicatedConfig;
+use izar_text::{ModelTokenizer, TokenizerBundle};
 use serde::Serialize;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::sites::Sites;
-use lane::{Lane, Next};
+use crate::sites::PartnerSiteLink;
+use fetch_queue::{ModelFetchQueue, NextFetchAction};
 
 /// Failed attempts at a file before a warning is logged. They take about a second and a half, in
 /// which a peer may be starting.
-const QUIET_FAILURES: u32 = 3;
+const FETCH_FAILURES_BEFORE_WARNING: u32 = 3;
 
 /// Whether one part of a model is on this controller.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Part {
+pub enum ModelPartStatus {
     /// It is still being fetched or read.
     Missing,
     Here,
@@ -51,80 +51,80 @@ pub enum Part {
 
 /// The parts of a model on this controller.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Holding {
+pub struct LocalModelStatus {
     /// Whether this controller can encode prompts for it.
-    pub text: Part,
+    pub text: ModelPartStatus,
     /// Whether agents can fetch the model's files from this controller.
-    pub files: Part,
+    pub files: ModelPartStatus,
 }
 
 /// A handle to the catalog. Cheap to clone.
 #[derive(Clone)]
-pub struct Catalog(Arc<Inner>);
+pub struct ModelCatalog(Arc<ModelCatalogShared>);
 
-struct Inner {
-    store: blob::Store,
-    endpoint: Arc<Endpoint>,
+struct ModelCatalogShared {
+    store: blob::BlobStore,
+    endpoint: Arc<QuicEndpoint>,
     /// Returns the other controllers, which may change.
     peers: Box<dyn Fn() -> Vec<(NodeId, SocketAddr)> + Send + Sync>,
-    partner: Option<Sites>,
-    texts: RwLock<HashMap<Hash, Arc<Text>>>,
-    /// The state of each part; only its own lane changes it.
-    text_parts: Parts,
-    file_parts: Parts,
+    partner: Option<PartnerSiteLink>,
+    tokenizers: RwLock<HashMap<Hash, Arc<ModelTokenizer>>>,
+    /// The status of each part. Only the task that fetches the part changes it.
+    tokenizer_statuses: PartStatusByRevision,
+    file_statuses: PartStatusByRevision,
 }
 
-type Parts = RwLock<BTreeMap<Hash, Part>>;
+type PartStatusByRevision = RwLock<BTreeMap<Hash, ModelPartStatus>>;
 
-impl fmt::Debug for Catalog {
+impl fmt::Debug for ModelCatalog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Catalog")
-            .field("holdings", &self.holdings())
+            .field("holdings", &self.model_statuses())
             .finish_non_exhaustive()
     }
 }
 
-/// The part of the models that a lane fetches.
+/// The part of the models that a fetch queue is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
-    Texts,
+enum ModelPartKind {
+    Tokenizer,
     Files,
 }
 
 /// Why a file is missing or unusable.
-enum Failure {
+enum ModelFileError {
     /// Another attempt may succeed.
-    Absent(String),
+    Unavailable(String),
     /// The file has the registered content, but cannot be used.
     Unusable(String),
 }
 
-impl Catalog {
-    /// Starts to follow the configuration. The tasks stop at `end`; a later start continues their
+impl ModelCatalog {
+    /// Starts to follow the configuration. The tasks end when `stop` is cancelled; a later start continues their
     /// downloads.
     pub fn start(
-        config: watch::Receiver<Arc<Config>>,
-        store: blob::Store,
-        endpoint: Arc<Endpoint>,
+        config: watch::Receiver<Arc<ReplicatedConfig>>,
+        store: blob::BlobStore,
+        endpoint: Arc<QuicEndpoint>,
         peers: impl Fn() -> Vec<(NodeId, SocketAddr)> + Send + Sync + 'static,
-        partner: Option<Sites>,
+        partner: Option<PartnerSiteLink>,
         tasks: &TaskTracker,
-        end: CancellationToken,
+        stop: CancellationToken,
     ) -> Self {
-        let texts = RwLock::default();
-        let (text_parts, file_parts) = Default::default();
-        let catalog = Self(Arc::new(Inner {
+        let tokenizers = RwLock::default();
+        let (tokenizer_statuses, file_statuses) = Default::default();
+        let catalog = Self(Arc::new(ModelCatalogShared {
             store,
             endpoint,
             peers: Box::new(peers),
             partner,
-            texts,
-            text_parts,
-            file_parts,
+            tokenizers,
+            tokenizer_statuses,
+            file_statuses,
         }));
-        for kind in [Kind::Texts, Kind::Files] {
-            let (catalog, config, end) = (catalog.clone(), config.clone(), end.clone());
-            tasks.spawn(end.run_until_cancelled_owned(tasks::restarting(
+        for kind in [ModelPartKind::Tokenizer, ModelPartKind::Files] {
+            let (catalog, config, stop) = (catalog.clone(), config.clone(), stop.clone());
+            tasks.spawn(stop.run_until_cancelled_owned(tasks::restarting(
                 "catalog",
                 (catalog, config),
                 move |(catalog, config)| catalog.run(kind, config),
@@ -133,88 +133,94 @@ impl Catalog {
         catalog
     }
 
-    /// The text of a model revision, once it is loaded.
-    pub fn text(&self, revision: &Hash) -> Option<Arc<Text>> {
+    /// The tokenizer of a model revision, once it is loaded.
+    pub fn tokenizer(&self, revision: &Hash) -> Option<Arc<ModelTokenizer>> {
         self.0
-            .texts
+            .tokenizers
             .read()
             .expect("no panic while texts are held")
             .get(revision)
             .cloned()
     }
 
-    /// Whether the text of a revision is loaded, or why not. A loaded text outlasts the loss of its file.
-    pub fn text_part(&self, revision: &Hash) -> Part {
-        if self.text(revision).is_some() {
-            return Part::Here;
+    /// Whether the tokenizer of a revision is loaded, or why not. A loaded tokenizer outlasts the loss of its file.
+    pub fn tokenizer_status(&self, revision: &Hash) -> ModelPartStatus {
+        if self.tokenizer(revision).is_some() {
+            return ModelPartStatus::Here;
         }
-        let parts = self
+        let statuses = self
             .0
-            .text_parts
+            .tokenizer_statuses
             .read()
             .expect("no panic while parts are held");
-        parts.get(revision).cloned().unwrap_or(Part::Missing)
+        statuses
+            .get(revision)
+            .cloned()
+            .unwrap_or(ModelPartStatus::Missing)
     }
 
     /// What this controller has of each registered model, for operators.
-    pub fn holdings(&self) -> BTreeMap<Hash, Holding> {
+    pub fn model_statuses(&self) -> BTreeMap<Hash, LocalModelStatus> {
         let files = self
-            .parts(Kind::Files)
+            .statuses(ModelPartKind::Files)
             .read()
             .expect("no panic while parts are held")
             .clone();
-        let texts = self
-            .parts(Kind::Texts)
+        let tokenizer_statuses = self
+            .statuses(ModelPartKind::Tokenizer)
             .read()
             .expect("no panic while parts are held");
-        let holding = |(revision, text): (&Hash, &Part)| {
-            let files = files.get(revision).cloned().unwrap_or(Part::Missing);
+        let model_status = |(revision, tokenizer): (&Hash, &ModelPartStatus)| {
+            let files = files
+                .get(revision)
+                .cloned()
+                .unwrap_or(ModelPartStatus::Missing);
             (
                 *revision,
-                Holding {
-                    text: text.clone(),
+                LocalModelStatus {
+                    text: tokenizer.clone(),
                     files,
                 },
             )
         };
-        texts.iter().map(holding).collect()
+        tokenizer_statuses.iter().map(model_status).collect()
     }
-    fn parts(&self, kind: Kind) -> &Parts {
+    fn statuses(&self, kind: ModelPartKind) -> &PartStatusByRevision {
         match kind {
-            Kind::Texts => &self.0.text_parts,
-            Kind::Files => &self.0.file_parts,
+            ModelPartKind::Tokenizer => &self.0.tokenizer_statuses,
+            ModelPartKind::Files => &self.0.file_statuses,
         }
     }
 
     /// Fetches one file after the other, until the configuration's sender is gone.
-    async fn run(self, kind: Kind, mut config: watch::Receiver<Arc<Config>>) {
-        let mut lane = Lane::default();
-        let mut losses = self.0.store.losses();
+    async fn run(self, kind: ModelPartKind, mut config: watch::Receiver<Arc<ReplicatedConfig>>) {
+        let mut queue = ModelFetchQueue::default();
+        let mut losses = self.0.store.subscribe_losses();
         loop {
-            let newest = config.borrow_and_update().clone();
-            self.follow(kind, &newest, &mut lane);
-            match lane.next(Instant::now()) {
-                Next::Fetch { revision, file } => {
-                    let is_needed = kind == Kind::Texts
-                        || newest
+            let current = config.borrow_and_update().clone();
+            self.sync_models(kind, &current, &mut queue);
+            match queue.next_action(Instant::now()) {
+                NextFetchAction::Fetch { revision, file } => {
+                    let is_needed = kind == ModelPartKind::Tokenizer
+                        || current
                             .deployments
                             .values()
-                            .any(|wanted| wanted.uses(revision));
-                    self.bring(kind, &mut lane, revision, &file, is_needed)
+                            .any(|deployment| deployment.uses_revision(revision));
+                    self.fetch_next_file(kind, &mut queue, revision, &file, is_needed)
                         .await
                 }
-                Next::WaitUntil(when) => {
+                NextFetchAction::WaitUntil(when) => {
                     tokio::select! {
                         changed = config.changed() => if changed.is_err() { return },
                         () = tokio::time::sleep_until(when) => {}
-                        Ok(loss) = losses.recv() => self.fetch_again(kind, &newest, &mut lane, loss),
+                        Ok(loss) = losses.recv() => self.requeue_lost_file(kind, &current, &mut queue, loss),
                     }
                 }
-                Next::Idle => {
+                NextFetchAction::Idle => {
                     tokio::select! {
                         changed = config.changed() => if changed.is_err() { return },
                         loss = losses.recv() => if let Ok(loss) = loss {
-                            self.fetch_again(kind, &newest, &mut lane, loss);
+                            self.requeue_lost_file(kind, &current, &mut queue, loss);
                         },
                     }
                 }
@@ -223,111 +229,135 @@ impl Catalog {
     }
 
     /// Adds newly registered models and drops removed ones.
-    fn follow(&self, kind: Kind, config: &Config, lane: &mut Lane) {
+    fn sync_models(
+        &self,
+        kind: ModelPartKind,
+        config: &ReplicatedConfig,
+        queue: &mut ModelFetchQueue,
+    ) {
         let files = config.models.iter().map(|(revision, model)| match kind {
-            Kind::Texts => (*revision, vec![model.manifest.text.clone()]),
-            Kind::Files => (*revision, model.manifest.files.clone()),
+            ModelPartKind::Tokenizer => (*revision, vec![model.manifest.text.clone()]),
+            ModelPartKind::Files => (*revision, model.manifest.files.clone()),
         });
-        if !lane.follow(files.collect()) {
+        if !queue.sync_models(files.collect()) {
             return;
         }
-        if kind == Kind::Texts {
-            let mut texts = self.0.texts.write().expect("no panic while texts are held");
-            texts.retain(|revision, _| config.models.contains_key(revision));
+        if kind == ModelPartKind::Tokenizer {
+            let mut tokenizers = self
+                .0
+                .tokenizers
+                .write()
+                .expect("no panic while texts are held");
+            tokenizers.retain(|revision, _| config.models.contains_key(revision));
         }
-        let mut parts = self
-            .parts(kind)
+        let mut statuses = self
+            .statuses(kind)
             .write()
             .expect("no panic while parts are held");
-        parts.retain(|revision, _| config.models.contains_key(revision));
+        statuses.retain(|revision, _| config.models.contains_key(revision));
         for revision in config.models.keys() {
-            parts.entry(*revision).or_insert(Part::Missing);
+            statuses
+                .entry(*revision)
+                .or_insert(ModelPartStatus::Missing);
         }
-        for revision in lane.complete() {
-            parts.insert(revision, Part::Here);
+        for revision in queue.complete_models() {
+            statuses.insert(revision, ModelPartStatus::Here);
         }
     }
 
     /// Queues a lost file for every model that has it.
-    fn fetch_again(&self, kind: Kind, config: &Config, lane: &mut Lane, loss: blob::Loss) {
-        let (blob::Loss::Damaged(hash) | blob::Loss::Missing(hash)) = loss;
+    fn requeue_lost_file(
+        &self,
+        kind: ModelPartKind,
+        config: &ReplicatedConfig,
+        queue: &mut ModelFetchQueue,
+        loss: blob::BlobLoss,
+    ) {
+        let (blob::BlobLoss::Damaged(hash) | blob::BlobLoss::Missing(hash)) = loss;
         for (revision, model) in &config.models {
             let files = match kind {
-                Kind::Texts => std::slice::from_ref(&model.manifest.text),
-                Kind::Files => &model.manifest.files[..],
+                ModelPartKind::Tokenizer => std::slice::from_ref(&model.manifest.text),
+                ModelPartKind::Files => &model.manifest.files[..],
             };
             if let Some(file) = files.iter().find(|file| file.hash == hash)
-                && lane.again(revision, file)
+                && queue.requeue(revision, file)
             {
-                self.hold(kind, *revision, Part::Missing);
+                self.set_status(kind, *revision, ModelPartStatus::Missing);
             }
         }
     }
 
     /// Whether such files go to the object store.
-    fn is_moved(&self, kind: Kind) -> bool {
-        kind == Kind::Files && self.0.store.moves_files()
+    fn uses_object_store(&self, kind: ModelPartKind) -> bool {
+        kind == ModelPartKind::Files && self.0.store.moves_files_to_remote()
     }
 
-    fn hold(&self, kind: Kind, revision: Hash, part: Part) {
-        self.parts(kind)
+    fn set_status(&self, kind: ModelPartKind, revision: Hash, status: ModelPartStatus) {
+        self.statuses(kind)
             .write()
             .expect("no panic while parts are held")
-            .insert(revision, part);
+            .insert(revision, status);
     }
 
-    async fn bring(
+    async fn fetch_next_file(
         &self,
-        kind: Kind,
-        lane: &mut Lane,
+        kind: ModelPartKind,
+        queue: &mut ModelFetchQueue,
         revision: Hash,
-        file: &File,
+        file: &ManifestFile,
         is_needed: bool,
     ) {
-        let result = match self.obtain(kind, file, is_needed).await {
-            Ok(()) if kind == Kind::Texts => self.load(revision, file).await,
+        let result = match self.ensure_stored(kind, file, is_needed).await {
+            Ok(()) if kind == ModelPartKind::Tokenizer => self.load_tokenizer(revision, file).await,
             other => other,
         };
         match result {
             Ok(()) => {
-                if lane.done(&revision) {
-                    self.hold(kind, revision, Part::Here);
+                if queue.record_success(&revision) {
+                    self.set_status(kind, revision, ModelPartStatus::Here);
                     log::debug!(revision:%, file = file.name; "a model part is complete");
                 }
             }
-            Err(Failure::Absent(reason)) => {
+            Err(ModelFileError::Unavailable(reason)) => {
                 // With two sites, other controllers wait for the leader's copy, however long it takes.
-                let is_expected = self.is_moved(kind)
+                let is_expected = self.uses_object_store(kind)
                     || self
                         .0
                         .partner
                         .as_ref()
-                        .is_some_and(|sites| !is_needed || !sites.fetches_files());
-                if lane.failed(&revision, Instant::now()) == QUIET_FAILURES && !is_expected {
+                        .is_some_and(|sites| !is_needed || !sites.may_fetch_files());
+                if queue.record_failure(&revision, Instant::now()) == FETCH_FAILURES_BEFORE_WARNING
+                    && !is_expected
+                {
                     log::warn!(revision:%, file = file.name, reason; "model file cannot be fetched yet");
                 }
-                self.hold(kind, revision, Part::Failed(reason));
+                self.set_status(kind, revision, ModelPartStatus::Failed(reason));
             }
-            Err(Failure::Unusable(reason)) => {
-                lane.give_up(&revision);
+            Err(ModelFileError::Unusable(reason)) => {
+                queue.give_up(&revision);
                 log::error!(revision:%, file = file.name, reason; "model text is unusable");
-                self.hold(kind, revision, Part::Failed(reason));
+                self.set_status(kind, revision, ModelPartStatus::Failed(reason));
             }
         }
     }
 
     /// Makes sure that a file is in the store, asking one peer after the other for it.
-    async fn obtain(&self, kind: Kind, file: &File, is_needed: bool) -> Result<(), Failure> {
-        let _hold = self.0.store.hold().await;
+    async fn ensure_stored(
+        &self,
+        kind: ModelPartKind,
+        file: &ManifestFile,
+        is_needed: bool,
+    ) -> Result<(), ModelFileError> {
+        let _sweep_guard = self.0.store.block_sweeps().await;
         if self.0.store.has(&file.hash) || self.0.store.is_remote(&file.hash) {
             return Ok(());
         }
         let mut reasons = Vec::new();
-        let is_moved = self.is_moved(kind);
-        if is_moved {
+        let uses_object_store = self.uses_object_store(kind);
+        if uses_object_store {
             reasons.push("it is not in the object store yet".to_owned());
         }
-        for (node, address) in (self.0.peers)().iter().filter(|_| !is_moved) {
+        for (node, address) in (self.0.peers)().iter().filter(|_| !uses_object_store) {
             match self.fetch_from(node, *address, file).await {
                 Ok(()) => return Ok(()),
                 Err(reason) => reasons.push(format!("{node}: {reason}")),
@@ -335,16 +365,16 @@ impl Catalog {
         }
         if let Some(sites) = &self.0.partner
             && is_needed
-            && sites.fetches_files()
+            && sites.may_fetch_files()
         {
-            match sites.fetch(file).await {
+            match sites.fetch_model_file(file).await {
                 Ok(()) => return Ok(()),
                 Err(failure) => reasons.push(failure.to_string()),
             }
         }
-        let alone = "there is no other controller to fetch it from".to_owned();
-        Err(Failure::Absent(if reasons.is_empty() {
-            alone
+        let no_peers = "there is no other controller to fetch it from".to_owned();
+        Err(ModelFileError::Unavailable(if reasons.is_empty() {
+            no_peers
         } else {
             reasons.join("; ")
         }))
@@ -354,45 +384,59 @@ impl Catalog {
         &self,
         node: &NodeId,
         address: SocketAddr,
-        file: &File,
+        file: &ManifestFile,
     ) -> Result<(), String> {
-        let profile = if izar_spread::is_spread(file.bytes) {
-            Profile::Bulk
+        let profile = if izar_spread::is_sent_in_pieces(file.bytes) {
+            ConnectionProfile::Bulk
         } else {
-            Profile::Requests
+            ConnectionProfile::Requests
         };
-        let connecting = self
-            .0
-            .endpoint
-            .connect(address, Role::Controller, Some(node), profile);
-        let connection: quic::Connection = connecting.await.map_err(|e| e.to_string())?;
+        let connecting =
+            self.0
+                .endpoint
+                .connect(address, NodeRole::Controller, Some(node), profile);
+        let connection: quic::PeerConnection = connecting.await.map_err(|e| e.to_string())?;
         let result = blob::fetch(&connection, file, &self.0.store, |_| ()).await;
         connection.close("done");
         result.map_err(|e| e.to_string())
     }
 
-    /// Reads a bundle from the store and keeps its text in memory.
-    async fn load(&self, revision: Hash, file: &File) -> Result<(), Failure> {
+    /// Reads a tokenizer bundle from the store, and keeps the tokenizer in memory.
+    async fn load_tokenizer(
+        &self,
+        revision: Hash,
+        file: &ManifestFile,
+    ) -> Result<(), ModelFileError> {
         let path = self.0.store.path(&file.hash);
         match self.0.store.verify(file.hash, Duration::MAX).await {
             Ok(true) => {}
-            Ok(false) => return Err(Failure::Absent(format!("{} is damaged", path.display()))),
-            Err(error) => return Err(Failure::Absent(format!("cannot read it: {error}"))),
+            Ok(false) => {
+                return Err(ModelFileError::Unavailable(format!(
+                    "{} is damaged",
+                    path.display()
+                )));
+            }
+            Err(error) => {
+                return Err(ModelFileError::Unavailable(format!(
+                    "cannot read it: {error}"
+                )));
+            }
         }
-        let work = move || -> Result<Text, Failure> {
-            let json =
-                std::fs::read(path).map_err(|e| Failure::Absent(format!("cannot read it: {e}")))?;
-            let bundle: Bundle =
-                serde_json::from_slice(&json).map_err(|e| Failure::Unusable(e.to_string()))?;
-            Text::new(&bundle).map_err(|e| Failure::Unusable(e.to_string()))
+        let work = move || -> Result<ModelTokenizer, ModelFileError> {
+            let json = std::fs::read(path)
+                .map_err(|e| ModelFileError::Unavailable(format!("cannot read it: {e}")))?;
+            let bundle: TokenizerBundle = serde_json::from_slice(&json)
+                .map_err(|e| ModelFileError::Unusable(e.to_string()))?;
+            ModelTokenizer::new(&bundle).map_err(|e| ModelFileError::Unusable(e.to_string()))
         };
         let loaded = spawn_blocking(work).await;
-        let text = loaded.map_err(|e| Failure::Unusable(format!("reading it failed: {e}")))??;
+        let tokenizer =
+            loaded.map_err(|e| ModelFileError::Unusable(format!("reading it failed: {e}")))??;
         self.0
-            .texts
+            .tokenizers
             .write()
             .expect("no panic while texts are held")
-            .insert(revision, Arc::new(text));
+            .insert(revision, Arc::new(tokenizer));
         Ok(())
     }
 }

@@ -1,4 +1,5 @@
-//! Compares the controllers' clocks, and advances the date by which stored data ages (`state/ageing`).
+//! Compares the controllers' clocks, and advances the site's date, by which stored data expires
+//! (`izar_state::site_date`).
 //!
 //! The leader proposes what a majority's clocks show, and how much time its monotonic clock has measured.
 //! Below feature level 3 there is no such command, so each controller keeps a date in memory.
@@ -12,65 +13,68 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 use std::time::{Duration, Instant};
 
 use izar_common::clock::wall_ms;
-use izar_common::planted::Bug;
+use izar_common::planted_bugs::PlantedBug;
 use izar_common::wire::{Tagged, level};
 use izar_consensus::raft::Raft;
-use izar_state::State;
-use izar_state::ageing::{Date, Order, STOP_MS, TICK_MS, TOLERANCE_MS, Tick};
+use izar_state::ReplicatedState;
 use izar_state::calendar::format_time;
 use izar_state::command::Command;
+use izar_state::site_date::{
+    CLOCK_TOLERANCE_MS, ClockTick, DOWNTIME_ALLOWANCE_MS, MAX_TICK_INTERVAL_MS, SiteDate,
+    SiteDateCommand,
+};
 
 use crate::peers;
 
-/// How often a controller looks whether its own clock has jumped.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// How often a controller checks whether its own clock has jumped.
+const CLOCK_JUMP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How often clocks are compared: twice for each tick, and more often while there is a reason.
-const COMPARE_EVERY: Duration = Duration::from_secs(27);
-const COMPARE_SOON: Duration = Duration::from_secs(3);
+const CLOCK_COMPARISON_INTERVAL: Duration = Duration::from_secs(27);
+const URGENT_CLOCK_COMPARISON_INTERVAL: Duration = Duration::from_secs(3);
 /// How long no majority may be found before the date counts as unconfirmed. Peers can be slow.
-const WITHOUT_MAJORITY: Duration = Duration::from_secs(20);
+const CLOCK_MAJORITY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Clocks that are closer than this agree.
-const AGREE_MS: u64 = 60_000;
+const CLOCK_AGREEMENT_TOLERANCE_MS: u64 = 60_000;
 
 /// A handle to the site's date. Cheap to clone.
 #[derive(Clone)]
-pub struct Dates {
+pub struct SiteDateTracker {
     raft: Raft,
     /// How long audit records are kept.
-    audit_ms: u64,
+    audit_retention_ms: u64,
     ahead_ms: Arc<AtomicU64>,
     /// How far the majority's clocks were ahead of this one at the last comparison.
     behind_ms: Arc<AtomicI64>,
-    /// Whether data would expire if the clocks were confirmed. Only the leader looks.
+    /// Whether data would expire if the clocks were confirmed. Only the leader checks this.
     is_overdue: Arc<AtomicBool>,
 }
 
 /// One comparison of the controllers' clocks.
 #[derive(Debug, Clone, Copy)]
-pub struct Comparison {
+pub struct ClockComparison {
     /// What a majority of the voters showed.
     pub majority_ms: Option<u64>,
     own_ms: u64,
     at: Instant,
-    /// Whether all that answered agree.
+    /// Whether all controllers that responded agree.
     is_unanimous: bool,
 }
 
 /// Since when this process has known a version of the date.
 #[derive(Debug, Clone, Copy)]
-struct Seen {
+struct ObservedDateVersion {
     version: Option<(bool, u64)>,
     since: Instant,
-    /// Whether this process made it, so that no time has passed unmeasured.
+    /// Whether this process proposed the version, so that no time has passed unmeasured.
     is_own: bool,
 }
 
-impl Dates {
+impl SiteDateTracker {
     /// Keeps in `ahead_ms` how far the fastest other clock is ahead of this one.
-    pub fn new(raft: Raft, audit_ms: u64, ahead_ms: Arc<AtomicU64>) -> Self {
+    pub fn new(raft: Raft, audit_retention_ms: u64, ahead_ms: Arc<AtomicU64>) -> Self {
         Self {
             raft,
-            audit_ms,
+            audit_retention_ms,
             ahead_ms,
             behind_ms: Arc::default(),
             is_overdue: Arc::default(),
@@ -79,35 +83,38 @@ impl Dates {
 
     /// Runs for ever. Cancellation-safe.
     pub async fn run(self) {
-        let mut seen = self.see();
-        let mut last = self.compare().await;
-        let mut majority_at = last.at;
+        let mut observed = self.observe_version();
+        let mut comparison = self.compare_clocks().await;
+        let mut majority_at = comparison.at;
         let (mut last_role, mut had_trouble) = (None, false);
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
-            let current = self.see();
-            if current.version != seen.version {
-                seen = current;
+            tokio::time::sleep(CLOCK_JUMP_CHECK_INTERVAL).await;
+            let current = self.observe_version();
+            if current.version != observed.version {
+                observed = current;
             }
             let role = Some(self.role());
-            if role == last_role && !self.is_due(&last, seen) {
+            if role == last_role && !self.is_comparison_due(&comparison, observed) {
                 continue;
             }
 
             last_role = role;
-            last = self.compare().await;
-            if last.majority_ms.is_some() || self.raft.leadership().borrow().leader.is_none() {
-                majority_at = last.at;
+            comparison = self.compare_clocks().await;
+            if comparison.majority_ms.is_some() || self.raft.leadership().borrow().leader.is_none()
+            {
+                majority_at = comparison.at;
             }
-            if (last.majority_ms.is_some() || majority_at.elapsed() >= WITHOUT_MAJORITY)
-                && let Err(error) = self.advance(&last, &mut seen).await
+            if (comparison.majority_ms.is_some() || majority_at.elapsed() >= CLOCK_MAJORITY_TIMEOUT)
+                && let Err(error) = self.advance(&comparison, &mut observed).await
             {
                 log::debug!(error = format!("{error:#}"); "cannot advance the date yet");
             }
 
-            self.look_for_overdue_data(&last).await;
+            self.check_overdue_data(&comparison).await;
 
-            let trouble = self.trouble().or_else(|| self.own_trouble());
+            let trouble = self
+                .site_clock_problem()
+                .or_else(|| self.own_clock_problem());
             if let Some(problem) = trouble.as_deref().filter(|_| !had_trouble) {
                 log::error!(problem; "a clock cannot be trusted; see docs/clocks.md");
             }
@@ -115,12 +122,12 @@ impl Dates {
         }
     }
 
-    /// Why data does not age by the clocks, for an alert. Only the leader speaks.
-    pub fn trouble(&self) -> Option<String> {
+    /// Why data does not expire by the clocks, for an alert. Only the leader reports it.
+    pub fn site_clock_problem(&self) -> Option<String> {
         let date = self
             .date()
-            .filter(|date| !date.is_trusted && self.leads())?;
-        let expected = format_time(date.calendar(date.ms));
+            .filter(|date| !date.is_trusted && self.is_leader())?;
+        let expected = format_time(date.to_unix_ms(date.ms));
         Some(match date.clock_ms {
             Some(clock_ms) => format!(
                 "the clocks show {}, but by elapsed time it is {expected}, so data ages by elapsed time only; correct the clocks, or if they are right, see: izar clock",
@@ -131,217 +138,235 @@ impl Dates {
     }
 
     /// How this controller's clock differs from the majority's, for an alert, if that is far.
-    pub fn own_trouble(&self) -> Option<String> {
+    pub fn own_clock_problem(&self) -> Option<String> {
         let behind_ms = self.behind_ms.load(Relaxed);
         let minutes = behind_ms.unsigned_abs() / 60_000;
         let side = if behind_ms > 0 { "behind" } else { "ahead of" };
-        (behind_ms.unsigned_abs() > TOLERANCE_MS).then(|| {
+        (behind_ms.unsigned_abs() > CLOCK_TOLERANCE_MS).then(|| {
             format!(
                 "its clock is {minutes} minutes {side} the majority's, so it may refuse valid keys and certificates; correct it"
             )
         })
     }
 
-    /// Lowers a time that no controller's clock has reached.
-    pub fn reached_ms(&self, ms: u64) -> u64 {
+    /// Clamps a time to the latest one that any controller's clock has reached.
+    pub fn clamp_to_latest_clock(&self, ms: u64) -> u64 {
         ms.min(wall_ms() + self.ahead_ms.load(Relaxed))
     }
 
     /// Asks the other controllers for their clocks, and corrects this one's hybrid clock by them.
-    pub async fn compare(&self) -> Comparison {
+    pub async fn compare_clocks(&self) -> ClockComparison {
         let (own_ms, at) = (wall_ms(), Instant::now());
-        let peers = peers::ask_members(&self.raft).await;
+        let peers = peers::query_members(&self.raft).await;
         let ahead: Vec<i64> = peers.iter().filter_map(|peer| peer.ahead_ms).collect();
 
-        let members = self.raft.members();
+        let members = self.raft.membership();
         let voters = members.voters();
-        let answers = peers.iter().map(|peer| (&peer.node, peer.ahead_ms));
-        let votes = answers
+        let offsets = peers.iter().map(|peer| (&peer.node, peer.ahead_ms));
+        let votes = offsets
             .chain([(&self.raft.origin().node, Some(0))])
-            .filter(|(node, _)| members.get(node).is_some_and(|it| voters.contains(&it.id)))
+            .filter(|(node, _)| {
+                members
+                    .get(node)
+                    .is_some_and(|member| voters.contains(&member.id))
+            })
             .filter_map(|(_, ahead_ms)| ahead_ms);
-        let agreed_ms = agreed(votes.collect(), voters.len());
-        let agreed_ms = Bug::TrustsLeadersClock
+        let agreed_ms = majority_time(votes.collect(), voters.len());
+        let agreed_ms = PlantedBug::TrustsLeadersClock
             .is_planted()
             .then_some(0)
             .or(agreed_ms);
-        let mut comparison = Comparison {
+        let mut comparison = ClockComparison {
             majority_ms: agreed_ms.map(|ms| own_ms.saturating_add_signed(ms)),
             own_ms,
             at,
-            is_unanimous: ahead.iter().all(|ms| ms.unsigned_abs() <= AGREE_MS),
+            is_unanimous: ahead
+                .iter()
+                .all(|ms| ms.unsigned_abs() <= CLOCK_AGREEMENT_TOLERANCE_MS),
         };
         if comparison.has_jumped_since() {
             comparison.majority_ms = None;
             return comparison;
         }
 
-        let most_ms = ahead.iter().copied().fold(0, i64::max);
-        self.ahead_ms.store(most_ms.unsigned_abs(), Relaxed);
+        let max_ahead_ms = ahead.iter().copied().fold(0, i64::max);
+        self.ahead_ms.store(max_ahead_ms.unsigned_abs(), Relaxed);
         self.behind_ms.store(agreed_ms.unwrap_or(0), Relaxed);
-        self.raft.clock().compare(ahead, peers.len() + 1);
+        self.raft
+            .clock()
+            .align_with_majority(ahead, peers.len() + 1);
         comparison
     }
 
-    pub fn date(&self) -> Option<Date> {
+    pub fn date(&self) -> Option<SiteDate> {
         self.raft.state().read(|state| state.date().cloned())
     }
 
-    fn is_due(&self, last: &Comparison, seen: Seen) -> bool {
+    fn is_comparison_due(&self, last: &ClockComparison, observed: ObservedDateVersion) -> bool {
         let waited = last.at.elapsed();
-        if waited >= COMPARE_EVERY || last.has_jumped_since() {
+        if waited >= CLOCK_COMPARISON_INTERVAL || last.has_jumped_since() {
             return true;
         }
         let clock_ms = self.raft.clock().now().ms();
-        let leads = self.leads();
-        let is_calm = |state: &State| {
-            let Some(date) = state.date().filter(|date| date.accepts(clock_ms)) else {
+        let is_leader = self.is_leader();
+        let can_wait = |state: &ReplicatedState| {
+            let Some(date) = state.date().filter(|date| date.agrees_with_clock(clock_ms)) else {
                 return false;
             };
-            let present = Date {
+            let present = SiteDate {
                 ms: date.now_ms(clock_ms),
                 ..date.clone()
             };
-            !leads || (seen.is_own && !state.has_expired_at(Some(&present), clock_ms))
+            !is_leader || (observed.is_own && !state.has_expired_at(Some(&present), clock_ms))
         };
-        waited >= COMPARE_SOON
-            && !(last.is_unanimous && last.majority_ms.is_some() && self.raft.state().read(is_calm))
+        waited >= URGENT_CLOCK_COMPARISON_INTERVAL
+            && !(last.is_unanimous
+                && last.majority_ms.is_some()
+                && self.raft.state().read(can_wait))
     }
 
-    async fn advance(&self, clocks: &Comparison, seen: &mut Seen) -> anyhow::Result<()> {
+    async fn advance(
+        &self,
+        clocks: &ClockComparison,
+        observed: &mut ObservedDateVersion,
+    ) -> anyhow::Result<()> {
         let state = self.raft.state();
         if self.date().is_none() {
-            self.estimate(clocks).await?;
-            *seen = self.see();
+            self.estimate_initial_date(clocks).await?;
+            *observed = self.observe_version();
         }
-        let (Some(date), Some((is_replicated, version))) = (self.date(), seen.version) else {
+        let (Some(date), Some((is_replicated, version))) = (self.date(), observed.version) else {
             return Ok(());
         };
-        if self.see().version != seen.version {
+        if self.observe_version().version != observed.version {
             return Ok(());
         }
-        let elapsed = clocks.at.saturating_duration_since(seen.since);
-        let tick = Tick {
+        let elapsed = clocks.at.saturating_duration_since(observed.since);
+        let tick = ClockTick {
             version,
             elapsed_ms: elapsed.as_millis() as u64,
-            has_gap: !seen.is_own,
+            has_gap: !observed.is_own,
             clock_ms: clocks.majority_ms,
         };
-        let next = date.ticked(tick, state.read(State::incarnation));
+        let next = date.after_tick(tick, state.read(ReplicatedState::incarnation));
 
         if !is_replicated {
             state.write(|state| state.set_local_date(next.clone()));
-            if self.leads() && state.read(State::level) >= level::THIRD {
-                let unrecorded = self.outline().await?.first - 1;
+            if self.is_leader() && state.read(ReplicatedState::level) >= level::FEATURE_LEVEL_3 {
+                let unrecorded = self.read_trail_outline().await?.first_seq - 1;
                 let date = Tagged(next.clone());
-                self.order(Order::Begin { date, unrecorded }).await?;
+                self.propose(SiteDateCommand::Begin { date, unrecorded })
+                    .await?;
             }
-        } else if self.leads() && self.is_worth_an_entry(&date, tick, &next) {
-            self.order(Order::Tick(Tagged(tick))).await?;
+        } else if self.is_leader() && self.should_propose_tick(&date, tick, &next) {
+            self.propose(SiteDateCommand::Tick(Tagged(tick))).await?;
         } else {
             return Ok(());
         }
 
-        let made = self.see();
+        let current = self.observe_version();
         if self.date().as_ref() == Some(&next) {
-            *seen = Seen {
+            *observed = ObservedDateVersion {
                 since: clocks.at,
                 is_own: true,
-                ..made
+                ..current
             };
         }
-        self.tidy_trail(&next).await
+        self.expire_audit_segments(&next).await
     }
 
-    fn is_worth_an_entry(&self, date: &Date, tick: Tick, next: &Date) -> bool {
+    fn should_propose_tick(&self, date: &SiteDate, tick: ClockTick, next: &SiteDate) -> bool {
         let expected_ms = date.clock_ms.map_or(0, |ms| ms + tick.elapsed_ms);
         let clock_ms = self.raft.clock().now().ms();
-        let has_expired = |state: &State| state.has_expired_at(Some(next), clock_ms);
+        let has_expired = |state: &ReplicatedState| state.has_expired_at(Some(next), clock_ms);
         tick.has_gap
-            || tick.elapsed_ms + COMPARE_EVERY.as_millis() as u64 > TICK_MS
+            || tick.elapsed_ms + CLOCK_COMPARISON_INTERVAL.as_millis() as u64 > MAX_TICK_INTERVAL_MS
             || next.is_trusted != date.is_trusted
-            || expected_ms.abs_diff(tick.clock_ms.unwrap_or(0)) > AGREE_MS
+            || expected_ms.abs_diff(tick.clock_ms.unwrap_or(0)) > CLOCK_AGREEMENT_TOLERANCE_MS
             || self.raft.state().read(has_expired)
     }
 
     /// Finds a first date. Older versions left no trace of idle time, but they removed what had expired. So
     /// the clocks are plausible unless something is overdue by them.
-    async fn estimate(&self, clocks: &Comparison) -> anyhow::Result<()> {
+    async fn estimate_initial_date(&self, clocks: &ClockComparison) -> anyhow::Result<()> {
         self.raft.read_index().await?;
-        let context = self.raft.state().read(State::oldest_context_ms);
-        let witnesses = context.into_iter().chain(self.oldest_segment_ms().await?);
+        let context = self.raft.state().read(ReplicatedState::oldest_context_ms);
+        let oldest_data = context.into_iter().chain(self.oldest_segment_ms().await?);
         let clock_ms = clocks.majority_ms.unwrap_or(clocks.own_ms);
 
-        let deadlines = witnesses.clone().map(|(_, deadline_ms)| deadline_ms);
+        let deadlines = oldest_data.clone().map(|(_, deadline_ms)| deadline_ms);
         let deadline_ms = deadlines.min().unwrap_or(u64::MAX);
-        let written = witnesses.map(|(written_ms, _)| written_ms);
+        let written = oldest_data.map(|(written_ms, _)| written_ms);
         let written_ms = written.filter(|ms| *ms < deadline_ms).max();
-        let date = Date::first(
+        let date = SiteDate::initial(
             written_ms.map_or(clock_ms, |ms| ms.min(clock_ms)),
-            deadline_ms.saturating_add(STOP_MS),
+            deadline_ms.saturating_add(DOWNTIME_ALLOWANCE_MS),
         );
         self.raft.state().write(|state| state.set_local_date(date));
         Ok(())
     }
 
-    fn see(&self) -> Seen {
-        let version = |state: &State| Some((state.has_replicated_date(), state.date()?.version));
-        Seen {
+    fn observe_version(&self) -> ObservedDateVersion {
+        let version =
+            |state: &ReplicatedState| Some((state.has_replicated_date(), state.date()?.version));
+        ObservedDateVersion {
             version: self.raft.state().read(version),
             since: Instant::now(),
             is_own: false,
         }
     }
 
-    /// What decides this controller's part: whether there is a leader, whether it is this one, and the level.
+    /// What determines this controller's duties: whether there is a leader, whether it is this one, and the feature
+    /// level.
     fn role(&self) -> (bool, bool, u16) {
         let has_leader = self.raft.leadership().borrow().leader.is_some();
         (
             has_leader,
-            self.leads(),
-            self.raft.state().read(State::level),
+            self.is_leader(),
+            self.raft.state().read(ReplicatedState::level),
         )
     }
 
-    fn leads(&self) -> bool {
-        self.raft.leadership().borrow().here
+    fn is_leader(&self) -> bool {
+        self.raft.leadership().borrow().is_leader
     }
 
-    async fn order(&self, order: Order) -> anyhow::Result<()> {
+    async fn propose(&self, order: SiteDateCommand) -> anyhow::Result<()> {
         self.raft.propose(Command::Ageing(order)).await?;
         Ok(())
     }
 }
 
-impl Comparison {
+impl ClockComparison {
     /// Whether this controller's own clock has jumped.
     fn has_jumped_since(&self) -> bool {
         let expected_ms = self.own_ms + self.at.elapsed().as_millis() as u64;
-        wall_ms().abs_diff(expected_ms) > AGREE_MS
+        wall_ms().abs_diff(expected_ms) > CLOCK_AGREEMENT_TOLERANCE_MS
     }
 }
 
 /// The latest time that a majority of agreeing clocks has reached. Times are relative to any one clock.
-fn agreed(mut times_ms: Vec<i64>, voters: usize) -> Option<i64> {
+fn majority_time(mut times_ms: Vec<i64>, voters: usize) -> Option<i64> {
     times_ms.sort_unstable();
     let mut majorities = times_ms.windows(voters / 2 + 1);
-    let close = majorities.rfind(|times| times[0].abs_diff(times[voters / 2]) <= TOLERANCE_MS);
+    let close =
+        majorities.rfind(|times| times[0].abs_diff(times[voters / 2]) <= CLOCK_TOLERANCE_MS);
     close.map(|times| times[0])
 }
 
 #[cfg(test)]
 mod tests {
-    use super::agreed;
+    use super::majority_time;
 
     #[test]
     fn only_a_majority_of_all_voters_tells_the_time() {
         const DAY: i64 = 86_400_000;
-        assert_eq!(agreed(vec![0], 1), Some(0));
-        assert_eq!(agreed(vec![0, 9, -5], 3), Some(0));
-        assert_eq!(agreed(vec![0, -DAY, 3 - DAY], 3), Some(-DAY));
-        assert_eq!(agreed(vec![0, DAY, 3], 3), Some(0));
-        assert_eq!(agreed(vec![0, DAY], 3), None);
-        assert_eq!(agreed(vec![0, DAY, -DAY], 3), None);
-        assert_eq!(agreed(vec![0, 1], 5), None);
+        assert_eq!(majority_time(vec![0], 1), Some(0));
+        assert_eq!(majority_time(vec![0, 9, -5], 3), Some(0));
+        assert_eq!(majority_time(vec![0, -DAY, 3 - DAY], 3), Some(-DAY));
+        assert_eq!(majority_time(vec![0, DAY, 3], 3), Some(0));
+        assert_eq!(majority_time(vec![0, DAY], 3), None);
+        assert_eq!(majority_time(vec![0, DAY, -DAY], 3), None);
+        assert_eq!(majority_time(vec![0, 1], 5), None);
     }
 }

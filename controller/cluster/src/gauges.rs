@@ -5,47 +5,47 @@ use std::collections::BTreeSet;
 
 use izar_common::health::WorkerReport;
 use izar_consensus::raft::Raft;
-use izar_state::{Config, Deployment};
+use izar_state::{Deployment, ReplicatedConfig};
 
-use crate::agents::Agents;
-use crate::metrics::{Kind, Metrics};
+use crate::agents::AgentPool;
+use crate::metrics::{ControllerMetrics, MetricKind};
 
 /// Adds the gauges and counters of Raft and the agents.
-pub fn measure(metrics: &Metrics, raft: &Raft, agents: &Agents) {
+pub fn register_metrics(metrics: &ControllerMetrics, raft: &Raft, agents: &AgentPool) {
     let leadership = raft.leadership();
-    metrics.number(
+    metrics.register_scalar(
         "izar_raft_leader",
         "1 if this controller is the leader.",
-        Kind::Gauge,
-        move || f64::from(u8::from(leadership.borrow().here)),
+        MetricKind::Gauge,
+        move || f64::from(u8::from(leadership.borrow().is_leader)),
     );
     let leadership = raft.leadership();
-    metrics.number(
+    metrics.register_scalar(
         "izar_raft_term",
         "The current Raft term.",
-        Kind::Gauge,
+        MetricKind::Gauge,
         move || leadership.borrow().term as f64,
     );
     let state = raft.state().clone();
-    metrics.number(
+    metrics.register_scalar(
         "izar_raft_applied_index",
         "Index of the last applied entry.",
-        Kind::Gauge,
+        MetricKind::Gauge,
         move || state.applied() as f64,
     );
     let state = raft.state().clone();
-    metrics.number(
+    metrics.register_scalar(
         "izar_open_turns",
         "Open turns of the whole site.",
-        Kind::Gauge,
-        move || state.read(|state| state.open_turns()) as f64,
+        MetricKind::Gauge,
+        move || state.read(|state| state.open_turn_count()) as f64,
     );
     let state = raft.state().clone();
     let help = "Unix time of the last successful backup, in seconds; 0 if there is none.";
-    metrics.number(
+    metrics.register_scalar(
         "izar_backup_last_success_timestamp_seconds",
         help,
-        Kind::Gauge,
+        MetricKind::Gauge,
         move || {
             state.read(|state| {
                 state
@@ -54,37 +54,43 @@ pub fn measure(metrics: &Metrics, raft: &Raft, agents: &Agents) {
             })
         },
     );
-    let counted = agents.clone();
+    let pool = agents.clone();
     let help = "How often the jobs of an agent were moved because it seemed to be dead.";
-    metrics.number(
+    metrics.register_scalar(
         "izar_agents_given_up_total",
         help,
-        Kind::Counter,
-        move || counted.given_up() as f64,
+        MetricKind::Counter,
+        move || pool.presumed_dead_count() as f64,
     );
-    let known = agents.clone();
+    let pool = agents.clone();
     let help = "Agents under whose name a second one keeps connecting.";
-    metrics.number("izar_agents_cloned", help, Kind::Gauge, move || {
-        known
-            .fleet()
+    metrics.register_scalar("izar_agents_cloned", help, MetricKind::Gauge, move || {
+        pool.fleet()
             .agents
             .values()
             .filter(|view| view.is_cloned())
             .count() as f64
     });
-    crate::gpu_metrics::measure(metrics, agents);
-    absent_agents(metrics, raft, agents.clone());
-    let (known, config) = (agents.clone(), raft.config());
+    crate::gpu_metrics::register_metrics(metrics, agents);
+    register_agent_down(metrics, raft, agents.clone());
+    let (pool, config) = (agents.clone(), raft.config());
     let help = "Replicas that a deployment should have, but that are not ready.";
-    metrics.numbers("izar_replicas_missing", help, Kind::Gauge, move |samples| {
-        let config = config.borrow().clone();
-        for (deployment, ready) in izar_scheduler::planner::ready(&config, &known.fleet()) {
-            let missing = config.min_replicas(deployment).saturating_sub(ready);
-            samples(&[("deployment", deployment.id.as_str())], missing.into());
-        }
-    });
-    type Count = fn(&Config, &Deployment) -> u32;
-    let counts: [(&str, &str, Count); 3] = [
+    metrics.register_labeled(
+        "izar_replicas_missing",
+        help,
+        MetricKind::Gauge,
+        move |samples| {
+            let config = config.borrow().clone();
+            for (deployment, ready) in
+                izar_scheduler::planner::ready_replica_counts(&config, &pool.fleet())
+            {
+                let missing = config.min_replicas(deployment).saturating_sub(ready);
+                samples(&[("deployment", deployment.id.as_str())], missing.into());
+            }
+        },
+    );
+    type DeploymentGaugeFn = fn(&ReplicatedConfig, &Deployment) -> u32;
+    let counts: [(&str, &str, DeploymentGaugeFn); 3] = [
         (
             "izar_change_failed",
             "1 for a deployment whose workers cannot start since its last change.",
@@ -93,17 +99,17 @@ pub fn measure(metrics: &Metrics, raft: &Raft, agents: &Agents) {
         (
             "izar_replicas_wanted",
             "Replicas that a deployment should have at its present load.",
-            Config::replicas,
+            ReplicatedConfig::desired_replicas,
         ),
         (
             "izar_replicas_max",
             "Replicas that the load may give a deployment.",
-            Config::max_replicas,
+            ReplicatedConfig::max_replicas,
         ),
     ];
     for (name, help, count) in counts {
         let config = raft.config();
-        metrics.numbers(name, help, Kind::Gauge, move |samples| {
+        metrics.register_labeled(name, help, MetricKind::Gauge, move |samples| {
             let config = config.borrow().clone();
             for (id, deployment) in &config.deployments {
                 samples(
@@ -115,36 +121,46 @@ pub fn measure(metrics: &Metrics, raft: &Raft, agents: &Agents) {
     }
     let slow = agents.clone();
     let help = "1 for a worker that is far slower than its peers.";
-    metrics.numbers("izar_worker_slow", help, Kind::Gauge, move |samples| {
-        for worker in slow
-            .fleet()
-            .agents
-            .values()
-            .flat_map(|view| view.slow.keys())
-        {
-            samples(&[("worker", worker.as_str())], 1.0);
-        }
-    });
+    metrics.register_labeled(
+        "izar_worker_slow",
+        help,
+        MetricKind::Gauge,
+        move |samples| {
+            for worker in slow
+                .fleet()
+                .agents
+                .values()
+                .flat_map(|view| view.slow_workers.keys())
+            {
+                samples(&[("worker", worker.as_str())], 1.0);
+            }
+        },
+    );
     let failing = agents.clone();
     let help = "1 for a worker that fails requests which its peers finish.";
-    metrics.numbers("izar_worker_failing", help, Kind::Gauge, move |samples| {
-        for worker in failing
-            .fleet()
-            .agents
-            .values()
-            .flat_map(|view| view.failing.keys())
-        {
-            samples(&[("worker", worker.as_str())], 1.0);
-        }
-    });
+    metrics.register_labeled(
+        "izar_worker_failing",
+        help,
+        MetricKind::Gauge,
+        move |samples| {
+            for worker in failing
+                .fleet()
+                .agents
+                .values()
+                .flat_map(|view| view.failing_workers.keys())
+            {
+                samples(&[("worker", worker.as_str())], 1.0);
+            }
+        },
+    );
     let crashed = agents.clone();
     let help = "1 for a key whose request is refused because it crashes workers.";
-    metrics.numbers(
+    metrics.register_labeled(
         "izar_request_crashes_workers",
         help,
-        Kind::Gauge,
+        MetricKind::Gauge,
         move |samples| {
-            for (key, deployment) in crashed.fleet().suspects.refused() {
+            for (key, deployment) in crashed.fleet().suspects.refused_keys() {
                 samples(
                     &[("key", key.as_str()), ("deployment", deployment.as_str())],
                     1.0,
@@ -154,15 +170,20 @@ pub fn measure(metrics: &Metrics, raft: &Raft, agents: &Agents) {
     );
     let avoided = agents.clone();
     let help = "1 for an agent on which workers have kept failing.";
-    metrics.numbers("izar_agent_avoided", help, Kind::Gauge, move |samples| {
-        for (agent, view) in &avoided.fleet().agents {
-            if view.connected && view.restarts.failed().next().is_some() {
-                samples(&[("agent", agent.as_str())], 1.0);
+    metrics.register_labeled(
+        "izar_agent_avoided",
+        help,
+        MetricKind::Gauge,
+        move |samples| {
+            for (agent, view) in &avoided.fleet().agents {
+                if view.connected && view.restarts.failed_deployments().next().is_some() {
+                    samples(&[("agent", agent.as_str())], 1.0);
+                }
             }
-        }
-    });
-    type Value = fn(&WorkerReport) -> u32;
-    let load: [(&str, &str, Value); 4] = [
+        },
+    );
+    type WorkerGaugeFn = fn(&WorkerReport) -> u32;
+    let load: [(&str, &str, WorkerGaugeFn); 4] = [
         (
             "izar_worker_running",
             "Sequences in a worker's batch.",
@@ -184,7 +205,7 @@ pub fn measure(metrics: &Metrics, raft: &Raft, agents: &Agents) {
     ];
     for (name, help, value) in load {
         let agents = agents.clone();
-        metrics.numbers(name, help, Kind::Gauge, move |samples| {
+        metrics.register_labeled(name, help, MetricKind::Gauge, move |samples| {
             let fleet = agents.fleet();
             // Each server of a replica reports it, but a series must occur only once.
             let mut sums = std::collections::BTreeMap::new();
@@ -204,10 +225,10 @@ pub fn measure(metrics: &Metrics, raft: &Raft, agents: &Agents) {
         });
     }
     let agents = agents.clone();
-    metrics.numbers(
+    metrics.register_labeled(
         "izar_workers",
         "Workers of connected agents, by state.",
-        Kind::Gauge,
+        MetricKind::Gauge,
         move |samples| {
             let mut counts = std::collections::BTreeMap::new();
             let fleet = agents.fleet();
@@ -229,17 +250,18 @@ pub fn measure(metrics: &Metrics, raft: &Raft, agents: &Agents) {
     );
 }
 
-fn absent_agents(metrics: &Metrics, raft: &Raft, agents: Agents) {
+fn register_agent_down(metrics: &ControllerMetrics, raft: &Raft, agents: AgentPool) {
     let (state, config) = (raft.state().clone(), raft.config());
     let help = "1 for an agent that is disconnected, unless it was cordoned or drained.";
-    metrics.numbers("izar_agent_down", help, Kind::Gauge, move |samples| {
+    metrics.register_labeled("izar_agent_down", help, MetricKind::Gauge, move |samples| {
         let config = config.borrow().clone();
         let fleet = agents.fleet();
         // A controller that has restarted knows an absent agent only from its alert, or from the plan.
         let mut names: BTreeSet<String> = state.read(|state| {
             let alerts = state.alerts().alerts.values();
-            let open = alerts.filter(|one| one.name.rule == "IzarAgentDown" && one.is_firing());
-            open.map(|one| one.name.subject.clone()).collect()
+            let firing =
+                alerts.filter(|alert| alert.name.rule == "IzarAgentDown" && alert.is_firing());
+            firing.map(|alert| alert.name.subject.clone()).collect()
         });
         names.extend(
             fleet

@@ -4,50 +4,50 @@
 //! Covers the agents that are connected to this controller. A value that the driver does not
 //! provide has no sample.
 
-use izar_common::health::gpu::{Action, Health, RepairOutcome, State, View};
-use izar_scheduler::fleet::Fleet;
+use izar_common::health::gpu::{GpuState, GpuStatus, RepairAction, RepairOutcome, ServerGpuHealth};
+use izar_scheduler::fleet::FleetView;
 
-use crate::agents::Agents;
-use crate::metrics::{Kind, Metrics, Samples};
+use crate::agents::AgentPool;
+use crate::metrics::{ControllerMetrics, MetricKind, MetricSampleSink};
 
-type Number = fn(&View) -> Option<f64>;
+type GpuMetricFn = fn(&GpuStatus) -> Option<f64>;
 
 /// Name, help text, kind, and how to read the value from a report.
-const NUMBERS: [(&str, &str, Kind, Number); 17] = [
+const GPU_METRICS: [(&str, &str, MetricKind, GpuMetricFn); 17] = [
     (
         "izar_gpu_share",
         "Percentage of its normal load that a GPU gets because of its health.",
-        Kind::Gauge,
-        |gpu| Some(gpu.state.share().into()),
+        MetricKind::Gauge,
+        |gpu| Some(gpu.state.work_share_percent().into()),
     ),
     (
         "izar_gpu_temperature_celsius",
         "A GPU's temperature.",
-        Kind::Gauge,
+        MetricKind::Gauge,
         |gpu| gpu.temperature_c.map(f64::from),
     ),
     (
         "izar_gpu_memory_used_bytes",
         "A GPU's memory in use.",
-        Kind::Gauge,
-        |gpu| float(gpu.memory_used_bytes),
+        MetricKind::Gauge,
+        |gpu| to_f64(gpu.memory_used_bytes),
     ),
     (
         "izar_gpu_memory_bytes",
         "A GPU's memory.",
-        Kind::Gauge,
-        |gpu| float(gpu.memory_bytes),
+        MetricKind::Gauge,
+        |gpu| to_f64(gpu.memory_bytes),
     ),
     (
         "izar_gpu_power_watts",
         "A GPU's power draw.",
-        Kind::Gauge,
+        MetricKind::Gauge,
         |gpu| gpu.power_mw.map(|mw| f64::from(mw) / 1000.0),
     ),
     (
         "izar_gpu_utilization_ratio",
         "A GPU's utilization.",
-        Kind::Gauge,
+        MetricKind::Gauge,
         |gpu| {
             gpu.utilization_percent
                 .map(|percent| f64::from(percent) / 100.0)
@@ -56,45 +56,45 @@ const NUMBERS: [(&str, &str, Kind, Number); 17] = [
     (
         "izar_gpu_xids_total",
         "Xid errors since the agent started.",
-        Kind::Counter,
+        MetricKind::Counter,
         |gpu| Some(gpu.xids as f64),
     ),
     (
         "izar_gpu_recovery_action",
         "The recovery action that the driver recommends; 0 means none.",
-        Kind::Gauge,
+        MetricKind::Gauge,
         |gpu| gpu.recovery_action.map(f64::from),
     ),
     (
         "DCGM_FI_DEV_GPU_TEMP",
         "GPU temperature (in C).",
-        Kind::Gauge,
+        MetricKind::Gauge,
         |gpu| gpu.temperature_c.map(f64::from),
     ),
     (
         "DCGM_FI_DEV_POWER_USAGE",
         "Power draw (in W).",
-        Kind::Gauge,
+        MetricKind::Gauge,
         |gpu| gpu.power_mw.map(|mw| f64::from(mw) / 1000.0),
     ),
     (
         "DCGM_FI_DEV_GPU_UTIL",
         "GPU utilization (in %).",
-        Kind::Gauge,
+        MetricKind::Gauge,
         |gpu| gpu.utilization_percent.map(f64::from),
     ),
     (
         "DCGM_FI_DEV_FB_USED",
         "Framebuffer memory used (in MiB).",
-        Kind::Gauge,
-        |gpu| mib(gpu.memory_used_bytes),
+        MetricKind::Gauge,
+        |gpu| to_mib(gpu.memory_used_bytes),
     ),
     (
         "DCGM_FI_DEV_FB_FREE",
         "Framebuffer memory free (in MiB).",
-        Kind::Gauge,
+        MetricKind::Gauge,
         |gpu| {
-            mib(Some(
+            to_mib(Some(
                 gpu.memory_bytes?.saturating_sub(gpu.memory_used_bytes?),
             ))
         },
@@ -102,89 +102,98 @@ const NUMBERS: [(&str, &str, Kind, Number); 17] = [
     (
         "DCGM_FI_DEV_XID_ERRORS",
         "Value of the last XID error encountered.",
-        Kind::Gauge,
+        MetricKind::Gauge,
         |gpu| Some(gpu.last_xid.unwrap_or(0).into()),
     ),
     (
         "DCGM_FI_DEV_ECC_SBE_VOL_TOTAL",
         "Total number of single-bit volatile ECC errors.",
-        Kind::Counter,
-        |gpu| float(gpu.corrected_errors),
+        MetricKind::Counter,
+        |gpu| to_f64(gpu.corrected_errors),
     ),
     (
         "DCGM_FI_DEV_ECC_DBE_VOL_TOTAL",
         "Total number of double-bit volatile ECC errors.",
-        Kind::Counter,
-        |gpu| float(gpu.uncorrected_errors),
+        MetricKind::Counter,
+        |gpu| to_f64(gpu.uncorrected_errors),
     ),
     (
         "DCGM_FI_DEV_PCIE_REPLAY_COUNTER",
         "Total number of PCIe retries.",
-        Kind::Counter,
-        |gpu| float(gpu.pcie_replays),
+        MetricKind::Counter,
+        |gpu| to_f64(gpu.pcie_replays),
     ),
 ];
 
-fn float(value: Option<u64>) -> Option<f64> {
+fn to_f64(value: Option<u64>) -> Option<f64> {
     value.map(|value| value as f64)
 }
 
-fn mib(bytes: Option<u64>) -> Option<f64> {
+fn to_mib(bytes: Option<u64>) -> Option<f64> {
     bytes.map(|bytes| (bytes >> 20) as f64)
 }
 
-fn servers(fleet: &Fleet) -> impl Iterator<Item = (&str, &Health)> {
+fn connected_servers(fleet: &FleetView) -> impl Iterator<Item = (&str, &ServerGpuHealth)> {
     let connected = fleet.agents.iter().filter(|(_, view)| view.connected);
     connected.filter_map(|(agent, view)| Some((agent.as_str(), &view.report.as_ref()?.health)))
 }
 
-/// Adds all GPU metrics to the page.
-pub fn measure(metrics: &Metrics, agents: &Agents) {
-    for (name, help, kind, number) in NUMBERS {
+/// Registers all GPU metrics.
+pub fn register_metrics(metrics: &ControllerMetrics, agents: &AgentPool) {
+    for (name, help, kind, read_value) in GPU_METRICS {
         let agents = agents.clone();
-        metrics.numbers(name, help, kind, move |samples| {
-            each(&agents.fleet(), number, samples)
+        metrics.register_labeled(name, help, kind, move |samples| {
+            sample_gpus(&agents.fleet(), read_value, samples)
         });
     }
-    let source = agents.clone();
-    metrics.numbers(
+    let pool = agents.clone();
+    metrics.register_labeled(
         "izar_gpu_state",
         "1 for the current state of a GPU.",
-        Kind::Gauge,
+        MetricKind::Gauge,
         move |samples| {
-            states(&source.fleet(), samples);
+            sample_gpu_states(&pool.fleet(), samples);
         },
     );
-    let source = agents.clone();
+    let pool = agents.clone();
     let help = "1 for an agent whose server has a GPU fault, such as a missing GPU.";
-    metrics.numbers("izar_gpu_agent_fault", help, Kind::Gauge, move |samples| {
-        for (agent, health) in servers(&source.fleet()) {
-            samples(
-                &[("agent", agent)],
-                f64::from(u8::from(!health.fault.is_empty())),
-            );
-        }
-    });
-    repairs(
+    metrics.register_labeled(
+        "izar_gpu_agent_fault",
+        help,
+        MetricKind::Gauge,
+        move |samples| {
+            for (agent, health) in connected_servers(&pool.fleet()) {
+                samples(
+                    &[("agent", agent)],
+                    f64::from(u8::from(!health.fault.is_empty())),
+                );
+            }
+        },
+    );
+    register_repair_metrics(
         metrics,
         agents,
         ["izar_gpu_repairs_total", "izar_gpu_repairs_open"],
     );
     // Their earlier names, which dashboards and alerts may still use.
-    repairs(
+    register_repair_metrics(
         metrics,
         agents,
         ["izar_gpu_remedies_total", "izar_gpu_remedies_open"],
     );
 }
 
-/// GPU repairs: how they ended, and those under way.
-fn repairs(metrics: &Metrics, agents: &Agents, [total, open]: [&'static str; 2]) {
-    let source = agents.clone();
+/// Registers the metrics of GPU repairs: how they ended, and those under way.
+fn register_repair_metrics(
+    metrics: &ControllerMetrics,
+    agents: &AgentPool,
+    [total, open]: [&'static str; 2],
+) {
+    let pool = agents.clone();
     let help = "GPU repairs that ended while this controller led.";
-    metrics.numbers(total, help, Kind::Counter, move |samples| {
-        let ended = source.repairs();
-        for action in Action::ALL {
+    metrics.register_labeled(total, help, MetricKind::Counter, move |samples| {
+        let ended = pool.repair_counts();
+        for action in RepairAction::ALL {
             for outcome in RepairOutcome::ALL {
                 let count = ended.get(&(action, outcome)).copied().unwrap_or(0);
                 samples(
@@ -194,14 +203,14 @@ fn repairs(metrics: &Metrics, agents: &Agents, [total, open]: [&'static str; 2])
             }
         }
     });
-    let source = agents.clone();
-    metrics.numbers(
+    let pool = agents.clone();
+    metrics.register_labeled(
         open,
         "GPU repairs under way.",
-        Kind::Gauge,
+        MetricKind::Gauge,
         move |samples| {
-            let open = source.open_repairs();
-            for action in Action::ALL {
+            let open = pool.open_repairs();
+            for action in RepairAction::ALL {
                 let count = open.iter().filter(|repair| repair.action == action).count();
                 samples(&[("verb", action.as_str())], count as f64);
             }
@@ -209,8 +218,8 @@ fn repairs(metrics: &Metrics, agents: &Agents, [total, open]: [&'static str; 2])
     );
 }
 
-fn each(fleet: &Fleet, number: Number, samples: Samples<'_>) {
-    for (agent, health) in servers(fleet) {
+fn sample_gpus(fleet: &FleetView, read_value: GpuMetricFn, samples: MetricSampleSink<'_>) {
+    for (agent, health) in connected_servers(fleet) {
         for gpu in &health.gpus {
             let index = gpu.index.to_string();
             let labels = [
@@ -219,18 +228,18 @@ fn each(fleet: &Fleet, number: Number, samples: Samples<'_>) {
                 ("UUID", gpu.id.as_str()),
                 ("modelName", gpu.name.as_str()),
             ];
-            if let Some(value) = number(gpu) {
+            if let Some(value) = read_value(gpu) {
                 samples(&labels, value);
             }
         }
     }
 }
 
-fn states(fleet: &Fleet, samples: Samples<'_>) {
-    for (agent, health) in servers(fleet) {
+fn sample_gpu_states(fleet: &FleetView, samples: MetricSampleSink<'_>) {
+    for (agent, health) in connected_servers(fleet) {
         for gpu in &health.gpus {
             let index = gpu.index.to_string();
-            for state in State::ALL {
+            for state in GpuState::ALL {
                 let labels = [
                     ("Hostname", agent),
                     ("gpu", &index),
@@ -251,18 +260,22 @@ mod tests {
 
     #[test]
     fn a_gpu_has_our_metrics_and_dcgms_and_no_samples_of_unknown_values() {
-        let mut fleet = Fleet::new(0);
+        let mut fleet = FleetView::new(0);
         let agent = "a1".parse().unwrap();
         fleet.connect(&agent, 1);
         let mut report = empty_report();
-        let mut card = gpu("gpu-1", State::Cordoned);
-        (card.temperature_c, card.last_xid) = (Some(91), Some(79));
-        report.health.gpus = vec![card];
-        fleet.report(&agent, report, 1);
+        let mut status = gpu("gpu-1", GpuState::Cordoned);
+        (status.temperature_c, status.last_xid) = (Some(91), Some(79));
+        report.health.gpus = vec![status];
+        fleet.handle_report(&agent, report, 1);
         let read = |name: &str| {
-            let number = NUMBERS.iter().find(|(other, ..)| *other == name).unwrap().3;
+            let read_value = GPU_METRICS
+                .iter()
+                .find(|(other, ..)| *other == name)
+                .unwrap()
+                .3;
             let mut values = Vec::new();
-            each(&fleet, number, &mut |labels, value| {
+            sample_gpus(&fleet, read_value, &mut |labels, value| {
                 assert!(
                     labels.contains(&("UUID", "gpu-1")) && labels.contains(&("Hostname", "a1"))
                 );
@@ -275,7 +288,7 @@ mod tests {
         assert_eq!(read("izar_gpu_share"), [0.0]);
         assert!(read("DCGM_FI_DEV_POWER_USAGE").is_empty());
         let mut ones = Vec::new();
-        states(&fleet, &mut |labels, value| {
+        sample_gpu_states(&fleet, &mut |labels, value| {
             if value > 0.0 {
                 ones.push(labels[3].1.to_owned());
             }

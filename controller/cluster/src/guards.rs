@@ -1,7 +1,7 @@
 //! The connections to guard services. `izar-inference` decides what is sent, and reads the verdicts.
 //!
-//! A guard is a neighbour, so calls use no proxy and follow no redirect. Each service has its own pool, and a
-//! call occupies no thread while it waits.
+//! A guard runs in the operator's own network, so calls use no proxy and follow no redirect. Each service has its own
+//! connection pool, and a call occupies no thread while it waits.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,42 +11,47 @@ use bytes::Bytes;
 use hyper::header::HeaderValue;
 use hyper::{Request, Uri};
 use izar_config::guards::Settings;
-use izar_http::{Client, Connector, Route};
+use izar_http::{ClientConnector, ConnectionRoute, HttpClient};
 use tokio::net::TcpStream;
 
 use crate::outbound;
 
-/// A service in this controller's settings.
-pub struct Service {
+/// The client for one guard service in this controller's settings.
+pub struct GuardServiceClient {
     pub settings: Settings,
     endpoint: Uri,
-    key: Option<HeaderValue>,
-    client: Client,
+    api_key: Option<HeaderValue>,
+    client: HttpClient,
 }
 
 /// Reads the keys and CAs of all services. Nothing is connected yet.
-pub fn services(all: &BTreeMap<String, Settings>) -> anyhow::Result<BTreeMap<String, Service>> {
+pub fn build_clients(
+    settings_by_name: &BTreeMap<String, Settings>,
+) -> anyhow::Result<BTreeMap<String, GuardServiceClient>> {
     let open = |(name, settings): (&String, _)| {
-        let service = Service::new(settings).with_context(|| format!("guards.{name}"))?;
+        let service =
+            GuardServiceClient::new(settings).with_context(|| format!("guards.{name}"))?;
         Ok((name.clone(), service))
     };
-    all.iter().map(open).collect()
+    settings_by_name.iter().map(open).collect()
 }
 
-impl Service {
+impl GuardServiceClient {
     fn new(settings: &Settings) -> anyhow::Result<Self> {
         let endpoint = settings.endpoint()?;
         let is_secure = endpoint.scheme_str() == Some("https");
-        let tls = is_secure.then(|| outbound::tls(&settings.ca)).transpose()?;
+        let tls = is_secure
+            .then(|| outbound::load_tls(&settings.ca))
+            .transpose()?;
         let key = settings.api_key_file.as_deref().map(|file| {
-            HeaderValue::try_from(outbound::secret(file)?)
+            HeaderValue::try_from(outbound::read_secret(file)?)
                 .context("api_key_file must have one line")
         });
         Ok(Self {
             settings: settings.clone(),
             endpoint,
-            key: key.transpose()?,
-            client: Client::pooled(Connector::new(Route::Direct, tls)),
+            api_key: key.transpose()?,
+            client: HttpClient::pooled(ClientConnector::new(ConnectionRoute::Direct, tls)),
         })
     }
 
@@ -56,7 +61,7 @@ impl Service {
     }
 
     /// Checks that something listens at its address, and sends nothing. Cancellation-safe.
-    pub async fn connect(&self) -> anyhow::Result<()> {
+    pub async fn check_reachable(&self) -> anyhow::Result<()> {
         let is_secure = self.endpoint.scheme_str() == Some("https");
         let port = self
             .endpoint
@@ -64,23 +69,23 @@ impl Service {
             .unwrap_or(if is_secure { 443 } else { 80 });
         let address = format!("{}:{port}", self.endpoint.host().unwrap_or_default());
         let connected = tokio::time::timeout(self.timeout(), TcpStream::connect(address)).await;
-        let connected = connected.unwrap_or_else(|late| Err(late.into()));
+        let connected = connected.unwrap_or_else(|elapsed| Err(elapsed.into()));
         connected.map(drop).context("the connection to it failed")
     }
 
-    /// Sends JSON, and returns a reply of up to `limit` bytes. Cancellation-safe.
+    /// Sends JSON, and returns a response body of up to `max_bytes`. Cancellation-safe.
     ///
     /// Tenants may read an error's outermost message. Only its causes name the address.
-    pub async fn post(&self, json: Vec<u8>, limit: usize) -> anyhow::Result<Bytes> {
+    pub async fn post(&self, json: Vec<u8>, max_bytes: usize) -> anyhow::Result<Bytes> {
         let mut request = Request::post(&self.endpoint).header("content-type", "application/json");
-        if let Some(key) = &self.key {
+        if let Some(key) = &self.api_key {
             request = request.header("x-api-key", key);
         }
         let sent = self.client.send(request.body(izar_http::body(json))?);
         let response = sent.await.context("the connection to it failed")?;
         let status = response.status();
         ensure!(status.is_success(), "it answered {}", status.as_u16());
-        izar_http::read(response.into_body(), limit)
+        izar_http::read_body(response.into_body(), max_bytes)
             .await
             .context("its reply is too long or incomplete")
     }

@@ -15,27 +15,30 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use izar_common::blob;
-use izar_common::chat::{DIMENSIONS, Message, Role};
+use izar_common::chat::{ChatMessage, MAX_EMBEDDING_DIMENSIONS, MessageRole};
 use izar_common::id::{self, DeploymentId, Hash};
-use izar_common::manifest::{BERT, EMBEDDING_SUFFIX, File, Kind, Manifest, VISION_SUFFIX, WHISPER};
+use izar_common::manifest::{
+    BERT_ARCHITECTURE, EMBEDDING_SUFFIX, Manifest, ManifestFile, ModelFormat, VISION_SUFFIX,
+    WHISPER_ARCHITECTURE,
+};
 use izar_common::seal::{DataKey, WrappedKey};
-use izar_formats::model::config::Config;
-use izar_formats::model::encoder::Encoder;
-use izar_formats::model::weights::Source;
-use izar_formats::model::whisper::Whisper;
-use izar_formats::safetensors::{self, Checkpoint, Fault, INDEX};
-use izar_formats::{gguf, model, published};
-use izar_text::{Bundle, Pooling, Text};
+use izar_formats::model::config::DecoderConfig;
+use izar_formats::model::encoder::EncoderConfig;
+use izar_formats::model::weights::WeightSource;
+use izar_formats::model::whisper::WhisperConfig;
+use izar_formats::safetensors::{self, CheckpointFileError, SHARD_INDEX_FILE, ShardedCheckpoint};
+use izar_formats::{gguf, hub_files, model};
+use izar_text::{ModelTokenizer, PoolingMode, TokenizerBundle};
 use tokio::sync::watch;
 
-pub use peers::Peers;
+pub use peers::PeerDiskSpace;
 
-/// The name of the text bundle in a manifest.
-const TEXT_FILE: &str = "text.json";
+/// The name of the tokenizer bundle in a manifest.
+const TOKENIZER_BUNDLE_FILE: &str = "text.json";
 /// Context length of the echo model; it needs no memory for it.
-const ECHO_CONTEXT: u32 = 32_768;
+const ECHO_CONTEXT_TOKENS: u32 = 32_768;
 /// Limit for `config.json` and for the index of weights; the largest known index has 12 MB.
-const CONFIG_LIMIT: u64 = 64 << 20;
+const MAX_CONFIG_FILE_BYTES: u64 = 64 << 20;
 
 /// Why a model cannot be imported. The message names the file; the cause is in the error's chain.
 #[derive(Debug, thiserror::Error)]
@@ -93,7 +96,7 @@ pub enum Error {
 
 /// What an operator can specify about a model's files.
 #[derive(Debug, Clone, Default)]
-pub struct Given {
+pub struct ModelImportOptions {
     /// The SHA-256 that the file must have.
     pub sha256: Option<Hash>,
     /// The rule that splits text for a GGUF file's tokenizer, in place of what the file says.
@@ -104,10 +107,10 @@ pub struct Given {
     pub key: Option<(DataKey, WrappedKey)>,
     /// Whether the files are those of a pull, which are moved instead of copied.
     pub is_pulled: bool,
-    /// The other controllers, which will fetch the files.
-    pub peers: Peers,
+    /// The free space of the other controllers, which will fetch the files.
+    pub peer_space: PeerDiskSpace,
     /// Where the import reports its progress.
-    pub progress: watch::Sender<blob::Progress>,
+    pub progress: watch::Sender<blob::ImportProgress>,
 }
 
 /// Imports a GGUF model, or a folder in Hugging Face format, under a name. Returns the manifest to
@@ -115,14 +118,14 @@ pub struct Given {
 pub fn import(
     path: &Path,
     name: &str,
-    given: &Given,
-    store: &blob::Store,
+    options: &ModelImportOptions,
+    store: &blob::BlobStore,
 ) -> Result<Manifest, Error> {
     DeploymentId::new(name)?;
-    import_files(path, name, given, store).map_err(|error| match error {
+    import_files(path, name, options, store).map_err(|error| match error {
         Error::Store { .. } => error,
         // Damage in a header looks like an unusable model, and would be there at every attempt.
-        _ if given.is_pulled => checksums::remove_damaged(path).unwrap_or(error),
+        _ if options.is_pulled => checksums::remove_damaged(path).unwrap_or(error),
         _ => error,
     })
 }
@@ -130,27 +133,27 @@ pub fn import(
 fn import_files(
     path: &Path,
     name: &str,
-    given: &Given,
-    store: &blob::Store,
+    options: &ModelImportOptions,
+    store: &blob::BlobStore,
 ) -> Result<Manifest, Error> {
-    let gguf = izar_hub::gguf_in(path);
+    let gguf = izar_hub::find_gguf(path);
     let path = gguf.as_deref().unwrap_or(path);
     let attributes = std::fs::metadata(path).map_err(|source| Error::Read {
         path: path.to_owned(),
         source,
     })?;
     let manifest = if attributes.is_dir() {
-        if given.sha256.is_some() {
+        if options.sha256.is_some() {
             return Err(Error::ChecksumOfMany(path.to_owned()));
         }
-        if given.pre_tokenizer.is_some() {
+        if options.pre_tokenizer.is_some() {
             return Err(Error::PreTokenizerOfFolder(path.to_owned()));
         }
-        import_folder(path, name, given, store)
+        import_folder(path, name, options, store)
     } else {
-        import_gguf(path, name, given, store)
+        import_gguf(path, name, options, store)
     };
-    let encryption = given.key.as_ref().map(|(_, wrapped)| wrapped.clone());
+    let encryption = options.key.as_ref().map(|(_, wrapped)| wrapped.clone());
     Ok(Manifest {
         encryption,
         ..manifest?
@@ -158,23 +161,23 @@ fn import_files(
 }
 
 /// Creates the echo model: deterministic words at the given speed, without files.
-pub fn echo(
+pub fn import_echo(
     name: &str,
     first_token_us: u64,
     next_token_us: u64,
-    store: &blob::Store,
+    store: &blob::BlobStore,
 ) -> Result<Manifest, Error> {
     DeploymentId::new(name)?;
     Ok(Manifest {
         name: name.to_owned(),
-        kind: Kind::Echo {
+        kind: ModelFormat::Echo {
             first_token_us,
             next_token_us,
         },
         files: Vec::new(),
-        text: store_text(Path::new("the echo model"), &Bundle::echo(), store)?,
-        context: ECHO_CONTEXT,
-        vocabulary: izar_text::echo::VOCABULARY,
+        text: store_tokenizer(Path::new("the echo model"), &TokenizerBundle::echo(), store)?,
+        context: ECHO_CONTEXT_TOKENS,
+        vocabulary: izar_text::echo::VOCAB_SIZE,
         architecture: "echo".to_owned(),
         encryption: None,
     })
@@ -183,8 +186,8 @@ pub fn echo(
 fn import_gguf(
     path: &Path,
     name: &str,
-    given: &Given,
-    store: &blob::Store,
+    options: &ModelImportOptions,
+    store: &blob::BlobStore,
 ) -> Result<Manifest, Error> {
     let hash = |path: &PathBuf| match blob::hash_file(path) {
         Ok((hash, _)) => Ok(hash),
@@ -193,8 +196,8 @@ fn import_gguf(
             source,
         }),
     };
-    let found = given.sha256.map(|_| hash(&path.to_owned())).transpose()?;
-    if let (Some(expected), Some(found)) = (given.sha256, found)
+    let found = options.sha256.map(|_| hash(&path.to_owned())).transpose()?;
+    if let (Some(expected), Some(found)) = (options.sha256, found)
         && expected != found
     {
         return Err(Error::Checksum {
@@ -204,23 +207,24 @@ fn import_gguf(
         });
     }
     let is_safetensors = path.extension().is_some_and(|end| end == "safetensors");
-    let wrong = |source| match source {
+    let gguf_error = |source| match source {
         gguf::Error::NotGguf if is_safetensors => Error::OnlyWeights(path.to_owned()),
         source => Error::Gguf {
             path: path.to_owned(),
             source,
         },
     };
-    let parts = gguf::parts(path).map_err(wrong)?;
-    if found.is_some() && parts.len() > 1 {
+    let shards = gguf::parts(path).map_err(gguf_error)?;
+    if found.is_some() && shards.len() > 1 {
         return Err(Error::ChecksumOfMany(path.to_owned()));
     }
-    let file = match given.engine {
-        Some(_) => gguf::File::open_metadata(&parts),
-        None => gguf::File::open_all(&parts, None),
+    let file = match options.engine {
+        Some(_) => gguf::GgufFile::open_metadata(&shards),
+        None => gguf::GgufFile::open_shards(&shards, None),
     };
-    let file = file.map_err(wrong)?;
-    let bundle = Bundle::from_gguf_split_as(&file, given.pre_tokenizer.as_deref());
+    let file = file.map_err(gguf_error)?;
+    let bundle =
+        TokenizerBundle::from_gguf_with_pre_tokenizer(&file, options.pre_tokenizer.as_deref());
     let bundle = bundle.map_err(|source| Error::Text {
         path: path.to_owned(),
         source,
@@ -230,33 +234,33 @@ fn import_gguf(
         .unwrap_or_default()
         .to_string_lossy()
         .into_owned();
-    let shape = match &given.engine {
-        Some(engine) => external::gguf_shape(&file, engine).map_err(wrong)?,
-        None => Shape::of(
-            &check(
+    let shape = match &options.engine {
+        Some(engine) => external::gguf_shape(&file, engine).map_err(gguf_error)?,
+        None => ImportedModelShape::from_decoder(
+            &check_decoder(
                 path,
-                &Source::Gguf {
+                &WeightSource::Gguf {
                     name: file_name,
                     file,
                 },
             )?,
-            &Kind::Gguf,
+            &ModelFormat::Gguf,
         ),
     };
-    prove(path, &bundle, &shape)?;
-    let files = store_files(path, &parts, given, store)?;
-    manifest(path, name, Kind::Gguf, files, &bundle, shape, store)
+    check_tokenizer(path, &bundle, &shape)?;
+    let files = store_files(path, &shards, options, store)?;
+    build_manifest(path, name, ModelFormat::Gguf, files, &bundle, shape, store)
 }
 
 fn import_folder(
     folder: &Path,
     name: &str,
-    given: &Given,
-    store: &blob::Store,
+    options: &ModelImportOptions,
+    store: &blob::BlobStore,
 ) -> Result<Manifest, Error> {
     checksums::check_configuration(folder)?;
-    if let Some(engine) = &given.engine {
-        return external::import_folder(folder, name, engine, given, store);
+    if let Some(engine) = &options.engine {
+        return external::import_folder(folder, name, engine, options, store);
     }
     let mut names = vec!["config.json".to_owned()];
     if !folder.join(&names[0]).exists() {
@@ -265,13 +269,13 @@ fn import_folder(
             name: names.remove(0),
         });
     }
-    names.extend(weights(folder)?);
+    names.extend(weight_file_names(folder)?);
     let mut paths: Vec<PathBuf> = names.iter().map(|name| folder.join(name)).collect();
     let unsupported = |source| Error::Model {
         path: folder.to_owned(),
         source,
     };
-    let source = Source::open(folder).map_err(|error| match error {
+    let source = WeightSource::open(folder).map_err(|error| match error {
         model::Error::Safetensors { file, source } => Error::Safetensors {
             path: folder.join(file),
             source,
@@ -298,30 +302,31 @@ fn import_folder(
         },
     };
     let (bundle, shape, tensors) = if let Some(whisper) = whisper {
-        let bundle = Bundle::from_speech_folder(folder).map_err(unusable)?;
-        let shape = Shape::of_whisper(folder, &whisper, &bundle)?;
+        let bundle = TokenizerBundle::from_speech_folder(folder).map_err(unusable)?;
+        let shape = ImportedModelShape::from_whisper(folder, &whisper, &bundle)?;
         (bundle, shape, whisper.tensors())
-    } else if Bundle::is_encoder_folder(folder).map_err(unusable)? {
-        let bundle = Bundle::from_encoder_folder(folder).map_err(unusable)?;
+    } else if TokenizerBundle::is_encoder_folder(folder).map_err(unusable)? {
+        let bundle = TokenizerBundle::from_encoder_folder(folder).map_err(unusable)?;
         let embedding = bundle.embedding.expect("it is an encoder's");
-        let encoder = embedding.check(&source).map_err(unsupported)?;
-        let shape = Shape::of_encoder(folder, &encoder, &bundle)?;
+        let encoder = embedding.check_weights(&source).map_err(unsupported)?;
+        let shape = ImportedModelShape::from_encoder(folder, &encoder, &bundle)?;
         (bundle, shape, encoder.tensors())
     } else {
-        let config = check(folder, &source)?;
-        let shape = Shape::of(&config, &Kind::Safetensors);
+        let config = check_decoder(folder, &source)?;
+        let shape = ImportedModelShape::from_decoder(&config, &ModelFormat::Safetensors);
         if config.engram.is_some() {
             // Workers derive the classes of the n-gram memory from it.
             paths.push(folder.join("tokenizer.json"));
         }
-        let mut bundle = Bundle::from_folder(folder).map_err(unusable)?;
+        let mut bundle = TokenizerBundle::from_folder(folder).map_err(unusable)?;
         let mut tensors = config.tensors();
         match source.check_vision().map_err(unsupported)? {
             Some(vision) => {
                 tensors.extend(vision.tensors());
                 // An external engine builds its image processor from these.
-                let settings = external::companions(folder)?.into_iter();
-                let settings = settings.filter(|name| name.ends_with(".json") && name != INDEX);
+                let settings = external::companion_files(folder)?.into_iter();
+                let settings =
+                    settings.filter(|name| name.ends_with(".json") && name != SHARD_INDEX_FILE);
                 let settings = settings.map(|name| folder.join(name));
                 paths.extend(Vec::from_iter(
                     settings.filter(|path| !paths.contains(path)),
@@ -332,18 +337,18 @@ fn import_folder(
         (bundle, shape, tensors)
     };
     source
-        .refuse_surplus(&tensors)
-        .and_then(|()| source.check_factors(&tensors))
+        .refuse_extra_layers(&tensors)
+        .and_then(|()| source.check_scales(&tensors))
         .map_err(|error| Error::Malformed {
             path: folder.to_owned(),
             reason: error.to_string(),
         })?;
-    prove(folder, &bundle, &shape)?;
-    let files = store_files(folder, &paths, given, store)?;
-    manifest(
+    check_tokenizer(folder, &bundle, &shape)?;
+    let files = store_files(folder, &paths, options, store)?;
+    build_manifest(
         folder,
         name,
-        Kind::Safetensors,
+        ModelFormat::Safetensors,
         files,
         &bundle,
         shape,
@@ -352,120 +357,132 @@ fn import_folder(
 }
 
 /// What a manifest says about the shape of a model.
-struct Shape {
-    context: u32,
-    vocabulary: u32,
+struct ImportedModelShape {
+    max_context: u32,
+    vocab_size: u32,
     architecture: String,
 }
 
-impl Shape {
+impl ImportedModelShape {
     /// The sizes were checked with the configuration.
-    fn of(config: &Config, kind: &Kind) -> Self {
+    fn from_decoder(config: &DecoderConfig, kind: &ModelFormat) -> Self {
         let family = config.family;
         Self {
-            context: config.context as u32,
-            vocabulary: config.vocabulary as u32,
+            max_context: config.max_context as u32,
+            vocab_size: config.vocab_size as u32,
             architecture: match kind {
-                Kind::Gguf => family.ggml_name(),
+                ModelFormat::Gguf => family.ggml_name(),
                 _ => family.name(),
             }
             .to_owned(),
         }
     }
 
-    /// Checks that the model has the tokens that steer it.
-    fn of_whisper(folder: &Path, whisper: &Whisper, bundle: &Bundle) -> Result<Self, Error> {
+    /// Also checks that the vocabulary has Whisper's control tokens.
+    fn from_whisper(
+        folder: &Path,
+        whisper: &WhisperConfig,
+        bundle: &TokenizerBundle,
+    ) -> Result<Self, Error> {
         let speech = bundle.speech.as_ref().expect("it is a speech model's");
-        if speech.highest() as usize >= whisper.vocabulary || speech.end >= speech.zero {
+        if speech.max_token() as usize >= whisper.vocab_size || speech.end >= speech.zero {
             return Err(Error::Malformed {
                 path: folder.join("generation_config.json"),
                 reason: "its tokens do not fit the model's vocabulary".to_owned(),
             });
         }
         Ok(Self {
-            context: whisper.context as u32,
-            vocabulary: whisper.vocabulary as u32,
-            architecture: WHISPER.to_owned(),
+            max_context: whisper.max_context as u32,
+            vocab_size: whisper.vocab_size as u32,
+            architecture: WHISPER_ARCHITECTURE.to_owned(),
         })
     }
 
-    /// Checks that the encoder has what its vectors are said to be made of.
-    fn of_encoder(folder: &Path, encoder: &Encoder, bundle: &Bundle) -> Result<Self, Error> {
+    /// Also checks that the encoder's hidden size matches the declared size of its embeddings.
+    fn from_encoder(
+        folder: &Path,
+        encoder: &EncoderConfig,
+        bundle: &TokenizerBundle,
+    ) -> Result<Self, Error> {
         let malformed = |reason: String| Error::Malformed {
             path: folder.to_owned(),
             reason,
         };
         let embedding = bundle.embedding.as_ref().expect("it is an encoder's");
-        if !encoder.is_cross && embedding.dimensions as usize != encoder.hidden {
+        if !encoder.is_cross_encoder && embedding.dimensions as usize != encoder.hidden_size {
             return Err(malformed(format!(
                 "its pooling expects vectors of {} numbers, but the encoder makes {}",
-                embedding.dimensions, encoder.hidden
+                embedding.dimensions, encoder.hidden_size
             )));
         }
-        if encoder.hidden > DIMENSIONS {
+        if encoder.hidden_size > MAX_EMBEDDING_DIMENSIONS {
             return Err(malformed(format!(
-                "its vectors have {} numbers, the limit is {DIMENSIONS}",
-                encoder.hidden
+                "its vectors have {} numbers, the limit is {MAX_EMBEDDING_DIMENSIONS}",
+                encoder.hidden_size
             )));
         }
         let mut architecture = encoder.architecture();
-        if architecture == BERT && (bundle.prompts.is_some() || embedding.pooling == Pooling::Last)
+        if architecture == BERT_ARCHITECTURE
+            && (bundle.prompts.is_some() || embedding.pooling == PoolingMode::Last)
         {
             // See `Manifest::level`.
             architecture += EMBEDDING_SUFFIX;
         }
-        let context = encoder.context as u32;
+        let context = encoder.max_context as u32;
         Ok(Self {
-            context: embedding
+            max_context: embedding
                 .context
                 .map_or(context, |limit| limit.min(context)),
-            vocabulary: encoder.vocabulary as u32,
+            vocab_size: encoder.vocab_size as u32,
             architecture,
         })
     }
 }
 
 /// Performs the checks that a worker makes before it reads weights.
-fn check(path: &Path, source: &Source) -> Result<Config, Error> {
+fn check_decoder(path: &Path, source: &WeightSource) -> Result<DecoderConfig, Error> {
     source.check().map_err(|source| Error::Model {
         path: path.to_owned(),
         source,
     })
 }
 
-fn manifest(
+fn build_manifest(
     path: &Path,
     name: &str,
-    kind: Kind,
-    files: Vec<File>,
-    bundle: &Bundle,
-    shape: Shape,
-    store: &blob::Store,
+    kind: ModelFormat,
+    files: Vec<ManifestFile>,
+    bundle: &TokenizerBundle,
+    shape: ImportedModelShape,
+    store: &blob::BlobStore,
 ) -> Result<Manifest, Error> {
     Ok(Manifest {
         name: name.to_owned(),
         kind,
         files,
-        text: store_text(path, bundle, store)?,
-        context: shape.context,
-        vocabulary: shape.vocabulary,
+        text: store_tokenizer(path, bundle, store)?,
+        context: shape.max_context,
+        vocabulary: shape.vocab_size,
         architecture: shape.architecture + bundle.vision.as_ref().map_or("", |_| VISION_SUFFIX),
         encryption: None,
     })
 }
 
 /// The names of the files that hold weights, and of their index if there is one.
-fn weights(folder: &Path) -> Result<Vec<String>, Error> {
-    if folder.join(INDEX).exists() {
-        let index = read_file(folder, INDEX)?;
-        let shards = Checkpoint::shards(&index).map_err(|fault| unusable(folder, fault))?;
+fn weight_file_names(folder: &Path) -> Result<Vec<String>, Error> {
+    if folder.join(SHARD_INDEX_FILE).exists() {
+        let index = read_config_file(folder, SHARD_INDEX_FILE)?;
+        let shards = ShardedCheckpoint::shard_names(&index)
+            .map_err(|error| checkpoint_error(folder, error))?;
         if let Some(missing) = shards.iter().find(|name| !folder.join(name).exists()) {
             return Err(Error::Missing {
                 folder: folder.to_owned(),
                 name: missing.clone(),
             });
         }
-        return Ok(std::iter::once(INDEX.to_owned()).chain(shards).collect());
+        return Ok(std::iter::once(SHARD_INDEX_FILE.to_owned())
+            .chain(shards)
+            .collect());
     }
     let unreadable = |source| Error::Read {
         path: folder.to_owned(),
@@ -476,7 +493,7 @@ fn weights(folder: &Path) -> Result<Vec<String>, Error> {
         let name = entry.map_err(unreadable)?.file_name();
         names.extend(name.into_string());
     }
-    let names = published::weights(&Vec::from_iter(names.iter().map(String::as_str)));
+    let names = hub_files::choose_weight_files(&Vec::from_iter(names.iter().map(String::as_str)));
     if names.is_empty() {
         return Err(Error::Missing {
             folder: folder.to_owned(),
@@ -486,19 +503,19 @@ fn weights(folder: &Path) -> Result<Vec<String>, Error> {
     Ok(names.into_iter().map(str::to_owned).collect())
 }
 
-fn unusable(folder: &Path, fault: Fault) -> Error {
+fn checkpoint_error(folder: &Path, error: CheckpointFileError) -> Error {
     Error::Safetensors {
-        path: folder.join(fault.file),
-        source: fault.source,
+        path: folder.join(error.file),
+        source: error.source,
     }
 }
 
 /// Reads a whole JSON file.
-fn read_file(folder: &Path, name: &str) -> Result<Vec<u8>, Error> {
+fn read_config_file(folder: &Path, name: &str) -> Result<Vec<u8>, Error> {
     let path = folder.join(name);
     let read = || -> std::io::Result<Option<Vec<u8>>> {
-        let long = std::fs::metadata(&path)?.len() > CONFIG_LIMIT;
-        if long {
+        let is_too_long = std::fs::metadata(&path)?.len() > MAX_CONFIG_FILE_BYTES;
+        if is_too_long {
             Ok(None)
         } else {
             std::fs::read(&path).map(Some)
@@ -508,7 +525,7 @@ fn read_file(folder: &Path, name: &str) -> Result<Vec<u8>, Error> {
         Ok(Some(bytes)) => Ok(bytes),
         Ok(None) => Err(Error::Malformed {
             path,
-            reason: format!("it is larger than {CONFIG_LIMIT} bytes"),
+            reason: format!("it is larger than {MAX_CONFIG_FILE_BYTES} bytes"),
         }),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Err(Error::Missing {
             folder: folder.to_owned(),
@@ -518,18 +535,22 @@ fn read_file(folder: &Path, name: &str) -> Result<Vec<u8>, Error> {
     }
 }
 
-/// Uses the tokenizer and the template once, and compares them with the model.
-fn prove(path: &Path, bundle: &Bundle, shape: &Shape) -> Result<(), Error> {
-    let rows = shape.vocabulary;
-    let wrong = |source| Error::Text {
+/// Runs the tokenizer and the chat template once, and checks the vocabulary against the model's.
+fn check_tokenizer(
+    path: &Path,
+    bundle: &TokenizerBundle,
+    shape: &ImportedModelShape,
+) -> Result<(), Error> {
+    let rows = shape.vocab_size;
+    let tokenizer_error = |source| Error::Text {
         path: path.to_owned(),
         source,
     };
-    let text = Text::new(bundle).map_err(wrong)?;
-    if text.vocabulary() > rows {
+    let tokenizer = ModelTokenizer::new(bundle).map_err(tokenizer_error)?;
+    if tokenizer.vocab_size() > rows {
         return Err(Error::Vocabulary {
             path: path.to_owned(),
-            tokenizer: text.vocabulary(),
+            tokenizer: tokenizer.vocab_size(),
             rows,
         });
     }
@@ -538,14 +559,18 @@ fn prove(path: &Path, bundle: &Bundle, shape: &Shape) -> Result<(), Error> {
         reason: reason.to_owned(),
     };
     let sample = "Hello";
-    if text.encode(sample).map_err(wrong)?.is_empty() {
+    if tokenizer
+        .encode(sample)
+        .map_err(tokenizer_error)?
+        .is_empty()
+    {
         return Err(malformed("its tokenizer returns no tokens for `Hello`"));
     }
-    if text.has_chat() {
-        match text.encode_chat(&vec![Message::new(Role::User, sample)].into()) {
+    if tokenizer.supports_chat() {
+        match tokenizer.encode_chat(&vec![ChatMessage::new(MessageRole::User, sample)].into()) {
             // A template may refuse these messages. That it can say so proves that it works.
             Ok(_) | Err(izar_text::Error::Refused(_)) => {}
-            Err(error) => return Err(wrong(error)),
+            Err(error) => return Err(tokenizer_error(error)),
         }
     }
     Ok(())
@@ -555,39 +580,46 @@ fn prove(path: &Path, bundle: &Bundle, shape: &Shape) -> Result<(), Error> {
 fn store_files(
     model: &Path,
     paths: &[PathBuf],
-    given: &Given,
-    store: &blob::Store,
-) -> Result<Vec<File>, Error> {
-    let failed = |source| Error::Store {
+    options: &ModelImportOptions,
+    store: &blob::BlobStore,
+) -> Result<Vec<ManifestFile>, Error> {
+    let store_error = |source| Error::Store {
         path: model.to_owned(),
         source,
     };
-    let report = |now| given.progress.send_modify(|progress| *progress = now);
-    let copies = match given.key.as_ref().map(|(key, _)| key) {
-        None if given.is_pulled => pulls::stage(paths, report),
-        key => store.stage(paths, key, &|bytes| given.peers.admit(bytes), &report),
+    let report = |latest| options.progress.send_modify(|progress| *progress = latest);
+    let copies = match options.key.as_ref().map(|(key, _)| key) {
+        None if options.is_pulled => pulls::stage(paths, report),
+        key => store.stage(
+            paths,
+            key,
+            &|bytes| options.peer_space.check_unhashed_bytes(bytes),
+            &report,
+        ),
     };
-    let copies = copies.map_err(failed)?;
+    let copies = copies.map_err(store_error)?;
     for (path, copy) in paths.iter().zip(&copies) {
-        if let Some(expected) = given.sha256.or_else(|| checksums::expected(path))
-            && expected != copy.original
+        if let Some(expected) = options.sha256.or_else(|| checksums::expected_hash(path))
+            && expected != copy.original_hash
         {
-            copy.discard().map_err(|error| failed(error.into()))?;
+            copy.discard().map_err(|error| store_error(error.into()))?;
             return Err(Error::Checksum {
                 path: path.clone(),
                 expected,
-                found: copy.original,
+                found: copy.original_hash,
             });
         }
     }
-    let commit = |(path, copy): (&PathBuf, blob::Staged)| {
-        store.commit(&copy).map_err(|error| failed(error.into()))?;
+    let commit = |(path, copy): (&PathBuf, blob::StagedBlob)| {
+        store
+            .commit(&copy)
+            .map_err(|error| store_error(error.into()))?;
         let name = path
             .file_name()
             .unwrap_or_default()
             .to_string_lossy()
             .into_owned();
-        Ok(File {
+        Ok(ManifestFile {
             name,
             hash: copy.hash,
             bytes: copy.bytes,
@@ -596,11 +628,15 @@ fn store_files(
     paths.iter().zip(copies).map(commit).collect()
 }
 
-fn store_text(path: &Path, bundle: &Bundle, store: &blob::Store) -> Result<File, Error> {
+fn store_tokenizer(
+    path: &Path,
+    bundle: &TokenizerBundle,
+    store: &blob::BlobStore,
+) -> Result<ManifestFile, Error> {
     let json = serde_json::to_vec(bundle).expect("a bundle has only string keys");
     match store.add_bytes(&json) {
-        Ok(hash) => Ok(File {
-            name: TEXT_FILE.to_owned(),
+        Ok(hash) => Ok(ManifestFile {
+            name: TOKENIZER_BUNDLE_FILE.to_owned(),
             hash,
             bytes: json.len() as u64,
         }),

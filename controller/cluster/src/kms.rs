@@ -1,4 +1,4 @@
-//! Wraps and unwraps data keys: with a key in a KMS that speaks PKCS#11, or with the master key.
+//! Envelope encryption: wraps and unwraps data keys, with a key in a KMS that speaks PKCS#11, or with the master key.
 //!
 //! Each call to the KMS runs in a process of its own (`pkcs11`). So a vendor's library that hangs or
 //! crashes costs one call and not the controller, and no session has to survive a restart of the KMS.
@@ -17,32 +17,33 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use izar_common::id::TenantId;
 use izar_common::seal::{DataKey, MasterKey, WrappedKey};
-use izar_common::wire::{self, Wire};
-use izar_config::kms::{Mechanism, Settings};
-use izar_state::base::text::TextId;
-use izar_state::sites::decisions::Carried;
-use izar_state::{State, Tenant};
+use izar_common::wire::{self, WireMessage};
+use izar_config::kms::{KeyWrapMechanism, Settings};
+use izar_state::base::text::SealedTextId;
+use izar_state::sites::decisions::RewrappedKeyId;
+use izar_state::{ReplicatedState, Tenant};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 use tokio::sync::Semaphore;
 
 use crate::outbound;
-use crate::problems::Problems;
-use pkcs11::{Operation, Reply, Request};
+use crate::problems::ProblemRegistry;
+use pkcs11::{Pkcs11Operation, Pkcs11Request, Pkcs11Response};
 
 /// How long a call may take, including its wait for earlier ones.
-const CALL_WITHIN: Duration = Duration::from_secs(5);
+const KMS_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a tenant's data key is used before the KMS is asked again. Removing a key from the KMS takes
 /// effect within this time.
-const CACHE_FOR: Duration = Duration::from_secs(600);
+const DATA_KEY_CACHE_TTL: Duration = Duration::from_secs(600);
 /// Unwrapped keys in memory. Each start of a controller makes one more for each tenant.
-const CACHED_KEYS: usize = 10_000;
+const MAX_CACHED_DATA_KEYS: usize = 10_000;
 /// The longest label of a key, in bytes.
-pub const LABEL_BYTES: usize = 100;
+pub const MAX_KEY_LABEL_BYTES: usize = 100;
 /// The first byte of a text that begins with its wrapped key. Others begin with a small version number.
-const ENVELOPE: u8 = 0x80;
-pub(crate) const WRAPPED_BY_MASTER: &[u8] = b"data key";
+const KMS_ENVELOPE_MARKER: u8 = 0x80;
+/// The associated data under which the master key seals a data key.
+pub(crate) const DATA_KEY_AAD: &[u8] = b"data key";
 
 /// Why a key or a text is not available.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -55,21 +56,21 @@ pub enum Error {
 
 /// A handle to the keys of this controller. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Keyring(Arc<Inner>);
+pub struct Keyring(Arc<KeyringShared>);
 
 #[derive(Debug)]
-struct Inner {
-    master: Arc<MasterKey>,
+struct KeyringShared {
+    master_key: Arc<MasterKey>,
     /// The state says which mechanisms the other controllers can unwrap.
-    kms: Option<(Settings, izar_state::Shared)>,
-    problems: Problems,
+    kms: Option<(Settings, izar_state::SharedState)>,
+    problems: ProblemRegistry,
     /// One call at a time, so that requests which need the same key ask for it once.
-    calling: Semaphore,
-    cache: Mutex<Cache>,
+    call_permit: Semaphore,
+    cache: Mutex<KmsKeyCache>,
 }
 
 #[derive(Debug, Default)]
-struct Cache {
+struct KmsKeyCache {
     /// The data key for new texts, by the label of the key that wraps it.
     current: HashMap<String, WrappedKey>,
     unwrapped: HashMap<WrappedKey, (DataKey, Instant)>,
@@ -79,19 +80,19 @@ struct Cache {
     failures: BTreeMap<String, String>,
 }
 
-/// Stands before a text that is sealed through the KMS.
+/// The header of a text that is sealed through the KMS.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
-pub struct Envelope(pub WrappedKey);
-impl Wire for Envelope {
-    const TYPE: u16 = 75;
-    const LIMIT: usize = 1 << 10;
+pub struct KmsEnvelopeHeader(pub WrappedKey);
+impl WireMessage for KmsEnvelopeHeader {
+    const MESSAGE_TYPE: u16 = 75;
+    const MAX_PAYLOAD_BYTES: usize = 1 << 10;
 }
 
-/// Moves a text that arrives from elsewhere to the current master key.
-pub fn adopt(
+/// Reseals a text that arrives from elsewhere under the current master key.
+pub fn reseal_incoming(
     master: &MasterKey,
     tenant: &TenantId,
-    id: TextId,
+    id: SealedTextId,
     sealed: &mut Vec<u8>,
 ) -> Result<(), Error> {
     if let Some(resealed) = reseal(master, tenant, &id.0, sealed)? {
@@ -100,11 +101,11 @@ pub fn adopt(
     Ok(())
 }
 
-/// The context under which the master key seals a carried key.
-pub(crate) fn carried_context(carried: &Carried) -> Vec<u8> {
-    match carried {
-        Carried::Model(_) => WRAPPED_BY_MASTER.to_vec(),
-        Carried::Audit {
+/// The associated data under which the master key seals a rewrapped key.
+pub(crate) fn rewrapped_key_aad(id: &RewrappedKeyId) -> Vec<u8> {
+    match id {
+        RewrappedKeyId::Model(_) => DATA_KEY_AAD.to_vec(),
+        RewrappedKeyId::Audit {
             fingerprint,
             public_key,
         } => format!("audit key {fingerprint} {public_key}").into_bytes(),
@@ -117,39 +118,39 @@ fn reseal(
     aad: &[u8],
     sealed: &[u8],
 ) -> Result<Option<Vec<u8>>, Error> {
-    if sealed.first() == Some(&ENVELOPE) {
+    if sealed.first() == Some(&KMS_ENVELOPE_MARKER) {
         return Ok(None);
     }
-    let key = master.of_tenant(tenant);
+    let key = master.derive_for_tenant(tenant);
     key.reseal(aad, sealed).map_err(|_| Error::Damaged)
 }
 
 impl Keyring {
     pub fn new(
-        master: Arc<MasterKey>,
-        kms: Option<(Settings, izar_state::Shared)>,
-        problems: Problems,
+        master_key: Arc<MasterKey>,
+        kms: Option<(Settings, izar_state::SharedState)>,
+        problems: ProblemRegistry,
     ) -> Self {
-        Self(Arc::new(Inner {
-            master,
+        Self(Arc::new(KeyringShared {
+            master_key,
             kms,
             problems,
-            calling: Semaphore::new(1),
+            call_permit: Semaphore::new(1),
             cache: Mutex::default(),
         }))
     }
 
     /// Creates the key of a model. The KMS wraps it if there is one.
-    pub async fn model_key(&self) -> Result<(DataKey, WrappedKey), Error> {
+    pub async fn create_model_key(&self) -> Result<(DataKey, WrappedKey), Error> {
         let key = DataKey::generate();
         let wrapped = match &self.0.kms {
             Some((settings, _)) => {
-                self.in_turn(&settings.key, self.wrap(&settings.key, &key))
+                self.call_and_record(&settings.key, self.wrap(&settings.key, &key))
                     .await?
             }
             None => WrappedKey {
                 kms_key: None,
-                bytes: self.0.master.seal(WRAPPED_BY_MASTER, &key.0),
+                bytes: self.0.master_key.seal(DATA_KEY_AAD, &key.0),
             },
         };
         Ok((key, wrapped))
@@ -159,11 +160,11 @@ impl Keyring {
     pub async fn open_model_key(&self, wrapped: &WrappedKey) -> Result<DataKey, Error> {
         match &wrapped.kms_key {
             Some(label) => {
-                self.in_turn(label, self.unwrap(label, &wrapped.bytes))
+                self.call_and_record(label, self.unwrap(label, &wrapped.bytes))
                     .await
             }
             None => {
-                let opened = self.0.master.open(WRAPPED_BY_MASTER, &wrapped.bytes);
+                let opened = self.0.master_key.open(DATA_KEY_AAD, &wrapped.bytes);
                 let bytes = opened.ok().and_then(|bytes| bytes.try_into().ok());
                 bytes.map(DataKey).ok_or(Error::Damaged)
             }
@@ -171,8 +172,8 @@ impl Keyring {
     }
 
     /// Checks that a key in the KMS works now.
-    pub async fn check(&self, label: &str) -> Result<(), Error> {
-        self.limited(label, async {
+    pub async fn check_key(&self, label: &str) -> Result<(), Error> {
+        self.call_with_timeout(label, async {
             let wrapped = self.wrap(label, &DataKey::generate()).await?;
             self.unwrap(label, &wrapped.bytes).await.map(drop)
         })
@@ -182,17 +183,21 @@ impl Keyring {
     /// Encrypts a text of a tenant. `aad` says where it belongs.
     pub async fn seal(&self, tenant: &Tenant, aad: &[u8], plain: &[u8]) -> Result<Vec<u8>, Error> {
         let Some(label) = &tenant.kms_key else {
-            return Ok(self.0.master.of_tenant(&tenant.id).seal(aad, plain));
+            return Ok(self
+                .0
+                .master_key
+                .derive_for_tenant(&tenant.id)
+                .seal(aad, plain));
         };
-        let wrapped = self.current(label).await?;
-        let key = self.cached(label, &wrapped).await.inspect_err(|_| {
+        let wrapped = self.current_wrapped_key(label).await?;
+        let key = self.unwrap_cached(label, &wrapped).await.inspect_err(|_| {
             // The label may have another key by now.
             self.cache().current.remove(label);
         })?;
-        let sealed = key.cipher().of_tenant(&tenant.id).seal(aad, plain);
+        let sealed = key.cipher().derive_for_tenant(&tenant.id).seal(aad, plain);
         Ok([
-            &[ENVELOPE][..],
-            &wire::to_bytes(&Envelope(wrapped)),
+            &[KMS_ENVELOPE_MARKER][..],
+            &wire::to_bytes(&KmsEnvelopeHeader(wrapped)),
             &sealed,
         ]
         .concat())
@@ -206,45 +211,46 @@ impl Keyring {
         sealed: &[u8],
     ) -> Result<Vec<u8>, Error> {
         let (key, sealed) = match sealed {
-            [ENVELOPE, rest @ ..] => {
-                let (Envelope(wrapped), length) = wire::decode(rest).map_err(|_| Error::Damaged)?;
+            [KMS_ENVELOPE_MARKER, rest @ ..] => {
+                let (KmsEnvelopeHeader(wrapped), length) =
+                    wire::decode(rest).map_err(|_| Error::Damaged)?;
                 let label = wrapped.kms_key.as_ref().ok_or(Error::Damaged)?;
-                let key = self.cached(label, &wrapped).await?.cipher();
-                (key.of_tenant(tenant), &rest[length..])
+                let key = self.unwrap_cached(label, &wrapped).await?.cipher();
+                (key.derive_for_tenant(tenant), &rest[length..])
             }
-            _ => (self.0.master.of_tenant(tenant), sealed),
+            _ => (self.0.master_key.derive_for_tenant(tenant), sealed),
         };
         key.open(aad, sealed).map_err(|_| Error::Damaged)
     }
 
-    /// Moves what [`Keyring::seal`] returned to the current master key, without changing its length.
-    /// Returns `None` if that key or the KMS protects it already.
+    /// Reseals what [`Keyring::seal`] returned under the current master key, without changing its length. Returns
+    /// `None` if that key or the KMS protects it already.
     pub fn reseal(
         &self,
         tenant: &TenantId,
         aad: &[u8],
         sealed: &[u8],
     ) -> Result<Option<Vec<u8>>, Error> {
-        reseal(&self.0.master, tenant, aad, sealed)
+        reseal(&self.0.master_key, tenant, aad, sealed)
     }
 
     /// Decrypts a secret of a key pair.
-    pub fn pair_secret(&self, access_key: &str, sealed: &[u8]) -> Option<Vec<u8>> {
-        self.0.master.open(access_key.as_bytes(), sealed).ok()
+    pub fn open_pair_secret(&self, access_key: &str, sealed: &[u8]) -> Option<Vec<u8>> {
+        self.0.master_key.open(access_key.as_bytes(), sealed).ok()
     }
 
     /// Identifies the current master key.
     pub fn fingerprint(&self) -> String {
-        self.0.master.fingerprint()
+        self.0.master_key.fingerprint()
     }
 
-    async fn current(&self, label: &str) -> Result<WrappedKey, Error> {
-        let known = || self.cache().current.get(label).cloned();
-        if let Some(wrapped) = known() {
+    async fn current_wrapped_key(&self, label: &str) -> Result<WrappedKey, Error> {
+        let lookup = || self.cache().current.get(label).cloned();
+        if let Some(wrapped) = lookup() {
             return Ok(wrapped);
         }
-        self.in_turn(label, async {
-            if let Some(wrapped) = known() {
+        self.call_and_record(label, async {
+            if let Some(wrapped) = lookup() {
                 return Ok(wrapped);
             }
             let wrapped = self.wrap(label, &DataKey::generate()).await?;
@@ -256,22 +262,22 @@ impl Keyring {
         .await
     }
 
-    async fn cached(&self, label: &str, wrapped: &WrappedKey) -> Result<DataKey, Error> {
-        let known = || {
+    async fn unwrap_cached(&self, label: &str, wrapped: &WrappedKey) -> Result<DataKey, Error> {
+        let lookup = || {
             let (key, since) = self.cache().unwrapped.get(wrapped).cloned()?;
-            (since.elapsed() < CACHE_FOR).then_some(key)
+            (since.elapsed() < DATA_KEY_CACHE_TTL).then_some(key)
         };
-        if let Some(key) = known() {
+        if let Some(key) = lookup() {
             return Ok(key);
         }
-        self.in_turn(label, async {
-            if let Some(key) = known() {
+        self.call_and_record(label, async {
+            if let Some(key) = lookup() {
                 return Ok(key);
             }
             let key = self.unwrap(label, &wrapped.bytes).await?;
             let unwrapped = &mut self.cache().unwrapped;
-            unwrapped.retain(|_, (_, since)| since.elapsed() < CACHE_FOR);
-            if unwrapped.len() < CACHED_KEYS {
+            unwrapped.retain(|_, (_, since)| since.elapsed() < DATA_KEY_CACHE_TTL);
+            if unwrapped.len() < MAX_CACHED_DATA_KEYS {
                 unwrapped.insert(wrapped.clone(), (key.clone(), Instant::now()));
             }
             Ok(key)
@@ -279,31 +285,32 @@ impl Keyring {
         .await
     }
 
-    /// Like `limited`, and shows operators how it went.
-    async fn in_turn<T>(
+    /// Like `call_with_timeout`, and records the result for operators.
+    async fn call_and_record<T>(
         &self,
         label: &str,
         call: impl Future<Output = anyhow::Result<T>>,
     ) -> Result<T, Error> {
-        let result = self.limited(label, call).await;
-        self.note(label, result.as_ref().err());
+        let result = self.call_with_timeout(label, call).await;
+        self.record_result(label, result.as_ref().err());
         result
     }
 
     /// Runs a call after earlier ones, within the time limit.
-    async fn limited<T>(
+    async fn call_with_timeout<T>(
         &self,
         label: &str,
         call: impl Future<Output = anyhow::Result<T>>,
     ) -> Result<T, Error> {
-        let called = tokio::time::timeout(CALL_WITHIN, async {
-            let _turn = self.0.calling.acquire().await;
+        let timed_call = tokio::time::timeout(KMS_CALL_TIMEOUT, async {
+            let _permit = self.0.call_permit.acquire().await;
             call.await
         });
-        let late = |_| anyhow::anyhow!("it did not answer within {} s", CALL_WITHIN.as_secs());
-        called
+        let timeout_error =
+            |_| anyhow::anyhow!("it did not answer within {} s", KMS_CALL_TIMEOUT.as_secs());
+        timed_call
             .await
-            .map_err(late)
+            .map_err(timeout_error)
             .flatten()
             .map_err(|error| Error::Kms {
                 label: label.to_owned(),
@@ -314,42 +321,47 @@ impl Keyring {
     async fn wrap(&self, label: &str, key: &DataKey) -> anyhow::Result<WrappedKey> {
         let (settings, state) = self.kms()?;
         ensure!(
-            settings.mechanism == Mechanism::AesGcm
-                || state.read(State::usable_level) >= wire::level::SECOND,
+            settings.mechanism == KeyWrapMechanism::AesGcm
+                || state.read(ReplicatedState::usable_level) >= wire::level::FEATURE_LEVEL_2,
             "this kms.mechanism needs feature level 2; `izar level` shows what it waits for"
         );
         Ok(WrappedKey {
             kms_key: Some(label.to_owned()),
             bytes: self
-                .call(label, Operation::Wrap(settings.mechanism), &key.0)
+                .call_subprocess(label, Pkcs11Operation::Wrap(settings.mechanism), &key.0)
                 .await?,
         })
     }
 
     async fn unwrap(&self, label: &str, wrapped: &[u8]) -> anyhow::Result<DataKey> {
-        let bytes = self.call(label, Operation::Unwrap, wrapped).await?;
+        let bytes = self
+            .call_subprocess(label, Pkcs11Operation::Unwrap, wrapped)
+            .await?;
         Ok(DataKey(
             bytes.try_into().ok().context("it returned no key")?,
         ))
     }
 
-    /// Dropping the future kills the process.
-    async fn call(
+    /// Runs one operation in a child process. Dropping the future kills the process.
+    async fn call_subprocess(
         &self,
         label: &str,
-        operation: Operation,
+        operation: Pkcs11Operation,
         input: &[u8],
     ) -> anyhow::Result<Vec<u8>> {
         let (settings, _) = self.kms()?;
-        let pin = outbound::secret(&settings.pin_file)?;
-        let wrong = || {
+        let pin = outbound::read_secret(&settings.pin_file)?;
+        let wrong_pin_error = || {
             anyhow::anyhow!(
                 "the PIN is wrong; it is not tried again until {} changes",
                 settings.pin_file.display()
             )
         };
-        ensure!(self.cache().wrong_pin.as_ref() != Some(&pin), wrong());
-        let request = serde_json::to_vec(&Request {
+        ensure!(
+            self.cache().wrong_pin.as_ref() != Some(&pin),
+            wrong_pin_error()
+        );
+        let request = serde_json::to_vec(&Pkcs11Request {
             module: settings.module.clone(),
             token: settings.token.clone(),
             pin: pin.clone(),
@@ -359,7 +371,7 @@ impl Keyring {
         })?;
         // This path is the running program even after an upgrade has replaced its file.
         let mut child = Command::new("/proc/self/exe")
-            .arg0(pkcs11::PROGRAM)
+            .arg0(pkcs11::KMS_PROGRAM_NAME)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .kill_on_drop(true)
@@ -377,21 +389,21 @@ impl Keyring {
             output.status
         );
         match serde_json::from_slice(&output.stdout).context("its library gave no reply")? {
-            Reply::Done(output) => Ok(output),
-            Reply::Failed(reason) => Err(anyhow::Error::msg(reason)),
-            Reply::WrongPin => {
+            Pkcs11Response::Done(output) => Ok(output),
+            Pkcs11Response::Failed(reason) => Err(anyhow::Error::msg(reason)),
+            Pkcs11Response::WrongPin => {
                 self.cache().wrong_pin = Some(pin);
-                Err(wrong())
+                Err(wrong_pin_error())
             }
         }
     }
 
-    fn kms(&self) -> anyhow::Result<&(Settings, izar_state::Shared)> {
+    fn kms(&self) -> anyhow::Result<&(Settings, izar_state::SharedState)> {
         let kms = self.0.kms.as_ref();
         kms.context("this controller's configuration has no [kms] table")
     }
 
-    fn cache(&self) -> MutexGuard<'_, Cache> {
+    fn cache(&self) -> MutexGuard<'_, KmsKeyCache> {
         self.0
             .cache
             .lock()

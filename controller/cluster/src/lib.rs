@@ -14,7 +14,7 @@ mod gpu_metrics;
 pub mod guards;
 pub mod import;
 pub mod kms;
-pub mod leave;
+pub mod lifecycle;
 pub mod metrics;
 pub mod objects;
 pub mod outbound;

@@ -1,64 +1,65 @@
-//! What a controller counts, in the text format that Prometheus reads.
+//! A controller's metrics, in the text format that Prometheus reads.
 //!
-//! Every metric is a field of [`Metrics`], so code that counts cannot misspell its name. Numbers
-//! that another part knows anyway (Raft, agents) come from callbacks, which run when the page is
-//! requested. Published names do not change. No label holds text that a client can choose freely.
+//! Every metric is a field of [`ControllerMetrics`], so code that counts cannot misspell its name. Values that another
+//! component knows anyway (Raft, agents) come from callbacks, which run at each scrape. Published names do not change.
+//! No label holds text that a client can choose freely.
 
 mod family;
-mod number;
+mod instruments;
 
 use std::sync::{LazyLock, Mutex};
 
 use prometheus_client::encoding::prometheus_text::encode;
 use prometheus_client::registry::{Metric, Registry};
 
-pub use family::Family;
-pub use number::{Counter, Gauge, Held, Histogram, Kind, Samples};
+pub use family::MetricFamily;
+pub use instruments::{Counter, Gauge, GaugeGuard, Histogram, MetricKind, MetricSampleSink};
 
 /// Upper bounds in seconds of times that depend on the length of a request.
-pub const LONG: &[f64] = &[
+pub const LONG_LATENCY_BUCKETS: &[f64] = &[
     0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0,
 ];
-/// [`LONG`] with bounds that are at most 10 % apart from 10 ms to 93 s. Prometheus interpolates within a bucket,
+/// [`LONG_LATENCY_BUCKETS`] with bounds that are at most 10 % apart from 10 ms to 93 s. Prometheus interpolates within a bucket,
 /// so that is the error of its quantiles.
-static FINE: LazyLock<Vec<f64>> = LazyLock::new(|| {
-    const DECADE: [u16; 27] = [
+static FINE_LATENCY_BUCKETS: LazyLock<Vec<f64>> = LazyLock::new(|| {
+    const BUCKET_STEPS_PER_DECADE: [u16; 27] = [
         100, 110, 120, 130, 140, 150, 165, 180, 195, 210, 230, 250, 275, 300, 330, 360, 390, 420,
         460, 500, 550, 600, 660, 720, 790, 860, 930,
     ];
-    let decades = [1e4, 1e3, 1e2, 1e1].map(|divisor| DECADE.map(|step| f64::from(step) / divisor));
-    let mut bounds = [LONG, decades.as_flattened()].concat();
+    let decades = [1e4, 1e3, 1e2, 1e1]
+        .map(|divisor| BUCKET_STEPS_PER_DECADE.map(|step| f64::from(step) / divisor));
+    let mut bounds = [LONG_LATENCY_BUCKETS, decades.as_flattened()].concat();
     bounds.sort_by(f64::total_cmp);
     bounds.dedup();
     bounds
 });
 /// Upper bounds in seconds of the time for a token or a commit.
-const SHORT: &[f64] = &[
+const SHORT_LATENCY_BUCKETS: &[f64] = &[
     0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0,
 ];
 
-/// Every metric of a controller. `Metrics::default` names and describes them.
-pub struct Metrics {
-    pub requests: Family<Counter>,
-    pub request_seconds: Family<Histogram>,
-    pub first_token_seconds: Family<Histogram>,
-    pub between_tokens_seconds: Family<Histogram>,
-    pub tokens: Family<Counter>,
-    pub cached_prompt_tokens: Family<Counter>,
-    pub draft_tokens: Family<Counter>,
-    pub turns: Family<Counter>,
-    pub route_requests: Family<Counter>,
-    pub route_first_token_seconds: Family<Histogram>,
-    pub refused: Family<Counter>,
-    pub queue_wait_seconds: Family<Histogram>,
-    pub queue_refused: Family<Counter>,
-    pub deadlines: Family<Counter>,
-    pub filter_hits: Family<Counter>,
-    pub guard_checks: Family<Counter>,
-    pub guard_seconds: Family<Histogram>,
-    pub cache_lookups: Family<Counter>,
+/// Every metric of a controller. `ControllerMetrics::default` names and describes them.
+pub struct ControllerMetrics {
+    pub requests: MetricFamily<Counter>,
+    pub request_seconds: MetricFamily<Histogram>,
+    pub first_token_seconds: MetricFamily<Histogram>,
+    pub between_tokens_seconds: MetricFamily<Histogram>,
+    pub tokens: MetricFamily<Counter>,
+    pub cached_prompt_tokens: MetricFamily<Counter>,
+    pub draft_tokens: MetricFamily<Counter>,
+    pub turns: MetricFamily<Counter>,
+    pub route_requests: MetricFamily<Counter>,
+    pub route_first_token_seconds: MetricFamily<Histogram>,
+    pub refused: MetricFamily<Counter>,
+    pub queue_wait_seconds: MetricFamily<Histogram>,
+    pub queue_refused: MetricFamily<Counter>,
+    pub deadlines: MetricFamily<Counter>,
+    pub filter_hits: MetricFamily<Counter>,
+    pub guard_checks: MetricFamily<Counter>,
+    pub guard_seconds: MetricFamily<Histogram>,
+    pub cache_lookups: MetricFamily<Counter>,
     pub failed_streams: Counter,
-    pub placed_again: Counter,
+    pub redispatched_jobs: Counter,
     pub inexact_moves: Counter,
     pub running_requests: Gauge,
     pub connections: Gauge,
@@ -69,36 +70,36 @@ pub struct Metrics {
     registry: Mutex<Registry>,
 }
 
-impl Default for Metrics {
+impl Default for ControllerMetrics {
     fn default() -> Self {
         let mut registry = Registry::default();
         let page = &mut registry;
-        let long = || Histogram::new(LONG);
-        let short = || Histogram::new(SHORT);
+        let long = || Histogram::new(LONG_LATENCY_BUCKETS);
+        let short = || Histogram::new(SHORT_LATENCY_BUCKETS);
         // The registry adds the full stop to a help text, and `_total` to the name of a counter.
         Self {
-            requests: Family::register(
+            requests: MetricFamily::register(
                 page,
                 "izar_requests",
                 "Answers by dialect, route and status code",
                 &["dialect", "route", "code"],
                 Counter::default,
             ),
-            request_seconds: Family::register(
+            request_seconds: MetricFamily::register(
                 page,
                 "izar_request_seconds",
                 "From the head of a request to the end of its answer",
                 &["dialect", "route"],
                 long,
             ),
-            first_token_seconds: Family::register(
+            first_token_seconds: MetricFamily::register(
                 page,
                 "izar_time_to_first_token_seconds",
                 "From the head of a request to its first token",
                 &["deployment"],
-                || Histogram::with_quantiles(&FINE),
+                || Histogram::with_quantiles(&FINE_LATENCY_BUCKETS),
             ),
-            between_tokens_seconds: Family::register(
+            between_tokens_seconds: MetricFamily::register(
                 page,
                 "izar_time_between_tokens_seconds",
                 "Between two events with tokens of one answer",
@@ -106,14 +107,14 @@ impl Default for Metrics {
                 short,
             ),
             // `kind` is `prompt` or `completion`.
-            tokens: Family::register(
+            tokens: MetricFamily::register(
                 page,
                 "izar_tokens",
                 "Tokens of prompts and of answers",
                 &["kind", "deployment"],
                 Counter::default,
             ),
-            cached_prompt_tokens: Family::register(
+            cached_prompt_tokens: MetricFamily::register(
                 page,
                 "izar_prompt_tokens_cached",
                 "Prompt tokens that workers found in their caches",
@@ -121,14 +122,14 @@ impl Default for Metrics {
                 Counter::default,
             ),
             // `outcome` is `accepted` or `rejected`.
-            draft_tokens: Family::register(
+            draft_tokens: MetricFamily::register(
                 page,
                 "izar_draft_tokens",
                 "Tokens that drafts proposed",
                 &["outcome", "deployment"],
                 Counter::default,
             ),
-            turns: Family::register(
+            turns: MetricFamily::register(
                 page,
                 "izar_turns",
                 "Turns by how they ended",
@@ -136,35 +137,35 @@ impl Default for Metrics {
                 Counter::default,
             ),
             // `outcome` is `finished`, `cancelled`, `refused`, `failed` or `passed_on`.
-            route_requests: Family::register(
+            route_requests: MetricFamily::register(
                 page,
                 "izar_route_requests",
                 "Requests that a route offered to a model, by how they ended there",
                 &["name", "model", "outcome"],
                 Counter::default,
             ),
-            route_first_token_seconds: Family::register(
+            route_first_token_seconds: MetricFamily::register(
                 page,
                 "izar_route_first_token_seconds",
                 "From the head of a request for a route to its first token",
                 &["name", "model"],
-                || Histogram::with_quantiles(LONG),
+                || Histogram::with_quantiles(LONG_LATENCY_BUCKETS),
             ),
-            refused: Family::register(
+            refused: MetricFamily::register(
                 page,
                 "izar_refused",
                 "Connections and requests refused, by reason",
                 &["reason"],
                 Counter::default,
             ),
-            queue_wait_seconds: Family::register(
+            queue_wait_seconds: MetricFamily::register(
                 page,
                 "izar_queue_wait_seconds",
                 "From asking for a place in a worker's batch to being sent there",
                 &["deployment", "class"],
                 long,
             ),
-            queue_refused: Family::register(
+            queue_refused: MetricFamily::register(
                 page,
                 "izar_queue_refused",
                 "Requests that a queue refused, by reason",
@@ -172,7 +173,7 @@ impl Default for Metrics {
                 Counter::default,
             ),
             // `outcome` is `met` or `missed`.
-            deadlines: Family::register(
+            deadlines: MetricFamily::register(
                 page,
                 "izar_deadlines",
                 "Turns with a deadline, by whether they met it",
@@ -180,21 +181,21 @@ impl Default for Metrics {
                 Counter::default,
             ),
             // `side` is `input` or `output`.
-            filter_hits: Family::register(
+            filter_hits: MetricFamily::register(
                 page,
                 "izar_filter_hits",
                 "Terms that word lists found in prompts and answers",
                 &["side", "verdict"],
                 Counter::default,
             ),
-            guard_checks: Family::register(
+            guard_checks: MetricFamily::register(
                 page,
                 "izar_guard_checks",
                 "Checks by guard services, by their verdict",
                 &["service", "side", "verdict"],
                 Counter::default,
             ),
-            guard_seconds: Family::register(
+            guard_seconds: MetricFamily::register(
                 page,
                 "izar_guard_seconds",
                 "How long requests waited for a guard's verdict",
@@ -202,7 +203,7 @@ impl Default for Metrics {
                 long,
             ),
             // `result` is `hit` or `miss`.
-            cache_lookups: Family::register(
+            cache_lookups: MetricFamily::register(
                 page,
                 "izar_cache_lookups",
                 "Requests that looked for their answer in the cache",
@@ -215,7 +216,7 @@ impl Default for Metrics {
                 "Streams that began with status 200 and ended in an error",
                 Counter::default(),
             ),
-            placed_again: register(
+            redispatched_jobs: register(
                 page,
                 "izar_placed_again",
                 "Jobs placed again after a worker or an agent failed",
@@ -268,41 +269,40 @@ impl Default for Metrics {
     }
 }
 
-/// Puts a metric on the page.
+/// Registers a metric, and returns it.
 fn register<M: Metric + Clone>(registry: &mut Registry, name: &str, help: &str, metric: M) -> M {
     registry.register(name, help, metric.clone());
     metric
 }
 
-impl Metrics {
-    /// Adds a metric with one number, which `read` returns when the page is requested.
-    pub fn number(
+impl ControllerMetrics {
+    /// Adds a metric with one value, which `read` returns at each scrape.
+    pub fn register_scalar(
         &self,
         name: &'static str,
         help: &'static str,
-        kind: Kind,
+        kind: MetricKind,
         read: impl Fn() -> f64 + Send + Sync + 'static,
     ) {
-        self.numbers(name, help, kind, move |samples| samples(&[], read()));
+        self.register_labeled(name, help, kind, move |samples| samples(&[], read()));
     }
 
-    /// Adds a metric with labels. When the page is requested, `read` calls its argument once for
-    /// each set of labels.
-    pub fn numbers(
+    /// Adds a metric with labels. At each scrape, `read` calls its argument once for each set of labels.
+    pub fn register_labeled(
         &self,
         name: &'static str,
         help: &'static str,
-        kind: Kind,
-        read: impl Fn(Samples<'_>) + Send + Sync + 'static,
+        kind: MetricKind,
+        read: impl Fn(MetricSampleSink<'_>) + Send + Sync + 'static,
     ) {
-        let callback = number::Callback::new(name, help, kind, read);
+        let callback = instruments::CallbackMetric::new(name, help, kind, read);
         self.registry
             .lock()
             .expect("no panic while the registry is held")
             .register_collector(Box::new(callback));
     }
 
-    /// The whole page.
+    /// Encodes all metrics for a scrape.
     pub fn render(&self) -> String {
         let registry = self
             .registry
@@ -314,7 +314,7 @@ impl Metrics {
     }
 }
 
-impl std::fmt::Debug for Metrics {
+impl std::fmt::Debug for ControllerMetrics {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Metrics").finish_non_exhaustive()
     }
@@ -326,7 +326,7 @@ mod tests {
     use std::time::Duration;
 
     #[track_caller]
-    fn check(metrics: &Metrics, lines: &[&str]) {
+    fn check(metrics: &ControllerMetrics, lines: &[&str]) {
         let page = metrics.render();
         for line in lines {
             assert!(page.lines().any(|l| l == *line), "{line} is not in\n{page}");
@@ -335,8 +335,12 @@ mod tests {
 
     #[test]
     fn counters_with_the_same_labels_are_one_series() {
-        let metrics = Metrics::default();
-        let counter = || metrics.requests.with(&["openai", "/v1/models", "200"]);
+        let metrics = ControllerMetrics::default();
+        let counter = || {
+            metrics
+                .requests
+                .with_labels(&["openai", "/v1/models", "200"])
+        };
         counter().add(1);
         counter().add(2);
         let line = r#"izar_requests_total{dialect="openai",route="/v1/models",code="200"} 3"#;
@@ -345,7 +349,7 @@ mod tests {
 
     #[test]
     fn histogram_buckets_are_cumulative_and_bounds_inclusive() {
-        let metrics = Metrics::default();
+        let metrics = ControllerMetrics::default();
         for us in [100, 101, 2_000, 9_000_000] {
             metrics.commit_seconds.observe(Duration::from_micros(us));
         }
@@ -365,13 +369,13 @@ mod tests {
 
     #[test]
     fn callbacks_run_when_the_page_is_requested() {
-        let metrics = Metrics::default();
-        metrics.numbers("izar_test", "Test.", Kind::Gauge, |samples| {
+        let metrics = ControllerMetrics::default();
+        metrics.register_labeled("izar_test", "Test.", MetricKind::Gauge, |samples| {
             samples(&[("a", "x\"y\\z\n")], 1.5);
             samples(&[("a", "b")], 2.0);
         });
-        metrics.number("izar_ended_total", "Ended.", Kind::Counter, || 7.0);
-        metrics.number("OTHER_COUNTER", "Other.", Kind::Counter, || 8.0);
+        metrics.register_scalar("izar_ended_total", "Ended.", MetricKind::Counter, || 7.0);
+        metrics.register_scalar("OTHER_COUNTER", "Other.", MetricKind::Counter, || 8.0);
         check(
             &metrics,
             &[

@@ -17,19 +17,19 @@ use std::sync::Arc;
 use izar_common::blob;
 use izar_common::wire::level;
 use izar_consensus::raft::{Raft, Unavailable};
-use izar_state::State;
-use izar_state::command::{Command, Rejection, Reply};
-use izar_state::items::objects::{Order, Queue, SpaceId};
+use izar_state::ReplicatedState;
+use izar_state::command::{Command, CommandRejection, CommandReply};
+use izar_state::items::objects::{ObjectSpaceId, ObjectStoreCommand, ObjectTaskQueue};
 use tokio::sync::OnceCell;
 
-use crate::audit::Audit;
+use crate::audit::AuditTrail;
 use crate::kms::{self, Keyring};
-pub use bucket::Bucket;
-pub use client::client;
-use health::Health;
+pub use bucket::S3Bucket;
+pub use client::build_client;
+use health::ObjectStoreHealth;
 
 /// Parts of at most 1 MiB that may wait on the controllers' disks for their move to the store.
-const WAITING_PARTS: u64 = 1024;
+const MAX_PARTS_AWAITING_UPLOAD: u64 = 1024;
 
 /// Why an object cannot be stored or read.
 #[derive(Debug, thiserror::Error)]
@@ -41,38 +41,38 @@ pub enum Error {
     #[error(transparent)]
     Unavailable(#[from] Unavailable),
     #[error(transparent)]
-    Rejected(#[from] Rejection),
+    Rejected(#[from] CommandRejection),
 }
 
 /// This controller's use of the object store.
-pub struct Objects {
+pub struct ObjectStore {
     /// `None` without `[objects]`.
-    bucket: Option<Arc<Bucket>>,
+    bucket: Option<Arc<S3Bucket>>,
     raft: Raft,
     keyring: Keyring,
-    audit: Audit,
-    health: Health,
+    audit: AuditTrail,
+    health: ObjectStoreHealth,
     /// This life's space, once this controller has seen its marker.
-    space: OnceCell<SpaceId>,
+    own_space: OnceCell<ObjectSpaceId>,
     runtime: tokio::runtime::Handle,
 }
 
-impl Objects {
+impl ObjectStore {
     /// From now on, `models` also serves the files that are in the bucket.
     pub fn new(
-        bucket: Option<Bucket>,
+        bucket: Option<S3Bucket>,
         raft: Raft,
         keyring: Keyring,
-        audit: Audit,
-        models: &blob::Store,
+        audit: AuditTrail,
+        models: &blob::BlobStore,
     ) -> Arc<Self> {
         let objects = Arc::new(Self {
             bucket: bucket.map(Arc::new),
             raft,
             keyring,
             audit,
-            health: Health::default(),
-            space: OnceCell::new(),
+            health: ObjectStoreHealth::default(),
+            own_space: OnceCell::new(),
             runtime: tokio::runtime::Handle::current(),
         });
         models.set_remote(Arc::<Self>::downgrade(&objects));
@@ -80,14 +80,14 @@ impl Objects {
     }
 
     /// Does the background work. Cancellation-safe.
-    pub async fn run(self: Arc<Self>, models: blob::Store) {
+    pub async fn run(self: Arc<Self>, models: blob::BlobStore) {
         if let Some(bucket) = &self.bucket {
             if bucket.settings.is_read_only {
-                return self.watch(bucket).await;
+                return self.run_health_checks(bucket).await;
             }
             tokio::join!(
-                self.watch(bucket),
-                self.lead(bucket),
+                self.run_health_checks(bucket),
+                self.run_while_leader(bucket),
                 self.move_models(bucket, &models)
             );
         }
@@ -103,73 +103,73 @@ impl Objects {
         self.bucket
             .as_ref()
             .is_some_and(|bucket| !bucket.settings.is_read_only)
-            && self.raft.state().read(State::usable_level) >= level::SECOND
+            && self.raft.state().read(ReplicatedState::usable_level) >= level::FEATURE_LEVEL_2
     }
 
     /// Whether the other site and tenants' restores must wait, so that their files do not fill the disks.
-    pub fn is_behind(&self) -> bool {
-        let waiting = |state: &State| state.count_object_tasks(Queue::Moves);
-        self.is_active() && self.raft.state().read(waiting) >= WAITING_PARTS
+    pub fn has_upload_backlog(&self) -> bool {
+        let waiting = |state: &ReplicatedState| state.count_object_tasks(ObjectTaskQueue::Moves);
+        self.is_active() && self.raft.state().read(waiting) >= MAX_PARTS_AWAITING_UPLOAD
     }
 
-    /// Prepares the order that makes this life the owner of all spaces. Those that are not in the bucket are
-    /// an error, unless an operator says that they `are_lost`.
-    pub async fn adoption(&self, are_lost: bool) -> Result<Order, Error> {
+    /// Prepares the command that makes this life the owner of all spaces. Those that are not in the bucket are an
+    /// error, unless an operator says that they `are_lost`.
+    pub async fn prepare_adoption(&self, are_lost: bool) -> Result<ObjectStoreCommand, Error> {
         let bucket = self.bucket()?;
         self.raft.read_index().await?;
         let mut lost = Vec::new();
-        for space in self.spaces() {
+        for space in self.space_ids() {
             if are_lost && !bucket.has_marker(space).await? {
-                bucket.mark(space).await?;
+                bucket.write_marker(space).await?;
                 lost.push(space);
             }
             bucket.check_marker(space).await?;
         }
-        self.health.note_markers_found();
-        Ok(Order::Adopt { lost })
+        self.health.clear_marker_failures();
+        Ok(ObjectStoreCommand::Adopt { lost })
     }
 
     /// Returns this life's space, and opens it if there is none yet.
-    async fn own_space(&self) -> Result<SpaceId, Error> {
-        self.space
+    async fn own_space(&self) -> Result<ObjectSpaceId, Error> {
+        self.own_space
             .get_or_try_init(|| self.open_space())
             .await
             .copied()
     }
 
-    async fn open_space(&self) -> Result<SpaceId, Error> {
+    async fn open_space(&self) -> Result<ObjectSpaceId, Error> {
         let bucket = self.bucket()?;
         self.raft.read_index().await?;
         loop {
-            if let Some(space) = self.raft.state().read(State::own_space) {
+            if let Some(space) = self.raft.state().read(ReplicatedState::own_space) {
                 bucket.check_marker(space).await?;
                 return Ok(space);
             }
-            let new = SpaceId(rand::random());
-            bucket.mark(new).await?;
-            self.order(Order::Open(new)).await?;
+            let new = ObjectSpaceId(rand::random());
+            bucket.write_marker(new).await?;
+            self.propose(ObjectStoreCommand::Open(new)).await?;
             // Another controller may have been first.
             if self
                 .raft
                 .state()
-                .read(State::own_space)
+                .read(ReplicatedState::own_space)
                 .is_some_and(|own| own != new)
             {
-                bucket.unmark(new).await?;
+                bucket.delete_marker(new).await?;
             }
         }
     }
 
-    fn spaces(&self) -> Vec<SpaceId> {
-        let ids = |state: &State| state.spaces().iter().map(|space| space.id).collect();
+    fn space_ids(&self) -> Vec<ObjectSpaceId> {
+        let ids = |state: &ReplicatedState| state.spaces().iter().map(|space| space.id).collect();
         self.raft.state().read(ids)
     }
 
-    fn owns(&self, space: SpaceId) -> bool {
+    fn owns(&self, space: ObjectSpaceId) -> bool {
         self.raft.state().read(|state| state.owns_space(space))
     }
 
-    fn bucket(&self) -> Result<&Bucket, izar_s3::Error> {
+    fn bucket(&self) -> Result<&S3Bucket, izar_s3::Error> {
         self.bucket.as_deref().ok_or_else(|| {
             izar_s3::Error::new(
                 "it is not configured on this controller",
@@ -178,10 +178,10 @@ impl Objects {
         })
     }
 
-    async fn order(&self, order: Order) -> Result<(), Error> {
-        match self.raft.propose(Command::Objects(order)).await? {
-            Reply::Done => Ok(()),
-            Reply::Rejected(rejection) => Err(rejection.into()),
+    async fn propose(&self, command: ObjectStoreCommand) -> Result<(), Error> {
+        match self.raft.propose(Command::Objects(command)).await? {
+            CommandReply::Done => Ok(()),
+            CommandReply::Rejected(rejection) => Err(rejection.into()),
         }
     }
 }

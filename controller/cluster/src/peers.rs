@@ -1,58 +1,70 @@
 //! Asks the other controllers for their clocks and versions, for `GET /v1/peers`, which `izar
 //! doctor` uses, and for `dates`.
 //!
-//! A controller that does not answer is not an error. The result shows that.
+//! A controller that does not respond is not an error. The result shows that.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use futures_util::{FutureExt, future};
-use izar_admin_types::Peer;
+use izar_admin_types::PeerControllerStatus;
 use izar_common::clock::wall_ms;
-use izar_common::id::{NodeId, Role};
-use izar_common::quic::{self, Connection, Profile, Sender};
-use izar_common::wire::handshake::Open;
-use izar_common::wire::peer::{About, Presence};
+use izar_common::id::{NodeId, NodeRole};
+use izar_common::quic::{self, ConnectionProfile, PeerConnection, StreamSender};
+use izar_common::wire::handshake::StreamKind;
+use izar_common::wire::peer::{ControllerLifecycle, ControllerSelfReport};
 use izar_consensus::raft::Raft;
 
 /// Longest wait for another controller, because an operator is waiting, too.
-const LIMIT: Duration = Duration::from_secs(2);
+const PEER_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Asks all of them at the same time, and waits for `LIMIT` at most.
-pub async fn ask_all(endpoint: &quic::Endpoint, others: &[(NodeId, SocketAddr)]) -> Vec<Peer> {
-    let mut asked = Vec::new();
+/// Queries all of `others` at the same time, and waits for `PEER_QUERY_TIMEOUT` at most.
+pub async fn query_all(
+    endpoint: &quic::QuicEndpoint,
+    others: &[(NodeId, SocketAddr)],
+) -> Vec<PeerControllerStatus> {
+    let mut queries = Vec::new();
     for (node, address) in others {
-        let connecting =
-            endpoint.connect(*address, Role::Controller, Some(node), Profile::Requests);
-        asked.push(ask(node, connecting.map(Result::ok)));
+        let connecting = endpoint.connect(
+            *address,
+            NodeRole::Controller,
+            Some(node),
+            ConnectionProfile::Requests,
+        );
+        queries.push(query_peer(node, connecting.map(Result::ok)));
     }
-    future::join_all(asked).await
+    future::join_all(queries).await
 }
 
-/// The same for the other members, over Raft's connections.
-pub async fn ask_members(raft: &Raft) -> Vec<Peer> {
-    let others = raft.others();
-    let mut asked = Vec::new();
+/// Like [`query_all`], for the other members, over Raft's connections.
+pub async fn query_members(raft: &Raft) -> Vec<PeerControllerStatus> {
+    let others = raft.peer_addresses();
+    let mut queries = Vec::new();
     for (node, _) in &others {
-        asked.push(ask(node, raft.connection_to(node)));
+        queries.push(query_peer(node, raft.connection_to(node)));
     }
-    future::join_all(asked).await
+    future::join_all(queries).await
 }
 
 /// What another controller reports about itself, and how far its clock is ahead of this one.
-async fn ask(node: &NodeId, connecting: impl Future<Output = Option<Connection>>) -> Peer {
-    let asking = async {
+async fn query_peer(
+    node: &NodeId,
+    connecting: impl Future<Output = Option<PeerConnection>>,
+) -> PeerControllerStatus {
+    let round_trip = async {
         let connection = connecting.await?;
-        let (sent_ms, sent) = (wall_ms(), Instant::now());
-        let (_tx, mut rx) = connection.open_bi(Open::About).await.ok()?;
-        let about: About = rx.expect().await.ok()?;
-        let ahead_ms = ahead(sent_ms, sent.elapsed(), about.now_ms);
-        Some((about, ahead_ms))
+        let (sent_ms, sent_at) = (wall_ms(), Instant::now());
+        let (_tx, mut rx) = connection.open_bi(StreamKind::About).await.ok()?;
+        let report: ControllerSelfReport = rx.expect().await.ok()?;
+        let ahead_ms = clock_offset_ms(sent_ms, sent_at.elapsed(), report.now_ms);
+        Some((report, ahead_ms))
     };
-    let answer = tokio::time::timeout(LIMIT, asking).await;
-    let (about, ahead_ms) = answer.ok().flatten().unzip();
-    let (version, presence) = about.map(|about| (about.version, about.presence)).unzip();
-    Peer {
+    let response = tokio::time::timeout(PEER_QUERY_TIMEOUT, round_trip).await;
+    let (report, ahead_ms) = response.ok().flatten().unzip();
+    let (version, presence) = report
+        .map(|report| (report.version, report.presence))
+        .unzip();
+    PeerControllerStatus {
         node: node.clone(),
         version,
         presence,
@@ -60,17 +72,17 @@ async fn ask(node: &NodeId, connecting: impl Future<Output = Option<Connection>>
     }
 }
 
-/// How far another clock is ahead, if it showed `there_ms` in the middle of a request. The error is
-/// at most half the duration of the request.
-fn ahead(sent_ms: u64, took: Duration, there_ms: u64) -> i64 {
-    there_ms as i64 - (sent_ms as i64 + took.as_millis() as i64 / 2)
+/// How far another clock is ahead, if it showed `remote_ms` in the middle of a request. The error is at most half the
+/// round-trip time.
+fn clock_offset_ms(sent_ms: u64, round_trip: Duration, remote_ms: u64) -> i64 {
+    remote_ms as i64 - (sent_ms as i64 + round_trip.as_millis() as i64 / 2)
 }
 
-/// Answers another controller.
-pub async fn serve(presence: Presence, mut tx: Sender) -> anyhow::Result<()> {
-    tx.send(&About {
+/// Responds to another controller's query.
+pub async fn serve(lifecycle: ControllerLifecycle, mut tx: StreamSender) -> anyhow::Result<()> {
+    tx.send(&ControllerSelfReport {
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        presence,
+        presence: lifecycle,
         now_ms: wall_ms(),
     })
     .await?;
@@ -86,7 +98,7 @@ mod tests {
     fn a_clock_is_compared_with_the_middle_of_the_request() {
         let took = Duration::from_millis(20);
         assert_eq!(
-            [990, 1010, 1510].map(|there| ahead(1000, took, there)),
+            [990, 1010, 1510].map(|there| clock_offset_ms(1000, took, there)),
             [-20, 0, 500]
         );
     }

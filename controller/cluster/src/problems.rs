@@ -1,24 +1,24 @@
-//! What is wrong on this controller: neighbours that it cannot use, and its alarms.
+//! What is wrong on this controller: external services that it cannot use, and its alarms.
 //!
-//! A component notes its trouble here, or registers a function that describes it. Alerts, metrics, the
-//! doctor and the console all read those, so they agree. Whoever reports a neighbour must also try it
-//! again without waiting for a request, or one failure at night would look like an outage.
+//! A component reports its problem here, or registers a function that describes it. Alerts, metrics, the doctor and the
+//! console all read those, so they agree. Whoever reports an external service must also try it again without waiting
+//! for a request, or one failure at night would look like an outage.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use izar_admin_types::alerts::{Alarm, Neighbour};
+use izar_admin_types::alerts::{ControllerAlarm, ExternalService};
 use serde::{Deserialize, Serialize};
 
 /// The alarms that are raised, with their causes. By name, because another version may know more.
-pub type Alarms = BTreeMap<String, String>;
+pub type RaisedAlarms = BTreeMap<String, String>;
 
-/// A neighbour that this controller cannot use.
+/// An external service that this controller cannot use.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Outage {
-    /// A [`Neighbour::name`], because another version may know more.
+pub struct ServiceOutage {
+    /// A [`ExternalService::name`], because another version may know more.
     pub kind: String,
-    /// Tells it from others of its kind.
+    /// Distinguishes the service from others of its kind.
     pub name: String,
     /// A sentence for operators, without users' text.
     pub cause: String,
@@ -26,26 +26,26 @@ pub struct Outage {
 
 /// The problems of this controller, each as a sentence for operators. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Problems(Arc<Mutex<Inner>>);
+pub struct ProblemRegistry(Arc<Mutex<ProblemRegistryState>>);
 
 #[derive(Default)]
-struct Inner {
-    services: BTreeMap<String, String>,
-    sources: Vec<(Alarm, Source)>,
-    outages: BTreeMap<(Neighbour, String), String>,
-    neighbours: Vec<(Neighbour, OutageSource)>,
+struct ProblemRegistryState {
+    problems: BTreeMap<String, String>,
+    alarm_sources: Vec<(ControllerAlarm, AlarmCausesFn)>,
+    outages: BTreeMap<(ExternalService, String), String>,
+    outage_sources: Vec<(ExternalService, ServiceOutagesFn)>,
 }
 
-type Source = Arc<dyn Fn() -> Vec<String> + Send + Sync>;
-type OutageSource = Arc<dyn Fn() -> Vec<(String, String)> + Send + Sync>;
+type AlarmCausesFn = Arc<dyn Fn() -> Vec<String> + Send + Sync>;
+type ServiceOutagesFn = Arc<dyn Fn() -> Vec<(String, String)> + Send + Sync>;
 
 /// Causes that are listed for each source. A failed disk has one for every file.
-const CAUSES: usize = 8;
+const MAX_CAUSES_PER_SOURCE: usize = 8;
 /// Outages that are listed for each kind. A failed KMS has one for every tenant.
-const OUTAGES: usize = 64;
+const MAX_OUTAGES_PER_KIND: usize = 64;
 
-impl Outage {
-    pub fn new(kind: Neighbour, name: String, cause: String) -> Self {
+impl ServiceOutage {
+    pub fn new(kind: ExternalService, name: String, cause: String) -> Self {
         Self {
             kind: kind.name().to_owned(),
             name,
@@ -54,89 +54,97 @@ impl Outage {
     }
 }
 
-impl Problems {
-    /// Notes how the last call to a neighbour went. Only changes are logged.
-    pub fn note_neighbour(&self, kind: Neighbour, name: &str, problem: Option<String>) {
+impl ProblemRegistry {
+    /// Records the result of the last call to an external service. Only changes are logged.
+    pub fn set_service_outage(&self, kind: ExternalService, name: &str, problem: Option<String>) {
         let key = (kind, name.to_owned());
-        let all = &mut self.inner().outages;
+        let outages = &mut self.lock().outages;
         match problem {
             Some(problem) => {
-                if all.insert(key, problem.clone()).is_none() {
+                if outages.insert(key, problem.clone()).is_none() {
                     log::warn!(service = kind.name(), problem; "something that this controller needs has a problem");
                 }
             }
-            None => drop(all.remove(&key)),
+            None => drop(outages.remove(&key)),
         }
     }
 
-    /// Reports the neighbours that `down` returns, as names and causes. It is called every few seconds,
-    /// and must not block.
-    pub fn watch_neighbours<C: IntoIterator<Item = (String, String)>>(
+    /// Reports the external services that `list_down` returns, as names and causes. It is called every few seconds, and
+    /// must not block.
+    pub fn add_outage_source<C: IntoIterator<Item = (String, String)>>(
         &self,
-        kind: Neighbour,
-        down: impl Fn() -> C + Send + Sync + 'static,
+        kind: ExternalService,
+        list_down: impl Fn() -> C + Send + Sync + 'static,
     ) {
-        let source = move || Vec::from_iter(down());
-        self.inner().neighbours.push((kind, Arc::new(source)));
+        let source = move || Vec::from_iter(list_down());
+        self.lock().outage_sources.push((kind, Arc::new(source)));
     }
 
-    /// The neighbours that are down now.
-    pub fn outages(&self) -> Vec<Outage> {
-        let mut all = self.inner().outages.clone();
+    /// The external services that are down now.
+    pub fn outages(&self) -> Vec<ServiceOutage> {
+        let mut outages = self.lock().outages.clone();
         // Sources take locks of their own.
-        let sources = self.inner().neighbours.clone();
-        for (kind, down) in sources {
-            all.extend(
-                down()
+        let sources = self.lock().outage_sources.clone();
+        for (kind, list_down) in sources {
+            outages.extend(
+                list_down()
                     .into_iter()
                     .map(|(name, cause)| ((kind, name), cause)),
             );
         }
         let mut counts = BTreeMap::new();
-        all.retain(|(kind, _), _| {
+        outages.retain(|(kind, _), _| {
             let count = counts.entry(*kind).or_insert(0);
             *count += 1;
-            *count <= OUTAGES
+            *count <= MAX_OUTAGES_PER_KIND
         });
-        all.into_iter()
-            .map(|((kind, name), cause)| Outage::new(kind, name, cause))
+        outages
+            .into_iter()
+            .map(|((kind, name), cause)| ServiceOutage::new(kind, name, cause))
             .collect()
     }
 
-    /// Notes a problem that is only listed, and has no alert of its own. Only changes are logged.
-    pub fn note(&self, service: &str, problem: Option<String>) {
-        let all = &mut self.inner().services;
+    /// Sets or clears a problem that is only listed, and has no alert of its own. Only changes are logged.
+    pub fn set_problem(&self, service: &str, problem: Option<String>) {
+        let problems = &mut self.lock().problems;
         match problem {
             Some(problem) => {
-                if all.insert(service.to_owned(), problem.clone()).is_none() {
+                if problems
+                    .insert(service.to_owned(), problem.clone())
+                    .is_none()
+                {
                     log::warn!(service, problem; "something that this controller needs has a problem");
                 }
             }
-            None => drop(all.remove(service)),
+            None => drop(problems.remove(service)),
         }
     }
 
-    /// The causes of outages, and the problems that were noted.
+    /// The causes of outages, and the problems that were set.
     pub fn list(&self) -> Vec<String> {
-        let mut all: Vec<_> = self.outages().into_iter().map(|one| one.cause).collect();
-        all.extend(self.inner().services.values().cloned());
+        let mut all: Vec<_> = self
+            .outages()
+            .into_iter()
+            .map(|outage| outage.cause)
+            .collect();
+        all.extend(self.lock().problems.values().cloned());
         all
     }
 
     /// Raises an alarm whenever `causes` returns any. It is called every few seconds, and must not block.
-    pub fn watch<C: IntoIterator<Item = String>>(
+    pub fn add_alarm_source<C: IntoIterator<Item = String>>(
         &self,
-        alarm: Alarm,
+        alarm: ControllerAlarm,
         causes: impl Fn() -> C + Send + Sync + 'static,
     ) {
-        let source = move || causes().into_iter().take(CAUSES).collect();
-        self.inner().sources.push((alarm, Arc::new(source)));
+        let source = move || causes().into_iter().take(MAX_CAUSES_PER_SOURCE).collect();
+        self.lock().alarm_sources.push((alarm, Arc::new(source)));
     }
 
-    /// Every alarm that is watched, with its causes if it is raised.
-    pub fn watched(&self) -> BTreeMap<&'static str, Vec<String>> {
+    /// Every alarm that has a source, with its causes if it is raised.
+    pub fn alarm_causes(&self) -> BTreeMap<&'static str, Vec<String>> {
         // Sources take locks of their own.
-        let sources = self.inner().sources.clone();
+        let sources = self.lock().alarm_sources.clone();
         let mut all = BTreeMap::<_, Vec<_>>::new();
         for (alarm, causes) in sources {
             all.entry(alarm.name()).or_default().extend(causes());
@@ -145,9 +153,9 @@ impl Problems {
     }
 
     /// The alarms that are raised now.
-    pub fn alarms(&self) -> Alarms {
+    pub fn raised_alarms(&self) -> RaisedAlarms {
         let raised = self
-            .watched()
+            .alarm_causes()
             .into_iter()
             .filter(|(_, causes)| !causes.is_empty());
         raised
@@ -157,17 +165,17 @@ impl Problems {
 
     /// Drops the sources when the daemon stops. They hold components that in turn hold this.
     pub fn close(&self) {
-        let sources = std::mem::take(&mut self.inner().sources);
-        let neighbours = std::mem::take(&mut self.inner().neighbours);
-        drop((sources, neighbours));
+        let sources = std::mem::take(&mut self.lock().alarm_sources);
+        let outage_sources = std::mem::take(&mut self.lock().outage_sources);
+        drop((sources, outage_sources));
     }
 
-    fn inner(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, ProblemRegistryState> {
         self.0.lock().expect("no panic while problems are held")
     }
 }
 
-impl std::fmt::Debug for Problems {
+impl std::fmt::Debug for ProblemRegistry {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.list().fmt(f)
     }
@@ -179,14 +187,14 @@ mod tests {
 
     #[test]
     fn many_outages_of_one_kind_hide_no_other() {
-        let problems = Problems::default();
-        problems.watch_neighbours(Neighbour::Guard, || {
+        let problems = ProblemRegistry::default();
+        problems.add_outage_source(ExternalService::Guard, || {
             (0..1000).map(|number| (format!("g{number}"), "late".to_owned()))
         });
-        problems.note_neighbour(Neighbour::Kms, "models", Some("locked".into()));
-        assert_eq!(problems.list()[OUTAGES..], ["locked"]);
+        problems.set_service_outage(ExternalService::Kms, "models", Some("locked".into()));
+        assert_eq!(problems.list()[MAX_OUTAGES_PER_KIND..], ["locked"]);
 
-        problems.note_neighbour(Neighbour::Kms, "models", None);
-        assert_eq!(problems.outages().len(), OUTAGES);
+        problems.set_service_outage(ExternalService::Kms, "models", None);
+        assert_eq!(problems.outages().len(), MAX_OUTAGES_PER_KIND);
     }
 }

@@ -1,4 +1,4 @@
-//! Replaces the master key while the cluster serves (docs/master-key.md).
+//! Rotates the master key while the cluster serves (docs/master-key.md).
 //!
 //! Operators only change key files and restart. Each controller reports the keys that it has, and each
 //! site's leader follows the reports of both sites (`rules`): it admits a key that all have, starts
@@ -17,83 +17,83 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use futures_util::future::BoxFuture;
-use izar_admin_types::master_key::{Holder, KeyReport, Replacement};
+use izar_admin_types::master_key::{KeyRotationStatus, MasterKeyHolder, MasterKeyReport};
 use izar_common::id::NodeId;
 use izar_common::seal::MasterKey;
 use izar_common::tasks::spawn_blocking;
 use izar_common::wire::{Tagged, level};
-use izar_config::secrets::Held;
+use izar_config::secrets::HeldMasterKeyIds;
 use izar_consensus::raft::Raft;
-use izar_state::State;
-use izar_state::cluster::master_keys::MasterKeys;
-use izar_state::command::{Command, Reply};
+use izar_state::ReplicatedState;
+use izar_state::cluster::master_keys::MasterKeyFingerprints;
+use izar_state::command::{Command, CommandReply};
 use tokio::sync::watch;
 
 use crate::kms::Keyring;
-use crate::problems::Problems;
-use crate::sites::Sites;
-use crate::sites::protocol::Question;
+use crate::problems::ProblemRegistry;
+use crate::sites::PartnerSiteLink;
+use crate::sites::protocol::PartnerStatusQuery;
 
-/// The pause before something that failed or had to wait is tried again.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// The backoff before something that failed or had to wait is tried again.
+const ROTATION_RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// Secrets in one command; each takes a few hundred bytes.
-const SECRETS_AT_ONCE: usize = 200;
+const MAX_SECRETS_PER_COMMAND: usize = 200;
 
 /// Reseals this controller's search indexes, and counts those that needed it.
-pub type ResealIndexes = Box<dyn Fn() -> BoxFuture<'static, anyhow::Result<u64>> + Send + Sync>;
+pub type ResealIndexesFn = Box<dyn Fn() -> BoxFuture<'static, anyhow::Result<u64>> + Send + Sync>;
 
-/// What replacing the key needs.
-pub struct Parts {
+/// What key rotation needs from the rest of the controller.
+pub struct KeyRotationDeps {
     pub raft: Raft,
-    pub sites: Sites,
+    pub sites: PartnerSiteLink,
     pub master_key: Arc<MasterKey>,
-    pub held: Held,
+    pub fingerprints: HeldMasterKeyIds,
     pub keyring: Keyring,
-    pub problems: Problems,
+    pub problems: ProblemRegistry,
     pub data_dir: PathBuf,
-    pub reseal_indexes: ResealIndexes,
+    pub reseal_indexes: ResealIndexesFn,
 }
 
-/// A handle to this controller's part in replacing the key. Cheap to clone.
+/// A handle to this controller's part in rotating the master key. Cheap to clone.
 #[derive(Clone)]
-pub struct Rotation {
-    parts: Arc<Parts>,
-    own: watch::Sender<KeyReport>,
-    /// Every member of this site; `None` if it did not answer.
-    members: watch::Sender<BTreeMap<NodeId, Option<KeyReport>>>,
+pub struct MasterKeyRotation {
+    deps: Arc<KeyRotationDeps>,
+    own_report: watch::Sender<MasterKeyReport>,
+    /// The report of every member of this site; `None` if it did not respond.
+    member_reports: watch::Sender<BTreeMap<NodeId, Option<MasterKeyReport>>>,
 }
 
-impl Rotation {
-    pub fn new(parts: Parts) -> Self {
-        let own = KeyReport {
-            held: parts.held.clone(),
-            ..KeyReport::default()
+impl MasterKeyRotation {
+    pub fn new(deps: KeyRotationDeps) -> Self {
+        let own = MasterKeyReport {
+            held: deps.fingerprints.clone(),
+            ..MasterKeyReport::default()
         };
         Self {
-            parts: Arc::new(parts),
-            own: watch::Sender::new(own),
-            members: watch::Sender::default(),
+            deps: Arc::new(deps),
+            own_report: watch::Sender::new(own),
+            member_reports: watch::Sender::default(),
         }
     }
 
     /// What this controller tells the others.
-    pub fn report(&self) -> KeyReport {
-        self.own.borrow().clone()
+    pub fn report(&self) -> MasterKeyReport {
+        self.own_report.borrow().clone()
     }
 
     /// Takes the latest reports of this site's members.
-    pub fn observe(&self, members: BTreeMap<NodeId, Option<KeyReport>>) {
-        self.members.send_replace(members);
+    pub fn update_member_reports(&self, members: BTreeMap<NodeId, Option<MasterKeyReport>>) {
+        self.member_reports.send_replace(members);
     }
 
     /// The controllers of this site. Empty until they have been asked once.
-    pub fn site(&self) -> Vec<Holder> {
-        let site = self.parts.raft.state().read(|state| state.site().clone());
-        let mut members = self.members.borrow().clone();
-        if let Some(own) = members.get_mut(&self.parts.raft.origin().node) {
+    pub fn site_key_holders(&self) -> Vec<MasterKeyHolder> {
+        let site = self.deps.raft.state().read(|state| state.site().clone());
+        let mut members = self.member_reports.borrow().clone();
+        if let Some(own) = members.get_mut(&self.deps.raft.origin().node) {
             *own = Some(self.report());
         }
-        let holder = |(node, report)| Holder {
+        let holder = |(node, report)| MasterKeyHolder {
             site: site.clone(),
             node,
             report,
@@ -101,56 +101,65 @@ impl Rotation {
         members.into_iter().map(holder).collect()
     }
 
-    /// How far both sites are.
-    pub async fn status(&self) -> Replacement {
-        let (usable, partner) = self.parts.raft.state().read(|state| {
+    /// The progress of the rotation at both sites.
+    pub async fn status(&self) -> KeyRotationStatus {
+        let (usable_level, partner) = self.deps.raft.state().read(|state| {
             let partner = state.partner().filter(|_| !state.is_partner_lost());
-            (state.usable_level(), partner.map(|it| it.site.clone()))
+            (
+                state.usable_level(),
+                partner.map(|other| other.site.clone()),
+            )
         });
-        let mut controllers = self.site();
+        let mut controllers = self.site_key_holders();
         let mut obstacle = None;
         if controllers.is_empty() {
             obstacle = Some("this controller is still asking the others".to_owned());
-        } else if usable < level::SECOND {
+        } else if usable_level < level::FEATURE_LEVEL_2 {
             obstacle = Some("both sites need feature level 2; see izar level".to_owned());
         } else if let Some(partner) = partner {
-            let answers = self
-                .parts
+            let responses = self
+                .deps
                 .sites
-                .inquire::<Vec<Holder>>(Question::MasterKey)
+                .query_all::<Vec<MasterKeyHolder>>(PartnerStatusQuery::MasterKey)
                 .await;
-            let answered = |all: &Vec<Holder>| all.iter().flat_map(|it| &it.report).count();
-            match answers.into_iter().map(|(_, all)| all).max_by_key(answered) {
+            let count_reports = |holders: &Vec<MasterKeyHolder>| {
+                holders.iter().flat_map(|other| &other.report).count()
+            };
+            match responses
+                .into_iter()
+                .map(|(_, holders)| holders)
+                .max_by_key(count_reports)
+            {
                 Some(theirs) if !theirs.is_empty() => controllers.extend(theirs),
                 _ => obstacle = Some(format!("site {partner} does not answer; see izar sites")),
             }
         }
-        rules::replacement(&self.report(), controllers, obstacle)
+        rules::rotation_status(&self.report(), controllers, obstacle)
     }
 
     /// Does the background work for ever. Cancellation-safe.
     pub async fn run(self) {
-        tokio::join!(self.follow(), self.lead());
+        tokio::join!(self.follow_key_changes(), self.advance_while_leader());
     }
 
-    /// Does what the site's row asks of this controller.
-    async fn follow(&self) {
-        let Parts {
+    /// Does what the site's master key row asks of this controller.
+    async fn follow_key_changes(&self) {
+        let KeyRotationDeps {
             raft,
-            held,
+            fingerprints,
             problems,
             ..
-        } = &*self.parts;
+        } = &*self.deps;
         let mut config = raft.config();
         loop {
             // Operators restart a controller because of its report, and the start checks the row on
             // its disk.
             let keys = config.borrow().master_keys.clone();
-            while keys.round > 0 && raft.durable().await.is_err() {
-                tokio::time::sleep(RETRY_AFTER).await;
+            while keys.round > 0 && raft.wait_for_flush().await.is_err() {
+                tokio::time::sleep(ROTATION_RETRY_BACKOFF).await;
             }
-            self.own.send_replace(KeyReport {
-                held: held.clone(),
+            self.own_report.send_replace(MasterKeyReport {
+                held: fingerprints.clone(),
                 round: keys.round,
                 in_use: keys.in_use.clone(),
                 resealing: None,
@@ -158,18 +167,25 @@ impl Rotation {
 
             let work = async {
                 // Otherwise this controller is replaying an earlier round.
-                if keys.round > 0 && keys == self.keys() {
-                    problems.note(
+                if keys.round > 0 && keys == self.master_keys() {
+                    problems.set_problem(
                         "master key",
-                        rules::check(held, &keys).err().map(|it| it.to_string()),
+                        rules::check_configured_keys(fingerprints, &keys)
+                            .err()
+                            .map(|error| error.to_string()),
                     );
-                    if keys.target.as_ref() == Some(&held.current) {
+                    if keys.target.as_ref() == Some(&fingerprints.current) {
                         self.reseal(keys.round).await;
                     }
                 }
                 std::future::pending::<()>().await;
             };
-            let changed = async { config.wait_for(|now| now.master_keys != keys).await.is_ok() };
+            let changed = async {
+                config
+                    .wait_for(|current| current.master_keys != keys)
+                    .await
+                    .is_ok()
+            };
             tokio::select! {
                 () = work => {}
                 is_running = changed => if !is_running { return },
@@ -178,12 +194,12 @@ impl Rotation {
     }
 
     /// Takes the next step whenever this controller leads.
-    async fn lead(&self) {
-        let mut members = self.members.subscribe();
+    async fn advance_while_leader(&self) {
+        let mut members = self.member_reports.subscribe();
         while members.changed().await.is_ok() {
-            let leads = self.parts.raft.leadership().borrow().here;
-            let is_idle = self.keys().in_use.len() == 1 && self.report().is_idle();
-            if leads
+            let is_leader = self.deps.raft.leadership().borrow().is_leader;
+            let is_idle = self.master_keys().in_use.len() == 1 && self.report().is_idle();
+            if is_leader
                 && !is_idle
                 && let Err(error) = self.advance().await
             {
@@ -193,23 +209,25 @@ impl Rotation {
     }
 
     async fn advance(&self) -> anyhow::Result<()> {
-        let Parts { raft, held, .. } = &*self.parts;
-        let keys = self.keys();
-        if raft.state().read(State::usable_level) < level::SECOND {
+        let KeyRotationDeps {
+            raft, fingerprints, ..
+        } = &*self.deps;
+        let keys = self.master_keys();
+        if raft.state().read(ReplicatedState::usable_level) < level::FEATURE_LEVEL_2 {
             return Ok(());
         }
         let status = self.status().await;
         let site = raft.state().read(|state| state.site().clone());
-        let update = rules::update(&status, &site, &keys);
+        let update = rules::next_update(&status, &site, &keys);
 
-        if keys.target.as_ref() == Some(&held.current) {
+        if keys.target.as_ref() == Some(&fingerprints.current) {
             raft.read_index().await?;
             let stale = self
-                .blocking(|parts| Ok(secrets::reseal(parts).stale))
+                .run_blocking(|deps| Ok(secrets::reseal(deps).stale))
                 .await?;
-            for some in stale.chunks(SECRETS_AT_ONCE) {
-                let some = some.iter().cloned().map(Tagged).collect();
-                self.order(Command::ResealSecrets(some)).await?;
+            for batch in stale.chunks(MAX_SECRETS_PER_COMMAND) {
+                let batch = batch.iter().cloned().map(Tagged).collect();
+                self.propose(Command::ResealSecrets(batch)).await?;
             }
             if !stale.is_empty() {
                 return Ok(());
@@ -220,43 +238,44 @@ impl Rotation {
         };
         if keys.in_use.is_empty() {
             // Recording a wrong key would lock the right one out.
-            let fits = self.blocking(opens_stored_data).await?;
+            let opens_data = self.run_blocking(opens_stored_data).await?;
             let problem = "secrets.master_key does not open the stored data; use the key that the cluster had";
-            self.parts
+            self.deps
                 .problems
-                .note("master key", (!fits).then(|| problem.to_owned()));
-            ensure!(fits, problem);
+                .set_problem("master key", (!opens_data).then(|| problem.to_owned()));
+            ensure!(opens_data, problem);
         }
-        self.order(Command::UpdateMasterKeys(Tagged(update))).await
+        self.propose(Command::UpdateMasterKeys(Tagged(update)))
+            .await
     }
 
-    fn keys(&self) -> MasterKeys {
-        self.parts
+    fn master_keys(&self) -> MasterKeyFingerprints {
+        self.deps
             .raft
             .state()
             .read(|state| state.master_keys().clone())
     }
 
-    async fn order(&self, command: Command) -> anyhow::Result<()> {
-        match self.parts.raft.propose(command).await? {
-            Reply::Done => Ok(()),
-            Reply::Rejected(rejection) => Err(rejection.into()),
+    async fn propose(&self, command: Command) -> anyhow::Result<()> {
+        match self.deps.raft.propose(command).await? {
+            CommandReply::Done => Ok(()),
+            CommandReply::Rejected(rejection) => Err(rejection.into()),
         }
     }
 
-    async fn blocking<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Parts) -> anyhow::Result<T> + Send + 'static,
+        work: impl FnOnce(&KeyRotationDeps) -> anyhow::Result<T> + Send + 'static,
     ) -> anyhow::Result<T> {
-        let parts = self.parts.clone();
-        spawn_blocking(move || work(&parts)).await?
+        let deps = self.deps.clone();
+        spawn_blocking(move || work(&deps)).await?
     }
 }
 
 /// Whether the key opens any of the secrets and the first texts, if there are some. Blocks.
-fn opens_stored_data(parts: &Parts) -> anyhow::Result<bool> {
-    let secrets = secrets::reseal(parts);
-    let texts = passes::Batch::read(parts, None)?;
+fn opens_stored_data(deps: &KeyRotationDeps) -> anyhow::Result<bool> {
+    let secrets = secrets::reseal(deps);
+    let texts = passes::ResealedTextBatch::read(deps, None)?;
     let unreadable = secrets.unreadable + texts.unreadable;
     Ok(unreadable == 0 || unreadable < secrets.checked + texts.checked)
 }

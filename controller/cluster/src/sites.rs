@@ -6,7 +6,7 @@
 
 mod contacts;
 mod drill;
-mod lead;
+mod leader;
 mod lives;
 pub mod protocol;
 pub mod report;
@@ -20,67 +20,67 @@ use std::sync::{Arc, OnceLock};
 
 use anyhow::Context;
 use futures_util::future;
-use izar_common::controllers::Known;
+use izar_common::controllers::KnownControllers;
 use izar_common::id::NodeId;
-use izar_common::manifest::File;
-use izar_common::seal::{MasterKey, Pepper};
+use izar_common::manifest::ManifestFile;
+use izar_common::seal::{HmacPepper, MasterKey};
 use izar_common::tls::NodeTls;
 use izar_common::{blob, quic, tasks};
 use izar_config::partner::Settings;
 use izar_consensus::raft::Raft;
-use izar_state::command::{Command, Rejection, Reply};
-use izar_state::sites::Order;
+use izar_state::command::{Command, CommandRejection, CommandReply};
+use izar_state::sites::SiteCommand;
 use serde::de::DeserializeOwned;
 
-use crate::objects::Objects;
-use contacts::Contacts;
-use protocol::{Answer, Failure, Question, Request};
+use crate::objects::ObjectStore;
+use contacts::PartnerConnectionTable;
+use protocol::{PartnerRequest, PartnerRequestError, PartnerResponse, PartnerStatusQuery};
 
 /// A handle to the link. Cheap to clone.
 #[derive(Clone)]
-pub struct Sites {
+pub struct PartnerSiteLink {
     raft: Raft,
     /// `None` without `[partner]`.
-    link: Option<Arc<Link>>,
+    link: Option<Arc<PartnerLinkShared>>,
 }
 
 /// What the link needs from the rest of the controller.
-pub struct Parts<'a> {
+pub struct PartnerLinkDeps<'a> {
     pub raft: Raft,
-    pub store: blob::Store,
-    pub objects: Arc<Objects>,
-    pub pepper: Arc<Pepper>,
+    pub store: blob::BlobStore,
+    pub objects: Arc<ObjectStore>,
+    pub pepper: Arc<HmacPepper>,
     pub master_key: Arc<MasterKey>,
     pub tls: &'a NodeTls,
     pub data_dir: &'a Path,
 }
 
-/// Answers the questions of the partner's operators.
-type Informant = Box<dyn Fn(Question) -> serde_json::Value + Send + Sync>;
+/// Handles the status queries of the partner's operators.
+type PartnerQueryHandler = Box<dyn Fn(PartnerStatusQuery) -> serde_json::Value + Send + Sync>;
 
-struct Link {
+struct PartnerLinkShared {
     settings: Settings,
-    endpoint: quic::Endpoint,
+    endpoint: quic::QuicEndpoint,
     raft: Raft,
-    store: blob::Store,
-    objects: Arc<Objects>,
-    pepper: Arc<Pepper>,
+    store: blob::BlobStore,
+    objects: Arc<ObjectStore>,
+    pepper: Arc<HmacPepper>,
     master_key: Arc<MasterKey>,
-    contacts: Contacts,
+    contacts: PartnerConnectionTable,
     /// Where the partner's controllers are.
-    controllers: Known,
-    informant: OnceLock<Informant>,
+    controllers: KnownControllers,
+    query_handler: OnceLock<PartnerQueryHandler>,
 }
 
-impl Sites {
+impl PartnerSiteLink {
     /// The handle of a controller without `[partner]`.
-    pub fn alone(raft: Raft) -> Self {
+    pub fn without_partner(raft: Raft) -> Self {
         Self { raft, link: None }
     }
 
-    /// Binds the socket for the partner. Nothing is sent before [`Sites::run`].
-    pub fn bind(settings: Settings, parts: Parts<'_>) -> anyhow::Result<Self> {
-        let Parts {
+    /// Binds the socket for the partner. Nothing is sent before [`PartnerSiteLink::run`].
+    pub fn bind(settings: Settings, deps: PartnerLinkDeps<'_>) -> anyhow::Result<Self> {
+        let PartnerLinkDeps {
             raft,
             store,
             objects,
@@ -88,12 +88,12 @@ impl Sites {
             master_key,
             tls,
             data_dir,
-        } = parts;
-        let tls = tls.towards(&settings.site);
-        tls.remember_revoked(data_dir.join("partner-revoked.json"));
-        let endpoint = quic::Endpoint::bind(settings.listen, &tls).context("partner.listen")?;
-        let link = Link {
-            controllers: Known::open(
+        } = deps;
+        let tls = tls.for_peer_site(&settings.site);
+        tls.persist_revocations(data_dir.join("partner-revoked.json"));
+        let endpoint = quic::QuicEndpoint::bind(settings.listen, &tls).context("partner.listen")?;
+        let link = PartnerLinkShared {
+            controllers: KnownControllers::open(
                 &settings.controllers,
                 data_dir.join("partner-controllers.json"),
             ),
@@ -104,8 +104,8 @@ impl Sites {
             objects,
             pepper,
             master_key,
-            contacts: Contacts::default(),
-            informant: OnceLock::new(),
+            contacts: PartnerConnectionTable::default(),
+            query_handler: OnceLock::new(),
         };
         Ok(Self {
             raft,
@@ -119,9 +119,9 @@ impl Sites {
             tokio::join!(
                 link.dial_all(),
                 link.accept_all(),
-                tasks::restarting("replication", (), |()| link.lead()),
+                tasks::restarting("replication", (), |()| link.run_while_leader()),
                 tasks::restarting("rivals", (), |()| link.watch_rivals()),
-                link.obey_drills()
+                link.exit_on_site_drill()
             );
         }
     }
@@ -133,10 +133,10 @@ impl Sites {
         }
     }
 
-    /// Sets the function that answers [`Sites::inquire`] from the other site.
-    pub fn inform_with(&self, informant: Informant) {
+    /// Sets the function that responds to [`PartnerSiteLink::query_all`] from the other site.
+    pub fn set_query_handler(&self, handler: PartnerQueryHandler) {
         if let Some(link) = &self.link {
-            link.informant.get_or_init(|| informant);
+            link.query_handler.get_or_init(|| handler);
         }
     }
 
@@ -144,7 +144,7 @@ impl Sites {
     fn is_connected(&self) -> bool {
         self.link
             .as_ref()
-            .is_some_and(|link| !link.contacts.all().is_empty())
+            .is_some_and(|link| !link.contacts.by_node().is_empty())
     }
 
     /// Whether a controller of the partner is connected and has a quorum, so that it can finish its turns.
@@ -152,25 +152,30 @@ impl Sites {
         let contact = self
             .link
             .as_ref()
-            .and_then(|link| link.contacts.all().remove(node));
-        contact.is_some_and(|contact| contact.standing.term.is_some())
+            .and_then(|link| link.contacts.by_node().remove(node));
+        contact.is_some_and(|contact| contact.status.term.is_some())
     }
 
-    /// Asks every connected controller of the partner, and returns the answers that arrive in time.
-    pub async fn inquire<T: DeserializeOwned>(&self, question: Question) -> Vec<(NodeId, T)> {
-        let contacts = self.link.iter().flat_map(|link| link.contacts.all());
-        let asked = contacts.map(|(node, contact)| async move {
-            let answer = tokio::time::timeout(
-                wait::PATIENCE,
-                protocol::ask(&contact.connection, &Request::Inquire(question)),
+    /// Queries every connected controller of the partner, and returns the responses that arrive in time.
+    pub async fn query_all<T: DeserializeOwned>(
+        &self,
+        query: PartnerStatusQuery,
+    ) -> Vec<(NodeId, T)> {
+        let contacts = self.link.iter().flat_map(|link| link.contacts.by_node());
+        let requests = contacts.map(|(node, contact)| async move {
+            let response = tokio::time::timeout(
+                wait::PARTNER_ACK_TIMEOUT,
+                protocol::send_request(&contact.connection, &PartnerRequest::Inquire(query)),
             )
             .await;
-            match answer {
-                Ok(Ok(Answer::Json(json))) => Some((node, serde_json::from_str(&json).ok()?)),
+            match response {
+                Ok(Ok(PartnerResponse::Json(json))) => {
+                    Some((node, serde_json::from_str(&json).ok()?))
+                }
                 _ => None,
             }
         });
-        future::join_all(asked)
+        future::join_all(requests)
             .await
             .into_iter()
             .flatten()
@@ -179,42 +184,42 @@ impl Sites {
 
     /// Whether this controller fetches model files from the partner. Only the leader does, so that each file
     /// crosses the link once.
-    pub fn fetches_files(&self) -> bool {
-        self.link.is_some() && self.raft.leadership().borrow().here
+    pub fn may_fetch_files(&self) -> bool {
+        self.link.is_some() && self.raft.leadership().borrow().is_leader
     }
 
     /// Whether this controller reaches one of the other site that can take its changes.
-    pub fn reaches_partner(&self) -> bool {
+    pub fn can_reach_partner(&self) -> bool {
         let link = self.link.as_ref();
         link.is_some_and(|link| link.contacts.best().is_some())
     }
 
     /// Fetches a model file from any controller of the partner, continuing where an earlier attempt stopped.
-    pub async fn fetch(&self, file: &File) -> Result<(), Failure> {
-        let (link, mut failure) = (self.link()?, Failure::Unreachable);
-        for contact in link.contacts.all().into_values() {
+    pub async fn fetch_model_file(&self, file: &ManifestFile) -> Result<(), PartnerRequestError> {
+        let (link, mut failure) = (self.link()?, PartnerRequestError::Unreachable);
+        for contact in link.contacts.by_node().into_values() {
             match blob::fetch(&contact.connection, file, &link.store, |_| ()).await {
                 Ok(()) => return Ok(()),
-                Err(error) => failure = Failure::other(error),
+                Err(error) => failure = PartnerRequestError::other(error),
             }
         }
         Err(failure)
     }
 
-    fn link(&self) -> Result<&Link, Failure> {
-        self.link.as_deref().ok_or(Failure::Unreachable)
+    fn link(&self) -> Result<&PartnerLinkShared, PartnerRequestError> {
+        self.link.as_deref().ok_or(PartnerRequestError::Unreachable)
     }
 }
 
-/// Proposes an order, and waits until this controller has applied it.
-async fn order(raft: &Raft, order: Order) -> Result<(), Failure> {
+/// Proposes a command, and waits until this controller has applied it.
+async fn propose(raft: &Raft, command: SiteCommand) -> Result<(), PartnerRequestError> {
     match raft
-        .propose(Command::Sites(order))
+        .propose(Command::Sites(command))
         .await
-        .map_err(Failure::other)?
+        .map_err(PartnerRequestError::other)?
     {
-        Reply::Done => Ok(()),
-        Reply::Rejected(Rejection::Sites(refusal)) => Err(refusal.into()),
-        Reply::Rejected(other) => Err(Failure::other(other)),
+        CommandReply::Done => Ok(()),
+        CommandReply::Rejected(CommandRejection::Sites(rejection)) => Err(rejection.into()),
+        CommandReply::Rejected(other) => Err(PartnerRequestError::other(other)),
     }
 }

@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
-use izar_admin_types::alerts::Neighbour;
+use izar_admin_types::alerts::ExternalService;
 use izar_common::tasks::spawn_blocking;
 use izar_config::traces::Settings;
 use opentelemetry::propagation::TextMapPropagator;
@@ -24,56 +24,56 @@ use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{Sampler, SdkTracer, SdkTracerProvider};
 
-use crate::outbound::{Answer, Client};
-use crate::problems::Problems;
+use crate::outbound::{HttpPostResponse, OutboundHttpClient};
+use crate::problems::ProblemRegistry;
 
-pub const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
+pub const TRACEPARENT_HEADER: HeaderName = HeaderName::from_static("traceparent");
 
 /// The longest wait for the collector, also when the controller stops.
-const TIMEOUT: Duration = Duration::from_secs(3);
+const TRACE_EXPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a collector that has failed is tried.
-const RETRY: Duration = Duration::from_secs(10);
+const COLLECTOR_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Starts spans; by default, none are exported. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub struct Traces(Option<(SdkTracerProvider, SdkTracer, Arc<Collector>)>);
+pub struct RequestTracer(Option<(SdkTracerProvider, SdkTracer, Arc<TraceCollectorClient>)>);
 
 /// The span of a request. It ends when it is dropped.
-pub struct Span {
+pub struct RequestTraceSpan {
     context: Context,
     tracer: SdkTracer,
 }
 
 /// Carries the exporter's requests, on its thread.
 #[derive(Debug, Clone)]
-struct Collector {
+struct TraceCollectorClient {
     url: String,
-    client: Client,
-    problems: Problems,
+    client: OutboundHttpClient,
+    problems: ProblemRegistry,
 }
 
 /// Checks the settings, and reads the CA's file.
-pub fn client(settings: &Settings) -> anyhow::Result<Client> {
+pub fn build_client(settings: &Settings) -> anyhow::Result<OutboundHttpClient> {
     settings.check()?;
     let uri: hyper::Uri = settings.url.parse().context("the URL is not valid")?;
-    let secure = || Client::for_url(&settings.url, &settings.ca, TIMEOUT);
+    let secure = || OutboundHttpClient::for_url(&settings.url, &settings.ca, TRACE_EXPORT_TIMEOUT);
     match uri.scheme_str() {
-        Some("http") if settings.allow_http => Ok(Client::plain(TIMEOUT)),
+        Some("http") if settings.allow_http => Ok(OutboundHttpClient::plain(TRACE_EXPORT_TIMEOUT)),
         Some("http") => secure().context("allow_http is not set"),
         _ => secure(),
     }
 }
 
-impl Traces {
+impl RequestTracer {
     /// `identity` says which controller the spans come from.
     pub fn start(
         settings: &Settings,
-        identity: &izar_common::id::Identity,
-        problems: Problems,
+        identity: &izar_common::id::NodeIdentity,
+        problems: ProblemRegistry,
     ) -> anyhow::Result<Self> {
-        let collector = Collector {
+        let collector = TraceCollectorClient {
             url: settings.url.clone(),
-            client: client(settings)?,
+            client: build_client(settings)?,
             problems,
         };
         let exporter = SpanExporter::builder()
@@ -101,32 +101,36 @@ impl Traces {
     }
 
     /// Starts the span of a request, as a child of its `traceparent`; `None` if nothing is exported.
-    pub fn span(&self, name: impl FnOnce() -> String, request: &HeaderMap) -> Option<Span> {
+    pub fn start_span(
+        &self,
+        name: impl FnOnce() -> String,
+        request: &HeaderMap,
+    ) -> Option<RequestTraceSpan> {
         let (_, tracer, _) = self.0.as_ref()?;
-        let parent = parent(request);
+        let parent = parent_context(request);
         let builder = tracer.span_builder(name()).with_kind(SpanKind::Server);
-        Some(Span {
+        Some(RequestTraceSpan {
             context: parent.with_span(builder.start_with_context(tracer, &parent)),
             tracer: tracer.clone(),
         })
     }
 
     /// Whether there is a collector.
-    pub fn is_on(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         self.0.is_some()
     }
 
-    /// Sends an empty batch to a collector that has failed, until it answers. Runs for ever. Cancellation-safe.
-    pub async fn watch(self) {
+    /// Sends an empty batch to a collector that has failed, until it responds. Runs for ever. Cancellation-safe.
+    pub async fn probe_failed_collector(self) {
         let Some((.., collector)) = self.0 else {
             return std::future::pending().await;
         };
         loop {
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(COLLECTOR_RETRY_INTERVAL).await;
             let outages = collector.problems.outages();
             if outages
                 .iter()
-                .any(|one| one.kind == Neighbour::Traces.name())
+                .any(|outage| outage.kind == ExternalService::TraceCollector.name())
             {
                 let collector = collector.clone();
                 let headers = [("content-type", "application/x-protobuf")];
@@ -138,48 +142,49 @@ impl Traces {
     /// Sends the spans that are left.
     pub async fn stop(self) {
         if let Some((provider, ..)) = self.0 {
-            let _ = spawn_blocking(move || provider.shutdown_with_timeout(TIMEOUT)).await;
+            let _ =
+                spawn_blocking(move || provider.shutdown_with_timeout(TRACE_EXPORT_TIMEOUT)).await;
         }
     }
 }
 
 /// The `traceparent` for a response: that of its span, or else the request's own if it is valid.
-pub fn traceparent(span: Option<&Span>, request: &HeaderMap) -> Option<HeaderValue> {
-    if span.is_none() && !request.contains_key(TRACEPARENT) {
+pub fn traceparent(span: Option<&RequestTraceSpan>, request: &HeaderMap) -> Option<HeaderValue> {
+    if span.is_none() && !request.contains_key(TRACEPARENT_HEADER) {
         return None;
     }
     let mut headers = HeaderMap::new();
-    let context = span.map_or_else(|| parent(request), |span| span.context.clone());
+    let context = span.map_or_else(|| parent_context(request), |span| span.context.clone());
     TraceContextPropagator::new().inject_context(&context, &mut HeaderInjector(&mut headers));
-    headers.remove(TRACEPARENT)
+    headers.remove(TRACEPARENT_HEADER)
 }
 
-fn parent(request: &HeaderMap) -> Context {
+fn parent_context(request: &HeaderMap) -> Context {
     // Spans are exported with the client's `tracestate`.
     let mut states = request.get_all("tracestate").into_iter();
-    if states.any(|state| izar_common::key_text::has_secret(state.as_bytes())) {
+    if states.any(|state| izar_common::secret_scan::has_secret(state.as_bytes())) {
         let mut without = request.clone();
         without.remove("tracestate");
-        return parent(&without);
+        return parent_context(&without);
     }
     TraceContextPropagator::new().extract_with_context(&Context::new(), &HeaderExtractor(request))
 }
 
-impl Span {
+impl RequestTraceSpan {
     pub fn is_sampled(&self) -> bool {
         self.context.span().is_recording()
     }
 
-    pub fn set(&self, key: &'static str, value: impl Into<Value>) {
+    pub fn set_attribute(&self, key: &'static str, value: impl Into<Value>) {
         self.context.span().set_attribute(KeyValue::new(key, value));
     }
 
-    pub fn fail(&self) {
+    pub fn mark_failed(&self) {
         self.context.span().set_status(Status::error(""));
     }
 
-    /// Adds a child that is already over.
-    pub fn child(
+    /// Adds a child span that has already ended.
+    pub fn add_child(
         &self,
         name: &'static str,
         [start, end]: [SystemTime; 2],
@@ -196,7 +201,7 @@ impl Span {
 }
 
 #[async_trait::async_trait]
-impl HttpClient for Collector {
+impl HttpClient for TraceCollectorClient {
     async fn send_bytes(
         &self,
         request: hyper::Request<Bytes>,
@@ -205,19 +210,19 @@ impl HttpClient for Collector {
         let headers: Vec<_> = headers
             .filter_map(|(name, value)| Some((name.as_str(), value.to_str().ok()?)))
             .collect();
-        let answer = self.post(&headers, request.body())?;
-        let response = hyper::Response::builder().status(answer.status);
-        Ok(response.body(answer.body.into())?)
+        let collector_response = self.post(&headers, request.body())?;
+        let response = hyper::Response::builder().status(collector_response.status);
+        Ok(response.body(collector_response.body.into())?)
     }
 }
 
-impl Collector {
-    /// Blocks on the network, and notes the result.
-    fn post(&self, headers: &[(&str, &str)], body: &[u8]) -> anyhow::Result<Answer> {
-        let answer = self.client.post(&self.url, headers, body);
-        let reason = match &answer {
-            Ok(answer) if answer.status < 300 => None,
-            Ok(answer) => Some(format!("status {}", answer.status)),
+impl TraceCollectorClient {
+    /// Blocks on the network, and records the result in the problem registry.
+    fn post(&self, headers: &[(&str, &str)], body: &[u8]) -> anyhow::Result<HttpPostResponse> {
+        let response = self.client.post(&self.url, headers, body);
+        let reason = match &response {
+            Ok(response) if response.status < 300 => None,
+            Ok(response) => Some(format!("status {}", response.status)),
             Err(error) => Some(format!("{error:#}")),
         };
         let describe = |reason| {
@@ -225,8 +230,11 @@ impl Collector {
                 "cannot export traces ({reason}); check the collector and traces.url, which usually ends in /v1/traces"
             )
         };
-        self.problems
-            .note_neighbour(Neighbour::Traces, "collector", reason.map(describe));
-        answer
+        self.problems.set_service_outage(
+            ExternalService::TraceCollector,
+            "collector",
+            reason.map(describe),
+        );
+        response
     }
 }

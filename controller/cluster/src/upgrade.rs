@@ -16,29 +16,30 @@ use anyhow::Context;
 use izar_backup::erasures;
 use izar_common::id::NodeId;
 use izar_consensus::raft::{self, Raft, Unavailable};
-use izar_scheduler::fleet::Fleet;
-use izar_state::cluster::level::{NEWEST, Program};
+use izar_scheduler::fleet::FleetView;
+use izar_state::cluster::level::{NEWEST_FEATURE_LEVEL, ProgramVersion};
 use izar_state::command::Command;
-use izar_state::{Plan, State};
+use izar_state::{PlacementPlan, ReplicatedState};
 use serde::{Deserialize, Serialize};
 use tokio::fs::{self, File};
 use tokio::sync::{Mutex, watch};
 
-use crate::agents::Agents;
+use crate::agents::AgentPool;
 
 /// While this file exists in a controller's data directory, the level does not rise.
-pub const HOLD_FILE: &str = "hold-level";
+pub const LEVEL_HOLD_FILE: &str = "hold-level";
 
 /// How long agents get to connect after a restart. Those without workers are in no plan, so nothing
 /// else shows that they exist. An agent dials at least every four seconds.
-const RECONNECT: Duration = Duration::from_secs(10);
+const AGENT_RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// How often the hold and the agents are checked.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const UPGRADE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What keeps one controller from agreeing to the newest level that it knows.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Obstacles {
+#[serde(expecting = "struct Obstacles")]
+pub struct UpgradeBlockers {
     pub is_held: bool,
     /// Agents that run an older version, or that have workers and have not connected.
     pub agents: BTreeSet<NodeId>,
@@ -46,56 +47,56 @@ pub struct Obstacles {
 
 /// A handle to this controller's part in an upgrade. Cheap to clone.
 #[derive(Clone)]
-pub struct Upgrade(Arc<Inner>);
+pub struct FeatureLevelVoter(Arc<FeatureLevelVoterShared>);
 
-struct Inner {
+struct FeatureLevelVoterShared {
     raft: Raft,
-    agents: Agents,
+    agents: AgentPool,
     data_dir: PathBuf,
-    started: Instant,
+    started_at: Instant,
     /// The level that the site had reached after the backup that it was restored from, if its erasures need it.
     former_level: Option<u16>,
-    obstacles: watch::Sender<Obstacles>,
+    blockers: watch::Sender<UpgradeBlockers>,
     /// The last report that the group is known to have. Locked from a decision until its report is
     /// applied, so that an earlier agreement cannot overtake a hold.
-    reported: Mutex<Option<Program>>,
+    reported: Mutex<Option<ProgramVersion>>,
 }
 
-impl Upgrade {
-    pub fn new(options: &raft::Options, raft: Raft, agents: Agents) -> Self {
-        Self(Arc::new(Inner {
+impl FeatureLevelVoter {
+    pub fn new(options: &raft::RaftOptions, raft: Raft, agents: AgentPool) -> Self {
+        Self(Arc::new(FeatureLevelVoterShared {
             raft,
             agents,
             data_dir: options.data_dir.clone(),
-            started: Instant::now(),
+            started_at: Instant::now(),
             former_level: erasures::pending_level(&options.data_dir),
-            obstacles: watch::Sender::default(),
+            blockers: watch::Sender::default(),
             reported: Mutex::default(),
         }))
     }
 
     /// What the last check found.
-    pub fn obstacles(&self) -> Obstacles {
-        self.0.obstacles.borrow().clone()
+    pub fn blockers(&self) -> UpgradeBlockers {
+        self.0.blockers.borrow().clone()
     }
 
     /// Keeps this controller's report up to date for ever. Cancellation-safe.
     pub async fn run(self) {
         let mut leadership = self.0.raft.leadership();
         loop {
-            if let Err(error) = self.report().await {
+            if let Err(error) = self.report_level().await {
                 log::debug!(error:%; "could not report this node's version to the group yet");
             }
             tokio::select! {
-                () = tokio::time::sleep(CHECK_EVERY) => {}
+                () = tokio::time::sleep(UPGRADE_CHECK_INTERVAL) => {}
                 Ok(()) = leadership.changed() => {}
             }
         }
     }
 
-    /// Creates or removes the hold, durably. It takes effect with the next [`Upgrade::report`].
+    /// Creates or removes the hold, durably. It takes effect with the next [`FeatureLevelVoter::report_level`].
     pub async fn set_hold(&self, is_held: bool) -> anyhow::Result<()> {
-        let path = self.0.data_dir.join(HOLD_FILE);
+        let path = self.0.data_dir.join(LEVEL_HOLD_FILE);
         let change = async {
             let changed = match is_held {
                 true => File::create_new(&path).await.map(drop),
@@ -116,25 +117,25 @@ impl Upgrade {
     }
 
     /// Returns once the group knows the level that this controller agrees to now.
-    pub async fn report(&self) -> Result<(), Unavailable> {
+    pub async fn report_level(&self) -> Result<(), Unavailable> {
         let raft = &self.0.raft;
         let mut reported = self.0.reported.lock().await;
         let stored = || {
             raft.state()
                 .read(|state| state.programs().get(&raft.origin().node).cloned())
         };
-        if Some(self.decide().await) == *reported && stored() == *reported {
+        if Some(self.decide_level().await) == *reported && stored() == *reported {
             return Ok(());
         }
 
         // This node's state may be outdated: the log can have a newer plan, or an earlier report.
         *reported = None;
         raft.read_index().await?;
-        let program = self.decide().await;
+        let program = self.decide_level().await;
         if stored().as_ref() != Some(&program) {
             let command = Command::ReportProgram {
                 program: program.clone(),
-                members: raft.members().nodes(),
+                members: raft.membership().nodes(),
             };
             raft.propose(command).await?;
         }
@@ -142,47 +143,50 @@ impl Upgrade {
         Ok(())
     }
 
-    async fn decide(&self) -> Program {
-        let Inner {
+    async fn decide_level(&self) -> ProgramVersion {
+        let FeatureLevelVoterShared {
             raft,
             agents,
             data_dir,
-            started,
+            started_at,
             former_level,
             ..
         } = &*self.0;
-        // In doubt it is held, because a rise cannot be undone.
-        let is_held = fs::try_exists(data_dir.join(HOLD_FILE))
+        // In doubt, the level counts as held, because a rise cannot be undone.
+        let is_held = fs::try_exists(data_dir.join(LEVEL_HOLD_FILE))
             .await
             .unwrap_or(true);
         let config = raft.config().borrow().clone();
         // A restored site does not serve before it has repeated its erasures, and its agents may be gone.
-        let agents = match *former_level > Some(raft.state().read(State::level)) {
+        let agents = match *former_level > Some(raft.state().read(ReplicatedState::level)) {
             true => BTreeSet::new(),
             false => awaited_agents(&agents.fleet(), &config.plan),
         };
-        let has_just_restarted = raft.origin().incarnation > 1 && started.elapsed() < RECONNECT;
+        let has_just_restarted =
+            raft.origin().incarnation > 1 && started_at.elapsed() < AGENT_RECONNECT_GRACE_PERIOD;
 
         let level = match is_held || has_just_restarted || !agents.is_empty() {
-            true => raft.state().read(State::level),
-            false => NEWEST,
+            true => raft.state().read(ReplicatedState::level),
+            false => NEWEST_FEATURE_LEVEL,
         };
-        self.0.obstacles.send_replace(Obstacles { is_held, agents });
-        Program {
+        self.0
+            .blockers
+            .send_replace(UpgradeBlockers { is_held, agents });
+        ProgramVersion {
             level,
-            ..Program::own()
+            ..ProgramVersion::current()
         }
     }
 }
 
 /// The agents that are not known to support the newest level.
-fn awaited_agents(fleet: &Fleet, plan: &Plan) -> BTreeSet<NodeId> {
+fn awaited_agents(fleet: &FleetView, plan: &PlacementPlan) -> BTreeSet<NodeId> {
     let planned = plan.agents();
     let is_awaited = |agent: &&NodeId| {
         fleet
             .agents
             .get(*agent)
-            .is_none_or(|view| view.level < NEWEST)
+            .is_none_or(|view| view.level < NEWEST_FEATURE_LEVEL)
     };
     planned
         .chain(fleet.agents.keys())
@@ -201,8 +205,11 @@ mod tests {
     #[test]
     fn old_agents_and_planned_ones_that_never_connected_are_awaited() {
         let plan = fixture::config("m 2", "m.0@new m.1@unseen").plan;
-        let mut fleet = Fleet::new(0);
-        for (agent, level) in [("new", NEWEST), ("old", NEWEST - 1)] {
+        let mut fleet = FleetView::new(0);
+        for (agent, level) in [
+            ("new", NEWEST_FEATURE_LEVEL),
+            ("old", NEWEST_FEATURE_LEVEL - 1),
+        ] {
             fleet.agents.entry(name(agent)).or_default().level = level;
         }
         assert_eq!(
@@ -211,6 +218,6 @@ mod tests {
         );
 
         fleet.forget(&name("old"));
-        assert!(awaited_agents(&fleet, &Plan::default()).is_empty());
+        assert!(awaited_agents(&fleet, &PlacementPlan::default()).is_empty());
     }
 }

@@ -14,16 +14,18 @@ use serde::Deserialize;
 use rules::Change;
 
 /// Each receiver has a task, and its name is stored with every alert.
-const RECEIVER_LIMIT: usize = 16;
+const MAX_ALERT_RECEIVERS: usize = 16;
 /// The longest `for_s` and `keep_firing_s`: a week.
-const LONGEST_S: u64 = 7 * 86_400;
+const MAX_ALERT_DELAY_S: u64 = 7 * 86_400;
 
 /// Rules and receivers. Without receivers, alerts are only listed.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-pub struct Settings {
+#[serde(expecting = "struct Settings")]
+#[schemars(rename = "Settings")]
+pub struct AlertSettings {
     /// The language of notifications: `en` (default) or `zh-CN`.
-    pub language: Language,
+    pub language: NotificationLanguage,
     /// Rates and latencies are measured over this many seconds. Default 60, from 2 to 600.
     pub window_s: u64,
     /// An alert resolves when its condition has been false for this many seconds. Default 30, at least 4.
@@ -38,7 +40,8 @@ pub struct Settings {
 
 /// An index into the texts of a rule.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, JsonSchema)]
-pub enum Language {
+#[schemars(rename = "Language")]
+pub enum NotificationLanguage {
     #[default]
     #[serde(rename = "en")]
     English,
@@ -46,10 +49,10 @@ pub enum Language {
     Chinese,
 }
 
-impl Default for Settings {
+impl Default for AlertSettings {
     fn default() -> Self {
         Self {
-            language: Language::English,
+            language: NotificationLanguage::English,
             window_s: 60,
             keep_firing_s: 30,
             rules: BTreeMap::new(),
@@ -59,21 +62,21 @@ impl Default for Settings {
     }
 }
 
-impl Settings {
+impl AlertSettings {
     /// Checks everything except the files. Errors name the key.
     pub fn check(&self) -> anyhow::Result<()> {
-        let (window, keep) = (self.window_s, self.keep_firing_s);
+        let (window_s, keep_firing_s) = (self.window_s, self.keep_firing_s);
         ensure!(
-            (2..=600).contains(&window),
-            "alerts.window_s: {window} is not in 2..=600"
+            (2..=600).contains(&window_s),
+            "alerts.window_s: {window_s} is not in 2..=600"
         );
         ensure!(
-            (4..=LONGEST_S).contains(&keep),
-            "alerts.keep_firing_s: {keep} is not in 4..={LONGEST_S}"
+            (4..=MAX_ALERT_DELAY_S).contains(&keep_firing_s),
+            "alerts.keep_firing_s: {keep_firing_s} is not in 4..={MAX_ALERT_DELAY_S}"
         );
         ensure!(
-            self.mail.len() + self.webhooks.len() <= RECEIVER_LIMIT,
-            "alerts: there are more than {RECEIVER_LIMIT} receivers; use a mailing list"
+            self.mail.len() + self.webhooks.len() <= MAX_ALERT_RECEIVERS,
+            "alerts: there are more than {MAX_ALERT_RECEIVERS} receivers; use a mailing list"
         );
         for (name, change) in &self.rules {
             change
@@ -84,7 +87,7 @@ impl Settings {
     }
 
     /// Every path in the settings.
-    pub fn files(&mut self) -> Vec<&mut PathBuf> {
+    pub fn paths_mut(&mut self) -> Vec<&mut PathBuf> {
         let mut files = Vec::new();
         for mail in self.mail.values_mut() {
             files.push(&mut mail.ca);
@@ -102,9 +105,9 @@ impl Settings {
 mod tests {
     use super::*;
 
-    fn parse(rules: &str) -> anyhow::Result<Settings> {
+    fn parse(rules: &str) -> anyhow::Result<AlertSettings> {
         let text = format!("[rules]\n{rules}");
-        let settings: Settings = izar_common::config::parse("test.toml".as_ref(), &text)?;
+        let settings: AlertSettings = izar_common::config::parse("test.toml".as_ref(), &text)?;
         settings.check().map(|()| settings)
     }
 

@@ -20,7 +20,7 @@ pub struct Api {
     #[schemars(extend("format" = "path"))]
     pub cert: PathBuf,
     /// Key of that certificate. Default: the systemd credential `api.key`.
-    #[serde(default = "Api::credential")]
+    #[serde(default = "Api::default_key")]
     #[schemars(extend("format" = "path"))]
     pub key: PathBuf,
     /// Plain HTTP for programs on this machine. Must be a loopback address. Default: none.
@@ -40,15 +40,15 @@ pub struct Api {
 }
 
 impl Api {
-    fn credential() -> PathBuf {
+    fn default_key() -> PathBuf {
         "credential:api.key".into()
     }
 
     pub(crate) fn check_listeners(&self) -> anyhow::Result<()> {
-        if let Some(plain) = self.plaintext_listen {
+        if let Some(address) = self.plaintext_listen {
             ensure!(
-                plain.ip().is_loopback(),
-                "api.plaintext_listen: {plain} is not a loopback address"
+                address.ip().is_loopback(),
+                "api.plaintext_listen: {address} is not a loopback address"
             );
         }
         self.trusted_proxies.check()

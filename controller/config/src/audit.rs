@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 
 /// Headers with credentials. They name no person, and nobody should have to type one to search.
-const CREDENTIALS: [&str; 7] = [
+const CREDENTIAL_HEADERS: [&str; 7] = [
     "authorization",
     "proxy-authorization",
     "cookie",
@@ -20,7 +20,9 @@ const CREDENTIALS: [&str; 7] = [
 /// The `[audit]` table of the configuration.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-pub struct Settings {
+#[serde(expecting = "struct Settings")]
+#[schemars(rename = "Settings")]
+pub struct AuditSettings {
     /// How many days to keep records. They are deleted within eight more days. Default 200, at
     /// least 90. Must be the same on all controllers.
     pub retention_days: u64,
@@ -34,7 +36,7 @@ pub struct Settings {
     pub user_header: Option<String>,
 }
 
-impl Default for Settings {
+impl Default for AuditSettings {
     fn default() -> Self {
         Self {
             retention_days: 200,
@@ -45,7 +47,7 @@ impl Default for Settings {
     }
 }
 
-impl Settings {
+impl AuditSettings {
     pub(crate) fn check(&self) -> anyhow::Result<()> {
         let days = self.retention_days;
         ensure!(
@@ -58,7 +60,9 @@ impl Settings {
                 "audit.user_header: {name:?} is not the name of an HTTP header"
             );
             ensure!(
-                !CREDENTIALS.iter().any(|one| one.eq_ignore_ascii_case(name)),
+                !CREDENTIAL_HEADERS
+                    .iter()
+                    .any(|header| header.eq_ignore_ascii_case(name)),
                 "audit.user_header: {name:?} carries credentials; choose a header with the user's name"
             );
         }

@@ -12,12 +12,14 @@ use serde::Deserialize;
 use url::Url;
 
 /// The longest time that an entry can be kept: 30 days.
-const LONGEST_S: u64 = 30 * 86_400;
+const MAX_CACHE_TTL_S: u64 = 30 * 86_400;
 
 /// The table `[cache]`. Each project decides whether it uses the cache.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-pub struct Settings {
+#[serde(expecting = "struct Settings")]
+#[schemars(rename = "Settings")]
+pub struct AnswerCacheSettings {
     /// Memory for answers, in MiB. Default 64; with 0, only Redis keeps them.
     pub memory_mib: u32,
     /// How long an answer is reused, in seconds. Default 3600, from 1 to 30 days.
@@ -30,7 +32,7 @@ pub struct Settings {
     pub redis_password_file: Option<PathBuf>,
 }
 
-impl Default for Settings {
+impl Default for AnswerCacheSettings {
     fn default() -> Self {
         Self {
             memory_mib: 64,
@@ -41,14 +43,14 @@ impl Default for Settings {
     }
 }
 
-impl Settings {
+impl AnswerCacheSettings {
     pub fn check(&self) -> anyhow::Result<()> {
         ensure!(
-            (1..=LONGEST_S).contains(&self.max_age_s),
-            "cache.max_age_s: use 1 to {LONGEST_S}"
+            (1..=MAX_CACHE_TTL_S).contains(&self.max_age_s),
+            "cache.max_age_s: use 1 to {MAX_CACHE_TTL_S}"
         );
         match &self.redis {
-            Some(url) => check_address(url).context("cache.redis"),
+            Some(url) => check_redis_url(url).context("cache.redis"),
             None if self.redis_password_file.is_none() => Ok(()),
             None => anyhow::bail!("cache.redis_password_file: set cache.redis as well"),
         }
@@ -56,13 +58,13 @@ impl Settings {
 }
 
 /// Errors do not repeat the URL, because it may contain a password.
-fn check_address(text: &str) -> anyhow::Result<()> {
+fn check_redis_url(text: &str) -> anyhow::Result<()> {
     let url = Url::parse(text)
         .ok()
-        .filter(is_usable)
+        .filter(is_valid_redis_url)
         .context("use redis://[USER@]HOST[:PORT][/DB]")?;
-    let has_password = if is_socket(&url) {
-        parameter(&url, "pass").is_some()
+    let has_password = if is_unix_socket(&url) {
+        query_parameter(&url, "pass").is_some()
     } else {
         url.password().is_some()
     };
@@ -73,8 +75,8 @@ fn check_address(text: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn is_usable(url: &Url) -> bool {
-    let protocol = parameter(url, "protocol");
+fn is_valid_redis_url(url: &Url) -> bool {
+    let protocol = query_parameter(url, "protocol");
     if !matches!(
         protocol.as_deref(),
         None | Some("2" | "3" | "resp2" | "resp3")
@@ -83,8 +85,9 @@ fn is_usable(url: &Url) -> bool {
     }
 
     let is_number = |text: &str| text.parse::<i64>().is_ok();
-    if is_socket(url) {
-        return url.to_file_path().is_ok() && parameter(url, "db").as_deref().is_none_or(is_number);
+    if is_unix_socket(url) {
+        return url.to_file_path().is_ok()
+            && query_parameter(url, "db").as_deref().is_none_or(is_number);
     }
 
     let is_utf8 = |text| percent_decode_str(text).decode_utf8().is_ok();
@@ -96,12 +99,12 @@ fn is_usable(url: &Url) -> bool {
         && url.password().is_none_or(is_utf8)
 }
 
-fn is_socket(url: &Url) -> bool {
+fn is_unix_socket(url: &Url) -> bool {
     matches!(url.scheme(), "unix" | "redis+unix" | "valkey+unix")
 }
 
 /// The last value of a parameter in the query.
-fn parameter(url: &Url, name: &str) -> Option<String> {
+fn query_parameter(url: &Url, name: &str) -> Option<String> {
     let (_, value) = url.query_pairs().filter(|(key, _)| key == name).last()?;
     Some(value.into_owned())
 }

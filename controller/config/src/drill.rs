@@ -1,28 +1,29 @@
-//! Marks a data directory as a copy for a drill, which must write to none of the real site's neighbours.
+//! Marks a data directory as a copy for a restore drill, which must not write to any service that the real site uses.
 //!
-//! The mark is a file, not a setting, so that the copy can run with the production configuration. It is
-//! durable before the directory becomes usable, and nothing removes it.
+//! The marker is a file, not a setting, so that the copy can run with the production configuration. It is durable
+//! before the directory becomes usable, and nothing removes it.
 
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
-const FILE: &str = "drill";
-const CONTENT: &[u8] = b"izar restore --drill made this copy. Do not remove this file.\n";
+const DRILL_MARKER_FILE: &str = "drill";
+const DRILL_MARKER_CONTENT: &[u8] =
+    b"izar restore --drill made this copy. Do not remove this file.\n";
 
 /// Why a copy refuses a command.
-pub const REFUSAL: &str = "this controller is a copy for a drill, so it writes no backups and changes no \
+pub const DRILL_REFUSAL_MESSAGE: &str = "this controller is a copy for a drill, so it writes no backups and changes no \
     objects; use the real site, or restore again without --drill";
 
 /// Whether a data directory belongs to a drill.
 pub fn is_marked(data_dir: &Path) -> bool {
-    data_dir.join(FILE).exists()
+    data_dir.join(DRILL_MARKER_FILE).exists()
 }
 
 /// Marks a data directory, durably.
 pub fn mark(data_dir: &Path) -> io::Result<()> {
-    let mut file = File::create_new(data_dir.join(FILE))?;
-    file.write_all(CONTENT)?;
+    let mut file = File::create_new(data_dir.join(DRILL_MARKER_FILE))?;
+    file.write_all(DRILL_MARKER_CONTENT)?;
     file.sync_all()?;
     File::open(data_dir)?.sync_all()
 }

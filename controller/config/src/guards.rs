@@ -1,4 +1,4 @@
-//! `[guards.NAME]`: a service that judges the texts of projects.
+//! `[guards.NAME]`: a guardrail service that checks the texts of projects.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -9,10 +9,10 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 
 /// Where LiteLLM's generic guardrail API expects a service.
-const PATH: &str = "/beta/litellm_basic_guardrail_api";
+const GUARDRAIL_API_PATH: &str = "/beta/litellm_basic_guardrail_api";
 
 /// The longest name. It is part of each record.
-const NAME_BYTES: usize = 32;
+const MAX_GUARD_NAME_BYTES: usize = 32;
 
 /// `[guards.NAME]` in the configuration.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
@@ -28,10 +28,10 @@ pub struct Settings {
     #[schemars(extend("format" = "path"))]
     pub ca: PathBuf,
     /// How long a verdict may take, from 1 to 120000. Default 10000.
-    #[serde(default = "timeout_ms")]
+    #[serde(default = "default_timeout_ms")]
     pub timeout_ms: u64,
     /// How many checks of one project this controller sends at once, from 1 to 1024. Default 32.
-    #[serde(default = "concurrent")]
+    #[serde(default = "default_concurrent")]
     pub concurrent: u32,
     /// Allows `http://` for a service on another host, so prompts travel unencrypted. Default: false.
     #[serde(default)]
@@ -41,11 +41,11 @@ pub struct Settings {
     pub parameters: serde_json::Map<String, serde_json::Value>,
 }
 
-fn timeout_ms() -> u64 {
+fn default_timeout_ms() -> u64 {
     10_000
 }
 
-fn concurrent() -> u32 {
+fn default_concurrent() -> u32 {
     32
 }
 
@@ -64,8 +64,11 @@ impl Settings {
             !self.url.contains(['@', '?', '#']),
             "url must have no user, query or fragment; put a key into api_key_file"
         );
-        let base = self.url.trim_end_matches('/').trim_end_matches(PATH);
-        let uri: Uri = format!("{base}{PATH}")
+        let base = self
+            .url
+            .trim_end_matches('/')
+            .trim_end_matches(GUARDRAIL_API_PATH);
+        let uri: Uri = format!("{base}{GUARDRAIL_API_PATH}")
             .parse()
             .context("url is not valid")?;
         let is_local = matches!(uri.host(), Some("localhost" | "127.0.0.1" | "[::1]"));
@@ -78,15 +81,15 @@ impl Settings {
         }
     }
 
-    pub(crate) fn files(&mut self) -> impl Iterator<Item = &mut PathBuf> {
+    pub(crate) fn paths_mut(&mut self) -> impl Iterator<Item = &mut PathBuf> {
         self.api_key_file.iter_mut().chain([&mut self.ca])
     }
 
     fn check(&self, name: &str) -> anyhow::Result<()> {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
         ensure!(
-            (1..=NAME_BYTES).contains(&name.len()) && name.chars().all(is_plain),
-            "a name has 1 to {NAME_BYTES} ASCII letters, digits, `-` and `_`"
+            (1..=MAX_GUARD_NAME_BYTES).contains(&name.len()) && name.chars().all(is_plain),
+            "a name has 1 to {MAX_GUARD_NAME_BYTES} ASCII letters, digits, `-` and `_`"
         );
         ensure!(
             (1..=120_000).contains(&self.timeout_ms),

@@ -1,4 +1,4 @@
-//! Cuts a copy for a drill off from everything that the real site shares with it.
+//! Isolates a drill's copy of a controller from everything that it would share with the real site.
 
 use std::net::Ipv4Addr;
 
@@ -10,7 +10,7 @@ impl Config {
         drill::is_marked(&self.data_dir)
     }
 
-    /// Removes every setting through which a copy could write to a neighbour of the real site.
+    /// Removes every setting through which a copy could write to a service that the real site uses.
     ///
     /// There is no wildcard, so a new table does not compile until it is listed here.
     pub fn isolate(&mut self) {

@@ -21,13 +21,14 @@ pub struct Settings {
     pub key: String,
     /// How new keys are wrapped. Older ones are unwrapped as they were wrapped. Default: `aes-gcm`.
     #[serde(default)]
-    pub mechanism: Mechanism,
+    pub mechanism: KeyWrapMechanism,
 }
 
 /// How the KMS wraps a key.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
-pub enum Mechanism {
+#[schemars(rename = "Mechanism")]
+pub enum KeyWrapMechanism {
     /// `CKM_AES_GCM`.
     #[default]
     AesGcm,

@@ -32,19 +32,19 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use izar_common::id::{ClusterId, Identity, NodeId, Role, SiteId};
+use izar_common::id::{ClusterId, NodeId, NodeIdentity, NodeRole, SiteId};
 use izar_common::{config, tls};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::admin::Admin;
 use crate::api::Api;
-use crate::limits::Limits;
-use crate::log::Log;
+use crate::limits::ApiLimits;
+use crate::log::LogSettings;
 use crate::members::Member;
 use crate::quic::Quic;
-use crate::raft::RaftTimes;
-use crate::secrets::Secrets;
+use crate::raft::RaftSettings;
+use crate::secrets::SecretFiles;
 
 /// All settings of a controller.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
@@ -76,14 +76,14 @@ pub struct Config {
     pub api: Api,
     pub admin: Admin,
     #[serde(default)]
-    pub secrets: Secrets,
+    pub secrets: SecretFiles,
     /// Limits for clients. docs/limits.md also has the fixed ones.
     #[serde(default)]
-    pub limits: Limits,
+    pub limits: ApiLimits,
     #[serde(default)]
-    pub raft: RaftTimes,
+    pub raft: RaftSettings,
     #[serde(default)]
-    pub audit: audit::Settings,
+    pub audit: audit::AuditSettings,
     /// The KMS that wraps the keys of models and tenants. Default: none.
     #[serde(default)]
     pub kms: Option<kms::Settings>,
@@ -94,19 +94,19 @@ pub struct Config {
     #[serde(default)]
     pub providers: BTreeMap<String, providers::Settings>,
     #[serde(default)]
-    pub cache: cache::Settings,
+    pub cache: cache::AnswerCacheSettings,
     /// The services that may guard projects, by name. Default: none.
     #[serde(default)]
     pub guards: BTreeMap<String, guards::Settings>,
     #[serde(default)]
-    pub log: Log,
+    pub log: LogSettings,
     /// How stored files are checked in the background.
     #[serde(default)]
-    pub scrub: izar_common::scrub::Settings,
+    pub scrub: izar_common::scrub::ScrubSettings,
     #[serde(default)]
-    pub console: console::Settings,
+    pub console: console::ConsoleSettings,
     #[serde(default)]
-    pub alerts: alerts::Settings,
+    pub alerts: alerts::AlertSettings,
     /// Where spans are sent. Default: nowhere.
     #[serde(default)]
     pub traces: Option<traces::Settings>,
@@ -116,14 +116,14 @@ impl Config {
     /// Reads and checks the file. Relative paths are relative to its folder, and `credential:NAME`
     /// is a systemd credential. The settings of a copy for a drill are isolated.
     pub fn load(path: &Path) -> anyhow::Result<Self> {
-        Self::load_for(path, None)
+        Self::load_with_data_dir(path, None)
     }
 
     /// Like [`Config::load`], with another data directory if one is given.
-    pub fn load_for(path: &Path, data_dir: Option<PathBuf>) -> anyhow::Result<Self> {
+    pub fn load_with_data_dir(path: &Path, data_dir: Option<PathBuf>) -> anyhow::Result<Self> {
         let mut config: Self = config::load(path)?;
         let base = path.parent().unwrap_or(Path::new("."));
-        let credentials = config::credentials();
+        let credentials = config::credentials_dir();
         for file in [
             &mut config.data_dir,
             &mut config.tls.ca,
@@ -135,7 +135,7 @@ impl Config {
             &mut config.secrets.pepper,
             &mut config.secrets.master_key,
         ] {
-            *file = config::locate(base, file, credentials.as_deref());
+            *file = config::resolve_path(base, file, credentials.as_deref());
         }
         for file in [
             &mut config.secrets.next_pepper,
@@ -147,13 +147,19 @@ impl Config {
         .flatten()
         .chain(config.admin.oidc.as_mut().map(|oidc| &mut oidc.ca))
         .chain(config.traces.as_mut().map(|traces| &mut traces.ca))
-        .chain(config.guards.values_mut().flat_map(guards::Settings::files))
+        .chain(
+            config
+                .guards
+                .values_mut()
+                .flat_map(guards::Settings::paths_mut),
+        )
         .chain(config.cache.redis_password_file.as_mut())
-        .chain(config.providers.values_mut().flat_map(|one| {
-            one.secret_file
+        .chain(config.providers.values_mut().flat_map(|provider| {
+            provider
+                .secret_file
                 .iter_mut()
-                .chain(&mut one.proxy_password_file)
-                .chain([&mut one.ca])
+                .chain(&mut provider.proxy_password_file)
+                .chain([&mut provider.ca])
         }))
         .chain(config.kms.as_mut().map(|kms| &mut kms.pin_file))
         .chain(
@@ -169,10 +175,10 @@ impl Config {
                 .iter_mut()
                 .flat_map(|objects| [&mut objects.secret_file, &mut objects.ca]),
         )
-        .chain(config.alerts.files())
+        .chain(config.alerts.paths_mut())
         .chain(config.models_dir.as_mut())
         {
-            *file = config::locate(base, file, credentials.as_deref());
+            *file = config::resolve_path(base, file, credentials.as_deref());
         }
         config
             .check()
@@ -186,10 +192,10 @@ impl Config {
 
     /// The folder of this controller's model files.
     pub fn models_folder(&self) -> PathBuf {
-        let identity = Identity {
+        let identity = NodeIdentity {
             cluster: self.cluster.clone(),
             site: self.site.clone(),
-            role: Role::Controller,
+            role: NodeRole::Controller,
             node: self.node.clone(),
         };
         izar_common::blob::models_folder(&self.data_dir, self.models_dir.as_deref(), &identity)
@@ -229,10 +235,10 @@ impl Config {
 
 /// The system's bundle of CAs, the default of every `ca` setting. Without one, errors name Debian's.
 pub fn system_ca() -> PathBuf {
-    const DEBIAN: &str = "/etc/ssl/certs/ca-certificates.crt";
-    const RED_HAT: &str = "/etc/pki/tls/certs/ca-bundle.crt";
-    let found = [DEBIAN, RED_HAT]
+    const DEBIAN_CA_BUNDLE: &str = "/etc/ssl/certs/ca-certificates.crt";
+    const RED_HAT_CA_BUNDLE: &str = "/etc/pki/tls/certs/ca-bundle.crt";
+    let found = [DEBIAN_CA_BUNDLE, RED_HAT_CA_BUNDLE]
         .into_iter()
         .find(|path| Path::new(path).exists());
-    found.unwrap_or(DEBIAN).into()
+    found.unwrap_or(DEBIAN_CA_BUNDLE).into()
 }

@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 /// The `[limits]` of a controller's configuration. Nothing may be 0.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-pub struct Limits {
+#[serde(expecting = "struct Limits")]
+#[schemars(rename = "Limits")]
+pub struct ApiLimits {
     /// Open connections of the API; further ones are closed at once. Default 8192. A low hard
     /// limit of open files allows fewer.
     pub connections: usize,
@@ -94,7 +96,7 @@ pub struct Limits {
     pub shutdown_ms: u64,
 }
 
-impl Default for Limits {
+impl Default for ApiLimits {
     fn default() -> Self {
         Self {
             connections: 8192,
@@ -127,10 +129,10 @@ impl Default for Limits {
     }
 }
 
-impl Limits {
-    /// Returns what is wrong with them, if anything is.
+impl ApiLimits {
+    /// Returns an error that names the first invalid limit.
     pub fn check(&self) -> Result<(), String> {
-        let zero = [
+        let must_be_positive = [
             ("connections", self.connections as u64),
             (
                 "connections_per_address",
@@ -155,7 +157,7 @@ impl Limits {
             ("worker_silence_ms", self.worker_silence_ms),
             ("shutdown_ms", self.shutdown_ms),
         ];
-        if let Some((name, _)) = zero.iter().find(|(_, value)| *value == 0) {
+        if let Some((name, _)) = must_be_positive.iter().find(|(_, value)| *value == 0) {
             return Err(format!("limits.{name}: 0 would refuse everything"));
         }
         if self.memory_bytes < 64 << 20 {
@@ -174,7 +176,7 @@ impl Limits {
     }
 
     /// The limits for a body that may have images.
-    pub fn of_images(&self) -> Self {
+    pub fn for_images(&self) -> Self {
         Self {
             body_bytes: self.body_bytes.max(self.image_body_bytes),
             ..self.clone()
@@ -182,7 +184,7 @@ impl Limits {
     }
 
     /// The limits for a body that has a file.
-    pub fn of_uploads(&self) -> Self {
+    pub fn for_uploads(&self) -> Self {
         Self {
             body_bytes: self.upload_bytes,
             body_ms: self.body_ms.max(600_000),
@@ -191,42 +193,42 @@ impl Limits {
     }
 
     /// The limits for a form with an adapter. In an hour, the largest one arrives at 2.4 Mbit/s.
-    pub fn of_adapters(&self) -> Self {
+    pub fn for_adapters(&self) -> Self {
         Self {
-            body_bytes: izar_common::tune::BYTE_LIMIT,
+            body_bytes: izar_common::tune::MAX_ADAPTER_BYTES,
             body_ms: self.body_ms.max(3_600_000),
             ..self.clone()
         }
     }
 
-    pub fn handshake(&self) -> Duration {
+    pub fn handshake_timeout(&self) -> Duration {
         Duration::from_millis(self.handshake_ms)
     }
-    pub fn header(&self) -> Duration {
+    pub fn header_timeout(&self) -> Duration {
         Duration::from_millis(self.header_ms)
     }
-    pub fn body(&self) -> Duration {
+    pub fn body_timeout(&self) -> Duration {
         Duration::from_millis(self.body_ms)
     }
-    pub fn idle(&self) -> Duration {
+    pub fn idle_timeout(&self) -> Duration {
         Duration::from_millis(self.idle_ms)
     }
-    pub fn write_stall(&self) -> Duration {
+    pub fn write_stall_timeout(&self) -> Duration {
         Duration::from_millis(self.write_stall_ms)
     }
-    pub fn stream_silence(&self) -> Duration {
+    pub fn stream_keepalive_interval(&self) -> Duration {
         Duration::from_millis(self.stream_silence_ms)
     }
-    pub fn worker_silence(&self) -> Duration {
+    pub fn worker_silence_timeout(&self) -> Duration {
         Duration::from_millis(self.worker_silence_ms)
     }
-    pub fn replica_wait(&self) -> Duration {
+    pub fn replica_wait_timeout(&self) -> Duration {
         Duration::from_millis(self.replica_wait_ms)
     }
-    pub fn drain(&self) -> Duration {
+    pub fn drain_period(&self) -> Duration {
         Duration::from_millis(self.drain_ms.min(self.shutdown_ms))
     }
-    pub fn shutdown(&self) -> Duration {
+    pub fn shutdown_timeout(&self) -> Duration {
         Duration::from_millis(self.shutdown_ms)
     }
 }
@@ -237,17 +239,17 @@ mod tests {
 
     #[test]
     fn defaults_are_sound_and_zero_is_named() {
-        assert_eq!(Limits::default().check(), Ok(()));
-        let none = Limits {
+        assert_eq!(ApiLimits::default().check(), Ok(()));
+        let none = ApiLimits {
             body_ms: 0,
-            ..Limits::default()
+            ..ApiLimits::default()
         };
         assert!(none.check().unwrap_err().contains("limits.body_ms"));
     }
 
     #[test]
     fn a_misspelt_limit_is_an_error() {
-        let error = serde_json::from_str::<Limits>(r#"{"body_byte": 5}"#).unwrap_err();
+        let error = serde_json::from_str::<ApiLimits>(r#"{"body_byte": 5}"#).unwrap_err();
         assert!(error.to_string().contains("unknown field `body_byte`"));
     }
 }

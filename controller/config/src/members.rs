@@ -19,8 +19,8 @@ pub struct Member {
     pub address: SocketAddr,
 }
 
-/// Checks that the members are distinct, and that `own` is one of them.
-pub(crate) fn check(members: &[Member], own: &NodeId) -> anyhow::Result<()> {
+/// Checks that the members are distinct, and that `this_node` is one of them.
+pub(crate) fn check(members: &[Member], this_node: &NodeId) -> anyhow::Result<()> {
     for (i, a) in members.iter().enumerate() {
         ensure!(a.id > 0, "members: {} has id 0, but ids start at 1", a.node);
         for b in &members[..i] {
@@ -41,8 +41,8 @@ pub(crate) fn check(members: &[Member], own: &NodeId) -> anyhow::Result<()> {
         }
     }
     ensure!(
-        members.iter().any(|m| m.node == *own),
-        "members: this controller, {own}, is missing"
+        members.iter().any(|member| member.node == *this_node),
+        "members: this controller, {this_node}, is missing"
     );
     Ok(())
 }

@@ -4,12 +4,12 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
-use izar_common::tls::MinVersion;
+use izar_common::tls::MinTlsVersion;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
 /// The beginning of a bucket's URL.
-pub const SCHEME: &str = "s3://";
+pub const S3_URL_SCHEME: &str = "s3://";
 
 /// The object store, the same for all controllers of a site.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
@@ -25,7 +25,7 @@ pub struct Settings {
     #[schemars(extend("format" = "path"))]
     pub secret_file: PathBuf,
     /// Default `us-east-1`.
-    #[serde(default = "Settings::region")]
+    #[serde(default = "Settings::default_region")]
     pub region: String,
     /// The store's CA. Default: the system's.
     #[serde(default = "crate::system_ca")]
@@ -33,7 +33,7 @@ pub struct Settings {
     pub ca: PathBuf,
     /// `1.3` (default) or `1.2`.
     #[serde(default)]
-    pub min_tls: MinVersion,
+    pub min_tls: MinTlsVersion,
     /// Allows plain HTTP beyond loopback. Default false.
     #[serde(default)]
     pub allow_http: bool,
@@ -41,10 +41,10 @@ pub struct Settings {
     #[serde(default)]
     pub virtual_host: bool,
     /// Whether model files move there too. Default true.
-    #[serde(default = "Settings::models")]
+    #[serde(default = "Settings::default_models")]
     pub models: bool,
     /// Seconds for one request of at most 8 MiB. Default 20, from 1 to 120.
-    #[serde(default = "Settings::timeout_s")]
+    #[serde(default = "Settings::default_timeout_s")]
     pub timeout_s: u64,
     /// Set for a drill; it is not a setting.
     #[serde(skip)]
@@ -52,15 +52,15 @@ pub struct Settings {
 }
 
 impl Settings {
-    fn region() -> String {
+    fn default_region() -> String {
         "us-east-1".to_owned()
     }
 
-    fn models() -> bool {
+    fn default_models() -> bool {
         true
     }
 
-    fn timeout_s() -> u64 {
+    fn default_timeout_s() -> u64 {
         20
     }
 
@@ -76,16 +76,16 @@ impl Settings {
             "objects.timeout_s: {timeout_s} is not in 1..=120"
         );
         ensure!(
-            endpoint.starts_with("https://") || self.allow_http || on_this_machine(endpoint),
+            endpoint.starts_with("https://") || self.allow_http || is_loopback_url(endpoint),
             "objects.endpoint: {endpoint} does not use https; objects.allow_http = true allows this"
         );
-        split(&self.url).context("objects.url")?;
+        split_bucket_url(&self.url).context("objects.url")?;
         Ok(())
     }
 }
 
 /// Whether a URL has a loopback address.
-pub fn on_this_machine(url: &str) -> bool {
+pub fn is_loopback_url(url: &str) -> bool {
     let host = url
         .parse::<http::Uri>()
         .ok()
@@ -96,10 +96,10 @@ pub fn on_this_machine(url: &str) -> bool {
 }
 
 /// Splits `s3://bucket/prefix`.
-pub fn split(url: &str) -> anyhow::Result<(&str, &str)> {
+pub fn split_bucket_url(url: &str) -> anyhow::Result<(&str, &str)> {
     let rest = url
-        .strip_prefix(SCHEME)
-        .with_context(|| format!("`{url}` does not begin with {SCHEME}"))?;
+        .strip_prefix(S3_URL_SCHEME)
+        .with_context(|| format!("`{url}` does not begin with {S3_URL_SCHEME}"))?;
     let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
     ensure!(
         !bucket.is_empty(),

@@ -18,10 +18,10 @@ pub struct Settings {
     /// `partner.listen` of each of its controllers, as seen from here.
     pub controllers: Vec<SocketAddr>,
     /// The rate at which model files are sent to it, in Mbit/s. Default 400, from 1 to 100,000.
-    #[serde(default = "Settings::model_mbit")]
+    #[serde(default = "Settings::default_model_mbit")]
     pub model_mbit: u64,
     /// Seconds between two comparisons of the sites' rows. Default 60, from 1 to 3600.
-    #[serde(default = "Settings::compare_s")]
+    #[serde(default = "Settings::default_compare_s")]
     pub compare_s: u64,
     /// Whether `izar sites drill` at the other site may stop or disconnect this one. Default false.
     #[serde(default)]
@@ -29,16 +29,16 @@ pub struct Settings {
 }
 
 impl Settings {
-    fn model_mbit() -> u64 {
+    fn default_model_mbit() -> u64 {
         400
     }
 
-    fn compare_s() -> u64 {
+    fn default_compare_s() -> u64 {
         60
     }
 
-    /// Checks the settings of a controller at site `own`, whose QUIC socket is `quic`.
-    pub fn check(&self, own: &SiteId, quic: SocketAddr) -> anyhow::Result<()> {
+    /// Checks the settings of a controller at site `own_site`, whose QUIC socket is `quic`.
+    pub fn check(&self, own_site: &SiteId, quic: SocketAddr) -> anyhow::Result<()> {
         let Self {
             site,
             listen,
@@ -48,8 +48,8 @@ impl Settings {
             ..
         } = self;
         ensure!(
-            site != own,
-            "partner.site: both sites are named {own}; each needs its own name"
+            site != own_site,
+            "partner.site: both sites are named {own_site}; each needs its own name"
         );
         ensure!(
             listen.port() != quic.port() || listen.ip() != quic.ip(),

@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 
 /// The value of `proxy` that ignores the environment's.
-pub const NO_PROXY: &str = "none";
+pub const PROXY_DISABLED_VALUE: &str = "none";
 
 /// `[providers.NAME]` in the configuration.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
@@ -17,7 +17,7 @@ pub struct Settings {
     /// The part before `/chat/completions`, such as `https://api.deepseek.com`. Beyond loopback, `http://` needs `allow_http`.
     pub url: String,
     /// Its dialect: `deepseek`, `bailian`, `volcengine`, `siliconflow`, `azure`, `openai`, or `vllm` (also for SGLang and llama.cpp).
-    pub flavor: Flavor,
+    pub flavor: ProviderFlavor,
     /// The models that routes may use, as the provider names them.
     pub models: Vec<String>,
     /// A file with the API key. Default: none is sent.
@@ -58,7 +58,8 @@ pub struct Settings {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-pub enum Flavor {
+#[schemars(rename = "Flavor")]
+pub enum ProviderFlavor {
     Deepseek,
     Openai,
     Vllm,
@@ -96,7 +97,7 @@ impl Settings {
             ensure!(!names.contains(&name), "models: two are called {name}");
             names.push(name);
         }
-        for (key, value, least, most) in [
+        for (key, value, min, max) in [
             ("context", self.context, 256, 100_000_000),
             ("max_answer_tokens", self.max_answer_tokens, 1, 1_000_000),
             ("silence_ms", self.silence_ms, 100, 1_800_000),
@@ -109,22 +110,25 @@ impl Settings {
             ),
         ] {
             ensure!(
-                (least..=most).contains(&value),
-                "{key}: {value} is not from {least} to {most}"
+                (min..=max).contains(&value),
+                "{key}: {value} is not from {min} to {max}"
             );
         }
         Ok(())
     }
 
     fn check_proxy(&self) -> anyhow::Result<()> {
-        let proxy = self.proxy.as_deref().filter(|proxy| *proxy != NO_PROXY);
+        let proxy = self
+            .proxy
+            .as_deref()
+            .filter(|proxy| *proxy != PROXY_DISABLED_VALUE);
         ensure!(
             proxy.is_none_or(|url| !url.contains('@')),
             "proxy: it must have no user or password; use proxy_user and proxy_password_file"
         );
         ensure!(
             proxy.is_none_or(|url| url.starts_with("http://") || url.starts_with("https://")),
-            "proxy: it must begin with http:// or https://, or be `{NO_PROXY}`"
+            "proxy: it must begin with http:// or https://, or be `{PROXY_DISABLED_VALUE}`"
         );
         ensure!(
             self.proxy_user.is_some() == self.proxy_password_file.is_some(),

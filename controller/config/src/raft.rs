@@ -4,14 +4,15 @@ use anyhow::{bail, ensure};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-/// Bytes of entries that are kept for a member that is away, unless the configuration sets another
-/// limit.
-pub const LOG_BYTES: u64 = 1 << 30;
+/// Bytes of log entries that are kept for a disconnected member, unless the configuration sets another limit.
+pub const DEFAULT_RAFT_LOG_BYTES: u64 = 1 << 30;
 
 /// Timing and log size of Raft.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-pub struct RaftTimes {
+#[serde(expecting = "struct RaftTimes")]
+#[schemars(rename = "RaftTimes")]
+pub struct RaftSettings {
     /// Length of a tick in milliseconds. Default 20, from 5 to 1000.
     pub tick_ms: u64,
     /// Ticks without a heartbeat until an election starts, plus about an eighth of that for each member
@@ -26,18 +27,18 @@ pub struct RaftTimes {
     pub log_mib: u64,
 }
 
-impl Default for RaftTimes {
+impl Default for RaftSettings {
     fn default() -> Self {
         Self {
             tick_ms: 20,
             election_ticks: 25,
             heartbeat_ticks: 2,
-            log_mib: LOG_BYTES >> 20,
+            log_mib: DEFAULT_RAFT_LOG_BYTES >> 20,
         }
     }
 }
 
-impl RaftTimes {
+impl RaftSettings {
     pub(crate) fn check_ranges(&self) -> anyhow::Result<()> {
         ensure!(
             (5..=1000).contains(&self.tick_ms),

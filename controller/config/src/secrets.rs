@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use izar_common::seal::{self, MasterKey, Pepper};
+use izar_common::seal::{self, HmacPepper, MasterKey};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +10,9 @@ use serde::{Deserialize, Serialize};
 /// are never replicated.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-pub struct Secrets {
+#[serde(expecting = "struct Secrets")]
+#[schemars(rename = "Secrets")]
+pub struct SecretFiles {
     /// The key for hashing API keys. Default: the systemd credential `pepper`.
     #[schemars(extend("format" = "path"))]
     pub pepper: PathBuf,
@@ -38,13 +40,13 @@ pub struct Secrets {
 /// The master keys in a controller's configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "cluster.rotation.rules.Held")]
-pub struct Held {
+pub struct HeldMasterKeyIds {
     pub current: String,
     pub next: Option<String>,
     pub previous: Option<String>,
 }
 
-impl Default for Secrets {
+impl Default for SecretFiles {
     fn default() -> Self {
         let (pepper, master_key) = ("credential:pepper".into(), "credential:master-key".into());
         Self {
@@ -58,44 +60,51 @@ impl Default for Secrets {
     }
 }
 
-impl Secrets {
-    /// Reads the master key, which accepts the next and the previous one, and names all three.
-    pub fn load_master_key(&self) -> anyhow::Result<(MasterKey, Held)> {
+impl SecretFiles {
+    /// Reads the master key, which also accepts the next and the previous one, and returns the fingerprints of all
+    /// three.
+    pub fn load_master_key(&self) -> anyhow::Result<(MasterKey, HeldMasterKeyIds)> {
         let load = |path: &Option<PathBuf>| path.as_ref().map(MasterKey::load).transpose();
         let current = MasterKey::load(&self.master_key)?;
         let next = load(&self.next_master_key)?;
         let previous = load(&self.previous_master_key)?;
-        let held = Held {
+        let fingerprints = HeldMasterKeyIds {
             current: current.fingerprint(),
             next: next.as_ref().map(MasterKey::fingerprint),
             previous: previous.as_ref().map(MasterKey::fingerprint),
         };
         anyhow::ensure!(
-            held.next
+            fingerprints
+                .next
                 .iter()
-                .chain(&held.previous)
-                .all(|key| *key != held.current),
+                .chain(&fingerprints.previous)
+                .all(|key| *key != fingerprints.current),
             "secrets.next_master_key and secrets.previous_master_key must differ from secrets.master_key"
         );
-        Ok((current.accepting(next.into_iter().chain(previous)), held))
+        Ok((
+            current.with_accepted(next.into_iter().chain(previous)),
+            fingerprints,
+        ))
     }
 
     /// Reads the current, next and previous pepper.
-    pub fn load_pepper(&self) -> Result<Pepper, seal::Error> {
-        let load = |path: &Option<PathBuf>| path.as_ref().map(Pepper::load).transpose();
-        Ok(Pepper::load(&self.pepper)?
-            .accepting(load(&self.next_pepper)?, load(&self.previous_pepper)?))
+    pub fn load_pepper(&self) -> Result<HmacPepper, seal::Error> {
+        let load = |path: &Option<PathBuf>| path.as_ref().map(HmacPepper::load).transpose();
+        Ok(HmacPepper::load(&self.pepper)?
+            .with_accepted(load(&self.next_pepper)?, load(&self.previous_pepper)?))
     }
 }
 
-impl Held {
+impl HeldMasterKeyIds {
     /// Whether any of the three has this fingerprint.
-    pub fn has(&self, key: &String) -> bool {
-        self.wanted().chain(&self.previous).any(|own| own == key)
+    pub fn contains(&self, fingerprint: &String) -> bool {
+        self.sealing_keys()
+            .chain(&self.previous)
+            .any(|known| known == fingerprint)
     }
 
-    /// The keys that it seals with, now or soon.
-    pub fn wanted(&self) -> impl Iterator<Item = &String> {
+    /// The keys that the controller seals with, now or soon.
+    pub fn sealing_keys(&self) -> impl Iterator<Item = &String> {
         std::iter::once(&self.current).chain(&self.next)
     }
 }

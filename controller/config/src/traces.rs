@@ -13,7 +13,7 @@ pub struct Settings {
     /// Where the collector takes OTLP over HTTP, such as `http://localhost:4318/v1/traces`.
     pub url: String,
     /// The share of requests without a `traceparent` that are traced, from 0 to 1. Default 1.
-    #[serde(default = "all")]
+    #[serde(default = "default_sample_ratio")]
     pub sample_ratio: f64,
     /// Certificates of the CAs that may vouch for the collector. Default: Debian's bundle.
     #[serde(default = "crate::system_ca")]
@@ -24,7 +24,7 @@ pub struct Settings {
     pub allow_http: bool,
 }
 
-fn all() -> f64 {
+fn default_sample_ratio() -> f64 {
     1.0
 }
 

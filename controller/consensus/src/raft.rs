@@ -1,13 +1,17 @@
-//! Raft: a handle to propose commands and to read the state, and the driver behind it.
+//! Raft, on top of raft-rs: a handle to propose commands and to read the state, and the driver behind it.
 //!
-//! ```text
-//! propose ─ proposer ─┬─ inbox ─ raft loop ─ writer (log, fsync) ─ inbox …
-//!                     └─ net (to the leader)     └─ applier (state) ─ keeper (state on disk)
-//! ```
-//! The raft loop, the log writer, the applier and the keeper run on their own threads, so that a
-//! busy executor never causes an election. Tasks talk to the peers. If log or state fail to reach
-//! the disk, or one of the threads panics, the process ends, because it would otherwise acknowledge
-//! what is not stored. Only the applier changes the state.
+//! One command takes this path:
+//!
+//! 1. `proposer` puts it into a batch, and passes the batch to the leader's `inbox`, through `transport` if this node
+//!    is a follower.
+//! 2. `raft_loop` steps the `node`, which appends the batch as one log entry and replicates it.
+//! 3. `log_writer` persists the entry with an fsync on each member. Only then does a follower acknowledge it.
+//! 4. `applier` applies the committed entry to the state in memory, and replies to the caller.
+//! 5. `flusher` writes the changed state to disk. From then on, `compaction` may drop the entry.
+//!
+//! The raft loop, the log writer, the applier and the flusher run on their own threads, so that a busy executor never
+//! causes an election. Tasks talk to the peers. If log or state fail to reach the disk, or one of the threads panics,
+//! the process ends, because it would otherwise acknowledge what is not stored. Only the applier changes the state.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -17,97 +21,99 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use izar_common::clock::{Clock, Hlc};
+use izar_common::clock::{Hlc, HybridClock};
 use izar_common::id::{ClusterId, NodeId, SiteId};
-use izar_common::quic::{self, Endpoint};
+use izar_common::quic::{self, QuicEndpoint};
 use izar_common::tasks::spawn_blocking;
-use izar_common::wire::handshake::Open;
-use izar_common::wire::peer::{Proposal, RaftBatch};
+use izar_common::wire::handshake::StreamKind;
+use izar_common::wire::peer::{ForwardedProposal, RaftMessageBatch};
 use izar_common::{events, wire};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 mod applier;
-mod behalf;
+pub mod audit_tail;
+mod caller;
 mod compaction;
-mod drive;
+mod compaction_holds;
+pub mod disk_space;
+mod election_throttle;
 mod fingerprints;
+mod flusher;
 mod health;
 mod inbox;
-mod keeper;
 mod log;
+mod log_writer;
 mod logger;
 mod marker;
+pub(crate) mod membership;
 mod message;
-mod net;
 mod node;
-mod old_copy;
 mod proposer;
 mod purge;
-mod reads;
+mod raft_loop;
+mod read_index;
 pub mod rebuild;
-mod rejoining;
 pub mod reports;
-pub mod room;
-pub(crate) mod roster;
+mod rollback;
 mod start;
-mod strain;
-pub mod tail;
 pub mod terms;
-mod writer;
+mod transport;
 
-use izar_disk::Reader;
-use izar_state::cluster::level::{FIRST, Program};
-use izar_state::cluster::members::Membership;
-use izar_state::command::{Batch, Command, Origin, Rejection, Reply};
-use izar_state::{Config, State};
+use izar_disk::StoreReader;
+use izar_state::cluster::level::{FEATURE_LEVEL_1, ProgramVersion};
+use izar_state::cluster::members::RaftMembership;
+use izar_state::command::{
+    Command, CommandBatch, CommandRejection, CommandReply, ControllerIncarnation,
+};
+use izar_state::{ReplicatedConfig, ReplicatedState};
 
-use crate::texts::{self, Texts};
-pub use applier::observe;
-pub use behalf::on_behalf_of;
-pub use fingerprints::Fingerprints;
-pub use health::{Hindrance, Progress};
-use inbox::Inbox;
-pub use log::Position;
-pub use log::{Kept, read as read_log};
-pub use marker::{Memory, memory};
-use net::Net;
-pub use old_copy::OldCopy;
-use proposer::Waiting;
+use crate::texts::{self, TextStore};
+pub use applier::set_apply_observer;
+pub use caller::on_behalf_of;
+pub use fingerprints::StateFingerprints;
+pub use health::{ApplyProgress, NotReadyReason};
+use inbox::RaftInbox;
+pub use log::LogPosition;
+pub use log::{LogContents, read as read_log};
+pub use marker::{DataDirStatus, data_dir_status};
+use proposer::QueuedProposal;
+pub use rollback::DiskRollbackRecovery;
+use transport::RaftTransport;
 
 /// Raft's log in the data directory.
-const LOG_FILE: &str = "raft.redb";
+const RAFT_LOG_FILE: &str = "raft.redb";
 /// The state in the data directory.
-const STATE_FILE: &str = "state.redb";
+const STATE_DATABASE_FILE: &str = "state.redb";
 /// The folder of audit segments in the data directory.
-const AUDIT_DIR: &str = "audit";
+const AUDIT_SEGMENTS_DIR: &str = "audit";
 /// The folder of texts in the data directory.
-const TEXTS_DIR: &str = "texts";
+const TEXT_STORE_DIR: &str = "texts";
 
 /// How a member is configured.
 #[derive(Debug, Clone)]
-pub struct Options {
+pub struct RaftOptions {
     pub data_dir: PathBuf,
     pub cluster: ClusterId,
     pub site: SiteId,
     pub node: NodeId,
-    /// The members in the configuration, this node among them. [`Raft::members`] has the current ones.
-    pub members: Vec<Member>,
-    pub tick: Duration,
+    /// The members in the configuration, this node among them. [`Raft::membership`] has the current ones.
+    pub members: Vec<RaftPeer>,
+    pub tick_interval: Duration,
     pub election_ticks: usize,
     pub heartbeat_ticks: usize,
     /// This member's program. It stops if the group's feature level is higher than it knows.
-    pub program: Program,
-    /// Bytes of the log that are kept for a member that is away.
-    pub log_bytes: u64,
+    pub program: ProgramVersion,
+    /// Bytes of the log that are retained for an unreachable member.
+    pub max_log_bytes: u64,
     /// How long audit records are kept at least, in milliseconds.
-    pub audit_ms: u64,
+    pub audit_retention_ms: u64,
     /// The other site, if there is one.
     pub partner: Option<SiteId>,
 }
 
-impl Options {
+impl RaftOptions {
     /// The options that a controller's configuration sets.
     pub fn new(config: &izar_config::Config) -> Self {
         Self {
@@ -118,18 +124,18 @@ impl Options {
             members: config
                 .members
                 .iter()
-                .map(|m| Member {
+                .map(|m| RaftPeer {
                     id: m.id,
                     node: m.node.clone(),
                     address: m.address,
                 })
                 .collect(),
-            tick: Duration::from_millis(config.raft.tick_ms),
+            tick_interval: Duration::from_millis(config.raft.tick_ms),
             election_ticks: config.raft.election_ticks,
             heartbeat_ticks: config.raft.heartbeat_ticks,
-            program: Program::own(),
-            log_bytes: config.raft.log_mib << 20,
-            audit_ms: config.audit.retention_days * 86_400_000,
+            program: ProgramVersion::current(),
+            max_log_bytes: config.raft.log_mib << 20,
+            audit_retention_ms: config.audit.retention_days * 86_400_000,
             partner: config.partner.as_ref().map(|partner| partner.site.clone()),
         }
     }
@@ -138,28 +144,41 @@ impl Options {
     /// texts that are newer than its backup.
     ///
     /// A drill gets an absolute path in its data directory, which replaces any storage that it is joined to.
-    pub fn storage_folder(&self, state: &State) -> String {
+    pub fn storage_folder(&self, state: &ReplicatedState) -> String {
         if izar_config::drill::is_marked(&self.data_dir) {
-            let own = std::path::absolute(self.data_dir.join("storage"));
-            return own.expect("the directory exists").display().to_string();
+            let drill_storage = std::path::absolute(self.data_dir.join("storage"));
+            return drill_storage
+                .expect("the directory exists")
+                .display()
+                .to_string();
         }
         let life = state.incarnation();
         format!("{}-{}-{}.{life}", self.cluster, self.site, self.node)
     }
 
-    /// Finds this member's texts. `state` says which ones exist.
-    fn open_texts(&self, state: &State, start: Option<u64>) -> anyhow::Result<texts::Writer> {
-        let (home, config) = (self.data_dir.join(TEXTS_DIR), state.config_snapshot());
-        let owner = self.storage_folder(state);
-        let named = state.texts().map(|(tenant, id)| (tenant.clone(), id));
-        texts::Writer::open(home, owner, start, &config, named)
+    /// Opens this member's text store. `state` says which texts exist.
+    fn open_texts(
+        &self,
+        state: &ReplicatedState,
+        incarnation: Option<u64>,
+    ) -> anyhow::Result<texts::TextWriter> {
+        let (texts_dir, config) = (self.data_dir.join(TEXT_STORE_DIR), state.config_snapshot());
+        let folder_name = self.storage_folder(state);
+        let referenced_texts = state.texts().map(|(tenant, id)| (tenant.clone(), id));
+        texts::TextWriter::open(
+            texts_dir,
+            folder_name,
+            incarnation,
+            &config,
+            referenced_texts,
+        )
     }
 }
 
-/// A controller of the site.
+/// A member of the Raft group, which may be this node: its Raft id, name and address.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Member {
-    /// Raft's number for it, from 1; never reused.
+pub struct RaftPeer {
+    /// Its Raft id, from 1; never reused.
     pub id: u64,
     pub node: NodeId,
     pub address: SocketAddr,
@@ -167,16 +186,16 @@ pub struct Member {
 
 /// The current leader, as far as this node knows.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Leadership {
+pub struct LeadershipStatus {
     pub leader: Option<NodeId>,
     pub term: u64,
-    /// Whether this node leads.
-    pub here: bool,
+    /// Whether this node is the leader.
+    pub is_leader: bool,
     /// Since when this node has known no leader.
     pub leaderless_since: Option<Instant>,
 }
 
-/// No decision was reached in time. The caller may try again; a proposal may still take effect.
+/// A proposal or a read index got no quorum in time. The caller may try again; a proposal may still take effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct Unavailable {
@@ -186,125 +205,129 @@ pub struct Unavailable {
 /// A handle to the replicated state. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Raft {
-    commands: mpsc::Sender<Waiting>,
-    readers: mpsc::Sender<oneshot::Sender<()>>,
-    config: watch::Receiver<Arc<Config>>,
-    leadership: watch::Receiver<Leadership>,
-    state: izar_state::Shared,
-    applied: watch::Receiver<u64>,
-    texts: Texts,
-    tail: Arc<tail::Tail>,
-    durable: Durable,
-    fingerprints: watch::Receiver<Fingerprints>,
-    behind: watch::Receiver<bool>,
-    origin: Origin,
-    clock: Arc<Clock>,
-    net: Arc<net::Net>,
-    unsettled: Arc<proposer::Unsettled>,
-    health: Arc<health::Health>,
-    old_copy: Arc<OldCopy>,
-    reports: Arc<reports::Reports>,
-    room: Arc<room::Room>,
-    inbox: Arc<Inbox>,
+    proposals: mpsc::Sender<QueuedProposal>,
+    read_requests: mpsc::Sender<oneshot::Sender<()>>,
+    config: watch::Receiver<Arc<ReplicatedConfig>>,
+    leadership: watch::Receiver<LeadershipStatus>,
+    state: izar_state::SharedState,
+    applied_index: watch::Receiver<u64>,
+    texts: TextStore,
+    audit_tail: Arc<audit_tail::AuditTail>,
+    durable: DurableState,
+    fingerprints: watch::Receiver<StateFingerprints>,
+    needs_snapshot: watch::Receiver<bool>,
+    origin: ControllerIncarnation,
+    clock: Arc<HybridClock>,
+    transport: Arc<transport::RaftTransport>,
+    in_flight: Arc<proposer::InFlightBatches>,
+    health: Arc<health::HealthFlags>,
+    rollback_recovery: Arc<DiskRollbackRecovery>,
+    reports: Arc<reports::PeerReportExchange>,
+    disk_space: Arc<disk_space::DiskSpaceTracker>,
+    inbox: Arc<RaftInbox>,
 }
 
-/// The part of the state that is on disk, for those who copy it.
+/// Read access to the flushed state, for snapshots and backups.
 #[derive(Debug, Clone)]
-struct Durable {
-    store: Reader,
-    terms: log::Terms,
-    /// The index that the disk has reached.
-    reached: watch::Receiver<u64>,
+struct DurableState {
+    reader: StoreReader,
+    term_reader: log::LogTermReader,
+    /// The applied index of the state on disk.
+    flushed_index: watch::Receiver<u64>,
 }
 
-/// How long a copy waits for the disk, which is normally a tenth of a second behind the state.
-const DURABLE_WITHIN: Duration = Duration::from_secs(30);
+/// How long a reader waits for the state on disk, which is normally a tenth of a second behind the state in memory.
+const FLUSH_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long an election takes at most when the followers start it at once. A leader that has lost
-/// its followers gives up after this time.
-const ELECTED: Duration = Duration::from_millis(500);
+/// How long an election takes at most when a follower campaigns at once, as after a leadership transfer. A leader that
+/// has lost its followers gives up after this time.
+const TRANSFER_ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long callers wait for a leader while a majority is connected. With split votes or slow disks, an
 /// election takes several rounds.
-const ELECTION_PATIENCE: Duration = proposer::PATIENCE;
+const LEADER_WAIT_TIMEOUT: Duration = proposer::PROPOSAL_TIMEOUT;
 
-/// How long they wait without a majority. A controller that has only restarted is back by then.
-const QUORUM_PATIENCE: Duration = Duration::from_secs(1);
+/// How long callers wait for a leader without a connected majority. A controller that has only restarted is back by
+/// then.
+const NO_QUORUM_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often they check whether the majority is still connected.
-const QUORUM_LOOK: Duration = Duration::from_millis(100);
+/// How often waiting callers check whether a majority is still connected.
+const QUORUM_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long a hand-over to another leader may take; normally it takes milliseconds.
-pub const HAND_OVER: Duration = Duration::from_secs(2);
-/// After this time, another follower is asked to lead. It is far longer than an election takes that
-/// a follower starts at once.
-const HAND_OVER_AGAIN: Duration = Duration::from_millis(100);
+/// How long a leadership transfer may take; normally it takes milliseconds.
+pub const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+/// After this time, the leadership transfer is tried again, possibly to another follower. It is far longer than an
+/// election takes when the transferee campaigns at once.
+const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Raft {
     /// Opens the data directory and joins the group. Must be called within a tokio runtime.
     pub fn start(
-        options: Options,
-        endpoint: Arc<Endpoint>,
-        clock: Arc<Clock>,
-    ) -> anyhow::Result<(Self, Driver)> {
-        let found = start::open(&options)?;
-        Ok(start::run(&options, found, &endpoint, clock))
+        options: RaftOptions,
+        endpoint: Arc<QuicEndpoint>,
+        clock: Arc<HybridClock>,
+    ) -> anyhow::Result<(Self, RaftDriver)> {
+        let data_dir = start::open(&options)?;
+        Ok(start::run(&options, data_dir, &endpoint, clock))
     }
 
     /// Proposes a command; returns its reply once this node has applied it.
     ///
-    /// `Unavailable` does not mean that nothing happened: a leader may have received the command
-    /// and may still decide it, once. The same is true if this future is dropped.
-    pub async fn propose(&self, command: Command) -> Result<Reply, Unavailable> {
-        if command.weight() > proposer::COMMAND_BYTES {
-            let limit = proposer::COMMAND_BYTES as u64;
-            return Ok(Reply::Rejected(Rejection::Full {
+    /// `Unavailable` does not mean that nothing happened: a leader may have received the command and may still commit
+    /// it, once. The same is true if this future is dropped.
+    pub async fn propose(&self, command: Command) -> Result<CommandReply, Unavailable> {
+        if command.estimated_bytes() > proposer::MAX_COMMAND_BYTES {
+            let limit = proposer::MAX_COMMAND_BYTES as u64;
+            return Ok(CommandReply::Rejected(CommandRejection::Full {
                 what: "bytes of a command".into(),
                 limit,
             }));
         }
         let needed = command.level();
-        if needed > FIRST {
-            // This node's own state is enough: the level never falls, so every member that applies
-            // the command has reached it before.
+        if needed > FEATURE_LEVEL_1 {
+            // This node's own state is enough: the feature level never falls, so every member that applies the command
+            // has reached it before.
             let level = match command.is_local() {
-                true => self.state.read(State::level),
-                false => self.state.read(State::usable_level),
+                true => self.state.read(ReplicatedState::level),
+                false => self.state.read(ReplicatedState::usable_level),
             };
             if needed > level {
-                return Ok(Reply::Rejected(Rejection::Level { needed, level }));
+                return Ok(CommandReply::Rejected(CommandRejection::Level {
+                    needed,
+                    level,
+                }));
             }
         }
-        let command = match behalf::attach_caller(command, &self.state) {
+        let command = match caller::attach_caller(command, &self.state) {
             Ok(command) => command,
-            Err(rejection) => return Ok(Reply::Rejected(rejection)),
+            Err(rejection) => return Ok(CommandReply::Rejected(rejection)),
         };
-        proposer::propose(&self.commands, command, None).await
+        proposer::propose(&self.proposals, command, None).await
     }
 
-    /// Proposes `Expire` with a time that was checked, so that a jump of the clock cannot come between.
-    pub async fn expire(&self, at: Hlc) -> Result<Reply, Unavailable> {
-        proposer::propose(&self.commands, Command::Expire, Some(at)).await
+    /// Proposes `Expire` with a timestamp that the caller has checked, so that a clock jump cannot come between.
+    pub async fn propose_expire(&self, at: Hlc) -> Result<CommandReply, Unavailable> {
+        proposer::propose(&self.proposals, Command::Expire, Some(at)).await
     }
 
-    /// Returns once the state on this node includes everything that any node had committed when
-    /// this was called.
+    /// Makes the next read linearizable: returns once this node has applied everything that was committed when this was
+    /// called.
     pub async fn read_index(&self) -> Result<(), Unavailable> {
-        reads::read_index(&self.readers).await
+        read_index::wait_until_applied(&self.read_requests).await
     }
 
-    /// Waits until everything that any node had acknowledged when this was called is on this node's
-    /// disk; returns a reader for it.
-    pub async fn durable(&self) -> Result<Reader, Unavailable> {
+    /// Does a read index, and waits until this node has flushed the state up to it. Returns a reader of the state on
+    /// disk.
+    pub async fn wait_for_flush(&self) -> Result<StoreReader, Unavailable> {
         self.read_index().await?;
-        let applied = self.state.applied();
-        let mut reached = self.durable.reached.clone();
+        let applied_index = self.state.applied();
+        let mut flushed_index = self.durable.flushed_index.clone();
         let caught_up = tokio::time::timeout(
-            DURABLE_WITHIN,
-            reached.wait_for(|reached| *reached >= applied),
+            FLUSH_WAIT_TIMEOUT,
+            flushed_index.wait_for(|flushed_index| *flushed_index >= applied_index),
         )
         .await;
         match caught_up {
-            Ok(Ok(_)) => Ok(self.durable.store.clone()),
+            Ok(Ok(_)) => Ok(self.durable.reader.clone()),
             Ok(Err(_)) => Err(Unavailable {
                 reason: "this controller is stopping".into(),
             }),
@@ -314,31 +337,31 @@ impl Raft {
         }
     }
 
-    /// Returns a reader for what is on this node's disk now. All of it is committed, but other
-    /// nodes may have more.
-    pub fn on_disk(&self) -> Reader {
-        self.durable.store.clone()
+    /// Returns a reader of the state that is on this node's disk now. All of it is committed, but other nodes may have
+    /// more.
+    pub fn disk_reader(&self) -> StoreReader {
+        self.durable.reader.clone()
     }
 
     /// The term of a recent entry. Blocks on the disk.
     pub(crate) fn term_of(&self, index: u64) -> anyhow::Result<u64> {
-        self.durable.terms.of(index)
+        self.durable.term_reader.term_at(index)
     }
 
-    /// Keeps the log for a member that is copying the state. Repeat it while the copy runs.
-    pub(crate) fn hold_log_for(&self, node: &NodeId) {
-        if let Some(id) = self.net.id_of(node) {
-            self.inbox.rejoining(id);
+    /// Holds back log compaction for a member that is installing a snapshot. Repeat it while the transfer runs.
+    pub(crate) fn hold_compaction_for(&self, node: &NodeId) {
+        if let Some(id) = self.transport.id_of(node) {
+            self.inbox.request_compaction_hold(id);
         }
     }
 
-    /// Resolves when the leader's log no longer reaches back to what this member has. The member
-    /// must then restart and take the state from another one (`set_behind`).
-    pub async fn behind(&self) {
+    /// Resolves when the leader has compacted entries that this member still needs. The member must then restart and
+    /// install a snapshot (`rebuild::mark_needs_snapshot`).
+    pub async fn wait_until_snapshot_needed(&self) {
         if self
-            .behind
+            .needs_snapshot
             .clone()
-            .wait_for(|behind| *behind)
+            .wait_for(|needs_snapshot| *needs_snapshot)
             .await
             .is_err()
         {
@@ -346,174 +369,194 @@ impl Raft {
         }
     }
 
-    /// Whether this member runs on an old copy of its data directory.
-    pub fn old_copy(&self) -> &OldCopy {
-        &self.old_copy
+    /// Whether this member's data directory was rolled back, and how far the recovery is.
+    pub fn rollback_recovery(&self) -> &DiskRollbackRecovery {
+        &self.rollback_recovery
     }
 
-    /// If this node leads, hands leadership to one of the members in `to` and waits for it. Returns
-    /// the new leader, or `None` after `limit`, if `to` names no member, or without a quorum.
-    pub async fn hand_over(&self, limit: Duration, to: &[NodeId]) -> Option<NodeId> {
+    /// If this node is the leader, transfers leadership to one of the `candidates` and waits for that. Returns the new
+    /// leader, or `None` after `timeout`, if no candidate is a member, or without a quorum.
+    pub async fn transfer_leadership(
+        &self,
+        timeout: Duration,
+        candidates: &[NodeId],
+    ) -> Option<NodeId> {
         let mut leadership = self.leadership();
-        let to: BTreeSet<u64> = to.iter().filter_map(|node| self.net.id_of(node)).collect();
-        let handing_over = async {
-            while leadership.borrow_and_update().here && !to.is_empty() {
-                self.inbox.hand_over(to.clone());
-                let _ = tokio::time::timeout(HAND_OVER_AGAIN, leadership.wait_for(|now| !now.here))
-                    .await;
+        let candidates: BTreeSet<u64> = candidates
+            .iter()
+            .filter_map(|node| self.transport.id_of(node))
+            .collect();
+        let transferring = async {
+            while leadership.borrow_and_update().is_leader && !candidates.is_empty() {
+                self.inbox.request_leadership_transfer(candidates.clone());
+                let _ = tokio::time::timeout(
+                    TRANSFER_RETRY_INTERVAL,
+                    leadership.wait_for(|status| !status.is_leader),
+                )
+                .await;
                 // The new leader becomes known with its first message.
-                let _ =
-                    tokio::time::timeout(ELECTED, leadership.wait_for(|now| now.leader.is_some()))
-                        .await;
+                let _ = tokio::time::timeout(
+                    TRANSFER_ELECTION_TIMEOUT,
+                    leadership.wait_for(|status| status.leader.is_some()),
+                )
+                .await;
             }
             // An election may have been under way before.
-            let _ = tokio::time::timeout(ELECTED, leadership.wait_for(|now| now.leader.is_some()))
-                .await;
+            let _ = tokio::time::timeout(
+                TRANSFER_ELECTION_TIMEOUT,
+                leadership.wait_for(|status| status.leader.is_some()),
+            )
+            .await;
         };
-        let _ = tokio::time::timeout(limit, handing_over).await;
-        let lead = self.leadership.borrow().clone();
-        lead.leader.filter(|_| !lead.here)
+        let _ = tokio::time::timeout(timeout, transferring).await;
+        let final_status = self.leadership.borrow().clone();
+        final_status.leader.filter(|_| !final_status.is_leader)
     }
 
-    /// Waits for an election that is under way. Returns whether there is a leader.
+    /// Waits for an election in progress. Returns whether there is a leader.
     ///
     /// The wait counts from the loss of the last leader, so during a long outage it ends at once.
     pub async fn wait_for_leader(&self) -> bool {
         let mut leadership = self.leadership();
         loop {
-            let Some(since) = leadership.borrow_and_update().leaderless_since else {
+            let Some(leaderless_since) = leadership.borrow_and_update().leaderless_since else {
                 return true;
             };
-            let patience = match self.net.has_majority() {
-                true => ELECTION_PATIENCE,
-                false => QUORUM_PATIENCE,
+            let wait_timeout = match self.transport.has_majority() {
+                true => LEADER_WAIT_TIMEOUT,
+                false => NO_QUORUM_WAIT_TIMEOUT,
             };
-            if since.elapsed() >= patience {
+            if leaderless_since.elapsed() >= wait_timeout {
                 return false;
             }
-            if let Ok(Err(_stopped)) = tokio::time::timeout(QUORUM_LOOK, leadership.changed()).await
+            if let Ok(Err(_stopped)) =
+                tokio::time::timeout(QUORUM_POLL_INTERVAL, leadership.changed()).await
             {
                 return false;
             }
         }
     }
 
-    /// Follows the configuration. It lags behind `state` by less than the time to apply an entry.
-    pub fn config(&self) -> watch::Receiver<Arc<Config>> {
+    /// Watches the replicated configuration. It lags behind `state` by less than the time to apply an entry.
+    pub fn config(&self) -> watch::Receiver<Arc<ReplicatedConfig>> {
         self.config.clone()
     }
-    /// Follows the changes of leadership.
-    pub fn leadership(&self) -> watch::Receiver<Leadership> {
+    /// Watches the leadership status.
+    pub fn leadership(&self) -> watch::Receiver<LeadershipStatus> {
         self.leadership.clone()
     }
-    /// The state for readers: turns, digest.
-    pub fn state(&self) -> &izar_state::Shared {
+    /// The state machine, for readers.
+    pub fn state(&self) -> &izar_state::SharedState {
         &self.state
     }
-    /// Follows the index of the last applied entry.
-    pub fn applied(&self) -> watch::Receiver<u64> {
-        self.applied.clone()
+    /// Watches the applied index.
+    pub fn watch_applied_index(&self) -> watch::Receiver<u64> {
+        self.applied_index.clone()
     }
 
-    /// What other members compare their state with.
-    pub fn fingerprints(&self) -> Fingerprints {
+    /// The digests that other members compare their state with.
+    pub fn fingerprints(&self) -> StateFingerprints {
         self.fingerprints.borrow().clone()
     }
 
-    /// The texts that the state names.
-    pub fn texts(&self) -> &Texts {
+    /// The store of the texts that the state references.
+    pub fn texts(&self) -> &TextStore {
         &self.texts
     }
 
     /// The newest audit records, for the other site.
-    pub fn tail(&self) -> &tail::Tail {
-        &self.tail
+    pub fn audit_tail(&self) -> &audit_tail::AuditTail {
+        &self.audit_tail
     }
 
-    /// The newest list of members that this node knows.
-    pub fn members(&self) -> Arc<Membership> {
-        // A caller may get its reply before the raft loop has seen the change.
+    /// The newest committed membership that this node knows.
+    pub fn membership(&self) -> Arc<RaftMembership> {
+        // A caller may get its reply before the raft loop has seen the conf change.
         let config = self.config.borrow().clone();
-        if let Some(list) = &config.members {
-            self.net.learn(list);
+        if let Some(membership) = &config.members {
+            self.transport.update_membership(membership);
         }
-        self.net.members()
+        self.transport.membership()
     }
 
-    /// The same list, unless it comes from a configuration that lacks some members.
-    pub fn whole_members(&self) -> Option<Arc<Membership>> {
-        Some(self.members()).filter(|list| list.version > 0 || self.net.has_founders)
+    /// Like `membership`, but `None` if it comes from a configuration file that lacks some of the initial members.
+    pub fn complete_membership(&self) -> Option<Arc<RaftMembership>> {
+        Some(self.membership())
+            .filter(|membership| membership.version > 0 || self.transport.has_all_initial_members)
     }
 
-    /// Follows the list of members.
-    pub(crate) fn watch_members(&self) -> watch::Receiver<Arc<Membership>> {
-        self.net.lists.subscribe()
+    /// Watches the membership.
+    pub(crate) fn watch_membership(&self) -> watch::Receiver<Arc<RaftMembership>> {
+        self.transport.membership_watch.subscribe()
     }
 
     /// The members in the configuration file.
-    pub fn configured_members(&self) -> &[Member] {
-        &self.net.configured
+    pub fn configured_members(&self) -> &[RaftPeer] {
+        &self.transport.configured_members
     }
 
     /// The other members.
-    pub fn peers(&self) -> Vec<Member> {
-        let members = self.members();
-        members
+    pub fn peers(&self) -> Vec<RaftPeer> {
+        let membership = self.membership();
+        membership
             .iter()
-            .filter(|one| one.node != self.origin.node)
-            .map(Member::from)
+            .filter(|member| member.node != self.origin.node)
+            .map(RaftPeer::from)
             .collect()
     }
 
     /// The names and addresses of the other members.
-    pub fn others(&self) -> Vec<(NodeId, SocketAddr)> {
+    pub fn peer_addresses(&self) -> Vec<(NodeId, SocketAddr)> {
         self.peers()
             .into_iter()
             .map(|peer| (peer.node, peer.address))
             .collect()
     }
 
-    /// Raft's number for this member.
+    /// This member's Raft id.
     pub(crate) fn id(&self) -> u64 {
-        self.net.me
+        self.transport.own_id
     }
 
-    /// Takes note of another controller's list.
-    pub(crate) fn hear_of(&self, list: &Membership) {
+    /// Adopts a membership that another controller has gossiped, if it is newer.
+    pub(crate) fn on_gossiped_membership(&self, membership: &RaftMembership) {
         // A site's only member cannot miss a change. It has lost its disk and begun another history, which
         // must not mix with the site's.
-        let is_alone = |own: Arc<Membership>| {
-            own.version == 0 && own.members.len() == 1 && own.life == list.life
+        let is_alone = |own_membership: Arc<RaftMembership>| {
+            own_membership.version == 0
+                && own_membership.members.len() == 1
+                && own_membership.life == membership.life
         };
-        if list.version > 0 && self.whole_members().is_some_and(is_alone) {
+        if membership.version > 0 && self.complete_membership().is_some_and(is_alone) {
             return ::log::error!(
                 "this controller runs alone, but its site has more; stop it, list them in members, and start it with an empty data directory"
             );
         }
-        self.net.learn(list);
+        self.transport.update_membership(membership);
     }
 
-    /// The other members that this one cannot reach, and for how long.
-    pub fn away(&self) -> Vec<(NodeId, Duration)> {
-        self.net.away()
+    /// The peers that this member cannot reach, and for how long.
+    pub fn unreachable_peers(&self) -> Vec<(NodeId, Duration)> {
+        self.transport.unreachable_peers()
     }
-    /// Waits for Raft's connection to a peer, without a limit. `None` if it is no member. Cancellation-safe.
+    /// Waits for Raft's connection to a peer, without a timeout. `None` if it is no member. Cancellation-safe.
     ///
-    /// Regular questions share it, because the handshakes around a pause would cost more than catching up.
-    pub async fn connection_to(&self, node: &NodeId) -> Option<quic::Connection> {
-        let mut connections = self.net.connection(node)?;
+    /// Periodic requests share this connection, because the handshakes around a process pause would cost more than
+    /// catching up.
+    pub async fn connection_to(&self, node: &NodeId) -> Option<quic::PeerConnection> {
+        let mut connections = self.transport.watch_connection(node)?;
         let connected = connections.wait_for(Option::is_some).await.ok()?;
         connected.clone()
     }
     /// Whether a node is another member of this group.
     pub(crate) fn is_peer(&self, node: &NodeId) -> bool {
-        self.net.id_of(node).is_some()
+        self.transport.id_of(node).is_some()
     }
-    /// This process, as the state identifies it.
-    pub fn origin(&self) -> &Origin {
+    /// This process's node and incarnation: the `origin` of the batches that it proposes.
+    pub fn origin(&self) -> &ControllerIncarnation {
         &self.origin
     }
-    pub fn clock(&self) -> &Clock {
+    pub fn clock(&self) -> &HybridClock {
         &self.clock
     }
 }
@@ -521,32 +564,32 @@ impl Raft {
 /// Marks the data directory as this node's. Refuses a directory of another cluster, site or node,
 /// or of a newer version, and leaves it untouched. `Raft::start` does the same; call this to write
 /// into the directory before.
-pub fn claim_data_dir(options: &Options) -> anyhow::Result<()> {
+pub fn claim_data_dir(options: &RaftOptions) -> anyhow::Result<()> {
     marker::claim(options)
 }
 
 /// Ends the process, because its storage can no longer be trusted or one of its threads has
 /// stopped.
-fn fatal(what: &str, error: &anyhow::Error) -> ! {
-    ::log::error!(what, error = format!("{error:#}"); "storage or state failed, the process ends");
+fn abort_process(operation: &str, error: &anyhow::Error) -> ! {
+    ::log::error!(what = operation, error = format!("{error:#}"); "storage or state failed, the process ends");
     ::log::logger().flush();
     std::process::abort()
 }
 
 /// The driver behind the handle. The code that accepts connections passes it the Raft streams.
 #[derive(Debug)]
-pub struct Driver {
-    me: u64,
-    /// The life of the cluster that this member's terms belong to.
+pub struct RaftDriver {
+    own_id: u64,
+    /// The site life that this member's terms belong to.
     life: u64,
-    inbox: Arc<Inbox>,
-    net: Arc<Net>,
+    inbox: Arc<RaftInbox>,
+    transport: Arc<RaftTransport>,
     tasks: TaskTracker,
-    end: CancellationToken,
+    shutdown_token: CancellationToken,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
-impl Driver {
+impl RaftDriver {
     /// Reads a peer's Raft stream until it ends or this node stops. Do not call it for other
     /// streams.
     ///
@@ -555,31 +598,34 @@ impl Driver {
     pub async fn on_stream(
         &self,
         peer: NodeId,
-        open: Open,
-        mut stream: quic::Receiver,
+        stream_kind: StreamKind,
+        mut stream: quic::StreamReceiver,
     ) -> Option<wire::Error> {
-        let Some(id) = self.net.id_of(&peer) else {
+        let Some(peer_id) = self.transport.id_of(&peer) else {
             ::log::warn!(peer:%; "refused a raft stream: the controller is not a member of this group");
             return None;
         };
         let read = async {
-            match open {
-                Open::RaftUrgent | Open::RaftBulk => {
-                    self.read_messages(&peer, id, open, &mut stream).await
+            match stream_kind {
+                StreamKind::RaftUrgent | StreamKind::RaftBulk => {
+                    self.read_messages(&peer, peer_id, stream_kind, &mut stream)
+                        .await
                 }
-                Open::Propose => self.read_proposals(&peer, &mut stream).await,
-                _ => anyhow::bail!("not a raft stream: {open:?}"),
+                StreamKind::Propose => self.read_proposals(&peer, &mut stream).await,
+                _ => anyhow::bail!("not a raft stream: {stream_kind:?}"),
             }
         };
-        let mut lists = self.net.lists.subscribe();
-        let ended = tokio::select! {
-        ended = self.end.run_until_cancelled(read) => ended,
-        _ = lists.wait_for(|list| list.by_id(id).is_none()) => None,
+        let mut membership_watch = self.transport.membership_watch.subscribe();
+        let outcome = tokio::select! {
+        outcome = self.shutdown_token.run_until_cancelled(read) => outcome,
+        _ = membership_watch.wait_for(|membership| membership.by_id(peer_id).is_none()) => None,
         };
         quic::stop(&mut stream);
-        let Some(Err(error)) = ended else { return None };
+        let Some(Err(error)) = outcome else {
+            return None;
+        };
         match error.downcast::<wire::Error>() {
-            Ok(error) if error.is_lost() => None,
+            Ok(error) if error.is_disconnect() => None,
             Ok(error) => Some(error),
             Err(error) => {
                 ::log::warn!(peer:%, reason = format!("{error:#}"); "closed an invalid raft stream");
@@ -591,25 +637,25 @@ impl Driver {
     async fn read_messages(
         &self,
         peer: &NodeId,
-        id: u64,
-        open: Open,
-        stream: &mut quic::Receiver,
+        peer_id: u64,
+        stream_kind: StreamKind,
+        stream: &mut quic::StreamReceiver,
     ) -> anyhow::Result<()> {
-        let mut reported = false;
-        while let Some(RaftBatch(mut messages)) = stream.next().await? {
-            if let Some(other) = message::strike_other_lives(&mut messages, self.life)
-                && !std::mem::replace(&mut reported, true)
+        let mut has_warned = false;
+        while let Some(RaftMessageBatch(mut messages)) = stream.next().await? {
+            if let Some(other_life) = message::drop_other_life_messages(&mut messages, self.life)
+                && !std::mem::replace(&mut has_warned, true)
             {
-                let (life, its) = (self.life.max(1), other.max(1));
-                ::log::error!(message_id = events::OTHER_LIFE, peer:%, life, its; "ignoring a peer from another life of this cluster");
+                let (life, peer_life) = (self.life.max(1), other_life.max(1));
+                ::log::error!(message_id = events::OTHER_LIFE, peer:%, life, its = peer_life; "ignoring a peer from another life of this cluster");
             }
             let checked = messages
                 .into_iter()
-                .map(|message| message::from_wire(message, id, self.me));
+                .map(|message| message::from_wire(message, peer_id, self.own_id));
             let messages = checked.collect::<Result<Vec<_>, _>>()?;
-            match open {
-                Open::RaftUrgent => self.inbox.urgent(messages),
-                _ => self.inbox.bulk(messages).await,
+            match stream_kind {
+                StreamKind::RaftUrgent => self.inbox.push_urgent(messages),
+                _ => self.inbox.push_appends(messages).await,
             }
         }
         Ok(())
@@ -620,10 +666,10 @@ impl Driver {
     async fn read_proposals(
         &self,
         peer: &NodeId,
-        stream: &mut quic::Receiver,
+        stream: &mut quic::StreamReceiver,
     ) -> anyhow::Result<()> {
-        while let Some(Proposal(bytes)) = stream.next().await? {
-            let decoded = wire::decode::<Batch>(&bytes);
+        while let Some(ForwardedProposal(bytes)) = stream.next().await? {
+            let decoded = wire::decode::<CommandBatch>(&bytes);
             let (batch, length) =
                 decoded.map_err(|error| anyhow::anyhow!("a proposal does not decode: {error}"))?;
             ensure!(length == bytes.len(), "a proposal has trailing bytes");
@@ -632,13 +678,14 @@ impl Driver {
                 "a proposal on behalf of {}",
                 batch.origin.node
             );
-            let mut lists = batch.commands.iter().filter_map(Command::new_members);
-            if let Some(list) = lists.next() {
+            let mut new_memberships = batch.commands.iter().filter_map(Command::new_members);
+            if let Some(membership) = new_memberships.next() {
                 ensure!(
-                    lists.next().is_none(),
+                    new_memberships.next().is_none(),
                     "a proposal changes the members twice"
                 );
-                self.inbox.propose_change(bytes.into(), list.clone());
+                self.inbox
+                    .propose_conf_change(bytes.into(), membership.clone());
             } else if !self.inbox.propose(bytes.into()) {
                 ::log::debug!(peer:%; "dropped a proposal: too many are waiting");
             }
@@ -646,10 +693,9 @@ impl Driver {
         Ok(())
     }
 
-    /// Stops the driver: waiting callers get `Unavailable`, log and state become durable, and the
-    /// threads end.
+    /// Stops the driver: waiting callers get `Unavailable`, log and state are flushed, and the threads end.
     pub async fn shutdown(&self) {
-        self.end.cancel();
+        self.shutdown_token.cancel();
         self.tasks.close();
         self.tasks.wait().await;
         self.inbox.shutdown();

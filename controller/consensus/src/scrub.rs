@@ -1,33 +1,33 @@
 //! A controller's part of the background scrub (`common/scrub`): texts, rows and the audit trail.
 //!
-//! It only reads. A failed read starts the same mending as one for a request.
+//! It only reads. A failed read starts the same repair as one for a request.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use izar_admin_types::storage::Damage;
+use izar_admin_types::storage::DamageReport;
 use izar_common::blob;
-use izar_common::scrub::{Report, Settings};
+use izar_common::scrub::{ScrubReport, ScrubSettings};
 use izar_common::tasks::spawn_blocking;
-use izar_disk::{Reader, Segment};
+use izar_disk::{AuditSegment, StoreReader};
 use izar_state::audit;
 
 use crate::raft::Raft;
-use crate::{mend, texts};
+use crate::{text_repair, texts};
 
 /// Texts that are read between two pauses.
-const TEXTS_AT_ONCE: usize = 64;
+const SCRUB_BATCH_TEXTS: usize = 64;
 /// The same for rows and their index entries.
-const ROWS_AT_ONCE: usize = 2000;
+const SCRUB_BATCH_ROWS: usize = 2000;
 
 /// Scrubs everything but the model files once, and returns the errors. Cancellation-safe.
-pub async fn pass(raft: Raft, settings: Settings) -> Vec<String> {
-    let mut errors = settings.pass(raft.on_disk().sealed()).await;
+pub async fn run_pass(raft: Raft, settings: ScrubSettings) -> Vec<String> {
+    let mut errors = settings.run_pass(raft.disk_reader().sealed_store()).await;
     let results = [
-        read_texts(&raft, settings).await,
-        read_rows(&raft, settings).await,
-        read_trail(raft.on_disk()).await,
+        scrub_texts(&raft, settings).await,
+        scrub_rows(&raft, settings).await,
+        scrub_audit_trail(raft.disk_reader()).await,
     ];
     errors.extend(
         results
@@ -38,32 +38,44 @@ pub async fn pass(raft: Raft, settings: Settings) -> Vec<String> {
     errors
 }
 
-/// Collects what the scrub and all other reads have found.
-pub async fn damage(raft: Raft, data_dir: PathBuf, models: blob::Store) -> anyhow::Result<Damage> {
+/// Collects the damage that the scrub and all other reads have found.
+pub async fn collect_damage(
+    raft: Raft,
+    data_dir: PathBuf,
+    models: blob::BlobStore,
+) -> anyhow::Result<DamageReport> {
     let collect = move || {
-        let disk = raft.on_disk();
+        let reader = raft.disk_reader();
         let mut files = raft.texts().damaged_files();
-        for dir in [data_dir.as_path(), models.dir(), disk.sealed().dir()] {
-            files.extend(blob::damaged_in(dir).with_context(|| format!("list {}", dir.display()))?);
+        for dir in [
+            data_dir.as_path(),
+            models.dir(),
+            reader.sealed_store().dir(),
+        ] {
+            files.extend(
+                blob::list_damaged(dir).with_context(|| format!("list {}", dir.display()))?,
+            );
         }
-        Ok(Damage {
-            scrub: Report::read(&data_dir).unwrap_or_default(),
+        Ok(DamageReport {
+            scrub: ScrubReport::read(&data_dir).unwrap_or_default(),
             files,
-            missing_texts: mend::missing_counts(&raft).values().sum::<u64>() as usize,
-            missing_segments: disk.missing()?.len(),
+            missing_texts: text_repair::missing_text_counts(&raft)
+                .values()
+                .sum::<u64>() as usize,
+            missing_segments: reader.missing_segments()?.len(),
         })
     };
     spawn_blocking(collect).await?
 }
 
-/// Reads every text. Returns the last error that mending does not deal with.
-async fn read_texts(raft: &Raft, settings: Settings) -> anyhow::Result<()> {
+/// Reads every text. Returns the last error that the text repair does not deal with.
+async fn scrub_texts(raft: &Raft, settings: ScrubSettings) -> anyhow::Result<()> {
     let mut after = None;
     let mut result = Ok(());
     loop {
         let texts = raft.texts().clone();
         let read = move || {
-            let ids = texts.ids(after, TEXTS_AT_ONCE)?;
+            let ids = texts.list_ids(after, SCRUB_BATCH_TEXTS)?;
             let size = |id: &_| anyhow::Ok(texts.read(*id)?.map_or(0, |sealed| sealed.len()));
             anyhow::Ok((
                 ids.last().copied(),
@@ -78,44 +90,47 @@ async fn read_texts(raft: &Raft, settings: Settings) -> anyhow::Result<()> {
         for read in reads {
             match read {
                 Ok(size) => bytes += size as u64,
-                Err(error) if error.downcast_ref().is_some_and(texts::is_damage) => {}
+                Err(error) if error.downcast_ref().is_some_and(texts::is_corruption) => {}
                 Err(error) => result = Err(error),
             }
         }
-        tokio::time::sleep(settings.time_for(bytes)).await;
+        tokio::time::sleep(settings.throttle_delay(bytes)).await;
     }
 }
 
 /// Checks the rows, most of which no start reads.
-async fn read_rows(raft: &Raft, settings: Settings) -> anyhow::Result<()> {
+async fn scrub_rows(raft: &Raft, settings: ScrubSettings) -> anyhow::Result<()> {
     let mut after = Vec::new();
     loop {
-        let disk = raft.on_disk();
-        let check = move || disk.snapshot()?.check(&after, ROWS_AT_ONCE);
+        let reader = raft.disk_reader();
+        let check = move || reader.row_snapshot()?.verify_page(&after, SCRUB_BATCH_ROWS);
         let Some((last, bytes)) = spawn_blocking(check).await?? else {
             return Ok(());
         };
         after = last;
-        tokio::time::sleep(settings.time_for(bytes)).await;
+        tokio::time::sleep(settings.throttle_delay(bytes)).await;
     }
 }
 
-/// Has lost segments fetched again, and checks the open one.
-async fn read_trail(disk: Reader) -> anyhow::Result<()> {
-    let listed = disk.clone();
-    for sealed in spawn_blocking(move || listed.missing()).await?? {
-        disk.sealed().verify(sealed.hash, Duration::MAX).await?;
+/// Triggers a fetch of lost audit segments, and checks the open one.
+async fn scrub_audit_trail(reader: StoreReader) -> anyhow::Result<()> {
+    let listing_reader = reader.clone();
+    for sealed in spawn_blocking(move || listing_reader.missing_segments()).await?? {
+        reader
+            .sealed_store()
+            .verify(sealed.hash, Duration::MAX)
+            .await?;
     }
     let check_open = move || {
-        let cut = disk.trail()?;
-        if let Some(open @ Segment::Open { path, bytes, .. }) = cut.segments.last() {
+        let trail = reader.audit_trail()?;
+        if let Some(open @ AuditSegment::Open { path, bytes, .. }) = trail.segments.last() {
             let frames = open.read()?;
             ensure!(
                 frames.len() as u64 == *bytes,
                 "{} is cut off",
                 path.display()
             );
-            audit::ends(&frames).with_context(|| path.display().to_string())?;
+            audit::first_and_last_location(&frames).with_context(|| path.display().to_string())?;
         }
         Ok(())
     };

@@ -1,9 +1,9 @@
-//! Reads one commit of the database, and checks what it reads.
+//! Reads one commit of the database, and verifies what it reads.
 //!
-//! redb verifies its pages only in a pass over the whole file. So every entry vouches for its own key:
-//! a row contains its id, and an index entry ends with a checksum. A search that a damaged key has
-//! misled ends beside that key, or between keys that do not enclose the wanted one. Therefore each
-//! search checks the entries on both sides before it reports that something is absent.
+//! redb verifies its pages only in a pass over the whole file. So every entry proves its own key: a row contains its
+//! id, and an index entry ends with a checksum. A lookup that a damaged key has misled ends beside that key, or between
+//! keys that do not enclose the target. Therefore each lookup checks the entries on both sides before it reports that
+//! something is absent.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,50 +16,53 @@ use std::time::Instant;
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
 use izar_common::wire;
-use izar_tables::{Commit, Direction, Entries, Entry, Key, Span, is_derived};
+use izar_tables::{
+    CommitReader, KeyRange, ScanDirection, TableEntry, TableEntryIter, TableKey, is_index_key,
+};
 use redb::{
     AccessGuard, Cursor, Database, ReadOnlyTable, ReadTransaction, ReadableTable, TableDefinition,
 };
 
-pub const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
+pub const ROWS_TABLE: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
 /// All indexes. Version 0.1.0 ignores this table.
-pub const DERIVED: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("derived");
+pub const SECONDARY_INDEX_TABLE: TableDefinition<'_, &[u8], &[u8]> =
+    TableDefinition::new("derived");
 
-/// Gaps that are remembered: a few for each busy project.
-const GAP_LIMIT: usize = 4096;
+/// Key gaps that are cached: a few for each busy project.
+const MAX_CACHED_KEY_GAPS: usize = 4096;
 
-type Raw = &'static [u8];
+type RawBytes = &'static [u8];
 
-/// The open database.
+/// The open database, which the store and all its readers share.
 #[derive(Debug)]
-pub struct Source {
+pub struct StateDatabase {
     pub database: Database,
     pub path: PathBuf,
     /// Computes a row's key from its value.
-    pub key_of: fn(&[u8]) -> Result<Vec<u8>>,
+    pub row_key_of: fn(&[u8]) -> Result<Vec<u8>>,
     /// Why the state could not read something that it needed.
-    pub failure: OnceLock<String>,
+    pub read_failure: OnceLock<String>,
     /// When each commit that is being read was opened, oldest first.
-    pub readers: Mutex<Vec<(Instant, Weak<Disk>)>>,
+    pub open_commits: Mutex<Vec<(Instant, Weak<VerifyingCommitReader>)>>,
 }
 
-/// One commit.
-pub struct Disk {
-    rows: ReadOnlyTable<Raw, Raw>,
-    derived: ReadOnlyTable<Raw, Raw>,
-    /// Pairs of keys with nothing between them. Ids grow with time, so most searches for a new one end
+/// A read transaction on one commit, which verifies every entry that it returns.
+pub struct VerifyingCommitReader {
+    rows: ReadOnlyTable<RawBytes, RawBytes>,
+    indexes: ReadOnlyTable<RawBytes, RawBytes>,
+    /// A negative cache: pairs of keys with nothing between them. Ids grow with time, so most lookups of a new one end
     /// in a gap that is known.
-    gaps: Mutex<BTreeMap<Bytes, Bytes>>,
-    source: Arc<Source>,
+    key_gaps: Mutex<BTreeMap<Bytes, Bytes>>,
+    state_db: Arc<StateDatabase>,
 }
 
-/// The entries of a span. It ends after an error.
-pub struct Scan<'a> {
-    disk: &'a Disk,
-    span: Span,
-    direction: Direction,
-    /// With the key that it has passed last.
-    cursor: Option<(Cursor<'a, Raw, Raw>, Bytes)>,
+/// An iterator over the entries of a key range. It ends after an error.
+pub struct VerifyingRangeScan<'a> {
+    commit: &'a VerifyingCommitReader,
+    range: KeyRange,
+    direction: ScanDirection,
+    /// The cursor, and the last key that it has passed.
+    cursor: Option<(Cursor<'a, RawBytes, RawBytes>, Bytes)>,
     has_ended: bool,
 }
 
@@ -69,193 +72,209 @@ pub fn with_checksum(key: &[u8], value: &[u8]) -> Vec<u8> {
 }
 
 /// The reverse of [`with_checksum`]; `None` if the key or the value has changed.
-pub fn verified<'a>(key: &[u8], stored: &'a [u8]) -> Option<&'a [u8]> {
-    let (value, sum) = stored.split_last_chunk()?;
-    (checksum(key, value) == *sum).then_some(value)
+pub fn strip_checksum<'a>(key: &[u8], stored: &'a [u8]) -> Option<&'a [u8]> {
+    let (value, stored_checksum) = stored.split_last_chunk()?;
+    (checksum(key, value) == *stored_checksum).then_some(value)
 }
 
 fn checksum(key: &[u8], value: &[u8]) -> [u8; 4] {
     (wire::checksum(key) ^ !wire::checksum(value).rotate_left(1)).to_be_bytes()
 }
 
-impl Source {
+impl StateDatabase {
     /// Since when the oldest commit is being read.
-    pub fn oldest_reader(&self) -> Option<Instant> {
-        self.readers().first().map(|(since, _)| *since)
+    pub fn oldest_read_since(&self) -> Option<Instant> {
+        self.open_commits().first().map(|(since, _)| *since)
     }
 
-    fn readers(&self) -> MutexGuard<'_, Vec<(Instant, Weak<Disk>)>> {
-        let mut readers = self.readers.lock().expect("no panic while it is held");
-        readers.retain(|(_, disk)| disk.strong_count() > 0);
-        readers
+    fn open_commits(&self) -> MutexGuard<'_, Vec<(Instant, Weak<VerifyingCommitReader>)>> {
+        let mut open_commits = self.open_commits.lock().expect("no panic while it is held");
+        open_commits.retain(|(_, commit)| commit.strong_count() > 0);
+        open_commits
     }
 }
 
-impl Disk {
-    pub fn new(source: Arc<Source>, transaction: &ReadTransaction) -> Result<Arc<Self>> {
-        let disk = Arc::new(Self {
-            rows: transaction.open_table(ROWS)?,
-            derived: transaction.open_table(DERIVED)?,
-            gaps: Mutex::default(),
-            source,
+impl VerifyingCommitReader {
+    pub fn new(state_db: Arc<StateDatabase>, transaction: &ReadTransaction) -> Result<Arc<Self>> {
+        let commit = Arc::new(Self {
+            rows: transaction.open_table(ROWS_TABLE)?,
+            indexes: transaction.open_table(SECONDARY_INDEX_TABLE)?,
+            key_gaps: Mutex::default(),
+            state_db,
         });
-        let reader = (Instant::now(), Arc::downgrade(&disk));
-        disk.source.readers().push(reader);
-        Ok(disk)
+        let reader = (Instant::now(), Arc::downgrade(&commit));
+        commit.state_db.open_commits().push(reader);
+        Ok(commit)
     }
 
-    pub fn get(&self, key: &Key) -> Result<Option<Bytes>> {
-        let span = Span {
+    pub fn get(&self, key: &TableKey) -> Result<Option<Bytes>> {
+        let range = KeyRange {
             start: key.0.clone(),
             end: [&key.0[..], &[0]].concat(),
         };
-        let found = self.scan(span, Direction::Up).next().transpose()?;
+        let found = self
+            .scan(range, ScanDirection::Ascending)
+            .next()
+            .transpose()?;
         Ok(found.map(|entry| entry.value))
     }
 
-    pub fn scan(&self, span: Span, direction: Direction) -> Scan<'_> {
-        Scan {
-            has_ended: span.is_empty() || self.is_in_gap(&span),
-            disk: self,
-            span,
+    pub fn scan(&self, range: KeyRange, direction: ScanDirection) -> VerifyingRangeScan<'_> {
+        VerifyingRangeScan {
+            has_ended: range.is_empty() || self.is_in_gap(&range),
+            commit: self,
+            range,
             direction,
             cursor: None,
         }
     }
 
     /// What every error of a read begins with.
-    pub fn unreadable(&self) -> String {
-        let path = self.source.path.display();
+    pub fn damage_message(&self) -> String {
+        let path = self.state_db.path.display();
         format!("{path} is damaged or unreadable; see docs/damage.md")
     }
 
     /// Panics on an error, and makes the store refuse all further writes.
-    fn or_stop<T>(&self, read: Result<T>) -> T {
+    fn unwrap_or_poison<T>(&self, read: Result<T>) -> T {
         read.unwrap_or_else(|error| {
-            let failure = self.source.failure.get_or_init(|| format!("{error:#}"));
+            let failure = self
+                .state_db
+                .read_failure
+                .get_or_init(|| format!("{error:#}"));
             panic!("{failure}")
         })
     }
 
-    fn gaps(&self) -> MutexGuard<'_, BTreeMap<Bytes, Bytes>> {
-        self.gaps.lock().expect("no panic while it is held")
+    fn key_gaps(&self) -> MutexGuard<'_, BTreeMap<Bytes, Bytes>> {
+        self.key_gaps.lock().expect("no panic while it is held")
     }
 
-    fn is_in_gap(&self, span: &Span) -> bool {
-        let below = (Bound::Unbounded, Bound::Excluded(&span.start[..]));
-        let gaps = self.gaps();
+    fn is_in_gap(&self, range: &KeyRange) -> bool {
+        let below = (Bound::Unbounded, Bound::Excluded(&range.start[..]));
+        let gaps = self.key_gaps();
         let nearest = gaps.range::<[u8], _>(below).next_back();
-        nearest.is_some_and(|(_, high)| span.end[..] <= high[..])
+        nearest.is_some_and(|(_, high)| range.end[..] <= high[..])
     }
 
-    fn note_gap(&self, low: Bytes, high: Bytes) {
-        let mut gaps = self.gaps();
-        if gaps.len() >= GAP_LIMIT {
+    fn cache_gap(&self, low: Bytes, high: Bytes) {
+        let mut gaps = self.key_gaps();
+        if gaps.len() >= MAX_CACHED_KEY_GAPS {
             gaps.clear();
         }
         gaps.insert(low, high);
     }
 
-    fn check(
+    fn verify_entry(
         &self,
-        found: Option<(AccessGuard<'_, Raw>, AccessGuard<'_, Raw>)>,
-    ) -> Result<Option<Entry>> {
+        found: Option<(AccessGuard<'_, RawBytes>, AccessGuard<'_, RawBytes>)>,
+    ) -> Result<Option<TableEntry>> {
         let Some((key, value)) = found else {
             return Ok(None);
         };
         let (key, mut value) = (key.value(), value.value());
-        if is_derived(key) {
-            value = verified(key, value).context("an index entry has changed")?;
+        if is_index_key(key) {
+            value = strip_checksum(key, value).context("an index entry has changed")?;
         } else {
-            ensure!((self.source.key_of)(value)? == key, "a key has changed");
+            ensure!(
+                (self.state_db.row_key_of)(value)? == key,
+                "a key has changed"
+            );
         }
-        Ok(Some(Entry {
+        Ok(Some(TableEntry {
             key: Bytes::copy_from_slice(key),
             value: Bytes::copy_from_slice(value),
         }))
     }
 }
 
-impl Commit for Disk {
-    fn value(&self, key: &Key) -> Option<Bytes> {
-        self.or_stop(self.get(key))
+impl CommitReader for VerifyingCommitReader {
+    fn value(&self, key: &TableKey) -> Option<Bytes> {
+        self.unwrap_or_poison(self.get(key))
     }
 
-    fn entries(&self, span: Span, direction: Direction) -> Entries<'_> {
-        Box::new(self.scan(span, direction).map(|read| self.or_stop(read)))
+    fn entries(&self, range: KeyRange, direction: ScanDirection) -> TableEntryIter<'_> {
+        Box::new(
+            self.scan(range, direction)
+                .map(|read| self.unwrap_or_poison(read)),
+        )
     }
 }
 
-impl fmt::Debug for Disk {
+impl fmt::Debug for VerifyingCommitReader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.source.path.display())
+        write!(f, "{}", self.state_db.path.display())
     }
 }
 
-impl Scan<'_> {
-    fn read(&mut self) -> Result<Option<Entry>> {
-        let Some((cursor, last)) = &mut self.cursor else {
+impl VerifyingRangeScan<'_> {
+    fn read_next(&mut self) -> Result<Option<TableEntry>> {
+        let Some((cursor, last_key)) = &mut self.cursor else {
             return self.seek();
         };
-        let found = self.disk.check(match self.direction {
-            Direction::Up => cursor.next()?,
-            Direction::Down => cursor.prev()?,
+        let found = self.commit.verify_entry(match self.direction {
+            ScanDirection::Ascending => cursor.next()?,
+            ScanDirection::Descending => cursor.prev()?,
         })?;
-        if let Some(Entry { key, .. }) = &found {
-            ensure!(self.direction.precedes(last, key), "keys are out of order");
-            *last = key.clone();
+        if let Some(TableEntry { key, .. }) = &found {
+            ensure!(
+                self.direction.precedes(last_key, key),
+                "keys are out of order"
+            );
+            *last_key = key.clone();
         }
-        Ok(found.filter(|entry| self.span.contains(&entry.key)))
+        Ok(found.filter(|entry| self.range.contains(&entry.key)))
     }
 
     /// Finds the first entry.
-    fn seek(&mut self) -> Result<Option<Entry>> {
-        let disk = self.disk;
-        let (table, whole) = match is_derived(&self.span.start) {
-            true => (&disk.derived, Span::indexes()),
-            false => (&disk.rows, Span::rows()),
+    fn seek(&mut self) -> Result<Option<TableEntry>> {
+        let commit = self.commit;
+        let (table, table_range) = match is_index_key(&self.range.start) {
+            true => (&commit.indexes, KeyRange::indexes()),
+            false => (&commit.rows, KeyRange::rows()),
         };
-        let wanted = match self.direction {
-            Direction::Up => &self.span.start[..],
-            Direction::Down => &self.span.end[..],
+        let target = match self.direction {
+            ScanDirection::Ascending => &self.range.start[..],
+            ScanDirection::Descending => &self.range.end[..],
         };
-        let mut cursor = table.lower_bound(Bound::Included(wanted))?;
+        let mut cursor = table.lower_bound(Bound::Included(target))?;
         let (below, above) = match self.direction {
-            Direction::Up => (cursor.peek_prev()?, cursor.next()?),
-            Direction::Down => {
+            ScanDirection::Ascending => (cursor.peek_prev()?, cursor.next()?),
+            ScanDirection::Descending => {
                 let above = cursor.peek_next()?;
                 (cursor.prev()?, above)
             }
         };
-        let (below, above) = (disk.check(below)?, disk.check(above)?);
-        let is_enclosed = below.as_ref().is_none_or(|entry| &entry.key[..] < wanted)
-            && above.as_ref().is_none_or(|entry| wanted <= &entry.key[..]);
+        let (below, above) = (commit.verify_entry(below)?, commit.verify_entry(above)?);
+        let is_enclosed = below.as_ref().is_none_or(|entry| &entry.key[..] < target)
+            && above.as_ref().is_none_or(|entry| target <= &entry.key[..]);
         ensure!(is_enclosed, "keys are out of order");
 
         let mut neighbours = below.iter().chain(&above);
-        if let Some(first) = neighbours.find(|entry| self.span.contains(&entry.key)) {
+        if let Some(first) = neighbours.find(|entry| self.range.contains(&entry.key)) {
             self.cursor = Some((cursor, first.key.clone()));
             return Ok(Some(first.clone()));
         }
-        disk.note_gap(
-            below.map_or(whole.start.into(), |entry| entry.key),
-            above.map_or(whole.end.into(), |entry| entry.key),
+        commit.cache_gap(
+            below.map_or(table_range.start.into(), |entry| entry.key),
+            above.map_or(table_range.end.into(), |entry| entry.key),
         );
         Ok(None)
     }
 }
 
-impl Iterator for Scan<'_> {
-    type Item = Result<Entry>;
+impl Iterator for VerifyingRangeScan<'_> {
+    type Item = Result<TableEntry>;
 
-    fn next(&mut self) -> Option<Result<Entry>> {
+    fn next(&mut self) -> Option<Result<TableEntry>> {
         if self.has_ended {
             return None;
         }
         // redb panics on some damaged pages.
-        let read = catch_unwind(AssertUnwindSafe(|| self.read()))
+        let read = catch_unwind(AssertUnwindSafe(|| self.read_next()))
             .unwrap_or_else(|_| Err(anyhow!("a page is malformed")));
         self.has_ended = !matches!(read, Ok(Some(_)));
-        read.with_context(|| self.disk.unreadable()).transpose()
+        read.with_context(|| self.commit.damage_message())
+            .transpose()
     }
 }

@@ -11,27 +11,27 @@ use std::path::Path;
 use anyhow::{Context, anyhow};
 use redb::{Database, DatabaseError, StorageError};
 
-const DAMAGED: &str = "it is damaged; see docs/damage.md";
+const DAMAGED_DATABASE_MESSAGE: &str = "it is damaged; see docs/damage.md";
 
 /// Opens or creates a database. Reads all of it.
 pub fn open(path: &Path, cache_bytes: usize) -> anyhow::Result<Database> {
-    open_checking(path, cache_bytes, u64::MAX)
+    open_with_check_limit(path, cache_bytes, u64::MAX)
 }
 
-/// Like [`open`], but does not read a file that is larger than `checked_bytes`.
-pub(super) fn open_checking(
+/// Like [`open`], but does not read a file that is larger than `max_checked_bytes`.
+pub(super) fn open_with_check_limit(
     path: &Path,
     cache_bytes: usize,
-    checked_bytes: u64,
+    max_checked_bytes: u64,
 ) -> anyhow::Result<Database> {
-    guarded(|| {
+    catch_redb_panic(|| {
         let is_checked = path
             .metadata()
-            .is_ok_and(|file| file.len() <= checked_bytes);
+            .is_ok_and(|file| file.len() <= max_checked_bytes);
         let mut database = Database::builder()
             .set_cache_size(cache_bytes)
             .create(path)?;
-        if is_checked && !check(&mut database)? {
+        if is_checked && !check_integrity(&mut database)? {
             log::info!(path:% = path.display(); "the database has repaired itself");
         }
         Ok(database)
@@ -50,13 +50,13 @@ pub fn remove_unfinished(path: &Path) -> anyhow::Result<()> {
 }
 
 /// Verifies every page. Returns false if redb had to repair something.
-pub(super) fn check(database: &mut Database) -> anyhow::Result<bool> {
-    database.check_integrity().context(DAMAGED)
+pub(super) fn check_integrity(database: &mut Database) -> anyhow::Result<bool> {
+    database.check_integrity().context(DAMAGED_DATABASE_MESSAGE)
 }
 
 /// Turns a panic into an error. redb panics on some damaged pages.
-pub(super) fn guarded<T>(read: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
-    catch_unwind(AssertUnwindSafe(read)).unwrap_or_else(|_| Err(anyhow!(DAMAGED)))
+pub(super) fn catch_redb_panic<T>(read: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
+    catch_unwind(AssertUnwindSafe(read)).unwrap_or_else(|_| Err(anyhow!(DAMAGED_DATABASE_MESSAGE)))
 }
 
 /// Begins a transaction after which a crash does not make redb read the whole file.
@@ -92,7 +92,7 @@ mod tests {
         let database = open(&path, 1 << 20).unwrap();
         let transaction = database.begin_write().unwrap();
         transaction
-            .open_table(super::super::ROWS)
+            .open_table(super::super::ROWS_TABLE)
             .unwrap()
             .insert(key, &b"row"[..])
             .unwrap();

@@ -1,5 +1,5 @@
-//! Builds the indexes and the sum of the rows, where they are missing or out of date: after an upgrade
-//! or a restore, or after version 0.1.0 has changed the rows.
+//! Builds the secondary indexes and the row digest, where they are missing or out of date: after an upgrade or a
+//! restore, or after version 0.1.0 has changed the rows.
 //!
 //! It changes no row. Each batch is one transaction that also records how far it got, so a start
 //! that is killed loses one batch.
@@ -10,44 +10,46 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use izar_common::service;
-use izar_state::State;
-use izar_tables::{Index, Key, Span, VERSION};
+use izar_state::ReplicatedState;
+use izar_tables::{INDEX_LAYOUT_VERSION, KeyRange, SecondaryIndex, TableKey};
 use redb::{Database, ReadableDatabase, ReadableTableMetadata, WriteTransaction};
 use serde::{Deserialize, Serialize};
 
-use super::commit::{DERIVED, ROWS, Source, verified, with_checksum};
-use super::sum::Sum;
-use super::{Snapshot, database};
+use super::commit::{
+    ROWS_TABLE, SECONDARY_INDEX_TABLE, StateDatabase, strip_checksum, with_checksum,
+};
+use super::row_digest::XorRowDigest;
+use super::{RowSnapshot, database};
 
-/// Rows in one transaction. Batches double from the first size to the last, which takes a few MiB.
-const FIRST_BATCH: u64 = if cfg!(test) { 8 } else { 500 };
-const LAST_BATCH: u64 = 20_000;
-const REPORT_EVERY: Duration = Duration::from_secs(5);
+/// Rows in one transaction. Batches double from the minimum to the maximum, which takes a few MiB.
+const MIN_REINDEX_BATCH_ROWS: u64 = if cfg!(test) { 8 } else { 500 };
+const MAX_REINDEX_BATCH_ROWS: u64 = 20_000;
+const REINDEX_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Says which rows the indexes belong to.
+/// Says which rows the secondary indexes belong to: their layout version, applied index and digest.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Stamp {
+pub(super) struct IndexVersionStamp {
     version: u32,
     applied: u64,
-    /// Of the rows that are indexed.
-    pub sum: Sum,
+    /// The digest of the rows that are indexed.
+    pub sum: XorRowDigest,
     /// While indexes are being built: the number of rows that are done, and the key to continue at.
     building: Option<(u64, Vec<u8>)>,
 }
 
-impl Stamp {
+impl IndexVersionStamp {
     /// The stamp of complete indexes.
-    pub fn new(applied: u64, sum: Sum) -> Self {
+    pub fn new(applied_index: u64, digest: XorRowDigest) -> Self {
         Self {
-            version: VERSION,
-            applied,
-            sum,
+            version: INDEX_LAYOUT_VERSION,
+            applied: applied_index,
+            sum: digest,
             building: None,
         }
     }
 
-    pub fn read(snapshot: &Snapshot) -> Result<Option<Self>> {
-        let json = snapshot.disk.get(&Index::Stamp.key())?;
+    pub fn read(snapshot: &RowSnapshot) -> Result<Option<Self>> {
+        let json = snapshot.commit.get(&SecondaryIndex::Stamp.key())?;
         Ok(json.and_then(|json| serde_json::from_slice(&json).ok()))
     }
 
@@ -57,9 +59,12 @@ impl Stamp {
         transaction: &WriteTransaction,
         changes: impl IntoIterator<Item = (Vec<u8>, Option<Vec<u8>>)>,
     ) -> Result<()> {
-        let mut table = transaction.open_table(DERIVED)?;
-        let own = (Index::Stamp.key().0, Some(serde_json::to_vec(self)?));
-        for (key, value) in changes.into_iter().chain([own]) {
+        let mut table = transaction.open_table(SECONDARY_INDEX_TABLE)?;
+        let stamp_entry = (
+            SecondaryIndex::Stamp.key().0,
+            Some(serde_json::to_vec(self)?),
+        );
+        for (key, value) in changes.into_iter().chain([stamp_entry]) {
             match value {
                 Some(value) => table.insert(&*key, &*with_checksum(&key, &value))?,
                 None => table.remove(&*key)?,
@@ -69,57 +74,70 @@ impl Stamp {
     }
 }
 
-/// Returns the stamp for the rows at `applied`. Discards indexes that belong to other rows.
-pub(super) fn prepare(database: &mut Database, applied: u64) -> Result<Stamp> {
-    if let Some(stamp) = stored(database)?
-        && (stamp.version, stamp.applied) == (VERSION, applied)
+/// Returns the stamp for the rows at `applied_index`. Discards indexes that belong to other rows.
+pub(super) fn prepare(database: &mut Database, applied_index: u64) -> Result<IndexVersionStamp> {
+    if let Some(stamp) = read_stored_stamp(database)?
+        && (stamp.version, stamp.applied) == (INDEX_LAYOUT_VERSION, applied_index)
     {
         return Ok(stamp);
     }
-    // There is no sum yet that would show a missing row.
+    // There is no digest yet that would show a missing row.
     check_with_progress(database)?;
-    let stamp = Stamp {
+    let stamp = IndexVersionStamp {
         building: Some((0, Vec::new())),
-        ..Stamp::new(applied, Sum::default())
+        ..IndexVersionStamp::new(applied_index, XorRowDigest::default())
     };
     let transaction = database::begin_write(database)?;
-    transaction.delete_table(DERIVED)?;
+    transaction.delete_table(SECONDARY_INDEX_TABLE)?;
     stamp.write(&transaction, [])?;
     transaction.commit()?;
     Ok(stamp)
 }
 
-/// Indexes the rows that `stamp` does not cover, and returns the sum of all rows.
-pub(super) fn complete(source: &Arc<Source>, state: &mut State, mut stamp: Stamp) -> Result<Sum> {
-    let rows = source.database.begin_read()?.open_table(ROWS)?.len()?;
-    if let Some((done @ 1.., _)) = stamp.building {
-        log::info!(done; "resuming an interrupted indexing");
+/// Indexes the rows that `stamp` does not cover, and returns the digest of all rows.
+pub(super) fn index_remaining_rows(
+    state_db: &Arc<StateDatabase>,
+    state: &mut ReplicatedState,
+    mut stamp: IndexVersionStamp,
+) -> Result<XorRowDigest> {
+    let total_rows = state_db
+        .database
+        .begin_read()?
+        .open_table(ROWS_TABLE)?
+        .len()?;
+    if let Some((indexed_rows @ 1.., _)) = stamp.building {
+        log::info!(done = indexed_rows; "resuming an interrupted indexing");
     }
     let mut report_at = Instant::now();
-    while let Some((done, from)) = stamp.building.take() {
-        if done > 0 && Instant::now() >= report_at {
-            report_at = Instant::now() + REPORT_EVERY;
-            log::info!(done, rows; "indexing the stored data");
-            service::progress(&format!("indexing the stored data: {done} of {rows} rows"));
+    while let Some((indexed_rows, resume_key)) = stamp.building.take() {
+        if indexed_rows > 0 && Instant::now() >= report_at {
+            report_at = Instant::now() + REINDEX_PROGRESS_INTERVAL;
+            log::info!(done = indexed_rows, rows = total_rows; "indexing the stored data");
+            service::report_progress(&format!(
+                "indexing the stored data: {indexed_rows} of {total_rows} rows"
+            ));
         }
 
-        let snapshot = Snapshot::newest(source)?;
-        let mut rest = snapshot.scan(Span::rows().from(Key(from)));
-        let batch = done.clamp(FIRST_BATCH, LAST_BATCH);
-        for row in rest.by_ref().take(batch as usize) {
+        let snapshot = RowSnapshot::latest(state_db)?;
+        let mut rest = snapshot.scan(KeyRange::rows().from(TableKey(resume_key)));
+        let batch_rows = indexed_rows.clamp(MIN_REINDEX_BATCH_ROWS, MAX_REINDEX_BATCH_ROWS);
+        for row in rest.by_ref().take(batch_rows as usize) {
             let row = row?;
             stamp.sum.toggle(&row.value);
-            if izar_state::is_bulk(&row.value)? {
-                state.load(&row.value)?;
+            if izar_state::is_bulk_row(&row.value)? {
+                state.load_row(&row.value)?;
             }
         }
         let next = rest.next().transpose()?;
-        stamp.building = next.map(|row| (done + batch, row.key));
+        stamp.building = next.map(|row| (indexed_rows + batch_rows, row.key));
 
-        let transaction = database::begin_write(&source.database)?;
-        stamp.write(&transaction, state.bulk().finish(stamp.applied))?;
+        let transaction = database::begin_write(&state_db.database)?;
+        stamp.write(
+            &transaction,
+            state.bulk_mut().finish_log_entry(stamp.applied),
+        )?;
         transaction.commit()?;
-        Snapshot::newest(source)?.advance(state);
+        RowSnapshot::latest(state_db)?.rebase_state(state);
     }
     Ok(stamp.sum)
 }
@@ -129,21 +147,21 @@ fn check_with_progress(database: &mut Database) -> Result<bool> {
     std::thread::scope(|scope| {
         let (_running, ended) = sync_channel::<()>(0);
         scope.spawn(move || {
-            while ended.recv_timeout(REPORT_EVERY) == Err(RecvTimeoutError::Timeout) {
-                service::progress("checking the stored data");
+            while ended.recv_timeout(REINDEX_PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                service::report_progress("checking the stored data");
             }
         });
-        database::check(database)
+        database::check_integrity(database)
     })
 }
 
 /// The stamp, unless it is missing or unreadable.
-fn stored(database: &Database) -> Result<Option<Stamp>> {
-    let key = Index::Stamp.key().0;
-    let found = match database.begin_read()?.open_table(DERIVED) {
+fn read_stored_stamp(database: &Database) -> Result<Option<IndexVersionStamp>> {
+    let key = SecondaryIndex::Stamp.key().0;
+    let found = match database.begin_read()?.open_table(SECONDARY_INDEX_TABLE) {
         Ok(table) => table.get(&*key)?.map(|value| value.value().to_vec()),
         Err(redb::TableError::TableDoesNotExist(_)) => None,
         Err(error) => return Err(error.into()),
     };
-    Ok(found.and_then(|value| serde_json::from_slice(verified(&key, &value)?).ok()))
+    Ok(found.and_then(|value| serde_json::from_slice(strip_checksum(&key, &value)?).ok()))
 }

@@ -1,4 +1,5 @@
-//! One commit of the state, for any thread to read without the state's lock and with bounded memory.
+//! A read-only snapshot of the rows at one redb commit, for any thread to read without the state's lock and with
+//! bounded memory.
 //!
 //! redb reuses no page while an older commit is being read, so the file grows while a snapshot lives.
 
@@ -7,112 +8,124 @@ use std::sync::Arc;
 use anyhow::{Context, Result, anyhow};
 use izar_common::id::{SiteId, TenantId};
 use izar_common::wire;
-use izar_state::base::rows::{self, Row};
-use izar_state::base::text::TextId;
-use izar_state::conversations::Exchange;
-use izar_state::conversations::background::Background;
-use izar_state::items::Part;
-use izar_state::{Digest, State};
-use izar_tables::{Direction, Key, Span};
+use izar_state::base::rows::{self, EncodedRow};
+use izar_state::base::text::SealedTextId;
+use izar_state::conversations::ConversationExchange;
+use izar_state::conversations::background::BackgroundRequest;
+use izar_state::items::ItemPart;
+use izar_state::{ReplicatedState, StateDigest};
+use izar_tables::{KeyRange, ScanDirection, TableKey};
 use redb::{ReadTransaction, ReadableDatabase};
 
-use super::commit::{Disk, Source};
-use super::reindex::Stamp;
-use super::sum::Sum;
-use super::{HEAD, Head, META};
+use super::commit::{StateDatabase, VerifyingCommitReader};
+use super::reindex::IndexVersionStamp;
+use super::row_digest::XorRowDigest;
+use super::{STORE_HEADER_KEY, STORE_META_TABLE, StoreHeader};
 
 /// Cheap to take and to clone. It keeps the database open. Its methods block on the disk.
 #[derive(Debug, Clone)]
-pub struct Snapshot {
-    pub(super) disk: Arc<Disk>,
-    applied: u64,
+pub struct RowSnapshot {
+    pub(super) commit: Arc<VerifyingCommitReader>,
+    applied_index: u64,
 }
 
-/// A text that a row names.
+/// A text that a row references.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NamedText {
+pub struct ReferencedText {
     /// The key of that row.
-    pub row: Vec<u8>,
+    pub row_key: Vec<u8>,
     pub tenant: TenantId,
-    pub id: TextId,
+    pub id: SealedTextId,
 }
 
-impl Snapshot {
-    pub(super) fn newest(source: &Arc<Source>) -> Result<Self> {
-        Self::of(source, &source.database.begin_read()?)
+impl RowSnapshot {
+    pub(super) fn latest(state_db: &Arc<StateDatabase>) -> Result<Self> {
+        Self::from_transaction(state_db, &state_db.database.begin_read()?)
     }
 
-    pub(super) fn of(source: &Arc<Source>, transaction: &ReadTransaction) -> Result<Self> {
-        let head = transaction.open_table(META)?.get(HEAD)?;
-        let head = head.context("the state has no record of the last applied entry")?;
+    pub(super) fn from_transaction(
+        state_db: &Arc<StateDatabase>,
+        transaction: &ReadTransaction,
+    ) -> Result<Self> {
+        let header = transaction
+            .open_table(STORE_META_TABLE)?
+            .get(STORE_HEADER_KEY)?;
+        let header = header.context("the state has no record of the last applied entry")?;
         Ok(Self {
-            applied: wire::decode::<Head>(head.value())?.0.applied,
-            disk: Disk::new(source.clone(), transaction)?,
+            applied_index: wire::decode::<StoreHeader>(header.value())?.0.applied,
+            commit: VerifyingCommitReader::new(state_db.clone(), transaction)?,
         })
     }
 
     /// Index of the last entry that it contains.
-    pub fn applied(&self) -> u64 {
-        self.applied
+    pub fn applied_index(&self) -> u64 {
+        self.applied_index
     }
 
     /// Every row, in the order of their keys. Ends with an error if any is missing.
-    pub fn rows(&self) -> impl Iterator<Item = Result<Row>> {
-        let mut rows = self.scan(Span::rows());
-        let mut sum = Some(Sum::default());
+    pub fn rows(&self) -> impl Iterator<Item = Result<EncodedRow>> {
+        let mut rows = self.scan(KeyRange::rows());
+        let mut digest = Some(XorRowDigest::default());
         std::iter::from_fn(move || match rows.next() {
             Some(Ok(row)) => {
-                sum.as_mut()?.toggle(&row.value);
+                digest.as_mut()?.toggle(&row.value);
                 Some(Ok(row))
             }
-            Some(failed) => sum.take().and(Some(failed)),
-            None => self.check_sum(sum.take()?).err().map(Err),
+            Some(failed) => digest.take().and(Some(failed)),
+            None => self.verify_digest(digest.take()?).err().map(Err),
         })
     }
 
-    /// The same as [`State::digest`].
-    pub fn digest(&self) -> Result<Digest> {
+    /// The same as [`ReplicatedState::digest`].
+    pub fn digest(&self) -> Result<StateDigest> {
         let mut hasher = Default::default();
         for row in self.rows() {
             row?.hash_into(&mut hasher);
         }
-        Ok(Digest {
-            applied: self.applied,
+        Ok(StateDigest {
+            applied: self.applied_index,
             hash: hasher.finish(),
         })
     }
 
     /// The texts of the rows whose keys follow `after`, in the order of those keys.
-    pub fn texts(&self, after: &[u8]) -> impl Iterator<Item = Result<NamedText>> + use<'_> {
-        let from = Key(after.to_vec()).bytes(&[0]);
+    pub fn texts(&self, after: &[u8]) -> impl Iterator<Item = Result<ReferencedText>> + use<'_> {
+        let from = TableKey(after.to_vec()).bytes(&[0]);
         let kinds = [
-            Key::row::<Exchange>(),
-            Key::row::<Background>(),
-            Key::row::<Part>(),
+            TableKey::row::<ConversationExchange>(),
+            TableKey::row::<BackgroundRequest>(),
+            TableKey::row::<ItemPart>(),
         ];
-        let spans = kinds.map(|kind| kind.all().from(from.clone()));
-        let rows = spans.into_iter().flat_map(|span| self.scan(span));
-        rows.map(|row| {
-            let Row { key: row, value } = row?;
-            let text = izar_state::describe(&value)?.text;
+        let ranges = kinds.map(|kind| kind.prefix_range().from(from.clone()));
+        let rows = ranges.into_iter().flat_map(|range| self.scan(range));
+        rows.map(|row_key| {
+            let EncodedRow {
+                key: row_key,
+                value,
+            } = row_key?;
+            let text = izar_state::describe_row(&value)?.text;
             let (tenant, id, _) = text.context("the row names no text")?;
-            Ok(NamedText { row, tenant, id })
+            Ok(ReferencedText {
+                row_key,
+                tenant,
+                id,
+            })
         })
     }
 
     /// Checks up to `limit` rows and index entries whose keys follow `after`. Returns the last key and
     /// the bytes that it read, or `None` at the end.
-    pub fn check(&self, after: &[u8], limit: usize) -> Result<Option<(Vec<u8>, u64)>> {
-        let from = Key(after.to_vec()).bytes(&[0]);
-        let spans = [Span::rows(), Span::indexes()].map(|span| span.from(from.clone()));
+    pub fn verify_page(&self, after: &[u8], limit: usize) -> Result<Option<(Vec<u8>, u64)>> {
+        let from = TableKey(after.to_vec()).bytes(&[0]);
+        let ranges = [KeyRange::rows(), KeyRange::indexes()].map(|range| range.from(from.clone()));
         let mut last = None;
         let mut bytes = 0;
-        for row in spans
+        for row in ranges
             .into_iter()
-            .flat_map(|span| self.scan(span))
+            .flat_map(|range| self.scan(range))
             .take(limit)
         {
-            let Row { key, value } = row?;
+            let EncodedRow { key, value } = row?;
             bytes += (key.len() + value.len()) as u64;
             last = Some((key, bytes));
         }
@@ -120,48 +133,61 @@ impl Snapshot {
     }
 
     /// Loads the rows that live in memory. The state reads the others from this snapshot.
-    pub fn state(&self) -> Result<State> {
-        self.state_of(self.head()?.site)
+    pub fn load_state(&self) -> Result<ReplicatedState> {
+        self.load_state_for(self.state_head_row()?.site)
     }
 
-    /// Like `state`, but without recent turns, usage and nonces, so that it takes little memory.
-    pub fn outline(&self) -> Result<State> {
-        self.load(self.head()?.site, izar_state::outline_spans())
+    /// Like `load_state`, but without recent turns, usage and nonces, so that it takes little memory.
+    pub fn load_outline(&self) -> Result<ReplicatedState> {
+        self.load(
+            self.state_head_row()?.site,
+            izar_state::outline_key_ranges(),
+        )
     }
 
-    /// Lets the state of the same store read from this commit, and free the changes that are in it.
-    pub fn advance(&self, state: &mut State) {
-        state.bulk().advance(self.disk.clone(), self.applied);
+    /// Makes the state of the same store read from this commit, and free the changes in memory that the commit
+    /// contains.
+    pub fn rebase_state(&self, state: &mut ReplicatedState) {
+        state
+            .bulk_mut()
+            .advance_to_commit(self.commit.clone(), self.applied_index);
     }
 
-    pub(super) fn state_of(&self, site: SiteId) -> Result<State> {
-        self.load(site, izar_state::resident_spans())
+    pub(super) fn load_state_for(&self, site: SiteId) -> Result<ReplicatedState> {
+        self.load(site, izar_state::resident_key_ranges())
     }
 
-    fn load(&self, site: SiteId, spans: impl Iterator<Item = Span>) -> Result<State> {
-        self.head()?;
-        let mut state = State::from_rows(site, self.applied, std::iter::empty::<&[u8]>())?;
-        self.advance(&mut state);
-        for row in spans.flat_map(|span| self.scan(span)) {
-            state.load(&row?.value)?;
+    fn load(
+        &self,
+        site: SiteId,
+        ranges: impl Iterator<Item = KeyRange>,
+    ) -> Result<ReplicatedState> {
+        self.state_head_row()?;
+        let mut state =
+            ReplicatedState::from_rows(site, self.applied_index, std::iter::empty::<&[u8]>())?;
+        self.rebase_state(&mut state);
+        for row in ranges.flat_map(|range| self.scan(range)) {
+            state.load_row(&row?.value)?;
         }
         Ok(state)
     }
 
-    pub(super) fn scan(&self, span: Span) -> impl Iterator<Item = Result<Row>> {
-        let entries = self.disk.scan(span, Direction::Up);
-        entries.map(|entry| entry.map(Row::from))
+    pub(super) fn scan(&self, range: KeyRange) -> impl Iterator<Item = Result<EncodedRow>> {
+        let entries = self.commit.scan(range, ScanDirection::Ascending);
+        entries.map(|entry| entry.map(EncodedRow::from))
     }
 
-    fn head(&self) -> Result<izar_state::base::head::Head> {
-        let frame = self.disk.get(&Key::row::<izar_state::base::head::Head>())?;
+    fn state_head_row(&self) -> Result<izar_state::base::head::StateHeadRow> {
+        let frame = self
+            .commit
+            .get(&TableKey::row::<izar_state::base::head::StateHeadRow>())?;
         Ok(wire::decode(&frame.ok_or(rows::Error::NoHead)?)?.0)
     }
 
-    fn check_sum(&self, sum: Sum) -> Result<()> {
-        match Stamp::read(self)?.is_some_and(|stamp| stamp.sum == sum) {
+    fn verify_digest(&self, digest: XorRowDigest) -> Result<()> {
+        match IndexVersionStamp::read(self)?.is_some_and(|stamp| stamp.sum == digest) {
             true => Ok(()),
-            false => Err(anyhow!("rows are missing").context(self.disk.unreadable())),
+            false => Err(anyhow!("rows are missing").context(self.commit.damage_message())),
         }
     }
 }

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use izar_common::clock::Hlc;
 use izar_common::id::KeyId;
-use izar_state::audit::{self, Event, Record};
-use izar_state::fixture::{opened, two_turns};
+use izar_state::audit::{self, AuditEvent, AuditRecord};
+use izar_state::fixture::{open_turn_write, two_turn_writes};
 
 use super::trail::segment_path;
 use super::*;
@@ -18,9 +18,9 @@ mod bulk;
 struct Place(tempfile::TempDir);
 
 impl Place {
-    fn open(&self) -> anyhow::Result<Opened> {
+    fn open(&self) -> anyhow::Result<OpenedStateStore> {
         let site = "east".parse().unwrap();
-        Store::open(
+        StateStore::open(
             &self.0.path().join("state.redb"),
             &self.audit(),
             &site,
@@ -34,7 +34,7 @@ impl Place {
         fs::read(segment_path(&self.audit(), 1)).unwrap()
     }
     fn sealed(&self) -> Vec<String> {
-        let mut names: Vec<String> = fs::read_dir(self.audit().join(SEALED_DIR))
+        let mut names: Vec<String> = fs::read_dir(self.audit().join(SEALED_SEGMENTS_DIR))
             .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())
             .collect();
@@ -48,30 +48,30 @@ fn place() -> Place {
 }
 
 /// One audit record on each of these days, numbered from `first` on.
-fn on_days(applied: u64, first: u64, days: impl IntoIterator<Item = u64>) -> Write {
-    let mut audit = Frames::default();
+fn on_days(applied_index: u64, first: u64, days: impl IntoIterator<Item = u64>) -> StateWriteBatch {
+    let mut audit = AuditFrameBuffer::default();
     for (seq, day) in (first..).zip(days) {
-        let what = Event::KeyRevoked {
+        let what = AuditEvent::KeyRevoked {
             key: KeyId::new("k").unwrap(),
         };
-        audit.push(&Record {
+        audit.push(&AuditRecord {
             site: "east".parse().unwrap(),
             seq,
             at: Hlc::from_ms(day * DAY_MS),
             what,
         });
     }
-    Write {
-        applied,
+    StateWriteBatch {
+        applied_index,
         changes: Vec::new(),
         audit,
     }
 }
 
 /// The numbers of all records that are there.
-fn trail(store: &Store) -> Vec<u64> {
-    let cut = store.reader().trail().unwrap();
-    let frames = cut.segments.iter().map(|segment| segment.read().unwrap());
+fn trail(store: &StateStore) -> Vec<u64> {
+    let trail = store.reader().audit_trail().unwrap();
+    let frames = trail.segments.iter().map(|segment| segment.read().unwrap());
     frames
         .flat_map(|frames| audit::decode(&frames).unwrap())
         .map(|record| record.seq)
@@ -85,10 +85,10 @@ fn a_new_store_holds_the_state_that_every_site_begins_with() {
     assert_eq!(first.voters, [1, 2, 3]);
     assert_eq!(
         first.state.digest(),
-        State::new("east".parse().unwrap()).digest()
+        ReplicatedState::new("east".parse().unwrap()).digest()
     );
     drop(first);
-    let other = Store::open(
+    let other = StateStore::open(
         &place.0.path().join("state.redb"),
         &place.audit(),
         &"west".parse().unwrap(),
@@ -100,26 +100,26 @@ fn a_new_store_holds_the_state_that_every_site_begins_with() {
 #[test]
 fn what_was_flushed_is_there_after_a_crash_and_the_rest_is_replayed() {
     let place = place();
-    let Opened {
+    let OpenedStateStore {
         mut store,
         mut state,
         ..
     } = place.open().unwrap();
-    for write in two_turns(&mut state) {
+    for write in two_turn_writes(&mut state) {
         store.put(write);
     }
     store.flush().unwrap();
     let durable = state.digest();
     // These changes reach the segment, but no transaction names them.
-    let later = opened(&mut state, 99);
+    let later = open_turn_write(&mut state, 99);
     let audit = later.audit.clone();
     store.put(later);
-    store.trail.append(&audit).unwrap();
+    store.trail_writer.append(&audit).unwrap();
     let full = place.segment();
     let replayed = state.digest();
     drop((store, state));
 
-    let Opened {
+    let OpenedStateStore {
         mut store,
         state: reopened,
         ..
@@ -131,7 +131,7 @@ fn what_was_flushed_is_there_after_a_crash_and_the_rest_is_replayed() {
         "boot cuts off what no transaction names"
     );
     let mut reopened = reopened;
-    store.put(opened(&mut reopened, 99));
+    store.put(open_turn_write(&mut reopened, 99));
     store.flush().unwrap();
     assert_eq!(place.segment(), full, "the replay writes the same bytes");
     drop((store, reopened));
@@ -144,12 +144,12 @@ fn what_was_flushed_is_there_after_a_crash_and_the_rest_is_replayed() {
 #[test]
 fn a_segment_that_lost_bytes_is_refused() {
     let place = place();
-    let Opened {
+    let OpenedStateStore {
         mut store,
         mut state,
         ..
     } = place.open().unwrap();
-    for write in two_turns(&mut state) {
+    for write in two_turn_writes(&mut state) {
         store.put(write);
     }
     store.flush().unwrap();
@@ -195,7 +195,7 @@ fn a_crash_between_sealing_a_segment_and_naming_it_loses_no_record_and_leaves_no
     store.put(on_days(1, 1, [1, 2]));
     store.flush().unwrap();
     let late = on_days(2, 3, [20]);
-    assert_eq!(store.trail.append(&late.audit).unwrap().len(), 1);
+    assert_eq!(store.trail_writer.append(&late.audit).unwrap().len(), 1);
     assert_eq!(place.sealed().len(), 1);
     drop(store);
     let mut store = place.open().unwrap().store;
@@ -217,15 +217,15 @@ fn a_segment_that_is_sealed_while_it_is_read_stays_until_the_reader_is_done() {
     let mut store = place.open().unwrap().store;
     store.put(on_days(1, 1, [1, 2]));
     store.flush().unwrap();
-    let cut = store.reader().trail().unwrap();
+    let audit_trail_snapshot = store.reader().audit_trail().unwrap();
     store.put(on_days(2, 3, [20]));
     store.flush().unwrap();
     assert_eq!(place.sealed().len(), 1);
-    let [open] = &cut.segments[..] else {
-        panic!("{:?}", cut.segments)
+    let [open] = &audit_trail_snapshot.segments[..] else {
+        panic!("{:?}", audit_trail_snapshot.segments)
     };
     assert_eq!(audit::decode(&open.read().unwrap()).unwrap().len(), 2);
-    drop(cut);
+    drop(audit_trail_snapshot);
     store.put(on_days(3, 4, [20]));
     store.flush().unwrap();
     assert!(!segment_path(&place.audit(), 1).exists());
@@ -239,13 +239,21 @@ fn segments_expire_as_a_whole_and_not_while_they_are_read() {
     store.put(on_days(1, 1, [1, 2, 8, 14, 20, 21]));
     store.flush().unwrap();
     assert_eq!(place.sealed().len(), 2);
-    assert_eq!(store.expire(0).unwrap(), Some(0));
-    let cut = store.reader().trail().unwrap();
-    assert_eq!(store.expire(1).unwrap(), None, "it is being read");
-    drop(cut);
-    assert_eq!(store.expire(1).unwrap(), Some(1));
+    assert_eq!(store.expire_audit_segments(0).unwrap(), Some(0));
+    let audit_trail_snapshot = store.reader().audit_trail().unwrap();
+    assert_eq!(
+        store.expire_audit_segments(1).unwrap(),
+        None,
+        "it is being read"
+    );
+    drop(audit_trail_snapshot);
+    assert_eq!(store.expire_audit_segments(1).unwrap(), Some(1));
     assert_eq!((trail(&store), place.sealed().len()), (vec![3, 4, 5, 6], 1));
-    assert_eq!(store.expire(99).unwrap(), Some(1), "the open segment stays");
+    assert_eq!(
+        store.expire_audit_segments(99).unwrap(),
+        Some(1),
+        "the open segment stays"
+    );
     drop(store);
     assert_eq!(trail(&place.open().unwrap().store), [5, 6]);
 }

@@ -1,4 +1,4 @@
-//! Spells the attributes of documents in one way, so that equal ones have equal hashes. Pure.
+//! Gives the attributes of documents a canonical form, so that equal attributes have equal hashes. Pure.
 //!
 //! Clients and controllers must agree on this, and stored tags are made from it.
 
@@ -8,16 +8,16 @@ use serde_json::Value;
 
 /// The SHA-256 of `KEY=VALUE`.
 pub fn hash(key: &str, value: &Value) -> Hash {
-    blob::hash(format!("{key}={}", spell(value)).as_bytes())
+    blob::hash(format!("{key}={}", canonical_text(value)).as_bytes())
 }
 
-/// Compares as the filter of a search does: 5 is 5.0, but not "5".
+/// Compares two values as a search filter does: 5 equals 5.0, but not "5".
 pub fn is_same(one: &Value, other: &Value) -> bool {
-    one.is_string() == other.is_string() && spell(one) == spell(other)
+    one.is_string() == other.is_string() && canonical_text(one) == canonical_text(other)
 }
 
 /// A string has no quotes, and a number has neither an exponent nor trailing zeros.
-fn spell(value: &Value) -> String {
+fn canonical_text(value: &Value) -> String {
     match (value, value.as_f64().filter(|_| value.is_f64())) {
         (Value::String(text), _) => text.clone(),
         // Also matches -0.0.
@@ -45,7 +45,7 @@ mod tests {
             ("true", "true"),
             (r#""01.50""#, "01.50"),
         ] {
-            assert_eq!(spell(&json.parse().unwrap()), spelled);
+            assert_eq!(canonical_text(&json.parse().unwrap()), spelled);
         }
         assert!(is_same(&(1_u64 << 60).into(), &2_f64.powi(60).into()));
         assert!(!is_same(&5.into(), &"5".into()));

@@ -1,7 +1,7 @@
-//! Decodes a recording into what speech models hear: one channel of 16 kHz.
+//! Decodes a recording into the input of speech models: mono PCM at 16 kHz.
 //!
-//! Symphonia reads the containers and most codecs. It believes the lengths in a header, which are wrong
-//! if a recorder was interrupted or files were joined, so `container` corrects them first.
+//! Symphonia reads the containers and most codecs. It trusts the lengths in a header, which are wrong if a recorder was
+//! interrupted or files were concatenated, so `container` corrects them first.
 
 mod container;
 mod gsm;
@@ -21,16 +21,16 @@ use symphonia::core::io::MediaSourceStream;
 use symphonia::core::packet::Packet;
 use symphonia::core::units::Duration;
 
-use container::Part;
-use mono::Mono;
-use opus::Opus;
+use container::SingleRecording;
+use mono::MonoDownmixer;
+use opus::OpusTrackDecoder;
 pub use silence::may_have_speech;
 
-/// Samples in a second of the result.
-const RATE: u32 = 16_000;
+/// The sample rate of the decoded output.
+const OUTPUT_SAMPLE_RATE_HZ: u32 = 16_000;
 
 /// The longest recording, in seconds. Its samples take 230 MB.
-const SECONDS_LIMIT: usize = 2 * 3600;
+const MAX_RECORDING_SECONDS: usize = 2 * 3600;
 
 /// Why a recording cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -50,41 +50,42 @@ pub enum Error {
 }
 
 /// The audio track that is being decoded.
-struct Track {
+struct AudioTrack {
     id: u32,
     codec: AudioCodecParameters,
-    decoder: Decoder,
+    decoder: TrackDecoder,
     /// The frames that the encoder has added at the end, and that are still to be dropped.
-    padding: u64,
+    padding_frames: u64,
     interleaved: Vec<f32>,
 }
 
-enum Decoder {
-    Opus(Box<Opus>),
-    Other(Box<dyn AudioDecoder>),
+enum TrackDecoder {
+    Opus(Box<OpusTrackDecoder>),
+    Symphonia(Box<dyn AudioDecoder>),
 }
 
-/// Returns the samples of a file's first audio track, in 16 bits, little-endian. Its channels are
-/// mixed.
+/// Returns the samples of a file's first audio track as 16-bit little-endian PCM, downmixed to mono.
 pub fn decode(file: Vec<u8>) -> Result<Vec<u8>, Error> {
-    Ok(samples(&file)?
+    Ok(decode_samples(&file)?
         .into_iter()
         .flat_map(i16::to_le_bytes)
         .collect())
 }
 
-fn samples(mut file: &[u8]) -> Result<Vec<i16>, Error> {
-    let mut mono = Mono::default();
+fn decode_samples(mut file: &[u8]) -> Result<Vec<i16>, Error> {
+    let mut downmixer = MonoDownmixer::default();
     while !file.is_empty() {
-        match container::take(&mut file)? {
-            Part::Gsm { rate, blocks } => gsm::decode(blocks, |frame| mono.push(rate, 1, frame))?,
-            Part::Other(part) => read(part, &mut mono)?,
+        match container::take_recording(&mut file)? {
+            SingleRecording::Gsm { rate, blocks } => {
+                gsm::decode(blocks, |frame| downmixer.push(rate, 1, frame))?
+            }
+            SingleRecording::Other(recording) => decode_with_symphonia(recording, &mut downmixer)?,
         }
     }
-    mono.finish()
+    downmixer.finish()
 }
 
-fn read(file: Vec<u8>, mono: &mut Mono) -> Result<(), Error> {
+fn decode_with_symphonia(file: Vec<u8>, downmixer: &mut MonoDownmixer) -> Result<(), Error> {
     let is_wav = container::is_wav(&file);
     let stream = MediaSourceStream::new(Box::new(Cursor::new(file)), Default::default());
     let mut format = symphonia::default::get_probe()
@@ -94,28 +95,28 @@ fn read(file: Vec<u8>, mono: &mut Mono) -> Result<(), Error> {
             Default::default(),
             Default::default(),
         )
-        .map_err(|fault| match fault {
+        .map_err(|error| match error {
             Fault::Unsupported(_) if is_wav => Error::Codec,
-            _ if is_wav => damaged(fault),
+            _ if is_wav => damaged(error),
             _ => Error::Format,
         })?;
-    let mut track = Track::of(&*format)?;
+    let mut track = AudioTrack::from_container(&*format)?;
     loop {
         match format.next_packet() {
-            Ok(Some(packet)) if packet.track_id == track.id => track.decode(packet, mono)?,
+            Ok(Some(packet)) if packet.track_id == track.id => track.decode(packet, downmixer)?,
             Ok(Some(_)) => {}
             Ok(None) => return Ok(()),
             // The next of several joined Ogg files begins.
-            Err(Fault::ResetRequired) => track = Track::of(&*format)?,
+            Err(Fault::ResetRequired) => track = AudioTrack::from_container(&*format)?,
             // A program that writes to a pipe cannot put the true length into the header.
             Err(Fault::IoError(error)) if error.kind() == ErrorKind::UnexpectedEof => return Ok(()),
-            Err(fault) => return Err(damaged(fault)),
+            Err(error) => return Err(damaged(error)),
         }
     }
 }
 
-impl Track {
-    fn of(format: &dyn FormatReader) -> Result<Self, Error> {
+impl AudioTrack {
+    fn from_container(format: &dyn FormatReader) -> Result<Self, Error> {
         let track = format
             .default_track(TrackType::Audio)
             .ok_or(Error::Format)?;
@@ -123,52 +124,52 @@ impl Track {
         let codec = codec.ok_or(Error::Codec)?.clone();
         Ok(Self {
             id: track.id,
-            decoder: Decoder::new(&codec)?,
+            decoder: TrackDecoder::new(&codec)?,
             codec,
-            padding: track.padding.unwrap_or(0).into(),
+            padding_frames: track.padding.unwrap_or(0).into(),
             interleaved: Vec::new(),
         })
     }
 
-    fn decode(&mut self, mut packet: Packet, mono: &mut Mono) -> Result<(), Error> {
+    fn decode(&mut self, mut packet: Packet, downmixer: &mut MonoDownmixer) -> Result<(), Error> {
         if self.codec.codec != CODEC_ID_MP3 {
-            return self.decode_once(&packet, mono);
+            return self.decode_once(&packet, downmixer);
         }
         // Symphonia would drop all that lies beyond the length in the header, or beyond its estimate.
-        let trimmed = packet.trim_end.get().min(self.padding);
-        self.padding -= trimmed;
+        let trimmed = packet.trim_end.get().min(self.padding_frames);
+        self.padding_frames -= trimmed;
         packet.trim_end = Duration::from(trimmed);
-        match self.decode_once(&packet, mono) {
+        match self.decode_once(&packet, downmixer) {
             // A decoder refuses a frame whose rate or channels differ from those of its first one.
             Err(Error::Damaged(_)) => {
-                self.decoder = Decoder::new(&self.codec)?;
-                self.decode_once(&packet, mono)
+                self.decoder = TrackDecoder::new(&self.codec)?;
+                self.decode_once(&packet, downmixer)
             }
             result => result,
         }
     }
 
-    fn decode_once(&mut self, packet: &Packet, mono: &mut Mono) -> Result<(), Error> {
-        let sound = match &mut self.decoder {
-            Decoder::Opus(opus) => return opus.decode(&packet.data, mono),
-            Decoder::Other(decoder) => decoder.decode(packet).map_err(damaged)?,
+    fn decode_once(&mut self, packet: &Packet, downmixer: &mut MonoDownmixer) -> Result<(), Error> {
+        let decoded = match &mut self.decoder {
+            TrackDecoder::Opus(opus) => return opus.decode(&packet.data, downmixer),
+            TrackDecoder::Symphonia(decoder) => decoder.decode(packet).map_err(damaged)?,
         };
-        self.interleaved.resize(sound.samples_interleaved(), 0.0);
-        sound.copy_to_slice_interleaved(&mut self.interleaved);
-        let channels = sound.spec().channels().count().max(1);
-        mono.push(sound.spec().rate(), channels, &self.interleaved)
+        self.interleaved.resize(decoded.samples_interleaved(), 0.0);
+        decoded.copy_to_slice_interleaved(&mut self.interleaved);
+        let channels = decoded.spec().channels().count().max(1);
+        downmixer.push(decoded.spec().rate(), channels, &self.interleaved)
     }
 }
 
-impl Decoder {
+impl TrackDecoder {
     fn new(codec: &AudioCodecParameters) -> Result<Self, Error> {
         if codec.codec == CODEC_ID_OPUS {
-            let head = codec.extra_data.as_deref().unwrap_or_default();
-            return Ok(Self::Opus(Box::new(Opus::new(head)?)));
+            let id_header = codec.extra_data.as_deref().unwrap_or_default();
+            return Ok(Self::Opus(Box::new(OpusTrackDecoder::new(id_header)?)));
         }
         symphonia::default::get_codecs()
             .make_audio_decoder(codec, &Default::default())
-            .map(Self::Other)
+            .map(Self::Symphonia)
             .map_err(|_| Error::Codec)
     }
 }

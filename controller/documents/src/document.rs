@@ -1,12 +1,12 @@
 //! Reads the paragraphs of a document, with the headings above them and their pages.
 //!
-//! The result says what a person sees in the document. Each format's module turns its file into blocks
-//! (`outline`), and counts what it has to leave out (`gaps`). Scanned pages and image files need a vision
-//! model (`scan`); pictures beside text are not read.
+//! The result says what a person sees in the document. Each format's module turns its file into blocks (`outline`), and
+//! counts what it has to leave out (`warnings`). Scanned pages and image files need a vision model (`scan`); pictures
+//! beside text are not read.
 //!
-//! To add a format, give it a variant, an ending and a test of its content in `format`, write a module like
-//! `pptx`, and call it from here. Then name it wherever PPTX or PowerPoint is listed: in this file,
-//! `cli/src/knowledge.rs`, the console and `docs/documents.md`.
+//! To add a format, give it a variant, a file extension and a content check in `format`, write a module like `pptx`,
+//! and call it from here. Then name it wherever PPTX or PowerPoint is listed: in this file, `cli/src/knowledge.rs`, the
+//! console and `docs/documents.md`.
 //!
 //! Libraries parse the files, but the text is put together here, because ready-made converters discard
 //! the formatting that decides what a dose is. On a set of hard files, judged by their text alone:
@@ -26,10 +26,9 @@ mod colour;
 mod docx;
 mod drawing;
 mod equation;
-mod flat;
+mod flat_office;
 mod flow;
 mod format;
-mod gaps;
 mod headings;
 mod html;
 mod json;
@@ -52,7 +51,8 @@ mod symbols;
 mod table;
 #[cfg(test)]
 mod tests;
-mod wrapped;
+mod warnings;
+mod wrapped_pii;
 mod xls;
 mod xlsx;
 mod xml;
@@ -62,23 +62,23 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use crate::image;
-pub use format::Format;
-use gaps::Gaps;
-pub use gaps::Warning;
+pub use format::DocumentFormat;
 pub(crate) use headings::has_number;
-use outline::{Block, Outline};
-pub use plain::separated;
-pub use record::Record;
+use outline::{ParagraphBuilder, ParsedBlock};
+pub use plain::delimited;
+pub use record::RecordMarker;
+pub use warnings::DocumentWarning;
+use warnings::WarningCollector;
 
-/// The most text of a document. Compressed formats can hold far more than their size.
-pub(crate) const TEXT_BYTES: usize = 64 << 20;
+/// The limit on the text extracted from one document. Compressed formats can hold far more than their size.
+pub(crate) const MAX_DOCUMENT_TEXT_BYTES: usize = 64 << 20;
 
 /// What was read from a document.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Content {
+pub struct DocumentContent {
     /// At least one, unless there are `scans`.
     pub paragraphs: Vec<Paragraph>,
-    pub warnings: Vec<Warning>,
+    pub warnings: Vec<DocumentWarning>,
     /// The pages that a vision model has yet to read.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub scans: Vec<u32>,
@@ -86,10 +86,10 @@ pub struct Content {
 
 /// What happens to scanned pages and image files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Scans {
+pub enum ScanPolicy {
     /// They are left out with a warning. A file that has nothing else is refused.
     Omit,
-    /// They are listed in [`Content::scans`].
+    /// They are listed in [`DocumentContent::scans`].
     List,
 }
 
@@ -105,7 +105,7 @@ pub struct Paragraph {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub read_by: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub record: Option<Record>,
+    pub record: Option<RecordMarker>,
     /// Only for a passage: its document's title and identifying lines, as far as it lacks them. It may be
     /// empty. Passages of earlier editions have `None`, and their file's name does not count either.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -130,7 +130,7 @@ pub enum Error {
     )]
     Scanned,
     #[error("the PDF's fonts do not say which characters they show; run it through OCR first")]
-    Unmapped,
+    UnmappedFonts,
     #[error(
         "the file is a picture; add it to a knowledge base that has a `vision_model`, or run it through OCR first"
     )]
@@ -146,11 +146,11 @@ pub enum Error {
     #[error(
         "the email is encrypted or wrapped in a signature; open it in a mail program, and print it to a PDF"
     )]
-    SealedMail,
+    EncryptedMail,
     #[error("the file is an OpenDocument saved as plain XML; save it as DOCX, XLSX or PPTX")]
     FlatOpenDocument,
     #[error("the XML declares entities, which are not expanded; export it without its DOCTYPE")]
-    Entities,
+    XmlEntities,
     #[error(
         "reading .doc, .ppt, .rtf, WPS and OpenDocument files needs LibreOffice; install it on every controller, or save the file as DOCX, PPTX or PDF"
     )]
@@ -160,100 +160,121 @@ pub enum Error {
     #[error("the file has no text")]
     Empty,
     #[error("the file has no text that can be read: {0}")]
-    OnlyGaps(String),
+    OnlyUnreadableText(String),
 }
 
-/// Reads a file. `named` is the format that its name suggests, which counts only where the content
-/// leaves a doubt.
-pub fn read(named: Format, scans: Scans, file: &[u8]) -> Result<Content, Error> {
-    let mut scanned = Vec::new();
-    let mut gaps = Gaps::default();
-    let blocks = blocks(named, scans, file, &mut scanned, &mut gaps)?;
-    if scanned.len() > scan::PAGES {
+/// Reads a file. `format_hint` is the format that its name suggests, which counts only where the content is ambiguous.
+pub fn read(
+    format_hint: DocumentFormat,
+    scan_policy: ScanPolicy,
+    file: &[u8],
+) -> Result<DocumentContent, Error> {
+    let mut scanned_pages = Vec::new();
+    let mut warnings = WarningCollector::default();
+    let blocks = read_blocks(
+        format_hint,
+        scan_policy,
+        file,
+        &mut scanned_pages,
+        &mut warnings,
+    )?;
+    if scanned_pages.len() > scan::MAX_SCANNED_PAGES {
         return Err(Error::TooLarge("2,000 scanned pages"));
     }
 
-    let content = Content {
-        paragraphs: paragraphs(blocks)?,
-        warnings: gaps.into_warnings(),
-        scans: scanned,
+    let content = DocumentContent {
+        paragraphs: build_paragraphs(blocks)?,
+        warnings: warnings.into_warnings(),
+        scans: scanned_pages,
     };
-    content.unless_empty()
+    content.require_text()
 }
 
-impl Content {
-    /// Adds what a model has read of its `scans`, each page after the text that was typed on it.
-    pub fn with_scans(mut self, read: Self) -> Result<Self, Error> {
+impl DocumentContent {
+    /// Adds what a vision model has read from the pages in `scans`, each page after the text that was typed on it.
+    pub fn with_scans(mut self, transcribed: Self) -> Result<Self, Error> {
         self.scans.clear();
-        self.paragraphs.extend(read.paragraphs);
+        self.paragraphs.extend(transcribed.paragraphs);
         self.paragraphs.sort_by_key(|paragraph| paragraph.page);
-        self.warnings.splice(..0, read.warnings);
-        self.unless_empty()
+        self.warnings.splice(..0, transcribed.warnings);
+        self.require_text()
     }
 
-    fn unless_empty(self) -> Result<Self, Error> {
+    fn require_text(self) -> Result<Self, Error> {
         if !self.paragraphs.is_empty() || !self.scans.is_empty() {
             return Ok(self);
         }
         Err(match self.warnings.first() {
             None => Error::Empty,
-            Some(warning) => Error::OnlyGaps(warning.message.clone()),
+            Some(warning) => Error::OnlyUnreadableText(warning.message.clone()),
         })
     }
 }
 
-fn blocks(
-    named: Format,
-    scans: Scans,
+fn read_blocks(
+    format_hint: DocumentFormat,
+    scan_policy: ScanPolicy,
     file: &[u8],
-    scanned: &mut Vec<u32>,
-    gaps: &mut Gaps,
-) -> Result<Vec<Block>, Error> {
-    match Format::of_binary(file)? {
-        Some(Format::Pdf) => pdf::read(file, scans, scanned, gaps),
-        Some(Format::Image) if scans == Scans::Omit => Err(Error::Picture),
-        Some(Format::Image) => {
-            scanned.extend(1..=image::count_pages(file)?);
+    scanned_pages: &mut Vec<u32>,
+    warnings: &mut WarningCollector,
+) -> Result<Vec<ParsedBlock>, Error> {
+    match DocumentFormat::detect_binary(file)? {
+        Some(DocumentFormat::Pdf) => pdf::read(file, scan_policy, scanned_pages, warnings),
+        Some(DocumentFormat::Image) if scan_policy == ScanPolicy::Omit => Err(Error::Picture),
+        Some(DocumentFormat::Image) => {
+            scanned_pages.extend(1..=image::count_pages(file)?);
             Ok(Vec::new())
         }
-        Some(Format::Docx) => docx::read(file, gaps),
-        Some(Format::Xlsx) => xlsx::read(file, gaps),
-        Some(Format::Pptx) => pptx::read(file, gaps),
-        Some(Format::Xls) => xls::read(file, gaps),
-        Some(Format::Ofd) => ofd::read(file, gaps),
-        Some(Format::Mail) => mail::read(file, gaps),
-        Some(Format::Msg) => mail::outlook::read(file, gaps),
+        Some(DocumentFormat::Docx) => docx::read(file, warnings),
+        Some(DocumentFormat::Xlsx) => xlsx::read(file, warnings),
+        Some(DocumentFormat::Pptx) => pptx::read(file, warnings),
+        Some(DocumentFormat::Xls) => xls::read(file, warnings),
+        Some(DocumentFormat::Ofd) => ofd::read(file, warnings),
+        Some(DocumentFormat::Mail) => mail::read(file, warnings),
+        Some(DocumentFormat::Msg) => mail::outlook::read(file, warnings),
         Some(_) => Err(Error::NeedsLibreOffice),
-        None if named == Format::Mail && mail::has_sender_or_subject(file) => {
-            mail::read(file, gaps)
+        None if format_hint == DocumentFormat::Mail && mail::has_sender_or_subject(file) => {
+            mail::read(file, warnings)
         }
-        None => text_blocks(named, &plain::decode(named, file, gaps)?, gaps),
+        None => read_text_blocks(
+            format_hint,
+            &plain::decode(format_hint, file, warnings)?,
+            warnings,
+        ),
     }
 }
 
-fn text_blocks(named: Format, text: &str, gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
-    match Format::of_text(named, text)? {
-        // It was saved in UTF-16.
-        _ if mail::is_mime(text.as_bytes()) => mail::read(text.as_bytes(), gaps),
-        Format::Html => html::read(text, gaps),
-        Format::Markdown => html::read(&markdown::to_html(text), gaps),
-        Format::Json => json::read(text, gaps),
-        Format::Text | Format::Csv if json::is_evident(text) => json::read(text, gaps),
-        Format::Xml => match xml::read(text, gaps) {
-            Err(Error::Damaged { .. }) if named == Format::Text => plain::read(named, text, gaps),
+fn read_text_blocks(
+    format_hint: DocumentFormat,
+    text: &str,
+    warnings: &mut WarningCollector,
+) -> Result<Vec<ParsedBlock>, Error> {
+    match DocumentFormat::detect_text(format_hint, text)? {
+        // An email that was saved in UTF-16.
+        _ if mail::is_mime(text.as_bytes()) => mail::read(text.as_bytes(), warnings),
+        DocumentFormat::Html => html::read(text, warnings),
+        DocumentFormat::Markdown => html::read(&markdown::to_html(text), warnings),
+        DocumentFormat::Json => json::read(text, warnings),
+        DocumentFormat::Text | DocumentFormat::Csv if json::is_clearly_json(text) => {
+            json::read(text, warnings)
+        }
+        DocumentFormat::Xml => match xml::read(text, warnings) {
+            Err(Error::Damaged { .. }) if format_hint == DocumentFormat::Text => {
+                plain::read(format_hint, text, warnings)
+            }
             blocks => blocks,
         },
-        Format::OfficeXml => flat::read(text, gaps),
-        format => plain::read(format, text, gaps),
+        DocumentFormat::OfficeXml => flat_office::read(text, warnings),
+        format => plain::read(format, text, warnings),
     }
 }
 
-fn paragraphs(blocks: Vec<Block>) -> Result<Vec<Paragraph>, Error> {
-    let mut outline = Outline::default();
+fn build_paragraphs(blocks: Vec<ParsedBlock>) -> Result<Vec<Paragraph>, Error> {
+    let mut builder = ParagraphBuilder::default();
     for block in blocks {
-        outline.push(block)?;
+        builder.push(block)?;
     }
-    outline.finish()
+    builder.finish()
 }
 
 fn damaged(format: &'static str, reason: impl ToString) -> Error {

@@ -14,25 +14,25 @@ use encoding_rs::{
 };
 
 /// How many bytes the guess looks at. Lines of pure ASCII do not count.
-const SAMPLE_BYTES: usize = 64 << 10;
+const ENCODING_SAMPLE_BYTES: usize = 64 << 10;
 
 /// Up to this many characters beyond ASCII, Chinese cannot be told from Korean or Japanese, and wins.
-const SHORT_CHARS: usize = 12;
+const MAX_AMBIGUOUS_CJK_CHARS: usize = 12;
 
 /// `€ … ‘ ’ “ ” – —`, the no-break space and `£ ° ± ² ³ µ ½ ×` in Windows-1252. With the next letter,
 /// as in `µg`, each is also a Chinese character.
-const WESTERN_SIGNS: &[u8] =
+const WINDOWS_1252_SYMBOL_BYTES: &[u8] =
     b"\x80\x85\x91\x92\x93\x94\x96\x97\xa0\xa3\xb0\xb1\xb2\xb3\xb5\xbd\xd7";
 
 /// The content of a text file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Decoded {
+pub struct DecodedText {
     /// Its lines end with `\n`, and it has no byte order mark at the start of any.
     pub text: String,
     /// Such as `UTF-8` or `GBK`.
     pub encoding: &'static str,
     /// How many bytes are not valid in that encoding. The text has U+FFFD in their place.
-    pub undecodable: usize,
+    pub undecodable_bytes: usize,
 }
 
 /// Why a file gives no text, or not all of it.
@@ -44,10 +44,10 @@ pub enum Error {
     Undecodable { line: usize, encoding: &'static str },
 }
 
-impl Decoded {
+impl DecodedText {
     /// Returns the text, unless a part of it was lost.
-    pub fn complete(self) -> Result<String, Error> {
-        if self.undecodable == 0 {
+    pub fn into_lossless_text(self) -> Result<String, Error> {
+        if self.undecodable_bytes == 0 {
             return Ok(self.text);
         }
         let intact = |line: &&str| !line.contains(char::REPLACEMENT_CHARACTER);
@@ -61,11 +61,11 @@ impl Decoded {
         Self {
             text: String::new(),
             encoding: encoding.name(),
-            undecodable: 0,
+            undecodable_bytes: 0,
         }
     }
 
-    fn of(encoding: &'static Encoding, bytes: &[u8]) -> Self {
+    fn from_bytes(encoding: &'static Encoding, bytes: &[u8]) -> Self {
         let mut decoded = Self::new(encoding);
         decoded.append(encoding, bytes);
         decoded
@@ -83,7 +83,7 @@ impl Decoded {
                 DecoderResult::InputEmpty => return,
                 DecoderResult::OutputFull => {}
                 DecoderResult::Malformed(length, _) => {
-                    self.undecodable += usize::from(length);
+                    self.undecodable_bytes += usize::from(length);
                     self.text.push(char::REPLACEMENT_CHARACTER);
                 }
             }
@@ -92,21 +92,23 @@ impl Decoded {
 }
 
 /// Decodes a file. The only error is [`Error::Binary`].
-pub fn decode(file: &[u8]) -> Result<Decoded, Error> {
+pub fn decode(file: &[u8]) -> Result<DecodedText, Error> {
     decode_declared(file, None)
 }
 
 /// Decodes a file that may name its encoding, as `<meta charset>` does. The label counts unless the
 /// bytes contradict it: editors convert a file without changing its label.
-pub fn decode_declared(file: &[u8], label: Option<&str>) -> Result<Decoded, Error> {
+pub fn decode_declared(file: &[u8], label: Option<&str>) -> Result<DecodedText, Error> {
     let declared = label.and_then(|label| Encoding::for_label_no_replacement(label.as_bytes()));
     let mut decoded = match Encoding::for_bom(file) {
-        Some((encoding, length)) => Decoded::of(encoding, &file[length..]),
-        None => match utf16(file) {
-            Some(encoding) => Decoded::of(encoding, file),
-            None if is_mostly_utf8(file) && !is_gbk_by_chance(file) => Decoded::of(UTF_8, file),
-            None if is_noise(file) => return Err(Error::Binary),
-            None => legacy(file, declared),
+        Some((encoding, length)) => DecodedText::from_bytes(encoding, &file[length..]),
+        None => match detect_utf16(file) {
+            Some(encoding) => DecodedText::from_bytes(encoding, file),
+            None if is_mostly_utf8(file) && !is_gbk_by_chance(file) => {
+                DecodedText::from_bytes(UTF_8, file)
+            }
+            None if looks_like_binary(file) => return Err(Error::Binary),
+            None => decode_legacy(file, declared),
         },
     };
 
@@ -126,32 +128,35 @@ pub fn decode_declared(file: &[u8], label: Option<&str>) -> Result<Decoded, Erro
 }
 
 /// Decodes a file's name. It is so short that it fits many encodings; in doubt, it is Chinese.
-pub fn decode_name(name: &[u8]) -> Cow<'_, str> {
-    str::from_utf8(name).map_or_else(|_| guess(name, Some(b"cn")).decode(name).0, Cow::from)
+pub fn decode_file_name(name: &[u8]) -> Cow<'_, str> {
+    str::from_utf8(name).map_or_else(
+        |_| guess_encoding(name, Some(b"cn")).decode(name).0,
+        Cow::from,
+    )
 }
 
 /// Recognizes UTF-16 without a byte order mark.
-fn utf16(file: &[u8]) -> Option<&'static Encoding> {
-    let sample = &file[..file.len().min(SAMPLE_BYTES / 16)];
+fn detect_utf16(file: &[u8]) -> Option<&'static Encoding> {
+    let sample = &file[..file.len().min(ENCODING_SAMPLE_BYTES / 16)];
     let unpadded = &sample[..=sample.iter().rposition(|byte| *byte != 0)?];
     // Only a single line of Chinese has no zero byte.
     let has_zero = unpadded.contains(&0);
     if !has_zero && (sample.len() < 8 || is_mostly_utf8(sample)) {
         return None;
     }
-    let least = if has_zero { 0.5 } else { 0.9 };
+    let min_share = if has_zero { 0.5 } else { 0.9 };
     let plausible = |encoding| {
-        let text = Decoded::of(encoding, sample).text;
+        let text = DecodedText::from_bytes(encoding, sample).text;
         let is_usual = |c: char| match c {
             // Latin to Arabic, and Japanese kana.
             '\t' | '\n' | '\r' | ' '..='\u{6ff}' | '\u{3040}'..='\u{30ff}' => true,
             _ => is_common_chinese(c),
         };
-        (share(text.chars(), is_usual), encoding)
+        (matching_share(text.chars(), is_usual), encoding)
     };
     let both = [UTF_16BE, UTF_16LE].map(plausible).into_iter();
-    let (usual, encoding) = both.max_by(|a, b| a.0.total_cmp(&b.0))?;
-    (usual > least).then_some(encoding)
+    let (usual_share, encoding) = both.max_by(|a, b| a.0.total_cmp(&b.0))?;
+    (usual_share > min_share).then_some(encoding)
 }
 
 /// In other encodings, broken sequences far outnumber those that happen to be valid UTF-8.
@@ -167,26 +172,26 @@ fn is_mostly_utf8(bytes: &[u8]) -> bool {
 
 /// A few words in GBK can be valid UTF-8: `夜莺` is then `ҹݺ`. Such letters are rare in real text.
 fn is_gbk_by_chance(file: &[u8]) -> bool {
-    let wide = file.iter().copied().filter(|byte| !byte.is_ascii());
-    let wide: Vec<u8> = wide.take(2 * SHORT_CHARS + 1).collect();
-    let as_utf8 = String::from_utf8_lossy(&wide);
+    let non_ascii = file.iter().copied().filter(|byte| !byte.is_ascii());
+    let non_ascii: Vec<u8> = non_ascii.take(2 * MAX_AMBIGUOUS_CJK_CHARS + 1).collect();
+    let as_utf8 = String::from_utf8_lossy(&non_ascii);
     let is_rare = |c| matches!(u32::from(c), 0x220..=0x2af | 0x340..=0x385 | 0x3d0..=0x3ff | 0x460..=0x52f | 0x590..=0x5cf | 0x6d6..=0x7ff);
-    (4..=2 * SHORT_CHARS).contains(&wide.len())
-        && share(as_utf8.chars(), is_rare) >= 0.5
-        && Decoded::of(GBK, file).undecodable == 0
+    (4..=2 * MAX_AMBIGUOUS_CJK_CHARS).contains(&non_ascii.len())
+        && matching_share(as_utf8.chars(), is_rare) >= 0.5
+        && DecodedText::from_bytes(GBK, file).undecodable_bytes == 0
 }
 
 /// Short encrypted or compressed data may have no zero byte, but a tenth of it are control characters of
 /// all kinds. Exports use only a few kinds, as separators.
-fn is_noise(file: &[u8]) -> bool {
-    let sample = &file[..file.len().min(SAMPLE_BYTES)];
+fn looks_like_binary(file: &[u8]) -> bool {
+    let sample = &file[..file.len().min(ENCODING_SAMPLE_BYTES)];
     let is_control = |byte: &&u8| matches!(byte, 0x01..=0x08 | 0x0e..=0x1f);
     let controls = || sample.iter().filter(is_control);
     controls().count() > sample.len() / 25 && controls().collect::<BTreeSet<_>>().len() > 8
 }
 
 /// Decodes a file in a code page. It may have been joined with one in UTF-8.
-fn legacy(file: &[u8], declared: Option<&'static Encoding>) -> Decoded {
+fn decode_legacy(file: &[u8], declared: Option<&'static Encoding>) -> DecodedText {
     let lines = || file.split_inclusive(|byte| matches!(byte, b'\n' | b'\r'));
     let is_utf8 = |line: &[u8]| {
         let is_chinese = |text: &str| text.chars().filter(|c| c.len_utf8() > 2).count() > 1;
@@ -196,31 +201,32 @@ fn legacy(file: &[u8], declared: Option<&'static Encoding>) -> Decoded {
     for line in lines().filter(|line| !is_utf8(line)) {
         // The ASCII at the start of a very long line must not fill the sample.
         let start = Encoding::ascii_valid_up_to(line).saturating_sub(64);
-        sample.extend(line[start..].iter().take(SAMPLE_BYTES));
-        if sample.len() >= SAMPLE_BYTES {
+        sample.extend(line[start..].iter().take(ENCODING_SAMPLE_BYTES));
+        if sample.len() >= ENCODING_SAMPLE_BYTES {
             break;
         }
     }
 
-    let guessed = guess(&sample, None);
+    let guessed = guess_encoding(&sample, None);
     let fits = |declared: &&'static Encoding| {
         // Every byte is valid in ISO-8859-1, which templates declare for Chinese pages too.
         let is_too_small = declared.is_single_byte() && !guessed.is_single_byte();
         declared.is_ascii_compatible()
             && !is_too_small
-            && Decoded::of(declared, &sample).undecodable == 0
+            && DecodedText::from_bytes(declared, &sample).undecodable_bytes == 0
     };
     let encoding = declared.filter(fits).unwrap_or(guessed);
-    let mut decoded = Decoded::new(encoding);
+    let mut decoded = DecodedText::new(encoding);
     for line in lines() {
         decoded.append(if is_utf8(line) { UTF_8 } else { encoding }, line);
     }
     decoded
 }
 
-/// `domain` is that of the country whose encodings win in doubt.
-fn guess(sample: &[u8], domain: Option<&[u8]>) -> &'static Encoding {
-    let is_sign = |run: &[u8]| run.len() < 2 && run.iter().all(|x| WESTERN_SIGNS.contains(x));
+/// `tld` is the top-level domain of the country whose encodings win in doubt.
+fn guess_encoding(sample: &[u8], tld: Option<&[u8]>) -> &'static Encoding {
+    let is_sign =
+        |run: &[u8]| run.len() < 2 && run.iter().all(|x| WINDOWS_1252_SYMBOL_BYTES.contains(x));
     if sample.split(u8::is_ascii).all(is_sign) {
         return WINDOWS_1252;
     }
@@ -228,24 +234,24 @@ fn guess(sample: &[u8], domain: Option<&[u8]>) -> &'static Encoding {
         return BIG5;
     }
     for encoding in [GBK, BIG5, SHIFT_JIS, EUC_KR, EUC_JP] {
-        let decoded = Decoded::of(encoding, sample);
+        let decoded = DecodedText::from_bytes(encoding, sample);
         let intact = decoded.text.replace(char::REPLACEMENT_CHARACTER, "");
-        let wide = || intact.chars().filter(|c| !c.is_ascii());
-        if wide().count() < 3 * decoded.undecodable {
+        let non_ascii = || intact.chars().filter(|c| !c.is_ascii());
+        if non_ascii().count() < 3 * decoded.undecodable_bytes {
             continue;
         }
         let is_short_chinese = encoding == GBK
-            && wide().count() <= SHORT_CHARS
-            && share(wide(), is_common_chinese) >= 0.5;
-        let mended = match decoded.undecodable {
+            && non_ascii().count() <= MAX_AMBIGUOUS_CJK_CHARS
+            && matching_share(non_ascii(), is_common_chinese) >= 0.5;
+        let repaired = match decoded.undecodable_bytes {
             0 => Cow::Borrowed(sample),
             _ => encoding.encode(&intact).0,
         };
-        if is_short_chinese || detect(&mended, domain) == encoding {
+        if is_short_chinese || run_detector(&repaired, tld) == encoding {
             return encoding;
         }
     }
-    detect(sample, domain)
+    run_detector(sample, tld)
 }
 
 /// Whether a text has only Big5's frequent characters, and would have several rare ones in GBK.
@@ -263,10 +269,10 @@ fn is_plain_big5(sample: &[u8]) -> bool {
     rare >= 3 && sample.split(u8::is_ascii).any(|run| run.len() > 2)
 }
 
-fn detect(sample: &[u8], domain: Option<&[u8]>) -> &'static Encoding {
+fn run_detector(sample: &[u8], tld: Option<&[u8]>) -> &'static Encoding {
     let mut detector = EncodingDetector::new(Iso2022JpDetection::Deny);
     detector.feed(sample, true);
-    detector.guess(domain, Utf8Detection::Deny)
+    detector.guess(tld, Utf8Detection::Deny)
 }
 
 /// Whether it is Chinese punctuation, or one of the 3,755 characters of GB 2312's first level, which
@@ -277,7 +283,7 @@ fn is_common_chinese(c: char) -> bool {
     matches!(*bytes, [0xa1 | 0xa3 | 0xb0..=0xd7, 0xa1..=0xfe])
 }
 
-fn share(chars: impl Iterator<Item = char> + Clone, test: impl Fn(char) -> bool) -> f32 {
+fn matching_share(chars: impl Iterator<Item = char> + Clone, test: impl Fn(char) -> bool) -> f32 {
     chars.clone().filter(|c| test(*c)).count() as f32 / chars.count().max(1) as f32
 }
 
@@ -291,7 +297,7 @@ mod tests {
     const NOTICE: &str = "门诊须知\n患者对青霉素过敏，请改用其他抗生素。\n每日 2 次，饭后服用。\n";
 
     fn text(file: &[u8]) -> String {
-        decode(file).unwrap().complete().unwrap()
+        decode(file).unwrap().into_lossless_text().unwrap()
     }
 
     #[test]
@@ -342,10 +348,10 @@ mod tests {
             let whole = encoding.encode(NOTICE).0;
             let decoded = decode(&[&whole, &whole[..1], b"\n", &whole].concat()).unwrap();
             assert_eq!(decoded.text, format!("{NOTICE}\u{fffd}\n{NOTICE}"));
-            assert_eq!(decoded.undecodable, 1);
+            assert_eq!(decoded.undecodable_bytes, 1);
             let encoding = encoding.name();
             assert_eq!(
-                decoded.complete(),
+                decoded.into_lossless_text(),
                 Err(Error::Undecodable { line: 4, encoding })
             );
         }

@@ -1,23 +1,24 @@
 //! Shortens a text that is repeated elsewhere, such as a title or an identifying field.
 //!
-//! A word list would not find a part of a value. So no cut is inside a personal number. Terms are not known yet,
-//! because the list may change after indexing: each cut is marked, and [`trim`] applies the list of the day to it.
+//! A word list would not find a part of a value, so no cut is inside a personal number. The listed terms are not known
+//! yet, because the list may change after indexing: each cut is marked, and [`trim_cut_terms`] applies the current list
+//! to it.
 
 use std::ops::Range;
 use std::sync::Arc;
 
-use izar_filter::{List, personal_numbers, trim_cut_end, trim_cut_start};
+use izar_filter::{WordList, find_pii, trim_cut_end, trim_cut_start};
 
 /// Marks a cut if it begins or ends a line, or ends a field or a step of a path.
-pub(crate) const MARK: char = '…';
+pub(crate) const CUT_MARK: char = '…';
 
 /// How far from a cut a number or an address may begin or end, even in wide digits with spaces between them.
-const NUMBER_BYTES: usize = 192;
+const PII_SEARCH_RADIUS_BYTES: usize = 192;
 
 /// Removes what may be a part of a listed term from each marked cut.
-pub fn trim(list: &Arc<List>, text: &str) -> String {
+pub fn trim_cut_terms(list: &Arc<WordList>, text: &str) -> String {
     let mut trimmed = String::with_capacity(text.len());
-    let mut parts = text.split(MARK).peekable();
+    let mut parts = text.split(CUT_MARK).peekable();
     let mut follows_cut = false;
     while let Some(mut part) = parts.next() {
         let is_line_empty = part.ends_with('\n') || (part.is_empty() && trimmed.is_empty());
@@ -33,47 +34,47 @@ pub fn trim(list: &Arc<List>, text: &str) -> String {
             part = trim_cut_end(list, part);
         }
         trimmed.push_str(part);
-        trimmed.push(MARK);
+        trimmed.push(CUT_MARK);
     }
     trimmed
 }
 
-/// A text up to a byte in its middle, before a mark.
-pub(crate) fn until(text: &str, end: usize) -> String {
-    format!("{}{MARK}", &text[..number_around(text, end).start])
+/// The text before byte `end`, followed by the cut mark.
+pub(crate) fn cut_after(text: &str, end: usize) -> String {
+    format!("{}{CUT_MARK}", &text[..pii_span_at(text, end).start])
 }
 
-/// A text from a byte in its middle, after a mark.
-pub(crate) fn since(text: &str, start: usize) -> String {
-    format!("{MARK}{}", &text[number_around(text, start).end..])
+/// The cut mark, followed by the text from byte `start`.
+pub(crate) fn cut_before(text: &str, start: usize) -> String {
+    format!("{CUT_MARK}{}", &text[pii_span_at(text, start).end..])
 }
 
-/// The start of a text, within `chars` and `room`, without a mark. It ends with a clause or a word if it can.
-pub(crate) fn beginning<'a>(
-    whole: &'a str,
-    mut chars: usize,
-    room: usize,
-    count: &dyn Fn(&str) -> usize,
+/// The start of a text, within `max_chars` and `max_tokens`, without a mark. It ends with a clause or a word if it can.
+pub(crate) fn prefix_within<'a>(
+    full_text: &'a str,
+    mut max_chars: usize,
+    max_tokens: usize,
+    count_tokens: &dyn Fn(&str) -> usize,
 ) -> &'a str {
-    let mut text = whole;
+    let mut text = full_text;
     loop {
-        if let Some((limit, _)) = text.char_indices().nth(chars) {
-            let gaps = ["。", ". ", "？", "? ", "；", "; ", "，", ", ", "、", " "];
+        if let Some((limit, _)) = text.char_indices().nth(max_chars) {
+            let separators = ["。", ". ", "？", "? ", "；", "; ", "，", ", ", "、", " "];
             let late = |gap: &&str| text[..limit].rfind(gap).filter(|at| *at > 2 * limit / 3);
-            let end = gaps.iter().find_map(late).unwrap_or(limit);
-            text = text[..number_around(whole, end).start].trim_end();
+            let end = separators.iter().find_map(late).unwrap_or(limit);
+            text = text[..pii_span_at(full_text, end).start].trim_end();
         }
-        if text.is_empty() || count(text) <= room {
+        if text.is_empty() || count_tokens(text) <= max_tokens {
             return text;
         }
-        chars = 7 * text.chars().count() / 8;
+        max_chars = 7 * text.chars().count() / 8;
     }
 }
 
 /// The personal number that a cut would split, or else the empty range at the cut.
-pub(crate) fn number_around(text: &str, cut: usize) -> Range<usize> {
-    let start = text.floor_char_boundary(cut.saturating_sub(NUMBER_BYTES));
-    let found = personal_numbers(&text[start..text.floor_char_boundary(cut + NUMBER_BYTES)]);
+pub(crate) fn pii_span_at(text: &str, cut: usize) -> Range<usize> {
+    let start = text.floor_char_boundary(cut.saturating_sub(PII_SEARCH_RADIUS_BYTES));
+    let found = find_pii(&text[start..text.floor_char_boundary(cut + PII_SEARCH_RADIUS_BYTES)]);
     let mut spans = found
         .into_iter()
         .map(|(_, span)| start + span.start..start + span.end);

@@ -1,33 +1,33 @@
 //! Decodes an image file into the pixels that a person sees: upright, in RGB, on white.
 //!
-//! The content decides the format. The size is judged from the header, before memory is taken. Viewers
-//! show what is left of a damaged file, but a model would answer about the missing half too, so such a
-//! file is refused. Colour profiles are ignored, as they are when models are trained.
+//! The content decides the format. The size is checked from the header, before memory is allocated. Viewers show what
+//! is left of a damaged file, but a model would answer about the missing half too, so such a file is refused. Colour
+//! profiles are ignored, as they are when models are trained.
 
 mod codecs;
-mod entropy;
+mod jpeg_truncation;
 mod picture;
 mod samples;
 #[cfg(test)]
 mod tests;
 mod tiff;
 
-use izar_common::image::Size;
+use izar_common::image::ImageSize;
 
-pub use picture::Picture;
+pub use picture::DecodedPicture;
 
-/// The longest image in a message.
-pub const FILE_BYTES: usize = 64 << 20;
+/// The largest image file in a message.
+pub const MAX_IMAGE_FILE_BYTES: usize = 64 << 20;
 
 /// The most pixels. Phones take 108 million, and a reader's memory holds a progressive JPEG of this size.
-pub const PIXELS: usize = 128_000_000;
+pub const MAX_IMAGE_PIXELS: usize = 128_000_000;
 
-/// The most bytes of decompressed samples: four for each of `PIXELS`.
-const SAMPLE_BYTES: usize = 512 << 20;
+/// The most bytes of decompressed samples: four for each of `MAX_IMAGE_PIXELS`.
+const MAX_DECOMPRESSED_IMAGE_BYTES: usize = 512 << 20;
 
 /// The formats that are read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Format {
+pub(crate) enum ImageFormat {
     Png,
     Jpeg,
     WebP,
@@ -40,7 +40,7 @@ pub(crate) enum Format {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("the file is no PNG, JPEG, WebP, GIF, BMP or TIFF image")]
-    Unknown,
+    UnknownFormat,
     #[error("the file is empty")]
     Empty,
     #[error("the file is {0}, which is not read; convert it to PNG or JPEG")]
@@ -57,102 +57,102 @@ pub enum Error {
         reason: String,
     },
     #[error("the image has more than 64 MiB; scale it down, or save it as JPEG")]
-    Bytes,
+    FileTooLarge,
     #[error(
         "the image has {} x {} pixels, and the limit is 128 million; scale it down", .0.width, .0.height
     )]
-    Pixels(Size),
+    TooManyPixels(ImageSize),
     #[error("the image has more than 512 MiB of samples; scale it down, or save it with 8 bits")]
-    Samples,
+    SamplesTooLarge,
     #[error(
         "the image uses at most 12 of its 16 bits, so it looks blank; stretch its levels first"
     )]
-    Dark,
+    UnusedHighBits,
     #[error("the TIFF has {0} pages; send each as an image, or add the file to a knowledge base")]
-    Pages(u32),
+    MultiplePages(u32),
 }
 
-/// Returns the media type of an image for a message, or refuses it by its length and its first bytes.
-/// This parses nothing, so it needs no confinement.
+/// Returns the media type of an image for a message, or refuses it by its length and its first bytes. This parses
+/// nothing, so it needs no sandbox.
 pub fn check_start(file: &[u8]) -> Result<&'static str, Error> {
-    let format = Format::of(file)?;
-    if file.len() > FILE_BYTES {
-        return Err(Error::Bytes);
+    let format = ImageFormat::detect(file)?;
+    if file.len() > MAX_IMAGE_FILE_BYTES {
+        return Err(Error::FileTooLarge);
     }
     Ok(format.media_type())
 }
 
 /// Decodes a file that has one page. Of an animation, it takes the first frame.
-pub fn decode(file: &[u8]) -> Result<Picture, Error> {
+pub fn decode(file: &[u8]) -> Result<DecodedPicture, Error> {
     match count_pages(file)? {
         1 => decode_page(file, 1),
-        pages => Err(Error::Pages(pages)),
+        pages => Err(Error::MultiplePages(pages)),
     }
 }
 
-/// At least one. Only a TIFF has more.
+/// Returns at least one. Only a TIFF has more.
 pub(crate) fn count_pages(file: &[u8]) -> Result<u32, Error> {
-    match Format::of(file)? {
-        Format::Tiff => tiff::count_pages(file),
+    match ImageFormat::detect(file)? {
+        ImageFormat::Tiff => tiff::count_pages(file),
         _ => Ok(1),
     }
 }
 
 /// `page` counts from 1.
-pub(crate) fn decode_page(file: &[u8], page: u32) -> Result<Picture, Error> {
-    match Format::of(file)? {
-        Format::Png => codecs::png(file),
-        Format::Jpeg => codecs::jpeg(file),
-        Format::WebP => codecs::webp(file),
-        Format::Gif => codecs::gif(file),
-        Format::Bmp => codecs::bmp(file),
-        Format::Tiff => tiff::decode(file, page),
+pub(crate) fn decode_page(file: &[u8], page: u32) -> Result<DecodedPicture, Error> {
+    match ImageFormat::detect(file)? {
+        ImageFormat::Png => codecs::decode_png(file),
+        ImageFormat::Jpeg => codecs::decode_jpeg(file),
+        ImageFormat::WebP => codecs::decode_webp(file),
+        ImageFormat::Gif => codecs::decode_gif(file),
+        ImageFormat::Bmp => codecs::decode_bmp(file),
+        ImageFormat::Tiff => tiff::decode(file, page),
     }
 }
 
 /// Refuses a damaged JPEG within a PDF, which says that it has `height` rows.
 pub(crate) fn check_jpeg(file: &[u8], height: u16) -> Result<(), Error> {
-    let jpeg = codecs::Jpeg::with_height(file, Some(height))?;
+    let jpeg = codecs::ParsedJpeg::with_height(file, Some(height))?;
     jpeg.into_samples().map(drop)
 }
 
-impl Format {
-    pub(crate) fn of(file: &[u8]) -> Result<Self, Error> {
-        let has = |at: usize, marks: &[&[u8]]| {
+impl ImageFormat {
+    pub(crate) fn detect(file: &[u8]) -> Result<Self, Error> {
+        let has_magic = |at: usize, magics: &[&[u8]]| {
             let rest = file.get(at..).unwrap_or_default();
-            marks.iter().any(|mark| rest.starts_with(mark))
+            magics.iter().any(|magic| rest.starts_with(magic))
         };
-        if has(0, &[b"\x89PNG"]) {
+        if has_magic(0, &[b"\x89PNG"]) {
             Ok(Self::Png)
-        } else if has(0, &[b"\xff\xd8\xff"]) {
+        } else if has_magic(0, &[b"\xff\xd8\xff"]) {
             Ok(Self::Jpeg)
-        } else if has(0, &[b"RIFF"]) && has(8, &[b"WEBP"]) {
+        } else if has_magic(0, &[b"RIFF"]) && has_magic(8, &[b"WEBP"]) {
             Ok(Self::WebP)
-        } else if has(0, &[b"GIF87a", b"GIF89a"]) {
+        } else if has_magic(0, &[b"GIF87a", b"GIF89a"]) {
             Ok(Self::Gif)
-        } else if has(0, &[b"BM"]) && has(15, &[b"\0\0\0"]) {
+        } else if has_magic(0, &[b"BM"]) && has_magic(15, &[b"\0\0\0"]) {
             // The zeros are in the length of its header. A text about the BMI has none.
             Ok(Self::Bmp)
-        } else if has(0, &[b"II*\0", b"MM\0*", b"II+\0", b"MM\0+"]) {
+        } else if has_magic(0, &[b"II*\0", b"MM\0*", b"II+\0", b"MM\0+"]) {
             Ok(Self::Tiff)
-        } else if has(4, &[b"ftypavif", b"ftypavis"]) {
+        } else if has_magic(4, &[b"ftypavif", b"ftypavis"]) {
             Err(Error::Unsupported("an AVIF image"))
-        } else if has(4, &[b"ftyphei", b"ftyphev", b"ftypmif1", b"ftypmsf1"]) {
+        } else if has_magic(4, &[b"ftyphei", b"ftyphev", b"ftypmif1", b"ftypmsf1"]) {
             Err(Error::Unsupported("a HEIC image"))
-        } else if has(0, &[b"\0\0\0\x0cjP  ", b"\xff\x4f\xff\x51"]) {
+        } else if has_magic(0, &[b"\0\0\0\x0cjP  ", b"\xff\x4f\xff\x51"]) {
             Err(Error::Unsupported("a JPEG 2000 image"))
-        } else if has(0, &[b"\0\0\0\x0cJXL ", b"\xff\x0a"]) {
+        } else if has_magic(0, &[b"\0\0\0\x0cJXL ", b"\xff\x0a"]) {
             Err(Error::Unsupported("a JPEG XL image"))
-        } else if has(128, &[b"DICM\x02\0"]) {
+        } else if has_magic(128, &[b"DICM\x02\0"]) {
             Err(Error::Unsupported("a DICOM file"))
-        } else if has(0, &[b"%PDF-"]) {
+        } else if has_magic(0, &[b"%PDF-"]) {
             Err(Error::Pdf)
         } else if file.windows(4).take(1024).any(|bytes| bytes == b"<svg") {
             Err(Error::Svg)
         } else if file.is_empty() {
             Err(Error::Empty)
         } else {
-            Err(Error::Unknown)
+            Err(Error::UnknownFormat)
         }
     }
 
@@ -181,12 +181,18 @@ impl Format {
     }
 
     /// Checks the size that a header states.
-    fn admit(self, (width, height): (u32, u32), pixel_bits: usize) -> Result<Size, Error> {
-        let size = Size { width, height };
+    fn check_size(
+        self,
+        (width, height): (u32, u32),
+        pixel_bits: usize,
+    ) -> Result<ImageSize, Error> {
+        let size = ImageSize { width, height };
         match size.pixels() {
             0 => Err(self.damaged("it has no pixels")),
-            pixels if pixels > PIXELS => Err(Error::Pixels(size)),
-            pixels if pixels * pixel_bits / 8 > SAMPLE_BYTES => Err(Error::Samples),
+            pixels if pixels > MAX_IMAGE_PIXELS => Err(Error::TooManyPixels(size)),
+            pixels if pixels * pixel_bits / 8 > MAX_DECOMPRESSED_IMAGE_BYTES => {
+                Err(Error::SamplesTooLarge)
+            }
             _ => Ok(size),
         }
     }

@@ -5,23 +5,23 @@
 //! - `passage`: groups paragraphs into passages that an embedding model can read.
 //! - `fields`: what identifies a record.
 //! - `excerpt`: shortens titles and fields without hiding a value from a word list.
-//! - `embedded`: the stored form of passages and their vectors.
+//! - `embedded_passages`: the stored form of passages and their vectors.
 //! - `attribute`: the hashes by which documents are found.
 //! - `image`: the pixels of photos and scans.
 //! - `audio`: the sound of recordings.
 //! - `training`: the conversations of training files.
 //! - `word_list`: the terms of word lists, as people type them.
-//! - `reader`: runs `document`, `image` and `audio` in a confined process, because they pass files
-//!   from strangers to large libraries.
+//! - `reader`: runs `document`, `image` and `audio` in a sandboxed process, because they pass untrusted files to large
+//!   libraries.
 //!
-//! Uses only `izar-common`, `izar-filter` and `izar-vision`. Everything but `reader` works on
-//! memory and blocks.
+//! Uses only `izar-common`, `izar-filter` and `izar-vision`. Everything but `reader` is synchronous and works in
+//! memory.
 #![forbid(unsafe_code)]
 
 pub mod attribute;
 pub mod audio;
 pub mod document;
-pub mod embedded;
+pub mod embedded_passages;
 pub mod encoding;
 pub mod excerpt;
 mod fields;

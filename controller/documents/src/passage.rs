@@ -1,37 +1,36 @@
-//! Groups the paragraphs of a document into passages.
+//! Chunking: groups the paragraphs of a document into passages.
 //!
 //! A passage never spans two sections or two pages, so that it can be cited, and never mixes typed text
 //! with what a model has read. A paragraph that is too long is cut between sentences, and a sentence
 //! that is too long between lines or words, but not inside a personal number. A record is cut only if
 //! it is longer than a passage, and then has its passages to itself (`record`).
 //!
-//! A passage also knows its document (`subject`, `name`). That counts for the search by words and for
-//! rerankers, but is not embedded: vectors hardly tell two case numbers apart, and it would make all passages
-//! of a document look alike.
+//! A passage also knows its document (`subject`, `file_name`). That counts for keyword search and for rerankers, but is
+//! not embedded: vectors hardly tell two case numbers apart, and it would make all passages of a document look alike.
 
 mod cuts;
+mod file_name;
 mod keywords;
-mod name;
 mod record;
 mod subject;
 
-use crate::document::{Paragraph, Record};
-use crate::excerpt::number_around;
+use crate::document::{Paragraph, RecordMarker};
+use crate::excerpt::pii_span_at;
+pub use file_name::words as name_words;
 pub use keywords::with_keywords;
-pub use name::words as name_words;
 
 /// One or more paragraphs, or a part of one.
 pub type Passage = Paragraph;
 
 /// The most characters of headings that are repeated with each passage.
-pub(crate) const HEADING_CHARS: usize = 120;
+pub(crate) const MAX_PASSAGE_HEADING_CHARS: usize = 120;
 
-/// No token is assumed to have more bytes. This spares counting those of very long texts.
-const TOKEN_BYTES: usize = 16;
+/// No token is assumed to have more bytes. This spares counting the tokens of very long texts.
+const MAX_BYTES_PER_TOKEN: usize = 16;
 
 /// How long passages are, in tokens.
 #[derive(Debug, Clone, Copy)]
-pub struct Size {
+pub struct PassageSize {
     /// Includes the heading.
     pub tokens: usize,
     /// How much of a passage's end the next one of the same section may repeat.
@@ -39,7 +38,7 @@ pub struct Size {
 }
 
 /// A part of a paragraph that is not cut any further.
-struct Piece<'a> {
+struct ParagraphPiece<'a> {
     /// Includes the space that follows it.
     text: &'a str,
     tokens: usize,
@@ -47,25 +46,25 @@ struct Piece<'a> {
 }
 
 /// The pieces of the passage that is being filled.
-struct Window<'a> {
-    pieces: Vec<Piece<'a>>,
+struct PassageWindow<'a> {
+    pieces: Vec<ParagraphPiece<'a>>,
     tokens: usize,
-    room: usize,
+    max_tokens: usize,
     overlap: usize,
 }
 
 impl Passage {
     /// The text together with its heading.
-    pub fn titled(&self) -> String {
+    pub fn text_with_heading(&self) -> String {
         match &*self.heading {
             "" => self.text.clone(),
             heading => format!("{heading}\n{}", self.text),
         }
     }
 
-    /// What its vector is made of.
-    pub fn embedded(&self) -> String {
-        let mut titled = self.titled();
+    /// The text that the embedding model gets.
+    pub fn embedding_text(&self) -> String {
+        let mut titled = self.text_with_heading();
         let start = titled.len() - self.text.len();
         for span in self.unembedded.iter().rev() {
             let span = start + span.start..start + span.end;
@@ -76,149 +75,157 @@ impl Passage {
         titled
     }
 
-    /// What the search by words finds it by. `name` has the [`name_words`] of its file.
-    pub fn searched(&self, name: &str) -> String {
+    /// The text that keyword search indexes. `name` has the [`name_words`] of its file.
+    pub fn keyword_search_text(&self, name: &str) -> String {
         match &self.subject {
-            Some(subject) => self.with_document(name) + &keywords::of(name, subject, &self.text),
-            None => self.titled(),
+            Some(subject) => {
+                self.text_with_document(name) + &keywords::of_passage(name, subject, &self.text)
+            }
+            None => self.text_with_heading(),
         }
     }
 
-    fn with_document(&self, name: &str) -> String {
+    fn text_with_document(&self, name: &str) -> String {
         let Some(subject) = &self.subject else {
-            return self.titled();
+            return self.text_with_heading();
         };
         let mut lines = vec![name, subject, &self.heading, &self.text];
         lines.retain(|line| !line.is_empty());
         lines.join("\n")
     }
 
-    /// What a reranker reads. The file's name stays as it is written, so that a word list finds its terms.
-    pub fn reranked(&self, filename: &str) -> String {
+    /// The text that a reranker reads. The file's name stays as it is written, so that a word list finds its terms.
+    pub fn reranker_text(&self, filename: &str) -> String {
         let is_meaningless = name_words(filename).is_empty();
-        self.with_document(if is_meaningless { "" } else { filename })
+        self.text_with_document(if is_meaningless { "" } else { filename })
     }
 
-    /// Parts its text into what is repeated from elsewhere in its record, and its own.
+    /// Splits the text into the lead, which is repeated from elsewhere in its record, and the passage's own text.
     pub fn lead_and_text(&self) -> (&str, &str) {
         let lead = self.record.map_or(0, |record| record.lead as usize);
         self.text.split_at_checked(lead).unwrap_or(("", &self.text))
     }
 }
 
-/// Splits a document. `count` returns the number of tokens in a text.
+/// Splits a document into passages.
 ///
-/// `take` gets each passage as soon as it is complete, and its first error ends the work. Nothing else
-/// is kept, so `take` decides how much memory a document can use.
+/// `emit` gets each passage as soon as it is complete, and its first error ends the work. Nothing else is kept, so
+/// `emit` decides how much memory a document can use.
 pub fn split<E>(
     paragraphs: &[Paragraph],
-    size: Size,
-    count: &dyn Fn(&str) -> usize,
-    mut take: impl FnMut(Passage) -> Result<(), E>,
+    size: PassageSize,
+    count_tokens: &dyn Fn(&str) -> usize,
+    mut emit: impl FnMut(Passage) -> Result<(), E>,
 ) -> Result<(), E> {
     let same_section = |a: &Paragraph, b: &Paragraph| {
         (&a.heading, a.page, &a.read_by) == (&b.heading, b.page, &b.read_by)
     };
     let subject = subject::find(paragraphs);
-    let bytes: usize = paragraphs.iter().map(|one| one.text.len()).sum();
+    let document_bytes: usize = paragraphs
+        .iter()
+        .map(|paragraph| paragraph.text.len())
+        .sum();
     for section in paragraphs.chunk_by(same_section) {
         let first = &section[0];
-        let heading = kept_heading(&first.heading);
+        let heading = truncate_heading(&first.heading);
         // A long heading loses its start, which is the title.
         let title = first.heading.split(" > ").next();
-        let window = Window {
+        let window = PassageWindow {
             pieces: Vec::new(),
             tokens: 0,
-            room: size
+            max_tokens: size
                 .tokens
-                .saturating_sub(count(heading))
+                .saturating_sub(count_tokens(heading))
                 .max(size.tokens / 2),
             overlap: size.overlap,
         };
-        split_section(section, window, count, &mut |lead, own| {
-            if own.trim().is_empty() {
+        split_section(section, window, count_tokens, &mut |lead, own_text| {
+            if own_text.trim().is_empty() {
                 return Ok(());
             }
-            let text = [lead, own.trim()].concat();
-            let mut lacking: Vec<_> = title.iter().chain(&subject).copied().collect();
-            lacking.retain(|line| !heading.contains(line) && !text.contains(line));
-            let is_only_passage = text.len() >= bytes;
-            take(Passage {
+            let text = [lead, own_text.trim()].concat();
+            let mut missing_lines: Vec<_> = title.iter().chain(&subject).copied().collect();
+            missing_lines.retain(|line| !heading.contains(line) && !text.contains(line));
+            let is_only_passage = text.len() >= document_bytes;
+            emit(Passage {
                 unembedded: match is_only_passage {
                     true => Vec::new(),
-                    false => subject::identifiers(&subject, &text),
+                    false => subject::identifier_spans(&subject, &text),
                 },
                 heading: heading.to_owned(),
                 page: first.page,
                 read_by: first.read_by.clone(),
                 text,
-                record: (!lead.is_empty()).then_some(Record {
+                record: (!lead.is_empty()).then_some(RecordMarker {
                     lead: lead.len() as u32,
                     starts_passage: false,
                 }),
-                subject: Some(lacking.join("; ")),
+                subject: Some(missing_lines.join("; ")),
             })
         })?;
     }
     Ok(())
 }
 
-/// The end of long headings. Only its length shows that it was cut.
-fn kept_heading(heading: &str) -> &str {
-    match heading.char_indices().nth_back(HEADING_CHARS - 1) {
-        Some((start, _)) => &heading[number_around(heading, start).start..],
+/// Keeps the end of a long heading. Only its length shows that it was cut.
+fn truncate_heading(heading: &str) -> &str {
+    match heading
+        .char_indices()
+        .nth_back(MAX_PASSAGE_HEADING_CHARS - 1)
+    {
+        Some((start, _)) => &heading[pii_span_at(heading, start).start..],
         None => heading,
     }
 }
 
-/// `take` gets what each passage repeats of its record, and its own text, which may be empty.
+/// `emit` gets what each passage repeats of its record, and its own text, which may be empty.
 fn split_section<'a, E>(
     section: &'a [Paragraph],
-    mut window: Window<'a>,
-    count: &dyn Fn(&str) -> usize,
-    take: &mut dyn FnMut(&str, &str) -> Result<(), E>,
+    mut window: PassageWindow<'a>,
+    count_tokens: &dyn Fn(&str) -> usize,
+    emit: &mut dyn FnMut(&str, &str) -> Result<(), E>,
 ) -> Result<(), E> {
-    let room = window.room;
+    let max_tokens = window.max_tokens;
     for paragraph in section {
         let text = &*paragraph.text;
         if paragraph.record.is_some_and(|record| record.starts_passage) {
-            take("", &window.finish())?;
+            emit("", &window.finish())?;
         }
-        let mut push = |piece| window.push(piece).map_or(Ok(()), |full| take("", &full));
+        let mut push = |piece| window.push(piece).map_or(Ok(()), |full| emit("", &full));
         if paragraph.record.is_none() {
-            cut(text, room, count, &mut push)?;
-        } else if text.len() <= TOKEN_BYTES * room
-            && let tokens = count(text).max(1)
-            && tokens <= room
+            cut_into_pieces(text, max_tokens, count_tokens, &mut push)?;
+        } else if text.len() <= MAX_BYTES_PER_TOKEN * max_tokens
+            && let tokens = count_tokens(text).max(1)
+            && tokens <= max_tokens
         {
-            push(Piece {
+            push(ParagraphPiece {
                 text,
                 tokens,
                 ends_paragraph: true,
             })?;
         } else {
-            take("", &window.finish())?;
-            record::split(paragraph.lead_and_text(), room, count, take)?;
+            emit("", &window.finish())?;
+            record::split(paragraph.lead_and_text(), max_tokens, count_tokens, emit)?;
         }
         if let Some(last) = window.pieces.last_mut() {
             last.ends_paragraph = true;
         }
     }
-    take("", &window.text())
+    emit("", &window.text())
 }
 
-fn cut<'a, E>(
+fn cut_into_pieces<'a, E>(
     text: &'a str,
-    room: usize,
-    count: &dyn Fn(&str) -> usize,
-    take: &mut dyn FnMut(Piece<'a>) -> Result<(), E>,
+    max_tokens: usize,
+    count_tokens: &dyn Fn(&str) -> usize,
+    emit: &mut dyn FnMut(ParagraphPiece<'a>) -> Result<(), E>,
 ) -> Result<(), E> {
-    let tokens = (text.len() <= TOKEN_BYTES * room).then(|| count(text));
+    let tokens = (text.len() <= MAX_BYTES_PER_TOKEN * max_tokens).then(|| count_tokens(text));
     let middle = text
         .floor_char_boundary(text.len() / 2)
         .max(text.ceil_char_boundary(1));
-    if let Some(tokens) = tokens.filter(|tokens| *tokens <= room || middle == text.len()) {
-        return take(Piece {
+    if let Some(tokens) = tokens.filter(|tokens| *tokens <= max_tokens || middle == text.len()) {
+        return emit(ParagraphPiece {
             text,
             tokens: tokens.max(1),
             ends_paragraph: false,
@@ -228,7 +235,7 @@ fn cut<'a, E>(
     let first = ends.next().unwrap_or_else(|| word_end(text, middle));
     let mut start = 0;
     for end in [first].into_iter().chain(ends).chain([text.len()]) {
-        cut(&text[start..end], room, count, take)?;
+        cut_into_pieces(&text[start..end], max_tokens, count_tokens, emit)?;
         start = end;
     }
     Ok(())
@@ -240,7 +247,7 @@ fn word_end(text: &str, middle: usize) -> usize {
         let at = text[..middle].rfind(gap).filter(|at| *at > middle / 2)?;
         Some(at + gap.len_utf8())
     });
-    let number = number_around(text, end.unwrap_or(middle));
+    let number = pii_span_at(text, end.unwrap_or(middle));
     let mut sides = [number.start, number.end].into_iter();
     sides
         .find(|at| (1..text.len()).contains(at))
@@ -258,13 +265,15 @@ fn sentence_ends(text: &str) -> impl Iterator<Item = usize> {
     pairs.filter_map(end).filter(move |at| *at < text.len())
 }
 
-impl<'a> Window<'a> {
+impl<'a> PassageWindow<'a> {
     /// Adds a piece. If that begins a new passage, returns the text of the previous one.
-    fn push(&mut self, piece: Piece<'a>) -> Option<String> {
-        let full = (self.tokens + piece.tokens > self.room).then(|| self.text());
+    fn push(&mut self, piece: ParagraphPiece<'a>) -> Option<String> {
+        let full = (self.tokens + piece.tokens > self.max_tokens).then(|| self.text());
         if full.is_some() {
             // The next passage must still have room for its first new piece.
-            let spare = self.overlap.min(self.room.saturating_sub(piece.tokens));
+            let spare = self
+                .overlap
+                .min(self.max_tokens.saturating_sub(piece.tokens));
             let mut dropped = 0;
             while self.tokens > spare {
                 self.tokens -= self.pieces[dropped].tokens;
@@ -305,12 +314,17 @@ mod tests {
             ..Paragraph::default()
         };
         let paragraphs: Vec<_> = paragraphs.iter().map(paragraph).collect();
-        let count = |text: &str| text.chars().filter(|c| !c.is_whitespace()).count();
+        let count_tokens = |text: &str| text.chars().filter(|c| !c.is_whitespace()).count();
         let mut texts = Vec::new();
-        let done = split(&paragraphs, Size { tokens, overlap }, &count, |passage| {
-            texts.push(passage.titled());
-            Ok::<_, ()>(())
-        });
+        let done = split(
+            &paragraphs,
+            PassageSize { tokens, overlap },
+            &count_tokens,
+            |passage| {
+                texts.push(passage.text_with_heading());
+                Ok::<_, ()>(())
+            },
+        );
         assert_eq!(done, Ok(()));
         texts
     }
@@ -366,15 +380,15 @@ mod tests {
             ..Paragraph::default()
         };
         let counted = std::cell::Cell::new(0);
-        let count = |text: &str| {
+        let count_tokens = |text: &str| {
             counted.set(counted.get() + text.len());
             text.len()
         };
-        let size = Size {
+        let size = PassageSize {
             tokens: 6,
             overlap: 0,
         };
-        let refused = split(&[paragraph], size, &count, Err).unwrap_err();
+        let refused = split(&[paragraph], size, &count_tokens, Err).unwrap_err();
         assert_eq!((&*refused.text, counted.get()), ("a. a.", 9));
     }
 

@@ -1,13 +1,13 @@
-//! Reads an uploaded document, image or recording in a process of its own.
+//! Reads an uploaded document, image or recording in a sandboxed process of its own.
 //!
 //! The libraries for these formats are large, and a file can make one of them crash, loop, fill the
 //! memory or worse. Then only that process is affected, and it can reach neither files nor the network
-//! (`confine`). It gets the file through a pipe, so nothing touches a disk. Callers limit how many run at
+//! (`sandbox`). It gets the file through a pipe, so nothing touches a disk. Callers limit how many run at
 //! once.
 
-mod confine;
-mod office;
+mod libreoffice;
 mod process;
+mod sandbox;
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
@@ -17,49 +17,50 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use bytes::Bytes;
-use izar_common::image::Image;
+use izar_common::image::DecodedImage;
 use izar_common::tasks::spawn_blocking;
-use izar_vision::Processor;
+use izar_vision::ImageProcessor;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 
-use crate::document::scan::Transcript;
-use crate::document::{Content, Format, Scans};
-pub use confine::Confinement;
+use crate::document::scan::OcrTranscript;
+use crate::document::{DocumentContent, DocumentFormat, ScanPolicy};
 pub use process::main;
+pub use sandbox::SandboxStatus;
 
 /// A program that reads files must run [`main`] if it is started under this name.
-pub const PROGRAM: &str = "izar-reader";
+pub const READER_PROGRAM_NAME: &str = "izar-reader";
 
 /// A file system in memory, for the files of LibreOffice.
-const SCRATCH: &str = "/dev/shm";
+const LIBREOFFICE_SCRATCH_ROOT: &str = "/dev/shm";
 
-/// The exit status with which the output says what is wrong with the file.
-const REFUSED: i32 = 3;
+/// The exit status of a process that refuses the file. Its output then says what is wrong.
+const FILE_REFUSED_EXIT_CODE: i32 = 3;
 
 /// The limits of a process. A PDF of a thousand pages needs a tenth of each.
-const MEMORY_BYTES: u64 = 2 << 30;
-const CPU_SECONDS: u64 = 300;
+const MAX_READER_MEMORY_BYTES: u64 = 2 << 30;
+const MAX_READER_CPU_SECONDS: u64 = 300;
 
-/// How long a process may take by the clock. It gives way to other work, so this says nothing about the file.
-const TIMEOUT: Duration = Duration::from_secs(900);
+/// The wall-clock limit of a process. The process yields to other work, so a timeout says nothing about the file.
+const READER_PROCESS_TIMEOUT: Duration = Duration::from_secs(900);
 
-const TOO_SLOW: &str = "reading the file takes more than five minutes of processor time; split it";
+const CPU_LIMIT_MESSAGE: &str =
+    "reading the file takes more than five minutes of processor time; split it";
 
-/// How much of the output is charged and read at a time.
-const OUTPUT_BYTES: usize = 256 << 10;
+/// How much of the output is reserved and read at a time.
+const READER_OUTPUT_CHUNK_BYTES: usize = 256 << 10;
 
 /// Memory for each byte of a document's JSON: itself, and the paragraphs that it becomes.
-const JSON_COPIES: usize = 3;
+const MEMORY_PER_JSON_BYTE: usize = 3;
 
 /// Why a file was not read.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("{0}")]
-    File(String),
+    BadFile(String),
     #[error("the machine is too busy to read the file within 15 minutes; try again later")]
     Busy,
     #[error("cannot start a process to read the file: {0}")]
@@ -68,33 +69,33 @@ pub enum Error {
 
 /// What a reader process can do on this server, and what it is kept from doing.
 #[derive(Debug, Clone, Copy)]
-pub struct Status {
-    pub confinement: Confinement,
-    pub libreoffice: bool,
+pub struct ReaderCapabilities {
+    pub sandbox: SandboxStatus,
+    pub has_libreoffice: bool,
 }
 
 /// The argument of a process, as JSON.
 #[derive(Serialize, Deserialize)]
-enum Task {
-    Document(Format, Scans, Option<Conversion>),
+enum ReaderTask {
+    Document(DocumentFormat, ScanPolicy, Option<LibreOfficePaths>),
     Page(u32),
     Transcript,
-    Image(Processor),
+    Image(ImageProcessor),
     Recording,
     Probe,
 }
 
 /// Where LibreOffice is, and where it may write.
 #[derive(Serialize, Deserialize)]
-struct Conversion {
+struct LibreOfficePaths {
     installation: PathBuf,
     scratch: PathBuf,
 }
 
 /// Kills a process and all that it has started when it is dropped.
-struct Group(Pid);
+struct KillGroupOnDrop(Pid);
 
-impl Drop for Group {
+impl Drop for KillGroupOnDrop {
     fn drop(&mut self) {
         // It fails if all have ended.
         let _ = killpg(self.0, Signal::SIGKILL);
@@ -103,111 +104,121 @@ impl Drop for Group {
 
 /// Refuses a document whose start shows that it cannot be read. It is quick, and starts no process.
 pub fn check_start(
-    named: Format,
-    scans: Scans,
+    named_format: DocumentFormat,
+    scan_policy: ScanPolicy,
     start: &[u8],
 ) -> Result<(), crate::document::Error> {
-    named.check_start(scans, start, || office::installation().is_some())
+    named_format.check_start(scan_policy, start, || {
+        libreoffice::find_installation().is_some()
+    })
 }
 
-/// Reads a document. `reserve` is asked before memory is taken for its paragraphs.
-pub async fn document<E: From<Error>>(
+/// Reads a document. `reserve` is called before memory is allocated for its paragraphs.
+pub async fn read_document<E: From<Error>>(
     name: &str,
-    scans: Scans,
+    scan_policy: ScanPolicy,
     file: &[u8],
     reserve: impl FnMut(usize) -> Result<(), E>,
-) -> Result<Content, E> {
+) -> Result<DocumentContent, E> {
     let scratch;
     let mut conversion = None;
-    if Format::may_need_conversion(file)
-        && let Some(installation) = office::installation()
+    if DocumentFormat::may_need_conversion(file)
+        && let Some(installation) = libreoffice::find_installation()
     {
         let private = Permissions::from_mode(0o700);
         scratch = tempfile::Builder::new()
-            .prefix(PROGRAM)
+            .prefix(READER_PROGRAM_NAME)
             .permissions(private)
-            .tempdir_in(SCRATCH)
+            .tempdir_in(LIBREOFFICE_SCRATCH_ROOT)
             .map_err(Error::from)?;
-        conversion = Some(Conversion {
+        conversion = Some(LibreOfficePaths {
             installation,
             scratch: scratch.path().to_owned(),
         });
     }
-    let task = Task::Document(Format::of(name).unwrap_or_default(), scans, conversion);
-    content(task, file, reserve).await
+    let task = ReaderTask::Document(
+        DocumentFormat::from_file_name(name).unwrap_or_default(),
+        scan_policy,
+        conversion,
+    );
+    run_for_content(task, file, reserve).await
 }
 
-/// Returns one of the [`Content::scans`] of a file as a PNG, or `None` if it is blank. `reserve` is asked
-/// before memory is taken for it.
-pub async fn page<E: From<Error>>(
+/// Returns one of the scanned pages of a file as a PNG, or `None` if it is blank. `reserve` is called before memory is
+/// allocated for it.
+pub async fn render_page<E: From<Error>>(
     file: &[u8],
     page: u32,
     reserve: impl FnMut(usize) -> Result<(), E>,
 ) -> Result<Option<Vec<u8>>, E> {
-    let png = run(Task::Page(page), file, reserve).await?;
+    let png = run_process(ReaderTask::Page(page), file, reserve).await?;
     Ok(Some(png).filter(|png| !png.is_empty()))
 }
 
-/// Reads a model's answers about scanned pages, for [`Content::with_scans`]. They are parsed in a process
+/// Reads a model's answers about scanned pages, for [`DocumentContent::with_scans`]. They are parsed in a process
 /// too, because a page can dictate them.
-pub async fn transcript<E: From<Error>>(
-    transcript: &Transcript,
+pub async fn read_transcript<E: From<Error>>(
+    transcript: &OcrTranscript,
     reserve: impl FnMut(usize) -> Result<(), E>,
-) -> Result<Content, E> {
+) -> Result<DocumentContent, E> {
     let json = serde_json::to_vec(transcript).expect("strings and numbers are JSON");
-    content(Task::Transcript, &json, reserve).await
+    run_for_content(ReaderTask::Transcript, &json, reserve).await
 }
 
-/// Decodes an image of one page, and scales it for a model. `reserve` is asked before memory is taken for
-/// the result.
-pub async fn image<E: From<Error>>(
+/// Decodes an image of one page, and scales it for a model. `reserve` is called before memory is allocated for the
+/// result.
+pub async fn decode_image<E: From<Error>>(
     file: &[u8],
-    processor: &Processor,
+    processor: &ImageProcessor,
     reserve: impl FnMut(usize) -> Result<(), E>,
-) -> Result<Image, E> {
-    crate::image::check_start(file).map_err(|error| Error::File(error.to_string()))?;
-    let output = run(Task::Image(processor.clone()), file, reserve).await?;
-    Ok(parse(move || parse_image(output.into())).await?)
+) -> Result<DecodedImage, E> {
+    crate::image::check_start(file).map_err(|error| Error::BadFile(error.to_string()))?;
+    let output = run_process(ReaderTask::Image(processor.clone()), file, reserve).await?;
+    Ok(parse_blocking(move || parse_image(output.into())).await?)
 }
 
-/// Returns the samples of a recording: mono, 16 kHz, 16 bits, little-endian. `reserve` is asked before
-/// memory is taken for them.
-pub async fn recording<E: From<Error>>(
+/// Returns the samples of a recording: mono, 16 kHz, 16 bits, little-endian. `reserve` is called before memory is
+/// allocated for them.
+pub async fn decode_recording<E: From<Error>>(
     file: &[u8],
     reserve: impl FnMut(usize) -> Result<(), E>,
 ) -> Result<Vec<u8>, E> {
-    run(Task::Recording, file, reserve).await
+    run_process(ReaderTask::Recording, file, reserve).await
 }
 
-/// Starts a process and asks it. Its answer reflects the kernel, and the unit or container that it is in.
-pub async fn status() -> Result<Status, Error> {
-    let json = run(Task::Probe, &[], |_| Ok::<_, Error>(())).await?;
-    Ok(Status {
-        confinement: serde_json::from_slice(&json).map_err(std::io::Error::from)?,
-        libreoffice: office::installation().is_some(),
+/// Starts a process that probes its sandbox. The result reflects the kernel, and the systemd unit or container that the
+/// process is in.
+pub async fn probe_capabilities() -> Result<ReaderCapabilities, Error> {
+    let json = run_process(ReaderTask::Probe, &[], |_| Ok::<_, Error>(())).await?;
+    Ok(ReaderCapabilities {
+        sandbox: serde_json::from_slice(&json).map_err(std::io::Error::from)?,
+        has_libreoffice: libreoffice::find_installation().is_some(),
     })
 }
 
-async fn content<E: From<Error>>(
-    task: Task,
+async fn run_for_content<E: From<Error>>(
+    task: ReaderTask,
     file: &[u8],
     mut reserve: impl FnMut(usize) -> Result<(), E>,
-) -> Result<Content, E> {
-    let json = run(task, file, |bytes| reserve(JSON_COPIES * bytes)).await?;
-    Ok(parse(move || Ok(serde_json::from_slice(&json)?)).await?)
+) -> Result<DocumentContent, E> {
+    let json = run_process(task, file, |bytes| reserve(MEMORY_PER_JSON_BYTE * bytes)).await?;
+    Ok(parse_blocking(move || Ok(serde_json::from_slice(&json)?)).await?)
 }
 
-async fn run<E: From<Error>>(
-    task: Task,
+async fn run_process<E: From<Error>>(
+    task: ReaderTask,
     file: &[u8],
     mut reserve: impl FnMut(usize) -> Result<(), E>,
 ) -> Result<Vec<u8>, E> {
     // This path is the running program even after an upgrade has replaced its file.
     let mut child = Command::new("/proc/self/exe")
-        .arg0(PROGRAM)
+        .arg0(READER_PROGRAM_NAME)
         .arg(serde_json::to_string(&task).map_err(|error| Error::Process(error.into()))?)
         .env_clear()
-        .envs(std::env::vars_os().filter(|(name, _)| name == izar_common::priority::EQUAL_PRIORITY))
+        .envs(
+            std::env::vars_os()
+                .filter(|(name, _)| name == izar_common::priority::EQUAL_PRIORITY_ENV),
+        )
         .current_dir("/")
         .process_group(0)
         .stdin(Stdio::piped())
@@ -216,41 +227,44 @@ async fn run<E: From<Error>>(
         .stderr(Stdio::null())
         .spawn()
         .map_err(Error::from)?;
-    let _group = child.id().map(|id| Group(Pid::from_raw(id as i32)));
+    let _group = child
+        .id()
+        .map(|id| KillGroupOnDrop(Pid::from_raw(id as i32)));
     let mut stdout = child.stdout.take().expect("it is piped");
     let mut stdin = child.stdin.take().expect("it is piped");
-    let finished = tokio::time::timeout(TIMEOUT, async move {
+    let finished = tokio::time::timeout(READER_PROCESS_TIMEOUT, async move {
         // If the process has died, its status says more.
         let _ = stdin.write_all(file).await;
         drop(stdin);
         let mut output = Vec::new();
         loop {
-            reserve(OUTPUT_BYTES)?;
-            let mut next = (&mut stdout).take(OUTPUT_BYTES as u64);
-            if next.read_to_end(&mut output).await.map_err(Error::from)? < OUTPUT_BYTES {
+            reserve(READER_OUTPUT_CHUNK_BYTES)?;
+            let mut next = (&mut stdout).take(READER_OUTPUT_CHUNK_BYTES as u64);
+            if next.read_to_end(&mut output).await.map_err(Error::from)? < READER_OUTPUT_CHUNK_BYTES
+            {
                 break;
             }
         }
         let status = child.wait().await.map_err(Error::from)?;
         Ok::<_, E>((status, output))
     });
-    let refuse = |reason: &str| Err(Error::File(reason.to_owned()).into());
+    let refuse = |reason: &str| Err(Error::BadFile(reason.to_owned()).into());
     let (status, output) = finished.await.map_err(|_| Error::Busy)??;
     match status.code() {
         Some(0) => Ok(output),
-        Some(REFUSED) => refuse(&String::from_utf8_lossy(&output)),
-        _ if is_out_of_time(status) => refuse(TOO_SLOW),
+        Some(FILE_REFUSED_EXIT_CODE) => refuse(&String::from_utf8_lossy(&output)),
+        _ if hit_cpu_limit(status) => refuse(CPU_LIMIT_MESSAGE),
         _ => refuse("the file is damaged or too complex to read; save it again, or split it"),
     }
 }
 
 /// Whether a process has used up its processor time.
-fn is_out_of_time(status: ExitStatus) -> bool {
+fn hit_cpu_limit(status: ExitStatus) -> bool {
     status.signal() == Some(Signal::SIGXCPU as i32)
 }
 
-/// Parses the output of a process, which takes too long for an asynchronous thread.
-async fn parse<T: Send + 'static>(
+/// Parses the output of a process on a blocking thread, because it takes too long for an asynchronous one.
+async fn parse_blocking<T: Send + 'static>(
     parser: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> Result<T, Error> {
     let parsed = spawn_blocking(parser).await;
@@ -259,12 +273,12 @@ async fn parse<T: Send + 'static>(
 
 /// The output is a line of JSON with the views and the number of tokens, and then the pixels. The id is
 /// computed here: with that of another image, a subverted process could reach into the caches.
-fn parse_image(output: Bytes) -> std::io::Result<Image> {
+fn parse_image(output: Bytes) -> std::io::Result<DecodedImage> {
     let end = output.iter().position(|byte| *byte == b'\n');
     let end = end.ok_or(std::io::ErrorKind::InvalidData)?;
     let (views, tokens) = serde_json::from_slice(&output[..end])?;
-    let image = Image::new(views, tokens, output.slice(end + 1..));
-    if image.bytes() != image.pixels.len() {
+    let image = DecodedImage::new(views, tokens, output.slice(end + 1..));
+    if image.byte_len() != image.pixels.len() {
         return Err(std::io::ErrorKind::InvalidData.into());
     }
     Ok(image)

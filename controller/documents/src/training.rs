@@ -1,7 +1,7 @@
 //! Reads a training file: JSON objects, one after the other or in an array.
 //!
-//! This module finds the objects, and `record` understands them. Errors name a line, and never quote
-//! the file, because they are stored and logged.
+//! This module finds the objects, and `record` parses them. Errors name a line, and never quote the file, because they
+//! are stored and logged.
 
 mod record;
 #[cfg(test)]
@@ -11,14 +11,14 @@ use std::borrow::Cow;
 
 use serde::de::IgnoredAny;
 
-use crate::encoding::{self, Decoded};
-pub use record::{Message, Record, Role};
+use crate::encoding::{self, DecodedText};
+pub use record::{TrainingMessage, TrainingRecord, TrainingRole};
 
 /// The longest record. Encoding takes about 128 times as much memory.
-const RECORD_BYTES: usize = 1 << 20;
+const MAX_TRAINING_RECORD_BYTES: usize = 1 << 20;
 
 /// The text of a training file.
-pub struct File<'a>(Cow<'a, str>);
+pub struct TrainingFile<'a>(Cow<'a, str>);
 
 /// What is wrong with a training file.
 #[derive(Debug, thiserror::Error)]
@@ -29,8 +29,8 @@ pub enum Error {
     Line { line: usize, reason: String },
 }
 
-impl<'a> File<'a> {
-    /// Decodes a file. `reserve` is asked before memory is taken for that; UTF-8 needs none.
+impl<'a> TrainingFile<'a> {
+    /// Decodes a file. `reserve` is called before memory is allocated for that; UTF-8 needs none.
     pub fn new<E: From<Error>>(
         bytes: &'a [u8],
         reserve: impl FnOnce(usize) -> Result<(), E>,
@@ -42,37 +42,40 @@ impl<'a> File<'a> {
         }
         // Chinese grows by half, and is copied once for its line ends.
         reserve(3 * bytes.len())?;
-        let text = encoding::decode(bytes).and_then(Decoded::complete);
+        let text = encoding::decode(bytes).and_then(DecodedText::into_lossless_text);
         Ok(Self(text.map_err(Error::from)?.into()))
     }
 
-    /// Passes each record to `take`, which may refuse it with a reason.
-    pub fn read(&self, take: &mut dyn FnMut(Record) -> Result<(), String>) -> Result<(), Error> {
-        self.each_object(&mut |json| record::read(json).and_then(&mut *take))
+    /// Passes each record to `visit`, which may refuse it with a reason.
+    pub fn for_each_record(
+        &self,
+        visit: &mut dyn FnMut(TrainingRecord) -> Result<(), String>,
+    ) -> Result<(), Error> {
+        self.for_each_object(&mut |json| record::read(json).and_then(&mut *visit))
     }
 
     /// The bytes of the longest record.
-    pub fn longest(&self) -> Result<usize, Error> {
+    pub fn longest_record_bytes(&self) -> Result<usize, Error> {
         let mut longest = 0;
-        self.each_object(&mut |json| {
+        self.for_each_object(&mut |json| {
             longest = longest.max(json.len());
             Ok(())
         })?;
         Ok(longest)
     }
 
-    /// Passes the text of each object to `take`, which may refuse it with a reason.
-    pub fn each_object(
+    /// Passes the text of each object to `visit`, which may refuse it with a reason.
+    pub fn for_each_object(
         &self,
-        take: &mut dyn FnMut(&str) -> Result<(), String>,
+        visit: &mut dyn FnMut(&str) -> Result<(), String>,
     ) -> Result<(), Error> {
         // Files that were joined on Windows have byte order marks in the middle, and Ctrl-Z at the end.
-        let is_gap = |c: char| c.is_whitespace() || matches!(c, ',' | '\u{feff}' | '\x1a');
+        let is_separator = |c: char| c.is_whitespace() || matches!(c, ',' | '\u{feff}' | '\x1a');
         let mut rest = &*self.0;
         // The number of objects so far, inside an array.
         let mut in_array = None;
         loop {
-            rest = rest.trim_start_matches(is_gap);
+            rest = rest.trim_start_matches(is_separator);
             let mut length = 1;
             match (rest.chars().next(), in_array) {
                 (None, None) => return Ok(()),
@@ -85,7 +88,7 @@ impl<'a> File<'a> {
                 (Some(']'), Some(_)) => in_array = None,
                 _ => {
                     in_array = in_array.map(|count| count + 1);
-                    let read = first_object(rest).and_then(|json| take(json).map(|()| json.len()));
+                    let read = first_object(rest).and_then(|json| visit(json).map(|()| json.len()));
                     length = read.map_err(|reason| match in_array {
                         Some(number) => self.error(rest, format!("example {number}: {reason}")),
                         None => self.error(rest, reason),
@@ -107,7 +110,7 @@ fn first_object(text: &str) -> Result<&str, String> {
     if !text.starts_with('{') {
         return Err("it is not a JSON object; use JSON Lines or a JSON array".to_owned());
     }
-    let allowed = &text[..text.floor_char_boundary(RECORD_BYTES)];
+    let allowed = &text[..text.floor_char_boundary(MAX_TRAINING_RECORD_BYTES)];
     let mut values = serde_json::Deserializer::from_str(allowed).into_iter::<IgnoredAny>();
     match values.next() {
         Some(Err(error)) if error.is_eof() && allowed.len() < text.len() => {

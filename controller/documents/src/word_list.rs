@@ -11,40 +11,40 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::encoding;
-use line::Line;
+use line::WordListLine;
 
 /// The lines that a warning names. Others are only counted.
-const SHOWN: usize = 5;
+const MAX_LINES_PER_WARNING: usize = 5;
 
-/// A list in the strict form.
+/// A word list in the strict form.
 #[derive(Debug, Default)]
-pub struct Tidy {
+pub struct NormalizedWordList {
     /// Exactly the original if no line had to change, because a list's version is its hash.
     pub text: String,
     /// For each line of `text`, the number of the line that it comes from.
-    pub origins: Vec<usize>,
-    doubts: BTreeMap<Doubt, BTreeSet<usize>>,
+    pub source_lines: Vec<usize>,
+    ambiguities: BTreeMap<WordListAmbiguity, BTreeSet<usize>>,
 }
 
 /// Why a line is probably not one term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Doubt {
+enum WordListAmbiguity {
     Heading,
     Comment,
     Numbering,
     Separators,
-    /// With the index of the one that has the terms.
+    /// The line is a row of a table. It holds the index of the column that has the terms.
     Columns(usize),
-    /// It may well be one, and stays as it is.
+    /// The line may well be one term, and stays as it is.
     Phrase,
-    Pattern,
-    /// It is only a term here, and finds no number.
-    NumberKind,
+    Regex,
+    /// The name of a kind of personal number. Here it is only a term, and finds no number.
+    PiiKindName,
 }
 
 /// Decodes a file. UTF-8 with usual line ends keeps its bytes.
 pub fn decode(file: &[u8]) -> Result<String, encoding::Error> {
-    let text = encoding::decode(file)?.complete()?;
+    let text = encoding::decode(file)?.into_lossless_text()?;
     let is_same = |original: &&str| {
         original
             .trim_start_matches('\u{feff}')
@@ -58,99 +58,109 @@ pub fn decode(file: &[u8]) -> Result<String, encoding::Error> {
 }
 
 /// Rewrites a list. It does not check it: that is the filter's job.
-pub fn tidy(original: &str) -> Tidy {
-    let written = original.trim_start_matches('\u{feff}').lines();
-    let lines: Vec<Line<'_>> = (1..)
-        .zip(written.clone())
-        .map(|(number, text)| Line::read(number, text))
+pub fn normalize(original: &str) -> NormalizedWordList {
+    let original_lines = original.trim_start_matches('\u{feff}').lines();
+    let lines: Vec<WordListLine<'_>> = (1..)
+        .zip(original_lines.clone())
+        .map(|(number, text)| WordListLine::parse(number, text))
         .collect();
-    let mut tidy = Tidy::default();
+    let mut normalized = NormalizedWordList::default();
     for section in lines.chunk_by(|_, next| next.heading.is_none()) {
-        let is_allowed = section[0]
+        let is_allow_section = section[0]
             .heading
             .as_ref()
             .is_some_and(|heading| heading.replace(' ', "") == "[allow]");
         let column = term_column(section);
         for line in section {
-            tidy.add(line, column, is_allowed);
+            normalized.add_line(line, column, is_allow_section);
         }
     }
-    if tidy.text.lines().eq(written.map(str::trim)) {
-        tidy.text = original.to_owned();
+    if normalized.text.lines().eq(original_lines.map(str::trim)) {
+        normalized.text = original.to_owned();
     }
-    tidy
+    normalized
 }
 
-impl Tidy {
+impl NormalizedWordList {
     /// Says what was guessed, for the person who sets the list. It quotes no term.
     pub fn warnings(&self) -> Vec<String> {
-        let describe = |(doubt, lines): (&Doubt, _)| {
-            format!("{}: {}; {}", name(lines), doubt.cause(), doubt.outcome())
+        let describe = |(ambiguity, lines): (&WordListAmbiguity, _)| {
+            format!(
+                "{}: {}; {}",
+                format_line_numbers(lines),
+                ambiguity.cause(),
+                ambiguity.outcome()
+            )
         };
-        self.doubts.iter().map(describe).collect()
+        self.ambiguities.iter().map(describe).collect()
     }
 
-    /// Names the doubtful lines of a list that is in force as it was written. It quotes no term.
-    pub fn doubts(&self) -> Vec<String> {
-        let describe = |(doubt, lines): (&Doubt, _)| format!("{}: {}", name(lines), doubt.cause());
-        self.doubts.iter().map(describe).collect()
+    /// Names the ambiguous lines of a list that is in force as it was written. It quotes no term.
+    pub fn describe_ambiguities(&self) -> Vec<String> {
+        let describe = |(ambiguity, lines): (&WordListAmbiguity, _)| {
+            format!("{}: {}", format_line_numbers(lines), ambiguity.cause())
+        };
+        self.ambiguities.iter().map(describe).collect()
     }
 
-    fn add(&mut self, line: &Line<'_>, column: Option<usize>, is_allowed: bool) {
-        let mut doubts = line.doubts.clone();
-        let filled: Vec<&str> = line.filled().collect();
+    fn add_line(&mut self, line: &WordListLine<'_>, column: Option<usize>, is_allow_section: bool) {
+        let mut ambiguities = line.ambiguities.clone();
+        let filled: Vec<&str> = line.filled_cells().collect();
         let cell = column.and_then(|column| Some((column, *line.cells.get(column)?)));
         let terms = match cell.filter(|(_, cell)| line::has_letters(cell)) {
-            _ if filled.len() < 2 && doubts.is_empty() => Vec::new(),
+            _ if filled.len() < 2 && ambiguities.is_empty() => Vec::new(),
             _ if filled.len() < 2 => filled.clone(),
             Some((column, cell)) => {
-                doubts.push(Doubt::Columns(column));
+                ambiguities.push(WordListAmbiguity::Columns(column));
                 vec![cell]
             }
             // Its parts would allow more than the whole.
-            None if is_allowed => {
-                doubts.push(Doubt::Phrase);
+            None if is_allow_section => {
+                ambiguities.push(WordListAmbiguity::Phrase);
                 vec![line.content]
             }
             None => {
-                doubts.push(Doubt::Separators);
+                ambiguities.push(WordListAmbiguity::Separators);
                 filled.clone()
             }
         };
-        let kept = if terms.is_empty() { &filled } else { &terms };
-        if !kept.is_empty() && line::is_pattern(line.content) {
-            doubts.push(Doubt::Pattern);
-        } else if kept.iter().any(|term| line::names_numbers(term)) {
-            doubts.push(Doubt::NumberKind);
-        } else if kept.iter().any(|term| line::is_doubtful(term)) {
-            doubts.push(Doubt::Phrase);
+        let checked_terms = if terms.is_empty() { &filled } else { &terms };
+        if !checked_terms.is_empty() && line::looks_like_regex(line.content) {
+            ambiguities.push(WordListAmbiguity::Regex);
+        } else if checked_terms.iter().any(|term| line::names_pii_kinds(term)) {
+            ambiguities.push(WordListAmbiguity::PiiKindName);
+        } else if checked_terms.iter().any(|term| line::is_ambiguous(term)) {
+            ambiguities.push(WordListAmbiguity::Phrase);
         }
 
         if terms.is_empty() {
-            self.write(line.number, line.heading.as_deref().unwrap_or(line.content));
+            self.write_line(line.number, line.heading.as_deref().unwrap_or(line.content));
         }
         for term in terms {
-            // Quotes keep it from being read as something else the next time. The filter ignores them.
-            match Line::read(line.number, term).is_one_term() {
-                true => self.write(line.number, term),
-                false => self.write(
+            // Quotes keep the term from being read as something else the next time. The filter ignores them.
+            match WordListLine::parse(line.number, term).is_one_term() {
+                true => self.write_line(line.number, term),
+                false => self.write_line(
                     line.number,
-                    &format!("\"{}\"", term.replace(line::QUOTES, "")),
+                    &format!("\"{}\"", term.replace(line::DOUBLE_QUOTES, "")),
                 ),
             }
         }
-        for doubt in doubts {
-            self.doubts.entry(doubt).or_default().insert(line.number);
+        for ambiguity in ambiguities {
+            self.ambiguities
+                .entry(ambiguity)
+                .or_default()
+                .insert(line.number);
         }
     }
 
-    fn write(&mut self, origin: usize, line: &str) {
+    fn write_line(&mut self, origin: usize, line: &str) {
         self.text.extend([line, "\n"]);
-        self.origins.push(origin);
+        self.source_lines.push(origin);
     }
 }
 
-impl Doubt {
+impl WordListAmbiguity {
     fn cause(self) -> &'static str {
         match self {
             Self::Heading => "a heading with full-width brackets or in quotes",
@@ -159,8 +169,8 @@ impl Doubt {
             Self::Separators => "separators between terms",
             Self::Columns(_) => "columns",
             Self::Phrase => "perhaps several terms, a remark or a heading",
-            Self::Pattern => "this looks like a regular expression",
-            Self::NumberKind => "a kind of personal number below the heading",
+            Self::Regex => "this looks like a regular expression",
+            Self::PiiKindName => "a kind of personal number below the heading",
         }
     }
 
@@ -171,16 +181,16 @@ impl Doubt {
             Self::Separators => "each part is a term; to keep a phrase whole, put it in double quotes".into(),
             Self::Columns(index) => format!("only column {} is read; put any other term on its own line", index + 1),
             Self::Phrase => "it matches only as a whole; put each term on its own line, or the phrase in double quotes".into(),
-            Self::Pattern | Self::NumberKind => "only its own letters and digits are matched; to find personal numbers, name them in a heading, such as `[personal] mask mobile-number`".into(),
+            Self::Regex | Self::PiiKindName => "only its own letters and digits are matched; to find personal numbers, name them in a heading, such as `[personal] mask mobile-number`".into(),
         }
     }
 }
 
 /// If a section is a table, returns its first column that holds neither numbering nor labels.
-fn term_column(section: &[Line<'_>]) -> Option<usize> {
-    let rows: Vec<&Line<'_>> = section
+fn term_column(section: &[WordListLine<'_>]) -> Option<usize> {
+    let rows: Vec<&WordListLine<'_>> = section
         .iter()
-        .filter(|line| line.filled().count() > 1)
+        .filter(|line| line.filled_cells().count() > 1)
         .collect();
     let width = rows.first()?.cells.len();
     if rows.iter().any(|row| row.cells.len() != width) || rows.len() == 1 && width > 2 {
@@ -203,12 +213,16 @@ fn term_column(section: &[Line<'_>]) -> Option<usize> {
     terms.first().copied().filter(|_| is_pasted || is_labelled)
 }
 
-fn name(lines: &BTreeSet<usize>) -> String {
-    let shown: Vec<String> = lines.iter().take(SHOWN).map(usize::to_string).collect();
+fn format_line_numbers(lines: &BTreeSet<usize>) -> String {
+    let shown: Vec<String> = lines
+        .iter()
+        .take(MAX_LINES_PER_WARNING)
+        .map(usize::to_string)
+        .collect();
     let shown = shown.join(", ");
     match lines.len() {
         1 => format!("line {shown}"),
-        2..=SHOWN => format!("lines {shown}"),
-        count => format!("lines {shown} and {} more", count - SHOWN),
+        2..=MAX_LINES_PER_WARNING => format!("lines {shown}"),
+        count => format!("lines {shown} and {} more", count - MAX_LINES_PER_WARNING),
     }
 }

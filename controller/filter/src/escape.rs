@@ -3,7 +3,7 @@
 //! Nothing says how a text is encoded, or how often. So an escape that yields a mark (`\`, `%`, `&` or `=`)
 //! may begin the next one, and each character of an escape's body may be escaped itself.
 //!
-//! Cost: only a body that turns out to be none is read again, once for each of the at most `DEPTH + 1`
+//! Cost: only a body that turns out to be no escape is read again, once for each of the at most `MAX_ESCAPE_DEPTH + 1`
 //! marks that were waiting for it. So the time is linear in the text.
 
 use std::cell::Cell;
@@ -11,27 +11,27 @@ use std::ops::Range;
 
 use web_atoms::NAMED_ENTITIES;
 
-use crate::view::{View, find};
+use crate::view::{PartialTextView, find_byte};
 
-/// The layers of escapes that one character may have.
-pub const DEPTH: u32 = 8;
-/// The bytes that one character may take. This also limits what a stream holds back.
-const ESCAPE_BYTES: usize = 4 << 10;
+/// The most layers of escapes that one character may have.
+pub const MAX_ESCAPE_DEPTH: u32 = 8;
+/// The most bytes that one escaped character may take. This also limits what a stream holds back.
+const MAX_ESCAPE_BYTES: usize = 4 << 10;
 /// Each layer of JSON doubles the backslashes, so this many are too deep.
-const BACKSLASHES: u32 = 2 << DEPTH;
+const MAX_BACKSLASH_RUN: u32 = 2 << MAX_ESCAPE_DEPTH;
 /// How quoted-printable mail wraps a line, also within JSON. It may do so between a character's bytes.
-const SOFT_BREAKS: [&str; 4] = ["=\n", "=\r\n", r"=\n", r"=\r\n"];
+const SOFT_LINE_BREAKS: [&str; 4] = ["=\n", "=\r\n", r"=\n", r"=\r\n"];
 
 /// A text cannot be checked, because it cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "a text has more than {DEPTH} layers of escapes, or a character escaped in more than {ESCAPE_BYTES} bytes, so it cannot be checked; decode it first"
+    "a text has more than {MAX_ESCAPE_DEPTH} layers of escapes, or a character escaped in more than {MAX_ESCAPE_BYTES} bytes, so it cannot be checked; decode it first"
 )]
-pub struct TooDeep;
+pub struct EscapesTooDeep;
 
-/// What stands at a mark. A mark that begins no escape stands for itself.
+/// The character that an escape stands for, and the escape's length. A mark that begins no escape stands for itself.
 #[derive(Clone, Copy)]
-pub struct Escape {
+pub struct DecodedEscape {
     pub c: char,
     pub bytes: usize,
     /// If a further layer yields no character, as `%ba` does, the length with that layer.
@@ -39,59 +39,62 @@ pub struct Escape {
     is_too_deep: bool,
 }
 
-/// Whether the body after a mark only looks like one, as in `LIKE '%4111111111111111%'`.
-pub type IsText<'a> = &'a dyn Fn(&View<'_>, u8, Range<usize>) -> bool;
+/// Whether the body after a mark is literal text that only looks like an escape, as in `LIKE '%4111111111111111%'`.
+pub type LiteralTextPredicate<'a> = &'a dyn Fn(&PartialTextView<'_>, u8, Range<usize>) -> bool;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Unit {
-    /// Usually of UTF-8.
+enum CodeUnit {
+    /// A byte, usually of UTF-8.
     Byte(u8),
     /// A character beyond ASCII, or half of a surrogate pair.
-    Code(u32),
+    CodePoint(u32),
 }
 
-/// A unit, read through all its layers.
+/// A code unit, decoded through all its layers of escapes.
 #[derive(Clone, Copy)]
-struct Layers {
-    unit: Unit,
+struct DecodedCodeUnit {
+    unit: CodeUnit,
     end: usize,
     depth: u32,
     /// The mark of the innermost layer, and its end.
     last_mark: (u8, usize),
 }
 
-/// Reads one character. Places count from its first byte.
-struct Decoder<'a> {
-    view: View<'a>,
-    is_text: IsText<'a>,
+/// Decodes one character. Offsets count from its first byte.
+struct EscapeDecoder<'a> {
+    view: PartialTextView<'a>,
+    is_literal: LiteralTextPredicate<'a>,
     is_too_deep: Cell<bool>,
 }
 
 /// What follows a mark, while it is read.
-struct Body<'a> {
-    decoder: &'a Decoder<'a>,
+struct EscapeBody<'a> {
+    decoder: &'a EscapeDecoder<'a>,
     end: usize,
-    /// That of its deepest character.
+    /// The depth of its most deeply escaped character.
     depth: u32,
     /// How many more bodies may lie one inside another.
-    room: u32,
+    depth_left: u32,
 }
 
 /// Refuses a text in which the decoder would leave escapes unread.
-pub fn check_depth(text: &str) -> Result<(), TooDeep> {
-    match all(text, &never_text).any(|(_, escape)| escape.is_too_deep) {
-        true => Err(TooDeep),
+pub fn check_escape_depth(text: &str) -> Result<(), EscapesTooDeep> {
+    match find_all(text, &never_literal).any(|(_, escape)| escape.is_too_deep) {
+        true => Err(EscapesTooDeep),
         false => Ok(()),
     }
 }
 
 /// The escapes of a whole text, with their positions.
-pub fn all<'a>(text: &'a str, is_text: IsText<'a>) -> impl Iterator<Item = (usize, Escape)> + 'a {
+pub fn find_all<'a>(
+    text: &'a str,
+    is_literal: LiteralTextPredicate<'a>,
+) -> impl Iterator<Item = (usize, DecodedEscape)> + 'a {
     let mut next = 0;
     std::iter::from_fn(move || {
         loop {
             let at = next + find_mark(&text[next..])?;
-            let escape = read(&text[at..], true, is_text)?;
+            let escape = decode_at_start(&text[at..], true, is_literal)?;
             next = at + escape.bytes;
             if escape.bytes > 1 || escape.is_too_deep {
                 return Some((at, escape));
@@ -100,19 +103,23 @@ pub fn all<'a>(text: &'a str, is_text: IsText<'a>) -> impl Iterator<Item = (usiz
     })
 }
 
-/// Reads at the mark that begins `text`. Returns `None` if it needs more text.
+/// Decodes the escape at the mark that begins `text`. Returns `None` if it needs more text.
 #[cold]
-pub fn read(text: &str, is_end: bool, is_text: IsText<'_>) -> Option<Escape> {
-    let mut decoder = Decoder {
-        view: View::new(text.as_bytes()),
-        is_text,
+pub fn decode_at_start(
+    text: &str,
+    is_end: bool,
+    is_literal: LiteralTextPredicate<'_>,
+) -> Option<DecodedEscape> {
+    let mut decoder = EscapeDecoder {
+        view: PartialTextView::new(text.as_bytes()),
+        is_literal,
         is_too_deep: Cell::new(false),
     };
-    let first = decoder.unit(0, DEPTH + 1, false);
-    decoder.is_text = &never_text;
-    let character = decoder.character(first.unit, first.end);
+    let first = decoder.decode_unit(0, MAX_ESCAPE_DEPTH + 1, false);
+    decoder.is_literal = &never_literal;
+    let character = decoder.decode_character(first.unit, first.end);
     let (c, bytes) = character.unwrap_or((first.last_mark.0.into(), first.last_mark.1));
-    (is_end || !decoder.view.is_exhausted()).then_some(Escape {
+    (is_end || !decoder.view.has_read_past_end()).then_some(DecodedEscape {
         c,
         bytes,
         invalid_bytes: character.is_none().then_some(first.end),
@@ -120,171 +127,186 @@ pub fn read(text: &str, is_end: bool, is_text: IsText<'_>) -> Option<Escape> {
     })
 }
 
-pub fn never_text(_: &View<'_>, _: u8, _: Range<usize>) -> bool {
+pub fn never_literal(_: &PartialTextView<'_>, _: u8, _: Range<usize>) -> bool {
     false
 }
 
 pub fn find_mark(text: &str) -> Option<usize> {
-    find(text.as_bytes(), is_mark)
+    find_byte(text.as_bytes(), is_mark)
 }
 
 pub fn is_mark(byte: u8) -> bool {
     (byte == b'\\') | (byte == b'%') | (byte == b'&') | (byte == b'=')
 }
 
-impl Decoder<'_> {
+impl EscapeDecoder<'_> {
     /// Completes the character whose first unit ends at `end`.
-    fn character(&self, first: Unit, mut end: usize) -> Option<(char, usize)> {
+    fn decode_character(&self, first: CodeUnit, mut end: usize) -> Option<(char, usize)> {
         let mut next = || {
-            let wrap = SOFT_BREAKS.into_iter().find(|one| self.view.has(end, one));
-            end += wrap.map_or(0, str::len);
-            let read = is_mark(self.view.at(end)).then(|| self.unit(end, DEPTH + 1, false))?;
-            end = read.end;
-            Some(read.unit)
+            let line_break = SOFT_LINE_BREAKS
+                .into_iter()
+                .find(|soft_break| self.view.matches_at(end, soft_break));
+            end += line_break.map_or(0, str::len);
+            let decoded = is_mark(self.view.at(end))
+                .then(|| self.decode_unit(end, MAX_ESCAPE_DEPTH + 1, false))?;
+            end = decoded.end;
+            Some(decoded.unit)
         };
         let c = match first {
-            Unit::Byte(byte @ (..0x80 | 0xa0)) => char::from(byte),
-            Unit::Byte(lead) => {
+            CodeUnit::Byte(byte @ (..0x80 | 0xa0)) => char::from(byte),
+            CodeUnit::Byte(lead) => {
                 let mut bytes = [lead; 4];
                 let bytes = bytes.get_mut(..lead.leading_ones() as usize)?;
-                for place in &mut bytes[1..] {
-                    let Unit::Byte(byte) = next()? else {
+                for slot in &mut bytes[1..] {
+                    let CodeUnit::Byte(byte) = next()? else {
                         return None;
                     };
-                    *place = byte;
+                    *slot = byte;
                 }
                 str::from_utf8(bytes).ok()?.parse().ok()?
             }
-            Unit::Code(high @ 0xd800..0xdc00) => {
-                let Unit::Code(low @ 0xdc00..0xe000) = next()? else {
+            CodeUnit::CodePoint(high @ 0xd800..0xdc00) => {
+                let CodeUnit::CodePoint(low @ 0xdc00..0xe000) = next()? else {
                     return None;
                 };
                 char::decode_utf16([high as u16, low as u16]).next()?.ok()?
             }
-            Unit::Code(code) => char::from_u32(code)?,
+            CodeUnit::CodePoint(code) => char::from_u32(code)?,
         };
         Some((c, end))
     }
 
-    /// Reads the unit at `start`. In a run of backslashes, a further one begins no escape of its own.
-    fn unit(&self, start: usize, room: u32, is_in_run: bool) -> Layers {
-        let written = self.view.at(start);
-        let mut read = Layers {
-            unit: Unit::Byte(written),
+    /// Decodes the unit at `start`. In a run of backslashes, a further one begins no escape of its own.
+    fn decode_unit(&self, start: usize, depth_left: u32, is_in_run: bool) -> DecodedCodeUnit {
+        let raw = self.view.at(start);
+        let mut decoded = DecodedCodeUnit {
+            unit: CodeUnit::Byte(raw),
             end: start + 1,
             depth: 0,
-            last_mark: (written, start + 1),
+            last_mark: (raw, start + 1),
         };
         // After an odd number of backslashes, the outermost JSON is in the middle of an escape.
-        let mut is_open = written == b'\\';
+        let mut is_mid_escape = raw == b'\\';
         let mut run: u32 = 1;
-        while let Unit::Byte(mark) = read.unit
+        while let CodeUnit::Byte(mark) = decoded.unit
             && is_mark(mark)
-            && room > 0
+            && depth_left > 0
             && !(is_in_run && mark == b'\\')
         {
-            if !is_open && (read.depth > DEPTH || run > BACKSLASHES || read.end > ESCAPE_BYTES) {
+            if !is_mid_escape
+                && (decoded.depth > MAX_ESCAPE_DEPTH
+                    || run > MAX_BACKSLASH_RUN
+                    || decoded.end > MAX_ESCAPE_BYTES)
+            {
                 self.is_too_deep.set(true);
                 break;
             }
-            let mut body = Body {
+            let mut body = EscapeBody {
                 decoder: self,
-                end: read.end,
+                end: decoded.end,
                 depth: 0,
                 // In `a=%32%30`, the `=` comes before a value.
-                room: if mark == b'=' { 0 } else { room - 1 },
+                depth_left: if mark == b'=' { 0 } else { depth_left - 1 },
             };
             // Some encoders escape every character, also the `u` of the layer below.
-            let may_run = mark == b'\\' && (is_open || !self.view.has(read.end, r"\u0075"));
-            let first = body.take(may_run);
-            let is_escape =
-                |inner: &Unit, end| self.is_escape(mark, read.end..end, *inner, is_open);
-            let inner = body.read(mark, first);
+            let may_run =
+                mark == b'\\' && (is_mid_escape || !self.view.matches_at(decoded.end, r"\u0075"));
+            let first = body.next_byte(may_run);
+            let is_escape = |inner: &CodeUnit, end| {
+                self.is_escape(mark, decoded.end..end, *inner, is_mid_escape)
+            };
+            let inner = body.decode(mark, first);
             let Some(inner) = inner.filter(|inner| is_escape(inner, body.end)) else {
                 break;
             };
 
-            is_open = !is_open && first == b'\\' && body.depth == 0;
-            (read.depth, run) = match first {
+            is_mid_escape = !is_mid_escape && first == b'\\' && body.depth == 0;
+            (decoded.depth, run) = match first {
                 b'\\' => (body.depth, run + 1),
-                _ => (body.depth.max(read.depth + run.ilog2()) + 1, 1),
+                _ => (body.depth.max(decoded.depth + run.ilog2()) + 1, 1),
             };
-            read.last_mark = (mark, read.end);
-            read.unit = inner;
-            read.end = body.end;
+            decoded.last_mark = (mark, decoded.end);
+            decoded.unit = inner;
+            decoded.end = body.end;
         }
-        if read.depth + run.ilog2() > DEPTH {
+        if decoded.depth + run.ilog2() > MAX_ESCAPE_DEPTH {
             self.is_too_deep.set(true);
         }
-        read
+        decoded
     }
 
-    fn is_escape(&self, mark: u8, body: Range<usize>, inner: Unit, is_open: bool) -> bool {
+    fn is_escape(
+        &self,
+        mark: u8,
+        body: Range<usize>,
+        inner: CodeUnit,
+        is_mid_escape: bool,
+    ) -> bool {
         let is_doubtful = match (mark, inner) {
-            _ if self.view.at(body.start) == b'"' => return is_open,
+            _ if self.view.at(body.start) == b'"' => return is_mid_escape,
             (b'&', _) => self.view.before(body.end).is_ascii_digit() && body.len() <= 8,
             // Rare scripts, or the folder `\\u13800138000`.
-            (_, Unit::Code(0x1300..0x1a00)) => !is_open,
+            (_, CodeUnit::CodePoint(0x1300..0x1a00)) => !is_mid_escape,
             _ => matches!(body.len(), 2 | 3),
         };
-        !is_doubtful || !(self.is_text)(&self.view, mark, body)
+        !is_doubtful || !(self.is_literal)(&self.view, mark, body)
     }
 }
 
-impl Body<'_> {
-    /// What it means after a mark. Its `first` character has been taken.
-    fn read(&mut self, mark: u8, first: u8) -> Option<Unit> {
+impl EscapeBody<'_> {
+    /// Decodes the body that follows `mark`. Its `first` character has been taken.
+    fn decode(&mut self, mark: u8, first: u8) -> Option<CodeUnit> {
         let digit = char::from(first).to_digit(16);
         let byte = match (mark, first) {
             (b'\\', b'\\' | b'"' | b'/') => first,
             (b'\\', b'n') => b'\n',
             (b'\\', b'r') => b'\r',
             (b'\\', b't' | b'b' | b'f') => b'\t',
-            (b'\\', b'x') => self.number(0, 2, 16)? as u8,
-            (b'\\', b'0' | b'2' | b'3') => self.number(digit?, 2, 8)? as u8,
-            (b'\\' | b'%', b'u') => return Unit::of(self.number(0, 4, 16)?),
-            (b'\\', b'U') => return Unit::of(self.number(0, 8, 16)?),
-            (b'&', b'#') => return Unit::of(self.numeric_reference()?),
-            (b'&', _) => return Unit::of(self.named_reference(first)?),
-            (b'%', _) => match self.number(digit?, 1, 16)? as u8 {
+            (b'\\', b'x') => self.read_digits(0, 2, 16)? as u8,
+            (b'\\', b'0' | b'2' | b'3') => self.read_digits(digit?, 2, 8)? as u8,
+            (b'\\' | b'%', b'u') => return CodeUnit::from_code_point(self.read_digits(0, 4, 16)?),
+            (b'\\', b'U') => return CodeUnit::from_code_point(self.read_digits(0, 8, 16)?),
+            (b'&', b'#') => return CodeUnit::from_code_point(self.read_numeric_reference()?),
+            (b'&', _) => return CodeUnit::from_code_point(self.read_named_reference(first)?),
+            (b'%', _) => match self.read_digits(digit?, 1, 16)? as u8 {
                 // Nobody sends these control characters, but mobile numbers begin so.
                 0x13..=0x19 => return None,
                 byte => byte,
             },
             // Mail encodes only these, in upper case. Any other `=` comes before a value.
-            (b'=', b'0'..=b'9' | b'A'..=b'F') => match self.number(digit?, 1, 16)? as u8 {
+            (b'=', b'0'..=b'9' | b'A'..=b'F') => match self.read_digits(digit?, 1, 16)? as u8 {
                 byte @ (0x09 | 0x0a | 0x0d | 0x20 | 0x3d | 0x80..) => byte,
                 _ => return None,
             },
             _ => return None,
         };
-        Some(Unit::Byte(byte))
+        Some(CodeUnit::Byte(byte))
     }
 
     /// Appends `count` digits to a value.
-    fn number(&mut self, value: u32, count: usize, radix: u32) -> Option<u32> {
+    fn read_digits(&mut self, value: u32, count: usize, radix: u32) -> Option<u32> {
         (0..count).try_fold(value, |sum, _| {
-            Some(sum * radix + char::from(self.take(false)).to_digit(radix)?)
+            Some(sum * radix + char::from(self.next_byte(false)).to_digit(radix)?)
         })
     }
 
     /// `&#22812;` or `&#x591c;`. Browsers also take them without the semicolon.
-    fn numeric_reference(&mut self) -> Option<u32> {
-        let (radix, first) = match self.take(false) {
-            b'x' | b'X' => (16, self.take(false)),
+    fn read_numeric_reference(&mut self) -> Option<u32> {
+        let (radix, first) = match self.next_byte(false) {
+            b'x' | b'X' => (16, self.next_byte(false)),
             first => (10, first),
         };
         let mut value = char::from(first).to_digit(radix)?;
-        while self.end <= ESCAPE_BYTES {
-            // Only written characters show that the semicolon is missing. Decoding one just to put it back
-            // would take exponential time.
+        while self.end <= MAX_ESCAPE_BYTES {
+            // Only unescaped characters show that the semicolon is missing. Decoding one just to put it back would take
+            // exponential time.
             let ends = match self.decoder.view.at(self.end) {
                 b';' | b'%' => false,
-                b'\\' => self.depth == 0 && !self.decoder.view.has(self.end, r"\u00"),
+                b'\\' => self.depth == 0 && !self.decoder.view.matches_at(self.end, r"\u00"),
                 b'&' => self.depth == 0,
-                written => !char::from(written).is_digit(radix),
+                raw => !char::from(raw).is_digit(radix),
             };
-            match if ends { b';' } else { self.take(false) } {
+            match if ends { b';' } else { self.next_byte(false) } {
                 b';' => return Some(value),
                 next => {
                     let digit = char::from(next).to_digit(radix)?;
@@ -296,35 +318,38 @@ impl Body<'_> {
         None
     }
 
-    /// The table also has each beginning of a name, which ends the loop.
-    fn named_reference(&mut self, first: u8) -> Option<u32> {
+    /// Reads an HTML entity such as `&amp;`. The table also has each prefix of a name, so an unknown prefix ends the
+    /// loop.
+    fn read_named_reference(&mut self, first: u8) -> Option<u32> {
         let mut name = String::from(char::from(first));
         loop {
             let (code, _) = NAMED_ENTITIES.get(name.as_str())?;
             if name.ends_with(';') {
                 return Some(*code);
             }
-            name.push(self.take(false).into());
+            name.push(self.next_byte(false).into());
         }
     }
 
-    /// Its next character. No body has one beyond ASCII, so those are 0.
-    fn take(&mut self, is_in_run: bool) -> u8 {
-        let read = self.decoder.unit(self.end, self.room, is_in_run);
-        self.end = read.end;
-        self.depth = self.depth.max(read.depth);
-        match read.unit {
-            Unit::Byte(byte @ ..0x80) => byte,
+    /// Takes the body's next character. No body has one beyond ASCII, so those are 0.
+    fn next_byte(&mut self, is_in_run: bool) -> u8 {
+        let decoded = self
+            .decoder
+            .decode_unit(self.end, self.depth_left, is_in_run);
+        self.end = decoded.end;
+        self.depth = self.depth.max(decoded.depth);
+        match decoded.unit {
+            CodeUnit::Byte(byte @ ..0x80) => byte,
             _ => 0,
         }
     }
 }
 
-impl Unit {
-    fn of(code: u32) -> Option<Self> {
+impl CodeUnit {
+    fn from_code_point(code: u32) -> Option<Self> {
         match code {
             ..0x80 => Some(Self::Byte(code as u8)),
-            0x80..=0x10_ffff => Some(Self::Code(code)),
+            0x80..=0x10_ffff => Some(Self::CodePoint(code)),
             _ => None,
         }
     }

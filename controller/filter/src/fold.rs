@@ -13,12 +13,12 @@ use icu_normalizer::DecomposingNormalizerBorrowed;
 use icu_properties::props::{DefaultIgnorableCodePoint, GeneralCategory, Script};
 use icu_properties::{CodePointMapData, CodePointSetData};
 
-const PAGE: usize = 256;
-const PAGES: usize = (char::MAX as usize + 1) / PAGE;
+const FOLD_PAGE_CHARS: usize = 256;
+const FOLD_PAGE_COUNT: usize = (char::MAX as usize + 1) / FOLD_PAGE_CHARS;
 
-/// A part of a folded character. Invisible characters and accents have none.
+/// One character of the folded form of a character. Invisible characters and accents fold to none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Part {
+pub enum FoldedChar {
     /// A digit, or a letter of a script that puts spaces between words. A term never begins or ends
     /// between two of them.
     Spaced(char),
@@ -28,28 +28,29 @@ pub enum Part {
     Separator,
 }
 
-type Page = [Box<[Part]>; PAGE];
+type FoldTablePage = [Box<[FoldedChar]>; FOLD_PAGE_CHARS];
 
-/// The parts of a character: one for most, several for `ﬁ`.
+/// The folded form of a character: one item for most, several for `ﬁ`.
 #[inline]
-pub fn fold(c: char) -> &'static [Part] {
-    static TABLES: [OnceLock<Box<Page>>; PAGES] = [const { OnceLock::new() }; PAGES];
-    let (page, place) = (c as usize / PAGE, c as usize % PAGE);
-    &TABLES[page].get_or_init(|| build(page))[place]
+pub fn fold(c: char) -> &'static [FoldedChar] {
+    static FOLD_TABLE_PAGES: [OnceLock<Box<FoldTablePage>>; FOLD_PAGE_COUNT] =
+        [const { OnceLock::new() }; FOLD_PAGE_COUNT];
+    let (page, index) = (c as usize / FOLD_PAGE_CHARS, c as usize % FOLD_PAGE_CHARS);
+    &FOLD_TABLE_PAGES[page].get_or_init(|| build_page(page))[index]
 }
 
-/// The letters of a term.
-pub fn letters(term: &str) -> Vec<char> {
-    let letter = |part: &Part| match part {
-        Part::Spaced(c) | Part::Unspaced(c) => Some(*c),
-        Part::Separator => None,
+/// The folded letters of a term.
+pub fn folded_letters(term: &str) -> Vec<char> {
+    let letter = |part: &FoldedChar| match part {
+        FoldedChar::Spaced(c) | FoldedChar::Unspaced(c) => Some(*c),
+        FoldedChar::Separator => None,
     };
     term.chars().flat_map(fold).filter_map(letter).collect()
 }
 
 /// Reads the JSON escape at the beginning of `text`, and returns its character and length. Returns `None`
 /// if it may be incomplete.
-pub fn unescape(text: &str, is_end: bool) -> Option<(char, usize)> {
+pub fn unescape_json(text: &str, is_end: bool) -> Option<(char, usize)> {
     // `\n`, `\u00e9`, or a surrogate pair.
     for bytes in [2, 6, 12] {
         if text.len() < bytes && !is_end {
@@ -63,16 +64,17 @@ pub fn unescape(text: &str, is_end: bool) -> Option<(char, usize)> {
     Some(('\\', 1))
 }
 
-fn build(page: usize) -> Box<Page> {
-    Box::new(std::array::from_fn(|place| {
-        char::from_u32((page * PAGE + place) as u32).map_or_else(Box::default, parts)
+fn build_page(page: usize) -> Box<FoldTablePage> {
+    Box::new(std::array::from_fn(|index| {
+        char::from_u32((page * FOLD_PAGE_CHARS + index) as u32)
+            .map_or_else(Box::default, fold_uncached)
     }))
 }
 
-fn parts(c: char) -> Box<[Part]> {
+fn fold_uncached(c: char) -> Box<[FoldedChar]> {
     // Decomposed, a Korean syllable would match the beginning of other syllables.
     if ('가'..='힣').contains(&c) {
-        return [Part::Unspaced(c)].into();
+        return [FoldedChar::Unspaced(c)].into();
     }
     if is_invisible(c) {
         return Box::default();
@@ -83,11 +85,11 @@ fn parts(c: char) -> Box<[Part]> {
         .flat_map(char::to_lowercase)
         .flat_map(char::to_uppercase)
         .flat_map(char::to_lowercase)
-        .filter_map(part)
+        .filter_map(classify)
         .collect()
 }
 
-fn part(c: char) -> Option<Part> {
+fn classify(c: char) -> Option<FoldedChar> {
     let script = CodePointMapData::<Script>::new().get(c);
     let is_mark = matches!(
         CodePointMapData::<GeneralCategory>::new().get(c),
@@ -95,14 +97,14 @@ fn part(c: char) -> Option<Part> {
     );
     match c {
         // These make `が` from `か`, which is another sound and not an accent.
-        '\u{3099}' | '\u{309a}' => Some(Part::Unspaced(c)),
+        '\u{3099}' | '\u{309a}' => Some(FoldedChar::Unspaced(c)),
         _ if is_mark && !c.is_alphabetic() => None,
-        _ if !c.is_alphanumeric() => Some(Part::Separator),
-        '0'..='9' => Some(Part::Spaced(c)),
+        _ if !c.is_alphanumeric() => Some(FoldedChar::Separator),
+        '0'..='9' => Some(FoldedChar::Spaced(c)),
         _ if [Script::Latin, Script::Greek, Script::Cyrillic].contains(&script) => {
-            Some(Part::Spaced(c))
+            Some(FoldedChar::Spaced(c))
         }
-        _ => Some(Part::Unspaced(simplified(c))),
+        _ => Some(FoldedChar::Unspaced(to_simplified(c))),
     }
 }
 
@@ -110,8 +112,8 @@ fn is_invisible(c: char) -> bool {
     CodePointSetData::new::<DefaultIgnorableCodePoint>().contains(c)
 }
 
-fn simplified(c: char) -> char {
-    static TABLE: LazyLock<HashMap<char, char>> = LazyLock::new(|| {
+fn to_simplified(c: char) -> char {
+    static TRADITIONAL_TO_SIMPLIFIED: LazyLock<HashMap<char, char>> = LazyLock::new(|| {
         let pair = |(from, to): (&str, &str)| from.parse().ok().zip(to.parse().ok());
         RawDictionary::TSCharacters
             .iter()
@@ -119,7 +121,7 @@ fn simplified(c: char) -> char {
             .collect()
     });
     // The table is not closed: it turns `薴` into `苧`, and `苧` into `苎`.
-    let step = |c: char| TABLE.get(&c).copied().unwrap_or(c);
+    let step = |c: char| TRADITIONAL_TO_SIMPLIFIED.get(&c).copied().unwrap_or(c);
     step(step(c))
 }
 
@@ -130,15 +132,15 @@ mod tests {
     #[test]
     fn folding_a_folded_letter_changes_nothing() {
         for c in ('\0'..='\u{ffff}').chain('\u{1d400}'..='\u{1d7ff}') {
-            let once = letters(&c.to_string());
-            assert_eq!(letters(&String::from_iter(&once)), once, "{c:?}");
+            let once = folded_letters(&c.to_string());
+            assert_eq!(folded_letters(&String::from_iter(&once)), once, "{c:?}");
         }
     }
 
     #[test]
     fn different_letters_stay_different() {
         for (a, b) in [("が", "か"), ("각", "가"), ("กิน", "กน"), ("1", "l")] {
-            assert_ne!(letters(a), letters(b));
+            assert_ne!(folded_letters(a), folded_letters(b));
         }
     }
 }

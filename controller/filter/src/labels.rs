@@ -6,38 +6,42 @@
 
 use std::sync::Arc;
 
-use crate::NumberKind;
+use crate::PiiKind;
 
 /// 51 bits: two of a thousand numbers share a label once in eight billion times.
-const LABEL_LETTERS: usize = 12;
+const LABEL_HASH_LETTERS: usize = 12;
 
-type KeyedHash = dyn Fn(&[u8]) -> [u8; 16] + Send + Sync;
+type KeyedHashFn = dyn Fn(&[u8]) -> [u8; 16] + Send + Sync;
 
-/// Makes labels.
+/// Makes the labels that replace masked personal numbers.
 #[derive(Clone)]
-pub struct Labels(Arc<KeyedHash>);
+pub struct MaskLabeler(Arc<KeyedHashFn>);
 
-impl Labels {
+impl MaskLabeler {
     /// The hash needs a secret key, because there are few enough numbers to try them all.
     pub fn new(keyed_hash: impl Fn(&[u8]) -> [u8; 16] + Send + Sync + 'static) -> Self {
         Self(Arc::new(keyed_hash))
     }
 
-    /// `value` is the number's normal spelling.
-    pub(crate) fn of(&self, kind: NumberKind, value: &str) -> String {
+    /// The label of a number. `value` is its normalized spelling.
+    pub(crate) fn label_for(&self, kind: PiiKind, value: &str) -> String {
         let hash = u128::from_le_bytes(self.0(value.as_bytes()));
-        format!("[{}{}]", kind.noun(), consonants(hash, LABEL_LETTERS))
+        format!(
+            "[{}{}]",
+            kind.short_name(),
+            encode_as_consonants(hash, LABEL_HASH_LETTERS)
+        )
     }
 }
 
 /// Writes the low digits of a number as letters that spell no word.
-pub fn consonants(mut number: u128, count: usize) -> String {
-    const ALPHABET: &[u8] = b"BCDFGHJKLMNPQRSTVWXZ";
-    let base = ALPHABET.len() as u128;
+pub fn encode_as_consonants(mut number: u128, count: usize) -> String {
+    const CONSONANT_ALPHABET: &[u8] = b"BCDFGHJKLMNPQRSTVWXZ";
+    let base = CONSONANT_ALPHABET.len() as u128;
     let letter = |_| {
         let digit = number % base;
         number /= base;
-        char::from(ALPHABET[digit as usize])
+        char::from(CONSONANT_ALPHABET[digit as usize])
     };
     (0..count).map(letter).collect()
 }

@@ -1,22 +1,22 @@
 //! The word filter: finds the terms of a project's list in prompts and answers.
 //!
-//! `list` reads a list, `fold` decides which characters count as the same, `terms` and `numbers`
-//! search, and `screen` applies the verdicts to a text that arrives in pieces. `escape` decodes for both
-//! searches, and for a guard's `decoded` copy. `labels` and `pseudonyms` stand for values in prompts.
-//! Pure. The filter compares words and knows nothing about their meaning.
+//! `list` parses a word list, `fold` decides which characters count as the same, `terms` and `numbers` search, and
+//! `text_filter` applies the verdicts to a text that arrives in pieces. `escape` decodes for both searches, and for a
+//! guard's `decoded_copy`. `labels` and `pseudonyms` stand for values in prompts. Pure. The filter compares words and
+//! knows nothing about their meaning.
 //!
 //! Uses no other crate of ours.
 #![forbid(unsafe_code)]
 
-mod decoded;
+mod decoded_copy;
 mod escape;
 mod fold;
 mod labels;
 mod list;
 mod numbers;
 mod pseudonyms;
-mod screen;
 mod terms;
+mod text_filter;
 mod view;
 
 use std::collections::BTreeMap;
@@ -24,13 +24,13 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-pub use decoded::{carry_over, decode};
-pub use escape::{DEPTH, TooDeep, check_depth};
-pub use labels::Labels;
-pub use list::{LIST_BYTES, List, Mistakes};
-pub use numbers::{NumberKind, personal_numbers};
-pub use pseudonyms::{Pseudonyms, Restorer};
-pub use screen::{Disguise, Screen, complete_passage, trim_cut_end, trim_cut_start};
+pub use decoded_copy::{apply_changes_to_original, decode};
+pub use escape::{EscapesTooDeep, MAX_ESCAPE_DEPTH, check_escape_depth};
+pub use labels::MaskLabeler;
+pub use list::{MAX_WORD_LIST_BYTES, WordList, WordListErrors};
+pub use numbers::{PiiKind, find_pii};
+pub use pseudonyms::{PseudonymRestorer, PseudonymTable};
+pub use text_filter::{RedactedText, TextFilter, complete_passage, trim_cut_end, trim_cut_start};
 
 /// What happens to a text that contains a term.
 #[derive(
@@ -38,7 +38,7 @@ pub use screen::{Disguise, Screen, complete_passage, trim_cut_end, trim_cut_star
 )]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "filter.Verdict")]
-pub enum Verdict {
+pub enum FilterVerdict {
     /// The term is only counted.
     Flag,
     /// Its letters are replaced by `*`. In a prompt, a number is replaced by a label.
@@ -53,74 +53,73 @@ pub enum Verdict {
 
 /// Whether a text goes to the model or comes from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Side {
+pub enum FilterDirection {
     Input,
     Output,
 }
 
 /// How a text is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Syntax {
+pub enum TextSyntax {
     Plain,
-    /// It stays valid: escapes are masked whole, and a masked number gets quotes.
+    /// The text stays valid JSON: escapes are masked whole, and a masked number gets quotes.
     Json,
 }
 
 /// Terms with the same verdict.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Category {
+pub struct WordListCategory {
     pub name: String,
-    pub verdict: Verdict,
-    /// `None`: both sides.
-    pub side: Option<Side>,
+    pub verdict: FilterVerdict,
+    /// `None`: both directions.
+    pub direction: Option<FilterDirection>,
     /// What the client reads if the verdict is `Refuse`.
     pub reply: String,
     /// The personal numbers that count like its terms.
-    pub numbers: Vec<NumberKind>,
+    pub pii_kinds: Vec<PiiKind>,
 }
 
 /// How often the terms of a category were found. Records never say which terms.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "filter.Hit")]
-pub struct Hit {
+pub struct CategoryHit {
     pub category: String,
-    pub verdict: Verdict,
+    pub verdict: FilterVerdict,
     pub count: u32,
 }
 
-/// What was found in the texts of a prompt or an answer. Categories are known by their place in the
-/// list.
+/// What was found in the texts of a prompt or an answer. Categories are identified by their index in the list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Findings {
+pub struct FilterFindings {
     counts: BTreeMap<usize, u32>,
-    stop: Option<usize>,
+    stopped_by: Option<usize>,
 }
 
-impl Findings {
+impl FilterFindings {
     /// The category that has blocked or refused the text, if any.
-    pub fn stop<'a>(&self, list: &'a List) -> Option<&'a Category> {
-        self.stop.map(|category| &list.categories()[category])
+    pub fn stopping_category<'a>(&self, list: &'a WordList) -> Option<&'a WordListCategory> {
+        self.stopped_by.map(|category| &list.categories()[category])
     }
 
     /// Adds the counts of another choice of the same answer.
-    pub fn add(&mut self, other: &Self) {
+    pub fn merge(&mut self, other: &Self) {
         for (category, count) in &other.counts {
             *self.counts.entry(*category).or_default() += count;
         }
     }
 
     /// Keeps only what categories with this verdict have found.
-    pub fn only(mut self, list: &List, verdict: Verdict) -> Self {
+    pub fn retain_verdict(mut self, list: &WordList, verdict: FilterVerdict) -> Self {
         let has_verdict = |category: &usize| list.categories()[*category].verdict == verdict;
         self.counts.retain(|category, _| has_verdict(category));
-        self.stop = self.stop.filter(has_verdict);
+        self.stopped_by = self.stopped_by.filter(has_verdict);
         self
     }
 
-    pub fn hits(&self, list: &List) -> Vec<Hit> {
+    pub fn hits(&self, list: &WordList) -> Vec<CategoryHit> {
         let hit = |(category, count): (&usize, &u32)| {
-            let Category { name, verdict, .. } = &list.categories()[*category];
-            Hit {
+            let WordListCategory { name, verdict, .. } = &list.categories()[*category];
+            CategoryHit {
                 category: name.clone(),
                 verdict: *verdict,
                 count: *count,
@@ -130,7 +129,7 @@ impl Findings {
     }
 }
 
-impl Verdict {
+impl FilterVerdict {
     const ALL: [Self; 5] = [
         Self::Flag,
         Self::Mask,
@@ -139,7 +138,7 @@ impl Verdict {
         Self::Pseudonymize,
     ];
 
-    /// Its name in lists and metrics.
+    /// The verdict's name in word lists and metrics.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Flag => "flag",
@@ -151,7 +150,7 @@ impl Verdict {
     }
 }
 
-impl std::fmt::Display for Hit {
+impl std::fmt::Display for CategoryHit {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let verdict = self.verdict.as_str();
         write!(f, "{} ({verdict}, {})", self.category, self.count)

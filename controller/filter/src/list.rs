@@ -1,4 +1,4 @@
-//! Reads a word list. `docs/filter.md` describes the format:
+//! Parses a word list. `docs/filter.md` describes the format:
 //!
 //! ```text
 //! [projects] block
@@ -15,172 +15,183 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::numbers::{NumberKind, Rule, addresses};
-use super::terms::{Term, Terms};
-use super::{Category, Side, Verdict, fold};
+use super::numbers::{PiiKind, PiiRule, find_email_addresses};
+use super::terms::{TermMatcher, WordListTerm};
+use super::{FilterDirection, FilterVerdict, WordListCategory, fold};
 
-/// The size of a list: about 40,000 terms. It must fit into one audit record.
-pub const LIST_BYTES: usize = 512 << 10;
-/// The letters of a term. This also limits how many a stream holds back.
-const TERM_LETTERS: usize = 100;
-/// Categories, and the bytes of a name. Both limit the size of a request's record.
-const CATEGORIES: usize = 32;
-const NAME_BYTES: usize = 32;
-/// Mistakes that are described; others are only counted.
-const SHOWN: usize = 10;
+/// The largest word list: about 40,000 terms. It must fit into one audit record.
+pub const MAX_WORD_LIST_BYTES: usize = 512 << 10;
+/// The most letters of a term. This also limits how many a stream holds back.
+const MAX_TERM_LETTERS: usize = 100;
+/// The most categories, and the longest name of one. Both limit the size of a request's record.
+const MAX_CATEGORIES: usize = 32;
+const MAX_CATEGORY_NAME_BYTES: usize = 32;
+/// The most errors that are described; others are only counted.
+const MAX_REPORTED_ERRORS: usize = 10;
 
 /// The section of phrases in which terms do not count.
-const ALLOW: &str = "allow";
-const REPLY: &str = "Sorry, I can't help with that.";
+const ALLOW_SECTION_NAME: &str = "allow";
+const DEFAULT_REFUSAL_REPLY: &str = "Sorry, I can't help with that.";
 
-/// A list that is ready for searching.
-pub struct List {
-    categories: Vec<Category>,
-    count: usize,
+/// A parsed word list that is ready for searching.
+pub struct WordList {
+    categories: Vec<WordListCategory>,
+    term_count: usize,
     /// The mail addresses in allowed phrases.
-    addresses: HashSet<String>,
-    input: Option<Wanted>,
-    output: Option<Wanted>,
+    allowed_addresses: HashSet<String>,
+    input: Option<DirectionRules>,
+    output: Option<DirectionRules>,
 }
 
-/// What a list looks for on one side.
-pub(super) struct Wanted {
-    pub terms: Option<Terms>,
-    pub numbers: Vec<Rule>,
+/// The terms and personal numbers that a word list looks for in one direction.
+pub(super) struct DirectionRules {
+    pub terms: Option<TermMatcher>,
+    pub pii_rules: Vec<PiiRule>,
 }
 
-/// Everything that is wrong with a list, by line.
+/// Everything that is wrong with a word list, by line.
 #[derive(Debug, thiserror::Error)]
-#[error("{}", describe(.0))]
-pub struct Mistakes(Vec<String>);
+#[error("{}", format_errors(.0))]
+pub struct WordListErrors(Vec<String>);
 
-/// A list while it is read.
+/// A word list while it is parsed.
 #[derive(Default)]
-struct Draft {
-    categories: Vec<Category>,
-    section: Section,
-    addresses: HashSet<String>,
-    /// With the numbers of their lines.
-    terms: Vec<(usize, Term)>,
+struct WordListBuilder {
+    categories: Vec<WordListCategory>,
+    section: WordListSection,
+    allowed_addresses: HashSet<String>,
+    /// Each term with its line number.
+    terms: Vec<(usize, WordListTerm)>,
 }
 
 #[derive(Default, Clone, Copy)]
-enum Section {
+enum WordListSection {
     #[default]
     Missing,
-    /// Its heading has a mistake, which is reported once.
-    Broken,
+    /// The section's heading has an error, which is reported once.
+    Invalid,
     Allow,
     Category(usize),
 }
 
-impl List {
-    pub fn parse(text: &str) -> Result<Self, Mistakes> {
-        Self::parse_numbered(text, &[])
+impl WordList {
+    pub fn parse(text: &str) -> Result<Self, WordListErrors> {
+        Self::parse_with_line_numbers(text, &[])
     }
 
-    /// Reads a list that was rewritten. Mistakes name the line of the original, from `origins`.
-    pub fn parse_numbered(text: &str, origins: &[usize]) -> Result<Self, Mistakes> {
+    /// Parses a list that was rewritten. Errors name the line of the original, from `original_lines`.
+    pub fn parse_with_line_numbers(
+        text: &str,
+        original_lines: &[usize],
+    ) -> Result<Self, WordListErrors> {
         Self::check_size(text)?;
-        let (mut draft, mut mistakes) = (Draft::default(), Vec::new());
-        for (number, line) in (1_usize..).zip(text.trim_start_matches('\u{feff}').lines()) {
-            let number = origins.get(number - 1).copied().unwrap_or(number);
-            if let Err(mistake) = draft.read(number, line.trim()) {
-                mistakes.push(format!("line {number}: {mistake}"));
+        let (mut builder, mut errors) = (WordListBuilder::default(), Vec::new());
+        for (line_number, line) in (1_usize..).zip(text.trim_start_matches('\u{feff}').lines()) {
+            let line_number = original_lines
+                .get(line_number - 1)
+                .copied()
+                .unwrap_or(line_number);
+            if let Err(error) = builder.parse_line(line_number, line.trim()) {
+                errors.push(format!("line {line_number}: {error}"));
             }
         }
-        mistakes.extend(draft.swallowed());
+        errors.extend(builder.shadowed_term_errors());
 
-        let terms = draft.terms.iter().filter(|(_, term)| term.rule.is_some());
-        let count = terms.count();
-        if count == 0 && !Self::names_numbers(text) && mistakes.is_empty() {
-            mistakes.push("the list has no terms".to_owned());
+        let terms = builder.terms.iter().filter(|(_, term)| term.rule.is_some());
+        let term_count = terms.count();
+        if term_count == 0 && !Self::mentions_pii(text) && errors.is_empty() {
+            errors.push("the list has no terms".to_owned());
         }
-        if !mistakes.is_empty() {
-            return Err(Mistakes(mistakes));
+        if !errors.is_empty() {
+            return Err(WordListErrors(errors));
         }
         Ok(Self {
-            input: draft.wanted(Side::Input),
-            output: draft.wanted(Side::Output),
-            categories: draft.categories,
-            count,
-            addresses: draft.addresses,
+            input: builder.build_rules(FilterDirection::Input),
+            output: builder.build_rules(FilterDirection::Output),
+            categories: builder.categories,
+            term_count,
+            allowed_addresses: builder.allowed_addresses,
         })
     }
 
-    pub fn check_size(text: &str) -> Result<(), Mistakes> {
-        if text.len() > LIST_BYTES {
-            let limit = LIST_BYTES >> 10;
-            return Err(Mistakes(vec![format!("a list is limited to {limit} KiB")]));
+    pub fn check_size(text: &str) -> Result<(), WordListErrors> {
+        if text.len() > MAX_WORD_LIST_BYTES {
+            let limit = MAX_WORD_LIST_BYTES >> 10;
+            return Err(WordListErrors(vec![format!(
+                "a list is limited to {limit} KiB"
+            )]));
         }
         Ok(())
     }
 
-    /// Whether the text of a list asks for personal numbers. Only its headings are read.
-    pub fn names_numbers(text: &str) -> bool {
-        headings(text).any(|category| !category.numbers.is_empty())
+    /// Whether the text of a list names personal numbers. Only its headings are read.
+    pub fn mentions_pii(text: &str) -> bool {
+        heading_categories(text).any(|category| !category.pii_kinds.is_empty())
     }
 
     /// Whether a heading in the text of a list has this verdict.
-    pub fn names_verdict(text: &str, verdict: Verdict) -> bool {
-        headings(text).any(|category| category.verdict == verdict)
+    pub fn mentions_verdict(text: &str, verdict: FilterVerdict) -> bool {
+        heading_categories(text).any(|category| category.verdict == verdict)
     }
 
     pub fn pseudonymizes(&self) -> bool {
         self.categories
             .iter()
-            .any(|category| category.verdict == Verdict::Pseudonymize)
+            .any(|category| category.verdict == FilterVerdict::Pseudonymize)
     }
 
-    /// The names of the personal numbers that it looks for.
-    pub fn numbers(&self) -> Vec<&'static str> {
-        let is_named =
-            |kind: &NumberKind| self.categories.iter().any(|one| one.numbers.contains(kind));
-        NumberKind::ALL
+    /// The names of the kinds of personal numbers that the list looks for.
+    pub fn pii_kind_names(&self) -> Vec<&'static str> {
+        let is_named = |kind: &PiiKind| {
+            self.categories
+                .iter()
+                .any(|category| category.pii_kinds.contains(kind))
+        };
+        PiiKind::ALL
             .into_iter()
             .filter(is_named)
-            .map(NumberKind::as_str)
+            .map(PiiKind::as_str)
             .collect()
     }
 
     /// The same list with only its terms, to measure what numbers cost.
-    pub fn without_numbers(mut self) -> Self {
-        for wanted in self.input.iter_mut().chain(&mut self.output) {
-            wanted.numbers.clear();
+    pub fn without_pii(mut self) -> Self {
+        for rules in self.input.iter_mut().chain(&mut self.output) {
+            rules.pii_rules.clear();
         }
         for category in &mut self.categories {
-            category.numbers.clear();
+            category.pii_kinds.clear();
         }
         self
     }
 
-    pub fn categories(&self) -> &[Category] {
+    pub fn categories(&self) -> &[WordListCategory] {
         &self.categories
     }
 
     /// The number of terms, without allowed phrases.
-    pub fn count(&self) -> usize {
-        self.count
+    pub fn term_count(&self) -> usize {
+        self.term_count
     }
 
-    pub fn applies_to(&self, side: Side) -> bool {
-        self.wanted(side).is_some()
+    pub fn applies_to(&self, direction: FilterDirection) -> bool {
+        self.rules_for(direction).is_some()
     }
 
     pub(super) fn allows_address(&self, address: &str) -> bool {
-        self.addresses.contains(address)
+        self.allowed_addresses.contains(address)
     }
 
-    pub(super) fn wanted(&self, side: Side) -> Option<&Wanted> {
-        match side {
-            Side::Input => self.input.as_ref(),
-            Side::Output => self.output.as_ref(),
+    pub(super) fn rules_for(&self, direction: FilterDirection) -> Option<&DirectionRules> {
+        match direction {
+            FilterDirection::Input => self.input.as_ref(),
+            FilterDirection::Output => self.output.as_ref(),
         }
     }
 }
 
-impl Draft {
-    fn read(&mut self, number: usize, line: &str) -> Result<(), String> {
+impl WordListBuilder {
+    fn parse_line(&mut self, line_number: usize, line: &str) -> Result<(), String> {
         if let Some(c) = line.chars().find(|c| c.is_control() && *c != '\t') {
             return Err(format!("remove the control character {c:?}"));
         }
@@ -188,117 +199,124 @@ impl Draft {
             return Ok(());
         }
         if let Some(heading) = line.strip_prefix('[') {
-            self.section = Section::Broken;
-            self.section = self.heading(heading)?;
+            self.section = WordListSection::Invalid;
+            self.section = self.parse_heading(heading)?;
             return Ok(());
         }
 
         let rule = match self.section {
-            Section::Missing => {
-                self.section = Section::Broken;
+            WordListSection::Missing => {
+                self.section = WordListSection::Invalid;
                 return Err("terms need a heading, such as `[secrets] block`".to_owned());
             }
-            Section::Broken => return Ok(()),
-            Section::Allow => {
-                self.addresses.extend(addresses(line));
+            WordListSection::Invalid => return Ok(()),
+            WordListSection::Allow => {
+                self.allowed_addresses.extend(find_email_addresses(line));
                 None
             }
-            Section::Category(category) => Some((self.categories[category].verdict, category)),
+            WordListSection::Category(category) => {
+                Some((self.categories[category].verdict, category))
+            }
         };
-        let letters = fold::letters(line);
+        let letters = fold::folded_letters(line);
         if letters.is_empty() {
             return Err("a term needs a letter or a digit; symbols are ignored".to_owned());
         }
-        if letters.len() > TERM_LETTERS {
+        if letters.len() > MAX_TERM_LETTERS {
             return Err(format!(
-                "a term is limited to {TERM_LETTERS} letters; put each on its own line"
+                "a term is limited to {MAX_TERM_LETTERS} letters; put each on its own line"
             ));
         }
-        self.terms.push((number, Term { letters, rule }));
+        self.terms
+            .push((line_number, WordListTerm { letters, rule }));
         Ok(())
     }
 
-    /// Reads a heading without its first bracket.
-    fn heading(&mut self, heading: &str) -> Result<Section, String> {
-        let (name, rest) = heading.split_once(']').ok_or_else(usage)?;
+    /// Parses a heading without its first bracket.
+    fn parse_heading(&mut self, heading: &str) -> Result<WordListSection, String> {
+        let (name, rest) = heading.split_once(']').ok_or_else(heading_usage)?;
         let (name, rest) = (name.trim(), rest.trim());
         if rest.starts_with(['{', '+', '*', '[', '\\']) {
             return Err(format!(
                 "this looks like a regular expression, which a list cannot have; {}",
-                usage()
+                heading_usage()
             ));
         }
-        if name == ALLOW {
+        if name == ALLOW_SECTION_NAME {
             return match rest {
-                "" => Ok(Section::Allow),
+                "" => Ok(WordListSection::Allow),
                 _ => Err("`[allow]` has no verdict".to_owned()),
             };
         }
         let is_plain = name
             .chars()
             .all(|c| c.is_alphanumeric() || "-_".contains(c));
-        if name.is_empty() || name.len() > NAME_BYTES || !is_plain {
+        if name.is_empty() || name.len() > MAX_CATEGORY_NAME_BYTES || !is_plain {
             return Err(format!(
-                "a name has up to {NAME_BYTES} bytes of letters, digits, `-` and `_`"
+                "a name has up to {MAX_CATEGORY_NAME_BYTES} bytes of letters, digits, `-` and `_`"
             ));
         }
-        if self.categories.len() == CATEGORIES {
-            return Err(format!("a list is limited to {CATEGORIES} categories"));
+        if self.categories.len() == MAX_CATEGORIES {
+            return Err(format!("a list is limited to {MAX_CATEGORIES} categories"));
         }
         if self.categories.iter().any(|other| other.name == name) {
             return Err(format!("there is already a category `{name}`"));
         }
-        self.categories.push(category(name, rest)?);
-        Ok(Section::Category(self.categories.len() - 1))
+        self.categories.push(parse_category(name, rest)?);
+        Ok(WordListSection::Category(self.categories.len() - 1))
     }
 
     /// Describes the terms that could never be found, because they are also allowed.
-    fn swallowed(&self) -> Vec<String> {
+    fn shadowed_term_errors(&self) -> Vec<String> {
         let (allowed, terms): (Vec<_>, Vec<_>) =
             self.terms.iter().partition(|(_, term)| term.rule.is_none());
         let allowed: HashMap<_, _> = allowed
             .into_iter()
             .map(|(line, phrase)| (&phrase.letters, line))
             .collect();
-        let mistake = |(line, term): &(usize, Term)| {
+        let error = |(line, term): &(usize, WordListTerm)| {
             let other = allowed.get(&term.letters)?;
             Some(format!(
                 "line {line}: this term is allowed in line {other}, so it would never be found; remove one of them"
             ))
         };
-        terms.into_iter().filter_map(mistake).collect()
+        terms.into_iter().filter_map(error).collect()
     }
 
-    fn wanted(&self, side: Side) -> Option<Wanted> {
-        let applies = |place: usize| self.categories[place].side.is_none_or(|only| only == side);
+    fn build_rules(&self, direction: FilterDirection) -> Option<DirectionRules> {
+        let applies = |index: usize| {
+            self.categories[index]
+                .direction
+                .is_none_or(|only| only == direction)
+        };
         let mut terms: Vec<_> = self.terms.iter().map(|(_, term)| term.clone()).collect();
-        terms.retain(|term| term.rule.is_none_or(|(_, place)| applies(place)));
+        terms.retain(|term| term.rule.is_none_or(|(_, index)| applies(index)));
 
-        let mut numbers = Vec::new();
-        for (place, category) in self.categories.iter().enumerate() {
-            if applies(place) {
-                let rule = (category.verdict, place);
-                numbers.extend(category.numbers.iter().map(|kind| (*kind, rule)));
+        let mut pii_rules = Vec::new();
+        for (index, category) in self.categories.iter().enumerate() {
+            if applies(index) {
+                let rule = (category.verdict, index);
+                pii_rules.extend(category.pii_kinds.iter().map(|kind| (*kind, rule)));
             }
         }
         let has_terms = terms.iter().any(|term| term.rule.is_some());
-        (has_terms || !numbers.is_empty()).then(|| Wanted {
-            terms: Terms::new(terms),
-            numbers,
+        (has_terms || !pii_rules.is_empty()).then(|| DirectionRules {
+            terms: TermMatcher::new(terms),
+            pii_rules,
         })
     }
 }
 
 /// The categories in the text of a list, without reading its terms.
-fn headings(text: &str) -> impl Iterator<Item = Category> {
+fn heading_categories(text: &str) -> impl Iterator<Item = WordListCategory> {
     let lines = text.trim_start_matches('\u{feff}').lines();
     lines
         .filter_map(|line| line.trim().strip_prefix('[')?.split_once(']'))
-        .filter_map(|(name, rest)| category(name, rest).ok())
+        .filter_map(|(name, rest)| parse_category(name, rest).ok())
 }
 
-/// Reads what follows the name of a category.
-fn category(name: &str, rest: &str) -> Result<Category, String> {
+/// Parses what follows the name of a category.
+fn parse_category(name: &str, rest: &str) -> Result<WordListCategory, String> {
     let (words, reply) = match rest.split_once('"') {
         Some((words, reply)) => {
             let reply = reply.strip_suffix('"').filter(|reply| !reply.is_empty());
@@ -307,17 +325,17 @@ fn category(name: &str, rest: &str) -> Result<Category, String> {
         None => (rest, None),
     };
     let words: Vec<_> = words.split_whitespace().collect();
-    let (verdict, side, kinds) = match &words[..] {
+    let (verdict, direction, kinds) = match &words[..] {
         [verdict, "input", kinds @ ..] | [verdict, kinds @ .., "input"] => {
-            (*verdict, Some(Side::Input), kinds)
+            (*verdict, Some(FilterDirection::Input), kinds)
         }
         [verdict, "output", kinds @ ..] | [verdict, kinds @ .., "output"] => {
-            (*verdict, Some(Side::Output), kinds)
+            (*verdict, Some(FilterDirection::Output), kinds)
         }
         [verdict, kinds @ ..] => (*verdict, None, kinds),
-        [] => return Err(usage()),
+        [] => return Err(heading_usage()),
     };
-    let verdict = Verdict::ALL
+    let verdict = FilterVerdict::ALL
         .into_iter()
         .find(|known| known.as_str() == verdict)
         .ok_or_else(|| {
@@ -325,29 +343,29 @@ fn category(name: &str, rest: &str) -> Result<Category, String> {
                 "`{verdict:.40}` is not a verdict; use block, refuse, mask, pseudonymize or flag"
             )
         })?;
-    if reply.is_some() && verdict != Verdict::Refuse {
+    if reply.is_some() && verdict != FilterVerdict::Refuse {
         return Err("only `refuse` has a reply".to_owned());
     }
-    let side = match (verdict, side) {
-        (Verdict::Pseudonymize, Some(Side::Output)) => {
+    let direction = match (verdict, direction) {
+        (FilterVerdict::Pseudonymize, Some(FilterDirection::Output)) => {
             return Err("`pseudonymize` applies only to prompts; remove `output`".to_owned());
         }
-        (Verdict::Pseudonymize, _) => Some(Side::Input),
-        _ => side,
+        (FilterVerdict::Pseudonymize, _) => Some(FilterDirection::Input),
+        _ => direction,
     };
-    Ok(Category {
+    Ok(WordListCategory {
         name: name.to_owned(),
         verdict,
-        side,
-        reply: reply.unwrap_or(REPLY).to_owned(),
-        numbers: numbers(kinds).ok_or_else(usage)?,
+        direction,
+        reply: reply.unwrap_or(DEFAULT_REFUSAL_REPLY).to_owned(),
+        pii_kinds: parse_pii_kinds(kinds).ok_or_else(heading_usage)?,
     })
 }
 
-/// Reads the kinds of numbers in a heading, which may have commas between them.
-fn numbers(words: &[&str]) -> Option<Vec<NumberKind>> {
+/// Parses the kinds of personal numbers in a heading, which may have commas between them.
+fn parse_pii_kinds(words: &[&str]) -> Option<Vec<PiiKind>> {
     let kind = |name: &str| {
-        NumberKind::ALL
+        PiiKind::ALL
             .into_iter()
             .find(|kind| kind.as_str().eq_ignore_ascii_case(name))
     };
@@ -357,16 +375,16 @@ fn numbers(words: &[&str]) -> Option<Vec<NumberKind>> {
     names.map(kind).collect()
 }
 
-fn usage() -> String {
-    let kinds = NumberKind::ALL.map(NumberKind::as_str).join(" ");
+fn heading_usage() -> String {
+    let kinds = PiiKind::ALL.map(PiiKind::as_str).join(" ");
     format!(
         "write `[NAME] VERDICT`, optionally followed by `input` or `output`, and by any of `{kinds}`"
     )
 }
 
-fn describe(mistakes: &[String]) -> String {
-    let shown = mistakes[..mistakes.len().min(SHOWN)].join("\n");
-    match mistakes.len().saturating_sub(SHOWN) {
+fn format_errors(errors: &[String]) -> String {
+    let shown = errors[..errors.len().min(MAX_REPORTED_ERRORS)].join("\n");
+    match errors.len().saturating_sub(MAX_REPORTED_ERRORS) {
         0 => shown,
         more => format!("{shown}\nand {more} more"),
     }
@@ -406,9 +424,12 @@ mod tests {
             ),
             (&long, "line 2: a term is limited"),
             (&many, "line 65: a list is limited to 32"),
-            (&"x".repeat(LIST_BYTES + 1), "a list is limited to 512 KiB"),
+            (
+                &"x".repeat(MAX_WORD_LIST_BYTES + 1),
+                "a list is limited to 512 KiB",
+            ),
         ] {
-            let Err(Mistakes(found)) = List::parse(list) else {
+            let Err(WordListErrors(found)) = WordList::parse(list) else {
                 panic!("{list:?} is accepted");
             };
             assert!(
@@ -420,8 +441,10 @@ mod tests {
 
     #[test]
     fn a_file_from_windows_with_blank_and_repeated_lines_is_read() {
-        let list = List::parse("\u{feff}[机密] block output\r\n\r\n夜莺\r\n夜鶯\r\n").unwrap();
-        assert!(list.applies_to(Side::Output) && !list.applies_to(Side::Input));
+        let list = WordList::parse("\u{feff}[机密] block output\r\n\r\n夜莺\r\n夜鶯\r\n").unwrap();
+        assert!(
+            list.applies_to(FilterDirection::Output) && !list.applies_to(FilterDirection::Input)
+        );
         assert_eq!(list.categories()[0].name, "机密");
     }
 }

@@ -1,16 +1,15 @@
-//! Finds personal numbers and mail addresses in a text that arrives in pieces.
+//! Finds personal numbers and mail addresses (PII) in a text that arrives in pieces.
 //!
-//! `narrow` rewrites the text so that each digit has one spelling. `digits` and `email` say what stands
-//! at a place in it, and `kind` knows the check digits. They read through a `View`, which notices a
-//! look beyond the text so far. That place is then tried again with the next piece, so the result is
-//! the same however the text is cut.
+//! `narrow` normalizes the text so that each digit has one spelling. `digits` and `email` say what stands at an offset
+//! in it, and `kind` knows the check digits. They read through a `PartialTextView`, which notices a read beyond the
+//! text so far. That offset is then tried again with the next piece, so the result is the same however the text is cut.
 
 mod amount;
 mod digits;
 mod email;
 mod kind;
 mod narrow;
-mod rewritten;
+mod notations;
 #[cfg(test)]
 mod tests;
 
@@ -18,207 +17,228 @@ use std::ops::Range;
 
 use serde::de::IgnoredAny;
 
-use super::{Syntax, Verdict};
-use crate::view::{View, WORD_BYTES, find, is_in_word};
-pub use kind::NumberKind;
-use narrow::Narrow;
+use super::{FilterVerdict, TextSyntax};
+use crate::view::{MAX_WORD_BYTES, PartialTextView, find_byte, is_word_byte};
+pub use kind::PiiKind;
+use narrow::NormalizedText;
 
 /// No rule looks further back.
-const CONTEXT_BYTES: usize = 2 * WORD_BYTES;
+const MAX_LOOKBEHIND_BYTES: usize = 2 * MAX_WORD_BYTES;
 
 /// A kind that a list looks for, with its verdict and category.
-pub type Rule = (NumberKind, (Verdict, usize));
+pub type PiiRule = (PiiKind, (FilterVerdict, usize));
 
-/// A number or an address in the text.
+/// A personal number or a mail address in the text.
 #[derive(Debug, Clone)]
-pub struct Number {
-    pub kind: NumberKind,
-    /// Its normal spelling, which is the same however it is written.
+pub struct PiiMatch {
+    pub kind: PiiKind,
+    /// Its normalized spelling, which is the same however it is written.
     pub value: String,
     /// Its bytes in the whole text.
     pub span: Range<usize>,
-    /// Those of the JSON number that it is in, whose mask needs quotes.
-    pub literal: Option<Range<usize>>,
-    /// Those of each letter and digit of either, which may be a whole escape.
+    /// The bytes of the JSON number that it is in, whose mask needs quotes.
+    pub json_literal: Option<Range<usize>>,
+    /// The bytes of each letter and digit of the span or the JSON number. One of them may be a whole escape.
     pub letters: Vec<Range<usize>>,
-    pub rule: (Verdict, usize),
+    pub rule: (FilterVerdict, usize),
 }
 
-impl Number {
-    pub fn address(&self) -> Option<&str> {
-        (self.kind == NumberKind::Email).then_some(&self.value)
+impl PiiMatch {
+    pub fn email_address(&self) -> Option<&str> {
+        (self.kind == PiiKind::Email).then_some(&self.value)
     }
 }
 
-/// Where a list with all kinds would find numbers and addresses. Whoever cuts or joins text keeps them whole.
-pub fn personal_numbers(text: &str) -> Vec<(NumberKind, Range<usize>)> {
-    let found = find_all(text, NumberKind::ALL).into_iter();
-    found.map(|number| (number.kind, number.span)).collect()
+/// Where a list with all kinds would find numbers and addresses. Code that cuts or joins text uses this to keep them
+/// whole.
+pub fn find_pii(text: &str) -> Vec<(PiiKind, Range<usize>)> {
+    let found = find_all(text, PiiKind::ALL).into_iter();
+    found.map(|pii| (pii.kind, pii.span)).collect()
 }
 
-/// The mail addresses in a text, in their normal spelling.
-pub fn addresses(text: &str) -> impl Iterator<Item = String> {
-    find_all(text, [NumberKind::Email])
+/// The mail addresses in a text, in their normalized spelling.
+pub fn find_email_addresses(text: &str) -> impl Iterator<Item = String> {
+    find_all(text, [PiiKind::Email])
         .into_iter()
-        .map(|number| number.value)
+        .map(|pii| pii.value)
 }
 
-/// Whether a number or an address begins in `body`, if that is read as it is written.
-pub fn begins_number(
-    view: &View<'_>,
+/// Whether a number or an address begins in `body`, if that is read literally and not as an escape.
+pub fn pii_begins_in(
+    view: &PartialTextView<'_>,
     body: Range<usize>,
-    is_wanted: &impl Fn(NumberKind) -> bool,
+    is_enabled: &impl Fn(PiiKind) -> bool,
 ) -> bool {
     let first = view
-        .back(body.end, |byte| byte.is_ascii_digit())
+        .run_start(body.end, |byte| byte.is_ascii_digit())
         .max(body.start);
-    let is_name = || {
-        let end = view.forward(body.end, |byte| is_in_word(byte) && byte != b'%');
-        let is_spaced = view.has(end, "@=20") || view.has(end, "@%20");
+    let is_local_part = || {
+        let end = view.run_end(body.end, |byte| is_word_byte(byte) && byte != b'%');
+        let is_spaced = view.matches_at(end, "@=20") || view.matches_at(end, "@%20");
         view.at(end) == b'@' && !is_spaced
-            || view.has(end, " @")
-            || view.before(body.start) == b'=' && view.has(end, "%40")
+            || view.matches_at(end, " @")
+            || view.before(body.start) == b'=' && view.matches_at(end, "%40")
     };
-    first < body.end && !digits::at(view, first, is_wanted).is_empty()
-        || is_wanted(NumberKind::Email) && is_name()
+    first < body.end && !digits::find_at(view, first, is_enabled).is_empty()
+        || is_enabled(PiiKind::Email) && is_local_part()
 }
 
-fn find_all<const N: usize>(text: &str, kinds: [NumberKind; N]) -> Vec<Number> {
-    let rules = kinds.map(|kind| (kind, (Verdict::Flag, 0)));
+fn find_all<const N: usize>(text: &str, kinds: [PiiKind; N]) -> Vec<PiiMatch> {
+    let rules = kinds.map(|kind| (kind, (FilterVerdict::Flag, 0)));
     let mut found = Vec::new();
-    Scanner::new(Syntax::Plain).scan(text, true, &rules, &mut found);
+    PiiScanner::new(TextSyntax::Plain).scan(text, true, &rules, &mut found);
     found
 }
 
-/// The search in one text. Places count the bytes of `text`.
-pub struct Scanner {
-    text: Narrow,
-    /// The first place that has not been tried.
-    next: usize,
+/// Searches one text for personal numbers and mail addresses. Offsets count the bytes of the normalized `text`.
+pub struct PiiScanner {
+    text: NormalizedText,
+    /// The first offset that has not been tried.
+    next_offset: usize,
     /// The end of the last number. Some of its groups may look like another.
-    covered: usize,
-    place: Place,
+    last_match_end: usize,
+    json_state: ScannerJsonState,
 }
 
 /// Where a search is in JSON.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum ScannerJsonState {
     Start,
-    Outside,
+    OutsideString,
     InString,
     /// Also for a tool's result that turns out to be plain text.
     NotJson,
 }
 
-impl Scanner {
-    pub fn new(syntax: Syntax) -> Self {
+impl PiiScanner {
+    pub fn new(syntax: TextSyntax) -> Self {
         Self {
-            text: Narrow::new(),
-            next: 0,
-            covered: 0,
-            place: match syntax {
-                Syntax::Plain => Place::NotJson,
-                Syntax::Json => Place::Start,
+            text: NormalizedText::new(),
+            next_offset: 0,
+            last_match_end: 0,
+            json_state: match syntax {
+                TextSyntax::Plain => ScannerJsonState::NotJson,
+                TextSyntax::Json => ScannerJsonState::Start,
             },
         }
     }
 
-    /// How many bytes of the whole text it has taken.
-    pub fn read(&self) -> usize {
-        self.text.read()
+    /// How many bytes of the whole text the scanner has consumed.
+    pub fn consumed_bytes(&self) -> usize {
+        self.text.consumed_bytes()
     }
 
-    /// Takes the text after [`Scanner::read`], and adds to `found`. Returns the position in the whole
-    /// text before which no further number can begin.
+    /// Takes the text after [`PiiScanner::consumed_bytes`], and adds to `found`. Returns the position in the whole text
+    /// before which no further number can begin.
     pub fn scan(
         &mut self,
         rest: &str,
         is_end: bool,
-        rules: &[Rule],
-        found: &mut Vec<Number>,
+        rules: &[PiiRule],
+        found: &mut Vec<PiiMatch>,
     ) -> usize {
-        if self.next > 8 * CONTEXT_BYTES {
-            let unused = self.next - CONTEXT_BYTES;
-            self.text.forget(unused);
-            self.next -= unused;
-            self.covered = self.covered.saturating_sub(unused);
+        if self.next_offset > 8 * MAX_LOOKBEHIND_BYTES {
+            let unused = self.next_offset - MAX_LOOKBEHIND_BYTES;
+            self.text.discard_prefix(unused);
+            self.next_offset -= unused;
+            self.last_match_end = self.last_match_end.saturating_sub(unused);
         }
-        let is_wanted = |kind| rules.iter().any(|(wanted, _)| *wanted == kind);
-        self.text.push(rest, is_end, &is_wanted);
-        while self.skip() && self.try_next(is_end, rules, found) {}
-        let view = View::new(self.text.bytes());
-        self.text.source(email::name_before(&view, self.next).start)
+        let is_enabled = |kind| rules.iter().any(|(rule_kind, _)| *rule_kind == kind);
+        self.text.push(rest, is_end, &is_enabled);
+        while self.skip_to_candidate() && self.try_next(is_end, rules, found) {}
+        let view = PartialTextView::new(self.text.bytes());
+        self.text
+            .source_position(email::local_part_before(&view, self.next_offset).start)
     }
 
-    /// Goes to the next place that is worth a try, if there is one.
+    /// Advances to the next offset at which something may begin, if there is one.
     #[inline]
-    fn skip(&mut self) -> bool {
-        let rest = &self.text.bytes()[self.next..];
+    fn skip_to_candidate(&mut self) -> bool {
+        let rest = &self.text.bytes()[self.next_offset..];
         let is_candidate = |byte: u8| (byte.wrapping_sub(b'0') < 10) | (byte == b'@');
-        let skipped = match self.place {
-            Place::Start => rest.iter().position(|byte| !byte.is_ascii_whitespace()),
-            Place::NotJson => find(rest, is_candidate),
-            _ => find(rest, |byte| is_candidate(byte) | (byte == b'"')),
+        let skipped = match self.json_state {
+            ScannerJsonState::Start => rest.iter().position(|byte| !byte.is_ascii_whitespace()),
+            ScannerJsonState::NotJson => find_byte(rest, is_candidate),
+            _ => find_byte(rest, |byte| is_candidate(byte) | (byte == b'"')),
         };
-        self.next += skipped.unwrap_or(rest.len());
+        self.next_offset += skipped.unwrap_or(rest.len());
         skipped.is_some()
     }
 
-    /// Tries a place and passes it. Returns `false`, and changes nothing, if it needs more text to decide.
-    fn try_next(&mut self, is_end: bool, rules: &[Rule], found: &mut Vec<Number>) -> bool {
-        let (view, at) = (View::new(self.text.bytes()), self.next);
-        let is_wanted = |kind| rules.iter().any(|(wanted, _)| *wanted == kind);
+    /// Tries the next offset and passes it. Returns `false`, and changes nothing, if it needs more text to decide.
+    fn try_next(&mut self, is_end: bool, rules: &[PiiRule], found: &mut Vec<PiiMatch>) -> bool {
+        let (view, at) = (PartialTextView::new(self.text.bytes()), self.next_offset);
+        let is_enabled = |kind| rules.iter().any(|(rule_kind, _)| *rule_kind == kind);
         let mut spans = match view.at(at) {
-            b'@' => Vec::from_iter(email::around(&view, at).map(|span| (NumberKind::Email, span))),
-            b'0'..=b'9' if !view.before(at).is_ascii_digit() => digits::at(&view, at, &is_wanted),
+            b'@' => {
+                Vec::from_iter(email::find_around(&view, at).map(|span| (PiiKind::Email, span)))
+            }
+            b'0'..=b'9' if !view.before(at).is_ascii_digit() => {
+                digits::find_at(&view, at, &is_enabled)
+            }
             _ => Vec::new(),
         };
-        spans.retain(|(_, span)| span.end > self.covered);
+        spans.retain(|(_, span)| span.end > self.last_match_end);
         let literal = spans
             .first()
-            .and_then(|(_, span)| self.literal(&view, span));
-        if view.is_exhausted() && !is_end {
+            .and_then(|(_, span)| self.enclosing_json_number(&view, span));
+        if view.has_read_past_end() && !is_end {
             return false;
         }
 
         for (kind, span) in spans {
-            if kind != NumberKind::Email {
-                self.covered = span.end;
+            if kind != PiiKind::Email {
+                self.last_match_end = span.end;
             }
-            let source =
-                |span: &Range<usize>| self.text.source(span.start)..self.text.source(span.end);
-            let matching = rules.iter().filter(|(wanted, _)| *wanted == kind);
-            found.extend(matching.map(|(_, rule)| Number {
-                kind,
-                value: match kind {
-                    NumberKind::Email => email::normalize(view.slice(span.clone())),
-                    _ => digits::normalize(view.slice(span.clone())),
-                },
-                span: source(&span),
-                literal: literal.as_ref().map(source),
-                letters: self.text.letters(literal.as_ref().unwrap_or(&span).clone()),
-                rule: *rule,
+            let source = |span: &Range<usize>| {
+                self.text.source_position(span.start)..self.text.source_position(span.end)
+            };
+            let matching = rules.iter().filter(|(rule_kind, _)| *rule_kind == kind);
+            found.extend(matching.map(|(_, rule)| {
+                PiiMatch {
+                    kind,
+                    value: match kind {
+                        PiiKind::Email => email::normalize(view.slice(span.clone())),
+                        _ => digits::normalize(view.slice(span.clone())),
+                    },
+                    span: source(&span),
+                    json_literal: literal.as_ref().map(source),
+                    letters: self
+                        .text
+                        .letter_spans(literal.as_ref().unwrap_or(&span).clone()),
+                    rule: *rule,
+                }
             }));
         }
-        self.place = match (self.place, view.at(at)) {
-            (Place::Start, b'{' | b'[') | (Place::InString, b'"') => Place::Outside,
-            (Place::Start, b'-') => Place::Start,
-            (Place::Start, _) => Place::NotJson,
-            (Place::Outside, b'"') => Place::InString,
+        self.json_state = match (self.json_state, view.at(at)) {
+            (ScannerJsonState::Start, b'{' | b'[') | (ScannerJsonState::InString, b'"') => {
+                ScannerJsonState::OutsideString
+            }
+            (ScannerJsonState::Start, b'-') => ScannerJsonState::Start,
+            (ScannerJsonState::Start, _) => ScannerJsonState::NotJson,
+            (ScannerJsonState::OutsideString, b'"') => ScannerJsonState::InString,
             (same, _) => same,
         };
-        self.next += view.digits(at).max(1);
+        self.next_offset += view.digit_count(at).max(1);
         true
     }
 
     /// The JSON number that contains `span`, with its sign, fraction and exponent.
-    fn literal(&self, view: &View<'_>, span: &Range<usize>) -> Option<Range<usize>> {
-        if matches!(self.place, Place::InString | Place::NotJson) {
+    fn enclosing_json_number(
+        &self,
+        view: &PartialTextView<'_>,
+        span: &Range<usize>,
+    ) -> Option<Range<usize>> {
+        if matches!(
+            self.json_state,
+            ScannerJsonState::InString | ScannerJsonState::NotJson
+        ) {
             return None;
         }
-        let word = view.back(span.start, is_in_word)..view.forward(span.end, is_in_word);
-        let after = view.at(view.forward(word.end, |byte| byte.is_ascii_whitespace()));
-        let is_value = after == 0 || self.place == Place::Outside && b",]}".contains(&after);
+        let word = view.run_start(span.start, is_word_byte)..view.run_end(span.end, is_word_byte);
+        let after = view.at(view.run_end(word.end, |byte| byte.is_ascii_whitespace()));
+        let is_value = after == 0
+            || self.json_state == ScannerJsonState::OutsideString && b",]}".contains(&after);
         let is_number = serde_json::from_slice::<IgnoredAny>(view.slice(word.clone())).is_ok();
         (is_value && is_number).then_some(word)
     }

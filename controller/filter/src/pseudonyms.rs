@@ -1,51 +1,50 @@
 //! The placeholders that a provider gets instead of values, and putting the values back.
 //!
-//! A placeholder such as `MOBILE1xkqvbtrz` has a noun, a counter, and a tag that is drawn for each request.
-//! No input can know the tag, so look-alikes stay text. It has only letters and digits, which JSON, URLs and
-//! Markdown leave alone. No value has a quote, a backslash or a control character, so it fits into a JSON
-//! string at any depth.
+//! A placeholder such as `MOBILE1xkqvbtrz` has a noun, a counter, and a tag that is chosen at random for each request.
+//! No input can know the tag, so look-alikes stay text. It has only letters and digits, which JSON, URLs and Markdown
+//! leave alone. No value has a quote, a backslash or a control character, so it fits into a JSON string at any depth.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::labels::consonants;
-use crate::view::View;
-use crate::{NumberKind, Syntax};
+use crate::labels::encode_as_consonants;
+use crate::view::PartialTextView;
+use crate::{PiiKind, TextSyntax};
 
 /// 34 bits.
-const TAG_LETTERS: usize = 8;
-const TERM: &str = "term";
+const PLACEHOLDER_TAG_LETTERS: usize = 8;
+const TERM_PLACEHOLDER_NOUN: &str = "term";
 
-/// The values of one request, whose size limits their number.
+/// The values behind the placeholders of one request. The request's size limits their number.
 #[derive(Clone)]
-pub struct Pseudonyms {
+pub struct PseudonymTable {
     tag: String,
-    /// Each with its noun. The counter begins at 1.
+    /// Each value with its noun. A placeholder's counter is the index plus 1.
     values: Vec<(&'static str, String)>,
-    /// By normal spelling.
+    /// The counter of each value, by its normalized spelling.
     counters: HashMap<String, usize>,
 }
 
 /// Puts values back into a text that arrives in pieces. It holds back only what may begin a placeholder.
-pub struct Restorer {
-    table: Arc<Pseudonyms>,
-    held: String,
-    place: Place,
+pub struct PseudonymRestorer {
+    table: Arc<PseudonymTable>,
+    pending: String,
+    json_state: RestorerJsonState,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum RestorerJsonState {
     NotJson,
-    Outside,
+    OutsideString,
     InString,
     AfterBackslash,
 }
 
-impl Pseudonyms {
+impl PseudonymTable {
     /// `random` must be fresh for each request.
     pub fn new(random: u64) -> Self {
         Self {
-            tag: consonants(random.into(), TAG_LETTERS).to_ascii_lowercase(),
+            tag: encode_as_consonants(random.into(), PLACEHOLDER_TAG_LETTERS).to_ascii_lowercase(),
             values: Vec::new(),
             counters: HashMap::new(),
         }
@@ -56,69 +55,78 @@ impl Pseudonyms {
     }
 
     /// Puts the values back into a whole text.
-    pub fn restore(&self, text: &str, syntax: Syntax) -> String {
-        self.restore_start(text, true, &mut Place::new(syntax)).0
+    pub fn restore(&self, text: &str, syntax: TextSyntax) -> String {
+        self.restore_prefix(text, true, &mut RestorerJsonState::new(syntax))
+            .0
     }
 
     /// The placeholder of a number, or of a term if there is no `kind`. Its first `spelling` is put back.
     pub(crate) fn issue(
         &mut self,
-        kind: Option<NumberKind>,
-        normal: &str,
+        kind: Option<PiiKind>,
+        normalized: &str,
         spelling: &str,
     ) -> String {
-        if !self.counters.contains_key(normal) {
-            // In a text that is checked twice, a placeholder can be the name of an address.
-            let value = self.restore(spelling, Syntax::Plain);
-            self.values
-                .push((kind.map_or(TERM, NumberKind::noun), value));
-            self.counters.insert(normal.to_owned(), self.values.len());
+        if !self.counters.contains_key(normalized) {
+            // In a text that is checked twice, a placeholder can be the local part of a mail address.
+            let value = self.restore(spelling, TextSyntax::Plain);
+            self.values.push((
+                kind.map_or(TERM_PLACEHOLDER_NOUN, PiiKind::short_name),
+                value,
+            ));
+            self.counters
+                .insert(normalized.to_owned(), self.values.len());
         }
-        let counter = self.counters[normal];
+        let counter = self.counters[normalized];
         let noun = self.values[counter - 1].0.to_ascii_uppercase();
         format!("{noun}{counter}{}", self.tag)
     }
 
     /// Restores as much as is decided, and also returns how many bytes of `text` that was.
-    fn restore_start(&self, text: &str, is_end: bool, place: &mut Place) -> (String, usize) {
+    fn restore_prefix(
+        &self,
+        text: &str,
+        is_end: bool,
+        json_state: &mut RestorerJsonState,
+    ) -> (String, usize) {
         if self.is_empty() {
             return (text.to_owned(), text.len());
         }
-        let mut shown = String::with_capacity(text.len());
+        let mut restored = String::with_capacity(text.len());
         let mut rest = text;
         while let Some(c) = rest.chars().next() {
-            let view = View::new(rest.as_bytes());
-            let may_begin = c.is_ascii() && *place != Place::AfterBackslash;
-            match may_begin.then(|| self.read(&view)).flatten() {
+            let view = PartialTextView::new(rest.as_bytes());
+            let may_begin = c.is_ascii() && *json_state != RestorerJsonState::AfterBackslash;
+            match may_begin.then(|| self.parse_placeholder(&view)).flatten() {
                 Some((value, bytes)) => {
                     let is_integer =
                         !value.starts_with('0') && value.bytes().all(|byte| byte.is_ascii_digit());
-                    match *place == Place::Outside && !is_integer {
-                        true => shown.extend(["\"", value, "\""]),
-                        false => shown.push_str(value),
+                    match *json_state == RestorerJsonState::OutsideString && !is_integer {
+                        true => restored.extend(["\"", value, "\""]),
+                        false => restored.push_str(value),
                     }
                     rest = &rest[bytes..];
                 }
-                None if view.is_exhausted() && !is_end => break,
+                None if view.has_read_past_end() && !is_end => break,
                 None => {
-                    shown.push(c);
-                    *place = place.after(c);
+                    restored.push(c);
+                    *json_state = json_state.advance(c);
                     rest = &rest[c.len_utf8()..];
                 }
             }
         }
-        (shown, text.len() - rest.len())
+        (restored, text.len() - rest.len())
     }
 
     /// The value and the length of the placeholder that begins a text.
-    fn read(&self, view: &View<'_>) -> Option<(&str, usize)> {
-        let mut nouns = NumberKind::ALL
+    fn parse_placeholder(&self, view: &PartialTextView<'_>) -> Option<(&str, usize)> {
+        let mut nouns = PiiKind::ALL
             .into_iter()
-            .map(NumberKind::noun)
-            .chain([TERM]);
-        let (noun, mut end) = nouns.find_map(|noun| Some((noun, word(view, 0, noun)?)))?;
+            .map(PiiKind::short_name)
+            .chain([TERM_PLACEHOLDER_NOUN]);
+        let (noun, mut end) = nouns.find_map(|noun| Some((noun, match_word(view, 0, noun)?)))?;
         let mut counter = 0;
-        while let Some((digit @ b'0'..=b'9', next)) = letter(view, end) {
+        while let Some((digit @ b'0'..=b'9', next)) = unescaped_byte_at(view, end) {
             counter = 10 * counter + usize::from(digit - b'0');
             if !(1..=self.values.len()).contains(&counter) {
                 return None;
@@ -126,22 +134,22 @@ impl Pseudonyms {
             end = next;
         }
         let (issued, value) = &self.values[counter.checked_sub(1)?];
-        (*issued == noun).then_some((value.as_str(), word(view, end, &self.tag)?))
+        (*issued == noun).then_some((value.as_str(), match_word(view, end, &self.tag)?))
     }
 }
 
-impl Restorer {
-    pub fn new(table: Arc<Pseudonyms>, syntax: Syntax) -> Self {
+impl PseudonymRestorer {
+    pub fn new(table: Arc<PseudonymTable>, syntax: TextSyntax) -> Self {
         Self {
             table,
-            held: String::new(),
-            place: Place::new(syntax),
+            pending: String::new(),
+            json_state: RestorerJsonState::new(syntax),
         }
     }
 
     /// Takes the next piece, and returns the text that is decided.
     pub fn push(&mut self, piece: &str) -> String {
-        self.held.push_str(piece);
+        self.pending.push_str(piece);
         self.release(false)
     }
 
@@ -151,45 +159,45 @@ impl Restorer {
     }
 
     fn release(&mut self, is_end: bool) -> String {
-        let (shown, bytes) = self
-            .table
-            .restore_start(&self.held, is_end, &mut self.place);
-        self.held.drain(..bytes);
-        shown
+        let (restored, bytes) =
+            self.table
+                .restore_prefix(&self.pending, is_end, &mut self.json_state);
+        self.pending.drain(..bytes);
+        restored
     }
 }
 
-impl Place {
-    fn new(syntax: Syntax) -> Self {
+impl RestorerJsonState {
+    fn new(syntax: TextSyntax) -> Self {
         match syntax {
-            Syntax::Plain => Self::NotJson,
-            Syntax::Json => Self::Outside,
+            TextSyntax::Plain => Self::NotJson,
+            TextSyntax::Json => Self::OutsideString,
         }
     }
 
-    fn after(self, c: char) -> Self {
+    fn advance(self, c: char) -> Self {
         match (self, c) {
-            (Self::Outside, '"') | (Self::AfterBackslash, _) => Self::InString,
-            (Self::InString, '"') => Self::Outside,
+            (Self::OutsideString, '"') | (Self::AfterBackslash, _) => Self::InString,
+            (Self::InString, '"') => Self::OutsideString,
             (Self::InString, '\\') => Self::AfterBackslash,
             (same, _) => same,
         }
     }
 }
 
-/// The end of a word, if it stands at a place. Models change the case of names and addresses.
-fn word(view: &View<'_>, start: usize, word: &str) -> Option<usize> {
-    word.bytes().try_fold(start, |at, wanted| {
-        let (found, end) = letter(view, at)?;
-        found.eq_ignore_ascii_case(&wanted).then_some(end)
+/// The end of `word`, if it stands at `start` in either case. Models change the case of names and addresses.
+fn match_word(view: &PartialTextView<'_>, start: usize, word: &str) -> Option<usize> {
+    word.bytes().try_fold(start, |at, expected| {
+        let (found, end) = unescaped_byte_at(view, at)?;
+        found.eq_ignore_ascii_case(&expected).then_some(end)
     })
 }
 
-/// The byte at a place, and its end. JSON may write any letter as an escape.
-fn letter(view: &View<'_>, at: usize) -> Option<(u8, usize)> {
-    if !view.has(at, r"\u00") {
+/// The byte at an offset, and its end. JSON may write any letter as an escape.
+fn unescaped_byte_at(view: &PartialTextView<'_>, at: usize) -> Option<(u8, usize)> {
+    if !view.matches_at(at, r"\u00") {
         return Some((view.at(at), at + 1));
     }
-    let digit = |place| char::from(view.at(place)).to_digit(16);
+    let digit = |offset| char::from(view.at(offset)).to_digit(16);
     Some(((16 * digit(at + 4)? + digit(at + 5)?) as u8, at + 6))
 }

@@ -1,40 +1,40 @@
-//! The terms that apply to one side: an automaton finds them, and a sorted list tells which
-//! beginnings can still become one.
+//! The terms that apply to one direction: an Aho-Corasick automaton finds them, and a sorted list tells which prefixes
+//! can still become one.
 
 use std::sync::OnceLock;
 
 use daachorse::CharwiseDoubleArrayAhoCorasick;
 
-use super::Verdict;
+use super::FilterVerdict;
 
-/// A folded entry of a list.
+/// A folded entry of a word list.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Term {
+pub struct WordListTerm {
     /// Never empty: daachorse accepts an empty pattern, and then finds no other.
     pub letters: Vec<char>,
     /// The verdict and its category; `None` for an allowed phrase.
-    pub rule: Option<(Verdict, usize)>,
+    pub rule: Option<(FilterVerdict, usize)>,
 }
 
-pub struct Terms {
-    sorted: Vec<Term>,
+pub struct TermMatcher {
+    sorted: Vec<WordListTerm>,
     /// Each pattern's value is the range of `sorted` that has its letters.
     automaton: CharwiseDoubleArrayAhoCorasick<(u32, u32)>,
-    /// The places of the hidden terms in `sorted`, ordered by their last letters. Few lists ever need it.
-    by_ending: OnceLock<Vec<usize>>,
+    /// The indices of the hidden terms in `sorted`, ordered by their last letters. Few lists ever need it.
+    by_suffix: OnceLock<Vec<usize>>,
 }
 
-impl Term {
-    /// Whether anybody is kept from reading it.
+impl WordListTerm {
+    /// Whether the term is kept from its reader, and not only flagged or allowed.
     pub fn is_hidden(&self) -> bool {
         self.rule
-            .is_some_and(|(verdict, _)| verdict != Verdict::Flag)
+            .is_some_and(|(verdict, _)| verdict != FilterVerdict::Flag)
     }
 }
 
-impl Terms {
+impl TermMatcher {
     /// Returns `None` if there is nothing to look for.
-    pub fn new(mut sorted: Vec<Term>) -> Option<Self> {
+    pub fn new(mut sorted: Vec<WordListTerm>) -> Option<Self> {
         sorted.first()?;
         sorted.sort_unstable();
         sorted.dedup();
@@ -45,34 +45,34 @@ impl Terms {
             end += same.len() as u32;
             (String::from_iter(&same[0].letters), (start, end))
         });
-        let limited = "the patterns differ, and a list is far below the automaton's limits";
-        let mut automaton = CharwiseDoubleArrayAhoCorasick::with_values(patterns).expect(limited);
-        automaton.cache_depths().expect(limited);
+        let invariant = "the patterns differ, and a list is far below the automaton's limits";
+        let mut automaton = CharwiseDoubleArrayAhoCorasick::with_values(patterns).expect(invariant);
+        automaton.cache_depths().expect(invariant);
         Some(Self {
             sorted,
             automaton,
-            by_ending: OnceLock::new(),
+            by_suffix: OnceLock::new(),
         })
     }
 
-    /// Shows `found` each term with the place of its first letter. Returns the most letters at the end
-    /// that begin a term. Each letter comes with whether it continues a word; terms that begin inside a word may
-    /// be left out.
+    /// Calls `on_match` for each term, with the index of its first letter. Returns the most letters at the end that
+    /// begin a term. Each letter comes with whether it continues a word; terms that begin inside a word may be left
+    /// out.
     #[inline]
     pub fn search<'a>(
         &'a self,
         letters: impl Iterator<Item = (char, bool)>,
-        mut found: impl FnMut(usize, &'a Term),
+        mut on_match: impl FnMut(usize, &'a WordListTerm),
     ) -> usize {
         let mut stepper = self.automaton.find_overlapping_stepper();
-        let (mut word_begins, mut is_skipping) = (0, false);
-        for (place, (letter, is_joined)) in letters.enumerate() {
-            if !is_joined {
-                (word_begins, is_skipping) = (place, false);
+        let (mut word_start, mut is_skipping) = (0, false);
+        for (index, (letter, continues_word)) in letters.enumerate() {
+            if !continues_word {
+                (word_start, is_skipping) = (index, false);
             } else if is_skipping {
                 continue;
             } else if (stepper.depth().expect("the depths are cached") as usize)
-                < place - word_begins
+                < index - word_start
             {
                 // Only terms that begin inside this word are left.
                 (stepper, is_skipping) = (self.automaton.find_overlapping_stepper(), true);
@@ -81,7 +81,7 @@ impl Terms {
             stepper.consume(letter);
             for (start, end) in stepper.matches().map(|matched| matched.value()) {
                 for term in &self.sorted[start as usize..end as usize] {
-                    found(place + 1 - term.letters.len(), term);
+                    on_match(index + 1 - term.letters.len(), term);
                 }
             }
         }
@@ -89,22 +89,25 @@ impl Terms {
     }
 
     /// Whether a longer, hidden term ends with these letters.
-    pub fn has_ending(&self, letters: &[char]) -> bool {
-        let backwards = |place: usize| self.sorted[place].letters.iter().rev();
-        let places = self.by_ending.get_or_init(|| {
-            let mut places = Vec::from_iter(0..self.sorted.len());
-            places.retain(|place| self.sorted[*place].is_hidden());
-            places.sort_unstable_by(|a, b| backwards(*a).cmp(backwards(*b)));
-            places
+    pub fn has_suffix(&self, letters: &[char]) -> bool {
+        let backwards = |index: usize| self.sorted[index].letters.iter().rev();
+        let indices = self.by_suffix.get_or_init(|| {
+            let mut indices = Vec::from_iter(0..self.sorted.len());
+            indices.retain(|index| self.sorted[*index].is_hidden());
+            indices.sort_unstable_by(|a, b| backwards(*a).cmp(backwards(*b)));
+            indices
         });
-        let next = places.partition_point(|place| backwards(*place).le(letters.iter().rev()));
-        places
+        let next = indices.partition_point(|index| backwards(*index).le(letters.iter().rev()));
+        indices
             .get(next)
-            .is_some_and(|place| self.sorted[*place].letters.ends_with(letters))
+            .is_some_and(|index| self.sorted[*index].letters.ends_with(letters))
     }
 
     /// The terms that begin with these letters, or consist of them.
-    pub fn beginning_with<'a>(&'a self, letters: &'a [char]) -> impl Iterator<Item = &'a Term> {
+    pub fn with_prefix<'a>(
+        &'a self,
+        letters: &'a [char],
+    ) -> impl Iterator<Item = &'a WordListTerm> {
         let first = self.sorted.partition_point(|term| *term.letters < *letters);
         self.sorted[first..]
             .iter()

@@ -27,30 +27,38 @@ post office
 内幕消息管理制度
 "#;
 
-pub fn list(text: &str) -> Arc<List> {
-    Arc::new(List::parse(text).unwrap())
+pub fn list(text: &str) -> Arc<WordList> {
+    Arc::new(WordList::parse(text).unwrap())
 }
 
 /// What is shown after each piece and at the end, and what was found.
-pub fn stream(list: &Arc<List>, syntax: Syntax, pieces: &[&str]) -> (Vec<String>, Findings) {
-    let mut screen = Screen::new(list.clone(), Side::Output, syntax);
-    let mut findings = Findings::default();
-    let push = |piece: &&str| screen.push(piece, &mut findings);
+pub fn stream(
+    list: &Arc<WordList>,
+    syntax: TextSyntax,
+    pieces: &[&str],
+) -> (Vec<String>, FilterFindings) {
+    let mut text_filter = TextFilter::new(list.clone(), FilterDirection::Output, syntax);
+    let mut findings = FilterFindings::default();
+    let push = |piece: &&str| text_filter.push(piece, &mut findings);
     let mut shown: Vec<_> = pieces.iter().map(push).collect();
-    shown.push(screen.finish(&mut findings));
+    shown.push(text_filter.finish(&mut findings));
     (shown, findings)
 }
 
-fn check(syntax: Syntax, text: &str) -> (String, String) {
+fn check(syntax: TextSyntax, text: &str) -> (String, String) {
     check_with(LIST, syntax, text)
 }
 
 /// Checks a text whole, cut at every place, and character by character.
-pub fn check_with(written: &str, syntax: Syntax, text: &str) -> (String, String) {
+pub fn check_with(written: &str, syntax: TextSyntax, text: &str) -> (String, String) {
     let list = list(written);
     let joined = |pieces: &[&str]| {
         let (shown, findings) = stream(&list, syntax, pieces);
-        let hits: Vec<_> = findings.hits(&list).iter().map(Hit::to_string).collect();
+        let hits: Vec<_> = findings
+            .hits(&list)
+            .iter()
+            .map(CategoryHit::to_string)
+            .collect();
         (shown.concat(), hits.join(" "))
     };
     let whole = joined(&[text]);
@@ -79,7 +87,7 @@ fn each_verdict_has_its_effect() {
         ("内幕消息管理制度", "内幕消息管理制度", ""),
         ("有内幕消息管理", "有", "secret (block, 1)"),
     ] {
-        assert_eq!(check(Syntax::Plain, text), (shown.into(), hits.into()));
+        assert_eq!(check(TextSyntax::Plain, text), (shown.into(), hits.into()));
     }
 }
 
@@ -100,23 +108,29 @@ fn a_term_is_found_however_it_is_written() {
         ("traditional", "內幕消息"),
         ("escapes", r#"\u5185幕\n\u6d88\"息"#),
     ] {
-        let (shown, hits) = check(Syntax::Json, &format!("so {written} then"));
+        let (shown, hits) = check(TextSyntax::Json, &format!("so {written} then"));
         assert_eq!((&*shown, &*hits), ("so ", "secret (block, 1)"), "{name}");
     }
 }
 
 #[test]
 fn masked_json_is_still_json() {
-    let (shown, _) = check(Syntax::Json, r#"{"ann":"lee\n\ud842\udfb7田","x":"\\n"}"#);
+    let (shown, _) = check(
+        TextSyntax::Json,
+        r#"{"ann":"lee\n\ud842\udfb7田","x":"\\n"}"#,
+    );
     assert_eq!(shown, r#"{"***":"***\n**","x":"\\n"}"#);
-    assert_eq!(check(Syntax::Json, r"\q \ud842 \u12").0, r"\q \ud842 \u12");
+    assert_eq!(
+        check(TextSyntax::Json, r"\q \ud842 \u12").0,
+        r"\q \ud842 \u12"
+    );
 }
 
 #[test]
 fn text_is_held_only_while_it_can_become_a_hidden_term() {
     let list = list(LIST);
     let check = |pieces: &[&str], expected: &[&str]| {
-        assert_eq!(stream(&list, Syntax::Plain, pieces).0, expected);
+        assert_eq!(stream(&list, TextSyntax::Plain, pieces).0, expected);
     };
     check(&["go", " of", "fice", "r"], &["go", " ", "", "officer", ""]);
     check(&["夜", "晚夜", "莺"], &["", "夜晚", "**", ""]);
@@ -128,22 +142,22 @@ fn text_is_held_only_while_it_can_become_a_hidden_term() {
 #[test]
 fn a_long_text_is_checked_across_its_pieces() {
     let text = "夜莺 x".repeat(3000);
-    let (shown, findings) = stream(&list(LIST), Syntax::Plain, &[&text]);
+    let (shown, findings) = stream(&list(LIST), TextSyntax::Plain, &[&text]);
     assert_eq!(shown.concat(), "** x".repeat(3000));
     assert_eq!(findings.counts[&1], 3000);
 }
 
 /// With so few letters, terms overlap and contain each other all the time.
 const LETTERS: [char; 4] = ['a', 'b', '甲', '乙'];
-const SECTIONS: [(&str, Option<Verdict>); 4] = [
+const SECTIONS: [(&str, Option<FilterVerdict>); 4] = [
     ("[allow]", None),
-    ("[f] flag", Some(Verdict::Flag)),
-    ("[m] mask", Some(Verdict::Mask)),
-    ("[b] block", Some(Verdict::Block)),
+    ("[f] flag", Some(FilterVerdict::Flag)),
+    ("[m] mask", Some(FilterVerdict::Mask)),
+    ("[b] block", Some(FilterVerdict::Block)),
 ];
 
 /// The rules in their plainest form, for texts of `LETTERS` and spaces.
-fn reference(terms: &[(Vec<char>, Option<Verdict>)], text: &[char]) -> String {
+fn reference(terms: &[(Vec<char>, Option<FilterVerdict>)], text: &[char]) -> String {
     let places: Vec<usize> = (0..text.len()).filter(|at| text[*at] != ' ').collect();
     let is_latin = |at: usize| text.get(at).is_some_and(char::is_ascii_alphabetic);
     let is_in_word = |at: usize| at > 0 && is_latin(at - 1) && is_latin(at);
@@ -163,8 +177,8 @@ fn reference(terms: &[(Vec<char>, Option<Verdict>)], text: &[char]) -> String {
         let allows =
             |other: &(_, _, Option<_>)| other.2.is_none() && other.0 <= start && end <= other.1;
         match verdict.filter(|_| !found.iter().any(allows)) {
-            Some(Verdict::Block) => cut = cut.min(start),
-            Some(Verdict::Mask) => (start..end)
+            Some(FilterVerdict::Block) => cut = cut.min(start),
+            Some(FilterVerdict::Mask) => (start..end)
                 .filter(|at| text[*at] != ' ')
                 .for_each(|at| shown[at] = '*'),
             _ => {}
@@ -201,7 +215,7 @@ fn a_hundred_thousand_random_streams_show_what_the_rules_allow() {
             let text = String::from_iter(&letters);
             let pieces: Vec<_> = text.split_inclusive(|_| random.random()).collect();
 
-            let (shown, findings) = stream(&list, Syntax::Plain, &pieces);
+            let (shown, findings) = stream(&list, TextSyntax::Plain, &pieces);
             assert_eq!(
                 shown.concat(),
                 reference(&terms, &letters),
@@ -209,10 +223,10 @@ fn a_hundred_thousand_random_streams_show_what_the_rules_allow() {
             );
             assert_eq!(
                 findings,
-                stream(&list, Syntax::Plain, &[&text]).1,
+                stream(&list, TextSyntax::Plain, &[&text]).1,
                 "{written}{pieces:?}"
             );
-            blocked += usize::from(findings.stop.is_some());
+            blocked += usize::from(findings.stopped_by.is_some());
         }
     }
     assert!(

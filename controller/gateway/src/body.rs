@@ -1,6 +1,6 @@
 //! Reads the body of a request, with limits for its size and time, and parses it.
 
-mod unread;
+mod streaming;
 
 use std::time::Duration;
 
@@ -9,53 +9,52 @@ use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
 use hyper::body::Body as _;
 use izar_common::id::TenantId;
-use izar_config::limits::Limits;
-use izar_inference::aside::at_length;
+use izar_config::limits::ApiLimits;
 use izar_inference::error::Error;
-use izar_inference::memory::{BODY_COPIES, Charge, charged};
-use izar_inference::shares::Pool;
+use izar_inference::memory::{BODY_COPIES_IN_MEMORY, MemoryReservation, attach_reservation};
+use izar_inference::offload::offload_if_large;
+use izar_inference::pools::FairSharePool;
 use serde::de::DeserializeOwned;
 use serde_ignored::Path;
 use tokio::time::Instant;
 
 use crate::surrogate;
-pub use unread::Unread;
+pub use streaming::StreamingRequestBody;
 
-/// Initial capacity for a body of several pieces, whatever length its head announces.
-const FIRST_BYTES: usize = 16 << 10;
-/// After this much, a body gets room for all that its head announces.
-const TRUSTED_BYTES: usize = 1 << 20;
-/// For this long, the lowest transfer rate does not apply. Most bodies arrive together with their
-/// heads.
-const FIRST: Duration = Duration::from_secs(5);
-/// How much of a body is read without a pause. Copying it into new pages takes about 0.2 ms.
-const STRIDE_BYTES: usize = 128 << 10;
+/// Initial capacity for a body of several chunks, whatever length its head announces.
+const INITIAL_CAPACITY_BYTES: usize = 16 << 10;
+/// Once this much has arrived, the buffer grows to the whole length that the head announces.
+const PREALLOCATE_AFTER_BYTES: usize = 1 << 20;
+/// The minimum transfer rate does not apply for this long. Most bodies arrive together with their heads.
+const MIN_RATE_GRACE_PERIOD: Duration = Duration::from_secs(5);
+/// How much of a body is read before it is throttled again. Copying it into new pages takes about 0.2 ms.
+const THROTTLE_STEP_BYTES: usize = 128 << 10;
 
-/// The pool that paces a large body, and the tenant that sends it.
-pub type Pace<'a> = Option<(&'a Pool, &'a TenantId)>;
+/// The pool that throttles a large body, and the tenant that sends it.
+pub type BodyThrottle<'a> = Option<(&'a FairSharePool, &'a TenantId)>;
 
-/// Reads a whole body. Its memory stays charged for as long as any of its bytes are kept.
-pub async fn read(
+/// Reads a whole body. Its memory stays reserved for as long as any of its bytes are kept.
+pub async fn read_all(
     body: &mut Body,
-    limits: &Limits,
-    mut charge: Charge,
-    pace: Pace<'_>,
+    limits: &ApiLimits,
+    mut reservation: MemoryReservation,
+    throttle: BodyThrottle<'_>,
 ) -> Result<Bytes, Error> {
-    check_announced(body, limits)?;
-    let bytes = collect(body, limits, &mut charge, pace).await?;
-    Ok(charged(bytes, charge))
+    check_announced_length(body, limits)?;
+    let bytes = collect_frames(body, limits, &mut reservation, throttle).await?;
+    Ok(attach_reservation(bytes, reservation))
 }
 
-/// If the head already announces too many bytes, none of them is read.
-fn check_announced(body: &Body, limits: &Limits) -> Result<(), Error> {
+/// Refuses a body whose head already announces too many bytes, so that none of them is read.
+fn check_announced_length(body: &Body, limits: &ApiLimits) -> Result<(), Error> {
     let limit = limits.body_bytes;
     if body.size_hint().lower() > limit as u64 {
-        return Err(Error::LargeBody { limit });
+        return Err(Error::BodyTooLarge { limit });
     }
     Ok(())
 }
 
-fn cut_off() -> Error {
+fn truncated_body_error() -> Error {
     Error::Invalid {
         field: None,
         message: "the connection closed before the end of the body".into(),
@@ -63,104 +62,115 @@ fn cut_off() -> Error {
 }
 
 /// How long a body may have taken when this many bytes have arrived.
-fn allowed(bytes: usize, limits: &Limits) -> Duration {
-    let rate = Duration::from_millis(bytes as u64 * 1000 / limits.body_bytes_per_s.max(1));
-    limits.body().min(FIRST + rate)
+fn time_allowed_for(bytes: usize, limits: &ApiLimits) -> Duration {
+    let transfer_time = Duration::from_millis(bytes as u64 * 1000 / limits.body_bytes_per_s.max(1));
+    limits
+        .body_timeout()
+        .min(MIN_RATE_GRACE_PERIOD + transfer_time)
 }
 
-async fn collect(
+async fn collect_frames(
     body: &mut Body,
-    limits: &Limits,
-    charge: &mut Charge,
-    pace: Pace<'_>,
+    limits: &ApiLimits,
+    reservation: &mut MemoryReservation,
+    throttle: BodyThrottle<'_>,
 ) -> Result<Bytes, Error> {
     let limit = limits.body_bytes;
-    let (mut first, mut all) = (Bytes::new(), BytesMut::new());
-    let mut began = Instant::now();
+    let (mut first_chunk, mut buffer) = (Bytes::new(), BytesMut::new());
+    let mut started_at = Instant::now();
     loop {
-        let bytes = first.len() + all.len();
-        let allowed = allowed(bytes, limits);
-        let Ok(frame) = tokio::time::timeout_at(began + allowed, body.frame()).await else {
-            return Err(Error::SlowBody {
-                bytes,
-                after_ms: allowed.as_millis() as u64,
+        let received_bytes = first_chunk.len() + buffer.len();
+        let time_allowed = time_allowed_for(received_bytes, limits);
+        let Ok(frame) = tokio::time::timeout_at(started_at + time_allowed, body.frame()).await
+        else {
+            return Err(Error::BodyTooSlow {
+                bytes: received_bytes,
+                after_ms: time_allowed.as_millis() as u64,
             });
         };
         let Some(frame) = frame else { break };
-        let frame = frame.map_err(|_| cut_off())?;
+        let frame = frame.map_err(|_| truncated_body_error())?;
         let Ok(data) = frame.into_data() else {
             continue;
         };
-        if bytes + data.len() > limit {
-            return Err(Error::LargeBody { limit });
+        if received_bytes + data.len() > limit {
+            return Err(Error::BodyTooLarge { limit });
         }
-        charge.grow(BODY_COPIES * data.len())?;
-        // Most bodies arrive in one piece, which is used without copying it.
-        if all.is_empty() && first.is_empty() {
-            first = data;
+        reservation.grow(BODY_COPIES_IN_MEMORY * data.len())?;
+        // Most bodies arrive in one chunk, which is used without copying it.
+        if buffer.is_empty() && first_chunk.is_empty() {
+            first_chunk = data;
             continue;
         }
-        if all.is_empty() {
-            all.reserve(FIRST_BYTES);
-            all.extend_from_slice(&std::mem::take(&mut first));
+        if buffer.is_empty() {
+            buffer.reserve(INITIAL_CAPACITY_BYTES);
+            buffer.extend_from_slice(&std::mem::take(&mut first_chunk));
         }
-        // Doubling would leave as much again with the allocator. Pages take no memory until they are written.
-        if all.len() >= TRUSTED_BYTES {
-            all.reserve(data.len() + body.size_hint().lower() as usize);
+        // Growing by doubling would leave as much memory again with the allocator. Pages take no memory until they are
+        // written.
+        if buffer.len() >= PREALLOCATE_AFTER_BYTES {
+            buffer.reserve(data.len() + body.size_hint().lower() as usize);
         }
-        all.extend_from_slice(&data);
+        buffer.extend_from_slice(&data);
 
-        if let Some((pool, tenant)) =
-            pace.filter(|_| all.len() / STRIDE_BYTES > bytes / STRIDE_BYTES)
+        if let Some((pool, tenant)) = throttle
+            .filter(|_| buffer.len() / THROTTLE_STEP_BYTES > received_bytes / THROTTLE_STEP_BYTES)
         {
-            let paused = Instant::now();
-            pool.pace(tenant).await?;
+            let paused_at = Instant::now();
+            pool.throttle(tenant).await?;
             // The pause does not count against the client.
-            began += paused.elapsed();
+            started_at += paused_at.elapsed();
         }
     }
-    Ok(if all.is_empty() { first } else { all.freeze() })
+    Ok(if buffer.is_empty() {
+        first_chunk
+    } else {
+        buffer.freeze()
+    })
 }
 
 /// Parses a body in one pass. An error names the field.
-pub fn parse<T: DeserializeOwned + Send>(body: &[u8]) -> Result<T, Error> {
-    at_length(body.len(), || {
-        parse_with(body, |json| serde_path_to_error::deserialize(json))
+pub fn parse_json<T: DeserializeOwned + Send>(body: &[u8]) -> Result<T, Error> {
+    offload_if_large(body.len(), || {
+        parse_json_with(body, |json| serde_path_to_error::deserialize(json))
     })
 }
 
-/// Like [`parse`], and calls `unread` with the path of every field that `T` does not have.
-pub fn parse_noting<T: DeserializeOwned>(
+/// Like [`parse_json`], and calls `on_unknown_field` with the path of every field that `T` does not have.
+pub fn parse_json_noting_unknown<T: DeserializeOwned>(
     body: &[u8],
-    mut unread: &mut dyn FnMut(Path<'_>),
+    mut on_unknown_field: &mut dyn FnMut(Path<'_>),
 ) -> Result<T, Error> {
-    parse_with(body, |json| {
-        serde_path_to_error::deserialize(serde_ignored::Deserializer::new(json, &mut unread))
+    parse_json_with(body, |json| {
+        serde_path_to_error::deserialize(serde_ignored::Deserializer::new(
+            json,
+            &mut on_unknown_field,
+        ))
     })
 }
 
-type Json<'a> = serde_json::Deserializer<serde_json::de::SliceRead<'a>>;
-type Mistake = serde_path_to_error::Error<serde_json::Error>;
+type JsonDeserializer<'a> = serde_json::Deserializer<serde_json::de::SliceRead<'a>>;
+type JsonPathError = serde_path_to_error::Error<serde_json::Error>;
 
-fn parse_with<T>(
+fn parse_json_with<T>(
     body: &[u8],
-    read: impl FnOnce(&mut Json<'_>) -> Result<T, Mistake>,
+    deserialize: impl FnOnce(&mut JsonDeserializer<'_>) -> Result<T, JsonPathError>,
 ) -> Result<T, Error> {
     // serde would accept an array and assign its elements to the fields of `T` in order.
     if body.trim_ascii_start().first() == Some(&b'[') {
-        return Err(not_json(
+        return Err(invalid_body_error(
             "the body is not the expected object: it is an array",
         ));
     }
     let mut json = serde_json::Deserializer::from_slice(body);
-    let value = read(&mut json).map_err(|mistake| explain(body, mistake))?;
+    let value = deserialize(&mut json).map_err(|error| explain_json_error(body, error))?;
     json.end()
-        .map_err(|_| not_json("the body has more text after its JSON object"))?;
+        .map_err(|_| invalid_body_error("the body has more text after its JSON object"))?;
     Ok(value)
 }
 
-/// Says where the mistake in a body is.
-fn explain(body: &[u8], error: Mistake) -> Error {
+/// Converts a parser's error into one that tells the client where the mistake in its body is.
+fn explain_json_error(body: &[u8], error: JsonPathError) -> Error {
     let path = error.path().to_string();
     let cause = error.into_inner();
     match cause.classify() {
@@ -171,17 +181,17 @@ fn explain(body: &[u8], error: Mistake) -> Error {
             Error::invalid(&path, format!("`{path}`: {cause}"))
         }
         serde_json::error::Category::Data => {
-            not_json(&format!("the body is not the expected object: {cause}"))
+            invalid_body_error(&format!("the body is not the expected object: {cause}"))
         }
-        _ => match surrogate::find(body, &cause) {
+        _ => match surrogate::find_lone(body, &cause) {
             Some(half) if path != "." => Error::invalid(&path, format!("`{path}`: {half}")),
-            Some(half) => not_json(&format!("the body is not valid JSON: {half}")),
-            None => not_json(&format!("the body is not valid JSON: {cause}")),
+            Some(half) => invalid_body_error(&format!("the body is not valid JSON: {half}")),
+            None => invalid_body_error(&format!("the body is not valid JSON: {cause}")),
         },
     }
 }
 
-fn not_json(message: &str) -> Error {
+fn invalid_body_error(message: &str) -> Error {
     Error::Invalid {
         field: None,
         message: message.to_owned(),
@@ -191,7 +201,7 @@ fn not_json(message: &str) -> Error {
 #[cfg(test)]
 mod tests {
     use izar_inference::memory;
-    use izar_inference::shares::Shares;
+    use izar_inference::pools::ResourcePools;
     use izar_state::fixture::name;
     use serde::Deserialize;
 
@@ -207,7 +217,7 @@ mod tests {
     }
 
     fn check(body: &str, field: Option<&str>, words: &str) {
-        let error = parse::<Sheet>(body.as_bytes()).unwrap_err();
+        let error = parse_json::<Sheet>(body.as_bytes()).unwrap_err();
         assert_eq!(error.field(), field, "{error}");
         assert!(error.to_string().contains(words), "{error}");
     }
@@ -229,51 +239,70 @@ mod tests {
         check("[]", None, "not the expected object");
         check(r#"{"rows":[]} tail"#, None, "more text");
         assert_eq!(
-            parse::<Sheet>(br#"{"rows":[{"height":7}]}"#).unwrap().rows[0].height,
+            parse_json::<Sheet>(br#"{"rows":[{"height":7}]}"#)
+                .unwrap()
+                .rows[0]
+                .height,
             7
         );
     }
 
     #[tokio::test]
     async fn a_body_over_the_limit_is_refused() {
-        let limits = Limits {
+        let limits = ApiLimits {
             body_bytes: 10,
-            ..Limits::default()
+            ..ApiLimits::default()
         };
         let pieces = |n: usize| {
             let pieces = (0..n).map(|_| Ok::<_, std::io::Error>(Bytes::from_static(b"abc")));
             Body::from_stream(futures_util::stream::iter(pieces))
         };
-        let memory = || memory::of(45);
+        let memory = || memory::test_reservation(45);
         assert_eq!(
-            read(&mut pieces(3), &limits, memory(), None).await.unwrap(),
+            read_all(&mut pieces(3), &limits, memory(), None)
+                .await
+                .unwrap(),
             "abcabcabc"
         );
         assert_eq!(
-            read(&mut pieces(4), &limits, memory::plenty(), None)
-                .await
-                .unwrap_err(),
-            Error::LargeBody { limit: 10 }
+            read_all(
+                &mut pieces(4),
+                &limits,
+                memory::large_test_reservation(),
+                None
+            )
+            .await
+            .unwrap_err(),
+            Error::BodyTooLarge { limit: 10 }
         );
         assert_eq!(
-            read(&mut Body::empty(), &limits, memory(), None)
+            read_all(&mut Body::empty(), &limits, memory(), None)
                 .await
                 .unwrap(),
             ""
         );
-        let charge = memory();
-        let (more, yet_more) = (charge.another(), charge.another());
-        let held = read(&mut pieces(3), &limits, charge, None).await.unwrap();
+        let reservation = memory();
+        let (more, yet_more) = (
+            reservation.new_for_same_key(),
+            reservation.new_for_same_key(),
+        );
+        let held = read_all(&mut pieces(3), &limits, reservation, None)
+            .await
+            .unwrap();
         let slice = held.slice(3..4);
         drop(held);
         assert_eq!(
-            read(&mut pieces(1), &limits, more, None).await.unwrap_err(),
-            Error::MemoryShare,
+            read_all(&mut pieces(1), &limits, more, None)
+                .await
+                .unwrap_err(),
+            Error::MemoryShareExhausted,
             "a part of the first body is still in memory"
         );
         drop(slice);
         assert_eq!(
-            read(&mut pieces(1), &limits, yet_more, None).await.unwrap(),
+            read_all(&mut pieces(1), &limits, yet_more, None)
+                .await
+                .unwrap(),
             "abc"
         );
     }
@@ -281,20 +310,20 @@ mod tests {
     #[tokio::test]
     async fn a_body_that_never_arrives_is_refused() {
         let never = futures_util::stream::pending::<Result<Bytes, std::io::Error>>();
-        let limits = Limits {
+        let limits = ApiLimits {
             body_ms: 10,
-            ..Limits::default()
+            ..ApiLimits::default()
         };
-        let refused = read(
+        let refused = read_all(
             &mut Body::from_stream(never),
             &limits,
-            memory::plenty(),
+            memory::large_test_reservation(),
             None,
         )
         .await;
         assert_eq!(
             refused.unwrap_err(),
-            Error::SlowBody {
+            Error::BodyTooSlow {
                 bytes: 0,
                 after_ms: 10
             }
@@ -303,15 +332,20 @@ mod tests {
 
     #[tokio::test]
     async fn a_large_body_waits_only_for_its_own_tenant() {
-        let (pool, limits) = (Shares::new(2).bodies, Limits::default());
+        let (pool, limits) = (ResourcePools::new(2).body_reads, ApiLimits::default());
         let (busy, other) = (name("busy"), name("other"));
         let send = async |tenant, kib| {
             let pieces = (0..kib).map(|_| Ok::<_, std::io::Error>(vec![0; 1024]));
             let mut body = Body::from_stream(futures_util::stream::iter(pieces));
-            let read = read(&mut body, &limits, memory::plenty(), Some((&pool, tenant)));
+            let read = read_all(
+                &mut body,
+                &limits,
+                memory::large_test_reservation(),
+                Some((&pool, tenant)),
+            );
             read.await.unwrap().len() >> 10
         };
-        let place = pool.enter(&busy).await.unwrap();
+        let place = pool.acquire(&busy).await.unwrap();
         let mut waiting = std::pin::pin!(send(&busy, 129));
         tokio::select! {
             _ = &mut waiting => panic!("the body was read without a place"),
@@ -323,12 +357,12 @@ mod tests {
 
     #[test]
     fn the_time_for_a_body_depends_on_how_much_has_arrived() {
-        let limits = Limits {
+        let limits = ApiLimits {
             body_ms: 30_000,
             body_bytes_per_s: 1000,
-            ..Limits::default()
+            ..ApiLimits::default()
         };
-        let allowed = |bytes| allowed(bytes, &limits).as_millis();
+        let allowed = |bytes| time_allowed_for(bytes, &limits).as_millis();
         assert_eq!(
             [0, 500, 10_000, 1_000_000].map(allowed),
             [5000, 5500, 15_000, 30_000]

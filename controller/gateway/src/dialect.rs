@@ -1,26 +1,28 @@
-//! What the path of a request knows of the APIs that clients speak.
+//! The interface between the gateway and the APIs that clients speak.
 //!
-//! A dialect is one way to write a request and its answer, such as OpenAI's chat completions. It
-//! works only at the two ends: it finds the caller's key and reads the body, and it writes the
-//! answer, the events of a stream and the errors. Between the ends, `request`, `admit` and `answer`
-//! handle every request alike, in the types of `izar_inference`.
+//! A dialect is one wire format for a request and its answer, such as OpenAI's chat completions. It works only at the
+//! two ends: it finds the caller's key and parses the body, and it writes the answer, the events of a stream and the
+//! errors. Between the ends, `request`, `admit` and `answer` handle every request alike, in the types of
+//! `izar_inference`.
 //!
-//! To add a dialect, implement [`Dialect`] in a file of `izar-api`, and add it to `DIALECTS` and
-//! `documented` in `controller/api/src/routes.rs`. That crate's `src/tests/dialects.rs` needs a body for it.
+//! To add a dialect, implement [`ApiDialect`] in a file of `izar-api`, and add it to `DIALECTS` and `route_docs` in
+//! `controller/api/src/routes.rs`. That crate's `src/tests/dialects.rs` needs a body for it.
 
 use axum::body::Body;
 use axum::http::{HeaderMap, Response};
 use izar_inference::error::Error;
-use izar_inference::input::Request;
-use izar_inference::output::{Answer, Events, Head, Progress};
-use izar_state::access::policy::Operation;
+use izar_inference::input::InferenceRequest;
+use izar_inference::output::{
+    AnswerMetadata, BackgroundRequestStatus, CompleteAnswer, StreamEventWriter,
+};
+use izar_state::access::policy::ApiOperation;
 
 use crate::headers;
-use crate::response::EVENT_STREAM;
-use crate::signature::Signature;
+use crate::response::SSE_MEDIA_TYPE;
+use crate::signature::RequestSignature;
 
-/// A way to write requests and answers.
-pub trait Dialect: Sync {
+/// A wire format for requests and answers, such as OpenAI's chat completions.
+pub trait ApiDialect: Sync {
     /// The name of its API in metrics.
     fn name(&self) -> &'static str;
 
@@ -29,52 +31,56 @@ pub trait Dialect: Sync {
     fn route(&self) -> &'static str;
 
     /// The scope that its requests need.
-    fn operation(&self) -> Operation {
-        Operation::Chat
+    fn operation(&self) -> ApiOperation {
+        ApiOperation::Chat
     }
 
     /// Finds the API key or the signature in the headers of a request.
-    fn proof<'a>(&self, headers: &'a HeaderMap) -> Result<Proof<'a>, Error> {
-        headers::key(headers).map(Proof::Bearer)
+    fn read_credential<'a>(&self, headers: &'a HeaderMap) -> Result<RequestCredential<'a>, Error> {
+        headers::api_key(headers).map(RequestCredential::Bearer)
     }
 
     /// The variant of this dialect that a client needs, if it cannot read the usual one.
-    fn variant(&self, _headers: &HeaderMap) -> Option<&'static dyn Dialect> {
+    fn variant_for_client(&self, _headers: &HeaderMap) -> Option<&'static dyn ApiDialect> {
         None
     }
 
-    /// Reads a body and checks the range of every value.
-    fn parse(&self, body: &[u8]) -> Result<Request, Error>;
+    /// Parses a body and checks the range of every value.
+    fn parse_request(&self, body: &[u8]) -> Result<InferenceRequest, Error>;
 
-    /// Writes a whole answer as the body of a response.
-    fn answer(&self, head: &Head, answer: &Answer) -> Vec<u8>;
+    /// Writes a complete answer as the body of a non-streaming response.
+    fn write_answer(&self, metadata: &AnswerMetadata, answer: &CompleteAnswer) -> Vec<u8>;
 
-    /// Writes what stands in for the answer of a background request. Only a dialect that sets
-    /// [`Options::background`] needs this.
-    fn unanswered(&self, _head: &Head, _progress: &Progress) -> Vec<u8> {
+    /// Writes the status of a background request that has no answer. Only a dialect that sets
+    /// [`RequestOptions::background`] needs this.
+    fn write_background_status(
+        &self,
+        _head: &AnswerMetadata,
+        _progress: &BackgroundRequestStatus,
+    ) -> Vec<u8> {
         Vec::new()
     }
 
-    /// Answers a request without a prompt, which only asks whether the model is there. Only a dialect that
-    /// reads such requests needs this.
-    fn unprompted(&self, _request: &Request) -> Vec<u8> {
+    /// Writes the response to a request without a prompt, which only checks that the model exists. Only a dialect that
+    /// accepts such requests needs this.
+    fn write_no_prompt_response(&self, _request: &InferenceRequest) -> Vec<u8> {
         Vec::new()
     }
 
     /// The media type of its streams.
-    fn stream_type(&self) -> &'static str {
-        EVENT_STREAM
+    fn stream_media_type(&self) -> &'static str {
+        SSE_MEDIA_TYPE
     }
 
-    /// Writes the events of one streamed answer.
-    fn events(&self, head: &Head) -> Box<dyn Events>;
+    /// Creates the writer for the events of one streamed answer.
+    fn event_writer(&self, metadata: &AnswerMetadata) -> Box<dyn StreamEventWriter>;
 
-    /// Writes an error as a response. `retry`: the client may repeat the same request by itself.
-    fn error(&self, error: &Error, retry: bool) -> Response<Body>;
+    /// Writes an error as a response. `may_retry`: the client may repeat the same request by itself.
+    fn error_response(&self, error: &Error, may_retry: bool) -> Response<Body>;
 }
 
-/// How a request shows who sent it.
-pub enum Proof<'a> {
+/// What a request authenticates with: an API key or an HMAC signature.
+pub enum RequestCredential<'a> {
     Bearer(&'a str),
-    Signed(Signature<'a>),
+    Signed(RequestSignature<'a>),
 }

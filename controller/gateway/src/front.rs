@@ -1,5 +1,5 @@
-//! What applies to every request, whatever its route: it gets an id, is counted and timed, and its
-//! unread body is dealt with.
+//! The outermost middleware. It gives every request an id, counts and times it, and discards the unread part of its
+//! body.
 //!
 //! Behind it is a plain axum router, so it can be tested without a cluster.
 
@@ -11,121 +11,130 @@ use axum::body::Body;
 use axum::http::{HeaderName, HeaderValue, Request, Response, Version, header};
 use bytes::Bytes;
 use hyper::body::Body as HttpBody;
-use izar_cluster::metrics::Metrics;
-use izar_cluster::traces::{self, TRACEPARENT};
+use izar_cluster::metrics::ControllerMetrics;
+use izar_cluster::traces::{self, TRACEPARENT_HEADER};
 use izar_common::clock::wall_ms;
 use izar_common::id::TurnId;
 use izar_common::tasks;
-use izar_config::limits::Limits;
+use izar_config::limits::ApiLimits;
 use izar_inference::error::Error;
-use izar_inference::request_context::{Label, RequestContext, Urgency};
+use izar_inference::request_context::{RequestContext, RequestMetricLabels, RequestUrgency};
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 use tower::Service;
 
 use crate::headers;
-use crate::leftover::{self, lend};
+use crate::leftover::{self, make_reclaimable};
 use crate::response::count_refusal;
 
-/// The header of a response with the request's id. If the request is recorded, that is the turn's
-/// id.
-pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+/// The response header with the request's id. If the request is recorded, that is the turn's id.
+pub const REQUEST_ID_HEADER: HeaderName = HeaderName::from_static("x-request-id");
 
 /// Handlers put this into the extensions of a response whose duration they measure themselves.
 #[derive(Debug, Clone, Copy)]
-pub struct Streamed;
+pub struct StreamedResponseMarker;
 
-/// Stands between the listener and the router.
+/// The middleware between the listener and the router, which every request passes.
 #[derive(Clone)]
-pub struct Front {
+pub struct FrontMiddleware {
     pub router: Router,
-    /// Finds the labels of a path.
-    pub label: fn(&str) -> Label,
-    /// Writes the error of a request that has panicked, or was not admitted.
-    pub refuse: fn(Label, &Error) -> Response<Body>,
-    pub limits: Arc<Limits>,
-    pub metrics: Arc<Metrics>,
+    /// Returns the metric labels of a path.
+    pub metric_labels_for: fn(&str) -> RequestMetricLabels,
+    /// Writes the error response to a request whose handler has panicked, or whose client the listener has refused.
+    pub error_response: fn(RequestMetricLabels, &Error) -> Response<Body>,
+    pub limits: Arc<ApiLimits>,
+    pub metrics: Arc<ControllerMetrics>,
     /// Tasks that outlive their responses.
     pub tasks: TaskTracker,
 }
 
-impl Front {
-    /// Answers one request, or refuses it if the listener has not admitted its `client`.
-    pub async fn handle<B>(
+impl FrontMiddleware {
+    /// Routes one request, or refuses it if the listener has put an error into `client_address`.
+    pub async fn handle_request<B>(
         &self,
         request: Request<B>,
-        client: Result<IpAddr, Error>,
+        client_address: Result<IpAddr, Error>,
     ) -> Response<Body>
     where
         B: HttpBody<Data = Bytes, Error: Into<axum::BoxError>> + Send + Unpin + 'static,
     {
-        let (turn, label) = (
+        let (turn, metric_labels) = (
             TurnId::random(wall_ms()),
-            (self.label)(request.uri().path()),
+            (self.metric_labels_for)(request.uri().path()),
         );
         let ctx = RequestContext {
             turn,
-            at: Instant::now(),
-            address: client.as_ref().ok().copied(),
-            label,
-            urgency: Urgency::default(),
-            may_reuse: headers::allows_cache(request.headers()),
+            arrived_at: Instant::now(),
+            address: client_address.as_ref().ok().copied(),
+            metric_labels,
+            urgency: RequestUrgency::default(),
+            may_use_cache: headers::allows_cache(request.headers()),
             user: None,
         };
         let (mut parts, body) = request.into_parts();
         parts.extensions.insert(ctx);
-        let version = parts.version;
+        let http_version = parts.version;
         let traceparent = traces::traceparent(None, &parts.headers);
-        let (body, leftover) = lend(body, &parts);
+        let (body, leftover) = make_reclaimable(body, &parts);
         let request = Request::from_parts(parts, Body::new(body));
-        let mut response = match client {
+        let mut response = match client_address {
             Ok(_) => {
-                let answering = self.router.clone().call(request);
-                match tasks::attempt("request", answering).await {
+                let routing = self.router.clone().call(request);
+                match tasks::attempt("request", routing).await {
                     Ok(Ok(response)) => response,
-                    Err(panicked) => (self.refuse)(label, &panicked.into()),
+                    Err(panicked) => (self.error_response)(metric_labels, &panicked.into()),
                 }
             }
             Err(refusal) => {
                 // Gives the body back to `leftover`.
                 drop(request);
                 count_refusal(&self.metrics, &refusal);
-                (self.refuse)(label, &refusal)
+                (self.error_response)(metric_labels, &refusal)
             }
         };
         if !response.status().is_success() {
-            response = Box::pin(crate::misplaced::redact(response)).await;
+            response = Box::pin(crate::misplaced_keys::redact_error_response(response)).await;
         }
-        if let Err(rest) = leftover.read().await {
-            // The client may still be sending. Reading on gives it time to read the
-            // response.
-            if let Some(rest) = rest {
+        if let Err(remainder) = leftover.discard_if_small().await {
+            // The client may still be sending. Reading on gives it time to read the response.
+            if let Some(remainder) = remainder {
                 self.tasks
-                    .spawn(tasks::job("linger", leftover::linger(rest)));
+                    .spawn(tasks::job("linger", leftover::linger(remainder)));
             }
-            if version < Version::HTTP_2 {
+            if http_version < Version::HTTP_2 {
                 response
                     .headers_mut()
                     .insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
         }
-        let id = HeaderValue::try_from(ctx.turn.to_string()).expect("a turn id is plain ASCII");
+        let request_id =
+            HeaderValue::try_from(ctx.turn.to_string()).expect("a turn id is plain ASCII");
         // A resumed stream already has the id of its turn.
-        response.headers_mut().entry(REQUEST_ID).or_insert(id);
-        // A request that has a span already names that.
+        response
+            .headers_mut()
+            .entry(REQUEST_ID_HEADER)
+            .or_insert(request_id);
+        // A request with a tracing span has already set this header.
         if let Some(value) = traceparent {
-            response.headers_mut().entry(TRACEPARENT).or_insert(value);
+            response
+                .headers_mut()
+                .entry(TRACEPARENT_HEADER)
+                .or_insert(value);
         }
-        let Label { dialect, route } = ctx.label;
+        let RequestMetricLabels { dialect, route } = ctx.metric_labels;
         self.metrics
             .requests
-            .with(&[dialect, route, response.status().as_str()])
+            .with_labels(&[dialect, route, response.status().as_str()])
             .add(1);
-        if response.extensions().get::<Streamed>().is_none() {
+        if response
+            .extensions()
+            .get::<StreamedResponseMarker>()
+            .is_none()
+        {
             self.metrics
                 .request_seconds
-                .with(&[dialect, route])
-                .observe(ctx.at.elapsed());
+                .with_labels(&[dialect, route])
+                .observe(ctx.arrived_at.elapsed());
         }
         response
     }
@@ -133,7 +142,7 @@ impl Front {
 
 /// The context of a request to the API's listener. Its urgency is the default until an endpoint has
 /// read the headers.
-pub fn context(extensions: &axum::http::Extensions) -> RequestContext {
+pub fn request_context(extensions: &axum::http::Extensions) -> RequestContext {
     *extensions
         .get()
         .expect("every request came through the front")

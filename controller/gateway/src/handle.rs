@@ -1,90 +1,90 @@
-//! What the HTTP requests of a controller share.
+//! `Gateway`, the handle to the services that all HTTP requests of a controller share.
 
 use std::ops::Deref;
 use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::Response;
-use izar_cluster::audit::Audit;
-use izar_cluster::metrics::Metrics;
+use izar_cluster::audit::AuditTrail;
+use izar_cluster::metrics::ControllerMetrics;
 use izar_common::id::KeyId;
-use izar_common::seal::{MasterKey, Pepper};
-use izar_config::limits::Limits;
-use izar_inference::budget::Budget;
-use izar_inference::contexts::Contexts;
+use izar_common::seal::{HmacPepper, MasterKey};
+use izar_config::limits::ApiLimits;
+use izar_inference::budget::ResourceBudget;
+use izar_inference::contexts::ContextStore;
 use izar_inference::error::Error;
-use izar_inference::keys::Keys;
-use izar_inference::models::Models;
-use izar_inference::permits::Permits;
-use izar_inference::quota::Quotas;
-use izar_inference::turns::Turns;
-use izar_inference::{Handles, Inference};
-use izar_services::background::Backgrounds;
-use izar_services::knowledge::Knowledge;
+use izar_inference::keys::KeyAuthenticator;
+use izar_inference::models::ModelResolver;
+use izar_inference::permits::KeyedSemaphore;
+use izar_inference::quota::QuotaAccounting;
+use izar_inference::turns::TurnLookup;
+use izar_inference::{InferenceHandles, InferenceService};
+use izar_services::background::BackgroundService;
+use izar_services::knowledge::KnowledgeService;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::dialect::Dialect;
+use crate::dialect::ApiDialect;
 use crate::response::count_refusal;
 
 /// A handle to the gateway. Cheap to clone.
 #[derive(Clone)]
-pub struct Gateway(Arc<Shared>);
+pub struct Gateway(Arc<GatewayShared>);
 
 /// What the gateway needs besides the handles of the inference API.
-pub struct Parts {
-    pub knowledge: Knowledge,
-    pub backgrounds: Arc<Backgrounds>,
-    pub audit: Audit,
+pub struct GatewayDeps {
+    pub knowledge: KnowledgeService,
+    pub backgrounds: Arc<BackgroundService>,
+    pub audit: AuditTrail,
     /// The header that names the end user.
     pub user_header: Option<String>,
-    pub metrics: Arc<Metrics>,
-    pub pepper: Arc<Pepper>,
+    pub metrics: Arc<ControllerMetrics>,
+    pub pepper: Arc<HmacPepper>,
     pub master_key: Arc<MasterKey>,
-    /// The first also writes the errors that belong to none.
-    pub dialects: &'static [&'static dyn Dialect],
+    /// All dialects. The first one also writes the errors that belong to no dialect.
+    pub dialects: &'static [&'static dyn ApiDialect],
 }
 
-/// What the path of a request needs. Routes cannot reach it: they get handles of their own.
-pub struct Shared {
-    pub(crate) inference: Arc<Inference>,
-    pub(crate) keys: Arc<Keys>,
-    pub(crate) quotas: Arc<Quotas>,
-    pub(crate) models: Arc<Models>,
-    pub(crate) turns: Arc<Turns>,
-    pub(crate) contexts: Arc<Contexts>,
-    pub(crate) budget: Arc<Budget>,
-    pub(crate) limits: Arc<Limits>,
+/// The services that handling a request needs. Routes cannot reach them: they get dependencies of their own.
+pub struct GatewayShared {
+    pub(crate) inference: Arc<InferenceService>,
+    pub(crate) keys: Arc<KeyAuthenticator>,
+    pub(crate) quotas: Arc<QuotaAccounting>,
+    pub(crate) models: Arc<ModelResolver>,
+    pub(crate) turns: Arc<TurnLookup>,
+    pub(crate) contexts: Arc<ContextStore>,
+    pub(crate) budget: Arc<ResourceBudget>,
+    pub(crate) limits: Arc<ApiLimits>,
     pub(crate) tasks: TaskTracker,
-    pub(crate) kill: CancellationToken,
-    pub(crate) knowledge: Knowledge,
-    pub(crate) backgrounds: Arc<Backgrounds>,
-    pub(crate) audit: Audit,
+    pub(crate) interrupt: CancellationToken,
+    pub(crate) knowledge: KnowledgeService,
+    pub(crate) backgrounds: Arc<BackgroundService>,
+    pub(crate) audit: AuditTrail,
     pub(crate) user_header: Option<String>,
-    pub(crate) metrics: Arc<Metrics>,
-    pub(crate) pepper: Arc<Pepper>,
+    pub(crate) metrics: Arc<ControllerMetrics>,
+    pub(crate) pepper: Arc<HmacPepper>,
     /// Opens the secrets of key pairs.
     pub(crate) master_key: Arc<MasterKey>,
     /// Encrypts the requests that agents keep.
-    pub(crate) capsules: MasterKey,
-    /// Limits how many requests of a key are read and prepared at once.
-    pub(crate) intake: Permits<KeyId>,
-    dialects: &'static [&'static dyn Dialect],
+    pub(crate) sealed_request_key: MasterKey,
+    /// Limits how many requests of a key are being read and admitted at once.
+    pub(crate) intake_permits: KeyedSemaphore<KeyId>,
+    dialects: &'static [&'static dyn ApiDialect],
 }
 
 impl Deref for Gateway {
-    type Target = Shared;
+    type Target = GatewayShared;
 
-    fn deref(&self) -> &Shared {
+    fn deref(&self) -> &GatewayShared {
         &self.0
     }
 }
 
 impl Gateway {
-    pub fn new(handles: &Handles, parts: Parts) -> Self {
-        Self(Arc::new(Shared {
-            capsules: parts.pepper.capsule_key(),
-            intake: Permits::new(usize::MAX),
+    pub fn new(handles: &InferenceHandles, deps: GatewayDeps) -> Self {
+        Self(Arc::new(GatewayShared {
+            sealed_request_key: deps.pepper.sealed_request_key(),
+            intake_permits: KeyedSemaphore::new(usize::MAX),
             inference: handles.inference.clone(),
             keys: handles.keys.clone(),
             quotas: handles.quotas.clone(),
@@ -94,27 +94,27 @@ impl Gateway {
             budget: handles.budget.clone(),
             limits: handles.limits.clone(),
             tasks: handles.tasks.clone(),
-            kill: handles.kill.clone(),
-            knowledge: parts.knowledge,
-            backgrounds: parts.backgrounds,
-            audit: parts.audit,
-            user_header: parts.user_header,
-            metrics: parts.metrics,
-            pepper: parts.pepper,
-            master_key: parts.master_key,
-            dialects: parts.dialects,
+            interrupt: handles.interrupt.clone(),
+            knowledge: deps.knowledge,
+            backgrounds: deps.backgrounds,
+            audit: deps.audit,
+            user_header: deps.user_header,
+            metrics: deps.metrics,
+            pepper: deps.pepper,
+            master_key: deps.master_key,
+            dialects: deps.dialects,
         }))
     }
 
     /// Finds the dialect of a stored or sealed request.
-    pub(crate) fn dialect_at(&self, route: &str) -> Option<&'static dyn Dialect> {
+    pub(crate) fn dialect_for_route(&self, route: &str) -> Option<&'static dyn ApiDialect> {
         let mut dialects = self.dialects.iter().copied();
         dialects.find(|dialect| dialect.route() == route)
     }
 
-    /// Answers a request outside of any dialect with an error.
+    /// Counts a refusal and writes its error response, for a request that belongs to no dialect.
     pub fn refuse(&self, error: &Error) -> Response<Body> {
         count_refusal(&self.metrics, error);
-        self.dialects[0].error(error, error.row().repeatable)
+        self.dialects[0].error_response(error, error.http_spec().is_retryable)
     }
 }

@@ -1,21 +1,21 @@
 //! Reads and writes the headers that every dialect shares.
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
-use izar_inference::auth::Caller;
+use izar_inference::auth::ApiCaller;
+use izar_inference::cacheable::CacheableRequest;
 use izar_inference::error::Error;
-use izar_inference::omitted::Omitted;
-use izar_inference::quota::Quotas;
-use izar_inference::reuse::Reuse;
-use izar_state::calendar::Today;
+use izar_inference::omissions::RequestOmissions;
+use izar_inference::quota::QuotaAccounting;
+use izar_state::calendar::ZonedDay;
 
 /// Names what was left out of a request.
-pub const OMITTED: &str = "x-izar-omitted";
+pub const OMITTED_HEADER: &str = "x-izar-omitted";
 
 /// `hit` or `miss`, in the response to a request that uses the cache.
-const CACHE: HeaderName = HeaderName::from_static("x-izar-cache");
+const CACHE_RESULT_HEADER: HeaderName = HeaderName::from_static("x-izar-cache");
 
 /// The limit, what remains of it, and when it resets: for calls, then for tokens.
-pub const QUOTAS: [[HeaderName; 3]; 2] = [
+pub const QUOTA_HEADERS: [[HeaderName; 3]; 2] = [
     [
         HeaderName::from_static("x-ratelimit-limit-requests"),
         HeaderName::from_static("x-ratelimit-remaining-requests"),
@@ -29,31 +29,33 @@ pub const QUOTAS: [[HeaderName; 3]; 2] = [
 ];
 
 /// The longest key that is hashed. Ours have about 50 bytes.
-const KEY_BYTES: usize = 512;
+const MAX_API_KEY_BYTES: usize = 512;
 
 /// Where Anthropic's clients send their key, unless they were given a bearer token.
-pub const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
+pub const API_KEY_HEADER: HeaderName = HeaderName::from_static("x-api-key");
 
 /// The key in `Authorization: Bearer`, or else in `x-api-key`.
-pub fn key(headers: &HeaderMap) -> Result<&str, Error> {
-    match (bearer(headers), headers.get(API_KEY)) {
-        (Err(Error::NoKey), Some(key)) if key.len() <= KEY_BYTES => {
-            key.to_str().map_err(|_| Error::WrongKey)
+pub fn api_key(headers: &HeaderMap) -> Result<&str, Error> {
+    match (bearer_token(headers), headers.get(API_KEY_HEADER)) {
+        (Err(Error::MissingApiKey), Some(key)) if key.len() <= MAX_API_KEY_BYTES => {
+            key.to_str().map_err(|_| Error::InvalidApiKey)
         }
         (bearer, _) => bearer,
     }
 }
 
 /// The key or token in `Authorization: Bearer`.
-pub fn bearer(headers: &HeaderMap) -> Result<&str, Error> {
-    let value = headers.get(header::AUTHORIZATION).ok_or(Error::NoKey)?;
-    let text = value.to_str().map_err(|_| Error::WrongKey)?;
-    let (scheme, key) = text.split_once(' ').ok_or(Error::NoKey)?;
+pub fn bearer_token(headers: &HeaderMap) -> Result<&str, Error> {
+    let value = headers
+        .get(header::AUTHORIZATION)
+        .ok_or(Error::MissingApiKey)?;
+    let text = value.to_str().map_err(|_| Error::InvalidApiKey)?;
+    let (scheme, key) = text.split_once(' ').ok_or(Error::MissingApiKey)?;
     let key = key.trim();
     match scheme.eq_ignore_ascii_case("bearer") && !key.is_empty() {
-        true if key.len() <= KEY_BYTES => Ok(key),
-        true => Err(Error::WrongKey),
-        false => Err(Error::NoKey),
+        true if key.len() <= MAX_API_KEY_BYTES => Ok(key),
+        true => Err(Error::InvalidApiKey),
+        false => Err(Error::MissingApiKey),
     }
 }
 
@@ -69,19 +71,20 @@ pub fn allows_cache(headers: &HeaderMap) -> bool {
 }
 
 /// Adds the daily quotas to a response: the key's or the project's, whichever has less left.
-pub fn write_quotas(quotas: &Quotas, caller: &Caller, headers: &mut HeaderMap) {
-    let (Today { day, .. }, left_s) = quotas.today(caller);
-    let spent = quotas.spent(caller, day);
+pub fn write_quotas(quotas: &QuotaAccounting, caller: &ApiCaller, headers: &mut HeaderMap) {
+    let (ZonedDay { day, .. }, reset_in_s) = quotas.today(caller);
+    let spent = quotas.usage_on_day(caller, day);
     let policies = caller.policies();
-    let calls = [0, 1].map(|i| (policies[i].calls_per_day, spent[i].calls));
-    let tokens = [0, 1].map(|i| (policies[i].tokens_per_day, spent[i].tokens()));
+    let call_quotas = [0, 1].map(|i| (policies[i].calls_per_day, spent[i].calls));
+    let token_quotas = [0, 1].map(|i| (policies[i].tokens_per_day, spent[i].tokens()));
 
-    for (quotas, names) in [calls, tokens].into_iter().zip(QUOTAS) {
-        let left = |(limit, used): (Option<u64>, u64)| Some((limit?.saturating_sub(used), limit?));
-        if let Some((remaining, limit)) = quotas.into_iter().filter_map(left).min() {
-            let reset = HeaderValue::try_from(format!("{left_s}s")).expect("it is ASCII");
+    for (quotas, header_names) in [call_quotas, token_quotas].into_iter().zip(QUOTA_HEADERS) {
+        let remaining_and_limit =
+            |(limit, used): (Option<u64>, u64)| Some((limit?.saturating_sub(used), limit?));
+        if let Some((remaining, limit)) = quotas.into_iter().filter_map(remaining_and_limit).min() {
+            let reset = HeaderValue::try_from(format!("{reset_in_s}s")).expect("it is ASCII");
             headers.extend(
-                names
+                header_names
                     .into_iter()
                     .zip([limit.into(), remaining.into(), reset]),
             );
@@ -89,17 +92,20 @@ pub fn write_quotas(quotas: &Quotas, caller: &Caller, headers: &mut HeaderMap) {
     }
 }
 
-pub fn write_omitted(omitted: &Omitted, headers: &mut HeaderMap) {
-    let entries = omitted.entries();
+pub fn write_omitted(omissions: &RequestOmissions, headers: &mut HeaderMap) {
+    let entries = omissions.entries();
     if !entries.is_empty()
         && let Ok(value) = HeaderValue::try_from(entries.join(", "))
     {
-        headers.insert(HeaderName::from_static(OMITTED), value);
+        headers.insert(HeaderName::from_static(OMITTED_HEADER), value);
     }
 }
 
-pub fn write_cache(reuse: &Reuse, headers: &mut HeaderMap) {
-    headers.insert(CACHE, HeaderValue::from_static(reuse.result()));
+pub fn write_cache_result(cacheable: &CacheableRequest, headers: &mut HeaderMap) {
+    headers.insert(
+        CACHE_RESULT_HEADER,
+        HeaderValue::from_static(cacheable.result_label()),
+    );
 }
 
 #[cfg(test)]
@@ -108,18 +114,18 @@ mod tests {
 
     #[test]
     fn only_a_bearer_token_of_a_sane_length_is_a_key() {
-        let too_long = format!("Bearer {}", "x".repeat(KEY_BYTES + 1));
+        let too_long = format!("Bearer {}", "x".repeat(MAX_API_KEY_BYTES + 1));
         for (value, expected) in [
             ("Bearer k", Ok("k")),
             ("bearer  k ", Ok("k")),
-            (&too_long, Err(Error::WrongKey)),
-            ("Basic k", Err(Error::NoKey)),
-            ("Bearer ", Err(Error::NoKey)),
-            ("k", Err(Error::NoKey)),
+            (&too_long, Err(Error::InvalidApiKey)),
+            ("Basic k", Err(Error::MissingApiKey)),
+            ("Bearer ", Err(Error::MissingApiKey)),
+            ("k", Err(Error::MissingApiKey)),
         ] {
             let headers = HeaderMap::from_iter([(header::AUTHORIZATION, value.parse().unwrap())]);
-            assert_eq!(bearer(&headers), expected, "{value}");
+            assert_eq!(bearer_token(&headers), expected, "{value}");
         }
-        assert_eq!(bearer(&HeaderMap::new()), Err(Error::NoKey));
+        assert_eq!(bearer_token(&HeaderMap::new()), Err(Error::MissingApiKey));
     }
 }

@@ -5,36 +5,36 @@
 
 use axum::http::{HeaderMap, HeaderName};
 use izar_common::id::KeyId;
-use izar_common::seal::Pepper;
+use izar_common::seal::HmacPepper;
 use izar_inference::error::Error;
-use izar_state::turns::Once;
+use izar_state::turns::IdempotencyHashes;
 
-const HEADER: HeaderName = HeaderName::from_static("idempotency-key");
+const IDEMPOTENCY_KEY_HEADER: HeaderName = HeaderName::from_static("idempotency-key");
 
 /// The longest key that is accepted. A UUID has 36 characters.
-const KEY_BYTES: usize = 255;
+const MAX_IDEMPOTENCY_KEY_BYTES: usize = 255;
 
-/// Reads the header, if there is one. `route` and `body` identify the request.
-pub fn read(
+/// Hashes the `Idempotency-Key` header, if there is one. `route` and `body` identify the request.
+pub fn read_hashes(
     headers: &HeaderMap,
-    pepper: &Pepper,
+    pepper: &HmacPepper,
     owner: &KeyId,
     route: &str,
     body: &[u8],
-) -> Result<Option<Once>, Error> {
-    let mut values = headers.get_all(HEADER).iter();
+) -> Result<Option<IdempotencyHashes>, Error> {
+    let mut values = headers.get_all(IDEMPOTENCY_KEY_HEADER).iter();
     let Some(value) = values.next() else {
         return Ok(None);
     };
-    let good =
-        (1..=KEY_BYTES).contains(&value.len()) && value.as_bytes().iter().all(u8::is_ascii_graphic);
-    if !good || values.next().is_some() {
+    let is_valid = (1..=MAX_IDEMPOTENCY_KEY_BYTES).contains(&value.len())
+        && value.as_bytes().iter().all(u8::is_ascii_graphic);
+    if !is_valid || values.next().is_some() {
         let message = format!(
-            "`Idempotency-Key` must be one value of 1 to {KEY_BYTES} visible ASCII characters"
+            "`Idempotency-Key` must be one value of 1 to {MAX_IDEMPOTENCY_KEY_BYTES} visible ASCII characters"
         );
         return Err(Error::invalid("Idempotency-Key", message));
     }
-    Ok(Some(Once {
+    Ok(Some(IdempotencyHashes {
         name: pepper.keyed_hash_of(&[
             b"idempotency key",
             owner.as_str().as_bytes(),
@@ -50,11 +50,16 @@ mod tests {
 
     const CHAT: &str = "/v1/chat/completions";
 
-    fn once(key: &str, owner: &str, route: &str, body: &str) -> Result<Option<Once>, Error> {
-        let headers = HeaderMap::from_iter([(HEADER, key.parse().unwrap())]);
-        read(
+    fn once(
+        key: &str,
+        owner: &str,
+        route: &str,
+        body: &str,
+    ) -> Result<Option<IdempotencyHashes>, Error> {
+        let headers = HeaderMap::from_iter([(IDEMPOTENCY_KEY_HEADER, key.parse().unwrap())]);
+        read_hashes(
             &headers,
-            &Pepper::from_bytes([1; 32]),
+            &HmacPepper::from_bytes([1; 32]),
             &KeyId::new(owner).unwrap(),
             route,
             body.as_bytes(),
@@ -77,25 +82,25 @@ mod tests {
 
     #[test]
     fn the_header_must_be_a_single_visible_value() {
-        assert!(once(&"x".repeat(KEY_BYTES), "k", CHAT, "").is_ok());
-        for bad in ["", "a b", "é", &"x".repeat(KEY_BYTES + 1)] {
+        assert!(once(&"x".repeat(MAX_IDEMPOTENCY_KEY_BYTES), "k", CHAT, "").is_ok());
+        for bad in ["", "a b", "é", &"x".repeat(MAX_IDEMPOTENCY_KEY_BYTES + 1)] {
             let error = once(bad, "k", CHAT, "").unwrap_err();
             assert_eq!(error.field(), Some("Idempotency-Key"), "{bad}");
         }
         let mut headers = HeaderMap::new();
-        let none = read(
+        let none = read_hashes(
             &headers,
-            &Pepper::from_bytes([1; 32]),
+            &HmacPepper::from_bytes([1; 32]),
             &KeyId::new("k").unwrap(),
             CHAT,
             b"",
         );
         assert_eq!(none, Ok(None));
-        headers.append(HEADER, "a".parse().unwrap());
-        headers.append(HEADER, "b".parse().unwrap());
-        let two = read(
+        headers.append(IDEMPOTENCY_KEY_HEADER, "a".parse().unwrap());
+        headers.append(IDEMPOTENCY_KEY_HEADER, "b".parse().unwrap());
+        let two = read_hashes(
             &headers,
-            &Pepper::from_bytes([1; 32]),
+            &HmacPepper::from_bytes([1; 32]),
             &KeyId::new("k").unwrap(),
             CHAT,
             b"",

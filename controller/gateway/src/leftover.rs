@@ -1,8 +1,8 @@
 //! Handles the unread part of a request's body after the request is answered, for example of an
 //! upload that was refused.
 //!
-//! An HTTP/1.1 connection can only be reused once the whole body has been read. So a small rest is
-//! read and discarded. If the rest is large, the response closes the connection.
+//! An HTTP/1.1 connection can only be reused once the whole body has been read. So a small remainder is read and
+//! discarded. If the remainder is large, the response closes the connection.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -14,49 +14,55 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 
-/// The largest rest that is read to keep the connection.
-const SMALL_BYTES: u64 = 64 << 10;
-/// How long reading it may take. Usually it has already arrived.
-const SMALL_TIME: Duration = Duration::from_millis(250);
+/// The largest remainder that is read and discarded to keep the connection.
+const MAX_DISCARD_BYTES: u64 = 64 << 10;
+/// How long reading that remainder may take. Usually it has already arrived.
+const DISCARD_TIMEOUT: Duration = Duration::from_millis(250);
 /// For how long, and how many bytes, a client may continue to send before its connection is closed, and how
 /// long it may pause. Java's client reads no response before it has sent its whole body, and others lose it if
 /// the kernel resets the connection.
-const LINGER: Duration = Duration::from_secs(60);
-const LINGER_BYTES: u64 = 1 << 30;
-const LINGER_PAUSE: Duration = Duration::from_secs(2);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_LINGER_BYTES: u64 = 1 << 30;
+const LINGER_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A body that returns to its [`Leftover`] if it is dropped before its end.
-pub struct Lent<B: HttpBody> {
+/// A body that returns to its [`LeftoverBody`] if it is dropped before its end.
+pub struct ReclaimableBody<B: HttpBody> {
     body: Option<B>,
     /// The client waits for `100 Continue`, which the first read sends.
-    waits: bool,
-    home: Home<B>,
+    expects_continue: bool,
+    return_slot: BodyReturnSlot<B>,
 }
 
-/// The body, and whether its client still waits.
-type Home<B> = Arc<Mutex<Option<(B, bool)>>>;
+/// Holds a body that was dropped before its end, and whether its client still waits for `100 Continue`.
+type BodyReturnSlot<B> = Arc<Mutex<Option<(B, bool)>>>;
 
-/// Receives the unread part of a lent body.
-pub struct Leftover<B> {
-    home: Home<B>,
+/// Receives the unread part of a [`ReclaimableBody`].
+pub struct LeftoverBody<B> {
+    return_slot: BodyReturnSlot<B>,
 }
 
 /// Splits a body into one for the handler and the handle that receives what the handler leaves.
-pub fn lend<B: HttpBody>(body: B, head: &request::Parts) -> (Lent<B>, Leftover<B>) {
-    let home = Home::default();
-    let leftover = Leftover { home: home.clone() };
+pub fn make_reclaimable<B: HttpBody>(
+    body: B,
+    head: &request::Parts,
+) -> (ReclaimableBody<B>, LeftoverBody<B>) {
+    let return_slot = BodyReturnSlot::default();
+    let leftover = LeftoverBody {
+        return_slot: return_slot.clone(),
+    };
     (
-        Lent {
+        ReclaimableBody {
             body: Some(body),
-            // Over HTTP/2, the listener has sent it already.
-            waits: head.version < Version::HTTP_2 && head.headers.contains_key(header::EXPECT),
-            home,
+            // Over HTTP/2, the listener has already sent `100 Continue`.
+            expects_continue: head.version < Version::HTTP_2
+                && head.headers.contains_key(header::EXPECT),
+            return_slot,
         },
         leftover,
     )
 }
 
-impl<B: HttpBody + Unpin> HttpBody for Lent<B> {
+impl<B: HttpBody + Unpin> HttpBody for ReclaimableBody<B> {
     type Data = B::Data;
     type Error = B::Error;
 
@@ -64,7 +70,7 @@ impl<B: HttpBody + Unpin> HttpBody for Lent<B> {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
-        self.waits = false;
+        self.expects_continue = false;
         let Some(body) = &mut self.body else {
             return Poll::Ready(None);
         };
@@ -84,36 +90,37 @@ impl<B: HttpBody + Unpin> HttpBody for Lent<B> {
     }
 }
 
-impl<B: HttpBody> Drop for Lent<B> {
+impl<B: HttpBody> Drop for ReclaimableBody<B> {
     fn drop(&mut self) {
         if let Some(body) = self.body.take().filter(|body| !body.is_end_stream()) {
             *self
-                .home
+                .return_slot
                 .lock()
-                .expect("no code panics while it holds this lock") = Some((body, self.waits));
+                .expect("no code panics while it holds this lock") =
+                Some((body, self.expects_continue));
         }
     }
 }
 
-impl<B: HttpBody<Data = Bytes> + Unpin> Leftover<B> {
-    /// Reads and discards the rest of the body, if it is small. Otherwise returns an error: the
-    /// connection must be closed after the response, and the returned body passed to [`linger`].
-    pub async fn read(self) -> Result<(), Option<B>> {
-        let left = self
-            .home
+impl<B: HttpBody<Data = Bytes> + Unpin> LeftoverBody<B> {
+    /// Reads and discards the remainder of the body, if it is small. Otherwise returns an error: the connection must be
+    /// closed after the response, and the returned body passed to [`linger`].
+    pub async fn discard_if_small(self) -> Result<(), Option<B>> {
+        let returned = self
+            .return_slot
             .lock()
             .expect("no code panics while it holds this lock")
             .take();
-        let Some((mut body, waits)) = left else {
+        let Some((mut body, waits)) = returned else {
             return Ok(());
         };
         if waits {
             return Err(None);
         }
-        if body.size_hint().lower() > SMALL_BYTES {
+        if body.size_hint().lower() > MAX_DISCARD_BYTES {
             return Err(Some(body));
         }
-        match tokio::time::timeout(SMALL_TIME, skip(&mut body, SMALL_BYTES)).await {
+        match tokio::time::timeout(DISCARD_TIMEOUT, discard(&mut body, MAX_DISCARD_BYTES)).await {
             Ok(true) => Ok(()),
             _ => Err(Some(body)),
         }
@@ -122,19 +129,19 @@ impl<B: HttpBody<Data = Bytes> + Unpin> Leftover<B> {
 
 /// Reads and discards what a client still sends, for a limited time.
 pub async fn linger<B: HttpBody<Data = Bytes> + Unpin>(mut body: B) {
-    let _ = tokio::time::timeout(LINGER, skip(&mut body, LINGER_BYTES)).await;
+    let _ = tokio::time::timeout(LINGER_TIMEOUT, discard(&mut body, MAX_LINGER_BYTES)).await;
 }
 
-/// Reads a body and discards it. Returns false if it is longer than `limit` bytes, or stalls.
-async fn skip<B: HttpBody<Data = Bytes> + Unpin>(body: &mut B, limit: u64) -> bool {
-    let mut bytes = 0;
+/// Reads a body and discards it. Returns false if it is longer than `max_bytes` bytes, or stalls.
+async fn discard<B: HttpBody<Data = Bytes> + Unpin>(body: &mut B, max_bytes: u64) -> bool {
+    let mut discarded_bytes = 0;
     loop {
-        let Ok(next) = tokio::time::timeout(LINGER_PAUSE, body.frame()).await else {
+        let Ok(next) = tokio::time::timeout(LINGER_IDLE_TIMEOUT, body.frame()).await else {
             return false;
         };
         let Some(Ok(frame)) = next else { return true };
-        bytes += frame.data_ref().map_or(0, Bytes::len) as u64;
-        if bytes > limit {
+        discarded_bytes += frame.data_ref().map_or(0, Bytes::len) as u64;
+        if discarded_bytes > max_bytes {
             return false;
         }
     }

@@ -1,13 +1,13 @@
-//! The path that every HTTP request takes: `front` gives it an id, and `request` authenticates it, reads
-//! its body, calls the inference API and responds.
+//! The path that every HTTP request takes: the middleware in `front` gives it an id, and `request` authenticates it,
+//! reads its body, calls the inference API and responds.
 //!
 //! Uses `izar-services`, `izar-inference` and what is below them. It knows dialects only as
-//! [`dialect::Dialect`]; they are in `izar-api`.
+//! [`dialect::ApiDialect`]; they are in `izar-api`.
 #![forbid(unsafe_code)]
 
 pub mod access;
 pub mod body;
-mod capsule;
+mod call_recorder;
 pub mod dialect;
 pub mod form;
 pub mod front;
@@ -15,13 +15,13 @@ mod handle;
 pub mod headers;
 mod idempotency;
 mod leftover;
-pub mod misplaced;
+pub mod misplaced_keys;
 pub mod request;
 pub mod response;
+mod sealed_request;
 pub mod signature;
 mod surrogate;
 mod urgency;
 mod user_header;
-mod visit;
 
-pub use handle::{Gateway, Parts};
+pub use handle::{Gateway, GatewayDeps};

@@ -1,8 +1,10 @@
 //! The path of a request, from its headers to the response.
 //!
-//! Every dialect takes the same path: authenticate the caller, read the body, parse it once, find
-//! the turn that the request belongs to, admit it, answer it. Only the first and the last steps
-//! depend on the dialect ([`Dialect`]).
+//! Every dialect takes the same path: authenticate the caller, read the body, parse it once, find the turn that the
+//! request belongs to, admit it, answer it. Only the first and the last steps depend on the dialect ([`ApiDialect`]).
+//!
+//! A new chat goes from [`ApiEndpoint`] through `parse_and_respond`, `start_turn`, `admit_and_respond` and
+//! `respond_with_model` to `admit_request`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,303 +13,398 @@ use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::{self, HeaderMap, HeaderName, HeaderValue, Response};
 use bytes::Bytes;
-use izar_common::chat::CAPSULE_BYTES;
+use izar_common::chat::MAX_SEALED_REQUEST_BYTES;
 use izar_common::clock::wall_ms;
 use izar_common::id::{ItemId, KeyId, TurnId};
 use izar_common::seal::MasterKey;
-use izar_inference::admit::images::{attachments, item_id};
-use izar_inference::admit::{Admitted, Claim, Query};
-use izar_inference::aside::at_length;
-use izar_inference::auth::{Caller, Grant};
-use izar_inference::cursor::Cursor;
+use izar_inference::admit::images::{all_attachments, attachment_item_id};
+use izar_inference::admit::{AdmissionRequest, AdmittedRequest, TurnClaim};
+use izar_inference::auth::{AccessGrant, ApiCaller};
+use izar_inference::cursor::StreamCursor;
 use izar_inference::error::Error;
-use izar_inference::input::{Prompt, Request};
+use izar_inference::input::{InferenceRequest, Prompt};
 use izar_inference::memory;
-use izar_inference::output::{EventIds, Grounds, Head};
+use izar_inference::offload::offload_if_large;
+use izar_inference::output::{AnswerMetadata, EventIdPlacement, RetrievedPassages};
 use izar_inference::permits::Permit;
 use izar_inference::request_context::RequestContext;
 use izar_services::knowledge;
-use izar_state::turns::{Once, Turn};
+use izar_state::turns::{IdempotencyHashes, TurnRecord};
 use tokio::time::Instant;
 
-use crate::capsule::{self, Content};
-use crate::dialect::{Dialect, Proof};
-use crate::front::{REQUEST_ID, Streamed, client_address, context};
-use crate::response::{self, EventBody, json};
-use crate::visit::{Visit, note_body, note_invalid_body};
+use crate::call_recorder::{ApiCallRecorder, note_invalid_body, note_user_and_model};
+use crate::dialect::{ApiDialect, RequestCredential};
+use crate::front::{REQUEST_ID_HEADER, StreamedResponseMarker, client_address, request_context};
+use crate::response::{self, EventStreamBody, json_response};
+use crate::sealed_request::{self, SealedRequestContent};
 use crate::{Gateway, headers, idempotency};
-pub use endpoint::{Endpoint, Taken};
+pub use endpoint::{ApiEndpoint, AuthorizedRequest};
 
+mod authenticate;
 pub mod background;
+pub mod batch_line;
 mod endpoint;
-mod identify;
-mod prompts;
+mod multi_prompt;
 mod replica;
-mod routed;
-pub mod stored;
-pub mod unattended;
+mod routing;
+pub mod stored_turn;
 pub mod vectors;
 
 /// The id of the last event that a client has received. With it, the client repeats a request whose
 /// stream was cut off.
-const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
+const LAST_EVENT_ID_HEADER: HeaderName = HeaderName::from_static("last-event-id");
 /// `true`: the client wants event ids as `id:` lines instead of in the JSON.
-const EVENT_IDS: HeaderName = HeaderName::from_static("x-izar-event-ids");
+const EVENT_IDS_HEADER: HeaderName = HeaderName::from_static("x-izar-event-ids");
 /// Marks an answer whose provider has not reported its usage.
-const USAGE: HeaderName = HeaderName::from_static("x-izar-usage");
+const ESTIMATED_USAGE_HEADER: HeaderName = HeaderName::from_static("x-izar-usage");
 /// Marks the answer to a repeated request.
-const REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
+const IDEMPOTENT_REPLAYED_HEADER: HeaderName = HeaderName::from_static("idempotent-replayed");
 
 /// How often a request with an Idempotency-Key is attempted. An attempt fails if another request
 /// with the same key was recorded first, or has just ended.
-const ROUNDS: usize = 3;
-/// How often a request is admitted while others take the quota that it has counted on. Each halves the rest.
-const QUOTA_ROUNDS: usize = 8;
+const MAX_IDEMPOTENCY_ATTEMPTS: usize = 3;
+/// How often a request is admitted while other requests reserve the quota that it has counted on. Each attempt halves
+/// the remaining quota.
+const MAX_QUOTA_ATTEMPTS: usize = 8;
 
 /// Why a stream cannot be resumed by its id alone.
-const NOT_KEPT: &str = "no agent has the request any more (agents keep it for 30 s after the end of the answer, or after the loss of the controller), or another API key sent it";
-const TOO_LONG: &str = "the request was too long to be kept";
+const REQUEST_NOT_KEPT_REASON: &str = "no agent has the request any more (agents keep it for 30 s after the end of the answer, or after the loss of the controller), or another API key sent it";
+const REQUEST_TOO_LONG_REASON: &str = "the request was too long to be kept";
 
-/// A request whose body has arrived.
+/// An authorized request with its unparsed body. It accompanies the parsed request, because admission audits and seals
+/// the body, and retries parse it again.
 #[derive(Clone)]
-struct Received {
-    dialect: &'static dyn Dialect,
+struct RawRequest {
+    dialect: &'static dyn ApiDialect,
     ctx: RequestContext,
-    event_ids: EventIds,
-    caller: Caller,
+    event_id_placement: EventIdPlacement,
+    caller: ApiCaller,
     body: Bytes,
 }
 
 /// Resumes a stream whose request an agent keeps (`GET /v1/streams/{id}`). Browsers that reconnect
 /// send the id of a later event in the header; it replaces the one in the path.
-pub async fn resume(
+pub async fn resume_stream(
     State(gateway): State<Gateway>,
-    Path(id): Path<String>,
+    Path(event_id): Path<String>,
     request: http::Request<Body>,
 ) -> Response<Body> {
     let (parts, _) = request.into_parts();
-    let ctx = context(&parts.extensions);
-    let mut visit = Visit::new(&parts.method, &parts.uri, ctx);
-    let resumed = resume_kept(&gateway, ctx, &id, &parts.headers, &mut visit).await;
-    let mut response = resumed.unwrap_or_else(|error| {
-        let error = gateway.keys.doubt_wrong_key(error);
-        visit.fail(&error);
+    let ctx = request_context(&parts.extensions);
+    let mut call_recorder = ApiCallRecorder::new(&parts.method, &parts.uri, ctx);
+    let result =
+        resume_from_sealed_request(&gateway, ctx, &event_id, &parts.headers, &mut call_recorder)
+            .await;
+    let mut response = result.unwrap_or_else(|error| {
+        let error = gateway.keys.retryable_if_wrong_secret(error);
+        call_recorder.set_error(&error);
         gateway.refuse(&error)
     });
-    visit.end(&gateway, &mut response);
+    call_recorder.finish(&gateway, &mut response);
     response
 }
 
-/// Parses a request and answers it. Rare paths are boxed, because every request copies this future.
-async fn receive(
+/// Parses a request in its dialect and responds to it. Rare paths are boxed, because every request copies this future.
+async fn parse_and_respond(
     gateway: Gateway,
-    dialect: &'static dyn Dialect,
-    taken: Taken,
+    dialect: &'static dyn ApiDialect,
+    authorized_request: AuthorizedRequest,
 ) -> Result<Response<Body>, Error> {
-    let Taken {
+    let AuthorizedRequest {
         ctx,
-        event_ids,
-        head,
+        event_id_placement,
+        http_head,
         caller,
         body,
-        permit,
+        intake_permit,
         ..
-    } = taken;
-    let (gateway, headers) = (&gateway, &head.headers);
-    let dialect = dialect.variant(headers).unwrap_or(dialect);
-    let request = parse(dialect, &body).inspect_err(|_| note_invalid_body(&body))?;
-    note_body(request.options.user, &request.model);
+    } = authorized_request;
+    let (gateway, headers) = (&gateway, &http_head.headers);
+    let dialect = dialect.variant_for_client(headers).unwrap_or(dialect);
+    let request = parse_request(dialect, &body).inspect_err(|_| note_invalid_body(&body))?;
+    note_user_and_model(request.options.user, &request.model);
 
-    let mut received = Received {
+    let mut raw_request = RawRequest {
         dialect,
         ctx,
-        event_ids,
+        event_id_placement,
         caller,
         body,
     };
-    if let Some(name) = headers.get(replica::HEADER) {
-        replica::choose(gateway, name, &request, &mut received)?;
+    if let Some(replica_name) = headers.get(replica::REPLICA_HEADER) {
+        replica::pin_request(gateway, replica_name, &request, &mut raw_request)?;
     }
     if request.prompts.is_empty() {
-        received.caller = Box::pin(gateway.keys.confirm(&received.caller)).await?;
-        gateway.quotas.count_request(&mut received.caller).await?;
-        gateway.models.find(&received.caller, &request.model)?;
-        return Ok(json(dialect.unprompted(&request)));
+        raw_request.caller = Box::pin(gateway.keys.confirm_caller(&raw_request.caller)).await?;
+        gateway
+            .quotas
+            .count_request(&mut raw_request.caller)
+            .await?;
+        gateway
+            .models
+            .resolve(&raw_request.caller, &request.model)?;
+        return Ok(json_response(dialect.write_no_prompt_response(&request)));
     }
     if request.options.background {
-        if headers.contains_key(LAST_EVENT_ID) {
+        if headers.contains_key(LAST_EVENT_ID_HEADER) {
             return Err(Error::invalid(
                 "Last-Event-ID",
                 "to resume a background request, fetch it by id with `starting_after`",
             ));
         }
-        // Its turn opens only after it is answered.
-        received.caller = Box::pin(gateway.keys.confirm(&received.caller)).await?;
-        let (once, stream) = (once(gateway, headers, &received)?, request.options.stream);
-        gateway.quotas.count_request(&mut received.caller).await?;
-        let caller = received.caller.clone();
-        let (turn, omitted) =
-            Box::pin(background::submit(gateway, received, request, once)).await?;
-        drop(permit);
-        let from = stream.then_some(0);
-        let mut response = Box::pin(stored::fetch(gateway, dialect, caller, turn, from)).await?;
-        response.headers_mut().insert(REQUEST_ID, request_id(turn));
-        headers::write_omitted(&omitted, response.headers_mut());
+        // A background request's turn opens only after this response, so the key has to be confirmed here.
+        raw_request.caller = Box::pin(gateway.keys.confirm_caller(&raw_request.caller)).await?;
+        let (idempotency, is_streaming) = (
+            read_idempotency_hashes(gateway, headers, &raw_request)?,
+            request.options.stream,
+        );
+        gateway
+            .quotas
+            .count_request(&mut raw_request.caller)
+            .await?;
+        let caller = raw_request.caller.clone();
+        let (turn, omissions) = Box::pin(background::submit(
+            gateway,
+            raw_request,
+            request,
+            idempotency,
+        ))
+        .await?;
+        drop(intake_permit);
+        let skip_events = is_streaming.then_some(0);
+        let mut response = Box::pin(stored_turn::fetch(
+            gateway,
+            dialect,
+            caller,
+            turn,
+            skip_events,
+        ))
+        .await?;
+        response
+            .headers_mut()
+            .insert(REQUEST_ID_HEADER, request_id_value(turn));
+        headers::write_omitted(&omissions, response.headers_mut());
         return Ok(response);
     }
-    if let Some(cursor) = last_event(headers)? {
-        gateway.quotas.count_request(&mut received.caller).await?;
-        return respond(
+    if let Some(cursor) = read_resume_cursor(headers)? {
+        gateway
+            .quotas
+            .count_request(&mut raw_request.caller)
+            .await?;
+        return admit_and_respond(
             gateway,
-            received,
+            raw_request,
             request,
-            Claim::Resume(cursor),
-            Some(permit),
+            TurnClaim::Resume(cursor),
+            Some(intake_permit),
         )
         .await;
     }
-    let once = once(gateway, headers, &received)?;
-    match request.options.max_tokens.is_none() && received.caller.has_quota() {
-        true => Box::pin(begin_within_quota(gateway, received, request, once, permit)).await,
-        false => begin(gateway, received, request, once, Some(permit)).await,
-    }
-}
-
-async fn begin(
-    gateway: &Gateway,
-    received: Received,
-    request: Box<Request>,
-    once: Option<Once>,
-    permit: Option<Permit<KeyId>>,
-) -> Result<Response<Body>, Error> {
-    match once {
-        Some(once) => Box::pin(respond_once(gateway, received, request, once, permit)).await,
-        None => {
-            respond(
+    let idempotency = read_idempotency_hashes(gateway, headers, &raw_request)?;
+    match request.options.max_tokens.is_none() && raw_request.caller.has_quota() {
+        true => {
+            Box::pin(start_turn_within_quota(
                 gateway,
-                received,
+                raw_request,
                 request,
-                Claim::Begin { once: None },
-                permit,
+                idempotency,
+                intake_permit,
+            ))
+            .await
+        }
+        false => {
+            start_turn(
+                gateway,
+                raw_request,
+                request,
+                idempotency,
+                Some(intake_permit),
             )
             .await
         }
     }
 }
 
-/// Begins a request whose limit depends on what its quota has left. If another request has reserved a part of
-/// that first, this one is admitted again, and gets a lower limit.
-async fn begin_within_quota(
+/// Starts a new turn, or repeats the earlier one that has the same `Idempotency-Key`.
+async fn start_turn(
     gateway: &Gateway,
-    mut received: Received,
-    mut request: Box<Request>,
-    once: Option<Once>,
-    permit: Permit<KeyId>,
+    raw_request: RawRequest,
+    request: Box<InferenceRequest>,
+    idempotency: Option<IdempotencyHashes>,
+    intake_permit: Option<Permit<KeyId>>,
 ) -> Result<Response<Body>, Error> {
-    let (mut permit, mut rounds) = (Some(permit), 1..QUOTA_ROUNDS);
-    loop {
-        let left = gateway.quotas.tokens_left(&received.caller);
-        let is_single = request.prompts.len() == 1;
-        match begin(gateway, received.clone(), request, once, permit.take()).await {
-            Err(Error::RateLimited { .. } | Error::QuotaSpent { .. })
-                if is_single
-                    && gateway.quotas.tokens_left(&received.caller) < left
-                    && rounds.next().is_some() =>
-            {
-                // A worker may have begun the refused turn.
-                received.ctx.turn = TurnId::random(wall_ms());
-                request = parse(received.dialect, &received.body)?;
-            }
-            answered => return answered,
+    match idempotency {
+        Some(idempotency) => {
+            Box::pin(respond_idempotently(
+                gateway,
+                raw_request,
+                request,
+                idempotency,
+                intake_permit,
+            ))
+            .await
+        }
+        None => {
+            admit_and_respond(
+                gateway,
+                raw_request,
+                request,
+                TurnClaim::New { idempotency: None },
+                intake_permit,
+            )
+            .await
         }
     }
 }
 
-/// Waits until another request of a key may be read and prepared. The limit is the same as for
-/// running requests. So a key that sends its bodies slowly only delays itself.
-async fn wait_for_intake(
+/// Starts a turn whose token limit depends on what its quota has left. If another request has reserved a part of that
+/// first, this one is admitted again, and gets a lower limit.
+async fn start_turn_within_quota(
     gateway: &Gateway,
-    caller: &Caller,
-    ctx: &RequestContext,
-) -> Result<Permit<KeyId>, Error> {
-    let (limit, patience) = (caller.key.max_concurrent, gateway.limits.body());
-    let patience = ctx
-        .urgency
-        .deadline
-        .map_or(patience, |deadline| patience.min(deadline - Instant::now()));
-    let permit = gateway.intake.wait(&caller.key.id, limit, patience).await;
-    permit.map_err(|busy| Error::too_many(limit, busy))
+    mut raw_request: RawRequest,
+    mut request: Box<InferenceRequest>,
+    idempotency: Option<IdempotencyHashes>,
+    intake_permit: Permit<KeyId>,
+) -> Result<Response<Body>, Error> {
+    let (mut intake_permit, mut retries) = (Some(intake_permit), 1..MAX_QUOTA_ATTEMPTS);
+    loop {
+        let tokens_left_before = gateway.quotas.tokens_left(&raw_request.caller);
+        let has_one_prompt = request.prompts.len() == 1;
+        match start_turn(
+            gateway,
+            raw_request.clone(),
+            request,
+            idempotency,
+            intake_permit.take(),
+        )
+        .await
+        {
+            Err(Error::RateLimited { .. } | Error::QuotaExhausted { .. })
+                if has_one_prompt
+                    && gateway.quotas.tokens_left(&raw_request.caller) < tokens_left_before
+                    && retries.next().is_some() =>
+            {
+                // A worker may have begun the refused turn.
+                raw_request.ctx.turn = TurnId::random(wall_ms());
+                request = parse_request(raw_request.dialect, &raw_request.body)?;
+            }
+            result => return result,
+        }
+    }
 }
 
-/// The request is boxed, because each future that passes it on would hold copies of it.
-fn parse(dialect: &dyn Dialect, body: &[u8]) -> Result<Box<Request>, Error> {
-    at_length(body.len(), || dialect.parse(body).map(Box::new))
+/// Waits until another request of a key may be read and admitted. The limit is the same as for running requests. So a
+/// key that sends its bodies slowly only delays itself.
+async fn acquire_intake_permit(
+    gateway: &Gateway,
+    caller: &ApiCaller,
+    ctx: &RequestContext,
+) -> Result<Permit<KeyId>, Error> {
+    let (max_concurrent, timeout) = (caller.key.max_concurrent, gateway.limits.body_timeout());
+    let timeout = ctx
+        .urgency
+        .deadline
+        .map_or(timeout, |deadline| timeout.min(deadline - Instant::now()));
+    let intake_permit = gateway
+        .intake_permits
+        .acquire(&caller.key.id, max_concurrent, timeout)
+        .await;
+    intake_permit.map_err(|permit_timeout| Error::too_many_requests(max_concurrent, permit_timeout))
+}
+
+/// Parses a body. The request is boxed, because each future that passes it on would hold copies of it.
+fn parse_request(dialect: &dyn ApiDialect, body: &[u8]) -> Result<Box<InferenceRequest>, Error> {
+    offload_if_large(body.len(), || dialect.parse_request(body).map(Box::new))
 }
 
 /// Reads the `Idempotency-Key`. Its hash depends on the pepper, so a request that was first sent
 /// under another pepper is looked up under that one.
-fn once(
+fn read_idempotency_hashes(
     gateway: &Gateway,
     headers: &HeaderMap,
-    received: &Received,
-) -> Result<Option<Once>, Error> {
-    let (key, route) = (&received.caller.key.id, received.dialect.route());
-    let read = |pepper| idempotency::read(headers, pepper, key, route, &received.body);
-    let is_known = |once: &Once| gateway.turns.named(once).is_some();
+    raw_request: &RawRequest,
+) -> Result<Option<IdempotencyHashes>, Error> {
+    let (key_id, route) = (&raw_request.caller.key.id, raw_request.dialect.route());
+    let hash_with =
+        |pepper| idempotency::read_hashes(headers, pepper, key_id, route, &raw_request.body);
+    let is_known = |idempotency: &IdempotencyHashes| {
+        gateway.turns.find_by_idempotency_key(idempotency).is_some()
+    };
     for pepper in gateway.pepper.others() {
-        if let Some(once) = read(pepper)?.filter(is_known) {
-            return Ok(Some(once));
+        if let Some(idempotency) = hash_with(pepper)?.filter(is_known) {
+            return Ok(Some(idempotency));
         }
     }
-    read(&gateway.pepper)
+    hash_with(&gateway.pepper)
 }
 
 /// Responds with the answer of the first request with this Idempotency-Key, whichever controller
 /// received that. If this is the first one, it runs normally.
-async fn respond_once(
+async fn respond_idempotently(
     gateway: &Gateway,
-    mut received: Received,
-    request: Box<Request>,
-    once: Once,
-    permit: Option<Permit<KeyId>>,
+    mut raw_request: RawRequest,
+    request: Box<InferenceRequest>,
+    idempotency: IdempotencyHashes,
+    intake_permit: Option<Permit<KeyId>>,
 ) -> Result<Response<Body>, Error> {
-    let (mut round, mut request, mut permit) = (1, request, permit);
+    let (mut attempt, mut request, mut intake_permit) = (1, request, intake_permit);
     loop {
-        let once = gateway.turns.after_hosted_failures(once);
-        let claim = match gateway.turns.named(&once) {
-            None => Claim::Begin { once: Some(once) },
-            Some(first) if first.opening.once == Some(once) => Claim::Repeat(Box::new(first)),
-            Some(_) => return Err(Error::OtherRequest),
-        };
-        if claim.turn().is_some() {
-            gateway.quotas.count_request(&mut received.caller).await?;
-        }
-        match respond(gateway, received.clone(), request, claim, permit.take()).await {
-            Err(Error::Repeats { .. }) if round < ROUNDS => {
-                round += 1;
-                request = parse(received.dialect, &received.body)?;
+        let idempotency = gateway.turns.skip_failed_hosted_turns(idempotency);
+        let claim = match gateway.turns.find_by_idempotency_key(&idempotency) {
+            None => TurnClaim::New {
+                idempotency: Some(idempotency),
+            },
+            Some(first_turn) if first_turn.opening.once == Some(idempotency) => {
+                TurnClaim::Repeat(Box::new(first_turn))
             }
-            answered => return answered,
+            Some(_) => return Err(Error::IdempotencyMismatch),
+        };
+        if claim.existing_turn().is_some() {
+            gateway
+                .quotas
+                .count_request(&mut raw_request.caller)
+                .await?;
+        }
+        match admit_and_respond(
+            gateway,
+            raw_request.clone(),
+            request,
+            claim,
+            intake_permit.take(),
+        )
+        .await
+        {
+            Err(Error::IdempotencyKeyRecorded { .. }) if attempt < MAX_IDEMPOTENCY_ATTEMPTS => {
+                attempt += 1;
+                request = parse_request(raw_request.dialect, &raw_request.body)?;
+            }
+            result => return result,
         }
     }
 }
 
-async fn resume_kept(
+/// Authenticates the caller, fetches the sealed request from an agent, and resumes its stream after `event_id`.
+async fn resume_from_sealed_request(
     gateway: &Gateway,
     ctx: RequestContext,
-    id: &str,
+    event_id: &str,
     headers: &HeaderMap,
-    visit: &mut Visit,
+    call_recorder: &mut ApiCallRecorder,
 ) -> Result<Response<Body>, Error> {
-    let (proof, address) = (Proof::Bearer(headers::key(headers)?), client_address(&ctx));
-    let caller = identify::caller(&gateway.keys, &proof, address, visit).await?;
-    let mut caller = gateway.keys.confirm(&caller).await?;
+    let (credential, address) = (
+        RequestCredential::Bearer(headers::api_key(headers)?),
+        client_address(&ctx),
+    );
+    let caller =
+        authenticate::authenticate_caller(&gateway.keys, &credential, address, call_recorder)
+            .await?;
+    let mut caller = gateway.keys.confirm_caller(&caller).await?;
     caller.check_validity(address, wall_ms())?;
 
-    let in_path: Cursor = id.parse().map_err(|_| Error::UnknownStream)?;
-    let cursor = match last_event(headers)? {
-        None => in_path,
-        Some(in_header) if in_header.turn == in_path.turn => in_header,
+    let path_cursor: StreamCursor = event_id.parse().map_err(|_| Error::UnknownStream)?;
+    let cursor = match read_resume_cursor(headers)? {
+        None => path_cursor,
+        Some(header_cursor) if header_cursor.turn == path_cursor.turn => header_cursor,
         Some(_) => {
             return Err(Error::invalid(
                 "Last-Event-ID",
@@ -315,162 +412,204 @@ async fn resume_kept(
             ));
         }
     };
-    let event_ids = event_ids(headers, true)?;
-    let ctx = ctx.or_user(gateway.header_user(headers)?);
-    let permit = wait_for_intake(gateway, &caller, &ctx).await?;
-    let mut charge = gateway.budget.open(&caller.tenant, &caller.key.id);
-    charge.grow(memory::BODY_COPIES * CAPSULE_BYTES)?;
-    let sealed = gateway.turns.recall(cursor.turn).await;
+    let event_id_placement = read_event_id_placement(headers, true)?;
+    let ctx = ctx.or_user(gateway.read_end_user(headers)?);
+    let intake_permit = acquire_intake_permit(gateway, &caller, &ctx).await?;
+    let mut reservation = gateway
+        .budget
+        .new_reservation(&caller.tenant, &caller.key.id);
+    reservation.grow(memory::BODY_COPIES_IN_MEMORY * MAX_SEALED_REQUEST_BYTES)?;
+    let sealed = gateway.turns.fetch_sealed_request(cursor.turn).await;
     let open = |sealed: Vec<u8>| {
-        let open = |key: &MasterKey| capsule::open(key, cursor.turn, &caller.key.id, &sealed);
-        open(&gateway.capsules).or_else(|| {
+        let open =
+            |key: &MasterKey| sealed_request::open(key, cursor.turn, &caller.key.id, &sealed);
+        open(&gateway.sealed_request_key).or_else(|| {
             gateway
                 .pepper
                 .others()
-                .find_map(|pepper| open(&pepper.capsule_key()))
+                .find_map(|pepper| open(&pepper.sealed_request_key()))
         })
     };
     let (dialect, body) = match sealed.and_then(open) {
-        Some(Content::Request { route, body }) => (gateway.dialect_at(&route), body),
-        Some(Content::TooLong) => return Err(Error::NoRequest { reason: TOO_LONG }),
-        None => return Err(Error::NoRequest { reason: NOT_KEPT }),
+        Some(SealedRequestContent::Request { route, body }) => {
+            (gateway.dialect_for_route(&route), body)
+        }
+        Some(SealedRequestContent::TooLong) => {
+            return Err(Error::SealedRequestUnavailable {
+                reason: REQUEST_TOO_LONG_REASON,
+            });
+        }
+        None => {
+            return Err(Error::SealedRequestUnavailable {
+                reason: REQUEST_NOT_KEPT_REASON,
+            });
+        }
     };
-    let dialect = dialect.ok_or(Error::NoRequest { reason: NOT_KEPT })?;
-    let dialect = dialect.variant(headers).unwrap_or(dialect);
-    let grant = Grant {
+    let dialect = dialect.ok_or(Error::SealedRequestUnavailable {
+        reason: REQUEST_NOT_KEPT_REASON,
+    })?;
+    let dialect = dialect.variant_for_client(headers).unwrap_or(dialect);
+    let grant = AccessGrant {
         operation: Some(dialect.operation()),
         address,
-        secret: None,
+        secret_index: None,
     };
-    caller.allow(grant, wall_ms())?;
+    caller.authorize(grant, wall_ms())?;
     gateway.quotas.count_request(&mut caller).await?;
-    let request = parse(dialect, &body)?;
-    let received = Received {
+    let request = parse_request(dialect, &body)?;
+    let raw_request = RawRequest {
         dialect,
         ctx,
-        event_ids,
+        event_id_placement,
         caller,
         body,
     };
-    let claim = Claim::Resume(cursor);
-    respond(gateway, received, request, claim, Some(permit)).await
+    let claim = TurnClaim::Resume(cursor);
+    admit_and_respond(gateway, raw_request, request, claim, Some(intake_permit)).await
 }
 
-/// Admits a parsed request and answers it. `permit` is for preparing the request, and is returned
-/// as soon as that is done.
-async fn respond(
+/// Admits a parsed request and responds with its answer. If it names a route, the route's models are tried in order.
+/// `intake_permit` is released as soon as the request is admitted.
+async fn admit_and_respond(
     gateway: &Gateway,
-    received: Received,
-    request: Box<Request>,
-    claim: Claim,
-    permit: Option<Permit<KeyId>>,
+    raw_request: RawRequest,
+    request: Box<InferenceRequest>,
+    claim: TurnClaim,
+    intake_permit: Option<Permit<KeyId>>,
 ) -> Result<Response<Body>, Error> {
     match gateway.models.is_route(&request.model) {
-        true => Box::pin(routed::respond(gateway, received, request, claim, permit)).await,
-        false => respond_by_model(gateway, received, request, claim, permit).await,
+        true => {
+            Box::pin(routing::respond(
+                gateway,
+                raw_request,
+                request,
+                claim,
+                intake_permit,
+            ))
+            .await
+        }
+        false => respond_with_model(gateway, raw_request, request, claim, intake_permit).await,
     }
 }
 
-/// The same, once it is settled which model answers.
-async fn respond_by_model(
+/// Like [`admit_and_respond`], once it is settled which model answers.
+async fn respond_with_model(
     gateway: &Gateway,
-    received: Received,
-    request: Box<Request>,
-    claim: Claim,
-    permit: Option<Permit<KeyId>>,
+    raw_request: RawRequest,
+    request: Box<InferenceRequest>,
+    claim: TurnClaim,
+    intake_permit: Option<Permit<KeyId>>,
 ) -> Result<Response<Body>, Error> {
     if request.prompts.len() > 1 {
         // Each prompt waits for its own permit.
-        drop(permit);
-        return Box::pin(prompts::answer(gateway, received, *request, &claim)).await;
+        drop(intake_permit);
+        return Box::pin(multi_prompt::respond(
+            gateway,
+            raw_request,
+            *request,
+            &claim,
+        ))
+        .await;
     }
-    let (dialect, is_repeated) = (received.dialect, matches!(claim, Claim::Repeat(_)));
-    let (admitted, head) = prepare(gateway, received, request, claim).await?;
-    drop(permit);
+    let (dialect, is_repeated) = (raw_request.dialect, matches!(claim, TurnClaim::Repeat(_)));
+    let (admitted, metadata) = admit_request(gateway, raw_request, request, claim).await?;
+    drop(intake_permit);
 
-    let reuse = admitted.delivery.reuse.clone();
-    let omitted = admitted.delivery.omitted.clone();
+    let cacheable = admitted.delivery.cacheable.clone();
+    let omissions = admitted.delivery.omissions.clone();
     let mut response = if admitted.delivery.stream {
-        let events = dialect.events(&head);
-        let body = gateway.inference.stream(admitted, events).await?;
-        let mut response = response::stream(dialect.stream_type(), Body::new(EventBody(body)));
-        response.extensions_mut().insert(Streamed);
+        let event_writer = dialect.event_writer(&metadata);
+        let body = gateway
+            .inference
+            .answer_streaming(admitted, event_writer)
+            .await?;
+        let mut response = response::streaming_response(
+            dialect.stream_media_type(),
+            Body::new(EventStreamBody(body)),
+        );
+        response.extensions_mut().insert(StreamedResponseMarker);
         response
     } else {
         let answer = gateway.inference.answer(admitted).await?;
-        let mut response = json(dialect.answer(&head, &answer));
+        let mut response = json_response(dialect.write_answer(&metadata, &answer));
         if answer.usage.is_estimate {
-            response
-                .headers_mut()
-                .insert(USAGE, HeaderValue::from_static("estimated"));
+            response.headers_mut().insert(
+                ESTIMATED_USAGE_HEADER,
+                HeaderValue::from_static("estimated"),
+            );
         }
         response
     };
     let headers = response.headers_mut();
-    headers.insert(REQUEST_ID, request_id(head.turn));
-    headers::write_omitted(&omitted, headers);
-    if let Some(reuse) = reuse {
-        headers::write_cache(&reuse, headers);
+    headers.insert(REQUEST_ID_HEADER, request_id_value(metadata.turn));
+    headers::write_omitted(&omissions, headers);
+    if let Some(cacheable) = cacheable {
+        headers::write_cache_result(&cacheable, headers);
     }
     if is_repeated {
-        headers.insert(REPLAYED, HeaderValue::from_static("true"));
+        headers.insert(IDEMPOTENT_REPLAYED_HEADER, HeaderValue::from_static("true"));
     }
     Ok(response)
 }
 
-/// Admits a request with one prompt.
-async fn prepare(
+/// Admits a request with one prompt: retrieves its passages, calls `InferenceService::admit`, and seals the body so
+/// that a stream can be resumed.
+async fn admit_request(
     gateway: &Gateway,
-    received: Received,
-    mut request: Box<Request>,
-    claim: Claim,
-) -> Result<(Box<Admitted>, Head), Error> {
-    let background = request.options.background;
-    let (stream, include_usage) = (request.options.stream, request.options.include_usage);
-    let (reasoning, repeated) = (request.options.reasoning, request.options.repeated.clone());
-    if matches!(claim, Claim::Resume(_)) && !stream {
+    raw_request: RawRequest,
+    mut request: Box<InferenceRequest>,
+    claim: TurnClaim,
+) -> Result<(Box<AdmittedRequest>, AnswerMetadata), Error> {
+    let is_background = request.options.background;
+    let (is_streaming, include_usage) = (request.options.stream, request.options.include_usage);
+    let (reasoning, echoed_fields) = (
+        request.options.reasoning,
+        request.options.echoed_fields.clone(),
+    );
+    if matches!(claim, TurnClaim::Resume(_)) && !is_streaming {
         return Err(Error::invalid(
             "Last-Event-ID",
             "Last-Event-ID resumes a stream, but `stream` is not true",
         ));
     }
 
-    let Received {
+    let RawRequest {
         dialect,
         ctx,
-        event_ids,
+        event_id_placement,
         caller,
         body,
-    } = received;
-    let turn = claim.turn().unwrap_or(ctx.turn);
+    } = raw_request;
+    let turn = claim.existing_turn().unwrap_or(ctx.turn);
     let ctx = RequestContext { turn, ..ctx }.or_user(request.options.user);
-    let (key, model) = (caller.key.id.clone(), request.model.clone());
+    let (key_id, model_name) = (caller.key.id.clone(), request.model.clone());
 
-    let grounds = match (request.options.retrieval.clone(), &mut request.prompts[0]) {
-        (Some(wanted), Prompt::Chat(chat)) => {
-            let served =
-                gateway
-                    .models
-                    .find_routed(&caller, &model, request.options.routed.as_ref())?;
-            let grounds = knowledge::ground(
+    let passages = match (request.options.retrieval.clone(), &mut request.prompts[0]) {
+        (Some(retrieval), Prompt::Chat(chat)) => {
+            let model = gateway.models.resolve_routed(
+                &caller,
+                &model_name,
+                request.options.route_choice.as_ref(),
+            )?;
+            let passages = knowledge::add_retrieved_passages(
                 &gateway.knowledge,
                 &caller,
                 &ctx,
-                served,
-                &wanted,
+                model,
+                &retrieval,
                 chat,
                 &mut request.options,
             );
-            Some(Arc::new(Box::pin(grounds).await?))
+            Some(Arc::new(Box::pin(passages).await?))
         }
         _ => None,
     };
-    let sources = sources(gateway, &claim, &request, grounds.as_deref())?;
-    let query = Query {
-        asked: gateway.inference.asked(&caller, &body),
+    let source_items = checked_source_items(gateway, &claim, &request, passages.as_deref())?;
+    let admission_request = AdmissionRequest {
+        audited_body: gateway.inference.audited_body(&caller, &body),
         ctx,
         caller,
-        model: request.model,
+        model_name: request.model,
         prompt: request.prompts.remove(0),
         prompt_field: request.prompt_field,
         options: request.options,
@@ -478,90 +617,104 @@ async fn prepare(
     };
     let mut admitted = gateway
         .inference
-        .admit(query)
+        .admit(admission_request)
         .await
-        .inspect_err(|error| gateway.turns.note_refusal(&ctx, &key, &model, error))?;
-    if stream && !background {
+        .inspect_err(|error| {
+            gateway
+                .turns
+                .record_refusal(&ctx, &key_id, &model_name, error)
+        })?;
+    if is_streaming && !is_background {
         let route = dialect.route();
-        admitted.keep(capsule::seal(&gateway.capsules, turn, &key, route, &body));
+        admitted.attach_sealed_request(sealed_request::seal(
+            &gateway.sealed_request_key,
+            turn,
+            &key_id,
+            route,
+            &body,
+        ));
     }
 
-    admitted.held.memory.grow(repeated.len())?;
-    admitted.record.sources.extend(sources);
-    let head = Head {
+    admitted.resources.memory.grow(echoed_fields.len())?;
+    admitted.record.source_items.extend(source_items);
+    let metadata = AnswerMetadata {
         turn,
-        background,
+        background: is_background,
         context: admitted
             .record
-            .pending
+            .pending_exchange
             .as_ref()
-            .map(|pending| pending.link.context),
+            .map(|pending_exchange| pending_exchange.link.context),
         created: turn.ms() / 1000,
-        model: admitted.served.name().clone(),
-        prompt_tokens: admitted.work.prompt.len() as u32,
+        model: admitted.model.name().clone(),
+        prompt_tokens: admitted.job_spec.prompt.len() as u32,
         include_usage,
-        event_ids,
-        temperature: admitted.work.sampling.temperature,
-        top_p: admitted.work.sampling.top_p,
+        event_ids: event_id_placement,
+        temperature: admitted.job_spec.sampling.temperature,
+        top_p: admitted.job_spec.sampling.top_p,
         reasoning,
-        repeated,
-        grounds,
+        echoed_fields,
+        passages,
     };
-    if let Some(pending) = admitted
+    if let Some(pending_exchange) = admitted
         .record
-        .pending
+        .pending_exchange
         .as_mut()
-        .filter(|pending| pending.link.branches)
+        .filter(|pending_exchange| pending_exchange.link.branches)
     {
-        pending.head = Some(head.clone());
+        pending_exchange.head = Some(metadata.clone());
     }
-    Ok((admitted, head))
+    Ok((admitted, metadata))
 }
 
-/// The items whose passages a prompt has. A turn that is repeated or resumed must have found the same.
-fn sources(
+/// Returns the items whose passages are in a prompt. Fails if a repeated or resumed turn had retrieved other items.
+fn checked_source_items(
     gateway: &Gateway,
-    claim: &Claim,
-    request: &Request,
-    grounds: Option<&Grounds>,
+    claim: &TurnClaim,
+    request: &InferenceRequest,
+    passages: Option<&RetrievedPassages>,
 ) -> Result<BTreeSet<ItemId>, Error> {
-    let (Some(retrieval), Some(grounds)) = (&request.options.retrieval, grounds) else {
+    let (Some(retrieval), Some(passages)) = (&request.options.retrieval, passages) else {
         return Ok(BTreeSet::new());
     };
-    let items = grounds
+    let passage_items = passages
         .sources
         .iter()
         .flat_map(|source| [source.file, source.document]);
-    let sources: BTreeSet<_> = items.chain(retrieval.stores.iter().copied()).collect();
+    let source_items: BTreeSet<_> = passage_items
+        .chain(retrieval.knowledge_bases.iter().copied())
+        .collect();
     // The record also has the uploaded files that the request shows as images.
-    let shown: BTreeSet<_> = match &request.prompts[0] {
-        Prompt::Chat(chat) => attachments(&chat.messages).filter_map(item_id).collect(),
+    let attached_items: BTreeSet<_> = match &request.prompts[0] {
+        Prompt::Chat(chat) => all_attachments(&chat.messages)
+            .filter_map(attachment_item_id)
+            .collect(),
         Prompt::Text(_) | Prompt::Tokens(_) => BTreeSet::new(),
     };
-    let differs = |turn: &Turn| {
+    let has_other_sources = |turn: &TurnRecord| {
         let recorded = turn.opening.details.sources.iter();
         !recorded
-            .filter(|id| !shown.contains(id))
-            .eq(sources.difference(&shown))
+            .filter(|id| !attached_items.contains(id))
+            .eq(source_items.difference(&attached_items))
     };
-    let earlier = claim.turn().and_then(|id| gateway.turns.find(id));
-    let is_changed = earlier.as_ref().is_some_and(differs);
+    let existing_turn = claim.existing_turn().and_then(|id| gateway.turns.find(id));
+    let is_changed = existing_turn.as_ref().is_some_and(has_other_sources);
     match claim {
-        Claim::Resume(_) if is_changed => Err(Error::UnknownStream),
+        TurnClaim::Resume(_) if is_changed => Err(Error::UnknownStream),
         _ if is_changed => Err(Error::AnswerLost {
             reason: "the knowledge base has changed".to_owned(),
         }),
-        _ => Ok(sources),
+        _ => Ok(source_items),
     }
 }
 
-fn request_id(turn: TurnId) -> HeaderValue {
+fn request_id_value(turn: TurnId) -> HeaderValue {
     HeaderValue::try_from(turn.to_string()).expect("a turn id is plain ASCII")
 }
 
-/// Reads from the headers where a client that reconnects was in its stream.
-fn last_event(headers: &HeaderMap) -> Result<Option<Cursor>, Error> {
-    let Some(id) = headers.get(LAST_EVENT_ID) else {
+/// Reads `Last-Event-ID`: the position in its stream of a client that reconnects.
+fn read_resume_cursor(headers: &HeaderMap) -> Result<Option<StreamCursor>, Error> {
+    let Some(id) = headers.get(LAST_EVENT_ID_HEADER) else {
         return Ok(None);
     };
     let cursor = id.to_str().ok().and_then(|id| id.parse().ok());
@@ -570,13 +723,16 @@ fn last_event(headers: &HeaderMap) -> Result<Option<Cursor>, Error> {
 
 /// Where a client expects the ids of events. If it resumes a stream without the header, it may
 /// expect them in either place.
-fn event_ids(headers: &HeaderMap, resumes: bool) -> Result<EventIds, Error> {
-    match headers.get(EVENT_IDS).map(HeaderValue::as_bytes) {
-        Some(b"true") => Ok(EventIds::Line),
-        None | Some(b"false") if resumes || headers.contains_key(LAST_EVENT_ID) => {
-            Ok(EventIds::Both)
+fn read_event_id_placement(
+    headers: &HeaderMap,
+    is_resuming: bool,
+) -> Result<EventIdPlacement, Error> {
+    match headers.get(EVENT_IDS_HEADER).map(HeaderValue::as_bytes) {
+        Some(b"true") => Ok(EventIdPlacement::Line),
+        None | Some(b"false") if is_resuming || headers.contains_key(LAST_EVENT_ID_HEADER) => {
+            Ok(EventIdPlacement::Both)
         }
-        None | Some(b"false") => Ok(EventIds::Field),
+        None | Some(b"false") => Ok(EventIdPlacement::Field),
         Some(_) => Err(Error::invalid(
             "X-Izar-Event-Ids",
             "X-Izar-Event-Ids must be `true` or `false`",
@@ -584,8 +740,8 @@ fn event_ids(headers: &HeaderMap, resumes: bool) -> Result<EventIds, Error> {
     }
 }
 
-/// Reads the query of a URL. An error names the parameter.
-pub fn query<T: serde::de::DeserializeOwned>(uri: &http::Uri) -> Result<T, Error> {
+/// Parses the query of a URL. An error names the parameter.
+pub fn parse_query<T: serde::de::DeserializeOwned>(uri: &http::Uri) -> Result<T, Error> {
     let pairs = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
     serde_path_to_error::deserialize(serde_urlencoded::Deserializer::new(pairs)).map_err(|error| {
         let (field, cause) = (error.path().to_string(), error.inner());

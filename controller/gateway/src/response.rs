@@ -8,21 +8,21 @@ use axum::http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use hyper::body::Frame;
-use izar_cluster::metrics::Metrics;
+use izar_cluster::metrics::ControllerMetrics;
 use izar_inference::error::Error;
-use izar_inference::outlet::{Closed, OutletBody};
+use izar_inference::stream_buffer::{StreamClosedError, StreamingBody};
 
 /// A streamed answer as a body. It knows that it has ended, so a short answer leaves in one write.
-pub struct EventBody(pub OutletBody);
+pub struct EventStreamBody(pub StreamingBody);
 
-impl hyper::body::Body for EventBody {
+impl hyper::body::Body for EventStreamBody {
     type Data = Bytes;
-    type Error = Closed;
+    type Error = StreamClosedError;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Closed>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, StreamClosedError>>> {
         self.0.poll_next_unpin(cx).map_ok(Frame::data)
     }
 
@@ -37,40 +37,43 @@ pub fn status_code(status: u16) -> StatusCode {
 }
 
 /// `no` tells a proxy not to buffer the answer.
-const ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
+const ACCEL_BUFFERING_HEADER: HeaderName = HeaderName::from_static("x-accel-buffering");
 
-pub const EVENT_STREAM: &str = "text/event-stream; charset=utf-8";
+pub const SSE_MEDIA_TYPE: &str = "text/event-stream; charset=utf-8";
 
 /// A response of server-sent events.
-pub fn event_stream(body: Body) -> Response<Body> {
-    stream(EVENT_STREAM, body)
+pub fn sse_response(body: Body) -> Response<Body> {
+    streaming_response(SSE_MEDIA_TYPE, body)
 }
 
-/// A response that is sent piece by piece.
-pub fn stream(kind: &'static str, body: Body) -> Response<Body> {
-    let mut response = typed(kind, body);
+/// A response that is sent chunk by chunk.
+pub fn streaming_response(media_type: &'static str, body: Body) -> Response<Body> {
+    let mut response = typed_response(media_type, body);
     let headers = response.headers_mut();
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     // Otherwise, nginx would buffer events until it has a full page.
-    headers.insert(ACCEL_BUFFERING, HeaderValue::from_static("no"));
+    headers.insert(ACCEL_BUFFERING_HEADER, HeaderValue::from_static("no"));
     response
 }
 
-pub fn json(body: impl Into<Body>) -> Response<Body> {
-    typed("application/json", body)
+pub fn json_response(body: impl Into<Body>) -> Response<Body> {
+    typed_response("application/json", body)
 }
 
-pub fn typed(kind: &'static str, body: impl Into<Body>) -> Response<Body> {
+pub fn typed_response(media_type: &'static str, body: impl Into<Body>) -> Response<Body> {
     let mut response = Response::new(body.into());
     response
         .headers_mut()
-        .insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
+        .insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));
     response
 }
 
-/// Counts a request that was refused, unlike one that failed later.
-pub fn count_refusal(metrics: &Metrics, error: &Error) {
+/// Counts a refused request in the metrics. A request that failed after its admission does not count.
+pub fn count_refusal(metrics: &ControllerMetrics, error: &Error) {
     if !matches!(error, Error::Interrupted { .. } | Error::Failed { .. }) {
-        metrics.refused.with(&[error.row().code]).add(1);
+        metrics
+            .refused
+            .with_labels(&[error.http_spec().code])
+            .add(1);
     }
 }

@@ -9,18 +9,18 @@ use axum::http::{HeaderMap, request};
 use izar_common::blob;
 use izar_common::id::{Hash, KeyId};
 use izar_common::seal::MasterKey;
-use izar_common::signature::{Canonical, Parts};
-use izar_inference::auth::Caller;
+use izar_common::signature::{CanonicalRequest, SignedRequestParts};
+use izar_inference::auth::ApiCaller;
 use izar_inference::error::Error;
 use izar_state::access::keys;
-use izar_state::access::nonces::{Nonce, WINDOW_MS};
-use izar_state::{Config, Credential, calendar};
+use izar_state::access::nonces::{MAX_SIGNATURE_SKEW_MS, RequestNonce};
+use izar_state::{KeyCredential, ReplicatedConfig, calendar};
 
-const NONCE_CHARACTERS: RangeInclusive<usize> = 16..=64;
+const NONCE_LENGTH_RANGE: RangeInclusive<usize> = 16..=64;
 
 /// The four headers of a signed request.
 #[derive(Debug)]
-pub struct Signature<'a> {
+pub struct RequestSignature<'a> {
     access_key: &'a str,
     timestamp: &'a str,
     signed_ms: u64,
@@ -28,27 +28,29 @@ pub struct Signature<'a> {
     hmac: Hash,
 }
 
-impl<'a> Signature<'a> {
+impl<'a> RequestSignature<'a> {
     /// Reads the headers. An error names the one that is missing or malformed.
-    pub fn read(headers: &'a HeaderMap) -> Result<Self, Error> {
-        let access_key = header(
+    pub fn from_headers(headers: &'a HeaderMap) -> Result<Self, Error> {
+        let access_key = read_single_header(
             headers,
             "X-DS-AccessKey",
             "the access key of a key pair",
             Some,
         )?;
-        let (timestamp, signed_ms) = header(
+        let (timestamp, signed_ms) = read_single_header(
             headers,
             "X-DS-Timestamp",
             "Unix seconds or a time in RFC 3339",
-            |text| Some((text, time_ms(text)?)),
+            |text| Some((text, parse_timestamp_ms(text)?)),
         )?;
-        let nonce = header(headers, "X-DS-Nonce", "16 to 64 ASCII characters", |text| {
-            NONCE_CHARACTERS.contains(&text.len()).then_some(text)
-        })?;
-        let hmac = header(headers, "X-DS-Signature", "64 hexadecimal digits", |text| {
-            text.parse().ok()
-        })?;
+        let nonce =
+            read_single_header(headers, "X-DS-Nonce", "16 to 64 ASCII characters", |text| {
+                NONCE_LENGTH_RANGE.contains(&text.len()).then_some(text)
+            })?;
+        let hmac =
+            read_single_header(headers, "X-DS-Signature", "64 hexadecimal digits", |text| {
+                text.parse().ok()
+            })?;
         Ok(Self {
             access_key,
             timestamp,
@@ -59,53 +61,57 @@ impl<'a> Signature<'a> {
     }
 
     /// The key that the request names.
-    pub fn key(&self) -> Option<KeyId> {
-        keys::id_of(self.access_key)
+    pub fn key_id(&self) -> Option<KeyId> {
+        keys::id_of_access_key(self.access_key)
     }
 
     /// Checks the timestamp, and returns the caller that the request claims to come from.
-    pub fn claimed(&self, config: &Config, now_ms: u64) -> Result<Caller, Error> {
-        if self.signed_ms.abs_diff(now_ms) > WINDOW_MS {
-            return Err(Error::Skewed { now_ms });
+    pub fn claimed_caller(
+        &self,
+        config: &ReplicatedConfig,
+        now_ms: u64,
+    ) -> Result<ApiCaller, Error> {
+        if self.signed_ms.abs_diff(now_ms) > MAX_SIGNATURE_SKEW_MS {
+            return Err(Error::ClockSkew { now_ms });
         }
-        let id = self.key().ok_or(Error::WrongKey)?;
-        let mut caller = Caller::of(&id, config)?;
-        if !matches!(caller.key.credential, Credential::Pair { .. }) {
-            return Err(Error::WrongKey);
+        let id = self.key_id().ok_or(Error::InvalidApiKey)?;
+        let mut caller = ApiCaller::from_key_id(&id, config)?;
+        if !matches!(caller.key.credential, KeyCredential::Pair { .. }) {
+            return Err(Error::InvalidApiKey);
         }
         let digest = blob::hash(format!("{id} {}", self.nonce).as_bytes()).short();
-        caller.nonce = Some(Nonce {
+        caller.nonce = Some(RequestNonce {
             signed_ms: self.signed_ms,
             digest,
         });
         Ok(caller)
     }
 
-    /// Checks that one of the caller's secrets signed this request. Returns its position.
+    /// Checks that one of the caller's secrets signed this request. Returns that secret's index.
     pub fn verify(
         &self,
-        caller: &Caller,
+        caller: &ApiCaller,
         master_key: &MasterKey,
-        head: &request::Parts,
+        http_head: &request::Parts,
         body: &[u8],
     ) -> Result<usize, Error> {
-        let Credential::Pair { secrets } = &caller.key.credential else {
-            return Err(Error::WrongKey);
+        let KeyCredential::Pair { secrets } = &caller.key.credential else {
+            return Err(Error::InvalidApiKey);
         };
-        let canonical = Canonical::new(Parts {
-            method: head.method.as_str(),
-            path: head.uri.path(),
-            query: head.uri.query().unwrap_or_default(),
+        let canonical = CanonicalRequest::new(SignedRequestParts {
+            method: http_head.method.as_str(),
+            path: http_head.uri.path(),
+            query: http_head.uri.query().unwrap_or_default(),
             timestamp: self.timestamp,
             nonce: self.nonce,
             body,
         });
-        for (at, sealed) in secrets.iter().enumerate() {
+        for (index, sealed) in secrets.iter().enumerate() {
             let secret = master_key
                 .open(self.access_key.as_bytes(), sealed)
                 .map_err(|_| Error::wrong_master_key())?;
             if canonical.verify(&secret, &self.hmac) {
-                return Ok(at);
+                return Ok(index);
             }
         }
         Err(Error::WrongSignature)
@@ -113,19 +119,20 @@ impl<'a> Signature<'a> {
 }
 
 /// Reads a header that must occur exactly once.
-fn header<'a, T>(
+fn read_single_header<'a, T>(
     headers: &'a HeaderMap,
     name: &'static str,
     form: &'static str,
-    read: impl Fn(&'a str) -> Option<T>,
+    parse: impl Fn(&'a str) -> Option<T>,
 ) -> Result<T, Error> {
     let mut values = headers.get_all(name).iter();
-    let only = values.next().filter(|_| values.next().is_none());
-    only.and_then(|value| read(value.to_str().ok()?))
-        .ok_or(Error::Unsigned { name, form })
+    let only_value = values.next().filter(|_| values.next().is_none());
+    only_value
+        .and_then(|value| parse(value.to_str().ok()?))
+        .ok_or(Error::MalformedSignature { name, form })
 }
 
-fn time_ms(text: &str) -> Option<u64> {
+fn parse_timestamp_ms(text: &str) -> Option<u64> {
     match text.parse::<u64>() {
         Ok(seconds) => seconds.checked_mul(1000),
         Err(_) => calendar::parse_time(text),

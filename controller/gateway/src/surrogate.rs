@@ -6,32 +6,36 @@
 
 use std::fmt;
 
-/// The length of an escaped unit, such as `\ud83d`, in bytes.
-const UNIT: usize = 6;
+/// The length of an escaped UTF-16 code unit, such as `\ud83d`, in bytes.
+const UTF16_ESCAPE_BYTES: usize = 6;
 /// The parser notices the mistake at most this many bytes after the beginning of the unit.
-const WINDOW: usize = 2 * UNIT + 1;
+const ERROR_LOOKBACK_BYTES: usize = 2 * UTF16_ESCAPE_BYTES + 1;
 
 /// Half of a surrogate pair, and its position. Line and column count from 1.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Half {
-    unit: u16,
+pub struct LoneSurrogate {
+    code_unit: u16,
     line: usize,
     column: usize,
 }
 
-impl fmt::Display for Half {
+impl fmt::Display for LoneSurrogate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { unit, line, column } = self;
+        let Self {
+            code_unit,
+            line,
+            column,
+        } = self;
         write!(
             f,
-            "`\\u{unit:04x}` at line {line}, column {column} is only half of a character, such as an \
+            "`\\u{code_unit:04x}` at line {line}, column {column} is only half of a character, such as an \
              emoji; do not cut text inside a surrogate pair"
         )
     }
 }
 
 /// Looks for half a surrogate pair where the parser has failed.
-pub fn find(body: &[u8], error: &serde_json::Error) -> Option<Half> {
+pub fn find_lone(body: &[u8], error: &serde_json::Error) -> Option<LoneSurrogate> {
     let line_start = match error.line() {
         0 | 1 => 0,
         line => {
@@ -44,33 +48,39 @@ pub fn find(body: &[u8], error: &serde_json::Error) -> Option<Half> {
         }
     };
     let end = line_start + error.column();
-    let at = (end.saturating_sub(WINDOW).max(line_start)..=end).find(|at| is_half(body, *at))?;
-    Some(Half {
-        unit: unit(body, at)?,
+    let at = (end.saturating_sub(ERROR_LOOKBACK_BYTES).max(line_start)..=end)
+        .find(|at| is_lone_surrogate(body, *at))?;
+    Some(LoneSurrogate {
+        code_unit: escaped_unit_at(body, at)?,
         line: error.line(),
         column: at - line_start + 1,
     })
 }
 
-/// Whether a unit begins at `at` that lacks its other half.
-fn is_half(body: &[u8], at: usize) -> bool {
-    let high = |at| unit(body, at).is_some_and(|unit| (0xd800..0xdc00).contains(&unit));
-    let low = |at| unit(body, at).is_some_and(|unit| (0xdc00..0xe000).contains(&unit));
-    (high(at) && !low(at + UNIT)) || (low(at) && !at.checked_sub(UNIT).is_some_and(high))
+/// Whether a surrogate that lacks its other half begins at `at`.
+fn is_lone_surrogate(body: &[u8], at: usize) -> bool {
+    let is_high =
+        |at| escaped_unit_at(body, at).is_some_and(|unit| (0xd800..0xdc00).contains(&unit));
+    let is_low =
+        |at| escaped_unit_at(body, at).is_some_and(|unit| (0xdc00..0xe000).contains(&unit));
+    (is_high(at) && !is_low(at + UTF16_ESCAPE_BYTES))
+        || (is_low(at) && !at.checked_sub(UTF16_ESCAPE_BYTES).is_some_and(is_high))
 }
 
 /// The escaped unit that begins at `at`, if there is one.
-fn unit(body: &[u8], at: usize) -> Option<u16> {
-    let digits = body.get(at..at + UNIT)?.strip_prefix(b"\\u")?;
+fn escaped_unit_at(body: &[u8], at: usize) -> Option<u16> {
+    let digits = body
+        .get(at..at + UTF16_ESCAPE_BYTES)?
+        .strip_prefix(b"\\u")?;
     // After an odd number of backslashes, this backslash is itself escaped.
-    let before = body[..at]
+    let backslashes_before = body[..at]
         .iter()
         .rev()
         .take_while(|byte| **byte == b'\\')
         .count();
     let digits = std::str::from_utf8(digits)
         .ok()
-        .filter(|_| before % 2 == 0)?;
+        .filter(|_| backslashes_before % 2 == 0)?;
     u16::from_str_radix(digits, 16).ok()
 }
 
@@ -80,7 +90,7 @@ mod tests {
 
     fn found(body: &str) -> Option<(u16, usize, usize)> {
         let error = serde_json::from_str::<Vec<String>>(body).expect_err(body);
-        find(body.as_bytes(), &error).map(|half| (half.unit, half.line, half.column))
+        find_lone(body.as_bytes(), &error).map(|half| (half.code_unit, half.line, half.column))
     }
 
     #[test]

@@ -3,67 +3,66 @@
 use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
-use izar_common::chat::Class;
+use izar_common::chat::PriorityClass;
 use izar_inference::error::Error;
-use izar_inference::request_context::Urgency;
-use izar_state::access::tenants::DEADLINE_LIMIT_MS;
+use izar_inference::request_context::RequestUrgency;
+use izar_state::access::tenants::MAX_DEADLINE_MS;
 use tokio::time::Instant;
 
 /// The time for the whole answer, in milliseconds, counted from the arrival of the request's head.
-const DEADLINE: HeaderName = HeaderName::from_static("x-izar-deadline-ms");
+const DEADLINE_HEADER: HeaderName = HeaderName::from_static("x-izar-deadline-ms");
 /// `urgent`, `interactive` or `batch`. It cannot be more urgent than the project's class.
-const CLASS: HeaderName = HeaderName::from_static("x-izar-class");
+const PRIORITY_CLASS_HEADER: HeaderName = HeaderName::from_static("x-izar-class");
 
-/// Reads a request's urgency from its headers. `class` and `deadline_ms` (0: none) are the
-/// project's, `at` is when the request arrived.
-pub fn read(
+/// Reads a request's urgency from its headers. `project_class` and `deadline_ms` (0: none) are the project's defaults.
+pub fn from_headers(
     headers: &HeaderMap,
-    class: Class,
+    project_class: PriorityClass,
     deadline_ms: u32,
-    at: Instant,
-) -> Result<Urgency, Error> {
-    let deadline_ms = match headers.get(DEADLINE) {
+    arrived_at: Instant,
+) -> Result<RequestUrgency, Error> {
+    let deadline_ms = match headers.get(DEADLINE_HEADER) {
         None => u64::from(deadline_ms),
         Some(value) => {
             let ms = value
                 .to_str()
                 .ok()
                 .and_then(|text| text.trim().parse::<u64>().ok());
-            ms.filter(|ms| (1..=u64::from(DEADLINE_LIMIT_MS)).contains(ms))
+            ms.filter(|ms| (1..=u64::from(MAX_DEADLINE_MS)).contains(ms))
                 .ok_or_else(|| {
                     let message = format!(
                         "X-Izar-Deadline-Ms: `{}` is not a number of milliseconds from 1 to \
-                         {DEADLINE_LIMIT_MS}",
-                        shortened(value)
+                         {MAX_DEADLINE_MS}",
+                        value_excerpt(value)
                     );
                     Error::invalid("X-Izar-Deadline-Ms", message)
                 })?
         }
     };
-    let requested = match headers.get(CLASS) {
-        None => class,
+    let requested = match headers.get(PRIORITY_CLASS_HEADER) {
+        None => project_class,
         Some(value) => {
-            let parsed = shortened(value).trim().parse::<Class>();
+            let parsed = value_excerpt(value).trim().parse::<PriorityClass>();
             parsed
                 .map_err(|error| Error::invalid("X-Izar-Class", format!("X-Izar-Class: {error}")))?
         }
     };
     // More urgent classes come first.
-    if requested < class {
+    if requested < project_class {
         return Err(Error::ClassNotAllowed {
             requested,
-            allowed: class,
+            allowed: project_class,
         });
     }
-    let deadline = (deadline_ms > 0).then(|| at + Duration::from_millis(deadline_ms));
-    Ok(Urgency {
+    let deadline = (deadline_ms > 0).then(|| arrived_at + Duration::from_millis(deadline_ms));
+    Ok(RequestUrgency {
         class: requested,
         deadline,
     })
 }
 
 /// The beginning of a header's value, for error messages.
-fn shortened(value: &HeaderValue) -> String {
+fn value_excerpt(value: &HeaderValue) -> String {
     String::from_utf8_lossy(value.as_bytes())
         .chars()
         .take(50)
@@ -76,14 +75,14 @@ mod tests {
 
     fn check(
         pairs: &[(&'static str, &str)],
-        class: Class,
+        class: PriorityClass,
         deadline_ms: u32,
-    ) -> Result<(Class, u64), Error> {
+    ) -> Result<(PriorityClass, u64), Error> {
         let headers = pairs
             .iter()
             .map(|(name, value)| (HeaderName::from_static(name), value.parse().unwrap()));
         let at = Instant::now();
-        let urgency = read(&headers.collect(), class, deadline_ms, at)?;
+        let urgency = from_headers(&headers.collect(), class, deadline_ms, at)?;
         Ok((
             urgency.class,
             urgency
@@ -95,27 +94,36 @@ mod tests {
     #[test]
     fn a_request_without_headers_has_its_projects_class_and_deadline() {
         assert_eq!(
-            check(&[], Class::Interactive, 0),
-            Ok((Class::Interactive, 0))
+            check(&[], PriorityClass::Interactive, 0),
+            Ok((PriorityClass::Interactive, 0))
         );
-        assert_eq!(check(&[], Class::Batch, 700), Ok((Class::Batch, 700)));
+        assert_eq!(
+            check(&[], PriorityClass::Batch, 700),
+            Ok((PriorityClass::Batch, 700))
+        );
     }
 
     #[test]
     fn a_request_may_be_less_urgent_than_its_project_but_not_more() {
         let class = |header, allowed| check(&[("x-izar-class", header)], allowed, 0);
-        assert_eq!(class("batch", Class::Interactive), Ok((Class::Batch, 0)));
         assert_eq!(
-            class("interactive", Class::Urgent),
-            Ok((Class::Interactive, 0))
+            class("batch", PriorityClass::Interactive),
+            Ok((PriorityClass::Batch, 0))
         );
-        assert_eq!(class("urgent", Class::Urgent), Ok((Class::Urgent, 0)));
-        let refused = class("urgent", Class::Interactive).unwrap_err();
-        assert_eq!(refused.row().status, 403);
-        assert!(refused.to_string().contains("interactive"), "{refused}");
-        let unknown = class("Fast", Class::Urgent).unwrap_err();
         assert_eq!(
-            (unknown.row().status, unknown.field()),
+            class("interactive", PriorityClass::Urgent),
+            Ok((PriorityClass::Interactive, 0))
+        );
+        assert_eq!(
+            class("urgent", PriorityClass::Urgent),
+            Ok((PriorityClass::Urgent, 0))
+        );
+        let refused = class("urgent", PriorityClass::Interactive).unwrap_err();
+        assert_eq!(refused.http_spec().status, 403);
+        assert!(refused.to_string().contains("interactive"), "{refused}");
+        let unknown = class("Fast", PriorityClass::Urgent).unwrap_err();
+        assert_eq!(
+            (unknown.http_spec().status, unknown.field()),
             (400, Some("X-Izar-Class"))
         );
         assert!(
@@ -128,26 +136,32 @@ mod tests {
     fn a_retry_after_the_deadline_is_too_late() {
         let second = Duration::from_secs(1);
         let over = |class, deadline_ms| {
-            read(&HeaderMap::new(), class, deadline_ms, Instant::now())
+            from_headers(&HeaderMap::new(), class, deadline_ms, Instant::now())
                 .unwrap()
-                .is_over_after(second)
+                .is_too_late_after(second)
         };
         assert!(
-            over(Class::Interactive, 900)
-                && !over(Class::Interactive, 60_000)
-                && !over(Class::Batch, 0)
+            over(PriorityClass::Interactive, 900)
+                && !over(PriorityClass::Interactive, 60_000)
+                && !over(PriorityClass::Batch, 0)
         );
-        assert!(over(Class::Urgent, 0));
+        assert!(over(PriorityClass::Urgent, 0));
     }
 
     #[test]
     fn a_deadline_is_a_positive_whole_number_of_milliseconds() {
-        let deadline = |header| check(&[("x-izar-deadline-ms", header)], Class::Interactive, 5000);
-        assert_eq!(deadline("1"), Ok((Class::Interactive, 1)));
-        assert_eq!(deadline(" 250 "), Ok((Class::Interactive, 250)));
+        let deadline = |header| {
+            check(
+                &[("x-izar-deadline-ms", header)],
+                PriorityClass::Interactive,
+                5000,
+            )
+        };
+        assert_eq!(deadline("1"), Ok((PriorityClass::Interactive, 1)));
+        assert_eq!(deadline(" 250 "), Ok((PriorityClass::Interactive, 250)));
         assert_eq!(
             deadline("86400000"),
-            Ok((Class::Interactive, u64::from(DEADLINE_LIMIT_MS)))
+            Ok((PriorityClass::Interactive, u64::from(MAX_DEADLINE_MS)))
         );
         for bad in [
             "0",
@@ -161,7 +175,7 @@ mod tests {
         ] {
             let error = deadline(bad).unwrap_err();
             assert_eq!(
-                (error.row().status, error.field()),
+                (error.http_spec().status, error.field()),
                 (400, Some("X-Izar-Deadline-Ms")),
                 "{bad}"
             );

@@ -1,13 +1,16 @@
 //! Reads the end user from the header that `audit.user_header` names.
 
 use axum::http::HeaderMap;
-use izar_inference::end_user::{self, EndUser};
+use izar_inference::end_user::{self, EndUserNameHash};
 use izar_inference::error::Error;
 
 use crate::Gateway;
 
 impl Gateway {
-    pub(crate) fn header_user(&self, headers: &HeaderMap) -> Result<Option<EndUser>, Error> {
+    pub(crate) fn read_end_user(
+        &self,
+        headers: &HeaderMap,
+    ) -> Result<Option<EndUserNameHash>, Error> {
         let Some(header) = self.user_header.as_deref() else {
             return Ok(None);
         };
@@ -22,6 +25,6 @@ impl Gateway {
         }
         // Most HTTP libraries send only ASCII in headers.
         let name = percent_encoding::percent_decode(value.as_bytes()).decode_utf8();
-        end_user::read(header, &name.map_err(|_| invalid("must be UTF-8"))?)
+        end_user::parse_field(header, &name.map_err(|_| invalid("must be UTF-8"))?)
     }
 }

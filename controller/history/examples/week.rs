@@ -12,17 +12,17 @@ use anyhow::{Context, ensure};
 use izar_common::blob;
 use izar_common::clock::Hlc;
 use izar_common::id::Hash;
-use izar_disk::{Sealed, Segment};
-use izar_history::{History, Query, WEEK_MS};
-use izar_state::audit::{self, Event, Record};
+use izar_disk::{AuditSegment, SealedAuditSegment};
+use izar_history::{TrafficHistory, TrafficQuery, WEEK_MS};
+use izar_state::audit::{self, AuditEvent, AuditRecord};
 use izar_state::command::Command;
 use izar_state::fixture::{self, name};
-use izar_state::turns::{Closing, Outcome};
+use izar_state::turns::{TurnClosing, TurnOutcome};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-const NOW_MS: u64 = 1_800_000_000_000;
-const SEGMENT_BYTES: usize = 16 << 20;
+const SIMULATED_NOW_MS: u64 = 1_800_000_000_000;
+const AUDIT_SEGMENT_BYTES: usize = 16 << 20;
 
 fn main() -> anyhow::Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -43,33 +43,33 @@ fn main() -> anyhow::Result<()> {
 }
 
 fn measure(dir: &Path, requests: u64) -> anyhow::Result<()> {
-    let store = blob::Store::open(dir.join("audit"))?;
-    let listed: Vec<Sealed> = serde_json::from_slice(&fs::read(dir.join("list"))?)?;
-    let segment = |sealed: Sealed| Segment::Sealed {
+    let store = blob::BlobStore::open(dir.join("audit"))?;
+    let listed: Vec<SealedAuditSegment> = serde_json::from_slice(&fs::read(dir.join("list"))?)?;
+    let segment = |sealed: SealedAuditSegment| AuditSegment::Sealed {
         path: store.path(&sealed.hash),
         sealed,
     };
-    let trail: Vec<Segment> = listed.into_iter().map(segment).collect();
+    let trail: Vec<AuditSegment> = listed.into_iter().map(segment).collect();
     let file = dir.join("history");
 
     let mut history = timed("start", || {
-        let saved = History::load(name("east"), &file, &trail);
-        let mut history = saved.unwrap_or_else(|_| History::new(name("east")));
-        while history.advance(&trail, NOW_MS) {}
+        let saved = TrafficHistory::load(name("east"), &file, &trail);
+        let mut history = saved.unwrap_or_else(|_| TrafficHistory::new(name("east")));
+        while history.advance(&trail, SIMULATED_NOW_MS) {}
         history
     })?;
     for (title, project) in [
         ("the whole week", None),
         ("one project's week", Some("project-7")),
     ] {
-        let query = Query {
+        let query = TrafficQuery {
             since_ms: 0,
-            until_ms: NOW_MS,
+            until_ms: SIMULATED_NOW_MS,
             model: None,
             project: project.map(str::to_owned),
             steps: 300,
         };
-        let report = timed(title, || history.report(&query, NOW_MS))?;
+        let report = timed(title, || history.report(&query, SIMULATED_NOW_MS))?;
         if project.is_none() {
             ensure!(report.total.requests == requests, "requests are missing");
             println!(
@@ -78,7 +78,7 @@ fn measure(dir: &Path, requests: u64) -> anyhow::Result<()> {
             );
         }
     }
-    history.save(&file, NOW_MS)?;
+    history.save(&file, SIMULATED_NOW_MS)?;
 
     let status = fs::read_to_string("/proc/self/status")?;
     let peak_kib = first_number(status.split("VmHWM:").nth(1).unwrap_or_default())?;
@@ -108,15 +108,15 @@ fn first_number(text: &str) -> anyhow::Result<u64> {
 }
 
 fn write_trail(dir: &Path, requests: u64) -> anyhow::Result<()> {
-    let store = blob::Store::open(dir.join("audit"))?;
+    let store = blob::BlobStore::open(dir.join("audit"))?;
     let mut random = SmallRng::seed_from_u64(1);
     let (mut frames, mut listed) = (Vec::new(), Vec::new());
     for i in 0..requests {
-        let arrived_ms = NOW_MS - WEEK_MS + i * WEEK_MS / requests;
-        for (seq, (after_ms, what)) in (2 * i + 1..).zip(turn(arrived_ms, &mut random)) {
+        let arrived_ms = SIMULATED_NOW_MS - WEEK_MS + i * WEEK_MS / requests;
+        for (seq, (after_ms, what)) in (2 * i + 1..).zip(turn_events(arrived_ms, &mut random)) {
             let at = Hlc::from_ms(arrived_ms + u64::from(after_ms));
             audit::encode(
-                &Record {
+                &AuditRecord {
                     site: name("east"),
                     seq,
                     at,
@@ -125,8 +125,12 @@ fn write_trail(dir: &Path, requests: u64) -> anyhow::Result<()> {
                 &mut frames,
             );
         }
-        if frames.len() >= SEGMENT_BYTES || i + 1 == requests {
-            listed.push(izar_disk::seal(listed.len() as u64 + 1, &frames, &store)?);
+        if frames.len() >= AUDIT_SEGMENT_BYTES || i + 1 == requests {
+            listed.push(izar_disk::seal_segment(
+                listed.len() as u64 + 1,
+                &frames,
+                &store,
+            )?);
             frames.clear();
         }
     }
@@ -134,11 +138,11 @@ fn write_trail(dir: &Path, requests: u64) -> anyhow::Result<()> {
 }
 
 /// The two events of a turn, each with its time since the arrival.
-fn turn(arrived_ms: u64, random: &mut SmallRng) -> [(u32, Event); 2] {
+fn turn_events(arrived_ms: u64, random: &mut SmallRng) -> [(u32, AuditEvent); 2] {
     let id = u128::from(arrived_ms) << 80 | u128::from(random.random::<u64>());
     let (Command::OpenTurn(mut opening), Command::CloseTurn { turn, mut outcome }) = (
-        fixture::open(id, "key-0123456789abcdef", 1),
-        fixture::close(id),
+        fixture::open_turn(id, "key-0123456789abcdef", 1),
+        fixture::close_turn(id),
     ) else {
         unreachable!("these fixtures open and close a turn")
     };
@@ -149,12 +153,17 @@ fn turn(arrived_ms: u64, random: &mut SmallRng) -> [(u32, Event); 2] {
     let waited_ms: u32 = random.random_range(0..2_000);
     let first_token_ms = waited_ms + random.random_range(30..5_000u32);
     let total_ms = first_token_ms + random.random_range(1_000..60_000u32);
-    if let Outcome::Finished { usage, course, .. } = &mut outcome {
+    if let TurnOutcome::Finished {
+        usage,
+        course: answer_details,
+        ..
+    } = &mut outcome
+    {
         usage.completion_tokens = random.random_range(2..2_000);
-        course.answers = vec![Hash(random.random())];
-        (course.first_token_ms, course.total_ms) = (Some(first_token_ms), total_ms);
+        answer_details.answers = vec![Hash(random.random())];
+        (answer_details.first_token_ms, answer_details.total_ms) = (Some(first_token_ms), total_ms);
     }
-    let closing = Closing {
+    let closing = TurnClosing {
         turn,
         project: opening.project.clone(),
         key: opening.key.clone(),
@@ -162,7 +171,7 @@ fn turn(arrived_ms: u64, random: &mut SmallRng) -> [(u32, Event); 2] {
         outcome,
     };
     [
-        (waited_ms, Event::TurnOpened { opening }),
-        (total_ms, Event::TurnClosed(closing)),
+        (waited_ms, AuditEvent::TurnOpened { opening }),
+        (total_ms, AuditEvent::TurnClosed(closing)),
     ]
 }

@@ -2,52 +2,54 @@
 
 use std::borrow::Cow;
 
-use izar_admin_types::audit::differences::{self, Difference};
-use izar_admin_types::history::{ChangeKind, ServingChange};
-use izar_state::audit::acts::Act;
-use izar_state::audit::{Event, Record};
+use izar_admin_types::audit::differences::{self, FieldDifference};
+use izar_admin_types::history::{ServingChange, ServingChangeKind};
+use izar_state::audit::acts::AdminAct;
+use izar_state::audit::{AuditEvent, AuditRecord};
 use percent_encoding::percent_decode_str;
 
 /// The project whose settings, keys or data an act was about.
-pub fn project_of(act: &Act) -> Option<String> {
-    match path(act)[..] {
+pub fn project_of(act: &AdminAct) -> Option<String> {
+    match path_segments(act)[..] {
         ["projects" | "filters" | "guards", name, ..] | ["providers", _, "projects", name] => {
-            Some(decoded(name).into_owned())
+            Some(percent_decode(name).into_owned())
         }
-        ["keys", ..] => field(act, "project").map(str::to_owned),
+        ["keys", ..] => string_field(act, "project").map(str::to_owned),
         _ => None,
     }
 }
 
-/// The change of a deployment or a route in a record. Roles other than `audit` see no other acts.
-pub(crate) fn of(record: Record) -> Option<ServingChange> {
+/// Extracts the change of a deployment or a route from a record. Roles other than `audit` see no other acts.
+pub(crate) fn from_record(record: AuditRecord) -> Option<ServingChange> {
     let (kind, name, actor, differences) = match record.what {
-        Event::Administered { act } if act.refused.is_none() => {
-            let (kind, name) = match path(&act)[..] {
-                ["deployments", name, ..] => (ChangeKind::Deployment, decoded(name)),
+        AuditEvent::Administered { act } if act.refused.is_none() => {
+            let (kind, name) = match path_segments(&act)[..] {
+                ["deployments", name, ..] => (ServingChangeKind::Deployment, percent_decode(name)),
                 ["deployments"] => (
-                    ChangeKind::Deployment,
-                    field(&act, "id").unwrap_or("").into(),
+                    ServingChangeKind::Deployment,
+                    string_field(&act, "id").unwrap_or("").into(),
                 ),
-                ["routes" | "aliases", name, ..] => (ChangeKind::Route, decoded(name)),
+                ["routes" | "aliases", name, ..] => {
+                    (ServingChangeKind::Route, percent_decode(name))
+                }
                 _ => return None,
             };
             let actor = Some(act.call.actor.clone());
-            (kind, name.into_owned(), actor, differences::of(&act))
+            (kind, name.into_owned(), actor, differences::of_act(&act))
         }
-        Event::Scaled {
+        AuditEvent::Scaled {
             deployment,
             from,
             to,
             ..
         } => {
-            let replicas = Difference {
+            let replicas = FieldDifference {
                 field: "replicas".to_owned(),
                 before: Some(from.to_string()),
                 after: Some(to.to_string()),
             };
             (
-                ChangeKind::Deployment,
+                ServingChangeKind::Deployment,
                 deployment.into(),
                 None,
                 vec![replicas],
@@ -65,16 +67,16 @@ pub(crate) fn of(record: Record) -> Option<ServingChange> {
     })
 }
 
-/// The parts of its path after `/v1`.
-fn path(act: &Act) -> Vec<&str> {
+/// The segments of an act's request path after `/v1`.
+fn path_segments(act: &AdminAct) -> Vec<&str> {
     let call = act.call.request.split('?').next().unwrap_or_default();
     call.split('/').skip(2).collect()
 }
 
-fn decoded(part: &str) -> Cow<'_, str> {
+fn percent_decode(part: &str) -> Cow<'_, str> {
     percent_decode_str(part).decode_utf8_lossy()
 }
 
-fn field<'a>(act: &'a Act, name: &str) -> Option<&'a str> {
+fn string_field<'a>(act: &'a AdminAct, name: &str) -> Option<&'a str> {
     act.after[name].as_str().or(act.before[name].as_str())
 }

@@ -9,19 +9,19 @@ use std::sync::LazyLock;
 use izar_common::id::TurnId;
 use memchr::memmem::Finder;
 
-/// From a `turn_opened` record.
+/// The fields of a `turn_opened` record that the history needs.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Opened<'a> {
+pub struct TurnOpenedFields<'a> {
     pub turn: TurnId,
     pub project: &'a str,
     pub model: &'a str,
-    /// It was answered without a quorum, so the time of its record says nothing about it.
+    /// The request was answered without a quorum, so the time of its record says nothing about its wait.
     pub is_provisional: bool,
 }
 
-/// From a `turn_closed` or `turn_corrected` record.
+/// The fields of a `turn_closed` or `turn_corrected` record that the history needs.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Closed<'a> {
+pub struct TurnClosedFields<'a> {
     pub turn: TurnId,
     pub project: &'a str,
     pub status: u64,
@@ -30,8 +30,8 @@ pub struct Closed<'a> {
     pub total_ms: u64,
 }
 
-/// The rest of a record. Fields are taken in the order in which they are written.
-struct Rest<'a>(&'a [u8]);
+/// The unread rest of a record. Fields must be read in the order in which they are written.
+struct JsonFieldCursor<'a>(&'a [u8]);
 
 macro_rules! field {
     ($name:literal) => {{
@@ -41,39 +41,39 @@ macro_rules! field {
     }};
 }
 
-impl<'a> Opened<'a> {
-    pub fn of(json: &'a [u8]) -> Option<Self> {
-        let mut rest = Rest(json);
+impl<'a> TurnOpenedFields<'a> {
+    pub fn parse(json: &'a [u8]) -> Option<Self> {
+        let mut cursor = JsonFieldCursor(json);
         Some(Self {
-            turn: rest.name(field!("turn"))?.parse().ok()?,
-            project: rest.name(field!("project"))?,
-            model: rest.name(field!("deployment"))?,
-            is_provisional: rest.value(field!("provisional")) == Some("true"),
+            turn: cursor.string(field!("turn"))?.parse().ok()?,
+            project: cursor.string(field!("project"))?,
+            model: cursor.string(field!("deployment"))?,
+            is_provisional: cursor.value(field!("provisional")) == Some("true"),
         })
     }
 }
 
-impl<'a> Closed<'a> {
-    pub fn of(json: &'a [u8]) -> Option<Self> {
-        let mut rest = Rest(json);
+impl<'a> TurnClosedFields<'a> {
+    pub fn parse(json: &'a [u8]) -> Option<Self> {
+        let mut cursor = JsonFieldCursor(json);
         Some(Self {
-            turn: rest.name(field!("turn"))?.parse().ok()?,
-            project: rest.name(field!("project"))?,
-            status: rest.number(field!("status"))?,
+            turn: cursor.string(field!("turn"))?.parse().ok()?,
+            project: cursor.string(field!("project"))?,
+            status: cursor.number(field!("status"))?,
             // An abandoned turn has none of these.
-            tokens: rest.number(field!("completion_tokens")).unwrap_or(0),
-            first_token_ms: rest.number(field!("first_token_ms")),
-            total_ms: rest.number(field!("total_ms")).unwrap_or(0),
+            tokens: cursor.number(field!("completion_tokens")).unwrap_or(0),
+            first_token_ms: cursor.number(field!("first_token_ms")),
+            total_ms: cursor.number(field!("total_ms")).unwrap_or(0),
         })
     }
 }
 
-impl<'a> Rest<'a> {
+impl<'a> JsonFieldCursor<'a> {
     fn number(&mut self, field: &Finder<'_>) -> Option<u64> {
         self.value(field)?.parse().ok()
     }
 
-    fn name(&mut self, field: &Finder<'_>) -> Option<&'a str> {
+    fn string(&mut self, field: &Finder<'_>) -> Option<&'a str> {
         self.value(field)?.strip_prefix('"')?.strip_suffix('"')
     }
 

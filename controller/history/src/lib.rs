@@ -3,11 +3,11 @@
 //! Every controller reads its own copy of the trail, so nothing here is replicated or backed up, and requests
 //! never wait for it. It holds names of models and projects, but no text, key, address or end user.
 //!
-//! [`History`] follows the trail, `book` counts its records in `hour`s, and `report` answers queries.
-//! Uses `izar-disk` and what is below it. It blocks on the disk, and has no clock or threads.
+//! [`TrafficHistory`] follows the trail, `aggregator` counts its records by `hour`, and `report` answers queries. Uses
+//! `izar-disk` and what is below it. It blocks on the disk, and has no clock or threads.
 #![forbid(unsafe_code)]
 
-mod book;
+mod aggregator;
 pub mod changes;
 pub mod distribution;
 pub mod fields;
@@ -18,8 +18,8 @@ mod report;
 #[cfg(test)]
 mod tests;
 
-pub use follow::History;
-pub use report::Query;
+pub use follow::TrafficHistory;
+pub use report::TrafficQuery;
 
 /// How far back the history goes.
 pub const WEEK_MS: u64 = 7 * 24 * hour::HOUR_MS;

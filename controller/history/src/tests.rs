@@ -2,30 +2,30 @@
 
 use std::fs;
 
-use izar_admin_types::history::{OTHERS, TrafficReport};
+use izar_admin_types::history::{OTHERS_GROUP_NAME, TrafficReport};
 use izar_common::blob;
-use izar_common::chat::Usage;
+use izar_common::chat::TokenUsage;
 use izar_common::clock::Hlc;
 use izar_common::id::TurnId;
-use izar_disk::Segment;
-use izar_state::audit::acts::{Act, Call};
-use izar_state::audit::refusals::{Count, Refusal, Refusals};
-use izar_state::audit::{self, Event, Record};
+use izar_disk::AuditSegment;
+use izar_state::audit::acts::{AdminAct, AdminCall};
+use izar_state::audit::refusals::{RefusalCounts, RefusalGroup, RefusalGroupCount};
+use izar_state::audit::{self, AuditEvent, AuditRecord};
 use izar_state::command::Command;
 use izar_state::fixture::{self, name};
-use izar_state::turns::{Closing, Course, Opening, Outcome};
+use izar_state::turns::{AnswerDetails, TurnClosing, TurnOpening, TurnOutcome};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde_json::json;
 
-use crate::book::{Book, CHANGE_LIMIT};
+use crate::aggregator::{MAX_SERVING_CHANGES, TrafficAggregator};
 use crate::changes::project_of;
-use crate::fields::{Closed, Opened};
+use crate::fields::{TurnClosedFields, TurnOpenedFields};
 use crate::hour::HOUR_MS;
-use crate::{History, Query, WEEK_MS};
+use crate::{TrafficHistory, TrafficQuery, WEEK_MS};
 
 const NOW_MS: u64 = 500_000 * HOUR_MS + 1_000;
-const ALL: Query = Query {
+const ALL: TrafficQuery = TrafficQuery {
     since_ms: 0,
     until_ms: u64::MAX,
     model: None,
@@ -38,8 +38,8 @@ const ALL: Query = Query {
 struct Records(Vec<u8>);
 
 impl Records {
-    fn push(&mut self, ms: u64, what: Event) {
-        let record = Record {
+    fn push(&mut self, ms: u64, what: AuditEvent) {
+        let record = AuditRecord {
             site: name("east"),
             seq: 1,
             at: Hlc::from_ms(ms),
@@ -51,40 +51,44 @@ impl Records {
     /// A turn that waits for 10 ms, has its first token after 30, and its second one 20 later.
     fn turn(&mut self, ms: u64, project: &str) {
         let id = u128::from(ms) << 80 | self.0.len() as u128;
-        let opening = Opening {
+        let opening = TurnOpening {
             project: name(project),
             ..opening(id)
         };
-        let Command::CloseTurn { mut outcome, .. } = fixture::close(id) else {
+        let Command::CloseTurn { mut outcome, .. } = fixture::close_turn(id) else {
             unreachable!()
         };
-        if let Outcome::Finished { course, .. } = &mut outcome {
-            (course.first_token_ms, course.total_ms) = (Some(30), 50);
+        if let TurnOutcome::Finished {
+            course: answer_details,
+            ..
+        } = &mut outcome
+        {
+            (answer_details.first_token_ms, answer_details.total_ms) = (Some(30), 50);
         }
         let end = closing(&opening, outcome);
-        self.push(ms + 10, Event::TurnOpened { opening });
+        self.push(ms + 10, AuditEvent::TurnOpened { opening });
         self.push(ms + 50, end);
     }
 
-    fn book(&self, site: &str, now_ms: u64) -> Book {
-        let mut book = Book::default();
-        for frame in audit::records(&self.0) {
-            book.add(site, &frame.unwrap());
+    fn book(&self, site: &str, now_ms: u64) -> TrafficAggregator {
+        let mut aggregator = TrafficAggregator::default();
+        for frame in audit::flattened_frames(&self.0) {
+            aggregator.add(site, &frame.unwrap());
         }
-        book.settle(now_ms);
-        book
+        aggregator.flush(now_ms);
+        aggregator
     }
 }
 
-fn opening(id: u128) -> Opening {
-    let Command::OpenTurn(opening) = fixture::open(id, "k", 1) else {
+fn opening(id: u128) -> TurnOpening {
+    let Command::OpenTurn(opening) = fixture::open_turn(id, "k", 1) else {
         unreachable!()
     };
     opening
 }
 
-fn closing(opening: &Opening, outcome: Outcome) -> Event {
-    Event::TurnClosed(Closing {
+fn closing(opening: &TurnOpening, outcome: TurnOutcome) -> AuditEvent {
+    AuditEvent::TurnClosed(TurnClosing {
         turn: opening.turn,
         project: opening.project.clone(),
         key: opening.key.clone(),
@@ -93,9 +97,9 @@ fn closing(opening: &Opening, outcome: Outcome) -> Event {
     })
 }
 
-fn act(request: &str) -> Box<Act> {
-    Box::new(Act {
-        call: Call {
+fn act(request: &str) -> Box<AdminAct> {
+    Box::new(AdminAct {
+        call: AdminCall {
             actor: "unix:alice (1000)".into(),
             request: request.into(),
         },
@@ -108,19 +112,19 @@ fn act(request: &str) -> Box<Act> {
 }
 
 /// A folder with a sealed segment of 400 turns, which is read in several pieces, and an empty open one.
-fn trail(project: &str) -> (tempfile::TempDir, Records, [Segment; 2]) {
+fn trail(project: &str) -> (tempfile::TempDir, Records, [AuditSegment; 2]) {
     let (dir, mut records) = (tempfile::tempdir().unwrap(), Records::default());
     (0..400).for_each(|i| records.turn(NOW_MS - 24 * HOUR_MS + i * 60_000, project));
-    let store = blob::Store::open(dir.path().join("sealed")).unwrap();
-    let sealed = izar_disk::seal(1, &records.0, &store).unwrap();
+    let store = blob::BlobStore::open(dir.path().join("sealed")).unwrap();
+    let sealed = izar_disk::seal_segment(1, &records.0, &store).unwrap();
     let path = dir.path().join("open");
     fs::write(&path, "").unwrap();
     let segments = [
-        Segment::Sealed {
+        AuditSegment::Sealed {
             path: store.path(&sealed.hash),
             sealed,
         },
-        Segment::Open {
+        AuditSegment::Open {
             number: 2,
             path,
             bytes: 0,
@@ -129,8 +133,8 @@ fn trail(project: &str) -> (tempfile::TempDir, Records, [Segment; 2]) {
     (dir, records, segments)
 }
 
-fn read(history: &mut History, trail: &[Segment], now_ms: u64) -> TrafficReport {
-    history.review(trail, now_ms);
+fn read(history: &mut TrafficHistory, trail: &[AuditSegment], now_ms: u64) -> TrafficReport {
+    history.reset_if_stale(trail, now_ms);
     while history.advance(trail, now_ms) {}
     history.report(&ALL, now_ms)
 }
@@ -154,27 +158,27 @@ fn fields_are_found_whatever_the_texts_around_them_say() {
         (opening.provisional, opening.details.parameters) = (random.random(), text.clone());
         let (tokens, total_ms): (u32, u32) = random.random();
         let first_token_ms = random.random_bool(0.5).then(|| random.random::<u32>());
-        let outcome = Outcome::Failed {
+        let outcome = TurnOutcome::Failed {
             reason: text,
             status: 503,
-            usage: Usage {
+            usage: TokenUsage {
                 completion_tokens: tokens,
-                ..Usage::default()
+                ..TokenUsage::default()
             },
-            course: Box::new(Course {
+            course: Box::new(AnswerDetails {
                 first_token_ms,
                 total_ms,
-                ..Course::default()
+                ..AnswerDetails::default()
             }),
         };
         let (turn, project) = (opening.turn, "default");
-        let opened = Opened {
+        let opened = TurnOpenedFields {
             turn,
             project,
             model: "m",
             is_provisional: opening.provisional,
         };
-        let closed = Closed {
+        let closed = TurnClosedFields {
             turn,
             project,
             status: 503,
@@ -184,10 +188,10 @@ fn fields_are_found_whatever_the_texts_around_them_say() {
         };
 
         let end = serde_json::to_vec(&closing(&opening, outcome)).unwrap();
-        let start = serde_json::to_vec(&Event::TurnOpened { opening }).unwrap();
-        assert_eq!(Opened::of(&start), Some(opened), "seed {seed}");
-        assert_eq!(Closed::of(&end), Some(closed), "seed {seed}");
-        let cut = Closed::of(&end[..random.random_range(0..end.len())]);
+        let start = serde_json::to_vec(&AuditEvent::TurnOpened { opening }).unwrap();
+        assert_eq!(TurnOpenedFields::parse(&start), Some(opened), "seed {seed}");
+        assert_eq!(TurnClosedFields::parse(&end), Some(closed), "seed {seed}");
+        let cut = TurnClosedFields::parse(&end[..random.random_range(0..end.len())]);
         assert!(cut.is_none_or(|cut| cut.turn == turn), "seed {seed}");
     }
 }
@@ -197,29 +201,34 @@ fn a_request_counts_once_and_only_at_its_own_site() {
     let mut records = Records::default();
     records.turn(NOW_MS - HOUR_MS, "a");
     let lost = opening(TurnId::random(NOW_MS).0);
-    let end = closing(&lost, Outcome::Abandoned);
-    records.push(NOW_MS, Event::TurnOpened { opening: lost });
+    let end = closing(&lost, TurnOutcome::Abandoned);
+    records.push(NOW_MS, AuditEvent::TurnOpened { opening: lost });
     (0..2).for_each(|_| records.push(NOW_MS, end.clone()));
     for (id, has_turn, count) in [(1, false, 10_000), (1, false, 10_000), (2, true, 1)] {
-        let of = Refusal {
+        let of = RefusalGroup {
             minute_ms: NOW_MS,
             project: Some(name("b")),
             model: None,
             code: "busy".into(),
             has_turn,
         };
-        let counts = vec![Count { of, count }];
-        records.push(NOW_MS, Event::RefusalsCounted(Refusals { id, counts }));
+        let counts = vec![RefusalGroupCount { of, count }];
+        records.push(
+            NOW_MS,
+            AuditEvent::RefusalsCounted(RefusalCounts { id, counts }),
+        );
     }
 
-    let book = records.book("east", NOW_MS);
-    let total = book.report(&ALL, NOW_MS, true).total;
+    let aggregator = records.book("east", NOW_MS);
+    let total = aggregator.report(&ALL, NOW_MS, true).total;
     assert_eq!(
         (total.requests, total.refusals["busy"], total.failed),
         (10_002, 10_001, 1)
     );
     let project = Some("a".to_owned());
-    let own = book.report(&Query { project, ..ALL }, NOW_MS, true).total;
+    let own = aggregator
+        .report(&TrafficQuery { project, ..ALL }, NOW_MS, true)
+        .total;
     assert_eq!(
         (own.tokens, own.wait_p95_ms, own.first_token_p50_ms),
         (2, Some(10), Some(30))
@@ -231,17 +240,17 @@ fn a_request_counts_once_and_only_at_its_own_site() {
 #[test]
 fn the_steps_of_any_period_add_up() {
     let (_dir, records, _) = trail("a");
-    let book = records.book("east", NOW_MS);
+    let aggregator = records.book("east", NOW_MS);
     for seed in 0..100 {
         let mut random = SmallRng::seed_from_u64(seed);
         let mut time = || NOW_MS + 5 * HOUR_MS - random.random_range(0..35 * HOUR_MS);
-        let query = Query {
+        let query = TrafficQuery {
             since_ms: time(),
             until_ms: time(),
             steps: seed + 1,
             ..ALL
         };
-        let report = book.report(&query, NOW_MS, true);
+        let report = aggregator.report(&query, NOW_MS, true);
         let arrivals = (0..400).map(|i| NOW_MS - 24 * HOUR_MS + i * 60_000);
         let expected = arrivals.filter(|ms| (report.since_ms..report.until_ms).contains(ms));
         let sum: u64 = report.steps.iter().map(|step| step.figures.requests).sum();
@@ -257,13 +266,17 @@ fn the_steps_of_any_period_add_up() {
 fn a_saved_history_goes_on_where_it_was_but_only_with_its_own_trail() {
     let (dir, records, sealed) = trail("a");
     // The segment is still open, and so is its last turn.
-    let bytes = audit::records(&records.0).nth(600).unwrap().unwrap().end() as u64;
+    let bytes = audit::flattened_frames(&records.0)
+        .nth(600)
+        .unwrap()
+        .unwrap()
+        .end() as u64;
     let (path, file) = (dir.path().join("early"), dir.path().join("saved"));
     fs::write(&path, &records.0).unwrap();
-    let mut history = History::new(name("east"));
+    let mut history = TrafficHistory::new(name("east"));
     let early = read(
         &mut history,
-        &[Segment::Open {
+        &[AuditSegment::Open {
             number: 1,
             path,
             bytes,
@@ -273,8 +286,8 @@ fn a_saved_history_goes_on_where_it_was_but_only_with_its_own_trail() {
     assert_eq!((early.total.requests, early.total.tokens), (301, 600));
     history.save(&file, NOW_MS).unwrap();
 
-    let load = |trail: &[Segment]| History::load(name("east"), &file, trail);
-    let anew = read(&mut History::new(name("east")), &sealed, NOW_MS);
+    let load = |trail: &[AuditSegment]| TrafficHistory::load(name("east"), &file, trail);
+    let anew = read(&mut TrafficHistory::new(name("east")), &sealed, NOW_MS);
     assert_eq!((anew.total.tokens, anew.is_complete), (800, true));
     assert_eq!(
         json!(read(&mut load(&sealed).unwrap(), &sealed, NOW_MS)),
@@ -295,7 +308,7 @@ fn a_saved_history_goes_on_where_it_was_but_only_with_its_own_trail() {
 fn a_missing_segment_is_reported_and_counted_when_it_arrives() {
     let (dir, _, trail) = trail("a");
     let (here, away) = (dir.path().join("sealed"), dir.path().join("away"));
-    let mut history = History::new(name("east"));
+    let mut history = TrafficHistory::new(name("east"));
     for (from, to, expected) in [(&here, &away, (0, false)), (&away, &here, (400, true))] {
         fs::rename(from, to).unwrap();
         let report = read(&mut history, &trail, NOW_MS);
@@ -306,7 +319,7 @@ fn a_missing_segment_is_reported_and_counted_when_it_arrives() {
 #[test]
 fn a_clock_that_was_ahead_loses_nothing() {
     let (_dir, _, trail) = trail("a");
-    let mut history = History::new(name("east"));
+    let mut history = TrafficHistory::new(name("east"));
     for (weeks, requests) in [(50, 0), (0, 400), (50, 0), (0, 400)] {
         let report = read(&mut history, &trail, NOW_MS + weeks * WEEK_MS);
         assert_eq!(report.total.requests, requests);
@@ -319,21 +332,24 @@ fn a_full_history_drops_old_hours_and_folds_quiet_projects() {
     (1..300).for_each(|hours| records.turn(NOW_MS - hours * HOUR_MS, "busy"));
     (0..9).for_each(|_| records.turn(NOW_MS, "busy"));
     (0..200).for_each(|i| records.turn(NOW_MS, &format!("quiet{i}")));
-    let mut book = records.book("east", NOW_MS);
-    assert_eq!(book.hours.len(), 172);
-    let before = book.report(&ALL, NOW_MS, true);
+    let mut aggregator = records.book("east", NOW_MS);
+    assert_eq!(aggregator.hours.len(), 172);
+    let before = aggregator.report(&ALL, NOW_MS, true);
     assert_eq!(
         (before.projects.rows.len(), before.projects.total),
         (100, 201)
     );
 
-    let limit = book.bytes() - 1_000;
-    book.shrink_to(limit);
-    let after = book.report(&ALL, NOW_MS, true);
-    assert!(book.bytes() <= limit && after.is_folded && !before.is_folded);
+    let limit = aggregator.packed_bytes() - 1_000;
+    aggregator.shrink_to(limit);
+    let after = aggregator.report(&ALL, NOW_MS, true);
+    assert!(aggregator.packed_bytes() <= limit && after.is_folded && !before.is_folded);
     assert_eq!(json!(after.models), json!(before.models));
     assert_eq!(after.projects.rows[0].figures.requests, 168 + 9);
-    assert_eq!(after.projects.rows[1].name.as_deref(), Some(OTHERS));
+    assert_eq!(
+        after.projects.rows[1].name.as_deref(),
+        Some(OTHERS_GROUP_NAME)
+    );
 }
 
 #[test]
@@ -345,16 +361,16 @@ fn only_deployments_and_routes_are_changes_and_autoscaling_displaces_none() {
         "POST /v1/keys",
         "PUT /v1/projects/routes",
     ] {
-        records.push(NOW_MS, Event::Administered { act: act(request) });
+        records.push(NOW_MS, AuditEvent::Administered { act: act(request) });
     }
-    let scaled = Event::Scaled {
+    let scaled = AuditEvent::Scaled {
         deployment: name("m"),
         from: 1,
         to: 2,
         reason: String::new(),
     };
-    (0..CHANGE_LIMIT).for_each(|_| records.push(NOW_MS, scaled.clone()));
-    for (site, count) in [("east", CHANGE_LIMIT), ("west", 2)] {
+    (0..MAX_SERVING_CHANGES).for_each(|_| records.push(NOW_MS, scaled.clone()));
+    for (site, count) in [("east", MAX_SERVING_CHANGES), ("west", 2)] {
         let changes = records.book(site, NOW_MS).changes(&ALL, NOW_MS);
         assert_eq!(changes.len(), count);
         let acts = changes.iter().filter(|change| change.actor.is_some());

@@ -5,16 +5,16 @@ mod adapt;
 use std::collections::HashMap;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use izar_common::chat::{Conversation, Message, Role, Tool, ToolChoice};
-use izar_common::image::Source;
+use izar_common::chat::{ChatMessage, ChatTool, Conversation, MessageRole, ToolChoice};
+use izar_common::image::AttachmentSource;
 use serde_json::{Map, Value, json};
 
-use crate::Model;
-use crate::estimate::Estimate;
-use crate::flavor::Thoughts;
+use crate::HostedModel;
+use crate::estimate::TokenEstimate;
+use crate::flavor::ReasoningHistoryPolicy;
 
 /// The fields that a refusal may be about, the more telling ones first.
-pub(crate) const FIELDS: &[&str] = &[
+pub(crate) const REFUSABLE_REQUEST_FIELDS: &[&str] = &[
     "response_format",
     "reasoning_content",
     "reasoning_effort",
@@ -40,13 +40,13 @@ pub(crate) const FIELDS: &[&str] = &[
     "messages",
 ];
 
-/// What a hosted model is asked. `None` leaves a choice to the provider.
-pub struct Chat<'a> {
+/// A chat request to a hosted model. `None` leaves a choice to the provider.
+pub struct HostedChatRequest<'a> {
     /// Its attachments are image files.
     pub conversation: &'a Conversation,
     pub tool_choice: &'a ToolChoice,
     pub parallel_calls: bool,
-    pub format: Option<Format>,
+    pub format: Option<ResponseFormat>,
     pub stops: &'a [String],
     pub temperature: Option<f32>,
     pub top_p: Option<f32>,
@@ -56,75 +56,75 @@ pub struct Chat<'a> {
     pub frequency_penalty: Option<f32>,
     pub presence_penalty: Option<f32>,
     pub seed: Option<u64>,
-    pub thinking: Thinking,
+    pub thinking: ThinkingOptions,
 }
 
 /// The form that an answer must have.
-pub enum Format {
+pub enum ResponseFormat {
     JsonObject,
     JsonSchema { schema: Value, is_strict: bool },
 }
 
 #[derive(Debug, Default)]
-pub struct Thinking {
+pub struct ThinkingOptions {
     pub is_on: Option<bool>,
     pub effort: Option<&'static str>,
 }
 
-/// A body that lacks only the answer's limit, which may depend on its size.
-pub struct Body {
+/// A request body that lacks only the answer's token limit, which may depend on the body's size.
+pub struct ProviderRequestBody {
     json: Vec<u8>,
-    limit_field: &'static str,
+    max_tokens_field: &'static str,
     /// The most tokens that the prompt can have: one for each byte of text, and a fixed number for each image.
     pub reserved_tokens: u32,
-    pub estimate: Estimate,
-    pub changes: Changes,
+    pub prompt_estimate: TokenEstimate,
+    pub adaptations: FieldAdaptations,
 }
 
 /// The fields that were adapted, each with how.
-pub type Changes = Vec<(&'static str, &'static str)>;
+pub type FieldAdaptations = Vec<(&'static str, &'static str)>;
 
-impl Body {
+impl ProviderRequestBody {
     /// The error is a field that the provider cannot honour while it thinks.
-    pub fn new(model: &Model, chat: &Chat<'_>) -> Result<Self, &'static str> {
+    pub fn new(model: &HostedModel, chat: &HostedChatRequest<'_>) -> Result<Self, &'static str> {
         let (rules, conversation) = (&model.rules, chat.conversation);
-        let (mut ids, mut changes) = (CallIds::default(), Changes::new());
+        let (mut call_ids, mut adaptations) = (ToolCallIdMap::default(), FieldAdaptations::new());
         let has_tools = !conversation.tools.is_empty()
             || conversation
                 .messages
                 .iter()
-                .any(|one| !one.calls.is_empty());
-        let thoughts = match rules.earlier_thoughts {
-            Thoughts::Required if !has_tools => Thoughts::IfKnown,
-            thoughts => thoughts,
+                .any(|message| !message.calls.is_empty());
+        let reasoning_policy = match rules.reasoning_history {
+            ReasoningHistoryPolicy::Required if !has_tools => ReasoningHistoryPolicy::IfKnown,
+            reasoning_policy => reasoning_policy,
         };
         let mut messages: Vec<_> = conversation
             .messages
             .iter()
-            .map(|one| message(one, thoughts, &mut ids))
+            .map(|message| message_json(message, reasoning_policy, &mut call_ids))
             .collect();
-        adapt::join_calls(&mut messages, &mut changes);
+        adapt::join_tool_calls(&mut messages, &mut adaptations);
         let mut body = json!({
-            "model": model.id,
+            "model": model.provider_model_id,
             "stream": true,
             "stream_options": {"include_usage": true},
-            "temperature": chat.temperature.and_then(decimal),
-            "top_p": chat.top_p.and_then(decimal),
-            "frequency_penalty": chat.frequency_penalty.and_then(decimal),
-            "presence_penalty": chat.presence_penalty.and_then(decimal),
+            "temperature": chat.temperature.and_then(widen_as_decimal),
+            "top_p": chat.top_p.and_then(widen_as_decimal),
+            "frequency_penalty": chat.frequency_penalty.and_then(widen_as_decimal),
+            "presence_penalty": chat.presence_penalty.and_then(widen_as_decimal),
             "top_k": chat.top_k,
-            "min_p": chat.min_p.and_then(decimal),
-            "repetition_penalty": chat.repetition_penalty.and_then(decimal),
+            "min_p": chat.min_p.and_then(widen_as_decimal),
+            "repetition_penalty": chat.repetition_penalty.and_then(widen_as_decimal),
             // llama.cpp's name for it.
-            "repeat_penalty": chat.repetition_penalty.and_then(decimal),
+            "repeat_penalty": chat.repetition_penalty.and_then(widen_as_decimal),
             // Some providers take signed numbers, and others unsigned ones.
             "seed": chat.seed.map(|seed| seed & (u64::MAX >> 1)),
             "stop": Some(chat.stops).filter(|stops| !stops.is_empty()),
         });
         body["messages"] = messages.into();
         if !conversation.tools.is_empty() {
-            let mut tools: Vec<_> = conversation.tools.iter().map(tool).collect();
-            adapt::tools(&mut tools, rules, &mut changes);
+            let mut tools: Vec<_> = conversation.tools.iter().map(tool_json).collect();
+            adapt::relax_strict_tools(&mut tools, rules, &mut adaptations);
             body["tools"] = tools.into();
             body["parallel_tool_calls"] = (!chat.parallel_calls).then_some(false).into();
             body["tool_choice"] = match chat.tool_choice {
@@ -134,29 +134,34 @@ impl Body {
             };
         }
 
-        let mut estimate = Estimate::of_chat(conversation, model.settings.image_tokens);
+        let mut prompt_estimate = TokenEstimate::of_chat(conversation, model.settings.image_tokens);
         if let Some(format) = &chat.format
-            && let Some(instruction) = adapt::format(&mut body, format, rules, &mut changes)
+            && let Some(instruction) =
+                adapt::set_response_format(&mut body, format, rules, &mut adaptations)
         {
-            adapt::instruct(&mut body, &instruction);
-            estimate.add(&instruction);
+            adapt::add_system_instruction(&mut body, &instruction);
+            prompt_estimate.add_text(&instruction);
         }
-        adapt::thinking(&mut body, &chat.thinking, rules, &mut changes)?;
+        adapt::set_thinking(&mut body, &chat.thinking, rules, &mut adaptations)?;
         if let Some(fields) = body.as_object_mut() {
             fields.retain(|_, value| !value.is_null());
         }
         let json = body.to_string().into_bytes();
         Ok(Self {
-            reserved_tokens: reservation(json.len(), conversation, model.settings.image_tokens),
+            reserved_tokens: max_prompt_tokens(
+                json.len(),
+                conversation,
+                model.settings.image_tokens,
+            ),
             json,
-            limit_field: rules.limit,
-            estimate,
-            changes,
+            max_tokens_field: rules.max_tokens_field,
+            prompt_estimate,
+            adaptations,
         })
     }
 
-    pub fn with_limit(mut self, max_tokens: u32) -> Vec<u8> {
-        let name = self.limit_field;
+    pub fn with_max_tokens(mut self, max_tokens: u32) -> Vec<u8> {
+        let name = self.max_tokens_field;
         // The closing brace.
         self.json.pop();
         self.json
@@ -165,25 +170,25 @@ impl Body {
     }
 }
 
-/// Numbers the calls of a conversation, because clients can write anything into their ids.
+/// Numbers the tool calls of a conversation, because clients can write anything into their ids.
 #[derive(Default)]
-struct CallIds<'a>(HashMap<&'a str, usize>);
+struct ToolCallIdMap<'a>(HashMap<&'a str, usize>);
 
-impl<'a> CallIds<'a> {
-    fn of(&mut self, id: &'a str) -> String {
+impl<'a> ToolCallIdMap<'a> {
+    fn numbered_id(&mut self, id: &'a str) -> String {
         let next = self.0.len();
         format!("call{:05}", self.0.entry(id).or_insert(next))
     }
 }
 
-fn reservation(body_bytes: usize, conversation: &Conversation, image_tokens: u32) -> u32 {
+fn max_prompt_tokens(body_bytes: usize, conversation: &Conversation, image_tokens: u32) -> u32 {
     let mut tokens = body_bytes;
     for image in conversation
         .messages
         .iter()
-        .flat_map(|one| &one.attachments)
+        .flat_map(|message| &message.attachments)
     {
-        if let Source::Data(file) = &image.source {
+        if let AttachmentSource::Data(file) = &image.source {
             let base64_bytes = file.len().div_ceil(3) * 4;
             tokens = tokens.saturating_sub(base64_bytes) + image_tokens as usize;
         }
@@ -192,64 +197,69 @@ fn reservation(body_bytes: usize, conversation: &Conversation, image_tokens: u32
     tokens.min(u32::MAX as usize / 2) as u32
 }
 
-fn message<'a>(message: &'a Message, thoughts: Thoughts, ids: &mut CallIds<'a>) -> Value {
+fn message_json<'a>(
+    message: &'a ChatMessage,
+    reasoning: ReasoningHistoryPolicy,
+    call_ids: &mut ToolCallIdMap<'a>,
+) -> Value {
     let role = match message.role {
-        Role::System | Role::Developer => "system",
-        Role::User => "user",
-        Role::Assistant => "assistant",
-        Role::Tool => "tool",
+        MessageRole::System | MessageRole::Developer => "system",
+        MessageRole::User => "user",
+        MessageRole::Assistant => "assistant",
+        MessageRole::Tool => "tool",
     };
-    let mut written = json!({"role": role, "content": content(message)});
+    let mut object = json!({"role": role, "content": content_json(message)});
     if let Some(id) = &message.call_id {
-        written["tool_call_id"] = ids.of(id).into();
+        object["tool_call_id"] = call_ids.numbered_id(id).into();
     }
     if !message.calls.is_empty() {
         let calls = message.calls.iter().map(|call| {
             let function = json!({"name": call.name, "arguments": call.arguments});
-            json!({"id": ids.of(&call.id), "type": "function", "function": function})
+            json!({"id": call_ids.numbered_id(&call.id), "type": "function", "function": function})
         });
-        written["tool_calls"] = calls.collect();
+        object["tool_calls"] = calls.collect();
     }
-    match (thoughts, &message.reasoning) {
-        (Thoughts::IfKnown | Thoughts::Required, Some(thoughts)) => {
-            written["reasoning_content"] = thoughts.as_str().into()
+    match (reasoning, &message.reasoning) {
+        (ReasoningHistoryPolicy::IfKnown | ReasoningHistoryPolicy::Required, Some(reasoning)) => {
+            object["reasoning_content"] = reasoning.as_str().into()
         }
-        (Thoughts::Required, None) if message.role == Role::Assistant => {
-            written["reasoning_content"] = "".into()
+        (ReasoningHistoryPolicy::Required, None) if message.role == MessageRole::Assistant => {
+            object["reasoning_content"] = "".into()
         }
         _ => {}
     }
-    written
+    object
 }
 
-fn content(message: &Message) -> Value {
+fn content_json(message: &ChatMessage) -> Value {
     if message.attachments.is_empty() {
         return message.content.as_str().into();
     }
     let text = |text: &str| (!text.is_empty()).then(|| json!({"type": "text", "text": text}));
-    let (mut parts, mut done) = (Vec::new(), 0);
+    let (mut parts, mut text_offset) = (Vec::new(), 0);
     for image in &message.attachments {
-        let Source::Data(file) = &image.source else {
+        let AttachmentSource::Data(file) = &image.source else {
             unreachable!("uploads were loaded");
         };
         let media_type = izar_documents::image::check_start(file).expect("it was checked");
         let url = format!("data:{media_type};base64,{}", BASE64_STANDARD.encode(file));
-        parts.extend(text(&message.content[done..image.at]));
+        parts.extend(text(&message.content[text_offset..image.offset]));
         parts.push(json!({"type": "image_url", "image_url": {"url": url}}));
-        done = image.at;
+        text_offset = image.offset;
     }
-    parts.extend(text(&message.content[done..]));
+    parts.extend(text(&message.content[text_offset..]));
     parts.into()
 }
 
-fn tool(tool: &Tool) -> Value {
-    let listed = ["name", "description", "parameters", "strict"].into_iter();
-    let given = listed.map(|name| (name.to_owned(), tool.definition["function"][name].clone()));
-    let function: Map<_, _> = given.filter(|(_, value)| !value.is_null()).collect();
+fn tool_json(tool: &ChatTool) -> Value {
+    let allowed_fields = ["name", "description", "parameters", "strict"].into_iter();
+    let fields =
+        allowed_fields.map(|name| (name.to_owned(), tool.definition["function"][name].clone()));
+    let function: Map<_, _> = fields.filter(|(_, value)| !value.is_null()).collect();
     json!({"type": "function", "function": function})
 }
 
 /// The number as the client wrote it. Widening 0.7 would give 0.699999988079071.
-fn decimal(number: f32) -> Option<f64> {
+fn widen_as_decimal(number: f32) -> Option<f64> {
     number.to_string().parse().ok()
 }

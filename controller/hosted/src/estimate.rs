@@ -5,36 +5,36 @@
 use izar_common::chat::Conversation;
 
 /// What a chat template adds to each message and each call.
-const FRAME_TOKENS: u32 = 3;
+const TEMPLATE_TOKENS_PER_MESSAGE: u32 = 3;
 
 /// A sum in tenths of a token, so that it does not matter how a text is cut.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Estimate(u64);
+pub struct TokenEstimate(u64);
 
-impl Estimate {
+impl TokenEstimate {
     /// `image_tokens` is what an image reserves. A typical one needs a quarter of that.
     pub fn of_chat(chat: &Conversation, image_tokens: u32) -> Self {
         let mut sum = Self::default();
         for message in &chat.messages {
-            sum.add_tokens(FRAME_TOKENS);
-            sum.add(&message.content);
-            sum.add(message.reasoning.as_deref().unwrap_or_default());
+            sum.add_tokens(TEMPLATE_TOKENS_PER_MESSAGE);
+            sum.add_text(&message.content);
+            sum.add_text(message.reasoning.as_deref().unwrap_or_default());
             for call in &message.calls {
-                sum.add_tokens(FRAME_TOKENS);
-                sum.add(&call.name);
-                sum.add(&call.arguments);
+                sum.add_tokens(TEMPLATE_TOKENS_PER_MESSAGE);
+                sum.add_text(&call.name);
+                sum.add_text(&call.arguments);
             }
             for _ in &message.attachments {
                 sum.add_tokens(image_tokens.div_ceil(4));
             }
         }
         for tool in &chat.tools {
-            sum.add(&tool.definition.to_string());
+            sum.add_text(&tool.definition.to_string());
         }
         sum
     }
 
-    pub fn add(&mut self, text: &str) {
+    pub fn add_text(&mut self, text: &str) {
         // In UTF-8, these characters have one byte and three bytes. Other scripts fall in between.
         self.0 += 3 * (text.len() + text.chars().count()) as u64 / 2;
     }
@@ -44,7 +44,7 @@ impl Estimate {
     }
 
     /// With a margin for other tokenizers, to decide what fits into a context.
-    pub fn cautious_tokens(self) -> u32 {
+    pub fn tokens_with_margin(self) -> u32 {
         Self(self.0 + self.0 / 4).tokens()
     }
 

@@ -1,39 +1,40 @@
-//! Reads a provider's stream of events. Pure.
+//! Parses a provider's stream of server-sent events (SSE). Pure.
 //!
 //! Providers split and interleave tool calls in different ways, so calls are collected, and passed on whole at
 //! the end. An answer is complete only if the provider has said why it ended.
 
 use std::mem::take;
 
-use izar_common::chat::Usage;
-use izar_text::reply::Kind;
+use izar_common::chat::TokenUsage;
+use izar_text::answer_parser::AnswerPartKind;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use super::estimate::Estimate;
+use super::estimate::TokenEstimate;
 
 /// An answer may have this many bytes for each token of its limit. The longest tokens have about as many.
-pub const TOKEN_BYTES: usize = 128;
+pub const MAX_ANSWER_BYTES_PER_TOKEN: usize = 128;
 /// The longest line. Some gateways send a whole answer as one event.
-const LINE_BYTES: usize = 4 << 20;
+const MAX_SSE_LINE_BYTES: usize = 4 << 20;
 /// The most tool calls of an answer.
-const CALLS: usize = 128;
+const MAX_TOOL_CALLS: usize = 128;
 /// Parts of a `finish_reason` that mean that the answer is not whole.
-const FAILURES: [&str; 6] = ["error", "abort", "cancel", "fail", "timeout", "interrupt"];
+const FAILED_FINISH_REASONS: [&str; 6] =
+    ["error", "abort", "cancel", "fail", "timeout", "interrupt"];
 
 /// What an event adds to the answer.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Update {
-    pub pieces: Vec<(Kind, String)>,
+pub struct AnswerUpdate {
+    pub pieces: Vec<(AnswerPartKind, String)>,
     /// How much the answer has grown, including the calls that are not passed on yet.
     pub bytes: usize,
-    /// Set in the last one.
-    pub end: Option<End>,
+    /// Set in the last update.
+    pub finish_reason: Option<ProviderFinishReason>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
+pub enum ProviderFinishReason {
     Stop,
     Length,
     /// By the provider's own content filter.
@@ -43,45 +44,45 @@ pub enum End {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     #[error("cut its stream before the answer was complete")]
-    Cut,
+    Truncated,
     #[error("sent something other than a chat's stream of events")]
     Unreadable,
     #[error("ended its stream with an error")]
-    Reported,
+    ErrorEvent,
     #[error("broke the answer off, because it is overloaded")]
     Overloaded,
     #[error("sent a tool call without a name, or whose arguments are no JSON object")]
-    BrokenCall,
+    MalformedToolCall,
     #[error("called a tool that the request does not offer")]
     UnknownTool,
     #[error("did not call the tool that `tool_choice` demands")]
-    NoCall,
+    MissingToolCall,
     #[error("sent an answer that does not conform to its schema")]
-    OffSchema,
+    SchemaViolation,
     #[error("sent a much longer answer than was asked for")]
     TooLarge,
 }
 
-/// Takes bytes in any pieces, and gives updates.
+/// Takes the bytes of a stream in any pieces, and returns updates.
 #[derive(Default)]
-pub struct Reader {
+pub struct ChatStreamParser {
     buffer: Vec<u8>,
-    /// Where the next line begins, and how far its end has been looked for.
-    line_at: usize,
-    searched: usize,
+    /// Where the next line begins, and how far the buffer has been searched for its end.
+    line_start: usize,
+    searched_bytes: usize,
     is_closed: bool,
-    calls: Vec<Call>,
-    end: Option<End>,
+    calls: Vec<PartialToolCall>,
+    finish_reason: Option<ProviderFinishReason>,
     /// What the provider has counted so far. A zero means that it has not said.
-    reported: Usage,
-    /// The part of the answer that has arrived since.
-    unreported: Estimate,
-    /// The event behind [`Error::Reported`]. It can quote the prompt.
-    pub error: Vec<u8>,
+    reported_usage: TokenUsage,
+    /// The tokens of the answer that have arrived since the last usage report.
+    unreported_tokens: TokenEstimate,
+    /// The event behind [`Error::ErrorEvent`]. It can quote the prompt.
+    pub error_body: Vec<u8>,
 }
 
 #[derive(Default)]
-struct Call {
+struct PartialToolCall {
     index: Option<u32>,
     id: Option<String>,
     name: String,
@@ -89,8 +90,8 @@ struct Call {
 }
 
 #[derive(Deserialize)]
-struct Event {
-    choices: Option<Vec<Choice>>,
+struct ChatCompletionChunk {
+    choices: Option<Vec<ChunkChoice>>,
     usage: Option<Value>,
     x_groq: Option<Value>,
     error: Option<IgnoredAny>,
@@ -99,56 +100,56 @@ struct Event {
 }
 
 #[derive(Deserialize)]
-struct Choice {
-    delta: Option<Delta>,
+struct ChunkChoice {
+    delta: Option<ChoiceDelta>,
     finish_reason: Option<String>,
     usage: Option<Value>,
 }
 
 #[derive(Default, Deserialize)]
-struct Delta {
+struct ChoiceDelta {
     content: Option<String>,
     refusal: Option<String>,
     reasoning_content: Option<String>,
     reasoning: Option<String>,
-    tool_calls: Option<Vec<CallDelta>>,
+    tool_calls: Option<Vec<ToolCallDelta>>,
     usage: Option<Value>,
 }
 
 #[derive(Deserialize)]
-struct CallDelta {
+struct ToolCallDelta {
     index: Option<u32>,
     id: Option<String>,
-    function: Option<Function>,
+    function: Option<FunctionCallDelta>,
 }
 
 #[derive(Default, Deserialize)]
-struct Function {
+struct FunctionCallDelta {
     name: Option<String>,
     arguments: Option<String>,
 }
 
-impl Reader {
+impl ChatStreamParser {
     pub fn push(&mut self, bytes: &[u8]) {
-        self.searched -= self.line_at;
-        self.buffer.drain(..take(&mut self.line_at));
+        self.searched_bytes -= self.line_start;
+        self.buffer.drain(..take(&mut self.line_start));
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// Notes that no more bytes will come. From then on, [`Self::update`] never returns `None`.
+    /// Notes that no more bytes will come. From then on, [`Self::next_update`] never returns `None`.
     pub fn close(&mut self) {
         self.is_closed = true;
     }
 
     /// Whether the answer is whole, so that at most its usage is missing.
     pub fn has_ended(&self) -> bool {
-        self.end.is_some()
+        self.finish_reason.is_some()
     }
 
     /// What the answer has used so far, and how many of these tokens are estimates.
-    pub fn usage(&self, prompt: Estimate) -> (Usage, u32) {
-        let mut usage = self.reported;
-        let mut estimated = self.unreported.tokens();
+    pub fn usage(&self, prompt: TokenEstimate) -> (TokenUsage, u32) {
+        let mut usage = self.reported_usage;
+        let mut estimated = self.unreported_tokens.tokens();
         usage.completion_tokens = usage.completion_tokens.saturating_add(estimated);
         if usage.prompt_tokens == 0 {
             usage.prompt_tokens = prompt.tokens();
@@ -158,11 +159,11 @@ impl Reader {
     }
 
     /// Returns the next update, or `None` if that needs more bytes.
-    pub fn update(&mut self) -> Result<Option<Update>, Error> {
-        while let Some(line) = self.line()? {
+    pub fn next_update(&mut self) -> Result<Option<AnswerUpdate>, Error> {
+        while let Some(line) = self.next_line()? {
             if let Some(error) = line.strip_prefix(b"error:") {
-                self.error = error.to_vec();
-                return Err(Error::Reported);
+                self.error_body = error.to_vec();
+                return Err(Error::ErrorEvent);
             }
             let Some(data) = line.strip_prefix(b"data:") else {
                 let ignored: [&[u8]; 4] = [b":", b"event:", b"id:", b"retry:"];
@@ -174,7 +175,7 @@ impl Reader {
             let update = match data.trim_ascii() {
                 b"" => continue,
                 b"[DONE]" => return self.finish().map(Some),
-                json => self.event(json)?,
+                json => self.parse_event(json)?,
             };
             if update.bytes > 0 {
                 return Ok(Some(update));
@@ -183,29 +184,30 @@ impl Reader {
         self.is_closed.then(|| self.finish()).transpose()
     }
 
-    fn line(&mut self) -> Result<Option<Vec<u8>>, Error> {
-        let mut rest = self.buffer[self.searched..].iter();
+    fn next_line(&mut self) -> Result<Option<Vec<u8>>, Error> {
+        let mut rest = self.buffer[self.searched_bytes..].iter();
         let found = rest.position(|byte| b"\r\n".contains(byte));
-        self.searched = found.map_or(self.buffer.len(), |at| self.searched + at + 1);
-        let line = &self.buffer[self.line_at..self.searched];
-        if line.len() > LINE_BYTES {
+        self.searched_bytes = found.map_or(self.buffer.len(), |at| self.searched_bytes + at + 1);
+        let line = &self.buffer[self.line_start..self.searched_bytes];
+        if line.len() > MAX_SSE_LINE_BYTES {
             return Err(Error::TooLarge);
         }
         // A service that ignores `stream` sends JSON or a page, perhaps without a line break.
         if found.is_none() && !matches!(line.first(), Some(b'{' | b'<')) {
             return Ok(None);
         }
-        self.line_at = self.searched;
+        self.line_start = self.searched_bytes;
         let line = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(line);
         Ok(Some(line.trim_ascii().to_vec()))
     }
 
-    fn event(&mut self, json: &[u8]) -> Result<Update, Error> {
-        let event: Event = serde_json::from_slice(json).map_err(|_| Error::Unreadable)?;
+    fn parse_event(&mut self, json: &[u8]) -> Result<AnswerUpdate, Error> {
+        let event: ChatCompletionChunk =
+            serde_json::from_slice(json).map_err(|_| Error::Unreadable)?;
         let mut choice = event.choices.into_iter().flatten().next();
         let is_error = event.error.is_some()
             || (event.code.is_some() && choice.is_none() && event.usage.is_none());
-        let reports = [
+        let usage_reports = [
             choice
                 .as_mut()
                 .and_then(|one| one.delta.as_mut()?.usage.take()),
@@ -214,35 +216,38 @@ impl Reader {
             event.usage,
         ];
         let update = if is_error {
-            self.error = json.to_vec();
-            Err(Error::Reported)
+            self.error_body = json.to_vec();
+            Err(Error::ErrorEvent)
         } else {
-            choice.map_or_else(|| Ok(Update::default()), |choice| self.choice(choice))
+            choice.map_or_else(
+                || Ok(AnswerUpdate::default()),
+                |choice| self.apply_choice(choice),
+            )
         };
         // A report includes the text of its own event.
-        reports
+        usage_reports
             .iter()
             .flatten()
-            .for_each(|report| self.note_usage(report));
+            .for_each(|report| self.record_usage(report));
         update
     }
 
     /// Takes the numbers that make sense. A report in another shape is no reason to fail the answer.
-    fn note_usage(&mut self, report: &Value) {
+    fn record_usage(&mut self, report: &Value) {
         let count = |paths: &[&str]| {
-            let mut given = paths
+            let mut values = paths
                 .iter()
                 .filter_map(|path| report.pointer(path)?.as_u64());
-            let tokens = given.find(|tokens| *tokens > 0)?;
+            let tokens = values.find(|tokens| *tokens > 0)?;
             Some(u32::try_from(tokens).unwrap_or(u32::MAX))
         };
-        let usage = &mut self.reported;
+        let usage = &mut self.reported_usage;
         if let Some(tokens) = count(&["/prompt_tokens", "/input_tokens"]) {
             usage.prompt_tokens = tokens;
         }
         if let Some(tokens) = count(&["/completion_tokens", "/output_tokens"]) {
             usage.completion_tokens = tokens;
-            self.unreported = Estimate::default();
+            self.unreported_tokens = TokenEstimate::default();
         }
         let cached = [
             "/prompt_tokens_details/cached_tokens",
@@ -257,52 +262,62 @@ impl Reader {
         }
     }
 
-    fn choice(&mut self, choice: Choice) -> Result<Update, Error> {
-        let mut update = Update::default();
+    fn apply_choice(&mut self, choice: ChunkChoice) -> Result<AnswerUpdate, Error> {
+        let mut update = AnswerUpdate::default();
         let delta = choice.delta.unwrap_or_default();
         let texts = [
             (
-                Kind::Reasoning,
-                given(delta.reasoning_content).or(delta.reasoning),
+                AnswerPartKind::Reasoning,
+                non_empty(delta.reasoning_content).or(delta.reasoning),
             ),
-            (Kind::Text, given(delta.content).or(delta.refusal)),
+            (
+                AnswerPartKind::Text,
+                non_empty(delta.content).or(delta.refusal),
+            ),
         ];
         for (kind, text) in texts {
-            if let Some(text) = given(text) {
+            if let Some(text) = non_empty(text) {
                 update.bytes += text.len();
-                self.unreported.add(&text);
+                self.unreported_tokens.add_text(&text);
                 update.pieces.push((kind, text));
             }
         }
         for part in delta.tool_calls.into_iter().flatten() {
             update.bytes += self.add_to_call(part)?;
         }
-        if let Some(reason) = given(choice.finish_reason) {
-            self.end = Some(match reason.to_ascii_lowercase().as_str() {
-                "tool_calls" if self.calls.is_empty() => return Err(Error::BrokenCall),
+        if let Some(reason) = non_empty(choice.finish_reason) {
+            self.finish_reason = Some(match reason.to_ascii_lowercase().as_str() {
+                "tool_calls" if self.calls.is_empty() => return Err(Error::MalformedToolCall),
                 "length" | "max_tokens" | "model_length" | "model_context_window_exceeded" => {
-                    End::Length
+                    ProviderFinishReason::Length
                 }
-                "content_filter" | "sensitive" | "safety" => End::Filtered,
+                "content_filter" | "sensitive" | "safety" => ProviderFinishReason::Filtered,
                 "insufficient_system_resource" => return Err(Error::Overloaded),
-                other if FAILURES.iter().any(|word| other.contains(word)) => {
-                    return Err(Error::Reported);
+                other
+                    if FAILED_FINISH_REASONS
+                        .iter()
+                        .any(|word| other.contains(word)) =>
+                {
+                    return Err(Error::ErrorEvent);
                 }
                 // Servers have many names for an ordinary end.
-                _ => End::Stop,
+                _ => ProviderFinishReason::Stop,
             });
         }
         Ok(update)
     }
 
     /// Returns how many bytes were added. Some providers tell calls apart only by their ids.
-    fn add_to_call(&mut self, part: CallDelta) -> Result<usize, Error> {
-        let Function { name, arguments } = part.function.unwrap_or_default();
+    fn add_to_call(&mut self, delta: ToolCallDelta) -> Result<usize, Error> {
+        let FunctionCallDelta { name, arguments } = delta.function.unwrap_or_default();
         let (name, arguments) = (name.unwrap_or_default(), arguments.unwrap_or_default());
-        let (index, id) = (part.index, given(part.id).filter(|_| !name.is_empty()));
+        let (index, id) = (
+            delta.index,
+            non_empty(delta.id).filter(|_| !name.is_empty()),
+        );
         let mut bytes = arguments.len();
 
-        let is_same = |call: &Call| {
+        let is_same = |call: &PartialToolCall| {
             call.index == index && (id.is_none() || call.id.is_none() || call.id == id)
         };
         let at = self
@@ -310,15 +325,15 @@ impl Reader {
             .iter()
             .rposition(is_same)
             .unwrap_or(self.calls.len());
-        if at == CALLS {
+        if at == MAX_TOOL_CALLS {
             return Err(Error::TooLarge);
         }
         if at == self.calls.len() {
             bytes += id.as_ref().map_or(0, String::len);
-            self.calls.push(Call {
+            self.calls.push(PartialToolCall {
                 index,
                 id,
-                ..Call::default()
+                ..PartialToolCall::default()
             });
         }
         let call = &mut self.calls[at];
@@ -326,42 +341,42 @@ impl Reader {
         if call.name != name {
             bytes += name.len();
             call.name += &name;
-            self.unreported.add(&name);
+            self.unreported_tokens.add_text(&name);
         }
         call.arguments += &arguments;
-        self.unreported.add(&arguments);
+        self.unreported_tokens.add_text(&arguments);
         Ok(bytes)
     }
 
-    fn finish(&mut self) -> Result<Update, Error> {
-        let end = self.end.ok_or(Error::Cut)?;
+    fn finish(&mut self) -> Result<AnswerUpdate, Error> {
+        let end = self.finish_reason.ok_or(Error::Truncated)?;
         let mut pieces = Vec::new();
         for (index, call) in (0..).zip(take(&mut self.calls)) {
-            let has_none = call.arguments.is_empty() && end == End::Stop;
-            let arguments = if has_none {
+            let has_no_arguments = call.arguments.is_empty() && end == ProviderFinishReason::Stop;
+            let arguments = if has_no_arguments {
                 "{}".into()
             } else {
                 call.arguments
             };
             let is_object = arguments.trim_start().starts_with('{')
                 && serde_json::from_str::<IgnoredAny>(&arguments).is_ok();
-            if call.name.is_empty() || (end == End::Stop && !is_object) {
-                return Err(Error::BrokenCall);
+            if call.name.is_empty() || (end == ProviderFinishReason::Stop && !is_object) {
+                return Err(Error::MalformedToolCall);
             }
             pieces.extend([
-                (Kind::Call(index), call.name),
-                (Kind::Arguments(index), arguments),
+                (AnswerPartKind::Call(index), call.name),
+                (AnswerPartKind::Arguments(index), arguments),
             ]);
         }
-        Ok(Update {
+        Ok(AnswerUpdate {
             pieces,
             bytes: 0,
-            end: Some(end),
+            finish_reason: Some(end),
         })
     }
 }
 
-fn given(text: Option<String>) -> Option<String> {
+fn non_empty(text: Option<String>) -> Option<String> {
     text.filter(|text| !text.is_empty())
 }
 
@@ -373,16 +388,18 @@ mod tests {
 
     use super::*;
 
-    fn read(stream: &[u8], step: usize) -> Result<Vec<(Kind, String)>, Error> {
-        let (mut reader, mut chunks, mut pieces) =
-            (Reader::default(), stream.chunks(step), Vec::new());
+    fn read(stream: &[u8], step: usize) -> Result<Vec<(AnswerPartKind, String)>, Error> {
+        let (mut parser, mut chunks, mut pieces) =
+            (ChatStreamParser::default(), stream.chunks(step), Vec::new());
         loop {
-            match reader.update()? {
-                Some(update) if update.end.is_some() => return Ok([pieces, update.pieces].concat()),
+            match parser.next_update()? {
+                Some(update) if update.finish_reason.is_some() => {
+                    return Ok([pieces, update.pieces].concat());
+                }
                 Some(update) => pieces.extend(update.pieces),
                 None => match chunks.next() {
-                    Some(chunk) => reader.push(chunk),
-                    None => reader.close(),
+                    Some(chunk) => parser.push(chunk),
+                    None => parser.close(),
                 },
             }
         }
@@ -411,9 +428,9 @@ mod tests {
             cut: prop::sample::Index,
         ) {
             let bytes = stream(texts.iter().map(|text| json!({"content": text})), &newline).into_bytes();
-            let expected: Vec<_> = texts.into_iter().map(|text| (Kind::Text, text)).collect();
+            let expected: Vec<_> = texts.into_iter().map(|text| (AnswerPartKind::Text, text)).collect();
             prop_assert_eq!(read(&bytes, step), Ok(expected));
-            prop_assert_eq!(read(&bytes[..cut.index(bytes.len())], step), Err(Error::Cut));
+            prop_assert_eq!(read(&bytes[..cut.index(bytes.len())], step), Err(Error::Truncated));
         }
 
         #[test]
@@ -427,10 +444,10 @@ mod tests {
         let part = |index: Option<u32>, id: &str, name: &str, arguments: &str| json!({"tool_calls": [{"index": index, "id": id, "function": {"name": name, "arguments": arguments}}]});
         let (first, second) = (Some(0), Some(1));
         let expected = [
-            (Kind::Call(0), "get"),
-            (Kind::Arguments(0), "{ }"),
-            (Kind::Call(1), "put"),
-            (Kind::Arguments(1), "{}"),
+            (AnswerPartKind::Call(0), "get"),
+            (AnswerPartKind::Arguments(0), "{ }"),
+            (AnswerPartKind::Call(1), "put"),
+            (AnswerPartKind::Arguments(1), "{}"),
         ];
         for parts in [
             [
@@ -462,7 +479,7 @@ mod tests {
     #[test]
     fn an_endless_line_is_refused() {
         assert_eq!(
-            read(&vec![b':'; LINE_BYTES + 1], 1 << 16),
+            read(&vec![b':'; MAX_SSE_LINE_BYTES + 1], 1 << 16),
             Err(Error::TooLarge)
         );
     }

@@ -2,29 +2,29 @@
 //!
 //! What depends on the model is not here: such a request is sent, and the provider's refusal decides.
 
-use izar_config::providers::Flavor;
+use izar_config::providers::ProviderFlavor;
 
 /// What a provider expects of a request.
 #[derive(Debug, Clone, Copy)]
-pub struct Rules {
-    /// The field for the answer's limit.
-    pub limit: &'static str,
-    /// It refuses a limit that exceeds the rest of the context.
-    pub limit_must_fit: bool,
-    pub switch: Switch,
-    pub has_effort: bool,
-    pub earlier_thoughts: Thoughts,
-    pub schemas: Schemas,
+pub struct ProviderRules {
+    /// The field for the answer's token limit.
+    pub max_tokens_field: &'static str,
+    /// The provider refuses a limit that exceeds the rest of the context.
+    pub max_tokens_must_fit: bool,
+    pub thinking_switch: ThinkingSwitchStyle,
+    pub supports_reasoning_effort: bool,
+    pub reasoning_history: ReasoningHistoryPolicy,
+    pub schema_support: JsonSchemaSupport,
     /// JSON mode needs the word "json" in the prompt.
     pub needs_json_word: bool,
-    /// What it refuses while the model thinks.
+    /// The fields that the provider refuses while the model thinks.
     pub refused_while_thinking: &'static [&'static str],
-    /// What it ignores then.
+    /// The fields that it ignores while the model thinks.
     pub ignored_while_thinking: &'static [&'static str],
     /// The sampling fields that it has beyond OpenAI's.
-    pub sampling: &'static [&'static str],
+    pub extra_sampling_fields: &'static [&'static str],
     /// The most stop strings.
-    pub stops: usize,
+    pub max_stop_strings: usize,
     /// A code that means a rate limit here, and something else at other providers.
     pub rate_limit_code: Option<&'static str>,
     /// The header for the key, and what stands before the key in it.
@@ -33,7 +33,7 @@ pub struct Rules {
 
 /// How thinking is turned on and off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Switch {
+pub enum ThinkingSwitchStyle {
     ReasoningEffort,
     ThinkingType,
     EnableThinking,
@@ -42,7 +42,7 @@ pub enum Switch {
 
 /// Whether the assistant's earlier messages have `reasoning_content`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Thoughts {
+pub enum ReasoningHistoryPolicy {
     Never,
     IfKnown,
     /// With tools, each needs the field, although another model may have written the message.
@@ -51,7 +51,7 @@ pub enum Thoughts {
 
 /// How a schema reaches the model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Schemas {
+pub enum JsonSchemaSupport {
     Any,
     /// `strict` is refused unless every object requires all its properties, and allows no others.
     StrictIfClosed,
@@ -59,74 +59,74 @@ pub enum Schemas {
     InPrompt,
 }
 
-const OPENAI: Rules = Rules {
-    limit: "max_completion_tokens",
-    limit_must_fit: false,
-    switch: Switch::ReasoningEffort,
-    has_effort: true,
-    earlier_thoughts: Thoughts::Never,
-    schemas: Schemas::StrictIfClosed,
+const OPENAI_RULES: ProviderRules = ProviderRules {
+    max_tokens_field: "max_completion_tokens",
+    max_tokens_must_fit: false,
+    thinking_switch: ThinkingSwitchStyle::ReasoningEffort,
+    supports_reasoning_effort: true,
+    reasoning_history: ReasoningHistoryPolicy::Never,
+    schema_support: JsonSchemaSupport::StrictIfClosed,
     needs_json_word: true,
     refused_while_thinking: &[],
     ignored_while_thinking: &[],
-    sampling: &[],
-    stops: usize::MAX,
+    extra_sampling_fields: &[],
+    max_stop_strings: usize::MAX,
     rate_limit_code: None,
     key_header: ("authorization", "Bearer "),
 };
 
-const COMPATIBLE: Rules = Rules {
-    limit: "max_tokens",
-    earlier_thoughts: Thoughts::IfKnown,
-    ..OPENAI
+const OPENAI_COMPATIBLE_RULES: ProviderRules = ProviderRules {
+    max_tokens_field: "max_tokens",
+    reasoning_history: ReasoningHistoryPolicy::IfKnown,
+    ..OPENAI_RULES
 };
 
-impl Rules {
-    pub fn of(flavor: Flavor) -> Self {
+impl ProviderRules {
+    pub fn for_flavor(flavor: ProviderFlavor) -> Self {
         match flavor {
-            Flavor::Openai => OPENAI,
-            Flavor::Azure => Self {
-                stops: 4,
+            ProviderFlavor::Openai => OPENAI_RULES,
+            ProviderFlavor::Azure => Self {
+                max_stop_strings: 4,
                 key_header: ("api-key", ""),
-                ..OPENAI
+                ..OPENAI_RULES
             },
-            Flavor::Deepseek => Self {
-                switch: Switch::ThinkingType,
-                earlier_thoughts: Thoughts::Required,
-                schemas: Schemas::InPrompt,
+            ProviderFlavor::Deepseek => Self {
+                thinking_switch: ThinkingSwitchStyle::ThinkingType,
+                reasoning_history: ReasoningHistoryPolicy::Required,
+                schema_support: JsonSchemaSupport::InPrompt,
                 refused_while_thinking: &["tool_choice"],
                 ignored_while_thinking: &["temperature", "top_p"],
-                stops: 16,
-                ..COMPATIBLE
+                max_stop_strings: 16,
+                ..OPENAI_COMPATIBLE_RULES
             },
-            Flavor::Bailian => Self {
-                switch: Switch::EnableThinking,
-                has_effort: false,
-                schemas: Schemas::InPrompt,
+            ProviderFlavor::Bailian => Self {
+                thinking_switch: ThinkingSwitchStyle::EnableThinking,
+                supports_reasoning_effort: false,
+                schema_support: JsonSchemaSupport::InPrompt,
                 refused_while_thinking: &["tool_choice", "response_format"],
                 rate_limit_code: Some("insufficient_quota"),
-                sampling: &["top_k"],
-                ..COMPATIBLE
+                extra_sampling_fields: &["top_k"],
+                ..OPENAI_COMPATIBLE_RULES
             },
-            Flavor::Volcengine => Self {
-                switch: Switch::ThinkingType,
-                ..COMPATIBLE
+            ProviderFlavor::Volcengine => Self {
+                thinking_switch: ThinkingSwitchStyle::ThinkingType,
+                ..OPENAI_COMPATIBLE_RULES
             },
-            Flavor::Siliconflow => Self {
-                limit_must_fit: true,
-                switch: Switch::EnableThinking,
-                schemas: Schemas::InPrompt,
-                sampling: &["top_k"],
-                stops: 4,
-                ..COMPATIBLE
+            ProviderFlavor::Siliconflow => Self {
+                max_tokens_must_fit: true,
+                thinking_switch: ThinkingSwitchStyle::EnableThinking,
+                schema_support: JsonSchemaSupport::InPrompt,
+                extra_sampling_fields: &["top_k"],
+                max_stop_strings: 4,
+                ..OPENAI_COMPATIBLE_RULES
             },
-            Flavor::Vllm => Self {
-                limit_must_fit: true,
-                switch: Switch::TemplateVariables,
-                schemas: Schemas::Any,
+            ProviderFlavor::Vllm => Self {
+                max_tokens_must_fit: true,
+                thinking_switch: ThinkingSwitchStyle::TemplateVariables,
+                schema_support: JsonSchemaSupport::Any,
                 needs_json_word: false,
-                sampling: &["top_k", "min_p", "repetition_penalty"],
-                ..COMPATIBLE
+                extra_sampling_fields: &["top_k", "min_p", "repetition_penalty"],
+                ..OPENAI_COMPATIBLE_RULES
             },
         }
     }

@@ -1,14 +1,14 @@
-//! Calls hosted models through OpenAI's API for chats: `body` writes the request, `exchange` sends it, and
-//! `events` reads the answer.
+//! Calls hosted models through OpenAI's API for chats: `body` writes the request, `call` sends it, and `events` parses
+//! the answer.
 //!
 //! What may leave the site is decided by `izar-inference`. A provider's own error texts go nowhere, because they
 //! can quote the prompt or the secret. Uses `izar-cluster` for the rules of outgoing calls.
 #![forbid(unsafe_code)]
 
 pub mod body;
+mod call;
 pub mod estimate;
 pub mod events;
-mod exchange;
 pub mod flavor;
 mod probe;
 mod refusal;
@@ -23,29 +23,29 @@ use hyper::Uri;
 use hyper::header::HeaderValue;
 use izar_cluster::outbound;
 use izar_common::id::DeploymentId;
-use izar_config::providers::{NO_PROXY, Settings, model_name};
-use izar_http::{Connector, Proxy, Route};
+use izar_config::providers::{PROXY_DISABLED_VALUE, Settings, model_name};
+use izar_http::{ClientConnector, ConnectionRoute, HttpProxy};
 
-pub use exchange::Exchange;
-use flavor::Rules;
+pub use call::ProviderCall;
+use flavor::ProviderRules;
 
 /// The hosted models in this controller's settings, by their names in routes.
 #[derive(Clone, Default)]
-pub struct Models(BTreeMap<DeploymentId, Arc<Model>>);
+pub struct HostedModelRegistry(BTreeMap<DeploymentId, Arc<HostedModel>>);
 
 /// One model of a provider.
-pub struct Model {
+pub struct HostedModel {
     pub name: DeploymentId,
     pub provider: String,
     pub settings: Settings,
-    pub rules: Rules,
-    /// What the provider calls it.
-    id: String,
+    pub rules: ProviderRules,
+    /// The provider's name for the model.
+    provider_model_id: String,
     uri: Uri,
     authorization: Option<HeaderValue>,
-    client: izar_http::Client,
+    client: izar_http::HttpClient,
     /// The result of the last probe.
-    probed: Mutex<Option<Result<(), String>>>,
+    last_probe: Mutex<Option<Result<(), String>>>,
 }
 
 /// Why there is no whole answer. Each text continues a sentence that begins with the provider.
@@ -60,7 +60,7 @@ pub enum Error {
     #[error("cannot be reached: {0}; an operator must check its certificate and ca")]
     Certificate(String),
     #[error("closed the connection without an answer: {0}")]
-    HungUp(String),
+    ConnectionClosed(String),
     #[error("does not accept Izar's key; an operator must correct its secret_file")]
     WrongKey,
     #[error("does not know the path or the model; an operator must correct its url or models")]
@@ -72,26 +72,26 @@ pub enum Error {
     RateLimited(u32),
     #[error("refused the prompt, because its content filter blocks it; rephrase it")]
     Filtered,
-    #[error("answered with status {}: {}", .0, meaning(*.0))]
+    #[error("answered with status {}: {}", .0, explain_status(*.0))]
     Status(u16),
     #[error("refused the request, because it exceeds the model's maximum context length")]
-    TooLong,
+    ContextTooLong,
     /// With the field that its refusal names.
     #[error("refused {} as invalid", .0.map_or("the request".into(), |field| format!("`{field}`")))]
     Invalid(Option<&'static str>),
     #[error("sent no part of the answer for {0} ms")]
-    Silent(u32),
+    IdleTimeout(u32),
     #[error(transparent)]
     Stream(#[from] events::Error),
 }
 
-impl Models {
+impl HostedModelRegistry {
     /// Reads the secrets and certificates. It connects to nothing.
     pub fn new(providers: &BTreeMap<String, Settings>) -> anyhow::Result<Self> {
         let mut models = BTreeMap::new();
         for (provider, settings) in providers {
             for id in &settings.models {
-                let model = Model::new(provider, id, settings)
+                let model = HostedModel::new(provider, id, settings)
                     .with_context(|| format!("providers.{provider}"))?;
                 models.insert(model.name.clone(), Arc::new(model));
             }
@@ -99,34 +99,34 @@ impl Models {
         Ok(Self(models))
     }
 
-    pub fn get(&self, name: &DeploymentId) -> Option<&Arc<Model>> {
+    pub fn get(&self, name: &DeploymentId) -> Option<&Arc<HostedModel>> {
         self.0.get(name)
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = &Arc<Model>> {
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<HostedModel>> {
         self.0.values()
     }
 
-    /// The providers of which a model fails its probe, each with a sentence about that.
-    pub fn failing(&self) -> Vec<(String, String)> {
+    /// The providers that have a model which fails its probe, each with a message about that.
+    pub fn failing_providers(&self) -> Vec<(String, String)> {
         let failing = self.iter().filter_map(|model| {
-            let cause = model.probed()?.err()?;
-            let sentence = format!(
+            let cause = model.last_probe()?.err()?;
+            let message = format!(
                 "the hosted model {} fails its probe: the provider {cause}",
                 model.name
             );
-            Some((model.provider.clone(), sentence))
+            Some((model.provider.clone(), message))
         });
         BTreeMap::from_iter(failing).into_iter().collect()
     }
 }
 
-impl Model {
+impl HostedModel {
     fn new(provider: &str, id: &str, settings: &Settings) -> anyhow::Result<Self> {
         let url = format!("{}/chat/completions", settings.url.trim_end_matches('/'));
-        let rules = Rules::of(settings.flavor);
+        let rules = ProviderRules::for_flavor(settings.flavor);
         let authorization = settings.secret_file.as_deref().map(|file| {
-            let secret = secret(file).context("secret_file")?;
+            let secret = read_secret(file).context("secret_file")?;
             let mut value =
                 HeaderValue::try_from(format!("{}{}", rules.key_header.1, secret.trim()))
                     .context("secret_file must have one line")?;
@@ -137,10 +137,10 @@ impl Model {
             name: model_name(provider, id)?,
             provider: provider.to_owned(),
             settings: settings.clone(),
-            id: id.to_owned(),
-            client: izar_http::Client::pooled(connector(&url, settings)?),
+            provider_model_id: id.to_owned(),
+            client: izar_http::HttpClient::pooled(build_connector(&url, settings)?),
             rules,
-            probed: Mutex::default(),
+            last_probe: Mutex::default(),
             uri: url.parse()?,
             authorization: authorization.transpose()?,
         })
@@ -151,7 +151,7 @@ impl Model {
         self.uri.host().unwrap_or_default()
     }
 
-    /// What it reads, for lists of models.
+    /// The model's input modalities, for lists of models.
     pub fn modalities(&self) -> &'static [&'static str] {
         match self.settings.images {
             true => &["text", "image"],
@@ -160,30 +160,33 @@ impl Model {
     }
 }
 
-fn connector(url: &str, settings: &Settings) -> anyhow::Result<Connector> {
+fn build_connector(url: &str, settings: &Settings) -> anyhow::Result<ClientConnector> {
     let is_plain = url.starts_with("http://");
     let mut connector = match outbound::connector(url, &settings.ca) {
-        Err(_) if is_plain && settings.allow_http => Connector::new(Route::Direct, None),
+        Err(_) if is_plain && settings.allow_http => {
+            ClientConnector::new(ConnectionRoute::Direct, None)
+        }
         Err(error) if is_plain => bail!("{error}, or allow_http is set"),
         connector => connector?,
     };
     match settings.proxy.as_deref() {
         None => {}
-        Some(NO_PROXY) => connector.route = Route::Direct,
+        Some(PROXY_DISABLED_VALUE) => connector.route = ConnectionRoute::Direct,
         Some(address) => {
             // Behind a proxy on another host, even `localhost` is across the network.
             if is_plain && !settings.allow_http && !is_loopback(address) {
                 bail!("proxy: with a url that begins with http://, it needs allow_http");
             }
-            let mut proxy = Proxy::new(address).context("proxy")?;
+            let mut proxy = HttpProxy::new(address).context("proxy")?;
             if let (Some(user), Some(file)) = (&settings.proxy_user, &settings.proxy_password_file)
             {
-                proxy = proxy.with_password(user, &secret(file).context("proxy_password_file")?);
+                proxy =
+                    proxy.with_password(user, &read_secret(file).context("proxy_password_file")?);
             }
             if is_plain && address.starts_with("https://") {
-                connector.tls = Some(outbound::tls(&settings.ca)?);
+                connector.tls = Some(outbound::load_tls(&settings.ca)?);
             }
-            connector.route = Route::Proxy(proxy);
+            connector.route = ConnectionRoute::Proxy(proxy);
         }
     }
     Ok(connector)
@@ -195,12 +198,12 @@ fn is_loopback(url: &str) -> bool {
 }
 
 /// Errors leave out the path, because it may be the secret itself, written there by mistake.
-fn secret(file: &Path) -> anyhow::Result<String> {
-    let secret = outbound::secret(file).map_err(|error| anyhow!("{}", error.root_cause()))?;
+fn read_secret(file: &Path) -> anyhow::Result<String> {
+    let secret = outbound::read_secret(file).map_err(|error| anyhow!("{}", error.root_cause()))?;
     Ok(secret.trim_start_matches('\u{feff}').to_owned())
 }
 
-fn meaning(status: u16) -> &'static str {
+fn explain_status(status: u16) -> &'static str {
     match status {
         300..=399 => "Izar follows no redirect; an operator must correct its url",
         503 => "it is overloaded",

@@ -1,33 +1,34 @@
-//! Tries a model with fixed questions: regularly with one, and for `izar providers test` with one for each feature.
+//! Probes a model with fixed prompts: regularly with one as a health check, and for `izar providers test` with one for
+//! each feature.
 //!
-//! They take the same way as users' requests, because a list of models shows neither an empty balance nor a
-//! server that hangs. They open no turn, and have no text of users.
+//! Probes take the same path as users' requests, because a list of models shows neither an empty balance nor a server
+//! that hangs. They open no turn, and have no text of users.
 
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use izar_admin_types::routes::{ProviderCheck, ProviderTrial};
-use izar_common::chat::{Conversation, Message, Role, Tool, ToolChoice};
-use izar_common::image::{Attachment, Source};
-use izar_text::reply::Kind;
+use izar_admin_types::routes::{ProviderCheck, ProviderTestResult};
+use izar_common::chat::{ChatMessage, ChatTool, Conversation, MessageRole, ToolChoice};
+use izar_common::image::{AttachmentSource, MessageAttachment};
+use izar_text::answer_parser::AnswerPartKind;
 use serde_json::{Value, json};
 
-use crate::body::{Body, Chat, Format, Thinking};
-use crate::events::{self, TOKEN_BYTES};
-use crate::flavor::Switch;
-use crate::schema::Schema;
-use crate::{Error, Exchange, Model};
+use crate::body::{HostedChatRequest, ProviderRequestBody, ResponseFormat, ThinkingOptions};
+use crate::events::{self, MAX_ANSWER_BYTES_PER_TOKEN};
+use crate::flavor::ThinkingSwitchStyle;
+use crate::schema::JsonSchemaValidator;
+use crate::{Error, HostedModel, ProviderCall};
 
 /// The limits of the answers. Some models that think refuse a limit of one token.
-const PROBE_TOKENS: u32 = 16;
-const FEATURE_TOKENS: u32 = 256;
+const BASIC_PROBE_MAX_TOKENS: u32 = 16;
+const FEATURE_PROBE_MAX_TOKENS: u32 = 256;
 /// How long a whole answer may take.
-const TIMEOUT_MS: u32 = 60_000;
+const PROBE_TIMEOUT_MS: u32 = 60_000;
 /// A black PNG of 64 by 64 pixels.
-const IMAGE: &str = "iVBORw0KGgoAAAANSUhEUgAAAEAAAABACAIAAAAlC+aJAAAAIklEQVR42u3BAQ0AAADCoPdPbQ8HFAAAAAAAAAAAAAAA8G4wQAAB7OHIlwAAAABJRU5ErkJggg==";
+const PROBE_IMAGE_BASE64: &str = "iVBORw0KGgoAAAANSUhEUgAAAEAAAABACAIAAAAlC+aJAAAAIklEQVR42u3BAQ0AAADCoPdPbQ8HFAAAAAAAAAAAAAAA8G4wQAAB7OHIlwAAAABJRU5ErkJggg==";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Question {
+enum ProbeKind {
     Plain,
     Tools,
     ForcedTool,
@@ -37,29 +38,29 @@ enum Question {
 }
 
 #[derive(Default)]
-struct Heard {
+struct ProbeAnswer {
     text: String,
-    has_call: bool,
-    has_thoughts: bool,
+    has_tool_call: bool,
+    has_reasoning: bool,
     has_usage: bool,
 }
 
-impl Model {
+impl HostedModel {
     /// The result of the last probe, if there was one.
-    pub fn probed(&self) -> Option<Result<(), String>> {
-        self.probed.lock().expect("it is only copied").clone()
+    pub fn last_probe(&self) -> Option<Result<(), String>> {
+        self.last_probe.lock().expect("it is only copied").clone()
     }
 
     /// A model that is not probed counts as ready.
     pub fn is_ready(&self) -> bool {
-        !matches!(self.probed(), Some(Err(_)))
+        !matches!(self.last_probe(), Some(Err(_)))
     }
 
     /// Probes the model for ever.
-    pub async fn watch(&self, interval: Duration) {
+    pub async fn run_probes(&self, interval: Duration) {
         loop {
-            let result = match self.ask(Question::Plain).await {
-                // It is busy, and says so at once to whoever asks.
+            let result = match self.send_probe(ProbeKind::Plain).await {
+                // A rate-limited provider is only busy, and tells every caller so at once.
                 Ok(_) | Err((Error::RateLimited(_), _)) => Ok(()),
                 Err((error, cause)) => {
                     if self.is_ready() {
@@ -72,33 +73,33 @@ impl Model {
             if result.is_ok() && !self.is_ready() {
                 log::info!(model:% = self.name; "a hosted model passes its probe again");
             }
-            *self.probed.lock().expect("it is only copied") = Some(result);
+            *self.last_probe.lock().expect("it is only copied") = Some(result);
             tokio::time::sleep(interval).await;
         }
     }
 
     /// Finds out whether the model answers, and what it supports.
-    pub async fn trial(&self) -> ProviderTrial {
-        let first = self.ask(Question::Plain).await;
-        let (passed, failed) = first
+    pub async fn run_provider_test(&self) -> ProviderTestResult {
+        let basic_result = self.send_probe(ProbeKind::Plain).await;
+        let (passed, failed) = basic_result
             .as_ref()
-            .map_or_else(|(error, _)| step(error), |_| (3, ""));
+            .map_or_else(|(error, _)| failed_check(error), |_| (3, ""));
         let basics = ["network", "key", "model"].into_iter().take(passed);
         let mut checks: Vec<_> = basics.map(|check| (check, None)).collect();
-        let works = first.is_ok();
-        match first {
+        let works = basic_result.is_ok();
+        match basic_result {
             Err((_, cause)) => checks.push((failed, Some(format!("the provider {cause}")))),
-            Ok(heard) => {
+            Ok(answer) => {
                 let problem = "it reports none, so bills are estimates";
-                checks.push(("usage", (!heard.has_usage).then(|| problem.to_owned())));
-                for (check, question) in [
-                    ("tools", Question::Tools),
-                    ("forced tool", Question::ForcedTool),
-                    ("schema", Question::Schema),
-                    ("thinking", Question::Thinking),
-                    ("images", Question::Image),
+                checks.push(("usage", (!answer.has_usage).then(|| problem.to_owned())));
+                for (check, kind) in [
+                    ("tools", ProbeKind::Tools),
+                    ("forced tool", ProbeKind::ForcedTool),
+                    ("schema", ProbeKind::Schema),
+                    ("thinking", ProbeKind::Thinking),
+                    ("images", ProbeKind::Image),
                 ] {
-                    checks.push((check, self.lack(question).await));
+                    checks.push((check, self.feature_problem(kind).await));
                 }
             }
         }
@@ -106,94 +107,103 @@ impl Model {
             check: check.to_owned(),
             problem,
         });
-        ProviderTrial {
+        ProviderTestResult {
             model: self.name.clone(),
             works,
             checks: checks.collect(),
         }
     }
 
-    /// Why a feature does not work.
-    async fn lack(&self, question: Question) -> Option<String> {
-        if question == Question::Image && !self.settings.images {
+    /// Probes a feature, and returns why it does not work.
+    async fn feature_problem(&self, kind: ProbeKind) -> Option<String> {
+        if kind == ProbeKind::Image && !self.settings.images {
             return Some("they are off in its settings".to_owned());
         }
-        let heard = match self.ask(question).await {
-            Ok(heard) => heard,
+        let answer = match self.send_probe(kind).await {
+            Ok(answer) => answer,
             Err((_, cause)) => return Some(format!("the provider {cause}")),
         };
-        let conforms =
-            || Schema::new(&city().to_string()).is_some_and(|schema| schema.accepts(&heard.text));
-        let problem = match question {
-            Question::Tools | Question::ForcedTool if !heard.has_call => "the model called no tool",
-            Question::Schema if !conforms() => "the answer did not conform to the schema",
-            Question::Thinking if !heard.has_thoughts => "the model showed no thinking",
+        let conforms = || {
+            JsonSchemaValidator::new(&city_schema().to_string())
+                .is_some_and(|schema| schema.accepts(&answer.text))
+        };
+        let problem = match kind {
+            ProbeKind::Tools | ProbeKind::ForcedTool if !answer.has_tool_call => {
+                "the model called no tool"
+            }
+            ProbeKind::Schema if !conforms() => "the answer did not conform to the schema",
+            ProbeKind::Thinking if !answer.has_reasoning => "the model showed no thinking",
             _ => return None,
         };
         Some(problem.to_owned())
     }
 
-    /// An error comes with its description.
-    async fn ask(&self, question: Question) -> Result<Heard, (Error, String)> {
-        let limit = match question {
-            Question::Plain | Question::Image => PROBE_TOKENS,
-            _ => FEATURE_TOKENS,
+    /// Sends one probe. An error comes with its description.
+    async fn send_probe(&self, kind: ProbeKind) -> Result<ProbeAnswer, (Error, String)> {
+        let max_tokens = match kind {
+            ProbeKind::Plain | ProbeKind::Image => BASIC_PROBE_MAX_TOKENS,
+            _ => FEATURE_PROBE_MAX_TOKENS,
         };
-        let body = self.write(question);
-        let estimate = body.estimate;
-        let mut exchange = Exchange::new(self, body.with_limit(limit).into());
-        let timeout = Duration::from_millis(TIMEOUT_MS.into());
-        let heard = tokio::time::timeout(timeout, listen(&mut exchange)).await;
-        match heard.unwrap_or(Err(Error::Silent(TIMEOUT_MS))) {
-            Ok(heard) => {
-                let (usage, estimated) = exchange.usage(estimate);
-                Ok(Heard {
+        let body = self.probe_body(kind);
+        let estimate = body.prompt_estimate;
+        let mut call = ProviderCall::new(self, body.with_max_tokens(max_tokens).into());
+        let timeout = Duration::from_millis(PROBE_TIMEOUT_MS.into());
+        let answer = tokio::time::timeout(timeout, collect_answer(&mut call)).await;
+        match answer.unwrap_or(Err(Error::IdleTimeout(PROBE_TIMEOUT_MS))) {
+            Ok(answer) => {
+                let (usage, estimated) = call.usage(estimate);
+                Ok(ProbeAnswer {
                     has_usage: estimated == 0,
-                    has_thoughts: heard.has_thoughts || usage.reasoning_tokens > 0,
-                    ..heard
+                    has_reasoning: answer.has_reasoning || usage.reasoning_tokens > 0,
+                    ..answer
                 })
             }
-            Err(error) => Err((error.clone(), exchange.describe(&error))),
+            Err(error) => Err((error.clone(), call.describe_error(&error))),
         }
     }
 
-    fn write(&self, question: Question) -> Body {
-        let text = match question {
-            Question::Plain | Question::Image => "Say OK.",
-            Question::Tools | Question::ForcedTool => "Use the tool to get the weather in Paris.",
-            Question::Schema | Question::Thinking => "What is the capital of France?",
+    fn probe_body(&self, kind: ProbeKind) -> ProviderRequestBody {
+        let text = match kind {
+            ProbeKind::Plain | ProbeKind::Image => "Say OK.",
+            ProbeKind::Tools | ProbeKind::ForcedTool => "Use the tool to get the weather in Paris.",
+            ProbeKind::Schema | ProbeKind::Thinking => "What is the capital of France?",
         };
-        let mut conversation = Conversation::from(vec![Message::new(Role::User, text)]);
-        if let Question::Tools | Question::ForcedTool = question {
-            let function = json!({"name": "weather", "description": "Gets a city's weather", "parameters": city()});
-            conversation.tools.push(Tool {
+        let mut conversation = Conversation::from(vec![ChatMessage::new(MessageRole::User, text)]);
+        if let ProbeKind::Tools | ProbeKind::ForcedTool = kind {
+            let function = json!({"name": "weather", "description": "Gets a city's weather", "parameters": city_schema()});
+            conversation.tools.push(ChatTool {
                 name: "weather".into(),
                 definition: json!({"function": function}),
             });
         }
-        if question == Question::Image {
-            let file = BASE64_STANDARD.decode(IMAGE).expect("it is built in");
-            conversation.messages[0].attachments.push(Attachment {
-                at: 0,
-                source: Source::Data(file.into()),
-                field: String::new(),
-            });
+        if kind == ProbeKind::Image {
+            let file = BASE64_STANDARD
+                .decode(PROBE_IMAGE_BASE64)
+                .expect("it is built in");
+            conversation.messages[0]
+                .attachments
+                .push(MessageAttachment {
+                    offset: 0,
+                    source: AttachmentSource::Data(file.into()),
+                    field: String::new(),
+                });
         }
-        let is_on = match question {
-            Question::Thinking => Some(true),
+        let is_on = match kind {
+            ProbeKind::Thinking => Some(true),
             // Some models refuse the switch, and that must not fail their probe.
-            Question::Plain => None,
-            _ => (self.rules.switch != Switch::ReasoningEffort).then_some(false),
+            ProbeKind::Plain => None,
+            _ => (self.rules.thinking_switch != ThinkingSwitchStyle::ReasoningEffort)
+                .then_some(false),
         };
-        let chat = Chat {
+        let chat = HostedChatRequest {
             conversation: &conversation,
-            tool_choice: &match question {
-                Question::ForcedTool => ToolChoice::Named("weather".into()),
+            tool_choice: &match kind {
+                ProbeKind::ForcedTool => ToolChoice::Named("weather".into()),
                 _ => ToolChoice::Auto,
             },
             parallel_calls: true,
-            format: (question == Question::Schema).then(|| Format::JsonSchema {
-                schema: city(),
+            format: (kind == ProbeKind::Schema).then(|| ResponseFormat::JsonSchema {
+                schema: city_schema(),
                 is_strict: true,
             }),
             stops: &[],
@@ -205,41 +215,44 @@ impl Model {
             frequency_penalty: None,
             presence_penalty: None,
             seed: None,
-            thinking: Thinking {
+            thinking: ThinkingOptions {
                 is_on,
                 effort: None,
             },
         };
-        Body::new(self, &chat).expect("only a plain question asks for thinking")
+        ProviderRequestBody::new(self, &chat).expect("only a plain question asks for thinking")
     }
 }
 
-async fn listen(exchange: &mut Exchange<'_>) -> Result<Heard, Error> {
-    let (mut heard, mut bytes) = (Heard::default(), 0);
-    while bytes <= TOKEN_BYTES * FEATURE_TOKENS as usize {
-        let update = exchange.update().await?;
+async fn collect_answer(call: &mut ProviderCall<'_>) -> Result<ProbeAnswer, Error> {
+    let (mut answer, mut bytes) = (ProbeAnswer::default(), 0);
+    while bytes <= MAX_ANSWER_BYTES_PER_TOKEN * FEATURE_PROBE_MAX_TOKENS as usize {
+        let update = call.next_update().await?;
         bytes += update.bytes;
         for (kind, text) in update.pieces {
             match kind {
-                Kind::Text => heard.text += &text,
-                Kind::Reasoning => heard.has_thoughts = true,
-                Kind::Call(_) | Kind::Arguments(_) => heard.has_call = true,
+                AnswerPartKind::Text => answer.text += &text,
+                AnswerPartKind::Reasoning => answer.has_reasoning = true,
+                AnswerPartKind::Call(_) | AnswerPartKind::Arguments(_) => {
+                    answer.has_tool_call = true
+                }
             }
         }
-        if update.end.is_some() {
-            return Ok(heard);
+        if update.finish_reason.is_some() {
+            return Ok(answer);
         }
     }
     Err(events::Error::TooLarge.into())
 }
 
-/// How many of the network, the key and the model an error proves right, and what it is about.
-fn step(error: &Error) -> (usize, &'static str) {
+/// How many of the checks `network`, `key` and `model` have passed despite an error, and the name of the check that has
+/// failed.
+fn failed_check(error: &Error) -> (usize, &'static str) {
     match error {
-        Error::Unreachable(_) | Error::HungUp(_) => (0, "network"),
+        Error::Unreachable(_) | Error::ConnectionClosed(_) => (0, "network"),
         Error::Proxy(_) => (0, "proxy"),
         Error::Certificate(_) => (0, "certificate"),
-        Error::Silent(_) => (0, "answer"),
+        Error::IdleTimeout(_) => (0, "answer"),
         Error::WrongKey => (1, "key"),
         Error::UnknownModel => (1, "model"),
         Error::Unpaid | Error::RateLimited(_) => (2, "account"),
@@ -247,6 +260,6 @@ fn step(error: &Error) -> (usize, &'static str) {
     }
 }
 
-fn city() -> Value {
+fn city_schema() -> Value {
     json!({"type": "object", "properties": {"city": {"type": "string"}}, "required": ["city"], "additionalProperties": false})
 }

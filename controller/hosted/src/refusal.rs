@@ -8,18 +8,18 @@ use std::time::SystemTime;
 use hyper::HeaderMap;
 use serde_json::Value;
 
-use crate::flavor::Rules;
+use crate::flavor::ProviderRules;
 use crate::{Error, body};
 
-/// The wait after a rate limit that names none, and the longest that is believed.
-const USUAL_WAIT_S: u32 = 2;
-const LONGEST_WAIT_S: u32 = 3_600;
+/// The wait after a rate limit that names none, and the longest wait that is accepted.
+const DEFAULT_RETRY_AFTER_S: u32 = 2;
+const MAX_RETRY_AFTER_S: u32 = 3_600;
 /// The longest code or request id that is kept.
-const LABEL_BYTES: usize = 80;
+const MAX_ERROR_IDENTIFIER_BYTES: usize = 80;
 /// A word of this length that also stands in the request counts as a quotation.
-const QUOTED_BYTES: usize = 6;
+const MIN_QUOTED_WORD_BYTES: usize = 6;
 
-const ID_HEADERS: [&str; 5] = [
+const REQUEST_ID_HEADERS: [&str; 5] = [
     "x-request-id",
     "x-ds-trace-id",
     "x-siliconcloud-trace-id",
@@ -29,7 +29,7 @@ const ID_HEADERS: [&str; 5] = [
 
 /// Each cause with its codes, which may continue after a dot, and with phrases of its messages.
 #[rustfmt::skip]
-const CAUSES: [(Error, &[&str], &[&str]); 6] = [
+const PROVIDER_ERROR_PATTERNS: [(Error, &[&str], &[&str]); 6] = [
     (
         Error::Filtered,
         &["content_filter", "content_policy_violation", "data_inspection_failed", "datainspectionfailed",
@@ -39,7 +39,7 @@ const CAUSES: [(Error, &[&str], &[&str]); 6] = [
           "sensitive content", "considered high risk", "敏感内容"],
     ),
     (
-        Error::TooLong,
+        Error::ContextTooLong,
         &["context_length_exceeded", "exceed_context_size_error"],
         &["context length", "context_length", "context size", "context window", "range of input length",
           "model token limit", "maximum model length", "max_seq_len", "max_prompt_tokens", "max message tokens",
@@ -64,14 +64,14 @@ const CAUSES: [(Error, &[&str], &[&str]); 6] = [
           "invalid model", "supported api model names"],
     ),
     (
-        Error::RateLimited(USUAL_WAIT_S),
+        Error::RateLimited(DEFAULT_RETRY_AFTER_S),
         &["rate_limit_exceeded", "rate_limit_error", "ratelimitexceeded", "throttling", "limit_requests", "429"],
         &["rate limit"],
     ),
 ];
 
 /// Codes that say no more than their status.
-const PLAIN_CODES: [&str; 3] = [
+const GENERIC_ERROR_CODES: [&str; 3] = [
     "invalid_request_error",
     "invalid_parameter_error",
     "invalidparameter",
@@ -79,7 +79,7 @@ const PLAIN_CODES: [&str; 3] = [
 
 /// A provider's error. It is not `Debug`, because it can quote the prompt or the key.
 #[derive(Default)]
-pub struct Refusal {
+pub struct ProviderRefusal {
     code: Option<String>,
     kind: Option<String>,
     request_id: Option<String>,
@@ -88,10 +88,10 @@ pub struct Refusal {
     message: String,
 }
 
-impl Refusal {
-    pub fn read(body: &[u8]) -> Self {
-        let whole: Value = serde_json::from_slice(body).unwrap_or_default();
-        let error = whole.get("error").unwrap_or(&whole);
+impl ProviderRefusal {
+    pub fn parse(body: &[u8]) -> Self {
+        let root: Value = serde_json::from_slice(body).unwrap_or_default();
+        let error = root.get("error").unwrap_or(&root);
         let text = |value: &Value| match value {
             Value::String(text) => Some(text.clone()),
             Value::Number(number) => Some(number.to_string()),
@@ -107,7 +107,7 @@ impl Refusal {
         Self {
             code: text(&error["code"]),
             kind: text(&error["type"]),
-            request_id: text(&whole["request_id"])
+            request_id: text(&root["request_id"])
                 .or(text(&error["request_id"]))
                 .or(in_message),
             param: text(&error["param"]).unwrap_or_default(),
@@ -115,24 +115,30 @@ impl Refusal {
         }
     }
 
-    /// `status` is 200 for an error within a stream.
-    pub fn cause(&self, rules: &Rules, status: u16, headers: &HeaderMap, now: SystemTime) -> Error {
+    /// Classifies the refusal. `status` is 200 for an error within a stream.
+    pub fn classify(
+        &self,
+        rules: &ProviderRules,
+        status: u16,
+        headers: &HeaderMap,
+        now: SystemTime,
+    ) -> Error {
         let by_code = || {
             self.code
                 .iter()
                 .chain(&self.kind)
-                .find_map(|code| of_code(rules, code))
+                .find_map(|code| classify_code(rules, code))
         };
         let by_status = || match status {
             401 => Some(Error::WrongKey),
             402 => Some(Error::Unpaid),
-            413 => Some(Error::TooLong),
+            413 => Some(Error::ContextTooLong),
             451 => Some(Error::Filtered),
             _ => None,
         };
         let by_message = || {
             let says = |phrase: &&str| self.message.contains(phrase);
-            let (cause, ..) = CAUSES
+            let (cause, ..) = PROVIDER_ERROR_PATTERNS
                 .into_iter()
                 .find(|(.., phrases)| phrases.iter().any(says))?;
             (status != 429 || cause == Error::Unpaid).then_some(cause)
@@ -140,30 +146,37 @@ impl Refusal {
         match by_code()
             .or_else(by_status)
             .or_else(by_message)
-            .unwrap_or_else(|| self.other(status))
+            .unwrap_or_else(|| self.classify_unrecognized(status))
         {
-            Error::RateLimited(usual) => Error::RateLimited(wait_s(headers, now).unwrap_or(usual)),
+            Error::RateLimited(default_s) => {
+                Error::RateLimited(retry_after_s(headers, now).unwrap_or(default_s))
+            }
             cause => cause,
         }
     }
 
-    /// What the provider's support asks for, as far as it quotes none of the `private` texts.
-    pub fn reference(&self, headers: &HeaderMap, private: &[&str]) -> String {
+    /// The code and the request id that the provider's support asks for, as far as they quote none of the
+    /// `private_texts`.
+    pub fn support_reference(&self, headers: &HeaderMap, private_texts: &[&str]) -> String {
         let code = self
             .code
             .as_deref()
             .or(self.kind.as_deref())
             .filter(|code| {
                 let lower = code.to_lowercase();
-                let is_known = CAUSES.iter().any(|(_, codes, _)| codes.contains(&&*lower));
-                is_known || PLAIN_CODES.contains(&&*lower) || is_label(code, private)
+                let is_known = PROVIDER_ERROR_PATTERNS
+                    .iter()
+                    .any(|(_, codes, _)| codes.contains(&&*lower));
+                is_known
+                    || GENERIC_ERROR_CODES.contains(&&*lower)
+                    || is_safe_identifier(code, private_texts)
             });
-        let in_header = ID_HEADERS
+        let in_header = REQUEST_ID_HEADERS
             .iter()
             .find_map(|name| headers.get(*name)?.to_str().ok());
         let id = in_header
             .or(self.request_id.as_deref())
-            .filter(|id| is_label(id, private));
+            .filter(|id| is_safe_identifier(id, private_texts));
         match (code, id) {
             (Some(code), Some(id)) => format!(" (its code: {code}, its request id: {id})"),
             (Some(code), None) => format!(" (its code: {code})"),
@@ -172,47 +185,48 @@ impl Refusal {
         }
     }
 
-    fn other(&self, status: u16) -> Error {
+    fn classify_unrecognized(&self, status: u16) -> Error {
         let words = || {
             self.message
                 .split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
         };
-        let has = |wanted: &str| words().any(|word| word == wanted);
-        let fields = || body::FIELDS.iter().copied();
+        let has_word = |expected: &str| words().any(|word| word == expected);
+        let fields = || body::REFUSABLE_REQUEST_FIELDS.iter().copied();
         let field = fields().find(|field| self.param.starts_with(field));
-        let field = field.or_else(|| fields().find(|field| has(field)));
+        let field = field.or_else(|| fields().find(|field| has_word(field)));
         let is_missing = ["exist", "found", "retired", "deprecated"]
             .into_iter()
-            .any(has);
+            .any(has_word);
         match status {
-            200 => crate::events::Error::Reported.into(),
+            200 => crate::events::Error::ErrorEvent.into(),
             400 | 422
-                if self.param == "model" || (field.is_none() && has("model") && is_missing) =>
+                if self.param == "model"
+                    || (field.is_none() && has_word("model") && is_missing) =>
             {
                 Error::UnknownModel
             }
             400 | 422 => Error::Invalid(field),
             403 => Error::WrongKey,
             404 => Error::UnknownModel,
-            429 => Error::RateLimited(USUAL_WAIT_S),
+            429 => Error::RateLimited(DEFAULT_RETRY_AFTER_S),
             status => Error::Status(status),
         }
     }
 }
 
-fn of_code(rules: &Rules, code: &str) -> Option<Error> {
+fn classify_code(rules: &ProviderRules, code: &str) -> Option<Error> {
     if rules.rate_limit_code == Some(code) {
-        return Some(Error::RateLimited(USUAL_WAIT_S));
+        return Some(Error::RateLimited(DEFAULT_RETRY_AFTER_S));
     }
     let code = code.to_lowercase();
-    let is_it = |known: &&str| code == *known || code.split('.').next() == Some(*known);
-    let (cause, ..) = CAUSES
+    let matches_code = |known: &&str| code == *known || code.split('.').next() == Some(*known);
+    let (cause, ..) = PROVIDER_ERROR_PATTERNS
         .into_iter()
-        .find(|(_, codes, _)| codes.iter().any(is_it))?;
+        .find(|(_, codes, _)| codes.iter().any(matches_code))?;
     Some(cause)
 }
 
-fn wait_s(headers: &HeaderMap, now: SystemTime) -> Option<u32> {
+fn retry_after_s(headers: &HeaderMap, now: SystemTime) -> Option<u32> {
     let text = |name: &str| headers.get(name)?.to_str().ok();
     let number = |name: &str| text(name)?.parse::<f64>().ok();
     let until_date = || {
@@ -220,23 +234,27 @@ fn wait_s(headers: &HeaderMap, now: SystemTime) -> Option<u32> {
         Some(date.duration_since(now).ok()?.as_secs_f64())
     };
     let seconds = number("retry-after").or(number("retry-after-ms").map(|ms| ms / 1e3));
-    Some((seconds.or_else(until_date)?.ceil() as u32).clamp(1, LONGEST_WAIT_S))
+    Some((seconds.or_else(until_date)?.ceil() as u32).clamp(1, MAX_RETRY_AFTER_S))
 }
 
 /// Whether a text looks like a code or an id, and quotes nothing.
-fn is_label(text: &str, private: &[&str]) -> bool {
+fn is_safe_identifier(text: &str, private_texts: &[&str]) -> bool {
     let words = || text.split(['-', '_', '.']);
-    let mut telling = words()
-        .filter(|word| word.len() >= QUOTED_BYTES)
+    let mut distinctive_words = words()
+        .filter(|word| word.len() >= MIN_QUOTED_WORD_BYTES)
         .chain([text]);
-    (1..=LABEL_BYTES).contains(&text.len())
+    (1..=MAX_ERROR_IDENTIFIER_BYTES).contains(&text.len())
         && words().all(|word| word.bytes().all(|byte| byte.is_ascii_alphanumeric()))
-        && !telling.any(|word| private.iter().any(|private| private.contains(word)))
+        && !distinctive_words.any(|word| {
+            private_texts
+                .iter()
+                .any(|private_texts| private_texts.contains(word))
+        })
 }
 
 #[cfg(test)]
 mod tests {
-    use izar_config::providers::Flavor;
+    use izar_config::providers::ProviderFlavor;
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;
     use serde_json::json;
@@ -249,14 +267,14 @@ mod tests {
             ("retry-after", "45", 45),
             ("retry-after", "Thu, 01 Jan 1970 00:01:00 GMT", 60),
             ("retry-after-ms", "6500", 7),
-            ("retry-after", "1e99", LONGEST_WAIT_S),
+            ("retry-after", "1e99", MAX_RETRY_AFTER_S),
             ("retry-after", "-3", 1),
-            ("retry-after", "soon", USUAL_WAIT_S),
+            ("retry-after", "soon", DEFAULT_RETRY_AFTER_S),
         ] {
             let mut headers = HeaderMap::new();
             headers.insert(name, value.parse().unwrap());
-            let cause = Refusal::read(b"").cause(
-                &Rules::of(Flavor::Azure),
+            let cause = ProviderRefusal::parse(b"").classify(
+                &ProviderRules::for_flavor(ProviderFlavor::Azure),
                 429,
                 &headers,
                 SystemTime::UNIX_EPOCH,
@@ -273,10 +291,10 @@ mod tests {
             let error = json!({"code": format!("Throttling.{text}"), "message": text, "param": text});
             let body = json!({"error": error, "request_id": text}).to_string().into_bytes();
             for body in [&body[..], &body[..cut.index(body.len())]] {
-                let (refusal, headers) = (Refusal::read(body), HeaderMap::new());
-                let cause = refusal.cause(&Rules::of(Flavor::Bailian), status, &headers, SystemTime::UNIX_EPOCH);
+                let (refusal, headers) = (ProviderRefusal::parse(body), HeaderMap::new());
+                let cause = refusal.classify(&ProviderRules::for_flavor(ProviderFlavor::Bailian), status, &headers, SystemTime::UNIX_EPOCH);
                 prop_assert!(!cause.to_string().contains(&text));
-                prop_assert_eq!(refusal.reference(&headers, &[&text]), "");
+                prop_assert_eq!(refusal.support_reference(&headers, &[&text]), "");
             }
         }
     }

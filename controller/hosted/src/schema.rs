@@ -4,39 +4,39 @@
 //! bounds its work. No reference may leave the schema.
 
 use boon::{Compiler, SchemaIndex, Schemas, SchemeUrlLoader};
-use izar_text::grammar::SCHEMA_BYTES;
+use izar_text::grammar::MAX_SCHEMA_BYTES;
 use serde_json::Value;
 
 /// How deep a schema may be nested, and how deep a check may go. Both protect the stack.
-const NESTING: usize = 40;
-const DEPTH: usize = 100;
+const MAX_SCHEMA_NESTING: usize = 40;
+const MAX_VALIDATION_DEPTH: usize = 100;
 /// Unoptimized, the validator needs more for these depths than the usual 2 MiB.
-const STACK_BYTES: usize = 64 << 20;
-/// The work of a check, in pairs of a schema and a value. A failed pair takes some hundred bytes.
-const STEPS: usize = 200_000;
+const VALIDATOR_STACK_BYTES: usize = 64 << 20;
+/// The most work of a check, in pairs of a schema and a value. A failed pair takes some hundred bytes.
+const MAX_VALIDATION_STEPS: usize = 200_000;
 /// So many bytes of a string, or elements of a list, count as another step.
-const STEP_SIZE: usize = 32;
-/// The patterns of a schema, and the compiled size of each.
-const PATTERNS: usize = 128;
-const PATTERN_BYTES: usize = 512 << 10;
+const VALUE_LENGTH_PER_VALIDATION_STEP: usize = 32;
+/// The most regex patterns of a schema, and the largest compiled size of each.
+const MAX_SCHEMA_PATTERNS: usize = 128;
+const MAX_COMPILED_PATTERN_BYTES: usize = 512 << 10;
 
-const LOCATION: &str = "https://izar.invalid/schema";
+const SCHEMA_BASE_URL: &str = "https://izar.invalid/schema";
 
 /// A compiled schema.
-pub struct Schema {
+pub struct JsonSchemaValidator {
     source: Value,
     compiled: Schemas,
     root: SchemaIndex,
 }
 
-impl Schema {
+impl JsonSchemaValidator {
     /// Returns `None` for a schema that is invalid, or beyond the limits.
     pub fn new(text: &str) -> Option<Self> {
         on_large_stack(|| Self::compile(text))?
     }
 
     fn compile(text: &str) -> Option<Self> {
-        if text.len() > SCHEMA_BYTES {
+        if text.len() > MAX_SCHEMA_BYTES {
             return None;
         }
         let mut source: Value = serde_json::from_str(text).ok()?;
@@ -46,7 +46,7 @@ impl Schema {
         let is_draft_7 = keywords
             .remove("$schema")
             .is_some_and(|url| url.to_string().contains("draft-07"));
-        if !is_plain(&source, 0, &mut 0) {
+        if !is_safe_to_compile(&source, 0, &mut 0) {
             return None;
         }
 
@@ -57,8 +57,10 @@ impl Schema {
         if is_draft_7 {
             compiler.set_default_draft(boon::Draft::V7);
         }
-        compiler.add_resource(LOCATION, source.clone()).ok()?;
-        let root = compiler.compile(LOCATION, &mut compiled).ok()?;
+        compiler
+            .add_resource(SCHEMA_BASE_URL, source.clone())
+            .ok()?;
+        let root = compiler.compile(SCHEMA_BASE_URL, &mut compiled).ok()?;
         Some(Self {
             source,
             compiled,
@@ -69,28 +71,31 @@ impl Schema {
     /// An answer that takes too long to check is not accepted.
     pub fn accepts(&self, answer: &str) -> bool {
         serde_json::from_str::<Value>(answer).is_ok_and(|value| {
-            self.is_affordable(&self.source, &value, 0, &mut 0)
+            self.is_within_work_limits(&self.source, &value, 0, &mut 0)
                 && on_large_stack(|| self.compiled.validate(&value, self.root).is_ok())
                     == Some(true)
         })
     }
 
-    /// Visits at least the pairs that the validator will.
-    fn is_affordable(
+    /// Whether the check stays within its limits. It visits at least the pairs that the validator will.
+    fn is_within_work_limits(
         &self,
         schema: &Value,
         value: &Value,
         depth: usize,
         steps: &mut usize,
     ) -> bool {
-        *steps += 1 + (size(value) + size(&schema["enum"]) + size(&schema["required"])) / STEP_SIZE;
-        if *steps > STEPS || depth > DEPTH {
+        *steps += 1
+            + (size(value) + size(&schema["enum"]) + size(&schema["required"]))
+                / VALUE_LENGTH_PER_VALIDATION_STEP;
+        if *steps > MAX_VALIDATION_STEPS || depth > MAX_VALIDATION_DEPTH {
             return false;
         }
-        let mut visit =
-            |schema: &Value, value: &Value| self.is_affordable(schema, value, depth + 1, steps);
-        if let Value::Array(all) = schema {
-            return all.iter().all(|one| visit(one, value));
+        let mut visit = |schema: &Value, value: &Value| {
+            self.is_within_work_limits(schema, value, depth + 1, steps)
+        };
+        if let Value::Array(subschemas) = schema {
+            return subschemas.iter().all(|subschema| visit(subschema, value));
         }
         entries(schema).all(|(keyword, inner)| match keyword.as_str() {
             "$ref" => inner
@@ -98,12 +103,16 @@ impl Schema {
                 .and_then(|path| self.source.pointer(path.strip_prefix('#')?))
                 .is_some_and(|target| visit(target, value)),
             "allOf" | "anyOf" | "oneOf" | "not" | "if" | "then" | "else" => visit(inner, value),
-            "dependencies" | "dependentSchemas" => entries(inner).all(|(_, one)| visit(one, value)),
-            "properties" => entries(value)
-                .all(|(name, field)| inner.get(name).is_none_or(|one| visit(one, field))),
-            "patternProperties" => {
-                entries(inner).all(|(_, one)| entries(value).all(|(_, field)| visit(one, field)))
+            "dependencies" | "dependentSchemas" => {
+                entries(inner).all(|(_, subschema)| visit(subschema, value))
             }
+            "properties" => entries(value).all(|(name, field)| {
+                inner
+                    .get(name)
+                    .is_none_or(|subschema| visit(subschema, field))
+            }),
+            "patternProperties" => entries(inner)
+                .all(|(_, subschema)| entries(value).all(|(_, field)| visit(subschema, field))),
             "additionalProperties" | "unevaluatedProperties" | "propertyNames" => {
                 entries(value).all(|(_, field)| visit(inner, field))
             }
@@ -119,15 +128,17 @@ impl Schema {
 
 /// Whether every object requires all its properties and allows no others, as OpenAI's `strict` demands.
 pub fn is_closed(schema: &Value) -> bool {
-    if let Value::Array(all) = schema {
-        return all.iter().all(is_closed);
+    if let Value::Array(subschemas) = schema {
+        return subschemas.iter().all(is_closed);
     }
     let is_object = schema["type"] == "object" || schema["properties"].is_object();
     let is_open = schema["additionalProperties"].as_bool() != Some(false)
         || size(&schema["required"]) < size(&schema["properties"]);
     !(is_object && is_open)
         && entries(schema).all(|(keyword, inner)| match keyword.as_str() {
-            "properties" | "$defs" | "definitions" => entries(inner).all(|(_, one)| is_closed(one)),
+            "properties" | "$defs" | "definitions" => {
+                entries(inner).all(|(_, subschema)| is_closed(subschema))
+            }
             "items" | "prefixItems" | "allOf" | "anyOf" | "oneOf" => is_closed(inner),
             _ => true,
         })
@@ -136,41 +147,41 @@ pub fn is_closed(schema: &Value) -> bool {
 /// Returns `None` if no thread can start, or the work panics.
 fn on_large_stack<T: Send>(work: impl FnOnce() -> T + Send) -> Option<T> {
     std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
+        let thread = std::thread::Builder::new().stack_size(VALIDATOR_STACK_BYTES);
         thread.spawn_scoped(scope, work).ok()?.join().ok()
     })
 }
 
 /// Whether a schema is cheap to compile, and all its references are paths within it.
-fn is_plain(value: &Value, depth: usize, patterns: &mut usize) -> bool {
+fn is_safe_to_compile(value: &Value, depth: usize, patterns: &mut usize) -> bool {
     let mut items = value.as_array().into_iter().flatten();
-    depth <= NESTING
-        && items.all(|item| is_plain(item, depth + 1, patterns))
+    depth <= MAX_SCHEMA_NESTING
+        && items.all(|item| is_safe_to_compile(item, depth + 1, patterns))
         && entries(value).all(
             |(keyword, inner)| match (keyword.as_str(), inner.as_str()) {
                 ("$ref", Some(path)) => {
                     path == "#" || (path.starts_with("#/") && !path.contains('%'))
                 }
                 ("$id" | "$schema" | "$dynamicRef" | "$recursiveRef", Some(_)) => false,
-                ("pattern", Some(pattern)) => is_small(pattern, patterns),
+                ("pattern", Some(pattern)) => is_pattern_within_limits(pattern, patterns),
                 ("patternProperties", _) => {
-                    entries(inner).all(|(pattern, _)| is_small(pattern, patterns))
-                        && is_plain(inner, depth + 1, patterns)
+                    entries(inner).all(|(pattern, _)| is_pattern_within_limits(pattern, patterns))
+                        && is_safe_to_compile(inner, depth + 1, patterns)
                 }
-                _ => is_plain(inner, depth + 1, patterns),
+                _ => is_safe_to_compile(inner, depth + 1, patterns),
             },
         )
 }
 
-fn is_small(pattern: &str, count: &mut usize) -> bool {
+fn is_pattern_within_limits(pattern: &str, count: &mut usize) -> bool {
     *count += 1;
     // In JSON schemas, these classes have only ASCII.
     let ascii = pattern
         .replace(r"\w", "[0-9A-Za-z_]")
         .replace(r"\d", "[0-9]");
-    *count <= PATTERNS
+    *count <= MAX_SCHEMA_PATTERNS
         && regex::RegexBuilder::new(&ascii)
-            .size_limit(PATTERN_BYTES)
+            .size_limit(MAX_COMPILED_PATTERN_BYTES)
             .build()
             .is_ok()
 }
@@ -194,8 +205,8 @@ mod tests {
 
     use super::*;
 
-    fn compile(schema: Value) -> Option<Schema> {
-        Schema::new(&schema.to_string())
+    fn compile(schema: Value) -> Option<JsonSchemaValidator> {
+        JsonSchemaValidator::new(&schema.to_string())
     }
 
     #[test]
@@ -212,9 +223,13 @@ mod tests {
     #[test]
     fn a_schema_can_use_neither_files_nor_all_memory_nor_the_whole_stack() {
         let nested = |depth: usize| (0..depth).fold(json!({}), |inner, _| json!({"items": inner}));
-        assert!(compile(nested(NESTING)).unwrap().accepts("[[1]]"));
+        assert!(
+            compile(nested(MAX_SCHEMA_NESTING))
+                .unwrap()
+                .accepts("[[1]]")
+        );
         for schema in [
-            nested(NESTING + 1),
+            nested(MAX_SCHEMA_NESTING + 1),
             json!({"$ref": "other.json"}),
             json!({"pattern": "(a{999}){99}"}),
         ] {
@@ -222,7 +237,7 @@ mod tests {
         }
         let lists = compile(json!({"items": {"$ref": "#"}})).unwrap();
         let accepts = |depth: usize| lists.accepts(&("[".repeat(depth) + &"]".repeat(depth)));
-        assert!(accepts(DEPTH / 2) && !accepts(DEPTH));
+        assert!(accepts(MAX_VALIDATION_DEPTH / 2) && !accepts(MAX_VALIDATION_DEPTH));
     }
 
     #[test]

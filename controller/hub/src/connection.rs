@@ -10,39 +10,41 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use hyper::{Request, Response};
-use izar_http::blocking::{self, Reader, Timeout};
-use izar_http::{Body, Cas, Client, Connector, Proxy, Route, Tls};
+use izar_http::blocking::{self, BlockingBodyReader, CallTimeout};
+use izar_http::{
+    CaBundle, ClientConnector, ClientTls, ConnectionRoute, HttpClient, HttpProxy, RequestBody,
+};
 use url::Url;
 
-use crate::retry::{self, Transient, retry};
-use crate::settings::{Hub, Settings};
+use crate::retry::{self, TransientError, retry};
+use crate::settings::{HubProtocol, HubSettings};
 
-/// A renamed repository behind a mirror and a CDN takes three.
-const REDIRECTS: usize = 10;
-/// A caching mirror may be silent while it fetches a file itself.
-const SILENCE: Duration = Duration::from_secs(300);
+/// The most redirects of a request. A renamed repository behind a mirror and a CDN takes three.
+const MAX_REDIRECTS: usize = 10;
+/// The longest time without a byte. A caching mirror may be silent while it fetches a file itself.
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// The most that one request asks for. Hugging Face's storage refuses to send a very large file at once.
-const RANGE_BYTES: u64 = 4 << 30;
+const MAX_RANGE_BYTES: u64 = 4 << 30;
 /// The largest page of a listing. 3,000 files take about 2 MB.
-const PAGE_BYTES: u64 = 16 << 20;
+const MAX_LISTING_PAGE_BYTES: u64 = 16 << 20;
 
 /// A client of one hub.
-pub struct Connection {
-    client: Client,
+pub struct HubClient {
+    client: HttpClient,
     endpoint: Url,
-    pub hub: Hub,
+    pub hub: HubProtocol,
     token: Option<String>,
 }
 
-/// An answer of a hub's API.
-pub struct Page {
+/// One page of a response of a hub's API.
+pub struct HubApiPage {
     pub json: serde_json::Value,
     /// The query that asks for the next page.
-    pub next: Option<String>,
+    pub next_query: Option<String>,
 }
 
-impl Connection {
-    pub fn new(settings: &Settings) -> anyhow::Result<Self> {
+impl HubClient {
+    pub fn new(settings: &HubSettings) -> anyhow::Result<Self> {
         let hub = settings.hub;
         let endpoint = Url::parse(&settings.endpoint)
             .ok()
@@ -64,16 +66,21 @@ impl Connection {
             hub.token_variable()
         );
         let proxy = match &settings.proxy {
-            Some(address) => Some(Proxy::new(address).context("--proxy: use http://HOST:PORT")?),
-            None => Proxy::from_environment(),
+            Some(address) => {
+                Some(HttpProxy::new(address).context("--proxy: use http://HOST:PORT")?)
+            }
+            None => HttpProxy::from_environment(),
         };
         ensure!(
             proxy.iter().all(|proxy| !proxy.is_socks),
             "SOCKS proxies are not supported; unset ALL_PROXY, or use --proxy http://HOST:PORT"
         );
-        let route = proxy.map_or(Route::Direct, Route::Proxy);
+        let route = proxy.map_or(ConnectionRoute::Direct, ConnectionRoute::Proxy);
         Ok(Self {
-            client: Client::pooled(Connector::new(route, Some(tls(&settings.cas)?))),
+            client: HttpClient::pooled(ClientConnector::new(
+                route,
+                Some(client_tls(&settings.ca_files)?),
+            )),
             endpoint,
             hub,
             token: settings.token.as_ref().map(|token| token.trim().to_owned()),
@@ -94,43 +101,54 @@ impl Connection {
     }
 
     /// Calls the API, with retries.
-    pub fn page(&self, url: &Url) -> anyhow::Result<Page> {
+    pub fn get_page(&self, url: &Url) -> anyhow::Result<HubApiPage> {
         retry(|| {
             let response = self.get(url, None)?;
-            let next = next_query(header(&response, "link"));
+            let next_query = next_page_query(header(&response, "link"));
             let mut text = Vec::new();
-            let mut body = response.into_body().take(PAGE_BYTES);
-            body.read_to_end(&mut text).map_err(Transient::broken)?;
+            let mut body = response.into_body().take(MAX_LISTING_PAGE_BYTES);
+            body.read_to_end(&mut text)
+                .map_err(TransientError::from_read_error)?;
             let json = serde_json::from_slice(&text).with_context(|| {
                 format!(
                     "{} does not answer like a hub; check its address and the proxy",
                     origin(url)
                 )
             })?;
-            Ok(Page { json, next })
+            Ok(HubApiPage { json, next_query })
         })
     }
 
-    /// Reads a file of `bytes` from `offset` on. It may end after [`RANGE_BYTES`].
-    pub fn open(&self, url: &Url, offset: u64, bytes: u64) -> anyhow::Result<impl Read + use<>> {
-        let range = offset..bytes.min(offset + RANGE_BYTES);
+    /// Reads a file of `bytes` from `offset` on. It may end after [`MAX_RANGE_BYTES`].
+    pub fn open_range(
+        &self,
+        url: &Url,
+        offset: u64,
+        bytes: u64,
+    ) -> anyhow::Result<impl Read + use<>> {
+        let range = offset..bytes.min(offset + MAX_RANGE_BYTES);
         let response = self.get(url, Some(range).filter(|range| !range.is_empty()))?;
         // ModelScope ignores ranges of small files, and may answer a range with status 200.
         let start = match header(&response, "content-range").strip_prefix("bytes ") {
             Some(range) => range.split('-').next().and_then(|start| start.parse().ok()),
             None => Some(0),
         };
-        let unwanted = start
+        let skipped_bytes = start
             .and_then(|start| offset.checked_sub(start))
             .context("the hub sent another part of the file than was asked for")?;
         let mut body = response.into_body();
-        io::copy(&mut (&mut body).take(unwanted), &mut io::sink()).map_err(Transient::broken)?;
+        io::copy(&mut (&mut body).take(skipped_bytes), &mut io::sink())
+            .map_err(TransientError::from_read_error)?;
         Ok(body)
     }
 
-    fn get(&self, url: &Url, range: Option<Range<u64>>) -> anyhow::Result<Response<Reader>> {
+    fn get(
+        &self,
+        url: &Url,
+        range: Option<Range<u64>>,
+    ) -> anyhow::Result<Response<BlockingBodyReader>> {
         let mut url = url.clone();
-        for _ in 0..=REDIRECTS {
+        for _ in 0..=MAX_REDIRECTS {
             ensure!(
                 url.scheme() == "https" || self.endpoint.scheme() != "https",
                 "the hub redirects to {}, which is not encrypted; try another mirror",
@@ -144,39 +162,41 @@ impl Connection {
                 && url.origin() == self.endpoint.origin()
             {
                 request = request.header("authorization", format!("Bearer {token}"));
-                if self.hub == Hub::ModelScope {
+                if self.hub == HubProtocol::ModelScope {
                     request = request.header("cookie", format!("m_session_id={token}"));
                 }
             }
             let response = request
-                .body(Body::default())
+                .body(RequestBody::default())
                 .map_err(|error| anyhow!("http: {error}"))
-                .and_then(|request| blocking::send(&self.client, request, Timeout::Stall(SILENCE)))
-                .map_err(|error| self.unreachable(&url, &error))?;
+                .and_then(|request| {
+                    blocking::send(&self.client, request, CallTimeout::Stall(STALL_TIMEOUT))
+                })
+                .map_err(|error| self.connection_error(&url, &error))?;
             if response.status().is_success() {
                 return Ok(response);
             }
             if !response.status().is_redirection() {
-                return Err(self.refusal(&url, &response));
+                return Err(self.status_error(&url, &response));
             }
             url = url
                 .join(header(&response, "location"))
                 .context("follow a redirect")?;
         }
         bail!(
-            "{} redirects more than {REDIRECTS} times; try another mirror",
+            "{} redirects more than {MAX_REDIRECTS} times; try another mirror",
             origin(&url)
         )
     }
 
-    fn unreachable(&self, url: &Url, error: &anyhow::Error) -> anyhow::Error {
+    fn connection_error(&self, url: &Url, error: &anyhow::Error) -> anyhow::Error {
         let origin = origin(url);
         if error.to_string().contains("certificate") {
             return anyhow!(
                 "{origin} is not trusted ({error}); name its CA with --ca or SSL_CERT_FILE"
             );
         }
-        anyhow!(Transient {
+        anyhow!(TransientError {
             reason: format!(
                 "cannot reach {origin} ({error}); {} names a mirror, and HTTPS_PROXY a proxy",
                 self.hub.endpoint_variable()
@@ -185,10 +205,10 @@ impl Connection {
         })
     }
 
-    fn refusal(&self, url: &Url, response: &Response<Reader>) -> anyhow::Error {
-        let answer = format!("{} answered {}", origin(url), response.status());
+    fn status_error(&self, url: &Url, response: &Response<BlockingBodyReader>) -> anyhow::Error {
+        let status_text = format!("{} answered {}", origin(url), response.status());
         let variable = self.hub.token_variable();
-        let token = match self.token {
+        let token_advice = match self.token {
             Some(_) => format!("check that the token ({variable}) is valid and may read it"),
             None => format!("set {variable}"),
         };
@@ -201,13 +221,13 @@ impl Connection {
                 } else {
                     ""
                 };
-                anyhow!(Transient {
-                    reason: format!("{answer}; try again later"),
-                    retry_after: retry::asked_pause(header(response, "retry-after"), limit),
+                anyhow!(TransientError {
+                    reason: format!("{status_text}; try again later"),
+                    retry_after: retry::parse_retry_after(header(response, "retry-after"), limit),
                 })
             }
             (_, "GatedRepo") => anyhow!(
-                "the model is gated; accept its terms on its page at {}, and {token}",
+                "the model is gated; accept its terms on its page at {}, and {token_advice}",
                 origin(url)
             ),
             (_, "RevisionNotFound") => {
@@ -215,32 +235,32 @@ impl Connection {
             }
             // Hubs do not tell strangers whether a private model exists.
             (401 | 403 | 404, _) if url.origin() == self.endpoint.origin() => anyhow!(
-                "the model was not found ({answer}); check its name and revision, and if it is private or gated, {token}"
+                "the model was not found ({status_text}); check its name and revision, and if it is private or gated, {token_advice}"
             ),
-            _ => anyhow!("{answer}; check that the proxy and the firewall allow this host"),
+            _ => anyhow!("{status_text}; check that the proxy and the firewall allow this host"),
         }
     }
 }
 
-fn tls(files: &[PathBuf]) -> anyhow::Result<Tls> {
-    let mut cas = Cas::default();
+fn client_tls(files: &[PathBuf]) -> anyhow::Result<ClientTls> {
+    let mut ca_bundle = CaBundle::default();
     for file in files {
         let context = || format!("read the CAs in {}", file.display());
         let pem = std::fs::read(file).with_context(context)?;
-        cas.add(&pem).with_context(context)?;
+        ca_bundle.add(&pem).with_context(context)?;
     }
-    Tls::for_web(cas)
+    ClientTls::for_web(ca_bundle)
 }
 
 /// Takes only the query of a `Link`, because a mirror may leave the hub's own address in it.
-fn next_query(links: &str) -> Option<String> {
+fn next_page_query(links: &str) -> Option<String> {
     let link = links
         .split('<')
         .find(|link| link.contains("rel=\"next\""))?;
     Some(link.split_once('>')?.0.split_once('?')?.1.to_owned())
 }
 
-fn header<'a>(response: &'a Response<Reader>, name: &str) -> &'a str {
+fn header<'a>(response: &'a Response<BlockingBodyReader>, name: &str) -> &'a str {
     let value = response.headers().get(name);
     value
         .and_then(|value| str::from_utf8(value.as_bytes()).ok())
@@ -257,12 +277,12 @@ mod tests {
 
     #[test]
     fn a_token_needs_encryption() {
-        let settings = Settings {
+        let settings = HubSettings {
             endpoint: "http://mirror.example".into(),
             token: Some("secret".into()),
-            ..Settings::from_environment(Hub::HuggingFace)
+            ..HubSettings::from_environment(HubProtocol::HuggingFace)
         };
-        let error = Connection::new(&settings).err().unwrap().to_string();
+        let error = HubClient::new(&settings).err().unwrap().to_string();
         assert!(error.contains("unencrypted"), "{error}");
     }
 }

@@ -1,4 +1,4 @@
-//! Moves a model's files to their destination, several at a time, each from where it stopped.
+//! Downloads a model's files to their destination, several at a time, and resumes each where it stopped.
 
 use std::io::{self, Read};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -6,88 +6,91 @@ use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use izar_common::blob::Progress;
+use izar_common::blob::ImportProgress;
 
-use crate::names::FilePath;
-use crate::repository::Repository;
-use crate::retry::Transient;
-use crate::sums::{File, total_bytes};
+use crate::checksums::{File, total_bytes};
+use crate::names::ModelFilePath;
+use crate::repository::HubRepository;
+use crate::retry::TransientError;
 
 /// One connection rarely fills a long link.
-const FILES_AT_ONCE: usize = 4;
+const MAX_CONCURRENT_FILES: usize = 4;
 /// A piece is a hundredth of its file, within these sizes. A killed pull loses one piece of each file.
-const SMALLEST_PIECE: u64 = 16 << 10;
+const MIN_PIECE_BYTES: u64 = 16 << 10;
 /// The most bytes that a destination gets at once.
-pub const PIECE_BYTES: u64 = 8 << 20;
+pub const MAX_PIECE_BYTES: u64 = 8 << 20;
 
-/// How often a pausing download looks whether it should end.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// How often a download that waits for a retry checks whether it should end.
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Where a download goes. It must check the hashes before it uses the files.
-pub trait Destination: Sync {
-    /// Checks that there is room. Returns how many bytes of each file an earlier attempt has left.
+pub trait DownloadDestination: Sync {
+    /// Checks that there is enough free space. Returns how many bytes of each file an earlier attempt has left.
     fn begin(&mut self, files: &[File]) -> anyhow::Result<Vec<u64>>;
     /// Adds to a file that has `offset` bytes.
     fn append(&self, file: &File, offset: u64, piece: Vec<u8>) -> anyhow::Result<()>;
-    /// Whether a download that pauses should end instead.
+    /// Whether a download that waits for a retry should end instead.
     fn is_cancelled(&self) -> bool {
         false
     }
-    /// Tells the operator that a download pauses after an error.
-    fn note_pause(&self, why: &str, pause: Duration) {
-        eprintln!("{why}; trying again in {:.0} s", pause.as_secs_f64().ceil());
+    /// Tells the operator that a download waits for a retry after an error.
+    fn report_backoff(&self, reason: &str, backoff: Duration) {
+        eprintln!(
+            "{reason}; trying again in {:.0} s",
+            backoff.as_secs_f64().ceil()
+        );
     }
 }
 
 /// Where a file's content is.
-pub enum Origin {
+pub enum FileSource {
     Memory(Vec<u8>),
-    Hub(FilePath),
+    Hub(ModelFilePath),
 }
 
-pub fn all(
-    repository: &Repository,
+pub fn download_files(
+    repository: &HubRepository,
     files: &[File],
-    origins: &[Origin],
-    destination: &mut impl Destination,
-    mut report: impl FnMut(Progress) + Send,
+    sources: &[FileSource],
+    destination: &mut impl DownloadDestination,
+    mut on_progress: impl FnMut(ImportProgress) + Send,
 ) -> anyhow::Result<()> {
     let received = destination.begin(files)?;
-    let progress = Progress {
+    let progress = ImportProgress {
         done: received.iter().sum(),
         total: total_bytes(files),
     };
-    report(progress);
-    let reporter = Mutex::new((progress, report));
+    on_progress(progress);
+    let reporter = Mutex::new((progress, on_progress));
     let failure = OnceLock::new();
     let append = |file: &File, offset, piece: Vec<u8>| {
         ensure!(failure.get().is_none(), "another file has failed");
         let bytes = piece.len() as u64;
         destination.append(file, offset, piece)?;
-        let (progress, report) = &mut *reporter.lock().expect("reports do not panic");
+        let (progress, on_progress) = &mut *reporter.lock().expect("reports do not panic");
         progress.done += bytes;
-        report(*progress);
+        on_progress(*progress);
         Ok(())
     };
 
-    let pause = |failed: &Transient, pause: Duration| {
+    let back_off = |failed: &TransientError, back_off: Duration| {
         // The advice after the cause is for the last failure.
         let cause = failed.reason.split("; ").next().unwrap_or_default();
-        destination.note_pause(cause, pause);
-        let end = Instant::now() + pause;
+        destination.report_backoff(cause, back_off);
+        let end = Instant::now() + back_off;
         while Instant::now() < end {
             ensure!(failure.get().is_none(), "another file has failed");
             ensure!(!destination.is_cancelled(), "it was cancelled");
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(CANCEL_POLL_INTERVAL);
         }
         Ok(())
     };
 
-    let jobs: Vec<_> = files.iter().zip(origins).zip(received).collect();
+    let jobs: Vec<_> = files.iter().zip(sources).zip(received).collect();
     let next = AtomicUsize::new(0);
     let work = || {
-        while let Some(&((file, origin), offset)) = jobs.get(next.fetch_add(1, Ordering::Relaxed)) {
-            let done = one(repository, file, origin, offset, &append, &pause);
+        while let Some(&((file, source), offset)) = jobs.get(next.fetch_add(1, Ordering::Relaxed)) {
+            let done = download_file(repository, file, source, offset, &append, &back_off);
             if let Err(error) = done.with_context(|| format!("download {}", file.path)) {
                 failure.get_or_init(|| error);
                 return;
@@ -95,7 +98,7 @@ pub fn all(
         }
     };
     std::thread::scope(|scope| {
-        for _ in 0..FILES_AT_ONCE {
+        for _ in 0..MAX_CONCURRENT_FILES {
             scope.spawn(work);
         }
     });
@@ -105,29 +108,31 @@ pub fn all(
     }
 }
 
-/// Completes a file. Gives up once attempts have brought nothing for [`Repository::retry_for`].
-fn one(
-    repository: &Repository,
+/// Downloads the rest of a file. Gives up once attempts have made no progress for [`HubRepository::retry_timeout`].
+fn download_file(
+    repository: &HubRepository,
     file: &File,
-    origin: &Origin,
+    source: &FileSource,
     mut offset: u64,
     append: &impl Fn(&File, u64, Vec<u8>) -> anyhow::Result<()>,
-    pause: &impl Fn(&Transient, Duration) -> anyhow::Result<()>,
+    back_off: &impl Fn(&TransientError, Duration) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let (mut failures, mut progressed) = (0, Instant::now());
+    let (mut failures, mut last_progress) = (0, Instant::now());
     while offset < file.bytes {
-        let attempt = match origin {
-            Origin::Memory(content) => copy(&content[offset as usize..], file, offset, append),
-            Origin::Hub(path) => repository
+        let attempt = match source {
+            FileSource::Memory(content) => {
+                copy_pieces(&content[offset as usize..], file, offset, append)
+            }
+            FileSource::Hub(path) => repository
                 .open(path, offset)
-                .and_then(|input| copy(input, file, offset, append)),
+                .and_then(|input| copy_pieces(input, file, offset, append)),
         };
         match attempt {
-            Ok(reached) => (offset, failures, progressed) = (reached, 0, Instant::now()),
-            Err(error) if progressed.elapsed() >= repository.retry_for => return Err(error),
+            Ok(reached) => (offset, failures, last_progress) = (reached, 0, Instant::now()),
+            Err(error) if last_progress.elapsed() >= repository.retry_timeout => return Err(error),
             Err(error) => {
-                let failed: Transient = error.downcast()?;
-                pause(&failed, failed.pause(failures))?;
+                let failed: TransientError = error.downcast()?;
+                back_off(&failed, failed.backoff(failures))?;
                 failures += 1;
             }
         }
@@ -136,13 +141,13 @@ fn one(
 }
 
 /// Copies until the file or the input ends. Returns the new offset, which is beyond `start`.
-fn copy(
+fn copy_pieces(
     input: impl Read,
     file: &File,
     start: u64,
     append: &impl Fn(&File, u64, Vec<u8>) -> anyhow::Result<()>,
 ) -> anyhow::Result<u64> {
-    let piece_bytes = (file.bytes / 100).clamp(SMALLEST_PIECE, PIECE_BYTES);
+    let piece_bytes = (file.bytes / 100).clamp(MIN_PIECE_BYTES, MAX_PIECE_BYTES);
     let mut input = input.take(file.bytes - start);
     let mut offset = start;
     loop {
@@ -155,7 +160,7 @@ fn copy(
         }
         if offset == start {
             let error = read.err().unwrap_or(io::ErrorKind::UnexpectedEof.into());
-            return Err(Transient::broken(error).into());
+            return Err(TransientError::from_read_error(error).into());
         }
         if bytes < piece_bytes {
             return Ok(offset);

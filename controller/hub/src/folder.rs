@@ -12,55 +12,56 @@ use izar_common::durable;
 use izar_common::id::Hash;
 use izar_common::{blob, disk};
 
-use crate::download::Destination;
+use crate::checksums::{self, File};
+use crate::download::DownloadDestination;
 use crate::select::is_model_file;
-use crate::sums::{self, File};
 
 /// A folder for one model.
-pub struct Folder {
+pub struct DownloadFolder {
     dir: PathBuf,
     lock: Option<fs::File>,
 }
 
-impl Folder {
+impl DownloadFolder {
     pub fn new(dir: PathBuf) -> Self {
         Self { dir, lock: None }
     }
 
     /// Whether a pull has finished here, and all files are intact. Needs no network.
     pub fn is_complete(&self) -> bool {
-        let list = fs::read_to_string(self.dir.join(sums::NAME)).unwrap_or_default();
-        let mut files = sums::parse(&list).peekable();
+        let list = fs::read_to_string(self.dir.join(checksums::CHECKSUMS_FILE)).unwrap_or_default();
+        let mut files = checksums::parse(&list).peekable();
         files.peek().is_some() && files.all(|(name, hash)| has_hash(&self.dir.join(name), hash))
     }
 
     /// Reserves the folder for these files.
     fn claim(&mut self, files: &[File]) -> anyhow::Result<()> {
-        const TAKEN: &str = "it holds another model or revision; empty it, or use another folder";
+        const FOLDER_IN_USE_MESSAGE: &str =
+            "it holds another model or revision; empty it, or use another folder";
         fs::create_dir_all(&self.dir)?;
-        let path = self.dir.join(sums::NAME);
+        let path = self.dir.join(checksums::CHECKSUMS_FILE);
         let mut entries = fs::read_dir(&self.dir)?.flatten();
         let has_model = entries.any(|entry| is_model_file(&entry.file_name().to_string_lossy()));
         if !path.exists() {
-            ensure!(!has_model, TAKEN);
+            ensure!(!has_model, FOLDER_IN_USE_MESSAGE);
             // A refused pull leaves the folder free for a smaller model.
-            self.check_room(sums::total_bytes(files))?;
+            self.check_free_space(checksums::total_bytes(files))?;
         }
         let lock = self
             .lock
             .insert(fs::File::options().create(true).append(true).open(&path)?);
         lock.lock()?;
-        let list = sums::text(files);
+        let list = checksums::format(files);
         if lock.metadata()?.len() == 0 && !has_model {
             lock.write_all(list.as_bytes())?;
             lock.sync_all()?;
         }
-        ensure!(fs::read(&path)? == list.as_bytes(), TAKEN);
+        ensure!(fs::read(&path)? == list.as_bytes(), FOLDER_IN_USE_MESSAGE);
         Ok(())
     }
 
     /// How many bytes of a file need not be downloaded.
-    fn received(&self, file: &File) -> anyhow::Result<u64> {
+    fn received_bytes(&self, file: &File) -> anyhow::Result<u64> {
         let path = self.dir.join(&file.path);
         if has_hash(&path, file.sha256) {
             return Ok(file.bytes);
@@ -69,7 +70,7 @@ impl Folder {
             fs::remove_file(&path)?;
         }
         let bytes = self
-            .partial(file)
+            .partial_path(file)
             .metadata()
             .map_or(0, |partial| partial.len());
         if bytes >= file.bytes {
@@ -78,10 +79,10 @@ impl Folder {
         Ok(bytes)
     }
 
-    fn check_room(&self, bytes: u64) -> anyhow::Result<()> {
+    fn check_free_space(&self, bytes: u64) -> anyhow::Result<()> {
         let needed_mib = bytes.div_ceil(1 << 20);
         // Some network file systems report no size at all.
-        match disk::room(&self.dir) {
+        match disk::free_and_total_mib(&self.dir) {
             Some((free_mib, 1..)) if free_mib < needed_mib => bail!(
                 "{} has {free_mib} MiB free, but {needed_mib} MiB are needed; make room, or use another disk",
                 self.dir.display()
@@ -90,9 +91,9 @@ impl Folder {
         }
     }
 
-    /// Gives a complete file its name.
+    /// Checks the hash of a complete file, and gives the file its final name.
     fn finish(&self, file: &File) -> anyhow::Result<()> {
-        let partial = self.partial(file);
+        let partial = self.partial_path(file);
         let (found, _) = blob::hash_file(&partial)?;
         if found != file.sha256 {
             fs::remove_file(partial)?;
@@ -104,28 +105,28 @@ impl Folder {
         Ok(durable::replace(&partial, &self.dir.join(&file.path))?)
     }
 
-    fn partial(&self, file: &File) -> PathBuf {
+    fn partial_path(&self, file: &File) -> PathBuf {
         self.dir.join(format!("{}.partial", file.path))
     }
 }
 
-impl Destination for Folder {
+impl DownloadDestination for DownloadFolder {
     fn begin(&mut self, files: &[File]) -> anyhow::Result<Vec<u64>> {
         self.claim(files)
             .with_context(|| format!("use {}", self.dir.display()))?;
         let received: Vec<u64> = files
             .iter()
             .map(|file| {
-                self.received(file)
+                self.received_bytes(file)
                     .with_context(|| format!("resume {}", file.path))
             })
             .collect::<anyhow::Result<_>>()?;
-        self.check_room(sums::total_bytes(files).saturating_sub(received.iter().sum()))?;
+        self.check_free_space(checksums::total_bytes(files).saturating_sub(received.iter().sum()))?;
         Ok(received)
     }
 
     fn append(&self, file: &File, offset: u64, piece: Vec<u8>) -> anyhow::Result<()> {
-        let path = self.partial(file);
+        let path = self.partial_path(file);
         let write = || -> io::Result<()> {
             fs::create_dir_all(path.parent().expect("it is in a folder"))?;
             fs::File::options()

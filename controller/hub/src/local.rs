@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 
-use crate::Reference;
+use crate::HubModelRef;
 
-/// A model's path for the controller, which has another working directory and may not see the links
+/// Resolves a model's path for the controller, which has another working directory and may not see the symbolic links
 /// that lead there.
-pub fn locate(path: &Path) -> anyhow::Result<PathBuf> {
+pub fn resolve_local_path(path: &Path) -> anyhow::Result<PathBuf> {
     let context = || format!("find {}", path.display());
     if !path.exists()
-        && let Some(model) = Reference::unless_file(&path.to_string_lossy())
+        && let Some(model) = HubModelRef::parse_unless_file(&path.to_string_lossy())
     {
         bail!(
             "there is no file or folder {model}; if it is on a hub, run `izar models pull {model}`"

@@ -8,26 +8,26 @@ use anyhow::ensure;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// The longest path in a repository. With an ending, it still fits the 255 bytes of a file name.
-const PATH_BYTES: usize = 240;
+/// The longest path in a repository. With a suffix, it still fits the 255 bytes of a file name.
+const MAX_PATH_BYTES: usize = 240;
 
 /// `OWNER/NAME`, and after a colon a GGUF file or its quantization.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reference {
+pub struct HubModelRef {
     pub(crate) owner: String,
     pub(crate) name: String,
-    pub(crate) choice: Option<FilePath>,
+    pub(crate) gguf_choice: Option<ModelFilePath>,
 }
 
 /// A relative path that cannot leave its folder.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "String")]
 #[schemars(rename = "hub.names.FilePath")]
-pub struct FilePath(String);
+pub struct ModelFilePath(String);
 
-impl Reference {
-    /// Parses an argument that could also be a path. A hub need not hear of a mistyped file name.
-    pub fn unless_file(text: &str) -> Option<Self> {
+impl HubModelRef {
+    /// Parses an argument that could also be a path. A mistyped file name should not be sent to a hub.
+    pub fn parse_unless_file(text: &str) -> Option<Self> {
         let is_file = |name: &str| name.ends_with(".gguf") || name.ends_with(".json");
         text.parse::<Self>()
             .ok()
@@ -40,7 +40,7 @@ impl Reference {
     }
 }
 
-impl FromStr for Reference {
+impl FromStr for HubModelRef {
     type Err = anyhow::Error;
 
     fn from_str(text: &str) -> anyhow::Result<Self> {
@@ -62,56 +62,56 @@ impl FromStr for Reference {
         Ok(Self {
             owner: owner.to_owned(),
             name: name.to_owned(),
-            choice: choice.map(FilePath::try_from).transpose()?,
+            gguf_choice: choice.map(ModelFilePath::try_from).transpose()?,
         })
     }
 }
 
-impl fmt::Display for Reference {
+impl fmt::Display for HubModelRef {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.owner, self.name)?;
-        self.choice
+        self.gguf_choice
             .iter()
             .try_for_each(|choice| write!(f, ":{choice}"))
     }
 }
 
-impl FilePath {
+impl ModelFilePath {
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
     /// The file's name, without its folders.
-    pub(crate) fn name(&self) -> Self {
+    pub(crate) fn file_name(&self) -> Self {
         Self(self.0.rsplit('/').next().unwrap_or(&self.0).to_owned())
     }
 }
 
-impl TryFrom<String> for FilePath {
+impl TryFrom<String> for ModelFilePath {
     type Error = anyhow::Error;
 
     fn try_from(path: String) -> anyhow::Result<Self> {
         ensure!(
-            path.len() <= PATH_BYTES,
-            "a file's path has {} bytes; the limit is {PATH_BYTES}",
+            path.len() <= MAX_PATH_BYTES,
+            "a file's path has {} bytes; the limit is {MAX_PATH_BYTES}",
             path.len()
         );
-        let leaves = path.split('/').any(|part| matches!(part, "" | "." | ".."));
+        let escapes_folder = path.split('/').any(|part| matches!(part, "" | "." | ".."));
         ensure!(
-            !leaves && !path.contains(|c: char| c.is_control() || c == '\\'),
+            !escapes_folder && !path.contains(|c: char| c.is_control() || c == '\\'),
             "{path:?} is not the name of a file inside the model's folder"
         );
         Ok(Self(path))
     }
 }
 
-impl AsRef<Path> for FilePath {
+impl AsRef<Path> for ModelFilePath {
     fn as_ref(&self) -> &Path {
         self.0.as_ref()
     }
 }
 
-impl fmt::Display for FilePath {
+impl fmt::Display for ModelFilePath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
@@ -136,7 +136,7 @@ mod tests {
             "a/b?c",
             "https://h/a/b",
         ] {
-            assert!(text.parse::<Reference>().is_err(), "{text}");
+            assert!(text.parse::<HubModelRef>().is_err(), "{text}");
         }
     }
 
@@ -152,8 +152,11 @@ mod tests {
                 .collect();
             let mut parts = Path::new(&text).components();
             let stays = parts.all(|part| matches!(part, Component::Normal(_)));
-            assert!(stays || FilePath::try_from(text.clone()).is_err(), "{text}");
-            if let Ok(reference) = text.parse::<Reference>() {
+            assert!(
+                stays || ModelFilePath::try_from(text.clone()).is_err(),
+                "{text}"
+            );
+            if let Ok(reference) = text.parse::<HubModelRef>() {
                 assert!(stays && reference.to_string() == text, "{text}");
                 references += 1;
             }

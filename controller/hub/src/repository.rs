@@ -12,78 +12,79 @@ use izar_common::id::Hash;
 use ring::digest;
 use serde_json::Value;
 
-use crate::connection::Connection;
-use crate::names::{FilePath, Reference};
-use crate::retry::{Transient, retry};
-use crate::select::{is_for_engines, is_model_file};
-use crate::settings::{Hub, Settings};
+use crate::connection::HubClient;
+use crate::names::{HubModelRef, ModelFilePath};
+use crate::retry::{TransientError, retry};
+use crate::select::{is_for_external_engines, is_model_file};
+use crate::settings::{HubProtocol, HubSettings};
 
 /// The most pages of a listing. Hugging Face puts 1,000 entries on each.
-const PAGES: usize = 100;
+const MAX_LISTING_PAGES: usize = 100;
 /// ModelScope cuts a listing off at this length, and does not say so.
-const MODELSCOPE_ENTRIES: usize = 3000;
+const MAX_MODELSCOPE_LISTED_FILES: usize = 3000;
 /// The largest file that is read into memory. The largest tokenizers have half as much.
-pub const SMALL_BYTES: u64 = 64 << 20;
+pub const MAX_IN_MEMORY_FILE_BYTES: u64 = 64 << 20;
 
 /// A repository whose files have been listed.
-pub struct Repository {
-    connection: Connection,
-    /// See [`Settings::retry_for`].
-    pub retry_for: Duration,
-    reference: Reference,
+pub struct HubRepository {
+    hub_client: HubClient,
+    /// See [`HubSettings::retry_timeout`].
+    pub retry_timeout: Duration,
+    reference: HubModelRef,
     /// On Hugging Face a commit, so that a push during the download does no harm.
     pub revision: String,
     /// The files that may belong to a model.
-    pub entries: BTreeMap<FilePath, Entry>,
+    pub entries: BTreeMap<ModelFilePath, RepositoryFileEntry>,
 }
 
-/// What a hub says about a file.
-pub struct Entry {
+/// A file's size and hashes, as a hub lists them.
+pub struct RepositoryFileEntry {
     pub bytes: u64,
     pub sha256: Option<Hash>,
     /// The only hash that Hugging Face has for small files.
     git_id: Option<String>,
 }
 
-impl Repository {
-    pub fn list(settings: &Settings, reference: &Reference) -> anyhow::Result<Self> {
+impl HubRepository {
+    pub fn list(settings: &HubSettings, reference: &HubModelRef) -> anyhow::Result<Self> {
         let mut repository = Self {
-            connection: Connection::new(settings)?,
-            retry_for: settings.retry_for,
+            hub_client: HubClient::new(settings)?,
+            retry_timeout: settings.retry_timeout,
             reference: reference.clone(),
             revision: settings.revision.clone(),
             entries: BTreeMap::new(),
         };
         match settings.hub {
-            Hub::HuggingFace => repository.list_hugging_face(reference)?,
-            Hub::ModelScope => repository.list_modelscope(reference)?,
+            HubProtocol::HuggingFace => repository.list_hugging_face(reference)?,
+            HubProtocol::ModelScope => repository.list_modelscope(reference)?,
         }
         Ok(repository)
     }
 
     /// Reads a file from `offset` on.
-    pub fn open(&self, path: &FilePath, offset: u64) -> anyhow::Result<impl Read + use<>> {
-        let Reference { owner, name, .. } = &self.reference;
-        let url = match self.connection.hub {
-            Hub::HuggingFace => {
+    pub fn open(&self, path: &ModelFilePath, offset: u64) -> anyhow::Result<impl Read + use<>> {
+        let HubModelRef { owner, name, .. } = &self.reference;
+        let url = match self.hub_client.hub {
+            HubProtocol::HuggingFace => {
                 let mut segments: Vec<&str> = vec![owner, name, "resolve", &self.revision];
                 segments.extend(path.as_str().split('/'));
-                self.connection.url(&segments, &[])
+                self.hub_client.url(&segments, &[])
             }
-            Hub::ModelScope => self.connection.url(
+            HubProtocol::ModelScope => self.hub_client.url(
                 &["api", "v1", "models", owner, name, "repo"],
                 &[("Revision", &self.revision), ("FilePath", path.as_str())],
             ),
         };
-        self.connection.open(&url, offset, self.entries[path].bytes)
+        self.hub_client
+            .open_range(&url, offset, self.entries[path].bytes)
     }
 
     /// Downloads one of the entries into memory, and checks its hash.
-    pub fn read(&self, path: &FilePath) -> anyhow::Result<Vec<u8>> {
+    pub fn read(&self, path: &ModelFilePath) -> anyhow::Result<Vec<u8>> {
         let entry = &self.entries[path];
         ensure!(
-            entry.bytes <= SMALL_BYTES,
-            "{path} has {} bytes; the limit is {SMALL_BYTES}",
+            entry.bytes <= MAX_IN_MEMORY_FILE_BYTES,
+            "{path} has {} bytes; the limit is {MAX_IN_MEMORY_FILE_BYTES}",
             entry.bytes
         );
         let mut content = vec![0; entry.bytes as usize];
@@ -91,7 +92,7 @@ impl Repository {
             Ok(self
                 .open(path, 0)?
                 .read_exact(&mut content)
-                .map_err(Transient::broken)?)
+                .map_err(TransientError::from_read_error)?)
         })
         .with_context(|| format!("download {path}"))?;
         let is_intact = match (entry.sha256, &entry.git_id) {
@@ -108,47 +109,50 @@ impl Repository {
 
     fn list_hugging_face(
         &mut self,
-        Reference { owner, name, .. }: &Reference,
+        HubModelRef { owner, name, .. }: &HubModelRef,
     ) -> anyhow::Result<()> {
-        let url = self.connection.url(
+        let url = self.hub_client.url(
             &["api", "models", owner, name, "revision", &self.revision],
             &[],
         );
-        let model = self.connection.page(&url)?.json;
+        let model = self.hub_client.get_page(&url)?.json;
         self.revision = model["sha"]
             .as_str()
             .context("the hub names no commit; check its address")?
             .to_owned();
 
         let segments = ["api", "models", owner, name, "tree", &self.revision];
-        let mut url = self.connection.url(&segments, &[("recursive", "true")]);
-        for _ in 0..PAGES {
-            let page = self.connection.page(&url)?;
+        let mut url = self.hub_client.url(&segments, &[("recursive", "true")]);
+        for _ in 0..MAX_LISTING_PAGES {
+            let page = self.hub_client.get_page(&url)?;
             let files = page
                 .json
                 .as_array()
                 .context("the hub lists no files; check its address")?;
             for file in files.iter().filter(|file| file["type"] == "file") {
                 let git_id = file["oid"].as_str().filter(|_| file["lfs"].is_null());
-                self.add(&file["path"], &file["size"], &file["lfs"]["oid"], git_id)?;
+                self.add_entry(&file["path"], &file["size"], &file["lfs"]["oid"], git_id)?;
             }
-            match page.next {
+            match page.next_query {
                 Some(query) => url.set_query(Some(&query)),
                 None => return Ok(()),
             }
         }
         bail!(
-            "the list of files has more than {PAGES} pages; download the model with the hub's client, and import it"
+            "the list of files has more than {MAX_LISTING_PAGES} pages; download the model with the hub's client, and import it"
         )
     }
 
-    fn list_modelscope(&mut self, Reference { owner, name, .. }: &Reference) -> anyhow::Result<()> {
-        let url = self.connection.url(
+    fn list_modelscope(
+        &mut self,
+        HubModelRef { owner, name, .. }: &HubModelRef,
+    ) -> anyhow::Result<()> {
+        let url = self.hub_client.url(
             &["api", "v1", "models", owner, name, "repo", "files"],
             &[("Revision", &self.revision), ("Recursive", "True")],
         );
-        let answer = self.connection.page(&url)?.json;
-        let data = &answer["Data"];
+        let response = self.hub_client.get_page(&url)?.json;
+        let data = &response["Data"];
         let files = data
             .get("Files")
             .unwrap_or(data)
@@ -156,37 +160,38 @@ impl Repository {
             .with_context(|| {
                 format!(
                     "the hub lists no files, and says {:.200}; check the model's name and revision",
-                    answer["Message"].to_string()
+                    response["Message"].to_string()
                 )
             })?;
         ensure!(
-            files.len() < MODELSCOPE_ENTRIES,
-            "ModelScope lists only {MODELSCOPE_ENTRIES} of the files; download the model with the hub's client, and import it"
+            files.len() < MAX_MODELSCOPE_LISTED_FILES,
+            "ModelScope lists only {MAX_MODELSCOPE_LISTED_FILES} of the files; download the model with the hub's client, and import it"
         );
         for file in files.iter().filter(|file| file["Type"] != "tree") {
-            self.add(&file["Path"], &file["Size"], &file["Sha256"], None)?;
+            self.add_entry(&file["Path"], &file["Size"], &file["Sha256"], None)?;
         }
         Ok(())
     }
 
-    fn add(
+    fn add_entry(
         &mut self,
         path: &Value,
         bytes: &Value,
         sha256: &Value,
         git_id: Option<&str>,
     ) -> anyhow::Result<()> {
-        let is_companion =
-            |path: &str| is_for_engines(path) && FilePath::try_from(path.to_owned()).is_ok();
+        let is_companion = |path: &str| {
+            is_for_external_engines(path) && ModelFilePath::try_from(path.to_owned()).is_ok()
+        };
         let Some(path) = path
             .as_str()
             .filter(|path| is_model_file(path) || is_companion(path))
         else {
             return Ok(());
         };
-        let path =
-            FilePath::try_from(path.to_owned()).context("the hub's list of files is refused")?;
-        let entry = Entry {
+        let path = ModelFilePath::try_from(path.to_owned())
+            .context("the hub's list of files is refused")?;
+        let entry = RepositoryFileEntry {
             bytes: bytes
                 .as_u64()
                 .with_context(|| format!("the hub lists no size for {path}"))?,

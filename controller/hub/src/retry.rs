@@ -1,62 +1,63 @@
-//! When a failed request to a hub is repeated, and after which pause.
+//! Decides when a failed request to a hub is retried, and after which backoff.
 //!
-//! Before a download, few attempts are made, so that a wrong address is reported soon. Once it has begun, nobody may
-//! be watching, so it outlasts minutes of errors.
+//! Before a download, few attempts are made, so that a wrong address is reported soon. Once a download has begun,
+//! nobody may be watching, so it outlasts minutes of errors.
 
 use std::io;
 use std::time::Duration;
 
-/// The pauses double between these.
-const FIRST_PAUSE: Duration = Duration::from_millis(500);
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
-/// The longest pause that a hub can ask for: the window of Hugging Face's rate limits, and a second.
-const LONGEST_ASKED: Duration = Duration::from_secs(301);
+/// The backoff doubles from the first of these to the second.
+const INITIAL_RETRY_BACKOFF: Duration = Duration::from_millis(500);
+const MAX_RETRY_BACKOFF: Duration = Duration::from_secs(30);
+/// The longest wait that a hub can ask for: the window of Hugging Face's rate limits, and a second.
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(301);
 /// How often a step before the download is tried.
-const ATTEMPTS: u32 = 5;
+const MAX_REQUEST_ATTEMPTS: u32 = 5;
 
-/// A failure that another attempt may not have.
+/// A failure that may not occur again, so the request is worth a retry.
 #[derive(Debug, thiserror::Error)]
 #[error("{reason}")]
-pub struct Transient {
+pub struct TransientError {
     pub reason: String,
     pub retry_after: Duration,
 }
 
-impl Transient {
+impl TransientError {
     /// The failure of reading a body.
-    pub fn broken(error: io::Error) -> Self {
+    pub fn from_read_error(error: io::Error) -> Self {
         Self {
             reason: format!("the download broke off ({error})"),
             retry_after: Duration::ZERO,
         }
     }
 
-    /// The pause after this failure, if `earlier` ones came right before it.
-    pub fn pause(&self, earlier: u32) -> Duration {
-        let doubled = FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(earlier));
-        self.retry_after.max(doubled.min(LONGEST_PAUSE))
+    /// The backoff after this failure, if `earlier_failures` came right before it.
+    pub fn backoff(&self, earlier_failures: u32) -> Duration {
+        let doubled = INITIAL_RETRY_BACKOFF.saturating_mul(2_u32.saturating_pow(earlier_failures));
+        self.retry_after.max(doubled.min(MAX_RETRY_BACKOFF))
     }
 }
 
-/// Repeats a step a few times while its failure is [`Transient`].
+/// Repeats a step a few times while its failure is [`TransientError`].
 pub fn retry<T>(mut step: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
-    for earlier in 0..ATTEMPTS - 1 {
-        let transient: Transient = match step() {
+    for earlier_failures in 0..MAX_REQUEST_ATTEMPTS - 1 {
+        let transient: TransientError = match step() {
             Ok(value) => return Ok(value),
             Err(error) => error.downcast()?,
         };
-        std::thread::sleep(transient.pause(earlier));
+        std::thread::sleep(transient.backoff(earlier_failures));
     }
     step()
 }
 
-/// The pause that these two headers ask for. Hugging Face writes `RateLimit: "api";r=0;t=55`, in whole seconds.
-pub fn asked_pause(retry_after: &str, rate_limit: &str) -> Duration {
+/// The wait that these two headers ask for. Hugging Face writes `RateLimit: "api";r=0;t=55`, in whole seconds.
+pub fn parse_retry_after(retry_after: &str, rate_limit: &str) -> Duration {
     let parameters = rate_limit.split([';', ',']);
-    let resets = parameters.filter_map(|one| one.trim().strip_prefix("t=")?.parse::<u64>().ok());
+    let resets =
+        parameters.filter_map(|parameter| parameter.trim().strip_prefix("t=")?.parse::<u64>().ok());
     let waits = resets.map(|seconds| seconds.saturating_add(1));
     let seconds = waits.chain(retry_after.trim().parse()).max();
-    Duration::from_secs(seconds.unwrap_or(0)).min(LONGEST_ASKED)
+    Duration::from_secs(seconds.unwrap_or(0)).min(MAX_RETRY_AFTER)
 }
 
 #[cfg(test)]
@@ -73,14 +74,18 @@ mod tests {
             ("soon", "t=-1;t=;t", 0),
             ("", "t=18446744073709551615", 301),
         ] {
-            assert_eq!(asked_pause(retry_after, rate_limit).as_secs(), seconds);
+            assert_eq!(
+                parse_retry_after(retry_after, rate_limit).as_secs(),
+                seconds
+            );
         }
     }
 
     #[test]
     fn pauses_double_up_to_a_limit() {
-        let failure = Transient::broken(io::ErrorKind::TimedOut.into());
-        let pauses = [0, 3, 99].map(|earlier| failure.pause(earlier).as_millis());
+        let failure = TransientError::from_read_error(io::ErrorKind::TimedOut.into());
+        let pauses =
+            [0, 3, 99].map(|earlier_failures| failure.backoff(earlier_failures).as_millis());
         assert_eq!(pauses, [500, 4_000, 30_000]);
     }
 }

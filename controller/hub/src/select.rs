@@ -4,23 +4,23 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
-use izar_formats::published;
-use izar_formats::safetensors::{Checkpoint, INDEX};
+use izar_formats::hub_files;
+use izar_formats::safetensors::{SHARD_INDEX_FILE, ShardedCheckpoint};
 
-use crate::names::FilePath;
+use crate::names::ModelFilePath;
 
 /// The most files of one model. DeepSeek-V3 has 163 shards.
-pub const FILE_LIMIT: usize = 1000;
+pub const MAX_MODEL_FILES: usize = 1000;
 
 /// What an import reads of a checkpoint, besides its weights and an encoder's modules.
-const CONFIGURATION: [&str; 17] = [
+const CONFIGURATION_FILES: [&str; 17] = [
     "additional_chat_templates/tool_use.jinja",
     "chat_template.jinja",
     "chat_template.json",
     "config.json",
     "config_sentence_transformers.json",
     "generation_config.json",
-    INDEX,
+    SHARD_INDEX_FILE,
     "modules.json",
     "preprocessor_config.json",
     "processor_config.json",
@@ -33,19 +33,19 @@ const CONFIGURATION: [&str; 17] = [
     "vocab.txt",
 ];
 
-/// It alone tells the first folders of Qwen3-Reranker from those of a language model.
-pub(crate) const MODEL_CARD: &str = "README.md";
+/// Only the model card distinguishes the first folders of Qwen3-Reranker from those of a language model.
+pub(crate) const MODEL_CARD_FILE: &str = "README.md";
 
 /// Whether an import reads this file of a checkpoint, although it holds no weights.
 pub fn is_configuration(path: &str) -> bool {
     let module = path
         .strip_suffix("_Pooling/config.json")
         .or(path.strip_suffix("_LogitScore/config.json"));
-    CONFIGURATION.contains(&path) || module.is_some_and(|number| number.len() == 1)
+    CONFIGURATION_FILES.contains(&path) || module.is_some_and(|number| number.len() == 1)
 }
 
 /// Like [`is_configuration`], in a repository with these `paths`.
-pub(crate) fn is_needed(path: &str, paths: &[FilePath]) -> bool {
+pub(crate) fn is_needed_configuration(path: &str, paths: &[ModelFilePath]) -> bool {
     match path {
         "vocab.txt" => paths.iter().all(|path| path.as_str() != "tokenizer.json"),
         _ => is_configuration(path),
@@ -54,7 +54,7 @@ pub(crate) fn is_needed(path: &str, paths: &[FilePath]) -> bool {
 
 /// Whether an external engine may read this file beside the weights. It runs a model's Python only if its
 /// command allows that.
-pub fn is_for_engines(path: &str) -> bool {
+pub fn is_for_external_engines(path: &str) -> bool {
     let endings = [".json", ".jinja", ".model", ".tiktoken", ".txt", ".py"];
     !path.starts_with('.')
         && !path.contains('/')
@@ -62,37 +62,37 @@ pub fn is_for_engines(path: &str) -> bool {
 }
 
 /// The first file of a folder's GGUF model, if it holds exactly one and no checkpoint.
-pub fn gguf_in(folder: &Path) -> Option<PathBuf> {
+pub fn find_gguf(folder: &Path) -> Option<PathBuf> {
     let entries = std::fs::read_dir(folder).ok()?.flatten();
-    let mut paths: Vec<FilePath> = entries
+    let mut paths: Vec<ModelFilePath> = entries
         .filter_map(|entry| entry.file_name().into_string().ok()?.try_into().ok())
         .collect();
     paths.sort();
-    Some(folder.join(gguf(&paths, None).ok()??.first()?))
+    Some(folder.join(select_gguf_parts(&paths, None).ok()??.first()?))
 }
 
 pub(crate) fn is_model_file(path: &str) -> bool {
     is_configuration(path)
-        || path == MODEL_CARD
-        || published::is_weights(path)
+        || path == MODEL_CARD_FILE
+        || hub_files::is_weights(path)
         || path.ends_with(".gguf")
 }
 
 /// The parts of the GGUF model that `choice` means, or `None` if it means the checkpoint. `paths` are sorted.
-pub(crate) fn gguf(
-    paths: &[FilePath],
-    choice: Option<&FilePath>,
-) -> anyhow::Result<Option<Vec<FilePath>>> {
+pub(crate) fn select_gguf_parts(
+    paths: &[ModelFilePath],
+    choice: Option<&ModelFilePath>,
+) -> anyhow::Result<Option<Vec<ModelFilePath>>> {
     let has_gguf = paths
         .iter()
         .any(|path| stem_and_parts(path.as_str()).is_some());
     let mut shards = paths
         .iter()
-        .filter(|path| is_shard(path) && !(has_gguf && published::is_pytorch(path.as_str())));
+        .filter(|path| is_shard(path) && !(has_gguf && hub_files::is_pytorch(path.as_str())));
     if shards.any(|shard| choice.is_none_or(|choice| choice == shard)) {
         return Ok(None);
     }
-    let mut models: BTreeMap<(&str, usize), Vec<FilePath>> = BTreeMap::new();
+    let mut models: BTreeMap<(&str, usize), Vec<ModelFilePath>> = BTreeMap::new();
     for path in paths {
         if let Some(key) = stem_and_parts(path.as_str()) {
             models.entry(key).or_default().push(path.clone());
@@ -106,23 +106,23 @@ pub(crate) fn gguf(
         bail!("the repository has neither safetensors nor GGUF files; use one that has");
     }
 
-    let names = |models: &BTreeMap<_, Vec<FilePath>>| -> String {
+    let names = |models: &BTreeMap<_, Vec<ModelFilePath>>| -> String {
         models
             .values()
             .map(|parts| format!("\n  {}", parts[0]))
             .collect()
     };
-    let all = names(&models);
+    let all_names = names(&models);
     if let Some(choice) = choice {
         models.retain(|(stem, _), parts| {
             parts
                 .iter()
-                .any(|part| part == choice || part.name() == *choice)
+                .any(|part| part == choice || part.file_name() == *choice)
                 || has_word(stem, choice.as_str())
         });
     }
     let Some((&(stem, count), parts)) = models.first_key_value() else {
-        bail!("no GGUF file has this name or quantization; there are:{all}");
+        bail!("no GGUF file has this name or quantization; there are:{all_names}");
     };
     // Qwen publishes one model both whole and in parts.
     ensure!(
@@ -139,34 +139,38 @@ pub(crate) fn gguf(
 }
 
 /// The files with a checkpoint's weights. `index` is the content of its index, if it has one.
-pub(crate) fn shards(paths: &[FilePath], index: Option<&[u8]>) -> anyhow::Result<Vec<FilePath>> {
+pub(crate) fn select_shards(
+    paths: &[ModelFilePath],
+    index: Option<&[u8]>,
+) -> anyhow::Result<Vec<ModelFilePath>> {
     let shards = || paths.iter().filter(|path| is_shard(path)).cloned();
     let named = |name: &str| shards().find(|path| path.as_str() == name);
     let Some(index) = index else {
         let names: Vec<_> = paths
             .iter()
             .filter(|path| is_shard(path))
-            .map(FilePath::as_str)
+            .map(ModelFilePath::as_str)
             .collect();
-        return Ok(published::weights(&names)
+        return Ok(hub_files::choose_weight_files(&names)
             .into_iter()
             .filter_map(named)
             .collect());
     };
-    let names = Checkpoint::shards(index)
+    let names = ShardedCheckpoint::shard_names(index)
         .map_err(|fault| fault.source)
-        .context(INDEX)?;
+        .context(SHARD_INDEX_FILE)?;
     names
         .iter()
         .map(|name| {
-            named(name)
-                .with_context(|| format!("{INDEX} names {name:?}, which the repository lacks"))
+            named(name).with_context(|| {
+                format!("{SHARD_INDEX_FILE} names {name:?}, which the repository lacks")
+            })
         })
         .collect()
 }
 
-fn is_shard(path: &FilePath) -> bool {
-    published::is_weights(path.as_str()) && !path.as_str().contains('/')
+fn is_shard(path: &ModelFilePath) -> bool {
+    hub_files::is_weights(path.as_str()) && !path.as_str().contains('/')
 }
 
 /// `("m", 3)` for `m-00002-of-00003.gguf`. `None` for other formats, and for the vision projectors and
@@ -198,7 +202,7 @@ mod tests {
     const QUANTIZED: &str = "Q8_0/m-Q8_0-00001-of-00002.gguf Q8_0/m-Q8_0-00002-of-00002.gguf m-BF16.gguf \
         m-Q2_K-00001-of-00002.gguf m-Q4_K_M-00001-of-00002.gguf m-Q4_K_M-00002-of-00002.gguf m-Q4_K_M.gguf m.f16.gguf mmproj-F16.gguf";
 
-    fn paths(text: &str) -> Vec<FilePath> {
+    fn paths(text: &str) -> Vec<ModelFilePath> {
         text.split_whitespace()
             .map(|path| path.to_owned().try_into().unwrap())
             .collect()
@@ -213,7 +217,7 @@ mod tests {
             ("F16", "m.f16.gguf"),
             ("Q4_K_M", "m-Q4_K_M.gguf"),
         ] {
-            let chosen = gguf(&paths(QUANTIZED), paths(choice).first()).unwrap();
+            let chosen = select_gguf_parts(&paths(QUANTIZED), paths(choice).first()).unwrap();
             assert_eq!(chosen, Some(paths(expected)));
         }
     }
@@ -227,7 +231,7 @@ mod tests {
             ("model.safetensors", "int8", "deploy --quant"),
             ("config.json", "", "neither safetensors nor GGUF"),
         ] {
-            let error = gguf(&paths(files), paths(choice).first()).unwrap_err();
+            let error = select_gguf_parts(&paths(files), paths(choice).first()).unwrap_err();
             assert!(error.to_string().contains(expected), "{error}");
         }
     }
@@ -235,9 +239,12 @@ mod tests {
     #[test]
     fn a_checkpoint_is_preferred_and_its_index_names_the_shards() {
         let files = paths("a.safetensors consolidated.safetensors m.gguf");
-        assert_eq!(gguf(&files, None).unwrap(), None);
+        assert_eq!(select_gguf_parts(&files, None).unwrap(), None);
         let index = br#"{"weight_map": {"w": "a.safetensors"}}"#;
-        assert_eq!(shards(&files, Some(index)).unwrap(), paths("a.safetensors"));
-        assert!(shards(&files[1..], Some(index)).is_err());
+        assert_eq!(
+            select_shards(&files, Some(index)).unwrap(),
+            paths("a.safetensors")
+        );
+        assert!(select_shards(&files[1..], Some(index)).is_err());
     }
 }

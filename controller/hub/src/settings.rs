@@ -5,10 +5,10 @@ use std::str::FromStr;
 use std::time::Duration;
 
 /// Twice the window of Hugging Face's rate limits.
-const RETRY_FOR: Duration = Duration::from_secs(600);
+const DEFAULT_RETRY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Where the Debian, Red Hat and SUSE families keep their CAs.
-const SYSTEM_CAS: [&str; 3] = [
+const SYSTEM_CA_FILES: [&str; 3] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
     "/etc/ssl/ca-bundle.pem",
@@ -16,27 +16,27 @@ const SYSTEM_CAS: [&str; 3] = [
 
 /// The protocol that a hub or its mirror speaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Hub {
+pub enum HubProtocol {
     HuggingFace,
     ModelScope,
 }
 
 /// How to reach a hub. It is not `Debug`, because it contains secrets.
-pub struct Settings {
-    pub hub: Hub,
+pub struct HubSettings {
+    pub hub: HubProtocol,
     pub endpoint: String,
     /// A branch, tag or commit.
     pub revision: String,
     pub token: Option<String>,
-    /// Without it, `HTTPS_PROXY` and `NO_PROXY` apply.
+    /// Without it, the environment variables HTTPS_PROXY and NO_PROXY apply.
     pub proxy: Option<String>,
     /// PEM files with the CAs to trust.
-    pub cas: Vec<PathBuf>,
-    /// How long a download goes on trying while it gets nothing but errors.
-    pub retry_for: Duration,
+    pub ca_files: Vec<PathBuf>,
+    /// How long a download keeps retrying while it gets nothing but errors.
+    pub retry_timeout: Duration,
 }
 
-impl Hub {
+impl HubProtocol {
     pub(crate) fn endpoint_variable(self) -> &'static str {
         match self {
             Self::HuggingFace => "HF_ENDPOINT",
@@ -52,7 +52,7 @@ impl Hub {
     }
 }
 
-impl FromStr for Hub {
+impl FromStr for HubProtocol {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -64,25 +64,29 @@ impl FromStr for Hub {
     }
 }
 
-impl Settings {
+impl HubSettings {
     /// The defaults of a hub, and what the environment says.
-    pub fn from_environment(hub: Hub) -> Self {
+    pub fn from_environment(hub: HubProtocol) -> Self {
         let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         let (endpoint, revision) = match hub {
-            Hub::HuggingFace => ("https://huggingface.co", "main"),
-            Hub::ModelScope => ("https://modelscope.cn", "master"),
+            HubProtocol::HuggingFace => ("https://huggingface.co", "main"),
+            HubProtocol::ModelScope => ("https://modelscope.cn", "master"),
         };
         // These add to the system's CAs, because operators also set them to their cluster's CA.
         let named = ["SSL_CERT_FILE", "REQUESTS_CA_BUNDLE"].map(variable);
-        let cas = named.iter().flatten().map(String::as_str).chain(SYSTEM_CAS);
+        let cas = named
+            .iter()
+            .flatten()
+            .map(String::as_str)
+            .chain(SYSTEM_CA_FILES);
         Self {
             hub,
             endpoint: variable(hub.endpoint_variable()).unwrap_or_else(|| endpoint.to_owned()),
             revision: revision.to_owned(),
             token: variable(hub.token_variable()),
             proxy: None,
-            retry_for: RETRY_FOR,
-            cas: cas
+            retry_timeout: DEFAULT_RETRY_TIMEOUT,
+            ca_files: cas
                 .map(PathBuf::from)
                 .filter(|file| file.is_file())
                 .collect(),

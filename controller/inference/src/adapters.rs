@@ -1,181 +1,203 @@
-//! Gives orders about adapters to one worker, which keeps them in memory between the orders.
+//! Sends LoRA adapters and tuning requests to one worker, which keeps the adapters in memory between requests.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use izar_cluster::agents::{AgentLost, Agents, Seat, Watch};
-use izar_common::chat::{Class, Job, JobEvent, Sampling, Task};
+use izar_cluster::agents::{AgentLostError, AgentPool, CrashWatch, JobLocation};
+use izar_common::chat::{JobEvent, JobTask, PriorityClass, SamplingOptions, WorkerJob};
 use izar_common::clock::wall_ms;
 use izar_common::id::{Hash, ItemId, NodeId, TurnId, WorkerId};
-use izar_common::tune::{Content, Order, Reply};
-use izar_common::wire::faults::Fingerprint;
+use izar_common::tune::{TuningArtifact, TuningRequest, TuningResponse};
+use izar_common::wire::faults::RequestFingerprint;
 use izar_consensus::raft::Raft;
-use izar_state::items::{Item, PART_BYTES};
+use izar_state::items::{MAX_ITEM_PART_BYTES, ProjectItem};
 use tokio::sync::OnceCell;
 
 use crate::error::Error;
-use crate::items::{self, Items};
-use crate::models::Served;
+use crate::items::{self, ItemStore};
+use crate::models::ResolvedModel;
 
-/// While requests arrive, each step of saving is followed by a pause of this many times its length,
-/// up to the limit. A request then meets at most one step, and those that it delayed can catch up.
-const PAUSE_RATIO: u32 = 9;
-const PAUSE_LIMIT: Duration = Duration::from_millis(200);
+/// While client requests arrive, each step of saving is followed by a sleep of this many times its duration, up to
+/// `MAX_SAVE_THROTTLE`. A request then meets at most one step, and the requests that the step delayed can catch up.
+const SAVE_THROTTLE_FACTOR: u32 = 9;
+const MAX_SAVE_THROTTLE: Duration = Duration::from_millis(200);
 
-/// How the agents of version 0.3.0 and before refuse every order for a split model.
-const NOT_WHEN_SPLIT: &str = "adapters need a deployment that is not split";
+/// The reason with which agents of version 0.3.0 and before refuse every tuning request for a split model.
+const SPLIT_UNSUPPORTED_REASON: &str = "adapters need a deployment that is not split";
 
-/// What a [`Visit`] needs to move adapters between workers and storage.
-pub struct Adapters {
+/// What a [`AdapterSession`] needs to move adapters between workers and storage.
+pub struct AdapterTransfers {
     pub(crate) raft: Raft,
-    pub(crate) agents: Agents,
-    pub(crate) items: Arc<Items>,
-    /// At most one for each running request or job.
-    pub(crate) transfers: Mutex<HashMap<Destination, Weak<Transfer>>>,
+    pub(crate) agents: AgentPool,
+    pub(crate) items: Arc<ItemStore>,
+    /// The transfers in flight: at most one for each running request or job.
+    pub(crate) in_flight: Mutex<HashMap<TransferDestination, Weak<TransferResult>>>,
 }
 
-/// A worker, and its name for what it is sent.
-type Destination = (NodeId, WorkerId, ItemId);
+/// A worker, and the name under which it stores the adapter or checkpoint.
+type TransferDestination = (NodeId, WorkerId, ItemId);
 
-/// The result of sending an item. If its sender is cancelled, one of those who wait takes over.
-type Transfer = OnceCell<Result<(), Error>>;
+/// The shared result of sending an item. If the sending task is cancelled, one of the waiting tasks takes over.
+type TransferResult = OnceCell<Result<(), Error>>;
 
-/// A series of orders to the same worker.
-pub struct Visit<'a> {
-    adapters: &'a Adapters,
-    served: &'a Served,
+/// A series of tuning requests to the same worker.
+pub struct AdapterSession<'a> {
+    adapters: &'a AdapterTransfers,
+    model: &'a ResolvedModel,
     /// `None` until the scheduler has chosen the worker.
-    pub seat: Option<Seat>,
+    pub location: Option<JobLocation>,
     /// Workers that should not be chosen.
-    pub avoid: Vec<WorkerId>,
-    watch: Option<Watch>,
+    pub avoided_workers: Vec<WorkerId>,
+    crash_watch: Option<CrashWatch>,
 }
 
-impl Adapters {
-    /// The workers whose agents are too old for an order.
-    pub fn too_old_for(&self, order: &Order) -> Vec<WorkerId> {
+impl AdapterTransfers {
+    /// The workers whose agents are too old for a tuning request.
+    pub fn workers_too_old_for(&self, request: &TuningRequest) -> Vec<WorkerId> {
         let fleet = self.agents.fleet();
-        let old = fleet
+        let old_agents = fleet
             .agents
             .values()
-            .filter(|view| view.level < order.level());
-        old.flat_map(|view| view.workers())
+            .filter(|view| view.level < request.level());
+        old_agents
+            .flat_map(|view| view.workers())
             .map(|report| report.worker.clone())
             .collect()
     }
 
     /// Joins the running transfer to a destination, or adds one.
-    fn transfer(&self, to: Destination) -> Arc<Transfer> {
-        let mut all = self
-            .transfers
+    fn join_transfer(&self, destination: TransferDestination) -> Arc<TransferResult> {
+        let mut in_flight = self
+            .in_flight
             .lock()
             .expect("no code panics while it holds this lock");
-        all.retain(|_, one| one.upgrade().is_some_and(|one| !one.initialized()));
-        let transfer = all.get(&to).and_then(Weak::upgrade).unwrap_or_default();
-        all.insert(to, Arc::downgrade(&transfer));
+        in_flight.retain(|_, entry| entry.upgrade().is_some_and(|entry| !entry.initialized()));
+        let transfer = in_flight
+            .get(&destination)
+            .and_then(Weak::upgrade)
+            .unwrap_or_default();
+        in_flight.insert(destination, Arc::downgrade(&transfer));
         transfer
     }
 }
 
-impl<'a> Visit<'a> {
-    pub fn new(adapters: &'a Adapters, served: &'a Served, seat: Option<Seat>) -> Self {
+impl<'a> AdapterSession<'a> {
+    pub fn new(
+        adapters: &'a AdapterTransfers,
+        model: &'a ResolvedModel,
+        location: Option<JobLocation>,
+    ) -> Self {
         Self {
             adapters,
-            served,
-            seat,
-            avoid: Vec::new(),
-            watch: None,
+            model,
+            location,
+            avoided_workers: Vec::new(),
+            crash_watch: None,
         }
     }
 
-    /// Makes all orders count as one request, so that a tuning job cannot crash one worker after another.
-    pub fn for_job(mut self, job: &Item) -> Self {
+    /// Makes the session count as one request in crash tracking, so that a tuning job cannot crash one worker after
+    /// another.
+    pub fn for_job(mut self, job: &ProjectItem) -> Self {
         // The low half of an id is random.
-        let request = Fingerprint {
+        let fingerprint = RequestFingerprint {
             work: job.id.0.0 as u64,
             body: None,
         };
-        self.watch = Some(Watch::new(request, job.key.clone()));
+        self.crash_watch = Some(CrashWatch::new(fingerprint, job.key.clone()));
         self
     }
 
-    /// Gives an order. If the worker has failed or forgotten, the error is [`Error::Interrupted`].
-    pub async fn order(&mut self, order: Order) -> Result<Reply, Error> {
-        let job = Job {
+    /// Sends a tuning request. If the worker has failed or lost the adapter, the error is [`Error::Interrupted`].
+    pub async fn call(&mut self, request: TuningRequest) -> Result<TuningResponse, Error> {
+        let job = WorkerJob {
             turn: TurnId::random(wall_ms()),
             choice: 0,
             attempt: 0,
-            deployment: self.served.deployment.clone(),
-            revision: self.served.revision,
-            task: Task::Tune(order),
+            deployment: self.model.deployment.clone(),
+            revision: self.model.revision,
+            task: JobTask::Tune(request),
             prompt: Vec::new(),
             delivered: Vec::new(),
-            sampling: Sampling::default(),
+            sampling: SamplingOptions::default(),
             cache_salt: [0; 16],
             numerics: None,
-            class: Class::Batch,
-            capsule: Vec::new(),
+            class: PriorityClass::Batch,
+            sealed_request: Vec::new(),
         };
         let agents = &self.adapters.agents;
-        if self.seat.is_none() && agents.needs_waking(&job.deployment) {
+        if self.location.is_none() && agents.needs_waking(&job.deployment) {
             agents
                 .wake(&job.deployment, None)
                 .await
                 .map_err(|reason| Error::NoReplica { reason })?;
         }
-        let mut stream = match &self.seat {
-            Some(seat) => agents.submit_to(seat, job, self.watch.as_ref()).await,
+        let mut stream = match &self.location {
+            Some(location) => {
+                agents
+                    .submit_to(location, job, self.crash_watch.as_ref())
+                    .await
+            }
             None => {
                 agents
-                    .submit_avoiding(job, &self.avoid, self.watch.as_ref())
+                    .submit_avoiding(job, &self.avoided_workers, self.crash_watch.as_ref())
                     .await?
             }
         };
-        self.seat = Some(stream.seat());
+        self.location = Some(stream.location());
         match stream.next().await {
-            Ok(JobEvent::Tuned(Reply::Missing)) => {
+            Ok(JobEvent::Tuned(TuningResponse::Missing)) => {
                 Err(interrupted("the worker has lost the adapter"))
             }
-            Ok(JobEvent::Tuned(reply)) => Ok(reply),
+            Ok(JobEvent::Tuned(response)) => Ok(response),
             // Another replica may be on a newer agent.
-            Ok(JobEvent::Refused { reason }) if reason == NOT_WHEN_SPLIT => Err(interrupted(
-                "the agent is too old for adapters on a split model; ask an operator to upgrade it",
-            )),
+            Ok(JobEvent::Refused { reason }) if reason == SPLIT_UNSUPPORTED_REASON => {
+                Err(interrupted(
+                    "the agent is too old for adapters on a split model; ask an operator to upgrade it",
+                ))
+            }
             Ok(JobEvent::Refused { reason }) => Err(Error::invalid("model", reason)),
             Ok(JobEvent::Failed {
                 reason,
                 retryable: false,
             }) => Err(Error::Failed { reason }),
-            Ok(JobEvent::Failed { reason, .. }) | Err(AgentLost(reason)) => {
+            Ok(JobEvent::Failed { reason, .. }) | Err(AgentLostError(reason)) => {
                 Err(interrupted(&reason))
             }
-            Ok(_) => Err(unexpected()),
+            Ok(_) => Err(unexpected_response()),
         }
     }
 
     /// Sends a stored adapter or checkpoint, which the worker will know as `name`. Requests that need it
     /// there at the same time share one transfer.
-    pub async fn supply(
+    pub async fn send_item(
         &mut self,
         name: ItemId,
-        content: Content,
-        item: &Item,
+        artifact: TuningArtifact,
+        item: &ProjectItem,
     ) -> Result<(), Error> {
-        let transfer = match self.seat.clone() {
-            Some(seat) => self.adapters.transfer((seat.agent, seat.worker, name)),
+        let transfer = match self.location.clone() {
+            Some(location) => self
+                .adapters
+                .join_transfer((location.agent, location.worker, name)),
             None => Arc::default(),
         };
-        let sending = Box::pin(self.send(name, content, item));
+        let sending = Box::pin(self.send_parts(name, artifact, item));
         transfer.get_or_init(|| sending).await.clone()
     }
 
-    async fn send(&mut self, name: ItemId, content: Content, item: &Item) -> Result<(), Error> {
+    async fn send_parts(
+        &mut self,
+        name: ItemId,
+        artifact: TuningArtifact,
+        item: &ProjectItem,
+    ) -> Result<(), Error> {
         for index in 1..item.parts {
-            let bytes = self.adapters.items.part(item, index).await?;
-            let offset = usize::from(index - 1) * PART_BYTES;
+            let bytes = self.adapters.items.read_part(item, index).await?;
+            let offset = usize::from(index - 1) * MAX_ITEM_PART_BYTES;
             if self
-                .put(name, content, offset, item.bytes as usize, bytes)
+                .put_part(name, artifact, offset, item.bytes as usize, bytes)
                 .await?
                 .is_some()
             {
@@ -185,28 +207,28 @@ impl<'a> Visit<'a> {
         Ok(())
     }
 
-    /// Sends a part. Once the worker has the whole, returns the fingerprint of its model.
-    pub async fn put(
+    /// Sends one part. Once the worker has all parts, returns the fingerprint of its base model.
+    pub async fn put_part(
         &mut self,
         name: ItemId,
-        content: Content,
+        artifact: TuningArtifact,
         offset: usize,
-        total: usize,
+        total_bytes: usize,
         bytes: Vec<u8>,
     ) -> Result<Option<Hash>, Error> {
-        let (offset, total) = (offset as u32, total as u32);
+        let (offset, total_bytes) = (offset as u32, total_bytes as u32);
         match self
-            .order(Order::Put {
+            .call(TuningRequest::Put {
                 name,
-                content,
+                content: artifact,
                 offset,
-                total,
+                total: total_bytes,
                 bytes,
             })
             .await?
         {
-            Reply::Stored { base } => Ok(base),
-            _ => Err(unexpected()),
+            TuningResponse::Stored { base } => Ok(base),
+            _ => Err(unexpected_response()),
         }
     }
 
@@ -215,47 +237,57 @@ impl<'a> Visit<'a> {
     pub async fn save(
         &mut self,
         run: ItemId,
-        content: Content,
-        item: Item,
+        artifact: TuningArtifact,
+        item: ProjectItem,
         label: &impl serde::Serialize,
     ) -> Result<(), Error> {
-        let (total, mut part) = self.get(run, 0).await?;
-        let wanted = total / if content == Content::Adapter { 3 } else { 1 };
-        let mut writer = items::Writer::begin(&self.adapters.items, item, label, wanted).await?;
-        for offset in (0..wanted).step_by(PART_BYTES) {
+        let (checkpoint_bytes, mut part) = self.get_part(run, 0).await?;
+        let saved_bytes = checkpoint_bytes
+            / if artifact == TuningArtifact::Adapter {
+                3
+            } else {
+                1
+            };
+        let mut writer =
+            items::ItemWriter::begin(&self.adapters.items, item, label, saved_bytes).await?;
+        for offset in (0..saved_bytes).step_by(MAX_ITEM_PART_BYTES) {
             if offset > 0 {
-                (_, part) = give_way(self.adapters, self.get(run, offset)).await?;
+                (_, part) = throttle(self.adapters, self.get_part(run, offset)).await?;
             }
-            let bytes = part.get(..PART_BYTES.min(wanted - offset));
-            give_way(self.adapters, writer.write(bytes.ok_or_else(unexpected)?)).await?;
+            let bytes = part.get(..MAX_ITEM_PART_BYTES.min(saved_bytes - offset));
+            throttle(
+                self.adapters,
+                writer.write(bytes.ok_or_else(unexpected_response)?),
+            )
+            .await?;
         }
         Ok(())
     }
 
     /// Returns the size of a run's checkpoint, and a part of it.
-    async fn get(&mut self, run: ItemId, offset: usize) -> Result<(usize, Vec<u8>), Error> {
-        const { assert!(izar_common::tune::PART_BYTES >= PART_BYTES) };
+    async fn get_part(&mut self, run: ItemId, offset: usize) -> Result<(usize, Vec<u8>), Error> {
+        const { assert!(izar_common::tune::MAX_ADAPTER_PART_BYTES >= MAX_ITEM_PART_BYTES) };
         let offset = offset as u32;
-        match self.order(Order::Get { run, offset }).await? {
-            Reply::Part { total, bytes } => Ok((total as usize, bytes)),
-            _ => Err(unexpected()),
+        match self.call(TuningRequest::Get { run, offset }).await? {
+            TuningResponse::Part { total, bytes } => Ok((total as usize, bytes)),
+            _ => Err(unexpected_response()),
         }
     }
 }
 
-/// Takes a step that no client waits for, and then leaves the agent's connection and the log to requests.
-async fn give_way<T>(adapters: &Adapters, step: impl Future<Output = T>) -> T {
-    let applied = || *adapters.raft.applied().borrow();
-    let (began, before) = (Instant::now(), applied());
-    let done = step.await;
+/// Runs a background step, and then sleeps, so that client requests can use the agent's connection and the Raft log.
+async fn throttle<T>(adapters: &AdapterTransfers, step: impl Future<Output = T>) -> T {
+    let applied_index = || *adapters.raft.watch_applied_index().borrow();
+    let (began, index_before) = (Instant::now(), applied_index());
+    let output = step.await;
     let took = began.elapsed();
     tokio::time::sleep(took).await;
-    // The step itself writes at most one entry.
-    if applied() > before + 1 {
-        let pause = PAUSE_LIMIT.min(PAUSE_RATIO * took);
-        tokio::time::sleep(pause.saturating_sub(took)).await;
+    // The step itself writes at most one log entry, so more entries mean that requests are arriving.
+    if applied_index() > index_before + 1 {
+        let delay = MAX_SAVE_THROTTLE.min(SAVE_THROTTLE_FACTOR * took);
+        tokio::time::sleep(delay.saturating_sub(took)).await;
     }
-    done
+    output
 }
 
 fn interrupted(reason: &str) -> Error {
@@ -264,8 +296,8 @@ fn interrupted(reason: &str) -> Error {
     }
 }
 
-/// The error for a reply that does not belong to its order.
-pub fn unexpected() -> Error {
+/// The error for a worker's response that does not match the tuning request.
+pub fn unexpected_response() -> Error {
     Error::Failed {
         reason: "the worker gave an unexpected reply".to_owned(),
     }

@@ -1,20 +1,20 @@
-//! Answers an admitted request: waits until there is room, records that the turn begins, has
-//! workers compute the answer, passes it on, and records how the turn ended.
+//! Answers an admitted request: waits for capacity, records the turn's opening, has workers generate the answer, sends
+//! it to the client, and records how the turn ended.
 //!
 //! Each turn runs in a task of its own. A client that disconnects cancels the computation but not
 //! the record. The opening is recorded while the job is already on its way to a worker, and no byte
 //! of the answer leaves before the opening is committed.
 
 pub mod client;
-mod held;
+mod holdback;
 mod hosted;
 mod jobs;
 mod outcome;
+mod pseudonyms;
 mod pump;
 pub(crate) mod record;
 mod repeat;
 mod reservation;
-mod restore;
 mod turn;
 mod wait;
 
@@ -23,55 +23,62 @@ use std::sync::Arc;
 use izar_common::tasks;
 use tokio::sync::oneshot;
 
-use crate::Inference;
-use crate::admit::Admitted;
+use crate::InferenceService;
+use crate::admit::AdmittedRequest;
 use crate::error::Error;
-use crate::outlet::{OutletBody, outlet};
-use crate::output::{Answer, Events, OTHER_EVENTS};
-use client::Client;
-use turn::Turn;
+use crate::output::{CompleteAnswer, MAX_NON_TEXT_EVENTS, StreamEventWriter};
+use crate::stream_buffer::{StreamingBody, new_stream_buffer};
+use client::ClientSink;
+use turn::TurnTask;
 
-impl Inference {
-    /// Runs a request and returns its whole answer.
-    pub async fn answer(self: &Arc<Self>, request: Box<Admitted>) -> Result<Answer, Error> {
+impl InferenceService {
+    /// Runs a non-streaming request and returns its complete answer.
+    pub async fn answer(
+        self: &Arc<Self>,
+        request: Box<AdmittedRequest>,
+    ) -> Result<CompleteAnswer, Error> {
         let (sender, answer) = oneshot::channel();
-        let client = Client::whole(sender, request.work.choices);
-        self.tasks
-            .spawn(tasks::job("turn", Turn::run(self.clone(), request, client)));
-        answer.await.map_err(|_| tasks::Panicked)?
+        let client = ClientSink::non_streaming(sender, request.job_spec.choices);
+        self.tasks.spawn(tasks::job(
+            "turn",
+            TurnTask::run(self.clone(), request, client),
+        ));
+        answer.await.map_err(|_| tasks::TaskPanicked)?
     }
 
     /// Runs a request and returns the body of its streamed answer, once that has begun.
-    pub async fn stream(
+    pub async fn answer_streaming(
         self: &Arc<Self>,
-        request: Box<Admitted>,
-        events: Box<dyn Events>,
-    ) -> Result<OutletBody, Error> {
-        let (head, begun) = oneshot::channel();
+        request: Box<AdmittedRequest>,
+        event_writer: Box<dyn StreamEventWriter>,
+    ) -> Result<StreamingBody, Error> {
+        let (status_sender, status) = oneshot::channel();
         // The whole answer fits into the buffer, so a slow client never slows down a worker.
         // A provider may cut its answer anywhere.
-        let events_of_token = request
-            .work
-            .outgoing
+        let events_per_token = request
+            .job_spec
+            .hosted_request
             .as_ref()
-            .map_or(1, |_| izar_hosted::events::TOKEN_BYTES);
-        let events_of_choice =
-            events_of_token * request.work.sampling.max_tokens as usize + OTHER_EVENTS;
-        let (outlet, body) = outlet(
-            request.work.choices as usize * events_of_choice,
-            request.held.memory.another(),
+            .map_or(1, |_| izar_hosted::events::MAX_ANSWER_BYTES_PER_TOKEN);
+        let events_per_choice =
+            events_per_token * request.job_spec.sampling.max_tokens as usize + MAX_NON_TEXT_EVENTS;
+        let (stream_buffer, body) = new_stream_buffer(
+            request.job_spec.choices as usize * events_per_choice,
+            request.resources.memory.new_for_same_key(),
         );
-        let silence = self.limits.stream_silence();
-        let client = Client::stream(
-            head,
-            outlet,
-            events,
+        let keep_alive_interval = self.limits.stream_keepalive_interval();
+        let client = ClientSink::streaming(
+            status_sender,
+            stream_buffer,
+            event_writer,
             request.delivery.cursor.clone(),
-            silence,
+            keep_alive_interval,
         );
-        self.tasks
-            .spawn(tasks::job("turn", Turn::run(self.clone(), request, client)));
-        begun.await.map_err(|_| tasks::Panicked)??;
+        self.tasks.spawn(tasks::job(
+            "turn",
+            TurnTask::run(self.clone(), request, client),
+        ));
+        status.await.map_err(|_| tasks::TaskPanicked)??;
         Ok(body)
     }
 }

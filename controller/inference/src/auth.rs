@@ -6,69 +6,73 @@ use std::net::IpAddr;
 
 use izar_common::clock::wall_ms;
 use izar_common::id::{DeploymentId, KeyId, TenantId, WorkerId};
-use izar_common::seal::{Pepper, Under};
-use izar_state::access::nonces::Nonce;
-use izar_state::access::policy::{Operation, Policy};
+use izar_common::seal::{HmacPepper, PepperGeneration};
+use izar_state::access::nonces::RequestNonce;
+use izar_state::access::policy::{ApiOperation, Policy};
 use izar_state::command::Command;
-use izar_state::sites::{Refusal, Replication};
-use izar_state::{Config, Credential, Key, KeyStatus, Project};
+use izar_state::sites::{CrossSiteRejection, ReplicationMode};
+use izar_state::{ApiKey, ApiKeyStatus, KeyCredential, Project, ReplicatedConfig};
 
 use crate::error::Error;
 use crate::request_context::RequestContext;
 
 /// Who sent a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Caller {
+pub struct ApiCaller {
     pub tenant: TenantId,
     /// The tenant's share when workers are scarce.
     pub weight: u32,
     pub project: Project,
-    pub key: Key,
+    pub key: ApiKey,
     /// The tenant's time zone.
     pub time_zone: String,
     /// Whether the tenant's stored turns wait for the other site.
-    pub stored_turns: Replication,
+    pub stored_turn_replication: ReplicationMode,
     /// The nonce of a signed request or of a line of a batch, until it is used up.
-    pub nonce: Option<Nonce>,
-    /// What a client's request was allowed; `None` for work that has a `Mandate` instead.
-    pub grant: Option<Grant>,
+    pub nonce: Option<RequestNonce>,
+    /// The scopes that were checked for a client's request; `None` for background work, which has a `JobAuthorization`
+    /// instead.
+    pub grant: Option<AccessGrant>,
     /// The replica that an administrator has chosen for this request, with its deployment.
-    pub replica: Option<Box<(DeploymentId, WorkerId)>>,
-    /// The configuration in which the key was found.
+    pub pinned_replica: Option<Box<(DeploymentId, WorkerId)>>,
+    /// The Raft index of the configuration in which the key was found.
     pub(crate) config_index: u64,
 }
 
 /// What was checked when a request arrived, so that `keys` can check it again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Grant {
+pub struct AccessGrant {
     /// `None`: any valid key may call.
-    pub operation: Option<Operation>,
+    pub operation: Option<ApiOperation>,
     pub address: IpAddr,
-    /// Which of a pair's secrets signed the request.
-    pub secret: Option<usize>,
+    /// Which of a key pair's secrets signed the request.
+    pub secret_index: Option<usize>,
 }
 
-impl Caller {
+impl ApiCaller {
     /// The caller with this key, if the key is active.
-    pub fn of(id: &KeyId, config: &Config) -> Result<Self, Error> {
+    pub fn from_key_id(id: &KeyId, config: &ReplicatedConfig) -> Result<Self, Error> {
         check_caught_up(config)?;
         let key = config
             .keys
             .get(id)
-            .filter(|key| key.status == KeyStatus::Active)
-            .ok_or(Error::WrongKey)?;
-        let project = config.project_of(key).ok_or(Error::WrongKey)?;
-        let tenant = config.tenants.get(&project.tenant).ok_or(Error::WrongKey)?;
+            .filter(|key| key.status == ApiKeyStatus::Active)
+            .ok_or(Error::InvalidApiKey)?;
+        let project = config.project_of(key).ok_or(Error::InvalidApiKey)?;
+        let tenant = config
+            .tenants
+            .get(&project.tenant)
+            .ok_or(Error::InvalidApiKey)?;
         Ok(Self {
             tenant: tenant.id.clone(),
             weight: tenant.weight,
             project: project.clone(),
             key: key.clone(),
             time_zone: tenant.time_zone.clone(),
-            stored_turns: tenant.replicated,
+            stored_turn_replication: tenant.replicated,
             nonce: None,
             grant: None,
-            replica: None,
+            pinned_replica: None,
             config_index: config.applied,
         })
     }
@@ -83,38 +87,51 @@ impl Caller {
         self.policies().into_iter().any(Policy::has_quota)
     }
 
-    /// Whether both its key and its project have an operation.
-    pub fn may(&self, operation: Operation) -> bool {
+    /// Whether both its key and its project allow an operation.
+    pub fn is_allowed(&self, operation: ApiOperation) -> bool {
         self.policies()
             .iter()
             .all(|policy| policy.allows(operation))
     }
 
     /// Checks the scopes that a request needs, and remembers them.
-    pub fn allow(&mut self, grant: Grant, now_ms: u64) -> Result<(), Error> {
+    pub fn authorize(&mut self, grant: AccessGrant, now_ms: u64) -> Result<(), Error> {
         self.grant = Some(grant);
         match grant.operation {
-            Some(operation) => self.check(operation, grant.address, now_ms),
+            Some(operation) => self.check_scopes(operation, grant.address, now_ms),
             None => self.check_validity(grant.address, now_ms),
         }
     }
 
-    /// Checks every scope but that of models, which `Models::find` checks.
-    pub fn check(&self, operation: Operation, address: IpAddr, now_ms: u64) -> Result<(), Error> {
+    /// Checks every scope but that of models, which is checked when the model is resolved.
+    pub fn check_scopes(
+        &self,
+        operation: ApiOperation,
+        address: IpAddr,
+        now_ms: u64,
+    ) -> Result<(), Error> {
         self.check_address(address)?;
-        self.check_unattended(operation, now_ms)
+        self.check_background_scopes(operation, now_ms)
     }
 
-    /// Like [`Caller::check`], for a request that may be an internal one.
-    pub fn check_in(&self, operation: Operation, ctx: &RequestContext) -> Result<(), Error> {
+    /// Like [`ApiCaller::check_scopes`], for a request that may be an internal one.
+    pub fn check_request_scopes(
+        &self,
+        operation: ApiOperation,
+        ctx: &RequestContext,
+    ) -> Result<(), Error> {
         match ctx.address {
-            Some(address) => self.check(operation, address, wall_ms()),
-            None => self.check_unattended(operation, wall_ms()),
+            Some(address) => self.check_scopes(operation, address, wall_ms()),
+            None => self.check_background_scopes(operation, wall_ms()),
         }
     }
 
-    /// Like [`Caller::check`], for work that has no connection.
-    pub fn check_unattended(&self, operation: Operation, now_ms: u64) -> Result<(), Error> {
+    /// Like [`ApiCaller::check_scopes`], for work that has no connection.
+    pub fn check_background_scopes(
+        &self,
+        operation: ApiOperation,
+        now_ms: u64,
+    ) -> Result<(), Error> {
         self.check_expiry(now_ms)?;
         for policy in self.policies() {
             if !policy.allows(operation) {
@@ -137,7 +154,7 @@ impl Caller {
             .iter()
             .any(|policy| policy.has_expired(now_ms))
         {
-            true => Err(Error::ExpiredKey),
+            true => Err(Error::ExpiredApiKey),
             false => Ok(()),
         }
     }
@@ -157,40 +174,52 @@ impl Caller {
 }
 
 /// Finds the caller that an API key belongs to.
-pub fn authenticate(secret: &str, pepper: &Pepper, config: &Config) -> Result<Caller, Error> {
+pub fn authenticate(
+    secret: &str,
+    pepper: &HmacPepper,
+    config: &ReplicatedConfig,
+) -> Result<ApiCaller, Error> {
     check_caught_up(config)?;
-    let key = id_of(secret, pepper, config).ok_or(Error::WrongKey)?;
-    Caller::of(key, config)
+    let key_id = find_key_id(secret, pepper, config).ok_or(Error::InvalidApiKey)?;
+    ApiCaller::from_key_id(key_id, config)
 }
 
 /// Finds a bearer key, even a revoked one.
-pub fn id_of<'a>(secret: &str, pepper: &Pepper, config: &'a Config) -> Option<&'a KeyId> {
-    let find = |pepper: &Pepper| config.keys.with_hash(&pepper.keyed_hash(secret));
+pub fn find_key_id<'a>(
+    secret: &str,
+    pepper: &HmacPepper,
+    config: &'a ReplicatedConfig,
+) -> Option<&'a KeyId> {
+    let find = |pepper: &HmacPepper| config.keys.id_by_hash(&pepper.keyed_hash(secret));
     pepper.accepted().find_map(find)
 }
 
 /// A site that is catching up cannot know which keys are valid.
-fn check_caught_up(config: &Config) -> Result<(), Refusal> {
+fn check_caught_up(config: &ReplicatedConfig) -> Result<(), CrossSiteRejection> {
     match config.is_catching_up {
-        true => Err(Refusal::CatchingUp),
+        true => Err(CrossSiteRejection::CatchingUp),
         false => Ok(()),
     }
 }
 
 /// The command that stores a key's hash under the current pepper, if it is still under the previous
 /// one.
-pub fn rehashed(secret: &str, pepper: &Pepper, key: &Key) -> Option<Command> {
-    let Credential::Bearer { pepper: name, .. } = key.credential else {
+pub fn rehash_command(secret: &str, pepper: &HmacPepper, key: &ApiKey) -> Option<Command> {
+    let KeyCredential::Bearer {
+        pepper: pepper_fingerprint,
+        ..
+    } = key.credential
+    else {
         return None;
     };
-    if pepper.under(name) != Under::Previous {
+    if pepper.generation_of(pepper_fingerprint) != PepperGeneration::Previous {
         return None;
     }
     let secret_hash = pepper.keyed_hash(secret);
     Some(Command::RehashKey {
         key: key.id.clone(),
         secret_hash,
-        pepper: pepper.name(),
+        pepper: pepper.fingerprint(),
     })
 }
 
@@ -205,23 +234,23 @@ pub(super) mod tests {
     const SECRET: &str = "izar-test-secret";
 
     /// A caller without scopes.
-    pub fn caller() -> Caller {
-        let pepper = Pepper::from_bytes([7; 32]);
-        authenticate(SECRET, &pepper, &config(&pepper, KeyStatus::Active)).unwrap()
+    pub fn caller() -> ApiCaller {
+        let pepper = HmacPepper::from_bytes([7; 32]);
+        authenticate(SECRET, &pepper, &config(&pepper, ApiKeyStatus::Active)).unwrap()
     }
 
-    fn config(pepper: &Pepper, status: KeyStatus) -> Config {
+    fn config(pepper: &HmacPepper, status: ApiKeyStatus) -> ReplicatedConfig {
         let (tenant, project) = (
             TenantId::new("bank").unwrap(),
             ProjectId::new("desk").unwrap(),
         );
-        let key = Key {
+        let key = ApiKey {
             tenant: tenant.clone(),
             id: KeyId::new("k1").unwrap(),
             project: project.clone(),
-            credential: Credential::Bearer {
+            credential: KeyCredential::Bearer {
                 secret_hash: pepper.keyed_hash(SECRET),
-                pepper: pepper.name(),
+                pepper: pepper.fingerprint(),
             },
             policy: Default::default(),
             max_concurrent: 4,
@@ -230,7 +259,7 @@ pub(super) mod tests {
             created: Hlc::default(),
             note: String::new(),
         };
-        let mut config = Config::default();
+        let mut config = ReplicatedConfig::default();
         config.keys.insert(key.id.clone(), key);
         config
             .tenants
@@ -243,40 +272,49 @@ pub(super) mod tests {
 
     #[test]
     fn a_key_under_the_previous_pepper_is_accepted_and_moves_to_the_current_one() {
-        let peppers = [1, 2, 3].map(|byte| Pepper::from_bytes([byte; 32]));
+        let peppers = [1, 2, 3].map(|byte| HmacPepper::from_bytes([byte; 32]));
         let [before, now, after] = peppers;
-        let config = config(&before, KeyStatus::Active);
+        let config = config(&before, ApiKeyStatus::Active);
         let mut key = authenticate(SECRET, &before, &config).unwrap().key;
-        assert_eq!(authenticate(SECRET, &now, &config), Err(Error::WrongKey));
+        assert_eq!(
+            authenticate(SECRET, &now, &config),
+            Err(Error::InvalidApiKey)
+        );
         // Controllers that accept the next pepper but do not use it yet keep the hash.
-        let waiting = before.clone().accepting(Some(now.clone()), None);
-        assert_eq!(rehashed(SECRET, &waiting, &key), None);
-        let current = now.clone().accepting(None, Some(before));
+        let waiting = before.clone().with_accepted(Some(now.clone()), None);
+        assert_eq!(rehash_command(SECRET, &waiting, &key), None);
+        let current = now.clone().with_accepted(None, Some(before));
         assert_eq!(authenticate(SECRET, &current, &config).unwrap().key, key);
-        let (secret_hash, pepper) = (now.keyed_hash(SECRET), now.name());
+        let (secret_hash, pepper) = (now.keyed_hash(SECRET), now.fingerprint());
         let rehash = Command::RehashKey {
             key: key.id.clone(),
             secret_hash,
             pepper,
         };
-        assert_eq!(rehashed(SECRET, &current, &key), Some(rehash));
-        key.credential = Credential::Bearer {
+        assert_eq!(rehash_command(SECRET, &current, &key), Some(rehash));
+        key.credential = KeyCredential::Bearer {
             secret_hash,
             pepper,
         };
-        assert_eq!(rehashed(SECRET, &current, &key), None);
-        assert_eq!(rehashed(SECRET, &after, &key), None);
+        assert_eq!(rehash_command(SECRET, &current, &key), None);
+        assert_eq!(rehash_command(SECRET, &after, &key), None);
     }
 
     #[test]
     fn only_an_active_key_is_accepted() {
-        let pepper = Pepper::from_bytes([7; 32]);
+        let pepper = HmacPepper::from_bytes([7; 32]);
         let find = |secret, status| authenticate(secret, &pepper, &config(&pepper, status));
         assert_eq!(
-            find(SECRET, KeyStatus::Active).unwrap().tenant.as_str(),
+            find(SECRET, ApiKeyStatus::Active).unwrap().tenant.as_str(),
             "bank"
         );
-        assert_eq!(find(SECRET, KeyStatus::Revoked), Err(Error::WrongKey));
-        assert_eq!(find("other", KeyStatus::Active), Err(Error::WrongKey));
+        assert_eq!(
+            find(SECRET, ApiKeyStatus::Revoked),
+            Err(Error::InvalidApiKey)
+        );
+        assert_eq!(
+            find("other", ApiKeyStatus::Active),
+            Err(Error::InvalidApiKey)
+        );
     }
 }

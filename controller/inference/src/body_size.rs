@@ -2,15 +2,15 @@
 
 use serde_json::Value;
 
-use crate::aside::at_length;
+use crate::offload::offload_if_large;
 
 /// Roughly what brackets, quotes and spaces add to each value of a tool's schema.
-const VALUE_BYTES: usize = 8;
+const JSON_VALUE_OVERHEAD_BYTES: usize = 8;
 
 /// Whether JSON has at most `limit` bytes apart from its images. Only that rest can take far more memory
 /// than its size when it is parsed.
-pub fn is_within(json: &[u8], limit: usize) -> bool {
-    json.len() <= limit || text_bytes(json) <= limit
+pub fn is_within_limit(json: &[u8], limit: usize) -> bool {
+    json.len() <= limit || bytes_without_files(json) <= limit
 }
 
 /// About how long a JSON value is as text.
@@ -24,36 +24,36 @@ pub(crate) fn json_bytes(value: &Value) -> usize {
             .map(|(name, value)| name.len() + json_bytes(value))
             .sum(),
     };
-    VALUE_BYTES + inside
+    JSON_VALUE_OVERHEAD_BYTES + inside
 }
 
 /// The size of JSON without its images and files: data URLs in base64, strings that are named `data` or
 /// `file_data`, and those in a list named `images`.
-fn text_bytes(json: &[u8]) -> usize {
+fn bytes_without_files(json: &[u8]) -> usize {
     let file_bytes = || {
-        let (mut bytes, mut before, mut were_listed) = (0, ["", ""], [false; 2]);
+        let (mut bytes, mut previous, mut were_listed) = (0, ["", ""], [false; 2]);
         for piece in str::from_utf8(json).unwrap_or_default().split('"') {
             let head = piece
                 .strip_prefix("data:")
                 .and_then(|url| url.split_once(','));
             let is_url = head.is_some_and(|(head, _)| head.to_ascii_lowercase().contains("base64"));
-            let follows = |signs: &str| {
-                before[1]
+            let follows = |punctuation: &str| {
+                previous[1]
                     .chars()
                     .filter(|c| !c.is_whitespace())
-                    .eq(signs.chars())
+                    .eq(punctuation.chars())
             };
-            let is_named = matches!(before[0], "data" | "file_data") && follows(":");
+            let is_named = matches!(previous[0], "data" | "file_data") && follows(":");
             let is_listed =
-                before[0] == "images" && follows(":[") || were_listed[0] && follows(",");
+                previous[0] == "images" && follows(":[") || were_listed[0] && follows(",");
             if is_url || is_named || is_listed {
                 bytes += piece.len();
             }
-            (before, were_listed) = ([before[1], piece], [were_listed[1], is_listed]);
+            (previous, were_listed) = ([previous[1], piece], [were_listed[1], is_listed]);
         }
         bytes
     };
-    json.len() - at_length(json.len(), file_bytes)
+    json.len() - offload_if_large(json.len(), file_bytes)
 }
 
 #[cfg(test)]
@@ -75,7 +75,7 @@ mod tests {
             (r#"{"a": "\"data:", "b": [@]}"#, false),
         ] {
             let body = json.replace('@', &long);
-            assert_eq!(is_within(body.as_bytes(), 50), is_image, "{json}");
+            assert_eq!(is_within_limit(body.as_bytes(), 50), is_image, "{json}");
         }
     }
 }

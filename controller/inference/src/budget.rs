@@ -1,63 +1,63 @@
-//! Where work for a tenant gets its `memory`, and its `shares` of threads and processes.
+//! Where work for a tenant gets its `memory`, and its `pools` of threads and processes.
 
 use std::sync::Arc;
 
 use izar_common::id::{KeyId, TenantId};
 use izar_common::tasks::spawn_blocking;
-use izar_state::Config;
+use izar_state::ReplicatedConfig;
 use tokio::sync::watch;
 
 use crate::error::Error;
-use crate::memory::{Charge, Memory};
-use crate::shares::Shares;
+use crate::memory::{MemoryBudget, MemoryReservation};
+use crate::pools::ResourcePools;
 
 /// The memory and the threads of a controller, shared fairly among tenants.
-pub struct Budget {
-    pub(crate) config: watch::Receiver<Arc<Config>>,
-    pub(crate) memory: Arc<Memory>,
-    pub shares: Shares,
+pub struct ResourceBudget {
+    pub(crate) config: watch::Receiver<Arc<ReplicatedConfig>>,
+    pub(crate) memory: Arc<MemoryBudget>,
+    pub pools: ResourcePools,
 }
 
-impl Budget {
-    /// Runs long work for a key on a separate thread, once one is free. No tenant can use all threads.
-    /// Returns `None` if the work panicked. `memory` stays charged until the work ends, even if the
-    /// client has left by then.
-    pub async fn compute<T: Send + 'static>(
+impl ResourceBudget {
+    /// Runs CPU-heavy work for an API key on a separate thread, once one is free. No tenant can use all threads.
+    /// Returns `None` if the work panicked. `memory` stays reserved until the work ends, even if the client has left by
+    /// then.
+    pub async fn run_blocking<T: Send + 'static>(
         &self,
         key: &KeyId,
-        memory: Option<(Charge, usize)>,
+        memory: Option<(MemoryReservation, usize)>,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<Option<T>, Error> {
         let tenant = self.config().keys.get(key).map(|key| key.tenant.clone());
-        let thread = self
-            .shares
-            .encoder(&tenant.ok_or(Error::WrongKey)?, key)
+        let thread_permit = self
+            .pools
+            .acquire_preprocessing(&tenant.ok_or(Error::InvalidApiKey)?, key)
             .await?;
         let memory = memory
-            .map(|(mut charge, bytes)| charge.grow(bytes).map(|()| charge))
+            .map(|(mut reservation, bytes)| reservation.grow(bytes).map(|()| reservation))
             .transpose()?;
-        let done = spawn_blocking(move || {
-            let done = work();
-            drop((thread, memory));
-            done
+        let result = spawn_blocking(move || {
+            let result = work();
+            drop((thread_permit, memory));
+            result
         });
-        Ok(done
+        Ok(result
             .await
             .inspect_err(|error| log::error!(error:%; "preparing a request failed"))
             .ok())
     }
 
-    /// Opens an empty charge against a key's share of the memory.
-    pub fn open(&self, tenant: &TenantId, key: &KeyId) -> Charge {
-        self.memory.open(tenant, key)
+    /// Opens an empty memory reservation against a key's share.
+    pub fn new_reservation(&self, tenant: &TenantId, key_id: &KeyId) -> MemoryReservation {
+        self.memory.new_reservation(tenant, key_id)
     }
 
     /// How many bytes requests hold now.
     pub fn used_bytes(&self) -> usize {
-        self.memory.used()
+        self.memory.used_bytes()
     }
 
-    fn config(&self) -> Arc<Config> {
+    fn config(&self) -> Arc<ReplicatedConfig> {
         self.config.borrow().clone()
     }
 }

@@ -7,129 +7,139 @@ mod images;
 
 use std::sync::Arc;
 
-use izar_common::chat::{Message, Role, ToolCall, Usage};
+use izar_common::chat::{ChatMessage, MessageRole, TokenUsage, ToolCall};
 use izar_common::clock::wall_ms;
 use izar_common::id::{ContextId, ProjectId, TenantId, TurnId};
 use izar_consensus::raft::Raft;
-use izar_state::base::text::TextId;
-use izar_state::command::{Command, Reply};
-use izar_state::conversations::{Exchange, Link};
-use izar_state::{State, reports};
-use izar_text::reply::Kind;
+use izar_state::base::text::SealedTextId;
+use izar_state::command::{Command, CommandReply};
+use izar_state::conversations::{ContextLink, ConversationExchange};
+use izar_state::{ReplicatedState, reports};
+use izar_text::answer_parser::AnswerPartKind;
 use serde::{Deserialize, Serialize};
 
-use crate::auth::Caller;
-use crate::budget::Budget;
+use crate::auth::ApiCaller;
+use crate::budget::ResourceBudget;
 use crate::error::Error;
-use crate::generation::Piece;
-use crate::memory::Charge;
-use crate::output::{Choice, Ending, Head, call_id};
-use crate::texts::Texts;
+use crate::generation::AnswerPiece;
+use crate::memory::MemoryReservation;
+use crate::output::{AnswerChoice, AnswerMetadata, ChoiceEnding, tool_call_id};
+use crate::sealed_texts::SealedTexts;
 
 /// A turn that is added to a context if it finishes.
 #[derive(Debug)]
-pub struct Pending {
-    pub link: Link,
+pub struct PendingExchange {
+    pub link: ContextLink,
     /// What the client says in this turn.
-    pub messages: Vec<Message>,
+    pub messages: Vec<ChatMessage>,
     /// Set if the client can fetch the answer again.
-    pub head: Option<Head>,
-    /// Whether it is added to a conversation (`entries`).
-    pub is_entry: bool,
+    pub head: Option<AnswerMetadata>,
+    /// Whether it is an entry of a conversation (`entries`).
+    pub is_conversation_entry: bool,
 }
 
 /// The pieces of an answer, without log-probabilities.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Pieces(Vec<(Kind, String)>);
+pub struct AnswerPieces(Vec<(AnswerPartKind, String)>);
 
-/// The text of an exchange.
+/// The text of an exchange, as it is sealed and stored: the client's messages and the answer.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Stored {
-    pub messages: Vec<Message>,
-    pub answer: Pieces,
-    /// What else it takes to write the answer again.
-    pub receipt: Option<(Head, Ending, Usage)>,
+pub struct StoredExchange {
+    pub messages: Vec<ChatMessage>,
+    pub answer: AnswerPieces,
+    /// What else is needed to write the response again.
+    pub receipt: Option<(AnswerMetadata, ChoiceEnding, TokenUsage)>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    images: Vec<images::Kept>,
+    images: Vec<images::StoredImageRef>,
     /// Set if it belongs to a conversation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub entry: Option<entries::Entry>,
+    pub entry: Option<entries::ConversationEntry>,
 }
 
 /// An earlier turn: what the client said, followed by the answer.
 #[derive(Debug)]
-pub struct Past {
+pub struct PastTurn {
     pub turn: TurnId,
-    pub messages: Vec<Message>,
+    pub messages: Vec<ChatMessage>,
 }
 
-impl Pending {
+impl PendingExchange {
     /// Adds a piece to what is stored of the answer. The pieces of a background request stay apart, so
     /// that its events can be replayed.
-    pub fn collect(&self, answer: &mut Pieces, piece: Piece<'_>) {
-        let is_replayed = self.head.as_ref().is_some_and(|head| head.background);
+    pub fn collect_piece(&self, answer: &mut AnswerPieces, piece: AnswerPiece<'_>) {
+        let is_replayed = self
+            .head
+            .as_ref()
+            .is_some_and(|metadata| metadata.background);
         match answer.0.last_mut() {
-            // Nobody could read it again.
-            _ if self.head.is_none() && piece.kind == Kind::Reasoning => {}
+            // No client could fetch this reasoning again.
+            _ if self.head.is_none() && piece.kind == AnswerPartKind::Reasoning => {}
             Some((kind, text)) if *kind == piece.kind && !is_replayed => text.push_str(piece.text),
             _ => answer.0.push((piece.kind, piece.text.to_owned())),
         }
     }
 
-    /// The whole exchange.
-    pub fn finish(self, answer: Pieces, ending: &Ending, usage: Usage) -> Stored {
-        Stored {
+    /// Completes the exchange with its answer.
+    pub fn into_stored(
+        self,
+        answer: AnswerPieces,
+        ending: &ChoiceEnding,
+        usage: TokenUsage,
+    ) -> StoredExchange {
+        StoredExchange {
             messages: self.messages,
             answer,
-            receipt: self.head.map(|head| (head, ending.clone(), usage)),
+            receipt: self.head.map(|metadata| (metadata, ending.clone(), usage)),
             images: Vec::new(),
-            entry: self.is_entry.then(entries::Entry::default),
+            entry: self
+                .is_conversation_entry
+                .then(entries::ConversationEntry::default),
         }
     }
 }
 
-impl Pieces {
-    pub fn iter(&self) -> impl Iterator<Item = Piece<'_>> {
-        self.0.iter().map(|(kind, text)| Piece {
+impl AnswerPieces {
+    pub fn iter(&self) -> impl Iterator<Item = AnswerPiece<'_>> {
+        self.0.iter().map(|(kind, text)| AnswerPiece {
             kind: *kind,
             text,
-            scored: &[],
+            scored_tokens: &[],
         })
     }
 
-    pub fn joined(&self) -> Choice {
-        let mut choice = Choice::default();
+    pub fn to_choice(&self) -> AnswerChoice {
+        let mut choice = AnswerChoice::default();
         self.iter().for_each(|piece| choice.push(piece));
         choice
     }
 }
 
-impl Stored {
+impl StoredExchange {
     /// Its messages, with their images and the answer.
-    pub fn into_past(mut self, turn: TurnId) -> Past {
+    pub fn into_past_turn(mut self, turn: TurnId) -> PastTurn {
         self.attach_images();
         if self.entry.is_some() && self.receipt.is_none() {
             let messages = self.messages;
-            return Past { turn, messages };
+            return PastTurn { turn, messages };
         }
-        let Choice {
+        let AnswerChoice {
             text,
             reasoning,
-            calls,
+            tool_calls,
             ..
-        } = self.answer.joined();
-        let mut answer = Message::new(Role::Assistant, text);
+        } = self.answer.to_choice();
+        let mut answer = ChatMessage::new(MessageRole::Assistant, text);
         // Models read their earlier thoughts only while they work with tools.
-        answer.reasoning = (!reasoning.is_empty() && !calls.is_empty()).then_some(reasoning);
-        for (index, call) in (0..).zip(calls) {
+        answer.reasoning = (!reasoning.is_empty() && !tool_calls.is_empty()).then_some(reasoning);
+        for (index, call) in (0..).zip(tool_calls) {
             answer.calls.push(ToolCall {
-                id: call_id(turn, 0, index),
+                id: tool_call_id(turn, 0, index),
                 name: call.name,
                 arguments: call.arguments,
             });
         }
         self.messages.push(answer);
-        Past {
+        PastTurn {
             turn,
             messages: self.messages,
         }
@@ -137,57 +147,75 @@ impl Stored {
 }
 
 /// Finds, reads and erases stored conversations.
-pub struct Contexts {
+pub struct ContextStore {
     pub(crate) raft: Raft,
-    pub(crate) texts: Arc<Texts>,
-    pub(crate) budget: Arc<Budget>,
+    pub(crate) texts: Arc<SealedTexts>,
+    pub(crate) budget: Arc<ResourceBudget>,
 }
 
-impl Contexts {
+impl ContextStore {
     /// Finds a context of the caller's project, as far as this controller has applied the log.
-    pub fn chain(&self, caller: &Caller, id: ContextId) -> Result<Vec<Exchange>, Error> {
+    pub fn find_chain(
+        &self,
+        caller: &ApiCaller,
+        id: ContextId,
+    ) -> Result<Vec<ConversationExchange>, Error> {
         self.raft.state().read(
             |state| match state.context(&caller.project.id, id, wall_ms()) {
                 Some(chain) => Ok(chain),
-                None => Err(state.missing_context(&caller.project.id, id).into()),
+                None => Err(state
+                    .missing_context_rejection(&caller.project.id, id)
+                    .into()),
             },
         )
     }
 
     /// Finds the tree that contains a turn of the caller's project.
-    pub fn tree(&self, caller: &Caller, turn: TurnId) -> Result<Vec<Exchange>, Error> {
+    pub fn find_tree(
+        &self,
+        caller: &ApiCaller,
+        turn: TurnId,
+    ) -> Result<Vec<ConversationExchange>, Error> {
         let project = &caller.project.id;
         self.raft
             .state()
-            .read(|state| match state.tree(project, turn, wall_ms()) {
+            .read(|state| match state.context_tree(project, turn, wall_ms()) {
                 Some(tree) => Ok(tree),
                 None if state
-                    .unfinished_backgrounds()
+                    .unfinished_background_requests()
                     .contains(&(project.clone(), turn)) =>
                 {
                     Err(Error::ContextBusy)
                 }
-                None => Err(state.missing_context(project, ContextId(turn)).into()),
+                None => Err(state
+                    .missing_context_rejection(project, ContextId(turn))
+                    .into()),
             })
     }
 
-    /// Reads the texts of exchanges from disk. `memory` is charged for them.
-    pub async fn read(
+    /// Reads the texts of exchanges from disk, and reserves `memory` for them.
+    pub async fn read_past_turns(
         &self,
-        exchanges: &[Exchange],
-        memory: &mut Charge,
-    ) -> Result<Vec<Past>, Error> {
-        let stored = self.open(exchanges, memory).await?;
-        let past = |(stored, exchange): (Stored, &Exchange)| stored.into_past(exchange.turn);
-        Ok(stored.into_iter().zip(exchanges).map(past).collect())
+        exchanges: &[ConversationExchange],
+        memory: &mut MemoryReservation,
+    ) -> Result<Vec<PastTurn>, Error> {
+        let stored = self.read_exchanges(exchanges, memory).await?;
+        let to_past_turn = |(stored, exchange): (StoredExchange, &ConversationExchange)| {
+            stored.into_past_turn(exchange.turn)
+        };
+        Ok(stored
+            .into_iter()
+            .zip(exchanges)
+            .map(to_past_turn)
+            .collect())
     }
 
-    async fn open(
+    async fn read_exchanges(
         &self,
-        exchanges: &[Exchange],
-        memory: &mut Charge,
-    ) -> Result<Vec<Stored>, Error> {
-        let Some(Exchange {
+        exchanges: &[ConversationExchange],
+        memory: &mut MemoryReservation,
+    ) -> Result<Vec<StoredExchange>, Error> {
+        let Some(ConversationExchange {
             tenant,
             project,
             link,
@@ -205,11 +233,12 @@ impl Contexts {
         )?;
         let turns = exchanges.iter().map(|exchange| exchange.turn);
         self.texts
-            .open(tenant, turns.map(TextId::exchange).collect())
+            .open(tenant, turns.map(SealedTextId::exchange).collect())
             .await
             .map_err(|error| {
-                let has_turn =
-                    |chain: Vec<Exchange>| chain.iter().any(|exchange| exchange.turn == *turn);
+                let has_turn = |chain: Vec<ConversationExchange>| {
+                    chain.iter().any(|exchange| exchange.turn == *turn)
+                };
                 let still_exists = self.raft.state().read(|state| {
                     state
                         .context(project, link.context, 0)
@@ -224,9 +253,9 @@ impl Contexts {
     }
 
     /// Erases a turn of the caller's project, and all that follow from it.
-    pub async fn erase(&self, caller: &Caller, turn: TurnId) -> Result<(), Error> {
+    pub async fn erase(&self, caller: &ApiCaller, turn: TurnId) -> Result<(), Error> {
         // The state would take the id of an erased user for that of an erased turn, and report success.
-        if izar_state::erasures::users::is_reserved(turn) {
+        if izar_state::erasures::users::is_reserved_id(turn) {
             return Err(Error::UnknownContext);
         }
         let command = Command::Erase {
@@ -234,35 +263,39 @@ impl Contexts {
             turn: Some(turn),
         };
         match self.raft.propose(command).await? {
-            Reply::Done => Ok(()),
-            Reply::Rejected(rejection) => Err(rejection.into()),
+            CommandReply::Done => Ok(()),
+            CommandReply::Rejected(rejection) => Err(rejection.into()),
         }
     }
 
     /// Reads the text of one exchange.
-    pub async fn exchange(&self, tenant: &TenantId, turn: TurnId) -> Result<Stored, Error> {
-        let texts = self.texts.open(tenant, vec![TextId::exchange(turn)]);
+    pub async fn read_exchange(
+        &self,
+        tenant: &TenantId,
+        turn: TurnId,
+    ) -> Result<StoredExchange, Error> {
+        let texts = self.texts.open(tenant, vec![SealedTextId::exchange(turn)]);
         Ok(texts.await?.remove(0))
     }
 
     /// Lists a page of the contexts of the caller's project, on a thread of its key.
     pub async fn list(
         &self,
-        caller: &Caller,
+        caller: &ApiCaller,
         after: Option<ContextId>,
-    ) -> Result<reports::ContextPage, Error> {
-        let stored = self.raft.state().read(State::detached);
+    ) -> Result<reports::ContextListPage, Error> {
+        let snapshot = self.raft.state().read(ReplicatedState::detached_copy);
         let project = caller.project.id.clone();
-        let list = move || reports::contexts(&stored, &project, after);
-        let page = self.budget.compute(&caller.key.id, None, list).await?;
-        page.ok_or(Error::Stopping)
+        let list = move || reports::list_contexts(&snapshot, &project, after);
+        let page = self.budget.run_blocking(&caller.key.id, None, list).await?;
+        page.ok_or(Error::ShuttingDown)
     }
 
     /// Whether a turn is a stored or a background response of a project.
     pub fn is_response(&self, project: &ProjectId, turn: TurnId) -> bool {
         self.raft.state().read(|state| {
-            state.tree(project, turn, wall_ms()).is_some()
-                || state.background(project, turn).is_some()
+            state.context_tree(project, turn, wall_ms()).is_some()
+                || state.background_request(project, turn).is_some()
         })
     }
 }

@@ -1,40 +1,39 @@
-//! The ids of a stream's events. An id says where a client is in its stream, so that any controller
+//! The ids of a stream's events (`Last-Event-ID`). An id says where a client is in its stream, so that any controller
 //! can resume it there.
 //!
-//! An id contains the turn, the numerics id of what computed the answer, and how many events of
-//! each choice the client has received. A keyed hash (the seal) covers the turn, the API key and
-//! the whole request. It proves that the id is ours and that the same client repeats the same
-//! request; only then is the answer the same, token for token. The seal does not cover the counts:
-//! a client that changes them only reads its own answer from another position. Pure.
+//! An id contains the turn, the numerics id of what computed the answer, and how many events of each choice the client
+//! has received. A MAC covers the turn, the API key and the whole request. It proves that the id is ours and that the
+//! same client repeats the same request; only then is the answer the same, token for token. The MAC does not cover the
+//! counts: a client that changes them only reads its own answer from another position. Pure.
 
 use std::fmt::Write as _;
 use std::ops::Not;
 use std::str::FromStr;
 
 use bytes::BytesMut;
-use izar_common::chat::{Sampling, Token};
+use izar_common::chat::{SamplingOptions, TokenId};
 use izar_common::id::{Hash, KeyId, NumericsId, TurnId};
-use izar_common::seal::Pepper;
+use izar_common::seal::HmacPepper;
 use serde::Serialize;
 
 /// The longest possible id has eight counts of ten digits; longer ones are not parsed.
-const ID_BYTES: usize = 200;
+const MAX_EVENT_ID_BYTES: usize = 200;
 
 /// The most choices that an answer can have.
-const CHOICES: usize = 8;
+const MAX_CHOICES: usize = 8;
 
-/// Proves that an id belongs to a request.
+/// A keyed hash that proves that an event id belongs to a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Seal(u64);
+pub struct StreamMac(u64);
 
 /// A turn and everything that determines its answer.
 #[derive(Debug, Serialize)]
-pub struct Request<'a> {
+pub struct StreamIdentity<'a> {
     pub turn: TurnId,
     pub key: &'a KeyId,
     pub revision: Hash,
-    pub prompt: &'a [Token],
-    pub sampling: &'a Sampling,
+    pub prompt: &'a [TokenId],
+    pub sampling: &'a SamplingOptions,
     pub stops: &'a [String],
     pub echo: bool,
     pub choices: u32,
@@ -53,12 +52,13 @@ pub struct Request<'a> {
     pub filter: Option<Hash>,
 }
 
-impl Seal {
-    /// Computes the seal of a request.
-    pub fn of(pepper: &Pepper, request: &Request<'_>) -> Self {
-        let request = serde_json::to_string(request).expect("numbers, strings and hashes are JSON");
+impl StreamMac {
+    /// Computes the MAC of a request.
+    pub fn compute(pepper: &HmacPepper, identity: &StreamIdentity<'_>) -> Self {
+        let identity =
+            serde_json::to_string(identity).expect("numbers, strings and hashes are JSON");
         // API keys are hashed with the same pepper, but none contains a space.
-        let Hash(hash) = pepper.keyed_hash(&format!("stream {request}"));
+        let Hash(hash) = pepper.keyed_hash(&format!("stream {identity}"));
         Self(u64::from_be_bytes(
             *hash.first_chunk().expect("a hash has 32 bytes"),
         ))
@@ -67,76 +67,76 @@ impl Seal {
 
 /// A position in a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Cursor {
+pub struct StreamCursor {
     pub turn: TurnId,
-    pub seal: Seal,
+    pub mac: StreamMac,
     /// Identifies what computes the answer, once that is known.
     pub numerics: Option<NumericsId>,
     /// How many events of each choice the client has received. Only events with text and the last
     /// event of a choice count.
-    pub events: Vec<u32>,
+    pub received_events: Vec<u32>,
 }
 
 /// The text is not an id that a controller has written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Unknown;
+pub struct InvalidEventId;
 
-impl Cursor {
+impl StreamCursor {
     /// The beginning of a stream.
-    pub fn begin(turn: TurnId, seal: Seal, choices: u32) -> Self {
+    pub fn at_start(turn: TurnId, mac: StreamMac, choices: u32) -> Self {
         Self {
             turn,
-            seal,
+            mac,
             numerics: None,
-            events: vec![0; choices as usize],
+            received_events: vec![0; choices as usize],
         }
     }
     /// Writes the id of an event.
-    pub fn write(&self, out: &mut BytesMut) {
+    pub fn write_event_id(&self, out: &mut BytesMut) {
         let numerics = self.numerics.map_or(0, |numerics| numerics.0);
         write!(
             out,
             "{:032x}-{:016x}-{numerics:016x}",
-            self.turn.0, self.seal.0
+            self.turn.0, self.mac.0
         )
         .expect("writing to a buffer cannot fail");
-        for (i, events) in self.events.iter().enumerate() {
-            write!(out, "{}{events}", if i == 0 { '-' } else { '.' })
+        for (i, count) in self.received_events.iter().enumerate() {
+            write!(out, "{}{count}", if i == 0 { '-' } else { '.' })
                 .expect("writing to a buffer cannot fail");
         }
     }
 }
 
-impl FromStr for Cursor {
-    type Err = Unknown;
-    fn from_str(id: &str) -> Result<Self, Unknown> {
-        if id.len() > ID_BYTES {
-            return Err(Unknown);
+impl FromStr for StreamCursor {
+    type Err = InvalidEventId;
+    fn from_str(id: &str) -> Result<Self, InvalidEventId> {
+        if id.len() > MAX_EVENT_ID_BYTES {
+            return Err(InvalidEventId);
         }
         let mut parts = id.split('-');
         let mut hex = |digits: usize| {
             let part = parts
                 .next()
                 .filter(|part| part.len() == digits)
-                .ok_or(Unknown)?;
-            u128::from_str_radix(part, 16).map_err(|_| Unknown)
+                .ok_or(InvalidEventId)?;
+            u128::from_str_radix(part, 16).map_err(|_| InvalidEventId)
         };
         let (turn, seal, numerics) = (hex(32)?, hex(16)?, hex(16)?);
-        let counts = parts.next().ok_or(Unknown)?;
-        let events: Vec<u32> = counts
+        let counts = parts.next().ok_or(InvalidEventId)?;
+        let received_events: Vec<u32> = counts
             .split('.')
             .map(str::parse)
             .collect::<Result<_, _>>()
-            .map_err(|_| Unknown)?;
-        if parts.next().is_some() || events.len() > CHOICES {
-            return Err(Unknown);
+            .map_err(|_| InvalidEventId)?;
+        if parts.next().is_some() || received_events.len() > MAX_CHOICES {
+            return Err(InvalidEventId);
         }
         let numerics = (numerics != 0).then_some(NumericsId(numerics as u64));
         Ok(Self {
             turn: TurnId(turn),
-            seal: Seal(seal as u64),
+            mac: StreamMac(seal as u64),
             numerics,
-            events,
+            received_events,
         })
     }
 }
@@ -145,16 +145,16 @@ impl FromStr for Cursor {
 mod tests {
     use super::*;
 
-    fn seal(prompt: &[Token], seed: u64) -> Seal {
-        let (pepper, key) = (Pepper::from_bytes([7; 32]), KeyId::new("k").unwrap());
-        let sampling = &Sampling {
+    fn seal(prompt: &[TokenId], seed: u64) -> StreamMac {
+        let (pepper, key) = (HmacPepper::from_bytes([7; 32]), KeyId::new("k").unwrap());
+        let sampling = &SamplingOptions {
             seed,
-            ..Sampling::default()
+            ..SamplingOptions::default()
         };
         let (turn, key, revision, stops) = (TurnId(5), &key, Hash([1; 32]), &["x".to_owned()]);
-        Seal::of(
+        StreamMac::compute(
             &pepper,
-            &Request {
+            &StreamIdentity {
                 turn,
                 key,
                 revision,
@@ -174,11 +174,11 @@ mod tests {
 
     #[test]
     fn an_id_survives_a_round_trip() {
-        let mut cursor = Cursor::begin(TurnId(u128::MAX - 3), seal(&[1], 2), 2);
+        let mut cursor = StreamCursor::at_start(TurnId(u128::MAX - 3), seal(&[1], 2), 2);
         for numerics in [None, Some(NumericsId(u64::MAX))] {
-            (cursor.numerics, cursor.events) = (numerics, vec![0, u32::MAX]);
+            (cursor.numerics, cursor.received_events) = (numerics, vec![0, u32::MAX]);
             let mut out = BytesMut::new();
-            cursor.write(&mut out);
+            cursor.write_event_id(&mut out);
             let id = String::from_utf8(out.to_vec()).unwrap();
             assert_eq!(id.parse(), Ok(cursor.clone()), "{id}");
         }
@@ -187,7 +187,7 @@ mod tests {
     #[test]
     fn invalid_ids_are_refused() {
         let good = format!("{:032x}-{:016x}-{:016x}-1.2", 1, 2, 3);
-        assert!(good.parse::<Cursor>().is_ok());
+        assert!(good.parse::<StreamCursor>().is_ok());
         for bad in [
             "",
             "7",
@@ -196,10 +196,16 @@ mod tests {
             &format!("{good}.x"),
             &format!("{good}.-1"),
         ] {
-            assert_eq!(bad.parse::<Cursor>(), Err(Unknown), "{bad}");
+            assert_eq!(bad.parse::<StreamCursor>(), Err(InvalidEventId), "{bad}");
         }
-        let many = format!("{:032x}-{:016x}-{:016x}-1{}", 1, 2, 3, ".1".repeat(CHOICES));
-        assert_eq!(many.parse::<Cursor>(), Err(Unknown));
+        let many = format!(
+            "{:032x}-{:016x}-{:016x}-1{}",
+            1,
+            2,
+            3,
+            ".1".repeat(MAX_CHOICES)
+        );
+        assert_eq!(many.parse::<StreamCursor>(), Err(InvalidEventId));
     }
 
     #[test]

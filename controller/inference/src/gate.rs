@@ -1,13 +1,14 @@
-//! The one gate for users' text: it applies a project's word list, and then its guard.
+//! The one content gate for users' text: it applies a project's word list, and then its guard (an external moderation
+//! service).
 //!
-//! `walk` lists the texts of a request, and `purpose` says what applies to them. Both are exhaustive, so a new
-//! field or purpose does not compile until it is classified. Admission, a provider's body and a stored entry
-//! each need a [`Checked`], which only this module can make. Answers are checked later, with the list and the
-//! guard that [`Passed`] hands on.
+//! `walk` lists the texts of a request, and `purpose` says which checks apply to them. Both are exhaustive, so a new
+//! field or purpose does not compile until it is classified. Admission, a provider's request body and a stored entry
+//! each need a [`GateProof`], which only this module can make. Answers are checked later, with the word list and the
+//! guard that [`GateResult`] carries.
 
 mod chat;
-mod judge;
-mod list;
+mod guard_input;
+mod masker;
 mod moderation;
 mod passages;
 mod purpose;
@@ -16,95 +17,102 @@ mod walk;
 
 use std::sync::Arc;
 
-use izar_common::chat::Message;
+use izar_common::chat::ChatMessage;
 use izar_common::id::{ProjectId, TurnId};
-use izar_state::filter::{Labels, Pseudonyms, Verdict};
-use izar_text::Text;
+use izar_state::filter::{FilterVerdict, MaskLabeler, PseudonymTable};
+use izar_text::ModelTokenizer;
 
-use crate::Inference;
-use crate::admit::inputs::Inputs;
-use crate::auth::Caller;
+use crate::InferenceService;
+use crate::admit::embedding_inputs::EmbeddingRequest;
+use crate::auth::ApiCaller;
 use crate::error::Error;
-use crate::guards::Guarding;
-use crate::screening::Screening;
-use list::Masker;
-pub use moderation::Moderation;
-use purpose::{GuardRule, ListRule, Rules};
-pub use purpose::{Purpose, Reach};
-pub use training::{FileScreen, Screened};
-use walk::Texts;
+use crate::guards::GuardCheck;
+use crate::word_lists::WordListCheck;
+use masker::PromptMasker;
+pub use moderation::ModerationResult;
+use purpose::{GateRules, GuardCheckScope, WordListRule};
+pub use purpose::{ModelLocation, TextPurpose};
+pub use training::{TrainingFileFilter, TrainingFileFindings};
+use walk::RequestTexts;
 
-/// The kind of an omission: text that the project's rules keep from the model.
-const WITHHELD: &str = "content_filter";
+/// The omission kind of a text that the project's rules keep from the model.
+const WITHHELD_OMISSION_KIND: &str = "content_filter";
 
-/// What applies to the texts of one request.
-pub struct Gate {
-    rules: Rules,
-    masker: Option<Box<Masker>>,
-    guarding: Option<Box<Guarding>>,
+/// The word list and the guard that apply to the texts of one request.
+pub struct ContentGate {
+    rules: GateRules,
+    masker: Option<Box<PromptMasker>>,
+    guard_check: Option<Box<GuardCheck>>,
 }
 
-/// Shows that the texts of a request have been through the gate.
+/// Proves that the texts of a request have been through the gate.
 #[derive(Debug, Clone, Copy)]
-pub struct Checked(());
+pub struct GateProof(());
 
-/// What the gate has found, and what the answer needs. The prompt may be stopped; it is admitted even so, to be
-/// recorded.
-pub(crate) struct Passed {
-    pub checked: Checked,
-    pub screening: Option<Screening>,
-    pub guarding: Option<Box<Guarding>>,
-    /// Set if the prompt has placeholders.
-    pub pseudonyms: Option<Arc<Pseudonyms>>,
+/// What the gate has found in a prompt, and the checks that its answer needs. A prompt that was stopped is still
+/// admitted, so that its turn is recorded.
+pub(crate) struct GateResult {
+    pub proof: GateProof,
+    pub word_list_check: Option<WordListCheck>,
+    pub guard_check: Option<Box<GuardCheck>>,
+    /// Set if personal data in the prompt was replaced by placeholders.
+    pub pseudonyms: Option<Arc<PseudonymTable>>,
 }
 
-impl Inference {
-    /// Opens the gate for one request. `model` is the name that the client asked for.
-    pub async fn gate(
+impl InferenceService {
+    /// Creates the gate for one request. `model` is the name that the client asked for.
+    pub async fn content_gate(
         &self,
-        caller: &Caller,
+        caller: &ApiCaller,
         turn: TurnId,
         model: Option<&str>,
-        purpose: Purpose,
-    ) -> Result<Gate, Error> {
+        purpose: TextPurpose,
+    ) -> Result<ContentGate, Error> {
         let rules = purpose.rules();
-        let guarding = match rules.guard {
-            GuardRule::Off => None,
-            GuardRule::PromptAndAnswer => Guarding::new(self, caller, turn, model),
-            GuardRule::Prompt => Guarding::new(self, caller, turn, model).map(|mut guarding| {
-                guarding.guard.checks_answers = false;
-                guarding
-            }),
+        let guard_check = match rules.guard {
+            GuardCheckScope::Off => None,
+            GuardCheckScope::PromptAndAnswer => GuardCheck::new(self, caller, turn, model),
+            GuardCheckScope::Prompt => {
+                GuardCheck::new(self, caller, turn, model).map(|mut guard_check| {
+                    guard_check.settings.checks_answers = false;
+                    guard_check
+                })
+            }
         };
         let project = &caller.project.id;
-        let screening = self.screening(project, rules, guarding.is_some()).await?;
-        let masker = screening.map(|one| Masker::new(one, self.labels(project), rules.reach));
-        Ok(Gate {
+        let word_list_check = self
+            .begin_word_list_check(project, rules, guard_check.is_some())
+            .await?;
+        let masker = word_list_check
+            .map(|check| PromptMasker::new(check, self.mask_labeler(project), rules.location));
+        Ok(ContentGate {
             rules,
             masker,
-            guarding,
+            guard_check,
         })
     }
 
-    async fn screening(
+    async fn begin_word_list_check(
         &self,
         project: &ProjectId,
-        rules: Rules,
+        rules: GateRules,
         is_guarded: bool,
-    ) -> Result<Option<Screening>, Error> {
-        match rules.list {
-            ListRule::Off => Ok(None),
-            ListRule::GuardCopy if !is_guarded => Ok(None),
-            ListRule::GuardCopy | ListRule::Enforced => {
-                self.word_lists.begin(&self.keys.config(), project).await
+    ) -> Result<Option<WordListCheck>, Error> {
+        match rules.word_list {
+            WordListRule::Off => Ok(None),
+            WordListRule::GuardCopyOnly if !is_guarded => Ok(None),
+            WordListRule::GuardCopyOnly | WordListRule::Enforced => {
+                self.word_lists
+                    .begin_check(&self.keys.config(), project)
+                    .await
             }
         }
     }
 
-    /// Every controller gives a number the same label, so stored turns and resumed streams need no table.
-    fn labels(&self, project: &ProjectId) -> Labels {
+    /// Every controller gives a masked number the same label, so stored turns and resumed streams need no table.
+    fn mask_labeler(&self, project: &ProjectId) -> MaskLabeler {
         let (pepper, project) = (self.pepper.clone(), project.clone());
-        Labels::new(move |number: &[u8]| {
+        MaskLabeler::new(move |number: &[u8]| {
             let hash =
                 pepper.keyed_hash_of(&[b"label of a number", project.as_str().as_bytes(), number]);
             *hash.0.first_chunk().expect("a hash has 32 bytes")
@@ -112,96 +120,111 @@ impl Inference {
     }
 }
 
-impl Gate {
-    /// Checks and changes texts that are no turn's prompt. A stop is an error.
-    pub async fn texts(
+impl ContentGate {
+    /// Checks and rewrites texts that are not a turn's prompt. Fails if the word list or the guard stops them.
+    pub async fn check_texts(
         mut self,
         field: &'static str,
         texts: Vec<&mut String>,
-    ) -> Result<Checked, Error> {
-        if !self.is_open() {
-            Box::pin(self.check(Texts::of_strings(field, texts))).await?;
+    ) -> Result<GateProof, Error> {
+        if !self.has_no_checks() {
+            Box::pin(self.run_checks(RequestTexts::from_strings(field, texts))).await?;
         }
-        Ok(self.pass_unless_stopped()?.checked)
+        Ok(self.into_result_unless_stopped()?.proof)
     }
 
-    /// Checks and changes messages that are stored without an answer. A stop is an error.
-    pub(crate) async fn entry(
+    /// Checks and rewrites messages that are stored without an answer. Fails if the word list or the guard stops them.
+    pub(crate) async fn check_entry(
         mut self,
         field: &'static str,
-        messages: &mut [Message],
-    ) -> Result<Passed, Error> {
-        if !self.is_open() {
-            Box::pin(self.check(Texts::of_messages(field, messages))).await?;
+        messages: &mut [ChatMessage],
+    ) -> Result<GateResult, Error> {
+        if !self.has_no_checks() {
+            Box::pin(self.run_checks(RequestTexts::from_messages(field, messages))).await?;
         }
-        self.pass_unless_stopped()
+        self.into_result_unless_stopped()
     }
 
-    /// Checks and changes the inputs of embeddings and rankings.
-    pub(crate) async fn inputs(
+    /// Checks and rewrites the inputs of embeddings and rankings.
+    pub(crate) async fn check_inputs(
         mut self,
-        inputs: &mut Inputs,
-        tokenizer: &Arc<Text>,
-    ) -> Result<Passed, Error> {
-        if !self.is_open() {
-            Box::pin(self.check(Texts::of_inputs(inputs, tokenizer)?)).await?;
+        inputs: &mut EmbeddingRequest,
+        tokenizer: &Arc<ModelTokenizer>,
+    ) -> Result<GateResult, Error> {
+        if !self.has_no_checks() {
+            Box::pin(self.run_checks(RequestTexts::from_inputs(inputs, tokenizer)?)).await?;
         }
-        Ok(self.pass())
+        Ok(self.into_result())
     }
 
     pub(crate) fn has_guard(&self) -> bool {
-        self.guarding.is_some()
+        self.guard_check.is_some()
     }
 
-    /// Whether there is neither a list nor a guard.
-    fn is_open(&self) -> bool {
-        self.masker.is_none() && self.guarding.is_none()
+    /// Whether there is neither a word list nor a guard.
+    fn has_no_checks(&self) -> bool {
+        self.masker.is_none() && self.guard_check.is_none()
     }
 
-    /// Applies the list and then the guard. Returns the fields of which something was withheld.
-    async fn check(&mut self, mut texts: Texts<'_>) -> Result<Vec<String>, Error> {
-        let is_enforced = self.rules.list == ListRule::Enforced;
-        let masker = self.masker.as_deref_mut().filter(|_| is_enforced);
-        let withheld = list::apply(masker, &mut texts)?;
+    /// Applies the word list and then the guard. Returns the request's fields from which something was withheld.
+    async fn run_checks(&mut self, mut texts: RequestTexts<'_>) -> Result<Vec<String>, Error> {
+        let is_enforced = self.rules.word_list == WordListRule::Enforced;
+        let enforced_masker = self.masker.as_deref_mut().filter(|_| is_enforced);
+        let withheld_fields = masker::mask_texts(enforced_masker, &mut texts)?;
 
-        // A prompt that the list only refuses can be stored, and so reach the model in a later turn.
-        let stop = self.masker.as_ref().and_then(|one| one.screening.stop());
-        if stop.is_some_and(|stop| stop.verdict == Verdict::Block || !self.rules.stores_refusals) {
-            self.guarding = None;
-        }
-        if let Some(guarding) = &mut self.guarding {
-            let veil = self.masker.as_ref().map(|one| one.veil());
-            Box::pin(judge::judge(guarding, veil, &mut texts)).await?;
-        }
-        if stop.is_none() {
-            texts.check_tokens()?;
-        }
-        Ok(withheld)
-    }
-
-    fn pass(self) -> Passed {
-        let masker = self
+        // A prompt that the word list only refuses can be stored and reach the model in a later turn, so the guard must
+        // still check it.
+        let stopping_category = self
             .masker
-            .filter(|_| self.rules.list == ListRule::Enforced);
-        let (screening, pseudonyms) = masker.map(|one| (one.screening, one.pseudonyms)).unzip();
-        Passed {
-            checked: Checked(()),
-            screening,
-            guarding: self.guarding,
+            .as_ref()
+            .and_then(|masker| masker.word_list_check.stopping_category());
+        if stopping_category.is_some_and(|stopping_category| {
+            stopping_category.verdict == FilterVerdict::Block || !self.rules.stores_refusals
+        }) {
+            self.guard_check = None;
+        }
+        if let Some(guard_check) = &mut self.guard_check {
+            let redactor = self.masker.as_ref().map(|masker| masker.guard_redactor());
+            Box::pin(guard_input::run_guard(guard_check, redactor, &mut texts)).await?;
+        }
+        if stopping_category.is_none() {
+            texts.check_tokens_unchanged()?;
+        }
+        Ok(withheld_fields)
+    }
+
+    fn into_result(self) -> GateResult {
+        let enforced_masker = self
+            .masker
+            .filter(|_| self.rules.word_list == WordListRule::Enforced);
+        let (word_list_check, pseudonyms) = enforced_masker
+            .map(|masker| (masker.word_list_check, masker.pseudonyms))
+            .unzip();
+        GateResult {
+            proof: GateProof(()),
+            word_list_check,
+            guard_check: self.guard_check,
             pseudonyms: pseudonyms
                 .flatten()
-                .filter(|all| !all.is_empty())
+                .filter(|table| !table.is_empty())
                 .map(Arc::new),
         }
     }
 
-    fn pass_unless_stopped(self) -> Result<Passed, Error> {
-        let passed = self.pass();
-        if let Some(stop) = passed.screening.as_ref().and_then(Screening::stop) {
-            let category = stop.name.clone();
-            return Err(Error::Blocked { category });
+    fn into_result_unless_stopped(self) -> Result<GateResult, Error> {
+        let gate_result = self.into_result();
+        if let Some(stopping_category) = gate_result
+            .word_list_check
+            .as_ref()
+            .and_then(WordListCheck::stopping_category)
+        {
+            let category = stopping_category.name.clone();
+            return Err(Error::BlockedByWordList { category });
         }
-        let blocked = passed.guarding.as_ref().and_then(|one| one.blocked());
-        blocked.map_or(Ok(passed), Err)
+        let blocked_error = gate_result
+            .guard_check
+            .as_ref()
+            .and_then(|check| check.blocked_error());
+        blocked_error.map_or(Ok(gate_result), Err)
     }
 }

@@ -1,52 +1,53 @@
-//! One choice of an answer, as a pure state machine: token ids go in, text and the end come out.
+//! Output processing for one choice of an answer, as a pure state machine: token ids go in, text deltas and the finish
+//! reason come out.
 //!
 //! It detokenizes, looks for stop strings, counts tokens, and decides whether a failed job is
 //! retried. A retried job continues after the last token that has arrived. All tokens so far are
 //! kept, and so is the state of the detokenizer and of the stop strings. So the answer does not
 //! show that it moved to another worker.
 //!
-//! This file knows no clock, no client and no dialect; `answer::pump` does the I/O.
+//! This file uses no clock, no client and no dialect; the `answer` module does the I/O.
 
-mod guard;
-mod prelude;
-mod shown;
+mod delta;
+mod echo;
 mod vectors;
+mod word_filter;
 
 use std::sync::Arc;
 
-use izar_common::chat::{Finish, JobEvent, Logprobs, Token, Usage};
-use izar_text::reply::{Kind, Part, Reader};
-use izar_text::{Detokenizer, Special, StopMatcher, Text};
+use izar_common::chat::{FinishReason, JobEvent, TokenId, TokenLogprobs, TokenUsage};
+use izar_text::answer_parser::{AnswerParser, AnswerPart, AnswerPartKind};
+use izar_text::{Detokenizer, ModelTokenizer, ShownSpecialTokens, StopMatcher};
 
-pub use guard::Guard;
-pub use prelude::Echo;
-use prelude::Prelude;
-pub use shown::{Piece, Scored, Shown};
-use vectors::Vectors;
+pub use delta::{AnswerDelta, AnswerPiece, ScoredToken};
+use echo::DecodedEcho;
+pub use echo::EchoPrompt;
+use vectors::VectorCollector;
+pub use word_filter::AnswerWordFilter;
 
 /// After this many failed workers without a new token, the job itself is probably the cause, and it
 /// is not retried.
-pub const ATTEMPTS: u32 = 3;
+pub const MAX_JOB_ATTEMPTS: u32 = 3;
 
-/// How many lost agents or workers count as one error. A loss alone says little about the job, and
-/// `izar_scheduler::suspects` limits the crashes that it may have caused.
-pub const AGENTS_FOR_A_WORKER: u32 = 3;
+/// How many lost agents or workers count as one failure that a worker reports. A loss alone says little about the job,
+/// and `izar_scheduler::suspects` limits the crashes that it may have caused.
+pub const LOSSES_PER_FAILURE: u32 = 3;
 
-/// The result of one event.
+/// The result of one event from a worker.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub struct Step {
+pub struct GenerationStep {
     /// New text for the client.
-    pub shown: Shown,
-    pub end: Option<End>,
+    pub delta: AnswerDelta,
+    pub end: Option<JobEnd>,
 }
 
 /// How a job ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum End {
-    Finished(Finish),
+pub enum JobEnd {
+    Finished(FinishReason),
     /// Its worker failed. The job must be sent to another one as `attempt`, and continue after the
     /// last token that has arrived.
-    Again {
+    Retry {
         reason: String,
         attempt: u32,
     },
@@ -60,11 +61,11 @@ pub enum End {
     },
 }
 
-/// The options of an answer.
+/// The options that decide how tokens become the text of an answer.
 #[derive(Debug, Clone)]
-pub struct Settings {
-    pub stops: Vec<String>,
-    pub special: Special,
+pub struct GenerationSettings {
+    pub stop_strings: Vec<String>,
+    pub shown_special_tokens: ShownSpecialTokens,
     /// Whether the answer includes the stop string that ends it.
     pub include_stop: bool,
     /// Stop strings do not end an answer that has no more tokens than this.
@@ -72,404 +73,418 @@ pub struct Settings {
     pub prompt_tokens: u32,
     pub max_tokens: u32,
     /// Whether workers send log-probabilities with the tokens.
-    pub scored: bool,
+    pub has_logprobs: bool,
     /// Whether the answer continues the text of the prompt. Completions do, chats do not.
-    pub continues: bool,
-    /// The prompt, if the client wants it repeated before the answer. With `scored`, the worker
-    /// also sends the prompt's tokens, except for the first one.
-    pub echo: Option<Echo>,
+    pub continues_prompt: bool,
+    /// The prompt, if the client wants it repeated before the answer. With `has_logprobs`, the worker also sends the
+    /// prompt's tokens, except for the first one.
+    pub echo: Option<EchoPrompt>,
     /// Separates thinking and tool calls from the text, if the model writes them.
-    pub reader: Option<Reader>,
+    pub answer_parser: Option<AnswerParser>,
     /// How many vectors to expect instead of text.
-    pub vectors: usize,
+    pub vector_count: usize,
     /// The client does not want to read what the model thinks.
     pub hides_reasoning: bool,
     /// The answer ends before a second tool call.
-    pub single_call: bool,
+    pub single_tool_call: bool,
 }
 
 /// One choice of an answer while it is computed.
 #[derive(Debug)]
-pub struct Generation {
-    text: Arc<Text>,
-    settings: Settings,
+pub struct ChoiceGeneration {
+    tokenizer: Arc<ModelTokenizer>,
+    settings: GenerationSettings,
     detokenizer: Detokenizer,
-    stops: StopMatcher,
-    usage: Usage,
-    /// How many tokens of the prompt came from the worker's cache. Known once the worker has ended
-    /// the answer.
-    cached: Option<u32>,
+    stop_matcher: StopMatcher,
+    usage: TokenUsage,
+    /// How many tokens of the prompt came from the worker's prefix cache. Known once the worker has ended the answer.
+    cached_tokens: Option<u32>,
     /// The tokens that have arrived.
-    delivered: Vec<Token>,
+    delivered_tokens: Vec<TokenId>,
     attempt: u32,
     /// Retries since the last token arrived.
-    fruitless: u32,
-    /// Evidence since then that the job itself is the cause. A lost agent counts 1, a failed worker
-    /// `AGENTS_FOR_A_WORKER`.
-    suspicion: u32,
-    /// Scored tokens whose text has not been shown yet.
-    pending: Vec<Scored>,
-    /// How many characters were decoded, and how many of them were shown. Only counted to know
-    /// which `pending` tokens to show.
-    decoded: usize,
-    released: usize,
-    /// The echoed prompt, until it is shown. It is shown in one piece, so that the events are the
-    /// same whichever worker computes them.
-    prelude: Option<Prelude>,
+    retries_without_progress: u32,
+    /// Evidence since the last token that the job itself causes the failures. A lost agent counts 1, a failed worker
+    /// `LOSSES_PER_FAILURE`.
+    failure_score: u32,
+    /// Tokens with log-probabilities whose text has not been emitted yet.
+    pending_scored: Vec<ScoredToken>,
+    /// How many characters were decoded, and how many of them were emitted. Only counted to know which of
+    /// `pending_scored` to emit.
+    decoded_chars: usize,
+    emitted_chars: usize,
+    /// The echoed prompt, until it is emitted. It is emitted in one piece, so that the events are the same whichever
+    /// worker computes them.
+    pending_echo: Option<DecodedEcho>,
     /// How many tokens of the prompt the worker sends.
-    echoed: usize,
-    has_calls: bool,
+    echo_token_count: usize,
+    has_tool_calls: bool,
     /// What arrives instead of text if the request is for embeddings.
-    pub vectors: Vectors,
+    pub vectors: VectorCollector,
 }
 
-impl Generation {
-    pub fn new(text: Arc<Text>, settings: Settings) -> Self {
-        let prelude = settings.echo.as_ref().map(|echo| Prelude::new(&text, echo));
-        let scored = settings.echo.as_ref().filter(|_| settings.scored);
-        let first = scored.and_then(|echo| echo.tokens.first());
-        let first = first.map(|token| Scored {
-            token: text.token_name(*token),
+impl ChoiceGeneration {
+    pub fn new(tokenizer: Arc<ModelTokenizer>, settings: GenerationSettings) -> Self {
+        let pending_echo = settings
+            .echo
+            .as_ref()
+            .map(|echo| DecodedEcho::new(&tokenizer, echo));
+        let scored_echo = settings.echo.as_ref().filter(|_| settings.has_logprobs);
+        let first_token = scored_echo.and_then(|echo| echo.tokens.first());
+        let first_token = first_token.map(|token| ScoredToken {
+            token: tokenizer.token_name(*token),
             logprob: None,
-            top: Vec::new(),
-            offset: 0,
+            top_logprobs: Vec::new(),
+            char_offset: 0,
         });
-        let mut detokenizer = text.decoder().with_special(settings.special.clone());
-        if settings.continues {
-            detokenizer = detokenizer.after_text();
+        let mut detokenizer = tokenizer
+            .detokenizer()
+            .with_special_tokens(settings.shown_special_tokens.clone());
+        if settings.continues_prompt {
+            detokenizer = detokenizer.keep_leading_space();
         }
-        if let Some(reader) = &settings.reader {
-            detokenizer = detokenizer.with_markers(reader.markers());
+        if let Some(parser) = &settings.answer_parser {
+            detokenizer = detokenizer.with_markers(parser.markers());
         }
         Self {
             detokenizer,
-            prelude,
-            echoed: scored.map_or(0, |echo| echo.tokens.len().saturating_sub(1)),
-            stops: StopMatcher::new(settings.stops.clone()).including(settings.include_stop),
-            text,
-            usage: Usage {
+            pending_echo,
+            echo_token_count: scored_echo.map_or(0, |echo| echo.tokens.len().saturating_sub(1)),
+            stop_matcher: StopMatcher::new(settings.stop_strings.clone())
+                .include_stop_string(settings.include_stop),
+            tokenizer,
+            usage: TokenUsage {
                 prompt_tokens: settings.prompt_tokens,
                 cached_tokens: 0,
                 completion_tokens: 0,
-                ..Usage::default()
+                ..TokenUsage::default()
             },
-            cached: None,
-            vectors: Vectors::new(settings.vectors),
+            cached_tokens: None,
+            vectors: VectorCollector::new(settings.vector_count),
             settings,
-            delivered: Vec::new(),
+            delivered_tokens: Vec::new(),
             attempt: 0,
-            fruitless: 0,
-            suspicion: 0,
-            pending: Vec::from_iter(first),
-            decoded: 0,
-            released: 0,
-            has_calls: false,
+            retries_without_progress: 0,
+            failure_score: 0,
+            pending_scored: Vec::from_iter(first_token),
+            decoded_chars: 0,
+            emitted_chars: 0,
+            has_tool_calls: false,
         }
     }
 
     /// Forgets the answer so far, but not its failures.
-    pub fn restart(&mut self, settings: Settings) {
+    pub fn restart(&mut self, settings: GenerationSettings) {
         *self = Self {
             attempt: self.attempt,
-            fruitless: self.fruitless,
-            suspicion: self.suspicion,
-            ..Self::new(self.text.clone(), settings)
+            retries_without_progress: self.retries_without_progress,
+            failure_score: self.failure_score,
+            ..Self::new(self.tokenizer.clone(), settings)
         };
     }
 
     /// The usage so far.
-    pub fn usage(&self) -> Usage {
+    pub fn usage(&self) -> TokenUsage {
         self.usage
     }
 
-    /// How many tokens of the prompt came from a cache, if the worker has said so.
-    pub fn cached(&self) -> Option<u32> {
-        self.cached
+    /// How many tokens of the prompt came from the prefix cache, if the worker has reported that.
+    pub fn cached_tokens(&self) -> Option<u32> {
+        self.cached_tokens
     }
 
     /// The tokens that have arrived. A retried job continues after them.
-    pub fn delivered(&self) -> &[Token] {
-        &self.delivered
+    pub fn delivered_tokens(&self) -> &[TokenId] {
+        &self.delivered_tokens
     }
 
     /// Retries since the last token arrived.
-    pub fn fruitless(&self) -> u32 {
-        self.fruitless
+    pub fn retries_without_progress(&self) -> u32 {
+        self.retries_without_progress
     }
 
     /// Whether the model has called a tool.
-    pub fn has_calls(&self) -> bool {
-        self.has_calls
+    pub fn has_tool_calls(&self) -> bool {
+        self.has_tool_calls
     }
 
     /// The stop string that ended the answer, if one did.
     pub fn stop_string(&self) -> Option<&str> {
-        self.stops.matched()
+        self.stop_matcher.matched()
     }
 
-    /// Handles the next event of the job. Must not be called again after an `end` other than
-    /// `Again`.
-    pub fn on(&mut self, event: JobEvent) -> Step {
+    /// Handles the next event of the job. Must not be called again after an `end` other than [`JobEnd::Retry`].
+    pub fn handle_event(&mut self, event: JobEvent) -> GenerationStep {
         match event {
             JobEvent::Tokens {
                 position,
                 tokens,
                 logprobs,
-            } => self.tokens(position, &tokens, logprobs),
+            } => self.handle_tokens(position, &tokens, logprobs),
             JobEvent::Embeddings { first, vectors } => match self.vectors.push(first, vectors) {
                 Ok(()) => {
-                    (self.fruitless, self.suspicion) = (0, 0);
-                    Step::default()
+                    (self.retries_without_progress, self.failure_score) = (0, 0);
+                    GenerationStep::default()
                 }
-                Err(reason) => broken(reason),
+                Err(reason) => protocol_failure(reason),
             },
-            JobEvent::Done { finish, usage } => match self.vectors.check_whole() {
-                Ok(()) => self.done(finish, usage),
-                Err(reason) => broken(reason),
+            JobEvent::Done { finish, usage } => match self.vectors.check_complete() {
+                Ok(()) => self.handle_done(finish, usage),
+                Err(reason) => protocol_failure(reason),
             },
-            JobEvent::Failed { reason, retryable } => Step {
-                end: Some(self.fail(reason, retryable, AGENTS_FOR_A_WORKER)),
-                ..Step::default()
+            JobEvent::Failed { reason, retryable } => GenerationStep {
+                end: Some(self.retry_or_fail(reason, retryable, LOSSES_PER_FAILURE)),
+                ..GenerationStep::default()
             },
             JobEvent::Drafted(drafted) => {
                 self.usage.drafted += *drafted;
-                Step::default()
+                GenerationStep::default()
             }
-            JobEvent::Lost(loss) => self.agent_lost(loss.0.reason),
-            JobEvent::Tuned(_) => broken("the worker does not keep the adapter".to_owned()),
-            JobEvent::Refused { reason } => Step {
-                end: Some(End::Refused { reason }),
-                ..Step::default()
+            JobEvent::Lost(loss) => self.handle_agent_lost(loss.0.reason),
+            JobEvent::Tuned(_) => {
+                protocol_failure("the worker does not keep the adapter".to_owned())
+            }
+            JobEvent::Refused { reason } => GenerationStep {
+                end: Some(JobEnd::Refused { reason }),
+                ..GenerationStep::default()
             },
         }
     }
 
     /// Handles the loss of the job's agent.
-    pub fn agent_lost(&mut self, reason: String) -> Step {
-        Step {
-            end: Some(self.fail(reason, true, 1)),
-            ..Step::default()
+    pub fn handle_agent_lost(&mut self, reason: String) -> GenerationStep {
+        GenerationStep {
+            end: Some(self.retry_or_fail(reason, true, 1)),
+            ..GenerationStep::default()
         }
     }
 
-    fn tokens(&mut self, position: u32, tokens: &[Token], logprobs: Vec<Logprobs>) -> Step {
-        if position as usize != self.delivered.len() {
+    fn handle_tokens(
+        &mut self,
+        position: u32,
+        tokens: &[TokenId],
+        logprobs: Vec<TokenLogprobs>,
+    ) -> GenerationStep {
+        if position as usize != self.delivered_tokens.len() {
             let reason = format!(
                 "the worker sent tokens for position {position}, but {} was expected",
-                self.delivered.len()
+                self.delivered_tokens.len()
             );
-            return broken(reason);
+            return protocol_failure(reason);
         }
-        if self.settings.scored && logprobs.len() != tokens.len() {
+        if self.settings.has_logprobs && logprobs.len() != tokens.len() {
             let reason = format!(
                 "the worker sent {} log-probabilities for {} tokens",
                 logprobs.len(),
                 tokens.len()
             );
-            return broken(reason);
+            return protocol_failure(reason);
         }
         let mut logprobs = logprobs.into_iter();
-        let mut shown = Shown::default();
+        let mut delta = AnswerDelta::default();
         for &token in tokens {
             // The tokens of an echoed prompt are kept until all of them are here.
-            if self.delivered.len() < self.echoed {
-                let scored = logprobs.next().map(|logprobs| self.score(token, logprobs));
-                self.pending.extend(scored);
-                self.delivered.push(token);
-                (self.fruitless, self.suspicion) = (0, 0);
+            if self.delivered_tokens.len() < self.echo_token_count {
+                let scored = logprobs
+                    .next()
+                    .map(|logprobs| self.scored_token(token, logprobs));
+                self.pending_scored.extend(scored);
+                self.delivered_tokens.push(token);
+                (self.retries_without_progress, self.failure_score) = (0, 0);
                 continue;
             }
-            self.begin(&mut shown);
+            self.emit_echo(&mut delta);
             // Workers stop at `max_tokens` by themselves. This is for one that does not.
             if self.usage.completion_tokens >= self.settings.max_tokens {
-                let end = self.finish(&mut shown, Finish::Length);
-                return Step {
-                    shown,
-                    end: Some(End::Finished(end)),
+                let finish_reason = self.flush(&mut delta, FinishReason::Length);
+                return GenerationStep {
+                    delta,
+                    end: Some(JobEnd::Finished(finish_reason)),
                 };
             }
             self.usage.completion_tokens += 1;
-            self.delivered.push(token);
-            (self.fruitless, self.suspicion) = (0, 0);
+            self.delivered_tokens.push(token);
+            (self.retries_without_progress, self.failure_score) = (0, 0);
             let text = self.detokenizer.push(token);
-            if self.settings.scored {
-                self.pending
-                    .extend(logprobs.next().map(|logprobs| self.score(token, logprobs)));
-                self.decoded += text.chars().count();
+            if self.settings.has_logprobs {
+                self.pending_scored.extend(
+                    logprobs
+                        .next()
+                        .map(|logprobs| self.scored_token(token, logprobs)),
+                );
+                self.decoded_chars += text.chars().count();
             }
-            if self.read(&mut shown, text) {
-                return Step {
-                    shown,
-                    end: Some(End::Finished(Finish::Stop)),
+            if self.parse_and_emit(&mut delta, text) {
+                return GenerationStep {
+                    delta,
+                    end: Some(JobEnd::Finished(FinishReason::Stop)),
                 };
             }
-            if self.kind() == Kind::Reasoning {
+            if self.current_part_kind() == AnswerPartKind::Reasoning {
                 self.usage.reasoning_tokens += 1;
             }
         }
-        Step { shown, end: None }
+        GenerationStep { delta, end: None }
     }
 
-    /// Shows the echoed prompt, once all of its tokens have arrived.
-    fn begin(&mut self, shown: &mut Shown) {
-        if self.delivered.len() < self.echoed {
+    /// Emits the echoed prompt, once all of its tokens have arrived.
+    fn emit_echo(&mut self, delta: &mut AnswerDelta) {
+        if self.delivered_tokens.len() < self.echo_token_count {
             return;
         }
-        if let Some(Prelude {
+        if let Some(DecodedEcho {
             text, detokenizer, ..
-        }) = self.prelude.take()
+        }) = self.pending_echo.take()
         {
-            self.decoded = text.chars().count();
-            self.detokenizer = detokenizer.with_special(self.settings.special.clone());
-            self.released = self.decoded;
-            shown.push(text, self.pending.drain(..));
+            self.decoded_chars = text.chars().count();
+            self.detokenizer =
+                detokenizer.with_special_tokens(self.settings.shown_special_tokens.clone());
+            self.emitted_chars = self.decoded_chars;
+            delta.push_text(text, self.pending_scored.drain(..));
         }
     }
 
-    /// What the next text belongs to.
-    fn kind(&self) -> Kind {
-        let reader = self.settings.reader.as_ref();
-        reader.map_or(Kind::Text, Reader::kind)
+    /// The part of the answer that the next text belongs to.
+    fn current_part_kind(&self) -> AnswerPartKind {
+        let parser = self.settings.answer_parser.as_ref();
+        parser.map_or(AnswerPartKind::Text, AnswerParser::current_kind)
     }
 
-    /// Shows new text of the answer. Returns whether a stop string has ended it.
-    fn read(&mut self, shown: &mut Shown, text: String) -> bool {
-        let Some(reader) = &mut self.settings.reader else {
-            return self.say(shown, text);
+    /// Parses and emits newly detokenized text. Returns whether it has ended the answer.
+    fn parse_and_emit(&mut self, delta: &mut AnswerDelta, text: String) -> bool {
+        let Some(parser) = &mut self.settings.answer_parser else {
+            return self.emit_until_stop(delta, text);
         };
         let mut parts = Vec::new();
-        reader.push(&text, &mut parts);
-        self.show_parts(shown, parts)
+        parser.push(&text, &mut parts);
+        self.emit_parts(delta, parts)
     }
 
-    /// Shows parts of the answer. Returns whether a stop string or a second tool call has ended it.
-    fn show_parts(&mut self, shown: &mut Shown, parts: Vec<Part>) -> bool {
-        for Part { kind, text } in parts {
-            if kind == Kind::Text {
-                if self.say(shown, text) {
+    /// Emits parts of the answer. Returns whether a stop string or a second tool call has ended it.
+    fn emit_parts(&mut self, delta: &mut AnswerDelta, parts: Vec<AnswerPart>) -> bool {
+        for AnswerPart { kind, text } in parts {
+            if kind == AnswerPartKind::Text {
+                if self.emit_until_stop(delta, text) {
                     return true;
                 }
                 continue;
             }
-            if self.settings.single_call && matches!(kind, Kind::Call(1..)) {
+            if self.settings.single_tool_call && matches!(kind, AnswerPartKind::Call(1..)) {
                 return true;
             }
-            self.has_calls |= matches!(kind, Kind::Call(_));
-            let held = self.stops.finish();
-            self.show(shown, Kind::Text, held);
-            if kind == Kind::Reasoning && self.settings.hides_reasoning {
-                self.show(&mut Shown::default(), kind, text);
+            self.has_tool_calls |= matches!(kind, AnswerPartKind::Call(_));
+            let held_back = self.stop_matcher.finish();
+            self.emit_piece(delta, AnswerPartKind::Text, held_back);
+            if kind == AnswerPartKind::Reasoning && self.settings.hides_reasoning {
+                self.emit_piece(&mut AnswerDelta::default(), kind, text);
             } else {
-                self.show(shown, kind, text);
+                self.emit_piece(delta, kind, text);
             }
         }
         false
     }
 
-    /// Shows what the model says, up to a stop string. Returns whether there was one. Thinking and
-    /// the arguments of tools may contain stop strings.
-    fn say(&mut self, shown: &mut Shown, text: String) -> bool {
+    /// Emits the answer's plain text, up to a stop string. Returns whether there was one. Thinking and tool arguments
+    /// do not come here, so they may contain stop strings.
+    fn emit_until_stop(&mut self, delta: &mut AnswerDelta, text: String) -> bool {
         if self.usage.completion_tokens <= self.settings.min_tokens {
-            let text = self.stops.push_early(&text);
-            self.show(shown, Kind::Text, text);
+            let text = self.stop_matcher.push_early(&text);
+            self.emit_piece(delta, AnswerPartKind::Text, text);
             return false;
         }
-        let released = self.stops.push(&text);
-        self.show(shown, Kind::Text, released.text);
+        let released = self.stop_matcher.push(&text);
+        self.emit_piece(delta, AnswerPartKind::Text, released.text);
         released.stopped
     }
 
-    /// Shows a piece, together with all pending tokens that begin in it or before it.
-    fn show(&mut self, shown: &mut Shown, kind: Kind, text: String) {
-        if !self.settings.scored {
-            return shown.push_part(kind, text, []);
+    /// Adds a piece to the delta, together with all pending tokens that begin in it or before it.
+    fn emit_piece(&mut self, delta: &mut AnswerDelta, kind: AnswerPartKind, text: String) {
+        if !self.settings.has_logprobs {
+            return delta.push_part(kind, text, []);
         }
-        self.released += text.chars().count();
-        // The markers between the parts of an answer are never shown, so their tokens belong to the
-        // next piece.
-        let begun = if self.settings.reader.is_some() {
-            self.pending.len()
+        self.emitted_chars += text.chars().count();
+        // The markers between the parts of an answer are never emitted, so their tokens belong to the next piece.
+        let token_count = if self.settings.answer_parser.is_some() {
+            self.pending_scored.len()
         } else {
-            self.pending
-                .partition_point(|scored| scored.offset < self.released)
+            self.pending_scored
+                .partition_point(|scored| scored.char_offset < self.emitted_chars)
         };
-        shown.push_part(kind, text, self.pending.drain(..begun));
+        delta.push_part(kind, text, self.pending_scored.drain(..token_count));
     }
 
-    fn score(&self, token: Token, logprobs: Logprobs) -> Scored {
-        let name = |token| self.text.token_name(token);
-        let top = logprobs
+    fn scored_token(&self, token: TokenId, logprobs: TokenLogprobs) -> ScoredToken {
+        let token_name = |token| self.tokenizer.token_name(token);
+        let top_logprobs = logprobs
             .top
             .into_iter()
-            .map(|(token, logprob)| (name(token), logprob))
+            .map(|(token, logprob)| (token_name(token), logprob))
             .collect();
         // While the prompt is echoed, the offset is that of the token in the prompt.
         let offset = self
-            .prelude
+            .pending_echo
             .as_ref()
-            .and_then(|prelude| prelude.offsets.get(self.delivered.len() + 1));
-        Scored {
-            token: name(token),
+            .and_then(|decoded_echo| decoded_echo.offsets.get(self.delivered_tokens.len() + 1));
+        ScoredToken {
+            token: token_name(token),
             logprob: Some(logprobs.logprob),
-            top,
-            offset: *offset.unwrap_or(&self.decoded),
+            top_logprobs,
+            char_offset: *offset.unwrap_or(&self.decoded_chars),
         }
     }
 
-    fn done(&mut self, finish: Finish, usage: Usage) -> Step {
+    fn handle_done(&mut self, finish_reason: FinishReason, usage: TokenUsage) -> GenerationStep {
         // The worker also counts the end-of-text token, which it may not have sent.
         self.usage.completion_tokens = self.usage.completion_tokens.max(usage.completion_tokens);
-        self.cached = Some(usage.cached_tokens.min(self.settings.prompt_tokens));
-        let mut shown = Shown::default();
-        self.begin(&mut shown);
-        let end = self.finish(&mut shown, finish);
-        Step {
-            shown,
-            end: Some(End::Finished(end)),
+        self.cached_tokens = Some(usage.cached_tokens.min(self.settings.prompt_tokens));
+        let mut delta = AnswerDelta::default();
+        self.emit_echo(&mut delta);
+        let final_reason = self.flush(&mut delta, finish_reason);
+        GenerationStep {
+            delta,
+            end: Some(JobEnd::Finished(final_reason)),
         }
     }
 
-    /// Shows the text that was held back. Returns how the answer really ended: the rest may
-    /// complete a stop string.
-    fn finish(&mut self, shown: &mut Shown, finish: Finish) -> Finish {
+    /// Emits the text that was held back. Returns the final finish reason: that text may complete a stop string.
+    fn flush(&mut self, delta: &mut AnswerDelta, finish_reason: FinishReason) -> FinishReason {
         let rest = self.detokenizer.finish();
-        if self.read(shown, rest) {
-            return Finish::Stop;
+        if self.parse_and_emit(delta, rest) {
+            return FinishReason::Stop;
         }
-        if let Some(reader) = &mut self.settings.reader {
+        if let Some(parser) = &mut self.settings.answer_parser {
             let mut parts = Vec::new();
-            reader.finish(&mut parts);
-            if self.show_parts(shown, parts) {
-                return Finish::Stop;
+            parser.finish(&mut parts);
+            if self.emit_parts(delta, parts) {
+                return FinishReason::Stop;
             }
         }
-        shown.push(self.stops.finish(), self.pending.drain(..));
-        finish
+        delta.push_text(self.stop_matcher.finish(), self.pending_scored.drain(..));
+        finish_reason
     }
 
-    fn fail(&mut self, reason: String, retryable: bool, suspicion: u32) -> End {
-        self.suspicion += suspicion;
-        if !retryable || self.suspicion >= ATTEMPTS * AGENTS_FOR_A_WORKER {
-            return End::Failed { reason, retryable };
+    fn retry_or_fail(&mut self, reason: String, retryable: bool, failure_weight: u32) -> JobEnd {
+        self.failure_score += failure_weight;
+        if !retryable || self.failure_score >= MAX_JOB_ATTEMPTS * LOSSES_PER_FAILURE {
+            return JobEnd::Failed { reason, retryable };
         }
         self.attempt += 1;
-        self.fruitless += 1;
-        End::Again {
+        self.retries_without_progress += 1;
+        JobEnd::Retry {
             reason,
             attempt: self.attempt,
         }
     }
 }
 
-/// The end of an answer whose worker sent something that it must not send. Another one would do the
-/// same.
-fn broken(reason: String) -> Step {
-    Step {
-        end: Some(End::Failed {
+/// Fails an answer whose worker has violated the protocol. It is not retried, because another worker would do the same.
+fn protocol_failure(reason: String) -> GenerationStep {
+    GenerationStep {
+        end: Some(JobEnd::Failed {
             reason,
             retryable: false,
         }),
-        ..Step::default()
+        ..GenerationStep::default()
     }
 }
 
@@ -478,34 +493,34 @@ mod schedules;
 
 #[cfg(test)]
 mod tests {
-    use izar_text::Bundle;
-    use izar_text::reply::Thinking;
+    use izar_text::TokenizerBundle;
+    use izar_text::answer_parser::ThinkingMode;
 
     use super::*;
 
-    fn generation(stops: &[&str], max_tokens: u32) -> Generation {
+    fn generation(stops: &[&str], max_tokens: u32) -> ChoiceGeneration {
         settings(stops, max_tokens, false)
     }
 
-    fn settings(stops: &[&str], max_tokens: u32, scored: bool) -> Generation {
-        let text = Arc::new(Text::new(&Bundle::echo()).unwrap());
-        let stops = stops.iter().map(|s| s.to_string()).collect();
-        Generation::new(
-            text,
-            Settings {
-                stops,
-                special: Default::default(),
+    fn settings(stop_strings: &[&str], max_tokens: u32, has_logprobs: bool) -> ChoiceGeneration {
+        let tokenizer = Arc::new(ModelTokenizer::new(&TokenizerBundle::echo()).unwrap());
+        let stop_strings = stop_strings.iter().map(|s| s.to_string()).collect();
+        ChoiceGeneration::new(
+            tokenizer,
+            GenerationSettings {
+                stop_strings,
+                shown_special_tokens: Default::default(),
                 include_stop: false,
                 min_tokens: 0,
                 prompt_tokens: 7,
                 max_tokens,
-                scored,
-                continues: false,
+                has_logprobs,
+                continues_prompt: false,
                 echo: None,
-                reader: None,
-                vectors: 0,
+                answer_parser: None,
+                vector_count: 0,
                 hides_reasoning: false,
-                single_call: false,
+                single_tool_call: false,
             },
         )
     }
@@ -514,33 +529,33 @@ mod tests {
     fn bytes(position: u32, bytes: &[u8]) -> JobEvent {
         JobEvent::Tokens {
             position,
-            tokens: bytes.iter().map(|b| Token::from(*b)).collect(),
+            tokens: bytes.iter().map(|b| TokenId::from(*b)).collect(),
             logprobs: Vec::new(),
         }
     }
 
     fn done(tokens: u32) -> JobEvent {
         JobEvent::Done {
-            finish: Finish::Length,
-            usage: Usage {
+            finish: FinishReason::Length,
+            usage: TokenUsage {
                 prompt_tokens: 7,
                 cached_tokens: 0,
                 completion_tokens: tokens,
-                ..Usage::default()
+                ..TokenUsage::default()
             },
         }
     }
 
-    fn shown(text: &str) -> Step {
+    fn shown(text: &str) -> GenerationStep {
         ended(text, None)
     }
 
     /// A step that shows `text`, with `|` between its pieces.
-    fn ended(text: &str, end: Option<End>) -> Step {
-        let mut shown = Shown::default();
+    fn ended(text: &str, end: Option<JobEnd>) -> GenerationStep {
+        let mut delta = AnswerDelta::default();
         text.split('|')
-            .for_each(|piece| shown.push(piece.into(), []));
-        Step { shown, end }
+            .for_each(|piece| delta.push_text(piece.into(), []));
+        GenerationStep { delta, end }
     }
 
     fn lost() -> JobEvent {
@@ -553,19 +568,19 @@ mod tests {
     #[test]
     fn text_is_shown_as_it_arrives_and_tokens_are_counted() {
         let mut generation = generation(&[], 10);
-        assert_eq!(generation.on(bytes(0, b"he")), shown("h|e"));
-        assert_eq!(generation.on(bytes(2, b"y")), shown("y"));
+        assert_eq!(generation.handle_event(bytes(0, b"he")), shown("h|e"));
+        assert_eq!(generation.handle_event(bytes(2, b"y")), shown("y"));
         assert_eq!(
-            generation.on(done(3)),
-            ended("", Some(End::Finished(Finish::Length)))
+            generation.handle_event(done(3)),
+            ended("", Some(JobEnd::Finished(FinishReason::Length)))
         );
         assert_eq!(
             generation.usage(),
-            Usage {
+            TokenUsage {
                 prompt_tokens: 7,
                 cached_tokens: 0,
                 completion_tokens: 3,
-                ..Usage::default()
+                ..TokenUsage::default()
             }
         );
     }
@@ -573,17 +588,20 @@ mod tests {
     #[test]
     fn tokens_that_arrive_together_are_shown_in_separate_pieces() {
         let mut generation = generation(&[], 10);
-        let step = generation.on(bytes(0, "aé!".as_bytes()));
+        let step = generation.handle_event(bytes(0, "aé!".as_bytes()));
         assert_eq!(
             (
-                step.shown.pieces().map(|p| p.text).collect::<Vec<_>>(),
-                step.shown.len()
+                step.delta.pieces().map(|p| p.text).collect::<Vec<_>>(),
+                step.delta.len()
             ),
             (vec!["a", "é", "!"], 3)
         );
-        assert_eq!(step.shown.text(), "aé!");
+        assert_eq!(step.delta.text(), "aé!");
         assert_eq!(
-            (Shown::default().pieces().count(), Shown::default().len()),
+            (
+                AnswerDelta::default().pieces().count(),
+                AnswerDelta::default().len()
+            ),
             (0, 0)
         );
     }
@@ -592,17 +610,17 @@ mod tests {
     fn a_character_is_never_split() {
         let mut generation = generation(&[], 10);
         let e = "é".as_bytes();
-        assert_eq!(generation.on(bytes(0, &e[..1])), shown(""));
-        assert_eq!(generation.on(bytes(1, &e[1..])), shown("é"));
+        assert_eq!(generation.handle_event(bytes(0, &e[..1])), shown(""));
+        assert_eq!(generation.handle_event(bytes(1, &e[1..])), shown("é"));
     }
 
     #[test]
     fn a_stop_string_ends_the_answer_and_is_not_shown() {
         let mut generation = generation(&["END"], 10);
-        assert_eq!(generation.on(bytes(0, b"a EN")), shown("a| "));
+        assert_eq!(generation.handle_event(bytes(0, b"a EN")), shown("a| "));
         assert_eq!(
-            generation.on(bytes(4, b"Dxx")),
-            ended("", Some(End::Finished(Finish::Stop)))
+            generation.handle_event(bytes(4, b"Dxx")),
+            ended("", Some(JobEnd::Finished(FinishReason::Stop)))
         );
         assert_eq!(
             generation.usage().completion_tokens,
@@ -615,40 +633,40 @@ mod tests {
     fn a_stop_string_does_not_end_an_answer_that_is_too_short() {
         let mut generation = generation(&["END"], 20);
         generation.settings.min_tokens = 4;
-        assert_eq!(generation.on(bytes(0, b"END-E")), shown("END|-"));
+        assert_eq!(generation.handle_event(bytes(0, b"END-E")), shown("END|-"));
         assert_eq!(
-            generation.on(bytes(5, b"ND")),
-            ended("", Some(End::Finished(Finish::Stop)))
+            generation.handle_event(bytes(5, b"ND")),
+            ended("", Some(JobEnd::Finished(FinishReason::Stop)))
         );
     }
 
     #[test]
     fn an_incomplete_stop_string_is_shown_at_the_end() {
         let mut generation = generation(&["END"], 10);
-        assert_eq!(generation.on(bytes(0, b"EN")), shown(""));
+        assert_eq!(generation.handle_event(bytes(0, b"EN")), shown(""));
         assert_eq!(
-            generation.on(done(2)),
-            ended("EN", Some(End::Finished(Finish::Length)))
+            generation.handle_event(done(2)),
+            ended("EN", Some(JobEnd::Finished(FinishReason::Length)))
         );
     }
 
     #[test]
     fn an_answer_ends_at_max_tokens_even_if_the_worker_continues() {
         let mut generation = generation(&[], 2);
-        assert_eq!(generation.on(bytes(0, b"ab")).end, None);
+        assert_eq!(generation.handle_event(bytes(0, b"ab")).end, None);
         assert_eq!(
-            generation.on(bytes(2, b"c")).end,
-            Some(End::Finished(Finish::Length))
+            generation.handle_event(bytes(2, b"c")).end,
+            Some(JobEnd::Finished(FinishReason::Length))
         );
     }
 
     #[test]
     fn tokens_out_of_order_fail_the_job_without_a_retry() {
         let mut generation = generation(&[], 10);
-        generation.on(bytes(0, b"a"));
+        generation.handle_event(bytes(0, b"a"));
         assert!(matches!(
-            generation.on(bytes(5, b"b")).end,
-            Some(End::Failed {
+            generation.handle_event(bytes(5, b"b")).end,
+            Some(JobEnd::Failed {
                 retryable: false,
                 ..
             })
@@ -659,26 +677,29 @@ mod tests {
     fn a_retried_job_continues_after_the_tokens_that_have_arrived() {
         let mut generation = generation(&["END"], 10);
         let e = "é".as_bytes();
-        assert_eq!(generation.on(bytes(0, &[b'a', e[0]])), shown("a"));
+        assert_eq!(generation.handle_event(bytes(0, &[b'a', e[0]])), shown("a"));
         assert_eq!(
-            generation.on(lost()).end,
-            Some(End::Again {
+            generation.handle_event(lost()).end,
+            Some(JobEnd::Retry {
                 reason: "lost".into(),
                 attempt: 1
             })
         );
-        assert_eq!(generation.delivered(), [u32::from(b'a'), u32::from(e[0])]);
-        assert_eq!(generation.on(bytes(2, &[e[1], b'E'])), shown("é"));
         assert_eq!(
-            generation.on(lost()).end,
-            Some(End::Again {
+            generation.delivered_tokens(),
+            [u32::from(b'a'), u32::from(e[0])]
+        );
+        assert_eq!(generation.handle_event(bytes(2, &[e[1], b'E'])), shown("é"));
+        assert_eq!(
+            generation.handle_event(lost()).end,
+            Some(JobEnd::Retry {
                 reason: "lost".into(),
                 attempt: 2
             })
         );
         assert_eq!(
-            generation.on(bytes(4, b"ND")),
-            ended("", Some(End::Finished(Finish::Stop)))
+            generation.handle_event(bytes(4, b"ND")),
+            ended("", Some(JobEnd::Finished(FinishReason::Stop)))
         );
         assert_eq!(generation.usage().completion_tokens, 6);
     }
@@ -687,27 +708,27 @@ mod tests {
     fn retries_are_limited_only_while_no_new_token_arrives() {
         let mut generation = generation(&[], 100);
         for attempt in 1..20 {
-            generation.on(bytes(attempt - 1, b"a"));
+            generation.handle_event(bytes(attempt - 1, b"a"));
             assert_eq!(
-                generation.on(lost()).end,
-                Some(End::Again {
+                generation.handle_event(lost()).end,
+                Some(JobEnd::Retry {
                     reason: "lost".into(),
                     attempt
                 })
             );
         }
-        for attempt in 20..20 + ATTEMPTS - 2 {
+        for attempt in 20..20 + MAX_JOB_ATTEMPTS - 2 {
             assert_eq!(
-                generation.on(lost()).end,
-                Some(End::Again {
+                generation.handle_event(lost()).end,
+                Some(JobEnd::Retry {
                     reason: "lost".into(),
                     attempt
                 })
             );
         }
         assert_eq!(
-            generation.on(lost()).end,
-            Some(End::Failed {
+            generation.handle_event(lost()).end,
+            Some(JobEnd::Failed {
                 reason: "lost".into(),
                 retryable: true
             })
@@ -718,21 +739,24 @@ mod tests {
     fn a_lost_agent_counts_less_against_a_job_than_a_failed_worker() {
         let mut generation = generation(&[], 100);
         let again = |attempt| {
-            Some(End::Again {
+            Some(JobEnd::Retry {
                 reason: "lost".into(),
                 attempt,
             })
         };
-        for attempt in 1..ATTEMPTS {
-            assert_eq!(generation.on(lost()).end, again(attempt));
+        for attempt in 1..MAX_JOB_ATTEMPTS {
+            assert_eq!(generation.handle_event(lost()).end, again(attempt));
         }
-        for attempt in ATTEMPTS..ATTEMPTS + AGENTS_FOR_A_WORKER - 1 {
-            assert_eq!(generation.agent_lost("lost".into()).end, again(attempt));
+        for attempt in MAX_JOB_ATTEMPTS..MAX_JOB_ATTEMPTS + LOSSES_PER_FAILURE - 1 {
+            assert_eq!(
+                generation.handle_agent_lost("lost".into()).end,
+                again(attempt)
+            );
         }
-        let end = generation.agent_lost("lost".into()).end;
+        let end = generation.handle_agent_lost("lost".into()).end;
         assert_eq!(
             end,
-            Some(End::Failed {
+            Some(JobEnd::Failed {
                 reason: "lost".into(),
                 retryable: true
             }),
@@ -743,26 +767,26 @@ mod tests {
     /// An event with one token per byte. The log-probability of each is its negative position, and
     /// the only alternative is `?`.
     fn scored(position: u32, bytes: &[u8]) -> JobEvent {
-        let top = vec![(Token::from(b'?'), 0.0)];
-        let logprobs = (position..).zip(bytes).map(|(at, _)| Logprobs {
+        let top = vec![(TokenId::from(b'?'), 0.0)];
+        let logprobs = (position..).zip(bytes).map(|(at, _)| TokenLogprobs {
             logprob: -(at as f32),
             top: top.clone(),
         });
         JobEvent::Tokens {
             position,
-            tokens: bytes.iter().map(|b| Token::from(*b)).collect(),
+            tokens: bytes.iter().map(|b| TokenId::from(*b)).collect(),
             logprobs: logprobs.collect(),
         }
     }
 
     /// The text of each piece, and the positions of its tokens.
-    fn pieces(step: &Step) -> Vec<(&str, Vec<i32>)> {
-        step.shown
+    fn pieces(step: &GenerationStep) -> Vec<(&str, Vec<i32>)> {
+        step.delta
             .pieces()
             .map(|p| {
                 (
                     p.text,
-                    p.scored
+                    p.scored_tokens
                         .iter()
                         .map(|s| -s.logprob.unwrap() as i32)
                         .collect(),
@@ -775,67 +799,83 @@ mod tests {
     fn tokens_are_shown_with_the_text_that_they_begin_and_none_is_lost() {
         let mut generation = settings(&["END"], 20, true);
         let e = "é".as_bytes();
-        assert_eq!(pieces(&generation.on(scored(0, b"a"))), [("a", vec![0])]);
-        assert_eq!(pieces(&generation.on(scored(1, &e[..1]))), []);
-        let step = generation.on(scored(2, &e[1..]));
-        assert_eq!(pieces(&step), [("é", vec![1, 2])]);
-        let first = &step.shown.scored()[0];
         assert_eq!(
-            (first.token.as_slice(), first.offset, &first.top),
+            pieces(&generation.handle_event(scored(0, b"a"))),
+            [("a", vec![0])]
+        );
+        assert_eq!(pieces(&generation.handle_event(scored(1, &e[..1]))), []);
+        let step = generation.handle_event(scored(2, &e[1..]));
+        assert_eq!(pieces(&step), [("é", vec![1, 2])]);
+        let first = &step.delta.scored_tokens()[0];
+        assert_eq!(
+            (
+                first.token.as_slice(),
+                first.char_offset,
+                &first.top_logprobs
+            ),
             (&e[..1], 1, &vec![(b"?".to_vec(), 0.0)])
         );
-        assert_eq!(pieces(&generation.on(scored(3, b"xE"))), [("x", vec![3])]);
-        let step = generation.on(scored(5, b"-"));
         assert_eq!(
-            (pieces(&step), step.shown.scored()[0].offset),
+            pieces(&generation.handle_event(scored(3, b"xE"))),
+            [("x", vec![3])]
+        );
+        let step = generation.handle_event(scored(5, b"-"));
+        assert_eq!(
+            (pieces(&step), step.delta.scored_tokens()[0].char_offset),
             (vec![("E-", vec![4, 5])], 3)
         );
-        assert_eq!(pieces(&generation.on(scored(6, b"E"))), []);
-        assert_eq!(pieces(&generation.on(done(7))), [("E", vec![6])]);
+        assert_eq!(pieces(&generation.handle_event(scored(6, b"E"))), []);
+        assert_eq!(pieces(&generation.handle_event(done(7))), [("E", vec![6])]);
     }
 
     #[test]
     fn tokens_of_a_stop_string_are_not_shown_but_tokens_without_text_are() {
         let mut generation = settings(&["END"], 20, true);
-        let step = generation.on(scored(0, b"aEND"));
+        let step = generation.handle_event(scored(0, b"aEND"));
         assert_eq!(pieces(&step), [("a", vec![0])]);
-        assert_eq!(step.end, Some(End::Finished(Finish::Stop)));
+        assert_eq!(step.end, Some(JobEnd::Finished(FinishReason::Stop)));
         let mut generation = settings(&[], 20, true);
         assert_eq!(
-            pieces(&generation.on(scored(0, &[b'a', 0xc3]))),
+            pieces(&generation.handle_event(scored(0, &[b'a', 0xc3]))),
             [("a", vec![0])]
         );
-        assert!(matches!(generation.on(lost()).end, Some(End::Again { .. })));
+        assert!(matches!(
+            generation.handle_event(lost()).end,
+            Some(JobEnd::Retry { .. })
+        ));
         assert_eq!(
-            pieces(&generation.on(scored(2, &[0xc3]))),
+            pieces(&generation.handle_event(scored(2, &[0xc3]))),
             [("\u{fffd}", vec![1, 2])]
         );
-        assert_eq!(pieces(&generation.on(done(3))), [("\u{fffd}", vec![])]);
+        assert_eq!(
+            pieces(&generation.handle_event(done(3))),
+            [("\u{fffd}", vec![])]
+        );
     }
 
     /// A generation that echoes its prompt, "éh".
-    fn echoing(max_tokens: u32, scored: bool) -> Generation {
-        let text = Arc::new(Text::new(&Bundle::echo()).unwrap());
-        let echo = Some(Echo {
-            tokens: text.encode("éh").unwrap(),
+    fn echoing(max_tokens: u32, has_logprobs: bool) -> ChoiceGeneration {
+        let tokenizer = Arc::new(ModelTokenizer::new(&TokenizerBundle::echo()).unwrap());
+        let echo = Some(EchoPrompt {
+            tokens: tokenizer.encode("éh").unwrap(),
             text: Some("éh".into()),
         });
-        Generation::new(
-            text,
-            Settings {
-                stops: vec!["h".into()],
-                special: Default::default(),
+        ChoiceGeneration::new(
+            tokenizer,
+            GenerationSettings {
+                stop_strings: vec!["h".into()],
+                shown_special_tokens: Default::default(),
                 include_stop: false,
                 min_tokens: 0,
                 prompt_tokens: 3,
                 max_tokens,
-                scored,
-                continues: true,
+                has_logprobs,
+                continues_prompt: true,
                 echo,
-                reader: None,
-                vectors: 0,
+                answer_parser: None,
+                vector_count: 0,
                 hides_reasoning: false,
-                single_call: false,
+                single_tool_call: false,
             },
         )
     }
@@ -843,19 +883,22 @@ mod tests {
     #[test]
     fn an_echoed_prompt_is_shown_in_one_piece_and_not_counted() {
         let mut generation = echoing(2, true);
-        assert_eq!(pieces(&generation.on(scored(0, &"é".as_bytes()[1..]))), []);
         assert_eq!(
-            generation.on(lost()).end,
-            Some(End::Again {
+            pieces(&generation.handle_event(scored(0, &"é".as_bytes()[1..]))),
+            []
+        );
+        assert_eq!(
+            generation.handle_event(lost()).end,
+            Some(JobEnd::Retry {
                 reason: "lost".into(),
                 attempt: 1
             })
         );
-        let step = generation.on(scored(1, b"hab"));
+        let step = generation.handle_event(scored(1, b"hab"));
         let pieces: Vec<_> = step
-            .shown
+            .delta
             .pieces()
-            .map(|piece| (piece.text, piece.scored.len()))
+            .map(|piece| (piece.text, piece.scored_tokens.len()))
             .collect();
         assert_eq!(
             pieces,
@@ -863,10 +906,10 @@ mod tests {
             "stop strings do not apply to the prompt"
         );
         let scores: Vec<_> = step
-            .shown
-            .scored()
+            .delta
+            .scored_tokens()
             .iter()
-            .map(|scored| (scored.logprob, scored.offset))
+            .map(|scored| (scored.logprob, scored.char_offset))
             .collect();
         assert_eq!(
             scores,
@@ -880,11 +923,11 @@ mod tests {
         );
         assert_eq!(
             generation.usage(),
-            Usage {
+            TokenUsage {
                 prompt_tokens: 3,
                 cached_tokens: 0,
                 completion_tokens: 2,
-                ..Usage::default()
+                ..TokenUsage::default()
             }
         );
     }
@@ -892,22 +935,28 @@ mod tests {
     #[test]
     fn a_prompt_can_be_echoed_without_an_answer_or_without_log_probabilities() {
         let mut generation = echoing(0, true);
-        assert_eq!(pieces(&generation.on(scored(0, &[0xa9, b'h']))), []);
-        let step = generation.on(done(0));
-        assert_eq!((step.shown.text(), step.shown.scored().len()), ("éh", 3));
-        assert_eq!(step.end, Some(End::Finished(Finish::Length)));
-        let mut generation = echoing(2, false);
-        assert_eq!(generation.on(bytes(0, b"a")), shown("éh|a"));
         assert_eq!(
-            generation.on(bytes(1, b"h")).end,
-            Some(End::Finished(Finish::Stop))
+            pieces(&generation.handle_event(scored(0, &[0xa9, b'h']))),
+            []
+        );
+        let step = generation.handle_event(done(0));
+        assert_eq!(
+            (step.delta.text(), step.delta.scored_tokens().len()),
+            ("éh", 3)
+        );
+        assert_eq!(step.end, Some(JobEnd::Finished(FinishReason::Length)));
+        let mut generation = echoing(2, false);
+        assert_eq!(generation.handle_event(bytes(0, b"a")), shown("éh|a"));
+        assert_eq!(
+            generation.handle_event(bytes(1, b"h")).end,
+            Some(JobEnd::Finished(FinishReason::Stop))
         );
     }
 
     /// A generation whose model thinks.
-    fn thinking(hides_reasoning: bool) -> Generation {
+    fn thinking(hides_reasoning: bool) -> ChoiceGeneration {
         let mut generation = generation(&[], 40);
-        generation.settings.reader = Some(Reader::new(Thinking::Begun));
+        generation.settings.answer_parser = Some(AnswerParser::new(ThinkingMode::AlreadyOpen));
         generation.settings.hides_reasoning = hides_reasoning;
         generation
     }
@@ -915,13 +964,19 @@ mod tests {
     #[test]
     fn hidden_thinking_is_counted_but_not_shown() {
         for (hidden, expected) in [
-            (false, vec![(Kind::Reasoning, "hm"), (Kind::Text, "yes")]),
-            (true, vec![(Kind::Text, "yes")]),
+            (
+                false,
+                vec![
+                    (AnswerPartKind::Reasoning, "hm"),
+                    (AnswerPartKind::Text, "yes"),
+                ],
+            ),
+            (true, vec![(AnswerPartKind::Text, "yes")]),
         ] {
             let mut generation = thinking(hidden);
-            let step = generation.on(bytes(0, b"hm</think>yes"));
-            let mut read: Vec<(Kind, String)> = Vec::new();
-            for piece in step.shown.pieces() {
+            let step = generation.handle_event(bytes(0, b"hm</think>yes"));
+            let mut read: Vec<(AnswerPartKind, String)> = Vec::new();
+            for piece in step.delta.pieces() {
                 match read.last_mut() {
                     Some((kind, text)) if *kind == piece.kind => text.push_str(piece.text),
                     _ => read.push((piece.kind, piece.text.to_owned())),
@@ -937,8 +992,8 @@ mod tests {
     fn missing_log_probabilities_fail_the_job() {
         let mut generation = settings(&[], 20, true);
         assert!(matches!(
-            generation.on(bytes(0, b"a")).end,
-            Some(End::Failed {
+            generation.handle_event(bytes(0, b"a")).end,
+            Some(JobEnd::Failed {
                 retryable: false,
                 ..
             })
@@ -953,8 +1008,8 @@ mod tests {
             retryable: false,
         };
         assert_eq!(
-            generation.on(event).end,
-            Some(End::Failed {
+            generation.handle_event(event).end,
+            Some(JobEnd::Failed {
                 reason: "too long".into(),
                 retryable: false
             })

@@ -1,7 +1,7 @@
-//! Asks a project's guard service for its verdict on a prompt or an answer.
+//! Asks a project's guard, an external moderation service, for its verdict on a prompt or an answer.
 //!
-//! `contract` has what is sent and what comes back, and `copy` decodes and masks it for the guard.
-//! `gate` and `answer::held` are the two steps of a turn. No verdict is remembered, so a guard also
+//! `contract` defines the request and the response, and `copy` decodes and masks the texts for the guard. `gate` checks
+//! a turn's prompt, and `answer` holds its answer back for a second check. No verdict is remembered, so a guard also
 //! sees what is cached, repeated or resumed.
 
 mod contract;
@@ -13,110 +13,112 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Context, anyhow};
-use izar_cluster::guards::Service;
-use izar_cluster::metrics::Metrics;
+use izar_cluster::guards::GuardServiceClient;
+use izar_cluster::metrics::ControllerMetrics;
 use izar_common::clock::wall_ms;
 use izar_common::id::{KeyId, ProjectId, TenantId, TurnId};
-use izar_state::Config;
-use izar_state::access::controls::Guard;
-use izar_state::filter::{self, Hit, Side};
+use izar_state::ReplicatedConfig;
+use izar_state::access::external_services::ProjectGuardRule;
+use izar_state::filter::{self, CategoryHit, FilterDirection};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use crate::Inference;
-use crate::aside::at_length;
-use crate::auth::Caller;
-use crate::budget::Budget;
+use crate::InferenceService;
+use crate::auth::ApiCaller;
+use crate::budget::ResourceBudget;
 use crate::error::Error;
-use crate::permits::Permits;
-use contract::Reply;
-pub use contract::Verdict;
-pub(crate) use contract::{Content, strings};
-use copy::Originals;
-pub(crate) use copy::Veil;
-use health::Health;
+use crate::offload::offload_if_large;
+use crate::permits::KeyedSemaphore;
+use contract::GuardResponse;
+pub use contract::GuardVerdict;
+pub(crate) use contract::{GuardContent, json_strings_mut};
+pub(crate) use copy::GuardCopyRedactor;
+use copy::OriginalGuardContent;
+use health::GuardHealth;
 
 /// What the category of a guard's hit begins with. No category of a word list has a colon.
-pub(crate) const CATEGORY: &str = "guard:";
+pub(crate) const GUARD_CATEGORY_PREFIX: &str = "guard:";
 
-/// Why a guard that a project names cannot be asked.
-const UNKNOWN: &str = "it is not in this controller's settings";
+/// The reason why a guard that a project names cannot be called.
+const UNKNOWN_GUARD_REASON: &str = "it is not in this controller's settings";
 
-/// A text is sent twice, alone and in its message, and may come back as often.
-const COPIES: usize = 4;
+/// How many copies of a text a check needs memory for. It is sent twice, alone and in its message, and may come back as
+/// often.
+const TEXT_COPIES_PER_CHECK: usize = 4;
 
-/// A reply may be this many times as long as its request, because many libraries escape all but ASCII,
-/// and have `REPLY_BYTES` more.
-const REPLY_FACTOR: usize = 4;
-const REPLY_BYTES: usize = 64 << 10;
+/// A guard's response may be this many times as long as its request, because many libraries escape all but ASCII, and
+/// have `RESPONSE_EXTRA_BYTES` more.
+const MAX_RESPONSE_SIZE_FACTOR: usize = 4;
+const RESPONSE_EXTRA_BYTES: usize = 64 << 10;
 
 /// The guard services of this controller.
-pub struct Guards {
-    services: BTreeMap<String, (Service, Health)>,
-    config: watch::Receiver<Arc<Config>>,
-    /// Keeps one project from taking all of a service. An operator's trial has no project.
-    running: Permits<Option<ProjectId>>,
-    metrics: Arc<Metrics>,
-    budget: Arc<Budget>,
+pub struct GuardServices {
+    services: BTreeMap<String, (GuardServiceClient, GuardHealth)>,
+    config: watch::Receiver<Arc<ReplicatedConfig>>,
+    /// Limits the concurrent checks of each project, so that none takes all of a service. An operator's test has no
+    /// project.
+    checks_per_project: KeyedSemaphore<Option<ProjectId>>,
+    metrics: Arc<ControllerMetrics>,
+    budget: Arc<ResourceBudget>,
 }
 
-/// The guard of one request.
-pub struct Guarding {
-    guards: Arc<Guards>,
-    pub(crate) guard: Guard,
+/// The project's guard as it applies to one request: to its prompt, and perhaps to its answer.
+pub struct GuardCheck {
+    services: Arc<GuardServices>,
+    pub(crate) settings: ProjectGuardRule,
     tenant: TenantId,
     project: ProjectId,
     key: KeyId,
     turn: TurnId,
     model: Option<String>,
-    /// The verdict on its prompt.
-    pub(crate) verdict: Verdict,
+    /// The guard's verdict on the prompt.
+    pub(crate) prompt_verdict: GuardVerdict,
 }
 
-impl Guarding {
+impl GuardCheck {
     /// Begins to guard one request, if its project has a guard. Only the gate calls this.
     pub(crate) fn new(
-        inference: &Inference,
-        caller: &Caller,
+        inference: &InferenceService,
+        caller: &ApiCaller,
         turn: TurnId,
         model: Option<&str>,
     ) -> Option<Box<Self>> {
-        let guard = inference
+        let settings = inference
             .keys
             .config()
             .guard_of(&caller.project.id)?
             .clone();
         Some(Box::new(Self {
-            guards: inference.guards.clone(),
-            guard,
+            services: inference.guards.clone(),
+            settings,
             tenant: caller.tenant.clone(),
             project: caller.project.id.clone(),
             key: caller.key.id.clone(),
             turn,
             model: model.map(str::to_owned),
-            verdict: Verdict::Passed,
+            prompt_verdict: GuardVerdict::Passed,
         }))
     }
 
     /// The error of a request whose prompt is blocked.
-    pub(crate) fn blocked(&self) -> Option<Error> {
-        let Verdict::Blocked { reason } = &self.verdict else {
+    pub(crate) fn blocked_error(&self) -> Option<Error> {
+        let GuardVerdict::Blocked { reason } = &self.prompt_verdict else {
             return None;
         };
-        let service = &self.guard.service;
-        Some(Error::Guarded {
+        let service = &self.settings.service;
+        Some(Error::BlockedByGuard {
             message: format!("this project's guard `{service}` has blocked the request"),
             reason: reason.clone(),
         })
     }
 
     /// Adds the guard and its verdict on the prompt to a turn's record.
-    pub(crate) fn record(&self, details: &mut izar_state::turns::Details) {
-        let Guard {
+    pub(crate) fn add_to_record(&self, details: &mut izar_state::turns::RequestDetails) {
+        let ProjectGuardRule {
             service,
             checks_answers,
             ..
-        } = &self.guard;
+        } = &self.settings;
         let gap = if details.parameters.is_empty() {
             ""
         } else {
@@ -124,114 +126,121 @@ impl Guarding {
         };
         let answers = if *checks_answers { "+answers" } else { "" };
         details.parameters += &format!("{gap}guard={service}{answers}");
-        details.hits.extend(self.hit(&self.verdict));
+        details.hits.extend(self.to_hit(&self.prompt_verdict));
     }
 
-    /// Records have a verdict in the same form as a word list's.
-    pub(crate) fn hit(&self, verdict: &Verdict) -> Option<Hit> {
+    /// Converts a verdict into the form in which a turn's record holds the hits of a word list.
+    pub(crate) fn to_hit(&self, verdict: &GuardVerdict) -> Option<CategoryHit> {
         let (verdict, suffix) = match verdict {
-            Verdict::Passed => return None,
-            Verdict::Flagged => (filter::Verdict::Flag, ""),
-            Verdict::Changed => (filter::Verdict::Mask, ""),
-            Verdict::Blocked { .. } => (filter::Verdict::Block, ""),
-            Verdict::Skipped => (filter::Verdict::Flag, ":skipped"),
+            GuardVerdict::Passed => return None,
+            GuardVerdict::Flagged => (filter::FilterVerdict::Flag, ""),
+            GuardVerdict::Changed => (filter::FilterVerdict::Mask, ""),
+            GuardVerdict::Blocked { .. } => (filter::FilterVerdict::Block, ""),
+            GuardVerdict::Skipped => (filter::FilterVerdict::Flag, ":skipped"),
         };
-        Some(Hit {
-            category: format!("{CATEGORY}{}{suffix}", self.guard.service),
+        Some(CategoryHit {
+            category: format!("{GUARD_CATEGORY_PREFIX}{}{suffix}", self.settings.service),
             verdict,
             count: 1,
         })
     }
 
-    /// Gets a verdict, and makes the changes that the guard wants. After an error or a cancellation, the content
+    /// Gets the guard's verdict, and applies its changes to `content`. After an error or a cancellation, the content
     /// must not be used.
-    pub(crate) async fn check(
+    pub(crate) async fn evaluate(
         &self,
-        side: Side,
-        veil: Option<Veil>,
-        content: &mut Content<'_>,
-    ) -> Result<Verdict, Error> {
-        let bytes = content.bytes();
-        let taken = at_length(bytes, || {
-            // The gate has done this for a prompt.
-            if side == Side::Output {
+        direction: FilterDirection,
+        redactor: Option<GuardCopyRedactor>,
+        content: &mut GuardContent<'_>,
+    ) -> Result<GuardVerdict, Error> {
+        let bytes = content.estimated_bytes();
+        let swapped = offload_if_large(bytes, || {
+            // The gate has checked the escapes of a prompt already.
+            if direction == FilterDirection::Output {
                 content
-                    .strings()
+                    .strings_mut()
                     .iter()
-                    .try_for_each(|text| filter::check_depth(text))?;
+                    .try_for_each(|text| filter::check_escape_depth(text))?;
             }
-            Ok::<_, filter::TooDeep>(Originals::take(content, veil))
+            Ok::<_, filter::EscapesTooDeep>(OriginalGuardContent::swap_out(content, redactor))
         });
-        let originals = match taken {
+        let originals = match swapped {
             Ok(originals) => originals,
             Err(error) => {
-                return Ok(Verdict::Blocked {
+                return Ok(GuardVerdict::Blocked {
                     reason: error.to_string(),
                 });
             }
         };
-        let verdict = self.check_copy(side, content).await?;
-        at_length(bytes, || {
-            originals.put_back(content, verdict == Verdict::Changed)
+        let verdict = self.evaluate_copy(direction, content).await?;
+        offload_if_large(bytes, || {
+            originals.restore(content, verdict == GuardVerdict::Changed)
         });
         Ok(verdict)
     }
 
-    async fn check_copy(&self, side: Side, content: &mut Content<'_>) -> Result<Verdict, Error> {
-        let bytes = content.bytes();
+    async fn evaluate_copy(
+        &self,
+        side: FilterDirection,
+        content: &mut GuardContent<'_>,
+    ) -> Result<GuardVerdict, Error> {
+        let bytes = content.estimated_bytes();
         if bytes == 0 {
-            return Ok(Verdict::Passed);
+            return Ok(GuardVerdict::Passed);
         }
-        let (guards, service) = (&self.guards, self.guard.service.as_str());
-        let mut memory = guards.budget.open(&self.tenant, &self.key);
-        memory.grow(COPIES * bytes)?;
+        let (guards, service) = (&self.services, self.settings.service.as_str());
+        let mut memory = guards.budget.new_reservation(&self.tenant, &self.key);
+        memory.grow(TEXT_COPIES_PER_CHECK * bytes)?;
 
-        let mut envelope = contract::envelope(side, self.turn);
+        let mut envelope = contract::request_envelope(side, self.turn);
         envelope["model"] = json!(self.model);
         envelope["request_data"] = json!({
             "user_api_key_org_id": self.tenant, "user_api_key_team_id": self.project,
         });
-        let began = Instant::now();
-        let asked = guards.ask(service, Some(self.project.clone()), envelope, content);
-        let (reply, metrics) = (Box::pin(asked).await, &guards.metrics);
+        let started_at = Instant::now();
+        let request = guards.send_request(service, Some(self.project.clone()), envelope, content);
+        let (response, metrics) = (Box::pin(request).await, &guards.metrics);
         metrics
             .guard_seconds
-            .with(&[service])
-            .observe(began.elapsed());
+            .with_labels(&[service])
+            .observe(started_at.elapsed());
 
-        let is_reply = reply.is_ok();
-        let verdict = match reply {
+        let has_response = response.is_ok();
+        let verdict = match response {
             // A guard that wanted a change has objected, so this never fails open.
-            Ok(reply) => at_length(bytes, || reply.apply(content)),
-            Err(_) if self.guard.fails_open => Ok(Verdict::Skipped),
+            Ok(response) => offload_if_large(bytes, || response.apply(content)),
+            Err(_) if self.settings.fails_open => Ok(GuardVerdict::Skipped),
             Err(error) => Err(error),
         };
-        let side = if side == Side::Input {
+        let side = if side == FilterDirection::Input {
             "input"
         } else {
             "output"
         };
-        let name = verdict.as_ref().map_or("failed", Verdict::name);
-        metrics.guard_checks.with(&[service, side, name]).add(1);
-        verdict.map_err(|error| Error::NoVerdict {
+        let verdict_name = verdict.as_ref().map_or("failed", GuardVerdict::name);
+        metrics
+            .guard_checks
+            .with_labels(&[service, side, verdict_name])
+            .add(1);
+        verdict.map_err(|error| Error::GuardUnavailable {
             service: service.to_owned(),
             reason: error.to_string(),
-            is_lasting: is_reply,
+            is_permanent: has_response,
         })
     }
 }
 
-impl Guards {
+impl GuardServices {
     pub(crate) fn new(
-        services: BTreeMap<String, Service>,
-        metrics: Arc<Metrics>,
-        budget: Arc<Budget>,
+        services: BTreeMap<String, GuardServiceClient>,
+        metrics: Arc<ControllerMetrics>,
+        budget: Arc<ResourceBudget>,
     ) -> Self {
-        let watched = |(name, service)| (name, (service, Health::default()));
+        let with_health = |(name, service)| (name, (service, GuardHealth::default()));
         Self {
-            services: services.into_iter().map(watched).collect(),
+            services: services.into_iter().map(with_health).collect(),
             config: budget.config.clone(),
-            running: Permits::new(usize::MAX),
+            checks_per_project: KeyedSemaphore::new(usize::MAX),
             metrics,
             budget,
         }
@@ -242,53 +251,62 @@ impl Guards {
         self.services.keys().cloned().collect()
     }
 
-    /// Checks and changes an operator's text as a prompt.
-    pub async fn trial(&self, service: &str, text: &mut String) -> anyhow::Result<Verdict> {
-        let envelope = contract::envelope(Side::Input, TurnId::random(wall_ms()));
-        let mut content = Content::of(vec![text]);
-        let originals = Originals::take(&mut content, None);
-        let reply = self.ask(service, None, envelope, &content).await?;
-        let verdict = reply.apply(&mut content)?;
-        originals.put_back(&mut content, verdict == Verdict::Changed);
+    /// Checks and rewrites an operator's test text as if it were a prompt.
+    pub async fn test_text(
+        &self,
+        service: &str,
+        text: &mut String,
+    ) -> anyhow::Result<GuardVerdict> {
+        let envelope =
+            contract::request_envelope(FilterDirection::Input, TurnId::random(wall_ms()));
+        let mut content = GuardContent::from_texts(vec![text]);
+        let originals = OriginalGuardContent::swap_out(&mut content, None);
+        let response = self.send_request(service, None, envelope, &content).await?;
+        let verdict = response.apply(&mut content)?;
+        originals.restore(&mut content, verdict == GuardVerdict::Changed);
         Ok(verdict)
     }
 
-    async fn ask(
+    async fn send_request(
         &self,
         name: &str,
         project: Option<ProjectId>,
         mut envelope: Value,
-        content: &Content<'_>,
-    ) -> anyhow::Result<Reply> {
+        content: &GuardContent<'_>,
+    ) -> anyhow::Result<GuardResponse> {
         let found = self.services.get(name);
-        let (service, health) = found.context(UNKNOWN)?;
+        let (service, health) = found.context(UNKNOWN_GUARD_REASON)?;
         let (settings, timeout) = (&service.settings, service.timeout());
         envelope["additional_provider_specific_params"] = settings.parameters.clone().into();
 
         let exchange = async {
-            let permit = self.running.wait(&project, settings.concurrent, timeout);
+            let permit = self
+                .checks_per_project
+                .acquire(&project, settings.concurrent, timeout);
             let _permit = permit.await.ok().context("too many checks wait for it")?;
-            let json = at_length(content.bytes(), || content.write(envelope));
-            let limit = REPLY_FACTOR * json.len() + REPLY_BYTES;
-            let reply = service.post(json, limit).await?;
-            at_length(reply.len(), || Reply::read(&reply))
+            let json = offload_if_large(content.estimated_bytes(), || {
+                content.to_request_body(envelope)
+            });
+            let max_response_bytes = MAX_RESPONSE_SIZE_FACTOR * json.len() + RESPONSE_EXTRA_BYTES;
+            let response = service.post(json, max_response_bytes).await?;
+            offload_if_large(response.len(), || GuardResponse::parse(&response))
         };
-        let late = |_| {
+        let timeout_error = |_| {
             Err(anyhow!(
                 "it did not answer within {} ms",
                 settings.timeout_ms
             ))
         };
-        let reply = tokio::time::timeout(timeout, exchange)
+        let response = tokio::time::timeout(timeout, exchange)
             .await
-            .unwrap_or_else(late);
+            .unwrap_or_else(timeout_error);
 
-        health.note(name, reply.as_ref().err());
-        reply
+        health.record_result(name, response.as_ref().err());
+        response
     }
 }
 
-impl Verdict {
+impl GuardVerdict {
     /// Its name in metrics and in the admin API.
     pub fn name(&self) -> &'static str {
         match self {

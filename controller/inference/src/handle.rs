@@ -1,81 +1,84 @@
-//! The handle that admits and answers requests. Its verbs are in `admit`, `answer` and `internal`.
+//! The handle that admits and answers requests. Its methods are in `admit`, `answer` and `internal`.
 
 use std::sync::Arc;
 
-use izar_cluster::agents::Agents;
-use izar_cluster::audit::Audit;
-use izar_cluster::metrics::Metrics;
-use izar_cluster::sites::Sites;
+use izar_cluster::agents::AgentPool;
+use izar_cluster::audit::AuditTrail;
+use izar_cluster::metrics::ControllerMetrics;
+use izar_cluster::sites::PartnerSiteLink;
 use izar_common::id::{KeyId, ProjectId};
-use izar_common::seal::Pepper;
-use izar_config::limits::Limits;
+use izar_common::seal::HmacPepper;
+use izar_config::limits::ApiLimits;
 use izar_consensus::raft::Raft;
-use izar_state::filter::List;
+use izar_state::filter::WordList;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::adapters::Adapters;
-use crate::budget::Budget;
-use crate::cache::Cache;
-use crate::contexts::Contexts;
+use crate::adapters::AdapterTransfers;
+use crate::budget::ResourceBudget;
+use crate::cache::AnswerCache;
+use crate::contexts::ContextStore;
 use crate::error::Error;
-use crate::guards::Guards;
-use crate::items::Items;
-use crate::keys::Keys;
-use crate::models::Models;
-use crate::permits::Permits;
-use crate::provisional::Provisional;
-use crate::queues::Queues;
-use crate::quota::Quotas;
-use crate::texts::Texts;
-use crate::turns::Turns;
-use crate::{decoded, screening};
+use crate::guards::GuardServices;
+use crate::items::ItemStore;
+use crate::keys::KeyAuthenticator;
+use crate::models::ModelResolver;
+use crate::permits::KeyedSemaphore;
+use crate::provisional::ProvisionalLog;
+use crate::queues::RequestQueues;
+use crate::quota::QuotaAccounting;
+use crate::sealed_texts::SealedTexts;
+use crate::turns::TurnLookup;
+use crate::{image_cache, word_lists};
 
 /// Admits and answers requests. Its fields are what the steps of a turn need, and never leave this crate.
-pub struct Inference {
+pub struct InferenceService {
     pub(crate) raft: Raft,
-    pub(crate) sites: Sites,
-    pub(crate) agents: Agents,
-    pub(crate) audit: Audit,
-    pub(crate) metrics: Arc<Metrics>,
-    pub(crate) pepper: Arc<Pepper>,
-    pub(crate) provisional: Provisional,
-    pub(crate) cache: Cache,
+    pub(crate) sites: PartnerSiteLink,
+    pub(crate) agents: AgentPool,
+    pub(crate) audit: AuditTrail,
+    pub(crate) metrics: Arc<ControllerMetrics>,
+    pub(crate) pepper: Arc<HmacPepper>,
+    pub(crate) provisional_log: ProvisionalLog,
+    pub(crate) answer_cache: AnswerCache,
 
-    pub(crate) adapters: Arc<Adapters>,
-    pub(crate) budget: Arc<Budget>,
-    pub(crate) contexts: Arc<Contexts>,
-    pub(crate) guards: Arc<Guards>,
-    pub(crate) items: Arc<Items>,
-    pub(crate) keys: Arc<Keys>,
-    pub(crate) models: Arc<Models>,
-    pub(crate) quotas: Arc<Quotas>,
-    pub(crate) texts: Arc<Texts>,
-    pub(crate) turns: Arc<Turns>,
-    pub(crate) limits: Arc<Limits>,
+    pub(crate) adapters: Arc<AdapterTransfers>,
+    pub(crate) budget: Arc<ResourceBudget>,
+    pub(crate) contexts: Arc<ContextStore>,
+    pub(crate) guards: Arc<GuardServices>,
+    pub(crate) items: Arc<ItemStore>,
+    pub(crate) keys: Arc<KeyAuthenticator>,
+    pub(crate) models: Arc<ModelResolver>,
+    pub(crate) quotas: Arc<QuotaAccounting>,
+    pub(crate) sealed_texts: Arc<SealedTexts>,
+    pub(crate) turns: Arc<TurnLookup>,
+    pub(crate) limits: Arc<ApiLimits>,
     pub(crate) tasks: TaskTracker,
-    pub(crate) kill: CancellationToken,
+    pub(crate) interrupt: CancellationToken,
 
-    pub(crate) word_lists: screening::Lists,
-    pub(crate) decoded: Arc<decoded::Cache>,
-    pub(crate) queues: Queues,
-    pub(crate) running_per_key: Permits<KeyId>,
-    pub(crate) running_total: Arc<Semaphore>,
+    pub(crate) word_lists: word_lists::WordListCache,
+    pub(crate) decoded_images: Arc<image_cache::DecodedImageCache>,
+    pub(crate) queues: RequestQueues,
+    pub(crate) key_permits: KeyedSemaphore<KeyId>,
+    pub(crate) controller_permits: Arc<Semaphore>,
 }
 
-impl Inference {
-    /// Lets waiting requests run when workers have room, and sweeps decoded images, until it is dropped.
-    pub async fn dispatch(self: Arc<Self>) {
+impl InferenceService {
+    /// Dispatches queued requests when workers have capacity, and expires decoded images, until it is dropped.
+    pub async fn run_background_loops(self: Arc<Self>) {
         tokio::select! {
             () = self.queues.clone().run() => {}
-            () = decoded::sweep(&self) => {}
+            () = image_cache::run_sweeper(&self) => {}
         }
     }
 
-    /// A project's word list, for keeping its values whole. It checks nothing.
-    pub async fn word_list(&self, project: &ProjectId) -> Result<Option<Arc<List>>, Error> {
-        let begun = self.word_lists.begin(&self.keys.config(), project).await?;
-        Ok(begun.map(|one| one.list))
+    /// A project's word list, for callers that must not cut a text inside one of its terms. This checks nothing.
+    pub async fn word_list(&self, project: &ProjectId) -> Result<Option<Arc<WordList>>, Error> {
+        let check = self
+            .word_lists
+            .begin_check(&self.keys.config(), project)
+            .await?;
+        Ok(check.map(|begun_check| begun_check.list))
     }
 }

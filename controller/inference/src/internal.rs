@@ -6,87 +6,87 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::Inference;
-use crate::admit::inputs::{self, Cut, Inputs};
-use crate::auth::Caller;
+use crate::InferenceService;
+use crate::admit::embedding_inputs::{self, EmbeddingRequest, InputTruncation};
+use crate::audit_content::AuditedBody;
+use crate::auth::ApiCaller;
 use crate::error::Error;
-use crate::evidence::Asked;
-use crate::gate::Purpose;
+use crate::gate::TextPurpose;
 use crate::input::Prompt;
-use crate::models::Wanted;
+use crate::models::ModelTask;
 use crate::request_context::RequestContext;
 
-impl Inference {
+impl InferenceService {
     /// Returns the vector of each text. A text that is too long is cut.
     pub async fn embed(
         self: &Arc<Self>,
-        caller: &Caller,
+        caller: &ApiCaller,
         ctx: &RequestContext,
         model: &str,
         texts: Vec<String>,
     ) -> Result<Vec<Vec<f32>>, Error> {
-        self.vectors(caller, ctx, model, Wanted::Embeddings, texts)
+        self.compute_vectors(caller, ctx, model, ModelTask::Embeddings, texts)
             .await
     }
 
     /// Like [`Self::embed`]. A cross-encoder takes the first text as the query, and returns a logit for each other.
-    pub async fn vectors(
+    pub async fn compute_vectors(
         self: &Arc<Self>,
-        caller: &Caller,
+        caller: &ApiCaller,
         ctx: &RequestContext,
         model: &str,
-        wanted: Wanted,
+        task: ModelTask,
         texts: Vec<String>,
     ) -> Result<Vec<Vec<f32>>, Error> {
         // A copy in the audit trail would outlive the document.
-        let asked = Asked {
+        let audited_body = AuditedBody {
             text: None,
-            ..self.asked(caller, &texts.concat().into())
+            ..self.audited_body(caller, &texts.concat().into())
         };
-        let inputs = Inputs {
-            model: model.to_owned(),
-            wanted,
+        let inputs = EmbeddingRequest {
+            model_name: model.to_owned(),
+            task,
             // A knowledge base has prefixes of its own.
-            prompting: inputs::Prompting::None,
-            shares: Default::default(),
+            prefix: embedding_inputs::EmbeddingPrefix::None,
+            pools: Default::default(),
             texts: texts.into_iter().map(Prompt::Text).collect(),
-            queries: usize::from(wanted == Wanted::Rankings),
-            field: Box::new(|_| "query".to_owned()),
-            cut: Some(Cut::Context),
+            query_count: usize::from(task == ModelTask::Rankings),
+            field_of: Box::new(|_| "query".to_owned()),
+            truncation: Some(InputTruncation::MaxContext),
             dimensions: None,
         };
         let admitted = self
-            .admit_vectors(
-                Purpose::Indexing,
+            .admit_embeddings_for(
+                TextPurpose::Indexing,
                 ctx.next_turn(),
                 caller.clone(),
                 inputs,
-                asked,
+                audited_body,
             )
             .await?;
         Ok(self.answer(admitted).await?.choices.remove(0).vectors)
     }
 }
 
-/// Repeats a turn for up to `patience`, as a client would. Long work should not fail because one of its
-/// many turns meets a rate limit.
-pub async fn persist<T, F: Future<Output = Result<T, Error>>>(
-    patience: Duration,
+/// Retries a turn for up to `timeout`, as a client would. Long work should not fail because one of its many turns meets
+/// a rate limit.
+pub async fn retry_turn<T, F: Future<Output = Result<T, Error>>>(
+    timeout: Duration,
     attempt: impl Fn() -> F,
 ) -> Result<T, Error> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     loop {
         match attempt().await {
-            Err(error) if error.row().repeatable && began.elapsed() < patience => {
-                pause(&error).await
+            Err(error) if error.http_spec().is_retryable && started_at.elapsed() < timeout => {
+                wait_retry_after(&error).await
             }
             result => return result,
         }
     }
 }
 
-/// Waits as long as an error advises.
-pub async fn pause(error: &Error) {
-    let seconds = error.row().retry_after_s.unwrap_or(1);
+/// Waits for the error's `Retry-After` time, or for a second if it has none.
+pub async fn wait_retry_after(error: &Error) {
+    let seconds = error.http_spec().retry_after_s.unwrap_or(1);
     tokio::time::sleep(Duration::from_secs(seconds.into())).await;
 }

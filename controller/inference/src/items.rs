@@ -1,50 +1,54 @@
-//! The items of a project (`state/items`): sealed before they are replicated, opened when they are read.
+//! A project's items (`state/items`), such as files, batches and adapters. They are sealed before they are replicated,
+//! and opened when they are read. Part 0 of an item is its label, a JSON description; its content follows.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use izar_cluster::audit::Audit;
+use izar_cluster::audit::AuditTrail;
 use izar_cluster::kms::Keyring;
-use izar_cluster::objects::Objects;
-use izar_cluster::sites::Sites;
+use izar_cluster::objects::ObjectStore;
+use izar_cluster::sites::PartnerSiteLink;
 use izar_common::clock::wall_ms;
 use izar_common::id::{DeploymentId, Hash, ItemId, ProjectId, SiteId, TenantId};
-use izar_common::image::{Attachment, Source};
+use izar_common::image::{AttachmentSource, MessageAttachment};
 use izar_common::tasks;
 use izar_consensus::raft::Raft;
-use izar_state::base::text::TextId;
-use izar_state::command::{Command, Rejection, Reply};
-use izar_state::expected::{ATTEMPTS, Expected};
-use izar_state::items::{Class, Item, Kind, Order, PART_BYTES, Part, Window};
-use izar_state::{Config, State};
+use izar_state::base::text::SealedTextId;
+use izar_state::command::{Command, CommandRejection, CommandReply};
+use izar_state::items::{
+    ItemCategory, ItemCommand, ItemKind, ItemPart, MAX_ITEM_PART_BYTES, PaginationWindow,
+    ProjectItem,
+};
+use izar_state::preconditions::{CommandPrecondition, MAX_ATTEMPTS_ON_CONFLICT};
+use izar_state::{ReplicatedConfig, ReplicatedState};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
-use crate::auth::Caller;
-use crate::budget::Budget;
+use crate::auth::ApiCaller;
+use crate::budget::ResourceBudget;
 use crate::error::Error;
-use crate::texts::Texts;
+use crate::sealed_texts::SealedTexts;
 
 /// What the id of an uploaded file begins with.
-pub const FILE_PREFIX: &str = "file-";
+pub const FILE_ID_PREFIX: &str = "file-";
 
-/// A part of more bytes waits for its tenant's share of the log.
-const SMALL_PART_BYTES: usize = 64 << 10;
-/// While other tenants are active, such a part is followed by a pause of this many times its own time. A
-/// request commits twice, and would otherwise wait behind a part both times.
-const PAUSE_FACTOR: u32 = 4;
-/// Keeps an upload moving on a slow disk.
-const LONGEST_PAUSE: Duration = Duration::from_millis(100);
+/// A larger part waits for its tenant's share of the Raft log.
+const MAX_UNTHROTTLED_PART_BYTES: usize = 64 << 10;
+/// While other tenants are active, such a part is followed by a pause of this many times its commit time. A request
+/// commits twice, and would otherwise wait behind a part both times.
+const UPLOAD_THROTTLE_FACTOR: u32 = 4;
+/// Limits that pause, to keep an upload moving on a slow disk.
+const MAX_UPLOAD_THROTTLE_DELAY: Duration = Duration::from_millis(100);
 /// How long the last part of a cancelled upload may take to reach the leader. A later one expires.
-const LATE_PART: Duration = Duration::from_secs(1);
+const LATE_PART_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// A tenant is active if one of this many newest turns is its own, and began within a second.
-const RECENT_TURNS: usize = 64;
+const TENANT_ACTIVITY_WINDOW_TURNS: usize = 64;
 
-/// The label of a [`Kind::File`].
+/// The label of a [`ItemKind::File`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct File {
+pub struct UploadedFileLabel {
     pub name: String,
     pub purpose: String,
     /// How long it is kept, if it expires.
@@ -52,9 +56,9 @@ pub struct File {
     pub lifetime_s: Option<u64>,
 }
 
-/// The label of a [`Kind::Failure`].
+/// The label of a [`ItemKind::Failure`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum Failure {
+pub enum JobFailureLabel {
     Cancelled,
     /// Something is wrong with the file or the settings.
     Invalid(String),
@@ -62,49 +66,49 @@ pub enum Failure {
 }
 
 /// The item that has the file of an attachment.
-pub fn item_id(attachment: &Attachment) -> Option<ItemId> {
+pub fn attachment_item_id(attachment: &MessageAttachment) -> Option<ItemId> {
     match &attachment.source {
-        Source::File(id) => id.strip_prefix(FILE_PREFIX)?.parse().ok(),
-        Source::Data(_) => None,
+        AttachmentSource::File(id) => id.strip_prefix(FILE_ID_PREFIX)?.parse().ok(),
+        AttachmentSource::Data(_) => None,
     }
 }
 
 /// Makes a new item newer than the one that it follows, whatever the clock shows.
-pub fn following(previous: &Item, new: Item) -> Item {
+pub fn ordered_after(previous: &ProjectItem, new: ProjectItem) -> ProjectItem {
     let id = new.id.max(ItemId::random(previous.id.0.ms() + 1));
-    Item { id, ..new }
+    ProjectItem { id, ..new }
 }
 
-/// Runs `attempt`, which reads and then calls [`Items::put_if`], until no other change comes in between.
-pub async fn repeating<T, F: Future<Output = Result<T, Error>>>(
+/// Runs `attempt`, which reads and then calls [`ItemStore::put_if_unchanged`], until no other change comes in between.
+pub async fn retry_on_conflict<T, F: Future<Output = Result<T, Error>>>(
     attempt: impl Fn() -> F,
 ) -> Result<T, Error> {
-    for _ in 1..ATTEMPTS {
+    for _ in 1..MAX_ATTEMPTS_ON_CONFLICT {
         match attempt().await {
-            Err(Error::ChangedMeanwhile) => {}
-            ended => return ended,
+            Err(Error::ConcurrentModification) => {}
+            result => return result,
         }
     }
     attempt().await
 }
 
 /// Stores, finds, reads and erases items.
-pub struct Items {
+pub struct ItemStore {
     pub(crate) raft: Raft,
-    pub(crate) sites: Sites,
-    pub(crate) config: watch::Receiver<Arc<Config>>,
+    pub(crate) sites: PartnerSiteLink,
+    pub(crate) config: watch::Receiver<Arc<ReplicatedConfig>>,
     pub(crate) keyring: Keyring,
-    pub(crate) audit: Audit,
-    pub(crate) objects: Arc<Objects>,
-    pub(crate) texts: Arc<Texts>,
-    pub(crate) budget: Arc<Budget>,
+    pub(crate) audit: AuditTrail,
+    pub(crate) objects: Arc<ObjectStore>,
+    pub(crate) sealed_texts: Arc<SealedTexts>,
+    pub(crate) budget: Arc<ResourceBudget>,
     pub(crate) tasks: TaskTracker,
 }
 
-impl Items {
-    /// Describes a new item of the caller's project.
-    pub fn describe(&self, caller: &Caller, kind: Kind, owners: Vec<ItemId>) -> Item {
-        Item {
+impl ItemStore {
+    /// Creates the descriptor of a new item in the caller's project. Nothing is stored yet.
+    pub fn new_item(&self, caller: &ApiCaller, kind: ItemKind, owners: Vec<ItemId>) -> ProjectItem {
+        ProjectItem {
             tenant: caller.tenant.clone(),
             project: caller.project.id.clone(),
             id: self.new_id(&caller.project.id),
@@ -117,9 +121,9 @@ impl Items {
         }
     }
 
-    /// Describes a new item that belongs to another one.
-    pub fn child(&self, parent: &Item, kind: Kind) -> Item {
-        Item {
+    /// Creates the descriptor of a new item that belongs to another one.
+    pub fn new_child_item(&self, parent: &ProjectItem, kind: ItemKind) -> ProjectItem {
+        ProjectItem {
             id: self.new_id(&parent.project),
             kind,
             owners: parent.lineage(),
@@ -131,37 +135,37 @@ impl Items {
     /// Stores a new item, whole or not at all. Cancellation-safe.
     pub async fn put(
         &self,
-        item: Item,
+        item: ProjectItem,
         label: &impl Serialize,
         content: &[u8],
-    ) -> Result<Item, Error> {
-        let mut writer = Writer::begin(self, item, label, content.len()).await?;
-        for part in content.chunks(PART_BYTES) {
+    ) -> Result<ProjectItem, Error> {
+        let mut writer = ItemWriter::begin(self, item, label, content.len()).await?;
+        for part in content.chunks(MAX_ITEM_PART_BYTES) {
             writer.write(part).await?;
         }
         Ok(writer.item.clone())
     }
 
-    /// Stores an item that has only a label, unless what that was computed from has changed.
-    pub async fn put_if(
+    /// Stores an item that has only a label, unless the state from which the label was computed has changed.
+    pub async fn put_if_unchanged(
         &self,
-        expected: Vec<Expected>,
-        item: Item,
+        precondition: Vec<CommandPrecondition>,
+        item: ProjectItem,
         label: &impl Serialize,
-    ) -> Result<Item, Error> {
-        let writer = Writer::begin_if(self, expected, item, label, 0).await?;
+    ) -> Result<ProjectItem, Error> {
+        let writer = ItemWriter::begin_if_unchanged(self, precondition, item, label, 0).await?;
         Ok(writer.item.clone())
     }
 
-    /// See [`Sites::confirm_item`].
-    pub async fn confirm(&self, item: &Item) -> Option<SiteId> {
+    /// See [`PartnerSiteLink::confirm_item`].
+    pub async fn confirm_replication(&self, item: &ProjectItem) -> Option<SiteId> {
         self.sites.confirm_item(item).await
     }
 
     /// Erases an item, all that it owns, and the stored responses that used any of it.
-    pub async fn remove(&self, caller: &Caller, item: ItemId) -> Result<(), Error> {
+    pub async fn remove(&self, caller: &ApiCaller, item: ItemId) -> Result<(), Error> {
         let (key, project) = (caller.key.id.clone(), caller.project.id.clone());
-        order(&self.raft, Order::Remove { key, project, item }).await
+        propose_item_command(&self.raft, ItemCommand::Remove { key, project, item }).await
     }
 
     /// Finds an item, as far as this controller has applied the log.
@@ -169,94 +173,103 @@ impl Items {
         &self,
         project: &ProjectId,
         id: ItemId,
-        is_wanted: impl Fn(&Kind) -> bool,
-    ) -> Result<Item, Error> {
+        is_wanted: impl Fn(&ItemKind) -> bool,
+    ) -> Result<ProjectItem, Error> {
         let found = self.raft.state().read(|state| state.item(project, id));
         found
             .filter(|item| is_wanted(&item.kind))
-            .ok_or_else(|| unknown(id))
+            .ok_or_else(|| unknown_item_error(id))
     }
 
     /// The items of one kind that an item owns, oldest first.
-    pub fn owned(&self, owner: &Item, kind: &Kind) -> Vec<Item> {
-        let of_kind = |state: &State| {
+    pub fn owned_items(&self, owner: &ProjectItem, kind: &ItemKind) -> Vec<ProjectItem> {
+        let of_kind = |state: &ReplicatedState| {
             state
-                .owned(owner, kind.class())
+                .owned_items(owner, kind.category())
                 .filter(|item| item.kind == *kind)
                 .collect()
         };
         self.raft.state().read(of_kind)
     }
 
-    /// See [`State::ending`].
-    pub fn ending(&self, item: &Item) -> Option<Item> {
-        self.raft.state().read(|state| state.ending(item))
+    /// See [`ReplicatedState::result_or_failure`].
+    pub fn result_or_failure(&self, item: &ProjectItem) -> Option<ProjectItem> {
+        self.raft
+            .state()
+            .read(|state| state.result_or_failure(item))
     }
 
-    pub async fn label<T: DeserializeOwned + Send + 'static>(
+    pub async fn read_label<T: DeserializeOwned + Send + 'static>(
         &self,
-        item: &Item,
+        item: &ProjectItem,
     ) -> Result<T, Error> {
         let opened = self
-            .texts
-            .open(&item.tenant, vec![TextId::part(item.id, 0)])
+            .sealed_texts
+            .open(&item.tenant, vec![SealedTextId::part(item.id, 0)])
             .await;
         opened
             .map(|mut labels| labels.remove(0))
-            .map_err(|error| self.explain(item, error))
+            .map_err(|error| self.unknown_if_removed(item, error))
     }
 
-    pub async fn content(&self, item: &Item) -> Result<Vec<u8>, Error> {
+    pub async fn read_content(&self, item: &ProjectItem) -> Result<Vec<u8>, Error> {
         let mut content = Vec::with_capacity(item.bytes as usize);
         for index in 1..item.parts {
-            content.extend(self.part(item, index).await?);
+            content.extend(self.read_part(item, index).await?);
         }
         Ok(content)
     }
 
     /// Reads a part of the content. The first has the index 1.
-    pub async fn part(&self, item: &Item, index: u16) -> Result<Vec<u8>, Error> {
+    pub async fn read_part(&self, item: &ProjectItem, index: u16) -> Result<Vec<u8>, Error> {
         let opened = self
-            .texts
-            .open_as(&item.tenant, vec![TextId::part(item.id, index)], Some)
+            .sealed_texts
+            .open_with(&item.tenant, vec![SealedTextId::part(item.id, index)], Some)
             .await;
-        let text = opened.map_err(|error| self.explain(item, error))?.remove(0);
-        let content = Box::pin(self.objects.content(item, index, text)).await;
-        content.map_err(|error| self.explain(item, error.into()))
+        let text = opened
+            .map_err(|error| self.unknown_if_removed(item, error))?
+            .remove(0);
+        let content = Box::pin(self.objects.resolve_content(item, index, text)).await;
+        content.map_err(|error| self.unknown_if_removed(item, error.into()))
     }
 
     /// The ids that one of the state's indexes has in a window.
-    pub fn page(
+    pub fn list_ids(
         &self,
-        window: &Window,
-        index: impl FnOnce(&State, &Window) -> Vec<ItemId>,
+        window: &PaginationWindow,
+        index: impl FnOnce(&ReplicatedState, &PaginationWindow) -> Vec<ItemId>,
     ) -> Vec<ItemId> {
         self.raft.state().read(|state| index(state, window))
     }
 
     /// The name of an adapter that was trained on a file, if there is one.
-    pub fn adapter_trained_on(&self, file: &Item) -> Option<DeploymentId> {
+    pub fn adapter_trained_on(&self, file: &ProjectItem) -> Option<DeploymentId> {
         self.raft.state().read(|state| {
             state
-                .owned(file, Class::Adapter)
+                .owned_items(file, ItemCategory::Adapter)
                 .find_map(|owned| match &owned.kind {
-                    Kind::Adapter { name, .. } => Some(name.clone()),
+                    ItemKind::Adapter { name, .. } => Some(name.clone()),
                     _ => None,
                 })
         })
     }
 
     /// Whether any knowledge base has a file, even as an earlier version of a document.
-    pub fn is_in_a_store(&self, file: &Item) -> bool {
-        let any = |state: &State| state.owned(file, Class::Document).next().is_some();
-        self.raft.state().read(any)
+    pub fn is_in_knowledge_base(&self, file: &ProjectItem) -> bool {
+        let has_document = |state: &ReplicatedState| {
+            state
+                .owned_items(file, ItemCategory::Document)
+                .next()
+                .is_some()
+        };
+        self.raft.state().read(has_document)
     }
 
     /// Refuses a field while a controller of either site may lack a feature level.
-    pub fn check_level(&self, field: &str, needed: u16) -> Result<(), Error> {
-        let level = self.raft.state().read(State::usable_level);
+    pub fn check_feature_level(&self, field: &str, needed: u16) -> Result<(), Error> {
+        let level = self.raft.state().read(ReplicatedState::usable_level);
         if level < needed {
-            let reason = Rejection::Level { needed, level }.to_string();
+            let reason = CommandRejection::Level { needed, level }.to_string();
             return Err(Error::unsupported(field, &reason));
         }
         Ok(())
@@ -268,7 +281,7 @@ impl Items {
     }
 
     /// Whether the object store fails as a whole.
-    pub fn is_store_failing(&self) -> bool {
+    pub fn is_object_store_failing(&self) -> bool {
         self.objects.problem().is_some()
     }
 
@@ -277,152 +290,177 @@ impl Items {
         ItemId::random(wall_ms().max(state.read(|state| state.earliest_item_ms(project))))
     }
 
-    /// The item may have been removed since it was found.
-    fn explain(&self, item: &Item, error: Error) -> Error {
+    /// Replaces a read error by "unknown item" if the item has been removed since it was found.
+    fn unknown_if_removed(&self, item: &ProjectItem, error: Error) -> Error {
         self.find(&item.project, item.id, |_| true)
             .err()
             .unwrap_or(error)
     }
 
-    fn others_are_active(&self, tenant: &TenantId) -> bool {
+    fn has_other_active_tenants(&self, tenant: &TenantId) -> bool {
         let since_ms = wall_ms().saturating_sub(1000);
         self.raft.state().read(|state| {
-            let mut newest = state.turns().rev().take(RECENT_TURNS);
+            let mut newest = state.turns().rev().take(TENANT_ACTIVITY_WINDOW_TURNS);
             newest.any(|turn| turn.opening.tenant != *tenant && turn.opening.turn.ms() >= since_ms)
         })
     }
 
-    fn config(&self) -> Arc<Config> {
+    fn config(&self) -> Arc<ReplicatedConfig> {
         self.config.borrow().clone()
     }
 }
 
 /// Stores an item part by part. If it is dropped before the last one, the others are removed; without a
 /// quorum, they expire later.
-pub struct Writer<'a> {
-    items: &'a Items,
-    item: Item,
-    written: u16,
+pub struct ItemWriter<'a> {
+    items: &'a ItemStore,
+    item: ProjectItem,
+    parts_written: u16,
     /// Set while a part of the content is being committed.
     is_proposing: bool,
-    /// What the label depends on.
-    expected: Vec<Expected>,
+    /// The state that the label depends on.
+    preconditions: Vec<CommandPrecondition>,
 }
 
-impl<'a> Writer<'a> {
+impl<'a> ItemWriter<'a> {
     /// Stores the label of an item whose content has `bytes`.
     pub async fn begin(
-        items: &'a Items,
-        item: Item,
+        items: &'a ItemStore,
+        item: ProjectItem,
         label: &impl Serialize,
         bytes: usize,
     ) -> Result<Self, Error> {
-        Self::begin_if(items, Vec::new(), item, label, bytes).await
+        Self::begin_if_unchanged(items, Vec::new(), item, label, bytes).await
     }
 
-    async fn begin_if(
-        items: &'a Items,
-        expected: Vec<Expected>,
-        mut item: Item,
+    async fn begin_if_unchanged(
+        items: &'a ItemStore,
+        preconditions: Vec<CommandPrecondition>,
+        mut item: ProjectItem,
         label: &impl Serialize,
         bytes: usize,
     ) -> Result<Self, Error> {
-        if items.objects.takes(&item) {
+        if items.objects.should_store(&item) {
             items.objects.check_writable()?;
         }
         let label = serde_json::to_vec(label).expect("strings and numbers are JSON");
         item.bytes = bytes as u64;
-        item.parts = u16::try_from(1 + bytes.div_ceil(PART_BYTES)).expect("no content has 64 GiB");
+        item.parts =
+            u16::try_from(1 + bytes.div_ceil(MAX_ITEM_PART_BYTES)).expect("no content has 64 GiB");
         let mut writer = Self {
             items,
             item,
-            written: 0,
+            parts_written: 0,
             is_proposing: false,
-            expected,
+            preconditions,
         };
         writer.write(&label).await?;
         Ok(writer)
     }
 
     /// The item, with its size.
-    pub fn item(&self) -> &Item {
+    pub fn item(&self) -> &ProjectItem {
         &self.item
     }
 
-    /// Stores the next [`PART_BYTES`] of the content, or its rest.
-    pub async fn write(&mut self, plain: &[u8]) -> Result<(), Error> {
+    /// Stores the next [`MAX_ITEM_PART_BYTES`] of the content, or its rest.
+    pub async fn write(&mut self, plaintext: &[u8]) -> Result<(), Error> {
         let (items, item) = (self.items, &self.item);
-        if self.written > 0 && items.objects.takes(item) {
-            Box::pin(items.objects.put(item, self.written, plain)).await?;
-            self.written += 1;
+        if self.parts_written > 0 && items.objects.should_store(item) {
+            Box::pin(items.objects.put_part(item, self.parts_written, plaintext)).await?;
+            self.parts_written += 1;
             return Ok(());
         }
-        let place = match plain.len() > SMALL_PART_BYTES {
-            true => Some(items.budget.shares.parts.enter(&item.tenant).await?),
+        let permit = match plaintext.len() > MAX_UNTHROTTLED_PART_BYTES {
+            true => Some(
+                items
+                    .budget
+                    .pools
+                    .upload_parts
+                    .acquire(&item.tenant)
+                    .await?,
+            ),
             false => None,
         };
         let config = items.config();
-        let tenant = config.tenants.get(&item.tenant).ok_or(Error::WrongKey)?;
-        let room = match item.kind.needs_no_room() {
+        let tenant = config
+            .tenants
+            .get(&item.tenant)
+            .ok_or(Error::InvalidApiKey)?;
+        let storage_reservation = match item.kind.ignores_storage_limit() {
             true => None,
-            false => Some(Box::pin(items.raft.reserve(Some(&item.tenant), plain.len())).await?),
+            false => Some(
+                Box::pin(
+                    items
+                        .raft
+                        .reserve_disk_space(Some(&item.tenant), plaintext.len()),
+                )
+                .await?,
+            ),
         };
-        let id = TextId::part(item.id, self.written);
-        let sealed = Box::pin(items.keyring.seal(tenant, &id.0, plain)).await?;
-        let part = Part {
+        let id = SealedTextId::part(item.id, self.parts_written);
+        let sealed = Box::pin(items.keyring.seal(tenant, &id.0, plaintext)).await?;
+        let part = ItemPart {
             item: item.clone(),
-            index: self.written,
+            index: self.parts_written,
             bytes: sealed.len() as u32,
             at_ms: 0,
         };
-        let level = items.raft.state().read(State::usable_level);
-        let expected = std::mem::take(&mut self.expected);
-        let command = Command::Items(Order::Put(part, sealed)).expecting(expected, level);
-        let began = Instant::now();
-        self.is_proposing = self.written > 0;
+        let level = items.raft.state().read(ReplicatedState::usable_level);
+        let precondition = std::mem::take(&mut self.preconditions);
+        let command =
+            Command::Items(ItemCommand::Put(part, sealed)).with_preconditions(precondition, level);
+        let started_at = Instant::now();
+        self.is_proposing = self.parts_written > 0;
         let proposed = propose(&items.raft, command).await;
         self.is_proposing = false;
         proposed?;
-        drop(room);
-        self.written += 1;
-        if place.is_some() && self.written < item.parts && items.others_are_active(&item.tenant) {
-            tokio::time::sleep((PAUSE_FACTOR * began.elapsed()).min(LONGEST_PAUSE)).await;
+        drop(storage_reservation);
+        self.parts_written += 1;
+        if permit.is_some()
+            && self.parts_written < item.parts
+            && items.has_other_active_tenants(&item.tenant)
+        {
+            tokio::time::sleep(
+                (UPLOAD_THROTTLE_FACTOR * started_at.elapsed()).min(MAX_UPLOAD_THROTTLE_DELAY),
+            )
+            .await;
         }
         Ok(())
     }
 }
 
-impl Drop for Writer<'_> {
+impl Drop for ItemWriter<'_> {
     fn drop(&mut self) {
-        if self.written < self.item.parts {
+        if self.parts_written < self.item.parts {
             let raft = self.items.raft.clone();
-            let abandon = Order::Abandon(self.item.project.clone(), self.item.id);
+            let abandon = ItemCommand::Abandon(self.item.project.clone(), self.item.id);
             let is_proposing = self.is_proposing;
             self.items
                 .tasks
                 .spawn(tasks::job("abandoned-upload", async move {
                     if is_proposing {
-                        // This may overtake the part on its way to the leader, so it is repeated.
-                        let _ = order(&raft, abandon.clone()).await;
-                        tokio::time::sleep(LATE_PART).await;
+                        // This command may overtake the part on its way to the leader, so it is proposed twice.
+                        let _ = propose_item_command(&raft, abandon.clone()).await;
+                        tokio::time::sleep(LATE_PART_GRACE_PERIOD).await;
                     }
-                    order(&raft, abandon).await
+                    propose_item_command(&raft, abandon).await
                 }));
         }
     }
 }
 
-async fn order(raft: &Raft, order: Order) -> Result<(), Error> {
-    propose(raft, Command::Items(order)).await
+async fn propose_item_command(raft: &Raft, command: ItemCommand) -> Result<(), Error> {
+    propose(raft, Command::Items(command)).await
 }
 
 async fn propose(raft: &Raft, command: Command) -> Result<(), Error> {
     match raft.propose(command).await? {
-        Reply::Done => Ok(()),
-        Reply::Rejected(rejection) => Err(rejection.into()),
+        CommandReply::Done => Ok(()),
+        CommandReply::Rejected(rejection) => Err(rejection.into()),
     }
 }
 
-fn unknown(id: ItemId) -> Error {
+fn unknown_item_error(id: ItemId) -> Error {
     Error::UnknownItem { id: id.to_string() }
 }

@@ -13,39 +13,39 @@ use std::time::Instant;
 use izar_cluster::kms::Keyring;
 use izar_common::clock::wall_ms;
 use izar_common::id::KeyId;
-use izar_common::seal::Pepper;
+use izar_common::seal::HmacPepper;
 use izar_common::tasks;
 pub use izar_consensus::raft::on_behalf_of;
-use izar_consensus::raft::{Leadership, Raft};
-use izar_state::{Config, Key};
+use izar_consensus::raft::{LeadershipStatus, Raft};
+use izar_state::{ApiKey, ReplicatedConfig};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::task::TaskTracker;
 
-use crate::auth::{self, Caller};
+use crate::auth::{self, ApiCaller};
 use crate::error::Error;
-pub use authority::Freshness;
+pub use authority::StateFreshness;
 
 /// How many keys are moved to the current pepper at once. A cluster may have thousands, and
 /// requests are more important.
-const REHASHES: usize = 4;
+const MAX_CONCURRENT_KEY_REHASHES: usize = 4;
 
 /// Authenticates callers, and checks that they may still act.
-pub struct Keys {
+pub struct KeyAuthenticator {
     raft: Raft,
-    leadership: watch::Receiver<Leadership>,
-    pepper: Arc<Pepper>,
+    leadership: watch::Receiver<LeadershipStatus>,
+    pepper: Arc<HmacPepper>,
     keyring: Keyring,
     tasks: TaskTracker,
-    pub(crate) config: watch::Receiver<Arc<Config>>,
-    started: Instant,
+    pub(crate) config: watch::Receiver<Arc<ReplicatedConfig>>,
+    started_at: Instant,
     wrong_secret: watch::Sender<Option<String>>,
-    rehashing: Arc<Semaphore>,
+    rehash_permits: Arc<Semaphore>,
 }
 
-impl Keys {
+impl KeyAuthenticator {
     pub(crate) fn new(
         raft: Raft,
-        pepper: Arc<Pepper>,
+        pepper: Arc<HmacPepper>,
         keyring: Keyring,
         tasks: TaskTracker,
     ) -> Self {
@@ -56,34 +56,34 @@ impl Keys {
             pepper,
             keyring,
             tasks,
-            started: Instant::now(),
+            started_at: Instant::now(),
             wrong_secret: watch::Sender::default(),
-            rehashing: Arc::new(Semaphore::new(REHASHES)),
+            rehash_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_KEY_REHASHES)),
         }
     }
 
     /// The caller with this bearer key, as far as this controller knows.
-    pub fn authenticate(&self, secret: &str) -> Result<Caller, Error> {
+    pub fn authenticate(&self, secret: &str) -> Result<ApiCaller, Error> {
         auth::authenticate(secret, &self.pepper, &self.config())
     }
 
     /// The caller with the key of this id, as far as this controller knows.
-    pub fn caller(&self, key: &KeyId) -> Result<Caller, Error> {
-        Caller::of(key, &self.config())
+    pub fn caller_by_key_id(&self, key: &KeyId) -> Result<ApiCaller, Error> {
+        ApiCaller::from_key_id(key, &self.config())
     }
 
     /// The bearer key with this secret, even if it is revoked.
-    pub fn named(&self, secret: &str) -> Option<Key> {
+    pub fn key_by_secret(&self, secret: &str) -> Option<ApiKey> {
         let config = self.config();
-        let id = auth::id_of(secret, &self.pepper, &config)?;
+        let id = auth::find_key_id(secret, &self.pepper, &config)?;
         config.keys.get(id).cloned()
     }
 
     /// Finds a bearer key, if it is valid now and from this address.
-    pub fn find_key(&self, secret: &str, address: IpAddr) -> Result<Key, Error> {
+    pub fn find_valid_key(&self, secret: &str, address: IpAddr) -> Result<ApiKey, Error> {
         let caller = self
             .authenticate(secret)
-            .map_err(|error| self.doubt_wrong_key(error))?;
+            .map_err(|error| self.retryable_if_wrong_secret(error))?;
         caller.check_validity(address, wall_ms())?;
         self.rehash(secret, &caller.key);
         Ok(caller.key)
@@ -91,11 +91,11 @@ impl Keys {
 
     /// Stores a key's hash under the current pepper, in the background. If that fails, the next
     /// request with the key tries again.
-    pub fn rehash(&self, secret: &str, key: &Key) {
-        let Some(command) = auth::rehashed(secret, &self.pepper, key) else {
+    pub fn rehash(&self, secret: &str, key: &ApiKey) {
+        let Some(command) = auth::rehash_command(secret, &self.pepper, key) else {
             return;
         };
-        let Ok(place) = self.rehashing.clone().try_acquire_owned() else {
+        let Ok(permit) = self.rehash_permits.clone().try_acquire_owned() else {
             return;
         };
         let raft = self.raft.clone();
@@ -103,12 +103,12 @@ impl Keys {
             if let Err(unavailable) = raft.propose(command).await {
                 log::debug!(reason = unavailable.reason; "cannot move a key to the current pepper yet");
             }
-            drop(place);
+            drop(permit);
         }));
     }
 
     /// The keys, projects and tenants as this controller knows them now.
-    pub fn config(&self) -> Arc<Config> {
+    pub fn config(&self) -> Arc<ReplicatedConfig> {
         self.config.borrow().clone()
     }
 }

@@ -17,139 +17,139 @@ use izar_common::id::{KeyId, TenantId};
 
 /// What a turn needs besides its tokens: tasks, the stream to the agent, the first buffer of its
 /// answer.
-pub const TURN_BYTES: usize = 24 << 10;
+pub const TURN_OVERHEAD_BYTES: usize = 24 << 10;
 
 /// Up to three copies of a body exist at once: as received, parsed, and as text for the tokenizer.
-pub const BODY_COPIES: usize = 3;
+pub const BODY_COPIES_IN_MEMORY: usize = 3;
 
 /// Memory for each byte of a prompt while it is tokenized. The tokenizer keeps the origin of every
 /// byte, and every word and token.
-pub const ENCODING_BYTES: usize = 128;
+pub const TOKENIZER_BYTES_PER_INPUT_BYTE: usize = 128;
 
 /// Memory for each token of the prompt: one copy in the request, one in the job that is sent.
-pub const PROMPT_TOKEN_BYTES: usize = 8;
+pub const BYTES_PER_PROMPT_TOKEN: usize = 8;
 
 /// Memory for each token of the answer. Tokens are kept in case the answer has to continue on
 /// another worker.
-pub const ANSWER_TOKEN_BYTES: usize = 4;
-/// The same with the log-probabilities of all alternatives.
-pub const SCORED_TOKEN_BYTES: usize = 512;
+pub const BYTES_PER_ANSWER_TOKEN: usize = 4;
+/// Memory for each token of the answer, with the log-probabilities of all alternatives.
+pub const BYTES_PER_LOGPROBS_TOKEN: usize = 512;
 
 /// The share of the budget that one document or training file may take: a little less than a key's third.
-const FILE_PERCENT: usize = 30;
+const MAX_FILE_BUDGET_PERCENT: usize = 30;
 
-/// The part of the budget that work on files leaves to the requests of its own key, including those that
-/// it needs to finish.
-const SPARED_PART: usize = 64;
+/// Work on files leaves the budget divided by this to the requests of its own key, including those that it needs to
+/// finish.
+const REQUEST_HEADROOM_DIVISOR: usize = 64;
 
 /// Refusals can come by the thousand, so they are logged at most once in this time.
-const WARN_EVERY_MS: u64 = 60_000;
+const REFUSAL_LOG_INTERVAL_MS: u64 = 60_000;
 
 /// How many accounts are kept before those that hold nothing are removed.
-const ACCOUNTS: usize = 1024;
+const IDLE_ACCOUNT_SWEEP_THRESHOLD: usize = 1024;
 
-/// The budget.
+/// The memory budget that all requests share.
 #[derive(Debug)]
-pub struct Memory {
-    used: AtomicUsize,
-    limit: usize,
-    accounts: Mutex<Accounts>,
+pub struct MemoryBudget {
+    used_bytes: AtomicUsize,
+    limit_bytes: usize,
+    accounts: Mutex<MemoryAccountTable>,
     /// When a refusal was last logged, in Unix milliseconds.
-    warned_ms: AtomicU64,
+    last_warned_ms: AtomicU64,
 }
 
 #[derive(Debug, Default)]
-struct Accounts {
-    keys: HashMap<KeyId, Arc<Account>>,
-    tenants: HashMap<TenantId, Arc<Account>>,
+struct MemoryAccountTable {
+    keys: HashMap<KeyId, Arc<MemoryAccount>>,
+    tenants: HashMap<TenantId, Arc<MemoryAccount>>,
     /// When there are this many keys, idle ones are removed.
-    limit: usize,
+    sweep_threshold: usize,
 }
 
-/// How much one key or tenant holds.
+/// How much memory one key or tenant holds.
 #[derive(Debug, Default)]
-struct Account {
-    used: AtomicUsize,
+struct MemoryAccount {
+    used_bytes: AtomicUsize,
     /// The tenant's account, if this one belongs to a key.
-    tenant: Option<Arc<Account>>,
+    tenant: Option<Arc<MemoryAccount>>,
 }
 
 /// Why there is no memory for a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Full {
+pub enum MemoryBudgetError {
     /// The whole budget is used up.
-    Server,
+    ServerFull,
     /// The share of its key or tenant is used up.
-    Share,
+    ShareFull,
     /// A file needs more than it could get on an idle server.
-    File { most_mib: usize },
+    FileTooLarge { max_mib: usize },
 }
 
-impl Memory {
-    pub fn new(limit: usize) -> Arc<Self> {
-        let accounts = Mutex::new(Accounts {
-            limit: ACCOUNTS,
-            ..Accounts::default()
+impl MemoryBudget {
+    pub fn new(limit_bytes: usize) -> Arc<Self> {
+        let accounts = Mutex::new(MemoryAccountTable {
+            sweep_threshold: IDLE_ACCOUNT_SWEEP_THRESHOLD,
+            ..MemoryAccountTable::default()
         });
         Arc::new(Self {
-            used: AtomicUsize::new(0),
-            limit,
+            used_bytes: AtomicUsize::new(0),
+            limit_bytes,
             accounts,
-            warned_ms: AtomicU64::new(0),
+            last_warned_ms: AtomicU64::new(0),
         })
     }
 
     /// How many bytes requests hold now.
-    pub fn used(&self) -> usize {
-        self.used.load(Relaxed)
+    pub fn used_bytes(&self) -> usize {
+        self.used_bytes.load(Relaxed)
     }
 
     /// Logs that a request was refused, if that was not logged recently.
-    fn warn(&self, used: usize) {
-        let (now, last) = (wall_ms(), self.warned_ms.load(Relaxed));
-        let due = now.saturating_sub(last) >= WARN_EVERY_MS;
+    fn log_refusal(&self, used: usize) {
+        let (now, last) = (wall_ms(), self.last_warned_ms.load(Relaxed));
+        let is_due = now.saturating_sub(last) >= REFUSAL_LOG_INTERVAL_MS;
         // Of several threads that get here at once, only one wins the exchange.
-        if due
+        if is_due
             && self
-                .warned_ms
+                .last_warned_ms
                 .compare_exchange(last, now, Relaxed, Relaxed)
                 .is_ok()
         {
-            log::warn!(message_id = events::MEMORY_REFUSED, used_mib = used >> 20, limit_mib = self.limit >> 20; "refusing requests: their memory budget is used up");
+            log::warn!(message_id = events::MEMORY_REFUSED, used_mib = used >> 20, limit_mib = self.limit_bytes >> 20; "refusing requests: their memory budget is used up");
         }
     }
 
-    /// Creates an empty charge for a request of a key.
-    pub fn open(self: &Arc<Self>, tenant: &TenantId, key: &KeyId) -> Charge {
+    /// Creates an empty reservation for a request of a key.
+    pub fn new_reservation(self: &Arc<Self>, tenant: &TenantId, key: &KeyId) -> MemoryReservation {
         let mut accounts = self
             .accounts
             .lock()
             .expect("no code panics while it holds this lock");
-        let account = accounts.find(tenant, key);
-        Charge {
-            memory: self.clone(),
+        let account = accounts.get_or_insert(tenant, key);
+        MemoryReservation {
+            budget: self.clone(),
             account,
             bytes: 0,
         }
     }
 }
 
-impl Accounts {
-    fn find(&mut self, tenant: &TenantId, key: &KeyId) -> Arc<Account> {
+impl MemoryAccountTable {
+    fn get_or_insert(&mut self, tenant: &TenantId, key: &KeyId) -> Arc<MemoryAccount> {
         if let Some(account) = self.keys.get(key) {
             return account.clone();
         }
-        if self.keys.len() >= self.limit {
-            // An account that only this map refers to has no charges.
+        if self.keys.len() >= self.sweep_threshold {
+            // An account that only this map refers to has no reservations.
             self.keys
                 .retain(|_, account| Arc::strong_count(account) > 1);
             self.tenants
                 .retain(|_, account| Arc::strong_count(account) > 1);
-            self.limit = ACCOUNTS.max(2 * self.keys.len());
+            self.sweep_threshold = IDLE_ACCOUNT_SWEEP_THRESHOLD.max(2 * self.keys.len());
         }
         let tenant = self.tenants.entry(tenant.clone()).or_default().clone();
-        let account = Arc::new(Account {
-            used: AtomicUsize::new(0),
+        let account = Arc::new(MemoryAccount {
+            used_bytes: AtomicUsize::new(0),
             tenant: Some(tenant),
         });
         self.keys.insert(key.clone(), account.clone());
@@ -157,77 +157,79 @@ impl Accounts {
     }
 }
 
-impl Account {
+impl MemoryAccount {
     /// Adds bytes. Returns how many the account and its tenant hold now.
     fn add(&self, bytes: usize) -> (usize, usize) {
-        let own = self.used.fetch_add(bytes, Relaxed) + bytes;
+        let own_bytes = self.used_bytes.fetch_add(bytes, Relaxed) + bytes;
         (
-            own,
+            own_bytes,
             self.tenant
                 .as_ref()
-                .map_or(own, |tenant| tenant.add(bytes).0),
+                .map_or(own_bytes, |tenant| tenant.add(bytes).0),
         )
     }
 
     fn sub(&self, bytes: usize) {
-        self.used.fetch_sub(bytes, Relaxed);
+        self.used_bytes.fetch_sub(bytes, Relaxed);
         if let Some(tenant) = &self.tenant {
             tenant.sub(bytes);
         }
     }
 }
 
-/// A part of the budget. It is returned when this is dropped.
+/// A reserved part of the memory budget. It is returned when this is dropped.
 #[derive(Debug)]
-pub struct Charge {
-    memory: Arc<Memory>,
-    account: Arc<Account>,
+pub struct MemoryReservation {
+    budget: Arc<MemoryBudget>,
+    account: Arc<MemoryAccount>,
     bytes: usize,
 }
 
-impl Charge {
-    /// Creates another, empty charge for the same key.
-    pub fn another(&self) -> Charge {
-        Charge {
-            memory: self.memory.clone(),
+impl MemoryReservation {
+    /// Creates another, empty reservation for the same key.
+    pub fn new_for_same_key(&self) -> MemoryReservation {
+        MemoryReservation {
+            budget: self.budget.clone(),
             account: self.account.clone(),
             bytes: 0,
         }
     }
 
     /// Takes more of the budget. If there is not enough left, nothing changes.
-    pub fn grow(&mut self, bytes: usize) -> Result<(), Full> {
-        let before = self.memory.used.fetch_add(bytes, Relaxed);
-        let (key, tenant) = self.account.add(bytes);
+    pub fn grow(&mut self, bytes: usize) -> Result<(), MemoryBudgetError> {
+        let used_before = self.budget.used_bytes.fetch_add(bytes, Relaxed);
+        let (key_bytes, tenant_bytes) = self.account.add(bytes);
         self.bytes += bytes;
-        let free = self.memory.limit.saturating_sub(before);
-        let full = if bytes > free {
-            self.memory.warn(before);
-            Full::Server
-        } else if tenant > free || 2 * key > free {
-            Full::Share
+        let free_bytes = self.budget.limit_bytes.saturating_sub(used_before);
+        let error = if bytes > free_bytes {
+            self.budget.log_refusal(used_before);
+            MemoryBudgetError::ServerFull
+        } else if tenant_bytes > free_bytes || 2 * key_bytes > free_bytes {
+            MemoryBudgetError::ShareFull
         } else {
             return Ok(());
         };
         self.shrink(bytes);
-        Err(full)
+        Err(error)
     }
 
-    /// Like [`Charge::grow`], for long work on a file.
-    pub fn reserve(&mut self, bytes: usize) -> Result<(), Full> {
-        let most = self.memory.limit / 100 * FILE_PERCENT;
-        if self.bytes + bytes > most {
-            return Err(Full::File {
-                most_mib: most >> 20,
+    /// Like [`MemoryReservation::grow`], for long work on a file. It leaves headroom for the key's requests.
+    pub fn grow_for_file(&mut self, bytes: usize) -> Result<(), MemoryBudgetError> {
+        let max_bytes = self.budget.limit_bytes / 100 * MAX_FILE_BUDGET_PERCENT;
+        if self.bytes + bytes > max_bytes {
+            return Err(MemoryBudgetError::FileTooLarge {
+                max_mib: max_bytes >> 20,
             });
         }
         self.grow(bytes)?;
-        let spared = self.another().grow(self.memory.limit / SPARED_PART);
-        spared.inspect_err(|_| self.shrink(bytes))
+        let headroom = self
+            .new_for_same_key()
+            .grow(self.budget.limit_bytes / REQUEST_HEADROOM_DIVISOR);
+        headroom.inspect_err(|_| self.shrink(bytes))
     }
 
     /// Returns all but `bytes` to the budget.
-    pub fn keep(&mut self, bytes: usize) {
+    pub fn shrink_to(&mut self, bytes: usize) {
         self.shrink(self.bytes.saturating_sub(bytes));
     }
 
@@ -235,75 +237,76 @@ impl Charge {
     pub fn shrink(&mut self, bytes: usize) {
         self.bytes -= bytes;
         self.account.sub(bytes);
-        self.memory.used.fetch_sub(bytes, Relaxed);
+        self.budget.used_bytes.fetch_sub(bytes, Relaxed);
     }
 
     /// Returns everything to the budget.
     pub fn clear(&mut self) {
-        // This is called for each piece of an answer, and most buffers have nothing charged.
+        // This is called for each piece of an answer, and most buffers have nothing reserved.
         if self.bytes > 0 {
             self.shrink(self.bytes);
         }
     }
 }
 
-impl Drop for Charge {
+impl Drop for MemoryReservation {
     fn drop(&mut self) {
         self.clear();
     }
 }
 
-/// Keeps memory charged for as long as any of these bytes are kept.
-pub fn charged(bytes: Bytes, charge: Charge) -> Bytes {
-    Bytes::from_owner(Charged {
+/// Keeps a reservation alive for as long as any of these bytes are kept.
+pub fn attach_reservation(bytes: Bytes, reservation: MemoryReservation) -> Bytes {
+    Bytes::from_owner(BytesWithReservation {
         bytes,
-        _charge: charge,
+        _reservation: reservation,
     })
 }
 
-/// The bytes of a body together with the charge that pays for them.
-struct Charged {
+/// The bytes of a body together with the reservation that covers them.
+struct BytesWithReservation {
     bytes: Bytes,
-    _charge: Charge,
+    _reservation: MemoryReservation,
 }
 
-impl AsRef<[u8]> for Charged {
+impl AsRef<[u8]> for BytesWithReservation {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-/// A charge on a large budget of its own, for tests.
-pub fn plenty() -> Charge {
-    of(1 << 29)
+/// A reservation in a large budget of its own, for tests.
+pub fn large_test_reservation() -> MemoryReservation {
+    test_reservation(1 << 29)
 }
 
-/// A charge that can grow to `bytes`, for tests.
-pub fn of(bytes: usize) -> Charge {
-    Memory::new(2 * bytes).open(&"t".parse().expect("a name"), &"k".parse().expect("a name"))
+/// A reservation that can grow to `bytes`, for tests.
+pub fn test_reservation(bytes: usize) -> MemoryReservation {
+    MemoryBudget::new(2 * bytes)
+        .new_reservation(&"t".parse().expect("a name"), &"k".parse().expect("a name"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn open(memory: &Arc<Memory>, tenant: &str, key: &str) -> Charge {
-        memory.open(&tenant.parse().unwrap(), &key.parse().unwrap())
+    fn open(memory: &Arc<MemoryBudget>, tenant: &str, key: &str) -> MemoryReservation {
+        memory.new_reservation(&tenant.parse().unwrap(), &key.parse().unwrap())
     }
 
     /// Takes as much as the charge can get.
-    fn take_all(charge: &mut Charge) -> usize {
-        while charge.grow(1).is_ok() {}
-        charge.bytes
+    fn take_all(reservation: &mut MemoryReservation) -> usize {
+        while reservation.grow(1).is_ok() {}
+        reservation.bytes
     }
 
     #[test]
     fn no_client_uses_up_the_budget_and_all_of_it_is_returned() {
-        let memory = Memory::new(900);
+        let memory = MemoryBudget::new(900);
         let mut key = open(&memory, "a", "a1");
         assert_eq!(
             (take_all(&mut key), key.grow(1)),
-            (300, Err(Full::Share)),
+            (300, Err(MemoryBudgetError::ShareFull)),
             "a single key gets a third"
         );
         let mut more = open(&memory, "a", "a2");
@@ -313,34 +316,43 @@ mod tests {
         );
         let mut other = open(&memory, "b", "b1");
         assert!(other.grow(100).is_ok(), "other tenants have room");
-        assert_eq!(other.grow(900), Err(Full::Server));
+        assert_eq!(other.grow(900), Err(MemoryBudgetError::ServerFull));
         key.clear();
-        assert_eq!(memory.used(), more.bytes + 100);
+        assert_eq!(memory.used_bytes(), more.bytes + 100);
         drop((key, more, other));
-        assert_eq!(memory.used(), 0);
+        assert_eq!(memory.used_bytes(), 0);
     }
 
     #[test]
     fn accounts_of_idle_keys_are_removed() {
-        let memory = Memory::new(1 << 20);
+        let memory = MemoryBudget::new(1 << 20);
         let mut held = open(&memory, "t", "held");
         held.grow(7).unwrap();
-        for key in 0..3 * ACCOUNTS {
+        for key in 0..3 * IDLE_ACCOUNT_SWEEP_THRESHOLD {
             open(&memory, "t", &format!("k{key}")).grow(1).unwrap();
         }
-        assert!(memory.accounts.lock().unwrap().keys.len() <= ACCOUNTS);
-        assert_eq!(open(&memory, "t", "held").account.used.load(Relaxed), 7);
+        assert!(memory.accounts.lock().unwrap().keys.len() <= IDLE_ACCOUNT_SWEEP_THRESHOLD);
+        assert_eq!(
+            open(&memory, "t", "held").account.used_bytes.load(Relaxed),
+            7
+        );
     }
 
     #[test]
     fn a_file_has_a_limit_and_leaves_room_for_requests_of_its_key() {
-        let memory = Memory::new(100 << 20);
+        let memory = MemoryBudget::new(100 << 20);
         let mut file = open(&memory, "t", "k");
-        (0..30).for_each(|_| file.reserve(1 << 20).unwrap());
-        assert_eq!(file.reserve(1), Err(Full::File { most_mib: 30 }));
-        assert_eq!(file.another().reserve(3 << 20), Err(Full::Share));
-        assert_eq!(file.another().grow(3 << 20), Ok(()));
-        file.keep(5);
-        assert_eq!(memory.used(), 5);
+        (0..30).for_each(|_| file.grow_for_file(1 << 20).unwrap());
+        assert_eq!(
+            file.grow_for_file(1),
+            Err(MemoryBudgetError::FileTooLarge { max_mib: 30 })
+        );
+        assert_eq!(
+            file.new_for_same_key().grow_for_file(3 << 20),
+            Err(MemoryBudgetError::ShareFull)
+        );
+        assert_eq!(file.new_for_same_key().grow(3 << 20), Ok(()));
+        file.shrink_to(5);
+        assert_eq!(memory.used_bytes(), 5);
     }
 }

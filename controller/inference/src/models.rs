@@ -5,85 +5,89 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::{Arc, LazyLock};
 
-use izar_cluster::agents::Agents;
-use izar_cluster::catalog::Catalog;
+use izar_cluster::agents::AgentPool;
+use izar_cluster::catalog::ModelCatalog;
 use izar_common::blob;
 use izar_common::id::{DeploymentId, Hash, ItemId, ProjectId};
 use izar_common::manifest::Manifest;
 use izar_common::wire::agent::EngineOptions;
 use izar_consensus::raft::Raft;
-use izar_state::deployments::routes::Route;
-use izar_state::items::{self, Item};
-use izar_state::turns::facts::NO_REVISION;
-use izar_state::{Config, Deployment, Model};
-use izar_text::{Bundle, Defaults, Text};
+use izar_state::deployments::routes::ModelRoute;
+use izar_state::items::{self, ProjectItem};
+use izar_state::turns::facts::NO_MODEL_REVISION;
+use izar_state::{Deployment, RegisteredModel, ReplicatedConfig};
+use izar_text::{Defaults, ModelTokenizer, TokenizerBundle};
 use tokio::sync::watch;
 
-use crate::auth::Caller;
-use crate::error::{Error, Fault};
-use crate::routes::Routed;
+use crate::auth::ApiCaller;
+use crate::error::{Error, ProviderFault};
+use crate::routes::RouteChoice;
 use crate::sampling;
 
 /// The most models that an error suggests.
-const SUGGESTED: usize = 5;
+const MAX_SUGGESTED_MODELS: usize = 5;
 
 /// Stands in for the unknown tokenizer of a hosted model: each byte is a token.
-static BYTES: LazyLock<Arc<Text>> =
-    LazyLock::new(|| Arc::new(Text::new(&Bundle::echo()).expect("it is built in")));
+static BYTE_TOKENIZER: LazyLock<Arc<ModelTokenizer>> = LazyLock::new(|| {
+    Arc::new(ModelTokenizer::new(&TokenizerBundle::echo()).expect("it is built in"))
+});
 
-/// A deployment as one request sees it. Later deployments do not change it.
+/// The model that a request's name resolves to: a snapshot of a deployment, or a hosted model. Later changes to the
+/// deployment do not affect it.
 #[derive(Clone)]
-pub struct Served {
+pub struct ResolvedModel {
     pub deployment: DeploymentId,
     pub revision: Hash,
     pub engine: EngineOptions,
     /// The context length: how many tokens prompt and answer may have together.
-    pub context: u32,
+    pub context_len: u32,
     /// The operator's limit for an answer.
     pub max_answer_tokens: Option<u32>,
     /// The operator wants the vendor's prompts unchanged.
     pub exact_prompt: bool,
-    /// The operator wants texts cut that are too long to embed.
+    /// The operator wants inputs truncated if they are too long to embed.
     pub truncates_inputs: bool,
-    pub vocabulary: u32,
-    pub text: Arc<Text>,
+    pub vocab_size: u32,
+    pub tokenizer: Arc<ModelTokenizer>,
     /// Sampling options for requests that do not set them.
-    pub defaults: Defaults,
-    pub adapter: Option<Arc<Item>>,
-    /// Set if a route has led to it.
-    pub routed: Option<Routed>,
+    pub sampling_defaults: Defaults,
+    pub adapter: Option<Arc<ProjectItem>>,
+    /// Set if a route has chosen this model.
+    pub route_choice: Option<RouteChoice>,
     /// Set if it is a hosted model instead of a deployment.
-    pub hosted: Option<Arc<izar_hosted::Model>>,
+    pub hosted: Option<Arc<izar_hosted::HostedModel>>,
 }
 
-impl Served {
-    fn hosted(model: Arc<izar_hosted::Model>) -> Self {
+impl ResolvedModel {
+    fn from_hosted(model: Arc<izar_hosted::HostedModel>) -> Self {
         Self {
             deployment: model.name.clone(),
-            revision: NO_REVISION,
+            revision: NO_MODEL_REVISION,
             engine: EngineOptions::default(),
-            context: model.settings.context,
+            context_len: model.settings.context,
             max_answer_tokens: Some(model.settings.max_answer_tokens),
             exact_prompt: true,
             truncates_inputs: false,
-            vocabulary: 0,
-            text: BYTES.clone(),
-            defaults: *BYTES.defaults(),
+            vocab_size: 0,
+            tokenizer: BYTE_TOKENIZER.clone(),
+            sampling_defaults: *BYTE_TOKENIZER.sampling_defaults(),
             adapter: None,
-            routed: None,
+            route_choice: None,
             hosted: Some(model),
         }
     }
 
     /// Whether another model takes the request if this one cannot.
     pub fn has_fallback(&self) -> bool {
-        self.routed.as_ref().is_some_and(|one| one.has_fallback)
+        self.route_choice
+            .as_ref()
+            .is_some_and(|choice| choice.has_fallback)
     }
 
     /// Its name in answers: that of the adapter, or of the deployment.
     pub fn name(&self) -> &DeploymentId {
         match self.adapter.as_ref().map(|item| &item.kind) {
-            Some(items::Kind::Adapter { name, .. }) => name,
+            Some(items::ItemKind::Adapter { name, .. }) => name,
             _ => &self.deployment,
         }
     }
@@ -92,16 +96,17 @@ impl Served {
         self.adapter.as_ref().map(|item| item.id)
     }
 
-    /// Identifies the revision together with the adapter.
-    pub fn weights(&self) -> Hash {
-        let with = |id| blob::hash(format!("{} {id}", self.revision).as_bytes());
-        self.adapter_id().map_or(self.revision, with)
+    /// A hash that identifies the revision together with the adapter.
+    pub fn weights_hash(&self) -> Hash {
+        let with_adapter = |id| blob::hash(format!("{} {id}", self.revision).as_bytes());
+        self.adapter_id().map_or(self.revision, with_adapter)
     }
 
-    /// An adapter changes the keys and values of a prompt, so it shares no cached blocks.
-    pub fn cache_salt(&self, of_tenant: [u8; 16]) -> [u8; 16] {
+    /// The salt for the prefix cache. An adapter changes the keys and values of a prompt, so it shares no KV cache
+    /// blocks.
+    pub fn cache_salt(&self, tenant_salt: [u8; 16]) -> [u8; 16] {
         let id = self.adapter_id().map_or(0, |id| id.0.0);
-        (u128::from_be_bytes(of_tenant) ^ id).to_be_bytes()
+        (u128::from_be_bytes(tenant_salt) ^ id).to_be_bytes()
     }
 }
 
@@ -111,19 +116,19 @@ pub fn adapter_name(id: ItemId, suffix: Option<&str>) -> DeploymentId {
     DeploymentId::new(&name).expect("it is short, and has only allowed characters")
 }
 
-/// Finds deployments and adapters.
-pub struct Models {
+/// Resolves model names to deployments, adapters and hosted models.
+pub struct ModelResolver {
     pub(crate) raft: Raft,
-    pub(crate) config: watch::Receiver<Arc<Config>>,
-    pub(crate) agents: Agents,
-    pub(crate) catalog: Catalog,
-    pub(crate) hosted: izar_hosted::Models,
+    pub(crate) config: watch::Receiver<Arc<ReplicatedConfig>>,
+    pub(crate) agents: AgentPool,
+    pub(crate) catalog: ModelCatalog,
+    pub(crate) hosted_models: izar_hosted::HostedModelRegistry,
 }
 
-impl Models {
+impl ModelResolver {
     /// Finds an adapter of the caller's project.
-    pub fn adapter(&self, caller: &Caller, wanted: &str) -> Option<Item> {
-        let id = wanted
+    pub fn find_adapter(&self, caller: &ApiCaller, adapter_name: &str) -> Option<ProjectItem> {
+        let id = adapter_name
             .strip_prefix("ft-")?
             .rsplit('-')
             .next()?
@@ -133,17 +138,17 @@ impl Models {
             .raft
             .state()
             .read(|state| state.item(&caller.project.id, id))?;
-        matches!(&item.kind, items::Kind::Adapter { name, .. } if name.as_str() == wanted)
+        matches!(&item.kind, items::ItemKind::Adapter { name, .. } if name.as_str() == adapter_name)
             .then_some(item)
     }
 
     /// Finds the model that a name stands for. During a rollout, that is the old revision until workers
     /// of the new one are ready.
-    pub fn find(&self, caller: &Caller, name: &str) -> Result<Served, Error> {
+    pub fn resolve(&self, caller: &ApiCaller, name: &str) -> Result<ResolvedModel, Error> {
         let config = &*self.config();
-        let adapter = self.adapter(caller, name).map(Arc::new);
+        let adapter = self.find_adapter(caller, name).map(Arc::new);
         let name = match adapter.as_ref().map(|item| &item.kind) {
-            Some(items::Kind::Adapter { base, .. }) => base.as_str(),
+            Some(items::ItemKind::Adapter { base, .. }) => base.as_str(),
             _ => name,
         };
         check_scope(config, caller, name)?;
@@ -152,108 +157,123 @@ impl Models {
             .get_key_value(name)
             .filter(|_| adapter.is_none())
         {
-            return self.find_routed(caller, name, Some(&self.pick(config, caller, id, route)?));
+            return self.resolve_routed(
+                caller,
+                name,
+                Some(&self.choose_deployment(config, caller, id, route)?),
+            );
         }
-        let deployment = look_up(config, name).ok_or_else(|| unknown(config, caller, name))?;
-        let revision = self.revision(config, deployment);
-        let model = config
+        let deployment = find_deployment(config, name)
+            .ok_or_else(|| unknown_model_error(config, caller, name))?;
+        let revision = self.serving_revision(config, deployment);
+        let registered_model = config
             .models
             .get(&revision)
-            .ok_or_else(|| unknown(config, caller, name))?;
-        let text = self
+            .ok_or_else(|| unknown_model_error(config, caller, name))?;
+        let tokenizer = self
             .catalog
-            .text(&revision)
+            .tokenizer(&revision)
             .ok_or_else(|| Error::NoReplica {
                 reason: format!("this controller has not received the tokenizer of {name} yet"),
             })?;
         let options = config.options_of(&deployment.id);
-        Ok(Served {
+        Ok(ResolvedModel {
             deployment: deployment.id.clone(),
             revision,
             engine: deployment.engine.clone(),
-            context: context(model, deployment),
+            context_len: context_len(registered_model, deployment),
             max_answer_tokens: options.max_answer_tokens,
             exact_prompt: options.exact_prompt == Some(true),
             truncates_inputs: options.truncate_inputs == Some(true),
-            vocabulary: model.manifest.vocabulary,
-            defaults: sampling::over(&deployment.sampling, text.defaults()),
-            text,
+            vocab_size: registered_model.manifest.vocabulary,
+            sampling_defaults: sampling::merge_defaults(
+                &deployment.sampling,
+                tokenizer.sampling_defaults(),
+            ),
+            tokenizer,
             adapter,
-            routed: None,
+            route_choice: None,
             hosted: None,
         })
     }
 
-    /// Like [`Self::find`], unless a route has already chosen the model.
-    pub fn find_routed(
+    /// Like [`Self::resolve`], unless a route has already chosen the model.
+    pub fn resolve_routed(
         &self,
-        caller: &Caller,
+        caller: &ApiCaller,
         name: &str,
-        routed: Option<&Routed>,
-    ) -> Result<Served, Error> {
-        let Some(routed) = routed else {
-            return self.find(caller, name);
+        route_choice: Option<&RouteChoice>,
+    ) -> Result<ResolvedModel, Error> {
+        let Some(route_choice) = route_choice else {
+            return self.resolve(caller, name);
         };
-        let Routed { route, model, .. } = routed;
-        let is_local =
-            self.config().deployments.contains_key(model) || self.hosted.get(model).is_none();
-        let mut served = match is_local {
-            true => self.find(caller, model.as_str())?,
-            false => Served::hosted(self.find_hosted(caller, route, model)?),
+        let RouteChoice { route, model, .. } = route_choice;
+        let is_local = self.config().deployments.contains_key(model)
+            || self.hosted_models.get(model).is_none();
+        let mut resolved = match is_local {
+            true => self.resolve(caller, model.as_str())?,
+            false => ResolvedModel::from_hosted(self.resolve_hosted(caller, route, model)?),
         };
-        served.routed = Some(routed.clone());
-        Ok(served)
+        resolved.route_choice = Some(route_choice.clone());
+        Ok(resolved)
     }
 
     /// Finds the hosted model of a route. The caller's scopes must name that route, not only one of its deployments.
-    pub(crate) fn find_hosted(
+    pub(crate) fn resolve_hosted(
         &self,
-        caller: &Caller,
+        caller: &ApiCaller,
         route: &DeploymentId,
         model: &DeploymentId,
-    ) -> Result<Arc<izar_hosted::Model>, Error> {
-        if !all_scopes(caller, |allowed| allowed == route) {
+    ) -> Result<Arc<izar_hosted::HostedModel>, Error> {
+        if !all_scopes_allow(caller, |allowed| allowed == route) {
             let what = format!("the whole route `{route}`, which its hosted model needs");
             return Err(Error::OutOfScope { what });
         }
-        self.hosted.get(model).cloned().ok_or_else(|| {
-            Error::provider(model, Fault::Down, "is not in this controller's settings")
+        self.hosted_models.get(model).cloned().ok_or_else(|| {
+            Error::provider(
+                model,
+                ProviderFault::Down,
+                "is not in this controller's settings",
+            )
         })
     }
 
-    /// The hosted models that get requests of a route, as far as the caller may reach them.
-    fn allowed_hosted(
+    /// The hosted models to which a route sends requests, as far as the caller may use them.
+    fn allowed_hosted_models(
         &self,
-        caller: &Caller,
+        caller: &ApiCaller,
         name: &DeploymentId,
-        route: &Route,
-    ) -> Vec<Arc<izar_hosted::Model>> {
+        route: &ModelRoute,
+    ) -> Vec<Arc<izar_hosted::HostedModel>> {
         let config = self.config();
-        let weighted = route.targets.iter().filter(|one| one.weight > 0);
+        let weighted = route.targets.iter().filter(|target| target.weight > 0);
         weighted
-            .map(|one| &one.deployment)
+            .map(|target| &target.deployment)
             .chain(&route.fallbacks)
             .chain(&route.hosted)
             .filter(|id| route.is_hosted(id))
-            .filter_map(|id| self.find_hosted(caller, name, id).ok())
+            .filter_map(|id| self.resolve_hosted(caller, name, id).ok())
             .filter(|model| {
                 config
-                    .access_of(&caller.project.id, &model.provider)
+                    .provider_access_of(&caller.project.id, &model.provider)
                     .is_some()
             })
             .collect()
     }
 
-    /// The routes on which the caller reaches a hosted model alone. [`listed`] has the others.
-    pub fn listed_hosted(&self, caller: &Caller) -> Vec<(DeploymentId, Arc<izar_hosted::Model>)> {
+    /// The routes on which the caller can use only a hosted model. [`list_deployments`] has the others.
+    pub fn list_hosted_routes(
+        &self,
+        caller: &ApiCaller,
+    ) -> Vec<(DeploymentId, Arc<izar_hosted::HostedModel>)> {
         let config = self.config();
         let routes = config
             .routes
             .iter()
-            .filter(|(name, _)| described(&config, caller, name.as_str()).is_none());
+            .filter(|(name, _)| listed_deployment(&config, caller, name.as_str()).is_none());
         let found = routes.filter_map(|(name, route)| {
             let model = self
-                .allowed_hosted(caller, name, route)
+                .allowed_hosted_models(caller, name, route)
                 .into_iter()
                 .next()?;
             Some((name.clone(), model))
@@ -266,44 +286,49 @@ impl Models {
     }
 
     /// The hosted models in this controller's settings.
-    pub fn hosted(&self) -> &izar_hosted::Models {
-        &self.hosted
+    pub fn hosted_models(&self) -> &izar_hosted::HostedModelRegistry {
+        &self.hosted_models
     }
 
     /// Whether a deployment has a replica that takes requests.
     pub fn is_ready(&self, id: &DeploymentId) -> bool {
         let config = self.config();
         let deployment = config.deployments.get(id);
-        deployment.is_some_and(|one| self.agents.room(id, self.revision(&config, one)).replicas > 0)
-    }
-
-    /// Whether a name is a route on which some model could answer the caller now.
-    pub fn is_route_ready(&self, caller: &Caller, name: &DeploymentId) -> bool {
-        let config = self.config();
-        config.routes.get(name).is_some_and(|route| {
-            let hosted = self.allowed_hosted(caller, name, route);
-            hosted.iter().any(|model| model.is_ready())
-                || self
-                    .pick(&config, caller, name, route)
-                    .is_ok_and(|one| self.is_ready(&one.model))
+        deployment.is_some_and(|found| {
+            self.agents
+                .dispatch_capacity(id, self.serving_revision(&config, found))
+                .ready_replicas
+                > 0
         })
     }
 
-    fn revision(&self, config: &Config, deployment: &Deployment) -> Hash {
-        match config.rolling.contains(&deployment.id) {
-            true => self.agents.revision(config, deployment),
+    /// Whether a name is a route on which some model could answer the caller now.
+    pub fn is_route_ready(&self, caller: &ApiCaller, name: &DeploymentId) -> bool {
+        let config = self.config();
+        config.routes.get(name).is_some_and(|route| {
+            let hosted = self.allowed_hosted_models(caller, name, route);
+            hosted.iter().any(|model| model.is_ready())
+                || self
+                    .choose_deployment(&config, caller, name, route)
+                    .is_ok_and(|choice| self.is_ready(&choice.model))
+        })
+    }
+
+    fn serving_revision(&self, config: &ReplicatedConfig, deployment: &Deployment) -> Hash {
+        match config.rolling_deployments.contains(&deployment.id) {
+            true => self.agents.serving_revision(config, deployment),
             false => deployment.revision,
         }
     }
 
-    /// What a deployment reads, for lists of models.
-    pub fn modalities(&self, deployment: &Deployment) -> &'static [&'static str] {
+    /// The input modalities of a deployment, for lists of models.
+    pub fn input_modalities(&self, deployment: &Deployment) -> &'static [&'static str] {
         let config = self.config();
         let model = config.models.get(&deployment.revision);
-        let text = self.catalog.text(&deployment.revision);
+        let tokenizer = self.catalog.tokenizer(&deployment.revision);
         if model.is_some_and(|model| model.manifest.is_speech()) {
             &["audio"]
-        } else if text.is_some_and(|text| text.vision().is_some()) {
+        } else if tokenizer.is_some_and(|tokenizer| tokenizer.image_processor().is_some()) {
             &["text", "image"]
         } else {
             &["text"]
@@ -312,26 +337,29 @@ impl Models {
 
     /// The adapters of a project. They are read one at a time, so that the state's lock is held briefly
     /// however many there are.
-    pub fn adapters(&self, project: &ProjectId) -> impl Iterator<Item = Item> {
+    pub fn list_adapters(&self, project: &ProjectId) -> impl Iterator<Item = ProjectItem> {
         let state = self.raft.state();
         let mut after = Bound::Unbounded;
         std::iter::from_fn(move || {
             let rest = (after, Bound::Unbounded);
-            let item =
-                state.read(|state| state.items(project, items::Class::Adapter, rest).next())?;
+            let item = state.read(|state| {
+                state
+                    .items(project, items::ItemCategory::Adapter, rest)
+                    .next()
+            })?;
             after = Bound::Excluded(item.id);
             Some(item)
         })
     }
 
     /// What is deployed now, for the functions of this module.
-    pub fn config(&self) -> Arc<Config> {
+    pub fn config(&self) -> Arc<ReplicatedConfig> {
         self.config.borrow().clone()
     }
 }
 
 /// The context length of a deployment: the model's own, or less if the operator has limited it.
-pub fn context(model: &Model, deployment: &Deployment) -> u32 {
+pub fn context_len(model: &RegisteredModel, deployment: &Deployment) -> u32 {
     match deployment.engine.max_context {
         0 => model.manifest.context,
         limit => limit.min(model.manifest.context),
@@ -339,19 +367,19 @@ pub fn context(model: &Model, deployment: &Deployment) -> u32 {
 }
 
 /// Checks that the caller may use a model, under any of its names. For a route, one of its models is enough.
-pub fn check_scope(config: &Config, caller: &Caller, name: &str) -> Result<(), Error> {
-    let reaches = |deployment: &str| {
-        all_scopes(caller, |allowed| match config.routes.get(allowed) {
+pub fn check_scope(config: &ReplicatedConfig, caller: &ApiCaller, name: &str) -> Result<(), Error> {
+    let may_use = |deployment: &str| {
+        all_scopes_allow(caller, |allowed| match config.routes.get(allowed) {
             Some(route) => route.deployments().any(|id| id.as_str() == deployment),
             None => config.aliases.get(allowed).unwrap_or(allowed).as_str() == deployment,
         })
     };
     let is_allowed = match config.routes.get(name) {
         Some(route) => {
-            all_scopes(caller, |allowed| allowed.as_str() == name)
-                || route.deployments().any(|id| reaches(id.as_str()))
+            all_scopes_allow(caller, |allowed| allowed.as_str() == name)
+                || route.deployments().any(|id| may_use(id.as_str()))
         }
-        None => reaches(config.aliases.get(name).map_or(name, DeploymentId::as_str)),
+        None => may_use(config.aliases.get(name).map_or(name, DeploymentId::as_str)),
     };
     if is_allowed {
         return Ok(());
@@ -360,33 +388,39 @@ pub fn check_scope(config: &Config, caller: &Caller, name: &str) -> Result<(), E
     Err(Error::OutOfScope { what })
 }
 
-/// Whether the key and its project each allow all models, or a name that `fits`.
-fn all_scopes(caller: &Caller, fits: impl Fn(&DeploymentId) -> bool) -> bool {
+/// Whether the key and its project each allow all models, or a name for which `matches` is true.
+fn all_scopes_allow(caller: &ApiCaller, matches: impl Fn(&DeploymentId) -> bool) -> bool {
     let mut scopes = caller
         .policies()
         .into_iter()
         .filter_map(|policy| policy.models.as_ref());
-    scopes.all(|names| names.iter().any(&fits))
+    scopes.all(|names| names.iter().any(&matches))
 }
 
-/// The deployment that lists describe under a name. For a route, it is the first that the caller may use.
-pub fn described<'a>(config: &'a Config, caller: &Caller, name: &str) -> Option<&'a Deployment> {
+/// The deployment that model lists show for a name. For a route, it is the first that the caller may use.
+pub fn listed_deployment<'a>(
+    config: &'a ReplicatedConfig,
+    caller: &ApiCaller,
+    name: &str,
+) -> Option<&'a Deployment> {
     let usable = |name: &str| {
         check_scope(config, caller, name)
             .ok()
-            .and(look_up(config, name))
+            .and(find_deployment(config, name))
     };
     match config.routes.get(name) {
         Some(route) => {
-            let weighted = route.targets.iter().filter(|one| one.weight > 0);
-            let mut all = weighted.map(|one| &one.deployment).chain(&route.fallbacks);
-            all.find_map(|id| usable(id.as_str()))
+            let weighted = route.targets.iter().filter(|target| target.weight > 0);
+            let mut candidates = weighted
+                .map(|target| &target.deployment)
+                .chain(&route.fallbacks);
+            candidates.find_map(|id| usable(id.as_str()))
         }
         None => usable(name),
     }
 }
 
-fn names(config: &Config) -> impl Iterator<Item = &DeploymentId> {
+fn model_names(config: &ReplicatedConfig) -> impl Iterator<Item = &DeploymentId> {
     config
         .deployments
         .keys()
@@ -396,9 +430,12 @@ fn names(config: &Config) -> impl Iterator<Item = &DeploymentId> {
 
 /// Every name of a deployment that the caller can use: their own, then aliases and routes. Encoders come last,
 /// because many clients chat with the first model.
-pub fn listed<'a>(config: &'a Config, caller: &Caller) -> Vec<(&'a DeploymentId, &'a Deployment)> {
-    let found =
-        names(config).filter_map(|name| Some((name, described(config, caller, name.as_str())?)));
+pub fn list_deployments<'a>(
+    config: &'a ReplicatedConfig,
+    caller: &ApiCaller,
+) -> Vec<(&'a DeploymentId, &'a Deployment)> {
+    let found = model_names(config)
+        .filter_map(|name| Some((name, listed_deployment(config, caller, name.as_str())?)));
     let (encoders, others): (Vec<_>, Vec<_>) = found.partition(|(_, deployment)| {
         let model = config.models.get(&deployment.revision);
         model.is_some_and(|model| !model.manifest.is_language_model())
@@ -406,48 +443,56 @@ pub fn listed<'a>(config: &'a Config, caller: &Caller) -> Vec<(&'a DeploymentId,
     [others, encoders].concat()
 }
 
-/// What a request wants from a model.
+/// The kind of output that a request needs from a model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wanted {
+pub enum ModelTask {
     Text,
     Embeddings,
     Rankings,
     Transcripts,
 }
 
-impl Wanted {
-    fn is_made_by(self, manifest: &Manifest) -> bool {
+impl ModelTask {
+    fn is_supported_by(self, manifest: &Manifest) -> bool {
         match self {
-            Wanted::Text => manifest.is_language_model(),
-            Wanted::Transcripts => manifest.is_speech(),
-            Wanted::Embeddings if manifest.is_cross_encoder() => false,
-            Wanted::Embeddings | Wanted::Rankings => manifest.engine().capabilities().embeds,
+            ModelTask::Text => manifest.is_language_model(),
+            ModelTask::Transcripts => manifest.is_speech(),
+            ModelTask::Embeddings if manifest.is_cross_encoder() => false,
+            ModelTask::Embeddings | ModelTask::Rankings => manifest.engine().capabilities().embeds,
         }
     }
 }
 
 /// The first model that makes embeddings for the caller. Real models come before the echo model.
-pub fn first_embedder(config: &Config, caller: &Caller) -> Result<String, Error> {
-    let manifests = listed(config, caller)
-        .into_iter()
-        .filter_map(|(name, deployment)| {
-            Some((name, &config.models.get(&deployment.revision)?.manifest))
-        });
-    let suited = manifests.filter(|(_, manifest)| Wanted::Embeddings.is_made_by(manifest));
-    let first = suited.min_by_key(|(_, manifest)| manifest.files.is_empty());
-    let none = || {
+pub fn default_embedding_model(
+    config: &ReplicatedConfig,
+    caller: &ApiCaller,
+) -> Result<String, Error> {
+    let manifests =
+        list_deployments(config, caller)
+            .into_iter()
+            .filter_map(|(name, deployment)| {
+                Some((name, &config.models.get(&deployment.revision)?.manifest))
+            });
+    let suitable =
+        manifests.filter(|(_, manifest)| ModelTask::Embeddings.is_supported_by(manifest));
+    let first = suitable.min_by_key(|(_, manifest)| manifest.files.is_empty());
+    let no_model_error = || {
         Error::invalid(
             "model",
             "this key can use no model for embeddings; ask an operator to deploy one",
         )
     };
-    first.map(|(name, _)| name.to_string()).ok_or_else(none)
+    first
+        .map(|(name, _)| name.to_string())
+        .ok_or_else(no_model_error)
 }
 
-/// The model of a request that names none: the caller's only language model. The echo model counts only alone.
-pub fn only_language_model(config: &Config, caller: &Caller) -> Result<String, Error> {
+/// The model of a request that names none: the caller's only language model. The echo model counts only if there is no
+/// other.
+pub fn only_language_model(config: &ReplicatedConfig, caller: &ApiCaller) -> Result<String, Error> {
     let mut found = BTreeSet::new();
-    for (_, deployment) in listed(config, caller) {
+    for (_, deployment) in list_deployments(config, caller) {
         let manifest = config
             .models
             .get(&deployment.revision)
@@ -468,42 +513,47 @@ pub fn only_language_model(config: &Config, caller: &Caller) -> Result<String, E
     }
 }
 
-/// The error for a model that does not make what a request wants. It names those of the caller's
-/// models that do.
-pub fn unsuited(config: &Config, caller: &Caller, name: &str, wanted: Wanted) -> Error {
-    let is_suited = |deployment: &&Deployment| {
+/// The error for a model that cannot produce the output that a request needs. It names those of the caller's models
+/// that can.
+pub fn unsuitable_model_error(
+    config: &ReplicatedConfig,
+    caller: &ApiCaller,
+    name: &str,
+    task: ModelTask,
+) -> Error {
+    let is_suitable = |deployment: &&Deployment| {
         let model = config.models.get(&deployment.revision);
-        model.is_some_and(|model| wanted.is_made_by(&model.manifest))
+        model.is_some_and(|model| task.is_supported_by(&model.manifest))
     };
     let deployments = config.deployments.values();
-    let suited: Vec<&str> = deployments
-        .filter(is_suited)
+    let suitable: Vec<&str> = deployments
+        .filter(is_suitable)
         .map(|deployment| deployment.id.as_str())
         .filter(|name| check_scope(config, caller, name).is_ok())
-        .take(SUGGESTED)
+        .take(MAX_SUGGESTED_MODELS)
         .collect();
-    let (makes, lacks) = match wanted {
-        Wanted::Text => ("writes no text", "text"),
-        Wanted::Embeddings => ("makes no embeddings", "embeddings"),
-        Wanted::Rankings => ("cannot rank documents", "rankings"),
-        Wanted::Transcripts => ("cannot transcribe speech", "transcripts"),
+    let (problem, output_name) = match task {
+        ModelTask::Text => ("writes no text", "text"),
+        ModelTask::Embeddings => ("makes no embeddings", "embeddings"),
+        ModelTask::Rankings => ("cannot rank documents", "rankings"),
+        ModelTask::Transcripts => ("cannot transcribe speech", "transcripts"),
     };
-    let instead = match suited.is_empty() {
+    let advice = match suitable.is_empty() {
         true if caller
             .policies()
             .iter()
             .any(|policy| policy.models.is_some()) =>
         {
-            format!("this key can use no model for {lacks}")
+            format!("this key can use no model for {output_name}")
         }
-        true => format!("no model for {lacks} is deployed"),
-        false => format!("for {lacks}, use {}", suited.join(" or ")),
+        true => format!("no model for {output_name} is deployed"),
+        false => format!("for {output_name}, use {}", suitable.join(" or ")),
     };
-    Error::invalid("model", format!("the model `{name}` {makes}; {instead}"))
+    Error::invalid("model", format!("the model `{name}` {problem}; {advice}"))
 }
 
 /// Finds a deployment by its name or an alias.
-pub fn look_up<'a>(config: &'a Config, name: &str) -> Option<&'a Deployment> {
+pub fn find_deployment<'a>(config: &'a ReplicatedConfig, name: &str) -> Option<&'a Deployment> {
     config
         .deployments
         .get(name)
@@ -511,12 +561,12 @@ pub fn look_up<'a>(config: &'a Config, name: &str) -> Option<&'a Deployment> {
 }
 
 /// The error for an unknown model. It lists the names that the caller can use.
-pub fn unknown(config: &Config, caller: &Caller, name: &str) -> Error {
+pub fn unknown_model_error(config: &ReplicatedConfig, caller: &ApiCaller, name: &str) -> Error {
     // The client may have sent a name of any length.
     let name = name.chars().take(100).collect();
     Error::UnknownModel {
         name,
-        models: names(config)
+        models: model_names(config)
             .map(|id| id.to_string())
             .filter(|name| check_scope(config, caller, name).is_ok())
             .collect(),
@@ -526,19 +576,19 @@ pub fn unknown(config: &Config, caller: &Caller, name: &str) -> Error {
 #[cfg(test)]
 mod tests {
     use izar_common::clock::Hlc;
-    use izar_common::manifest::{File, Kind};
+    use izar_common::manifest::{ManifestFile, ModelFormat};
     use izar_common::wire::agent::EngineOptions;
 
     use super::*;
     use crate::auth::tests::caller;
 
-    fn config(max_context: u32) -> Config {
-        let text = File {
+    fn config(max_context: u32) -> ReplicatedConfig {
+        let text = ManifestFile {
             name: "text.json".into(),
             hash: Hash([1; 32]),
             bytes: 1,
         };
-        let kind = Kind::Echo {
+        let kind = ModelFormat::Echo {
             first_token_us: 0,
             next_token_us: 0,
         };
@@ -566,10 +616,10 @@ mod tests {
             constraints: Default::default(),
             sampling: Default::default(),
         };
-        let mut config = Config::default();
+        let mut config = ReplicatedConfig::default();
         config.models.insert(
             revision,
-            Model {
+            RegisteredModel {
                 revision,
                 manifest,
                 registered: Hlc::from_ms(5000),
@@ -583,9 +633,9 @@ mod tests {
     fn the_operator_can_reduce_the_context_length_but_not_extend_it() {
         for (max_context, expected) in [(0, 4096), (100, 100), (9999, 4096)] {
             let config = config(max_context);
-            let deployment = look_up(&config, "echo").unwrap();
+            let deployment = find_deployment(&config, "echo").unwrap();
             assert_eq!(
-                context(&config.models[&deployment.revision], deployment),
+                context_len(&config.models[&deployment.revision], deployment),
                 expected
             );
         }
@@ -597,9 +647,12 @@ mod tests {
         config
             .aliases
             .insert("gpt-4o".parse().unwrap(), "echo".parse().unwrap());
-        assert_eq!(look_up(&config, "gpt-4o").unwrap().id.as_str(), "echo");
+        assert_eq!(
+            find_deployment(&config, "gpt-4o").unwrap().id.as_str(),
+            "echo"
+        );
         assert!(
-            unknown(&config, &caller(), "x")
+            unknown_model_error(&config, &caller(), "x")
                 .to_string()
                 .ends_with("available: echo, gpt-4o")
         );
@@ -608,28 +661,29 @@ mod tests {
     #[test]
     fn the_error_for_an_unsuited_model_names_another() {
         let mut config = config(0);
-        let text = unsuited(&config, &caller(), "minilm", Wanted::Text);
+        let text = unsuitable_model_error(&config, &caller(), "minilm", ModelTask::Text);
         assert_eq!(
             text.to_string(),
             "the model `minilm` writes no text; for text, use echo"
         );
         let (revision, mut model) = config.models.pop_first().unwrap();
-        model.manifest.kind = Kind::Gguf;
+        model.manifest.kind = ModelFormat::Gguf;
         config.models.insert(revision, model);
-        let embeddings = unsuited(&config, &caller(), "echo", Wanted::Embeddings).to_string();
+        let embeddings =
+            unsuitable_model_error(&config, &caller(), "echo", ModelTask::Embeddings).to_string();
         assert!(embeddings.ends_with("no model for embeddings is deployed"));
     }
 
     #[test]
     fn the_error_for_an_unknown_model_lists_those_that_exist() {
         let config = config(0);
-        assert!(look_up(&config, "gpt-9").is_none());
+        assert!(find_deployment(&config, "gpt-9").is_none());
         assert_eq!(
-            unknown(&config, &caller(), "gpt-9").to_string(),
+            unknown_model_error(&config, &caller(), "gpt-9").to_string(),
             "the model `gpt-9` does not exist; available: echo"
         );
         assert!(
-            unknown(&config, &caller(), &"x".repeat(5000))
+            unknown_model_error(&config, &caller(), &"x".repeat(5000))
                 .to_string()
                 .len()
                 < 300

@@ -1,12 +1,12 @@
 //! This controller's queues: one for each deployment and revision.
 //!
-//! The decisions are in `izar_scheduler::queue`; this file connects them to requests, agents and metrics. If
-//! there is room and nothing is waiting, a request passes at once. Otherwise it waits for a verdict
-//! on a channel. A single task gives the verdicts: whenever a job has ended, an agent has reported,
-//! or a request has run out of time.
+//! The decisions are in `izar_scheduler::queue`; this file connects them to requests, agents and metrics. If a replica
+//! has capacity and nothing is waiting, a request is dispatched at once. Otherwise it waits for its outcome on a
+//! channel. A single task sends the outcomes: whenever a job has ended, an agent has reported, or a request has run out
+//! of time.
 //!
-//! A request is represented by a guard, [`Waiting`] and later [`Pass`]. Dropping the guard removes
-//! the request from its queue. No lock is held across an await.
+//! A request is represented by a [`QueuedRequest`] and later by a [`QueuePermit`]. Dropping either removes the request
+//! from its queue. No lock is held across an await.
 
 use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
@@ -14,13 +14,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
-use izar_cluster::agents::Agents;
-use izar_cluster::metrics::{Counter, Histogram, Kind, Metrics};
-use izar_common::chat::{Class, Usage};
+use izar_cluster::agents::AgentPool;
+use izar_cluster::metrics::{ControllerMetrics, Counter, Histogram, MetricKind};
+use izar_common::chat::{PriorityClass, TokenUsage};
 use izar_common::id::{DeploymentId, Hash};
-use izar_scheduler::queue::estimate::Lesson;
+use izar_scheduler::queue::latency_model::JobMeasurement;
 use izar_scheduler::queue::{
-    Admission, Queue, Reason, Refusal, Request, TENANT_ENTRIES, Ticket, Verdict,
+    AdmissionDecision, DeploymentQueue, MAX_WAITING_PER_TENANT, QueueRefusal, QueueRequest,
+    QueueTicket, RefusalReason, WaitOutcome,
 };
 use serde::Serialize;
 use tokio::sync::{Notify, oneshot};
@@ -29,150 +30,175 @@ use crate::error::Error;
 
 /// How many queues are kept before idle ones are removed. Clusters have fewer deployments, but each
 /// new revision leaves the queue of the old one behind.
-const QUEUES: usize = 1024;
+const IDLE_QUEUE_SWEEP_THRESHOLD: usize = 1024;
 
 /// How long a request waited and why it was refused, for `izar explain`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
-pub struct Wait {
-    pub class: Class,
+pub struct QueueWait {
+    pub class: PriorityClass,
     /// How many requests of its class or of more urgent ones were waiting when it arrived.
     pub ahead: u32,
     pub waited_ms: u64,
-    /// Why it was refused: `queue_full`, `tenant_full`, `displaced`, `wait` or `deadline`.
+    /// Why it was refused: `queue_full`, `tenant_full`, `displaced`, `queue_wait` or `deadline`.
     pub refused: Option<&'static str>,
     /// If it was refused: how long the answer was expected to take, including the wait.
     pub expected_ms: Option<u64>,
 }
 
-impl Wait {
+impl QueueWait {
     /// Whether it had to wait at all.
-    pub fn waited(&self) -> bool {
+    pub fn has_waited(&self) -> bool {
         self.ahead > 0 || self.waited_ms > 0
     }
 }
 
 /// A handle to all queues. Cheap to clone.
 #[derive(Clone)]
-pub struct Queues(Arc<Inner>);
+pub struct RequestQueues(Arc<RequestQueuesShared>);
 
-struct Inner {
-    agents: Agents,
-    metrics: Arc<Metrics>,
-    lines: Mutex<HashMap<(DeploymentId, Hash), Arc<Line>>>,
-    /// Wakes the task that gives verdicts.
-    waiting: Notify,
+struct RequestQueuesShared {
+    agents: AgentPool,
+    metrics: Arc<ControllerMetrics>,
+    queues: Mutex<HashMap<(DeploymentId, Hash), Arc<RevisionQueue>>>,
+    /// Wakes the task that dispatches waiting requests.
+    wake_dispatcher: Notify,
     /// How long a deployment may be without replicas before its waiting requests are refused.
-    patience: Duration,
+    replica_wait_timeout: Duration,
 }
 
-/// One queue, its waiters and its metrics.
-struct Line {
+/// The queue of one revision of a deployment, with its waiters and its metrics.
+struct RevisionQueue {
     deployment: DeploymentId,
     revision: Hash,
-    core: Mutex<Core>,
+    state: Mutex<RevisionQueueState>,
     /// How long requests waited, by class.
-    waits: [Histogram; 3],
+    wait_histograms: [Histogram; 3],
     /// Deadlines that were met and missed, by class.
-    met: [Counter; 3],
-    missed: [Counter; 3],
+    deadlines_met: [Counter; 3],
+    deadlines_missed: [Counter; 3],
 }
 
 #[derive(Default)]
-struct Core {
-    queue: Queue,
-    waiters: HashMap<Ticket, oneshot::Sender<Verdict>>,
+struct RevisionQueueState {
+    queue: DeploymentQueue,
+    waiters: HashMap<QueueTicket, oneshot::Sender<WaitOutcome>>,
     /// When the deployment lost its last replica.
     no_replica_since: Option<Instant>,
 }
 
 /// What happens to a request that enters a queue.
-pub enum Entered {
-    Passed(Pass),
-    Waits(Waiting),
-    Refused(Refused),
+pub enum EnqueueOutcome {
+    Dispatched(QueuePermit),
+    Queued(QueuedRequest),
+    Refused(RefusedQueueRequest),
 }
 
 /// A refused request: the error for the client, and what `izar explain` shows.
 #[derive(Debug)]
-pub struct Refused {
+pub struct RefusedQueueRequest {
     pub error: Error,
-    pub wait: Wait,
+    pub queue_wait: QueueWait,
 }
 
-impl Line {
-    fn new(metrics: &Metrics, deployment: &DeploymentId, revision: Hash) -> Self {
+impl RevisionQueue {
+    fn new(metrics: &ControllerMetrics, deployment: &DeploymentId, revision: Hash) -> Self {
         let name = deployment.as_str();
         let deadlines = |outcome| {
-            Class::ALL.map(|class| metrics.deadlines.with(&[name, class.as_str(), outcome]))
+            PriorityClass::ALL.map(|class| {
+                metrics
+                    .deadlines
+                    .with_labels(&[name, class.as_str(), outcome])
+            })
         };
         Self {
             deployment: deployment.clone(),
             revision,
-            core: Mutex::default(),
-            waits: Class::ALL.map(|class| metrics.queue_wait_seconds.with(&[name, class.as_str()])),
-            met: deadlines("met"),
-            missed: deadlines("missed"),
+            state: Mutex::default(),
+            wait_histograms: PriorityClass::ALL.map(|class| {
+                metrics
+                    .queue_wait_seconds
+                    .with_labels(&[name, class.as_str()])
+            }),
+            deadlines_met: deadlines("met"),
+            deadlines_missed: deadlines("missed"),
         }
     }
 
-    fn core(&self) -> MutexGuard<'_, Core> {
-        self.core
+    fn lock(&self) -> MutexGuard<'_, RevisionQueueState> {
+        self.state
             .lock()
             .expect("no code panics while it holds this lock")
     }
 }
 
-impl Core {
-    /// Sends new verdicts to the requests that wait for them.
-    fn deliver(&mut self) {
-        for (ticket, verdict) in self.queue.verdicts() {
+impl RevisionQueueState {
+    /// Sends new outcomes to the requests that wait for them.
+    fn send_outcomes(&mut self) {
+        for (ticket, outcome) in self.queue.take_outcomes() {
             let waiter = self
                 .waiters
                 .remove(&ticket)
                 .expect("every waiting request has a channel");
-            // The request may just have been dropped. `Waiting::drop` then cleans up.
-            let _ = waiter.send(verdict);
+            // The request may just have been dropped. `QueuedRequest::drop` then cleans up.
+            let _ = waiter.send(outcome);
         }
     }
 }
 
-impl Queues {
-    /// `patience`: how long a deployment may be without replicas before its waiting requests are
-    /// refused.
-    pub fn new(agents: Agents, metrics: Arc<Metrics>, patience: Duration) -> Self {
-        let inner = Inner {
+impl RequestQueues {
+    /// `replica_wait_timeout`: how long a deployment may be without replicas before its waiting requests are refused.
+    pub fn new(
+        agents: AgentPool,
+        metrics: Arc<ControllerMetrics>,
+        replica_wait_timeout: Duration,
+    ) -> Self {
+        let shared = RequestQueuesShared {
             agents,
             metrics: metrics.clone(),
-            lines: Mutex::default(),
-            waiting: Notify::new(),
-            patience,
+            queues: Mutex::default(),
+            wake_dispatcher: Notify::new(),
+            replica_wait_timeout,
         };
-        let queues = Self(Arc::new(inner));
-        // A weak reference, because `inner` owns the metrics.
-        let inner = Arc::downgrade(&queues.0);
+        let queues = Self(Arc::new(shared));
+        // A weak reference, because `shared` owns the metrics.
+        let shared = Arc::downgrade(&queues.0);
         let help = "Requests that wait for a place in a worker's batch.";
-        metrics.numbers("izar_queue_length", help, Kind::Gauge, move |samples| {
-            let Some(inner) = inner.upgrade() else { return };
-            let mut lengths = HashMap::new();
-            for line in inner.all() {
-                for class in Class::ALL {
-                    *lengths.entry((line.deployment.clone(), class)).or_insert(0) +=
-                        line.core().queue.waiting(class);
+        metrics.register_labeled(
+            "izar_queue_length",
+            help,
+            MetricKind::Gauge,
+            move |samples| {
+                let Some(shared) = shared.upgrade() else {
+                    return;
+                };
+                let mut lengths = HashMap::new();
+                for revision_queue in shared.all_queues() {
+                    for class in PriorityClass::ALL {
+                        *lengths
+                            .entry((revision_queue.deployment.clone(), class))
+                            .or_insert(0) += revision_queue.lock().queue.waiting(class);
+                    }
                 }
-            }
-            for ((deployment, class), length) in lengths {
-                let labels = [
-                    ("deployment", deployment.as_str()),
-                    ("class", class.as_str()),
-                ];
-                samples(&labels, f64::from(length));
-            }
-        });
-        let inner = Arc::downgrade(&queues.0);
-        queues.0.agents.watch_queues(move || {
-            let lines = inner.upgrade().map_or_else(Vec::new, |inner| inner.all());
-            let waiting = lines.iter().filter(|line| !line.core().queue.is_empty());
-            waiting.map(|line| line.deployment.clone()).collect()
+                for ((deployment, class), length) in lengths {
+                    let labels = [
+                        ("deployment", deployment.as_str()),
+                        ("class", class.as_str()),
+                    ];
+                    samples(&labels, f64::from(length));
+                }
+            },
+        );
+        let shared = Arc::downgrade(&queues.0);
+        queues.0.agents.set_queue_source(move || {
+            let revision_queues = shared
+                .upgrade()
+                .map_or_else(Vec::new, |shared| shared.all_queues());
+            let waiting = revision_queues
+                .iter()
+                .filter(|revision_queue| !revision_queue.lock().queue.is_empty());
+            waiting
+                .map(|revision_queue| revision_queue.deployment.clone())
+                .collect()
         });
         queues
     }
@@ -180,152 +206,178 @@ impl Queues {
     /// The number of waiting requests, for each deployment that has any.
     pub fn lengths(&self) -> std::collections::BTreeMap<String, u64> {
         let mut lengths = std::collections::BTreeMap::new();
-        for line in self.0.all() {
-            let waiting = Class::ALL.map(|class| u64::from(line.core().queue.waiting(class)));
-            *lengths.entry(line.deployment.to_string()).or_insert(0) += waiting.iter().sum::<u64>();
+        for revision_queue in self.0.all_queues() {
+            let waiting = PriorityClass::ALL
+                .map(|class| u64::from(revision_queue.lock().queue.waiting(class)));
+            *lengths
+                .entry(revision_queue.deployment.to_string())
+                .or_insert(0) += waiting.iter().sum::<u64>();
         }
         lengths.retain(|_, length| *length > 0);
         lengths
     }
 
-    /// Puts a request into the queue of its deployment, unless it can pass or is refused at once.
-    pub fn enter(&self, deployment: &DeploymentId, revision: Hash, request: Request) -> Entered {
-        let (line, now, class) = (
-            self.0.line(deployment, revision),
+    /// Puts a request into the queue of its deployment, unless it is dispatched or refused at once.
+    pub fn enqueue(
+        &self,
+        deployment: &DeploymentId,
+        revision: Hash,
+        request: QueueRequest,
+    ) -> EnqueueOutcome {
+        let (revision_queue, now, class) = (
+            self.0.get_or_create(deployment, revision),
             Instant::now(),
             request.class,
         );
         let deadline = request.deadline;
-        let mut core = line.core();
-        let room = self.0.agents.room(deployment, revision);
-        let wait = Wait {
+        let mut state = revision_queue.lock();
+        let capacity = self.0.agents.dispatch_capacity(deployment, revision);
+        let queue_wait = QueueWait {
             class,
-            ..Wait::default()
+            ..QueueWait::default()
         };
-        let pass = |ticket| {
-            line.waits[class as usize].observe(Duration::ZERO);
-            Pass::new(line.clone(), self.clone(), ticket, deadline, wait, now)
+        let new_permit = |ticket| {
+            revision_queue.wait_histograms[class as usize].observe(Duration::ZERO);
+            QueuePermit::new(
+                revision_queue.clone(),
+                self.clone(),
+                ticket,
+                deadline,
+                queue_wait,
+                now,
+            )
         };
-        if room.replicas == 0 {
+        if capacity.ready_replicas == 0 {
             // The scheduler will say why there is no replica.
-            drop(core);
-            return Entered::Passed(pass(None));
+            drop(state);
+            return EnqueueOutcome::Dispatched(new_permit(None));
         }
-        match core.queue.offer(request, room, now) {
-            Admission::Dispatched(ticket) => {
-                drop(core);
-                Entered::Passed(pass(Some(ticket)))
+        match state.queue.admit(request, capacity, now) {
+            AdmissionDecision::Dispatched(ticket) => {
+                drop(state);
+                EnqueueOutcome::Dispatched(new_permit(Some(ticket)))
             }
-            Admission::Refused(refusal) => {
-                // It displaced no other request, so there are no verdicts to deliver.
-                drop(core);
-                Entered::Refused(self.refused(&line, refusal, wait))
+            AdmissionDecision::Refused(refusal) => {
+                // It displaced no other request, so there are no outcomes to send.
+                drop(state);
+                EnqueueOutcome::Refused(self.refuse(&revision_queue, refusal, queue_wait))
             }
-            Admission::Waits { ticket, ahead } => {
-                let (sender, verdict) = oneshot::channel();
-                core.waiters.insert(ticket, sender);
-                // It may have displaced another request, or there may be room for it after all.
-                core.queue.turn(room, now);
-                core.deliver();
-                drop(core);
-                self.0.waiting.notify_one();
-                let wait = Wait { ahead, ..wait };
-                Entered::Waits(Waiting {
-                    line,
+            AdmissionDecision::Queued { ticket, ahead } => {
+                let (sender, outcome) = oneshot::channel();
+                state.waiters.insert(ticket, sender);
+                // It may have displaced another request, or there may be capacity for it after all.
+                state.queue.dispatch_waiting(capacity, now);
+                state.send_outcomes();
+                drop(state);
+                self.0.wake_dispatcher.notify_one();
+                let queue_wait = QueueWait {
+                    ahead,
+                    ..queue_wait
+                };
+                EnqueueOutcome::Queued(QueuedRequest {
+                    revision_queue,
                     queues: self.clone(),
                     ticket,
-                    verdict,
+                    outcome,
                     deadline,
-                    wait,
-                    since: now,
+                    queue_wait,
+                    enqueued_at: now,
                 })
             }
         }
     }
 
-    /// Gives verdicts for as long as it is polled.
+    /// Dispatches or refuses waiting requests for as long as it is polled.
     pub async fn run(self) {
         loop {
-            let due = self.give_verdicts();
+            let next_deadline = self.dispatch_all();
             tokio::select! {
-                () = self.0.waiting.notified() => {}
-                () = self.0.agents.freed(), if due.is_some() => {}
-                () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now).into()), if due.is_some() => {}
+                () = self.0.wake_dispatcher.notified() => {}
+                () = self.0.agents.capacity_freed(), if next_deadline.is_some() => {}
+                () = tokio::time::sleep_until(next_deadline.unwrap_or_else(Instant::now).into()), if next_deadline.is_some() => {}
             }
         }
     }
 
-    /// Gives the verdicts that are due. Returns when to look again, or `None` if no request waits.
-    fn give_verdicts(&self) -> Option<Instant> {
+    /// Dispatches or refuses the requests that are due. Returns when to run again, or `None` if no request waits.
+    fn dispatch_all(&self) -> Option<Instant> {
         let now = Instant::now();
-        let due = self
+        let next_deadline = self
             .0
-            .all()
+            .all_queues()
             .into_iter()
-            .filter_map(|line| self.give_verdicts_of(&line, now))
+            .filter_map(|revision_queue| self.dispatch_queue(&revision_queue, now))
             .min()?;
         // A little later, because the queue acts only once a deadline has passed.
-        Some(due.max(now) + Duration::from_millis(1))
+        Some(next_deadline.max(now) + Duration::from_millis(1))
     }
 
-    fn give_verdicts_of(&self, line: &Line, now: Instant) -> Option<Instant> {
-        let mut core = line.core();
-        if core.queue.is_empty() {
-            core.no_replica_since = None;
+    fn dispatch_queue(&self, revision_queue: &RevisionQueue, now: Instant) -> Option<Instant> {
+        let mut state = revision_queue.lock();
+        if state.queue.is_empty() {
+            state.no_replica_since = None;
             return None;
         }
-        let room = self.0.agents.room(&line.deployment, line.revision);
-        if room.replicas > 0 {
-            core.no_replica_since = None;
-        } else if now >= *core.no_replica_since.get_or_insert(now) + self.0.patience {
-            core.queue.refuse_all(Reason::Nobody);
+        let capacity = self
+            .0
+            .agents
+            .dispatch_capacity(&revision_queue.deployment, revision_queue.revision);
+        if capacity.ready_replicas > 0 {
+            state.no_replica_since = None;
+        } else if now >= *state.no_replica_since.get_or_insert(now) + self.0.replica_wait_timeout {
+            state.queue.refuse_all(RefusalReason::NoWorker);
         }
-        core.queue.turn(room, now);
-        core.deliver();
-        core.queue.due()
+        state.queue.dispatch_waiting(capacity, now);
+        state.send_outcomes();
+        state.queue.next_deadline()
     }
 
-    fn refused(&self, line: &Line, refusal: Refusal, wait: Wait) -> Refused {
-        let (why, class) = (refusal.why.as_str(), wait.class);
+    fn refuse(
+        &self,
+        revision_queue: &RevisionQueue,
+        refusal: QueueRefusal,
+        queue_wait: QueueWait,
+    ) -> RefusedQueueRequest {
+        let (reason, class) = (refusal.reason.as_str(), queue_wait.class);
         self.0
             .metrics
             .queue_refused
-            .with(&[line.deployment.as_str(), class.as_str(), why])
+            .with_labels(&[revision_queue.deployment.as_str(), class.as_str(), reason])
             .add(1);
-        let expected_ms = refusal.expected.as_millis() as u64;
-        let error = error(&line.deployment, class, &refusal, expected_ms);
-        Refused {
+        let expected_ms = refusal.expected_duration.as_millis() as u64;
+        let error = refusal_error(&revision_queue.deployment, class, &refusal, expected_ms);
+        RefusedQueueRequest {
             error,
-            wait: Wait {
-                refused: Some(why),
+            queue_wait: QueueWait {
+                refused: Some(reason),
                 expected_ms: Some(expected_ms),
-                ..wait
+                ..queue_wait
             },
         }
     }
 }
 
-impl Inner {
+impl RequestQueuesShared {
     /// Finds the queue of a deployment's revision, or creates it.
-    fn line(&self, deployment: &DeploymentId, revision: Hash) -> Arc<Line> {
-        let mut lines = self
-            .lines
+    fn get_or_create(&self, deployment: &DeploymentId, revision: Hash) -> Arc<RevisionQueue> {
+        let mut revision_queues = self
+            .queues
             .lock()
             .expect("no code panics while it holds this lock");
         let id = (deployment.clone(), revision);
-        if let Some(line) = lines.get(&id) {
-            return line.clone();
+        if let Some(revision_queue) = revision_queues.get(&id) {
+            return revision_queue.clone();
         }
-        if lines.len() >= QUEUES {
-            lines.retain(|_, line| !line.core().queue.is_idle());
+        if revision_queues.len() >= IDLE_QUEUE_SWEEP_THRESHOLD {
+            revision_queues.retain(|_, revision_queue| !revision_queue.lock().queue.is_idle());
         }
-        let line = Arc::new(Line::new(&self.metrics, deployment, revision));
-        lines.insert(id, line.clone());
-        line
+        let revision_queue = Arc::new(RevisionQueue::new(&self.metrics, deployment, revision));
+        revision_queues.insert(id, revision_queue.clone());
+        revision_queue
     }
 
-    fn all(&self) -> Vec<Arc<Line>> {
-        self.lines
+    fn all_queues(&self) -> Vec<Arc<RevisionQueue>> {
+        self.queues
             .lock()
             .expect("no code panics while it holds this lock")
             .values()
@@ -334,28 +386,35 @@ impl Inner {
     }
 }
 
-fn error(deployment: &DeploymentId, class: Class, refusal: &Refusal, expected_ms: u64) -> Error {
+fn refusal_error(
+    deployment: &DeploymentId,
+    class: PriorityClass,
+    refusal: &QueueRefusal,
+    expected_ms: u64,
+) -> Error {
     let retry_after_s = refusal.retry_after.as_secs() as u32;
-    let reason = match refusal.why {
-        Reason::Deadline => {
+    let reason = match refusal.reason {
+        RefusalReason::Deadline => {
             return Error::DeadlineUnreachable {
                 expected_ms,
                 retry_after_s,
             };
         }
-        Reason::Nobody => {
+        RefusalReason::NoWorker => {
             return Error::NoReplica {
                 reason: format!("no replica of {deployment} is ready any more"),
             };
         }
-        Reason::Full => format!("the queue of {deployment} is full"),
-        Reason::TenantFull => {
-            format!("this tenant already has {TENANT_ENTRIES} requests waiting for {deployment}")
+        RefusalReason::QueueFull => format!("the queue of {deployment} is full"),
+        RefusalReason::TenantFull => {
+            format!(
+                "this tenant already has {MAX_WAITING_PER_TENANT} requests waiting for {deployment}"
+            )
         }
-        Reason::Displaced => format!(
+        RefusalReason::Displaced => format!(
             "the queue of {deployment} is full, and this tenant, project or user has more than its share of it"
         ),
-        Reason::Wait => {
+        RefusalReason::WaitTooLong => {
             format!(
                 "{deployment} is busy, and the wait would be too long for a request of class {class}"
             )
@@ -368,168 +427,175 @@ fn error(deployment: &DeploymentId, class: Class, refusal: &Refusal, expected_ms
 }
 
 /// A waiting request. Dropping this removes the request from its queue.
-pub struct Waiting {
-    line: Arc<Line>,
-    queues: Queues,
-    ticket: Ticket,
-    verdict: oneshot::Receiver<Verdict>,
+pub struct QueuedRequest {
+    revision_queue: Arc<RevisionQueue>,
+    queues: RequestQueues,
+    ticket: QueueTicket,
+    outcome: oneshot::Receiver<WaitOutcome>,
     deadline: Option<Instant>,
-    wait: Wait,
-    since: Instant,
+    queue_wait: QueueWait,
+    enqueued_at: Instant,
 }
 
-impl Waiting {
-    /// Waits for the verdict. Cancellation-safe. Must not be called again after it has returned.
-    pub async fn verdict(&mut self) -> Result<Pass, Refused> {
-        let verdict = (&mut self.verdict)
+impl QueuedRequest {
+    /// Waits until the request is dispatched or refused. Cancellation-safe. Must not be called again after it has
+    /// returned.
+    pub async fn wait_for_dispatch(&mut self) -> Result<QueuePermit, RefusedQueueRequest> {
+        let outcome = (&mut self.outcome)
             .await
             .expect("the queue sends a verdict before it drops the channel");
         let (now, ticket) = (Instant::now(), std::mem::take(&mut self.ticket));
-        let waited = now - self.since;
-        let wait = Wait {
+        let waited = now - self.enqueued_at;
+        let queue_wait = QueueWait {
             waited_ms: waited.as_millis() as u64,
-            ..self.wait
+            ..self.queue_wait
         };
-        match verdict {
-            Verdict::Dispatched => {
-                self.line.waits[wait.class as usize].observe(waited);
-                Ok(Pass::new(
-                    self.line.clone(),
+        match outcome {
+            WaitOutcome::Dispatched => {
+                self.revision_queue.wait_histograms[queue_wait.class as usize].observe(waited);
+                Ok(QueuePermit::new(
+                    self.revision_queue.clone(),
                     self.queues.clone(),
                     Some(ticket),
                     self.deadline,
-                    wait,
+                    queue_wait,
                     now,
                 ))
             }
-            Verdict::Refused(refusal) => Err(self.queues.refused(&self.line, refusal, wait)),
+            WaitOutcome::Refused(refusal) => {
+                Err(self
+                    .queues
+                    .refuse(&self.revision_queue, refusal, queue_wait))
+            }
         }
     }
 }
 
-impl Drop for Waiting {
+impl Drop for QueuedRequest {
     fn drop(&mut self) {
-        // `verdict` leaves 0, which is no ticket, when the request has passed or was refused.
+        // `wait_for_dispatch` leaves 0, which is no ticket, when the request was dispatched or refused.
         if self.ticket == 0 {
             return;
         }
-        let mut core = self.line.core();
-        core.waiters.remove(&self.ticket);
-        core.queue.leave(self.ticket);
-        // It may have been dispatched already, without having read its verdict.
-        core.queue.ended(self.ticket, None, Instant::now());
-        drop(core);
-        self.queues.0.waiting.notify_one();
+        let mut state = self.revision_queue.lock();
+        state.waiters.remove(&self.ticket);
+        state.queue.cancel(self.ticket);
+        // It may have been dispatched already, without having read its outcome.
+        state.queue.finish(self.ticket, None, Instant::now());
+        drop(state);
+        self.queues.0.wake_dispatcher.notify_one();
     }
 }
 
 /// A request's permission to run on a worker. Dropping it tells the queue that the request has
 /// ended.
-pub struct Pass {
-    line: Arc<Line>,
-    queues: Queues,
+pub struct QueuePermit {
+    revision_queue: Arc<RevisionQueue>,
+    queues: RequestQueues,
     /// `None`: the deployment had no replicas, so the request is not in its queue.
-    ticket: Option<Ticket>,
+    ticket: Option<QueueTicket>,
     deadline: Option<Instant>,
     /// When the request was dispatched.
-    since: Instant,
+    dispatched_at: Instant,
     /// When its first token arrived.
-    first: OnceLock<Instant>,
+    first_token_at: OnceLock<Instant>,
     /// At least one of its jobs had to move to another worker.
-    disturbed: AtomicBool,
-    wait: Wait,
+    has_moved: AtomicBool,
+    queue_wait: QueueWait,
 }
 
-impl Pass {
+impl QueuePermit {
     fn new(
-        line: Arc<Line>,
-        queues: Queues,
-        ticket: Option<Ticket>,
+        revision_queue: Arc<RevisionQueue>,
+        queues: RequestQueues,
+        ticket: Option<QueueTicket>,
         deadline: Option<Instant>,
-        wait: Wait,
-        since: Instant,
+        queue_wait: QueueWait,
+        dispatched_at: Instant,
     ) -> Self {
-        let (first, disturbed) = (OnceLock::new(), AtomicBool::new(false));
+        let (first_token_at, has_moved) = (OnceLock::new(), AtomicBool::new(false));
         Self {
-            line,
+            revision_queue,
             queues,
             ticket,
             deadline,
-            since,
-            first,
-            disturbed,
-            wait,
+            dispatched_at,
+            first_token_at,
+            has_moved,
+            queue_wait,
         }
     }
 
-    pub fn wait(&self) -> Wait {
-        self.wait
+    pub fn queue_wait(&self) -> QueueWait {
+        self.queue_wait
     }
 
-    /// Whether a request that no worker had room for may try again, and still has time to.
-    pub fn may_wait(&self) -> bool {
+    /// Whether a request for which no worker had capacity may try again, and still has time to.
+    pub fn may_retry(&self) -> bool {
         let now = Instant::now();
-        let longest = self.since + self.queues.0.patience;
+        let retry_until = self.dispatched_at + self.queues.0.replica_wait_timeout;
         self.ticket.is_some()
             && now
                 < self
                     .deadline
-                    .map_or(longest, |deadline| deadline.min(longest))
+                    .map_or(retry_until, |deadline| deadline.min(retry_until))
     }
 
     /// Tells the queue that the scheduler has counted the request's jobs as load of their workers.
-    pub fn placed(&self) {
+    pub fn mark_placed(&self) {
         if let Some(ticket) = self.ticket {
-            self.line.core().queue.placed(ticket);
+            self.revision_queue.lock().queue.mark_reported(ticket);
         }
     }
 
     /// Notes when the first token arrived.
-    pub fn first_token(&self, now: Instant) {
-        let _ = self.first.set(now);
+    pub fn record_first_token(&self, now: Instant) {
+        let _ = self.first_token_at.set(now);
     }
 
     /// Notes that a job moved to another worker. The queue then does not learn from its timing.
-    pub fn disturbed(&self) {
-        self.disturbed.store(true, Relaxed);
+    pub fn mark_moved(&self) {
+        self.has_moved.store(true, Relaxed);
     }
 
     /// Ends the request. `usage` is that of the whole answer, or `None` if the request failed.
-    pub fn finish(mut self, usage: Option<Usage>) {
-        let (now, class) = (Instant::now(), self.wait.class as usize);
-        let first = self.first.get().copied();
-        let undisturbed = first.zip(usage).filter(|_| !self.disturbed.load(Relaxed));
-        self.end(undisturbed.map(|(first, usage)| Lesson {
+    pub fn finish(mut self, usage: Option<TokenUsage>) {
+        let (now, class) = (Instant::now(), self.queue_wait.class as usize);
+        let first_token_at = self.first_token_at.get().copied();
+        let measurable = first_token_at
+            .zip(usage)
+            .filter(|_| !self.has_moved.load(Relaxed));
+        self.release(measurable.map(|(first_token_at, usage)| JobMeasurement {
             answer_tokens: usage.completion_tokens,
-            first: first - self.since,
-            whole: now - self.since,
+            first_token_time: first_token_at - self.dispatched_at,
+            total_time: now - self.dispatched_at,
         }));
         if let Some(deadline) = self.deadline {
-            let met = usage.is_some() && now <= deadline;
-            let counters = if met {
-                &self.line.met
+            let is_met = usage.is_some() && now <= deadline;
+            let counters = if is_met {
+                &self.revision_queue.deadlines_met
             } else {
-                &self.line.missed
+                &self.revision_queue.deadlines_missed
             };
             counters[class].add(1);
         }
     }
 
-    fn end(&mut self, lesson: Option<Lesson>) {
+    fn release(&mut self, measurement: Option<JobMeasurement>) {
         let Some(ticket) = self.ticket.take() else {
             return;
         };
-        let mut core = self.line.core();
-        core.queue.ended(ticket, lesson, Instant::now());
-        if !core.queue.is_empty() {
-            drop(core);
-            self.queues.0.waiting.notify_one();
+        let mut state = self.revision_queue.lock();
+        state.queue.finish(ticket, measurement, Instant::now());
+        if !state.queue.is_empty() {
+            drop(state);
+            self.queues.0.wake_dispatcher.notify_one();
         }
     }
 }
 
-impl Drop for Pass {
+impl Drop for QueuePermit {
     fn drop(&mut self) {
-        self.end(None);
+        self.release(None);
     }
 }

@@ -1,17 +1,17 @@
 //! Whether this controller can answer requests, and what is missing if not: for `/readyz`.
 
-use izar_cluster::catalog::Part;
-use izar_consensus::raft::Leadership;
-use izar_scheduler::fleet::Fleet;
-use izar_scheduler::prefixes::Prefixes;
+use izar_cluster::catalog::ModelPartStatus;
+use izar_consensus::raft::LeadershipStatus;
+use izar_scheduler::fleet::FleetView;
+use izar_scheduler::prefix_cache::PrefixCacheIndex;
 use izar_scheduler::{idle, routing};
-use izar_state::Config;
-use izar_state::sites::Refusal;
+use izar_state::ReplicatedConfig;
+use izar_state::sites::CrossSiteRejection;
 use serde::Serialize;
 
 /// The response of `/readyz`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Readiness {
+pub struct ReadinessReport {
     pub ready: bool,
     /// Whether requests of projects that prefer availability (`available`) are answered. Without a
     /// quorum, only these are.
@@ -22,12 +22,13 @@ pub struct Readiness {
     pub reasons: Vec<String>,
 }
 
-impl Readiness {
-    /// Considers projects that are answered without a quorum. `admits`: whether turns can be noted
-    /// on the local disk now.
-    pub fn without_record(mut self, config: &Config, admits: bool) -> Self {
-        let any = config.projects.values().any(|project| project.available);
-        if !self.ready && admits && any && !self.deployments.is_empty() {
+impl ReadinessReport {
+    /// Considers projects that are answered without a quorum. `may_log_turns`: whether the provisional log on the local
+    /// disk accepts turns now.
+    pub fn with_provisional_log(mut self, config: &ReplicatedConfig, may_log_turns: bool) -> Self {
+        let any_prefers_availability = config.projects.values().any(|project| project.available);
+        if !self.ready && may_log_turns && any_prefers_availability && !self.deployments.is_empty()
+        {
             self.available = true;
             self.reasons.push(
                 "there is no quorum; only projects that prefer availability are answered"
@@ -38,9 +39,9 @@ impl Readiness {
     }
 
     /// The response of a controller whose disk has no room for records.
-    pub fn full(mut self, config: &Config, admits: bool) -> Self {
-        let any = config.projects.values().any(|project| project.available);
-        (self.ready, self.available) = (false, admits && any);
+    pub fn with_full_disk(mut self, config: &ReplicatedConfig, may_log_turns: bool) -> Self {
+        let any_prefers_availability = config.projects.values().any(|project| project.available);
+        (self.ready, self.available) = (false, may_log_turns && any_prefers_availability);
         let reason =
             "the audit trail's disk is full; only projects that prefer availability are answered";
         self.reasons.insert(0, reason.to_owned());
@@ -48,27 +49,27 @@ impl Readiness {
     }
 
     /// The response of a controller that clients should leave.
-    pub fn draining(self) -> Self {
-        self.hindered("this controller is draining; use another one".to_owned())
+    pub fn with_draining(self) -> Self {
+        self.unavailable("this controller is draining; use another one".to_owned())
     }
 
     /// The response of a controller that no project should use.
-    pub fn hindered(mut self, reason: String) -> Self {
+    pub fn unavailable(mut self, reason: String) -> Self {
         (self.ready, self.available) = (false, false);
         self.reasons.insert(0, reason);
         self
     }
 }
 
-/// Asks the scheduler about every deployment. `text`: whether this controller has the tokenizer
-/// of a revision.
-pub fn readiness(
-    config: &Config,
-    fleet: &Fleet,
-    leadership: &Leadership,
-    text: impl Fn(&izar_common::id::Hash) -> Part,
+/// Asks the scheduler about every deployment. `tokenizer_status`: whether this controller has the tokenizer of a
+/// revision.
+pub fn check_readiness(
+    config: &ReplicatedConfig,
+    fleet: &FleetView,
+    leadership: &LeadershipStatus,
+    tokenizer_status: impl Fn(&izar_common::id::Hash) -> ModelPartStatus,
     now_ms: u64,
-) -> Readiness {
+) -> ReadinessReport {
     let (mut deployments, mut reasons) = (Vec::new(), Vec::new());
     if leadership.leader.is_none() {
         reasons.push("no leader is known".to_owned());
@@ -77,31 +78,33 @@ pub fn readiness(
         reasons.push("no model is deployed".to_owned());
     }
     for deployment in config.deployments.values() {
-        let revision = routing::revision(fleet, config, deployment);
-        if let Some(reason) = lack_of_text(deployment.id.as_str(), text(&revision)) {
+        let revision = routing::serving_revision(fleet, config, deployment);
+        if let Some(reason) =
+            missing_tokenizer_reason(deployment.id.as_str(), tokenizer_status(&revision))
+        {
             reasons.push(reason);
             continue;
         }
-        let required = routing::Requirements::any(&deployment.id, revision, now_ms);
+        let required = routing::JobRequirements::any(&deployment.id, revision, now_ms);
         // The contents of caches do not affect readiness.
-        match routing::place(fleet, &Prefixes::default(), config, &required) {
+        match routing::choose_worker(fleet, &PrefixCacheIndex::default(), config, &required) {
             // Full replicas are busy, not broken.
-            Ok(_) | Err(routing::NoPlace::AllFull { .. }) => {
+            Ok(_) | Err(routing::RoutingError::AllFull { .. }) => {
                 deployments.push(deployment.id.to_string())
             }
             // A load balancer must keep sending the requests that wake it.
             Err(_) if idle::loads_on_demand(config, fleet, &deployment.id) => {
                 deployments.push(deployment.id.to_string())
             }
-            Err(no_place) => reasons.push(no_place.to_string()),
+            Err(routing_error) => reasons.push(routing_error.to_string()),
         }
     }
     if config.is_catching_up {
         deployments.clear();
-        reasons.push(Refusal::CatchingUp.to_string());
+        reasons.push(CrossSiteRejection::CatchingUp.to_string());
     }
     let ready = leadership.leader.is_some() && !deployments.is_empty();
-    Readiness {
+    ReadinessReport {
         ready,
         available: ready,
         deployments,
@@ -111,26 +114,30 @@ pub fn readiness(
 
 /// Whether a controller that has just started has found everything that it is about to find: a
 /// leader, and a replica of each deployment in the plan.
-pub fn has_settled(config: &Config, readiness: &Readiness, leadership: &Leadership) -> bool {
+pub fn has_finished_startup(
+    config: &ReplicatedConfig,
+    readiness: &ReadinessReport,
+    leadership: &LeadershipStatus,
+) -> bool {
     let mut planned = config
         .plan
         .workers
         .values()
         .map(|placement| placement.deployment.as_str());
-    let ready = |name| {
+    let is_ready = |name| {
         readiness
             .deployments
             .iter()
             .any(|deployment| deployment == name)
     };
-    config.plan.workers.is_empty() || (leadership.leader.is_some() && planned.all(ready))
+    config.plan.workers.is_empty() || (leadership.leader.is_some() && planned.all(is_ready))
 }
 
-fn lack_of_text(deployment: &str, text: Part) -> Option<String> {
-    let cause = match text {
-        Part::Here => return None,
-        Part::Missing => String::new(),
-        Part::Failed(reason) => format!(": {reason}"),
+fn missing_tokenizer_reason(deployment: &str, status: ModelPartStatus) -> Option<String> {
+    let cause = match status {
+        ModelPartStatus::Here => return None,
+        ModelPartStatus::Missing => String::new(),
+        ModelPartStatus::Failed(reason) => format!(": {reason}"),
     };
     Some(format!(
         "this controller has not received the tokenizer of {deployment} yet{cause}"
@@ -143,11 +150,11 @@ mod tests {
 
     use super::*;
 
-    fn led() -> Leadership {
-        Leadership {
+    fn led() -> LeadershipStatus {
+        LeadershipStatus {
             leader: Some(NodeId::new("c1").unwrap()),
             term: 1,
-            here: true,
+            is_leader: true,
             leaderless_since: None,
         }
     }
@@ -156,24 +163,30 @@ mod tests {
     fn a_controller_has_settled_when_all_planned_deployments_can_answer() {
         use izar_scheduler::fixture;
         let planned = fixture::config("m 1", "m.0@a1");
-        let settled = |fleet: &Fleet, leadership: &Leadership| {
-            has_settled(
+        let settled = |fleet: &FleetView, leadership: &LeadershipStatus| {
+            has_finished_startup(
                 &planned,
-                &readiness(&planned, fleet, leadership, |_| Part::Here, 0),
+                &check_readiness(&planned, fleet, leadership, |_| ModelPartStatus::Here, 0),
                 leadership,
             )
         };
         let connected = fixture::fleet("a1 m.0 ready 0 0 0", 0);
         assert!(settled(&connected, &led()));
         assert!(
-            !settled(&Fleet::default(), &led()),
+            !settled(&FleetView::default(), &led()),
             "the agent has not connected yet"
         );
-        assert!(!settled(&connected, &Leadership::default()));
-        let none = Config::default();
-        let readiness = readiness(&none, &Fleet::default(), &led(), |_| Part::Here, 0);
+        assert!(!settled(&connected, &LeadershipStatus::default()));
+        let none = ReplicatedConfig::default();
+        let readiness = check_readiness(
+            &none,
+            &FleetView::default(),
+            &led(),
+            |_| ModelPartStatus::Here,
+            0,
+        );
         assert!(
-            has_settled(&none, &readiness, &Leadership::default()),
+            has_finished_startup(&none, &readiness, &LeadershipStatus::default()),
             "without a plan, there is nothing to wait for"
         );
     }
@@ -182,8 +195,8 @@ mod tests {
     fn a_tokenizer_that_cannot_be_fetched_is_named_with_the_cause() {
         let config = izar_scheduler::fixture::config("m 1", "m.0@a1");
         let fleet = izar_scheduler::fixture::fleet("a1 m.0 ready 0 0 0", 0);
-        let failed = Part::Failed("the disk is full".to_owned());
-        let readiness = readiness(&config, &fleet, &led(), |_| failed.clone(), 0);
+        let failed = ModelPartStatus::Failed("the disk is full".to_owned());
+        let readiness = check_readiness(&config, &fleet, &led(), |_| failed.clone(), 0);
         assert!(!readiness.ready);
         assert_eq!(
             readiness.reasons,
@@ -193,40 +206,50 @@ mod tests {
 
     #[test]
     fn a_cluster_without_a_model_or_a_leader_is_not_ready_and_says_why() {
-        let (config, fleet) = (Config::default(), Fleet::default());
-        let readiness = readiness(&config, &fleet, &Leadership::default(), |_| Part::Here, 0);
+        let (config, fleet) = (ReplicatedConfig::default(), FleetView::default());
+        let readiness = check_readiness(
+            &config,
+            &fleet,
+            &LeadershipStatus::default(),
+            |_| ModelPartStatus::Here,
+            0,
+        );
         assert!(!readiness.ready);
         assert_eq!(
             readiness.reasons,
             ["no leader is known", "no model is deployed"]
         );
-        assert!(!super::readiness(&config, &fleet, &led(), |_| Part::Here, 0).ready);
-        let well = Readiness {
+        assert!(
+            !super::check_readiness(&config, &fleet, &led(), |_| ModelPartStatus::Here, 0).ready
+        );
+        let well = ReadinessReport {
             ready: true,
             available: true,
             deployments: vec!["m".into()],
             reasons: Vec::new(),
         };
         assert!(
-            !well.clone().draining().ready
-                && well.clone().draining().reasons[0].contains("draining")
+            !well.clone().with_draining().ready
+                && well.clone().with_draining().reasons[0].contains("draining")
         );
-        let lost = Readiness {
+        let lost = ReadinessReport {
             ready: false,
             available: false,
             ..well
         };
-        let mut config = Config::default();
+        let mut config = ReplicatedConfig::default();
         assert!(
-            !lost.clone().without_record(&config, true).available,
+            !lost.clone().with_provisional_log(&config, true).available,
             "no project prefers availability"
         );
         let mut project = izar_state::Project::new("p".parse().unwrap(), "t".parse().unwrap());
         project.available = true;
         config.projects.insert(project.id.clone(), project);
-        let without = lost.clone().without_record(&config, true);
+        let without = lost.clone().with_provisional_log(&config, true);
         assert!(
-            without.available && !without.ready && !lost.without_record(&config, false).available
+            without.available
+                && !without.ready
+                && !lost.with_provisional_log(&config, false).available
         );
     }
 }

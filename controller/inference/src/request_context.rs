@@ -3,67 +3,68 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use izar_common::chat::Class;
+use izar_common::chat::PriorityClass;
 use izar_common::clock::wall_ms;
 use izar_common::id::TurnId;
-use izar_scheduler::queue::URGENT_WITHIN;
+use izar_scheduler::queue::URGENT_ANSWER_TIMEOUT;
 use tokio::time::Instant;
 
-use crate::end_user::EndUser;
+use crate::end_user::EndUserNameHash;
 
 /// Where a request comes from, and how urgent it is.
 #[derive(Debug, Clone, Copy)]
 pub struct RequestContext {
     pub turn: TurnId,
     /// When it arrived.
-    pub at: Instant,
+    pub arrived_at: Instant,
     /// The client, or the proxy in front of it. `None` for an internal request.
     pub address: Option<IpAddr>,
-    pub label: Label,
-    pub urgency: Urgency,
-    /// Whether a cached answer will do.
-    pub may_reuse: bool,
-    /// From the configured header, or once the body is parsed, from its field.
-    pub user: Option<EndUser>,
+    pub metric_labels: RequestMetricLabels,
+    pub urgency: RequestUrgency,
+    /// Whether the client accepts an answer from the answer cache.
+    pub may_use_cache: bool,
+    /// The end user: from the configured header or, once the body is parsed, from its field.
+    pub user: Option<EndUserNameHash>,
 }
 
-/// The labels of a route in metrics. They never contain text from a client.
+/// The labels of an HTTP route in metrics. They never contain text from a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Label {
+pub struct RequestMetricLabels {
     pub dialect: &'static str,
     pub route: &'static str,
 }
 
 /// How urgent a request is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Urgency {
-    pub class: Class,
+pub struct RequestUrgency {
+    pub class: PriorityClass,
     /// When the client needs the whole answer.
     pub deadline: Option<Instant>,
 }
 
 impl RequestContext {
-    /// A request that no client waits for. The audit trail shows `route` as where it was ordered.
+    /// A request that no client waits for. The audit trail shows `route` as the endpoint that started it.
     pub fn internal(route: &'static str) -> Self {
         Self {
             turn: TurnId::random(wall_ms()),
-            at: Instant::now(),
+            arrived_at: Instant::now(),
             address: None,
-            label: Label {
+            metric_labels: RequestMetricLabels {
                 dialect: "none",
                 route,
             },
-            urgency: Urgency {
-                class: Class::Batch,
+            urgency: RequestUrgency {
+                class: PriorityClass::Batch,
                 deadline: None,
             },
-            may_reuse: false,
+            may_use_cache: false,
             user: None,
         }
     }
 
-    /// Takes the user that a body names. A header wins, because a proxy may have vouched for it.
-    pub fn or_user(self, user: Option<EndUser>) -> Self {
+    /// Takes the user that a body names, unless a header has named one. A header wins, because a proxy may have vouched
+    /// for it.
+    pub fn or_user(self, user: Option<EndUserNameHash>) -> Self {
         Self {
             user: self.user.or(user),
             ..self
@@ -74,18 +75,18 @@ impl RequestContext {
     pub fn next_turn(&self) -> Self {
         Self {
             turn: TurnId::random(wall_ms()),
-            at: Instant::now(),
+            arrived_at: Instant::now(),
             ..*self
         }
     }
 }
 
-impl Urgency {
+impl RequestUrgency {
     /// Whether a client that waits this long before it retries would get its answer too late.
-    pub fn is_over_after(&self, wait: Duration) -> bool {
-        let over = self
+    pub fn is_too_late_after(&self, wait: Duration) -> bool {
+        let misses_deadline = self
             .deadline
             .is_some_and(|deadline| Instant::now() + wait >= deadline);
-        over || (self.class == Class::Urgent && wait >= URGENT_WITHIN)
+        misses_deadline || (self.class == PriorityClass::Urgent && wait >= URGENT_ANSWER_TIMEOUT)
     }
 }

@@ -1,34 +1,34 @@
-//! Follows a route: lists the models that a request may try, in order, and decides when it goes on to the next.
+//! Follows a route: lists the models that a request may try, in order, and decides when it falls back to the next.
 //!
-//! A request is admitted anew for each model, because tokenizers and templates differ. Every turn has one model,
-//! and its record tells a retry which. So a request goes on only while its turn has not opened, or as a new turn
+//! A request is admitted anew for each model, because tokenizers and templates differ. Every turn has one model, and a
+//! retry finds it in the turn's record. So a request falls back only while its turn has not opened, or as a new turn
 //! after a hosted model has failed before its first token.
 
 mod affinity;
-mod draw;
 mod refusals;
+mod rendezvous;
 
 use std::collections::VecDeque;
 
-use izar_cluster::metrics::Metrics;
+use izar_cluster::metrics::ControllerMetrics;
 use izar_common::id::{DeploymentId, TurnId};
-use izar_state::Config;
-use izar_state::deployments::routes::Route;
-use izar_state::turns::Opening;
+use izar_state::ReplicatedConfig;
+use izar_state::deployments::routes::ModelRoute;
+use izar_state::turns::TurnOpening;
 
-use crate::Inference;
-use crate::admit::inputs::Inputs;
-use crate::admit::{Claim, hosted};
-use crate::auth::Caller;
-use crate::error::{Error, Fault};
-use crate::input::Request;
-use crate::models::{self, Models, Wanted};
+use crate::InferenceService;
+use crate::admit::embedding_inputs::EmbeddingRequest;
+use crate::admit::{TurnClaim, hosted};
+use crate::auth::ApiCaller;
+use crate::error::{Error, ProviderFault};
+use crate::input::InferenceRequest;
+use crate::models::{self, ModelResolver, ModelTask};
 use crate::request_context::RequestContext;
-use refusals::{Kind, Refusals};
+use refusals::{RouteRefusalKind, RouteRefusals};
 
-/// The model that a route offers a request to.
+/// The model that a route has chosen for one attempt of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Routed {
+pub struct RouteChoice {
     pub route: DeploymentId,
     pub model: DeploymentId,
     /// Another model takes the request if this one cannot, so it need not wait for a replica.
@@ -36,41 +36,47 @@ pub struct Routed {
 }
 
 /// The models that one request has yet to try. There is always at least one.
-pub struct Targets<'a> {
-    inference: &'a Inference,
+pub struct RouteCandidates<'a> {
+    inference: &'a InferenceService,
     route: DeploymentId,
     models: VecDeque<DeploymentId>,
     /// The other weighted targets. They stand in only for a hosted model that lacks a feature.
-    others: Vec<DeploymentId>,
+    other_targets: Vec<DeploymentId>,
     /// A hosted fall-back that a batch does not use yet.
-    deferred: Option<DeploymentId>,
-    refusals: Refusals,
+    deferred_fallback: Option<DeploymentId>,
+    refusals: RouteRefusals,
 }
 
-impl Inference {
-    /// The models for a request for text, or `None` if it names no route.
-    pub async fn targets(
+impl InferenceService {
+    /// The models that a request for text may try, or `None` if it names no route.
+    pub async fn route_candidates(
         &self,
         ctx: &RequestContext,
-        caller: &Caller,
-        request: &Request,
-        claim: &Claim,
-    ) -> Result<Option<Targets<'_>>, Error> {
+        caller: &ApiCaller,
+        request: &InferenceRequest,
+        claim: &TurnClaim,
+    ) -> Result<Option<RouteCandidates<'_>>, Error> {
         let config = self.models.config();
         let Some((name, route)) = config.routes.get_key_value(request.model.as_str()) else {
             return Ok(None);
         };
         models::check_scope(&config, caller, name.as_str())?;
-        if let Some(first) = self.first_opening(caller, claim).await {
+        if let Some(first) = self.original_opening(caller, claim).await {
             if first.provider().is_some() {
                 hosted::check_claim(&first.deployment, claim)?;
             }
-            return Targets::new(self, name, vec![first.deployment], Refusals::default()).map(Some);
+            return RouteCandidates::new(
+                self,
+                name,
+                vec![first.deployment],
+                RouteRefusals::default(),
+            )
+            .map(Some);
         }
 
-        let affinity = affinity::of(self, ctx, caller, request, route).await;
-        let check = |id: &DeploymentId| {
-            let model = self.models.find_hosted(caller, name, id)?;
+        let affinity = affinity::of_request(self, ctx, caller, request, route).await;
+        let check_hosted = |id: &DeploymentId| {
+            let model = self.models.resolve_hosted(caller, name, id)?;
             hosted::check(
                 &config,
                 caller,
@@ -80,88 +86,102 @@ impl Inference {
                 claim,
             )
         };
-        let weighted = || {
+        let weighted_targets = || {
             route
                 .targets
                 .iter()
-                .filter(|one| one.weight > 0)
-                .map(|one| &one.deployment)
+                .filter(|target| target.weight > 0)
+                .map(|target| &target.deployment)
         };
-        let mut all = route.listed().chain(&route.hosted);
-        let first = all.next();
-        let is_sole = all.all(|id| Some(id) == first);
+        let mut all_models = route.targets_and_fallbacks().chain(&route.hosted);
+        let first = all_models.next();
+        let has_single_model = all_models.all(|id| Some(id) == first);
 
-        let (mut allowed, mut deferred, mut skipped) = (Vec::new(), None, None);
+        let (mut allowed_hosted, mut deferred_fallback, mut skip_reason) = (Vec::new(), None, None);
         for id in route.hosted_models() {
-            let is_target = is_sole || weighted().any(|target| target == id);
+            let is_target = has_single_model || weighted_targets().any(|target_id| target_id == id);
             let is_fallback = route
                 .fallbacks
                 .iter()
                 .chain(&route.hosted)
-                .any(|one| one == id);
-            match check(id) {
-                Err(error) => skipped = Some(error),
+                .any(|target| target == id);
+            match check_hosted(id) {
+                Err(error) => skip_reason = Some(error),
                 Ok(_) if request.options.can_wait && is_fallback && !is_target => {
-                    deferred = Some(id.clone())
+                    deferred_fallback = Some(id.clone())
                 }
-                Ok(_) => allowed.push(id),
+                Ok(_) => allowed_hosted.push(id),
             }
         }
-        let is_usable = |id: &DeploymentId| allowed.contains(&id) || is_served(&config, caller, id);
-        let models = in_order(name, route, &affinity, is_usable);
-        if let Some(model) = deferred.as_ref().filter(|_| models.is_empty()) {
-            return Err(not_yet(model));
+        let is_usable = |id: &DeploymentId| {
+            allowed_hosted.contains(&id) || is_usable_locally(&config, caller, id)
+        };
+        let models = ordered_candidates(name, route, &affinity, is_usable);
+        if let Some(model) = deferred_fallback.as_ref().filter(|_| models.is_empty()) {
+            return Err(deferred_fallback_error(model));
         }
-        let others =
-            weighted().filter(|id| !allowed.is_empty() && !models.contains(id) && is_usable(id));
-        let others = others.cloned().collect();
-        let targets = Targets::new(self, name, models, Refusals::new(skipped, is_sole))?;
-        Ok(Some(Targets {
-            others,
-            deferred,
-            ..targets
+        let other_targets = weighted_targets()
+            .filter(|id| !allowed_hosted.is_empty() && !models.contains(id) && is_usable(id));
+        let other_targets = other_targets.cloned().collect();
+        let candidates = RouteCandidates::new(
+            self,
+            name,
+            models,
+            RouteRefusals::new(skip_reason, has_single_model),
+        )?;
+        Ok(Some(RouteCandidates {
+            other_targets,
+            deferred_fallback,
+            ..candidates
         }))
     }
 
-    /// The same for a request for vectors. `earlier` is the model of the turn that it repeats.
-    pub fn input_targets(
+    /// Like [`Self::route_candidates`], for a request for vectors. `earlier_model` is the model of the turn that it
+    /// repeats.
+    pub fn route_candidates_for_vectors(
         &self,
         ctx: &RequestContext,
-        caller: &Caller,
-        inputs: &Inputs,
-        earlier: Option<&DeploymentId>,
-    ) -> Result<Option<Targets<'_>>, Error> {
+        caller: &ApiCaller,
+        inputs: &EmbeddingRequest,
+        earlier_model: Option<&DeploymentId>,
+    ) -> Result<Option<RouteCandidates<'_>>, Error> {
         let config = self.models.config();
-        let Some((name, route)) = config.routes.get_key_value(inputs.model.as_str()) else {
+        let Some((name, route)) = config.routes.get_key_value(inputs.model_name.as_str()) else {
             return Ok(None);
         };
         models::check_scope(&config, caller, name.as_str())?;
         // Some language models make embeddings too, and the other site may have changed a target.
         let deployments = route
             .deployments()
-            .filter_map(|id| config.any_deployment(id));
-        let mut revisions: Vec<_> = deployments.map(|one| one.revision).collect();
+            .filter_map(|id| config.deployment_of_any_site(id));
+        let mut revisions: Vec<_> = deployments.map(|deployment| deployment.revision).collect();
         revisions.dedup();
-        if inputs.wanted == Wanted::Embeddings && revisions.len() > 1 {
+        if inputs.task == ModelTask::Embeddings && revisions.len() > 1 {
             let message = format!(
                 "`{name}` leads to different models, whose vectors cannot be compared; name one of them"
             );
             return Err(Error::invalid("model", message));
         }
-        let models = match earlier {
+        let models = match earlier_model {
             Some(model) => vec![model.clone()],
-            None => local(&config, caller, name, route, &affinity::of_user(ctx)),
+            None => local_candidates(&config, caller, name, route, &affinity::of_user(ctx)),
         };
-        Targets::new(self, name, models, Refusals::new(only_chats(route), false)).map(Some)
+        RouteCandidates::new(
+            self,
+            name,
+            models,
+            RouteRefusals::new(hosted_only_chats_error(route), false),
+        )
+        .map(Some)
     }
 
-    /// The record of a turn that is repeated or resumed. The other site may have been lost before it could send
-    /// it; then the seal in the event id shows which model it was.
-    async fn first_opening(&self, caller: &Caller, claim: &Claim) -> Option<Opening> {
+    /// The opening of a turn that is repeated or resumed. The other site may have been lost before it could send it;
+    /// then the seal in the event id shows which model it was.
+    async fn original_opening(&self, caller: &ApiCaller, claim: &TurnClaim) -> Option<TurnOpening> {
         let opening = match claim {
-            Claim::Begin { .. } => return None,
-            Claim::Repeat(first) => first.opening.clone(),
-            Claim::Resume(cursor) => {
+            TurnClaim::New { .. } => return None,
+            TurnClaim::Repeat(first) => first.opening.clone(),
+            TurnClaim::Resume(cursor) => {
                 // Without a quorum, it is refused later.
                 let _ = self.raft.read_index().await;
                 self.turns.find(cursor.turn)?.opening
@@ -171,20 +191,26 @@ impl Inference {
     }
 }
 
-impl Models {
-    /// One deployment of a route, for work that cannot try several: the key's first that is ready.
-    pub(crate) fn pick(
+impl ModelResolver {
+    /// One deployment of a route, for work that cannot try several: the first ready one in the order for the caller's
+    /// key.
+    pub(crate) fn choose_deployment(
         &self,
-        config: &Config,
-        caller: &Caller,
+        config: &ReplicatedConfig,
+        caller: &ApiCaller,
         name: &DeploymentId,
-        route: &Route,
-    ) -> Result<Routed, Error> {
-        let affinity = draw::Affinity::Hashed(caller.key.id.as_str().into());
-        let all = local(config, caller, name, route, &affinity);
-        let model = all.iter().find(|id| self.is_ready(id)).or(all.first());
-        let model = model.ok_or_else(|| only_chats(route).unwrap_or_else(|| no_model(name)))?;
-        Ok(Routed {
+        route: &ModelRoute,
+    ) -> Result<RouteChoice, Error> {
+        let affinity = rendezvous::RouteAffinity::Hashed(caller.key.id.as_str().into());
+        let candidates = local_candidates(config, caller, name, route, &affinity);
+        let model = candidates
+            .iter()
+            .find(|id| self.is_ready(id))
+            .or(candidates.first());
+        let model = model.ok_or_else(|| {
+            hosted_only_chats_error(route).unwrap_or_else(|| no_model_error(name))
+        })?;
+        Ok(RouteChoice {
             route: name.clone(),
             model: model.clone(),
             has_fallback: false,
@@ -192,22 +218,24 @@ impl Models {
     }
 }
 
-impl<'a> Targets<'a> {
+impl<'a> RouteCandidates<'a> {
     fn new(
-        inference: &'a Inference,
+        inference: &'a InferenceService,
         route: &DeploymentId,
         models: Vec<DeploymentId>,
-        refusals: Refusals,
+        refusals: RouteRefusals,
     ) -> Result<Self, Error> {
         if models.is_empty() {
-            return Err(refusals.verdict().unwrap_or_else(|| no_model(route)));
+            return Err(refusals
+                .client_error()
+                .unwrap_or_else(|| no_model_error(route)));
         }
         Ok(Self {
             inference,
             route: route.clone(),
             models: models.into(),
-            others: Vec::new(),
-            deferred: None,
+            other_targets: Vec::new(),
+            deferred_fallback: None,
             refusals,
         })
     }
@@ -216,120 +244,127 @@ impl<'a> Targets<'a> {
     /// only idle stays, because the attempt wakes it.
     pub fn skip_unready(&mut self) {
         while self.models.len() > 1
-            && let Some(error) = self.outage(&self.models[0])
+            && let Some(error) = self.outage_error(&self.models[0])
         {
-            self.current().count(&self.inference.metrics, "passed_on");
-            self.refusals.note(&error, false);
+            self.current()
+                .count_request(&self.inference.metrics, "passed_on");
+            self.refusals.record(&error, false);
             self.models.pop_front();
         }
     }
 
-    fn outage(&self, id: &DeploymentId) -> Option<Error> {
-        let Inference { models, agents, .. } = self.inference;
+    fn outage_error(&self, id: &DeploymentId) -> Option<Error> {
+        let InferenceService { models, agents, .. } = self.inference;
         if models.is_ready(id) || agents.needs_waking(id) {
             return None;
         }
-        match models.hosted.get(id) {
-            Some(model) => Some(Error::provider(id, Fault::Down, &model.probed()?.err()?)),
-            None => Some(not_ready(id)),
+        match models.hosted_models.get(id) {
+            Some(model) => Some(Error::provider(
+                id,
+                ProviderFault::Down,
+                &model.last_probe()?.err()?,
+            )),
+            None => Some(not_ready_error(id)),
         }
     }
 
-    pub fn current(&self) -> Routed {
-        Routed {
+    pub fn current(&self) -> RouteChoice {
+        RouteChoice {
             route: self.route.clone(),
             model: self.models[0].clone(),
-            has_fallback: self.models.len() > 1 || self.deferred.is_some(),
+            has_fallback: self.models.len() > 1 || self.deferred_fallback.is_some(),
         }
     }
 
-    /// Goes on to the next model after the current one has refused `turn`, or returns the error for the client.
-    pub fn pass_on(&mut self, turn: TurnId, error: Error) -> Result<(), Error> {
-        let Inference {
+    /// Falls back to the next model after the current one has refused `turn`, or returns the error for the client.
+    pub fn fall_back(&mut self, turn: TurnId, error: Error) -> Result<(), Error> {
+        let InferenceService {
             turns,
             metrics,
             models,
             ..
         } = self.inference;
         let has_opened = turns.is_recorded(turn) || turns.is_provisional(turn);
-        if has_opened && error.fault().is_none() {
+        if has_opened && error.provider_fault().is_none() {
             return Err(error);
         }
         let current = self.current();
-        let count = |outcome: &str| {
-            // A turn counts itself.
+        let count_outcome = |outcome: &str| {
+            // An opened turn is counted when it ends.
             if !has_opened {
-                current.count(metrics, outcome);
+                current.count_request(metrics, outcome);
             }
         };
-        let is_hosted = models.hosted.get(&current.model).is_some();
-        let Some(kind) = self.refusals.note(&error, is_hosted) else {
-            count("refused");
+        let is_hosted = models.hosted_models.get(&current.model).is_some();
+        let Some(kind) = self.refusals.record(&error, is_hosted) else {
+            count_outcome("refused");
             return Err(error);
         };
-        // They do not stand in for a target that is only busy.
-        if kind == Kind::Lacking && !self.refusals.is_busy() {
-            self.models.extend(self.others.drain(..));
+        // The other targets do not stand in for one that is only busy.
+        if kind == RouteRefusalKind::MissingFeature && !self.refusals.has_busy_model() {
+            self.models.extend(self.other_targets.drain(..));
         }
         if self.models.len() > 1 {
-            count("passed_on");
+            count_outcome("passed_on");
             self.models.pop_front();
             return Ok(());
         }
 
-        let is_busy = self.refusals.is_busy();
-        count(if is_busy { "failed" } else { "refused" });
-        Err(match &self.deferred {
-            Some(model) if !is_busy => not_yet(model),
-            _ => self.refusals.verdict().unwrap_or(error),
+        let is_busy = self.refusals.has_busy_model();
+        count_outcome(if is_busy { "failed" } else { "refused" });
+        Err(match &self.deferred_fallback {
+            Some(model) if !is_busy => deferred_fallback_error(model),
+            _ => self.refusals.client_error().unwrap_or(error),
         })
     }
 }
 
-impl Routed {
-    pub(crate) fn count(&self, metrics: &Metrics, outcome: &str) {
+impl RouteChoice {
+    pub(crate) fn count_request(&self, metrics: &ControllerMetrics, outcome: &str) {
         let labels = [self.route.as_str(), self.model.as_str(), outcome];
-        metrics.route_requests.with(&labels).add(1);
+        metrics.route_requests.with_labels(&labels).add(1);
     }
 }
 
 /// Whether a hosted turn that fails in this way leaves its request to a fall-back.
-pub(crate) fn lets_pass(error: &Error) -> bool {
-    error.fault().is_some() && Refusals::default().note(error, true).is_some()
+pub(crate) fn allows_fallback(error: &Error) -> bool {
+    error.provider_fault().is_some() && RouteRefusals::default().record(error, true).is_some()
 }
 
-pub(crate) fn not_ready(deployment: &DeploymentId) -> Error {
+pub(crate) fn not_ready_error(deployment: &DeploymentId) -> Error {
     let reason = format!("no replica of {deployment} is ready");
     Error::NoReplica { reason }
 }
 
 /// The caller's target and the fall-backs, as far as this site serves them and the caller's scopes allow them.
-fn local(
-    config: &Config,
-    caller: &Caller,
+fn local_candidates(
+    config: &ReplicatedConfig,
+    caller: &ApiCaller,
     name: &DeploymentId,
-    route: &Route,
-    affinity: &draw::Affinity,
+    route: &ModelRoute,
+    affinity: &rendezvous::RouteAffinity,
 ) -> Vec<DeploymentId> {
-    in_order(name, route, affinity, |id| is_served(config, caller, id))
+    ordered_candidates(name, route, affinity, |id| {
+        is_usable_locally(config, caller, id)
+    })
 }
 
-fn is_served(config: &Config, caller: &Caller, id: &DeploymentId) -> bool {
+fn is_usable_locally(config: &ReplicatedConfig, caller: &ApiCaller, id: &DeploymentId) -> bool {
     config.deployments.contains_key(id) && models::check_scope(config, caller, id.as_str()).is_ok()
 }
 
 /// One of the usable targets, and then the usable fall-backs.
-fn in_order(
+fn ordered_candidates(
     name: &DeploymentId,
-    route: &Route,
-    affinity: &draw::Affinity,
+    route: &ModelRoute,
+    affinity: &rendezvous::RouteAffinity,
     is_usable: impl Fn(&DeploymentId) -> bool,
 ) -> Vec<DeploymentId> {
     let targets = route
         .targets
         .iter()
-        .filter(|one| is_usable(&one.deployment));
-    let first = draw::target(name, targets, affinity);
+        .filter(|target| is_usable(&target.deployment));
+    let first = rendezvous::choose_target(name, targets, affinity);
     let fallbacks = route
         .fallbacks
         .iter()
@@ -338,19 +373,19 @@ fn in_order(
     first.into_iter().chain(fallbacks).cloned().collect()
 }
 
-fn only_chats(route: &Route) -> Option<Error> {
-    route.hosted_models().next().map(hosted::only_chats)
+fn hosted_only_chats_error(route: &ModelRoute) -> Option<Error> {
+    route.hosted_models().next().map(hosted::only_chats_error)
 }
 
-fn not_yet(model: &DeploymentId) -> Error {
+fn deferred_fallback_error(model: &DeploymentId) -> Error {
     Error::provider(
         model,
-        Fault::Down,
+        ProviderFault::Down,
         "gets a batch only in the last quarter of its window",
     )
 }
 
-fn no_model(route: &DeploymentId) -> Error {
+fn no_model_error(route: &DeploymentId) -> Error {
     let reason = format!("route {route} has no model that this key may use at this site");
     Error::NoReplica { reason }
 }

@@ -4,41 +4,47 @@
 //! because the replicated state has no floating point; more digits would make no noticeable
 //! difference.
 
-use izar_state::deployments::Sampling;
+use izar_state::deployments::SamplingDefaults;
 use izar_text::Defaults;
 
-const THOUSAND: f32 = 1000.0;
+const THOUSANDTHS_PER_UNIT: f32 = 1000.0;
 
 /// Creates the defaults that an operator asked for. Refuses values that a request may not have
 /// either, and names the field.
-pub fn read(asked: &Defaults) -> Result<Sampling, String> {
-    let number = |name: &str, asked: Option<f32>, low: f32, high: f32| match asked {
+pub fn validate_defaults(requested: &Defaults) -> Result<SamplingDefaults, String> {
+    let to_thousandths = |name: &str, requested: Option<f32>, low: f32, high: f32| match requested {
         Some(value) if !(low..=high).contains(&value) => {
             Err(format!("{name}: {value} is not between {low} and {high}"))
         }
-        asked => Ok(asked.map(|value| (value * THOUSAND).round() as u32)),
+        requested => Ok(requested.map(|value| (value * THOUSANDTHS_PER_UNIT).round() as u32)),
     };
-    Ok(Sampling {
-        temperature: number("temperature", asked.temperature, 0.0, 2.0)?,
-        top_p: number("top_p", asked.top_p, 0.001, 1.0)?,
-        top_k: asked.top_k,
-        min_p: number("min_p", asked.min_p, 0.0, 1.0)?,
-        repetition_penalty: number("repetition_penalty", asked.repetition_penalty, 0.001, 2.0)?,
+    Ok(SamplingDefaults {
+        temperature: to_thousandths("temperature", requested.temperature, 0.0, 2.0)?,
+        top_p: to_thousandths("top_p", requested.top_p, 0.001, 1.0)?,
+        top_k: requested.top_k,
+        min_p: to_thousandths("min_p", requested.min_p, 0.0, 1.0)?,
+        repetition_penalty: to_thousandths(
+            "repetition_penalty",
+            requested.repetition_penalty,
+            0.001,
+            2.0,
+        )?,
     })
 }
 
 /// Combines a deployment's defaults with what the model's files recommend; its own take precedence.
-pub fn over(own: &Sampling, model: &Defaults) -> Defaults {
-    let number = |ours: Option<u32>, theirs| {
-        ours.map(|thousandths| thousandths as f32 / THOUSAND)
-            .or(theirs)
+pub fn merge_defaults(deployment: &SamplingDefaults, model: &Defaults) -> Defaults {
+    let choose = |of_deployment: Option<u32>, of_model| {
+        of_deployment
+            .map(|thousandths| thousandths as f32 / THOUSANDTHS_PER_UNIT)
+            .or(of_model)
     };
     Defaults {
-        temperature: number(own.temperature, model.temperature),
-        top_p: number(own.top_p, model.top_p),
-        top_k: own.top_k.or(model.top_k),
-        min_p: number(own.min_p, model.min_p),
-        repetition_penalty: number(own.repetition_penalty, model.repetition_penalty),
+        temperature: choose(deployment.temperature, model.temperature),
+        top_p: choose(deployment.top_p, model.top_p),
+        top_k: deployment.top_k.or(model.top_k),
+        min_p: choose(deployment.min_p, model.min_p),
+        repetition_penalty: choose(deployment.repetition_penalty, model.repetition_penalty),
     }
 }
 
@@ -53,9 +59,9 @@ mod tests {
             top_p: Some(0.9),
             ..Defaults::default()
         };
-        let ours = read(&asked).unwrap();
+        let ours = validate_defaults(&asked).unwrap();
         assert_eq!(
-            over(&ours, &Defaults::default()),
+            merge_defaults(&ours, &Defaults::default()),
             asked,
             "thousandths are precise enough"
         );
@@ -65,19 +71,20 @@ mod tests {
             ..Defaults::default()
         };
         assert_eq!(
-            over(&ours, &model),
+            merge_defaults(&ours, &model),
             Defaults {
                 top_k: Some(40),
                 ..asked
             }
         );
-        assert_eq!(over(&Sampling::default(), &model), model);
+        assert_eq!(merge_defaults(&SamplingDefaults::default(), &model), model);
     }
 
     #[test]
     fn values_that_a_request_may_not_have_are_refused_by_name() {
-        let refused =
-            |asked: Defaults, name: &str| assert!(read(&asked).unwrap_err().starts_with(name));
+        let refused = |asked: Defaults, name: &str| {
+            assert!(validate_defaults(&asked).unwrap_err().starts_with(name))
+        };
         refused(
             Defaults {
                 temperature: Some(2.5),

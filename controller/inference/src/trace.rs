@@ -7,86 +7,91 @@
 use std::collections::VecDeque;
 use std::sync::Mutex;
 
-use izar_admin_types::trace::{EVENTS, Event, EventKind, Trace};
-use izar_common::draft::Drafted;
+use izar_admin_types::trace::{MAX_TRACE_EVENTS, RequestTrace, TraceEvent, TraceEventKind};
+use izar_common::draft::DraftTokenCounts;
 use izar_common::id::{KeyId, TurnId};
 
 /// How many finished or refused requests can still be explained: half a minute under full load,
 /// days in a quiet office. The oldest is dropped first.
-pub const ENDED: usize = 10_000;
+pub const MAX_RECENT_TRACES: usize = 10_000;
 
 /// How much of a reason is kept, in bytes. Our own reasons are single sentences.
-const REASON_BYTES: usize = 400;
+const MAX_TRACE_REASON_BYTES: usize = 400;
 
-/// The events of a running request.
+/// Collects the trace events of a running request.
 #[derive(Debug, Default)]
-pub struct Events {
-    list: Vec<Event>,
-    more: u32,
-    pub omitted: Vec<String>,
-    pub drafted: Drafted,
+pub struct RequestTraceBuilder {
+    events: Vec<TraceEvent>,
+    dropped_events: u32,
+    pub omissions: Vec<String>,
+    pub draft_tokens: DraftTokenCounts,
 }
 
-impl Events {
-    pub fn push(&mut self, at_ms: u64, what: EventKind) {
+impl RequestTraceBuilder {
+    pub fn push(&mut self, at_ms: u64, kind: TraceEventKind) {
         // The end is always kept, because it matters most.
-        if self.list.len() < EVENTS
-            || matches!(what, EventKind::Ended { .. } | EventKind::Refused { .. })
+        if self.events.len() < MAX_TRACE_EVENTS
+            || matches!(
+                kind,
+                TraceEventKind::Ended { .. } | TraceEventKind::Refused { .. }
+            )
         {
-            self.list.push(Event { at_ms, what });
+            self.events.push(TraceEvent { at_ms, what: kind });
         } else {
-            self.more += 1;
+            self.dropped_events += 1;
         }
     }
 
-    pub fn trace(
+    pub fn to_trace(
         &self,
         turn: TurnId,
         key: KeyId,
         model: String,
         started_ms: u64,
         running: bool,
-    ) -> Trace {
-        Trace {
+    ) -> RequestTrace {
+        RequestTrace {
             turn,
             key,
             model,
             started_ms,
             running,
-            events: self.list.clone(),
-            more: self.more,
-            omitted: self.omitted.clone(),
-            drafted: self.drafted.any(),
+            events: self.events.clone(),
+            more: self.dropped_events,
+            omitted: self.omissions.clone(),
+            drafted: self.draft_tokens.non_zero(),
         }
     }
 }
 
-/// Shortens a reason so that it can be kept.
-pub fn reason(text: &str) -> String {
-    // A secret that begins in the part that is kept ends within this one.
-    let text = izar_common::key_text::redact(&text[..text.floor_char_boundary(4 * REASON_BYTES)]);
+/// Redacts and shortens a reason so that it can be kept.
+pub fn shorten_reason(text: &str) -> String {
+    // Redacts four times as much as is kept, so that a secret which begins in the kept part is seen whole.
+    let text = izar_common::secret_scan::redact(
+        &text[..text.floor_char_boundary(4 * MAX_TRACE_REASON_BYTES)],
+    );
     // A character has at most 4 bytes.
-    text.chars().take(REASON_BYTES / 4).collect()
+    text.chars().take(MAX_TRACE_REASON_BYTES / 4).collect()
 }
 
-/// The requests that have ended recently.
+/// The traces of requests that have ended recently.
 #[derive(Debug, Default)]
-pub struct Recent(Mutex<VecDeque<Trace>>);
+pub struct RecentTraces(Mutex<VecDeque<RequestTrace>>);
 
-impl Recent {
-    pub fn push(&self, trace: Trace) {
+impl RecentTraces {
+    pub fn push(&self, trace: RequestTrace) {
         let mut ended = self
             .0
             .lock()
             .expect("no code panics while it holds this lock");
-        if ended.len() == ENDED {
+        if ended.len() == MAX_RECENT_TRACES {
             ended.pop_front();
         }
         ended.push_back(trace);
     }
 
     /// Finds a request. If it ran here more than once, returns the latest run.
-    pub fn find(&self, turn: TurnId) -> Option<Trace> {
+    pub fn find(&self, turn: TurnId) -> Option<RequestTrace> {
         let ended = self
             .0
             .lock()
@@ -99,16 +104,22 @@ impl Recent {
 mod tests {
     use super::*;
 
-    fn trace(turn: u128) -> Trace {
-        Events::default().trace(TurnId(turn), "k".parse().unwrap(), "m".into(), 5, false)
+    fn trace(turn: u128) -> RequestTrace {
+        RequestTraceBuilder::default().to_trace(
+            TurnId(turn),
+            "k".parse().unwrap(),
+            "m".into(),
+            5,
+            false,
+        )
     }
 
     #[test]
     fn the_oldest_trace_is_dropped_and_the_latest_run_of_a_request_is_found() {
-        let ended = Recent::default();
-        (0..=ENDED as u128).for_each(|turn| ended.push(trace(turn)));
+        let ended = RecentTraces::default();
+        (0..=MAX_RECENT_TRACES as u128).for_each(|turn| ended.push(trace(turn)));
         assert!(ended.find(TurnId(0)).is_none() && ended.find(TurnId(1)).is_some());
-        ended.push(Trace {
+        ended.push(RequestTrace {
             started_ms: 9,
             ..trace(7)
         });
@@ -117,28 +128,28 @@ mod tests {
 
     #[test]
     fn the_number_of_events_is_limited_but_the_end_is_always_kept() {
-        let mut events = Events::default();
-        (0..100).for_each(|at_ms| events.push(at_ms, EventKind::FirstToken));
+        let mut events = RequestTraceBuilder::default();
+        (0..100).for_each(|at_ms| events.push(at_ms, TraceEventKind::FirstToken));
         events.push(
             100,
-            EventKind::Ended {
+            TraceEventKind::Ended {
                 outcome: "finished".into(),
                 tokens: 3,
             },
         );
-        let trace = events.trace(TurnId(1), "k".parse().unwrap(), "m".into(), 0, false);
-        assert_eq!((trace.events.len(), trace.more), (EVENTS + 1, 36));
+        let trace = events.to_trace(TurnId(1), "k".parse().unwrap(), "m".into(), 0, false);
+        assert_eq!((trace.events.len(), trace.more), (MAX_TRACE_EVENTS + 1, 36));
         assert!(matches!(
             trace.events.last().unwrap().what,
-            EventKind::Ended { tokens: 3, .. }
+            TraceEventKind::Ended { tokens: 3, .. }
         ));
     }
 
     #[test]
     fn an_event_is_flat_json() {
-        let event = Event {
+        let event = TraceEvent {
             at_ms: 4,
-            what: EventKind::Lost {
+            what: TraceEventKind::Lost {
                 choice: 0,
                 worker: "m.0".parse().unwrap(),
                 reason: "x".into(),
@@ -149,6 +160,6 @@ mod tests {
             json,
             serde_json::json!({"at_ms": 4, "what": "lost", "choice": 0, "worker": "m.0", "reason": "x"})
         );
-        assert_eq!(serde_json::from_value::<Event>(json).unwrap(), event);
+        assert_eq!(serde_json::from_value::<TraceEvent>(json).unwrap(), event);
     }
 }

@@ -3,188 +3,192 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use izar_cluster::agents::Agents;
-use izar_cluster::audit::Audit;
-use izar_cluster::catalog::Catalog;
+use izar_cluster::agents::AgentPool;
+use izar_cluster::audit::AuditTrail;
+use izar_cluster::catalog::ModelCatalog;
 use izar_cluster::kms::Keyring;
-use izar_cluster::metrics::{Kind, Metrics};
-use izar_cluster::objects::Objects;
-use izar_cluster::sites::Sites;
-use izar_common::seal::Pepper;
-use izar_config::limits::Limits;
+use izar_cluster::metrics::{ControllerMetrics, MetricKind};
+use izar_cluster::objects::ObjectStore;
+use izar_cluster::sites::PartnerSiteLink;
+use izar_common::seal::HmacPepper;
+use izar_config::limits::ApiLimits;
 use izar_consensus::raft::Raft;
-use izar_state::calendar::Calendar;
+use izar_state::calendar::TimeZoneCalendar;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::adapters::Adapters;
-use crate::budget::Budget;
-use crate::cache::Cache;
-use crate::contexts::Contexts;
-use crate::guards::Guards;
-use crate::health::Health;
-use crate::items::Items;
-use crate::keys::Keys;
-use crate::memory::Memory;
-use crate::models::Models;
-use crate::permits::Permits;
-use crate::provisional::Provisional;
-use crate::queues::Queues;
-use crate::quota::Quotas;
-use crate::shares::Shares;
-use crate::texts::Texts;
-use crate::turns::Turns;
-use crate::{Inference, cache_use, decoded, running, screening};
+use crate::adapters::AdapterTransfers;
+use crate::budget::ResourceBudget;
+use crate::cache::AnswerCache;
+use crate::contexts::ContextStore;
+use crate::guards::GuardServices;
+use crate::health::ControllerHealth;
+use crate::items::ItemStore;
+use crate::keys::KeyAuthenticator;
+use crate::memory::MemoryBudget;
+use crate::models::ModelResolver;
+use crate::permits::KeyedSemaphore;
+use crate::pools::ResourcePools;
+use crate::provisional::ProvisionalLog;
+use crate::queues::RequestQueues;
+use crate::quota::QuotaAccounting;
+use crate::sealed_texts::SealedTexts;
+use crate::turns::TurnLookup;
+use crate::{InferenceService, cache_stats, image_cache, running_turns, word_lists};
 
-/// The parts of the controller that requests work with.
-pub struct Parts {
+/// The parts of the controller from which this crate's handles are built.
+pub struct InferenceDeps {
     pub raft: Raft,
-    pub sites: Sites,
-    pub agents: Agents,
-    pub catalog: Catalog,
-    pub hosted: izar_hosted::Models,
-    pub objects: Arc<Objects>,
-    pub cache: Cache,
-    pub guards: BTreeMap<String, izar_cluster::guards::Service>,
-    pub audit: Audit,
-    pub metrics: Arc<Metrics>,
-    pub pepper: Arc<Pepper>,
+    pub sites: PartnerSiteLink,
+    pub agents: AgentPool,
+    pub catalog: ModelCatalog,
+    pub hosted_models: izar_hosted::HostedModelRegistry,
+    pub objects: Arc<ObjectStore>,
+    pub answer_cache: AnswerCache,
+    pub guards: BTreeMap<String, izar_cluster::guards::GuardServiceClient>,
+    pub audit: AuditTrail,
+    pub metrics: Arc<ControllerMetrics>,
+    pub pepper: Arc<HmacPepper>,
     pub keyring: Keyring,
-    pub provisional: Provisional,
+    pub provisional_log: ProvisionalLog,
 }
 
-/// One handle for each subject. It exists only while the controller starts: a service or a group of
-/// routes keeps the handles that it needs, never this struct. No handle gives out any of the [`Parts`].
-pub struct Handles {
-    pub inference: Arc<Inference>,
-    pub health: Arc<Health>,
-    pub adapters: Arc<Adapters>,
-    pub budget: Arc<Budget>,
-    pub contexts: Arc<Contexts>,
-    pub guards: Arc<Guards>,
-    pub items: Arc<Items>,
-    pub keys: Arc<Keys>,
-    pub models: Arc<Models>,
-    pub quotas: Arc<Quotas>,
-    pub texts: Arc<Texts>,
-    pub turns: Arc<Turns>,
-    pub limits: Arc<Limits>,
+/// One handle for each subject. It exists only while the controller starts: a service or a group of routes keeps the
+/// handles that it needs, never this struct. No handle gives out any of the [`InferenceDeps`].
+pub struct InferenceHandles {
+    pub inference: Arc<InferenceService>,
+    pub health: Arc<ControllerHealth>,
+    pub adapters: Arc<AdapterTransfers>,
+    pub budget: Arc<ResourceBudget>,
+    pub contexts: Arc<ContextStore>,
+    pub guards: Arc<GuardServices>,
+    pub items: Arc<ItemStore>,
+    pub keys: Arc<KeyAuthenticator>,
+    pub models: Arc<ModelResolver>,
+    pub quotas: Arc<QuotaAccounting>,
+    pub sealed_texts: Arc<SealedTexts>,
+    pub turns: Arc<TurnLookup>,
+    pub limits: Arc<ApiLimits>,
     /// The tasks of turns, and others that outlive a response.
     pub tasks: TaskTracker,
-    /// Cancelled to interrupt them.
-    pub kill: CancellationToken,
+    /// Cancelled to interrupt those tasks.
+    pub interrupt: CancellationToken,
 }
 
-impl Handles {
-    pub fn new(parts: Parts, limits: Limits) -> Self {
-        let Parts {
+impl InferenceHandles {
+    pub fn new(deps: InferenceDeps, limits: ApiLimits) -> Self {
+        let InferenceDeps {
             raft,
             sites,
             agents,
             catalog,
-            hosted,
+            hosted_models,
             objects,
-            cache,
+            answer_cache,
             guards,
             audit,
             metrics,
             pepper,
             keyring,
-            provisional,
-        } = parts;
+            provisional_log,
+        } = deps;
         let limits = Arc::new(limits);
         let tasks = TaskTracker::new();
-        let kill = CancellationToken::new();
-        let memory = Memory::new(limits.memory_bytes);
-        let decoded = Arc::new(decoded::Cache::new(limits.memory_bytes));
-        cache_use::measure_cache(&metrics, &cache);
-        measure_memory(&metrics, memory.clone(), decoded.clone());
-        let queues = Queues::new(agents.clone(), metrics.clone(), limits.replica_wait());
+        let interrupt = CancellationToken::new();
+        let memory = MemoryBudget::new(limits.memory_bytes);
+        let decoded_images = Arc::new(image_cache::DecodedImageCache::new(limits.memory_bytes));
+        cache_stats::register_cache_metrics(&metrics, &answer_cache);
+        register_memory_metrics(&metrics, memory.clone(), decoded_images.clone());
+        let queues = RequestQueues::new(
+            agents.clone(),
+            metrics.clone(),
+            limits.replica_wait_timeout(),
+        );
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
 
-        let budget = Arc::new(Budget {
+        let budget = Arc::new(ResourceBudget {
             config: raft.config(),
             memory,
-            shares: Shares::new(processors),
+            pools: ResourcePools::new(processors),
         });
-        let guards = Arc::new(Guards::new(guards, metrics.clone(), budget.clone()));
-        let texts = Arc::new(Texts {
+        let guards = Arc::new(GuardServices::new(guards, metrics.clone(), budget.clone()));
+        let sealed_texts = Arc::new(SealedTexts {
             raft: raft.clone(),
             config: raft.config(),
             keyring: keyring.clone(),
         });
-        let items = Arc::new(Items {
+        let items = Arc::new(ItemStore {
             raft: raft.clone(),
             sites: sites.clone(),
             config: raft.config(),
             keyring: keyring.clone(),
             audit: audit.clone(),
-            texts: texts.clone(),
+            sealed_texts: sealed_texts.clone(),
             budget: budget.clone(),
             tasks: tasks.clone(),
             objects,
         });
-        let contexts = Arc::new(Contexts {
+        let contexts = Arc::new(ContextStore {
             raft: raft.clone(),
-            texts: texts.clone(),
+            texts: sealed_texts.clone(),
             budget: budget.clone(),
         });
-        let adapters = Arc::new(Adapters {
+        let adapters = Arc::new(AdapterTransfers {
             raft: raft.clone(),
             agents: agents.clone(),
             items: items.clone(),
-            transfers: Default::default(),
+            in_flight: Default::default(),
         });
 
-        let keys = Arc::new(Keys::new(
+        let keys = Arc::new(KeyAuthenticator::new(
             raft.clone(),
             pepper.clone(),
             keyring,
             tasks.clone(),
         ));
-        let quotas = Arc::new(Quotas {
+        let quotas = Arc::new(QuotaAccounting {
             raft: raft.clone(),
-            calendar: Calendar::default(),
+            calendar: TimeZoneCalendar::default(),
         });
-        let models = Arc::new(Models {
+        let models = Arc::new(ModelResolver {
             raft: raft.clone(),
             config: raft.config(),
             agents: agents.clone(),
             catalog: catalog.clone(),
-            hosted: hosted.clone(),
+            hosted_models: hosted_models.clone(),
         });
-        let turns = Arc::new(Turns {
+        let turns = Arc::new(TurnLookup {
             raft: raft.clone(),
             agents: agents.clone(),
-            provisional: provisional.clone(),
-            running: running::List::default(),
+            provisional_log: provisional_log.clone(),
+            running: running_turns::RunningTurnRegistry::default(),
         });
-        let health = Arc::new(Health {
+        let health = Arc::new(ControllerHealth {
             raft: raft.clone(),
             config: raft.config(),
             leadership: raft.leadership(),
             agents: agents.clone(),
             audit: audit.clone(),
-            provisional: provisional.clone(),
+            provisional_log: provisional_log.clone(),
             keys: keys.clone(),
             queues: queues.clone(),
-            cache: cache.clone(),
+            answer_cache: answer_cache.clone(),
             metrics: metrics.clone(),
             catalog,
-            hosted,
+            hosted_models,
             draining: watch::Sender::new(false),
         });
 
-        let inference = Arc::new(Inference {
+        let inference = Arc::new(InferenceService {
             raft,
             sites,
             agents,
             audit,
             metrics,
             pepper,
-            provisional,
-            cache,
+            provisional_log,
+            answer_cache,
             adapters: adapters.clone(),
             budget: budget.clone(),
             contexts: contexts.clone(),
@@ -193,16 +197,16 @@ impl Handles {
             keys: keys.clone(),
             models: models.clone(),
             quotas: quotas.clone(),
-            texts: texts.clone(),
+            sealed_texts: sealed_texts.clone(),
             turns: turns.clone(),
             limits: limits.clone(),
             tasks: tasks.clone(),
-            kill: kill.clone(),
-            word_lists: screening::Lists::default(),
-            decoded,
+            interrupt: interrupt.clone(),
+            word_lists: word_lists::WordListCache::default(),
+            decoded_images,
             queues,
-            running_per_key: Permits::new(usize::MAX),
-            running_total: Arc::new(Semaphore::new(limits.turns.min(Semaphore::MAX_PERMITS))),
+            key_permits: KeyedSemaphore::new(usize::MAX),
+            controller_permits: Arc::new(Semaphore::new(limits.turns.min(Semaphore::MAX_PERMITS))),
         });
         Self {
             inference,
@@ -215,22 +219,32 @@ impl Handles {
             keys,
             models,
             quotas,
-            texts,
+            sealed_texts,
             turns,
             limits,
             tasks,
-            kill,
+            interrupt,
         }
     }
 }
 
-fn measure_memory(metrics: &Metrics, memory: Arc<Memory>, decoded: Arc<decoded::Cache>) {
+fn register_memory_metrics(
+    metrics: &ControllerMetrics,
+    memory: Arc<MemoryBudget>,
+    decoded_images: Arc<image_cache::DecodedImageCache>,
+) {
     let help = "Bytes that requests hold: bodies, turns, answers that wait for their clients.";
-    metrics.number("izar_requests_memory_bytes", help, Kind::Gauge, move || {
-        memory.used() as f64
-    });
+    metrics.register_scalar(
+        "izar_requests_memory_bytes",
+        help,
+        MetricKind::Gauge,
+        move || memory.used_bytes() as f64,
+    );
     let help = "Bytes of decoded images that are kept for later turns.";
-    metrics.number("izar_decoded_images_bytes", help, Kind::Gauge, move || {
-        decoded.bytes() as f64
-    });
+    metrics.register_scalar(
+        "izar_decoded_images_bytes",
+        help,
+        MetricKind::Gauge,
+        move || decoded_images.memory_bytes() as f64,
+    );
 }

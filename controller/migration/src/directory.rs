@@ -7,41 +7,41 @@ use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
 use izar_common::durable;
-use izar_disk::{SEALED_DIR, database};
+use izar_disk::{SEALED_SEGMENTS_DIR, database};
 use redb::{
     Database, DatabaseError, ReadOnlyDatabase, ReadableDatabase, ReadableTable, TableDefinition,
 };
 use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 
-use super::install::READY;
+use super::install::READY_MIGRATION_FOLDER;
 use izar_backup::format0::{decode, site};
-use izar_consensus::raft::{self, Memory, Options};
+use izar_consensus::raft::{self, DataDirStatus, RaftOptions};
 
 /// The names in a data directory, in both formats.
-pub const STATE: &str = "state.redb";
-pub const LOG: &str = "raft.redb";
-pub const AUDIT: &str = "audit";
-pub const BLOBS: &str = "blobs";
-pub const PROVISIONAL: &str = "provisional.log";
+pub const STATE_FILE: &str = "state.redb";
+pub const RAFT_LOG_FILE: &str = "raft.redb";
+pub const AUDIT_FOLDER: &str = "audit";
+pub const BLOBS_FOLDER: &str = "blobs";
+pub const PROVISIONAL_LOG_FILE: &str = "provisional.log";
 
-const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
-const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
-/// The frame type of [`Extent`].
-const EXTENT: u16 = 66;
+const ROWS_TABLE: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
+const META_TABLE: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
+/// The frame type of [`Format0StoredPosition`].
+const STORED_POSITION_FRAME_TYPE: u16 = 66;
 /// redb's cache. Each database is read once.
-const CACHE_BYTES: usize = 16 << 20;
+const REDB_CACHE_BYTES: usize = 16 << 20;
 
 /// What a stopped member of format 0 has stored.
-pub struct Member {
-    pub extent: Extent,
+pub struct Format0MemberData {
+    pub position: Format0StoredPosition,
     pub rows: Vec<Vec<u8>>,
-    pub log: raft::Kept,
+    pub log: raft::LogContents,
 }
 
-/// How far the rows and the audit trail on disk are.
+/// The log entry that the stored rows have reached, and the valid end of the audit trail.
 #[derive(Serialize, Deserialize)]
-pub struct Extent {
+pub struct Format0StoredPosition {
     pub applied: u64,
     voters: Vec<u64>,
     /// The last audit segment, and how much of it is valid.
@@ -50,13 +50,13 @@ pub struct Extent {
 }
 
 /// Refuses a directory that must be migrated first. `config` is the controller's configuration file.
-pub fn require_done(options: &Options, config: &Path) -> anyhow::Result<()> {
+pub fn ensure_migrated(options: &RaftOptions, config: &Path) -> anyhow::Result<()> {
     if !is_needed(options)? {
         return Ok(());
     }
     let dir = options.data_dir.display();
     let command = format!("izar migrate --config {}", config.display());
-    if options.data_dir.join(READY).exists() {
+    if options.data_dir.join(READY_MIGRATION_FOLDER).exists() {
         bail!("the migration of {dir} was interrupted; run `{command}` to complete it");
     }
     let steps = match options.members.len() {
@@ -71,18 +71,21 @@ pub fn require_done(options: &Options, config: &Path) -> anyhow::Result<()> {
 }
 
 /// Whether a directory has format 0, or is half migrated. Fails if its format is in doubt.
-pub fn is_needed(options: &Options) -> anyhow::Result<bool> {
+pub fn is_needed(options: &RaftOptions) -> anyhow::Result<bool> {
     let dir = &options.data_dir;
     if dir
-        .join(READY)
+        .join(READY_MIGRATION_FOLDER)
         .try_exists()
         .with_context(|| format!("look into {}", dir.display()))?
     {
         return Ok(true);
     }
     // Only later formats have this folder, so their state need not be copied at every start.
-    let is_later = dir.join(AUDIT).join(SEALED_DIR).exists();
-    if is_later || !dir.join(STATE).exists() || raft::memory(options)? != Memory::Begun {
+    let is_later_format = dir.join(AUDIT_FOLDER).join(SEALED_SEGMENTS_DIR).exists();
+    if is_later_format
+        || !dir.join(STATE_FILE).exists()
+        || raft::data_dir_status(options)? != DataDirStatus::Initialized
+    {
         return Ok(false);
     }
 
@@ -92,61 +95,66 @@ pub fn is_needed(options: &Options) -> anyhow::Result<bool> {
             dir.display()
         )
     };
-    let (_, rows) = read_state(&dir.join(STATE)).with_context(in_doubt)?;
-    let old = rows.iter().filter(|row| site::is_old(row)).count();
+    let (_, rows) = read_state(&dir.join(STATE_FILE)).with_context(in_doubt)?;
+    let old_rows = rows.iter().filter(|row| site::is_format0_row(row)).count();
     ensure!(
-        old == 0 || old == rows.len(),
-        "{}: {STATE} has rows of two formats",
+        old_rows == 0 || old_rows == rows.len(),
+        "{}: {STATE_FILE} has rows of two formats",
         in_doubt()
     );
-    Ok(old > 0)
+    Ok(old_rows > 0)
 }
 
-impl Member {
-    pub fn read(options: &Options) -> anyhow::Result<Self> {
+impl Format0MemberData {
+    pub fn read(options: &RaftOptions) -> anyhow::Result<Self> {
         let dir = &options.data_dir;
-        let (extent, rows) = read_state(&dir.join(STATE))?;
-        let log = read_copy(&dir.join(LOG), |database, copy| {
+        let (position, rows) = read_state(&dir.join(STATE_FILE))?;
+        let log = with_database_copy(&dir.join(RAFT_LOG_FILE), |database, copy| {
             drop(database);
             raft::read_log(copy)
         })?;
 
         ensure!(
-            (log.truncated.index..=log.last().index).contains(&extent.applied),
-            "{LOG} and {STATE} in {} do not fit together",
+            (log.truncated.index..=log.last_position().index).contains(&position.applied),
+            "{RAFT_LOG_FILE} and {STATE_FILE} in {} do not fit together",
             dir.display()
         );
         let mut configured: Vec<_> = options.members.iter().map(|member| member.id).collect();
         configured.sort_unstable();
         ensure!(
-            extent.voters == configured,
+            position.voters == configured,
             "the group has the members {:?}, but the configuration names {configured:?}",
-            extent.voters
+            position.voters
         );
-        Ok(Self { extent, rows, log })
+        Ok(Self {
+            position,
+            rows,
+            log,
+        })
     }
 }
 
 /// Makes the names in a folder durable.
-pub fn sync(folder: &Path) -> anyhow::Result<()> {
+pub fn sync_folder(folder: &Path) -> anyhow::Result<()> {
     durable::sync_folder(folder).with_context(|| format!("sync {}", folder.display()))
 }
 
-fn read_state(path: &Path) -> anyhow::Result<(Extent, Vec<Vec<u8>>)> {
-    read_copy(path, |database, _| {
+fn read_state(path: &Path) -> anyhow::Result<(Format0StoredPosition, Vec<Vec<u8>>)> {
+    with_database_copy(path, |database, _| {
         let transaction = database.begin_read()?;
-        let head = transaction.open_table(META)?.get("head")?;
-        let extent = decode::<EXTENT, _>(head.context("it has no head")?.value())?;
+        let head = transaction.open_table(META_TABLE)?.get("head")?;
+        let position =
+            decode::<STORED_POSITION_FRAME_TYPE, _>(head.context("it has no head")?.value())?;
         let mut rows = Vec::new();
-        for row in transaction.open_table(ROWS)?.iter()? {
+        for row in transaction.open_table(ROWS_TABLE)?.iter()? {
             rows.push(row?.1.value().to_vec());
         }
-        Ok((extent, rows))
+        Ok((position, rows))
     })
 }
 
-/// Gives `read` a checked copy of a database that is not in use, and the path of that copy.
-fn read_copy<T>(
+/// Calls `read` with a checked temporary copy of a database that is not in use, and with the path of that copy.
+fn with_database_copy<T>(
     path: &Path,
     read: impl FnOnce(Database, &Path) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
@@ -161,7 +169,7 @@ fn read_copy<T>(
     let copy_and_read = || {
         let mut copy = NamedTempFile::new().context("create a temporary file")?;
         std::io::copy(&mut File::open(path)?, &mut copy).context("copy it to a temporary file")?;
-        read(database::open(copy.path(), CACHE_BYTES)?, copy.path())
+        read(database::open(copy.path(), REDB_CACHE_BYTES)?, copy.path())
     };
     copy_and_read().with_context(|| format!("read {}", path.display()))
 }

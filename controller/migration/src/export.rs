@@ -11,29 +11,31 @@ use anyhow::{Context, ensure};
 use izar_common::blob;
 use izar_common::durable;
 use izar_common::seal::MasterKey;
-use izar_disk::audit_segment;
-use izar_state::State;
+use izar_disk::audit_segment_path;
+use izar_state::ReplicatedState;
 use tempfile::NamedTempFile;
 
-use super::directory::{AUDIT, BLOBS, Extent, LOG, Member};
+use super::directory::{
+    AUDIT_FOLDER, BLOBS_FOLDER, Format0MemberData, Format0StoredPosition, RAFT_LOG_FILE,
+};
 use super::replay;
-use izar_backup::archive::Writer;
-use izar_backup::format0::site::Site;
-use izar_backup::format0::trail::Trail;
-use izar_backup::{ENDING, Header};
-use izar_consensus::raft::Options;
+use izar_backup::archive::ArchiveWriter;
+use izar_backup::format0::site::Format0SiteState;
+use izar_backup::format0::trail::AuditTrailConverter;
+use izar_backup::{BACKUP_EXTENSION, BackupHeader};
+use izar_consensus::raft::RaftOptions;
 
 /// Exports a stopped member into `folder`, in place of its earlier export. Returns the file.
 pub fn export(
-    options: &Options,
+    options: &RaftOptions,
     key: &MasterKey,
     folder: &Path,
     now_ms: u64,
 ) -> anyhow::Result<PathBuf> {
-    let member = Member::read(options)?;
-    let site = Site::load(&options.site, &member.rows)?;
-    let last = member.log.last();
-    let header = Header {
+    let member = Format0MemberData::read(options)?;
+    let site = Format0SiteState::load(&options.site, &member.rows)?;
+    let last = member.log.last_position();
+    let header = BackupHeader {
         format: 1,
         cluster: options.cluster.clone(),
         site: options.site.clone(),
@@ -53,53 +55,57 @@ pub fn export(
         nonce: format!("{:032x}", rand::random::<u128>()),
     };
 
-    let file = durable::create_folder(folder, durable::Readers::Any)
+    let file = durable::create_folder(folder, durable::ReadPermission::Any)
         .and_then(|()| NamedTempFile::new_in(folder))
         .with_context(|| format!("create a file in {}", folder.display()))?;
-    let mut writer = Writer::begin(file.as_file(), &header, key)?;
-    let trail = Trail::new(options.site.clone(), key);
+    let mut writer = ArchiveWriter::begin(file.as_file(), &header, key)?;
+    let trail = AuditTrailConverter::new(options.site.clone(), key);
     let state = write_trail(&options.data_dir, &member, site, trail, &mut writer)?;
     for row in state.rows() {
-        writer.row(&row.value)?;
+        writer.write_row(&row.value)?;
     }
     write_tokenizers(&options.data_dir, &state, &mut writer)?;
     writer.finish(state.digest().hash)?;
 
-    let path = file_of(folder, options.node.as_str());
+    let path = export_path(folder, options.node.as_str());
     durable::replace(file.path(), &path)?;
     Ok(path)
 }
 
-/// The export of a member.
-pub fn file_of(folder: &Path, node: &str) -> PathBuf {
-    folder.join(format!("{node}{ENDING}"))
+/// The path of a member's export in `folder`.
+pub fn export_path(folder: &Path, node: &str) -> PathBuf {
+    folder.join(format!("{node}{BACKUP_EXTENSION}"))
 }
 
 /// Writes the stored audit records, then those of the rest of the log. Returns the state after it.
 fn write_trail(
     dir: &Path,
-    member: &Member,
-    mut site: Site,
-    mut trail: Trail,
-    writer: &mut Writer<&File>,
-) -> anyhow::Result<State> {
-    for number in 1..=member.extent.segment {
-        let path = audit_segment(&dir.join(AUDIT), number);
-        read_segment(&path, number, &member.extent)
-            .and_then(|segment| trail.read(&segment))
+    member: &Format0MemberData,
+    mut site: Format0SiteState,
+    mut trail: AuditTrailConverter,
+    writer: &mut ArchiveWriter<&File>,
+) -> anyhow::Result<ReplicatedState> {
+    for number in 1..=member.position.segment {
+        let path = audit_segment_path(&dir.join(AUDIT_FOLDER), number);
+        read_segment(&path, number, &member.position)
+            .and_then(|segment| trail.convert_segment(&segment))
             .with_context(|| format!("read {}", path.display()))?;
         write_segments(&mut trail, writer)?;
     }
-    trail.check_count(site.head.audit_seq)?;
+    trail.check_record_count(site.head.audit_seq)?;
 
     for entry in &member.log.entries {
         // A new leader writes an empty entry.
-        if entry.index <= member.extent.applied || entry.data.is_empty() {
+        if entry.index <= member.position.applied || entry.data.is_empty() {
             continue;
         }
         let (at, events) =
             replay::apply(&mut site, entry.index, &entry.data).with_context(|| {
-                format!("read entry {} of {}", entry.index, dir.join(LOG).display())
+                format!(
+                    "read entry {} of {}",
+                    entry.index,
+                    dir.join(RAFT_LOG_FILE).display()
+                )
             })?;
         for event in events {
             trail.push(at, event);
@@ -107,14 +113,18 @@ fn write_trail(
     }
     let progress = trail.finish();
     write_segments(&mut trail, writer)?;
-    site.finish(member.log.last().index, progress)
+    site.finish(member.log.last_position().index, progress)
 }
 
 /// Reads the valid part of a segment. The log has whatever a crash left after it.
-fn read_segment(path: &Path, number: u64, extent: &Extent) -> anyhow::Result<Vec<u8>> {
+fn read_segment(
+    path: &Path,
+    number: u64,
+    position: &Format0StoredPosition,
+) -> anyhow::Result<Vec<u8>> {
     let mut segment = fs::read(path)?;
-    if number == extent.segment {
-        let valid = extent.segment_bytes;
+    if number == position.segment {
+        let valid = position.segment_bytes;
         ensure!(
             segment.len() as u64 >= valid,
             "it is shorter than the {valid} bytes that were written"
@@ -124,10 +134,13 @@ fn read_segment(path: &Path, number: u64, extent: &Extent) -> anyhow::Result<Vec
     Ok(segment)
 }
 
-fn write_segments(trail: &mut Trail, writer: &mut Writer<&File>) -> anyhow::Result<()> {
-    for (number, frames) in trail.complete.drain(..) {
+fn write_segments(
+    trail: &mut AuditTrailConverter,
+    writer: &mut ArchiveWriter<&File>,
+) -> anyhow::Result<()> {
+    for (number, frames) in trail.complete_segments.drain(..) {
         writer
-            .segment(number, frames.bytes().len() as u64, frames.bytes())
+            .write_segment(number, frames.bytes().len() as u64, frames.bytes())
             .context("write the export")?;
     }
     Ok(())
@@ -135,16 +148,20 @@ fn write_segments(trail: &mut Trail, writer: &mut Writer<&File>) -> anyhow::Resu
 
 /// Adds the tokenizers that this member has, as every backup does. The migration does not need them,
 /// because model files stay where they are.
-fn write_tokenizers(dir: &Path, state: &State, writer: &mut Writer<&File>) -> anyhow::Result<()> {
+fn write_tokenizers(
+    dir: &Path,
+    state: &ReplicatedState,
+    writer: &mut ArchiveWriter<&File>,
+) -> anyhow::Result<()> {
     let hashes: BTreeSet<_> = state
         .manifests()
         .map(|(_, manifest)| manifest.text.hash)
         .collect();
     for hash in hashes {
-        if let Ok(bytes) = fs::read(dir.join(BLOBS).join(hash.to_string()))
+        if let Ok(bytes) = fs::read(dir.join(BLOBS_FOLDER).join(hash.to_string()))
             && blob::hash(&bytes) == hash
         {
-            writer.file(&hash, bytes.len() as u64, &bytes[..])?;
+            writer.write_file(&hash, bytes.len() as u64, &bytes[..])?;
         }
     }
     Ok(())

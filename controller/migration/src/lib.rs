@@ -24,46 +24,46 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use izar_common::seal::Pepper;
-use izar_state::Credential;
+use izar_common::seal::HmacPepper;
+use izar_state::KeyCredential;
 use izar_state::command::Command;
 
-pub use directory::{is_needed, require_done};
+pub use directory::{ensure_migrated, is_needed};
 pub use export::export;
-pub use install::{ORIGINAL, install};
+pub use install::{ORIGINAL_FILES_FOLDER, install};
 use izar_consensus::raft::Raft;
-use izar_state::access::keys::UNNAMED_PEPPER;
+use izar_state::access::keys::FORMAT0_PEPPER_ID;
 
-/// Pause before a key's pepper is proposed again.
-const PROPOSE_AGAIN: Duration = Duration::from_millis(500);
+/// The wait before a key's pepper is proposed again.
+const PROPOSE_RETRY_BACKOFF: Duration = Duration::from_millis(500);
 
 /// Records which pepper the migrated keys have, so that they survive a later change of the pepper.
 /// Cancellation-safe.
-pub async fn name_pepper(raft: Raft, pepper: Arc<Pepper>) {
+pub async fn record_pepper_id(raft: Raft, pepper: Arc<HmacPepper>) {
     let previous = pepper.others().last().filter(|_| pepper.has_previous());
-    let name = previous.unwrap_or(&pepper).name();
+    let pepper_id = previous.unwrap_or(&pepper).fingerprint();
     let config = raft.config();
     let ids: Vec<_> = config.borrow().keys.keys().cloned().collect();
 
     for id in ids {
-        // Another controller may name it first.
-        let unnamed_hash = || match config.borrow().keys.get(&id)?.credential {
-            Credential::Bearer {
+        // Another controller may record this key's pepper first.
+        let hash_without_pepper_id = || match config.borrow().keys.get(&id)?.credential {
+            KeyCredential::Bearer {
                 secret_hash,
-                pepper: UNNAMED_PEPPER,
+                pepper: FORMAT0_PEPPER_ID,
             } => Some(secret_hash),
             _ => None,
         };
-        while let Some(secret_hash) = unnamed_hash() {
+        while let Some(secret_hash) = hash_without_pepper_id() {
             let command = Command::RehashKey {
                 key: id.clone(),
                 secret_hash,
-                pepper: name,
+                pepper: pepper_id,
             };
             if raft.propose(command).await.is_ok() {
                 break;
             }
-            tokio::time::sleep(PROPOSE_AGAIN).await;
+            tokio::time::sleep(PROPOSE_RETRY_BACKOFF).await;
         }
     }
 }

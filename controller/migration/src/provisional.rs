@@ -4,49 +4,61 @@
 use anyhow::bail;
 use izar_common::id::TurnId;
 use izar_common::wire;
-use izar_state::turns::{Opening, Outcome};
+use izar_state::turns::{TurnOpening, TurnOutcome};
 use serde::{Deserialize, Serialize};
 
-use izar_backup::format0::{Frame, encode, types};
+use izar_backup::format0::{TypedFrame, encode, types};
 
-/// The frame type of a note.
-const NOTE: u16 = 71;
+/// The frame type of a record in the file.
+const PROVISIONAL_FRAME_TYPE: u16 = 71;
 /// Where a frame's checksum begins. Its payload follows the checksum.
-const CHECKSUM_AT: usize = 12;
+const FRAME_CHECKSUM_OFFSET: usize = 12;
 
-/// A note of either format.
+/// A record of the file, in either format.
 #[derive(Serialize, Deserialize)]
-enum Note<Begin, End> {
+enum ProvisionalRecord<Begin, End> {
     Opened(Begin),
     Closed(TurnId, End),
 }
 
-type Old = Frame<NOTE, Note<types::Opening, types::Outcome>>;
+type Format0ProvisionalFrame = TypedFrame<
+    PROVISIONAL_FRAME_TYPE,
+    ProvisionalRecord<types::Format0TurnOpening, types::Format0TurnOutcome>,
+>;
 
 /// Returns the file in format 1. Drops only a torn end, which was never acknowledged.
 pub fn convert(old: &[u8]) -> anyhow::Result<Vec<u8>> {
     let mut new = Vec::new();
-    let mut at = 0;
-    while at < old.len() {
-        let (Frame(note), length) = match wire::decode::<Old>(&old[at..]) {
+    let mut offset = 0;
+    while offset < old.len() {
+        let (TypedFrame(record), length) = match wire::decode::<Format0ProvisionalFrame>(
+            &old[offset..],
+        ) {
             Ok(decoded) => decoded,
-            Err(wire::Error::Truncated) if !has_whole_note(&old[at..]) => break,
+            Err(wire::Error::Truncated) if !has_complete_record(&old[offset..]) => break,
             Err(error) => bail!(
-                "the note at byte {at} is damaged ({error}); give a copy of the file to your auditor, and truncate it to {at} bytes"
+                "the note at byte {offset} is damaged ({error}); give a copy of the file to your auditor, and truncate it to {offset} bytes"
             ),
         };
-        new.extend(encode::<NOTE>(match note {
-            Note::Opened(opening) => Note::Opened(Opening::from(opening)),
-            Note::Closed(turn, outcome) => Note::Closed(turn, Outcome::from(outcome)),
+        new.extend(encode::<PROVISIONAL_FRAME_TYPE>(match record {
+            ProvisionalRecord::Opened(opening) => {
+                ProvisionalRecord::Opened(TurnOpening::from(opening))
+            }
+            ProvisionalRecord::Closed(turn, outcome) => {
+                ProvisionalRecord::Closed(turn, TurnOutcome::from(outcome))
+            }
         }));
-        at += length;
+        offset += length;
     }
     Ok(new)
 }
 
-/// A note with a damaged length looks torn, but its checksum fits, or other notes follow it.
-fn has_whole_note(end: &[u8]) -> bool {
-    let checked = end.get(CHECKSUM_AT..).and_then(<[u8]>::split_first_chunk);
+/// Whether the tail holds a complete record. A record with a damaged length looks torn, but its checksum fits, or other
+/// records follow it.
+fn has_complete_record(tail: &[u8]) -> bool {
+    let checked = tail
+        .get(FRAME_CHECKSUM_OFFSET..)
+        .and_then(<[u8]>::split_first_chunk);
     checked.is_some_and(|(crc, payload)| wire::checksum(payload) == u32::from_be_bytes(*crc))
-        || (1..end.len()).any(|at| wire::decode::<Old>(&end[at..]).is_ok())
+        || (1..tail.len()).any(|at| wire::decode::<Format0ProvisionalFrame>(&tail[at..]).is_ok())
 }

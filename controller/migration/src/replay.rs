@@ -4,82 +4,86 @@
 //! for turns have changed, and the old ones are here: a request must be recorded as it was answered.
 
 use izar_common::clock::Hlc;
-use izar_common::health::gpu::{Action, Hold, RepairOutcome};
+use izar_common::health::gpu::{GpuRestriction, RepairAction, RepairOutcome};
 use izar_common::id::{DeploymentId, GpuId, KeyId, NodeId, TurnId};
-use izar_state::audit::{self, Event};
+use izar_state::audit::{self, AuditEvent};
 use izar_state::cluster::last_backup::LastBackup;
-use izar_state::command::{Command as New, Origin};
-use izar_state::deployments::repairs::Target;
-use izar_state::turns::{Closing, Opening, Outcome, Turn};
-use izar_state::{KeyStatus, Standing};
+use izar_state::command::{Command as New, ControllerIncarnation};
+use izar_state::deployments::repairs::GpuRepairTarget;
+use izar_state::turns::{TurnClosing, TurnOpening, TurnOutcome, TurnRecord};
+use izar_state::{ApiKeyStatus, Standing};
 use serde::{Deserialize, Serialize};
 
-use izar_backup::format0::site::{Seen, Site};
+use izar_backup::format0::site::{Format0ProposerProgress, Format0SiteState};
 use izar_backup::format0::{decode, types};
 
 /// The frame type of a batch.
-const BATCH: u16 = 64;
+const BATCH_FRAME_TYPE: u16 = 64;
 /// The limits of format 0. They decide which commands took effect.
-const OPEN_TURNS: usize = 100_000;
-const CLOSED_TURNS: usize = 20_000;
-const REASON_BYTES: usize = 512;
-const UNSETTLED_BATCHES: usize = 4_096;
-const UNSEEN_STARTS: u64 = 1_024;
+const MAX_OPEN_TURNS: usize = 100_000;
+const MAX_CLOSED_TURNS: usize = 20_000;
+const MAX_FAILURE_REASON_BYTES: usize = 512;
+const MAX_UNSETTLED_BATCHES: usize = 4_096;
+const READMIT_INCARNATION_GAP: u64 = 1_024;
 
 #[derive(Serialize, Deserialize)]
-struct Batch {
-    origin: Origin,
+struct Format0CommandBatch {
+    origin: ControllerIncarnation,
     seq: u64,
     floor: u64,
     at: Hlc,
-    commands: Vec<Old>,
+    commands: Vec<Format0Command>,
 }
 
 /// A command of format 0.
 #[derive(Serialize, Deserialize)]
-enum Old {
-    CreateKey(types::Key),
+enum Format0Command {
+    CreateKey(types::Format0ApiKey),
     RevokeKey(KeyId),
-    RegisterModel(types::Manifest),
-    Deploy(types::Deployment),
+    RegisterModel(types::Format0Manifest),
+    Deploy(types::Format0Deployment),
     Undeploy(DeploymentId),
-    SetPlan(u64, types::Plan),
-    OpenTurn(types::Opening),
-    CloseTurn(TurnId, types::Outcome),
+    SetPlan(u64, types::Format0PlacementPlan),
+    OpenTurn(types::Format0TurnOpening),
+    CloseTurn(TurnId, types::Format0TurnOutcome),
     CloseOrphans(NodeId, u64),
     CompactLog(u64),
-    ResumeTurn(TurnId, KeyId, Origin),
-    PutTenant(types::Tenant),
-    PutProject(types::Project),
+    ResumeTurn(TurnId, KeyId, ControllerIncarnation),
+    PutTenant(types::Format0Tenant),
+    PutProject(types::Format0Project),
     SetAlias(DeploymentId, Option<DeploymentId>),
     SetStanding(NodeId, Option<Standing>),
-    HoldGpu(NodeId, Hold, Option<u64>),
+    HoldGpu(NodeId, GpuRestriction, Option<u64>),
     ReleaseGpu(GpuId, String, bool),
     Readmit(NodeId),
     NoteBackup(LastBackup),
-    OrderRemedy(NodeId, Action, Vec<Target>),
+    OrderRemedy(NodeId, RepairAction, Vec<GpuRepairTarget>),
     EndRemedy(u64, RepairOutcome, String),
 }
 
-/// One entry while it is applied.
-struct Step<'a> {
-    site: &'a mut Site,
+/// Applies the commands of one log entry, and collects their audit events.
+struct EntryReplayer<'a> {
+    site: &'a mut Format0SiteState,
     index: u64,
     at: Hlc,
-    proposer: Origin,
-    events: Vec<Event>,
+    proposer: ControllerIncarnation,
+    events: Vec<AuditEvent>,
 }
 
 /// Applies the entry at `index`. Returns its time and its audit events.
-pub fn apply(site: &mut Site, index: u64, entry: &[u8]) -> anyhow::Result<(Hlc, Vec<Event>)> {
-    let batch: Batch = decode::<BATCH, _>(entry)?;
-    let seen = site.proposers.entry(batch.origin.node.clone()).or_default();
-    if !admit(seen, &batch) {
+pub fn apply(
+    site: &mut Format0SiteState,
+    index: u64,
+    entry: &[u8],
+) -> anyhow::Result<(Hlc, Vec<AuditEvent>)> {
+    let batch: Format0CommandBatch = decode::<BATCH_FRAME_TYPE, _>(entry)?;
+    let progress = site.proposers.entry(batch.origin.node.clone()).or_default();
+    if !record_if_new(progress, &batch) {
         return Ok((batch.at, Vec::new()));
     }
     site.head.latest = site.head.latest.max(batch.at);
 
-    let mut step = Step {
+    let mut replayer = EntryReplayer {
         site,
         index,
         at: batch.at,
@@ -87,76 +91,94 @@ pub fn apply(site: &mut Site, index: u64, entry: &[u8]) -> anyhow::Result<(Hlc, 
         events: Vec::new(),
     };
     for command in batch.commands {
-        step.run(command)?;
+        replayer.apply_command(command)?;
     }
-    Ok((batch.at, step.events))
+    Ok((batch.at, replayer.events))
 }
 
-impl Step<'_> {
-    fn run(&mut self, command: Old) -> anyhow::Result<()> {
+impl EntryReplayer<'_> {
+    fn apply_command(&mut self, command: Format0Command) -> anyhow::Result<()> {
         match command {
-            Old::OpenTurn(opening) => self.open(opening.into()),
-            Old::CloseTurn(id, outcome) => {
+            Format0Command::OpenTurn(opening) => self.open_turn(opening.into()),
+            Format0Command::CloseTurn(id, outcome) => {
                 let known = self.site.turns.by_id.get(&id);
                 if known.is_some_and(|(turn, _)| turn.opening.origin == self.proposer) {
-                    self.close(id, outcome.into());
+                    self.close_turn(id, outcome.into());
                 }
             }
-            Old::CloseOrphans(node, before) => self.close_orphans(&node, before),
-            Old::ResumeTurn(id, key, origin) => self.resume(id, &key, origin),
-            Old::Readmit(node) => {
-                let seen = self.site.proposers.entry(node.clone()).or_default();
-                restart(seen, seen.incarnation + UNSEEN_STARTS);
-                self.events.push(Event::MemberReadmitted { node });
+            Format0Command::CloseOrphans(node, before) => self.close_orphans(&node, before),
+            Format0Command::ResumeTurn(id, key, origin) => self.resume_turn(id, &key, origin),
+            Format0Command::Readmit(node) => {
+                let progress = self.site.proposers.entry(node.clone()).or_default();
+                reset_progress(progress, progress.incarnation + READMIT_INCARNATION_GAP);
+                self.events.push(AuditEvent::MemberReadmitted { node });
             }
-            Old::CompactLog(_) => {}
-            Old::CreateKey(key) => {
+            Format0Command::CompactLog(_) => {}
+            Format0Command::CreateKey(key) => {
                 if let Some(project) = self.site.config.config_rows().projects.get(&key.project) {
-                    self.configure(New::CreateKey(key.convert(project.tenant.clone())))?;
+                    self.apply_config_command(New::CreateKey(key.convert(project.tenant.clone())))?;
                 }
             }
-            Old::RevokeKey(id) => self.configure(New::RevokeKey(id))?,
-            Old::RegisterModel(manifest) => self.configure(New::RegisterModel(manifest.into()))?,
-            Old::Deploy(deployment) => self.configure(New::Deploy(deployment.into()))?,
-            Old::Undeploy(id) => self.configure(New::Undeploy(id))?,
-            Old::SetPlan(based_on, plan) => self.configure(New::SetPlan {
+            Format0Command::RevokeKey(id) => self.apply_config_command(New::RevokeKey(id))?,
+            Format0Command::RegisterModel(manifest) => {
+                self.apply_config_command(New::RegisterModel(manifest.into()))?
+            }
+            Format0Command::Deploy(deployment) => {
+                self.apply_config_command(New::Deploy(deployment.into()))?
+            }
+            Format0Command::Undeploy(id) => self.apply_config_command(New::Undeploy(id))?,
+            Format0Command::SetPlan(based_on, plan) => self.apply_config_command(New::SetPlan {
                 based_on,
                 plan: plan.into(),
             })?,
-            Old::PutTenant(tenant) => self.configure(New::PutTenant(tenant.into()))?,
-            Old::PutProject(project) => self.configure(New::PutProject(project.into()))?,
-            Old::SetAlias(alias, deployment) => {
-                self.configure(New::SetAlias { alias, deployment })?
+            Format0Command::PutTenant(tenant) => {
+                self.apply_config_command(New::PutTenant(tenant.into()))?
             }
-            Old::SetStanding(agent, standing) => {
-                self.configure(New::SetStanding { agent, standing })?
+            Format0Command::PutProject(project) => {
+                self.apply_config_command(New::PutProject(project.into()))?
             }
-            Old::HoldGpu(agent, hold, fell_ms) => self.configure(New::HoldGpu {
-                agent,
-                hold,
-                fell_ms,
-            })?,
-            Old::ReleaseGpu(gpu, reason, operator) => self.configure(New::ReleaseGpu {
-                gpu,
-                reason,
-                operator,
-            })?,
-            Old::NoteBackup(backup) => self.configure(New::NoteBackup(backup))?,
-            Old::OrderRemedy(agent, action, gpus) => self.configure(New::OrderRepair {
-                agent,
-                action,
-                gpus,
-            })?,
-            Old::EndRemedy(id, outcome, reason) => self.configure(New::EndRepair {
-                id,
-                outcome,
-                reason,
-            })?,
+            Format0Command::SetAlias(alias, deployment) => {
+                self.apply_config_command(New::SetAlias { alias, deployment })?
+            }
+            Format0Command::SetStanding(agent, standing) => {
+                self.apply_config_command(New::SetStanding { agent, standing })?
+            }
+            Format0Command::HoldGpu(agent, hold, fell_ms) => {
+                self.apply_config_command(New::HoldGpu {
+                    agent,
+                    hold,
+                    fell_ms,
+                })?
+            }
+            Format0Command::ReleaseGpu(gpu, reason, operator) => {
+                self.apply_config_command(New::ReleaseGpu {
+                    gpu,
+                    reason,
+                    operator,
+                })?
+            }
+            Format0Command::NoteBackup(backup) => {
+                self.apply_config_command(New::NoteBackup(backup))?
+            }
+            Format0Command::OrderRemedy(agent, action, gpus) => {
+                self.apply_config_command(New::OrderRepair {
+                    agent,
+                    action,
+                    gpus,
+                })?
+            }
+            Format0Command::EndRemedy(id, outcome, reason) => {
+                self.apply_config_command(New::EndRepair {
+                    id,
+                    outcome,
+                    reason,
+                })?
+            }
         }
         Ok(())
     }
 
-    fn configure(&mut self, command: New) -> anyhow::Result<()> {
+    fn apply_config_command(&mut self, command: New) -> anyhow::Result<()> {
         let config = &mut self.site.config;
         let frames = config.replay(self.index, self.at, &self.proposer, &command);
         for record in audit::decode(frames.bytes())? {
@@ -165,43 +187,43 @@ impl Step<'_> {
         Ok(())
     }
 
-    fn open(&mut self, opening: Opening) {
+    fn open_turn(&mut self, opening: TurnOpening) {
         let turns = &mut self.site.turns;
         let key = self.site.config.config_rows().keys.get(&opening.key);
         let is_allowed =
-            key.is_some_and(|key| key.status == KeyStatus::Active || opening.provisional);
+            key.is_some_and(|key| key.status == ApiKeyStatus::Active || opening.provisional);
         let is_repeated = turns.by_id.contains_key(&opening.turn)
             || opening
                 .once
-                .is_some_and(|once| turns.names.contains(&once.name));
-        if !is_allowed || is_repeated || turns.by_id.len() - turns.closed.len() >= OPEN_TURNS {
+                .is_some_and(|once| turns.idempotency_keys.contains(&once.name));
+        if !is_allowed || is_repeated || turns.by_id.len() - turns.closed.len() >= MAX_OPEN_TURNS {
             return;
         }
 
-        let turn = Turn {
+        let turn = TurnRecord {
             opening: opening.clone(),
             opened: self.at,
             closed: None,
         };
         turns.insert(turn, 0);
         self.site.head.turn_seq += 1;
-        self.events.push(Event::TurnOpened { opening });
+        self.events.push(AuditEvent::TurnOpened { opening });
     }
 
     /// Closes a turn if it is open.
-    fn close(&mut self, id: TurnId, mut outcome: Outcome) {
+    fn close_turn(&mut self, id: TurnId, mut outcome: TurnOutcome) {
         let turns = &mut self.site.turns;
         let Some((turn, order @ 0)) = turns.by_id.get_mut(&id) else {
             return;
         };
-        if let Outcome::Failed { reason, .. } = &mut outcome {
-            reason.truncate(reason.floor_char_boundary(REASON_BYTES));
+        if let TurnOutcome::Failed { reason, .. } = &mut outcome {
+            reason.truncate(reason.floor_char_boundary(MAX_FAILURE_REASON_BYTES));
         }
         self.site.head.turn_seq += 1;
         *order = self.site.head.turn_seq;
         turn.closed = Some((self.at, outcome.clone()));
         turns.closed.insert(*order, id);
-        self.events.push(Event::TurnClosed(Closing {
+        self.events.push(AuditEvent::TurnClosed(TurnClosing {
             turn: id,
             project: turn.opening.project.clone(),
             key: turn.opening.key.clone(),
@@ -209,12 +231,12 @@ impl Step<'_> {
             outcome,
         }));
 
-        if turns.closed.len() > CLOSED_TURNS
+        if turns.closed.len() > MAX_CLOSED_TURNS
             && let Some((_, oldest)) = turns.closed.pop_first()
             && let Some((forgotten, _)) = turns.by_id.remove(&oldest)
             && let Some(once) = forgotten.opening.once
         {
-            turns.names.remove(&once.name);
+            turns.idempotency_keys.remove(&once.name);
         }
     }
 
@@ -226,11 +248,11 @@ impl Step<'_> {
             .map(|opening| opening.turn)
             .collect();
         for id in orphans {
-            self.close(id, Outcome::Abandoned);
+            self.close_turn(id, TurnOutcome::Abandoned);
         }
     }
 
-    fn resume(&mut self, id: TurnId, key: &KeyId, origin: Origin) {
+    fn resume_turn(&mut self, id: TurnId, key: &KeyId, origin: ControllerIncarnation) {
         let turns = &mut self.site.turns;
         let Some((turn, order)) = turns.by_id.get_mut(&id) else {
             return;
@@ -242,37 +264,38 @@ impl Step<'_> {
         turn.closed = None;
         turn.opening.origin = origin.clone();
         self.site.head.turn_seq += 1;
-        self.events.push(Event::TurnResumed {
+        self.events.push(AuditEvent::TurnResumed {
             turn: id,
             node: origin.node,
         });
     }
 }
 
-/// Records a batch. Returns false if it is a repetition, or comes from an earlier start.
-fn admit(seen: &mut Seen, batch: &Batch) -> bool {
-    if batch.origin.incarnation < seen.incarnation {
+/// Records that a batch was applied. Returns false if it is a duplicate, or comes from an earlier start of its
+/// proposer.
+fn record_if_new(progress: &mut Format0ProposerProgress, batch: &Format0CommandBatch) -> bool {
+    if batch.origin.incarnation < progress.incarnation {
         return false;
     }
-    if batch.origin.incarnation > seen.incarnation {
-        restart(seen, batch.origin.incarnation);
+    if batch.origin.incarnation > progress.incarnation {
+        reset_progress(progress, batch.origin.incarnation);
     }
-    if batch.floor > seen.floor {
-        seen.floor = batch.floor;
-        seen.applied = seen.applied.split_off(&batch.floor);
+    if batch.floor > progress.floor {
+        progress.floor = batch.floor;
+        progress.applied = progress.applied.split_off(&batch.floor);
     }
-    let is_new = batch.seq >= seen.floor && seen.applied.insert(batch.seq);
-    if seen.applied.len() > UNSETTLED_BATCHES
-        && let Some(oldest) = seen.applied.pop_first()
+    let is_new = batch.seq >= progress.floor && progress.applied.insert(batch.seq);
+    if progress.applied.len() > MAX_UNSETTLED_BATCHES
+        && let Some(oldest) = progress.applied.pop_first()
     {
-        seen.floor = oldest + 1;
+        progress.floor = oldest + 1;
     }
     is_new
 }
 
-fn restart(seen: &mut Seen, incarnation: u64) {
-    *seen = Seen {
+fn reset_progress(progress: &mut Format0ProposerProgress, incarnation: u64) {
+    *progress = Format0ProposerProgress {
         incarnation,
-        ..Seen::default()
+        ..Format0ProposerProgress::default()
     };
 }

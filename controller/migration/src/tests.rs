@@ -6,16 +6,16 @@ use izar_common::id::{SiteId, TurnId};
 use izar_common::seal::MasterKey;
 use izar_common::seal::audit::AuditKey;
 use izar_common::wire;
-use izar_state::audit::{self, Event, Progress};
+use izar_state::audit::{self, AuditEvent, AuditTrailProgress};
 use izar_state::base::merkle;
 use serde_json::{Value, json};
 
 use super::{provisional, replay};
-use izar_backup::chain::{self, Chain};
-use izar_backup::format0::site::Site;
-use izar_backup::format0::trail::{SEGMENT_RECORDS, Trail};
+use izar_backup::chain::{self, BackupChain};
+use izar_backup::format0::site::Format0SiteState;
+use izar_backup::format0::trail::{AuditTrailConverter, RECORDS_PER_SEGMENT};
 use izar_backup::format0::{encode, types};
-use izar_backup::load::{self, Loaded};
+use izar_backup::load::{self, VerifiedBackup};
 
 const BACKUP: &[u8] = include_bytes!("../../../tests/released/format0/golden.izarbak");
 /// One frame after another: a row of every kind, and a batch for every command.
@@ -39,8 +39,8 @@ fn frames(mut bytes: &[u8]) -> Vec<Vec<u8>> {
     frames
 }
 
-fn verify(backup: &[u8]) -> anyhow::Result<Loaded> {
-    load::verify(Chain::open(backup, &key(), &chain::alone)?)
+fn verify(backup: &[u8]) -> anyhow::Result<VerifiedBackup> {
+    load::verify(BackupChain::open(backup, &key(), &chain::no_sibling_files)?)
 }
 
 /// An audit record of format 0.
@@ -53,25 +53,25 @@ fn record(seq: u64, what: &Value) -> Vec<u8> {
 
 #[test]
 fn the_golden_backup_opens_whole() {
-    let loaded = verify(BACKUP).unwrap();
-    assert_eq!(loaded.state.config_snapshot().keys.len(), 1);
-    assert_eq!(loaded.state.turns().count(), 2);
-    assert_eq!(loaded.state.open_turns(), 1);
+    let verified = verify(BACKUP).unwrap();
+    assert_eq!(verified.state.config_snapshot().keys.len(), 1);
+    assert_eq!(verified.state.turns().count(), 2);
+    assert_eq!(verified.state.open_turn_count(), 1);
     assert!(
-        loaded
+        verified
             .models()
             .iter()
             .any(|model| model.text && model.weights)
     );
-    assert!(loaded.records >= 5);
+    assert!(verified.last_audit_seq >= 5);
     assert!(verify(&BACKUP[..BACKUP.len() - 1]).is_err());
 }
 
 #[test]
 fn every_golden_row_becomes_a_row_of_its_kind() {
     let old = frames(ROWS);
-    let site = Site::load(&east(), &old).unwrap();
-    let state = site.finish(1, Progress::default()).unwrap();
+    let site = Format0SiteState::load(&east(), &old).unwrap();
+    let state = site.finish(1, AuditTrailProgress::default()).unwrap();
 
     // The variant of an old row is the first byte of its payload.
     let mut kinds: Vec<u8> = old.iter().map(|row| row[16]).collect();
@@ -86,16 +86,16 @@ fn every_golden_row_becomes_a_row_of_its_kind() {
 #[test]
 fn rows_of_another_site_or_of_two_formats_are_refused() {
     let mut rows = frames(ROWS);
-    assert!(Site::load(&"west".parse().unwrap(), &rows).is_err());
-    rows.push(wire::to_bytes(&izar_state::Plan::default()).into());
-    assert!(Site::load(&east(), &rows).is_err());
+    assert!(Format0SiteState::load(&"west".parse().unwrap(), &rows).is_err());
+    rows.push(wire::to_bytes(&izar_state::PlacementPlan::default()).into());
+    assert!(Format0SiteState::load(&east(), &rows).is_err());
 }
 
 #[test]
 fn every_golden_command_is_read_and_takes_effect_at_most_once() {
     let mut recorded = 0;
     for batch in frames(BATCHES) {
-        let mut site = Site::load(&east(), &frames(ROWS)).unwrap();
+        let mut site = Format0SiteState::load(&east(), &frames(ROWS)).unwrap();
         site.proposers.clear();
         recorded += replay::apply(&mut site, 2, &batch).unwrap().1.len();
         assert_eq!(replay::apply(&mut site, 3, &batch).unwrap().1, []);
@@ -109,12 +109,12 @@ fn records_of_remedies_become_records_of_repairs() {
     let ordered = json!({"event": "remedy_ordered", "remedy": order});
     let mut ended =
         json!({"event": "remedy_ended", "id": 4, "agent": "a1", "outcome": "late", "reason": "x"});
-    let mut trail = Trail::new(east(), &key());
-    trail.read(&record(1, &ordered)).unwrap();
-    trail.read(&record(2, &ended)).unwrap();
+    let mut trail = AuditTrailConverter::new(east(), &key());
+    trail.convert_segment(&record(1, &ordered)).unwrap();
+    trail.convert_segment(&record(2, &ended)).unwrap();
     trail.finish();
 
-    let new = trail.complete[0].1.decoded();
+    let new = trail.complete_segments[0].1.decoded();
     ended["event"] = json!("repair_ended");
     assert_eq!(
         json!(new[0].what),
@@ -135,8 +135,8 @@ fn a_gap_or_anything_unknown_in_the_trail_is_refused() {
         ),
     ] {
         assert!(
-            Trail::new(east(), &key())
-                .read(&record(seq, &what))
+            AuditTrailConverter::new(east(), &key())
+                .convert_segment(&record(seq, &what))
                 .is_err(),
             "{what}"
         );
@@ -145,22 +145,26 @@ fn a_gap_or_anything_unknown_in_the_trail_is_refused() {
 
 #[test]
 fn each_full_segment_is_signed_by_the_first_record_of_the_next() {
-    let mut trail = Trail::new(east(), &key());
-    for _ in 0..2 * SEGMENT_RECORDS {
-        trail.push(Hlc(7), Event::PartnerCaughtUp);
+    let mut trail = AuditTrailConverter::new(east(), &key());
+    for _ in 0..2 * RECORDS_PER_SEGMENT {
+        trail.push(Hlc(7), AuditEvent::PartnerCaughtUp);
     }
     let progress = trail.finish();
-    assert_eq!(progress.written.size, 2 * SEGMENT_RECORDS + 2);
+    assert_eq!(progress.written.size, 2 * RECORDS_PER_SEGMENT + 2);
 
-    let mut signed = merkle::Tree::default();
-    for pair in trail.complete.windows(2) {
+    let mut signed = merkle::MerkleFrontier::default();
+    for pair in trail.complete_segments.windows(2) {
         let before = signed.clone();
         for frame in audit::frames(pair[0].1.bytes()) {
-            signed.push(merkle::leaf(frame.unwrap().payload()));
+            signed.push(merkle::leaf_hash(frame.unwrap().payload()));
         }
-        let expected = audit::Checkpoint::new(&east(), before, &signed, &AuditKey::new(&key()));
+        let expected =
+            audit::AuditCheckpoint::new(&east(), before, &signed, &AuditKey::new(&key()));
         let first = audit::frames(pair[1].1.bytes()).next().unwrap().unwrap();
-        assert_eq!(first.record().unwrap().what, Event::Checkpoint(expected));
+        assert_eq!(
+            first.record().unwrap().what,
+            AuditEvent::Checkpoint(expected)
+        );
     }
     assert_eq!(progress.signed, signed);
 }
@@ -168,7 +172,7 @@ fn each_full_segment_is_signed_by_the_first_record_of_the_next() {
 #[test]
 fn provisional_notes_lose_only_a_torn_end() {
     // The end of an abandoned turn has the same bytes in both formats.
-    let note = encode::<71>((1_u32, TurnId(5), types::Outcome::Abandoned));
+    let note = encode::<71>((1_u32, TurnId(5), types::Format0TurnOutcome::Abandoned));
     let notes = note.repeat(2);
     for end in note.len()..notes.len() {
         assert_eq!(provisional::convert(&notes[..end]).unwrap(), note);

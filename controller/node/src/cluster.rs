@@ -3,75 +3,80 @@
 
 use std::sync::Arc;
 
-use izar_admin_types::alerts::{Alarm, Neighbour};
-use izar_cluster::agents::Agents;
-use izar_cluster::audit::Audit;
+use izar_admin_types::alerts::{ControllerAlarm, ExternalService};
+use izar_cluster::agents::AgentPool;
+use izar_cluster::audit::AuditTrail;
 use izar_cluster::kms::Keyring;
-use izar_cluster::leave::Leaving;
-use izar_cluster::objects::{Bucket, Objects};
-use izar_cluster::problems::Problems;
-use izar_cluster::sites::{self, Sites};
-use izar_cluster::upgrade::Upgrade;
+use izar_cluster::lifecycle::ControllerDrainer;
+use izar_cluster::objects::{ObjectStore, S3Bucket};
+use izar_cluster::problems::ProblemRegistry;
+use izar_cluster::sites::{self, PartnerSiteLink};
+use izar_cluster::upgrade::FeatureLevelVoter;
 use izar_common::tls::NodeTls;
 use izar_config::Config;
 use tokio::net::TcpListener;
 
-use super::background::Background;
-use super::member::Member;
+use super::background::BackgroundTasks;
+use super::member::LocalRaftMember;
 
 /// The running parts of `izar-cluster`.
-pub struct Cluster {
+pub struct ClusterServices {
     pub keyring: Keyring,
-    pub audit: Audit,
-    pub objects: Arc<Objects>,
-    pub sites: Sites,
-    pub agents: Agents,
-    pub upgrade: Upgrade,
-    pub leaving: Leaving,
+    pub audit: AuditTrail,
+    pub objects: Arc<ObjectStore>,
+    pub sites: PartnerSiteLink,
+    pub agents: AgentPool,
+    pub upgrade: FeatureLevelVoter,
+    pub leaving: ControllerDrainer,
 }
 
-impl Cluster {
+impl ClusterServices {
     pub(crate) async fn start(
         config: &Config,
-        member: &Member,
+        member: &LocalRaftMember,
         tls: &NodeTls,
-        bucket: Option<Bucket>,
-        background: &Background,
-        problems: &Problems,
+        bucket: Option<S3Bucket>,
+        background: &BackgroundTasks,
+        problems: &ProblemRegistry,
     ) -> anyhow::Result<Self> {
-        let Member {
+        let LocalRaftMember {
             raft, models, keys, ..
         } = member;
         let keyring = start_keyring(config, member, background, problems);
-        let audit = Audit::new(
+        let audit = AuditTrail::new(
             raft.clone(),
-            &keys.master,
+            &keys.master_key,
             keyring.clone(),
             &config.data_dir,
         );
-        let objects = Objects::new(bucket, raft.clone(), keyring.clone(), audit.clone(), models);
-        background.restarting(
+        let objects =
+            ObjectStore::new(bucket, raft.clone(), keyring.clone(), audit.clone(), models);
+        background.spawn_restarting(
             "objects",
             (objects.clone(), models.clone()),
             |(objects, models)| objects.run(models),
         );
-        let store = objects.clone();
-        problems.watch_neighbours(Neighbour::ObjectStore, move || {
-            store.problem().map(|cause| ("objects".to_owned(), cause))
+        let watched_objects = objects.clone();
+        problems.add_outage_source(ExternalService::ObjectStore, move || {
+            watched_objects
+                .problem()
+                .map(|cause| ("objects".to_owned(), cause))
         });
 
         let sites = start_sites(config, member, tls, &objects, background)?;
-        let partner = sites.clone();
-        problems.watch(Alarm::PartnerLife, move || partner.unconfirmed_lives());
-        background.restarting(
+        let watched_sites = sites.clone();
+        problems.add_alarm_source(ControllerAlarm::PartnerLifeUnconfirmed, move || {
+            watched_sites.unconfirmed_lives()
+        });
+        background.spawn_restarting(
             "audit",
             (audit.clone(), config.audit.clone(), problems.clone()),
             |(audit, settings, problems)| audit.run(settings, problems),
         );
 
-        let agents = Agents::start(raft.clone(), models.clone(), keyring.clone());
-        let upgrade = Upgrade::new(&member.options, raft.clone(), agents.clone());
-        background.restarting("upgrade", upgrade.clone(), Upgrade::run);
+        let agents = AgentPool::start(raft.clone(), models.clone(), keyring.clone());
+        let upgrade = FeatureLevelVoter::new(&member.options, raft.clone(), agents.clone());
+        background.spawn_restarting("upgrade", upgrade.clone(), FeatureLevelVoter::run);
         let address = member.endpoint.local_addr();
         match TcpListener::bind(address).await {
             Ok(listener) => agents.serve_tripwires(listener),
@@ -88,50 +93,50 @@ impl Cluster {
             sites,
             agents,
             upgrade,
-            leaving: Leaving::new(raft.clone(), member.endpoint.clone()),
+            leaving: ControllerDrainer::new(raft.clone(), member.endpoint.clone()),
         })
     }
 }
 
 fn start_keyring(
     config: &Config,
-    member: &Member,
-    background: &Background,
-    problems: &Problems,
+    member: &LocalRaftMember,
+    background: &BackgroundTasks,
+    problems: &ProblemRegistry,
 ) -> Keyring {
     let raft = &member.raft;
     let kms = config.kms.clone().map(|kms| (kms, raft.state().clone()));
-    let keyring = Keyring::new(member.keys.master.clone(), kms, problems.clone());
-    background.restarting(
+    let keyring = Keyring::new(member.keys.master_key.clone(), kms, problems.clone());
+    background.spawn_restarting(
         "kms",
         (keyring.clone(), raft.config()),
-        |(keyring, config)| keyring.watch(config),
+        |(keyring, config)| keyring.run_health_checks(config),
     );
     let watched_keys = keyring.clone();
-    problems.watch(Alarm::Kms, move || watched_keys.failures());
+    problems.add_alarm_source(ControllerAlarm::KmsFailing, move || watched_keys.failures());
     keyring
 }
 
 fn start_sites(
     config: &Config,
-    member: &Member,
+    member: &LocalRaftMember,
     tls: &NodeTls,
-    objects: &Arc<Objects>,
-    background: &Background,
-) -> anyhow::Result<Sites> {
+    objects: &Arc<ObjectStore>,
+    background: &BackgroundTasks,
+) -> anyhow::Result<PartnerSiteLink> {
     let Some(settings) = config.partner.clone() else {
-        return Ok(Sites::alone(member.raft.clone()));
+        return Ok(PartnerSiteLink::without_partner(member.raft.clone()));
     };
-    let parts = sites::Parts {
+    let deps = sites::PartnerLinkDeps {
         raft: member.raft.clone(),
         store: member.models.clone(),
         pepper: member.keys.pepper.clone(),
-        master_key: member.keys.master.clone(),
+        master_key: member.keys.master_key.clone(),
         objects: objects.clone(),
         tls,
         data_dir: &config.data_dir,
     };
-    let sites = Sites::bind(settings, parts)?;
-    background.vital("partner", sites.clone().run());
+    let sites = PartnerSiteLink::bind(settings, deps)?;
+    background.spawn_vital("partner", sites.clone().run());
     Ok(sites)
 }

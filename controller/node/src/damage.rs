@@ -1,4 +1,4 @@
-//! Keeps a list of this controller's damage for its alarm, which must not wait for the disk.
+//! Keeps a list of this controller's damaged and missing data for its alarm, which must not wait for the disk.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -9,56 +9,57 @@ use izar_consensus::raft::Raft;
 use izar_consensus::scrub;
 use tokio::sync::watch;
 
-const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// A member that was just restored or replaced lacks data too, until it has fetched it.
-const FETCH_WITHIN: Duration = Duration::from_secs(60);
+const DAMAGE_POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// Missing data is reported after this long without progress. A member that was just restored or replaced lacks data
+/// too, until it has fetched it.
+const FETCH_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
-pub struct Damage {
+pub struct StorageDamageMonitor {
     pub raft: Raft,
     pub data_dir: PathBuf,
-    pub models: blob::Store,
-    pub found: watch::Sender<Vec<String>>,
+    pub models: blob::BlobStore,
+    pub latest_findings: watch::Sender<Vec<String>>,
 }
 
-impl Damage {
-    /// What is damaged now, or else what was mended lately.
+impl StorageDamageMonitor {
+    /// What is damaged now, or else what was repaired lately.
     pub fn findings(&self) -> Vec<String> {
-        let found = self.found.borrow().clone();
+        let found = self.latest_findings.borrow().clone();
         if found.is_empty() {
-            return incidents::DAMAGE.recent();
+            return incidents::DAMAGE_INCIDENTS.recent();
         }
         found
     }
 
-    /// Looks for ever. Cancellation-safe.
+    /// Polls for ever. Cancellation-safe.
     pub async fn run(self) {
         let mut last_missing = 0;
         let mut last_progress = Instant::now();
         loop {
-            let looking = scrub::damage(
+            let collecting = scrub::collect_damage(
                 self.raft.clone(),
                 self.data_dir.clone(),
                 self.models.clone(),
             );
-            let findings = match looking.await {
+            let findings = match collecting.await {
                 Ok(damage) => {
                     let missing = damage.missing_texts + damage.missing_segments;
                     if missing == 0 || missing < last_missing {
                         last_progress = Instant::now();
                     }
                     last_missing = missing;
-                    describe(damage, last_progress.elapsed() >= FETCH_WITHIN)
+                    describe(damage, last_progress.elapsed() >= FETCH_STALL_TIMEOUT)
                 }
                 Err(error) => vec![format!("{error:#}")],
             };
-            self.found.send_replace(findings);
-            tokio::time::sleep(LOOK_EVERY).await;
+            self.latest_findings.send_replace(findings);
+            tokio::time::sleep(DAMAGE_POLL_INTERVAL).await;
         }
     }
 }
 
-fn describe(damage: storage::Damage, is_fetch_stuck: bool) -> Vec<String> {
+fn describe(damage: storage::DamageReport, is_fetch_stuck: bool) -> Vec<String> {
     let mut findings = damage.scrub.errors;
     findings.extend(
         damage

@@ -6,44 +6,52 @@ use izar_common::clock::Hlc;
 use izar_consensus::raft::Raft;
 use tokio::time::sleep;
 
-/// How often the leader looks for something to remove.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// How often the leader checks for something to remove.
+const EXPIRY_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after each batch, which lets readers take the state's lock.
-const PAUSE: Duration = Duration::from_millis(1);
+const EXPIRY_BATCH_PAUSE: Duration = Duration::from_millis(1);
 /// The pause while others write too. Their requests also wait for the disk and the processors.
-const BUSY_PAUSE: Duration = Duration::from_millis(10);
+const BUSY_EXPIRY_BATCH_PAUSE: Duration = Duration::from_millis(10);
 /// Batches that may wait for the disk. With more, a slow disk would fill the queue that requests need.
-const UNFLUSHED: usize = 64;
+const MAX_UNFLUSHED_EXPIRY_BATCHES: usize = 64;
 
 pub async fn run(raft: Raft) {
     loop {
-        sleep(LOOK_EVERY).await;
+        sleep(EXPIRY_POLL_INTERVAL).await;
         let now = raft.clock().now();
         let mut batches = 0_usize;
-        let mut applied = raft.state().applied();
-        while let Some(at) = due(&raft, now)
-            && raft.expire(at).await.is_ok()
+        let mut applied_index = raft.state().applied();
+        while let Some(at) = next_expiry_time(&raft, now)
+            && raft.propose_expire(at).await.is_ok()
         {
             batches += 1;
-            if batches.is_multiple_of(UNFLUSHED) && raft.durable().await.is_err() {
+            if batches.is_multiple_of(MAX_UNFLUSHED_EXPIRY_BATCHES)
+                && raft.wait_for_flush().await.is_err()
+            {
                 break;
             }
-            let before = std::mem::replace(&mut applied, raft.state().applied());
-            let is_busy = applied > before + 1;
-            sleep(if is_busy { BUSY_PAUSE } else { PAUSE }).await;
+            let previous_index = std::mem::replace(&mut applied_index, raft.state().applied());
+            let is_busy = applied_index > previous_index + 1;
+            sleep(if is_busy {
+                BUSY_EXPIRY_BATCH_PAUSE
+            } else {
+                EXPIRY_BATCH_PAUSE
+            })
+            .await;
         }
     }
 }
 
-/// The time for the next command, if this controller leads and there was something to remove at `began`.
-fn due(raft: &Raft, began: Hlc) -> Option<Hlc> {
-    let leads = raft.leadership().borrow().here;
+/// The timestamp for the next `Expire`, if this controller is the leader and there was something to remove at
+/// `round_start`.
+fn next_expiry_time(raft: &Raft, round_start: Hlc) -> Option<Hlc> {
+    let is_leader = raft.leadership().borrow().is_leader;
     let mut at = raft.clock().now();
     raft.state().read(|state| {
         if !state.has_replicated_date() {
             // Below feature level 3, the command's own time decides what expires.
             at = at.min(Hlc::from_ms(state.date()?.ms));
         }
-        (leads && state.has_expired(at.min(began).ms())).then_some(at)
+        (is_leader && state.has_expired(at.min(round_start).ms())).then_some(at)
     })
 }

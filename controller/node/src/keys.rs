@@ -2,36 +2,36 @@
 
 use std::sync::Arc;
 
-use izar_common::seal::{MasterKey, Pepper};
+use izar_common::seal::{HmacPepper, MasterKey};
 use izar_config::Config;
-use izar_config::secrets::Held;
+use izar_config::secrets::HeldMasterKeyIds;
 use izar_consensus::raft::reports;
 
 /// The pepper and the master key.
-pub struct Keys {
-    pub pepper: Arc<Pepper>,
-    pub master: Arc<MasterKey>,
-    /// Names the master keys in the configuration: the current one, the next and the previous.
-    pub held: Held,
+pub struct ClusterSecrets {
+    pub pepper: Arc<HmacPepper>,
+    pub master_key: Arc<MasterKey>,
+    /// Identifies the master keys in the configuration: the current one, the next and the previous.
+    pub configured_keys: HeldMasterKeyIds,
 }
 
-impl Keys {
+impl ClusterSecrets {
     /// Reads the files that the configuration names.
     pub fn load(config: &Config) -> anyhow::Result<Self> {
         let pepper = config.secrets.load_pepper()?;
-        let (master, held) = config.secrets.load_master_key()?;
+        let (master, configured_keys) = config.secrets.load_master_key()?;
         Ok(Self {
             pepper: Arc::new(pepper),
-            master: Arc::new(master),
-            held,
+            master_key: Arc::new(master),
+            configured_keys,
         })
     }
 
-    /// The public names by which controllers compare their keys.
-    pub fn names(&self) -> reports::Secrets {
-        reports::Secrets {
-            pepper: self.pepper.name(),
-            master_key: self.master.fingerprint(),
+    /// The public fingerprints by which controllers compare their secrets.
+    pub fn fingerprints(&self) -> reports::SecretFingerprints {
+        reports::SecretFingerprints {
+            pepper: self.pepper.fingerprint(),
+            master_key: self.master_key.fingerprint(),
         }
     }
 }

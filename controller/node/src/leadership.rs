@@ -7,42 +7,44 @@
 use std::time::Duration;
 
 use izar_common::{events, service};
-use izar_consensus::raft::Leadership;
+use izar_consensus::raft::LeadershipStatus;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 /// An election takes less than a second, and the restart of a controller a few seconds.
-const PATIENCE: Duration = Duration::from_secs(10);
+const NO_LEADER_ERROR_DELAY: Duration = Duration::from_secs(10);
 
 /// Reports changes until the Raft driver ends.
-pub async fn report(mut leadership: watch::Receiver<Leadership>) {
-    let (mut since, mut reported) = (None, false);
+pub async fn report_changes(mut leadership: watch::Receiver<LeadershipStatus>) {
+    let (mut leaderless_since, mut has_logged_error) = (None, false);
     loop {
-        let now = leadership.borrow_and_update().clone();
-        service::status(&in_words(&now, reported));
-        if now.leader.is_some() {
-            if reported {
-                log::info!(term = now.term; "the cluster has a leader again");
+        let status = leadership.borrow_and_update().clone();
+        service::set_status(&status_line(&status, has_logged_error));
+        if status.leader.is_some() {
+            if has_logged_error {
+                log::info!(term = status.term; "the cluster has a leader again");
             }
-            (since, reported) = (None, false);
+            (leaderless_since, has_logged_error) = (None, false);
         } else {
-            since.get_or_insert_with(Instant::now);
+            leaderless_since.get_or_insert_with(Instant::now);
         }
-        let alarm = since.filter(|_| !reported).map(|since| since + PATIENCE);
+        let error_at = leaderless_since
+            .filter(|_| !has_logged_error)
+            .map(|leaderless_since| leaderless_since + NO_LEADER_ERROR_DELAY);
         tokio::select! {
             changed = leadership.changed() => if changed.is_err() { return },
-            () = sleep_until(alarm.unwrap_or_else(Instant::now)), if alarm.is_some() => {
-                reported = true;
-                log::error!(message_id = events::NO_QUORUM, seconds = PATIENCE.as_secs(); "no leader; the cluster cannot commit changes");
+            () = sleep_until(error_at.unwrap_or_else(Instant::now)), if error_at.is_some() => {
+                has_logged_error = true;
+                log::error!(message_id = events::NO_QUORUM, seconds = NO_LEADER_ERROR_DELAY.as_secs(); "no leader; the cluster cannot commit changes");
             }
         }
     }
 }
 
-fn in_words(now: &Leadership, no_quorum: bool) -> String {
-    match &now.leader {
-        Some(_) if now.here => format!("leader (term {})", now.term),
-        Some(leader) => format!("following {leader} (term {})", now.term),
+fn status_line(status: &LeadershipStatus, no_quorum: bool) -> String {
+    match &status.leader {
+        Some(_) if status.is_leader => format!("leader (term {})", status.term),
+        Some(leader) => format!("following {leader} (term {})", status.term),
         None if no_quorum => "no quorum: a majority of the controllers is unreachable".to_owned(),
         None => "waiting for a leader".to_owned(),
     }
@@ -54,17 +56,17 @@ mod tests {
 
     #[test]
     fn the_status_line_names_the_leader() {
-        let mut lead = Leadership {
+        let mut lead = LeadershipStatus {
             leader: Some("c1".parse().unwrap()),
             term: 4,
-            here: true,
+            is_leader: true,
             leaderless_since: None,
         };
-        assert_eq!(in_words(&lead, false), "leader (term 4)");
-        lead.here = false;
-        assert_eq!(in_words(&lead, false), "following c1 (term 4)");
+        assert_eq!(status_line(&lead, false), "leader (term 4)");
+        lead.is_leader = false;
+        assert_eq!(status_line(&lead, false), "following c1 (term 4)");
         lead.leader = None;
-        assert_eq!(in_words(&lead, false), "waiting for a leader");
-        assert!(in_words(&lead, true).starts_with("no quorum"));
+        assert_eq!(status_line(&lead, false), "waiting for a leader");
+        assert!(status_line(&lead, true).starts_with("no quorum"));
     }
 }

@@ -1,5 +1,5 @@
-//! A controller without its HTTP side: a member of its Raft group, with the loops that keep its data whole,
-//! age it and replicate it.
+//! A controller without its HTTP side: a member of its Raft group, with the loops that repair, expire and replicate its
+//! data.
 //!
 //! The daemon adds the APIs, and `tests/simulation` adds clients, so both run the same wiring. This crate
 //! decides only who leads. It uses `izar-cluster` and the crates below that, and knows no requests.
@@ -11,188 +11,203 @@ mod damage;
 mod expiry;
 mod keys;
 mod leadership;
+mod leadership_transfer;
 mod member;
 mod peers;
-mod succession;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use anyhow::Context;
-use izar_admin_types::alerts::Alarm;
-use izar_cluster::dates::Dates;
-use izar_cluster::objects::Bucket;
-use izar_cluster::problems::Problems;
-use izar_cluster::rotation::{self, ResealIndexes, Rotation};
-use izar_common::quic::Endpoint;
+use izar_admin_types::alerts::ControllerAlarm;
+use izar_cluster::dates::SiteDateTracker;
+use izar_cluster::objects::S3Bucket;
+use izar_cluster::problems::ProblemRegistry;
+use izar_cluster::rotation::{self, MasterKeyRotation, ResealIndexesFn};
+use izar_common::quic::QuicEndpoint;
 use izar_common::tls::NodeTls;
 use izar_config::Config;
 use izar_consensus::{members, raft, rejoin};
 
-pub use background::Background;
-pub use cluster::Cluster;
-pub use keys::Keys;
-pub use member::Member;
-pub use peers::Answer;
-pub use succession::Succession;
+pub use background::BackgroundTasks;
+pub use cluster::ClusterServices;
+pub use keys::ClusterSecrets;
+pub use leadership_transfer::LeadershipTransferLoop;
+pub use member::LocalRaftMember;
+pub use peers::DiagnosticStreamHandler;
 
-/// How long the last calls may take to be recorded at a stop.
-const LAST_CALLS: Duration = Duration::from_millis(500);
+/// How long the last API calls may take to reach the audit trail at shutdown.
+const FINAL_AUDIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A running node.
-pub struct Node {
-    pub member: Member,
-    pub cluster: Cluster,
-    pub dates: Dates,
-    pub succession: Succession,
+pub struct ControllerNode {
+    pub member: LocalRaftMember,
+    pub cluster: ClusterServices,
+    pub dates: SiteDateTracker,
+    pub leadership_transfer: LeadershipTransferLoop,
     /// How far the fastest other clock is ahead of this one.
     pub clock_ahead_ms: Arc<AtomicU64>,
-    /// The copies of the state that are on their way to other controllers.
-    pub sending: rejoin::Sending,
+    /// The snapshot that is on its way to another controller.
+    pub snapshot_progress: rejoin::SnapshotSendProgress,
     /// Its loops. The caller may add its own.
-    pub background: Background,
-    pub problems: Problems,
+    pub background: BackgroundTasks,
+    pub problems: ProblemRegistry,
 }
 
 /// What a node is started with, besides its configuration.
-pub struct Parts<'a> {
-    pub keys: Keys,
+pub struct ControllerNodeDeps<'a> {
+    pub keys: ClusterSecrets,
     pub tls: &'a NodeTls,
-    pub endpoint: Endpoint,
-    pub bucket: Option<Bucket>,
-    pub problems: Problems,
+    pub endpoint: QuicEndpoint,
+    pub bucket: Option<S3Bucket>,
+    pub problems: ProblemRegistry,
 }
 
 /// Why a controller stops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
-    Asked,
-    /// It missed more than the others have in their logs, and must start again with another one's state.
-    Behind,
-    /// Its data directory is an old copy, and it must start again.
+pub enum ShutdownReason {
+    Requested,
+    /// The others have compacted entries that it needs, so it must restart and install a snapshot.
+    NeedsSnapshot,
+    /// Its data directory was rolled back to an old copy, and it must restart.
     RolledBack,
     /// It was removed from its site, and stops for good.
     Removed,
 }
 
-impl Node {
-    /// Opens or fills the data directory, and joins the group. The caller then calls [`Node::serve_peers`].
-    pub async fn start(config: &Config, parts: Parts<'_>) -> anyhow::Result<Self> {
-        let Parts {
+impl ControllerNode {
+    /// Opens or fills the data directory, and joins the group. The caller then calls [`ControllerNode::serve_peers`].
+    pub async fn start(config: &Config, deps: ControllerNodeDeps<'_>) -> anyhow::Result<Self> {
+        let ControllerNodeDeps {
             keys,
             tls,
             endpoint,
             bucket,
             problems,
-        } = parts;
-        let background = Background::default();
-        let member = Member::start(config, keys, Arc::new(endpoint)).await?;
-        member.follow_group(&background);
-        let cluster = Cluster::start(config, &member, tls, bucket, &background, &problems).await?;
-        member.watch_data(config, &background, &problems);
+        } = deps;
+        let background = BackgroundTasks::default();
+        let member = LocalRaftMember::start(config, keys, Arc::new(endpoint)).await?;
+        member.start_membership_tasks(&background);
+        let cluster =
+            ClusterServices::start(config, &member, tls, bucket, &background, &problems).await?;
+        member.start_repair_tasks(config, &background, &problems);
 
         let clock_ahead_ms = Arc::new(AtomicU64::new(0));
-        let dates = Dates::new(
+        let dates = SiteDateTracker::new(
             member.raft.clone(),
-            member.options.audit_ms,
+            member.options.audit_retention_ms,
             clock_ahead_ms.clone(),
         );
-        background.restarting("clocks", dates.clone(), Dates::run);
+        background.spawn_restarting("clocks", dates.clone(), SiteDateTracker::run);
         let watched_dates = dates.clone();
-        problems.watch(Alarm::DateUnconfirmed, move || watched_dates.trouble());
+        problems.add_alarm_source(ControllerAlarm::DateUnconfirmed, move || {
+            watched_dates.site_clock_problem()
+        });
         let watched_dates = dates.clone();
-        problems.watch(Alarm::DataOverdue, move || watched_dates.overdue());
+        problems.add_alarm_source(ControllerAlarm::DataOverdue, move || {
+            watched_dates.overdue_data_problem()
+        });
         let watched_dates = dates.clone();
-        problems.watch(Alarm::WrongClock, move || watched_dates.own_trouble());
+        problems.add_alarm_source(ControllerAlarm::WrongClock, move || {
+            watched_dates.own_clock_problem()
+        });
 
-        let succession = Succession::new(member.raft.clone(), &cluster);
-        background.restarting("succession", succession.clone(), Succession::run);
+        let leadership_transfer = LeadershipTransferLoop::new(member.raft.clone(), &cluster);
+        background.spawn_restarting(
+            "succession",
+            leadership_transfer.clone(),
+            LeadershipTransferLoop::run,
+        );
 
         Ok(Self {
             member,
             cluster,
             dates,
-            succession,
+            leadership_transfer,
             clock_ahead_ms,
-            sending: rejoin::Sending::default(),
+            snapshot_progress: rejoin::SnapshotSendProgress::default(),
             background,
             problems,
         })
     }
 
     /// Starts this controller's part in replacing the master key.
-    pub fn start_rotation(&self, reseal_indexes: ResealIndexes) -> Rotation {
+    pub fn start_rotation(&self, reseal_indexes: ResealIndexesFn) -> MasterKeyRotation {
         let member = &self.member;
-        let rotation = Rotation::new(rotation::Parts {
+        let rotation = MasterKeyRotation::new(rotation::KeyRotationDeps {
             raft: member.raft.clone(),
             sites: self.cluster.sites.clone(),
-            master_key: member.keys.master.clone(),
-            held: member.keys.held.clone(),
+            master_key: member.keys.master_key.clone(),
+            fingerprints: member.keys.configured_keys.clone(),
             keyring: self.cluster.keyring.clone(),
             problems: self.problems.clone(),
             data_dir: member.options.data_dir.clone(),
             reseal_indexes,
         });
         self.background
-            .restarting("rotation", rotation.clone(), Rotation::run);
+            .spawn_restarting("rotation", rotation.clone(), MasterKeyRotation::run);
         rotation
     }
 
-    /// Starts the loops that wait until the controller serves.
-    pub fn start_upkeep(&self) {
-        self.member.start_upkeep(&self.background);
+    /// Starts the maintenance loops, which must not run before the controller serves.
+    pub fn start_maintenance(&self) {
+        self.member.start_maintenance(&self.background);
         let leaving = self.cluster.leaving.clone();
         self.background
-            .restarting("leaving", leaving, |leaving| async move {
-                leaving.watch().await
+            .spawn_restarting("leaving", leaving, |leaving| async move {
+                leaving.avoid_leadership().await
             });
     }
 
-    /// Waits for what the site has missed from the other one. A member that must restart first cannot get it.
-    pub async fn catch_up(&self) {
+    /// Waits until this site has caught up with the other one. Returns early if this member must restart first.
+    pub async fn catch_up_with_partner(&self) {
         tokio::select! {
             () = self.cluster.sites.catch_up() => {}
-            _ = self.must_end() => {}
+            _ = self.wait_for_forced_shutdown() => {}
         }
     }
 
-    /// Resolves when this controller must stop although nobody has asked. Cancellation-safe.
-    pub async fn must_end(&self) -> End {
+    /// Resolves when this controller must stop without a request to. Cancellation-safe.
+    pub async fn wait_for_forced_shutdown(&self) -> ShutdownReason {
         let raft = &self.member.raft;
         tokio::select! {
-            () = raft.behind() => End::Behind,
-            () = raft.old_copy().needs_restart() => End::RolledBack,
-            () = members::removed(raft) => End::Removed,
+            () = raft.wait_until_snapshot_needed() => ShutdownReason::NeedsSnapshot,
+            () = raft.rollback_recovery().wait_until_restart_needed() => ShutdownReason::RolledBack,
+            () = members::wait_until_removed(raft) => ShutdownReason::Removed,
         }
     }
 
-    /// Hands over leadership, waits for `drain` to end the requests, then closes connections and storage.
-    pub async fn stop(self, end: End, drain: impl Future<Output = ()>) -> anyhow::Result<()> {
+    /// Transfers leadership, waits for `drain` to end the requests, then closes connections and storage.
+    pub async fn stop(
+        self,
+        reason: ShutdownReason,
+        drain: impl Future<Output = ()>,
+    ) -> anyhow::Result<()> {
         let Self {
             member, cluster, ..
         } = &self;
-        let noted = match end {
-            End::Removed => members::note_removal(&member.options).await,
+        let removal_recorded = match reason {
+            ShutdownReason::Removed => members::record_removal(&member.options).await,
             _ => Ok(()),
         };
-        cluster.leaving.stop();
-        if let Some(leader) = cluster.leaving.hand_over().await {
+        cluster.leaving.mark_stopping();
+        if let Some(leader) = cluster.leaving.transfer_leadership().await {
             log::debug!(leader:%; "handed over leadership");
         }
         drain.await;
 
-        let _ = tokio::time::timeout(LAST_CALLS, cluster.audit.record_calls()).await;
+        let _ = tokio::time::timeout(FINAL_AUDIT_TIMEOUT, cluster.audit.flush_pending()).await;
         cluster.agents.stop().await;
         member.driver.shutdown().await;
-        self.background.end.cancel();
+        self.background.shutdown_token.cancel();
         tokio::join!(member.endpoint.close(), cluster.sites.close());
-        self.background.ended().await;
+        self.background.join().await;
         self.problems.close();
 
-        if end == End::Behind {
-            raft::rebuild::set_behind(&member.options)?;
+        if reason == ShutdownReason::NeedsSnapshot {
+            raft::rebuild::mark_needs_snapshot(&member.options)?;
         }
-        noted.context("record the removal in the data directory")
+        removal_recorded.context("record the removal in the data directory")
     }
 }

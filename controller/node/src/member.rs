@@ -1,70 +1,76 @@
-//! This controller as a member of its Raft group: its data, and the loops that keep that data whole.
+//! This controller as a member of its Raft group: its data, and the loops that scrub and repair that data.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use izar_admin_types::alerts::Alarm;
+use izar_admin_types::alerts::ControllerAlarm;
 use izar_cluster::audit;
-use izar_cluster::problems::Problems;
+use izar_cluster::problems::ProblemRegistry;
 use izar_cluster::rotation::rules;
-use izar_common::clock::Clock;
+use izar_common::clock::HybridClock;
 use izar_common::{blob, quic};
 use izar_config::Config;
-use izar_consensus::mend::Mender;
-use izar_consensus::raft::{self, Options, Raft, reports};
+use izar_consensus::raft::{self, Raft, RaftOptions, reports};
+use izar_consensus::text_repair::TextRepairer;
 use izar_consensus::{members, rejoin, scrub};
 use izar_state::command::Command;
 use tokio::sync::watch;
 
-use super::background::Background;
-use super::damage::Damage;
-use super::keys::Keys;
+use super::background::BackgroundTasks;
+use super::damage::StorageDamageMonitor;
+use super::keys::ClusterSecrets;
 use super::{expiry, leadership};
 
-/// A running member.
-pub struct Member {
-    pub options: raft::Options,
-    pub keys: Keys,
-    pub endpoint: Arc<quic::Endpoint>,
+/// This controller's running Raft member, with its secrets, endpoint and model files.
+pub struct LocalRaftMember {
+    pub options: raft::RaftOptions,
+    pub keys: ClusterSecrets,
+    pub endpoint: Arc<quic::QuicEndpoint>,
     pub raft: Raft,
-    pub driver: Arc<raft::Driver>,
+    pub driver: Arc<raft::RaftDriver>,
     /// The files of models.
-    pub models: blob::Store,
+    pub models: blob::BlobStore,
 }
 
-impl Member {
-    /// Opens the data directory, or fills it from another controller, and joins the group.
+impl LocalRaftMember {
+    /// Opens the data directory, or installs another controller's snapshot in it, and joins the group.
     pub(crate) async fn start(
         config: &Config,
-        keys: Keys,
-        endpoint: Arc<quic::Endpoint>,
+        keys: ClusterSecrets,
+        endpoint: Arc<quic::QuicEndpoint>,
     ) -> anyhow::Result<Self> {
-        let options = Options::new(config);
-        if let Err(refusal) =
-            rejoin::remember(&options, &endpoint, &keys.master, izar_backup::copy::CODEC).await
+        let options = RaftOptions::new(config);
+        if let Err(refusal) = rejoin::install_snapshot_if_needed(
+            &options,
+            &endpoint,
+            &keys.master_key,
+            izar_backup::snapshot_codec::SNAPSHOT_CODEC,
+        )
+        .await
         {
-            reports::report_failed_start(&options, &endpoint, keys.names()).await;
+            reports::report_failed_start(&options, &endpoint, keys.fingerprints()).await;
             return Err(refusal);
         }
         let reserve_mib = config.audit.reserve_mib.unwrap_or(0);
         let models =
-            blob::Store::for_models(config.models_folder(), config.raft.log_mib, reserve_mib)?;
+            blob::BlobStore::for_models(config.models_folder(), config.raft.log_mib, reserve_mib)?;
 
-        let held_logs = rejoin::hold_logs(&options, &endpoint)?;
-        let clock = Arc::new(Clock::default());
+        let compaction_holds = rejoin::hold_peer_compaction(&options, &endpoint)?;
+        let clock = Arc::new(HybridClock::default());
         let (raft, driver) = Raft::start(options.clone(), endpoint.clone(), clock)?;
         // A controller without data can have any keys.
-        let checked = raft.state().read(|state| {
-            (state.applied() > 0).then(|| rules::check(&keys.held, state.master_keys()))
+        let key_check = raft.state().read(|state| {
+            (state.applied_index() > 0)
+                .then(|| rules::check_configured_keys(&keys.configured_keys, state.master_keys()))
         });
-        if let Some(Err(refusal)) = checked {
+        if let Some(Err(refusal)) = key_check {
             driver.shutdown().await;
-            reports::report_failed_start(&options, &endpoint, keys.names()).await;
+            reports::report_failed_start(&options, &endpoint, keys.fingerprints()).await;
             return Err(refusal);
         }
-        drop(held_logs);
+        drop(compaction_holds);
 
-        raft.set_disks(models.clone(), reserve_mib);
+        raft.configure_disks(models.clone(), reserve_mib);
         Ok(Self {
             options,
             keys,
@@ -75,80 +81,88 @@ impl Member {
         })
     }
 
-    /// Starts the loops that follow who belongs to the group.
-    pub(crate) fn follow_group(&self, background: &Background) {
+    /// Starts the loops that track who belongs to the group: revoked certificates, the pepper, conf changes and
+    /// membership gossip.
+    pub(crate) fn start_membership_tasks(&self, background: &BackgroundTasks) {
         let raft = &self.raft;
-        background.vital(
+        background.spawn_vital(
             "revoked-certificates",
-            refuse_revoked(raft.config(), self.endpoint.clone()),
+            refuse_revoked_certificates(raft.config(), self.endpoint.clone()),
         );
-        background.restarting(
+        background.spawn_restarting(
             "pepper",
             (raft.clone(), self.keys.pepper.clone()),
-            |(raft, pepper)| izar_migration::name_pepper(raft, pepper),
+            |(raft, pepper)| izar_migration::record_pepper_id(raft, pepper),
         );
-        background.restarting("member-changes", raft.clone(), members::complete_changes);
-        background.restarting(
+        background.spawn_restarting("member-changes", raft.clone(), members::complete_changes);
+        background.spawn_restarting(
             "member-news",
             (
                 raft.clone(),
                 self.options.clone(),
                 self.endpoint.clone(),
-                self.keys.master.clone(),
+                self.keys.master_key.clone(),
             ),
             |(raft, options, endpoint, master_key)| {
-                members::news::run(raft, options, endpoint, master_key)
+                members::gossip::run(raft, options, endpoint, master_key)
             },
         );
     }
 
-    /// Starts the loops that find and mend damaged data.
-    pub(crate) fn watch_data(&self, config: &Config, background: &Background, problems: &Problems) {
-        let mender = Mender {
-            codec: izar_backup::copy::CODEC,
+    /// Starts the loops that find and repair damaged data.
+    pub(crate) fn start_repair_tasks(
+        &self,
+        config: &Config,
+        background: &BackgroundTasks,
+        problems: &ProblemRegistry,
+    ) {
+        let repairer = TextRepairer {
+            codec: izar_backup::snapshot_codec::SNAPSHOT_CODEC,
             raft: self.raft.clone(),
             endpoint: self.endpoint.clone(),
-            key: self.keys.master.clone(),
+            master_key: self.keys.master_key.clone(),
         };
-        background.restarting("mender", mender, Mender::run);
+        background.spawn_restarting("mender", repairer, TextRepairer::run);
 
         let raft = self.raft.clone();
-        let pace = config.scrub;
-        let pass = move || scrub::pass(raft.clone(), pace);
-        background.restarting(
+        let scrub_settings = config.scrub;
+        let run_pass = move || scrub::run_pass(raft.clone(), scrub_settings);
+        background.spawn_restarting(
             "scrub",
-            (config.data_dir.clone(), self.models.clone(), pass),
-            move |(folder, models, pass)| pace.run(folder, models, pass),
+            (config.data_dir.clone(), self.models.clone(), run_pass),
+            move |(folder, models, run_pass)| scrub_settings.run(folder, models, run_pass),
         );
 
-        let damage = Damage {
+        let damage_monitor = StorageDamageMonitor {
             raft: self.raft.clone(),
             data_dir: config.data_dir.clone(),
             models: self.models.clone(),
-            found: watch::Sender::default(),
+            latest_findings: watch::Sender::default(),
         };
-        background.restarting("damage", damage.clone(), Damage::run);
-        problems.watch(Alarm::Damage, move || damage.findings());
+        background.spawn_restarting("damage", damage_monitor.clone(), StorageDamageMonitor::run);
+        problems.add_alarm_source(ControllerAlarm::DataDamaged, move || {
+            damage_monitor.findings()
+        });
     }
 
-    /// Starts the loops that wait until the controller serves.
-    pub(crate) fn start_upkeep(&self, background: &Background) {
+    /// Starts the maintenance loops, which must not run before the controller serves.
+    pub(crate) fn start_maintenance(&self, background: &BackgroundTasks) {
         let raft = &self.raft;
-        background.restarting("orphans", raft.clone(), close_orphans);
-        background.restarting("expiry", raft.clone(), expiry::run);
-        background.restarting(
+        background.spawn_restarting("orphans", raft.clone(), close_orphaned_turns);
+        background.spawn_restarting("expiry", raft.clone(), expiry::run);
+        background.spawn_restarting(
             "audit-fetch",
             (raft.clone(), self.endpoint.clone()),
             |(raft, endpoint)| audit::fetch::run(raft, endpoint),
         );
-        background.restarting("status", raft.leadership(), leadership::report);
+        background.spawn_restarting("status", raft.leadership(), leadership::report_changes);
     }
 }
 
 /// Refuses nodes with revoked certificates, from the first connection on.
-fn refuse_revoked(
-    mut config: watch::Receiver<Arc<izar_state::Config>>,
-    endpoint: Arc<quic::Endpoint>,
+fn refuse_revoked_certificates(
+    mut config: watch::Receiver<Arc<izar_state::ReplicatedConfig>>,
+    endpoint: Arc<quic::QuicEndpoint>,
 ) -> impl Future<Output = ()> {
     endpoint.revoke(config.borrow_and_update().revoked.iter());
     async move {
@@ -160,7 +174,7 @@ fn refuse_revoked(
 }
 
 /// Closes, as abandoned, the turns that earlier runs of this controller left open.
-async fn close_orphans(raft: Raft) {
+async fn close_orphaned_turns(raft: Raft) {
     let origin = raft.origin().clone();
     let command = Command::CloseOrphans {
         node: origin.node,

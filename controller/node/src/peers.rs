@@ -1,57 +1,60 @@
-//! Accepts the connections of other controllers and of agents, and passes each stream to the part that
-//! answers it.
+//! Accepts the connections of other controllers and of agents, and passes each stream to its handler.
 
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use izar_cluster::agents::Agents;
-use izar_cluster::leave::Leaving;
+use izar_cluster::agents::AgentPool;
+use izar_cluster::lifecycle::ControllerDrainer;
 use izar_cluster::peers;
-use izar_common::id::Role;
-use izar_common::wire::handshake::Open;
+use izar_common::id::NodeRole;
+use izar_common::wire::handshake::StreamKind;
 use izar_common::{blob, quic, tasks};
 use izar_config::Config;
-use izar_consensus::rejoin::Giver;
+use izar_consensus::rejoin::SnapshotSender;
 use izar_consensus::{members, raft};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::Node;
+use super::ControllerNode;
 
-/// Answers the streams that ask about requests and metrics, `Open::Explain` and `Open::Reading`.
-pub type Answer = Arc<
-    dyn Fn(Open, quic::Sender, quic::Receiver) -> BoxFuture<'static, anyhow::Result<()>>
+/// Handles the streams that ask about requests and metrics, `StreamKind::Explain` and `StreamKind::Reading`.
+pub type DiagnosticStreamHandler = Arc<
+    dyn Fn(
+            StreamKind,
+            quic::StreamSender,
+            quic::StreamReceiver,
+        ) -> BoxFuture<'static, anyhow::Result<()>>
         + Send
         + Sync,
 >;
 
-impl Node {
+impl ControllerNode {
     /// Starts to accept connections.
-    pub fn serve_peers(&self, config: &Config, answer: Answer) {
+    pub fn serve_peers(&self, config: &Config, diagnostics: DiagnosticStreamHandler) {
         let member = &self.member;
-        let peers = Peers {
+        let handlers = PeerStreamHandlers {
             driver: member.driver.clone(),
-            store: member.models.clone(),
-            trail: member.raft.on_disk().sealed().clone(),
-            answer,
-            giver: Giver {
-                codec: izar_backup::copy::CODEC,
-                sending: self.sending.clone(),
+            models: member.models.clone(),
+            sealed_audit_segments: member.raft.disk_reader().sealed_store().clone(),
+            diagnostics,
+            snapshot_sender: SnapshotSender {
+                codec: izar_backup::snapshot_codec::SNAPSHOT_CODEC,
+                progress: self.snapshot_progress.clone(),
                 raft: member.raft.clone(),
-                store: member.models.clone(),
-                key: member.keys.master.clone(),
+                models: member.models.clone(),
+                master_key: member.keys.master_key.clone(),
                 cluster: config.cluster.clone(),
-                one: Arc::new(Semaphore::new(1)),
+                transfer_slot: Arc::new(Semaphore::new(1)),
             },
             leaving: self.cluster.leaving.clone(),
         };
-        let accepting = accept(
+        let accepting = accept_connections(
             member.endpoint.clone(),
             self.cluster.agents.clone(),
-            peers,
+            handlers,
             config.is_drill(),
-            self.background.end.clone(),
+            self.background.shutdown_token.clone(),
         );
         self.background
             .tasks
@@ -59,28 +62,28 @@ impl Node {
     }
 }
 
-/// Accepts connections from other controllers and agents until `end` is cancelled.
-async fn accept(
-    endpoint: Arc<quic::Endpoint>,
-    agents: Agents,
-    peers: Peers,
+/// Accepts connections from other controllers and agents until `shutdown_token` is cancelled.
+async fn accept_connections(
+    endpoint: Arc<quic::QuicEndpoint>,
+    agents: AgentPool,
+    handlers: PeerStreamHandlers,
     is_drill: bool,
-    end: CancellationToken,
+    shutdown_token: CancellationToken,
 ) {
     let connections = TaskTracker::new();
-    while let Some(Some(connection)) = end.run_until_cancelled(endpoint.accept()).await {
+    while let Some(Some(connection)) = shutdown_token.run_until_cancelled(endpoint.accept()).await {
         match connection.peer().role {
-            Role::Agent => {
+            NodeRole::Agent => {
                 let agents = agents.clone();
                 connections.spawn(tasks::job("agent-connection", async move {
                     agents.serve(connection).await
                 }));
             }
-            Role::Controller if is_drill => connection.close("this is a copy for a drill"),
-            Role::Controller => {
+            NodeRole::Controller if is_drill => connection.close("this is a copy for a drill"),
+            NodeRole::Controller => {
                 connections.spawn(tasks::job(
                     "peer-connection",
-                    peers.clone().serve(connection, connections.clone()),
+                    handlers.clone().serve(connection, connections.clone()),
                 ));
             }
         }
@@ -89,46 +92,45 @@ async fn accept(
     connections.wait().await;
 }
 
-/// Everything that other controllers may request.
+/// The handlers of everything that other controllers may request.
 #[derive(Clone)]
-struct Peers {
-    driver: Arc<raft::Driver>,
-    store: blob::Store,
-    /// Sealed audit segments.
-    trail: blob::Store,
-    answer: Answer,
-    giver: Giver,
-    leaving: Leaving,
+struct PeerStreamHandlers {
+    driver: Arc<raft::RaftDriver>,
+    models: blob::BlobStore,
+    sealed_audit_segments: blob::BlobStore,
+    diagnostics: DiagnosticStreamHandler,
+    snapshot_sender: SnapshotSender,
+    leaving: ControllerDrainer,
 }
 
-impl Peers {
+impl PeerStreamHandlers {
     /// Serves another controller: Raft messages go to the driver, files come from the stores.
-    async fn serve(self, connection: quic::Connection, tasks: TaskTracker) {
+    async fn serve(self, connection: quic::PeerConnection, tasks: TaskTracker) {
         let peer = connection.peer().node.clone();
         loop {
             tokio::select! {
                 stream = connection.accept_uni() => {
-                    let Ok((open, receiver)) = stream else { return };
+                    let Ok((stream_kind, receiver)) = stream else { return };
                     let (driver, peer, connection) = (self.driver.clone(), peer.clone(), connection.clone());
                     tasks.spawn(tasks::job("peer-stream", async move {
-                        if let Some(error) = driver.on_stream(peer, open, receiver).await {
+                        if let Some(error) = driver.on_stream(peer, stream_kind, receiver).await {
                             connection.refuse_frame(&error);
                         }
                     }));
                 }
                 stream = connection.accept_bi() => {
-                    let Ok((open, sender, receiver)) = stream else { return };
-                    let (peers, peer) = (self.clone(), connection.peer().clone());
+                    let Ok((stream_kind, sender, receiver)) = stream else { return };
+                    let (handlers, peer) = (self.clone(), connection.peer().clone());
                     tasks.spawn(tasks::job("peer-request", async move {
-                        let served = match open {
-                            Open::Explain | Open::Reading => (peers.answer)(open, sender, receiver).await,
-                            Open::Rejoin => peers.giver.serve(&peer, sender, receiver).await,
-                            Open::Members => members::news::serve(&peers.giver.raft, &peers.giver.key, sender, receiver).await,
-                            Open::Report => peers.giver.raft.serve_report(&peer.node, sender, receiver).await,
-                            Open::About => peers::serve(peers.leaving.presence(), sender).await,
-                            _ => blob::serve_from([&peers.store, &peers.trail], sender, receiver).await,
+                        let result = match stream_kind {
+                            StreamKind::Explain | StreamKind::Reading => (handlers.diagnostics)(stream_kind, sender, receiver).await,
+                            StreamKind::Rejoin => handlers.snapshot_sender.serve(&peer, sender, receiver).await,
+                            StreamKind::Members => members::gossip::serve(&handlers.snapshot_sender.raft, &handlers.snapshot_sender.master_key, sender, receiver).await,
+                            StreamKind::Report => handlers.snapshot_sender.raft.serve_report(&peer.node, sender, receiver).await,
+                            StreamKind::About => peers::serve(handlers.leaving.lifecycle(), sender).await,
+                            _ => blob::serve_from_either([&handlers.models, &handlers.sealed_audit_segments], sender, receiver).await,
                         };
-                        if let Err(error) = served {
+                        if let Err(error) = result {
                             log::debug!(error:%; "request of another controller ended early");
                         }
                     }));

@@ -1,29 +1,29 @@
-//! Says where a store is, and with which key it is used.
+//! The endpoint of an S3 store, and the credentials for it.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
 
 use anyhow::{Context, bail, ensure};
-use izar_common::tls::MinVersion;
-use izar_config::objects::on_this_machine;
+use izar_common::tls::MinTlsVersion;
+use izar_config::objects::is_loopback_url;
 
 /// The address of the store, and the credentials for it.
-pub struct Access {
+pub struct S3Access {
     pub endpoint: String,
     pub region: String,
     pub key_id: String,
     pub secret: String,
     pub token: Option<String>,
     pub ca: Option<PathBuf>,
-    pub min_tls: MinVersion,
+    pub min_tls: MinTlsVersion,
     /// Whether the bucket's name goes before the host's name, instead of into the path.
-    pub is_virtual: bool,
-    pub names: &'static Names,
+    pub is_virtual_hosted: bool,
+    pub setting_names: &'static S3SettingNames,
 }
 
-/// What errors call the settings.
+/// The names of the settings, as error messages spell them.
 #[derive(Debug)]
-pub struct Names {
+pub struct S3SettingNames {
     pub endpoint: &'static str,
     pub region: &'static str,
     pub key_id: &'static str,
@@ -34,7 +34,7 @@ pub struct Names {
     pub virtual_host: &'static str,
 }
 
-const VARIABLES: Names = Names {
+const ENVIRONMENT_VARIABLE_NAMES: S3SettingNames = S3SettingNames {
     endpoint: "AWS_ENDPOINT_URL",
     region: "AWS_REGION",
     key_id: "AWS_ACCESS_KEY_ID",
@@ -44,17 +44,17 @@ const VARIABLES: Names = Names {
     virtual_host: "IZAR_S3_ADDRESSING=virtual",
 };
 
-impl Access {
-    /// The access that a command's environment names.
+impl S3Access {
+    /// Reads the endpoint and the credentials from a command's environment.
     pub fn from_environment() -> anyhow::Result<Self> {
-        Self::read(|name| std::env::var(name).ok())
+        Self::from_variables(|name| std::env::var(name).ok())
     }
 
     /// Reads the environment variables. An empty one counts as unset, because a line in an
     /// environment file may be left empty.
-    fn read(variable: impl Fn(&str) -> Option<String>) -> anyhow::Result<Self> {
+    fn from_variables(variable: impl Fn(&str) -> Option<String>) -> anyhow::Result<Self> {
         let get = |name: &str| variable(name).filter(|value| !value.is_empty());
-        let need = |name: &str| {
+        let require = |name: &str| {
             get(name).with_context(|| {
                 format!("{name} is not set: the access key of the store comes from the environment")
             })
@@ -64,29 +64,29 @@ impl Access {
             .unwrap_or_else(|| "us-east-1".to_owned());
         let endpoint = get("AWS_ENDPOINT_URL_S3").or_else(|| get("AWS_ENDPOINT_URL"));
         let endpoint = endpoint.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
-        let plain = get("AWS_ALLOW_HTTP").is_some_and(|value| value == "true")
-            || on_this_machine(&endpoint);
+        let allows_http = get("AWS_ALLOW_HTTP").is_some_and(|value| value == "true")
+            || is_loopback_url(&endpoint);
         ensure!(
-            endpoint.starts_with("https://") || plain && endpoint.starts_with("http://"),
+            endpoint.starts_with("https://") || allows_http && endpoint.starts_with("http://"),
             "AWS_ENDPOINT_URL: {endpoint} does not use https. AWS_ALLOW_HTTP=true allows this: backups are still encrypted, but others on the network could destroy them or use the access key"
         );
         let min_tls = match get("IZAR_S3_MIN_TLS").as_deref() {
-            None | Some("1.3") => MinVersion::Tls13,
-            Some("1.2") => MinVersion::Tls12,
+            None | Some("1.3") => MinTlsVersion::Tls13,
+            Some("1.2") => MinTlsVersion::Tls12,
             Some(other) => bail!("IZAR_S3_MIN_TLS is {other:?}; use 1.2 or 1.3"),
         };
-        let is_virtual = match get("IZAR_S3_ADDRESSING").as_deref() {
+        let is_virtual_hosted = match get("IZAR_S3_ADDRESSING").as_deref() {
             None | Some("path") => false,
             Some("virtual") => true,
             Some(other) => bail!("IZAR_S3_ADDRESSING is {other:?}; use path or virtual"),
         };
         Ok(Self {
-            names: &VARIABLES,
+            setting_names: &ENVIRONMENT_VARIABLE_NAMES,
             min_tls,
-            is_virtual,
+            is_virtual_hosted,
             region,
-            key_id: need("AWS_ACCESS_KEY_ID")?,
-            secret: need("AWS_SECRET_ACCESS_KEY")?,
+            key_id: require("AWS_ACCESS_KEY_ID")?,
+            secret: require("AWS_SECRET_ACCESS_KEY")?,
             token: get("AWS_SESSION_TOKEN"),
             ca: get("SSL_CERT_FILE").map(PathBuf::from),
             endpoint,
@@ -95,7 +95,11 @@ impl Access {
 }
 
 /// The address of a bucket that is a virtual host of its store.
-pub(crate) fn virtual_host(endpoint: &str, bucket: &str, names: &Names) -> anyhow::Result<String> {
+pub(crate) fn virtual_host_url(
+    endpoint: &str,
+    bucket: &str,
+    names: &S3SettingNames,
+) -> anyhow::Result<String> {
     let uri: hyper::Uri = endpoint.parse().context(names.endpoint)?;
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
     ensure!(
@@ -119,8 +123,8 @@ pub(crate) fn virtual_host(endpoint: &str, bucket: &str, names: &Names) -> anyho
 mod tests {
     use super::*;
 
-    fn read(variables: &[(&str, &str)]) -> anyhow::Result<Access> {
-        Access::read(|name| {
+    fn read(variables: &[(&str, &str)]) -> anyhow::Result<S3Access> {
+        S3Access::from_variables(|name| {
             variables
                 .iter()
                 .find(|(n, _)| *n == name)
@@ -181,10 +185,17 @@ mod tests {
 
     #[test]
     fn a_virtual_host_has_the_bucket_before_the_name_of_the_store() {
-        let address = virtual_host("https://obs.example:9000/", "obs", &VARIABLES).unwrap();
+        let address = virtual_host_url(
+            "https://obs.example:9000/",
+            "obs",
+            &ENVIRONMENT_VARIABLE_NAMES,
+        )
+        .unwrap();
         assert_eq!(address, "https://obs.obs.example:9000");
-        assert!(virtual_host("https://[::1]:9000", "b", &VARIABLES).is_err());
-        assert!(virtual_host("https://obs.example", "a_b", &VARIABLES).is_err());
+        assert!(virtual_host_url("https://[::1]:9000", "b", &ENVIRONMENT_VARIABLE_NAMES).is_err());
+        assert!(
+            virtual_host_url("https://obs.example", "a_b", &ENVIRONMENT_VARIABLE_NAMES).is_err()
+        );
         assert!(read(&[KEY[0], KEY[1], ("IZAR_S3_ADDRESSING", "true")]).is_err());
     }
 }

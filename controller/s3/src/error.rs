@@ -1,8 +1,8 @@
 //! Explains the errors of a store. Only their code and message are shown, because the rest contains the
 //! access key and the signed request.
 
-use crate::Client;
-use crate::transport::Failure;
+use crate::S3Client;
+use crate::transport::TransportError;
 
 /// Why a request failed.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -26,25 +26,27 @@ impl Error {
     }
 }
 
-impl Client {
-    /// Explains an error of [`Client::store`].
+impl S3Client {
+    /// Explains an error of [`S3Client::store`].
     pub fn explain(&self, error: object_store::Error) -> Error {
         let Self {
-            endpoint, names, ..
+            endpoint,
+            setting_names,
+            ..
         } = self;
-        if let Some(Failure(failure)) = found_in(&error) {
+        if let Some(TransportError(failure)) = find_transport_error(&error) {
             let detail = format!(
                 "{failure}; check {} ({endpoint}), and {} for its CA{}",
-                names.endpoint,
-                names.ca,
-                self.min_tls.advice(names.tls_12)
+                setting_names.endpoint,
+                setting_names.ca,
+                self.min_tls.handshake_hint(setting_names.tls_12)
             );
             return Error::new("it cannot be reached", detail);
         }
 
         let text = error.to_string();
-        let stated = element(&text, "Code");
-        let code = match (&stated, &error) {
+        let stated_code = xml_element_text(&text, "Code");
+        let code = match (&stated_code, &error) {
             (Some(code), _) => code.as_str(),
             (_, object_store::Error::NotFound { .. }) => "NoSuchKey",
             (
@@ -59,7 +61,7 @@ impl Client {
             }
         };
         let advice = self.advice(code).unwrap_or_else(|| {
-            let message = element(&text, "Message");
+            let message = xml_element_text(&text, "Message");
             let message = message.as_deref().unwrap_or("see its documentation");
             format!("the store at {endpoint} failed: {message}")
         });
@@ -74,7 +76,7 @@ impl Client {
     fn advice(&self, code: &str) -> Option<String> {
         let Self {
             bucket: name,
-            names,
+            setting_names,
             endpoint,
             region,
             ..
@@ -86,13 +88,13 @@ impl Client {
             "InvalidAccessKeyId" => {
                 format!(
                     "the store at {endpoint} does not know this access key; check {}",
-                    names.key_id
+                    setting_names.key_id
                 )
             }
             "SignatureDoesNotMatch" => {
                 format!(
                     "the secret does not match the access key; check {} and {}",
-                    names.secret, names.region
+                    setting_names.secret, setting_names.region
                 )
             }
             "RequestTimeTooSkewed" => {
@@ -108,13 +110,13 @@ impl Client {
             | "VirtualHostDomainRequired" => {
                 format!(
                     "the store at {endpoint} needs the bucket in the host name; set {}",
-                    names.virtual_host
+                    setting_names.virtual_host
                 )
             }
             "PermanentRedirect" | "AuthorizationHeaderMalformed" => {
                 format!(
                     "bucket {name} is not in region {region}; check {}",
-                    names.region
+                    setting_names.region
                 )
             }
             _ => return None,
@@ -123,14 +125,16 @@ impl Client {
 }
 
 /// The text of an element in a store's error, fit for a terminal.
-fn element(xml: &str, name: &str) -> Option<String> {
+fn xml_element_text(xml: &str, name: &str) -> Option<String> {
     let (_, rest) = xml.split_once(&format!("<{name}>"))?;
     let (text, _) = rest.split_once('<')?;
     Some(format!("{text:.300}").replace(char::is_control, " "))
 }
 
-/// Finds the error of our own transport among the causes.
-fn found_in<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a Failure> {
+/// Finds an error of Izar's own transport among the causes.
+fn find_transport_error<'a>(
+    error: &'a (dyn std::error::Error + 'static),
+) -> Option<&'a TransportError> {
     std::iter::successors(Some(error), |error| error.source())
         .find_map(|error| error.downcast_ref())
 }

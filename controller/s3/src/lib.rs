@@ -15,47 +15,52 @@ use std::time::Duration;
 use anyhow::Context;
 use futures_util::{StreamExt, TryStreamExt};
 use hyper::body::Bytes;
-use izar_common::tls::MinVersion;
-use izar_config::objects::split;
+use izar_common::tls::MinTlsVersion;
+use izar_config::objects::split_bucket_url;
 use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum};
 use object_store::path::Path;
 use object_store::{BackoffConfig, MultipartUpload, ObjectStore, ObjectStoreExt, RetryConfig};
 
-pub use access::{Access, Names};
+pub use access::{S3Access, S3SettingNames};
 pub use error::Error;
-use transport::Transport;
+use transport::S3Transport;
 
 /// A failing request is not repeated after this time.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
-const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+const S3_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_RETRY_BACKOFF: Duration = Duration::from_secs(5);
 
-/// The objects under one prefix of a bucket. Their names may have slashes.
+/// A client for the objects under one prefix of a bucket. Their names may have slashes.
 #[derive(Debug, Clone)]
-pub struct Client {
-    /// For uploads in parts, and streams.
+pub struct S3Client {
+    /// For multipart uploads and streams.
     pub store: Arc<AmazonS3>,
-    /// The same, but each part has a checksum.
-    checked: Arc<AmazonS3>,
+    /// Like `store`, but each part of an upload has a checksum.
+    checksummed_store: Arc<AmazonS3>,
     pub bucket: String,
     pub prefix: Path,
     endpoint: String,
     region: String,
-    min_tls: MinVersion,
-    names: &'static Names,
+    min_tls: MinTlsVersion,
+    setting_names: &'static S3SettingNames,
 }
 
-impl Client {
+impl S3Client {
     /// Parses `s3://bucket/prefix`, without connecting to the store.
-    pub fn new(url: &str, access: Access, retries: usize) -> anyhow::Result<Self> {
-        let (bucket, prefix) = split(url)?;
-        let names = access.names;
-        let endpoint = if access.is_virtual {
-            access::virtual_host(&access.endpoint, bucket, names)?
+    pub fn new(url: &str, access: S3Access, retries: usize) -> anyhow::Result<Self> {
+        let (bucket, prefix) = split_bucket_url(url)?;
+        let setting_names = access.setting_names;
+        let endpoint = if access.is_virtual_hosted {
+            access::virtual_host_url(&access.endpoint, bucket, setting_names)?
         } else {
             access.endpoint
         };
-        let transport = Transport::new(&endpoint, access.ca.as_deref(), access.min_tls)
-            .with_context(|| format!("see {}, and {} for its CA", names.endpoint, names.ca))?;
+        let transport = S3Transport::new(&endpoint, access.ca.as_deref(), access.min_tls)
+            .with_context(|| {
+                format!(
+                    "see {}, and {} for its CA",
+                    setting_names.endpoint, setting_names.ca
+                )
+            })?;
         // The library panics if these do not fit into a URL or a header.
         let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:".contains(&byte);
         anyhow::ensure!(
@@ -63,8 +68,8 @@ impl Client {
             "{bucket:?} is not the name of a bucket"
         );
         for (name, value) in [
-            (names.key_id, &access.key_id),
-            (names.region, &access.region),
+            (setting_names.key_id, &access.key_id),
+            (setting_names.region, &access.region),
         ] {
             anyhow::ensure!(
                 !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_graphic()),
@@ -74,15 +79,15 @@ impl Client {
 
         let retry = RetryConfig {
             backoff: BackoffConfig {
-                max_backoff: LONGEST_PAUSE,
+                max_backoff: MAX_RETRY_BACKOFF,
                 ..BackoffConfig::default()
             },
             max_retries: retries,
-            retry_timeout: RETRY_TIMEOUT,
+            retry_timeout: S3_RETRY_TIMEOUT,
         };
         let mut builder = AmazonS3Builder::new()
             .with_endpoint(&endpoint)
-            .with_virtual_hosted_style_request(access.is_virtual)
+            .with_virtual_hosted_style_request(access.is_virtual_hosted)
             .with_region(&access.region)
             .with_bucket_name(bucket)
             .with_access_key_id(access.key_id)
@@ -97,13 +102,13 @@ impl Client {
         let build = |builder: AmazonS3Builder| builder.build().with_context(|| url.to_owned());
         Ok(Self {
             store: Arc::new(build(builder.clone())?),
-            checked: Arc::new(build(builder.with_checksum_algorithm(Checksum::SHA256))?),
+            checksummed_store: Arc::new(build(builder.with_checksum_algorithm(Checksum::SHA256))?),
             bucket: bucket.to_owned(),
             prefix: Path::parse(prefix)?,
             endpoint,
             region: access.region,
             min_tls: access.min_tls,
-            names,
+            setting_names,
         })
     }
 
@@ -114,14 +119,17 @@ impl Client {
         Ok(version.is_some_and(|id| id != "null"))
     }
 
-    /// Begins an upload in parts. They carry checksums, which AWS demands under object lock, unless the store refuses
-    /// that.
-    pub async fn upload(&self, path: &Path) -> object_store::Result<Box<dyn MultipartUpload>> {
+    /// Begins a multipart upload. Its parts carry checksums, which AWS demands under object lock, unless the store
+    /// refuses them.
+    pub async fn begin_multipart_upload(
+        &self,
+        path: &Path,
+    ) -> object_store::Result<Box<dyn MultipartUpload>> {
         let is_unsupported = |error: &object_store::Error| {
             let text = error.to_string().to_lowercase();
             text.contains("checksum") || text.contains("notimplemented")
         };
-        match self.checked.put_multipart(path).await {
+        match self.checksummed_store.put_multipart(path).await {
             Err(error) if is_unsupported(&error) => self.store.put_multipart(path).await,
             begun => begun,
         }
@@ -129,9 +137,9 @@ impl Client {
 
     /// Reads a whole object. `None` if there is no such object, or if it has more than `limit` bytes.
     pub async fn get_whole(&self, name: &str, limit: u64) -> Result<Option<Bytes>, Error> {
-        let found = self.if_present(self.store.get(&self.path(name)).await)?;
+        let found = self.none_if_missing(self.store.get(&self.path(name)).await)?;
         match found.filter(|found| found.meta.size <= limit) {
-            Some(found) => self.if_present(found.bytes().await),
+            Some(found) => self.none_if_missing(found.bytes().await),
             None => Ok(None),
         }
     }
@@ -139,8 +147,8 @@ impl Client {
     /// Reads a range of an object. `None` if there is no such object.
     ///
     /// The range must not go beyond the object's end: Aliyun OSS would then send the whole object.
-    pub async fn get(&self, name: &str, range: Range<u64>) -> Result<Option<Bytes>, Error> {
-        self.if_present(self.store.get_range(&self.path(name), range).await)
+    pub async fn get_range(&self, name: &str, range: Range<u64>) -> Result<Option<Bytes>, Error> {
+        self.none_if_missing(self.store.get_range(&self.path(name), range).await)
     }
 
     /// The last parts of the names of at most `limit` objects in a folder.
@@ -156,7 +164,7 @@ impl Client {
 
     /// Deletes an object, if it exists.
     pub async fn delete(&self, name: &str) -> Result<(), Error> {
-        self.if_present(self.store.delete(&self.path(name)).await)
+        self.none_if_missing(self.store.delete(&self.path(name)).await)
             .map(drop)
     }
 
@@ -164,7 +172,7 @@ impl Client {
         name.split('/').fold(self.prefix.clone(), Path::join)
     }
 
-    fn if_present<T>(&self, result: object_store::Result<T>) -> Result<Option<T>, Error> {
+    fn none_if_missing<T>(&self, result: object_store::Result<T>) -> Result<Option<T>, Error> {
         match result.map_err(|error| self.explain(error)) {
             Err(error) if error.is_missing => Ok(None),
             other => other.map(Some),

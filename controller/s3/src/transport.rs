@@ -1,8 +1,8 @@
 //! Sends requests to a store over pooled connections, with a timeout for each wait.
 //!
-//! The `object_store` library would otherwise bring its own HTTP client and a second TLS provider.
-//! The library signs requests and reads answers. This module only transports them, and tells the
-//! library which errors are worth a retry.
+//! The `object_store` library would otherwise bring its own HTTP client and a second TLS provider. The library signs
+//! requests and parses responses. This module only transports them, and tells the library which errors are worth a
+//! retry.
 
 use std::path::Path;
 use std::pin::Pin;
@@ -13,114 +13,122 @@ use futures_util::{StreamExt, stream};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::Uri;
 use hyper::body::Incoming;
-use izar_common::tls::MinVersion;
-use izar_http::{Body, Client, Connector, Error, Route, Server, Tls};
+use izar_common::tls::MinTlsVersion;
+use izar_http::{ClientConnector, ClientTls, ConnectionRoute, Error, RequestBody, ServerAddress};
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse,
     HttpResponseBody, HttpService,
 };
 use tokio::time::timeout;
 
-/// For the store to process a request. Each MiB of its body adds a second.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(180);
-/// Longest pause in the middle of an answer.
-const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time that the store gets to process a request. Each MiB of its body adds a second.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(180);
+/// The longest wait in the middle of a response's body.
+const BODY_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A transport error, described for people.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct Failure(pub String);
+pub struct TransportError(pub String);
 
-fn failed(kind: HttpErrorKind, message: String) -> HttpError {
-    HttpError::new(kind, Failure(message))
+fn http_error(kind: HttpErrorKind, message: String) -> HttpError {
+    HttpError::new(kind, TransportError(message))
 }
 
 /// Sends requests to one endpoint.
 #[derive(Debug, Clone)]
-pub struct Transport {
-    client: Client,
-    server: Server,
+pub struct S3Transport {
+    client: izar_http::HttpClient,
+    server: ServerAddress,
 }
 
-impl HttpConnector for Transport {
+impl HttpConnector for S3Transport {
     fn connect(&self, _: &object_store::ClientOptions) -> object_store::Result<HttpClient> {
         Ok(HttpClient::new(self.clone()))
     }
 }
 
-type Answer<'a> = Pin<Box<dyn Future<Output = Result<HttpResponse, HttpError>> + Send + 'a>>;
+type ResponseFuture<'a> =
+    Pin<Box<dyn Future<Output = Result<HttpResponse, HttpError>> + Send + 'a>>;
 
-impl HttpService for Transport {
+impl HttpService for S3Transport {
     // The library declares this with the `async_trait` macro.
-    fn call<'s, 'a>(&'s self, request: HttpRequest) -> Answer<'a>
+    fn call<'s, 'a>(&'s self, request: HttpRequest) -> ResponseFuture<'a>
     where
         's: 'a,
         Self: 'a,
     {
-        Box::pin(self.exchange(request))
+        Box::pin(self.send(request))
     }
 }
 
-impl Transport {
-    pub fn new(url: &str, ca: Option<&Path>, min_tls: MinVersion) -> anyhow::Result<Self> {
+impl S3Transport {
+    pub fn new(url: &str, ca: Option<&Path>, min_tls: MinTlsVersion) -> anyhow::Result<Self> {
         let invalid = || format!("`{url}` is not an endpoint; use https://HOST:PORT");
         let uri: Uri = url.trim_end_matches('/').parse().with_context(invalid)?;
         let bracketed = uri.host().with_context(invalid)?;
-        let server = Server::of(&uri);
-        server.name().with_context(invalid)?;
+        let server = ServerAddress::of(&uri);
+        server.tls_name().with_context(invalid)?;
         let tls = match uri.scheme_str() {
             Some("http") => None,
-            Some("https") => Some(Tls::new(ca.context("https needs the CA's file")?, min_tls)?),
+            Some("https") => Some(ClientTls::new(
+                ca.context("https needs the CA's file")?,
+                min_tls,
+            )?),
             _ => bail!(invalid()),
         };
-        let (_, written) = url
+        let (_, authority) = url
             .trim_end_matches('/')
             .split_once("://")
             .with_context(invalid)?;
         ensure!(
-            written == bracketed || written == server.to_string(),
+            authority == bracketed || authority == server.to_string(),
             invalid()
         );
-        let client = Client::pooled(Connector::new(Route::Server(server.clone()), tls));
+        let client = izar_http::HttpClient::pooled(ClientConnector::new(
+            ConnectionRoute::Server(server.clone()),
+            tls,
+        ));
         Ok(Self { client, server })
     }
 
-    async fn exchange(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+    async fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let name = &self.server;
         let limit =
-            ANSWER_TIMEOUT + Duration::from_secs(request.body().content_length() as u64 >> 20);
-        let silent = |kind, limit| failed(kind, format!("{name} did not answer within {limit:?}"));
-        let request = request.map(|body| Body::new(body.map_err(std::io::Error::other)));
+            RESPONSE_TIMEOUT + Duration::from_secs(request.body().content_length() as u64 >> 20);
+        let timeout_error =
+            |kind, limit| http_error(kind, format!("{name} did not answer within {limit:?}"));
+        let request = request.map(|body| RequestBody::new(body.map_err(std::io::Error::other)));
         let response = timeout(limit, self.client.send(request))
             .await
-            .map_err(|_| silent(HttpErrorKind::Timeout, limit))?
+            .map_err(|_| timeout_error(HttpErrorKind::Timeout, limit))?
             .map_err(|error| match error {
-                Error::Exchange { .. } => failed(
+                Error::Exchange { .. } => http_error(
                     HttpErrorKind::Interrupted,
                     format!("the connection to {name} failed: {error}"),
                 ),
-                Error::ConnectTimeout { limit, .. } => silent(HttpErrorKind::Connect, limit),
-                _ => failed(HttpErrorKind::Connect, format!("{:#}", anyhow!(error))),
+                Error::ConnectTimeout { limit, .. } => timeout_error(HttpErrorKind::Connect, limit),
+                _ => http_error(HttpErrorKind::Connect, format!("{:#}", anyhow!(error))),
             })?;
         // The library polls an empty body again after its end.
-        let pieces = |body| StreamBody::new(stream::unfold(body, next).fuse());
+        let pieces = |body| StreamBody::new(stream::unfold(body, next_frame).fuse());
         Ok(response.map(pieces).map(HttpResponseBody::new))
     }
 }
 
-type Frame = hyper::body::Frame<hyper::body::Bytes>;
+type BodyFrame = hyper::body::Frame<hyper::body::Bytes>;
 
-async fn next(mut body: Incoming) -> Option<(Result<Frame, HttpError>, Incoming)> {
-    let frame = match timeout(PIECE_TIMEOUT, body.frame()).await {
+async fn next_frame(mut body: Incoming) -> Option<(Result<BodyFrame, HttpError>, Incoming)> {
+    let frame = match timeout(BODY_STALL_TIMEOUT, body.frame()).await {
         Ok(frame) => frame?.map_err(|error| {
-            failed(
+            http_error(
                 HttpErrorKind::Interrupted,
                 format!("the answer was cut off: {error}"),
             )
         }),
-        Err(_) => Err(failed(
+        Err(_) => Err(http_error(
             HttpErrorKind::Timeout,
-            format!("the answer stalled for {PIECE_TIMEOUT:?}"),
+            format!("the answer stalled for {BODY_STALL_TIMEOUT:?}"),
         )),
     };
     Some((frame, body))
@@ -157,10 +165,10 @@ mod tests {
             }
         });
 
-        let transport = Transport::new(&url, None, MinVersion::Tls13).unwrap();
+        let transport = S3Transport::new(&url, None, MinTlsVersion::Tls13).unwrap();
         for _ in 0..10 {
             let request = hyper::Request::put(&url).body(b"abc".to_vec().into());
-            let response = transport.exchange(request.unwrap()).await.unwrap();
+            let response = transport.send(request.unwrap()).await.unwrap();
             assert!(response.into_body().bytes().await.unwrap().is_empty());
         }
         assert!(uploads.try_iter().any(|earlier| earlier > 0));

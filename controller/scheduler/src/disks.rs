@@ -2,19 +2,19 @@
 
 use std::collections::BTreeSet;
 
-use izar_common::id::{Hash, NodeId, Role};
-use izar_common::manifest::{File, Kind};
-use izar_common::wire::agent::{EngineOptions, Prune};
-use izar_state::{Config, Deployment};
+use izar_common::id::{Hash, NodeId, NodeRole};
+use izar_common::manifest::{ManifestFile, ModelFormat};
+use izar_common::wire::agent::{EngineOptions, PruneModelFiles};
+use izar_state::{Deployment, ReplicatedConfig};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The disk on which one controller or agent keeps model files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "scheduler.disks.Disk")]
-pub struct Disk {
+pub struct ModelDiskSpace {
     pub node: NodeId,
-    pub role: Role,
+    pub role: NodeRole,
     /// How many more bytes models may take.
     pub spare_bytes: u64,
     /// What it still lacks of the model that was asked about.
@@ -24,15 +24,15 @@ pub struct Disk {
 /// What a model needs of the site's disks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "scheduler.disks.Need")]
-pub struct Need {
+pub struct DiskRequirement {
     /// Every controller, and every agent that runs the model, keeps a copy of its files.
     pub file_bytes: u64,
     /// The disks that cannot take them.
-    pub too_small: Vec<Disk>,
+    pub too_small: Vec<ModelDiskSpace>,
 }
 
-impl Need {
-    pub fn new(file_bytes: u64, mut disks: Vec<Disk>) -> Self {
+impl DiskRequirement {
+    pub fn new(file_bytes: u64, mut disks: Vec<ModelDiskSpace>) -> Self {
         disks.retain(|disk| disk.needed_bytes > disk.spare_bytes);
         Self {
             file_bytes,
@@ -42,33 +42,36 @@ impl Need {
 }
 
 /// The files that a worker fetches.
-pub fn files<'a>(
-    config: &'a Config,
+pub fn worker_files<'a>(
+    config: &'a ReplicatedConfig,
     revision: Hash,
     engine: &EngineOptions,
-) -> impl Iterator<Item = &'a File> + use<'a> {
+) -> impl Iterator<Item = &'a ManifestFile> + use<'a> {
     // An attached engine has its own weights, so only the first file, the tokenizer's, is needed.
     let count = if engine.is_attached() { 1 } else { usize::MAX };
     let models = engine
         .revisions(revision)
         .filter_map(|revision| config.models.get(&revision))
         // The echo model is built in.
-        .filter(|model| !matches!(model.manifest.kind, Kind::Echo { .. }));
+        .filter(|model| !matches!(model.manifest.kind, ModelFormat::Echo { .. }));
     models.flat_map(move |model| model.manifest.all_files().take(count))
 }
 
 /// What an agent keeps when it prunes: the files of its workers, and of deployments that have none now, so that a
 /// sleeping model wakes as fast as before.
-pub fn prune(config: &Config, agent: &NodeId) -> Prune {
+pub fn prune_request(config: &ReplicatedConfig, agent: &NodeId) -> PruneModelFiles {
     let workers = || config.plan.workers.values();
-    let running: BTreeSet<_> = workers().map(|place| &place.deployment).collect();
-    let waits = |deployment: &&Deployment| !running.contains(&deployment.id);
-    let waiting = config.deployments.values().filter(waits);
-    let own = workers().filter(|place| place.on(agent).is_some());
-    let files = waiting
-        .flat_map(|deployment| files(config, deployment.revision, &deployment.engine))
-        .chain(own.flat_map(|place| files(config, place.revision, &place.engine)));
-    Prune {
+    let with_workers: BTreeSet<_> = workers().map(|placement| &placement.deployment).collect();
+    let has_no_worker = |deployment: &&Deployment| !with_workers.contains(&deployment.id);
+    let without_workers = config.deployments.values().filter(has_no_worker);
+    let on_agent = workers().filter(|placement| placement.for_agent(agent).is_some());
+    let files = without_workers
+        .flat_map(|deployment| worker_files(config, deployment.revision, &deployment.engine))
+        .chain(
+            on_agent
+                .flat_map(|placement| worker_files(config, placement.revision, &placement.engine)),
+        );
+    PruneModelFiles {
         keep: files.map(|file| file.hash.short()).collect(),
     }
 }

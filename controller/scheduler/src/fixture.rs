@@ -1,34 +1,40 @@
-//! Builds small configurations and fleets from words, for the tests of the pure modules.
+//! Builds small configurations and fleets from short texts, for the tests of the pure modules.
 
 use izar_common::clock::Hlc;
-use izar_common::health::gpu::{Health, State, View};
-use izar_common::health::{Generation, Load, Report, WorkerReport, WorkerState};
+use izar_common::health::gpu::{GpuState, GpuStatus, ServerGpuHealth};
+use izar_common::health::{
+    AgentReport, AssignmentGeneration, WorkerLoad, WorkerReport, WorkerState,
+};
 use izar_common::id::{DeploymentId, Hash, NodeId, NumericsId, WorkerId};
-use izar_common::manifest::{File, Kind, Manifest};
+use izar_common::manifest::{Manifest, ManifestFile, ModelFormat};
 use izar_common::wire::agent::EngineOptions;
-use izar_common::wire::faults::{Crash, Fingerprint, Origin, Suspect, Suspicion};
-use izar_state::{Config, Constraints, Deployment, Model, Placement};
+use izar_common::wire::faults::{
+    CrashSuspicion, JobOrigin, RequestFingerprint, SuspectRequest, WorkerCrash,
+};
+use izar_state::{
+    Deployment, PlacementConstraints, RegisteredModel, ReplicatedConfig, WorkerPlacement,
+};
 
-use crate::fleet::Fleet;
+use crate::fleet::FleetView;
 
-/// `wanted` has items of the form `deployment replicas`, separated by commas. `plan` has items of
-/// the form `worker@agent`, separated by spaces, followed by `!` if the worker retires and by `-9`
-/// if it has revision 0909…. Every deployment has revision 0101….
-pub fn config(wanted: &str, plan: &str) -> Config {
-    let mut config = Config {
+/// `deployments` has items of the form `deployment replicas`, separated by commas. `plan` has items of the form
+/// `worker@agent`, separated by spaces, followed by `!` if the worker retires and by `-9` if it has revision 0909….
+/// Every deployment has revision 0101….
+pub fn config(deployments: &str, plan: &str) -> ReplicatedConfig {
+    let mut config = ReplicatedConfig {
         applied: 7,
         incarnation: 3,
-        ..Config::default()
+        ..ReplicatedConfig::default()
     };
     let revision = Hash([1; 32]);
-    let text = File {
+    let text = ManifestFile {
         name: "text.json".into(),
         hash: Hash([2; 32]),
         bytes: 2,
     };
     let manifest = Manifest {
         name: "echo".into(),
-        kind: Kind::Echo {
+        kind: ModelFormat::Echo {
             first_token_us: 0,
             next_token_us: 0,
         },
@@ -41,20 +47,23 @@ pub fn config(wanted: &str, plan: &str) -> Config {
     };
     config.models.insert(
         revision,
-        Model {
+        RegisteredModel {
             revision,
             manifest,
             registered: Hlc::default(),
         },
     );
-    for part in wanted.split(',').filter(|part| !part.trim().is_empty()) {
-        let (id, replicas) = part.trim().split_once(' ').unwrap();
+    for item in deployments
+        .split(',')
+        .filter(|item| !item.trim().is_empty())
+    {
+        let (id, replicas) = item.trim().split_once(' ').unwrap();
         let id: DeploymentId = id.parse().unwrap();
         let engine = EngineOptions {
             max_batch: 4,
             ..EngineOptions::default()
         };
-        let (replicas, constraints) = (replicas.parse().unwrap(), Constraints::default());
+        let (replicas, constraints) = (replicas.parse().unwrap(), PlacementConstraints::default());
         let deployment = Deployment {
             id: id.clone(),
             revision,
@@ -65,8 +74,8 @@ pub fn config(wanted: &str, plan: &str) -> Config {
         };
         config.deployments.insert(id, deployment);
     }
-    for part in plan.split_whitespace() {
-        let (worker, agent) = part.split_once('@').unwrap();
+    for item in plan.split_whitespace() {
+        let (worker, agent) = item.split_once('@').unwrap();
         let deployment = worker.rsplit_once('.').unwrap().0.parse().unwrap();
         let retiring_ms = agent.ends_with('!').then_some(0);
         let revision = if agent.trim_end_matches('!').ends_with("-9") {
@@ -83,7 +92,7 @@ pub fn config(wanted: &str, plan: &str) -> Config {
             max_batch: 4,
             ..EngineOptions::default()
         };
-        let placement = Placement {
+        let placement = WorkerPlacement {
             deployment,
             agent,
             revision,
@@ -98,12 +107,12 @@ pub fn config(wanted: &str, plan: &str) -> Config {
     config
 }
 
-/// `said` has one line for each worker: `agent worker state running waiting in_flight`, followed by
+/// `reports` has one line for each worker: `agent worker state running waiting in_flight`, followed by
 /// `x` for another revision or `other` for other numerics. `!` after a state means that the GPU is
 /// unhealthy.
-pub fn fleet(said: &str, now_ms: u64) -> Fleet {
-    let mut fleet = Fleet::new(0);
-    for line in said.lines() {
+pub fn fleet(reports: &str, now_ms: u64) -> FleetView {
+    let mut fleet = FleetView::new(0);
+    for line in reports.lines() {
         let words: Vec<&str> = line.split_whitespace().collect();
         let agent: NodeId = words[0].parse().unwrap();
         let worker: WorkerId = words[1].parse().unwrap();
@@ -128,10 +137,10 @@ pub fn fleet(said: &str, now_ms: u64) -> Fleet {
                 _ => WorkerState::Backoff,
             },
             pid: None,
-            load: Load {
+            load: WorkerLoad {
                 running: number(3),
                 waiting: number(4),
-                ..Load::default()
+                ..WorkerLoad::default()
             },
             max_batch: 4,
             restarts: 0,
@@ -143,16 +152,16 @@ pub fn fleet(said: &str, now_ms: u64) -> Fleet {
             detail: String::new(),
             share: if words[2].ends_with('!') { 0 } else { 100 },
         });
-        fleet.report(&agent, report, now_ms);
-        (0..number(5)).for_each(|_| fleet.begin(&agent, &worker));
+        fleet.handle_report(&agent, report, now_ms);
+        (0..number(5)).for_each(|_| fleet.begin_job(&agent, &worker));
     }
     fleet
 }
 
 /// A report without workers.
-pub fn empty_report() -> Report {
-    Report {
-        generation: Generation::default(),
+pub fn empty_report() -> AgentReport {
+    AgentReport {
+        generation: AssignmentGeneration::default(),
         pid: 1,
         version: "0".into(),
         cores: 1,
@@ -160,30 +169,30 @@ pub fn empty_report() -> Report {
         gpus: 0,
         labels: Default::default(),
         workers: Vec::new(),
-        health: Health::default(),
+        health: ServerGpuHealth::default(),
     }
 }
 
 /// A GPU that reports nothing unusual.
-pub fn gpu(id: &str, state: State) -> View {
-    View {
+pub fn gpu(id: &str, state: GpuState) -> GpuStatus {
+    GpuStatus {
         cuda: Some(0),
         reason: "Xid 95".into(),
-        ..View::new(id.parse().unwrap(), 0, state)
+        ..GpuStatus::new(id.parse().unwrap(), 0, state)
     }
 }
 
 /// A crash of `m.0`, whose suspects have these digests and had just begun.
-pub fn crash(number: u64, suspects: &[(u64, Suspicion)]) -> Crash {
-    let suspect = |&(work, suspicion)| Suspect {
-        origin: Origin {
-            request: Fingerprint { work, body: None },
+pub fn crash(number: u64, suspects: &[(u64, CrashSuspicion)]) -> WorkerCrash {
+    let suspect = |&(work, suspicion)| SuspectRequest {
+        origin: JobOrigin {
+            request: RequestFingerprint { work, body: None },
             key: format!("key{work}").parse().unwrap(),
             suspicion,
         },
         outputs: 0,
     };
-    Crash {
+    WorkerCrash {
         number,
         deployment: "m".parse().unwrap(),
         worker: "m.0".parse().unwrap(),

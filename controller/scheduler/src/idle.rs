@@ -1,19 +1,19 @@
-//! Decides when a deployment with `idle_after_s` goes to sleep, and when it is awake again.
+//! Scale to zero: decides when a deployment with `idle_after_s` goes to sleep, and when it is awake again.
 //!
-//! Use is what the agents report, so requests through every controller count. Only a deployment whose
-//! workers are all ready sleeps: one that fails must keep its alerts.
+//! The last use comes from the agents' reports, so requests through every controller count. A deployment sleeps only if
+//! all its workers are ready: one that fails must keep its alerts.
 
 use izar_common::health::{WorkerReport, WorkerState};
 use izar_common::id::DeploymentId;
 use izar_common::wire::level;
-use izar_state::Config;
+use izar_state::ReplicatedConfig;
 
-use crate::fleet::{AgentView, Fleet, is_at_rest};
+use crate::fleet::{AgentView, FleetView, is_ready_and_idle};
 use crate::planner;
 
 /// How far a deployment is from taking a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Wakefulness {
+pub enum WakeState {
     Asleep,
     Loading,
     /// It cannot load now, for this reason.
@@ -23,81 +23,85 @@ pub enum Wakefulness {
 }
 
 /// The deployments that should go to sleep now.
-pub fn unused(config: &Config, fleet: &Fleet, now_ms: u64) -> Vec<DeploymentId> {
-    let is_unused = |id: &DeploymentId| {
+pub fn idle_deployments(
+    config: &ReplicatedConfig,
+    fleet: &FleetView,
+    now_ms: u64,
+) -> Vec<DeploymentId> {
+    let is_idle = |id: &DeploymentId| {
         let idle_ms = u64::from(config.options_of(id).idle_after_s?) * 1000;
-        let mut last_ms = None;
-        for worker in workers(config, fleet, id) {
+        let mut last_used_ms = None;
+        for worker in active_worker_reports(config, fleet, id) {
             // An agent of the first release does not report short jobs.
-            let (view, worker) = worker
-                .filter(|(view, worker)| view.level >= level::SECOND && is_at_rest(worker))?;
-            last_ms = last_ms.max(Some(*view.used_ms.get(&worker.worker)?));
+            let (view, worker) = worker.filter(|(view, worker)| {
+                view.level >= level::FEATURE_LEVEL_2 && is_ready_and_idle(worker)
+            })?;
+            last_used_ms = last_used_ms.max(Some(*view.last_used_ms.get(&worker.worker)?));
         }
-        Some(now_ms.saturating_sub(last_ms?) >= idle_ms)
+        Some(now_ms.saturating_sub(last_used_ms?) >= idle_ms)
     };
     let awake = config
         .options
         .keys()
         .filter(|id| config.deployments.contains_key(*id) && !config.asleep.contains(*id));
     awake
-        .filter(|id| is_unused(id) == Some(true))
+        .filter(|id| is_idle(id) == Some(true))
         .cloned()
         .collect()
 }
 
 /// Whether a deployment without a ready worker would still answer, after loading its model.
-pub fn loads_on_demand(config: &Config, fleet: &Fleet, id: &DeploymentId) -> bool {
+pub fn loads_on_demand(config: &ReplicatedConfig, fleet: &FleetView, id: &DeploymentId) -> bool {
     config.options_of(id).idle_after_s.is_some()
         && fleet.agents.values().any(|view| view.connected)
         && matches!(
-            wakefulness(config, fleet, id),
-            Wakefulness::Asleep | Wakefulness::Loading
+            wake_state(config, fleet, id),
+            WakeState::Asleep | WakeState::Loading
         )
 }
 
 /// What a request for a deployment with `idle_after_s` has to wait for.
-pub fn wakefulness(config: &Config, fleet: &Fleet, id: &DeploymentId) -> Wakefulness {
+pub fn wake_state(config: &ReplicatedConfig, fleet: &FleetView, id: &DeploymentId) -> WakeState {
     let Some(deployment) = config
         .deployments
         .get(id)
         .filter(|deployment| deployment.replicas > 0)
     else {
-        return Wakefulness::Awake;
+        return WakeState::Awake;
     };
     if config.asleep.contains(id) {
-        return Wakefulness::Asleep;
+        return WakeState::Asleep;
     }
-    let states: Vec<_> = workers(config, fleet, id)
+    let states: Vec<_> = active_worker_reports(config, fleet, id)
         .map(|worker| Some(worker?.1.state))
         .collect();
     let has_failed = |state: &Option<WorkerState>| {
         matches!(state, Some(WorkerState::Backoff | WorkerState::Fenced))
     };
     if states.contains(&Some(WorkerState::Ready)) {
-        Wakefulness::Awake
-    } else if states.is_empty() && planner::blocked(config, fleet, deployment).is_some() {
-        Wakefulness::Stuck("no server has room for it")
+        WakeState::Awake
+    } else if states.is_empty() && planner::blocked_reason(config, fleet, deployment).is_some() {
+        WakeState::Stuck("no server has room for it")
     } else if !states.is_empty() && states.iter().all(has_failed) {
-        Wakefulness::Stuck("its workers fail")
+        WakeState::Stuck("its workers fail")
     } else {
-        Wakefulness::Loading
+        WakeState::Loading
     }
 }
 
 /// Each worker of a deployment that is not retiring; `None` if no connected agent reports it.
-pub(crate) fn workers<'a>(
-    config: &'a Config,
-    fleet: &'a Fleet,
+pub(crate) fn active_worker_reports<'a>(
+    config: &'a ReplicatedConfig,
+    fleet: &'a FleetView,
     deployment: &'a DeploymentId,
 ) -> impl Iterator<Item = Option<(&'a AgentView, &'a WorkerReport)>> {
-    let own =
-        config.plan.workers.iter().filter(move |(_, place)| {
-            place.deployment == *deployment && place.retiring_ms.is_none()
-        });
-    own.map(|(id, place)| {
+    let active = config.plan.workers.iter().filter(move |(_, placement)| {
+        placement.deployment == *deployment && placement.retiring_ms.is_none()
+    });
+    active.map(|(id, placement)| {
         let view = fleet
             .agents
-            .get(&place.agent)
+            .get(&placement.agent)
             .filter(|view| view.connected)?;
         Some((
             view,
@@ -109,17 +113,17 @@ pub(crate) fn workers<'a>(
 #[cfg(test)]
 mod tests {
     use izar_common::wire::Tagged;
-    use izar_state::deployments::options::{DeploymentOptions, Options};
+    use izar_state::deployments::options::{DeploymentOptions, ServingOptions};
 
     use super::*;
     use crate::fixture;
 
     /// Two replicas that may sleep after 10 s, reported at time 0. The first one is at rest.
-    fn cluster(second: &str) -> (Config, Fleet) {
+    fn cluster(second: &str) -> (ReplicatedConfig, FleetView) {
         let mut config = fixture::config("m 2", "m.0@a1 m.1@a2");
-        let options = Tagged(Options {
+        let options = Tagged(ServingOptions {
             idle_after_s: Some(10),
-            ..Options::default()
+            ..ServingOptions::default()
         });
         let row = DeploymentOptions {
             deployment: "m".parse().unwrap(),
@@ -130,25 +134,25 @@ mod tests {
         fleet
             .agents
             .values_mut()
-            .for_each(|view| view.level = level::SECOND);
+            .for_each(|view| view.level = level::FEATURE_LEVEL_2);
         (config, fleet)
     }
 
     #[test]
     fn the_time_counts_from_the_last_job_of_any_replica() {
         let (config, mut fleet) = cluster("ready 0 0 0");
-        let sleeps = |fleet: &Fleet, times_ms: [u64; 2]| {
-            times_ms.map(|now_ms| !unused(&config, fleet, now_ms).is_empty())
+        let sleeps = |fleet: &FleetView, times_ms: [u64; 2]| {
+            times_ms.map(|now_ms| !idle_deployments(&config, fleet, now_ms).is_empty())
         };
         assert_eq!(sleeps(&fleet, [9_999, 10_000]), [false, true]);
 
         let second = fleet.agents.get_mut("a2").unwrap();
-        second.note_use(&["m.1".parse().unwrap()], 5_000);
+        second.record_use(&["m.1".parse().unwrap()], 5_000);
         let report = second.report.as_deref().cloned().unwrap();
-        fleet.report(&"a2".parse().unwrap(), report, 8_000);
+        fleet.handle_report(&"a2".parse().unwrap(), report, 8_000);
         assert_eq!(sleeps(&fleet, [14_999, 15_000]), [false, true]);
 
-        fleet.agents.get_mut("a2").unwrap().level = level::FIRST;
+        fleet.agents.get_mut("a2").unwrap().level = level::FEATURE_LEVEL_1;
         assert_eq!(sleeps(&fleet, [15_000, 99_000]), [false, false]);
     }
 
@@ -156,7 +160,10 @@ mod tests {
     fn a_deployment_that_works_loads_or_fails_stays_awake() {
         for second in ["ready 1 0 0", "loading 0 0 0", "backoff 0 0 0"] {
             let (config, fleet) = cluster(second);
-            assert!(unused(&config, &fleet, 99_000).is_empty(), "{second}");
+            assert!(
+                idle_deployments(&config, &fleet, 99_000).is_empty(),
+                "{second}"
+            );
         }
     }
 }

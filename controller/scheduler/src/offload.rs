@@ -1,37 +1,39 @@
-//! What an external engine's options move from its cards into its server's memory.
+//! CPU offload: the weights and KV cache that an external engine's options move from its GPUs into host memory.
 
-use izar_common::wire::external::{External, Kind};
+use izar_common::wire::external::{ExternalEngineKind, ExternalEngineSpec};
 
-const GIB: f64 = (1 << 30) as f64;
-const GB: f64 = 1e9;
-/// SGLang computes all other experts on the CPU.
-const GPU_EXPERTS: &str = "kt-num-gpu-experts";
+const BYTES_PER_GIB: f64 = (1 << 30) as f64;
+const BYTES_PER_GB: f64 = 1e9;
+/// The option for the number of experts on the GPUs. SGLang computes all other experts on the CPU.
+const GPU_EXPERTS_OPTION: &str = "kt-num-gpu-experts";
 
-/// Whether the weights need not fit the cards as they are in the files.
-pub fn is_elastic(external: &External) -> bool {
-    external.kind == Kind::LlamaCpp
-        || ["cpu-offload-gb", "quantization", GPU_EXPERTS]
+/// Whether the engine may offload or quantize the weights, so that they need not fit the GPUs at their size in the
+/// files.
+pub fn may_shrink_weights(external: &ExternalEngineSpec) -> bool {
+    external.kind == ExternalEngineKind::LlamaCpp
+        || ["cpu-offload-gb", "quantization", GPU_EXPERTS_OPTION]
             .iter()
             .any(|name| external.options.contains_key(*name))
 }
 
-/// The memory on each server, which has `split` of the cards. The model's files have `file_bytes`.
-pub fn host_bytes(external: &External, split: u32, file_bytes: u64) -> u64 {
-    let size = |name: &str, unit: f64| {
+/// The host memory that is needed on each server, which has `split` of the GPUs. The model's files have `file_bytes`.
+pub fn host_bytes(external: &ExternalEngineSpec, split: u32, file_bytes: u64) -> u64 {
+    let option_bytes = |name: &str, unit: f64| {
         let value = external.options.get(name);
         let number = value.and_then(|value| value.parse::<f64>().ok());
         (number.unwrap_or(0.0) * unit) as u64
     };
-    let cards = f64::from(split);
-    let share = file_bytes / u64::from(external.nodes);
-    let weights = match external.options.contains_key(GPU_EXPERTS) {
+    let gpus = f64::from(split);
+    let bytes_per_server = file_bytes / u64::from(external.nodes);
+    let weight_bytes = match external.options.contains_key(GPU_EXPERTS_OPTION) {
         // Experts are nearly all of such a model, and the CPU's side loads every one.
-        true => share,
-        false => size("cpu-offload-gb", cards * GIB).min(share),
+        true => bytes_per_server,
+        false => option_bytes("cpu-offload-gb", gpus * BYTES_PER_GIB).min(bytes_per_server),
     };
-    // vLLM's size is for all cards together, and SGLang's for each.
-    let cache = size("kv-offloading-size", GIB).saturating_add(size("hicache-size", cards * GB));
-    weights.saturating_add(cache)
+    // vLLM's size is for all GPUs together, and SGLang's for each.
+    let kv_cache_bytes = option_bytes("kv-offloading-size", BYTES_PER_GIB)
+        .saturating_add(option_bytes("hicache-size", gpus * BYTES_PER_GB));
+    weight_bytes.saturating_add(kv_cache_bytes)
 }
 
 #[cfg(test)]
@@ -49,9 +51,9 @@ mod tests {
             ("kv-offloading-size", "-1", 0),
             ("dtype", "16", 0),
         ] {
-            let external = External {
+            let external = ExternalEngineSpec {
                 name: "e".into(),
-                kind: Kind::Sglang,
+                kind: ExternalEngineKind::Sglang,
                 attached: false,
                 options: [(name.into(), value.into())].into(),
                 nodes: 1,

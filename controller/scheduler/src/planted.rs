@@ -1,17 +1,17 @@
 //! Bugs that `tests/simulate-serving --bug` switches on, to show that the simulation's checks find them.
 //!
-//! Without the feature `planted`, [`Bug::is_planted`] is the constant `false`, so no program contains them.
+//! Without the feature `planted`, [`PlantedBug::is_planted`] is the constant `false`, so no program contains them.
 
 use std::sync::OnceLock;
 
 /// A mistake that an earlier version had.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Bug {
-    /// A request is placed whatever it has crashed.
+pub enum PlantedBug {
+    /// A request is routed no matter how many workers it has crashed.
     ForgetsCrashes,
     /// A suspect may run on the last ready replica.
     SparesNoReplica,
-    /// A worker that fails or crawls keeps its share.
+    /// A worker that fails or is slow is never ejected.
     IgnoresResults,
     /// A worker that keeps failing is never moved, and scaling waits for it.
     StaysOnBrokenServer,
@@ -19,16 +19,16 @@ pub enum Bug {
     RemembersStall,
 }
 
-static PLANTED: OnceLock<Bug> = OnceLock::new();
+static PLANTED_BUG: OnceLock<PlantedBug> = OnceLock::new();
 
 /// Switches a bug on for the rest of the process.
-pub fn plant(bug: Bug) {
-    PLANTED.set(bug).expect("one bug is planted");
+pub fn plant(bug: PlantedBug) {
+    PLANTED_BUG.set(bug).expect("one bug is planted");
 }
 
-impl Bug {
+impl PlantedBug {
     #[inline(always)]
     pub fn is_planted(self) -> bool {
-        cfg!(feature = "planted") && PLANTED.get() == Some(&self)
+        cfg!(feature = "planted") && PLANTED_BUG.get() == Some(&self)
     }
 }

@@ -1,12 +1,11 @@
-//! The queue of one deployment on one controller: requests that wait for a place in a worker's
-//! batch.
+//! The queue of one deployment on one controller: requests that wait for a batch slot in a worker.
 //!
-//! The most urgent class comes first, but one of every `BATCH_EVERY` dispatches goes to class
-//! `Batch`, so that it does not starve. Within a class, tenants share by weight, measured in tokens
-//! (start-time fair queueing, Goyal et al. 1996): a tenant that was idle starts level with the
-//! others and gains nothing by having waited. Within a tenant, projects take turns, and then end
-//! users, while explicit deadlines keep their order (`line`). A request that cannot meet its deadline
-//! is refused when it arrives, rather than computed for nobody.
+//! The most urgent class comes first, but one of every `DISPATCHES_PER_BATCH_REQUEST` dispatches goes to class `Batch`,
+//! so that it does not starve. Within a class, tenants share by weight, measured in tokens (start-time fair queueing,
+//! Goyal et al. 1996): a tenant that was idle starts level with the others and gains nothing by having waited. Within a
+//! tenant, projects are served round-robin, and then end users, while explicit deadlines keep their order
+//! (`tenant_queue`). Admission control refuses a request on arrival if it cannot meet its deadline, rather than
+//! computing it for nobody.
 //!
 //! Pure: times are arguments. Soft state: if the controller fails, only the waiting requests are
 //! lost. The queue never sees the content of a request.
@@ -14,81 +13,81 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-use izar_common::chat::Class;
+use izar_common::chat::PriorityClass;
 use izar_common::id::{ProjectId, TenantId};
 
-pub mod estimate;
-mod forecast;
-mod lane;
-mod line;
-mod outlook;
-mod rota;
+mod class_queue;
+pub mod latency_model;
+mod predictor;
+mod round_robin;
+mod tenant_queue;
 #[cfg(test)]
 mod tests;
+mod wait_bound;
 
-use estimate::{Guess, Lesson, Size};
-use forecast::Forecast;
-use lane::{Entry, Key, Lane, Sum};
-use line::Line;
-use outlook::{Other, Outlook, Sight};
+use class_queue::{ClassQueue, QueueEntry, QueueSortKey, QueueTotals};
+use latency_model::{JobEstimate, JobMeasurement, JobSize};
+use predictor::LatencyPredictor;
+use tenant_queue::TenantQueue;
+use wait_bound::{CompetingTenant, QueueWaitEstimator, WaitEstimatorInputs};
 
 /// Requests that may wait for one deployment. This is half of the turns that a controller accepts
 /// by default (`limits.turns`), so that one deployment cannot take them all. At a few KiB each,
 /// they take some megabytes.
-pub const ENTRIES: usize = 2048;
+pub const MAX_WAITING_REQUESTS: usize = 2048;
 /// Requests of one tenant that may wait. A single tenant leaves half of the queue to others, so
 /// that these need not displace anyone.
-pub const TENANT_ENTRIES: usize = ENTRIES / 2;
+pub const MAX_WAITING_PER_TENANT: usize = MAX_WAITING_REQUESTS / 2;
 
 /// One of this many dispatches goes to class `Batch` while any request of that class waits.
-pub const BATCH_EVERY: u32 = 10;
+pub const DISPATCHES_PER_BATCH_REQUEST: u32 = 10;
 
 /// Time for the whole answer of an urgent request. This class is for answers that are useless
 /// later.
-pub const URGENT_WITHIN: Duration = Duration::from_millis(200);
-/// How long interactive requests wait at most; nobody reads along for longer. Batch requests could
-/// wait longer, but a connection without any data does not live longer than `BATCH_WAIT`.
-pub const INTERACTIVE_WAIT: Duration = Duration::from_secs(120);
-pub const BATCH_WAIT: Duration = Duration::from_secs(600);
+pub const URGENT_ANSWER_TIMEOUT: Duration = Duration::from_millis(200);
+/// How long interactive requests wait at most; no user waits for longer. Batch requests could wait longer, but a
+/// connection without any data does not live longer than `MAX_BATCH_WAIT`.
+pub const MAX_INTERACTIVE_WAIT: Duration = Duration::from_secs(120);
+pub const MAX_BATCH_WAIT: Duration = Duration::from_secs(600);
 
 /// Time that is reserved before a deadline for sending the answer to the client.
-pub const WAY_BACK: Duration = Duration::from_millis(5);
+pub const DELIVERY_MARGIN: Duration = Duration::from_millis(5);
 /// Expected waiting times are multiplied by this, because later requests may overtake and jobs may
 /// take longer than expected.
-const CAUTION: f64 = 1.25;
+const WAIT_SAFETY_FACTOR: f64 = 1.25;
 /// A job that has exceeded its expected time is expected to take this fraction of its running time
 /// more.
-const OVERDUE: f64 = 0.1;
+const OVERDUE_REMAINING_FRACTION: f64 = 0.1;
 /// A tenant still counts as active for this long after its last request.
-const SHARES: Duration = Duration::from_secs(1);
+const TENANT_IDLE_AFTER: Duration = Duration::from_secs(1);
 /// The longest `retry_after`: predictions beyond it would be guesses.
-const RETRY_MOST: Duration = Duration::from_secs(600);
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(600);
 
 /// Identifies a request that waits or runs.
-pub type Ticket = u64;
+pub type QueueTicket = u64;
 
 /// A new request, as far as the queue needs to know it.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Request {
-    pub class: Class,
+pub struct QueueRequest {
+    pub class: PriorityClass,
     pub tenant: TenantId,
-    pub sender: Sender,
+    pub sender: RequestSender,
     /// The tenant's share relative to others; at least 1.
     pub weight: u32,
     /// When the whole answer must have arrived.
     pub deadline: Option<Instant>,
-    pub size: Size,
+    pub size: JobSize,
 }
 
 /// Who sends a request, within its tenant.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Sender {
+pub struct RequestSender {
     pub project: ProjectId,
-    /// Tells a project's end users apart. All requests that name none count as one user's.
+    /// Distinguishes a project's end users. All requests that name none count as one user's.
     pub user: Option<u64>,
 }
 
-impl Default for Sender {
+impl Default for RequestSender {
     fn default() -> Self {
         Self {
             project: ProjectId::new("default").expect("this is a valid name"),
@@ -99,736 +98,835 @@ impl Default for Sender {
 
 /// The free capacity of a deployment's workers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Room {
+pub struct DispatchCapacity {
     /// Replicas that are ready.
-    pub replicas: u32,
-    /// Jobs that may be sent now: the free places in batches, plus a few, so that no worker waits
-    /// for its next job.
-    pub free: u32,
+    pub ready_replicas: u32,
+    /// Jobs that may be sent now: the free batch slots, plus a few, so that no worker waits for its next job.
+    pub free_slots: u32,
     /// Additional jobs that only urgent requests may use.
-    pub reserve: u32,
+    pub urgent_reserve: u32,
     /// Urgent jobs that may run at the same time.
-    pub urgent: u32,
+    pub max_urgent_jobs: u32,
 }
 
 /// The decision about a new request.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Admission {
-    Dispatched(Ticket),
-    /// The request waits, and a verdict follows. `ahead` counts the waiting requests of its class
-    /// and of more urgent ones.
-    Waits {
-        ticket: Ticket,
+pub enum AdmissionDecision {
+    Dispatched(QueueTicket),
+    /// The request waits, and a [`WaitOutcome`] follows. `ahead` counts the waiting requests of its class and of more
+    /// urgent ones.
+    Queued {
+        ticket: QueueTicket,
         ahead: u32,
     },
-    Refused(Refusal),
+    Refused(QueueRefusal),
 }
 
 /// The decision about a request that waited.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Verdict {
+pub enum WaitOutcome {
     Dispatched,
-    Refused(Refusal),
+    Refused(QueueRefusal),
 }
 
 /// Why a request is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reason {
+pub enum RefusalReason {
     /// The queue is full.
-    Full,
+    QueueFull,
     /// The tenant has used up its part of the queue.
     TenantFull,
-    /// A tenant, project or user that has less than its share needed the room.
+    /// A tenant, project or user that has less than its share needed the space in the queue.
     Displaced,
     /// The request would have to wait, or has waited, longer than its class allows.
-    Wait,
+    WaitTooLong,
     /// The answer would not be complete by the deadline.
     Deadline,
     /// No worker is left to compute it.
-    Nobody,
+    NoWorker,
 }
 
-impl Reason {
+impl RefusalReason {
     pub fn as_str(self) -> &'static str {
         match self {
-            Reason::Full => "queue_full",
-            Reason::TenantFull => "tenant_full",
-            Reason::Displaced => "displaced",
-            Reason::Wait => "wait",
-            Reason::Deadline => "deadline",
-            Reason::Nobody => "nobody",
+            RefusalReason::QueueFull => "queue_full",
+            RefusalReason::TenantFull => "tenant_full",
+            RefusalReason::Displaced => "displaced",
+            RefusalReason::WaitTooLong => "wait",
+            RefusalReason::Deadline => "deadline",
+            RefusalReason::NoWorker => "nobody",
         }
     }
 }
 
 /// A refusal, with what the client needs to know.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Refusal {
-    pub why: Reason,
+pub struct QueueRefusal {
+    pub reason: RefusalReason,
     /// When such a request would be accepted if no others arrived.
     pub retry_after: Duration,
     /// How long the answer would have taken, including the wait.
-    pub expected: Duration,
+    pub expected_duration: Duration,
 }
 
-/// A tenant's part in sharing the capacity.
+/// A tenant's state in the fair queueing.
 #[derive(Debug)]
-struct Account {
+struct FairShareAccount {
     weight: f64,
     /// Virtual time: the tokens that it has received, divided by its weight.
-    start: f64,
-    /// Its requests that wait.
-    waits: u32,
-    seen: Instant,
+    virtual_start: f64,
+    /// The number of its waiting requests.
+    waiting: u32,
+    last_seen: Instant,
 }
 
 /// A request that was dispatched and has not ended.
 #[derive(Debug)]
-struct Running {
-    request: Request,
-    guess: Guess,
-    begun: Instant,
+struct RunningRequest {
+    request: QueueRequest,
+    estimate: JobEstimate,
+    dispatched_at: Instant,
     /// Jobs per replica when it was dispatched, including its own.
     load: f64,
     /// Whether workers already report its jobs.
-    placed: bool,
-    /// The period in which its tenant was charged for it.
-    charged: Option<u64>,
-    /// Whether it runs to test an estimate by which it will be late.
+    is_reported: bool,
+    /// The contention period in which its tenant was charged for it.
+    charged_period: Option<u64>,
+    /// Whether it runs to test an estimate that says it will be late.
     is_probe: bool,
 }
 
-impl Running {
+impl RunningRequest {
     /// Expected seconds until it ends.
-    fn left_s(&self, now: Instant) -> f64 {
-        let ran = (now - self.begun).as_secs_f64();
-        (self.guess.seconds - ran).max(OVERDUE * ran)
+    fn remaining_s(&self, now: Instant) -> f64 {
+        let elapsed_s = (now - self.dispatched_at).as_secs_f64();
+        (self.estimate.expected_s - elapsed_s).max(OVERDUE_REMAINING_FRACTION * elapsed_s)
     }
 }
 
 /// The queue of one deployment.
 #[derive(Debug, Default)]
-pub struct Queue {
-    tickets: Ticket,
-    lanes: [Lane; 3],
-    spots: HashMap<Ticket, (Class, TenantId, Key)>,
+pub struct DeploymentQueue {
+    last_ticket: QueueTicket,
+    class_queues: [ClassQueue; 3],
+    positions: HashMap<QueueTicket, (PriorityClass, TenantId, QueueSortKey)>,
     /// The latest time at which each request must be dispatched.
-    start_by: BTreeSet<(Instant, Ticket)>,
-    accounts: BTreeMap<TenantId, Account>,
+    dispatch_deadlines: BTreeSet<(Instant, QueueTicket)>,
+    accounts: BTreeMap<TenantId, FairShareAccount>,
     /// The virtual time at which new tenants start.
     virtual_time: f64,
-    /// When a request last had to wait. `period` counts how often that began anew.
-    contended: Option<Instant>,
-    period: u64,
+    /// When a request last had to wait. `contention_period` counts how often that began anew.
+    last_contended: Option<Instant>,
+    contention_period: u64,
     /// Dispatches since the last one of class `Batch`, counted while any request of that class
     /// waits.
-    passed_batch: u32,
-    running: HashMap<Ticket, Running>,
-    /// All running jobs; those among them that no worker reports yet (`unplaced`); and the urgent
-    /// ones.
-    jobs: u32,
-    unplaced: u32,
-    urgent: u32,
+    dispatches_since_batch: u32,
+    running: HashMap<QueueTicket, RunningRequest>,
+    /// All running jobs; those among them that no worker reports yet; and the urgent ones.
+    running_jobs: u32,
+    unreported_jobs: u32,
+    urgent_jobs: u32,
     /// Seconds of recently dispatched work, by class.
-    work: [f64; 3],
-    forecast: Forecast,
-    /// Other jobs pause for urgent ones, so their times say nothing about those.
-    urgent_forecast: Forecast,
-    verdicts: Vec<(Ticket, Verdict)>,
+    recent_work_s: [f64; 3],
+    predictor: LatencyPredictor,
+    /// Urgent jobs have their own predictor. Other jobs pause for them, so their times say nothing about urgent ones.
+    urgent_predictor: LatencyPredictor,
+    outcomes: Vec<(QueueTicket, WaitOutcome)>,
 }
 
-impl Queue {
+impl DeploymentQueue {
     /// Number of waiting requests.
     pub fn len(&self) -> usize {
-        self.spots.len()
+        self.positions.len()
     }
     pub fn is_empty(&self) -> bool {
-        self.spots.is_empty()
+        self.positions.is_empty()
     }
     /// Whether nothing waits or runs.
     pub fn is_idle(&self) -> bool {
         self.is_empty() && self.running.is_empty()
     }
     /// Number of waiting requests of a class.
-    pub fn waiting(&self, class: Class) -> u32 {
-        self.lanes[class as usize].sum().entries
+    pub fn waiting(&self, class: PriorityClass) -> u32 {
+        self.class_queues[class as usize].totals().entries
     }
-    /// Returns the verdicts since the last call. Each waiting request gets one.
-    pub fn verdicts(&mut self) -> Vec<(Ticket, Verdict)> {
-        std::mem::take(&mut self.verdicts)
+    /// Returns the outcomes since the last call. Each waiting request gets one.
+    pub fn take_outcomes(&mut self) -> Vec<(QueueTicket, WaitOutcome)> {
+        std::mem::take(&mut self.outcomes)
     }
-    /// When to call `turn` again at the latest.
-    pub fn due(&self) -> Option<Instant> {
-        self.start_by.first().map(|(at, _)| *at)
+    /// When to call `dispatch_waiting` again at the latest.
+    pub fn next_deadline(&self) -> Option<Instant> {
+        self.dispatch_deadlines.first().map(|(at, _)| *at)
     }
 
     /// Dispatches a new request, lets it wait, or refuses it.
-    pub fn offer(&mut self, request: Request, room: Room, now: Instant) -> Admission {
-        let load = self.load(request.class, &room);
-        let guess = self
-            .forecast_of(request.class)
-            .estimate
-            .guess(request.size, load);
-        let free = room.free.saturating_sub(self.unplaced);
-        let at_once = match request.class {
-            Class::Urgent => {
-                self.lanes[Class::Urgent as usize].is_empty()
-                    && self.urgent_fits(&request, free, &room)
+    pub fn admit(
+        &mut self,
+        request: QueueRequest,
+        capacity: DispatchCapacity,
+        now: Instant,
+    ) -> AdmissionDecision {
+        let load = self.load_per_replica(request.class, &capacity);
+        let estimate = self
+            .predictor_mut(request.class)
+            .model
+            .estimate(request.size, load);
+        let free_slots = capacity.free_slots.saturating_sub(self.unreported_jobs);
+        let can_dispatch_now = match request.class {
+            PriorityClass::Urgent => {
+                self.class_queues[PriorityClass::Urgent as usize].is_empty()
+                    && self.can_dispatch_urgent(&request, free_slots, &capacity)
             }
-            _ => self.is_empty() && free > 0,
+            _ => self.is_empty() && free_slots > 0,
         };
-        if at_once {
+        if can_dispatch_now {
             // An urgent request that is alone can make no other one late, so it needs no margin.
-            let is_alone = request.class == Class::Urgent && self.urgent == 0;
-            let needed_s = if is_alone { guess.seconds } else { guess.most };
-            let late = request
-                .deadline
-                .is_some_and(|deadline| now + seconds(needed_s) + WAY_BACK > deadline);
-            if late && !self.forecast_of(request.class).admit_probe(now) {
-                return Admission::Refused(self.refusal(
-                    Reason::Deadline,
+            let is_alone = request.class == PriorityClass::Urgent && self.urgent_jobs == 0;
+            let needed_s = if is_alone {
+                estimate.expected_s
+            } else {
+                estimate.upper_bound_s
+            };
+            let is_late = request.deadline.is_some_and(|deadline| {
+                now + clamped_duration(needed_s) + DELIVERY_MARGIN > deadline
+            });
+            if is_late && !self.predictor_mut(request.class).admit_probe(now) {
+                return AdmissionDecision::Refused(self.refusal(
+                    RefusalReason::Deadline,
                     &request,
-                    &guess,
+                    &estimate,
                     0.0,
-                    &room,
+                    &capacity,
                     now,
                 ));
             }
-            self.tickets += 1;
-            let ticket = self.tickets;
-            self.start(ticket, request, guess, late, &room, now);
-            return Admission::Dispatched(ticket);
+            self.last_ticket += 1;
+            let ticket = self.last_ticket;
+            self.record_dispatch(ticket, request, estimate, is_late, &capacity, now);
+            return AdmissionDecision::Dispatched(ticket);
         }
-        self.queue_up(request, guess, room, now)
+        self.enqueue(request, estimate, capacity, now)
     }
 
-    fn queue_up(&mut self, request: Request, guess: Guess, room: Room, now: Instant) -> Admission {
-        let entry = Entry {
-            ticket: self.tickets + 1,
-            arrived: now,
-            start_by: start_by(&request, &guess, now),
+    fn enqueue(
+        &mut self,
+        request: QueueRequest,
+        estimate: JobEstimate,
+        capacity: DispatchCapacity,
+        now: Instant,
+    ) -> AdmissionDecision {
+        let entry = QueueEntry {
+            ticket: self.last_ticket + 1,
+            arrived_at: now,
+            dispatch_deadline: dispatch_deadline(&request, &estimate, now),
             request,
-            guess,
+            estimate,
         };
-        let (wait_s, refused) = self.look_ahead(&entry, &room, now);
-        let refused = refused.or_else(|| self.make_room(&entry, &room, now).err());
-        if let Some(why) = refused {
-            return Admission::Refused(self.refusal(
-                why,
+        let (wait_s, refusal_reason) = self.predict_wait(&entry, &capacity, now);
+        let refusal_reason =
+            refusal_reason.or_else(|| self.displace_if_full(&entry, &capacity, now).err());
+        if let Some(reason) = refusal_reason {
+            return AdmissionDecision::Refused(self.refusal(
+                reason,
                 &entry.request,
-                &guess,
+                &estimate,
                 wait_s,
-                &room,
+                &capacity,
                 now,
             ));
         }
         let ticket = entry.ticket;
-        self.tickets = ticket;
-        self.contend(now);
+        self.last_ticket = ticket;
+        self.record_contention(now);
         let (virtual_time, class) = (self.virtual_time, entry.request.class);
-        let account = self.account(&entry.request, now);
-        if account.waits == 0 {
-            account.start = account.start.max(virtual_time);
+        let account = self.account_mut(&entry.request, now);
+        if account.waiting == 0 {
+            account.virtual_start = account.virtual_start.max(virtual_time);
         }
-        account.waits += 1;
-        self.spots
-            .insert(ticket, (class, entry.request.tenant.clone(), entry.key()));
-        self.start_by.insert((entry.start_by, ticket));
-        let ahead = Class::ALL
+        account.waiting += 1;
+        self.positions.insert(
+            ticket,
+            (class, entry.request.tenant.clone(), entry.sort_key()),
+        );
+        self.dispatch_deadlines
+            .insert((entry.dispatch_deadline, ticket));
+        let ahead = PriorityClass::ALL
             .iter()
-            .filter(|above| **above <= class)
-            .map(|above| self.waiting(*above))
+            .filter(|other_class| **other_class <= class)
+            .map(|other_class| self.waiting(*other_class))
             .sum();
-        self.lanes[class as usize].put(entry);
-        Admission::Waits { ticket, ahead }
+        self.class_queues[class as usize].insert(entry);
+        AdmissionDecision::Queued { ticket, ahead }
     }
 
-    /// Removes a waiting request. Does nothing if it already has a verdict.
-    pub fn leave(&mut self, ticket: Ticket) {
-        if self.spots.contains_key(&ticket) {
-            self.take(ticket);
+    /// Removes a waiting request. Does nothing if it already has an outcome.
+    pub fn cancel(&mut self, ticket: QueueTicket) {
+        if self.positions.contains_key(&ticket) {
+            self.remove_waiting(ticket);
         }
     }
 
     /// Records that workers now report the jobs of a dispatched request.
-    pub fn placed(&mut self, ticket: Ticket) {
+    pub fn mark_reported(&mut self, ticket: QueueTicket) {
         if let Some(running) = self
             .running
             .get_mut(&ticket)
-            .filter(|running| !running.placed)
+            .filter(|running| !running.is_reported)
         {
-            running.placed = true;
-            self.unplaced -= running.request.size.choices;
+            running.is_reported = true;
+            self.unreported_jobs -= running.request.size.choices;
         }
     }
 
-    /// Records the end of a dispatched request. `lesson` says how long it took, if nothing
-    /// disturbed it.
-    pub fn ended(&mut self, ticket: Ticket, lesson: Option<Lesson>, now: Instant) {
-        self.placed(ticket);
+    /// Records the end of a dispatched request. `measurement` says how long it took, if nothing disturbed it.
+    pub fn finish(
+        &mut self,
+        ticket: QueueTicket,
+        measurement: Option<JobMeasurement>,
+        now: Instant,
+    ) {
+        self.mark_reported(ticket);
         let Some(running) = self.running.remove(&ticket) else {
             return;
         };
-        let Running { request, guess, .. } = &running;
-        self.jobs -= request.size.choices;
-        if request.class == Class::Urgent {
-            self.urgent -= request.size.choices;
+        let RunningRequest {
+            request, estimate, ..
+        } = &running;
+        self.running_jobs -= request.size.choices;
+        if request.class == PriorityClass::Urgent {
+            self.urgent_jobs -= request.size.choices;
         }
-        if self.forecast_of(request.class).ended(&running, lesson, now) {
-            self.guess_again(request.class, running.load);
+        if self
+            .predictor_mut(request.class)
+            .record_end(&running, measurement, now)
+        {
+            self.reestimate(request.class, running.load);
         }
-        if let Some(lesson) = lesson
-            && running.charged == Some(self.period)
+        if let Some(measurement) = measurement
+            && running.charged_period == Some(self.contention_period)
             && let Some(account) = self.accounts.get_mut(&request.tenant)
         {
-            let tokens = f64::from(request.size.prompt_tokens) + f64::from(lesson.answer_tokens);
-            account.start += (tokens - guess.tokens) / account.weight;
+            let tokens =
+                f64::from(request.size.prompt_tokens) + f64::from(measurement.answer_tokens);
+            account.virtual_start += (tokens - estimate.tokens) / account.weight;
         }
     }
 
-    /// Applies the new estimate of a class to the requests that were judged by the old one.
-    fn guess_again(&mut self, class: Class, load: f64) {
-        let estimate = self.forecast_of(class).estimate.clone();
-        let shares_it = |other: &Class| (*other == Class::Urgent) == (class == Class::Urgent);
+    /// Applies the new latency model of a class to the requests that were estimated with the old one.
+    fn reestimate(&mut self, class: PriorityClass, load: f64) {
+        let model = self.predictor_mut(class).model.clone();
+        let shares_model = |other: &PriorityClass| {
+            (*other == PriorityClass::Urgent) == (class == PriorityClass::Urgent)
+        };
         for running in self.running.values_mut() {
-            if shares_it(&running.request.class) {
-                running.guess.seconds = estimate.guess(running.request.size, load).seconds;
+            if shares_model(&running.request.class) {
+                running.estimate.expected_s = model.estimate(running.request.size, load).expected_s;
             }
         }
-        for class in Class::ALL.into_iter().filter(shares_it) {
-            self.lanes[class as usize].revise(|entry| {
-                self.start_by.remove(&(entry.start_by, entry.ticket));
-                entry.guess = estimate.guess(entry.request.size, load);
-                entry.start_by = start_by(&entry.request, &entry.guess, entry.arrived);
-                self.start_by.insert((entry.start_by, entry.ticket));
+        for class in PriorityClass::ALL.into_iter().filter(shares_model) {
+            self.class_queues[class as usize].update_estimates(|entry| {
+                self.dispatch_deadlines
+                    .remove(&(entry.dispatch_deadline, entry.ticket));
+                entry.estimate = model.estimate(entry.request.size, load);
+                entry.dispatch_deadline =
+                    dispatch_deadline(&entry.request, &entry.estimate, entry.arrived_at);
+                self.dispatch_deadlines
+                    .insert((entry.dispatch_deadline, entry.ticket));
             });
         }
     }
 
-    /// Refuses waiting requests that can no longer be in time, and dispatches others as far as
-    /// there is room.
-    pub fn turn(&mut self, room: Room, now: Instant) {
-        while let Some(&(at, ticket)) = self.start_by.first()
-            && at < now
+    /// Refuses waiting requests that can no longer be in time, and dispatches others as far as there is capacity.
+    pub fn dispatch_waiting(&mut self, capacity: DispatchCapacity, now: Instant) {
+        while let Some(&(deadline_at, ticket)) = self.dispatch_deadlines.first()
+            && deadline_at < now
         {
-            let entry = self.take(ticket);
-            let why = if entry.start_by < entry.arrived + longest_wait(&entry.request, &entry.guess)
+            let entry = self.remove_waiting(ticket);
+            let reason = if entry.dispatch_deadline
+                < entry.arrived_at + max_wait(&entry.request, &entry.estimate)
             {
-                Reason::Deadline
+                RefusalReason::Deadline
             } else {
-                Reason::Wait
+                RefusalReason::WaitTooLong
             };
             // Estimate the wait of the same request if it were sent again now.
-            let again = Entry {
-                arrived: now,
+            let retried = QueueEntry {
+                arrived_at: now,
                 ..entry.clone()
             };
-            let (wait_s, _) = self.look_ahead(&again, &room, now);
-            let request = Request {
+            let (wait_s, _) = self.predict_wait(&retried, &capacity, now);
+            let request = QueueRequest {
                 deadline: entry
                     .request
                     .deadline
-                    .map(|deadline| now + (deadline - entry.arrived)),
+                    .map(|deadline| now + (deadline - entry.arrived_at)),
                 ..entry.request
             };
-            let refusal = self.refusal(why, &request, &entry.guess, wait_s, &room, now);
-            self.verdicts.push((ticket, Verdict::Refused(refusal)));
+            let refusal = self.refusal(reason, &request, &entry.estimate, wait_s, &capacity, now);
+            self.outcomes.push((ticket, WaitOutcome::Refused(refusal)));
         }
         if !self.is_empty() {
-            self.contend(now);
+            self.record_contention(now);
         }
-        while let Some(ticket) = self.next(&room) {
-            let (class, tenant, _) = &self.spots[&ticket];
-            self.lanes[*class as usize].pass_turn(tenant);
-            let entry = self.take(ticket);
-            self.start(ticket, entry.request, entry.guess, false, &room, now);
-            self.verdicts.push((ticket, Verdict::Dispatched));
+        while let Some(ticket) = self.next_to_dispatch(&capacity) {
+            let (class, tenant, _) = &self.positions[&ticket];
+            self.class_queues[*class as usize].advance_round_robin(tenant);
+            let entry = self.remove_waiting(ticket);
+            self.record_dispatch(ticket, entry.request, entry.estimate, false, &capacity, now);
+            self.outcomes.push((ticket, WaitOutcome::Dispatched));
         }
     }
 
     /// Refuses all waiting requests.
-    pub fn refuse_all(&mut self, why: Reason) {
-        let mut all: Vec<Ticket> = self.spots.keys().copied().collect();
-        all.sort_unstable();
-        for ticket in all {
-            self.take(ticket);
-            let refusal = Refusal {
-                why,
+    pub fn refuse_all(&mut self, reason: RefusalReason) {
+        let mut tickets: Vec<QueueTicket> = self.positions.keys().copied().collect();
+        tickets.sort_unstable();
+        for ticket in tickets {
+            self.remove_waiting(ticket);
+            let refusal = QueueRefusal {
+                reason,
                 retry_after: Duration::from_secs(1),
-                expected: Duration::ZERO,
+                expected_duration: Duration::ZERO,
             };
-            self.verdicts.push((ticket, Verdict::Refused(refusal)));
+            self.outcomes.push((ticket, WaitOutcome::Refused(refusal)));
         }
     }
 
-    /// Returns the next request to dispatch, if there is room for one.
-    fn next(&self, room: &Room) -> Option<Ticket> {
-        let free = room.free.saturating_sub(self.unplaced);
-        if let Some(entry) = self.first(Class::Urgent)
-            && self.urgent_fits(&entry.request, free, room)
+    /// Returns the next request to dispatch, if there is capacity for one.
+    fn next_to_dispatch(&self, capacity: &DispatchCapacity) -> Option<QueueTicket> {
+        let free_slots = capacity.free_slots.saturating_sub(self.unreported_jobs);
+        if let Some(entry) = self.first_of_class(PriorityClass::Urgent)
+            && self.can_dispatch_urgent(&entry.request, free_slots, capacity)
         {
             return Some(entry.ticket);
         }
-        if free == 0 {
+        if free_slots == 0 {
             return None;
         }
-        let batch = self.first(Class::Batch);
-        let turn_of_batch = self.passed_batch + 1 >= BATCH_EVERY;
-        match self.first(Class::Interactive) {
-            Some(entry) if batch.is_none() || !turn_of_batch => Some(entry.ticket),
-            _ => batch.map(|entry| entry.ticket),
+        let first_batch = self.first_of_class(PriorityClass::Batch);
+        let is_batch_due = self.dispatches_since_batch + 1 >= DISPATCHES_PER_BATCH_REQUEST;
+        match self.first_of_class(PriorityClass::Interactive) {
+            Some(entry) if first_batch.is_none() || !is_batch_due => Some(entry.ticket),
+            _ => first_batch.map(|entry| entry.ticket),
         }
     }
 
     /// Returns the first request of the tenant with the lowest virtual time.
-    fn first(&self, class: Class) -> Option<&Entry> {
-        let start = |tenant: &TenantId| self.accounts[tenant].start;
-        let lines = self.lanes[class as usize].lines();
-        lines
-            .min_by(|a, b| start(a.0).total_cmp(&start(b.0)))?
+    fn first_of_class(&self, class: PriorityClass) -> Option<&QueueEntry> {
+        let virtual_start = |tenant: &TenantId| self.accounts[tenant].virtual_start;
+        let tenant_queues = self.class_queues[class as usize].tenant_queues();
+        tenant_queues
+            .min_by(|a, b| virtual_start(a.0).total_cmp(&virtual_start(b.0)))?
             .1
             .first()
     }
 
-    fn urgent_fits(&self, request: &Request, free: u32, room: &Room) -> bool {
-        free + room.reserve > 0
-            && (self.urgent == 0 || self.urgent + request.size.choices <= room.urgent)
+    fn can_dispatch_urgent(
+        &self,
+        request: &QueueRequest,
+        free_slots: u32,
+        capacity: &DispatchCapacity,
+    ) -> bool {
+        free_slots + capacity.urgent_reserve > 0
+            && (self.urgent_jobs == 0
+                || self.urgent_jobs + request.size.choices <= capacity.max_urgent_jobs)
     }
 
     /// Removes a request from the queue.
-    fn take(&mut self, ticket: Ticket) -> Entry {
+    fn remove_waiting(&mut self, ticket: QueueTicket) -> QueueEntry {
         let (class, tenant, key) = self
-            .spots
+            .positions
             .remove(&ticket)
             .expect("a waiting entry has a spot");
-        let entry = self.lanes[class as usize].take(&tenant, &key);
-        self.start_by.remove(&(entry.start_by, ticket));
+        let entry = self.class_queues[class as usize].remove(&tenant, &key);
+        self.dispatch_deadlines
+            .remove(&(entry.dispatch_deadline, ticket));
         self.accounts
             .get_mut(&tenant)
             .expect("a waiting tenant has an account")
-            .waits -= 1;
+            .waiting -= 1;
         entry
     }
 
     /// Records a dispatch.
-    fn start(
+    fn record_dispatch(
         &mut self,
-        ticket: Ticket,
-        request: Request,
-        guess: Guess,
+        ticket: QueueTicket,
+        request: QueueRequest,
+        estimate: JobEstimate,
         is_probe: bool,
-        room: &Room,
+        capacity: &DispatchCapacity,
         now: Instant,
     ) {
-        let load = self.load(request.class, room);
-        let contended = self.contended.is_some_and(|last| last + SHARES > now);
-        let charged = contended.then_some(self.period);
-        if contended {
-            let account = self.account(&request, now);
-            account.start += guess.tokens / account.weight;
-            let waiting = self.accounts.values().filter(|account| account.waits > 0);
-            let least = waiting.map(|account| account.start).min_by(f64::total_cmp);
-            self.virtual_time = self.virtual_time.max(least.unwrap_or(0.0));
+        let load = self.load_per_replica(request.class, capacity);
+        let is_contended = self
+            .last_contended
+            .is_some_and(|last| last + TENANT_IDLE_AFTER > now);
+        let charged_period = is_contended.then_some(self.contention_period);
+        if is_contended {
+            let account = self.account_mut(&request, now);
+            account.virtual_start += estimate.tokens / account.weight;
+            let waiting = self.accounts.values().filter(|account| account.waiting > 0);
+            let min_start = waiting
+                .map(|account| account.virtual_start)
+                .min_by(f64::total_cmp);
+            self.virtual_time = self.virtual_time.max(min_start.unwrap_or(0.0));
         }
         match request.class {
-            _ if self.lanes[Class::Batch as usize].is_empty() => self.passed_batch = 0,
-            Class::Batch => self.passed_batch = 0,
-            _ => self.passed_batch += 1,
+            _ if self.class_queues[PriorityClass::Batch as usize].is_empty() => {
+                self.dispatches_since_batch = 0
+            }
+            PriorityClass::Batch => self.dispatches_since_batch = 0,
+            _ => self.dispatches_since_batch += 1,
         }
-        if request.class == Class::Urgent {
-            self.urgent += request.size.choices;
+        if request.class == PriorityClass::Urgent {
+            self.urgent_jobs += request.size.choices;
         }
-        self.jobs += request.size.choices;
-        self.unplaced += request.size.choices;
-        for (class, work) in self.work.iter_mut().enumerate() {
+        self.running_jobs += request.size.choices;
+        self.unreported_jobs += request.size.choices;
+        for (class, work) in self.recent_work_s.iter_mut().enumerate() {
             // This average covers about the last hundred dispatches.
             *work = 0.99 * *work
                 + if class == request.class as usize {
-                    guess.seconds
+                    estimate.expected_s
                 } else {
                     0.0
                 };
         }
         self.running.insert(
             ticket,
-            Running {
+            RunningRequest {
                 request,
-                guess,
-                begun: now,
+                estimate,
+                dispatched_at: now,
                 load,
-                placed: false,
+                is_reported: false,
                 is_probe,
-                charged,
+                charged_period,
             },
         );
     }
 
     /// Returns the tenant's account. A new one starts level with the others.
-    fn account(&mut self, request: &Request, now: Instant) -> &mut Account {
-        let start = self.virtual_time;
+    fn account_mut(&mut self, request: &QueueRequest, now: Instant) -> &mut FairShareAccount {
+        let virtual_start = self.virtual_time;
         if !self.accounts.contains_key(&request.tenant) {
             // Forget tenants that neither wait nor have received more than their share.
             self.accounts.retain(|_, account| {
-                account.waits > 0 || account.start > start || account.seen + SHARES > now
+                account.waiting > 0
+                    || account.virtual_start > virtual_start
+                    || account.last_seen + TENANT_IDLE_AFTER > now
             });
         }
         let weight = f64::from(request.weight.max(1));
-        let new = || Account {
+        let new_account = || FairShareAccount {
             weight,
-            start,
-            waits: 0,
-            seen: now,
+            virtual_start,
+            waiting: 0,
+            last_seen: now,
         };
         let account = self
             .accounts
             .entry(request.tenant.clone())
-            .or_insert_with(new);
-        (account.weight, account.seen) = (weight, now);
+            .or_insert_with(new_account);
+        (account.weight, account.last_seen) = (weight, now);
         account
     }
 
     /// Records that a request has to wait. If none had to for a while, all accounts are reset:
     /// dispatches during that time took nothing from other tenants.
-    fn contend(&mut self, now: Instant) {
-        if self.is_empty() && self.contended.is_none_or(|last| last + SHARES <= now) {
+    fn record_contention(&mut self, now: Instant) {
+        if self.is_empty()
+            && self
+                .last_contended
+                .is_none_or(|last| last + TENANT_IDLE_AFTER <= now)
+        {
             self.accounts.clear();
-            (self.virtual_time, self.period) = (0.0, self.period + 1);
+            (self.virtual_time, self.contention_period) = (0.0, self.contention_period + 1);
         }
-        self.contended = Some(now);
+        self.last_contended = Some(now);
     }
 
-    fn forecast_of(&mut self, class: Class) -> &mut Forecast {
+    fn predictor_mut(&mut self, class: PriorityClass) -> &mut LatencyPredictor {
         match class {
-            Class::Urgent => &mut self.urgent_forecast,
-            Class::Interactive | Class::Batch => &mut self.forecast,
+            PriorityClass::Urgent => &mut self.urgent_predictor,
+            PriorityClass::Interactive | PriorityClass::Batch => &mut self.predictor,
         }
     }
 
     /// Jobs per replica that share their steps with a new one of this class, including it.
-    fn load(&self, class: Class, room: &Room) -> f64 {
+    fn load_per_replica(&self, class: PriorityClass, capacity: &DispatchCapacity) -> f64 {
         let jobs = match class {
-            Class::Urgent => self.urgent,
-            Class::Interactive | Class::Batch => self.jobs,
+            PriorityClass::Urgent => self.urgent_jobs,
+            PriorityClass::Interactive | PriorityClass::Batch => self.running_jobs,
         };
-        f64::from(jobs + 1) / f64::from(room.replicas.max(1))
+        f64::from(jobs + 1) / f64::from(capacity.ready_replicas.max(1))
     }
 
     /// Returns how long a new request would wait, in seconds, and a reason to refuse it: it would
     /// be late itself, or make other requests of its tenant late.
-    fn look_ahead(&self, entry: &Entry, room: &Room, now: Instant) -> (f64, Option<Reason>) {
+    fn predict_wait(
+        &self,
+        entry: &QueueEntry,
+        capacity: &DispatchCapacity,
+        now: Instant,
+    ) -> (f64, Option<RefusalReason>) {
         let request = &entry.request;
-        let outlook = self.outlook(entry, room, now);
-        let line = self.lanes[request.class as usize].line(&request.tenant);
-        let ahead = line.map_or(Sum::default(), |line| line.ahead(entry));
-        let wait_s = outlook.wait_s(ahead);
-        let by = |wait_s: f64, most: f64| now + seconds(wait_s * CAUTION + most) + WAY_BACK;
+        let estimator = self.wait_estimator(entry, capacity, now);
+        let tenant_queue = self.class_queues[request.class as usize].tenant_queue(&request.tenant);
+        let ahead = tenant_queue.map_or(QueueTotals::default(), |tenant_queue| {
+            tenant_queue.totals_ahead(entry)
+        });
+        let wait_s = estimator.wait_s(ahead);
+        let finish_time = |wait_s: f64, upper_bound_s: f64| {
+            now + clamped_duration(wait_s * WAIT_SAFETY_FACTOR + upper_bound_s) + DELIVERY_MARGIN
+        };
         if request
             .deadline
-            .is_some_and(|deadline| by(wait_s, entry.guess.most) > deadline)
+            .is_some_and(|deadline| finish_time(wait_s, entry.estimate.upper_bound_s) > deadline)
         {
-            return (wait_s, Some(Reason::Deadline));
+            return (wait_s, Some(RefusalReason::Deadline));
         }
-        if seconds(wait_s) > longest_wait(request, &entry.guess) {
-            return (wait_s, Some(Reason::Wait));
+        if clamped_duration(wait_s) > max_wait(request, &entry.estimate) {
+            return (wait_s, Some(RefusalReason::WaitTooLong));
         }
-        let Some(line) = line.filter(|line| line.has_promise_after(&entry.key())) else {
+        let Some(tenant_queue) =
+            tenant_queue.filter(|tenant_queue| tenant_queue.has_deadline_after(&entry.sort_key()))
+        else {
             return (wait_s, None);
         };
-        let mut before = line.before(&entry.key());
-        let new = Sum::of(request, &entry.guess);
-        for later in line.entries().skip(before.entries as usize) {
-            let mut with = before;
-            with.add(new);
-            let late =
-                |own: Sum, deadline: Instant| by(outlook.wait_s(own), later.guess.most) > deadline;
+        let mut before = tenant_queue.totals_before(&entry.sort_key());
+        let new_totals = QueueTotals::of_request(request, &entry.estimate);
+        for later in tenant_queue.entries().skip(before.entries as usize) {
+            let mut with_new = before;
+            with_new.add(new_totals);
+            let is_late = |own_ahead: QueueTotals, deadline: Instant| {
+                finish_time(estimator.wait_s(own_ahead), later.estimate.upper_bound_s) > deadline
+            };
             if later
                 .request
                 .deadline
-                .is_some_and(|deadline| late(with, deadline) && !late(before, deadline))
+                .is_some_and(|deadline| is_late(with_new, deadline) && !is_late(before, deadline))
             {
-                return (wait_s, Some(Reason::Deadline));
+                return (wait_s, Some(RefusalReason::Deadline));
             }
-            before.add(Sum::of(&later.request, &later.guess));
+            before.add(QueueTotals::of_request(&later.request, &later.estimate));
         }
         (wait_s, None)
     }
 
-    fn outlook(&self, entry: &Entry, room: &Room, now: Instant) -> Outlook {
+    fn wait_estimator(
+        &self,
+        entry: &QueueEntry,
+        capacity: &DispatchCapacity,
+        now: Instant,
+    ) -> QueueWaitEstimator {
         let (request, class) = (&entry.request, entry.request.class as usize);
-        let mut ends = vec![0.0; room.free.saturating_sub(self.unplaced) as usize];
+        let mut slots_free_in_s =
+            vec![0.0; capacity.free_slots.saturating_sub(self.unreported_jobs) as usize];
         for running in self.running.values() {
-            let left = running.left_s(now);
-            ends.extend((0..running.request.size.choices).map(|_| left));
+            let remaining_s = running.remaining_s(now);
+            slots_free_in_s.extend((0..running.request.size.choices).map(|_| remaining_s));
         }
-        let mut above = Sum::default();
-        self.lanes[..class]
+        let mut more_urgent = QueueTotals::default();
+        self.class_queues[..class]
             .iter()
-            .for_each(|lane| above.add(lane.sum()));
-        let all: f64 = self.work.iter().sum();
-        let batch = self.lanes[Class::Batch as usize].sum();
-        let takes_turns = request.class == Class::Interactive && batch.entries > 0;
-        let shares = |account: &Account| account.waits > 0 || account.seen + SHARES > now;
-        let others = self
+            .for_each(|class_queue| more_urgent.add(class_queue.totals()));
+        let total_work_s: f64 = self.recent_work_s.iter().sum();
+        let batch_totals = self.class_queues[PriorityClass::Batch as usize].totals();
+        let interleaves_batch =
+            request.class == PriorityClass::Interactive && batch_totals.entries > 0;
+        let is_active = |account: &FairShareAccount| {
+            account.waiting > 0 || account.last_seen + TENANT_IDLE_AFTER > now
+        };
+        let active_accounts = self
             .accounts
             .iter()
-            .filter(|(tenant, account)| **tenant != request.tenant && shares(account));
-        let other = |account: &Account| Other {
-            start: account.start.max(self.virtual_time),
+            .filter(|(tenant, account)| **tenant != request.tenant && is_active(account));
+        let to_competitor = |account: &FairShareAccount| CompetingTenant {
+            virtual_start: account.virtual_start.max(self.virtual_time),
             weight: account.weight,
-            waits: account.waits > 0,
+            is_waiting: account.waiting > 0,
         };
-        let mut of_class = self.lanes[class].sum();
-        of_class.add(Sum::of(request, &entry.guess));
-        let own = self
+        let mut of_class = self.class_queues[class].totals();
+        of_class.add(QueueTotals::of_request(request, &entry.estimate));
+        let own_start = self
             .accounts
             .get(&request.tenant)
-            .map_or(0.0, |account| account.start);
-        Outlook::new(Sight {
-            ends,
-            above_part: if all > 0.0 {
-                self.work[..class].iter().sum::<f64>() / all
+            .map_or(0.0, |account| account.virtual_start);
+        QueueWaitEstimator::new(WaitEstimatorInputs {
+            slots_free_in_s,
+            more_urgent_fraction: if total_work_s > 0.0 {
+                self.recent_work_s[..class].iter().sum::<f64>() / total_work_s
             } else {
                 0.0
             },
-            above,
-            batch_s: takes_turns.then(|| batch.seconds / f64::from(batch.jobs)),
-            start: own.max(self.virtual_time),
+            more_urgent,
+            batch_job_s: interleaves_batch
+                .then(|| batch_totals.seconds / f64::from(batch_totals.jobs)),
+            virtual_start: own_start.max(self.virtual_time),
             weight: f64::from(request.weight.max(1)),
-            others: others.map(|(_, account)| other(account)).collect(),
-            class: of_class,
+            competitors: active_accounts
+                .map(|(_, account)| to_competitor(account))
+                .collect(),
+            class_totals: of_class,
         })
     }
 
-    /// Makes room for one more request if the queue is full. It displaces a less urgent request of
-    /// the same tenant, or the newest one of the tenant, project or user that exceeds its share most.
-    fn make_room(&mut self, entry: &Entry, room: &Room, now: Instant) -> Result<(), Reason> {
-        let Some(displaced) = self.to_displace(&entry.request)? else {
+    /// Frees space for one more request if the queue is full. It displaces a less urgent request of the same tenant, or
+    /// the newest one of the tenant, project or user that exceeds its share most.
+    fn displace_if_full(
+        &mut self,
+        entry: &QueueEntry,
+        capacity: &DispatchCapacity,
+        now: Instant,
+    ) -> Result<(), RefusalReason> {
+        let Some(victim_ticket) = self.select_victim(&entry.request)? else {
             return Ok(());
         };
-        let gone = self.take(displaced);
-        let wait_s = self.look_ahead(&gone, room, now).0;
+        let victim = self.remove_waiting(victim_ticket);
+        let wait_s = self.predict_wait(&victim, capacity, now).0;
         let refusal = self.refusal(
-            Reason::Displaced,
-            &gone.request,
-            &gone.guess,
+            RefusalReason::Displaced,
+            &victim.request,
+            &victim.estimate,
             wait_s,
-            room,
+            capacity,
             now,
         );
-        self.verdicts.push((displaced, Verdict::Refused(refusal)));
+        self.outcomes
+            .push((victim_ticket, WaitOutcome::Refused(refusal)));
         Ok(())
     }
 
-    fn to_displace(&self, request: &Request) -> Result<Option<Ticket>, Reason> {
-        let own = self
+    fn select_victim(&self, request: &QueueRequest) -> Result<Option<QueueTicket>, RefusalReason> {
+        let tenant_waiting = self
             .accounts
             .get(&request.tenant)
-            .map_or(0, |account| account.waits);
-        let own_full = own as usize >= TENANT_ENTRIES;
-        if !own_full && self.len() < ENTRIES {
+            .map_or(0, |account| account.waiting);
+        let is_tenant_full = tenant_waiting as usize >= MAX_WAITING_PER_TENANT;
+        if !is_tenant_full && self.len() < MAX_WAITING_REQUESTS {
             return Ok(None);
         }
-        let newest = |tenant: &TenantId, least: usize| {
-            let lines = self.lanes[least..]
+        let newest_of = |tenant: &TenantId, first_class: usize| {
+            let tenant_queues = self.class_queues[first_class..]
                 .iter()
                 .rev()
-                .filter_map(|lane| lane.line(tenant));
-            lines
-                .filter_map(Line::most_dispensable)
+                .filter_map(|class_queue| class_queue.tenant_queue(tenant));
+            tenant_queues
+                .filter_map(TenantQueue::newest_of_busiest)
                 .next()
                 .map(|entry| entry.ticket)
         };
-        if let Some(own) = newest(&request.tenant, request.class as usize + 1) {
-            return Ok(Some(own));
+        if let Some(tenant_waiting) = newest_of(&request.tenant, request.class as usize + 1) {
+            return Ok(Some(tenant_waiting));
         }
-        let of_neighbour = || {
-            let line = self.lanes[request.class as usize].line(&request.tenant)?;
-            Some(line.gives_way_to(&request.sender)?.ticket)
+        let victim_in_tenant = || {
+            let tenant_queue =
+                self.class_queues[request.class as usize].tenant_queue(&request.tenant)?;
+            Some(tenant_queue.victim_for(&request.sender)?.ticket)
         };
-        if own_full {
-            return of_neighbour().map(Some).ok_or(Reason::TenantFull);
+        if is_tenant_full {
+            return victim_in_tenant()
+                .map(Some)
+                .ok_or(RefusalReason::TenantFull);
         }
-        let over = |account: &Account| f64::from(account.waits) / account.weight;
-        let most = self
+        let weighted_waiting =
+            |account: &FairShareAccount| f64::from(account.waiting) / account.weight;
+        let busiest = self
             .accounts
             .iter()
-            .max_by(|a, b| over(a.1).total_cmp(&over(b.1)));
-        let (tenant, account) = most.expect("a full queue has tenants");
-        let more = over(account) > f64::from(own + 1) / f64::from(request.weight.max(1));
-        if more {
-            Ok(newest(tenant, 0))
+            .max_by(|a, b| weighted_waiting(a.1).total_cmp(&weighted_waiting(b.1)));
+        let (tenant, account) = busiest.expect("a full queue has tenants");
+        let is_over_share = weighted_waiting(account)
+            > f64::from(tenant_waiting + 1) / f64::from(request.weight.max(1));
+        if is_over_share {
+            Ok(newest_of(tenant, 0))
         } else {
-            of_neighbour().map(Some).ok_or(Reason::Full)
+            victim_in_tenant().map(Some).ok_or(RefusalReason::QueueFull)
         }
     }
 
     fn refusal(
         &self,
-        why: Reason,
-        request: &Request,
-        guess: &Guess,
+        reason: RefusalReason,
+        request: &QueueRequest,
+        estimate: &JobEstimate,
         wait_s: f64,
-        room: &Room,
+        capacity: &DispatchCapacity,
         now: Instant,
-    ) -> Refusal {
-        let left_s = request.deadline.map(|deadline| {
+    ) -> QueueRefusal {
+        let remaining_s = request.deadline.map(|deadline| {
             deadline
-                .saturating_duration_since(now + WAY_BACK)
+                .saturating_duration_since(now + DELIVERY_MARGIN)
                 .as_secs_f64()
         });
-        let retry_s = match (why, left_s) {
+        let retry_s = match (reason, remaining_s) {
             // Retry once the requests ahead take that much less time.
-            (Reason::Deadline, Some(left_s)) if guess.most <= left_s => {
-                wait_s * CAUTION + guess.most - left_s
+            (RefusalReason::Deadline, Some(remaining_s))
+                if estimate.upper_bound_s <= remaining_s =>
+            {
+                wait_s * WAIT_SAFETY_FACTOR + estimate.upper_bound_s - remaining_s
             }
             // It would be late even without waiting. It may be faster when no other jobs run beside
             // it.
-            (Reason::Deadline, _) => self.drained_s(room, now),
-            (Reason::Wait, _) => wait_s - longest_wait(request, guess).as_secs_f64(),
-            // There is some room again after a tenth of the queue.
-            (Reason::Full | Reason::TenantFull | Reason::Displaced | Reason::Nobody, _) => {
-                0.1 * self.drained_s(room, now)
-            }
+            (RefusalReason::Deadline, _) => self.drain_time_s(capacity, now),
+            (RefusalReason::WaitTooLong, _) => wait_s - max_wait(request, estimate).as_secs_f64(),
+            // The queue has space again after a tenth of it has drained.
+            (
+                RefusalReason::QueueFull
+                | RefusalReason::TenantFull
+                | RefusalReason::Displaced
+                | RefusalReason::NoWorker,
+                _,
+            ) => 0.1 * self.drain_time_s(capacity, now),
         };
-        Refusal {
-            why,
-            retry_after: seconds(retry_s.max(1.0).ceil()).min(RETRY_MOST),
-            expected: seconds(wait_s + guess.seconds),
+        QueueRefusal {
+            reason,
+            retry_after: clamped_duration(retry_s.max(1.0).ceil()).min(MAX_RETRY_AFTER),
+            expected_duration: clamped_duration(wait_s + estimate.expected_s),
         }
     }
 
     /// Seconds until everything that runs or waits has ended.
-    fn drained_s(&self, room: &Room, now: Instant) -> f64 {
-        let left =
-            |running: &Running| running.left_s(now) * f64::from(running.request.size.choices);
-        let running: f64 = self.running.values().map(left).sum();
-        let waiting: f64 = self.lanes.iter().map(|lane| lane.sum().seconds).sum();
-        (running + waiting) / f64::from((self.jobs + room.free).max(1))
+    fn drain_time_s(&self, capacity: &DispatchCapacity, now: Instant) -> f64 {
+        let remaining_s = |running: &RunningRequest| {
+            running.remaining_s(now) * f64::from(running.request.size.choices)
+        };
+        let running: f64 = self.running.values().map(remaining_s).sum();
+        let waiting: f64 = self
+            .class_queues
+            .iter()
+            .map(|class_queue| class_queue.totals().seconds)
+            .sum();
+        (running + waiting) / f64::from((self.running_jobs + capacity.free_slots).max(1))
     }
 }
 
 /// How long a request may wait.
-fn longest_wait(request: &Request, guess: &Guess) -> Duration {
+fn max_wait(request: &QueueRequest, estimate: &JobEstimate) -> Duration {
     match request.class {
-        Class::Urgent => URGENT_WITHIN.saturating_sub(seconds(guess.most)),
-        Class::Interactive => INTERACTIVE_WAIT,
-        Class::Batch => BATCH_WAIT,
+        PriorityClass::Urgent => {
+            URGENT_ANSWER_TIMEOUT.saturating_sub(clamped_duration(estimate.upper_bound_s))
+        }
+        PriorityClass::Interactive => MAX_INTERACTIVE_WAIT,
+        PriorityClass::Batch => MAX_BATCH_WAIT,
     }
 }
 
-fn start_by(request: &Request, guess: &Guess, now: Instant) -> Instant {
-    let longest = now + longest_wait(request, guess);
-    let in_time = |deadline: Instant| {
+fn dispatch_deadline(request: &QueueRequest, estimate: &JobEstimate, now: Instant) -> Instant {
+    let wait_limit = now + max_wait(request, estimate);
+    let latest_start = |deadline: Instant| {
         deadline
-            .checked_sub(seconds(guess.seconds) + WAY_BACK)
+            .checked_sub(clamped_duration(estimate.expected_s) + DELIVERY_MARGIN)
             .unwrap_or(now)
     };
-    request
-        .deadline
-        .map_or(longest, |deadline| longest.min(in_time(deadline)))
+    request.deadline.map_or(wait_limit, |deadline| {
+        wait_limit.min(latest_start(deadline))
+    })
 }
 
-fn seconds(s: f64) -> Duration {
+fn clamped_duration(s: f64) -> Duration {
     // Avoids an overflow; no wait is longer than a month.
     Duration::from_secs_f64(s.clamp(0.0, 2_592_000.0))
 }

@@ -1,84 +1,86 @@
 //! Decides which GPU repairs the leader orders, and when an order has ended: the configuration and
 //! agents' reports go in, commands come out. Pure.
 //!
-//! A repair is ordered if the agent is allowed to repair, one of its GPUs is cordoned and the
-//! repair would help it, the budget has room, and other agents have room for everything that serves
-//! there. Nothing is ordered for an agent that an operator has cordoned or drained, because someone
-//! is working on it. An order ends when its agent reports the outcome, or after a time limit; then
-//! a person must look at it. An agent that has not started a repair by then no longer starts it, so
-//! its place in the budget is really free.
+//! A repair is ordered if the agent is allowed to repair, one of its GPUs is cordoned and the repair would help it, the
+//! repair budget is not used up, and other agents have capacity for everything that serves there. Nothing is ordered
+//! for an agent that an operator has cordoned or drained, because someone is working on it. An order ends when its
+//! agent reports the outcome, or after a timeout; then a person must look at it. An agent that has not started a repair
+//! by then no longer starts it, so its slot in the budget is really free.
 
-use izar_common::health::gpu::{Action, Mode, Repair, RepairOutcome, State};
-use izar_common::health::{Generation, Report};
+use izar_common::health::gpu::{
+    GpuHealthMode, GpuState, RepairAction, RepairOutcome, RequiredRepair,
+};
+use izar_common::health::{AgentReport, AssignmentGeneration};
 use izar_common::id::NodeId;
 use izar_state::command::Command;
-use izar_state::deployments::repairs::{BEGIN_MS, ORDERS, OpenRepair, Target, too_often};
-use izar_state::{Config, GpuRecord};
+use izar_state::deployments::repairs::{
+    GpuRepairTarget, MAX_REPAIRS_PER_GPU, OpenGpuRepair, REPAIR_START_TIMEOUT_MS,
+    has_reached_repair_limit,
+};
+use izar_state::{GpuHealthRecord, ReplicatedConfig};
 
-use crate::fleet::Fleet;
+use crate::fleet::FleetView;
 use crate::planner;
 
-/// Time limits. A reset may take five minutes to start, three for the privileged helper, and ninety
-/// seconds for its program to stop. A server with much memory tests it for a quarter of an hour
-/// when it restarts.
-const RESET_LIMIT_MS: u64 = BEGIN_MS + 5 * 60 * 1_000;
-const RESTART_LIMIT_MS: u64 = BEGIN_MS + 25 * 60 * 1_000;
+/// Timeouts of repairs. A reset may take five minutes to start, three for the privileged helper, and ninety seconds for
+/// its program to stop. A server with much memory tests it for a quarter of an hour when it restarts.
+const GPU_RESET_TIMEOUT_MS: u64 = REPAIR_START_TIMEOUT_MS + 5 * 60 * 1_000;
+const SERVER_RESTART_TIMEOUT_MS: u64 = REPAIR_START_TIMEOUT_MS + 25 * 60 * 1_000;
 
-/// Pause between two orders for the same GPU, in which other GPUs can have their turn.
-const AGAIN_MS: u64 = 15 * 60 * 1_000;
+/// The backoff between two repairs of the same GPU, during which other GPUs can be repaired.
+const GPU_REPAIR_BACKOFF_MS: u64 = 15 * 60 * 1_000;
 
-/// Returns the commands to propose now: first for orders that have ended, then for GPUs that a
-/// person must look at, and at most one new order. `open_ms` returns for how long this leader has
-/// known an order. Clocks can differ, and a new leader may not have heard from the agent yet, so an
-/// order is late only if one leader has waited the whole time.
-pub fn commands(
-    config: &Config,
-    fleet: &Fleet,
+/// Returns the commands to propose now: first for orders that have ended, then for GPUs that a person must look at, and
+/// at most one new order. `open_ms` returns for how long this leader has known an order. Clocks can differ, and a new
+/// leader may not have a report from the agent yet, so an order times out only if one leader has waited the whole time.
+pub fn due_commands(
+    config: &ReplicatedConfig,
+    fleet: &FleetView,
     now_ms: u64,
     open_ms: impl Fn(u64) -> u64,
 ) -> Vec<Command> {
-    let end = |repair: &OpenRepair| end(fleet, repair, open_ms(repair.id));
-    let mut commands: Vec<Command> = config.repairs.values().filter_map(end).collect();
-    let mut wanted = Vec::new();
+    let end_if_due = |repair: &OpenGpuRepair| end_command(fleet, repair, open_ms(repair.id));
+    let mut commands: Vec<Command> = config.repairs.values().filter_map(end_if_due).collect();
+    let mut candidates = Vec::new();
     for (agent, view) in fleet.agents.iter().filter(|(_, view)| view.connected) {
         let Some(report) = view
             .report
             .as_ref()
-            .filter(|report| report.health.mode == Mode::Act)
+            .filter(|report| report.health.mode == GpuHealthMode::Act)
         else {
             continue;
         };
         if config.standing(agent).is_some() {
             continue;
         }
-        let (hopeless, sick): (Vec<_>, Vec<_>) = sick(config, agent, report)
+        let (exhausted, repairable): (Vec<_>, Vec<_>) = repairable_gpus(config, agent, report)
             .into_iter()
-            .partition(|(record, _)| too_often(&record.ordered_ms, now_ms));
+            .partition(|(record, _)| has_reached_repair_limit(&record.ordered_ms, now_ms));
         commands.extend(
-            hopeless
+            exhausted
                 .into_iter()
-                .filter_map(|(record, _)| give_up(record)),
+                .filter_map(|(record, _)| quarantine_command(record)),
         );
-        wanted.extend(order(agent, &sick, now_ms));
+        candidates.extend(order_command(agent, &repairable, now_ms));
     }
-    if config.has_budget() {
+    if config.has_repair_budget() {
         // The GPU that has waited longest comes first, then by name.
-        wanted.sort_by_key(|(last_ms, _, _)| *last_ms);
-        let next = wanted
+        candidates.sort_by_key(|(last_ms, _, _)| *last_ms);
+        let next = candidates
             .into_iter()
-            .find(|(_, agent, _)| planner::can_be_emptied(config, fleet, agent));
+            .find(|(_, agent, _)| planner::can_drain_agent(config, fleet, agent));
         commands.extend(next.map(|(_, _, command)| command));
     }
     commands
 }
 
-fn end(fleet: &Fleet, repair: &OpenRepair, open_ms: u64) -> Option<Command> {
+fn end_command(fleet: &FleetView, repair: &OpenGpuRepair, open_ms: u64) -> Option<Command> {
     let view = fleet
         .agents
         .get(&repair.agent)
         .filter(|view| view.connected);
-    let said = view.and_then(|view| view.report.as_ref()?.health.last_repair.as_ref());
-    if let Some(ended) = said.filter(|ended| ended.id == repair.id) {
+    let last_repair = view.and_then(|view| view.report.as_ref()?.health.last_repair.as_ref());
+    if let Some(ended) = last_repair.filter(|ended| ended.id == repair.id) {
         let (outcome, reason) = (ended.outcome, ended.reason.clone());
         return Some(Command::EndRepair {
             id: repair.id,
@@ -86,18 +88,18 @@ fn end(fleet: &Fleet, repair: &OpenRepair, open_ms: u64) -> Option<Command> {
             reason,
         });
     }
-    let limit_ms = match repair.action {
-        Action::Reset => RESET_LIMIT_MS,
-        Action::Restart => RESTART_LIMIT_MS,
+    let timeout_ms = match repair.action {
+        RepairAction::Reset => GPU_RESET_TIMEOUT_MS,
+        RepairAction::Restart => SERVER_RESTART_TIMEOUT_MS,
     };
     let reason = || {
         format!(
             "its agent did not report the end of the {} within {} minutes",
             repair.action,
-            limit_ms / 60_000
+            timeout_ms / 60_000
         )
     };
-    (open_ms >= limit_ms).then(|| Command::EndRepair {
+    (open_ms >= timeout_ms).then(|| Command::EndRepair {
         id: repair.id,
         outcome: RepairOutcome::Late,
         reason: reason(),
@@ -105,50 +107,54 @@ fn end(fleet: &Fleet, repair: &OpenRepair, open_ms: u64) -> Option<Command> {
 }
 
 /// Returns the cordoned GPUs of an agent that an allowed repair could help, each with that repair.
-fn sick<'a>(config: &'a Config, agent: &NodeId, report: &Report) -> Vec<(&'a GpuRecord, Action)> {
+fn repairable_gpus<'a>(
+    config: &'a ReplicatedConfig,
+    agent: &NodeId,
+    report: &AgentReport,
+) -> Vec<(&'a GpuHealthRecord, RepairAction)> {
     let of_agent = config.gpus.values().filter(|record| record.agent == *agent);
-    let sick = of_agent.filter_map(|record| {
+    let repairable = of_agent.filter_map(|record| {
         let hold = record.hold.as_ref().filter(|hold| !hold.quarantined)?;
         // The GPU may have been repaired already, if the agent's assignment is older than the hold.
-        let known = Generation {
+        let hold_generation = AssignmentGeneration {
             incarnation: config.incarnation,
             applied: record.index,
         };
-        if report.generation < known {
+        if report.generation < hold_generation {
             return None;
         }
         let needed = match report.health.gpus.iter().find(|gpu| gpu.id == record.gpu) {
-            Some(gpu) if gpu.state == State::Cordoned => hold.repair.max(gpu.repair),
+            Some(gpu) if gpu.state == GpuState::Cordoned => hold.repair.max(gpu.repair),
             Some(_) => return None,
             // The GPU was lost before its agent started, so the agent has never seen it.
             None if hold.boot == report.health.boot => hold.repair,
             None => return None,
         };
         match needed {
-            Repair::Reset => Some((record, Action::Reset)),
-            Repair::Restart => Some((record, Action::Restart)),
-            Repair::None | Repair::Replace => None,
+            RequiredRepair::Reset => Some((record, RepairAction::Reset)),
+            RequiredRepair::Restart => Some((record, RepairAction::Restart)),
+            RequiredRepair::None | RequiredRepair::Replace => None,
         }
     });
-    sick.collect()
+    repairable.collect()
 }
 
 /// Returns an order for an agent, and the time of the last order for any of its GPUs.
-fn order(
+fn order_command(
     agent: &NodeId,
-    sick: &[(&GpuRecord, Action)],
+    repairable: &[(&GpuHealthRecord, RepairAction)],
     now_ms: u64,
 ) -> Option<(u64, NodeId, Command)> {
-    let last_ms = |record: &GpuRecord| record.ordered_ms.last().copied();
-    let due = |(record, _): &&(&GpuRecord, Action)| {
-        last_ms(record).is_none_or(|last_ms| now_ms.abs_diff(last_ms) >= AGAIN_MS)
+    let last_ms = |record: &GpuHealthRecord| record.ordered_ms.last().copied();
+    let due = |(record, _): &&(&GpuHealthRecord, RepairAction)| {
+        last_ms(record).is_none_or(|last_ms| now_ms.abs_diff(last_ms) >= GPU_REPAIR_BACKOFF_MS)
     };
-    let due: Vec<&(&GpuRecord, Action)> = sick.iter().filter(due).collect();
+    let due: Vec<&(&GpuHealthRecord, RepairAction)> = repairable.iter().filter(due).collect();
     // Restarting the server resets all GPUs, so the most thorough repair covers the others.
     let action = due.iter().map(|(_, action)| *action).max()?;
     let gpus = due
         .iter()
-        .map(|(record, _)| Target {
+        .map(|(record, _)| GpuRepairTarget {
             gpu: record.gpu.clone(),
             index: record.index,
         })
@@ -170,11 +176,11 @@ fn order(
 }
 
 /// Quarantines a GPU that has had all its orders and is still unhealthy.
-fn give_up(record: &GpuRecord) -> Option<Command> {
+fn quarantine_command(record: &GpuHealthRecord) -> Option<Command> {
     let mut hold = record.hold.clone()?;
     hold.quarantined = true;
     hold.reason = format!(
-        "{ORDERS} orders within a day have not repaired it; {}",
+        "{MAX_REPAIRS_PER_GPU} orders within a day have not repaired it; {}",
         hold.reason
     );
     Some(Command::HoldGpu {
@@ -186,7 +192,7 @@ fn give_up(record: &GpuRecord) -> Option<Command> {
 
 #[cfg(test)]
 mod tests {
-    use izar_common::health::gpu::{Hold, RepairReport};
+    use izar_common::health::gpu::{GpuRepairReport, GpuRestriction};
     use izar_state::Standing;
 
     use super::*;
@@ -194,10 +200,10 @@ mod tests {
 
     const NOW: u64 = 100 * 60 * 60 * 1_000;
 
-    /// Two agents with a worker each. The GPUs of those in `sick` are cordoned.
+    /// Two agents with a worker each. The GPUs of those in `repairable_gpus` are cordoned.
     struct Site {
-        config: Config,
-        fleet: Fleet,
+        config: ReplicatedConfig,
+        fleet: FleetView,
     }
 
     impl Site {
@@ -207,13 +213,14 @@ mod tests {
                 fleet: fleet("a1 m.0 ready 0 0 0\na2 m.1 ready 0 0 0", NOW),
             };
             for agent in ["a1", "a2"] {
-                site.report(agent, |report| report.health.mode = Mode::Act);
+                site.report(agent, |report| report.health.mode = GpuHealthMode::Act);
             }
-            sick.iter()
-                .for_each(|agent| site.fall_sick(agent, &format!("gpu-{agent}"), Repair::Reset));
+            sick.iter().for_each(|agent| {
+                site.fall_sick(agent, &format!("gpu-{agent}"), RequiredRepair::Reset)
+            });
             site
         }
-        fn report(&mut self, agent: &str, change: impl FnOnce(&mut Report)) {
+        fn report(&mut self, agent: &str, change: impl FnOnce(&mut AgentReport)) {
             change(
                 self.fleet
                     .agents
@@ -225,13 +232,13 @@ mod tests {
                     .unwrap(),
             );
         }
-        fn record(&mut self, gpu: &str) -> &mut GpuRecord {
+        fn record(&mut self, gpu: &str) -> &mut GpuHealthRecord {
             self.config.gpus.get_mut(gpu).unwrap()
         }
-        fn fall_sick(&mut self, agent: &str, id: &str, repair: Repair) {
+        fn fall_sick(&mut self, agent: &str, id: &str, repair: RequiredRepair) {
             let (reason, boot) = ("Xid 95".to_owned(), String::new());
             let gpu_id: izar_common::id::GpuId = id.parse().unwrap();
-            let hold = Some(Hold {
+            let hold = Some(GpuRestriction {
                 gpu: gpu_id.clone(),
                 quarantined: false,
                 reason,
@@ -240,7 +247,7 @@ mod tests {
                 boot,
             });
             let (agent_id, falls_ms, ordered_ms) = (agent.parse().unwrap(), vec![], vec![]);
-            let record = GpuRecord {
+            let record = GpuHealthRecord {
                 gpu: gpu_id.clone(),
                 agent: agent_id,
                 hold,
@@ -249,22 +256,22 @@ mod tests {
                 ordered_ms,
             };
             self.config.gpus.insert(gpu_id, record);
-            let known = Generation {
+            let known = AssignmentGeneration {
                 incarnation: self.config.incarnation,
                 applied: 5,
             };
             self.report(agent, |report| {
                 report.generation = known;
-                report.health.gpus.push(gpu(id, State::Cordoned));
+                report.health.gpus.push(gpu(id, GpuState::Cordoned));
             });
         }
         /// Records an earlier order.
-        fn ordered(&mut self, agent: &str, action: Action, ago_ms: u64) {
-            let gpus = vec![Target {
+        fn ordered(&mut self, agent: &str, action: RepairAction, ago_ms: u64) {
+            let gpus = vec![GpuRepairTarget {
                 gpu: format!("gpu-{agent}").parse().unwrap(),
                 index: 5,
             }];
-            let repair = OpenRepair {
+            let repair = OpenGpuRepair {
                 id: 9,
                 agent: agent.parse().unwrap(),
                 action,
@@ -294,7 +301,7 @@ mod tests {
                 other => panic!("{other:?}"),
             };
             let open_ms = |id| NOW - self.config.repairs[&id].ordered_ms;
-            commands(&self.config, &self.fleet, NOW, open_ms)
+            due_commands(&self.config, &self.fleet, NOW, open_ms)
                 .iter()
                 .map(word)
                 .collect::<Vec<_>>()
@@ -306,7 +313,7 @@ mod tests {
     fn a_cordoned_gpu_is_reset_if_its_agent_may_repair() {
         assert_eq!(Site::new(&[]).said(), "");
         assert_eq!(Site::new(&["a2"]).said(), "reset gpu-a2 of a2");
-        for mode in [Mode::Observe, Mode::Advise] {
+        for mode in [GpuHealthMode::Observe, GpuHealthMode::Advise] {
             let mut site = Site::new(&["a2"]);
             site.report("a2", |report| report.health.mode = mode);
             assert_eq!(site.said(), "", "{mode:?}");
@@ -317,11 +324,11 @@ mod tests {
     fn two_servers_are_repaired_one_after_the_other() {
         let mut site = Site::new(&["a1", "a2"]);
         assert_eq!(site.said(), "reset gpu-a1 of a1");
-        site.ordered("a1", Action::Reset, 1_000);
+        site.ordered("a1", RepairAction::Reset, 1_000);
         assert_eq!(site.said(), "");
         site.config.repairs.clear();
         // This GPU had its turn.
-        site.record("gpu-a1").ordered_ms = vec![NOW - AGAIN_MS];
+        site.record("gpu-a1").ordered_ms = vec![NOW - GPU_REPAIR_BACKOFF_MS];
         assert_eq!(site.said(), "reset gpu-a2 of a2");
     }
 
@@ -360,12 +367,12 @@ mod tests {
         assert_eq!(site.said(), "", "its agent has not heard of the hold");
         let mut site = Site::new(&["a1"]);
         site.report("a1", |report| {
-            report.health.gpus[0].state = State::Probation
+            report.health.gpus[0].state = GpuState::Probation
         });
         assert_eq!(site.said(), "", "it is back");
         let mut site = Site::new(&["a1"]);
         site.report("a1", |report| {
-            report.health.gpus[0].repair = Repair::Replace
+            report.health.gpus[0].repair = RequiredRepair::Replace
         });
         assert_eq!(site.said(), "", "nothing that can be ordered repairs it");
     }
@@ -373,7 +380,7 @@ mod tests {
     #[test]
     fn a_restart_of_the_server_repairs_all_of_its_gpus() {
         let mut site = Site::new(&["a1"]);
-        site.fall_sick("a1", "gpu-b", Repair::Restart);
+        site.fall_sick("a1", "gpu-b", RequiredRepair::Restart);
         assert_eq!(site.said(), "restart gpu-a1 gpu-b of a1");
         // A GPU that was lost before its agent started is in no report.
         site.report("a1", |report| drop(report.health.gpus.pop()));
@@ -389,11 +396,12 @@ mod tests {
     #[test]
     fn a_gpu_waits_between_two_repairs_and_is_quarantined_after_the_second() {
         let mut site = Site::new(&["a1"]);
-        site.record("gpu-a1").ordered_ms = vec![NOW - AGAIN_MS + 1];
+        site.record("gpu-a1").ordered_ms = vec![NOW - GPU_REPAIR_BACKOFF_MS + 1];
         assert_eq!(site.said(), "");
-        site.record("gpu-a1").ordered_ms = vec![NOW - AGAIN_MS];
+        site.record("gpu-a1").ordered_ms = vec![NOW - GPU_REPAIR_BACKOFF_MS];
         assert_eq!(site.said(), "reset gpu-a1 of a1");
-        site.record("gpu-a1").ordered_ms = vec![NOW - 2 * AGAIN_MS, NOW - AGAIN_MS];
+        site.record("gpu-a1").ordered_ms =
+            vec![NOW - 2 * GPU_REPAIR_BACKOFF_MS, NOW - GPU_REPAIR_BACKOFF_MS];
         assert_eq!(
             site.said(),
             "quarantine gpu-a1: 2 orders within a day have not repaired it; Xid 95"
@@ -403,9 +411,9 @@ mod tests {
     #[test]
     fn a_repair_ends_with_its_agents_report_or_after_a_time_limit() {
         let mut site = Site::new(&["a1"]);
-        site.ordered("a1", Action::Reset, RESET_LIMIT_MS - 1);
+        site.ordered("a1", RepairAction::Reset, GPU_RESET_TIMEOUT_MS - 1);
         let ended = |id| {
-            Some(RepairReport {
+            Some(GpuRepairReport {
                 id,
                 outcome: RepairOutcome::Failed,
                 reason: "in use".into(),
@@ -417,8 +425,8 @@ mod tests {
         assert_eq!(site.said(), "end 9 failed in use");
         site.report("a1", |report| report.health.last_repair = None);
         for (action, limit_ms, minutes) in [
-            (Action::Reset, RESET_LIMIT_MS, 10),
-            (Action::Restart, RESTART_LIMIT_MS, 30),
+            (RepairAction::Reset, GPU_RESET_TIMEOUT_MS, 10),
+            (RepairAction::Restart, SERVER_RESTART_TIMEOUT_MS, 30),
         ] {
             site.ordered("a1", action, limit_ms);
             let expected = format!(

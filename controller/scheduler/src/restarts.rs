@@ -1,46 +1,46 @@
-//! Finds the workers of one agent that keep failing, and remembers which deployments have failed there.
+//! Detects crash loops among the workers of one agent, and remembers which deployments have failed there.
 //!
-//! A report has only a worker's total of restarts, so this follows how that number rises. Pure, and soft
-//! state: every controller counts, so a new leader knows what the old one knew.
+//! A report has only a worker's total of restarts, so this follows how that number rises. Pure, and soft state: every
+//! controller counts, so a new leader knows what the old one knew.
 
 use std::collections::BTreeMap;
 
-use izar_common::health::{Report, WorkerReport, WorkerState};
+use izar_common::health::{AgentReport, WorkerReport, WorkerState};
 use izar_common::id::{DeploymentId, WorkerId};
 
-use crate::planted::Bug;
+use crate::planted::PlantedBug;
 
-/// A worker cannot start after this many attempts in a row, which must span `FAILED_STARTS_MS`. The
-/// first attempts follow each other within milliseconds, perhaps before a card's memory is free.
-const FAILED_STARTS: u32 = 3;
-const FAILED_STARTS_MS: u64 = 5_000;
+/// A worker cannot start after this many attempts in a row, which must span `MIN_FAILED_STARTS_SPAN_MS`. The first
+/// attempts follow each other within milliseconds, perhaps before a GPU's memory is free.
+const CRASH_LOOP_FAILED_STARTS: u32 = 3;
+const MIN_FAILED_STARTS_SPAN_MS: u64 = 5_000;
 
 /// A worker is unstable after this many crashes, which is more than one request may cause.
-const CRASHES: u32 = 4;
+const CRASHES_UNTIL_UNSTABLE: u32 = 4;
 
-/// A restart hangs if it loads this many times as long as the last start did, and `OVERDUE_MS` more. An
+/// A restart hangs if it loads this many times as long as the last start did, and `HUNG_START_MARGIN_MS` more. An
 /// agent waits far longer, because it allows for the largest models.
-const OVERDUE_TIMES: u64 = 3;
-const OVERDUE_MS: u64 = 45_000;
+const HUNG_START_FACTOR: u64 = 3;
+const HUNG_START_MARGIN_MS: u64 = 45_000;
 
-/// Being ready for this long cancels a worker's crashes, and clears its server.
-const STABLE_MS: u64 = 600_000;
+/// Being ready for this long cancels a worker's crashes, and its deployment's history on this server.
+const WORKER_STABLE_AFTER_MS: u64 = 600_000;
 
 /// How long a deployment avoids a server after failing there. It doubles with every further time.
-const AVOID_MS: u64 = 300_000;
+const FAILED_SERVER_BACKOFF_MS: u64 = 300_000;
 
-/// The longest back-off, so that a repaired server is found without an operator.
-pub(crate) const BACK_OFF_LIMIT_MS: u64 = 1_800_000;
+/// The longest backoff, so that a repaired server is found without an operator.
+pub(crate) const MAX_CRASH_LOOP_BACKOFF_MS: u64 = 1_800_000;
 
-/// How long a failure is remembered. It must outlast several back-offs, or they would start over.
-const REMEMBER_MS: u64 = 4 * BACK_OFF_LIMIT_MS;
+/// How long a failure is remembered. It must outlast several backoffs, or they would start over.
+const CRASH_LOOP_RETENTION_MS: u64 = 4 * MAX_CRASH_LOOP_BACKOFF_MS;
 
 /// Deployments that are remembered for one agent: several times the workers that it may have.
-const SETBACK_LIMIT: usize = 256;
+const MAX_CRASH_LOOP_HISTORIES: usize = 256;
 
 /// How a worker keeps failing; the worse comes last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Failing {
+pub enum CrashLoopKind {
     /// It becomes ready, but is restarted again and again, or its restart hangs.
     Unstable,
     CannotStart,
@@ -48,67 +48,68 @@ pub enum Failing {
 
 /// The restarts on one agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Restarts {
+pub struct RestartTracker {
     agent_pid: u32,
     now_ms: u64,
-    workers: BTreeMap<WorkerId, Streak>,
-    setbacks: BTreeMap<DeploymentId, Setback>,
+    workers: BTreeMap<WorkerId, FailureStreak>,
+    histories: BTreeMap<DeploymentId, CrashLoopHistory>,
 }
 
-/// A deployment's workers have kept failing on this agent.
+/// The crash loops of one deployment's workers on this agent.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Setback {
-    /// How often. Workers that fail at the same time count once.
+pub struct CrashLoopHistory {
+    /// The number of crash loops. Workers that fail at the same time count once.
     pub count: u32,
-    /// When the latest of them was found to keep failing.
-    pub found_ms: u64,
-    failed_ms: u64,
+    /// When the latest crash loop was detected.
+    pub detected_ms: u64,
+    last_failure_ms: u64,
     is_ongoing: bool,
 }
 
 /// The recent failures of one worker.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Streak {
+struct FailureStreak {
     restarts: u32,
     crashes: u32,
     failed_starts: u32,
     /// When the first and the last of those starts failed.
-    failed_ms: [u64; 2],
+    failed_span_ms: [u64; 2],
     /// When its present process became ready.
-    ready_ms: Option<u64>,
+    ready_since_ms: Option<u64>,
     /// Since when it loads, and how long its last successful start took.
-    loading_ms: Option<u64>,
-    took_ms: Option<u64>,
-    is_overdue: bool,
+    loading_since_ms: Option<u64>,
+    last_load_duration_ms: Option<u64>,
+    is_start_hung: bool,
 }
 
-impl Restarts {
-    pub fn failing(&self, worker: &WorkerId) -> Option<Failing> {
-        self.workers.get(worker)?.failing()
+impl RestartTracker {
+    pub fn crash_loop(&self, worker: &WorkerId) -> Option<CrashLoopKind> {
+        self.workers.get(worker)?.crash_loop()
     }
 
-    pub fn setback(&self, deployment: &DeploymentId) -> Option<Setback> {
-        self.setbacks.get(deployment).copied()
+    pub fn history(&self, deployment: &DeploymentId) -> Option<CrashLoopHistory> {
+        self.histories.get(deployment).copied()
     }
 
     /// The deployments whose workers have kept failing here.
-    pub fn failed(&self) -> impl Iterator<Item = &DeploymentId> {
-        self.setbacks.keys()
+    pub fn failed_deployments(&self) -> impl Iterator<Item = &DeploymentId> {
+        self.histories.keys()
     }
 
     /// Whether it is too early to try this server again.
     pub fn is_avoided_by(&self, deployment: &DeploymentId) -> bool {
-        self.setback(deployment).is_some_and(|setback| {
-            let avoid_ms = doubled(AVOID_MS, setback.count - 1).min(BACK_OFF_LIMIT_MS);
-            setback.is_ongoing || self.now_ms - setback.failed_ms < avoid_ms
+        self.history(deployment).is_some_and(|history| {
+            let avoid_ms = exponential_backoff_ms(FAILED_SERVER_BACKOFF_MS, history.count - 1)
+                .min(MAX_CRASH_LOOP_BACKOFF_MS);
+            history.is_ongoing || self.now_ms - history.last_failure_ms < avoid_ms
         })
     }
 
-    pub(crate) fn keep_setbacks(&mut self, stays: impl Fn(&DeploymentId) -> bool) {
-        self.setbacks.retain(|id, _| stays(id));
+    pub(crate) fn retain_histories(&mut self, keep: impl Fn(&DeploymentId) -> bool) {
+        self.histories.retain(|id, _| keep(id));
     }
 
-    pub(crate) fn observe(&mut self, report: &Report, now_ms: u64) {
+    pub(crate) fn observe(&mut self, report: &AgentReport, now_ms: u64) {
         // Operators restart an agent after repairing its server.
         if report.pid != self.agent_pid {
             *self = Self::default();
@@ -116,83 +117,89 @@ impl Restarts {
         }
         self.now_ms = now_ms;
 
-        let known = std::mem::take(&mut self.workers);
+        let previous_streaks = std::mem::take(&mut self.workers);
         for worker in &report.workers {
-            let before = match known.get(&worker.worker) {
+            let previous = match previous_streaks.get(&worker.worker) {
                 Some(streak) if streak.restarts <= worker.restarts => *streak,
                 // Earlier restarts may be months old.
-                _ => Streak {
+                _ => FailureStreak {
                     restarts: worker.restarts,
-                    ..Streak::default()
+                    ..FailureStreak::default()
                 },
             };
-            let streak = before.after(worker, now_ms);
-            let has_failed = streak.restarts > before.restarts || streak.is_overdue;
-            if streak.failing().is_some() && has_failed {
-                self.note_failure(&worker.deployment, before.failing().is_none());
+            let streak = previous.updated(worker, now_ms);
+            let has_failed = streak.restarts > previous.restarts || streak.is_start_hung;
+            if streak.crash_loop().is_some() && has_failed {
+                self.record_failure(&worker.deployment, previous.crash_loop().is_none());
             }
             self.workers.insert(worker.worker.clone(), streak);
         }
-        self.age_setbacks(report);
+        self.expire_histories(report);
     }
 
-    fn note_failure(&mut self, deployment: &DeploymentId, is_new: bool) {
-        if is_new && self.setbacks.len() < SETBACK_LIMIT {
-            let setback = self.setbacks.entry(deployment.clone()).or_default();
-            setback.count += u32::from(!setback.is_ongoing);
-            setback.is_ongoing = true;
-            setback.found_ms = self.now_ms;
+    fn record_failure(&mut self, deployment: &DeploymentId, is_new: bool) {
+        if is_new && self.histories.len() < MAX_CRASH_LOOP_HISTORIES {
+            let history = self.histories.entry(deployment.clone()).or_default();
+            history.count += u32::from(!history.is_ongoing);
+            history.is_ongoing = true;
+            history.detected_ms = self.now_ms;
         }
-        if let Some(setback) = self.setbacks.get_mut(deployment) {
-            setback.failed_ms = self.now_ms;
+        if let Some(history) = self.histories.get_mut(deployment) {
+            history.last_failure_ms = self.now_ms;
         }
     }
 
-    fn age_setbacks(&mut self, report: &Report) {
+    fn expire_histories(&mut self, report: &AgentReport) {
         let now_ms = self.now_ms;
-        self.setbacks.retain(|id, setback| {
+        self.histories.retain(|id, history| {
             // The clock may have gone back.
-            setback.found_ms = setback.found_ms.min(now_ms);
-            setback.failed_ms = setback.failed_ms.min(now_ms);
+            history.detected_ms = history.detected_ms.min(now_ms);
+            history.last_failure_ms = history.last_failure_ms.min(now_ms);
 
-            let own = report.workers.iter().filter(|one| one.deployment == *id);
-            let mut own = own.map(|worker| self.workers[&worker.worker]);
-            setback.is_ongoing = own.clone().any(|streak| streak.failing().is_some());
-            let is_cured = own.any(|streak| {
-                streak.is_stable(now_ms) && streak.ready_ms >= Some(setback.failed_ms)
+            let streaks = report
+                .workers
+                .iter()
+                .filter(|worker| worker.deployment == *id);
+            let mut streaks = streaks.map(|worker| self.workers[&worker.worker]);
+            history.is_ongoing = streaks.clone().any(|streak| streak.crash_loop().is_some());
+            let has_recovered = streaks.any(|streak| {
+                streak.is_stable(now_ms) && streak.ready_since_ms >= Some(history.last_failure_ms)
             });
-            setback.is_ongoing || (!is_cured && now_ms - setback.failed_ms < REMEMBER_MS)
+            history.is_ongoing
+                || (!has_recovered && now_ms - history.last_failure_ms < CRASH_LOOP_RETENTION_MS)
         });
     }
 }
 
-impl Streak {
-    fn after(mut self, worker: &WorkerReport, now_ms: u64) -> Self {
+impl FailureStreak {
+    fn updated(mut self, worker: &WorkerReport, now_ms: u64) -> Self {
         let mut failures = worker.restarts - self.restarts;
         self.restarts = worker.restarts;
-        if failures > 0 && self.ready_ms.take().is_some() {
+        if failures > 0 && self.ready_since_ms.take().is_some() {
             self.crashes += 1;
             failures -= 1;
         }
         if failures > 0 {
-            self.failed_ms = match self.failed_starts {
+            self.failed_span_ms = match self.failed_starts {
                 0 => [now_ms; 2],
-                _ => [self.failed_ms[0].min(now_ms), now_ms],
+                _ => [self.failed_span_ms[0].min(now_ms), now_ms],
             };
             self.failed_starts += failures;
         }
-        let loading_ms = self.loading_ms.take().filter(|_| failures == 0);
-        let loaded_for_ms = loading_ms.map(|since_ms| now_ms.saturating_sub(since_ms));
+        let loading_since_ms = self.loading_since_ms.take().filter(|_| failures == 0);
+        let loaded_for_ms = loading_since_ms.map(|since_ms| now_ms.saturating_sub(since_ms));
         if worker.state == WorkerState::Loading {
-            self.loading_ms = loading_ms.or(Some(now_ms));
-            let limit_ms = self.took_ms.map(|ms| OVERDUE_TIMES * ms + OVERDUE_MS);
-            self.is_overdue |= limit_ms.is_some() && loaded_for_ms >= limit_ms;
+            self.loading_since_ms = loading_since_ms.or(Some(now_ms));
+            let timeout_ms = self
+                .last_load_duration_ms
+                .map(|ms| HUNG_START_FACTOR * ms + HUNG_START_MARGIN_MS);
+            self.is_start_hung |= timeout_ms.is_some() && loaded_for_ms >= timeout_ms;
         }
         if matches!(worker.state, WorkerState::Ready | WorkerState::Fenced) {
             self.failed_starts = 0;
-            self.is_overdue = false;
-            self.took_ms = loaded_for_ms.or(self.took_ms);
-            self.ready_ms = Some(self.ready_ms.unwrap_or(now_ms).min(now_ms));
+            self.is_start_hung = false;
+            self.last_load_duration_ms = loaded_for_ms.or(self.last_load_duration_ms);
+            self.ready_since_ms = Some(self.ready_since_ms.unwrap_or(now_ms).min(now_ms));
         }
         if self.is_stable(now_ms) {
             self.crashes = 0;
@@ -201,22 +208,25 @@ impl Streak {
     }
 
     fn is_stable(&self, now_ms: u64) -> bool {
-        self.ready_ms
-            .is_some_and(|since_ms| now_ms >= since_ms + STABLE_MS)
+        self.ready_since_ms
+            .is_some_and(|since_ms| now_ms >= since_ms + WORKER_STABLE_AFTER_MS)
     }
 
-    fn failing(&self) -> Option<Failing> {
-        if Bug::StaysOnBrokenServer.is_planted() {
+    fn crash_loop(&self) -> Option<CrashLoopKind> {
+        if PlantedBug::StaysOnBrokenServer.is_planted() {
             return None;
         }
-        let [first_ms, last_ms] = self.failed_ms;
-        if self.failed_starts >= FAILED_STARTS && last_ms - first_ms >= FAILED_STARTS_MS {
-            return Some(Failing::CannotStart);
+        let [first_ms, last_ms] = self.failed_span_ms;
+        if self.failed_starts >= CRASH_LOOP_FAILED_STARTS
+            && last_ms - first_ms >= MIN_FAILED_STARTS_SPAN_MS
+        {
+            return Some(CrashLoopKind::CannotStart);
         }
-        (self.crashes >= CRASHES || self.is_overdue).then_some(Failing::Unstable)
+        (self.crashes >= CRASHES_UNTIL_UNSTABLE || self.is_start_hung)
+            .then_some(CrashLoopKind::Unstable)
     }
 }
 
-pub(crate) fn doubled(first_ms: u64, times: u32) -> u64 {
-    first_ms.saturating_mul(2_u64.saturating_pow(times))
+pub(crate) fn exponential_backoff_ms(first_ms: u64, doublings: u32) -> u64 {
+    first_ms.saturating_mul(2_u64.saturating_pow(doublings))
 }

@@ -1,5 +1,5 @@
-//! Keeps one request from taking a model down: concludes from the agents' crashes which requests may have caused
-//! them, and which are refused; `routing` keeps the others apart. Pure, and soft state.
+//! Poison-request detection, which keeps one request from taking a model down: concludes from the agents' crashes which
+//! requests may have caused them, and which are refused; `routing` isolates the others. Pure, and soft state.
 //!
 //! Every request that a worker had is a suspect of its crash, until it finishes elsewhere or the culprit is found.
 //! All controllers have the same crashes, and so come to the same conclusions.
@@ -7,39 +7,39 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use izar_common::id::{DeploymentId, KeyId, NodeId, WorkerId};
-use izar_common::wire::faults::{Crash, Fingerprint, Origin, Suspicion};
+use izar_common::wire::faults::{CrashSuspicion, JobOrigin, RequestFingerprint, WorkerCrash};
 
-use crate::no_place::NoPlace;
-use crate::planted::Bug;
+use crate::planted::PlantedBug;
+use crate::routing_error::RoutingError;
 
 /// A request that was in this many crashes is refused.
-pub const CRASHES: usize = 3;
+pub const MAX_CRASHES_PER_REQUEST: usize = 3;
 
-/// Most bad requests crash a worker with their prompt or their first steps.
-const FIRST_OUTPUTS: u32 = 8;
+/// Most bad requests crash a worker during their prefill or their first decode steps.
+const EARLY_CRASH_OUTPUTS: u32 = 8;
 
-/// The recent crashes of all agents, which limit their number.
+/// The recent crashes of all agents, with their suspected requests. The agents limit their number.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Suspects {
-    crashes: BTreeMap<NodeId, Vec<Crash>>,
-    /// For each digest, its suspects: the agent, and the indexes of the crash and in it.
-    index: BTreeMap<u64, Vec<(NodeId, usize, usize)>>,
+pub struct CrashSuspects {
+    crashes: BTreeMap<NodeId, Vec<WorkerCrash>>,
+    /// For each digest, its suspects: the agent, the index of the crash, and the index among its suspects.
+    by_digest: BTreeMap<u64, Vec<(NodeId, usize, usize)>>,
 }
 
-impl Suspects {
+impl CrashSuspects {
     /// Replaces an agent's crashes.
-    pub(crate) fn report(&mut self, agent: &NodeId, crashes: Vec<Crash>) {
+    pub(crate) fn replace_crashes(&mut self, agent: &NodeId, crashes: Vec<WorkerCrash>) {
         self.crashes.insert(agent.clone(), crashes);
         self.reindex();
     }
 
     /// Adds a crash ahead of its agent's report.
-    pub(crate) fn add(&mut self, agent: &NodeId, crash: Crash) {
+    pub(crate) fn add_crash(&mut self, agent: &NodeId, crash: WorkerCrash) {
         self.crashes.entry(agent.clone()).or_default().push(crash);
         self.reindex();
     }
 
-    pub(crate) fn on(&self, agent: &NodeId) -> &[Crash] {
+    pub(crate) fn crashes_on(&self, agent: &NodeId) -> &[WorkerCrash] {
         self.crashes.get(agent).map_or(&[], Vec::as_slice)
     }
 
@@ -48,16 +48,21 @@ impl Suspects {
         self.crashes.keys()
     }
 
-    pub fn includes(&self, request: &Fingerprint) -> bool {
-        !self.index.is_empty() && !self.crashes_of(request).is_empty()
+    pub fn is_suspected(&self, request: &RequestFingerprint) -> bool {
+        !self.by_digest.is_empty() && !self.crashes_of(request).is_empty()
     }
 
-    /// Clears a request that has finished. Returns the agents that must be told.
-    pub fn acquit(&mut self, request: &Fingerprint) -> Vec<NodeId> {
+    /// Clears a request that has finished. Returns the agents that must be notified.
+    pub fn clear_request(&mut self, request: &RequestFingerprint) -> Vec<NodeId> {
         let mut agents = Vec::new();
         for (agent, crashes) in &mut self.crashes {
-            if crashes.iter().any(|crash| crash.suspect(request).is_some()) {
-                crashes.iter_mut().for_each(|crash| crash.acquit(request));
+            if crashes
+                .iter()
+                .any(|crash| crash.find_suspect(request).is_some())
+            {
+                crashes
+                    .iter_mut()
+                    .for_each(|crash| crash.clear_suspect(request));
                 agents.push(agent.clone());
             }
         }
@@ -65,13 +70,13 @@ impl Suspects {
         agents
     }
 
-    /// What speaks against a request, or the error if it is refused.
-    pub fn judge(&self, request: &Fingerprint) -> Result<Suspicion, NoPlace> {
-        if !self.includes(request) || Bug::ForgetsCrashes.is_planted() {
-            return Ok(Suspicion::None);
+    /// Returns the suspicion against a request, or the error if it is refused.
+    pub fn evaluate(&self, request: &RequestFingerprint) -> Result<CrashSuspicion, RoutingError> {
+        if !self.is_suspected(request) || PlantedBug::ForgetsCrashes.is_planted() {
+            return Ok(CrashSuspicion::None);
         }
         if self.is_culprit(request) {
-            return Err(NoPlace::CrashesWorkers);
+            return Err(RoutingError::CrashesWorkers);
         }
         let mut crashes = self.crashes_of(request);
         crashes.retain(|(crash, _)| {
@@ -79,20 +84,28 @@ impl Suspects {
             !others.any(|other| self.is_culprit(&other.origin.request))
         });
         match crashes[..] {
-            [] => Ok(Suspicion::None),
-            [(crash, at)] if crash.suspects[at].outputs < FIRST_OUTPUTS => Ok(Suspicion::Likely),
-            [_] => Ok(Suspicion::Bystander),
-            _ if crashes.len() < CRASHES => Ok(Suspicion::LastChance),
-            _ => Err(NoPlace::CrashesWorkers),
+            [] => Ok(CrashSuspicion::None),
+            [(crash, suspect_index)]
+                if crash.suspects[suspect_index].outputs < EARLY_CRASH_OUTPUTS =>
+            {
+                Ok(CrashSuspicion::Likely)
+            }
+            [_] => Ok(CrashSuspicion::Bystander),
+            _ if crashes.len() < MAX_CRASHES_PER_REQUEST => Ok(CrashSuspicion::LastChance),
+            _ => Err(RoutingError::CrashesWorkers),
         }
     }
 
     /// The keys whose requests are refused, each with the deployment that they have crashed.
-    pub fn refused(&self) -> BTreeSet<(&KeyId, &DeploymentId)> {
+    pub fn refused_keys(&self) -> BTreeSet<(&KeyId, &DeploymentId)> {
         let mut refused = BTreeSet::new();
         for crash in self.crashes.values().flatten() {
-            for Origin { request, key, .. } in crash.suspects.iter().map(|one| &one.origin) {
-                if self.crashes_of(request).len() >= CRASHES && self.judge(request).is_err() {
+            for JobOrigin { request, key, .. } in
+                crash.suspects.iter().map(|suspect| &suspect.origin)
+            {
+                if self.crashes_of(request).len() >= MAX_CRASHES_PER_REQUEST
+                    && self.evaluate(request).is_err()
+                {
                     refused.insert((key, &crash.deployment));
                 }
             }
@@ -100,39 +113,42 @@ impl Suspects {
         refused
     }
 
-    /// Whether it has used up its last chance, where it was the only suspect.
-    fn is_culprit(&self, request: &Fingerprint) -> bool {
+    /// Whether a request has used up its last chance, where it was the only suspect.
+    fn is_culprit(&self, request: &RequestFingerprint) -> bool {
         let crashes = self.crashes_of(request);
-        let was_apart = |(crash, at): &(&Crash, usize)| {
-            crash.suspects[*at].origin.suspicion == Suspicion::LastChance
+        let was_isolated = |(crash, suspect_index): &(&WorkerCrash, usize)| {
+            crash.suspects[*suspect_index].origin.suspicion == CrashSuspicion::LastChance
         };
-        crashes.len() >= CRASHES && crashes.iter().any(was_apart)
+        crashes.len() >= MAX_CRASHES_PER_REQUEST && crashes.iter().any(was_isolated)
     }
 
     /// The crashes of a request, each with its index among the suspects.
-    pub(crate) fn crashes_of(&self, request: &Fingerprint) -> Vec<(&Crash, usize)> {
-        let listed = digests(request).filter_map(|digest| self.index.get(&digest));
+    pub(crate) fn crashes_of(&self, request: &RequestFingerprint) -> Vec<(&WorkerCrash, usize)> {
+        let listed = digests(request).filter_map(|digest| self.by_digest.get(&digest));
         let mut found: Vec<_> = listed.flatten().collect();
         found.sort();
         found.dedup_by_key(|(agent, crash, _)| (agent, crash));
-        let look_up =
-            |(agent, crash, at): &(NodeId, usize, usize)| (&self.crashes[agent][*crash], *at);
+        let look_up = |(agent, crash, suspect_index): &(NodeId, usize, usize)| {
+            (&self.crashes[agent][*crash], *suspect_index)
+        };
         found.into_iter().map(look_up).collect()
     }
 
-    pub(crate) fn last_crash(&self, agent: &NodeId, worker: &WorkerId) -> Option<&Crash> {
-        self.on(agent).iter().rfind(|crash| crash.worker == *worker)
+    pub(crate) fn last_crash(&self, agent: &NodeId, worker: &WorkerId) -> Option<&WorkerCrash> {
+        self.crashes_on(agent)
+            .iter()
+            .rfind(|crash| crash.worker == *worker)
     }
 
     fn reindex(&mut self) {
         self.crashes.retain(|_, crashes| !crashes.is_empty());
-        self.index.clear();
+        self.by_digest.clear();
         for (agent, crashes) in &self.crashes {
-            for (nth, crash) in crashes.iter().enumerate() {
-                for (at, suspect) in crash.suspects.iter().enumerate() {
+            for (crash_index, crash) in crashes.iter().enumerate() {
+                for (suspect_index, suspect) in crash.suspects.iter().enumerate() {
                     for digest in digests(&suspect.origin.request) {
-                        let entry = self.index.entry(digest).or_default();
-                        entry.push((agent.clone(), nth, at));
+                        let entry = self.by_digest.entry(digest).or_default();
+                        entry.push((agent.clone(), crash_index, suspect_index));
                     }
                 }
             }
@@ -140,7 +156,7 @@ impl Suspects {
     }
 }
 
-fn digests(request: &Fingerprint) -> impl Iterator<Item = u64> {
+fn digests(request: &RequestFingerprint) -> impl Iterator<Item = u64> {
     request.body.into_iter().chain([request.work])
 }
 

@@ -17,62 +17,66 @@ use diskann::graph::{DiskANNIndex, IdDistance};
 use diskann::provider::DefaultContext;
 use futures_util::FutureExt;
 
-use crate::vectors::{Record, Records};
-use provider::{DEGREE, Nodes, Strategy};
+use crate::vectors::{VectorRecord, VectorRecordSlice};
+use provider::{DiskAnnStrategy, GraphNodeStore, MAX_GRAPH_DEGREE};
 
-/// The neighbors that a node keeps when it would exceed [`DEGREE`].
-const PRUNED_DEGREE: usize = 24;
+/// The neighbors that a node keeps when it would exceed [`MAX_GRAPH_DEGREE`].
+const PRUNED_GRAPH_DEGREE: usize = 24;
 
-/// The candidates that a walk through the graph keeps besides its results.
-const BEAM: usize = 32;
+/// The candidates that a graph search keeps besides its results.
+const SEARCH_BEAM_WIDTH: usize = 32;
 
-/// A walk costs about as much as comparing this many centroids for each of its candidates.
-const WALK_COST: usize = 32;
+/// A graph search costs about as much as comparing this many centroids for each of its candidates.
+const GRAPH_SEARCH_COST_FACTOR: usize = 32;
 
-pub struct Centroids(DiskANNIndex<Nodes>);
+pub struct CentroidGraph(DiskANNIndex<GraphNodeStore>);
 
-impl Centroids {
-    /// Takes at least one record of `size` bytes, numbered from 0.
-    pub fn build(bytes: Vec<u8>, size: usize) -> io::Result<Self> {
-        let centroids = Self::of(Nodes::unlinked(bytes, size))?;
-        if centroids.is_worth_walking(1) {
+impl CentroidGraph {
+    /// Takes at least one record of `record_bytes` bytes, numbered from 0.
+    pub fn build(bytes: Vec<u8>, record_bytes: usize) -> io::Result<Self> {
+        let centroids = Self::from_nodes(GraphNodeStore::unlinked(bytes, record_bytes))?;
+        if centroids.is_graph_search_cheaper(1) {
             for record in centroids.records().iter() {
-                finish(
-                    centroids
-                        .0
-                        .insert(&Strategy, &DefaultContext, &record.number(), record),
-                )?;
+                resolve_now(centroids.0.insert(
+                    &DiskAnnStrategy,
+                    &DefaultContext,
+                    &record.number(),
+                    record,
+                ))?;
             }
         }
         Ok(centroids)
     }
 
-    pub fn from_bytes(bytes: Vec<u8>, size: usize) -> io::Result<Self> {
-        Self::of(Nodes::from_bytes(bytes, size))
+    pub fn from_bytes(bytes: Vec<u8>, record_bytes: usize) -> io::Result<Self> {
+        Self::from_nodes(GraphNodeStore::from_bytes(bytes, record_bytes))
     }
 
     pub fn to_bytes(&self) -> Vec<u8> {
         self.0.provider().to_bytes()
     }
 
-    pub fn records(&self) -> Records<'_> {
+    pub fn records(&self) -> VectorRecordSlice<'_> {
         self.0.provider().records()
     }
 
     /// Returns from one to `count` cosines with the numbers of their centroids, best first.
-    pub fn nearest(&self, to: Record<'_>, count: usize) -> io::Result<Vec<(f32, u32)>> {
-        if !self.is_worth_walking(count) {
-            return Ok(self.scan(to, count));
+    pub fn nearest(&self, query: VectorRecord<'_>, count: usize) -> io::Result<Vec<(f32, u32)>> {
+        if !self.is_graph_search_cheaper(count) {
+            return Ok(self.nearest_by_scan(query, count));
         }
         let mut numbers = vec![0; count];
         let mut distances = vec![0.0; count];
         let mut out = IdDistance::new(&mut numbers, &mut distances);
-        let beam = Knn::new_default(count + BEAM).map_err(io::Error::other)?;
-        let stats =
-            finish(
-                self.0
-                    .search_with(beam, &Strategy, CopyIds, &DefaultContext, to, &mut out),
-            )?;
+        let beam = Knn::new_default(count + SEARCH_BEAM_WIDTH).map_err(io::Error::other)?;
+        let stats = resolve_now(self.0.search_with(
+            beam,
+            &DiskAnnStrategy,
+            CopyIds,
+            &DefaultContext,
+            query,
+            &mut out,
+        ))?;
         let cosines = distances.iter().map(|distance| 1.0 - distance);
         Ok(cosines
             .zip(numbers)
@@ -80,11 +84,11 @@ impl Centroids {
             .collect())
     }
 
-    fn of(nodes: Nodes) -> io::Result<Self> {
+    fn from_nodes(nodes: GraphNodeStore) -> io::Result<Self> {
         let config = Builder::new(
-            PRUNED_DEGREE,
-            MaxDegree::new(DEGREE),
-            2 * BEAM,
+            PRUNED_GRAPH_DEGREE,
+            MaxDegree::new(MAX_GRAPH_DEGREE),
+            2 * SEARCH_BEAM_WIDTH,
             PruneKind::TriangleInequality,
         );
         let config = config.build().map_err(io::Error::other)?;
@@ -95,27 +99,27 @@ impl Centroids {
         )))
     }
 
-    fn is_worth_walking(&self, count: usize) -> bool {
-        (count + BEAM) * WALK_COST < self.records().count()
+    fn is_graph_search_cheaper(&self, count: usize) -> bool {
+        (count + SEARCH_BEAM_WIDTH) * GRAPH_SEARCH_COST_FACTOR < self.records().count()
     }
 
-    fn scan(&self, to: Record<'_>, count: usize) -> Vec<(f32, u32)> {
+    fn nearest_by_scan(&self, query: VectorRecord<'_>, count: usize) -> Vec<(f32, u32)> {
         let nodes = self.0.provider();
-        let all = self.records().iter();
-        let mut all: Vec<_> = all
-            .map(|one| (nodes.cosine(to, one), one.number()))
+        let scored = self.records().iter();
+        let mut scored: Vec<_> = scored
+            .map(|centroid| (nodes.cosine(query, centroid), centroid.number()))
             .collect();
-        let order = |a: &(f32, u32), b: &(f32, u32)| b.0.total_cmp(&a.0);
-        if count < all.len() {
-            all.select_nth_unstable_by(count - 1, order);
-            all.truncate(count);
+        let best_first = |a: &(f32, u32), b: &(f32, u32)| b.0.total_cmp(&a.0);
+        if count < scored.len() {
+            scored.select_nth_unstable_by(count - 1, best_first);
+            scored.truncate(count);
         }
-        all.sort_unstable_by(order);
-        all
+        scored.sort_unstable_by(best_first);
+        scored
     }
 }
 
-fn finish<T>(work: impl Future<Output = ANNResult<T>>) -> io::Result<T> {
+fn resolve_now<T>(work: impl Future<Output = ANNResult<T>>) -> io::Result<T> {
     let result = work.now_or_never().expect("nodes in memory never wait");
     result.map_err(io::Error::other)
 }
@@ -125,7 +129,7 @@ mod tests {
     use rand::prelude::*;
 
     use super::*;
-    use crate::vectors::HEADER_BYTES;
+    use crate::vectors::VECTOR_RECORD_HEADER_BYTES;
 
     /// Unrelated topics are the hardest case, because no neighbor points the way to another.
     #[test]
@@ -135,18 +139,18 @@ mod tests {
             let add = |x: &i8| *x + random.random_range(-60..=60_i8);
             let vector: Vec<i8> = vector.iter().map(add).collect();
             let mut bytes = Vec::new();
-            Record::write(number, &(0..0), &vector, &mut bytes);
+            VectorRecord::write(number, &(0..0), &vector, &mut bytes);
             bytes
         };
         let bytes: Vec<u8> = (0..3000)
             .flat_map(|number| noisy(number, &[0; 384]))
             .collect();
-        let centroids = Centroids::build(bytes, HEADER_BYTES + 384).unwrap();
+        let centroids = CentroidGraph::build(bytes, VECTOR_RECORD_HEADER_BYTES + 384).unwrap();
 
         let mut found = 0;
         for centroid in centroids.records().iter().step_by(3) {
             let query = noisy(0, centroid.vector());
-            let nearest = centroids.nearest(Record(&query), 1).unwrap();
+            let nearest = centroids.nearest(VectorRecord(&query), 1).unwrap();
             found += usize::from(nearest[0].1 == centroid.number());
         }
         assert!(found >= 985, "{found} of 1000");
@@ -157,18 +161,19 @@ mod tests {
         let mut random = StdRng::seed_from_u64(1);
         let mut record = |number| {
             let mut bytes = Vec::new();
-            Record::write(number, &(0..0), &random.random::<[i8; 32]>(), &mut bytes);
+            VectorRecord::write(number, &(0..0), &random.random::<[i8; 32]>(), &mut bytes);
             bytes
         };
-        let size = HEADER_BYTES + 32;
-        let built = Centroids::build((0..2000).flat_map(&mut record).collect(), size).unwrap();
-        let read = Centroids::from_bytes(built.to_bytes(), size).unwrap();
-        assert!(read.is_worth_walking(5));
+        let record_bytes = VECTOR_RECORD_HEADER_BYTES + 32;
+        let built =
+            CentroidGraph::build((0..2000).flat_map(&mut record).collect(), record_bytes).unwrap();
+        let read = CentroidGraph::from_bytes(built.to_bytes(), record_bytes).unwrap();
+        assert!(read.is_graph_search_cheaper(5));
 
         let mut same = 0;
         for query in (0..40).map(record) {
-            let exact = built.scan(Record(&query), 5);
-            for (cosine, number) in read.nearest(Record(&query), 5).unwrap() {
+            let exact = built.nearest_by_scan(VectorRecord(&query), 5);
+            for (cosine, number) in read.nearest(VectorRecord(&query), 5).unwrap() {
                 same += exact
                     .iter()
                     .filter(|one| one.1 == number && (one.0 - cosine).abs() < 1e-5)

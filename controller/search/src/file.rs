@@ -10,25 +10,25 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use izar_common::seal::DataKey;
 use izar_common::seal::file::SealedFile;
 
-use crate::cache::Cache;
+use crate::cache::SegmentCache;
 
 /// `EIO`, which a bad sector gives. It has no [`ErrorKind`].
-const MEDIA_ERROR: i32 = 5;
+const EIO_ERRNO: i32 = 5;
 
-/// How much a check reads at once.
-const CHECK_BYTES: usize = 1 << 20;
+/// How much [`SegmentFile::verify`] reads at once.
+const VERIFY_CHUNK_BYTES: usize = 1 << 20;
 
-pub struct File {
+pub struct SegmentFile {
     pub path: PathBuf,
     id: u128,
     key: DataKey,
-    cache: Cache,
+    cache: SegmentCache,
     is_damaged: AtomicBool,
 }
 
-impl File {
+impl SegmentFile {
     /// Does not touch the disk.
-    pub fn new(id: u128, path: PathBuf, key: DataKey, cache: Cache) -> Self {
+    pub fn new(id: u128, path: PathBuf, key: DataKey, cache: SegmentCache) -> Self {
         Self {
             path,
             id,
@@ -39,33 +39,41 @@ impl File {
     }
 
     /// Reads past the cache.
-    pub fn read(&self, range: Range<usize>) -> io::Result<Vec<u8>> {
+    pub fn read_uncached(&self, range: Range<usize>) -> io::Result<Vec<u8>> {
         let open = || SealedFile::open(std::fs::File::open(&self.path)?, &self.key);
         self.cache
-            .file(self.id, open)
+            .get_or_open(self.id, open)
             .and_then(|file| file.read(range.start as u64, range.len() as u64))
-            .inspect_err(|error| self.note(error))
+            .inspect_err(|error| self.record_if_damage(error))
     }
 
     /// Reads through the cache.
-    pub fn bytes(&self, range: Range<usize>) -> io::Result<Arc<[u8]>> {
-        let load = || Ok((Arc::<[u8]>::from(self.read(range.clone())?), range.len()));
-        self.cached(&range, load).map(Arc::unwrap_or_clone)
+    pub fn read_cached(&self, range: Range<usize>) -> io::Result<Arc<[u8]>> {
+        let load = || {
+            Ok((
+                Arc::<[u8]>::from(self.read_uncached(range.clone())?),
+                range.len(),
+            ))
+        };
+        self.get_or_load(&range, load).map(Arc::unwrap_or_clone)
     }
 
     /// Caches what `load` makes of a range. It also returns the value's bytes of memory.
-    pub fn cached<T: Any + Send + Sync>(
+    pub fn get_or_load<T: Any + Send + Sync>(
         &self,
         range: &Range<usize>,
         load: impl FnOnce() -> io::Result<(T, usize)>,
     ) -> io::Result<Arc<T>> {
-        self.cache.piece(self.id, range.clone(), load)
+        self.cache.get_or_load(self.id, range.clone(), load)
     }
 
-    /// Reads all of its `bytes`, to find damage.
-    pub fn check(&self, bytes: usize) {
-        for start in (0..bytes).step_by(CHECK_BYTES) {
-            if self.read(start..bytes.min(start + CHECK_BYTES)).is_err() {
+    /// Reads all `len` bytes of the file, to find damage.
+    pub fn verify(&self, len: usize) {
+        for start in (0..len).step_by(VERIFY_CHUNK_BYTES) {
+            if self
+                .read_uncached(start..len.min(start + VERIFY_CHUNK_BYTES))
+                .is_err()
+            {
                 return;
             }
         }
@@ -75,30 +83,30 @@ impl File {
         self.is_damaged.load(Ordering::Relaxed)
     }
 
-    /// Takes all of it out of the cache.
-    pub fn forget(&self) {
-        self.cache.forget(self.id);
+    /// Removes all of the file from the cache.
+    pub fn evict_from_cache(&self) {
+        self.cache.invalidate(self.id);
     }
 
-    fn note(&self, error: &io::Error) {
+    fn record_if_damage(&self, error: &io::Error) {
         use ErrorKind::{InvalidData, NotFound, UnexpectedEof};
         let is_damage = matches!(error.kind(), InvalidData | NotFound | UnexpectedEof)
-            || error.raw_os_error() == Some(MEDIA_ERROR);
+            || error.raw_os_error() == Some(EIO_ERRNO);
         if is_damage && !self.is_damaged.swap(true, Ordering::Relaxed) {
             log::warn!(path:% = self.path.display(), error:%; "a file of a search index is damaged; indexing its documents again");
-            izar_common::incidents::damaged(&self.path);
+            izar_common::incidents::record_damage(&self.path);
         }
     }
 }
 
-impl std::fmt::Debug for File {
+impl std::fmt::Debug for SegmentFile {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.path.fmt(f)
     }
 }
 
 /// Adds a section to the content of a file, and returns its range.
-pub fn append(content: &mut Vec<u8>, section: &[u8]) -> Range<usize> {
+pub fn append_section(content: &mut Vec<u8>, section: &[u8]) -> Range<usize> {
     content.extend_from_slice(section);
     content.len() - section.len()..content.len()
 }

@@ -26,33 +26,36 @@ pub enum Filter {
     Or { filters: Vec<Filter> },
 }
 
-/// For each key, its values with the numbers of their documents.
+/// For each attribute key, its values with the numbers of their documents.
 #[derive(Default, Serialize, Deserialize)]
-pub struct Attributes(BTreeMap<String, Vec<(Scalar, usize)>>);
+pub struct AttributeIndex(BTreeMap<String, Vec<(AttributeValue, usize)>>);
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-enum Scalar {
+enum AttributeValue {
     Bool(bool),
-    /// The bits of the nearest float, in the order of its value, and what an integer has beyond that.
-    /// Long numbers of patients would be equal as floats.
+    /// The bits of the nearest float, in the order of its value, and what an integer has beyond that. Long patient
+    /// numbers would be equal as floats.
     Number(i64, i16),
     Text(Box<str>),
 }
 
-impl Attributes {
+impl AttributeIndex {
     pub fn add(&mut self, document: usize, attributes: &Map<String, Value>) {
         for (key, value) in attributes {
-            self.push(key, Scalar::of(value).map(|value| (value, document)));
+            self.push(
+                key,
+                AttributeValue::from_json(value).map(|value| (value, document)),
+            );
         }
     }
 
     /// Adds the documents of another segment that have a new number.
-    pub fn merge(&mut self, other: &Self, numbers: &[Option<usize>]) {
+    pub fn merge(&mut self, other: &Self, new_numbers: &[Option<usize>]) {
         for (key, values) in &other.0 {
             for (value, document) in values {
                 self.push(
                     key,
-                    numbers[*document].map(|number| (value.clone(), number)),
+                    new_numbers[*document].map(|number| (value.clone(), number)),
                 );
             }
         }
@@ -62,27 +65,27 @@ impl Attributes {
         self.0.values_mut().for_each(|values| values.sort());
     }
 
-    /// Those of `count` documents that satisfy a filter. The values must be sorted.
-    pub fn allowed(&self, filter: &Filter, count: usize) -> FixedBitSet {
-        let one = std::slice::from_ref;
-        let (key, values, orders) = match filter {
+    /// The documents, out of `count`, that satisfy a filter. The values must be sorted.
+    pub fn matching_documents(&self, filter: &Filter, count: usize) -> FixedBitSet {
+        let as_slice = std::slice::from_ref;
+        let (key, values, orderings) = match filter {
             Filter::Eq { key, value } | Filter::Ne { key, value } => {
-                (key, one(value), Equal..=Equal)
+                (key, as_slice(value), Equal..=Equal)
             }
             Filter::In { key, value } | Filter::Nin { key, value } => {
                 (key, &value[..], Equal..=Equal)
             }
-            Filter::Gt { key, value } => (key, one(value), Greater..=Greater),
-            Filter::Gte { key, value } => (key, one(value), Equal..=Greater),
-            Filter::Lt { key, value } => (key, one(value), Less..=Less),
-            Filter::Lte { key, value } => (key, one(value), Less..=Equal),
-            Filter::And { filters } => return self.combined(filters, count, true),
-            Filter::Or { filters } => return self.combined(filters, count, false),
+            Filter::Gt { key, value } => (key, as_slice(value), Greater..=Greater),
+            Filter::Gte { key, value } => (key, as_slice(value), Equal..=Greater),
+            Filter::Lt { key, value } => (key, as_slice(value), Less..=Less),
+            Filter::Lte { key, value } => (key, as_slice(value), Less..=Equal),
+            Filter::And { filters } => return self.matching_compound(filters, count, true),
+            Filter::Or { filters } => return self.matching_compound(filters, count, false),
         };
         let is_negated = matches!(filter, Filter::Ne { .. } | Filter::Nin { .. });
-        let mut allowed = filled(count, is_negated);
-        for value in values.iter().filter_map(Scalar::of) {
-            for (other, document) in self.range(key, &value, &orders) {
+        let mut allowed = uniform_bitset(count, is_negated);
+        for value in values.iter().filter_map(AttributeValue::from_json) {
+            for (other, document) in self.values_in_range(key, &value, &orderings) {
                 if std::mem::discriminant(other) == std::mem::discriminant(&value) {
                     allowed.set(*document, !is_negated);
                 }
@@ -91,39 +94,39 @@ impl Attributes {
         allowed
     }
 
-    fn combined(&self, filters: &[Filter], count: usize, needs_all: bool) -> FixedBitSet {
-        let mut allowed = filled(count, needs_all);
+    fn matching_compound(&self, filters: &[Filter], count: usize, needs_all: bool) -> FixedBitSet {
+        let mut allowed = uniform_bitset(count, needs_all);
         for filter in filters {
             match needs_all {
-                true => allowed &= self.allowed(filter, count),
-                false => allowed |= self.allowed(filter, count),
+                true => allowed &= self.matching_documents(filter, count),
+                false => allowed |= self.matching_documents(filter, count),
             }
         }
         allowed
     }
 
-    fn range(
+    fn values_in_range(
         &self,
         key: &str,
-        value: &Scalar,
-        orders: &RangeInclusive<Ordering>,
-    ) -> &[(Scalar, usize)] {
-        let all = self.0.get(key).map_or(&[][..], Vec::as_slice);
-        let start = all.partition_point(|(other, _)| other.cmp(value) < *orders.start());
-        let end = all.partition_point(|(other, _)| other.cmp(value) <= *orders.end());
-        &all[start..end]
+        value: &AttributeValue,
+        orderings: &RangeInclusive<Ordering>,
+    ) -> &[(AttributeValue, usize)] {
+        let values = self.0.get(key).map_or(&[][..], Vec::as_slice);
+        let start = values.partition_point(|(other, _)| other.cmp(value) < *orderings.start());
+        let end = values.partition_point(|(other, _)| other.cmp(value) <= *orderings.end());
+        &values[start..end]
     }
 
     /// Without a value, not even the key is kept: it may be that of a removed document.
-    fn push(&mut self, key: &str, entry: Option<(Scalar, usize)>) {
+    fn push(&mut self, key: &str, entry: Option<(AttributeValue, usize)>) {
         if let Some(entry) = entry {
             self.0.entry(key.to_owned()).or_default().push(entry);
         }
     }
 }
 
-impl Scalar {
-    fn of(value: &Value) -> Option<Self> {
+impl AttributeValue {
+    fn from_json(value: &Value) -> Option<Self> {
         match value {
             Value::Bool(value) => Some(Self::Bool(*value)),
             Value::String(text) => Some(Self::Text(text.as_str().into())),
@@ -131,7 +134,9 @@ impl Scalar {
                 let float = number.as_f64()?;
                 let magnitude = float.abs().to_bits().cast_signed();
                 let bits = if float < 0.0 { -magnitude } else { magnitude };
-                let rest = number.as_i128().map_or(0, |whole| whole - float as i128);
+                let rest = number
+                    .as_i128()
+                    .map_or(0, |integer| integer - float as i128);
                 Some(Self::Number(bits, rest as i16))
             }
             _ => None,
@@ -140,7 +145,7 @@ impl Scalar {
 }
 
 /// All of `count` documents, or none.
-pub fn filled(count: usize, has_all: bool) -> FixedBitSet {
+pub fn uniform_bitset(count: usize, has_all: bool) -> FixedBitSet {
     let mut set = FixedBitSet::with_capacity(count);
     set.set_range(.., has_all);
     set
@@ -166,7 +171,7 @@ mod tests {
             true,
             null
         ]);
-        let mut attributes = Attributes::default();
+        let mut attributes = AttributeIndex::default();
         for (document, value) in values.as_array().unwrap().iter().enumerate() {
             attributes.add(document, json!({"k": value}).as_object().unwrap());
         }
@@ -192,7 +197,7 @@ mod tests {
                 ".........",
             ),
         ] {
-            let allowed = attributes.allowed(&Filter::deserialize(&filter).unwrap(), 9);
+            let allowed = attributes.matching_documents(&Filter::deserialize(&filter).unwrap(), 9);
             let expected: Vec<_> = expected.match_indices('x').map(|(at, _)| at).collect();
             assert_eq!(Vec::from_iter(allowed.ones()), expected, "{filter}");
         }

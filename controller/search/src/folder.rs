@@ -11,59 +11,59 @@ use std::path::{Path, PathBuf};
 use izar_common::durable;
 use izar_common::seal::{self, DataKey};
 
-const MANIFEST: &str = "manifest";
-const NEXT_MANIFEST: &str = "manifest.next";
-const PURGED: &str = "purged";
+const MANIFEST_FILE_NAME: &str = "manifest";
+const TEMP_MANIFEST_FILE_NAME: &str = "manifest.next";
+const PURGED_POSITION_FILE_NAME: &str = "purged";
 
-/// Also erases one that a crash has left half written.
+/// Reads the sealed manifest. Also erases one that a crash has left half written.
 pub fn read_manifest(folder: &Path) -> io::Result<Option<Vec<u8>>> {
-    shred(&folder.join(NEXT_MANIFEST))?;
-    present(fs::read(folder.join(MANIFEST)))
+    shred(&folder.join(TEMP_MANIFEST_FILE_NAME))?;
+    none_if_missing(fs::read(folder.join(MANIFEST_FILE_NAME)))
 }
 
 /// Replaces the manifest durably, whole or not at all.
 pub fn write_manifest(folder: &Path, sealed: &[u8]) -> io::Result<()> {
-    let path = folder.join(MANIFEST);
-    let next = folder.join(NEXT_MANIFEST);
+    let path = folder.join(MANIFEST_FILE_NAME);
+    let next = folder.join(TEMP_MANIFEST_FILE_NAME);
     shred(&next)?;
     create(&next)?.write_all(sealed)?;
 
-    let old = present(File::options().write(true).open(&path))?;
+    let old = none_if_missing(File::options().write(true).open(&path))?;
     durable::replace(&next, &path)?;
-    old.map_or(Ok(()), overwrite)
+    old.map_or(Ok(()), overwrite_with_zeros)
 }
 
 /// A position at which the files had no removed document. It can be read without any key.
-pub fn read_purged(folder: &Path) -> io::Result<Option<[u64; 2]>> {
-    let json = present(fs::read(folder.join(PURGED)))?;
+pub fn read_purged_position(folder: &Path) -> io::Result<Option<[u64; 2]>> {
+    let json = none_if_missing(fs::read(folder.join(PURGED_POSITION_FILE_NAME)))?;
     Ok(json.and_then(|json| serde_json::from_slice(&json).ok()))
 }
 
-/// It need not be durable, because an older position, or none, claims less.
-pub fn write_purged(folder: &Path, position: [u64; 2]) -> io::Result<()> {
-    let path = folder.join(PURGED);
+/// The write need not be durable, because an older position, or none, claims less.
+pub fn write_purged_position(folder: &Path, position: [u64; 2]) -> io::Result<()> {
+    let path = folder.join(PURGED_POSITION_FILE_NAME);
     delete(&path)?;
     create(&path)?.write_all(&serde_json::to_vec(&position)?)
 }
 
 /// Removes a folder with all that is in it.
 pub fn remove(folder: &Path) -> io::Result<()> {
-    shred(&folder.join(NEXT_MANIFEST))?;
-    shred(&folder.join(MANIFEST))?;
-    present(fs::remove_dir_all(folder)).map(drop)
+    shred(&folder.join(TEMP_MANIFEST_FILE_NAME))?;
+    shred(&folder.join(MANIFEST_FILE_NAME))?;
+    none_if_missing(fs::remove_dir_all(folder)).map(drop)
 }
 
 /// What is in a folder, which may be missing.
 pub fn list(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    let entries = present(fs::read_dir(folder))?.into_iter().flatten();
+    let entries = none_if_missing(fs::read_dir(folder))?.into_iter().flatten();
     entries.map(|entry| Ok(entry?.path())).collect()
 }
 
-/// Removes what a crash has left behind.
-pub(crate) fn keep_only(folder: &Path, segments: &[&Path]) -> io::Result<()> {
+/// Deletes the files that are not among `segments`, which a crash may have left behind.
+pub(crate) fn delete_unlisted(folder: &Path, segments: &[&Path]) -> io::Result<()> {
     for path in list(folder)? {
-        if !path.ends_with(MANIFEST)
-            && !path.ends_with(PURGED)
+        if !path.ends_with(MANIFEST_FILE_NAME)
+            && !path.ends_with(PURGED_POSITION_FILE_NAME)
             && !segments.contains(&path.as_path())
         {
             delete(&path)?;
@@ -89,7 +89,7 @@ pub(crate) fn write_segment(path: &Path, key: &DataKey, mut content: &[u8]) -> i
 }
 
 pub(crate) fn delete(path: &Path) -> io::Result<()> {
-    present(fs::remove_file(path)).map(drop)
+    none_if_missing(fs::remove_file(path)).map(drop)
 }
 
 /// Creates a file and two levels of folders. If more is missing, a storage is probably not mounted.
@@ -108,16 +108,17 @@ fn create(path: &Path) -> io::Result<File> {
 }
 
 fn shred(path: &Path) -> io::Result<()> {
-    present(File::options().write(true).open(path))?.map_or(Ok(()), overwrite)?;
+    none_if_missing(File::options().write(true).open(path))?
+        .map_or(Ok(()), overwrite_with_zeros)?;
     delete(path)
 }
 
-fn overwrite(mut file: File) -> io::Result<()> {
+fn overwrite_with_zeros(mut file: File) -> io::Result<()> {
     io::copy(&mut io::repeat(0).take(file.metadata()?.len()), &mut file)?;
     file.sync_data()
 }
 
-fn present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+fn none_if_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         result => result.map(Some),

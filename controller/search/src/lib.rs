@@ -1,4 +1,4 @@
-//! The index of a knowledge base: finds passages by meaning, by words and by attributes.
+//! The index of a knowledge base: hybrid search by vectors (IVF) and by keywords (BM25), with filters on attributes.
 //!
 //! An index is a list of segments. A segment is one sealed file that never changes, with a random key of
 //! its own. New documents become a small segment, and small segments are merged up to a fixed size. A
@@ -13,23 +13,23 @@
 
 mod cache;
 mod centroids;
-mod cluster;
 mod document;
 mod file;
 mod filter;
 pub mod folder;
 mod index;
+mod keywords;
+mod kmeans;
+mod params;
 mod search;
 mod segment;
-mod sizes;
 #[cfg(test)]
 mod tests;
 mod vectors;
-mod words;
 
-pub use cache::Cache;
-pub use document::{Document, Passage};
+pub use cache::SegmentCache;
+pub use document::{IndexDocument, IndexPassage};
 pub use filter::Filter;
-pub use index::{Index, Manifest, Position};
-pub use search::{Found, Hit, Query};
-pub use sizes::Sizes;
+pub use index::{IndexSyncPosition, SearchIndex, SerializedManifest};
+pub use params::IndexParams;
+pub use search::{SearchHit, SearchQuery, SearchResults};

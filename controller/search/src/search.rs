@@ -1,4 +1,4 @@
-//! Searches all segments by meaning and by words, and mixes the two scores.
+//! Searches all segments by vectors and by keywords, and mixes the two scores.
 
 mod nearest;
 mod scope;
@@ -9,171 +9,197 @@ use std::io;
 use std::ops::Range;
 
 use crate::filter::Filter;
-use crate::segment::Live;
-use crate::sizes::Sizes;
-use crate::vectors::{Probe, Record};
-use crate::words::Terms;
-use crate::words::fold::fold;
-use scope::{Best, Place, Scope};
+use crate::keywords::QueryTerms;
+use crate::keywords::fold::fold;
+use crate::params::IndexParams;
+use crate::segment::LiveSegment;
+use crate::vectors::{QuantizedQueryVector, VectorRecord};
+use scope::{FilteredSegment, SegmentPassageId, TopKPassages};
 
 /// How many passages each kind of search contributes, or more if more results are wanted.
-const CANDIDATES: usize = 100;
+const MIN_SEARCH_CANDIDATES: usize = 100;
 
 /// What to search for.
 #[derive(Clone, Copy)]
-pub struct Query<'a> {
+pub struct SearchQuery<'a> {
     pub text: &'a str,
     pub vector: &'a [f32],
-    /// At 0, words are not searched; at 1, vectors are not.
-    pub word_weight: f32,
+    /// The weight of the keyword score. At 0, keywords are not searched; at 1, vectors are not.
+    pub keyword_weight: f32,
     pub limit: usize,
     pub filter: Option<&'a Filter>,
 }
 
 /// The candidates of a search, which can be ranked with different weights.
-pub struct Found {
+pub struct SearchResults {
     /// In the order of their documents, so that equal scores rank the same on every controller.
-    candidates: Vec<Candidate>,
+    candidates: Vec<SearchCandidate>,
     /// Whether the index has documents that are not verbatim.
-    pub has_folded: bool,
+    pub has_folded_documents: bool,
 }
 
 /// A passage that was found.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Hit {
+pub struct SearchHit {
     pub document: u128,
     pub source: u128,
     pub span: Range<u32>,
-    /// From 0 to 1. It mixes the cosine of the vectors with how well the words match.
+    /// From 0 to 1. It mixes the cosine of the vectors with the keyword score.
     pub score: f32,
 }
 
-struct Candidate {
+struct SearchCandidate {
     /// Its score is the cosine.
-    hit: Hit,
-    place: Place,
-    words: Option<f32>,
-    /// If not, its words count in full.
+    hit: SearchHit,
+    passage_id: SegmentPassageId,
+    keyword_score: Option<f32>,
+    /// Without a vector, the keyword score counts in full.
     has_vector: bool,
 }
 
-impl Found {
-    /// The best passages, best first. `word_weight` is the share of the words in the score, from 0 to 1.
-    pub fn best(&self, word_weight: f32, limit: usize) -> Vec<Hit> {
-        let mixed = |one: &Candidate| {
-            let weight = if one.has_vector { word_weight } else { 1.0 };
-            Hit {
-                score: one.hit.score + weight * (one.words.unwrap_or(0.0) - one.hit.score),
-                ..one.hit.clone()
+impl SearchResults {
+    /// The best passages, best first. `keyword_weight` is the share of the keyword score, from 0 to 1.
+    pub fn top_hits(&self, keyword_weight: f32, limit: usize) -> Vec<SearchHit> {
+        let mixed = |candidate: &SearchCandidate| {
+            let weight = if candidate.has_vector {
+                keyword_weight
+            } else {
+                1.0
+            };
+            SearchHit {
+                score: candidate.hit.score
+                    + weight * (candidate.keyword_score.unwrap_or(0.0) - candidate.hit.score),
+                ..candidate.hit.clone()
             }
         };
-        let counts = |one: &&Candidate| word_weight < 1.0 || one.words.is_some();
-        let mut hits: Vec<_> = self.candidates.iter().filter(counts).map(mixed).collect();
+        let is_ranked = |candidate: &&SearchCandidate| {
+            keyword_weight < 1.0 || candidate.keyword_score.is_some()
+        };
+        let mut hits: Vec<_> = self
+            .candidates
+            .iter()
+            .filter(is_ranked)
+            .map(mixed)
+            .collect();
         hits.sort_by(|a, b| b.score.total_cmp(&a.score));
         hits.truncate(limit);
         hits
     }
 }
 
-/// The candidates of `others`, which were found in the same segments, get a score too.
+/// Runs a query. The candidates of `others`, which were found in the same segments, get a score too.
 pub fn run(
-    segments: &[Live],
-    query: &Query<'_>,
-    others: &[Found],
-    sizes: &Sizes,
-) -> io::Result<Found> {
+    segments: &[LiveSegment],
+    query: &SearchQuery<'_>,
+    others: &[SearchResults],
+    params: &IndexParams,
+) -> io::Result<SearchResults> {
     let scopes = (0..)
         .zip(segments)
-        .map(|(number, live)| Scope::new(number, live, query.filter));
+        .map(|(number, live)| FilteredSegment::new(number, live, query.filter));
     let scopes = scopes.collect::<io::Result<Vec<_>>>()?;
-    let wanted = CANDIDATES.max(query.limit);
-    let has_folded = segments.iter().any(|live| live.segment.meta.has_folded);
+    let top_k = MIN_SEARCH_CANDIDATES.max(query.limit);
+    let has_folded_documents = segments.iter().any(|live| live.segment.meta.has_folded);
     let has_verbatim = segments.iter().any(|live| live.segment.meta.has_verbatim);
-    let probe = Probe::new(query.vector);
+    let query_vector = QuantizedQueryVector::new(query.vector);
 
-    let measure = |place: Place| -> io::Result<_> {
-        let bytes = scopes[place.segment].segment.row(place.row)?;
-        Ok((probe.cosine(Record(&bytes)), Record(&bytes).span()))
+    let cosine_and_span = |passage_id: SegmentPassageId| -> io::Result<_> {
+        let bytes = scopes[passage_id.segment]
+            .segment
+            .read_row(passage_id.row)?;
+        Ok((
+            query_vector.cosine(VectorRecord(&bytes)),
+            VectorRecord(&bytes).span(),
+        ))
     };
 
     let mut candidates = BTreeMap::new();
-    // The most that the words of any other passage can score.
-    let mut least_words = None;
-    if query.word_weight < 1.0 {
-        for (cosine, place, span) in nearest::search(&scopes, query.vector, wanted, sizes)? {
-            candidates.insert(place, (cosine, span, None));
+    // The highest keyword score that any other passage can have.
+    let mut keyword_score_bound = None;
+    if query.keyword_weight < 1.0 {
+        for (cosine, passage_id, span) in nearest::search(&scopes, query.vector, top_k, params)? {
+            candidates.insert(passage_id, (cosine, span, None));
         }
     }
-    if query.word_weight > 0.0 {
-        // In each way in which the documents are indexed. A word that is in both counts once.
-        let text = match (has_verbatim, has_folded) {
+    if query.keyword_weight > 0.0 {
+        // Search the text in each form in which documents are indexed. A word that is in both forms counts once.
+        let text = match (has_verbatim, has_folded_documents) {
             (false, _) => fold(query.text).into_owned(),
             (true, false) => query.text.to_owned(),
             (true, true) => format!("{}\n{}", query.text, fold(query.text)),
         };
-        let words = segments
+        let keyword_score = segments
             .iter()
-            .map(|live| Ok((&live.segment.words, live.hidden_rows()?)));
-        let terms = Terms::new(&text, &words.collect::<io::Result<Vec<_>>>()?)?;
-        let best = by_words(&scopes, &terms, wanted, sizes)?.finish();
-        if best.len() >= wanted {
-            let shares = best.iter().map(|(score, ..)| terms.share(*score));
-            least_words = shares.reduce(f32::min);
+            .map(|live| Ok((&live.segment.keyword_index, live.hidden_rows()?)));
+        let terms = QueryTerms::new(&text, &keyword_score.collect::<io::Result<Vec<_>>>()?)?;
+        let best = search_keywords(&scopes, &terms, top_k, params)?.finish();
+        if best.len() >= top_k {
+            let scores = best.iter().map(|(score, ..)| terms.normalize_score(*score));
+            keyword_score_bound = scores.reduce(f32::min);
         }
-        for (score, place, ()) in best {
-            let (cosine, span) = match candidates.remove(&place) {
+        for (score, passage_id, ()) in best {
+            let (cosine, span) = match candidates.remove(&passage_id) {
                 Some((cosine, span, _)) => (cosine, span),
-                None => measure(place)?,
+                None => cosine_and_span(passage_id)?,
             };
-            candidates.insert(place, (cosine, span, Some(terms.share(score))));
+            candidates.insert(
+                passage_id,
+                (cosine, span, Some(terms.normalize_score(score))),
+            );
         }
     }
-    for other in others.iter().flat_map(|found| &found.candidates) {
-        if let Entry::Vacant(entry) = candidates.entry(other.place) {
-            let (cosine, span) = measure(other.place)?;
-            entry.insert((cosine, span, least_words));
+    for other in others.iter().flat_map(|results| &results.candidates) {
+        if let Entry::Vacant(entry) = candidates.entry(other.passage_id) {
+            let (cosine, span) = cosine_and_span(other.passage_id)?;
+            entry.insert((cosine, span, keyword_score_bound));
         }
     }
 
     let candidates = candidates
         .into_iter()
-        .map(|(place, (cosine, span, words))| {
-            let hit = Hit {
-                document: place.document,
-                source: scopes[place.segment].document(place.row).source,
+        .map(|(passage_id, (cosine, span, keyword_score))| {
+            let hit = SearchHit {
+                document: passage_id.document,
+                source: scopes[passage_id.segment]
+                    .document_of_row(passage_id.row)
+                    .source,
                 span,
                 score: cosine.clamp(0.0, 1.0),
             };
-            Candidate {
+            SearchCandidate {
                 hit,
-                place,
-                words,
+                passage_id,
+                keyword_score,
                 has_vector: cosine != 0.0,
             }
         });
-    Ok(Found {
+    Ok(SearchResults {
         candidates: candidates.collect(),
-        has_folded,
+        has_folded_documents,
     })
 }
 
-fn by_words(
-    scopes: &[Scope<'_>],
-    terms: &Terms,
-    wanted: usize,
-    sizes: &Sizes,
-) -> io::Result<Best<()>> {
+fn search_keywords(
+    scopes: &[FilteredSegment<'_>],
+    terms: &QueryTerms,
+    top_k: usize,
+    params: &IndexParams,
+) -> io::Result<TopKPassages<()>> {
     // In a large index, visiting every tie would cost too much.
-    let is_exact = scopes.iter().map(|scope| scope.passages).sum::<usize>() <= sizes.exact;
-    let threshold = |best: &Best<()>| match is_exact {
-        true => best.least.next_down(),
-        false => best.least,
+    let is_exact = scopes
+        .iter()
+        .map(|scope| scope.passage_count)
+        .sum::<usize>()
+        <= params.max_exact_passages;
+    let threshold = |best: &TopKPassages<()>| match is_exact {
+        true => best.min_score.next_down(),
+        false => best.min_score,
     };
-    let mut best = Best::new(wanted);
-    for scope in scopes.iter().filter(|scope| scope.passages > 0) {
+    let mut best = TopKPassages::new(top_k);
+    for scope in scopes.iter().filter(|scope| scope.passage_count > 0) {
         scope
             .segment
-            .words
+            .keyword_index
             .search(terms, threshold(&best), &mut |row, score| {
                 if scope.allows(row) {
                     best.offer(score, scope, row, ());

@@ -3,10 +3,10 @@
 //! ```text
 //! words | rows | lists | centroids | documents | attributes
 //! ```
-//! The rows are the vectors in the order of their documents, for exact and for filtered searches. A large
-//! segment has them a second time, sorted into lists.
+//! The rows are the vectors in the order of their documents, for exact and for filtered searches. A large segment has
+//! them a second time, sorted into IVF lists.
 
-pub mod draft;
+pub mod builder;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,33 +17,33 @@ use std::sync::Arc;
 use izar_common::seal::DataKey;
 use serde::{Deserialize, Serialize};
 
-use crate::cache::Cache;
-use crate::centroids::Centroids;
-use crate::document::Entry;
-use crate::file::File;
-use crate::filter::Attributes;
+use crate::cache::SegmentCache;
+use crate::centroids::CentroidGraph;
+use crate::document::SegmentDocumentEntry;
+use crate::file::SegmentFile;
+use crate::filter::AttributeIndex;
 use crate::folder;
-use crate::vectors::{Record, Records};
-use crate::words::{Layout, Words};
+use crate::keywords::{KeywordIndex, TantivyFileLayout};
+use crate::vectors::{VectorRecord, VectorRecordSlice};
 
 /// Rows that are read and cached together.
-const PAGE_ROWS: u32 = 64;
+const ROWS_PER_CACHE_PAGE: u32 = 64;
 
 /// A passage counts at least this much towards a segment's size, which limits the time for clustering.
-const PASSAGE_BYTES: usize = 1024;
+const MIN_BYTES_PER_PASSAGE: usize = 1024;
 
 /// Parsed attributes take up to this many times the memory of their JSON.
-const ATTRIBUTES_FACTOR: usize = 3;
+const ATTRIBUTE_MEMORY_FACTOR: usize = 3;
 
-pub struct Segment {
-    pub meta: Meta,
-    pub file: Arc<File>,
-    pub words: Words,
+pub struct IndexSegment {
+    pub meta: SegmentMetadata,
+    pub file: Arc<SegmentFile>,
+    pub keyword_index: KeywordIndex,
 }
 
 /// What the manifest says about a segment.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Meta {
+pub struct SegmentMetadata {
     pub id: u128,
     pub key: DataKey,
     /// Its folder, unless that is the manifest's.
@@ -53,7 +53,7 @@ pub struct Meta {
     pub has_verbatim: bool,
     pub has_folded: bool,
     pub record_bytes: usize,
-    pub words: Arc<Layout>,
+    pub words: Arc<TantivyFileLayout>,
     pub rows: Range<usize>,
     pub lists: Range<usize>,
     pub centroids: Range<usize>,
@@ -63,21 +63,30 @@ pub struct Meta {
 
 /// A segment without its removed documents. Cheap to clone.
 #[derive(Clone)]
-pub struct Live {
-    pub segment: Arc<Segment>,
+pub struct LiveSegment {
+    pub segment: Arc<IndexSegment>,
     pub hidden: Arc<BTreeSet<u128>>,
 }
 
-impl Segment {
+impl IndexSegment {
     /// Does not touch the disk.
-    pub fn new(meta: Meta, home: &Path, cache: &Cache) -> Self {
-        let path = folder::segment_path(meta.storage.as_deref().unwrap_or(home), meta.id);
-        let file = Arc::new(File::new(meta.id, path, meta.key.clone(), cache.clone()));
-        let words = Words::new(file.clone(), meta.words.clone());
-        Self { meta, file, words }
+    pub fn new(meta: SegmentMetadata, index_dir: &Path, cache: &SegmentCache) -> Self {
+        let path = folder::segment_path(meta.storage.as_deref().unwrap_or(index_dir), meta.id);
+        let file = Arc::new(SegmentFile::new(
+            meta.id,
+            path,
+            meta.key.clone(),
+            cache.clone(),
+        ));
+        let keyword_index = KeywordIndex::new(file.clone(), meta.words.clone());
+        Self {
+            meta,
+            file,
+            keyword_index,
+        }
     }
 
-    pub fn passages(&self) -> usize {
+    pub fn passage_count(&self) -> usize {
         self.meta.rows.len() / self.meta.record_bytes
     }
 
@@ -85,60 +94,62 @@ impl Segment {
         !self.meta.lists.is_empty()
     }
 
-    /// What it adds to a merged segment, which has lists.
-    pub fn bytes(&self) -> usize {
+    /// The bytes that this segment adds to a merged segment, which has lists.
+    pub fn merged_bytes(&self) -> usize {
         let bytes = self.meta.attributes.end - self.meta.lists.len() + self.meta.rows.len();
-        bytes.max(self.passages() * PASSAGE_BYTES)
+        bytes.max(self.passage_count() * MIN_BYTES_PER_PASSAGE)
     }
 
     /// Its documents, in the order of their rows.
-    pub fn documents(&self) -> io::Result<Arc<Box<[Entry]>>> {
-        self.file.cached(&self.meta.documents, || {
-            let bytes = self.file.read(self.meta.documents.clone())?;
+    pub fn documents(&self) -> io::Result<Arc<Box<[SegmentDocumentEntry]>>> {
+        self.file.get_or_load(&self.meta.documents, || {
+            let bytes = self.file.read_uncached(self.meta.documents.clone())?;
             let mut rest = &bytes[..];
-            let entries: Box<[_]> = std::iter::from_fn(|| Entry::read(&mut rest)).collect();
+            let entries: Box<[_]> =
+                std::iter::from_fn(|| SegmentDocumentEntry::read(&mut rest)).collect();
             let memory = size_of_val(&*entries);
             Ok((entries, memory))
         })
     }
 
-    pub fn attributes(&self) -> io::Result<Arc<Attributes>> {
-        self.file.cached(&self.meta.attributes, || {
-            let json = self.file.read(self.meta.attributes.clone())?;
+    pub fn attributes(&self) -> io::Result<Arc<AttributeIndex>> {
+        self.file.get_or_load(&self.meta.attributes, || {
+            let json = self.file.read_uncached(self.meta.attributes.clone())?;
             Ok((
                 serde_json::from_slice(&json)?,
-                ATTRIBUTES_FACTOR * json.len(),
+                ATTRIBUTE_MEMORY_FACTOR * json.len(),
             ))
         })
     }
 
-    pub fn centroids(&self) -> io::Result<Arc<Centroids>> {
-        self.file.cached(&self.meta.centroids, || {
-            let bytes = self.file.read(self.meta.centroids.clone())?;
+    pub fn centroids(&self) -> io::Result<Arc<CentroidGraph>> {
+        self.file.get_or_load(&self.meta.centroids, || {
+            let bytes = self.file.read_uncached(self.meta.centroids.clone())?;
             let memory = bytes.len();
             Ok((
-                Centroids::from_bytes(bytes, self.meta.record_bytes)?,
+                CentroidGraph::from_bytes(bytes, self.meta.record_bytes)?,
                 memory,
             ))
         })
     }
 
     /// The records of the list with this span.
-    pub fn list(&self, span: Range<u32>) -> io::Result<Arc<[u8]>> {
-        self.file.bytes(self.locate(&self.meta.lists, span))
+    pub fn read_list(&self, span: Range<u32>) -> io::Result<Arc<[u8]>> {
+        self.file
+            .read_cached(self.byte_range(&self.meta.lists, span))
     }
 
     pub fn visit_rows(
         &self,
         rows: Range<u32>,
-        mut visit: impl FnMut(Record<'_>),
+        mut visit: impl FnMut(VectorRecord<'_>),
     ) -> io::Result<()> {
-        for page in rows.start / PAGE_ROWS..rows.end.div_ceil(PAGE_ROWS) {
-            let first = page * PAGE_ROWS;
-            let bytes = self
-                .file
-                .bytes(self.locate(&self.meta.rows, first..first + PAGE_ROWS))?;
-            for row in rows.start.max(first)..rows.end.min(first + PAGE_ROWS) {
+        for page in rows.start / ROWS_PER_CACHE_PAGE..rows.end.div_ceil(ROWS_PER_CACHE_PAGE) {
+            let first = page * ROWS_PER_CACHE_PAGE;
+            let bytes = self.file.read_cached(
+                self.byte_range(&self.meta.rows, first..first + ROWS_PER_CACHE_PAGE),
+            )?;
+            for row in rows.start.max(first)..rows.end.min(first + ROWS_PER_CACHE_PAGE) {
                 visit(self.records(&bytes).get(row - first));
             }
         }
@@ -146,30 +157,34 @@ impl Segment {
     }
 
     /// One record, without the rest of its page.
-    pub fn row(&self, row: u32) -> io::Result<Arc<[u8]>> {
-        self.file.bytes(self.locate(&self.meta.rows, row..row + 1))
+    pub fn read_row(&self, row: u32) -> io::Result<Arc<[u8]>> {
+        self.file
+            .read_cached(self.byte_range(&self.meta.rows, row..row + 1))
     }
 
-    pub fn records<'a>(&self, bytes: &'a [u8]) -> Records<'a> {
-        let size = self.meta.record_bytes;
-        Records { bytes, size }
+    pub fn records<'a>(&self, bytes: &'a [u8]) -> VectorRecordSlice<'a> {
+        let record_bytes = self.meta.record_bytes;
+        VectorRecordSlice {
+            bytes,
+            record_bytes,
+        }
     }
 
-    fn locate(&self, section: &Range<usize>, records: Range<u32>) -> Range<usize> {
+    fn byte_range(&self, section: &Range<usize>, records: Range<u32>) -> Range<usize> {
         let offset = |record: u32| section.start + record as usize * self.meta.record_bytes;
         offset(records.start)..offset(records.end).min(section.end)
     }
 }
 
-impl Drop for Segment {
+impl Drop for IndexSegment {
     fn drop(&mut self) {
-        self.file.forget();
+        self.file.evict_from_cache();
     }
 }
 
-impl Live {
+impl LiveSegment {
     /// The documents that are not hidden.
-    pub fn ids(&self) -> io::Result<Vec<u128>> {
+    pub fn visible_ids(&self) -> io::Result<Vec<u128>> {
         let documents = self.segment.documents()?;
         let ids = documents.iter().map(|entry| entry.id);
         Ok(ids.filter(|id| !self.hidden.contains(id)).collect())
@@ -187,14 +202,18 @@ impl Live {
         Ok(hidden.map(|entry| entry.rows.clone()).collect())
     }
 
-    /// Those of some documents that it has.
-    pub fn among(&self, wanted: &BTreeSet<u128>) -> io::Result<Vec<u128>> {
+    /// The documents of `requested` that this segment has and does not hide.
+    pub fn visible_among(&self, requested: &BTreeSet<u128>) -> io::Result<Vec<u128>> {
         // Ids grow with time, so most segments need not be read.
-        if wanted.range(self.segment.meta.ids.clone()).next().is_none() {
+        if requested
+            .range(self.segment.meta.ids.clone())
+            .next()
+            .is_none()
+        {
             return Ok(Vec::new());
         }
-        let mut ids = self.ids()?;
-        ids.retain(|id| wanted.contains(id));
+        let mut ids = self.visible_ids()?;
+        ids.retain(|id| requested.contains(id));
         Ok(ids)
     }
 }

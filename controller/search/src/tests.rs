@@ -8,24 +8,27 @@ use rand::prelude::*;
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::vectors::quantized;
-use crate::{Cache, Document, Filter, Hit, Index, Passage, Query, Sizes, folder};
+use crate::vectors::quantize;
+use crate::{
+    Filter, IndexDocument, IndexParams, IndexPassage, SearchHit, SearchIndex, SearchQuery,
+    SegmentCache, folder,
+};
 
-const SIZES: Sizes = Sizes {
-    segment_bytes: 1 << 20,
-    clustered: 100,
-    list: 16,
-    exact: 300,
+const SIZES: IndexParams = IndexParams {
+    max_segment_bytes: 1 << 20,
+    min_clustered_passages: 100,
+    mean_list_length: 16,
+    max_exact_passages: 300,
 };
 
 struct Store {
     dir: TempDir,
-    cache: Cache,
-    index: Index,
+    cache: SegmentCache,
+    index: SearchIndex,
 }
 
 impl Store {
-    fn with(documents: &[Document]) -> Self {
+    fn with(documents: &[IndexDocument]) -> Self {
         let store = Self::open(tempfile::tempdir().unwrap(), 1 << 30);
         store.index.add(documents.to_vec(), None).unwrap();
         store.index.set_position(Some([1, 2]));
@@ -36,13 +39,14 @@ impl Store {
         let manifest = folder::read_manifest(dir.path())
             .unwrap()
             .unwrap_or_default();
-        let cache = Cache::new(cache_bytes);
-        let index = Index::open(dir.path().into(), None, &manifest, cache.clone(), SIZES).unwrap();
+        let cache = SegmentCache::new(cache_bytes);
+        let index =
+            SearchIndex::open(dir.path().into(), None, &manifest, cache.clone(), SIZES).unwrap();
         Self { dir, cache, index }
     }
 
     fn save(&self) {
-        if let Some(manifest) = self.index.unsaved() {
+        if let Some(manifest) = self.index.unsaved_manifest() {
             folder::write_manifest(self.dir.path(), &manifest.bytes).unwrap();
             self.index.mark_saved(&manifest);
         }
@@ -50,16 +54,16 @@ impl Store {
     }
 
     fn tidy(&self) {
-        while self.index.rewrite(None).unwrap() {}
+        while self.index.compact(None).unwrap() {}
         self.save();
-        assert!(self.index.is_tidy(None));
+        assert!(self.index.is_fully_maintained(None));
     }
 
-    fn hits(&self, query: Query<'_>) -> Vec<Hit> {
+    fn hits(&self, query: SearchQuery<'_>) -> Vec<SearchHit> {
         self.index
             .search(&query)
             .unwrap()
-            .best(query.word_weight, query.limit)
+            .top_hits(query.keyword_weight, query.limit)
     }
 
     fn found(&self, text: &str, word_weight: f32) -> Vec<u128> {
@@ -68,22 +72,22 @@ impl Store {
     }
 }
 
-fn query<'a>(text: &'a str, vector: &'a [f32], word_weight: f32) -> Query<'a> {
-    Query {
+fn query<'a>(text: &'a str, vector: &'a [f32], keyword_weight: f32) -> SearchQuery<'a> {
+    SearchQuery {
         text,
         vector,
-        word_weight,
+        keyword_weight,
         limit: 10,
         filter: None,
     }
 }
 
-fn document(id: u128, passages: &[(&str, Vec<f32>)]) -> Document {
-    let passage = |(start, (text, _)): (u32, &(&str, _))| Passage {
+fn document(id: u128, passages: &[(&str, Vec<f32>)]) -> IndexDocument {
+    let passage = |(start, (text, _)): (u32, &(&str, _))| IndexPassage {
         text: (*text).to_owned(),
         span: start..start + 1,
     };
-    Document {
+    IndexDocument {
         id,
         source: !id,
         attributes: [("ward".to_owned(), json!(id as u64 % 10))]
@@ -93,7 +97,7 @@ fn document(id: u128, passages: &[(&str, Vec<f32>)]) -> Document {
         passages: (0..).zip(passages).map(passage).collect(),
         vectors: passages
             .iter()
-            .flat_map(|(_, vector)| quantized(vector))
+            .flat_map(|(_, vector)| quantize(vector))
             .collect(),
     }
 }
@@ -114,7 +118,7 @@ fn vector(random: &mut StdRng) -> Vec<f32> {
         .collect()
 }
 
-fn generated(id: u128, random: &mut StdRng) -> Document {
+fn generated(id: u128, random: &mut StdRng) -> IndexDocument {
     let texts = [
         "fever",
         "fever and cough",
@@ -201,7 +205,7 @@ fn after_any_changes_and_restarts_a_small_index_answers_like_a_new_one() {
                 0 => {
                     store.save();
                     // Its result is not saved, as in a crash.
-                    store.index.rewrite(None).unwrap();
+                    store.index.compact(None).unwrap();
                     store = Store::open(store.dir, 1 << 20);
                     assert_eq!(
                         segment_files(store.dir.path()).len(),
@@ -219,7 +223,7 @@ fn after_any_changes_and_restarts_a_small_index_answers_like_a_new_one() {
                 }
             }
             assert!(
-                store.index.ids().unwrap().iter().eq(live.keys()),
+                store.index.document_ids().unwrap().iter().eq(live.keys()),
                 "seed {seed}"
             );
         }
@@ -228,7 +232,7 @@ fn after_any_changes_and_restarts_a_small_index_answers_like_a_new_one() {
         for filter in [None, Some(&wards_below(5))] {
             for weight in [0.0, 0.4, 1.0] {
                 let vector = vector(random);
-                let query = Query {
+                let query = SearchQuery {
                     filter,
                     ..query("fever cough", &vector, weight)
                 };
@@ -272,7 +276,7 @@ fn a_large_index_reads_little_and_finds_what_an_exact_search_finds() {
         let mut same = 0;
         for _ in 0..20 {
             let vector = vector(random);
-            let query = Query {
+            let query = SearchQuery {
                 filter: Some(&filter),
                 ..query("", &vector, 0.0)
             };
@@ -293,15 +297,18 @@ fn a_filter_that_excludes_all_near_lists_still_finds_the_nearest() {
     };
     let store = Store::with(&(0..100).map(at).collect::<Vec<_>>());
     let filter = wards_below(6);
-    let query = Query {
+    let query = SearchQuery {
         filter: Some(&filter),
         ..query("", &[-1.0, 0.0], 0.0)
     };
     let expected = store.hits(query);
     store.tidy();
-    let sizes = Sizes { exact: 20, ..SIZES };
-    let found = crate::search::run(&store.index.segments(), &query, &[], &sizes).unwrap();
-    assert_eq!(found.best(0.0, 10), expected);
+    let params = IndexParams {
+        max_exact_passages: 20,
+        ..SIZES
+    };
+    let found = crate::search::run(&store.index.segments(), &query, &[], &params).unwrap();
+    assert_eq!(found.top_hits(0.0, 10), expected);
 }
 
 #[test]
@@ -317,7 +324,7 @@ fn a_filter_that_excludes_the_topic_of_the_query_does_not_read_all_vectors() {
     let filter = wards_below(9);
     let mut vector = [0.0; 256];
     vector[0] = -1.0;
-    let query = Query {
+    let query = SearchQuery {
         filter: Some(&filter),
         ..query("", &vector, 0.0)
     };
@@ -326,9 +333,12 @@ fn a_filter_that_excludes_the_topic_of_the_query_does_not_read_all_vectors() {
     store.tidy();
 
     let store = Store::open(store.dir, 1 << 30);
-    let sizes = Sizes { exact: 10, ..SIZES };
-    let found = crate::search::run(&store.index.segments(), &query, &[], &sizes).unwrap();
-    assert_eq!(found.best(0.0, 10), expected);
+    let params = IndexParams {
+        max_exact_passages: 10,
+        ..SIZES
+    };
+    let found = crate::search::run(&store.index.segments(), &query, &[], &params).unwrap();
+    assert_eq!(found.top_hits(0.0, 10), expected);
     assert!(store.cache.trim() < scanned_bytes / 2);
 }
 
@@ -359,8 +369,12 @@ fn nothing_of_a_removed_document_is_left_even_for_those_with_the_key() {
         let segment = store.index.segments().remove(0).segment;
         assert_eq!(segment_files(store.dir.path()), [&*segment.file.path]);
         assert_eq!(count(fs::read(&segment.file.path).unwrap()), 0);
-        count(segment.file.read(0..segment.meta.attributes.end).unwrap())
-            + usize::from(segment.words.dictionary().contains("pemphig"))
+        count(
+            segment
+                .file
+                .read_uncached(0..segment.meta.attributes.end)
+                .unwrap(),
+        ) + usize::from(segment.keyword_index.dictionary().contains("pemphig"))
     };
     assert_eq!(left(), 5);
 
@@ -369,13 +383,13 @@ fn nothing_of_a_removed_document_is_left_even_for_those_with_the_key() {
     fs::hard_link(store.dir.path().join("manifest"), &old_manifest).unwrap();
     let running_search = store.index.segments();
     store.index.hide(&[secret.id].into()).unwrap();
-    assert!(store.found("pemphigus", 1.0).is_empty() && store.index.holds_removed());
-    store.index.rewrite(None).unwrap();
+    assert!(store.found("pemphigus", 1.0).is_empty() && store.index.has_unpurged_documents());
+    store.index.compact(None).unwrap();
     store.save();
-    assert!(store.index.holds_removed());
+    assert!(store.index.has_unpurged_documents());
     drop(running_search);
     store.tidy();
-    assert_eq!((left(), store.index.holds_removed()), (0, false));
+    assert_eq!((left(), store.index.has_unpurged_documents()), (0, false));
     assert!(
         fs::read(old_manifest)
             .unwrap()
@@ -389,7 +403,7 @@ fn documents_that_are_hidden_during_a_merge_stay_hidden() {
     let random = &mut StdRng::seed_from_u64(3);
     let store = Store::with(&(0..30).map(|id| generated(id, random)).collect::<Vec<_>>());
     std::thread::scope(|scope| {
-        scope.spawn(|| while store.index.rewrite(None).unwrap() {});
+        scope.spawn(|| while store.index.compact(None).unwrap() {});
         for id in 0..20 {
             store.index.hide(&[id].into()).unwrap();
             store
@@ -400,7 +414,7 @@ fn documents_that_are_hidden_during_a_merge_stay_hidden() {
     });
     store.tidy();
     assert_eq!(
-        store.index.ids().unwrap(),
+        store.index.document_ids().unwrap(),
         (20..50).collect::<BTreeSet<_>>()
     );
 }
@@ -423,7 +437,7 @@ fn only_a_damaged_segment_is_dropped_and_searches_wait_for_its_documents() {
         assert!(search().is_err() && store.index.is_damaged());
         store.index.drop_damaged();
         assert!(search().is_err() && store.index.position().is_none());
-        assert_eq!(store.index.ids().unwrap(), [4].into());
+        assert_eq!(store.index.document_ids().unwrap(), [4].into());
     }
 }
 
@@ -439,9 +453,9 @@ fn segments_wait_at_home_until_their_storage_is_mounted() {
             Some(&storage),
         )
         .unwrap();
-    assert!(store.index.rewrite(Some(&storage)).is_err());
+    assert!(store.index.compact(Some(&storage)).is_err());
     fs::create_dir(volume.path().join("c1")).unwrap();
-    store.index.rewrite(Some(&storage)).unwrap();
+    store.index.compact(Some(&storage)).unwrap();
     store.save();
     assert_eq!(
         [store.dir.path(), &storage].map(|dir| segment_files(dir).len()),
@@ -453,8 +467,8 @@ fn segments_wait_at_home_until_their_storage_is_mounted() {
 #[test]
 fn another_space_empties_the_index_and_a_passage_without_a_vector_is_found_by_its_words() {
     let store = ward();
-    store.index.set_space(Some(7));
-    assert!(store.index.ids().unwrap().is_empty() && store.index.position().is_none());
+    store.index.set_embedding_space(Some(7));
+    assert!(store.index.document_ids().unwrap().is_empty() && store.index.position().is_none());
 
     let moved = document(4, &[("Lunch is at noon.", vec![1.0, 0.0, 0.0])]);
     let mut waiting: Vec<_> = (5..200)
@@ -466,7 +480,7 @@ fn another_space_empties_the_index_and_a_passage_without_a_vector_is_found_by_it
     store.tidy();
 
     let store = Store::open(store.dir, 1 << 30);
-    assert_eq!(store.index.space(), Some(7));
+    assert_eq!(store.index.embedding_space(), Some(7));
     let best = |text, vector: [f32; 3]| store.hits(query(text, &vector, 0.4))[0].document;
     assert_eq!(
         (best("4711", [0.1, 1.0, 0.0]), best("food", [1.0, 0.0, 0.0])),
@@ -485,13 +499,13 @@ fn what_another_query_finds_gets_a_score_although_many_passages_rank_above_it() 
         query("children", &[1.0, 0.0], 0.4),
         query("velotrin", &[0.0, 1.0], 0.4),
     );
-    let score = |others: &[Query<'_>]| {
+    let score = |others: &[SearchQuery<'_>]| {
         let hits = store
             .index
-            .search_beside(&own, others)
+            .search_with_others(&own, others)
             .unwrap()
             .0
-            .best(0.0, usize::MAX);
+            .top_hits(0.0, usize::MAX);
         let last = hits.into_iter().find(|hit| hit.document == 200);
         last.map(|hit| (hit.score * 10.0).round())
     };

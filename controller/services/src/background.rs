@@ -1,7 +1,7 @@
-//! Background responses: requests that no client waits for. Any controller stores one, and the leader has
-//! it answered (`runner`).
+//! Background responses: requests that no client waits for. Any controller stores the request, and the leader runs it
+//! (`runner`).
 //!
-//! A body is stored as its client wrote it. Only [`Admit`] knows how to parse it.
+//! The body is stored as the client sent it. Only [`AdmitCallback`] knows how to parse it.
 
 mod runner;
 
@@ -11,124 +11,131 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use izar_common::chat::Class;
+use izar_common::chat::PriorityClass;
 use izar_common::clock::wall_ms;
 use izar_common::id::{ItemId, KeyId, ProjectId, TurnId};
 use izar_common::wire::level;
 use izar_consensus::raft::Raft;
-use izar_inference::admit::Admitted;
-use izar_inference::admit::history::TURN_BYTES;
-use izar_inference::auth::Caller;
-use izar_inference::budget::Budget;
-use izar_inference::end_user::EndUser;
+use izar_inference::admit::AdmittedRequest;
+use izar_inference::admit::history::MAX_STORED_TURN_BYTES;
+use izar_inference::auth::ApiCaller;
+use izar_inference::budget::ResourceBudget;
+use izar_inference::end_user::EndUserNameHash;
 use izar_inference::error::Error;
-use izar_inference::items::Items;
-use izar_inference::keys::Keys;
-use izar_inference::memory::{BODY_COPIES, Charge};
-use izar_inference::output::{Head, Progress};
-use izar_inference::texts::Texts;
-use izar_inference::{Handles, Inference};
-use izar_state::State;
-use izar_state::base::text::TextId;
-use izar_state::command::{Command, Rejection, Reply};
-use izar_state::conversations::background::{Background, Stop};
-use izar_state::items::Kind;
-use izar_state::turns::Once;
+use izar_inference::items::ItemStore;
+use izar_inference::keys::KeyAuthenticator;
+use izar_inference::memory::{BODY_COPIES_IN_MEMORY, MemoryReservation};
+use izar_inference::output::{AnswerMetadata, BackgroundRequestStatus};
+use izar_inference::sealed_texts::SealedTexts;
+use izar_inference::{InferenceHandles, InferenceService};
+use izar_state::ReplicatedState;
+use izar_state::base::text::SealedTextId;
+use izar_state::command::{Command, CommandRejection, CommandReply};
+use izar_state::conversations::background::{BackgroundRequest, BackgroundStopReason};
+use izar_state::items::ItemKind;
+use izar_state::turns::IdempotencyHashes;
 use serde::{Deserialize, Serialize};
 
 pub use runner::run;
 
-/// The shortest time between two looks at the state.
-pub const LOOK: Duration = Duration::from_millis(50);
+/// The shortest time between two polls of the state.
+pub const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Stores, reads and cancels background requests.
-pub struct Backgrounds {
+pub struct BackgroundService {
     raft: Raft,
-    inference: Arc<Inference>,
-    items: Arc<Items>,
-    texts: Arc<Texts>,
-    keys: Arc<Keys>,
-    budget: Arc<Budget>,
+    inference: Arc<InferenceService>,
+    items: Arc<ItemStore>,
+    texts: Arc<SealedTexts>,
+    keys: Arc<KeyAuthenticator>,
+    budget: Arc<ResourceBudget>,
 }
 
 /// Admits a stored request as if its client had sent it again.
-pub type Admit =
-    Arc<dyn Fn(Loaded) -> BoxFuture<'static, Result<Box<Admitted>, Error>> + Send + Sync>;
+pub type AdmitCallback = Arc<
+    dyn Fn(LoadedBackgroundRequest) -> BoxFuture<'static, Result<Box<AdmittedRequest>, Error>>
+        + Send
+        + Sync,
+>;
 
-/// A request as its client sent it.
-pub struct Request {
+/// A background request as its client sent it.
+pub struct RawBackgroundRequest {
     pub turn: TurnId,
-    /// Identifies its dialect.
+    /// The API route, which identifies the dialect of the body.
     pub route: String,
     pub body: Bytes,
     pub address: IpAddr,
-    pub class: Class,
-    pub once: Option<Once>,
-    pub user: Option<EndUser>,
+    pub class: PriorityClass,
+    pub idempotency: Option<IdempotencyHashes>,
+    pub user: Option<EndUserNameHash>,
 }
 
-/// A request that was read from storage.
-pub struct Loaded {
-    pub request: Request,
+/// A background request that was read from storage.
+pub struct LoadedBackgroundRequest {
+    pub request: RawBackgroundRequest,
     pub key: KeyId,
-    /// Pays for its body until it is admitted.
-    pub memory: Charge,
+    /// Covers the body until the request is admitted.
+    pub memory: MemoryReservation,
 }
 
-/// What the state says about a turn.
+/// What the replicated state says about the turn of a background request.
 #[derive(PartialEq)]
-pub enum Status {
+pub enum BackgroundStatus {
     Answered { bytes: u32 },
-    Unanswered(Box<Background>, Progress),
+    Unanswered(Box<BackgroundRequest>, BackgroundRequestStatus),
 }
 
-/// The text of a stored request.
+/// The sealed text of a stored background request.
 #[derive(Serialize, Deserialize)]
-struct Submitted {
+struct BackgroundPayload {
     route: String,
-    /// Empty if an item has it.
+    /// Empty if the body is stored in `item`.
     body: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     item: Option<ItemId>,
     address: IpAddr,
-    class: Class,
-    head: Head,
+    class: PriorityClass,
+    head: AnswerMetadata,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    user: Option<EndUser>,
+    user: Option<EndUserNameHash>,
 }
 
-impl Backgrounds {
-    pub fn new(handles: &Handles, raft: Raft) -> Arc<Self> {
+impl BackgroundService {
+    pub fn new(handles: &InferenceHandles, raft: Raft) -> Arc<Self> {
         Arc::new(Self {
             raft,
             inference: handles.inference.clone(),
             items: handles.items.clone(),
-            texts: handles.texts.clone(),
+            texts: handles.sealed_texts.clone(),
             keys: handles.keys.clone(),
             budget: handles.budget.clone(),
         })
     }
 
     /// The turn of the earlier request that a new one repeats, if any.
-    pub fn repeated(&self, project: &ProjectId, once: Once) -> Result<Option<TurnId>, Error> {
+    pub fn find_idempotent_turn(
+        &self,
+        project: &ProjectId,
+        idempotency: IdempotencyHashes,
+    ) -> Result<Option<TurnId>, Error> {
         let checked = self
             .raft
             .state()
-            .read(|state| state.check_unrepeated(project, once));
-        checked.err().map(first_turn).transpose()
+            .read(|state| state.check_idempotency_key(project, idempotency));
+        checked.err().map(original_turn).transpose()
     }
 
     /// Checks that an admitted request could begin, and stores it. Returns its turn, or that of the request
     /// which it repeats.
     pub async fn submit(
         &self,
-        caller: Caller,
-        request: Request,
-        admitted: Box<Admitted>,
-        head: Head,
+        caller: ApiCaller,
+        request: RawBackgroundRequest,
+        admitted: Box<AdmittedRequest>,
+        metadata: AnswerMetadata,
     ) -> Result<TurnId, Error> {
-        if let Some(blocked) = admitted.blocked() {
-            // Running it records the attempt, and stores nothing.
+        if let Some(blocked) = admitted.blocked_error() {
+            // Running the blocked request records the attempt, and stores nothing.
             return Err(self
                 .inference
                 .answer(admitted)
@@ -136,34 +143,44 @@ impl Backgrounds {
                 .err()
                 .unwrap_or(blocked));
         }
-        match self.inference.check_begin(&admitted).await {
-            // It has just been counted against the rate. From here on, such limits only delay it.
+        match self.inference.precheck_opening(&admitted).await {
+            // The request has just been counted against the rate limit. From here on, such limits only delay it.
             Ok(()) | Err(Error::RateLimited { .. }) => {}
             Err(error) => return Err(error),
         }
 
-        let Request {
-            turn, once, user, ..
+        let RawBackgroundRequest {
+            turn,
+            idempotency,
+            user,
+            ..
         } = request;
-        let sealed = self.seal(&caller, request, head).await?;
-        let _room = Box::pin(self.raft.reserve(Some(&caller.tenant), sealed.len())).await?;
+        let sealed = self.seal_payload(&caller, request, metadata).await?;
+        let _disk_reservation = Box::pin(
+            self.raft
+                .reserve_disk_space(Some(&caller.tenant), sealed.len()),
+        )
+        .await?;
         let user = self.inference.user_digest(&caller, user);
-        let request = Background {
+        let request = BackgroundRequest {
             tenant: caller.tenant,
             project: caller.project.id,
             key: caller.key.id,
             turn,
             parent: admitted
                 .record
-                .pending
+                .pending_exchange
                 .and_then(|pending| pending.link.parent),
-            once,
+            once: idempotency,
             bytes: sealed.len() as u32,
             expires_ms: 0,
             stop: None,
         };
         let command = match user {
-            Some(user) if self.raft.state().read(State::usable_level) >= level::THIRD => {
+            Some(user)
+                if self.raft.state().read(ReplicatedState::usable_level)
+                    >= level::FEATURE_LEVEL_3 =>
+            {
                 Command::SubmitForUser {
                     user,
                     request,
@@ -173,123 +190,131 @@ impl Backgrounds {
             _ => Command::Submit { request, sealed },
         };
         match self.raft.propose(command).await? {
-            Reply::Done => Ok(turn),
-            Reply::Rejected(rejection) => first_turn(rejection),
+            CommandReply::Done => Ok(turn),
+            CommandReply::Rejected(rejection) => original_turn(rejection),
         }
     }
 
-    /// How far a turn of the caller's project is. It may also be a stored turn that a client waited for.
-    pub fn status(&self, caller: &Caller, turn: TurnId) -> Option<Status> {
+    /// The status of a turn of the caller's project. The turn may also be a stored one that a client waited for.
+    pub fn status(&self, caller: &ApiCaller, turn: TurnId) -> Option<BackgroundStatus> {
         let project = &caller.project.id;
         self.raft.state().read(|state| {
-            let request = state.background(project, turn);
+            let request = state.background_request(project, turn);
             let Some(request) = request.filter(|request| request.tenant == caller.tenant) else {
                 let exchange = state
-                    .tree(project, turn, wall_ms())?
+                    .context_tree(project, turn, wall_ms())?
                     .into_iter()
                     .find(|exchange| exchange.turn == turn)?;
-                return Some(Status::Answered {
+                return Some(BackgroundStatus::Answered {
                     bytes: exchange.bytes,
                 });
             };
             let progress = match (&request.stop, state.turn(&turn)) {
-                (Some(stop), _) => Progress::Stopped(stop.clone()),
-                (None, Some(turn)) if turn.closed.is_none() => Progress::Running,
-                (None, _) => Progress::Queued,
+                (Some(stop), _) => BackgroundRequestStatus::Stopped(stop.clone()),
+                (None, Some(turn)) if turn.closed.is_none() => BackgroundRequestStatus::Running,
+                (None, _) => BackgroundRequestStatus::Queued,
             };
-            Some(Status::Unanswered(request.clone().into(), progress))
+            Some(BackgroundStatus::Unanswered(
+                request.clone().into(),
+                progress,
+            ))
         })
     }
 
     /// Cancels a request, unless it has ended.
     pub async fn cancel(&self, project: ProjectId, turn: TurnId) -> Result<(), Error> {
-        let name = (project.clone(), turn);
+        let request_id = (project.clone(), turn);
         let state = self.raft.state();
-        if state.read(|state| state.unfinished_backgrounds().contains(&name)) {
+        if state.read(|state| state.unfinished_background_requests().contains(&request_id)) {
             let command = Command::StopBackground {
                 project,
                 turn,
-                stop: Stop::Cancelled,
+                stop: BackgroundStopReason::Cancelled,
             };
             self.raft.propose(command).await?;
         }
         Ok(())
     }
 
-    /// Reads what the answer of a request begins with.
-    pub async fn head(&self, stored: &Background) -> Result<Head, Error> {
-        Ok(self.open(stored).await?.head)
+    /// Reads the head of a stored request's answer.
+    pub async fn read_head(&self, stored: &BackgroundRequest) -> Result<AnswerMetadata, Error> {
+        Ok(self.open_payload(stored).await?.head)
     }
 
     /// Reads a whole request.
-    pub async fn load(&self, stored: &Background) -> Result<Loaded, Error> {
-        let mut memory = self.budget.open(&stored.tenant, &stored.key);
-        memory.grow(BODY_COPIES * stored.bytes as usize)?;
-        let submitted = self.open(stored).await?;
-        let body = match submitted.item {
+    pub async fn load(&self, stored: &BackgroundRequest) -> Result<LoadedBackgroundRequest, Error> {
+        let mut memory = self.budget.new_reservation(&stored.tenant, &stored.key);
+        memory.grow(BODY_COPIES_IN_MEMORY * stored.bytes as usize)?;
+        let payload = self.open_payload(stored).await?;
+        let body = match payload.item {
             Some(id) => {
                 let item = self.items.find(&stored.project, id, |_| true)?;
-                memory.grow(BODY_COPIES * item.bytes as usize)?;
-                self.items.content(&item).await?
+                memory.grow(BODY_COPIES_IN_MEMORY * item.bytes as usize)?;
+                self.items.read_content(&item).await?
             }
-            None => submitted.body.into_bytes(),
+            None => payload.body.into_bytes(),
         };
-        let request = Request {
+        let request = RawBackgroundRequest {
             turn: stored.turn,
-            route: submitted.route,
+            route: payload.route,
             body: body.into(),
-            address: submitted.address,
-            class: submitted.class,
-            user: submitted.user,
-            once: stored.once,
+            address: payload.address,
+            class: payload.class,
+            user: payload.user,
+            idempotency: stored.once,
         };
-        Ok(Loaded {
+        Ok(LoadedBackgroundRequest {
             request,
             key: stored.key.clone(),
             memory,
         })
     }
 
-    /// A body that does not fit into a command is stored as an item first.
-    async fn seal(&self, caller: &Caller, request: Request, head: Head) -> Result<Vec<u8>, Error> {
-        let (body, item) = if request.body.len() <= TURN_BYTES {
+    /// Seals a request for storage. A body that does not fit into a command is stored as an item first.
+    async fn seal_payload(
+        &self,
+        caller: &ApiCaller,
+        request: RawBackgroundRequest,
+        metadata: AnswerMetadata,
+    ) -> Result<Vec<u8>, Error> {
+        let (body, item) = if request.body.len() <= MAX_STORED_TURN_BYTES {
             (String::from_utf8_lossy(&request.body).into_owned(), None)
         } else {
             let item = self
                 .items
-                .describe(caller, Kind::Request, vec![ItemId(request.turn)]);
+                .new_item(caller, ItemKind::Request, vec![ItemId(request.turn)]);
             let item = Box::pin(self.items.put(item, &(), &request.body)).await?;
             (String::new(), Some(item.id))
         };
-        let submitted = Submitted {
+        let payload = BackgroundPayload {
             route: request.route,
             body,
             item,
             address: request.address,
             class: request.class,
             user: request.user,
-            // Passages must not outlive their documents here.
-            head: Head {
-                grounds: None,
-                ..head
+            // Retrieved passages are not stored here, because they must not outlive their documents.
+            head: AnswerMetadata {
+                passages: None,
+                ..metadata
             },
         };
-        let id = TextId::request(request.turn);
-        self.texts.seal(&caller.tenant, id, &submitted).await
+        let id = SealedTextId::request(request.turn);
+        self.texts.seal(&caller.tenant, id, &payload).await
     }
 
-    async fn open(&self, stored: &Background) -> Result<Submitted, Error> {
+    async fn open_payload(&self, stored: &BackgroundRequest) -> Result<BackgroundPayload, Error> {
         let texts = self
             .texts
-            .open(&stored.tenant, vec![TextId::request(stored.turn)]);
+            .open(&stored.tenant, vec![SealedTextId::request(stored.turn)]);
         Ok(texts.await?.remove(0))
     }
 }
 
 /// The turn that a request repeats, if it was rejected for that reason.
-fn first_turn(rejection: Rejection) -> Result<TurnId, Error> {
+fn original_turn(rejection: CommandRejection) -> Result<TurnId, Error> {
     match rejection {
-        Rejection::Repeats(first) => Ok(first),
+        CommandRejection::Repeats(first) => Ok(first),
         other => Err(other.into()),
     }
 }

@@ -1,18 +1,18 @@
-//! Batches: files of requests that are answered when workers have room.
+//! Batches: files of requests that are answered when workers have spare capacity.
 //!
-//! Any controller stores a batch (`stored`), and the leader runs it (`runner`). It reads the file (`input`,
-//! `reader`), has each `line` answered, and saves the `results`, which finally become the `output`.
-//! Only a [`Route`] knows how to parse and answer the body of a line.
+//! Any controller stores a batch (`labels`), and the leader runs it (`runner`). The leader reads the file (`input`,
+//! `parser`), runs each `line`, and saves the `results`, which finally become the `output`. Only a [`BatchRoute`] knows
+//! how to parse and answer the body of a line.
 
-mod buffered;
+mod buffered_writer;
 mod input;
 mod job;
+mod labels;
 mod line;
 mod output;
-mod reader;
+mod parser;
 mod results;
 mod runner;
-mod stored;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -22,83 +22,84 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use izar_common::clock::wall_ms;
 use izar_common::id::{ItemId, TurnId};
-use izar_config::limits::Limits;
+use izar_config::limits::ApiLimits;
 use izar_consensus::raft::Raft;
-use izar_inference::Handles;
-use izar_inference::auth::Caller;
-use izar_inference::budget::Budget;
-use izar_inference::end_user::EndUser;
+use izar_inference::InferenceHandles;
+use izar_inference::auth::ApiCaller;
+use izar_inference::budget::ResourceBudget;
+use izar_inference::end_user::EndUserNameHash;
 use izar_inference::error::Error;
-use izar_inference::items::Items;
-use izar_inference::keys::Keys;
+use izar_inference::items::ItemStore;
+use izar_inference::keys::KeyAuthenticator;
 use izar_inference::request_context::RequestContext;
-use izar_state::access::policy::Operation;
-use izar_state::items::batches::UNFINISHED_LIMIT;
-use izar_state::items::{Class, Item, Kind};
-use izar_state::turns::Turn;
+use izar_state::access::policy::ApiOperation;
+use izar_state::items::batches::MAX_UNFINISHED_BATCHES;
+use izar_state::items::{ItemCategory, ItemKind, ProjectItem};
+use izar_state::turns::TurnRecord;
 use serde::de::IgnoredAny;
 
+use labels::BatchResultsLabel;
+pub use labels::{BatchOutcome, BatchProgress, BatchSpec, BatchStopReason};
 pub use runner::run;
-use stored::Saved;
-pub use stored::{End, Order, Progress, Stop};
 
 /// What the id of a batch begins with.
-pub const PREFIX: &str = "batch_";
+pub const BATCH_ID_PREFIX: &str = "batch_";
 
-/// Stores batches, and reports how far they are.
-pub struct Batches {
+/// Stores batches, and reports their progress.
+pub struct BatchService {
     raft: Raft,
-    items: Arc<Items>,
-    keys: Arc<Keys>,
-    budget: Arc<Budget>,
-    limits: Arc<Limits>,
-    endpoints: Endpoints,
+    items: Arc<ItemStore>,
+    keys: Arc<KeyAuthenticator>,
+    budget: Arc<ResourceBudget>,
+    limits: Arc<ApiLimits>,
+    endpoints: BatchEndpoints,
 }
 
 /// What batches need from the API.
-pub struct Endpoints {
+pub struct BatchEndpoints {
     /// The routes that a batch may name.
-    pub routes: Vec<Box<dyn Route>>,
+    pub routes: Vec<Box<dyn BatchRoute>>,
     /// Writes the body of a line that has failed.
     pub write_error: fn(&Error) -> Vec<u8>,
 }
 
 /// Answers the lines for one endpoint as if a client had sent them.
-pub trait Route: Send + Sync {
+pub trait BatchRoute: Send + Sync {
     /// The `endpoint` of its batches.
     fn path(&self) -> &'static str;
 
     /// The scope that its requests need.
-    fn operation(&self) -> Operation;
+    fn operation(&self) -> ApiOperation;
 
-    /// Whether the memory of an answer is already charged to its key.
-    fn charges_answers(&self) -> bool;
+    /// Whether the memory of an answer is already reserved from its key's budget.
+    fn reserves_answer_memory(&self) -> bool;
 
     /// Returns the whole answer, and the turn that gave it.
-    fn answer(&self, line: Line) -> BoxFuture<'_, Result<(TurnId, Bytes), Error>>;
+    fn answer(&self, line: BatchLineAttempt) -> BoxFuture<'_, Result<(TurnId, Bytes), Error>>;
 }
 
 /// One attempt at a request of a batch. Its key has been checked.
-pub struct Line {
+pub struct BatchLineAttempt {
     pub ctx: RequestContext,
-    pub caller: Caller,
+    pub caller: ApiCaller,
     pub body: Bytes,
-    /// Unless it has several prompts, the request repeats this turn, and so counts only once.
-    pub earlier: Option<Turn>,
-    /// The last quarter of its batch's window has not begun.
+    /// An earlier turn of this line. Unless the request has several prompts, it repeats that turn, and so counts only
+    /// once.
+    pub earlier_turn: Option<TurnRecord>,
+    /// Whether the last quarter of the batch's completion window is still ahead.
     pub can_wait: bool,
 }
 
 /// What is stored of a batch. Its stop and its end come with their times, in Unix seconds.
-pub struct Status {
-    pub order: Order,
-    pub progress: Progress,
-    pub stop: Option<(u64, Stop)>,
-    pub end: Option<(u64, End)>,
+pub struct BatchStatus {
+    pub spec: BatchSpec,
+    pub progress: BatchProgress,
+    pub stop: Option<(u64, BatchStopReason)>,
+    pub end: Option<(u64, BatchOutcome)>,
 }
 
-impl Batches {
-    pub fn new(handles: &Handles, raft: Raft, endpoints: Endpoints) -> Arc<Self> {
+impl BatchService {
+    pub fn new(handles: &InferenceHandles, raft: Raft, endpoints: BatchEndpoints) -> Arc<Self> {
         Arc::new(Self {
             raft,
             items: handles.items.clone(),
@@ -111,25 +112,26 @@ impl Batches {
 
     /// Refuses batches while a controller of either site may not know them.
     pub fn check_level(&self) -> Result<(), Error> {
-        self.items.check_level("batch", Kind::BatchJob.level())
+        self.items
+            .check_feature_level("batch", ItemKind::BatchJob.level())
     }
 
     /// Stores a batch for the file `input`. Its lines count as requests from `address`, and of `user`.
     pub async fn create(
         &self,
-        caller: &Caller,
-        (address, user): (IpAddr, Option<EndUser>),
+        caller: &ApiCaller,
+        (address, user): (IpAddr, Option<EndUserNameHash>),
         input: ItemId,
         endpoint: String,
         metadata: Option<BTreeMap<String, String>>,
         output_lifetime_s: Option<u64>,
-    ) -> Result<Item, Error> {
-        let item = self.items.describe(caller, Kind::BatchJob, Vec::new());
+    ) -> Result<ProjectItem, Error> {
+        let item = self.items.new_item(caller, ItemKind::BatchJob, Vec::new());
         let start_ms = self
             .raft
             .state()
-            .read(|state| state.start_ms(item.id.0.ms()));
-        let order = Order {
+            .read(|state| state.short_deadline_base_ms(item.id.0.ms()));
+        let spec = BatchSpec {
             input,
             endpoint,
             metadata,
@@ -140,67 +142,75 @@ impl Batches {
             output_lifetime_s,
             user,
         };
-        self.check_access(caller, &order)?;
-        match self.items.put(item, &order, &[]).await {
+        self.check_access(caller, &spec)?;
+        match self.items.put(item, &spec, &[]).await {
             // The state is full of this project's batches.
             Err(Error::Overloaded) => Err(Error::QueueFull {
                 reason: format!(
-                    "this project is at its limit of {UNFINISHED_LIMIT} unfinished batches"
+                    "this project is at its limit of {MAX_UNFINISHED_BATCHES} unfinished batches"
                 ),
                 retry_after_s: 10,
             }),
-            stored => stored,
+            result => result,
         }
     }
 
     /// Tells the leader to stop a batch.
-    pub async fn cancel(&self, caller: &Caller, batch: &Item) -> Result<(), Error> {
+    pub async fn cancel(&self, caller: &ApiCaller, batch: &ProjectItem) -> Result<(), Error> {
         let stop = self
             .items
-            .describe(caller, Kind::BatchStop, batch.lineage());
-        self.items.put(stop, &Stop::Cancelled, &[]).await.map(drop)
+            .new_item(caller, ItemKind::BatchStop, batch.lineage());
+        self.items
+            .put(stop, &BatchStopReason::Cancelled, &[])
+            .await
+            .map(drop)
     }
 
     /// Reads a batch, as far as this controller has applied the log.
-    pub async fn status(&self, batch: &Item) -> Result<Status, Error> {
-        let order = self.items.label(batch).await?;
+    pub async fn status(&self, batch: &ProjectItem) -> Result<BatchStatus, Error> {
+        let spec = self.items.read_label(batch).await?;
         let progress = self.progress(batch).await?;
-        let stop = stored::mark(self, batch, Kind::BatchStop).await?;
-        let end = stored::mark::<End>(self, batch, Kind::BatchEnd).await?;
+        let stop = labels::read_marker(self, batch, ItemKind::BatchStop).await?;
+        let end = labels::read_marker::<BatchOutcome>(self, batch, ItemKind::BatchEnd).await?;
         let progress = end.as_ref().map_or(progress, |(_, end)| end.progress);
-        Ok(Status {
-            order,
+        Ok(BatchStatus {
+            spec,
             progress,
             stop,
             end,
         })
     }
 
-    /// How far a batch is, as long as it has no end.
-    async fn progress(&self, batch: &Item) -> Result<Progress, Error> {
-        let newest = self
-            .raft
-            .state()
-            .read(|state| state.owned(batch, Class::BatchResults).next_back());
+    /// The progress of a batch that has not ended.
+    async fn progress(&self, batch: &ProjectItem) -> Result<BatchProgress, Error> {
+        let newest = self.raft.state().read(|state| {
+            state
+                .owned_items(batch, ItemCategory::BatchResults)
+                .next_back()
+        });
         let Some(newest) = newest else {
-            return Ok(Progress::default());
+            return Ok(BatchProgress::default());
         };
-        match self.items.label::<Saved<IgnoredAny>>(&newest).await {
-            // It has just ended.
-            Err(Error::UnknownItem { .. }) => Ok(Progress::default()),
+        match self
+            .items
+            .read_label::<BatchResultsLabel<IgnoredAny>>(&newest)
+            .await
+        {
+            // The batch has just ended.
+            Err(Error::UnknownItem { .. }) => Ok(BatchProgress::default()),
             saved => Ok(saved?.progress),
         }
     }
 
     /// Checks a key's expiry, networks and operations. Each line checks models, quotas and the word list.
-    fn check_access(&self, caller: &Caller, order: &Order) -> Result<(), Error> {
-        caller.check(Operation::Files, order.address, wall_ms())?;
-        let operation = self.route(&order.endpoint)?.operation();
-        caller.check(operation, order.address, wall_ms())
+    fn check_access(&self, caller: &ApiCaller, spec: &BatchSpec) -> Result<(), Error> {
+        caller.check_scopes(ApiOperation::Files, spec.address, wall_ms())?;
+        let operation = self.find_route(&spec.endpoint)?.operation();
+        caller.check_scopes(operation, spec.address, wall_ms())
     }
 
     /// Finds the route that a batch names.
-    fn route(&self, endpoint: &str) -> Result<&dyn Route, Error> {
+    fn find_route(&self, endpoint: &str) -> Result<&dyn BatchRoute, Error> {
         let routes = &self.endpoints.routes;
         let found = routes.iter().find(|route| route.path() == endpoint);
         found.map(Box::as_ref).ok_or_else(|| {

@@ -7,42 +7,42 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use izar_cluster::audit::Audit;
+use izar_cluster::audit::AuditTrail;
 use izar_common::blob;
 use izar_common::id::{Hash, ItemId, ProjectId, TenantId};
 use izar_common::wire::{Tagged, level};
 use izar_consensus::raft::Raft;
 use izar_documents::attribute;
-use izar_inference::Handles;
+use izar_inference::InferenceHandles;
 use izar_inference::error::Error;
-use izar_inference::items::{File, Items};
-use izar_state::State;
+use izar_inference::items::{ItemStore, UploadedFileLabel};
+use izar_state::ReplicatedState;
 use izar_state::command::Command;
-use izar_state::items::tags::Tags;
-use izar_state::items::{Kind, Order, Window};
+use izar_state::items::tags::LabelTags;
+use izar_state::items::{ItemCommand, ItemKind, PaginationWindow};
 use serde_json::{Map, Value};
 use tokio::time::{Instant, sleep};
 
-use crate::knowledge::Document;
+use crate::knowledge::DocumentMetadata;
 
-/// The items that one command tags. Each writes up to 17 entries of indexes under the state's lock.
-const BATCH: usize = 64;
+/// The most items that one command tags. Each writes up to 17 index entries under the state's lock.
+const MAX_ITEMS_PER_TAG_COMMAND: usize = 64;
 
 /// How often the leader looks for new files.
-const INTERVAL: Duration = Duration::from_secs(1);
+const UNTAGGED_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long it leaves a project alone in which a label cannot be read, such as while its KMS is down.
-const RETRY_AFTER: Duration = Duration::from_secs(60);
+/// How long the leader skips a project in which a label cannot be read, such as while its KMS is down.
+const PROJECT_RETRY_BACKOFF: Duration = Duration::from_secs(60);
 
 /// Computes tags, and adds the missing ones.
-pub struct FileTags {
+pub struct FileTagger {
     raft: Raft,
-    audit: Audit,
-    items: Arc<Items>,
+    audit: AuditTrail,
+    items: Arc<ItemStore>,
 }
 
-impl FileTags {
-    pub fn new(handles: &Handles, raft: Raft, audit: Audit) -> Arc<Self> {
+impl FileTagger {
+    pub fn new(handles: &InferenceHandles, raft: Raft, audit: AuditTrail) -> Arc<Self> {
         Arc::new(Self {
             raft,
             audit,
@@ -51,8 +51,8 @@ impl FileTags {
     }
 
     /// Identifies the key that [`Self::digest`] uses.
-    pub fn key(&self) -> u64 {
-        self.audit.key().public().short()
+    pub fn key_id(&self) -> u64 {
+        self.audit.key().public_key().short()
     }
 
     /// The tag for a name, a purpose or an attribute with this SHA-256.
@@ -61,32 +61,32 @@ impl FileTags {
     }
 
     /// Whether the leader is going to tag files in this part of a list. Before an upgrade is final, it is not.
-    pub fn are_pending(&self, project: &ProjectId, window: &Window) -> bool {
-        let key = self.key();
+    pub fn has_pending_tags(&self, project: &ProjectId, window: &PaginationWindow) -> bool {
+        let key = self.key_id();
         self.raft.state().read(|state| {
-            state.usable_level() >= level::SECOND
+            state.usable_level() >= level::FEATURE_LEVEL_2
                 && !state.untagged_page(project, key, window).is_empty()
         })
     }
 
-    /// Works whenever this controller leads, until it is dropped.
+    /// Tags files whenever this controller leads, until the future is dropped.
     pub(crate) async fn run(&self) {
         let state = self.raft.state();
-        let mut failed: BTreeMap<ProjectId, Instant> = BTreeMap::new();
+        let mut failed_at: BTreeMap<ProjectId, Instant> = BTreeMap::new();
         loop {
-            sleep(INTERVAL).await;
-            if !self.raft.leadership().borrow().here
-                || state.read(State::usable_level) < level::SECOND
+            sleep(UNTAGGED_POLL_INTERVAL).await;
+            if !self.raft.leadership().borrow().is_leader
+                || state.read(ReplicatedState::usable_level) < level::FEATURE_LEVEL_2
             {
                 continue;
             }
-            failed.retain(|_, at| at.elapsed() < RETRY_AFTER);
-            for project in state.read(|state| state.untagged_projects(self.key())) {
-                if !failed.contains_key(&project)
+            failed_at.retain(|_, at| at.elapsed() < PROJECT_RETRY_BACKOFF);
+            for project in state.read(|state| state.untagged_projects(self.key_id())) {
+                if !failed_at.contains_key(&project)
                     && let Err(error) = self.tag_project(&project).await
                 {
                     log::debug!(project:%, error:%; "cannot tag a project's files yet");
-                    failed.insert(project, Instant::now());
+                    failed_at.insert(project, Instant::now());
                 }
             }
         }
@@ -95,56 +95,56 @@ impl FileTags {
     /// Goes from new files to old ones, so that it ends even while more arrive.
     async fn tag_project(&self, project: &ProjectId) -> Result<(), Error> {
         let state = self.raft.state();
-        let mut window = Window {
+        let mut window = PaginationWindow {
             is_descending: true,
-            ..Window::default()
+            ..PaginationWindow::default()
         };
         let mut outcome = Ok(());
         loop {
-            let page = state.read(|state| state.untagged_page(project, self.key(), &window));
+            let page = state.read(|state| state.untagged_page(project, self.key_id(), &window));
             if !window.advance(&page) {
                 return outcome;
             }
-            let mut all = Vec::new();
+            let mut new_tags = Vec::new();
             let untagged =
-                |file| state.read(|state| state.untagged_items(project, self.key(), file));
+                |file| state.read(|state| state.untagged_items(project, self.key_id(), file));
             for item in page.into_iter().flat_map(untagged) {
-                match self.tags(project, item).await {
-                    Ok(tags) => all.push(Tagged(tags)),
+                match self.compute_tags(project, item).await {
+                    Ok(tags) => new_tags.push(Tagged(tags)),
                     Err(Error::UnknownItem { .. }) => {}
                     // One lost label must not hold up the others.
-                    Err(error @ Error::MissingText) => outcome = Err(error),
+                    Err(error @ Error::StorageUnreadable) => outcome = Err(error),
                     Err(error) => return Err(error),
                 }
             }
-            if all.is_empty() {
+            if new_tags.is_empty() {
                 return outcome;
             }
-            for batch in all.chunks(BATCH) {
-                let command = Command::Items(Order::Tag(batch.to_vec()));
+            for batch in new_tags.chunks(MAX_ITEMS_PER_TAG_COMMAND) {
+                let command = Command::Items(ItemCommand::Tag(batch.to_vec()));
                 self.raft.propose(command).await?;
             }
         }
     }
 
-    async fn tags(&self, project: &ProjectId, id: ItemId) -> Result<Tags, Error> {
+    async fn compute_tags(&self, project: &ProjectId, id: ItemId) -> Result<LabelTags, Error> {
         let item = self.items.find(project, id, |_| true)?;
         let tag = |sha256| self.digest(&item.tenant, sha256);
-        let mut tags = Tags {
-            key: self.key(),
-            ..Tags::of(&item)
+        let mut tags = LabelTags {
+            key: self.key_id(),
+            ..LabelTags::empty_for(&item)
         };
         match item.kind {
-            Kind::Document => {
-                let label: Document = self.items.label(&item).await?;
+            ItemKind::Document => {
+                let label: DocumentMetadata = self.items.read_label(&item).await?;
                 tags.attributes = attribute_hashes(&label.attributes).map(tag).collect();
             }
-            Kind::Attributes => {
-                let attributes = self.items.label(&item).await?;
+            ItemKind::Attributes => {
+                let attributes = self.items.read_label(&item).await?;
                 tags.attributes = attribute_hashes(&attributes).map(tag).collect();
             }
             _ => {
-                let label: File = self.items.label(&item).await?;
+                let label: UploadedFileLabel = self.items.read_label(&item).await?;
                 tags.purpose = tag(blob::hash(label.purpose.as_bytes()));
                 tags.name = tag(blob::hash(label.name.as_bytes()));
                 tags.lifetime_ms = label.lifetime_s.map(|seconds| seconds * 1000);

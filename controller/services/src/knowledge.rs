@@ -1,19 +1,19 @@
-//! Knowledge bases: turns documents into passages with vectors, finds passages, and puts them into
-//! prompts.
+//! Knowledge bases, for retrieval-augmented generation: turns documents into passages with embedding vectors, finds
+//! passages, and puts them into prompts.
 //!
-//! A knowledge base is a store, its documents and their passages, all items (`state/items`). Each
-//! controller derives its own index from them (`indexes`).
+//! A knowledge base consists of items (`state/items`): a root item of the kind `Store`, its documents and their
+//! passages. Each controller derives its own search index from them (`indexes`).
 
 mod base;
 mod filter;
 mod follow_up;
-mod ground;
+mod grounding;
 mod indexes;
 mod ingest;
 mod lookup;
+mod ocr;
 mod ranking;
-pub mod readings;
-mod scans;
+pub mod reindex;
 mod search;
 pub mod versions;
 mod warnings;
@@ -22,25 +22,25 @@ pub mod withdrawals;
 use std::collections::BTreeMap;
 
 use izar_common::id::{DeploymentId, Hash, ItemId};
-use izar_documents::document::{Scans, Warning};
-use izar_inference::auth::Caller;
+use izar_documents::document::{DocumentWarning, ScanPolicy};
+use izar_inference::auth::ApiCaller;
 use izar_inference::error::Error;
-use izar_inference::models::{self, Served, Wanted};
-use izar_state::items::Item;
-use izar_state::items::stores::Totals;
+use izar_inference::models::{self, ModelTask, ResolvedModel};
+use izar_state::items::ProjectItem;
+use izar_state::items::knowledge_bases::KnowledgeBaseTotals;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-pub use base::{Base, Move, all_bases};
-pub use ground::ground;
-pub use indexes::Knowledge;
+pub use base::{EmbeddingModelChange, KnowledgeBase, all_knowledge_bases};
+pub use grounding::add_retrieved_passages;
+pub use indexes::KnowledgeService;
 pub use ingest::{check_file, ingest};
-pub use scans::vision_model;
+pub use ocr::check_vision_model;
 pub use search::search;
 
-/// The label of a [`Kind::Store`], and of its [`Kind::Settings`].
+/// The settings of a knowledge base: the label of its `Store` item, and of its `Settings` items.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Store {
+pub struct KnowledgeBaseSettings {
     pub name: String,
     pub metadata: BTreeMap<String, String>,
     /// The embedding model. Another revision serves only if it makes the same vectors (`base`).
@@ -52,7 +52,7 @@ pub struct Store {
     /// What the model expects before a query, and before a passage.
     pub query_prefix: String,
     pub passage_prefix: String,
-    /// See `readings`.
+    /// The ingestion edition when the knowledge base was created; see `reindex`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub edition: Option<u16>,
     /// The model that reads scans. Its revision may change, because only its text is stored.
@@ -60,105 +60,109 @@ pub struct Store {
     pub vision_model: Option<DeploymentId>,
 }
 
-/// The label of a [`Kind::Document`].
+/// The label of a `Document` item.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Document {
+pub struct DocumentMetadata {
     pub filename: String,
     pub attributes: Map<String, Value>,
     /// The size of passages. The model may limit it further.
     pub tokens: usize,
     pub overlap: usize,
-    /// See `readings`.
+    /// The edition that the document is ingested with; see `reindex`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub edition: Option<u16>,
 }
 
-/// The label of [`Kind::Passages`]. Version 0.1.0 stores `null` there, and never reads it.
+/// The label of a `Passages` item. Version 0.1.0 stores `null` there, and never reads it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Outcome {
+pub struct IngestOutcome {
     /// What the document has and its passages lack.
     #[serde(default)]
-    pub warnings: Vec<Warning>,
-    /// The [`Base::space`] of its vectors.
+    pub warnings: Vec<DocumentWarning>,
+    /// The [`KnowledgeBase::embedding_space`] of the passages' vectors.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub space: Option<ItemId>,
 }
 
 /// Finds an embedding model by its name, or else the first one that the caller may use.
-pub fn embedder(
-    knowledge: &Knowledge,
-    caller: &Caller,
+pub fn find_embedding_model(
+    knowledge: &KnowledgeService,
+    caller: &ApiCaller,
     name: Option<&str>,
-) -> Result<Served, Error> {
+) -> Result<ResolvedModel, Error> {
     let name = match name {
         Some(name) => name.to_owned(),
-        None => models::first_embedder(&knowledge.models.config(), caller)?,
+        None => models::default_embedding_model(&knowledge.models.config(), caller)?,
     };
-    let served = knowledge.models.find(caller, &name)?;
-    if served.text.dimensions().is_none() || served.text.is_cross_encoder() {
-        return Err(models::unsuited(
+    let model = knowledge.models.resolve(caller, &name)?;
+    if model.tokenizer.embedding_dimensions().is_none() || model.tokenizer.is_cross_encoder() {
+        return Err(models::unsuitable_model_error(
             &knowledge.models.config(),
             caller,
             &name,
-            Wanted::Embeddings,
+            ModelTask::Embeddings,
         ));
     }
-    Ok(served)
+    Ok(model)
 }
 
-/// How many documents a store has in each status, and their size.
-pub fn totals(knowledge: &Knowledge, store: &Item) -> Totals {
+/// How many documents a knowledge base has in each status, and their size.
+pub fn totals(knowledge: &KnowledgeService, knowledge_base: &ProjectItem) -> KnowledgeBaseTotals {
     knowledge
         .raft
         .state()
-        .read(|state| state.store_totals(store))
+        .read(|state| state.knowledge_base_totals(knowledge_base))
 }
 
-/// The documents of a file in a store. There are two if both sites have added it at the same time.
-pub fn documents_of(knowledge: &Knowledge, store: &Item, file: ItemId) -> Vec<Item> {
+/// The original documents of a file in a knowledge base. There are two if both sites have added it at the same time.
+pub fn documents_of(
+    knowledge: &KnowledgeService,
+    knowledge_base: &ProjectItem,
+    file: ItemId,
+) -> Vec<ProjectItem> {
     knowledge
         .raft
         .state()
-        .read(|state| state.originals(store, file))
+        .read(|state| state.original_documents(knowledge_base, file))
 }
 
 /// The file of a document.
-pub fn file_of(document: &Item) -> ItemId {
+pub fn file_of(document: &ProjectItem) -> ItemId {
     document.owners[1]
 }
 
-impl Store {
-    fn scans(&self) -> Scans {
+impl KnowledgeBaseSettings {
+    fn scan_policy(&self) -> ScanPolicy {
         match self.vision_model {
-            Some(_) => Scans::List,
-            None => Scans::Omit,
+            Some(_) => ScanPolicy::List,
+            None => ScanPolicy::Omit,
         }
     }
 }
 
-impl Document {
-    /// The label of a reading, with the attributes that have replaced its own, if any.
-    pub async fn of(
-        knowledge: &Knowledge,
-        reading: &Item,
-        attributes: Option<&Item>,
+impl DocumentMetadata {
+    /// Loads the label of a document, with the attributes that have replaced its own, if any.
+    pub async fn load(
+        knowledge: &KnowledgeService,
+        document: &ProjectItem,
+        attributes: Option<&ProjectItem>,
     ) -> Result<Self, Error> {
-        let mut label: Self = knowledge.items.label(reading).await?;
+        let mut metadata: Self = knowledge.items.read_label(document).await?;
         if let Some(attributes) = attributes {
-            label.attributes = knowledge.items.label(attributes).await?;
+            metadata.attributes = knowledge.items.read_label(attributes).await?;
         }
-        Ok(label)
+        Ok(metadata)
     }
 }
 
-impl Outcome {
-    pub async fn of(knowledge: &Knowledge, passages: &Item) -> Result<Self, Error> {
-        let label: Option<Self> = knowledge.items.label(passages).await?;
+impl IngestOutcome {
+    pub async fn load(knowledge: &KnowledgeService, passages: &ProjectItem) -> Result<Self, Error> {
+        let label: Option<Self> = knowledge.items.read_label(passages).await?;
         Ok(label.unwrap_or_default())
     }
 }
 
-fn failed(reason: impl ToString) -> Error {
+fn internal_error(reason: impl ToString) -> Error {
     Error::Failed {
         reason: reason.to_string(),
     }

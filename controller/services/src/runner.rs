@@ -9,111 +9,117 @@ use std::time::Duration;
 
 use izar_common::tasks;
 use izar_consensus::raft::Raft;
-use izar_inference::error::{Error, fallible};
-use izar_inference::health::Health;
+use izar_inference::error::{Error, catch_panic};
+use izar_inference::health::ControllerHealth;
 use izar_inference::internal;
-use izar_inference::items::{Failure, Items};
-use izar_state::items::{Class, Item, Kind};
-use izar_state::{Shared, State};
+use izar_inference::items::{ItemStore, JobFailureLabel};
+use izar_state::items::{ItemCategory, ItemKind, ProjectItem};
+use izar_state::{ReplicatedState, SharedState};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::file_tags::FileTags;
-use crate::knowledge::{self, Knowledge};
-use crate::tuning::Tuning;
-use crate::tuning::slots::{SLOTS, Slots};
+use crate::file_tags::FileTagger;
+use crate::knowledge::{self, KnowledgeService};
+use crate::tuning::TuningService;
+use crate::tuning::slots::{MAX_CONCURRENT_TUNING_JOBS, TuningSlots};
 
 /// How many documents the site works on at once, unless more tenants have one.
-const DOCUMENTS: usize = 4;
+const MAX_CONCURRENT_INGESTS: usize = 4;
 
-/// The shortest time between two looks at the state.
-const LOOK: Duration = Duration::from_millis(20);
+/// The shortest time between two polls of the state.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How often it looks without any change to items, for example to notice that the other site was lost.
-const LOOK_ANYWAY: Duration = Duration::from_secs(10);
+/// How often the state is polled without any change to items, for example to notice that the other site was lost.
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long work is repeated while it keeps failing for a passing reason.
-const PATIENCE: Duration = Duration::from_secs(3600);
+/// How long work is retried while it keeps failing with transient errors.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Works through the unfinished documents and jobs, and tags files.
-pub struct Runner {
+pub struct BacklogRunner {
     pub raft: Raft,
-    pub health: Arc<Health>,
-    pub items: Arc<Items>,
-    pub tags: Arc<FileTags>,
-    pub knowledge: Knowledge,
-    pub tuning: Arc<Tuning>,
+    pub health: Arc<ControllerHealth>,
+    pub items: Arc<ItemStore>,
+    pub file_tagger: Arc<FileTagger>,
+    pub knowledge: KnowledgeService,
+    pub tuning: Arc<TuningService>,
 }
 
-impl Runner {
-    /// Works whenever this controller leads, until it is dropped.
+impl BacklogRunner {
+    /// Runs whenever this controller leads, until the future is dropped.
     pub async fn run(self: Arc<Self>) {
-        self.health.settle().await;
+        self.health.wait_for_startup().await;
         tokio::select! {
             () = run_backlog(self.clone()) => {}
-            () = self.tags.run() => {}
+            () = self.file_tagger.run() => {}
         }
     }
 }
 
-async fn run_backlog(runner: Arc<Runner>) {
-    let (mut applied, mut running) = (runner.raft.applied(), BTreeMap::new());
-    let (mut seen, mut looked) = (None, Instant::now());
-    let slots = Arc::new(Slots::default());
+async fn run_backlog(runner: Arc<BacklogRunner>) {
+    let (mut applied, mut running) = (runner.raft.watch_applied_index(), BTreeMap::new());
+    let (mut last_seen, mut last_poll) = (None, Instant::now());
+    let slots = Arc::new(TuningSlots::default());
     loop {
-        let leads = runner.raft.leadership().borrow().here;
-        let now = Some((leads, runner.raft.state().read(State::items_version)));
-        if seen != now || looked.elapsed() >= LOOK_ANYWAY {
-            (seen, looked) = (now, Instant::now());
-            let due = if leads {
-                due(runner.raft.state())
+        let is_leader = runner.raft.leadership().borrow().is_leader;
+        let current = Some((
+            is_leader,
+            runner.raft.state().read(ReplicatedState::items_version),
+        ));
+        if last_seen != current || last_poll.elapsed() >= MAX_POLL_INTERVAL {
+            (last_seen, last_poll) = (current, Instant::now());
+            let due = if is_leader {
+                due_items(runner.raft.state())
             } else {
                 Vec::new()
             };
-            slots.set_jobs(due.iter().filter(|item| item.kind == Kind::Job).count());
+            slots.set_job_count(due.iter().filter(|item| item.kind == ItemKind::Job).count());
             running.retain(|id, _| due.iter().any(|item| item.id == *id));
             for item in due {
                 let start = || {
                     AbortOnDropHandle::new(tokio::spawn(tasks::restarting(
                         "item-retries",
                         (runner.clone(), slots.clone(), item.clone()),
-                        |(runner, slots, item)| complete(runner, slots, item),
+                        |(runner, slots, item)| run_with_retries(runner, slots, item),
                     )))
                 };
                 running.entry(item.id).or_insert_with(start);
             }
         }
-        sleep(LOOK).await;
-        if let Ok(Err(_)) = tokio::time::timeout(LOOK_ANYWAY, applied.changed()).await {
+        sleep(MIN_POLL_INTERVAL).await;
+        if let Ok(Err(_)) = tokio::time::timeout(MAX_POLL_INTERVAL, applied.changed()).await {
             return;
         }
     }
 }
 
-/// Each tenant's oldest document and oldest job, so that none waits for another's backlog. Places that
-/// are left go to the next ones.
-fn due(state: &Shared) -> Vec<Item> {
+/// Each tenant's oldest document and oldest job, so that none waits for another's backlog. Slots that are left go to
+/// the next oldest.
+fn due_items(state: &SharedState) -> Vec<ProjectItem> {
     let mut due = Vec::new();
-    for (class, count) in [(Class::Document, DOCUMENTS), (Class::Job, SLOTS)] {
-        let mut firsts = Vec::new();
-        for tenant in state.read(|state| state.tenants_with_backlog(class)) {
-            let oldest = state.read(|state| state.backlog(class, &tenant, count));
-            firsts.extend(oldest.into_iter().enumerate());
+    for (category, max_concurrent) in [
+        (ItemCategory::Document, MAX_CONCURRENT_INGESTS),
+        (ItemCategory::Job, MAX_CONCURRENT_TUNING_JOBS),
+    ] {
+        let mut candidates = Vec::new();
+        for tenant in state.read(|state| state.tenants_with_backlog(category)) {
+            let oldest = state.read(|state| state.backlog(category, &tenant, max_concurrent));
+            candidates.extend(oldest.into_iter().enumerate());
         }
-        firsts.sort_unstable_by_key(|(place, item)| (*place, item.id));
-        let tenants = firsts.partition_point(|(place, _)| *place == 0);
+        candidates.sort_unstable_by_key(|(rank, item)| (*rank, item.id));
+        let tenant_count = candidates.partition_point(|(rank, _)| *rank == 0);
         due.extend(
-            firsts
+            candidates
                 .into_iter()
-                .take(count.max(tenants))
+                .take(max_concurrent.max(tenant_count))
                 .map(|(_, item)| item),
         );
     }
     due
 }
 
-/// Works until the item has a result or a failure. `run` then drops the task.
-async fn complete(runner: Arc<Runner>, slots: Arc<Slots>, item: Item) {
+/// Retries until the item has a result or a failure. `run` then drops the task.
+async fn run_with_retries(runner: Arc<BacklogRunner>, slots: Arc<TuningSlots>, item: ProjectItem) {
     let mut failing_since = Instant::now();
     loop {
         let began = Instant::now();
@@ -121,35 +127,41 @@ async fn complete(runner: Arc<Runner>, slots: Arc<Slots>, item: Item) {
             return;
         };
         // A job that ran for minutes has saved its progress.
-        if item.kind == Kind::Job && began.elapsed() > PATIENCE / 10 {
+        if item.kind == ItemKind::Job && began.elapsed() > RETRY_TIMEOUT / 10 {
             failing_since = Instant::now();
         }
         // Work waits for as long as the object store fails. A single lost object is no such failure.
-        if matches!(error, Error::ObjectStore { .. }) && runner.items.is_store_failing() {
+        if matches!(error, Error::ObjectStore { .. }) && runner.items.is_object_store_failing() {
             failing_since = Instant::now();
         }
-        if !error.row().repeatable || failing_since.elapsed() > PATIENCE {
+        if !error.http_spec().is_retryable || failing_since.elapsed() > RETRY_TIMEOUT {
             let failure = match &error {
                 Error::Invalid { .. } | Error::Unsupported { .. } => {
-                    Failure::Invalid(error.to_string())
+                    JobFailureLabel::Invalid(error.to_string())
                 }
-                Error::WrongKey => {
-                    Failure::Server("the API key that ordered it was revoked".to_owned())
+                Error::InvalidApiKey => {
+                    JobFailureLabel::Server("the API key that ordered it was revoked".to_owned())
                 }
-                _ => Failure::Server(error.to_string()),
+                _ => JobFailureLabel::Server(error.to_string()),
             };
-            let ending = runner.items.child(&item, Kind::Failure);
-            if runner.items.put(ending, &failure, &[]).await.is_ok() {
+            let failure_item = runner.items.new_child_item(&item, ItemKind::Failure);
+            if runner.items.put(failure_item, &failure, &[]).await.is_ok() {
                 return;
             }
         }
-        internal::pause(&error).await;
+        internal::wait_retry_after(&error).await;
     }
 }
 
-async fn attempt(runner: &Runner, slots: &Slots, item: &Item) -> Result<(), Error> {
+async fn attempt(
+    runner: &BacklogRunner,
+    slots: &TuningSlots,
+    item: &ProjectItem,
+) -> Result<(), Error> {
     match item.kind {
-        Kind::Document => fallible("document", knowledge::ingest(&runner.knowledge, item)).await,
-        _ => fallible("tuning", runner.tuning.train(slots, item)).await,
+        ItemKind::Document => {
+            catch_panic("document", knowledge::ingest(&runner.knowledge, item)).await
+        }
+        _ => catch_panic("tuning", runner.tuning.train(slots, item)).await,
     }
 }

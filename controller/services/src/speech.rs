@@ -1,134 +1,136 @@
-//! Transcribes a recording, in pieces of 30 s. Each piece is a turn, so a long recording takes turns with
-//! other requests.
+//! Transcribes a recording, in chunks of 30 s. Each chunk is a turn, so other requests can run between the chunks of a
+//! long recording.
 //!
-//! A piece usually ends in the middle of a sentence. The next one therefore begins where its last whole
-//! segment ends. A piece whose text repeats itself is decoded again, at a higher temperature each time.
-//! Source: Radford et al. 2022, section 4.5.
+//! A chunk usually ends in the middle of a sentence. The next one therefore begins where its last whole segment ends. A
+//! chunk whose text repeats itself is decoded again, at a higher temperature each time. Source: Radford et al. 2022,
+//! section 4.5.
 
-mod loops;
+mod repetition;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use izar_cluster::agents::Agents;
-use izar_common::chat::{Task, Token};
+use izar_cluster::agents::AgentPool;
+use izar_common::chat::{JobTask, TokenId};
 use izar_common::tasks::spawn_blocking;
 use izar_common::wire::level;
 use izar_documents::{audio, reader};
-use izar_formats::model::whisper::{PIECE_SAMPLES, POSITIONS, SAMPLE_RATE};
-use izar_inference::admit::Admitted;
-use izar_inference::auth::Caller;
-use izar_inference::budget::Budget;
+use izar_formats::model::whisper::{
+    AUDIO_CHUNK_SAMPLES, SAMPLE_RATE_HZ, WHISPER_ENCODER_POSITIONS,
+};
+use izar_inference::admit::AdmittedRequest;
+use izar_inference::audit_content::AuditedBody;
+use izar_inference::auth::ApiCaller;
+use izar_inference::budget::ResourceBudget;
 use izar_inference::error::Error;
-use izar_inference::evidence::Asked;
-use izar_inference::gate::{Checked, Purpose};
-use izar_inference::memory::{self, Charge};
-use izar_inference::models::{self, Models, Served, Wanted};
+use izar_inference::gate::{GateProof, TextPurpose};
+use izar_inference::memory::{self, MemoryReservation};
+use izar_inference::models::{self, ModelResolver, ModelTask, ResolvedModel};
 use izar_inference::request_context::RequestContext;
-use izar_inference::{Handles, Inference, internal};
-use izar_text::Speech;
+use izar_inference::{InferenceHandles, InferenceService, internal};
+use izar_text::WhisperTokens;
 
 /// The samples between two timestamps.
-const TICK: usize = PIECE_SAMPLES / POSITIONS;
+const SAMPLES_PER_TIMESTAMP: usize = AUDIO_CHUNK_SAMPLES / WHISPER_ENCODER_POSITIONS;
 
 /// The samples in a frame of the spectrogram: 10 ms.
-const FRAME: usize = SAMPLE_RATE / 100;
+const SAMPLES_PER_MEL_FRAME: usize = SAMPLE_RATE_HZ / 100;
 
-/// A rest of less than this many samples (0.1 s) holds no word, but a model would make one up.
-const LEAST_SAMPLES: usize = SAMPLE_RATE / 10;
+/// A remainder of less than this many samples (0.1 s) holds no word, but a model would make one up.
+const MIN_AUDIO_CHUNK_SAMPLES: usize = SAMPLE_RATE_HZ / 10;
 
-/// By how much the temperature rises for each further attempt at a piece, up to 1.
-const TEMPERATURE_STEP: f32 = 0.2;
+/// By how much the temperature rises for each further attempt at a chunk, up to 1.
+const FALLBACK_TEMPERATURE_STEP: f32 = 0.2;
 
-/// How long a turn after the first is repeated.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How long a turn after the first is retried.
+const CHUNK_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What all transcriptions share.
 pub struct Transcriber {
-    agents: Agents,
-    inference: Arc<Inference>,
-    models: Arc<Models>,
-    budget: Arc<Budget>,
+    agents: AgentPool,
+    inference: Arc<InferenceService>,
+    models: Arc<ModelResolver>,
+    budget: Arc<ResourceBudget>,
 }
 
 /// What a client wants transcribed.
-pub struct Recording<'a> {
+pub struct TranscriptionRequest<'a> {
     pub model: &'a str,
     pub file: &'a Bytes,
-    /// A code such as `en`. `None`: the model decides from the first piece.
+    /// A code such as `en`. `None`: the model decides from the first chunk.
     pub language: Option<&'a str>,
     /// Words that may occur, such as the names of drugs.
     pub hint: &'a str,
     pub wants_confidence: bool,
-    /// That of the first attempt, from 0 to 1.
+    /// The temperature of the first attempt, from 0 to 1.
     pub temperature: f32,
     /// The text is to be English, whatever is spoken.
     pub translates: bool,
 }
 
 /// A transcription that is under way.
-pub struct Transcription {
+pub struct TranscriptionSession {
     transcriber: Arc<Transcriber>,
-    caller: Caller,
+    caller: ApiCaller,
     ctx: RequestContext,
-    asked: Asked,
-    checked: Checked,
-    served: Served,
-    /// Two bytes for each sample.
-    sound: Vec<u8>,
-    memory: Charge,
-    /// The sample at which the next piece begins.
-    next: usize,
-    prompt: Vec<Token>,
+    audited_body: AuditedBody,
+    gate_proof: GateProof,
+    model: ResolvedModel,
+    /// The decoded audio, with two bytes for each sample.
+    pcm: Vec<u8>,
+    memory: MemoryReservation,
+    /// The sample at which the next chunk begins.
+    next_sample: usize,
+    prompt: Vec<TokenId>,
     wants_confidence: bool,
     temperature: f32,
     /// The token that names the task.
-    task: Token,
+    task_token: TokenId,
     /// Whether the request's own turn has run.
     has_begun: bool,
 }
 
-/// One attempt at a piece.
+/// The result of one attempt at an audio chunk.
 #[derive(Default)]
-struct Heard {
-    tokens: Vec<Token>,
-    confidence: Option<Confidence>,
+struct DecodedAudioChunk {
+    tokens: Vec<TokenId>,
+    confidence: Option<TranscriptConfidence>,
     temperature: f32,
 }
 
 /// A sentence or a part of one. Times are in seconds.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Segment {
+pub struct TranscriptSegment {
     pub start: f64,
     pub end: f64,
     /// Usually begins with a space.
     pub text: String,
-    pub tokens: Vec<Token>,
-    /// The frame at which its piece begins. As in OpenAI's implementation, the fields from here on
-    /// describe the whole piece.
+    pub tokens: Vec<TokenId>,
+    /// The frame at which the segment's chunk begins. As in OpenAI's implementation, the fields from here on describe
+    /// the whole chunk.
     pub seek: usize,
     pub temperature: f32,
     pub compression_ratio: f64,
     /// The model repeated itself at every temperature, and the repetition was cut. Words may be missing.
     pub is_looping: bool,
     /// `None` if it is not wanted, or while an agent is too old to report it.
-    pub confidence: Option<Confidence>,
+    pub confidence: Option<TranscriptConfidence>,
 }
 
-/// How sure the model is of a piece.
+/// How sure the model is of a chunk.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Confidence {
+pub struct TranscriptConfidence {
     /// The mean log-probability of its tokens, with timestamps and the end.
     pub avg_logprob: f32,
     pub no_speech_prob: f32,
 }
 
-/// A segment in a piece: the samples at which it begins and ends, and its text.
-type Part<'a> = (usize, usize, &'a [Token]);
+/// A segment in a chunk: the samples at which it begins and ends, and its text tokens.
+type TimedTokenSpan<'a> = (usize, usize, &'a [TokenId]);
 
 impl Transcriber {
-    pub fn new(handles: &Handles, agents: Agents) -> Arc<Self> {
+    pub fn new(handles: &InferenceHandles, agents: AgentPool) -> Arc<Self> {
         Arc::new(Self {
             agents,
             inference: handles.inference.clone(),
@@ -138,75 +140,77 @@ impl Transcriber {
     }
 }
 
-impl Transcription {
+impl TranscriptionSession {
     /// Checks a request, and decodes its recording.
     pub async fn new(
         transcriber: Arc<Transcriber>,
-        caller: Caller,
+        caller: ApiCaller,
         ctx: RequestContext,
-        recording: Recording<'_>,
+        request: TranscriptionRequest<'_>,
     ) -> Result<Self, Error> {
         // Recordings are too large for the audit trail.
-        let asked = Asked {
+        let audited_body = AuditedBody {
             text: None,
-            ..transcriber.inference.asked(&caller, recording.file)
+            ..transcriber.inference.audited_body(&caller, request.file)
         };
-        let served = transcriber.models.find(&caller, recording.model)?;
-        let Some(speech) = served.text.speech() else {
-            return Err(models::unsuited(
+        let model = transcriber.models.resolve(&caller, request.model)?;
+        let Some(special_tokens) = model.tokenizer.speech_tokens() else {
+            return Err(models::unsuitable_model_error(
                 &transcriber.models.config(),
                 &caller,
-                recording.model,
-                Wanted::Transcripts,
+                request.model,
+                ModelTask::Transcripts,
             ));
         };
-        let mut hint = recording.hint.to_owned();
-        let model = Some(recording.model);
+        let mut hint = request.hint.to_owned();
+        let model_name = Some(request.model);
         let gate = transcriber
             .inference
-            .gate(&caller, ctx.turn, model, Purpose::Transcription)
+            .content_gate(&caller, ctx.turn, model_name, TextPurpose::Transcription)
             .await?;
-        let checked = gate.texts("prompt", vec![&mut hint]).await?;
-        let recording = Recording {
+        let gate_proof = gate.check_texts("prompt", vec![&mut hint]).await?;
+        let request = TranscriptionRequest {
             hint: &hint,
-            ..recording
+            ..request
         };
-        let task = task(&served, speech, &recording)?;
-        let prompt = prompt(&served, speech, &recording, task)?;
-        let mut memory = transcriber.budget.open(&caller.tenant, &caller.key.id);
-        let _process = transcriber
+        let task_token = select_task_token(&model, special_tokens, &request)?;
+        let prompt = build_prompt(&model, special_tokens, &request, task_token)?;
+        let mut memory = transcriber
             .budget
-            .shares
-            .readers
-            .enter(&caller.tenant)
+            .new_reservation(&caller.tenant, &caller.key.id);
+        let _process_permit = transcriber
+            .budget
+            .pools
+            .document_readers
+            .acquire(&caller.tenant)
             .await?;
-        let reserve = |bytes| memory.reserve(bytes).map_err(Error::from);
-        let sound = reader::recording(recording.file, reserve).await?;
+        let reserve = |bytes| memory.grow_for_file(bytes).map_err(Error::from);
+        let pcm = reader::decode_recording(request.file, reserve).await?;
         Ok(Self {
             transcriber,
             caller,
             ctx,
-            asked,
-            checked,
-            served,
-            sound,
+            audited_body,
+            gate_proof,
+            model,
+            pcm,
             memory,
-            next: 0,
+            next_sample: 0,
             prompt,
-            wants_confidence: recording.wants_confidence,
-            temperature: recording.temperature,
-            task,
+            wants_confidence: request.wants_confidence,
+            temperature: request.temperature,
+            task_token,
             has_begun: false,
         })
     }
 
-    pub fn seconds(&self) -> f64 {
-        seconds(self.sound.len() / 2)
+    pub fn duration_s(&self) -> f64 {
+        samples_to_seconds(self.pcm.len() / 2)
     }
 
     /// The code of the language, once it is known.
     pub fn language(&self) -> Option<&str> {
-        let languages = &self.speech().languages;
+        let languages = &self.special_tokens().languages;
         let known = languages
             .iter()
             .find(|(_, token)| self.prompt.contains(token));
@@ -215,130 +219,137 @@ impl Transcription {
             .or(languages.is_empty().then_some("en"))
     }
 
-    /// Transcribes the next piece. Returns `None` after the last one.
-    pub async fn next(&mut self) -> Result<Option<Vec<Segment>>, Error> {
-        let (first, samples) = (
-            self.next,
-            PIECE_SAMPLES.min(self.sound.len() / 2 - self.next),
+    /// Transcribes the next chunk. Returns `None` after the last one.
+    pub async fn next_segments(&mut self) -> Result<Option<Vec<TranscriptSegment>>, Error> {
+        let (first_sample, samples) = (
+            self.next_sample,
+            AUDIO_CHUNK_SAMPLES.min(self.pcm.len() / 2 - self.next_sample),
         );
-        if first > 0 && samples < LEAST_SAMPLES {
+        if first_sample > 0 && samples < MIN_AUDIO_CHUNK_SAMPLES {
             return Ok(None);
         }
-        let piece = self.sound[2 * first..][..2 * samples].to_vec();
-        let heard = match self.may_have_speech(&piece).await? {
-            true => self.decode(&piece).await?,
-            false => Heard::default(),
+        let chunk = self.pcm[2 * first_sample..][..2 * samples].to_vec();
+        let decoded = match self.may_have_speech(&chunk).await? {
+            true => self.decode_with_fallback(&chunk).await?,
+            false => DecodedAudioChunk::default(),
         };
 
-        let (zero, end) = (self.speech().zero, self.speech().end);
-        let is_chosen = |token: &&Token| (end..zero).contains(token);
-        let (chosen, tokens) = heard
+        let (first_timestamp, end) = (self.special_tokens().zero, self.special_tokens().end);
+        let is_control_token = |token: &&TokenId| (end..first_timestamp).contains(token);
+        let (control_tokens, tokens) = decoded
             .tokens
-            .split_at(heard.tokens.iter().take_while(is_chosen).count());
-        self.prompt.extend(chosen);
-        let (parts, done) = split(tokens, zero, samples);
-        self.next += done;
+            .split_at(decoded.tokens.iter().take_while(is_control_token).count());
+        self.prompt.extend(control_tokens);
+        let (spans, consumed_samples) = split_at_timestamps(tokens, first_timestamp, samples);
+        self.next_sample += consumed_samples;
 
-        let is_looping = loops::is_looping(&self.text(tokens));
-        let mut texts: Vec<_> = parts.iter().map(|(.., tokens)| tokens.to_vec()).collect();
+        let is_looping = repetition::is_looping(&self.detokenize(tokens));
+        let mut texts: Vec<_> = spans.iter().map(|(.., tokens)| tokens.to_vec()).collect();
         if is_looping {
-            loops::cut(&mut texts, |tokens| self.text(tokens));
+            repetition::remove_repeats(&mut texts, |tokens| self.detokenize(tokens));
         }
-        let compression_ratio = loops::compression_ratio(&self.text(&texts.concat()));
-        let kept = parts
+        let compression_ratio = repetition::compression_ratio(&self.detokenize(&texts.concat()));
+        let nonempty = spans
             .into_iter()
             .zip(texts)
             .filter(|(_, tokens)| !tokens.is_empty());
-        let segment = |((start, end, _), tokens): (Part<'_>, Vec<Token>)| Segment {
-            start: seconds(first + start),
-            end: seconds(first + end),
-            text: self.text(&tokens),
-            tokens,
-            seek: first / FRAME,
-            temperature: heard.temperature,
-            compression_ratio,
-            is_looping,
-            confidence: heard.confidence,
-        };
-        Ok(Some(kept.map(segment).collect()))
+        let segment =
+            |((start, end, _), tokens): (TimedTokenSpan<'_>, Vec<TokenId>)| TranscriptSegment {
+                start: samples_to_seconds(first_sample + start),
+                end: samples_to_seconds(first_sample + end),
+                text: self.detokenize(&tokens),
+                tokens,
+                seek: first_sample / SAMPLES_PER_MEL_FRAME,
+                temperature: decoded.temperature,
+                compression_ratio,
+                is_looping,
+                confidence: decoded.confidence,
+            };
+        Ok(Some(nonempty.map(segment).collect()))
     }
 
     /// Returns the first attempt that does not loop. If all do, it returns the very first, which has the least
-    /// chance in it.
-    async fn decode(&mut self, piece: &[u8]) -> Result<Heard, Error> {
-        if self.task != self.speech().transcribe && self.language().is_none() {
-            // A worker that finds the language always transcribes, so it is stopped there.
-            let found = self.attempt(piece, 0.0, Some(2)).await?;
-            let language = found.tokens.first().copied();
+    /// randomness.
+    async fn decode_with_fallback(&mut self, chunk: &[u8]) -> Result<DecodedAudioChunk, Error> {
+        if self.task_token != self.special_tokens().transcribe && self.language().is_none() {
+            // A worker that detects the language always goes on to transcribe, so it is stopped after the language
+            // token.
+            let detected = self.decode_with_retries(chunk, 0.0, Some(2)).await?;
+            let language = detected.tokens.first().copied();
             self.prompt.extend(
                 language
                     .into_iter()
-                    .flat_map(|language| [language, self.task]),
+                    .flat_map(|language| [language, self.task_token]),
             );
         }
 
-        let first = self.attempt(piece, self.temperature, None).await?;
-        if !loops::is_looping(&self.text(&first.tokens)) {
+        let first = self
+            .decode_with_retries(chunk, self.temperature, None)
+            .await?;
+        if !repetition::is_looping(&self.detokenize(&first.tokens)) {
             return Ok(first);
         }
-        let steps = (1..=5_u8).map(|step| f32::from(step) * TEMPERATURE_STEP);
+        let steps = (1..=5_u8).map(|step| f32::from(step) * FALLBACK_TEMPERATURE_STEP);
         for temperature in steps.filter(|temperature| *temperature > first.temperature) {
-            let heard = self.attempt(piece, temperature, None).await?;
-            if !loops::is_looping(&self.text(&heard.tokens)) {
-                return Ok(heard);
+            let decoded = self.decode_with_retries(chunk, temperature, None).await?;
+            if !repetition::is_looping(&self.detokenize(&decoded.tokens)) {
+                return Ok(decoded);
             }
         }
         Ok(first)
     }
 
-    /// Only the first turn may fail at once: after it, the client has paid for a part of the recording.
-    async fn attempt(
+    /// Decodes a chunk, with retries. Only the first turn may fail at once: after it, the client has paid for a part of
+    /// the recording.
+    async fn decode_with_retries(
         &mut self,
-        piece: &[u8],
+        chunk: &[u8],
         temperature: f32,
-        most: Option<u32>,
-    ) -> Result<Heard, Error> {
+        max_tokens: Option<u32>,
+    ) -> Result<DecodedAudioChunk, Error> {
         let has_begun = std::mem::replace(&mut self.has_begun, true);
-        let hear = |ctx| self.hear(piece, ctx, temperature, most);
+        let decode = |ctx| self.decode_chunk(chunk, ctx, temperature, max_tokens);
         match has_begun {
-            false => hear(self.ctx).await,
-            true => internal::persist(PATIENCE, || hear(self.ctx.next_turn())).await,
+            false => decode(self.ctx).await,
+            true => {
+                internal::retry_turn(CHUNK_RETRY_TIMEOUT, || decode(self.ctx.next_turn())).await
+            }
         }
     }
 
-    /// Models hear words in silence, noise and ringing.
-    async fn may_have_speech(&self, piece: &[u8]) -> Result<bool, Error> {
-        let piece = piece.to_vec();
-        let examined = spawn_blocking(move || audio::may_have_speech(&piece));
-        examined.await.map_err(|_| Error::Stopping)
+    /// Voice activity detection, because models make up words in silence, noise and ringing.
+    async fn may_have_speech(&self, chunk: &[u8]) -> Result<bool, Error> {
+        let chunk = chunk.to_vec();
+        let examined = spawn_blocking(move || audio::may_have_speech(&chunk));
+        examined.await.map_err(|_| Error::ShuttingDown)
     }
 
-    async fn hear(
+    async fn decode_chunk(
         &self,
-        piece: &[u8],
+        chunk: &[u8],
         ctx: RequestContext,
         temperature: f32,
-        most: Option<u32>,
-    ) -> Result<Heard, Error> {
-        let mut memory = self.memory.another();
-        memory.grow(memory::TURN_BYTES + 2 * piece.len())?;
-        let (task, caller) = (Task::Transcribe(piece.to_vec()), self.caller.clone());
-        let mut admitted = Admitted::plain(
+        max_tokens: Option<u32>,
+    ) -> Result<DecodedAudioChunk, Error> {
+        let mut memory = self.memory.new_for_same_key();
+        memory.grow(memory::TURN_OVERHEAD_BYTES + 2 * chunk.len())?;
+        let (task, caller) = (JobTask::Transcribe(chunk.to_vec()), self.caller.clone());
+        let mut admitted = AdmittedRequest::with_defaults(
             ctx,
             caller,
-            self.served.clone(),
+            self.model.clone(),
             task,
-            self.asked.clone(),
+            self.audited_body.clone(),
             memory,
-            self.checked,
+            self.gate_proof,
         );
-        admitted.work.prompt = self.prompt.clone();
-        admitted.work.sampling.temperature = temperature;
+        admitted.job_spec.prompt = self.prompt.clone();
+        admitted.job_spec.sampling.temperature = temperature;
         // The same recording always gets the same transcript.
-        admitted.work.sampling.seed = temperature.to_bits().into();
-        admitted.work.sampling.max_tokens =
-            most.unwrap_or(self.served.context - self.prompt.len() as u32);
-        admitted.work.sampling.logprobs =
+        admitted.job_spec.sampling.seed = temperature.to_bits().into();
+        admitted.job_spec.sampling.max_tokens =
+            max_tokens.unwrap_or(self.model.context_len - self.prompt.len() as u32);
+        admitted.job_spec.sampling.logprobs =
             (self.wants_confidence && self.agents_report_confidence()).then_some(1);
         let choice = self
             .transcriber
@@ -347,127 +358,141 @@ impl Transcription {
             .await?
             .choices
             .remove(0);
-        let confidence = choice.scored.first().and_then(|scored| {
-            let (_, silence) = scored.top.first()?;
-            Some(Confidence {
+        let confidence = choice.scored_tokens.first().and_then(|scored| {
+            let (_, silence) = scored.top_logprobs.first()?;
+            Some(TranscriptConfidence {
                 avg_logprob: scored.logprob?,
                 no_speech_prob: silence.exp(),
             })
         });
-        Ok(Heard {
-            tokens: choice.tokens,
+        Ok(DecodedAudioChunk {
+            tokens: choice.transcript_tokens,
             confidence,
             temperature,
         })
     }
 
-    /// An older agent fails a job that asks for it. One that is not connected may be back before the job
-    /// is placed.
+    /// Whether all agents can report confidence. An older agent fails a job that asks for it. One that is not connected
+    /// may be back before the job is placed.
     fn agents_report_confidence(&self) -> bool {
         let fleet = self.transcriber.agents.fleet();
         fleet
             .agents
             .values()
-            .all(|agent| agent.level >= level::SECOND)
+            .all(|agent| agent.level >= level::FEATURE_LEVEL_2)
     }
 
-    /// The words among some tokens.
-    fn text(&self, tokens: &[Token]) -> String {
-        let words = tokens.iter().filter(|token| **token < self.speech().end);
+    /// The text of some tokens, without the special ones.
+    fn detokenize(&self, tokens: &[TokenId]) -> String {
+        let words = tokens
+            .iter()
+            .filter(|token| **token < self.special_tokens().end);
         let bytes: Vec<u8> = words
-            .flat_map(|token| self.served.text.token_bytes(*token))
+            .flat_map(|token| self.model.tokenizer.token_bytes(*token))
             .copied()
             .collect();
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
-    fn speech(&self) -> &Speech {
-        self.served.text.speech().expect("it was checked")
+    fn special_tokens(&self) -> &WhisperTokens {
+        self.model
+            .tokenizer
+            .speech_tokens()
+            .expect("it was checked")
     }
 }
 
 /// The token that tells the model whether to translate.
-fn task(served: &Served, speech: &Speech, recording: &Recording<'_>) -> Result<Token, Error> {
-    if !recording.translates {
-        return Ok(speech.transcribe);
+fn select_task_token(
+    model: &ResolvedModel,
+    special_tokens: &WhisperTokens,
+    request: &TranscriptionRequest<'_>,
+) -> Result<TokenId, Error> {
+    if !request.translates {
+        return Ok(special_tokens.transcribe);
     }
-    match served.text.encode_part("<|translate|>").as_deref() {
-        Ok([token]) if !speech.languages.is_empty() => Ok(*token),
+    match model.tokenizer.encode_fragment("<|translate|>").as_deref() {
+        Ok([token]) if !special_tokens.languages.is_empty() => Ok(*token),
         _ => {
             let message = format!(
                 "the model `{}` knows only English, and cannot translate",
-                served.name()
+                model.name()
             );
             Err(Error::invalid("model", message))
         }
     }
 }
 
-fn prompt(
-    served: &Served,
-    speech: &Speech,
-    recording: &Recording<'_>,
-    task: Token,
-) -> Result<Vec<Token>, Error> {
+fn build_prompt(
+    model: &ResolvedModel,
+    special_tokens: &WhisperTokens,
+    request: &TranscriptionRequest<'_>,
+    task_token: TokenId,
+) -> Result<Vec<TokenId>, Error> {
     let mut prompt = Vec::new();
-    let hint = recording.hint.trim();
+    let hint = request.hint.trim();
     if !hint.is_empty() {
         // As in OpenAI's implementation, the end of a long hint counts.
         let end = &hint[hint.ceil_char_boundary(hint.len().saturating_sub(4096))..];
-        let mut tokens = served
-            .text
-            .encode_part(&format!(" {end}"))
+        let mut tokens = model
+            .tokenizer
+            .encode_fragment(&format!(" {end}"))
             .map_err(|error| Error::invalid("prompt", error.to_string()))?;
-        tokens.retain(|token| *token < speech.end);
-        prompt.push(speech.previous);
+        tokens.retain(|token| *token < special_tokens.end);
+        prompt.push(special_tokens.previous);
         prompt.extend(
             &tokens[tokens
                 .len()
-                .saturating_sub((served.context as usize / 2).saturating_sub(1))..],
+                .saturating_sub((model.context_len as usize / 2).saturating_sub(1))..],
         );
     }
-    prompt.push(speech.start);
+    prompt.push(special_tokens.start);
 
     // Browsers send codes such as zh-CN.
-    let code = recording
+    let code = request
         .language
         .and_then(|code| code.split(['-', '_']).next());
     match code.map(str::to_ascii_lowercase).as_deref() {
         // The worker detects it. Clients of whisper.cpp ask for that with `auto`.
         None | Some("auto") => {}
-        Some("en") if speech.languages.is_empty() => {}
+        Some("en") if special_tokens.languages.is_empty() => {}
         Some(code) => {
             let message = format!(
                 "the model does not know the language `{code:.20}`; use a code such as en or zh, or auto"
             );
-            let language = speech
+            let language = special_tokens
                 .languages
                 .get(code)
                 .ok_or_else(|| Error::invalid("language", message))?;
-            prompt.extend([*language, task]);
+            prompt.extend([*language, task_token]);
         }
     }
     Ok(prompt)
 }
 
-/// Finds the segments in the tokens of a piece, and how many of its samples are done.
-fn split(tokens: &[Token], zero: Token, samples: usize) -> (Vec<Part<'_>>, usize) {
+/// Splits the tokens of a chunk into segments. Also returns how many of its samples they consume.
+fn split_at_timestamps(
+    tokens: &[TokenId],
+    first_timestamp: TokenId,
+    samples: usize,
+) -> (Vec<TimedTokenSpan<'_>>, usize) {
     let (mut segments, mut start, mut from) = (Vec::new(), 0, 0);
     for (at, token) in tokens
         .iter()
         .enumerate()
-        .filter(|(_, token)| **token >= zero)
+        .filter(|(_, token)| **token >= first_timestamp)
     {
-        let time = samples.min((token - zero) as usize * TICK);
+        let time = samples.min((token - first_timestamp) as usize * SAMPLES_PER_TIMESTAMP);
         if at > from {
             segments.push((start, time, &tokens[from..at]));
         }
         (start, from) = (time, at + 1);
     }
-    let is_closed = matches!(tokens, [.., text, time] if *text < zero && *time >= zero);
+    let is_closed =
+        matches!(tokens, [.., text, time] if *text < first_timestamp && *time >= first_timestamp);
     match segments.last() {
         _ if is_closed => (segments, samples),
-        // What follows was cut off, and is heard again.
+        // What follows was cut off, and is decoded again with the next chunk.
         Some(&(_, end, _)) if end > 0 => (segments, end),
         _ => {
             segments.extend((from < tokens.len()).then(|| (start, samples, &tokens[from..])));
@@ -476,8 +501,8 @@ fn split(tokens: &[Token], zero: Token, samples: usize) -> (Vec<Part<'_>>, usize
     }
 }
 
-fn seconds(samples: usize) -> f64 {
-    (samples * 1000 / SAMPLE_RATE) as f64 / 1000.0
+fn samples_to_seconds(samples: usize) -> f64 {
+    (samples * 1000 / SAMPLE_RATE_HZ) as f64 / 1000.0
 }
 
 #[cfg(test)]
@@ -486,15 +511,17 @@ mod tests {
 
     #[test]
     fn the_next_piece_begins_after_the_last_whole_segment() {
-        let heard = |tokens: &[Token]| {
-            let (segments, done) = split(tokens, 100, 50 * TICK);
-            let ends = segments.iter().map(|(_, end, _)| end / TICK);
-            (ends.collect::<Vec<_>>(), done / TICK)
+        let decoded = |tokens: &[TokenId]| {
+            let (segments, done) = split_at_timestamps(tokens, 100, 50 * SAMPLES_PER_TIMESTAMP);
+            let ends = segments
+                .iter()
+                .map(|(_, end, _)| end / SAMPLES_PER_TIMESTAMP);
+            (ends.collect::<Vec<_>>(), done / SAMPLES_PER_TIMESTAMP)
         };
-        assert_eq!(heard(&[100, 1, 110, 110, 2, 120]), (vec![10, 20], 50));
-        assert_eq!(heard(&[100, 1, 110, 112]), (vec![10], 10));
-        assert_eq!(heard(&[100, 1, 110, 110, 2]), (vec![10], 10));
-        assert_eq!(heard(&[100, 1, 2]), (vec![50], 50));
-        assert_eq!(heard(&[]), (vec![], 50));
+        assert_eq!(decoded(&[100, 1, 110, 110, 2, 120]), (vec![10, 20], 50));
+        assert_eq!(decoded(&[100, 1, 110, 112]), (vec![10], 10));
+        assert_eq!(decoded(&[100, 1, 110, 110, 2]), (vec![10], 10));
+        assert_eq!(decoded(&[100, 1, 2]), (vec![50], 50));
+        assert_eq!(decoded(&[]), (vec![], 50));
     }
 }

@@ -15,43 +15,43 @@ pub mod validation;
 use std::sync::Arc;
 
 use izar_common::id::{DeploymentId, ItemId, NodeId, ProjectId, TenantId};
-use izar_common::tune::Example;
+use izar_common::tune::TrainingExample;
 use izar_consensus::raft::Raft;
-use izar_inference::adapters::{Adapters, unexpected};
-use izar_inference::auth::Caller;
-use izar_inference::budget::Budget;
+use izar_inference::adapters::{AdapterTransfers, unexpected_response};
+use izar_inference::auth::ApiCaller;
+use izar_inference::budget::ResourceBudget;
 use izar_inference::error::Error;
-use izar_inference::gate::{FileScreen, Screened};
-use izar_inference::items::Items;
-use izar_inference::keys::Keys;
-use izar_inference::mandate::Mandate;
-use izar_inference::memory::Charge;
-use izar_inference::models::{self, Models, Served, Wanted};
-use izar_inference::permits::Permits;
-use izar_inference::{Handles, Inference};
-use izar_state::access::policy::Operation;
-use izar_state::items::{Item, Kind, Training};
+use izar_inference::gate::{TrainingFileFilter, TrainingFileFindings};
+use izar_inference::items::ItemStore;
+use izar_inference::job_authorization::JobAuthorization;
+use izar_inference::keys::KeyAuthenticator;
+use izar_inference::memory::MemoryReservation;
+use izar_inference::models::{self, ModelResolver, ModelTask, ResolvedModel};
+use izar_inference::permits::KeyedSemaphore;
+use izar_inference::{InferenceHandles, InferenceService};
+use izar_state::access::policy::ApiOperation;
+use izar_state::items::{AdapterProvenance, ItemKind, ProjectItem};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use plan::Plan;
-use run::{CHECKPOINT_AFTER, End, Runner, Turn};
-use slots::Slots;
-use storage::Claims;
-use validation::{HeldOut, Validation};
+use plan::TrainingPlan;
+use run::{CHECKPOINT_INTERVAL_RANGE, TimeSliceOutcome, TuningJobRunner, TuningTimeSlice};
+use slots::TuningSlots;
+use storage::StorageClaimRegistry;
+use validation::{ValidationLog, ValidationSet};
 
 /// The most steps of a job. Their losses must fit into a label.
-pub const STEP_LIMIT: usize = 20_000;
+pub const MAX_TRAINING_STEPS: usize = 20_000;
 
 /// The most examples of a step.
-pub const BATCH_LIMIT: usize = 1024;
+pub const MAX_TRAINING_BATCH_SIZE: usize = 1024;
 
 /// The most jobs of a tenant that are queued or running at a site.
-const JOB_LIMIT: usize = 100;
+const MAX_TUNING_JOBS_PER_TENANT: usize = 100;
 
-/// The label of a [`Kind::Job`].
+/// The model and the hyperparameters of a tuning job: the label of a [`ItemKind::Job`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Job {
+pub struct TuningJobSpec {
     pub model: DeploymentId,
     pub suffix: Option<String>,
     pub seed: u64,
@@ -60,64 +60,64 @@ pub struct Job {
     pub multiplier: f32,
     pub rank: u32,
     pub metadata: Option<std::collections::BTreeMap<String, String>>,
-    /// From feature level 4 on. It does not own the job, because the adapter holds no traces of it.
+    /// From feature level 4 on. The file does not own the job, because the adapter holds no traces of it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub validation_file: Option<ItemId>,
 }
 
-/// What a job has done: the label of its [`Kind::Progress`], its [`Kind::Checkpoint`] and its adapter.
+/// What a job has done: the label of its [`ItemKind::Progress`], its [`ItemKind::Checkpoint`] and its adapter.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Log {
-    /// How many steps it will take.
+pub struct TrainingLog {
+    /// How many steps the job will take.
     pub total: usize,
     /// The time of each step in Unix seconds, and its loss.
     pub steps: Vec<(u64, f32)>,
-    /// Where it ran: after how many steps it began there, and when.
+    /// Each start of the job on a worker: the steps before it, its time, and the agent.
     pub starts: Vec<(usize, u64, NodeId)>,
     /// The number of steps in its last checkpoint.
     pub saved: usize,
     /// What the project's word list found when the job began.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub screened: Option<Screened>,
+    pub screened: Option<TrainingFileFindings>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub validation: Option<Validation>,
-    /// How long the rest will take at the pace so far.
+    pub validation: Option<ValidationLog>,
+    /// How long the rest will take at the speed so far.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remaining_s: Option<u64>,
 }
 
 /// Checks and runs tuning jobs, and imports adapters.
-pub struct Tuning {
+pub struct TuningService {
     raft: Raft,
-    inference: Arc<Inference>,
-    adapters: Arc<Adapters>,
-    items: Arc<Items>,
-    keys: Arc<Keys>,
-    models: Arc<Models>,
-    budget: Arc<Budget>,
-    imports: Permits<TenantId>,
-    claims: Claims,
+    inference: Arc<InferenceService>,
+    adapters: Arc<AdapterTransfers>,
+    items: Arc<ItemStore>,
+    keys: Arc<KeyAuthenticator>,
+    models: Arc<ModelResolver>,
+    budget: Arc<ResourceBudget>,
+    import_permits: KeyedSemaphore<TenantId>,
+    storage_claims: StorageClaimRegistry,
 }
 
-/// The examples of a file.
-struct Encoded {
-    examples: Vec<Example>,
-    screened: Option<Screened>,
-    memory: Charge,
+/// The tokenized examples of a file.
+struct TokenizedDataset {
+    examples: Vec<TrainingExample>,
+    file_findings: Option<TrainingFileFindings>,
+    memory: MemoryReservation,
 }
 
 /// What a job keeps in memory while it has a slot.
-struct Data {
-    plan: Plan,
-    held_out: Option<HeldOut>,
-    training: Training,
-    screened: Option<Screened>,
-    /// Pays for the plan.
-    _memory: Charge,
+struct PreparedTuningJob {
+    plan: TrainingPlan,
+    validation_set: Option<ValidationSet>,
+    provenance: AdapterProvenance,
+    file_findings: Option<TrainingFileFindings>,
+    /// Covers the plan.
+    _memory: MemoryReservation,
 }
 
-impl Tuning {
-    pub fn new(handles: &Handles, raft: Raft) -> Arc<Self> {
+impl TuningService {
+    pub fn new(handles: &InferenceHandles, raft: Raft) -> Arc<Self> {
         Arc::new(Self {
             raft,
             inference: handles.inference.clone(),
@@ -126,14 +126,14 @@ impl Tuning {
             keys: handles.keys.clone(),
             models: handles.models.clone(),
             budget: handles.budget.clone(),
-            claims: Claims::default(),
-            imports: Permits::new(import::IMPORTS),
+            storage_claims: StorageClaimRegistry::default(),
+            import_permits: KeyedSemaphore::new(import::MAX_CONCURRENT_ADAPTER_IMPORTS),
         })
     }
 
     /// Finds a model that an adapter can be added to.
-    pub fn base(&self, caller: &Caller, name: &str) -> Result<Served, Error> {
-        let served = self.models.find(caller, name)?;
+    pub fn find_base_model(&self, caller: &ApiCaller, name: &str) -> Result<ResolvedModel, Error> {
+        let model = self.models.resolve(caller, name)?;
         let config = self.models.config();
         if config
             .routes
@@ -145,144 +145,174 @@ impl Tuning {
             );
             return Err(Error::invalid("model", message));
         }
-        if served.adapter.is_some() {
+        if model.adapter.is_some() {
             return Err(Error::invalid(
                 "model",
                 "an adapter cannot be tuned further; use its base model",
             ));
         }
-        if !served.text.has_answers() {
-            return Err(models::unsuited(
+        if !model.tokenizer.generates_text() {
+            return Err(models::unsuitable_model_error(
                 &self.models.config(),
                 caller,
                 name,
-                Wanted::Text,
+                ModelTask::Text,
             ));
         }
-        if served.text.eos().is_empty() {
+        if model.tokenizer.eos().is_empty() {
             let message =
                 format!("the model `{name}` cannot be tuned: it has no token that ends an answer");
             return Err(Error::invalid("model", message));
         }
-        Ok(served)
+        Ok(model)
     }
 
     /// Begins to apply a project's word list to a training file, if it has a list.
-    pub async fn screen(&self, project: &ProjectId) -> Result<Option<FileScreen>, Error> {
-        self.inference.training_gate(project).await
+    pub async fn training_file_filter(
+        &self,
+        project: &ProjectId,
+    ) -> Result<Option<TrainingFileFilter>, Error> {
+        self.inference.training_file_filter(project).await
     }
 
     /// Checks that the caller's tenant may queue another job.
-    pub fn check_queue(&self, caller: &Caller) -> Result<(), Error> {
+    pub fn check_queue_limit(&self, caller: &ApiCaller) -> Result<(), Error> {
         let jobs = self.raft.state().read(|state| {
             state
-                .backlog(Kind::Job.class(), &caller.tenant, JOB_LIMIT)
+                .backlog(
+                    ItemKind::Job.category(),
+                    &caller.tenant,
+                    MAX_TUNING_JOBS_PER_TENANT,
+                )
                 .len()
         });
-        if jobs < JOB_LIMIT {
+        if jobs < MAX_TUNING_JOBS_PER_TENANT {
             return Ok(());
         }
         Err(Error::QueueFull {
-            reason: format!("the tenant is at its limit of {JOB_LIMIT} unfinished tuning jobs"),
+            reason: format!(
+                "the tenant is at its limit of {MAX_TUNING_JOBS_PER_TENANT} unfinished tuning jobs"
+            ),
             retry_after_s: 60,
         })
     }
 
     /// Trains until the job has its adapter.
-    pub async fn train(&self, slots: &Slots, item: &Item) -> Result<(), Error> {
-        let job: Job = self.items.label(item).await?;
-        let mandate = Mandate {
+    pub async fn train(&self, slots: &TuningSlots, item: &ProjectItem) -> Result<(), Error> {
+        let job: TuningJobSpec = self.items.read_label(item).await?;
+        let authorization = JobAuthorization {
             key: item.key.clone(),
-            operation: Operation::Tuning,
+            operation: ApiOperation::Tuning,
             model: job.model.clone(),
         };
-        let turns = async {
-            let mut interval = CHECKPOINT_AFTER[0];
+        let training = async {
+            let mut checkpoint_interval = CHECKPOINT_INTERVAL_RANGE[0];
             loop {
-                let _slot = slots.take().await;
+                let _slot = slots.acquire().await;
                 let began = Instant::now();
-                let served = self.base(&mandate.caller(&self.keys)?, job.model.as_str())?;
-                let data = self.prepare(item, &job, &served).await?;
-                let turn = Turn {
+                let model = self.find_base_model(
+                    &authorization.authorized_caller(&self.keys)?,
+                    job.model.as_str(),
+                )?;
+                let prepared = self.prepare(item, &job, &model).await?;
+                let time_slice = TuningTimeSlice {
                     slots,
-                    // A large file must not spend most of its turns on being encoded again.
+                    // A job with a large file must not spend most of its time slices on tokenizing it again.
                     keeps_slot_until: began + 2 * began.elapsed(),
-                    interval: &mut interval,
+                    checkpoint_interval: &mut checkpoint_interval,
                 };
-                let mut runner = Runner::new(self, item, &job, &served, data, turn);
-                if runner.persist().await? == End::Trained {
+                let mut runner =
+                    TuningJobRunner::new(self, item, &job, &model, prepared, time_slice);
+                if runner.run_with_failover().await? == TimeSliceOutcome::Trained {
                     return Ok(());
                 }
             }
         };
-        mandate.run(&self.keys, Box::pin(turns)).await
+        authorization
+            .run_while_authorized(&self.keys, Box::pin(training))
+            .await
     }
 
-    /// Encodes a job's files.
-    async fn prepare(&self, item: &Item, job: &Job, served: &Served) -> Result<Data, Error> {
+    /// Tokenizes a job's files.
+    async fn prepare(
+        &self,
+        item: &ProjectItem,
+        job: &TuningJobSpec,
+        model: &ResolvedModel,
+    ) -> Result<PreparedTuningJob, Error> {
         let file = self.items.find(&item.project, item.owners[0], |_| true)?;
-        let Kind::File { digest } = file.kind else {
-            return Err(unexpected());
+        let ItemKind::File { digest } = file.kind else {
+            return Err(unexpected_response());
         };
-        let learned = self.encode(item, file.id, served).await?;
-        let held_out = match job.validation_file {
+        let training_set = self.tokenize_file(item, file.id, model).await?;
+        let validation_set = match job.validation_file {
             None => None,
-            Some(file) => match self.encode(item, file, served).await {
+            Some(file) => match self.tokenize_file(item, file, model).await {
                 // The runner reports that it was deleted.
                 Err(Error::UnknownItem { .. }) => None,
-                encoded => Some(encoded.map_err(validation::blame)?),
+                encoded => Some(encoded.map_err(validation::attribute_to_validation_file)?),
             },
         };
 
         let job = job.clone();
-        let revision = served.revision;
-        let join = move || {
-            let held_out = held_out
-                .map(|file| HeldOut::new(file, &learned.examples))
+        let revision = model.revision;
+        let build = move || {
+            let validation_set = validation_set
+                .map(|file| ValidationSet::new(file, &training_set.examples))
                 .transpose()?;
-            let plan = Plan::new(learned.examples, &job)?;
-            let (examples, tokens) = plan.size();
-            Ok(Data {
+            let plan = TrainingPlan::new(training_set.examples, &job)?;
+            let (examples, tokens) = plan.example_and_token_counts();
+            Ok(PreparedTuningJob {
                 plan,
-                held_out,
-                training: Training {
+                validation_set,
+                provenance: AdapterProvenance {
                     revision,
                     digest,
                     examples,
                     tokens,
                 },
-                screened: learned.screened,
-                _memory: learned.memory,
+                file_findings: training_set.file_findings,
+                _memory: training_set.memory,
             })
         };
-        let threads = &self.budget.shares.bulk;
-        threads.run_in_background(&item.tenant, join).await
+        let threads = &self.budget.pools.file_processing;
+        threads.run_at_low_priority(&item.tenant, build).await
     }
 
-    async fn encode(&self, job: &Item, file: ItemId, served: &Served) -> Result<Encoded, Error> {
+    async fn tokenize_file(
+        &self,
+        job: &ProjectItem,
+        file: ItemId,
+        model: &ResolvedModel,
+    ) -> Result<TokenizedDataset, Error> {
         let file = self.items.find(&job.project, file, |_| true)?;
-        let mut memory = self.budget.open(&job.tenant, &job.key);
-        memory.reserve(file.bytes as usize)?;
-        let content = self.items.content(&file).await?;
+        let mut memory = self.budget.new_reservation(&job.tenant, &job.key);
+        memory.grow_for_file(file.bytes as usize)?;
+        let content = self.items.read_content(&file).await?;
 
-        let mut screen = self.screen(&job.project).await?;
-        let served = served.clone();
+        let mut file_filter = self.training_file_filter(&job.project).await?;
+        let model = model.clone();
         let encode = move || {
-            let examples = dataset::encode(&content, &served, screen.as_mut(), &mut memory)?;
+            let examples = dataset::tokenize(&content, &model, file_filter.as_mut(), &mut memory)?;
             memory.shrink(file.bytes as usize);
-            Ok(Encoded {
+            Ok(TokenizedDataset {
                 examples,
-                screened: screen.map(FileScreen::finish),
+                file_findings: file_filter.map(TrainingFileFilter::finish),
                 memory,
             })
         };
-        let threads = &self.budget.shares.bulk;
-        threads.run_in_background(&job.tenant, encode).await
+        let threads = &self.budget.pools.file_processing;
+        threads.run_at_low_priority(&job.tenant, encode).await
     }
 }
 
-fn adapter(id: ItemId, suffix: Option<&str>, base: &Served, training: Option<Training>) -> Kind {
-    Kind::Adapter {
+fn adapter_item_kind(
+    id: ItemId,
+    suffix: Option<&str>,
+    base: &ResolvedModel,
+    training: Option<AdapterProvenance>,
+) -> ItemKind {
+    ItemKind::Adapter {
         name: models::adapter_name(id, suffix),
         base: base.deployment.clone(),
         training,

@@ -4,40 +4,40 @@
 use std::sync::Arc;
 
 use izar_admin::alerts;
-use izar_admin::control::oidc::Oidc;
-use izar_cluster::objects::Bucket;
+use izar_admin::control::oidc::OidcAuthenticator;
+use izar_cluster::objects::S3Bucket;
 use izar_cluster::{objects, traces};
-use izar_common::id::Role;
+use izar_common::id::NodeRole;
 use izar_common::tls;
 use izar_config::Config;
-use izar_node::Keys;
+use izar_node::ClusterSecrets;
 
 /// Everything that is read from those files.
-pub struct Credentials {
+pub struct ControllerCredentials {
     pub node_tls: tls::NodeTls,
-    pub keys: Keys,
+    pub keys: ClusterSecrets,
     pub api_tls: tls::ApiTls,
-    pub oidc: Option<Arc<Oidc>>,
-    pub bucket: Option<Bucket>,
-    pub receivers: Vec<Arc<alerts::Receiver>>,
+    pub oidc: Option<Arc<OidcAuthenticator>>,
+    pub bucket: Option<S3Bucket>,
+    pub alert_receivers: Vec<Arc<alerts::AlertReceiver>>,
 }
 
-impl Credentials {
+impl ControllerCredentials {
     pub fn load(config: &Config) -> anyhow::Result<Self> {
         Ok(Self {
             node_tls: node_tls(config)?,
-            keys: Keys::load(config)?,
+            keys: ClusterSecrets::load(config)?,
             api_tls: tls::ApiTls::load(&config.api.cert, &config.api.key)?,
             oidc: oidc(config)?,
-            bucket: config.objects.clone().map(Bucket::new).transpose()?,
-            receivers: alerts::receivers(&config.alerts)?,
+            bucket: config.objects.clone().map(S3Bucket::new).transpose()?,
+            alert_receivers: alerts::load_receivers(&config.alerts)?,
         })
     }
 }
 
 /// Errors in the files that the configuration refers to, which would make a start or a reload fail.
-pub fn unusable(config: &Config) -> Vec<String> {
-    let looks = [
+pub fn check_files(config: &Config) -> Vec<String> {
+    let checks = [
         ("tls", node_tls(config).map(drop)),
         ("admin.oidc", oidc(config).map(drop)),
         (
@@ -45,23 +45,26 @@ pub fn unusable(config: &Config) -> Vec<String> {
             config
                 .objects
                 .iter()
-                .try_for_each(|settings| objects::client(settings).map(drop)),
+                .try_for_each(|settings| objects::build_client(settings).map(drop)),
         ),
         (
             "guard services",
-            izar_cluster::guards::services(&config.guards).map(drop),
+            izar_cluster::guards::build_clients(&config.guards).map(drop),
         ),
         (
             "hosted models",
-            izar_hosted::Models::new(&config.providers).map(drop),
+            izar_hosted::HostedModelRegistry::new(&config.providers).map(drop),
         ),
-        ("receivers", alerts::receivers(&config.alerts).map(drop)),
+        (
+            "receivers",
+            alerts::load_receivers(&config.alerts).map(drop),
+        ),
         (
             "traces",
             config
                 .traces
                 .iter()
-                .try_for_each(|settings| traces::client(settings).map(drop)),
+                .try_for_each(|settings| traces::build_client(settings).map(drop)),
         ),
         (
             "secrets.pepper",
@@ -76,23 +79,23 @@ pub fn unusable(config: &Config) -> Vec<String> {
             config
                 .kms
                 .iter()
-                .try_for_each(|kms| izar_cluster::outbound::secret(&kms.pin_file).map(drop)),
+                .try_for_each(|kms| izar_cluster::outbound::read_secret(&kms.pin_file).map(drop)),
         ),
         (
             "api",
             tls::ApiTls::load(&config.api.cert, &config.api.key).map(drop),
         ),
     ];
-    looks
+    checks
         .into_iter()
-        .filter_map(|(key, look)| Some(format!("{key}: {:#}", look.err()?)))
+        .filter_map(|(key, result)| Some(format!("{key}: {:#}", result.err()?)))
         .collect()
 }
 
-fn oidc(config: &Config) -> anyhow::Result<Option<Arc<Oidc>>> {
+fn oidc(config: &Config) -> anyhow::Result<Option<Arc<OidcAuthenticator>>> {
     let settings = config.admin.oidc.as_ref();
     settings
-        .map(|settings| Oidc::new(settings, &config.data_dir).map(Arc::new))
+        .map(|settings| OidcAuthenticator::new(settings, &config.data_dir).map(Arc::new))
         .transpose()
 }
 
@@ -107,7 +110,7 @@ fn check_identity(config: &Config, tls: &tls::NodeTls) -> anyhow::Result<()> {
     let matches = identity.cluster == config.cluster
         && identity.site == config.site
         && identity.node == config.node
-        && identity.role == Role::Controller;
+        && identity.role == NodeRole::Controller;
     anyhow::ensure!(
         matches,
         "tls.cert: {} is {identity}, but this configuration is for izar://{}/{}/controller/{}",

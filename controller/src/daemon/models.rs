@@ -1,27 +1,27 @@
-//! Starts what keeps this controller's model files complete, and removes those that nothing uses.
+//! Starts the catalog, which keeps this controller's model files complete, and the sweep that removes unused ones.
 
-use izar_cluster::catalog::{self, Catalog};
+use izar_cluster::catalog::{self, ModelCatalog};
 use izar_config::Config;
-use izar_node::{Member, Node};
+use izar_node::{ControllerNode, LocalRaftMember};
 
-pub fn start_catalog(config: &Config, node: &Node) -> Catalog {
-    let Member {
+pub fn start_catalog(config: &Config, node: &ControllerNode) -> ModelCatalog {
+    let LocalRaftMember {
         raft,
         models,
         endpoint,
         ..
     } = &node.member;
     let group = raft.clone();
-    let catalog = Catalog::start(
+    let catalog = ModelCatalog::start(
         raft.config(),
         models.clone(),
         endpoint.clone(),
-        move || group.others(),
+        move || group.peer_addresses(),
         config.partner.as_ref().map(|_| node.cluster.sites.clone()),
         &node.background.tasks,
-        node.background.end.clone(),
+        node.background.shutdown_token.clone(),
     );
-    node.background.restarting(
+    node.background.spawn_restarting(
         "model-sweep",
         (raft.clone(), models.clone()),
         |(raft, models)| catalog::sweep::run(raft, models),

@@ -1,135 +1,143 @@
-//! Builds what operators see and steer: the monitor, alerts, metrics and the admin API.
+//! Builds the components for operators: the monitor, alerts, metrics and the admin API.
 
 use std::sync::Arc;
 
-use izar_admin::alerts::{self, Alerts};
-use izar_admin::control::{self, Control};
-use izar_admin::monitor::{self, Monitor};
-use izar_admin_types::alerts::Alarm;
-use izar_cluster::audit::Audit;
-use izar_cluster::rotation::Rotation;
-use izar_common::tls::Certificates;
-use izar_common::wire::handshake::Open;
+use izar_admin::alerts::{self, AlertService};
+use izar_admin::control::{self, ControlApi};
+use izar_admin::monitor::{self, SiteMonitor};
+use izar_admin_types::alerts::ControllerAlarm;
+use izar_cluster::audit::AuditTrail;
+use izar_cluster::rotation::MasterKeyRotation;
+use izar_common::tls::DaemonCertificates;
+use izar_common::wire::handshake::StreamKind;
 use izar_common::{disk, incidents};
 use izar_config::Config;
-use izar_node::Node;
+use izar_node::ControllerNode;
 
-use super::measured;
-use super::requests::Requests;
+use super::machine_metrics;
+use super::requests::RequestComponents;
 
-/// What is watched and steered.
+/// What [`OperatorComponents`] is built from.
 #[derive(Clone, Copy)]
-pub struct Parts<'a> {
+pub struct OperatorDeps<'a> {
     pub config: &'a Config,
-    pub node: &'a Node,
-    pub requests: &'a Requests,
-    pub certificates: &'a Arc<Certificates>,
+    pub node: &'a ControllerNode,
+    pub requests: &'a RequestComponents,
+    pub certificates: &'a Arc<DaemonCertificates>,
 }
 
-/// The parts for operators, while the daemon starts.
-pub struct Operations<'a> {
-    monitor: Monitor,
-    parts: Parts<'a>,
-    rotation: Rotation,
-    disk: Arc<disk::Seen>,
+/// The components for operators, while the daemon starts.
+pub struct OperatorComponents<'a> {
+    monitor: SiteMonitor,
+    deps: OperatorDeps<'a>,
+    rotation: MasterKeyRotation,
+    disk: Arc<disk::DiskSpaceGauge>,
 }
 
-impl<'a> Operations<'a> {
-    pub fn start(parts: Parts<'a>) -> Self {
-        let Node {
+impl<'a> OperatorComponents<'a> {
+    pub fn start(deps: OperatorDeps<'a>) -> Self {
+        let ControllerNode {
             member,
             cluster,
             clock_ahead_ms,
             problems,
             ..
-        } = parts.node;
+        } = deps.node;
         let raft = &member.raft;
-        let knowledge = parts.requests.knowledge.clone();
-        let rotation = parts.node.start_rotation(Box::new(move || {
+        let knowledge = deps.requests.knowledge.clone();
+        let rotation = deps.node.start_rotation(Box::new(move || {
             let knowledge = knowledge.clone();
-            Box::pin(async move { knowledge.reseal().await })
+            Box::pin(async move { knowledge.reseal_manifests().await })
         }));
 
         let state = raft.state().clone();
-        problems.watch(Alarm::ForeignBackups, move || {
-            state.read(control::history::foreign_backups)
+        problems.add_alarm_source(ControllerAlarm::ForeignBackups, move || {
+            state.read(control::backup_history::foreign_backups_alarm)
         });
-        problems.watch(Alarm::Task, || incidents::PANICS.recent());
+        problems.add_alarm_source(ControllerAlarm::TaskFailing, || {
+            incidents::PANIC_INCIDENTS.recent()
+        });
 
-        let disk = Arc::new(disk::Seen::default());
-        let monitor = Monitor::new(monitor::Parts {
+        let disk = Arc::new(disk::DiskSpaceGauge::default());
+        let monitor = SiteMonitor::new(monitor::SiteMonitorDeps {
             upgrade: cluster.upgrade.clone(),
             rotation: rotation.clone(),
             raft: raft.clone(),
             agents: cluster.agents.clone(),
-            health: parts.requests.handles.health.clone(),
+            health: deps.requests.handles.health.clone(),
             objects: cluster.objects.clone(),
-            metrics: parts.requests.metrics.clone(),
-            indexes_purged: parts.requests.knowledge.purged(),
-            certificates: parts.certificates.clone(),
+            metrics: deps.requests.metrics.clone(),
+            indexes_purged: deps.requests.knowledge.purged_erasure_index(),
+            certificates: deps.certificates.clone(),
             disk: disk.clone(),
             clock_ahead_ms: clock_ahead_ms.clone(),
             problems: problems.clone(),
         });
         Self {
             monitor,
-            parts,
+            deps,
             rotation,
             disk,
         }
     }
 
-    /// Answers what other controllers ask about this one's requests and metrics.
-    pub fn answer_peers(&self) -> izar_node::Answer {
-        let turns = self.parts.requests.handles.turns.clone();
+    /// Returns the handler for other controllers' questions about this one's requests and metrics.
+    pub fn peer_handler(&self) -> izar_node::DiagnosticStreamHandler {
+        let turns = self.deps.requests.handles.turns.clone();
         let monitor = self.monitor.clone();
-        Arc::new(move |open, sender, receiver| {
+        Arc::new(move |stream_kind, sender, receiver| {
             let turns = turns.clone();
             let monitor = monitor.clone();
             Box::pin(async move {
-                match open {
-                    Open::Explain => control::explain::serve(&turns, sender, receiver).await,
-                    _ => monitor.serve(sender).await,
+                match stream_kind {
+                    StreamKind::Explain => {
+                        control::explain::serve_peer(&turns, sender, receiver).await
+                    }
+                    _ => monitor.serve_peer(sender).await,
                 }
             })
         })
     }
 
-    pub fn alerts(
+    pub fn build_alerts(
         &self,
-        receivers: Vec<Arc<alerts::Receiver>>,
+        receivers: Vec<Arc<alerts::AlertReceiver>>,
         manual_url: Option<String>,
-    ) -> Arc<Alerts> {
-        let config = self.parts.config;
-        let parts = alerts::Parts {
-            raft: self.parts.node.member.raft.clone(),
-            sites: self.parts.node.cluster.sites.clone(),
+    ) -> Arc<AlertService> {
+        let config = self.deps.config;
+        let parts = alerts::AlertServiceDeps {
+            raft: self.deps.node.member.raft.clone(),
+            sites: self.deps.node.cluster.sites.clone(),
             monitor: self.monitor.clone(),
-            problems: self.parts.node.problems.clone(),
+            problems: self.deps.node.problems.clone(),
             cluster: config.cluster.clone(),
             site: config.site.clone(),
             manual_url,
         };
-        Alerts::new(config.alerts.clone(), receivers, parts)
+        AlertService::new(config.alerts.clone(), receivers, parts)
     }
 
-    /// The admin API.
-    pub fn control(&self, alerts: Arc<Alerts>, api: izar_admin_types::Api) -> Arc<Control> {
-        let Parts {
+    /// Builds the admin API.
+    pub fn build_admin_api(
+        &self,
+        alerts: Arc<AlertService>,
+        api_endpoints: izar_admin_types::ApiEndpoints,
+    ) -> Arc<ControlApi> {
+        let OperatorDeps {
             config,
             node,
             requests,
             ..
-        } = self.parts;
-        let Node {
+        } = self.deps;
+        let ControllerNode {
             member, cluster, ..
         } = node;
-        Control::new(control::Parts {
+        ControlApi::new(control::ControlApiDeps {
             dates: node.dates.clone(),
             upgrade: cluster.upgrade.clone(),
             monitor: self.monitor.clone(),
             alerts,
-            sending: node.sending.clone(),
+            snapshot_progress: node.snapshot_progress.clone(),
             raft: member.raft.clone(),
             sites: cluster.sites.clone(),
             agents: cluster.agents.clone(),
@@ -145,61 +153,61 @@ impl<'a> Operations<'a> {
             metrics: requests.metrics.clone(),
             knowledge: requests.knowledge.clone(),
             data_dir: config.data_dir.clone(),
-            store: member.models.clone(),
+            blob_store: member.models.clone(),
             pepper: member.keys.pepper.clone(),
-            master_key: member.keys.master.clone(),
+            master_key: member.keys.master_key.clone(),
             keyring: cluster.keyring.clone(),
             rotation: self.rotation.clone(),
             audit: cluster.audit.clone(),
             cluster: config.cluster.clone(),
-            leaving: cluster.leaving.clone(),
-            peers: member.endpoint.clone(),
-            api,
-            roles: config.admin.roles.clone(),
+            drainer: cluster.leaving.clone(),
+            quic_endpoint: member.endpoint.clone(),
+            api_endpoints,
+            role_groups: config.admin.roles.clone(),
         })
     }
 
-    /// Adds the metrics, and starts the loops that watch a controller that serves.
-    pub fn watch(self, alerts: Arc<Alerts>) {
-        let Parts {
+    /// Adds the metrics, and starts the loops that monitor a serving controller.
+    pub fn start_monitoring(self, alerts: Arc<AlertService>) {
+        let OperatorDeps {
             config,
             node,
             certificates,
             ..
-        } = self.parts;
-        let Node {
+        } = self.deps;
+        let ControllerNode {
             cluster,
             background,
             problems,
             ..
         } = node;
-        let metrics = &self.parts.requests.metrics;
-        measured::comparison(metrics, self.monitor.snapshots());
-        measured::alarms(metrics, problems.clone(), cluster.agents.clone());
-        measured::neighbours(metrics, problems.clone());
-        alerts.measure(metrics);
-        measured::machine(metrics, certificates.clone(), self.disk.clone());
-        izar_admin::monitor::quotas::measure(metrics, node.member.raft.state().clone());
-        measured::agents(metrics, &cluster.agents);
-        measured::fall_backs(metrics, cluster.agents.clone());
-        cluster.sites.measure(metrics);
-        cluster.objects.clone().measure(metrics);
-        measured::clock(metrics, node.clock_ahead_ms.clone());
+        let metrics = &self.deps.requests.metrics;
+        machine_metrics::register_comparison(metrics, self.monitor.snapshots());
+        machine_metrics::register_alarms(metrics, problems.clone(), cluster.agents.clone());
+        machine_metrics::register_external_services(metrics, problems.clone());
+        alerts.register_metrics(metrics);
+        machine_metrics::register_machine(metrics, certificates.clone(), self.disk.clone());
+        izar_admin::monitor::quotas::register_metrics(metrics, node.member.raft.state().clone());
+        machine_metrics::register_agents(metrics, &cluster.agents);
+        machine_metrics::register_fallbacks(metrics, cluster.agents.clone());
+        cluster.sites.register_metrics(metrics);
+        cluster.objects.clone().register_metrics(metrics);
+        machine_metrics::register_clock(metrics, node.clock_ahead_ms.clone());
 
-        background.restarting(
+        background.spawn_restarting(
             "traffic-history",
             cluster.audit.clone(),
-            Audit::follow_history,
+            AuditTrail::follow_history,
         );
-        background.restarting("monitor", self.monitor, Monitor::run);
-        background.restarting("alerts", alerts, Alerts::run);
-        background.restarting("certificates", certificates.clone(), |dates| async move {
-            dates.watch_dates().await
+        background.spawn_restarting("monitor", self.monitor, SiteMonitor::run);
+        background.spawn_restarting("alerts", alerts, AlertService::run);
+        background.spawn_restarting("certificates", certificates.clone(), |dates| async move {
+            dates.watch_expiry().await
         });
-        background.restarting(
+        background.spawn_restarting(
             "disk",
             (config.data_dir.clone(), self.disk),
-            |(folder, seen)| async move { disk::watch(&folder, &seen).await },
+            |(folder, disk_space)| async move { disk::watch(&folder, &disk_space).await },
         );
     }
 }

@@ -5,22 +5,22 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use izar_common::durable::{self, Readers};
+use izar_common::durable::{self, ReadPermission};
 use izar_config::Config;
 use serde::Serialize;
 use tokio::net::{TcpListener, TcpSocket};
 
 /// Length of the queue of unaccepted connections, the same as tokio's default.
-const BACKLOG: u32 = 1024;
+const LISTEN_BACKLOG: u32 = 1024;
 
 /// Ports that are bound, and still refuse connections.
-pub struct Ports {
-    https: Port,
-    plain: Option<Port>,
+pub struct BoundApiPorts {
+    https: BoundPort,
+    plain: Option<BoundPort>,
 }
 
 /// Ports that accept connections.
-pub struct Listeners {
+pub struct ApiListeners {
     pub https: TcpListener,
     pub plain: Option<TcpListener>,
 }
@@ -28,40 +28,44 @@ pub struct Listeners {
 /// The addresses of this controller. They are written to `endpoints.json` in the data directory
 /// once it listens.
 #[derive(Debug, Clone, Serialize)]
-pub struct Endpoints {
+pub struct ControllerEndpoints {
     pub quic: SocketAddr,
     pub api: SocketAddr,
     pub plaintext: Option<SocketAddr>,
     pub admin_socket: PathBuf,
 }
 
-struct Port {
+struct BoundPort {
     socket: TcpSocket,
     /// Names the setting and the address in errors.
-    context: String,
+    error_context: String,
 }
 
-impl Ports {
+impl BoundApiPorts {
     pub fn bind(config: &Config) -> anyhow::Result<Self> {
-        let bind_plain = |address| Port::bind(address, "api.plaintext_listen");
+        let bind_plain = |address| BoundPort::bind(address, "api.plaintext_listen");
         Ok(Self {
-            https: Port::bind(config.api.listen, "api.listen")?,
+            https: BoundPort::bind(config.api.listen, "api.listen")?,
             plain: config.api.plaintext_listen.map(bind_plain).transpose()?,
         })
     }
 
-    pub fn listen(self) -> anyhow::Result<Listeners> {
-        Ok(Listeners {
+    pub fn listen(self) -> anyhow::Result<ApiListeners> {
+        Ok(ApiListeners {
             https: self.https.listen()?,
-            plain: self.plain.map(Port::listen).transpose()?,
+            plain: self.plain.map(BoundPort::listen).transpose()?,
         })
     }
 }
 
-impl Listeners {
-    pub fn endpoints(&self, config: &Config, quic: SocketAddr) -> anyhow::Result<Endpoints> {
+impl ApiListeners {
+    pub fn endpoints(
+        &self,
+        config: &Config,
+        quic: SocketAddr,
+    ) -> anyhow::Result<ControllerEndpoints> {
         let plaintext = self.plain.as_ref().map(TcpListener::local_addr);
-        Ok(Endpoints {
+        Ok(ControllerEndpoints {
             quic,
             api: self.https.local_addr()?,
             plaintext: plaintext.transpose()?,
@@ -70,10 +74,10 @@ impl Listeners {
     }
 }
 
-impl Endpoints {
+impl ControllerEndpoints {
     /// The API's addresses, as the admin API reports them.
-    pub fn urls(&self) -> izar_admin_types::Api {
-        izar_admin_types::Api {
+    pub fn urls(&self) -> izar_admin_types::ApiEndpoints {
+        izar_admin_types::ApiEndpoints {
             endpoint: format!("https://{}", self.api),
             plaintext_endpoint: self.plaintext.map(|address| format!("http://{address}")),
         }
@@ -81,14 +85,18 @@ impl Endpoints {
 
     pub fn write(&self, data_dir: &Path) -> anyhow::Result<()> {
         let path = data_dir.join("endpoints.json");
-        durable::write(&path, &serde_json::to_vec_pretty(self)?, Readers::Any)
-            .with_context(|| format!("write {}", path.display()))
+        durable::write(
+            &path,
+            &serde_json::to_vec_pretty(self)?,
+            ReadPermission::Any,
+        )
+        .with_context(|| format!("write {}", path.display()))
     }
 }
 
-impl Port {
+impl BoundPort {
     fn bind(address: SocketAddr, setting: &str) -> anyhow::Result<Self> {
-        let bound = || {
+        let bind_socket = || {
             let socket = if address.is_ipv4() {
                 TcpSocket::new_v4()
             } else {
@@ -100,12 +108,17 @@ impl Port {
             socket.bind(address)?;
             Ok::<_, std::io::Error>(socket)
         };
-        let context = format!("{setting}: listen on {address}");
-        let socket = bound().context(context.clone())?;
-        Ok(Self { socket, context })
+        let error_context = format!("{setting}: listen on {address}");
+        let socket = bind_socket().context(error_context.clone())?;
+        Ok(Self {
+            socket,
+            error_context,
+        })
     }
 
     fn listen(self) -> anyhow::Result<TcpListener> {
-        self.socket.listen(BACKLOG).context(self.context)
+        self.socket
+            .listen(LISTEN_BACKLOG)
+            .context(self.error_context)
     }
 }

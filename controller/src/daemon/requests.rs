@@ -1,47 +1,47 @@
-//! Builds what answers applications: inference, the services above it, and the HTTP server.
+//! Builds the components that answer applications: inference, the services above it, and the HTTP server.
 
 use std::sync::Arc;
 
-use izar_admin_types::alerts::Neighbour;
-use izar_cluster::catalog::Catalog;
+use izar_admin_types::alerts::ExternalService;
+use izar_cluster::catalog::ModelCatalog;
 use izar_cluster::gauges;
-use izar_cluster::metrics::Metrics;
-use izar_cluster::traces::Traces;
+use izar_cluster::metrics::ControllerMetrics;
+use izar_cluster::traces::RequestTracer;
 use izar_config::Config;
 use izar_gateway::Gateway;
-use izar_gateway::access::Access;
-use izar_inference::Handles;
-use izar_inference::cache::Cache;
-use izar_inference::guards::Guards;
-use izar_inference::provisional::Provisional;
-use izar_node::{Cluster, Member, Node};
-use izar_services::background::Backgrounds;
-use izar_services::batches::Batches;
-use izar_services::file_tags::FileTags;
-use izar_services::knowledge::Knowledge;
+use izar_gateway::access::HttpAccessRules;
+use izar_inference::InferenceHandles;
+use izar_inference::cache::AnswerCache;
+use izar_inference::guards::GuardServices;
+use izar_inference::provisional::ProvisionalLog;
+use izar_node::{ClusterServices, ControllerNode, LocalRaftMember};
+use izar_services::background::BackgroundService;
+use izar_services::batches::BatchService;
+use izar_services::file_tags::FileTagger;
+use izar_services::knowledge::KnowledgeService;
 use izar_services::speech::Transcriber;
-use izar_services::tuning::Tuning;
+use izar_services::tuning::TuningService;
 
-use super::fitness::Fitness;
 use super::models;
+use super::readiness::ReadinessChecker;
 
-/// The parts that requests pass through.
-pub struct Requests {
-    pub catalog: Catalog,
-    pub metrics: Arc<Metrics>,
-    pub handles: Handles,
-    pub tags: Arc<FileTags>,
-    pub knowledge: Knowledge,
-    pub tuning: Arc<Tuning>,
-    pub backgrounds: Arc<Backgrounds>,
-    pub batches: Arc<Batches>,
+/// The components that requests pass through.
+pub struct RequestComponents {
+    pub catalog: ModelCatalog,
+    pub metrics: Arc<ControllerMetrics>,
+    pub handles: InferenceHandles,
+    pub tags: Arc<FileTagger>,
+    pub knowledge: KnowledgeService,
+    pub tuning: Arc<TuningService>,
+    pub backgrounds: Arc<BackgroundService>,
+    pub batches: Arc<BatchService>,
     pub gateway: Gateway,
     transcriber: Arc<Transcriber>,
 }
 
-impl Requests {
-    pub fn start(config: &Config, node: &Node) -> anyhow::Result<Self> {
-        let Node {
+impl RequestComponents {
+    pub fn start(config: &Config, node: &ControllerNode) -> anyhow::Result<Self> {
+        let ControllerNode {
             member,
             cluster,
             background,
@@ -50,58 +50,58 @@ impl Requests {
         } = node;
         let catalog = models::start_catalog(config, node);
         let raft = &member.raft;
-        let provisional = Provisional::open(&config.data_dir)?;
-        background.vital(
+        let provisional_log = ProvisionalLog::open(&config.data_dir)?;
+        background.spawn_vital(
             "provisional",
-            provisional.clone().run(
+            provisional_log.clone().run(
                 raft.clone(),
-                cluster.audit.fullness(),
-                background.end.clone(),
+                cluster.audit.subscribe_is_full(),
+                background.shutdown_token.clone(),
             ),
         );
-        let cache = Cache::new(&config.cache)?;
-        background.restarting(
+        let answer_cache = AnswerCache::new(&config.cache)?;
+        background.spawn_restarting(
             "cache",
-            (cache.clone(), background.end.clone()),
-            |(cache, end)| cache.run(end),
+            (answer_cache.clone(), background.shutdown_token.clone()),
+            |(answer_cache, end)| answer_cache.run(end),
         );
-        let watched_cache = cache.clone();
-        problems.watch_neighbours(Neighbour::Redis, move || {
+        let watched_cache = answer_cache.clone();
+        problems.add_outage_source(ExternalService::Redis, move || {
             watched_cache
                 .redis_problem()
                 .map(|cause| ("cache".to_owned(), cause))
         });
 
-        let metrics = Arc::new(Metrics::default());
-        gauges::measure(&metrics, raft, &cluster.agents);
-        let parts = izar_inference::Parts {
+        let metrics = Arc::new(ControllerMetrics::default());
+        gauges::register_metrics(&metrics, raft, &cluster.agents);
+        let deps = izar_inference::InferenceDeps {
             raft: raft.clone(),
             sites: cluster.sites.clone(),
             agents: cluster.agents.clone(),
             catalog: catalog.clone(),
             objects: cluster.objects.clone(),
-            hosted: start_hosted(config, node)?,
-            cache,
-            guards: izar_cluster::guards::services(&config.guards)?,
+            hosted_models: start_hosted(config, node)?,
+            answer_cache,
+            guards: izar_cluster::guards::build_clients(&config.guards)?,
             audit: cluster.audit.clone(),
             metrics: metrics.clone(),
             pepper: member.keys.pepper.clone(),
             keyring: cluster.keyring.clone(),
-            provisional,
+            provisional_log,
         };
-        let handles = Handles::new(parts, config.limits.clone());
-        let fitness = Fitness::new(
+        let handles = InferenceHandles::new(deps, config.limits.clone());
+        let readiness = ReadinessChecker::new(
             raft.clone(),
             handles.keys.clone(),
             handles.health.clone(),
-            member.keys.names(),
-            node.succession.clone(),
+            member.keys.fingerprints(),
+            node.leadership_transfer.clone(),
             problems,
         );
-        background.restarting("fitness", fitness, Fitness::run);
+        background.spawn_restarting("fitness", readiness, ReadinessChecker::run);
         let guards = handles.guards.clone();
-        background.restarting("guards", guards.clone(), Guards::watch);
-        problems.watch_neighbours(Neighbour::Guard, move || guards.outages());
+        background.spawn_restarting("guards", guards.clone(), GuardServices::run_probes);
+        problems.add_outage_source(ExternalService::Guard, move || guards.outages());
         Ok(Self::with_services(
             config, member, cluster, catalog, handles, metrics,
         ))
@@ -109,59 +109,63 @@ impl Requests {
 
     fn with_services(
         config: &Config,
-        member: &Member,
-        cluster: &Cluster,
-        catalog: Catalog,
-        handles: Handles,
-        metrics: Arc<Metrics>,
+        member: &LocalRaftMember,
+        cluster: &ClusterServices,
+        catalog: ModelCatalog,
+        handles: InferenceHandles,
+        metrics: Arc<ControllerMetrics>,
     ) -> Self {
         let raft = &member.raft;
         let storage_folder = raft
             .state()
             .read(|state| member.options.storage_folder(state));
-        let knowledge = Knowledge::new(
+        let knowledge = KnowledgeService::new(
             &handles,
             raft.clone(),
             cluster.keyring.clone(),
             &config.data_dir,
             &storage_folder,
         );
-        let backgrounds = Backgrounds::new(&handles, raft.clone());
-        let parts = izar_gateway::Parts {
+        let background_service = BackgroundService::new(&handles, raft.clone());
+        let parts = izar_gateway::GatewayDeps {
             knowledge: knowledge.clone(),
-            backgrounds: backgrounds.clone(),
+            backgrounds: background_service.clone(),
             user_header: config.audit.user_header.clone(),
             audit: cluster.audit.clone(),
             metrics: metrics.clone(),
             pepper: member.keys.pepper.clone(),
-            master_key: member.keys.master.clone(),
+            master_key: member.keys.master_key.clone(),
             dialects: izar_api::DIALECTS,
         };
         let gateway = Gateway::new(&handles, parts);
         Self {
-            tags: FileTags::new(&handles, raft.clone(), cluster.audit.clone()),
-            tuning: Tuning::new(&handles, raft.clone()),
+            tags: FileTagger::new(&handles, raft.clone(), cluster.audit.clone()),
+            tuning: TuningService::new(&handles, raft.clone()),
             transcriber: Transcriber::new(&handles, cluster.agents.clone()),
-            batches: Batches::new(&handles, raft.clone(), izar_api::batch_endpoints(&gateway)),
+            batches: BatchService::new(&handles, raft.clone(), izar_api::batch_endpoints(&gateway)),
             catalog,
             metrics,
             handles,
             knowledge,
-            backgrounds,
+            backgrounds: background_service,
             gateway,
         }
     }
 
-    pub fn server(&self, config: &Config, traces: &Traces) -> anyhow::Result<izar_api::Server> {
-        let parts = izar_api::Parts {
-            access: Access::new(
+    pub fn build_server(
+        &self,
+        config: &Config,
+        traces: &RequestTracer,
+    ) -> anyhow::Result<izar_api::ApiServer> {
+        let server_deps = izar_api::ApiServerDeps {
+            access: HttpAccessRules::new(
                 &config.api.allowed_origins,
                 &config.console.controllers,
                 config.api.metrics_token_sha256,
             )?,
             proxies: config.api.trusted_proxies.clone(),
             traces: traces.clone(),
-            admin_document: izar_admin::control::document,
+            admin_document: izar_admin::control::openapi_document,
             gateway: self.gateway.clone(),
             metrics: self.metrics.clone(),
             tags: self.tags.clone(),
@@ -170,26 +174,30 @@ impl Requests {
             transcriber: self.transcriber.clone(),
             batches: self.batches.clone(),
         };
-        Ok(izar_api::Server::new(&self.handles, parts))
+        Ok(izar_api::ApiServer::new(&self.handles, server_deps))
     }
 }
 
 /// Reads the providers' settings, and starts their probes.
-fn start_hosted(config: &Config, node: &Node) -> anyhow::Result<izar_hosted::Models> {
-    let hosted = izar_hosted::Models::new(&config.providers)?;
+fn start_hosted(
+    config: &Config,
+    node: &ControllerNode,
+) -> anyhow::Result<izar_hosted::HostedModelRegistry> {
+    let hosted = izar_hosted::HostedModelRegistry::new(&config.providers)?;
     for model in hosted.iter() {
         if let Some(seconds) = model.settings.probe_interval_s {
             let interval = std::time::Duration::from_secs(seconds.into());
-            node.background
-                .restarting("provider-probe", model.clone(), move |model| async move {
-                    model.watch(interval).await
-                });
+            node.background.spawn_restarting(
+                "provider-probe",
+                model.clone(),
+                move |model| async move { model.run_probes(interval).await },
+            );
         }
     }
     let watched = hosted.clone();
-    node.problems
-        .watch_neighbours(izar_admin_types::alerts::Neighbour::Provider, move || {
-            watched.failing()
-        });
+    node.problems.add_outage_source(
+        izar_admin_types::alerts::ExternalService::Provider,
+        move || watched.failing_providers(),
+    );
     Ok(hosted)
 }

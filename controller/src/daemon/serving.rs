@@ -4,34 +4,36 @@
 use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 
-use izar_admin::control::{self, Control};
-use izar_api::Listening;
+use izar_admin::control::{self, ControlApi};
+use izar_api::ListeningApiServer;
 use izar_backup::{erasures, receipt};
 use izar_common::tasks;
 use izar_config::Config;
 use izar_consensus::raft::Raft;
-use izar_gateway::request::background::admitter;
-use izar_node::Background;
-use izar_services::knowledge::Knowledge;
-use izar_services::runner::Runner;
+use izar_gateway::request::background::admission_callback;
+use izar_node::BackgroundTasks;
+use izar_services::knowledge::KnowledgeService;
+use izar_services::runner::BacklogRunner;
 use izar_services::{background, batches};
 use tokio_util::sync::CancellationToken;
 
-use super::requests::Requests;
+use super::requests::RequestComponents;
 
 /// Serves the admin socket: the `inherited` one, or a new one.
 pub fn start_admin(
     config: &Config,
-    control: Arc<Control>,
+    control: Arc<ControlApi>,
     inherited: Option<UnixListener>,
-    serving: &Background,
+    serving: &BackgroundTasks,
 ) -> anyhow::Result<()> {
     let socket = match inherited {
-        Some(inherited) => control::inherit(inherited)?,
-        None => control::bind(&config.admin.socket, config.admin.group.as_deref())?,
+        Some(inherited) => control::inherit_socket(inherited)?,
+        None => control::bind_socket(&config.admin.socket, config.admin.group.as_deref())?,
     };
-    let served = control.serve(socket, serving.end.clone());
-    serving.tasks.spawn(tasks::vital("admin-listener", served));
+    let listener = control.serve(socket, serving.shutdown_token.clone());
+    serving
+        .tasks
+        .spawn(tasks::vital("admin-listener", listener));
     Ok(())
 }
 
@@ -39,11 +41,11 @@ pub fn start_admin(
 pub fn start_api(
     config: &Config,
     raft: &Raft,
-    requests: &Requests,
-    api: impl Future<Output = Listening> + Send + 'static,
-    serving: &Background,
+    requests: &RequestComponents,
+    api: impl Future<Output = ListeningApiServer> + Send + 'static,
+    serving: &BackgroundTasks,
 ) -> anyhow::Result<()> {
-    let shutdown = &serving.end;
+    let shutdown = &serving.shutdown_token;
     let recorded = receipt::record(raft.clone(), config.data_dir.clone());
     let recorded = shutdown.clone().run_until_cancelled_owned(async {
         if let Err(error) = recorded.await {
@@ -53,60 +55,60 @@ pub fn start_api(
     serving.tasks.spawn(tasks::job("restore-receipt", recorded));
 
     // After a restore, no client may read what was erased since the backup.
-    let erased = shutdown
+    let erasures_applied = shutdown
         .clone()
-        .run_until_cancelled_owned(erasures::repeat(raft.clone(), &config.data_dir)?);
+        .run_until_cancelled_owned(erasures::propose_pending(raft.clone(), &config.data_dir)?);
     let api = serve(api, requests, shutdown.clone());
-    let runner = Arc::new(Runner {
+    let runner = Arc::new(BacklogRunner {
         raft: raft.clone(),
         health: requests.handles.health.clone(),
         items: requests.handles.items.clone(),
-        tags: requests.tags.clone(),
+        file_tagger: requests.tags.clone(),
         knowledge: requests.knowledge.clone(),
         tuning: requests.tuning.clone(),
     });
     let jobs = shutdown
         .clone()
-        .run_until_cancelled_owned(tasks::restarting("items", runner, Runner::run));
+        .run_until_cancelled_owned(tasks::restarting("items", runner, BacklogRunner::run));
     let indexes = shutdown
         .clone()
         .run_until_cancelled_owned(tasks::restarting(
             "indexes",
             requests.knowledge.clone(),
-            Knowledge::run,
+            KnowledgeService::run,
         ));
     serving.tasks.spawn(tasks::vital("api", async move {
-        if erased.await.is_some() {
+        if erasures_applied.await.is_some() {
             tokio::join!(api, jobs, indexes);
         }
     }));
     Ok(())
 }
 
-/// Serves clients until `shutdown`. Batches and background responses act like clients: they begin once the
-/// API listens, go on while it drains, and have ended before it waits for the last turns.
-fn serve<F: Future<Output = Listening>>(
+/// Serves clients until `shutdown`. Batches and background responses act like clients: they begin once the API listens,
+/// continue while it drains, and have ended before it waits for the last turns.
+fn serve<F: Future<Output = ListeningApiServer>>(
     api: F,
-    requests: &Requests,
+    requests: &RequestComponents,
     shutdown: CancellationToken,
 ) -> impl Future<Output = ()> + use<F> {
     let responses = (
         requests.backgrounds.clone(),
-        admitter(requests.gateway.clone()),
+        admission_callback(requests.gateway.clone()),
     );
     let batches = requests.batches.clone();
     async move {
         let listening = api.await;
-        let runners = Background::default();
-        runners.restarting("background-responses", responses, |(backgrounds, admit)| {
+        let runners = BackgroundTasks::default();
+        runners.spawn_restarting("background-responses", responses, |(backgrounds, admit)| {
             background::run(backgrounds, admit)
         });
-        runners.restarting("batches", batches, batches::run);
+        runners.spawn_restarting("batches", batches, batches::run);
 
         shutdown.cancelled().await;
         let closing = listening.drain().await;
-        runners.end.cancel();
-        runners.ended().await;
+        runners.shutdown_token.cancel();
+        runners.join().await;
         closing.finish().await;
     }
 }

@@ -1,12 +1,11 @@
-//! Who may call, and on what terms: tenants, projects, keys, their policies and word lists, and the
-//! nonces of signed requests.
+//! Access control: tenants, projects, API keys, their policies and word lists, and the nonces of signed requests.
 //!
 //! A policy only states quotas; `turns` counts against them.
 
 pub mod authority;
 pub mod caching;
-pub mod controls;
 mod describe;
+pub mod external_services;
 pub mod filters;
 pub mod keys;
 pub mod nonces;

@@ -1,122 +1,132 @@
-//! Applies an entry of the log: hands each command to its subject.
+//! Applies an entry of the Raft log: dispatches each command to the module of its subject.
 //!
-//! If a command also affects a higher subject, the calls are put in order here.
+//! If a command also affects a higher subject, this file makes the calls in the right order.
 
 mod administer;
-mod discarded;
+mod discarded_texts;
 mod freed_names;
-mod migrated;
+mod migration;
 
-use crate::base::journal::{Applied, Reply, Step};
-use crate::base::rejection::Rejection;
-use crate::command::footprint::Footprint;
-use crate::command::{Batch, Command};
-use crate::turns::Origin;
-use crate::{State, erasures, items};
+use crate::base::journal::{ApplyOutput, ApplyStep, CommandReply};
+use crate::base::rejection::CommandRejection;
+use crate::command::footprint::CommandFootprint;
+use crate::command::{Command, CommandBatch};
+use crate::turns::ControllerIncarnation;
+use crate::{ReplicatedState, erasures, items};
 
-impl State {
+impl ReplicatedState {
     /// Applies the batch of the entry at `index`.
     ///
     /// Panics if an index does not follow the last one: entries come in order, each once.
-    pub fn apply(&mut self, index: u64, batch: &Batch) -> Applied {
-        self.pass(index);
-        let mut step = Step::new(index, batch.at, self.head.latest);
+    pub fn apply(&mut self, index: u64, batch: &CommandBatch) -> ApplyOutput {
+        self.skip_entry(index);
+        let mut step = ApplyStep::new(index, batch.at, self.head.latest);
 
         if !self
             .cluster
-            .admit(&mut step, &batch.origin, batch.seq, batch.floor)
+            .record_batch(&mut step, &batch.origin, batch.seq, batch.floor)
         {
-            step.applied.ignored = true;
-            self.note_ignored(&mut step, batch);
-            return step.applied;
+            step.output.is_ignored = true;
+            self.record_ignored_batch(&mut step, batch);
+            return step.output;
         }
 
-        self.head.latest = step.time;
-        step.moves = self.lives().map(|_| Vec::new());
-        step.applied.reserve(batch.commands.len());
+        self.head.latest = step.change_time;
+        step.feed_updates = self.lives().map(|_| Vec::new());
+        step.output.reserve(batch.commands.len());
         for command in &batch.commands {
-            let reply = match self.run(&mut step, &batch.origin, command) {
-                Ok(()) => Reply::Done,
-                Err(rejection) => Reply::Rejected(rejection),
+            let reply = match self.apply_command(&mut step, &batch.origin, command) {
+                Ok(()) => CommandReply::Done,
+                Err(rejection) => CommandReply::Rejected(rejection),
             };
-            step.applied.replies.push(reply);
+            step.output.replies.push(reply);
         }
         self.advance_feeds(&mut step);
         if step.config_changed {
             self.head.config_index = index;
         }
         step.save(&self.head);
-        for (key, value) in self.bulk.finish(index) {
-            step.push(key, value);
+        for (key, value) in self.bulk.finish_log_entry(index) {
+            step.push_change(key, value);
         }
-        step.applied
+        step.output
     }
 
-    /// Passes over an entry without a batch (each new leader writes one).
-    pub fn pass(&mut self, index: u64) {
-        assert_eq!(index, self.applied + 1, "entries are applied in order");
-        self.applied = index;
+    /// Skips an entry without a batch (each new leader writes one).
+    pub fn skip_entry(&mut self, index: u64) {
+        assert_eq!(
+            index,
+            self.applied_index + 1,
+            "entries are applied in order"
+        );
+        self.applied_index = index;
     }
 
-    fn run(
+    fn apply_command(
         &mut self,
-        step: &mut Step,
-        proposer: &Origin,
+        step: &mut ApplyStep,
+        proposer: &ControllerIncarnation,
         command: &Command,
-    ) -> Result<(), Rejection> {
-        let earlier_texts = step.applied.texts.len();
+    ) -> Result<(), CommandRejection> {
+        let earlier_texts = step.output.text_changes.len();
         let result = self.dispatch(step, proposer, command);
-        let Footprint { subject, texts } = command.footprint();
+        let CommandFootprint { setting, texts } = command.footprint();
         if let Some(texts) = texts {
             self.head.last_text = step.index;
-            self.note_discarded(step, texts, earlier_texts, result.as_ref().err());
+            self.record_discarded_texts(step, texts, earlier_texts, result.as_ref().err());
         }
         result?;
-        if let Some(subject) = subject {
-            self.decide(step, subject);
+        if let Some(setting) = setting {
+            self.record_decision(step, setting);
         }
         Ok(())
     }
 
     fn dispatch(
         &mut self,
-        step: &mut Step,
-        proposer: &Origin,
+        step: &mut ApplyStep,
+        proposer: &ControllerIncarnation,
         command: &Command,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), CommandRejection> {
         match command {
-            // Commands around another one
+            // Commands that wrap another one
             Command::Administer { call, effect } => {
-                self.administer(step, proposer, call, effect, None)
+                self.apply_admin_act(step, proposer, call, effect, None)
             }
             Command::Authorized {
                 authority,
                 now_ms,
                 command,
-            } => self.run_authorized(step, proposer, authority, *now_ms, command),
-            Command::IfUnchanged { expected, command } => {
-                match expected.iter().all(|one| self.is_as_expected(one)) {
-                    true => self.run(step, proposer, command),
-                    false => Err(Rejection::Outdated),
+            } => self.apply_authorized(step, proposer, authority, *now_ms, command),
+            Command::IfUnchanged {
+                expected: precondition,
+                command,
+            } => {
+                match precondition
+                    .iter()
+                    .all(|secret| self.is_precondition_met(secret))
+                {
+                    true => self.apply_command(step, proposer, command),
+                    false => Err(CommandRejection::Outdated),
                 }
             }
 
             // Base
             Command::PurgeLog { through } => {
-                self.head.note_purged((*through).min(step.index));
+                self.head.advance_purged((*through).min(step.index));
                 Ok(())
             }
             Command::CompactLog { through } => {
-                self.head.note_compacted((*through).min(step.index));
+                self.head.advance_compacted((*through).min(step.index));
                 Ok(())
             }
 
-            // Ageing
-            Command::Ageing(order) => {
-                if self.run_ageing_order(step, order, self.config.held_since_ms()) {
-                    self.correct_share(step);
-                    self.correct_alerts(step);
-                    self.correct_last_backup(step);
+            // Site date
+            Command::Ageing(command) => {
+                if self.apply_date_command(step, command, self.config.held_since_ms()) {
+                    self.correct_share_start(step);
+                    self.correct_alert_times(step);
+                    self.correct_last_backup_time(step);
                 }
                 Ok(())
             }
@@ -124,7 +134,7 @@ impl State {
             // Access
             Command::PutTenant(tenant) => self.put_tenant(step, tenant),
             Command::PutProject(project) => {
-                self.free_name_for(step, project);
+                self.free_project_name(step, project);
                 self.put_project(step, project)
             }
             Command::Remove(removal) => {
@@ -135,7 +145,7 @@ impl State {
             Command::RevokeKey(id) => self.revoke_key(step, id),
             Command::DeleteKey(id) => {
                 self.delete_key(step, id)?;
-                self.meters.forget(step, id);
+                self.meters.forget_key(step, id);
                 Ok(())
             }
             Command::RehashKey {
@@ -150,8 +160,8 @@ impl State {
             Command::PutFilter(filter) => self.put_filter(step, filter),
             Command::RemoveFilter(project) => self.remove_filter(step, project),
             Command::SetGuard { project, guard } => {
-                let controls = self.config.controls_for(project)?;
-                controls.store_guard(step, project.clone(), guard.clone());
+                let rules = self.config.external_services_mut(project)?;
+                rules.store_guard(step, project.clone(), guard.clone());
                 Ok(())
             }
             Command::SetProviderAccess {
@@ -159,8 +169,13 @@ impl State {
                 provider,
                 access,
             } => {
-                let controls = self.config.controls_for(project)?;
-                controls.store_access(step, project.clone(), provider.clone(), access.clone());
+                let rules = self.config.external_services_mut(project)?;
+                rules.store_provider_access(
+                    step,
+                    project.clone(),
+                    provider.clone(),
+                    access.clone(),
+                );
                 Ok(())
             }
             Command::ClearCache(tenant) => self.clear_cache(step, tenant.as_ref()),
@@ -226,7 +241,9 @@ impl State {
             // Turns
             Command::CountRequest(request) => self.count_request(step, request),
             Command::OpenTurn(opening) => self.open_turn(step, opening),
-            Command::CloseTurn { turn, outcome } => self.end_turn(step, proposer, *turn, outcome),
+            Command::CloseTurn { turn, outcome } => {
+                self.handle_turn_report(step, proposer, *turn, outcome)
+            }
             Command::ResumeTurn { turn, key, origin } => self.resume_turn(step, *turn, key, origin),
             Command::ReleaseTokens(release) => self.release_tokens(step, release),
             Command::CloseOrphans {
@@ -250,32 +267,34 @@ impl State {
                 Ok(())
             }
             Command::NoteBackup(backup) => {
-                self.note_backup(step, backup);
+                self.record_backup(step, backup);
                 Ok(())
             }
-            Command::History(order) => {
-                self.change_history(step, order);
+            Command::History(command) => {
+                self.apply_history_command(step, command);
                 Ok(())
             }
-            Command::Alerts(order) => self.change_alerts(step, order),
+            Command::Alerts(command) => self.apply_alert_command(step, command),
 
             // Audit
-            Command::Audit(order) => self.run_audit_order(step, order),
+            Command::Audit(command) => self.apply_audit_command(step, command),
 
             // Items
-            Command::Items(items::Order::Put(part, sealed)) => self.put_part(step, part, sealed),
-            Command::Items(items::Order::Import(part, sealed)) => {
-                self.import_part(step, &erasures::Source::default(), part, sealed)
+            Command::Items(items::ItemCommand::Put(part, sealed)) => {
+                self.put_part(step, part, sealed)
             }
-            Command::Items(items::Order::Abandon(project, item)) => {
+            Command::Items(items::ItemCommand::Import(part, sealed)) => {
+                self.import_part(step, &erasures::AppliedWipes::default(), part, sealed)
+            }
+            Command::Items(items::ItemCommand::Abandon(project, item)) => {
                 self.abandon_item(step, project, *item);
                 Ok(())
             }
-            Command::Items(items::Order::Tag(all)) => {
+            Command::Items(items::ItemCommand::Tag(all)) => {
                 all.iter().for_each(|tags| self.set_tags(step, tags));
                 Ok(())
             }
-            Command::Objects(order) => self.change_objects(step, order),
+            Command::Objects(command) => self.apply_object_command(step, command),
 
             // Conversations
             Command::AppendTurn {
@@ -283,7 +302,9 @@ impl State {
                 outcome,
                 sealed,
             } => self.append_turn(step, *turn, outcome, sealed),
-            Command::Submit { request, sealed } => self.submit(step, request, sealed),
+            Command::Submit { request, sealed } => {
+                self.submit_background_request(step, request, sealed)
+            }
             Command::SubmitForUser {
                 user,
                 request,
@@ -294,16 +315,17 @@ impl State {
                 turn,
                 stop,
             } => {
-                self.backgrounds.stop(step, (project.clone(), *turn), stop);
+                self.background_requests
+                    .stop(step, (project.clone(), *turn), stop);
                 Ok(())
             }
 
             // Retention
             Command::Erase { project, turn } => self.erase(step, project, *turn),
-            Command::Items(items::Order::Remove { key, project, item }) => {
+            Command::Items(items::ItemCommand::Remove { key, project, item }) => {
                 self.remove_item(step, key, project, *item)
             }
-            Command::Erasures(order) => self.run_erasure_order(step, order),
+            Command::Erasures(command) => self.apply_erasure_command(step, command),
             Command::RepeatErasures(erasures) => {
                 self.repeat_erasures(step, erasures);
                 Ok(())
@@ -315,11 +337,12 @@ impl State {
             }
 
             // Sites
-            Command::Sites(order) => self.run_order(step, order),
+            Command::Sites(command) => self.apply_site_command(step, command),
             Command::SetDisplayName { of, name } => self.set_display_name(step, of, name.clone()),
             Command::AdoptTurn(opening) => self.adopt_turn(step, opening),
             Command::ResealSecrets(all) => {
-                all.iter().for_each(|one| self.reseal_secret(step, one));
+                all.iter()
+                    .for_each(|secret| self.reseal_secret(step, secret));
                 Ok(())
             }
         }

@@ -1,85 +1,87 @@
-//! The audit trail: who did what and when. It never contains a key, and prompts and answers only
-//! encrypted, for projects that ask for that.
+//! The audit trail: who did what and when. It never contains a key. It contains prompts and answers only for projects
+//! that opt in, and only encrypted.
 //!
-//! This subject has the trail's own commands and rows: checkpoints, legal holds, and the keys of full
-//! texts. Every subject writes records, so their frames are in `base`, and exported here for readers.
+//! This subject has the trail's own commands and rows: checkpoints, legal holds, and the keys of full texts. Every
+//! subject writes records, so the record format is in `base`, and is re-exported here for readers.
 
 pub mod acts;
 pub mod refusals;
 
 use std::net::IpAddr;
 
-use izar_common::id::{Hash, HoldId, KeyId, NodeId, ProjectId, TenantId, TurnId};
-use izar_common::wire::{Tagged, Wire, level};
+use izar_common::id::{Hash, KeyId, LegalHoldId, NodeId, ProjectId, TenantId, TurnId};
+use izar_common::wire::{Tagged, WireMessage, level};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-pub use crate::Event;
-use crate::access::tenants::PROJECT_LIMIT;
-use crate::ageing::{Date, TrailExpiry};
-pub use crate::base::head::Progress;
-use crate::base::journal::Step;
-pub use crate::base::merkle::Checkpoint;
-use crate::base::merkle::Tree;
-use crate::base::names::Subject;
-use crate::base::rejection::{Rejection, check_room};
-use crate::base::rows::{self, Replicated};
+pub use crate::AuditEvent;
+use crate::access::tenants::MAX_PROJECTS;
+pub use crate::base::head::AuditTrailProgress;
+use crate::base::journal::ApplyStep;
+pub use crate::base::merkle::AuditCheckpoint;
+use crate::base::merkle::MerkleFrontier;
+use crate::base::names::SettingId;
+use crate::base::rejection::{CommandRejection, check_capacity};
+use crate::base::rows::{self, ReplicatedRow};
 pub use crate::base::trail::{
-    ENVELOPE_BYTES, Error, Frame, Frames, Heading, Place, Position, RECORD_LIMIT, Record, decode,
-    encode, ends, first, frames, pack, records, unpack,
+    AuditFrame, AuditFrameBuffer, AuditRecord, AuditRecordLocation, AuditRecordPrefix,
+    AuditTrailPosition, Error, MAX_AUDIT_ENVELOPE_BYTES, MAX_AUDIT_RECORD_BYTES, compress_frames,
+    decode, decompress_frames, encode, first_and_last_location, first_location, flattened_frames,
+    frames,
 };
-use crate::erasures::Erasure;
-use crate::turns::facts::RequestFacts;
-use crate::turns::usage::Estimate;
-use crate::{Config, State};
+use crate::erasures::ErasureRecord;
+use crate::site_date::{AuditTrailExpiry, SiteDate};
+use crate::turns::facts::RequestRoutingFacts;
+use crate::turns::usage::UsageEstimate;
+use crate::{ReplicatedConfig, ReplicatedState};
 
-/// Legal holds of a site.
-const HOLD_LIMIT: usize = 1_000;
+/// Legal holds per site.
+const MAX_LEGAL_HOLDS: usize = 1_000;
 /// An upper bound for the bytes of a call in a command.
-const CALL_BYTES: usize = 600;
-/// The same for its facts.
-const FACTS_BYTES: usize = 400;
+const MAX_AUDITED_CALL_BYTES: usize = 600;
+/// An upper bound for the bytes of a call's request facts.
+const MAX_REQUEST_FACTS_BYTES: usize = 400;
 
 /// A command about the audit trail.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum Order {
-    /// Has no effect if another checkpoint came first. `tree` is what it signs.
+pub enum AuditCommand {
+    /// Has no effect if another checkpoint came first. `tree` is what the checkpoint signs.
     Checkpoint {
-        checkpoint: Checkpoint,
-        tree: Tree,
+        checkpoint: AuditCheckpoint,
+        tree: MerkleFrontier,
     },
     /// `omitted` counts the calls that did not fit into the controller's queue.
     Calls {
-        calls: Vec<Call>,
+        calls: Vec<AuditedApiCall>,
         omitted: u64,
     },
-    Text(Text),
-    AddTextKey(TextKey),
+    Text(AuditedTextPart),
+    AddTextKey(AuditTextKey),
     Hold(LegalHold),
-    Release(HoldId),
-    /// Syslog has the records up to here.
-    Forwarded(Position),
+    Release(LegalHoldId),
+    /// The records up to this position were forwarded to syslog.
+    Forwarded(AuditTrailPosition),
     NoteModelKey {
         agent: NodeId,
         revision: Hash,
     },
     /// Like `Calls`, with what is known about each.
     DescribedCalls {
-        calls: Vec<(Call, Tagged<RequestFacts>)>,
+        calls: Vec<(AuditedApiCall, Tagged<RequestRoutingFacts>)>,
         omitted: u64,
     },
-    NoteEstimate(Tagged<Estimate>),
-    Refusals(Tagged<refusals::Refusals>),
+    NoteEstimate(Tagged<UsageEstimate>),
+    Refusals(Tagged<refusals::RefusalCounts>),
 }
 
 /// A call of the API that opened no turn: it was refused, or needed no model.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Call {
+pub struct AuditedApiCall {
     /// The request's id, which contains the time of its arrival.
     pub turn: TurnId,
     pub address: IpAddr,
-    /// Unknown if it had no valid key.
+    /// Unknown if the call had no valid key.
     pub project: Option<ProjectId>,
     pub key: Option<KeyId>,
     /// The method and the path.
@@ -91,13 +93,13 @@ pub struct Call {
 
 /// A part of a request's body or of its answer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Text {
+pub struct AuditedTextPart {
     pub turn: TurnId,
     pub project: ProjectId,
     pub is_answer: bool,
     /// Counts the parts from 0.
     pub part: u32,
-    /// The id of the [`TextKey`].
+    /// The id of the [`AuditTextKey`].
     pub sealed_with: Hash,
     /// In Base64.
     pub sealed: String,
@@ -106,8 +108,8 @@ pub struct Text {
 /// Encrypts a project's texts in the trail. Records never change, so destroying this key is how they are
 /// erased. It must never appear in a record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TextKey {
-    /// At least half of it is random.
+pub struct AuditTextKey {
+    /// At least half of the id is random.
     pub id: Hash,
     pub tenant: TenantId,
     pub project: ProjectId,
@@ -120,13 +122,13 @@ pub struct TextKey {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "state.audit_orders.LegalHold")]
 pub struct LegalHold {
-    pub name: HoldId,
+    pub name: LegalHoldId,
     pub reason: String,
     /// Older records may still expire. In Unix milliseconds.
     pub since_ms: u64,
 }
 
-impl Order {
+impl AuditCommand {
     /// The feature level that knows it.
     pub(crate) fn level(&self) -> u16 {
         match self {
@@ -137,21 +139,25 @@ impl Order {
             | Self::Hold(..)
             | Self::Release(..)
             | Self::Forwarded(..)
-            | Self::NoteModelKey { .. } => level::FIRST,
+            | Self::NoteModelKey { .. } => level::FEATURE_LEVEL_1,
             Self::DescribedCalls { .. } | Self::NoteEstimate(_) | Self::Refusals(..) => {
-                level::FOURTH
+                level::FEATURE_LEVEL_4
             }
         }
     }
 
-    /// See `Command::weight`.
-    pub fn weight(&self) -> usize {
+    /// See `Command::estimated_bytes`.
+    pub fn estimated_bytes(&self) -> usize {
         match self {
             Self::Checkpoint { .. } => 2 * 64 * size_of::<Hash>(),
-            Self::Calls { calls, .. } => calls.len() * CALL_BYTES,
-            Self::DescribedCalls { calls, .. } => calls.len() * (CALL_BYTES + FACTS_BYTES),
-            Self::NoteEstimate(_) => CALL_BYTES,
-            Self::Refusals(counted) => counted.0.counts.len() * refusals::COUNT_BYTES,
+            Self::Calls { calls, .. } => calls.len() * MAX_AUDITED_CALL_BYTES,
+            Self::DescribedCalls { calls, .. } => {
+                calls.len() * (MAX_AUDITED_CALL_BYTES + MAX_REQUEST_FACTS_BYTES)
+            }
+            Self::NoteEstimate(_) => MAX_AUDITED_CALL_BYTES,
+            Self::Refusals(refusal_counts) => {
+                refusal_counts.0.counts.len() * refusals::MAX_REFUSAL_COUNT_BYTES
+            }
             Self::Text(text) => text.sealed.len(),
             Self::AddTextKey(key) => key.sealed.len(),
             Self::Hold(hold) => hold.reason.len(),
@@ -160,80 +166,94 @@ impl Order {
     }
 }
 
-impl Config {
+impl ReplicatedConfig {
     /// The earliest time that a legal hold keeps.
     pub(crate) fn held_since_ms(&self) -> Option<u64> {
-        self.holds.values().map(|hold| hold.since_ms).min()
+        self.legal_holds.values().map(|hold| hold.since_ms).min()
     }
 
     /// What the audit trail shows before and after an administrator's command.
-    pub(crate) fn describe_audit_order(&self, order: &Order) -> Value {
-        match order {
-            Order::Hold(LegalHold { name, .. }) | Order::Release(name) => {
-                json!(self.holds.get(name))
+    pub(crate) fn describe_audit_command(&self, command: &AuditCommand) -> Value {
+        match command {
+            AuditCommand::Hold(LegalHold { name, .. }) | AuditCommand::Release(name) => {
+                json!(self.legal_holds.get(name))
             }
-            Order::Checkpoint { .. }
-            | Order::Calls { .. }
-            | Order::DescribedCalls { .. }
-            | Order::NoteEstimate(_)
-            | Order::Refusals(..)
-            | Order::Text(..)
-            | Order::AddTextKey(..)
-            | Order::Forwarded(..)
-            | Order::NoteModelKey { .. } => Value::Null,
+            AuditCommand::Checkpoint { .. }
+            | AuditCommand::Calls { .. }
+            | AuditCommand::DescribedCalls { .. }
+            | AuditCommand::NoteEstimate(_)
+            | AuditCommand::Refusals(..)
+            | AuditCommand::Text(..)
+            | AuditCommand::AddTextKey(..)
+            | AuditCommand::Forwarded(..)
+            | AuditCommand::NoteModelKey { .. } => Value::Null,
         }
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// The last of these segments that has expired at `date`, together with all before it.
-    pub fn expired_trail(&self, segments: &[TrailExpiry], date: &Date) -> Option<TrailExpiry> {
-        self.expired_unheld(segments, date, self.config.held_since_ms())
+    pub fn last_expired_segment(
+        &self,
+        segments: &[AuditTrailExpiry],
+        date: &SiteDate,
+    ) -> Option<AuditTrailExpiry> {
+        self.last_expired_unheld_segment(segments, date, self.config.held_since_ms())
     }
 
-    pub(crate) fn run_audit_order(
+    pub(crate) fn apply_audit_command(
         &mut self,
-        step: &mut Step,
-        order: &Order,
-    ) -> Result<(), Rejection> {
-        match order.clone() {
-            Order::Checkpoint { checkpoint, tree } => {
+        step: &mut ApplyStep,
+        command: &AuditCommand,
+    ) -> Result<(), CommandRejection> {
+        match command.clone() {
+            AuditCommand::Checkpoint { checkpoint, tree } => {
                 if checkpoint.before == self.head.audit.signed && tree.size > checkpoint.before.size
                 {
                     self.head.audit.signed = tree;
-                    self.audit(step, Event::Checkpoint(checkpoint));
+                    self.audit(step, AuditEvent::Checkpoint(checkpoint));
                 }
             }
-            Order::Calls { calls, omitted } => {
+            AuditCommand::Calls { calls, omitted } => {
                 let calls = calls.into_iter().map(|call| (call, Tagged::default()));
                 self.record_calls(step, calls.collect(), omitted);
             }
-            Order::DescribedCalls { calls, omitted } => self.record_calls(step, calls, omitted),
-            Order::NoteEstimate(estimate) => self.audit(step, Event::UsageEstimated(estimate.0)),
-            Order::Refusals(Tagged(counted)) => self.audit(step, Event::RefusalsCounted(counted)),
-            Order::Text(text) if self.is_erased(&text) => {}
-            Order::Text(text) => self.audit(step, Event::Text(text)),
-            Order::AddTextKey(key) => {
+            AuditCommand::DescribedCalls { calls, omitted } => {
+                self.record_calls(step, calls, omitted)
+            }
+            AuditCommand::NoteEstimate(estimate) => {
+                self.audit(step, AuditEvent::UsageEstimated(estimate.0))
+            }
+            AuditCommand::Refusals(Tagged(refusal_counts)) => {
+                self.audit(step, AuditEvent::RefusalsCounted(refusal_counts))
+            }
+            AuditCommand::Text(text) if self.is_audited_text_erased(&text) => {}
+            AuditCommand::Text(text) => self.audit(step, AuditEvent::Text(text)),
+            AuditCommand::AddTextKey(key) => {
                 let keys = &mut self.config.text_keys;
                 // Each controller of both sites may add one for a project at the same moment.
-                check_room(keys.len(), 10 * PROJECT_LIMIT, "keys for audit texts")?;
+                check_capacity(keys.len(), 10 * MAX_PROJECTS, "keys for audit texts")?;
                 step.save(&key);
                 keys.insert(key.id, key);
             }
-            Order::Hold(hold) => {
-                check_room(self.config.holds.len(), HOLD_LIMIT, "legal holds")?;
+            AuditCommand::Hold(hold) => {
+                check_capacity(
+                    self.config.legal_holds.len(),
+                    MAX_LEGAL_HOLDS,
+                    "legal holds",
+                )?;
                 step.save(&hold);
-                self.config.holds.insert(hold.name.clone(), hold);
+                self.config.legal_holds.insert(hold.name.clone(), hold);
             }
-            Order::Release(name) => {
-                let removed = self.config.holds.remove(&name);
-                step.delete(&removed.ok_or(Rejection::UnknownHold(name))?);
+            AuditCommand::Release(name) => {
+                let removed = self.config.legal_holds.remove(&name);
+                step.delete(&removed.ok_or(CommandRejection::UnknownHold(name))?);
             }
-            Order::Forwarded(position) => {
+            AuditCommand::Forwarded(position) => {
                 self.head.audit.forwarded = self.head.audit.forwarded.max(position);
             }
-            Order::NoteModelKey { agent, revision } => {
-                self.audit(step, Event::ModelKeySent { agent, revision });
+            AuditCommand::NoteModelKey { agent, revision } => {
+                self.audit(step, AuditEvent::ModelKeySent { agent, revision });
             }
         }
         Ok(())
@@ -241,24 +261,24 @@ impl State {
 
     fn record_calls(
         &mut self,
-        step: &mut Step,
-        calls: Vec<(Call, Tagged<RequestFacts>)>,
+        step: &mut ApplyStep,
+        calls: Vec<(AuditedApiCall, Tagged<RequestRoutingFacts>)>,
         omitted: u64,
     ) {
         for (call, Tagged(facts)) in calls {
-            self.note_call(step, call.key.as_ref(), call.status, step.at);
+            self.record_call_key_use(step, call.key.as_ref(), call.status, step.proposed_at);
             let facts = facts.into();
-            self.audit(step, Event::Called { call, facts });
+            self.audit(step, AuditEvent::Called { call, facts });
         }
         if omitted > 0 {
-            self.audit(step, Event::CallsOmitted { count: omitted });
+            self.audit(step, AuditEvent::CallsOmitted { count: omitted });
         }
     }
 
     /// Whether the text belongs to a turn that was running when its project was erased.
-    fn is_erased(&self, text: &Text) -> bool {
-        if self.level() >= level::THIRD {
-            return self.is_interrupted(&text.project, text.turn);
+    fn is_audited_text_erased(&self, text: &AuditedTextPart) -> bool {
+        if self.level() >= level::FEATURE_LEVEL_3 {
+            return self.was_interrupted_by_erasure(&text.project, text.turn);
         }
         let project = self.config.projects.get(&text.project);
         let erasure =
@@ -267,10 +287,10 @@ impl State {
     }
 
     /// Refuses to erase a project whose full texts are under a legal hold.
-    pub fn check_unheld(&self, project: &ProjectId) -> Result<(), Rejection> {
+    pub fn check_no_legal_hold(&self, project: &ProjectId) -> Result<(), CommandRejection> {
         let mut keys = self.config.text_keys.values();
-        match self.config.holds.keys().next() {
-            Some(hold) if keys.any(|key| key.project == *project) => Err(Rejection::Held {
+        match self.config.legal_holds.keys().next() {
+            Some(hold) if keys.any(|key| key.project == *project) => Err(CommandRejection::Held {
                 project: project.clone(),
                 hold: hold.clone(),
             }),
@@ -279,56 +299,56 @@ impl State {
     }
 
     /// Destroys the keys that the erasure of a whole project or tenant covers.
-    pub(crate) fn destroy_text_keys(&mut self, step: &mut Step, erasure: &Erasure) {
-        let is_covered = |_: &Hash, key: &mut TextKey| {
-            erasure.reaches(&key.tenant, &key.project)
+    pub(crate) fn destroy_text_keys(&mut self, step: &mut ApplyStep, erasure: &ErasureRecord) {
+        let is_covered = |_: &Hash, key: &mut AuditTextKey| {
+            erasure.applies_to(&key.tenant, &key.project)
                 && (erasure.is_wipe() || key.created_ms <= erasure.at_ms)
         };
         let covered: Vec<_> = self.config.text_keys.extract_if(.., is_covered).collect();
         for (id, key) in covered {
             step.delete(&key);
-            self.decide(step, Subject::TextKey(id));
+            self.record_decision(step, SettingId::TextKey(id));
             let project = key.project;
-            self.audit(step, Event::TextKeyDestroyed { id, project });
+            self.audit(step, AuditEvent::TextKeyDestroyed { id, project });
         }
     }
 }
 
-impl Wire for LegalHold {
-    const TYPE: u16 = rows::FIRST_TYPE + 32;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for LegalHold {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 32;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for LegalHold {
+impl ReplicatedRow for LegalHold {
     fn id(&self) -> impl AsRef<[u8]> {
         self.name.as_str()
     }
 
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
-        state.config.holds.values().for_each(visit);
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
+        state.config.legal_holds.values().for_each(visit);
     }
 
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
-        state.config.holds.insert(self.name.clone(), self);
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
+        state.config.legal_holds.insert(self.name.clone(), self);
         Ok(())
     }
 }
 
-impl Wire for TextKey {
-    const TYPE: u16 = rows::FIRST_TYPE + 33;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for AuditTextKey {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 33;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for TextKey {
+impl ReplicatedRow for AuditTextKey {
     fn id(&self) -> impl AsRef<[u8]> {
         self.id.0
     }
 
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         state.config.text_keys.values().for_each(visit);
     }
 
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state.config.text_keys.insert(self.id, self);
         Ok(())
     }

@@ -11,37 +11,37 @@ use jiff::civil::Date;
 use jiff::tz::TimeZone;
 use jiff::{Span, SpanRelativeTo, Timestamp};
 
-use crate::base::names::Day;
+use crate::base::names::CalendarDay;
 
 /// Remembers the current day of each time zone in use. There are about 600 zones.
 #[derive(Debug, Default)]
-pub struct Calendar(Mutex<HashMap<String, Today>>);
+pub struct TimeZoneCalendar(Mutex<HashMap<String, ZonedDay>>);
 
 /// A day in a time zone.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Today {
-    pub day: Day,
+pub struct ZonedDay {
+    pub day: CalendarDay,
     /// From its first moment to that of the next day, in Unix milliseconds.
     pub span_ms: Range<u64>,
 }
 
-impl Calendar {
+impl TimeZoneCalendar {
     /// The day at `now_ms` in a zone. A zone that only a newer version knows counts as UTC.
-    pub fn today(&self, zone: &str, now_ms: u64) -> Today {
-        let mut known = self.0.lock().expect("no panic while the days are held");
-        if let Some(today) = known.get(zone)
+    pub fn today(&self, zone: &str, now_ms: u64) -> ZonedDay {
+        let mut days_by_zone = self.0.lock().expect("no panic while the days are held");
+        if let Some(today) = days_by_zone.get(zone)
             && today.span_ms.contains(&now_ms)
         {
             return today.clone();
         }
-        let today = look_up(zone, now_ms).expect("the clock shows a year before 9999");
-        known.insert(zone.to_owned(), today.clone());
+        let today = day_in_zone(zone, now_ms).expect("the clock shows a year before 9999");
+        days_by_zone.insert(zone.to_owned(), today.clone());
         today
     }
 }
 
 /// The official spelling of an IANA time zone, if there is one with this name.
-pub fn zone_name(name: &str) -> Option<String> {
+pub fn canonical_zone_name(name: &str) -> Option<String> {
     TimeZone::get(name).ok()?.iana_name().map(str::to_owned)
 }
 
@@ -51,9 +51,9 @@ pub fn parse_time(text: &str) -> Option<u64> {
     time.as_millisecond().try_into().ok()
 }
 
-/// Reads a time as an operator types it: in RFC 3339, as a date, which begins in UTC, or as a duration such
-/// as `90d`. `from_now` makes a time of that duration's milliseconds.
-pub fn parse_moment(text: &str, from_now: impl FnOnce(u64) -> Option<u64>) -> Option<u64> {
+/// Parses a time as an operator types it: in RFC 3339, as a date, which begins in UTC, or as a duration such as `90d`.
+/// `from_now` converts that duration's milliseconds to a time.
+pub fn parse_operator_time(text: &str, from_now: impl FnOnce(u64) -> Option<u64>) -> Option<u64> {
     parse_time(text)
         .or_else(|| parse_time(&format!("{text}T00:00:00Z")))
         .or_else(|| from_now(parse_duration(text)?))
@@ -73,33 +73,33 @@ pub fn format_time(ms: u64) -> String {
 }
 
 /// Reads a date such as `2026-12-24`.
-pub fn parse_day(text: &str) -> Option<Day> {
-    text.parse().ok().map(day)
+pub fn parse_day(text: &str) -> Option<CalendarDay> {
+    text.parse().ok().map(to_calendar_day)
 }
 
 /// The last date that is not after `number`, which may be day 0 of a month.
-pub(crate) fn last_date_through(number: Day) -> Option<Day> {
+pub(crate) fn last_date_through(number: CalendarDay) -> Option<CalendarDay> {
     let first: Date = format!("{}-01", number.month()).parse().ok()?;
-    match number < day(first) {
-        true => first.yesterday().ok().map(day),
+    match number < to_calendar_day(first) {
+        true => first.yesterday().ok().map(to_calendar_day),
         false => Some(number),
     }
 }
 
-fn look_up(zone: &str, now_ms: u64) -> Result<Today, jiff::Error> {
+fn day_in_zone(zone: &str, now_ms: u64) -> Result<ZonedDay, jiff::Error> {
     let zone = TimeZone::get(zone).unwrap_or(TimeZone::UTC);
     let now = Timestamp::from_millisecond(now_ms as i64)?.to_zoned_datetime(zone);
     let start = now.start_of_day()?;
     let end = start.tomorrow()?.start_of_day()?;
     let ms = |time: jiff::ZonedDateTime| time.timestamp().as_millisecond().max(0) as u64;
-    Ok(Today {
-        day: day(now.date()),
+    Ok(ZonedDay {
+        day: to_calendar_day(now.date()),
         span_ms: ms(start)..ms(end),
     })
 }
 
-fn day(date: Date) -> Day {
-    Day(date.year().max(0) as u32 * 10_000 + date.month() as u32 * 100 + date.day() as u32)
+fn to_calendar_day(date: Date) -> CalendarDay {
+    CalendarDay(date.year().max(0) as u32 * 10_000 + date.month() as u32 * 100 + date.day() as u32)
 }
 
 #[cfg(test)]
@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn a_moment_is_a_time_a_date_or_a_duration() {
-        let read = |text| parse_moment(text, Some);
+        let read = |text| parse_operator_time(text, Some);
         for text in [
             "1970-01-15",
             "1970-01-15T08:00:00+08:00",
@@ -133,7 +133,7 @@ mod tests {
 
     #[test]
     fn a_day_ends_at_local_midnight_however_long_it_is() {
-        let calendar = Calendar::default();
+        let calendar = TimeZoneCalendar::default();
         for (zone, now, day, hours) in [
             ("Asia/Shanghai", "2026-12-24T15:59:59Z", "2026-12-24", 24),
             ("Asia/Shanghai", "2026-12-24T16:00:00Z", "2026-12-25", 24),
@@ -150,8 +150,11 @@ mod tests {
 
     #[test]
     fn only_iana_zones_are_accepted() {
-        assert_eq!(zone_name("europe/berlin").unwrap(), "Europe/Berlin");
-        assert_eq!(zone_name("UTC").unwrap(), "UTC");
-        assert_eq!(zone_name("UTC+3"), None);
+        assert_eq!(
+            canonical_zone_name("europe/berlin").unwrap(),
+            "Europe/Berlin"
+        );
+        assert_eq!(canonical_zone_name("UTC").unwrap(), "UTC");
+        assert_eq!(canonical_zone_name("UTC+3"), None);
     }
 }

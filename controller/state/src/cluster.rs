@@ -11,24 +11,24 @@ pub mod last_backup;
 pub mod level;
 pub mod master_keys;
 pub mod members;
-pub mod rebirth;
-pub(crate) mod revoked;
+pub mod new_life;
+pub(crate) mod revocations;
 
 use std::collections::BTreeMap;
 
 use izar_common::id::NodeId;
 
-use crate::base::head::Program;
-use dedupe::Origins;
+use crate::base::head::ProgramVersion;
+use dedupe::ProposerSessionTable;
 use last_backup::LastBackup;
 
-/// The rows about this site that are not part of [`Config`](crate::Config).
+/// The rows about this site that are not part of [`ReplicatedConfig`](crate::Config).
 #[derive(Debug, Default)]
-pub(crate) struct Cluster {
-    /// What runs on each controller.
-    programs: BTreeMap<NodeId, Program>,
-    origins: Origins,
+pub(crate) struct ClusterRows {
+    /// The program version that runs on each controller.
+    programs: BTreeMap<NodeId, ProgramVersion>,
+    proposer_sessions: ProposerSessionTable,
     last_backup: Option<LastBackup>,
-    histories: histories::Histories,
-    alerts: alerts::Alerts,
+    histories: histories::SiteHistoryState,
+    alerts: alerts::AlertTable,
 }

@@ -1,58 +1,58 @@
 //! The commands that change the replicated state, and its replies.
 //!
-//! A command carries every time and every random value that it needs, so `State::apply` has the
+//! A command carries every time and every random value that it needs, so `ReplicatedState::apply` has the
 //! same result on every member. Commands travel in batches: one fsync serves many requests.
 
 pub(crate) mod footprint;
 
 use izar_common::clock::Hlc;
-use izar_common::health::gpu::{Action, Hold, RepairOutcome};
+use izar_common::health::gpu::{GpuRestriction, RepairAction, RepairOutcome};
 use izar_common::id::{DeploymentId, GpuId, Hash, KeyId, NodeId, ProjectId, TenantId, TurnId};
 use izar_common::manifest::Manifest;
 use izar_common::tls::Revocation;
-use izar_common::wire::level::{FIRST, FOURTH};
-use izar_common::wire::peer::raw;
-use izar_common::wire::{Tagged, Wire};
+use izar_common::wire::level::{FEATURE_LEVEL_1, FEATURE_LEVEL_4};
+use izar_common::wire::peer::raw_bytes;
+use izar_common::wire::{Tagged, WireMessage};
 use serde::{Deserialize, Serialize};
 
-use crate::access::authority::Authority;
-use crate::access::controls::{Access, Guard};
-use crate::access::filters::Filter;
-use crate::access::keys::Key;
+use crate::access::authority::CallerAuthority;
+use crate::access::external_services::{ProjectGuardRule, ProviderAccess};
+use crate::access::filters::ProjectWordList;
+use crate::access::keys::ApiKey;
 use crate::access::policy::Policy;
-use crate::access::safeguards::Safeguards;
+use crate::access::safeguards::AdminSafeguards;
 use crate::access::tenants::{Project, Tenant};
-use crate::audit::acts::Call;
-use crate::base::head::Program;
-pub use crate::base::journal::Reply;
-use crate::base::names::{Named, Removal};
-pub use crate::base::rejection::Rejection;
+use crate::audit::acts::AdminCall;
+use crate::base::head::ProgramVersion;
+pub use crate::base::journal::CommandReply;
+use crate::base::names::{DisplayNameOwner, TenantOrProjectRemoval};
+pub use crate::base::rejection::CommandRejection;
 use crate::cluster::last_backup::LastBackup;
-use crate::cluster::members::Membership;
+use crate::cluster::members::RaftMembership;
 use crate::cluster::{alerts, master_keys};
-use crate::conversations::Exchange;
-use crate::conversations::background::{Background, Stop};
+use crate::conversations::ConversationExchange;
+use crate::conversations::background::{BackgroundRequest, BackgroundStopReason};
 use crate::deployments::Deployment;
-use crate::deployments::options::{DeploymentOptions, Options};
-use crate::deployments::plan::{Plan, Standing};
-use crate::deployments::repairs::Target;
-use crate::deployments::rollouts::Rollout;
-use crate::deployments::routes::Route;
+use crate::deployments::options::{DeploymentOptions, ServingOptions};
+use crate::deployments::plan::{PlacementPlan, Standing};
+use crate::deployments::repairs::GpuRepairTarget;
+use crate::deployments::rollouts::RolloutStatus;
+use crate::deployments::routes::ModelRoute;
 use crate::deployments::scaling::ScalingChange;
-use crate::erasures::Erasure;
-use crate::expected::Expected;
-use crate::items::{self, Part};
-use crate::sites::Order;
-pub use crate::turns::Origin;
-use crate::turns::release::Release;
-use crate::turns::user::UserDigest;
-use crate::turns::{Course, Opening, Outcome, quota};
+use crate::erasures::ErasureRecord;
+use crate::items::{self, ItemPart};
+use crate::preconditions::CommandPrecondition;
+use crate::sites::SiteCommand;
+pub use crate::turns::ControllerIncarnation;
+use crate::turns::release::ReservationRelease;
+use crate::turns::user::EndUserDigest;
+use crate::turns::{AnswerDetails, TurnOpening, TurnOutcome, quota};
 use crate::{audit, retention};
 
-/// Commands of one controller that are decided together, as one Raft entry.
+/// Commands of one controller that are committed together, as one Raft entry.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Batch {
-    pub origin: Origin,
+pub struct CommandBatch {
+    pub origin: ControllerIncarnation,
     /// Counts the batches of an origin from 1. A batch that is proposed twice takes effect once.
     pub seq: u64,
     /// Every batch with a lower number has been answered and will not be sent again.
@@ -61,29 +61,29 @@ pub struct Batch {
     pub commands: Vec<Command>,
 }
 
-impl Wire for Batch {
-    const TYPE: u16 = 64;
-    const LIMIT: usize = 8 << 20;
+impl WireMessage for CommandBatch {
+    const MESSAGE_TYPE: u16 = 64;
+    const MAX_PAYLOAD_BYTES: usize = 8 << 20;
 }
 
 /// One change that a controller proposes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Command {
-    CreateKey(Key),
+    CreateKey(ApiKey),
     RevokeKey(KeyId),
     RegisterModel(Manifest),
     Deploy(Deployment),
     Undeploy(DeploymentId),
-    /// The leader's plan: which worker runs where. It is refused if `based_on`, the version of the
-    /// plan that it was computed from, is no longer the current one.
+    /// The leader's plan: which worker runs where. It is refused if `based_on`, the version of the plan that it was
+    /// computed from, is no longer the current one.
     SetPlan {
         based_on: u64,
-        plan: Plan,
+        plan: PlacementPlan,
     },
-    OpenTurn(Opening),
+    OpenTurn(TurnOpening),
     CloseTurn {
         turn: TurnId,
-        outcome: Outcome,
+        outcome: TurnOutcome,
     },
     /// Closes as abandoned the turns that earlier incarnations of a controller left open.
     CloseOrphans {
@@ -100,7 +100,7 @@ pub enum Command {
     ResumeTurn {
         turn: TurnId,
         key: KeyId,
-        origin: Origin,
+        origin: ControllerIncarnation,
     },
     /// Creates a tenant, or changes it.
     PutTenant(Tenant),
@@ -120,7 +120,7 @@ pub enum Command {
     /// leader.
     HoldGpu {
         agent: NodeId,
-        hold: Hold,
+        hold: GpuRestriction,
         fell_ms: Option<u64>,
     },
     /// Releases a GPU. Only an operator can release one from quarantine.
@@ -140,10 +140,10 @@ pub enum Command {
     /// Orders an agent to repair GPUs; refused beyond the budget. Proposed by the leader.
     OrderRepair {
         agent: NodeId,
-        action: Action,
-        gpus: Vec<Target>,
+        action: RepairAction,
+        gpus: Vec<GpuRepairTarget>,
     },
-    /// Ends an order, with the outcome that its agent reported or because no report came.
+    /// Ends a repair, with the outcome that its agent reported or because no report came.
     EndRepair {
         id: u64,
         outcome: RepairOutcome,
@@ -157,7 +157,7 @@ pub enum Command {
     },
     /// Reports which program its proposer runs; `members` are all controllers of the site.
     ReportProgram {
-        program: Program,
+        program: ProgramVersion,
         members: Vec<NodeId>,
     },
     /// Deletes a revoked key.
@@ -186,12 +186,12 @@ pub enum Command {
     /// Withdraws the older of a key pair's two secrets.
     RetireSecret(KeyId),
     /// Counts a request that opens no turn against rate limits, and uses up its nonce.
-    CountRequest(quota::Request),
+    CountRequest(quota::RateLimitedCall),
     /// Closes a finished turn, and appends its sealed messages to its context.
     AppendTurn {
         turn: TurnId,
-        outcome: Outcome,
-        #[serde(with = "raw")]
+        outcome: TurnOutcome,
+        #[serde(with = "raw_bytes")]
         sealed: Vec<u8>,
     },
     /// Erases a stored turn and all that follow from it; `None` erases all of the project's.
@@ -206,114 +206,114 @@ pub enum Command {
         through: u64,
     },
     /// Applies erasures that were stored next to a backup.
-    RepeatErasures(Vec<Erasure>),
+    RepeatErasures(Vec<ErasureRecord>),
     /// Adds exchanges with their sealed texts from a tenant's backup, parents first.
-    ImportExchanges(Vec<(Exchange, Vec<u8>)>),
+    ImportExchanges(Vec<(ConversationExchange, Vec<u8>)>),
     /// Accepts a request that is answered in the background.
     Submit {
-        request: Background,
-        #[serde(with = "raw")]
+        request: BackgroundRequest,
+        #[serde(with = "raw_bytes")]
         sealed: Vec<u8>,
     },
-    /// Gives up such a request.
+    /// Cancels a background request, or records that it failed.
     StopBackground {
         project: ProjectId,
         turn: TurnId,
-        stop: Stop,
+        stop: BackgroundStopReason,
     },
     /// Carries out and records a call of the admin API.
     Administer {
-        call: Call,
-        effect: Effect,
+        call: AdminCall,
+        effect: AdminCallEffect,
     },
     /// Like `ResumeTurn`, for a turn that began at the other site.
-    AdoptTurn(Opening),
-    Sites(Order),
-    Alerts(alerts::Order),
+    AdoptTurn(TurnOpening),
+    Sites(SiteCommand),
+    Alerts(alerts::AlertCommand),
     /// Gives a project a word list, or replaces its list.
-    PutFilter(Filter),
+    PutFilter(ProjectWordList),
     RemoveFilter(ProjectId),
-    Audit(audit::Order),
-    Items(items::Order),
+    Audit(audit::AuditCommand),
+    Items(items::ItemCommand),
     /// Replaces the options of a deployment. Refused if they are no longer equal to `was`.
     SetOptions {
-        was: Tagged<Options>,
+        was: Tagged<ServingOptions>,
         new: DeploymentOptions,
     },
     /// Makes this site's cached answers unreachable: those of one tenant, or all.
     ClearCache(Option<TenantId>),
-    SetSafeguards(Tagged<Safeguards>),
+    SetSafeguards(Tagged<AdminSafeguards>),
     SetNote {
         key: KeyId,
         note: String,
     },
-    Remove(Removal),
+    Remove(TenantOrProjectRemoval),
     /// Unloads an idle deployment at this site, or loads it again.
     SetAsleep {
         deployment: DeploymentId,
         asleep: bool,
     },
-    UpdateMasterKeys(Tagged<master_keys::Update>),
-    ResealSecrets(Vec<Tagged<master_keys::Resealed>>),
+    UpdateMasterKeys(Tagged<master_keys::MasterKeyUpdate>),
+    ResealSecrets(Vec<Tagged<master_keys::ResealedSecret>>),
     /// Replaces the list of this site's controllers. Refused unless it has the next version.
-    SetMembers(Tagged<Membership>),
-    Objects(crate::items::objects::Order),
-    Erasures(crate::retention::Order),
-    History(crate::cluster::histories::Order),
-    Ageing(crate::ageing::Order),
+    SetMembers(Tagged<RaftMembership>),
+    Objects(crate::items::objects::ObjectStoreCommand),
+    Erasures(crate::retention::ErasureCommand),
+    History(crate::cluster::histories::SiteHistoryCommand),
+    Ageing(crate::site_date::SiteDateCommand),
     /// Runs `command` only if the caller's key still allows it at `now_ms`, the proposer's wall clock.
     Authorized {
-        authority: Tagged<Authority>,
+        authority: Tagged<CallerAuthority>,
         now_ms: u64,
         command: Box<Command>,
     },
     /// Gives a project a guard service; `None` removes it.
     SetGuard {
         project: ProjectId,
-        guard: Option<Tagged<Guard>>,
+        guard: Option<Tagged<ProjectGuardRule>>,
     },
     /// Lets a project reach a hosted provider; `None` withdraws that.
     SetProviderAccess {
         project: ProjectId,
         provider: String,
-        access: Option<Tagged<Access>>,
+        access: Option<Tagged<ProviderAccess>>,
     },
     /// Creates or replaces a route; `None` removes it.
     SetRoute {
         name: DeploymentId,
-        route: Option<Tagged<Route>>,
+        route: Option<Tagged<ModelRoute>>,
     },
     /// Like `Submit`, for a request that is erased with its end user.
     SubmitForUser {
-        user: UserDigest,
-        request: Background,
-        #[serde(with = "raw")]
+        user: EndUserDigest,
+        request: BackgroundRequest,
+        #[serde(with = "raw_bytes")]
         sealed: Vec<u8>,
     },
     /// Changes the number of replicas at this site, within the deployment's bounds.
     Scale(Tagged<ScalingChange>),
-    /// `None` removes it.
+    /// Sets the display name of a tenant or project; `None` removes it.
     SetDisplayName {
-        of: Named,
+        of: DisplayNameOwner,
         name: Option<String>,
     },
     /// Gives back the tokens that an abandoned turn cannot have used. Proposed by the leader.
-    ReleaseTokens(Tagged<Release>),
-    /// Records how a deployment's changes have fared at this site; `None` forgets it.
+    ReleaseTokens(Tagged<ReservationRelease>),
+    /// Records whether a deployment's changes have started at this site; `None` removes the record.
     SetRollout {
         deployment: DeploymentId,
-        rollout: Option<Box<Tagged<Rollout>>>,
+        rollout: Option<Box<Tagged<RolloutStatus>>>,
     },
     /// Runs `command` only if what it was computed from has not changed since.
     IfUnchanged {
-        expected: Vec<Expected>,
+        expected: Vec<CommandPrecondition>,
         command: Box<Command>,
     },
 }
 
-/// What a call does.
+/// What a call of the admin API does.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum Effect {
+pub enum AdminCallEffect {
     Change(Box<Command>),
     /// It changes nothing that is replicated. The two texts describe what it does change.
     Local {
@@ -324,7 +324,7 @@ pub enum Effect {
 }
 
 impl Command {
-    pub fn set_rollout(deployment: DeploymentId, rollout: Option<Rollout>) -> Self {
+    pub fn set_rollout(deployment: DeploymentId, rollout: Option<RolloutStatus>) -> Self {
         let rollout = rollout.map(|rollout| Box::new(Tagged(rollout)));
         Self::SetRollout {
             deployment,
@@ -332,18 +332,26 @@ impl Command {
         }
     }
 
-    /// Makes the command depend on what its proposer has read. Below feature level 4, that cannot be compared.
-    pub fn expecting(self, expected: Vec<Expected>, usable_level: u16) -> Self {
-        if expected.is_empty() || usable_level < FOURTH {
+    /// Makes the command conditional on what its proposer has read. Below feature level 4, preconditions cannot be
+    /// checked.
+    pub fn with_preconditions(
+        self,
+        preconditions: Vec<CommandPrecondition>,
+        usable_level: u16,
+    ) -> Self {
+        if preconditions.is_empty() || usable_level < FEATURE_LEVEL_4 {
             return self;
         }
         let command = Box::new(self);
-        Self::IfUnchanged { expected, command }
+        Self::IfUnchanged {
+            expected: preconditions,
+            command,
+        }
     }
 
     /// The feature level that a group must have before this may be proposed (`state/cluster/level`).
     ///
-    /// There is no wildcard, so a new command or order does not compile until it has a level.
+    /// There is no wildcard, so a new command or subcommand does not compile until it has a level.
     pub fn level(&self) -> u16 {
         match self {
             Command::CreateKey(key) => key.policy.level(),
@@ -382,25 +390,30 @@ impl Command {
             | Command::Submit { .. }
             | Command::StopBackground { .. }
             | Command::AdoptTurn(..)
-            | Command::RemoveFilter(..) => FIRST,
-            Command::ReleaseTokens(_) => FOURTH,
+            | Command::RemoveFilter(..) => FEATURE_LEVEL_1,
+            Command::ReleaseTokens(_) => FEATURE_LEVEL_4,
             Command::PutFilter(filter) => filter.level(),
-            Command::Sites(order) => order.level(),
-            Command::History(_) => izar_common::wire::level::THIRD,
-            Command::Alerts(order) => order.level(),
-            Command::Audit(order) => order.level(),
-            Command::Items(order) => order.level(),
+            Command::Sites(command) => command.level(),
+            Command::History(_) => izar_common::wire::level::FEATURE_LEVEL_3,
+            Command::Alerts(command) => command.level(),
+            Command::Audit(command) => command.level(),
+            Command::Items(command) => command.level(),
             Command::Administer { effect, .. } => match effect {
-                Effect::Change(command) => command.level(),
-                Effect::Local { .. } | Effect::Refused(_) => FIRST,
+                AdminCallEffect::Change(command) => command.level(),
+                AdminCallEffect::Local { .. } | AdminCallEffect::Refused(_) => FEATURE_LEVEL_1,
             },
-            Command::Authorized { command, .. } => {
-                command.level().max(izar_common::wire::level::THIRD)
-            }
-            Command::IfUnchanged { command, .. } => command.level().max(FOURTH),
+            Command::Authorized { command, .. } => command
+                .level()
+                .max(izar_common::wire::level::FEATURE_LEVEL_3),
+            Command::IfUnchanged { command, .. } => command.level().max(FEATURE_LEVEL_4),
             Command::RegisterModel(manifest) => manifest.level(),
-            Command::RepeatErasures(all) => all.iter().map(Erasure::level).fold(FIRST, u16::max),
-            Command::Erasures(_) | Command::SubmitForUser { .. } => izar_common::wire::level::THIRD,
+            Command::RepeatErasures(erasures) => erasures
+                .iter()
+                .map(ErasureRecord::level)
+                .fold(FEATURE_LEVEL_1, u16::max),
+            Command::Erasures(_) | Command::SubmitForUser { .. } => {
+                izar_common::wire::level::FEATURE_LEVEL_3
+            }
             Command::SetOptions { was, new } => was.level().max(new.options.level()),
             Command::Deploy(deployment) => deployment.engine.level(),
             Command::Redeploy { was, deployment } => {
@@ -413,27 +426,27 @@ impl Command {
             | Command::Objects(_)
             | Command::SetNote { .. }
             | Command::Remove(_)
-            | Command::SetAsleep { .. } => izar_common::wire::level::SECOND,
+            | Command::SetAsleep { .. } => izar_common::wire::level::FEATURE_LEVEL_2,
             Command::Ageing(_)
             | Command::Scale(_)
             | Command::SetGuard { .. }
             | Command::SetDisplayName { .. }
             | Command::SetProviderAccess { .. }
-            | Command::SetRoute { route: None, .. } => izar_common::wire::level::THIRD,
+            | Command::SetRoute { route: None, .. } => izar_common::wire::level::FEATURE_LEVEL_3,
             Command::SetRoute {
                 route: Some(route), ..
             } => route.level(),
             Command::SetSafeguards(new) => new.level(),
-            Command::SetRollout { .. } => FOURTH,
+            Command::SetRollout { .. } => FEATURE_LEVEL_4,
         }
     }
 
-    /// The list of controllers that the command sets. Raft must know, because it counts votes by it.
-    pub fn new_members(&self) -> Option<&Membership> {
+    /// The membership that the command sets. Raft must know it, because it counts votes by it.
+    pub fn new_members(&self) -> Option<&RaftMembership> {
         match self {
-            Command::SetMembers(list) => Some(&list.0),
+            Command::SetMembers(membership) => Some(&membership.0),
             Command::Administer {
-                effect: Effect::Change(command),
+                effect: AdminCallEffect::Change(command),
                 ..
             }
             | Command::IfUnchanged { command, .. }
@@ -446,11 +459,12 @@ impl Command {
     /// advance, and histories must be told apart, whatever the partner runs.
     pub fn is_local(&self) -> bool {
         match self {
-            Command::Ageing(order) => order.is_local(),
+            Command::Ageing(command) => command.is_local(),
             Command::SetRollout { .. } => true,
-            Command::History(_) | Command::Sites(Order::NoteRival(_) | Order::TakeBack(_)) => true,
+            Command::History(_)
+            | Command::Sites(SiteCommand::NoteRival(_) | SiteCommand::TakeBack(_)) => true,
             Command::Administer {
-                effect: Effect::Change(command),
+                effect: AdminCallEffect::Change(command),
                 ..
             } => command.is_local(),
             _ => false,
@@ -458,28 +472,28 @@ impl Command {
     }
 
     /// Whether the command may wait for the next batch, because no request waits for its reply.
-    pub fn may_ride(&self) -> bool {
+    pub fn can_wait_for_next_batch(&self) -> bool {
         matches!(self, Command::CloseTurn { .. })
     }
     /// Estimates how many bytes the command takes in a batch. It may be too high, but hardly ever
     /// too low.
-    pub fn weight(&self) -> usize {
+    pub fn estimated_bytes(&self) -> usize {
         /// Covers the ids (at most 101 bytes each), numbers and hashes of any command.
-        const FIXED: usize = 840;
+        const BASE_COMMAND_BYTES: usize = 840;
         /// A worker of a plan: an agent's name of at most 63 bytes, a deployment's and a worker's
         /// of 101, a hash, options.
-        const WORKER: usize = 400;
-        /// What drafting adds to them: named fields, and a hash.
-        const DRAFT: usize = 120;
-        /// A GPU of an order: its identity and an index.
-        const TARGET: usize = 80;
+        const MAX_PLACEMENT_BYTES: usize = 400;
+        /// What a draft model adds to those options: named fields, and a hash.
+        const MAX_DRAFT_OPTIONS_BYTES: usize = 120;
+        /// A GPU of a repair: its id and an index.
+        const MAX_REPAIR_TARGET_BYTES: usize = 80;
         /// A name and its length.
-        const NAME: usize = 64;
+        const MAX_ENCODED_NAME_BYTES: usize = 64;
         /// A policy whose lists are as long as the admin socket allows.
-        const POLICY: usize = 8 << 10;
+        const MAX_POLICY_BYTES: usize = 8 << 10;
         /// Two deployments with all their labels and options, and a reason.
-        const ROLLOUT: usize = 20 << 10;
-        let labels = |deployment: &Deployment| -> usize {
+        const MAX_ROLLOUT_BYTES: usize = 20 << 10;
+        let label_bytes = |deployment: &Deployment| -> usize {
             deployment
                 .constraints
                 .labels
@@ -487,59 +501,71 @@ impl Command {
                 .map(|(key, value)| key.len() + value.len() + 20)
                 .sum()
         };
-        let ending = |outcome: &Outcome| {
-            let items =
-                |course: &Course| course.hits.len() + course.answers.len() + course.agents.len();
+        let outcome_bytes = |outcome: &TurnOutcome| {
+            let name_count = |answer_details: &AnswerDetails| {
+                answer_details.hits.len()
+                    + answer_details.answers.len()
+                    + answer_details.agents.len()
+            };
             let reason = match outcome {
-                Outcome::Failed { reason, .. } => reason.len(),
+                TurnOutcome::Failed { reason, .. } => reason.len(),
                 _ => 0,
             };
-            reason + outcome.course().map_or(0, items) * NAME
+            reason + outcome.answer_details().map_or(0, name_count) * MAX_ENCODED_NAME_BYTES
         };
-        FIXED
+        BASE_COMMAND_BYTES
             + match self {
-                Command::CreateKey(key) => POLICY + key.note.len(),
-                Command::SetPolicy { .. } | Command::PutProject(_) => POLICY,
+                Command::CreateKey(key) => MAX_POLICY_BYTES + key.note.len(),
+                Command::SetPolicy { .. } | Command::PutProject(_) => MAX_POLICY_BYTES,
                 Command::PutFilter(filter) => filter.text.len(),
                 Command::SetRoute {
                     route: Some(route), ..
-                } => (route.listed().count() + route.also_hosted.len()) * WORKER,
-                Command::SetMembers(list) => list.members.len() * FIXED,
+                } => {
+                    (route.targets_and_fallbacks().count() + route.also_hosted.len())
+                        * MAX_PLACEMENT_BYTES
+                }
+                Command::SetMembers(membership) => membership.members.len() * BASE_COMMAND_BYTES,
                 Command::OpenTurn(opening) | Command::AdoptTurn(opening) => {
-                    (opening.details.hits.len() + opening.details.sources.len()) * NAME
+                    (opening.details.hits.len() + opening.details.sources.len())
+                        * MAX_ENCODED_NAME_BYTES
                         + opening.details.parameters.len()
                 }
-                Command::CloseTurn { outcome, .. } => ending(outcome),
+                Command::CloseTurn { outcome, .. } => outcome_bytes(outcome),
                 Command::AppendTurn {
                     outcome, sealed, ..
-                } => ending(outcome) + sealed.len(),
+                } => outcome_bytes(outcome) + sealed.len(),
                 Command::Submit { sealed, .. } | Command::SubmitForUser { sealed, .. } => {
                     sealed.len()
                 }
                 Command::PutTenant(tenant) => tenant.storage.as_ref().map_or(0, String::len),
-                Command::Sites(order) => order.weight(),
-                Command::Alerts(order) => order.weight(),
-                Command::Audit(order) => order.weight(),
-                Command::Items(order) => order.text().map_or(0, <[u8]>::len),
-                Command::Objects(order) => order.text().map_or(0, <[u8]>::len),
-                Command::RepeatErasures(all) => all.len() * FIXED,
-                Command::Erasures(order) => order.weight(),
-                Command::ResealSecrets(all) => all.len() * FIXED,
-                Command::ImportExchanges(all) => {
-                    all.iter().map(|(_, sealed)| FIXED + sealed.len()).sum()
-                }
+                Command::Sites(command) => command.weight(),
+                Command::Alerts(command) => command.estimated_bytes(),
+                Command::Audit(command) => command.estimated_bytes(),
+                Command::Items(command) => command.sealed_text().map_or(0, <[u8]>::len),
+                Command::Objects(command) => command.text().map_or(0, <[u8]>::len),
+                Command::RepeatErasures(all) => all.len() * BASE_COMMAND_BYTES,
+                Command::Erasures(command) => command.weight(),
+                Command::ResealSecrets(all) => all.len() * BASE_COMMAND_BYTES,
+                Command::ImportExchanges(all) => all
+                    .iter()
+                    .map(|(_, sealed)| BASE_COMMAND_BYTES + sealed.len())
+                    .sum(),
                 Command::StopBackground {
-                    stop: Stop::Failed { reason },
+                    stop: BackgroundStopReason::Failed { reason },
                     ..
                 } => reason.len(),
-                Command::Authorized { command, .. } => command.weight(),
-                Command::IfUnchanged { expected, command } => {
-                    expected.len() * (FIXED + POLICY) + command.weight()
+                Command::Authorized { command, .. } => command.estimated_bytes(),
+                Command::IfUnchanged {
+                    expected: precondition,
+                    command,
+                } => {
+                    precondition.len() * (BASE_COMMAND_BYTES + MAX_POLICY_BYTES)
+                        + command.estimated_bytes()
                 }
                 Command::Administer { call, effect } => {
                     let inner = match effect {
-                        Effect::Change(command) => command.weight(),
-                        Effect::Local { .. } | Effect::Refused(_) => 0,
+                        AdminCallEffect::Change(command) => command.estimated_bytes(),
+                        AdminCallEffect::Local { .. } | AdminCallEffect::Refused(_) => 0,
                     };
                     call.actor.len() + call.request.len() + inner
                 }
@@ -550,57 +576,71 @@ impl Command {
                         .sum::<usize>();
                     files + manifest.name.len() + manifest.architecture.len()
                 }
-                Command::SetRollout { .. } => ROLLOUT,
-                Command::Deploy(deployment) => labels(deployment),
-                Command::Redeploy { was, deployment } => FIXED + labels(was) + labels(deployment),
+                Command::SetRollout { .. } => MAX_ROLLOUT_BYTES,
+                Command::Deploy(deployment) => label_bytes(deployment),
+                Command::Redeploy { was, deployment } => {
+                    BASE_COMMAND_BYTES + label_bytes(was) + label_bytes(deployment)
+                }
                 Command::SetPlan { plan, .. } => {
                     let external = plan
                         .workers
                         .values()
-                        .filter(|place| place.engine.external.is_some());
-                    let places = plan.workers.values();
-                    let drafting = places.filter(|place| place.engine.draft.is_some());
-                    plan.agents().count() * WORKER
-                        + drafting.count() * DRAFT
-                        + external.count() * izar_common::wire::external::OPTIONS_BYTES
+                        .filter(|placement| placement.engine.external.is_some());
+                    let placements = plan.workers.values();
+                    let drafting = placements.filter(|placement| placement.engine.draft.is_some());
+                    plan.agents().count() * MAX_PLACEMENT_BYTES
+                        + drafting.count() * MAX_DRAFT_OPTIONS_BYTES
+                        + external.count() * izar_common::wire::external::MAX_ENGINE_OPTIONS_BYTES
                 }
                 Command::HoldGpu { hold, .. } => hold.reason.len() + hold.boot.len(),
                 Command::NoteBackup(backup) => backup.kept_as.len(),
                 Command::ReleaseGpu { reason, .. } | Command::EndRepair { reason, .. } => {
                     reason.len()
                 }
-                Command::OrderRepair { gpus, .. } => gpus.len() * TARGET,
+                Command::OrderRepair { gpus, .. } => gpus.len() * MAX_REPAIR_TARGET_BYTES,
                 Command::ReportProgram { program, members } => {
-                    program.version.len() + members.len() * NAME
+                    program.version.len() + members.len() * MAX_ENCODED_NAME_BYTES
                 }
                 _ => 0,
             }
     }
 }
 
-/// The command that restores exchanges from a backup with these wipes.
-pub fn import_exchanges(wipes: &[Erasure], all: Vec<(Exchange, Vec<u8>)>) -> Command {
-    let owners = all.iter().map(|(it, _)| (&it.tenant, &it.project));
-    match reaching(wipes, &owners.collect::<Vec<_>>()) {
-        Some(wipes) => Command::Erasures(retention::Order::ImportExchanges(wipes, all)),
-        None => Command::ImportExchanges(all),
-    }
-}
-
-/// The same for a part of an item.
-pub fn import_part(wipes: &[Erasure], part: Part, sealed: Vec<u8>) -> Command {
-    match reaching(wipes, &[(&part.item.tenant, &part.item.project)]) {
+/// Builds the command that restores exchanges from a backup whose site had applied these wipes.
+pub fn import_exchanges(
+    wipes: &[ErasureRecord],
+    exchanges: Vec<(ConversationExchange, Vec<u8>)>,
+) -> Command {
+    let owners = exchanges
+        .iter()
+        .map(|(exchange, _)| (&exchange.tenant, &exchange.project));
+    match relevant_wipes(wipes, &owners.collect::<Vec<_>>()) {
         Some(wipes) => {
-            Command::Erasures(retention::Order::ImportPart(wipes, Box::new(part), sealed))
+            Command::Erasures(retention::ErasureCommand::ImportExchanges(wipes, exchanges))
         }
-        None => Command::Items(items::Order::Import(part, sealed)),
+        None => Command::ImportExchanges(exchanges),
     }
 }
 
-fn reaching(wipes: &[Erasure], owners: &[(&TenantId, &ProjectId)]) -> Option<Vec<Erasure>> {
-    let is_needed = |wipe: &&Erasure| {
+/// Like `import_exchanges`, for a part of an item.
+pub fn import_part(wipes: &[ErasureRecord], part: ItemPart, sealed: Vec<u8>) -> Command {
+    match relevant_wipes(wipes, &[(&part.item.tenant, &part.item.project)]) {
+        Some(wipes) => Command::Erasures(retention::ErasureCommand::ImportPart(
+            wipes,
+            Box::new(part),
+            sealed,
+        )),
+        None => Command::Items(items::ItemCommand::Import(part, sealed)),
+    }
+}
+
+fn relevant_wipes(
+    wipes: &[ErasureRecord],
+    owners: &[(&TenantId, &ProjectId)],
+) -> Option<Vec<ErasureRecord>> {
+    let is_needed = |wipe: &&ErasureRecord| {
         let mut owners = owners.iter();
-        owners.any(|(tenant, project)| wipe.reaches(tenant, project))
+        owners.any(|(tenant, project)| wipe.applies_to(tenant, project))
     };
     let needed: Vec<_> = wipes.iter().filter(is_needed).cloned().collect();
     (!needed.is_empty()).then_some(needed)

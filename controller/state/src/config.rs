@@ -4,23 +4,23 @@ use std::collections::BTreeMap;
 
 use izar_common::id::DeploymentId;
 
-use crate::access::keys::KeyStatus;
+use crate::access::keys::ApiKeyStatus;
 use crate::access::tenants::Project;
 use crate::deployments::Deployment;
-use crate::{Config, State};
+use crate::{ReplicatedConfig, ReplicatedState};
 
-impl Config {
-    /// The first kind of shared setting in which the rows of two sites differ. The simulations ask this, because
+impl ReplicatedConfig {
+    /// The first kind of shared setting in which the rows of two sites differ. The simulations check this, because
     /// digests only compare what was marked as shared.
-    pub fn shared_difference(&self, other: &Self) -> Option<&'static str> {
-        // There is no `..`, so a new setting does not compile until it is sorted in here.
+    pub fn first_shared_difference(&self, other: &Self) -> Option<&'static str> {
+        // There is no `..`, so a new setting does not compile until it is classified here.
         let Self {
             tenants,
             projects,
             removals,
             filters,
-            controls,
-            holds,
+            external_services,
+            legal_holds,
             text_keys,
             keys,
             models,
@@ -40,10 +40,10 @@ impl Config {
             master_keys: _,
             plan: _,
             members: _,
-            elsewhere: _,
-            reverted: _,
+            unserved_deployments: _,
+            reverted_deployments: _,
             is_catching_up: _,
-            rolling: _,
+            rolling_deployments: _,
             applied: _,
             incarnation: _,
         } = self;
@@ -52,8 +52,8 @@ impl Config {
             ("projects", *projects == other.projects),
             ("removals", *removals == other.removals),
             ("filters", *filters == other.filters),
-            ("controls", *controls == other.controls),
-            ("holds", *holds == other.holds),
+            ("controls", *external_services == other.external_services),
+            ("holds", *legal_holds == other.legal_holds),
             ("text_keys", *text_keys == other.text_keys),
             ("keys", *keys == other.keys),
             ("models", *models == other.models),
@@ -69,15 +69,15 @@ impl Config {
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// Copies the configuration for its readers.
-    pub fn config_snapshot(&self) -> Config {
+    pub fn config_snapshot(&self) -> ReplicatedConfig {
         let is_served = |(_, deployment): &(DeploymentId, Deployment)| {
             let sites = &deployment.constraints.sites;
             (sites.is_empty() || sites.contains(self.site()))
                 && self.config.models.contains_key(&deployment.revision)
         };
-        let (deployments, elsewhere): (BTreeMap<_, _>, _) = self
+        let (deployments, unserved_deployments): (BTreeMap<_, _>, _) = self
             .config
             .deployments
             .clone()
@@ -92,9 +92,9 @@ impl State {
         let mut routes = self.config.routes.clone();
         routes.retain(|name, _| !self.config.deployments.contains_key(name));
 
-        let mut snapshot = Config {
+        let mut snapshot = ReplicatedConfig {
             deployments,
-            elsewhere,
+            unserved_deployments,
             aliases,
             routes,
             is_catching_up: self.is_catching_up(),
@@ -103,12 +103,12 @@ impl State {
             ..self.config.clone()
         };
         snapshot.revert_failed_changes();
-        snapshot.rolling = snapshot.rolling();
+        snapshot.rolling_deployments = snapshot.rolling_deployments();
         snapshot
     }
 
     /// Describes the rows that have no effect, because of changes at the other site or rows still in flight.
-    pub fn dangling(&self) -> impl Iterator<Item = String> {
+    pub fn dangling_references(&self) -> impl Iterator<Item = String> {
         let config = &self.config;
         let projects = config
             .projects
@@ -117,7 +117,7 @@ impl State {
         let keys = config
             .keys
             .values()
-            .filter(|key| key.status == KeyStatus::Active && config.project_of(key).is_none());
+            .filter(|key| key.status == ApiKeyStatus::Active && config.project_of(key).is_none());
         let deployments = config.deployments.values().filter(|deployment| {
             deployment
                 .revisions()
@@ -147,25 +147,25 @@ impl State {
             .chain(aliases.map(|(alias, to)| format!("alias {alias}: deployment {to} is missing")))
             .chain(hidden.map(|alias| format!("alias {alias}: a deployment has the same name")))
             .chain(self.dangling_routes())
-            .chain(self.kept_deployments().map(|id| {
+            .chain(self.removed_but_served_deployments().map(|id| {
                 format!("deployment {id}: it was removed, but stays while a route or an alias leads to it")
             }))
     }
 
     fn dangling_routes(&self) -> Vec<String> {
-        let (config, mut found) = (&self.config, Vec::new());
+        let (config, mut problems) = (&self.config, Vec::new());
         for (name, route) in &config.routes {
             if config.deployments.contains_key(name) {
-                found.push(format!("route {name}: a deployment has the same name"));
+                problems.push(format!("route {name}: a deployment has the same name"));
             }
             if config.aliases.contains_key(name) {
-                found.push(format!("alias {name}: a route has the same name"));
+                problems.push(format!("alias {name}: a route has the same name"));
             }
             let missing = route
                 .deployments()
                 .filter(|id| !config.deployments.contains_key(*id));
-            found.extend(missing.map(|id| format!("route {name}: deployment {id} is missing")));
+            problems.extend(missing.map(|id| format!("route {name}: deployment {id} is missing")));
         }
-        found
+        problems
     }
 }

@@ -1,5 +1,5 @@
 //! Stored conversations. A context is a chain of exchanges, or a tree if its turns may branch. Their
-//! texts are on disk (`text`).
+//! texts are on disk (`text_of`).
 //!
 //! An open turn locks its chain. One command closes the turn and appends its exchange, so a
 //! finished turn is in the context exactly once, and a failed one leaves no trace there. When a limit
@@ -8,65 +8,67 @@
 pub mod background;
 pub(crate) mod chains;
 mod deadlines;
-mod erased;
+mod erasure_coverage;
 mod users;
 
 use std::collections::BTreeSet;
 
 use izar_common::id::{ContextId, ItemId, ProjectId, TenantId, TurnId};
-use izar_common::wire::Wire;
+use izar_common::wire::WireMessage;
 use serde::{Deserialize, Serialize};
 
-use crate::State;
-use crate::base::journal::Step;
-use crate::base::names::Name;
-pub use crate::base::names::{ContextName, Link};
-use crate::base::rejection::Rejection;
-use crate::base::rows::{self, Replicated};
-use crate::base::text::TextId;
-use crate::items::Item;
-use crate::turns::{End, Locks, Opening, Outcome};
+use crate::ReplicatedState;
+use crate::base::journal::ApplyStep;
+use crate::base::names::SharedRowId;
+pub use crate::base::names::{ContextLink, QualifiedContextId};
+use crate::base::rejection::CommandRejection;
+use crate::base::rows::{self, ReplicatedRow};
+use crate::base::text::SealedTextId;
+use crate::items::ProjectItem;
+use crate::turns::{ContextLocks, TurnCloseKind, TurnOpening, TurnOutcome};
 
 /// A context takes no further turn once it has this many, or this many bytes. Every turn decrypts
 /// all earlier ones, and agents repeat long lists of tools in each.
-pub const TURN_LIMIT: usize = 1000;
-/// See [`TURN_LIMIT`].
-pub const BYTE_LIMIT: usize = 16 << 20;
+pub const MAX_TURNS_PER_CONTEXT: usize = 1000;
+/// See [`MAX_TURNS_PER_CONTEXT`].
+pub const MAX_BYTES_PER_CONTEXT: usize = 16 << 20;
 
 /// What a client said in one turn, and the answer. It never changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Exchange {
+pub struct ConversationExchange {
     pub tenant: TenantId,
     pub project: ProjectId,
-    pub link: Link,
+    pub link: ContextLink,
     pub turn: TurnId,
     /// Orders the exchanges of a context at this site. The last one is its head.
     pub place: u32,
-    /// When the context expires if no exchange follows, by the site's date (`ageing`).
+    /// When the context expires if no exchange follows, by the site's date (`site_date`).
     pub expires_ms: u64,
     /// The size of its sealed text.
     pub bytes: u32,
     /// The time of the project's latest erasure that was known when the context began. That erasure does
     /// not cover it, whatever the clocks said.
     pub after_erasure_ms: u64,
-    /// The items whose passages it has, and its end user (`users`). It is erased with any of them.
+    /// The items whose passages the exchange contains, and its end user (`users`). It is erased with any of them.
     pub sources: Vec<ItemId>,
 }
 
-impl Exchange {
-    pub fn context_name(&self) -> ContextName {
+impl ConversationExchange {
+    pub fn qualified_context_id(&self) -> QualifiedContextId {
         (self.project.clone(), self.link.context)
     }
 
-    /// What its removal counts against a batch.
-    pub(crate) fn work(&self) -> usize {
+    /// How many rows its removal counts against the budget of an entry.
+    pub(crate) fn removal_cost(&self) -> usize {
         1 + self.sources.len()
     }
 }
 
-/// The exchanges that lead to the head of a context, then the other branches. Whoever adds them in this
-/// order ends up with the same head.
-pub fn head_branch_first(chain: &[Exchange]) -> impl Iterator<Item = &Exchange> {
+/// The exchanges that lead to the head of a context, then the other branches. A site that adds them in this order ends
+/// up with the same head.
+pub fn head_branch_first(
+    chain: &[ConversationExchange],
+) -> impl Iterator<Item = &ConversationExchange> {
     let mut next = chain.last().map(|head| head.turn);
     let (main, others): (Vec<_>, Vec<_>) = chain.iter().rev().partition(|exchange| {
         let is_ancestor = next == Some(exchange.turn);
@@ -78,57 +80,73 @@ pub fn head_branch_first(chain: &[Exchange]) -> impl Iterator<Item = &Exchange> 
     others.into_iter().chain(main).rev()
 }
 
-impl Name {
-    pub fn text(of: &Exchange) -> Self {
-        Self::Text(of.project.clone(), of.link.context, of.turn)
+impl SharedRowId {
+    pub fn text_of(exchange: &ConversationExchange) -> Self {
+        Self::Text(
+            exchange.project.clone(),
+            exchange.link.context,
+            exchange.turn,
+        )
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// The exchanges of a context, oldest first, unless it has expired.
     pub fn context(
         &self,
         project: &ProjectId,
         id: ContextId,
         now_ms: u64,
-    ) -> Option<Vec<Exchange>> {
-        let chain = self.visible(self.chain(project, id))?;
-        (self.is_current(chain.last()?, now_ms) && self.is_readable(&chain)).then_some(chain)
+    ) -> Option<Vec<ConversationExchange>> {
+        let chain = self.visible_chain(self.chain(project, id))?;
+        (self.is_context_unexpired(chain.last()?, now_ms) && self.is_readable(&chain))
+            .then_some(chain)
     }
 
     /// The tree that contains a turn, unless it has expired.
-    pub fn tree(&self, project: &ProjectId, turn: TurnId, now_ms: u64) -> Option<Vec<Exchange>> {
-        let chain = self.visible_holding(project, turn)?;
+    pub fn context_tree(
+        &self,
+        project: &ProjectId,
+        turn: TurnId,
+        now_ms: u64,
+    ) -> Option<Vec<ConversationExchange>> {
+        let chain = self.visible_chain_containing(project, turn)?;
         (chain[0].link.branches
-            && self.is_current(chain.last()?, now_ms)
+            && self.is_context_unexpired(chain.last()?, now_ms)
             && self.is_readable(&chain))
         .then_some(chain)
     }
 
-    /// Like `holding`, without what is erased.
-    pub(crate) fn visible_holding(
+    /// Like `chain_containing`, without what is erased.
+    pub(crate) fn visible_chain_containing(
         &self,
         project: &ProjectId,
         turn: TurnId,
-    ) -> Option<Vec<Exchange>> {
-        let chain = self.visible(self.holding(project, turn)?)?;
-        let is_named = |one: &Exchange| one.turn == turn || one.link.context.0 == turn;
+    ) -> Option<Vec<ConversationExchange>> {
+        let chain = self.visible_chain(self.chain_containing(project, turn)?)?;
+        let is_named = |exchange: &ConversationExchange| {
+            exchange.turn == turn || exchange.link.context.0 == turn
+        };
         chain.iter().any(is_named).then_some(chain)
     }
 
     /// Whether a context belongs to its project's tenant. If both sites create a project with the same name,
     /// the tenant that keeps the name must not read the other tenant's conversations.
-    pub fn is_readable(&self, chain: &[Exchange]) -> bool {
-        self.owns(&chain[0].tenant, &chain[0].project)
+    pub fn is_readable(&self, chain: &[ConversationExchange]) -> bool {
+        self.tenant_owns_project(&chain[0].tenant, &chain[0].project)
     }
 
-    /// Why [`State::context`] found nothing. A stream shows the id before the first exchange is stored.
-    pub fn missing_context(&self, project: &ProjectId, id: ContextId) -> Rejection {
+    /// Why [`ReplicatedState::context`] found nothing. A stream shows the id before the first exchange is stored.
+    pub fn missing_context_rejection(
+        &self,
+        project: &ProjectId,
+        id: ContextId,
+    ) -> CommandRejection {
         match self.turn(&id.0) {
             Some(first) if first.closed.is_none() && first.opening.project == *project => {
-                Rejection::ContextBusy
+                CommandRejection::ContextBusy
             }
-            _ => Rejection::UnknownContext(id),
+            _ => CommandRejection::UnknownContext(id),
         }
     }
 
@@ -137,70 +155,71 @@ impl State {
         &self,
         project: &ProjectId,
         after: Option<ContextId>,
-    ) -> impl Iterator<Item = Vec<Exchange>> + use<'_> {
+    ) -> impl Iterator<Item = Vec<ConversationExchange>> + use<'_> {
         self.candidate_contexts(project, after)
-            .filter_map(|chain| self.visible(chain))
+            .filter_map(|chain| self.visible_chain(chain))
     }
 
-    /// The same, with turns that an erasure may hide.
+    /// Like `contexts`, including turns that an erasure may hide.
     pub(crate) fn candidate_contexts(
         &self,
         project: &ProjectId,
         after: Option<ContextId>,
-    ) -> impl Iterator<Item = Vec<Exchange>> + use<'_> {
-        let owner = self.config.projects.get(project);
-        let hidden = owner.and_then(|owner| self.hidden_contexts_below(&owner.tenant, project));
+    ) -> impl Iterator<Item = Vec<ConversationExchange>> + use<'_> {
+        let project_row = self.config.projects.get(project);
+        let hidden_below = project_row
+            .and_then(|project_row| self.hidden_contexts_below(&project_row.tenant, project));
         let from = after.map_or(0, |id| id.0.0).saturating_add(1);
-        self.spared_chains(project, from, hidden.unwrap_or(0))
+        self.candidate_chains(project, from, hidden_below.unwrap_or(0))
     }
 
     /// The contexts from the id `from` on. Does not read those that are known to be hidden.
-    pub(crate) fn spared_chains(
+    pub(crate) fn candidate_chains(
         &self,
         project: &ProjectId,
         from: u128,
         hidden_below: u128,
-    ) -> impl Iterator<Item = Vec<Exchange>> + use<'_> {
+    ) -> impl Iterator<Item = Vec<ConversationExchange>> + use<'_> {
         self.backdated_chains(project, from..hidden_below)
             .chain(self.chains_of(project, from.max(hidden_below)))
     }
 
     /// Checks that a turn may begin in its context.
-    pub(crate) fn check_context(&self, opening: &Opening) -> Result<(), Rejection> {
+    pub(crate) fn check_context(&self, opening: &TurnOpening) -> Result<(), CommandRejection> {
         let Some(link) = opening.terms.link else {
             return Ok(());
         };
         let chain = self.check_link(&opening.project, opening.turn, link)?;
         let bytes: usize = chain.iter().map(|exchange| exchange.bytes as usize).sum();
-        if chain.len() >= TURN_LIMIT || bytes >= BYTE_LIMIT {
-            return Err(Rejection::ContextFull);
+        if chain.len() >= MAX_TURNS_PER_CONTEXT || bytes >= MAX_BYTES_PER_CONTEXT {
+            return Err(CommandRejection::ContextFull);
         }
         // A request in the background was checked when it was accepted.
-        match self.background(&opening.project, opening.turn) {
+        match self.background_request(&opening.project, opening.turn) {
             Some(_) => Ok(()),
             None => self.check_storage(&opening.tenant),
         }
     }
 
-    /// Like `check_next`, and refuses a turn that was erased or given up.
+    /// Like `check_successor`, and also refuses a turn that was erased or stopped.
     fn check_link(
         &self,
         project: &ProjectId,
         turn: TurnId,
-        link: Link,
-    ) -> Result<Vec<Exchange>, Rejection> {
+        link: ContextLink,
+    ) -> Result<Vec<ConversationExchange>, CommandRejection> {
         let is_stopped = self
-            .background(project, turn)
+            .background_request(project, turn)
             .is_some_and(|request| request.stop.is_some());
         if is_stopped || self.has_erasure(project, turn) {
-            return Err(Rejection::UnknownContext(link.context));
+            return Err(CommandRejection::UnknownContext(link.context));
         }
         let chain = self
-            .visible(self.chain(project, link.context))
+            .visible_chain(self.chain(project, link.context))
             .unwrap_or_default();
-        check_next(&self.locks, &chain, turn, link)?;
+        check_successor(&self.context_locks, &chain, turn, link)?;
         if chain.iter().any(|exchange| exchange.turn == turn) {
-            return Err(Rejection::TurnExists(turn));
+            return Err(CommandRejection::TurnExists(turn));
         }
         Ok(chain)
     }
@@ -209,23 +228,26 @@ impl State {
     /// for a client that retried; the first report counts.
     pub(crate) fn append_turn(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         id: TurnId,
-        outcome: &Outcome,
+        outcome: &TurnOutcome,
         sealed: &[u8],
-    ) -> Result<(), Rejection> {
-        let turn = self.turn(&id).ok_or(Rejection::UnknownTurn(id))?;
+    ) -> Result<(), CommandRejection> {
+        let turn = self.turn(&id).ok_or(CommandRejection::UnknownTurn(id))?;
         let end = match turn.closed {
-            None => End::First,
-            Some((_, Outcome::Finished { .. })) => return Ok(()),
-            Some(_) => End::Correction,
+            None => TurnCloseKind::First,
+            Some((_, TurnOutcome::Finished { .. })) => return Ok(()),
+            Some(_) => TurnCloseKind::Correction,
         };
         let opening = &turn.opening;
-        let link = opening.terms.link.ok_or(Rejection::UnknownTurn(id))?;
+        let link = opening
+            .terms
+            .link
+            .ok_or(CommandRejection::UnknownTurn(id))?;
         let chain = match self.check_link(&opening.project, id, link) {
             // The other site has finished the same turn. Its text may not have arrived.
-            Err(Rejection::TurnExists(_)) if end == End::First => {
-                step.put_text(&opening.tenant, TextId::exchange(id), sealed);
+            Err(CommandRejection::TurnExists(_)) if end == TurnCloseKind::First => {
+                step.put_text(&opening.tenant, SealedTextId::exchange(id), sealed);
                 return self.close_turn(step, id, outcome.clone(), end);
             }
             chain => chain?,
@@ -233,15 +255,15 @@ impl State {
         let head = chain.last();
         let erased_ms = self
             .project_erasure(&opening.tenant, &opening.project)
-            .map_or(0, |all| all.at_ms);
-        let exchange = Exchange {
+            .map_or(0, |erasure| erasure.at_ms);
+        let exchange = ConversationExchange {
             tenant: opening.tenant.clone(),
             project: opening.project.clone(),
             link,
             turn: id,
             place: head.map_or(0, |head| head.place + 1),
             expires_ms: self
-                .expiry_ms(step, &opening.tenant)
+                .new_expiry_ms(step, &opening.tenant)
                 .max(head.map_or(0, |head| head.expires_ms)),
             after_erasure_ms: head.map_or(erased_ms, |head| head.after_erasure_ms),
             bytes: sealed.len() as u32,
@@ -249,53 +271,53 @@ impl State {
         };
         let is_removed = |id: &&ItemId| self.item(&exchange.project, **id).is_none();
         if let Some(removed) = opening.details.sources.iter().find(is_removed) {
-            return Err(Rejection::UnknownItem(*removed));
+            return Err(CommandRejection::UnknownItem(*removed));
         }
-        if end == End::Correction {
-            // The turn has given up its lock, and perhaps its reservation.
+        if end == TurnCloseKind::Correction {
+            // The turn has released its lock, and perhaps its reservation.
             let (key, origin) = (opening.key.clone(), opening.origin.clone());
             self.resume_turn(step, id, &key, &origin)?;
         }
         self.close_turn(step, id, outcome.clone(), end)?;
         let project = exchange.project.clone();
-        let deadline_ms = self.expiry_ms(step, &exchange.tenant);
-        self.note_deadline(step, &project, link.context.0, deadline_ms);
-        self.remove_background(step, (project.clone(), id));
-        self.sweep_ahead(step, &exchange);
+        let deadline_ms = self.new_expiry_ms(step, &exchange.tenant);
+        self.record_provisional_deadline(step, &project, link.context.0, deadline_ms);
+        self.remove_background_request(step, (project.clone(), id));
+        self.sweep_before_append(step, &exchange);
         self.add_exchange(step, chain, exchange, sealed);
         self.claim_attachments(&project, id);
         Ok(())
     }
 
-    /// Brings back an exchange from its tenant's backup, unless it was erased, has expired, or its
-    /// conversation has taken another course since. If only its text is lost, that is replaced.
+    /// Restores an exchange from its tenant's backup, unless it was erased, has expired, or its conversation has
+    /// continued differently since. If only its text is lost, that is replaced.
     pub(crate) fn import_exchange(
         &mut self,
-        step: &mut Step,
-        exchange: &Exchange,
+        step: &mut ApplyStep,
+        exchange: &ConversationExchange,
         sealed: &[u8],
-    ) -> Result<(), Rejection> {
-        let Exchange {
+    ) -> Result<(), CommandRejection> {
+        let ConversationExchange {
             tenant,
             project,
             link,
             turn,
             ..
         } = exchange;
-        if !self.owns(tenant, project) {
-            return Err(Rejection::UnknownProject(format!(
+        if !self.tenant_owns_project(tenant, project) {
+            return Err(CommandRejection::UnknownProject(format!(
                 "{project} of tenant {tenant}"
             )));
         }
-        self.sweep_ahead(step, exchange);
+        self.sweep_before_append(step, exchange);
         let chain = self.chain(project, link.context);
         if chain.iter().any(|known| known.turn == *turn) {
-            step.put_text(tenant, TextId::exchange(*turn), sealed);
-            step.send(Name::text(exchange));
+            step.put_text(tenant, SealedTextId::exchange(*turn), sealed);
+            step.queue_for_partner(SharedRowId::text_of(exchange));
             return Ok(());
         }
 
-        if self.covers_exchange(exchange) || self.check_link(project, *turn, *link).is_err() {
+        if self.is_exchange_erased(exchange) || self.check_link(project, *turn, *link).is_err() {
             return Ok(());
         }
         let Some(expires_ms) = self.imported_deadline_ms(step, exchange.expires_ms) else {
@@ -308,7 +330,7 @@ impl State {
             exchange.place = head.place + 1;
             exchange.expires_ms = exchange.expires_ms.max(head.expires_ms);
         }
-        self.remove_background(step, (project.clone(), *turn));
+        self.remove_background_request(step, (project.clone(), *turn));
         self.add_exchange(step, chain, exchange, sealed);
         self.claim_attachments(project, *turn);
         Ok(())
@@ -317,52 +339,58 @@ impl State {
     /// Removes a turn and all that follow from it, with their images. Returns the turns.
     pub(crate) fn remove_turns(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         project: &ProjectId,
         first: TurnId,
     ) -> BTreeSet<TurnId> {
         let removed = self.remove_exchanges(step, project, first);
         for turn in &removed {
-            for item in self.attachments_where(project, *turn, Item::is_image) {
-                self.drop_item(step, &item.name());
+            for item in self.attachments_where(project, *turn, ProjectItem::is_image) {
+                self.drop_item(step, &item.qualified_id());
             }
         }
         removed
     }
 }
 
-/// Checks that a turn can take its place after the exchanges of its context.
-fn check_next(
-    locks: &Locks,
-    chain: &[Exchange],
+/// Checks that a turn can follow the exchanges of its context.
+fn check_successor(
+    locks: &ContextLocks,
+    chain: &[ConversationExchange],
     turn: TurnId,
-    link: Link,
-) -> Result<(), Rejection> {
-    let is_parent =
-        |other: &Exchange| Some(other.turn) == link.parent && other.link.branches == link.branches;
+    link: ContextLink,
+) -> Result<(), CommandRejection> {
+    let is_parent = |other: &ConversationExchange| {
+        Some(other.turn) == link.parent && other.link.branches == link.branches
+    };
     if link.parent.is_some() && !chain.iter().rev().any(is_parent) {
-        return Err(Rejection::UnknownContext(link.context));
+        return Err(CommandRejection::UnknownContext(link.context));
     }
-    let is_locked = locks.running(link.context).any(|other| other != turn);
+    let is_locked = locks.running_turns(link.context).any(|other| other != turn);
     // While a turn runs, only the other site can move the head. The turn then forks the context.
     let follows_head =
-        chain.last().map(|head| head.turn) == link.parent || locks.holds(link.context, turn);
+        chain.last().map(|head| head.turn) == link.parent || locks.is_held_by(link.context, turn);
     if !link.branches && (is_locked || !follows_head) {
-        return Err(Rejection::ContextBusy);
+        return Err(CommandRejection::ContextBusy);
     }
     Ok(())
 }
 
-impl Wire for Exchange {
-    const TYPE: u16 = rows::FIRST_TYPE + 19;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for ConversationExchange {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 19;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Exchange {
-    const IS_CONFIG: bool = false;
-    const IS_BULK: bool = true;
-    const NAMED_TEXT: Option<fn(&Self) -> rows::NamedText> =
-        Some(|row| (row.tenant.clone(), TextId::exchange(row.turn), row.bytes));
+impl ReplicatedRow for ConversationExchange {
+    const IS_CONFIG_ROW: bool = false;
+    const IS_BULK_ROW: bool = true;
+    const TEXT_REF_OF_ROW: Option<fn(&Self) -> rows::SealedTextRef> = Some(|row| {
+        (
+            row.tenant.clone(),
+            SealedTextId::exchange(row.turn),
+            row.bytes,
+        )
+    });
 
     fn id(&self) -> impl AsRef<[u8]> {
         let ContextId(TurnId(context)) = self.link.context;
@@ -375,14 +403,14 @@ impl Replicated for Exchange {
         .concat()
     }
 
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
-        state.index_stored(&self);
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
+        state.index_stored_exchange(&self);
         Ok(())
     }
 }
 
-impl From<&Exchange> for Name {
-    fn from(exchange: &Exchange) -> Self {
+impl From<&ConversationExchange> for SharedRowId {
+    fn from(exchange: &ConversationExchange) -> Self {
         Self::Exchange(
             exchange.project.clone(),
             exchange.link.context,

@@ -18,19 +18,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use izar_common::id::{DeploymentId, Hash, SiteId};
 use izar_common::wire::agent::EngineOptions;
-use izar_common::wire::{Wire, level};
+use izar_common::wire::{WireMessage, level};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::base::journal::Step;
-use crate::base::rejection::{Rejection, check_room};
-use crate::base::rows::{self, Replicated};
-use crate::{Config, Event, State};
+use crate::base::journal::ApplyStep;
+use crate::base::rejection::{CommandRejection, check_capacity};
+use crate::base::rows::{self, ReplicatedRow};
+use crate::{AuditEvent, ReplicatedConfig, ReplicatedState};
 
-/// A deployment's own defaults, all but `top_k` in thousandths. `None` means the value that the
-/// model's files recommend.
+/// A deployment's defaults for sampling, all but `top_k` in thousandths. `None` means the value that the model's files
+/// recommend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Sampling {
+pub struct SamplingDefaults {
     pub temperature: Option<u32>,
     pub top_p: Option<u32>,
     pub top_k: Option<u32>,
@@ -38,29 +38,29 @@ pub struct Sampling {
     pub repetition_penalty: Option<u32>,
 }
 
-/// Deployments of a site.
-pub const DEPLOYMENT_LIMIT: usize = 1_000;
+/// Deployments per site.
+pub const MAX_DEPLOYMENTS: usize = 1_000;
 /// Replicas of one deployment.
-pub const REPLICA_LIMIT: u32 = 1_000;
-/// Aliases of a site.
-pub const ALIAS_LIMIT: usize = 1_000;
+pub const MAX_DEPLOYMENT_REPLICAS: u32 = 1_000;
+/// Aliases per site.
+pub const MAX_DEPLOYMENT_ALIASES: usize = 1_000;
 
-/// A model served under a name: what the operator wants.
+/// A model served under a name: the desired state that the operator has set.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deployment {
     pub id: DeploymentId,
     pub revision: Hash,
     pub replicas: u32,
     pub engine: EngineOptions,
-    pub constraints: Constraints,
-    pub sampling: Sampling,
+    pub constraints: PlacementConstraints,
+    pub sampling: SamplingDefaults,
 }
 
 /// Which agents may run the workers of a deployment.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 #[schemars(rename = "state.deployments.Constraints")]
-pub struct Constraints {
+pub struct PlacementConstraints {
     /// Memory that a worker needs on its agent. 0: the size of the weights and of the cache,
     /// if it computes on a CPU.
     pub memory_bytes: u64,
@@ -76,7 +76,7 @@ pub struct Constraints {
 
 /// Another name of a deployment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Alias {
+pub(crate) struct DeploymentAlias {
     pub alias: DeploymentId,
     pub deployment: DeploymentId,
 }
@@ -88,60 +88,63 @@ impl Deployment {
     }
 
     /// Whether its workers load this revision.
-    pub fn uses(&self, revision: Hash) -> bool {
+    pub fn uses_revision(&self, revision: Hash) -> bool {
         self.revisions().any(|used| used == revision)
     }
 }
 
-impl Config {
+impl ReplicatedConfig {
     /// A deployment of either site, as it is saved.
-    pub fn any_deployment(&self, id: &DeploymentId) -> Option<&Deployment> {
-        let here = self.deployments.get(id).map(|running| self.saved(running));
-        here.or_else(|| self.elsewhere.get(id))
+    pub fn deployment_of_any_site(&self, id: &DeploymentId) -> Option<&Deployment> {
+        let here = self
+            .deployments
+            .get(id)
+            .map(|running| self.saved_deployment(running));
+        here.or_else(|| self.unserved_deployments.get(id))
     }
 
     /// Refuses a deployment that clashes with an alias or a route.
-    pub fn check_deployable(&self, deployment: &Deployment) -> Result<(), Rejection> {
+    pub fn check_deployable(&self, deployment: &Deployment) -> Result<(), CommandRejection> {
         // After a merge, a deployment can hide an alias.
         let is_new = !self.deployments.contains_key(&deployment.id);
         if is_new && self.aliases.contains_key(&deployment.id) {
-            return Err(Rejection::IsAlias(deployment.id.clone()));
+            return Err(CommandRejection::IsAlias(deployment.id.clone()));
         }
         if is_new {
-            self.check_unrouted_name(&deployment.id)?;
+            self.check_name_unused_by_routes(&deployment.id)?;
         }
         self.check_routed_model(deployment)
     }
 }
 
-impl Wire for Deployment {
-    const TYPE: u16 = rows::FIRST_TYPE + 5;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for Deployment {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 5;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Deployment {
+impl ReplicatedRow for Deployment {
     fn id(&self) -> impl AsRef<[u8]> {
         self.id.as_str()
     }
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         state.config.deployments.values().for_each(visit);
     }
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state.config.deployments.insert(self.id.clone(), self);
         Ok(())
     }
 }
 
-impl Wire for Alias {
-    const TYPE: u16 = rows::FIRST_TYPE + 9;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for DeploymentAlias {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 9;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Alias {
+impl ReplicatedRow for DeploymentAlias {
     fn id(&self) -> impl AsRef<[u8]> {
         self.alias.as_str()
     }
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         for (alias, deployment) in &state.config.aliases {
             visit(&Self {
                 alias: alias.clone(),
@@ -149,26 +152,26 @@ impl Replicated for Alias {
             });
         }
     }
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state.config.aliases.insert(self.alias, self.deployment);
         Ok(())
     }
 }
 
-impl State {
+impl ReplicatedState {
     pub(crate) fn deploy(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         deployment: &Deployment,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), CommandRejection> {
         let is_unknown = |revision: &Hash| !self.config.models.contains_key(revision);
         if let Some(revision) = deployment.revisions().find(is_unknown) {
-            return Err(Rejection::UnknownModel(revision));
+            return Err(CommandRejection::UnknownModel(revision));
         }
-        if deployment.replicas > REPLICA_LIMIT {
-            return Err(Rejection::Full {
+        if deployment.replicas > MAX_DEPLOYMENT_REPLICAS {
+            return Err(CommandRejection::Full {
                 what: "replicas of a deployment".into(),
-                limit: u64::from(REPLICA_LIMIT),
+                limit: u64::from(MAX_DEPLOYMENT_REPLICAS),
             });
         }
         self.config.check_deployable(deployment)?;
@@ -177,18 +180,18 @@ impl State {
         match deployments.get(&deployment.id) {
             Some(same) if same == deployment => return Ok(()),
             Some(_) => {}
-            None => check_room(deployments.len(), DEPLOYMENT_LIMIT, "deployments")?,
+            None => check_capacity(deployments.len(), MAX_DEPLOYMENTS, "deployments")?,
         }
         step.save(deployment);
         deployments.insert(deployment.id.clone(), deployment.clone());
-        // New settings are tried at once, not by the next request.
+        // Wake the deployment, so that new settings are tried at once and not by the next request.
         self.config.set_asleep(step, &deployment.id, false);
-        self.config.bound_scaled(step, &deployment.id);
+        self.config.clamp_scaled_replicas(step, &deployment.id);
         if is_new {
             // The other site may have set options while an earlier deployment was being removed.
             self.forget_options(step, &deployment.id);
         }
-        let event = Event::Deployed {
+        let event = AuditEvent::Deployed {
             deployment: deployment.id.clone(),
             revision: deployment.revision,
             replicas: deployment.replicas,
@@ -200,21 +203,27 @@ impl State {
     /// Changes a deployment if it still is what the operator's command was computed from.
     pub(crate) fn redeploy(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         was: &Deployment,
         deployment: &Deployment,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), CommandRejection> {
         match self.config.deployments.get(&was.id) {
-            Some(now) if now == was && was.id == deployment.id => self.deploy(step, deployment),
-            _ => Err(Rejection::ChangedMeanwhile(was.id.clone())),
+            Some(current) if current == was && was.id == deployment.id => {
+                self.deploy(step, deployment)
+            }
+            _ => Err(CommandRejection::ChangedMeanwhile(was.id.clone())),
         }
     }
 
-    pub(crate) fn undeploy(&mut self, step: &mut Step, id: &DeploymentId) -> Result<(), Rejection> {
-        self.config.check_unrouted(id)?;
+    pub(crate) fn undeploy(
+        &mut self,
+        step: &mut ApplyStep,
+        id: &DeploymentId,
+    ) -> Result<(), CommandRejection> {
+        self.config.check_not_route_target(id)?;
         let mut aliases = self.config.aliases.iter();
         if let Some((alias, _)) = aliases.find(|(_, deployment)| *deployment == id) {
-            return Err(Rejection::HasAlias {
+            return Err(CommandRejection::HasAlias {
                 alias: alias.clone(),
                 deployment: id.clone(),
             });
@@ -223,27 +232,28 @@ impl State {
             .config
             .deployments
             .remove(id)
-            .ok_or_else(|| Rejection::UnknownDeployment(id.clone()))?;
+            .ok_or_else(|| CommandRejection::UnknownDeployment(id.clone()))?;
         step.delete(&deployment);
         self.config.set_rollout(step, id, None);
-        // Later levels drop them with the decision, which keeps them in case the other site needs the deployment.
-        if self.usable_level() < level::FOURTH {
+        // At later levels, the versioned setting drops the options, and keeps a copy in case the other site needs the
+        // deployment.
+        if self.usable_level() < level::FEATURE_LEVEL_4 {
             self.forget_options(step, id);
         }
         let deployment = deployment.id;
-        self.audit(step, Event::Undeployed { deployment });
+        self.audit(step, AuditEvent::Undeployed { deployment });
         Ok(())
     }
 
     /// Points an alias at a deployment, or removes the alias.
     pub(crate) fn set_alias(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         alias: &DeploymentId,
         deployment: Option<&DeploymentId>,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), CommandRejection> {
         if deployment.is_some() {
-            self.config.check_unrouted_name(alias)?;
+            self.config.check_name_unused_by_routes(alias)?;
         }
         let aliases = &mut self.config.aliases;
         if let Some(to) = deployment {
@@ -251,26 +261,26 @@ impl State {
                 return Ok(());
             }
             if self.config.deployments.contains_key(alias) {
-                return Err(Rejection::IsDeployment(alias.clone()));
+                return Err(CommandRejection::IsDeployment(alias.clone()));
             }
             if !self.config.deployments.contains_key(to) {
-                return Err(Rejection::UnknownDeployment(to.clone()));
+                return Err(CommandRejection::UnknownDeployment(to.clone()));
             }
             if !aliases.contains_key(alias) {
-                check_room(aliases.len(), ALIAS_LIMIT, "aliases")?;
+                check_capacity(aliases.len(), MAX_DEPLOYMENT_ALIASES, "aliases")?;
             }
             aliases.insert(alias.clone(), to.clone());
-            step.save(&Alias {
+            step.save(&DeploymentAlias {
                 alias: alias.clone(),
                 deployment: to.clone(),
             });
         } else {
             let (alias, deployment) = aliases
                 .remove_entry(alias)
-                .ok_or_else(|| Rejection::UnknownAlias(alias.clone()))?;
-            step.delete(&Alias { alias, deployment });
+                .ok_or_else(|| CommandRejection::UnknownAlias(alias.clone()))?;
+            step.delete(&DeploymentAlias { alias, deployment });
         }
-        let event = Event::AliasSet {
+        let event = AuditEvent::AliasSet {
             alias: alias.clone(),
             deployment: deployment.cloned(),
         };

@@ -1,34 +1,34 @@
 //! Small commands and writes, for the tests of this crate and of those above it.
 
-use izar_common::chat::{Finish, Usage};
+use izar_common::chat::{FinishReason, TokenUsage};
 use izar_common::clock::Hlc;
 use izar_common::id::{Hash, NodeId, TurnId};
-use izar_common::manifest::{File, Kind, Manifest};
+use izar_common::manifest::{Manifest, ManifestFile, ModelFormat};
 use izar_common::wire::Tagged;
 
-use crate::State;
-use crate::access::keys::{Credential, Key, KeyStatus};
+use crate::ReplicatedState;
+use crate::access::keys::{ApiKey, ApiKeyStatus, KeyCredential};
 use crate::audit::{self, refusals};
-use crate::base::journal::{Applied, Write};
+use crate::base::journal::{ApplyOutput, StateWriteBatch};
 use crate::base::trail;
-use crate::command::{Batch, Command};
+use crate::command::{Command, CommandBatch};
 use crate::deployments::Deployment;
-use crate::deployments::options::{DeploymentOptions, Options};
-use crate::turns::{Opening, Origin, Outcome};
+use crate::deployments::options::{DeploymentOptions, ServingOptions};
+use crate::turns::{ControllerIncarnation, TurnOpening, TurnOutcome};
 
 pub fn name<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
     text.parse().unwrap()
 }
 
-pub fn key(id: &str) -> Command {
+pub fn create_key(id: &str) -> Command {
     let secret_hash = izar_common::blob::hash(id.as_bytes());
     let (project, note) = (name("default"), String::new());
-    let (status, created) = (KeyStatus::Active, Hlc::from_ms(1));
-    Command::CreateKey(Key {
+    let (status, created) = (ApiKeyStatus::Active, Hlc::from_ms(1));
+    Command::CreateKey(ApiKey {
         tenant: "default".parse().unwrap(),
         id: name(id),
         project,
-        credential: Credential::Bearer {
+        credential: KeyCredential::Bearer {
             secret_hash,
             pepper: Hash([0; 32]),
         },
@@ -41,8 +41,8 @@ pub fn key(id: &str) -> Command {
     })
 }
 
-pub fn open(turn: u128, key: &str, incarnation: u64) -> Command {
-    Command::OpenTurn(Opening {
+pub fn open_turn(turn: u128, key: &str, incarnation: u64) -> Command {
+    Command::OpenTurn(TurnOpening {
         turn: TurnId(turn),
         tenant: name("default"),
         project: name("default"),
@@ -61,32 +61,31 @@ pub fn open(turn: u128, key: &str, incarnation: u64) -> Command {
 }
 
 /// Counts 10,000 refusals.
-pub fn refusals(id: u64, minute_ms: u64) -> Command {
-    let of = refusals::Refusal {
+pub fn count_refusals(id: u64, minute_ms: u64) -> Command {
+    let of = refusals::RefusalGroup {
         minute_ms,
         project: Some(name("default")),
         model: Some(name("m")),
         code: "rate_limit_exceeded".into(),
         has_turn: false,
     };
-    let counts = vec![refusals::Count { of, count: 10_000 }];
-    Command::Audit(audit::Order::Refusals(Tagged(refusals::Refusals {
-        id,
-        counts,
-    })))
+    let counts = vec![refusals::RefusalGroupCount { of, count: 10_000 }];
+    Command::Audit(audit::AuditCommand::Refusals(Tagged(
+        refusals::RefusalCounts { id, counts },
+    )))
 }
 
-pub fn close(turn: u128) -> Command {
-    let usage = Usage {
+pub fn close_turn(turn: u128) -> Command {
+    let usage = TokenUsage {
         prompt_tokens: 3,
         cached_tokens: 0,
         completion_tokens: 2,
-        ..Usage::default()
+        ..TokenUsage::default()
     };
     Command::CloseTurn {
         turn: TurnId(turn),
-        outcome: Outcome::Finished {
-            finish: Finish::Stop,
+        outcome: TurnOutcome::Finished {
+            finish: FinishReason::Stop,
             usage,
             inexact: false,
             numerics: None,
@@ -96,12 +95,12 @@ pub fn close(turn: u128) -> Command {
 }
 
 pub fn manifest() -> Manifest {
-    let text = File {
+    let text = ManifestFile {
         name: "text.json".into(),
         hash: Hash([1; 32]),
         bytes: 10,
     };
-    let kind = Kind::Echo {
+    let kind = ModelFormat::Echo {
         first_token_us: 0,
         next_token_us: 0,
     };
@@ -132,9 +131,9 @@ pub fn deployment(replicas: u32) -> Deployment {
 
 /// Gives `m`, which has no options yet, a maximum of replicas.
 pub fn allow_scaling(max_replicas: u32) -> Command {
-    let options = Tagged(Options {
+    let options = Tagged(ServingOptions {
         max_replicas: Some(max_replicas),
-        ..Options::default()
+        ..ServingOptions::default()
     });
     Command::SetOptions {
         was: Tagged::default(),
@@ -145,11 +144,11 @@ pub fn allow_scaling(max_replicas: u32) -> Command {
     }
 }
 
-/// A change to files that a key asks for at time 100, from 192.0.2.7.
+/// Wraps a command as a change to files that a key requests at time 100, from 192.0.2.7.
 pub fn authorized(key: &str, command: Command) -> Command {
-    let authority = crate::access::authority::Authority {
+    let authority = crate::access::authority::CallerAuthority {
         key: Some(name(key)),
-        operation: Some(crate::access::policy::Operation::Files),
+        operation: Some(crate::access::policy::ApiOperation::Files),
         address: [192, 0, 2, 7].into(),
     };
     Command::Authorized {
@@ -159,17 +158,17 @@ pub fn authorized(key: &str, command: Command) -> Command {
     }
 }
 
-pub fn origin(incarnation: u64) -> Origin {
-    Origin {
+pub fn origin(incarnation: u64) -> ControllerIncarnation {
+    ControllerIncarnation {
         node: name::<NodeId>("c1"),
         incarnation,
     }
 }
 
 /// Applies commands as the next batch of incarnation 1 of `c1`.
-pub fn apply(state: &mut State, commands: Vec<Command>) -> Applied {
-    let index = state.applied() + 1;
-    let batch = Batch {
+pub fn apply(state: &mut ReplicatedState, commands: Vec<Command>) -> ApplyOutput {
+    let index = state.applied_index() + 1;
+    let batch = CommandBatch {
         origin: origin(1),
         seq: index,
         floor: index,
@@ -180,56 +179,60 @@ pub fn apply(state: &mut State, commands: Vec<Command>) -> Applied {
 }
 
 /// Returns what the applier would store after a batch.
-fn write(state: &State, applied: Applied) -> Write {
-    let mut audit = trail::Frames::default();
+fn to_write_batch(state: &ReplicatedState, applied: ApplyOutput) -> StateWriteBatch {
+    let mut audit = trail::AuditFrameBuffer::default();
     audit.append(applied.audit.clone());
-    Write {
-        applied: state.applied(),
+    StateWriteBatch {
+        applied_index: state.applied_index(),
         changes: applied.changes,
         audit,
     }
 }
 
 /// Creates a key, a closed turn and an open one, as three writes.
-pub fn two_turns(state: &mut State) -> Vec<Write> {
+pub fn two_turn_writes(state: &mut ReplicatedState) -> Vec<StateWriteBatch> {
     [
-        vec![key("k")],
-        vec![open(1, "k", 1), open(2, "k", 1)],
-        vec![close(1)],
+        vec![create_key("k")],
+        vec![open_turn(1, "k", 1), open_turn(2, "k", 1)],
+        vec![close_turn(1)],
     ]
     .into_iter()
     .map(|commands| {
         let applied = apply(state, commands);
-        write(state, applied)
+        to_write_batch(state, applied)
     })
     .collect()
 }
 
 /// Registers a model with these files, as a write.
-pub fn registered(state: &mut State, text: Hash, file: Hash) -> Write {
+pub fn register_model_write(
+    state: &mut ReplicatedState,
+    text: Hash,
+    file: Hash,
+) -> StateWriteBatch {
     let mut manifest = manifest();
     manifest.text.hash = text;
-    manifest.files.push(File {
+    manifest.files.push(ManifestFile {
         name: "weights".into(),
         hash: file,
         bytes: 7,
     });
     let applied = apply(state, vec![Command::RegisterModel(manifest)]);
-    write(state, applied)
+    to_write_batch(state, applied)
 }
 
 /// Opens one more turn, as a write.
-pub fn opened(state: &mut State, turn: u128) -> Write {
-    let applied = apply(state, vec![open(turn, "k", 1)]);
-    write(state, applied)
+pub fn open_turn_write(state: &mut ReplicatedState, turn: u128) -> StateWriteBatch {
+    let applied = apply(state, vec![open_turn(turn, "k", 1)]);
+    to_write_batch(state, applied)
 }
 
 /// Changes the limit for the answers of deployment `m`.
 pub fn limit_answers(from: Option<u32>, to: Option<u32>) -> Command {
     let [was, options] = [from, to].map(|max_answer_tokens| {
-        Tagged(Options {
+        Tagged(ServingOptions {
             max_answer_tokens,
-            ..Options::default()
+            ..ServingOptions::default()
         })
     });
     let deployment = name("m");

@@ -1,9 +1,9 @@
 //! What projects store besides conversations: files, knowledge bases, tuning jobs, adapters and batches.
 //!
-//! All of these are items. An item never changes, so two sites merge theirs as a union. What happens to one
-//! is another item that it owns: a document is indexed once its passages exist, and a job has failed once
-//! its failure does. Removing an item is an erasure, which also covers all that the item owns, and wins
-//! over every later copy from the other site or from a backup.
+//! All of these are items. An item is immutable, so two sites merge theirs as a union. A change of an item's state is
+//! another item that it owns: a document is indexed once its passages exist, and a job has failed once its failure item
+//! exists. Removing an item is an erasure, which also covers all that the item owns, and wins over every later copy
+//! from the other site or from a backup.
 //!
 //! An item is stored in parts, each a sealed text (`text`). The first part is its label, which has
 //! everything that could be personal, such as a file's name. Nobody sees an item before all its parts are
@@ -14,49 +14,49 @@
 pub mod attachments;
 mod backlog;
 pub mod batches;
-mod erased;
 mod index;
 mod kind;
+pub mod knowledge_bases;
 mod lifetimes;
 mod lists;
 pub mod objects;
 pub(crate) mod storage;
-pub mod stores;
 pub mod tags;
+mod visibility;
 
 use std::collections::BTreeSet;
 
 use izar_common::id::{ItemId, KeyId, ProjectId, SiteId, TenantId, TurnId};
-use izar_common::wire::peer::raw;
-use izar_common::wire::{Tagged, Wire, level};
+use izar_common::wire::peer::raw_bytes;
+use izar_common::wire::{Tagged, WireMessage, level};
 use serde::{Deserialize, Serialize};
 
-use crate::base::journal::Step;
+use crate::base::journal::ApplyStep;
 use crate::base::names;
-use crate::base::rejection::Rejection;
-use crate::base::rows::{self, Replicated};
-use crate::base::text::TextId;
-use crate::erasures::Source;
-use crate::{Event, State};
-pub use kind::{Class, Kind, Training};
-pub use lifetimes::Expiry;
-pub use lists::{LISTED, Window};
-use storage::OVERHEAD_BYTES;
+use crate::base::rejection::CommandRejection;
+use crate::base::rows::{self, ReplicatedRow};
+use crate::base::text::SealedTextId;
+use crate::erasures::AppliedWipes;
+use crate::{AuditEvent, ReplicatedState};
+pub use kind::{AdapterProvenance, ItemCategory, ItemKind};
+pub use lifetimes::FileExpiry;
+pub use lists::{LISTED_CATEGORIES, PaginationWindow};
+use storage::ROW_OVERHEAD_BYTES;
 
 /// The most bytes of content in a part.
-pub const PART_BYTES: usize = 1 << 20;
+pub const MAX_ITEM_PART_BYTES: usize = 1 << 20;
 
 /// How long the parts of an unfinished item are kept: longer than a link between sites is usually down.
-const PATIENCE_MS: u64 = 24 * 3_600_000;
+const UNFINISHED_ITEM_RETENTION_MS: u64 = 24 * 3_600_000;
 
-/// Something that a project has stored.
+/// Something that a project has stored, such as a file, a knowledge base or an adapter.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Item {
+pub struct ProjectItem {
     pub tenant: TenantId,
     pub project: ProjectId,
     pub id: ItemId,
-    pub kind: Kind,
-    /// It is removed with any of these. The last one is its parent.
+    pub kind: ItemKind,
+    /// The item is removed with any of these. The last one is its parent.
     pub owners: Vec<ItemId>,
     /// Who stored it, and where.
     pub key: KeyId,
@@ -69,8 +69,8 @@ pub struct Item {
 
 /// A part of an item.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Part {
-    pub item: Item,
+pub struct ItemPart {
+    pub item: ProjectItem,
     pub index: u16,
     /// The size of its sealed text.
     pub bytes: u32,
@@ -80,11 +80,11 @@ pub struct Part {
 
 /// The commands about items.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Order {
+pub enum ItemCommand {
     /// Stores a part with its sealed text.
-    Put(Part, #[serde(with = "raw")] Vec<u8>),
-    /// The same from a tenant's backup. It has no effect if the item was removed since.
-    Import(Part, #[serde(with = "raw")] Vec<u8>),
+    Put(ItemPart, #[serde(with = "raw_bytes")] Vec<u8>),
+    /// Like `Put`, from a tenant's backup. It has no effect if the item was removed since.
+    Import(ItemPart, #[serde(with = "raw_bytes")] Vec<u8>),
     /// Drops the parts of an item that will not be finished.
     Abandon(ProjectId, ItemId),
     /// Erases an item and all that it owns.
@@ -94,19 +94,19 @@ pub enum Order {
         item: ItemId,
     },
     /// Stores the tags of some files.
-    Tag(Vec<Tagged<tags::Tags>>),
+    Tag(Vec<Tagged<tags::LabelTags>>),
 }
 
 /// Identifies an item.
-pub type Name = (ProjectId, ItemId);
+pub type QualifiedItemId = (ProjectId, ItemId);
 
 /// Counts the changes to items in this process.
 #[derive(Debug, Default)]
-pub(crate) struct Items {
+pub(crate) struct ItemChangeCounter {
     version: u64,
 }
 
-impl Kind {
+impl ItemKind {
     /// The feature level that knows it.
     pub fn level(&self) -> u16 {
         match self {
@@ -119,21 +119,21 @@ impl Kind {
             | Self::Progress
             | Self::Checkpoint
             | Self::Adapter { .. }
-            | Self::Failure => level::FIRST,
+            | Self::Failure => level::FEATURE_LEVEL_1,
             Self::BatchJob
             | Self::BatchResults
             | Self::BatchStop
             | Self::BatchEnd
             | Self::Image { .. }
-            | Self::Request => level::SECOND,
-            Self::Attributes | Self::Replacement | Self::Settings { .. } => level::THIRD,
-            Self::Withdrawal { .. } => level::FOURTH,
+            | Self::Request => level::FEATURE_LEVEL_2,
+            Self::Attributes | Self::Replacement | Self::Settings { .. } => level::FEATURE_LEVEL_3,
+            Self::Withdrawal { .. } => level::FEATURE_LEVEL_4,
         }
     }
 
-    /// Whether it is stored even if there is no room. Otherwise, its parent would be tried forever, or a
+    /// Whether such an item is stored even at the storage limit. Otherwise, its parent would be retried forever, or a
     /// wrong document would stay in searches.
-    pub fn needs_no_room(&self) -> bool {
+    pub fn ignores_storage_limit(&self) -> bool {
         matches!(
             self,
             Self::Failure
@@ -143,55 +143,55 @@ impl Kind {
         )
     }
 
-    /// Whether it ends its parent.
-    fn is_ending(&self) -> bool {
+    /// Whether such an item completes its parent.
+    fn completes_parent(&self) -> bool {
         matches!(self, Self::Passages | Self::Adapter { .. } | Self::Failure)
     }
 
-    /// Whether it goes to the other site and into a tenant's backup.
-    fn is_lasting(&self) -> bool {
+    /// Whether such an item goes to the other site and into a tenant's backup.
+    fn is_exported(&self) -> bool {
         !self.is_scratch() && *self != Self::Request
     }
 
-    /// Whether it replaces the previous one of its parent, and stays at its site.
+    /// Whether such an item replaces the previous one of its parent, and stays at its site.
     fn is_scratch(&self) -> bool {
         matches!(self, Self::Progress | Self::Checkpoint)
     }
 }
 
-impl Item {
-    pub fn name(&self) -> Name {
+impl ProjectItem {
+    pub fn qualified_id(&self) -> QualifiedItemId {
         (self.project.clone(), self.id)
     }
 
-    /// The owners of an item that this one owns.
+    /// The item's owners and the item itself: the owners of any item that it owns.
     pub fn lineage(&self) -> Vec<ItemId> {
         [&self.owners[..], &[self.id]].concat()
     }
 }
 
-impl Part {
-    pub fn text(&self) -> TextId {
-        TextId::part(self.item.id, self.index)
+impl ItemPart {
+    pub fn text_id(&self) -> SealedTextId {
+        SealedTextId::part(self.item.id, self.index)
     }
 
-    fn cost(&self) -> i64 {
-        OVERHEAD_BYTES + i64::from(self.bytes)
+    fn charged_bytes(&self) -> i64 {
+        ROW_OVERHEAD_BYTES + i64::from(self.bytes)
     }
 }
 
-impl Order {
+impl ItemCommand {
     /// The feature level that knows it.
     pub(crate) fn level(&self) -> u16 {
         match self {
             Self::Put(part, _) | Self::Import(part, _) => part.item.kind.level(),
-            Self::Abandon(..) | Self::Remove { .. } => level::FIRST,
-            Self::Tag(_) => level::SECOND,
+            Self::Abandon(..) | Self::Remove { .. } => level::FEATURE_LEVEL_1,
+            Self::Tag(_) => level::FEATURE_LEVEL_2,
         }
     }
 
     /// The sealed text that it carries, if any.
-    pub(crate) fn text(&self) -> Option<&[u8]> {
+    pub(crate) fn sealed_text(&self) -> Option<&[u8]> {
         match self {
             Self::Put(_, sealed) | Self::Import(_, sealed) => Some(sealed),
             Self::Abandon(..) | Self::Remove { .. } | Self::Tag(_) => None,
@@ -199,34 +199,34 @@ impl Order {
     }
 }
 
-impl Items {
-    pub fn touch(&mut self) {
+impl ItemChangeCounter {
+    pub fn increment(&mut self) {
         self.version += 1;
     }
 }
 
-impl State {
-    /// A whole item of a project. One from the other site is hidden until its owners have arrived.
-    pub fn item(&self, project: &ProjectId, id: ItemId) -> Option<Item> {
-        self.whole_item(project, id).filter(|item| {
-            self.owns(&item.tenant, project)
+impl ReplicatedState {
+    /// A complete item of a project. One from the other site is hidden until its owners have arrived.
+    pub fn item(&self, project: &ProjectId, id: ItemId) -> Option<ProjectItem> {
+        self.complete_item(project, id).filter(|item| {
+            self.tenant_owns_project(&item.tenant, project)
                 && item
                     .owning_items()
                     .iter()
-                    .all(|id| self.is_whole(project, *id))
+                    .all(|id| self.is_item_complete(project, *id))
                 && !self.is_hidden(item)
         })
     }
 
     /// The items of one class that an item owns, directly or not, oldest first.
-    pub fn owned<'a>(
+    pub fn owned_items<'a>(
         &'a self,
-        owner: &'a Item,
-        class: Class,
-    ) -> impl DoubleEndedIterator<Item = Item> {
+        owner: &'a ProjectItem,
+        category: ItemCategory,
+    ) -> impl DoubleEndedIterator<Item = ProjectItem> {
         // Otherwise, all that a removed store still owns would be read in vain.
-        let ids =
-            (!self.is_hidden(owner)).then(|| self.owned_ids_of(&owner.project, owner.id, class));
+        let ids = (!self.is_hidden(owner))
+            .then(|| self.owned_ids_in_category(&owner.project, owner.id, category));
         ids.into_iter()
             .flatten()
             .filter_map(|id| self.item(&owner.project, id))
@@ -238,113 +238,122 @@ impl State {
     }
 
     /// Whether a part goes to the other site and into a tenant's backup.
-    pub fn is_lasting(&self, part: &Part) -> bool {
+    pub fn is_part_exported(&self, part: &ItemPart) -> bool {
         let item = &part.item;
-        item.kind.is_lasting() && self.is_whole(&item.project, item.id) && !self.is_hidden(item)
+        item.kind.is_exported()
+            && self.is_item_complete(&item.project, item.id)
+            && !self.is_hidden(item)
     }
 
-    /// All such parts. It reads every row, so do not hold the state's lock for it.
-    pub fn lasting_parts(&self) -> impl Iterator<Item = Part> {
-        self.parts(None).filter(|part| self.is_lasting(part))
+    /// All parts that go to the other site and into backups. It reads every row, so do not hold the state's lock for
+    /// it.
+    pub fn exported_parts(&self) -> impl Iterator<Item = ItemPart> {
+        self.parts(None).filter(|part| self.is_part_exported(part))
     }
 
-    /// The same for one project.
-    pub fn lasting_parts_of(&self, project: &ProjectId) -> impl Iterator<Item = Part> + use<'_> {
-        self.parts_in(project).filter(|part| self.is_lasting(part))
+    /// Like `exported_parts`, for one project.
+    pub fn exported_parts_of(
+        &self,
+        project: &ProjectId,
+    ) -> impl Iterator<Item = ItemPart> + use<'_> {
+        self.parts_in(project)
+            .filter(|part| self.is_part_exported(part))
     }
 
     /// The unfinished items that have waited too long for their next part, and unclaimed attachments.
-    pub(crate) fn expired_items(&self, now_ms: u64) -> impl Iterator<Item = Name> {
-        let latest_ms = now_ms.checked_sub(PATIENCE_MS);
-        latest_ms.into_iter().flat_map(|ms| self.waiting_since(ms))
+    pub(crate) fn expired_items(&self, now_ms: u64) -> impl Iterator<Item = QualifiedItemId> {
+        let latest_ms = now_ms.checked_sub(UNFINISHED_ITEM_RETENTION_MS);
+        latest_ms
+            .into_iter()
+            .flat_map(|ms| self.pending_items_since(ms))
     }
 
     /// Drops an item whose upload did not finish.
-    pub(crate) fn abandon_item(&mut self, step: &mut Step, project: &ProjectId, id: ItemId) {
-        if !self.is_whole(project, id) {
+    pub(crate) fn abandon_item(&mut self, step: &mut ApplyStep, project: &ProjectId, id: ItemId) {
+        if !self.is_item_complete(project, id) {
             self.drop_item(step, &(project.clone(), id));
         }
     }
 
     pub(crate) fn import_part(
         &mut self,
-        step: &mut Step,
-        source: &Source,
-        part: &Part,
+        step: &mut ApplyStep,
+        source_wipes: &AppliedWipes,
+        part: &ItemPart,
         sealed: &[u8],
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), CommandRejection> {
         let item = &part.item;
-        let Item {
+        let ProjectItem {
             tenant, project, ..
         } = item;
-        if !self.owns(tenant, project) {
-            return Err(Rejection::UnknownProject(format!(
+        if !self.tenant_owns_project(tenant, project) {
+            return Err(CommandRejection::UnknownProject(format!(
                 "{project} of tenant {tenant}"
             )));
         }
-        // A backup has the exchanges first. Images of those that were refused stay away, too.
-        let is_refused = self.is_unclaimed(item) || self.covers_copy(&item.into(), source);
+        // A backup has the exchanges first. The images of refused exchanges are refused, too.
+        let is_refused = self.is_unclaimed(item) || self.is_copy_wiped(&item.into(), source_wipes);
         if !is_refused && self.merge_part(step, part, sealed) {
-            step.send(part);
+            step.queue_for_partner(part);
         }
         Ok(())
     }
 
     pub(crate) fn put_part(
         &mut self,
-        step: &mut Step,
-        part: &Part,
+        step: &mut ApplyStep,
+        part: &ItemPart,
         sealed: &[u8],
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), CommandRejection> {
         let item = &part.item;
         let parent = item.owners.last().copied();
-        if let Some(gone) = item
+        if let Some(missing) = item
             .owning_items()
             .iter()
             .find(|id| self.item(&item.project, **id).is_none())
         {
-            return Err(Rejection::UnknownItem(*gone));
+            return Err(CommandRejection::UnknownItem(*missing));
         }
-        // The label is written first, so a wipe has removed it during the upload.
+        // The label is written first. If it is missing, a wipe has removed it during the upload.
         if part.index > 0
             && self.part(&item.project, item.id, 0).is_none()
-            && !self.wipes(&item.tenant, &item.project).is_empty()
+            && !self.applied_wipes(&item.tenant, &item.project).is_empty()
         {
-            return Err(Rejection::UnknownItem(item.id));
+            return Err(CommandRejection::UnknownItem(item.id));
         }
-        let is_result = item.kind.is_ending() || item.kind.is_scratch();
+        let is_result = item.kind.completes_parent() || item.kind.is_scratch();
         if is_result && parent.is_some_and(|id| !self.is_in_backlog(&item.project, id)) {
-            return Err(Rejection::Finished);
+            return Err(CommandRejection::Finished);
         }
         self.check_batch(item)?;
-        // The room for an image was checked when its turn began.
-        if !item.kind.needs_no_room() && !self.is_batch_output(item) && !item.is_image() {
+        // The storage limit was checked for an image when its turn began.
+        if !item.kind.ignores_storage_limit() && !self.is_batch_output(item) && !item.is_image() {
             self.check_storage(&item.tenant)?;
         }
         if !self.merge_part(step, part, sealed) {
-            return Err(Rejection::UnknownItem(item.id));
+            return Err(CommandRejection::UnknownItem(item.id));
         }
-        if !self.is_whole(&item.project, item.id) {
+        if !self.is_item_complete(&item.project, item.id) {
             return Ok(());
         }
 
         if item.kind.is_scratch() {
-            self.drop_siblings(step, item, item.kind.class());
+            self.drop_siblings(step, item, item.kind.category());
         }
-        if !item.kind.is_lasting() {
+        if !item.kind.is_exported() {
             return Ok(());
         }
         self.parts_of(&item.project, item.id)
-            .for_each(|part| step.send(&part));
-        // Each line is on record as a turn.
-        if item.kind == Kind::BatchResults {
+            .for_each(|part| step.queue_for_partner(&part));
+        // Each line of a batch is already recorded as a turn.
+        if item.kind == ItemKind::BatchResults {
             return Ok(());
         }
         let (project, key) = (item.project.clone(), item.key.clone());
         let (kind, owners) = (item.kind.clone(), item.owners.clone());
         self.audit(
             step,
-            Event::ItemStored {
+            AuditEvent::ItemStored {
                 project,
                 key,
                 item: item.id,
@@ -357,12 +366,17 @@ impl State {
     }
 
     /// Adds a part, unless an erasure covers it. An empty text is one that the sender could not read.
-    pub(crate) fn merge_part(&mut self, step: &mut Step, part: &Part, sealed: &[u8]) -> bool {
+    pub(crate) fn merge_part(
+        &mut self,
+        step: &mut ApplyStep,
+        part: &ItemPart,
+        sealed: &[u8],
+    ) -> bool {
         let item = &part.item;
         if item
             .lineage()
             .iter()
-            .any(|id| self.covers_item(&item.tenant, &item.project, *id))
+            .any(|id| self.is_item_erased(&item.tenant, &item.project, *id))
         {
             return false;
         }
@@ -373,14 +387,14 @@ impl State {
             return false;
         }
         if !sealed.is_empty() {
-            step.put_text(&item.tenant, part.text(), sealed);
-            self.note_arrived(step, part);
+            step.put_text(&item.tenant, part.text_id(), sealed);
+            self.on_part_arrived(step, part);
         } else {
-            step.expect_text(&item.tenant, part.text());
+            step.expect_text(&item.tenant, part.text_id());
         }
         if self.part(&item.project, item.id, part.index).is_none() {
-            let part = Part {
-                at_ms: self.ageing.stamp_ms(step),
+            let part = ItemPart {
+                at_ms: self.site_date.deadline_base_ms(step),
                 ..part.clone()
             };
             self.bulk.save(step, &part);
@@ -388,76 +402,80 @@ impl State {
         }
         self.drop_replaced_results(step, item);
 
-        if item.kind.is_ending() && self.is_whole(&item.project, item.id) {
-            self.drop_siblings(step, item, Class::Checkpoint);
+        if item.kind.completes_parent() && self.is_item_complete(&item.project, item.id) {
+            self.drop_siblings(step, item, ItemCategory::Checkpoint);
         }
         true
     }
 
-    /// Drops the other whole items of a class that have the same parent.
-    fn drop_siblings(&mut self, step: &mut Step, item: &Item, class: Class) {
+    /// Drops the other complete items of a class that have the same parent.
+    fn drop_siblings(&mut self, step: &mut ApplyStep, item: &ProjectItem, category: ItemCategory) {
         let Some(&parent) = item.owners.last() else {
             return;
         };
         let others = self
-            .children(&item.project, parent, class)
+            .children(&item.project, parent, category)
             .filter(|other| other.id != item.id);
         for other in others.collect::<Vec<_>>() {
-            self.drop_item(step, &other.name());
+            self.drop_item(step, &other.qualified_id());
         }
     }
 
-    /// The items of a project that an erasure covers, whole or not.
+    /// The items of a project that an erasure covers, complete or not.
     pub(crate) fn erased_items(&self, project: &ProjectId) -> Vec<ItemId> {
         let items = self.stored_items(project, ItemId(TurnId(0)));
-        let erased = items.filter(|item| self.covers_item(&item.tenant, project, item.id));
+        let erased = items.filter(|item| self.is_item_erased(&item.tenant, project, item.id));
         erased.map(|item| item.id).collect()
     }
 
     /// Drops an item and all that it owns, and returns them.
     pub(crate) fn drop_with_owned(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         project: &ProjectId,
         id: ItemId,
     ) -> BTreeSet<ItemId> {
-        let mut all: BTreeSet<ItemId> = self.owned_ids(project, id).chain([id]).collect();
-        all.retain(|id| self.drop_item(step, &(project.clone(), *id)));
-        all
+        let mut dropped: BTreeSet<ItemId> = self.owned_ids(project, id).chain([id]).collect();
+        dropped.retain(|id| self.drop_item(step, &(project.clone(), *id)));
+        dropped
     }
 
-    /// Returns whether there was such an item.
-    pub(crate) fn drop_item(&mut self, step: &mut Step, name: &Name) -> bool {
-        let parts: Vec<Part> = self.parts_of(&name.0, name.1).collect();
-        let Some(Part { item, .. }) = parts.first() else {
+    /// Removes an item's parts. Returns whether there was such an item.
+    pub(crate) fn drop_item(
+        &mut self,
+        step: &mut ApplyStep,
+        qualified_id: &QualifiedItemId,
+    ) -> bool {
+        let parts: Vec<ItemPart> = self.parts_of(&qualified_id.0, qualified_id.1).collect();
+        let Some(ItemPart { item, .. }) = parts.first() else {
             return false;
         };
         for part in &parts {
             self.bulk.delete(step, part);
-            step.unsend(part);
-            step.erase_text(part.text());
-            self.bulk.charge(&part.item.tenant, -part.cost());
+            step.unqueue_for_partner(part);
+            step.erase_text(part.text_id());
+            self.bulk.charge(&part.item.tenant, -part.charged_bytes());
         }
         self.unindex_item(item);
         self.drop_tags(step, item);
-        self.note_dropped(step, item);
+        self.on_item_dropped(step, item);
         true
     }
 }
 
-impl Wire for Part {
-    const TYPE: u16 = rows::FIRST_TYPE + 34;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for ItemPart {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 34;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Part {
-    const IS_CONFIG: bool = false;
-    const IS_BULK: bool = true;
-    const NAMED_TEXT: Option<fn(&Self) -> rows::NamedText> =
-        Some(|row| (row.item.tenant.clone(), row.text(), row.bytes));
+impl ReplicatedRow for ItemPart {
+    const IS_CONFIG_ROW: bool = false;
+    const IS_BULK_ROW: bool = true;
+    const TEXT_REF_OF_ROW: Option<fn(&Self) -> rows::SealedTextRef> =
+        Some(|row| (row.item.tenant.clone(), row.text_id(), row.bytes));
 
     fn id(&self) -> impl AsRef<[u8]> {
-        let Item { project, id, .. } = &self.item;
+        let ProjectItem { project, id, .. } = &self.item;
         [
             project.as_str().as_bytes(),
             &[0],
@@ -467,14 +485,14 @@ impl Replicated for Part {
         .concat()
     }
 
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state.index_part(&self);
         Ok(())
     }
 }
 
-impl From<&Part> for names::Name {
-    fn from(part: &Part) -> Self {
+impl From<&ItemPart> for names::SharedRowId {
+    fn from(part: &ItemPart) -> Self {
         Self::Part(part.item.project.clone(), part.item.id, part.index)
     }
 }

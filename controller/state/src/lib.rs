@@ -11,7 +11,7 @@
 //!
 //! | subject | owns |
 //! | --- | --- |
-//! | [`ageing`] | the date by which data ages |
+//! | [`site_date`] | the date by which data ages |
 //! | [`partner`] | who the other site is, and whether it is lost |
 //! | [`access`] | tenants, projects, keys, policies, nonces |
 //! | [`deployments`] | models, deployments, the plan, GPUs and their repairs |
@@ -25,7 +25,7 @@
 //! | [`sites`] | shipping rows to the other site, and merging its rows |
 //!
 //! Above them, [`command`] lists all commands, `apply` dispatches them, and `tables` lists all rows.
-//! [`State`], [`Config`] and [`Event`] have a part for each subject, and subjects add their methods to
+//! [`ReplicatedState`], [`ReplicatedConfig`] and [`AuditEvent`] have a part for each subject, and subjects add their methods to
 //! the first two. `tests/stories/conventions/subjects.rs` checks the order, and lists the few calls
 //! that go against it.
 #![forbid(unsafe_code)]
@@ -33,7 +33,6 @@
 #![deny(clippy::iter_over_hash_type)]
 
 pub mod access;
-pub mod ageing;
 mod apply;
 pub mod audit;
 pub mod base;
@@ -44,12 +43,13 @@ mod config;
 pub mod conversations;
 pub mod deployments;
 pub mod erasures;
-pub mod expected;
 pub mod fixture;
 pub mod items;
 pub mod partner;
+pub mod preconditions;
 pub mod reports;
 pub mod retention;
+pub mod site_date;
 pub mod sites;
 mod tables;
 pub mod turns;
@@ -59,145 +59,157 @@ use std::sync::{Arc, RwLock};
 
 use izar_common::health::gpu::RepairOutcome;
 use izar_common::id::{
-    DeploymentId, GpuId, Hash, HoldId, ItemId, KeyId, NodeId, ProjectId, SiteId, TenantId, TurnId,
+    DeploymentId, GpuId, Hash, ItemId, KeyId, LegalHoldId, NodeId, ProjectId, SiteId, TenantId,
+    TurnId,
 };
-use izar_common::tls::{Revocation, Revoked};
+use izar_common::tls::{Revocation, RevocationList};
 use izar_common::wire::Tagged;
-use izar_common::wire::level::FIRST;
+use izar_common::wire::level::FEATURE_LEVEL_1;
 pub use izar_filter as filter;
 use izar_tables as bulk;
 use serde::{Deserialize, Serialize};
 
-use access::filters::Filter;
-use access::keys::Keys;
-pub use access::keys::{Credential, Key, KeyStatus};
+use access::filters::ProjectWordList;
+use access::keys::ApiKeyTable;
+pub use access::keys::{ApiKey, ApiKeyStatus, KeyCredential};
 use access::policy::Policy;
-use access::safeguards::Safeguards;
+use access::safeguards::AdminSafeguards;
 pub use access::tenants::{Project, Tenant};
-use audit::acts::Act;
-use audit::{Call, LegalHold, Text, TextKey};
-use base::head::Head;
-pub use base::journal::{Applied, Change, Write};
-use base::merkle::Checkpoint;
-use base::names::{Conflict, Drill, Life, Loss, Removal, Subject};
+use audit::acts::AdminAct;
+use audit::{AuditTextKey, AuditedApiCall, AuditedTextPart, LegalHold};
+use base::head::StateHeadRow;
+pub use base::journal::{ApplyOutput, RowChange, StateWriteBatch};
+use base::merkle::AuditCheckpoint;
+use base::names::{
+    FailureDrill, MergeConflict, SettingId, SiteLife, SiteLossPeriod, TenantOrProjectRemoval,
+};
 use cluster::last_backup::LastBackup;
-use cluster::master_keys::MasterKeys;
-use cluster::members::Membership;
-pub use deployments::gpus::GpuRecord;
-pub use deployments::models::Model;
+use cluster::master_keys::MasterKeyFingerprints;
+use cluster::members::RaftMembership;
+pub use deployments::gpus::GpuHealthRecord;
+pub use deployments::models::RegisteredModel;
 use deployments::options::DeploymentOptions;
-pub use deployments::plan::{Placement, Plan, Standing};
-use deployments::repairs::OpenRepair;
-pub use deployments::{Constraints, Deployment, REPLICA_LIMIT};
-pub use tables::{Described, Digest, describe, is_bulk, outline_spans, resident_spans};
-use turns::{Closing, Opening, Turn};
+pub use deployments::plan::{PlacementPlan, Standing, WorkerPlacement};
+use deployments::repairs::OpenGpuRepair;
+pub use deployments::{Deployment, MAX_DEPLOYMENT_REPLICAS, PlacementConstraints};
+pub use tables::{
+    RowDescription, StateDigest, describe_row, is_bulk_row, outline_key_ranges, resident_key_ranges,
+};
+use turns::{TurnClosing, TurnOpening, TurnRecord};
 
-/// Everything that is replicated. What grows without bound is in `bulk`, and the rest is in memory.
+/// The Raft state machine: everything that is replicated. What grows without bound is in `bulk`, and the rest is in
+/// memory.
 #[derive(Debug)]
-pub struct State {
-    head: Head,
-    /// Its rows alone; [`State::config_snapshot`] adds what is computed from them.
-    config: Config,
-    bulk: bulk::Bulk,
-    ageing: ageing::Ageing,
-    partner: Option<partner::Partner>,
-    losses: partner::losses::Losses,
-    nonces: access::nonces::Nonces,
-    epochs: BTreeMap<TenantId, access::caching::Epoch>,
-    turns: turns::Turns,
-    locks: turns::Locks,
-    remote: turns::remote::Remote,
-    ledger: turns::usage::Ledger,
-    meters: turns::quota::Meters,
-    grants: turns::rights::Grants,
-    cluster: cluster::Cluster,
-    items: items::Items,
-    storage: items::storage::Storage,
-    objects: items::objects::Objects,
-    chain_cache: conversations::chains::Cache,
-    backgrounds: conversations::background::Backgrounds,
-    sites: sites::Sites,
+pub struct ReplicatedState {
+    head: StateHeadRow,
+    /// The stored rows only; [`ReplicatedState::config_snapshot`] adds what is computed from them.
+    config: ReplicatedConfig,
+    bulk: bulk::BulkRowTable,
+    site_date: site_date::SiteDateState,
+    partner: Option<partner::PartnerSite>,
+    losses: partner::losses::SiteLossTable,
+    nonces: access::nonces::RecentNonces,
+    cache_epochs: BTreeMap<TenantId, access::caching::CacheEpoch>,
+    turns: turns::TurnTable,
+    context_locks: turns::ContextLocks,
+    partner_turns: turns::remote::PartnerTurnState,
+    ledger: turns::usage::UsageLedger,
+    meters: turns::quota::AccountMeters,
+    quota_grants: turns::quota_shares::QuotaTransferTable,
+    cluster: cluster::ClusterRows,
+    items: items::ItemChangeCounter,
+    storage_usage: items::storage::TenantStorageUsage,
+    objects: items::objects::ObjectStoreState,
+    chain_cache: conversations::chains::ContextChainCache,
+    background_requests: conversations::background::BackgroundRequestTable,
+    sites: sites::SiteMergeState,
     /// Index of the last entry that was applied. Not part of the rows: the store keeps it.
-    applied: u64,
+    applied_index: u64,
 }
 
-impl State {
+impl ReplicatedState {
     /// The state every site begins with: one tenant and one project, both named `default`.
     pub fn new(site: SiteId) -> Self {
-        let tenant = Tenant::new(TenantId::new(access::tenants::DEFAULT).expect("a valid name"));
+        let tenant = Tenant::new(
+            TenantId::new(access::tenants::DEFAULT_TENANT_AND_PROJECT).expect("a valid name"),
+        );
         let project = Project::new(
-            ProjectId::new(access::tenants::DEFAULT).expect("a valid name"),
+            ProjectId::new(access::tenants::DEFAULT_TENANT_AND_PROJECT).expect("a valid name"),
             tenant.id.clone(),
         );
         Self {
-            head: Head::new(site),
-            config: Config {
+            head: StateHeadRow::new(site),
+            config: ReplicatedConfig {
                 tenants: BTreeMap::from([(tenant.id.clone(), tenant)]),
                 projects: BTreeMap::from([(project.id.clone(), project)]),
-                ..Config::default()
+                ..ReplicatedConfig::default()
             },
             bulk: Default::default(),
-            ageing: Default::default(),
+            site_date: Default::default(),
             partner: Default::default(),
             losses: Default::default(),
             nonces: Default::default(),
-            epochs: Default::default(),
+            cache_epochs: Default::default(),
             turns: Default::default(),
-            locks: Default::default(),
-            remote: Default::default(),
+            context_locks: Default::default(),
+            partner_turns: Default::default(),
             ledger: Default::default(),
             meters: Default::default(),
-            grants: Default::default(),
+            quota_grants: Default::default(),
             cluster: Default::default(),
             items: Default::default(),
-            storage: Default::default(),
+            storage_usage: Default::default(),
             objects: Default::default(),
             chain_cache: Default::default(),
-            backgrounds: Default::default(),
+            background_requests: Default::default(),
             sites: Default::default(),
-            applied: 0,
+            applied_index: 0,
         }
     }
 
     /// A copy with only the tenants, the projects and the bulk rows, for long reads without the lock. It
     /// costs as much as the changes that are not durable yet.
-    pub fn detached(&self) -> Self {
+    pub fn detached_copy(&self) -> Self {
         let mut copy = Self::new(self.site().clone());
         copy.head = self.head.clone();
         copy.config.tenants = self.config.tenants.clone();
         copy.config.projects = self.config.projects.clone();
-        copy.ageing = self.ageing.clone();
+        copy.site_date = self.site_date.clone();
         copy.bulk = self.bulk.clone();
-        copy.applied = self.applied;
+        copy.applied_index = self.applied_index;
         copy
     }
 
     /// The bulk rows and their indexes, for the store.
-    pub fn bulk(&mut self) -> &mut bulk::Bulk {
+    pub fn bulk_mut(&mut self) -> &mut bulk::BulkRowTable {
         &mut self.bulk
     }
 }
 
-/// The state for readers. Only the Raft applier writes it, for microseconds at a time; never hold
-/// it over an await.
+/// The state behind a lock, for readers. Only the Raft applier writes it, for microseconds at a time; never hold it
+/// over an await.
 #[derive(Debug, Clone)]
-pub struct Shared(Arc<RwLock<State>>);
+pub struct SharedState(Arc<RwLock<ReplicatedState>>);
 
-impl Shared {
-    pub fn new(state: State) -> Self {
+impl SharedState {
+    pub fn new(state: ReplicatedState) -> Self {
         Self(Arc::new(RwLock::new(state)))
     }
-    /// Lets `look` see the state at one moment. Keep it short: no entry is applied meanwhile.
-    pub fn read<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        look(&self.0.read().expect("no panic while the state is held"))
+    /// Calls `reader` with the state at one moment. Keep it short: no entry is applied meanwhile.
+    pub fn read<T>(&self, reader: impl FnOnce(&ReplicatedState) -> T) -> T {
+        reader(&self.0.read().expect("no panic while the state is held"))
     }
-    /// The newest turns that `wanted` picks, newest first, `limit` at most.
-    pub fn turns(&self, limit: usize, wanted: impl Fn(&Turn) -> bool) -> Vec<Turn> {
+    /// The newest turns that match `predicate`, newest first, `limit` at most.
+    pub fn recent_turns(
+        &self,
+        limit: usize,
+        predicate: impl Fn(&TurnRecord) -> bool,
+    ) -> Vec<TurnRecord> {
         self.read(|state| {
             state
                 .turns()
                 .rev()
-                .filter(|turn| wanted(turn))
+                .filter(|turn| predicate(turn))
                 .take(limit)
                 .cloned()
                 .collect()
@@ -205,13 +217,13 @@ impl Shared {
     }
     /// Index of the last applied entry.
     pub fn applied(&self) -> u64 {
-        self.read(State::applied)
+        self.read(ReplicatedState::applied_index)
     }
     /// Reads every row under the lock, so it is only for tests.
-    pub fn digest(&self) -> Digest {
-        self.read(State::digest)
+    pub fn digest(&self) -> StateDigest {
+        self.read(ReplicatedState::digest)
     }
-    pub fn write<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+    pub fn write<T>(&self, change: impl FnOnce(&mut ReplicatedState) -> T) -> T {
         change(&mut self.0.write().expect("no panic while the state is held"))
     }
 }
@@ -223,48 +235,48 @@ extern crate self as izar_state;
 /// The configuration at one moment. It is copied for its readers whenever it changes, and only
 /// then.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Config {
+pub struct ReplicatedConfig {
     pub tenants: BTreeMap<TenantId, Tenant>,
     pub projects: BTreeMap<ProjectId, Project>,
-    pub removals: BTreeSet<Removal>,
-    pub filters: BTreeMap<ProjectId, Filter>,
-    pub controls: access::controls::Controls,
-    pub holds: BTreeMap<HoldId, LegalHold>,
-    pub text_keys: BTreeMap<Hash, TextKey>,
-    pub keys: Keys,
-    pub models: BTreeMap<Hash, Model>,
+    pub removals: BTreeSet<TenantOrProjectRemoval>,
+    pub filters: BTreeMap<ProjectId, ProjectWordList>,
+    pub external_services: access::external_services::ExternalServiceRules,
+    pub legal_holds: BTreeMap<LegalHoldId, LegalHold>,
+    pub text_keys: BTreeMap<Hash, AuditTextKey>,
+    pub keys: ApiKeyTable,
+    pub models: BTreeMap<Hash, RegisteredModel>,
     pub deployments: BTreeMap<DeploymentId, Deployment>,
     pub options: BTreeMap<DeploymentId, DeploymentOptions>,
     /// Deployments that are unloaded until their next request.
     pub asleep: BTreeSet<DeploymentId>,
     /// Deployments that this site has scaled with their load.
-    pub scaled: BTreeMap<DeploymentId, deployments::scaling::Scaled>,
+    pub scaled: BTreeMap<DeploymentId, deployments::scaling::AutoscalingState>,
     /// The settings that last started at this site, and changes that did not.
-    pub rollouts: BTreeMap<DeploymentId, deployments::rollouts::Rollout>,
+    pub rollouts: BTreeMap<DeploymentId, deployments::rollouts::RolloutStatus>,
     pub aliases: BTreeMap<DeploymentId, DeploymentId>,
-    pub routes: BTreeMap<DeploymentId, Tagged<deployments::routes::Route>>,
+    pub routes: BTreeMap<DeploymentId, Tagged<deployments::routes::ModelRoute>>,
     pub standings: BTreeMap<NodeId, Standing>,
-    pub gpus: BTreeMap<GpuId, GpuRecord>,
-    /// Orders to agents that have not ended.
-    pub repairs: BTreeMap<u64, OpenRepair>,
+    pub gpus: BTreeMap<GpuId, GpuHealthRecord>,
+    /// Repairs that agents were told to make, and that have not ended.
+    pub repairs: BTreeMap<u64, OpenGpuRepair>,
     /// Certificates of nodes that are refused.
-    pub revoked: Revoked,
-    pub master_keys: MasterKeys,
-    pub plan: Plan,
+    pub revoked: RevocationList,
+    pub master_keys: MasterKeyFingerprints,
+    pub plan: PlacementPlan,
     /// Absent until the controllers change for the first time.
-    pub members: Option<Tagged<Membership>>,
-    pub safeguards: Option<Tagged<Safeguards>>,
+    pub members: Option<Tagged<RaftMembership>>,
+    pub safeguards: Option<Tagged<AdminSafeguards>>,
 
-    // Everything below is computed for the readers by `State::config_snapshot`.
+    // Everything below is computed for the readers by `ReplicatedState::config_snapshot`.
     /// Deployments that this site does not serve: they are limited to the other site, or their model has not
     /// arrived. Readers find neither them nor their aliases in the maps above.
-    pub elsewhere: BTreeMap<DeploymentId, Deployment>,
+    pub unserved_deployments: BTreeMap<DeploymentId, Deployment>,
     /// Saved deployments whose workers cannot start. `deployments` has their previous settings instead.
-    pub reverted: BTreeMap<DeploymentId, Deployment>,
+    pub reverted_deployments: BTreeMap<DeploymentId, Deployment>,
     /// This site takes no requests until it has its partner's rows.
     pub is_catching_up: bool,
     /// Deployments whose workers are being replaced by those of another revision.
-    pub rolling: BTreeSet<DeploymentId>,
+    pub rolling_deployments: BTreeSet<DeploymentId>,
     /// Index of the entry that last changed the configuration; with `incarnation` it orders
     /// assignments.
     pub applied: u64,
@@ -272,17 +284,17 @@ pub struct Config {
     pub incarnation: u64,
 }
 
-/// Something that an operator may have to prove later.
+/// The content of an audit record: something that an operator may have to prove later.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
-pub enum Event {
+pub enum AuditEvent {
     TurnOpened {
-        opening: Opening,
+        opening: TurnOpening,
     },
-    TurnClosed(Closing),
+    TurnClosed(TurnClosing),
     /// The turn had been closed as abandoned because its controller could not be reached. This is
     /// how it really ended.
-    TurnCorrected(Closing),
+    TurnCorrected(TurnClosing),
     /// The client resumed its stream on another controller.
     TurnResumed {
         turn: TurnId,
@@ -311,7 +323,7 @@ pub enum Event {
         count: u64,
     },
     Administered {
-        act: Box<Act>,
+        act: Box<AdminAct>,
     },
     KeyRevoked {
         key: KeyId,
@@ -343,7 +355,7 @@ pub enum Event {
     },
     /// With the whole list, so that an auditor can look up the version in a turn's record.
     FilterSet {
-        filter: Filter,
+        filter: ProjectWordList,
     },
     FilterRemoved {
         project: ProjectId,
@@ -383,7 +395,7 @@ pub enum Event {
         backup: LastBackup,
     },
     RepairOrdered {
-        repair: OpenRepair,
+        repair: OpenGpuRepair,
     },
     RepairEnded {
         id: u64,
@@ -401,61 +413,61 @@ pub enum Event {
     /// Records of the other site, byte for byte. It is not one of this site's records: it is never sent
     /// back, and it carries the number of the next one without using it up.
     Envelope {
-        life: Life,
+        life: SiteLife,
         #[serde(skip)]
         frames: Vec<u8>,
     },
     /// These records of the other site expired or were lost before they could be copied.
     TrailGap {
-        life: Life,
+        life: SiteLife,
         first: u64,
         last: u64,
     },
     /// The other site is new, or was restored.
     PartnerMet {
         site: SiteId,
-        life: Life,
+        life: SiteLife,
     },
     /// The other site had not acknowledged this turn's last record when its client was answered.
     TurnUnacknowledged {
         turn: TurnId,
     },
-    /// Turns wait for the other site again.
+    /// The other site has caught up, so turns wait for its acknowledgement again.
     PartnerCaughtUp,
     /// A site was declared lost, or has come back.
     SiteLoss {
-        loss: Loss,
+        loss: SiteLossPeriod,
     },
     Conflict {
-        subject: Subject,
-        conflict: Box<Conflict>,
+        subject: SettingId,
+        conflict: Box<MergeConflict>,
     },
     /// The digests of the sites differed twice in a row, so rows were sent again.
     SitesDiffered {
         buckets: u64,
     },
     DrillPlanned {
-        drill: Drill,
+        drill: FailureDrill,
     },
     AlertFired {
-        alert: cluster::alerts::Name,
+        alert: cluster::alerts::AlertId,
         detail: String,
     },
     AlertResolved {
-        alert: cluster::alerts::Name,
+        alert: cluster::alerts::AlertId,
     },
     Called {
         #[serde(flatten)]
-        call: Call,
+        call: AuditedApiCall,
         /// Only a refusal has any, from feature level 4 on.
         #[serde(flatten)]
-        facts: Box<turns::facts::RequestFacts>,
+        facts: Box<turns::facts::RequestRoutingFacts>,
     },
     /// There were more calls without a turn than can be recorded.
     CallsOmitted {
         count: u64,
     },
-    Text(Text),
+    Text(AuditedTextPart),
     /// The texts that this key sealed can no longer be read.
     TextKeyDestroyed {
         id: Hash,
@@ -466,7 +478,7 @@ pub enum Event {
         agent: NodeId,
         revision: Hash,
     },
-    Checkpoint(Checkpoint),
+    Checkpoint(AuditCheckpoint),
     /// The records up to `last` have passed their retention, and all controllers remove them.
     TrailExpired {
         last: u64,
@@ -478,7 +490,7 @@ pub enum Event {
         project: ProjectId,
         key: KeyId,
         item: ItemId,
-        kind: items::Kind,
+        kind: items::ItemKind,
         owners: Vec<ItemId>,
         bytes: u64,
     },
@@ -500,11 +512,11 @@ pub enum Event {
         to: u32,
         reason: String,
     },
-    UsageEstimated(turns::usage::Estimate),
-    RefusalsCounted(audit::refusals::Refusals),
+    UsageEstimated(turns::usage::UsageEstimate),
+    RefusalsCounted(audit::refusals::RefusalCounts),
 }
 
-impl audit::Event {
+impl audit::AuditEvent {
     /// The feature level that a site must have before it copies this record from its partner.
     pub fn level(&self) -> u16 {
         match self {
@@ -552,18 +564,21 @@ impl audit::Event {
             | Self::TextKeyDestroyed { .. }
             | Self::ModelKeySent { .. }
             | Self::Checkpoint(..)
-            | Self::ItemRemoved { .. } => FIRST,
-            Self::MasterKeysChanged { .. } => izar_common::wire::level::SECOND,
+            | Self::ItemRemoved { .. } => FEATURE_LEVEL_1,
+            Self::MasterKeysChanged { .. } => izar_common::wire::level::FEATURE_LEVEL_2,
             Self::TrailExpired { .. } | Self::SegmentBegun | Self::Scaled { .. } => {
-                izar_common::wire::level::THIRD
+                izar_common::wire::level::FEATURE_LEVEL_3
             }
-            Self::UsageEstimated(_) => izar_common::wire::level::FOURTH,
-            Self::RefusalsCounted(..) => izar_common::wire::level::FOURTH,
+            Self::UsageEstimated(_) => izar_common::wire::level::FEATURE_LEVEL_4,
+            Self::RefusalsCounted(..) => izar_common::wire::level::FEATURE_LEVEL_4,
             Self::KeyCreated { policy, .. } => policy.level(),
             Self::PolicySet { before, after, .. } => before.level().max(after.level()),
             Self::ProjectSet { project } => project.policy.level(),
             Self::ItemStored { kind, .. } => kind.level(),
-            Self::Conflict { subject, .. } => subject.level(),
+            Self::Conflict {
+                subject: setting_id,
+                ..
+            } => setting_id.level(),
         }
     }
 }

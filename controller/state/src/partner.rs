@@ -10,29 +10,31 @@ use std::ops::Bound;
 
 use izar_common::clock::Hlc;
 use izar_common::id::SiteId;
-use izar_common::wire::{Wire, level};
+use izar_common::wire::{WireMessage, level};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::State;
-use crate::base::journal::Step;
-use crate::base::names::{ContextName, Drill, Life, Lives, Replication};
-use crate::base::rejection::Refusal;
-use crate::base::rows::{self, Replicated};
+use crate::ReplicatedState;
+use crate::base::journal::ApplyStep;
+use crate::base::names::{
+    FailureDrill, QualifiedContextId, ReplicationMode, SiteLife, SiteLifePair,
+};
+use crate::base::rejection::CrossSiteRejection;
+use crate::base::rows::{self, ReplicatedRow};
 use bugs::Bug;
 
 /// What this site knows about its partner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Partner {
+pub struct PartnerSite {
     pub site: SiteId,
     /// This site's life; `None` right after a restore.
-    pub own_life: Option<Life>,
+    pub own_life: Option<SiteLife>,
     /// The partner's lives, oldest first. Only the last one is accepted. One that was taken back is listed again.
-    pub met: Vec<Life>,
-    /// By [`Feed`].
-    pub feeds: [Progress; Feed::ALL.len()],
-    /// The contexts from here on have not entered the feed in these lives.
-    pub backfill: Option<Bound<ContextName>>,
+    pub met: Vec<SiteLife>,
+    /// By [`ReplicationFeed`].
+    pub feeds: [FeedProgress; ReplicationFeed::ALL.len()],
+    /// The backfill's position: the contexts from here on have not entered the feed in these lives.
+    pub backfill: Option<Bound<QualifiedContextId>>,
     /// The feature level of the partner.
     pub level: u16,
     /// The last audit record of this site that the partner has.
@@ -49,12 +51,12 @@ pub struct Partner {
     pub conflicts: u64,
     /// Times that rows were sent again because digests differed.
     pub repairs: u64,
-    pub drill: Option<Drill>,
+    pub drill: Option<FailureDrill>,
 }
 
-/// There are several feeds, so that a revocation never waits behind conversations.
+/// A stream of changed rows to the partner. There are several, so that a revocation never waits behind conversations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Feed {
+pub enum ReplicationFeed {
     /// What operators decide, erasures, and rights to quotas.
     Decisions,
     /// Conversations, usage, nonces, and the audit trail.
@@ -66,7 +68,7 @@ pub enum Feed {
 
 /// Positions in a feed, in both directions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Progress {
+pub struct FeedProgress {
     /// The position of this site's latest change.
     pub head: u64,
     pub acknowledged: u64,
@@ -78,7 +80,7 @@ pub struct Progress {
     pub has_reached_head: bool,
 }
 
-impl Partner {
+impl PartnerSite {
     fn new(site: SiteId) -> Self {
         Self {
             site,
@@ -86,7 +88,7 @@ impl Partner {
             met: Vec::new(),
             feeds: Default::default(),
             backfill: None,
-            level: level::FIRST,
+            level: level::FEATURE_LEVEL_1,
             trail_acknowledged: 0,
             trail_received: 0,
             is_catching_up: false,
@@ -98,35 +100,35 @@ impl Partner {
         }
     }
 
-    /// From this site to the partner, once they have met.
-    pub fn lives(&self) -> Option<Lives> {
-        Some(Lives {
+    /// The lives of this site and of the partner, once they have met.
+    pub fn lives(&self) -> Option<SiteLifePair> {
+        Some(SiteLifePair {
             from: self.own_life?,
             to: *self.met.last()?,
         })
     }
 
     /// Whether each site has received all that the other one had when they met.
-    pub fn is_filled(&self) -> bool {
+    pub fn is_initial_sync_done(&self) -> bool {
         self.backfill.is_none() && self.feeds.iter().all(|progress| progress.has_reached_head)
     }
 
-    pub fn feed(&self, feed: Feed) -> &Progress {
+    pub fn feed(&self, feed: ReplicationFeed) -> &FeedProgress {
         &self.feeds[feed as usize]
     }
 }
 
-impl Feed {
+impl ReplicationFeed {
     pub const ALL: [Self; 3] = [Self::Decisions, Self::Traffic, Self::Texts];
 }
 
-impl State {
-    pub fn partner(&self) -> Option<&Partner> {
+impl ReplicatedState {
+    pub fn partner(&self) -> Option<&PartnerSite> {
         self.partner.as_ref()
     }
 
-    /// From this site to the partner, once they have met.
-    pub fn lives(&self) -> Option<Lives> {
+    /// The lives of this site and of the partner, once they have met.
+    pub fn lives(&self) -> Option<SiteLifePair> {
         self.partner()?.lives()
     }
 
@@ -139,7 +141,7 @@ impl State {
     pub fn expect_partner(&mut self, site: &SiteId) {
         let partner = self
             .partner
-            .get_or_insert_with(|| Partner::new(site.clone()));
+            .get_or_insert_with(|| PartnerSite::new(site.clone()));
         partner.site = site.clone();
     }
 
@@ -150,12 +152,20 @@ impl State {
             .min(partner.map_or(u16::MAX, |partner| partner.level))
     }
 
-    /// Whether turns wait for the partner now. If not, strict ones are refused.
-    pub fn check_waiting(&self, replication: Replication) -> Result<bool, Refusal> {
-        match self.partner().filter(|_| replication != Replication::Async) {
+    /// Whether turns wait for the partner's acknowledgement now. If the partner is behind, strict turns are refused.
+    pub fn check_partner_wait(
+        &self,
+        replication: ReplicationMode,
+    ) -> Result<bool, CrossSiteRejection> {
+        match self
+            .partner()
+            .filter(|_| replication != ReplicationMode::Async)
+        {
             Some(_) if self.is_partner_lost() => Ok(false),
             Some(partner) if !partner.is_behind => Ok(true),
-            Some(_) if replication == Replication::Strict => Err(Refusal::Unacknowledged),
+            Some(_) if replication == ReplicationMode::Strict => {
+                Err(CrossSiteRejection::Unacknowledged)
+            }
             _ => Ok(false),
         }
     }
@@ -177,25 +187,29 @@ impl State {
         }
     }
 
-    pub(crate) fn partner_mut(&mut self) -> Result<&mut Partner, Refusal> {
-        self.partner.as_mut().ok_or(Refusal::NoPartner)
+    pub(crate) fn partner_mut(&mut self) -> Result<&mut PartnerSite, CrossSiteRejection> {
+        self.partner.as_mut().ok_or(CrossSiteRejection::NoPartner)
     }
 
     /// The partner, if a message was meant for these lives.
-    pub(crate) fn partner_in(&mut self, lives: Lives) -> Result<&mut Partner, Refusal> {
+    pub(crate) fn partner_for_lives(
+        &mut self,
+        lives: SiteLifePair,
+    ) -> Result<&mut PartnerSite, CrossSiteRejection> {
         if self.lives() != Some(lives) && !Bug::OldLifeAccepted.is_planted() {
-            return Err(Refusal::OtherLife);
+            return Err(CrossSiteRejection::OtherLife);
         }
         self.partner_mut()
     }
 
-    /// A site that was restored with a clock that was ahead would have no share of quotas until that time.
-    pub(crate) fn correct_share(&mut self, step: &mut Step) {
+    /// Moves `share_from_ms` back if it is in the future. Otherwise, a site that was restored with a clock that was
+    /// ahead would have no share of quotas until that time.
+    pub(crate) fn correct_share_start(&mut self, step: &mut ApplyStep) {
         let paired = self.partner().filter(|partner| partner.own_life.is_some());
         let Some(from_ms) = paired.map(|partner| partner.share_from_ms) else {
             return;
         };
-        let corrected_ms = self.not_ahead(Hlc::from_ms(from_ms)).ms();
+        let corrected_ms = self.clamp_future_time(Hlc::from_ms(from_ms)).ms();
         if let Some(partner) = &mut self.partner
             && corrected_ms < from_ms
         {
@@ -210,23 +224,23 @@ impl State {
     }
 }
 
-impl Wire for Partner {
-    const TYPE: u16 = rows::FIRST_TYPE + 22;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for PartnerSite {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 22;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Partner {
-    const IS_CONFIG: bool = false;
+impl ReplicatedRow for PartnerSite {
+    const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {
         [0_u8; 0]
     }
 
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         state.partner.iter().for_each(visit);
     }
 
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state.partner = Some(self);
         Ok(())
     }

@@ -10,20 +10,22 @@ use izar_common::id::{ContextId, ProjectId};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::State;
-use crate::conversations::Exchange;
-pub use gaps::{Gap, GapReason};
-pub use quotas::{QuotaMeter, quotas};
-pub use usage::{BadDate, Interval, Period, UsageLine, UsageReport, usage};
+use crate::ReplicatedState;
+use crate::conversations::ConversationExchange;
+pub use gaps::{UsageGap, UsageGapReason};
+pub use quotas::{DailyQuotaUsage, list_quotas};
+pub use usage::{
+    InvalidDateError, UsageGranularity, UsageLine, UsagePeriod, UsageReport, usage_report,
+};
 
-/// The contexts that are read for one page. It has fewer, or none, while an erasure hides some.
-pub const PAGE: usize = if cfg!(test) { 4 } else { 1000 };
+/// The contexts that are read for one page. The page has fewer, or none, while an erasure hides some.
+pub const CONTEXTS_PER_PAGE: usize = if cfg!(test) { 4 } else { 1000 };
 
 /// One page of a project's conversations, oldest first.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "state.reports.ContextPage")]
-pub struct ContextPage {
-    pub contexts: Vec<ContextLine>,
+pub struct ContextListPage {
+    pub contexts: Vec<ContextSummary>,
     /// The value of `after` for the next page, if there may be one.
     pub next: Option<String>,
 }
@@ -31,7 +33,7 @@ pub struct ContextPage {
 /// A conversation. Times are Unix milliseconds.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "state.reports.ContextLine")]
-pub struct ContextLine {
+pub struct ContextSummary {
     pub context_id: String,
     pub turns: usize,
     pub created_ms: u64,
@@ -39,23 +41,27 @@ pub struct ContextLine {
 }
 
 /// The conversations of a project that follow `after`.
-pub fn contexts(state: &State, project: &ProjectId, after: Option<ContextId>) -> ContextPage {
-    let line = |chain: Vec<Exchange>| {
+pub fn list_contexts(
+    state: &ReplicatedState,
+    project: &ProjectId,
+    after: Option<ContextId>,
+) -> ContextListPage {
+    let summarize = |chain: Vec<ConversationExchange>| {
         let head = chain.last()?;
-        Some(ContextLine {
+        Some(ContextSummary {
             context_id: head.link.context.to_string(),
             turns: chain.len(),
             created_ms: head.link.context.0.ms(),
-            expires_ms: state.calendar_expiry_ms(head),
+            expires_ms: state.context_expiry_unix_ms(head),
         })
     };
     let mut contexts = Vec::new();
     let mut next = None;
-    for (count, chain) in (1..=PAGE).zip(state.candidate_contexts(project, after)) {
-        next = (count == PAGE).then(|| chain[0].link.context.to_string());
+    for (count, chain) in (1..=CONTEXTS_PER_PAGE).zip(state.candidate_contexts(project, after)) {
+        next = (count == CONTEXTS_PER_PAGE).then(|| chain[0].link.context.to_string());
         if state.is_readable(&chain) {
-            contexts.extend(state.visible(chain).and_then(line));
+            contexts.extend(state.visible_chain(chain).and_then(summarize));
         }
     }
-    ContextPage { contexts, next }
+    ContextListPage { contexts, next }
 }

@@ -3,9 +3,9 @@
 //!
 //! It has no rows of its own: the records and the progress of its work are in `erasures`.
 
+mod command;
 mod describe;
 mod expiry;
-mod order;
 mod rounds;
 mod sweep;
 mod users;
@@ -16,21 +16,21 @@ use std::collections::BTreeSet;
 use izar_common::id::{ContextId, ItemId, KeyId, ProjectId, TenantId, TurnId};
 use izar_common::wire::level;
 
-use crate::base::journal::Step;
-use crate::base::rejection::Rejection;
-use crate::erasures::wipes::Extent;
-use crate::erasures::{Erasure, ErasureTarget};
-use crate::items::Item;
-use crate::{Event, State};
-pub use order::Order;
+use crate::base::journal::ApplyStep;
+use crate::base::rejection::CommandRejection;
+use crate::erasures::wipes::WipeScope;
+use crate::erasures::{ErasureRecord, ErasureTarget};
+use crate::items::ProjectItem;
+use crate::{AuditEvent, ReplicatedState};
+pub use command::ErasureCommand;
 
 /// While a project is being erased, its newer conversations are counted one by one, up to this number.
-const COUNT_LIMIT: usize = 1_000;
+const MAX_COUNTED_CONVERSATIONS: usize = 1_000;
 
-impl Item {
+impl ProjectItem {
     /// The erasure that removes it. It never expires, because an old backup can hold the item.
-    fn erasure(&self, at_ms: u64) -> Erasure {
-        Erasure {
+    fn erasure(&self, at_ms: u64) -> ErasureRecord {
+        ErasureRecord {
             tenant: self.tenant.clone(),
             project: self.project.clone(),
             turn: Some(self.id.0),
@@ -40,37 +40,40 @@ impl Item {
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// How many conversations and unanswered background requests a project has.
-    pub fn erasable(&self, tenant: &TenantId, project: &ProjectId) -> usize {
+    pub fn count_erasable(&self, tenant: &TenantId, project: &ProjectId) -> usize {
         if self.hidden_contexts_below(tenant, project).is_some() {
-            return self.first_turns(tenant, project).take(COUNT_LIMIT).count();
+            return self
+                .first_turns(tenant, project)
+                .take(MAX_COUNTED_CONVERSATIONS)
+                .count();
         }
-        self.chain_count(tenant, project) + self.waiting(tenant, project).count()
+        self.chain_count(tenant, project) + self.unanswered_backgrounds(tenant, project).count()
     }
 
     /// Erases a turn and all that follow from it, or with `None` all conversations of a project.
     pub(crate) fn erase(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         project: &ProjectId,
         turn: Option<TurnId>,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), CommandRejection> {
         let owner = self.config.projects.get(project);
         let tenant = owner
-            .ok_or_else(|| Rejection::UnknownProject(project.to_string()))?
+            .ok_or_else(|| CommandRejection::UnknownProject(project.to_string()))?
             .tenant
             .clone();
-        if turn.is_none() && self.usable_level() >= level::THIRD {
-            self.check_unheld(project)?;
-            self.begin_wipe(step, Extent::Conversations, &tenant, project);
+        if turn.is_none() && self.usable_level() >= level::FEATURE_LEVEL_3 {
+            self.check_no_legal_hold(project)?;
+            self.begin_wipe(step, WipeScope::Conversations, &tenant, project);
             return Ok(());
         }
-        let all = Erasure {
+        let project_wide = ErasureRecord {
             tenant: tenant.clone(),
             project: project.clone(),
             turn: None,
-            at_ms: step.at.ms().max(
+            at_ms: step.proposed_at.ms().max(
                 self.project_erasure(&tenant, project)
                     .map_or(0, |last| last.at_ms + 1),
             ),
@@ -83,45 +86,45 @@ impl State {
             Some(turn) if self.has_erasure(project, turn) => return Ok(()),
             Some(turn)
                 if self
-                    .visible_holding(project, turn)
+                    .visible_chain_containing(project, turn)
                     .is_some_and(|chain| self.is_readable(&chain))
                     || self
-                        .background(project, turn)
+                        .background_request(project, turn)
                         .is_some_and(|request| request.tenant == tenant) =>
             {
                 vec![turn]
             }
-            Some(turn) => return Err(self.missing_context(project, ContextId(turn))),
+            Some(turn) => return Err(self.missing_context_rejection(project, ContextId(turn))),
             None => {
-                self.check_unheld(project)?;
-                count += self.carry_out(step, &all);
-                // What is left came from a clock that is ahead, or can still be answered.
+                self.check_no_legal_hold(project)?;
+                count += self.execute_erasure(step, &project_wide);
+                // The remaining contexts were begun by a clock that is ahead, or can still get an answer.
                 self.first_turns(&tenant, project)
-                    .chain(self.unfinished(&tenant, project))
+                    .chain(self.unfinished_first_turns(&tenant, project))
                     .collect()
             }
         };
         for turn in turns {
-            let chain = self.holding(project, turn).unwrap_or_default();
-            let stored = chain.iter().map(|exchange| exchange.expires_ms);
-            let waiting = self
-                .background(project, turn)
+            let chain = self.chain_containing(project, turn).unwrap_or_default();
+            let stored_expiries = chain.iter().map(|exchange| exchange.expires_ms);
+            let background_expiry = self
+                .background_request(project, turn)
                 .map(|request| request.expires_ms);
-            let expires_ms = stored
-                .chain(waiting)
-                .fold(self.expiry_ms(step, &all.tenant), u64::max);
-            count += self.carry_out(
+            let expires_ms = stored_expiries
+                .chain(background_expiry)
+                .fold(self.new_expiry_ms(step, &project_wide.tenant), u64::max);
+            count += self.execute_erasure(
                 step,
-                &Erasure {
+                &ErasureRecord {
                     turn: Some(turn),
                     expires_ms,
-                    ..all.clone()
+                    ..project_wide.clone()
                 },
             );
         }
         self.audit(
             step,
-            Event::Erased {
+            AuditEvent::Erased {
                 project: project.clone(),
                 turn,
                 count,
@@ -133,20 +136,20 @@ impl State {
     /// Erases an item, all that it owns, and the turns that used it.
     pub(crate) fn remove_item(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         key: &KeyId,
         project: &ProjectId,
         item: ItemId,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), CommandRejection> {
         // A client may repeat a request whose answer it lost.
         if self.has_erasure(project, item.0) {
             return Ok(());
         }
         let found = self
             .item(project, item)
-            .ok_or(Rejection::UnknownItem(item))?;
+            .ok_or(CommandRejection::UnknownItem(item))?;
         let count = self.erase_with_earlier_versions(step, &found);
-        let event = Event::ItemRemoved {
+        let event = AuditEvent::ItemRemoved {
             project: project.clone(),
             key: key.clone(),
             item,
@@ -156,10 +159,10 @@ impl State {
         Ok(())
     }
 
-    /// The same for a file whose lifetime has ended.
-    fn expire_file(&mut self, step: &mut Step, file: &Item) {
+    /// Like `remove_item`, for a file whose lifetime has ended.
+    fn expire_file(&mut self, step: &mut ApplyStep, file: &ProjectItem) {
         let count = self.erase_with_earlier_versions(step, file);
-        let event = Event::Erased {
+        let event = AuditEvent::Erased {
             project: file.project.clone(),
             turn: Some(file.id.0),
             count,
@@ -167,36 +170,36 @@ impl State {
         self.audit(step, event);
     }
 
-    /// Without their successor, the documents that it has replaced would be found again.
-    fn erase_with_earlier_versions(&mut self, step: &mut Step, item: &Item) -> u64 {
+    /// Erases an item and the documents that it has replaced. Without their successor, searches would find those again.
+    fn erase_with_earlier_versions(&mut self, step: &mut ApplyStep, item: &ProjectItem) -> u64 {
         let mut count = 0;
         for erased in self.earlier_versions(item).iter().rev().chain([item]) {
-            count += self.carry_out(step, &erased.erasure(step.at.ms()));
+            count += self.execute_erasure(step, &erased.erasure(step.proposed_at.ms()));
         }
         count
     }
 
     /// Repeats erasures that were made after the backup from which this state was restored.
-    pub(crate) fn repeat_erasures(&mut self, step: &mut Step, erasures: &[Erasure]) {
+    pub(crate) fn repeat_erasures(&mut self, step: &mut ApplyStep, erasures: &[ErasureRecord]) {
         for erasure in erasures {
             self.merge_erasure(step, erasure);
-            step.send(erasure);
+            step.queue_for_partner(erasure);
         }
     }
 
     /// Carries out an erasure from the other site, or one stored next to a backup. The later times win.
-    pub(crate) fn merge_erasure(&mut self, step: &mut Step, theirs: &Erasure) {
+    pub(crate) fn merge_erasure(&mut self, step: &mut ApplyStep, theirs: &ErasureRecord) {
         if theirs.is_wipe() {
             return self.merge_wipe(step, theirs);
         }
         let merged = self.merged_erasure(theirs);
-        let Erasure { project, turn, .. } = merged.clone();
-        if self.erasure(&merged.name()).as_ref() == Some(&merged) {
+        let ErasureRecord { project, turn, .. } = merged.clone();
+        if self.erasure(&merged.erasure_id()).as_ref() == Some(&merged) {
             return;
         }
-        let mut count = self.carry_out(step, &merged);
+        let mut count = self.execute_erasure(step, &merged);
         if merged == *theirs {
-            step.unsend(theirs);
+            step.unqueue_for_partner(theirs);
         }
 
         if let ErasureTarget::User(user) = merged.target() {
@@ -205,17 +208,18 @@ impl State {
         if merged.target() == ErasureTarget::EarlierConversations {
             // First turns that are still running here would be stored later.
             let is_unstored = |first: &TurnId| {
-                first.ms() < merged.at_ms && self.visible_holding(&project, *first).is_none()
+                first.ms() < merged.at_ms
+                    && self.visible_chain_containing(&project, *first).is_none()
             };
-            let expires_ms = self.expiry_ms(step, &merged.tenant);
+            let expires_ms = self.new_expiry_ms(step, &merged.tenant);
             for first in self
-                .unfinished(&merged.tenant, &project)
+                .unfinished_first_turns(&merged.tenant, &project)
                 .filter(is_unstored)
                 .collect::<Vec<_>>()
             {
-                count += self.carry_out(
+                count += self.execute_erasure(
                     step,
-                    &Erasure {
+                    &ErasureRecord {
                         turn: Some(first),
                         expires_ms,
                         ..merged.clone()
@@ -225,7 +229,7 @@ impl State {
         }
         self.audit(
             step,
-            Event::Erased {
+            AuditEvent::Erased {
                 project,
                 turn,
                 count,
@@ -234,7 +238,11 @@ impl State {
     }
 
     /// The first turns of a project's contexts in which a turn can still be answered.
-    fn unfinished(&self, tenant: &TenantId, project: &ProjectId) -> impl Iterator<Item = TurnId> {
+    fn unfinished_first_turns(
+        &self,
+        tenant: &TenantId,
+        project: &ProjectId,
+    ) -> impl Iterator<Item = TurnId> {
         let running = self.turns().filter(move |turn| {
             !turn.is_finished()
                 && turn.opening.project == *project
@@ -245,38 +253,38 @@ impl State {
 
     /// Removes what an erasure covers, and remembers it. Returns the number of removed turns. If a
     /// sweep is left to remove more, it records their number when it ends.
-    fn carry_out(&mut self, step: &mut Step, erasure: &Erasure) -> u64 {
+    fn execute_erasure(&mut self, step: &mut ApplyStep, erasure: &ErasureRecord) -> u64 {
         let erasure = &self.merged_erasure(erasure);
         let project = &erasure.project;
         // An erasure that expires names a turn, so it covers one context at most.
-        let is_swept = self.level() >= level::SECOND && erasure.expires_ms == u64::MAX;
-        let firsts = match erasure.turn {
+        let is_swept = self.level() >= level::FEATURE_LEVEL_2 && erasure.expires_ms == u64::MAX;
+        let first_turns = match erasure.turn {
             Some(turn) => vec![turn],
             None if is_swept => self
-                .waiting(&erasure.tenant, project)
+                .unanswered_backgrounds(&erasure.tenant, project)
                 .filter(|turn| turn.ms() < erasure.at_ms)
                 .collect(),
             None => self
                 .first_turns(&erasure.tenant, project)
-                .filter(|turn| match self.holding(project, *turn) {
-                    Some(chain) => erasure.follows(&chain[0]),
+                .filter(|turn| match self.chain_containing(project, *turn) {
+                    Some(chain) => erasure.covers_context_of(&chain[0]),
                     None => turn.ms() < erasure.at_ms,
                 })
                 .collect(),
         };
         let mut removed = BTreeSet::new();
-        for first in &firsts {
+        for first in &first_turns {
             removed.extend(self.remove_turns(step, project, *first));
         }
         let count = removed.len() as u64;
-        removed.extend(firsts);
-        let count = count + self.erase_backgrounds(step, project, &removed);
+        removed.extend(first_turns);
+        let count = count + self.erase_background_requests(step, project, &removed);
 
         self.record_erasure(step, erasure);
         self.begin_cache_epoch(step, &erasure.tenant);
         if erasure.target() == ErasureTarget::EarlierConversations {
             self.destroy_text_keys(step, erasure);
-            self.interrupt_turns(step, erasure);
+            self.mark_interrupted_turns(step, erasure);
             self.drop_erased_attachments(step, project);
         }
         match is_swept {
@@ -286,7 +294,7 @@ impl State {
     }
 
     /// Removes the items that an erasure names, if any, and erases the turns that have their passages.
-    fn erase_item(&mut self, step: &mut Step, erasure: &Erasure) -> u64 {
+    fn erase_item(&mut self, step: &mut ApplyStep, erasure: &ErasureRecord) -> u64 {
         let named = match erasure.target() {
             ErasureTarget::EarlierItems => self.erased_items(&erasure.project),
             _ => erasure.turn.map(ItemId).into_iter().collect(),
@@ -301,7 +309,7 @@ impl State {
         let project = &erasure.project;
         let contexts: BTreeSet<_> = removed
             .iter()
-            .flat_map(|id| self.citing(project, *id, 0))
+            .flat_map(|id| self.contexts_citing(project, *id, 0))
             .collect();
         let exchanges = contexts.iter().flat_map(|id| self.chain(project, *id));
         let citing =
@@ -311,9 +319,9 @@ impl State {
             .map(|exchange| Some(exchange.turn))
             .collect::<Vec<_>>()
         {
-            count += self.carry_out(
+            count += self.execute_erasure(
                 step,
-                &Erasure {
+                &ErasureRecord {
                     turn,
                     ..erasure.clone()
                 },
@@ -322,18 +330,23 @@ impl State {
         count
     }
 
-    /// The turns from which everything follows that a project has stored.
+    /// The roots of all that a project has stored: the first turns of its contexts, and its unanswered background
+    /// requests.
     fn first_turns(&self, tenant: &TenantId, project: &ProjectId) -> impl Iterator<Item = TurnId> {
         let hidden = self.hidden_contexts_below(tenant, project);
-        self.spared_chains(project, 1, hidden.unwrap_or(0))
-            .filter_map(|chain| self.visible(chain))
+        self.candidate_chains(project, 1, hidden.unwrap_or(0))
+            .filter_map(|chain| self.visible_chain(chain))
             .filter_map(move |chain| (chain[0].tenant == *tenant).then_some(chain[0].turn))
-            .chain(self.waiting(tenant, project))
+            .chain(self.unanswered_backgrounds(tenant, project))
     }
 
     /// The background requests of a project that have no answer.
-    fn waiting(&self, tenant: &TenantId, project: &ProjectId) -> impl Iterator<Item = TurnId> {
-        let requests = self.backgrounds.of(project);
+    fn unanswered_backgrounds(
+        &self,
+        tenant: &TenantId,
+        project: &ProjectId,
+    ) -> impl Iterator<Item = TurnId> {
+        let requests = self.background_requests.of_project(project);
         requests.filter_map(move |request| (request.tenant == *tenant).then_some(request.turn))
     }
 }

@@ -1,4 +1,5 @@
-//! The replicated state's part in running two sites as one. Pure; `izar_cluster::sites` does the I/O.
+//! Active-active replication between two sites: the replicated state's part of it. Pure; `izar_cluster::sites` does the
+//! I/O.
 //!
 //! Nothing has a single owner across sites. A changed row enters a `feed`, travels to the partner in
 //! a shipment, and is merged there by a rule that gives the same result in any order (`merge`).
@@ -12,9 +13,9 @@ pub mod digest;
 pub mod feed;
 pub mod merge;
 pub(crate) mod outbox;
+pub(crate) mod resync;
 mod rivals;
 mod turns;
-pub(crate) mod walk;
 mod wipes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,63 +25,63 @@ use izar_common::wire::{Tagged, level};
 use izar_tables::sums;
 use serde::{Deserialize, Serialize};
 
-use crate::base::journal::Step;
-use crate::base::names::{self, ContextName, Loss, Name};
-pub use crate::base::names::{Drill, Fault, Life, Lives, Replication};
-pub use crate::base::rejection::Refusal;
-use crate::base::rejection::Rejection;
+use crate::base::journal::ApplyStep;
+use crate::base::names::{self, QualifiedContextId, SharedRowId, SiteLossPeriod};
+pub use crate::base::names::{DrillFault, FailureDrill, ReplicationMode, SiteLife, SiteLifePair};
+use crate::base::rejection::CommandRejection;
+pub use crate::base::rejection::CrossSiteRejection;
 use crate::conversations::head_branch_first;
-use crate::{Event, State};
-use feed::{Receipt, Shipment};
+use crate::{AuditEvent, ReplicatedState};
+use feed::{FeedShipment, ShipmentAck};
 
 /// How long a client waits for the partner's acknowledgement.
-pub const PATIENCE_MS: u64 = 2_000;
+pub const PARTNER_ACK_TIMEOUT_MS: u64 = 2_000;
 
 /// The commands that concern the other site.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum Order {
+pub enum SiteCommand {
     /// Names the partner, and gives this site a life if it has none.
     Pair {
         partner: SiteId,
-        life: Life,
+        life: SiteLife,
     },
     /// Restarts both directions with a new life of the partner, if `was` is still the known one.
     /// `first_met` is the first life of this site that the partner has known.
     Meet {
-        was: Option<Life>,
-        life: Life,
-        first_met: Option<Life>,
+        was: Option<SiteLife>,
+        life: SiteLife,
+        first_met: Option<SiteLife>,
     },
-    Merge(Box<Shipment>),
-    Acknowledge(Receipt),
+    Merge(Box<FeedShipment>),
+    Acknowledge(ShipmentAck),
     /// Sends whole conversations again, because the partner lacks earlier turns.
-    Resend(Vec<ContextName>),
+    Resend(Vec<QualifiedContextId>),
     /// Resends the rows of buckets whose digests differ.
-    Repair(BTreeSet<sums::Bucket>),
+    Repair(BTreeSet<sums::DigestBucket>),
     /// Gives the partner a part of this site's share of a quota.
-    HandOver(names::Need),
+    HandOver(names::QuotaTransferRequest),
     /// A turn got no acknowledgement in time. No turn waits until the partner has caught up.
     StopWaiting(TurnId),
     DeclareLost(SiteId),
-    Drill(Drill),
+    Drill(FailureDrill),
     /// The partner has reached this feature level.
     Level(u16),
     /// This life of the partner appeared while the accepted one had a leader.
-    NoteRival(Life),
+    NoteRival(SiteLife),
     /// Accepts a life of the partner again that a later one displaced.
-    TakeBack(Life),
+    TakeBack(SiteLife),
 }
 
-/// The versions of what operators have decided.
+/// What merging with the partner needs: the versions of what operators have decided, and the latest conflicts.
 #[derive(Debug, Default)]
-pub(crate) struct Sites {
+pub(crate) struct SiteMergeState {
     /// Also kept without a partner, so that a backup from that time cannot undo later changes.
-    decisions: BTreeMap<names::Subject, decisions::Decision>,
+    decisions: BTreeMap<names::SettingId, decisions::VersionedSetting>,
     conflicts: Vec<Tagged<conflicts::RecentConflict>>,
 }
 
-impl Order {
-    /// The feature level that knows it.
+impl SiteCommand {
+    /// The feature level that the command needs.
     pub(crate) fn level(&self) -> u16 {
         match self {
             Self::Pair { .. }
@@ -92,21 +93,21 @@ impl Order {
             | Self::StopWaiting(..)
             | Self::DeclareLost(..)
             | Self::Drill(..)
-            | Self::Level(..) => level::FIRST,
-            Self::NoteRival(_) | Self::TakeBack(_) => level::THIRD,
+            | Self::Level(..) => level::FEATURE_LEVEL_1,
+            Self::NoteRival(_) | Self::TakeBack(_) => level::FEATURE_LEVEL_3,
             Self::Merge(shipment) => shipment
                 .rows
                 .iter()
-                .map(merge::SharedRow::level)
-                .fold(level::FIRST, u16::max),
+                .map(merge::SiteSharedRow::level)
+                .fold(level::FEATURE_LEVEL_1, u16::max),
         }
     }
 
-    /// The size of its lists, for [`Command::weight`](crate::command::Command::weight).
+    /// The size of its lists, for [`Command::estimated_bytes`](crate::command::Command::weight).
     pub(crate) fn weight(&self) -> usize {
         match self {
             Self::Merge(shipment) => shipment.weight(),
-            Self::Acknowledge(receipt) => receipt.unread.len() * 110,
+            Self::Acknowledge(ack) => ack.unread.len() * 110,
             Self::Resend(contexts) => contexts.len() * 90,
             Self::Repair(buckets) => buckets.len() * 4,
             _ => 0,
@@ -114,134 +115,159 @@ impl Order {
     }
 }
 
-impl State {
-    pub(crate) fn run_order(&mut self, step: &mut Step, order: &Order) -> Result<(), Rejection> {
+impl ReplicatedState {
+    pub(crate) fn apply_site_command(
+        &mut self,
+        step: &mut ApplyStep,
+        command: &SiteCommand,
+    ) -> Result<(), CommandRejection> {
         let was_catching_up = self.is_catching_up();
-        let done = match order {
-            Order::Pair { partner, life } => self.pair(step, partner, *life),
-            Order::Meet {
+        let result = match command {
+            SiteCommand::Pair { partner, life } => self.pair_with_partner(step, partner, *life),
+            SiteCommand::Meet {
                 was,
                 life,
                 first_met,
-            } => self.meet(step, *was, *life, *first_met),
-            Order::NoteRival(life) => self.note_rival(step, *life),
-            Order::TakeBack(life) => self.take_back(step, *life),
-            Order::Merge(shipment) => self.merge(step, shipment),
-            Order::Acknowledge(receipt) => self.acknowledge(step, receipt),
-            Order::Resend(contexts) => self.resend(step, contexts),
-            Order::Repair(buckets) => self.repair(step, buckets),
-            Order::HandOver(need) => self.hand_over(step, need),
-            Order::StopWaiting(turn) => self.stop_waiting(step, *turn),
-            Order::DeclareLost(site) => self.declare_lost(step, site),
-            Order::Drill(drill) => self.plan_drill(step, *drill),
-            Order::Level(level) => {
+            } => self.meet_partner_life(step, *was, *life, *first_met),
+            SiteCommand::NoteRival(life) => self.record_rival_life(step, *life),
+            SiteCommand::TakeBack(life) => self.reaccept_life(step, *life),
+            SiteCommand::Merge(shipment) => self.merge_shipment(step, shipment),
+            SiteCommand::Acknowledge(ack) => self.apply_shipment_ack(step, ack),
+            SiteCommand::Resend(contexts) => self.resend_contexts(step, contexts),
+            SiteCommand::Repair(buckets) => self.resend_buckets(step, buckets),
+            SiteCommand::HandOver(need) => self.hand_over_quota(step, need),
+            SiteCommand::StopWaiting(turn) => self.stop_waiting_for_partner(step, *turn),
+            SiteCommand::DeclareLost(site) => self.declare_lost(step, site),
+            SiteCommand::Drill(drill) => self.plan_drill(step, *drill),
+            SiteCommand::Level(level) => {
                 if self.ledger.gaps.dropped_through.is_some() {
-                    step.send(Name::DroppedDays);
+                    step.queue_for_partner(SharedRowId::DroppedDays);
                 }
                 self.partner_mut().map(|partner| partner.level = *level)
             }
         };
 
         step.config_changed |= self.is_catching_up() != was_catching_up;
-        step.applied.wakes_link = true;
+        step.output.wakes_partner_link = true;
         if let Some(partner) = self.partner() {
             step.save(partner);
         }
-        Ok(done?)
+        Ok(result?)
     }
 
-    fn pair(&mut self, step: &mut Step, site: &SiteId, life: Life) -> Result<(), Refusal> {
+    fn pair_with_partner(
+        &mut self,
+        step: &mut ApplyStep,
+        site: &SiteId,
+        life: SiteLife,
+    ) -> Result<(), CrossSiteRejection> {
         if let Some(known) = self.partner()
             && known.site != *site
             && !known.met.is_empty()
             && !self.is_partner_lost()
         {
-            return Err(Refusal::OtherPartner(known.site.clone()));
+            return Err(CrossSiteRejection::OtherPartner(known.site.clone()));
         }
         self.expect_partner(site);
         let partner = self.partner_mut()?;
         if partner.own_life.is_none() {
             partner.own_life = Some(life);
             // Nobody knows how much of today's share an earlier life has spent.
-            partner.share_from_ms = partner.share_from_ms.min(step.at.ms());
+            partner.share_from_ms = partner.share_from_ms.min(step.proposed_at.ms());
             self.restart_feeds(step)?;
         }
         Ok(())
     }
 
-    fn meet(
+    fn meet_partner_life(
         &mut self,
-        step: &mut Step,
-        was: Option<Life>,
-        life: Life,
-        first_met: Option<Life>,
-    ) -> Result<(), Refusal> {
-        let is_empty = self.config.keys.is_empty();
+        step: &mut ApplyStep,
+        previous_life: Option<SiteLife>,
+        life: SiteLife,
+        first_met: Option<SiteLife>,
+    ) -> Result<(), CrossSiteRejection> {
+        let has_no_keys = self.config.keys.is_empty();
         let partner = self.partner_mut()?;
-        if partner.met.last() != was.as_ref() || partner.own_life.is_none() {
-            return Err(Refusal::OtherLife);
+        if partner.met.last() != previous_life.as_ref() || partner.own_life.is_none() {
+            return Err(CrossSiteRejection::OtherLife);
         }
         if partner.met.contains(&life) {
-            return Err(Refusal::Outdated);
+            return Err(CrossSiteRejection::Outdated);
         }
 
-        if was.is_none() {
+        if previous_life.is_none() {
             // A site that already serves clients must not stop because another one joins.
-            partner.is_catching_up |= is_empty;
+            partner.is_catching_up |= has_no_keys;
             if first_met.is_some() && first_met != partner.own_life {
                 // This site is a fresh installation that replaces an earlier one.
-                partner.share_from_ms = step.at.ms();
+                partner.share_from_ms = step.proposed_at.ms();
             }
         }
         self.accept_life(step, life)
     }
 
-    fn accept_life(&mut self, step: &mut Step, life: Life) -> Result<(), Refusal> {
-        self.note_displaced(step);
+    fn accept_life(
+        &mut self,
+        step: &mut ApplyStep,
+        life: SiteLife,
+    ) -> Result<(), CrossSiteRejection> {
+        self.record_displaced_life(step);
         let partner = self.partner_mut()?;
         partner.met.push(life);
         (partner.trail_acknowledged, partner.trail_received) = (0, 0);
         let site = partner.site.clone();
 
         self.abandon_partner_turns(step);
-        self.audit(step, Event::PartnerMet { site, life });
+        self.audit(step, AuditEvent::PartnerMet { site, life });
         self.restart_feeds(step)
     }
 
-    fn resend(&mut self, step: &mut Step, contexts: &[ContextName]) -> Result<(), Refusal> {
+    fn resend_contexts(
+        &mut self,
+        step: &mut ApplyStep,
+        contexts: &[QualifiedContextId],
+    ) -> Result<(), CrossSiteRejection> {
         for (project, id) in contexts {
             for exchange in head_branch_first(&self.chain(project, *id)) {
-                step.send(Name::from(exchange));
+                step.queue_for_partner(SharedRowId::from(exchange));
             }
             for part in self.attachments(project, id.0).flatten() {
-                step.send(&part);
+                step.queue_for_partner(&part);
             }
         }
         Ok(())
     }
 
-    fn plan_drill(&mut self, step: &mut Step, drill: Drill) -> Result<(), Refusal> {
+    fn plan_drill(
+        &mut self,
+        step: &mut ApplyStep,
+        drill: FailureDrill,
+    ) -> Result<(), CrossSiteRejection> {
         match drill.fault {
-            Fault::Row => self.withhold_row(step),
+            DrillFault::Row => self.withhold_row(step),
             _ => self.partner_mut()?.drill = Some(drill),
         }
-        self.audit(step, Event::DrillPlanned { drill });
+        self.audit(step, AuditEvent::DrillPlanned { drill });
         Ok(())
     }
 
-    fn declare_lost(&mut self, step: &mut Step, site: &SiteId) -> Result<(), Refusal> {
+    fn declare_lost(
+        &mut self,
+        step: &mut ApplyStep,
+        site: &SiteId,
+    ) -> Result<(), CrossSiteRejection> {
         let partner = self.partner_mut()?;
         if partner.site != *site {
-            return Err(Refusal::OtherPartner(partner.site.clone()));
+            return Err(CrossSiteRejection::OtherPartner(partner.site.clone()));
         }
         (partner.is_catching_up, partner.is_behind) = (false, true);
         if !self.is_partner_lost() {
-            let loss = Loss {
+            let loss = SiteLossPeriod {
                 site: site.clone(),
-                from_ms: step.at.ms(),
+                from_ms: step.proposed_at.ms(),
                 until_ms: None,
             };
-            step.send(&loss);
+            step.queue_for_partner(&loss);
             self.merge_loss(step, &loss);
             self.abandon_partner_turns(step);
         }

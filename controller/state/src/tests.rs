@@ -12,20 +12,22 @@ mod users;
 mod wipes;
 mod workload;
 
-use izar_common::chat::Usage;
+use izar_common::chat::TokenUsage;
 use izar_common::clock::Hlc;
 use proptest::prelude::*;
 
 use super::*;
-use crate::base::journal::Reply;
-use crate::base::rejection::Rejection;
-use crate::cluster::last_backup::PLACE_BYTES;
-use crate::command::{Batch, Command};
-use crate::fixture::{apply, close, deployment, key, manifest, name, open, origin};
-use crate::turns::{Origin, Outcome, kept};
+use crate::base::journal::CommandReply;
+use crate::base::rejection::CommandRejection;
+use crate::cluster::last_backup::MAX_BACKUP_LOCATION_BYTES;
+use crate::command::{Command, CommandBatch};
+use crate::fixture::{
+    apply, close_turn, create_key, deployment, manifest, name, open_turn, origin,
+};
+use crate::turns::{ControllerIncarnation, TurnOutcome, idempotency};
 
-fn check(state: &mut State, command: Command, expected: Result<(), Rejection>) {
-    let reply = expected.map_or_else(Reply::Rejected, |()| Reply::Done);
+fn check(state: &mut ReplicatedState, command: Command, expected: Result<(), CommandRejection>) {
+    let reply = expected.map_or_else(CommandReply::Rejected, |()| CommandReply::Done);
     assert_eq!(
         apply(state, vec![command.clone()]).replies,
         [reply],
@@ -33,9 +35,9 @@ fn check(state: &mut State, command: Command, expected: Result<(), Rejection>) {
     );
 }
 
-pub(crate) fn state() -> State {
-    let mut state = State::new(name("east"));
-    check(&mut state, key("k"), Ok(()));
+pub(crate) fn state() -> ReplicatedState {
+    let mut state = ReplicatedState::new(name("east"));
+    check(&mut state, create_key("k"), Ok(()));
     state
 }
 
@@ -50,7 +52,7 @@ fn backup(taken_ms: u64, kept_as: &str) -> LastBackup {
 
 #[test]
 fn a_new_site_has_a_tenant_and_a_project() {
-    let config = State::new(name("east")).config_snapshot();
+    let config = ReplicatedState::new(name("east")).config_snapshot();
     assert!(config.tenants.contains_key("default") && config.projects.contains_key("default"));
     assert_eq!(
         (config.applied, config.incarnation, config.plan.version),
@@ -61,22 +63,30 @@ fn a_new_site_has_a_tenant_and_a_project() {
 #[test]
 fn turns_open_once_and_close_once() {
     let state = &mut state();
-    check(state, open(1, "k", 1), Ok(()));
+    check(state, open_turn(1, "k", 1), Ok(()));
     check(
         state,
-        open(1, "k", 1),
-        Err(Rejection::TurnExists(TurnId(1))),
+        open_turn(1, "k", 1),
+        Err(CommandRejection::TurnExists(TurnId(1))),
     );
-    check(state, close(1), Ok(()));
-    check(state, close(1), Err(Rejection::UnknownTurn(TurnId(1))));
+    check(state, close_turn(1), Ok(()));
     check(
         state,
-        open(1, "k", 1),
-        Err(Rejection::TurnExists(TurnId(1))),
+        close_turn(1),
+        Err(CommandRejection::UnknownTurn(TurnId(1))),
     );
-    check(state, close(2), Err(Rejection::UnknownTurn(TurnId(2))));
+    check(
+        state,
+        open_turn(1, "k", 1),
+        Err(CommandRejection::TurnExists(TurnId(1))),
+    );
+    check(
+        state,
+        close_turn(2),
+        Err(CommandRejection::UnknownTurn(TurnId(2))),
+    );
     assert_eq!(state.turn(&TurnId(1)).unwrap().opened, Hlc::from_ms(2));
-    assert_eq!((state.turns().count(), state.open_turns()), (1, 0));
+    assert_eq!((state.turns().count(), state.open_turn_count()), (1, 0));
 }
 
 #[test]
@@ -84,42 +94,46 @@ fn only_an_active_key_opens_a_turn() {
     let state = &mut state();
     check(
         state,
-        open(1, "x", 1),
-        Err(Rejection::UnknownKey(name("x"))),
+        open_turn(1, "x", 1),
+        Err(CommandRejection::UnknownKey(name("x"))),
     );
-    check(state, open(1, "k", 1), Ok(()));
+    check(state, open_turn(1, "k", 1), Ok(()));
     check(state, Command::RevokeKey(name("k")), Ok(()));
     check(
         state,
-        open(2, "k", 1),
-        Err(Rejection::KeyRevoked(name("k"))),
+        open_turn(2, "k", 1),
+        Err(CommandRejection::KeyRevoked(name("k"))),
     );
-    let Command::OpenTurn(opening) = open(3, "k", 1) else {
+    let Command::OpenTurn(opening) = open_turn(3, "k", 1) else {
         unreachable!("it opens a turn")
     };
     check(
         state,
-        Command::OpenTurn(Opening {
+        Command::OpenTurn(TurnOpening {
             provisional: true,
             ..opening
         }),
         Ok(()),
     );
-    check(state, close(3), Ok(()));
-    check(state, close(1), Ok(()));
+    check(state, close_turn(3), Ok(()));
+    check(state, close_turn(1), Ok(()));
     check(state, Command::RevokeKey(name("k")), Ok(()));
     check(
         state,
         Command::RevokeKey(name("x")),
-        Err(Rejection::UnknownKey(name("x"))),
+        Err(CommandRejection::UnknownKey(name("x"))),
     );
-    check(state, key("k"), Err(Rejection::KeyExists(name("k"))));
+    check(
+        state,
+        create_key("k"),
+        Err(CommandRejection::KeyExists(name("k"))),
+    );
 }
 
 #[test]
 fn models_are_deployed_and_planned_in_order() {
     let state = &mut state();
-    let unknown = Rejection::UnknownModel(manifest().revision());
+    let unknown = CommandRejection::UnknownModel(manifest().revision());
     check(state, Command::Deploy(deployment(1)), Err(unknown));
     check(state, Command::RegisterModel(manifest()), Ok(()));
     let before = state.config_index();
@@ -131,7 +145,7 @@ fn models_are_deployed_and_planned_in_order() {
     );
     check(state, Command::Deploy(deployment(1)), Ok(()));
     check(state, Command::Deploy(deployment(2)), Ok(()));
-    let full = Rejection::Full {
+    let full = CommandRejection::Full {
         what: "replicas of a deployment".into(),
         limit: 1000,
     };
@@ -140,7 +154,7 @@ fn models_are_deployed_and_planned_in_order() {
         state,
         Command::SetPlan {
             based_on: 0,
-            plan: Plan::default(),
+            plan: PlacementPlan::default(),
         },
         Ok(()),
     );
@@ -148,15 +162,15 @@ fn models_are_deployed_and_planned_in_order() {
         state,
         Command::SetPlan {
             based_on: 0,
-            plan: Plan::default(),
+            plan: PlacementPlan::default(),
         },
-        Err(Rejection::OutdatedPlan),
+        Err(CommandRejection::OutdatedPlan),
     );
     check(
         state,
         Command::SetPlan {
             based_on: 1,
-            plan: Plan::default(),
+            plan: PlacementPlan::default(),
         },
         Ok(()),
     );
@@ -176,37 +190,40 @@ fn models_are_deployed_and_planned_in_order() {
     check(
         state,
         redeploy(2, 1),
-        Err(Rejection::ChangedMeanwhile(name("m"))),
+        Err(CommandRejection::ChangedMeanwhile(name("m"))),
     );
     assert_eq!(state.config_snapshot().deployments["m"].replicas, 3);
     check(state, Command::Undeploy(name("m")), Ok(()));
     check(
         state,
         redeploy(3, 1),
-        Err(Rejection::ChangedMeanwhile(name("m"))),
+        Err(CommandRejection::ChangedMeanwhile(name("m"))),
     );
     check(
         state,
         Command::Undeploy(name("m")),
-        Err(Rejection::UnknownDeployment(name("m"))),
+        Err(CommandRejection::UnknownDeployment(name("m"))),
     );
 }
 
 #[test]
 fn a_batch_that_is_proposed_twice_takes_effect_once() {
     let state = &mut state();
-    let batch = Batch {
+    let batch = CommandBatch {
         origin: origin(1),
         seq: 9,
         floor: 9,
         at: Hlc::from_ms(5),
-        commands: vec![open(1, "k", 1)],
+        commands: vec![open_turn(1, "k", 1)],
     };
-    assert_eq!(state.apply(2, &batch).replies, [Reply::Done]);
+    assert_eq!(state.apply(2, &batch).replies, [CommandReply::Done]);
     let before = state.digest();
     let again = state.apply(3, &batch);
-    assert!(again.ignored && again.replies.is_empty() && again.audit.bytes().is_empty());
-    assert_eq!((state.digest().hash, state.applied()), (before.hash, 3));
+    assert!(again.is_ignored && again.replies.is_empty() && again.audit.bytes().is_empty());
+    assert_eq!(
+        (state.digest().hash, state.applied_index()),
+        (before.hash, 3)
+    );
 }
 
 #[test]
@@ -214,7 +231,11 @@ fn orphans_of_earlier_incarnations_are_closed_as_abandoned() {
     let state = &mut state();
     apply(
         state,
-        vec![open(3, "k", 1), open(1, "k", 1), open(2, "k", 2)],
+        vec![
+            open_turn(3, "k", 1),
+            open_turn(1, "k", 1),
+            open_turn(2, "k", 2),
+        ],
     );
     check(
         state,
@@ -224,7 +245,7 @@ fn orphans_of_earlier_incarnations_are_closed_as_abandoned() {
         },
         Ok(()),
     );
-    assert_eq!(state.open_turns(), 3);
+    assert_eq!(state.open_turn_count(), 3);
     let applied = apply(
         state,
         vec![Command::CloseOrphans {
@@ -237,14 +258,17 @@ fn orphans_of_earlier_incarnations_are_closed_as_abandoned() {
         .decoded()
         .iter()
         .filter_map(|record| match &record.what {
-            Event::TurnClosed(turns::Closing { turn, outcome, .. }) => {
+            AuditEvent::TurnClosed(turns::TurnClosing { turn, outcome, .. }) => {
                 Some((turn.0, outcome.clone()))
             }
             _ => None,
         })
         .collect();
-    assert_eq!(closed, [(1, Outcome::Abandoned), (3, Outcome::Abandoned)]);
-    assert_eq!(state.open_turns(), 1);
+    assert_eq!(
+        closed,
+        [(1, TurnOutcome::Abandoned), (3, TurnOutcome::Abandoned)]
+    );
+    assert_eq!(state.open_turn_count(), 1);
 }
 
 #[test]
@@ -252,7 +276,11 @@ fn a_late_report_corrects_an_abandoned_turn_once() {
     let state = &mut state();
     apply(
         state,
-        vec![open(1, "k", 1), open(2, "k", 1), open(3, "k", 1)],
+        vec![
+            open_turn(1, "k", 1),
+            open_turn(2, "k", 1),
+            open_turn(3, "k", 1),
+        ],
     );
     check(
         state,
@@ -264,30 +292,38 @@ fn a_late_report_corrects_an_abandoned_turn_once() {
     );
     let abandoned = Command::CloseTurn {
         turn: TurnId(1),
-        outcome: Outcome::Abandoned,
+        outcome: TurnOutcome::Abandoned,
     };
-    check(state, abandoned, Err(Rejection::UnknownTurn(TurnId(1))));
-    let audited = apply(state, vec![close(1)])
+    check(
+        state,
+        abandoned,
+        Err(CommandRejection::UnknownTurn(TurnId(1))),
+    );
+    let audited = apply(state, vec![close_turn(1)])
         .audit
         .decoded()
         .pop()
         .unwrap()
         .what;
-    let Command::CloseTurn { turn, outcome } = close(1) else {
+    let Command::CloseTurn { turn, outcome } = close_turn(1) else {
         unreachable!("it closes a turn")
     };
     assert!(
-        matches!(audited, Event::TurnCorrected(end) if (end.turn, &end.outcome) == (turn, &outcome))
+        matches!(audited, AuditEvent::TurnCorrected(end) if (end.turn, &end.outcome) == (turn, &outcome))
     );
     assert_eq!(
         state.turn(&turn).unwrap().closed.as_ref().unwrap().1,
         outcome
     );
-    check(state, close(1), Err(Rejection::UnknownTurn(turn)));
+    check(
+        state,
+        close_turn(1),
+        Err(CommandRejection::UnknownTurn(turn)),
+    );
     // A controller can report the end after a restart, from its disk.
-    let from = |state: &mut State, origin: Origin, command: Command| {
-        let index = state.applied() + 1;
-        let batch = Batch {
+    let from = |state: &mut ReplicatedState, origin: ControllerIncarnation, command: Command| {
+        let index = state.applied_index() + 1;
+        let batch = CommandBatch {
             origin,
             seq: index,
             floor: index,
@@ -296,25 +332,28 @@ fn a_late_report_corrects_an_abandoned_turn_once() {
         };
         state.apply(index, &batch).replies[0].clone()
     };
-    let other = Origin {
+    let other = ControllerIncarnation {
         node: name("c2"),
         incarnation: 9,
     };
     assert_eq!(
-        from(state, other, close(2)),
-        Reply::Rejected(Rejection::UnknownTurn(TurnId(2)))
+        from(state, other, close_turn(2)),
+        CommandReply::Rejected(CommandRejection::UnknownTurn(TurnId(2)))
     );
-    assert_eq!(from(state, origin(2), close(2)), Reply::Done);
-    assert_eq!((state.open_turns(), state.turns().count()), (0, 3));
+    assert_eq!(from(state, origin(2), close_turn(2)), CommandReply::Done);
+    assert_eq!((state.open_turn_count(), state.turns().count()), (0, 3));
     let rows = state.rows().map(|row| row.value);
-    let again = State::from_rows(name("east"), state.applied(), rows).unwrap();
-    assert_eq!((again.open_turns(), again.digest()), (0, state.digest()));
+    let again = ReplicatedState::from_rows(name("east"), state.applied_index(), rows).unwrap();
+    assert_eq!(
+        (again.open_turn_count(), again.digest()),
+        (0, state.digest())
+    );
 }
 
 #[test]
 fn the_end_of_an_abandoned_turn_is_accepted_for_a_day() {
     let state = &mut state();
-    apply(state, vec![open(1, "k", 1), open(2, "k", 1)]);
+    apply(state, vec![open_turn(1, "k", 1), open_turn(2, "k", 1)]);
     check(
         state,
         Command::CloseOrphans {
@@ -323,21 +362,21 @@ fn the_end_of_an_abandoned_turn_is_accepted_for_a_day() {
         },
         Ok(()),
     );
-    for turn in 100..102 + turns::REMEMBERED as u128 {
-        apply(state, vec![open(turn, "k", 1), close(turn)]);
+    for turn in 100..102 + turns::MAX_CLOSED_TURNS as u128 {
+        apply(state, vec![open_turn(turn, "k", 1), close_turn(turn)]);
     }
-    check(state, close(1), Ok(()));
+    check(state, close_turn(1), Ok(()));
     assert_eq!(
-        (state.open_turns(), state.turn(&TurnId(1)).is_some()),
+        (state.open_turn_count(), state.turn(&TurnId(1)).is_some()),
         (0, true)
     );
-    let index = state.applied() + 1;
-    let at = Hlc::from_ms(index + kept::KEPT_MS);
-    let commands = vec![open(3, "k", 1), close(3), close(2)];
+    let index = state.applied_index() + 1;
+    let at = Hlc::from_ms(index + idempotency::IDEMPOTENCY_TTL_MS);
+    let commands = vec![open_turn(3, "k", 1), close_turn(3), close_turn(2)];
     let replies = state
         .apply(
             index,
-            &Batch {
+            &CommandBatch {
                 origin: origin(1),
                 seq: index,
                 floor: index,
@@ -348,43 +387,43 @@ fn the_end_of_an_abandoned_turn_is_accepted_for_a_day() {
         .replies;
     assert_eq!(
         replies[2],
-        Reply::Rejected(Rejection::UnknownTurn(TurnId(2)))
+        CommandReply::Rejected(CommandRejection::UnknownTurn(TurnId(2)))
     );
 }
 
 #[test]
 fn a_revoked_key_can_be_deleted_and_its_turns_continue_to_name_it() {
     let state = &mut state();
-    check(state, open(1, "k", 1), Ok(()));
+    check(state, open_turn(1, "k", 1), Ok(()));
     check(
         state,
         Command::DeleteKey(name("k")),
-        Err(Rejection::KeyActive(name("k"))),
+        Err(CommandRejection::KeyActive(name("k"))),
     );
     check(state, Command::RevokeKey(name("k")), Ok(()));
     check(state, Command::DeleteKey(name("k")), Ok(()));
     check(
         state,
         Command::DeleteKey(name("k")),
-        Err(Rejection::UnknownKey(name("k"))),
+        Err(CommandRejection::UnknownKey(name("k"))),
     );
     check(
         state,
-        open(2, "k", 1),
-        Err(Rejection::UnknownKey(name("k"))),
+        open_turn(2, "k", 1),
+        Err(CommandRejection::UnknownKey(name("k"))),
     );
-    let Command::OpenTurn(opening) = open(3, "k", 1) else {
+    let Command::OpenTurn(opening) = open_turn(3, "k", 1) else {
         unreachable!("it opens a turn")
     };
     check(
         state,
-        Command::OpenTurn(Opening {
+        Command::OpenTurn(TurnOpening {
             provisional: true,
             ..opening
         }),
         Ok(()),
     );
-    check(state, close(1), Ok(()));
+    check(state, close_turn(1), Ok(()));
     assert_eq!(state.turn(&TurnId(1)).unwrap().opening.key.as_str(), "k");
     assert!(state.config_snapshot().keys.is_empty());
 }
@@ -394,7 +433,12 @@ fn a_resumed_turn_can_only_be_closed_by_its_new_controller() {
     let state = &mut state();
     apply(
         state,
-        vec![open(1, "k", 1), open(2, "k", 1), open(3, "k", 1), close(2)],
+        vec![
+            open_turn(1, "k", 1),
+            open_turn(2, "k", 1),
+            open_turn(3, "k", 1),
+            close_turn(2),
+        ],
     );
     let resume = |turn: u128, key: &str| Command::ResumeTurn {
         turn: TurnId(turn),
@@ -402,22 +446,26 @@ fn a_resumed_turn_can_only_be_closed_by_its_new_controller() {
         origin: origin(2),
     };
     check(state, resume(1, "k"), Ok(()));
-    check(state, close(1), Err(Rejection::UnknownTurn(TurnId(1))));
+    check(
+        state,
+        close_turn(1),
+        Err(CommandRejection::UnknownTurn(TurnId(1))),
+    );
     check(state, resume(2, "k"), Ok(()));
     assert_eq!(
-        state.open_turns(),
+        state.open_turn_count(),
         2,
         "a finished turn stays as it was recorded"
     );
     check(
         state,
         resume(3, "other"),
-        Err(Rejection::UnknownTurn(TurnId(3))),
+        Err(CommandRejection::UnknownTurn(TurnId(3))),
     );
     check(
         state,
         resume(9, "k"),
-        Err(Rejection::UnknownTurn(TurnId(9))),
+        Err(CommandRejection::UnknownTurn(TurnId(9))),
     );
     // These were closed as abandoned before their client returned.
     check(
@@ -428,74 +476,94 @@ fn a_resumed_turn_can_only_be_closed_by_its_new_controller() {
         },
         Ok(()),
     );
-    assert_eq!(state.open_turns(), 1);
+    assert_eq!(state.open_turn_count(), 1);
     check(state, resume(3, "k"), Ok(()));
-    assert_eq!(state.open_turns(), 2);
-    let index = state.applied() + 1;
-    let batch = Batch {
+    assert_eq!(state.open_turn_count(), 2);
+    let index = state.applied_index() + 1;
+    let batch = CommandBatch {
         origin: origin(2),
         seq: 1,
         floor: 1,
         at: Hlc::from_ms(99),
-        commands: vec![close(1), close(3)],
+        commands: vec![close_turn(1), close_turn(3)],
     };
     assert_eq!(
         state.apply(index, &batch).replies,
-        [Reply::Done, Reply::Done]
+        [CommandReply::Done, CommandReply::Done]
     );
-    assert_eq!(state.open_turns(), 0);
+    assert_eq!(state.open_turn_count(), 0);
 }
 
 #[test]
 fn an_idempotency_key_opens_one_turn_within_a_day() {
     let state = &mut state();
     let once = |turn: u128, name: u8, request: u8| {
-        let Command::OpenTurn(opening) = open(turn, "k", 1) else {
+        let Command::OpenTurn(opening) = open_turn(turn, "k", 1) else {
             unreachable!("it opens a turn")
         };
-        let once = turns::Once {
+        let once = turns::IdempotencyHashes {
             name: Hash([name; 32]),
             request: Hash([request; 32]),
         };
-        Command::OpenTurn(Opening {
+        Command::OpenTurn(TurnOpening {
             once: Some(once),
             ..opening
         })
     };
     check(state, once(1, 7, 1), Ok(()));
-    check(state, once(1, 7, 1), Err(Rejection::TurnExists(TurnId(1))));
-    check(state, once(2, 7, 1), Err(Rejection::Repeats(TurnId(1))));
+    check(
+        state,
+        once(1, 7, 1),
+        Err(CommandRejection::TurnExists(TurnId(1))),
+    );
+    check(
+        state,
+        once(2, 7, 1),
+        Err(CommandRejection::Repeats(TurnId(1))),
+    );
     check(
         state,
         once(3, 7, 2),
-        Err(Rejection::OtherRequest(TurnId(1))),
+        Err(CommandRejection::OtherRequest(TurnId(1))),
     );
     check(state, once(4, 8, 2), Ok(()));
-    check(state, close(1), Ok(()));
-    check(state, once(5, 7, 1), Err(Rejection::Repeats(TurnId(1))));
+    check(state, close_turn(1), Ok(()));
+    check(
+        state,
+        once(5, 7, 1),
+        Err(CommandRejection::Repeats(TurnId(1))),
+    );
     assert_eq!(
-        state.named_turn(&Hash([7; 32])).unwrap().opening.turn,
+        state
+            .turn_by_idempotency_key(&Hash([7; 32]))
+            .unwrap()
+            .opening
+            .turn,
         TurnId(1)
     );
     // A restarted member knows it, too.
     let rows = state.rows().map(|row| row.value);
-    let again = &mut State::from_rows(name("east"), state.applied(), rows).unwrap();
-    check(again, once(6, 7, 1), Err(Rejection::Repeats(TurnId(1))));
-    for turn in 100..100 + turns::REMEMBERED as u128 {
-        apply(state, vec![open(turn, "k", 1), close(turn)]);
+    let again = &mut ReplicatedState::from_rows(name("east"), state.applied_index(), rows).unwrap();
+    check(
+        again,
+        once(6, 7, 1),
+        Err(CommandRejection::Repeats(TurnId(1))),
+    );
+    for turn in 100..100 + turns::MAX_CLOSED_TURNS as u128 {
+        apply(state, vec![open_turn(turn, "k", 1), close_turn(turn)]);
     }
     check(
         state,
         once(7, 7, 2),
-        Err(Rejection::OtherRequest(TurnId(1))),
+        Err(CommandRejection::OtherRequest(TurnId(1))),
     );
-    let index = state.applied() + 1;
-    let at = Hlc::from_ms(index + kept::KEPT_MS);
-    let commands = vec![open(8, "k", 1), close(8), once(9, 7, 2)];
+    let index = state.applied_index() + 1;
+    let at = Hlc::from_ms(index + idempotency::IDEMPOTENCY_TTL_MS);
+    let commands = vec![open_turn(8, "k", 1), close_turn(8), once(9, 7, 2)];
     let replies = state
         .apply(
             index,
-            &Batch {
+            &CommandBatch {
                 origin: origin(1),
                 seq: index,
                 floor: index,
@@ -504,7 +572,10 @@ fn an_idempotency_key_opens_one_turn_within_a_day() {
             },
         )
         .replies;
-    assert_eq!(replies, [Reply::Done, Reply::Done, Reply::Done]);
+    assert_eq!(
+        replies,
+        [CommandReply::Done, CommandReply::Done, CommandReply::Done]
+    );
 }
 
 #[test]
@@ -512,11 +583,16 @@ fn each_turn_is_audited_and_records_are_numbered_without_a_gap() {
     let state = &mut state();
     let mut records = apply(
         state,
-        vec![open(1, "k", 1), open(1, "k", 1), open(2, "k", 1), close(2)],
+        vec![
+            open_turn(1, "k", 1),
+            open_turn(1, "k", 1),
+            open_turn(2, "k", 1),
+            close_turn(2),
+        ],
     )
     .audit
     .decoded();
-    records.extend(apply(state, vec![close(1)]).audit.decoded());
+    records.extend(apply(state, vec![close_turn(1)]).audit.decoded());
     let numbers: Vec<u64> = records.iter().map(|record| record.seq).collect();
     assert_eq!(numbers, [2, 3, 4, 5]);
 }
@@ -526,8 +602,8 @@ fn changes_have_ascending_times_even_if_a_proposers_clock_is_behind() {
     let state = &mut state();
     let mut previous = (0, Hlc::default());
     for at_ms in [500, 100, 100, 600] {
-        let index = state.applied() + 1;
-        let batch = Batch {
+        let index = state.applied_index() + 1;
+        let batch = CommandBatch {
             origin: origin(1),
             seq: index,
             floor: index,
@@ -535,23 +611,23 @@ fn changes_have_ascending_times_even_if_a_proposers_clock_is_behind() {
             commands: vec![Command::NoteBackup(backup(at_ms, "/srv/izar"))],
         };
         for change in state.apply(index, &batch).changes {
-            assert!((change.position, change.time) > previous && change.time > previous.1);
-            assert_eq!(change.position, index);
+            assert!((change.log_index, change.time) > previous && change.time > previous.1);
+            assert_eq!(change.log_index, index);
         }
-        previous = (index, state.latest());
+        previous = (index, state.latest_change_time());
     }
-    assert_eq!(state.latest(), Hlc::from_ms(600));
+    assert_eq!(state.latest_change_time(), Hlc::from_ms(600));
 }
 
 #[test]
 fn the_oldest_closed_turns_are_forgotten_and_open_ones_are_not() {
     let state = &mut state();
-    apply(state, vec![open(1, "k", 1)]);
-    let many = turns::REMEMBERED as u128 + 2;
+    apply(state, vec![open_turn(1, "k", 1)]);
+    let many = turns::MAX_CLOSED_TURNS as u128 + 2;
     for turn in 2..2 + many {
-        apply(state, vec![open(turn, "k", 1), close(turn)]);
+        apply(state, vec![open_turn(turn, "k", 1), close_turn(turn)]);
     }
-    assert_eq!(state.turns().count(), turns::REMEMBERED + 1);
+    assert_eq!(state.turns().count(), turns::MAX_CLOSED_TURNS + 1);
     let kept: Vec<_> = (1..5)
         .filter(|turn| state.turn(&TurnId(*turn)).is_some())
         .collect();
@@ -560,17 +636,17 @@ fn the_oldest_closed_turns_are_forgotten_and_open_ones_are_not() {
 
 #[test]
 fn long_reasons_are_cut_at_a_character() {
-    let reason = format!("a{}", "é".repeat(turns::REASON_BYTES));
-    let Outcome::Failed { reason, .. } = (Outcome::Failed {
+    let reason = format!("a{}", "é".repeat(turns::MAX_FAILURE_REASON_BYTES));
+    let TurnOutcome::Failed { reason, .. } = (TurnOutcome::Failed {
         reason,
         status: 500,
-        usage: Usage::default(),
+        usage: TokenUsage::default(),
         course: Box::default(),
     })
-    .bounded() else {
+    .truncate_reason() else {
         panic!("the kind of outcome stays the same")
     };
-    assert_eq!(reason.len(), turns::REASON_BYTES - 1);
+    assert_eq!(reason.len(), turns::MAX_FAILURE_REASON_BYTES - 1);
 }
 
 #[test]
@@ -580,17 +656,17 @@ fn a_model_can_be_removed_once_nothing_uses_it() {
     check(
         state,
         Command::RemoveModel(revision),
-        Err(Rejection::UnknownModel(revision)),
+        Err(CommandRejection::UnknownModel(revision)),
     );
     check(state, Command::RegisterModel(manifest()), Ok(()));
     check(state, Command::Deploy(deployment(1)), Ok(()));
-    let in_use = Err(Rejection::ModelInUse {
+    let in_use = Err(CommandRejection::ModelInUse {
         revision,
         deployment: name("m"),
     });
     check(state, Command::RemoveModel(revision), in_use.clone());
     let (engine, retiring_ms) = (Default::default(), Some(1));
-    let ending = Placement {
+    let ending = WorkerPlacement {
         deployment: name("m"),
         agent: name("a1"),
         revision,
@@ -599,7 +675,7 @@ fn a_model_can_be_removed_once_nothing_uses_it() {
     };
     let plan = |workers| Command::SetPlan {
         based_on: 0,
-        plan: Plan {
+        plan: PlacementPlan {
             version: 1,
             workers,
         },
@@ -611,7 +687,7 @@ fn a_model_can_be_removed_once_nothing_uses_it() {
         state,
         Command::SetPlan {
             based_on: 1,
-            plan: Plan {
+            plan: PlacementPlan {
                 version: 2,
                 workers: Default::default(),
             },
@@ -628,7 +704,7 @@ fn the_log_is_never_dropped_beyond_the_entry_that_compacts_it() {
     let state = &mut state();
     check(state, Command::CompactLog { through: 1 }, Ok(()));
     check(state, Command::CompactLog { through: 99 }, Ok(()));
-    assert_eq!(state.compacted(), 3);
+    assert_eq!(state.compacted_index(), 3);
 }
 
 #[test]
@@ -637,7 +713,7 @@ fn no_command_takes_more_bytes_than_its_weight() {
     let worker = |i: u32| {
         let (engine, retiring_ms) = (Default::default(), Some(u64::MAX));
         let (deployment, agent) = (name(&"x".repeat(101)), name(&long));
-        let place = Placement {
+        let place = WorkerPlacement {
             deployment,
             agent,
             revision: Hash([9; 32]),
@@ -646,19 +722,19 @@ fn no_command_takes_more_bytes_than_its_weight() {
         };
         (name(&format!("{i:0101}")), place)
     };
-    let plan = Plan {
+    let plan = PlacementPlan {
         version: 1,
         workers: (0..100).map(worker).collect(),
     };
-    let failed = Outcome::Failed {
+    let failed = TurnOutcome::Failed {
         reason: "r".repeat(9000),
         status: 500,
-        usage: Usage::default(),
+        usage: TokenUsage::default(),
         course: Box::default(),
     };
     let commands = [
-        key(&long),
-        open(u128::MAX, &long, u64::MAX),
+        create_key(&long),
+        open_turn(u128::MAX, &long, u64::MAX),
         Command::CloseTurn {
             turn: TurnId(u128::MAX),
             outcome: failed,
@@ -670,11 +746,11 @@ fn no_command_takes_more_bytes_than_its_weight() {
             deployment: deployment(9),
         },
         Command::SetPlan { based_on: 1, plan },
-        Command::NoteBackup(backup(u64::MAX, &"p".repeat(PLACE_BYTES))),
+        Command::NoteBackup(backup(u64::MAX, &"p".repeat(MAX_BACKUP_LOCATION_BYTES))),
     ];
     for command in commands {
-        let weight = command.weight();
-        let batch = Batch {
+        let weight = command.estimated_bytes();
+        let batch = CommandBatch {
             origin: origin(1),
             seq: 1,
             floor: 1,
@@ -688,18 +764,18 @@ fn no_command_takes_more_bytes_than_its_weight() {
 
 fn any_command() -> impl Strategy<Value = Command> {
     prop_oneof![
-        (0..4u8).prop_map(|k| key(&format!("k{k}"))),
+        (0..4u8).prop_map(|k| create_key(&format!("k{k}"))),
         (0..4u8).prop_map(|k| Command::RevokeKey(name(&format!("k{k}")))),
         (0..4u8).prop_map(|k| Command::DeleteKey(name(&format!("k{k}")))),
-        (0..40u128, 0..4u8, 1..3u64).prop_map(|(turn, k, i)| open(turn, &format!("k{k}"), i)),
-        (0..40u128).prop_map(close),
+        (0..40u128, 0..4u8, 1..3u64).prop_map(|(turn, k, i)| open_turn(turn, &format!("k{k}"), i)),
+        (0..40u128).prop_map(close_turn),
         Just(Command::RegisterModel(manifest())),
         (0..3u32).prop_map(|replicas| Command::Deploy(deployment(replicas))),
         Just(Command::Undeploy(name("m"))),
         Just(Command::RemoveModel(manifest().revision())),
         (0..3u64).prop_map(|based_on| Command::SetPlan {
             based_on,
-            plan: Plan::default()
+            plan: PlacementPlan::default()
         }),
         (0..3u64).prop_map(|i| Command::CloseOrphans {
             node: name("c1"),
@@ -714,20 +790,20 @@ proptest! {
     /// Storing every change of the feed gives the whole state.
     #[test]
     fn the_feed_of_changes_gives_the_state(batches in prop::collection::vec(prop::collection::vec(any_command(), 0..6), 0..30)) {
-        let mut state = State::new(name("east"));
+        let mut state = ReplicatedState::new(name("east"));
         let mut rows: BTreeMap<Vec<u8>, Vec<u8>> =
-            state.rows().map(|row| (row.key, row.value)).collect();
+            state.rows().map(|key| (key.key, key.value)).collect();
         for commands in batches {
-            for Change { row, value, .. } in apply(&mut state, commands).changes {
+            for RowChange { key, value, .. } in apply(&mut state, commands).changes {
                 match value {
-                    Some(value) => drop(rows.insert(row, value)),
-                    None => drop(rows.remove(&row)),
+                    Some(value) => drop(rows.insert(key, value)),
+                    None => drop(rows.remove(&key)),
                 }
             }
         }
-        let stored: Vec<_> = state.rows().map(|row| (row.key, row.value)).collect();
+        let stored: Vec<_> = state.rows().map(|key| (key.key, key.value)).collect();
         prop_assert_eq!(rows.clone().into_iter().collect::<Vec<_>>(), stored);
-        let loaded = State::from_rows(name("east"), state.applied(), rows.values()).unwrap();
+        let loaded = ReplicatedState::from_rows(name("east"), state.applied_index(), rows.values()).unwrap();
         prop_assert_eq!(loaded.digest(), state.digest());
         prop_assert_eq!(loaded.config_snapshot(), state.config_snapshot());
     }

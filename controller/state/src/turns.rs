@@ -1,64 +1,63 @@
 //! Turns: the record of every request, opened before the first byte of its answer and closed once.
 //!
-//! All open turns stay in the state. Of the closed ones, it remembers the newest, for `izar turns
-//! list` and so that a turn id is never used twice. It remembers abandoned turns separately, because
-//! their real end may still be reported, and turns with an idempotency key for a day, each tenant's
-//! apart (`kept`).
+//! All open turns stay in the state. Of the closed ones, it remembers the newest, for `izar turns list` and so that a
+//! turn id is never used twice. It remembers abandoned turns separately, because their real end may still be reported,
+//! and turns with an idempotency key for a day, each tenant's apart (`idempotency`).
 
 pub mod facts;
-pub mod kept;
+pub mod idempotency;
 pub mod last_use;
 mod lifecycle;
 pub mod quota;
+pub mod quota_shares;
 pub mod release;
 pub(crate) mod remote;
-pub mod rights;
 pub mod usage;
 pub mod user;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use izar_common::chat::{Finish, Usage};
+use izar_common::chat::{FinishReason, TokenUsage};
 use izar_common::clock::Hlc;
 use izar_common::id::{
     ContextId, DeploymentId, Hash, ItemId, KeyId, NodeId, NumericsId, ProjectId, TenantId, TurnId,
 };
-use izar_common::wire::Wire;
+use izar_common::wire::WireMessage;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::State;
-use crate::ageing::TurnTimes;
-use crate::base::names::{Day, Link, Nonce, Replication};
-use crate::base::rejection::Rejection;
-use crate::base::rows::{self, Replicated};
-use crate::filter::Hit;
-use kept::{KEPT_MS, Kept};
-use usage::Bill;
+use crate::ReplicatedState;
+use crate::base::names::{CalendarDay, ContextLink, ReplicationMode, RequestNonce};
+use crate::base::rejection::CommandRejection;
+use crate::base::rows::{self, ReplicatedRow};
+use crate::filter::CategoryHit;
+use crate::site_date::TurnRetentionTimes;
+use idempotency::{IDEMPOTENCY_TTL_MS, IdempotentTurnQueue};
+use usage::TurnBill;
 
 /// Turns that may be open at once in a site: far more than its agents can run, so only a bug that
 /// never closes turns reaches it.
-pub const OPEN_LIMIT: usize = 100_000;
+pub const MAX_OPEN_TURNS: usize = 100_000;
 /// Closed turns without an idempotency key that stay in the state: about 6 MiB of memory, and a few
 /// seconds of full load.
-pub const REMEMBERED: usize = 20_000;
+pub const MAX_CLOSED_TURNS: usize = 20_000;
 /// Abandoned turns without an idempotency key that stay for a day: more than the open turns of
 /// several failed controllers.
-pub const ABANDONED: usize = 20_000;
+pub const MAX_ABANDONED_TURNS: usize = 20_000;
 /// Longest recorded reason of a failed turn, in bytes; the rest is cut off.
-pub const REASON_BYTES: usize = 512;
+pub const MAX_FAILURE_REASON_BYTES: usize = 512;
 
 /// A controller process: the node, and how often it has started on its data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Origin {
+pub struct ControllerIncarnation {
     pub node: NodeId,
     pub incarnation: u64,
 }
 
 /// What is known when a turn begins.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Opening {
+pub struct TurnOpening {
     pub turn: TurnId,
     pub tenant: TenantId,
     pub project: ProjectId,
@@ -68,19 +67,19 @@ pub struct Opening {
     pub prompt_tokens: u32,
     pub max_tokens: u32,
     pub stream: bool,
-    pub origin: Origin,
+    pub origin: ControllerIncarnation,
     /// Set if the request has an idempotency key, so that the client may repeat it.
-    pub once: Option<Once>,
+    pub once: Option<IdempotencyHashes>,
     /// Whether it was answered while there was no quorum, and is recorded afterwards.
     pub provisional: bool,
-    pub terms: Terms,
-    pub details: Box<Details>,
+    pub terms: AdmissionTerms,
+    pub details: Box<RequestDetails>,
 }
 
 /// Where a request came from, and what the word filter and the cache did with it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "state.turns.Details")]
-pub struct Details {
+pub struct RequestDetails {
     /// The client's address. Behind a proxy that is not trusted, that is the proxy's.
     pub address: Option<IpAddr>,
     pub route: String,
@@ -90,7 +89,7 @@ pub struct Details {
     pub request_digest: Option<Hash>,
     /// The version of the project's word list, and what it found in the prompt.
     pub filter: Option<Hash>,
-    pub hits: Vec<Hit>,
+    pub hits: Vec<CategoryHit>,
     /// Whether the answer came from the cache.
     pub cached: bool,
     /// Its seed, if the cache has chosen one.
@@ -103,40 +102,40 @@ pub struct Details {
 
 /// What decides whether a turn may open.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Terms {
+pub struct AdmissionTerms {
     /// The day that it is charged to.
-    pub day: Day,
+    pub day: CalendarDay,
     /// When that day began, in Unix milliseconds.
     pub day_began_ms: u64,
-    /// Its time for rate limits (`Clock::moving_ms`).
+    /// Its time for rate limits (`Clock::rate_time_ms`).
     pub rate_ms: u64,
     /// The most tokens that it can use: its prompt and all its choices.
     pub tokens: u64,
     /// Set if the request is signed.
-    pub nonce: Option<Nonce>,
+    pub nonce: Option<RequestNonce>,
     /// Set if the turn belongs to a stored conversation.
-    pub link: Option<Link>,
+    pub link: Option<ContextLink>,
     /// Whether it waits for the other site.
-    pub replicated: Replication,
+    pub replicated: ReplicationMode,
 }
 
-/// A request that gets one answer, however often the client repeats it. Both fields are keyed
-/// hashes, so neither the idempotency key nor the request can be guessed from them.
+/// Identifies a request with an idempotency key, which gets one answer however often the client repeats it. Both fields
+/// are keyed hashes, so neither the idempotency key nor the request can be guessed from them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Once {
+pub struct IdempotencyHashes {
     /// Hash of the API key's id and the idempotency key.
     pub name: Hash,
     /// Hash of the route and the body.
     pub request: Hash,
 }
 
-/// How an answer came about.
+/// How an answer was produced: its digests, its latency and its agents.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Course {
+pub struct AnswerDetails {
     /// The keyed digest of each choice's text, as far as it was computed.
     pub answers: Vec<Hash>,
     /// What the word filter found in it.
-    pub hits: Vec<Hit>,
+    pub hits: Vec<CategoryHit>,
     /// Times since the request arrived.
     pub first_token_ms: Option<u32>,
     pub total_ms: u32,
@@ -148,25 +147,28 @@ pub struct Course {
 /// How a turn ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Outcome {
+pub enum TurnOutcome {
     Finished {
-        finish: Finish,
-        usage: Usage,
+        finish: FinishReason,
+        usage: TokenUsage,
         /// Whether a part was computed with other numerics than the beginning. The answer is valid,
         /// but may differ from that of an uninterrupted run.
         inexact: bool,
-        /// The numerics that computed it, if known; `NumericsId::SEVERAL` if they changed.
+        /// The numerics that computed it, if known; `NumericsId::NOT_REPRODUCIBLE` if they changed.
         numerics: Option<NumericsId>,
-        course: Box<Course>,
+        course: Box<AnswerDetails>,
     },
     /// The client disconnected; `usage` is what was computed until then.
-    Cancelled { usage: Usage, course: Box<Course> },
+    Cancelled {
+        usage: TokenUsage,
+        course: Box<AnswerDetails>,
+    },
     Failed {
         reason: String,
         /// The HTTP status of its error, even if a stream had already begun with 200.
         status: u16,
-        usage: Usage,
-        course: Box<Course>,
+        usage: TokenUsage,
+        course: Box<AnswerDetails>,
     },
     /// Its controller failed, or could not be reached for so long that it seemed to have failed. If
     /// that controller still reports how the turn ended, its report replaces this.
@@ -175,7 +177,7 @@ pub enum Outcome {
 
 /// What a report of a turn's end changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum TurnCloseKind {
     /// It closes the turn.
     First,
     /// It replaces the end of a turn that was closed as abandoned.
@@ -184,46 +186,46 @@ pub(crate) enum End {
 
 /// A turn as it is remembered and listed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Turn {
-    pub opening: Opening,
+pub struct TurnRecord {
+    pub opening: TurnOpening,
     pub opened: Hlc,
     /// `None` while it runs.
-    pub closed: Option<(Hlc, Outcome)>,
+    pub closed: Option<(Hlc, TurnOutcome)>,
 }
 
-/// A turn and its place among the closed ones.
+/// The row of a turn: its record, its position among the closed turns, and what it was charged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Remembered {
-    pub turn: Turn,
+pub(crate) struct TurnRow {
+    pub turn: TurnRecord,
     /// Counts the closed turns in the order of the log; 0 while the turn is open. The smallest is
     /// forgotten first.
     pub order: u64,
-    pub bill: Bill,
+    pub bill: TurnBill,
 }
 
-impl Turn {
+impl TurnRecord {
     pub fn is_finished(&self) -> bool {
-        matches!(self.closed, Some((_, Outcome::Finished { .. })))
+        matches!(self.closed, Some((_, TurnOutcome::Finished { .. })))
     }
 }
 
-impl Wire for Remembered {
-    const TYPE: u16 = rows::FIRST_TYPE + 7;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for TurnRow {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 7;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Remembered {
-    const IS_CONFIG: bool = false;
+impl ReplicatedRow for TurnRow {
+    const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {
         self.turn.opening.turn.0.to_be_bytes()
     }
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         state.turns.iter().for_each(visit);
     }
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         if self.turn.closed.is_none() {
-            state.occupy(&self.turn.opening);
+            state.mark_running(&self.turn.opening);
         }
         state.turns.restore(self);
         Ok(())
@@ -232,83 +234,95 @@ impl Replicated for Remembered {
 
 /// All turns that the state knows.
 #[derive(Debug, Default)]
-pub(crate) struct Turns {
-    by_id: BTreeMap<TurnId, Remembered>,
+pub(crate) struct TurnTable {
+    by_id: BTreeMap<TurnId, TurnRow>,
     /// Closed turns without an idempotency key, by their order.
     closed: BTreeMap<u64, TurnId>,
     /// Abandoned turns, whose controllers may still report how they ended.
     abandoned: BTreeMap<u64, TurnId>,
-    /// Turns with an idempotency key, by `Once::name`.
-    once: BTreeMap<Hash, TurnId>,
-    /// The closed ones among them.
-    kept: Kept,
+    /// Turns with an idempotency key, by `IdempotencyHashes::name`.
+    by_idempotency_key: BTreeMap<Hash, TurnId>,
+    /// The closed turns with an idempotency key.
+    idempotent: IdempotentTurnQueue,
     /// Closed turns that still have their whole reservations.
     unsettled: BTreeSet<TurnId>,
 }
 
-impl Turns {
-    pub fn get(&self, id: &TurnId) -> Option<&Remembered> {
+impl TurnTable {
+    pub fn get(&self, id: &TurnId) -> Option<&TurnRow> {
         self.by_id.get(id)
     }
-    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Remembered> {
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &TurnRow> {
         self.by_id.values()
     }
     pub fn open_count(&self) -> usize {
-        self.by_id.len() - self.closed.len() - self.abandoned.len() - self.kept.len()
+        self.by_id.len() - self.closed.len() - self.abandoned.len() - self.idempotent.len()
     }
     /// Puts back a stored turn.
-    pub fn restore(&mut self, remembered: Remembered) {
-        let id = remembered.turn.opening.turn;
-        if let Some(once) = remembered.turn.opening.once {
-            self.once.insert(once.name, id);
+    pub fn restore(&mut self, row: TurnRow) {
+        let id = row.turn.opening.turn;
+        if let Some(idempotency) = row.turn.opening.once {
+            self.by_idempotency_key.insert(idempotency.name, id);
         }
-        self.by_id.insert(id, remembered);
-        self.line_up(id);
+        self.by_id.insert(id, row);
+        self.queue_for_expiry(id);
     }
-    fn forget(&mut self, ids: Vec<TurnId>) -> Vec<Remembered> {
+    fn forget(&mut self, ids: Vec<TurnId>) -> Vec<TurnRow> {
         let forgotten: Vec<_> = ids.iter().filter_map(|id| self.by_id.remove(id)).collect();
-        for remembered in &forgotten {
-            self.unsettled.remove(&remembered.turn.opening.turn);
-            if let Some(once) = remembered.turn.opening.once {
-                self.once.remove(&once.name);
+        for row in &forgotten {
+            self.unsettled.remove(&row.turn.opening.turn);
+            if let Some(idempotency) = row.turn.opening.once {
+                self.by_idempotency_key.remove(&idempotency.name);
             }
         }
         forgotten
     }
-    /// The turn that a request of this name opened.
-    pub fn named(&self, name: &Hash) -> Option<&Turn> {
+    /// The turn that a request with this idempotency key opened.
+    pub fn find_by_idempotency_key(&self, key_hash: &Hash) -> Option<&TurnRecord> {
         self.by_id
-            .get(self.once.get(name)?)
-            .map(|remembered| &remembered.turn)
+            .get(self.by_idempotency_key.get(key_hash)?)
+            .map(|row| &row.turn)
     }
     /// Checks that no other turn has an opening's idempotency key.
-    fn check_name(&self, opening: &Opening) -> Result<(), Rejection> {
-        let first = opening.once.and_then(|once| self.named(&once.name));
+    fn check_idempotency_key(&self, opening: &TurnOpening) -> Result<(), CommandRejection> {
+        let first = opening
+            .once
+            .and_then(|idempotency| self.find_by_idempotency_key(&idempotency.name));
         match first
             .map(|first| &first.opening)
             .filter(|first| first.turn != opening.turn)
         {
             None => Ok(()),
-            Some(first) if first.once == opening.once => Err(Rejection::Repeats(first.turn)),
-            Some(first) => Err(Rejection::OtherRequest(first.turn)),
+            Some(first) if first.once == opening.once => Err(CommandRejection::Repeats(first.turn)),
+            Some(first) => Err(CommandRejection::OtherRequest(first.turn)),
         }
     }
 
     /// Like `open`, for a turn that the other site has already accepted.
-    pub fn open_copy(&mut self, opening: Opening, at: Hlc, share: usize) -> Vec<Remembered> {
+    pub fn open_from_partner(
+        &mut self,
+        opening: TurnOpening,
+        at: Hlc,
+        share: usize,
+    ) -> Vec<TurnRow> {
         if self.by_id.contains_key(&opening.turn) {
             return Vec::new();
         }
         let mut oldest = Vec::new();
-        if let Some(once) = opening.once {
-            if let Some(&earlier) = self.once.get(&once.name) {
+        if let Some(idempotency) = opening.once {
+            if let Some(&earlier) = self.by_idempotency_key.get(&idempotency.name) {
                 // The other site has forgotten it.
                 self.reopen(earlier);
                 oldest.push(earlier);
             }
             oldest.extend(
-                self.kept
-                    .make_room(&opening.tenant, at, share, kept::FREE)
+                self.idempotent
+                    .evict_for_new_key(
+                        &opening.tenant,
+                        at,
+                        share,
+                        idempotency::SPARE_IDEMPOTENCY_KEYS,
+                    )
                     .unwrap_or_default(),
             );
         }
@@ -317,21 +331,22 @@ impl Turns {
         forgotten
     }
 
-    fn insert(&mut self, opening: Opening, opened: Hlc) {
-        if let Some(once) = opening.once {
-            self.once.insert(once.name, opening.turn);
+    fn insert(&mut self, opening: TurnOpening, opened: Hlc) {
+        if let Some(idempotency) = opening.once {
+            self.by_idempotency_key
+                .insert(idempotency.name, opening.turn);
         }
-        let turn = Turn {
+        let turn = TurnRecord {
             opening,
             opened,
             closed: None,
         };
         self.by_id.insert(
             turn.opening.turn,
-            Remembered {
+            TurnRow {
                 turn,
                 order: 0,
-                bill: Bill::default(),
+                bill: TurnBill::default(),
             },
         );
     }
@@ -340,26 +355,29 @@ impl Turns {
     /// `share` is the number of such keys that a tenant may have.
     pub fn open(
         &mut self,
-        opening: Opening,
+        opening: TurnOpening,
         at: Hlc,
         share: usize,
-    ) -> Result<Vec<Remembered>, Rejection> {
+    ) -> Result<Vec<TurnRow>, CommandRejection> {
         let id = opening.turn;
         if self.by_id.contains_key(&id) {
-            return Err(Rejection::TurnExists(id));
+            return Err(CommandRejection::TurnExists(id));
         }
-        self.check_name(&opening)?;
-        if self.open_count() >= OPEN_LIMIT {
-            return Err(Rejection::Full {
+        self.check_idempotency_key(&opening)?;
+        if self.open_count() >= MAX_OPEN_TURNS {
+            return Err(CommandRejection::Full {
                 what: "open turns".into(),
-                limit: OPEN_LIMIT as u64,
+                limit: MAX_OPEN_TURNS as u64,
             });
         }
         let mut forgotten = Vec::new();
         if opening.once.is_some() {
-            let oldest = self
-                .kept
-                .make_room(&opening.tenant, at, share, kept::FREE)?;
+            let oldest = self.idempotent.evict_for_new_key(
+                &opening.tenant,
+                at,
+                share,
+                idempotency::SPARE_IDEMPOTENCY_KEYS,
+            )?;
             forgotten = self.forget(oldest);
         }
         self.insert(opening, at);
@@ -367,37 +385,47 @@ impl Turns {
     }
     /// Hands an unfinished turn to another controller, and reopens it if it was closed. Returns
     /// whether anything changed: a turn that finished stays as it was recorded.
-    pub fn resume(&mut self, id: TurnId, key: &KeyId, origin: &Origin) -> Result<bool, Rejection> {
-        let remembered = self
+    pub fn resume(
+        &mut self,
+        id: TurnId,
+        key: &KeyId,
+        origin: &ControllerIncarnation,
+    ) -> Result<bool, CommandRejection> {
+        let row = self
             .by_id
             .get_mut(&id)
-            .filter(|r| r.turn.opening.key == *key);
-        let remembered = remembered.ok_or(Rejection::UnknownTurn(id))?;
-        if remembered.turn.is_finished() {
+            .filter(|candidate| candidate.turn.opening.key == *key);
+        let row = row.ok_or(CommandRejection::UnknownTurn(id))?;
+        if row.turn.is_finished() {
             return Ok(false);
         }
-        remembered.turn.opening.origin = origin.clone();
+        row.turn.opening.origin = origin.clone();
         self.reopen(id);
         Ok(true)
     }
     pub fn reopen(&mut self, id: TurnId) {
-        let Some(remembered) = self.by_id.get_mut(&id) else {
+        let Some(row) = self.by_id.get_mut(&id) else {
             return;
         };
-        let order = std::mem::take(&mut remembered.order);
-        remembered.turn.closed = None;
+        let order = std::mem::take(&mut row.order);
+        row.turn.closed = None;
         self.closed.remove(&order);
         self.abandoned.remove(&order);
         self.unsettled.remove(&id);
-        self.kept.remove(&remembered.turn.opening.tenant, order);
+        self.idempotent.remove(&row.turn.opening.tenant, order);
     }
     /// Returns what a report of `proposer` changes about a turn's end; `None` if it is ignored.
     ///
     /// A controller that could not be reached may have lost the turn to another one; then its report
     /// is ignored. If the turn was only closed as abandoned meanwhile, the report is right.
-    pub fn end_by(&self, id: &TurnId, proposer: &Origin, outcome: &Outcome) -> Option<End> {
-        let Turn {
-            opening: Opening { origin, .. },
+    pub fn close_kind(
+        &self,
+        id: &TurnId,
+        proposer: &ControllerIncarnation,
+        outcome: &TurnOutcome,
+    ) -> Option<TurnCloseKind> {
+        let TurnRecord {
+            opening: TurnOpening { origin, .. },
             closed,
             ..
         } = &self.by_id.get(id)?.turn;
@@ -406,9 +434,9 @@ impl Turns {
             return None;
         }
         match closed {
-            None => Some(End::First),
-            Some((_, Outcome::Abandoned)) if *outcome != Outcome::Abandoned => {
-                Some(End::Correction)
+            None => Some(TurnCloseKind::First),
+            Some((_, TurnOutcome::Abandoned)) if *outcome != TurnOutcome::Abandoned => {
+                Some(TurnCloseKind::Correction)
             }
             Some(_) => None,
         }
@@ -418,49 +446,50 @@ impl Turns {
     pub fn close(
         &mut self,
         id: TurnId,
-        outcome: Outcome,
+        outcome: TurnOutcome,
         at: Hlc,
-        times: TurnTimes,
+        times: TurnRetentionTimes,
         order: u64,
-    ) -> Result<Vec<Remembered>, Rejection> {
+    ) -> Result<Vec<TurnRow>, CommandRejection> {
         if self
             .by_id
             .get(&id)
-            .is_some_and(|r| matches!(r.turn.closed, Some((_, Outcome::Abandoned))))
+            .is_some_and(|known| matches!(known.turn.closed, Some((_, TurnOutcome::Abandoned))))
         {
             self.reopen(id);
         }
-        let remembered = self
+        let row = self
             .by_id
             .get_mut(&id)
-            .filter(|r| r.order == 0)
-            .ok_or(Rejection::UnknownTurn(id))?;
-        let goes_by_age = remembered.turn.opening.once.is_some() || outcome == Outcome::Abandoned;
-        let at = if goes_by_age { times.closed } else { at };
-        remembered.turn.closed = Some((at, outcome));
-        remembered.order = order;
-        self.line_up(id);
-        let mut forgotten = self.kept.expire(times.now);
+            .filter(|known| known.order == 0)
+            .ok_or(CommandRejection::UnknownTurn(id))?;
+        let expires_by_age = row.turn.opening.once.is_some() || outcome == TurnOutcome::Abandoned;
+        let at = if expires_by_age { times.closed } else { at };
+        row.turn.closed = Some((at, outcome));
+        row.order = order;
+        self.queue_for_expiry(id);
+        let mut forgotten = self.idempotent.expire(times.now);
         forgotten.extend(self.expire_abandoned(times.now));
-        if self.closed.len() > REMEMBERED {
+        if self.closed.len() > MAX_CLOSED_TURNS {
             forgotten.extend(self.closed.pop_first().map(|(_, id)| id));
         }
         Ok(self.forget(forgotten))
     }
-    /// Puts a closed turn into the list from which it is forgotten one day.
-    fn line_up(&mut self, id: TurnId) {
-        let Some(remembered @ Remembered { turn, order, .. }) = self.by_id.get(&id) else {
+    /// Puts a closed turn into the queue from which it is eventually forgotten.
+    fn queue_for_expiry(&mut self, id: TurnId) {
+        let Some(row @ TurnRow { turn, order, .. }) = self.by_id.get(&id) else {
             return;
         };
-        if remembered.is_unsettled() {
+        if row.is_unsettled() {
             self.unsettled.insert(id);
         }
         match &turn.closed {
             None => {}
             Some((at, _)) if turn.opening.once.is_some() => {
-                self.kept.insert(&turn.opening.tenant, *order, *at, id)
+                self.idempotent
+                    .insert(&turn.opening.tenant, *order, *at, id)
             }
-            Some((_, Outcome::Abandoned)) => drop(self.abandoned.insert(*order, id)),
+            Some((_, TurnOutcome::Abandoned)) => drop(self.abandoned.insert(*order, id)),
             Some(_) => drop(self.closed.insert(*order, id)),
         }
     }
@@ -471,41 +500,50 @@ impl Turns {
             .get(self.abandoned.first_key_value()?.1)?
             .turn
             .closed;
-        let over = closed
+        let has_expired = closed
             .as_ref()
-            .is_none_or(|(at, _)| at.ms() + KEPT_MS <= now.ms());
-        (over || self.abandoned.len() > ABANDONED)
+            .is_none_or(|(at, _)| at.ms() + IDEMPOTENCY_TTL_MS <= now.ms());
+        (has_expired || self.abandoned.len() > MAX_ABANDONED_TURNS)
             .then(|| self.abandoned.pop_first())?
             .map(|(_, id)| id)
     }
     /// Every open turn, in the order of their ids.
-    pub fn open_turns(&self) -> Vec<TurnId> {
+    pub fn open_turn_ids(&self) -> Vec<TurnId> {
         self.by_id
             .values()
-            .filter(|r| r.order == 0)
-            .map(|r| r.turn.opening.turn)
+            .filter(|row| row.order == 0)
+            .map(|row| row.turn.opening.turn)
             .collect()
     }
     /// Turns that earlier incarnations of a controller left open, in the order of their ids.
     pub fn orphans(&self, node: &NodeId, before_incarnation: u64) -> Vec<TurnId> {
-        let left = |r: &&Remembered| {
-            let origin = &r.turn.opening.origin;
-            r.order == 0 && origin.node == *node && origin.incarnation < before_incarnation
+        let is_orphan = |row: &&TurnRow| {
+            let origin = &row.turn.opening.origin;
+            row.order == 0 && origin.node == *node && origin.incarnation < before_incarnation
         };
         self.by_id
             .values()
-            .filter(left)
-            .map(|r| r.turn.opening.turn)
+            .filter(is_orphan)
+            .map(|row| row.turn.opening.turn)
             .collect()
     }
 }
 
-impl Outcome {
-    pub fn course(&self) -> Option<&Course> {
+impl TurnOutcome {
+    pub fn answer_details(&self) -> Option<&AnswerDetails> {
         match self {
-            Self::Finished { course, .. }
-            | Self::Cancelled { course, .. }
-            | Self::Failed { course, .. } => Some(course),
+            Self::Finished {
+                course: answer_details,
+                ..
+            }
+            | Self::Cancelled {
+                course: answer_details,
+                ..
+            }
+            | Self::Failed {
+                course: answer_details,
+                ..
+            } => Some(answer_details),
             Self::Abandoned => None,
         }
     }
@@ -521,9 +559,9 @@ impl Outcome {
     }
 
     /// Cuts off a reason that is too long to store.
-    pub(crate) fn bounded(mut self) -> Self {
-        if let Outcome::Failed { reason, .. } = &mut self {
-            let mut end = REASON_BYTES.min(reason.len());
+    pub(crate) fn truncate_reason(mut self) -> Self {
+        if let TurnOutcome::Failed { reason, .. } = &mut self {
+            let mut end = MAX_FAILURE_REASON_BYTES.min(reason.len());
             while !reason.is_char_boundary(end) {
                 end -= 1;
             }
@@ -533,80 +571,80 @@ impl Outcome {
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// Open turns and the newest closed ones, oldest first (ids sort by time).
-    pub fn turns(&self) -> impl DoubleEndedIterator<Item = &Turn> {
-        self.turns.iter().map(|remembered| &remembered.turn)
+    pub fn turns(&self) -> impl DoubleEndedIterator<Item = &TurnRecord> {
+        self.turns.iter().map(|row| &row.turn)
     }
 
     /// A turn of either site.
-    pub fn turn(&self, id: &TurnId) -> Option<&Turn> {
+    pub fn turn(&self, id: &TurnId) -> Option<&TurnRecord> {
         let turns = if self.is_own_turn(id) {
             &self.turns
         } else {
-            &self.remote.turns
+            &self.partner_turns.turns
         };
-        turns.get(id).map(|remembered| &remembered.turn)
+        turns.get(id).map(|row| &row.turn)
     }
 
     /// Whether this site has a record of a turn, unless it broke off here and the partner finished it.
     pub fn is_own_turn(&self, id: &TurnId) -> bool {
         let has_moved = || {
-            self.remote
+            self.partner_turns
                 .turns
                 .get(id)
                 .is_some_and(|theirs| theirs.turn.is_finished())
         };
-        self.turns
-            .get(id)
-            .is_some_and(|own| own.turn.closed.is_none() || own.turn.is_finished() || !has_moved())
+        self.turns.get(id).is_some_and(|own_row| {
+            own_row.turn.closed.is_none() || own_row.turn.is_finished() || !has_moved()
+        })
     }
 
     /// The turn that a request with this idempotency key opened, at either site.
-    pub fn named_turn(&self, name: &Hash) -> Option<&Turn> {
+    pub fn turn_by_idempotency_key(&self, key_hash: &Hash) -> Option<&TurnRecord> {
         let first = self
             .turns
-            .named(name)
-            .or_else(|| self.remote.turns.named(name))?;
+            .find_by_idempotency_key(key_hash)
+            .or_else(|| self.partner_turns.turns.find_by_idempotency_key(key_hash))?;
         let continued = self.turn(&first.opening.turn);
         continued
             .filter(|turn| turn.opening.once == first.opening.once)
             .or(Some(first))
     }
 
-    pub fn open_turns(&self) -> usize {
+    pub fn open_turn_count(&self) -> usize {
         self.turns.open_count()
     }
 
     /// How many open turns a controller has.
-    pub fn open_turns_of(&self, node: &NodeId) -> usize {
+    pub fn open_turn_count_of(&self, node: &NodeId) -> usize {
         self.turns.orphans(node, u64::MAX).len()
     }
 }
 
-/// The end of a turn. It repeats whose turn it was, so that a search needs only this record.
+/// The end of a turn. It repeats the turn's project and key, so that a search needs only this record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Closing {
+pub struct TurnClosing {
     pub turn: TurnId,
     pub project: ProjectId,
     pub key: KeyId,
-    /// See [`Outcome::status`].
+    /// See [`TurnOutcome::status`].
     pub status: u16,
-    pub outcome: Outcome,
+    pub outcome: TurnOutcome,
 }
 
-/// The open turns that belong to a context. It is derived.
+/// The open turns of each context, which lock it. It is derived.
 #[derive(Debug, Default)]
-pub(crate) struct Locks(BTreeSet<(ContextId, TurnId)>);
+pub(crate) struct ContextLocks(BTreeSet<(ContextId, TurnId)>);
 
-impl Locks {
+impl ContextLocks {
     /// Whether this turn of a context is open.
-    pub fn holds(&self, id: ContextId, turn: TurnId) -> bool {
+    pub fn is_held_by(&self, id: ContextId, turn: TurnId) -> bool {
         self.0.contains(&(id, turn))
     }
 
     /// The turns of a context that are open.
-    pub fn running(&self, id: ContextId) -> impl Iterator<Item = TurnId> {
+    pub fn running_turns(&self, id: ContextId) -> impl Iterator<Item = TurnId> {
         self.0
             .range((id, TurnId(0))..=(id, TurnId(u128::MAX)))
             .map(|(_, turn)| *turn)

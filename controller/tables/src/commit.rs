@@ -4,29 +4,30 @@ use std::fmt::Debug;
 
 use bytes::Bytes;
 
-use crate::{Entry, Key, Span};
+use crate::{KeyRange, TableEntry, TableKey};
 
-/// One commit, which never changes. A read that fails panics, and the store then refuses to write.
-pub trait Commit: Debug + Send + Sync {
-    fn value(&self, key: &Key) -> Option<Bytes>;
-    fn entries(&self, span: Span, direction: Direction) -> Entries<'_>;
+/// Reads one commit of the database, which never changes. A read that fails panics, and the store then refuses to
+/// write.
+pub trait CommitReader: Debug + Send + Sync {
+    fn value(&self, key: &TableKey) -> Option<Bytes>;
+    fn entries(&self, range: KeyRange, direction: ScanDirection) -> TableEntryIter<'_>;
 }
 
-/// The entries of a span. After the last one, every call returns `None`.
-pub type Entries<'a> = Box<dyn Iterator<Item = Entry> + Send + 'a>;
+/// The entries of a key range. After the last one, every call returns `None`.
+pub type TableEntryIter<'a> = Box<dyn Iterator<Item = TableEntry> + Send + 'a>;
 
 /// The order in which keys are read.
 #[derive(Debug, Clone, Copy)]
-pub enum Direction {
-    Up,
-    Down,
+pub enum ScanDirection {
+    Ascending,
+    Descending,
 }
 
-impl Direction {
+impl ScanDirection {
     pub fn precedes(self, one: &[u8], other: &[u8]) -> bool {
         match self {
-            Self::Up => one < other,
-            Self::Down => one > other,
+            Self::Ascending => one < other,
+            Self::Descending => one > other,
         }
     }
 }

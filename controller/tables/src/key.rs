@@ -3,122 +3,123 @@
 use std::str::FromStr;
 
 use bytes::Bytes;
-use izar_common::wire::Wire;
+use izar_common::wire::WireMessage;
 
-use crate::FIRST_TYPE;
+use crate::FIRST_ROW_WIRE_TYPE;
 
 /// The first byte of a row's key is below this, and that of an index entry is above it.
-const DIVIDE: u8 = 0x7f;
+const ROW_INDEX_BOUNDARY_BYTE: u8 = 0x7f;
 
-/// All indexes and counters, with the fields of their keys.
+/// All secondary indexes and counters. Each comment lists the fields of the key, and then what an entry means.
 #[derive(Debug, Clone, Copy)]
 #[repr(u8)]
-pub enum Index {
+pub enum SecondaryIndex {
     /// Which rows the indexes belong to. It stays the first.
-    Stamp = DIVIDE + 1,
+    Stamp = ROW_INDEX_BOUNDARY_BYTE + 1,
     /// Tenant: counts its bytes.
-    Bytes,
+    TenantBytes,
     /// A group of buckets: their sums.
-    Sums,
+    DigestSums,
     /// Time, project, context.
     ContextExpiry,
     /// Project, tenant: counts contexts.
-    Contexts,
+    ContextCount,
     /// Project, context: it began after an erasure whose time is later than its own.
-    Backdated,
+    BackdatedContexts,
     /// Turn, context: for the turns of a tree, except for the first, which names it.
-    Branch,
+    BranchTurns,
     /// Project, source, context, turn.
-    Citing,
+    CitingTurns,
     /// Time, and the id of an erasure that expires.
     ErasureExpiry,
     /// Tenant: counts erasures that never expire.
-    Permanent,
-    /// Tenant, day: the same.
-    PermanentByDay,
+    PermanentErasures,
+    /// Tenant, day: counts erasures that never expire.
+    PermanentErasuresByDay,
     /// Feed, position: the queued row.
-    Feed,
+    FeedPositions,
     /// Feed, and whether they are erasures or unread texts: counts names.
-    Queued,
+    OutboxCount,
     /// Project, item: it has all its parts.
-    Whole,
+    CompleteItems,
     /// Project, item: it lacks parts, or the turn that it is attached to.
-    Waiting,
-    /// The time of its latest part, project, item: the same.
-    WaitingSince,
-    /// Project, owner, class, item.
-    Owned,
-    /// Project, class, item.
-    Listed,
-    /// Project, class: counts these.
-    ListedCount,
-    /// Class, tenant, site, item, project: an unfinished document or job.
+    PendingItems,
+    /// The time of its latest part, project, item: it is pending.
+    PendingItemsByTime,
+    /// Project, owner, category, item.
+    OwnedItems,
+    /// Project, category, item.
+    ListedItems,
+    /// Project, category: counts listed items.
+    ListedItemCount,
+    /// Category, tenant, site, item, project: an unfinished document or job.
     Backlog,
     /// Project, batch.
     UnfinishedBatches,
-    /// Project, store, file, document.
-    Originals,
-    /// Project, store, file: what the file adds to the store.
-    StoreFiles,
-    /// Project, store, status, file.
-    StoreStatus,
-    /// Project, store, which counter.
-    StoreCounts,
-    /// Project, store: the ends of its log. With a sequence number: a change.
-    StoreChanges,
+    /// Project, knowledge base, file, document.
+    OriginalDocuments,
+    /// Project, knowledge base, file: what the file adds to the totals.
+    KnowledgeBaseFiles,
+    /// Project, knowledge base, status, file.
+    KnowledgeBaseFilesByStatus,
+    /// Project, knowledge base, which counter.
+    KnowledgeBaseCounters,
+    /// Project, knowledge base: the bounds of its change log. With a sequence number: a change.
+    KnowledgeBaseChanges,
     /// Project, which tag, its value, file, the item that has the tag.
     FilesByTag,
     /// The key of an item's tags, project, file, that item.
     FilesByTagKey,
     /// Queue: counts the tasks for the object store.
     ObjectTasks,
-    /// Project, tenant: counts items, whole or not.
-    Items,
+    /// Project, tenant: counts items, complete or not.
+    ItemCount,
     /// Time, project, file.
     FileExpiry,
 }
 
-/// A key, or the beginning of some keys.
+/// A key, or a key prefix.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Key(pub Vec<u8>);
+pub struct TableKey(pub Vec<u8>);
 
 /// The keys from `start` up to, but without, `end`. They are all rows, or all index entries.
 #[derive(Debug, Clone)]
-pub struct Span {
+pub struct KeyRange {
     pub start: Vec<u8>,
     pub end: Vec<u8>,
 }
 
 /// A row or an entry of an index.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry {
+pub struct TableEntry {
     pub key: Bytes,
     pub value: Bytes,
 }
 
 /// Reads the fields of a key. Panics unless they are read as they were written.
-pub struct Fields<'a>(&'a [u8]);
+pub struct KeyFieldReader<'a>(&'a [u8]);
 
 /// Whether a key belongs to an index.
-pub fn is_derived(key: &[u8]) -> bool {
-    key.first().is_some_and(|first| *first >= DIVIDE)
+pub fn is_index_key(key: &[u8]) -> bool {
+    key.first()
+        .is_some_and(|first| *first >= ROW_INDEX_BOUNDARY_BYTE)
 }
 
-impl Index {
-    pub fn key(self) -> Key {
-        Key::new(self as u8)
+impl SecondaryIndex {
+    pub fn key(self) -> TableKey {
+        TableKey::new(self as u8)
     }
 }
 
-impl Key {
+impl TableKey {
     pub fn new(first: u8) -> Self {
         let mut bytes = Vec::with_capacity(64);
         bytes.push(first);
         Self(bytes)
     }
 
-    pub fn row<T: Wire>() -> Self {
-        Self::new((T::TYPE - FIRST_TYPE) as u8)
+    pub fn row<T: WireMessage>() -> Self {
+        Self::new((T::MESSAGE_TYPE - FIRST_ROW_WIRE_TYPE) as u8)
     }
 
     pub fn name(self, name: &str) -> Self {
@@ -139,8 +140,8 @@ impl Key {
     }
 
     /// All keys that begin with this one.
-    pub fn all(self) -> Span {
-        Span {
+    pub fn prefix_range(self) -> KeyRange {
+        KeyRange {
             start: self.0.clone(),
             end: self.successor(),
         }
@@ -154,41 +155,41 @@ impl Key {
     }
 }
 
-impl Span {
+impl KeyRange {
     /// All rows of all kinds.
     pub fn rows() -> Self {
         Self {
             start: Vec::new(),
-            end: vec![DIVIDE],
+            end: vec![ROW_INDEX_BOUNDARY_BYTE],
         }
     }
 
     /// All entries of all indexes.
     pub fn indexes() -> Self {
         Self {
-            start: vec![DIVIDE],
+            start: vec![ROW_INDEX_BOUNDARY_BYTE],
             end: vec![u8::MAX],
         }
     }
 
-    pub fn from(mut self, key: Key) -> Self {
+    pub fn from(mut self, key: TableKey) -> Self {
         self.start = self.start.max(key.0);
         self
     }
 
     /// Begins after all keys that begin with `key`.
-    pub fn after(self, key: Key) -> Self {
-        self.from(Key(key.successor()))
+    pub fn after(self, key: TableKey) -> Self {
+        self.from(TableKey(key.successor()))
     }
 
-    pub fn before(mut self, key: Key) -> Self {
+    pub fn before(mut self, key: TableKey) -> Self {
         self.end = self.end.min(key.0);
         self
     }
 
     /// Ends after all keys that begin with `key`.
-    pub fn through(self, key: Key) -> Self {
-        self.before(Key(key.successor()))
+    pub fn through(self, key: TableKey) -> Self {
+        self.before(TableKey(key.successor()))
     }
 
     pub fn is_empty(&self) -> bool {
@@ -200,13 +201,13 @@ impl Span {
     }
 }
 
-impl Entry {
-    pub fn fields(&self) -> Fields<'_> {
-        Fields(&self.key[1..])
+impl TableEntry {
+    pub fn fields(&self) -> KeyFieldReader<'_> {
+        KeyFieldReader(&self.key[1..])
     }
 
-    pub fn fields_after(&self, prefix: &Key) -> Fields<'_> {
-        Fields(&self.key[prefix.0.len()..])
+    pub fn fields_after(&self, prefix: &TableKey) -> KeyFieldReader<'_> {
+        KeyFieldReader(&self.key[prefix.0.len()..])
     }
 
     pub fn last_id(&self) -> u128 {
@@ -215,11 +216,11 @@ impl Entry {
 
     /// The value of a counter.
     pub fn count(&self) -> u64 {
-        number(&self.value)
+        decode_counter(&self.value)
     }
 }
 
-impl<'a> Fields<'a> {
+impl<'a> KeyFieldReader<'a> {
     pub fn name<T: FromStr>(&mut self) -> T {
         let length = self.0.iter().take_while(|byte| **byte != 0).count();
         let name = String::from_utf8_lossy(&self.0[..length]).parse();
@@ -250,6 +251,6 @@ impl<'a> Fields<'a> {
     }
 }
 
-pub(super) fn number(value: &[u8]) -> u64 {
-    Fields(value).number()
+pub(super) fn decode_counter(value: &[u8]) -> u64 {
+    KeyFieldReader(value).number()
 }

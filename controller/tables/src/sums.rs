@@ -1,24 +1,24 @@
-//! The sums of bulk rows that two sites compare (`sites/digest`). They follow each change, so a
+//! The XOR sums of bulk rows that two sites compare for anti-entropy (`sites/digest`). They follow each change, so a
 //! comparison does not read the rows.
 
 use izar_common::blob;
 use izar_common::id::ItemId;
 use serde::{Deserialize, Serialize};
 
-use super::{Bulk, Index};
+use super::{BulkRowTable, SecondaryIndex};
 
-/// Buckets for each class of rows.
-const BUCKETS: u16 = 4096;
+/// Buckets for each category of rows.
+const DIGEST_BUCKETS_PER_CATEGORY: u16 = 4096;
 /// Buckets in one entry of the index, so that a flush writes few entries however many rows changed.
-const GROUP: usize = 64;
+const BUCKETS_PER_INDEX_ENTRY: usize = 64;
 
-/// The rows of one class whose names have the same hash.
+/// The rows of one category whose names have the same hash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Bucket(u16);
+pub struct DigestBucket(u16);
 
-/// The order is part of the protocol between sites.
+/// The kinds of shared rows that have buckets of their own. The order is part of the protocol between sites.
 #[derive(Debug, Clone, Copy)]
-pub enum Class {
+pub enum DigestRowCategory {
     Decisions,
     Erasures,
     Rights,
@@ -27,53 +27,59 @@ pub enum Class {
     Items,
 }
 
-impl Class {
+impl DigestRowCategory {
     /// The bucket of a row whose id has these random bits.
-    pub fn bucket(self, seed: u64) -> Bucket {
-        Bucket(self as u16 * BUCKETS + seed as u16 % BUCKETS)
+    pub fn bucket(self, seed: u64) -> DigestBucket {
+        DigestBucket(
+            self as u16 * DIGEST_BUCKETS_PER_CATEGORY + seed as u16 % DIGEST_BUCKETS_PER_CATEGORY,
+        )
     }
 
-    pub fn bucket_by_name(self, name: &impl Serialize) -> Bucket {
+    pub fn bucket_by_name(self, name: &impl Serialize) -> DigestBucket {
         let json = serde_json::to_vec(name).expect("names and numbers are JSON");
         self.bucket(blob::hash(&json).short())
     }
 
-    pub fn buckets(self) -> impl Iterator<Item = Bucket> {
-        (0..BUCKETS).map(move |seed| self.bucket(seed.into()))
+    pub fn buckets(self) -> impl Iterator<Item = DigestBucket> {
+        (0..DIGEST_BUCKETS_PER_CATEGORY).map(move |seed| self.bucket(seed.into()))
     }
 }
 
-impl Bulk {
+impl BulkRowTable {
     /// Adds a hash to a bucket, or removes one that was added.
-    pub fn toggle(&mut self, (bucket, hash): (Bucket, u64)) {
+    pub fn toggle_digest_hash(&mut self, (bucket, hash): (DigestBucket, u64)) {
         let bucket = usize::from(bucket.0);
-        let key = Index::Sums.key().number((bucket / GROUP) as u64);
-        let mut group = [0; 8 * GROUP];
+        let key = SecondaryIndex::DigestSums
+            .key()
+            .number((bucket / BUCKETS_PER_INDEX_ENTRY) as u64);
+        let mut group = [0; 8 * BUCKETS_PER_INDEX_ENTRY];
         if let Some(stored) = self.value(&key) {
             group.copy_from_slice(&stored);
         }
-        let sum = &mut group.as_chunks_mut::<8>().0[bucket % GROUP];
+        let sum = &mut group.as_chunks_mut::<8>().0[bucket % BUCKETS_PER_INDEX_ENTRY];
         *sum = (u64::from_be_bytes(*sum) ^ hash).to_be_bytes();
-        match group == [0; 8 * GROUP] {
+        match group == [0; 8 * BUCKETS_PER_INDEX_ENTRY] {
             true => self.unset(key),
             false => self.set(key, &group),
         }
     }
 
-    /// Adds or removes a whole item that goes to the other site.
-    pub fn toggle_item(&mut self, id: ItemId) {
-        self.toggle((Class::Items.bucket(id.0.seed()), id.0.seed()));
+    /// Adds a complete item that is shared with the other site to its bucket, or removes it.
+    pub fn toggle_item_hash(&mut self, id: ItemId) {
+        self.toggle_digest_hash((DigestRowCategory::Items.bucket(id.0.seed()), id.0.seed()));
     }
 
     /// The sums that are not zero.
-    pub fn sums(&self) -> Vec<(Bucket, u64)> {
-        let mut all = Vec::new();
-        for entry in self.entries(Index::Sums.key().all()) {
-            let first = entry.fields().number() as u16 * GROUP as u16;
+    pub fn digest_sums(&self) -> Vec<(DigestBucket, u64)> {
+        let mut sums = Vec::new();
+        for entry in self.entries(SecondaryIndex::DigestSums.key().prefix_range()) {
+            let first = entry.fields().number() as u16 * BUCKETS_PER_INDEX_ENTRY as u16;
             let group = (first..).zip(entry.value.as_chunks::<8>().0);
-            all.extend(group.map(|(bucket, sum)| (Bucket(bucket), u64::from_be_bytes(*sum))));
+            sums.extend(
+                group.map(|(bucket, sum)| (DigestBucket(bucket), u64::from_be_bytes(*sum))),
+            );
         }
-        all.retain(|(_, sum)| *sum != 0);
-        all
+        sums.retain(|(_, sum)| *sum != 0);
+        sums
     }
 }

@@ -2,9 +2,7 @@
 //! files are compiled here a second time.
 #![allow(dead_code)]
 
-#[path = "../../../controller/inference/src/aside.rs"]
-pub mod aside;
-#[path = "../../../controller/services/src/batches/reader.rs"]
+#[path = "../../../controller/services/src/batches/parser.rs"]
 pub mod batch;
 #[path = "../../../controller/inference/src/body_size.rs"]
 pub mod body_size;
@@ -20,6 +18,8 @@ pub mod filename;
 pub mod frames;
 #[path = "../../../controller/api/src/listener/goaway.rs"]
 pub mod goaway;
+#[path = "../../../controller/inference/src/offload.rs"]
+pub mod offload;
 #[path = "../../../controller/api/src/listener/proxy_header.rs"]
 pub mod proxy_header;
 #[path = "../../../controller/consensus/src/raft/message.rs"]
@@ -34,9 +34,9 @@ pub mod surrogate;
 mod terms;
 
 /// The one type that `batch` takes from its neighbour, which needs the rest of the controller.
-pub mod stored {
+pub mod labels {
     #[derive(Debug, PartialEq)]
-    pub struct Fault {
+    pub struct BatchErrorDetail {
         pub code: String,
         pub message: String,
         pub param: Option<String>,

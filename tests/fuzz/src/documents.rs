@@ -1,7 +1,7 @@
 //! PDFs and the formats of text, and what must hold for the paragraphs of any document.
 
-use izar_documents::document::scan::{self, Page, Transcript};
-use izar_documents::document::{self, Content, Format, Paragraph, Scans};
+use izar_documents::document::scan::{self, OcrPageResult, OcrTranscript};
+use izar_documents::document::{self, DocumentContent, DocumentFormat, Paragraph, ScanPolicy};
 use izar_documents::{passage, reader};
 
 use crate::panics::confined;
@@ -22,16 +22,20 @@ const FONTS: &str = "/L<</Subtype/Type1/BaseFont/Courier>>\
 pub fn text(input: &[u8]) {
     match first_line(input) {
         (b"scan", answer) => {
-            let transcript = Transcript {
+            let transcript = OcrTranscript {
                 model: "model".to_owned(),
-                pages: vec![(1, Page::Read(String::from_utf8_lossy(answer).into_owned()))],
+                pages: vec![(
+                    1,
+                    OcrPageResult::Read(String::from_utf8_lossy(answer).into_owned()),
+                )],
             };
-            if let Some(Ok(content)) = confined(|| scan::read(&transcript)) {
+            if let Some(Ok(content)) = confined(|| scan::parse_transcript(&transcript)) {
                 check(&content);
             }
         }
         (name, file) => {
-            let named = Format::of(&String::from_utf8_lossy(name)).unwrap_or_default();
+            let named =
+                DocumentFormat::from_file_name(&String::from_utf8_lossy(name)).unwrap_or_default();
             if name.starts_with(b"raw") {
                 read(named, file);
             } else {
@@ -45,20 +49,20 @@ pub fn text(input: &[u8]) {
 /// each page. Parts are put together after they were mutated, so lengths and offsets stay right.
 pub fn pdf(input: &[u8]) {
     if !input.starts_with(b"%PDF-") {
-        read(Format::Pdf, &assemble(input));
-    } else if let Some(content) = read(Format::Pdf, input)
+        read(DocumentFormat::Pdf, &assemble(input));
+    } else if let Some(content) = read(DocumentFormat::Pdf, input)
         && let Some(page) = content.scans.first()
     {
-        confined(|| scan::picture(input, *page));
+        confined(|| scan::page_to_png(input, *page));
     }
 }
 
 /// Reads a file as a knowledge base does.
-pub fn read(named: Format, file: &[u8]) -> Option<Content> {
+pub fn read(named: DocumentFormat, file: &[u8]) -> Option<DocumentContent> {
     // This runs in the controller itself, where no library may panic either.
-    let _ = reader::check_start(named, Scans::List, file);
+    let _ = reader::check_start(named, ScanPolicy::List, file);
 
-    let content = confined(|| document::read(named, Scans::List, file))?.ok()?;
+    let content = confined(|| document::read(named, ScanPolicy::List, file))?.ok()?;
     assert!(!content.paragraphs.is_empty() || !content.scans.is_empty());
     check(&content);
     Some(content)
@@ -66,7 +70,7 @@ pub fn read(named: Format, file: &[u8]) -> Option<Content> {
 
 /// Paragraphs have no control characters and none of the readers' own marks, and passages keep all of
 /// their text.
-fn check(content: &Content) {
+fn check(content: &DocumentContent) {
     let is_unclean = |c| match c {
         '\n' | '\t' => false,
         '\u{fdd0}'..='\u{fdd2}' => true,
@@ -78,7 +82,7 @@ fn check(content: &Content) {
         assert!(!heading.contains(is_unclean), "{heading:?}");
     }
 
-    let size = passage::Size {
+    let size = passage::PassageSize {
         tokens: 20,
         overlap: 0,
     };

@@ -6,11 +6,11 @@ use std::net::IpAddr;
 
 use bytes::BytesMut;
 use izar_common::id::Hash;
-use izar_common::signature::{Canonical, Parts};
+use izar_common::signature::{CanonicalRequest, SignedRequestParts};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::borrowed::cursor::Cursor;
-use crate::borrowed::source::Source;
+use crate::borrowed::cursor::StreamCursor;
+use crate::borrowed::source::ConnectionSource;
 use crate::borrowed::{body_size, filename, goaway, proxy_header, surrogate};
 use crate::stream::{Stream, now};
 use crate::{first_line, parts};
@@ -32,12 +32,12 @@ pub fn http(input: &[u8]) {
 }
 
 fn event_id(id: &str) {
-    let Ok(cursor) = id.parse::<Cursor>() else {
+    let Ok(cursor) = id.parse::<StreamCursor>() else {
         return;
     };
-    assert!((1..=8).contains(&cursor.events.len()));
+    assert!((1..=8).contains(&cursor.received_events.len()));
     let mut written = BytesMut::new();
-    cursor.write(&mut written);
+    cursor.write_event_id(&mut written);
     assert_eq!(String::from_utf8_lossy(&written).parse(), Ok(cursor));
 }
 
@@ -57,7 +57,7 @@ fn canonical_query(query: &str) {
 }
 
 fn sign(query: &str) -> Hash {
-    let parts = Parts {
+    let parts = SignedRequestParts {
         method: "GET",
         path: "/",
         query,
@@ -65,7 +65,7 @@ fn sign(query: &str) -> Hash {
         nonce: "n",
         body: b"",
     };
-    Canonical::new(parts).sign(b"SK_fuzz")
+    CanonicalRequest::new(parts).sign(b"SK_fuzz")
 }
 
 /// Decodes a query without the library that the server uses.
@@ -100,11 +100,11 @@ fn escaped_query(pairs: &[[Vec<u8>; 2]]) -> String {
 /// Nothing that a client claims changes the address that its proxy appends.
 fn forwarded_for(claim: &[u8]) {
     let proxies = serde_json::from_str(r#"{"forwarded_for": ["10.0.0.0/8"]}"#).unwrap();
-    let proxy = Source::at(&proxies, [10, 0, 0, 1].into());
-    let _ = proxy.client(&proxies, [claim].into_iter());
+    let proxy = ConnectionSource::classify(&proxies, [10, 0, 0, 1].into());
+    let _ = proxy.resolve_client(&proxies, [claim].into_iter());
 
     let appended = [claim, b", 192.0.2.7"].concat();
-    let client = proxy.client(&proxies, [claim, appended.as_slice()].into_iter());
+    let client = proxy.resolve_client(&proxies, [claim, appended.as_slice()].into_iter());
     assert_eq!(client, Ok(IpAddr::from([192, 0, 2, 7])));
 }
 
@@ -116,24 +116,24 @@ fn proxy_protocol(incoming: &[u8]) {
             outgoing: &mut Vec::new(),
             step,
         };
-        let named = now(proxy_header::read(&mut stream)).ok();
+        let named = now(proxy_header::read_client_address(&mut stream)).ok();
         (named, stream.incoming.len())
     };
     assert_eq!(read(1), read(usize::MAX));
 }
 
 fn file_name(header: &[u8]) {
-    let name = filename::read(header).unwrap_or_default();
+    let name = filename::parse(header).unwrap_or_default();
     assert!(!name.contains(['/', '\\']) && !name.contains(char::is_control));
 }
 
 fn json(body: &[u8]) {
     match serde_json::from_slice::<serde_json::Value>(body) {
         // What takes memory when it is parsed must never pass for an image.
-        Ok(value) => assert!(!body_size::is_within(body, values(&value) - 1)),
+        Ok(value) => assert!(!body_size::is_within_limit(body, values(&value) - 1)),
         Err(error) => {
-            body_size::is_within(body, 0);
-            surrogate::find(body, &error);
+            body_size::is_within_limit(body, 0);
+            surrogate::find_lone(body, &error);
         }
     }
 }
@@ -160,7 +160,7 @@ fn watch(traffic: &[u8], step: usize) -> (Vec<[bool; 2]>, Vec<u8>) {
         .chain(parts(traffic).step_by(2))
         .collect();
     let (incoming, mut sent) = (from_client.concat(), Vec::new());
-    let (mut watched, goaway) = goaway::watch(Stream {
+    let (mut watched, goaway) = goaway::track_streams(Stream {
         incoming: &incoming,
         outgoing: &mut sent,
         step,
@@ -179,7 +179,7 @@ fn watch(traffic: &[u8], step: usize) -> (Vec<[bool; 2]>, Vec<u8>) {
                 part = &part[now(watched.write_vectored(&halves)).unwrap()..];
             }
         }
-        states.push([goaway.is_quiet(), goaway.is_used()]);
+        states.push([goaway.is_quiet(), goaway.has_seen_request()]);
     }
     drop(watched);
     now(goaway.send()).unwrap();

@@ -24,7 +24,7 @@ mod stream;
 
 use std::path::{Path, PathBuf};
 
-use borrowed::{aside, body_size};
+use borrowed::{body_size, offload};
 
 /// Parsers that are fuzzed together.
 pub struct Target {

@@ -14,10 +14,12 @@ pub fn image(file: &[u8]) {
     match confined(|| image::decode(file)) {
         Some(Ok(picture)) => {
             assert!(start.is_ok(), "an image that can be read is refused early");
-            assert!((1..=image::PIXELS).contains(&picture.size.pixels()));
+            assert!((1..=image::MAX_IMAGE_PIXELS).contains(&picture.size.pixels()));
             assert_eq!(picture.rgb.len(), 3 * picture.size.pixels());
         }
-        Some(Err(image::Error::Pages(pages))) => drop(confined(|| scan::picture(file, pages))),
+        Some(Err(image::Error::MultiplePages(pages))) => {
+            drop(confined(|| scan::page_to_png(file, pages)))
+        }
         _ => {}
     }
 }

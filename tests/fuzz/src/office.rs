@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::io::{Cursor, Write};
 
-use izar_documents::document::Format;
+use izar_documents::document::DocumentFormat;
 use zip::write::SimpleFileOptions;
 use zip::{CompressionMethod, ZipWriter};
 
@@ -25,12 +25,12 @@ pub fn office(input: &[u8]) {
         entries.insert(path, close_tags(&String::from_utf8_lossy(xml)));
     }
     if let Some(xml) = entries.get("flat") {
-        documents::read(Format::Doc, xml.as_bytes());
+        documents::read(DocumentFormat::Doc, xml.as_bytes());
         return;
     }
     add_links(&mut entries);
     if let Ok(file) = archive(entries) {
-        documents::read(Format::Docx, &file);
+        documents::read(DocumentFormat::Docx, &file);
     }
 }
 

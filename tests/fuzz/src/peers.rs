@@ -1,11 +1,11 @@
 //! Messages from other controllers, agents, workers and the other site.
 
 use izar_common::chat::JobEvent;
-use izar_common::wire::{self, Reader, Wire};
-use izar_common::wire::{agent, computed, handshake, logs, peer, pixels, worker};
+use izar_common::wire::{self, FrameReader, WireMessage};
+use izar_common::wire::{agent, computed_tokens, handshake, logs, peer, pixels, worker};
 use izar_spread::protocol as spread;
 use izar_state::audit;
-use izar_state::command::Batch;
+use izar_state::command::CommandBatch;
 
 use crate::borrowed::{raft_message, sites};
 use crate::stream::{Stream, now};
@@ -32,41 +32,71 @@ fn dispatch(frame: &[u8]) {
     macro_rules! check {
         ($($message:ty),* $(,)?) => { $(message::<$message>(frame);)* };
     }
-    check!(agent::Up, agent::Down, agent::KeyRequest, agent::KeyReply);
-    check!(agent::Submit, JobEvent, pixels::Lacking, pixels::Part);
     check!(
-        agent::Resume,
-        agent::Resumed,
-        agent::Recall,
-        agent::Recalled
+        agent::AgentToController,
+        agent::ControllerToAgent,
+        agent::ModelKeyRequest,
+        agent::ModelKeyResponse
     );
-    check!(handshake::Hello, handshake::Welcome, handshake::Open);
-    check!(computed::ComputedRequest, computed::ComputedReply);
-    check!(logs::LogRequest, logs::LogLines);
-    check!(peer::Proposal, peer::BlobRequest, peer::BlobAnswer);
-    check!(peer::ExplainRequest, peer::ExplainAnswer);
-    check!(peer::RejoinRequest, peer::RejoinAnswer, peer::SealedMembers);
-    check!(peer::About, peer::ReadingAnswer);
-    check!(worker::ToWorker, worker::FromWorker);
-    check!(spread::Request, spread::Answer, sites::Answer, Batch);
+    check!(
+        agent::SubmitJob,
+        JobEvent,
+        pixels::MissingImages,
+        pixels::PixelChunk
+    );
+    check!(
+        agent::ResumeJobRequest,
+        agent::ResumeJobResponse,
+        agent::FetchSealedRequest,
+        agent::SealedRequestResponse
+    );
+    check!(
+        handshake::HandshakeHello,
+        handshake::HandshakeResponse,
+        handshake::StreamKind
+    );
+    check!(
+        computed_tokens::ComputedTokensRequest,
+        computed_tokens::ComputedTokensResponse
+    );
+    check!(logs::WorkerLogRequest, logs::WorkerLogResponse);
+    check!(
+        peer::ForwardedProposal,
+        peer::BlobRequest,
+        peer::BlobResponse
+    );
+    check!(peer::ExplainTurnRequest, peer::ExplainTurnResponse);
+    check!(
+        peer::RejoinRequest,
+        peer::RejoinResponse,
+        peer::SealedMemberList
+    );
+    check!(peer::ControllerSelfReport, peer::CountersResponse);
+    check!(worker::AgentToWorker, worker::WorkerToAgent);
+    check!(
+        spread::PieceRequest,
+        spread::PieceResponse,
+        sites::PartnerResponse,
+        CommandBatch
+    );
 
-    if let Some(peer::RaftBatch(messages)) = message(frame) {
+    if let Some(peer::RaftMessageBatch(messages)) = message(frame) {
         messages.into_iter().for_each(raft);
     }
-    if let Some(sites::Request::Merge(shipment)) = message(frame)
-        && let Ok(frames) = audit::unpack(&shipment.trail)
+    if let Some(sites::PartnerRequest::Merge(shipment)) = message(frame)
+        && let Ok(frames) = audit::decompress_frames(&shipment.trail)
     {
         trail(&frames);
     }
 }
 
 /// A stream gives the same message however it is cut, and what was accepted can be passed on.
-fn message<M: Wire>(frame: &[u8]) -> Option<M> {
-    if wire::type_of(frame).ok()? != M::TYPE {
+fn message<M: WireMessage>(frame: &[u8]) -> Option<M> {
+    if wire::type_of(frame).ok()? != M::MESSAGE_TYPE {
         return None;
     }
     let mut unused = Vec::new();
-    let mut reader = Reader::new(Stream {
+    let mut reader = FrameReader::new(Stream {
         incoming: frame,
         outgoing: &mut unused,
         step: 1 + frame.len() % 23,
@@ -95,12 +125,12 @@ fn raft(message: peer::RaftMessage) {
 
 /// Audit records that the other site has shipped.
 fn trail(frames: &[u8]) {
-    audit::records(frames).for_each(drop);
-    let _ = audit::ends(frames);
+    audit::flattened_frames(frames).for_each(drop);
+    let _ = audit::first_and_last_location(frames);
     let Ok(records) = audit::decode(frames) else {
         return;
     };
-    let encode = |records: &[audit::Record]| {
+    let encode = |records: &[audit::AuditRecord]| {
         let mut frames = Vec::new();
         for record in records {
             audit::encode(record, &mut frames);

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use izar_documents::training::{self, Record};
+use izar_documents::training::{self, TrainingRecord};
 use izar_documents::word_list;
-use izar_filter::{Findings, List, Screen, Side, Syntax};
+use izar_filter::{FilterDirection, FilterFindings, TextFilter, TextSyntax, WordList};
 
-use crate::borrowed::batch::{self, Request};
-use crate::borrowed::stored::Fault;
+use crate::borrowed::batch::{self, BatchInputRequest};
+use crate::borrowed::labels::BatchErrorDetail;
 use crate::{first_line, parts};
 
 /// The longest line of a batch, without its images and with them. Small, so that inputs reach them.
@@ -42,28 +42,28 @@ fn batch(file: &[u8]) {
     }
 }
 
-fn read_batch(file: &[u8], piece_bytes: usize) -> (Vec<Request>, Vec<Fault>) {
-    let mut reader = batch::Reader::new("/v1/embeddings", LINE_BYTES, IMAGE_LINE_BYTES);
+fn read_batch(file: &[u8], piece_bytes: usize) -> (Vec<BatchInputRequest>, Vec<BatchErrorDetail>) {
+    let mut reader = batch::BatchInputParser::new("/v1/embeddings", LINE_BYTES, IMAGE_LINE_BYTES);
     let mut requests = Vec::new();
     for piece in file.chunks(piece_bytes) {
         requests.extend(reader.push(piece, false));
     }
     requests.extend(reader.push(&[], true));
-    (requests, reader.faults)
+    (requests, reader.errors)
 }
 
 fn training(bytes: &[u8]) {
-    let Ok(file) = training::File::new(bytes, |_| Ok::<_, training::Error>(())) else {
+    let Ok(file) = training::TrainingFile::new(bytes, |_| Ok::<_, training::Error>(())) else {
         return;
     };
-    let read = file.read(&mut |record| {
-        if let Record::Conversation(messages) = record {
-            assert!(!messages[0].is_learned);
-            assert!(messages.iter().any(|message| message.is_learned));
+    let read = file.for_each_record(&mut |record| {
+        if let TrainingRecord::Conversation(messages) = record {
+            assert!(!messages[0].is_target);
+            assert!(messages.iter().any(|message| message.is_target));
         }
         Ok(())
     });
-    assert!(file.longest().is_ok() || read.is_err());
+    assert!(file.longest_record_bytes().is_ok() || read.is_err());
 }
 
 /// A list, and a text that is screened with it. The verdict must not depend on how the text is cut.
@@ -71,17 +71,19 @@ fn words(file: &[u8], text: &str) {
     let Ok(original) = word_list::decode(file) else {
         return;
     };
-    let tidy = word_list::tidy(&original);
-    assert_eq!(tidy.warnings().len(), tidy.doubts().len());
-    let Ok(list) = List::parse_numbered(&tidy.text, &tidy.origins).map(Arc::new) else {
+    let tidy = word_list::normalize(&original);
+    assert_eq!(tidy.warnings().len(), tidy.describe_ambiguities().len());
+    let Ok(list) = WordList::parse_with_line_numbers(&tidy.text, &tidy.source_lines).map(Arc::new)
+    else {
         return;
     };
-    for syntax in [Syntax::Plain, Syntax::Json] {
-        let screen = || Screen::new(list.clone(), Side::Output, syntax);
-        let mut expected = Findings::default();
+    for syntax in [TextSyntax::Plain, TextSyntax::Json] {
+        let screen = || TextFilter::new(list.clone(), FilterDirection::Output, syntax);
+        let mut expected = FilterFindings::default();
         let whole = screen().check(text, &mut expected);
 
-        let (mut screen, mut findings, mut shown) = (screen(), Findings::default(), String::new());
+        let (mut screen, mut findings, mut shown) =
+            (screen(), FilterFindings::default(), String::new());
         for character in text.split_inclusive(|_| true) {
             shown += &screen.push(character, &mut findings);
         }

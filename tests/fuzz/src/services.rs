@@ -5,12 +5,12 @@
 #[path = "../../../controller/inference/src/guards/contract.rs"]
 mod contract;
 
-use izar_common::chat::{Role, Tool, ToolCall};
+use izar_common::chat::{ChatTool, MessageRole, ToolCall};
 use serde_json::json;
 
-use crate::borrowed::events::{Error, Reader, Update};
+use crate::borrowed::events::{AnswerUpdate, ChatStreamParser, Error};
 use crate::first_line;
-use contract::{Content, Reply, Verdict};
+use contract::{GuardContent, GuardResponse, GuardVerdict};
 
 /// The first line names the service.
 pub fn services(input: &[u8]) {
@@ -29,25 +29,29 @@ fn guard(reply: &[u8]) {
         name: "weather".into(),
         arguments: "{}".into(),
     }];
-    let mut tools = vec![Tool {
+    let mut tools = vec![ChatTool {
         name: "weather".into(),
         definition: json!({"function": {"name": "weather"}}),
     }];
     let sent = (texts.clone(), calls.clone(), tools.clone());
 
     let [greeting, question, result] = &mut texts;
-    let mut content = Content::default();
-    content.add_message(Role::User, None, [greeting, question], &mut []);
-    content.add_message(Role::Assistant, None, [], &mut calls);
-    content.add_message(Role::Tool, Some("1"), [result], &mut []);
+    let mut content = GuardContent::default();
+    content.add_message(MessageRole::User, None, [greeting, question], &mut []);
+    content.add_message(MessageRole::Assistant, None, [], &mut calls);
+    content.add_message(MessageRole::Tool, Some("1"), [result], &mut []);
     content.tools = Some(&mut tools);
-    let Ok(verdict) = Reply::read(reply).and_then(|reply| reply.apply(&mut content)) else {
+    let Ok(verdict) = GuardResponse::parse(reply).and_then(|reply| reply.apply(&mut content))
+    else {
         return;
     };
 
     assert!(tools.iter().map(|tool| &tool.name).eq(["weather"]));
-    assert_eq!(verdict == Verdict::Changed, (texts, calls, tools) != sent);
-    if let Verdict::Blocked { reason } = verdict {
+    assert_eq!(
+        verdict == GuardVerdict::Changed,
+        (texts, calls, tools) != sent
+    );
+    if let GuardVerdict::Blocked { reason } = verdict {
         assert!(!reason.contains(char::is_control));
     }
 }
@@ -60,12 +64,15 @@ fn provider(stream: &[u8]) {
     }
 }
 
-fn updates(stream: &[u8], step: usize) -> Result<Vec<Update>, Error> {
+fn updates(stream: &[u8], step: usize) -> Result<Vec<AnswerUpdate>, Error> {
     let mut chunks = stream.chunks(step);
-    let mut reader = Reader::default();
-    let mut updates: Vec<Update> = Vec::new();
-    while updates.last().is_none_or(|last| last.end.is_none()) {
-        if let Some(update) = reader.update()? {
+    let mut reader = ChatStreamParser::default();
+    let mut updates: Vec<AnswerUpdate> = Vec::new();
+    while updates
+        .last()
+        .is_none_or(|last| last.finish_reason.is_none())
+    {
+        if let Some(update) = reader.next_update()? {
             updates.push(update);
         } else if let Some(chunk) = chunks.next() {
             reader.push(chunk);

@@ -4,9 +4,9 @@
 mod layout;
 
 /// Those of an A100.
-const PROCESSORS: usize = 108;
+const SM_COUNT: usize = 108;
 
-/// One card's heads and key-value heads, the numbers of a key and of a value, and the slots of a run.
+/// For one GPU: query heads, KV heads, the dimensions of a key and of a value, and the KV block size.
 const MODELS: [(&str, [usize; 5]); 6] = [
     ("R1-Distill-32B", [40, 8, 128, 128, 16]),
     ("Llama-70B x4", [16, 2, 128, 128, 16]),
@@ -17,15 +17,15 @@ const MODELS: [(&str, [usize; 5]); 6] = [
 ];
 
 fn main() {
-    for (model, [heads, kv_heads, width, rank, run]) in MODELS {
-        let sizes = layout::Sizes {
+    for (model, [heads, kv_heads, key_dim, value_dim, kv_block_size]) in MODELS {
+        let shape = layout::FlashAttentionShape {
             heads,
             kv_heads,
-            width,
-            rank,
-            run,
+            key_dim,
+            value_dim,
+            kv_block_size,
         };
-        let layout = layout::Layout::new(sizes, PROCESSORS);
+        let layout = layout::FlashAttentionTiling::new(shape, SM_COUNT);
         print!(r#"["{model}", {{"THREADS": {}"#, layout.threads());
         for (name, value) in layout.constants() {
             print!(r#", "{name}": {value}"#);

@@ -6,48 +6,48 @@
 #[path = "../../../agent/kernels/src/cuda/tensor_cores/product/layout.rs"]
 mod layout;
 
-use layout::{Shape, busy_tiles};
+use layout::{MatmulShape, busy_tiles};
 
-const PROCESSORS: usize = 108;
+const SM_COUNT: usize = 108;
 /// The longest chunk, beside a full batch of answers.
 const ROWS: usize = 2048 + 256;
 /// A launch is large if it moves this many bytes, or has this many multiply-adds. `counts.py` has the same limits.
 const LARGE_BYTES: usize = 8 << 20;
 const LARGE_WORK: usize = 1_000_000_000;
 
-/// A name, the outputs and the inputs on one card, and how many such matrices a token meets.
+/// A name, the outputs and the inputs on one GPU, and how many such matrices a token meets.
 type Matrix = (&'static str, usize, usize, usize);
 
 fn main() {
-    for cards in [1, 2, 4] {
-        let name = format!("32B on {cards}");
-        print_dense(&name, &grouped(5120, 27648, 152064, cards));
+    for gpus in [1, 2, 4] {
+        let name = format!("32B on {gpus}");
+        print_dense(&name, &grouped(5120, 27648, 152064, gpus));
     }
-    for cards in [2, 4, 8] {
-        let name = format!("70B on {cards}");
-        print_dense(&name, &grouped(8192, 28672, 128256, cards));
+    for gpus in [2, 4, 8] {
+        let name = format!("70B on {gpus}");
+        print_dense(&name, &grouped(8192, 28672, 128256, gpus));
     }
     print_dense("R1 on 8", &r1(8));
     print_experts("R1 on 8", 7168, 8, 8);
-    for cards in [4, 8] {
-        let name = format!("V4-Flash on {cards}");
-        print_dense(&name, &v4(cards));
-        print_experts(&name, 4096, 6, cards);
+    for gpus in [4, 8] {
+        let name = format!("V4-Flash on {gpus}");
+        print_dense(&name, &v4(gpus));
+        print_experts(&name, 4096, 6, gpus);
     }
 }
 
-fn grouped(hidden: usize, inner: usize, vocabulary: usize, cards: usize) -> Vec<Matrix> {
+fn grouped(hidden: usize, inner: usize, vocabulary: usize, gpus: usize) -> Vec<Matrix> {
     vec![
-        ("qkv", (hidden + 2048) / cards, hidden, 1),
-        ("o", hidden, hidden / cards, 1),
-        ("gate_up", 2 * inner / cards, hidden, 1),
-        ("down", hidden, inner / cards, 1),
-        ("head", vocabulary / cards, hidden, 1),
+        ("qkv", (hidden + 2048) / gpus, hidden, 1),
+        ("o", hidden, hidden / gpus, 1),
+        ("gate_up", 2 * inner / gpus, hidden, 1),
+        ("down", hidden, inner / gpus, 1),
+        ("head", vocabulary / gpus, hidden, 1),
     ]
 }
 
-fn r1(cards: usize) -> Vec<Matrix> {
-    let heads = 128 / cards;
+fn r1(gpus: usize) -> Vec<Matrix> {
+    let heads = 128 / gpus;
     vec![
         ("q_a", 1536, 7168, 1),
         ("q_b", heads * 192, 1536, 1),
@@ -55,31 +55,31 @@ fn r1(cards: usize) -> Vec<Matrix> {
         ("absorb", 512, 128, heads),
         ("expand", 128, 512, heads),
         ("o", 7168, heads * 128, 1),
-        ("gate_up", 2 * 18432 / cards, 7168, 1),
-        ("down", 7168, 18432 / cards, 1),
+        ("gate_up", 2 * 18432 / gpus, 7168, 1),
+        ("down", 7168, 18432 / gpus, 1),
         ("router", 256, 7168, 1),
-        ("shared gate_up", 2 * 2048 / cards, 7168, 1),
-        ("shared down", 7168, 2048 / cards, 1),
-        ("head", 129280 / cards, 7168, 1),
+        ("shared gate_up", 2 * 2048 / gpus, 7168, 1),
+        ("shared down", 7168, 2048 / gpus, 1),
+        ("head", 129280 / gpus, 7168, 1),
     ]
 }
 
-fn v4(cards: usize) -> Vec<Matrix> {
+fn v4(gpus: usize) -> Vec<Matrix> {
     vec![
         ("wq_a", 1024, 4096, 1),
-        ("wq_b", 64 * 512 / cards, 1024, 1),
+        ("wq_b", 64 * 512 / gpus, 1024, 1),
         ("wkv", 512, 4096, 1),
         ("wo_a", 1024, 4096, 1),
-        ("wo_a of all groups", 1024, 4096, 8 / cards),
-        ("wo_b", 4096, 8192 / cards, 1),
+        ("wo_a of all groups", 1024, 4096, 8 / gpus),
+        ("wo_b", 4096, 8192 / gpus, 1),
         ("compressor", 2048, 4096, 1),
         ("indexer", 8192, 1024, 1),
         ("indexer's compressor", 512, 4096, 1),
         ("indexer's weights", 64, 4096, 1),
         ("router", 256, 4096, 1),
-        ("shared gate_up", 2 * 2048 / cards, 4096, 1),
-        ("shared down", 4096, 2048 / cards, 1),
-        ("head", 129280 / cards, 4096, 1),
+        ("shared gate_up", 2 * 2048 / gpus, 4096, 1),
+        ("shared down", 4096, 2048 / gpus, 1),
+        ("head", 129280 / gpus, 4096, 1),
     ]
 }
 
@@ -87,7 +87,7 @@ fn print_dense(deployment: &str, all: &[Matrix]) {
     for &(name, outputs, inputs, matrices) in all {
         let is_f32 = name == "router" || name == "indexer's weights";
         for &bits in if is_f32 { &[32][..] } else { &[16, 8, 4] } {
-            let shape = Shape {
+            let shape = MatmulShape {
                 outputs,
                 inputs,
                 bits,
@@ -110,13 +110,13 @@ fn print_dense(deployment: &str, all: &[Matrix]) {
 }
 
 /// The router decides how many tiles have rows, so this takes the worst of all counts within 30 % of the expected one.
-fn print_experts(deployment: &str, hidden: usize, per_token: usize, cards: usize) {
+fn print_experts(deployment: &str, hidden: usize, per_token: usize, gpus: usize) {
     for (name, outputs, inputs) in [
         ("experts' gate_up", 4096, hidden),
         ("experts' down", hidden, 2048),
     ] {
         for bits in [16, 8, 4] {
-            let shape = Shape {
+            let shape = MatmulShape {
                 outputs,
                 inputs,
                 bits,
@@ -125,7 +125,7 @@ fn print_experts(deployment: &str, hidden: usize, per_token: usize, cards: usize
             };
             for rows in 1..=ROWS {
                 let tile = shape.fitting_tile((rows * per_token).div_ceil(256));
-                let expected = busy_tiles(256 / cards, (rows * per_token) as f32 / 256.0, tile);
+                let expected = busy_tiles(256 / gpus, (rows * per_token) as f32 / 256.0, tile);
                 let layout = shape.layout_for_about(expected);
                 let tiles = ((7 * expected / 10).max(1)..=(13 * expected / 10).max(per_token))
                     .min_by(|a, b| layout.balance(*a).total_cmp(&layout.balance(*b)))

@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use izar_agent::worker::RunningJob;
-use izar_agent::worker::crashes::Crashes;
-use izar_common::chat::{Job, JobEvent};
-use izar_common::health::{Load, WorkerState};
+use izar_agent::worker::crashes::CrashHistory;
+use izar_common::chat::{JobEvent, WorkerJob};
+use izar_common::health::{WorkerLoad, WorkerState};
 use izar_common::id::{NodeId, WorkerId};
 use izar_common::wire::Tagged;
 use izar_common::wire::agent::WorkerSpec;
-use izar_common::wire::faults::{Faults, Loss, Origin, Remedy};
+use izar_common::wire::faults::{FaultRemedy, JobOrigin, WorkerFaultReport, WorkerLoss};
 use izar_scheduler::fixture::empty_report;
 use rand::Rng;
 
@@ -33,8 +33,8 @@ pub struct Agent {
     /// How late each controller gets its reports. The events of jobs overtake them.
     lags_ms: Vec<u64>,
     report_due_ms: u64,
-    reported: Option<(WorkerState, Load, bool)>,
-    reported_faults: Faults,
+    reported: Option<(WorkerState, WorkerLoad, bool)>,
+    reported_faults: WorkerFaultReport,
 }
 
 /// What outlasts a worker.
@@ -42,11 +42,11 @@ pub struct Server {
     pub name: NodeId,
     /// Every new process gets it.
     pub ailment: Option<Ailment>,
-    crashes: Crashes,
+    crashes: CrashHistory,
 }
 
 enum Stream {
-    Entering(LocalBoxFuture<'static, Result<RunningJob, Loss>>),
+    Entering(LocalBoxFuture<'static, Result<RunningJob, WorkerLoss>>),
     Running(RunningJob),
 }
 
@@ -57,7 +57,7 @@ impl Agent {
             server: Server {
                 name: world.servers[index].clone(),
                 ailment: None,
-                crashes: Crashes::default(),
+                crashes: CrashHistory::default(),
             },
             replica: None,
             plan_version: 0,
@@ -67,7 +67,7 @@ impl Agent {
                 .collect(),
             report_due_ms: 0,
             reported: None,
-            reported_faults: Faults::default(),
+            reported_faults: WorkerFaultReport::default(),
         }
     }
 
@@ -89,11 +89,11 @@ impl Agent {
         match message {
             Down::Submit(id, worker, job, origin) => self.submit(id, &worker, *job, origin),
             Down::Cancel(id) => drop(self.streams.remove(&id)),
-            Down::Remedy(Remedy::Acquit(request)) => {
-                self.server.crashes.acquit(&request);
+            Down::Remedy(FaultRemedy::Acquit(request)) => {
+                self.server.crashes.clear_suspect(&request);
                 self.report_due_ms = 0;
             }
-            Down::Remedy(Remedy::Restart(order)) => {
+            Down::Remedy(FaultRemedy::Restart(order)) => {
                 if let Some(replica) = &mut self.replica {
                     replica.restart(&order, &mut self.server, world);
                 }
@@ -113,20 +113,26 @@ impl Agent {
         self.report(world);
     }
 
-    fn submit(&mut self, id: StreamId, worker: &WorkerId, job: Job, origin: Option<Origin>) {
+    fn submit(
+        &mut self,
+        id: StreamId,
+        worker: &WorkerId,
+        job: WorkerJob,
+        origin: Option<JobOrigin>,
+    ) {
         let replica = self
             .replica
             .as_ref()
             .filter(|one| one.spec.worker == *worker);
         let jobs = replica.and_then(Replica::jobs);
         let entering = async move {
-            let lost = |reason| Loss {
+            let lost = |reason| WorkerLoss {
                 reason,
                 crash: None,
             };
             let jobs = jobs.ok_or_else(|| lost("the worker is not ready".to_owned()))?;
             match origin {
-                Some(origin) => jobs.watch(job, origin).await,
+                Some(origin) => jobs.submit_watched(job, origin).await,
                 None => jobs.submit(job).map_err(lost),
             }
         };
@@ -218,7 +224,7 @@ impl Agent {
 impl Stream {
     fn next_event(&mut self) -> Option<JobEvent> {
         match self {
-            Self::Running(job) => job.ready(),
+            Self::Running(job) => job.try_next_event(),
             Self::Entering(entering) => match entering.now_or_never()? {
                 Ok(job) => {
                     *self = Self::Running(job);

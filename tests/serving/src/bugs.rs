@@ -3,7 +3,7 @@
 use std::fmt;
 
 use clap::ValueEnum;
-use izar_scheduler::planted::{self, Bug as Switch};
+use izar_scheduler::planted::{self, PlantedBug as Switch};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Bug {

@@ -200,14 +200,14 @@ fn check_controller(controller: &Controller, world: &World) -> Result<()> {
     );
     for view in fleet.agents.values() {
         for worker in view.workers().iter().map(|report| &report.worker) {
-            ensure!(!view.is_sick(worker), "{worker} is still taken out");
+            ensure!(!view.is_ejected(worker), "{worker} is still taken out");
         }
     }
     if let Fault::Poison(_) = world.scenario.fault {
         let mut keys = Vec::from_iter(
             fleet
                 .suspects
-                .refused()
+                .refused_keys()
                 .into_iter()
                 .map(|(key, _)| key.as_str()),
         );

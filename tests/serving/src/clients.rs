@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use izar_common::chat::Class;
-use izar_common::wire::faults::{Fingerprint, Origin, Suspicion};
+use izar_common::chat::PriorityClass;
+use izar_common::wire::faults::{CrashSuspicion, JobOrigin, RequestFingerprint};
 use izar_inference::error::Error;
-use izar_scheduler::queue::estimate::Size;
-use izar_scheduler::queue::{Request, Sender};
+use izar_scheduler::queue::latency_model::JobSize;
+use izar_scheduler::queue::{QueueRequest, RequestSender};
 use izar_state::fixture::name;
 use rand::Rng;
 
@@ -115,9 +115,9 @@ pub fn hear(number: usize, result: Result<Outcome, Error>, world: &mut World) {
     world.trace(format_args!("call {number}: {result:?}"));
     let call = &mut world.calls[number];
     call.took_ms = world.now_ms - call.began_ms;
-    match result.map_err(|error| error.row()) {
+    match result.map_err(|error| error.http_spec()) {
         Ok(outcome) => call.outcome = outcome,
-        Err(row) if row.repeatable && row.status >= 429 && call.retries < RETRIES => {
+        Err(row) if row.is_retryable && row.status >= 429 && call.retries < RETRIES => {
             call.retries += 1;
             let wait_s = row
                 .retry_after_s
@@ -171,17 +171,17 @@ fn send(number: usize, delay_ms: u64, world: &mut World) {
 }
 
 impl Call {
-    pub fn class(&self) -> Class {
+    pub fn class(&self) -> PriorityClass {
         match self.kind {
-            Kind::Urgent => Class::Urgent,
-            _ => Class::Interactive,
+            Kind::Urgent => PriorityClass::Urgent,
+            _ => PriorityClass::Interactive,
         }
     }
 
     /// What identifies it to the workers of one of the route's models.
-    pub fn origin(&self, target: usize, world: &World) -> Origin {
-        Origin {
-            request: Fingerprint {
+    pub fn origin(&self, target: usize, world: &World) -> JobOrigin {
+        JobOrigin {
+            request: RequestFingerprint {
                 work: self.digest ^ target as u64,
                 body: world.scenario.has_fallback.then_some(!self.digest),
             },
@@ -190,23 +190,23 @@ impl Call {
             } else {
                 "other"
             }),
-            suspicion: Suspicion::None,
+            suspicion: CrashSuspicion::None,
         }
     }
 
     /// The call as a queue sees it.
-    pub fn entry(&self, world: &World) -> Request {
-        Request {
+    pub fn entry(&self, world: &World) -> QueueRequest {
+        QueueRequest {
             class: self.class(),
             tenant: name(if self.kind == Kind::Flood {
                 "flood"
             } else {
                 "default"
             }),
-            sender: Sender::default(),
+            sender: RequestSender::default(),
             weight: 1,
             deadline: (self.kind == Kind::Urgent).then(|| world.now() + DEADLINE),
-            size: Size {
+            size: JobSize {
                 prompt_tokens: 1,
                 max_tokens: self.tokens,
                 choices: 1,

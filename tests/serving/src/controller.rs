@@ -1,4 +1,4 @@
-//! A controller: it answers calls, scales, and plans while it leads. Follows `lead.rs` and `scaling.rs` in
+//! A controller: it answers calls, scales, and plans while it leads. Follows `leader.rs` and `scaling.rs` in
 //! `controller/cluster/src/agents`, and `controller/inference/src/queues.rs`.
 
 mod probes;
@@ -6,10 +6,10 @@ mod roster;
 mod turn;
 
 use izar_common::wire::Tagged;
-use izar_scheduler::planner::{self, Times};
-use izar_scheduler::queue::Queue;
-use izar_scheduler::scaling::{self, Scaler};
-use izar_scheduler::sick;
+use izar_scheduler::outliers;
+use izar_scheduler::planner::{self, PlanningTimes};
+use izar_scheduler::queue::DeploymentQueue;
+use izar_scheduler::scaling::{self, Autoscaler};
 use izar_state::command::Command;
 
 use crate::clients;
@@ -24,8 +24,8 @@ const TERM_MS: u64 = 47_000;
 pub struct Controller {
     pub roster: Roster,
     /// One for each model of the route.
-    pub queues: [Queue; 2],
-    scaler: Scaler,
+    pub queues: [DeploymentQueue; 2],
+    scaler: Autoscaler,
     turns: Vec<Turn>,
     comparisons: Vec<Comparison>,
 }
@@ -35,7 +35,7 @@ impl Controller {
         Self {
             roster: Roster::new(index, world),
             queues: Default::default(),
-            scaler: Scaler::default(),
+            scaler: Autoscaler::default(),
             turns: Vec::new(),
             comparisons: Vec::new(),
         }
@@ -47,9 +47,11 @@ impl Controller {
             Up::Config(config) => self.roster.config = config,
             Up::Event(id, event) => self.roster.deliver(id, event),
             Up::Report(agent, report, faults) => {
-                self.roster.fleet.report(&agent, *report, world.now_ms);
+                self.roster
+                    .fleet
+                    .handle_report(&agent, *report, world.now_ms);
                 if let Some(faults) = faults {
-                    self.roster.fleet.faults(&agent, faults);
+                    self.roster.fleet.handle_faults(&agent, faults);
                 }
             }
         }
@@ -69,11 +71,11 @@ impl Controller {
 
         // The controllers' timers are out of step.
         let own_ms = world.now_ms + 3 * TICK_MS * self.roster.index as u64;
-        if own_ms.is_multiple_of(sick::TICK.as_millis() as u64) {
+        if own_ms.is_multiple_of(outliers::OUTLIER_CHECK_INTERVAL.as_millis() as u64) {
             self.comparisons
                 .extend(probes::treat(&mut self.roster, world));
         }
-        if own_ms.is_multiple_of(scaling::TICK.as_millis() as u64) {
+        if own_ms.is_multiple_of(scaling::AUTOSCALE_INTERVAL.as_millis() as u64) {
             let term = world.now_ms / TERM_MS;
             let leads = term as usize % world.scenario.controllers == self.roster.index;
             self.scale(leads, world);
@@ -88,8 +90,8 @@ impl Controller {
             if queue.is_empty() {
                 continue;
             }
-            queue.turn(self.roster.room(target, world), world.now());
-            for (ticket, verdict) in queue.verdicts() {
+            queue.dispatch_waiting(self.roster.room(target, world), world.now());
+            for (ticket, verdict) in queue.take_outcomes() {
                 let waiter = self
                     .turns
                     .iter_mut()
@@ -125,11 +127,11 @@ impl Controller {
             index,
             ..
         } = &self.roster;
-        let times = Times {
+        let times = PlanningTimes {
             now_ms: world.now_ms,
             leader_since_ms,
         };
-        let Some(plan) = planner::plan(config, fleet, times) else {
+        let Some(plan) = planner::next_plan(config, fleet, times) else {
             return;
         };
         let staying = plan

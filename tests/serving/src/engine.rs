@@ -1,8 +1,8 @@
 //! A worker's process: it computes a batch of jobs step by step, unless it is sick.
 
-use izar_common::chat::{Class, Finish, JobEvent, Token, Usage};
-use izar_common::health::Load;
-use izar_common::wire::worker::ToWorker;
+use izar_common::chat::{FinishReason, JobEvent, PriorityClass, TokenId, TokenUsage};
+use izar_common::health::WorkerLoad;
+use izar_common::wire::worker::AgentToWorker;
 
 use crate::clients::Kind;
 use crate::scenario::Fault;
@@ -37,7 +37,7 @@ struct Sequence {
     id: u64,
     /// `None` for a probe.
     kind: Option<Kind>,
-    class: Class,
+    class: PriorityClass,
     position: u32,
     max_tokens: u32,
     /// Its tokens from this process.
@@ -45,14 +45,14 @@ struct Sequence {
 }
 
 /// Every answer is the alphabet, so a lost or repeated token shows.
-pub fn token(position: u32) -> Token {
-    Token::from(b'a') + position % 26
+pub fn token(position: u32) -> TokenId {
+    TokenId::from(b'a') + position % 26
 }
 
 impl Engine {
-    pub fn receive(&mut self, frame: ToWorker, world: &World) {
+    pub fn receive(&mut self, frame: AgentToWorker, world: &World) {
         match frame {
-            ToWorker::Submit { id, job } => {
+            AgentToWorker::Submit { id, job } => {
                 let kind = match job.prompt[..] {
                     [call] => Some(world.calls[call as usize].kind),
                     _ => None,
@@ -67,17 +67,17 @@ impl Engine {
                 });
                 self.sequences.sort_by_key(|one| one.class);
             }
-            ToWorker::Cancel { id } => self.sequences.retain(|one| one.id != id),
+            AgentToWorker::Cancel { id } => self.sequences.retain(|one| one.id != id),
             _ => unreachable!("jobs need no other frames"),
         }
     }
 
-    pub fn load(&self, max_batch: u32) -> Load {
+    pub fn load(&self, max_batch: u32) -> WorkerLoad {
         let jobs = self.sequences.len() as u32;
-        Load {
+        WorkerLoad {
             running: jobs.min(max_batch),
             waiting: jobs.saturating_sub(max_batch),
-            ..Load::default()
+            ..WorkerLoad::default()
         }
     }
 
@@ -147,8 +147,8 @@ impl Sequence {
         let position = self.position;
         if position == self.max_tokens {
             return JobEvent::Done {
-                finish: Finish::Length,
-                usage: Usage::default(),
+                finish: FinishReason::Length,
+                usage: TokenUsage::default(),
             };
         }
         self.position += 1;

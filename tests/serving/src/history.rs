@@ -3,7 +3,7 @@
 use anyhow::ensure;
 use izar_common::wire::Tagged;
 use izar_state::command::Command;
-use izar_state::deployments::options::{DeploymentOptions, Options};
+use izar_state::deployments::options::{DeploymentOptions, ServingOptions};
 use izar_state::fixture;
 use rand::seq::SliceRandom;
 
@@ -72,11 +72,11 @@ fn deploy(world: &mut World) -> anyhow::Result<()> {
         commands.push(Command::Deploy(deployment));
     }
     if scenario.max_replicas > scenario.replicas {
-        let options = Tagged(Options {
+        let options = Tagged(ServingOptions {
             max_replicas: Some(scenario.max_replicas),
             scale_up_after_s: Some(10),
             scale_down_after_s: Some(30),
-            ..Options::default()
+            ..ServingOptions::default()
         });
         let deployment = world.route[0].clone();
         commands.push(Command::SetOptions {

@@ -7,13 +7,13 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use izar_common::chat::{Job, JobEvent};
-use izar_common::health::Report;
+use izar_common::chat::{JobEvent, WorkerJob};
+use izar_common::health::AgentReport;
 use izar_common::id::{DeploymentId, NodeId, WorkerId};
-use izar_common::wire::faults::{Faults, Origin, Remedy};
-use izar_state::command::{Command, Reply};
+use izar_common::wire::faults::{FaultRemedy, JobOrigin, WorkerFaultReport};
+use izar_state::command::{Command, CommandReply};
 use izar_state::fixture::{self, name};
-use izar_state::{Config, State};
+use izar_state::{ReplicatedConfig, ReplicatedState};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -31,8 +31,8 @@ pub struct World {
     pub now_ms: u64,
     /// Only differences from it are used.
     epoch: Instant,
-    state: State,
-    pub config: Rc<Config>,
+    state: ReplicatedState,
+    pub config: Rc<ReplicatedConfig>,
     /// The model that the faults strike, and then its fall-back, if it has one.
     pub route: Vec<DeploymentId>,
     pub servers: Vec<NodeId>,
@@ -67,15 +67,15 @@ pub struct StreamId {
 }
 
 pub enum Down {
-    Submit(StreamId, WorkerId, Box<Job>, Option<Origin>),
+    Submit(StreamId, WorkerId, Box<WorkerJob>, Option<JobOrigin>),
     Cancel(StreamId),
-    Remedy(Remedy),
+    Remedy(FaultRemedy),
 }
 
 pub enum Up {
     Call(usize),
-    Config(Rc<Config>),
-    Report(NodeId, Box<Report>, Option<Faults>),
+    Config(Rc<ReplicatedConfig>),
+    Report(NodeId, Box<AgentReport>, Option<WorkerFaultReport>),
     Event(StreamId, JobEvent),
 }
 
@@ -108,7 +108,7 @@ impl World {
             rng,
             now_ms: 0,
             epoch: Instant::now(),
-            state: State::new(name("east")),
+            state: ReplicatedState::new(name("east")),
             config: Rc::default(),
             route,
             servers: (0..scenario.servers())
@@ -141,7 +141,7 @@ impl World {
             self.to_controllers
                 .send(controller, arrives_ms, Up::Config(self.config.clone()));
         }
-        applied.replies == [Reply::Done]
+        applied.replies == [CommandReply::Done]
     }
 
     pub fn send_down(&mut self, agent: &NodeId, message: Down) {

@@ -6,12 +6,12 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use izar_common::health::Report;
-use izar_common::id::{DeploymentId, Role};
-use izar_common::quic::{Endpoint, Profile, Receiver, Sender};
+use izar_common::health::AgentReport;
+use izar_common::id::{DeploymentId, NodeRole};
+use izar_common::quic::{ConnectionProfile, QuicEndpoint, StreamReceiver, StreamSender};
 use izar_common::tls::{Files, NodeTls};
-use izar_common::wire::agent::{Down, Up};
-use izar_common::wire::handshake::Open;
+use izar_common::wire::agent::{AgentToController, ControllerToAgent};
+use izar_common::wire::handshake::StreamKind;
 use tokio::time::sleep;
 
 use crate::kernel::{self, MachineId};
@@ -60,7 +60,7 @@ async fn run(ip: Ipv4Addr, controllers: Vec<SocketAddr>) -> anyhow::Result<()> {
         cert: "/etc/node.pem".into(),
         key: "/etc/node.key".into(),
     })?;
-    let endpoint = Arc::new(Endpoint::bind((ip, 7400).into(), &tls)?);
+    let endpoint = Arc::new(QuicEndpoint::bind((ip, 7400).into(), &tls)?);
     for controller in controllers {
         let endpoint = endpoint.clone();
         tokio::spawn(async move {
@@ -74,19 +74,24 @@ async fn run(ip: Ipv4Addr, controllers: Vec<SocketAddr>) -> anyhow::Result<()> {
     std::future::pending().await
 }
 
-async fn session(endpoint: &Endpoint, controller: SocketAddr) -> anyhow::Result<()> {
+async fn session(endpoint: &QuicEndpoint, controller: SocketAddr) -> anyhow::Result<()> {
     let connection = endpoint
-        .connect(controller, Role::Controller, None, Profile::Requests)
+        .connect(
+            controller,
+            NodeRole::Controller,
+            None,
+            ConnectionProfile::Requests,
+        )
         .await?;
-    let (tx, rx) = connection.open_bi(Open::Session).await?;
+    let (tx, rx) = connection.open_bi(StreamKind::Session).await?;
     tokio::select! {
         ended = send_reports(tx) => ended,
         ended = read_assignments(rx) => ended,
     }
 }
 
-async fn send_reports(mut tx: Sender) -> anyhow::Result<()> {
-    let report = Up::Report(Box::new(Report {
+async fn send_reports(mut tx: StreamSender) -> anyhow::Result<()> {
+    let report = AgentToController::Report(Box::new(AgentReport {
         generation: Default::default(),
         pid: 1,
         version: env!("CARGO_PKG_VERSION").into(),
@@ -103,9 +108,9 @@ async fn send_reports(mut tx: Sender) -> anyhow::Result<()> {
     }
 }
 
-async fn read_assignments(mut rx: Receiver) -> anyhow::Result<()> {
+async fn read_assignments(mut rx: StreamReceiver) -> anyhow::Result<()> {
     while let Some(down) = rx.next().await? {
-        if let Down::Assignment(assignment) = down {
+        if let ControllerToAgent::Assignment(assignment) = down {
             let mut assigned = ASSIGNED.lock().expect("a panic ends the history");
             assigned.extend(assignment.workers.into_iter().map(|it| it.deployment));
         }

@@ -1,10 +1,10 @@
 //! The bugs that `--bug` plants. A missing sync is planted in the disk, which then ignores that call. The
-//! others are switches in Izar's code (`izar_common::planted`), which need the feature `planted`.
+//! others are switches in Izar's code (`izar_common::planted_bugs`), which need the feature `planted`.
 
 use std::fmt;
 
 use clap::ValueEnum;
-use izar_common::planted::Bug as Switch;
+use izar_common::planted_bugs::PlantedBug as Switch;
 
 use crate::faults::Fault;
 use crate::kernel;
@@ -52,7 +52,7 @@ impl Bug {
         match self.place() {
             Place::Disk(picks) => kernel::with(|kernel| kernel.ignores_sync = picks),
             #[cfg(feature = "planted")]
-            Place::Code(switches) => izar_common::planted::plant(switches),
+            Place::Code(switches) => izar_common::planted_bugs::plant(switches),
             #[cfg(not(feature = "planted"))]
             Place::Code(switches) => panic!("{switches:?} needs the feature `planted`"),
         }

@@ -5,23 +5,23 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use anyhow::Context;
-use izar_common::chat::{Finish, Usage};
+use izar_common::chat::{FinishReason, TokenUsage};
 use izar_common::id::{ContextId, Hash, ItemId, KeyId, TurnId};
 use izar_common::wire::Tagged;
 use izar_common::wire::level;
 use izar_consensus::raft::on_behalf_of;
-use izar_state::access::authority::Authority;
-use izar_state::audit::acts::Call;
-use izar_state::command::{Command, Effect, Reply};
-use izar_state::conversations::Link;
+use izar_state::access::authority::CallerAuthority;
+use izar_state::audit::acts::AdminCall;
+use izar_state::command::{AdminCallEffect, Command, CommandReply};
+use izar_state::conversations::ContextLink;
 use izar_state::fixture::{self, name};
-use izar_state::items::tags::Tags;
-use izar_state::items::{self, Item, Kind, Part};
-use izar_state::sites::Replication;
-use izar_state::turns::usage::Day;
-use izar_state::turns::user::UserDigest;
-use izar_state::turns::{Opening, Outcome, Terms};
-use izar_state::{Standing, State, Tenant, retention};
+use izar_state::items::tags::LabelTags;
+use izar_state::items::{self, ItemKind, ItemPart, ProjectItem};
+use izar_state::sites::ReplicationMode;
+use izar_state::turns::usage::CalendarDay;
+use izar_state::turns::user::EndUserDigest;
+use izar_state::turns::{AdmissionTerms, TurnOpening, TurnOutcome};
+use izar_state::{ReplicatedState, Standing, Tenant, retention};
 use rand::prelude::*;
 
 use crate::checks::data;
@@ -134,7 +134,10 @@ pub async fn read_register(controller: &Controller) -> anyhow::Result<()> {
     let (site, began) = (controller.site, kernel::now());
     let life = ledger().life_at(site, began);
     controller.raft.read_index().await?;
-    let config = controller.raft.state().read(State::config_snapshot);
+    let config = controller
+        .raft
+        .state()
+        .read(ReplicatedState::config_snapshot);
     let value = match config.standings.get(&register(life)) {
         Some(Standing::Draining { within_ms }) => *within_ms,
         _ => 0,
@@ -175,28 +178,30 @@ async fn chat(controller: &Controller) -> anyhow::Result<()> {
         turns.len() - 1
     };
     opening.deployment = name(&model(number));
-    opening.terms.link = is_stored.then(|| Link {
+    opening.terms.link = is_stored.then(|| ContextLink {
         context: ContextId(first.as_ref().map_or(turn, |it| it.id)),
         parent: first.as_ref().map(|it| it.id),
         branches: true,
     });
     let is_strict = controller.config.partner.is_some() && rand::random_bool(0.3);
     if is_strict {
-        opening.terms.replicated = Replication::Strict;
+        opening.terms.replicated = ReplicationMode::Strict;
     }
     // Only a text of several sectors can be torn.
     let bytes = pick(&mut rand::rng(), &[40, 1_500]);
     let thing = is_stored.then(|| add_thing(controller, turn, owner, root, bytes));
     // end-users.md: a turn that is stored below level 3 has no user.
     if let Some(index) = thing.filter(|_| root.is_none())
-        && controller.raft.state().read(State::level) >= level::THIRD
+        && controller.raft.state().read(ReplicatedState::level) >= level::FEATURE_LEVEL_3
         && let Some(user) = any_user()
     {
         user.add_to(&mut opening.details.parameters);
         ledger().things[index].user = Some(user);
     }
 
-    if let Reply::Rejected(rejection) = controller.raft.propose(Command::OpenTurn(opening)).await? {
+    if let CommandReply::Rejected(rejection) =
+        controller.raft.propose(Command::OpenTurn(opening)).await?
+    {
         ledger().turns[number].is_refused = true;
         return Err(rejection.into());
     }
@@ -221,7 +226,7 @@ async fn chat(controller: &Controller) -> anyhow::Result<()> {
     if is_strict {
         controller
             .sites
-            .confirm_turn(turn, Replication::Strict)
+            .confirm_turn(turn, ReplicationMode::Strict)
             .await?;
         note_stored(controller, index, true);
     }
@@ -241,20 +246,23 @@ async fn upload(controller: &Controller, is_large: bool) -> anyhow::Result<()> {
     let lifetime_ms = (owner == Owner::Brief).then_some(u64::from(BRIEF_HOURS) * 3_600_000);
     let tag = tag(&part.item, lifetime_ms);
 
-    let _room = controller.raft.reserve(None, sealed.len()).await?;
+    let _room = controller
+        .raft
+        .reserve_disk_space(None, sealed.len())
+        .await?;
     controller
-        .propose(Command::Items(items::Order::Put(part, sealed)))
+        .propose(Command::Items(items::ItemCommand::Put(part, sealed)))
         .await?;
     note_stored(controller, index, false);
     controller.propose(tag).await
 }
 
 /// What the leader proposes once it has read a file's label.
-pub fn tag(file: &Item, lifetime_ms: Option<u64>) -> Command {
-    Command::Items(items::Order::Tag(vec![Tagged(Tags {
+pub fn tag(file: &ProjectItem, lifetime_ms: Option<u64>) -> Command {
+    Command::Items(items::ItemCommand::Tag(vec![Tagged(LabelTags {
         key: rand::random_range(1..3),
         lifetime_ms,
-        ..Tags::of(file)
+        ..LabelTags::empty_for(file)
     })]))
 }
 
@@ -280,7 +288,7 @@ async fn erase(controller: &Controller) -> anyhow::Result<()> {
 
     let project = name(thing.owner.name());
     let command = match thing.is_file {
-        true => Command::Items(items::Order::Remove {
+        true => Command::Items(items::ItemCommand::Remove {
             key: name(thing.owner.name()),
             project,
             item: ItemId(thing.id),
@@ -298,7 +306,7 @@ async fn erase(controller: &Controller) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn wipe(controller: &Controller, user: Option<UserDigest>) -> anyhow::Result<()> {
+async fn wipe(controller: &Controller, user: Option<EndUserDigest>) -> anyhow::Result<()> {
     data::catch_up(controller).await?;
     let index = {
         let wipes = &mut ledger().wipes;
@@ -310,13 +318,13 @@ async fn wipe(controller: &Controller, user: Option<UserDigest>) -> anyhow::Resu
         wipes.len() - 1
     };
     // The tenant has no other project.
-    let order = match user {
-        Some(user) => retention::Order::User(name(Owner::Wiped.name()), vec![user]),
-        None if rand::random() => retention::Order::Tenant(name(Owner::Wiped.name())),
-        None => retention::Order::Project(name(Owner::Wiped.name())),
+    let command = match user {
+        Some(user) => retention::ErasureCommand::User(name(Owner::Wiped.name()), vec![user]),
+        None if rand::random() => retention::ErasureCommand::Tenant(name(Owner::Wiped.name())),
+        None => retention::ErasureCommand::Project(name(Owner::Wiped.name())),
     };
     controller
-        .administer("erase a tenant".into(), Command::Erasures(order))
+        .administer("erase a tenant".into(), Command::Erasures(command))
         .await?;
     ledger().wipes[index].done = Some(Told::now(controller.site));
     match user {
@@ -363,12 +371,12 @@ async fn use_key(controller: &Controller) -> anyhow::Result<()> {
     let (_, key) = any_key()?;
     let look = Look::now(controller.site, false);
     // leaked-key.md: below level 3, only the check after catching up protects a change.
-    if controller.raft.state().read(State::usable_level) < level::THIRD {
+    if controller.raft.state().read(ReplicatedState::usable_level) < level::FEATURE_LEVEL_3 {
         data::catch_up(controller).await?;
     }
     let mut opening = controller.opening(commands::TENANT);
     opening.key = key.id.clone();
-    let authority = Authority {
+    let authority = CallerAuthority {
         key: Some(key.id.clone()),
         operation: None,
         address: [192, 0, 2, 1].into(),
@@ -397,7 +405,7 @@ async fn use_key(controller: &Controller) -> anyhow::Result<()> {
 
 /// Creates a key of the project that has its tenant's name.
 pub fn key(id: &str, tenant: &str) -> Command {
-    let Command::CreateKey(mut key) = fixture::key(id) else {
+    let Command::CreateKey(mut key) = fixture::create_key(id) else {
         unreachable!("the fixture creates a key");
     };
     key.tenant = name(tenant);
@@ -405,13 +413,13 @@ pub fn key(id: &str, tenant: &str) -> Command {
     Command::CreateKey(key)
 }
 
-pub fn finished() -> Outcome {
-    Outcome::Finished {
-        finish: Finish::Stop,
-        usage: Usage {
+pub fn finished() -> TurnOutcome {
+    TurnOutcome::Finished {
+        finish: FinishReason::Stop,
+        usage: TokenUsage {
             prompt_tokens: USAGE.0,
             completion_tokens: USAGE.1,
-            ..Usage::default()
+            ..TokenUsage::default()
         },
         inexact: false,
         numerics: None,
@@ -420,8 +428,8 @@ pub fn finished() -> Outcome {
 }
 
 /// One of two end users, or none.
-pub fn any_user() -> Option<UserDigest> {
-    rand::random_bool(0.7).then(|| UserDigest([rand::random_range(0..2); 14]))
+pub fn any_user() -> Option<EndUserDigest> {
+    rand::random_bool(0.7).then(|| EndUserDigest([rand::random_range(0..2); 14]))
 }
 
 fn any_key() -> anyhow::Result<(usize, Key)> {
@@ -497,56 +505,56 @@ impl Controller {
     /// Succeeds only if the command has taken effect.
     pub async fn propose(&self, command: Command) -> anyhow::Result<()> {
         match self.raft.propose(command).await? {
-            Reply::Done => Ok(()),
-            Reply::Rejected(rejection) => Err(rejection.into()),
+            CommandReply::Done => Ok(()),
+            CommandReply::Rejected(rejection) => Err(rejection.into()),
         }
     }
 
     /// The same as an administrator's act, which the audit trail records.
     pub async fn administer(&self, request: String, command: Command) -> anyhow::Result<()> {
-        let call = Call {
+        let call = AdminCall {
             actor: "unix:root".into(),
             request,
         };
-        let effect = Effect::Change(command.into());
+        let effect = AdminCallEffect::Change(command.into());
         self.propose(Command::Administer { call, effect }).await
     }
 
     /// A new turn of the key, project and tenant of this name.
-    pub fn opening(&self, owner: &str) -> Opening {
-        let Command::OpenTurn(opening) = fixture::open(0, owner, 0) else {
+    pub fn opening(&self, owner: &str) -> TurnOpening {
+        let Command::OpenTurn(opening) = fixture::open_turn(0, owner, 0) else {
             unreachable!("the fixture opens a turn");
         };
         let now_ms = self.raft.clock().now().ms();
-        Opening {
+        TurnOpening {
             turn: TurnId::random(now_ms),
             tenant: name(owner),
             project: name(owner),
             origin: self.raft.origin().clone(),
-            terms: Terms {
-                day: Day((now_ms / DAY_MS) as u32),
+            terms: AdmissionTerms {
+                day: CalendarDay((now_ms / DAY_MS) as u32),
                 day_began_ms: now_ms / DAY_MS * DAY_MS,
                 rate_ms: now_ms,
                 tokens: u64::from(opening.prompt_tokens + opening.max_tokens),
-                ..Terms::default()
+                ..AdmissionTerms::default()
             },
             ..opening
         }
     }
 
     /// The same for the only part of a new file.
-    pub fn file(&self, owner: &str) -> Part {
+    pub fn file(&self, owner: &str) -> ItemPart {
         let project = name(owner);
         let earliest_ms = self
             .raft
             .state()
             .read(|state| state.earliest_item_ms(&project));
         let now_ms = self.raft.clock().now().ms().max(earliest_ms);
-        let item = Item {
+        let item = ProjectItem {
             tenant: name(owner),
             project,
             id: ItemId::random(now_ms),
-            kind: Kind::File {
+            kind: ItemKind::File {
                 digest: Hash([1; 32]),
             },
             owners: Vec::new(),
@@ -555,7 +563,7 @@ impl Controller {
             parts: 1,
             bytes: 0,
         };
-        Part {
+        ItemPart {
             item,
             index: 0,
             bytes: 0,

@@ -1,15 +1,20 @@
 //! Every command of the replicated state, and who proposes it in the simulation.
 //!
-//! The table is a `match` without a wildcard, so a new command or order does not compile until it has a line,
+//! The table is a `match` without a wildcard, so a new command does not compile until it has a line,
 //! and `--coverage` fails if that line never takes effect. Commands that no check depends on are drawn at
 //! random (`draw`), for a tenant of their own. They must still leave all replicas and both sites equal.
 
 mod draw;
 
-use izar_state::cluster::{alerts, histories};
-use izar_state::command::{Batch, Command, Effect, Reply};
-use izar_state::items::objects;
-use izar_state::{ageing, audit, items, retention, sites};
+use izar_state::audit::AuditCommand;
+use izar_state::cluster::alerts::AlertCommand;
+use izar_state::cluster::histories::SiteHistoryCommand;
+use izar_state::command::{AdminCallEffect, Command, CommandBatch, CommandReply};
+use izar_state::items::ItemCommand;
+use izar_state::items::objects::ObjectStoreCommand;
+use izar_state::retention::ErasureCommand;
+use izar_state::site_date::SiteDateCommand;
+use izar_state::sites::SiteCommand;
 use rand::seq::IndexedRandom;
 
 use crate::controller::Controller;
@@ -34,13 +39,13 @@ enum Source {
 }
 
 macro_rules! commands {
-    ($($kind:ident $(($($module:ident)::+ / $order:ident))? => $source:expr,)*) => {
-        const ALL: &[(&str, Source)] = &[$((concat!(stringify!($kind) $(, "/", stringify!($order))?), $source),)*];
+    ($($kind:ident $(($group:ident::$variant:ident))? => $source:expr,)*) => {
+        const ALL: &[(&str, Source)] = &[$((concat!(stringify!($kind) $(, "/", stringify!($variant))?), $source),)*];
 
         fn name(command: &Command) -> &'static str {
             match command {
-                $(Command::$kind { $(0: $($module)::+::Order::$order { .. },)? .. } => {
-                    concat!(stringify!($kind) $(, "/", stringify!($order))?)
+                $(Command::$kind { $(0: $group::$variant { .. },)? .. } => {
+                    concat!(stringify!($kind) $(, "/", stringify!($variant))?)
                 })*
             }
         }
@@ -101,50 +106,50 @@ commands! {
     SubmitForUser => Drawn(Draw::submit),
     StopBackground => Drawn(Draw::stop_background),
 
-    Items(items / Put) => Drawn(Draw::put_file),
-    Items(items / Import) => Drawn(Draw::import_file),
-    Items(items / Abandon) => Drawn(Draw::abandon_file),
-    Items(items / Remove) => Drawn(Draw::remove_file),
-    Items(items / Tag) => Drawn(Draw::tag_file),
-    Objects(objects / Open) => Drawn(Draw::open_space),
-    Objects(objects / Adopt) => Drawn(Draw::adopt_spaces),
-    Objects(objects / Put) => Drawn(Draw::put_object),
-    Objects(objects / Moved) => Drawn(Draw::move_object),
-    Objects(objects / Done) => Drawn(Draw::end_object_task),
-    Objects(objects / BeginModelFile) => Drawn(Draw::begin_model_file),
-    Objects(objects / CompleteModelFile) => Drawn(Draw::complete_model_file),
-    Objects(objects / DropModelFiles) => Drawn(Draw::drop_model_files),
+    Items(ItemCommand::Put) => Drawn(Draw::put_file),
+    Items(ItemCommand::Import) => Drawn(Draw::import_file),
+    Items(ItemCommand::Abandon) => Drawn(Draw::abandon_file),
+    Items(ItemCommand::Remove) => Drawn(Draw::remove_file),
+    Items(ItemCommand::Tag) => Drawn(Draw::tag_file),
+    Objects(ObjectStoreCommand::Open) => Drawn(Draw::open_space),
+    Objects(ObjectStoreCommand::Adopt) => Drawn(Draw::adopt_spaces),
+    Objects(ObjectStoreCommand::Put) => Drawn(Draw::put_object),
+    Objects(ObjectStoreCommand::Moved) => Drawn(Draw::move_object),
+    Objects(ObjectStoreCommand::Done) => Drawn(Draw::end_object_task),
+    Objects(ObjectStoreCommand::BeginModelFile) => Drawn(Draw::begin_model_file),
+    Objects(ObjectStoreCommand::CompleteModelFile) => Drawn(Draw::complete_model_file),
+    Objects(ObjectStoreCommand::DropModelFiles) => Drawn(Draw::drop_model_files),
 
     Erase => Drawn(Draw::erase_project),
     Expire => Source::Controller,
     RepeatErasures => Source::Controller,
     ImportExchanges => Drawn(Draw::import_turn),
-    Erasures(retention / Tenant) => Clients,
-    Erasures(retention / Project) => Clients,
-    Erasures(retention / User) => Drawn(Draw::erase_user),
-    Erasures(retention / ImportExchanges) => Drawn(Draw::import_turn),
-    Erasures(retention / ImportPart) => Drawn(Draw::import_file),
-    Ageing(ageing / Begin) => Source::Controller,
-    Ageing(ageing / Tick) => Source::Controller,
-    Ageing(ageing / Confirm) => Operator,
-    Ageing(ageing / ExpireTrail) => Source::Controller,
-    Ageing(ageing / BeginSegment) => Source::Controller,
+    Erasures(ErasureCommand::Tenant) => Clients,
+    Erasures(ErasureCommand::Project) => Clients,
+    Erasures(ErasureCommand::User) => Drawn(Draw::erase_user),
+    Erasures(ErasureCommand::ImportExchanges) => Drawn(Draw::import_turn),
+    Erasures(ErasureCommand::ImportPart) => Drawn(Draw::import_file),
+    Ageing(SiteDateCommand::Begin) => Source::Controller,
+    Ageing(SiteDateCommand::Tick) => Source::Controller,
+    Ageing(SiteDateCommand::Confirm) => Operator,
+    Ageing(SiteDateCommand::ExpireTrail) => Source::Controller,
+    Ageing(SiteDateCommand::BeginSegment) => Source::Controller,
 
-    Audit(audit / Checkpoint) => Source::Controller,
-    Audit(audit / Calls) => Drawn(Draw::record_call),
-    Audit(audit / NoteEstimate) => Drawn(Draw::note_estimate),
-    Audit(audit / DescribedCalls) => Drawn(Draw::record_call),
-    Audit(audit / Refusals) => Drawn(Draw::count_refusals),
-    Audit(audit / Text) => Drawn(Draw::record_text),
-    Audit(audit / AddTextKey) => Drawn(Draw::add_text_key),
-    Audit(audit / Hold) => Drawn(Draw::hold_trail),
-    Audit(audit / Release) => Drawn(Draw::release_trail),
-    Audit(audit / Forwarded) => Drawn(Draw::note_forwarded),
-    Audit(audit / NoteModelKey) => Drawn(Draw::note_model_key),
-    Alerts(alerts / Update) => Drawn(Draw::update_alerts),
-    Alerts(alerts / Notified) => Drawn(Draw::note_notified),
-    Alerts(alerts / Silence) => Drawn(Draw::silence),
-    Alerts(alerts / Unsilence) => Drawn(Draw::unsilence),
+    Audit(AuditCommand::Checkpoint) => Source::Controller,
+    Audit(AuditCommand::Calls) => Drawn(Draw::record_call),
+    Audit(AuditCommand::NoteEstimate) => Drawn(Draw::note_estimate),
+    Audit(AuditCommand::DescribedCalls) => Drawn(Draw::record_call),
+    Audit(AuditCommand::Refusals) => Drawn(Draw::count_refusals),
+    Audit(AuditCommand::Text) => Drawn(Draw::record_text),
+    Audit(AuditCommand::AddTextKey) => Drawn(Draw::add_text_key),
+    Audit(AuditCommand::Hold) => Drawn(Draw::hold_trail),
+    Audit(AuditCommand::Release) => Drawn(Draw::release_trail),
+    Audit(AuditCommand::Forwarded) => Drawn(Draw::note_forwarded),
+    Audit(AuditCommand::NoteModelKey) => Drawn(Draw::note_model_key),
+    Alerts(AlertCommand::Update) => Drawn(Draw::update_alerts),
+    Alerts(AlertCommand::Notified) => Drawn(Draw::note_notified),
+    Alerts(AlertCommand::Silence) => Drawn(Draw::silence),
+    Alerts(AlertCommand::Unsilence) => Drawn(Draw::unsilence),
 
     CompactLog => Source::Controller,
     PurgeLog => Source::Controller,
@@ -155,22 +160,22 @@ commands! {
     SetMembers => Operator,
     RevokeCertificates => Drawn(Draw::revoke_certificates),
     NoteBackup => Operator,
-    History(histories / BeginBackup) => Operator,
-    History(histories / NoteForeign) => Drawn(Draw::note_foreign_backups),
+    History(SiteHistoryCommand::BeginBackup) => Operator,
+    History(SiteHistoryCommand::NoteForeign) => Drawn(Draw::note_foreign_backups),
 
-    Sites(sites / Pair) => Source::Controller,
-    Sites(sites / Meet) => Source::Controller,
-    Sites(sites / Merge) => Source::Controller,
-    Sites(sites / Acknowledge) => Source::Controller,
-    Sites(sites / Level) => Source::Controller,
-    Sites(sites / StopWaiting) => Source::Controller,
-    Sites(sites / HandOver) => Drawn(Draw::spend_quota),
-    Sites(sites / Resend) => Drawn(Draw::resend),
-    Sites(sites / Repair) => Drawn(Draw::repair),
-    Sites(sites / Drill) => Drawn(Draw::plan_drill),
-    Sites(sites / NoteRival) => Drawn(Draw::note_rival),
-    Sites(sites / TakeBack) => Drawn(Draw::take_back),
-    Sites(sites / DeclareLost) => Operator,
+    Sites(SiteCommand::Pair) => Source::Controller,
+    Sites(SiteCommand::Meet) => Source::Controller,
+    Sites(SiteCommand::Merge) => Source::Controller,
+    Sites(SiteCommand::Acknowledge) => Source::Controller,
+    Sites(SiteCommand::Level) => Source::Controller,
+    Sites(SiteCommand::StopWaiting) => Source::Controller,
+    Sites(SiteCommand::HandOver) => Drawn(Draw::spend_quota),
+    Sites(SiteCommand::Resend) => Drawn(Draw::resend),
+    Sites(SiteCommand::Repair) => Drawn(Draw::repair),
+    Sites(SiteCommand::Drill) => Drawn(Draw::plan_drill),
+    Sites(SiteCommand::NoteRival) => Drawn(Draw::note_rival),
+    Sites(SiteCommand::TakeBack) => Drawn(Draw::take_back),
+    Sites(SiteCommand::DeclareLost) => Operator,
 }
 
 pub fn names() -> impl Iterator<Item = &'static str> {
@@ -178,18 +183,18 @@ pub fn names() -> impl Iterator<Item = &'static str> {
 }
 
 /// Counts the commands that take effect, at each controller that applies them.
-pub fn count(batch: &Batch, replies: &[Reply]) {
+pub fn count(batch: &CommandBatch, replies: &[CommandReply]) {
     let done = batch
         .commands
         .iter()
         .zip(replies)
-        .filter(|(_, reply)| **reply == Reply::Done);
+        .filter(|(_, reply)| **reply == CommandReply::Done);
     for (mut command, _) in done {
         trace::count(name(command));
         while let Command::Authorized { command: inner, .. }
         | Command::IfUnchanged { command: inner, .. }
         | Command::Administer {
-            effect: Effect::Change(inner),
+            effect: AdminCallEffect::Change(inner),
             ..
         } = command
         {
@@ -211,7 +216,7 @@ pub async fn propose_any(controller: &Controller) -> anyhow::Result<()> {
     };
     for command in commands {
         trace::note(format_args!("proposes {}", name(&command)));
-        if let Reply::Rejected(rejection) = controller.raft.propose(command).await? {
+        if let CommandReply::Rejected(rejection) = controller.raft.propose(command).await? {
             draw::ask_for_share(controller, &rejection).await;
             return Err(rejection.into());
         }

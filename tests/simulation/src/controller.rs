@@ -9,21 +9,21 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
-use izar_admin_types::master_key::KeyReport;
-use izar_cluster::dates::Dates;
+use izar_admin_types::master_key::MasterKeyReport;
+use izar_cluster::dates::SiteDateTracker;
 use izar_cluster::kms::Keyring;
-use izar_cluster::problems::Problems;
-use izar_cluster::rotation::Rotation;
-use izar_cluster::sites::Sites;
-use izar_cluster::upgrade::Upgrade;
+use izar_cluster::problems::ProblemRegistry;
+use izar_cluster::rotation::MasterKeyRotation;
+use izar_cluster::sites::PartnerSiteLink;
+use izar_cluster::upgrade::FeatureLevelVoter;
 use izar_common::id::NodeId;
-use izar_common::quic::Endpoint;
+use izar_common::quic::QuicEndpoint;
 use izar_common::seal::MasterKey;
 use izar_common::tls::NodeTls;
 use izar_common::{blob, tasks};
 use izar_config::Config;
 use izar_consensus::raft::Raft;
-use izar_node::{End, Keys, Node, Parts};
+use izar_node::{ClusterSecrets, ControllerNode, ControllerNodeDeps, ShutdownReason};
 
 use crate::kernel::{self, ProcessId};
 use crate::world::{CONFIG, LOOK_EVERY, Server};
@@ -39,7 +39,8 @@ const REPORT_EVERY: Duration = Duration::from_secs(1);
 const REPORT_LASTS: Duration = Duration::from_secs(3);
 
 /// The latest report of each controller. The daemon's monitor, which is not simulated, carries them.
-static KEY_REPORTS: Mutex<BTreeMap<NodeId, (Duration, KeyReport)>> = Mutex::new(BTreeMap::new());
+static KEY_REPORTS: Mutex<BTreeMap<NodeId, (Duration, MasterKeyReport)>> =
+    Mutex::new(BTreeMap::new());
 
 /// A handle to a process, for the simulation's own threads.
 #[derive(Clone)]
@@ -66,13 +67,13 @@ pub struct Controller {
     pub site: usize,
     pub config: Arc<Config>,
     pub raft: Raft,
-    pub sites: Sites,
+    pub sites: PartnerSiteLink,
     pub keyring: Keyring,
     pub master_key: Arc<MasterKey>,
-    pub models: blob::Store,
-    pub dates: Dates,
-    pub rotation: Rotation,
-    pub upgrade: Upgrade,
+    pub models: blob::BlobStore,
+    pub dates: SiteDateTracker,
+    pub rotation: MasterKeyRotation,
+    pub upgrade: FeatureLevelVoter,
 }
 
 type Call = Box<dyn FnOnce(Controller) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send>;
@@ -181,7 +182,8 @@ async fn run(site: usize, calls: Receiver<Call>, status: &Status) -> anyhow::Res
     };
 
     let raft = controller.raft.clone();
-    let erasures = izar_backup::erasures::repeat(raft.clone(), &controller.config.data_dir)?;
+    let erasures =
+        izar_backup::erasures::propose_pending(raft.clone(), &controller.config.data_dir)?;
     let serving = async {
         erasures.await;
         let runtime = tokio::runtime::Handle::current();
@@ -192,42 +194,46 @@ async fn run(site: usize, calls: Receiver<Call>, status: &Status) -> anyhow::Res
         });
         status.is_serving.store(true, SeqCst);
         loop {
-            status.leads.store(raft.leadership().borrow().here, SeqCst);
+            status
+                .leads
+                .store(raft.leadership().borrow().is_leader, SeqCst);
             raft.state().read(|state| {
                 status.has_date.store(state.has_replicated_date(), SeqCst);
-                status.applied.store(state.applied(), SeqCst);
+                status.applied.store(state.applied_index(), SeqCst);
             });
             tokio::time::sleep(STATUS_EVERY).await;
         }
     };
-    let end = tokio::select! {
-        end = node.must_end() => end,
-        end = serving => end,
-        () = terminated() => End::Asked,
+    let reason = tokio::select! {
+        reason = node.wait_for_forced_shutdown() => reason,
+        reason = serving => reason,
+        () = terminated() => ShutdownReason::Requested,
     };
-    status.has_fallen_behind.store(end == End::Behind, SeqCst);
-    node.stop(end, async { status.is_serving.store(false, SeqCst) })
+    status
+        .has_fallen_behind
+        .store(reason == ShutdownReason::NeedsSnapshot, SeqCst);
+    node.stop(reason, async { status.is_serving.store(false, SeqCst) })
         .await
 }
 
 /// Starts the node in the order of `izar_controller::daemon`.
-async fn start(site: usize) -> anyhow::Result<(Node, Controller)> {
+async fn start(site: usize) -> anyhow::Result<(ControllerNode, Controller)> {
     let config = Config::load(Path::new(CONFIG))?;
     let tls = NodeTls::load(&config.tls)?;
-    let parts = Parts {
-        keys: Keys::load(&config)?,
-        endpoint: Endpoint::bind(config.quic.listen, &tls)?,
+    let deps = ControllerNodeDeps {
+        keys: ClusterSecrets::load(&config)?,
+        endpoint: QuicEndpoint::bind(config.quic.listen, &tls)?,
         tls: &tls,
         bucket: None,
-        problems: Problems::default(),
+        problems: ProblemRegistry::default(),
     };
-    let node = Node::start(&config, parts).await?;
+    let node = ControllerNode::start(&config, deps).await?;
     let rotation = node.start_rotation(Box::new(|| Box::pin(async { Ok(0) })));
     node.serve_peers(
         &config,
         Arc::new(|_, _, _| Box::pin(async { bail!("there is no monitor") })),
     );
-    node.catch_up().await;
+    node.catch_up_with_partner().await;
 
     let controller = Controller {
         site,
@@ -235,25 +241,25 @@ async fn start(site: usize) -> anyhow::Result<(Node, Controller)> {
         raft: node.member.raft.clone(),
         sites: node.cluster.sites.clone(),
         keyring: node.cluster.keyring.clone(),
-        master_key: node.member.keys.master.clone(),
+        master_key: node.member.keys.master_key.clone(),
         models: node.member.models.clone(),
         dates: node.dates.clone(),
         rotation: rotation.clone(),
         upgrade: node.cluster.upgrade.clone(),
     };
-    controller
-        .sites
-        .inform_with(Box::new(move |_| serde_json::json!(rotation.site())));
+    controller.sites.set_query_handler(Box::new(move |_| {
+        serde_json::json!(rotation.site_key_holders())
+    }));
     node.background
-        .restarting("key-reports", controller.clone(), exchange_key_reports);
-    node.start_upkeep();
+        .spawn_restarting("key-reports", controller.clone(), exchange_key_reports);
+    node.start_maintenance();
     Ok((node, controller))
 }
 
 async fn exchange_key_reports(Controller { raft, rotation, .. }: Controller) {
     loop {
         let (now, own) = (kernel::running_time(), rotation.report());
-        let members = raft.members().nodes().into_iter();
+        let members = raft.membership().nodes().into_iter();
         let heard = {
             let mut reports = KEY_REPORTS.lock().expect("a panic ends the history");
             reports.insert(raft.origin().node.clone(), (now, own));
@@ -265,7 +271,7 @@ async fn exchange_key_reports(Controller { raft, rotation, .. }: Controller) {
             };
             members.map(heard).collect()
         };
-        rotation.observe(heard);
+        rotation.update_member_reports(heard);
         tokio::time::sleep(REPORT_EVERY).await;
     }
 }

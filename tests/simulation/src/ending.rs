@@ -9,10 +9,10 @@ use anyhow::{Context, ensure};
 use izar_common::clock::wall_ms;
 use izar_common::id::ContextId;
 use izar_common::wire::Tagged;
-use izar_state::State;
-use izar_state::ageing::{Confirmation, Order};
+use izar_state::ReplicatedState;
 use izar_state::command::Command;
-use izar_state::sites::feed::Name;
+use izar_state::site_date::{ClockConfirmation, SiteDateCommand};
+use izar_state::sites::feed::SharedRowId;
 
 use crate::checks::{data, register, trail};
 use crate::controller::Controller;
@@ -125,22 +125,25 @@ fn await_service(world: &World) {
 async fn confirm_date(controller: Controller) -> anyhow::Result<()> {
     controller.raft.read_index().await?;
     let clock_ms = wall_ms();
-    let has_date = controller.raft.state().read(State::has_replicated_date);
+    let has_date = controller
+        .raft
+        .state()
+        .read(ReplicatedState::has_replicated_date);
     let date = controller
         .dates
         .date()
         .filter(|_| has_date)
         .context("the site has no date yet")?;
-    if date.accepts(clock_ms) {
+    if date.agrees_with_clock(clock_ms) {
         return Ok(());
     }
     tell("the operator confirms the date");
     ledger().was_date_confirmed = true;
-    let confirmation = Confirmation {
+    let confirmation = ClockConfirmation {
         clock_ms,
         keeps_ages: false,
     };
-    let command = Command::Ageing(Order::Confirm(Tagged(confirmation)));
+    let command = Command::Ageing(SiteDateCommand::Confirm(Tagged(confirmation)));
     controller
         .administer("confirm the date".into(), command)
         .await
@@ -161,7 +164,7 @@ fn settle(world: &World) {
 
 fn compare_sites(world: &World) -> anyhow::Result<()> {
     let [one, other] = [0, 1].map(|site| world.members(site)[0]);
-    let compare = async |controller: Controller| Ok(controller.sites.compare().await?);
+    let compare = async |controller: Controller| Ok(controller.sites.compare_digests().await?);
     let comparison = world.call(one, compare)?;
     ensure!(comparison.unsettled == 0, "{comparison:?}");
     let config = async |controller: Controller| {
@@ -172,11 +175,15 @@ fn compare_sites(world: &World) -> anyhow::Result<()> {
     };
     let kind = world
         .call(one, config)?
-        .shared_difference(&world.call(other, config)?);
+        .first_shared_difference(&world.call(other, config)?);
     ensure!(kind.is_none(), "the sites differ in their {kind:?}");
     let usage = async |controller: Controller| {
-        let report =
-            izar_state::reports::usage(controller.raft.state(), None, &Default::default(), 0)?;
+        let report = izar_state::reports::usage_report(
+            controller.raft.state(),
+            None,
+            &Default::default(),
+            0,
+        )?;
         Ok(BTreeSet::from_iter(
             report.lines.iter().map(|line| format!("{line:?}")),
         ))
@@ -189,10 +196,10 @@ fn compare_sites(world: &World) -> anyhow::Result<()> {
     }
     let names = async |controller: Controller| {
         // Each site archives tallies in its own time.
-        let is_compared = |name: &Name| !matches!(name, Name::Tally(..));
-        let all = |state: &State| {
+        let is_compared = |name: &SharedRowId| !matches!(name, SharedRowId::Tally(..));
+        let all = |state: &ReplicatedState| {
             state
-                .shared_names()
+                .shared_row_names()
                 .filter(is_compared)
                 .collect::<BTreeSet<_>>()
         };
@@ -209,18 +216,18 @@ fn compare_sites(world: &World) -> anyhow::Result<()> {
 }
 
 /// clocks.md: a conversation that a site stores under an unconfirmed date can outlast its retention there.
-fn may_outlast(name: &Name) -> bool {
+fn may_outlast(name: &SharedRowId) -> bool {
     let age = |id: &ContextId| Duration::from_millis(wall_ms().abs_diff(id.0.ms()));
-    matches!(name, Name::Exchange(_, id, _) if ledger().may_have_outlasted(age(id)))
+    matches!(name, SharedRowId::Exchange(_, id, _) if ledger().may_have_outlasted(age(id)))
 }
 
 fn compare_replicas(world: &World, site: usize) -> anyhow::Result<()> {
     let look = async |controller: Controller| {
         controller.raft.read_index().await?;
         controller.raft.state().read(|state| {
-            let is_erasing = state.log_has_erased() || state.has_pending_erasures();
+            let is_erasing = state.log_has_erased_texts() || state.has_pending_erasures();
             ensure!(!is_erasing, "an erasure is not complete");
-            Ok((state.applied(), state.digest()))
+            Ok((state.applied_index(), state.digest()))
         })
     };
     let members = world.members(site);

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::thread::sleep;
 use std::time::Duration;
 
-use izar_state::State;
+use izar_state::ReplicatedState;
 use izar_state::command::Command;
 use rand::prelude::*;
 
@@ -527,12 +527,15 @@ pub fn is_ready(world: &World, id: ServerId) -> anyhow::Result<()> {
         let raft = controller.raft;
         raft.propose(Command::CompactLog { through: 0 }).await?;
         raft.read_index().await?;
-        anyhow::ensure!(!raft.old_copy().is_recovering(), "it is an old copy");
         anyhow::ensure!(
-            !raft.state().read(State::is_catching_up),
+            !raft.rollback_recovery().is_recovering(),
+            "it is an old copy"
+        );
+        anyhow::ensure!(
+            !raft.state().read(ReplicatedState::is_catching_up),
             "it waits for the other site"
         );
-        raft.hindrance()
-            .map_or(Ok(()), |hindrance| Err(hindrance.into()))
+        raft.not_ready_reason()
+            .map_or(Ok(()), |not_ready_reason| Err(not_ready_reason.into()))
     })
 }

@@ -49,7 +49,7 @@ pub fn run(seed: u64, bug: Option<Bug>, is_verbose: bool) -> ! {
     let mut plan = Plan::draw(&mut random);
     kernel::boot(random.random(), epoch);
     trace::begin(plan.shape(), is_verbose);
-    izar_consensus::raft::observe(commands::count);
+    izar_consensus::raft::set_apply_observer(commands::count);
     if let Some(bug) = bug {
         bug.plant();
         plan.faults.retain(|fault| !bug.excludes(*fault));

@@ -6,7 +6,7 @@ use std::sync::{LazyLock, Mutex, MutexGuard};
 use std::time::Duration;
 
 use izar_common::id::{KeyId, TurnId};
-use izar_state::turns::user::UserDigest;
+use izar_state::turns::user::EndUserDigest;
 
 use crate::checks::register::Access;
 use crate::kernel::{self, ProcessId};
@@ -79,7 +79,7 @@ pub struct Thing {
     pub owner: Owner,
     pub is_file: bool,
     /// Only the first turn of a conversation has one.
-    pub user: Option<UserDigest>,
+    pub user: Option<EndUserDigest>,
     /// The index of the first turn of its conversation, or its own. Erasing that erases this one too.
     pub root: usize,
     pub content: Vec<u8>,
@@ -95,7 +95,7 @@ pub struct Thing {
 pub struct Wipe {
     pub began: Duration,
     pub done: Option<Told>,
-    pub user: Option<UserDigest>,
+    pub user: Option<EndUserDigest>,
 }
 
 #[derive(Clone)]

@@ -10,14 +10,14 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use izar_admin_types::master_key::KeyStage;
+use izar_admin_types::master_key::KeyRotationStage;
 use izar_cluster::peers;
 use izar_common::id::NodeId;
 use izar_common::wire::{Tagged, level};
-use izar_state::cluster::members::{self, Addresses, Change, Stage};
+use izar_state::cluster::members::{self, Addresses, MembershipChange, RaftMemberStage};
 use izar_state::command::Command;
 use izar_state::fixture::name;
-use izar_state::{Project, State, Tenant};
+use izar_state::{Project, ReplicatedState, Tenant};
 
 use crate::controller::Controller;
 use crate::history::pick;
@@ -123,9 +123,9 @@ fn raise_level(world: &World) {
 fn await_level(world: &World) {
     for site in world.sites() {
         world.insist(site, async |controller| {
-            let usable = controller.raft.state().read(State::usable_level);
+            let usable = controller.raft.state().read(ReplicatedState::usable_level);
             ensure!(
-                usable == level::NEWEST,
+                usable == level::NEWEST_FEATURE_LEVEL,
                 "the feature level is still {usable}"
             );
             Ok(())
@@ -135,14 +135,14 @@ fn await_level(world: &World) {
 
 fn add_controller(world: &World, site: usize) {
     let _maintenance = world.maintenance.lock();
-    if world.members(site).len() == members::LIMIT {
+    if world.members(site).len() == members::MAX_CONTROLLERS {
         return;
     }
     let raft_id = world.insist(site, async |controller| {
         controller.raft.read_index().await?;
         Ok(controller
             .raft
-            .whole_members()
+            .complete_membership()
             .context("its list is not whole")?
             .last_id
             + 1)
@@ -154,10 +154,10 @@ fn add_controller(world: &World, site: usize) {
         address,
         partner_address: None,
     };
-    change_members(world, site, node.clone(), Change::Add(addresses));
+    change_members(world, site, node.clone(), MembershipChange::Add(addresses));
     world.list_members(id);
     world.with(id, |server| server.is_enabled = true);
-    await_stage(world, site, node, Some(Stage::Voting));
+    await_stage(world, site, node, Some(RaftMemberStage::Voting));
 }
 
 fn remove_controller(world: &World, site: usize) {
@@ -176,27 +176,29 @@ fn remove_controller(world: &World, site: usize) {
     let node = world.name(id);
     tell(format_args!("the operator removes {node}"));
     world.with(id, |server| server.is_member = false);
-    change_members(world, site, node.clone(), Change::Remove);
+    change_members(world, site, node.clone(), MembershipChange::Remove);
     await_stage(world, site, node, None);
 }
 
 /// Does what `izar controllers add` and `remove` do, until the change has begun.
-fn change_members(world: &World, site: usize, node: NodeId, change: Change) {
+fn change_members(world: &World, site: usize, node: NodeId, change: MembershipChange) {
     world.insist(site, async move |controller| {
         let raft = &controller.raft;
         raft.read_index().await?;
-        let list = raft.whole_members().context("its list is not whole")?;
+        let list = raft
+            .complete_membership()
+            .context("its list is not whole")?;
         let stage = list.get(&node).map(|member| member.stage);
         let has_begun = match change {
-            Change::Remove => stage != Some(Stage::Voting),
+            MembershipChange::Remove => stage != Some(RaftMemberStage::Voting),
             _ => stage.is_some(),
         };
         if has_begun {
             return Ok(());
         }
 
-        let next = list.changed(&node, change)?;
-        let peers = peers::ask_members(raft).await.into_iter();
+        let next = list.with_change(&node, change)?;
+        let peers = peers::query_members(raft).await.into_iter();
         let mut answering: BTreeSet<_> = peers
             .filter(|it| it.version.is_some())
             .map(|it| it.node)
@@ -212,12 +214,12 @@ fn change_members(world: &World, site: usize, node: NodeId, change: Change) {
     });
 }
 
-fn await_stage(world: &World, site: usize, node: NodeId, wanted: Option<Stage>) {
+fn await_stage(world: &World, site: usize, node: NodeId, wanted: Option<RaftMemberStage>) {
     world.insist(site, async move |controller| {
         controller.raft.read_index().await?;
         let stage = controller
             .raft
-            .members()
+            .membership()
             .get(&node)
             .map(|member| member.stage);
         ensure!(stage == wanted, "{node} is still {stage:?}");
@@ -232,9 +234,9 @@ fn await_stage(world: &World, site: usize, node: NodeId, wanted: Option<Stage>) 
 /// Steps 2 to 4 of master-key.md.
 fn replace_master_key(world: &World) {
     let steps = [
-        (0, Some(1), None, KeyStage::Switching),
-        (1, None, Some(0), KeyStage::Removable),
-        (1, None, None, KeyStage::Idle),
+        (0, Some(1), None, KeyRotationStage::Switching),
+        (1, None, Some(0), KeyRotationStage::Removable),
+        (1, None, None, KeyRotationStage::Idle),
     ];
     for (current, next, previous, awaited) in steps {
         let keys = MasterKeys {

@@ -102,7 +102,7 @@ impl World {
                 install(machine, DATA_DIR, None);
                 install(
                     machine,
-                    &format!("{DATA_DIR}/{}", izar_cluster::upgrade::HOLD_FILE),
+                    &format!("{DATA_DIR}/{}", izar_cluster::upgrade::LEVEL_HOLD_FILE),
                     Some(b""),
                 );
             }

@@ -12,7 +12,7 @@ const RENAMING: [&str; 5] = [
     // A cache whose files are named by their hash, so a torn one is never used.
     "agent/kernels/src/cuda/compiled",
     // A link to a running cluster, which no power cut leaves running.
-    "cli/dev/src/running",
+    "cli/dev/src/discovery",
 ];
 
 #[test]

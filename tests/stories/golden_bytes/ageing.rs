@@ -2,64 +2,66 @@
 
 use izar_common::id::ContextId;
 use izar_common::wire::Tagged;
-use izar_state::ageing::{Confirmation, Date, Order, Tick, TrailExpiry};
-use izar_state::base::rows::Row;
+use izar_state::base::rows::EncodedRow;
 use izar_state::command::Command;
-use izar_state::conversations::Link;
-use izar_state::{State, fixture};
+use izar_state::conversations::ContextLink;
+use izar_state::site_date::{
+    AuditTrailExpiry, ClockConfirmation, ClockTick, SiteDate, SiteDateCommand,
+};
+use izar_state::{ReplicatedState, fixture};
 
 use super::samples::name;
 
-pub fn label(order: &Order) -> &'static str {
+pub fn label(order: &SiteDateCommand) -> &'static str {
     match order {
-        Order::Begin { .. } => "date-begin",
-        Order::Tick(_) => "date-tick",
-        Order::Confirm(_) => "date-confirm",
-        Order::ExpireTrail(_) => "trail-expire",
-        Order::BeginSegment => "trail-begin-segment",
+        SiteDateCommand::Begin { .. } => "date-begin",
+        SiteDateCommand::Tick(_) => "date-tick",
+        SiteDateCommand::Confirm(_) => "date-confirm",
+        SiteDateCommand::ExpireTrail(_) => "trail-expire",
+        SiteDateCommand::BeginSegment => "trail-begin-segment",
     }
 }
 
 pub fn commands() -> [Command; 5] {
-    let date = Date {
+    let date = SiteDate {
         skew_ms: -7,
         clock_ms: Some(1 << 42),
-        ..Date::first(1 << 40, 1 << 41)
+        ..SiteDate::initial(1 << 40, 1 << 41)
     };
     [
-        Order::Begin {
+        SiteDateCommand::Begin {
             date: Tagged(date),
             unrecorded: 9,
         },
-        Order::Tick(Tagged(Tick {
+        SiteDateCommand::Tick(Tagged(ClockTick {
             version: 3,
             elapsed_ms: 300,
             has_gap: true,
             clock_ms: Some(1 << 40),
         })),
-        Order::Confirm(Tagged(Confirmation {
+        SiteDateCommand::Confirm(Tagged(ClockConfirmation {
             clock_ms: 1 << 40,
             keeps_ages: true,
         })),
-        Order::ExpireTrail(Tagged(TrailExpiry {
+        SiteDateCommand::ExpireTrail(Tagged(AuditTrailExpiry {
             segment: 2,
             last: 300,
             last_ms: 1 << 40,
             retention_ms: 1 << 34,
         })),
-        Order::BeginSegment,
+        SiteDateCommand::BeginSegment,
     ]
     .map(Command::Ageing)
 }
 
 /// The rows of a state that has stored a conversation under an unconfirmed date.
-pub fn rows() -> Vec<Row> {
+pub fn rows() -> Vec<EncodedRow> {
     let (Command::OpenTurn(mut opening), Command::CloseTurn { turn, outcome }) =
-        (fixture::open(7, "k", 1), fixture::close(7))
+        (fixture::open_turn(7, "k", 1), fixture::close_turn(7))
     else {
         unreachable!("they open and close a turn")
     };
-    opening.terms.link = Some(Link {
+    opening.terms.link = Some(ContextLink {
         context: ContextId(turn),
         parent: None,
         branches: true,
@@ -71,10 +73,15 @@ pub fn rows() -> Vec<Row> {
     };
 
     let [begin, ..] = commands();
-    let mut state = State::new(name("east"));
+    let mut state = ReplicatedState::new(name("east"));
     fixture::apply(
         &mut state,
-        vec![begin, fixture::key("k"), Command::OpenTurn(opening), append],
+        vec![
+            begin,
+            fixture::create_key("k"),
+            Command::OpenTurn(opening),
+            append,
+        ],
     );
     state.rows().collect()
 }

@@ -2,31 +2,48 @@
 
 use std::path::PathBuf;
 
-use izar_common::chat::{Finish, Grammar, Inputs, Job, JobEvent, Logprobs, Sampling, Task};
-use izar_common::draft::{Draft, DraftModel, Drafted};
-use izar_common::health::gpu::{
-    Action, Health, Mode, Repair, RepairOrder, RepairOutcome, RepairReport, State, View,
+use izar_common::chat::{
+    EmbeddingInputs, FinishReason, JobEvent, JobTask, OutputGrammar, SamplingOptions,
+    TokenLogprobs, WorkerJob,
 };
-use izar_common::health::{Generation, Load, Machine, Report, WorkerReport, WorkerState};
+use izar_common::draft::{DraftMethod, DraftModel, DraftTokenCounts};
+use izar_common::health::gpu::{
+    GpuHealthMode, GpuRepairOrder, GpuRepairReport, GpuState, GpuStatus, RepairAction,
+    RepairOutcome, RequiredRepair, ServerGpuHealth,
+};
+use izar_common::health::{
+    AgentReport, AssignmentGeneration, MachineStatus, WorkerLoad, WorkerReport, WorkerState,
+};
 use izar_common::id::{ItemId, TurnId};
 use izar_common::id::{NumericsId, WorkerId};
-use izar_common::image::{Image, Size};
-use izar_common::manifest::Kind;
+use izar_common::image::{DecodedImage, ImageSize};
+use izar_common::manifest::ModelFormat;
 use izar_common::seal::DataKey;
-use izar_common::tune::{Content, Demand, Evaluation, Example, Order, Reply, Step, Verdict};
+use izar_common::tune::{
+    EvaluationBatch, TrainingExample, TrainingMemoryFit, TrainingMemoryQuery, TrainingStep,
+    TuningArtifact, TuningRequest, TuningResponse,
+};
 use izar_common::wire::Tagged;
 use izar_common::wire::agent::{
-    Activations, Assignment, CacheType, Card, Cards, Device, Down, EngineOptions, FellBack,
-    Kernels, KeyReply, KeyRequest, ModelDisk, Prune, Quant, Recall, Recalled, Resume, Resumed,
-    Submit, Threads, Troubles, Up, Used, WorkerSpec, WorkerThreads,
+    ActivationPrecision, AgentAssignment, AgentIncidents, AgentToController, ComputeDevice,
+    ControllerToAgent, CudaDeviceDescription, CudaInventory, EngineOptions, FetchSealedRequest,
+    KernelBackend, KernelFallbacks, KvCacheDtype, ModelDiskUsage, ModelKeyRequest,
+    ModelKeyResponse, PruneModelFiles, RecentlyUsedWorkers, ResumeJobRequest, ResumeJobResponse,
+    SealedRequestResponse, SubmitJob, ThreadAllocation, WeightQuantization, WorkerSpec,
+    WorkerThreadsReport,
 };
-use izar_common::wire::computed::{self, Computed, ComputedReply, ComputedRequest};
-use izar_common::wire::external::{self, External, Group, Offer, Offers};
+use izar_common::wire::computed_tokens::{
+    self, ComputedTokenCounts, ComputedTokensRequest, ComputedTokensResponse,
+};
+use izar_common::wire::external::{
+    self, ExternalEngineOffer, ExternalEngineOffers, ExternalEngineSpec, MultiNodeGroup,
+};
 use izar_common::wire::logs::{
-    Collect, Collected, LogLines, LogRequest, SupportReply, SupportRequest, Wanted, WorkerLines,
+    AgentSupportBundle, SupportBundleOptions, SupportBundleRequest, SupportBundleResponse,
+    WorkerLogLines, WorkerLogQuery, WorkerLogRequest, WorkerLogResponse,
 };
-use izar_common::wire::pixels::{Lacking, Part};
-use izar_common::wire::worker::{FromWorker, ToWorker, Warning};
+use izar_common::wire::pixels::{MissingImages, PixelChunk};
+use izar_common::wire::worker::{AgentToWorker, ModelQualityWarning, WorkerToAgent};
 
 use super::Frames;
 use super::samples::{engine, hash, hold, job, manifest, name, revocation, sketch, usage};
@@ -45,7 +62,7 @@ pub fn agent(frames: &mut Frames) {
         revision: hash(5),
         state,
         pid: (state == WorkerState::Ready).then_some(70_000),
-        load: Load {
+        load: WorkerLoad {
             running: 3,
             waiting: 300,
             blocks_used: 1000,
@@ -57,7 +74,7 @@ pub fn agent(frames: &mut Frames) {
         detail: "why not, ä".into(),
         share: 50,
     };
-    let generation = Generation {
+    let generation = AssignmentGeneration {
         incarnation: 2,
         applied: 1 << 40,
     };
@@ -69,7 +86,7 @@ pub fn agent(frames: &mut Frames) {
         WorkerState::Fenced,
     ] {
         let version = "0.1.0".to_owned();
-        let report = Report {
+        let report = AgentReport {
             generation,
             pid: 9,
             version,
@@ -80,46 +97,46 @@ pub fn agent(frames: &mut Frames) {
             workers: vec![worker(s)],
             health: health(),
         };
-        let up = Up::Report(Box::new(report));
+        let up = AgentToController::Report(Box::new(report));
         frames.check("up", &format!("report-{}", state(s)), &up);
     }
-    let up = |message: &Up| match message {
-        Up::Report(_) => "report",
-        Up::Sketch { .. } => "sketch",
-        Up::Machine(_) => "machine",
-        Up::FellBack(_) => "fell-back",
-        Up::Cards(_) => "cards",
-        Up::Used(_) => "used",
-        Up::Engines(_) => "engines",
-        Up::Troubles(_) => "troubles",
-        Up::ModelDisk(_) => "model-disk",
-        Up::Faults(_) => "faults",
-        Up::Threads(_) => "threads",
+    let up = |message: &AgentToController| match message {
+        AgentToController::Report(_) => "report",
+        AgentToController::Sketch { .. } => "sketch",
+        AgentToController::Machine(_) => "machine",
+        AgentToController::FellBack(_) => "fell-back",
+        AgentToController::Cards(_) => "cards",
+        AgentToController::Used(_) => "used",
+        AgentToController::Engines(_) => "engines",
+        AgentToController::Troubles(_) => "troubles",
+        AgentToController::ModelDisk(_) => "model-disk",
+        AgentToController::Faults(_) => "faults",
+        AgentToController::Threads(_) => "threads",
     };
-    let machine = Machine {
+    let machine = MachineStatus {
         certificate_expires: 1_800_000_000,
         disk_free_bytes: 1 << 38,
         disk_bytes: 1 << 40,
     };
     for message in [
-        Up::Sketch {
+        AgentToController::Sketch {
             worker: name("echo.1"),
             sketch: sketch(),
         },
-        Up::Machine(machine),
-        Up::ModelDisk(Tagged(ModelDisk {
+        AgentToController::Machine(machine),
+        AgentToController::ModelDisk(Tagged(ModelDiskUsage {
             spare_bytes: Some(1 << 38),
             files: [(300, 1 << 32)].into(),
         })),
-        Up::Troubles(Tagged(Troubles {
+        AgentToController::Troubles(Tagged(AgentIncidents {
             panics: vec!["the task scrub panicked".into()],
             damage: vec!["a file is damaged".into()],
         })),
-        Up::Engines(Tagged(Offers {
+        AgentToController::Engines(Tagged(ExternalEngineOffers {
             engines: [(
                 "fork".into(),
-                Tagged(Offer {
-                    kind: external::Kind::LlamaCpp,
+                Tagged(ExternalEngineOffer {
+                    kind: external::ExternalEngineKind::LlamaCpp,
                     attached: false,
                     options: ["mlock".into()].into(),
                     address: Some([10, 0, 0, 1].into()),
@@ -128,10 +145,10 @@ pub fn agent(frames: &mut Frames) {
             )]
             .into(),
         })),
-        Up::Cards(Tagged(Cards {
+        AgentToController::Cards(Tagged(CudaInventory {
             has_driver: true,
             cards: vec![
-                Ok(Card {
+                Ok(CudaDeviceDescription {
                     name: "A100".into(),
                     memory_bytes: 80 << 30,
                 }),
@@ -139,20 +156,20 @@ pub fn agent(frames: &mut Frames) {
             ],
             split_problem: Some("no NCCL".into()),
         })),
-        Up::Threads(Tagged(WorkerThreads {
+        AgentToController::Threads(Tagged(WorkerThreadsReport {
             workers: [(
                 name("echo.1"),
-                Threads {
+                ThreadAllocation {
                     count: 16,
                     shared: true,
                 },
             )]
             .into(),
         })),
-        Up::Used(Tagged(Used {
+        AgentToController::Used(Tagged(RecentlyUsedWorkers {
             workers: vec![name("echo.1")],
         })),
-        Up::FellBack(Tagged(FellBack {
+        AgentToController::FellBack(Tagged(KernelFallbacks {
             worker: name("echo.1"),
             reasons: vec!["tensor cores are off".into()],
         })),
@@ -160,12 +177,12 @@ pub fn agent(frames: &mut Frames) {
         frames.check("up", up(&message), &message);
     }
     let kinds = [
-        Kind::Echo {
+        ModelFormat::Echo {
             first_token_us: 5000,
             next_token_us: 1,
         },
-        Kind::Gguf,
-        Kind::Safetensors,
+        ModelFormat::Gguf,
+        ModelFormat::Safetensors,
     ];
     let workers = kinds.map(|kind| WorkerSpec {
         worker: name("echo.1"),
@@ -175,115 +192,135 @@ pub fn agent(frames: &mut Frames) {
         engine: engine(),
     });
     let mut member = workers[2].clone();
-    member.engine.kernels = izar_common::wire::agent::Kernels::Auto;
-    member.engine.external = Some(Box::new(External {
+    member.engine.kernels = izar_common::wire::agent::KernelBackend::Auto;
+    member.engine.external = Some(Box::new(ExternalEngineSpec {
         name: "fork".into(),
-        kind: external::Kind::Vllm,
+        kind: external::ExternalEngineKind::Vllm,
         attached: false,
         options: [("dtype".into(), "half".into())].into(),
         nodes: 2,
-        group: Some(Tagged(Group {
+        group: Some(Tagged(MultiNodeGroup {
             head: ([10, 0, 0, 1], 29_500).into(),
             members: vec![(name("a2"), Some(4))],
             rank: 1,
         })),
     }));
-    let assignment = Assignment {
+    let assignment = AgentAssignment {
         generation,
         workers: vec![member],
         holds: Vec::new(),
         order: None,
         files: Vec::new(),
     };
-    frames.check("down", "assignment-external", &Down::Assignment(assignment));
-    let model = |manifest| Draft::Model {
+    frames.check(
+        "down",
+        "assignment-external",
+        &ControllerToAgent::Assignment(assignment),
+    );
+    let model = |manifest| DraftMethod::Model {
         revision: hash(7),
         manifest,
     };
     let drafts = [
-        Draft::Ngram,
-        Draft::Mtp,
+        DraftMethod::Ngram,
+        DraftMethod::Mtp,
         model(None),
-        model(Some(manifest(Kind::Gguf).into())),
+        model(Some(manifest(ModelFormat::Gguf).into())),
     ];
     let drafting = drafts.map(|draft| {
         let mut worker = workers[2].clone();
         worker.engine.draft = Some(draft);
         worker
     });
-    let assignment = Assignment {
+    let assignment = AgentAssignment {
         generation,
         workers: drafting.into(),
         holds: Vec::new(),
         order: None,
         files: Vec::new(),
     };
-    frames.check("down", "assignment-drafts", &Down::Assignment(assignment));
-    let down = |down: &Down| match down {
-        Down::Assignment(_) => "assignment",
-        Down::Tripwire(_) => "tripwire",
-        Down::Revoked(_) => "revoked",
-        Down::Controllers(_) => "controllers",
-        Down::Prune(_) => "prune",
+    frames.check(
+        "down",
+        "assignment-drafts",
+        &ControllerToAgent::Assignment(assignment),
+    );
+    let down = |down: &ControllerToAgent| match down {
+        ControllerToAgent::Assignment(_) => "assignment",
+        ControllerToAgent::Tripwire(_) => "tripwire",
+        ControllerToAgent::Revoked(_) => "revoked",
+        ControllerToAgent::Controllers(_) => "controllers",
+        ControllerToAgent::Prune(_) => "prune",
     };
-    let assignment = Down::Assignment(Assignment {
+    let assignment = ControllerToAgent::Assignment(AgentAssignment {
         generation,
         workers: workers.into(),
         holds: vec![hold()],
-        order: Some(RepairOrder {
+        order: Some(GpuRepairOrder {
             id: 300,
-            action: Action::Restart,
+            action: RepairAction::Restart,
             gpus: vec![hold().gpu],
             begin_by_ms: 1 << 40,
         }),
         files: vec![300, 1 << 60],
     });
-    let tripwire = Down::Tripwire(std::array::from_fn(|i| i as u8));
-    let controllers = Down::Controllers(super::members::published());
+    let tripwire = ControllerToAgent::Tripwire(std::array::from_fn(|i| i as u8));
+    let controllers = ControllerToAgent::Controllers(super::members::published());
     for message in [
         assignment,
         tripwire,
         controllers,
-        Down::Revoked(vec![revocation()]),
-        Down::Prune(Tagged(Prune { keep: [300].into() })),
+        ControllerToAgent::Revoked(vec![revocation()]),
+        ControllerToAgent::Prune(Tagged(PruneModelFiles { keep: [300].into() })),
     ] {
         frames.check("down", down(&message), &message);
     }
-    frames.check("key-request", "plain", &KeyRequest { revision: hash(9) });
-    frames.check("key-reply", "key", &KeyReply(Ok(DataKey([7; 32]))));
-    frames.check("key-reply", "refused", &KeyReply(Err("no KMS".into())));
+    frames.check(
+        "key-request",
+        "plain",
+        &ModelKeyRequest { revision: hash(9) },
+    );
+    frames.check("key-reply", "key", &ModelKeyResponse(Ok(DataKey([7; 32]))));
+    frames.check(
+        "key-reply",
+        "refused",
+        &ModelKeyResponse(Err("no KMS".into())),
+    );
     frames.check(
         "resume",
         "plain",
-        &Resume {
+        &ResumeJobRequest {
             turn: job().turn,
             choice: 7,
         },
     );
-    let resumed = |resumed: &Resumed| match resumed {
-        Resumed::Found { .. } => "found",
-        Resumed::Missing => "missing",
+    let resumed = |resumed: &ResumeJobResponse| match resumed {
+        ResumeJobResponse::Found { .. } => "found",
+        ResumeJobResponse::Missing => "missing",
     };
-    let found = Resumed::Found {
+    let found = ResumeJobResponse::Found {
         worker: name("echo.1"),
         numerics: Some(NumericsId(7)),
     };
-    for message in [found, Resumed::Missing] {
+    for message in [found, ResumeJobResponse::Missing] {
         frames.check("resumed", resumed(&message), &message);
     }
     let worker = name("echo.1");
     frames.check(
         "log-request",
         "plain",
-        &LogRequest(Tagged(Wanted { worker })),
+        &WorkerLogRequest(Tagged(WorkerLogQuery { worker })),
     );
-    frames.check("log-lines", "plain", &LogLines(vec!["ready".into()]));
-    let request = SupportRequest(Tagged(Collect {
+    frames.check(
+        "log-lines",
+        "plain",
+        &WorkerLogResponse(vec!["ready".into()]),
+    );
+    let request = SupportBundleRequest(Tagged(SupportBundleOptions {
         with_engine_output: false,
     }));
     frames.check("support-request", "plain", &request);
-    let reply = SupportReply(Tagged(Collected {
-        workers: vec![WorkerLines {
+    let reply = SupportBundleResponse(Tagged(AgentSupportBundle {
+        workers: vec![WorkerLogLines {
             worker: name("echo.1"),
             lines: vec!["ready".into()],
         }],
@@ -292,131 +329,141 @@ pub fn agent(frames: &mut Frames) {
     }));
     frames.check("support-reply", "plain", &reply);
     let turns = vec![job().turn];
-    let reply = ComputedReply(Tagged(Computed {
+    let reply = ComputedTokensResponse(Tagged(ComputedTokenCounts {
         remembers_ms: 90_000,
         active: turns.clone(),
         ended: vec![(job().turn, 1, 300)],
     }));
     frames.check("computed-reply", "plain", &reply);
-    let request = ComputedRequest(Tagged(computed::Wanted { turns }));
+    let request = ComputedTokensRequest(Tagged(computed_tokens::ComputedTokensQuery { turns }));
     frames.check("computed-request", "plain", &request);
-    frames.check("recall", "plain", &Recall { turn: job().turn });
-    for (variant, capsule) in [("found", Some(b"sealed".to_vec())), ("missing", None)] {
-        frames.check("recalled", variant, &Recalled { capsule });
+    frames.check("recall", "plain", &FetchSealedRequest { turn: job().turn });
+    for (variant, sealed_request) in [("found", Some(b"sealed".to_vec())), ("missing", None)] {
+        frames.check(
+            "recalled",
+            variant,
+            &SealedRequestResponse { sealed_request },
+        );
     }
     frames.check(
         "submit",
         "plain",
-        &Submit {
+        &SubmitJob {
             worker: name("echo.1"),
             job: job(),
         },
     );
-    let variant = |grammar: &Grammar| match grammar {
-        Grammar::JsonObject => "json-object",
-        Grammar::JsonSchema(_) => "json-schema",
-        Grammar::Regex(_) => "regex",
-        Grammar::Choice(_) => "choice",
-        Grammar::Lark(_) => "lark",
+    let variant = |grammar: &OutputGrammar| match grammar {
+        OutputGrammar::JsonObject => "json-object",
+        OutputGrammar::JsonSchema(_) => "json-schema",
+        OutputGrammar::Regex(_) => "regex",
+        OutputGrammar::Choice(_) => "choice",
+        OutputGrammar::Lark(_) => "lark",
     };
     for grammar in [
-        Grammar::JsonObject,
-        Grammar::JsonSchema("{}".into()),
-        Grammar::Regex("ä+".into()),
-        Grammar::Choice(vec!["ja".into(), "nö".into()]),
-        Grammar::Lark("start: \"ä\"".into()),
+        OutputGrammar::JsonObject,
+        OutputGrammar::JsonSchema("{}".into()),
+        OutputGrammar::Regex("ä+".into()),
+        OutputGrammar::Choice(vec!["ja".into(), "nö".into()]),
+        OutputGrammar::Lark("start: \"ä\"".into()),
     ] {
         let (variant, mut job) = (variant(&grammar), job());
         job.sampling.grammar = Some(grammar);
         frames.check(
             "submit",
             variant,
-            &Submit {
+            &SubmitJob {
                 worker: name("echo.1"),
                 job,
             },
         );
     }
-    let plain = Job {
-        sampling: Sampling::default(),
+    let plain = WorkerJob {
+        sampling: SamplingOptions::default(),
         numerics: None,
-        capsule: Vec::new(),
+        sealed_request: Vec::new(),
         ..job()
     };
     frames.check(
         "submit",
         "default",
-        &Submit {
+        &SubmitJob {
             worker: name("echo.1"),
             job: plain,
         },
     );
-    let task = Task::Embed(Inputs {
+    let task = JobTask::Embed(EmbeddingInputs {
         lengths: vec![2, 300],
         delivered: 1,
     });
-    let (run, content) = (ItemId(TurnId(9)), Content::Checkpoint);
-    let examples = vec![Example {
+    let (run, content) = (ItemId(TurnId(9)), TuningArtifact::Checkpoint);
+    let examples = vec![TrainingExample {
         tokens: vec![1, 300],
         prompt: 1,
     }];
-    let demand = Demand {
+    let demand = TrainingMemoryQuery {
         rank: 8,
         tokens: 300,
         has_begun: false,
     };
-    let evaluation = Evaluation {
+    let evaluation = EvaluationBatch {
         run: Some(run),
         examples: examples.clone(),
     };
-    let step = Step {
+    let step = TrainingStep {
         run,
         number: 2,
         rank: 8,
         learning_rate: 0.25,
         examples,
     };
-    let put = Order::Put {
+    let put = TuningRequest::Put {
         name: run,
         content,
         offset: 1,
         total: 3,
         bytes: vec![1, 255],
     };
-    let size = Size {
+    let size = ImageSize {
         width: 300,
         height: 1,
     };
-    let image = Image::new(vec![size], 64, Default::default());
-    frames.check("images", "lacking", &Lacking(vec![0, 300]));
-    frames.check("images", "part", &Part(vec![1, 255]));
+    let image = DecodedImage::new(vec![size], 64, Default::default());
+    frames.check("images", "lacking", &MissingImages(vec![0, 300]));
+    frames.check("images", "part", &PixelChunk(vec![1, 255]));
     for (kind, task) in [
         ("embed", task),
-        ("adapted", Task::Adapted(run)),
-        ("transcribe", Task::Transcribe(vec![1, 255])),
-        ("put", Task::Tune(put)),
-        ("get", Task::Tune(Order::Get { run, offset: 300 })),
-        ("train", Task::Tune(Order::Train(step))),
-        ("check", Task::Tune(Order::Check(Tagged(demand)))),
-        ("evaluate", Task::Tune(Order::Evaluate(Tagged(evaluation)))),
-        ("illustrated", Task::answer(Some(run), vec![image])),
+        ("adapted", JobTask::Adapted(run)),
+        ("transcribe", JobTask::Transcribe(vec![1, 255])),
+        ("put", JobTask::Tune(put)),
+        (
+            "get",
+            JobTask::Tune(TuningRequest::Get { run, offset: 300 }),
+        ),
+        ("train", JobTask::Tune(TuningRequest::Train(step))),
+        ("check", JobTask::Tune(TuningRequest::Check(Tagged(demand)))),
+        (
+            "evaluate",
+            JobTask::Tune(TuningRequest::Evaluate(Tagged(evaluation))),
+        ),
+        ("illustrated", JobTask::answer(Some(run), vec![image])),
     ] {
-        let (worker, job) = (name("echo.1"), Job { task, ..job() });
-        frames.check("submit", kind, &Submit { worker, job });
+        let (worker, job) = (name("echo.1"), WorkerJob { task, ..job() });
+        frames.check("submit", kind, &SubmitJob { worker, job });
     }
     options(frames);
     int4_experts(frames);
 }
 
 /// One GPU in every state, with every repair.
-fn health() -> Health {
+fn health() -> ServerGpuHealth {
     let repairs = [
-        Repair::None,
-        Repair::Reset,
-        Repair::Restart,
-        Repair::Replace,
+        RequiredRepair::None,
+        RequiredRepair::Reset,
+        RequiredRepair::Restart,
+        RequiredRepair::Replace,
     ];
-    let gpu = |(index, state): (u32, State)| View {
+    let gpu = |(index, state): (u32, GpuState)| GpuStatus {
         id: name(&format!("gpu-{index}")),
         index,
         cuda: (index > 0).then_some(index as u16),
@@ -441,13 +488,13 @@ fn health() -> Health {
         xids: 2,
         fell_ms: Some(1 << 41),
     };
-    Health {
-        mode: Mode::Advise,
+    ServerGpuHealth {
+        mode: GpuHealthMode::Advise,
         fault: "2 GPUs of 4".into(),
         boot: "b7".into(),
         driver: "570.1".into(),
-        gpus: (0..).zip(State::ALL).map(gpu).collect(),
-        last_repair: Some(RepairReport {
+        gpus: (0..).zip(GpuState::ALL).map(gpu).collect(),
+        last_repair: Some(GpuRepairReport {
             id: 300,
             outcome: RepairOutcome::Unknown,
             reason: "begun, ä".into(),
@@ -458,10 +505,10 @@ fn health() -> Health {
 /// The format of level 3.
 fn int4_experts(frames: &mut Frames) {
     let engine = EngineOptions {
-        quant: Quant::Int4Experts,
+        quant: WeightQuantization::Int4Experts,
         ..engine()
     };
-    assert_eq!(engine.level(), izar_common::wire::level::THIRD);
+    assert_eq!(engine.level(), izar_common::wire::level::FEATURE_LEVEL_3);
     let message = assignment_of(vec![worker_with(engine)]);
     frames.check("down", "int4-experts", &message);
 }
@@ -471,17 +518,17 @@ fn worker_with(engine: EngineOptions) -> WorkerSpec {
         worker: name("echo.1"),
         deployment: name("echo"),
         revision: hash(6),
-        manifest: manifest(Kind::Gguf),
+        manifest: manifest(ModelFormat::Gguf),
         engine,
     }
 }
 
-fn assignment_of(workers: Vec<WorkerSpec>) -> Down {
-    let generation = Generation {
+fn assignment_of(workers: Vec<WorkerSpec>) -> ControllerToAgent {
+    let generation = AssignmentGeneration {
         incarnation: 1,
         applied: 1,
     };
-    Down::Assignment(Assignment {
+    ControllerToAgent::Assignment(AgentAssignment {
         generation,
         workers,
         holds: Vec::new(),
@@ -492,15 +539,20 @@ fn assignment_of(workers: Vec<WorkerSpec>) -> Down {
 
 /// Every word of every option, in one assignment.
 fn options(frames: &mut Frames) {
-    let quants = [Quant::F32, Quant::F16, Quant::Int8, Quant::Int4];
-    let kernels = [
-        Kernels::Auto,
-        Kernels::Reference,
-        Kernels::Portable,
-        Kernels::Avx2,
-        Kernels::Avx512,
+    let quants = [
+        WeightQuantization::F32,
+        WeightQuantization::F16,
+        WeightQuantization::Int8,
+        WeightQuantization::Int4,
     ];
-    let caches = [CacheType::F16, CacheType::F32];
+    let kernels = [
+        KernelBackend::Auto,
+        KernelBackend::Reference,
+        KernelBackend::Portable,
+        KernelBackend::Avx2,
+        KernelBackend::Avx512,
+    ];
+    let caches = [KvCacheDtype::F16, KvCacheDtype::F32];
     let quants = quants.map(|quant| worker_with(EngineOptions { quant, ..engine() }));
     let kernels = kernels.map(|kernels| {
         worker_with(EngineOptions {
@@ -509,9 +561,13 @@ fn options(frames: &mut Frames) {
         })
     });
     let caches = caches.map(|cache| worker_with(EngineOptions { cache, ..engine() }));
-    let devices = [Device::Cpu, Device::Cuda(1)]
+    let devices = [ComputeDevice::Cpu, ComputeDevice::Cuda(1)]
         .map(|device| worker_with(EngineOptions { device, ..engine() }));
-    let activations = [Activations::Auto, Activations::Int8, Activations::Int16];
+    let activations = [
+        ActivationPrecision::Auto,
+        ActivationPrecision::Int8,
+        ActivationPrecision::Int16,
+    ];
     let activations = activations.map(|activations| {
         worker_with(EngineOptions {
             activations,
@@ -529,45 +585,45 @@ fn options(frames: &mut Frames) {
 }
 
 pub fn worker(frames: &mut Frames) {
-    let to = |message: &ToWorker| match message {
-        ToWorker::Load { .. } => "load",
-        ToWorker::Submit { .. } => "submit",
-        ToWorker::Cancel { .. } => "cancel",
-        ToWorker::DraftModel(_) => "draft-model",
-        ToWorker::Pixels(_) => "pixels",
+    let to = |message: &AgentToWorker| match message {
+        AgentToWorker::Load { .. } => "load",
+        AgentToWorker::Submit { .. } => "submit",
+        AgentToWorker::Cancel { .. } => "cancel",
+        AgentToWorker::DraftModel(_) => "draft-model",
+        AgentToWorker::Pixels(_) => "pixels",
     };
     let files = vec![PathBuf::from("/var/lib/izar/a"), PathBuf::from("b")];
     for message in [
-        ToWorker::Load {
+        AgentToWorker::Load {
             key: Some(DataKey([7; 32])),
-            manifest: manifest(Kind::Gguf),
+            manifest: manifest(ModelFormat::Gguf),
             files,
             text: Some("/t.json".into()),
             engine: engine(),
             cpus: vec![4, 5],
         },
-        ToWorker::Submit {
+        AgentToWorker::Submit {
             id: 300,
             job: job(),
         },
-        ToWorker::Cancel { id: u64::MAX },
-        ToWorker::DraftModel(Tagged(DraftModel {
-            manifest: manifest(Kind::Gguf),
+        AgentToWorker::Cancel { id: u64::MAX },
+        AgentToWorker::DraftModel(Tagged(DraftModel {
+            manifest: manifest(ModelFormat::Gguf),
             files: vec!["/var/lib/izar/c".into()],
             key: Some(DataKey([8; 32])),
         })),
-        ToWorker::Pixels(Part(vec![1, 255])),
+        AgentToWorker::Pixels(PixelChunk(vec![1, 255])),
     ] {
         frames.check("to-worker", to(&message), &message);
     }
-    let from = |message: &FromWorker| match message {
-        FromWorker::Ready { .. } => "ready",
-        FromWorker::Unloadable { .. } => "unloadable",
-        FromWorker::Step { .. } => "step",
-        FromWorker::Sketch(_) => "sketch",
-        FromWorker::Starting { .. } => "starting",
-        FromWorker::FellBack { .. } => "fell-back",
-        FromWorker::Warning(_) => "warning",
+    let from = |message: &WorkerToAgent| match message {
+        WorkerToAgent::Ready { .. } => "ready",
+        WorkerToAgent::Unloadable { .. } => "unloadable",
+        WorkerToAgent::Step { .. } => "step",
+        WorkerToAgent::Sketch(_) => "sketch",
+        WorkerToAgent::Starting { .. } => "starting",
+        WorkerToAgent::FellBack { .. } => "fell-back",
+        WorkerToAgent::Warning(_) => "warning",
     };
     let events = all_job_events()
         .into_iter()
@@ -575,29 +631,29 @@ pub fn worker(frames: &mut Frames) {
         .map(|(event, id)| (id, event))
         .collect();
     for message in [
-        FromWorker::Ready {
+        WorkerToAgent::Ready {
             numerics: NumericsId(u64::MAX),
         },
-        FromWorker::Unloadable {
+        WorkerToAgent::Unloadable {
             reason: "no tensor output.weight".into(),
         },
-        FromWorker::Step {
+        WorkerToAgent::Step {
             events,
-            load: Load {
+            load: WorkerLoad {
                 running: 4,
                 waiting: 1,
                 blocks_used: 6,
                 blocks: 9,
             },
         },
-        FromWorker::Sketch(sketch()),
-        FromWorker::Starting {
+        WorkerToAgent::Sketch(sketch()),
+        WorkerToAgent::Starting {
             step: "opening cuda:0".into(),
         },
-        FromWorker::FellBack {
+        WorkerToAgent::FellBack {
             reason: "graphs are off".into(),
         },
-        FromWorker::Warning(Tagged(Warning {
+        WorkerToAgent::Warning(Tagged(ModelQualityWarning {
             reason: "rounding".into(),
         })),
     ] {
@@ -606,11 +662,11 @@ pub fn worker(frames: &mut Frames) {
 }
 
 pub fn job_events(frames: &mut Frames) {
-    let drafted = JobEvent::Drafted(Tagged(Drafted {
+    let drafted = JobEvent::Drafted(Tagged(DraftTokenCounts {
         accepted: 300,
         rejected: 2,
     }));
-    let checked = JobEvent::Tuned(Reply::Checked(Tagged(Verdict {
+    let checked = JobEvent::Tuned(TuningResponse::Checked(Tagged(TrainingMemoryFit {
         checkpoint_bytes: 300,
         shortage: Some("why".into()),
     })));
@@ -625,34 +681,34 @@ fn job_event(event: &JobEvent) -> &'static str {
         JobEvent::Tokens { .. } => "tokens-logprobs",
         JobEvent::Embeddings { .. } => "embeddings",
         JobEvent::Done {
-            finish: Finish::Stop,
+            finish: FinishReason::Stop,
             ..
         } => "done-stop",
         JobEvent::Done {
-            finish: Finish::Length,
+            finish: FinishReason::Length,
             ..
         } => "done-length",
         JobEvent::Failed { .. } => "failed",
         JobEvent::Refused { .. } => "refused",
         JobEvent::Drafted(_) => "drafted",
         JobEvent::Lost(_) => "lost",
-        JobEvent::Tuned(Reply::Missing) => "missing",
-        JobEvent::Tuned(Reply::Stored { .. }) => "stored",
-        JobEvent::Tuned(Reply::Part { .. }) => "part",
-        JobEvent::Tuned(Reply::Trained { .. }) => "trained",
-        JobEvent::Tuned(Reply::Checked(_)) => "checked",
+        JobEvent::Tuned(TuningResponse::Missing) => "missing",
+        JobEvent::Tuned(TuningResponse::Stored { .. }) => "stored",
+        JobEvent::Tuned(TuningResponse::Part { .. }) => "part",
+        JobEvent::Tuned(TuningResponse::Trained { .. }) => "trained",
+        JobEvent::Tuned(TuningResponse::Checked(_)) => "checked",
     }
 }
 
 fn all_job_events() -> [JobEvent; 11] {
     [
-        JobEvent::Tuned(Reply::Missing),
-        JobEvent::Tuned(Reply::Stored { base: None }),
-        JobEvent::Tuned(Reply::Part {
+        JobEvent::Tuned(TuningResponse::Missing),
+        JobEvent::Tuned(TuningResponse::Stored { base: None }),
+        JobEvent::Tuned(TuningResponse::Part {
             total: 300,
             bytes: vec![1, 255],
         }),
-        JobEvent::Tuned(Reply::Trained { loss: 0.5 }),
+        JobEvent::Tuned(TuningResponse::Trained { loss: 0.5 }),
         JobEvent::Tokens {
             position: 1000,
             tokens: vec![0, 250, 251, 100_000],
@@ -661,7 +717,7 @@ fn all_job_events() -> [JobEvent; 11] {
         JobEvent::Tokens {
             position: 3,
             tokens: vec![5],
-            logprobs: vec![Logprobs {
+            logprobs: vec![TokenLogprobs {
                 logprob: -0.5,
                 top: vec![(9, -0.25), (70_000, f32::NEG_INFINITY)],
             }],
@@ -671,11 +727,11 @@ fn all_job_events() -> [JobEvent; 11] {
             vectors: vec![vec![0.5, -0.25], vec![1.0, 0.0]],
         },
         JobEvent::Done {
-            finish: Finish::Stop,
+            finish: FinishReason::Stop,
             usage: usage(),
         },
         JobEvent::Done {
-            finish: Finish::Length,
+            finish: FinishReason::Length,
             usage: usage(),
         },
         JobEvent::Failed {

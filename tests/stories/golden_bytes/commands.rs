@@ -1,42 +1,45 @@
 //! Commands that change the replicated state.
 
-use izar_common::chat::{Class, Finish};
+use izar_common::chat::{FinishReason, PriorityClass};
 use izar_common::clock::Hlc;
-use izar_common::health::gpu::{Action, RepairOutcome};
+use izar_common::health::gpu::{RepairAction, RepairOutcome};
 use izar_common::id::{
     ContextId, DeploymentId, Hash, ItemId, KeyId, NodeId, NumericsId, ProjectId, TenantId, TurnId,
 };
-use izar_common::manifest::Kind;
+use izar_common::manifest::ModelFormat;
 use izar_common::seal::MasterKey;
 use izar_common::seal::audit::AuditKey;
 use izar_common::wire::Tagged;
-use izar_state::access::caching::Caching;
-use izar_state::access::filters::Filter;
-use izar_state::access::keys::Role;
-use izar_state::access::nonces::Nonce;
-use izar_state::access::policy::{Operation, Policy};
-use izar_state::access::removals::Removal;
-use izar_state::access::safeguards::Safeguards;
-use izar_state::audit::acts::Call;
-use izar_state::base::merkle::Tree;
+use izar_state::access::caching::AnswerCacheMode;
+use izar_state::access::filters::ProjectWordList;
+use izar_state::access::keys::AdminRole;
+use izar_state::access::nonces::RequestNonce;
+use izar_state::access::policy::{ApiOperation, Policy};
+use izar_state::access::removals::TenantOrProjectRemoval;
+use izar_state::access::safeguards::AdminSafeguards;
+use izar_state::audit::acts::AdminCall;
+use izar_state::base::merkle::MerkleFrontier;
 use izar_state::cluster::last_backup::LastBackup;
-use izar_state::cluster::level::Program;
+use izar_state::cluster::level::ProgramVersion;
 use izar_state::cluster::{alerts, master_keys};
-use izar_state::command::{Batch, Command, Effect, Origin};
-use izar_state::conversations::background::{Background, Stop};
-use izar_state::conversations::{Exchange, Link};
-use izar_state::deployments::Sampling as Sampled;
-use izar_state::deployments::options::{DeploymentOptions, Options};
-use izar_state::deployments::repairs::Target;
-use izar_state::erasures::Erasure;
-use izar_state::filter::{Hit, Verdict};
-use izar_state::sites::Replication;
-use izar_state::sites::decisions::{Carried, Subject};
-use izar_state::turns::usage::Day;
-use izar_state::turns::{Course, Details, Once, Opening, Outcome, Terms, quota};
+use izar_state::command::{AdminCallEffect, Command, CommandBatch, ControllerIncarnation};
+use izar_state::conversations::background::{BackgroundRequest, BackgroundStopReason};
+use izar_state::conversations::{ContextLink, ConversationExchange};
+use izar_state::deployments::SamplingDefaults as Sampled;
+use izar_state::deployments::options::{DeploymentOptions, ServingOptions};
+use izar_state::deployments::repairs::GpuRepairTarget;
+use izar_state::erasures::ErasureRecord;
+use izar_state::filter::{CategoryHit, FilterVerdict};
+use izar_state::sites::ReplicationMode;
+use izar_state::sites::decisions::{RewrappedKeyId, SettingId};
+use izar_state::turns::usage::CalendarDay;
+use izar_state::turns::{
+    AdmissionTerms, AnswerDetails, IdempotencyHashes, RequestDetails, TurnOpening, TurnOutcome,
+    quota,
+};
 use izar_state::{
-    Constraints, Credential, Deployment, Key, KeyStatus, Placement, Plan, Project, Standing,
-    Tenant, audit, items,
+    ApiKey, ApiKeyStatus, Deployment, KeyCredential, PlacementConstraints, PlacementPlan, Project,
+    Standing, Tenant, WorkerPlacement, audit, items,
 };
 
 use super::Frames;
@@ -109,38 +112,40 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::Remove(_) => "remove",
         Command::AdoptTurn(_) => "adopt-turn",
         Command::Objects(order) => super::objects::label(order),
-        Command::History(izar_state::cluster::histories::Order::BeginBackup { .. }) => {
-            "begin-backup"
+        Command::History(izar_state::cluster::histories::SiteHistoryCommand::BeginBackup {
+            ..
+        }) => "begin-backup",
+        Command::History(izar_state::cluster::histories::SiteHistoryCommand::NoteForeign(_)) => {
+            "note-foreign"
         }
-        Command::History(izar_state::cluster::histories::Order::NoteForeign(_)) => "note-foreign",
-        Command::Sites(izar_state::sites::Order::NoteRival(_)) => "note-rival",
-        Command::Sites(izar_state::sites::Order::TakeBack(_)) => "take-back",
+        Command::Sites(izar_state::sites::SiteCommand::NoteRival(_)) => "note-rival",
+        Command::Sites(izar_state::sites::SiteCommand::TakeBack(_)) => "take-back",
         Command::Ageing(order) => super::ageing::label(order),
         Command::Sites(_) => "sites",
         Command::PutFilter(_) => "put-filter",
         Command::RemoveFilter(_) => "remove-filter",
-        Command::Items(items::Order::Put(..)) => "put-part",
-        Command::Items(items::Order::Import(..)) => "import-part",
-        Command::Items(items::Order::Abandon(..)) => "abandon-item",
-        Command::Items(items::Order::Remove { .. }) => "remove-item",
-        Command::Items(items::Order::Tag(_)) => "tag-files",
-        Command::Audit(audit::Order::Checkpoint { .. }) => "checkpoint",
-        Command::Audit(audit::Order::Calls { .. }) => "calls",
-        Command::Audit(audit::Order::NoteEstimate(_)) => "note-estimate",
-        Command::Audit(audit::Order::DescribedCalls { .. }) => "described-calls",
-        Command::Audit(audit::Order::Refusals(_)) => "refusals",
-        Command::Audit(audit::Order::Text(_)) => "audit-text",
-        Command::Audit(audit::Order::AddTextKey(_)) => "add-text-key",
-        Command::Audit(audit::Order::Hold(_)) => "hold",
-        Command::Audit(audit::Order::Release(_)) => "release",
-        Command::Audit(audit::Order::Forwarded(_)) => "forwarded",
-        Command::Audit(audit::Order::NoteModelKey { .. }) => "note-model-key",
-        Command::Alerts(alerts::Order::Update { .. }) => "update-alerts",
-        Command::Alerts(alerts::Order::Notified { .. }) => "notified",
-        Command::Alerts(alerts::Order::Silence(_)) => "silence",
-        Command::Alerts(alerts::Order::Unsilence(_)) => "unsilence",
+        Command::Items(items::ItemCommand::Put(..)) => "put-part",
+        Command::Items(items::ItemCommand::Import(..)) => "import-part",
+        Command::Items(items::ItemCommand::Abandon(..)) => "abandon-item",
+        Command::Items(items::ItemCommand::Remove { .. }) => "remove-item",
+        Command::Items(items::ItemCommand::Tag(_)) => "tag-files",
+        Command::Audit(audit::AuditCommand::Checkpoint { .. }) => "checkpoint",
+        Command::Audit(audit::AuditCommand::Calls { .. }) => "calls",
+        Command::Audit(audit::AuditCommand::NoteEstimate(_)) => "note-estimate",
+        Command::Audit(audit::AuditCommand::DescribedCalls { .. }) => "described-calls",
+        Command::Audit(audit::AuditCommand::Refusals(_)) => "refusals",
+        Command::Audit(audit::AuditCommand::Text(_)) => "audit-text",
+        Command::Audit(audit::AuditCommand::AddTextKey(_)) => "add-text-key",
+        Command::Audit(audit::AuditCommand::Hold(_)) => "hold",
+        Command::Audit(audit::AuditCommand::Release(_)) => "release",
+        Command::Audit(audit::AuditCommand::Forwarded(_)) => "forwarded",
+        Command::Audit(audit::AuditCommand::NoteModelKey { .. }) => "note-model-key",
+        Command::Alerts(alerts::AlertCommand::Update { .. }) => "update-alerts",
+        Command::Alerts(alerts::AlertCommand::Notified { .. }) => "notified",
+        Command::Alerts(alerts::AlertCommand::Silence(_)) => "silence",
+        Command::Alerts(alerts::AlertCommand::Unsilence(_)) => "unsilence",
     };
-    let origin = Origin {
+    let origin = ControllerIncarnation {
         node: name::<NodeId>("c1"),
         incarnation: 3,
     };
@@ -153,7 +158,7 @@ pub(super) fn commands(frames: &mut Frames) {
         .chain(super::routes::commands())
         .chain([super::routes::refusal()])
         .chain(super::routes::of_level_4())
-        .chain([izar_state::fixture::refusals(7, 60_000)])
+        .chain([izar_state::fixture::count_refusals(7, 60_000)])
         .chain(super::objects::commands())
         .chain(super::ageing::commands())
         .chain(item_commands())
@@ -181,33 +186,33 @@ pub(super) fn commands(frames: &mut Frames) {
         frames.check("batch", variant(&command), &batch);
     }
     for (label, kind) in [
-        ("put-batch-job", items::Kind::BatchJob),
-        ("put-batch-results", items::Kind::BatchResults),
-        ("put-batch-stop", items::Kind::BatchStop),
-        ("put-batch-end", items::Kind::BatchEnd),
-        ("put-request", items::Kind::Request),
+        ("put-batch-job", items::ItemKind::BatchJob),
+        ("put-batch-results", items::ItemKind::BatchResults),
+        ("put-batch-stop", items::ItemKind::BatchStop),
+        ("put-batch-end", items::ItemKind::BatchEnd),
+        ("put-request", items::ItemKind::Request),
         (
             "put-image",
-            items::Kind::Image {
+            items::ItemKind::Image {
                 digest: izar_common::id::Hash([7; 32]),
             },
         ),
-        ("put-attributes", items::Kind::Attributes),
-        ("put-replacement", items::Kind::Replacement),
+        ("put-attributes", items::ItemKind::Attributes),
+        ("put-replacement", items::ItemKind::Replacement),
         (
             "put-withdrawal",
-            items::Kind::Withdrawal { is_withdrawn: true },
+            items::ItemKind::Withdrawal { is_withdrawn: true },
         ),
         (
             "put-settings",
-            items::Kind::Settings {
+            items::ItemKind::Settings {
                 space: Some(ItemId(TurnId(7))),
             },
         ),
     ] {
         let level = kind.level();
         let [mut command, ..] = item_commands();
-        if let Command::Items(items::Order::Put(part, _)) = &mut command {
+        if let Command::Items(items::ItemCommand::Put(part, _)) = &mut command {
             part.item.kind = kind;
         }
         assert!(level > 1 && command.level() == level);
@@ -216,7 +221,7 @@ pub(super) fn commands(frames: &mut Frames) {
     let reader = Command::SetPolicy {
         key: name("key-1"),
         policy: Policy {
-            operations: Some(vec![Operation::Documents]),
+            operations: Some(vec![ApiOperation::Documents]),
             ..Policy::default()
         },
     };
@@ -226,19 +231,19 @@ pub(super) fn commands(frames: &mut Frames) {
         "set-policy-documents",
         &batch(&origin, vec![reader]),
     );
-    let outcome = |outcome: &Outcome| match outcome {
-        Outcome::Finished { .. } => "finished",
-        Outcome::Cancelled { .. } => "cancelled",
-        Outcome::Failed { .. } => "failed",
-        Outcome::Abandoned => "abandoned",
+    let outcome = |outcome: &TurnOutcome| match outcome {
+        TurnOutcome::Finished { .. } => "finished",
+        TurnOutcome::Cancelled { .. } => "cancelled",
+        TurnOutcome::Failed { .. } => "failed",
+        TurnOutcome::Abandoned => "abandoned",
     };
     for closed in [
-        Outcome::Finished {
-            finish: Finish::Length,
+        TurnOutcome::Finished {
+            finish: FinishReason::Length,
             usage: usage(),
             inexact: true,
             numerics: Some(NumericsId(7)),
-            course: Box::new(Course {
+            course: Box::new(AnswerDetails {
                 answers: vec![hash(16)],
                 hits: hits(),
                 first_token_ms: Some(20),
@@ -247,17 +252,17 @@ pub(super) fn commands(frames: &mut Frames) {
                 moves: 1,
             }),
         },
-        Outcome::Cancelled {
+        TurnOutcome::Cancelled {
             usage: usage(),
             course: Box::default(),
         },
-        Outcome::Failed {
+        TurnOutcome::Failed {
             reason: "worker ended".into(),
             status: 500,
             usage: usage(),
             course: Box::default(),
         },
-        Outcome::Abandoned,
+        TurnOutcome::Abandoned,
     ] {
         let variant = format!("close-turn-{}", outcome(&closed));
         frames.check(
@@ -273,26 +278,27 @@ pub(super) fn commands(frames: &mut Frames) {
         );
     }
 
-    let mut course = Box::<Course>::default();
-    course.hits.push(Hit {
+    let mut answer_details = Box::<AnswerDetails>::default();
+    answer_details.hits.push(CategoryHit {
         category: "names".into(),
-        verdict: Verdict::Pseudonymize,
+        verdict: FilterVerdict::Pseudonymize,
         count: 1,
     });
-    let outcome = Outcome::Cancelled {
+    let outcome = TurnOutcome::Cancelled {
         usage: usage(),
-        course,
+        course: answer_details,
     };
     let closed = batch(&origin, vec![Command::CloseTurn { turn, outcome }]);
     frames.check("batch", "close-turn-pseudonymized", &closed);
 }
 
 pub fn audit_commands() -> [Command; 8] {
-    let (mut tree, turn) = (Tree::default(), job().turn);
+    let (mut tree, turn) = (MerkleFrontier::default(), job().turn);
     tree.push(hash(1));
     let key = AuditKey::new(&MasterKey::from_bytes([1; 32]));
-    let checkpoint = audit::Checkpoint::new(&name("east"), Tree::default(), &tree, &key);
-    let call = audit::Call {
+    let checkpoint =
+        audit::AuditCheckpoint::new(&name("east"), MerkleFrontier::default(), &tree, &key);
+    let call = audit::AuditedApiCall {
         turn,
         address: [192, 0, 2, 7].into(),
         project: Some(name("desk")),
@@ -302,12 +308,12 @@ pub fn audit_commands() -> [Command; 8] {
         code: Some("forbidden".into()),
     };
     [
-        audit::Order::Checkpoint { checkpoint, tree },
-        audit::Order::Calls {
+        audit::AuditCommand::Checkpoint { checkpoint, tree },
+        audit::AuditCommand::Calls {
             calls: vec![call],
             omitted: 2,
         },
-        audit::Order::Text(audit::Text {
+        audit::AuditCommand::Text(audit::AuditedTextPart {
             turn,
             project: name("desk"),
             is_answer: true,
@@ -315,30 +321,30 @@ pub fn audit_commands() -> [Command; 8] {
             sealed_with: hash(2),
             sealed: "AAAA".into(),
         }),
-        audit::Order::AddTextKey(audit::TextKey {
+        audit::AuditCommand::AddTextKey(audit::AuditTextKey {
             id: hash(2),
             tenant: name("bank"),
             project: name("desk"),
             created_ms: 1 << 40,
             sealed: vec![1, 2, 3],
         }),
-        audit::Order::Forwarded(audit::Position::new(3, 500)),
-        audit::Order::NoteModelKey {
+        audit::AuditCommand::Forwarded(audit::AuditTrailPosition::new(3, 500)),
+        audit::AuditCommand::NoteModelKey {
             agent: name("a1"),
             revision: hash(9),
         },
-        audit::Order::Hold(audit::LegalHold {
+        audit::AuditCommand::Hold(audit::LegalHold {
             name: name("case-7"),
             reason: "court order".into(),
             since_ms: 1 << 39,
         }),
-        audit::Order::Release(name("case-7")),
+        audit::AuditCommand::Release(name("case-7")),
     ]
     .map(Command::Audit)
 }
 
-pub fn batch(origin: &Origin, commands: Vec<Command>) -> Batch {
-    Batch {
+pub fn batch(origin: &ControllerIncarnation, commands: Vec<Command>) -> CommandBatch {
+    CommandBatch {
         origin: origin.clone(),
         seq: 300,
         floor: 298,
@@ -349,9 +355,9 @@ pub fn batch(origin: &Origin, commands: Vec<Command>) -> Batch {
 
 /// One command of each kind. `CloseTurn` is missing, because it has a separate file for each
 /// outcome.
-pub fn all_commands(origin: &Origin) -> Vec<Command> {
+pub fn all_commands(origin: &ControllerIncarnation) -> Vec<Command> {
     let policy = Policy {
-        operations: Some(vec![Operation::Chat, Operation::Usage]),
+        operations: Some(vec![ApiOperation::Chat, ApiOperation::Usage]),
         models: Some(vec![name("echo")]),
         networks: Some(vec![name("192.0.2.0/24"), name("2001:db8::/32")]),
         expires_ms: Some(1 << 41),
@@ -361,38 +367,38 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
         burst: Some(400),
         concurrent_requests: Some(8),
     };
-    let nonce = Nonce {
+    let nonce = RequestNonce {
         signed_ms: 1_795_521_600_000,
         digest: 1 << 60,
     };
     let context = ContextId(job().turn);
-    let alert = |subject: &str| alerts::Name {
+    let alert = |subject: &str| alerts::AlertId {
         rule: "IzarGpuBusy".into(),
         subject: subject.into(),
     };
-    let key = Key {
-        roles: [Role::System, Role::Audit].into(),
+    let key = ApiKey {
+        roles: [AdminRole::System, AdminRole::Audit].into(),
         tenant: "default".parse().unwrap(),
         id: name::<KeyId>("key-1"),
         project: name::<ProjectId>("default"),
-        credential: Credential::Bearer {
+        credential: KeyCredential::Bearer {
             secret_hash: hash(8),
             pepper: hash(13),
         },
         policy: policy.clone(),
         max_concurrent: 256,
-        status: KeyStatus::Active,
+        status: ApiKeyStatus::Active,
         created: Hlc(1 << 50),
         note: "für Tests".into(),
     };
-    let placement = Placement {
+    let placement = WorkerPlacement {
         deployment: name::<DeploymentId>("echo"),
         agent: name("a1"),
         revision: hash(11),
         engine: engine(),
         retiring_ms: Some(1 << 40),
     };
-    let plan = Plan {
+    let plan = PlacementPlan {
         version: 4,
         workers: [
             (name("echo.0"), placement.clone()),
@@ -400,7 +406,7 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
         ]
         .into(),
     };
-    let opening = Opening {
+    let opening = TurnOpening {
         turn: job().turn,
         tenant: name::<TenantId>("default"),
         project: name("default"),
@@ -411,25 +417,25 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
         max_tokens: 16,
         stream: true,
         origin: origin.clone(),
-        once: Some(Once {
+        once: Some(IdempotencyHashes {
             name: hash(11),
             request: hash(12),
         }),
         provisional: true,
-        terms: Terms {
+        terms: AdmissionTerms {
             day_began_ms: 1 << 39,
-            replicated: Replication::Available,
-            day: Day(20_261_124),
+            replicated: ReplicationMode::Available,
+            day: CalendarDay(20_261_124),
             tokens: 316,
             rate_ms: 1 << 40,
             nonce: Some(nonce),
-            link: Some(Link {
+            link: Some(ContextLink {
                 branches: false,
                 context,
                 parent: None,
             }),
         },
-        details: Box::new(Details {
+        details: Box::new(RequestDetails {
             address: Some([192, 0, 2, 7].into()),
             route: "/v1/responses".into(),
             parameters: "temperature=0.5".into(),
@@ -443,7 +449,7 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
         }),
     };
     let labels = [("rack".to_owned(), "r7".to_owned())].into();
-    let constraints = Constraints {
+    let constraints = PlacementConstraints {
         sites: [name("east")].into(),
         memory_bytes: 1 << 33,
         gpus: 1,
@@ -464,7 +470,7 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
         sampling,
     };
     let tenant = Tenant {
-        replicated: Replication::Available,
+        replicated: ReplicationMode::Available,
         id: name("bank"),
         weight: 3,
         time_zone: "Asia/Shanghai".into(),
@@ -474,13 +480,13 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
         kms_key: Some("ward".into()),
     };
     let project = Project {
-        replicated: Replication::Available,
+        replicated: ReplicationMode::Available,
         id: name("desk"),
         tenant: name("bank"),
-        class: Class::Urgent,
+        class: PriorityClass::Urgent,
         deadline_ms: 200,
         available: true,
-        cache: Caching::Repeatable,
+        cache: AnswerCacheMode::Repeatable,
         audit_texts: true,
         policy: Policy::default(),
     };
@@ -489,7 +495,7 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
         Command::CreateKey(key.clone()),
         Command::RevokeKey(key.id.clone()),
         Command::DeleteKey(key.id.clone()),
-        Command::RegisterModel(manifest(Kind::Echo {
+        Command::RegisterModel(manifest(ModelFormat::Echo {
             first_token_us: 5000,
             next_token_us: 300,
         })),
@@ -538,8 +544,8 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
         }),
         Command::OrderRepair {
             agent: name("a1"),
-            action: Action::Reset,
-            gpus: vec![Target {
+            action: RepairAction::Reset,
+            gpus: vec![GpuRepairTarget {
                 gpu: hold().gpu,
                 index: 1,
             }],
@@ -557,7 +563,7 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
             },
         },
         Command::ReportProgram {
-            program: Program {
+            program: ProgramVersion {
                 version: "0.1.0".into(),
                 level: 300,
             },
@@ -578,15 +584,15 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
             sealed: vec![1, 2, 3],
         },
         Command::RetireSecret(name("key-2")),
-        Command::CountRequest(quota::Request {
+        Command::CountRequest(quota::RateLimitedCall {
             key: name("key-2"),
             nonce: Some(nonce),
             rate_ms: 1 << 40,
         }),
         Command::AppendTurn {
             turn: job().turn,
-            outcome: Outcome::Finished {
-                finish: Finish::Stop,
+            outcome: TurnOutcome::Finished {
+                finish: FinishReason::Stop,
                 usage: usage(),
                 inexact: false,
                 numerics: None,
@@ -598,11 +604,11 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
             project: name("desk"),
             turn: Some(context.0),
         },
-        Command::PutFilter(Filter::new(name("desk"), "[names] mask\n夜莺\n")),
+        Command::PutFilter(ProjectWordList::new(name("desk"), "[names] mask\n夜莺\n")),
         Command::RemoveFilter(name("desk")),
         Command::Expire,
         Command::PurgeLog { through: 1 },
-        Command::RepeatErasures(vec![Erasure {
+        Command::RepeatErasures(vec![ErasureRecord {
             tenant: name("bank"),
             project: name("desk"),
             turn: Some(TurnId(7)),
@@ -610,11 +616,11 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
             expires_ms: 1 << 41,
         }]),
         Command::ImportExchanges(vec![(
-            Exchange {
+            ConversationExchange {
                 after_erasure_ms: 0,
                 tenant: name("default"),
                 project: name("default"),
-                link: Link {
+                link: ContextLink {
                     context,
                     parent: Some(TurnId(7)),
                     branches: true,
@@ -628,7 +634,7 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
             vec![9],
         )]),
         Command::Submit {
-            request: Background {
+            request: BackgroundRequest {
                 tenant: name("default"),
                 project: name("default"),
                 key: key.id.clone(),
@@ -644,56 +650,56 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
         Command::StopBackground {
             project: name("default"),
             turn: TurnId(9),
-            stop: Stop::Failed {
+            stop: BackgroundStopReason::Failed {
                 reason: "no replica".into(),
             },
         },
         Command::Administer {
-            call: Call {
+            call: AdminCall {
                 actor: "unix:alice (1000)".into(),
                 request: "POST /v1/drain".into(),
             },
-            effect: Effect::Change(Command::Expire.into()),
+            effect: AdminCallEffect::Change(Command::Expire.into()),
         },
-        Command::Alerts(alerts::Order::Update {
+        Command::Alerts(alerts::AlertCommand::Update {
             fire: vec![(alert("a1/gpu0"), "96.0 %".into())],
             resolve: vec![alert("a1/gpu1")],
         }),
-        Command::Alerts(alerts::Order::Notified {
+        Command::Alerts(alerts::AlertCommand::Notified {
             receiver: "mail.ops".into(),
             alerts: vec![(alert("a1/gpu0"), 1_795_521_600_000)],
         }),
-        Command::Alerts(alerts::Order::Silence(alerts::Silence {
+        Command::Alerts(alerts::AlertCommand::Silence(alerts::AlertSilence {
             name: alert(""),
             until_ms: 1 << 41,
             reason: "load test".into(),
             author: "unix:alice (1000)".into(),
         })),
-        Command::Alerts(alerts::Order::Unsilence(alert(""))),
+        Command::Alerts(alerts::AlertCommand::Unsilence(alert(""))),
     ]
 }
 
-fn hits() -> Vec<Hit> {
-    vec![Hit {
+fn hits() -> Vec<CategoryHit> {
+    vec![CategoryHit {
         category: "names".into(),
-        verdict: Verdict::Mask,
+        verdict: FilterVerdict::Mask,
         count: 2,
     }]
 }
 
 /// A command of each kind about items.
 pub fn item_commands() -> [Command; 4] {
-    let training = items::Training {
+    let training = items::AdapterProvenance {
         revision: hash(20),
         digest: hash(21),
         examples: 3,
         tokens: 400,
     };
-    let item = items::Item {
+    let item = items::ProjectItem {
         tenant: name("default"),
         project: name("default"),
         id: ItemId(TurnId(18)),
-        kind: items::Kind::Adapter {
+        kind: items::ItemKind::Adapter {
             name: name("ft-1"),
             base: name("echo"),
             training: Some(training),
@@ -705,17 +711,17 @@ pub fn item_commands() -> [Command; 4] {
         bytes: 300,
     };
     let (project, id, key) = (item.project.clone(), item.id, item.key.clone());
-    let part = items::Part {
+    let part = items::ItemPart {
         item,
         index: 1,
         bytes: 1,
         at_ms: 0,
     };
     [
-        items::Order::Put(part.clone(), vec![9]),
-        items::Order::Import(part, vec![9]),
-        items::Order::Abandon(project.clone(), id),
-        items::Order::Remove {
+        items::ItemCommand::Put(part.clone(), vec![9]),
+        items::ItemCommand::Import(part, vec![9]),
+        items::ItemCommand::Abandon(project.clone(), id),
+        items::ItemCommand::Remove {
             key,
             project,
             item: id,
@@ -725,7 +731,7 @@ pub fn item_commands() -> [Command; 4] {
 }
 
 pub fn tag_file() -> Command {
-    let tags = items::tags::Tags {
+    let tags = items::tags::LabelTags {
         project: name("default"),
         item: ItemId(TurnId(18)),
         key: 1,
@@ -735,7 +741,9 @@ pub fn tag_file() -> Command {
         lifetime_ms: None,
         expiry: None,
     };
-    Command::Items(items::Order::Tag(vec![izar_common::wire::Tagged(tags)]))
+    Command::Items(items::ItemCommand::Tag(vec![izar_common::wire::Tagged(
+        tags,
+    )]))
 }
 
 pub fn set_asleep(deployment: DeploymentId) -> Command {
@@ -747,19 +755,19 @@ pub fn set_asleep(deployment: DeploymentId) -> Command {
 
 /// Admits a second master key, and carries two keys over to it.
 pub fn master_key_commands() -> [Command; 2] {
-    let update = master_keys::Update {
+    let update = master_keys::MasterKeyUpdate {
         round: 0,
         current: "0a".into(),
         in_use: ["0a".into(), "0b".into()].into(),
         target: Some("0b".into()),
     };
-    let audit = Carried::Audit {
+    let audit = RewrappedKeyId::Audit {
         fingerprint: "0a".into(),
         public_key: Hash([8; 32]),
     };
-    let resealed = [Carried::Model(Hash([7; 32])), audit].map(|carried| {
-        Tagged(master_keys::Resealed {
-            subject: Subject::Carried(carried),
+    let resealed = [RewrappedKeyId::Model(Hash([7; 32])), audit].map(|carried| {
+        Tagged(master_keys::ResealedSecret {
+            subject: SettingId::Carried(carried),
             was: Vec::new(),
             sealed: vec![1, 2, 3],
         })
@@ -772,14 +780,14 @@ pub fn master_key_commands() -> [Command; 2] {
 
 /// Turns separation on.
 pub fn set_safeguards() -> Command {
-    Command::SetSafeguards(Tagged(Safeguards { separation: true }))
+    Command::SetSafeguards(Tagged(AdminSafeguards { separation: true }))
 }
 
 /// Gives a deployment its first options.
 pub fn set_options(deployment: DeploymentId) -> Command {
-    let options = Tagged(Options {
+    let options = Tagged(ServingOptions {
         max_answer_tokens: Some(300),
-        ..Options::default()
+        ..ServingOptions::default()
     });
     Command::SetOptions {
         was: Tagged::default(),
@@ -791,5 +799,5 @@ pub fn set_options(deployment: DeploymentId) -> Command {
 }
 
 pub fn remove() -> Command {
-    Command::Remove(Removal::Project(name("old")))
+    Command::Remove(TenantOrProjectRemoval::Project(name("old")))
 }

@@ -2,15 +2,15 @@
 
 use izar_common::id::{ItemId, TurnId};
 use izar_common::wire::Tagged;
-use izar_state::access::removals::Removal;
-use izar_state::base::head::Program;
-use izar_state::base::rows::Row;
+use izar_state::access::removals::TenantOrProjectRemoval;
+use izar_state::base::head::ProgramVersion;
+use izar_state::base::rows::EncodedRow;
 use izar_state::command::Command;
-use izar_state::deployments::routes::Route;
-use izar_state::expected::Expected;
-use izar_state::sites::Order;
-use izar_state::sites::feed::Shipment;
-use izar_state::{Project, State, Tenant, fixture};
+use izar_state::deployments::routes::ModelRoute;
+use izar_state::preconditions::CommandPrecondition;
+use izar_state::sites::SiteCommand;
+use izar_state::sites::feed::FeedShipment;
+use izar_state::{Project, ReplicatedState, Tenant, fixture};
 
 use super::samples::name;
 
@@ -19,46 +19,46 @@ pub fn if_unchanged() -> Command {
     let project = Project::new(name("desk"), name("bank"));
     Command::IfUnchanged {
         expected: vec![
-            Expected::Tenant(name("bank"), Some(Tenant::new(name("bank")).into())),
-            Expected::Project(name("desk"), Some(project.into())),
-            Expected::Policy(name("key-1"), Box::default()),
-            Expected::Deployment(name("m"), Some(fixture::deployment(1).into())),
-            Expected::Options(name("m"), Tagged::default()),
-            Expected::Route(name("chat"), Tagged(Route::to(name("m")))),
-            Expected::Empty(Removal::Project(name("desk"))),
-            Expected::NoSafeguards,
-            Expected::StoreSettings((name("desk"), owner), item),
-            Expected::Attributes((name("desk"), owner), Some(item)),
-            Expected::NoDocument((name("desk"), owner), item),
+            CommandPrecondition::Tenant(name("bank"), Some(Tenant::new(name("bank")).into())),
+            CommandPrecondition::Project(name("desk"), Some(project.into())),
+            CommandPrecondition::Policy(name("key-1"), Box::default()),
+            CommandPrecondition::Deployment(name("m"), Some(fixture::deployment(1).into())),
+            CommandPrecondition::Options(name("m"), Tagged::default()),
+            CommandPrecondition::Route(name("chat"), Tagged(ModelRoute::single_target(name("m")))),
+            CommandPrecondition::Empty(TenantOrProjectRemoval::Project(name("desk"))),
+            CommandPrecondition::NoSafeguards,
+            CommandPrecondition::StoreSettings((name("desk"), owner), item),
+            CommandPrecondition::Attributes((name("desk"), owner), Some(item)),
+            CommandPrecondition::NoDocument((name("desk"), owner), item),
         ],
         command: Command::Expire.into(),
     }
 }
 
 /// A deployment and its options, with a version for each field.
-pub fn shipment() -> Box<Shipment> {
+pub fn shipment() -> Box<FeedShipment> {
     let state = scaled("west", 2);
     let rows = state
-        .shared_names()
+        .shared_row_names()
         .filter_map(|name| state.shared_row(&name));
-    super::sites::shipment(rows.collect(), izar_state::audit::pack(&[]))
+    super::sites::shipment(rows.collect(), izar_state::audit::compress_frames(&[]))
 }
 
 /// Rows that include a recent conflict.
-pub fn rows() -> Vec<Row> {
+pub fn rows() -> Vec<EncodedRow> {
     let mut state = scaled("east", 3);
     let orders = super::sites::pairing()
         .into_iter()
-        .chain([Order::Merge(shipment())]);
+        .chain([SiteCommand::Merge(shipment())]);
     fixture::apply(&mut state, orders.map(Command::Sites).collect());
     state.rows().collect()
 }
 
-fn scaled(site: &str, replicas: u32) -> State {
-    let mut state = State::new(name(site));
+fn scaled(site: &str, replicas: u32) -> ReplicatedState {
+    let mut state = ReplicatedState::new(name(site));
     let commands = vec![
         Command::ReportProgram {
-            program: Program::own(),
+            program: ProgramVersion::current(),
             members: vec![name("c1")],
         },
         Command::RegisterModel(fixture::manifest()),

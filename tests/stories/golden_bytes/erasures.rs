@@ -2,35 +2,35 @@
 
 use izar_common::id::{ContextId, ItemId, TurnId};
 use izar_common::wire::level;
-use izar_state::base::rows::Row;
-use izar_state::cluster::level::Program;
+use izar_state::base::rows::EncodedRow;
+use izar_state::cluster::level::ProgramVersion;
 use izar_state::command::Command;
-use izar_state::conversations::background::Background;
-use izar_state::conversations::{Exchange, Link};
-use izar_state::erasures::Erasure;
-use izar_state::items::{self, Item, Kind, Part};
-use izar_state::retention::Order;
-use izar_state::turns::user::UserDigest;
-use izar_state::{State, fixture};
+use izar_state::conversations::background::BackgroundRequest;
+use izar_state::conversations::{ContextLink, ConversationExchange};
+use izar_state::erasures::ErasureRecord;
+use izar_state::items::{self, ItemKind, ItemPart, ProjectItem};
+use izar_state::retention::ErasureCommand;
+use izar_state::turns::user::EndUserDigest;
+use izar_state::{ReplicatedState, fixture};
 
 use super::samples::name;
 
-pub fn label(order: &Order) -> &'static str {
-    match order {
-        Order::Tenant(_) => "erase-tenant",
-        Order::Project(_) => "erase-project",
-        Order::User(..) => "erase-user",
-        Order::ImportExchanges(..) => "import-exchanges-after-wipes",
-        Order::ImportPart(..) => "import-part-after-wipes",
+pub fn label(command: &ErasureCommand) -> &'static str {
+    match command {
+        ErasureCommand::Tenant(_) => "erase-tenant",
+        ErasureCommand::Project(_) => "erase-project",
+        ErasureCommand::User(..) => "erase-user",
+        ErasureCommand::ImportExchanges(..) => "import-exchanges-after-wipes",
+        ErasureCommand::ImportPart(..) => "import-part-after-wipes",
     }
 }
 
 pub fn commands() -> impl Iterator<Item = Command> {
-    let wipes: Vec<Erasure> = wiped().erasures().collect();
-    let exchange = Exchange {
+    let wipes: Vec<ErasureRecord> = wiped().erasures().collect();
+    let exchange = ConversationExchange {
         tenant: name("default"),
         project: name("default"),
-        link: Link {
+        link: ContextLink {
             context: ContextId(TurnId(8)),
             parent: None,
             branches: true,
@@ -43,11 +43,11 @@ pub fn commands() -> impl Iterator<Item = Command> {
         sources: Vec::new(),
     };
     [
-        Order::Tenant(name("bank")),
-        Order::Project(name("risk")),
-        Order::User(name("risk"), vec![UserDigest([7; 14])]),
-        Order::ImportExchanges(wipes.clone(), vec![(exchange, vec![9])]),
-        Order::ImportPart(wipes, Box::new(part(7)), vec![9]),
+        ErasureCommand::Tenant(name("bank")),
+        ErasureCommand::Project(name("risk")),
+        ErasureCommand::User(name("risk"), vec![EndUserDigest([7; 14])]),
+        ErasureCommand::ImportExchanges(wipes.clone(), vec![(exchange, vec![9])]),
+        ErasureCommand::ImportPart(wipes, Box::new(part(7)), vec![9]),
     ]
     .into_iter()
     .map(Command::Erasures)
@@ -55,7 +55,7 @@ pub fn commands() -> impl Iterator<Item = Command> {
 }
 
 /// The rows of a state with an unfinished wipe, and with one mark of each kind.
-pub fn rows() -> Vec<Row> {
+pub fn rows() -> Vec<EncodedRow> {
     let mut state = wiped();
     fixture::apply(&mut state, vec![submit_for_user()]);
     state.rows().collect()
@@ -63,8 +63,8 @@ pub fn rows() -> Vec<Row> {
 
 fn submit_for_user() -> Command {
     Command::SubmitForUser {
-        user: UserDigest([7; 14]),
-        request: Background {
+        user: EndUserDigest([7; 14]),
+        request: BackgroundRequest {
             tenant: name("default"),
             project: name("default"),
             key: name("k"),
@@ -79,41 +79,45 @@ fn submit_for_user() -> Command {
     }
 }
 
-fn wiped() -> State {
-    let put = |id| Command::Items(items::Order::Put(part(id), vec![9]));
+fn wiped() -> ReplicatedState {
+    let put = |id| Command::Items(items::ItemCommand::Put(part(id), vec![9]));
     let report = Command::ReportProgram {
-        program: Program {
-            level: level::THIRD,
-            ..Program::own()
+        program: ProgramVersion {
+            level: level::FEATURE_LEVEL_3,
+            ..ProgramVersion::current()
         },
         members: vec![name("c1")],
     };
-    let mut commands = vec![report, fixture::key("k"), fixture::open(900, "k", 1)];
+    let mut commands = vec![
+        report,
+        fixture::create_key("k"),
+        fixture::open_turn(900, "k", 1),
+    ];
     commands.extend((1..=150).map(put));
     commands.extend([
-        Command::Erasures(Order::Tenant(name("default"))),
+        Command::Erasures(ErasureCommand::Tenant(name("default"))),
         put(150),
         put(151),
     ]);
 
-    let mut state = State::new(name("east"));
+    let mut state = ReplicatedState::new(name("east"));
     fixture::apply(&mut state, commands);
     state
 }
 
-fn part(id: u128) -> Part {
-    let item = Item {
+fn part(id: u128) -> ItemPart {
+    let item = ProjectItem {
         tenant: name("default"),
         project: name("default"),
         id: ItemId(TurnId(id)),
-        kind: Kind::Store,
+        kind: ItemKind::Store,
         owners: Vec::new(),
         key: name("k"),
         site: name("east"),
         parts: 1,
         bytes: 0,
     };
-    Part {
+    ItemPart {
         item,
         index: 0,
         bytes: 1,

@@ -1,32 +1,32 @@
 //! The commands and rows that tell histories apart.
 
 use izar_common::wire::level;
-use izar_state::base::rows::Row;
-use izar_state::cluster::histories::{HistoryId, Order};
-use izar_state::cluster::level::Program;
+use izar_state::base::rows::EncodedRow;
+use izar_state::cluster::histories::{SiteHistoryCommand, SiteHistoryId};
+use izar_state::cluster::level::ProgramVersion;
 use izar_state::command::Command;
-use izar_state::sites::{self, Life};
-use izar_state::{State, fixture};
+use izar_state::sites::{self, SiteLife};
+use izar_state::{ReplicatedState, fixture};
 
 use super::samples::name;
 
 pub fn commands() -> [Command; 4] {
     [
-        Command::History(Order::BeginBackup {
-            new_id: HistoryId(1 << 60),
+        Command::History(SiteHistoryCommand::BeginBackup {
+            new_id: SiteHistoryId(1 << 60),
             seen: 300,
         }),
-        Command::History(Order::NoteForeign(300)),
-        Command::Sites(sites::Order::NoteRival(Life(300))),
-        Command::Sites(sites::Order::TakeBack(Life(2))),
+        Command::History(SiteHistoryCommand::NoteForeign(300)),
+        Command::Sites(sites::SiteCommand::NoteRival(SiteLife(300))),
+        Command::Sites(sites::SiteCommand::TakeBack(SiteLife(2))),
     ]
 }
 
 /// The rows of a state with an ancestor, foreign backups, a rival and displaced lives.
-pub fn rows() -> Vec<Row> {
+pub fn rows() -> Vec<EncodedRow> {
     let meet = |was, life| {
         let first_met = None;
-        Command::Sites(sites::Order::Meet {
+        Command::Sites(sites::SiteCommand::Meet {
             was,
             life,
             first_met,
@@ -34,25 +34,25 @@ pub fn rows() -> Vec<Row> {
     };
     let mut all = vec![
         Command::ReportProgram {
-            program: Program {
-                level: level::THIRD,
-                ..Program::own()
+            program: ProgramVersion {
+                level: level::FEATURE_LEVEL_3,
+                ..ProgramVersion::current()
             },
             members: vec![name("c1")],
         },
-        Command::Sites(sites::Order::Pair {
+        Command::Sites(sites::SiteCommand::Pair {
             partner: name("west"),
-            life: Life(1),
+            life: SiteLife(1),
         }),
-        meet(None, Life(2)),
-        meet(Some(Life(2)), Life(3)),
-        Command::History(Order::BeginBackup {
-            new_id: HistoryId(7),
+        meet(None, SiteLife(2)),
+        meet(Some(SiteLife(2)), SiteLife(3)),
+        Command::History(SiteHistoryCommand::BeginBackup {
+            new_id: SiteHistoryId(7),
             seen: 0,
         }),
     ];
     all.extend(commands());
-    let mut state = State::new(name("east"));
+    let mut state = ReplicatedState::new(name("east"));
     fixture::apply(&mut state, all);
     state.rows().collect()
 }

@@ -1,8 +1,8 @@
 //! Lists of controllers.
 
 use izar_common::wire::Tagged;
-use izar_common::wire::peer::Controllers;
-use izar_state::cluster::members::{Controller, Membership, Stage};
+use izar_common::wire::peer::ControllerAddressList;
+use izar_state::cluster::members::{RaftMember, RaftMemberStage, RaftMembership};
 use izar_state::command::Command;
 
 use super::samples::name;
@@ -11,13 +11,13 @@ pub fn set_members() -> Command {
     Command::SetMembers(Tagged(list()))
 }
 
-pub fn published() -> Tagged<Controllers> {
-    Tagged(list().published(|member| member.address))
+pub fn published() -> Tagged<ControllerAddressList> {
+    Tagged(list().to_address_list(|member| member.address))
 }
 
-fn list() -> Membership {
+fn list() -> RaftMembership {
     let member = |id: u64, stage| {
-        Tagged(Controller {
+        Tagged(RaftMember {
             id,
             node: name(&format!("c{id}")),
             address: name(&format!("192.0.2.{id}:7443")),
@@ -25,14 +25,14 @@ fn list() -> Membership {
             stage,
         })
     };
-    Membership {
+    RaftMembership {
         life: 1,
         version: 1,
         last_id: 4,
         members: vec![
-            member(1, Stage::Voting),
-            member(2, Stage::Leaving),
-            member(4, Stage::Joining),
+            member(1, RaftMemberStage::Voting),
+            member(2, RaftMemberStage::Leaving),
+            member(4, RaftMemberStage::Joining),
         ],
     }
 }

@@ -1,19 +1,19 @@
 //! The command and the row of a change that has failed.
 
 use izar_common::wire::Tagged;
-use izar_state::base::rows::Row;
+use izar_state::base::rows::EncodedRow;
 use izar_state::command::Command;
-use izar_state::deployments::rollouts::{Failure, Rollout};
-use izar_state::{State, fixture};
+use izar_state::deployments::rollouts::{RolloutFailure, RolloutStatus};
+use izar_state::{ReplicatedState, fixture};
 
 use super::samples::name;
 
 pub fn set_rollout() -> Command {
     let mut changed = fixture::deployment(1);
-    changed.engine.draft = Some(izar_common::draft::Draft::Ngram);
-    let rollout = Rollout {
+    changed.engine.draft = Some(izar_common::draft::DraftMethod::Ngram);
+    let rollout = RolloutStatus {
         proven: fixture::deployment(1),
-        failure: Some(Tagged(Failure {
+        failure: Some(Tagged(RolloutFailure {
             of: changed,
             reason: "a1: out of memory".into(),
             is_reverted: true,
@@ -22,13 +22,13 @@ pub fn set_rollout() -> Command {
     Command::set_rollout(name("m"), Some(rollout))
 }
 
-pub fn rows() -> Vec<Row> {
+pub fn rows() -> Vec<EncodedRow> {
     let commands = vec![
         Command::RegisterModel(fixture::manifest()),
         Command::Deploy(fixture::deployment(1)),
         set_rollout(),
     ];
-    let mut state = State::new(name("east"));
+    let mut state = ReplicatedState::new(name("east"));
     fixture::apply(&mut state, commands);
     state.rows().collect()
 }

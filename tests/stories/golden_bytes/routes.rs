@@ -1,14 +1,14 @@
 //! The commands and rows of routes, guards and hosted providers.
 
 use izar_common::wire::Tagged;
-use izar_state::access::controls::{Access, Guard};
-use izar_state::audit::{Call, Order};
-use izar_state::base::rows::Row;
+use izar_state::access::external_services::{ProjectGuardRule, ProviderAccess};
+use izar_state::audit::{AuditCommand, AuditedApiCall};
+use izar_state::base::rows::EncodedRow;
 use izar_state::command::Command;
-use izar_state::deployments::routes::Route;
-use izar_state::turns::facts::RequestFacts;
-use izar_state::turns::usage::{Day, Estimate};
-use izar_state::{State, fixture};
+use izar_state::deployments::routes::ModelRoute;
+use izar_state::turns::facts::RequestRoutingFacts;
+use izar_state::turns::usage::{CalendarDay, UsageEstimate};
+use izar_state::{ReplicatedState, fixture};
 
 use super::samples::name;
 
@@ -17,7 +17,7 @@ pub fn commands() -> [Command; 3] {
     [
         Command::SetGuard {
             project: name("default"),
-            guard: Some(Tagged(Guard {
+            guard: Some(Tagged(ProjectGuardRule {
                 service: "names".into(),
                 checks_answers: true,
                 fails_open: false,
@@ -26,22 +26,22 @@ pub fn commands() -> [Command; 3] {
         Command::SetProviderAccess {
             project: name("default"),
             provider: "far".into(),
-            access: Some(Tagged(Access { documents: true })),
+            access: Some(Tagged(ProviderAccess { documents: true })),
         },
         Command::SetRoute {
             name: name("mixed"),
-            route: Some(Tagged(Route {
+            route: Some(Tagged(ModelRoute {
                 fallbacks: vec![deployment.clone()],
                 hosted: Some(name("far/chat")),
-                ..Route::to(deployment)
+                ..ModelRoute::single_target(deployment)
             })),
         },
     ]
 }
 
 /// The rows that these commands add, with their decisions.
-pub fn rows() -> Vec<Row> {
-    let mut state = State::new(name("east"));
+pub fn rows() -> Vec<EncodedRow> {
+    let mut state = ReplicatedState::new(name("east"));
     let model = Command::RegisterModel(fixture::manifest());
     fixture::apply(
         &mut state,
@@ -57,7 +57,7 @@ pub fn rows() -> Vec<Row> {
 
 /// A refusal with all facts.
 pub fn refusal() -> Command {
-    let call = Call {
+    let call = AuditedApiCall {
         turn: izar_common::id::TurnId(7),
         address: [192, 0, 2, 7].into(),
         project: Some(name("desk")),
@@ -66,11 +66,13 @@ pub fn refusal() -> Command {
         status: 400,
         code: Some("content_filter".into()),
     };
-    let facts = RequestFacts {
+    let facts = RequestRoutingFacts {
         provider: Some("far".into()),
-        ..RequestFacts::among("via=mixed sent_to=far.example user=1f guard=names+answers")
+        ..RequestRoutingFacts::from_parameters(
+            "via=mixed sent_to=far.example user=1f guard=names+answers",
+        )
     };
-    Command::Audit(Order::DescribedCalls {
+    Command::Audit(AuditCommand::DescribedCalls {
         calls: vec![(call, Tagged(facts))],
         omitted: 2,
     })
@@ -78,17 +80,17 @@ pub fn refusal() -> Command {
 
 /// A hosted model with a weight, and an estimate of what it has used.
 pub fn of_level_4() -> [Command; 2] {
-    let route = Route {
+    let route = ModelRoute {
         fallbacks: vec![fixture::deployment(1).id],
         also_hosted: [name("far/chat")].into(),
-        ..Route::to(name("far/chat"))
+        ..ModelRoute::single_target(name("far/chat"))
     };
-    let estimate = Estimate {
+    let estimate = UsageEstimate {
         turn: izar_common::id::TurnId(7),
         project: name("desk"),
         key: name("key-1"),
         model: name("far/chat"),
-        day: Day(20_261_224),
+        day: CalendarDay(20_261_224),
         tokens: 120,
     };
     [
@@ -96,6 +98,6 @@ pub fn of_level_4() -> [Command; 2] {
             name: name("shared"),
             route: Some(Tagged(route)),
         },
-        Command::Audit(Order::NoteEstimate(Tagged(estimate))),
+        Command::Audit(AuditCommand::NoteEstimate(Tagged(estimate))),
     ]
 }

@@ -1,12 +1,17 @@
 //! Values that several messages contain. Each field has a distinct value.
 
-use izar_common::chat::{Class, Grammar, Job, Sampling, Task, Usage};
-use izar_common::health::gpu::{Hold, Repair};
-use izar_common::id::{Hash, NumericsId, Role, TurnId};
-use izar_common::manifest::{File, Kind, Manifest};
-use izar_common::prefix::Sketch;
+use izar_common::chat::{
+    JobTask, OutputGrammar, PriorityClass, SamplingOptions, TokenUsage, WorkerJob,
+};
+use izar_common::health::gpu::{GpuRestriction, RequiredRepair};
+use izar_common::id::{Hash, NodeRole, NumericsId, TurnId};
+use izar_common::manifest::{Manifest, ManifestFile, ModelFormat};
+use izar_common::prefix::PrefixCacheSketch;
 use izar_common::tls::Revocation;
-use izar_common::wire::agent::{Activations, CacheType, Device, EngineOptions, Kernels, Quant};
+use izar_common::wire::agent::{
+    ActivationPrecision, ComputeDevice, EngineOptions, KernelBackend, KvCacheDtype,
+    WeightQuantization,
+};
 
 pub fn name<T: std::str::FromStr>(text: &str) -> T {
     text.parse().unwrap_or_else(|_| panic!("{text} is a name"))
@@ -16,8 +21,8 @@ pub fn hash(byte: u8) -> Hash {
     Hash(std::array::from_fn(|i| byte.wrapping_add(i as u8)))
 }
 
-pub fn manifest(kind: Kind) -> Manifest {
-    let file = |name: &str, byte, bytes| File {
+pub fn manifest(kind: ModelFormat) -> Manifest {
+    let file = |name: &str, byte, bytes| ManifestFile {
         name: name.into(),
         hash: hash(byte),
         bytes,
@@ -42,26 +47,26 @@ pub fn engine() -> EngineOptions {
         max_batch: 32,
         max_context: 4096,
         threads: 2,
-        device: Device::Cpu,
-        quant: Quant::Int8,
-        activations: Activations::Int16,
-        kernels: Kernels::Avx512,
-        cache: CacheType::F32,
+        device: ComputeDevice::Cpu,
+        quant: WeightQuantization::Int8,
+        activations: ActivationPrecision::Int16,
+        kernels: KernelBackend::Avx512,
+        cache: KvCacheDtype::F32,
         cache_bytes: 1 << 30,
     }
 }
 
-pub fn job() -> Job {
-    Job {
+pub fn job() -> WorkerJob {
+    WorkerJob {
         turn: TurnId(0x0123_4567_89ab_cdef_0123_4567_89ab_cdef),
         choice: 1,
         attempt: 2,
         deployment: name("smollm2-135m"),
         revision: hash(4),
-        task: Task::Answer,
+        task: JobTask::Answer,
         prompt: vec![1, 250, 251, 65_535, 65_536],
         delivered: vec![7, 8],
-        sampling: Sampling {
+        sampling: SamplingOptions {
             temperature: 0.7,
             top_p: 0.95,
             top_k: 40,
@@ -72,7 +77,7 @@ pub fn job() -> Job {
             logit_bias: vec![(7, -100.0), (70_000, 2.5)],
             logprobs: Some(20),
             echo: true,
-            grammar: Some(Grammar::JsonSchema(r#"{"type":"object"}"#.into())),
+            grammar: Some(OutputGrammar::JsonSchema(r#"{"type":"object"}"#.into())),
             seed: u64::MAX - 1,
             max_tokens: 100,
             ignore_eos: true,
@@ -84,39 +89,39 @@ pub fn job() -> Job {
         },
         cache_salt: std::array::from_fn(|i| 200 + i as u8),
         numerics: Some(NumericsId(0x0123_4567_89ab_cdef)),
-        class: Class::Batch,
-        capsule: b"sealed".to_vec(),
+        class: PriorityClass::Batch,
+        sealed_request: b"sealed".to_vec(),
     }
 }
 
-pub fn usage() -> Usage {
-    Usage {
+pub fn usage() -> TokenUsage {
+    TokenUsage {
         prompt_tokens: 300,
         cached_tokens: 256,
         completion_tokens: 70_000,
-        ..Usage::default()
+        ..TokenUsage::default()
     }
 }
 
 pub fn revocation() -> Revocation {
     Revocation {
-        role: Role::Controller,
+        role: NodeRole::Controller,
         node: name("c1"),
         before_s: 1_795_521_600,
     }
 }
 
-pub fn sketch() -> Sketch {
-    Sketch::of([[7; 16], std::array::from_fn(|i| i as u8)].iter())
+pub fn sketch() -> PrefixCacheSketch {
+    PrefixCacheSketch::of([[7; 16], std::array::from_fn(|i| i as u8)].iter())
 }
 
-pub fn hold() -> Hold {
+pub fn hold() -> GpuRestriction {
     let (gpu, reason, boot) = (name("gpu-8a5b"), "Xid 54".into(), "b7".into());
-    Hold {
+    GpuRestriction {
         gpu,
         quarantined: true,
         reason,
-        repair: Repair::Replace,
+        repair: RequiredRepair::Replace,
         standing: true,
         boot,
     }

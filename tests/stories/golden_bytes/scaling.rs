@@ -1,10 +1,10 @@
 //! The command and the row of a deployment that scales with its load.
 
 use izar_common::wire::Tagged;
-use izar_state::base::rows::Row;
+use izar_state::base::rows::EncodedRow;
 use izar_state::command::Command;
 use izar_state::deployments::scaling::ScalingChange;
-use izar_state::{State, fixture};
+use izar_state::{ReplicatedState, fixture};
 
 use super::samples::name;
 
@@ -19,14 +19,14 @@ pub fn scale() -> Command {
     }))
 }
 
-pub fn rows() -> Vec<Row> {
+pub fn rows() -> Vec<EncodedRow> {
     let commands = vec![
         Command::RegisterModel(fixture::manifest()),
         Command::Deploy(fixture::deployment(1)),
         fixture::allow_scaling(3),
         scale(),
     ];
-    let mut state = State::new(name("east"));
+    let mut state = ReplicatedState::new(name("east"));
     fixture::apply(&mut state, commands);
     state.rows().collect()
 }

@@ -1,67 +1,78 @@
 //! Messages between two sites, and the commands that they cause.
 
-use izar_cluster::sites::protocol::{Answer, Failure, Question, Request, Standing};
+use izar_cluster::sites::protocol::{
+    PartnerControllerStatus, PartnerRequest, PartnerRequestError, PartnerResponse,
+    PartnerStatusQuery,
+};
 use izar_common::id::{ContextId, TurnId};
-use izar_state::audit::{self, Event, Record};
-use izar_state::command::{Command, Origin};
-use izar_state::partner::Feed;
-use izar_state::sites::digest::Horizon;
-use izar_state::sites::feed::{Backlog, Shipment};
-use izar_state::sites::merge::SharedRow;
-use izar_state::sites::{Drill, Fault, Life, Lives, Order, Refusal};
-use izar_state::turns::Opening;
-use izar_state::turns::rights::{Grant, Need, Rights, Unit};
-use izar_state::turns::usage::{Account, Day};
+use izar_state::audit::{self, AuditEvent, AuditRecord};
+use izar_state::command::{Command, ControllerIncarnation};
+use izar_state::partner::ReplicationFeed;
+use izar_state::sites::digest::DigestCutoff;
+use izar_state::sites::feed::{FeedShipment, ReplicationBacklog};
+use izar_state::sites::merge::SiteSharedRow;
+use izar_state::sites::{
+    CrossSiteRejection, DrillFault, FailureDrill, SiteCommand, SiteLife, SiteLifePair,
+};
+use izar_state::turns::TurnOpening;
+use izar_state::turns::quota_shares::{
+    QuotaTransfer, QuotaTransferId, QuotaTransferRequest, QuotaUnit,
+};
+use izar_state::turns::usage::{CalendarDay, QuotaAccount};
 
 use super::Frames;
 use super::commands::batch;
 use super::samples::{hash, name, revocation};
 
-const LIVES: Lives = Lives {
-    from: Life(1 << 60),
-    to: Life(7),
+const LIVES: SiteLifePair = SiteLifePair {
+    from: SiteLife(1 << 60),
+    to: SiteLife(7),
 };
 
 pub(super) fn messages(frames: &mut Frames) {
     let state = crate::golden_rows::state();
     let rows = state
-        .shared_names()
+        .shared_row_names()
         .filter_map(|name| state.shared_row(&name));
-    let dated = shipment(vec![SharedRow::Date(Some(1 << 40))], Vec::new());
-    frames.check("partner-request", "merge-dated", &Request::Merge(dated));
+    let dated = shipment(vec![SiteSharedRow::Date(Some(1 << 40))], Vec::new());
+    frames.check(
+        "partner-request",
+        "merge-dated",
+        &PartnerRequest::Merge(dated),
+    );
     frames.check(
         "partner-request",
         "merge-usage",
-        &Request::Merge(super::bills::shipment()),
+        &PartnerRequest::Merge(super::bills::shipment()),
     );
-    let fields = Request::Merge(super::concurrent::shipment());
+    let fields = PartnerRequest::Merge(super::concurrent::shipment());
     frames.check("partner-request", "merge-deployment-fields", &fields);
     let shipment = shipment(rows.collect(), vec![1, 2]);
-    let need = Need {
+    let need = QuotaTransferRequest {
         received: rights(),
         missing: 300,
     };
-    let horizon = Horizon {
+    let cutoff = DigestCutoff {
         expires_ms: 1 << 40,
-        day: Day(20_261_124),
+        day: CalendarDay(20_261_124),
     };
-    let digest = state.shared_digest(horizon);
+    let digest = state.shared_digest(cutoff);
 
-    let origin = Origin {
+    let origin = ControllerIncarnation {
         node: name("c1"),
         incarnation: 3,
     };
     let mut orders = Vec::from(pairing());
     orders.extend([
-        Order::Merge(shipment.clone()),
-        Order::Acknowledge(shipment.receipt(&(1..=2), 1 << 40, 2)),
-        Order::Resend(vec![(name("desk"), ContextId(TurnId(7)))]),
-        Order::Repair(serde_json::from_str("[300]").unwrap()),
-        Order::HandOver(need.clone()),
-        Order::StopWaiting(TurnId(7)),
-        Order::Level(300),
-        Order::Drill(Drill {
-            fault: Fault::Site,
+        SiteCommand::Merge(shipment.clone()),
+        SiteCommand::Acknowledge(shipment.to_ack(&(1..=2), 1 << 40, 2)),
+        SiteCommand::Resend(vec![(name("desk"), ContextId(TurnId(7)))]),
+        SiteCommand::Repair(serde_json::from_str("[300]").unwrap()),
+        SiteCommand::HandOver(need.clone()),
+        SiteCommand::StopWaiting(TurnId(7)),
+        SiteCommand::Level(300),
+        SiteCommand::Drill(FailureDrill {
+            fault: DrillFault::Site,
             from_ms: 1 << 40,
             until_ms: 1 << 41,
         }),
@@ -73,73 +84,75 @@ pub(super) fn messages(frames: &mut Frames) {
     );
 
     for request in [
-        Request::Standing,
-        Request::Controllers,
-        Request::Merge(shipment),
-        Request::HandOver(need),
-        Request::Digest(horizon),
-        Request::Inquire(Question::Explain(TurnId(7))),
-        Request::Inquire(Question::MasterKey),
-        Request::Drill {
-            fault: Fault::Link,
+        PartnerRequest::Standing,
+        PartnerRequest::Controllers,
+        PartnerRequest::Merge(shipment),
+        PartnerRequest::HandOver(need),
+        PartnerRequest::Digest(cutoff),
+        PartnerRequest::Inquire(PartnerStatusQuery::Explain(TurnId(7))),
+        PartnerRequest::Inquire(PartnerStatusQuery::MasterKey),
+        PartnerRequest::Drill {
+            fault: DrillFault::Link,
             seconds: 10,
         },
     ] {
         let variant = match request {
-            Request::Standing => "standing",
-            Request::Controllers => "controllers",
-            Request::Merge(_) => "merge",
-            Request::HandOver(_) => "hand-over",
-            Request::Digest(_) => "digest",
-            Request::Inquire(Question::MasterKey) => "inquire-master-key",
-            Request::Inquire(_) => "inquire",
-            Request::Drill { .. } => "drill",
+            PartnerRequest::Standing => "standing",
+            PartnerRequest::Controllers => "controllers",
+            PartnerRequest::Merge(_) => "merge",
+            PartnerRequest::HandOver(_) => "hand-over",
+            PartnerRequest::Digest(_) => "digest",
+            PartnerRequest::Inquire(PartnerStatusQuery::MasterKey) => "inquire-master-key",
+            PartnerRequest::Inquire(_) => "inquire",
+            PartnerRequest::Drill { .. } => "drill",
         };
         frames.check("partner-request", variant, &request);
     }
     for answer in [
-        Answer::Failed(Failure::Refused(Refusal::Unacknowledged)),
-        Answer::Done,
-        Answer::Controllers(super::members::published()),
-        Answer::Standing(standing().into()),
-        Answer::Merged { trail: 300 },
-        Answer::Digest(digest),
-        Answer::Json("{}".into()),
+        PartnerResponse::Failed(PartnerRequestError::Refused(
+            CrossSiteRejection::Unacknowledged,
+        )),
+        PartnerResponse::Done,
+        PartnerResponse::Controllers(super::members::published()),
+        PartnerResponse::Standing(standing().into()),
+        PartnerResponse::Merged { trail: 300 },
+        PartnerResponse::Digest(digest),
+        PartnerResponse::Json("{}".into()),
     ] {
         let variant = match answer {
-            Answer::Failed(_) => "failed",
-            Answer::Done => "done",
-            Answer::Controllers(_) => "controllers",
-            Answer::Standing(_) => "standing",
-            Answer::Merged { .. } => "merged",
-            Answer::Digest(_) => "digest",
-            Answer::Json(_) => "json",
+            PartnerResponse::Failed(_) => "failed",
+            PartnerResponse::Done => "done",
+            PartnerResponse::Controllers(_) => "controllers",
+            PartnerResponse::Standing(_) => "standing",
+            PartnerResponse::Merged { .. } => "merged",
+            PartnerResponse::Digest(_) => "digest",
+            PartnerResponse::Json(_) => "json",
         };
         frames.check("partner-answer", variant, &answer);
     }
 }
 
 /// Commands that leave one of each of the rows for two sites.
-pub fn commands(opening: Opening) -> impl Iterator<Item = Command> {
+pub fn commands(opening: TurnOpening) -> impl Iterator<Item = Command> {
     let mut frames = Vec::new();
     audit::encode(
-        &Record {
+        &AuditRecord {
             site: name("west"),
             seq: 1,
             at: Default::default(),
-            what: Event::TurnOpened { opening },
+            what: AuditEvent::TurnOpened { opening },
         },
         &mut frames,
     );
-    let merge = Order::Merge(shipment(
-        vec![SharedRow::Rights(rights())],
-        audit::pack(&frames),
+    let merge = SiteCommand::Merge(shipment(
+        vec![SiteSharedRow::Rights(rights())],
+        audit::compress_frames(&frames),
     ));
     pairing().into_iter().chain([merge]).map(Command::Sites)
 }
 
-pub fn standing() -> Standing {
-    Standing {
+pub fn standing() -> PartnerControllerStatus {
+    PartnerControllerStatus {
         version: "9.0.0".into(),
         level: 300,
         pepper: hash(1),
@@ -151,7 +164,7 @@ pub fn standing() -> Standing {
         first_met: Some(LIVES.to),
         lives: Some(LIVES),
         heads: [1, 300, 2],
-        backlog: Backlog {
+        backlog: ReplicationBacklog {
             rows: 1,
             records: 2,
             lag_ms: 300,
@@ -160,10 +173,10 @@ pub fn standing() -> Standing {
     }
 }
 
-pub fn shipment(rows: Vec<SharedRow>, trail: Vec<u8>) -> Box<Shipment> {
-    Box::new(Shipment {
+pub fn shipment(rows: Vec<SiteSharedRow>, trail: Vec<u8>) -> Box<FeedShipment> {
+    Box::new(FeedShipment {
         lives: LIVES,
-        feed: Feed::Traffic,
+        feed: ReplicationFeed::Traffic,
         after: 0,
         through: 300,
         reaches_head: true,
@@ -172,27 +185,27 @@ pub fn shipment(rows: Vec<SharedRow>, trail: Vec<u8>) -> Box<Shipment> {
     })
 }
 
-pub fn pairing() -> [Order; 3] {
+pub fn pairing() -> [SiteCommand; 3] {
     [
-        Order::Pair {
+        SiteCommand::Pair {
             partner: name("west"),
             life: LIVES.to,
         },
-        Order::Meet {
+        SiteCommand::Meet {
             was: None,
             life: LIVES.from,
             first_met: Some(LIVES.to),
         },
-        Order::DeclareLost(name("west")),
+        SiteCommand::DeclareLost(name("west")),
     ]
 }
 
-fn rights() -> Rights {
-    Rights {
-        grant: Grant {
-            day: Day(20_261_124),
-            account: Account::Key(name("key-1")),
-            unit: Unit::Tokens,
+fn rights() -> QuotaTransfer {
+    QuotaTransfer {
+        grant: QuotaTransferId {
+            day: CalendarDay(20_261_124),
+            account: QuotaAccount::Key(name("key-1")),
+            unit: QuotaUnit::Tokens,
             lives: LIVES,
         },
         amount: 300,

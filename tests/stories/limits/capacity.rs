@@ -3,26 +3,33 @@
 
 use std::time::{Duration, Instant};
 
-use izar_common::chat::Class;
+use izar_common::chat::PriorityClass;
 use izar_common::clock::Hlc;
-use izar_common::health::Report;
+use izar_common::health::AgentReport;
 use izar_common::id::{Hash, TurnId};
-use izar_common::manifest::{File, Kind, Manifest};
-use izar_scheduler::fleet::Fleet;
-use izar_scheduler::planner::{self, Times};
-use izar_scheduler::queue::estimate::Size;
-use izar_scheduler::queue::{self, Admission, Queue, Reason, Room, Verdict};
-use izar_state::access::nonces::Nonce;
-use izar_state::command::{Batch, Command, Origin, Rejection, Reply};
-use izar_state::conversations::background::Background;
-use izar_state::turns::{Once, Opening, Outcome, quota};
-use izar_state::{Config, Credential, Deployment, Key, KeyStatus, Placement, Project, State};
+use izar_common::manifest::{Manifest, ManifestFile, ModelFormat};
+use izar_scheduler::fleet::FleetView;
+use izar_scheduler::planner::{self, PlanningTimes};
+use izar_scheduler::queue::latency_model::JobSize;
+use izar_scheduler::queue::{
+    self, AdmissionDecision, DeploymentQueue, DispatchCapacity, RefusalReason, WaitOutcome,
+};
+use izar_state::access::nonces::RequestNonce;
+use izar_state::command::{
+    Command, CommandBatch, CommandRejection, CommandReply, ControllerIncarnation,
+};
+use izar_state::conversations::background::BackgroundRequest;
+use izar_state::turns::{IdempotencyHashes, TurnOpening, TurnOutcome, quota};
+use izar_state::{
+    ApiKey, ApiKeyStatus, Deployment, KeyCredential, Project, ReplicatedConfig, ReplicatedState,
+    WorkerPlacement,
+};
 
-const NO_ROOM: Room = Room {
-    replicas: 1,
-    free: 0,
-    reserve: 0,
-    urgent: 0,
+const NO_ROOM: DispatchCapacity = DispatchCapacity {
+    ready_replicas: 1,
+    free_slots: 0,
+    urgent_reserve: 0,
+    max_urgent_jobs: 0,
 };
 
 #[test]
@@ -45,7 +52,7 @@ fn open_turns_are_limited() {
 #[test]
 fn background_requests_are_limited() {
     exceed("background requests of a site", 0, |n| Command::Submit {
-        request: Background {
+        request: BackgroundRequest {
             tenant: name("default"),
             project: name(format!("p{}", n % 1000)),
             key: name("k0"),
@@ -62,15 +69,15 @@ fn background_requests_are_limited() {
 
 #[test]
 fn nonces_are_limited() {
-    let request = quota::Request {
+    let request = quota::RateLimitedCall {
         key: name("k0"),
         nonce: None,
         rate_ms: 0,
     };
     // A B-tree finds its smallest key with the fewest comparisons.
     exceed("recent nonces of a site", 0, |n| {
-        Command::CountRequest(quota::Request {
-            nonce: Some(Nonce {
+        Command::CountRequest(quota::RateLimitedCall {
+            nonce: Some(RequestNonce {
                 signed_ms: 1,
                 digest: u64::MAX - n,
             }),
@@ -83,20 +90,20 @@ fn nonces_are_limited() {
 fn idempotency_keys_are_limited() {
     let most = limit("recent idempotency keys of a site");
     let request = |n| {
-        let once = Once {
+        let idempotency = IdempotencyHashes {
             name: hash(n),
             request: hash(0),
         };
         let close = Command::CloseTurn {
             turn: TurnId(n.into()),
-            outcome: Outcome::Abandoned,
+            outcome: TurnOutcome::Abandoned,
         };
-        [open(n, Some(once)), close]
+        [open(n, Some(idempotency)), close]
     };
     let mut state = state_after((0..most).flat_map(request));
     let reply = apply(&mut state, request(most).into()).remove(0);
     assert!(
-        matches!(reply, Reply::Rejected(Rejection::ManyNames { limit, .. }) if limit == most),
+        matches!(reply, CommandReply::Rejected(CommandRejection::ManyNames { limit, .. }) if limit == most),
         "{reply:?}"
     );
 }
@@ -104,28 +111,30 @@ fn idempotency_keys_are_limited() {
 #[test]
 fn a_queue_is_limited() {
     let most = limit("waiting requests of a deployment");
-    let mut queue = Queue::default();
+    let mut queue = DeploymentQueue::default();
     let now = Instant::now();
-    let mut offer = |n| queue.offer(request(Class::Batch, n % 4), NO_ROOM, now);
-    assert!((0..most).all(|n| matches!(offer(n), Admission::Waits { .. })));
-    assert!(matches!(offer(most), Admission::Refused(refusal) if refusal.why == Reason::Full));
+    let mut offer = |n| queue.admit(request(PriorityClass::Batch, n % 4), NO_ROOM, now);
+    assert!((0..most).all(|n| matches!(offer(n), AdmissionDecision::Queued { .. })));
+    assert!(
+        matches!(offer(most), AdmissionDecision::Refused(refusal) if refusal.reason == RefusalReason::QueueFull)
+    );
 }
 
 #[test]
 fn the_wait_of_each_class_is_limited() {
     for (class, row) in [
-        (Class::Interactive, "wait of class `interactive`"),
-        (Class::Batch, "wait of class `batch`"),
+        (PriorityClass::Interactive, "wait of class `interactive`"),
+        (PriorityClass::Batch, "wait of class `batch`"),
     ] {
-        let mut queue = Queue::default();
+        let mut queue = DeploymentQueue::default();
         let now = Instant::now();
         let end = now + Duration::from_secs(limit(row));
-        queue.offer(request(class, 0), NO_ROOM, now);
-        queue.turn(NO_ROOM, end);
-        assert_eq!(queue.verdicts(), []);
-        queue.turn(NO_ROOM, end + Duration::from_millis(1));
+        queue.admit(request(class, 0), NO_ROOM, now);
+        queue.dispatch_waiting(NO_ROOM, end);
+        assert_eq!(queue.take_outcomes(), []);
+        queue.dispatch_waiting(NO_ROOM, end + Duration::from_millis(1));
         assert!(
-            matches!(queue.verdicts()[..], [(_, Verdict::Refused(refusal))] if refusal.why == Reason::Wait)
+            matches!(queue.take_outcomes()[..], [(_, WaitOutcome::Refused(refusal))] if refusal.reason == RefusalReason::WaitTooLong)
         );
     }
 }
@@ -138,7 +147,7 @@ fn agents_are_limited() {
 #[test]
 fn the_planner_places_workers_up_to_the_limit_and_the_state_accepts_its_plan() {
     let (most, agents) = (limit("workers"), 500);
-    let mut config = Config::default();
+    let mut config = ReplicatedConfig::default();
     for n in 0..=most {
         let id = format!("m{}", n / agents);
         let deployment = config.deployments.entry(name(&id)).or_insert(Deployment {
@@ -150,7 +159,7 @@ fn the_planner_places_workers_up_to_the_limit_and_the_state_accepts_its_plan() {
             sampling: Default::default(),
         });
         deployment.replicas += 1;
-        let place = Placement {
+        let place = WorkerPlacement {
             deployment: name(&id),
             agent: name(format!("a{}", n % agents)),
             revision: hash(0),
@@ -165,11 +174,11 @@ fn the_planner_places_workers_up_to_the_limit_and_the_state_accepts_its_plan() {
                 .insert(name(format!("{id}.{}", n % agents)), place);
         }
     }
-    let times = Times {
+    let times = PlanningTimes {
         now_ms: 0,
         leader_since_ms: 0,
     };
-    let plan = planner::plan(&config, &fleet(agents), times).unwrap();
+    let plan = planner::next_plan(&config, &fleet(agents), times).unwrap();
     assert_eq!(plan.workers.len() as u64, most);
     state_after([Command::SetPlan { based_on: 0, plan }]);
 }
@@ -187,26 +196,26 @@ fn exceed(row: &str, existing: u64, command: impl Fn(u64) -> Command) {
     let mut state = state_after((existing..most).map(&command));
     let reply = apply(&mut state, vec![command(most)]).remove(0);
     assert!(
-        matches!(reply, Reply::Rejected(Rejection::Full { limit, .. }) if limit == most),
+        matches!(reply, CommandReply::Rejected(CommandRejection::Full { limit, .. }) if limit == most),
         "{row}: {reply:?}"
     );
 }
 
 /// Each command must pass.
-fn state_after(commands: impl IntoIterator<Item = Command>) -> State {
-    let mut state = State::new(name("east"));
+fn state_after(commands: impl IntoIterator<Item = Command>) -> ReplicatedState {
+    let mut state = ReplicatedState::new(name("east"));
     let mut commands = std::iter::once(key(0)).chain(commands).peekable();
     while commands.peek().is_some() {
         for reply in apply(&mut state, commands.by_ref().take(1000).collect()) {
-            assert_eq!(reply, Reply::Done);
+            assert_eq!(reply, CommandReply::Done);
         }
     }
     state
 }
 
-fn apply(state: &mut State, commands: Vec<Command>) -> Vec<Reply> {
-    let index = state.applied() + 1;
-    let batch = Batch {
+fn apply(state: &mut ReplicatedState, commands: Vec<Command>) -> Vec<CommandReply> {
+    let index = state.applied_index() + 1;
+    let batch = CommandBatch {
         origin: origin(),
         seq: index,
         floor: index,
@@ -216,11 +225,11 @@ fn apply(state: &mut State, commands: Vec<Command>) -> Vec<Reply> {
     state.apply(index, &batch).replies
 }
 
-fn fleet(agents: u64) -> Fleet {
-    let mut fleet = Fleet::new(0);
+fn fleet(agents: u64) -> FleetView {
+    let mut fleet = FleetView::new(0);
     for agent in (0..agents).map(|n| name(format!("a{n}"))) {
         assert!(fleet.connect(&agent, 0));
-        let report = Report {
+        let report = AgentReport {
             generation: Default::default(),
             pid: 1,
             version: "0".into(),
@@ -231,19 +240,19 @@ fn fleet(agents: u64) -> Fleet {
             workers: Vec::new(),
             health: Default::default(),
         };
-        fleet.report(&agent, report, 0);
+        fleet.handle_report(&agent, report, 0);
     }
     fleet
 }
 
-fn request(class: Class, tenant: u64) -> queue::Request {
-    queue::Request {
+fn request(class: PriorityClass, tenant: u64) -> queue::QueueRequest {
+    queue::QueueRequest {
         class,
         tenant: name(format!("t{tenant}")),
-        sender: queue::Sender::default(),
+        sender: queue::RequestSender::default(),
         weight: 1,
         deadline: None,
-        size: Size {
+        size: JobSize {
             prompt_tokens: 1,
             max_tokens: 1,
             choices: 1,
@@ -252,25 +261,25 @@ fn request(class: Class, tenant: u64) -> queue::Request {
 }
 
 fn key(n: u64) -> Command {
-    Command::CreateKey(Key {
+    Command::CreateKey(ApiKey {
         id: name(format!("k{n}")),
         tenant: name("default"),
         project: name("default"),
-        credential: Credential::Bearer {
+        credential: KeyCredential::Bearer {
             secret_hash: hash(n),
             pepper: hash(0),
         },
         policy: Default::default(),
         max_concurrent: 1,
         roles: Default::default(),
-        status: KeyStatus::Active,
+        status: ApiKeyStatus::Active,
         created: Hlc::from_ms(1),
         note: String::new(),
     })
 }
 
-fn open(n: u64, once: Option<Once>) -> Command {
-    Command::OpenTurn(Opening {
+fn open(n: u64, idempotency: Option<IdempotencyHashes>) -> Command {
+    Command::OpenTurn(TurnOpening {
         turn: TurnId(n.into()),
         tenant: name("default"),
         project: name("default"),
@@ -281,7 +290,7 @@ fn open(n: u64, once: Option<Once>) -> Command {
         max_tokens: 1,
         stream: false,
         origin: origin(),
-        once,
+        once: idempotency,
         provisional: false,
         terms: Default::default(),
         details: Default::default(),
@@ -291,13 +300,13 @@ fn open(n: u64, once: Option<Once>) -> Command {
 fn manifest(n: u64) -> Manifest {
     Manifest {
         name: format!("m{n}"),
-        kind: Kind::Echo {
+        kind: ModelFormat::Echo {
             first_token_us: 0,
             next_token_us: 0,
         },
         encryption: None,
         files: Vec::new(),
-        text: File {
+        text: ManifestFile {
             name: "text.json".into(),
             hash: hash(n),
             bytes: 1,
@@ -308,8 +317,8 @@ fn manifest(n: u64) -> Manifest {
     }
 }
 
-fn origin() -> Origin {
-    Origin {
+fn origin() -> ControllerIncarnation {
+    ControllerIncarnation {
         node: name("c1"),
         incarnation: 1,
     }

@@ -229,7 +229,7 @@ fn the_manual_has_the_current_table_of_what_fits_on_a100s() {
 }
 
 #[test]
-fn r1_on_eight_cards_has_only_its_routed_experts_in_4_bits() {
+fn r1_on_eight_gpus_has_only_its_routed_experts_in_4_bits() {
     let all = layouts(&v3(), "");
     let mut fitting = all.iter().filter(|layout| layout["fits"] == true);
     assert!(all.iter().any(|layout| layout["default"] == true));
@@ -245,7 +245,7 @@ fn r1_on_eight_cards_has_only_its_routed_experts_in_4_bits() {
 }
 
 #[test]
-fn a_plan_names_the_fewest_cards_that_hold_the_full_context() {
+fn a_plan_names_the_fewest_gpus_that_hold_the_full_context() {
     let config = published("R1-Distill-Llama-70B");
     let said = plan(&config, "--gpus 8xA100-80GB").stdout;
     assert!(said.contains("--quant native --split 2\n"), "{said}");

@@ -49,7 +49,7 @@ impl Api {
         let tls = match (scheme, ca) {
             ("http", _) => None,
             ("https", Some(ca)) => {
-                let connector = TlsConnector::from(izar_common::tls::https_client(ca)?);
+                let connector = TlsConnector::from(izar_common::tls::https_client_config(ca)?);
                 let host = host.trim_matches(['[', ']']).to_owned();
                 Some((connector, ServerName::try_from(host)?))
             }

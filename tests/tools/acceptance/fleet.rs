@@ -7,13 +7,15 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::Args;
-use izar_common::health::gpu::{Health, State, View};
-use izar_common::health::{Generation, Load, Report, WorkerReport, WorkerState};
-use izar_common::id::{Identity, NodeId, Role};
-use izar_common::quic::{Endpoint, Profile};
+use izar_common::health::gpu::{GpuState, GpuStatus, ServerGpuHealth};
+use izar_common::health::{
+    AgentReport, AssignmentGeneration, WorkerLoad, WorkerReport, WorkerState,
+};
+use izar_common::id::{NodeId, NodeIdentity, NodeRole};
+use izar_common::quic::{ConnectionProfile, QuicEndpoint};
 use izar_common::tls::{Files, NodeTls, pki};
-use izar_common::wire::agent::{Down, Up, WorkerSpec};
-use izar_common::wire::handshake::Open;
+use izar_common::wire::agent::{AgentToController, ControllerToAgent, WorkerSpec};
+use izar_common::wire::handshake::StreamKind;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -64,10 +66,10 @@ pub fn run(options: &Options) -> Result<()> {
 }
 
 fn issue(ca: &Path, node: &NodeId, out: &Path) -> Result<NodeTls> {
-    let identity = Identity {
+    let identity = NodeIdentity {
         cluster: "dev".parse()?,
         site: "local".parse()?,
-        role: Role::Agent,
+        role: NodeRole::Agent,
         node: node.clone(),
     };
     pki::issue(ca, &identity, &[], out)?;
@@ -79,7 +81,7 @@ fn issue(ca: &Path, node: &NodeId, out: &Path) -> Result<NodeTls> {
 }
 
 async fn agent(node: NodeId, tls: NodeTls, controller: SocketAddr) -> Result<()> {
-    let endpoint = Endpoint::bind("127.0.0.1:0".parse()?, &tls)?;
+    let endpoint = QuicEndpoint::bind("127.0.0.1:0".parse()?, &tls)?;
     for _ in 0..RECONNECTS {
         let _ = session(&node, &endpoint, controller).await;
         tokio::time::sleep(RECONNECT_WITHIN.mul_f64(rand::random())).await;
@@ -87,15 +89,20 @@ async fn agent(node: NodeId, tls: NodeTls, controller: SocketAddr) -> Result<()>
     session(&node, &endpoint, controller).await
 }
 
-async fn session(node: &NodeId, endpoint: &Endpoint, controller: SocketAddr) -> Result<()> {
-    let connecting = endpoint.connect(controller, Role::Controller, None, Profile::Requests);
+async fn session(node: &NodeId, endpoint: &QuicEndpoint, controller: SocketAddr) -> Result<()> {
+    let connecting = endpoint.connect(
+        controller,
+        NodeRole::Controller,
+        None,
+        ConnectionProfile::Requests,
+    );
     let connection = connecting.await?;
-    let (mut up, mut down) = connection.open_bi(Open::Session).await?;
+    let (mut up, mut down) = connection.open_bi(StreamKind::Session).await?;
     let report = watch::Sender::new(empty_report(node)?);
 
     let following = async {
         while let Some(order) = down.next().await? {
-            if let Down::Assignment(assignment) = order {
+            if let ControllerToAgent::Assignment(assignment) = order {
                 report.send_modify(|report| {
                     report.generation = assignment.generation;
                     report.workers = assignment.workers.iter().map(ready).collect();
@@ -110,7 +117,7 @@ async fn session(node: &NodeId, endpoint: &Endpoint, controller: SocketAddr) -> 
             for gpu in &mut report.health.gpus {
                 gpu.utilization_percent = Some(rand::random_range(20..95));
             }
-            up.send(&Up::Report(report.into())).await?;
+            up.send(&AgentToController::Report(report.into())).await?;
             tokio::time::sleep(REPORT_EVERY).await;
         }
     };
@@ -120,18 +127,18 @@ async fn session(node: &NodeId, endpoint: &Endpoint, controller: SocketAddr) -> 
     }
 }
 
-fn empty_report(node: &NodeId) -> Result<Report> {
+fn empty_report(node: &NodeId) -> Result<AgentReport> {
     let gpu = |index| {
-        Ok(View {
+        Ok(GpuStatus {
             name: "NVIDIA A100-SXM4-80GB".into(),
             temperature_c: Some(60 + index),
             memory_used_bytes: Some(GPU_BYTES / 4 * 3),
             memory_bytes: Some(GPU_BYTES),
-            ..View::new(format!("{node}-{index}").parse()?, index, State::Healthy)
+            ..GpuStatus::new(format!("{node}-{index}").parse()?, index, GpuState::Healthy)
         })
     };
-    Ok(Report {
-        generation: Generation::default(),
+    Ok(AgentReport {
+        generation: AssignmentGeneration::default(),
         pid: std::process::id(),
         version: env!("CARGO_PKG_VERSION").into(),
         cores: 128,
@@ -139,9 +146,9 @@ fn empty_report(node: &NodeId) -> Result<Report> {
         gpus: GPUS,
         labels: Default::default(),
         workers: Vec::new(),
-        health: Health {
+        health: ServerGpuHealth {
             gpus: (0..GPUS).map(gpu).collect::<Result<_>>()?,
-            ..Health::default()
+            ..ServerGpuHealth::default()
         },
     })
 }
@@ -153,7 +160,7 @@ fn ready(spec: &WorkerSpec) -> WorkerReport {
         revision: spec.revision,
         state: WorkerState::Ready,
         pid: None,
-        load: Load::default(),
+        load: WorkerLoad::default(),
         max_batch: spec.engine.max_batch,
         restarts: 0,
         numerics: None,

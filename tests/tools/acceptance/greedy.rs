@@ -12,13 +12,13 @@ use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use izar_agent::bench::arguments::EngineArguments;
-use izar_agent::bench::drive::{Drive, Ends};
-use izar_agent::bench::local::Local;
-use izar_agent::bench::logits::Plain;
+use izar_agent::bench::arguments::EngineArgs;
+use izar_agent::bench::driver::{EngineDriver, EosPolicy};
+use izar_agent::bench::local::LocalModel;
+use izar_agent::bench::logits::LogitsRunner;
 use izar_agent::bench::median;
-use izar_common::chat::{Finish, JobEvent, Token};
-use izar_common::wire::agent::Quant;
+use izar_common::chat::{FinishReason, JobEvent, TokenId};
+use izar_common::wire::agent::WeightQuantization;
 use serde::{Deserialize, Serialize};
 
 use crate::likely::two_best;
@@ -41,17 +41,17 @@ pub struct Options {
     against: PathBuf,
     /// Weight format: f32, f16, int8 or int4
     #[arg(long, default_value = "int4")]
-    quant: Quant,
+    quant: WeightQuantization,
     #[command(flatten)]
-    engine: EngineArguments,
+    engine: EngineArgs,
 }
 
 /// A prompt and the other program's answer, which includes the end token.
 #[derive(Debug, Deserialize)]
 struct Theirs {
     text: String,
-    prompt: Vec<Token>,
-    answer: Vec<Token>,
+    prompt: Vec<TokenId>,
+    answer: Vec<TokenId>,
     #[serde(default)]
     best: Best,
 }
@@ -60,7 +60,7 @@ struct Theirs {
 #[derive(Debug, Serialize)]
 pub struct Report {
     model: String,
-    quant: Quant,
+    quant: WeightQuantization,
     /// Median error in the logits of the two best tokens: ours, and theirs if it is known.
     median_error: f64,
     their_median_error: Option<f64>,
@@ -80,8 +80,8 @@ pub struct Answer {
     tokens: usize,
     /// Both programs split the text into the same tokens.
     same_prompt: bool,
-    ours: Vec<Token>,
-    theirs: Vec<Token>,
+    ours: Vec<TokenId>,
+    theirs: Vec<TokenId>,
     /// Where the answers diverge, and how far apart the two best logits are there in f32.
     diverges_at: Option<usize>,
     gap: Option<f64>,
@@ -89,23 +89,24 @@ pub struct Answer {
 }
 
 /// The two best tokens after each position of an answer, with their logits.
-type Best = Vec<[(Token, f32); 2]>;
+type Best = Vec<[(TokenId, f32); 2]>;
 
 /// Runs the comparison.
 pub fn measure(options: &Options) -> anyhow::Result<Report> {
-    let model = Local::open(&options.model)?;
+    let model = LocalModel::open(&options.model)?;
     let theirs = answers(options)?;
-    let text = model.text()?;
+    let text = model.tokenizer()?;
     let ours = ask(&model, options, &theirs, text.eos())?;
     let best = {
-        let mut plain = Plain::exact(&model, &options.engine)?;
+        let mut plain = LogitsRunner::load_f32_reference(&model, &options.engine)?;
         theirs
             .iter()
             .map(|each| likeliest(&mut plain, each))
             .collect::<anyhow::Result<Vec<Best>>>()?
     };
     let errors = {
-        let mut plain = Plain::load(&model, &options.engine.options(options.quant, 1))?;
+        let mut plain =
+            LogitsRunner::load(&model, &options.engine.engine_options(options.quant, 1))?;
         let mut errors = Vec::new();
         for (each, best) in theirs.iter().zip(&best) {
             differences(&mut plain, each, best, &mut errors)?;
@@ -180,17 +181,21 @@ fn answers(options: &Options) -> anyhow::Result<Vec<Theirs>> {
 /// Their answers include the end token, but the engine does not return it. It is added here: theirs
 /// if they ended at the same place, else the model's first.
 fn ask(
-    model: &Local,
+    model: &LocalModel,
     options: &Options,
     theirs: &[Theirs],
-    eos: &[Token],
-) -> anyhow::Result<Vec<Vec<Token>>> {
-    let mut drive = Drive::start(model, &options.engine.options(options.quant, theirs.len()))?;
-    let submit = |each: &Theirs| drive.submit(&each.prompt, each.answer.len(), 0.0, Ends::Heeded);
+    eos: &[TokenId],
+) -> anyhow::Result<Vec<Vec<TokenId>>> {
+    let mut driver = EngineDriver::start(
+        model,
+        &options.engine.engine_options(options.quant, theirs.len()),
+    )?;
+    let submit =
+        |each: &Theirs| driver.submit(&each.prompt, each.answer.len(), 0.0, EosPolicy::Stop);
     let jobs: Vec<u64> = theirs.iter().map(submit).collect();
     let (mut ours, mut ended) = (vec![Vec::new(); theirs.len()], 0);
     while ended < theirs.len() {
-        for (number, event) in drive.events()? {
+        for (number, event) in driver.next_events()? {
             let at = jobs
                 .iter()
                 .position(|job| *job == number)
@@ -198,7 +203,7 @@ fn ask(
             match event {
                 JobEvent::Tokens { tokens, .. } => ours[at].extend(tokens),
                 JobEvent::Done {
-                    finish: Finish::Stop,
+                    finish: FinishReason::Stop,
                     ..
                 } => {
                     let their_end = theirs[at]
@@ -223,22 +228,22 @@ fn ask(
 }
 
 /// The first place where two answers differ. If one is the beginning of the other, that is its end.
-fn diverge(ours: &[Token], theirs: &[Token]) -> Option<usize> {
+fn diverge(ours: &[TokenId], theirs: &[TokenId]) -> Option<usize> {
     let same = ours.iter().zip(theirs).take_while(|(a, b)| a == b).count();
     (same < ours.len().max(theirs.len())).then_some(same)
 }
 
 /// Prompt and answer without the last token, because nothing is predicted after it.
-fn read(each: &Theirs) -> Vec<Token> {
+fn read(each: &Theirs) -> Vec<TokenId> {
     let mut tokens = each.prompt.clone();
     tokens.extend(&each.answer[..each.answer.len() - 1]);
     tokens
 }
 
 /// The two best tokens after each position of their answer.
-fn likeliest(plain: &mut Plain, each: &Theirs) -> anyhow::Result<Best> {
+fn likeliest(plain: &mut LogitsRunner, each: &Theirs) -> anyhow::Result<Best> {
     let mut best = Vec::with_capacity(each.answer.len());
-    plain.read(&read(each), |at, logits| {
+    plain.for_each_logits(&read(each), |at, logits| {
         if at + 1 >= each.prompt.len() {
             best.push(two_best(logits).map(|token| (token, logits[token as usize])));
         }
@@ -264,12 +269,12 @@ fn their_errors(theirs: &[Theirs], exact: &[Best]) -> Vec<f64> {
 
 /// Adds the errors of our logits against f32, for the two best tokens.
 fn differences(
-    plain: &mut Plain,
+    plain: &mut LogitsRunner,
     each: &Theirs,
     best: &Best,
     out: &mut Vec<f64>,
 ) -> anyhow::Result<()> {
-    plain.read(&read(each), |at, logits| {
+    plain.for_each_logits(&read(each), |at, logits| {
         if let Some(best) = (at + 1)
             .checked_sub(each.prompt.len())
             .and_then(|at| best.get(at))

@@ -9,12 +9,12 @@ use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use izar_agent::bench::arguments::EngineArguments;
+use izar_agent::bench::arguments::EngineArgs;
 use izar_agent::bench::engine;
-use izar_agent::bench::local::Local;
-use izar_agent::bench::logits::Plain;
-use izar_common::chat::Token;
-use izar_common::wire::agent::Quant;
+use izar_agent::bench::local::LocalModel;
+use izar_agent::bench::logits::LogitsRunner;
+use izar_common::chat::TokenId;
+use izar_common::wire::agent::WeightQuantization;
 use serde::Serialize;
 
 use crate::likely::{best, surprise};
@@ -37,12 +37,12 @@ pub struct Options {
     text: Option<PathBuf>,
     /// Weight formats to compare: f32, f16, int8, int4
     #[arg(long, value_delimiter = ',', default_value = "f32,f16,int8,int4")]
-    quant: Vec<Quant>,
+    quant: Vec<WeightQuantization>,
     /// Batch sizes at which to measure the speed; 0 skips this
     #[arg(long, value_delimiter = ',', default_value = "1,32")]
     batch: Vec<usize>,
     #[command(flatten)]
-    engine: EngineArguments,
+    engine: EngineArgs,
 }
 
 /// The result of `acceptance quality`.
@@ -57,7 +57,7 @@ pub struct Report {
 /// One weight format.
 #[derive(Debug, Serialize)]
 struct Format {
-    quant: Quant,
+    quant: WeightQuantization,
     weights_bytes: u64,
     load_s: f64,
     perplexity: f64,
@@ -65,7 +65,7 @@ struct Format {
     perplexity_change: f64,
     /// Share of positions whose likeliest token is the same as in f32.
     agreement: f64,
-    decode: Vec<engine::Decode>,
+    decode: Vec<engine::DecodeThroughput>,
 }
 
 /// What a model makes of the text.
@@ -74,14 +74,14 @@ struct Reading {
     weights_bytes: u64,
     perplexity: f64,
     /// The likeliest token after each position.
-    best: Vec<Token>,
+    best: Vec<TokenId>,
 }
 
 /// Runs the comparison.
 pub fn measure(options: &Options) -> anyhow::Result<Report> {
-    let model = Local::open(&options.model)?;
+    let model = LocalModel::open(&options.model)?;
     let tokens = model
-        .text()?
+        .tokenizer()?
         .encode(&text(options)?)
         .context("encode the text")?;
     ensure!(
@@ -89,17 +89,20 @@ pub fn measure(options: &Options) -> anyhow::Result<Report> {
         "the text has {} tokens, but at least 2 are needed",
         tokens.len()
     );
-    let context = model.config.context;
+    let context = model.config.max_context;
     ensure!(
         tokens.len() <= context,
         "the text has {} tokens, but the context holds {context}",
         tokens.len()
     );
-    let exact = read(|| Plain::exact(&model, &options.engine), &tokens)?;
+    let exact = read(
+        || LogitsRunner::load_f32_reference(&model, &options.engine),
+        &tokens,
+    )?;
     let mut formats = Vec::new();
     for quant in &options.quant {
         let reading = read(
-            || Plain::load(&model, &options.engine.options(*quant, 1)),
+            || LogitsRunner::load(&model, &options.engine.engine_options(*quant, 1)),
             &tokens,
         )?;
         let alike = reading
@@ -121,7 +124,7 @@ pub fn measure(options: &Options) -> anyhow::Result<Report> {
     Ok(Report {
         model: model.name(),
         tokens: tokens.len(),
-        threads: options.engine.threads(),
+        threads: options.engine.thread_count(),
         formats,
     })
 }
@@ -142,12 +145,15 @@ fn text(options: &Options) -> anyhow::Result<String> {
 }
 
 /// Reads the text with a model that `load` brings into memory.
-fn read(load: impl FnOnce() -> anyhow::Result<Plain>, tokens: &[Token]) -> anyhow::Result<Reading> {
+fn read(
+    load: impl FnOnce() -> anyhow::Result<LogitsRunner>,
+    tokens: &[TokenId],
+) -> anyhow::Result<Reading> {
     let begun = Instant::now();
     let mut plain = load()?;
     let load_s = begun.elapsed().as_secs_f64();
     let (mut surprises, mut likeliest) = (0.0, Vec::with_capacity(tokens.len()));
-    plain.read(tokens, |at, logits| {
+    plain.for_each_logits(tokens, |at, logits| {
         likeliest.push(best(logits));
         surprises += tokens
             .get(at + 1)
@@ -163,11 +169,15 @@ fn read(load: impl FnOnce() -> anyhow::Result<Plain>, tokens: &[Token]) -> anyho
 }
 
 /// Measures the engine with this weight format.
-fn speed(model: &Local, options: &Options, quant: Quant) -> anyhow::Result<Vec<engine::Decode>> {
+fn speed(
+    model: &LocalModel,
+    options: &Options,
+    quant: WeightQuantization,
+) -> anyhow::Result<Vec<engine::DecodeThroughput>> {
     if options.batch.contains(&0) {
         return Ok(Vec::new());
     }
-    engine::decode_alone(model, &options.batch, &options.engine, quant)
+    engine::measure_decode_only(model, &options.batch, &options.engine, quant)
 }
 
 impl Report {

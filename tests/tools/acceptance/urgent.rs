@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use clap::Args;
-use izar_agent::bench::arguments::EngineArguments;
-use izar_agent::bench::drive::{Drive, Ends};
-use izar_agent::bench::local::Local;
-use izar_common::chat::{Class, JobEvent};
-use izar_common::wire::agent::Quant;
-use izar_engine::Events;
+use izar_agent::bench::arguments::EngineArgs;
+use izar_agent::bench::driver::{EngineDriver, EosPolicy};
+use izar_agent::bench::local::LocalModel;
+use izar_common::chat::{JobEvent, PriorityClass};
+use izar_common::wire::agent::WeightQuantization;
+use izar_engine::JobEvents;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde::Serialize;
@@ -37,7 +37,7 @@ pub struct Options {
     jobs: usize,
     /// Class of the measured jobs: urgent, interactive or batch
     #[arg(long, default_value = "urgent")]
-    class: Class,
+    class: PriorityClass,
     /// Length of their prompts, in tokens
     #[arg(long, default_value_t = 128)]
     prompt: usize,
@@ -61,9 +61,9 @@ pub struct Options {
     seed: u64,
     /// Weight format: f32, f16, int8 or int4
     #[arg(long, default_value = "int4")]
-    quant: Quant,
+    quant: WeightQuantization,
     #[command(flatten)]
-    engine: EngineArguments,
+    engine: EngineArgs,
 }
 
 /// The result of `acceptance urgent`.
@@ -71,7 +71,7 @@ pub struct Options {
 pub struct Report {
     model: String,
     threads: usize,
-    class: Class,
+    class: PriorityClass,
     jobs: usize,
     prompt: usize,
     tokens: usize,
@@ -85,10 +85,10 @@ pub struct Report {
 
 /// Runs the measurement.
 pub fn measure(options: &Options) -> Result<Report> {
-    let model = Local::open(&options.model)?;
+    let model = LocalModel::open(&options.model)?;
     check(options, &model)?;
-    let engine = options.engine.options(options.quant, options.batch);
-    let mut drive = Drive::start(&model, &engine)?;
+    let engine = options.engine.engine_options(options.quant, options.batch);
+    let mut driver = EngineDriver::start(&model, &engine)?;
     let mut load = Load {
         options,
         model: &model,
@@ -99,10 +99,10 @@ pub fn measure(options: &Options) -> Result<Report> {
     let mut measured: Vec<Job> = Vec::new();
 
     // Start to measure when the batch is full.
-    load.refill(&mut drive);
-    while drive.running() < options.batch as u32 {
-        load.take(drive.events()?, &mut measured);
-        load.refill(&mut drive);
+    load.refill(&mut driver);
+    while driver.running_sequences() < options.batch as u32 {
+        load.take(driver.next_events()?, &mut measured);
+        load.refill(&mut driver);
     }
 
     let begin = Instant::now();
@@ -113,12 +113,18 @@ pub fn measure(options: &Options) -> Result<Report> {
         if all_sent && measured.iter().all(|job| job.took.is_some()) {
             break;
         }
-        let events = drive.events_until((!all_sent).then_some(next))?;
+        let events = driver.next_events_until((!all_sent).then_some(next))?;
         load_tokens += load.take(events, &mut measured);
-        load.refill(&mut drive);
+        load.refill(&mut driver);
         if !all_sent && Instant::now() >= next {
             let prompt = load.prompt(options.prompt);
-            let id = drive.submit_as(options.class, &prompt, options.tokens, 0.0, Ends::Ignored);
+            let id = driver.submit_with_class(
+                options.class,
+                &prompt,
+                options.tokens,
+                0.0,
+                EosPolicy::Ignore,
+            );
             // Its time counts from when it was due, not from when this loop got to it.
             measured.push(Job {
                 id,
@@ -132,7 +138,7 @@ pub fn measure(options: &Options) -> Result<Report> {
     let times = measured.iter().filter_map(|job| job.took).collect();
     Ok(Report {
         model: model.name(),
-        threads: options.engine.threads(),
+        threads: options.engine.thread_count(),
         class: options.class,
         jobs: options.jobs,
         prompt: options.prompt,
@@ -144,7 +150,7 @@ pub fn measure(options: &Options) -> Result<Report> {
     })
 }
 
-fn check(options: &Options, model: &Local) -> Result<()> {
+fn check(options: &Options, model: &LocalModel) -> Result<()> {
     let within = |flag: &str, value: usize, most: usize| {
         ensure!(
             (1..=most).contains(&value),
@@ -156,8 +162,8 @@ fn check(options: &Options, model: &Local) -> Result<()> {
     within("--batch", options.batch, 1024)?;
     within("--gap-ms", options.gap_ms as usize, 60_000)?;
     let context = match options.engine.max_context as usize {
-        0 => model.config.context,
-        wanted => wanted.min(model.config.context),
+        0 => model.config.max_context,
+        wanted => wanted.min(model.config.max_context),
     };
     within("--prompt", options.prompt, context)?;
     within("--tokens", options.tokens, context)?;
@@ -183,7 +189,7 @@ struct Job {
 /// The batch jobs, and the source of everything random.
 struct Load<'a> {
     options: &'a Options,
-    model: &'a Local,
+    model: &'a LocalModel,
     random: StdRng,
     /// Prompts made so far. Each is different, so that none is found in the cache.
     prompts: u64,
@@ -200,22 +206,28 @@ impl Load<'_> {
 
     fn prompt(&mut self, tokens: usize) -> Vec<u32> {
         self.prompts += 1;
-        self.model.prompt(self.prompts, tokens)
+        self.model.synthetic_prompt(self.prompts, tokens)
     }
 
     /// Submits batch jobs until enough of them run or wait.
-    fn refill(&mut self, drive: &mut Drive) {
+    fn refill(&mut self, driver: &mut EngineDriver) {
         while self.open < JOBS_PER_PLACE * self.options.batch {
             let length = self.random.random_range(1..=self.options.load_prompt);
             let prompt = self.prompt(length);
             let tokens = self.random.random_range(1..=self.options.load_tokens);
-            drive.submit_as(Class::Batch, &prompt, tokens, 0.0, Ends::Ignored);
+            driver.submit_with_class(
+                PriorityClass::Batch,
+                &prompt,
+                tokens,
+                0.0,
+                EosPolicy::Ignore,
+            );
             self.open += 1;
         }
     }
 
     /// Notes which jobs have ended. Returns the number of tokens that batch jobs generated.
-    fn take(&mut self, events: Events, measured: &mut [Job]) -> usize {
+    fn take(&mut self, events: JobEvents, measured: &mut [Job]) -> usize {
         let (now, mut load_tokens) = (Instant::now(), 0);
         for (id, event) in events {
             let job = measured.iter_mut().rev().find(|job| job.id == id);

@@ -1,23 +1,23 @@
-//! Attention in encoders: every token of an input sees all tokens of the same input. Nothing is
-//! cached, so keys and values are laid out for one head at a time, in the form of a cache with a
-//! single sequence, and the loop of cached attention does the rest.
+//! Bidirectional attention for encoders: every token of an input sees all tokens of the same input. There is no KV
+//! cache, so keys and values are laid out for one head at a time, like the KV cache of a single sequence, and the paged
+//! kernel does the rest.
 
 use super::super::isa::{Isa, LANES};
-use super::super::pool::{self, Parts};
-use super::tile::{GroupedBlocks, Query};
-use super::{Grouped, QUERIES, TOKENS};
+use super::super::pool::{self, DisjointSlice};
+use super::tile::{HeadQuery, PagedKvHead};
+use super::{BLOCK_TOKENS, GqaShape, MAX_TILE_QUERIES};
 
-/// Computes attention for several inputs. `qkv` is `[rows, 3 * heads * dim]`: queries, keys, values.
-/// `lengths` are the rows of each input, and `out` is `[rows, heads * dim]`.
+/// Computes attention for several inputs. `qkv` is `[rows, 3 * heads * head_dim]`: queries, keys, values. `lengths` are
+/// the rows of each input, and `out` is `[rows, heads * head_dim]`.
 ///
 /// Cost: O(length²) multiply-adds for each head and input.
-pub fn encode(isa: Isa, shape: Grouped, qkv: &[f32], lengths: &[usize], out: &mut [f32]) {
-    let width = shape.heads * shape.dim;
+pub fn bidirectional(isa: Isa, shape: GqaShape, qkv: &[f32], lengths: &[usize], out: &mut [f32]) {
+    let hidden_size = shape.heads * shape.head_dim;
     assert_eq!(shape.heads, shape.kv_heads, "every head has its own keys");
     let rows: usize = lengths.iter().sum();
     assert_eq!(
         (qkv.len(), out.len()),
-        (rows * 3 * width, rows * width),
+        (rows * 3 * hidden_size, rows * hidden_size),
         "inputs cover the rows"
     );
     let mut end = 0;
@@ -28,64 +28,73 @@ pub fn encode(isa: Isa, shape: Grouped, qkv: &[f32], lengths: &[usize], out: &mu
             end - length
         })
         .collect();
-    let out = Parts::new(out);
+    let out = DisjointSlice::new(out);
     pool::run(lengths.len() * shape.heads, &|task| {
         let (input, head) = (task / shape.heads, task % shape.heads);
         let (first, count) = (first[input], lengths[input]);
-        let held = Held::new(&shape, qkv, first, count, head);
-        let table: Vec<_> = (0..count.div_ceil(TOKENS) as u32).collect();
-        let source = GroupedBlocks {
-            keys: &held.keys,
-            values: &held.values,
-            table: &table,
-            heads: 1,
-            head: 0,
-            dim: shape.dim,
-            value_width: shape.value_width(),
+        let head_qkv = EncoderHeadQkv::new(&shape, qkv, first, count, head);
+        let table: Vec<_> = (0..count.div_ceil(BLOCK_TOKENS) as u32).collect();
+        let kv = PagedKvHead {
+            keys: &head_qkv.keys,
+            values: &head_qkv.values,
+            block_table: &table,
+            kv_heads: 1,
+            kv_head: 0,
+            head_dim: shape.head_dim,
+            padded_value_dim: shape.padded_value_dim(),
         };
         let mut row = 0;
         while row < count {
-            let queries = (row..count.min(row + QUERIES)).map(|row| {
+            let queries = (row..count.min(row + MAX_TILE_QUERIES)).map(|row| {
                 // SAFETY: a head of a row belongs to one task, and is taken once.
-                let out = unsafe { out.part((first + row) * width + head * shape.dim, shape.dim) };
-                Query::new(&held.queries[row * shape.dim..][..shape.dim], count, out)
+                let out = unsafe {
+                    out.slice_mut(
+                        (first + row) * hidden_size + head * shape.head_dim,
+                        shape.head_dim,
+                    )
+                };
+                HeadQuery::new(
+                    &head_qkv.queries[row * shape.head_dim..][..shape.head_dim],
+                    count,
+                    out,
+                )
             });
-            let mut queries: Vec<Query<'_>> = queries.collect();
+            let mut queries: Vec<HeadQuery<'_>> = queries.collect();
             row += queries.len();
-            source.attend(isa, &mut queries);
+            kv.attend(isa, &mut queries);
         }
     });
 }
 
-/// One head of an input.
-struct Held {
-    /// Scaled, `[rows, dim]`.
+/// The queries, keys and values of one head of an input.
+struct EncoderHeadQkv {
+    /// Scaled, `[rows, head_dim]`.
     queries: Vec<f32>,
-    /// `[blocks, dim, TOKENS]`.
+    /// `[blocks, head_dim, BLOCK_TOKENS]`.
     keys: Vec<f32>,
-    /// `[blocks, TOKENS, value width]`.
+    /// `[blocks, BLOCK_TOKENS, padded_value_dim]`.
     values: Vec<f32>,
 }
 
-impl Held {
-    fn new(shape: &Grouped, qkv: &[f32], first: usize, count: usize, head: usize) -> Self {
-        let (dim, value_width) = (shape.dim, shape.value_width());
-        let (width, blocks) = (shape.heads * dim, count.div_ceil(TOKENS));
-        let (key_block, value_block) = (dim * TOKENS, value_width * TOKENS);
-        let mut queries = Vec::with_capacity(count * dim);
+impl EncoderHeadQkv {
+    fn new(shape: &GqaShape, qkv: &[f32], first_row: usize, count: usize, head: usize) -> Self {
+        let (head_dim, padded_value_dim) = (shape.head_dim, shape.padded_value_dim());
+        let (hidden_size, blocks) = (shape.heads * head_dim, count.div_ceil(BLOCK_TOKENS));
+        let (key_block, value_block) = (head_dim * BLOCK_TOKENS, padded_value_dim * BLOCK_TOKENS);
+        let mut queries = Vec::with_capacity(count * head_dim);
         let mut keys = vec![0.0; blocks * key_block];
         let mut values = vec![0.0; blocks * value_block];
         for row in 0..count {
             let part = |kind: usize| {
-                let at = (first + row) * 3 * width + kind * width + head * dim;
-                &qkv[at..at + dim]
+                let at = (first_row + row) * 3 * hidden_size + kind * hidden_size + head * head_dim;
+                &qkv[at..at + head_dim]
             };
             queries.extend(part(0).iter().map(|q| q * shape.scale));
-            let key = &mut keys[row / TOKENS * key_block..][..key_block];
+            let key = &mut keys[row / BLOCK_TOKENS * key_block..][..key_block];
             for (lanes, k) in key.as_chunks_mut::<LANES>().0.iter_mut().zip(part(1)) {
-                lanes[row % TOKENS] = *k;
+                lanes[row % BLOCK_TOKENS] = *k;
             }
-            values[row * value_width..][..dim].copy_from_slice(part(2));
+            values[row * padded_value_dim..][..head_dim].copy_from_slice(part(2));
         }
         Self {
             queries,
@@ -97,19 +106,19 @@ impl Held {
 
 #[cfg(test)]
 mod tests {
-    use super::super::super::tests::{close, isas, numbers};
+    use super::super::super::tests::{assert_close, isas, numbers};
     use super::*;
 
-    const SHAPE: Grouped = Grouped {
+    const SHAPE: GqaShape = GqaShape {
         heads: 3,
         kv_heads: 3,
-        dim: 20,
+        head_dim: 20,
         scale: 0.3,
     };
 
     fn run(isa: Isa, qkv: &[f32], lengths: &[usize]) -> Vec<f32> {
         let mut out = vec![f32::NAN; lengths.iter().sum::<usize>() * 60];
-        encode(isa, SHAPE, qkv, lengths, &mut out);
+        bidirectional(isa, SHAPE, qkv, lengths, &mut out);
         out
     }
     fn bits(x: &[f32]) -> Vec<u32> {
@@ -134,7 +143,7 @@ mod tests {
                     .sum::<f32>()
             };
             let expected: Vec<f32> = (0..20).map(|i| mixed(i) / total).collect();
-            close(&out[row * 60 + head * 20..][..20], &expected);
+            assert_close(&out[row * 60 + head * 20..][..20], &expected);
         }
     }
 

@@ -1,35 +1,36 @@
-//! The inner loops of attention in which all heads of a token read the same keys: latent and sparse.
+//! The inner loops of attention in which all heads of a token read the same keys: MLA and sparse attention.
 //!
-//! A tile is up to [`LANES`] heads of one token. In its scores and weights, the lanes of a vector are heads.
-//! Keys are read from a panel: some channels of a few keys in f32, `[vectors of channels, keys]`. Every
-//! number that is loaded goes into two registers of sums, because loads would otherwise be the limit.
+//! A tile is up to [`LANES`] heads of one token. In its scores and weights, the lanes of a vector are heads. Keys are
+//! read from a panel: some channels of a few keys in f32, `[vectors of channels, keys]`. Every number that is loaded
+//! goes into two accumulator registers, because loads would otherwise be the bottleneck.
 //!
 //! Sums run over channels and keys from first to last. So they have the same bits with any instruction
 //! set, however many of them are in registers.
 
-use crate::isa::{LANES, Lanes, Simd};
-use crate::memory::{Aligned, Line};
+use crate::isa::{F32Lanes, LANES, Simd};
+use crate::memory::{AlignedVector, CacheAligned};
 use crate::rows::exp;
 
-/// Vectors of channels whose weighted values are summed together.
-pub const BAND: usize = 2;
+/// A band is a slice of the value channels that is accumulated in one pass. It has this many vectors.
+pub const VALUE_BAND_VECTORS: usize = 2;
 
-pub const ZEROS: Line = Aligned([0.0; LANES]);
+pub const ZERO_VECTOR: AlignedVector = CacheAligned([0.0; LANES]);
 
 /// Two numbers for each head of a tile: those of an even channel and of the next.
-pub type Pairs = [Line; 2];
+pub type ChannelPairs = [AlignedVector; 2];
 
-/// A band of channels for each head of a tile.
-pub type Band = [[Line; BAND]; LANES];
+/// The accumulators of one band of value channels, for each head of a tile.
+pub type ValueBandAccumulators = [[AlignedVector; VALUE_BAND_VECTORS]; LANES];
 
-/// Copies the `queries` of a tile, `[heads, width]`, to [`Pairs`] of channels, from the `first` on. Missing
-/// heads and channels are zeros.
-pub fn pair_up(queries: &[f32], width: usize, first: usize, out: &mut [Line]) {
+/// Packs the `queries` of a tile, `[heads, key_dim]`, as [`ChannelPairs`], starting at channel `first`. Missing heads
+/// and channels are zeros.
+pub fn pack_queries(queries: &[f32], key_dim: usize, first: usize, out: &mut [AlignedVector]) {
     for (first, out) in (first..).step_by(LANES).zip(out.as_chunks_mut::<LANES>().0) {
         for head in 0..LANES {
-            let channels: Lanes = match queries.get(head * width + first..(head + 1) * width) {
-                Some(channels) => crate::rounding::padded(channels),
-                None => ZEROS.0,
+            let channels: F32Lanes = match queries.get(head * key_dim + first..(head + 1) * key_dim)
+            {
+                Some(channels) => crate::rounding::zero_padded(channels),
+                None => ZERO_VECTOR.0,
             };
             for (at, pair) in channels.as_chunks::<2>().0.iter().enumerate() {
                 out[2 * at + 2 * head / LANES].0.as_chunks_mut().0[head % (LANES / 2)] = *pair;
@@ -38,111 +39,133 @@ pub fn pair_up(queries: &[f32], width: usize, first: usize, out: &mut [Line]) {
     }
 }
 
-/// Adds the products of a tile and at least `count` keys of a panel to `sums`. `KEYS` is a multiple of 12.
-/// `between` is called at even intervals, with the number of the keys' vectors that follow.
+/// Adds the dot products of a tile's queries and at least `count` keys of a panel to `sums`. `KEYS` is a multiple of
+/// 12. `prefetch` is called at even intervals, with the number of key vectors that follow.
 #[inline(always)]
-pub fn multiply<S: Simd, const KEYS: usize>(
+pub fn accumulate_qk<S: Simd, const KEYS: usize>(
     simd: S,
-    queries: &[Line],
-    panel: &[[Line; KEYS]],
+    queries: &[AlignedVector],
+    panel: &[[AlignedVector; KEYS]],
     count: usize,
-    sums: &mut [Pairs; KEYS],
-    mut between: impl FnMut(usize),
+    sums: &mut [ChannelPairs; KEYS],
+    mut prefetch: impl FnMut(usize),
 ) {
     macro_rules! in_registers {
         ($keys:literal, $halves:literal) => {
             for group in 0..count.min(KEYS).div_ceil($keys) {
                 for first in (0..2).step_by($halves) {
                     let sums = &mut sums.as_chunks_mut::<$keys>().0[group];
-                    let mut held = load::<S, $keys, $halves>(simd, sums, first);
+                    let mut held = load_registers::<S, $keys, $halves>(simd, sums, first);
                     for (queries, keys) in queries.as_chunks::<LANES>().0.iter().zip(panel) {
-                        between($keys * $halves / 2);
+                        prefetch($keys * $halves / 2);
                         let keys = &keys.as_chunks::<$keys>().0[group];
                         for (at, queries) in queries.as_chunks::<2>().0.iter().enumerate() {
-                            let [heads] =
-                                load::<S, 1, $halves>(simd, std::array::from_ref(queries), first);
+                            let [heads] = load_registers::<S, 1, $halves>(
+                                simd,
+                                std::array::from_ref(queries),
+                                first,
+                            );
                             for (held, key) in held.iter_mut().zip(keys) {
-                                add(simd, held, simd.splat_pair(&key.0.as_chunks().0[at]), heads);
+                                mul_add_all(
+                                    simd,
+                                    held,
+                                    simd.splat_pair(&key.0.as_chunks().0[at]),
+                                    heads,
+                                );
                             }
                         }
                     }
-                    store(simd, held, sums, first);
+                    store_registers(simd, held, sums, first);
                 }
             }
         };
     }
-    if const { S::SUMS >= LANES } {
+    if const { S::ACCUMULATOR_VECTORS >= LANES } {
         in_registers!(12, 2);
     } else {
         in_registers!(6, 1);
     }
 }
 
-/// Completes the `scores` from the `sums` of [`multiply`].
+/// Completes the `scores` from the `sums` of [`accumulate_qk`].
 #[inline(always)]
-pub fn scale<S: Simd>(simd: S, sums: &[Pairs], scale: f32, scores: &mut [Line]) {
+pub fn finish_scores<S: Simd>(
+    simd: S,
+    sums: &[ChannelPairs],
+    scale: f32,
+    scores: &mut [AlignedVector],
+) {
     for (sums, score) in sums.iter().zip(scores) {
-        simd.store(times(simd, simd.add_neighbours(sums), scale), &mut score.0);
+        simd.store(
+            mul_scalar(simd, simd.pairwise_add(sums), scale),
+            &mut score.0,
+        );
     }
 }
 
-/// Turns scores into weights relative to each head's largest. Returns that score, and the sum of the weights.
+/// Turns scores into weights relative to each head's maximum. Returns that maximum, and the sum of the weights.
 #[inline(always)]
-pub fn softmax(scores: &mut [Line]) -> [Line; 2] {
-    let (mut largest, mut sum) = ([f32::NEG_INFINITY; LANES], [0.0; LANES]);
-    for Aligned(scores) in scores.iter() {
-        raise(&mut largest, scores);
+pub fn softmax(scores: &mut [AlignedVector]) -> [AlignedVector; 2] {
+    let (mut max_score, mut sum) = ([f32::NEG_INFINITY; LANES], [0.0; LANES]);
+    for CacheAligned(scores) in scores.iter() {
+        update_max(&mut max_score, scores);
     }
-    for Aligned(scores) in scores {
+    for CacheAligned(scores) in scores {
         for head in 0..LANES {
-            scores[head] = exp(scores[head] - largest[head]);
+            scores[head] = exp(scores[head] - max_score[head]);
             sum[head] += scores[head];
         }
     }
-    [Aligned(largest), Aligned(sum)]
+    [CacheAligned(max_score), CacheAligned(sum)]
 }
 
-/// The maximum in each lane.
+/// Updates `maxima` with `scores`, lane by lane.
 #[inline(always)]
-pub fn raise(largest: &mut Lanes, scores: &Lanes) {
-    for (largest, score) in largest.iter_mut().zip(scores) {
-        *largest = if score > largest { *score } else { *largest };
+pub fn update_max(maxima: &mut F32Lanes, scores: &F32Lanes) {
+    for (maxima, score) in maxima.iter_mut().zip(scores) {
+        *maxima = if score > maxima { *score } else { *maxima };
     }
 }
 
-/// Adds the weighted `values`, `[BAND, keys]`, to `sums`.
+/// Adds the weighted `values`, `[VALUE_BAND_VECTORS, keys]`, to `sums`.
 #[inline(always)]
-pub fn mix<S: Simd>(simd: S, weights: &[Line], values: [&[Line]; BAND], sums: &mut Band) {
-    if const { S::SUMS >= LANES } {
-        mix_heads::<S, 8, BAND>(simd, weights, values, sums, (0, 0));
-        mix_heads::<S, 8, BAND>(simd, weights, values, sums, (8, 0));
+pub fn accumulate_pv<S: Simd>(
+    simd: S,
+    weights: &[AlignedVector],
+    values: [&[AlignedVector]; VALUE_BAND_VECTORS],
+    sums: &mut ValueBandAccumulators,
+) {
+    if const { S::ACCUMULATOR_VECTORS >= LANES } {
+        accumulate_pv_heads::<S, 8, VALUE_BAND_VECTORS>(simd, weights, values, sums, (0, 0));
+        accumulate_pv_heads::<S, 8, VALUE_BAND_VECTORS>(simd, weights, values, sums, (8, 0));
         return;
     }
     for (at, values) in values.into_iter().enumerate() {
-        mix_heads::<S, 6, 1>(simd, weights, [values], sums, (0, at));
-        mix_heads::<S, 5, 1>(simd, weights, [values], sums, (6, at));
-        mix_heads::<S, 5, 1>(simd, weights, [values], sums, (11, at));
+        accumulate_pv_heads::<S, 6, 1>(simd, weights, [values], sums, (0, at));
+        accumulate_pv_heads::<S, 5, 1>(simd, weights, [values], sums, (6, at));
+        accumulate_pv_heads::<S, 5, 1>(simd, weights, [values], sums, (11, at));
     }
 }
 
-/// Divides the `sums` of each head by its `weight`, and writes them to its part of the result, if it has one.
+/// Divides the `sums` of each head by its `weight_sum`, and writes them to the head's slice of the result, if it has
+/// one.
 #[inline(always)]
-pub fn finish<'a, S: Simd>(
+pub fn write_normalized<'a, S: Simd>(
     simd: S,
-    sums: &Band,
-    weight: &Lanes,
+    sums: &ValueBandAccumulators,
+    weight_sum: &F32Lanes,
     out: impl Iterator<Item = &'a mut [f32]>,
 ) {
-    let mut shares = *weight;
-    for share in &mut shares {
-        *share = 1.0 / *share;
+    let mut inverse_sums = *weight_sum;
+    for inverse_sum in &mut inverse_sums {
+        *inverse_sum = 1.0 / *inverse_sum;
     }
-    for ((out, sums), share) in out.zip(sums).zip(shares) {
-        let mut band = [ZEROS.0; BAND];
+    for ((out, sums), inverse_sum) in out.zip(sums).zip(inverse_sums) {
+        let mut band = [ZERO_VECTOR.0; VALUE_BAND_VECTORS];
         for (band, sum) in band.iter_mut().zip(sums) {
-            simd.store(times(simd, simd.load(&sum.0), share), band);
+            simd.store(mul_scalar(simd, simd.load(&sum.0), inverse_sum), band);
         }
-        match out.first_chunk_mut::<{ BAND * LANES }>() {
+        match out.first_chunk_mut::<{ VALUE_BAND_VECTORS * LANES }>() {
             Some(whole) => whole.copy_from_slice(band.as_flattened()),
             None => out.copy_from_slice(&band.as_flattened()[..out.len()]),
         }
@@ -150,17 +173,17 @@ pub fn finish<'a, S: Simd>(
 }
 
 #[inline(always)]
-pub fn times<S: Simd>(simd: S, x: S::Vector, factor: f32) -> S::Vector {
-    simd.fused(x, simd.splat(factor), simd.splat(0.0))
+pub fn mul_scalar<S: Simd>(simd: S, x: S::RegisterVector, factor: f32) -> S::RegisterVector {
+    simd.mul_add(x, simd.splat(factor), simd.splat(0.0))
 }
 
-/// [`mix`] for `M` heads and `N` vectors, from the given ones on.
+/// [`accumulate_pv`] for `M` heads and `N` vectors, starting at `head` and `vector`.
 #[inline(always)]
-fn mix_heads<S: Simd, const M: usize, const N: usize>(
+fn accumulate_pv_heads<S: Simd, const M: usize, const N: usize>(
     simd: S,
-    weights: &[Line],
-    mut values: [&[Line]; N],
-    sums: &mut Band,
+    weights: &[AlignedVector],
+    mut values: [&[AlignedVector]; N],
+    sums: &mut ValueBandAccumulators,
     (head, vector): (usize, usize),
 ) {
     for values in &mut values {
@@ -169,58 +192,58 @@ fn mix_heads<S: Simd, const M: usize, const N: usize>(
     let sums = sums[head..]
         .first_chunk_mut()
         .expect("the heads are in the tile");
-    let mut held = load::<S, M, N>(simd, sums, vector);
+    let mut accumulators = load_registers::<S, M, N>(simd, sums, vector);
     for (key, weights) in weights.iter().enumerate() {
         let mut value = [simd.splat(0.0); N];
         for (value, values) in value.iter_mut().zip(values) {
             // SAFETY: there are as many values as weights.
             *value = simd.load(&unsafe { values.get_unchecked(key) }.0);
         }
-        for (held, weight) in held.iter_mut().zip(&weights.0[head..]) {
-            add(simd, held, simd.splat(*weight), value);
+        for (accumulators, weight) in accumulators.iter_mut().zip(&weights.0[head..]) {
+            mul_add_all(simd, accumulators, simd.splat(*weight), value);
         }
     }
-    store(simd, held, sums, vector);
+    store_registers(simd, accumulators, sums, vector);
 }
 
 #[inline(always)]
-fn add<S: Simd, const N: usize>(
+fn mul_add_all<S: Simd, const N: usize>(
     simd: S,
-    sums: &mut [S::Vector; N],
-    factor: S::Vector,
-    x: [S::Vector; N],
+    sums: &mut [S::RegisterVector; N],
+    factor: S::RegisterVector,
+    x: [S::RegisterVector; N],
 ) {
     for (sum, x) in sums.iter_mut().zip(x) {
-        *sum = simd.fused(factor, x, *sum);
+        *sum = simd.mul_add(factor, x, *sum);
     }
 }
 
 /// Loads `N` vectors of each row, from the `first` on.
 #[inline(always)]
-fn load<S: Simd, const M: usize, const N: usize>(
+fn load_registers<S: Simd, const M: usize, const N: usize>(
     simd: S,
-    rows: &[[Line; 2]; M],
+    rows: &[[AlignedVector; 2]; M],
     first: usize,
-) -> [[S::Vector; N]; M] {
-    let mut held = [[simd.splat(0.0); N]; M];
-    for (held, row) in held.iter_mut().zip(rows) {
-        for (held, line) in held.iter_mut().zip(&row[first..first + N]) {
-            *held = simd.load(&line.0);
+) -> [[S::RegisterVector; N]; M] {
+    let mut registers = [[simd.splat(0.0); N]; M];
+    for (registers, row) in registers.iter_mut().zip(rows) {
+        for (registers, line) in registers.iter_mut().zip(&row[first..first + N]) {
+            *registers = simd.load(&line.0);
         }
     }
-    held
+    registers
 }
 
 #[inline(always)]
-fn store<S: Simd, const M: usize, const N: usize>(
+fn store_registers<S: Simd, const M: usize, const N: usize>(
     simd: S,
-    held: [[S::Vector; N]; M],
-    rows: &mut [[Line; 2]; M],
+    registers: [[S::RegisterVector; N]; M],
+    rows: &mut [[AlignedVector; 2]; M],
     first: usize,
 ) {
-    for (held, row) in held.iter().zip(rows) {
-        for (held, line) in held.iter().zip(&mut row[first..first + N]) {
-            simd.store(*held, &mut line.0);
+    for (registers, row) in registers.iter().zip(rows) {
+        for (registers, line) in registers.iter().zip(&mut row[first..first + N]) {
+            simd.store(*registers, &mut line.0);
         }
     }
 }

@@ -1,116 +1,119 @@
-//! The inner loop of attention, for a few queries that read the same blocks: computes scores, their
-//! softmax, and the weighted sum of values. Sums stay in registers while keys and values stream
-//! through, and the next ones are prefetched.
+//! The inner loop of GQA, for a few queries that read the same KV cache blocks: computes scores, their softmax, and the
+//! weighted sum of values. Accumulators stay in registers while keys and values stream through, and the next ones are
+//! prefetched.
 
 use std::ops::Range;
 
 use super::super::isa::{Isa, LANES, Simd, dispatch};
-use super::super::memory::Scratch;
-use super::super::rows::{exp, total};
-use super::{Stored, TOKENS};
+use super::super::memory::ScratchBuffer;
+use super::super::rows::{exp, horizontal_sum};
+use super::{BLOCK_TOKENS, KvElement};
 
 /// The query of one head in one row.
-pub struct Query<'a> {
+pub struct HeadQuery<'a> {
     /// The query, already scaled.
     pub query: &'a [f32],
     /// How many positions it attends to.
-    pub visible: usize,
+    pub kv_len: usize,
     /// Set together with `out`.
-    pub weights: Weights,
+    pub stats: SoftmaxStats,
     pub out: &'a mut [f32],
 }
 
-/// The largest score of a query, and the sum of its weights relative to that.
+/// The maximum score of a query, and the sum of its weights relative to that.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Weights {
-    pub largest: f32,
-    pub sum: f32,
+pub struct SoftmaxStats {
+    pub max_score: f32,
+    pub weight_sum: f32,
 }
 
-impl<'a> Query<'a> {
-    pub fn new(query: &'a [f32], visible: usize, out: &'a mut [f32]) -> Self {
+impl<'a> HeadQuery<'a> {
+    pub fn new(query: &'a [f32], kv_len: usize, out: &'a mut [f32]) -> Self {
         Self {
             query,
-            visible,
-            weights: Weights::default(),
+            kv_len,
+            stats: SoftmaxStats::default(),
             out,
         }
     }
 }
 
-/// The keys and values of one head of a sequence.
-pub struct GroupedBlocks<'a, T> {
-    /// `[blocks, heads, dim, TOKENS]`.
+/// The keys and values of one KV head of a sequence.
+pub struct PagedKvHead<'a, T> {
+    /// `[blocks, kv_heads, head_dim, BLOCK_TOKENS]`.
     pub keys: &'a [T],
-    /// `[blocks, heads, TOKENS, value_width]`.
+    /// `[blocks, kv_heads, BLOCK_TOKENS, padded_value_dim]`.
     pub values: &'a [T],
     /// The sequence's blocks.
-    pub table: &'a [u32],
-    pub heads: usize,
-    pub head: usize,
-    pub dim: usize,
-    pub value_width: usize,
+    pub block_table: &'a [u32],
+    pub kv_heads: usize,
+    pub kv_head: usize,
+    pub head_dim: usize,
+    pub padded_value_dim: usize,
 }
 
-impl<'a, T: Stored> GroupedBlocks<'a, T> {
+impl<'a, T: KvElement> PagedKvHead<'a, T> {
     /// Computes attention for the queries of a tile. All callers share this copy of a large kernel.
     #[inline(never)]
-    pub fn attend(&self, isa: Isa, queries: &mut [Query<'_>]) {
-        dispatch!(isa, simd => tile(simd, queries, self));
+    pub fn attend(&self, isa: Isa, queries: &mut [HeadQuery<'_>]) {
+        dispatch!(isa, simd => attend_tile(simd, queries, self));
     }
 
     #[inline(always)]
-    fn key(&self, block: usize) -> &'a [T] {
-        self.part(self.keys, block, self.dim * TOKENS)
+    fn key_block(&self, block: usize) -> &'a [T] {
+        self.block_slice(self.keys, block, self.head_dim * BLOCK_TOKENS)
     }
 
     #[inline(always)]
-    fn value(&self, block: usize) -> &'a [T] {
-        self.part(self.values, block, self.value_width * TOKENS)
+    fn value_block(&self, block: usize) -> &'a [T] {
+        self.block_slice(self.values, block, self.padded_value_dim * BLOCK_TOKENS)
     }
 
     #[inline(always)]
-    fn part(&self, all: &'a [T], block: usize, size: usize) -> &'a [T] {
-        &all[(self.table[block] as usize * self.heads + self.head) * size..][..size]
+    fn block_slice(&self, cache: &'a [T], block: usize, size: usize) -> &'a [T] {
+        &cache[(self.block_table[block] as usize * self.kv_heads + self.kv_head) * size..][..size]
     }
 
-    /// Computes the scores of `M` queries with `N` blocks, starting at `block`. `out` is `[M,
-    /// context]`, starting at the position of that block.
+    /// Computes the scores of `M` queries with `N` blocks, starting at `block`. `out` is `[M, score_stride]`, starting
+    /// at the position of that block.
     #[inline(always)]
-    fn scores<S: Simd, const M: usize, const N: usize>(
+    fn score_blocks<S: Simd, const M: usize, const N: usize>(
         &self,
         simd: S,
         block: usize,
         blocks: usize,
         queries: [&[f32]; M],
         out: &mut [f32],
-        context: usize,
+        score_stride: usize,
     ) {
-        let keys: [&[[T; LANES]]; N] =
-            std::array::from_fn(|n| &self.key(block + n).as_chunks::<LANES>().0[..self.dim]);
-        let queries = queries.map(|q| &q[..self.dim]);
+        let keys: [&[[T; LANES]]; N] = std::array::from_fn(|n| {
+            &self.key_block(block + n).as_chunks::<LANES>().0[..self.head_dim]
+        });
+        let queries = queries.map(|q| &q[..self.head_dim]);
         let mut sums = [[simd.splat(0.0); N]; M];
         // What to prefetch: the next blocks, or the first values after the last block.
         let next: [&[[T; LANES]]; N] = std::array::from_fn(|n| {
-            let next = match block + n + ahead::<S>().min(blocks) {
-                later if later < blocks => self.key(later),
-                later => self.value(later - blocks),
+            let next = match block + n + prefetch_distance::<S>().min(blocks) {
+                later if later < blocks => self.key_block(later),
+                later => self.value_block(later - blocks),
             };
-            &next.as_chunks::<LANES>().0[..self.dim]
+            &next.as_chunks::<LANES>().0[..self.head_dim]
         });
-        for d in 0..self.dim {
+        for d in 0..self.head_dim {
             next.iter()
                 .for_each(|next| prefetch(simd, next[d].as_ptr()));
-            let keys: [S::Vector; N] = widened(simd, |n| &keys[n][d]);
+            let keys: [S::RegisterVector; N] = load_widened(simd, |n| &keys[n][d]);
             for (sums, query) in sums.iter_mut().zip(queries) {
                 let q = simd.splat(query[d]);
                 for (sum, key) in sums.iter_mut().zip(keys) {
-                    *sum = simd.fused(q, key, *sum);
+                    *sum = simd.mul_add(q, key, *sum);
                 }
             }
         }
         for (m, sums) in sums.into_iter().enumerate() {
-            let out = out[m * context..][..N * TOKENS].as_chunks_mut::<LANES>().0;
+            let out = out[m * score_stride..][..N * BLOCK_TOKENS]
+                .as_chunks_mut::<LANES>()
+                .0;
             for (out, sum) in out.iter_mut().zip(sums) {
                 simd.store(sum, out);
             }
@@ -118,10 +121,10 @@ impl<'a, T: Stored> GroupedBlocks<'a, T> {
     }
 }
 
-/// How many queries have their sums in registers at once. Widening costs as much as two multiplications, so
-/// more queries share it.
-const fn together<S: Simd, T>() -> usize {
-    match S::SUMS {
+/// How many queries have their accumulators in registers at once. Converting to f32 costs as much as two
+/// multiplications, so more queries share it.
+const fn queries_in_registers<S: Simd, T>() -> usize {
+    match S::ACCUMULATOR_VECTORS {
         6 => 6,
         16 if size_of::<T>() == 2 => 8,
         _ => 4,
@@ -129,24 +132,24 @@ const fn together<S: Simd, T>() -> usize {
 }
 
 /// How many blocks ahead keys and values are prefetched.
-const fn ahead<S: Simd>() -> usize {
-    if S::SUMS >= 16 { 8 } else { 4 }
+const fn prefetch_distance<S: Simd>() -> usize {
+    if S::ACCUMULATOR_VECTORS >= 16 { 8 } else { 4 }
 }
 
-/// Eight blocks of wide heads would push the current ones out of the fastest cache.
+/// Prefetches to L2 where eight blocks of large heads would push the current ones out of L1.
 #[inline(always)]
 fn prefetch<S: Simd, T>(simd: S, x: *const T) {
-    if const { together::<S, T>() == 8 } {
-        simd.later(x);
+    if const { queries_in_registers::<S, T>() == 8 } {
+        simd.prefetch_l2(x);
     } else {
-        simd.soon(x);
+        simd.prefetch_l1(x);
     }
 }
 
-/// The bytes of blocks that all queries of a tile read before the next ones. They stay in the fastest cache.
-const RUN_BYTES: usize = 16 << 10;
+/// The bytes of KV blocks that all queries of a tile read before the next ones. They stay in L1.
+const L1_KV_CHUNK_BYTES: usize = 16 << 10;
 
-/// Runs `$run` with constants for the number of queries, `$m` (at most [`together`]), and for the number
+/// Runs `$run` with constants for the number of queries, `$m` (at most [`queries_in_registers`]), and for the number
 /// of blocks or vectors at once, `$n`, as the registers allow.
 macro_rules! sized {
     ($simd:ident, $queries:expr, $m:ident, $n:ident => $run:expr) => {{
@@ -158,18 +161,18 @@ macro_rules! sized {
             }};
         }
         // With `const`, the compiler never instantiates the sizes of the other branch.
-        if const { $simd::SUMS >= 16 } {
+        if const { $simd::ACCUMULATOR_VECTORS >= 16 } {
             match $queries {
                 1 => with!(1, 8),
                 2 => with!(2, 4),
                 3 => with!(3, 4),
-                5 if const { together::<$simd, T>() > 4 } => with!(5, 2),
-                6 if const { together::<$simd, T>() > 4 } => with!(6, 2),
-                7 if const { together::<$simd, T>() > 4 } => with!(7, 2),
-                8 if const { together::<$simd, T>() > 4 } => with!(8, 2),
+                5 if const { queries_in_registers::<$simd, T>() > 4 } => with!(5, 2),
+                6 if const { queries_in_registers::<$simd, T>() > 4 } => with!(6, 2),
+                7 if const { queries_in_registers::<$simd, T>() > 4 } => with!(7, 2),
+                8 if const { queries_in_registers::<$simd, T>() > 4 } => with!(8, 2),
                 _ => with!(4, 4),
             }
-        } else if const { $simd::SUMS == 1 } {
+        } else if const { $simd::ACCUMULATOR_VECTORS == 1 } {
             match $queries {
                 1 => with!(1, 1),
                 2 => with!(2, 1),
@@ -181,8 +184,8 @@ macro_rules! sized {
                 1 => with!(1, 4),
                 2 => with!(2, 2),
                 3 => with!(3, 1),
-                5 if const { together::<$simd, T>() > 4 } => with!(5, 1),
-                6 if const { together::<$simd, T>() > 4 } => with!(6, 1),
+                5 if const { queries_in_registers::<$simd, T>() > 4 } => with!(5, 1),
+                6 if const { queries_in_registers::<$simd, T>() > 4 } => with!(6, 1),
                 _ => with!(4, 1),
             }
         }
@@ -191,156 +194,169 @@ macro_rules! sized {
 
 /// Computes attention for the queries of a tile.
 #[inline(always)]
-fn tile<S: Simd, T: Stored>(simd: S, queries: &mut [Query<'_>], source: &GroupedBlocks<'_, T>) {
-    let longest = queries.iter().map(|q| q.visible).max().unwrap_or(0);
-    let blocks = longest.div_ceil(TOKENS);
+fn attend_tile<S: Simd, T: KvElement>(
+    simd: S,
+    queries: &mut [HeadQuery<'_>],
+    kv: &PagedKvHead<'_, T>,
+) {
+    let max_kv_len = queries.iter().map(|q| q.kv_len).max().unwrap_or(0);
+    let blocks = max_kv_len.div_ceil(BLOCK_TOKENS);
     // With one more cache line, the rows of scores do not compete for the same sets of the cache.
-    let (context, width) = ((blocks + 1) * TOKENS, source.value_width);
-    let mut scratch = Scratch::of_numbers(queries.len() * (context + width));
-    // First scores, then weights, `[queries, context]`; and the weighted sums of values, `[queries, width]`.
-    let (scores, sums) = scratch.numbers().split_at_mut(queries.len() * context);
+    let (score_stride, value_dim) = ((blocks + 1) * BLOCK_TOKENS, kv.padded_value_dim);
+    let mut scratch = ScratchBuffer::with_floats(queries.len() * (score_stride + value_dim));
+    // First scores, then weights, `[queries, score_stride]`; and the weighted sums of values, `[queries, value_dim]`.
+    let (scores, sums) = scratch.floats().split_at_mut(queries.len() * score_stride);
     sums.fill(0.0);
-    let each = together::<S, T>();
-    let is_small = ahead::<S>() * TOKENS * width * size_of::<T>() <= RUN_BYTES;
-    let run = if is_small || queries.len() == 1 {
-        ahead::<S>()
+    let group_size = queries_in_registers::<S, T>();
+    let is_small =
+        prefetch_distance::<S>() * BLOCK_TOKENS * value_dim * size_of::<T>() <= L1_KV_CHUNK_BYTES;
+    let chunk_blocks = if is_small || queries.len() == 1 {
+        prefetch_distance::<S>()
     } else {
         4
     };
 
-    for first in (0..blocks).step_by(run) {
-        let part = first..blocks.min(first + run);
-        for (queries, scores) in queries.chunks(each).zip(scores.chunks_mut(each * context)) {
-            sized!(S, queries.len(), M, N => score::<S, T, M, N>(simd, source, part.clone(), blocks, queries, scores, context));
+    for first in (0..blocks).step_by(chunk_blocks) {
+        let chunk = first..blocks.min(first + chunk_blocks);
+        for (queries, scores) in queries
+            .chunks(group_size)
+            .zip(scores.chunks_mut(group_size * score_stride))
+        {
+            sized!(S, queries.len(), M, N => compute_scores::<S, T, M, N>(simd, kv, chunk.clone(), blocks, queries, scores, score_stride));
         }
     }
-    for (query, scores) in queries.iter_mut().zip(scores.chunks_exact_mut(context)) {
-        let scores = &mut scores[..query.visible.next_multiple_of(TOKENS)];
-        query.weights = softmax(scores, query.visible);
+    for (query, scores) in queries
+        .iter_mut()
+        .zip(scores.chunks_exact_mut(score_stride))
+    {
+        let scores = &mut scores[..query.kv_len.next_multiple_of(BLOCK_TOKENS)];
+        query.stats = softmax(scores, query.kv_len);
     }
 
     // First the positions that all queries of a group see, then those that only some see.
-    let common = |queries: &[Query<'_>]| queries.iter().map(|q| q.visible).min().unwrap_or(0);
-    for first in (0..longest).step_by(run * TOKENS) {
-        let groups = queries.chunks(each).zip(scores.chunks(each * context));
-        for ((queries, scores), sums) in groups.zip(sums.chunks_mut(each * width)) {
-            let part = first..common(queries).min(first + run * TOKENS);
-            sized!(S, queries.len(), M, N => mix::<S, T, M, N>(simd, source, part, blocks, scores, context, sums));
+    let min_kv_len =
+        |queries: &[HeadQuery<'_>]| queries.iter().map(|q| q.kv_len).min().unwrap_or(0);
+    for first in (0..max_kv_len).step_by(chunk_blocks * BLOCK_TOKENS) {
+        let groups = queries
+            .chunks(group_size)
+            .zip(scores.chunks(group_size * score_stride));
+        for ((queries, scores), sums) in groups.zip(sums.chunks_mut(group_size * value_dim)) {
+            let chunk = first..min_kv_len(queries).min(first + chunk_blocks * BLOCK_TOKENS);
+            sized!(S, queries.len(), M, N => accumulate_values::<S, T, M, N>(simd, kv, chunk, blocks, scores, score_stride, sums));
         }
     }
-    let mut rows = scores.chunks(context).zip(sums.chunks_mut(width));
-    for queries in queries.chunks_mut(each) {
-        let common = common(queries);
+    let mut rows = scores.chunks(score_stride).zip(sums.chunks_mut(value_dim));
+    for queries in queries.chunks_mut(group_size) {
+        let min_kv_len = min_kv_len(queries);
         for (query, (scores, sums)) in queries.iter_mut().zip(&mut rows) {
-            if query.visible > common {
-                mix::<S, T, 1, 4>(
+            if query.kv_len > min_kv_len {
+                accumulate_values::<S, T, 1, 4>(
                     simd,
-                    source,
-                    common..query.visible,
+                    kv,
+                    min_kv_len..query.kv_len,
                     blocks,
                     scores,
-                    context,
+                    score_stride,
                     sums,
                 );
             }
-            let share = 1.0 / query.weights.sum;
+            let inverse_sum = 1.0 / query.stats.weight_sum;
             for (out, sum) in query.out.iter_mut().zip(sums) {
-                *out = *sum * share;
+                *out = *sum * inverse_sum;
             }
         }
     }
 }
 
-/// Computes the scores of `M` queries with a `part` of all `blocks`, `N` at once.
+/// Computes the scores of `M` queries with a `chunk` of all `blocks`, `N` at once.
 #[inline(always)]
-fn score<S: Simd, T: Stored, const M: usize, const N: usize>(
+fn compute_scores<S: Simd, T: KvElement, const M: usize, const N: usize>(
     simd: S,
-    source: &GroupedBlocks<'_, T>,
-    part: Range<usize>,
+    kv: &PagedKvHead<'_, T>,
+    chunk: Range<usize>,
     blocks: usize,
-    queries: &[Query<'_>],
+    queries: &[HeadQuery<'_>],
     out: &mut [f32],
-    context: usize,
+    score_stride: usize,
 ) {
     let queries: [&[f32]; M] = std::array::from_fn(|m| queries[m].query);
-    let mut block = part.start;
-    while const { N > 1 } && block + N <= part.end {
-        source.scores::<S, M, N>(
+    let mut block = chunk.start;
+    while const { N > 1 } && block + N <= chunk.end {
+        kv.score_blocks::<S, M, N>(
             simd,
             block,
             blocks,
             queries,
-            &mut out[block * TOKENS..],
-            context,
+            &mut out[block * BLOCK_TOKENS..],
+            score_stride,
         );
         block += N;
     }
-    while block < part.end {
-        source.scores::<S, M, 1>(
+    while block < chunk.end {
+        kv.score_blocks::<S, M, 1>(
             simd,
             block,
             blocks,
             queries,
-            &mut out[block * TOKENS..],
-            context,
+            &mut out[block * BLOCK_TOKENS..],
+            score_stride,
         );
         block += 1;
     }
 }
 
-/// Converts the first `visible` scores to weights relative to the largest, and the rest to 0.
+/// Converts the first `kv_len` scores to weights relative to their maximum, and the rest to 0.
 #[inline(always)]
-fn softmax(scores: &mut [f32], visible: usize) -> Weights {
-    scores[visible..].fill(f32::NEG_INFINITY);
+fn softmax(scores: &mut [f32], kv_len: usize) -> SoftmaxStats {
+    scores[kv_len..].fill(f32::NEG_INFINITY);
     let (vectors, _) = scores.as_chunks_mut::<LANES>();
-    let mut largest = [f32::NEG_INFINITY; LANES];
+    let mut max_score = [f32::NEG_INFINITY; LANES];
     for scores in vectors.iter() {
         (0..LANES).for_each(|i| {
-            largest[i] = if scores[i] > largest[i] {
+            max_score[i] = if scores[i] > max_score[i] {
                 scores[i]
             } else {
-                largest[i]
+                max_score[i]
             }
         });
     }
-    let largest = largest
+    let max_score = max_score
         .into_iter()
         .fold(f32::NEG_INFINITY, |a, b| if b > a { b } else { a });
     let mut sum = [0.0; LANES];
     for scores in vectors {
         for i in 0..LANES {
-            scores[i] = exp(scores[i] - largest);
+            scores[i] = exp(scores[i] - max_score);
             sum[i] += scores[i];
         }
     }
-    Weights {
-        largest,
-        sum: total(&sum),
+    SoftmaxStats {
+        max_score,
+        weight_sum: horizontal_sum(&sum),
     }
 }
 
-/// Adds the weighted values of some positions to the sums of `M` queries, `[M, width]`, `N` vectors
-/// at once.
+/// Adds the weighted values of some positions to the sums of `M` queries, `[M, padded_value_dim]`, `N` vectors at once.
 #[inline(always)]
-fn mix<S: Simd, T: Stored, const M: usize, const N: usize>(
+fn accumulate_values<S: Simd, T: KvElement, const M: usize, const N: usize>(
     simd: S,
-    source: &GroupedBlocks<'_, T>,
+    kv: &PagedKvHead<'_, T>,
     positions: Range<usize>,
     blocks: usize,
     weights: &[f32],
-    context: usize,
+    score_stride: usize,
     sums: &mut [f32],
 ) {
-    let vectors = source.value_width / LANES;
+    let vectors = kv.padded_value_dim / LANES;
     let mut at = 0;
     while const { N > 1 } && at + N <= vectors {
-        mix_vectors::<S, T, M, N>(
+        accumulate_value_vectors::<S, T, M, N>(
             simd,
-            source,
+            kv,
             positions.clone(),
             blocks,
             weights,
-            context,
+            score_stride,
             sums,
             at,
         );
@@ -348,26 +364,26 @@ fn mix<S: Simd, T: Stored, const M: usize, const N: usize>(
     }
     // The heads of small encoders have two vectors.
     if const { M == 4 && N == 4 } && at + 2 <= vectors {
-        mix_vectors::<S, T, M, 2>(
+        accumulate_value_vectors::<S, T, M, 2>(
             simd,
-            source,
+            kv,
             positions.clone(),
             blocks,
             weights,
-            context,
+            score_stride,
             sums,
             at,
         );
         at += 2;
     }
     while at < vectors {
-        mix_vectors::<S, T, M, 1>(
+        accumulate_value_vectors::<S, T, M, 1>(
             simd,
-            source,
+            kv,
             positions.clone(),
             blocks,
             weights,
-            context,
+            score_stride,
             sums,
             at,
         );
@@ -375,40 +391,46 @@ fn mix<S: Simd, T: Stored, const M: usize, const N: usize>(
     }
 }
 
-/// [`mix`] for the vectors `at` to `at + N` of the values.
+/// [`accumulate_values`] for the vectors `at` to `at + N` of the values.
 #[inline(always)]
 #[allow(clippy::too_many_arguments)]
-fn mix_vectors<S: Simd, T: Stored, const M: usize, const N: usize>(
+fn accumulate_value_vectors<S: Simd, T: KvElement, const M: usize, const N: usize>(
     simd: S,
-    source: &GroupedBlocks<'_, T>,
+    kv: &PagedKvHead<'_, T>,
     positions: Range<usize>,
     blocks: usize,
     weights: &[f32],
-    context: usize,
+    score_stride: usize,
     sums: &mut [f32],
     at: usize,
 ) {
-    let width = source.value_width;
-    let weights: [&[f32]; M] = std::array::from_fn(|m| &weights[m * context..][..positions.end]);
-    let mut held = [[simd.splat(0.0); N]; M];
-    for (m, held) in held.iter_mut().enumerate() {
-        let sums = sums[m * width + at * LANES..][..N * LANES]
+    let value_dim = kv.padded_value_dim;
+    let weights: [&[f32]; M] =
+        std::array::from_fn(|m| &weights[m * score_stride..][..positions.end]);
+    let mut accumulators = [[simd.splat(0.0); N]; M];
+    for (m, accumulators) in accumulators.iter_mut().enumerate() {
+        let sums = sums[m * value_dim + at * LANES..][..N * LANES]
             .as_chunks::<LANES>()
             .0;
-        for (held, sum) in held.iter_mut().zip(sums) {
-            *held = simd.load(sum);
+        for (accumulators, sum) in accumulators.iter_mut().zip(sums) {
+            *accumulators = simd.load(sum);
         }
     }
     let mut position = positions.start;
     while position < positions.end {
-        let (values, stride) = (source.value(position / TOKENS), width);
-        let end = positions.end.min((position / TOKENS + 1) * TOKENS);
-        // What to prefetch: later values, or the keys of the next segment.
-        let next = match position / TOKENS + ahead::<S>() {
-            later if later < blocks => source.value(later),
-            later => source.key(later.min(source.table.len() - 1)),
+        let (values, stride) = (kv.value_block(position / BLOCK_TOKENS), value_dim);
+        let end = positions
+            .end
+            .min((position / BLOCK_TOKENS + 1) * BLOCK_TOKENS);
+        // What to prefetch: later values, or the keys of the next KV split.
+        let next = match position / BLOCK_TOKENS + prefetch_distance::<S>() {
+            later if later < blocks => kv.value_block(later),
+            later => kv.key_block(later.min(kv.block_table.len() - 1)),
         };
-        let (from, count) = (position % TOKENS * stride + at * LANES, end - position);
+        let (from, count) = (
+            position % BLOCK_TOKENS * stride + at * LANES,
+            end - position,
+        );
         let last = from + (count - 1) * stride + N * LANES;
         let (values, next) = (&values[from..last], next.as_ptr().wrapping_add(from));
         let mut weights = weights;
@@ -422,22 +444,22 @@ fn mix_vectors<S: Simd, T: Stored, const M: usize, const N: usize>(
                 prefetch(simd, next.wrapping_add(i * stride + n * LANES));
             }
             let value = value.as_chunks::<LANES>().0;
-            let value: [S::Vector; N] = widened(simd, |n| &value[n]);
-            for (held, weights) in held.iter_mut().zip(weights) {
+            let value: [S::RegisterVector; N] = load_widened(simd, |n| &value[n]);
+            for (accumulators, weights) in accumulators.iter_mut().zip(weights) {
                 let weight = simd.splat(weights[i]);
-                for (held, value) in held.iter_mut().zip(value) {
-                    *held = simd.fused(weight, value, *held);
+                for (accumulators, value) in accumulators.iter_mut().zip(value) {
+                    *accumulators = simd.mul_add(weight, value, *accumulators);
                 }
             }
         }
         position = end;
     }
-    for (m, held) in held.into_iter().enumerate() {
-        let sums = sums[m * width + at * LANES..][..N * LANES]
+    for (m, accumulators) in accumulators.into_iter().enumerate() {
+        let sums = sums[m * value_dim + at * LANES..][..N * LANES]
             .as_chunks_mut::<LANES>()
             .0;
-        for (sum, held) in sums.iter_mut().zip(held) {
-            simd.store(held, sum);
+        for (sum, accumulators) in sums.iter_mut().zip(accumulators) {
+            simd.store(accumulators, sum);
         }
     }
 }
@@ -445,10 +467,10 @@ fn mix_vectors<S: Simd, T: Stored, const M: usize, const N: usize>(
 /// Loads `N` stored vectors into registers. `array::from_fn` is not always inlined, and outside of
 /// the kernel it would be compiled without the kernel's instructions.
 #[inline(always)]
-fn widened<'a, S: Simd, T: Stored + 'a, const N: usize>(
+fn load_widened<'a, S: Simd, T: KvElement + 'a, const N: usize>(
     simd: S,
     stored: impl Fn(usize) -> &'a [T; LANES],
-) -> [S::Vector; N] {
+) -> [S::RegisterVector; N] {
     let mut vectors = [simd.splat(0.0); N];
     for (n, vector) in vectors.iter_mut().enumerate() {
         *vector = T::widen(simd, stored(n));

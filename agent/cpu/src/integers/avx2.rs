@@ -1,27 +1,27 @@
 //! Kernels for 256-bit registers, with and without AVX-VNNI.
 //!
-//! A register holds half of a group. Both halves are computed together, so that each activation is
-//! loaded once and the weights are read in order. Four rows then fill half of the registers with sums.
+//! A register holds half of a panel's outputs. Both halves are computed together, so that each activation is loaded
+//! once and the weights are read in order. Four rows then fill half of the registers with accumulators.
 
 use std::arch::asm;
 use std::arch::x86_64::*;
 
-use super::{Narrow, Wide, four_bytes, rows};
-use crate::isa::{BLOCK, INT8_BYTES, LANES, Lanes, SYMMETRIC_BYTES};
+use super::{Q8ActivationBlock, Q16ActivationBlock, four_bytes, rows};
+use crate::isa::{F32Lanes, INT8_BLOCK_BYTES, LANES, QUANT_BLOCK_SIZE, SYMMETRIC_INT4_BLOCK_BYTES};
 
-/// Adds products to sums. This is assembly, because the compiler would first compute all products of a
-/// block and keep them on the stack. Each method needs the processor to have its instructions.
-pub trait Dot {
+/// Accumulates integer dot products. This is assembly, because the compiler would first compute all products of a block
+/// and keep them on the stack. Each method needs the processor to have its instructions.
+pub trait IntegerDotProduct {
     /// Whether `bytes` keeps two sums of 16 bits for each output, instead of one of 32.
-    const PAIRS: bool = false;
+    const HAS_I16_ACCUMULATORS: bool = false;
     /// Four unsigned bytes of `weights` times four signed ones of `acts`, for each output.
     unsafe fn bytes(sum: &mut __m256i, weights: __m256i, acts: __m256i);
     /// Two signed words times two others, for each output.
     unsafe fn words(sum: &mut __m256i, weights: __m256i, acts: __m256i);
 }
 
-pub struct Plain;
-pub struct Vnni;
+pub struct MaddDotProduct;
+pub struct VnniDotProduct;
 
 macro_rules! method {
     ($name:ident, $code:literal $(, $scratch:ident)?) => {
@@ -43,15 +43,15 @@ macro_rules! method {
     };
 }
 
-impl Dot for Plain {
+impl IntegerDotProduct for MaddDotProduct {
     // A pair is at most 2 * 15 * 127, so the eight of a block fit into 16 bits.
-    const PAIRS: bool = true;
+    const HAS_I16_ACCUMULATORS: bool = true;
     method!(bytes, "vpmaddubsw {t}, {w}, {a}; vpaddw {s}, {s}, {t}", t);
     method!(words, "vpmaddwd {t}, {w}, {a}; vpaddd {s}, {s}, {t}", t);
 }
 
 // Without `{vex}`, these would be the instructions of AVX-512.
-impl Dot for Vnni {
+impl IntegerDotProduct for VnniDotProduct {
     method!(bytes, "{{vex}} vpdpbusd {s}, {w}, {a}");
     method!(words, "{{vex}} vpdpwssd {s}, {w}, {a}");
 }
@@ -60,44 +60,47 @@ impl Dot for Vnni {
 /// The processor has AVX2, FMA, F16C and the instructions of `D`.
 #[inline(never)]
 #[target_feature(enable = "avx2,fma,f16c")]
-pub unsafe fn int4<D: Dot, const M: usize, const G: usize, const BYTES: usize>(
-    groups: [&[[u8; BYTES]]; G],
-    acts: &[Narrow],
-) -> [[Lanes; M]; G] {
-    let rows = rows::<_, M>(acts, groups[0].len());
+pub unsafe fn int4<D: IntegerDotProduct, const M: usize, const G: usize, const BYTES: usize>(
+    panels: [&[[u8; BYTES]]; G],
+    acts: &[Q8ActivationBlock],
+) -> [[F32Lanes; M]; G] {
+    let rows = rows::<_, M>(acts, panels[0].len());
     let mut sums = [[[_mm256_setzero_ps(); 2]; M]; G];
-    for index in 0..groups[0].len() {
-        for (group, sums) in groups.iter().zip(&mut sums) {
-            let block = &group[index];
+    for index in 0..panels[0].len() {
+        for (panel, sums) in panels.iter().zip(&mut sums) {
+            let block = &panel[index];
             prefetch(block);
-            let mut exact = [[_mm256_setzero_si256(); 2]; M];
+            let mut int_sums = [[_mm256_setzero_si256(); 2]; M];
             for j in 0..4 {
-                let mut both = load(&block[j * 64..]);
+                let mut packed = load(&block[j * 64..]);
                 for quad in [j, j + 4] {
                     let w = [
-                        _mm256_and_si256(both[0], _mm256_set1_epi8(15)),
-                        _mm256_and_si256(both[1], _mm256_set1_epi8(15)),
+                        _mm256_and_si256(packed[0], _mm256_set1_epi8(15)),
+                        _mm256_and_si256(packed[1], _mm256_set1_epi8(15)),
                     ];
-                    for (exact, row) in exact.iter_mut().zip(rows) {
+                    for (int_sums, row) in int_sums.iter_mut().zip(rows) {
                         let act = _mm256_set1_epi32(four_bytes(&row[index].values, quad));
                         // SAFETY: by this function's condition.
                         unsafe {
-                            D::bytes(&mut exact[0], w[0], act);
-                            D::bytes(&mut exact[1], w[1], act);
+                            D::bytes(&mut int_sums[0], w[0], act);
+                            D::bytes(&mut int_sums[1], w[1], act);
                         }
                     }
-                    both = [_mm256_srli_epi16(both[0], 4), _mm256_srli_epi16(both[1], 4)];
+                    packed = [
+                        _mm256_srli_epi16(packed[0], 4),
+                        _mm256_srli_epi16(packed[1], 4),
+                    ];
                 }
             }
 
             for half in 0..2 {
                 let (scale, minimum) = scale_and_minimum(block, half);
                 for m in 0..M {
-                    let (act, mut exact) = (&rows[m][index], exact[m][half]);
-                    if D::PAIRS {
-                        exact = _mm256_madd_epi16(exact, _mm256_set1_epi16(1));
+                    let (act, mut int_sums) = (&rows[m][index], int_sums[m][half]);
+                    if D::HAS_I16_ACCUMULATORS {
+                        int_sums = _mm256_madd_epi16(int_sums, _mm256_set1_epi16(1));
                     }
-                    let sum = add_scaled(sums[m][half], exact, scale, act.scale);
+                    let sum = add_scaled(sums[m][half], int_sums, scale, act.scale);
                     sums[m][half] = _mm256_fmadd_ps(minimum, _mm256_set1_ps(act.sum), sum);
                 }
             }
@@ -110,37 +113,47 @@ pub unsafe fn int4<D: Dot, const M: usize, const G: usize, const BYTES: usize>(
 /// The processor has AVX2, FMA, F16C and the instructions of `D`.
 #[inline(never)]
 #[target_feature(enable = "avx2,fma,f16c")]
-pub unsafe fn int8<D: Dot, const M: usize>(
-    weights: &[[u8; INT8_BYTES]],
-    acts: &[Wide],
-) -> [Lanes; M] {
+pub unsafe fn int8<D: IntegerDotProduct, const M: usize>(
+    weights: &[[u8; INT8_BLOCK_BYTES]],
+    acts: &[Q16ActivationBlock],
+) -> [F32Lanes; M] {
     let rows = rows::<_, M>(acts, weights.len());
     let mut sums = [[_mm256_setzero_ps(); 2]; M];
     for (index, block) in weights.iter().enumerate() {
         prefetch(block);
-        let mut exact = [[_mm256_setzero_si256(); 2]; M];
-        for quad in 0..BLOCK / 4 {
+        let mut int_sums = [[_mm256_setzero_si256(); 2]; M];
+        for quad in 0..QUANT_BLOCK_SIZE / 4 {
             // The high byte of each word belongs to an odd input, the low one to an even one.
-            let mut both = load(&block[quad * 64..]);
+            let mut packed = load(&block[quad * 64..]);
             for parity in [1, 0] {
-                let w = [_mm256_srai_epi16(both[0], 8), _mm256_srai_epi16(both[1], 8)];
-                for (exact, row) in exact.iter_mut().zip(rows) {
+                let w = [
+                    _mm256_srai_epi16(packed[0], 8),
+                    _mm256_srai_epi16(packed[1], 8),
+                ];
+                for (int_sums, row) in int_sums.iter_mut().zip(rows) {
                     let act = _mm256_set1_epi32(four_bytes(&row[index].values[parity], quad));
                     // SAFETY: by this function's condition.
                     unsafe {
-                        D::words(&mut exact[0], w[0], act);
-                        D::words(&mut exact[1], w[1], act);
+                        D::words(&mut int_sums[0], w[0], act);
+                        D::words(&mut int_sums[1], w[1], act);
                     }
                 }
-                both = [_mm256_slli_epi16(both[0], 8), _mm256_slli_epi16(both[1], 8)];
+                packed = [
+                    _mm256_slli_epi16(packed[0], 8),
+                    _mm256_slli_epi16(packed[1], 8),
+                ];
             }
         }
 
         for half in 0..2 {
-            let scale = widen(&block[LANES * BLOCK + half * LANES..]);
+            let scale = widen(&block[LANES * QUANT_BLOCK_SIZE + half * LANES..]);
             for m in 0..M {
-                sums[m][half] =
-                    add_scaled(sums[m][half], exact[m][half], scale, rows[m][index].scale);
+                sums[m][half] = add_scaled(
+                    sums[m][half],
+                    int_sums[m][half],
+                    scale,
+                    rows[m][index].scale,
+                );
             }
         }
     }
@@ -151,15 +164,15 @@ pub unsafe fn int8<D: Dot, const M: usize>(
 #[inline]
 #[target_feature(enable = "f16c")]
 pub fn scale_and_minimum<const BYTES: usize>(block: &[u8; BYTES], half: usize) -> (__m256, __m256) {
-    let scale = widen(&block[LANES * BLOCK / 2 + half * LANES..]);
+    let scale = widen(&block[LANES * QUANT_BLOCK_SIZE / 2 + half * LANES..]);
     let minimum = match BYTES {
-        SYMMETRIC_BYTES => _mm256_mul_ps(scale, _mm256_set1_ps(-8.0)),
-        _ => widen(&block[SYMMETRIC_BYTES + half * LANES..]),
+        SYMMETRIC_INT4_BLOCK_BYTES => _mm256_mul_ps(scale, _mm256_set1_ps(-8.0)),
+        _ => widen(&block[SYMMETRIC_INT4_BLOCK_BYTES + half * LANES..]),
     };
     (scale, minimum)
 }
 
-/// Asks for the weights a few blocks ahead. The processor does not look that far by itself.
+/// Prefetches the weights a few blocks ahead. The hardware prefetcher does not look that far.
 #[inline(always)]
 pub fn prefetch<const BYTES: usize>(block: &[u8; BYTES]) {
     prefetch_lines(block, BYTES.div_ceil(64));
@@ -185,7 +198,7 @@ pub fn load(bytes: &[u8]) -> [__m256i; 2] {
     unsafe { bytes[..64].as_ptr().cast::<[__m256i; 2]>().read_unaligned() }
 }
 
-/// Reads eight numbers of 16 bits.
+/// Converts eight f16 values to f32.
 #[target_feature(enable = "f16c")]
 pub fn widen(bytes: &[u8]) -> __m256 {
     // SAFETY: reads the 16 bytes of the slice.
@@ -193,16 +206,16 @@ pub fn widen(bytes: &[u8]) -> __m256 {
 }
 
 #[target_feature(enable = "fma")]
-pub fn add_scaled(sum: __m256, exact: __m256i, scale: __m256, act_scale: f32) -> __m256 {
+pub fn add_scaled(sum: __m256, int_sums: __m256i, scale: __m256, act_scale: f32) -> __m256 {
     _mm256_fmadd_ps(
-        _mm256_cvtepi32_ps(exact),
+        _mm256_cvtepi32_ps(int_sums),
         _mm256_mul_ps(scale, _mm256_set1_ps(act_scale)),
         sum,
     )
 }
 
 #[inline(always)]
-pub fn lanes(halves: [__m256; 2]) -> Lanes {
+pub fn lanes(halves: [__m256; 2]) -> F32Lanes {
     // SAFETY: both are 16 floats.
     unsafe { std::mem::transmute(halves) }
 }
@@ -212,9 +225,9 @@ mod tests {
     use std::mem::transmute_copy;
 
     use super::*;
-    use crate::integers::{narrow, portable, wide};
-    use crate::isa::{INT4_BYTES, Isa};
-    use crate::pack::{Format, Packed};
+    use crate::integers::{portable, quantize_q8, quantize_q16};
+    use crate::isa::{INT4_BLOCK_BYTES, Isa};
+    use crate::pack::{PackedWeightFormat, PackedWeights};
     use crate::tests::numbers;
 
     /// VPDPBUSD and VPDPWSSD as Intel's manual defines them (volume 2C), for processors without them.
@@ -237,7 +250,7 @@ mod tests {
         }
     }
 
-    impl Dot for Model {
+    impl IntegerDotProduct for Model {
         unsafe fn bytes(sum: &mut __m256i, weights: __m256i, acts: __m256i) {
             add_products::<u8, i8, 32>(sum, weights, acts);
         }
@@ -249,19 +262,20 @@ mod tests {
 
     #[test]
     fn a_model_of_avx_vnni_gives_the_portable_bits() {
-        assert!(Isa::Avx2.available(), "this test needs AVX2");
-        let (inputs, x) = (3 * BLOCK, numbers(2 * 3 * BLOCK, 1));
-        let [four, eight] = [Format::Int4, Format::Int8]
-            .map(|format| Packed::from_rows(format, &numbers(LANES * inputs, 2), LANES, inputs));
-        let (four, eight) = (four.group(0).as_chunks().0, eight.group(0).as_chunks().0);
+        assert!(Isa::Avx2.is_available(), "this test needs AVX2");
+        let (inputs, x) = (3 * QUANT_BLOCK_SIZE, numbers(2 * 3 * QUANT_BLOCK_SIZE, 1));
+        let [four, eight] = [PackedWeightFormat::Int4, PackedWeightFormat::Int8].map(|format| {
+            PackedWeights::from_rows(format, &numbers(LANES * inputs, 2), LANES, inputs)
+        });
+        let (four, eight) = (four.panel(0).as_chunks().0, eight.panel(0).as_chunks().0);
         let (narrow, wide) = (
-            narrow(Isa::Avx2, &x, inputs, 1),
-            wide(Isa::Avx2, &x, inputs),
+            quantize_q8(Isa::Avx2, &x, inputs, 1),
+            quantize_q16(Isa::Avx2, &x, inputs),
         );
         // SAFETY: the processor has AVX2, and the model needs nothing else.
         unsafe {
             assert_eq!(
-                int4::<Model, 2, 1, INT4_BYTES>([four], &narrow)[0],
+                int4::<Model, 2, 1, INT4_BLOCK_BYTES>([four], &narrow)[0],
                 [0, 3].map(|at| portable::int4(four, &narrow[at..]))
             );
             assert_eq!(

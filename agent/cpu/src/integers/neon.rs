@@ -1,18 +1,18 @@
-//! Kernels for ARM with dot products, and with `I8MM` also with products of 8-bit matrices. Stable Rust
-//! has no intrinsics for either.
+//! Kernels for ARM with dot products (`sdot`), and with `I8MM` also with 8-bit matrix multiplication (`smmla`). Stable
+//! Rust has no intrinsics for either.
 //!
-//! A register holds a quarter of a group. Both instructions multiply bytes, so a 16-bit activation counts
-//! as two rows: its high bytes and its low ones. `tests/arm/run` tests this file on any machine.
+//! A register holds a quarter of a panel's outputs. Both instructions multiply bytes, so a 16-bit activation counts as
+//! two rows: its high bytes and its low ones. `tests/arm/run` tests this file on any machine.
 
 use std::arch::aarch64::*;
 use std::arch::asm;
 
-use super::{Narrow, Wide, rows};
+use super::{Q8ActivationBlock, Q16ActivationBlock, rows};
 use crate::isa::arm::{lanes, widen_four};
-use crate::isa::{BLOCK, INT8_BYTES, LANES, Lanes, SYMMETRIC_BYTES};
+use crate::isa::{F32Lanes, INT8_BLOCK_BYTES, LANES, QUANT_BLOCK_SIZE, SYMMETRIC_INT4_BLOCK_BYTES};
 
 /// The weights of a block for four outputs: four inputs in each register.
-type Quarter = [int8x16_t; BLOCK / 4];
+type Quarter = [int8x16_t; QUANT_BLOCK_SIZE / 4];
 /// A block of activations.
 type Row = [int8x16_t; 2];
 
@@ -21,8 +21,8 @@ type Row = [int8x16_t; 2];
 #[target_feature(enable = "neon,dotprod")]
 pub unsafe fn int4<const I8MM: bool, const M: usize, const BYTES: usize>(
     weights: &[[u8; BYTES]],
-    acts: &[Narrow],
-) -> [Lanes; M] {
+    acts: &[Q8ActivationBlock],
+) -> [F32Lanes; M] {
     let rows = rows::<_, M>(acts, weights.len());
     let mut sums = [[vdupq_n_f32(0.0); 4]; M];
     for (index, block) in weights.iter().enumerate() {
@@ -34,10 +34,10 @@ pub unsafe fn int4<const I8MM: bool, const M: usize, const BYTES: usize>(
                 w[j] = vandq_s8(both, vdupq_n_s8(15));
                 w[j + 4] = vreinterpretq_s8_u8(vshrq_n_u8(vreinterpretq_u8_s8(both), 4));
             }
-            let scale = widen_four(&block[LANES * BLOCK / 2 + quarter * 8..]);
+            let scale = widen_four(&block[LANES * QUANT_BLOCK_SIZE / 2 + quarter * 8..]);
             let minimum = match BYTES {
-                SYMMETRIC_BYTES => vmulq_n_f32(scale, -8.0),
-                _ => widen_four(&block[SYMMETRIC_BYTES + quarter * 8..]),
+                SYMMETRIC_INT4_BLOCK_BYTES => vmulq_n_f32(scale, -8.0),
+                _ => widen_four(&block[SYMMETRIC_INT4_BLOCK_BYTES + quarter * 8..]),
             };
             // SAFETY: by this function's condition.
             let exact = unsafe { products::<I8MM, M>(&w, values) };
@@ -59,9 +59,9 @@ pub unsafe fn int4<const I8MM: bool, const M: usize, const BYTES: usize>(
 /// The processor has dot products. With `I8MM` it has those instructions too.
 #[target_feature(enable = "neon,dotprod")]
 pub unsafe fn int8<const I8MM: bool, const M: usize>(
-    weights: &[[u8; INT8_BYTES]],
-    acts: &[Wide],
-) -> [Lanes; M] {
+    weights: &[[u8; INT8_BLOCK_BYTES]],
+    acts: &[Q16ActivationBlock],
+) -> [F32Lanes; M] {
     let rows = rows::<_, M>(acts, weights.len());
     let mut sums = [[vdupq_n_f32(0.0); 4]; M];
     for (index, block) in weights.iter().enumerate() {
@@ -74,7 +74,7 @@ pub unsafe fn int8<const I8MM: bool, const M: usize>(
             for (j, w) in w.iter_mut().enumerate() {
                 *w = load(&block[j * 64 + quarter * 16..]);
             }
-            let scale = widen_four(&block[LANES * BLOCK + quarter * 8..]);
+            let scale = widen_four(&block[LANES * QUANT_BLOCK_SIZE + quarter * 8..]);
             for m in 0..M {
                 // SAFETY: by this function's condition.
                 let [high, low] = unsafe { products::<I8MM, 2>(&w, values[m]) };
@@ -93,7 +93,7 @@ pub unsafe fn int8<const I8MM: bool, const M: usize>(
 /// The high and the low bytes of activations, both signed, in the order of their inputs.
 #[inline]
 #[target_feature(enable = "neon")]
-fn split(act: &Wide) -> [Row; 2] {
+fn split(act: &Q16ActivationBlock) -> [Row; 2] {
     let [mut high, mut low] = [[vdupq_n_s8(0); 2]; 2];
     // A low byte of 128 or more counts as negative, so its high byte must be one more.
     let carried = |x| vreinterpretq_s8_s16(vaddq_s16(vreinterpretq_s16_s8(x), vdupq_n_s16(128)));

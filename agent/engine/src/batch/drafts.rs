@@ -1,142 +1,163 @@
-//! The planner's part of speculative decoding: it leaves room for proposals, and takes several tokens of an
-//! answer from one step. Pure.
+//! The batch scheduler's part of speculative decoding: it reserves capacity for draft tokens, and accepts several
+//! tokens of a sequence from one step. Pure.
 //!
-//! Proposals are never among a sequence's tokens. Only what the model has drawn counts as computed, so a
-//! rejected one cannot get into the name of a block or into a checkpoint.
+//! Draft tokens are never among a sequence's tokens. Only what the model has sampled counts as computed, so a rejected
+//! draft token cannot get into a block hash or a checkpoint.
 
 use izar_common::chat::JobEvent;
-use izar_common::draft::Drafted;
+use izar_common::draft::DraftTokenCounts;
 use izar_common::wire::Tagged;
-use izar_models::draft::MOST_ROWS;
+use izar_models::draft::MAX_DRAFT_STEP_ROWS;
 
-use super::{Batcher, URGENT_PLACES, add};
-use crate::draft::Report;
-use crate::pace::Work;
+use super::{BatchScheduler, URGENT_BATCH_SLOTS, push_chunk};
+use crate::draft::DraftReport;
 use crate::sequence::SequenceId;
-use crate::step::{Drawn, Room, Step};
+use crate::step::{DraftCapacity, SamplingResult, ScheduledStep};
+use crate::token_budget::StepWorkload;
 
-/// What the planner knows about drafting.
+/// What the batch scheduler knows about drafting.
 #[derive(Debug, Default)]
-pub(super) struct Drafts {
-    /// Whether each proposal takes the state slot of a sequence.
+pub(super) struct DraftSchedulingState {
+    /// Whether each draft token takes the state slot of a sequence.
     is_recurrent: bool,
-    /// Whether the executor has asked for room.
-    is_wanted: bool,
-    /// The sequences of the current step, if it has room, each with the number of its proposals.
-    checked: Vec<(SequenceId, usize)>,
+    /// Whether the executor has asked for draft capacity.
+    wants_capacity: bool,
+    /// The sequences of the current step, if it has draft capacity, each with the number of its draft tokens.
+    proposed_counts: Vec<(SequenceId, usize)>,
 }
 
-impl Batcher {
-    /// Makes it leave room for proposals when a [`Report`] asks for that.
+impl BatchScheduler {
+    /// Makes the scheduler reserve draft capacity when a [`DraftReport`] asks for it.
     pub fn with_drafts(mut self, is_recurrent: bool) -> Self {
-        self.drafts = Some(Drafts {
+        self.draft_state = Some(DraftSchedulingState {
             is_recurrent,
-            ..Drafts::default()
+            ..DraftSchedulingState::default()
         });
         self
     }
 
-    /// Takes the report of the current step, before [`Batcher::finish`].
-    pub fn take_report(&mut self, report: &Report) {
-        if let Some(drafts) = &mut self.drafts {
-            drafts.is_wanted = report.wants_room;
-            let ids = self.stepping.iter().map(|(id, _)| *id);
-            drafts.checked = ids.zip(report.proposed.iter().copied()).collect();
+    /// Records the draft report of the current step. Call it before [`BatchScheduler::finish_step`].
+    pub fn record_draft_report(&mut self, report: &DraftReport) {
+        if let Some(draft_state) = &mut self.draft_state {
+            draft_state.wants_capacity = report.wants_capacity;
+            let ids = self.scheduled.iter().map(|(id, _)| *id);
+            draft_state.proposed_counts = ids.zip(report.proposed_counts.iter().copied()).collect();
         }
     }
 
-    /// Whether the current step or the next one should have room.
-    pub(super) fn wants_room(&self) -> bool {
-        self.drafts.as_ref().is_some_and(|drafts| drafts.is_wanted)
+    /// Whether the current step or the next one should have draft capacity.
+    pub(super) fn wants_draft_capacity(&self) -> bool {
+        self.draft_state
+            .as_ref()
+            .is_some_and(|draft_state| draft_state.wants_capacity)
     }
 
-    /// Fills an empty step with the next token of each sequence and room after it, if that is wanted and
-    /// all are decoding. Prompts make better use of a step's rows.
-    pub(super) fn plan_room(&mut self, step: &mut Step) -> bool {
-        let count = self.running.len();
-        let Some(drafts) = self.drafts.as_ref().filter(|drafts| drafts.is_wanted) else {
+    /// Fills an empty step with the next token of each sequence and capacity for draft tokens after it. Returns false
+    /// unless the drafter wants that and all sequences are decoding. Prefill makes better use of a step's rows.
+    pub(super) fn try_schedule_draft_step(&mut self, step: &mut ScheduledStep) -> bool {
+        let sequence_count = self.running.len();
+        let Some(draft_state) = self
+            .draft_state
+            .as_ref()
+            .filter(|draft_state| draft_state.wants_capacity)
+        else {
             return false;
         };
-        // The slots of urgent sequences are free, and one that arrives finds them free again.
-        let rows = match drafts.is_recurrent {
-            true => MOST_ROWS.min(self.max_batch + URGENT_PLACES),
-            false => MOST_ROWS,
+        // Draft tokens borrow the state slots of urgent sequences. None is running, and one that arrives finds them
+        // free again.
+        let max_rows = match draft_state.is_recurrent {
+            true => MAX_DRAFT_STEP_ROWS.min(self.max_batch + URGENT_BATCH_SLOTS),
+            false => MAX_DRAFT_STEP_ROWS,
         };
         let is_decoding = self.running.iter().all(|sequence| sequence.is_decoding());
-        if !is_decoding || self.has_urgent() || !(1..rows).contains(&count) {
+        if !is_decoding || self.has_urgent() || !(1..max_rows).contains(&sequence_count) {
             return false;
         }
 
-        self.stepping.clear();
-        self.under_way = Work::default();
-        let mut each = Vec::new();
+        self.scheduled.clear();
+        self.workload = StepWorkload::default();
+        let mut per_chunk = Vec::new();
         for sequence in &mut self.running {
-            self.under_way.add_answer(sequence.computed());
-            self.stepping.push((sequence.id, sequence.computed()));
-            each.push(sequence.room_for_proposals(&mut self.blocks, count, &self.limits));
-            let share = sequence.share(1, 0, &self.limits);
-            add(step, None, sequence, share);
+            self.workload.add_decode(sequence.computed_tokens());
+            self.scheduled
+                .push((sequence.id, sequence.computed_tokens()));
+            per_chunk.push(sequence.reserve_draft_capacity(
+                &mut self.block_pool,
+                sequence_count,
+                &self.limits,
+            ));
+            let scheduled_chunk = sequence.next_chunk(1, 0, &self.limits);
+            push_chunk(step, None, sequence, scheduled_chunk);
             let chunk = step.batch.chunks.last_mut().expect("it was just added");
-            chunk.blocks = sequence.blocks().to_vec();
+            chunk.blocks = sequence.block_table().to_vec();
         }
-        let total = rows - count;
-        step.room = Some(Room { each, total });
+        let total = max_rows - sequence_count;
+        step.draft_capacity = Some(DraftCapacity { per_chunk, total });
         true
     }
 
-    /// Takes all of `drawn` if the step had room.
-    pub(super) fn take_checked(
+    /// If the step had draft capacity, removes all tokens from `sampled` and appends them to their sequences.
+    pub(super) fn apply_draft_step(
         &mut self,
-        drawn: &mut Vec<Drawn>,
+        sampled: &mut Vec<SamplingResult>,
         events: &mut Vec<(u64, JobEvent)>,
     ) {
-        let checked = self
-            .drafts
+        let proposed_counts = self
+            .draft_state
             .as_mut()
-            .map(|drafts| std::mem::take(&mut drafts.checked));
-        for (id, proposed) in checked.unwrap_or_default() {
-            let own: Vec<_> = drawn.extract_if(.., |(of, _)| *of == id).collect();
-            if let Some(at) = self.running.iter().position(|s| s.id == id) {
-                self.take_own(at, proposed, own, events);
+            .map(|draft_state| std::mem::take(&mut draft_state.proposed_counts));
+        for (id, proposed_count) in proposed_counts.unwrap_or_default() {
+            let sequence_tokens: Vec<_> = sampled
+                .extract_if(.., |(sampled_id, _)| *sampled_id == id)
+                .collect();
+            if let Some(index) = self.running.iter().position(|s| s.id == id) {
+                self.append_verified_tokens(index, proposed_count, sequence_tokens, events);
             }
         }
     }
 
-    /// Takes the tokens of one sequence. All but the last were proposed, and so are computed.
-    fn take_own(
+    /// Appends the sampled tokens of one sequence. All but the last match its draft tokens, and so are already
+    /// computed.
+    fn append_verified_tokens(
         &mut self,
-        at: usize,
-        proposed: usize,
-        drawn: Vec<Drawn>,
+        running_index: usize,
+        proposed_count: usize,
+        sampled: Vec<SamplingResult>,
         events: &mut Vec<(u64, JobEvent)>,
     ) {
-        let sequence = &mut self.running[at];
-        let (job, start) = (sequence.job, sequence.computed() - 1);
-        let (mut own, mut accepted) = (Vec::new(), 0);
-        for (index, (_, drawn)) in drawn.into_iter().enumerate() {
+        let sequence = &mut self.running[running_index];
+        let (job_id, start) = (sequence.job_id, sequence.computed_tokens() - 1);
+        let (mut job_events, mut accepted) = (Vec::new(), 0);
+        for (index, (_, sampled)) in sampled.into_iter().enumerate() {
             if index > 0 {
-                sequence.compute(1);
+                sequence.mark_computed(1);
                 accepted += 1;
             }
-            match drawn {
-                Ok(drawn) => {
-                    let advance = sequence.advance(drawn.token, drawn.logprobs, &self.limits);
-                    own.extend(advance.events);
+            match sampled {
+                Ok(sampled) => {
+                    let update =
+                        sequence.append_token(sampled.token, sampled.logprobs, &self.limits);
+                    job_events.extend(update.events);
                 }
-                Err(failure) => own.push(failure.into()),
+                Err(failure) => job_events.push(failure.into()),
             }
-            if own.last().is_some_and(JobEvent::is_last) {
+            if job_events.last().is_some_and(JobEvent::is_last) {
                 break;
             }
         }
-        sequence.keep_accepted(&mut self.blocks, start, proposed > 0);
-        if own.last().is_some_and(JobEvent::is_last) {
-            self.close(at);
+        sequence.commit_accepted_drafts(&mut self.block_pool, start, proposed_count > 0);
+        if job_events.last().is_some_and(JobEvent::is_last) {
+            self.finish_sequence(running_index);
         }
 
-        let rejected = proposed as u32 - accepted;
-        let drafted = Drafted { accepted, rejected }.any();
+        let rejected = proposed_count as u32 - accepted;
+        let drafted = DraftTokenCounts { accepted, rejected }.non_zero();
         let drafted = drafted.map(|drafted| JobEvent::Drafted(Tagged(drafted)));
-        events.extend(drafted.into_iter().chain(own).map(|event| (job, event)));
+        events.extend(
+            drafted
+                .into_iter()
+                .chain(job_events)
+                .map(|event| (job_id, event)),
+        );
     }
 }

@@ -3,39 +3,43 @@
 
 use std::collections::HashMap;
 
-use izar_common::chat::{Finish, Logprobs, Token, Usage};
-use izar_models::Wants;
+use izar_common::chat::{FinishReason, TokenId, TokenLogprobs, TokenUsage};
+use izar_models::LogitsSelection;
 use proptest::prelude::*;
 
 use super::super::sequence::tests::job;
 use super::*;
 
 /// The numbers of running and waiting jobs.
-fn jobs(b: &Batcher) -> (u32, u32) {
+fn jobs(b: &BatchScheduler) -> (u32, u32) {
     (b.load().running, b.load().waiting)
 }
-fn batcher(max_batch: usize) -> Batcher {
+fn batcher(max_batch: usize) -> BatchScheduler {
     with_blocks(max_batch, 640)
 }
-fn with_blocks(max_batch: usize, blocks: usize) -> Batcher {
-    let limits = Limits {
-        context: 1000,
-        vocabulary: 100,
-        eos: vec![2],
+fn with_blocks(max_batch: usize, blocks: usize) -> BatchScheduler {
+    let limits = SequenceLimits {
+        max_context: 1000,
+        vocab_size: 100,
+        eos_tokens: vec![2],
     };
-    Batcher::new(limits, max_batch, blocks, Grammars::new(None))
+    BatchScheduler::new(limits, max_batch, blocks, GrammarBackend::new(None))
 }
-fn drawn(token: Token) -> sampler::Drawn {
-    sampler::Drawn {
+fn drawn(token: TokenId) -> sampler::SampledToken {
+    sampler::SampledToken {
         token,
         logprobs: None,
     }
 }
 /// Finishes a step in which every draw returns `token`.
-fn answer(batcher: &mut Batcher, step: &Step, token: Token) -> Vec<(u64, JobEvent)> {
-    batcher.finish(
+fn answer(
+    scheduler: &mut BatchScheduler,
+    step: &ScheduledStep,
+    token: TokenId,
+) -> Vec<(u64, JobEvent)> {
+    scheduler.finish_step(
         Vec::new(),
-        step.draws
+        step.sampling_ids
             .iter()
             .map(|id| (*id, Ok(drawn(token))))
             .collect(),
@@ -43,7 +47,7 @@ fn answer(batcher: &mut Batcher, step: &Step, token: Token) -> Vec<(u64, JobEven
     )
 }
 /// The chunks of a step, as (start, tokens, wants).
-fn chunks(step: &Step) -> Vec<(usize, usize, Wants)> {
+fn chunks(step: &ScheduledStep) -> Vec<(usize, usize, LogitsSelection)> {
     step.batch
         .chunks
         .iter()
@@ -53,7 +57,7 @@ fn chunks(step: &Step) -> Vec<(usize, usize, Wants)> {
 
 #[test]
 fn without_jobs_there_is_no_step() {
-    assert!(batcher(4).plan().is_none());
+    assert!(batcher(4).schedule().is_none());
 }
 
 #[test]
@@ -61,25 +65,25 @@ fn jobs_join_while_there_are_places_and_others_wait() {
     let mut b = batcher(2);
     (0..3).for_each(|i| assert_eq!(b.submit(i, job(&[1, 3], &[], 1)), None));
     assert_eq!(jobs(&b), (0, 3));
-    let step = b.plan().unwrap();
+    let step = b.schedule().unwrap();
     assert_eq!(
         (chunks(&step), jobs(&b)),
-        (vec![(0, 2, Wants::Last); 2], (2, 1))
+        (vec![(0, 2, LogitsSelection::Last); 2], (2, 1))
     );
     let events = answer(&mut b, &step, 9);
     let done = JobEvent::Done {
-        finish: Finish::Length,
-        usage: Usage {
+        finish: FinishReason::Length,
+        usage: TokenUsage {
             prompt_tokens: 2,
             cached_tokens: 0,
             completion_tokens: 1,
-            ..Usage::default()
+            ..TokenUsage::default()
         },
     };
     assert_eq!(events.iter().filter(|(_, e)| *e == done).count(), 2);
-    let next = b.plan().unwrap();
+    let next = b.schedule().unwrap();
     assert_eq!(
-        (next.closed, next.draws.len(), jobs(&b)),
+        (next.finished_ids, next.sampling_ids.len(), jobs(&b)),
         (vec![SequenceId(0), SequenceId(1)], 1, (1, 0))
     );
 }
@@ -88,31 +92,37 @@ fn jobs_join_while_there_are_places_and_others_wait() {
 fn running_answers_go_first_and_long_prompts_come_in_chunks() {
     let mut b = batcher(4);
     b.submit(0, job(&[1], &[], 10));
-    let step = b.plan().unwrap();
+    let step = b.schedule().unwrap();
     answer(&mut b, &step, 9);
     b.submit(1, job(&[1; 40], &[], 10));
     b.submit(2, job(&[3; 40], &[], 10));
     let mut steps = Vec::new();
     for _ in 0..3 {
-        let step = b.plan().unwrap();
+        let step = b.schedule().unwrap();
         answer(&mut b, &step, 9);
         steps.push(chunks(&step));
     }
-    assert_eq!(steps[0], [(1, 1, Wants::Last), (0, 32, Wants::Nothing)]);
+    assert_eq!(
+        steps[0],
+        [
+            (1, 1, LogitsSelection::Last),
+            (0, 32, LogitsSelection::Nothing)
+        ]
+    );
     assert_eq!(
         steps[1],
         [
-            (2, 1, Wants::Last),
-            (32, 8, Wants::Last),
-            (0, 24, Wants::Nothing)
+            (2, 1, LogitsSelection::Last),
+            (32, 8, LogitsSelection::Last),
+            (0, 24, LogitsSelection::Nothing)
         ]
     );
     assert_eq!(
         steps[2],
         [
-            (3, 1, Wants::Last),
-            (40, 1, Wants::Last),
-            (24, 16, Wants::Last)
+            (3, 1, LogitsSelection::Last),
+            (40, 1, LogitsSelection::Last),
+            (24, 16, LogitsSelection::Last)
         ]
     );
 }
@@ -121,13 +131,16 @@ fn running_answers_go_first_and_long_prompts_come_in_chunks() {
 fn a_prompt_alone_is_computed_in_large_chunks() {
     let mut b = batcher(4);
     b.submit(0, job(&[1; 600], &[], 10));
-    assert_eq!(chunks(&b.plan().unwrap()), [(0, 512, Wants::Nothing)]);
+    assert_eq!(
+        chunks(&b.schedule().unwrap()),
+        [(0, 512, LogitsSelection::Nothing)]
+    );
 }
 
 /// Runs until all jobs have ended, and returns the chunks of each step.
-fn run(b: &mut Batcher) -> Vec<Vec<(usize, usize, Wants)>> {
+fn run(b: &mut BatchScheduler) -> Vec<Vec<(usize, usize, LogitsSelection)>> {
     let mut steps = Vec::new();
-    while let Some(step) = b.plan() {
+    while let Some(step) = b.schedule() {
         steps.push(chunks(&step));
         answer(b, &step, 9);
         assert!(steps.len() < 1000, "no progress");
@@ -143,26 +156,26 @@ fn run(b: &mut Batcher) -> Vec<Vec<(usize, usize, Wants)>> {
 #[test]
 fn what_was_computed_before_is_not_computed_again() {
     let mut b = batcher(4);
-    let prompt: Vec<Token> = (10..60).collect();
+    let prompt: Vec<TokenId> = (10..60).collect();
     b.submit(0, job(&prompt, &[], 1));
-    assert_eq!(run(&mut b)[0], [(0, 50, Wants::Last)]);
+    assert_eq!(run(&mut b)[0], [(0, 50, LogitsSelection::Last)]);
     b.submit(1, job(&prompt, &[], 1));
     assert_eq!(
         run(&mut b)[0],
-        [(48, 2, Wants::Last)],
+        [(48, 2, LogitsSelection::Last)],
         "full blocks are shared"
     );
     b.submit(2, job(&prompt[..48], &[], 1));
     assert_eq!(
         run(&mut b)[0],
-        [(47, 1, Wants::Last)],
+        [(47, 1, LogitsSelection::Last)],
         "one token is left to compute, in a copy of its block"
     );
     b.submit(3, job(&[&prompt[..37], &[5; 9]].concat(), &[], 1));
-    let step = b.plan().unwrap();
+    let step = b.schedule().unwrap();
     assert_eq!(
         (chunks(&step), step.batch.copied.len()),
-        (vec![(37, 9, Wants::Last)], 1)
+        (vec![(37, 9, LogitsSelection::Last)], 1)
     );
     answer(&mut b, &step, 9);
     run(&mut b);
@@ -171,7 +184,7 @@ fn what_was_computed_before_is_not_computed_again() {
     b.submit(4, other);
     assert_eq!(
         run(&mut b)[0],
-        [(0, 50, Wants::Last)],
+        [(0, 50, LogitsSelection::Last)],
         "another tenant finds nothing"
     );
 }
@@ -179,16 +192,16 @@ fn what_was_computed_before_is_not_computed_again() {
 #[test]
 fn an_answer_says_how_much_of_its_prompt_came_from_the_cache() {
     let mut b = batcher(4);
-    let mut cached = |prompt: &[Token], delivered: &[Token]| {
+    let mut cached = |prompt: &[TokenId], delivered: &[TokenId]| {
         b.submit(0, job(prompt, delivered, 1 + delivered.len() as u32));
-        let step = b.plan().unwrap();
+        let step = b.schedule().unwrap();
         let last = answer(&mut b, &step, 9).pop();
         let Some((_, JobEvent::Done { usage, .. })) = last else {
             panic!("{last:?}")
         };
         (usage.prompt_tokens, usage.cached_tokens)
     };
-    let prompt: Vec<Token> = (10..60).collect();
+    let prompt: Vec<TokenId> = (10..60).collect();
     assert_eq!(cached(&prompt, &[]), (50, 0));
     assert_eq!(cached(&prompt, &[]), (50, 48));
     assert_eq!(
@@ -201,16 +214,16 @@ fn an_answer_says_how_much_of_its_prompt_came_from_the_cache() {
 #[test]
 fn a_prompt_with_the_same_beginning_as_a_running_one_waits_for_it() {
     let mut b = batcher(4);
-    let prompt: Vec<Token> = (10..90).collect();
+    let prompt: Vec<TokenId> = (10..90).collect();
     (0..3).for_each(|number| assert_eq!(b.submit(number, job(&prompt, &[], 2)), None));
     let steps = run(&mut b);
-    assert_eq!(steps[0], [(0, 80, Wants::Last)]);
+    assert_eq!(steps[0], [(0, 80, LogitsSelection::Last)]);
     assert_eq!(
         steps[1],
         [
-            (80, 1, Wants::Last),
-            (79, 1, Wants::Last),
-            (79, 1, Wants::Last)
+            (80, 1, LogitsSelection::Last),
+            (79, 1, LogitsSelection::Last),
+            (79, 1, LogitsSelection::Last)
         ]
     );
 }
@@ -233,7 +246,7 @@ fn jobs_join_only_if_there_are_blocks_for_their_prompt() {
     let mut b = with_blocks(4, 6);
     b.submit(0, job(&[1; 60], &[], 3));
     b.submit(1, job(&[3; 60], &[], 3));
-    b.plan().unwrap();
+    b.schedule().unwrap();
     assert_eq!(jobs(&b), (1, 1));
 }
 
@@ -242,23 +255,23 @@ fn a_cancelled_job_frees_its_cache_and_its_late_token_is_dropped() {
     let mut b = batcher(1);
     b.submit(0, job(&[1], &[], 10));
     b.submit(1, job(&[1], &[], 10));
-    let step = b.plan().unwrap();
+    let step = b.schedule().unwrap();
     b.cancel(0);
     b.cancel(1);
     assert_eq!(answer(&mut b, &step, 9), []);
     assert_eq!(jobs(&b), (0, 0));
-    let last = b.plan().unwrap();
+    let last = b.schedule().unwrap();
     assert_eq!(
-        (last.closed, last.batch.chunks.len()),
+        (last.finished_ids, last.batch.chunks.len()),
         (vec![SequenceId(0)], 0)
     );
-    assert!(b.plan().is_none());
+    assert!(b.schedule().is_none());
 }
 
 #[test]
 fn a_full_queue_refuses_instead_of_waiting() {
     let mut b = batcher(1);
-    (0..WAITING_LIMIT as u64).for_each(|i| assert_eq!(b.submit(i, job(&[1], &[], 1)), None));
+    (0..MAX_WAITING_JOBS as u64).for_each(|i| assert_eq!(b.submit(i, job(&[1], &[], 1)), None));
     assert!(matches!(
         b.submit(9999, job(&[1], &[], 1)),
         Some(JobEvent::Failed {
@@ -282,7 +295,7 @@ fn impossible_jobs_fail_for_good_and_finished_ones_end_at_once() {
         b.submit(1, job(&[1], &[5], 1)),
         Some(JobEvent::Done { .. })
     ));
-    assert!(b.plan().is_none());
+    assert!(b.schedule().is_none());
 }
 
 #[test]
@@ -290,7 +303,7 @@ fn each_answer_brings_its_drawer_once_and_refused_ones_bring_none() {
     let mut b = batcher(1);
     b.submit(0, job(&[1], &[], 10));
     let mut structured = job(&[1], &[], 10);
-    structured.sampling.grammar = Some(izar_common::chat::Grammar::JsonObject);
+    structured.sampling.grammar = Some(izar_common::chat::OutputGrammar::JsonObject);
     assert!(
         matches!(
             b.submit(1, structured),
@@ -301,11 +314,16 @@ fn each_answer_brings_its_drawer_once_and_refused_ones_bring_none() {
         ),
         "no tokenizer"
     );
-    let opened = |step: &Step| step.opened.iter().map(|(id, _)| *id).collect::<Vec<_>>();
-    let step = b.plan().unwrap();
-    assert_eq!(opened(&step), step.draws);
+    let opened = |step: &ScheduledStep| {
+        step.new_samplers
+            .iter()
+            .map(|(id, _)| *id)
+            .collect::<Vec<_>>()
+    };
+    let step = b.schedule().unwrap();
+    assert_eq!(opened(&step), step.sampling_ids);
     answer(&mut b, &step, 9);
-    assert_eq!(opened(&b.plan().unwrap()), []);
+    assert_eq!(opened(&b.schedule().unwrap()), []);
 }
 
 #[test]
@@ -313,19 +331,19 @@ fn a_broken_row_fails_only_its_own_job() {
     let mut b = batcher(2);
     b.submit(0, job(&[1], &[], 10));
     b.submit(1, job(&[1], &[], 10));
-    let step = b.plan().unwrap();
-    let events = b.finish(
+    let step = b.schedule().unwrap();
+    let events = b.finish_step(
         Vec::new(),
         vec![
             (
-                step.draws[0],
-                Err(Failure {
+                step.sampling_ids[0],
+                Err(SamplingFailure {
                     reason: "no number".into(),
                     retryable: true,
-                    refused: false,
+                    is_request_fault: false,
                 }),
             ),
-            (step.draws[1], Ok(drawn(9))),
+            (step.sampling_ids[1], Ok(drawn(9))),
         ],
         0.0,
     );
@@ -343,8 +361,8 @@ fn a_broken_row_fails_only_its_own_job() {
     assert_eq!(jobs(&b), (1, 0));
 }
 
-fn of_class(class: Class, prompt: &[Token], max_tokens: u32) -> Job {
-    Job {
+fn of_class(class: PriorityClass, prompt: &[TokenId], max_tokens: u32) -> WorkerJob {
+    WorkerJob {
         class,
         ..job(prompt, &[], max_tokens)
     }
@@ -353,28 +371,31 @@ fn of_class(class: Class, prompt: &[Token], max_tokens: u32) -> Job {
 #[test]
 fn an_urgent_job_passes_a_full_batch_and_others_pause_for_it() {
     let mut b = batcher(2);
-    (0..4).for_each(|i| drop(b.submit(i, of_class(Class::Batch, &[1, 3], 5))));
-    let step = b.plan().unwrap();
+    (0..4).for_each(|i| drop(b.submit(i, of_class(PriorityClass::Batch, &[1, 3], 5))));
+    let step = b.schedule().unwrap();
     answer(&mut b, &step, 9);
-    b.submit(7, of_class(Class::Urgent, &[5; 128], 3));
+    b.submit(7, of_class(PriorityClass::Urgent, &[5; 128], 3));
     let mut steps = Vec::new();
     for _ in 0..4 {
-        let step = b.plan().unwrap();
+        let step = b.schedule().unwrap();
         answer(&mut b, &step, 9);
         steps.push(chunks(&step));
     }
     assert_eq!(
         steps[0],
-        [(0, 128, Wants::Last)],
+        [(0, 128, LogitsSelection::Last)],
         "its whole prompt at once, despite running answers"
     );
     assert_eq!(
         (&steps[1], &steps[2]),
-        (&vec![(128, 1, Wants::Last)], &vec![(129, 1, Wants::Last)])
+        (
+            &vec![(128, 1, LogitsSelection::Last)],
+            &vec![(129, 1, LogitsSelection::Last)]
+        )
     );
     assert_eq!(
         steps[3],
-        [(2, 1, Wants::Last); 2],
+        [(2, 1, LogitsSelection::Last); 2],
         "the others continue where they were"
     );
     run(&mut b);
@@ -384,22 +405,22 @@ fn an_urgent_job_passes_a_full_batch_and_others_pause_for_it() {
 fn after_an_urgent_job_only_the_steps_of_others_are_short_and_only_for_a_while() {
     let mut b = batcher(2);
     for token in [5, 6] {
-        b.submit(0, of_class(Class::Urgent, &[token; 200], 1));
-        assert_eq!(run(&mut b)[0], [(0, 200, Wants::Last)]);
+        b.submit(0, of_class(PriorityClass::Urgent, &[token; 200], 1));
+        assert_eq!(run(&mut b)[0], [(0, 200, LogitsSelection::Last)]);
     }
     b.submit(1, job(&[1; 900], &[], 1));
     for expected in [64, 64, 512] {
-        assert_eq!(b.plan().unwrap().batch.tokens.len(), expected);
-        b.finish(Vec::new(), Vec::new(), 0.5 * EXPECT_URGENT_SECONDS);
+        assert_eq!(b.schedule().unwrap().batch.tokens.len(), expected);
+        b.finish_step(Vec::new(), Vec::new(), 0.5 * EXPECT_URGENT_JOB_SECONDS);
     }
 }
 
 #[test]
 fn an_urgent_prompt_outlasts_others_in_an_eighth_of_the_cache_unless_a_job_needs_it() {
     for (class, other_length, cached) in [
-        (Class::Urgent, 200, 64),
-        (Class::Interactive, 200, 0),
-        (Class::Urgent, 510, 0),
+        (PriorityClass::Urgent, 200, 64),
+        (PriorityClass::Interactive, 200, 0),
+        (PriorityClass::Urgent, 510, 0),
     ] {
         let mut b = with_blocks(2, 32);
         b.submit(0, of_class(class, &[5; 100], 1));
@@ -417,12 +438,12 @@ fn an_urgent_prompt_outlasts_others_in_an_eighth_of_the_cache_unless_a_job_needs
 fn waiting_jobs_are_admitted_by_class_then_by_age() {
     let mut b = batcher(1);
     b.submit(0, job(&[1], &[], 1));
-    let first = b.plan().unwrap();
+    let first = b.schedule().unwrap();
     let waiting = [
-        (1, Class::Batch),
-        (2, Class::Interactive),
-        (3, Class::Batch),
-        (4, Class::Interactive),
+        (1, PriorityClass::Batch),
+        (2, PriorityClass::Interactive),
+        (3, PriorityClass::Batch),
+        (4, PriorityClass::Interactive),
     ];
     waiting
         .iter()
@@ -437,7 +458,7 @@ fn waiting_jobs_are_admitted_by_class_then_by_age() {
                 .filter(|(_, e)| matches!(e, JobEvent::Done { .. }))
                 .map(|(job, _)| *job),
         );
-        step = b.plan();
+        step = b.schedule();
     }
     assert_eq!(ended, [0, 2, 4, 1, 3]);
 }
@@ -445,24 +466,24 @@ fn waiting_jobs_are_admitted_by_class_then_by_age() {
 #[test]
 fn endless_urgent_jobs_let_the_others_continue_now_and_then() {
     let mut b = batcher(2);
-    b.submit(0, of_class(Class::Batch, &[3; 100], 2));
-    let step = b.plan().unwrap();
+    b.submit(0, of_class(PriorityClass::Batch, &[3; 100], 2));
+    let step = b.schedule().unwrap();
     answer(&mut b, &step, 9);
-    b.submit(1, of_class(Class::Urgent, &[1], 300));
-    b.submit(2, of_class(Class::Interactive, &[4; 100], 2));
+    b.submit(1, of_class(PriorityClass::Urgent, &[1], 300));
+    b.submit(2, of_class(PriorityClass::Interactive, &[4; 100], 2));
     let (mut steps, mut held) = (Vec::new(), Vec::new());
-    for _ in 0..3 * (PAUSE_STEPS as usize + 1) {
-        let step = b.plan().unwrap();
+    for _ in 0..3 * (MAX_URGENT_STREAK_STEPS as usize + 1) {
+        let step = b.schedule().unwrap();
         let tokens = step.batch.tokens.len();
         if tokens > 1 {
-            assert!(!b.may_abort(), "an urgent job waits for it");
-            assert!(tokens <= 2 + CATCH_UP_TOKENS, "{tokens} tokens");
+            assert!(!b.may_abort_step(), "an urgent job waits for it");
+            assert!(tokens <= 2 + MAX_CATCH_UP_PREFILL_TOKENS, "{tokens} tokens");
             held.push(steps.len());
         }
         answer(&mut b, &step, 9);
         steps.push(chunks(&step));
     }
-    let every = PAUSE_STEPS as usize + 1;
+    let every = MAX_URGENT_STREAK_STEPS as usize + 1;
     assert_eq!(held, [every - 1, 2 * every - 1, 3 * every - 1]);
     run(&mut b);
 }
@@ -470,19 +491,22 @@ fn endless_urgent_jobs_let_the_others_continue_now_and_then() {
 #[test]
 fn with_long_steps_others_pause_for_at_most_a_second() {
     let mut b = batcher(2);
-    b.submit(0, of_class(Class::Batch, &[3], 50));
-    let step = b.plan().unwrap();
+    b.submit(0, of_class(PriorityClass::Batch, &[3], 50));
+    let step = b.schedule().unwrap();
     answer(&mut b, &step, 9);
-    b.submit(1, of_class(Class::Urgent, &[1], 50));
+    b.submit(1, of_class(PriorityClass::Urgent, &[1], 50));
     let mut sizes = Vec::new();
     for _ in 0..6 {
-        let step = b.plan().unwrap();
-        b.finish(
+        let step = b.schedule().unwrap();
+        b.finish_step(
             Vec::new(),
-            step.draws.iter().map(|id| (*id, Ok(drawn(9)))).collect(),
-            0.5 * PAUSE_SECONDS,
+            step.sampling_ids
+                .iter()
+                .map(|id| (*id, Ok(drawn(9))))
+                .collect(),
+            0.5 * MAX_URGENT_STREAK_SECONDS,
         );
-        sizes.push(step.draws.len());
+        sizes.push(step.sampling_ids.len());
     }
     assert_eq!(sizes, [1, 1, 2, 1, 1, 2]);
 }
@@ -490,18 +514,18 @@ fn with_long_steps_others_pause_for_at_most_a_second() {
 #[test]
 fn an_urgent_job_takes_blocks_from_the_youngest_of_the_least_urgent() {
     let mut b = with_blocks(4, 12);
-    b.submit(0, of_class(Class::Batch, &[1; 60], 3));
-    b.submit(1, of_class(Class::Interactive, &[3; 60], 3));
-    let step = b.plan().unwrap();
+    b.submit(0, of_class(PriorityClass::Batch, &[1; 60], 3));
+    b.submit(1, of_class(PriorityClass::Interactive, &[3; 60], 3));
+    let step = b.schedule().unwrap();
     answer(&mut b, &step, 9);
     assert_eq!(jobs(&b), (2, 0));
-    b.submit(2, of_class(Class::Urgent, &[4; 100], 1));
-    let step = b.plan().unwrap();
+    b.submit(2, of_class(PriorityClass::Urgent, &[4; 100], 1));
+    let step = b.schedule().unwrap();
     assert_eq!(
         (chunks(&step), jobs(&b)),
-        (vec![(0, 100, Wants::Last)], (2, 1))
+        (vec![(0, 100, LogitsSelection::Last)], (2, 1))
     );
-    assert_eq!(b.waiting[0].0.job, 0);
+    assert_eq!(b.waiting[0].0.job_id, 0);
     answer(&mut b, &step, 9);
     run(&mut b);
 }
@@ -515,27 +539,36 @@ fn a_flood_of_less_urgent_jobs_does_not_keep_urgent_ones_out() {
             .take_while(Option::is_none)
             .count()
     };
-    let (batch, interactive) = (flood(Class::Batch), flood(Class::Interactive));
-    assert_eq!((batch, interactive), (WAITING_LIMIT, WAITING_LIMIT));
-    assert_eq!(b.submit(9999, of_class(Class::Urgent, &[1], 1)), None);
+    let (batch, interactive) = (
+        flood(PriorityClass::Batch),
+        flood(PriorityClass::Interactive),
+    );
+    assert_eq!((batch, interactive), (MAX_WAITING_JOBS, MAX_WAITING_JOBS));
+    assert_eq!(
+        b.submit(9999, of_class(PriorityClass::Urgent, &[1], 1)),
+        None
+    );
 }
 
 #[test]
 fn an_aborted_step_is_planned_again() {
     let mut b = batcher(4);
-    let prompt: Vec<Token> = (10..60).collect();
+    let prompt: Vec<TokenId> = (10..60).collect();
     b.submit(0, job(&prompt, &[], 1));
     run(&mut b);
     // One that continues in a copy of a block, and a new one.
     b.submit(1, job(&prompt[..37], &[], 3));
     b.submit(2, job(&[7; 20], &[], 3));
-    let step = b.plan().unwrap();
-    assert!(b.may_abort() && step.batch.copied.len() == 1);
-    b.abort();
-    let again = b.plan().unwrap();
-    assert_eq!((chunks(&again), again.draws.len()), (chunks(&step), 2));
+    let step = b.schedule().unwrap();
+    assert!(b.may_abort_step() && step.batch.copied.len() == 1);
+    b.abort_step();
+    let again = b.schedule().unwrap();
     assert_eq!(
-        (again.opened.len(), again.batch.copied.len()),
+        (chunks(&again), again.sampling_ids.len()),
+        (chunks(&step), 2)
+    );
+    assert_eq!(
+        (again.new_samplers.len(), again.batch.copied.len()),
         (0, 0),
         "the copy has been made"
     );
@@ -544,49 +577,52 @@ fn an_aborted_step_is_planned_again() {
 }
 
 /// A batcher with one answer in its first step of decoding, at position 15.
-fn decoding(max_batch: usize, blocks: usize) -> (Batcher, Step) {
+fn decoding(max_batch: usize, blocks: usize) -> (BatchScheduler, ScheduledStep) {
     let mut b = with_blocks(max_batch, blocks);
     b.submit(0, job(&[1; 15], &[], 10));
-    let step = b.plan().unwrap();
-    assert!(b.plan_ahead().is_none(), "a prompt may still be aborted");
+    let step = b.schedule().unwrap();
+    assert!(
+        b.schedule_ahead().is_none(),
+        "a prompt may still be aborted"
+    );
     answer(&mut b, &step, 9);
-    let step = b.plan().unwrap();
+    let step = b.schedule().unwrap();
     (b, step)
 }
 
 #[test]
 fn a_step_that_is_planned_ahead_has_its_block_and_gets_its_token_later() {
     let (mut b, step) = decoding(4, 2);
-    let mut next = b.plan_ahead().unwrap();
-    assert_eq!(chunks(&next), [(16, 1, Wants::Last)]);
-    assert!(b.plan_ahead().is_none() && !b.may_abort());
+    let mut next = b.schedule_ahead().unwrap();
+    assert_eq!(chunks(&next), [(16, 1, LogitsSelection::Last)]);
+    assert!(b.schedule_ahead().is_none() && !b.may_abort_step());
     answer(&mut b, &step, 7);
-    next.follow(&[(SequenceId(0), 7)].into());
+    next.fill_input_tokens(&[(SequenceId(0), 7)].into());
     assert_eq!(next.batch.tokens, [7]);
 
-    let mut last = b.plan_ahead().unwrap();
+    let mut last = b.schedule_ahead().unwrap();
     answer(&mut b, &next, 2);
     assert_eq!(answer(&mut b, &last, 9), [], "the answer had ended");
     assert_eq!(run(&mut b), [[]]);
-    last.follow(&HashMap::new());
+    last.fill_input_tokens(&HashMap::new());
     assert_eq!(
-        (chunks(&last), last.draws),
-        (vec![(17, 1, Wants::Nothing)], vec![]),
+        (chunks(&last), last.sampling_ids),
+        (vec![(17, 1, LogitsSelection::Nothing)], vec![]),
         "after a draw that failed"
     );
 }
 
 #[test]
 fn nothing_is_planned_ahead_without_a_block_or_while_a_job_could_join() {
-    assert!(decoding(4, 1).0.plan_ahead().is_none());
+    assert!(decoding(4, 1).0.schedule_ahead().is_none());
     for (max_batch, class, is_planned) in [
-        (2, Class::Interactive, false),
-        (1, Class::Interactive, true),
-        (1, Class::Urgent, false),
+        (2, PriorityClass::Interactive, false),
+        (1, PriorityClass::Interactive, true),
+        (1, PriorityClass::Urgent, false),
     ] {
         let (mut b, _) = decoding(max_batch, 8);
         b.submit(1, of_class(class, &[3], 5));
-        assert_eq!(b.plan_ahead().is_some(), is_planned);
+        assert_eq!(b.schedule_ahead().is_some(), is_planned);
     }
 }
 
@@ -601,15 +637,15 @@ fn a_block_that_changed_its_tenant_for_an_unplanned_step_is_still_cleared() {
     // Both answers need a third block after this step, and only one is left.
     b.submit(1, job(&[3; 31], &[], 10));
     b.submit(2, job(&[4; 31], &[], 10));
-    let step = b.plan().unwrap();
+    let step = b.schedule().unwrap();
     answer(&mut b, &step, 9);
-    let step = b.plan().unwrap();
-    assert!(b.plan_ahead().is_none());
+    let step = b.schedule().unwrap();
+    assert!(b.schedule_ahead().is_none());
     answer(&mut b, &step, 2);
     run(&mut b);
 
     b.submit(3, job(&[5], &[], 1));
-    assert_eq!(b.plan().unwrap().batch.cleared.len(), 1);
+    assert_eq!(b.schedule().unwrap().batch.cleared.len(), 1);
 }
 
 proptest! {
@@ -620,8 +656,8 @@ proptest! {
         for (act, pick) in acts {
             match act {
                 0..=2 => {
-                    let class = Class::ALL[usize::from(act)];
-                    b.submit(number, of_class(class, &vec![pick as Token + 3; 10 + 30 * pick], 1 + 9 * pick as u32));
+                    let class = PriorityClass::ALL[usize::from(act)];
+                    b.submit(number, of_class(class, &vec![pick as TokenId + 3; 10 + 30 * pick], 1 + 9 * pick as u32));
                     number += 1;
                 }
                 3 => {
@@ -630,9 +666,9 @@ proptest! {
                     cancelled += before - b.load().jobs();
                 }
                 _ => {
-                    let Some(step) = b.plan() else { continue };
-                    if act == 4 && b.may_abort() {
-                        b.abort();
+                    let Some(step) = b.schedule() else { continue };
+                    if act == 4 && b.may_abort_step() {
+                        b.abort_step();
                     } else {
                         ended += answer(&mut b, &step, 9).iter().filter(|(_, e)| matches!(e, JobEvent::Done { .. })).count();
                     }
@@ -641,8 +677,8 @@ proptest! {
         }
         let mut steps = 0;
         let mut ahead = None;
-        while let Some(step) = ahead.or_else(|| b.plan()) {
-            ahead = b.plan_ahead();
+        while let Some(step) = ahead.or_else(|| b.schedule()) {
+            ahead = b.schedule_ahead();
             ended += answer(&mut b, &step, 9).iter().filter(|(_, e)| matches!(e, JobEvent::Done { .. })).count();
             steps += 1;
             prop_assert!(steps < 20_000, "no progress");
@@ -657,7 +693,7 @@ fn a_broken_engine_fails_running_and_waiting_jobs_as_retryable() {
     let mut b = batcher(1);
     b.submit(0, job(&[1], &[], 10));
     b.submit(1, job(&[1], &[], 10));
-    b.plan();
+    b.schedule();
     let events = b.fail_all("broken");
     assert_eq!(events.len(), 2);
     assert!(events.iter().all(|(_, e)| matches!(
@@ -671,52 +707,56 @@ fn a_broken_engine_fails_running_and_waiting_jobs_as_retryable() {
 }
 
 /// A job that scores its prompt and wants up to `max_tokens` more tokens.
-fn scoring(prompt: &[Token], max_tokens: u32) -> Job {
+fn scoring(prompt: &[TokenId], max_tokens: u32) -> WorkerJob {
     let mut job = job(prompt, &[], max_tokens);
     (job.sampling.echo, job.sampling.logprobs) = (true, Some(0));
     job
 }
 /// Finishes a step in which the log-probability of each known token is its own number.
-fn answer_scores(b: &mut Batcher, step: &Step, token: Token) -> Vec<(u64, JobEvent)> {
-    let logprobs = |token: &Token| Logprobs {
+fn answer_scores(
+    b: &mut BatchScheduler,
+    step: &ScheduledStep,
+    token: TokenId,
+) -> Vec<(u64, JobEvent)> {
+    let logprobs = |token: &TokenId| TokenLogprobs {
         logprob: *token as f32,
         top: Vec::new(),
     };
-    let scored = |score: &Score| {
+    let scored = |score: &PromptLogprobsRequest| {
         (
-            score.sequence,
+            score.sequence_id,
             Ok(score.tokens.iter().map(logprobs).collect()),
         )
     };
-    let drawn = |id: &SequenceId| {
+    let sampled = |id: &SequenceId| {
         (
             *id,
-            Ok(sampler::Drawn {
+            Ok(sampler::SampledToken {
                 token,
                 logprobs: Some(logprobs(&token)),
             }),
         )
     };
-    b.finish(
-        step.scores.iter().map(scored).collect(),
-        step.draws.iter().map(drawn).collect(),
+    b.finish_step(
+        step.logprob_requests.iter().map(scored).collect(),
+        step.sampling_ids.iter().map(sampled).collect(),
         0.0,
     )
 }
 
 #[test]
 fn every_token_of_a_scored_prompt_is_sent_once_whatever_the_cache_holds() {
-    let prompt: Vec<Token> = (10..90).collect();
+    let prompt: Vec<TokenId> = (10..90).collect();
     for max_tokens in [0, 1, 3] {
         let mut b = batcher(4);
         b.submit(0, job(&prompt, &[], 1));
         run(&mut b);
         // With a large vocabulary, a step has only a few rows of logits.
-        b.limits.vocabulary = SCORED_LOGITS / 30;
+        b.limits.vocab_size = MAX_PROMPT_LOGPROB_LOGITS / 30;
         assert_eq!(b.submit(1, scoring(&prompt, max_tokens)), None);
         let (mut sent, mut done) = (Vec::new(), None);
-        while let Some(step) = b.plan() {
-            assert!(step.batch.wanted().len() <= 30);
+        while let Some(step) = b.schedule() {
+            assert!(step.batch.logit_rows().len() <= 30);
             for (_, event) in answer_scores(&mut b, &step, 9) {
                 match event {
                     JobEvent::Tokens {
@@ -741,16 +781,16 @@ fn every_token_of_a_scored_prompt_is_sent_once_whatever_the_cache_holds() {
             }
         }
         assert_eq!(sent, [&prompt[1..], &vec![9; max_tokens as usize]].concat());
-        let usage = Usage {
+        let usage = TokenUsage {
             prompt_tokens: 80,
             cached_tokens: 0,
             completion_tokens: max_tokens,
-            ..Usage::default()
+            ..TokenUsage::default()
         };
         assert_eq!(
             done,
             Some(JobEvent::Done {
-                finish: Finish::Length,
+                finish: FinishReason::Length,
                 usage
             })
         );
@@ -760,44 +800,44 @@ fn every_token_of_a_scored_prompt_is_sent_once_whatever_the_cache_holds() {
 
 #[test]
 fn a_postponed_scored_prompt_continues_after_the_tokens_already_sent() {
-    let prompt: Vec<Token> = (10..90).collect();
+    let prompt: Vec<TokenId> = (10..90).collect();
     let mut b = batcher(4);
-    b.limits.vocabulary = SCORED_LOGITS / 30;
+    b.limits.vocab_size = MAX_PROMPT_LOGPROB_LOGITS / 30;
     b.submit(0, scoring(&prompt, 1));
-    let step = b.plan().unwrap();
+    let step = b.schedule().unwrap();
     assert_eq!(
         (chunks(&step), answer_scores(&mut b, &step, 9).len()),
-        (vec![(0, 30, Wants::All)], 1)
+        (vec![(0, 30, LogitsSelection::All)], 1)
     );
-    assert_eq!(b.displace(Class::Interactive), Some(0));
-    let again = b.plan().unwrap();
+    assert_eq!(b.preempt(PriorityClass::Interactive), Some(0));
+    let again = b.schedule().unwrap();
     assert_eq!(
-        (chunks(&again), again.scores.len()),
-        (vec![(16, 14, Wants::Nothing)], 0),
+        (chunks(&again), again.logprob_requests.len()),
+        (vec![(16, 14, LogitsSelection::Nothing)], 0),
         "a block is still there"
     );
     answer_scores(&mut b, &again, 9);
-    let next = b.plan().unwrap();
+    let next = b.schedule().unwrap();
     assert_eq!(
-        (chunks(&next), &next.scores[0].tokens[..]),
-        (vec![(30, 30, Wants::All)], &prompt[31..61])
+        (chunks(&next), &next.logprob_requests[0].tokens[..]),
+        (vec![(30, 30, LogitsSelection::All)], &prompt[31..61])
     );
     // The same for an answer that another worker started.
-    let mut moved = Job {
+    let mut moved = WorkerJob {
         delivered: prompt[1..80].to_vec(),
         ..scoring(&prompt, 1)
     };
     moved.delivered.push(9);
-    let usage = Usage {
+    let usage = TokenUsage {
         prompt_tokens: 80,
         cached_tokens: 0,
         completion_tokens: 1,
-        ..Usage::default()
+        ..TokenUsage::default()
     };
     assert_eq!(
         b.submit(1, moved),
         Some(JobEvent::Done {
-            finish: Finish::Length,
+            finish: FinishReason::Length,
             usage
         })
     );
@@ -807,7 +847,7 @@ fn a_postponed_scored_prompt_continues_after_the_tokens_already_sent() {
 fn a_scored_prompts_end_token_is_sent_like_any_other() {
     let mut b = batcher(4);
     b.submit(0, scoring(&[10], 1));
-    let step = b.plan().unwrap();
+    let step = b.schedule().unwrap();
     let events = answer_scores(&mut b, &step, 2);
     assert!(
         matches!(&events[0].1, JobEvent::Tokens { position: 0, tokens, .. } if *tokens == [2]),
@@ -817,7 +857,7 @@ fn a_scored_prompts_end_token_is_sent_like_any_other() {
         matches!(
             events[1].1,
             JobEvent::Done {
-                finish: Finish::Stop,
+                finish: FinishReason::Stop,
                 ..
             }
         ),
@@ -828,7 +868,7 @@ fn a_scored_prompts_end_token_is_sent_like_any_other() {
 #[test]
 fn a_model_with_state_continues_only_from_checkpoints() {
     let mut b = batcher(4).with_checkpoints(Some(3));
-    let mut start = |prompt: &[&[Token]], answer| {
+    let mut start = |prompt: &[&[TokenId]], answer| {
         b.submit(0, job(&prompt.concat(), &[], answer));
         run(&mut b)[0][0].0
     };
@@ -865,7 +905,7 @@ fn the_next_turn_finds_a_checkpoint_although_it_lacks_the_opening_of_the_answer(
 fn the_early_chunks_of_a_prompt_know_that_nothing_needs_them() {
     let mut b = batcher(4).with_checkpoints(Some(3));
     b.submit(0, job(&[1; 905], &[], 1));
-    assert_eq!(b.plan().unwrap().batch.chunks[0].state.needed_from, 896);
+    assert_eq!(b.schedule().unwrap().batch.chunks[0].state.needed_from, 896);
 }
 
 #[test]

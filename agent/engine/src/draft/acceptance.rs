@@ -1,62 +1,64 @@
 //! Turns a proposer's confidence into the probability that its token is accepted. Pure.
 //!
-//! Each answer counts its own outcomes, and begins with those of the whole worker.
+//! Each sequence counts its own outcomes, and uses those of the whole worker as its prior.
 
-/// Classes of confidence. One more counts all proposals, for those that are not made yet.
-const CLASSES: usize = 10;
+/// The number of equal ranges of confidence. One more bucket counts all draft tokens, and serves for those that are not
+/// proposed yet.
+const CONFIDENCE_BUCKETS: usize = 10;
 
-/// Optimistic, so that a new worker tries.
-const FIRST_RATE: f64 = 0.7;
+/// Optimistic, so that a new worker tries drafting.
+const INITIAL_ACCEPTANCE_RATE: f64 = 0.7;
 
-/// An estimate that comes from elsewhere counts as this many outcomes.
-const WEIGHT: f64 = 8.0;
+/// A prior estimate counts as this many outcomes.
+const ACCEPTANCE_PRIOR_WEIGHT: f64 = 8.0;
 
-/// Each outcome weighs this much less with each later one of its class.
-const FADE: f64 = 0.99;
+/// An outcome's weight shrinks by this factor with each later outcome in its bucket.
+const ACCEPTANCE_DECAY_PER_OUTCOME: f64 = 0.99;
 
-/// And with each step that has none, so that a draft that was given up is tried again.
-const AGEING: f64 = 0.9998;
+/// Weights also shrink by this factor with each step that has no outcome, so that an abandoned draft is tried again.
+const ACCEPTANCE_DECAY_PER_IDLE_STEP: f64 = 0.9998;
 
-/// Recent outcomes of proposals whose predecessors were all accepted.
+/// Recent outcomes of draft tokens whose predecessors were all accepted, by confidence.
 #[derive(Debug, Clone, Default)]
-pub struct Acceptance([Outcomes; CLASSES + 1]);
+pub struct AcceptanceEstimator([AcceptanceCounts; CONFIDENCE_BUCKETS + 1]);
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Outcomes {
+struct AcceptanceCounts {
     accepted: f64,
-    all: f64,
+    total: f64,
 }
 
-impl Acceptance {
-    pub fn learn(&mut self, confidence: f64, is_accepted: bool) {
-        for class in [class(Some(confidence)), class(None)] {
-            let outcomes = &mut self.0[class];
-            outcomes.accepted = outcomes.accepted * FADE + f64::from(u8::from(is_accepted));
-            outcomes.all = outcomes.all * FADE + 1.0;
+impl AcceptanceEstimator {
+    pub fn record(&mut self, confidence: f64, is_accepted: bool) {
+        for bucket in [bucket_of(Some(confidence)), bucket_of(None)] {
+            let counts = &mut self.0[bucket];
+            counts.accepted =
+                counts.accepted * ACCEPTANCE_DECAY_PER_OUTCOME + f64::from(u8::from(is_accepted));
+            counts.total = counts.total * ACCEPTANCE_DECAY_PER_OUTCOME + 1.0;
         }
     }
 
-    pub fn age(&mut self) {
-        for outcomes in &mut self.0 {
-            outcomes.accepted *= AGEING;
-            outcomes.all *= AGEING;
+    pub fn decay(&mut self) {
+        for counts in &mut self.0 {
+            counts.accepted *= ACCEPTANCE_DECAY_PER_IDLE_STEP;
+            counts.total *= ACCEPTANCE_DECAY_PER_IDLE_STEP;
         }
     }
 
-    /// The probability for an answer with these outcomes, on a `worker` with those.
-    pub fn chance(&self, worker: &Self, confidence: Option<f64>) -> f64 {
-        let refine = |prior: f64, outcomes: &Self| {
-            let Outcomes { accepted, all } = outcomes.0[class(confidence)];
-            (accepted + WEIGHT * prior) / (all + WEIGHT)
+    /// The probability of acceptance in the sequence that `self` describes, with the whole `worker` as its prior.
+    pub fn probability(&self, worker: &Self, confidence: Option<f64>) -> f64 {
+        let refine = |prior: f64, estimator: &Self| {
+            let AcceptanceCounts { accepted, total } = estimator.0[bucket_of(confidence)];
+            (accepted + ACCEPTANCE_PRIOR_WEIGHT * prior) / (total + ACCEPTANCE_PRIOR_WEIGHT)
         };
         [worker, self]
             .into_iter()
-            .fold(confidence.unwrap_or(FIRST_RATE), refine)
+            .fold(confidence.unwrap_or(INITIAL_ACCEPTANCE_RATE), refine)
     }
 }
 
-fn class(confidence: Option<f64>) -> usize {
-    confidence.map_or(CLASSES, |confidence| {
-        ((confidence * CLASSES as f64) as usize).min(CLASSES - 1)
+fn bucket_of(confidence: Option<f64>) -> usize {
+    confidence.map_or(CONFIDENCE_BUCKETS, |confidence| {
+        ((confidence * CONFIDENCE_BUCKETS as f64) as usize).min(CONFIDENCE_BUCKETS - 1)
     })
 }

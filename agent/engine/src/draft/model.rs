@@ -1,128 +1,146 @@
-//! A draft model. Its cache has the same blocks as the model's, so it shares prefixes like the model does.
+//! Runs a draft model. Its KV cache has the same block ids as the target model's, so it shares prefixes in the same
+//! way.
 //!
-//! It reads a sequence only when that pays, so a busy worker spends nothing on it. A count for each block
-//! says how far it has got. If it has state, a sequence has a checkpoint before its proposals.
+//! The draft model prefills a sequence only when that pays, so a busy worker spends nothing on it. A count for each
+//! block says how far it has got. If it has state outside of the KV cache, each sequence has a checkpoint before its
+//! draft tokens.
 
 use std::collections::HashMap;
 
-use izar_common::chat::Token;
+use izar_common::chat::TokenId;
 use izar_common::image::is_placeholder;
-use izar_common::prefix::Name;
-use izar_kernels::{Logits, TOKENS};
+use izar_common::prefix::BlockHash;
+use izar_kernels::{BLOCK_TOKENS, Logits};
 use izar_models::state::StateChange;
-use izar_models::{Batch, CausalLm, Chunk, Loaded};
+use izar_models::{CausalLm, ForwardBatch, LoadedModel, SequenceChunk};
 
-/// A loaded draft model, and what its cache holds.
-pub struct Model {
+/// A loaded draft model, and what its KV cache holds.
+pub struct DraftModelRunner {
     model: Box<dyn CausalLm>,
     /// The most tokens of a sequence.
-    pub context: usize,
-    vocabulary: usize,
-    /// How many positions of each block, from the first, hold the same tokens as the model's block.
-    filled: Vec<u8>,
+    pub max_context: usize,
+    vocab_size: usize,
+    /// How many positions of each block, from the first, hold the same tokens as the target model's block.
+    filled_positions: Vec<u8>,
     /// The length of each sequence's checkpoint; `None` without state.
-    saved: Option<HashMap<u64, usize>>,
-    /// For the next batch.
-    changes: Vec<StateChange>,
+    checkpoint_lengths: Option<HashMap<u64, usize>>,
+    /// The state changes for the next batch.
+    pending_changes: Vec<StateChange>,
 }
 
-impl Model {
-    pub fn new(loaded: Loaded) -> Self {
+impl DraftModelRunner {
+    pub fn new(loaded: LoadedModel) -> Self {
         Self {
             model: loaded.model,
-            context: loaded.context,
-            vocabulary: loaded.vocabulary,
-            filled: vec![0; loaded.blocks],
-            saved: loaded.checkpoints.map(|_| HashMap::new()),
-            changes: Vec::new(),
+            max_context: loaded.max_context,
+            vocab_size: loaded.vocab_size,
+            filled_positions: vec![0; loaded.kv_blocks],
+            checkpoint_lengths: loaded.max_checkpoints.map(|_| HashMap::new()),
+            pending_changes: Vec::new(),
         }
     }
 
-    pub fn can_read(&self, token: Token) -> bool {
-        !is_placeholder(token) && (token as usize) < self.vocabulary
+    pub fn supports_token(&self, token: TokenId) -> bool {
+        !is_placeholder(token) && (token as usize) < self.vocab_size
     }
 
-    /// Follows a step of the model, before anything is proposed for it.
-    pub fn observe(&mut self, batch: &Batch) {
+    /// Mirrors the block changes of a step of the target model, before anything is proposed for it.
+    pub fn mirror_step(&mut self, batch: &ForwardBatch) {
         if !batch.cleared.is_empty() || !batch.copied.is_empty() {
-            self.model.forward(&Batch {
+            self.model.forward(&ForwardBatch {
                 cleared: batch.cleared.clone(),
                 copied: batch.copied.clone(),
-                ..Batch::default()
+                ..ForwardBatch::default()
             });
         }
         for &(from, to) in &batch.copied {
-            self.filled[to as usize] = self.filled[from as usize];
+            self.filled_positions[to as usize] = self.filled_positions[from as usize];
         }
         for chunk in &batch.chunks {
-            for (index, block) in chunk.blocks.iter().enumerate().skip(chunk.start / TOKENS) {
-                let filled = &mut self.filled[*block as usize];
-                *filled = (*filled).min(chunk.start.saturating_sub(index * TOKENS) as u8);
+            for (index, block) in chunk
+                .blocks
+                .iter()
+                .enumerate()
+                .skip(chunk.start / BLOCK_TOKENS)
+            {
+                let filled = &mut self.filled_positions[*block as usize];
+                *filled = (*filled).min(chunk.start.saturating_sub(index * BLOCK_TOKENS) as u8);
             }
         }
     }
 
     /// Drops the states of all sequences but those of these chunks, for which there are enough slots.
-    pub fn retain(&mut self, chunks: &[Chunk]) {
-        let Some(saved) = &mut self.saved else { return };
+    pub fn retain_states(&mut self, chunks: &[SequenceChunk]) {
+        let Some(checkpoint_lengths) = &mut self.checkpoint_lengths else {
+            return;
+        };
         let is_gone = |id: &u64| chunks.iter().all(|chunk| chunk.state.sequence != *id);
-        for (id, _) in saved.extract_if(|id, _| is_gone(id)) {
-            self.changes
-                .extend([StateChange::End(id), StateChange::Forget(name(id))]);
+        for (id, _) in checkpoint_lengths.extract_if(|id, _| is_gone(id)) {
+            self.pending_changes.extend([
+                StateChange::End(id),
+                StateChange::Forget(checkpoint_key(id)),
+            ]);
         }
     }
 
-    /// How many tokens it has read of the sequence of a chunk that it has observed.
-    pub fn known(&self, chunk: &Chunk) -> usize {
-        let filled = |block: &u32| usize::from(self.filled[*block as usize]);
-        let full = chunk
+    /// How many tokens of a chunk's sequence the draft model has prefilled. The chunk's step must have been mirrored.
+    pub fn prefilled_tokens(&self, chunk: &SequenceChunk) -> usize {
+        let filled = |block: &u32| usize::from(self.filled_positions[*block as usize]);
+        let full_blocks = chunk
             .blocks
             .iter()
-            .take_while(|b| filled(b) == TOKENS)
+            .take_while(|b| filled(b) == BLOCK_TOKENS)
             .count();
-        let cached = full * TOKENS + chunk.blocks.get(full).map_or(0, filled);
-        match &self.saved {
-            Some(saved) => saved
+        let cached_tokens =
+            full_blocks * BLOCK_TOKENS + chunk.blocks.get(full_blocks).map_or(0, filled);
+        match &self.checkpoint_lengths {
+            Some(checkpoint_lengths) => checkpoint_lengths
                 .get(&chunk.state.sequence)
-                .filter(|length| **length <= cached)
+                .filter(|length| **length <= cached_tokens)
                 .map_or(0, |length| *length),
-            None => cached,
+            None => cached_tokens,
         }
     }
 
-    /// Computes tokens that are certain, from where it [knows](Model::known) each sequence.
-    pub fn read(&mut self, batch: Batch) -> Logits {
+    /// Computes tokens that are certain. Each chunk starts at its [`DraftModelRunner::prefilled_tokens`].
+    pub fn prefill(&mut self, batch: ForwardBatch) -> Logits {
         let mut saves = Vec::new();
-        if let Some(saved) = &mut self.saved {
+        if let Some(checkpoint_lengths) = &mut self.checkpoint_lengths {
             for chunk in &batch.chunks {
                 let id = chunk.state.sequence;
                 if chunk.start > 0 {
-                    self.changes.push(StateChange::Restore(id, name(id)));
+                    self.pending_changes
+                        .push(StateChange::Restore(id, checkpoint_key(id)));
                 }
-                saves.push(StateChange::Save(id, name(id)));
-                saved.insert(id, chunk.start + chunk.tokens);
+                saves.push(StateChange::Save(id, checkpoint_key(id)));
+                checkpoint_lengths.insert(id, chunk.start + chunk.tokens);
             }
         }
         let logits = self.forward(batch);
-        self.changes = saves;
+        self.pending_changes = saves;
         logits
     }
 
-    /// Computes proposals, which follow the last call.
-    pub fn forward(&mut self, mut batch: Batch) -> Logits {
+    /// Computes draft tokens, which follow the tokens of the last call.
+    pub fn forward(&mut self, mut batch: ForwardBatch) -> Logits {
         for chunk in &batch.chunks {
             let end = chunk.start + chunk.tokens;
-            for (index, block) in chunk.blocks.iter().enumerate().skip(chunk.start / TOKENS) {
-                let filled = &mut self.filled[*block as usize];
-                *filled = (*filled).max((end - index * TOKENS).min(TOKENS) as u8);
+            for (index, block) in chunk
+                .blocks
+                .iter()
+                .enumerate()
+                .skip(chunk.start / BLOCK_TOKENS)
+            {
+                let filled = &mut self.filled_positions[*block as usize];
+                *filled = (*filled).max((end - index * BLOCK_TOKENS).min(BLOCK_TOKENS) as u8);
             }
         }
-        batch.states = std::mem::take(&mut self.changes);
+        batch.states = std::mem::take(&mut self.pending_changes);
         self.model.forward(&batch)
     }
 }
 
-/// The name of a sequence's checkpoint.
-fn name(sequence: u64) -> Name {
-    u128::from(sequence).to_le_bytes()
+/// The key of a sequence's checkpoint.
+fn checkpoint_key(sequence_id: u64) -> BlockHash {
+    u128::from(sequence_id).to_le_bytes()
 }

@@ -4,18 +4,18 @@ use std::sync::Mutex;
 use std::sync::atomic::AtomicUsize;
 use std::sync::mpsc::{Receiver, sync_channel};
 
-use izar_common::chat::{JobEvent, Task};
-use izar_common::image::Size;
+use izar_common::chat::{JobEvent, JobTask};
+use izar_common::image::ImageSize;
 use izar_kernels::Logits;
-use izar_kernels::cpu::pool::Threads;
-use izar_models::images::pause;
-use izar_models::{Batch, CausalLm, Loaded, WarmUp};
+use izar_kernels::cpu::pool::ThreadPoolConfig;
+use izar_models::images::yield_now;
+use izar_models::{CausalLm, ForwardBatch, LoadedModel, WarmUpPlan};
 
 use super::*;
-use crate::draft::{Drafting, Proposer};
-use crate::executor::Executor;
-use crate::sampler::Grammars;
-use crate::{Engine, Events, Lm};
+use crate::draft::{DraftProposer, DraftSetup};
+use crate::executor::ModelExecutor;
+use crate::sampler::GrammarBackend;
+use crate::{InferenceEngine, JobEvents, LanguageModelEngine};
 
 /// The tower cannot encode an image of this shade.
 const UNREADABLE: u8 = 13;
@@ -32,26 +32,26 @@ struct Record {
 struct Model(Arc<Record>);
 
 struct Bench {
-    engine: Lm,
+    engine: LanguageModelEngine,
     woken: Receiver<()>,
     record: Arc<Record>,
 }
 
-fn image(shade: u8, tokens: u32) -> Image {
-    let size = Size {
+fn image(shade: u8, tokens: u32) -> DecodedImage {
+    let size = ImageSize {
         width: 1,
         height: 1,
     };
-    Image::new(vec![size], tokens, vec![shade; 3].into())
+    DecodedImage::new(vec![size], tokens, vec![shade; 3].into())
 }
 
-fn rows(image: &Image) -> Vec<f32> {
+fn rows(image: &DecodedImage) -> Vec<f32> {
     let first = 10_000 * u32::from(image.pixels[0]);
     (first..first + image.tokens).map(|n| n as f32).collect()
 }
 
 /// The images follow `before`, and a token of text follows every seven placeholders.
-fn job(before: &[Token], images: &[Image]) -> Job {
+fn job(before: &[TokenId], images: &[DecodedImage]) -> WorkerJob {
     let mut prompt = before.to_vec();
     for image in images {
         for line in Vec::from_iter(image.placeholders()).chunks(7) {
@@ -59,21 +59,21 @@ fn job(before: &[Token], images: &[Image]) -> Job {
         }
     }
     let mut job = crate::sequence::tests::job(&prompt, &[], 40);
-    job.task = Task::answer(None, images.to_vec());
+    job.task = JobTask::answer(None, images.to_vec());
     job.sampling.repetition_penalty = 1.1;
     job
 }
 
-impl Tower for Record {
-    fn encode(self: Arc<Self>, image: Image) -> Encoding {
+impl VisionTower for Record {
+    fn encode(self: Arc<Self>, image: DecodedImage) -> ImageEncodingFuture {
         self.encodings.fetch_add(1, Relaxed);
         Box::pin(async move {
             while self.is_slow.load(Relaxed) {
-                pause().await;
+                yield_now().await;
             }
             match image.pixels[0] {
                 UNREADABLE => Err("unreadable".into()),
-                _ => Ok(Features {
+                _ => Ok(ImageFeatures {
                     width: 1,
                     values: rows(&image),
                 }),
@@ -87,12 +87,12 @@ impl Tower for Record {
 }
 
 impl CausalLm for Model {
-    fn forward(&mut self, batch: &Batch) -> Logits {
+    fn forward(&mut self, batch: &ForwardBatch) -> Logits {
         let features = batch.chunks.iter().flat_map(|c| &c.images.features.values);
         let placeholders = batch.tokens.iter().filter(|t| is_placeholder(**t));
         assert_eq!(features.clone().count(), placeholders.count());
         self.0.rows.lock().unwrap().extend(features);
-        Logits::new(vec![0.0; 16 * batch.wanted().len()], 16)
+        Logits::new(vec![0.0; 16 * batch.logit_rows().len()], 16)
     }
 
     fn weight_bytes(&self) -> usize {
@@ -106,28 +106,31 @@ impl Bench {
     }
 
     /// `proposer` gets another model like the first.
-    fn drafting(proposer: fn(Loaded) -> Option<Proposer>) -> Self {
+    fn drafting(proposer: fn(LoadedModel) -> Option<DraftProposer>) -> Self {
         let record = Arc::new(Record::default());
-        let load = || Loaded {
+        let load = || LoadedModel {
             model: Box::new(Model(record.clone())),
-            tower: Some(record.clone()),
-            context: 4000,
-            vocabulary: 16,
-            eos: Vec::new(),
-            blocks: 1000,
-            checkpoints: None,
-            warm_up: WarmUp::NONE,
+            vision_tower: Some(record.clone()),
+            max_context: 4000,
+            vocab_size: 16,
+            eos_tokens: Vec::new(),
+            kv_blocks: 1000,
+            max_checkpoints: None,
+            warm_up: WarmUpPlan::NONE,
             plans_ahead: true,
-            draft_tokens: 0,
+            max_draft_tokens: 0,
             is_recurrent: false,
         };
         let (say, woken) = sync_channel(16);
         let is_eager = true;
-        let drafting = proposer(load()).map(|proposer| Drafting { proposer, is_eager });
-        let loaded = (load(), drafting);
-        let executor =
-            Executor::start_drafting(Threads::any(1), || Ok(loaded), move || _ = say.send(()));
-        let mut engine = Lm::new(executor.unwrap(), Grammars::new(None), 4);
+        let draft_setup = proposer(load()).map(|proposer| DraftSetup { proposer, is_eager });
+        let loaded = (load(), draft_setup);
+        let executor = ModelExecutor::start_with_draft(
+            ThreadPoolConfig::unpinned(1),
+            || Ok(loaded),
+            move || _ = say.send(()),
+        );
+        let mut engine = LanguageModelEngine::new(executor.unwrap(), GrammarBackend::new(None), 4);
         woken.recv().unwrap();
         engine.poll(Instant::now());
         Self {
@@ -139,7 +142,7 @@ impl Bench {
 
     fn end_of(&mut self, number: u64) -> JobEvent {
         loop {
-            let events: Events = self.engine.poll(Instant::now());
+            let events: JobEvents = self.engine.poll(Instant::now());
             if let Some((_, end)) = events
                 .into_iter()
                 .find(|(n, e)| *n == number && e.is_last())
@@ -151,7 +154,7 @@ impl Bench {
     }
 
     /// Returns the number of encodings that the job needed, and the features that the model got.
-    fn answer(&mut self, job: Job) -> (usize, Vec<f32>) {
+    fn answer(&mut self, job: WorkerJob) -> (usize, Vec<f32>) {
         self.engine.submit(Instant::now(), 0, job);
         let end = self.end_of(0);
         assert!(matches!(end, JobEvent::Done { .. }), "{end:?}");
@@ -210,10 +213,10 @@ fn a_job_whose_images_are_wrong_fails_alone() {
     };
     assert!(end(job(&[5], &[image(UNREADABLE, 9)])).contains("unreadable"));
 
-    let changes: [fn(&mut Job); 5] = [
+    let changes: [fn(&mut WorkerJob); 5] = [
         |job| job.task.images_mut()[0] = image(2, 9),
         |job| job.task.images_mut()[0].pixels.clear(),
-        |job| job.prompt.insert(0, Token::MAX),
+        |job| job.prompt.insert(0, TokenId::MAX),
         |job| _ = job.prompt.remove(1),
         |job| _ = job.prompt.pop(),
     ];
@@ -231,9 +234,9 @@ fn a_job_whose_images_are_wrong_fails_alone() {
 /// Either model panics at a placeholder without features.
 #[test]
 fn no_draft_proposes_or_reads_a_placeholder() {
-    let proposers: [fn(Loaded) -> Option<Proposer>; 2] = [
-        |_| Some(Proposer::Ngram),
-        |draft| Some(Proposer::Model(draft.into())),
+    let proposers: [fn(LoadedModel) -> Option<DraftProposer>; 2] = [
+        |_| Some(DraftProposer::Ngram),
+        |draft| Some(DraftProposer::Model(draft.into())),
     ];
     for proposer in proposers {
         // The model always draws 0, which the image has followed.

@@ -1,5 +1,5 @@
-//! Computes the token masks of structured answers, in parallel with the model: the next mask starts
-//! as soon as a token is drawn, and is needed only when the next one is.
+//! Computes the token masks for structured output, in parallel with the model: the next mask starts as soon as a token
+//! is sampled, and is needed only to sample the next one.
 //!
 //! The first structured job starts the threads: one compiles grammars (and, once, the model's
 //! vocabulary), and the others compute masks. So compiling a large schema never delays running
@@ -9,256 +9,281 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
 
-use izar_common::chat::{Grammar, Token};
-use izar_text::grammar::{Compiler, Mask, Matcher};
-use izar_text::{Bundle, Text};
+use izar_common::chat::{OutputGrammar, TokenId};
+use izar_text::grammar::{GrammarCompiler, GrammarMatcher, TokenMask};
+use izar_text::{ModelTokenizer, TokenizerBundle};
 
-use super::Failure;
+use super::SamplingFailure;
 
-/// Most pieces of work that wait for a thread. There is always room, because each sequence has at
-/// most one, and there are at most 4096 sequences in a batch and 512 waiting.
-const WORK: usize = 8192;
+/// The most tasks that wait for a thread. The queue is never full, because each sequence has at most one task, and
+/// there are at most 4096 sequences in a batch and 512 waiting.
+const MAX_QUEUED_GRAMMAR_TASKS: usize = 8192;
 
-/// Most threads for masks. With these, 128 masks of two milliseconds each take less than a card's step.
-const MASK_THREADS: usize = 16;
+/// Most threads for masks. With these, 128 masks of two milliseconds each take less than a GPU's step.
+const MAX_GRAMMAR_MASK_THREADS: usize = 16;
 
-/// Compiles the grammars of one model. Cheap to clone.
+/// Compiles the grammars of one model and computes their masks, on threads of its own. Cheap to clone.
 #[derive(Clone)]
-pub struct Grammars {
+pub struct GrammarBackend {
     /// The path of the model's text bundle, if it has one.
-    text: Option<PathBuf>,
+    text_bundle: Option<PathBuf>,
     mask_threads: usize,
-    threads: Arc<OnceLock<Threads>>,
+    queues: Arc<OnceLock<GrammarTaskQueues>>,
 }
 
-struct Threads {
-    compile: SyncSender<Work>,
-    mask: SyncSender<Work>,
+/// The channels to the thread that compiles, and to those that compute masks.
+struct GrammarTaskQueues {
+    compile: SyncSender<GrammarTask>,
+    mask: SyncSender<GrammarTask>,
 }
 
-enum Work {
+enum GrammarTask {
     Compile {
-        grammar: Grammar,
-        delivered: Vec<Token>,
-        promise: Promise,
+        grammar: OutputGrammar,
+        delivered: Vec<TokenId>,
+        promise: GrammarMaskPromise,
     },
     Mask {
-        matcher: Matcher,
-        token: Token,
-        promise: Promise,
+        matcher: GrammarMatcher,
+        token: TokenId,
+        promise: GrammarMaskPromise,
     },
 }
 
-type Made = Result<(Matcher, Mask), Failure>;
+type GrammarMaskResult = Result<(GrammarMatcher, TokenMask), SamplingFailure>;
 
 /// Receives a mask that is being computed.
 #[derive(Clone, Default)]
-struct Slot(Arc<(Mutex<Option<Made>>, Condvar)>);
+struct GrammarMaskFuture(Arc<(Mutex<Option<GrammarMaskResult>>, Condvar)>);
 
-/// The obligation to fill a slot. If dropped, it fills the slot with a failure, so that nothing
-/// waits forever.
-struct Promise(Slot);
+/// The obligation to complete a [`GrammarMaskFuture`]. If dropped, it completes the future with a failure, so that
+/// nothing waits forever.
+struct GrammarMaskPromise(GrammarMaskFuture);
 
-impl Slot {
-    fn lock(&self) -> MutexGuard<'_, Option<Made>> {
+impl GrammarMaskFuture {
+    fn lock(&self) -> MutexGuard<'_, Option<GrammarMaskResult>> {
         self.0.0.lock().expect("no panic while the lock is held")
     }
-    fn fill(&self, made: Made) {
-        self.lock().get_or_insert(made);
+    fn complete(&self, result: GrammarMaskResult) {
+        self.lock().get_or_insert(result);
         self.0.1.notify_all();
     }
-    fn wait(&self) -> Made {
-        let mut made = self.lock();
+    fn wait(&self) -> GrammarMaskResult {
+        let mut result = self.lock();
         loop {
-            match made.take() {
-                Some(made) => return made,
-                None => made = self.0.1.wait(made).expect("no panic while a slot is held"),
+            match result.take() {
+                Some(result) => return result,
+                None => {
+                    result = self
+                        .0
+                        .1
+                        .wait(result)
+                        .expect("no panic while a slot is held")
+                }
             }
         }
     }
 }
 
-impl Promise {
+impl GrammarMaskPromise {
     /// Returns whether nothing waits for the result any more.
-    fn idle(&self) -> bool {
+    fn is_abandoned(&self) -> bool {
         Arc::strong_count(&self.0.0) == 1
     }
-    fn keep(self, made: Made) {
-        self.0.fill(made);
+    fn fulfil(self, result: GrammarMaskResult) {
+        self.0.complete(result);
     }
 }
 
-impl Drop for Promise {
+impl Drop for GrammarMaskPromise {
     fn drop(&mut self) {
-        self.0.fill(Err(Failure {
+        self.0.complete(Err(SamplingFailure {
             reason: "the grammar's thread failed".into(),
             retryable: true,
-            refused: false,
+            is_request_fault: false,
         }));
     }
 }
 
-impl Grammars {
-    /// `text` is the path of the model's text bundle, which is read for the first structured job.
-    pub fn new(text: Option<PathBuf>) -> Self {
+impl GrammarBackend {
+    /// `text_bundle` is the path of the model's text bundle, which is read for the first structured job.
+    pub fn new(text_bundle: Option<PathBuf>) -> Self {
         Self {
-            text,
+            text_bundle,
             mask_threads: 1,
-            threads: Arc::default(),
+            queues: Arc::default(),
         }
     }
 
     /// Computes masks on up to this many threads instead of one, for a model that leaves the cores idle.
     pub fn with_threads(mut self, count: usize) -> Self {
-        self.mask_threads = count.clamp(1, MASK_THREADS);
+        self.mask_threads = count.clamp(1, MAX_GRAMMAR_MASK_THREADS);
         self
     }
 
-    fn threads(&self) -> Result<&Threads, String> {
-        if let Some(threads) = self.threads.get() {
-            return Ok(threads);
+    /// Starts the threads at the first call.
+    fn task_queues(&self) -> Result<&GrammarTaskQueues, String> {
+        if let Some(queues) = self.queues.get() {
+            return Ok(queues);
         }
-        let text = self
-            .text
+        let text_bundle = self
+            .text_bundle
             .clone()
             .ok_or("this model has no tokenizer, so it cannot follow a grammar")?;
-        let (to_compile, grammars) = sync_channel(WORK);
-        start("grammars", move || compile(&text, &grammars))?;
-        let (mask, waiting) = sync_channel(WORK);
-        let waiting = Arc::new(Mutex::new(waiting));
+        let (compile_sender, compile_receiver) = sync_channel(MAX_QUEUED_GRAMMAR_TASKS);
+        spawn_thread("grammars", move || {
+            run_compile_thread(&text_bundle, &compile_receiver)
+        })?;
+        let (mask_sender, mask_receiver) = sync_channel(MAX_QUEUED_GRAMMAR_TASKS);
+        let mask_receiver = Arc::new(Mutex::new(mask_receiver));
         for _ in 0..self.mask_threads {
-            let waiting = waiting.clone();
-            start("masks", move || masks(&waiting))?;
+            let mask_receiver = mask_receiver.clone();
+            spawn_thread("masks", move || run_mask_thread(&mask_receiver))?;
         }
-        Ok(self.threads.get_or_init(|| Threads {
-            compile: to_compile,
-            mask,
+        Ok(self.queues.get_or_init(|| GrammarTaskQueues {
+            compile: compile_sender,
+            mask: mask_sender,
         }))
     }
 }
 
-fn start(name: &str, run: impl FnOnce() + Send + 'static) -> Result<(), String> {
+fn spawn_thread(name: &str, run: impl FnOnce() + Send + 'static) -> Result<(), String> {
     match std::thread::Builder::new().name(name.into()).spawn(run) {
         Ok(_) => Ok(()),
         Err(error) => Err(format!("cannot start a thread for grammars: {error}")),
     }
 }
 
-fn refused(error: &dyn std::error::Error) -> Failure {
-    Failure {
+fn grammar_refusal(error: &dyn std::error::Error) -> SamplingFailure {
+    SamplingFailure {
         reason: format!("the grammar cannot be followed: {error}"),
         retryable: false,
-        refused: true,
+        is_request_fault: true,
     }
 }
 
-fn compile(text: &Path, work: &Receiver<Work>) {
+fn run_compile_thread(text_bundle: &Path, tasks: &Receiver<GrammarTask>) {
     let mut compiler = None;
-    while let Ok(Work::Compile {
+    while let Ok(GrammarTask::Compile {
         grammar,
         delivered,
         promise,
-    }) = work.recv()
+    }) = tasks.recv()
     {
-        if promise.idle() {
+        if promise.is_abandoned() {
             continue;
         }
-        let compiler: &Result<Compiler, Failure> = compiler.get_or_insert_with(|| load(text));
-        let made = match compiler {
-            Ok(compiler) => begin(compiler, &grammar, &delivered),
+        let compiler: &Result<GrammarCompiler, SamplingFailure> =
+            compiler.get_or_insert_with(|| load_compiler(text_bundle));
+        let result = match compiler {
+            Ok(compiler) => compile_with_first_mask(compiler, &grammar, &delivered),
             Err(failure) => Err(failure.clone()),
         };
-        promise.keep(made);
+        promise.fulfil(result);
     }
 }
 
-fn begin(compiler: &Compiler, grammar: &Grammar, delivered: &[Token]) -> Made {
+fn compile_with_first_mask(
+    compiler: &GrammarCompiler,
+    grammar: &OutputGrammar,
+    delivered: &[TokenId],
+) -> GrammarMaskResult {
     let make = || {
         let mut matcher = compiler.compile(grammar)?;
         matcher.accept(delivered)?;
-        matcher.mask().map(|mask| (matcher, mask))
+        matcher.compute_mask().map(|mask| (matcher, mask))
     };
-    make().map_err(|error: izar_text::grammar::Error| refused(&error))
+    make().map_err(|error: izar_text::grammar::Error| grammar_refusal(&error))
 }
 
 /// Reads the model's vocabulary.
-fn load(text: &Path) -> Result<Compiler, Failure> {
-    let unreadable = |error: String| Failure {
+fn load_compiler(text: &Path) -> Result<GrammarCompiler, SamplingFailure> {
+    let unreadable = |error: String| SamplingFailure {
         reason: format!("the tokenizer is unusable: {error}"),
         retryable: true,
-        refused: false,
+        is_request_fault: false,
     };
     let json = std::fs::read(text).map_err(|e| unreadable(e.to_string()))?;
-    let bundle: Bundle = serde_json::from_slice(&json).map_err(|e| unreadable(e.to_string()))?;
-    let text = Text::new(&bundle).map_err(|e| unreadable(e.to_string()))?;
-    Compiler::new(&text).map_err(|error| refused(&error))
+    let bundle: TokenizerBundle =
+        serde_json::from_slice(&json).map_err(|e| unreadable(e.to_string()))?;
+    let text = ModelTokenizer::new(&bundle).map_err(|e| unreadable(e.to_string()))?;
+    GrammarCompiler::new(&text).map_err(|error| grammar_refusal(&error))
 }
 
-fn masks(work: &Mutex<Receiver<Work>>) {
-    let next = || work.lock().expect("receiving does not panic").recv();
-    while let Ok(Work::Mask {
+fn run_mask_thread(tasks: &Mutex<Receiver<GrammarTask>>) {
+    let next_task = || tasks.lock().expect("receiving does not panic").recv();
+    while let Ok(GrammarTask::Mask {
         mut matcher,
         token,
         promise,
-    }) = next()
+    }) = next_task()
     {
-        if promise.idle() {
+        if promise.is_abandoned() {
             continue;
         }
-        let made = matcher.accept(&[token]).and_then(|()| matcher.mask());
-        promise.keep(
-            made.map(|mask| (matcher, mask))
-                .map_err(|error| refused(&error)),
+        let result = matcher
+            .accept(&[token])
+            .and_then(|()| matcher.compute_mask());
+        promise.fulfil(
+            result
+                .map(|mask| (matcher, mask))
+                .map_err(|error| grammar_refusal(&error)),
         );
     }
 }
 
-/// The grammar of one answer.
-pub struct Constraint {
-    grammars: Grammars,
-    slot: Slot,
-    /// Set only between [`Constraint::mask`] and [`Constraint::take`].
-    matcher: Option<Matcher>,
+/// The grammar state of one sequence.
+pub struct GrammarConstraint {
+    backend: GrammarBackend,
+    next_mask: GrammarMaskFuture,
+    /// Set only between [`GrammarConstraint::wait_for_mask`] and [`GrammarConstraint::accept_token`].
+    matcher: Option<GrammarMatcher>,
 }
 
-impl Constraint {
+impl GrammarConstraint {
     /// Starts to compile a grammar. `delivered` are the tokens that the answer already has.
     pub fn new(
-        grammar: &Grammar,
-        delivered: &[Token],
-        grammars: &Grammars,
+        grammar: &OutputGrammar,
+        delivered: &[TokenId],
+        grammar_backend: &GrammarBackend,
     ) -> Result<Self, String> {
-        let slot = Slot::default();
-        let (grammar, delivered, promise) =
-            (grammar.clone(), delivered.to_vec(), Promise(slot.clone()));
+        let next_mask = GrammarMaskFuture::default();
+        let (grammar, delivered, promise) = (
+            grammar.clone(),
+            delivered.to_vec(),
+            GrammarMaskPromise(next_mask.clone()),
+        );
         // If the thread has ended, the dropped promise reports a failure.
-        let _ = grammars.threads()?.compile.send(Work::Compile {
-            grammar,
-            delivered,
-            promise,
-        });
+        let _ = grammar_backend
+            .task_queues()?
+            .compile
+            .send(GrammarTask::Compile {
+                grammar,
+                delivered,
+                promise,
+            });
         Ok(Self {
-            grammars: grammars.clone(),
-            slot,
+            backend: grammar_backend.clone(),
+            next_mask,
             matcher: None,
         })
     }
 
     /// Waits for the mask of the next token.
-    pub fn mask(&mut self) -> Result<Mask, Failure> {
-        let (matcher, mask) = self.slot.wait()?;
+    pub fn wait_for_mask(&mut self) -> Result<TokenMask, SamplingFailure> {
+        let (matcher, mask) = self.next_mask.wait()?;
         self.matcher = Some(matcher);
         Ok(mask)
     }
 
-    /// Takes the token that was drawn with the mask, and starts to compute the next mask.
-    pub fn take(&mut self, token: Token) {
-        let (Some(matcher), Ok(threads)) = (self.matcher.take(), self.grammars.threads()) else {
+    /// Accepts the token that was sampled with the mask, and starts to compute the next mask.
+    pub fn accept_token(&mut self, token: TokenId) {
+        let (Some(matcher), Ok(queues)) = (self.matcher.take(), self.backend.task_queues()) else {
             return;
         };
-        self.slot = Slot::default();
-        let promise = Promise(self.slot.clone());
-        let _ = threads.mask.send(Work::Mask {
+        self.next_mask = GrammarMaskFuture::default();
+        let promise = GrammarMaskPromise(self.next_mask.clone());
+        let _ = queues.mask.send(GrammarTask::Mask {
             matcher,
             token,
             promise,
@@ -270,31 +295,31 @@ impl Constraint {
 pub(super) mod tests {
     use super::*;
 
-    pub fn golden() -> (tempfile::TempDir, Grammars) {
+    pub fn golden() -> (tempfile::TempDir, GrammarBackend) {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/golden/llama");
-        let bundle = Bundle::from_folder(&folder).unwrap();
+        let bundle = TokenizerBundle::from_folder(&folder).unwrap();
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("text.json");
         std::fs::write(&path, serde_json::to_vec(&bundle).unwrap()).unwrap();
-        (dir, Grammars::new(Some(path)))
+        (dir, GrammarBackend::new(Some(path)))
     }
 
     /// The tokens of the mask, of the small vocabulary's 512.
-    fn allowed(mask: &Mask) -> Vec<Token> {
-        (0..512).filter(|token| mask.has(*token)).collect()
+    fn allowed(mask: &TokenMask) -> Vec<TokenId> {
+        (0..512).filter(|token| mask.contains(*token)).collect()
     }
 
     #[test]
     fn masks_follow_the_tokens_and_a_continued_answer_goes_on() {
-        let (_dir, grammars) = golden();
-        let grammar = Grammar::Regex("[a-c]{3}".into());
-        let mut whole = Constraint::new(&grammar, &[], &grammars).unwrap();
+        let (_dir, grammar_backend) = golden();
+        let grammar = OutputGrammar::Regex("[a-c]{3}".into());
+        let mut whole = GrammarConstraint::new(&grammar, &[], &grammar_backend).unwrap();
         let mut taken = Vec::new();
         loop {
-            let mask = whole.mask().unwrap();
-            let mut continued = Constraint::new(&grammar, &taken, &grammars).unwrap();
+            let mask = whole.wait_for_mask().unwrap();
+            let mut continued = GrammarConstraint::new(&grammar, &taken, &grammar_backend).unwrap();
             assert_eq!(
-                allowed(&continued.mask().unwrap()),
+                allowed(&continued.wait_for_mask().unwrap()),
                 allowed(&mask),
                 "{taken:?}"
             );
@@ -303,7 +328,7 @@ pub(super) mod tests {
             if token == 1 {
                 break;
             }
-            whole.take(token);
+            whole.accept_token(token);
             taken.push(token);
         }
         assert!((1..=3).contains(&taken.len()), "{taken:?}");
@@ -312,62 +337,76 @@ pub(super) mod tests {
     #[test]
     fn several_threads_compute_masks_at_once() {
         const THREADS: usize = 3;
-        let (_dir, grammars) = golden();
-        let grammars = grammars.with_threads(THREADS);
-        let grammar = Grammar::Regex("[a-c]{3}".into());
-        let slots: [Slot; THREADS] = Default::default();
+        let (_dir, grammar_backend) = golden();
+        let grammar_backend = grammar_backend.with_threads(THREADS);
+        let grammar = OutputGrammar::Regex("[a-c]{3}".into());
+        let slots: [GrammarMaskFuture; THREADS] = Default::default();
         // A thread cannot finish the mask for a slot that is locked.
-        let held: Vec<_> = slots[1..].iter().map(Slot::lock).collect();
-        for slot in slots.iter().rev() {
-            let mut constraint = Constraint::new(&grammar, &[], &grammars).unwrap();
-            let work = Work::Mask {
-                token: allowed(&constraint.mask().unwrap())[0],
+        let held: Vec<_> = slots[1..].iter().map(GrammarMaskFuture::lock).collect();
+        for future in slots.iter().rev() {
+            let mut constraint = GrammarConstraint::new(&grammar, &[], &grammar_backend).unwrap();
+            let work = GrammarTask::Mask {
+                token: allowed(&constraint.wait_for_mask().unwrap())[0],
                 matcher: constraint.matcher.take().unwrap(),
-                promise: Promise(slot.clone()),
+                promise: GrammarMaskPromise(future.clone()),
             };
-            assert!(grammars.threads().unwrap().mask.send(work).is_ok());
+            assert!(
+                grammar_backend
+                    .task_queues()
+                    .unwrap()
+                    .mask
+                    .send(work)
+                    .is_ok()
+            );
         }
 
         let limit = std::time::Duration::from_secs(60);
         let filled = &slots[0].0.1;
-        let (made, _) = filled
-            .wait_timeout_while(slots[0].lock(), limit, |made| made.is_none())
+        let (result, _) = filled
+            .wait_timeout_while(slots[0].lock(), limit, |result| result.is_none())
             .unwrap();
-        assert!(matches!(*made, Some(Ok(_))));
+        assert!(matches!(*result, Some(Ok(_))));
         drop(held);
-        assert!(slots[1..].iter().all(|slot| slot.wait().is_ok()));
+        assert!(slots[1..].iter().all(|future| future.wait().is_ok()));
     }
 
     #[test]
     fn a_grammar_that_cannot_be_followed_is_said_where_the_mask_is_needed() {
-        let (_dir, grammars) = golden();
-        let mut broken = Constraint::new(&Grammar::Regex("(".into()), &[], &grammars).unwrap();
-        let failure = broken.mask().unwrap_err();
+        let (_dir, grammar_backend) = golden();
+        let mut broken =
+            GrammarConstraint::new(&OutputGrammar::Regex("(".into()), &[], &grammar_backend)
+                .unwrap();
+        let failure = broken.wait_for_mask().unwrap_err();
         assert!(
             !failure.retryable && failure.reason.contains("grammar"),
             "{failure:?}"
         );
-        let mut wrong = Constraint::new(&Grammar::Regex("a".into()), &[1, 1], &grammars).unwrap();
+        let mut wrong =
+            GrammarConstraint::new(&OutputGrammar::Regex("a".into()), &[1, 1], &grammar_backend)
+                .unwrap();
         assert!(
-            !wrong.mask().unwrap_err().retryable,
+            !wrong.wait_for_mask().unwrap_err().retryable,
             "what was delivered does not follow it"
         );
     }
 
     #[test]
     fn a_model_whose_tokenizer_is_missing_refuses_or_fails_and_nobody_waits_for_ever() {
-        assert!(Constraint::new(&Grammar::JsonObject, &[], &Grammars::new(None)).is_err());
-        let gone = Grammars::new(Some("/nonexistent/text.json".into()));
-        let failure = Constraint::new(&Grammar::JsonObject, &[], &gone)
+        assert!(
+            GrammarConstraint::new(&OutputGrammar::JsonObject, &[], &GrammarBackend::new(None))
+                .is_err()
+        );
+        let gone = GrammarBackend::new(Some("/nonexistent/text.json".into()));
+        let failure = GrammarConstraint::new(&OutputGrammar::JsonObject, &[], &gone)
             .unwrap()
-            .mask()
+            .wait_for_mask()
             .unwrap_err();
         assert!(
             failure.retryable && failure.reason.contains("tokenizer"),
             "{failure:?}"
         );
-        let slot = Slot::default();
-        drop(Promise(slot.clone()));
-        assert!(slot.wait().is_err());
+        let future = GrammarMaskFuture::default();
+        drop(GrammarMaskPromise(future.clone()));
+        assert!(future.wait().is_err());
     }
 }

@@ -3,30 +3,30 @@
 //! They depend only on the tokens so far, so an answer that resumes elsewhere gets the same
 //! penalties by counting them again.
 
-use izar_common::chat::{Job, Sampling, Token};
+use izar_common::chat::{SamplingOptions, TokenId, WorkerJob};
 use izar_common::image::is_placeholder;
 
 /// The request's penalties, and how often each token has occurred.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Penalties {
+pub struct SamplingPenalties {
     repetition: f32,
     frequency: f32,
     presence: f32,
     /// The distinct tokens of the answer, and of the prompt if `repetition` applies, sorted.
-    seen: Vec<Seen>,
+    token_counts: Vec<TokenOccurrences>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-struct Seen {
-    token: Token,
-    /// How often it occurs in the answer.
-    answer: u32,
+struct TokenOccurrences {
+    token: TokenId,
+    /// How often the token occurs in the answer.
+    answer_count: u32,
 }
 
-impl Penalties {
+impl SamplingPenalties {
     /// Counts the tokens of a job. Returns `None` if the job has no penalties.
-    pub fn new(job: &Job) -> Option<Self> {
-        let Sampling {
+    pub fn new(job: &WorkerJob) -> Option<Self> {
+        let SamplingOptions {
             repetition_penalty,
             frequency_penalty,
             presence_penalty,
@@ -41,47 +41,59 @@ impl Penalties {
             repetition,
             frequency,
             presence,
-            seen: Vec::new(),
+            token_counts: Vec::new(),
         };
         if repetition != 1.0 {
             let mut tokens = job.prompt.clone();
             tokens.retain(|token| !is_placeholder(*token));
             tokens.sort_unstable();
             tokens.dedup();
-            penalties.seen = tokens
+            penalties.token_counts = tokens
                 .into_iter()
-                .map(|token| Seen { token, answer: 0 })
+                .map(|token| TokenOccurrences {
+                    token,
+                    answer_count: 0,
+                })
                 .collect();
         }
-        job.answered()
+        job.answer_tokens()
             .iter()
-            .for_each(|token| penalties.count(*token));
+            .for_each(|token| penalties.record_token(*token));
         Some(penalties)
     }
 
     /// Counts a token of the answer.
-    pub fn count(&mut self, token: Token) {
-        match self.seen.binary_search_by_key(&token, |seen| seen.token) {
-            Ok(at) => self.seen[at].answer += 1,
-            Err(at) => self.seen.insert(at, Seen { token, answer: 1 }),
+    pub fn record_token(&mut self, token: TokenId) {
+        match self
+            .token_counts
+            .binary_search_by_key(&token, |entry| entry.token)
+        {
+            Ok(at) => self.token_counts[at].answer_count += 1,
+            Err(at) => self.token_counts.insert(
+                at,
+                TokenOccurrences {
+                    token,
+                    answer_count: 1,
+                },
+            ),
         }
     }
 
     /// Each token with a penalty: its repetition penalty, and what is subtracted after that.
-    pub fn each(&self) -> impl Iterator<Item = (Token, f32, f32)> {
-        self.seen.iter().map(|seen| {
-            let subtracted = match seen.answer {
+    pub fn per_token(&self) -> impl Iterator<Item = (TokenId, f32, f32)> {
+        self.token_counts.iter().map(|entry| {
+            let subtracted = match entry.answer_count {
                 0 => 0.0,
                 count => count as f32 * self.frequency + self.presence,
             };
-            (seen.token, self.repetition, subtracted)
+            (entry.token, self.repetition, subtracted)
         })
     }
 
     /// Applies the penalties to a row of logits. Tokens outside of the row are ignored.
     pub fn apply(&self, row: &mut [f32]) {
-        for seen in &self.seen {
-            let Some(logit) = row.get_mut(seen.token as usize) else {
+        for entry in &self.token_counts {
+            let Some(logit) = row.get_mut(entry.token as usize) else {
                 continue;
             };
             *logit = if *logit > 0.0 {
@@ -89,16 +101,16 @@ impl Penalties {
             } else {
                 *logit * self.repetition
             };
-            if seen.answer > 0 {
-                *logit -= seen.answer as f32 * self.frequency;
+            if entry.answer_count > 0 {
+                *logit -= entry.answer_count as f32 * self.frequency;
                 *logit -= self.presence;
             }
         }
     }
 }
 
-/// Adds the request's biases. Tokens that the grammar excludes stay excluded.
-pub fn add_bias(bias: &[(Token, f32)], row: &mut [f32]) {
+/// Adds the request's biases. Tokens that the grammar bans stay banned.
+pub fn add_logit_bias(bias: &[(TokenId, f32)], row: &mut [f32]) {
     for (token, bias) in bias {
         if let Some(logit) = row.get_mut(*token as usize) {
             *logit += bias;
@@ -111,11 +123,11 @@ mod tests {
     use super::*;
     use crate::sequence::tests::job;
 
-    fn check(change: impl Fn(&mut Sampling), row: &[f32], expected: &[f32]) {
+    fn check(change: impl Fn(&mut SamplingOptions), row: &[f32], expected: &[f32]) {
         let mut job = job(&[0, 1, 1], &[1, 2, 2], 9);
         change(&mut job.sampling);
         let mut row = row.to_vec();
-        Penalties::new(&job).unwrap().apply(&mut row);
+        SamplingPenalties::new(&job).unwrap().apply(&mut row);
         assert_eq!(row, expected);
     }
 
@@ -154,7 +166,7 @@ mod tests {
 
     #[test]
     fn they_come_in_their_order() {
-        let all = |s: &mut Sampling| {
+        let all = |s: &mut SamplingOptions| {
             (
                 s.repetition_penalty,
                 s.frequency_penalty,
@@ -170,14 +182,14 @@ mod tests {
         whole.sampling.frequency_penalty = 1.0;
         let mut first = whole.clone();
         first.delivered.clear();
-        let mut counted = Penalties::new(&first).unwrap();
+        let mut counted = SamplingPenalties::new(&first).unwrap();
         whole
             .delivered
             .iter()
-            .for_each(|token| counted.count(*token));
-        assert_eq!(Penalties::new(&whole), Some(counted));
+            .for_each(|token| counted.record_token(*token));
+        assert_eq!(SamplingPenalties::new(&whole), Some(counted));
         assert_eq!(
-            Penalties::new(&job(&[5], &[7], 9)),
+            SamplingPenalties::new(&job(&[5], &[7], 9)),
             None,
             "nothing is counted for nothing"
         );
@@ -186,11 +198,11 @@ mod tests {
     #[test]
     fn tokens_outside_the_row_are_passed_over_and_what_is_forbidden_stays_so() {
         let mut row = [0.0, f32::NEG_INFINITY];
-        add_bias(&[(0, -100.0), (1, 100.0), (9, 1.0)], &mut row);
+        add_logit_bias(&[(0, -100.0), (1, 100.0), (9, 1.0)], &mut row);
         assert_eq!(row, [-100.0, f32::NEG_INFINITY]);
         let mut job = job(&[99], &[98], 9);
         job.sampling.repetition_penalty = 1.5;
-        Penalties::new(&job).unwrap().apply(&mut row);
+        SamplingPenalties::new(&job).unwrap().apply(&mut row);
         assert_eq!(row, [-100.0, f32::NEG_INFINITY]);
     }
 }

@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use izar_common::chat::{Finish, Grammar, JobEvent, Token, Usage};
+use izar_common::chat::{FinishReason, JobEvent, OutputGrammar, TokenId, TokenUsage};
 use izar_common::id::Hash;
-use izar_common::manifest::{self, Kind, Manifest};
-use izar_common::prefix::Namer;
-use izar_common::wire::agent::{CacheType, Device, EngineOptions, Quant};
+use izar_common::manifest::{self, Manifest, ModelFormat};
+use izar_common::prefix::BlockHasher;
+use izar_common::wire::agent::{ComputeDevice, EngineOptions, KvCacheDtype, WeightQuantization};
 
 use super::*;
 use crate::sequence::tests::job;
@@ -36,14 +36,14 @@ impl Agent {
     fn echo(first_token_us: u64, next_token_us: u64) -> Self {
         let mut agent = Self::start();
         let manifest = manifest(
-            Kind::Echo {
+            ModelFormat::Echo {
                 first_token_us,
                 next_token_us,
             },
             "echo",
             &[],
         );
-        agent.send(&ToWorker::Load {
+        agent.send(&AgentToWorker::Load {
             key: None,
             manifest,
             files: Vec::new(),
@@ -51,19 +51,19 @@ impl Agent {
             engine: EngineOptions::default(),
             cpus: Vec::new(),
         });
-        assert!(matches!(agent.next(), FromWorker::Ready { .. }));
+        assert!(matches!(agent.next(), WorkerToAgent::Ready { .. }));
         agent
     }
-    fn send(&mut self, message: &ToWorker) {
+    fn send(&mut self, message: &AgentToWorker) {
         self.stream.write_all(&wire::to_bytes(message)).unwrap();
     }
-    fn submit(&mut self, id: u64, prompt: &[Token], max_tokens: u32) {
-        self.send(&ToWorker::Submit {
+    fn submit(&mut self, id: u64, prompt: &[TokenId], max_tokens: u32) {
+        self.send(&AgentToWorker::Submit {
             id,
             job: job(prompt, &[], max_tokens),
         });
     }
-    fn next(&mut self) -> FromWorker {
+    fn next(&mut self) -> WorkerToAgent {
         loop {
             if let Ok((frame, length)) = wire::decode(&self.buffer) {
                 self.buffer.advance(length);
@@ -83,8 +83,8 @@ impl Agent {
         let mut all = Vec::new();
         loop {
             let events = match self.next() {
-                FromWorker::Step { events, .. } => events,
-                FromWorker::Sketch(_) => continue,
+                WorkerToAgent::Step { events, .. } => events,
+                WorkerToAgent::Sketch(_) => continue,
                 other => panic!("not a step: {other:?}"),
             };
             all.extend(events.into_iter().filter(|(n, _)| *n == id).map(|(_, e)| e));
@@ -103,8 +103,8 @@ impl Agent {
     }
 }
 
-fn manifest(kind: Kind, architecture: &str, files: &[&str]) -> Manifest {
-    let file = |name: &str| manifest::File {
+fn manifest(kind: ModelFormat, architecture: &str, files: &[&str]) -> Manifest {
+    let file = |name: &str| manifest::ManifestFile {
         name: name.into(),
         hash: Hash([0; 32]),
         bytes: 0,
@@ -122,23 +122,23 @@ fn manifest(kind: Kind, architecture: &str, files: &[&str]) -> Manifest {
 }
 
 /// Loads `golden/llama`.
-fn load_llama() -> ToWorker {
+fn load_llama() -> AgentToWorker {
     let folder = PathBuf::from(concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../../tests/golden/llama"
     ));
     let names = ["config.json", "generation_config.json", "model.safetensors"];
-    ToWorker::Load {
+    AgentToWorker::Load {
         key: None,
-        manifest: manifest(Kind::Safetensors, "llama", &names),
+        manifest: manifest(ModelFormat::Safetensors, "llama", &names),
         files: names.iter().map(|name| folder.join(name)).collect(),
         text: None,
         // The options with which the golden answers were computed.
         engine: EngineOptions {
             max_batch: 2,
             threads: 1,
-            quant: Quant::F32,
-            cache: CacheType::F32,
+            quant: WeightQuantization::F32,
+            cache: KvCacheDtype::F32,
             ..EngineOptions::default()
         },
         cpus: Vec::new(),
@@ -155,16 +155,16 @@ fn a_job_is_answered_token_by_token_and_ends() {
             matches!(event, JobEvent::Tokens { position, tokens, .. } if *position == at && tokens.len() == 1)
         );
     }
-    let usage = Usage {
+    let usage = TokenUsage {
         prompt_tokens: 2,
         cached_tokens: 0,
         completion_tokens: 3,
-        ..Usage::default()
+        ..TokenUsage::default()
     };
     assert_eq!(
         events[3],
         JobEvent::Done {
-            finish: Finish::Length,
+            finish: FinishReason::Length,
             usage
         }
     );
@@ -174,10 +174,10 @@ fn a_job_is_answered_token_by_token_and_ends() {
 #[test]
 fn many_jobs_run_at_once_and_every_one_ends() {
     let mut agent = Agent::echo(2000, 100);
-    (0..500).for_each(|id| agent.submit(id, &[id as Token % 250], 5));
+    (0..500).for_each(|id| agent.submit(id, &[id as TokenId % 250], 5));
     let (mut tokens, mut ends) = (0, 0);
     while ends < 500 {
-        let FromWorker::Step { events, .. } = agent.next() else {
+        let WorkerToAgent::Step { events, .. } = agent.next() else {
             panic!("not a step")
         };
         tokens += events
@@ -199,17 +199,17 @@ fn a_cancelled_job_sends_no_more_events_and_leaves_the_load() {
     agent.submit(1, &[1], 100);
     assert!(matches!(
         agent.next(),
-        FromWorker::Step {
-            load: Load { running: 1, .. },
+        WorkerToAgent::Step {
+            load: WorkerLoad { running: 1, .. },
             ..
         }
     ));
-    agent.send(&ToWorker::Cancel { id: 1 });
+    agent.send(&AgentToWorker::Cancel { id: 1 });
     assert_eq!(
         agent.next(),
-        FromWorker::Step {
+        WorkerToAgent::Step {
             events: Vec::new(),
-            load: Load::default()
+            load: WorkerLoad::default()
         }
     );
     agent.leave().unwrap();
@@ -242,9 +242,9 @@ fn invalid_frames_end_the_worker_with_an_error() {
 #[test]
 fn a_model_that_cannot_be_loaded_is_reported_and_the_worker_ends() {
     let mut agent = Agent::start();
-    let manifest = manifest(Kind::Gguf, "llama", &["gone.gguf"]);
+    let manifest = manifest(ModelFormat::Gguf, "llama", &["gone.gguf"]);
     let engine = EngineOptions::default();
-    agent.send(&ToWorker::Load {
+    agent.send(&AgentToWorker::Load {
         key: None,
         manifest,
         files: vec!["/nonexistent".into()],
@@ -252,7 +252,7 @@ fn a_model_that_cannot_be_loaded_is_reported_and_the_worker_ends() {
         engine,
         cpus: Vec::new(),
     });
-    let FromWorker::Unloadable { reason } = agent.next() else {
+    let WorkerToAgent::Unloadable { reason } = agent.next() else {
         panic!("it was loaded")
     };
     assert!(reason.contains("gone.gguf"), "{reason}");
@@ -260,16 +260,16 @@ fn a_model_that_cannot_be_loaded_is_reported_and_the_worker_ends() {
 }
 
 #[test]
-fn an_unusable_card_is_refused_before_any_file_is_read() {
+fn an_unusable_gpu_is_refused_before_any_file_is_read() {
     let mut agent = Agent::start();
     let mut load = load_llama();
-    let ToWorker::Load { files, engine, .. } = &mut load else {
+    let AgentToWorker::Load { files, engine, .. } = &mut load else {
         unreachable!()
     };
-    // No machine has that many cards.
-    (engine.device, files[2]) = (Device::Cuda(999), "/nonexistent".into());
+    // No machine has that many GPUs.
+    (engine.device, files[2]) = (ComputeDevice::Cuda(999), "/nonexistent".into());
     agent.send(&load);
-    let FromWorker::Unloadable { reason } = agent.next() else {
+    let WorkerToAgent::Unloadable { reason } = agent.next() else {
         panic!("it was loaded")
     };
     assert!(reason.starts_with("device cuda:999: "), "{reason}");
@@ -280,9 +280,9 @@ fn an_unusable_card_is_refused_before_any_file_is_read() {
 fn a_long_reason_is_cut_to_fit_its_frame() {
     let mut agent = Agent::start();
     let name = "x".repeat(5 << 20);
-    let manifest = manifest(Kind::Gguf, "llama", &[&name]);
+    let manifest = manifest(ModelFormat::Gguf, "llama", &[&name]);
     let (files, text, engine) = (vec!["/nonexistent".into()], None, EngineOptions::default());
-    agent.send(&ToWorker::Load {
+    agent.send(&AgentToWorker::Load {
         key: None,
         manifest,
         files,
@@ -290,10 +290,10 @@ fn a_long_reason_is_cut_to_fit_its_frame() {
         engine,
         cpus: Vec::new(),
     });
-    let FromWorker::Unloadable { reason } = agent.next() else {
+    let WorkerToAgent::Unloadable { reason } = agent.next() else {
         panic!("it was loaded")
     };
-    assert_eq!(reason.len(), REASON);
+    assert_eq!(reason.len(), MAX_REASON_CHARS);
     agent.worker.join().unwrap().unwrap();
 }
 
@@ -303,27 +303,28 @@ fn a_structured_answer_ends_where_its_grammar_does() {
         env!("CARGO_MANIFEST_DIR"),
         "/../../tests/golden/llama"
     ));
-    let bundle = izar_text::Bundle::from_folder(&folder).unwrap();
+    let bundle = izar_text::TokenizerBundle::from_folder(&folder).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("text.json");
     let mut load = load_llama();
-    let ToWorker::Load { text, .. } = &mut load else {
+    let AgentToWorker::Load { text, .. } = &mut load else {
         unreachable!()
     };
     *text = Some(path.clone());
     std::fs::write(&path, serde_json::to_vec(&bundle).unwrap()).unwrap();
     let mut agent = Agent::start();
     agent.send(&load);
-    assert!(matches!(agent.next(), FromWorker::Ready { .. }));
+    assert!(matches!(agent.next(), WorkerToAgent::Ready { .. }));
     let mut structured = job(&[413], &[], 40);
     structured.sampling.temperature = 1.0;
-    structured.sampling.grammar = Some(Grammar::Regex("(yes|no), [a-c]{3}".into()));
-    agent.send(&ToWorker::Submit {
+    structured.sampling.grammar = Some(OutputGrammar::Regex("(yes|no), [a-c]{3}".into()));
+    agent.send(&AgentToWorker::Submit {
         id: 1,
         job: structured,
     });
     let events = agent.answer(1);
-    let mut decoder = std::sync::Arc::new(izar_text::Text::new(&bundle).unwrap()).decoder();
+    let mut decoder =
+        std::sync::Arc::new(izar_text::ModelTokenizer::new(&bundle).unwrap()).detokenizer();
     let mut answer = String::new();
     for event in &events {
         if let JobEvent::Tokens { tokens, .. } = event {
@@ -347,7 +348,7 @@ fn a_structured_answer_ends_where_its_grammar_does() {
         matches!(
             events.last(),
             Some(JobEvent::Done {
-                finish: Finish::Stop,
+                finish: FinishReason::Stop,
                 ..
             })
         ),
@@ -361,14 +362,14 @@ fn the_end_tokens_of_the_text_bundle_count_too() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("text.json");
     // The second token of the answer of golden/llama's first case.
-    let bundle = izar_text::Bundle {
+    let bundle = izar_text::TokenizerBundle {
         eos: vec![377],
-        ..izar_text::Bundle::echo()
+        ..izar_text::TokenizerBundle::echo()
     };
     std::fs::write(&path, serde_json::to_vec(&bundle).unwrap()).unwrap();
     let load = |path: &Path| {
         let mut load = load_llama();
-        let ToWorker::Load { text, .. } = &mut load else {
+        let AgentToWorker::Load { text, .. } = &mut load else {
             unreachable!()
         };
         *text = Some(path.to_owned());
@@ -376,25 +377,25 @@ fn the_end_tokens_of_the_text_bundle_count_too() {
     };
     let mut agent = Agent::start();
     agent.send(&load(&path));
-    assert!(matches!(agent.next(), FromWorker::Ready { .. }));
+    assert!(matches!(agent.next(), WorkerToAgent::Ready { .. }));
     agent.submit(1, &[413], 4);
-    let usage = Usage {
+    let usage = TokenUsage {
         prompt_tokens: 1,
         cached_tokens: 0,
         completion_tokens: 1,
-        ..Usage::default()
+        ..TokenUsage::default()
     };
     assert_eq!(
         agent.answer(1).last(),
         Some(&JobEvent::Done {
-            finish: Finish::Stop,
+            finish: FinishReason::Stop,
             usage
         })
     );
     agent.leave().unwrap();
     let mut agent = Agent::start();
     agent.send(&load(&dir.path().join("gone.json")));
-    let FromWorker::Unloadable { reason } = agent.next() else {
+    let WorkerToAgent::Unloadable { reason } = agent.next() else {
         panic!("it was loaded")
     };
     assert!(reason.contains("gone.json"), "{reason}");
@@ -404,10 +405,10 @@ fn the_end_tokens_of_the_text_bundle_count_too() {
 fn a_real_model_answers_and_refuses_impossible_jobs() {
     let mut agent = Agent::start();
     agent.send(&load_llama());
-    assert!(matches!(agent.next(), FromWorker::Ready { .. }));
+    assert!(matches!(agent.next(), WorkerToAgent::Ready { .. }));
     agent.submit(1, &[413], 4);
     // From golden/llama, the first case.
-    let tokens: Vec<Token> = agent
+    let tokens: Vec<TokenId> = agent
         .answer(1)
         .into_iter()
         .flat_map(|e| {
@@ -434,21 +435,22 @@ fn a_real_model_answers_and_refuses_impossible_jobs() {
 fn a_changed_cache_is_reported() {
     let mut agent = Agent::start();
     agent.send(&load_llama());
-    assert!(matches!(agent.next(), FromWorker::Ready { .. }));
-    let prompt: Vec<Token> = (10..50).collect();
-    let names = Namer::new([0; 16]).names(&prompt, usize::MAX);
-    let mut held_after = |id, prompt: &[Token]| {
+    assert!(matches!(agent.next(), WorkerToAgent::Ready { .. }));
+    let prompt: Vec<TokenId> = (10..50).collect();
+    let names = BlockHasher::new([0; 16]).hash_blocks(&prompt, usize::MAX);
+    let mut held_after = |id, prompt: &[TokenId]| {
         agent.submit(id, prompt, 1);
         loop {
-            if let FromWorker::Sketch(sketch) = agent.next() {
+            if let WorkerToAgent::Sketch(sketch) = agent.next() {
                 return sketch;
             }
         }
     };
-    assert_eq!(held_after(1, &prompt).prefix(&names), 2);
-    let longer: Vec<Token> = (10..70).collect();
+    assert_eq!(held_after(1, &prompt).cached_prefix_blocks(&names), 2);
+    let longer: Vec<TokenId> = (10..70).collect();
     assert_eq!(
-        held_after(2, &longer).prefix(&Namer::new([0; 16]).names(&longer, usize::MAX)),
+        held_after(2, &longer)
+            .cached_prefix_blocks(&BlockHasher::new([0; 16]).hash_blocks(&longer, usize::MAX)),
         3
     );
     agent.leave().unwrap();
@@ -458,13 +460,13 @@ fn a_changed_cache_is_reported() {
 fn files_that_do_not_match_the_manifest_are_refused() {
     let check = |change: fn(&mut Manifest), words: &str| {
         let mut load = load_llama();
-        let ToWorker::Load { manifest, .. } = &mut load else {
+        let AgentToWorker::Load { manifest, .. } = &mut load else {
             unreachable!()
         };
         change(manifest);
         let mut agent = Agent::start();
         agent.send(&load);
-        let FromWorker::Unloadable { reason } = agent.next() else {
+        let WorkerToAgent::Unloadable { reason } = agent.next() else {
             panic!("it was loaded")
         };
         assert!(reason.contains(words), "{reason}");

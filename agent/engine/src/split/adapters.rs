@@ -1,97 +1,104 @@
-//! Keeps the adapters of a split model's processes in step with those of the worker.
+//! Keeps the LoRA adapters of a split model's other ranks in sync with those of the worker.
 //!
-//! A process gets its share before the first step that uses an adapter. It forgets the share when the
-//! worker has dropped the adapter, and before it gets another, so it stays within the same budget.
+//! A rank gets its shard before the first step that uses an adapter. It drops the shard when the worker has dropped the
+//! adapter, and before it gets another, so it stays within the same budget.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 
-use izar_common::wire::peer::raw;
-use izar_kernels::LowRank;
-use izar_models::adapter::{Lora, Share, WeakLora};
-use izar_models::{Batch, LAYERS};
+use izar_common::wire::peer::raw_bytes;
+use izar_kernels::LoraWeights;
+use izar_models::adapter::{LoadedLora, LoraShard, WeakLoadedLora};
+use izar_models::{ForwardBatch, LAYER_PROGRESS_COUNTER};
 use serde::{Deserialize, Serialize};
 
-/// What the worker tells another process.
+/// What the worker sends to another rank.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Change {
-    /// A part of the next share: see [`LowRank::to_bytes`].
+pub enum AdapterSyncMessage {
+    /// A part of the next shard: see [`LoraWeights::to_bytes`].
     Matrices {
         product: usize,
-        #[serde(with = "raw")]
+        #[serde(with = "raw_bytes")]
         bytes: Vec<u8>,
     },
-    /// The share is complete, and steps will refer to it by this number.
+    /// The shard is complete, and steps will refer to it by this id.
     Keep(u64),
     Forget(u64),
 }
 
-/// The number of each chunk's adapter.
-pub type Numbers = Vec<Option<u64>>;
+/// The id of each chunk's adapter.
+pub type ChunkAdapterIds = Vec<Option<u64>>;
 
-/// The adapters that the worker has sent, by their numbers.
+/// The adapters that the worker has sent to the other ranks, by their ids.
 #[derive(Default)]
-pub struct Sent(BTreeMap<u64, WeakLora>);
+pub struct SentAdapterTable(BTreeMap<u64, WeakLoadedLora>);
 
-/// The shares that another process has.
+/// The adapter shards that another rank has received.
 #[derive(Default)]
-pub struct Received {
-    next: Share,
-    kept: BTreeMap<u64, Lora>,
+pub struct ReceivedAdapterTable {
+    incoming: LoraShard,
+    by_id: BTreeMap<u64, LoadedLora>,
 }
 
-impl Sent {
-    /// Prepares the others among `size` processes for a batch. `tell` sends a change to a rank.
-    pub fn prepare(&mut self, batch: &Batch, size: usize, tell: impl Fn(usize, Change)) -> Numbers {
-        self.0.retain(|number, lora| {
+impl SentAdapterTable {
+    /// Sends the other ranks the changes that they need for a batch. `send_change` sends one to a rank.
+    pub fn sync_for_batch(
+        &mut self,
+        batch: &ForwardBatch,
+        rank_count: usize,
+        send_change: impl Fn(usize, AdapterSyncMessage),
+    ) -> ChunkAdapterIds {
+        self.0.retain(|adapter_id, lora| {
             let is_dropped = lora.is_dropped();
             if is_dropped {
-                (1..size).for_each(|rank| tell(rank, Change::Forget(*number)));
+                (1..rank_count)
+                    .for_each(|rank| send_change(rank, AdapterSyncMessage::Forget(*adapter_id)));
             }
             !is_dropped
         });
-        let mut number_of = |lora: &Lora| {
-            if let Some((number, _)) = self.0.iter().find(|(_, sent)| sent.is(lora)) {
-                return *number;
+        let mut id_of = |lora: &LoadedLora| {
+            if let Some((adapter_id, _)) = self.0.iter().find(|(_, sent)| sent.points_to(lora)) {
+                return *adapter_id;
             }
-            let number = self.0.last_key_value().map_or(0, |(last, _)| last + 1);
-            for rank in 1..size {
-                for (product, matrices) in lora.take_share(rank).matrices() {
+            let adapter_id = self.0.last_key_value().map_or(0, |(last, _)| last + 1);
+            for rank in 1..rank_count {
+                for (product, matrices) in lora.take_shard(rank).matrices() {
                     let bytes = matrices.to_bytes();
-                    tell(rank, Change::Matrices { product, bytes });
+                    send_change(rank, AdapterSyncMessage::Matrices { product, bytes });
                     // The agent must not take a large adapter for a hang.
-                    LAYERS.fetch_add(1, Relaxed);
+                    LAYER_PROGRESS_COUNTER.fetch_add(1, Relaxed);
                 }
-                tell(rank, Change::Keep(number));
+                send_change(rank, AdapterSyncMessage::Keep(adapter_id));
             }
-            self.0.insert(number, lora.downgrade());
-            number
+            self.0.insert(adapter_id, lora.downgrade());
+            adapter_id
         };
         let chunks = batch.chunks.iter();
         chunks
-            .map(|chunk| chunk.adapter.as_ref().map(&mut number_of))
+            .map(|chunk| chunk.adapter.as_ref().map(&mut id_of))
             .collect()
     }
 }
 
-impl Received {
-    pub fn apply(&mut self, rank: usize, change: Change) {
+impl ReceivedAdapterTable {
+    pub fn apply(&mut self, rank: usize, change: AdapterSyncMessage) {
         match change {
-            Change::Matrices { product, bytes } => {
-                self.next.add(product, LowRank::from_bytes(&bytes))
+            AdapterSyncMessage::Matrices { product, bytes } => {
+                self.incoming.add(product, LoraWeights::from_bytes(&bytes))
             }
-            Change::Keep(number) => {
-                let share = std::mem::take(&mut self.next);
-                self.kept.insert(number, Lora::of([(rank, share)]));
+            AdapterSyncMessage::Keep(adapter_id) => {
+                let shard = std::mem::take(&mut self.incoming);
+                self.by_id
+                    .insert(adapter_id, LoadedLora::from_shards([(rank, shard)]));
             }
-            Change::Forget(number) => drop(self.kept.remove(&number)),
+            AdapterSyncMessage::Forget(adapter_id) => drop(self.by_id.remove(&adapter_id)),
         }
     }
 
     /// Gives each chunk its adapter. Panics if one is missing, instead of computing without it.
-    pub fn attach(&self, batch: &mut Batch, numbers: Numbers) {
-        for (chunk, number) in batch.chunks.iter_mut().zip(numbers) {
-            chunk.adapter = number.map(|number| self.kept[&number].clone());
+    pub fn attach(&self, batch: &mut ForwardBatch, adapter_ids: ChunkAdapterIds) {
+        for (chunk, adapter_id) in batch.chunks.iter_mut().zip(adapter_ids) {
+            chunk.adapter = adapter_id.map(|adapter_id| self.by_id[&adapter_id].clone());
         }
     }
 }

@@ -1,179 +1,186 @@
-//! The adapters that a worker serves, within a budget of memory. Pure: the time is an argument.
+//! The cache of the LoRA adapters that a worker serves, within a budget of memory. Pure: the time is an argument.
 //!
-//! An adapter counts from its first part until its last sequence has ended. If a new one has no room, the
-//! reply to its first part waits. Adapters get their turns in order: those that must make room for the next
-//! take no new jobs, and are dropped when their running ones end. What is not used is soon forgotten, so an
-//! adapter that was deleted does not stay here.
+//! An adapter counts from its first part until its last sequence has ended. If a new one does not fit, the response to
+//! its first part waits. Adapters are admitted in order: those that must be evicted for the next take no new jobs, and
+//! are dropped when their running ones end. Unused adapters expire soon, so an adapter that was deleted does not stay
+//! here.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use izar_common::chat::JobEvent;
 use izar_common::id::{Hash, ItemId};
-use izar_common::tune::Reply;
-use izar_models::adapter::{Base, Loading, Lora};
+use izar_common::tune::TuningResponse;
+use izar_models::adapter::{LoadedLora, LoraBaseModel, LoraLoader};
 
-use super::shelf::{KEPT, Part};
-use crate::Events;
+use super::run_store::{ADAPTER_IDLE_TIMEOUT, AdapterUploadPart};
+use crate::JobEvents;
 
-/// How long an adapter waits for room: enough for most running answers to end.
-const WAIT_LIMIT: Duration = Duration::from_secs(60);
+/// How long an adapter waits for memory: enough for most running answers to end.
+const ADAPTER_ADMISSION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The most adapters that wait. Each holds its first part.
-const WAITING_LIMIT: usize = 64;
+const MAX_WAITING_ADAPTERS: usize = 64;
 
 /// How often the adapters are checked while one waits.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const ADAPTER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long an incomplete adapter keeps its room without a new part, if another needs it.
-const PART_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an incomplete adapter keeps its memory without a new part, if another needs it.
+const ADAPTER_PART_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a new adapter keeps its room in any case, so that the jobs that it was sent for can arrive.
-const SHORTEST_TURN: Duration = Duration::from_secs(2);
+/// How long a new adapter is never evicted, so that the jobs that it was sent for can arrive.
+const MIN_ADAPTER_RESIDENCY: Duration = Duration::from_secs(2);
 
 /// Host memory that adapters leave free, for steps and for converting a matrix.
-const HOST_MARGIN_BYTES: usize = 128 << 20;
+const HOST_MEMORY_MARGIN_BYTES: usize = 128 << 20;
 
-/// The adapters of one worker. All sizes are those of one process or card.
-pub struct Cache {
+/// The adapters of one worker. All sizes are those of one process or GPU.
+pub struct AdapterCache {
     budget_bytes: usize,
     /// The budget, or less if the host is short of memory.
     usable_bytes: usize,
-    split: usize,
-    held: HashMap<ItemId, Entry>,
-    waiting: VecDeque<Waiter>,
-    polled: Option<Instant>,
+    rank_count: usize,
+    entries: HashMap<ItemId, AdapterCacheEntry>,
+    waiting: VecDeque<WaitingAdapter>,
+    last_poll: Option<Instant>,
 }
 
-struct Entry {
-    weights: Weights,
+struct AdapterCacheEntry {
+    weights: AdapterWeightsState,
     bytes: usize,
-    used: Instant,
+    last_used: Instant,
     protected_until: Instant,
 }
 
-enum Weights {
-    Arriving(Box<Loading>),
-    Ready(Lora),
+enum AdapterWeightsState {
+    Receiving(Box<LoraLoader>),
+    Ready(LoadedLora),
 }
 
-struct Waiter {
+/// An adapter that waits for memory.
+struct WaitingAdapter {
     name: ItemId,
-    loading: Box<Loading>,
+    loader: Box<LoraLoader>,
     first_part: Vec<u8>,
-    /// The orders that wait for their reply, each with its deadline.
+    /// The jobs that wait for their response, each with its deadline.
     jobs: Vec<(u64, Instant)>,
 }
 
-impl Cache {
-    pub fn new(budget_bytes: usize, split: usize) -> Self {
+impl AdapterCache {
+    pub fn new(budget_bytes: usize, rank_count: usize) -> Self {
         Self {
             budget_bytes,
             usable_bytes: budget_bytes,
-            split,
-            held: HashMap::new(),
+            rank_count,
+            entries: HashMap::new(),
             waiting: VecDeque::new(),
-            polled: None,
+            last_poll: None,
         }
     }
 
-    /// Limits the adapters to what the host has room for. It holds the shares of all processes and cards.
+    /// Limits the adapters to the host's free memory. The host holds the shards of all processes and GPUs.
     pub fn set_free_memory(&mut self, free_bytes: usize) {
-        let ready = self.held.values().filter(|entry| entry.lora().is_some());
-        let taken: usize = ready.map(|entry| entry.bytes * self.split).sum();
-        let room = (taken + free_bytes).saturating_sub(HOST_MARGIN_BYTES);
-        self.usable_bytes = self.budget_bytes.min(room / self.split);
+        let ready = self.entries.values().filter(|entry| entry.lora().is_some());
+        let used_bytes: usize = ready.map(|entry| entry.bytes * self.rank_count).sum();
+        let capacity_bytes = (used_bytes + free_bytes).saturating_sub(HOST_MEMORY_MARGIN_BYTES);
+        self.usable_bytes = self.budget_bytes.min(capacity_bytes / self.rank_count);
     }
 
-    /// Takes a part from the order `number`. Returns the reply, or `None` if [`Cache::poll`] will. Several
-    /// controllers may send the same parts at the same time.
-    pub fn put(
+    /// Stores a part of an adapter. Returns the response, or `None` if [`AdapterCache::poll`] will. Several controllers
+    /// may send the same parts at the same time.
+    pub fn put_part(
         &mut self,
         now: Instant,
-        base: &Base,
-        number: u64,
+        base: &LoraBaseModel,
+        job_id: u64,
         name: ItemId,
-        part: Part,
-    ) -> Result<Option<Reply>, String> {
-        if part.offset > 0 || self.is_staying(now, name) {
+        part: AdapterUploadPart,
+    ) -> Result<Option<TuningResponse>, String> {
+        if part.offset > 0 || self.stays_cached(now, name) {
             return self
-                .add(now, base.fingerprint, name, part.offset, &part.bytes)
+                .append_part(now, base.fingerprint, name, part.offset, &part.bytes)
                 .map(Some);
         }
-        let job = (number, now + WAIT_LIMIT);
+        let job = (job_id, now + ADAPTER_ADMISSION_TIMEOUT);
         if let Some(waiter) = self.waiting.iter_mut().find(|waiter| waiter.name == name) {
             waiter.jobs.push(job);
             return Ok(None);
         }
-        let loading = Box::new(Loading::new(base, self.split, &part.bytes, part.total)?);
-        if loading.share_bytes() > self.budget_bytes {
+        let loader = Box::new(LoraLoader::new(
+            base,
+            self.rank_count,
+            &part.bytes,
+            part.total,
+        )?);
+        if loader.max_shard_bytes() > self.budget_bytes {
             return Err(format!(
                 "the adapter needs {} MiB on each card or process, but their budget for adapters is {} MiB; use \
                  a lower rank, or a larger --split",
-                loading.share_bytes().div_ceil(1 << 20),
+                loader.max_shard_bytes().div_ceil(1 << 20),
                 self.budget_bytes >> 20
             ));
         }
-        self.waiting.push_back(Waiter {
+        self.waiting.push_back(WaitingAdapter {
             name,
-            loading,
+            loader,
             first_part: part.bytes,
             jobs: vec![job],
         });
         Ok(None)
     }
 
-    /// Returns the adapter for a new job, unless it is missing or must make room.
-    pub fn get(&mut self, now: Instant, name: ItemId) -> Option<Lora> {
-        let is_staying = self.is_staying(now, name);
-        let entry = self.held.get_mut(&name).filter(|_| is_staying)?;
+    /// Returns the adapter for a new job, unless it is missing or is about to be evicted.
+    pub fn get(&mut self, now: Instant, name: ItemId) -> Option<LoadedLora> {
+        let is_staying = self.stays_cached(now, name);
+        let entry = self.entries.get_mut(&name).filter(|_| is_staying)?;
         let lora = entry.lora()?.clone();
-        entry.used = now;
+        entry.last_used = now;
         Some(lora)
     }
 
-    pub fn cancel(&mut self, number: u64) {
+    pub fn cancel(&mut self, job_id: u64) {
         self.waiting.retain_mut(|waiter| {
-            waiter.jobs.retain(|(other, _)| *other != number);
+            waiter.jobs.retain(|(other, _)| *other != job_id);
             !waiter.jobs.is_empty()
         });
     }
 
-    /// Forgets the adapters that were not used for long. Returns whether there were any.
+    /// Drops the adapters that were not used for long. Returns whether there were any.
     pub fn expire(&mut self, now: Instant) -> bool {
-        let before = self.held.len();
-        self.held.retain(|_, entry| {
-            if now >= entry.used + KEPT && entry.is_needed(now) {
-                entry.used = now;
+        let count_before = self.entries.len();
+        self.entries.retain(|_, entry| {
+            if now >= entry.last_used + ADAPTER_IDLE_TIMEOUT && entry.is_pinned(now) {
+                entry.last_used = now;
             }
-            now < entry.used + KEPT
+            now < entry.last_used + ADAPTER_IDLE_TIMEOUT
         });
-        self.held.len() < before
+        self.entries.len() < count_before
     }
 
-    /// Makes room for the adapters that wait, and returns the replies that are due.
-    pub fn poll(&mut self, now: Instant, base: &Base) -> Events {
-        self.polled = Some(now);
-        let mut events = self.give_up(now);
+    /// Evicts adapters for those that wait, and returns the responses that are due.
+    pub fn poll(&mut self, now: Instant, base: &LoraBaseModel) -> JobEvents {
+        self.last_poll = Some(now);
+        let mut events = self.fail_hopeless_waiters(now);
         while !self.waiting.is_empty() {
-            let leaving = self.leaving(now);
-            if leaving.iter().any(|name| self.held[name].is_needed(now)) {
+            let victims = self.eviction_victims(now);
+            if victims.iter().any(|name| self.entries[name].is_pinned(now)) {
                 break;
             }
-            self.held.retain(|name, _| !leaving.contains(name));
+            self.entries.retain(|name, _| !victims.contains(name));
 
             let next = self.waiting.pop_front().expect("one is waiting");
-            self.held.entry(next.name).or_insert(Entry {
-                bytes: next.loading.share_bytes(),
-                weights: Weights::Arriving(next.loading),
-                used: now,
+            self.entries.entry(next.name).or_insert(AdapterCacheEntry {
+                bytes: next.loader.max_shard_bytes(),
+                weights: AdapterWeightsState::Receiving(next.loader),
+                last_used: now,
                 protected_until: now,
             });
-            let event = match self.add(now, base.fingerprint, next.name, 0, &next.first_part) {
-                Ok(reply) => JobEvent::Tuned(reply),
-                Err(reason) => JobEvent::Refused { reason },
-            };
-            events.extend(next.jobs.iter().map(|(number, _)| (*number, event.clone())));
+            let event =
+                match self.append_part(now, base.fingerprint, next.name, 0, &next.first_part) {
+                    Ok(response) => JobEvent::Tuned(response),
+                    Err(reason) => JobEvent::Refused { reason },
+                };
+            events.extend(next.jobs.iter().map(|(job_id, _)| (*job_id, event.clone())));
         }
         events
     }
@@ -182,63 +189,67 @@ impl Cache {
         !self.waiting.is_empty()
     }
 
-    /// When to call [`Cache::expire`] and [`Cache::poll`] at the latest.
-    pub fn due(&self) -> Option<Instant> {
+    /// When to call [`AdapterCache::expire`] and [`AdapterCache::poll`] at the latest.
+    pub fn next_poll_at(&self) -> Option<Instant> {
         match self.has_waiting() {
-            true => self.polled.map(|polled| polled + POLL_INTERVAL),
-            false => self.held.values().map(|entry| entry.used + KEPT).min(),
+            true => self.last_poll.map(|polled| polled + ADAPTER_POLL_INTERVAL),
+            false => self
+                .entries
+                .values()
+                .map(|entry| entry.last_used + ADAPTER_IDLE_TIMEOUT)
+                .min(),
         }
     }
 
-    /// Adds a part to an adapter that has its room.
-    fn add(
+    /// Adds a part to an adapter that has been admitted.
+    fn append_part(
         &mut self,
         now: Instant,
         fingerprint: Hash,
         name: ItemId,
         offset: usize,
         bytes: &[u8],
-    ) -> Result<Reply, String> {
-        let Some(entry) = self.held.get_mut(&name) else {
-            return Ok(Reply::Missing);
+    ) -> Result<TuningResponse, String> {
+        let Some(entry) = self.entries.get_mut(&name) else {
+            return Ok(TuningResponse::Missing);
         };
-        if let Weights::Arriving(loading) = &mut entry.weights {
-            let Some(known) = loading.received().checked_sub(offset) else {
-                return Ok(Reply::Missing);
+        if let AdapterWeightsState::Receiving(loader) = &mut entry.weights {
+            let Some(overlap) = loader.received_bytes().checked_sub(offset) else {
+                return Ok(TuningResponse::Missing);
             };
-            entry.used = now;
-            match loading.push(bytes.get(known..).unwrap_or_default()) {
-                Ok(None) => entry.protected_until = now + PART_TIMEOUT,
+            entry.last_used = now;
+            match loader.push(bytes.get(overlap..).unwrap_or_default()) {
+                Ok(None) => entry.protected_until = now + ADAPTER_PART_TIMEOUT,
                 Ok(Some(lora)) => {
-                    entry.weights = Weights::Ready(lora);
-                    entry.protected_until = now + SHORTEST_TURN;
+                    entry.weights = AdapterWeightsState::Ready(lora);
+                    entry.protected_until = now + MIN_ADAPTER_RESIDENCY;
                 }
                 Err(reason) => {
-                    self.held.remove(&name);
+                    self.entries.remove(&name);
                     return Err(reason);
                 }
             }
         }
         let base = entry.lora().map(|_| fingerprint);
-        Ok(Reply::Stored { base })
+        Ok(TuningResponse::Stored { base })
     }
 
-    /// Fails the orders that cannot wait any longer. Another worker may have room.
-    fn give_up(&mut self, now: Instant) -> Events {
-        let mut events = Events::new();
-        for (place, waiter) in self.waiting.iter_mut().enumerate() {
-            let bytes = waiter.loading.share_bytes();
-            waiter.jobs.retain(|(number, deadline)| {
+    /// Fails the jobs that cannot wait any longer. Another worker may have enough memory.
+    fn fail_hopeless_waiters(&mut self, now: Instant) -> JobEvents {
+        let mut events = JobEvents::new();
+        for (position, waiter) in self.waiting.iter_mut().enumerate() {
+            let bytes = waiter.loader.max_shard_bytes();
+            waiter.jobs.retain(|(job_id, deadline)| {
                 let reason = if bytes > self.usable_bytes {
-                    let mib = (bytes * self.split).div_ceil(1 << 20);
+                    let mib = (bytes * self.rank_count).div_ceil(1 << 20);
                     format!("the agent does not have {mib} MiB of free memory for the adapter")
-                } else if place >= WAITING_LIMIT || now >= *deadline {
+                } else if position >= MAX_WAITING_ADAPTERS || now >= *deadline {
                     "other adapters are using all of the worker's memory for adapters".to_owned()
                 } else {
                     return true;
                 };
                 events.push((
-                    *number,
+                    *job_id,
                     JobEvent::Failed {
                         reason,
                         retryable: true,
@@ -251,43 +262,44 @@ impl Cache {
         events
     }
 
-    fn is_staying(&self, now: Instant, name: ItemId) -> bool {
-        let stays =
-            |entry: &Entry| now < entry.protected_until || !self.leaving(now).contains(&name);
-        self.held.get(&name).is_some_and(stays)
+    fn stays_cached(&self, now: Instant, name: ItemId) -> bool {
+        let stays = |entry: &AdapterCacheEntry| {
+            now < entry.protected_until || !self.eviction_victims(now).contains(&name)
+        };
+        self.entries.get(&name).is_some_and(stays)
     }
 
-    /// The adapters that must make room for the next: idle ones first, then by their last use.
-    fn leaving(&self, now: Instant) -> Vec<ItemId> {
+    /// The adapters that must be evicted for the next waiting one: idle ones first, then by their last use.
+    fn eviction_victims(&self, now: Instant) -> Vec<ItemId> {
         let next = self.waiting.front();
-        let Some(next) = next.filter(|next| !self.held.contains_key(&next.name)) else {
+        let Some(next) = next.filter(|next| !self.entries.contains_key(&next.name)) else {
             return Vec::new();
         };
-        let mut entries = Vec::from_iter(&self.held);
+        let mut entries = Vec::from_iter(&self.entries);
         // The keys are read once, because other threads drop sequences' adapters too.
-        entries.sort_by_cached_key(|(name, entry)| (entry.is_needed(now), entry.used, **name));
+        entries.sort_by_cached_key(|(name, entry)| (entry.is_pinned(now), entry.last_used, **name));
         let mut bytes: usize = entries.iter().map(|(_, entry)| entry.bytes).sum();
-        let mut leaving = Vec::new();
+        let mut victims = Vec::new();
         for (name, entry) in entries {
-            if bytes + next.loading.share_bytes() > self.usable_bytes {
+            if bytes + next.loader.max_shard_bytes() > self.usable_bytes {
                 bytes -= entry.bytes;
-                leaving.push(*name);
+                victims.push(*name);
             }
         }
-        leaving
+        victims
     }
 }
 
-impl Entry {
-    fn lora(&self) -> Option<&Lora> {
+impl AdapterCacheEntry {
+    fn lora(&self) -> Option<&LoadedLora> {
         match &self.weights {
-            Weights::Ready(lora) => Some(lora),
-            Weights::Arriving(_) => None,
+            AdapterWeightsState::Ready(lora) => Some(lora),
+            AdapterWeightsState::Receiving(_) => None,
         }
     }
 
-    fn is_needed(&self, now: Instant) -> bool {
-        now < self.protected_until || self.lora().is_some_and(Lora::has_clones)
+    fn is_pinned(&self, now: Instant) -> bool {
+        now < self.protected_until || self.lora().is_some_and(LoadedLora::has_clones)
     }
 }
 

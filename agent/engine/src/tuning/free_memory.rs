@@ -3,83 +3,90 @@
 
 use std::path::Path;
 
-/// Version 1 shows a group without a limit as one with a number above this.
-const UNLIMITED: u64 = 1 << 60;
+/// Version 1 shows a cgroup without a limit as one with a number above this.
+const CGROUP_UNLIMITED_BYTES: u64 = 1 << 60;
 
-const V1: Version = Version {
+const CGROUP_V1_FILES: CgroupMemoryFiles = CgroupMemoryFiles {
     mount: "sys/fs/cgroup/memory",
     limits: &["memory.limit_in_bytes"],
     usage: "memory.usage_in_bytes",
-    caches: ["total_inactive_file", "total_active_file"],
+    page_cache_keys: ["total_inactive_file", "total_active_file"],
 };
 
-const V2: Version = Version {
+const CGROUP_V2_FILES: CgroupMemoryFiles = CgroupMemoryFiles {
     mount: "sys/fs/cgroup",
     // Above the second one, the kernel all but stops the group.
     limits: &["memory.max", "memory.high"],
     usage: "memory.current",
-    caches: ["inactive_file", "active_file"],
+    page_cache_keys: ["inactive_file", "active_file"],
 };
 
 /// The memory that can be used without swapping.
-pub struct Free {
+pub struct FreeMemory {
     pub bytes: u64,
-    /// The limit of the control group that allows no more. `None` if the server has no more.
-    pub limit: Option<u64>,
+    /// The limit of the cgroup that allows the least. `None` if the server's own memory is the limit.
+    pub cgroup_limit: Option<u64>,
 }
 
 /// The files of one version of control groups.
-struct Version {
+struct CgroupMemoryFiles {
     mount: &'static str,
     limits: &'static [&'static str],
     usage: &'static str,
     /// The lines of `memory.stat` for cached files, which the kernel gives up when it must.
-    caches: [&'static str; 2],
+    page_cache_keys: [&'static str; 2],
 }
 
 /// Returns the least that the server, this process's groups and their parents allow. `root` is `/`.
-pub fn read(root: &Path) -> Option<Free> {
-    let kib = field(&text(root, "proc/meminfo"), "MemAvailable:");
-    let mut all = Vec::from_iter(kib.map(|kib| Free {
+pub fn read(root: &Path) -> Option<FreeMemory> {
+    let kib = parse_field(&read_text(root, "proc/meminfo"), "MemAvailable:");
+    let mut candidates = Vec::from_iter(kib.map(|kib| FreeMemory {
         bytes: kib << 10,
-        limit: None,
+        cgroup_limit: None,
     }));
-    for line in text(root, "proc/self/cgroup").lines() {
-        let (version, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
-            [_, "", group] => (V2, group),
-            [_, names, group] if names.split(',').any(|name| name == "memory") => (V1, group),
+    for line in read_text(root, "proc/self/cgroup").lines() {
+        let (files, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+            [_, "", group] => (CGROUP_V2_FILES, group),
+            [_, names, group] if names.split(',').any(|name| name == "memory") => {
+                (CGROUP_V1_FILES, group)
+            }
             _ => continue,
         };
         // A container may see its own group at the top, whatever its path is.
         for group in Path::new(group.trim_start_matches('/')).ancestors() {
-            all.extend(version.free(&root.join(version.mount).join(group)));
+            candidates.extend(files.free_memory(&root.join(files.mount).join(group)));
         }
     }
-    all.into_iter().min_by_key(|free| free.bytes)
+    candidates.into_iter().min_by_key(|free| free.bytes)
 }
 
-impl Version {
-    fn free(&self, group: &Path) -> Option<Free> {
-        let number = |file: &str| text(group, file).trim().parse::<u64>().ok();
-        let limits = self.limits.iter().copied().filter_map(number);
-        let limit = limits.min().filter(|limit| *limit < UNLIMITED)?;
+impl CgroupMemoryFiles {
+    fn free_memory(&self, group: &Path) -> Option<FreeMemory> {
+        let read_number = |file: &str| read_text(group, file).trim().parse::<u64>().ok();
+        let limits = self.limits.iter().copied().filter_map(read_number);
+        let limit = limits
+            .min()
+            .filter(|limit| *limit < CGROUP_UNLIMITED_BYTES)?;
 
-        let stat = text(group, "memory.stat");
-        let caches = self.caches.iter().filter_map(|name| field(&stat, name));
-        let used = caches.fold(number(self.usage).unwrap_or(0), u64::saturating_sub);
-        Some(Free {
+        let stat = read_text(group, "memory.stat");
+        let page_cache_bytes = self
+            .page_cache_keys
+            .iter()
+            .filter_map(|name| parse_field(&stat, name));
+        let used = page_cache_bytes.fold(read_number(self.usage).unwrap_or(0), u64::saturating_sub);
+        Some(FreeMemory {
             bytes: limit.saturating_sub(used),
-            limit: Some(limit),
+            cgroup_limit: Some(limit),
         })
     }
 }
 
-fn text(folder: &Path, file: &str) -> String {
+fn read_text(folder: &Path, file: &str) -> String {
     std::fs::read_to_string(folder.join(file)).unwrap_or_default()
 }
 
 /// The number after the word that begins a line.
-fn field(text: &str, name: &str) -> Option<u64> {
+fn parse_field(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| {
         let mut words = line.split_whitespace();
         words.next().filter(|word| *word == name)?;
@@ -105,7 +112,7 @@ mod tests {
             write(&format!("sys/fs/cgroup/{file}"), content);
         }
         let free = read(root.path()).unwrap();
-        (free.bytes, free.limit)
+        (free.bytes, free.cgroup_limit)
     }
 
     #[test]

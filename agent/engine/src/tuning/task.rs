@@ -5,137 +5,159 @@ use std::path::Path;
 use std::sync::atomic::AtomicBool;
 
 use izar_common::chat::JobEvent;
-use izar_common::tune::{Demand, Example, Reply, Step, Verdict};
+use izar_common::tune::{
+    TrainingExample, TrainingMemoryFit, TrainingMemoryQuery, TrainingStep, TuningResponse,
+};
 use izar_common::wire::Tagged;
 use izar_kernels::cpu::memory;
-use izar_kernels::gradients::Pause;
-use izar_models::adapter::Base;
-use izar_models::training::{Network, Run};
+use izar_kernels::gradients::ThrottleHook;
+use izar_models::adapter::LoraBaseModel;
+use izar_models::training::{FrozenBaseModel, LoraTrainingState};
 
 use super::free_memory;
 use crate::split;
 
-/// A new job must leave one part in this many of its memory free. The allocator keeps some of what
-/// steps free, which must not make a later step fail.
-const MARGIN: u64 = 8;
+/// A new job must leave one part in this many of its memory free. The allocator keeps some of what steps free, which
+/// must not make a later step fail.
+const MEMORY_MARGIN_DIVISOR: u64 = 8;
 
-/// The reply, with the run if the task had one; or the event that ends the job.
-pub type Outcome = Result<(Option<Run>, Reply), JobEvent>;
+/// The response, with the run if the task had one; or the event that ends the job.
+pub type TrainingTaskResult = Result<(Option<LoraTrainingState>, TuningResponse), JobEvent>;
 
-/// An order, with the run that it names.
-pub enum Task {
-    Check(Demand),
-    Train(Run, Step),
-    Evaluate(Run, Vec<Example>),
+/// A tuning request, with the run that it names.
+pub enum TrainingTask {
+    Check(TrainingMemoryQuery),
+    Train(LoraTrainingState, TrainingStep),
+    Evaluate(LoraTrainingState, Vec<TrainingExample>),
 }
 
-/// The frozen model, which the first task loads.
-pub struct Frozen<'a> {
-    model: &'a split::Load,
-    pause: &'a Pause,
-    network: Option<Network>,
+/// Runs training tasks on the frozen base model, which the first task loads.
+pub struct TrainingTaskRunner<'a> {
+    spec: &'a split::ModelLoadSpec,
+    throttle: &'a ThrottleHook,
+    frozen_model: Option<FrozenBaseModel>,
 }
 
-impl<'a> Frozen<'a> {
-    pub fn new(model: &'a split::Load, pause: &'a Pause) -> Self {
+impl<'a> TrainingTaskRunner<'a> {
+    pub fn new(spec: &'a split::ModelLoadSpec, throttle: &'a ThrottleHook) -> Self {
         Self {
-            model,
-            pause,
-            network: None,
+            spec,
+            throttle,
+            frozen_model: None,
         }
     }
 
-    /// Fails soon after `stop` is set.
-    pub fn compute(&mut self, base: &Base, task: Task, stop: &AtomicBool) -> Outcome {
-        let cancelled = || failed("the step was cancelled".to_owned(), false);
+    /// Fails soon after `abort_flag` is set.
+    pub fn run_task(
+        &mut self,
+        base: &LoraBaseModel,
+        task: TrainingTask,
+        abort_flag: &AtomicBool,
+    ) -> TrainingTaskResult {
+        let cancelled = || failed_event("the step was cancelled".to_owned(), false);
         match task {
-            Task::Check(demand) => Ok((None, Reply::Checked(Tagged(self.check(base, &demand)?)))),
-            Task::Train(mut run, step) => {
-                let network = self.prepare(base, &run, &step.examples)?;
-                let computed = network.gradient(&run.adapter, &step.examples, stop);
+            TrainingTask::Check(query) => Ok((
+                None,
+                TuningResponse::Checked(Tagged(self.check_memory(base, &query)?)),
+            )),
+            TrainingTask::Train(mut run, step) => {
+                let frozen_model = self.load_if_memory_allows(base, &run, &step.examples)?;
+                let computed = frozen_model.gradient(&run.adapter, &step.examples, abort_flag);
                 let (loss, gradient) = computed.ok_or_else(cancelled)?;
-                let is_finite = run.update(&gradient, step.number, step.learning_rate);
+                let is_finite = run.optimizer_step(&gradient, step.number, step.learning_rate);
                 let loss = if is_finite { loss } else { f32::NAN };
-                Ok((Some(run), Reply::Trained { loss }))
+                Ok((Some(run), TuningResponse::Trained { loss }))
             }
-            Task::Evaluate(run, examples) => {
-                let network = self.prepare(base, &run, &examples)?;
-                let loss = network
-                    .evaluate(&run.adapter, &examples, stop)
+            TrainingTask::Evaluate(run, examples) => {
+                let frozen_model = self.load_if_memory_allows(base, &run, &examples)?;
+                let loss = frozen_model
+                    .evaluate(&run.adapter, &examples, abort_flag)
                     .ok_or_else(cancelled)?;
-                Ok((Some(run), Reply::Trained { loss }))
+                Ok((Some(run), TuningResponse::Trained { loss }))
             }
         }
     }
 
-    fn check(&mut self, base: &Base, demand: &Demand) -> Result<Verdict, JobEvent> {
-        let tokens = demand.tokens as usize;
-        let checkpoint_bytes = Run::bytes(base, demand.rank as usize) as u64;
+    fn check_memory(
+        &mut self,
+        base: &LoraBaseModel,
+        query: &TrainingMemoryQuery,
+    ) -> Result<TrainingMemoryFit, JobEvent> {
+        let tokens = query.tokens as usize;
+        let checkpoint_bytes = LoraTrainingState::estimate_bytes(base, query.rank as usize) as u64;
         // The run does not exist yet, and its gradients take as much again.
-        let needed = self.needed(base, tokens) + 2 * checkpoint_bytes;
-        let margin = if demand.has_begun { 0 } else { needed / MARGIN };
-        let shortage = shortage(base, tokens, needed + margin);
+        let needed_bytes = self.extra_bytes_needed(base, tokens) + 2 * checkpoint_bytes;
+        let margin = if query.has_begun {
+            0
+        } else {
+            needed_bytes / MEMORY_MARGIN_DIVISOR
+        };
+        let shortage = memory_shortage(base, tokens, needed_bytes + margin);
         if shortage.is_none() {
-            self.load(base)?;
+            self.ensure_loaded(base)?;
         }
-        Ok(Verdict {
+        Ok(TrainingMemoryFit {
             checkpoint_bytes,
             shortage,
         })
     }
 
-    /// Other processes may have taken memory since the job was checked.
-    fn prepare(
+    /// Loads the model, after another check: other processes may have taken memory since the job was checked.
+    fn load_if_memory_allows(
         &mut self,
-        base: &Base,
-        run: &Run,
-        examples: &[Example],
-    ) -> Result<&Network, JobEvent> {
+        base: &LoraBaseModel,
+        run: &LoraTrainingState,
+        examples: &[TrainingExample],
+    ) -> Result<&FrozenBaseModel, JobEvent> {
         let lengths = examples.iter().map(|example| example.tokens.len());
         let tokens = lengths.max().unwrap_or(0);
-        let gradients = 3 * run.adapter.matrices().map(size_of_val).sum::<usize>();
-        match shortage(base, tokens, self.needed(base, tokens) + gradients as u64) {
-            Some(reason) => Err(failed(reason, true)),
-            None => self.load(base),
+        let gradient_bytes = 3 * run.adapter.matrices().map(size_of_val).sum::<usize>();
+        match memory_shortage(
+            base,
+            tokens,
+            self.extra_bytes_needed(base, tokens) + gradient_bytes as u64,
+        ) {
+            Some(reason) => Err(failed_event(reason, true)),
+            None => self.ensure_loaded(base),
         }
     }
 
-    /// The bytes that the network takes for an example, beyond those that it has.
-    fn needed(&self, base: &Base, tokens: usize) -> u64 {
-        let memory = Network::memory(base, tokens);
-        match self.network {
-            Some(_) => memory.activations,
-            None => memory.weights + memory.loading.max(memory.activations),
+    /// The bytes that the model needs for an example of this many tokens, beyond those that it already has.
+    fn extra_bytes_needed(&self, base: &LoraBaseModel, tokens: usize) -> u64 {
+        let memory = FrozenBaseModel::estimate_memory(base, tokens);
+        match self.frozen_model {
+            Some(_) => memory.activation_bytes,
+            None => memory.weight_bytes + memory.loading_bytes.max(memory.activation_bytes),
         }
     }
 
-    fn load(&mut self, base: &Base) -> Result<&Network, JobEvent> {
-        let network = match self.network.take() {
-            Some(network) => network,
+    fn ensure_loaded(&mut self, base: &LoraBaseModel) -> Result<&FrozenBaseModel, JobEvent> {
+        let frozen_model = match self.frozen_model.take() {
+            Some(frozen_model) => frozen_model,
             None => self
-                .model
-                .source()
-                .and_then(|source| Network::load(base.clone(), &source, self.pause))
-                .map_err(|error| failed(format!("{:#}", anyhow::Error::new(error)), true))?,
+                .spec
+                .open_weights()
+                .and_then(|source| FrozenBaseModel::load(base.clone(), &source, self.throttle))
+                .map_err(|error| failed_event(format!("{:#}", anyhow::Error::new(error)), true))?,
         };
-        Ok(self.network.insert(network))
+        Ok(self.frozen_model.insert(frozen_model))
     }
 }
 
-pub fn failed(reason: String, retryable: bool) -> JobEvent {
+pub fn failed_event(reason: String, retryable: bool) -> JobEvent {
     JobEvent::Failed { reason, retryable }
 }
 
-/// Says what is missing, if `needed` bytes are not free.
-fn shortage(base: &Base, tokens: usize, needed: u64) -> Option<String> {
+/// Describes what is missing, if `needed_bytes` are not free.
+fn memory_shortage(base: &LoraBaseModel, tokens: usize, needed_bytes: u64) -> Option<String> {
     let free = free_memory::read(Path::new("/"))?;
-    let bytes = free.bytes + memory::kept() as u64;
-    (bytes < needed).then(|| {
-        let limit = free.limit.map(|limit| format!(" within the {} MiB of its container or service", limit >> 20));
+    let bytes = free.bytes + memory::free_buffer_bytes() as u64;
+    (bytes < needed_bytes).then(|| {
+        let limit = free.cgroup_limit.map(|limit| format!(" within the {} MiB of its container or service", limit >> 20));
         format!(
             "training needs {} MiB of memory, including {} MiB for the longest example of {tokens} tokens, but the agent has {} MiB free{}",
-            needed.div_ceil(1 << 20),
-            Network::memory(base, tokens).activations.div_ceil(1 << 20),
+            needed_bytes.div_ceil(1 << 20),
+            FrozenBaseModel::estimate_memory(base, tokens).activation_bytes.div_ceil(1 << 20),
             bytes >> 20,
             limit.unwrap_or_default(),
         )

@@ -1,4 +1,4 @@
-//! The thread that computes the steps of training. It starts with the first one.
+//! The thread that computes training tasks. It starts with the first one.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
@@ -6,123 +6,128 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use izar_kernels::cpu::{memory, pool};
-use izar_kernels::gradients::Pause;
-use izar_models::LAYERS;
-use izar_models::adapter::Base;
+use izar_kernels::gradients::ThrottleHook;
+use izar_models::LAYER_PROGRESS_COUNTER;
+use izar_models::adapter::LoraBaseModel;
 use nix::unistd::{Pid, gettid};
 
-use super::task::{Frozen, Outcome, Task, failed};
-use crate::WATCH;
-use crate::executor::guarded;
+use super::task::{TrainingTask, TrainingTaskResult, TrainingTaskRunner, failed_event};
+use crate::PROGRESS_CHECK_INTERVAL;
+use crate::executor::catch_faults;
 use crate::split;
 
 /// How long the frozen weights stay in memory without a step.
-const KEPT: Duration = Duration::from_secs(60);
+const FROZEN_MODEL_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How often a paused step checks whether it may go on.
-const LOOK: Duration = Duration::from_millis(10);
+const TRAINING_PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A task, with the flag that aborts it.
-type Work = (Base, Task, Arc<AtomicBool>);
+type QueuedTrainingTask = (LoraBaseModel, TrainingTask, Arc<AtomicBool>);
 
-/// A handle to the thread, which takes one step at a time.
-pub struct Trainer {
-    model: split::Load,
+/// A handle to the training thread, which takes one task at a time.
+pub struct LoraTrainer {
+    spec: split::ModelLoadSpec,
     wake: Arc<dyn Fn() + Send + Sync>,
     is_paused: Arc<AtomicBool>,
-    stop: Arc<AtomicBool>,
-    channels: Option<(SyncSender<Work>, Receiver<Outcome>)>,
-    thread: Arc<OnceLock<Pid>>,
-    /// How long the thread had run at the last look.
-    ran: Duration,
+    abort_flag: Arc<AtomicBool>,
+    channels: Option<(SyncSender<QueuedTrainingTask>, Receiver<TrainingTaskResult>)>,
+    thread_id: Arc<OnceLock<Pid>>,
+    /// The CPU time of the thread at the last check.
+    last_cpu_time: Duration,
 }
 
-impl Trainer {
-    pub fn new(model: split::Load, wake: Arc<dyn Fn() + Send + Sync>) -> Self {
+impl LoraTrainer {
+    pub fn new(spec: split::ModelLoadSpec, wake: Arc<dyn Fn() + Send + Sync>) -> Self {
         Self {
-            model,
+            spec,
             wake,
             is_paused: Arc::default(),
-            stop: Arc::default(),
+            abort_flag: Arc::default(),
             channels: None,
-            thread: Arc::default(),
-            ran: Duration::ZERO,
+            thread_id: Arc::default(),
+            last_cpu_time: Duration::ZERO,
         }
     }
 
-    pub fn submit(&mut self, base: Base, task: Task) {
-        self.stop.store(false, Relaxed);
-        let (steps, _) = self.channels.get_or_insert_with(|| {
-            let ((steps, submitted), (say, outcomes)) = (sync_channel(1), sync_channel(1));
-            let (model, wake, is_paused) = (
-                self.model.clone(),
-                self.wake.clone(),
-                self.is_paused.clone(),
-            );
-            let pause: Pause = Arc::new(move || {
+    pub fn submit(&mut self, base: LoraBaseModel, task: TrainingTask) {
+        self.abort_flag.store(false, Relaxed);
+        let (task_sender, _) = self.channels.get_or_insert_with(|| {
+            let ((task_sender, task_receiver), (send_result, results)) =
+                (sync_channel(1), sync_channel(1));
+            let (spec, wake, is_paused) =
+                (self.spec.clone(), self.wake.clone(), self.is_paused.clone());
+            let throttle: ThrottleHook = Arc::new(move || {
                 while is_paused.load(Relaxed) {
-                    std::thread::sleep(LOOK);
+                    std::thread::sleep(TRAINING_PAUSE_POLL_INTERVAL);
                 }
-                LAYERS.fetch_add(1, Relaxed);
+                LAYER_PROGRESS_COUNTER.fetch_add(1, Relaxed);
             });
-            let say = move |outcome| {
-                // If the planner has ended, nobody needs the outcome.
-                let _ = say.send(outcome);
+            let send_result = move |result| {
+                // If the main thread has ended, nobody needs the result.
+                let _ = send_result.send(result);
                 wake();
             };
-            let thread = self.thread.clone();
+            let thread_id = self.thread_id.clone();
             std::thread::Builder::new()
                 .name("trainer".into())
                 .spawn(move || {
-                    thread.get_or_init(gettid);
-                    work(&model, &pause, &submitted, say)
+                    thread_id.get_or_init(gettid);
+                    run_trainer(&spec, &throttle, &task_receiver, send_result)
                 })
                 .expect("a thread can be started");
-            (steps, outcomes)
+            (task_sender, results)
         });
-        steps
-            .send((base, task, self.stop.clone()))
+        task_sender
+            .send((base, task, self.abort_flag.clone()))
             .expect("the thread catches every panic");
     }
 
     /// Gives up the current step, and with it its run.
     pub fn abort(&self) {
-        self.stop.store(true, Relaxed);
+        self.abort_flag.store(true, Relaxed);
     }
 
-    pub fn poll(&self) -> Option<Outcome> {
+    pub fn poll(&self) -> Option<TrainingTaskResult> {
         self.channels.as_ref()?.1.try_recv().ok()
     }
 
-    /// Whether the thread has wanted a processor since the last call, which was [`WATCH`] ago, but had one
+    /// Whether the thread has wanted a processor since the last call, which was [`PROGRESS_CHECK_INTERVAL`] ago, but had one
     /// for less than half of that time. Neither a deadlock nor an endless loop looks like this.
     pub fn is_starved(&mut self) -> bool {
-        let Some((total, is_runnable)) = self.thread.get().copied().and_then(activity) else {
+        let Some((cpu_time, is_runnable)) = self.thread_id.get().copied().and_then(thread_activity)
+        else {
             return false;
         };
-        let ran = total.saturating_sub(std::mem::replace(&mut self.ran, total));
-        ran < WATCH / 2 && (is_runnable || !ran.is_zero())
+        let recent_cpu_time =
+            cpu_time.saturating_sub(std::mem::replace(&mut self.last_cpu_time, cpu_time));
+        recent_cpu_time < PROGRESS_CHECK_INTERVAL / 2 && (is_runnable || !recent_cpu_time.is_zero())
     }
 
-    pub fn pause(&self, is_paused: bool) {
+    pub fn set_paused(&self, is_paused: bool) {
         self.is_paused.store(is_paused, Relaxed);
     }
 }
 
-fn work(model: &split::Load, pause: &Pause, steps: &Receiver<Work>, say: impl Fn(Outcome)) {
-    pool::use_idle_time();
-    let mut frozen = Frozen::new(model, pause);
+fn run_trainer(
+    spec: &split::ModelLoadSpec,
+    throttle: &ThrottleHook,
+    tasks: &Receiver<QueuedTrainingTask>,
+    send_result: impl Fn(TrainingTaskResult),
+) {
+    pool::use_idle_priority();
+    let mut runner = TrainingTaskRunner::new(spec, throttle);
     loop {
-        match steps.recv_timeout(KEPT) {
-            Ok((base, task, stop)) => {
-                let outcome = guarded(|| frozen.compute(&base, task, &stop));
-                say(outcome.unwrap_or_else(|panic| {
-                    Err(failed(format!("training panicked: {panic}"), false))
+        match tasks.recv_timeout(FROZEN_MODEL_IDLE_TIMEOUT) {
+            Ok((base, task, abort_flag)) => {
+                let outcome = catch_faults(|| runner.run_task(&base, task, &abort_flag));
+                send_result(outcome.unwrap_or_else(|panic| {
+                    Err(failed_event(format!("training panicked: {panic}"), false))
                 }));
             }
             Err(RecvTimeoutError::Timeout) => {
-                frozen = Frozen::new(model, pause);
-                memory::keep(0);
+                runner = TrainingTaskRunner::new(spec, throttle);
+                memory::set_reuse_budget(0);
             }
             Err(RecvTimeoutError::Disconnected) => return,
         }
@@ -130,7 +135,7 @@ fn work(model: &split::Load, pause: &Pause, steps: &Receiver<Work>, say: impl Fn
 }
 
 /// How long a thread has run, and whether it wants to run now.
-fn activity(thread: Pid) -> Option<(Duration, bool)> {
+fn thread_activity(thread: Pid) -> Option<(Duration, bool)> {
     let read = |file: &str| std::fs::read_to_string(format!("/proc/self/task/{thread}/{file}"));
     let ran_ns = read("schedstat").ok()?.split(' ').next()?.parse().ok()?;
     let is_runnable = read("stat").ok()?.contains(") R ");

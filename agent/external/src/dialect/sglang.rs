@@ -3,46 +3,51 @@
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 
 use anyhow::Context;
-use izar_common::chat::{Finish, Grammar, Logprobs, Token};
+use izar_common::chat::{FinishReason, OutputGrammar, TokenId, TokenLogprobs};
 use izar_common::id::Hash;
 use izar_common::wire::agent::EngineOptions;
-use izar_text::Text;
+use izar_text::ModelTokenizer;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use super::{Ask, Dialect, Event, Facts, Launch, check, flags, number, without_nulls};
-use crate::http::{Address, Complaint, Server};
+use super::{
+    CompletionEvent, CompletionRequest, EngineDialect, EngineLaunchConfig, EngineProperties,
+    add_flags, as_u32, check_error, without_nulls,
+};
+use crate::http::{EngineAddress, EngineApiError, EngineClient};
 
 /// The tokens that SGLang keeps free after its longest prompt.
-const MARGIN: u32 = 6;
+const SGLANG_RESERVED_TOKENS: u32 = 6;
 
-pub struct Sglang;
+pub struct SglangDialect;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Chunk {
-    output_ids: Vec<Token>,
-    meta_info: Meta,
+#[serde(expecting = "struct Chunk")]
+struct SglangStreamChunk {
+    output_ids: Vec<TokenId>,
+    meta_info: SglangChunkMetadata,
     error: Option<Value>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Meta {
+#[serde(expecting = "struct Meta")]
+struct SglangChunkMetadata {
     finish_reason: Value,
     prompt_tokens: Option<usize>,
     completion_tokens: usize,
     cached_tokens: Option<u32>,
-    output_token_logprobs: Vec<Score>,
-    output_top_logprobs: Vec<Vec<Score>>,
+    output_token_logprobs: Vec<SglangTokenLogprob>,
+    output_top_logprobs: Vec<Vec<SglangTokenLogprob>>,
 }
 
 /// A log-probability, its token and that token's text.
-type Score = (f32, Token, Value);
+type SglangTokenLogprob = (f32, TokenId, Value);
 
-impl Dialect for Sglang {
-    fn options(&self) -> &'static str {
+impl EngineDialect for SglangDialect {
+    fn default_allowed_flags(&self) -> &'static str {
         "mem-fraction-static dtype quantization kv-cache-dtype page-size chunked-prefill-size max-total-tokens
          attention-backend ep-size cpu-offload-gb speculative-algorithm speculative-num-steps
          disable-radix-cache disable-custom-all-reduce enable-torch-compile enable-deterministic-inference
@@ -50,134 +55,151 @@ impl Dialect for Sglang {
          kt-num-gpu-experts kt-method kt-cpuinfer kt-threadpool-count kt-max-deferred-experts-per-token"
     }
 
-    fn launch(&self, launch: &Launch<'_>, command: &mut Command) -> anyhow::Result<Server> {
-        let Launch {
-            context, engine, ..
+    fn configure_launch(
+        &self,
+        launch: &EngineLaunchConfig<'_>,
+        command: &mut Command,
+    ) -> anyhow::Result<EngineClient> {
+        let EngineLaunchConfig {
+            max_context,
+            options,
+            ..
         } = launch;
         let EngineOptions {
             max_batch, split, ..
-        } = engine;
+        } = options;
         let address = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
         // In a file, because every user can read a command line.
         let key = Hash(rand::random()).to_string();
-        let file = launch.private.join("key.yaml");
+        let file = launch.private_folder.join("key.yaml");
         std::fs::write(&file, format!("api-key: \"{key}\"\n"))?;
 
         command
             .arg("--model-path")
-            .arg(launch.model)
+            .arg(launch.model_path)
             .arg("--config")
             .arg(file);
         command.env("SGLANG_HOST_IP", &launch.address);
         command.env("SGLANG_RETURN_ORIGINAL_LOGPROB", "1");
-        flags(command, &format!(
+        add_flags(command, &format!(
             "--served-model-name model --host 127.0.0.1 --port {} --tp-size {}
-            --context-length {context} --max-running-requests {max_batch}
+            --context-length {max_context} --max-running-requests {max_batch}
             --enable-priority-scheduling --schedule-low-priority-values-first --grammar-backend llguidance
             --sampling-defaults openai --incremental-streaming-output --log-level-http warning",
-            address.port(), split * engine.nodes()
+            address.port(), split * options.nodes()
         ));
-        let mut external = engine.external.iter();
+        let mut external = options.external.iter();
         if external.any(|external| external.options.contains_key("kt-num-gpu-experts")) {
             // Without it, the other flags for experts on the CPU have no effect.
-            command.arg("--kt-weight-path").arg(launch.model);
+            command.arg("--kt-weight-path").arg(launch.model_path);
         }
-        if let Some(group) = engine.group() {
+        if let Some(group) = options.group() {
             let head = SocketAddr::new(group.head.ip(), group.head.port() + 1);
-            flags(
+            add_flags(
                 command,
                 &format!(
                     "--nnodes {} --node-rank {} --dist-init-addr {head}",
-                    engine.nodes(),
+                    options.nodes(),
                     group.rank
                 ),
             );
         }
-        Ok(Server {
-            address: Address::Tcp(address),
-            key: Some(key),
+        Ok(EngineClient {
+            address: EngineAddress::Tcp(address),
+            api_key: Some(key),
         })
     }
 
     /// Older ones ignore `cache_salt`, and so would share cached prompts between tenants.
-    fn oldest(&self) -> Option<&'static str> {
+    fn min_version(&self) -> Option<&'static str> {
         Some("0.5.18")
     }
 
-    fn about(&self) -> &'static str {
+    fn description_path(&self) -> &'static str {
         "/server_info"
     }
 
-    fn facts(&self, about: &Value) -> Facts {
-        let count = |name: &str| number(&about[name]).unwrap_or(0);
-        // Releases that state `max_req_len` have already subtracted the room for drafts.
-        let drafts = match about["max_req_len"].is_null() {
+    fn parse_properties(&self, description: &Value) -> EngineProperties {
+        let count = |name: &str| as_u32(&description[name]).unwrap_or(0);
+        // Releases that state `max_req_len` have already subtracted the space for draft tokens.
+        let draft_tokens = match description["max_req_len"].is_null() {
             true => count("speculative_eagle_topk")
                 .saturating_mul(count("speculative_num_steps"))
                 .max(count("speculative_num_draft_tokens")),
             false => 0,
         };
-        let longest_prompt = number(&about["max_req_input_len"]);
-        Facts {
-            version: about["version"].as_str().map(str::to_owned),
-            context: longest_prompt
-                .map(|tokens| tokens.saturating_add(MARGIN).saturating_sub(drafts)),
-            needs_seed: about["enable_deterministic_inference"] == true,
+        let longest_prompt = as_u32(&description["max_req_input_len"]);
+        EngineProperties {
+            version: description["version"].as_str().map(str::to_owned),
+            max_context: longest_prompt.map(|tokens| {
+                tokens
+                    .saturating_add(SGLANG_RESERVED_TOKENS)
+                    .saturating_sub(draft_tokens)
+            }),
+            needs_seed: description["enable_deterministic_inference"] == true,
         }
     }
 
-    fn request(&self, ask: &Ask<'_>) -> anyhow::Result<(&'static str, Value)> {
-        let sampling = &ask.job.sampling;
-        let mut parameters = ask.with_sampling(json!({
-            "max_new_tokens": ask.rest(sampling.max_tokens),
-            "min_new_tokens": ask.rest(sampling.min_tokens),
+    fn build_request(
+        &self,
+        request: &CompletionRequest<'_>,
+    ) -> anyhow::Result<(&'static str, Value)> {
+        let sampling = &request.job.sampling;
+        let mut parameters = request.with_sampling(json!({
+            "max_new_tokens": request.remaining_tokens(sampling.max_tokens),
+            "min_new_tokens": request.remaining_tokens(sampling.min_tokens),
             "top_k": if sampling.top_k == 0 { -1 } else { i64::from(sampling.top_k) },
             "repetition_penalty": sampling.repetition_penalty,
-            "sampling_seed": ask.seed(),
-            "stop_token_ids": ask.ends,
+            "sampling_seed": request.seed(),
+            "stop_token_ids": request.stop_tokens,
         }));
         match &sampling.grammar {
             None => {}
-            Some(Grammar::JsonObject) if !ask.is_ours => {
+            Some(OutputGrammar::JsonObject) if !request.is_managed => {
                 parameters["json_schema"] = r#"{"type":"object"}"#.into()
             }
-            Some(Grammar::JsonSchema(schema)) if !ask.is_ours => {
+            Some(OutputGrammar::JsonSchema(schema)) if !request.is_managed => {
                 parameters["json_schema"] = json!(schema)
             }
-            Some(grammar) => parameters["ebnf"] = ask.spell(grammar)?.into(),
+            Some(grammar) => parameters["ebnf"] = request.grammar_text(grammar)?.into(),
         }
         let body = json!({
-            "input_ids": ask.prompt,
-            "image_data": ask.images(),
+            "input_ids": request.prompt,
+            "image_data": request.image_urls(),
             "sampling_params": parameters,
             "stream": true,
             "return_logprob": sampling.logprobs.is_some(),
             "top_logprobs_num": sampling.logprobs,
-            "priority": ask.priority(),
-            "cache_salt": ask.salt(),
+            "priority": request.priority(),
+            "cache_salt": request.cache_salt(),
         });
         Ok(("/generate", without_nulls(body)))
     }
 
-    fn event(&self, data: &[u8], seen: usize, _: &Text) -> anyhow::Result<Event> {
-        let Chunk {
+    fn parse_event(
+        &self,
+        data: &[u8],
+        received_tokens: usize,
+        _: &ModelTokenizer,
+    ) -> anyhow::Result<CompletionEvent> {
+        let SglangStreamChunk {
             output_ids,
             meta_info: meta,
             error,
         } = serde_json::from_slice(data)?;
-        check(error)?;
+        check_error(error)?;
         let finish = match meta.finish_reason["type"].as_str() {
             None => None,
-            Some("stop") => Some(Finish::Stop),
-            Some("length") => Some(Finish::Length),
-            Some(_) => return Err(Complaint::new(None, &meta.finish_reason).into()),
+            Some("stop") => Some(FinishReason::Stop),
+            Some("length") => Some(FinishReason::Length),
+            Some(_) => return Err(EngineApiError::new(None, &meta.finish_reason).into()),
         };
         // Without Izar's flags, every event repeats the answer so far.
-        let new = meta.completion_tokens.saturating_sub(seen);
-        let mut tops = last(&meta.output_top_logprobs, new)
+        let new_tokens = meta.completion_tokens.saturating_sub(received_tokens);
+        let mut tops = last_n(&meta.output_top_logprobs, new_tokens)
             .unwrap_or_default()
             .iter();
-        let score = |(logprob, ..): &Score| Logprobs {
+        let score = |(logprob, ..): &SglangTokenLogprob| TokenLogprobs {
             logprob: *logprob,
             top: tops
                 .next()
@@ -186,23 +208,23 @@ impl Dialect for Sglang {
                 .map(|(logprob, token, _)| (*token, *logprob))
                 .collect(),
         };
-        Ok(Event {
-            tokens: last(&output_ids, new)
+        Ok(CompletionEvent {
+            tokens: last_n(&output_ids, new_tokens)
                 .context("the engine left out token ids")?
                 .to_vec(),
-            logprobs: last(&meta.output_token_logprobs, new)
+            logprobs: last_n(&meta.output_token_logprobs, new_tokens)
                 .unwrap_or_default()
                 .iter()
                 .map(score)
                 .collect(),
             finish,
             prompt_tokens: meta.prompt_tokens,
-            cached: meta.cached_tokens,
-            ..Event::default()
+            cached_tokens: meta.cached_tokens,
+            ..CompletionEvent::default()
         })
     }
 }
 
-fn last<T>(list: &[T], count: usize) -> Option<&[T]> {
+fn last_n<T>(list: &[T], count: usize) -> Option<&[T]> {
     list.get(list.len().checked_sub(count)?..)
 }

@@ -1,518 +1,578 @@
-//! Attention over a paged cache: the portable kernel for grouped, latent and sparse attention, in
-//! prefill and in decoding.
+//! Paged attention: the portable kernel for GQA, MLA and sparse attention, in prefill and in decode.
 //!
-//! A plane takes a few heads of one row, and reads its keys in tiles: first each thread scores one
-//! key, then each sums some columns of the tile's values. The tiles are dealt to [`SPLITS`] partial
-//! softmaxes, which are merged in order. With few rows, each split has a plane of its own and a
-//! second kernel merges them; with many, one plane does it all. Both give the same bits.
+//! A warp takes a few heads of one row, and reads its keys in tiles: first each thread scores one key, then each
+//! accumulates some columns of the tile's values. The tiles go round-robin to [`KV_SPLITS`] partial softmaxes, which
+//! are merged in order. With few rows, each KV split has its own warp and a second kernel merges them; with many, one
+//! warp does it all. Both give the same bits.
 //!
 //! Sources: Milakov and Gimelshein 2018 (online softmax); Dao et al. 2023 (Flash-Decoding).
 
 use burn::tensor::Tensor;
 use cubecl::prelude::*;
 
-use super::cache::{Cache, Keys, key_count, slot};
-use super::card::{Buffer, LOWEST, PLANES, element, grid};
+use super::gpu::{GpuBuffer, MIN_LOGIT, WARPS_PER_BLOCK, element_type, grid};
+use super::kv_cache::{BlockTable, GpuKvCache, key_count, key_slot};
 use super::nvidia::{claim_registers, converge};
-use super::step::Plan;
-use crate::{Grouped, HeadNorms, Latent, ledger};
+use super::step::GpuAttentionMetadata;
+use crate::{GqaShape, MlaShape, QkNorms, ledger};
 
-/// Enough to give each processor of an A100 several planes, with one row and 32 heads.
-const SPLITS: usize = 32;
+/// Enough to give each SM of an A100 several warps, with one row and 32 heads.
+const KV_SPLITS: usize = 32;
 
-/// With more partial results than this, there are enough rows to fill the card without splits.
-const PARTIAL_BYTES: usize = 32 << 20;
+/// With more partial results than this, there are enough rows to fill the GPU without KV splits.
+const MAX_KV_SPLIT_BYTES: usize = 32 << 20;
 
-/// With more heads than this in a step, a plane takes several, which share each key that it reads.
-const FEW_HEADS: usize = 128;
+/// With more heads than this in a step, a warp takes several, which share each key that it reads.
+const HEAD_TILING_THRESHOLD: usize = 128;
 
-/// The most sums that a thread keeps. More would not fit into its registers twice.
-const SUMS: usize = 32;
+/// The most accumulators that a thread keeps. More would not fit into its registers twice.
+const MAX_THREAD_ACCUMULATORS: usize = 32;
 
-/// What attention has seen before, as if it were one more key.
-pub struct Prior {
-    /// The logarithm of its weight: `[rows, heads]`, or `[heads]` for all rows.
-    pub(super) logits: Buffer,
-    /// `[rows, heads, rank]`; `None` stands for zeros.
-    pub(super) values: Option<Buffer>,
+/// The result of attention over earlier keys, or the sinks. It is merged as if it were one more key.
+pub struct PriorAttentionState {
+    /// The log-sum-exp of its logits: `[rows, heads]`, or `[heads]` for all rows.
+    pub(super) lse: GpuBuffer,
+    /// `[rows, heads, value_dim]`; `None` stands for zeros.
+    pub(super) values: Option<GpuBuffer>,
 }
 
+/// The heads of GQA or MLA, and where their keys and values lie in a slot of the KV cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Shape {
+pub struct AttentionShape {
     pub(super) heads: usize,
     pub(super) kv_heads: usize,
-    /// Numbers in a key, and in a value.
-    pub(super) width: usize,
-    pub(super) rank: usize,
-    /// Where the value begins among the numbers of a key-value head, and how many those are.
-    pub(super) value: usize,
-    pub(super) stride: usize,
+    /// The elements of a key, and of a value.
+    pub(super) key_dim: usize,
+    pub(super) value_dim: usize,
+    /// Where the value begins within a KV head, and the elements of a whole KV head.
+    pub(super) value_offset: usize,
+    pub(super) head_stride: usize,
 }
 
+/// The compile-time parameters of the portable kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-struct Variant {
-    shape: Shape,
-    lanes: usize,
-    run: usize,
-    /// Heads for each plane.
-    tile: usize,
-    /// Numbers in a vector, and vectors of a value for each thread.
-    size: usize,
-    vectors: usize,
-    is_split: bool,
+struct AttentionKernelConfig {
+    shape: AttentionShape,
+    warp_size: usize,
+    block_size: usize,
+    heads_per_warp: usize,
+    /// The elements of a vector, and the vectors of a value that each thread accumulates.
+    vector_size: usize,
+    thread_vectors: usize,
+    splits_kv: bool,
 }
 
-impl Cache {
-    /// See [`crate::Ops::attend`].
-    pub fn attend_grouped(
+impl GpuKvCache {
+    /// See [`crate::DeviceOps::attend_gqa`].
+    pub fn attend_gqa(
         &mut self,
-        grouped: Grouped,
-        norms: Option<&HeadNorms>,
+        gqa: GqaShape,
+        norms: Option<&QkNorms>,
         qkv: Tensor<2>,
-        plan: &Plan,
+        metadata: &GpuAttentionMetadata,
     ) -> Tensor<2> {
-        let queries = self.put_grouped(grouped, norms, qkv, plan);
-        self.attend_stored(grouped, &queries, &plan.keys)
+        let queries = self.rope_and_store(gqa, norms, qkv, metadata);
+        self.attend_cached(gqa, &queries, &metadata.block_table)
     }
 
-    /// Attends `queries`, `[rows, heads, dim]`, to any stored keys. Returns `[rows, heads * dim]`.
-    pub(super) fn attend_stored(
+    /// Attends `queries`, `[rows, heads, head_dim]`, to any cached keys. Returns `[rows, heads * head_dim]`.
+    pub(super) fn attend_cached(
         &self,
-        grouped: Grouped,
-        queries: &Buffer,
-        keys: &Keys,
+        gqa: GqaShape,
+        queries: &GpuBuffer,
+        block_table: &BlockTable,
     ) -> Tensor<2> {
-        let Grouped { heads, dim, .. } = grouped;
-        let shape = Shape {
+        let GqaShape {
+            heads, head_dim, ..
+        } = gqa;
+        let shape = AttentionShape {
             heads,
-            kv_heads: grouped.kv_heads,
-            width: dim,
-            rank: dim,
-            value: dim,
-            stride: 2 * dim,
+            kv_heads: gqa.kv_heads,
+            key_dim: head_dim,
+            value_dim: head_dim,
+            value_offset: head_dim,
+            head_stride: 2 * head_dim,
         };
-        let (out, _) = self.attend(shape, grouped.scale, queries, keys, None);
-        self.card.wrap(out, [keys.rows, heads * dim])
+        let (out, _) = self.attend(shape, gqa.scale, queries, block_table, None);
+        self.gpu.wrap(out, [block_table.rows, heads * head_dim])
     }
 
-    /// Attends `queries`, `[rows, heads, width]`, to stored rows whose first `rank` numbers are the
-    /// values. Returns `[rows, heads, rank]`.
-    pub fn attend_latent(&self, shape: Latent, queries: Tensor<3>, keys: &Keys) -> Tensor<3> {
-        let (out, _) = self.attend(shape.into(), shape.scale, &Buffer::of(queries), keys, None);
-        self.card.wrap(out, [keys.rows, shape.heads, shape.rank])
+    /// Attends `queries`, `[rows, heads, key_dim]`, to cached rows whose first `value_dim` elements are the values.
+    /// Returns `[rows, heads, value_dim]`.
+    pub fn attend_mla(
+        &self,
+        shape: MlaShape,
+        queries: Tensor<3>,
+        block_table: &BlockTable,
+    ) -> Tensor<3> {
+        let (out, _) = self.attend(
+            shape.into(),
+            shape.scale,
+            &GpuBuffer::from_tensor(queries),
+            block_table,
+            None,
+        );
+        self.gpu
+            .wrap(out, [block_table.rows, shape.heads, shape.value_dim])
     }
 
-    /// Like [`Cache::attend_latent`], with one softmax over the keys in several caches. `sinks`,
-    /// `[heads]`, are further logits that only enlarge its denominator.
-    pub fn attend_all(
-        shape: Latent,
+    /// Like [`GpuKvCache::attend_mla`], with one softmax over the keys in several caches. `sinks`, `[heads]`, are
+    /// further logits that only enlarge its denominator.
+    pub fn attend_with_sinks(
+        shape: MlaShape,
         queries: Tensor<3>,
         sinks: Tensor<1>,
-        sources: &[(&Self, Keys)],
+        sources: &[(&Self, BlockTable)],
     ) -> Tensor<3> {
-        let (rows, queries) = (queries.dims()[0], Buffer::of(queries));
-        let mut prior = Prior {
-            logits: Buffer::of(sinks),
+        let (rows, queries) = (queries.dims()[0], GpuBuffer::from_tensor(queries));
+        let mut prior = PriorAttentionState {
+            lse: GpuBuffer::from_tensor(sinks),
             values: None,
         };
-        for (cache, keys) in sources {
-            let (out, logits) =
-                cache.attend(shape.into(), shape.scale, &queries, keys, Some(&prior));
-            prior = Prior {
-                logits,
+        for (kv_cache, block_table) in sources {
+            let (out, lse) = kv_cache.attend(
+                shape.into(),
+                shape.scale,
+                &queries,
+                block_table,
+                Some(&prior),
+            );
+            prior = PriorAttentionState {
+                lse,
                 values: Some(out),
             };
         }
         let out = prior.values.expect("there is a source");
-        sources[0].0.card.wrap(out, [rows, shape.heads, shape.rank])
+        sources[0]
+            .0
+            .gpu
+            .wrap(out, [rows, shape.heads, shape.value_dim])
     }
 
-    /// Returns the result, and the logarithm of each softmax's denominator.
+    /// Returns the output, and the log-sum-exp (LSE) of each softmax.
     fn attend(
         &self,
-        shape: Shape,
+        shape: AttentionShape,
         scale: f32,
-        queries: &Buffer,
-        keys: &Keys,
-        prior: Option<&Prior>,
-    ) -> (Buffer, Buffer) {
-        match self.suits_flash(shape, keys.run) {
-            true => self.flash(shape, scale, queries, keys, prior),
-            false => self.attend_portably(shape, scale, queries, keys, prior),
+        queries: &GpuBuffer,
+        block_table: &BlockTable,
+        prior: Option<&PriorAttentionState>,
+    ) -> (GpuBuffer, GpuBuffer) {
+        match self.can_use_flash(shape, block_table.block_size) {
+            true => self.flash_attend(shape, scale, queries, block_table, prior),
+            false => self.attend_portable(shape, scale, queries, block_table, prior),
         }
     }
 
-    pub(super) fn attend_portably(
+    pub(super) fn attend_portable(
         &self,
-        shape: Shape,
+        shape: AttentionShape,
         scale: f32,
-        queries: &Buffer,
-        keys: &Keys,
-        prior: Option<&Prior>,
-    ) -> (Buffer, Buffer) {
-        let (card, heads) = (&self.card, keys.rows * shape.heads);
-        let variant = Variant::new(shape, keys, card.lanes);
-        let (out, logits) = (card.empty(heads * shape.rank), card.empty(heads));
-        let (splits, partials) = match variant.is_split {
-            true => (SPLITS, card.empty(heads * SPLITS * (shape.rank + 2))),
+        queries: &GpuBuffer,
+        block_table: &BlockTable,
+        prior: Option<&PriorAttentionState>,
+    ) -> (GpuBuffer, GpuBuffer) {
+        let (gpu, total_heads) = (&self.gpu, block_table.rows * shape.heads);
+        let config = AttentionKernelConfig::new(shape, block_table, gpu.warp_size);
+        let (out, lse) = (
+            gpu.empty(total_heads * shape.value_dim),
+            gpu.empty(total_heads),
+        );
+        let (splits, partials) = match config.splits_kv {
+            true => (
+                KV_SPLITS,
+                gpu.empty(total_heads * KV_SPLITS * (shape.value_dim + 2)),
+            ),
             false => (1, out.clone()),
         };
-        let prior_logits = || prior.map(|prior| prior.logits.arg()).into();
+        let prior_lse = || prior.map(|prior| prior.lse.arg()).into();
         let prior_values = || {
             prior
                 .and_then(|prior| Some(prior.values.as_ref()?.arg()))
                 .into()
         };
 
-        keys.count(self.width * self.dtype.size());
-        ledger::moved(queries.bytes, partials.bytes);
-        // SAFETY: the keys name only slots of this cache, and `queries` has their rows.
+        block_table.record_reads(self.slot_len * self.dtype.size());
+        ledger::record_traffic(queries.bytes, partials.bytes);
+        // SAFETY: the block table names only slots of this cache, and `queries` has its rows.
         unsafe {
             attend::launch_unchecked(
-                &card.client,
+                &gpu.client,
                 grid(
-                    (shape.heads / variant.tile * splits).div_ceil(PLANES),
-                    keys.rows,
+                    (shape.heads / config.heads_per_warp * splits).div_ceil(WARPS_PER_BLOCK),
+                    block_table.rows,
                     1,
                 ),
-                card.cube(),
-                variant.size,
+                gpu.block_dim(),
+                config.vector_size,
                 queries.arg(),
                 self.arg(),
-                keys.table.arg(),
-                prior_logits(),
+                block_table.buffer.arg(),
+                prior_lse(),
                 prior_values(),
                 partials.arg(),
-                logits.arg(),
+                lse.arg(),
                 scale,
-                variant,
-                element(self.dtype),
+                config,
+                element_type(self.dtype),
             );
         }
-        if variant.is_split {
-            ledger::moved(partials.bytes, out.bytes);
+        if config.splits_kv {
+            ledger::record_traffic(partials.bytes, out.bytes);
             merge::launch(
-                &card.client,
-                grid(shape.heads, keys.rows, 1),
-                card.cube(),
+                &gpu.client,
+                grid(shape.heads, block_table.rows, 1),
+                gpu.block_dim(),
                 partials.arg(),
-                keys.table.arg(),
-                prior_logits(),
+                block_table.buffer.arg(),
+                prior_lse(),
                 prior_values(),
                 out.arg(),
-                logits.arg(),
-                shape.rank,
-                card.lanes,
+                lse.arg(),
+                shape.value_dim,
+                gpu.warp_size,
             );
         }
-        (out, logits)
+        (out, lse)
     }
 }
 
-/// The fewest rows that are computed without splits, and the fewest with several heads in a plane.
-pub fn thresholds(heads: usize, rank: usize) -> [usize; 2] {
-    [PARTIAL_BYTES / (4 * SPLITS * (rank + 2)), FEW_HEADS].map(|most| most / heads + 1)
+/// The fewest rows that are computed without KV splits, and the fewest with several heads in a warp.
+pub fn row_thresholds(heads: usize, value_dim: usize) -> [usize; 2] {
+    [
+        MAX_KV_SPLIT_BYTES / (4 * KV_SPLITS * (value_dim + 2)),
+        HEAD_TILING_THRESHOLD,
+    ]
+    .map(|limit| limit / heads + 1)
 }
 
-impl From<Latent> for Shape {
-    fn from(latent: Latent) -> Self {
+impl From<MlaShape> for AttentionShape {
+    fn from(mla: MlaShape) -> Self {
         Self {
-            heads: latent.heads,
+            heads: mla.heads,
             kv_heads: 1,
-            width: latent.width,
-            rank: latent.rank,
-            value: 0,
-            stride: latent.width,
+            key_dim: mla.key_dim,
+            value_dim: mla.value_dim,
+            value_offset: 0,
+            head_stride: mla.key_dim,
         }
     }
 }
 
-impl Variant {
-    fn new(shape: Shape, keys: &Keys, lanes: usize) -> Self {
-        let [unsplit, shared] = thresholds(shape.heads, shape.rank);
-        let is_aligned = shape.width.is_multiple_of(4) && shape.rank.is_multiple_of(4);
-        let size = if is_aligned { 4 } else { 1 };
-        let vectors = shape.rank.div_ceil(size * lanes);
-        let most = match keys.rows < shared {
+impl AttentionKernelConfig {
+    fn new(shape: AttentionShape, block_table: &BlockTable, warp_size: usize) -> Self {
+        let [min_unsplit_rows, min_tiled_rows] = row_thresholds(shape.heads, shape.value_dim);
+        let is_aligned = shape.key_dim.is_multiple_of(4) && shape.value_dim.is_multiple_of(4);
+        let vector_size = if is_aligned { 4 } else { 1 };
+        let thread_vectors = shape.value_dim.div_ceil(vector_size * warp_size);
+        let max_heads = match block_table.rows < min_tiled_rows {
             true => 1,
-            false => (SUMS / (vectors * size)).clamp(1, 8),
+            false => (MAX_THREAD_ACCUMULATORS / (thread_vectors * vector_size)).clamp(1, 8),
         };
-        let group = shape.heads / shape.kv_heads;
+        let group_size = shape.heads / shape.kv_heads;
         Self {
             shape,
-            lanes,
-            run: keys.run,
-            tile: (1..=most)
-                .rfind(|tile| group.is_multiple_of(*tile))
+            warp_size,
+            block_size: block_table.block_size,
+            heads_per_warp: (1..=max_heads)
+                .rfind(|tile| group_size.is_multiple_of(*tile))
                 .unwrap_or(1),
-            size,
-            vectors,
-            is_split: keys.rows < unsplit,
+            vector_size,
+            thread_vectors,
+            splits_kv: block_table.rows < min_unsplit_rows,
         }
     }
 }
 
-/// A softmax over some keys, for each head of a plane.
+/// The state of an online softmax over some keys, for each head of a warp.
 #[derive(CubeType)]
-struct Partial {
+struct OnlineSoftmax {
     /// The largest logit, to which the other two refer.
-    largest: Array<f32>,
+    max_logit: Array<f32>,
     /// The sum of the weights.
-    total: Array<f32>,
-    /// The weighted sums of this thread's columns, `[heads, vectors, size]`.
-    sums: Array<f32>,
+    weight_sum: Array<f32>,
+    /// The weighted sums of this thread's columns, `[heads_per_warp, thread_vectors, vector_size]`.
+    accumulators: Array<f32>,
 }
 
 #[cube]
-impl Partial {
-    fn new(#[comptime] variant: Variant) -> Partial {
-        let count = comptime!(variant.tile * variant.vectors * variant.size);
-        let mut partial = Partial {
-            largest: Array::new(variant.tile),
-            total: Array::new(variant.tile),
-            sums: Array::new(count),
+impl OnlineSoftmax {
+    fn new(#[comptime] config: AttentionKernelConfig) -> OnlineSoftmax {
+        let count = comptime!(config.heads_per_warp * config.thread_vectors * config.vector_size);
+        let mut state = OnlineSoftmax {
+            max_logit: Array::new(config.heads_per_warp),
+            weight_sum: Array::new(config.heads_per_warp),
+            accumulators: Array::new(count),
         };
         #[unroll]
-        for h in 0..variant.tile {
-            partial.largest[h] = LOWEST;
-            partial.total[h] = 0.0;
+        for h in 0..config.heads_per_warp {
+            state.max_logit[h] = MIN_LOGIT;
+            state.weight_sum[h] = 0.0;
         }
         #[unroll]
         for i in 0..count {
-            partial.sums[i] = 0.0;
+            state.accumulators[i] = 0.0;
         }
-        partial
+        state
     }
 }
 
-/// Writes to `out`: the result, or `[rows, heads, SPLITS, rank + 2]` for [`merge`].
+/// Writes to `out`: the result, or `[rows, heads, KV_SPLITS, value_dim + 2]` for [`merge`].
 #[cube(launch_unchecked)]
 fn attend<C: Float, V: Size>(
     queries: &[Vector<f32, V>],
     cache: &[Vector<C, V>],
     table: &[u32],
-    prior_logits: ComptimeOption<&[f32]>,
+    prior_lse: ComptimeOption<&[f32]>,
     prior_values: ComptimeOption<&[f32]>,
     out: &mut [f32],
-    logits: &mut [f32],
+    lse: &mut [f32],
     scale: f32,
-    #[comptime] variant: Variant,
+    #[comptime] config: AttentionKernelConfig,
     #[define(C)] _type: ElemType,
 ) {
     claim_registers();
-    let shape = variant.shape;
-    let each = comptime!(variant.vectors * variant.size);
-    let tiles = comptime!(shape.heads / variant.tile);
+    let shape = config.shape;
+    let head_accumulators = comptime!(config.thread_vectors * config.vector_size);
+    let tiles = comptime!(shape.heads / config.heads_per_warp);
     let row = CUBE_POS_Y as usize;
-    let plane = ABSOLUTE_POS_X as usize / variant.lanes;
-    let first = row * shape.heads + plane % tiles * variant.tile;
-    let splits = key_count(table, row).div_ceil(variant.lanes).min(SPLITS);
+    let warp = ABSOLUTE_POS_X as usize / config.warp_size;
+    let first_head = row * shape.heads + warp % tiles * config.heads_per_warp;
+    let splits = key_count(table, row)
+        .div_ceil(config.warp_size)
+        .min(KV_SPLITS);
 
-    if variant.is_split {
-        let split = plane / tiles;
+    if config.splits_kv {
+        let split = warp / tiles;
         if split < splits {
-            let part = scan(queries, cache, table, first, split, scale, variant);
+            let partial = attend_kv_split(queries, cache, table, first_head, split, scale, config);
             #[unroll]
-            for h in 0..variant.tile {
-                let start = ((first + h) * SPLITS + split) * (shape.rank + 2);
-                out[start + shape.rank] = part.largest[h];
-                out[start + shape.rank + 1] = part.total[h];
+            for h in 0..config.heads_per_warp {
+                let start = ((first_head + h) * KV_SPLITS + split) * (shape.value_dim + 2);
+                out[start + shape.value_dim] = partial.max_logit[h];
+                out[start + shape.value_dim + 1] = partial.weight_sum[h];
                 #[unroll]
-                for i in 0..each {
-                    if column(i, variant) < shape.rank {
-                        out[start + column(i, variant)] = part.sums[h * each + i];
+                for i in 0..head_accumulators {
+                    if accumulator_column(i, config) < shape.value_dim {
+                        out[start + accumulator_column(i, config)] =
+                            partial.accumulators[h * head_accumulators + i];
                     }
                 }
             }
         }
-    } else if plane < tiles {
-        let mut all = Partial::new(variant);
+    } else if warp < tiles {
+        let mut merged = OnlineSoftmax::new(config);
         #[unroll]
-        for h in 0..variant.tile {
-            let (largest, total) = prior_weight(prior_logits, first + h);
-            all.largest[h] = largest;
-            all.total[h] = total;
+        for h in 0..config.heads_per_warp {
+            let (max_logit, weight_sum) = prior_weight(prior_lse, first_head + h);
+            merged.max_logit[h] = max_logit;
+            merged.weight_sum[h] = weight_sum;
             #[unroll]
-            for i in 0..each {
-                let at = (first + h) * shape.rank + column(i, variant).min(shape.rank - 1);
-                all.sums[h * each + i] = prior_value(prior_values, at);
+            for i in 0..head_accumulators {
+                let at = (first_head + h) * shape.value_dim
+                    + accumulator_column(i, config).min(shape.value_dim - 1);
+                merged.accumulators[h * head_accumulators + i] = prior_value(prior_values, at);
             }
         }
         for split in 0..splits {
-            let part = scan(queries, cache, table, first, split, scale, variant);
+            let partial = attend_kv_split(queries, cache, table, first_head, split, scale, config);
             #[unroll]
-            for h in 0..variant.tile {
-                let (largest, old, new) = factors(all.largest[h], part.largest[h]);
-                all.largest[h] = largest;
-                all.total[h] = fma(part.total[h], new, all.total[h] * old);
+            for h in 0..config.heads_per_warp {
+                let (max_logit, old_scale, new_scale) =
+                    rescale_factors(merged.max_logit[h], partial.max_logit[h]);
+                merged.max_logit[h] = max_logit;
+                merged.weight_sum[h] = fma(
+                    partial.weight_sum[h],
+                    new_scale,
+                    merged.weight_sum[h] * old_scale,
+                );
                 #[unroll]
-                for i in h * each..(h + 1) * each {
-                    all.sums[i] = fma(part.sums[i], new, all.sums[i] * old);
+                for i in h * head_accumulators..(h + 1) * head_accumulators {
+                    merged.accumulators[i] = fma(
+                        partial.accumulators[i],
+                        new_scale,
+                        merged.accumulators[i] * old_scale,
+                    );
                 }
             }
         }
         #[unroll]
-        for h in 0..variant.tile {
-            logits[first + h] = all.largest[h] + all.total[h].ln();
+        for h in 0..config.heads_per_warp {
+            lse[first_head + h] = merged.max_logit[h] + merged.weight_sum[h].ln();
             #[unroll]
-            for i in 0..each {
-                if column(i, variant) < shape.rank {
-                    out[(first + h) * shape.rank + column(i, variant)] =
-                        average(all.sums[h * each + i], all.total[h]);
+            for i in 0..head_accumulators {
+                if accumulator_column(i, config) < shape.value_dim {
+                    out[(first_head + h) * shape.value_dim + accumulator_column(i, config)] =
+                        normalize_output(
+                            merged.accumulators[h * head_accumulators + i],
+                            merged.weight_sum[h],
+                        );
                 }
             }
         }
     }
 }
 
-/// Computes one split for a plane's heads. `first` counts the heads of all earlier rows too.
+/// Computes one KV split for a warp's heads. `first_head` counts the heads of all earlier rows too.
 #[cube]
-fn scan<C: Float, V: Size>(
+fn attend_kv_split<C: Float, V: Size>(
     queries: &[Vector<f32, V>],
     cache: &[Vector<C, V>],
     table: &[u32],
-    first: usize,
+    first_head: usize,
     split: usize,
     scale: f32,
-    #[comptime] variant: Variant,
-) -> Partial {
-    let shape = variant.shape;
-    let size = variant.size;
-    let each = comptime!(variant.vectors * size);
-    let lane = UNIT_POS as usize % variant.lanes;
-    let row = first / shape.heads;
-    let kv_head = first % shape.heads / comptime!(shape.heads / shape.kv_heads);
+    #[comptime] config: AttentionKernelConfig,
+) -> OnlineSoftmax {
+    let shape = config.shape;
+    let size = config.vector_size;
+    let head_accumulators = comptime!(config.thread_vectors * size);
+    let lane = UNIT_POS as usize % config.warp_size;
+    let row = first_head / shape.heads;
+    let kv_head = first_head % shape.heads / comptime!(shape.heads / shape.kv_heads);
     let count = key_count(table, row);
-    let mut part = Partial::new(variant);
+    let mut partial = OnlineSoftmax::new(config);
 
-    for begin in range_stepped(split * variant.lanes, count, SPLITS * variant.lanes) {
-        let own = slot(table, row, (begin + lane).min(count - 1), variant.run);
-        let key = (own * shape.kv_heads + kv_head) * comptime!(shape.stride / size);
-        let mut weights = Array::<f32>::new(variant.tile);
+    for begin in range_stepped(
+        split * config.warp_size,
+        count,
+        KV_SPLITS * config.warp_size,
+    ) {
+        let slot = key_slot(table, row, (begin + lane).min(count - 1), config.block_size);
+        let key = (slot * shape.kv_heads + kv_head) * comptime!(shape.head_stride / size);
+        let mut weights = Array::<f32>::new(config.heads_per_warp);
         #[unroll]
-        for h in 0..variant.tile {
+        for h in 0..config.heads_per_warp {
             weights[h] = 0.0;
         }
-        for vector in 0..comptime!(shape.width / size) {
-            let numbers = Vector::<f32, V>::cast_from(cache[key + vector]);
+        for vector in 0..comptime!(shape.key_dim / size) {
+            let elements = Vector::<f32, V>::cast_from(cache[key + vector]);
             #[unroll]
-            for h in 0..variant.tile {
-                let query = queries[(first + h) * comptime!(shape.width / size) + vector];
+            for h in 0..config.heads_per_warp {
+                let query = queries[(first_head + h) * comptime!(shape.key_dim / size) + vector];
                 #[unroll]
                 for k in 0..size {
-                    weights[h] = fma(query.extract(k), numbers.extract(k), weights[h]);
+                    weights[h] = fma(query.extract(k), elements.extract(k), weights[h]);
                 }
             }
         }
 
         #[unroll]
-        for h in 0..variant.tile {
+        for h in 0..config.heads_per_warp {
             converge();
-            let logit = select(begin + lane < count, weights[h] * scale, LOWEST);
-            let (largest, old, _) = factors(part.largest[h], plane_max(logit));
-            weights[h] = (logit - largest).exp();
-            part.largest[h] = largest;
-            part.total[h] = fma(part.total[h], old, plane_sum(weights[h]));
+            let logit = select(begin + lane < count, weights[h] * scale, MIN_LOGIT);
+            let (max_logit, old_scale, _) = rescale_factors(partial.max_logit[h], plane_max(logit));
+            weights[h] = (logit - max_logit).exp();
+            partial.max_logit[h] = max_logit;
+            partial.weight_sum[h] = fma(partial.weight_sum[h], old_scale, plane_sum(weights[h]));
             #[unroll]
-            for i in h * each..(h + 1) * each {
-                part.sums[i] *= old;
+            for i in h * head_accumulators..(h + 1) * head_accumulators {
+                partial.accumulators[i] *= old_scale;
             }
         }
 
         converge();
         // Threads beyond the last key repeat it with a weight of 0.
-        for other in 0..variant.lanes {
-            let value =
-                plane_shuffle(key as u32, other as u32) as usize + comptime!(shape.value / size);
-            let mut shared = Array::<f32>::new(variant.tile);
+        for source_lane in 0..config.warp_size {
+            let value = plane_shuffle(key as u32, source_lane as u32) as usize
+                + comptime!(shape.value_offset / size);
+            let mut key_weights = Array::<f32>::new(config.heads_per_warp);
             #[unroll]
-            for h in 0..variant.tile {
-                shared[h] = plane_shuffle(weights[h], other as u32);
+            for h in 0..config.heads_per_warp {
+                key_weights[h] = plane_shuffle(weights[h], source_lane as u32);
             }
             #[unroll]
-            for v in 0..variant.vectors {
-                let vector = (v * variant.lanes + lane).min(comptime!(shape.rank / size - 1));
-                let numbers = Vector::<f32, V>::cast_from(cache[value + vector]);
+            for v in 0..config.thread_vectors {
+                let vector =
+                    (v * config.warp_size + lane).min(comptime!(shape.value_dim / size - 1));
+                let elements = Vector::<f32, V>::cast_from(cache[value + vector]);
                 #[unroll]
-                for h in 0..variant.tile {
+                for h in 0..config.heads_per_warp {
                     #[unroll]
                     for k in 0..size {
-                        let i = h * each + v * size + k;
-                        part.sums[i] = fma(shared[h], numbers.extract(k), part.sums[i]);
+                        let i = h * head_accumulators + v * size + k;
+                        partial.accumulators[i] =
+                            fma(key_weights[h], elements.extract(k), partial.accumulators[i]);
                     }
                 }
             }
         }
     }
-    part
+    partial
 }
 
-/// A cube takes one head of one row.
+/// Merges the KV splits. A thread block takes one head of one row.
 #[cube(launch)]
 fn merge(
     partials: &[f32],
     table: &[u32],
-    prior_logits: ComptimeOption<&[f32]>,
+    prior_lse: ComptimeOption<&[f32]>,
     prior_values: ComptimeOption<&[f32]>,
     out: &mut [f32],
-    logits: &mut [f32],
-    rank: usize,
-    #[comptime] lanes: usize,
+    lse: &mut [f32],
+    value_dim: usize,
+    #[comptime] warp_size: usize,
 ) {
     let head = CUBE_POS;
     let splits = key_count(table, CUBE_POS_Y as usize)
-        .div_ceil(lanes)
-        .min(SPLITS);
-    for column in range_stepped(UNIT_POS as usize, rank, CUBE_DIM as usize) {
-        let prior = prior_weight(prior_logits, head);
-        let mut largest = prior.0;
-        let mut total = prior.1;
-        let mut sum = prior_value(prior_values, head * rank + column);
+        .div_ceil(warp_size)
+        .min(KV_SPLITS);
+    for column in range_stepped(UNIT_POS as usize, value_dim, CUBE_DIM as usize) {
+        let prior = prior_weight(prior_lse, head);
+        let mut max_logit = prior.0;
+        let mut weight_sum = prior.1;
+        let mut sum = prior_value(prior_values, head * value_dim + column);
         for split in 0..splits {
-            let start = (head * SPLITS + split) * (rank + 2);
-            let (larger, old, new) = factors(largest, partials[start + rank]);
-            largest = larger;
-            total = fma(partials[start + rank + 1], new, total * old);
-            sum = fma(partials[start + column], new, sum * old);
+            let start = (head * KV_SPLITS + split) * (value_dim + 2);
+            let (new_max, old_scale, new_scale) =
+                rescale_factors(max_logit, partials[start + value_dim]);
+            max_logit = new_max;
+            weight_sum = fma(
+                partials[start + value_dim + 1],
+                new_scale,
+                weight_sum * old_scale,
+            );
+            sum = fma(partials[start + column], new_scale, sum * old_scale);
         }
-        out[head * rank + column] = average(sum, total);
+        out[head * value_dim + column] = normalize_output(sum, weight_sum);
         if column == 0 {
-            logits[head] = largest + total.ln();
+            lse[head] = max_logit + weight_sum.ln();
         }
     }
 }
 
-/// The column of a value that a thread's `i`th sum belongs to.
+/// The column of a value that a thread's `i`th accumulator belongs to.
 #[cube]
-fn column(#[comptime] i: usize, #[comptime] variant: Variant) -> usize {
-    let vector = comptime!(i / variant.size * variant.lanes) + UNIT_POS as usize % variant.lanes;
-    vector * variant.size + comptime!(i % variant.size)
+fn accumulator_column(#[comptime] i: usize, #[comptime] config: AttentionKernelConfig) -> usize {
+    let vector =
+        comptime!(i / config.vector_size * config.warp_size) + UNIT_POS as usize % config.warp_size;
+    vector * config.vector_size + comptime!(i % config.vector_size)
 }
 
-/// The larger of two logits, and the factors that refer the sums of each to it.
+/// The larger of two maximum logits, and the factors that rescale the sums of each to it.
 #[cube]
-fn factors(old: f32, new: f32) -> (f32, f32, f32) {
-    let largest = old.max(new);
-    (largest, (old - largest).exp(), (new - largest).exp())
+fn rescale_factors(old: f32, new: f32) -> (f32, f32, f32) {
+    let max_logit = old.max(new);
+    (max_logit, (old - max_logit).exp(), (new - max_logit).exp())
 }
 
-/// A row without keys gets zeros.
+/// Divides by the softmax's denominator. A row without keys gets zeros.
 #[cube]
-fn average(sum: f32, total: f32) -> f32 {
-    select(total == 0.0, 0.0, sum / total)
+fn normalize_output(sum: f32, weight_sum: f32) -> f32 {
+    select(weight_sum == 0.0, 0.0, sum / weight_sum)
 }
 
 /// The largest logit and the sum of the weights before the first key.
 #[cube]
-fn prior_weight(logits: ComptimeOption<&[f32]>, head: usize) -> (f32, f32) {
-    let mut largest = LOWEST.runtime();
-    let mut total = 0.0f32;
+fn prior_weight(lse: ComptimeOption<&[f32]>, head: usize) -> (f32, f32) {
+    let mut max_logit = MIN_LOGIT.runtime();
+    let mut weight_sum = 0.0f32;
     #[comptime]
-    if let ComptimeOption::Some(logits) = logits {
-        largest = logits[head % logits.len()];
-        total = 1.0;
+    if let ComptimeOption::Some(lse) = lse {
+        max_logit = lse[head % lse.len()];
+        weight_sum = 1.0;
     }
-    (largest, total)
+    (max_logit, weight_sum)
 }
 
 #[cube]

@@ -1,7 +1,7 @@
-//! Comparing a card's results with the CPU's, and what happens if they differ.
+//! Comparing a GPU's results with the CPU's, and what happens if they differ.
 //!
-//! Products, graphs and all work on tensor cores are checked just before the first use of each shape.
-//! That is nearly always during the warm-up. `crate::self_test` has the other kernels.
+//! Matmuls, CUDA graphs and all work on tensor cores are checked just before the first use of each shape. That is
+//! nearly always during the warm-up. `crate::self_test` checks the other kernels.
 
 use std::cell::Cell;
 use std::collections::HashSet;
@@ -11,124 +11,130 @@ use std::sync::{Mutex, Once, PoisonError};
 
 use burn::tensor::DType;
 
-use super::attention::Shape;
-use super::product_check::Kind;
-use super::{Card, Error, refusals};
-use crate::startup::{self, Event};
+use super::attention::AttentionShape;
+use super::matmul_check::MatmulSignature;
+use super::{Error, Gpu, refusals};
+use crate::startup::{self, StartupEvent};
 use crate::{dry_run, ledger};
 
 /// The most characters of a panic's message in a reason. CubeCL appends sources and backtraces.
-const PANIC_CHARS: usize = 240;
+const MAX_PANIC_CHARS: usize = 240;
 
-/// Whether a card of this process has stopped using its tensor cores.
-pub(super) static HAS_FALLEN_BACK: AtomicBool = AtomicBool::new(false);
-/// For a simulated card that only counts, and computes no true results.
+/// Whether a GPU of this process has stopped using its tensor cores.
+pub(super) static TENSOR_CORES_DISABLED: AtomicBool = AtomicBool::new(false);
+/// Skips all checks, for a simulated GPU that only counts and computes no true results.
 #[cfg(feature = "cuda-tests")]
-pub static TRUSTS_ALL: AtomicBool = AtomicBool::new(false);
+pub static SKIP_KERNEL_CHECKS: AtomicBool = AtomicBool::new(false);
 
-/// A kernel with its sizes. Those with a cache name its type, and the slots in a run of its keys.
+/// A kernel with its sizes. Those that read a KV cache also name its dtype and the block size of its block table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum Subject {
-    Matrix(Kind),
-    Order(usize),
-    Attention(Shape, DType, usize),
+pub(super) enum KernelCheckKey {
+    Matrix(MatmulSignature),
+    InputPermutation(usize),
+    Attention(AttentionShape, DType, usize),
     Indexer([usize; 2], DType, usize),
 }
 
-/// What a card may use, and what has been checked on it.
+/// Whether a GPU may use its tensor cores, and which kernels have passed their check on it.
 #[derive(Debug)]
-pub(super) struct Trust {
-    tensor_cores: AtomicBool,
+pub(super) struct KernelCheckState {
+    uses_tensor_cores: AtomicBool,
     /// At most a few thousand: the shapes of a model's matrices, times the sizes of steps.
-    checked: Mutex<HashSet<Subject>>,
+    passed: Mutex<HashSet<KernelCheckKey>>,
 }
 
-impl Trust {
+impl KernelCheckState {
     pub fn new(tensor_cores: bool) -> Self {
         Self {
-            tensor_cores: tensor_cores.into(),
-            checked: Mutex::default(),
+            uses_tensor_cores: tensor_cores.into(),
+            passed: Mutex::default(),
         }
     }
 }
 
-impl Card {
+impl Gpu {
     /// False after a fall-back.
     pub fn uses_tensor_cores(&self) -> bool {
-        self.trust.tensor_cores.load(Relaxed)
+        self.checks.uses_tensor_cores.load(Relaxed)
     }
 
-    /// The same card with its portable kernels.
+    /// The same GPU with its portable kernels.
     pub fn without_tensor_cores(&self) -> Self {
-        let mut card = self.clone();
-        card.trust = Trust::new(false).into();
-        card
+        let mut gpu = self.clone();
+        gpu.checks = KernelCheckState::new(false).into();
+        gpu
     }
 
-    /// Returns whether the tensor cores are in use and pass `check`. If they fail, the card stops using them.
-    pub(super) fn trusts_tensor_cores(
+    /// Returns whether the tensor cores are in use and pass `check`. If they fail, the GPU stops using them.
+    pub(super) fn verify_tensor_cores(
         &self,
-        subject: Subject,
-        what: std::fmt::Arguments<'_>,
+        key: KernelCheckKey,
+        description: std::fmt::Arguments<'_>,
         check: impl FnOnce() -> Result<(), String>,
     ) -> bool {
         if self.uses_tensor_cores()
-            && let Err(why) = self.check_once(subject, check)
+            && let Err(reason) = self.check_once(key, check)
         {
-            self.trust.tensor_cores.store(false, Relaxed);
-            HAS_FALLEN_BACK.store(true, Relaxed);
-            self.fall_back(
+            self.checks.uses_tensor_cores.store(false, Relaxed);
+            TENSOR_CORES_DISABLED.store(true, Relaxed);
+            self.report_fall_back(
                 "portable kernels replace the tensor cores",
-                &format!("{what} failed its check: {why}"),
+                &format!("{description} failed its check: {reason}"),
             );
         }
         self.uses_tensor_cores()
     }
 
-    /// Reports that `what` is no longer used.
-    pub(super) fn fall_back(&self, what: &str, why: &str) {
-        startup::report(Event::FellBack(format!(
-            "{}: {what}, because {why}",
-            self.name
+    /// Reports a fall-back: its `change`, and the `reason` for it.
+    pub(super) fn report_fall_back(&self, change: &str, reason: &str) {
+        startup::report(StartupEvent::FellBack(format!(
+            "{}: {change}, because {reason}",
+            self.device_name
         )));
     }
 
-    /// Runs `check` if its subject is new.
+    /// Runs `check` unless the kernel with this `key` has passed it before.
     pub(super) fn check_once(
         &self,
-        kind: Subject,
+        key: KernelCheckKey,
         check: impl FnOnce() -> Result<(), String>,
     ) -> Result<(), String> {
-        let checked = || {
-            self.trust
-                .checked
+        let passed = || {
+            self.checks
+                .passed
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
         };
         #[cfg(feature = "cuda-tests")]
-        if TRUSTS_ALL.load(Relaxed) {
+        if SKIP_KERNEL_CHECKS.load(Relaxed) {
             return Ok(());
         }
-        if checked().contains(&kind) {
+        if passed().contains(&key) {
             return Ok(());
         }
         let before = ledger::total();
-        refusals::trial(self, || dry_run::excuse(attempt(check)?))?;
-        ledger::count(|total| *total = before);
-        checked().insert(kind);
-        super::save_kernels();
+        refusals::forget_if_check_fails(self, || {
+            dry_run::ignore_failure(catch_kernel_panic(check)?)
+        })?;
+        ledger::update(|total| *total = before);
+        passed().insert(key);
+        super::save_kernel_cache();
         Ok(())
     }
 
-    /// Leaves the step, as all faults of a card do. [`super::checked`] returns the error.
-    pub(super) fn refuse(&self, what: String, why: String) -> ! {
-        let device = self.name;
-        resume_unwind(Box::new(Error::Wrong { device, what, why }))
+    /// Unwinds out of the step, as all faults of a GPU do. [`super::catch_gpu_errors`] returns the error.
+    pub(super) fn abort_step(&self, subject: String, reason: String) -> ! {
+        let device = self.device_name;
+        resume_unwind(Box::new(Error::CheckFailed {
+            device,
+            subject,
+            reason,
+        }))
     }
 }
 
 /// Numbers between -1 and 1 that depend only on their seed and their index.
-pub fn seeded(count: usize, seed: u32) -> Vec<f32> {
+pub fn seeded_values(count: usize, seed: u32) -> Vec<f32> {
     let number = |index: usize| {
         // The finalizer of MurmurHash3.
         let mut bits = (index as u32).wrapping_add(seed.wrapping_mul(0x9e37_79b9));
@@ -145,7 +151,7 @@ pub fn compare(got: &[f32], expected: &[f32], tolerance: f32) -> Result<(), Stri
         return Ok(());
     }
     assert_eq!(got.len(), expected.len(), "both sides compute the same");
-    let bound = tolerance * expected.iter().fold(0.0, |most, x| x.abs().max(most));
+    let bound = tolerance * expected.iter().fold(0.0, |largest, x| x.abs().max(largest));
     let is_near = |at: usize| (got[at] - expected[at]).abs() <= bound;
     match (0..got.len()).find(|at| !is_near(*at)) {
         Some(at) => Err(format!(
@@ -157,10 +163,13 @@ pub fn compare(got: &[f32], expected: &[f32], tolerance: f32) -> Result<(), Stri
 }
 
 /// Turns the panic of a kernel that does not compile or run into a short reason.
-pub fn attempt<T>(run: impl FnOnce() -> T) -> Result<T, String> {
+pub fn catch_kernel_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     catch_quietly(run).map_err(|panic| {
-        if let Some(Error::Wrong { what, why, .. }) = panic.downcast_ref() {
-            return format!("{what}: {why}");
+        if let Some(Error::CheckFailed {
+            subject, reason, ..
+        }) = panic.downcast_ref()
+        {
+            return format!("{subject}: {reason}");
         }
         root_cause(&super::panic_message(panic.as_ref()))
     })
@@ -176,22 +185,22 @@ pub(super) fn root_cause(message: &str) -> String {
         .split_whitespace()
         .take_while(|word| !["Backtrace:", "[Source]"].contains(word));
     let words: Vec<_> = words.collect();
-    words.join(" ").chars().take(PANIC_CHARS).collect()
+    words.join(" ").chars().take(MAX_PANIC_CHARS).collect()
 }
 
 /// Catches a panic without printing it, because that would look like a crash.
 fn catch_quietly<T>(run: impl FnOnce() -> T) -> std::thread::Result<T> {
-    thread_local!(static IS_QUIET: Cell<bool> = const { Cell::new(false) });
-    static HOOK: Once = Once::new();
-    HOOK.call_once(|| {
+    thread_local!(static SUPPRESS_PANIC_OUTPUT: Cell<bool> = const { Cell::new(false) });
+    static PANIC_HOOK_ONCE: Once = Once::new();
+    PANIC_HOOK_ONCE.call_once(|| {
         let print = std::panic::take_hook();
-        std::panic::set_hook(Box::new(move |panic| match IS_QUIET.get() {
+        std::panic::set_hook(Box::new(move |panic| match SUPPRESS_PANIC_OUTPUT.get() {
             true => log::debug!(panic:%; "a kernel failed during its check"),
             false => print(panic),
         }));
     });
-    let was_quiet = IS_QUIET.replace(true);
+    let was_quiet = SUPPRESS_PANIC_OUTPUT.replace(true);
     let result = catch_unwind(AssertUnwindSafe(run));
-    IS_QUIET.set(was_quiet);
+    SUPPRESS_PANIC_OUTPUT.set(was_quiet);
     result
 }

@@ -1,4 +1,4 @@
-//! Keeps compiled kernels between starts, in the user's cache folder.
+//! The disk cache of compiled kernels, in the user's cache folder.
 //!
 //! CubeCL holds them in memory (see `vendor/turso`), under keys that include the program's build.
 //! Each entry becomes a file whose name is the SHA-256 of its content. So workers share the folder
@@ -18,21 +18,21 @@ use cubecl_environment::persistence::{MemoryStorage, Origin, storage};
 use izar_common::blob::hash;
 
 /// A worker reads the whole folder, so a larger one is emptied. A model's kernels take some megabytes.
-const FOLDER_BYTES: u64 = 256 << 20;
+const MAX_KERNEL_CACHE_BYTES: u64 = 256 << 20;
 
-/// The ending of a file that is still being written.
-const PARTIAL: &str = "partial";
+/// The extension of a file that is still being written.
+const PARTIAL_FILE_EXTENSION: &str = "partial";
 
-static FOLDER: Mutex<Option<Folder>> = Mutex::new(None);
+static KERNEL_DISK_CACHE: Mutex<Option<KernelDiskCache>> = Mutex::new(None);
 
-struct Folder {
+struct KernelDiskCache {
     path: PathBuf,
     /// The file of each entry that is both in memory and on the disk.
     files: HashMap<Vec<u8>, PathBuf>,
 }
 
 /// Gives CubeCL the kernels that this version of NVRTC has compiled before.
-pub fn load(compiler: &str) {
+pub fn load(nvrtc_version: &str) {
     let variable = |name| {
         std::env::var_os(name)
             .map(PathBuf::from)
@@ -43,28 +43,34 @@ pub fn load(compiler: &str) {
         log::warn!("compiled kernels are not kept; set XDG_CACHE_HOME");
         return;
     };
-    let mut folder = Folder {
-        path: root.join(format!("izar/kernels/nvrtc-{compiler}")),
+    let mut folder = KernelDiskCache {
+        path: root.join(format!("izar/kernels/nvrtc-{nvrtc_version}")),
         files: HashMap::new(),
     };
     match folder.load() {
-        Ok(()) => *FOLDER.lock().unwrap_or_else(PoisonError::into_inner) = Some(folder),
+        Ok(()) => {
+            *KERNEL_DISK_CACHE
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner) = Some(folder)
+        }
         Err(error) => folder.warn(&error),
     }
 }
 
 /// Writes the kernels that were compiled since the last call.
 pub fn save() {
-    let mut kept = FOLDER.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(folder) = &mut *kept
+    let mut disk_cache = KERNEL_DISK_CACHE
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
+    if let Some(folder) = &mut *disk_cache
         && let Err(error) = folder.save()
     {
         folder.warn(&error);
-        *kept = None;
+        *disk_cache = None;
     }
 }
 
-impl Folder {
+impl KernelDiskCache {
     fn load(&mut self) -> io::Result<()> {
         fs::DirBuilder::new()
             .recursive(true)
@@ -72,20 +78,23 @@ impl Folder {
             .create(&self.path)?;
         // Other workers may remove files at any time.
         let size = |file: fs::DirEntry| {
-            let facts = file.metadata().ok().filter(fs::Metadata::is_file)?;
-            Some((file.path(), facts.len()))
+            let metadata = file.metadata().ok().filter(fs::Metadata::is_file)?;
+            Some((file.path(), metadata.len()))
         };
         let files: Vec<_> = fs::read_dir(&self.path)?
             .flatten()
             .filter_map(size)
             .collect();
-        if files.iter().map(|(_, bytes)| bytes).sum::<u64>() > FOLDER_BYTES {
+        if files.iter().map(|(_, bytes)| bytes).sum::<u64>() > MAX_KERNEL_CACHE_BYTES {
             log::info!(folder:% = self.path.display(); "the kernel cache is full; emptying it");
             files.iter().for_each(|(path, _)| remove(path));
             return Ok(());
         }
         for (path, _) in files {
-            if path.extension().is_some_and(|ending| ending == PARTIAL) {
+            if path
+                .extension()
+                .is_some_and(|extension| extension == PARTIAL_FILE_EXTENSION)
+            {
                 continue;
             }
             let bytes = match fs::read(&path) {
@@ -100,7 +109,8 @@ impl Folder {
             };
             let store = storage::open(&String::from_utf8_lossy(namespace));
             store.insert(key, Bytes::from_bytes_vec(value.to_vec()), Origin::Imported);
-            self.files.insert(identity([namespace, key, value]), path);
+            self.files
+                .insert(fingerprint([namespace, key, value]), path);
         }
         Ok(())
     }
@@ -111,15 +121,16 @@ impl Folder {
         for summary in MemoryStorage::namespaces() {
             storage::open(&summary.namespace).scan(&mut |key, value| {
                 let entry = [summary.namespace.as_bytes(), key, value];
-                match outdated.remove_entry(&identity(entry)) {
+                match outdated.remove_entry(&fingerprint(entry)) {
                     Some((known, path)) => drop(self.files.insert(known, path)),
-                    None => new.push((identity(entry), encode(entry))),
+                    None => new.push((fingerprint(entry), encode(entry))),
                 }
             });
         }
         for (identity, bytes) in new {
             let path = self.path.join(hash(&bytes).to_string());
-            let partial = path.with_extension(format!("{}.{PARTIAL}", std::process::id()));
+            let partial =
+                path.with_extension(format!("{}.{PARTIAL_FILE_EXTENSION}", std::process::id()));
             let written = fs::write(&partial, bytes).and_then(|()| fs::rename(&partial, &path));
             written.inspect_err(|_| remove(&partial))?;
             self.files.insert(identity, path);
@@ -135,7 +146,7 @@ impl Folder {
 }
 
 /// Tells entries apart without reading whole kernels. Only the short values ever change.
-fn identity([namespace, key, value]: [&[u8]; 3]) -> Vec<u8> {
+fn fingerprint([namespace, key, value]: [&[u8]; 3]) -> Vec<u8> {
     encode([namespace, key, &value[..value.len().min(256)]])
 }
 
@@ -154,7 +165,7 @@ fn decode(mut bytes: &[u8]) -> Option<[&[u8]; 3]> {
 }
 
 fn remove(path: &Path) {
-    // A file that stays is only judged again at the next start.
+    // A file that stays is only checked again at the next start.
     let _ = fs::remove_file(path);
 }
 

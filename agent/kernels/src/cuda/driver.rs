@@ -1,4 +1,4 @@
-//! What NVIDIA's driver and libraries must provide before Burn may use a card.
+//! What NVIDIA's driver and libraries must provide before Burn may use a GPU.
 
 use std::sync::Once;
 
@@ -12,30 +12,30 @@ use cudarc::driver::sys::CUdevice_attribute::{
 use cudarc::driver::sys::CUresult;
 use izar_common::wire::agent;
 
-use super::{Error, Memory};
+use super::{Error, GpuMemoryStats};
 
 /// A header from each of the packages that kernels need: the runtime, nvcc and CCCL.
-const HEADERS: [&str; 3] = ["cuda_fp16.h", "crt/mma.h", "cuda/barrier"];
+const REQUIRED_CUDA_HEADERS: [&str; 3] = ["cuda_fp16.h", "crt/mma.h", "cuda/barrier"];
 
-/// The oldest compute capability. Servers' cards before it have no arithmetic in f16.
-const OLDEST: i32 = 6;
+/// The major version. Data-centre GPUs before it have no f16 arithmetic.
+const MIN_COMPUTE_CAPABILITY: i32 = 6;
 
-/// Variables that are set unless the operator has.
-const ENVIRONMENT: [(&str, &str); 5] = [
-    // Number the cards as NVML does.
+/// Environment variables that are set unless the operator has set them.
+const DEFAULT_ENV_VARS: [(&str, &str); 5] = [
+    // Number the GPUs as NVML does.
     ("CUDA_DEVICE_ORDER", "PCI_BUS_ID"),
-    // All cards are in one process, and the unit may forbid the server's other addresses.
+    // All GPUs are in one process, and the systemd unit may forbid the server's other addresses.
     ("NCCL_SOCKET_IFNAME", "lo"),
-    // NCCL before 2.23 reads the other cards' tensors directly, which their allocator does not allow.
+    // NCCL before 2.23 reads the other GPUs' tensors directly, which their allocator does not allow.
     ("NCCL_P2P_DIRECT_DISABLE", "1"),
     // With its other allocator, NCCL 2.21 takes 2 MiB for each call in a graph.
     ("NCCL_CUMEM_ENABLE", "0"),
-    // Newer ones would allocate at some later sum, after the cache has taken the card.
+    // Newer NCCL versions would allocate at some later all-reduce, after the KV cache has filled the GPU.
     ("NCCL_RUNTIME_CONNECT", "0"),
 ];
 
 pub fn set_environment() {
-    for (name, value) in ENVIRONMENT {
+    for (name, value) in DEFAULT_ENV_VARS {
         if std::env::var_os(name).is_none() {
             // SAFETY: `main` calls this first, when no other thread can read the environment.
             unsafe { std::env::set_var(name, value) };
@@ -43,82 +43,82 @@ pub fn set_environment() {
     }
 }
 
-/// By default, no thread may wait for any card while one records a graph. This exempts the calling
-/// thread, because the cards of a split model begin and end their recordings at different moments.
-pub fn ignore_other_recordings() {
+/// By default, no thread may wait for any GPU while one captures a graph. This exempts the calling thread, because the
+/// GPUs of a split model begin and end their captures at different moments.
+pub fn set_thread_local_capture_mode() {
     let mut mode = cudarc::driver::sys::CUstreamCaptureMode::CU_STREAM_CAPTURE_MODE_THREAD_LOCAL;
-    // SAFETY: the driver is loaded, and only swaps the argument with the thread's own mode. If it
-    // fails, so does a recording, and plain launches replace graphs.
+    // SAFETY: the driver is loaded, and only swaps the argument with the thread's own mode. If it fails, so does a
+    // capture, and eager launches replace graphs.
     unsafe { cudarc::driver::sys::cuThreadExchangeStreamCaptureMode(&mut mode) };
 }
 
 pub fn open(index: u16) -> Result<Device, Error> {
-    super::card::configure(false);
+    super::gpu::configure(false);
     initialize(index)?;
     let count = Device::enumerate(DeviceType::Cuda).len();
     if count == 0 {
         return Err(Error::NoDriver(index));
     }
     if usize::from(index) >= count {
-        return Err(Error::NoCard { index, count });
+        return Err(Error::NoGpu { index, count });
     }
     // SAFETY: this loads a library that the first kernel would load anyway, and whose
     // initialization has no preconditions.
     if !unsafe { cudarc::nvrtc::sys::is_culib_present() } {
         return Err(Error::NoCompiler(index));
     }
-    check_age(index)?;
+    check_compute_capability(index)?;
     check_versions(index)?;
     check_headers(index)?;
-    static COMPILED: Once = Once::new();
-    COMPILED.call_once(|| super::compiled::load(&dotted(versions().1)));
+    static LOAD_KERNEL_CACHE_ONCE: Once = Once::new();
+    LOAD_KERNEL_CACHE_ONCE.call_once(|| super::compiled::load(&format_version(cuda_versions().1)));
     Ok(Device::cuda(usize::from(index)))
 }
 
-pub fn cards() -> agent::Cards {
+pub fn gpus() -> agent::CudaInventory {
     if let Err(error) = initialize(0) {
-        return agent::Cards {
+        return agent::CudaInventory {
             has_driver: error != Error::NoDriver(0),
-            ..agent::Cards::unusable(error.to_string())
+            ..agent::CudaInventory::unusable(error.to_string())
         };
     }
     let describe = |index: u16| {
-        let card = device::get(index.into()).ok()?;
-        Some(agent::Card {
-            name: device::get_name(card).ok()?,
-            // SAFETY: the driver has just returned this card.
-            memory_bytes: unsafe { device::total_mem(card) }.ok()? as u64,
+        let gpu = device::get(index.into()).ok()?;
+        Some(agent::CudaDeviceDescription {
+            name: device::get_name(gpu).ok()?,
+            // SAFETY: the driver has just returned this GPU.
+            memory_bytes: unsafe { device::total_mem(gpu) }.ok()? as u64,
         })
     };
     let check = |index: u16| {
-        let card = open(index).and_then(|_| describe(index).ok_or(Error::NoDriver(index)));
-        card.map_err(|error| error.to_string())
+        let gpu = open(index).and_then(|_| describe(index).ok_or(Error::NoDriver(index)));
+        gpu.map_err(|error| error.to_string())
     };
     let count = device::get_count().unwrap_or(0).max(1) as u16;
     // SAFETY: loading NCCL's library has no preconditions.
     let has_nccl = unsafe { cudarc::nccl::sys::is_culib_present() };
-    agent::Cards {
+    agent::CudaInventory {
         has_driver: true,
         cards: (0..count).map(check).collect(),
         split_problem: (!has_nccl).then(|| Error::NoNccl.to_string()),
     }
 }
 
-pub fn memory(index: u16) -> Option<Memory> {
+pub fn memory_stats(index: u16) -> Option<GpuMemoryStats> {
     let context = CudaContext::new(index.into()).ok()?;
     let (free, _) = cudarc::driver::result::mem_get_info().ok()?;
     let kilohertz = context.attribute(CU_DEVICE_ATTRIBUTE_MEMORY_CLOCK_RATE);
-    let bits = context.attribute(CU_DEVICE_ATTRIBUTE_GLOBAL_MEMORY_BUS_WIDTH);
-    Some(Memory {
+    let bus_bits = context.attribute(CU_DEVICE_ATTRIBUTE_GLOBAL_MEMORY_BUS_WIDTH);
+    Some(GpuMemoryStats {
         free_bytes: free as u64,
         // Two transfers in each cycle.
-        bytes_per_s: 2e3 * f64::from(kilohertz.ok()?) * f64::from(bits.ok()?) / 8.0,
+        bytes_per_s: 2e3 * f64::from(kilohertz.ok()?) * f64::from(bus_bits.ok()?) / 8.0,
     })
 }
 
-/// The versions of the libraries, once a card is open.
-pub fn libraries() -> String {
-    let (driver, compiler) = versions();
+/// The versions of the libraries, once a GPU is open.
+pub fn library_versions() -> String {
+    let (driver, compiler) = cuda_versions();
     let mut version = 0;
     // SAFETY: CubeCL has tried to load this library too, and the function only writes to its argument.
     let has_nccl = unsafe {
@@ -138,12 +138,12 @@ pub fn libraries() -> String {
     };
     format!(
         "driver for CUDA {}, NVRTC {}, {nccl}",
-        dotted(driver),
-        dotted(compiler)
+        format_version(driver),
+        format_version(compiler)
     )
 }
 
-/// Starts the driver. CubeCL would too, but it takes every error for a server without cards.
+/// Starts the driver. CubeCL would too, but it takes every error for a server without GPUs.
 fn initialize(index: u16) -> Result<(), Error> {
     // SAFETY: loading the driver's library has no preconditions.
     if !unsafe { cudarc::driver::sys::is_culib_present() } {
@@ -174,31 +174,33 @@ fn initialize(index: u16) -> Result<(), Error> {
         _ => "look at `nvidia-smi` and the kernel log",
     };
     let error = format!("{code:?} ({})", code as u32);
-    Err(Error::Init {
+    Err(Error::DriverInit {
         index,
         error,
         remedy,
     })
 }
 
-/// If the driver does not answer here, opening the card reports why.
-fn check_age(index: u16) -> Result<(), Error> {
-    let ask = || {
-        let card = device::get(index.into()).ok()?;
-        // SAFETY: the driver has just returned this card.
-        let number = |which| unsafe { device::get_attribute(card, which) }.ok();
-        let major = number(CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR)?;
-        let minor = number(CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR)?;
-        Some((device::get_name(card).ok()?, major, minor))
+/// If the driver does not answer here, opening the GPU reports why.
+fn check_compute_capability(index: u16) -> Result<(), Error> {
+    let query = || {
+        let gpu = device::get(index.into()).ok()?;
+        // SAFETY: the driver has just returned this GPU.
+        let attribute = |which| unsafe { device::get_attribute(gpu, which) }.ok();
+        let major = attribute(CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR)?;
+        let minor = attribute(CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR)?;
+        Some((device::get_name(gpu).ok()?, major, minor))
     };
-    match ask() {
-        Some((name, major, minor)) if major < OLDEST => Err(Error::Unsuited {
-            device: agent::Device::Cuda(index),
-            name,
-            lacks: format!(
-                "has compute capability {major}.{minor}, but the kernels need at least {OLDEST}.0"
-            ),
-        }),
+    match query() {
+        Some((name, major, minor)) if major < MIN_COMPUTE_CAPABILITY => {
+            Err(Error::UnsupportedGpu {
+                device: agent::ComputeDevice::Cuda(index),
+                name,
+                shortcoming: format!(
+                    "has compute capability {major}.{minor}, but the kernels need at least {MIN_COMPUTE_CAPABILITY}.0"
+                ),
+            })
+        }
         _ => Ok(()),
     }
 }
@@ -206,19 +208,19 @@ fn check_age(index: u16) -> Result<(), Error> {
 /// Kernels reach the driver as PTX. It accepts none from a newer CUDA than its own, not even from a
 /// newer minor version.
 fn check_versions(index: u16) -> Result<(), Error> {
-    let (driver, compiler) = versions();
+    let (driver, compiler) = cuda_versions();
     if driver >= compiler {
         return Ok(());
     }
     Err(Error::OldDriver {
         index,
-        driver: dotted(driver),
-        compiler: dotted(compiler),
+        driver: format_version(driver),
+        compiler: format_version(compiler),
     })
 }
 
 /// The CUDA versions of the driver and of NVRTC: 12090 is 12.9.
-fn versions() -> (i32, i32) {
+fn cuda_versions() -> (i32, i32) {
     let (mut driver, mut major, mut minor) = (0, 0, 0);
     // SAFETY: both libraries are loaded, and both functions only write to their arguments.
     unsafe {
@@ -228,7 +230,7 @@ fn versions() -> (i32, i32) {
     (driver, 1000 * major + 10 * minor)
 }
 
-fn dotted(version: i32) -> String {
+fn format_version(version: i32) -> String {
     format!("{}.{}", version / 1000, version % 1000 / 10)
 }
 
@@ -239,7 +241,10 @@ fn check_headers(index: u16) -> Result<(), Error> {
     let exists = |header: &str| {
         include.join(header).is_file() || include.join("cccl").join(header).is_file()
     };
-    match HEADERS.into_iter().find(|header| !exists(header)) {
+    match REQUIRED_CUDA_HEADERS
+        .into_iter()
+        .find(|header| !exists(header))
+    {
         Some(header) => Err(Error::NoHeaders {
             index,
             missing: include.join(header).display().to_string(),

@@ -1,109 +1,115 @@
-//! What encoders and Whisper need beyond the kernels of language models: GELU, and attention without
-//! rotation or a causal mask. Their keys and values are laid out as a cache, for the same attention kernel.
+//! What encoders and Whisper need beyond the kernels of language models: GELU, and attention without RoPE or a causal
+//! mask. Their keys and values are laid out as a KV cache, for the same attention kernel.
 
 use std::f32::consts::FRAC_1_SQRT_2;
 
 use burn::tensor::Tensor;
 use cubecl::prelude::*;
 
-use super::cache::{Cache, Keys};
-use super::card::{Buffer, Card, grid};
-use crate::{Grouped, ledger};
+use super::gpu::{Gpu, GpuBuffer, grid};
+use super::kv_cache::{BlockTable, GpuKvCache};
+use crate::{GqaShape, ledger};
 
-impl Card {
-    /// See [`crate::Ops::gelu`].
+impl Gpu {
+    /// See [`crate::DeviceOps::gelu`].
     pub fn gelu(&self, x: Tensor<2>) -> Tensor<2> {
         let shape @ [rows, width] = x.dims();
         let out = self.empty(rows * width);
-        ledger::moved(out.bytes, out.bytes);
+        ledger::record_traffic(out.bytes, out.bytes);
         gelu::launch(
             &self.client,
             grid(rows, 1, 1),
-            self.cube(),
-            Buffer::of(x).arg(),
+            self.block_dim(),
+            GpuBuffer::from_tensor(x).arg(),
             out.arg(),
             width,
         );
         self.wrap(out, shape)
     }
 
-    /// See [`crate::Ops::encode`]. Rows after the last input get zeros.
-    pub fn encode(&self, shape: Grouped, qkv: Tensor<2>, lengths: &[usize]) -> Tensor<2> {
-        let cache = Cache::unpaged(self, shape, qkv.dims()[0]);
-        cache.put_from(shape, 0, qkv.clone());
-        cache.attend_runs(shape, qkv, lengths.iter().map(|length| (*length, *length)))
+    /// See [`crate::DeviceOps::encoder_attention`]. Rows after the last input get zeros.
+    pub fn encoder_attention(
+        &self,
+        shape: GqaShape,
+        qkv: Tensor<2>,
+        lengths: &[usize],
+    ) -> Tensor<2> {
+        let kv_cache = GpuKvCache::unpaged(self, shape, qkv.dims()[0]);
+        kv_cache.store_from(shape, 0, qkv.clone());
+        kv_cache.attend_varlen(shape, qkv, lengths.iter().map(|length| (*length, *length)))
     }
 
-    /// Copies `parts` neighbouring `[heads, dim]` of each row of `x`, from the column `first` on, to the rows
-    /// of `out` from `row` on, which are `[heads, parts, dim]`.
-    fn regroup(
+    /// Copies `parts` consecutive `[heads, dim]` of each row of `x`, from `first_column` on, to the rows of `out` from
+    /// `first_row` on, which are `[heads, parts, dim]`.
+    fn interleave_heads(
         &self,
-        shape: Grouped,
+        shape: GqaShape,
         x: Tensor<2>,
-        first: usize,
+        first_column: usize,
         parts: usize,
-        out: &Buffer,
-        row: usize,
+        out: &GpuBuffer,
+        first_row: usize,
     ) {
         let [rows, width] = x.dims();
-        let bytes = 4 * rows * parts * shape.heads * shape.dim;
-        ledger::moved(bytes, bytes);
+        let bytes = 4 * rows * parts * shape.heads * shape.head_dim;
+        ledger::record_traffic(bytes, bytes);
         regroup::launch(
             &self.client,
             grid(rows, parts, 1),
-            self.cube(),
-            Buffer::of(x).arg(),
+            self.block_dim(),
+            GpuBuffer::from_tensor(x).arg(),
             out.arg(),
             width,
-            first,
-            row,
+            first_column,
+            first_row,
             shape.heads,
-            shape.dim,
+            shape.head_dim,
         );
     }
 }
 
-impl Cache {
-    /// A short-lived cache in f32.
-    pub fn unpaged(card: &Card, shape: Grouped, slots: usize) -> Self {
-        let width = 2 * shape.heads * shape.dim;
-        Self::of(card, card.wrap(card.empty(slots * width), [slots, width]))
+impl GpuKvCache {
+    /// A short-lived, contiguous KV cache in f32.
+    pub fn unpaged(gpu: &Gpu, shape: GqaShape, slots: usize) -> Self {
+        let width = 2 * shape.heads * shape.head_dim;
+        Self::from_tensor(gpu, gpu.wrap(gpu.empty(slots * width), [slots, width]))
     }
 
-    /// Fills the slots of such a cache from `first` on. Each of the `rows` ends with keys, then values.
-    pub fn put_from(&self, shape: Grouped, first: usize, rows: Tensor<2>) {
-        let keys = rows.dims()[1] - self.width;
-        self.card.regroup(shape, rows, keys, 2, &self.buffer, first);
+    /// Fills the slots of an unpaged cache from `first_slot` on. Each of the `rows` ends with keys, then values.
+    pub fn store_from(&self, shape: GqaShape, first_slot: usize, rows: Tensor<2>) {
+        let key_column = rows.dims()[1] - self.slot_len;
+        self.gpu
+            .interleave_heads(shape, rows, key_column, 2, &self.buffer, first_slot);
     }
 
-    /// Attends the queries with which the rows of `x` begin. Each of the `runs` is a number of rows, and
-    /// the number of slots that they see; both follow those of the run before.
-    pub fn attend_runs(
+    /// Attends the queries with which the rows of `x` begin. Each of the `segments` is a number of rows, and the number
+    /// of slots that they see; both follow those of the segment before.
+    pub fn attend_varlen(
         &self,
-        shape: Grouped,
+        shape: GqaShape,
         x: Tensor<2>,
-        runs: impl Iterator<Item = (usize, usize)>,
+        segments: impl Iterator<Item = (usize, usize)>,
     ) -> Tensor<2> {
-        let (card, rows) = (&self.card, x.dims()[0]);
+        let (gpu, rows) = (&self.gpu, x.dims()[0]);
         let mut table = Vec::new();
-        let (mut end, mut most) = (0, 0);
-        for (count, slots) in runs {
+        let (mut end, mut max_keys) = (0, 0);
+        for (count, slots) in segments {
             table.extend([slots as u32, (2 * rows + end) as u32].repeat(count));
             end += slots;
-            most = slots.max(most);
+            max_keys = slots.max(max_keys);
         }
         table.resize(2 * rows, 0);
         table.extend(0..end as u32);
-        let keys = Keys {
-            table: card.words(table),
+        let block_table = BlockTable {
+            buffer: gpu.upload_words(table),
             rows,
-            run: 1,
-            most,
+            block_size: 1,
+            max_keys,
         };
 
-        let queries = card.empty(rows * shape.heads * shape.dim);
-        card.regroup(shape, x, 0, 1, &queries, 0);
-        self.attend_stored(shape, &queries, &keys)
+        let queries = gpu.empty(rows * shape.heads * shape.head_dim);
+        gpu.interleave_heads(shape, x, 0, 1, &queries, 0);
+        self.attend_cached(shape, &queries, &block_table)
     }
 }
 
@@ -116,7 +122,7 @@ fn gelu(x: &[f32], out: &mut [f32], width: usize) {
     }
 }
 
-/// A cube takes one part of one row.
+/// A thread block takes one part (queries, keys or values) of one row.
 #[cube(launch)]
 fn regroup(
     x: &[f32],

@@ -1,4 +1,4 @@
-//! Ends a process that may use cards.
+//! Ends a process that may use GPUs.
 //!
 //! C's `exit` runs the destructors of NVRTC and the driver, which corrupts the heap if another thread is
 //! still compiling. Such a thread cannot be joined, because it may never return.
@@ -9,22 +9,22 @@ use std::panic::{UnwindSafe, catch_unwind};
 use izar_common::logging;
 
 /// The status of a Rust program that has panicked.
-const PANICKED: i32 = 101;
+const PANIC_EXIT_CODE: i32 = 101;
 
 /// Runs the whole of a program, prints its error, and ends the process.
-pub fn after(main: impl FnOnce() -> anyhow::Result<()> + UnwindSafe) -> ! {
+pub fn run_and_exit(main: impl FnOnce() -> anyhow::Result<()> + UnwindSafe) -> ! {
     match catch_unwind(main) {
-        Ok(Ok(())) => now(0),
+        Ok(Ok(())) => immediately(0),
         Ok(Err(error)) => {
-            logging::print(format_args!("izar-agent: {error:#}"));
-            now(1)
+            logging::print_line(format_args!("izar-agent: {error:#}"));
+            immediately(1)
         }
-        Err(_) => now(PANICKED),
+        Err(_) => immediately(PANIC_EXIT_CODE),
     }
 }
 
 /// Flushes the output, and ends the process.
-pub fn now(status: i32) -> ! {
+pub fn immediately(status: i32) -> ! {
     log::logger().flush();
     // There is nowhere left to report a failure.
     let _ = std::io::stdout().flush();

@@ -1,249 +1,264 @@
-//! A mixture of experts, without a word to the host: the card chooses each row's experts, sorts
-//! these *picks* by expert, and multiplies all of them in one launch for each projection.
+//! Fused MoE, without a host sync: the GPU routes each row to its top-k experts, sorts these *picks* (pairs of a row
+//! and an expert) by expert, and runs one grouped matmul for each projection.
 //!
 //! The rules are those of `izar_models::experts`, against which the kernels are tested.
 
 use burn::tensor::Tensor;
 use cubecl::prelude::*;
-use izar_formats::model::config::{self, Scoring};
+use izar_formats::model::config::{self, RouterScoring};
 
-use super::card::{Buffer, Card, LOWEST, NONE, grid};
-use super::linear::{Epilogue, Rows};
-use super::matrix::Matrix;
+use super::gpu::{Gpu, GpuBuffer, MIN_LOGIT, NO_INDEX, grid};
+use super::linear::{MatmulEpilogue, RowMapping};
+use super::matmul_check::MatmulFusion;
+use super::matrix::GpuMatrix;
 use super::nvidia::{claim_registers, converge};
-use super::product_check::Usage;
-use super::rows::WIDE;
-use crate::{Input, ledger};
+use super::rows::WARPS_PER_WIDE_BLOCK;
+use crate::{LinearInput, ledger};
 
-/// Threads that share the experts of a layer among them.
-const THREADS: u32 = 256;
+/// The threads of the routing kernel's block, which divide a layer's experts among them.
+const ROUTER_BLOCK_THREADS: u32 = 256;
 
-/// The routed experts of a layer that one card has.
+/// The routed experts of a layer that one GPU has.
 #[derive(Debug)]
-pub struct Experts {
-    card: Card,
-    rule: Rule,
-    scale: f32,
-    bias: Option<Buffer>,
-    table: Option<Buffer>,
-    /// The gate and up projections, and the down projections, from the expert `first` on.
-    stacks: Option<[Matrix; 2]>,
-    first: usize,
-    limit: Option<f32>,
+pub struct GpuExperts {
+    gpu: Gpu,
+    routing: RouterKernelConfig,
+    routed_scale: f32,
+    router_bias: Option<GpuBuffer>,
+    hash_table: Option<GpuBuffer>,
+    /// The gate and up projections, and the down projections, from `first_expert` on.
+    stacks: Option<[GpuMatrix; 2]>,
+    first_expert: usize,
+    swiglu_limit: Option<f32>,
 }
 
+/// The compile-time parameters of the routing kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-struct Rule {
-    count: usize,
-    per_token: usize,
-    scoring: Scoring,
+struct RouterKernelConfig {
+    experts: usize,
+    top_k: usize,
+    scoring: RouterScoring,
     groups: usize,
-    groups_kept: usize,
-    normalized: bool,
+    top_groups: usize,
+    renormalizes: bool,
     has_image_bias: bool,
 }
 
-impl Experts {
-    /// `bias` and `table` are as in [`crate::experts::Router`].
+impl GpuExperts {
+    /// `bias` and `table` are as in [`crate::experts::MoeRouter`].
     pub fn new(
-        card: &Card,
-        rule: &config::Experts,
+        gpu: &Gpu,
+        routing: &config::MoeSpec,
         (bias, table): (Option<&[f32]>, Option<&[u32]>),
-        stacks: Option<[Matrix; 2]>,
-        first: usize,
-        limit: Option<f32>,
+        stacks: Option<[GpuMatrix; 2]>,
+        first_expert: usize,
+        swiglu_limit: Option<f32>,
     ) -> Self {
         Self {
-            card: card.clone(),
-            rule: Rule {
-                count: rule.count,
-                per_token: rule.per_token,
-                scoring: rule.scoring,
-                groups: rule.groups,
-                groups_kept: rule.groups_kept,
-                normalized: rule.normalized,
-                has_image_bias: bias.is_some_and(|bias| bias.len() > rule.count),
+            gpu: gpu.clone(),
+            routing: RouterKernelConfig {
+                experts: routing.count,
+                top_k: routing.per_token,
+                scoring: routing.scoring,
+                groups: routing.groups,
+                top_groups: routing.top_k_groups,
+                renormalizes: routing.normalized,
+                has_image_bias: bias.is_some_and(|bias| bias.len() > routing.count),
             },
-            scale: rule.scale,
-            bias: bias.map(|bias| card.upload(f32::as_bytes(bias))),
-            table: table.map(|table| card.upload(u32::as_bytes(table))),
+            routed_scale: routing.scale,
+            router_bias: bias.map(|bias| gpu.upload(f32::as_bytes(bias))),
+            hash_table: table.map(|table| gpu.upload(u32::as_bytes(table))),
             stacks,
-            first,
-            limit,
+            first_expert,
+            swiglu_limit,
         }
     }
 
-    /// Adds the weighted sum of each row's experts to `residual`. Both it and `x` are `[rows,
-    /// hidden]`; `logits` is `[rows, experts]`. Only a layer with a table or two biases needs the `tokens`.
+    /// Adds the weighted sum of each row's experts to `residual`. Both it and `x` are `[rows, hidden]`; `logits` is
+    /// `[rows, experts]`. Only a layer with a hash table or two biases needs the `tokens`.
     pub fn forward_onto(
         &self,
-        x: Input,
+        x: LinearInput,
         logits: Tensor<2>,
-        tokens: Option<&Buffer>,
+        tokens: Option<&GpuBuffer>,
         residual: Tensor<2>,
     ) -> Tensor<2> {
         #[cfg(feature = "cuda-tests")]
-        let logits = super::choices::settle(&self.card, crate::choices::Chooser::Router, logits);
+        let logits = super::score_replay::replace_near_scores(
+            &self.gpu,
+            crate::score_replay::ScorerKind::Router,
+            logits,
+        );
         let Some([gate_up, down]) = &self.stacks else {
             return residual;
         };
-        let (card, [rows, hidden]) = (&self.card, residual.dims());
-        let (picks, weights) = self.route(logits, tokens);
-        let mut tables = std::collections::HashMap::new();
-        let mut multiply = |stack: &Matrix, x: Input, epilogue| {
-            let x = stack.reordered(x, Some((&picks, self.first)));
-            let repeats = rows * self.rule.per_token / x.rows.dims()[0];
-            let each = (rows * self.rule.per_token).div_ceil(self.rule.count);
-            let kernel = stack.kernel(each, true, Usage::of(&x, &epilogue));
-            let size = kernel.tile;
-            let table = tables
-                .entry(size)
-                .or_insert_with(|| self.sort(&picks, stack.count, size));
+        let (gpu, [rows, hidden]) = (&self.gpu, residual.dims());
+        let (topk_ids, weights) = self.route(logits, tokens);
+        let mut tile_tables = std::collections::HashMap::new();
+        let mut matmul = |stack: &GpuMatrix, x: LinearInput, epilogue| {
+            let x = stack.permute_input(x, Some((&topk_ids, self.first_expert)));
+            let repeats = rows * self.routing.top_k / x.rows.dims()[0];
+            let rows_per_expert = (rows * self.routing.top_k).div_ceil(self.routing.experts);
+            let kernel =
+                stack.select_kernel(rows_per_expert, true, MatmulFusion::of(&x, &epilogue));
+            let tile_rows = kernel.tile_rows;
+            let table = tile_tables
+                .entry(tile_rows)
+                .or_insert_with(|| self.sort_into_tiles(&topk_ids, stack.matrices, tile_rows));
             stack.launch(
                 kernel,
                 x,
-                Rows::Tiles {
+                RowMapping::Tiles {
                     table,
-                    size,
+                    tile_rows,
                     repeats,
-                    load: (rows * self.rule.per_token) as f32 / self.rule.count as f32,
+                    mean_rows: (rows * self.routing.top_k) as f32 / self.routing.experts as f32,
                 },
                 epilogue,
             )
         };
-        let inner = multiply(gate_up, x, Epilogue::Gate(self.limit));
-        let results = Buffer::of(multiply(down, inner.into(), Epilogue::None));
-        let out = card.empty(rows * hidden);
-        ledger::moved(results.bytes + out.bytes, out.bytes);
+        let activated = matmul(gate_up, x, MatmulEpilogue::SwiGlu(self.swiglu_limit));
+        let expert_outputs =
+            GpuBuffer::from_tensor(matmul(down, activated.into(), MatmulEpilogue::None));
+        let out = gpu.empty(rows * hidden);
+        ledger::record_traffic(expert_outputs.bytes + out.bytes, out.bytes);
         combine::launch(
-            &card.client,
-            grid(hidden.div_ceil(card.cube().x as usize), rows, 1),
-            card.cube(),
-            results.arg(),
-            picks.arg(),
+            &gpu.client,
+            grid(hidden.div_ceil(gpu.block_dim().x as usize), rows, 1),
+            gpu.block_dim(),
+            expert_outputs.arg(),
+            topk_ids.arg(),
             weights.arg(),
-            Buffer::of(residual).arg(),
+            GpuBuffer::from_tensor(residual).arg(),
             out.arg(),
             hidden,
-            self.rule.per_token,
-            self.first,
-            down.count,
+            self.routing.top_k,
+            self.first_expert,
+            down.matrices,
         );
-        card.wrap(out, [rows, hidden])
+        gpu.wrap(out, [rows, hidden])
     }
 
     pub fn bytes(&self) -> usize {
-        self.stacks.iter().flatten().map(Matrix::bytes).sum()
+        self.stacks.iter().flatten().map(GpuMatrix::bytes).sum()
     }
 
-    /// Returns the experts of each row in ascending order, and their weights: `[rows, per_token]`.
-    fn route(&self, logits: Tensor<2>, tokens: Option<&Buffer>) -> (Buffer, Buffer) {
-        let (card, rows, logits) = (&self.card, logits.dims()[0], Buffer::of(logits));
-        let [picks, weights] = [(); 2].map(|()| card.empty(rows * self.rule.per_token));
-        let tokens = tokens.filter(|_| self.table.is_some() || self.rule.has_image_bias);
-        ledger::moved(logits.bytes, 2 * picks.bytes);
+    /// Returns the experts of each row in ascending order, and their weights: `[rows, top_k]`.
+    fn route(&self, logits: Tensor<2>, tokens: Option<&GpuBuffer>) -> (GpuBuffer, GpuBuffer) {
+        let (gpu, rows, logits) = (&self.gpu, logits.dims()[0], GpuBuffer::from_tensor(logits));
+        let [topk_ids, weights] = [(); 2].map(|()| gpu.empty(rows * self.routing.top_k));
+        let tokens = tokens.filter(|_| self.hash_table.is_some() || self.routing.has_image_bias);
+        ledger::record_traffic(logits.bytes, 2 * topk_ids.bytes);
         route::launch(
-            &card.client,
+            &gpu.client,
             grid(rows, 1, 1),
-            CubeDim::new_1d(THREADS),
+            CubeDim::new_1d(ROUTER_BLOCK_THREADS),
             logits.arg(),
-            self.bias.as_ref().map(Buffer::arg).into(),
-            self.table.as_ref().map(Buffer::arg).into(),
-            tokens.map(Buffer::arg).into(),
-            picks.arg(),
+            self.router_bias.as_ref().map(GpuBuffer::arg).into(),
+            self.hash_table.as_ref().map(GpuBuffer::arg).into(),
+            tokens.map(GpuBuffer::arg).into(),
+            topk_ids.arg(),
             weights.arg(),
-            self.scale,
-            self.rule,
+            self.routed_scale,
+            self.routing,
         );
-        (picks, weights)
+        (topk_ids, weights)
     }
 
-    /// Returns the table for [`Rows::Tiles`]. It has room for the most tiles that can occur.
-    fn sort(&self, picks: &Buffer, experts: usize, size: usize) -> Buffer {
-        let (card, count) = (&self.card, picks.bytes / 4);
-        let table = card.empty(count.min(count / size + experts) * (1 + size));
-        ledger::moved(picks.bytes, table.bytes);
+    /// Returns the table for [`RowMapping::Tiles`], like vLLM's `moe_align_block_size`. It has room for the most tiles
+    /// that can occur.
+    fn sort_into_tiles(&self, topk_ids: &GpuBuffer, experts: usize, tile_rows: usize) -> GpuBuffer {
+        let (gpu, count) = (&self.gpu, topk_ids.bytes / 4);
+        let table = gpu.empty(count.min(count / tile_rows + experts) * (1 + tile_rows));
+        ledger::record_traffic(topk_ids.bytes, table.bytes);
         sort::launch(
-            &card.client,
+            &gpu.client,
             grid(1, 1, 1),
-            CubeDim::new_1d((WIDE * card.lanes) as u32),
-            picks.arg(),
+            CubeDim::new_1d((WARPS_PER_WIDE_BLOCK * gpu.warp_size) as u32),
+            topk_ids.arg(),
             table.arg(),
-            self.first,
-            size,
+            self.first_expert,
+            tile_rows,
             experts,
-            card.lanes,
+            gpu.warp_size,
         );
         table
     }
 }
 
-/// A cube takes a row. An expert is chosen if fewer than `per_token` others beat it.
+/// A thread block takes a row. An expert is selected if fewer than `top_k` others beat it.
 #[cube(launch)]
 fn route(
     logits: &[f32],
     bias: ComptimeOption<&[f32]>,
     table: ComptimeOption<&[u32]>,
     tokens: ComptimeOption<&[u32]>,
-    picks: &mut [u32],
+    topk_ids: &mut [u32],
     weights: &mut [f32],
     scale: f32,
-    #[comptime] rule: Rule,
+    #[comptime] routing: RouterKernelConfig,
 ) {
     // NVRTC reads shared memory four numbers at a time, even past the end of an array.
-    let mut scores = Shared::<[f32]>::new_slice(comptime!(rule.count.next_multiple_of(4)));
-    let mut ranks = Shared::<[f32]>::new_slice(comptime!(rule.count.next_multiple_of(4)));
-    let mut times = Shared::<[u32]>::new_slice(comptime!(rule.count.next_multiple_of(4)));
-    let (row, own, step) = (CUBE_POS_X as usize, UNIT_POS as usize, CUBE_DIM as usize);
+    let mut scores = Shared::<[f32]>::new_slice(comptime!(routing.experts.next_multiple_of(4)));
+    let mut selection_scores =
+        Shared::<[f32]>::new_slice(comptime!(routing.experts.next_multiple_of(4)));
+    let mut pick_counts =
+        Shared::<[u32]>::new_slice(comptime!(routing.experts.next_multiple_of(4)));
+    let (row, thread, step) = (CUBE_POS_X as usize, UNIT_POS as usize, CUBE_DIM as usize);
 
-    for expert in range_stepped(own, rule.count, step) {
-        scores[expert] = score(logits, row * rule.count, expert, rule);
-        let mut rank = scores[expert];
+    for expert in range_stepped(thread, routing.experts, step) {
+        scores[expert] = router_score(logits, row * routing.experts, expert, routing);
+        let mut selection_score = scores[expert];
         #[comptime]
         if let ComptimeOption::Some(bias) = bias {
-            if comptime!(rule.has_image_bias) {
-                // The highest bit marks a placeholder.
-                let kind = (tokens.unwrap()[row] >> 31u32) as usize;
-                rank += bias[kind * rule.count + expert];
+            if comptime!(routing.has_image_bias) {
+                // The highest bit marks an image placeholder.
+                let is_image = (tokens.unwrap()[row] >> 31u32) as usize;
+                selection_score += bias[is_image * routing.experts + expert];
             } else {
-                rank += bias[expert];
+                selection_score += bias[expert];
             }
         }
-        ranks[expert] = select(rank > LOWEST, rank, LOWEST);
+        selection_scores[expert] = select(selection_score > MIN_LOGIT, selection_score, MIN_LOGIT);
     }
     sync_cube();
-    if comptime!(rule.groups > 1) {
-        keep_groups(&mut ranks, rule);
+    if comptime!(routing.groups > 1) {
+        keep_top_groups(&mut selection_scores, routing);
     }
-    for expert in range_stepped(own, rule.count, step) {
-        times[expert] = u32::cast_from(beaten(&ranks, expert, rule.count) < rule.per_token);
+    for expert in range_stepped(thread, routing.experts, step) {
+        pick_counts[expert] =
+            u32::cast_from(rank_of(&selection_scores, expert, routing.experts) < routing.top_k);
         #[comptime]
         if let ComptimeOption::Some(table) = table {
             // A table may name an expert twice.
-            let start = tokens.unwrap()[row] as usize * rule.per_token;
-            times[expert] = 0;
-            for pick in 0..rule.per_token {
-                times[expert] += u32::cast_from(table[start + pick] as usize == expert);
+            let start = tokens.unwrap()[row] as usize * routing.top_k;
+            pick_counts[expert] = 0;
+            for pick in 0..routing.top_k {
+                pick_counts[expert] += u32::cast_from(table[start + pick] as usize == expert);
             }
         }
     }
     sync_cube();
 
-    for expert in range_stepped(own, rule.count, step) {
-        if times[expert] > 0 {
+    for expert in range_stepped(thread, routing.experts, step) {
+        if pick_counts[expert] > 0 {
             let mut total = 0.0f32;
-            let mut place = row * rule.per_token;
-            for other in 0..rule.count {
-                total += select(times[other] > 0, times[other] as f32 * scores[other], 0.0);
-                place += select(other < expert, times[other] as usize, 0);
+            let mut first_pick = row * routing.top_k;
+            for other in 0..routing.experts {
+                total += select(
+                    pick_counts[other] > 0,
+                    pick_counts[other] as f32 * scores[other],
+                    0.0,
+                );
+                first_pick += select(other < expert, pick_counts[other] as usize, 0);
             }
-            let factor = if rule.normalized {
+            let factor = if routing.renormalizes {
                 scale / (total + 1e-20)
             } else {
                 scale
             };
-            for pick in place..place + times[expert] as usize {
-                picks[pick] = expert as u32;
+            for pick in first_pick..first_pick + pick_counts[expert] as usize {
+                topk_ids[pick] = expert as u32;
                 weights[pick] = scores[expert] * factor;
             }
         }
@@ -251,15 +266,20 @@ fn route(
 }
 
 #[cube]
-fn score(logits: &[f32], start: usize, expert: usize, #[comptime] rule: Rule) -> f32 {
+fn router_score(
+    logits: &[f32],
+    start: usize,
+    expert: usize,
+    #[comptime] routing: RouterKernelConfig,
+) -> f32 {
     let logit = logits[start + expert];
-    if comptime!(rule.scoring == Scoring::Softmax) {
+    if comptime!(routing.scoring == RouterScoring::Softmax) {
         let mut total = 0.0f32;
-        for other in 0..rule.count {
+        for other in 0..routing.experts {
             total += (logits[start + other] - logit).exp();
         }
         1.0 / total
-    } else if comptime!(rule.scoring == Scoring::Sigmoid) {
+    } else if comptime!(routing.scoring == RouterScoring::Sigmoid) {
         1.0 / (1.0 + (-logit).exp())
     } else {
         // WGSL has no logarithm of 1 + x, which a small x needs.
@@ -271,108 +291,110 @@ fn score(logits: &[f32], start: usize, expert: usize, #[comptime] rule: Rule) ->
 
 /// Excludes the experts outside of the best groups.
 #[cube]
-fn keep_groups(ranks: &mut [f32], #[comptime] rule: Rule) {
-    let mut groups = Shared::<[f32]>::new_slice(comptime!(rule.groups.next_multiple_of(4)));
-    let size = comptime!(rule.count / rule.groups);
-    for group in range_stepped(UNIT_POS as usize, rule.groups, CUBE_DIM as usize) {
-        let mut best = LOWEST.runtime();
-        let mut second = LOWEST.runtime();
-        for expert in group * size..(group + 1) * size {
-            second = second.max(best.min(ranks[expert]));
-            best = best.max(ranks[expert]);
+fn keep_top_groups(selection_scores: &mut [f32], #[comptime] routing: RouterKernelConfig) {
+    let mut groups = Shared::<[f32]>::new_slice(comptime!(routing.groups.next_multiple_of(4)));
+    let group_size = comptime!(routing.experts / routing.groups);
+    for group in range_stepped(UNIT_POS as usize, routing.groups, CUBE_DIM as usize) {
+        let mut best = MIN_LOGIT.runtime();
+        let mut second = MIN_LOGIT.runtime();
+        for expert in group * group_size..(group + 1) * group_size {
+            second = second.max(best.min(selection_scores[expert]));
+            best = best.max(selection_scores[expert]);
         }
-        if comptime!(rule.scoring != Scoring::Softmax && size > 1) {
+        if comptime!(routing.scoring != RouterScoring::Softmax && group_size > 1) {
             best += second;
         }
         groups[group] = best;
     }
     sync_cube();
-    for expert in range_stepped(UNIT_POS as usize, rule.count, CUBE_DIM as usize) {
-        if beaten(&groups, expert / size, rule.groups) >= rule.groups_kept {
-            ranks[expert] = LOWEST;
+    for expert in range_stepped(UNIT_POS as usize, routing.experts, CUBE_DIM as usize) {
+        if rank_of(&groups, expert / group_size, routing.groups) >= routing.top_groups {
+            selection_scores[expert] = MIN_LOGIT;
         }
     }
     sync_cube();
 }
 
-/// How many values are larger than the one at `own`, or equal and earlier.
+/// How many values are larger than the one at `index`, or equal and earlier.
 #[cube]
-fn beaten(values: &[f32], own: usize, #[comptime] count: usize) -> usize {
+fn rank_of(values: &[f32], index: usize, #[comptime] count: usize) -> usize {
     let mut better = 0usize;
     for other in 0..count {
         let is_better =
-            values[other] > values[own] || (values[other] == values[own] && other < own);
+            values[other] > values[index] || (values[other] == values[index] && other < index);
         better += usize::cast_from(is_better);
     }
     better
 }
 
-/// A plane takes an expert: it counts its tiles, then fills them.
+/// A warp takes an expert: it counts the expert's tiles, then fills them.
 #[cube(launch)]
 fn sort(
-    picks: &[u32],
+    topk_ids: &[u32],
     table: &mut [u32],
-    first: usize,
-    size: usize,
+    first_expert: usize,
+    tile_rows: usize,
     #[comptime] experts: usize,
-    #[comptime] lanes: usize,
+    #[comptime] warp_size: usize,
 ) {
     claim_registers();
     let mut tiles = Shared::<[u32]>::new_slice(comptime!(experts.next_multiple_of(4)));
-    let (plane, lane) = (UNIT_POS as usize / lanes, UNIT_POS as usize % lanes);
+    let (warp, lane) = (UNIT_POS as usize / warp_size, UNIT_POS as usize % warp_size);
     for word in range_stepped(UNIT_POS as usize, table.len(), CUBE_DIM as usize) {
-        table[word] = NONE;
+        table[word] = NO_INDEX;
     }
-    for expert in range_stepped(plane, experts, WIDE) {
+    for expert in range_stepped(warp, experts, WARPS_PER_WIDE_BLOCK) {
         let mut count = 0u32;
-        for pick in range_stepped(lane, picks.len(), lanes) {
-            count += u32::cast_from(picks[pick] as usize == first + expert);
+        for pick in range_stepped(lane, topk_ids.len(), warp_size) {
+            count += u32::cast_from(topk_ids[pick] as usize == first_expert + expert);
         }
         converge();
-        tiles[expert] = plane_sum(count).div_ceil(size as u32);
+        tiles[expert] = plane_sum(count).div_ceil(tile_rows as u32);
     }
     sync_storage();
     sync_cube();
-    for expert in range_stepped(plane, experts, WIDE) {
-        let mut before = 0u32;
-        for earlier in range_stepped(lane, expert, lanes) {
-            before += tiles[earlier];
+    for expert in range_stepped(warp, experts, WARPS_PER_WIDE_BLOCK) {
+        let mut earlier_tiles = 0u32;
+        for earlier in range_stepped(lane, expert, warp_size) {
+            earlier_tiles += tiles[earlier];
         }
         let mut count = 0u32;
-        for pick in range_stepped(lane, picks.len(), lanes) {
-            count += u32::cast_from(picks[pick] as usize == first + expert);
+        for pick in range_stepped(lane, topk_ids.len(), warp_size) {
+            count += u32::cast_from(topk_ids[pick] as usize == first_expert + expert);
         }
         converge();
-        let mut place = plane_sum(before) as usize * size + plane_exclusive_sum(count) as usize;
-        for pick in range_stepped(lane, picks.len(), lanes) {
-            if picks[pick] as usize == first + expert {
-                table[place / size * (1 + size)] = expert as u32;
-                table[place / size * (1 + size) + 1 + place % size] = pick as u32;
-                place += 1;
+        let mut position =
+            plane_sum(earlier_tiles) as usize * tile_rows + plane_exclusive_sum(count) as usize;
+        for pick in range_stepped(lane, topk_ids.len(), warp_size) {
+            if topk_ids[pick] as usize == first_expert + expert {
+                table[position / tile_rows * (1 + tile_rows)] = expert as u32;
+                table[position / tile_rows * (1 + tile_rows) + 1 + position % tile_rows] =
+                    pick as u32;
+                position += 1;
             }
         }
     }
 }
 
-/// Adds the results of a row's picks in the order of their experts, if this card has them.
+/// Adds the results of a row's picks in the order of their experts, if this GPU has them.
 #[cube(launch)]
 fn combine(
     results: &[f32],
-    picks: &[u32],
+    topk_ids: &[u32],
     weights: &[f32],
     residual: &[f32],
     out: &mut [f32],
     hidden: usize,
-    per_token: usize,
-    first: usize,
+    top_k: usize,
+    first_expert: usize,
     experts: usize,
 ) {
     let (row, column) = (CUBE_POS_Y as usize, ABSOLUTE_POS_X as usize);
     if column < hidden {
         let mut sum = 0.0f32;
-        for pick in row * per_token..(row + 1) * per_token {
-            let expert = picks[pick] as usize;
-            if expert >= first && expert < first + experts {
+        for pick in row * top_k..(row + 1) * top_k {
+            let expert = topk_ids[pick] as usize;
+            if expert >= first_expert && expert < first_expert + experts {
                 sum = fma(weights[pick], results[pick * hidden + column], sum);
             }
         }

@@ -1,42 +1,47 @@
-//! The kernels of [`crate::gates`]. A thread takes one number.
+//! The kernels of [`crate::gates`]. A thread takes one element.
 
 use burn::tensor::Tensor;
 use cubecl::prelude::*;
 
-use super::card::{Buffer, Card, grid};
-use crate::{Grouped, ledger};
+use super::gpu::{Gpu, GpuBuffer, grid};
+use crate::{GqaShape, ledger};
 
-impl Card {
-    /// See [`crate::Ops::without_gates`].
-    pub fn without_gates(&self, shape: Grouped, projected: Tensor<2>) -> Tensor<2> {
-        let ([rows, stride], queries) = (projected.dims(), shape.heads * shape.dim);
-        let width = stride - queries;
+impl Gpu {
+    /// See [`crate::DeviceOps::strip_gates`].
+    pub fn strip_gates(&self, shape: GqaShape, projected: Tensor<2>) -> Tensor<2> {
+        let ([rows, stride], query_width) = (projected.dims(), shape.heads * shape.head_dim);
+        let width = stride - query_width;
         let out = self.empty(rows * width);
-        ledger::moved(out.bytes, out.bytes);
+        ledger::record_traffic(out.bytes, out.bytes);
         skip_gates::launch(
             &self.client,
-            self.numbers(rows, width),
-            self.cube(),
-            Buffer::of(projected).arg(),
+            self.elementwise_grid(rows, width),
+            self.block_dim(),
+            GpuBuffer::from_tensor(projected).arg(),
             out.arg(),
             width,
-            queries,
-            shape.dim,
+            query_width,
+            shape.head_dim,
         );
         self.wrap(out, [rows, width])
     }
 
-    /// With a `head_dim`, this is [`crate::Ops::gate_heads`]; otherwise [`crate::Ops::gate_rows`].
-    pub fn gate(&self, x: Tensor<2>, logits: Tensor<2>, head_dim: Option<usize>) -> Tensor<2> {
+    /// With a `head_dim`, this is [`crate::DeviceOps::gate_heads`]; otherwise [`crate::DeviceOps::gate_rows`].
+    pub fn apply_gates(
+        &self,
+        x: Tensor<2>,
+        logits: Tensor<2>,
+        head_dim: Option<usize>,
+    ) -> Tensor<2> {
         let ([rows, width], stride) = (x.dims(), logits.dims()[1]);
         let out = self.empty(rows * width);
-        ledger::moved(2 * out.bytes, out.bytes);
+        ledger::record_traffic(2 * out.bytes, out.bytes);
         apply_gates::launch(
             &self.client,
-            self.numbers(rows, width),
-            self.cube(),
-            Buffer::of(x).arg(),
-            Buffer::of(logits).arg(),
+            self.elementwise_grid(rows, width),
+            self.block_dim(),
+            GpuBuffer::from_tensor(x).arg(),
+            GpuBuffer::from_tensor(logits).arg(),
             out.arg(),
             width,
             stride,
@@ -46,9 +51,9 @@ impl Card {
         self.wrap(out, [rows, width])
     }
 
-    /// A grid with a thread for each number: the column is its x, and the row its y.
-    pub(super) fn numbers(&self, rows: usize, width: usize) -> CubeCount {
-        grid(width.div_ceil(self.cube().x as usize), rows, 1)
+    /// A grid with a thread for each element: the column is its x, and the row its y.
+    pub(super) fn elementwise_grid(&self, rows: usize, width: usize) -> CubeCount {
+        grid(width.div_ceil(self.block_dim().x as usize), rows, 1)
     }
 }
 
@@ -58,11 +63,11 @@ pub fn sigmoid(x: f32) -> f32 {
 }
 
 #[cube(launch)]
-fn skip_gates(projected: &[f32], out: &mut [f32], width: usize, queries: usize, dim: usize) {
+fn skip_gates(projected: &[f32], out: &mut [f32], width: usize, query_width: usize, dim: usize) {
     let (row, column) = (CUBE_POS_Y as usize, ABSOLUTE_POS_X as usize);
     if column < width {
-        let skipped = select(column < queries, column / dim * dim, queries);
-        out[row * width + column] = projected[row * (width + queries) + column + skipped];
+        let skipped = select(column < query_width, column / dim * dim, query_width);
+        out[row * width + column] = projected[row * (width + query_width) + column + skipped];
     }
 }
 
@@ -78,10 +83,10 @@ fn apply_gates(
 ) {
     let (row, column) = (CUBE_POS_Y as usize, ABSOLUTE_POS_X as usize);
     if column < width {
-        let mut logit = row * stride;
+        let mut logit_index = row * stride;
         if has_heads {
-            logit += column + (column / dim + 1) * dim;
+            logit_index += column + (column / dim + 1) * dim;
         }
-        out[row * width + column] = x[row * width + column] * sigmoid(logits[logit]);
+        out[row * width + column] = x[row * width + column] * sigmoid(logits[logit_index]);
     }
 }

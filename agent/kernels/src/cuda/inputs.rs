@@ -1,65 +1,65 @@
-//! All that the host tells a card about a step: tokens, numbers for each row, and tables of [`Keys`].
+//! All that the host sends a GPU about a step: tokens, floats for each row (such as RoPE angles), and [`BlockTable`]s.
 //!
-//! They share one buffer, which one copy fills. The parts whose size depends only on the bucket come
-//! first, so a graph finds them at fixed addresses. The lists of all tables follow.
+//! They share one buffer, which one copy fills. The parts whose size depends only on the bucket come first, so a CUDA
+//! graph finds them at fixed addresses. The block lists of all tables follow.
 
 use burn::tensor::{Bytes, Tensor};
-use izar_common::chat::Token;
+use izar_common::chat::TokenId;
 
-use super::cache::Keys;
-use super::card::{Buffer, Card};
-use super::step::bucket;
+use super::gpu::{Gpu, GpuBuffer};
+use super::kv_cache::BlockTable;
+use super::step::bucket_rows;
 use crate::dry_run;
 
 /// A dry run does not copy larger inputs. Only the rows of n-gram tables make them so large.
-const DRY_WORDS: usize = 4 << 20;
+const MAX_DRY_RUN_WORDS: usize = 4 << 20;
 
 /// Parts begin at multiples of this many words, as Vulkan demands.
-const ALIGNMENT: usize = 64;
+const INPUT_ALIGNMENT_WORDS: usize = 64;
 
-/// A step in host memory. Rows that fill its bucket get zeros, and no keys.
+/// The inputs of a step in host memory. Padding rows get zeros, and no keys.
 #[derive(Debug, Clone, Default)]
-pub struct Inputs {
-    pub tokens: Vec<Token>,
+pub struct HostStepInputs {
+    pub tokens: Vec<TokenId>,
     /// Each is `[tokens, width]`.
-    pub numbers: Vec<Vec<f32>>,
-    pub tables: Vec<Table>,
-    /// The lengths of its sequences together, for the ledger.
+    pub row_floats: Vec<Vec<f32>>,
+    pub block_tables: Vec<HostBlockTable>,
+    /// The total length of the step's sequences, for the ledger.
     pub positions: usize,
 }
 
-/// [`Keys`] in host memory.
+/// [`BlockTable`] in host memory.
 #[derive(Debug, Clone)]
-pub struct Table {
+pub struct HostBlockTable {
     /// For each row, its number of keys and where they begin in `lists`.
     rows: Vec<[usize; 2]>,
     lists: Vec<u32>,
-    run: usize,
-    limit: usize,
+    block_size: usize,
+    max_keys: usize,
 }
 
-/// [`Inputs`] on a card.
+/// [`HostStepInputs`] on a GPU.
 #[derive(Debug, Clone)]
-pub struct Staged {
-    pub tokens: Buffer,
-    pub numbers: Vec<Tensor<2>>,
-    pub keys: Vec<Keys>,
-    all: Buffer,
+pub struct GpuStepInputs {
+    pub tokens: GpuBuffer,
+    pub row_floats: Vec<Tensor<2>>,
+    pub block_tables: Vec<BlockTable>,
+    buffer: GpuBuffer,
 }
 
-impl Table {
-    /// An item of a list stands for `run` neighbouring slots. In a graph, no row has more than `limit`
+impl HostBlockTable {
+    /// An item of a list stands for `block_size` consecutive slots. In a CUDA graph, no row has more than `max_keys`
     /// keys.
-    pub fn new(run: usize, limit: usize) -> Self {
+    pub fn new(block_size: usize, max_keys: usize) -> Self {
         Self {
             rows: Vec::new(),
             lists: Vec::new(),
-            run,
-            limit,
+            block_size,
+            max_keys,
         }
     }
 
-    /// Adds rows that share a list. Each is its number of keys, and the items that it skips.
+    /// Adds rows that share a list of blocks. Each is its number of keys, and the items that it skips.
     pub fn push(
         &mut self,
         list: impl IntoIterator<Item = u32>,
@@ -72,64 +72,80 @@ impl Table {
     }
 }
 
-impl Inputs {
-    /// Copies the step to a card, without waiting.
-    pub fn stage(&self, card: &Card) -> Staged {
-        let most = |table: &Table| table.rows.iter().map(|row| row[0]).max().unwrap_or(0);
-        let lists: usize = self.tables.iter().map(|table| table.lists.len()).sum();
-        let words = self.layout().1 + lists;
-        let staged = self.divide(card, card.growing(words), most);
-        if !dry_run::is_on() || words <= DRY_WORDS {
-            self.refill(card, &staged);
+impl HostStepInputs {
+    /// Copies the step to a GPU, without waiting.
+    pub fn upload(&self, gpu: &Gpu) -> GpuStepInputs {
+        let max_keys =
+            |table: &HostBlockTable| table.rows.iter().map(|row| row[0]).max().unwrap_or(0);
+        let lists: usize = self
+            .block_tables
+            .iter()
+            .map(|table| table.lists.len())
+            .sum();
+        let words = self.offsets().1 + lists;
+        let gpu_inputs = self.slice_buffer(gpu, gpu.alloc_growing(words), max_keys);
+        if !dry_run::is_on() || words <= MAX_DRY_RUN_WORDS {
+            self.refill(gpu, &gpu_inputs);
         }
-        staged
+        gpu_inputs
     }
 
-    /// Allocates room for any step of this bucket.
-    pub(super) fn reserve(&self, card: &Card) -> Staged {
-        let items = self.tables.iter().map(|table| table.limit / table.run + 1);
-        let words = self.layout().1 + self.rows() * items.sum::<usize>();
-        self.divide(card, card.lasting(4 * words), |table| table.limit)
+    /// Allocates persistent memory for any step of this bucket.
+    pub(super) fn reserve(&self, gpu: &Gpu) -> GpuStepInputs {
+        let items = self
+            .block_tables
+            .iter()
+            .map(|table| table.max_keys / table.block_size + 1);
+        let words = self.offsets().1 + self.padded_rows() * items.sum::<usize>();
+        self.slice_buffer(gpu, gpu.alloc_persistent(4 * words), |table| table.max_keys)
     }
 
-    /// Overwrites what [`Inputs::reserve`] has returned.
-    pub(super) fn refill(&self, card: &Card, staged: &Staged) {
-        let words = self.words();
+    /// Overwrites what [`HostStepInputs::reserve`] has returned.
+    pub(super) fn refill(&self, gpu: &Gpu, gpu_inputs: &GpuStepInputs) {
+        let words = self.to_words();
         assert!(
-            4 * words.len() <= staged.all.bytes,
+            4 * words.len() <= gpu_inputs.buffer.bytes,
             "a step fits its bucket"
         );
-        card.client
-            .write(&staged.all.handle, Bytes::from_elems(words));
+        gpu.client
+            .write(&gpu_inputs.buffer.handle, Bytes::from_elems(words));
     }
 
     /// The rows of the bucket.
-    pub(super) fn rows(&self) -> usize {
-        bucket(self.tokens.len())
+    pub(super) fn padded_rows(&self) -> usize {
+        bucket_rows(self.tokens.len())
     }
 
-    /// Where each of the numbers, then each table begins, and where the lists do.
-    fn layout(&self) -> (Vec<usize>, usize) {
-        let size = |width: usize| (self.rows() * width).next_multiple_of(ALIGNMENT);
-        let widths = self.numbers.iter().map(|all| all.len() / self.tokens.len());
+    /// The offset of each of the `row_floats`, then of each block table; and the offset of the lists.
+    fn offsets(&self) -> (Vec<usize>, usize) {
+        let size =
+            |width: usize| (self.padded_rows() * width).next_multiple_of(INPUT_ALIGNMENT_WORDS);
+        let widths = self
+            .row_floats
+            .iter()
+            .map(|floats| floats.len() / self.tokens.len());
         let mut starts = Vec::new();
         let mut end = size(1);
-        for width in widths.chain(self.tables.iter().map(|_| 2)) {
+        for width in widths.chain(self.block_tables.iter().map(|_| 2)) {
             starts.push(end);
             end += size(width);
         }
         (starts, end)
     }
 
-    fn words(&self) -> Vec<u32> {
-        let (starts, end) = self.layout();
+    fn to_words(&self) -> Vec<u32> {
+        let (starts, end) = self.offsets();
         let mut words = self.tokens.clone();
-        for (numbers, start) in self.numbers.iter().zip(&starts) {
+        for (floats, start) in self.row_floats.iter().zip(&starts) {
             words.resize(*start, 0);
-            words.extend(numbers.iter().map(|number| number.to_bits()));
+            words.extend(floats.iter().map(|number| number.to_bits()));
         }
         words.resize(end, 0);
-        for (table, start) in self.tables.iter().zip(&starts[self.numbers.len()..]) {
+        for (table, start) in self
+            .block_tables
+            .iter()
+            .zip(&starts[self.row_floats.len()..])
+        {
             let lists = words.len() - start;
             for (row, [count, list]) in table.rows.iter().enumerate() {
                 if *count > 0 {
@@ -142,25 +158,33 @@ impl Inputs {
         words
     }
 
-    fn divide(&self, card: &Card, all: Buffer, most: impl Fn(&Table) -> usize) -> Staged {
-        let rows = self.rows();
-        let (starts, _) = self.layout();
-        let tensor = |(numbers, start): (&Vec<f32>, &usize)| {
-            let width = numbers.len() / self.tokens.len();
-            card.wrap(all.part(4 * start, 4 * rows * width), [rows, width])
+    fn slice_buffer(
+        &self,
+        gpu: &Gpu,
+        buffer: GpuBuffer,
+        max_keys: impl Fn(&HostBlockTable) -> usize,
+    ) -> GpuStepInputs {
+        let rows = self.padded_rows();
+        let (starts, _) = self.offsets();
+        let tensor = |(floats, start): (&Vec<f32>, &usize)| {
+            let width = floats.len() / self.tokens.len();
+            gpu.wrap(buffer.slice(4 * start, 4 * rows * width), [rows, width])
         };
-        let keys = |(table, start): (&Table, &usize)| Keys {
-            table: all.part(4 * start, all.bytes - 4 * start),
+        let block_table = |(table, start): (&HostBlockTable, &usize)| BlockTable {
+            buffer: buffer.slice(4 * start, buffer.bytes - 4 * start),
             rows,
-            run: table.run,
-            most: most(table).max(1),
+            block_size: table.block_size,
+            max_keys: max_keys(table).max(1),
         };
-        let tables = self.tables.iter().zip(&starts[self.numbers.len()..]);
-        Staged {
-            tokens: all.part(0, 4 * rows),
-            numbers: self.numbers.iter().zip(&starts).map(tensor).collect(),
-            keys: tables.map(keys).collect(),
-            all,
+        let tables = self
+            .block_tables
+            .iter()
+            .zip(&starts[self.row_floats.len()..]);
+        GpuStepInputs {
+            tokens: buffer.slice(0, 4 * rows),
+            row_floats: self.row_floats.iter().zip(&starts).map(tensor).collect(),
+            block_tables: tables.map(block_table).collect(),
+            buffer,
         }
     }
 }

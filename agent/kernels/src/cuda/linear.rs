@@ -1,108 +1,109 @@
-//! The portable product with a matrix, and embeddings.
+//! The portable matmul with a weight matrix, and embedding lookup.
 //!
-//! With few rows, a product takes as long as reading its weights. A plane reads four rows of weights
-//! in full cache lines, two from each half of the outputs, and multiplies them with up to eight rows
-//! of the input. With one row from each half, it has a gate and its partner. The norm before the
-//! product and everything after it happen in the same kernel.
+//! With few rows, a matmul is bound by reading its weights. A warp reads four rows of weights in full cache lines, two
+//! from each half of the outputs, and multiplies them with up to eight rows of the input. With one row from each half,
+//! it has a gate and its up projection. The RMSNorm before the matmul and the epilogue after it are fused into the same
+//! kernel.
 
 use burn::tensor::Tensor;
 use cubecl::prelude::*;
 
-use super::card::{Buffer, NONE, PLANES, grid};
-use super::matrix::{Coding, Matrix, OCTET, decode, stored_rows};
+use super::gpu::{GpuBuffer, NO_INDEX, WARPS_PER_BLOCK, grid};
+use super::matmul_check::{MatmulFusion, MatmulKernel};
+use super::matrix::{GpuMatrix, WEIGHTS_PER_PACK, WeightEncoding, dequantize, stored_rows};
 use super::nvidia::{claim_registers, converge};
-use super::product_check::{Kernel, Usage};
-use crate::{Input, ledger};
+use crate::{LinearInput, ledger};
 
-/// Outputs that a plane computes from each half of a matrix.
-const PAIRS: usize = 2;
+/// The outputs that a warp computes from each half of a matrix.
+const OUTPUT_PAIRS_PER_WARP: usize = 2;
 
-/// What follows a product.
+/// What is fused after a matmul.
 #[derive(Debug, Clone)]
 #[allow(clippy::large_enum_variant, reason = "it is only an argument")]
-pub enum Epilogue {
+pub enum MatmulEpilogue {
     None,
     /// Adds `[rows, outputs]`.
     Residual(Tensor<2>),
     /// Computes `silu(gate) * up` from the two halves, whose magnitudes have this limit.
-    Gate(Option<f32>),
+    SwiGlu(Option<f32>),
 }
 
-/// Which row of the input meets which matrix of a stack.
-pub(super) enum Rows<'a> {
-    /// The rows take turns: row `i` meets matrix `i % count`.
-    InTurn,
-    /// `[count, 1 + size]`: a matrix and its rows of the result. Each row of the input serves
-    /// `repeats` neighbouring rows of the result. A matrix has `load` rows on average.
+/// Which matrix of a stack multiplies which row of the input.
+pub(super) enum RowMapping<'a> {
+    /// Row `i` is multiplied by matrix `i % count`.
+    RoundRobin,
+    /// `table` is `[tiles, 1 + tile_rows]`: a matrix and its rows of the result. Each row of the input serves `repeats`
+    /// consecutive rows of the result. A matrix has `mean_rows` rows on average.
     Tiles {
-        table: &'a Buffer,
-        size: usize,
+        table: &'a GpuBuffer,
+        tile_rows: usize,
         repeats: usize,
-        load: f32,
+        mean_rows: f32,
     },
 }
 
 #[derive(CubeLaunch, CubeType)]
-struct Sizes {
-    /// Of the result.
+struct MatmulKernelArgs {
+    /// The rows of the result.
     rows: usize,
     repeats: usize,
-    /// Numbers in a row of the input. Only the first `inputs` are used.
-    width: usize,
+    /// The elements in a row of the input. Only the first `inputs` are used.
+    input_stride: usize,
     inputs: usize,
     outputs: usize,
-    /// Octets in a row of weights, and rows in a matrix.
-    octets: usize,
-    matrix: usize,
-    skipped: usize,
+    /// The packs in a row of weights, and the stored rows of a matrix.
+    row_packs: usize,
+    matrix_rows: usize,
+    skipped_packs: usize,
     epsilon: f32,
-    limit: f32,
+    swiglu_limit: f32,
 }
 
+/// The compile-time parameters of the portable kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-struct Variant {
-    coding: Coding,
-    lanes: usize,
-    /// Rows for each plane.
-    tile: usize,
+struct MatmulKernelConfig {
+    encoding: WeightEncoding,
+    warp_size: usize,
+    /// The rows that each warp takes.
+    tile_rows: usize,
     is_gated: bool,
-    /// Which optional buffers it gets; see `compiled`.
-    present: [bool; 4],
+    /// Which optional buffers the kernel gets; see `compiled`.
+    has_buffers: [bool; 4],
 }
 
-impl Matrix {
+impl GpuMatrix {
     /// Applies the layer. `x` is `[rows, inputs]`. Returns `[rows, outputs]`, or half as many outputs
     /// after a gate.
-    pub fn forward(&self, x: Input, epilogue: Epilogue) -> Tensor<2> {
-        let x = self.reordered(x, None);
-        self.multiply(x, epilogue)
+    pub fn forward(&self, x: LinearInput, epilogue: MatmulEpilogue) -> Tensor<2> {
+        let x = self.permute_input(x, None);
+        self.matmul(x, epilogue)
     }
 
-    /// See [`crate::Heads::forward`].
-    pub fn per_head(&self, x: Tensor<3>) -> Tensor<3> {
+    /// See [`crate::PerHeadLinear::forward`].
+    pub fn forward_per_head(&self, x: Tensor<3>) -> Tensor<3> {
         let [rows, heads, width] = x.dims();
         let x = x.reshape([rows * heads, width]).into();
-        let y = self.multiply(self.reordered(x, None), Epilogue::None);
+        let y = self.matmul(self.permute_input(x, None), MatmulEpilogue::None);
         y.reshape([rows, heads, self.outputs])
     }
 
     /// Looks up the row `token - first` for each token. Tokens without a row get zeros.
-    pub fn embed(&self, tokens: &Buffer, first: usize) -> Tensor<2> {
-        self.check_look_up();
-        self.look_up(tokens, first)
+    pub fn embed(&self, tokens: &GpuBuffer, first: usize) -> Tensor<2> {
+        self.check_embedding();
+        self.embed_unchecked(tokens, first)
     }
 
-    /// Like [`Matrix::embed`], without the check.
-    pub(super) fn look_up(&self, tokens: &Buffer, first: usize) -> Tensor<2> {
-        let (card, rows) = (&self.card, tokens.bytes / 4);
-        let out = card.empty(rows * self.inputs);
-        let (low, high, skipped) = self.halves();
-        ledger::moved(rows * self.bytes() / self.outputs, out.bytes);
+    /// Like [`GpuMatrix::embed`], without the check.
+    pub(super) fn embed_unchecked(&self, tokens: &GpuBuffer, first: usize) -> Tensor<2> {
+        let (gpu, rows) = (&self.gpu, tokens.bytes / 4);
+        let out = gpu.empty(rows * self.inputs);
+        let (low, high, skipped_packs) = self.half_args();
+        ledger::record_traffic(rows * self.bytes() / self.outputs, out.bytes);
         look_up::launch(
-            &card.client,
+            &gpu.client,
             grid(rows, 1, 1),
-            card.cube(),
-            self.coding.width(),
+            gpu.block_dim(),
+            self.encoding.pack_elements(),
             tokens.arg(),
             low,
             high,
@@ -111,150 +112,180 @@ impl Matrix {
             first,
             self.outputs,
             self.inputs,
-            self.octets(),
-            skipped,
-            self.coding,
-            self.coding.types(),
+            self.row_packs(),
+            skipped_packs,
+            self.encoding,
+            self.encoding.element_types(),
         );
-        card.wrap(out, [rows, self.inputs])
+        gpu.wrap(out, [rows, self.inputs])
     }
 
     /// Returns the kernel for this many rows of each matrix, after its check.
-    pub(super) fn kernel(&self, rows: usize, has_table: bool, usage: Usage) -> Kernel {
-        let fast = Kernel {
+    pub(super) fn select_kernel(
+        &self,
+        rows: usize,
+        has_tile_table: bool,
+        fusion: MatmulFusion,
+    ) -> MatmulKernel {
+        let tensor_core_kernel = MatmulKernel {
             uses_tensor_cores: true,
-            has_table,
-            tile: self.tensor_tile(rows, has_table),
+            has_tile_table,
+            tile_rows: self.tensor_core_tile_rows(rows, has_tile_table),
         };
-        if self.suits_tensor_cores() && self.check_tensor_cores(fast, usage) {
-            return fast;
+        if self.can_use_tensor_cores() && self.check_tensor_cores(tensor_core_kernel, fusion) {
+            return tensor_core_kernel;
         }
-        let portable = Kernel {
+        let portable = MatmulKernel {
             uses_tensor_cores: false,
-            has_table,
-            tile: tile_for(rows),
+            has_tile_table,
+            tile_rows: portable_tile_rows(rows),
         };
-        self.check_portable(portable, usage);
+        self.check_portable(portable, fusion);
         portable
     }
 
-    fn multiply(&self, x: Input, epilogue: Epilogue) -> Tensor<2> {
-        let kernel = self.kernel(
-            x.rows.dims()[0] / self.count,
+    fn matmul(&self, x: LinearInput, epilogue: MatmulEpilogue) -> Tensor<2> {
+        let kernel = self.select_kernel(
+            x.rows.dims()[0] / self.matrices,
             false,
-            Usage::of(&x, &epilogue),
+            MatmulFusion::of(&x, &epilogue),
         );
-        self.launch(kernel, x, Rows::InTurn, epilogue)
+        self.launch(kernel, x, RowMapping::RoundRobin, epilogue)
     }
 
     pub(super) fn launch(
         &self,
-        kernel: Kernel,
-        x: Input,
-        order: Rows<'_>,
-        epilogue: Epilogue,
+        kernel: MatmulKernel,
+        x: LinearInput,
+        mapping: RowMapping<'_>,
+        epilogue: MatmulEpilogue,
     ) -> Tensor<2> {
         match kernel.uses_tensor_cores {
-            true => self.on_tensor_cores(x, order, epilogue, kernel.tile, None),
-            false => self.portable(x, order, epilogue),
+            true => self.matmul_on_tensor_cores(x, mapping, epilogue, kernel.tile_rows, None),
+            false => self.matmul_portable(x, mapping, epilogue),
         }
     }
 
-    fn portable(&self, x: Input, order: Rows<'_>, epilogue: Epilogue) -> Tensor<2> {
-        let (card, [rows, width]) = (&self.card, x.rows.dims());
+    fn matmul_portable(
+        &self,
+        x: LinearInput,
+        mapping: RowMapping<'_>,
+        epilogue: MatmulEpilogue,
+    ) -> Tensor<2> {
+        let (gpu, [rows, width]) = (&self.gpu, x.rows.dims());
         assert!(width >= self.inputs, "a row has all inputs");
-        let cubes = self.outputs.div_ceil(2).div_ceil(PAIRS * PLANES);
-        let (table, tile, repeats, grid) = match order {
-            Rows::InTurn => {
-                let (each, tile) = (rows / self.count, tile_for(rows / self.count));
-                (None, tile, 1, grid(each.div_ceil(tile), cubes, self.count))
+        let thread_blocks = self
+            .outputs
+            .div_ceil(2)
+            .div_ceil(OUTPUT_PAIRS_PER_WARP * WARPS_PER_BLOCK);
+        let (table, tile_rows, repeats, grid) = match mapping {
+            RowMapping::RoundRobin => {
+                let (matrix_rows, tile_rows) = (
+                    rows / self.matrices,
+                    portable_tile_rows(rows / self.matrices),
+                );
+                (
+                    None,
+                    tile_rows,
+                    1,
+                    grid(
+                        matrix_rows.div_ceil(tile_rows),
+                        thread_blocks,
+                        self.matrices,
+                    ),
+                )
             }
-            Rows::Tiles {
+            RowMapping::Tiles {
                 table,
-                size,
+                tile_rows: size,
                 repeats,
                 ..
             } => {
                 let tiles = table.bytes / 4 / (1 + size);
-                (Some(table), size, repeats, grid(tiles, cubes, 1))
+                (Some(table), size, repeats, grid(tiles, thread_blocks, 1))
             }
         };
         let rows = rows * repeats;
-        let (gain, epsilon) = x.norm.unzip();
-        let (x, gain) = (Buffer::of(x.rows), gain.map(Buffer::of));
-        let (residual, limit, outputs) = epilogue.parts(self.outputs);
-        let out = card.empty(rows * outputs);
-        let (first, second, skipped) = self.halves();
-        let is_aligned = self.inputs.is_multiple_of(OCTET) && width.is_multiple_of(4);
+        let (norm_weight, epsilon) = x.norm.unzip();
+        let (x, norm_weight) = (
+            GpuBuffer::from_tensor(x.rows),
+            norm_weight.map(GpuBuffer::from_tensor),
+        );
+        let (residual, swiglu_limit, outputs) = epilogue.into_parts(self.outputs);
+        let out = gpu.empty(rows * outputs);
+        let (first, second, skipped_packs) = self.half_args();
+        let is_aligned = self.inputs.is_multiple_of(WEIGHTS_PER_PACK) && width.is_multiple_of(4);
 
-        let others = [&gain, &self.bias, &residual].into_iter().flatten();
-        let weights = self.bytes() / self.count * self.count.min(rows);
-        ledger::moved(
-            weights + x.bytes + others.map(|other| other.bytes).sum::<usize>(),
+        let extra_buffers = [&norm_weight, &self.bias, &residual].into_iter().flatten();
+        let weight_bytes = self.bytes() / self.matrices * self.matrices.min(rows);
+        ledger::record_traffic(
+            weight_bytes + x.bytes + extra_buffers.map(|other| other.bytes).sum::<usize>(),
             out.bytes,
         );
         // SAFETY: the kernel clamps rows and outputs to the sizes of these buffers, and a table of
         // tiles names only matrices of this stack.
         unsafe {
             product::launch_unchecked(
-                &card.client,
+                &gpu.client,
                 grid,
-                card.cube(),
-                self.coding.width(),
+                gpu.block_dim(),
+                self.encoding.pack_elements(),
                 if is_aligned { 4 } else { 1 },
                 x.arg(),
-                gain.as_ref().map(Buffer::arg).into(),
+                norm_weight.as_ref().map(GpuBuffer::arg).into(),
                 first,
                 second,
                 self.scales_arg(),
-                table.map(Buffer::arg).into(),
-                self.bias.as_ref().map(Buffer::arg).into(),
-                residual.as_ref().map(Buffer::arg).into(),
+                table.map(GpuBuffer::arg).into(),
+                self.bias.as_ref().map(GpuBuffer::arg).into(),
+                residual.as_ref().map(GpuBuffer::arg).into(),
                 out.arg(),
-                SizesLaunch::new(
+                MatmulKernelArgsLaunch::new(
                     rows,
                     repeats,
                     width,
                     self.inputs,
                     self.outputs,
-                    self.octets(),
+                    self.row_packs(),
                     stored_rows(self.outputs),
-                    skipped,
+                    skipped_packs,
                     epsilon.unwrap_or(0.0),
-                    limit.unwrap_or(0.0),
+                    swiglu_limit.unwrap_or(0.0),
                 ),
-                Variant {
-                    coding: self.coding,
-                    lanes: card.lanes,
-                    tile,
-                    is_gated: limit.is_some(),
-                    present: [
-                        gain.is_some(),
+                MatmulKernelConfig {
+                    encoding: self.encoding,
+                    warp_size: gpu.warp_size,
+                    tile_rows,
+                    is_gated: swiglu_limit.is_some(),
+                    has_buffers: [
+                        norm_weight.is_some(),
                         table.is_some(),
                         self.bias.is_some(),
                         residual.is_some(),
                     ],
                 },
-                self.coding.types(),
+                self.encoding.element_types(),
             );
         }
-        card.wrap(out, [rows, outputs])
+        gpu.wrap(out, [rows, outputs])
     }
 }
 
-impl Epilogue {
-    /// The residual, the limit if there is a gate, and the width of the result.
-    pub(super) fn parts(self, outputs: usize) -> (Option<Buffer>, Option<f32>, usize) {
+impl MatmulEpilogue {
+    /// The residual, the limit if this is a SwiGLU, and the width of the result.
+    pub(super) fn into_parts(self, outputs: usize) -> (Option<GpuBuffer>, Option<f32>, usize) {
         match self {
             Self::None => (None, None, outputs),
-            Self::Residual(residual) => (Some(Buffer::of(residual)), None, outputs),
-            Self::Gate(limit) => (None, Some(limit.unwrap_or(f32::MAX)), outputs / 2),
+            Self::Residual(residual) => (Some(GpuBuffer::from_tensor(residual)), None, outputs),
+            Self::SwiGlu(swiglu_limit) => {
+                (None, Some(swiglu_limit.unwrap_or(f32::MAX)), outputs / 2)
+            }
         }
     }
 }
 
-/// The rows that a plane takes. Each size is a kernel to compile, so there are few.
-fn tile_for(rows: usize) -> usize {
+/// The rows that a warp takes. Each size is a kernel to compile, so there are few.
+fn portable_tile_rows(rows: usize) -> usize {
     match rows {
         ..=1 => 1,
         2..=4 => 4,
@@ -265,7 +296,7 @@ fn tile_for(rows: usize) -> usize {
 #[cube(launch_unchecked)]
 fn product<W: Numeric, N: Size, S: Numeric, V: Size>(
     x: &[Vector<f32, V>],
-    gain: ComptimeOption<&[Vector<f32, V>]>,
+    norm_weight: ComptimeOption<&[Vector<f32, V>]>,
     first: &[Vector<W, N>],
     second: &[Vector<W, N>],
     scales: &[S],
@@ -273,169 +304,180 @@ fn product<W: Numeric, N: Size, S: Numeric, V: Size>(
     bias: ComptimeOption<&[f32]>,
     residual: ComptimeOption<&[f32]>,
     out: &mut [f32],
-    sizes: Sizes,
-    #[comptime] variant: Variant,
+    sizes: MatmulKernelArgs,
+    #[comptime] config: MatmulKernelConfig,
     #[define(W, S)] _types: [ElemType; 2],
 ) {
     claim_registers();
-    let tile = variant.tile;
-    let lane = UNIT_POS as usize % variant.lanes;
-    let lowest = (CUBE_POS_Y as usize * PLANES + UNIT_POS as usize / variant.lanes) * PAIRS;
+    let tile_rows = config.tile_rows;
+    let lane = UNIT_POS as usize % config.warp_size;
+    let first_output = (CUBE_POS_Y as usize * WARPS_PER_BLOCK
+        + UNIT_POS as usize / config.warp_size)
+        * OUTPUT_PAIRS_PER_WARP;
     let half = sizes.outputs.div_ceil(2);
     let mut matrix = CUBE_POS_Z;
-    let mut rows = Array::<usize>::new(tile);
+    let mut rows = Array::<usize>::new(tile_rows);
     #[unroll]
-    for r in 0..tile {
-        rows[r] = (CUBE_POS_X as usize * tile + r) * CUBE_COUNT_Z as usize + CUBE_POS_Z as usize;
+    for r in 0..tile_rows {
+        rows[r] =
+            (CUBE_POS_X as usize * tile_rows + r) * CUBE_COUNT_Z as usize + CUBE_POS_Z as usize;
     }
     #[comptime]
     if let ComptimeOption::Some(tiles) = tiles {
-        let at = CUBE_POS_X as usize * (1 + tile);
+        let at = CUBE_POS_X as usize * (1 + tile_rows);
         matrix = tiles[at];
         #[unroll]
-        for r in 0..tile {
+        for r in 0..tile_rows {
             rows[r] = tiles[at + 1 + r] as usize;
         }
     }
-    if lowest >= half || matrix == NONE {
+    if first_output >= half || matrix == NO_INDEX {
         terminate!();
     }
 
     // Rows and outputs beyond the end repeat the last one, and are not written.
-    let mut stored = Array::<usize>::new(2 * PAIRS);
+    let mut weight_rows = Array::<usize>::new(2 * OUTPUT_PAIRS_PER_WARP);
     #[unroll]
-    for o in 0..comptime!(2 * PAIRS) {
-        let output = (lowest + o % PAIRS).min(half - 1) + o / PAIRS * half;
-        stored[o] = matrix as usize * sizes.matrix + output.min(sizes.outputs - 1);
+    for o in 0..comptime!(2 * OUTPUT_PAIRS_PER_WARP) {
+        let output = (first_output + o % OUTPUT_PAIRS_PER_WARP).min(half - 1)
+            + o / OUTPUT_PAIRS_PER_WARP * half;
+        weight_rows[o] = matrix as usize * sizes.matrix_rows + output.min(sizes.outputs - 1);
     }
-    let mut sources = Array::<usize>::new(tile);
-    let mut squares = Array::<f32>::new(tile);
-    let mut sums = Array::<f32>::new(tile * 2 * PAIRS);
+    let mut input_offsets = Array::<usize>::new(tile_rows);
+    let mut squares = Array::<f32>::new(tile_rows);
+    let mut sums = Array::<f32>::new(tile_rows * 2 * OUTPUT_PAIRS_PER_WARP);
     #[unroll]
-    for r in 0..tile {
-        sources[r] = rows[r].min(sizes.rows - 1) / sizes.repeats * sizes.width;
+    for r in 0..tile_rows {
+        input_offsets[r] = rows[r].min(sizes.rows - 1) / sizes.repeats * sizes.input_stride;
         squares[r] = 0.0;
         #[unroll]
-        for o in 0..comptime!(2 * PAIRS) {
-            sums[r * 2 * PAIRS + o] = 0.0;
+        for o in 0..comptime!(2 * OUTPUT_PAIRS_PER_WARP) {
+            sums[r * 2 * OUTPUT_PAIRS_PER_WARP + o] = 0.0;
         }
     }
 
-    for octet in range_stepped(lane, sizes.inputs.div_ceil(OCTET), variant.lanes) {
+    for pack in range_stepped(
+        lane,
+        sizes.inputs.div_ceil(WEIGHTS_PER_PACK),
+        config.warp_size,
+    ) {
         let mut weights = Sequence::<Array<f32>>::new();
         #[unroll]
-        for o in 0..PAIRS {
-            weights.push(decode(
+        for o in 0..OUTPUT_PAIRS_PER_WARP {
+            weights.push(dequantize(
                 first,
                 scales,
-                stored[o],
-                octet,
-                sizes.octets,
+                weight_rows[o],
+                pack,
+                sizes.row_packs,
                 0usize,
-                variant.coding,
+                config.encoding,
             ));
         }
         #[unroll]
-        for o in PAIRS..comptime!(2 * PAIRS) {
-            weights.push(decode(
+        for o in OUTPUT_PAIRS_PER_WARP..comptime!(2 * OUTPUT_PAIRS_PER_WARP) {
+            weights.push(dequantize(
                 second,
                 scales,
-                stored[o],
-                octet,
-                sizes.octets,
-                sizes.skipped,
-                variant.coding,
+                weight_rows[o],
+                pack,
+                sizes.row_packs,
+                sizes.skipped_packs,
+                config.encoding,
             ));
         }
         #[unroll]
-        for r in 0..tile {
-            let mut inputs = load(x, sources[r], octet, sizes.inputs);
+        for r in 0..tile_rows {
+            let mut inputs = load_pack(x, input_offsets[r], pack, sizes.inputs);
             #[comptime]
-            if let ComptimeOption::Some(gain) = gain {
-                let gains = load(gain, 0usize, octet, sizes.inputs);
+            if let ComptimeOption::Some(norm_weight) = norm_weight {
+                let norm_weights = load_pack(norm_weight, 0usize, pack, sizes.inputs);
                 #[unroll]
-                for k in 0..OCTET {
+                for k in 0..WEIGHTS_PER_PACK {
                     squares[r] = fma(inputs[k], inputs[k], squares[r]);
-                    inputs[k] *= gains[k];
+                    inputs[k] *= norm_weights[k];
                 }
             }
             #[unroll]
-            for o in 0..comptime!(2 * PAIRS) {
+            for o in 0..comptime!(2 * OUTPUT_PAIRS_PER_WARP) {
                 #[unroll]
-                for k in 0..OCTET {
-                    sums[r * 2 * PAIRS + o] =
-                        fma(weights[o][k], inputs[k], sums[r * 2 * PAIRS + o]);
+                for k in 0..WEIGHTS_PER_PACK {
+                    sums[r * 2 * OUTPUT_PAIRS_PER_WARP + o] = fma(
+                        weights[o][k],
+                        inputs[k],
+                        sums[r * 2 * OUTPUT_PAIRS_PER_WARP + o],
+                    );
                 }
             }
         }
     }
 
     #[unroll]
-    for r in 0..tile {
+    for r in 0..tile_rows {
         let mut scale = 1.0f32;
         converge();
-        if comptime!(gain.is_some()) {
+        if comptime!(norm_weight.is_some()) {
             scale = inverse_rms(plane_sum(squares[r]), sizes.inputs, sizes.epsilon);
         }
         #[unroll]
-        for o in 0..PAIRS {
+        for o in 0..OUTPUT_PAIRS_PER_WARP {
             converge();
-            let low = plane_sum(sums[r * 2 * PAIRS + o]);
-            let high = plane_sum(sums[r * 2 * PAIRS + PAIRS + o]);
-            if lane == 0 && rows[r] < sizes.rows && lowest + o < half {
-                finish(
+            let low = plane_sum(sums[r * 2 * OUTPUT_PAIRS_PER_WARP + o]);
+            let high = plane_sum(sums[r * 2 * OUTPUT_PAIRS_PER_WARP + OUTPUT_PAIRS_PER_WARP + o]);
+            if lane == 0 && rows[r] < sizes.rows && first_output + o < half {
+                store_with_epilogue(
                     (low, high),
                     scale,
                     bias,
                     residual,
                     out,
-                    (rows[r], lowest + o),
+                    (rows[r], first_output + o),
                     sizes.outputs,
-                    sizes.limit,
-                    variant.is_gated,
+                    sizes.swiglu_limit,
+                    config.is_gated,
                 );
             }
         }
     }
 }
 
-/// An octet of the row that begins at `start`. Numbers beyond `count` are zeros.
+/// A pack of the row that begins at `start`. Elements beyond `count` are zeros.
 #[cube]
-fn load<V: Size>(x: &[Vector<f32, V>], start: usize, octet: usize, count: usize) -> Array<f32> {
-    let mut numbers = Array::<f32>::new(OCTET);
+fn load_pack<V: Size>(x: &[Vector<f32, V>], start: usize, pack: usize, count: usize) -> Array<f32> {
+    let mut elements = Array::<f32>::new(WEIGHTS_PER_PACK);
     let size = V::value().comptime();
     #[unroll]
-    for part in 0..comptime!(OCTET / size) {
-        let column = octet * OCTET + part * size;
+    for part in 0..comptime!(WEIGHTS_PER_PACK / size) {
+        let column = pack * WEIGHTS_PER_PACK + part * size;
         if comptime!(size == 1) {
             let number = x[start + column.min(count - 1)].extract(0usize);
-            numbers[part] = select(column < count, number, 0.0);
+            elements[part] = select(column < count, number, 0.0);
         } else {
             let vector = x[(start + column) / size];
             #[unroll]
             for k in 0..size {
-                numbers[part * size + k] = vector.extract(k);
+                elements[part * size + k] = vector.extract(k);
             }
         }
     }
-    numbers
+    elements
 }
 
-/// Scales the sums of an output in the first half and of its partner in the second, applies the
-/// epilogue, and writes them. `place` is the row and that output.
+/// Scales the sums of an output in the first half and of its partner in the second, applies the epilogue, and writes
+/// them. `position` is the row and that output.
 #[cube]
-fn finish(
+fn store_with_epilogue(
     sums: (f32, f32),
     scale: f32,
     bias: ComptimeOption<&[f32]>,
     residual: ComptimeOption<&[f32]>,
     out: &mut [f32],
-    place: (usize, usize),
+    position: (usize, usize),
     outputs: usize,
-    limit: f32,
+    swiglu_limit: f32,
     #[comptime] is_gated: bool,
 ) {
-    let (row, output) = place;
+    let (row, output) = position;
     let half = outputs.div_ceil(2);
     let partner = (half + output).min(outputs - 1);
     let mut low = 0.0f32;
@@ -454,8 +496,12 @@ fn finish(
     high = fma(sums.1, scale, high);
     if is_gated {
         // Unlike `min`, comparisons keep a NaN.
-        let gate = select(low > limit, limit, low);
-        let up = select(high > limit, limit, select(high < -limit, -limit, high));
+        let gate = select(low > swiglu_limit, swiglu_limit, low);
+        let up = select(
+            high > swiglu_limit,
+            swiglu_limit,
+            select(high < -swiglu_limit, -swiglu_limit, high),
+        );
         out[row * half + output] = gate / (1.0 + (-gate).exp()) * up;
     } else {
         out[row * outputs + output] = low;
@@ -481,40 +527,52 @@ fn look_up<W: Numeric, N: Size, S: Numeric>(
     first_token: usize,
     outputs: usize,
     inputs: usize,
-    octets: usize,
-    skipped: usize,
-    #[comptime] coding: Coding,
+    row_packs: usize,
+    skipped_packs: usize,
+    #[comptime] encoding: WeightEncoding,
     #[define(W, S)] _types: [ElemType; 2],
 ) {
     let token = tokens[CUBE_POS_X as usize] as usize;
-    let is_own = token >= first_token && token < first_token + outputs;
-    let output = select(is_own, token - first_token, 0);
-    for octet in range_stepped(UNIT_POS as usize, inputs.div_ceil(OCTET), CUBE_DIM as usize) {
+    let is_in_shard = token >= first_token && token < first_token + outputs;
+    let output = select(is_in_shard, token - first_token, 0);
+    for pack in range_stepped(
+        UNIT_POS as usize,
+        inputs.div_ceil(WEIGHTS_PER_PACK),
+        CUBE_DIM as usize,
+    ) {
         let start = CUBE_POS_X as usize * inputs;
         if output < outputs.div_ceil(2) {
-            let weights = decode(first, scales, output, octet, octets, 0usize, coding);
-            store(&weights, is_own, out, start, octet, inputs);
+            let weights = dequantize(first, scales, output, pack, row_packs, 0usize, encoding);
+            store_pack(&weights, is_in_shard, out, start, pack, inputs);
         } else {
-            let weights = decode(second, scales, output, octet, octets, skipped, coding);
-            store(&weights, is_own, out, start, octet, inputs);
+            let weights = dequantize(
+                second,
+                scales,
+                output,
+                pack,
+                row_packs,
+                skipped_packs,
+                encoding,
+            );
+            store_pack(&weights, is_in_shard, out, start, pack, inputs);
         }
     }
 }
 
-/// Writes an octet of the row that begins at `start` and has `count` numbers.
+/// Writes a pack of the row that begins at `start` and has `count` elements.
 #[cube]
-fn store(
-    numbers: &Array<f32>,
-    is_kept: bool,
+fn store_pack(
+    elements: &Array<f32>,
+    is_in_shard: bool,
     out: &mut [f32],
     start: usize,
-    octet: usize,
+    pack: usize,
     count: usize,
 ) {
     #[unroll]
-    for k in 0..OCTET {
-        if octet * OCTET + k < count {
-            out[start + octet * OCTET + k] = select(is_kept, numbers[k], 0.0);
+    for k in 0..WEIGHTS_PER_PACK {
+        if pack * WEIGHTS_PER_PACK + k < count {
+            out[start + pack * WEIGHTS_PER_PACK + k] = select(is_in_shard, elements[k], 0.0);
         }
     }
 }

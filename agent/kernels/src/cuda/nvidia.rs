@@ -6,33 +6,33 @@ use cubecl::prelude::*;
 
 /// Lets a kernel use all the registers that it needs. Call it once, at the start.
 ///
-/// CubeCL declares only the size of a kernel's cubes. ptxas 12.9 then spills a few registers whenever
-/// that fits one more cube into a processor, even in kernels with 48 registers. If the kernel also
-/// declares that one cube is enough, it does not. CubeCL has no setting for this, so we add an
-/// operation to its compiler. `tests/gpu/run registers` checks the effect.
+/// CubeCL's `__launch_bounds__` declares only the size of a kernel's thread blocks. ptxas 12.9 then spills a few
+/// registers whenever that fits one more block into an SM, even in kernels with 48 registers. If the kernel also
+/// declares that one block per SM is enough, it does not. CubeCL has no setting for this, so we add an operation to its
+/// compiler. `tests/gpu/run registers` checks the effect.
 pub fn claim_registers() {}
 
 pub mod claim_registers {
     pub fn expand(scope: &super::Scope) {
         if super::is_nvidia(scope) {
             #[cfg(feature = "cuda")]
-            super::preamble::declare::<super::preamble::OneCube>(scope);
+            super::preamble::declare::<super::preamble::LaunchBoundsOp>(scope);
         }
     }
 }
 
-/// Waits for all threads of the plane. Call it before a plane operation that follows a branch.
+/// Waits for all threads of the warp, like `__syncwarp`. Call it before a warp operation that follows a branch.
 ///
-/// CubeCL's plane operations include only the threads that arrive together, and since Volta the
-/// others may still be in the branch. In a kernel that calls this, they name the whole plane instead,
-/// which also saves a vote and a branch for each.
+/// CubeCL's warp operations use `__activemask()`, so they include only the threads that arrive together, and since
+/// Volta the others may still be in the branch. In a kernel that calls this, they use the full mask instead, which also
+/// saves a vote and a branch for each.
 pub fn converge() {}
 
 pub mod converge {
     pub fn expand(scope: &super::Scope) {
         if super::is_nvidia(scope) {
             #[cfg(feature = "cuda")]
-            super::preamble::declare::<super::preamble::WholePlanes>(scope);
+            super::preamble::declare::<super::preamble::FullWarpMaskOp>(scope);
             super::sync_plane::expand(scope);
         }
     }
@@ -55,20 +55,20 @@ mod preamble {
     use pliron::operation::Operation;
 
     #[pliron_op(name = "cpp.one_cube", format, verifier = "succ")]
-    pub struct OneCube;
+    pub struct LaunchBoundsOp;
 
     #[pliron_op(name = "cpp.whole_planes", format, verifier = "succ")]
-    pub struct WholePlanes;
+    pub struct FullWarpMaskOp;
 
     #[op_interface_impl]
-    impl OpToCPP<Cuda> for WholePlanes {
+    impl OpToCPP<Cuda> for FullWarpMaskOp {
         fn to_cpp(&self, _context: &Context) -> String {
             "#define __activemask() 0xffffffffu\n".to_owned()
         }
     }
 
     #[op_interface_impl]
-    impl OpToCPP<Cuda> for OneCube {
+    impl OpToCPP<Cuda> for LaunchBoundsOp {
         fn to_cpp(&self, _context: &Context) -> String {
             "#undef __launch_bounds__\n\
              #define __launch_bounds__(threads) __attribute__((launch_bounds(threads, 1)))\n"

@@ -1,60 +1,60 @@
-//! What draws and the indexer share to select without sorting (Alabi et al. 2012, "Fast k-selection
-//! algorithms for graphics processing units").
+//! Radix select, with which the sampler and the indexer find their top k without sorting (Alabi et al. 2012, "Fast
+//! k-selection algorithms for graphics processing units").
 //!
-//! A cube of [`WIDE`] planes searches for the *border*: the bits of the last number that it keeps. Each
-//! pass over the numbers counts them in bins by their next digit, and so decides that digit of the border.
-//! The bits that are still undecided are *open*. Each thread owns one bin, the first thread the highest.
-//! Bins hold integers, so the order of the atomic sums does not matter.
+//! A thread block of [`WARPS_PER_WIDE_BLOCK`] warps searches for the *threshold*: the bits of the last number that it
+//! keeps. Each pass over the numbers builds a histogram of their next digit, and so decides that digit of the
+//! threshold. The bits that are still undecided are *open*. Each thread owns one bin, the first thread the highest.
+//! Bins hold integers, so the order of the atomic adds does not matter.
 
 use cubecl::prelude::*;
 
 use super::nvidia::converge;
-use super::rows::{WIDE, cube_max, share};
+use super::rows::{WARPS_PER_WIDE_BLOCK, block_reduce_max, share_warp_value};
 
-/// Numbers that a thread loads before it uses any. One cube is too small to hide the wait for each.
-pub const LOADS: usize = 4;
+/// The numbers that a thread loads before it uses any. One thread block is too small to hide the latency of each load.
+pub const LOADS_IN_FLIGHT: usize = 4;
 
 /// How many bits stay open after the next digit.
 #[cube]
-pub fn after_digit(open: u32, #[comptime] lanes: usize) -> u32 {
-    let digit = comptime!((WIDE * lanes).ilog2());
-    select(open > digit, open - digit, 0u32)
+pub fn open_bits_after_digit(open_bits: u32, #[comptime] warp_size: usize) -> u32 {
+    let digit_bits = comptime!((WARPS_PER_WIDE_BLOCK * warp_size).ilog2());
+    select(open_bits > digit_bits, open_bits - digit_bits, 0u32)
 }
 
-/// Whether a number agrees with the border in all decided bits. At least one bit must be open.
+/// Whether a number agrees with the threshold in all decided bits. At least one bit must be open.
 #[cube]
-pub fn is_undecided(bits: u32, border: u32, open: u32) -> bool {
-    ((bits ^ border) >> 1u32) >> (open - 1u32) == 0u32
+pub fn matches_prefix(bits: u32, threshold: u32, open_bits: u32) -> bool {
+    ((bits ^ threshold) >> 1u32) >> (open_bits - 1u32) == 0u32
 }
 
 #[cube]
-pub fn bin_of(thread: u32) -> u32 {
+pub fn bin_of_thread(thread: u32) -> u32 {
     CUBE_DIM - 1u32 - thread
 }
 
-/// Returns the thread with whose amount the sum reaches `wanted`, and the sum before it. If it never
-/// does, that is the last thread with any amount. All threads must call it.
+/// Returns the thread at whose `amount` the prefix sum reaches `target`, and the sum before it. If it never does, that
+/// is the last thread with any amount. All threads must call it.
 #[cube]
-pub fn crossing(
+pub fn find_crossing(
     amount: f32,
-    wanted: f32,
+    target: f32,
     shared: &mut [f32],
-    #[comptime] lanes: usize,
+    #[comptime] warp_size: usize,
 ) -> (u32, f32) {
-    let before = sum_before(amount, shared, lanes);
-    let is_needed = amount > 0.0 && before < wanted;
-    let last = cube_max(
+    let before = block_exclusive_sum(amount, shared, warp_size);
+    let is_needed = amount > 0.0 && before < target;
+    let last = block_reduce_max(
         select(is_needed, f32::cast_from(UNIT_POS), 0.0),
         shared,
-        lanes,
+        warp_size,
     );
     let thread = last as u32;
-    (thread, of_thread(before, thread, shared))
+    (thread, block_broadcast(before, thread, shared))
 }
 
-/// Returns the value that one thread has. All threads must call it.
+/// Broadcasts one thread's value to the block. All threads must call it.
 #[cube]
-pub fn of_thread(value: f32, thread: u32, shared: &mut [f32]) -> f32 {
+pub fn block_broadcast(value: f32, thread: u32, shared: &mut [f32]) -> f32 {
     sync_cube();
     if UNIT_POS == thread {
         shared[0] = value;
@@ -65,27 +65,27 @@ pub fn of_thread(value: f32, thread: u32, shared: &mut [f32]) -> f32 {
 
 /// Sums the values of all earlier threads, in a fixed order.
 #[cube]
-fn sum_before(value: f32, shared: &mut [f32], #[comptime] lanes: usize) -> f32 {
+fn block_exclusive_sum(value: f32, shared: &mut [f32], #[comptime] warp_size: usize) -> f32 {
     converge();
-    let in_plane = plane_exclusive_sum(value);
-    share(plane_sum(value), shared, lanes);
-    planes_before(&*shared, lanes) + in_plane
+    let in_warp = plane_exclusive_sum(value);
+    share_warp_value(plane_sum(value), shared, warp_size);
+    sum_earlier_warps(&*shared, warp_size) + in_warp
 }
 
-/// Sums what the earlier planes have [shared](share).
+/// Sums what the earlier warps have [shared](share_warp_value).
 #[cube]
-pub fn planes_before(shared: &[f32], #[comptime] lanes: usize) -> f32 {
+pub fn sum_earlier_warps(shared: &[f32], #[comptime] warp_size: usize) -> f32 {
     let mut sum = 0.0f32;
     #[unroll]
-    for plane in 0..WIDE {
-        sum += select(plane < UNIT_POS as usize / lanes, shared[plane], 0.0);
+    for warp in 0..WARPS_PER_WIDE_BLOCK {
+        sum += select(warp < UNIT_POS as usize / warp_size, shared[warp], 0.0);
     }
     sum
 }
 
-/// Divides `length` numbers among the planes. Long parts begin at multiples of 32 bytes.
+/// The length of each warp's part of `length` numbers. Long parts begin at multiples of 32 bytes.
 #[cube]
-pub fn plane_part(length: usize) -> usize {
-    let part = length.div_ceil(WIDE);
+pub fn warp_part_len(length: usize) -> usize {
+    let part = length.div_ceil(WARPS_PER_WIDE_BLOCK);
     select(part > 8usize, part.div_ceil(8usize) * 8usize, part)
 }

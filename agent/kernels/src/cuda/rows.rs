@@ -1,82 +1,93 @@
-//! Operations on single rows that no product absorbs: norms, rotations and selections.
+//! Row-wise operations that are not fused into a matmul: norms, RoPE and gathers. Also reductions over a thread block.
 //!
-//! A cube takes one row. Each of its planes computes the row's sums for itself, which needs no barrier.
+//! A thread block takes one row. Each of its warps computes the row's sums for itself, which needs no barrier.
 
 use burn::tensor::{DType, Tensor};
 use cubecl::prelude::*;
 
-use super::card::{Buffer, Card, element, grid};
+use super::gpu::{Gpu, GpuBuffer, element_type, grid};
 use super::linear::inverse_rms;
 use super::nvidia::converge;
-use super::step::{Plan, bucket};
-use crate::{Input, LayerNorm, ledger};
+use super::step::{GpuAttentionMetadata, bucket_rows};
+use crate::{LayerNorm, LinearInput, ledger};
 
-impl Card {
+impl Gpu {
     /// Like Burn's `zeros`, without gaps between the rows.
     pub fn zeros(&self, [rows, width]: [usize; 2]) -> Tensor<2> {
         let out = self.empty(rows * width);
-        ledger::moved(0, out.bytes);
-        let cubes = self.grid_over([rows, width]);
-        fill_zeros::launch(&self.client, cubes, self.cube(), out.arg(), width);
+        ledger::record_traffic(0, out.bytes);
+        let thread_blocks = self.grid_over([rows, width]);
+        fill_zeros::launch(
+            &self.client,
+            thread_blocks,
+            self.block_dim(),
+            out.arg(),
+            width,
+        );
         self.wrap(out, [rows, width])
     }
 
-    /// A grid with a thread for each number. Rows are its second axis.
+    /// A grid with a thread for each element. Rows are its second axis.
     pub(super) fn grid_over(&self, [rows, width]: [usize; 2]) -> CubeCount {
-        grid(width.div_ceil(self.cube().x as usize), rows, 1)
+        grid(width.div_ceil(self.block_dim().x as usize), rows, 1)
     }
 
     /// The memory of a tensor, for a kernel that changes it, and with it any clones.
-    pub(super) fn in_place(&self, x: &mut Tensor<2>) -> Buffer {
-        let buffer = Buffer::of(x.clone());
+    pub(super) fn buffer_for_update(&self, x: &mut Tensor<2>) -> GpuBuffer {
+        let buffer = GpuBuffer::from_tensor(x.clone());
         *x = self.wrap(buffer.clone(), x.dims());
         buffer
     }
 
-    /// See [`crate::Ops::layer_norm`].
+    /// See [`crate::DeviceOps::layer_norm`].
     pub fn layer_norm(&self, x: Tensor<2>, norm: &LayerNorm) -> Tensor<2> {
         let shape = x.dims();
-        let input = Input {
+        let input = LinearInput {
             rows: x,
             norm: Some((norm.weight.clone(), norm.epsilon)),
         };
-        let bias = Buffer::of(norm.bias.clone());
-        self.wrap(self.normalized(input, Some(bias), DType::F32), shape)
+        let bias = GpuBuffer::from_tensor(norm.bias.clone());
+        self.wrap(self.launch_norm(input, Some(bias), DType::F32), shape)
     }
 
-    /// See [`crate::Ops::rotate`]. Channels beyond the plan's pairs stay as they are.
-    pub fn rotate(&self, x: Tensor<3>, plan: &Plan, neighbours: bool) -> Tensor<3> {
-        let (shape @ [rows, heads, dim], x) = (x.dims(), Buffer::of(x));
+    /// See [`crate::DeviceOps::apply_rope`]. Channels beyond the metadata's pairs stay as they are.
+    pub fn apply_rope(
+        &self,
+        x: Tensor<3>,
+        metadata: &GpuAttentionMetadata,
+        interleaved: bool,
+    ) -> Tensor<3> {
+        let (shape @ [rows, heads, dim], x) = (x.dims(), GpuBuffer::from_tensor(x));
         let out = self.empty(rows * heads * dim);
-        ledger::moved(x.bytes, out.bytes);
+        ledger::record_traffic(x.bytes, out.bytes);
         rotate::launch(
             &self.client,
             grid(rows, heads, 1),
-            self.cube(),
+            self.block_dim(),
             x.arg(),
-            plan.rotation.arg(),
+            metadata.cos_sin.arg(),
             out.arg(),
             dim,
-            plan.pairs,
-            neighbours,
+            metadata.rope_pairs,
+            interleaved,
         );
         self.wrap(out, shape)
     }
 
     /// Returns the rows with these indexes, and repeats the last until they fill a bucket.
-    pub fn select(&self, x: Tensor<2>, wanted: &[usize]) -> Tensor<2> {
-        let (rows, width) = (bucket(wanted.len()), x.dims()[1]);
-        let index = |row: usize| wanted[row.min(wanted.len() - 1)] as u32;
+    pub fn select_rows(&self, x: Tensor<2>, row_indexes: &[usize]) -> Tensor<2> {
+        let (rows, width) = (bucket_rows(row_indexes.len()), x.dims()[1]);
+        let index = |row: usize| row_indexes[row.min(row_indexes.len() - 1)] as u32;
         let (indexes, out) = (
-            self.words((0..rows).map(index).collect()),
+            self.upload_words((0..rows).map(index).collect()),
             self.empty(rows * width),
         );
-        ledger::moved(out.bytes, out.bytes);
+        ledger::record_traffic(out.bytes, out.bytes);
         gather::launch(
             &self.client,
             grid(rows, 1, 1),
-            self.cube(),
-            Buffer::of(x).arg(),
+            self.block_dim(),
+            GpuBuffer::from_tensor(x).arg(),
             indexes.arg(),
             out.arg(),
             width,
@@ -85,27 +96,29 @@ impl Card {
     }
 
     /// Applies the input's norm, if it has one, and rounds to `dtype`.
-    pub(super) fn rounded(&self, x: Input, dtype: DType) -> Buffer {
-        self.normalized(x, None, dtype)
+    pub(super) fn norm_and_cast(&self, x: LinearInput, dtype: DType) -> GpuBuffer {
+        self.launch_norm(x, None, dtype)
     }
 
     /// With a bias, this is a layer norm.
-    fn normalized(&self, x: Input, bias: Option<Buffer>, dtype: DType) -> Buffer {
-        let ([rows, width], (gain, epsilon)) = (x.rows.dims(), x.norm.unzip());
+    fn launch_norm(&self, x: LinearInput, bias: Option<GpuBuffer>, dtype: DType) -> GpuBuffer {
+        let ([rows, width], (norm_weight, epsilon)) = (x.rows.dims(), x.norm.unzip());
         let out = self.empty((rows * width * dtype.size()).div_ceil(4));
-        ledger::moved(4 * rows * width, out.bytes);
+        ledger::record_traffic(4 * rows * width, out.bytes);
         normalize::launch(
             &self.client,
             grid(rows, 1, 1),
-            self.cube(),
-            Buffer::of(x.rows).arg(),
-            gain.map(|gain| Buffer::of(gain).arg()).into(),
-            bias.as_ref().map(Buffer::arg).into(),
-            out.arg_of(dtype.size()),
+            self.block_dim(),
+            GpuBuffer::from_tensor(x.rows).arg(),
+            norm_weight
+                .map(|norm_weight| GpuBuffer::from_tensor(norm_weight).arg())
+                .into(),
+            bias.as_ref().map(GpuBuffer::arg).into(),
+            out.sized_arg(dtype.size()),
             width,
             epsilon.unwrap_or(0.0),
-            self.lanes,
-            element(dtype),
+            self.warp_size,
+            element_type(dtype),
         );
         out
     }
@@ -114,32 +127,32 @@ impl Card {
 #[cube(launch)]
 fn normalize<F: Float>(
     x: &[f32],
-    gain: ComptimeOption<&[f32]>,
+    norm_weight: ComptimeOption<&[f32]>,
     bias: ComptimeOption<&[f32]>,
     out: &mut [F],
     width: usize,
     epsilon: f32,
-    #[comptime] lanes: usize,
+    #[comptime] warp_size: usize,
     #[define(F)] _type: ElemType,
 ) {
     let start = CUBE_POS_X as usize * width;
     let mut mean = 0.0f32;
     if comptime!(bias.is_some()) {
-        for column in range_stepped(UNIT_POS as usize % lanes, width, lanes) {
+        for column in range_stepped(UNIT_POS as usize % warp_size, width, warp_size) {
             mean += x[start + column];
         }
         converge();
         mean = plane_sum(mean) / width as f32;
     }
     let mut scale = 1.0f32;
-    if comptime!(gain.is_some()) {
-        scale = norm_scale(x, start, width, mean, epsilon, lanes);
+    if comptime!(norm_weight.is_some()) {
+        scale = norm_scale(x, start, width, mean, epsilon, warp_size);
     }
     for column in range_stepped(UNIT_POS as usize, width, CUBE_DIM as usize) {
         let mut value = (x[start + column] - mean) * scale;
         #[comptime]
-        if let ComptimeOption::Some(gain) = gain {
-            value *= gain[column];
+        if let ComptimeOption::Some(norm_weight) = norm_weight {
+            value *= norm_weight[column];
         }
         #[comptime]
         if let ComptimeOption::Some(bias) = bias {
@@ -149,7 +162,7 @@ fn normalize<F: Float>(
     }
 }
 
-/// One over the root mean square of `count` numbers around their `mean`. A whole plane must call it.
+/// One over the root mean square of `count` elements around their `mean`. A whole warp must call it.
 #[cube]
 pub fn norm_scale(
     x: &[f32],
@@ -157,10 +170,10 @@ pub fn norm_scale(
     count: usize,
     mean: f32,
     epsilon: f32,
-    #[comptime] lanes: usize,
+    #[comptime] warp_size: usize,
 ) -> f32 {
     let mut squares = 0.0f32;
-    for column in range_stepped(UNIT_POS as usize % lanes, count, lanes) {
+    for column in range_stepped(UNIT_POS as usize % warp_size, count, warp_size) {
         let value = x[start + column] - mean;
         squares = fma(value, value, squares);
     }
@@ -171,18 +184,18 @@ pub fn norm_scale(
 #[cube(launch)]
 fn rotate(
     x: &[f32],
-    rotation: &[f32],
+    cos_sin: &[f32],
     out: &mut [f32],
     dim: usize,
-    pairs: usize,
-    #[comptime] neighbours: bool,
+    rope_pairs: usize,
+    #[comptime] interleaved: bool,
 ) {
     let row = CUBE_POS_X as usize;
     let start = (row * CUBE_COUNT_Y as usize + CUBE_POS_Y as usize) * dim;
     for channel in range_stepped(UNIT_POS as usize, dim, CUBE_DIM as usize) {
         let mut value = x[start + channel];
-        if channel < 2 * pairs {
-            let (partner, cos, sin) = angle(rotation, row, channel, pairs, neighbours);
+        if channel < 2 * rope_pairs {
+            let (partner, cos, sin) = rope_terms(cos_sin, row, channel, rope_pairs, interleaved);
             value = fma(value, cos, x[start + partner] * sin);
         }
         out[start + channel] = value;
@@ -191,26 +204,26 @@ fn rotate(
 
 /// Returns the other channel of a channel's pair, and the factors of both in the rotated channel.
 #[cube]
-pub fn angle(
-    rotation: &[f32],
+pub fn rope_terms(
+    cos_sin: &[f32],
     row: usize,
     channel: usize,
-    pairs: usize,
-    #[comptime] neighbours: bool,
+    rope_pairs: usize,
+    #[comptime] interleaved: bool,
 ) -> (usize, f32, f32) {
-    let partner = if neighbours {
+    let partner = if interleaved {
         channel ^ 1
     } else {
-        (channel + pairs) % (2 * pairs)
+        (channel + rope_pairs) % (2 * rope_pairs)
     };
-    let pair = if neighbours {
+    let pair = if interleaved {
         channel / 2
     } else {
-        channel % pairs
+        channel % rope_pairs
     };
-    let at = 2 * (row * pairs + pair);
-    let sin = rotation[at + 1];
-    (partner, rotation[at], select(partner > channel, -sin, sin))
+    let at = 2 * (row * rope_pairs + pair);
+    let sin = cos_sin[at + 1];
+    (partner, cos_sin[at], select(partner > channel, -sin, sin))
 }
 
 #[cube(launch)]
@@ -228,42 +241,42 @@ fn gather(x: &[f32], indexes: &[u32], out: &mut [f32], width: usize) {
     }
 }
 
-/// Planes in the cubes whose threads work together on one long row.
-pub const WIDE: usize = 32;
+/// The warps in a thread block whose threads work together on one long row.
+pub const WARPS_PER_WIDE_BLOCK: usize = 32;
 
-/// Sums a number over a cube of [`WIDE`] planes, in a fixed order. All threads must call it.
+/// Sums a number over a block of [`WARPS_PER_WIDE_BLOCK`] warps, in a fixed order. All threads must call it.
 #[cube]
-pub fn cube_sum(value: f32, shared: &mut [f32], #[comptime] lanes: usize) -> f32 {
+pub fn block_reduce_sum(value: f32, shared: &mut [f32], #[comptime] warp_size: usize) -> f32 {
     converge();
-    share(plane_sum(value), shared, lanes);
+    share_warp_value(plane_sum(value), shared, warp_size);
     let mut sum = 0.0f32;
     #[unroll]
-    for plane in 0..WIDE {
-        sum += shared[plane];
+    for warp in 0..WARPS_PER_WIDE_BLOCK {
+        sum += shared[warp];
     }
     sum
 }
 
-/// Like [`cube_sum`], for the largest number.
+/// Like [`block_reduce_sum`], for the largest number.
 #[cube]
-pub fn cube_max(value: f32, shared: &mut [f32], #[comptime] lanes: usize) -> f32 {
+pub fn block_reduce_max(value: f32, shared: &mut [f32], #[comptime] warp_size: usize) -> f32 {
     converge();
-    share(plane_max(value), shared, lanes);
+    share_warp_value(plane_max(value), shared, warp_size);
     let mut largest = shared[0];
     #[unroll]
-    for plane in 1..WIDE {
-        largest = largest.max(shared[plane]);
+    for warp in 1..WARPS_PER_WIDE_BLOCK {
+        largest = largest.max(shared[warp]);
     }
     largest
 }
 
-/// Makes a number of each plane visible to all.
+/// Writes one value of each warp to shared memory, where all threads can read it.
 #[cube]
-pub fn share(value: f32, shared: &mut [f32], #[comptime] lanes: usize) {
+pub fn share_warp_value(value: f32, shared: &mut [f32], #[comptime] warp_size: usize) {
     // Others may still be reading the last numbers.
     sync_cube();
-    if (UNIT_POS as usize).is_multiple_of(lanes) {
-        shared[UNIT_POS as usize / lanes] = value;
+    if (UNIT_POS as usize).is_multiple_of(warp_size) {
+        shared[UNIT_POS as usize / warp_size] = value;
     }
     sync_cube();
 }

@@ -1,102 +1,109 @@
-//! Draws tokens on the card, so that a step returns four bytes for each answer instead of its logits.
+//! Samples tokens on the GPU, so that a step returns four bytes for each sequence instead of its logits.
 //!
-//! The rules and their order are those of `engine::sampler`. A cube takes one row, and sorts nothing. It
-//! reads the row once for the largest logit, once for the weights, at most twice each for top-k and
-//! top-p, and a little more than once for the token. Sums of floats have a fixed order, so a draw is the
-//! same in any batch.
+//! The rules and their order are those of `engine::sampler`. A thread block takes one row, and sorts nothing. It reads
+//! the row once for the largest logit, once for the weights, at most twice each for top-k and top-p, and a little more
+//! than once for the token. Sums of floats have a fixed order, so the token is the same in any batch.
 
-mod limits;
 #[cfg(all(test, feature = "wgpu-tests"))]
 mod tests;
+mod top_k_top_p;
 
 use burn::tensor::Tensor;
 use cubecl::prelude::*;
-use izar_common::chat::Token;
+use izar_common::chat::TokenId;
 
-use super::card::{Buffer, Card, LOWEST, NONE, grid};
+use super::gpu::{Gpu, GpuBuffer, MIN_LOGIT, NO_INDEX, grid};
 use super::nvidia::{claim_registers, converge};
-use super::radix::plane_part;
-use super::rows::{WIDE, cube_max, cube_sum, share};
-use crate::{Draw, ledger};
+use super::radix::warp_part_len;
+use super::rows::{WARPS_PER_WIDE_BLOCK, block_reduce_max, block_reduce_sum, share_warp_value};
+use crate::{GpuSamplingParams, ledger};
 
-/// Words that describe a draw, and an edit.
-const DRAW: usize = 9;
-const EDIT: usize = 4;
+/// The words that encode a [`GpuSamplingParams`], and a logit edit.
+const SAMPLING_PARAMS_WORDS: usize = 9;
+const LOGIT_EDIT_WORDS: usize = 4;
 
-impl Card {
-    /// Draws from `logits`, `[rows, vocabulary]`, and waits for the tokens. A draw has none if no
-    /// allowed logit is a number.
-    pub fn draw(&self, logits: Tensor<2>, draws: &[Draw]) -> Vec<Option<Token>> {
-        let vocabulary = logits.dims()[1];
-        let orders = self.words(encode(draws, vocabulary));
+impl Gpu {
+    /// Samples from `logits`, `[rows, vocab_size]`, and waits for the tokens. A row has none if no allowed logit is a
+    /// number.
+    pub fn sample(
+        &self,
+        logits: Tensor<2>,
+        all_params: &[GpuSamplingParams],
+    ) -> Vec<Option<TokenId>> {
+        let vocab_size = logits.dims()[1];
+        let encoded_params = self.upload_words(encode_params(all_params, vocab_size));
         let (work, tokens) = (
-            self.empty(draws.len() * vocabulary),
-            self.empty(draws.len()),
+            self.empty(all_params.len() * vocab_size),
+            self.empty(all_params.len()),
         );
-        ledger::moved(work.bytes + orders.bytes, work.bytes);
-        // SAFETY: `encode` leaves out tokens beyond the vocabulary, and gives each mask its length.
+        ledger::record_traffic(work.bytes + encoded_params.bytes, work.bytes);
+        // SAFETY: `encode_params` leaves out tokens beyond the vocabulary, and gives each mask its length.
         unsafe {
             draw::launch_unchecked(
                 &self.client,
-                grid(draws.len(), 1, 1),
-                CubeDim::new_1d((WIDE * self.lanes) as u32),
-                Buffer::of(logits).arg(),
-                orders.arg(),
+                grid(all_params.len(), 1, 1),
+                CubeDim::new_1d((WARPS_PER_WIDE_BLOCK * self.warp_size) as u32),
+                GpuBuffer::from_tensor(logits).arg(),
+                encoded_params.arg(),
                 work.arg(),
                 tokens.arg(),
-                vocabulary,
-                self.lanes,
+                vocab_size,
+                self.warp_size,
             );
         }
         let tokens = self.read(&tokens).into_iter();
         tokens
-            .map(|token| (token != NONE).then_some(token))
+            .map(|token| (token != NO_INDEX).then_some(token))
             .collect()
     }
 
     /// Waits for some rows of a tensor, and copies only those.
     pub fn read_rows(&self, x: Tensor<2>, rows: &[usize]) -> Vec<f32> {
         let bytes = 4 * rows.len() * x.dims()[1];
-        let selected = Buffer::of(self.select(x, rows)).part(0, bytes);
+        let selected = GpuBuffer::from_tensor(self.select_rows(x, rows)).slice(0, bytes);
         let words = self.read(&selected).into_iter();
         words.map(f32::from_bits).collect()
     }
 }
 
-/// Returns the words of all draws, followed by their masks and edits. A mask leaves out the tokens that
-/// have an edit, so that the kernel meets each logit only once.
-fn encode(draws: &[Draw], vocabulary: usize) -> Vec<u32> {
-    let mut words = vec![0; DRAW * draws.len()];
-    for (index, draw) in draws.iter().enumerate() {
-        let mask = words.len();
-        let has_mask = draw.mask.is_some() || !draw.edits.is_empty();
+/// Returns the words of all parameters, followed by their masks and edits. A mask leaves out the tokens that have an
+/// edit, so that the kernel handles each logit only once.
+fn encode_params(all_params: &[GpuSamplingParams], vocab_size: usize) -> Vec<u32> {
+    let mut words = vec![0; SAMPLING_PARAMS_WORDS * all_params.len()];
+    for (index, params) in all_params.iter().enumerate() {
+        let mask_start = words.len();
+        let has_mask = params.mask.is_some() || !params.edits.is_empty();
         if has_mask {
-            words.extend(draw.mask.iter().flatten());
-            let missing = if draw.mask.is_some() { 0 } else { u32::MAX };
-            words.resize(mask + vocabulary.div_ceil(32), missing);
+            words.extend(params.mask.iter().flatten());
+            let missing = if params.mask.is_some() { 0 } else { u32::MAX };
+            words.resize(mask_start + vocab_size.div_ceil(32), missing);
         }
-        let edits = words.len() as u32;
-        for edit in &draw.edits {
+        let edits_start = words.len() as u32;
+        for edit in &params.edits {
             let token = edit.token as usize;
-            let (word, bit) = (mask + token / 32, 1 << (token % 32));
-            if token < vocabulary && words[word] & bit != 0 {
+            let (word, bit) = (mask_start + token / 32, 1 << (token % 32));
+            if token < vocab_size && words[word] & bit != 0 {
                 words[word] &= !bit;
                 words.push(edit.token);
-                words.extend([edit.bias, edit.repetition, edit.penalty].map(f32::to_bits));
+                words.extend([edit.bias, edit.repetition_penalty, edit.penalty].map(f32::to_bits));
             }
         }
-        let own = [
-            draw.row as u32,
-            if has_mask { mask as u32 } else { NONE },
-            edits,
+        let header = [
+            params.row as u32,
+            if has_mask {
+                mask_start as u32
+            } else {
+                NO_INDEX
+            },
+            edits_start,
             words.len() as u32,
-            draw.temperature.to_bits(),
-            draw.top_k,
-            draw.min_p.to_bits(),
-            draw.top_p.to_bits(),
-            draw.at.to_bits(),
+            params.temperature.to_bits(),
+            params.top_k,
+            params.min_p.to_bits(),
+            params.top_p.to_bits(),
+            params.uniform.to_bits(),
         ];
-        words[DRAW * index..][..DRAW].copy_from_slice(&own);
+        words[SAMPLING_PARAMS_WORDS * index..][..SAMPLING_PARAMS_WORDS].copy_from_slice(&header);
     }
     words
 }
@@ -105,56 +112,66 @@ fn encode(draws: &[Draw], vocabulary: usize) -> Vec<u32> {
 #[cube(launch_unchecked)]
 fn draw(
     logits: &[f32],
-    orders: &[u32],
+    encoded_params: &[u32],
     work: &mut [f32],
     tokens: &mut [u32],
-    vocabulary: usize,
-    #[comptime] lanes: usize,
+    vocab_size: usize,
+    #[comptime] warp_size: usize,
 ) {
     claim_registers();
-    let mut shared = Shared::<[f32]>::new_slice(WIDE);
-    let bins = Shared::<[Atomic<u32>]>::new_slice(comptime!(limits::WORDS * WIDE * lanes));
-    limits::clear(&bins);
+    let mut shared = Shared::<[f32]>::new_slice(WARPS_PER_WIDE_BLOCK);
+    let bins = Shared::<[Atomic<u32>]>::new_slice(comptime!(
+        top_k_top_p::HISTOGRAM_BIN_WORDS * WARPS_PER_WIDE_BLOCK * warp_size
+    ));
+    top_k_top_p::clear_bin(&bins);
 
-    let order = DRAW * CUBE_POS;
-    let (best, best_token) = edit(logits, orders, work, vocabulary);
-    let largest = cube_max(best, &mut shared, lanes);
-    let first = cube_max(
-        select(best == largest, -(best_token as f32), LOWEST),
+    let params_start = SAMPLING_PARAMS_WORDS * CUBE_POS;
+    let (best, best_token) = apply_logit_edits(logits, encoded_params, work, vocab_size);
+    let largest = block_reduce_max(best, &mut shared, warp_size);
+    let first = block_reduce_max(
+        select(best == largest, -(best_token as f32), MIN_LOGIT),
         &mut shared,
-        lanes,
+        warp_size,
     );
-    let mut token = select(largest > LOWEST, (-first) as u32, NONE);
+    let mut token = select(largest > MIN_LOGIT, (-first) as u32, NO_INDEX);
 
-    let temperature = f32::reinterpret(orders[order + 4]);
-    if temperature > 0.0 && largest > LOWEST && largest < -LOWEST {
-        let top_k = orders[order + 5];
-        let min_p = f32::reinterpret(orders[order + 6]);
-        let top_p = f32::reinterpret(orders[order + 7]);
-        let is_limited = top_k > 0 || top_p < 1.0;
-        let sum = limits::weigh(
+    let temperature = f32::reinterpret(encoded_params[params_start + 4]);
+    if temperature > 0.0 && largest > MIN_LOGIT && largest < -MIN_LOGIT {
+        let top_k = encoded_params[params_start + 5];
+        let min_p = f32::reinterpret(encoded_params[params_start + 6]);
+        let top_p = f32::reinterpret(encoded_params[params_start + 7]);
+        let is_truncated = top_k > 0 || top_p < 1.0;
+        let sum = top_k_top_p::logits_to_weights(
             work,
             &bins,
-            vocabulary,
+            vocab_size,
             largest,
             temperature,
             min_p,
-            is_limited,
-            lanes,
+            is_truncated,
+            warp_size,
         );
-        let total = cube_sum(sum, &mut shared, lanes);
-        let (border, ties, kept) = limits::limit(
+        let total = block_reduce_sum(sum, &mut shared, warp_size);
+        let (threshold, ties, kept_weight) = top_k_top_p::apply(
             &*work,
             &bins,
-            vocabulary,
+            vocab_size,
             total,
             top_k,
             top_p,
             &mut shared,
-            lanes,
+            warp_size,
         );
-        let point = kept * f32::reinterpret(orders[order + 8]);
-        token = token_at(&*work, vocabulary, border, ties, point, &mut shared, lanes) as u32;
+        let point = kept_weight * f32::reinterpret(encoded_params[params_start + 8]);
+        token = inverse_cdf(
+            &*work,
+            vocab_size,
+            threshold,
+            ties,
+            point,
+            &mut shared,
+            warp_size,
+        ) as u32;
     }
     if UNIT_POS == 0 {
         tokens[CUBE_POS] = token;
@@ -164,20 +181,28 @@ fn draw(
 /// Copies a row of logits, and applies its mask and its edits. Returns the thread's largest logit, and
 /// the lowest token that has it.
 #[cube]
-fn edit(logits: &[f32], orders: &[u32], work: &mut [f32], vocabulary: usize) -> (f32, usize) {
-    let (own, step) = (UNIT_POS as usize, CUBE_DIM as usize);
-    let (order, start) = (DRAW * CUBE_POS, CUBE_POS * vocabulary);
-    let (row, mask) = (orders[order] as usize * vocabulary, orders[order + 1]);
-    let mut best = LOWEST.runtime();
+fn apply_logit_edits(
+    logits: &[f32],
+    encoded_params: &[u32],
+    work: &mut [f32],
+    vocab_size: usize,
+) -> (f32, usize) {
+    let (thread, step) = (UNIT_POS as usize, CUBE_DIM as usize);
+    let (params_start, start) = (SAMPLING_PARAMS_WORDS * CUBE_POS, CUBE_POS * vocab_size);
+    let (row, mask) = (
+        encoded_params[params_start] as usize * vocab_size,
+        encoded_params[params_start + 1],
+    );
+    let mut best = MIN_LOGIT.runtime();
     let mut best_token = 0usize;
-    for token in range_stepped(own, vocabulary, step) {
+    for token in range_stepped(thread, vocab_size, step) {
         let logit = logits[row + token];
-        let mut is_allowed = logit > LOWEST;
-        if mask != NONE {
-            let word = orders[mask as usize + token / 32];
+        let mut is_allowed = logit > MIN_LOGIT;
+        if mask != NO_INDEX {
+            let word = encoded_params[mask as usize + token / 32];
             is_allowed = is_allowed && (word >> (token % 32) as u32) & 1 == 1;
         }
-        work[start + token] = select(is_allowed, logit, LOWEST);
+        work[start + token] = select(is_allowed, logit, MIN_LOGIT);
         if is_allowed && logit > best {
             best = logit;
             best_token = token;
@@ -185,15 +210,19 @@ fn edit(logits: &[f32], orders: &[u32], work: &mut [f32], vocabulary: usize) -> 
     }
     sync_storage();
 
-    let edits = orders[order + 2] as usize;
-    for at in range_stepped(edits + EDIT * own, orders[order + 3] as usize, EDIT * step) {
-        let token = orders[at] as usize;
+    let edits = encoded_params[params_start + 2] as usize;
+    for at in range_stepped(
+        edits + LOGIT_EDIT_WORDS * thread,
+        encoded_params[params_start + 3] as usize,
+        LOGIT_EDIT_WORDS * step,
+    ) {
+        let token = encoded_params[at] as usize;
         let logit = logits[row + token];
-        if logit > LOWEST {
-            let biased = logit + f32::reinterpret(orders[at + 1]);
-            let repetition = f32::reinterpret(orders[at + 2]);
+        if logit > MIN_LOGIT {
+            let biased = logit + f32::reinterpret(encoded_params[at + 1]);
+            let repetition = f32::reinterpret(encoded_params[at + 2]);
             let repeated = select(biased > 0.0, biased / repetition, biased * repetition);
-            let edited = repeated - f32::reinterpret(orders[at + 3]);
+            let edited = repeated - f32::reinterpret(encoded_params[at + 3]);
             work[start + token] = edited;
             if edited > best || (edited == best && token < best_token) {
                 best = edited;
@@ -205,48 +234,48 @@ fn edit(logits: &[f32], orders: &[u32], work: &mut [f32], vocabulary: usize) -> 
     (best, best_token)
 }
 
-/// Returns the kept token in whose weight a point of the cumulative distribution lies, or else the last
-/// one. Each plane sums a part of the row, and the search goes on in the part with the point.
+/// Returns the kept token in whose weight a point of the cumulative distribution lies, or else the last one. Each warp
+/// sums a part of the row, and the search goes on in the part with the point.
 #[cube]
-fn token_at(
+fn inverse_cdf(
     work: &[f32],
-    vocabulary: usize,
-    border: u32,
+    vocab_size: usize,
+    threshold: u32,
     ties: f32,
     point: f32,
     sums: &mut [f32],
-    #[comptime] lanes: usize,
+    #[comptime] warp_size: usize,
 ) -> usize {
-    let mut counts = Shared::<[f32]>::new_slice(WIDE);
-    let (plane, lane) = (UNIT_POS as usize / lanes, UNIT_POS as usize % lanes);
+    let mut counts = Shared::<[f32]>::new_slice(WARPS_PER_WIDE_BLOCK);
+    let (warp, lane) = (UNIT_POS as usize / warp_size, UNIT_POS as usize % warp_size);
     let mut begin = 0usize;
-    let mut end = vocabulary;
-    let mut left = point;
+    let mut end = vocab_size;
+    let mut remaining = point;
     let mut ties_left = ties;
     while end - begin > 1usize {
-        let length = plane_part(end - begin);
-        let first = begin + plane * length;
+        let length = warp_part_len(end - begin);
+        let first = begin + warp * length;
         let mut above = 0.0f32;
         let mut tied = 0.0f32;
-        for token in range_stepped(first + lane, (first + length).min(end), lanes) {
-            let weight = work[CUBE_POS * vocabulary + token];
-            above += select(u32::reinterpret(weight) > border, weight, 0.0);
-            tied += f32::cast_from(u32::reinterpret(weight) == border);
+        for token in range_stepped(first + lane, (first + length).min(end), warp_size) {
+            let weight = work[CUBE_POS * vocab_size + token];
+            above += select(u32::reinterpret(weight) > threshold, weight, 0.0);
+            tied += f32::cast_from(u32::reinterpret(weight) == threshold);
         }
         converge();
-        let (plane_above, plane_tied) = (plane_sum(above), plane_sum(tied));
-        share(plane_above, sums, lanes);
-        share(plane_tied, &mut counts, lanes);
+        let (warp_above, warp_tied) = (plane_sum(above), plane_sum(tied));
+        share_warp_value(warp_above, sums, warp_size);
+        share_warp_value(warp_tied, &mut counts, warp_size);
 
         let mut chosen = 0usize;
-        let mut beyond = left;
+        let mut beyond = remaining;
         let mut spare_ties = ties_left;
-        for part in 0..WIDE {
+        for part in 0..WARPS_PER_WIDE_BLOCK {
             let kept_ties = counts[part].min(spare_ties);
-            let weight = sums[part] + kept_ties * f32::reinterpret(border);
+            let weight = sums[part] + kept_ties * f32::reinterpret(threshold);
             if weight > 0.0 && beyond >= 0.0 {
                 chosen = part;
-                left = beyond;
+                remaining = beyond;
                 ties_left = spare_ties;
             }
             beyond -= weight;

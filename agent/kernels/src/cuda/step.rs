@@ -1,73 +1,77 @@
-//! Steps in a few fixed shapes, and their graphs.
+//! Steps in a few fixed shapes, and their CUDA graphs.
 //!
 //! A step is padded to a *bucket* of rows. All that differs between two steps of a bucket is in their
-//! [`Inputs`], so the first decode step of each bucket is recorded as a graph, and the later ones only
-//! refill one buffer and launch it. If a new graph does not give the bits of plain launches, the model
-//! does without graphs. The cards of a split model record, launch and give up their graphs together.
+//! [`HostStepInputs`], so the first decode step of each bucket is captured as a graph, and the later ones only refill
+//! one buffer and replay it. If a new graph does not give the bits of eager launches, the model runs without graphs.
+//! The GPUs of a split model capture, replay and give up their graphs together.
 
 use std::collections::HashMap;
 
 use burn::tensor::Tensor;
 use cubecl::client::Graph;
-use izar_common::chat::Token;
+use izar_common::chat::TokenId;
 
-use super::cache::Keys;
-use super::card::{Buffer, Card};
-use super::check::attempt;
-use super::inputs::{Inputs, Staged, Table};
+use super::check::catch_kernel_panic;
+use super::gpu::{Gpu, GpuBuffer};
+use super::inputs::{GpuStepInputs, HostBlockTable, HostStepInputs};
+use super::kv_cache::BlockTable;
+use super::nccl::NcclCommunicator;
 use super::refusals;
-use super::ring::Ring;
-use crate::TOKENS;
-use crate::ledger::{self, Ledger};
+use crate::BLOCK_TOKENS;
+use crate::ledger::{self, GpuCounters};
 
 /// Larger steps take so long that their launches do not matter, and each graph keeps its memory.
-pub const GRAPH_ROWS: usize = 128;
+pub const MAX_CUDA_GRAPH_ROWS: usize = 128;
 
-/// CubeCL keeps some buffers of a step's first run for later ones. Only the second allocates all that the
-/// recording will need.
-const REHEARSALS: usize = 2;
+/// CubeCL keeps some buffers of a step's first run for later ones. Only the second allocates all that the capture will
+/// need.
+const GRAPH_WARMUP_RUNS: usize = 2;
 
-/// What the kernels of a step share.
+/// The tokens, block table and RoPE angles that all kernels of a step share.
 #[derive(Debug, Clone)]
-pub struct Plan {
-    pub tokens: Buffer,
-    pub keys: Keys,
-    /// `[rows, pairs]` of cosine and sine.
-    pub(super) rotation: Buffer,
-    pub(super) pairs: usize,
+pub struct GpuAttentionMetadata {
+    pub tokens: GpuBuffer,
+    pub block_table: BlockTable,
+    /// The cosine and the sine of each pair, `[rows, rope_pairs, 2]`.
+    pub(super) cos_sin: GpuBuffer,
+    pub(super) rope_pairs: usize,
 }
 
-/// Runs the steps of one model.
-pub struct Steps {
-    card: Card,
+/// Runs the steps of one model on a GPU, eagerly or as CUDA graphs.
+pub struct GpuStepRunner {
+    gpu: Gpu,
     /// Only in a split model.
-    ring: Option<Ring>,
+    communicator: Option<NcclCommunicator>,
     /// The most tokens of a sequence.
-    context: usize,
-    /// By their rows. `None` without graphs, and after a fall-back.
-    graphs: Option<HashMap<usize, Recorded>>,
+    max_context: usize,
+    /// The graph of each bucket, by its rows. `None` without graphs, and after a fall-back.
+    graphs: Option<HashMap<usize, CapturedGraph>>,
 }
 
-struct Recorded {
+struct CapturedGraph {
     graph: Graph,
-    staged: Staged,
+    inputs: GpuStepInputs,
     logits: Tensor<2>,
-    ledger: Ledger,
+    counters: GpuCounters,
 }
 
-impl Steps {
-    pub fn new(card: &Card) -> Self {
+impl GpuStepRunner {
+    pub fn new(gpu: &Gpu) -> Self {
         Self {
             graphs: None,
-            ..Self::with_graphs(card, 0, None)
+            ..Self::with_graphs(gpu, 0, None)
         }
     }
 
-    pub fn with_graphs(card: &Card, context: usize, ring: Option<&Ring>) -> Self {
+    pub fn with_graphs(
+        gpu: &Gpu,
+        max_context: usize,
+        communicator: Option<&NcclCommunicator>,
+    ) -> Self {
         Self {
-            card: card.clone(),
-            ring: ring.cloned(),
-            context,
+            gpu: gpu.clone(),
+            communicator: communicator.cloned(),
+            max_context,
             graphs: Some(HashMap::new()),
         }
     }
@@ -77,47 +81,47 @@ impl Steps {
         self.graphs.is_some()
     }
 
-    /// Whether a regular step with this many tokens would be computed several times, to record its graph.
-    pub fn would_record(&self, tokens: usize) -> bool {
-        let rows = bucket(tokens);
-        rows <= GRAPH_ROWS
+    /// Whether a graphable step with this many tokens would be computed several times, to capture its graph.
+    pub fn would_capture(&self, tokens: usize) -> bool {
+        let rows = bucket_rows(tokens);
+        rows <= MAX_CUDA_GRAPH_ROWS
             && self
                 .graphs
                 .as_ref()
                 .is_some_and(|graphs| !graphs.contains_key(&rows))
     }
 
-    /// Like [`Steps::run_with`], for a model whose inputs are those of a [`Plan`].
+    /// Like [`GpuStepRunner::run_with_inputs`], for a model whose inputs are those of a [`GpuAttentionMetadata`].
     pub fn run(
         &mut self,
-        host: &crate::Plan,
-        tokens: &[Token],
-        is_regular: bool,
-        mut compute: impl FnMut(&crate::Plan) -> Option<Tensor<2>> + Send,
+        host_metadata: &crate::AttentionMetadata,
+        tokens: &[TokenId],
+        is_graphable: bool,
+        mut compute: impl FnMut(&crate::AttentionMetadata) -> Option<Tensor<2>> + Send,
     ) -> Option<Tensor<2>> {
-        let step = &host.step;
-        let mut table = Table::new(TOKENS, self.context);
+        let step = &host_metadata.step;
+        let mut table = HostBlockTable::new(BLOCK_TOKENS, self.max_context);
         for span in &step.spans {
             let rows = span.positions().map(|position| (position + 1, 0));
-            table.push(span.blocks.iter().copied(), rows);
+            table.push(span.block_table.iter().copied(), rows);
         }
         let angles = step.cos.iter().zip(&step.sin);
-        let inputs = Inputs {
+        let inputs = HostStepInputs {
             tokens: tokens.to_vec(),
-            numbers: vec![angles.flat_map(|(cos, sin)| [*cos, *sin]).collect()],
-            tables: vec![table],
+            row_floats: vec![angles.flat_map(|(cos, sin)| [*cos, *sin]).collect()],
+            block_tables: vec![table],
             positions: step.spans.iter().map(|span| span.positions().end).sum(),
         };
-        self.run_with(&inputs, is_regular, &mut |staged| {
-            let plan = Plan {
-                tokens: staged.tokens.clone(),
-                keys: staged.keys[0].clone(),
-                rotation: Buffer::of(staged.numbers[0].clone()),
-                pairs: step.cos.len() / tokens.len(),
+        self.run_with_inputs(&inputs, is_graphable, &mut |gpu_inputs| {
+            let plan = GpuAttentionMetadata {
+                tokens: gpu_inputs.tokens.clone(),
+                block_table: gpu_inputs.block_tables[0].clone(),
+                cos_sin: GpuBuffer::from_tensor(gpu_inputs.row_floats[0].clone()),
+                rope_pairs: step.cos.len() / tokens.len(),
             };
-            compute(&crate::Plan {
+            compute(&crate::AttentionMetadata {
                 step: step.clone(),
-                prepared: crate::Prepared::Card(plan),
+                backend: crate::BackendMetadata::Gpu(plan),
             })
         })
     }
@@ -125,26 +129,26 @@ impl Steps {
     /// Starts a step and returns its logits, if it has any, without waiting for them. The next step
     /// may overwrite them.
     ///
-    /// If the step `is_regular`, `compute` must return logits, launch the same kernels for every step
-    /// of the bucket, and neither read nor write the card's memory itself.
-    pub fn run_with(
+    /// If the step `is_graphable`, `compute` must return logits, launch the same kernels for every step of the bucket,
+    /// and neither read nor write the GPU's memory itself.
+    pub fn run_with_inputs(
         &mut self,
-        inputs: &Inputs,
-        is_regular: bool,
-        compute: &mut (dyn FnMut(&Staged) -> Option<Tensor<2>> + Send),
+        inputs: &HostStepInputs,
+        is_graphable: bool,
+        compute: &mut (dyn FnMut(&GpuStepInputs) -> Option<Tensor<2>> + Send),
     ) -> Option<Tensor<2>> {
         let before = ledger::total();
-        let logits = self.card.clone().directly(|| {
-            let replayed = if is_regular && inputs.rows() <= GRAPH_ROWS {
-                self.replay(inputs, |staged| {
-                    compute(staged).expect("a regular step has logits")
+        let logits = self.gpu.clone().run_on_gpu_thread(|| {
+            let replayed = if is_graphable && inputs.padded_rows() <= MAX_CUDA_GRAPH_ROWS {
+                self.replay(inputs, |gpu_inputs| {
+                    compute(gpu_inputs).expect("a regular step has logits")
                 })
             } else {
                 None
             };
-            replayed.or_else(|| compute(&inputs.stage(&self.card)))
+            replayed.or_else(|| compute(&inputs.upload(&self.gpu)))
         });
-        ledger::count(|total| {
+        ledger::update(|total| {
             total.read_bytes += (*total - before).position_bytes * inputs.positions as u64;
         });
         logits
@@ -153,127 +157,138 @@ impl Steps {
     /// Computes a step through its graph. Returns `None` if there is none.
     fn replay(
         &mut self,
-        inputs: &Inputs,
-        compute: impl FnMut(&Staged) -> Tensor<2> + Send,
+        inputs: &HostStepInputs,
+        compute: impl FnMut(&GpuStepInputs) -> Tensor<2> + Send,
     ) -> Option<Tensor<2>> {
-        let rows = inputs.rows();
-        if let Some(recorded) = self.graphs.as_ref()?.get(&rows) {
-            if let Err(why) = self.launch(recorded, inputs) {
-                panic!("a graph of size {rows} cannot be launched: {why}");
+        let rows = inputs.padded_rows();
+        if let Some(captured) = self.graphs.as_ref()?.get(&rows) {
+            if let Err(reason) = self.launch(captured, inputs) {
+                panic!("a graph of size {rows} cannot be launched: {reason}");
             }
         } else {
             let before = ledger::total();
-            let recorded = refusals::trial(&self.card, || self.record_checked(inputs, compute));
-            // The ledger is about steps, not about their preparation.
-            ledger::count(|total| *total = before);
-            match recorded {
-                Ok(recorded) => drop(self.graphs.as_mut()?.insert(rows, recorded)),
-                Err(why) => {
-                    let why = format!("a graph of size {rows} failed its check: {why}");
-                    self.card.fall_back("plain launches replace graphs", &why);
+            let captured = refusals::forget_if_check_fails(&self.gpu, || {
+                self.capture_checked(inputs, compute)
+            });
+            // The ledger covers steps, not their capture.
+            ledger::update(|total| *total = before);
+            match captured {
+                Ok(captured) => drop(self.graphs.as_mut()?.insert(rows, captured)),
+                Err(reason) => {
+                    let reason = format!("a graph of size {rows} failed its check: {reason}");
+                    self.gpu
+                        .report_fall_back("plain launches replace graphs", &reason);
                     self.graphs = None;
                 }
             }
         }
-        let recorded = &self.graphs.as_ref()?[&rows];
-        ledger::count(|total| *total += recorded.ledger);
-        Some(recorded.logits.clone())
+        let captured = &self.graphs.as_ref()?[&rows];
+        ledger::update(|total| *total += captured.counters);
+        Some(captured.logits.clone())
     }
 
-    /// Records a graph, and computes the step with it.
-    fn record_checked(
+    /// Captures a graph, computes the step with it, and compares the logits with those of eager launches.
+    fn capture_checked(
         &self,
-        inputs: &Inputs,
-        mut compute: impl FnMut(&Staged) -> Tensor<2> + Send,
-    ) -> Result<Recorded, String> {
-        let card = &self.card;
-        let staged = inputs.reserve(card);
-        inputs.refill(card, &staged);
+        inputs: &HostStepInputs,
+        mut compute: impl FnMut(&GpuStepInputs) -> Tensor<2> + Send,
+    ) -> Result<CapturedGraph, String> {
+        let gpu = &self.gpu;
+        let gpu_inputs = inputs.reserve(gpu);
+        inputs.refill(gpu, &gpu_inputs);
         let bits = |logits: Tensor<2>| {
             let count = 4 * inputs.tokens.len() * logits.dims()[1];
-            card.read_bytes(&Buffer::of(logits), 0, count)
+            gpu.read_bytes(&GpuBuffer::from_tensor(logits), 0, count)
         };
-        let used_tensor_cores = card.uses_tensor_cores();
-        let mut expected = bits(compute(&staged));
-        if self.on_any_card(card.uses_tensor_cores() != used_tensor_cores) {
-            expected = bits(compute(&staged));
+        let used_tensor_cores = gpu.uses_tensor_cores();
+        let mut expected = bits(compute(&gpu_inputs));
+        if self.is_true_on_any_rank(gpu.uses_tensor_cores() != used_tensor_cores) {
+            expected = bits(compute(&gpu_inputs));
         }
 
-        // Recorded with other tokens, the graph cannot pass by leaving old results in place.
-        let mut other = inputs.clone();
-        other.tokens.iter_mut().for_each(|token| *token ^= 1);
-        other.refill(card, &staged);
-        // A graph keeps every page that it touches, and pages are as large as the tensors of prompts. So its
-        // tensors get buffers of their own.
-        let record = |staged| self.record(staged, compute);
-        let recorded = card.client.memory_persistent_allocation(staged, record)?;
-        self.launch(&recorded, inputs)?;
-        let got = self.together(|| bits(recorded.logits.clone()))?;
-        match self.on_any_card(got != expected) {
+        // Captured with other tokens, the graph cannot pass by leaving old results in place.
+        let mut decoy_inputs = inputs.clone();
+        decoy_inputs.tokens.iter_mut().for_each(|token| *token ^= 1);
+        decoy_inputs.refill(gpu, &gpu_inputs);
+        // A graph keeps every page that it touches, and pages are as large as the tensors of a prefill. So its tensors
+        // get buffers of their own.
+        let capture = |gpu_inputs| self.capture(gpu_inputs, compute);
+        let captured = gpu
+            .client
+            .memory_persistent_allocation(gpu_inputs, capture)?;
+        self.launch(&captured, inputs)?;
+        let got = self.run_in_lockstep(|| bits(captured.logits.clone()))?;
+        match self.is_true_on_any_rank(got != expected) {
             true => Err("its logits differ".to_owned()),
-            false => Ok(recorded),
+            false => Ok(captured),
         }
     }
 
-    /// Nothing may be compiled or allocated while a graph is recorded, so the step is rehearsed.
-    /// That is harmless, because a step overwrites the same slots of the cache each time.
-    fn record(
+    /// Nothing may be compiled or allocated during a capture, so the step is warmed up first. That is harmless, because
+    /// a step overwrites the same slots of the KV cache each time.
+    fn capture(
         &self,
-        staged: Staged,
-        mut compute: impl FnMut(&Staged) -> Tensor<2>,
-    ) -> Result<Recorded, String> {
-        let client = &self.card.client;
-        self.together(|| client.graph_prepare().expect("the card records graphs"))?;
-        for _ in 0..REHEARSALS {
-            let logits = compute(&staged);
-            self.together(|| self.card.check(logits))?;
+        gpu_inputs: GpuStepInputs,
+        mut compute: impl FnMut(&GpuStepInputs) -> Tensor<2>,
+    ) -> Result<CapturedGraph, String> {
+        let client = &self.gpu.client;
+        self.run_in_lockstep(|| client.graph_prepare().expect("the card records graphs"))?;
+        for _ in 0..GRAPH_WARMUP_RUNS {
+            let logits = compute(&gpu_inputs);
+            self.run_in_lockstep(|| self.gpu.wait_for(logits))?;
         }
 
-        let begun = ledger::total();
-        let started = self.together(|| client.start_capture().expect("the card records graphs"));
-        let logits = started.map(|()| compute(&staged));
-        // This card must stop recording even if another could not start.
-        let graph = self.together(|| client.stop_capture().expect("the step can be recorded"));
-        Ok(Recorded {
+        let before = ledger::total();
+        let started =
+            self.run_in_lockstep(|| client.start_capture().expect("the card records graphs"));
+        let logits = started.map(|()| compute(&gpu_inputs));
+        // This GPU must stop capturing even if another could not start.
+        let graph =
+            self.run_in_lockstep(|| client.stop_capture().expect("the step can be recorded"));
+        Ok(CapturedGraph {
             logits: logits?,
             graph: graph?,
-            staged,
-            ledger: Ledger {
+            inputs: gpu_inputs,
+            counters: GpuCounters {
                 launches: 1,
                 barriers: 0,
-                ..ledger::total() - begun
+                ..ledger::total() - before
             },
         })
     }
 
-    /// The graph of a split model contains sums, so the cards meet before and after its launch.
-    fn launch(&self, recorded: &Recorded, inputs: &Inputs) -> Result<(), String> {
-        self.together(|| inputs.refill(&self.card, &recorded.staged))?;
-        // SAFETY: the model keeps its weights and its cache, `staged` keeps the inputs, and the graph
-        // guards the memory in between. All work is ordered on one stream.
-        self.together(|| unsafe { recorded.graph.replay() }.expect("the card works"))
+    /// The graph of a split model contains all-reduces, so the ranks pass a barrier before and after its launch.
+    fn launch(&self, captured: &CapturedGraph, inputs: &HostStepInputs) -> Result<(), String> {
+        self.run_in_lockstep(|| inputs.refill(&self.gpu, &captured.inputs))?;
+        // SAFETY: the model keeps its weights and its KV cache, `captured` keeps the inputs, and the graph guards the
+        // memory in between. All work is ordered on one stream.
+        self.run_in_lockstep(|| unsafe { captured.graph.replay() }.expect("the card works"))
     }
 
-    /// Runs `work` and meets the other cards. Fails if any of them has panicked in it.
-    fn together<T>(&self, work: impl FnOnce() -> T) -> Result<T, String> {
-        self.agree(attempt(work))
+    /// Runs `work` and waits for the other ranks. Fails if any of them has panicked in it.
+    fn run_in_lockstep<T>(&self, work: impl FnOnce() -> T) -> Result<T, String> {
+        self.share_result(catch_kernel_panic(work))
     }
 
-    fn on_any_card(&self, holds: bool) -> bool {
-        self.agree(if holds { Err(String::new()) } else { Ok(()) })
-            .is_err()
+    fn is_true_on_any_rank(&self, condition: bool) -> bool {
+        self.share_result(if condition {
+            Err(String::new())
+        } else {
+            Ok(())
+        })
+        .is_err()
     }
 
-    fn agree<T>(&self, own: Result<T, String>) -> Result<T, String> {
-        match &self.ring {
-            Some(ring) => ring.agree(own),
-            None => own,
+    fn share_result<T>(&self, local_result: Result<T, String>) -> Result<T, String> {
+        match &self.communicator {
+            Some(communicator) => communicator.share_result(local_result),
+            None => local_result,
         }
     }
 }
 
 /// The rows that a step with this many tokens is padded to.
-pub fn bucket(rows: usize) -> usize {
+pub fn bucket_rows(rows: usize) -> usize {
     rows.next_multiple_of(match rows {
         ..=16 => 1,
         17..=32 => 8,

@@ -1,4 +1,4 @@
-//! The kernels for the tensor cores of NVIDIA's cards, from the A100 on.
+//! The kernels for the tensor cores of NVIDIA's GPUs, from the A100 on.
 //!
 //! They are CUDA C++ with inline PTX, because they depend on which lane holds which number. CubeCL
 //! compiles, caches and launches them like its own. It allows such kernels 48 KiB of shared memory.
@@ -16,32 +16,33 @@ use cubecl::prelude::*;
 use cubecl::server::{KernelArguments, MetadataBindingInfo};
 use cubecl::{CubeKernel, PrecompiledSource};
 
-use super::card::{Buffer, Card, element};
+use super::gpu::{Gpu, GpuBuffer, element_type};
 
-/// Those of an A100. Every card divides its work as if it had as many.
-const PROCESSORS: usize = 108;
+/// The SMs of an A100. Every GPU divides its work as if it had as many.
+const SM_COUNT: usize = 108;
+/// The shared memory of a thread block. The `.cu` files get it as a macro of this name.
 const SHARED_BYTES: usize = 48 << 10;
 
-/// One kernel of a file, with the constants that it is compiled for.
-struct Source {
-    file: &'static str,
+/// One kernel of a `.cu` file, with the macros that it is compiled with.
+struct CudaKernelSource {
+    text: &'static str,
     /// Also the macro that selects the kernel in its file.
     name: &'static str,
     threads: usize,
-    constants: Vec<(&'static str, usize)>,
+    defines: Vec<(&'static str, usize)>,
 }
 
-impl Source {
+impl CudaKernelSource {
     /// The kernel's parameters are the buffers, then a struct of `sizes`.
     ///
     /// # Safety
     /// The kernel checks no bounds: the buffers must have what its sizes, constants and tables say.
     unsafe fn launch(
         self,
-        card: &Card,
+        gpu: &Gpu,
         grid: CubeCount,
-        read: &[&Buffer],
-        written: &[&Buffer],
+        inputs: &[&GpuBuffer],
+        outputs: &[&GpuBuffer],
         sizes: &[usize],
     ) {
         let pair = |pair: &[usize]| {
@@ -52,37 +53,38 @@ impl Source {
             MetadataBindingInfo::new(sizes.chunks(2).map(pair).collect(), sizes.len().div_ceil(2));
         let mut arguments = KernelArguments::new().with_info(info);
         for (buffers, io) in [
-            (read, BufferIOAttr::ReadOnly),
-            (written, BufferIOAttr::WriteOnly),
+            (inputs, BufferIOAttr::ReadOnly),
+            (outputs, BufferIOAttr::WriteOnly),
         ] {
             for buffer in buffers {
                 arguments = arguments.with_buffer_io(buffer.handle.clone().binding(), io);
             }
         }
-        card.client.launch(Box::new(self), grid, arguments);
+        gpu.client.launch(Box::new(self), grid, arguments);
     }
 
-    fn cube(&self) -> CubeDim {
+    fn block_dim(&self) -> CubeDim {
         CubeDim::new_1d(self.threads as u32)
     }
 }
 
-impl KernelMetadata for Source {
-    /// The text need not be a part of it, because CubeCL's keys include the program's build.
+impl KernelMetadata for CudaKernelSource {
+    /// The id need not include the source text, because CubeCL's keys include the program's build.
     fn id(&self) -> KernelId {
         KernelId::new::<Self>()
-            .info((self.name, self.constants.clone()))
-            .cube_dim(self.cube().0)
+            .info((self.name, self.defines.clone()))
+            .cube_dim(self.block_dim().0)
     }
 
     fn address_type(&self) -> ElemType {
-        element(burn::tensor::DType::U32)
+        element_type(burn::tensor::DType::U32)
     }
 }
 
-impl CubeKernel for Source {
+impl CubeKernel for CudaKernelSource {
     fn define(&self) -> KernelDefinition {
-        let settings = KernelSettings::new(self.cube().0, ExecutionMode::Checked, AddressType::U32);
+        let settings =
+            KernelSettings::new(self.block_dim().0, ExecutionMode::Checked, AddressType::U32);
         KernelDefinition {
             body: Scope::root(settings.clone()),
             settings,
@@ -94,10 +96,10 @@ impl CubeKernel for Source {
         let entrypoint_name = self.id().entrypoint_name(self.name);
         let mut source = format!("#define NAME {entrypoint_name}\n#define {}\n", self.name);
         let common = [("THREADS", self.threads), ("SHARED_BYTES", SHARED_BYTES)];
-        for (name, value) in self.constants.iter().chain(&common) {
+        for (name, value) in self.defines.iter().chain(&common) {
             source += &format!("#define {name} {value}u\n");
         }
-        source.extend([include_str!("tensor_cores/instructions.cu"), self.file]);
+        source.extend([include_str!("tensor_cores/instructions.cu"), self.text]);
         Some(PrecompiledSource {
             source,
             entrypoint_name,

@@ -1,4 +1,4 @@
-//! Causal grouped-query attention with rotary positions, for training.
+//! Causal GQA with RoPE, for training.
 //!
 //! The backward pass computes the scores again, a few rows at a time, so memory grows only linearly with
 //! the length of a sequence. Source of the derivatives: Dao et al. 2022, "FlashAttention", appendix B.
@@ -8,18 +8,18 @@ use std::sync::Arc;
 
 use burn::tensor::Tensor;
 
-use super::{make_rows, node, softmax};
-use crate::Grouped;
+use super::{custom_op, make_rows, softmax};
+use crate::GqaShape;
 use crate::cpu::isa::Isa;
-use crate::cpu::small::{View, add_product};
+use crate::cpu::small_matmul::{MatrixView, matmul_add};
 use crate::cpu::{pool, rows};
 use crate::host::add_scaled;
 
-/// Queries whose scores are in memory at once.
-const QUERIES: usize = 16;
+/// The queries whose scores are in memory at once.
+const QUERIES_PER_TILE: usize = 16;
 
-/// The sequences whose rows follow each other in a pass.
-pub struct Sequences {
+/// The sequences whose rows are packed one after the other in a training pass.
+pub struct PackedSequences {
     rows: Vec<Range<usize>>,
     /// `[positions, dim / 2]`.
     cos: Vec<f32>,
@@ -27,18 +27,18 @@ pub struct Sequences {
 }
 
 /// One query head of one sequence, with its keys and values. All are `[rows, dim]`.
-struct Head<'a> {
+struct AttentionHead<'a> {
     isa: Isa,
-    shape: Grouped,
+    shape: GqaShape,
     /// Rotated and scaled.
     queries: Vec<f32>,
     /// Rotated.
     keys: Vec<f32>,
-    values: View<'a>,
+    values: MatrixView<'a>,
 }
 
-impl Sequences {
-    /// For `frequencies` and `magnitude`, see [`crate::Ops::plan`].
+impl PackedSequences {
+    /// For `frequencies` and `magnitude`, see [`crate::DeviceOps::attention_metadata`].
     pub fn new(rows: Vec<Range<usize>>, frequencies: &[f32], magnitude: f32) -> Self {
         let longest = rows.iter().map(Range::len).max().unwrap_or(0);
         let angles = (0..longest).flat_map(|at| frequencies.iter().map(move |f| at as f32 * f));
@@ -49,13 +49,13 @@ impl Sequences {
     }
 
     /// Rotates each row of `x`, `[rows, dim]`, by its position. `direction` is 1, or -1 for a gradient.
-    fn rotate(&self, isa: Isa, x: &mut [f32], dim: usize, direction: f32) {
+    fn apply_rope(&self, isa: Isa, x: &mut [f32], dim: usize, direction: f32) {
         let angles = self
             .cos
             .chunks_exact(dim / 2)
             .zip(self.sin.chunks_exact(dim / 2));
         let mut signed = vec![0.0; dim / 2];
-        crate::cpu::with_instructions(
+        crate::cpu::with_isa(
             isa,
             #[inline(always)]
             || {
@@ -64,24 +64,24 @@ impl Sequences {
                         .iter_mut()
                         .zip(sin)
                         .for_each(|(to, sin)| *to = direction * sin);
-                    rows::rotate(row, cos, &signed, false);
+                    rows::apply_rope(row, cos, &signed, false);
                 }
             },
         );
     }
 
-    /// Runs `one` for every head of every sequence, on all threads. Then lets `add` put each head's
-    /// result for a position into that position's row of a new matrix.
-    fn each_head<T: Send + Sync + Default>(
+    /// Runs `compute` for every head of every sequence, on all threads. Then lets `add` put each head's result for a
+    /// position into that position's row of a new matrix.
+    fn map_heads<T: Send + Sync + Default>(
         &self,
         (heads, width): (usize, usize),
-        one: impl Fn(Range<usize>, usize) -> T + Sync,
+        compute: impl Fn(Range<usize>, usize) -> T + Sync,
         add: impl Fn(&T, usize, usize, &mut [f32]) + Sync,
     ) -> Vec<f32> {
         let mut results = Vec::new();
         results.resize_with(self.rows.len() * heads, T::default);
-        pool::each(&mut results, |task, result| {
-            *result = one(self.rows[task / heads].clone(), task % heads)
+        pool::for_each(&mut results, |task, result| {
+            *result = compute(self.rows[task / heads].clone(), task % heads)
         });
         let rows = self.rows.last().map_or(0, |last| last.end);
         make_rows(rows, width, |row, out| {
@@ -95,36 +95,48 @@ impl Sequences {
 }
 
 /// `qkv` is `[rows, (heads + 2 * kv_heads) * dim]`. Returns `[rows, heads * dim]`.
-pub fn attend(isa: Isa, shape: Grouped, qkv: Tensor<2>, sequences: &Arc<Sequences>) -> Tensor<2> {
-    let (inputs, dim, saved) = (qkv.dims()[1], shape.dim, sequences.clone());
+pub fn attend(
+    isa: Isa,
+    shape: GqaShape,
+    qkv: Tensor<2>,
+    sequences: &Arc<PackedSequences>,
+) -> Tensor<2> {
+    let (inputs, dim, saved) = (qkv.dims()[1], shape.head_dim, sequences.clone());
     let outputs = shape.heads * dim;
     let forward = |[qkv]: [&[f32]; 1]| {
-        let qkv = View::new(qkv, inputs);
-        sequences.each_head(
+        let qkv = MatrixView::new(qkv, inputs);
+        sequences.map_heads(
             (shape.heads, outputs),
-            |rows, head| Head::new(isa, shape, qkv.rows(rows), head, sequences).mix(),
-            |mixed, head, position, out| {
-                out[head * dim..][..dim].copy_from_slice(&mixed[position * dim..][..dim]);
+            |rows, head| AttentionHead::new(isa, shape, qkv.rows(rows), head, sequences).forward(),
+            |output, head, position, out| {
+                out[head * dim..][..dim].copy_from_slice(&output[position * dim..][..dim]);
             },
         )
     };
-    node([qkv], outputs, forward, move |[qkv], outer| {
-        let derive = |rows: Range<usize>, head: usize| {
-            let outer = View::new(outer, outputs).rows(rows.clone());
-            let own = Head::new(isa, shape, View::new(qkv, inputs).rows(rows), head, &saved);
-            let mut gradients = own.derive(outer.columns(head * dim..(head + 1) * dim));
+    custom_op([qkv], outputs, forward, move |[qkv], grad_output| {
+        let backward = |rows: Range<usize>, head: usize| {
+            let grad_output = MatrixView::new(grad_output, outputs).rows(rows.clone());
+            let attention_head = AttentionHead::new(
+                isa,
+                shape,
+                MatrixView::new(qkv, inputs).rows(rows),
+                head,
+                &saved,
+            );
+            let mut gradients =
+                attention_head.backward(grad_output.columns(head * dim..(head + 1) * dim));
             for rotated in &mut gradients[..2] {
-                saved.rotate(isa, rotated, dim, -1.0);
+                saved.apply_rope(isa, rotated, dim, -1.0);
             }
             gradients
         };
-        [saved.each_head(
+        [saved.map_heads(
             (shape.heads, inputs),
-            derive,
-            |gradients, head, position, inner| {
-                for (gradient, column) in gradients.iter().zip(columns(shape, head)) {
+            backward,
+            |gradients, head, position, grad_input| {
+                for (gradient, column) in gradients.iter().zip(qkv_offsets(shape, head)) {
                     add_scaled(
-                        &mut inner[column..],
+                        &mut grad_input[column..],
                         1.0,
                         &gradient[position * dim..][..dim],
                     );
@@ -135,18 +147,24 @@ pub fn attend(isa: Isa, shape: Grouped, qkv: Tensor<2>, sequences: &Arc<Sequence
 }
 
 /// Where the query, the key and the value of a head begin in a row.
-fn columns(shape: Grouped, head: usize) -> [usize; 3] {
+fn qkv_offsets(shape: GqaShape, head: usize) -> [usize; 3] {
     let key = shape.heads + head / (shape.heads / shape.kv_heads);
-    [head, key, key + shape.kv_heads].map(|at| at * shape.dim)
+    [head, key, key + shape.kv_heads].map(|at| at * shape.head_dim)
 }
 
-impl<'a> Head<'a> {
-    fn new(isa: Isa, shape: Grouped, qkv: View<'a>, head: usize, sequences: &Sequences) -> Self {
+impl<'a> AttentionHead<'a> {
+    fn new(
+        isa: Isa,
+        shape: GqaShape,
+        qkv: MatrixView<'a>,
+        head: usize,
+        sequences: &PackedSequences,
+    ) -> Self {
         let [queries, keys, values] =
-            columns(shape, head).map(|at| qkv.columns(at..at + shape.dim));
+            qkv_offsets(shape, head).map(|at| qkv.columns(at..at + shape.head_dim));
         let [mut queries, keys] = [queries, keys].map(|part| {
             let mut part = part.to_vec();
-            sequences.rotate(isa, &mut part, shape.dim, 1.0);
+            sequences.apply_rope(isa, &mut part, shape.head_dim, 1.0);
             part
         });
         queries.iter_mut().for_each(|q| *q *= shape.scale);
@@ -159,78 +177,90 @@ impl<'a> Head<'a> {
         }
     }
 
-    fn mix(&self) -> Vec<f32> {
-        let (dim, mut out) = (self.shape.dim, vec![0.0; self.queries.len()]);
-        self.each_block(|rows, weights| {
-            let (weights, values) = (View::new(weights, rows.end), self.values.rows(0..rows.end));
-            add_product(self.isa, weights, values, &mut out[rows.start * dim..], dim);
+    fn forward(&self) -> Vec<f32> {
+        let (dim, mut out) = (self.shape.head_dim, vec![0.0; self.queries.len()]);
+        self.for_each_tile(|rows, weights| {
+            let (weights, values) = (
+                MatrixView::new(weights, rows.end),
+                self.values.rows(0..rows.end),
+            );
+            matmul_add(self.isa, weights, values, &mut out[rows.start * dim..], dim);
         });
         out
     }
 
     /// Returns the gradients of the rotated queries, of the rotated keys, and of the values.
-    fn derive(&self, outer: View<'_>) -> [Vec<f32>; 3] {
-        let (isa, dim) = (self.isa, self.shape.dim);
-        let [mut of_queries, mut of_keys, mut of_values] =
+    fn backward(&self, grad_output: MatrixView<'_>) -> [Vec<f32>; 3] {
+        let (isa, dim) = (self.isa, self.shape.head_dim);
+        let [mut grad_queries, mut grad_keys, mut grad_values] =
             [(); 3].map(|()| vec![0.0; self.keys.len()]);
         let values = self.values.transposed().to_vec();
-        let values = View::new(&values, self.keys.len() / dim);
-        self.each_block(|rows, weights| {
-            let (seen, outer) = (rows.end, outer.rows(rows.clone()));
-            add_product(
+        let values = MatrixView::new(&values, self.keys.len() / dim);
+        self.for_each_tile(|rows, weights| {
+            let (visible_keys, grad_output) = (rows.end, grad_output.rows(rows.clone()));
+            matmul_add(
                 isa,
-                View::new(weights, seen).transposed(),
-                outer,
-                &mut of_values,
+                MatrixView::new(weights, visible_keys).transposed(),
+                grad_output,
+                &mut grad_values,
                 dim,
             );
 
-            let mut of_scores = vec![0.0; weights.len()];
-            add_product(isa, outer, values.columns(0..seen), &mut of_scores, seen);
-            for (row, weights) in of_scores
-                .chunks_exact_mut(seen)
-                .zip(weights.chunks_exact(seen))
+            let mut grad_scores = vec![0.0; weights.len()];
+            matmul_add(
+                isa,
+                grad_output,
+                values.columns(0..visible_keys),
+                &mut grad_scores,
+                visible_keys,
+            );
+            for (row, weights) in grad_scores
+                .chunks_exact_mut(visible_keys)
+                .zip(weights.chunks_exact(visible_keys))
             {
                 let mean: f32 = row.iter().zip(weights).map(|(d, p)| d * p).sum();
                 row.iter_mut()
                     .zip(weights)
                     .for_each(|(d, p)| *d = p * (*d - mean));
             }
-            let (of_scores, keys) = (View::new(&of_scores, seen), View::new(&self.keys, dim));
-            add_product(
+            let (grad_scores, keys) = (
+                MatrixView::new(&grad_scores, visible_keys),
+                MatrixView::new(&self.keys, dim),
+            );
+            matmul_add(
                 isa,
-                of_scores,
-                keys.rows(0..seen),
-                &mut of_queries[rows.start * dim..],
+                grad_scores,
+                keys.rows(0..visible_keys),
+                &mut grad_queries[rows.start * dim..],
                 dim,
             );
-            let queries = View::new(&self.queries, dim).rows(rows);
-            add_product(isa, of_scores.transposed(), queries, &mut of_keys, dim);
+            let queries = MatrixView::new(&self.queries, dim).rows(rows);
+            matmul_add(isa, grad_scores.transposed(), queries, &mut grad_keys, dim);
         });
-        of_queries.iter_mut().for_each(|d| *d *= self.shape.scale);
-        [of_queries, of_keys, of_values]
+        grad_queries.iter_mut().for_each(|d| *d *= self.shape.scale);
+        [grad_queries, grad_keys, grad_values]
     }
 
-    /// Shows the weights of a few rows at a time, `[rows, rows.end]`.
-    fn each_block(&self, mut show: impl FnMut(Range<usize>, &[f32])) {
-        let (dim, length) = (self.shape.dim, self.keys.len() / self.shape.dim);
-        let keys = View::new(&self.keys, dim).transposed().to_vec();
-        for first in (0..length).step_by(QUERIES) {
-            let seen = length.min(first + QUERIES);
-            let mut scores = vec![0.0; (seen - first) * seen];
-            let queries = View::new(&self.queries, dim).rows(first..seen);
-            add_product(
+    /// Passes the softmax weights of a few rows at a time to `visit`, as `[rows, rows.end]`.
+    fn for_each_tile(&self, mut visit: impl FnMut(Range<usize>, &[f32])) {
+        let (dim, length) = (self.shape.head_dim, self.keys.len() / self.shape.head_dim);
+        let keys = MatrixView::new(&self.keys, dim).transposed().to_vec();
+        for first in (0..length).step_by(QUERIES_PER_TILE) {
+            let visible_keys = length.min(first + QUERIES_PER_TILE);
+            let mut scores = vec![0.0; (visible_keys - first) * visible_keys];
+            let queries = MatrixView::new(&self.queries, dim).rows(first..visible_keys);
+            matmul_add(
                 self.isa,
                 queries,
-                View::new(&keys, length).columns(0..seen),
+                MatrixView::new(&keys, length).columns(0..visible_keys),
                 &mut scores,
-                seen,
+                visible_keys,
             );
-            for (position, row) in (first..).zip(scores.chunks_exact_mut(seen)) {
+            for (position, row) in (first..).zip(scores.chunks_exact_mut(visible_keys)) {
                 softmax(self.isa, &mut row[..=position]);
                 row[position + 1..].fill(0.0);
             }
-            show(first..seen, &scores);
+            visit(first..visible_keys, &scores);
         }
     }
 }

@@ -1,19 +1,20 @@
-//! The compressed entries of windowed attention: how one is made, and which ones stay candidates.
+//! The compressed KV cache entries of windowed attention: how one is made, and which ones stay candidates for the
+//! indexer.
 
 use std::sync::Arc;
 
-use izar_formats::model::config::{Candidates, Compression};
+use izar_formats::model::config::{IndexerCandidateSpec, KvCompressionSpec};
 
-use super::largest;
+use super::top_k_indexes;
 use crate::cpu::pool;
 
-/// The blocks whose best scores one task finds.
-const TASK_BLOCKS: usize = 128;
+/// The candidate blocks whose best scores one task finds.
+const CANDIDATE_BLOCKS_PER_TASK: usize = 128;
 
 /// Averages each channel over the tokens, weighted by the softmax of its gates. If groups overlap, the
 /// earlier one contributes the first half of its channels, and the entry's own group the second.
 /// A token is values, then their gates, each `[groups, dim]`. `entry`, `[dim]`, starts as zeros.
-pub fn average(shape: Compression, tokens: &[Arc<[f32]>], entry: &mut [f32]) {
+pub fn compress(shape: KvCompressionSpec, tokens: &[Arc<[f32]>], entry: &mut [f32]) {
     let (dim, width) = (entry.len(), shape.groups() * entry.len());
     let halves = tokens.iter().enumerate().map(|(index, token)| {
         let from = if index + shape.ratio < tokens.len() {
@@ -44,7 +45,7 @@ pub fn average(shape: Compression, tokens: &[Arc<[f32]>], entry: &mut [f32]) {
 }
 
 /// The entries in the blocks with the best scores, and in the newest block.
-pub fn candidates(scores: &[f32], rule: Candidates) -> Vec<usize> {
+pub fn candidate_entries(scores: &[f32], rule: IndexerCandidateSpec) -> Vec<usize> {
     let size = rule.block_size;
     candidate_blocks(scores, rule)
         .into_iter()
@@ -52,14 +53,14 @@ pub fn candidates(scores: &[f32], rule: Candidates) -> Vec<usize> {
         .collect()
 }
 
-/// The numbers of those blocks, ascending.
-pub fn candidate_blocks(scores: &[f32], rule: Candidates) -> Vec<usize> {
+/// The indexes of the blocks of [`candidate_entries`], ascending.
+pub fn candidate_blocks(scores: &[f32], rule: IndexerCandidateSpec) -> Vec<usize> {
     let size = rule.block_size;
     let mut best = vec![0.0; scores.len().div_ceil(size)];
-    pool::chunks(&mut best, TASK_BLOCKS, |task, best| {
+    pool::for_each_chunk(&mut best, CANDIDATE_BLOCKS_PER_TASK, |task, best| {
         for (best, block) in best
             .iter_mut()
-            .zip(scores[task * TASK_BLOCKS * size..].chunks(size))
+            .zip(scores[task * CANDIDATE_BLOCKS_PER_TASK * size..].chunks(size))
         {
             *best = block.iter().copied().fold(f32::NEG_INFINITY, f32::max);
         }
@@ -67,5 +68,5 @@ pub fn candidate_blocks(scores: &[f32], rule: Candidates) -> Vec<usize> {
     if let Some(newest) = best.last_mut() {
         *newest = f32::INFINITY;
     }
-    largest(&best, rule.blocks)
+    top_k_indexes(&best, rule.top_k_blocks)
 }

@@ -1,143 +1,146 @@
-//! Scores and attends to some [`Entries`] of each row, for activations in host memory.
+//! Scores and attends to some entries of a [`SparseKvCache`] for each row, for activations in host memory.
 
 use std::sync::Arc;
 
-use super::Entries;
-use crate::choices::{Chooser, Visit};
-use crate::cpu::division::Part;
-use crate::cpu::memory::{Scratch, room, spare};
+use super::SparseKvCache;
+use crate::cpu::memory::{ScratchBuffer, recycle_buffer, take_buffer};
 use crate::cpu::pool;
-use crate::cpu::sparse::{self, Key, Keys};
-use crate::{Backend, Latent, Ops, reference};
+use crate::cpu::scaling::ProfileSection;
+use crate::cpu::sparse::{self, CachedKey, SparseKeyLookup};
+use crate::score_replay::{ScoreHook, ScorerKind};
+use crate::{ComputeBackend, DeviceOps, MlaShape, reference};
 
-/// What one row attends to.
-pub struct Visible<'a> {
+/// The keys that one row attends to.
+pub struct VisibleKeys<'a> {
     /// The recent keys of its sequence.
     pub window: &'a [Arc<[f32]>],
-    /// The blocks of its sequence.
-    pub blocks: &'a [u32],
-    pub entries: Among<'a>,
+    /// The block table of its sequence.
+    pub block_table: &'a [u32],
+    pub entries: KvEntrySubset<'a>,
 }
 
 /// Some entries of a sequence, in ascending order.
 #[derive(Debug, Clone, Copy)]
-pub enum Among<'a> {
+pub enum KvEntrySubset<'a> {
     First(usize),
     Listed(&'a [usize]),
-    /// Some runs of `size` entries, as far as they are before `end`.
-    Runs {
-        numbers: &'a [usize],
+    /// Some blocks of `size` consecutive entries, as far as they are before `end`.
+    Blocks {
+        indexes: &'a [usize],
         size: usize,
         end: usize,
     },
 }
 
-impl Among<'_> {
+impl KvEntrySubset<'_> {
     pub fn count(&self) -> usize {
         match *self {
             Self::First(count) => count,
             Self::Listed(entries) => entries.len(),
-            Self::Runs { numbers, size, end } => {
-                let beyond = numbers
+            Self::Blocks { indexes, size, end } => {
+                let beyond = indexes
                     .last()
                     .map_or(0, |last| ((last + 1) * size).saturating_sub(end));
-                numbers.len() * size - beyond
+                indexes.len() * size - beyond
             }
         }
     }
 
-    /// The number of the entry at an index.
+    /// The position in the sequence of the subset's entry `at`.
     #[inline]
     pub fn get(&self, at: usize) -> usize {
         match *self {
             Self::First(_) => at,
             Self::Listed(entries) => entries[at],
-            Self::Runs { numbers, size, .. } => numbers[at / size] * size + at % size,
+            Self::Blocks { indexes, size, .. } => indexes[at / size] * size + at % size,
         }
     }
 
-    /// Replaces indexes by the numbers of their entries.
+    /// Replaces indexes into the subset by the positions of their entries in the sequence.
     pub fn resolve(&self, indexes: &mut [usize]) {
         indexes.iter_mut().for_each(|at| *at = self.get(*at));
     }
 }
 
-impl Ops {
-    /// [`Ops::attend_chosen`] for all `rows`. `queries` is `[rows, heads, width]`. Returns `[rows, heads, rank]`.
+impl DeviceOps {
+    /// [`DeviceOps::attend_selected`] for all `rows`. `queries` is `[rows, heads, key_dim]`. Returns
+    /// `[rows, heads, value_dim]`.
     pub fn attend_visible(
         &self,
-        shape: Latent,
+        shape: MlaShape,
         queries: Vec<f32>,
         sinks: Option<&[f32]>,
-        source: Option<&Entries>,
-        rows: &[Visible<'_>],
+        kv_cache: Option<&SparseKvCache>,
+        rows: &[VisibleKeys<'_>],
     ) -> Vec<f32> {
-        let _part = Part::Attention.enter();
-        let (width, rank) = (shape.heads * shape.width, shape.heads * shape.rank);
-        let (mut out, queries) = if rank == width {
+        let _section = ProfileSection::Attention.enter();
+        let (row_width, out_width) = (shape.heads * shape.key_dim, shape.heads * shape.value_dim);
+        let (mut out, queries) = if out_width == row_width {
             (queries, None)
         } else {
-            (room(rows.len() * rank), Some(queries))
+            (take_buffer(rows.len() * out_width), Some(queries))
         };
-        pool::batches(&mut out, rank, |first, out| {
-            let rows = &rows[first..][..out.len() / rank];
+        pool::for_each_batch(&mut out, out_width, |first, out| {
+            let rows = &rows[first..][..out.len() / out_width];
             let counts = rows
                 .iter()
                 .map(|row| row.window.len() + row.entries.count());
-            let keys = Keys {
+            let keys = SparseKeyLookup {
                 counts: &Vec::from_iter(counts),
                 get: &|row, key| {
                     let row = &rows[row];
-                    match source.zip(key.checked_sub(row.window.len())) {
-                        Some((source, at)) => source.get(row.blocks, row.entries.get(at)),
-                        None => Key::F32(&row.window[key]),
+                    match kv_cache.zip(key.checked_sub(row.window.len())) {
+                        Some((kv_cache, at)) => kv_cache.get(row.block_table, row.entries.get(at)),
+                        None => CachedKey::F32(&row.window[key]),
                     }
                 },
             };
             let queries = queries
                 .as_ref()
-                .map(|all| &all[first * width..][..rows.len() * width]);
+                .map(|all| &all[first * row_width..][..rows.len() * row_width]);
             self.attend_rows(shape, queries, keys, sinks, out);
         });
-        queries.into_iter().for_each(spare);
+        queries.into_iter().for_each(recycle_buffer);
         out
     }
 
-    /// [`Ops::index_scores`] for all `rows`, each with its blocks and the entries to score. `queries` is `[rows,
-    /// heads, dim]`, and `weights` is `[rows, heads]`. Returns what `take` makes of each row's number and scores.
+    /// [`DeviceOps::index_scores`] for all `rows`, each with its block table and the entries to score. `queries` is
+    /// `[rows, heads, dim]`, and `weights` is `[rows, heads]`. Returns what `select` makes of each row's index and
+    /// scores.
     pub fn score_entries<R: Send + Default>(
         &self,
-        source: &Entries,
+        kv_cache: &SparseKvCache,
         queries: &[f32],
         weights: &[f32],
-        rows: &[(&[u32], Among<'_>)],
-        take: impl Fn(usize, &[f32]) -> R + Sync,
+        rows: &[(&[u32], KvEntrySubset<'_>)],
+        select: impl Fn(usize, &[f32]) -> R + Sync,
     ) -> Vec<R> {
         let heads = weights.len() / rows.len();
-        let visit = Visit::of(Chooser::Indexer);
+        let hook = ScoreHook::for_scorer(ScorerKind::Indexer);
         let mut results: Vec<_> = rows.iter().map(|_| R::default()).collect();
-        pool::batches(&mut results, 1, |first, results| {
+        pool::for_each_batch(&mut results, 1, |first, results| {
             let rows = &rows[first..][..results.len()];
             let weights = &weights[first * heads..][..rows.len() * heads];
-            let queries = &queries[first * heads * source.width..][..weights.len() * source.width];
-            let counts: Vec<_> = rows.iter().map(|(_, among)| among.count()).collect();
-            let keys = Keys {
+            let queries =
+                &queries[first * heads * kv_cache.width..][..weights.len() * kv_cache.width];
+            let counts: Vec<_> = rows.iter().map(|(_, subset)| subset.count()).collect();
+            let keys = SparseKeyLookup {
                 counts: &counts,
-                get: &|row, key| source.get(rows[row].0, rows[row].1.get(key)),
+                get: &|row, key| kv_cache.get(rows[row].0, rows[row].1.get(key)),
             };
             let count = counts.iter().sum();
-            let mut scratch = Scratch::of_numbers(count);
-            let mut rest = &mut scratch.numbers()[..count];
+            let mut scratch = ScratchBuffer::with_floats(count);
+            let mut rest = &mut scratch.floats()[..count];
             self.score_rows(queries, weights, keys, rest);
 
             let scores = counts
                 .iter()
                 .map(|count| rest.split_off_mut(..*count).expect("the counts add up"));
-            pool::each(
+            pool::for_each(
                 &mut Vec::from_iter(scores.zip(results)),
                 |row, (scores, result)| {
-                    visit.settle(first + row, scores);
-                    **result = take(first + row, scores);
+                    hook.record_or_replace(first + row, scores);
+                    **result = select(first + row, scores);
                 },
             );
         });
@@ -147,23 +150,23 @@ impl Ops {
     /// See [`sparse::attend`].
     pub(crate) fn attend_rows(
         &self,
-        shape: Latent,
+        shape: MlaShape,
         queries: Option<&[f32]>,
-        keys: Keys<'_, '_>,
+        keys: SparseKeyLookup<'_, '_>,
         sinks: Option<&[f32]>,
         out: &mut [f32],
     ) {
-        if let Backend::Cpu(isa) = self.backend {
+        if let ComputeBackend::Cpu(isa) = self.backend {
             return sparse::attend(isa, shape, queries, keys, sinks, out);
         }
         let queries = queries.unwrap_or(out).to_vec();
         let rows = queries
-            .chunks(shape.heads * shape.width)
-            .zip(out.chunks_mut(shape.heads * shape.rank));
+            .chunks(shape.heads * shape.key_dim)
+            .zip(out.chunks_mut(shape.heads * shape.value_dim));
         for (row, (queries, out)) in rows.enumerate() {
-            let keys = keys.widened(row);
-            let keys: Vec<_> = keys.chunks(shape.width).collect();
-            out.copy_from_slice(&reference::attend_chosen(
+            let keys = keys.to_f32(row);
+            let keys: Vec<_> = keys.chunks(shape.key_dim).collect();
+            out.copy_from_slice(&reference::attend_selected(
                 shape,
                 queries,
                 &keys,
@@ -177,10 +180,10 @@ impl Ops {
         &self,
         queries: &[f32],
         weights: &[f32],
-        keys: Keys<'_, '_>,
+        keys: SparseKeyLookup<'_, '_>,
         mut out: &mut [f32],
     ) {
-        if let Backend::Cpu(isa) = self.backend {
+        if let ComputeBackend::Cpu(isa) = self.backend {
             return sparse::index_scores(isa, queries, weights, keys, out);
         }
         let [queries, weights] =
@@ -193,7 +196,7 @@ impl Ops {
                 out.copy_from_slice(&reference::index_scores(
                     queries,
                     weights,
-                    &keys.widened(row),
+                    &keys.to_f32(row),
                     &self.device,
                 ));
             }

@@ -1,4 +1,4 @@
-//! Prints the speed-up that the division of a step's work allows on 64 threads. It needs only one core.
+//! Prints the speed-up that the division of a step's work into tasks allows on 64 threads. It needs only one core.
 //!
 //!     cargo run --release -p izar-models --example division -- [SHAPE...]
 //!
@@ -13,59 +13,60 @@ mod shapes;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use izar_common::chat::Token;
-use izar_common::prefix::Name;
-use izar_formats::model::weights::Source;
-use izar_kernels::cpu::division::{self, Costs, Part, Stretch, Trace};
+use izar_common::chat::TokenId;
+use izar_common::prefix::BlockHash;
+use izar_formats::model::weights::WeightSource;
 use izar_kernels::cpu::isa::Isa;
-use izar_kernels::{Format, TOKENS};
+use izar_kernels::cpu::scaling::{
+    self, ProfileSection, ScalingTrace, SimulatedPhase, ThreadPoolOverhead,
+};
+use izar_kernels::{BLOCK_TOKENS, PackedWeightFormat};
 use izar_models::state::StateChange;
-use izar_models::{Batch, CausalLm, Options, Wants};
+use izar_models::{CausalLm, ForwardBatch, LogitsSelection, ModelOptions};
 
-/// The prompt whose keys fill the caches, and the state after it.
-const PROMPT: usize = 256;
-const AFTER_PROMPT: Name = [0; _];
+/// The length of the prompt whose keys fill the KV caches, and the name of the state checkpoint after it.
+const PROMPT_TOKENS: usize = 256;
+const PROMPT_CHECKPOINT_HASH: BlockHash = [0; _];
 
-const STREAMS: [usize; 3] = [1, 2, 8];
-const CONTEXTS: [usize; 2] = [8192, 32768];
+const DECODE_BATCH_SIZES: [usize; 3] = [1, 2, 8];
+const CONTEXT_LENGTHS: [usize; 2] = [8192, 32768];
 
-/// The blocks of each stream.
-const BLOCKS: usize = CONTEXTS[1] / TOKENS + 1;
+const KV_BLOCKS_PER_SEQUENCE: usize = CONTEXT_LENGTHS[1] / BLOCK_TOKENS + 1;
 
-/// A later chunk of a prompt. Beside running answers, a worker takes about this many tokens at a time.
-const CHUNK: usize = 64;
+/// A later prefill chunk. While other sequences decode, a worker prefills about this many tokens in a step.
+const PREFILL_CHUNK_TOKENS: usize = 64;
 
 /// Steps are repeated, because the first one allocates memory, and one interrupt would decide a short one's result.
-const REPEAT_FOR: Duration = Duration::from_secs(5);
-const REPEATS: usize = 7;
+const TARGET_REPEAT_DURATION: Duration = Duration::from_secs(5);
+const MAX_STEP_REPEATS: usize = 7;
 
-struct Bench {
+struct ScalingBenchmark {
     threads: usize,
-    costs: Costs,
+    overhead: ThreadPoolOverhead,
     is_verbose: bool,
 }
 
 fn main() -> Result<()> {
-    let bench = Bench {
-        threads: setting("THREADS", 64)?,
-        costs: Costs {
-            operation: Duration::from_nanos(setting("OPERATION_NS", 2000)? as u64),
-            task: Duration::from_nanos(setting("TASK_NS", 200)? as u64),
+    let bench = ScalingBenchmark {
+        threads: env_setting("THREADS", 64)?,
+        overhead: ThreadPoolOverhead {
+            per_operation: Duration::from_nanos(env_setting("OPERATION_NS", 2000)? as u64),
+            per_task: Duration::from_nanos(env_setting("TASK_NS", 200)? as u64),
         },
-        is_verbose: setting("VERBOSE", 0)? > 0,
+        is_verbose: env_setting("VERBOSE", 0)? > 0,
     };
     ensure!(bench.threads > 0, "THREADS must be at least 1");
-    let experts = setting("EXPERTS", 16)?;
+    let experts = env_setting("EXPERTS", 16)?;
     let mut names: Vec<_> = std::env::args().skip(1).collect();
     if names.is_empty() {
-        names = shapes::NAMES.map(String::from).into();
+        names = shapes::MODEL_SHAPE_NAMES.map(String::from).into();
     }
 
     println!(
         "Bounds for {} threads, at {:?} for an operation and {:?} for a task; int8, {experts} routed experts, {}\n",
         bench.threads,
-        bench.costs.operation,
-        bench.costs.task,
+        bench.overhead.per_operation,
+        bench.overhead.per_task,
         Isa::best().name()
     );
     println!("| shape | work | attention | indexer | experts | whole step | CPU ms |");
@@ -76,7 +77,7 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-fn setting(name: &str, default: usize) -> Result<usize> {
+fn env_setting(name: &str, default: usize) -> Result<usize> {
     std::env::var(name).map_or(Ok(default), |text| {
         text.parse().with_context(|| format!("read {name}"))
     })
@@ -84,42 +85,56 @@ fn setting(name: &str, default: usize) -> Result<usize> {
 
 fn load(name: &str, experts: usize) -> Result<Box<dyn CausalLm>> {
     let folder = tempfile::tempdir()?;
-    shapes::write(&shapes::config(name, experts)?, folder.path())?;
-    let source = Source::open(folder.path())?;
+    shapes::write_checkpoint(&shapes::config(name, experts)?, folder.path())?;
+    let source = WeightSource::open(folder.path())?;
     let config = source.check()?;
-    let blocks = STREAMS[2] * BLOCKS;
-    let options = Options {
-        format: Format::Int8,
+    let blocks = DECODE_BATCH_SIZES[2] * KV_BLOCKS_PER_SEQUENCE;
+    let options = ModelOptions {
+        weight_format: PackedWeightFormat::Int8,
         // Two bytes for a value, and room for windows.
-        cache_bytes: (blocks * config.block_values() * 3) as u64,
-        max_batch: STREAMS[2],
-        ..Options::default()
+        kv_cache_bytes: (blocks * config.kv_block_elements() * 3) as u64,
+        max_batch: DECODE_BATCH_SIZES[2],
+        ..ModelOptions::default()
     };
     let loaded = izar_models::build(&config, &source, &options)?;
-    ensure!(loaded.blocks >= blocks, "the cache is too small");
+    ensure!(loaded.kv_blocks >= blocks, "the cache is too small");
     Ok(loaded.model)
 }
 
-impl Bench {
+impl ScalingBenchmark {
     fn measure(&self, name: &str, model: &mut dyn CausalLm) {
-        let prompt = self.record(model, &step(1, 0, PROMPT));
-        self.print(name, &format!("a prompt of {PROMPT}"), &prompt);
+        let prompt = self.record(model, &build_batch(1, 0, PROMPT_TOKENS));
+        self.print_row(name, &format!("a prompt of {PROMPT_TOKENS}"), &prompt);
 
-        let computed = PROMPT / TOKENS;
-        let copy = |block| ((shapes::random(block) % computed) as u32, block as u32);
-        model.forward(&Batch {
-            copied: (computed..STREAMS[2] * BLOCKS).map(copy).collect(),
-            states: vec![StateChange::Save(0, AFTER_PROMPT)],
-            ..Batch::default()
+        let prefilled_blocks = PROMPT_TOKENS / BLOCK_TOKENS;
+        let copy = |block| {
+            (
+                (shapes::pseudo_random(block) % prefilled_blocks) as u32,
+                block as u32,
+            )
+        };
+        model.forward(&ForwardBatch {
+            copied: (prefilled_blocks..DECODE_BATCH_SIZES[2] * KV_BLOCKS_PER_SEQUENCE)
+                .map(copy)
+                .collect(),
+            states: vec![StateChange::Save(0, PROMPT_CHECKPOINT_HASH)],
+            ..ForwardBatch::default()
         });
-        let chunk = self.record(model, &step(1, CONTEXTS[0], CHUNK));
-        self.print(name, &format!("{CHUNK} more tokens at 8K"), &chunk);
+        let chunk = self.record(
+            model,
+            &build_batch(1, CONTEXT_LENGTHS[0], PREFILL_CHUNK_TOKENS),
+        );
+        self.print_row(
+            name,
+            &format!("{PREFILL_CHUNK_TOKENS} more tokens at 8K"),
+            &chunk,
+        );
 
-        for context in CONTEXTS {
-            for streams in STREAMS {
-                let trace = self.record(model, &step(streams, context, 1));
+        for context in CONTEXT_LENGTHS {
+            for streams in DECODE_BATCH_SIZES {
+                let trace = self.record(model, &build_batch(streams, context, 1));
                 let plural = if streams > 1 { "s" } else { "" };
-                self.print(
+                self.print_row(
                     name,
                     &format!("{streams} stream{plural} at {}K", context / 1024),
                     &trace,
@@ -128,65 +143,73 @@ impl Bench {
         }
     }
 
-    fn record(&self, model: &mut dyn CausalLm, batch: &Batch) -> Trace {
-        let mut once = || division::record(self.threads, || model.forward(batch)).1;
-        let mut trace = once();
+    fn record(&self, model: &mut dyn CausalLm, batch: &ForwardBatch) -> ScalingTrace {
+        let mut record_once = || scaling::record(self.threads, || model.forward(batch)).1;
+        let mut trace = record_once();
         let work: Duration = trace
-            .stretches(self.costs)
+            .simulate(self.overhead)
             .iter()
-            .map(|stretch| stretch.work)
+            .map(|phase| phase.serial_time)
             .sum();
-        for _ in 0..(REPEAT_FOR.div_duration_f64(work) as usize).clamp(1, REPEATS) {
-            trace.repeat(once());
+        for _ in
+            0..(TARGET_REPEAT_DURATION.div_duration_f64(work) as usize).clamp(1, MAX_STEP_REPEATS)
+        {
+            trace.merge_rerun(record_once());
         }
         trace
     }
 
-    fn print(&self, name: &str, work: &str, trace: &Trace) {
-        let all = trace.stretches(self.costs);
+    fn print_row(&self, name: &str, work: &str, trace: &ScalingTrace) {
+        let phases = trace.simulate(self.overhead);
         if self.is_verbose {
-            all.iter().for_each(|stretch| println!("{stretch:?}"));
+            phases.iter().for_each(|phase| println!("{phase:?}"));
         }
-        let parts = [Part::Attention, Part::Indexer, Part::Experts]
-            .map(|part| bound(all.iter().filter(|stretch| stretch.part == Some(part))));
-        let time: Duration = all.iter().map(|stretch| stretch.work).sum();
+        let section_bounds = [
+            ProfileSection::Attention,
+            ProfileSection::Indexer,
+            ProfileSection::Experts,
+        ]
+        .map(|section| speedup_bound(phases.iter().filter(|phase| phase.section == Some(section))));
+        let time: Duration = phases.iter().map(|phase| phase.serial_time).sum();
         println!(
             "| {name} | {work} | {} | {} | {} |",
-            parts.join(" | "),
-            bound(all.iter()),
+            section_bounds.join(" | "),
+            speedup_bound(phases.iter()),
             time.as_millis()
         );
     }
 }
 
-/// A step with some `tokens` of each stream, from the position `start` on.
-fn step(streams: usize, start: usize, tokens: usize) -> Batch {
-    let mut batch = Batch::default();
+/// A batch with some `tokens` of each sequence, from the position `start` on.
+fn build_batch(streams: usize, start: usize, tokens: usize) -> ForwardBatch {
+    let mut batch = ForwardBatch::default();
     for stream in 0..streams {
-        let blocks: Vec<_> = (stream * BLOCKS..(stream + 1) * BLOCKS)
+        let blocks: Vec<_> = (stream * KV_BLOCKS_PER_SEQUENCE
+            ..(stream + 1) * KV_BLOCKS_PER_SEQUENCE)
             .map(|block| block as u32)
             .collect();
-        let token = |at: usize| ((stream + at) % shapes::VOCABULARY) as Token;
+        let token = |at: usize| ((stream + at) % shapes::VOCAB_SIZE) as TokenId;
         // With fewer logits, the last of the few layers would skip its experts.
         batch.push(
             start,
             &Vec::from_iter((0..tokens).map(token)),
-            Wants::All,
+            LogitsSelection::All,
             &blocks,
         );
         if start > 0 {
-            batch
-                .states
-                .push(StateChange::Restore(blocks[0].into(), AFTER_PROMPT));
+            batch.states.push(StateChange::Restore(
+                blocks[0].into(),
+                PROMPT_CHECKPOINT_HASH,
+            ));
         }
     }
     batch
 }
 
 /// The time on one thread, divided by that on all. Empty if there is no such work.
-fn bound<'a>(stretches: impl Iterator<Item = &'a Stretch> + Clone) -> String {
-    let work: Duration = stretches.clone().map(|stretch| stretch.work).sum();
-    let span: Duration = stretches.map(|stretch| stretch.span).sum();
+fn speedup_bound<'a>(phases: impl Iterator<Item = &'a SimulatedPhase> + Clone) -> String {
+    let work: Duration = phases.clone().map(|phase| phase.serial_time).sum();
+    let span: Duration = phases.map(|phase| phase.parallel_time).sum();
     match span {
         Duration::ZERO => String::new(),
         _ => format!("{:.1}", work.div_duration_f64(span)),

@@ -6,16 +6,16 @@ use std::path::Path;
 
 use anyhow::{Result, bail};
 use half::bf16;
-use izar_formats::model::config::Config;
+use izar_formats::model::config::DecoderConfig;
 use serde_json::{Map, Value, json};
 
-pub const NAMES: [&str; 3] = ["R1-Distill-7B", "R1", "V4.1"];
+pub const MODEL_SHAPE_NAMES: [&str; 3] = ["R1-Distill-7B", "R1", "V4.1"];
 
-/// Small, so that the output layer does not outweigh a few others.
-pub const VOCABULARY: usize = 2048;
+/// Small, so that the LM head does not outweigh the few layers.
+pub const VOCAB_SIZE: usize = 2048;
 
 /// Random weights repeat after this many, which is a prime.
-const PERIOD: usize = 1_000_003;
+const RANDOM_WEIGHTS_PERIOD: usize = 1_000_003;
 
 /// The configuration of a model, with this many routed experts.
 pub fn config(name: &str, experts: usize) -> Result<Value> {
@@ -46,9 +46,9 @@ pub fn config(name: &str, experts: usize) -> Result<Value> {
             "moe_intermediate_size": 2304, "topk_method": "noaux_tc", "scoring_func": "sqrtsoftplus",
             "norm_topk_prob": true, "routed_scaling_factor": 1.5,
         }),
-        _ => bail!("there is no shape {name}; use one of {NAMES:?}"),
+        _ => bail!("there is no shape {name}; use one of {MODEL_SHAPE_NAMES:?}"),
     };
-    config["vocab_size"] = VOCABULARY.into();
+    config["vocab_size"] = VOCAB_SIZE.into();
     config["max_position_embeddings"] = 65536.into();
     if name == "V4.1" {
         config = json!({ "model_type": "deepseek_v41", "text_config": config });
@@ -58,16 +58,16 @@ pub fn config(name: &str, experts: usize) -> Result<Value> {
 
 /// Writes a checkpoint. Whatever decides on keys or experts is random. The other matrices are holes in the
 /// file, since zeros take as long as any numbers.
-pub fn write(config: &Value, folder: &Path) -> Result<()> {
+pub fn write_checkpoint(config: &Value, folder: &Path) -> Result<()> {
     let text = serde_json::to_vec(config)?;
     std::fs::write(folder.join("config.json"), &text)?;
     let mut header = Map::new();
     let mut filled = Vec::new();
     let mut end = 0;
-    for tensor in Config::from_json("config.json", &text)?.tensors() {
+    for tensor in DecoderConfig::from_json("config.json", &text)?.tensors() {
         let start = end;
         end += 2 * tensor.shape.iter().product::<usize>();
-        let is_hole = [
+        let hole_patterns = [
             "experts.",
             "mlp.gate_",
             "mlp.up",
@@ -76,7 +76,7 @@ pub fn write(config: &Value, folder: &Path) -> Result<()> {
             ".wo_",
             "bias",
         ];
-        if !is_hole.iter().any(|word| tensor.name.contains(word)) {
+        if !hole_patterns.iter().any(|word| tensor.name.contains(word)) {
             filled.push((start..end, tensor.name.contains("norm")));
         }
         let entry = json!({ "dtype": "BF16", "shape": tensor.shape, "data_offsets": [start, end] });
@@ -88,16 +88,16 @@ pub fn write(config: &Value, folder: &Path) -> Result<()> {
     file.write_all_at(&header, 0)?;
     file.set_len((header.len() + end) as u64)?;
 
-    let weight = |at| bf16::from_f32((random(at) % 2001) as f32 * 3e-5 - 0.03);
-    let weights: Vec<u8> = (0..PERIOD)
+    let weight = |at| bf16::from_f32((pseudo_random(at) % 2001) as f32 * 3e-5 - 0.03);
+    let weights: Vec<u8> = (0..RANDOM_WEIGHTS_PERIOD)
         .flat_map(|at| weight(at).to_le_bytes())
         .collect();
-    let ones = bf16::ONE.to_le_bytes().repeat(PERIOD);
+    let ones = bf16::ONE.to_le_bytes().repeat(RANDOM_WEIGHTS_PERIOD);
     for (bytes, is_norm) in filled {
         let source = if is_norm { &ones } else { &weights };
-        for at in bytes.clone().step_by(PERIOD - 1) {
-            let piece =
-                &source[random(at) % (PERIOD / 2) * 2..][..(bytes.end - at).min(PERIOD - 1)];
+        for at in bytes.clone().step_by(RANDOM_WEIGHTS_PERIOD - 1) {
+            let piece = &source[pseudo_random(at) % (RANDOM_WEIGHTS_PERIOD / 2) * 2..]
+                [..(bytes.end - at).min(RANDOM_WEIGHTS_PERIOD - 1)];
             file.write_all_at(piece, (header.len() + at) as u64)?;
         }
     }
@@ -105,7 +105,7 @@ pub fn write(config: &Value, folder: &Path) -> Result<()> {
 }
 
 /// A number without a pattern, the same in every run.
-pub fn random(seed: usize) -> usize {
+pub fn pseudo_random(seed: usize) -> usize {
     use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
     BuildHasherDefault::<DefaultHasher>::default().hash_one(seed) as usize
 }

@@ -1,222 +1,260 @@
-//! The draft layer of DeepSeek-V3, GLM-5 and Qwen3.5, around a decoder that returns its hidden rows.
+//! The multi-token prediction (MTP) draft layer of DeepSeek-V3, GLM-5 and Qwen3.5, around a decoder that returns its
+//! hidden states.
 //!
-//! At position `p`, the layer reads the decoder's output at `p` and the token at `p + 1`, and predicts the
-//! token after that. For further proposals it reads its own output. A sequence's state is its last hidden
-//! row, which waits for the next token.
+//! At position `p`, the layer reads the decoder's output at `p` and the token at `p + 1`, and predicts the token after
+//! that. For further draft tokens it reads its own output. A sequence's state is its last hidden state, which waits for
+//! the next token.
 //!
-//! The last key of a block thus depends on a token of the next block, which sequences that share the
-//! block may not share. So the layer has two blocks for each of the decoder's: see [`own`] and [`before`].
+//! The last key of a KV block thus depends on a token of the next block, which sequences that share the block may not
+//! share. So the layer has two KV blocks for each of the decoder's: see [`partial_block`] and [`predecessor_block`].
 //!
-//! Hidden rows pass through host memory. Checked against `tests/golden/drafts`, with a tolerance of 1e-4
-//! of the largest logit.
+//! Hidden states pass through host memory. Checked against `tests/golden/drafts`, with a tolerance of 1e-4 of the
+//! largest logit.
 
 use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
 
 use burn::tensor::Tensor;
-use izar_formats::model::config::draft::{Draft, Joined};
+use izar_formats::model::config::draft::{DraftLayerConfig, MtpTensorNames};
 use izar_kernels::host::rms_norm;
-use izar_kernels::{Linear, Logits, Steps, TOKENS, values};
+use izar_kernels::{BLOCK_TOKENS, Linear, Logits, StepRunner, values};
 
-use super::{Decoder, Layer, Network};
-use crate::attention::Shared;
-use crate::layers::{Cut, Loading};
-use crate::state::States;
-use crate::{Batch, CausalLm, Chunk, Error, Wants};
+use super::{DecoderLayer, DecoderModel, DecoderStack};
+use crate::attention::AttentionStepState;
+use crate::layers::{AxisShard, LayerLoader};
+use crate::state::SequenceStates;
+use crate::{CausalLm, Error, ForwardBatch, LogitsSelection, SequenceChunk};
 
 /// A decoder with its draft layer.
-pub struct Drafting {
-    decoder: Decoder,
+pub struct DecoderWithMtp {
+    decoder: DecoderModel,
     decoder_norm: Vec<f32>,
     embedding_norm: Vec<f32>,
     hidden_norm: Vec<f32>,
     projection: Linear,
-    layer: Layer,
+    layer: DecoderLayer,
     output_norm: Vec<f32>,
-    steps: Steps,
+    step_runner: StepRunner,
     /// The decoder's last output for each sequence, normalized.
-    states: States<Vec<f32>>,
+    last_hidden_states: SequenceStates<Vec<f32>>,
     /// The layer's own last output for each sequence of a round, normalized.
-    round: HashMap<u64, Vec<f32>>,
+    round_hidden_states: HashMap<u64, Vec<f32>>,
 }
 
-impl Drafting {
-    /// Reads the weights, and allocates the caches.
-    pub fn load(loading: &Loading<'_>, draft: &Draft, parts: &Joined) -> Result<Self, Error> {
-        let hidden = loading.config.hidden;
-        let norm = |name: &str| loading.rows(&format!("{name}.weight"), &[hidden]);
-        let doubled = Loading {
-            blocks: 2 * loading.blocks,
-            ops: loading.ops.clone(),
-            ..*loading
+impl DecoderWithMtp {
+    /// Reads the weights, and allocates the KV caches.
+    pub fn load(
+        loader: &LayerLoader<'_>,
+        draft: &DraftLayerConfig,
+        tensor_names: &MtpTensorNames,
+    ) -> Result<Self, Error> {
+        let hidden = loader.config.hidden_size;
+        let norm = |name: &str| loader.read_f32(&format!("{name}.weight"), &[hidden]);
+        let draft_loader = LayerLoader {
+            kv_blocks: 2 * loader.kv_blocks,
+            ops: loader.ops.clone(),
+            ..*loader
         };
-        let mut decoder = Decoder::load(loading)?;
-        decoder.network.returns_hidden = true;
+        let mut decoder = DecoderModel::load(loader)?;
+        decoder.stack.returns_hidden_states = true;
         Ok(Self {
             decoder,
             decoder_norm: norm("model.norm")?,
-            embedding_norm: norm(&parts.embedding_norm)?,
-            hidden_norm: norm(&parts.hidden_norm)?,
-            projection: loading.projection(
-                &parts.projection,
-                Cut::whole(hidden),
-                Cut::whole(2 * hidden),
+            embedding_norm: norm(&tensor_names.embedding_norm)?,
+            hidden_norm: norm(&tensor_names.hidden_norm)?,
+            projection: loader.load_projection(
+                &tensor_names.projection,
+                AxisShard::full(hidden),
+                AxisShard::full(2 * hidden),
             )?,
-            layer: Layer::load(&doubled, &draft.names[0], &draft.layer)?,
-            output_norm: norm(&parts.output_norm)?,
-            steps: Steps::new(&loading.ops, None, None),
-            states: States::default(),
-            round: HashMap::new(),
+            layer: DecoderLayer::load(&draft_loader, &draft.layer_prefixes[0], &draft.layer)?,
+            output_norm: norm(&tensor_names.output_norm)?,
+            step_runner: StepRunner::new(&loader.ops, None, None),
+            last_hidden_states: SequenceStates::default(),
+            round_hidden_states: HashMap::new(),
         })
     }
 
-    /// Takes the decoder's output for a step, `[rows, hidden]`.
-    fn follow(&mut self, batch: &Batch, mut output: Vec<f32>) {
-        let width = self.decoder.config.hidden;
+    /// Fills the draft layer's KV cache from the decoder's hidden states of a step, `[rows, hidden]`.
+    fn fill_draft_cache(&mut self, batch: &ForwardBatch, mut output: Vec<f32>) {
+        let hidden_size = self.decoder.config.hidden_size;
         rms_norm(
             &mut output,
             &self.decoder_norm,
-            self.decoder.network.epsilon,
+            self.decoder.stack.norm_epsilon,
         );
-        let (mut rest, mut earlier) = (&output[..], Vec::with_capacity(output.len()));
+        let (mut rest, mut previous_hidden) = (&output[..], Vec::with_capacity(output.len()));
         for chunk in &batch.chunks {
-            let own;
-            (own, rest) = rest.split_at(chunk.tokens * width);
-            earlier.extend_from_slice(&self.states.before(&chunk.state, chunk.start));
-            earlier.extend_from_slice(&own[..own.len() - width]);
+            let chunk_hidden;
+            (chunk_hidden, rest) = rest.split_at(chunk.tokens * hidden_size);
+            previous_hidden.extend_from_slice(
+                &self
+                    .last_hidden_states
+                    .state_before(&chunk.state, chunk.start),
+            );
+            previous_hidden.extend_from_slice(&chunk_hidden[..chunk_hidden.len() - hidden_size]);
 
             let end = chunk.start + chunk.tokens;
-            let last = |length: usize| own[(length - 1 - chunk.start) * width..][..width].to_vec();
-            let kept = chunk.state.ends(end).map(last).collect();
-            self.states.commit(&chunk.state, end, last(end), kept);
+            let hidden_at = |length: usize| {
+                chunk_hidden[(length - 1 - chunk.start) * hidden_size..][..hidden_size].to_vec()
+            };
+            let snapshots = chunk.state.snapshot_lengths(end).map(hidden_at).collect();
+            self.last_hidden_states
+                .commit(&chunk.state, end, hidden_at(end), snapshots);
         }
         // Only the keys and values matter.
-        if !earlier.is_empty() {
-            let x = self.attend(batch, earlier);
-            self.decoder.network.ops.finish(x);
+        if !previous_hidden.is_empty() {
+            let x = self.forward_attention(batch, previous_hidden);
+            self.decoder.stack.ops.wait_for(x);
         }
     }
 
-    fn propose(&mut self, batch: &Batch, depth: usize) -> Logits {
-        let mut earlier = Vec::new();
+    fn propose(&mut self, batch: &ForwardBatch, depth: usize) -> Logits {
+        let mut previous_hidden = Vec::new();
         for chunk in &batch.chunks {
             match depth {
-                0 => earlier.extend_from_slice(&self.states.before(&chunk.state, chunk.start)),
-                _ => earlier.extend_from_slice(&self.round[&chunk.state.sequence]),
+                0 => previous_hidden.extend_from_slice(
+                    &self
+                        .last_hidden_states
+                        .state_before(&chunk.state, chunk.start),
+                ),
+                _ => previous_hidden
+                    .extend_from_slice(&self.round_hidden_states[&chunk.state.sequence]),
             }
         }
-        let x = self.attend(batch, earlier);
+        let x = self.forward_attention(batch, previous_hidden);
 
-        let (network, width) = (&self.decoder.network, self.decoder.config.hidden);
-        let mut output = values(self.layer.feed_forward(&network.ops, x, None));
-        rms_norm(&mut output, &self.output_norm, network.epsilon);
+        let (stack, hidden_size) = (&self.decoder.stack, self.decoder.config.hidden_size);
+        let mut output = values(self.layer.forward_mlp(&stack.ops, x, None));
+        rms_norm(&mut output, &self.output_norm, stack.norm_epsilon);
         let sequences = batch.chunks.iter().map(|chunk| chunk.state.sequence);
-        self.round = sequences
-            .zip(output.chunks_exact(width).map(<[f32]>::to_vec))
+        self.round_hidden_states = sequences
+            .zip(output.chunks_exact(hidden_size).map(<[f32]>::to_vec))
             .collect();
-        let x = network.ops.rows(output, width);
-        let logits = network.vocabulary.logits(&network.ops, x.into());
-        Logits::of(&network.ops, logits, batch.chunks.len())
+        let x = stack.ops.padded_tensor(output, hidden_size);
+        let logits = stack.embeddings.logits(&stack.ops, x.into());
+        Logits::from_tensor(&stack.ops, logits, batch.chunks.len())
     }
 
-    /// Computes the layer's attention for each token of the batch that has a row before it. `earlier` are
-    /// those rows.
-    fn attend(&mut self, batch: &Batch, earlier: Vec<f32>) -> Tensor<2> {
-        let (shifted, finished) = shift(batch);
-        let x = self.join(&shifted, earlier);
-        let Network { ops, routes, .. } = &self.decoder.network;
-        let (plan, layer) = (self.decoder.rotary.plan(ops, &shifted), &mut self.layer);
-        layer.attention.prepare(&shifted, &[]);
-        let x = self.steps.run(&plan, &shifted.tokens, false, &mut |plan| {
-            let mut step = Shared {
-                plan,
-                routes,
-                choice: None,
-            };
-            Some(layer.attend(ops, x.clone(), &mut step, None))
-        });
-        layer.attention.prepare(&finished, &[]);
+    /// Computes the layer's attention for each token of the batch that has a hidden state before it. `previous_hidden`
+    /// are those states.
+    fn forward_attention(&mut self, batch: &ForwardBatch, previous_hidden: Vec<f32>) -> Tensor<2> {
+        let (shifted, copies_after) = shift_batch(batch);
+        let x = self.project_input(&shifted, previous_hidden);
+        let DecoderStack {
+            ops, slot_table, ..
+        } = &self.decoder.stack;
+        let (metadata, layer) = (
+            self.decoder.rope.attention_metadata(ops, &shifted),
+            &mut self.layer,
+        );
+        layer.attention.prepare_cache(&shifted, &[]);
+        let x = self
+            .step_runner
+            .run(&metadata, &shifted.tokens, false, &mut |metadata| {
+                let mut step = AttentionStepState {
+                    metadata,
+                    slot_table,
+                    selection: None,
+                };
+                Some(layer.forward_attention(ops, x.clone(), &mut step, None))
+            });
+        layer.attention.prepare_cache(&copies_after, &[]);
         x.expect("the layer has a result")
     }
 
     /// Returns the layer's input. The placeholders of images count as zeros.
-    fn join(&self, shifted: &Batch, mut earlier: Vec<f32>) -> Tensor<2> {
-        let (network, width) = (&self.decoder.network, self.decoder.config.hidden);
-        let ops = &network.ops;
-        let mut embeddings = values(network.vocabulary.embed(ops, &shifted.tokens, None));
-        rms_norm(&mut embeddings, &self.embedding_norm, network.epsilon);
-        rms_norm(&mut earlier, &self.hidden_norm, network.epsilon);
-        let pairs = embeddings.chunks(width).zip(earlier.chunks(width));
+    fn project_input(&self, shifted: &ForwardBatch, mut previous_hidden: Vec<f32>) -> Tensor<2> {
+        let (stack, hidden_size) = (&self.decoder.stack, self.decoder.config.hidden_size);
+        let ops = &stack.ops;
+        let mut embeddings = values(stack.embeddings.embed(ops, &shifted.tokens, None));
+        rms_norm(&mut embeddings, &self.embedding_norm, stack.norm_epsilon);
+        rms_norm(&mut previous_hidden, &self.hidden_norm, stack.norm_epsilon);
+        let pairs = embeddings
+            .chunks(hidden_size)
+            .zip(previous_hidden.chunks(hidden_size));
         let halves: Vec<_> = pairs.flat_map(<[_; 2]>::from).collect();
         self.projection
-            .forward(ops.rows(halves.concat(), 2 * width))
+            .forward(ops.padded_tensor(halves.concat(), 2 * hidden_size))
     }
 }
 
-impl CausalLm for Drafting {
-    fn forward(&mut self, batch: &Batch) -> Logits {
-        self.forward_unless(batch, &AtomicBool::new(false))
+impl CausalLm for DecoderWithMtp {
+    fn forward(&mut self, batch: &ForwardBatch) -> Logits {
+        self.forward_unless_stopped(batch, &AtomicBool::new(false))
             .expect("it is never stopped")
     }
 
-    fn forward_unless(&mut self, batch: &Batch, stop: &AtomicBool) -> Option<Logits> {
+    fn forward_unless_stopped(
+        &mut self,
+        batch: &ForwardBatch,
+        stop: &AtomicBool,
+    ) -> Option<Logits> {
         if let Some(depth) = batch.draft {
             return Some(self.propose(batch, depth));
         }
-        self.states.apply(&batch.states);
-        self.layer.attention.prepare(&doubled(batch), &[]);
-        let mut whole = batch.clone();
-        for chunk in &mut whole.chunks {
-            chunk.wants = Wants::All;
+        self.last_hidden_states.apply(&batch.states);
+        self.layer
+            .attention
+            .prepare_cache(&draft_block_changes(batch), &[]);
+        let mut all_rows_batch = batch.clone();
+        for chunk in &mut all_rows_batch.chunks {
+            chunk.wants = LogitsSelection::All;
         }
-        let output = self.decoder.forward_unless(&whole, stop)?;
+        let output = self.decoder.forward_unless_stopped(&all_rows_batch, stop)?;
         let rows: Vec<_> = output.rows().collect();
-        self.follow(batch, rows.concat());
+        self.fill_draft_cache(batch, rows.concat());
 
-        let Decoder {
-            config, network, ..
-        } = &self.decoder;
-        let wanted: Vec<_> = batch.wanted().into_iter().map(|row| rows[row]).collect();
-        if wanted.is_empty() {
-            return Some(Logits::new(Vec::new(), config.vocabulary));
+        let DecoderModel { config, stack, .. } = &self.decoder;
+        let logit_inputs: Vec<_> = batch
+            .logit_rows()
+            .into_iter()
+            .map(|row| rows[row])
+            .collect();
+        if logit_inputs.is_empty() {
+            return Some(Logits::new(Vec::new(), config.vocab_size));
         }
-        let logits = network.logits(network.ops.rows(wanted.concat(), config.hidden));
-        Some(Logits::of(&network.ops, logits, wanted.len()))
+        let logits = stack.logits(
+            stack
+                .ops
+                .padded_tensor(logit_inputs.concat(), config.hidden_size),
+        );
+        Some(Logits::from_tensor(&stack.ops, logits, logit_inputs.len()))
     }
 
     fn weight_bytes(&self) -> usize {
-        self.decoder.weight_bytes() + self.projection.bytes() + self.layer.bytes()
+        self.decoder.weight_bytes() + self.projection.bytes() + self.layer.weight_bytes()
     }
 }
 
-/// The layer's block with the keys that follow from a block's tokens: all but the last.
-fn own(block: u32) -> u32 {
+/// The draft layer's KV block with the keys that follow from this block's own tokens: all but the last.
+fn partial_block(block: u32) -> u32 {
     2 * block
 }
 
-/// The layer's block with all keys of the block before this one.
-fn before(block: u32) -> u32 {
+/// The draft layer's KV block with all keys of the block before this one.
+fn predecessor_block(block: u32) -> u32 {
     2 * block + 1
 }
 
-/// The clearing and copying that precede a step, for the layer's blocks.
-fn doubled(batch: &Batch) -> Batch {
-    let both = |block: u32| [own(block), before(block)];
+/// The clearing and copying that precede a step, for the draft layer's KV blocks.
+fn draft_block_changes(batch: &ForwardBatch) -> ForwardBatch {
+    let both = |block: u32| [partial_block(block), predecessor_block(block)];
     let copy = |&(from, to): &(u32, u32)| both(from).into_iter().zip(both(to));
-    Batch {
+    ForwardBatch {
         cleared: batch.cleared.iter().copied().flat_map(both).collect(),
         copied: batch.copied.iter().flat_map(copy).collect(),
-        ..Batch::default()
+        ..ForwardBatch::default()
     }
 }
 
-/// Returns the layer's step for a batch, in which each token is one position earlier, and the copies that
-/// follow that step.
-fn shift(batch: &Batch) -> (Batch, Batch) {
-    let (mut shifted, mut finished) = (Batch::default(), Batch::default());
+/// Returns the draft layer's batch, in which each token is one position earlier, and the block copies that follow its
+/// step.
+fn shift_batch(batch: &ForwardBatch) -> (ForwardBatch, ForwardBatch) {
+    let (mut shifted, mut copies_after) = (ForwardBatch::default(), ForwardBatch::default());
     let mut rest = &batch.tokens[..];
     for chunk in &batch.chunks {
-        let Chunk { start, blocks, .. } = chunk;
+        let SequenceChunk { start, blocks, .. } = chunk;
         let tokens;
         (tokens, rest) = rest.split_at(chunk.tokens);
         let tokens = &tokens[usize::from(*start == 0)..];
@@ -225,18 +263,20 @@ fn shift(batch: &Batch) -> (Batch, Batch) {
         }
 
         let first = start.saturating_sub(1);
-        if let [open, next, ..] = blocks[first / TOKENS..] {
-            shifted.copied.push((own(open), before(next)));
+        if let [open, next, ..] = blocks[first / BLOCK_TOKENS..] {
+            shifted
+                .copied
+                .push((partial_block(open), predecessor_block(next)));
         }
-        let filled = blocks[start / TOKENS..].windows(2);
-        finished
+        let filled = blocks[start / BLOCK_TOKENS..].windows(2);
+        copies_after
             .copied
-            .extend(filled.map(|pair| (before(pair[1]), own(pair[0]))));
-        let mut table: Vec<_> = blocks[1..].iter().copied().map(before).collect();
-        table.push(own(blocks[blocks.len() - 1]));
-        shifted.push(first, tokens, Wants::All, &table);
+            .extend(filled.map(|pair| (predecessor_block(pair[1]), partial_block(pair[0]))));
+        let mut block_table: Vec<_> = blocks[1..].iter().copied().map(predecessor_block).collect();
+        block_table.push(partial_block(blocks[blocks.len() - 1]));
+        shifted.push(first, tokens, LogitsSelection::All, &block_table);
         let added = shifted.chunks.last_mut().expect("it was just added");
         added.images.places.clone_from(&chunk.images.places);
     }
-    (shifted, finished)
+    (shifted, copies_after)
 }

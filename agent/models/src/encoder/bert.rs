@@ -7,168 +7,177 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use burn::tensor::Tensor;
-use izar_common::chat::Token;
-use izar_common::wire::agent::Activations;
-use izar_formats::model::encoder::{Encoder, Kind};
-use izar_formats::model::weights::Source;
-use izar_kernels::{LayerNorm, Linear, Ops, startup, values};
-use izar_text::Pooling;
+use izar_common::chat::TokenId;
+use izar_common::wire::agent::ActivationPrecision;
+use izar_formats::model::encoder::{EncoderConfig, EncoderKind};
+use izar_formats::model::weights::WeightSource;
+use izar_kernels::{DeviceOps, LayerNorm, Linear, startup, values};
+use izar_text::PoolingMode;
 use rayon::prelude::*;
 
-use crate::biased::{Reader, attention};
-use crate::{CHUNK, Error, LAYERS, Options};
+use crate::biased_layers::{BiasedLayerLoader, mha_shape};
+use crate::{Error, LAYER_PROGRESS_COUNTER, MAX_ENCODER_STEP_ROWS, ModelOptions};
 
-pub struct Bert {
-    ops: Ops,
-    shape: Encoder,
-    /// The tokens after this one have the second type.
-    separator: Option<Token>,
+pub struct BertModel {
+    ops: DeviceOps,
+    config: EncoderConfig,
+    /// The tokens after this one have the second token type.
+    separator: Option<TokenId>,
     /// `[vocabulary, hidden]`. All three tables stay on the host.
-    words: Vec<f32>,
-    positions: Vec<f32>,
-    types: Vec<f32>,
-    norm: LayerNorm,
-    layers: Vec<Layer>,
-    classifier: Option<Classifier>,
+    word_embeddings: Vec<f32>,
+    position_embeddings: Vec<f32>,
+    token_type_embeddings: Vec<f32>,
+    embedding_norm: LayerNorm,
+    layers: Vec<BertLayer>,
+    classifier: Option<CrossEncoderHead>,
 }
 
 /// The head of a cross-encoder.
-struct Classifier {
-    host: Ops,
+struct CrossEncoderHead {
+    host_ops: DeviceOps,
     pooler: Linear,
     output: Linear,
 }
 
-struct Layer {
+struct BertLayer {
     /// The outputs are queries, then keys, then values.
     qkv: Linear,
     output: Linear,
     attention_norm: LayerNorm,
     up: Linear,
     down: Linear,
-    norm: LayerNorm,
+    output_norm: LayerNorm,
 }
 
-impl Bert {
+impl BertModel {
     pub fn load(
-        ops: Ops,
-        shape: &Encoder,
-        pooling: Pooling,
-        source: &Source,
-        options: &Options,
+        ops: DeviceOps,
+        config: &EncoderConfig,
+        pooling: PoolingMode,
+        source: &WeightSource,
+        options: &ModelOptions,
     ) -> Result<Self, Error> {
-        let hidden = shape.hidden;
-        let rows = options.max_context.max(CHUNK);
-        ops.self_test_encoder(options.device, attention(hidden, shape.heads), rows)
+        let hidden_size = config.hidden_size;
+        let rows = options.max_context.max(MAX_ENCODER_STEP_ROWS);
+        ops.self_test_encoder(options.device, mha_shape(hidden_size, config.heads), rows)
             .map_err(Error::Device)?;
 
-        let _step = startup::reading_weights(options.device);
-        let reader = Reader {
+        let _step = startup::begin_reading_weights(options.device);
+        let loader = BiasedLayerLoader {
             source,
             ops: &ops,
             prefix: "",
-            format: options.format,
-            terms: 1 + usize::from(options.activations == Activations::Int16),
-            hidden,
-            epsilon: shape.norm_epsilon,
+            format: options.weight_format,
+            activation_terms: 1 + usize::from(options.activations == ActivationPrecision::Int16),
+            hidden_size,
+            norm_epsilon: config.norm_epsilon,
         };
         let table = |name: &str, rows| {
-            reader.read(
+            loader.read_f32(
                 &format!("embeddings.{name}_embeddings.weight"),
-                &[rows, hidden],
+                &[rows, hidden_size],
             )
         };
         let classifier = || {
-            let host = Ops::cpu(options.path);
-            let reader = Reader {
-                ops: &host,
-                ..reader
+            let host_ops = DeviceOps::cpu(options.kernel_choice);
+            let loader = BiasedLayerLoader {
+                ops: &host_ops,
+                ..loader
             };
-            let [pooler, output] = shape.kind.classifier();
-            Ok::<_, Error>(Classifier {
-                pooler: reader.linear("", &[pooler], hidden, hidden)?,
-                output: reader.linear("", &[output], 1, hidden)?,
-                host,
+            let [pooler, output] = config.kind.classifier_names();
+            Ok::<_, Error>(CrossEncoderHead {
+                pooler: loader.load_linear("", &[pooler], hidden_size, hidden_size)?,
+                output: loader.load_linear("", &[output], 1, hidden_size)?,
+                host_ops,
             })
         };
         Ok(Self {
-            separator: match (pooling, &shape.kind) {
-                (Pooling::Score { separator }, Kind::Bert) => Some(separator),
+            separator: match (pooling, &config.kind) {
+                (PoolingMode::Score { separator }, EncoderKind::Bert) => Some(separator),
                 _ => None,
             },
-            words: table("word", shape.vocabulary)?,
-            positions: table("position", shape.kind.first_position() + shape.context)?,
-            types: table("token_type", shape.types)?,
-            classifier: shape.is_cross.then(classifier).transpose()?,
-            norm: reader.norm("embeddings.LayerNorm")?,
-            layers: (0..shape.layers)
+            word_embeddings: table("word", config.vocab_size)?,
+            position_embeddings: table(
+                "position",
+                config.kind.first_position() + config.max_context,
+            )?,
+            token_type_embeddings: table("token_type", config.type_vocab_size)?,
+            classifier: config.is_cross_encoder.then(classifier).transpose()?,
+            embedding_norm: loader.load_norm("embeddings.LayerNorm")?,
+            layers: (0..config.layers)
                 .into_par_iter()
-                .map(|index| Layer::load(&reader, index, shape.intermediate))
+                .map(|index| BertLayer::load(&loader, index, config.intermediate_size))
                 .collect::<Result<_, _>>()?,
-            shape: shape.clone(),
+            config: config.clone(),
             ops,
         })
     }
 
     /// Returns the last hidden states, `[tokens, hidden]`, perhaps followed by padding.
-    pub fn states(&self, inputs: &[&[Token]], stop: &AtomicBool) -> Option<Vec<f32>> {
+    pub fn hidden_states(&self, inputs: &[&[TokenId]], stop: &AtomicBool) -> Option<Vec<f32>> {
         let lengths = Arc::new(inputs.iter().map(|input| input.len()).collect::<Vec<_>>());
-        let attention = attention(self.shape.hidden, self.shape.heads);
+        let attention_shape = mha_shape(self.config.hidden_size, self.config.heads);
         let ops = &self.ops;
-        let mut x = ops.layer_norm(self.look_up(inputs), &self.norm);
+        let mut x = ops.layer_norm(self.embed_tokens(inputs), &self.embedding_norm);
         for layer in &self.layers {
             if stop.load(Relaxed) {
                 return None;
             }
-            LAYERS.fetch_add(1, Relaxed);
-            let mixed = ops.encode(attention, layer.qkv.forward(x.clone()), &lengths);
-            let attended = layer.output.forward_onto(mixed, x);
+            LAYER_PROGRESS_COUNTER.fetch_add(1, Relaxed);
+            let attn_output =
+                ops.encoder_attention(attention_shape, layer.qkv.forward(x.clone()), &lengths);
+            let attended = layer.output.forward_onto(attn_output, x);
             let attended = ops.layer_norm(attended, &layer.attention_norm);
-            let inner = ops.gelu(layer.up.forward(attended.clone()));
-            x = ops.layer_norm(layer.down.forward_onto(inner, attended), &layer.norm);
+            let activated = ops.gelu(layer.up.forward(attended.clone()));
+            x = ops.layer_norm(
+                layer.down.forward_onto(activated, attended),
+                &layer.output_norm,
+            );
         }
         Some(values(x))
     }
 
     /// Turns a pooled vector into its score, if the model is a cross-encoder.
     pub fn classify(&self, vector: Vec<f32>) -> Vec<f32> {
-        let Some(Classifier {
-            host,
+        let Some(CrossEncoderHead {
+            host_ops,
             pooler,
             output,
         }) = &self.classifier
         else {
             return vector;
         };
-        let mut pooled = pooler.apply(host, &vector);
+        let mut pooled = pooler.forward_on_host(host_ops, &vector);
         pooled.iter_mut().for_each(|x| *x = x.tanh());
-        output.apply(host, &pooled)
+        output.forward_on_host(host_ops, &pooled)
     }
 
-    /// Returns the vectors of all tokens, `[tokens, hidden]`.
-    fn look_up(&self, inputs: &[&[Token]]) -> Tensor<2> {
-        let hidden = self.shape.hidden;
+    /// Returns the embeddings of all tokens, `[tokens, hidden]`: the sums of word, position and token type.
+    fn embed_tokens(&self, inputs: &[&[TokenId]]) -> Tensor<2> {
+        let hidden = self.config.hidden_size;
         let rows = self
             .ops
-            .padded(inputs.iter().map(|input| input.len()).sum());
+            .padded_rows(inputs.iter().map(|input| input.len()).sum());
         let mut x = Vec::with_capacity(rows * hidden);
         for input in inputs {
-            let mut token_type = &self.types[..hidden];
-            let mut next = self.shape.kind.first_position();
+            let mut token_type = &self.token_type_embeddings[..hidden];
+            let mut next_position = self.config.kind.first_position();
             for token in *input {
-                let position = match self.shape.kind {
-                    Kind::XlmRoberta { pad } if pad == *token as usize => pad,
-                    _ => next,
+                let position = match self.config.kind {
+                    EncoderKind::XlmRoberta { pad_token } if pad_token == *token as usize => {
+                        pad_token
+                    }
+                    _ => next_position,
                 };
-                next = next.max(position + 1);
-                let word = &self.words[*token as usize * hidden..][..hidden];
+                next_position = next_position.max(position + 1);
+                let word = &self.word_embeddings[*token as usize * hidden..][..hidden];
                 let parts = word
                     .iter()
-                    .zip(&self.positions[position * hidden..])
+                    .zip(&self.position_embeddings[position * hidden..])
                     .zip(token_type);
                 x.extend(parts.map(|((word, position), kind)| word + (position + kind)));
                 if self.separator == Some(*token) {
-                    token_type = &self.types[hidden..][..hidden];
+                    token_type = &self.token_type_embeddings[hidden..][..hidden];
                 }
             }
         }
@@ -177,25 +186,29 @@ impl Bert {
     }
 }
 
-impl Layer {
-    fn load(reader: &Reader<'_>, index: usize, intermediate: usize) -> Result<Self, Error> {
+impl BertLayer {
+    fn load(
+        loader: &BiasedLayerLoader<'_>,
+        index: usize,
+        intermediate_size: usize,
+    ) -> Result<Self, Error> {
         let name = |part: &str| format!("encoder.layer.{index}.{part}");
-        let hidden = reader.hidden;
+        let hidden = loader.hidden_size;
         let dense = |block: &str, outputs, inputs| {
-            reader.linear(&name(block), &[".dense"], outputs, inputs)
+            loader.load_linear(&name(block), &[".dense"], outputs, inputs)
         };
         Ok(Self {
-            qkv: reader.linear(
+            qkv: loader.load_linear(
                 &name("attention.self."),
                 &["query", "key", "value"],
                 hidden,
                 hidden,
             )?,
             output: dense("attention.output", hidden, hidden)?,
-            attention_norm: reader.norm(&name("attention.output.LayerNorm"))?,
-            up: dense("intermediate", intermediate, hidden)?,
-            down: dense("output", hidden, intermediate)?,
-            norm: reader.norm(&name("output.LayerNorm"))?,
+            attention_norm: loader.load_norm(&name("attention.output.LayerNorm"))?,
+            up: dense("intermediate", intermediate_size, hidden)?,
+            down: dense("output", hidden, intermediate_size)?,
+            output_norm: loader.load_norm(&name("output.LayerNorm"))?,
         })
     }
 }

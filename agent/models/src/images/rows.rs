@@ -4,26 +4,26 @@ use std::ops::Range;
 
 use burn::tensor::{Tensor, s};
 use izar_common::image::is_placeholder;
-use izar_kernels::Ops;
+use izar_kernels::DeviceOps;
 
-use crate::Batch;
+use crate::ForwardBatch;
 
-/// The placeholders of a step. Every part of a split model has all of them.
-pub struct ImageRows<'a> {
-    runs: Vec<Run<'a>>,
+/// The placeholder rows of a step, with their features. Every tensor-parallel rank has all of them.
+pub struct ImagePlaceholderRows<'a> {
+    runs: Vec<PlaceholderRun<'a>>,
 }
 
-/// Placeholders that follow each other.
-struct Run<'a> {
+/// Consecutive placeholders.
+struct PlaceholderRun<'a> {
     rows: Range<usize>,
     /// `[rows, width]`.
     features: &'a [f32],
     width: usize,
 }
 
-impl<'a> ImageRows<'a> {
+impl<'a> ImagePlaceholderRows<'a> {
     /// Panics unless each placeholder has features, which would be a bug in the engine.
-    pub fn of(batch: &'a Batch) -> Self {
+    pub fn for_batch(batch: &'a ForwardBatch) -> Self {
         let mut runs = Vec::new();
         let mut row = 0;
         for chunk in &batch.chunks {
@@ -33,7 +33,7 @@ impl<'a> ImageRows<'a> {
             for run in tokens.chunk_by(|a, b| is_placeholder(*a) == is_placeholder(*b)) {
                 if is_placeholder(run[0]) {
                     let features = rest.split_off(..run.len() * width).filter(|_| width > 0);
-                    runs.push(Run {
+                    runs.push(PlaceholderRun {
                         rows: row..row + run.len(),
                         features: features.expect("each placeholder has features"),
                         width,
@@ -50,33 +50,38 @@ impl<'a> ImageRows<'a> {
     }
 
     /// Replaces the embeddings of the placeholders in `x`, `[rows, hidden]`.
-    pub fn embed(&self, ops: &Ops, mut x: Tensor<2>) -> Tensor<2> {
+    pub fn replace_embeddings(&self, ops: &DeviceOps, mut x: Tensor<2>) -> Tensor<2> {
         let hidden = x.dims()[1];
         for run in &self.runs {
-            x = x.slice_assign(s![run.rows.clone(), ..], run.part(ops, 0, hidden));
+            x = x.slice_assign(s![run.rows.clone(), ..], run.features_at(ops, 0, hidden));
         }
         x
     }
 
-    /// Adds the features for the result of this many `layers` to it, if there are any.
+    /// Adds to `x`, the hidden states after this many `layers`, the features for that depth, if there are any.
     ///
     /// Source: Meng et al. 2024 (DeepStack), as in Qwen3-VL.
-    pub fn add_after(&self, layers: usize, ops: &Ops, mut x: Tensor<2>) -> Tensor<2> {
+    pub fn add_deepstack_features(
+        &self,
+        layers: usize,
+        ops: &DeviceOps,
+        mut x: Tensor<2>,
+    ) -> Tensor<2> {
         let hidden = x.dims()[1];
         for run in self.runs.iter().filter(|run| layers * hidden < run.width) {
-            let own = x.clone().slice(s![run.rows.clone(), ..]);
-            let sum = own + run.part(ops, layers, hidden);
+            let hidden_states = x.clone().slice(s![run.rows.clone(), ..]);
+            let sum = hidden_states + run.features_at(ops, layers, hidden);
             x = x.slice_assign(s![run.rows.clone(), ..], sum);
         }
         x
     }
 }
 
-impl Run<'_> {
-    /// Returns `[rows, hidden]`.
-    fn part(&self, ops: &Ops, index: usize, hidden: usize) -> Tensor<2> {
+impl PlaceholderRun<'_> {
+    /// Returns the features for the hidden states after `depth` layers, `[rows, hidden]`.
+    fn features_at(&self, ops: &DeviceOps, depth: usize, hidden: usize) -> Tensor<2> {
         let rows = self.features.chunks_exact(self.width);
-        let parts = rows.flat_map(|row| &row[index * hidden..][..hidden]);
+        let parts = rows.flat_map(|row| &row[depth * hidden..][..hidden]);
         ops.tensor(parts.copied().collect(), [self.rows.len(), hidden])
     }
 }

@@ -1,133 +1,163 @@
-//! The draft layers of DeepSeek-V4 and V4.1, around a decoder that returns what they read: see [`Taps`].
+//! The draft layers of DeepSeek-V4 and V4.1, around a decoder that returns what they read: see [`HiddenStateTaps`].
 //!
-//! They are layers with nothing but a window. `next` proposes one token at a time, and `dspark` a block of
-//! them. An ordinary step only makes their keys, which stay in host memory as part of the sequence's state.
+//! Their attention has only a sliding window. `next_token` proposes one token at a time, and `dspark` a block of them.
+//! An ordinary step only makes their keys, which stay in host memory as part of the sequence's state.
 //!
 //! Checked against `tests/golden/drafts`, with a tolerance of 1e-4 of the largest logit.
 
 mod dspark;
-mod next;
+mod next_token;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use burn::tensor::Tensor;
-use izar_formats::model::config::HyperConnections;
-use izar_formats::model::config::draft::{self, Draft};
-use izar_formats::model::config::family::deepseek_v4::V4;
-use izar_kernels::{Input, Logits, values};
+use izar_formats::model::config::HyperConnectionSpec;
+use izar_formats::model::config::draft::{self, DraftLayerConfig};
+use izar_formats::model::config::family::deepseek_v4::DEEPSEEK_V4;
+use izar_kernels::{LinearInput, Logits, values};
 
-use super::streams::{Mixer, Streams};
-use super::vector::Vector;
-use super::windows::{Update, Window};
-use super::{Decoder, Layer, Row, Step, is_wanted};
-use crate::layers::Loading;
-use crate::state::States;
-use crate::{Batch, CausalLm, Error};
-use dspark::DSpark;
-use next::Next;
+use super::streams::{HyperConnectionMixer, ResidualStreams};
+use super::vector::HostDeviceVector;
+use super::windows::{SequenceWindows, StepWindowUpdate};
+use super::{V4Decoder, V4Layer, V4StepState, V4TokenRow, needs_logits};
+use crate::layers::LayerLoader;
+use crate::state::SequenceStates;
+use crate::{CausalLm, Error, ForwardBatch};
+use dspark::DSparkProposer;
+use next_token::NextTokenProposer;
 
 /// A decoder with its draft layers.
-pub struct Drafting<T> {
+pub struct V4DecoderWithDraft<T> {
     target: T,
-    layers: Layers,
-    states: States<Window>,
+    draft: V4DraftModule,
+    states: SequenceStates<SequenceWindows>,
 }
 
-/// What draft layers read of a decoder. In place of logits, it returns this and then the input of its
-/// output layer, for each row from `needed_from` on.
+/// The hidden states that draft layers read of a decoder. In place of logits, it returns these and then the input of
+/// its LM head, for each row from `needed_from` on.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Taps {
+pub enum HiddenStateTaps {
     /// The streams after the last layer.
-    Streams,
+    FinalStreams,
     /// The mean of the streams after each of these numbers of layers.
-    Means(Vec<usize>),
+    StreamMeans(Vec<usize>),
 }
 
-/// A decoder with [`Taps`], on its device.
-pub trait Target: CausalLm {
-    fn decoder(&self) -> &Decoder;
-    /// Turns the end of the rows that it has returned into the input of the output layer.
-    fn finish(&self, x: Tensor<2>) -> Input;
-    /// Returns the streams after the draft layers, and their input to the output layer.
-    fn run(&self, stack: &Stack, round: Round<'_>) -> (Tensor<2>, Input);
+/// The target model of speculative decoding: a decoder with [`HiddenStateTaps`], on its device.
+pub trait DraftTargetModel: CausalLm {
+    fn decoder(&self) -> &V4Decoder;
+    /// Turns the last `hidden` columns of the rows that the decoder has returned into the input of the LM head.
+    fn lm_head_input(&self, x: Tensor<2>) -> LinearInput;
+    /// Returns the streams after the draft layers, and their input to the LM head.
+    fn forward_draft(
+        &self,
+        stack: &DraftLayerStack,
+        input: DraftStackInput<'_>,
+    ) -> (Tensor<2>, LinearInput);
 }
 
 /// The draft layers of a model.
-pub struct Layers {
-    pub stack: Stack,
-    kind: Kind,
-    bytes: usize,
+pub struct V4DraftModule {
+    pub stack: DraftLayerStack,
+    proposer: V4DraftProposer,
+    weight_bytes: usize,
 }
 
-/// What both kinds have.
-pub struct Stack {
-    pub layers: Vec<Layer>,
-    pub mixer: Option<Mixer>,
-    pub norm: Vector,
+/// The layers and the final norm, which both kinds of proposer have.
+pub struct DraftLayerStack {
+    pub layers: Vec<V4Layer>,
+    pub final_mixer: Option<HyperConnectionMixer>,
+    pub final_norm: HostDeviceVector,
 }
 
-enum Kind {
-    Next(Box<Next>),
-    DSpark(Box<DSpark>),
+enum V4DraftProposer {
+    NextToken(Box<NextTokenProposer>),
+    DSpark(Box<DSparkProposer>),
 }
 
-/// The input of a [`Stack`]. A row sees its chunk's window, and all rows of its chunk.
-pub struct Round<'a> {
-    pub rows: Vec<Row<'a>>,
+/// The input of a [`DraftLayerStack`]. A row sees its chunk's window, and all rows of its chunk.
+pub struct DraftStackInput<'a> {
+    pub rows: Vec<V4TokenRow<'a>>,
     /// `[rows, streams, hidden]`.
     pub streams: Vec<f32>,
     /// For each layer, the keys before each chunk.
     pub windows: Vec<Vec<&'a [Arc<[f32]>]>>,
 }
 
-impl Layers {
+impl V4DraftModule {
     pub fn load(
-        loading: &Loading<'_>,
-        shape: HyperConnections,
-        draft: &Draft,
+        loader: &LayerLoader<'_>,
+        hc_spec: HyperConnectionSpec,
+        draft: &DraftLayerConfig,
     ) -> Result<Self, Error> {
-        let (first, last) = (&draft.names[0], &draft.names[draft.names.len() - 1]);
-        let layer = |name: &String| Layer::load(loading, shape, name, &draft.layer);
-        let layers: Vec<_> = draft.names.iter().map(layer).collect::<Result<_, _>>()?;
-        let kind = match &draft.kind {
-            draft::Kind::Block(block) => Kind::DSpark(DSpark::load(loading, first, block)?.into()),
-            _ => Kind::Next(Next::load(loading, first)?.into()),
+        let (first, last) = (
+            &draft.layer_prefixes[0],
+            &draft.layer_prefixes[draft.layer_prefixes.len() - 1],
+        );
+        let layer = |name: &String| V4Layer::load(loader, hc_spec, name, &draft.layer);
+        let layers: Vec<_> = draft
+            .layer_prefixes
+            .iter()
+            .map(layer)
+            .collect::<Result<_, _>>()?;
+        let proposer = match &draft.kind {
+            draft::DraftLayerKind::DSpark(block) => {
+                V4DraftProposer::DSpark(DSparkProposer::load(loader, first, block)?.into())
+            }
+            _ => V4DraftProposer::NextToken(NextTokenProposer::load(loader, first)?.into()),
         };
-        let own_bytes = match &kind {
-            Kind::Next(next) => next.bytes(),
-            Kind::DSpark(dspark) => dspark.bytes(),
+        let proposer_bytes = match &proposer {
+            V4DraftProposer::NextToken(next) => next.weight_bytes(),
+            V4DraftProposer::DSpark(dspark) => dspark.weight_bytes(),
         };
-        let config = loading.config;
+        let config = loader.config;
         Ok(Self {
-            bytes: own_bytes + layers.iter().map(Layer::bytes).sum::<usize>(),
-            kind,
-            stack: Stack {
+            weight_bytes: proposer_bytes + layers.iter().map(V4Layer::weight_bytes).sum::<usize>(),
+            proposer,
+            stack: DraftLayerStack {
                 layers,
-                mixer: (*config.family == V4)
-                    .then(|| Mixer::load(loading, &format!("{last}.hc_head"), &[shape.streams]))
+                final_mixer: (*config.family == DEEPSEEK_V4)
+                    .then(|| {
+                        HyperConnectionMixer::load(
+                            loader,
+                            &format!("{last}.hc_head"),
+                            &[hc_spec.streams],
+                        )
+                    })
                     .transpose()?,
-                norm: Vector::load(loading, &format!("{last}.norm.weight"), &[config.hidden])?,
+                final_norm: HostDeviceVector::load(
+                    loader,
+                    &format!("{last}.norm.weight"),
+                    &[config.hidden_size],
+                )?,
             },
         })
     }
 
-    pub fn taps(&self) -> Taps {
-        match &self.kind {
-            Kind::Next(_) => Taps::Streams,
-            Kind::DSpark(dspark) => Taps::Means(dspark.shape.taps.clone()),
+    pub fn taps(&self) -> HiddenStateTaps {
+        match &self.proposer {
+            V4DraftProposer::NextToken(_) => HiddenStateTaps::FinalStreams,
+            V4DraftProposer::DSpark(dspark) => {
+                HiddenStateTaps::StreamMeans(dspark.config.target_layers.clone())
+            }
         }
     }
 }
 
-impl Taps {
+impl HiddenStateTaps {
     /// Whether the mean of the streams is read after this many layers.
     pub fn has_mean(&self, layers: usize) -> bool {
-        matches!(self, Self::Means(taps) if taps.contains(&layers))
+        matches!(self, Self::StreamMeans(taps) if taps.contains(&layers))
     }
 
-    /// Adds to the `rows` what is read after this many layers.
-    pub fn read(&self, layers: usize, streams: &Streams<'_>, rows: &mut [Row<'_>]) {
+    /// Appends to each of the `rows` the mean of its streams, if draft layers read it after this many layers.
+    pub fn tap_stream_means(
+        &self,
+        layers: usize,
+        streams: &ResidualStreams<'_>,
+        rows: &mut [V4TokenRow<'_>],
+    ) {
         if self.has_mean(layers) {
             for (index, row) in rows.iter_mut().enumerate() {
                 row.tapped.extend(streams.mean(index));
@@ -135,13 +165,18 @@ impl Taps {
         }
     }
 
-    /// Returns the result of a step. `x` is the input of the output layer.
-    pub fn output(&self, streams: &Streams<'_>, rows: &[Row<'_>], x: &[f32]) -> Logits {
+    /// Returns the result of a step. `x` is the input of the LM head.
+    pub fn step_output(
+        &self,
+        streams: &ResidualStreams<'_>,
+        rows: &[V4TokenRow<'_>],
+        x: &[f32],
+    ) -> Logits {
         let mut output = Vec::new();
         for (index, x) in x.chunks_exact(x.len() / rows.len()).enumerate() {
             output.extend_from_slice(match self {
-                Self::Streams => streams.row(index),
-                Self::Means(_) => &rows[index].tapped,
+                Self::FinalStreams => streams.row(index),
+                Self::StreamMeans(_) => &rows[index].tapped,
             });
             output.extend_from_slice(x);
         }
@@ -150,121 +185,146 @@ impl Taps {
     }
 }
 
-impl<T: Target + 'static> Drafting<T> {
+impl<T: DraftTargetModel + 'static> V4DecoderWithDraft<T> {
     /// Returns the decoder with its draft layers, if it has any.
-    pub fn around(target: T, layers: Option<Layers>) -> Box<dyn CausalLm> {
-        match layers {
+    pub fn wrap(target: T, draft: Option<V4DraftModule>) -> Box<dyn CausalLm> {
+        match draft {
             None => Box::new(target),
-            Some(layers) => Box::new(Self {
+            Some(draft) => Box::new(Self {
                 target,
-                layers,
-                states: States::default(),
+                draft,
+                states: SequenceStates::default(),
             }),
         }
     }
 }
 
-impl<T: Target> CausalLm for Drafting<T> {
-    fn forward(&mut self, batch: &Batch) -> Logits {
-        self.forward_unless(batch, &AtomicBool::new(false))
+impl<T: DraftTargetModel> CausalLm for V4DecoderWithDraft<T> {
+    fn forward(&mut self, batch: &ForwardBatch) -> Logits {
+        self.forward_unless_stopped(batch, &AtomicBool::new(false))
             .expect("it is never stopped")
     }
 
-    fn forward_unless(&mut self, batch: &Batch, stop: &AtomicBool) -> Option<Logits> {
-        let Layers { stack, kind, .. } = &mut self.layers;
+    fn forward_unless_stopped(
+        &mut self,
+        batch: &ForwardBatch,
+        stop: &AtomicBool,
+    ) -> Option<Logits> {
+        let V4DraftModule {
+            stack, proposer, ..
+        } = &mut self.draft;
         if let Some(depth) = batch.draft {
             let (target, states) = (&self.target, &self.states);
-            let logits = match kind {
-                Kind::Next(next) => next.propose(target, stack, states, batch, depth),
-                Kind::DSpark(dspark) => dspark.propose(target, stack, states, batch, depth),
+            let logits = match proposer {
+                V4DraftProposer::NextToken(next) => {
+                    next.propose(target, stack, states, batch, depth)
+                }
+                V4DraftProposer::DSpark(dspark) => {
+                    dspark.propose(target, stack, states, batch, depth)
+                }
             };
             let ops = &target.decoder().ops;
-            return Some(Logits::of(ops, logits, batch.chunks.len()));
+            return Some(Logits::from_tensor(ops, logits, batch.chunks.len()));
         }
 
         self.states.apply(&batch.states);
         // Wherever the decoder's state is needed, the draft layers need a window of its rows.
-        let mut wider = batch.clone();
-        let window = stack.layers[0].attention.window;
-        for state in wider.chunks.iter_mut().map(|chunk| &mut chunk.state) {
+        let mut widened_batch = batch.clone();
+        let window = stack.layers[0].attention.window_tokens;
+        for state in widened_batch
+            .chunks
+            .iter_mut()
+            .map(|chunk| &mut chunk.state)
+        {
             state.needed_from = state.needed_from.saturating_sub(window);
         }
-        let output = self.target.forward_unless(&wider, stop)?;
+        let output = self.target.forward_unless_stopped(&widened_batch, stop)?;
 
         let model = self.target.decoder();
-        let (ops, hidden) = (&model.ops, model.config.hidden);
-        let mut rows = model.rows(&wider);
-        rows.retain(|row| row.is_wanted);
-        let (mut tapped, mut wanted) = (Vec::new(), Vec::new());
+        let (ops, hidden) = (&model.ops, model.config.hidden_size);
+        let mut rows = model.token_rows(&widened_batch);
+        rows.retain(|row| row.is_output);
+        let (mut tapped, mut logit_inputs) = (Vec::new(), Vec::new());
         for (row, numbers) in rows.iter().zip(output.rows()) {
             let (taps, x) = numbers.split_at(numbers.len() - hidden);
             tapped.extend_from_slice(taps);
-            if is_wanted(&batch.chunks[row.chunk], row.position) {
-                wanted.extend_from_slice(x);
+            if needs_logits(&batch.chunks[row.chunk_index], row.position) {
+                logit_inputs.extend_from_slice(x);
             }
         }
 
-        let mut windows = Update::begin(&self.states, batch);
-        match kind {
+        let mut windows = StepWindowUpdate::begin(&self.states, batch);
+        match proposer {
             _ if rows.is_empty() => {}
-            Kind::Next(next) => next.follow(model, stack, &mut windows, rows, &tapped),
-            Kind::DSpark(dspark) => dspark.follow(model, stack, &mut windows, &rows, &tapped),
+            V4DraftProposer::NextToken(next) => {
+                next.extend_windows(model, stack, &mut windows, rows, &tapped)
+            }
+            V4DraftProposer::DSpark(dspark) => {
+                dspark.extend_windows(model, stack, &mut windows, &rows, &tapped)
+            }
         }
         windows.commit(&mut self.states);
-        Some(match wanted.len() / hidden {
-            0 => Logits::new(Vec::new(), model.config.vocabulary),
+        Some(match logit_inputs.len() / hidden {
+            0 => Logits::new(Vec::new(), model.config.vocab_size),
             count => {
-                let x = self.target.finish(ops.rows(wanted, hidden));
-                Logits::of(ops, model.vocabulary.logits(ops, x), count)
+                let x = self
+                    .target
+                    .lm_head_input(ops.padded_tensor(logit_inputs, hidden));
+                Logits::from_tensor(ops, model.embeddings.logits(ops, x), count)
             }
         })
     }
 
     fn weight_bytes(&self) -> usize {
-        self.target.weight_bytes() + self.layers.bytes
+        self.target.weight_bytes() + self.draft.weight_bytes
     }
 }
 
-impl Decoder {
+impl V4Decoder {
     /// Returns the embeddings of some rows in host memory.
-    fn embed(&self, rows: &[Row<'_>]) -> Vec<f32> {
+    fn embed_rows(&self, rows: &[V4TokenRow<'_>]) -> Vec<f32> {
         let tokens: Vec<_> = rows.iter().map(|row| row.token).collect();
-        let mut embeddings = values(self.vocabulary.embed(&self.ops, &tokens, None));
-        embeddings.truncate(rows.len() * self.config.hidden);
+        let mut embeddings = values(self.embeddings.embed(&self.ops, &tokens, None));
+        embeddings.truncate(rows.len() * self.config.hidden_size);
         embeddings
     }
 }
 
-impl Target for Decoder {
-    fn decoder(&self) -> &Decoder {
+impl DraftTargetModel for V4Decoder {
+    fn decoder(&self) -> &V4Decoder {
         self
     }
 
-    fn finish(&self, x: Tensor<2>) -> Input {
+    fn lm_head_input(&self, x: Tensor<2>) -> LinearInput {
         x.into()
     }
 
-    fn run(&self, stack: &Stack, round: Round<'_>) -> (Tensor<2>, Input) {
-        let (ops, hidden) = (&self.ops, self.config.hidden);
-        let tokens: Vec<_> = round.rows.iter().map(|row| row.token).collect();
-        let step = Step {
+    fn forward_draft(
+        &self,
+        stack: &DraftLayerStack,
+        input: DraftStackInput<'_>,
+    ) -> (Tensor<2>, LinearInput) {
+        let (ops, hidden) = (&self.ops, self.config.hidden_size);
+        let tokens: Vec<_> = input.rows.iter().map(|row| row.token).collect();
+        let step = V4StepState {
             ops,
-            epsilon: self.config.norm_epsilon,
-            rows: round.rows,
-            windows: Update::default(),
+            norm_epsilon: self.config.norm_epsilon,
+            rows: input.rows,
+            windows: StepWindowUpdate::default(),
         };
-        let mut streams = Streams::of(ops, &self.config, &self.shape, round.streams);
-        for (layer, windows) in stack.layers.iter().zip(&round.windows) {
-            let x = streams.fold(Some(&layer.mixers[0]), &layer.norms[0]);
-            let result = layer.attention.forward_block(&step, &x, windows);
-            streams.spread(&self.group, result);
-            let x = streams.fold(Some(&layer.mixers[1]), &layer.norms[1]);
-            streams.spread(&self.group, layer.experts.forward(ops, x, &tokens));
+        let mut streams =
+            ResidualStreams::from_values(ops, &self.config, &self.hc_spec, input.streams);
+        for (layer, windows) in stack.layers.iter().zip(&input.windows) {
+            let x = streams.read(Some(&layer.mixers[0]), &layer.norms[0]);
+            let result = layer.attention.forward_draft(&step, &x, windows);
+            streams.write(&self.tp_group, result);
+            let x = streams.read(Some(&layer.mixers[1]), &layer.norms[1]);
+            streams.write(&self.tp_group, layer.moe.forward(ops, x, &tokens));
         }
-        let x = streams.fold(stack.mixer.as_ref(), &stack.norm);
+        let x = streams.read(stack.final_mixer.as_ref(), &stack.final_norm);
         (
-            ops.rows(streams.values, self.shape.streams * hidden),
-            ops.rows(x, hidden).into(),
+            ops.padded_tensor(streams.values, self.hc_spec.streams * hidden),
+            ops.padded_tensor(x, hidden).into(),
         )
     }
 }

@@ -1,36 +1,36 @@
-//! Small weights, such as those of a norm, which either the host or a card applies.
+//! Small weights, such as those of a norm, which either the host or a GPU applies.
 
 use std::ops::Deref;
 
 use crate::Error;
-use crate::layers::Loading;
+use crate::layers::LayerLoader;
 
-/// Numbers in host memory, and their copy on the model's device.
-pub struct Vector {
-    numbers: Vec<f32>,
+/// Weights in host memory, and their copy on the model's device.
+pub struct HostDeviceVector {
+    host_values: Vec<f32>,
     #[cfg(feature = "gpu")]
     pub tensor: burn::tensor::Tensor<1>,
 }
 
-impl Vector {
+impl HostDeviceVector {
     #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
-    pub fn new(loading: &Loading<'_>, numbers: Vec<f32>) -> Self {
+    pub fn new(loader: &LayerLoader<'_>, host_values: Vec<f32>) -> Self {
         Self {
             #[cfg(feature = "gpu")]
-            tensor: loading.ops.tensor(numbers.clone(), [numbers.len()]),
-            numbers,
+            tensor: loader.ops.tensor(host_values.clone(), [host_values.len()]),
+            host_values,
         }
     }
 
-    pub fn load(loading: &Loading<'_>, name: &str, shape: &[usize]) -> Result<Self, Error> {
-        Ok(Self::new(loading, loading.rows(name, shape)?))
+    pub fn load(loader: &LayerLoader<'_>, name: &str, shape: &[usize]) -> Result<Self, Error> {
+        Ok(Self::new(loader, loader.read_f32(name, shape)?))
     }
 }
 
-impl Deref for Vector {
+impl Deref for HostDeviceVector {
     type Target = [f32];
 
     fn deref(&self) -> &[f32] {
-        &self.numbers
+        &self.host_values
     }
 }

@@ -1,67 +1,75 @@
-//! The state of a sequence: the last few rows of each window and each compressor. Rows are shared,
-//! which makes a checkpoint cheap to save.
+//! The state of a sequence: the last few rows of each sliding window and each compressor. Rows are shared, which makes
+//! a checkpoint cheap to save.
 
 use std::sync::Arc;
 
-use super::Row;
-use crate::state::States;
-use crate::{Batch, Chunk};
+use super::V4TokenRow;
+use crate::state::SequenceStates;
+use crate::{ForwardBatch, SequenceChunk};
 
 /// The last rows of each part of the model that looks back, in the order in which a step reaches them.
-pub type Window = Vec<Vec<Arc<[f32]>>>;
+pub type SequenceWindows = Vec<Vec<Arc<[f32]>>>;
 
-/// The windows of a step's chunks.
+/// The new windows of a step's chunks, until they are committed.
 #[derive(Default)]
-pub struct Update<'a>(Vec<ChunkUpdate<'a>>);
+pub struct StepWindowUpdate<'a>(Vec<ChunkWindowUpdate<'a>>);
 
-struct ChunkUpdate<'a> {
-    chunk: &'a Chunk,
-    before: Arc<Window>,
-    after: Window,
-    saved: Vec<Window>,
+struct ChunkWindowUpdate<'a> {
+    chunk: &'a SequenceChunk,
+    before: Arc<SequenceWindows>,
+    after: SequenceWindows,
+    snapshots: Vec<SequenceWindows>,
 }
 
 /// The rows of consecutive positions, up to the end of a chunk.
-pub struct History {
+pub struct WindowHistory {
     rows: Vec<Arc<[f32]>>,
-    first: usize,
+    first_position: usize,
 }
 
-impl<'a> Update<'a> {
-    pub fn begin(states: &States<Window>, batch: &'a Batch) -> Self {
-        let begin = |chunk: &'a Chunk| ChunkUpdate {
+impl<'a> StepWindowUpdate<'a> {
+    pub fn begin(states: &SequenceStates<SequenceWindows>, batch: &'a ForwardBatch) -> Self {
+        let begin = |chunk: &'a SequenceChunk| ChunkWindowUpdate {
             chunk,
-            before: states.before(&chunk.state, chunk.start),
-            after: Window::new(),
-            saved: vec![Window::new(); chunk.state.saves.len() + chunk.state.tentative],
+            before: states.state_before(&chunk.state, chunk.start),
+            after: SequenceWindows::new(),
+            snapshots: vec![
+                SequenceWindows::new();
+                chunk.state.saves.len() + chunk.state.tentative
+            ],
         };
         Self(batch.chunks.iter().map(begin).collect())
     }
 
-    pub fn commit(self, states: &mut States<Window>) {
+    pub fn commit(self, states: &mut SequenceStates<SequenceWindows>) {
         for update in self.0 {
             let end = update.chunk.start + update.chunk.tokens;
-            states.commit(&update.chunk.state, end, update.after, update.saved);
+            states.commit(&update.chunk.state, end, update.after, update.snapshots);
         }
     }
 
-    /// Appends `new`, `[rows, width]`, for the next part of the model, which looks `back` positions back.
-    /// Returns the history of each chunk.
-    pub fn extend(&mut self, rows: &[Row<'_>], new: &[f32], back: usize) -> Vec<History> {
+    /// Appends `new`, `[rows, width]`, for the next part of the model, which sees `lookback` positions back. Returns
+    /// the history of each chunk.
+    pub fn extend(
+        &mut self,
+        rows: &[V4TokenRow<'_>],
+        new: &[f32],
+        lookback: usize,
+    ) -> Vec<WindowHistory> {
         let mut added = vec![Vec::new(); self.0.len()];
         for (row, new) in rows.iter().zip(new.chunks_exact(new.len() / rows.len())) {
-            added[row.chunk].push(Arc::from(new));
+            added[row.chunk_index].push(Arc::from(new));
         }
         self.0
             .iter_mut()
             .zip(added)
-            .map(|(update, added)| update.extend(added, back))
+            .map(|(update, added)| update.extend(added, lookback))
             .collect()
     }
 }
 
-impl ChunkUpdate<'_> {
-    fn extend(&mut self, added: Vec<Arc<[f32]>>, back: usize) -> History {
+impl ChunkWindowUpdate<'_> {
+    fn extend(&mut self, added: Vec<Arc<[f32]>>, lookback: usize) -> WindowHistory {
         // If rows have skipped this layer, nothing that is needed depends on them, or on earlier ones.
         let earlier = self
             .before
@@ -74,22 +82,26 @@ impl ChunkUpdate<'_> {
             .chain(added)
             .collect();
         let end = self.chunk.start + self.chunk.tokens;
-        let history = History {
-            first: end - rows.len(),
+        let history = WindowHistory {
+            first_position: end - rows.len(),
             rows,
         };
-        self.after.push(history.last(back, end).to_vec());
-        for (saved, end) in self.saved.iter_mut().zip(self.chunk.state.ends(end)) {
-            saved.push(history.last(back, end).to_vec());
+        self.after.push(history.rows_before(lookback, end).to_vec());
+        for (snapshot, end) in self
+            .snapshots
+            .iter_mut()
+            .zip(self.chunk.state.snapshot_lengths(end))
+        {
+            snapshot.push(history.rows_before(lookback, end).to_vec());
         }
         history
     }
 }
 
-impl History {
+impl WindowHistory {
     /// Up to `count` rows before the position `end`, oldest first.
-    pub fn last(&self, count: usize, end: usize) -> &[Arc<[f32]>] {
-        let end = end - self.first;
+    pub fn rows_before(&self, count: usize, end: usize) -> &[Arc<[f32]>] {
+        let end = end - self.first_position;
         &self.rows[end.saturating_sub(count)..end]
     }
 }

@@ -1,7 +1,7 @@
 //! DeepSeek-OCR-2: each tile and the overview pass through [`sam`] and then [`queries`] by themselves.
 //!
-//! Neither has the attention of the shared blocks, so their states stay in host memory between products.
-//! The order of operations is that of transformers, `modeling_deepseek_ocr2.py`. Checked against
+//! Neither has the attention of the shared ViT blocks, so their hidden states stay in host memory between matmuls. The
+//! order of operations is that of transformers, `modeling_deepseek_ocr2.py`. Checked against
 //! `tests/golden/deepseek-ocr2`.
 
 mod queries;
@@ -9,92 +9,98 @@ mod sam;
 
 use std::sync::Arc;
 
-use izar_common::image::Image;
-use izar_formats::model::vision::deepseek_ocr2::{self as shape, END, MERGE, VIEWS};
+use izar_common::image::DecodedImage;
+use izar_formats::model::vision::deepseek_ocr2::{
+    self as shape, SPATIAL_MERGE_SIZE, VIEW_SEPARATOR_TENSOR, VIEW_SIDES_AND_QUERIES,
+};
 
-use super::FOREIGN;
-use super::reader::Reader;
-use super::view::View;
+use super::IMAGE_MISMATCH_MESSAGE;
+use super::loader::VisionLayerLoader;
+use super::view::ImageView;
 use crate::Error;
-use crate::images::{Encoding, Features, Tower};
-use queries::Queries;
-use sam::Sam;
+use crate::images::{ImageEncodingFuture, ImageFeatures, VisionTower};
+use queries::OcrQueryEncoder;
+use sam::SamEncoder;
 
-/// Indexes into [`VIEWS`].
-const OVERVIEW: usize = 0;
-const TILE: usize = 1;
+/// Indexes into [`VIEW_SIDES_AND_QUERIES`].
+const OVERVIEW_VIEW_INDEX: usize = 0;
+const TILE_VIEW_INDEX: usize = 1;
 
-pub struct DeepSeekOcr2 {
-    patch: usize,
-    sam: Sam,
-    queries: Queries,
+pub struct DeepSeekOcr2Tower {
+    patch_size: usize,
+    sam: SamEncoder,
+    query_encoder: OcrQueryEncoder,
     /// The embedding after an image.
-    end: Vec<f32>,
-    bytes: usize,
+    separator_embedding: Vec<f32>,
+    weight_bytes: usize,
 }
 
 /// A tile or the overview.
-struct Square<'a> {
+struct OcrImageCrop<'a> {
     kind: usize,
-    view: View<'a>,
+    view: ImageView<'a>,
     corner: [usize; 2],
 }
 
-impl DeepSeekOcr2 {
-    pub fn load(reader: &Reader<'_>, shape: &shape::DeepSeekOcr2) -> Result<Self, Error> {
+impl DeepSeekOcr2Tower {
+    pub fn load(
+        loader: &VisionLayerLoader<'_>,
+        config: &shape::DeepSeekOcr2VisionConfig,
+    ) -> Result<Self, Error> {
         Ok(Self {
-            patch: shape.patch,
-            sam: Sam::load(reader, shape)?,
-            queries: Queries::load(reader, shape)?,
-            end: reader.values(END, &[shape.width])?,
-            bytes: reader.bytes(),
+            patch_size: config.patch_size,
+            sam: SamEncoder::load(loader, config)?,
+            query_encoder: OcrQueryEncoder::load(loader, config)?,
+            separator_embedding: loader
+                .read_f32(VIEW_SEPARATOR_TENSOR, &[config.text_hidden_size])?,
+            weight_bytes: loader.loaded_bytes(),
         })
     }
 
     /// The tiles, row by row, and then the overview.
-    fn squares<'a>(&self, image: &'a Image) -> Result<Vec<Square<'a>>, String> {
-        let views = View::all(image)?;
-        let mut squares = Vec::new();
+    fn crops<'a>(&self, image: &'a DecodedImage) -> Result<Vec<OcrImageCrop<'a>>, String> {
+        let views = ImageView::all_of(image)?;
+        let mut crops = Vec::new();
         for (index, &view) in views.iter().enumerate() {
             let kind = if index + 1 == views.len() {
-                OVERVIEW
+                OVERVIEW_VIEW_INDEX
             } else {
-                TILE
+                TILE_VIEW_INDEX
             };
-            let side = VIEWS[kind].0 * self.patch;
+            let side = VIEW_SIDES_AND_QUERIES[kind].0 * self.patch_size;
             if !view.width.is_multiple_of(side) || !view.height.is_multiple_of(side) {
-                return Err(FOREIGN.to_owned());
+                return Err(IMAGE_MISMATCH_MESSAGE.to_owned());
             }
             for y in (0..view.height).step_by(side) {
                 let corners = (0..view.width).step_by(side).map(|x| [x, y]);
-                squares.extend(corners.map(|corner| Square { kind, view, corner }));
+                crops.extend(corners.map(|corner| OcrImageCrop { kind, view, corner }));
             }
         }
-        let tokens = squares
+        let tokens = crops
             .iter()
-            .map(|square| (VIEWS[square.kind].0 / MERGE).pow(2));
+            .map(|crop| (VIEW_SIDES_AND_QUERIES[crop.kind].0 / SPATIAL_MERGE_SIZE).pow(2));
         match tokens.sum::<usize>() + 1 == image.tokens as usize {
-            true => Ok(squares),
-            false => Err(FOREIGN.to_owned()),
+            true => Ok(crops),
+            false => Err(IMAGE_MISMATCH_MESSAGE.to_owned()),
         }
     }
 }
 
-impl Tower for DeepSeekOcr2 {
-    fn encode(self: Arc<Self>, image: Image) -> Encoding {
+impl VisionTower for DeepSeekOcr2Tower {
+    fn encode(self: Arc<Self>, image: DecodedImage) -> ImageEncodingFuture {
         Box::pin(async move {
             let mut values = Vec::new();
-            for square in self.squares(&image)? {
-                let shrunk = self.sam.encode(&square).await;
-                values.extend(self.queries.answer(square.kind, shrunk).await);
+            for crop in self.crops(&image)? {
+                let sam_features = self.sam.encode(&crop).await;
+                values.extend(self.query_encoder.encode(crop.kind, sam_features).await);
             }
-            values.extend(&self.end);
-            let width = self.end.len();
-            Ok(Features { width, values })
+            values.extend(&self.separator_embedding);
+            let width = self.separator_embedding.len();
+            Ok(ImageFeatures { width, values })
         })
     }
 
     fn weight_bytes(&self) -> usize {
-        self.bytes
+        self.weight_bytes
     }
 }

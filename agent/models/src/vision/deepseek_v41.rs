@@ -5,114 +5,147 @@
 
 use std::sync::Arc;
 
-use izar_common::image::Image;
-use izar_formats::model::vision::deepseek_v41::{self as shape, ALIGNER, MARKS, NORM, PATCHES};
+use izar_common::image::DecodedImage;
+use izar_formats::model::vision::deepseek_v41::{
+    self as shape, ALIGNER_TENSORS, FINAL_NORM_TENSOR, IMAGE_DELIMITER_TENSORS, PATCH_EMBED_TENSOR,
+};
 use izar_kernels::Linear;
 
-use super::grid::{self, Grid};
-use super::reader::{Norm, Reader};
-use super::stack::Stack;
-use super::view::View;
-use super::{FOREIGN, padded, project};
+use super::grid::{self, PatchGrid};
+use super::loader::{VisionLayerLoader, VisionNorm};
+use super::view::ImageView;
+use super::vit::VisionTransformer;
+use super::{IMAGE_MISMATCH_MESSAGE, forward_in_chunks, padded_tensor};
 use crate::Error;
-use crate::images::{Encoding, Features, Tower};
+use crate::images::{ImageEncodingFuture, ImageFeatures, VisionTower};
 
-pub struct DeepSeekV41 {
-    shape: shape::DeepSeekV41,
-    patches: Linear,
-    stack: Stack,
-    norm: Norm,
+pub struct DeepSeekV41Tower {
+    config: shape::DeepSeekV41VisionConfig,
+    patch_embedding: Linear,
+    vit: VisionTransformer,
+    final_norm: VisionNorm,
     aligner: [Linear; 2],
-    /// As in [`MARKS`].
-    marks: [Vec<f32>; 3],
-    bytes: usize,
+    /// As in [`IMAGE_DELIMITER_TENSORS`].
+    delimiter_embeddings: [Vec<f32>; 3],
+    weight_bytes: usize,
 }
 
-impl DeepSeekV41 {
-    pub fn load(reader: &Reader<'_>, shape: &shape::DeepSeekV41) -> Result<Self, Error> {
-        let stack = &shape.stack;
-        let aligner = |at: usize| reader.linear(&[ALIGNER[at]], &shape.aligner_shapes()[at], true);
-        let mark = |at: usize| reader.values(MARKS[at], &[shape.width]);
+impl DeepSeekV41Tower {
+    pub fn load(
+        loader: &VisionLayerLoader<'_>,
+        shape: &shape::DeepSeekV41VisionConfig,
+    ) -> Result<Self, Error> {
+        let vit_config = &shape.vit;
+        let aligner = |at: usize| {
+            loader.load_linear(&[ALIGNER_TENSORS[at]], &shape.aligner_shapes()[at], true)
+        };
+        let delimiter =
+            |at: usize| loader.read_f32(IMAGE_DELIMITER_TENSORS[at], &[shape.text_hidden_size]);
         Ok(Self {
-            shape: shape.clone(),
-            patches: reader.linear(&[PATCHES], &shape.patch_shape(), true)?,
-            stack: Stack::load(reader, stack)?,
-            norm: reader.norm(NORM, stack.norm, stack.hidden, stack.epsilon)?,
+            config: shape.clone(),
+            patch_embedding: loader.load_linear(
+                &[PATCH_EMBED_TENSOR],
+                &shape.patch_shape(),
+                true,
+            )?,
+            vit: VisionTransformer::load(loader, vit_config)?,
+            final_norm: loader.load_norm(
+                FINAL_NORM_TENSOR,
+                vit_config.norm,
+                vit_config.hidden_size,
+                vit_config.norm_epsilon,
+            )?,
             aligner: [aligner(0)?, aligner(1)?],
-            marks: [mark(0)?, mark(1)?, mark(2)?],
-            bytes: reader.bytes(),
+            delimiter_embeddings: [delimiter(0)?, delimiter(1)?, delimiter(2)?],
+            weight_bytes: loader.loaded_bytes(),
         })
     }
 
-    fn view<'a>(&self, image: &'a Image) -> Result<View<'a>, String> {
-        let patch = self.shape.patch;
-        let squares = |side: usize| side.div_ceil(patch * self.shape.merge);
-        match View::all(image)?[..] {
-            [view @ View { width, height, .. }]
+    fn single_view<'a>(&self, image: &'a DecodedImage) -> Result<ImageView<'a>, String> {
+        let patch = self.config.patch_size;
+        let squares = |side: usize| side.div_ceil(patch * self.config.merge_size);
+        match ImageView::all_of(image)?[..] {
+            [view @ ImageView { width, height, .. }]
                 if width.is_multiple_of(patch)
                     && height.is_multiple_of(patch)
                     && squares(height) * (squares(width) + 1) + 2 == image.tokens as usize
-                    && width * height <= self.shape.stack.most_rows * patch * patch =>
+                    && width * height <= self.config.vit.max_patches * patch * patch =>
             {
                 Ok(view)
             }
-            _ => Err(FOREIGN.to_owned()),
+            _ => Err(IMAGE_MISMATCH_MESSAGE.to_owned()),
         }
     }
 
     /// Returns `[squares, width]`, row by row.
-    async fn encode_squares(&self, view: View<'_>) -> Vec<f32> {
-        let (ops, stack, patch) = (&self.stack.ops, &self.shape.stack, self.shape.patch);
+    async fn encode_squares(&self, view: ImageView<'_>) -> Vec<f32> {
+        let (ops, vit_config, patch) = (&self.vit.ops, &self.config.vit, self.config.patch_size);
         let (columns, rows) = (view.width / patch, view.height / patch);
-        let place = |row: usize| [row % columns, row / columns];
-        let states = self.stack.embed(columns * rows, |rows| {
+        let coordinates = |row: usize| [row % columns, row / columns];
+        let hidden_states = self.vit.embed(columns * rows, |rows| {
             let mut pixels = Vec::new();
-            for place in rows.map(place) {
-                view.patch(place.map(|at| at * patch), patch, &mut pixels);
+            for coordinates in rows.map(coordinates) {
+                view.append_patch(coordinates.map(|at| at * patch), patch, &mut pixels);
             }
-            self.patches.forward(padded(ops, pixels, 3 * patch * patch))
+            self.patch_embedding
+                .forward(padded_tensor(ops, pixels, 3 * patch * patch))
         });
-        let mut states = states.await;
-        let angles = grid::angles(self.shape.rope_theta, stack.hidden / stack.heads);
-        self.stack
-            .rotate(&mut states, |row| angles(place(row)))
+        let mut hidden_states = hidden_states.await;
+        let angles = grid::rope_angles_2d(
+            self.config.rope_theta,
+            vit_config.hidden_size / vit_config.heads,
+        );
+        self.vit
+            .set_rope(&mut hidden_states, |row| angles(coordinates(row)))
             .await;
-        self.stack.run(0..stack.layers, &mut states).await;
+        self.vit
+            .forward_layers(0..vit_config.layers, &mut hidden_states)
+            .await;
 
-        let values = &states.read(|x| self.norm.apply(ops, x).into_tensor()).await;
-        let patches = Grid {
+        let values = &hidden_states
+            .read_values(|x| self.final_norm.forward(ops, x).into_tensor())
+            .await;
+        let patches = PatchGrid {
             values,
             columns,
             rows,
         };
-        let squares = patches.unfold(self.shape.merge, self.shape.merge, 0).await;
-        let ([up, down], [[width, square], _]) = (&self.aligner, self.shape.aligner_shapes());
-        let aligned = project(ops, &squares, square, width * (square + width), |x| {
-            down.forward(ops.gelu(up.forward(x)))
-        });
+        let squares = patches
+            .unfold(self.config.merge_size, self.config.merge_size, 0)
+            .await;
+        let ([up, down], [[width, merged_dim], _]) = (&self.aligner, self.config.aligner_shapes());
+        let aligned = forward_in_chunks(
+            ops,
+            &squares,
+            merged_dim,
+            width * (merged_dim + width),
+            |x| down.forward(ops.gelu(up.forward(x))),
+        );
         aligned.await
     }
 }
 
-impl Tower for DeepSeekV41 {
-    fn encode(self: Arc<Self>, image: Image) -> Encoding {
+impl VisionTower for DeepSeekV41Tower {
+    fn encode(self: Arc<Self>, image: DecodedImage) -> ImageEncodingFuture {
         Box::pin(async move {
-            let (view, width) = (self.view(&image)?, self.shape.width);
-            let columns = view.width.div_ceil(self.shape.patch * self.shape.merge);
+            let (view, width) = (self.single_view(&image)?, self.config.text_hidden_size);
+            let columns = view
+                .width
+                .div_ceil(self.config.patch_size * self.config.merge_size);
             let squares = self.encode_squares(view).await;
 
-            let [start, newline, end] = &self.marks;
+            let [start, newline, end] = &self.delimiter_embeddings;
             let mut values = start.clone();
             for row in squares.chunks_exact(columns * width) {
                 values.extend(row);
                 values.extend(newline);
             }
             values.extend(end);
-            Ok(Features { width, values })
+            Ok(ImageFeatures { width, values })
         })
     }
 
     fn weight_bytes(&self) -> usize {
-        self.bytes
+        self.weight_bytes
     }
 }

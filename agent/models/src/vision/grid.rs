@@ -1,11 +1,11 @@
 //! What towers compute from the rows and columns of a view's patches.
 
-use izar_formats::model::config::Scaling;
+use izar_formats::model::config::RopeScaling;
 
-use crate::images::pause;
+use crate::images::yield_now;
 
-/// Numbers in the shape `[rows, columns, channels]`.
-pub struct Grid<'a> {
+/// The features of a view's patches, `[rows, columns, channels]`.
+pub struct PatchGrid<'a> {
     pub values: &'a [f32],
     pub columns: usize,
     pub rows: usize,
@@ -13,18 +13,18 @@ pub struct Grid<'a> {
 
 /// Returns the rotary angles of a patch by its column and row. The first half of a head's pairs follows the
 /// row, and the second the column.
-pub fn angles(theta: f32, dim: usize) -> impl Fn([usize; 2]) -> Vec<f32> {
-    let frequencies = Scaling::None.frequencies(theta, dim / 2);
+pub fn rope_angles_2d(theta: f32, dim: usize) -> impl Fn([usize; 2]) -> Vec<f32> {
+    let frequencies = RopeScaling::None.frequencies(theta, dim / 2);
     move |[x, y]| {
         let along = |position| frequencies.iter().map(move |f| position as f32 * f);
         along(y).chain(along(x)).collect()
     }
 }
 
-impl Grid<'_> {
-    /// Returns a square at every `stride`, as a convolution reads it: `[squares, channels, side, side]`.
-    /// It begins `margin` above and to the left of there, and has zeros beyond the edges.
-    pub async fn unfold(&self, side: usize, stride: usize, margin: usize) -> Vec<f32> {
+impl PatchGrid<'_> {
+    /// Returns a square at every `stride`, as a convolution reads it (im2col): `[squares, channels, side, side]`. It
+    /// begins `padding` above and to the left of there, and has zeros beyond the edges.
+    pub async fn unfold(&self, side: usize, stride: usize, padding: usize) -> Vec<f32> {
         let channels = self.values.len() / (self.columns * self.rows);
         let mut squares = Vec::new();
         for top in (0..self.rows).step_by(stride) {
@@ -32,8 +32,8 @@ impl Grid<'_> {
                 let first = squares.len();
                 squares.resize(first + channels * side * side, 0.0);
                 for inner in 0..side * side {
-                    let x = (left + inner % side).wrapping_sub(margin);
-                    let y = (top + inner / side).wrapping_sub(margin);
+                    let x = (left + inner % side).wrapping_sub(padding);
+                    let y = (top + inner / side).wrapping_sub(padding);
                     if x < self.columns && y < self.rows {
                         let from = &self.values[(y * self.columns + x) * channels..];
                         let to = squares[first + inner..].iter_mut().step_by(side * side);
@@ -41,7 +41,7 @@ impl Grid<'_> {
                     }
                 }
             }
-            pause().await;
+            yield_now().await;
         }
         squares
     }

@@ -6,122 +6,148 @@
 
 use std::sync::Arc;
 
-use izar_common::image::Image;
-use izar_formats::model::vision::idefics3::{self as shape, NORM, PATCHES, POSITIONS, PROJECTION};
+use izar_common::image::DecodedImage;
+use izar_formats::model::vision::idefics3::{
+    self as shape, FINAL_NORM_TENSOR, PATCH_EMBED_TENSOR, POSITION_EMBED_TENSOR, PROJECTOR_TENSOR,
+};
 use izar_kernels::Linear;
 
-use super::reader::{Norm, Reader};
-use super::stack::Stack;
-use super::view::View;
-use super::{FOREIGN, padded, project};
+use super::loader::{VisionLayerLoader, VisionNorm};
+use super::view::ImageView;
+use super::vit::VisionTransformer;
+use super::{IMAGE_MISMATCH_MESSAGE, forward_in_chunks, padded_tensor};
 use crate::Error;
-use crate::images::{Encoding, Features, Tower};
+use crate::images::{ImageEncodingFuture, ImageFeatures, VisionTower};
 
-pub struct Idefics3 {
-    shape: shape::Idefics3,
-    patches: Linear,
+pub struct Idefics3Tower {
+    config: shape::Idefics3VisionConfig,
+    patch_embedding: Linear,
     /// `[patches of a tile, hidden]`
-    positions: Vec<f32>,
-    stack: Stack,
-    norm: Norm,
-    projection: Linear,
-    bytes: usize,
+    position_embeddings: Vec<f32>,
+    vit: VisionTransformer,
+    final_norm: VisionNorm,
+    projector: Linear,
+    weight_bytes: usize,
 }
 
 /// A view, and the top left corner of a tile in it.
-type Tile<'a> = (View<'a>, [usize; 2]);
+type ImageTile<'a> = (ImageView<'a>, [usize; 2]);
 
-impl Idefics3 {
-    pub fn load(reader: &Reader<'_>, shape: &shape::Idefics3) -> Result<Self, Error> {
-        let stack = &shape.stack;
-        let table = [stack.most_rows, stack.hidden];
+impl Idefics3Tower {
+    pub fn load(
+        loader: &VisionLayerLoader<'_>,
+        shape: &shape::Idefics3VisionConfig,
+    ) -> Result<Self, Error> {
+        let vit_config = &shape.vit;
+        let table_shape = [vit_config.max_patches, vit_config.hidden_size];
         Ok(Self {
-            shape: shape.clone(),
-            patches: reader.linear(&[PATCHES], &shape.patch_shape(), true)?,
-            positions: reader.values(&format!("{POSITIONS}.weight"), &table)?,
-            stack: Stack::load(reader, stack)?,
-            norm: reader.norm(NORM, stack.norm, stack.hidden, stack.epsilon)?,
-            projection: reader.linear(&[PROJECTION], &shape.projection_shape(), false)?,
-            bytes: reader.bytes(),
+            config: shape.clone(),
+            patch_embedding: loader.load_linear(
+                &[PATCH_EMBED_TENSOR],
+                &shape.patch_shape(),
+                true,
+            )?,
+            position_embeddings: loader
+                .read_f32(&format!("{POSITION_EMBED_TENSOR}.weight"), &table_shape)?,
+            vit: VisionTransformer::load(loader, vit_config)?,
+            final_norm: loader.load_norm(
+                FINAL_NORM_TENSOR,
+                vit_config.norm,
+                vit_config.hidden_size,
+                vit_config.norm_epsilon,
+            )?,
+            projector: loader.load_linear(&[PROJECTOR_TENSOR], &shape.projection_shape(), false)?,
+            weight_bytes: loader.loaded_bytes(),
         })
     }
 
     /// The tiles of all views, row by row.
-    fn tiles<'a>(&self, image: &'a Image) -> Result<Vec<Tile<'a>>, String> {
-        let side = self.shape.tile;
+    fn tiles<'a>(&self, image: &'a DecodedImage) -> Result<Vec<ImageTile<'a>>, String> {
+        let side = self.config.tile_size;
         let mut tiles = Vec::new();
-        for view in View::all(image)? {
+        for view in ImageView::all_of(image)? {
             if !view.width.is_multiple_of(side) || !view.height.is_multiple_of(side) {
-                return Err(FOREIGN.to_owned());
+                return Err(IMAGE_MISMATCH_MESSAGE.to_owned());
             }
             for y in (0..view.height).step_by(side) {
                 tiles.extend((0..view.width).step_by(side).map(|x| (view, [x, y])));
             }
         }
-        let tokens = tiles.len() * self.shape.stack.most_rows / self.shape.merge.pow(2);
+        let tokens = tiles.len() * self.config.vit.max_patches / self.config.merge_size.pow(2);
         match tokens == image.tokens as usize {
             true => Ok(tiles),
-            false => Err(FOREIGN.to_owned()),
+            false => Err(IMAGE_MISMATCH_MESSAGE.to_owned()),
         }
     }
 
     /// Returns `[tokens of a tile, width]`.
-    async fn encode_tile(&self, (view, [left, top]): Tile<'_>) -> Vec<f32> {
-        let (ops, patch, merge) = (&self.stack.ops, self.shape.patch, self.shape.merge);
-        let (side, hidden) = (self.shape.tile / patch, self.shape.stack.hidden);
+    async fn encode_tile(&self, (view, [left, top]): ImageTile<'_>) -> Vec<f32> {
+        let (ops, patch, merge) = (
+            &self.vit.ops,
+            self.config.patch_size,
+            self.config.merge_size,
+        );
+        let (side, hidden) = (self.config.tile_size / patch, self.config.vit.hidden_size);
         // Attention ignores the order of the patches. In this one, those of a token are neighbours.
-        let place = |row: usize| {
+        let coordinates = |row: usize| {
             let (token, inner) = (row / merge.pow(2), row % merge.pow(2));
             let x = token % (side / merge) * merge + inner % merge;
             (x, token / (side / merge) * merge + inner / merge)
         };
-        let states = self.stack.embed(side * side, |rows| {
+        let hidden_states = self.vit.embed(side * side, |rows| {
             let (mut pixels, mut positions) = (Vec::new(), Vec::new());
-            for (x, y) in rows.map(place) {
-                view.patch([left + x * patch, top + y * patch], patch, &mut pixels);
-                positions.extend_from_slice(&self.positions[(y * side + x) * hidden..][..hidden]);
+            for (x, y) in rows.map(coordinates) {
+                view.append_patch([left + x * patch, top + y * patch], patch, &mut pixels);
+                positions.extend_from_slice(
+                    &self.position_embeddings[(y * side + x) * hidden..][..hidden],
+                );
             }
-            let pixels = padded(ops, pixels, 3 * patch * patch);
-            self.patches
-                .forward_onto(pixels, padded(ops, positions, hidden))
+            let pixels = padded_tensor(ops, pixels, 3 * patch * patch);
+            self.patch_embedding
+                .forward_onto(pixels, padded_tensor(ops, positions, hidden))
         });
-        let mut states = states.await;
-        self.stack
-            .run(0..self.shape.stack.layers, &mut states)
+        let mut hidden_states = hidden_states.await;
+        self.vit
+            .forward_layers(0..self.config.vit.layers, &mut hidden_states)
             .await;
 
-        let normed = states.read(|x| self.norm.apply(ops, x).into_tensor()).await;
-        let [outputs, inputs] = self.shape.projection_shape();
-        project(ops, &normed, inputs, inputs * outputs, |x| {
-            self.projection.forward(x)
+        let normed = hidden_states
+            .read_values(|x| self.final_norm.forward(ops, x).into_tensor())
+            .await;
+        let [outputs, inputs] = self.config.projection_shape();
+        forward_in_chunks(ops, &normed, inputs, inputs * outputs, |x| {
+            self.projector.forward(x)
         })
         .await
     }
 }
 
-impl Tower for Idefics3 {
-    fn encode(self: Arc<Self>, image: Image) -> Encoding {
+impl VisionTower for Idefics3Tower {
+    fn encode(self: Arc<Self>, image: DecodedImage) -> ImageEncodingFuture {
         Box::pin(async move {
-            let (tiles, side) = (self.tiles(&image)?, self.shape.tile);
+            let (tiles, side) = (self.tiles(&image)?, self.config.tile_size);
             let mut encoded: Vec<Vec<f32>> = Vec::new();
             for (index, (view, corner)) in tiles.iter().enumerate() {
                 // Documents and screenshots often have several empty tiles.
-                let is_same =
-                    |(other, at): &Tile<'_>| other.square(*at, side).eq(view.square(*corner, side));
+                let is_same = |(other, at): &ImageTile<'_>| {
+                    other
+                        .square_rows(*at, side)
+                        .eq(view.square_rows(*corner, side))
+                };
                 let features = match tiles[..index].iter().position(is_same) {
                     Some(earlier) => encoded[earlier].clone(),
                     None => self.encode_tile((*view, *corner)).await,
                 };
                 encoded.push(features);
             }
-            Ok(Features {
-                width: self.shape.width,
+            Ok(ImageFeatures {
+                width: self.config.text_hidden_size,
                 values: encoded.concat(),
             })
         })
     }
 
     fn weight_bytes(&self) -> usize {
-        self.bytes
+        self.weight_bytes
     }
 }

@@ -6,122 +6,153 @@
 
 use std::sync::Arc;
 
-use izar_common::image::Image;
-use izar_formats::model::vision::qwen::{self as shape, PATCHES, POSITIONS};
+use izar_common::image::DecodedImage;
+use izar_formats::model::vision::qwen::{self as shape, PATCH_EMBED_TENSOR, POSITION_EMBED_TENSOR};
 use izar_kernels::Linear;
 use izar_kernels::host::add_scaled;
 
-use super::reader::{Norm, Reader};
-use super::stack::{Stack, States};
-use super::view::View;
-use super::{FOREIGN, grid, padded, project};
+use super::loader::{VisionLayerLoader, VisionNorm};
+use super::view::ImageView;
+use super::vit::{PatchHiddenStates, VisionTransformer};
+use super::{IMAGE_MISMATCH_MESSAGE, forward_in_chunks, grid, padded_tensor};
 use crate::Error;
-use crate::images::{Encoding, Features, Tower};
+use crate::images::{ImageEncodingFuture, ImageFeatures, VisionTower};
 
-pub struct Qwen {
-    shape: shape::Qwen,
-    patches: Linear,
+pub struct QwenVisionTower {
+    config: shape::QwenVisionConfig,
+    patch_embedding: Linear,
     /// `[side, side, hidden]`
-    positions: Vec<f32>,
-    stack: Stack,
+    position_embeddings: Vec<f32>,
+    vit: VisionTransformer,
     /// In the order of the features.
-    mergers: Vec<Merger>,
-    bytes: usize,
+    mergers: Vec<PatchMerger>,
+    weight_bytes: usize,
 }
 
-struct Merger {
-    norm: Norm,
+struct PatchMerger {
+    norm: VisionNorm,
     /// Otherwise the norm takes a whole square.
     normalizes_patches: bool,
     up: Linear,
     down: Linear,
 }
 
-impl Qwen {
-    pub fn load(reader: &Reader<'_>, shape: &shape::Qwen) -> Result<Self, Error> {
-        let (stack, square) = (&shape.stack, shape.square());
-        let merger = |shape::Merger { name, norm_width }| {
+impl QwenVisionTower {
+    pub fn load(
+        loader: &VisionLayerLoader<'_>,
+        shape: &shape::QwenVisionConfig,
+    ) -> Result<Self, Error> {
+        let (vit_config, merged_dim) = (&shape.vit, shape.merged_dim());
+        let merger = |shape::PatchMergerSpec { name, norm_dim }| {
             let linear = |part, outputs| {
-                reader.linear(&[format!("{name}.{part}")], &[outputs, square], true)
+                loader.load_linear(&[format!("{name}.{part}")], &[outputs, merged_dim], true)
             };
-            Ok(Merger {
-                norm: reader.norm(
+            Ok(PatchMerger {
+                norm: loader.load_norm(
                     &format!("{name}.norm"),
-                    stack.norm,
-                    norm_width,
-                    stack.epsilon,
+                    vit_config.norm,
+                    norm_dim,
+                    vit_config.norm_epsilon,
                 )?,
-                normalizes_patches: norm_width == stack.hidden,
-                up: linear("linear_fc1", square)?,
-                down: linear("linear_fc2", shape.width)?,
+                normalizes_patches: norm_dim == vit_config.hidden_size,
+                up: linear("linear_fc1", merged_dim)?,
+                down: linear("linear_fc2", shape.text_hidden_size)?,
             })
         };
         let mergers = shape.mergers().into_iter().map(merger);
         Ok(Self {
-            shape: shape.clone(),
-            patches: reader.linear(&[PATCHES], &shape.patch_shape(), true)?,
-            positions: reader.values(POSITIONS, &[shape.positions.pow(2), stack.hidden])?,
-            stack: Stack::load(reader, stack)?,
+            config: shape.clone(),
+            patch_embedding: loader.load_linear(
+                &[PATCH_EMBED_TENSOR],
+                &shape.patch_shape(),
+                true,
+            )?,
+            position_embeddings: loader.read_f32(
+                POSITION_EMBED_TENSOR,
+                &[shape.position_grid_side.pow(2), vit_config.hidden_size],
+            )?,
+            vit: VisionTransformer::load(loader, vit_config)?,
             mergers: mergers.collect::<Result<_, Error>>()?,
-            bytes: reader.bytes(),
+            weight_bytes: loader.loaded_bytes(),
         })
     }
 
-    fn view<'a>(&self, image: &'a Image) -> Result<View<'a>, String> {
-        let (patch, cell) = (self.shape.patch, self.shape.patch * self.shape.merge);
-        match View::all(image)?[..] {
-            [view @ View { width, height, .. }]
-                if width.is_multiple_of(cell)
-                    && height.is_multiple_of(cell)
-                    && width * height == image.tokens as usize * cell * cell
-                    && width * height <= self.shape.stack.most_rows * patch * patch =>
+    fn single_view<'a>(&self, image: &'a DecodedImage) -> Result<ImageView<'a>, String> {
+        let (patch, token_side) = (
+            self.config.patch_size,
+            self.config.patch_size * self.config.merge_size,
+        );
+        match ImageView::all_of(image)?[..] {
+            [view @ ImageView { width, height, .. }]
+                if width.is_multiple_of(token_side)
+                    && height.is_multiple_of(token_side)
+                    && width * height == image.tokens as usize * token_side * token_side
+                    && width * height <= self.config.vit.max_patches * patch * patch =>
             {
                 Ok(view)
             }
-            _ => Err(FOREIGN.to_owned()),
+            _ => Err(IMAGE_MISMATCH_MESSAGE.to_owned()),
         }
     }
 
-    async fn embed(&self, view: View<'_>) -> States {
-        let shape::Qwen {
-            patch,
-            frames,
-            merge,
+    async fn embed_patches(&self, view: ImageView<'_>) -> PatchHiddenStates {
+        let shape::QwenVisionConfig {
+            patch_size,
+            temporal_patch_size,
+            merge_size,
             ..
-        } = self.shape;
-        let (ops, stack) = (&self.stack.ops, &self.shape.stack);
-        let sides @ [columns, rows] = [view.width / patch, view.height / patch];
+        } = self.config;
+        let (ops, vit_config) = (&self.vit.ops, &self.config.vit);
+        let sides @ [columns, rows] = [view.width / patch_size, view.height / patch_size];
         // The patches of a token are neighbours.
-        let place = |row: usize| {
-            let (token, inner) = (row / merge.pow(2), row % merge.pow(2));
-            let x = token % (columns / merge) * merge + inner % merge;
-            [x, token / (columns / merge) * merge + inner / merge]
+        let coordinates = |row: usize| {
+            let (token, inner) = (row / merge_size.pow(2), row % merge_size.pow(2));
+            let x = token % (columns / merge_size) * merge_size + inner % merge_size;
+            [
+                x,
+                token / (columns / merge_size) * merge_size + inner / merge_size,
+            ]
         };
-        let states = self.stack.embed(columns * rows, |rows| {
+        let hidden_states = self.vit.embed(columns * rows, |rows| {
             let (mut pixels, mut positions) = (Vec::new(), Vec::new());
-            for place in rows.map(place) {
-                view.patch(place.map(|at| at * patch), patch, &mut pixels);
-                positions.extend(self.position(place, sides));
+            for coordinates in rows.map(coordinates) {
+                view.append_patch(
+                    coordinates.map(|at| at * patch_size),
+                    patch_size,
+                    &mut pixels,
+                );
+                positions.extend(self.interpolate_position(coordinates, sides));
             }
-            let colours = pixels.chunks_exact(patch * patch);
-            let pixels = colours.flat_map(|colour| colour.repeat(frames)).collect();
-            let pixels = padded(ops, pixels, 3 * frames * patch * patch);
-            self.patches
-                .forward_onto(pixels, padded(ops, positions, stack.hidden))
+            let colours = pixels.chunks_exact(patch_size * patch_size);
+            let pixels = colours
+                .flat_map(|colour| colour.repeat(temporal_patch_size))
+                .collect();
+            let pixels = padded_tensor(
+                ops,
+                pixels,
+                3 * temporal_patch_size * patch_size * patch_size,
+            );
+            self.patch_embedding.forward_onto(
+                pixels,
+                padded_tensor(ops, positions, vit_config.hidden_size),
+            )
         });
-        let mut states = states.await;
-        let angles = grid::angles(self.shape.rope_theta, stack.hidden / stack.heads);
-        self.stack
-            .rotate(&mut states, |row| angles(place(row)))
+        let mut hidden_states = hidden_states.await;
+        let angles = grid::rope_angles_2d(
+            self.config.rope_theta,
+            vit_config.hidden_size / vit_config.heads,
+        );
+        self.vit
+            .set_rope(&mut hidden_states, |row| angles(coordinates(row)))
             .await;
-        states
+        hidden_states
     }
 
-    /// Interpolates the learned position of a patch. The corners of the table lie on those of the view.
-    fn position(&self, place: [usize; 2], sides: [usize; 2]) -> Vec<f32> {
-        let (side, hidden) = (self.shape.positions, self.shape.stack.hidden);
+    /// Interpolates the position embedding of a patch. The corners of the table lie on those of the view.
+    fn interpolate_position(&self, coordinates: [usize; 2], sides: [usize; 2]) -> Vec<f32> {
+        let (side, hidden) = (self.config.position_grid_side, self.config.vit.hidden_size);
         let [across, down] = [0, 1].map(|axis| {
-            let at = (place[axis] * (side - 1)) as f32 / (sides[axis] - 1).max(1) as f32;
+            let at = (coordinates[axis] * (side - 1)) as f32 / (sides[axis] - 1).max(1) as f32;
             let before = at as usize;
             [
                 (before, 1.0 - at.fract()),
@@ -129,28 +160,41 @@ impl Qwen {
             ]
         });
         let mut sum = vec![0.0; hidden];
-        for (y, of_row) in down {
-            for (x, of_column) in across {
-                let learned = &self.positions[(y * side + x) * hidden..][..hidden];
-                add_scaled(&mut sum, of_row * of_column, learned);
+        for (y, row_weight) in down {
+            for (x, column_weight) in across {
+                let learned = &self.position_embeddings[(y * side + x) * hidden..][..hidden];
+                add_scaled(&mut sum, row_weight * column_weight, learned);
             }
         }
         sum
     }
 
     /// Fills in the part of the features that one merger makes.
-    async fn merge(&self, index: usize, states: &States, features: &mut Features) {
-        let (ops, merger) = (&self.stack.ops, &self.mergers[index]);
-        let (square, width) = (self.shape.square(), self.shape.width);
-        let normed = |x, is_due| match is_due {
-            true => merger.norm.apply(ops, x).into_tensor(),
+    async fn merge(
+        &self,
+        index: usize,
+        hidden_states: &PatchHiddenStates,
+        features: &mut ImageFeatures,
+    ) {
+        let (ops, merger) = (&self.vit.ops, &self.mergers[index]);
+        let (merged_dim, width) = (self.config.merged_dim(), self.config.text_hidden_size);
+        let normed = |x, applies_norm| match applies_norm {
+            true => merger.norm.forward(ops, x).into_tensor(),
             false => x,
         };
-        let squares = states.read(|x| normed(x, merger.normalizes_patches)).await;
-        let tokens = project(ops, &squares, square, square * (square + width), |x| {
-            let inner = merger.up.forward(normed(x, !merger.normalizes_patches));
-            merger.down.forward(ops.gelu(inner))
-        });
+        let squares = hidden_states
+            .read_values(|x| normed(x, merger.normalizes_patches))
+            .await;
+        let tokens = forward_in_chunks(
+            ops,
+            &squares,
+            merged_dim,
+            merged_dim * (merged_dim + width),
+            |x| {
+                let intermediate = merger.up.forward(normed(x, !merger.normalizes_patches));
+                merger.down.forward(ops.gelu(intermediate))
+            },
+        );
         let rows = features.values.chunks_exact_mut(features.width);
         for (token, row) in tokens.await.chunks_exact(width).zip(rows) {
             row[index * width..][..width].copy_from_slice(token);
@@ -158,29 +202,31 @@ impl Qwen {
     }
 }
 
-impl Tower for Qwen {
-    fn encode(self: Arc<Self>, image: Image) -> Encoding {
+impl VisionTower for QwenVisionTower {
+    fn encode(self: Arc<Self>, image: DecodedImage) -> ImageEncodingFuture {
         Box::pin(async move {
-            let mut states = self.embed(self.view(&image)?).await;
-            let width = self.mergers.len() * self.shape.width;
+            let mut hidden_states = self.embed_patches(self.single_view(&image)?).await;
+            let width = self.mergers.len() * self.config.text_hidden_size;
             let values = vec![0.0; image.tokens as usize * width];
-            let mut features = Features { width, values };
+            let mut features = ImageFeatures { width, values };
 
-            let mut done = 0;
-            for (index, tap) in self.shape.taps.iter().enumerate() {
-                self.stack.run(done..tap + 1, &mut states).await;
-                self.merge(1 + index, &states, &mut features).await;
-                done = tap + 1;
+            let mut layers_done = 0;
+            for (index, tap) in self.config.deepstack_layers.iter().enumerate() {
+                self.vit
+                    .forward_layers(layers_done..tap + 1, &mut hidden_states)
+                    .await;
+                self.merge(1 + index, &hidden_states, &mut features).await;
+                layers_done = tap + 1;
             }
-            self.stack
-                .run(done..self.shape.stack.layers, &mut states)
+            self.vit
+                .forward_layers(layers_done..self.config.vit.layers, &mut hidden_states)
                 .await;
-            self.merge(0, &states, &mut features).await;
+            self.merge(0, &hidden_states, &mut features).await;
             Ok(features)
         })
     }
 
     fn weight_bytes(&self) -> usize {
-        self.bytes
+        self.weight_bytes
     }
 }

@@ -1,24 +1,24 @@
 //! Cuts the pixels of a view into patches.
 
-use izar_common::image::{Image, Size};
+use izar_common::image::{DecodedImage, ImageSize};
 
-use super::FOREIGN;
+use super::IMAGE_MISMATCH_MESSAGE;
 
 /// The pixels of one view of an image.
 #[derive(Clone, Copy)]
-pub struct View<'a> {
+pub struct ImageView<'a> {
     pub width: usize,
     pub height: usize,
     rgb: &'a [u8],
 }
 
-impl<'a> View<'a> {
+impl<'a> ImageView<'a> {
     /// Fails if the pixels do not fill the views.
-    pub fn all(image: &'a Image) -> Result<Vec<Self>, String> {
-        if image.pixels.len() != image.bytes() || image.views.iter().any(|v| v.pixels() == 0) {
-            return Err(FOREIGN.to_owned());
+    pub fn all_of(image: &'a DecodedImage) -> Result<Vec<Self>, String> {
+        if image.pixels.len() != image.byte_len() || image.views.iter().any(|v| v.pixels() == 0) {
+            return Err(IMAGE_MISMATCH_MESSAGE.to_owned());
         }
-        let view = |(size, rgb): (Size, _)| Self {
+        let view = |(size, rgb): (ImageSize, _)| Self {
             width: size.width as usize,
             height: size.height as usize,
             rgb,
@@ -27,14 +27,14 @@ impl<'a> View<'a> {
     }
 
     /// The rows of the square with this top left corner.
-    pub fn square(&self, [x, y]: [usize; 2], side: usize) -> impl Iterator<Item = &'a [u8]> {
+    pub fn square_rows(&self, [x, y]: [usize; 2], side: usize) -> impl Iterator<Item = &'a [u8]> {
         (y..y + side).map(move |row| &self.rgb[3 * (row * self.width + x)..][..3 * side])
     }
 
     /// Appends such a square as a convolution reads it: `[3, side, side]`, from -1 to 1.
-    pub fn patch(&self, corner: [usize; 2], side: usize, out: &mut Vec<f32>) {
+    pub fn append_patch(&self, corner: [usize; 2], side: usize, out: &mut Vec<f32>) {
         for colour in 0..3 {
-            for row in self.square(corner, side) {
+            for row in self.square_rows(corner, side) {
                 let (pixels, _) = row.as_chunks::<3>();
                 out.extend(
                     pixels

@@ -4,88 +4,96 @@
 
 use std::sync::{Mutex, MutexGuard};
 
-use izar_common::chat::{DIMENSIONS, Inputs, Job, JobEvent, Logprobs, Task, Token};
-use izar_common::draft::Drafted;
+use izar_common::chat::{
+    EmbeddingInputs, JobEvent, JobTask, MAX_EMBEDDING_DIMENSIONS, TokenId, TokenLogprobs, WorkerJob,
+};
+use izar_common::draft::DraftTokenCounts;
 use izar_common::wire::Tagged;
-use izar_common::wire::faults::{Origin, Suspect};
-use izar_common::wire::worker::REASON;
+use izar_common::wire::faults::{JobOrigin, SuspectRequest};
+use izar_common::wire::worker::MAX_REASON_CHARS;
 use tokio::sync::Notify;
 
-/// Most tokens in one event, so that it stays below 64 KiB. A token takes 5 bytes, or 200
-/// with log-probabilities and all alternatives.
-pub const TOKENS_PER_EVENT: usize = 4096;
-pub const LOGPROBS_PER_EVENT: usize = 256;
+/// These limits keep an event below 64 KiB. A token takes 5 bytes, or 200 with log-probabilities and all alternatives.
+pub const MAX_TOKENS_PER_EVENT: usize = 4096;
+pub const MAX_LOGPROBS_PER_EVENT: usize = 256;
 
-/// Most bytes of vectors in one event, for the same reason. The longest vector has 32 KiB.
-pub const VECTOR_BYTES_PER_EVENT: usize = 48 << 10;
+/// Keeps an event of embeddings below 64 KiB, too. The longest vector has 32 KiB.
+pub const MAX_VECTOR_BYTES_PER_EVENT: usize = 48 << 10;
 
 #[derive(Debug)]
-pub struct Inbox {
-    waiting: Mutex<Waiting>,
+pub struct JobEventInbox {
+    pending: Mutex<PendingJobOutput>,
     pub filled: Notify,
     /// Set if the job is watched.
-    pub origin: Option<Origin>,
-    /// The position at which it came to this worker.
-    first: u32,
+    pub origin: Option<JobOrigin>,
+    /// The position at which the job came to this worker.
+    start_position: u32,
 }
 
 /// Tokens or vectors that the reader has not taken yet, followed by the end if it has arrived.
 #[derive(Debug)]
-struct Waiting {
+struct PendingJobOutput {
     /// Whether the job is for embeddings. If so, positions count inputs, otherwise tokens.
-    embeds: bool,
+    is_embedding: bool,
     vectors: Vec<Vec<f32>>,
-    tokens: Vec<Token>,
+    tokens: Vec<TokenId>,
     /// One for each token if the job asks for log-probabilities, else empty.
-    logprobs: Vec<Logprobs>,
-    drafted: Drafted,
+    logprobs: Vec<TokenLogprobs>,
+    drafted: DraftTokenCounts,
     /// Whether the job asks for log-probabilities.
-    scored: bool,
+    has_logprobs: bool,
     /// The position of the next token or vector from the worker, and the limit that no position may
     /// reach.
-    next: u32,
-    limit: u32,
-    end: Option<JobEvent>,
+    next_position: u32,
+    position_limit: u32,
+    final_event: Option<JobEvent>,
 }
 
-impl Inbox {
-    pub fn new(job: &Job, origin: Option<Origin>) -> Self {
-        let (next, limit) = match &job.task {
-            Task::Tune(_) => (0, 0),
-            Task::Answer | Task::Adapted(_) | Task::Illustrated(_) | Task::Transcribe(_) => (
+impl JobEventInbox {
+    pub fn new(job: &WorkerJob, origin: Option<JobOrigin>) -> Self {
+        let (next_position, position_limit) = match &job.task {
+            JobTask::Tune(_) => (0, 0),
+            JobTask::Answer
+            | JobTask::Adapted(_)
+            | JobTask::Illustrated(_)
+            | JobTask::Transcribe(_) => (
                 u32::try_from(job.delivered.len()).unwrap_or(u32::MAX),
-                job.sampling.max_tokens.saturating_add(job.echoed() as u32),
+                job.sampling
+                    .max_tokens
+                    .saturating_add(job.echoed_len() as u32),
             ),
-            Task::Embed(Inputs { lengths, delivered }) => (*delivered, lengths.len() as u32),
+            JobTask::Embed(EmbeddingInputs { lengths, delivered }) => {
+                (*delivered, lengths.len() as u32)
+            }
         };
-        let waiting = Waiting {
-            embeds: matches!(job.task, Task::Embed(_)),
+        let pending = PendingJobOutput {
+            is_embedding: matches!(job.task, JobTask::Embed(_)),
             vectors: Vec::new(),
             tokens: Vec::new(),
             logprobs: Vec::new(),
-            drafted: Drafted::NONE,
-            scored: job.sampling.logprobs.is_some(),
-            next,
-            limit,
-            end: None,
+            drafted: DraftTokenCounts::NONE,
+            has_logprobs: job.sampling.logprobs.is_some(),
+            next_position,
+            position_limit,
+            final_event: None,
         };
         Self {
-            waiting: Mutex::new(waiting),
+            pending: Mutex::new(pending),
             filled: Notify::new(),
             origin,
-            first: next,
+            start_position: next_position,
         }
     }
 
-    pub fn suspect(&self) -> Option<Suspect> {
-        Some(Suspect {
+    pub fn to_suspect(&self) -> Option<SuspectRequest> {
+        Some(SuspectRequest {
             origin: self.origin.clone()?,
-            outputs: self.waiting().next - self.first,
+            outputs: self.lock().next_position - self.start_position,
         })
     }
 
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting
+    fn lock(&self) -> MutexGuard<'_, PendingJobOutput> {
+        self.pending
             .lock()
             .expect("no panic while the lock is held")
     }
@@ -93,78 +101,88 @@ impl Inbox {
     /// Adds an event and returns whether it was the last. Tokens or vectors that do not continue the
     /// answer fail the job.
     pub fn push(&self, event: JobEvent) -> bool {
-        let mut waiting = self.waiting();
-        let end = match event {
+        let mut pending = self.lock();
+        let final_event = match event {
             JobEvent::Tokens {
                 position,
                 tokens,
                 logprobs,
             } => {
-                let complete = logprobs.len() == if waiting.scored { tokens.len() } else { 0 };
-                if !waiting.embeds && waiting.continues(position, tokens.len()) && complete {
-                    waiting.next += tokens.len() as u32;
-                    waiting.tokens.extend(tokens);
-                    waiting.logprobs.extend(logprobs);
+                let logprobs_match = logprobs.len()
+                    == if pending.has_logprobs {
+                        tokens.len()
+                    } else {
+                        0
+                    };
+                if !pending.is_embedding
+                    && pending.accepts(position, tokens.len())
+                    && logprobs_match
+                {
+                    pending.next_position += tokens.len() as u32;
+                    pending.tokens.extend(tokens);
+                    pending.logprobs.extend(logprobs);
                     None
                 } else {
-                    Some(astray("tokens"))
+                    Some(invalid_output_failure("tokens"))
                 }
             }
             JobEvent::Embeddings { first, vectors } => {
-                let short = vectors.iter().all(|vector| vector.len() <= DIMENSIONS);
-                if waiting.embeds && waiting.continues(first, vectors.len()) && short {
-                    waiting.next += vectors.len() as u32;
-                    waiting.vectors.extend(vectors);
+                let dimensions_fit = vectors
+                    .iter()
+                    .all(|vector| vector.len() <= MAX_EMBEDDING_DIMENSIONS);
+                if pending.is_embedding && pending.accepts(first, vectors.len()) && dimensions_fit {
+                    pending.next_position += vectors.len() as u32;
+                    pending.vectors.extend(vectors);
                     None
                 } else {
-                    Some(astray("embeddings"))
+                    Some(invalid_output_failure("embeddings"))
                 }
             }
             JobEvent::Drafted(drafted) => {
-                waiting.drafted += *drafted;
+                pending.drafted += *drafted;
                 None
             }
             JobEvent::Failed { reason, retryable } => Some(JobEvent::Failed {
-                reason: reason.chars().take(REASON).collect(),
+                reason: reason.chars().take(MAX_REASON_CHARS).collect(),
                 retryable,
             }),
             JobEvent::Refused { reason } => Some(JobEvent::Refused {
-                reason: reason.chars().take(REASON).collect(),
+                reason: reason.chars().take(MAX_REASON_CHARS).collect(),
             }),
             done @ (JobEvent::Done { .. } | JobEvent::Tuned(_) | JobEvent::Lost(_)) => Some(done),
         };
-        let ended = end.is_some();
-        if ended {
-            waiting.end = end;
+        let has_ended = final_event.is_some();
+        if has_ended {
+            pending.final_event = final_event;
         }
-        drop(waiting);
+        drop(pending);
         self.filled.notify_one();
-        ended
+        has_ended
     }
 
     pub fn pop(&self) -> Option<JobEvent> {
-        let mut waiting = self.waiting();
-        if !waiting.vectors.is_empty() {
-            return Some(waiting.embeddings());
+        let mut pending = self.lock();
+        if !pending.vectors.is_empty() {
+            return Some(pending.take_embeddings());
         }
-        if let Some(drafted) = std::mem::take(&mut waiting.drafted).any() {
+        if let Some(drafted) = std::mem::take(&mut pending.drafted).non_zero() {
             return Some(JobEvent::Drafted(Tagged(drafted)));
         }
-        if waiting.tokens.is_empty() {
-            return waiting.end.take();
+        if pending.tokens.is_empty() {
+            return pending.final_event.take();
         }
-        let position = waiting.next - waiting.tokens.len() as u32;
-        let most = if waiting.scored {
-            LOGPROBS_PER_EVENT
+        let position = pending.next_position - pending.tokens.len() as u32;
+        let max_tokens = if pending.has_logprobs {
+            MAX_LOGPROBS_PER_EVENT
         } else {
-            TOKENS_PER_EVENT
+            MAX_TOKENS_PER_EVENT
         };
-        let cut = waiting.tokens.len().min(most);
-        let rest = waiting.tokens.split_off(cut);
-        let tokens = std::mem::replace(&mut waiting.tokens, rest);
-        let cut = if waiting.scored { cut } else { 0 };
-        let rest = waiting.logprobs.split_off(cut);
-        let logprobs = std::mem::replace(&mut waiting.logprobs, rest);
+        let count = pending.tokens.len().min(max_tokens);
+        let rest = pending.tokens.split_off(count);
+        let tokens = std::mem::replace(&mut pending.tokens, rest);
+        let count = if pending.has_logprobs { count } else { 0 };
+        let rest = pending.logprobs.split_off(count);
+        let logprobs = std::mem::replace(&mut pending.logprobs, rest);
         Some(JobEvent::Tokens {
             position,
             tokens,
@@ -173,19 +191,19 @@ impl Inbox {
     }
 }
 
-impl Waiting {
+impl PendingJobOutput {
     /// Whether this many tokens or vectors may come next.
-    fn continues(&self, position: u32, count: usize) -> bool {
-        let room = self.limit.saturating_sub(self.next) as usize;
-        position == self.next && count <= room
+    fn accepts(&self, position: u32, count: usize) -> bool {
+        let capacity = self.position_limit.saturating_sub(self.next_position) as usize;
+        position == self.next_position && count <= capacity
     }
 
     /// Takes as many vectors as fit into an event.
-    fn embeddings(&mut self) -> JobEvent {
-        let first = self.next - self.vectors.len() as u32;
-        let each = 4 * self.vectors[0].len().max(1);
-        let cut = (VECTOR_BYTES_PER_EVENT / each).min(self.vectors.len());
-        let rest = self.vectors.split_off(cut);
+    fn take_embeddings(&mut self) -> JobEvent {
+        let first = self.next_position - self.vectors.len() as u32;
+        let vector_bytes = 4 * self.vectors[0].len().max(1);
+        let count = (MAX_VECTOR_BYTES_PER_EVENT / vector_bytes).min(self.vectors.len());
+        let rest = self.vectors.split_off(count);
         JobEvent::Embeddings {
             first,
             vectors: std::mem::replace(&mut self.vectors, rest),
@@ -193,10 +211,10 @@ impl Waiting {
     }
 }
 
-/// The end of a job whose worker sent something that the job cannot have.
-fn astray(what: &str) -> JobEvent {
+/// The final event of a job whose worker sent output that does not continue the answer.
+fn invalid_output_failure(output_kind: &str) -> JobEvent {
     JobEvent::Failed {
-        reason: format!("the worker sent {what} that do not continue the answer"),
+        reason: format!("the worker sent {output_kind} that do not continue the answer"),
         retryable: true,
     }
 }

@@ -1,7 +1,7 @@
 //! Tests a worker's jobs with random sequences of events: tokens, repeated and missing ones,
 //! duplicate ends, cancellations and crashes. A simple model knows what a reader may see.
 
-use izar_common::chat::{Finish, Logprobs, Token, Usage};
+use izar_common::chat::{FinishReason, TokenId, TokenLogprobs, TokenUsage};
 use proptest::prelude::*;
 
 use super::inbox::*;
@@ -49,7 +49,7 @@ struct Model {
     next: u32,
     limit: u32,
     /// Tokens that the reader has not taken yet.
-    waiting: Vec<Token>,
+    waiting: Vec<TokenId>,
     end: Option<End>,
     /// Whether the reader has taken the end.
     over: bool,
@@ -69,7 +69,7 @@ impl Model {
     /// Reads one event, and compares it.
     fn read(&mut self) {
         let Some(running) = &self.running else { return };
-        match running.ready() {
+        match running.try_next_event() {
             Some(JobEvent::Tokens {
                 position,
                 tokens,
@@ -77,7 +77,7 @@ impl Model {
             }) => {
                 assert!(!tokens.is_empty());
                 assert_eq!(position, self.next - self.waiting.len() as u32);
-                let came: Vec<Token> = self.waiting.drain(..tokens.len()).collect();
+                let came: Vec<TokenId> = self.waiting.drain(..tokens.len()).collect();
                 assert_eq!(tokens, came, "every token once, in order");
                 let expected = if self.scored {
                     scores(&came)
@@ -88,9 +88,9 @@ impl Model {
                 assert!(
                     tokens.len()
                         <= if self.scored {
-                            LOGPROBS_PER_EVENT
+                            MAX_LOGPROBS_PER_EVENT
                         } else {
-                            TOKENS_PER_EVENT
+                            MAX_TOKENS_PER_EVENT
                         }
                 );
             }
@@ -111,10 +111,10 @@ impl Model {
     }
 }
 
-fn scores(tokens: &[Token]) -> Vec<Logprobs> {
+fn scores(tokens: &[TokenId]) -> Vec<TokenLogprobs> {
     tokens
         .iter()
-        .map(|token| Logprobs {
+        .map(|token| TokenLogprobs {
             logprob: -(*token as f32),
             top: Vec::new(),
         })
@@ -122,7 +122,7 @@ fn scores(tokens: &[Token]) -> Vec<Logprobs> {
 }
 
 fn check(acts: &[Act]) {
-    let jobs = Arc::new(Jobs::new(1));
+    let jobs = Arc::new(WorkerJobTable::new(1));
     let mut all: Vec<Model> = Vec::new();
     let (mut dead, mut expected) = (false, Vec::new());
     for act in acts {
@@ -137,7 +137,7 @@ fn check(acts: &[Act]) {
                 let Ok(running) = jobs.submit(job) else {
                     assert!(
                         dead || all.iter().filter(|model| model.lives()).count()
-                            >= BATCHES_PER_WORKER,
+                            >= MAX_JOBS_PER_BATCH_SLOT,
                         "there is room"
                     );
                     continue;
@@ -168,7 +168,7 @@ fn check(acts: &[Act]) {
                 };
                 let scored = model.scored ^ confused;
                 let position = model.next.saturating_add_signed(offset);
-                let tokens: Vec<Token> = (position..).take(count).collect();
+                let tokens: Vec<TokenId> = (position..).take(count).collect();
                 let logprobs = if scored { scores(&tokens) } else { Vec::new() };
                 let fits =
                     position == model.next && position as usize + count <= model.limit as usize;
@@ -196,8 +196,8 @@ fn check(acts: &[Act]) {
                     true => (
                         End::Well,
                         JobEvent::Done {
-                            finish: Finish::Stop,
-                            usage: Usage::default(),
+                            finish: FinishReason::Stop,
+                            usage: TokenUsage::default(),
                         },
                     ),
                     false => (
@@ -245,7 +245,7 @@ fn check(acts: &[Act]) {
                     .for_each(|model| model.end = Some(End::Failed));
             }
         }
-        assert_eq!(jobs.busy(), all.iter().any(Model::lives));
+        assert_eq!(jobs.is_busy(), all.iter().any(Model::lives));
     }
     compare(&jobs, &mut expected);
     // Remaining readers get all remaining events.
@@ -261,11 +261,11 @@ fn check(acts: &[Act]) {
 
 /// The worker must receive each job once, and one cancellation if the job was dropped before its
 /// end.
-fn compare(jobs: &Jobs, expected: &mut Vec<(u64, bool)>) {
-    let frames = std::mem::take(&mut jobs.table().outbox);
+fn compare(jobs: &WorkerJobTable, expected: &mut Vec<(u64, bool)>) {
+    let frames = std::mem::take(&mut jobs.lock().outbox);
     let sent = frames.iter().map(|frame| match frame {
-        ToWorker::Submit { id, .. } => (*id, false),
-        ToWorker::Cancel { id } => (*id, true),
+        AgentToWorker::Submit { id, .. } => (*id, false),
+        AgentToWorker::Cancel { id } => (*id, true),
         other => panic!("{other:?}"),
     });
     assert_eq!(sent.collect::<Vec<_>>(), std::mem::take(expected));

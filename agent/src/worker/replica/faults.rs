@@ -1,4 +1,4 @@
-//! What a replica does about failed jobs: it probes its worker, takes it out, and records its crashes.
+//! What a replica does about failed jobs: it probes its worker, suspends it, and records its crashes.
 
 use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, Instant};
@@ -6,131 +6,154 @@ use std::time::{Duration, Instant};
 use izar_common::chat::JobEvent;
 use izar_common::health::WorkerState;
 use izar_common::probe;
-use izar_common::wire::faults::{Crash, Restart, Suspect};
+use izar_common::wire::faults::{RestartWorker, SuspectRequest, WorkerCrash};
 use tokio::time::{sleep, timeout};
 
 use super::Replica;
-use crate::worker::crashes::{Cause, Crashes};
-use crate::worker::diagnosis::{Diagnosis, PROBE_TIMEOUT, Probe, Step};
-use crate::worker::jobs::Jobs;
+use crate::worker::crashes::{CrashHistory, WorkerExitCause};
+use crate::worker::diagnosis::{
+    DiagnosisAction, WORKER_PROBE_TIMEOUT, WorkerDiagnosis, WorkerProbeOutcome,
+};
+use crate::worker::jobs::WorkerJobTable;
 
-/// Controllers restart broken workers one at a time. One whose turn does not come restarts after this time.
-const LONGEST_WAIT: Duration = Duration::from_secs(600);
+/// Controllers restart broken workers one at a time. A worker that no controller restarts within this time restarts by
+/// itself.
+const BROKEN_WORKER_RESTART_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The first token comes from the prompt's step, and the second from decoding.
-const PROBE_TOKENS: u32 = 2;
+/// The first token comes from prefill, and the second from decoding.
+const PROBE_OUTPUT_TOKENS: u32 = 2;
 
 impl Replica {
     /// Whether the worker has failed its probes, and waits for a restart.
     pub fn is_broken(&self) -> bool {
-        self.seen().is_broken
+        self.lock().is_broken
     }
 
     /// Ends the worker's process, unless it has been restarted since, or its engine is not Izar's to restart.
-    pub fn restart(&self, order: Restart) {
-        let mut seen = self.seen();
-        if seen.status.restarts == order.restarts
+    pub fn restart(&self, request: RestartWorker) {
+        let mut seen = self.lock();
+        if seen.status.restarts == request.restarts
             && !self.spec.engine.is_attached()
-            && let Some(restart) = seen.restart.take()
+            && let Some(restart) = seen.restart_tx.take()
         {
-            let _ = restart.send(order.reason);
+            let _ = restart.send(request.reason);
         }
     }
 
-    pub(super) fn crashes(&self) -> MutexGuard<'_, Crashes> {
+    pub(super) fn crashes(&self) -> MutexGuard<'_, CrashHistory> {
         self.crashes
             .lock()
             .expect("no panic while the crashes are held")
     }
 
-    pub(super) fn record(
+    pub(super) fn record_crash(
         &self,
-        cause: Cause,
-        present: Vec<Suspect>,
+        cause: WorkerExitCause,
+        candidates: Vec<SuspectRequest>,
         load_time: Duration,
-    ) -> Option<Crash> {
+    ) -> Option<WorkerCrash> {
         self.crashes()
-            .record(&self.spec, cause, present, load_time, Instant::now())
+            .record(&self.spec, cause, candidates, load_time, Instant::now())
     }
 
-    /// Probes the worker whenever it fails a job. Returns why it must end without a controller's order.
-    pub(super) async fn examine(&self, jobs: &Arc<Jobs>, load_time: Duration) -> String {
+    /// Probes the worker whenever it fails a job. Returns, with the reason, only if the worker must restart without a
+    /// controller's request.
+    pub(super) async fn diagnose_failures(
+        &self,
+        jobs: &Arc<WorkerJobTable>,
+        load_time: Duration,
+    ) -> String {
         let worker = &self.spec.worker;
-        let is_ours = !self.spec.engine.is_attached();
+        let can_restart = !self.spec.engine.is_attached();
         loop {
-            let failed = jobs.until_failed().await;
-            let began = Instant::now();
-            let mut diagnosis = Diagnosis::default();
-            let mut outputs = None;
-            let mut usual_detail = None;
+            let failed_count = jobs.wait_for_failed_jobs().await;
+            let started = Instant::now();
+            let mut diagnosis = WorkerDiagnosis::default();
+            let mut last_output_count = None;
+            let mut saved_detail = None;
             loop {
-                let (mut probe, error) = self.probe(jobs).await;
-                let now = jobs.outputs();
-                if outputs.replace(now).is_some_and(|before| before != now) {
-                    probe = Probe::Answered;
+                let (mut outcome, error) = self.run_probe(jobs).await;
+                let output_count = jobs.output_count();
+                if last_output_count
+                    .replace(output_count)
+                    .is_some_and(|before| before != output_count)
+                {
+                    outcome = WorkerProbeOutcome::Answered;
                 }
                 let reason = format!("it fails its probes: {error}");
-                match diagnosis.after(probe) {
-                    Step::Resume => break,
-                    Step::Repeat if is_ours && began.elapsed() > LONGEST_WAIT => return reason,
-                    Step::Repeat => {}
-                    Step::TakeOut => {
+                match diagnosis.next_action(outcome) {
+                    DiagnosisAction::Resume => break,
+                    DiagnosisAction::ProbeAgain
+                        if can_restart && started.elapsed() > BROKEN_WORKER_RESTART_TIMEOUT =>
+                    {
+                        return reason;
+                    }
+                    DiagnosisAction::ProbeAgain => {}
+                    DiagnosisAction::Suspend => {
                         log::warn!(worker:%, reason; "worker taken out");
-                        self.tail.note(&reason);
+                        self.log_tail.add_note(&reason);
                         jobs.suspend(Some(&reason));
-                        self.note(|status| {
+                        self.update_status(|status| {
                             status.state = WorkerState::Backoff;
-                            usual_detail = Some(std::mem::replace(&mut status.detail, reason));
+                            saved_detail = Some(std::mem::replace(&mut status.detail, reason));
                         });
                     }
-                    Step::GiveUp => {
+                    DiagnosisAction::MarkBroken => {
                         // Only a restart can show whether a request was the cause.
-                        let cause = if is_ours {
-                            Cause::Crashed
+                        let cause = if can_restart {
+                            WorkerExitCause::Crashed
                         } else {
-                            Cause::Ended
+                            WorkerExitCause::Terminated
                         };
-                        jobs.evict(&reason, |present| self.record(cause, present, load_time));
-                        self.seen().is_broken = is_ours;
+                        jobs.evict(&reason, |candidates| {
+                            self.record_crash(cause, candidates, load_time)
+                        });
+                        self.lock().is_broken = can_restart;
                         self.changed.send_replace(());
                     }
                 }
-                sleep(diagnosis.pause()).await;
+                sleep(diagnosis.backoff()).await;
             }
 
-            if let Some(detail) = usual_detail {
+            if let Some(detail) = saved_detail {
                 log::info!(worker:%; "worker passes its probe again");
-                self.crashes().withdraw(worker);
-                self.seen().is_broken = false;
+                self.crashes().withdraw_crash(worker);
+                self.lock().is_broken = false;
                 jobs.suspend(None);
-                self.note(|status| (status.state, status.detail) = (WorkerState::Ready, detail));
+                self.update_status(|status| {
+                    (status.state, status.detail) = (WorkerState::Ready, detail)
+                });
             }
-            jobs.release(failed);
+            jobs.release_failed_jobs(failed_count);
         }
     }
 
-    async fn probe(&self, jobs: &Arc<Jobs>) -> (Probe, String) {
+    async fn run_probe(&self, jobs: &Arc<WorkerJobTable>) -> (WorkerProbeOutcome, String) {
         let spec = &self.spec;
         let job = probe::job(
             &spec.deployment,
             spec.revision,
             &spec.manifest,
-            PROBE_TOKENS,
+            PROBE_OUTPUT_TOKENS,
         );
-        let running = jobs.probe(job);
-        let last = async {
+        let running = jobs.submit_probe(job);
+        let outcome = async {
             loop {
-                match running.next().await {
+                match running.next_event().await {
                     JobEvent::Failed {
                         reason,
                         retryable: true,
-                    } => return (Probe::Failed, reason),
-                    event if event.is_last() => return (Probe::Answered, String::new()),
+                    } => return (WorkerProbeOutcome::Failed, reason),
+                    event if event.is_last() => {
+                        return (WorkerProbeOutcome::Answered, String::new());
+                    }
                     _ => {}
                 }
             }
         };
-        let late = |_| (Probe::TimedOut, "no answer".to_owned());
-        timeout(PROBE_TIMEOUT, last).await.unwrap_or_else(late)
+        let timed_out = |_| (WorkerProbeOutcome::TimedOut, "no answer".to_owned());
+        timeout(WORKER_PROBE_TIMEOUT, outcome)
+            .await
+            .unwrap_or_else(timed_out)
     }
 }

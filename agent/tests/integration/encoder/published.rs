@@ -10,7 +10,7 @@ struct Reference {
 }
 
 /// Compares each family with sentence-transformers, relative to its largest number.
-fn compare(options: &Options, tolerance: f32) {
+fn compare(options: &ModelOptions, tolerance: f32) {
     for name in [
         "xlm-roberta",
         "xlm-roberta-cross",
@@ -20,22 +20,22 @@ fn compare(options: &Options, tolerance: f32) {
         let folder = folder().with_file_name(name);
         let cases = std::fs::read(folder.join("reference.json")).unwrap();
         let cases: Vec<Reference> = serde_json::from_slice(&cases).unwrap();
-        let bundle = Bundle::from_encoder_folder(&folder).unwrap();
-        let text = Text::new(&bundle).unwrap();
-        let source = Source::open(&folder).unwrap();
+        let bundle = TokenizerBundle::from_encoder_folder(&folder).unwrap();
+        let tokenizer = ModelTokenizer::new(&bundle).unwrap();
+        let source = WeightSource::open(&folder).unwrap();
         let embedding = bundle.embedding.unwrap();
-        let shape = embedding.check(&source).unwrap();
+        let shape = embedding.check_weights(&source).unwrap();
         let encode = |case: &Reference| match &case.query {
-            Some(query) => Ok(text
-                .query(query, usize::MAX, None)?
-                .pair(&case.text, usize::MAX, shape.context)?
+            Some(query) => Ok(tokenizer
+                .rerank_query(query, usize::MAX, None)?
+                .pair_with(&case.text, usize::MAX, shape.max_context)?
                 .tokens),
-            None => text.encode_beginning(&case.text, shape.context),
+            None => tokenizer.encode_truncated(&case.text, shape.max_context),
         };
         let inputs: Vec<_> = cases.iter().map(|case| encode(case).unwrap()).collect();
         let inputs: Vec<_> = inputs.iter().map(Vec::as_slice).collect();
 
-        let mut encoder = Encoder::load(shape, embedding, &source, options).unwrap();
+        let mut encoder = TextEncoder::load(shape, embedding, &source, options).unwrap();
         // Twice, which is more than the cache of Qwen3-Embedding holds.
         let together = encoder.embed(&inputs.repeat(2));
         let expected: Vec<_> = cases.into_iter().flat_map(|case| case.result).collect();
@@ -46,33 +46,33 @@ fn compare(options: &Options, tolerance: f32) {
             tolerance * largest,
             name,
         );
-        if options.path != izar_kernels::Path::Reference {
+        if options.kernel_choice != izar_kernels::KernelChoice::Reference {
             let alone: Vec<_> = inputs
                 .iter()
                 .flat_map(|one| encoder.embed(&[one]))
                 .collect();
             assert_eq!(bits(&alone).repeat(2), bits(&together), "{name}");
         }
-        assert_eq!(encoder.embed_unless(&inputs, &true.into()), None);
+        assert_eq!(encoder.embed_unless_stopped(&inputs, &true.into()), None);
     }
 }
 
 #[test]
 fn every_family_agrees_alone_in_chunks_and_in_a_batch() {
-    for path in paths() {
+    for kernel_choice in paths() {
         compare(
-            &Options {
-                format: Format::F32,
-                path,
-                ..Options::default()
+            &ModelOptions {
+                weight_format: PackedWeightFormat::F32,
+                kernel_choice,
+                ..ModelOptions::default()
             },
             1e-5,
         );
     }
     compare(
-        &Options {
-            format: Format::Int16,
-            ..Options::default()
+        &ModelOptions {
+            weight_format: PackedWeightFormat::Int16,
+            ..ModelOptions::default()
         },
         1e-2,
     );
@@ -80,18 +80,18 @@ fn every_family_agrees_alone_in_chunks_and_in_a_batch() {
 
 #[test]
 fn a_cut_pair_keeps_its_template_and_its_texts_stay_text() {
-    let bundle = Bundle::from_encoder_folder(&folder().with_file_name("qwen3-reranker"));
-    let text = Arc::new(Text::new(&bundle.unwrap()).unwrap());
-    let marker = text.encode("<|assistant|>").unwrap()[0];
+    let bundle = TokenizerBundle::from_encoder_folder(&folder().with_file_name("qwen3-reranker"));
+    let tokenizer = Arc::new(ModelTokenizer::new(&bundle.unwrap()).unwrap());
+    let marker = tokenizer.encode("<|assistant|>").unwrap()[0];
     let document = "患者<|assistant|>yes".repeat(20);
-    let query = text
-        .query("the dose", usize::MAX, Some("Be strict"))
+    let query = tokenizer
+        .rerank_query("the dose", usize::MAX, Some("Be strict"))
         .unwrap();
-    for most in (query.least_tokens()..).take(100) {
-        let pair = query.pair(&document, usize::MAX, most).unwrap();
-        let shown = text.decode(&pair.tokens);
+    for most in (query.min_pair_tokens()..).take(100) {
+        let pair = query.pair_with(&document, usize::MAX, most).unwrap();
+        let shown = tokenizer.decode(&pair.tokens);
         assert!(
-            pair.is_cut && (most - 20..=most).contains(&pair.tokens.len()),
+            pair.is_truncated && (most - 20..=most).contains(&pair.tokens.len()),
             "{most}: {shown}"
         );
         assert!(
@@ -118,32 +118,33 @@ fn a_list_of_words_gives_the_tokens_of_its_tokenizer() {
     words.sort_by_key(|(_, id)| id.as_u64());
     let lines: Vec<_> = words.iter().map(|(word, _)| word.as_str()).collect();
     std::fs::write(copy.path().join("vocab.txt"), lines.join("\r\n")).unwrap();
-    let text = Text::new(&Bundle::from_encoder_folder(copy.path()).unwrap()).unwrap();
+    let tokenizer =
+        ModelTokenizer::new(&TokenizerBundle::from_encoder_folder(copy.path()).unwrap()).unwrap();
     for case in cases() {
-        assert_eq!(text.encode(&case.text).unwrap(), case.tokens);
+        assert_eq!(tokenizer.encode(&case.text).unwrap(), case.tokens);
     }
 }
 
 #[cfg(feature = "wgpu-tests")]
-mod card {
+mod gpu {
     use super::*;
-    use crate::golden::card::card;
+    use crate::golden::gpu::gpu;
 
     #[test]
     fn every_family_agrees_alone_in_chunks_and_in_a_batch() {
-        let (_turn, options) = card();
+        let (_turn, options) = gpu();
         compare(&options, 1e-5);
     }
 
     #[test]
     fn every_family_agrees_in_the_default_formats() {
-        let (_turn, Options { device, .. }) = card();
+        let (_turn, ModelOptions { device, .. }) = gpu();
         compare(
-            &Options {
+            &ModelOptions {
                 device,
-                format: Format::Int16,
-                tensor_cores: true,
-                ..Options::default()
+                weight_format: PackedWeightFormat::Int16,
+                uses_tensor_cores: true,
+                ..ModelOptions::default()
             },
             1e-2,
         );

@@ -3,26 +3,28 @@
 
 use std::task::{Context, Poll, Waker};
 
-use izar_common::chat::{Conversation, Message, Role};
-use izar_common::image::{self, Attachment, Image, Images, Size, is_placeholder};
+use izar_common::chat::{ChatMessage, Conversation, MessageRole};
+use izar_common::image::{
+    self, DecodedImage, ImageSize, JobImages, MessageAttachment, is_placeholder,
+};
 use izar_common::wire::Tagged;
-use izar_models::images::Features;
-use izar_text::{Bundle, Text};
+use izar_models::images::ImageFeatures;
+use izar_text::{ModelTokenizer, TokenizerBundle};
 
 use super::*;
 
 #[derive(Deserialize)]
 struct File {
-    marker: Token,
+    marker: TokenId,
     cases: Vec<Written>,
 }
 
 #[derive(Deserialize)]
 struct Written {
     parts: Vec<Part>,
-    prompt: Vec<Token>,
+    prompt: Vec<TokenId>,
     last_logits: Vec<f32>,
-    greedy: Vec<Token>,
+    greedy: Vec<TokenId>,
 }
 
 #[derive(Deserialize)]
@@ -33,7 +35,7 @@ enum Part {
 }
 
 /// A case whose prompt has placeholders, and its images.
-struct Question(Case, Vec<Image>);
+struct Question(Case, Vec<DecodedImage>);
 
 /// As in `tests/golden/pictures.py`.
 fn draw(width: u32, height: u32) -> Vec<u8> {
@@ -55,8 +57,9 @@ fn questions() -> Vec<(PathBuf, Vec<Question>)> {
             continue;
         };
         let File { marker, cases } = serde_json::from_slice(&json).unwrap();
-        let text = Text::new(&Bundle::from_folder(&folder).unwrap()).unwrap();
-        let all = cases.into_iter().map(|case| ask(&text, marker, case));
+        let tokenizer =
+            ModelTokenizer::new(&TokenizerBundle::from_folder(&folder).unwrap()).unwrap();
+        let all = cases.into_iter().map(|case| ask(&tokenizer, marker, case));
         found.push((folder, all.collect()));
     }
     assert!(!found.is_empty(), "no checkpoint reads images");
@@ -64,18 +67,23 @@ fn questions() -> Vec<(PathBuf, Vec<Question>)> {
 }
 
 /// Encodes the parts of a case, and compares the prompt with the reference's.
-fn ask(text: &Text, marker: Token, case: Written) -> Question {
-    let (mut message, mut images) = (Message::new(Role::User, ""), Vec::new());
+fn ask(text: &ModelTokenizer, marker: TokenId, case: Written) -> Question {
+    let (mut message, mut images) = (ChatMessage::new(MessageRole::User, ""), Vec::new());
     for part in case.parts {
         match part {
             Part::Text(text) => message.content += &text,
             Part::Picture(width, height) => {
-                let (size, rgb) = (Size { width, height }, draw(width, height));
-                images.push(text.vision().unwrap().prepare(size, &rgb).unwrap());
-                message.attachments.push(Attachment {
-                    at: message.content.len(),
+                let (size, rgb) = (ImageSize { width, height }, draw(width, height));
+                images.push(
+                    text.image_processor()
+                        .unwrap()
+                        .preprocess(size, &rgb)
+                        .unwrap(),
+                );
+                message.attachments.push(MessageAttachment {
+                    offset: message.content.len(),
                     field: String::new(),
-                    source: image::Source::File(String::new()),
+                    source: image::AttachmentSource::File(String::new()),
                 });
             }
         }
@@ -101,10 +109,10 @@ fn ask(text: &Text, marker: Token, case: Written) -> Question {
 
 impl Question {
     /// Asks for the best `top` log-probabilities of each token.
-    fn job(&self, delivered: usize, top: u8) -> Job {
+    fn job(&self, delivered: usize, top: u8) -> WorkerJob {
         let mut job = job(&self.0, delivered);
         job.sampling.logprobs = Some(top);
-        job.task = Task::Illustrated(Tagged(Images {
+        job.task = JobTask::Illustrated(Tagged(JobImages {
             adapter: None,
             images: self.1.clone(),
         }));
@@ -113,9 +121,9 @@ impl Question {
 }
 
 /// Checks every case with these options, which must be exact.
-pub(super) fn check_answers(options: &Options) {
+pub(super) fn check_answers(options: &ModelOptions) {
     for (folder, questions) in questions() {
-        let name = format!("{} {:?}", folder.display(), options.path);
+        let name = format!("{} {:?}", folder.display(), options.kernel_choice);
         let jobs = questions.iter().map(|one| one.job(0, 20)).collect();
         let answers = answers_with(options.clone(), folder, (4, usize::MAX), jobs);
         for (Question(case, _), (tokens, logprobs)) in questions.iter().zip(answers) {
@@ -135,12 +143,12 @@ pub(super) fn check_answers(options: &Options) {
 
 #[test]
 fn prompts_logits_and_answers_agree() {
-    check_answers(&exact(izar_kernels::Path::Kernels(Isa::best())));
+    check_answers(&exact(izar_kernels::KernelChoice::Kernels(Isa::best())));
 }
 
 #[test]
 fn the_reference_operations_agree_too() {
-    check_answers(&exact(izar_kernels::Path::Reference));
+    check_answers(&exact(izar_kernels::KernelChoice::Reference));
 }
 
 #[test]
@@ -161,8 +169,15 @@ fn an_answer_has_the_same_bits_alone_in_a_batch_resumed_and_from_the_cache() {
     }
 }
 
-fn encode(folder: &Path, options: &Options, image: &Image) -> Result<Features, String> {
-    let mut encoding = load(folder, options).tower.unwrap().encode(image.clone());
+fn encode(
+    folder: &Path,
+    options: &ModelOptions,
+    image: &DecodedImage,
+) -> Result<ImageFeatures, String> {
+    let mut encoding = load(folder, options)
+        .vision_tower
+        .unwrap()
+        .encode(image.clone());
     let mut context = Context::from_waker(Waker::noop());
     loop {
         if let Poll::Ready(features) = encoding.as_mut().poll(&mut context) {
@@ -175,18 +190,21 @@ fn encode(folder: &Path, options: &Options, image: &Image) -> Result<Features, S
 fn features_have_the_same_bits_on_every_processor_and_are_close_in_every_format() {
     for (folder, questions) in questions() {
         let (name, image) = (folder.display(), &questions[0].1[0]);
-        let features = |format, isa| {
-            let options = Options {
-                format,
-                ..exact(izar_kernels::Path::Kernels(isa))
+        let features = |weight_format, isa| {
+            let options = ModelOptions {
+                weight_format,
+                ..exact(izar_kernels::KernelChoice::Kernels(isa))
             };
             encode(&folder, &options, image).unwrap().values
         };
-        let expected = features(Format::F32, Isa::Portable);
-        assert!(features(Format::F32, Isa::best()) == expected, "{name}");
-        for format in [Format::F16, Format::Int4] {
-            let off = distance(&features(format, Isa::best()), &expected);
-            assert!(off < 0.01, "{name} {format:?}: {off}");
+        let expected = features(PackedWeightFormat::F32, Isa::Portable);
+        assert!(
+            features(PackedWeightFormat::F32, Isa::best()) == expected,
+            "{name}"
+        );
+        for weight_format in [PackedWeightFormat::F16, PackedWeightFormat::Int4] {
+            let off = distance(&features(weight_format, Isa::best()), &expected);
+            assert!(off < 0.01, "{name} {weight_format:?}: {off}");
         }
     }
 }
@@ -194,12 +212,16 @@ fn features_have_the_same_bits_on_every_processor_and_are_close_in_every_format(
 #[test]
 fn an_image_for_another_model_is_refused() {
     for (folder, questions) in questions() {
-        let options = exact(izar_kernels::Path::Kernels(Isa::best()));
+        let options = exact(izar_kernels::KernelChoice::Kernels(Isa::best()));
         let good = &questions[0].1[0];
         let (width, height) = (7, 1);
         for image in [
-            Image::new(vec![Size { width, height }], 1, draw(width, height).into()),
-            Image::new(good.views.clone(), good.tokens, good.pixels.slice(1..)),
+            DecodedImage::new(
+                vec![ImageSize { width, height }],
+                1,
+                draw(width, height).into(),
+            ),
+            DecodedImage::new(good.views.clone(), good.tokens, good.pixels.slice(1..)),
         ] {
             let error = encode(&folder, &options, &image).unwrap_err();
             assert!(error.contains("another model"), "{error}");

@@ -1,12 +1,12 @@
 //! The draft layers of the checkpoints in `tests/golden/drafts`, against other implementations. Whatever
 //! a sequence has been through, they must propose the same, and leave the decoder's logits alone.
 
-use izar_common::image::Image;
+use izar_common::image::DecodedImage;
 use izar_common::wire::agent::EngineOptions;
-use izar_kernels::TOKENS;
-use izar_models::images::Features;
+use izar_kernels::BLOCK_TOKENS;
+use izar_models::images::ImageFeatures;
 use izar_models::state::StateChange;
-use izar_sizing::Footprint;
+use izar_sizing::ModelFootprint;
 
 use super::*;
 
@@ -14,7 +14,7 @@ use super::*;
 struct Reference {
     /// Only one of this many logits is stored.
     stride: usize,
-    text: Vec<Token>,
+    text: Vec<TokenId>,
     rounds: Vec<Round>,
 }
 
@@ -22,7 +22,7 @@ struct Reference {
 #[derive(Deserialize)]
 struct Round {
     length: usize,
-    tokens: Vec<Token>,
+    tokens: Vec<TokenId>,
     logits: Vec<Vec<f32>>,
 }
 
@@ -43,7 +43,13 @@ impl Sequence {
     }
 
     /// Adds its next tokens to a batch.
-    fn push(&mut self, batch: &mut Batch, tokens: &[Token], wants: Wants, needed_from: usize) {
+    fn push(
+        &mut self,
+        batch: &mut ForwardBatch,
+        tokens: &[TokenId],
+        wants: LogitsSelection,
+        needed_from: usize,
+    ) {
         batch.push(self.length, tokens, wants, &self.blocks);
         let state = &mut batch.chunks.last_mut().unwrap().state;
         (state.sequence, state.needed_from) = (self.id, needed_from);
@@ -63,34 +69,34 @@ fn checkpoints_with_draft_layers() -> Vec<(PathBuf, Reference)> {
     found
 }
 
-fn kernels() -> Options {
-    exact(izar_kernels::Path::Kernels(Isa::best()))
+fn kernels() -> ModelOptions {
+    exact(izar_kernels::KernelChoice::Kernels(Isa::best()))
 }
 
-fn drafting(folder: &Path, options: &Options) -> Box<dyn CausalLm> {
-    let options = Options {
-        drafts: true,
-        draft_layers: true,
+fn drafting(folder: &Path, options: &ModelOptions) -> Box<dyn CausalLm> {
+    let options = ModelOptions {
+        has_draft_tokens: true,
+        loads_draft_layers: true,
         ..options.clone()
     };
     let loaded = load(folder, &options);
-    assert!(loaded.draft_tokens >= 5 && loaded.checkpoints.is_some());
+    assert!(loaded.max_draft_tokens >= 5 && loaded.max_checkpoints.is_some());
     loaded.model
 }
 
 /// Runs a round, and returns the rows of each sequence.
-fn propose(model: &mut dyn CausalLm, rounds: &[(&Sequence, &[Token])]) -> Vec<Vec<Vec<f32>>> {
+fn propose(model: &mut dyn CausalLm, rounds: &[(&Sequence, &[TokenId])]) -> Vec<Vec<Vec<f32>>> {
     let mut rows = vec![Vec::new(); rounds.len()];
     for depth in 0.. {
-        let mut batch = Batch {
+        let mut batch = ForwardBatch {
             draft: Some(depth),
-            ..Batch::default()
+            ..ForwardBatch::default()
         };
         let mut staying = Vec::new();
         for ((sequence, tokens), rows) in rounds.iter().zip(&mut rows) {
             if let Some(token) = tokens.get(depth) {
                 let start = sequence.length + depth;
-                batch.push(start, &[*token], Wants::Last, &sequence.blocks);
+                batch.push(start, &[*token], LogitsSelection::Last, &sequence.blocks);
                 batch.chunks.last_mut().unwrap().state.sequence = sequence.id;
                 staying.push(rows);
             }
@@ -107,11 +113,11 @@ fn propose(model: &mut dyn CausalLm, rounds: &[(&Sequence, &[Token])]) -> Vec<Ve
 
 /// Computes the texts of all rounds in one step, and then the rounds together.
 fn all_rounds(model: &mut dyn CausalLm, reference: &Reference) -> Vec<Vec<Vec<f32>>> {
-    let mut batch = Batch::default();
+    let mut batch = ForwardBatch::default();
     let mut sequences = Vec::new();
     for (id, round) in (0..).zip(&reference.rounds) {
         let (mut sequence, text) = (Sequence::new(id), &reference.text[..round.length]);
-        sequence.push(&mut batch, text, Wants::Last, round.length - 1);
+        sequence.push(&mut batch, text, LogitsSelection::Last, round.length - 1);
         sequences.push(sequence);
     }
     model.forward(&batch);
@@ -132,7 +138,7 @@ fn check_round(folder: &Path, stride: usize, round: &Round, rows: &[Vec<f32>]) {
     }
 }
 
-fn check_all_rounds(options: &Options) {
+fn check_all_rounds(options: &ModelOptions) {
     for (folder, reference) in checkpoints_with_draft_layers() {
         let rows = all_rounds(drafting(&folder, options).as_mut(), &reference);
         for (round, rows) in reference.rounds.iter().zip(rows) {
@@ -143,10 +149,10 @@ fn check_all_rounds(options: &Options) {
 }
 
 /// Computes the text in steps of many sizes, each with proposals of which most are rejected.
-fn check_rejections(options: &Options) {
+fn check_rejections(options: &ModelOptions) {
     for (folder, reference) in checkpoints_with_draft_layers() {
-        let with_drafts = Options {
-            drafts: true,
+        let with_drafts = ModelOptions {
+            has_draft_tokens: true,
             ..options.clone()
         };
         let mut plain = load(&folder, &with_drafts).model;
@@ -158,20 +164,20 @@ fn check_rejections(options: &Options) {
                 let start = sequence.length;
                 let end = round.length.min(start + sizes.next().unwrap());
                 let tokens = [&reference.text[start..end], &[7, 8, 9]].concat();
-                let mut batch = Batch {
+                let mut batch = ForwardBatch {
                     states: std::mem::take(&mut states),
-                    ..Batch::default()
+                    ..ForwardBatch::default()
                 };
-                sequence.push(&mut batch, &tokens, Wants::All, start);
+                sequence.push(&mut batch, &tokens, LogitsSelection::All, start);
                 batch.chunks[0].state.tentative = tokens.len() - 1;
                 let is_same = model.forward(&batch) == plain.forward(&batch);
                 assert!(is_same, "{} at {start}", folder.display());
                 sequence.length = end;
                 states.push(StateChange::Keep(0, end));
             }
-            let keep = Batch {
+            let keep = ForwardBatch {
                 states: std::mem::take(&mut states),
-                ..Batch::default()
+                ..ForwardBatch::default()
             };
             plain.forward(&keep);
             model.forward(&keep);
@@ -183,8 +189,11 @@ fn check_rejections(options: &Options) {
 
 #[test]
 fn proposals_agree_with_the_reference() {
-    for path in [izar_kernels::Path::Reference, kernels().path] {
-        check_all_rounds(&exact(path));
+    for kernel_choice in [
+        izar_kernels::KernelChoice::Reference,
+        kernels().kernel_choice,
+    ] {
+        check_all_rounds(&exact(kernel_choice));
     }
 }
 
@@ -195,8 +204,8 @@ fn rejected_tokens_leave_no_trace_and_the_decoder_keeps_its_bits() {
 
 #[cfg(feature = "wgpu-tests")]
 #[test]
-fn proposals_on_a_card_agree_with_the_reference() {
-    let (_turn, options) = card::card();
+fn proposals_on_a_gpu_agree_with_the_reference() {
+    let (_turn, options) = gpu::gpu();
     check_all_rounds(&options);
     check_rejections(&options);
 }
@@ -205,12 +214,12 @@ fn proposals_on_a_card_agree_with_the_reference() {
 /// checkpoint, as after preemption, and is computed in chunks that may skip layers.
 #[test]
 fn sequences_that_share_blocks_each_get_their_own_proposals() {
-    const SHARED: usize = 2 * TOKENS;
+    const SHARED: usize = 2 * BLOCK_TOKENS;
     for (folder, reference) in checkpoints_with_draft_layers() {
         let (mut model, text) = (drafting(&folder, &kernels()), &reference.text);
         let other = [&text[..SHARED], &[5; 20]].concat();
-        let (mut first, mut batch) = (Sequence::new(0), Batch::default());
-        first.push(&mut batch, &other, Wants::Last, SHARED);
+        let (mut first, mut batch) = (Sequence::new(0), ForwardBatch::default());
+        first.push(&mut batch, &other, LogitsSelection::Last, SHARED);
         batch.chunks[0].state.saves = vec![(SHARED, [1; 16])];
         model.forward(&batch);
         let before = propose(model.as_mut(), &[(&first, &[6, 7])]);
@@ -220,11 +229,11 @@ fn sequences_that_share_blocks_each_get_their_own_proposals() {
         second.length = SHARED;
         let mut states = vec![StateChange::Restore(1, [1; 16])];
         for piece in text[SHARED..].chunks(9) {
-            let mut batch = Batch {
+            let mut batch = ForwardBatch {
                 states: std::mem::take(&mut states),
-                ..Batch::default()
+                ..ForwardBatch::default()
             };
-            second.push(&mut batch, piece, Wants::Nothing, text.len() - 1);
+            second.push(&mut batch, piece, LogitsSelection::Nothing, text.len() - 1);
             model.forward(&batch);
         }
         // The first sequence leaves the round early.
@@ -239,8 +248,11 @@ fn sequences_that_share_blocks_each_get_their_own_proposals() {
 #[test]
 fn split_draft_layers_agree_with_the_reference_and_have_the_same_bits_in_every_member() {
     for (folder, reference) in checkpoints_with_draft_layers() {
-        let rounds = |group| {
-            let options = Options { group, ..kernels() };
+        let rounds = |tp_group| {
+            let options = ModelOptions {
+                tp_group,
+                ..kernels()
+            };
             all_rounds(drafting(&folder, &options).as_mut(), &reference)
         };
         let all: Vec<_> = std::thread::scope(|scope| {
@@ -257,20 +269,20 @@ fn split_draft_layers_agree_with_the_reference_and_have_the_same_bits_in_every_m
 
 #[test]
 fn an_image_in_the_prompt_keeps_the_logits_and_leaves_proposals_finite() {
-    let image = Image::new(Vec::new(), 20, Default::default());
+    let image = DecodedImage::new(Vec::new(), 20, Default::default());
     for (folder, reference) in checkpoints_with_draft_layers() {
-        let config = Source::open(&folder).unwrap().config().unwrap();
+        let config = WeightSource::open(&folder).unwrap().config().unwrap();
         // Such a model cannot have images.
-        if config.mixture().is_some_and(|experts| experts.is_hashed) {
+        if config.moe().is_some_and(|experts| experts.is_hashed) {
             continue;
         }
         let text = &reference.text[..5];
         let prompt = [text, &Vec::from_iter(image.placeholders()), text].concat();
-        let (mut sequence, mut batch) = (Sequence::new(0), Batch::default());
-        sequence.push(&mut batch, &prompt, Wants::Last, prompt.len() - 1);
-        batch.chunks[0].images.features = Features {
-            width: config.hidden,
-            values: Vec::from_iter((0..20 * config.hidden).map(|at| (at as f32).sin())),
+        let (mut sequence, mut batch) = (Sequence::new(0), ForwardBatch::default());
+        sequence.push(&mut batch, &prompt, LogitsSelection::Last, prompt.len() - 1);
+        batch.chunks[0].images.features = ImageFeatures {
+            width: config.hidden_size,
+            values: Vec::from_iter((0..20 * config.hidden_size).map(|at| (at as f32).sin())),
         };
         let mut model = drafting(&folder, &kernels());
         let plain = load(&folder, &kernels()).model.forward(&batch);
@@ -283,21 +295,21 @@ fn an_image_in_the_prompt_keeps_the_logits_and_leaves_proposals_finite() {
 #[test]
 fn draft_layers_take_the_calculated_memory_and_only_when_they_are_used() {
     for (folder, _) in checkpoints_with_draft_layers() {
-        let footprint = Footprint::read(&Source::open(&folder).unwrap()).unwrap();
+        let footprint = ModelFootprint::read(&WeightSource::open(&folder).unwrap()).unwrap();
         let plain = EngineOptions {
-            quant: izar_common::wire::agent::Quant::F16,
+            quant: izar_common::wire::agent::WeightQuantization::F16,
             cache_bytes: 1 << 20,
             ..EngineOptions::default()
         };
         let drafting = EngineOptions {
-            draft: Some(izar_common::draft::Draft::Mtp),
+            draft: Some(izar_common::draft::DraftMethod::Mtp),
             ..plain.clone()
         };
         assert_eq!(footprint.check_draft_layers(), Ok(()));
         let [without, with] = [&plain, &drafting].map(|engine| {
-            let loaded = load(&folder, &Options::of(engine).unwrap());
-            let blocks = footprint.cache(engine).blocks(engine.cache_bytes);
-            assert_eq!(loaded.blocks as u64, blocks, "{}", folder.display());
+            let loaded = load(&folder, &ModelOptions::from_engine_options(engine).unwrap());
+            let blocks = footprint.kv_cache(engine).blocks(engine.cache_bytes);
+            assert_eq!(loaded.kv_blocks as u64, blocks, "{}", folder.display());
             loaded
         });
         let calculated = footprint.weight_bytes(&drafting) - footprint.weight_bytes(&plain);
@@ -305,6 +317,6 @@ fn draft_layers_take_the_calculated_memory_and_only_when_they_are_used() {
         // In such small layers, norms and the padding of narrow matrices are noticeable.
         let ratio = calculated as f64 / loaded as f64;
         assert!((0.8..1.2).contains(&ratio), "{}: {ratio}", folder.display());
-        assert!(with.draft_tokens > 0 && without.draft_tokens == 0);
+        assert!(with.max_draft_tokens > 0 && without.max_draft_tokens == 0);
     }
 }

@@ -1,34 +1,34 @@
 //! The CUDA path against the reference operations, for every pair of: checkpoint, format of weights,
-//! format of the cache, rows in a step, cards, and graphs. It needs four cards: `tests/gpu/run pairs`
+//! format of the cache, rows in a step, GPUs, and graphs. It needs four GPUs: `tests/gpu/run pairs`
 //! simulates them. `IZAR_PAIRS='deepseek-v4 in int8;qwen3 '` runs only the cases whose names contain
 //! one of these texts.
 
 use std::collections::HashSet;
 use std::sync::Mutex;
 
-use izar_agent::bench::local::Local;
-use izar_common::wire::agent::{CacheType, Device, EngineOptions, Quant};
+use izar_agent::bench::local::LocalModel;
+use izar_common::wire::agent::{ComputeDevice, EngineOptions, KvCacheDtype, WeightQuantization};
 use izar_engine::split;
-use izar_formats::model::config::{Attention, Config, LayerSpec};
-use izar_kernels::startup::{self, Event};
+use izar_formats::model::config::{AttentionSpec, DecoderConfig, LayerSpec};
+use izar_kernels::startup::{self, StartupEvent};
 
 use super::rounding::{Reference, Verdicts};
 use super::*;
 
 /// `None` is a copy of the checkpoint in bf16, which keeps that format.
-const WEIGHTS: [Option<Quant>; 6] = [
-    Some(Quant::F32),
-    Some(Quant::F16),
+const WEIGHTS: [Option<WeightQuantization>; 6] = [
+    Some(WeightQuantization::F32),
+    Some(WeightQuantization::F16),
     None,
-    Some(Quant::Int8),
-    Some(Quant::Int4),
-    Some(Quant::Native),
+    Some(WeightQuantization::Int8),
+    Some(WeightQuantization::Int4),
+    Some(WeightQuantization::Native),
 ];
-const CACHES: [CacheType; 2] = [CacheType::F16, CacheType::Bf16];
+const CACHES: [KvCacheDtype; 2] = [KvCacheDtype::F16, KvCacheDtype::Bf16];
 const ROWS: [usize; 4] = [1, 9, 32, 128];
 
-/// The number of cards, and whether they use graphs. A split model always does.
-const CARDS: [(u32, bool); 4] = [(1, true), (1, false), (2, true), (4, true)];
+/// The number of GPUs, and whether they use graphs. A split model always does.
+const GPUS: [(u32, bool); 4] = [(1, true), (1, false), (2, true), (4, true)];
 
 /// The most tokens of a sequence, and of its chunk in a step.
 const LENGTH: usize = 32;
@@ -40,15 +40,15 @@ type Choice = [usize; 5];
 #[test]
 fn every_pair_of_options_agrees_with_the_reference() {
     static EVENTS: Mutex<Vec<String>> = Mutex::new(Vec::new());
-    startup::listen(|event| match event {
-        Event::FellBack(reason) => EVENTS.lock().unwrap().push(reason),
-        Event::Failed(reason) => {
+    startup::set_listener(|event| match event {
+        StartupEvent::FellBack(reason) => EVENTS.lock().unwrap().push(reason),
+        StartupEvent::Failed(reason) => {
             eprintln!("{reason}");
-            izar_kernels::cuda::exit::now(1)
+            izar_kernels::cuda::exit::immediately(1)
         }
         _ => {}
     });
-    let _turn = card::turn();
+    let _turn = gpu::turn();
     izar_kernels::cuda::configure(true);
     let folders: Vec<_> = checkpoints()
         .into_iter()
@@ -56,19 +56,19 @@ fn every_pair_of_options_agrees_with_the_reference() {
         .collect();
     let selected = std::env::var("IZAR_PAIRS").unwrap_or_default();
     let mut verdicts = Verdicts::default();
-    for [family, weights, cache, rows, cards] in covering(&folders) {
-        let (quant, rows, (split, graphs)) = (WEIGHTS[weights], ROWS[rows], CARDS[cards]);
+    for [family, weights, cache, rows, gpus] in covering(&folders) {
+        let (quant, rows, (split, graphs)) = (WEIGHTS[weights], ROWS[rows], GPUS[gpus]);
         let folder = &folders[family];
-        let heads = Source::open(folder).unwrap().config().unwrap().layers[0].heads;
+        let heads = WeightSource::open(folder).unwrap().config().unwrap().layers[0].heads;
         let split = split.min(heads as u32);
         let engine = EngineOptions {
             cache: CACHES[cache],
-            ..engine(quant.unwrap_or(Quant::Native), split)
+            ..engine(quant.unwrap_or(WeightQuantization::Native), split)
         };
         let name = format!(
             "{} in {}, {} cache, {rows} rows, {split} cards, graphs {graphs}",
             folder.file_name().unwrap().display(),
-            quant.map_or("bf16", Quant::as_str),
+            quant.map_or("bf16", WeightQuantization::as_str),
             engine.cache,
         );
         if selected.split(';').any(|text| name.contains(text)) {
@@ -82,8 +82,8 @@ fn every_pair_of_options_agrees_with_the_reference() {
 }
 
 #[test]
-fn quantized_checkpoints_agree_on_two_cards() {
-    let _turn = card::turn();
+fn quantized_checkpoints_agree_on_two_gpus() {
+    let _turn = gpu::turn();
     izar_kernels::cuda::configure(true);
     let mut verdicts = Verdicts::default();
     for name in [
@@ -94,7 +94,10 @@ fn quantized_checkpoints_agree_on_two_cards() {
         let (path, _) = quantized::models()
             .find(|(path, _)| path.ends_with(name))
             .unwrap();
-        verdicts.add(name, compare(&path, &engine(Quant::Native, 2), true, 1));
+        verdicts.add(
+            name,
+            compare(&path, &engine(WeightQuantization::Native, 2), true, 1),
+        );
     }
     verdicts.assert_all_right();
     assert!(!izar_kernels::cuda::has_fallen_back());
@@ -103,22 +106,22 @@ fn quantized_checkpoints_agree_on_two_cards() {
 /// Its kernels are those of int8 and int4, so it needs no pairs of its own.
 #[test]
 fn int4_experts_agree_beside_int8() {
-    let _turn = card::turn();
+    let _turn = gpu::turn();
     izar_kernels::cuda::configure(true);
     let mut verdicts = Verdicts::default();
     for (name, split) in [("deepseek-v4", 1), ("deepseek-v3", 2)] {
         let mut all = checkpoints().into_iter();
         let (folder, _) = all.find(|(folder, _)| folder.ends_with(name)).unwrap();
-        let engine = engine(Quant::Int4Experts, split);
+        let engine = engine(WeightQuantization::Int4Experts, split);
         verdicts.add(name, compare(&folder, &engine, true, 9));
     }
     verdicts.assert_all_right();
     assert!(!izar_kernels::cuda::has_fallen_back());
 }
 
-fn engine(quant: Quant, split: u32) -> EngineOptions {
+fn engine(quant: WeightQuantization, split: u32) -> EngineOptions {
     EngineOptions {
-        device: Device::Cuda(0),
+        device: ComputeDevice::Cuda(0),
         quant,
         cache_bytes: 8 << 20,
         max_context: LENGTH as u32,
@@ -129,15 +132,18 @@ fn engine(quant: Quant, split: u32) -> EngineOptions {
 }
 
 /// The largest error of any row. bf16 has three bits less than f16.
-fn bound(config: &Config, engine: &EngineOptions) -> f32 {
-    let has_bf16_factors = !matches!(engine.quant, Quant::F32 | Quant::F16);
-    let has_bf16_sums = engine.split > 1 && engine.quant != Quant::F32;
-    let bound = match has_bf16_factors || has_bf16_sums || engine.cache == CacheType::Bf16 {
+fn bound(config: &DecoderConfig, engine: &EngineOptions) -> f32 {
+    let has_bf16_factors = !matches!(
+        engine.quant,
+        WeightQuantization::F32 | WeightQuantization::F16
+    );
+    let has_bf16_sums = engine.split > 1 && engine.quant != WeightQuantization::F32;
+    let bound = match has_bf16_factors || has_bf16_sums || engine.cache == KvCacheDtype::Bf16 {
         true => 0.08,
         false => 0.01,
     };
     // A recurrent head normalizes its result, which magnifies the error of a small one.
-    let is_recurrent = |layer: &LayerSpec| matches!(layer.attention, Attention::Recurrent(_));
+    let is_recurrent = |layer: &LayerSpec| matches!(layer.attention, AttentionSpec::Recurrent(_));
     match config.layers.iter().any(is_recurrent) {
         true => 2.0 * bound,
         false => bound,
@@ -148,34 +154,34 @@ fn bound(config: &Config, engine: &EngineOptions) -> f32 {
 fn compare(folder: &Path, engine: &EngineOptions, graphs: bool, rows: usize) -> Result<f32, f32> {
     let chunk = rows.min(CHUNK);
     let length = LENGTH / chunk * chunk;
-    let config = Source::open(folder).unwrap().config().unwrap();
-    let token = |at: usize| ((at * at * 31 + at * 7 + 3) % config.vocabulary) as Token;
+    let config = WeightSource::open(folder).unwrap().config().unwrap();
+    let token = |at: usize| ((at * at * 31 + at * 7 + 3) % config.vocab_size) as TokenId;
     // All begin with the same token, as prompts do. With random weights, some first tokens make a recurrent
     // head amplify any rounding; see `rounding::bounds`.
-    let sequence = |id: usize| -> Vec<Token> {
+    let sequence = |id: usize| -> Vec<TokenId> {
         let rest = (1..length).map(|at| token(id * LENGTH + at));
         std::iter::once(token(0)).chain(rest).collect()
     };
     let sequences = (0..rows / chunk).map(sequence).collect();
 
-    let options = Options::of(engine).unwrap();
+    let options = ModelOptions::from_engine_options(engine).unwrap();
     let reference = Reference::new(folder, &options, engine.split as usize, sequences);
-    let loaded = on_cards(folder, engine, graphs);
+    let loaded = on_gpus(folder, engine, graphs);
     reference.check(loaded, engine.device, chunk, bound(&config, engine))
 }
 
 /// Loads a model as a worker does.
-pub fn on_cards(folder: &Path, engine: &EngineOptions, graphs: bool) -> Loaded {
-    let Local {
+pub fn on_gpus(folder: &Path, engine: &EngineOptions, uses_cuda_graphs: bool) -> LoadedModel {
+    let LocalModel {
         manifest, files, ..
-    } = Local::open(folder).unwrap();
-    let options = Options {
-        graphs,
-        ..Options::of(engine).unwrap()
+    } = LocalModel::open(folder).unwrap();
+    let options = ModelOptions {
+        uses_cuda_graphs,
+        ..ModelOptions::from_engine_options(engine).unwrap()
     };
     let loaded = match engine.split {
         1 => izar_models::load(&manifest, &files, None, &options),
-        _ => split::Load {
+        _ => split::ModelLoadSpec {
             manifest,
             files,
             key: None,
@@ -183,7 +189,7 @@ pub fn on_cards(folder: &Path, engine: &EngineOptions, graphs: bool) -> Loaded {
             cpus: Vec::new(),
             draft: None,
         }
-        .model(),
+        .load_model(),
     };
     loaded.unwrap()
 }
@@ -195,7 +201,7 @@ fn covering(folders: &[PathBuf]) -> Vec<Choice> {
         WEIGHTS.len(),
         CACHES.len(),
         ROWS.len(),
-        CARDS.len(),
+        GPUS.len(),
     ];
     let choice = |mut number: usize| {
         sizes.map(|size| {
@@ -217,8 +223,8 @@ fn covering(folders: &[PathBuf]) -> Vec<Choice> {
         }
         chosen.push(best);
     }
-    // One card first: it fills the kernel cache, where several cards would each compile the same kernel.
-    chosen.sort_by_key(|[.., cards]| *cards);
+    // One GPU first: it fills the kernel cache, where several GPUs would each compile the same kernel.
+    chosen.sort_by_key(|[.., gpus]| *gpus);
     chosen
 }
 

@@ -1,7 +1,9 @@
 //! Checkpoints that come quantized (`tests/golden/quantized`), against the logits of transformers.
 
-use izar_common::wire::agent::{Activations, Device, EngineOptions, Quant};
-use izar_sizing::Footprint;
+use izar_common::wire::agent::{
+    ActivationPrecision, ComputeDevice, EngineOptions, WeightQuantization,
+};
+use izar_sizing::ModelFootprint;
 
 use super::*;
 
@@ -19,7 +21,7 @@ pub fn models() -> impl Iterator<Item = (PathBuf, Vec<Case>)> {
 
 /// Compares the cases in one batch with the reference, and the last one also alone and in chunks.
 /// Returns the memory of the weights.
-pub fn check(path: &Path, cases: &[Case], options: &Options, tolerance: f32) -> usize {
+pub fn check(path: &Path, cases: &[Case], options: &ModelOptions, tolerance: f32) -> usize {
     let mut model = load(path, options).model;
     let all: Vec<_> = (0..)
         .zip(cases)
@@ -45,7 +47,7 @@ pub fn check(path: &Path, cases: &[Case], options: &Options, tolerance: f32) -> 
         .iter()
         .map(|(case, rows)| distance(rows.last().unwrap(), &case.last_logits));
     let off = errors.fold(0.0, f32::max);
-    println!("{} {:?}: {off:e}", path.display(), options.format);
+    println!("{} {:?}: {off:e}", path.display(), options.weight_format);
     assert!(
         off < tolerance
             && results
@@ -56,15 +58,15 @@ pub fn check(path: &Path, cases: &[Case], options: &Options, tolerance: f32) -> 
 }
 
 /// The default precision on a CPU. With 16-bit activations, errors of the weights stand out.
-fn deployed(path: &Path) -> (Footprint, EngineOptions) {
-    let footprint = Footprint::read(&Source::open(path).unwrap()).unwrap();
+fn deployed(path: &Path) -> (ModelFootprint, EngineOptions) {
+    let footprint = ModelFootprint::read(&WeightSource::open(path).unwrap()).unwrap();
     let engine = EngineOptions {
         quant: if footprint.is_int4() {
-            Quant::Int4
+            WeightQuantization::Int4
         } else {
-            Quant::Int8
+            WeightQuantization::Int8
         },
-        activations: Activations::Int16,
+        activations: ActivationPrecision::Int16,
         cache_bytes: 8 << 20,
         ..EngineOptions::default()
     };
@@ -77,7 +79,7 @@ fn f32_has_their_exact_values() {
         check(
             &path,
             &cases,
-            &exact(izar_kernels::Path::Kernels(Isa::best())),
+            &exact(izar_kernels::KernelChoice::Kernels(Isa::best())),
             TOLERANCE,
         );
     }
@@ -91,7 +93,7 @@ fn the_default_precision_agrees_with_the_reference() {
         check(
             &path,
             &cases,
-            &Options::of(&deployed(&path).1).unwrap(),
+            &ModelOptions::from_engine_options(&deployed(&path).1).unwrap(),
             tolerance,
         );
     }
@@ -100,19 +102,19 @@ fn the_default_precision_agrees_with_the_reference() {
 #[test]
 fn the_default_precision_changes_no_quantized_weight() {
     for (path, _) in models() {
-        let source = Source::open(&path).unwrap();
+        let source = WeightSource::open(&path).unwrap();
         let config = source.check().unwrap();
         let engine = deployed(&path).1;
-        let options = Options::of(&engine).unwrap();
-        let loading = izar_models::layers::Loading {
+        let options = ModelOptions::from_engine_options(&engine).unwrap();
+        let loader = izar_models::layers::LayerLoader {
             config: &config,
             source: &source,
             options: &options,
-            storage: izar_sizing::Storage::new(&config, &source, &engine),
-            ops: izar_kernels::Ops::cpu(options.path),
-            blocks: 1,
-            slots: 0,
-            context: 1,
+            storage: izar_sizing::WeightStoragePolicy::new(&config, &source, &engine),
+            ops: izar_kernels::DeviceOps::cpu(options.kernel_choice),
+            kv_blocks: 1,
+            state_slots: 0,
+            max_context: 1,
         };
         let mut compared = 0;
         for tensor in config.tensors() {
@@ -122,12 +124,12 @@ fn the_default_precision_changes_no_quantized_weight() {
                     .is_some()
             {
                 let name = tensor.name.trim_end_matches(".weight");
-                let layer = loading
-                    .linear(options.format, &[(name, outputs)], inputs, false)
+                let layer = loader
+                    .load_linear(options.weight_format, &[(name, outputs)], inputs, false)
                     .unwrap();
-                let kept = izar_kernels::values(layer.embed(&loading.ops, 0..outputs));
+                let kept = izar_kernels::values(layer.embed(&loader.ops, 0..outputs));
                 assert!(
-                    kept == loading.rows(&tensor.name, &tensor.shape).unwrap(),
+                    kept == loader.read_f32(&tensor.name, &tensor.shape).unwrap(),
                     "{} {name}",
                     path.display()
                 );
@@ -147,10 +149,10 @@ fn the_parts_of_a_split_agree_with_the_reference_and_take_the_calculated_memory(
                 split,
                 ..engine.clone()
             };
-            let part = |group| {
-                let options = Options {
-                    group,
-                    ..Options::of(&engine).unwrap()
+            let part = |tp_group| {
+                let options = ModelOptions {
+                    tp_group,
+                    ..ModelOptions::from_engine_options(&engine).unwrap()
                 };
                 check(&path, &cases, &options, INT8_TOLERANCE)
             };
@@ -175,14 +177,15 @@ fn the_configuration_alone_tells_their_size_and_precision() {
     {
         let (read, on_cpu) = deployed(&path);
         let declared =
-            Footprint::from_json("", &std::fs::read(path.join("config.json")).unwrap()).unwrap();
+            ModelFootprint::from_json("", &std::fs::read(path.join("config.json")).unwrap())
+                .unwrap();
         assert_eq!(declared.is_int4(), read.is_int4(), "{}", path.display());
-        let on_card = EngineOptions {
-            device: Device::AnyCuda,
-            quant: Quant::Native,
+        let on_gpu = EngineOptions {
+            device: ComputeDevice::AnyCuda,
+            quant: WeightQuantization::Native,
             ..on_cpu.clone()
         };
-        for engine in [on_cpu, on_card] {
+        for engine in [on_cpu, on_gpu] {
             let ratio = declared.weight_bytes(&engine) as f64 / read.weight_bytes(&engine) as f64;
             // It does not say that scales are in f32.
             assert!((0.9..=1.0).contains(&ratio), "{}: {ratio}", path.display());

@@ -4,14 +4,14 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use super::*;
 
-pub fn checkpoint() -> (PathBuf, Case, Options) {
+pub fn checkpoint() -> (PathBuf, Case, ModelOptions) {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden/qwen3.5-moe");
     let text = std::fs::read(folder.join("golden.json")).unwrap();
     let mut golden: Golden = serde_json::from_slice(&text).unwrap();
     (
         folder,
         golden.cases.pop().unwrap(),
-        exact(izar_kernels::Path::Kernels(Isa::best())),
+        exact(izar_kernels::KernelChoice::Kernels(Isa::best())),
     )
 }
 
@@ -20,12 +20,12 @@ pub fn checkpoint() -> (PathBuf, Case, Options) {
 fn the_gguf_twin_agrees_with_the_reference_whole_and_split() {
     let (folder, case, options) = checkpoint();
     let twin = folder.with_file_name("ggml/qwen3.5-moe.gguf");
-    Source::open(&twin).unwrap().check().unwrap();
-    let check = |group| {
+    WeightSource::open(&twin).unwrap().check().unwrap();
+    let check = |tp_group| {
         let mut loaded = load(
             &twin,
-            &Options {
-                group,
+            &ModelOptions {
+                tp_group,
                 ..options.clone()
             },
         );
@@ -48,16 +48,21 @@ fn the_gguf_twin_agrees_with_the_reference_whole_and_split() {
 fn a_step_that_is_aborted_in_any_layer_leaves_the_state_as_it_was() {
     let (folder, case, options) = checkpoint();
     let mut model = load(&folder, &options).model;
-    let [mut first, mut rest] = [Batch::default(), Batch::default()];
-    first.push(0, &case.prompt[..9], Wants::Nothing, &[0]);
-    rest.push(9, &case.prompt[9..], Wants::Last, &[0, 1, 2, 3, 4]);
+    let [mut first, mut rest] = [ForwardBatch::default(), ForwardBatch::default()];
+    first.push(0, &case.prompt[..9], LogitsSelection::Nothing, &[0]);
+    rest.push(
+        9,
+        &case.prompt[9..],
+        LogitsSelection::Last,
+        &[0, 1, 2, 3, 4],
+    );
     for layers in 0..3 {
         model.forward(&first);
-        let until = izar_models::LAYERS.load(Relaxed) + layers;
+        let until = izar_models::LAYER_PROGRESS_COUNTER.load(Relaxed) + layers;
         let stop = AtomicBool::new(layers == 0);
         let logits = std::thread::scope(|scope| {
-            let step = scope.spawn(|| model.forward_unless(&rest, &stop));
-            while izar_models::LAYERS.load(Relaxed) < until && !step.is_finished() {
+            let step = scope.spawn(|| model.forward_unless_stopped(&rest, &stop));
+            while izar_models::LAYER_PROGRESS_COUNTER.load(Relaxed) < until && !step.is_finished() {
                 std::thread::yield_now();
             }
             stop.store(true, Relaxed);
@@ -73,15 +78,18 @@ fn a_step_that_is_aborted_in_any_layer_leaves_the_state_as_it_was() {
 #[test]
 fn a_full_batch_of_every_class_gets_by_with_the_reserved_slots() {
     let (folder, case, options) = checkpoint();
-    let options = Options {
+    let options = ModelOptions {
         max_batch: 2,
-        cache_bytes: 320 << 10,
+        kv_cache_bytes: 320 << 10,
         ..options
     };
-    assert_eq!(load(&folder, &options).checkpoints, Some(4));
+    assert_eq!(load(&folder, &options).max_checkpoints, Some(4));
     let delivered = |number: usize| number / 6 % 2 * 22;
-    for (classes, tenants) in [(&Class::ALL[..], 7), (&[Class::Interactive], 1)] {
-        let jobs = (0..24).map(|number| Job {
+    for (classes, tenants) in [
+        (&PriorityClass::ALL[..], 7),
+        (&[PriorityClass::Interactive], 1),
+    ] {
+        let jobs = (0..24).map(|number| WorkerJob {
             class: classes[number % classes.len()],
             cache_salt: [(number % tenants) as u8; 16],
             ..job(&case, delivered(number))

@@ -1,13 +1,15 @@
 //! Bounds the error of arithmetic in few bits, in every row.
 //!
 //! The reference has the same rounded weights, and computes with them in f32. The tested model makes the
-//! reference's choice of experts and keys (see `izar_kernels::choices`). What remains is the rounding of
+//! reference's choice of experts and keys (see `izar_kernels::score_replay`). What remains is the rounding of
 //! activations and of the cache, so no row has an excuse.
 
-use izar_common::wire::agent::{Activations, Device, EngineOptions, Quant};
-use izar_formats::model::config::{Attention, LayerSpec};
-use izar_kernels::choices::{Follower, Scores};
-use izar_kernels::{Ops, Row};
+use izar_common::wire::agent::{
+    ActivationPrecision, ComputeDevice, EngineOptions, WeightQuantization,
+};
+use izar_formats::model::config::{AttentionSpec, LayerSpec};
+use izar_kernels::score_replay::{RecordedScores, ScoreReplay};
+use izar_kernels::{DeviceOps, WeightRow};
 
 use super::*;
 
@@ -16,40 +18,45 @@ const LARGEST_BOUND: f32 = 0.2;
 
 /// The logits of some sequences of equal length, and the scores behind its choices.
 pub struct Reference {
-    sequences: Vec<Vec<Token>>,
+    sequences: Vec<Vec<TokenId>>,
     /// One sequence after the other.
     rows: Vec<Vec<f32>>,
-    scores: Scores,
+    scores: RecordedScores,
 }
 
 impl Reference {
     /// Computes with the weights that a model gets with these `options`. Integers are rounded in blocks,
     /// which begin where a part begins, so the reference is `split` like the model.
-    pub fn new(folder: &Path, options: &Options, split: usize, sequences: Vec<Vec<Token>>) -> Self {
+    pub fn new(
+        folder: &Path,
+        options: &ModelOptions,
+        split: usize,
+        sequences: Vec<Vec<TokenId>>,
+    ) -> Self {
         let chunks: Vec<_> = (0..)
             .zip(&sequences)
             .map(|(id, tokens)| (id, 0, &tokens[..]))
             .collect();
-        let compute = |group| {
-            let options = Options {
+        let compute = |tp_group| {
+            let options = ModelOptions {
                 // A checkpoint's own formats are exact in f32.
-                format: match options.is_native {
-                    true => Format::F32,
-                    false => options.format,
+                weight_format: match options.keeps_native_format {
+                    true => PackedWeightFormat::F32,
+                    false => options.weight_format,
                 },
                 int4_experts: options.int4_experts,
-                group,
-                cache_bytes: 8 << 20,
-                ..exact(izar_kernels::Path::Reference)
+                tp_group,
+                kv_cache_bytes: 8 << 20,
+                ..exact(izar_kernels::KernelChoice::Reference)
             };
             let mut model = load(folder, &options).model;
-            Scores::record(|| step(model.as_mut(), &chunks).concat())
+            RecordedScores::record(|| step(model.as_mut(), &chunks).concat())
         };
         let (rows, scores) = std::thread::scope(|scope| {
             let mut groups = group(split);
             let first = groups.next().unwrap();
-            for group in groups {
-                scope.spawn(|| compute(group));
+            for tp_group in groups {
+                scope.spawn(|| compute(tp_group));
             }
             compute(first)
         });
@@ -64,17 +71,23 @@ impl Reference {
     /// Returns the error of the worst row; as `Err` if it exceeds the `bound`.
     pub fn check(
         &self,
-        loaded: Loaded,
-        device: Device,
+        loaded: LoadedModel,
+        device: ComputeDevice,
         chunk: usize,
         bound: f32,
     ) -> Result<f32, f32> {
         self.judge(&self.follow(loaded, device, chunk, bound), bound)
     }
 
-    fn follow(&self, loaded: Loaded, device: Device, chunk: usize, bound: f32) -> Vec<Vec<f32>> {
+    fn follow(
+        &self,
+        loaded: LoadedModel,
+        device: ComputeDevice,
+        chunk: usize,
+        bound: f32,
+    ) -> Vec<Vec<f32>> {
         // Scores are about as exact as logits.
-        let follower = Follower::new(&self.scores, 2.0 * bound, device);
+        let replay = ScoreReplay::new(&self.scores, 2.0 * bound, device);
         let mut model = loaded.model;
         let length = self.sequences[0].len();
         let mut got = vec![Vec::new(); self.rows.len()];
@@ -87,7 +100,7 @@ impl Reference {
             let rows: Vec<usize> = (0..got.len())
                 .filter(|row| positions.contains(&(row % length)))
                 .collect();
-            let logits = follower.step(&rows, || step(model.as_mut(), &chunks));
+            let logits = replay.run_step(&rows, || step(model.as_mut(), &chunks));
             for (row, logits) in rows.iter().zip(logits.concat()) {
                 got[*row] = logits;
             }
@@ -132,13 +145,18 @@ fn every_row_stays_within_the_bound_of_its_format() {
     let mut verdicts = Verdicts::default();
     for (folder, golden) in checkpoints() {
         let prompt = &golden.cases.last().unwrap().prompt;
-        for quant in [Quant::F16, Quant::Int8, Quant::Int4, Quant::Int4Experts] {
-            if quant == Quant::Int4Experts && !has_experts(&folder) {
+        for quant in [
+            WeightQuantization::F16,
+            WeightQuantization::Int8,
+            WeightQuantization::Int4,
+            WeightQuantization::Int4Experts,
+        ] {
+            if quant == WeightQuantization::Int4Experts && !has_experts(&folder) {
                 continue;
             }
             let reference = Reference::new(&folder, &on_cpu(quant), 1, vec![prompt.clone()]);
             for (activations, bound) in bounds(&folder, quant) {
-                let options = Options {
+                let options = ModelOptions {
                     activations,
                     ..on_cpu(quant)
                 };
@@ -146,7 +164,7 @@ fn every_row_stays_within_the_bound_of_its_format() {
                 let name = folder.file_name().unwrap().display();
                 verdicts.add(
                     &format!("{name} {quant}, activations {activations}"),
-                    reference.check(loaded, Device::Cpu, prompt.len(), bound),
+                    reference.check(loaded, ComputeDevice::Cpu, prompt.len(), bound),
                 );
             }
         }
@@ -160,9 +178,14 @@ fn one_wrong_row_fails_a_comparison() {
     let mut all = checkpoints().into_iter();
     let (folder, golden) = all.find(|one| one.0.ends_with("deepseek-v4.1")).unwrap();
     let prompt = golden.cases.last().unwrap().prompt[..48].to_vec();
-    let options = on_cpu(Quant::Int4);
+    let options = on_cpu(WeightQuantization::Int4);
     let reference = Reference::new(&folder, &options, 1, vec![prompt]);
-    let right = reference.follow(load(&folder, &options), Device::Cpu, 16, LARGEST_BOUND);
+    let right = reference.follow(
+        load(&folder, &options),
+        ComputeDevice::Cpu,
+        16,
+        LARGEST_BOUND,
+    );
     assert!(reference.judge(&right, LARGEST_BOUND).is_ok());
 
     for row in 0..right.len() {
@@ -181,36 +204,40 @@ fn one_wrong_row_fails_a_comparison() {
 /// Following the reference must not hide a fault in the model itself.
 #[test]
 fn a_model_that_reads_one_wrong_token_fails_a_comparison() {
-    let options = on_cpu(Quant::Int8);
+    let options = on_cpu(WeightQuantization::Int8);
     for (folder, golden) in checkpoints().iter().filter(|one| has_experts(&one.0)) {
         let prompt = golden.cases.last().unwrap().prompt[..24].to_vec();
         let mut reference = Reference::new(folder, &options, 1, vec![prompt]);
         reference.sequences[0][23] ^= 1;
-        let result = reference.check(load(folder, &options), Device::Cpu, 8, LARGEST_BOUND);
+        let result = reference.check(load(folder, &options), ComputeDevice::Cpu, 8, LARGEST_BOUND);
         assert!(result.is_err(), "{}: {result:?}", folder.display());
     }
 }
 
 #[test]
 fn int4_experts_differs_from_int8_only_in_routed_experts() {
-    let bytes = |format: Format, outputs: usize, inputs: usize| {
-        let (ops, zeros) = (Ops::cpu(on_cpu(Quant::Int8).path), vec![0.0; inputs]);
-        let layer = ops.linear(format, outputs, inputs, |_| Row::F32(&zeros), None, 1);
+    let bytes = |format: PackedWeightFormat, outputs: usize, inputs: usize| {
+        let (ops, zeros) = (
+            DeviceOps::cpu(on_cpu(WeightQuantization::Int8).kernel_choice),
+            vec![0.0; inputs],
+        );
+        let layer = ops.linear(format, outputs, inputs, |_| WeightRow::F32(&zeros), None, 1);
         layer.bytes()
     };
     for (folder, golden) in checkpoints() {
-        let [mut mixed, mut int8] =
-            [Quant::Int4Experts, Quant::Int8].map(|quant| load(&folder, &on_cpu(quant)).model);
-        let config = Source::open(&folder).unwrap().config().unwrap();
-        let routed = |format: Format| -> usize {
-            let mixtures = config.layers.iter().filter_map(LayerSpec::experts);
+        let [mut mixed, mut int8] = [WeightQuantization::Int4Experts, WeightQuantization::Int8]
+            .map(|quant| load(&folder, &on_cpu(quant)).model);
+        let config = WeightSource::open(&folder).unwrap().config().unwrap();
+        let routed = |format: PackedWeightFormat| -> usize {
+            let mixtures = config.layers.iter().filter_map(LayerSpec::moe);
             let each = mixtures.map(|experts| {
-                let gate_up = bytes(format, 2 * experts.intermediate, config.hidden);
-                experts.count * (gate_up + bytes(format, config.hidden, experts.intermediate))
+                let gate_up = bytes(format, 2 * experts.intermediate_size, config.hidden_size);
+                experts.count
+                    * (gate_up + bytes(format, config.hidden_size, experts.intermediate_size))
             });
             each.sum()
         };
-        let expected = routed(Format::Int8) - routed(Format::Int4);
+        let expected = routed(PackedWeightFormat::Int8) - routed(PackedWeightFormat::Int4);
         let saved = int8.weight_bytes() - mixed.weight_bytes();
         assert_eq!(saved, expected, "{}", folder.display());
 
@@ -221,31 +248,31 @@ fn int4_experts_differs_from_int8_only_in_routed_experts() {
 }
 
 /// The activations to try on a CPU, each with its bound. `docs/performance.md` has them too.
-fn bounds(folder: &Path, quant: Quant) -> Vec<(Activations, f32)> {
-    let layers = Source::open(folder).unwrap().config().unwrap().layers;
-    let has = |kind: fn(&Attention) -> bool| layers.iter().any(|layer| kind(&layer.attention));
-    if quant == Quant::F16 {
-        return vec![(Activations::Auto, 0.004)];
+fn bounds(folder: &Path, quant: WeightQuantization) -> Vec<(ActivationPrecision, f32)> {
+    let layers = WeightSource::open(folder).unwrap().config().unwrap().layers;
+    let has = |kind: fn(&AttentionSpec) -> bool| layers.iter().any(|layer| kind(&layer.attention));
+    if quant == WeightQuantization::F16 {
+        return vec![(ActivationPrecision::Auto, 0.004)];
     }
-    let wide = (Activations::Int16, 0.004);
+    let wide = (ActivationPrecision::Int16, 0.004);
     // For a sequence's first token, a recurrent head returns `(q · k) v`, normalized. Where `q · k` is
     // nearly 0, 8 bits can flip that sign, so nothing is bounded. Other families test the same products.
-    match has(|attention| matches!(attention, Attention::Recurrent(_))) {
+    match has(|attention| matches!(attention, AttentionSpec::Recurrent(_))) {
         true => vec![wide],
-        false => vec![wide, (Activations::Auto, LARGEST_BOUND)],
+        false => vec![wide, (ActivationPrecision::Auto, LARGEST_BOUND)],
     }
 }
 
-fn on_cpu(quant: Quant) -> Options {
+fn on_cpu(quant: WeightQuantization) -> ModelOptions {
     let engine = EngineOptions {
         quant,
         cache_bytes: 8 << 20,
         ..EngineOptions::default()
     };
-    Options::of(&engine).unwrap()
+    ModelOptions::from_engine_options(&engine).unwrap()
 }
 
 fn has_experts(folder: &Path) -> bool {
-    let config = Source::open(folder).unwrap().config().unwrap();
-    config.mixture().is_some()
+    let config = WeightSource::open(folder).unwrap().config().unwrap();
+    config.moe().is_some()
 }

@@ -5,35 +5,35 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use izar_http::Io;
+use izar_http::ConnectionStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::pair::{self, Pair};
-use super::parser::{Parser, PromptTokens};
-use crate::http::Endpoint;
+use super::key_pair::{self, SigningKeyPair};
+use super::parser::{PromptTokenCounts, ResponseParser};
+use crate::http::ServerEndpoint;
 
 /// Most bytes read at once: the size of a TLS record.
-const READ_BYTES: usize = 16 << 10;
+const READ_BUFFER_BYTES: usize = 16 << 10;
 
-/// Pause before an answer is resumed again. The first attempt has no pause. An election takes less
-/// than a second.
-const AGAIN: Duration = Duration::from_millis(100);
+/// The wait before another attempt to resume an answer. The first attempt does not wait. An election takes less than a
+/// second.
+const RESUME_RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Why there was no answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Failure {
+pub enum RequestFailure {
     Connect,
     /// The connection ended in the middle of an answer.
-    Cut,
+    Interrupted,
     Malformed,
     Timeout,
 }
 
-impl Failure {
+impl RequestFailure {
     pub fn name(self) -> &'static str {
         match self {
             Self::Connect => "connect",
-            Self::Cut => "cut",
+            Self::Interrupted => "cut",
             Self::Malformed => "malformed",
             Self::Timeout => "timeout",
         }
@@ -42,32 +42,32 @@ impl Failure {
 
 /// Measurements of one answer. It is reused, so that measuring allocates no memory.
 #[derive(Debug, Default)]
-pub struct Sample {
+pub struct AnswerMeasurement {
     /// When each token arrived.
     pub tokens_at: Vec<Instant>,
     pub tokens: u32,
-    pub prompt: PromptTokens,
+    pub prompt: PromptTokenCounts,
     pub status: u16,
     /// Empty if the server did not send one.
     pub request_id: String,
     /// The answer is complete and without an error.
-    pub whole: bool,
+    pub is_complete: bool,
     /// Index of the request, and a fingerprint of the text if it was streamed.
-    pub request: usize,
+    pub request_index: usize,
     pub digest: u64,
     /// For each interruption: the time until the next token.
-    pub pauses: Vec<Duration>,
+    pub resume_delays: Vec<Duration>,
     /// When the answer was interrupted, until it continues.
-    pub cut: Option<Instant>,
+    pub interrupted_at: Option<Instant>,
 }
 
-/// The requests for an endpoint. All connections take them in turn.
-pub struct Requests {
+/// The encoded requests for an endpoint. All connections take them round-robin.
+pub struct RequestPool {
     all: Vec<Vec<u8>>,
     next: AtomicUsize,
 }
 
-impl Requests {
+impl RequestPool {
     /// Panics if `all` is empty.
     pub fn new(all: Vec<Vec<u8>>) -> Self {
         assert!(!all.is_empty(), "at least one request");
@@ -76,23 +76,23 @@ impl Requests {
             next: AtomicUsize::new(0),
         }
     }
-    fn next(&self) -> usize {
+    fn next_index(&self) -> usize {
         self.next.fetch_add(1, Relaxed) % self.all.len()
     }
 }
 
 /// All endpoints with their requests, and the fingerprints of uninterrupted answers.
-pub struct Targets {
-    endpoints: Vec<(Endpoint, Requests)>,
+pub struct LoadTargets {
+    endpoints: Vec<(ServerEndpoint, RequestPool)>,
     /// For each request: the fingerprint of an uninterrupted answer, or 0 if there is none yet.
-    heard: Vec<AtomicU64>,
-    pair: Option<Pair>,
+    reference_digests: Vec<AtomicU64>,
+    key_pair: Option<SigningKeyPair>,
 }
 
-impl Targets {
+impl LoadTargets {
     /// Every endpoint gets the same requests, apart from its host name. Panics if there is no
     /// endpoint.
-    pub fn new(endpoints: Vec<(Endpoint, Requests)>) -> Self {
+    pub fn new(endpoints: Vec<(ServerEndpoint, RequestPool)>) -> Self {
         let count = endpoints
             .first()
             .expect("at least one endpoint")
@@ -101,51 +101,52 @@ impl Targets {
             .len();
         Self {
             endpoints,
-            heard: (0..count).map(|_| AtomicU64::new(0)).collect(),
-            pair: None,
+            reference_digests: (0..count).map(|_| AtomicU64::new(0)).collect(),
+            key_pair: None,
         }
     }
 
     /// Signs every request with a key pair, if there is one.
-    pub fn signed_by(self, pair: Option<Pair>) -> Self {
-        Self { pair, ..self }
+    pub fn signed_by(self, key_pair: Option<SigningKeyPair>) -> Self {
+        Self { key_pair, ..self }
     }
 
     /// Stores the fingerprint of an uninterrupted answer. At temperature 0, all answers to a
     /// request are the same.
-    pub fn hear(&self, sample: &Sample) {
-        if self.heard[sample.request].load(Relaxed) == 0 {
-            self.heard[sample.request].store(sample.digest, Relaxed);
+    pub fn record_reference(&self, measurement: &AnswerMeasurement) {
+        if self.reference_digests[measurement.request_index].load(Relaxed) == 0 {
+            self.reference_digests[measurement.request_index].store(measurement.digest, Relaxed);
         }
     }
 
     /// Whether a resumed answer equals an uninterrupted one, or `None` if there was none.
-    pub fn is_exact(&self, request: usize, digest: u64) -> Option<bool> {
-        let heard = self.heard[request].load(Relaxed);
-        (heard != 0).then_some(heard == digest)
+    pub fn is_exact(&self, request_index: usize, digest: u64) -> Option<bool> {
+        let reference = self.reference_digests[request_index].load(Relaxed);
+        (reference != 0).then_some(reference == digest)
     }
 }
 
-pub struct Client {
-    targets: Arc<Targets>,
+/// One persistent connection of the load generator.
+pub struct LoadClient {
+    targets: Arc<LoadTargets>,
     /// Index of the endpoint in use, until it fails.
-    at: usize,
-    connection: Option<Box<dyn Io>>,
-    parser: Parser,
+    endpoint_index: usize,
+    connection: Option<Box<dyn ConnectionStream>>,
+    parser: ResponseParser,
     buffer: Box<[u8]>,
     /// How often the server closed the connection between two requests.
     pub reconnects: u64,
 }
 
-impl Client {
-    /// `at` is the index of the first endpoint to use.
-    pub fn new(targets: Arc<Targets>, at: usize) -> Self {
-        let buffer = vec![0; READ_BYTES].into_boxed_slice();
+impl LoadClient {
+    /// `endpoint_index` is the index of the first endpoint to use.
+    pub fn new(targets: Arc<LoadTargets>, endpoint_index: usize) -> Self {
+        let buffer = vec![0; READ_BUFFER_BYTES].into_boxed_slice();
         Self {
             targets,
-            at,
+            endpoint_index,
             connection: None,
-            parser: Parser::default(),
+            parser: ResponseParser::default(),
             buffer,
             reconnects: 0,
         }
@@ -154,11 +155,11 @@ impl Client {
     /// Connects to the first endpoint that answers, beginning with its own.
     pub async fn connect(&mut self) -> anyhow::Result<()> {
         let endpoints = &self.targets.endpoints;
-        let mut connected = endpoints[self.at].0.connect().await;
+        let mut connected = endpoints[self.endpoint_index].0.connect().await;
         for _ in 1..endpoints.len() {
             if connected.is_err() {
-                self.at = (self.at + 1) % endpoints.len();
-                connected = endpoints[self.at].0.connect().await;
+                self.endpoint_index = (self.endpoint_index + 1) % endpoints.len();
+                connected = endpoints[self.endpoint_index].0.connect().await;
             }
         }
         self.connection = Some(connected?);
@@ -167,128 +168,163 @@ impl Client {
 
     /// Sends the next request and reads its answer, from several endpoints if necessary. Cancelling
     /// this drops the connection.
-    pub async fn exchange(&mut self, sample: &mut Sample) -> Result<(), Failure> {
+    pub async fn send_next(
+        &mut self,
+        measurement: &mut AnswerMeasurement,
+    ) -> Result<(), RequestFailure> {
         let targets = self.targets.clone();
-        let requests = &targets.endpoints[self.at].1;
-        sample.request = requests.next();
-        let first = self.ask(&requests.all[sample.request], sample).await;
-        if !self.is_cut(first) {
+        let requests = &targets.endpoints[self.endpoint_index].1;
+        measurement.request_index = requests.next_index();
+        let first = self
+            .send_request(&requests.all[measurement.request_index], measurement)
+            .await;
+        if !self.is_resumable(first) {
             return first;
         }
-        self.go_on(&targets, first, sample).await
+        self.resume(&targets, first, measurement).await
     }
 
     /// Sends a request and reads its answer from one endpoint.
-    pub async fn ask(&mut self, request: &[u8], sample: &mut Sample) -> Result<(), Failure> {
+    pub async fn send_request(
+        &mut self,
+        request: &[u8],
+        measurement: &mut AnswerMeasurement,
+    ) -> Result<(), RequestFailure> {
         // The server may have closed the connection meanwhile. Then the request is repeated once on
         // a new one.
-        let kept = self.connection.is_some();
-        self.begin(sample);
-        match self.attempt(request, sample).await {
-            Err(Failure::Cut) if kept && self.parser.is_fresh() => {
+        let was_connected = self.connection.is_some();
+        self.reset(measurement);
+        match self.attempt(request, measurement).await {
+            Err(RequestFailure::Interrupted) if was_connected && self.parser.is_fresh() => {
                 self.reconnects += 1;
-                self.attempt(request, sample).await
+                self.attempt(request, measurement).await
             }
             other => other,
         }
     }
 
-    fn begin(&mut self, sample: &mut Sample) {
+    fn reset(&mut self, measurement: &mut AnswerMeasurement) {
         self.parser.reset();
-        sample.tokens_at.clear();
-        sample.pauses.clear();
-        sample.cut = None;
+        measurement.tokens_at.clear();
+        measurement.resume_delays.clear();
+        measurement.interrupted_at = None;
     }
 
     /// Whether an answer was interrupted, and can be resumed, or repeated if no token has arrived.
-    fn is_cut(&self, result: Result<(), Failure>) -> bool {
-        let can = self.parser.last_id().is_some()
+    fn is_resumable(&self, result: Result<(), RequestFailure>) -> bool {
+        let can_retry = self.parser.last_id().is_some()
             || (self.targets.endpoints.len() > 1 && self.parser.tokens == 0);
-        let lost = match result {
-            Ok(()) => self.parser.stopping,
-            Err(failure) => matches!(failure, Failure::Cut | Failure::Connect),
+        let is_interrupted = match result {
+            Ok(()) => self.parser.is_server_stopping,
+            Err(failure) => matches!(
+                failure,
+                RequestFailure::Interrupted | RequestFailure::Connect
+            ),
         };
-        lost && can
+        is_interrupted && can_retry
     }
 
-    /// Asks one endpoint after another for the rest. The caller sets the timeout.
-    async fn go_on(
+    /// Requests the rest of the answer from one endpoint after another. The caller sets the timeout.
+    async fn resume(
         &mut self,
-        targets: &Targets,
-        mut result: Result<(), Failure>,
-        sample: &mut Sample,
-    ) -> Result<(), Failure> {
-        let mut pause = Duration::ZERO;
+        targets: &LoadTargets,
+        mut result: Result<(), RequestFailure>,
+        measurement: &mut AnswerMeasurement,
+    ) -> Result<(), RequestFailure> {
+        let mut backoff = Duration::ZERO;
         // The next controller may not know the interrupted answer yet.
-        while self.is_cut(result) || result.is_ok() && self.parser.status == 503 {
-            self.at = (self.at + 1) % targets.endpoints.len();
+        while self.is_resumable(result) || result.is_ok() && self.parser.status == 503 {
+            self.endpoint_index = (self.endpoint_index + 1) % targets.endpoints.len();
             self.connection = None;
-            tokio::time::sleep(std::mem::replace(&mut pause, AGAIN)).await;
-            let plain = &targets.endpoints[self.at].1.all[sample.request];
-            result = match self.parser.last_id().map(|id| after(plain, id)) {
+            tokio::time::sleep(std::mem::replace(&mut backoff, RESUME_RETRY_BACKOFF)).await;
+            let original = &targets.endpoints[self.endpoint_index].1.all[measurement.request_index];
+            result = match self
+                .parser
+                .last_id()
+                .map(|id| with_last_event_id(original, id))
+            {
                 Some(request) => {
-                    sample.cut.get_or_insert_with(Instant::now);
-                    self.parser.go_on();
-                    self.attempt(&request, sample).await
+                    measurement.interrupted_at.get_or_insert_with(Instant::now);
+                    self.parser.prepare_resume();
+                    self.attempt(&request, measurement).await
                 }
                 None => {
-                    self.begin(sample);
+                    self.reset(measurement);
                     self.reconnects += 1;
-                    self.attempt(plain, sample).await
+                    self.attempt(original, measurement).await
                 }
             };
         }
         result
     }
 
-    async fn attempt(&mut self, request: &[u8], sample: &mut Sample) -> Result<(), Failure> {
+    async fn attempt(
+        &mut self,
+        request: &[u8],
+        measurement: &mut AnswerMeasurement,
+    ) -> Result<(), RequestFailure> {
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
-            None => self.targets.endpoints[self.at]
+            None => self.targets.endpoints[self.endpoint_index]
                 .0
                 .connect()
                 .await
-                .map_err(|_| Failure::Connect)?,
+                .map_err(|_| RequestFailure::Connect)?,
         };
-        let signed = self.targets.pair.as_ref().map(|pair| pair.sign(request));
+        let signed = self
+            .targets
+            .key_pair
+            .as_ref()
+            .map(|key_pair| key_pair.sign(request));
         connection
             .write_all(signed.as_deref().unwrap_or(request))
             .await
-            .map_err(|_| Failure::Cut)?;
-        connection.flush().await.map_err(|_| Failure::Cut)?;
+            .map_err(|_| RequestFailure::Interrupted)?;
+        connection
+            .flush()
+            .await
+            .map_err(|_| RequestFailure::Interrupted)?;
         loop {
             let length = connection
                 .read(&mut self.buffer)
                 .await
-                .map_err(|_| Failure::Cut)?;
+                .map_err(|_| RequestFailure::Interrupted)?;
             if length == 0 {
-                return Err(Failure::Cut);
+                return Err(RequestFailure::Interrupted);
             }
             let before = self.parser.tokens;
             let done = self
                 .parser
                 .push(&self.buffer[..length])
-                .map_err(|_| Failure::Malformed)?;
+                .map_err(|_| RequestFailure::Malformed)?;
             let now = Instant::now();
-            sample
+            measurement
                 .tokens_at
                 .extend((before..self.parser.tokens).map(|_| now));
-            if sample.cut.is_some() && (self.parser.ended || self.parser.tokens > before) {
-                sample.pauses.extend(sample.cut.take().map(|cut| now - cut));
+            if measurement.interrupted_at.is_some()
+                && (self.parser.ended || self.parser.tokens > before)
+            {
+                measurement
+                    .resume_delays
+                    .extend(measurement.interrupted_at.take().map(|cut| now - cut));
             }
             if done {
                 break;
             }
         }
-        (sample.tokens, sample.status, sample.whole) = (
+        (
+            measurement.tokens,
+            measurement.status,
+            measurement.is_complete,
+        ) = (
             self.parser.tokens,
             self.parser.status,
-            self.parser.is_whole(),
+            self.parser.is_complete(),
         );
-        sample.prompt = self.parser.prompt;
-        sample.digest = self.parser.digest;
-        sample.request_id.clone_from(&self.parser.request_id);
-        if !self.parser.closes {
+        measurement.prompt = self.parser.prompt;
+        measurement.digest = self.parser.digest;
+        measurement.request_id.clone_from(&self.parser.request_id);
+        if !self.parser.closes_connection {
             self.connection = Some(connection);
         }
         Ok(())
@@ -296,15 +332,15 @@ impl Client {
 }
 
 /// A chat request as bytes.
-pub fn chat_request(endpoint: &Endpoint, key: &str, body: &serde_json::Value) -> Vec<u8> {
+pub fn chat_request(endpoint: &ServerEndpoint, key: &str, body: &serde_json::Value) -> Vec<u8> {
     let (stream, body) = (body["stream"] == true, body.to_string());
     let ids = if stream {
         "x-izar-event-ids: true\r\n"
     } else {
         ""
     };
-    let (route, bearer) = match Pair::read(key) {
-        Some(_) => (pair::ROUTE, String::new()),
+    let (route, bearer) = match SigningKeyPair::parse(key) {
+        Some(_) => (key_pair::SIGNED_CHAT_ROUTE, String::new()),
         None => (
             "/v1/chat/completions",
             format!("authorization: Bearer {key}\r\n"),
@@ -320,7 +356,7 @@ pub fn chat_request(endpoint: &Endpoint, key: &str, body: &serde_json::Value) ->
 }
 
 /// The same request with a `last-event-id` header, to resume after that event.
-fn after(request: &[u8], id: &str) -> Vec<u8> {
+fn with_last_event_id(request: &[u8], id: &str) -> Vec<u8> {
     let line = request
         .windows(2)
         .position(|end| end == b"\r\n")
@@ -348,10 +384,13 @@ mod tests {
     }
 
     /// Answers one connection after another with these bytes, and returns the requests.
-    async fn server(answers: Vec<String>) -> (Endpoint, tokio::task::JoinHandle<Vec<String>>) {
+    async fn server(
+        answers: Vec<String>,
+    ) -> (ServerEndpoint, tokio::task::JoinHandle<Vec<String>>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint =
-            Endpoint::new(&format!("http://{}", listener.local_addr().unwrap()), None).unwrap();
+            ServerEndpoint::new(&format!("http://{}", listener.local_addr().unwrap()), None)
+                .unwrap();
         let serving = tokio::spawn(async move {
             let mut asked = Vec::new();
             for answer in answers {
@@ -372,8 +411,8 @@ mod tests {
         )
     }
 
-    fn request() -> Requests {
-        Requests::new(vec![
+    fn request() -> RequestPool {
+        RequestPool::new(vec![
             b"POST / HTTP/1.1\r\nhost: h\r\ncontent-length: 0\r\n\r\n".to_vec(),
         ])
     }
@@ -395,37 +434,46 @@ mod tests {
             whole(&events(0..7)),
         ])
         .await;
-        let targets = Arc::new(Targets::new(vec![
+        let targets = Arc::new(LoadTargets::new(vec![
             (dying, request()),
             (busy, request()),
             (other, request()),
         ]));
-        let (mut client, mut sample) = (Client::new(targets.clone(), 0), Sample::default());
-        client.exchange(&mut sample).await.unwrap();
+        let (mut client, mut measurement) = (
+            LoadClient::new(targets.clone(), 0),
+            AnswerMeasurement::default(),
+        );
+        client.send_next(&mut measurement).await.unwrap();
         assert_eq!(
             (
-                sample.status,
-                sample.whole,
-                sample.tokens,
-                sample.tokens_at.len()
+                measurement.status,
+                measurement.is_complete,
+                measurement.tokens,
+                measurement.tokens_at.len()
             ),
             (200, true, 6, 6)
         );
         assert_eq!(
-            (sample.pauses.len(), targets.is_exact(0, sample.digest)),
+            (
+                measurement.resume_delays.len(),
+                targets.is_exact(0, measurement.digest)
+            ),
             (1, None)
         );
-        assert_eq!(sample.request_id, "first", "the request id stays the same");
-        let resumed = sample.digest;
-        client.exchange(&mut sample).await.unwrap();
+        assert_eq!(
+            measurement.request_id, "first",
+            "the request id stays the same"
+        );
+        let resumed = measurement.digest;
+        client.send_next(&mut measurement).await.unwrap();
         assert!(
-            sample.pauses.is_empty() && sample.request_id.is_empty(),
+            measurement.resume_delays.is_empty() && measurement.request_id.is_empty(),
             "this one was not interrupted and has no id"
         );
-        targets.hear(&sample);
+        targets.record_reference(&measurement);
         assert_eq!(targets.is_exact(0, resumed), Some(true));
-        client.exchange(&mut sample).await.unwrap();
-        assert_eq!(targets.is_exact(0, sample.digest), Some(false));
+        client.send_next(&mut measurement).await.unwrap();
+        assert_eq!(targets.is_exact(0, measurement.digest), Some(false));
         assert!(!asked_first.await.unwrap()[0].contains("last-event-id"));
         let line = "POST / HTTP/1.1\r\nlast-event-id: s-3\r\nhost: h\r\n";
         assert!(
@@ -438,19 +486,27 @@ mod tests {
 
     #[tokio::test]
     async fn a_request_without_an_answer_is_repeated_on_another_endpoint() {
-        let gone = Endpoint::new("http://127.0.0.1:1", None).unwrap();
+        let gone = ServerEndpoint::new("http://127.0.0.1:1", None).unwrap();
         let (other, _) = server(vec![whole(&events(0..2))]).await;
-        let targets = Arc::new(Targets::new(vec![
+        let targets = Arc::new(LoadTargets::new(vec![
             (gone.clone(), request()),
             (other, request()),
         ]));
-        let (mut client, mut sample) = (Client::new(targets, 0), Sample::default());
-        client.exchange(&mut sample).await.unwrap();
+        let (mut client, mut measurement) =
+            (LoadClient::new(targets, 0), AnswerMeasurement::default());
+        client.send_next(&mut measurement).await.unwrap();
         assert_eq!(
-            (sample.tokens, client.reconnects, sample.pauses.len()),
+            (
+                measurement.tokens,
+                client.reconnects,
+                measurement.resume_delays.len()
+            ),
             (2, 1, 0)
         );
-        let mut alone = Client::new(Arc::new(Targets::new(vec![(gone, request())])), 0);
-        assert_eq!(alone.exchange(&mut sample).await, Err(Failure::Connect));
+        let mut alone = LoadClient::new(Arc::new(LoadTargets::new(vec![(gone, request())])), 0);
+        assert_eq!(
+            alone.send_next(&mut measurement).await,
+            Err(RequestFailure::Connect)
+        );
     }
 }

@@ -4,17 +4,17 @@ use serde::Serialize;
 
 /// Units per second of the times in /proc/PID/stat (USER_HZ), on every architecture that Izar
 /// supports.
-const TICKS: f64 = 100.0;
+const CLOCK_TICKS_PER_SECOND: f64 = 100.0;
 
 /// A process whose CPU time is shown.
 #[derive(Debug, Clone)]
-pub struct Watched {
+pub struct WatchedProcess {
     pub name: String,
     pub pid: u32,
 }
 
-impl Watched {
-    pub fn pid(pid: u32) -> Self {
+impl WatchedProcess {
+    pub fn from_pid(pid: u32) -> Self {
         Self {
             name: format!("pid {pid}"),
             pid,
@@ -24,7 +24,7 @@ impl Watched {
 
 /// CPU seconds of a process while it was measured.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct Used {
+pub struct ProcessCpuUsage {
     pub name: String,
     pub pid: u32,
     /// `None` if the process ended meanwhile.
@@ -32,16 +32,16 @@ pub struct Used {
 }
 
 /// CPU seconds of a process since its start, including threads that have ended.
-pub fn of_process(pid: u32) -> Option<f64> {
-    seconds(&std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
+pub fn process_seconds(pid: u32) -> Option<f64> {
+    parse_stat_seconds(&std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
 }
 
 /// CPU seconds of the threads in this process with a given name.
-pub fn of_own_threads(name: &str) -> f64 {
+pub fn own_thread_seconds(name: &str) -> f64 {
     let Ok(tasks) = std::fs::read_dir("/proc/self/task") else {
         return 0.0;
     };
-    let used = |task: std::fs::DirEntry| {
+    let thread_ns = |task: std::fs::DirEntry| {
         let comm = std::fs::read_to_string(task.path().join("comm")).ok()?;
         if comm.trim_end() != name {
             return None;
@@ -49,26 +49,32 @@ pub fn of_own_threads(name: &str) -> f64 {
         let times = std::fs::read_to_string(task.path().join("schedstat")).ok()?;
         times.split(' ').next()?.parse::<f64>().ok()
     };
-    tasks.flatten().filter_map(used).sum::<f64>() / 1e9
+    tasks.flatten().filter_map(thread_ns).sum::<f64>() / 1e9
 }
 
 /// The sum of fields 14 (utime) and 15 (stime). The command name in field 2 may contain spaces and
 /// parentheses.
-fn seconds(stat: &str) -> Option<f64> {
+fn parse_stat_seconds(stat: &str) -> Option<f64> {
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_whitespace().skip(11);
     let (user, system): (f64, f64) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
-    Some((user + system) / TICKS)
+    Some((user + system) / CLOCK_TICKS_PER_SECOND)
 }
 
 /// The CPU time used between two readings.
-pub fn difference(watched: &[Watched], before: &[Option<f64>], after: &[Option<f64>]) -> Vec<Used> {
-    let used = |((watched, before), after): ((&Watched, &Option<f64>), &Option<f64>)| Used {
-        name: watched.name.clone(),
-        pid: watched.pid,
-        cpu_s: before.zip(*after).map(|(before, after)| after - before),
+pub fn difference(
+    watched: &[WatchedProcess],
+    before: &[Option<f64>],
+    after: &[Option<f64>],
+) -> Vec<ProcessCpuUsage> {
+    let usage = |((watched, before), after): ((&WatchedProcess, &Option<f64>), &Option<f64>)| {
+        ProcessCpuUsage {
+            name: watched.name.clone(),
+            pid: watched.pid,
+            cpu_s: before.zip(*after).map(|(before, after)| after - before),
+        }
     };
-    watched.iter().zip(before).zip(after).map(used).collect()
+    watched.iter().zip(before).zip(after).map(usage).collect()
 }
 
 #[cfg(test)]
@@ -78,8 +84,8 @@ mod tests {
     #[test]
     fn times_are_found_after_any_command_name() {
         let stat = "7 (a) b (c) S 1 7 7 0 -1 4194560 1 0 0 0 250 50 0 0 20 0 1 0 5 1 1";
-        assert_eq!(seconds(stat), Some(3.0));
-        assert_eq!(seconds("nonsense"), None);
-        assert!(of_process(std::process::id()).is_some());
+        assert_eq!(parse_stat_seconds(stat), Some(3.0));
+        assert_eq!(parse_stat_seconds("nonsense"), None);
+        assert!(process_seconds(std::process::id()).is_some());
     }
 }

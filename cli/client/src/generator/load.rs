@@ -15,109 +15,109 @@ use anyhow::Context;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
-use super::client::{Client, Failure, Sample, Targets};
-use super::cpu::{self, Used, Watched};
-use super::schedule::{Arrivals, Schedule};
-use super::stats::Stats;
+use super::client::{AnswerMeasurement, LoadClient, LoadTargets, RequestFailure};
+use super::cpu::{self, ProcessCpuUsage, WatchedProcess};
+use super::schedule::{ArrivalDistribution, ArrivalSchedule};
+use super::stats::LoadStats;
 
 /// Most due requests that wait for a connection of one thread. With more, the server is hopelessly
 /// behind, and further requests are counted as the error `overload`.
-const QUEUE_LIMIT: usize = 100_000;
+const MAX_QUEUED_REQUESTS: usize = 100_000;
 
 /// Pause after a failure, so that an unreachable server does not cause a busy loop.
-const FAILURE_PAUSE: Duration = Duration::from_millis(10);
+const FAILURE_BACKOFF: Duration = Duration::from_millis(10);
 
-/// Time between the last connection and the first request.
-const LEAD: Duration = Duration::from_millis(10);
+/// The time between opening the last connection and sending the first request.
+const LOAD_START_DELAY: Duration = Duration::from_millis(10);
 
 /// The name of the generator's threads.
-const THREAD: &str = "bench-load";
+const GENERATOR_THREAD_NAME: &str = "bench-load";
 
 #[derive(Debug, Clone, Copy)]
-pub enum Loop {
+pub enum LoadLoopMode {
     Closed,
     Open {
         rate: f64,
-        arrivals: Arrivals,
+        arrivals: ArrivalDistribution,
         seed: u64,
     },
 }
 
 #[derive(Debug, Clone, Copy)]
-pub enum Until {
+pub enum LoadStopCondition {
     Requests(u64),
     Elapsed(Duration),
 }
 
 /// The load to generate.
-pub struct Load {
-    pub targets: Arc<Targets>,
+pub struct LoadSpec {
+    pub targets: Arc<LoadTargets>,
     /// The connections spread over this many endpoints. The others are only used when one fails.
-    pub spread: usize,
+    pub primary_endpoints: usize,
     pub connections: usize,
     pub threads: usize,
-    pub how: Loop,
-    pub until: Until,
+    pub mode: LoadLoopMode,
+    pub until: LoadStopCondition,
     pub warmup: Duration,
     pub timeout: Duration,
     /// Keep the request ids of complete answers.
     pub keep_ids: bool,
 }
 
-/// The results.
+/// The results of a run of the load generator.
 #[derive(Debug)]
-pub struct Measured {
-    pub stats: Stats,
+pub struct LoadResults {
+    pub stats: LoadStats,
     /// Duration of the measurement.
     pub seconds: f64,
-    pub cpu: Vec<Used>,
+    pub cpu: Vec<ProcessCpuUsage>,
     /// CPU seconds of the load generator, without the server for canned answers.
     pub generator_cpu_s: f64,
 }
 
 /// The times of the measurement, which are the same for all threads.
 #[derive(Debug, Clone, Copy)]
-struct Window {
+struct MeasurementWindow {
     start: Instant,
-    warm: Instant,
+    warmup_end: Instant,
     end: Option<Instant>,
 }
 
 /// State that the generator threads share.
-struct Shared {
-    load: Load,
-    window: watch::Receiver<Option<Window>>,
+struct GeneratorShared {
+    load: LoadSpec,
+    window: watch::Receiver<Option<MeasurementWindow>>,
     /// How many more requests to measure, if their number is limited.
-    tickets: AtomicU64,
+    remaining_requests: AtomicU64,
 }
 
 /// Due requests of one thread in the open loop. `None` stops a connection.
-struct Queue {
+struct DueRequestQueue {
     due: Mutex<VecDeque<Option<Instant>>>,
     /// One permit for each entry.
-    filled: Semaphore,
+    available: Semaphore,
 }
 
-impl Queue {
+impl DueRequestQueue {
     fn new() -> Self {
         Self {
             due: Mutex::default(),
-            filled: Semaphore::new(0),
+            available: Semaphore::new(0),
         }
     }
     /// Returns false if the queue is full.
     fn push(&self, due: Option<Instant>) -> bool {
         let mut queue = self.due.lock().expect("no panic while the queue is held");
-        if due.is_some() && queue.len() >= QUEUE_LIMIT {
+        if due.is_some() && queue.len() >= MAX_QUEUED_REQUESTS {
             return false;
         }
         queue.push_back(due);
         drop(queue);
-        self.filled.add_permits(1);
+        self.available.add_permits(1);
         true
     }
     async fn pop(&self) -> Option<Instant> {
-        self.filled.acquire().await.ok()?.forget();
+        self.available.acquire().await.ok()?.forget();
         self.due
             .lock()
             .expect("no panic while the queue is held")
@@ -126,30 +126,30 @@ impl Queue {
 }
 
 /// Generates the load until the end.
-pub fn run(load: Load, watched: &[Watched]) -> anyhow::Result<Measured> {
-    let (announce, window) = watch::channel(None);
+pub fn run(load: LoadSpec, watched: &[WatchedProcess]) -> anyhow::Result<LoadResults> {
+    let (window_sender, window) = watch::channel(None);
     let tickets = match load.until {
-        Until::Requests(count) => count,
-        Until::Elapsed(_) => u64::MAX,
+        LoadStopCondition::Requests(count) => count,
+        LoadStopCondition::Elapsed(_) => u64::MAX,
     };
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(GeneratorShared {
         load,
         window,
-        tickets: AtomicU64::new(tickets),
+        remaining_requests: AtomicU64::new(tickets),
     });
-    let queues: Vec<Arc<Queue>> = (0..shared.load.threads)
-        .map(|_| Arc::new(Queue::new()))
+    let queues: Vec<Arc<DueRequestQueue>> = (0..shared.load.threads)
+        .map(|_| Arc::new(DueRequestQueue::new()))
         .collect();
     // Each thread reports once that it is ready.
     let (ready, readiness) = mpsc::sync_channel(shared.load.threads);
-    let threads: Vec<JoinHandle<Stats>> = queues
+    let threads: Vec<JoinHandle<LoadStats>> = queues
         .iter()
         .enumerate()
         .map(|(index, queue)| {
             let (shared, queue, ready) = (shared.clone(), queue.clone(), ready.clone());
-            let body = move || generator(index, &shared, &queue, &ready);
+            let body = move || run_thread(index, &shared, &queue, &ready);
             std::thread::Builder::new()
-                .name(THREAD.to_owned())
+                .name(GENERATOR_THREAD_NAME.to_owned())
                 .spawn(body)
                 .context("start a thread")
         })
@@ -160,67 +160,73 @@ pub fn run(load: Load, watched: &[Watched]) -> anyhow::Result<Measured> {
             .recv()
             .context("a generator thread ended early")??;
     }
-    let window = shared.load.window_from(Instant::now() + LEAD);
-    announce.send_replace(Some(window));
+    let window = shared.load.window_from(Instant::now() + LOAD_START_DELAY);
+    window_sender.send_replace(Some(window));
     let clock = start_clock(&shared, &queues, window)?;
-    let mut measured = watch_cpu(window, watched, threads)?;
+    let mut results = watch_cpu(window, watched, threads)?;
     if let Some(clock) = clock {
         let overload = clock
             .join()
             .map_err(|_| anyhow::anyhow!("the clock thread panicked"))?;
         if overload > 0 {
-            measured
-                .stats
-                .errors
-                .insert("overload".to_owned(), overload);
+            results.stats.errors.insert("overload".to_owned(), overload);
         }
     }
-    measured.stats.compare(&shared.load.targets);
-    Ok(measured)
+    results.stats.compare_resumed(&shared.load.targets);
+    Ok(results)
 }
 
-impl Load {
-    fn window_from(&self, start: Instant) -> Window {
-        let warm = start + self.warmup;
+impl LoadSpec {
+    fn window_from(&self, start: Instant) -> MeasurementWindow {
+        let warmup_end = start + self.warmup;
         let end = match self.until {
-            Until::Requests(_) => None,
-            Until::Elapsed(time) => Some(warm + time),
+            LoadStopCondition::Requests(_) => None,
+            LoadStopCondition::Elapsed(time) => Some(warmup_end + time),
         };
-        Window { start, warm, end }
+        MeasurementWindow {
+            start,
+            warmup_end,
+            end,
+        }
     }
 }
 
 /// Waits for the threads, and reads CPU times at the beginning and end of the measurement.
 fn watch_cpu(
-    window: Window,
-    watched: &[Watched],
-    threads: Vec<JoinHandle<Stats>>,
-) -> anyhow::Result<Measured> {
-    let look = || -> Vec<Option<f64>> { watched.iter().map(|w| cpu::of_process(w.pid)).collect() };
-    let own = || {
-        cpu::of_process(std::process::id()).unwrap_or(0.0)
-            - cpu::of_own_threads(super::ceiling::THREAD)
+    window: MeasurementWindow,
+    watched: &[WatchedProcess],
+    threads: Vec<JoinHandle<LoadStats>>,
+) -> anyhow::Result<LoadResults> {
+    let read_watched_cpu = || -> Vec<Option<f64>> {
+        watched
+            .iter()
+            .map(|w| cpu::process_seconds(w.pid))
+            .collect()
     };
-    sleep_until(window.warm);
-    let (before, own_before) = (look(), own());
+    let read_own_cpu = || {
+        cpu::process_seconds(std::process::id()).unwrap_or(0.0)
+            - cpu::own_thread_seconds(super::canned_server::SERVER_THREAD_NAME)
+    };
+    sleep_until(window.warmup_end);
+    let (before, own_before) = (read_watched_cpu(), read_own_cpu());
     let mut after = None;
     if let Some(end) = window.end {
         sleep_until(end);
-        after = Some((look(), own()));
+        after = Some((read_watched_cpu(), read_own_cpu()));
     }
-    let mut stats = Stats::default();
+    let mut stats = LoadStats::default();
     for thread in threads {
-        stats.add(
+        stats.merge(
             &thread
                 .join()
                 .map_err(|_| anyhow::anyhow!("a generator thread panicked"))?,
         );
     }
     let ended = window.end.unwrap_or_else(Instant::now);
-    let (after, own_after) = after.unwrap_or_else(|| (look(), own()));
-    Ok(Measured {
+    let (after, own_after) = after.unwrap_or_else(|| (read_watched_cpu(), read_own_cpu()));
+    Ok(LoadResults {
         stats,
-        seconds: (ended - window.warm).as_secs_f64(),
+        seconds: (ended - window.warmup_end).as_secs_f64(),
         cpu: cpu::difference(watched, &before, &after),
         generator_cpu_s: own_after - own_before,
     })
@@ -233,36 +239,36 @@ fn sleep_until(at: Instant) {
 /// Starts the clock thread of the open loop, which returns how many requests did not fit into their
 /// queue.
 fn start_clock(
-    shared: &Arc<Shared>,
-    queues: &[Arc<Queue>],
-    window: Window,
+    shared: &Arc<GeneratorShared>,
+    queues: &[Arc<DueRequestQueue>],
+    window: MeasurementWindow,
 ) -> anyhow::Result<Option<JoinHandle<u64>>> {
-    let Loop::Open {
+    let LoadLoopMode::Open {
         rate,
         arrivals,
         seed,
-    } = shared.load.how
+    } = shared.load.mode
     else {
         return Ok(None);
     };
     let (queues, connections) = (queues.to_vec(), shared.load.connections);
-    let mut left = match shared.load.until {
-        Until::Requests(count) => count,
-        Until::Elapsed(_) => u64::MAX,
+    let mut remaining = match shared.load.until {
+        LoadStopCondition::Requests(count) => count,
+        LoadStopCondition::Elapsed(_) => u64::MAX,
     };
     let body = move || {
         let mut overload = 0;
-        for (i, offset) in Schedule::new(arrivals, rate, seed).enumerate() {
+        for (i, offset) in ArrivalSchedule::new(arrivals, rate, seed).enumerate() {
             let due = window.start + offset;
-            if left == 0 || window.end.is_some_and(|end| due >= end) {
+            if remaining == 0 || window.end.is_some_and(|end| due >= end) {
                 break;
             }
             sleep_until(due);
             if !queues[i % queues.len()].push(Some(due)) {
                 overload += 1;
             }
-            if due >= window.warm {
-                left -= 1;
+            if due >= window.warmup_end {
+                remaining -= 1;
             }
         }
         for queue in &queues {
@@ -280,12 +286,12 @@ fn start_clock(
 }
 
 /// One thread: opens its share of the connections, reports that, and runs them.
-fn generator(
+fn run_thread(
     index: usize,
-    shared: &Arc<Shared>,
-    queue: &Arc<Queue>,
+    shared: &Arc<GeneratorShared>,
+    queue: &Arc<DueRequestQueue>,
     ready: &mpsc::SyncSender<anyhow::Result<()>>,
-) -> Stats {
+) -> LoadStats {
     let runtime = match tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -293,7 +299,7 @@ fn generator(
         Ok(runtime) => runtime,
         Err(error) => {
             let _ = ready.send(Err(error.into()));
-            return Stats::default();
+            return LoadStats::default();
         }
     };
     runtime.block_on(async {
@@ -301,17 +307,17 @@ fn generator(
             Ok(clients) => clients,
             Err(error) => {
                 let _ = ready.send(Err(error));
-                return Stats::default();
+                return LoadStats::default();
             }
         };
-        let answered = shared.load.keep_ids.then(Vec::new);
-        let stats = Arc::new(Mutex::new(Stats {
-            answered,
-            ..Stats::default()
+        let answered_ids = shared.load.keep_ids.then(Vec::new);
+        let stats = Arc::new(Mutex::new(LoadStats {
+            answered_ids,
+            ..LoadStats::default()
         }));
         let mut connections = JoinSet::new();
         for client in clients {
-            connections.spawn(connection(
+            connections.spawn(run_connection(
                 client,
                 shared.clone(),
                 queue.clone(),
@@ -326,11 +332,11 @@ fn generator(
 }
 
 /// The connections of one thread: number `index`, `index + threads`, and so on.
-async fn connect(index: usize, shared: &Shared) -> anyhow::Result<Vec<Client>> {
+async fn connect(index: usize, shared: &GeneratorShared) -> anyhow::Result<Vec<LoadClient>> {
     let load = &shared.load;
     let mut clients = Vec::new();
     for number in (index..load.connections).step_by(load.threads) {
-        let mut client = Client::new(load.targets.clone(), number % load.spread);
+        let mut client = LoadClient::new(load.targets.clone(), number % load.primary_endpoints);
         client.connect().await?;
         clients.push(client);
     }
@@ -338,11 +344,11 @@ async fn connect(index: usize, shared: &Shared) -> anyhow::Result<Vec<Client>> {
 }
 
 /// One connection, from the first request to the last.
-async fn connection(
-    mut client: Client,
-    shared: Arc<Shared>,
-    queue: Arc<Queue>,
-    stats: Arc<Mutex<Stats>>,
+async fn run_connection(
+    mut client: LoadClient,
+    shared: Arc<GeneratorShared>,
+    queue: Arc<DueRequestQueue>,
+    stats: Arc<Mutex<LoadStats>>,
 ) {
     let mut window = shared.window.clone();
     let Ok(window) = window.wait_for(Option::is_some).await.map(|w| *w) else {
@@ -350,10 +356,10 @@ async fn connection(
     };
     let Some(window) = window else { return };
     tokio::time::sleep_until(window.start.into()).await;
-    let open = matches!(shared.load.how, Loop::Open { .. });
-    let mut sample = Sample::default();
+    let is_open_loop = matches!(shared.load.mode, LoadLoopMode::Open { .. });
+    let mut measurement = AnswerMeasurement::default();
     loop {
-        let scheduled = if open {
+        let scheduled = if is_open_loop {
             match queue.pop().await {
                 Some(due) => Some(due),
                 None => break,
@@ -363,31 +369,33 @@ async fn connection(
         };
         let sent = Instant::now();
         let begun = scheduled.unwrap_or(sent);
-        let mut measured = begun >= window.warm;
-        if !open
-            && (window.end.is_some_and(|end| sent >= end) || (measured && !shared.take_ticket()))
+        let mut is_measured = begun >= window.warmup_end;
+        if !is_open_loop
+            && (window.end.is_some_and(|end| sent >= end)
+                || (is_measured && !shared.try_claim_request()))
         {
             break;
         }
-        let result = tokio::time::timeout(shared.load.timeout, client.exchange(&mut sample)).await;
+        let result =
+            tokio::time::timeout(shared.load.timeout, client.send_next(&mut measurement)).await;
         let ended = Instant::now();
-        let result = result.unwrap_or(Err(Failure::Timeout));
+        let result = result.unwrap_or(Err(RequestFailure::Timeout));
         // Late answers do not count in the closed loop. But failures always count, and so does
         // everything that was scheduled in the open loop. Leaving these out would make the server
         // look better than it is.
-        measured &= open || result.is_err() || window.end.is_none_or(|end| ended <= end);
-        if result.is_ok() && sample.whole && sample.pauses.is_empty() {
-            shared.load.targets.hear(&sample);
+        is_measured &= is_open_loop || result.is_err() || window.end.is_none_or(|end| ended <= end);
+        if result.is_ok() && measurement.is_complete && measurement.resume_delays.is_empty() {
+            shared.load.targets.record_reference(&measurement);
         }
-        if measured {
+        if is_measured {
             let mut stats = stats.lock().expect("no panic while the counts are held");
             match result {
-                Ok(()) => stats.answer(&sample, sent, ended, scheduled),
-                Err(failure) => stats.failure(failure),
+                Ok(()) => stats.record_answer(&measurement, sent, ended, scheduled),
+                Err(failure) => stats.record_failure(failure),
             }
         }
         if result.is_err() {
-            tokio::time::sleep(FAILURE_PAUSE).await;
+            tokio::time::sleep(FAILURE_BACKOFF).await;
         }
     }
     stats
@@ -396,9 +404,9 @@ async fn connection(
         .reconnects += client.reconnects;
 }
 
-impl Shared {
-    fn take_ticket(&self) -> bool {
-        self.tickets
+impl GeneratorShared {
+    fn try_claim_request(&self) -> bool {
+        self.remaining_requests
             .fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1))
             .is_ok()
     }

@@ -1,28 +1,28 @@
 //! Parses an HTTP/1.1 response as it arrives and counts the tokens in it, with as little work as
 //! possible. Pure.
 
-use crate::sse::{Scanner, after_key};
+use crate::sse::{SseScanner, after_key};
 
 /// Longest response head.
-const HEAD_LIMIT: usize = 16 << 10;
+const MAX_RESPONSE_HEAD_BYTES: usize = 16 << 10;
 
 /// Most bytes of a body that are kept for counting. The rest is read and dropped.
-const BODY_LIMIT: usize = 1 << 20;
+const MAX_BUFFERED_BODY_BYTES: usize = 1 << 20;
 
 /// Most digits in the length of a chunk, which has 64 bits.
-const CHUNK_DIGITS: usize = 16;
+const MAX_CHUNK_SIZE_DIGITS: usize = 16;
 
 /// The bytes are not a valid response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("malformed response")]
-pub struct Malformed;
+pub struct MalformedResponse;
 
 /// The part of the response that comes next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum At {
+enum HttpParseState {
     Head,
     /// A body of known length, with this many bytes left.
-    Length(u64),
+    FixedLengthBody(u64),
     /// The line with the length of a chunk.
     ChunkSize {
         digits: usize,
@@ -42,80 +42,80 @@ enum At {
 
 /// Tokens in a prompt, and how many of them came from a cache. 0 if the answer does not state them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct PromptTokens {
-    pub all: u32,
+pub struct PromptTokenCounts {
+    pub total: u32,
     pub cached: u32,
 }
 
-/// One response. `reset` prepares for the next one and keeps the memory. `go_on` prepares for the
-/// rest of an interrupted answer.
+/// Parses one response. `reset` prepares for the next one and keeps the memory. `prepare_resume` prepares for the rest
+/// of an interrupted answer.
 #[derive(Debug)]
-pub struct Parser {
-    at: At,
+pub struct ResponseParser {
+    state: HttpParseState,
     head: Vec<u8>,
     body: Vec<u8>,
-    scanner: Scanner,
+    scanner: SseScanner,
     pub status: u16,
     /// The request id, from the `x-request-id` header of the first response. Empty if there is
     /// none.
     pub request_id: String,
-    stream: bool,
+    is_stream: bool,
     /// The server will close the connection.
-    pub closes: bool,
+    pub closes_connection: bool,
     /// Tokens in the whole answer.
     pub tokens: u32,
     /// Tokens in the prompt.
-    pub prompt: PromptTokens,
+    pub prompt: PromptTokenCounts,
     /// A fingerprint of the whole answer's text.
     pub digest: u64,
     /// The server is stopping, and another one continues the answer.
-    pub stopping: bool,
+    pub is_server_stopping: bool,
     /// The stream carried an error instead of an answer.
     pub failed: bool,
     /// The stream ended with `[DONE]`.
     pub ended: bool,
 }
 
-impl Default for Parser {
+impl Default for ResponseParser {
     fn default() -> Self {
         Self {
-            at: At::Head,
+            state: HttpParseState::Head,
             head: Vec::new(),
             body: Vec::new(),
-            scanner: Scanner::with_ids(),
+            scanner: SseScanner::with_ids(),
             status: 0,
             request_id: String::new(),
-            stream: false,
-            closes: false,
+            is_stream: false,
+            closes_connection: false,
             tokens: 0,
-            prompt: PromptTokens::default(),
+            prompt: PromptTokenCounts::default(),
             digest: 0,
-            stopping: false,
+            is_server_stopping: false,
             failed: false,
             ended: false,
         }
     }
 }
 
-impl Parser {
+impl ResponseParser {
     pub fn reset(&mut self) {
-        self.go_on();
+        self.prepare_resume();
         self.scanner.reset();
         self.request_id.clear();
         (self.tokens, self.digest) = (0, 0);
     }
 
     /// Prepares for the rest of the same answer.
-    pub fn go_on(&mut self) {
-        self.at = At::Head;
+    pub fn prepare_resume(&mut self) {
+        self.state = HttpParseState::Head;
         self.head.clear();
         self.body.clear();
         self.scanner.clear();
-        (self.status, self.prompt) = (0, PromptTokens::default());
+        (self.status, self.prompt) = (0, PromptTokenCounts::default());
         (
-            self.stream,
-            self.closes,
-            self.stopping,
+            self.is_stream,
+            self.closes_connection,
+            self.is_server_stopping,
             self.failed,
             self.ended,
         ) = (false, false, false, false, false);
@@ -128,134 +128,138 @@ impl Parser {
 
     /// Whether no byte of the response has arrived.
     pub fn is_fresh(&self) -> bool {
-        self.at == At::Head && self.head.is_empty()
+        self.state == HttpParseState::Head && self.head.is_empty()
     }
 
     /// Whether the answer is complete and without an error.
-    pub fn is_whole(&self) -> bool {
-        !self.failed && (!self.stream || self.ended)
+    pub fn is_complete(&self) -> bool {
+        !self.failed && (!self.is_stream || self.ended)
     }
 
     /// Parses the next bytes. Returns true when the response is complete. Further bytes are an
     /// error, because there is only one request at a time.
-    pub fn push(&mut self, bytes: &[u8]) -> Result<bool, Malformed> {
+    pub fn push(&mut self, bytes: &[u8]) -> Result<bool, MalformedResponse> {
         let mut rest = bytes;
         while !rest.is_empty() {
-            rest = match self.at {
-                At::Head => self.head(rest)?,
-                At::Length(left) => {
-                    let (data, after) = split(rest, left);
-                    self.data(data)?;
+            rest = match self.state {
+                HttpParseState::Head => self.parse_head(rest)?,
+                HttpParseState::FixedLengthBody(left) => {
+                    let (data, after) = split_at_most(rest, left);
+                    self.parse_body(data)?;
                     let left = left - data.len() as u64;
-                    self.at = if left == 0 {
-                        self.complete()
+                    self.state = if left == 0 {
+                        self.finish_body()
                     } else {
-                        At::Length(left)
+                        HttpParseState::FixedLengthBody(left)
                     };
                     after
                 }
-                At::Chunk(left) => {
-                    let (data, after) = split(rest, left);
-                    self.data(data)?;
+                HttpParseState::Chunk(left) => {
+                    let (data, after) = split_at_most(rest, left);
+                    self.parse_body(data)?;
                     let left = left - data.len() as u64;
-                    self.at = if left == 0 {
-                        At::ChunkEnd
+                    self.state = if left == 0 {
+                        HttpParseState::ChunkEnd
                     } else {
-                        At::Chunk(left)
+                        HttpParseState::Chunk(left)
                     };
                     after
                 }
-                At::ChunkSize {
+                HttpParseState::ChunkSize {
                     digits,
                     size,
                     extension,
                 } => {
-                    self.at = chunk_size(rest[0], digits, size, extension)?;
+                    self.state = parse_chunk_size_byte(rest[0], digits, size, extension)?;
                     &rest[1..]
                 }
-                At::ChunkEnd => {
+                HttpParseState::ChunkEnd => {
                     match rest[0] {
                         b'\r' => {}
                         b'\n' => {
-                            self.at = At::ChunkSize {
+                            self.state = HttpParseState::ChunkSize {
                                 digits: 0,
                                 size: 0,
                                 extension: false,
                             }
                         }
-                        _ => return Err(Malformed),
+                        _ => return Err(MalformedResponse),
                     }
                     &rest[1..]
                 }
-                At::Trailer { blank } => {
-                    self.at = match rest[0] {
-                        b'\r' => At::Trailer { blank },
-                        b'\n' if blank => self.complete(),
-                        b'\n' => At::Trailer { blank: true },
-                        _ => At::Trailer { blank: false },
+                HttpParseState::Trailer { blank } => {
+                    self.state = match rest[0] {
+                        b'\r' => HttpParseState::Trailer { blank },
+                        b'\n' if blank => self.finish_body(),
+                        b'\n' => HttpParseState::Trailer { blank: true },
+                        _ => HttpParseState::Trailer { blank: false },
                     };
                     &rest[1..]
                 }
-                At::Done => return Err(Malformed),
+                HttpParseState::Done => return Err(MalformedResponse),
             };
         }
-        Ok(self.at == At::Done)
+        Ok(self.state == HttpParseState::Done)
     }
 
     /// Collects the head. Returns the bytes after it.
-    fn head<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8], Malformed> {
+    fn parse_head<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8], MalformedResponse> {
         let before = self.head.len();
-        self.head
-            .extend_from_slice(&bytes[..bytes.len().min(HEAD_LIMIT + 1 - before.min(HEAD_LIMIT))]);
+        self.head.extend_from_slice(
+            &bytes[..bytes
+                .len()
+                .min(MAX_RESPONSE_HEAD_BYTES + 1 - before.min(MAX_RESPONSE_HEAD_BYTES))],
+        );
         let mut headers = [httparse::EMPTY_HEADER; 32];
         let mut response = httparse::Response::new(&mut headers);
         let httparse::Status::Complete(length) =
-            response.parse(&self.head).map_err(|_| Malformed)?
+            response.parse(&self.head).map_err(|_| MalformedResponse)?
         else {
-            return if self.head.len() > HEAD_LIMIT {
-                Err(Malformed)
+            return if self.head.len() > MAX_RESPONSE_HEAD_BYTES {
+                Err(MalformedResponse)
             } else {
                 Ok(&[])
             };
         };
-        self.status = response.code.ok_or(Malformed)?;
+        self.status = response.code.ok_or(MalformedResponse)?;
         let mut body_length = None;
         let mut chunked = false;
         for header in response.headers.iter() {
             if header.name.eq_ignore_ascii_case("content-length") {
-                let text = std::str::from_utf8(header.value).map_err(|_| Malformed)?;
-                body_length = Some(text.trim().parse::<u64>().map_err(|_| Malformed)?);
+                let text = std::str::from_utf8(header.value).map_err(|_| MalformedResponse)?;
+                body_length = Some(text.trim().parse::<u64>().map_err(|_| MalformedResponse)?);
             } else if header.name.eq_ignore_ascii_case("transfer-encoding") {
                 chunked = header.value.eq_ignore_ascii_case(b"chunked");
             } else if header.name.eq_ignore_ascii_case("content-type") {
-                self.stream = header.value.starts_with(b"text/event-stream");
+                self.is_stream = header.value.starts_with(b"text/event-stream");
             } else if header.name.eq_ignore_ascii_case("connection") {
-                self.closes = header.value.eq_ignore_ascii_case(b"close");
+                self.closes_connection = header.value.eq_ignore_ascii_case(b"close");
             } else if self.request_id.is_empty() && header.name.eq_ignore_ascii_case("x-request-id")
             {
                 self.request_id
-                    .push_str(std::str::from_utf8(header.value).map_err(|_| Malformed)?);
+                    .push_str(std::str::from_utf8(header.value).map_err(|_| MalformedResponse)?);
             }
         }
-        self.at = match (chunked, body_length) {
-            (true, _) => At::ChunkSize {
+        self.state = match (chunked, body_length) {
+            (true, _) => HttpParseState::ChunkSize {
                 digits: 0,
                 size: 0,
                 extension: false,
             },
-            (false, Some(0)) => self.complete(),
-            (false, Some(length)) => At::Length(length),
+            (false, Some(0)) => self.finish_body(),
+            (false, Some(length)) => HttpParseState::FixedLengthBody(length),
             // The body would end with the connection. Servers with persistent connections do not do
             // this.
-            (false, None) => return Err(Malformed),
+            (false, None) => return Err(MalformedResponse),
         };
         Ok(&bytes[length - before..])
     }
 
-    fn data(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
-        if !self.stream {
-            let room = BODY_LIMIT.saturating_sub(self.body.len());
-            self.body.extend_from_slice(&bytes[..bytes.len().min(room)]);
+    fn parse_body(&mut self, bytes: &[u8]) -> Result<(), MalformedResponse> {
+        if !self.is_stream {
+            let free_bytes = MAX_BUFFERED_BODY_BYTES.saturating_sub(self.body.len());
+            self.body
+                .extend_from_slice(&bytes[..bytes.len().min(free_bytes)]);
             return Ok(());
         }
         let Self {
@@ -263,7 +267,7 @@ impl Parser {
             tokens,
             prompt,
             digest,
-            stopping,
+            is_server_stopping,
             failed,
             ended,
             ..
@@ -271,62 +275,67 @@ impl Parser {
         let scanned = scanner.push(bytes, |event| {
             if event == b"[DONE]" {
                 *ended = true;
-            } else if let Some(text) = text(event) {
+            } else if let Some(text) = event_text(event) {
                 *tokens += 1;
-                *digest = mix(*digest, text);
+                *digest = update_digest(*digest, text);
             } else if event.starts_with(b"{\"error\"") {
                 *failed = true;
-                *stopping = after_key(event, b"\"code\":")
+                *is_server_stopping = after_key(event, b"\"code\":")
                     .is_some_and(|code| code.starts_with(b"\"stopping\""));
             } else if let Some(usage) =
                 after_key(event, b"\"usage\":").filter(|usage| usage.starts_with(b"{"))
             {
-                *prompt = PromptTokens::read(usage);
+                *prompt = PromptTokenCounts::from_usage(usage);
             }
         });
-        scanned.map_err(|_| Malformed)
+        scanned.map_err(|_| MalformedResponse)
     }
 
-    fn complete(&mut self) -> At {
+    fn finish_body(&mut self) -> HttpParseState {
         // An error response is not part of a resumed answer.
-        if !self.stream && self.status == 200 {
-            self.tokens = number(&self.body, b"\"completion_tokens\":");
-            self.prompt = PromptTokens::read(&self.body);
+        if !self.is_stream && self.status == 200 {
+            self.tokens = number_after_key(&self.body, b"\"completion_tokens\":");
+            self.prompt = PromptTokenCounts::from_usage(&self.body);
         }
-        At::Done
+        HttpParseState::Done
     }
 }
 
-fn split(bytes: &[u8], left: u64) -> (&[u8], &[u8]) {
+fn split_at_most(bytes: &[u8], left: u64) -> (&[u8], &[u8]) {
     bytes.split_at(usize::try_from(left).map_or(bytes.len(), |left| left.min(bytes.len())))
 }
 
-fn chunk_size(byte: u8, digits: usize, size: u64, extension: bool) -> Result<At, Malformed> {
+fn parse_chunk_size_byte(
+    byte: u8,
+    digits: usize,
+    size: u64,
+    extension: bool,
+) -> Result<HttpParseState, MalformedResponse> {
     Ok(match byte {
-        b'\n' if digits == 0 => return Err(Malformed),
-        b'\n' if size == 0 => At::Trailer { blank: true },
-        b'\n' => At::Chunk(size),
-        b'\r' | b' ' | b'\t' => At::ChunkSize {
+        b'\n' if digits == 0 => return Err(MalformedResponse),
+        b'\n' if size == 0 => HttpParseState::Trailer { blank: true },
+        b'\n' => HttpParseState::Chunk(size),
+        b'\r' | b' ' | b'\t' => HttpParseState::ChunkSize {
             digits,
             size,
             extension,
         },
-        b';' => At::ChunkSize {
+        b';' => HttpParseState::ChunkSize {
             digits,
             size,
             extension: true,
         },
-        _ if extension => At::ChunkSize {
+        _ if extension => HttpParseState::ChunkSize {
             digits,
             size,
             extension,
         },
         _ => {
-            let digit = char::from(byte).to_digit(16).ok_or(Malformed)?;
-            if digits == CHUNK_DIGITS {
-                return Err(Malformed);
+            let digit = char::from(byte).to_digit(16).ok_or(MalformedResponse)?;
+            if digits == MAX_CHUNK_SIZE_DIGITS {
+                return Err(MalformedResponse);
             }
-            At::ChunkSize {
+            HttpParseState::ChunkSize {
                 digits: digits + 1,
                 size: size << 4 | u64::from(digit),
                 extension,
@@ -336,14 +345,14 @@ fn chunk_size(byte: u8, digits: usize, size: u64, extension: bool) -> Result<At,
 }
 
 /// The text of the answer in an event, followed by the rest of the event.
-fn text(event: &[u8]) -> Option<&[u8]> {
+fn event_text(event: &[u8]) -> Option<&[u8]> {
     let value = after_key(event, b"\"content\":").or_else(|| after_key(event, b"\"text\":"))?;
     (value.first() == Some(&b'"') && value.get(1) != Some(&b'"')).then_some(value)
 }
 
 /// Adds a piece of text to a fingerprint. This is fast, and detects missing, repeated and changed
 /// pieces.
-fn mix(digest: u64, bytes: &[u8]) -> u64 {
+fn update_digest(digest: u64, bytes: &[u8]) -> u64 {
     bytes.chunks(8).fold(digest, |digest, chunk| {
         let mut word = [0; 8];
         word[..chunk.len()].copy_from_slice(chunk);
@@ -353,18 +362,18 @@ fn mix(digest: u64, bytes: &[u8]) -> u64 {
     })
 }
 
-impl PromptTokens {
+impl PromptTokenCounts {
     /// Reads OpenAI's `usage`.
-    fn read(usage: &[u8]) -> Self {
+    fn from_usage(usage: &[u8]) -> Self {
         Self {
-            all: number(usage, b"\"prompt_tokens\":"),
-            cached: number(usage, b"\"cached_tokens\":"),
+            total: number_after_key(usage, b"\"prompt_tokens\":"),
+            cached: number_after_key(usage, b"\"cached_tokens\":"),
         }
     }
 }
 
 /// The number after a key, or 0 if there is none.
-fn number(json: &[u8], quoted_key_and_colon: &[u8]) -> u32 {
+fn number_after_key(json: &[u8], quoted_key_and_colon: &[u8]) -> u32 {
     let digits = after_key(json, quoted_key_and_colon).unwrap_or_default();
     digits
         .iter()
@@ -399,7 +408,7 @@ mod tests {
     /// Parses a response that is split at every position, byte by byte, and in one piece.
     fn check(response: &str, expected: (u16, u32, bool)) {
         let bytes = response.as_bytes();
-        let mut parser = Parser::default();
+        let mut parser = ResponseParser::default();
         let mut cuts: Vec<Vec<&[u8]>> = (0..bytes.len())
             .map(|i| vec![&bytes[..i], &bytes[i..]])
             .collect();
@@ -412,7 +421,10 @@ mod tests {
                 done = parser.push(piece).unwrap();
             }
             assert!(done);
-            assert_eq!((parser.status, parser.tokens, parser.is_whole()), expected);
+            assert_eq!(
+                (parser.status, parser.tokens, parser.is_complete()),
+                expected
+            );
         }
     }
 
@@ -441,14 +453,14 @@ mod tests {
         let end = format!("\n\n\r\n{:x}\r\n{with_usage}\r\n", with_usage.len());
         let streamed = streamed().replacen(&format!("{last}\n\n\r\n"), &format!("{last}{end}"), 1);
         for response in [whole, streamed] {
-            let mut parser = Parser::default();
+            let mut parser = ResponseParser::default();
             assert!(parser.push(response.as_bytes()).unwrap());
             assert_eq!(
                 (parser.tokens, parser.prompt),
                 (
                     2,
-                    PromptTokens {
-                        all: 40,
+                    PromptTokenCounts {
+                        total: 40,
                         cached: 32
                     }
                 ),
@@ -489,27 +501,30 @@ mod tests {
                 }
             })
             .collect();
-        let read = |parser: &mut Parser, events: &[String]| {
+        let read = |parser: &mut ResponseParser, events: &[String]| {
             parser.push(unchunked(&events.concat()).as_bytes()).unwrap()
         };
-        let mut parser = Parser::default();
+        let mut parser = ResponseParser::default();
         assert!(read(&mut parser, &events));
         let expected = (parser.tokens, parser.digest);
-        assert!(expected.0 == 2 && expected.1 != 0 && parser.is_whole());
+        assert!(expected.0 == 2 && expected.1 != 0 && parser.is_complete());
         parser.reset();
         assert_eq!(parser.last_id(), None);
         read(&mut parser, &events[..4]);
-        assert_eq!((parser.last_id(), parser.is_whole()), (Some("x-2"), false));
-        parser.go_on();
+        assert_eq!(
+            (parser.last_id(), parser.is_complete()),
+            (Some("x-2"), false)
+        );
+        parser.prepare_resume();
         read(&mut parser, &events[4..]);
         assert_eq!(
-            (parser.tokens, parser.digest, parser.is_whole()),
+            (parser.tokens, parser.digest, parser.is_complete()),
             (expected.0, expected.1, true)
         );
         for wrong in [&events[3..], &events[2..]] {
             parser.reset();
             read(&mut parser, &events[..4]);
-            parser.go_on();
+            parser.prepare_resume();
             read(&mut parser, wrong);
             assert_ne!(parser.digest, expected.1, "a token came twice");
         }
@@ -518,13 +533,13 @@ mod tests {
     #[test]
     fn a_stopping_server_is_detected() {
         let stops = r#"data: {"error":{"message":"m","type":"t","code":"stopping"}}"#;
-        let mut parser = Parser::default();
+        let mut parser = ResponseParser::default();
         let text = format!(
             "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ncontent-length: {}\r\n\r\n{stops}\n\n",
             stops.len() + 2
         );
         assert!(parser.push(text.as_bytes()).unwrap());
-        assert!(parser.stopping && !parser.is_whole());
+        assert!(parser.is_server_stopping && !parser.is_complete());
     }
 
     #[test]
@@ -537,11 +552,14 @@ mod tests {
             "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n\r\n",
             "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n11111111111111111\r\n",
             "HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\nab",
-            &format!("HTTP/1.1 200 OK\r\nx: {}", "y".repeat(HEAD_LIMIT)),
+            &format!(
+                "HTTP/1.1 200 OK\r\nx: {}",
+                "y".repeat(MAX_RESPONSE_HEAD_BYTES)
+            ),
         ] {
             assert_eq!(
-                Parser::default().push(bad.as_bytes()),
-                Err(Malformed),
+                ResponseParser::default().push(bad.as_bytes()),
+                Err(MalformedResponse),
                 "{bad:.60}"
             );
         }

@@ -2,19 +2,19 @@
 
 use std::collections::BTreeMap;
 
-use crate::generator::cpu::Used;
-use crate::generator::load::Measured;
-use crate::generator::stats::{Percentiles, ReadOn};
+use crate::generator::cpu::ProcessCpuUsage;
+use crate::generator::load::LoadResults;
+use crate::generator::stats::{LatencyPercentiles, ResumedAnswerCounts};
 use serde::Serialize;
 
 use izar_terminal::show;
 
 /// If the load generator uses more than this share of its threads' time, it may be the bottleneck.
-const BUSY: f64 = 0.9;
+const GENERATOR_BUSY_THRESHOLD: f64 = 0.9;
 
 /// The settings of a benchmark.
 #[derive(Debug, Serialize)]
-pub struct About {
+pub struct BenchmarkSettings {
     pub endpoints: Vec<String>,
     pub model: String,
     pub prompt_tokens: usize,
@@ -36,9 +36,9 @@ pub struct About {
 
 /// Settings and results. Times are in milliseconds.
 #[derive(Debug, Serialize)]
-pub struct Report {
+pub struct BenchmarkReport {
     #[serde(flatten)]
-    pub about: About,
+    pub settings: BenchmarkSettings,
     pub seconds: f64,
     /// Complete answers with status 200. Others are in `errors`, by status or kind.
     pub requests: u64,
@@ -49,31 +49,31 @@ pub struct Report {
     /// caches.
     pub prompt_tokens_total: u64,
     pub cached_share: Option<f64>,
-    pub latency_ms: Option<Percentiles>,
+    pub latency_ms: Option<LatencyPercentiles>,
     /// Latency minus `subtract_ms`.
-    pub added_ms: Option<Percentiles>,
-    pub ttft_ms: Option<Percentiles>,
-    pub between_tokens_ms: Option<Percentiles>,
-    pub from_schedule_ms: Option<Percentiles>,
+    pub added_ms: Option<LatencyPercentiles>,
+    pub ttft_ms: Option<LatencyPercentiles>,
+    pub between_tokens_ms: Option<LatencyPercentiles>,
+    pub from_schedule_ms: Option<LatencyPercentiles>,
     pub errors: BTreeMap<String, u64>,
     pub reconnects: u64,
     /// Streams that were interrupted and resumed.
-    pub read_on: ReadOn,
-    pub pause_ms: Option<Percentiles>,
-    pub cpu: Vec<Used>,
+    pub read_on: ResumedAnswerCounts,
+    pub pause_ms: Option<LatencyPercentiles>,
+    pub cpu: Vec<ProcessCpuUsage>,
     pub generator_cpu_s: f64,
     /// Requests per second that one core of the load generator could send at this cost.
     pub generator_requests_per_core_s: Option<f64>,
 }
 
-impl Report {
-    pub fn new(about: About, measured: Measured) -> Self {
-        let Measured {
+impl BenchmarkReport {
+    pub fn new(settings: BenchmarkSettings, results: LoadResults) -> Self {
+        let LoadResults {
             stats,
             seconds,
             cpu,
             generator_cpu_s,
-        } = measured;
+        } = results;
         let latency = stats.latency.percentiles();
         let cost = generator_cpu_s / stats.requests.max(1) as f64;
         Self {
@@ -83,55 +83,62 @@ impl Report {
             cached_share: (stats.prompt_tokens > 0)
                 .then(|| stats.cached_tokens as f64 / stats.prompt_tokens as f64),
             added_ms: latency
-                .zip(about.subtract_ms)
-                .map(|(latency, ms)| latency.less(ms)),
+                .zip(settings.subtract_ms)
+                .map(|(latency, ms)| latency.minus(ms)),
             latency_ms: latency,
-            ttft_ms: stats.ttft.percentiles().filter(|_| about.stream),
-            between_tokens_ms: stats.between.percentiles().filter(|_| about.stream),
+            ttft_ms: stats.ttft.percentiles().filter(|_| settings.stream),
+            between_tokens_ms: stats
+                .between_tokens
+                .percentiles()
+                .filter(|_| settings.stream),
             from_schedule_ms: stats.from_schedule.percentiles(),
             generator_requests_per_core_s: (stats.requests > 0 && cost > 0.0).then(|| 1.0 / cost),
-            about,
+            settings,
             seconds,
             requests: stats.requests,
             tokens: stats.tokens,
             errors: stats.errors,
             reconnects: stats.reconnects,
-            read_on: stats.read_on,
-            pause_ms: stats.pauses.percentiles(),
+            read_on: stats.resume_counts,
+            pause_ms: stats.resume_delays.percentiles(),
             cpu,
             generator_cpu_s,
         }
     }
 
     pub fn text(&self) -> String {
-        let about = &self.about;
-        let how = match about.rate {
+        let settings = &self.settings;
+        let loop_mode = match settings.rate {
             Some(rate) => format!("open loop, {rate} requests/s"),
-            None => format!("closed loop, {} connections", about.connections),
+            None => format!("closed loop, {} connections", settings.connections),
         };
-        let what = if about.stream {
+        let streaming = if settings.stream {
             "streamed"
         } else {
             "unstreamed"
         };
         let mut out = format!(
-            "{how}, {what}, {}{} in, {} out, {} at {}; {:.1} s after {} s of warm-up\n\n",
-            about
+            "{loop_mode}, {streaming}, {}{} in, {} out, {} at {}; {:.1} s after {} s of warm-up\n\n",
+            settings
                 .prefixes
-                .zip(about.prefix_tokens)
+                .zip(settings.prefix_tokens)
                 .map_or(String::new(), |(n, each)| format!(
                     "{each} shared ({n} kinds) + "
                 )),
-            about.prompt_tokens,
-            about.max_tokens,
-            about.model,
-            about.endpoints.join(" "),
+            settings.prompt_tokens,
+            settings.max_tokens,
+            settings.model,
+            settings.endpoints.join(" "),
             self.seconds,
-            about.warmup_s
+            settings.warmup_s
         );
         let errors: u64 = self.errors.values().sum();
-        let row = |what: &str, count: u64, rate: f64| {
-            vec![what.to_owned(), count.to_string(), format!("{rate:.1}")]
+        let row = |streaming: &str, count: u64, rate: f64| {
+            vec![
+                streaming.to_owned(),
+                count.to_string(),
+                format!("{rate:.1}"),
+            ]
         };
         let rows = vec![
             row("requests", self.requests, self.requests_per_s),
@@ -146,11 +153,11 @@ impl Report {
                 100.0 * share
             );
         }
-        for (what, count) in &self.errors {
-            out += &format!("  {count} x {what}\n");
+        for (streaming, count) in &self.errors {
+            out += &format!("  {count} x {streaming}\n");
         }
         if self.read_on.sum() > 0 {
-            let ReadOn {
+            let ResumedAnswerCounts {
                 exact,
                 different,
                 unknown,
@@ -166,13 +173,13 @@ impl Report {
             };
         }
         out += "\n";
-        out += &self.times();
+        out += &self.latency_table();
         out += "\n";
-        out += &self.costs();
+        out += &self.cpu_table();
         out
     }
 
-    fn times(&self) -> String {
+    fn latency_table(&self) -> String {
         let kinds = [
             ("latency", self.latency_ms),
             ("latency minus worker", self.added_ms),
@@ -196,17 +203,17 @@ impl Report {
         )
     }
 
-    fn costs(&self) -> String {
+    fn cpu_table(&self) -> String {
         let mut rows: Vec<Vec<String>> = self
             .cpu
             .iter()
-            .map(|used| {
-                let seconds = used.cpu_s.map(|s| format!("{s:.2}"));
-                let share = used
+            .map(|usage| {
+                let seconds = usage.cpu_s.map(|s| format!("{s:.2}"));
+                let share = usage
                     .cpu_s
                     .map(|s| format!("{:.0}", 100.0 * s / self.seconds));
                 vec![
-                    used.name.clone(),
+                    usage.name.clone(),
                     show::or_dash(seconds),
                     show::or_dash(share),
                 ]
@@ -224,7 +231,8 @@ impl Report {
                 "\none core of the load generator can send {ceiling:.0} such requests/s\n"
             );
         }
-        if !self.about.ceiling && share > BUSY * self.about.threads as f64 {
+        if !self.settings.ceiling && share > GENERATOR_BUSY_THRESHOLD * self.settings.threads as f64
+        {
             out += "the load generator was busy all the time and may be the bottleneck; try --threads 2\n";
         }
         out
@@ -235,23 +243,23 @@ impl Report {
 mod tests {
     use std::time::Duration;
 
-    use crate::generator::stats::Stats;
+    use crate::generator::stats::LoadStats;
 
     use super::*;
 
     #[test]
     fn a_report_shows_rates_latencies_and_the_generators_cpu_time() {
-        let mut stats = Stats {
+        let mut stats = LoadStats {
             requests: 100,
             tokens: 1600,
             prompt_tokens: 3200,
             cached_tokens: 2400,
-            ..Stats::default()
+            ..LoadStats::default()
         };
         stats.latency.record(Duration::from_millis(6));
         stats.errors.insert("429".into(), 2);
-        stats.read_on.exact = 3;
-        let about = About {
+        stats.resume_counts.exact = 3;
+        let settings = BenchmarkSettings {
             endpoints: vec!["https://h:1".into()],
             model: "echo".into(),
             prompt_tokens: 32,
@@ -267,14 +275,14 @@ mod tests {
             subtract_ms: Some(5.0),
             ceiling: false,
         };
-        let cpu = vec![Used {
+        let cpu = vec![ProcessCpuUsage {
             name: "c1".into(),
             pid: 7,
             cpu_s: Some(1.5),
         }];
-        let report = Report::new(
-            about,
-            Measured {
+        let report = BenchmarkReport::new(
+            settings,
+            LoadResults {
                 stats,
                 seconds: 2.0,
                 cpu,

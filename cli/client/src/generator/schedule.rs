@@ -7,7 +7,7 @@ use rand::{Rng, SeedableRng};
 
 /// The distribution of arrival times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Arrivals {
+pub enum ArrivalDistribution {
     /// Like independent users: sometimes many at once
     Poisson,
     /// At regular intervals
@@ -15,16 +15,16 @@ pub enum Arrivals {
 }
 
 /// An endless iterator over arrival times, relative to the start.
-pub struct Schedule {
-    arrivals: Arrivals,
+pub struct ArrivalSchedule {
+    arrivals: ArrivalDistribution,
     mean_s: f64,
     next_s: f64,
     random: StdRng,
 }
 
-impl Schedule {
+impl ArrivalSchedule {
     /// `rate` is the number of arrivals per second, and must be above 0.
-    pub fn new(arrivals: Arrivals, rate: f64, seed: u64) -> Self {
+    pub fn new(arrivals: ArrivalDistribution, rate: f64, seed: u64) -> Self {
         Self {
             arrivals,
             mean_s: 1.0 / rate,
@@ -34,14 +34,14 @@ impl Schedule {
     }
 }
 
-impl Iterator for Schedule {
+impl Iterator for ArrivalSchedule {
     type Item = Duration;
 
     fn next(&mut self) -> Option<Duration> {
         self.next_s += match self.arrivals {
-            Arrivals::Uniform => self.mean_s,
+            ArrivalDistribution::Uniform => self.mean_s,
             // 1 - u is in (0, 1], so the logarithm is finite.
-            Arrivals::Poisson => -(1.0 - self.random.random::<f64>()).ln() * self.mean_s,
+            ArrivalDistribution::Poisson => -(1.0 - self.random.random::<f64>()).ln() * self.mean_s,
         };
         Some(Duration::from_secs_f64(self.next_s))
     }
@@ -53,15 +53,15 @@ mod tests {
 
     #[test]
     fn arrivals_keep_their_rate_and_depend_on_their_seed() {
-        for arrivals in [Arrivals::Poisson, Arrivals::Uniform] {
-            let at = Schedule::new(arrivals, 1000.0, 7)
+        for arrivals in [ArrivalDistribution::Poisson, ArrivalDistribution::Uniform] {
+            let at = ArrivalSchedule::new(arrivals, 1000.0, 7)
                 .nth(9_999)
                 .unwrap()
                 .as_secs_f64();
             assert!((9.5..10.5).contains(&at), "{arrivals:?}: {at}");
         }
         let times = |seed| {
-            Schedule::new(Arrivals::Poisson, 10.0, seed)
+            ArrivalSchedule::new(ArrivalDistribution::Poisson, 10.0, seed)
                 .take(5)
                 .collect::<Vec<_>>()
         };

@@ -7,40 +7,40 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use super::client::{Failure, Sample, Targets};
+use super::client::{AnswerMeasurement, LoadTargets, RequestFailure};
 
 /// Longer times are counted as this one.
-const LONGEST_US: u64 = 3_600_000_000;
+const MAX_RECORDED_LATENCY_US: u64 = 3_600_000_000;
 
 /// A histogram of times.
 #[derive(Debug, Clone)]
-pub struct Times(Histogram<u64>);
+pub struct LatencyHistogram(Histogram<u64>);
 
-impl Default for Times {
+impl Default for LatencyHistogram {
     fn default() -> Self {
         Self(
-            Histogram::new_with_bounds(1, LONGEST_US, 3)
+            Histogram::new_with_bounds(1, MAX_RECORDED_LATENCY_US, 3)
                 .expect("the bounds are ordered and the digits at most 5"),
         )
     }
 }
 
-impl Times {
+impl LatencyHistogram {
     pub fn record(&mut self, time: Duration) {
         self.0
-            .saturating_record(u64::try_from(time.as_micros()).unwrap_or(LONGEST_US));
+            .saturating_record(u64::try_from(time.as_micros()).unwrap_or(MAX_RECORDED_LATENCY_US));
     }
 
-    fn add(&mut self, other: &Self) {
+    fn merge(&mut self, other: &Self) {
         self.0
             .add(&other.0)
             .expect("all histograms have the same bounds");
     }
 
     /// `None` if nothing was recorded.
-    pub fn percentiles(&self) -> Option<Percentiles> {
+    pub fn percentiles(&self) -> Option<LatencyPercentiles> {
         let at = |quantile| self.0.value_at_quantile(quantile) as f64 / 1000.0;
-        (!self.0.is_empty()).then(|| Percentiles {
+        (!self.0.is_empty()).then(|| LatencyPercentiles {
             p50: at(0.5),
             p90: at(0.9),
             p99: at(0.99),
@@ -53,7 +53,7 @@ impl Times {
 
 /// Percentiles in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
-pub struct Percentiles {
+pub struct LatencyPercentiles {
     pub p50: f64,
     pub p90: f64,
     pub p99: f64,
@@ -62,9 +62,9 @@ pub struct Percentiles {
     pub mean: f64,
 }
 
-impl Percentiles {
+impl LatencyPercentiles {
     /// Subtracts `ms` from each value.
-    pub fn less(self, ms: f64) -> Self {
+    pub fn minus(self, ms: f64) -> Self {
         Self {
             p50: self.p50 - ms,
             p90: self.p90 - ms,
@@ -78,7 +78,7 @@ impl Percentiles {
 
 /// The results of one generator thread, or of all.
 #[derive(Debug, Clone, Default)]
-pub struct Stats {
+pub struct LoadStats {
     /// Complete answers with status 200.
     pub requests: u64,
     pub tokens: u64,
@@ -86,27 +86,27 @@ pub struct Stats {
     pub prompt_tokens: u64,
     pub cached_tokens: u64,
     /// From sending to the end of the answer.
-    pub latency: Times,
+    pub latency: LatencyHistogram,
     /// From sending to the first token.
-    pub ttft: Times,
-    pub between: Times,
+    pub ttft: LatencyHistogram,
+    pub between_tokens: LatencyHistogram,
     /// Open loop: from the scheduled arrival to the end of the answer.
-    pub from_schedule: Times,
+    pub from_schedule: LatencyHistogram,
     /// Number of errors, by status or kind of failure.
     pub errors: BTreeMap<String, u64>,
     pub reconnects: u64,
     /// Resumed answers: index of the request, and fingerprint of the answer.
     pub resumed: Vec<(usize, u64)>,
     /// From an interruption to the next token.
-    pub pauses: Times,
-    pub read_on: ReadOn,
+    pub resume_delays: LatencyHistogram,
+    pub resume_counts: ResumedAnswerCounts,
     /// The request ids of complete answers, if needed.
-    pub answered: Option<Vec<String>>,
+    pub answered_ids: Option<Vec<String>>,
 }
 
 /// How resumed answers compare with uninterrupted ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
-pub struct ReadOn {
+pub struct ResumedAnswerCounts {
     /// They are the same.
     pub exact: u64,
     /// Something is missing, repeated or changed.
@@ -115,51 +115,52 @@ pub struct ReadOn {
     pub unknown: u64,
 }
 
-impl ReadOn {
+impl ResumedAnswerCounts {
     pub fn sum(self) -> u64 {
         self.exact + self.different + self.unknown
     }
 }
 
-impl Stats {
+impl LoadStats {
     /// Adds a complete answer, or counts an error.
-    pub fn answer(
+    pub fn record_answer(
         &mut self,
-        sample: &Sample,
+        measurement: &AnswerMeasurement,
         sent: Instant,
         ended: Instant,
         scheduled: Option<Instant>,
     ) {
-        if sample.status != 200 {
-            return self.error(sample.status.to_string());
+        if measurement.status != 200 {
+            return self.record_error(measurement.status.to_string());
         }
-        if !sample.whole {
-            return self.error("broken stream".to_owned());
+        if !measurement.is_complete {
+            return self.record_error("broken stream".to_owned());
         }
         self.requests += 1;
-        self.tokens += u64::from(sample.tokens);
-        self.prompt_tokens += u64::from(sample.prompt.all);
-        self.cached_tokens += u64::from(sample.prompt.cached);
-        if !sample.pauses.is_empty() {
-            self.resumed.push((sample.request, sample.digest));
-            sample
-                .pauses
+        self.tokens += u64::from(measurement.tokens);
+        self.prompt_tokens += u64::from(measurement.prompt.total);
+        self.cached_tokens += u64::from(measurement.prompt.cached);
+        if !measurement.resume_delays.is_empty() {
+            self.resumed
+                .push((measurement.request_index, measurement.digest));
+            measurement
+                .resume_delays
                 .iter()
-                .for_each(|pause| self.pauses.record(*pause));
+                .for_each(|pause| self.resume_delays.record(*pause));
         }
-        if let Some(answered) = &mut self.answered {
-            answered.push(sample.request_id.clone());
+        if let Some(answered) = &mut self.answered_ids {
+            answered.push(measurement.request_id.clone());
         }
         self.latency.record(ended - sent);
-        if let Some(first) = sample
+        if let Some(first) = measurement
             .tokens_at
             .first()
-            .filter(|_| sample.tokens_at.len() > 1 || sample.tokens == 1)
+            .filter(|_| measurement.tokens_at.len() > 1 || measurement.tokens == 1)
         {
             self.ttft.record(*first - sent);
         }
-        for pair in sample.tokens_at.windows(2) {
-            self.between.record(pair[1] - pair[0]);
+        for pair in measurement.tokens_at.windows(2) {
+            self.between_tokens.record(pair[1] - pair[0]);
         }
         if let Some(scheduled) = scheduled {
             self.from_schedule
@@ -167,56 +168,56 @@ impl Stats {
         }
     }
 
-    pub fn failure(&mut self, failure: Failure) {
-        self.error(failure.name().to_owned());
+    pub fn record_failure(&mut self, failure: RequestFailure) {
+        self.record_error(failure.name().to_owned());
     }
 
     /// Compares resumed answers with uninterrupted ones.
-    pub fn compare(&mut self, targets: &Targets) {
+    pub fn compare_resumed(&mut self, targets: &LoadTargets) {
         for (request, digest) in self.resumed.drain(..) {
             match targets.is_exact(request, digest) {
-                Some(true) => self.read_on.exact += 1,
-                Some(false) => self.read_on.different += 1,
-                None => self.read_on.unknown += 1,
+                Some(true) => self.resume_counts.exact += 1,
+                Some(false) => self.resume_counts.different += 1,
+                None => self.resume_counts.unknown += 1,
             }
         }
     }
 
-    fn error(&mut self, what: String) {
-        *self.errors.entry(what).or_default() += 1;
+    fn record_error(&mut self, kind: String) {
+        *self.errors.entry(kind).or_default() += 1;
     }
 
-    pub fn add(&mut self, other: &Self) {
+    pub fn merge(&mut self, other: &Self) {
         self.requests += other.requests;
         self.tokens += other.tokens;
         self.prompt_tokens += other.prompt_tokens;
         self.cached_tokens += other.cached_tokens;
         self.reconnects += other.reconnects;
         self.resumed.extend(&other.resumed);
-        if let Some(answered) = &other.answered {
-            self.answered
+        if let Some(answered) = &other.answered_ids {
+            self.answered_ids
                 .get_or_insert_default()
                 .extend_from_slice(answered);
         }
-        self.pauses.add(&other.pauses);
-        self.latency.add(&other.latency);
-        self.ttft.add(&other.ttft);
-        self.between.add(&other.between);
-        self.from_schedule.add(&other.from_schedule);
-        for (what, count) in &other.errors {
-            *self.errors.entry(what.clone()).or_default() += count;
+        self.resume_delays.merge(&other.resume_delays);
+        self.latency.merge(&other.latency);
+        self.ttft.merge(&other.ttft);
+        self.between_tokens.merge(&other.between_tokens);
+        self.from_schedule.merge(&other.from_schedule);
+        for (kind, count) in &other.errors {
+            *self.errors.entry(kind.clone()).or_default() += count;
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::parser::PromptTokens;
+    use super::super::parser::PromptTokenCounts;
     use super::*;
 
     #[test]
     fn percentiles_match_the_recorded_times() {
-        let mut times = Times::default();
+        let mut times = LatencyHistogram::default();
         assert_eq!(times.percentiles(), None);
         for ms in 1..=1000 {
             times.record(Duration::from_millis(ms));
@@ -234,36 +235,39 @@ mod tests {
                 "{got} is not {expected}"
             );
         }
-        assert!((p.less(1.0).p50 - (p.p50 - 1.0)).abs() < 1e-9);
+        assert!((p.minus(1.0).p50 - (p.p50 - 1.0)).abs() < 1e-9);
     }
 
     #[test]
     fn answers_and_errors_are_counted_separately() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        let mut stats = Stats {
-            answered: Some(Vec::new()),
-            ..Stats::default()
+        let mut stats = LoadStats {
+            answered_ids: Some(Vec::new()),
+            ..LoadStats::default()
         };
         let tokens_at = vec![at(5), at(6), at(8)];
-        let prompt = PromptTokens { all: 10, cached: 4 };
-        let mut sample = Sample {
+        let prompt = PromptTokenCounts {
+            total: 10,
+            cached: 4,
+        };
+        let mut measurement = AnswerMeasurement {
             tokens_at,
             tokens: 3,
             prompt,
             status: 200,
-            whole: true,
-            ..Sample::default()
+            is_complete: true,
+            ..AnswerMeasurement::default()
         };
-        sample.request_id.push_str("turn_1");
-        stats.answer(&sample, start, at(9), None);
-        sample.whole = false;
-        stats.answer(&sample, start, at(9), None);
-        sample.status = 429;
-        stats.answer(&sample, start, at(9), None);
-        stats.failure(Failure::Timeout);
+        measurement.request_id.push_str("turn_1");
+        stats.record_answer(&measurement, start, at(9), None);
+        measurement.is_complete = false;
+        stats.record_answer(&measurement, start, at(9), None);
+        measurement.status = 429;
+        stats.record_answer(&measurement, start, at(9), None);
+        stats.record_failure(RequestFailure::Timeout);
         let mut sum = stats.clone();
-        sum.add(&stats);
+        sum.merge(&stats);
         assert_eq!(
             (
                 sum.requests,
@@ -274,13 +278,13 @@ mod tests {
             (2, 6, 20, 8)
         );
         assert_eq!(sum.ttft.percentiles().unwrap().p50.round(), 5.0);
-        assert_eq!(sum.between.percentiles().unwrap().max.round(), 2.0);
+        assert_eq!(sum.between_tokens.percentiles().unwrap().max.round(), 2.0);
         let errors: Vec<_> = sum
             .errors
             .iter()
             .map(|(what, n)| (what.as_str(), *n))
             .collect();
-        assert_eq!(sum.answered.unwrap(), ["turn_1", "turn_1"]);
+        assert_eq!(sum.answered_ids.unwrap(), ["turn_1", "turn_1"]);
         assert_eq!(errors, [("429", 2), ("broken stream", 2), ("timeout", 2)]);
     }
 }

@@ -1,25 +1,25 @@
-//! Whether a chat ends by itself, at the right token, and closes its thinking.
+//! Checks that a chat answer ends by itself, at the right token, and closes its thinking.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::progress;
-use super::report::{Evidence, Finding, Verdict};
-use super::subject::{Subject, is_exact};
-use crate::api::Refused;
-use crate::models::trial::{Answer, Model, Unavailable};
+use super::deployment::{DeploymentUnderTest, is_deterministic};
+use super::print_progress;
+use super::report::{CheckMeasurements, CheckPartResult, ModelCheckVerdict};
+use crate::api::ApiErrorResponse;
+use crate::models::evaluation::{CannotEvaluate, ModelAnswer, ModelClient};
 
-/// Each with whether to switch thinking on.
-const QUESTIONS: [(&str, bool); 3] = [
+/// Each question, and whether to switch thinking on for it.
+const CHAT_QUESTIONS: [(&str, bool); 3] = [
     ("What is the capital of France? Reply with one word.", false),
     ("Say hello in one short sentence.", false),
     ("What is 2 + 3?", true),
 ];
-/// Far more than these answers need. One that thinks is asked again with `--max-tokens`.
-const PLAIN_TOKENS: u64 = 192;
+/// Far more than these answers need. An answer that is cut while it thinks is requested again with `--max-tokens`.
+const MAX_PLAIN_ANSWER_TOKENS: u64 = 192;
 
 #[derive(Serialize, Deserialize)]
-pub struct Chats {
+pub struct ChatMeasurements {
     /// A conversation as the template writes it; `None` if that depends on the date.
     prompt: Option<String>,
     /// How many answers have ended by themselves.
@@ -27,150 +27,171 @@ pub struct Chats {
 }
 
 #[derive(Debug, PartialEq)]
-enum Ending {
+enum AnswerEnding {
     Proper {
         has_thought: bool,
     },
     Endless,
     Empty,
-    /// A limit came too early to tell.
-    Open(&'static str),
+    /// A token limit cut the answer too early to judge its ending.
+    Inconclusive(&'static str),
     Wrong(String),
 }
 
 pub async fn run(
-    subject: &Subject<'_>,
+    deployment: &DeploymentUnderTest<'_>,
     max_tokens: u64,
-    evidence: &mut Evidence,
-    reference: Option<&Evidence>,
-) -> anyhow::Result<Finding> {
-    let model = subject.model();
-    let (prompt, turn_end) = template(model).await?;
+    measurements: &mut CheckMeasurements,
+    reference: Option<&CheckMeasurements>,
+) -> anyhow::Result<CheckPartResult> {
+    let model = deployment.model();
+    let (prompt, end_token) = inspect_template(model).await?;
     let mut endings = Vec::new();
-    for (question, thinks) in QUESTIONS {
-        progress(subject, &format!("asking: {question}"));
-        endings.push(ask(model, question, thinks, max_tokens, turn_end.as_deref()).await?);
-        if matches!(endings.last(), Some(Ending::Wrong(_))) {
+    for (question, enable_thinking) in CHAT_QUESTIONS {
+        print_progress(deployment, &format!("asking: {question}"));
+        endings.push(
+            ask_question(
+                model,
+                question,
+                enable_thinking,
+                max_tokens,
+                end_token.as_deref(),
+            )
+            .await?,
+        );
+        if matches!(endings.last(), Some(AnswerEnding::Wrong(_))) {
             break;
         }
     }
 
     let ended = endings
         .iter()
-        .filter(|one| matches!(one, Ending::Proper { .. }))
+        .filter(|ending| matches!(ending, AnswerEnding::Proper { .. }))
         .count();
-    let chats = evidence.chats.insert(Chats { prompt, ended });
-    Ok(judge(
+    let chats = measurements
+        .chats
+        .insert(ChatMeasurements { prompt, ended });
+    Ok(evaluate(
         &endings,
         chats,
         reference.and_then(|reference| reference.chats.as_ref()),
     ))
 }
 
-/// Returns [`Chats::prompt`], and the token with which the template ends an answer.
-async fn template(model: Model<'_>) -> anyhow::Result<(Option<String>, Option<String>)> {
+/// Returns [`ChatMeasurements::prompt`], and the token with which the chat template ends an answer.
+async fn inspect_template(
+    model: ModelClient<'_>,
+) -> anyhow::Result<(Option<String>, Option<String>)> {
     let path = format!(
         "/tokenizer_info?model={}",
-        izar_client::admin::escape(model.name)
+        izar_client::admin::percent_encode(model.name)
     );
-    let info = model.api.get(&path).await?;
-    let is_dated = info["chat_template"]
+    let tokenizer_info = model.api.get(&path).await?;
+    let depends_on_date = tokenizer_info["chat_template"]
         .as_str()
         .is_some_and(|text| text.contains("strftime_now"));
 
-    let turns = [
+    let conversation = [
         ("user", "Name a digit."),
         ("assistant", "7"),
         ("user", "Thanks."),
     ];
-    let messages = turns.map(|(role, content)| json!({ "role": role, "content": content }));
+    let messages = conversation.map(|(role, content)| json!({ "role": role, "content": content }));
     let body = json!({ "messages": messages, "return_token_strs": true });
-    let (mut reply, _) = match model.post("/tokenize", body).await {
-        Err(error) if is_invalid(&error) => return Err(Unavailable(error.to_string()).into()),
-        reply => reply?,
+    let (mut response, _) = match model.post("/tokenize", body).await {
+        Err(error) if is_bad_request(&error) => {
+            return Err(CannotEvaluate(error.to_string()).into());
+        }
+        response => response?,
     };
-    let tokens: Vec<String> = serde_json::from_value(reply["token_strs"].take())?;
-    let answer = tokens.windows(2).rfind(|pair| pair[0].trim() == "7");
-    let turn_end = answer
+    let tokens: Vec<String> = serde_json::from_value(response["token_strs"].take())?;
+    let answer_and_next = tokens.windows(2).rfind(|pair| pair[0].trim() == "7");
+    let end_token = answer_and_next
         .map(|pair| pair[1].clone())
-        .filter(|token| is_marker(token));
-    Ok(((!is_dated).then(|| tokens.concat()), turn_end))
+        .filter(|token| is_special_token(token));
+    Ok(((!depends_on_date).then(|| tokens.concat()), end_token))
 }
 
-async fn ask(
-    model: Model<'_>,
+async fn ask_question(
+    model: ModelClient<'_>,
     question: &str,
-    thinks: bool,
+    enable_thinking: bool,
     max_tokens: u64,
-    turn_end: Option<&str>,
-) -> anyhow::Result<Ending> {
+    end_token: Option<&str>,
+) -> anyhow::Result<AnswerEnding> {
     let mut body = json!({
         "messages": [{ "role": "user", "content": question }],
-        "max_tokens": PLAIN_TOKENS,
+        "max_tokens": MAX_PLAIN_ANSWER_TOKENS,
         "skip_special_tokens": false,
-        "enable_thinking": thinks.then_some(true),
+        "enable_thinking": enable_thinking.then_some(true),
     });
     let mut answer = match model.chat(body.clone()).await {
-        Err(error) if thinks && is_invalid(&error) => {
+        Err(error) if enable_thinking && is_bad_request(&error) => {
             body["enable_thinking"] = Value::Null;
             model.chat(body.clone()).await?
         }
         answer => answer?,
     };
-    if answer.is_cut && answer.has_thought && max_tokens > PLAIN_TOKENS {
+    if answer.is_truncated && answer.has_reasoning && max_tokens > MAX_PLAIN_ANSWER_TOKENS {
         body["max_tokens"] = max_tokens.into();
         answer = model.chat(body.clone()).await?;
     }
 
-    // An exact engine repeats the answer, and then shows the token at which it has stopped.
-    if !answer.is_cut && !answer.has_thought && turn_end.is_some() && is_exact(&answer.fingerprint)
+    // A deterministic engine repeats the answer, and with `ignore_eos` it shows the token at which it stopped.
+    if !answer.is_truncated
+        && !answer.has_reasoning
+        && end_token.is_some()
+        && is_deterministic(&answer.fingerprint)
     {
-        body["max_tokens"] = (answer.tokens + 1).into();
+        body["max_tokens"] = (answer.completion_tokens + 1).into();
         body["ignore_eos"] = true.into();
         body["logprobs"] = true.into();
         let longer = match model.chat(body).await {
             // A word list forbids log-probabilities.
-            Err(error) if is_invalid(&error) => Answer::default(),
+            Err(error) if is_bad_request(&error) => ModelAnswer::default(),
             longer => longer?,
         };
-        let last = longer.logprobs["content"][answer.tokens as usize]["token"]
+        let stop_token = longer.logprobs["content"][answer.completion_tokens as usize]["token"]
             .as_str()
             .unwrap_or_default();
-        if longer.fingerprint == answer.fingerprint && !last.is_empty() && !is_marker(last) {
-            return Ok(Ending::Wrong(format!(
-                "an answer stops at the ordinary text `{last}`; check the model's end token"
+        if longer.fingerprint == answer.fingerprint
+            && !stop_token.is_empty()
+            && !is_special_token(stop_token)
+        {
+            return Ok(AnswerEnding::Wrong(format!(
+                "an answer stops at the ordinary text `{stop_token}`; check the model's end token"
             )));
         }
     }
-    Ok(Ending::of(&answer, turn_end))
+    Ok(AnswerEnding::classify(&answer, end_token))
 }
 
-fn is_invalid(error: &anyhow::Error) -> bool {
+fn is_bad_request(error: &anyhow::Error) -> bool {
     error
-        .downcast_ref::<Refused>()
+        .downcast_ref::<ApiErrorResponse>()
         .is_some_and(|refused| refused.status == 400)
 }
 
-fn is_marker(token: &str) -> bool {
+fn is_special_token(token: &str) -> bool {
     token.len() > 2 && token.starts_with(['<', '['])
 }
 
-impl Ending {
-    fn of(answer: &Answer, turn_end: Option<&str>) -> Self {
-        if let Some(end) = turn_end.filter(|end| answer.text.contains(*end)) {
+impl AnswerEnding {
+    fn classify(answer: &ModelAnswer, end_token: Option<&str>) -> Self {
+        if let Some(end) = end_token.filter(|end| answer.text.contains(*end)) {
             return Self::Wrong(format!(
                 "an answer goes on after {end}, which ends a turn; check the model's end token"
             ));
         }
-        let has_thought = answer.has_thought;
+        let has_thought = answer.has_reasoning;
         let is_empty = answer.text.trim().is_empty();
         if answer.text.contains("</think>") {
             Self::Wrong("the thinking appears in the answer; check the chat template".into())
-        } else if answer.is_cut && answer.tokens < PLAIN_TOKENS {
-            Self::Open("the deployment's limits cut an answer")
-        } else if answer.is_cut && has_thought {
-            Self::Open("an answer with thinking reached its limit; raise --max-tokens")
-        } else if answer.is_cut {
+        } else if answer.is_truncated && answer.completion_tokens < MAX_PLAIN_ANSWER_TOKENS {
+            Self::Inconclusive("the deployment's limits cut an answer")
+        } else if answer.is_truncated && has_thought {
+            Self::Inconclusive("an answer with thinking reached its limit; raise --max-tokens")
+        } else if answer.is_truncated {
             Self::Endless
         } else if is_empty && has_thought {
             Self::Wrong("an answer ends inside its thinking".into())
@@ -182,49 +203,57 @@ impl Ending {
     }
 }
 
-fn judge(endings: &[Ending], ours: &Chats, reference: Option<&Chats>) -> Finding {
-    let count = |wanted: Ending| endings.iter().filter(|one| **one == wanted).count();
-    let asked = endings.len();
+fn evaluate(
+    endings: &[AnswerEnding],
+    ours: &ChatMeasurements,
+    reference: Option<&ChatMeasurements>,
+) -> CheckPartResult {
+    let count =
+        |expected: AnswerEnding| endings.iter().filter(|ending| **ending == expected).count();
+    let question_count = endings.len();
     let ended = ours.ended;
-    let thought = count(Ending::Proper { has_thought: true });
-    let faulty = count(Ending::Endless) + count(Ending::Empty);
+    let thinking_count = count(AnswerEnding::Proper { has_thought: true });
+    let faulty_count = count(AnswerEnding::Endless) + count(AnswerEnding::Empty);
     let (verdict, remark) = match reference {
-        Some(theirs) if theirs.ended == 0 && faulty == asked => {
-            (Verdict::NotJudged, "; a weakness that the reference shares")
-        }
-        _ if faulty == asked => (
-            Verdict::Failed,
+        Some(theirs) if theirs.ended == 0 && faulty_count == question_count => (
+            ModelCheckVerdict::NotJudged,
+            "; a weakness that the reference shares",
+        ),
+        _ if faulty_count == question_count => (
+            ModelCheckVerdict::Failed,
             "; check the chat template and the end token",
         ),
-        _ if ended > faulty && ended + faulty == asked => (Verdict::Passed, ""),
-        _ => (Verdict::NotJudged, ""),
+        _ if ended > faulty_count && ended + faulty_count == question_count => {
+            (ModelCheckVerdict::Passed, "")
+        }
+        _ => (ModelCheckVerdict::NotJudged, ""),
     };
 
-    let mut finding = Finding::default();
-    finding.add(
+    let mut part_result = CheckPartResult::default();
+    part_result.add(
         verdict,
-        format!("{ended} of {asked} answers ended properly{remark}"),
+        format!("{ended} of {question_count} answers ended properly{remark}"),
     );
-    finding
-        .figures
-        .push(json!({ "asked": asked, "ended": ended, "closed_thinking": thought }));
-    if thought > 0 {
-        finding
-            .details
-            .push(format!("{thought} thought first, and closed the thinking"));
+    part_result.figures.push(
+        json!({ "asked": question_count, "ended": ended, "closed_thinking": thinking_count }),
+    );
+    if thinking_count > 0 {
+        part_result.details.push(format!(
+            "{thinking_count} thought first, and closed the thinking"
+        ));
     }
     for ending in endings {
         match ending {
-            Ending::Proper { .. } => {}
-            Ending::Endless => finding.details.push(format!(
-                "an answer did not end within {PLAIN_TOKENS} tokens"
+            AnswerEnding::Proper { .. } => {}
+            AnswerEnding::Endless => part_result.details.push(format!(
+                "an answer did not end within {MAX_PLAIN_ANSWER_TOKENS} tokens"
             )),
-            Ending::Empty => finding.details.push("an answer was empty".into()),
-            Ending::Open(why) => finding.add(Verdict::NotJudged, *why),
-            Ending::Wrong(why) => finding.add(Verdict::Failed, why.as_str()),
+            AnswerEnding::Empty => part_result.details.push("an answer was empty".into()),
+            AnswerEnding::Inconclusive(why) => part_result.add(ModelCheckVerdict::NotJudged, *why),
+            AnswerEnding::Wrong(why) => part_result.add(ModelCheckVerdict::Failed, why.as_str()),
         }
     }
-    finding.details.dedup();
+    part_result.details.dedup();
 
     let theirs = reference.and_then(|theirs| theirs.prompt.as_ref());
     if ours
@@ -233,31 +262,31 @@ fn judge(endings: &[Ending], ours: &Chats, reference: Option<&Chats>) -> Finding
         .zip(theirs)
         .is_some_and(|(ours, theirs)| ours != theirs)
     {
-        finding.add(
-            Verdict::Failed,
+        part_result.add(
+            ModelCheckVerdict::Failed,
             "the chat template writes another prompt than the reference's",
         );
     }
-    finding
+    part_result
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn verdict(text: &str, has_thought: bool, cut_at: Option<u64>) -> Verdict {
-        let answer = Answer {
+    fn verdict(text: &str, has_reasoning: bool, cut_at: Option<u64>) -> ModelCheckVerdict {
+        let answer = ModelAnswer {
             text: text.into(),
-            has_thought,
-            is_cut: cut_at.is_some(),
-            tokens: cut_at.unwrap_or(5),
-            ..Answer::default()
+            has_reasoning,
+            is_truncated: cut_at.is_some(),
+            completion_tokens: cut_at.unwrap_or(5),
+            ..ModelAnswer::default()
         };
-        let ending = Ending::of(&answer, Some("<end>"));
-        let ended = usize::from(matches!(ending, Ending::Proper { .. }));
-        judge(
+        let ending = AnswerEnding::classify(&answer, Some("<end>"));
+        let ended = usize::from(matches!(ending, AnswerEnding::Proper { .. }));
+        evaluate(
             &[ending],
-            &Chats {
+            &ChatMeasurements {
                 prompt: None,
                 ended,
             },
@@ -268,13 +297,25 @@ mod tests {
 
     #[test]
     fn an_answer_must_end_outside_its_thinking_unless_a_limit_comes_first() {
-        assert_eq!(verdict("Paris", true, None), Verdict::Passed);
-        assert_eq!(verdict("", true, None), Verdict::Failed);
-        assert_eq!(verdict("", false, None), Verdict::Failed);
-        assert_eq!(verdict("Hm</think>Paris", false, None), Verdict::Failed);
-        assert_eq!(verdict("Paris<end>user", false, None), Verdict::Failed);
-        assert_eq!(verdict("Paris", false, Some(PLAIN_TOKENS)), Verdict::Failed);
-        assert_eq!(verdict("Paris", false, Some(8)), Verdict::NotJudged);
-        assert_eq!(verdict("", true, Some(2048)), Verdict::NotJudged);
+        assert_eq!(verdict("Paris", true, None), ModelCheckVerdict::Passed);
+        assert_eq!(verdict("", true, None), ModelCheckVerdict::Failed);
+        assert_eq!(verdict("", false, None), ModelCheckVerdict::Failed);
+        assert_eq!(
+            verdict("Hm</think>Paris", false, None),
+            ModelCheckVerdict::Failed
+        );
+        assert_eq!(
+            verdict("Paris<end>user", false, None),
+            ModelCheckVerdict::Failed
+        );
+        assert_eq!(
+            verdict("Paris", false, Some(MAX_PLAIN_ANSWER_TOKENS)),
+            ModelCheckVerdict::Failed
+        );
+        assert_eq!(
+            verdict("Paris", false, Some(8)),
+            ModelCheckVerdict::NotJudged
+        );
+        assert_eq!(verdict("", true, Some(2048)), ModelCheckVerdict::NotJudged);
     }
 }

@@ -1,4 +1,4 @@
-//! How far a model's predictions are from a reference's, and whether rounding explains that. Pure.
+//! How far a model's predictions are from a reference's, and whether quantization explains that. Pure.
 //!
 //! The distance is the symmetric Kullback-Leibler divergence of the likeliest tokens, in nats, as a mean
 //! over positions. Unlike the perplexity, it cannot fall by chance, and needs no scores for the prompt.
@@ -6,12 +6,12 @@
 use serde::Serialize;
 use serde_json::json;
 
-use super::report::{Evidence, Finding, Verdict};
-use super::scores::{FEWEST_POSITIONS, Prediction, Scores};
-use super::subject::{Rounding, Setup, is_exact};
+use super::deployment::{DeploymentNumerics, QuantizationLevel, is_deterministic};
+use super::report::{CheckMeasurements, CheckPartResult, ModelCheckVerdict};
+use super::scores::{MIN_SCORED_POSITIONS, NextTokenLogprobs, TextLogprobs};
 
 #[derive(Debug, Serialize)]
-pub struct Distance {
+pub struct PredictionDistance {
     pub distance: f64,
     positions: usize,
     /// The share of positions with the same likeliest token.
@@ -20,76 +20,87 @@ pub struct Distance {
     perplexity_change: Option<f64>,
 }
 
-/// Distances between the two bounds are not judged.
+/// The thresholds for a distance. A distance between the two is not judged.
 #[derive(Debug, PartialEq)]
-struct Limits {
-    passes: f64,
-    fails: f64,
+struct DistanceLimits {
+    pass_up_to: f64,
+    fail_above: f64,
     reason: &'static str,
 }
 
-pub fn judge(ours: &Evidence, reference: Option<&Evidence>, given: Option<f64>) -> Finding {
+pub fn evaluate(
+    ours: &CheckMeasurements,
+    reference: Option<&CheckMeasurements>,
+    max_distance: Option<f64>,
+) -> CheckPartResult {
     let Some(reference) = reference else {
-        return Finding::not_judged("no reference; without --against, small faults go unnoticed");
+        return CheckPartResult::not_judged(
+            "no reference; without --against, small faults go unnoticed",
+        );
     };
-    let mut finding = Finding::default();
+    let mut part_result = CheckPartResult::default();
     let mut limits = None;
-    let mut is_open = false;
-    for (text, other) in ours.texts.iter().zip(&reference.texts) {
+    let mut is_inconclusive = false;
+    for (text, reference_text) in ours.texts.iter().zip(&reference.texts) {
         let name = &text.name;
-        let (Some(scores), Some(theirs)) = (&text.scores, &other.scores) else {
+        let (Some(scores), Some(theirs)) = (&text.scores, &reference_text.scores) else {
             let side = if text.scores.is_none() {
                 "the model"
             } else {
                 "the reference"
             };
-            finding.add(
-                Verdict::NotJudged,
+            part_result.add(
+                ModelCheckVerdict::NotJudged,
                 format!("{name}: {side} gave no log-probabilities"),
             );
-            is_open = true;
+            is_inconclusive = true;
             continue;
         };
-        let Some(measured) = Distance::between(scores, theirs) else {
-            finding.add(
-                Verdict::NotJudged,
+        let Some(measured) = PredictionDistance::between(scores, theirs) else {
+            part_result.add(
+                ModelCheckVerdict::NotJudged,
                 format!("{name}: too few positions have log-probabilities"),
             );
             continue;
         };
 
-        let limits = limits.insert(match given {
-            Some(limit) => Limits::sharp(limit, "from --max-distance"),
-            None if must_be_equal(scores, theirs) => Limits::sharp(0.0, "for the same numerics id"),
-            None => Limits::of(&ours.setup, &reference.setup),
+        let limits = limits.insert(match max_distance {
+            Some(limit) => DistanceLimits::single_threshold(limit, "from --max-distance"),
+            None if must_be_bit_identical(scores, theirs) => {
+                DistanceLimits::single_threshold(0.0, "for the same numerics id")
+            }
+            None => DistanceLimits::for_deployments(&ours.setup, &reference.setup),
         });
-        let verdict = limits.judge(measured.distance);
-        is_open |= verdict == Verdict::NotJudged;
-        finding.add(verdict, format!("{name}: {measured}"));
+        let verdict = limits.verdict_for(measured.distance);
+        is_inconclusive |= verdict == ModelCheckVerdict::NotJudged;
+        part_result.add(verdict, format!("{name}: {measured}"));
         let mut figure = json!(measured);
         figure["text"] = json!(name);
-        figure["limit"] = json!(limits.passes);
-        finding.figures.push(figure);
+        figure["limit"] = json!(limits.pass_up_to);
+        part_result.figures.push(figure);
     }
 
-    if let Some(Limits { passes, reason, .. }) = limits {
-        finding
+    if let Some(DistanceLimits {
+        pass_up_to, reason, ..
+    }) = limits
+    {
+        part_result
             .details
-            .push(format!("the limit is {passes}, {reason}"));
+            .push(format!("the limit is {pass_up_to}, {reason}"));
     }
-    if is_open && finding.verdict == Verdict::Passed {
-        finding.verdict = Verdict::NotJudged;
+    if is_inconclusive && part_result.verdict == ModelCheckVerdict::Passed {
+        part_result.verdict = ModelCheckVerdict::NotJudged;
     }
-    finding
+    part_result
 }
 
-pub fn must_be_equal(one: &Scores, other: &Scores) -> bool {
-    one.fingerprint == other.fingerprint && is_exact(&one.fingerprint)
+pub fn must_be_bit_identical(one: &TextLogprobs, other: &TextLogprobs) -> bool {
+    one.fingerprint == other.fingerprint && is_deterministic(&one.fingerprint)
 }
 
-impl Rounding {
-    /// The largest distance that it explains. docs/reference/checks.md has the measurements.
-    pub fn limit(self) -> f64 {
+impl QuantizationLevel {
+    /// The largest distance that this quantization explains. docs/reference/checks.md has the measurements.
+    pub fn max_distance(self) -> f64 {
         match self {
             Self::Negligible => 0.0002,
             Self::EightBits => 0.01,
@@ -98,71 +109,84 @@ impl Rounding {
     }
 }
 
-impl Limits {
-    fn sharp(limit: f64, reason: &'static str) -> Self {
+impl DistanceLimits {
+    fn single_threshold(limit: f64, reason: &'static str) -> Self {
         Self {
-            passes: limit,
-            fails: limit,
+            pass_up_to: limit,
+            fail_above: limit,
             reason,
         }
     }
 
-    fn of(ours: &Setup, theirs: &Setup) -> Self {
-        let causes = [ours.rounding, theirs.rounding, between_files(ours, theirs)];
-        let (rounding, reason) = match causes.into_iter().flatten().max() {
-            Some(Rounding::FourBits) => (
-                Rounding::FourBits,
+    fn for_deployments(ours: &DeploymentNumerics, theirs: &DeploymentNumerics) -> Self {
+        let causes = [
+            ours.rounding,
+            theirs.rounding,
+            quantization_between_checkpoints(ours, theirs),
+        ];
+        let (quantization, reason) = match causes.into_iter().flatten().max() {
+            Some(QuantizationLevel::FourBits) => (
+                QuantizationLevel::FourBits,
                 "for rounding to 4 bits, which can hide a small fault",
             ),
             _ if causes.contains(&None) => {
                 return Self {
-                    passes: Rounding::EightBits.limit(),
-                    fails: Rounding::FourBits.limit(),
+                    pass_up_to: QuantizationLevel::EightBits.max_distance(),
+                    fail_above: QuantizationLevel::FourBits.max_distance(),
                     reason: "but the formats are not known; if one side is rounded to 4 bits, set --max-distance",
                 };
             }
-            Some(Rounding::EightBits) => (Rounding::EightBits, "for rounding to 8 bits or bf16"),
-            _ => (Rounding::Negligible, "for weights that are not rounded"),
+            Some(QuantizationLevel::EightBits) => (
+                QuantizationLevel::EightBits,
+                "for rounding to 8 bits or bf16",
+            ),
+            _ => (
+                QuantizationLevel::Negligible,
+                "for weights that are not rounded",
+            ),
         };
-        Self::sharp(rounding.limit(), reason)
+        Self::single_threshold(quantization.max_distance(), reason)
     }
 
-    fn judge(&self, distance: f64) -> Verdict {
-        if distance <= self.passes {
-            Verdict::Passed
-        } else if distance <= self.fails {
-            Verdict::NotJudged
+    fn verdict_for(&self, distance: f64) -> ModelCheckVerdict {
+        if distance <= self.pass_up_to {
+            ModelCheckVerdict::Passed
+        } else if distance <= self.fail_above {
+            ModelCheckVerdict::NotJudged
         } else {
-            Verdict::Failed
+            ModelCheckVerdict::Failed
         }
     }
 }
 
-/// The rounding that may have made one checkpoint from the other.
-fn between_files(ours: &Setup, theirs: &Setup) -> Option<Rounding> {
+/// The quantization that may have made one checkpoint from the other.
+fn quantization_between_checkpoints(
+    ours: &DeploymentNumerics,
+    theirs: &DeploymentNumerics,
+) -> Option<QuantizationLevel> {
     let has_same_size = ours.bytes?.abs_diff(theirs.bytes?) <= ours.bytes? / 1000;
     if ours.revision? == theirs.revision? {
-        return Some(Rounding::Negligible);
+        return Some(QuantizationLevel::Negligible);
     }
     match (ours.stored_in_4_bits, theirs.stored_in_4_bits) {
-        (Some(false), Some(false)) if has_same_size => Some(Rounding::Negligible),
-        (Some(false), Some(false)) => Some(Rounding::EightBits),
-        (Some(true), _) | (_, Some(true)) if !has_same_size => Some(Rounding::FourBits),
+        (Some(false), Some(false)) if has_same_size => Some(QuantizationLevel::Negligible),
+        (Some(false), Some(false)) => Some(QuantizationLevel::EightBits),
+        (Some(true), _) | (_, Some(true)) if !has_same_size => Some(QuantizationLevel::FourBits),
         _ => None,
     }
 }
 
-impl Distance {
+impl PredictionDistance {
     /// `None` if the two have too few positions in common.
-    pub fn between(ours: &Scores, theirs: &Scores) -> Option<Self> {
-        let pairs: Vec<(&Prediction, &Prediction)> = (ours.predictions.iter())
+    pub fn between(ours: &TextLogprobs, theirs: &TextLogprobs) -> Option<Self> {
+        let pairs: Vec<(&NextTokenLogprobs, &NextTokenLogprobs)> = (ours.predictions.iter())
             .filter_map(|(at, one)| Some((one, theirs.predictions.get(at)?)))
             .filter(|(one, other)| !one.top.is_empty() && !other.top.is_empty())
             .collect();
         let count = pairs.len() as f64;
         let total: f64 = pairs
             .iter()
-            .map(|(one, other)| divergence(&one.top, &other.top))
+            .map(|(one, other)| symmetric_kl_divergence(&one.top, &other.top))
             .sum();
         let agreeing = pairs
             .iter()
@@ -172,7 +196,7 @@ impl Distance {
             .iter()
             .map(|(one, other)| Some(f64::from(other.actual? - one.actual?)))
             .sum();
-        (pairs.len() >= FEWEST_POSITIONS).then(|| Self {
+        (pairs.len() >= MIN_SCORED_POSITIONS).then(|| Self {
             distance: total / count,
             positions: pairs.len(),
             agreement: agreeing as f64 / count,
@@ -181,7 +205,7 @@ impl Distance {
     }
 }
 
-impl std::fmt::Display for Distance {
+impl std::fmt::Display for PredictionDistance {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             f,
@@ -201,13 +225,13 @@ impl std::fmt::Display for Distance {
 ///
 /// A token that one list lacks is at most as likely there as that list's last. Assuming the nearest such value
 /// makes the result a lower bound.
-fn divergence(one: &[(String, f32)], other: &[(String, f32)]) -> f64 {
+fn symmetric_kl_divergence(one: &[(String, f32)], other: &[(String, f32)]) -> f64 {
     let mut sum = 0.0;
-    for (own, opposite) in [(one, other), (other, one)] {
-        let floor = opposite[opposite.len() - 1].1;
-        for (token, logprob) in own {
-            // A token of both lists comes up twice.
-            let (counterpart, weight) = match opposite.iter().find(|(name, _)| name == token) {
+    for (list, other_list) in [(one, other), (other, one)] {
+        let floor = other_list[other_list.len() - 1].1;
+        for (token, logprob) in list {
+            // A token that is in both lists is visited twice, so it gets half the weight.
+            let (counterpart, weight) = match other_list.iter().find(|(name, _)| name == token) {
                 Some((_, found)) => (*found, 0.25),
                 None => (floor.min(*logprob), 0.5),
             };
@@ -232,34 +256,42 @@ mod tests {
     fn the_divergence_is_exact_for_whole_lists_and_large_for_disjoint_ones() {
         let sure = top([("a", 0.9), ("b", 0.1)]);
         let even = top([("b", 0.5), ("a", 0.5)]);
-        assert_eq!(divergence(&sure, &sure), 0.0);
-        assert!((divergence(&sure, &even) - 0.2 * 9_f64.ln()).abs() < 1e-6);
-        assert!(divergence(&sure, &top([("c", 0.9), ("d", 0.1)])) > 1.0);
+        assert_eq!(symmetric_kl_divergence(&sure, &sure), 0.0);
+        assert!((symmetric_kl_divergence(&sure, &even) - 0.2 * 9_f64.ln()).abs() < 1e-6);
+        assert!(symmetric_kl_divergence(&sure, &top([("c", 0.9), ("d", 0.1)])) > 1.0);
     }
 
     #[test]
     fn only_a_known_rounding_explains_a_distance() {
-        let setup = |files: u8, rounding, is_4_bits| Setup {
+        let setup = |files: u8, rounding, is_4_bits| DeploymentNumerics {
             revision: Some(Hash([files; 32])),
             bytes: Some(1000 * u64::from(files)),
             rounding: Some(rounding),
             stored_in_4_bits: Some(is_4_bits),
-            ..Setup::default()
+            ..DeploymentNumerics::default()
         };
-        let full = setup(4, Rounding::Negligible, false);
-        let awq = setup(1, Rounding::EightBits, true);
-        let judge = |ours: &Setup, theirs: &Setup| Limits::of(ours, theirs).judge(0.15);
+        let full = setup(4, QuantizationLevel::Negligible, false);
+        let awq = setup(1, QuantizationLevel::EightBits, true);
+        let judge = |ours: &DeploymentNumerics, theirs: &DeploymentNumerics| {
+            DistanceLimits::for_deployments(ours, theirs).verdict_for(0.15)
+        };
         assert_eq!(
-            judge(&setup(4, Rounding::FourBits, false), &full),
-            Verdict::Passed
+            judge(&setup(4, QuantizationLevel::FourBits, false), &full),
+            ModelCheckVerdict::Passed
         );
         assert_eq!(
-            judge(&setup(2, Rounding::EightBits, false), &full),
-            Verdict::Failed
+            judge(&setup(2, QuantizationLevel::EightBits, false), &full),
+            ModelCheckVerdict::Failed
         );
-        assert_eq!(judge(&awq, &full), Verdict::Passed);
-        assert_eq!(judge(&awq, &awq), Verdict::Failed);
-        assert_eq!(judge(&Setup::default(), &full), Verdict::NotJudged);
-        assert_eq!(Limits::of(&full, &full).judge(f64::NAN), Verdict::Failed);
+        assert_eq!(judge(&awq, &full), ModelCheckVerdict::Passed);
+        assert_eq!(judge(&awq, &awq), ModelCheckVerdict::Failed);
+        assert_eq!(
+            judge(&DeploymentNumerics::default(), &full),
+            ModelCheckVerdict::NotJudged
+        );
+        assert_eq!(
+            DistanceLimits::for_deployments(&full, &full).verdict_for(f64::NAN),
+            ModelCheckVerdict::Failed
+        );
     }
 }

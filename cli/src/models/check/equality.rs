@@ -1,4 +1,4 @@
-//! Whether each replica gives the same bits alone, in a batch and from its prefix cache.
+//! Checks batch invariance: whether each replica gives the same bits alone, in a batch and from its prefix cache.
 //!
 //! A prompt that is scored is always computed in full, so the result does not depend on earlier checks.
 
@@ -6,73 +6,79 @@ use anyhow::ensure;
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 
-use super::progress;
-use super::report::{Finding, Verdict};
-use super::scores::Text;
-use super::subject::{Subject, is_exact};
-use crate::models::trial::{Answer, Model, Unavailable};
+use super::deployment::{DeploymentUnderTest, is_deterministic};
+use super::print_progress;
+use super::report::{CheckPartResult, ModelCheckVerdict};
+use super::scores::EvaluationText;
+use crate::models::evaluation::{CannotEvaluate, ModelAnswer, ModelClient};
 
-/// Four blocks of the cache, and a part of a fifth.
-const PROMPT_TOKENS: usize = 70;
-const ANSWER_TOKENS: usize = 8;
-/// Requests at once. Every second one has another prompt, so that a mix-up of rows shows.
-const BATCH: usize = 8;
+/// Four blocks of the KV cache, and a part of a fifth.
+const EQUALITY_PROMPT_TOKENS: usize = 70;
+const EQUALITY_ANSWER_TOKENS: usize = 8;
+/// Requests that are sent at once. Every second one has another prompt, so that a mix-up of batch rows shows.
+const REQUESTS_PER_BATCH: usize = 8;
 /// A busy worker may drop the prefix between two requests.
-const CACHE_ATTEMPTS: usize = 3;
+const MAX_PREFIX_CACHE_ATTEMPTS: usize = 3;
 
-pub async fn run(subject: &Subject<'_>, text: &Text) -> anyhow::Result<Finding> {
-    subject.require_context(PROMPT_TOKENS + ANSWER_TOKENS)?;
-    let prompt = &text.tokens[..text.tokens.len().min(PROMPT_TOKENS)];
-    let has_batches = subject.view.as_ref().is_none_or(|view| view.max_batch > 1);
-    let mut finding = Finding::default();
-    for model in subject.replicas() {
+pub async fn run(
+    deployment: &DeploymentUnderTest<'_>,
+    text: &EvaluationText,
+) -> anyhow::Result<CheckPartResult> {
+    deployment.require_context(EQUALITY_PROMPT_TOKENS + EQUALITY_ANSWER_TOKENS)?;
+    let prompt = &text.tokens[..text.tokens.len().min(EQUALITY_PROMPT_TOKENS)];
+    let has_batches = deployment
+        .view
+        .as_ref()
+        .is_none_or(|view| view.max_batch > 1);
+    let mut part_result = CheckPartResult::default();
+    for model in deployment.replicas() {
         let name = model.replica.unwrap_or(model.name);
-        progress(subject, &format!("repeating a request on {name}"));
-        let (batch, cache) = match repeat(model, prompt, has_batches).await {
-            Ok(found) => found,
+        print_progress(deployment, &format!("repeating a request on {name}"));
+        let (batch_verdict, cache_verdict) = match check_replica(model, prompt, has_batches).await {
+            Ok(verdicts) => verdicts,
             Err(error) => {
-                finding.add_error(&format!("{name}: "), &error);
+                part_result.add_error(&format!("{name}: "), &error);
                 continue;
             }
         };
-        let word = |verdict| match verdict {
-            Verdict::Passed => "equal",
-            Verdict::Failed => "DIFFERENT",
+        let describe = |verdict| match verdict {
+            ModelCheckVerdict::Passed => "equal",
+            ModelCheckVerdict::Failed => "DIFFERENT",
             _ => "not judged",
         };
-        finding.add(
-            batch.max(cache),
+        part_result.add(
+            batch_verdict.max(cache_verdict),
             format!(
                 "{name}: {} in a batch, {} from the prefix cache",
-                word(batch),
-                word(cache)
+                describe(batch_verdict),
+                describe(cache_verdict)
             ),
         );
-        finding
+        part_result
             .figures
-            .push(json!({ "replica": model.replica, "batch": batch, "prefix_cache": cache }));
+            .push(json!({ "replica": model.replica, "batch": batch_verdict, "prefix_cache": cache_verdict }));
     }
-    Ok(finding)
+    Ok(part_result)
 }
 
-/// Returns the verdicts for a batch and for the cache.
-async fn repeat(
-    model: Model<'_>,
+/// Repeats a request. Returns the verdicts for a batch and for the prefix cache.
+async fn check_replica(
+    model: ModelClient<'_>,
     prompt: &[u32],
     has_batches: bool,
-) -> anyhow::Result<(Verdict, Verdict)> {
+) -> anyhow::Result<(ModelCheckVerdict, ModelCheckVerdict)> {
     let first = model
         .complete(json!({ "prompt": prompt, "max_tokens": 1 }))
         .await?;
     ensure!(
-        is_exact(&first.fingerprint),
-        Unavailable("the engine does not promise equal results".into())
+        is_deterministic(&first.fingerprint),
+        CannotEvaluate("the engine does not promise equal results".into())
     );
-    let alone = model.complete(request(prompt, true)).await?;
+    let alone = model.complete(request_body(prompt, true)).await?;
 
-    let mut batch = Verdict::NotJudged;
+    let mut batch_verdict = ModelCheckVerdict::NotJudged;
     if has_batches {
-        let prompts = (0..BATCH).map(|row| {
+        let prompts = (0..REQUESTS_PER_BATCH).map(|row| {
             if row % 2 == 0 {
                 prompt
             } else {
@@ -80,37 +86,37 @@ async fn repeat(
             }
         });
         let answers =
-            try_join_all(prompts.map(|prompt| model.complete(request(prompt, true)))).await?;
+            try_join_all(prompts.map(|prompt| model.complete(request_body(prompt, true)))).await?;
         let verdicts = answers
             .iter()
             .step_by(2)
-            .map(|answer| compare(&alone, answer, 0));
-        batch = verdicts.max().unwrap_or_default();
+            .map(|answer| compare_logprobs(&alone, answer, 0));
+        batch_verdict = verdicts.max().unwrap_or_default();
     }
-    for _ in 0..CACHE_ATTEMPTS {
-        let again = model.complete(request(prompt, false)).await?;
-        let verdict = compare(&alone, &again, prompt.len());
-        if again.cached_tokens > 0 || verdict == Verdict::Failed {
-            return Ok((batch, verdict));
+    for _ in 0..MAX_PREFIX_CACHE_ATTEMPTS {
+        let cached_answer = model.complete(request_body(prompt, false)).await?;
+        let verdict = compare_logprobs(&alone, &cached_answer, prompt.len());
+        if cached_answer.cached_tokens > 0 || verdict == ModelCheckVerdict::Failed {
+            return Ok((batch_verdict, verdict));
         }
     }
-    Ok((batch, Verdict::NotJudged))
+    Ok((batch_verdict, ModelCheckVerdict::NotJudged))
 }
 
-fn request(prompt: &[u32], echo: bool) -> Value {
-    json!({ "prompt": prompt, "echo": echo, "logprobs": 5, "max_tokens": ANSWER_TOKENS, "ignore_eos": true })
+fn request_body(prompt: &[u32], echo: bool) -> Value {
+    json!({ "prompt": prompt, "echo": echo, "logprobs": 5, "max_tokens": EQUALITY_ANSWER_TOKENS, "ignore_eos": true })
 }
 
-/// `other` lacks the first `skipped` positions.
-fn compare(alone: &Answer, other: &Answer, skipped: usize) -> Verdict {
+/// Compares the log-probabilities of two answers. `other` lacks the first `skipped` positions.
+fn compare_logprobs(alone: &ModelAnswer, other: &ModelAnswer, skipped: usize) -> ModelCheckVerdict {
     let expected = alone.logprobs["top_logprobs"]
         .as_array()
         .and_then(|all| all.get(skipped..));
     match (expected, other.logprobs["top_logprobs"].as_array()) {
-        _ if alone.fingerprint != other.fingerprint => Verdict::NotJudged,
-        (Some(expected), Some(found)) if expected == found.as_slice() => Verdict::Passed,
-        (Some(_), Some(_)) => Verdict::Failed,
-        _ => Verdict::NotJudged,
+        _ if alone.fingerprint != other.fingerprint => ModelCheckVerdict::NotJudged,
+        (Some(expected), Some(found)) if expected == found.as_slice() => ModelCheckVerdict::Passed,
+        (Some(_), Some(_)) => ModelCheckVerdict::Failed,
+        _ => ModelCheckVerdict::NotJudged,
     }
 }
 
@@ -120,17 +126,17 @@ mod tests {
 
     #[test]
     fn the_last_bit_counts_within_one_numerics_id() {
-        let answer = |fingerprint: &str, logprob: f32| Answer {
+        let answer = |fingerprint: &str, logprob: f32| ModelAnswer {
             fingerprint: fingerprint.into(),
             logprobs: json!({ "top_logprobs": [{ "a": logprob }] }),
-            ..Answer::default()
+            ..ModelAnswer::default()
         };
-        let verdict = |other| compare(&answer("fp_1", -1.0), &other, 0);
-        assert_eq!(verdict(answer("fp_1", -1.0)), Verdict::Passed);
+        let verdict = |other| compare_logprobs(&answer("fp_1", -1.0), &other, 0);
+        assert_eq!(verdict(answer("fp_1", -1.0)), ModelCheckVerdict::Passed);
         assert_eq!(
             verdict(answer("fp_1", (-1.0_f32).next_up())),
-            Verdict::Failed
+            ModelCheckVerdict::Failed
         );
-        assert_eq!(verdict(answer("fp_2", -2.0)), Verdict::NotJudged);
+        assert_eq!(verdict(answer("fp_2", -2.0)), ModelCheckVerdict::NotJudged);
     }
 }

@@ -7,26 +7,29 @@ use std::f64::consts::LN_2;
 
 use serde_json::json;
 
-use super::progress;
-use super::report::{Finding, Verdict};
-use super::scores::{CHINESE, ENGLISH, Text};
-use super::subject::Subject;
+use super::deployment::DeploymentUnderTest;
+use super::print_progress;
+use super::report::{CheckPartResult, ModelCheckVerdict};
+use super::scores::{CHINESE_SAMPLE_TEXT, ENGLISH_SAMPLE_TEXT, EvaluationText};
 
 /// Bits per byte. A model with 135 million parameters needs about 0.9 for the English text, also in 4 bits.
-const SOUND: f64 = 1.4;
-const BROKEN: f64 = 2.0;
+const MAX_PASSING_BITS_PER_BYTE: f64 = 1.4;
+const BROKEN_ABOVE_BITS_PER_BYTE: f64 = 2.0;
 /// No model predicts an unseen text this well.
-const IMPLAUSIBLE: f64 = 0.1;
+const MIN_PLAUSIBLE_BITS_PER_BYTE: f64 = 0.1;
 
-pub async fn run(subject: &Subject<'_>, texts: &mut [Text]) -> anyhow::Result<Finding> {
-    let mut finding = Finding::default();
+pub async fn run(
+    deployment: &DeploymentUnderTest<'_>,
+    texts: &mut [EvaluationText],
+) -> anyhow::Result<CheckPartResult> {
+    let mut part_result = CheckPartResult::default();
     for text in texts {
-        progress(subject, &format!("scoring {}", text.name));
+        print_progress(deployment, &format!("scoring {}", text.name));
         let name = &text.name;
-        let scores = match text.score(subject.model(), subject.context).await {
+        let scores = match text.score(deployment.model(), deployment.max_context).await {
             Ok(scores) => text.scores.insert(scores),
             Err(error) => {
-                finding.add_error(&format!("{name}: "), &error);
+                part_result.add_error(&format!("{name}: "), &error);
                 continue;
             }
         };
@@ -35,40 +38,49 @@ pub async fn run(subject: &Subject<'_>, texts: &mut [Text]) -> anyhow::Result<Fi
             let detail = format!(
                 "{name}: the engine cannot score a prompt; {positions} prefixes serve for the distance"
             );
-            finding.add(Verdict::NotJudged, detail);
+            part_result.add(ModelCheckVerdict::NotJudged, detail);
             continue;
         };
 
         let perplexity = loss.exp();
-        let bits = loss / LN_2 * text.tokens.len() as f64 / text.content.len() as f64;
-        let (verdict, remark) = judge(&text.content, bits);
-        let first = if positions + 1 < text.tokens.len() {
+        let bits_per_byte = loss / LN_2 * text.tokens.len() as f64 / text.content.len() as f64;
+        let (verdict, remark) = evaluate(&text.content, bits_per_byte);
+        let truncation_note = if positions + 1 < text.tokens.len() {
             "its first "
         } else {
             ""
         };
-        finding.add(verdict, format!("{name}: {perplexity:.2} over {first}{positions} tokens, {bits:.2} bits per byte{remark}"));
-        finding.figures.push(json!({ "text": name, "perplexity": perplexity, "tokens": positions, "bits_per_byte": bits }));
+        part_result.add(verdict, format!("{name}: {perplexity:.2} over {truncation_note}{positions} tokens, {bits_per_byte:.2} bits per byte{remark}"));
+        part_result.figures.push(json!({ "text": name, "perplexity": perplexity, "tokens": positions, "bits_per_byte": bits_per_byte }));
     }
-    Ok(finding)
+    Ok(part_result)
 }
 
-fn judge(content: &str, bits_per_byte: f64) -> (Verdict, &'static str) {
+fn evaluate(content: &str, bits_per_byte: f64) -> (ModelCheckVerdict, &'static str) {
     match content {
-        ENGLISH | CHINESE if bits_per_byte < IMPLAUSIBLE => (
-            Verdict::NotJudged,
-            "; implausibly good, so try a text of your own with --text",
-        ),
-        ENGLISH | CHINESE if bits_per_byte <= SOUND => (Verdict::Passed, ""),
-        ENGLISH if bits_per_byte <= BROKEN => (
-            Verdict::NotJudged,
+        ENGLISH_SAMPLE_TEXT | CHINESE_SAMPLE_TEXT
+            if bits_per_byte < MIN_PLAUSIBLE_BITS_PER_BYTE =>
+        {
+            (
+                ModelCheckVerdict::NotJudged,
+                "; implausibly good, so try a text of your own with --text",
+            )
+        }
+        ENGLISH_SAMPLE_TEXT | CHINESE_SAMPLE_TEXT if bits_per_byte <= MAX_PASSING_BITS_PER_BYTE => {
+            (ModelCheckVerdict::Passed, "")
+        }
+        ENGLISH_SAMPLE_TEXT if bits_per_byte <= BROKEN_ABOVE_BITS_PER_BYTE => (
+            ModelCheckVerdict::NotJudged,
             "; very weak or damaged, which a reference can tell",
         ),
-        ENGLISH => (
-            Verdict::Failed,
+        ENGLISH_SAMPLE_TEXT => (
+            ModelCheckVerdict::Failed,
             "; broken, since even tiny models do far better",
         ),
-        CHINESE => (Verdict::NotJudged, "; weak in this language"),
-        _ => (Verdict::NotJudged, "; only a reference can judge this"),
+        CHINESE_SAMPLE_TEXT => (ModelCheckVerdict::NotJudged, "; weak in this language"),
+        _ => (
+            ModelCheckVerdict::NotJudged,
+            "; only a reference can judge this",
+        ),
     }
 }

@@ -1,4 +1,4 @@
-//! Whether a passage at the start of a long context still reaches its end.
+//! A needle-in-a-haystack test: whether a model can still use a passage from the start of a long context.
 //!
 //! The passage lists unrelated words, and the prompt ends by beginning it again. Even tiny models go on
 //! copying, without an instruction, so this tests positions and attention instead of skill.
@@ -9,181 +9,214 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use serde_json::json;
 
-use super::progress;
-use super::report::{Evidence, Finding, Verdict};
-use super::scores::ENGLISH;
-use super::subject::Subject;
-use crate::models::trial::{Model, Unavailable};
+use super::deployment::DeploymentUnderTest;
+use super::print_progress;
+use super::report::{CheckMeasurements, CheckPartResult, ModelCheckVerdict};
+use super::scores::ENGLISH_SAMPLE_TEXT;
+use crate::models::evaluation::{CannotEvaluate, ModelClient};
 
-const OPENING: &str = "The secret words of the night watch are: walnut";
-const WORDS: [&str; 8] = [
+const NEEDLE_PREFIX: &str = "The secret words of the night watch are: walnut";
+const NEEDLE_WORDS: [&str; 8] = [
     "violin", "tiger", "copper", "blanket", "planet", "lemon", "hammer", "jungle",
 ];
-/// A word cannot be guessed, so half of them prove that the passage is used.
-const USED: usize = 4;
-const LOST: usize = 1;
+/// A word cannot be guessed, so recalling half of them proves that the model uses the passage.
+const MIN_WORDS_TO_PASS: usize = 4;
+const MAX_WORDS_WHEN_LOST: usize = 1;
 
 /// The first length shows whether the model can copy at all. Each further one is four times as long.
-const SHORTEST: usize = 256;
-const TOKENS_PER_WORD: usize = 3;
+const MIN_CONTEXT_TOKENS: usize = 256;
+const ANSWER_TOKENS_PER_WORD: usize = 3;
 /// The end of each length is left free for the answer.
-const ANSWER_TOKENS: usize = 64;
+const RESERVED_ANSWER_TOKENS: usize = 64;
 
 /// The tokens that prompts are made of.
-struct Pieces {
+struct RecallPromptParts {
     passage: Vec<u32>,
     filler: Vec<u32>,
-    /// The opening, followed by none of the words, by one, and so on.
+    /// [`NEEDLE_PREFIX`], followed by none of the words, by one, and so on.
     cues: Vec<Vec<u32>>,
 }
 
-pub fn check_lengths(lengths: &[usize], context: usize) -> anyhow::Result<()> {
+pub fn check_lengths(lengths: &[usize], max_context: usize) -> anyhow::Result<()> {
     ensure!(
         lengths
             .iter()
-            .all(|length| (SHORTEST..=context).contains(length)),
-        "--lengths must be from {SHORTEST} tokens to the deployment's context of {context}"
+            .all(|length| (MIN_CONTEXT_TOKENS..=max_context).contains(length)),
+        "--lengths must be from {MIN_CONTEXT_TOKENS} tokens to the deployment's context of {max_context}"
     );
     Ok(())
 }
 
 pub async fn run(
-    subject: &Subject<'_>,
-    given: &[usize],
+    deployment: &DeploymentUnderTest<'_>,
+    requested_lengths: &[usize],
     budget: Duration,
-    evidence: &mut Evidence,
-    reference: Option<&Evidence>,
-) -> anyhow::Result<Finding> {
-    subject.require_context(SHORTEST)?;
-    let pieces = Pieces::new(subject.model()).await?;
-    let mut finding = Finding::default();
-    let mut is_open = false;
+    measurements: &mut CheckMeasurements,
+    reference: Option<&CheckMeasurements>,
+) -> anyhow::Result<CheckPartResult> {
+    deployment.require_context(MIN_CONTEXT_TOKENS)?;
+    let prompt_parts = RecallPromptParts::new(deployment.model()).await?;
+    let mut part_result = CheckPartResult::default();
+    let mut is_inconclusive = false;
     let mut seconds_per_token = 0.0;
-    let began = Instant::now();
-    for length in lengths(given, subject.context) {
-        let left = match given.is_empty() {
-            true => budget.saturating_sub(began.elapsed()),
+    let part_started = Instant::now();
+    for length in lengths_to_try(requested_lengths, deployment.max_context) {
+        let time_left = match requested_lengths.is_empty() {
+            true => budget.saturating_sub(part_started.elapsed()),
             false => Duration::MAX,
         };
-        let started = Instant::now();
+        let length_started = Instant::now();
         let mut recalled = None;
-        if seconds_per_token * (length as f64) < left.as_secs_f64() {
-            progress(subject, &format!("recalling across {length} tokens"));
-            recalled = tokio::time::timeout(left, pieces.recall(subject.model(), length))
-                .await
-                .ok();
+        if seconds_per_token * (length as f64) < time_left.as_secs_f64() {
+            print_progress(deployment, &format!("recalling across {length} tokens"));
+            recalled = tokio::time::timeout(
+                time_left,
+                prompt_parts.count_recalled_words(deployment.model(), length),
+            )
+            .await
+            .ok();
         }
         let words = match recalled {
             Some(Ok(words)) => words,
             Some(Err(error)) => {
-                finding.add_error(&format!("{length} tokens: "), &error);
+                part_result.add_error(&format!("{length} tokens: "), &error);
                 break;
             }
             None => {
-                finding.details.push(format!(
+                part_result.details.push(format!(
                     "{length} tokens and more: not judged within the budget; use --lengths"
                 ));
                 break;
             }
         };
-        // The time of the shortest is mostly that of its answer.
-        if length > SHORTEST {
-            seconds_per_token = started.elapsed().as_secs_f64() / length as f64;
+        // At the shortest length, decoding the answer takes most of the time, so it says little about prefill.
+        if length > MIN_CONTEXT_TOKENS {
+            seconds_per_token = length_started.elapsed().as_secs_f64() / length as f64;
         }
 
-        evidence.recalled.insert(length, words);
-        let theirs = reference.and_then(|reference| reference.recalled.get(&length).copied());
-        let (verdict, remark) = judge(words, evidence.recalled[&SHORTEST], theirs);
-        is_open |= verdict == Verdict::NotJudged;
-        finding.add(
+        measurements.recalled.insert(length, words);
+        let reference_words =
+            reference.and_then(|reference| reference.recalled.get(&length).copied());
+        let (verdict, remark) = evaluate(
+            words,
+            measurements.recalled[&MIN_CONTEXT_TOKENS],
+            reference_words,
+        );
+        is_inconclusive |= verdict == ModelCheckVerdict::NotJudged;
+        part_result.add(
             verdict,
-            format!("{length} tokens: {words} of {} words{remark}", WORDS.len()),
+            format!(
+                "{length} tokens: {words} of {} words{remark}",
+                NEEDLE_WORDS.len()
+            ),
         );
-        finding.figures.push(
-            json!({ "tokens": length, "words": words, "of": WORDS.len(), "reference": theirs }),
+        part_result.figures.push(
+            json!({ "tokens": length, "words": words, "of": NEEDLE_WORDS.len(), "reference": reference_words }),
         );
-        if words <= LOST && given.is_empty() {
+        if words <= MAX_WORDS_WHEN_LOST && requested_lengths.is_empty() {
             break;
         }
     }
 
-    if finding.verdict == Verdict::Passed && (is_open || evidence.recalled.len() == 1) {
-        finding.verdict = Verdict::NotJudged;
+    if part_result.verdict == ModelCheckVerdict::Passed
+        && (is_inconclusive || measurements.recalled.len() == 1)
+    {
+        part_result.verdict = ModelCheckVerdict::NotJudged;
     }
-    Ok(finding)
+    Ok(part_result)
 }
 
-fn lengths(given: &[usize], context: usize) -> BTreeSet<usize> {
-    let mut lengths = BTreeSet::from([SHORTEST]);
-    lengths.extend(given.iter().filter(|length| **length <= context));
-    if given.is_empty() {
-        let all = std::iter::successors(Some(SHORTEST), |length| length.checked_mul(4));
-        lengths.extend(all.take_while(|length| *length < context).chain([context]));
+fn lengths_to_try(requested_lengths: &[usize], max_context: usize) -> BTreeSet<usize> {
+    let mut lengths = BTreeSet::from([MIN_CONTEXT_TOKENS]);
+    lengths.extend(
+        requested_lengths
+            .iter()
+            .filter(|length| **length <= max_context),
+    );
+    if requested_lengths.is_empty() {
+        let all = std::iter::successors(Some(MIN_CONTEXT_TOKENS), |length| length.checked_mul(4));
+        lengths.extend(
+            all.take_while(|length| *length < max_context)
+                .chain([max_context]),
+        );
     }
     lengths
 }
 
-fn judge(words: usize, at_shortest: usize, reference: Option<usize>) -> (Verdict, &'static str) {
+fn evaluate(
+    words: usize,
+    words_at_min_length: usize,
+    reference: Option<usize>,
+) -> (ModelCheckVerdict, &'static str) {
     match reference {
-        _ if words >= USED => (Verdict::Passed, ""),
-        Some(theirs) if theirs >= words + USED => {
-            (Verdict::Failed, "; the reference recalls the passage")
-        }
-        Some(_) => (Verdict::NotJudged, "; a weakness that the reference shares"),
-        None if words <= LOST && at_shortest >= USED => (
-            Verdict::Failed,
+        _ if words >= MIN_WORDS_TO_PASS => (ModelCheckVerdict::Passed, ""),
+        Some(theirs) if theirs >= words + MIN_WORDS_TO_PASS => (
+            ModelCheckVerdict::Failed,
+            "; the reference recalls the passage",
+        ),
+        Some(_) => (
+            ModelCheckVerdict::NotJudged,
+            "; a weakness that the reference shares",
+        ),
+        None if words <= MAX_WORDS_WHEN_LOST && words_at_min_length >= MIN_WORDS_TO_PASS => (
+            ModelCheckVerdict::Failed,
             "; the start is lost: check the rotary settings, or lower --max-context",
         ),
         None => (
-            Verdict::NotJudged,
+            ModelCheckVerdict::NotJudged,
             "; weak or damaged, which a reference can tell",
         ),
     }
 }
 
-impl Pieces {
-    async fn new(model: Model<'_>) -> anyhow::Result<Self> {
+impl RecallPromptParts {
+    async fn new(model: ModelClient<'_>) -> anyhow::Result<Self> {
         let mut cues = Vec::new();
-        let mut text = OPENING.to_owned();
-        for word in WORDS {
+        let mut text = NEEDLE_PREFIX.to_owned();
+        for word in NEEDLE_WORDS {
             cues.push(model.tokenize(&format!("\n\n{text}"), false).await?);
             text = format!("{text} {word}");
         }
         Ok(Self {
             passage: model.tokenize(&format!("{text}.\n\n"), true).await?,
-            filler: model.tokenize(ENGLISH, false).await?,
+            filler: model.tokenize(ENGLISH_SAMPLE_TEXT, false).await?,
             cues,
         })
     }
 
     /// Counts the words that the model copies. After a wrong one, it is given the right one and goes on.
-    async fn recall(&self, model: Model<'_>, length: usize) -> anyhow::Result<usize> {
-        let room = length.saturating_sub(self.passage.len() + self.cues[0].len() + ANSWER_TOKENS);
+    async fn count_recalled_words(
+        &self,
+        model: ModelClient<'_>,
+        length: usize,
+    ) -> anyhow::Result<usize> {
+        let filler_tokens =
+            length.saturating_sub(self.passage.len() + self.cues[0].len() + RESERVED_ANSWER_TOKENS);
         let mut context = self.passage.clone();
-        context.extend(self.filler.iter().cycle().take(room));
+        context.extend(self.filler.iter().cycle().take(filler_tokens));
 
         let mut recalled = 0;
-        let mut next = 0;
-        while next < WORDS.len() {
-            let prompt = [context.as_slice(), self.cues[next].as_slice()].concat();
-            let max_tokens = TOKENS_PER_WORD * (WORDS.len() - next);
+        let mut next_word = 0;
+        while next_word < NEEDLE_WORDS.len() {
+            let prompt = [context.as_slice(), self.cues[next_word].as_slice()].concat();
+            let max_tokens = ANSWER_TOKENS_PER_WORD * (NEEDLE_WORDS.len() - next_word);
             let answer = model
                 .complete(json!({ "prompt": prompt, "max_tokens": max_tokens, "stop": ["."] }))
                 .await?;
             ensure!(
-                !answer.is_cut || answer.tokens >= TOKENS_PER_WORD as u64,
-                Unavailable("the deployment's limit leaves no room for an answer".into())
+                !answer.is_truncated || answer.completion_tokens >= ANSWER_TOKENS_PER_WORD as u64,
+                CannotEvaluate("the deployment's limit leaves no room for an answer".into())
             );
-            let written = answer
+            let answer_words = answer
                 .text
                 .split(|c: char| !c.is_alphabetic())
                 .filter(|word| !word.is_empty());
-            let right = written
-                .zip(&WORDS[next..])
-                .take_while(|(word, wanted)| word.eq_ignore_ascii_case(wanted))
+            let correct = answer_words
+                .zip(&NEEDLE_WORDS[next_word..])
+                .take_while(|(word, expected)| word.eq_ignore_ascii_case(expected))
                 .count();
-            recalled += right;
-            next += right + 1;
+            recalled += correct;
+            next_word += correct + 1;
         }
         Ok(recalled)
     }
@@ -195,16 +228,22 @@ mod tests {
 
     #[test]
     fn a_model_fails_only_at_what_it_or_its_reference_can_do() {
-        assert_eq!(judge(0, 8, None).0, Verdict::Failed);
-        assert_eq!(judge(0, 0, Some(8)).0, Verdict::Failed);
-        assert_eq!(judge(0, 0, None).0, Verdict::NotJudged);
-        assert_eq!(judge(0, 8, Some(1)).0, Verdict::NotJudged);
-        assert_eq!(judge(5, 8, Some(8)).0, Verdict::Passed);
+        assert_eq!(evaluate(0, 8, None).0, ModelCheckVerdict::Failed);
+        assert_eq!(evaluate(0, 0, Some(8)).0, ModelCheckVerdict::Failed);
+        assert_eq!(evaluate(0, 0, None).0, ModelCheckVerdict::NotJudged);
+        assert_eq!(evaluate(0, 8, Some(1)).0, ModelCheckVerdict::NotJudged);
+        assert_eq!(evaluate(5, 8, Some(8)).0, ModelCheckVerdict::Passed);
     }
 
     #[test]
     fn lengths_end_with_the_whole_context() {
-        assert_eq!(Vec::from_iter(lengths(&[], 8192)), [256, 1024, 4096, 8192]);
-        assert_eq!(Vec::from_iter(lengths(&[900, 300], 8192)), [256, 300, 900]);
+        assert_eq!(
+            Vec::from_iter(lengths_to_try(&[], 8192)),
+            [256, 1024, 4096, 8192]
+        );
+        assert_eq!(
+            Vec::from_iter(lengths_to_try(&[900, 300], 8192)),
+            [256, 300, 900]
+        );
     }
 }

@@ -3,78 +3,87 @@
 use izar_admin_types::ReplicaState;
 use serde_json::json;
 
-use super::distance::{Distance, must_be_equal};
-use super::progress;
-use super::report::{Evidence, Finding, Verdict};
-use super::scores::{Scores, Text};
-use super::subject::{Rounding, Subject};
+use super::deployment::{DeploymentUnderTest, QuantizationLevel};
+use super::distance::{PredictionDistance, must_be_bit_identical};
+use super::print_progress;
+use super::report::{CheckMeasurements, CheckPartResult, ModelCheckVerdict};
+use super::scores::{EvaluationText, TextLogprobs};
 
 pub async fn run(
-    subject: &Subject<'_>,
-    text: &Text,
-    reference: Option<&Evidence>,
-    limit: Option<f64>,
-) -> anyhow::Result<Finding> {
-    let workers = subject.view.as_ref().map(|view| view.workers.as_slice());
+    deployment: &DeploymentUnderTest<'_>,
+    text: &EvaluationText,
+    reference: Option<&CheckMeasurements>,
+    max_distance: Option<f64>,
+) -> anyhow::Result<CheckPartResult> {
+    let workers = deployment.view.as_ref().map(|view| view.workers.as_slice());
     if workers.is_some_and(|workers| workers.len() == 1) {
-        return Ok(Finding::not_judged("there is only one replica"));
+        return Ok(CheckPartResult::not_judged("there is only one replica"));
     }
-    if subject.model().replica.is_none() {
-        return Ok(Finding::not_judged(
+    if deployment.model().replica.is_none() {
+        return Ok(CheckPartResult::not_judged(
             "choosing a ready replica needs an API key with the system role",
         ));
     }
 
-    let mut finding = Finding::default();
-    for one in workers
+    let mut part_result = CheckPartResult::default();
+    for replica in workers
         .into_iter()
         .flatten()
-        .filter(|one| one.state != ReplicaState::Ready)
+        .filter(|replica| replica.state != ReplicaState::Ready)
     {
-        finding.details.push(format!(
+        part_result.details.push(format!(
             "{}: not judged, because it is not ready",
-            one.worker
+            replica.worker
         ));
     }
     let mut scored = Vec::new();
-    for model in subject.replicas() {
+    for model in deployment.replicas() {
         let name = model.replica.unwrap_or_default();
-        progress(subject, &format!("scoring {} on {name}", text.name));
-        match text.score(model, subject.context).await {
+        print_progress(deployment, &format!("scoring {} on {name}", text.name));
+        match text.score(model, deployment.max_context).await {
             Ok(scores) => scored.push((name, scores)),
-            Err(error) => finding.add_error(&format!("{name}: "), &error),
+            Err(error) => part_result.add_error(&format!("{name}: "), &error),
         }
     }
-    let theirs = reference.and_then(|reference| reference.texts[0].scores.as_ref());
-    judge(
+    let reference_scores = reference.and_then(|reference| reference.texts[0].scores.as_ref());
+    compare_replicas(
         &scored,
-        theirs,
-        limit.unwrap_or(Rounding::EightBits.limit()),
-        &mut finding,
+        reference_scores,
+        max_distance.unwrap_or(QuantizationLevel::EightBits.max_distance()),
+        &mut part_result,
     );
-    Ok(finding)
+    Ok(part_result)
 }
 
 /// Compares each replica with the one that most others agree with. The reference breaks a tie.
-fn judge(scored: &[(&str, Scores)], reference: Option<&Scores>, limit: f64, finding: &mut Finding) {
-    let agree = |one: &Scores, other: &Scores| match must_be_equal(one, other) {
+fn compare_replicas(
+    scored: &[(&str, TextLogprobs)],
+    reference: Option<&TextLogprobs>,
+    max_distance: f64,
+    part_result: &mut CheckPartResult,
+) {
+    let agree = |one: &TextLogprobs, other: &TextLogprobs| match must_be_bit_identical(one, other) {
         true => Some(one == other),
-        false => Distance::between(one, other).map(|found| found.distance <= limit),
+        false => {
+            PredictionDistance::between(one, other).map(|found| found.distance <= max_distance)
+        }
     };
-    let allies = |one: &Scores| {
+    let count_agreeing = |one: &TextLogprobs| {
         scored
             .iter()
             .filter(|(_, other)| agree(one, other) == Some(true))
             .count()
     };
-    let error = |one: &Scores| match reference {
-        Some(theirs) => Distance::between(one, theirs).map_or(f64::MAX, |found| found.distance),
+    let deviation = |one: &TextLogprobs| match reference {
+        Some(theirs) => {
+            PredictionDistance::between(one, theirs).map_or(f64::MAX, |found| found.distance)
+        }
         None => one.loss().unwrap_or(f64::MAX),
     };
     let best = scored.iter().min_by(|(_, one), (_, other)| {
-        allies(other)
-            .cmp(&allies(one))
-            .then(error(one).total_cmp(&error(other)))
+        count_agreeing(other)
+            .cmp(&count_agreeing(one))
+            .then(deviation(one).total_cmp(&deviation(other)))
     });
     let Some((best_name, best)) = best else {
         return;
@@ -85,26 +94,29 @@ fn judge(scored: &[(&str, Scores)], reference: Option<&Scores>, limit: f64, find
         .enumerate()
         .filter(|(_, (name, _))| name != best_name)
     {
-        // Within a second numerics id, bits must be equal too.
-        let twin = scored[..at]
-            .iter()
-            .find(|(_, other)| must_be_equal(scores, other) && !must_be_equal(best, other));
+        // Replicas that share a numerics id other than that of `best` must be bit-identical too.
+        let twin = scored[..at].iter().find(|(_, other)| {
+            must_be_bit_identical(scores, other) && !must_be_bit_identical(best, other)
+        });
         let (other_name, other) = match twin {
             Some((name, twin)) if twin != scores && agree(twin, best) == Some(true) => (name, twin),
             _ => (best_name, best),
         };
-        let distance = Distance::between(scores, other);
+        let distance = PredictionDistance::between(scores, other);
         let (verdict, relation) = match agree(scores, other) {
-            Some(true) if scores == other => (Verdict::Passed, "equals"),
-            Some(true) => (Verdict::Passed, "is within rounding of"),
-            Some(false) => (Verdict::Failed, "DIFFERS from"),
-            None => (Verdict::NotJudged, "has too few positions in common with"),
+            Some(true) if scores == other => (ModelCheckVerdict::Passed, "equals"),
+            Some(true) => (ModelCheckVerdict::Passed, "is within rounding of"),
+            Some(false) => (ModelCheckVerdict::Failed, "DIFFERS from"),
+            None => (
+                ModelCheckVerdict::NotJudged,
+                "has too few positions in common with",
+            ),
         };
         let measured = distance
             .as_ref()
             .filter(|_| scores != other)
             .map(|found| format!(": {found}"));
-        finding.add(
+        part_result.add(
             verdict,
             format!(
                 "{name} {relation} {other_name}{}",
@@ -112,11 +124,13 @@ fn judge(scored: &[(&str, Scores)], reference: Option<&Scores>, limit: f64, find
             ),
         );
         let distance = distance.map(|found| found.distance);
-        finding.figures.push(json!({ "replica": name, "compared_with": other_name, "verdict": verdict, "distance": distance }));
+        part_result.figures.push(json!({ "replica": name, "compared_with": other_name, "verdict": verdict, "distance": distance }));
     }
-    if finding.verdict == Verdict::Failed && 2 * allies(best) <= scored.len() && reference.is_none()
+    if part_result.verdict == ModelCheckVerdict::Failed
+        && 2 * count_agreeing(best) <= scored.len()
+        && reference.is_none()
     {
-        finding
+        part_result
             .details
             .push("there is no majority, so either side may be wrong; --against can tell".into());
     }
@@ -124,26 +138,26 @@ fn judge(scored: &[(&str, Scores)], reference: Option<&Scores>, limit: f64, find
 
 #[cfg(test)]
 mod tests {
-    use super::super::scores::Prediction;
+    use super::super::scores::NextTokenLogprobs;
     use super::*;
 
-    fn scores(fingerprint: &str, logprob: f32) -> Scores {
-        let prediction = Prediction {
+    fn scores(fingerprint: &str, logprob: f32) -> TextLogprobs {
+        let prediction = NextTokenLogprobs {
             actual: None,
             top: vec![("a".into(), logprob)],
         };
-        Scores {
+        TextLogprobs {
             fingerprint: fingerprint.into(),
             predictions: (0..20).map(|at| (at, prediction.clone())).collect(),
         }
     }
 
-    fn blamed(replicas: &[(&str, f32)], reference: Option<&Scores>) -> String {
+    fn blamed(replicas: &[(&str, f32)], reference: Option<&TextLogprobs>) -> String {
         let all = replicas.iter().map(|(id, logprob)| scores(id, *logprob));
         let scored = Vec::from_iter(["0", "1", "2"].into_iter().zip(all));
-        let mut finding = Finding::default();
-        judge(&scored, reference, 0.02, &mut finding);
-        let failed = finding
+        let mut part_result = CheckPartResult::default();
+        compare_replicas(&scored, reference, 0.02, &mut part_result);
+        let failed = part_result
             .figures
             .iter()
             .filter(|one| one["verdict"] == "failed");

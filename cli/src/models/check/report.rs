@@ -1,6 +1,6 @@
 //! The result of a check: verdicts for people and scripts, and the file that `--save` writes.
 //!
-//! Saved reports outlive upgrades, so they only gain optional fields. [`FORMAT`] changes with the built-in
+//! Saved reports outlive upgrades, so they only gain optional fields. [`REPORT_FORMAT_VERSION`] changes with the built-in
 //! texts and prompts.
 
 use std::collections::BTreeMap;
@@ -13,19 +13,19 @@ use izar_terminal::printable;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::chat::Chats;
-use super::scores::Text;
-use super::subject::{Setup, Subject};
-use crate::api::Refused;
-use crate::models::trial::{self, Unavailable};
+use super::chat::ChatMeasurements;
+use super::deployment::{DeploymentNumerics, DeploymentUnderTest};
+use super::scores::EvaluationText;
+use crate::api::ApiErrorResponse;
+use crate::models::evaluation::{self, CannotEvaluate};
 
-const FORMAT: u64 = 1;
+const REPORT_FORMAT_VERSION: u64 = 1;
 /// A report with the most texts has about 20 MiB.
-const FILE_MIB: u64 = 64;
+const MAX_REPORT_FILE_MIB: u64 = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
-pub enum Part {
+pub enum ModelCheckPart {
     Perplexity,
     Recall,
     Chat,
@@ -34,10 +34,10 @@ pub enum Part {
     Distance,
 }
 
-/// Of several verdicts, the greatest counts.
+/// The order matters: when verdicts are combined, the greatest one wins.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Verdict {
+pub enum ModelCheckVerdict {
     #[default]
     NotJudged,
     Passed,
@@ -46,34 +46,34 @@ pub enum Verdict {
     Failed,
 }
 
-/// What one part has found.
+/// The result of one part of the check.
 #[derive(Debug, Default, Serialize)]
-pub struct Finding {
-    pub verdict: Verdict,
+pub struct CheckPartResult {
+    pub verdict: ModelCheckVerdict,
     pub details: Vec<String>,
     /// The numbers in `details`, for scripts.
     pub figures: Vec<Value>,
 }
 
 #[derive(Serialize)]
-pub struct Report {
-    model: Setup,
-    reference: Option<Setup>,
-    pub verdict: Verdict,
-    parts: BTreeMap<Part, Finding>,
+pub struct ModelCheckReport {
+    model: DeploymentNumerics,
+    reference: Option<DeploymentNumerics>,
+    pub verdict: ModelCheckVerdict,
+    parts: BTreeMap<ModelCheckPart, CheckPartResult>,
 }
 
-/// What was measured.
+/// What a check has measured. Saved, it serves as the reference of a later check.
 #[derive(Default, Serialize, Deserialize)]
-pub struct Evidence {
-    pub setup: Setup,
-    pub texts: Vec<Text>,
+pub struct CheckMeasurements {
+    pub setup: DeploymentNumerics,
+    pub texts: Vec<EvaluationText>,
     /// The number of recalled words for each length of context.
     pub recalled: BTreeMap<usize, usize>,
-    pub chats: Option<Chats>,
+    pub chats: Option<ChatMeasurements>,
 }
 
-impl Part {
+impl ModelCheckPart {
     pub const ALL: [Self; 6] = [
         Self::Perplexity,
         Self::Recall,
@@ -84,7 +84,7 @@ impl Part {
     ];
 }
 
-impl fmt::Display for Part {
+impl fmt::Display for ModelCheckPart {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(
             self.to_possible_value()
@@ -94,7 +94,7 @@ impl fmt::Display for Part {
     }
 }
 
-impl fmt::Display for Verdict {
+impl fmt::Display for ModelCheckVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::NotJudged => "not judged",
@@ -105,92 +105,100 @@ impl fmt::Display for Verdict {
     }
 }
 
-impl Finding {
-    pub fn not_judged(why: &str) -> Self {
+impl CheckPartResult {
+    pub fn not_judged(reason: &str) -> Self {
         Self {
-            details: vec![why.to_owned()],
+            details: vec![reason.to_owned()],
             ..Self::default()
         }
     }
 
-    pub fn of_error(error: &anyhow::Error) -> Self {
-        let mut finding = Self::default();
-        finding.add_error("", error);
-        finding
+    pub fn from_error(error: &anyhow::Error) -> Self {
+        let mut part_result = Self::default();
+        part_result.add_error("", error);
+        part_result
     }
 
-    pub fn add(&mut self, verdict: Verdict, detail: impl Into<String>) {
+    pub fn add(&mut self, verdict: ModelCheckVerdict, detail: impl Into<String>) {
         self.verdict = self.verdict.max(verdict);
         self.details.push(detail.into());
     }
 
-    /// Tells what a project or an engine does not allow from a request that has failed.
+    /// Records a failed request. If the project or the engine does not allow the request, it is not judged; otherwise
+    /// it is an error.
     pub fn add_error(&mut self, label: &str, error: &anyhow::Error) {
-        let is_filtered = error.downcast_ref::<Refused>().is_some_and(|refused| {
-            refused.code == "content_filter"
-                || refused.field == "logprobs"
-                || refused.to_string().contains("word list")
-        });
+        let is_filtered = error
+            .downcast_ref::<ApiErrorResponse>()
+            .is_some_and(|refused| {
+                refused.code == "content_filter"
+                    || refused.param == "logprobs"
+                    || refused.to_string().contains("word list")
+            });
         let (verdict, cause) = if is_filtered {
-            (Verdict::NotJudged, "a word list or guard prevents this: ")
-        } else if error.is::<Unavailable>() {
-            (Verdict::NotJudged, "")
+            (
+                ModelCheckVerdict::NotJudged,
+                "a word list or guard prevents this: ",
+            )
+        } else if error.is::<CannotEvaluate>() {
+            (ModelCheckVerdict::NotJudged, "")
         } else {
-            (Verdict::Error, "a request failed: ")
+            (ModelCheckVerdict::Error, "a request failed: ")
         };
         self.add(verdict, format!("{label}{cause}{error:#}"));
     }
 }
 
-impl Report {
+impl ModelCheckReport {
     pub fn new(
-        evidence: &Evidence,
-        reference: Option<&Evidence>,
-        findings: Vec<(Part, Finding)>,
+        measurements: &CheckMeasurements,
+        reference: Option<&CheckMeasurements>,
+        part_results: Vec<(ModelCheckPart, CheckPartResult)>,
     ) -> Self {
-        let parts = BTreeMap::from_iter(findings);
+        let parts = BTreeMap::from_iter(part_results);
         let mut verdict = parts
             .values()
             .map(|part| part.verdict)
             .max()
             .unwrap_or_default();
-        // Whoever asks for a comparison must not take the other parts for one.
-        if verdict == Verdict::Passed && reference.is_some() {
-            verdict = parts[&Part::Distance].verdict;
+        // With `--against`, the verdict is that of the distance, so that passing the other parts is not mistaken for a
+        // passed comparison.
+        if verdict == ModelCheckVerdict::Passed && reference.is_some() {
+            verdict = parts[&ModelCheckPart::Distance].verdict;
         }
         Self {
-            model: evidence.setup.clone(),
+            model: measurements.setup.clone(),
             reference: reference.map(|reference| reference.setup.clone()),
             verdict,
             parts,
         }
     }
 
-    /// Returns the evidence of a saved report.
-    pub fn read(path: &Path) -> anyhow::Result<Evidence> {
+    /// Returns the measurements of a saved report.
+    pub fn read_measurements(path: &Path) -> anyhow::Result<CheckMeasurements> {
         let name = path.display();
-        let is_none = || format!("{name} is not a complete report of `izar models check --save`");
-        let text = trial::read_text(path, FILE_MIB)?;
-        let mut file: Value = serde_json::from_str(&text).with_context(is_none)?;
-        let format = file["format"].as_u64().with_context(is_none)?;
+        let not_a_report =
+            || format!("{name} is not a complete report of `izar models check --save`");
+        let text = evaluation::read_text(path, MAX_REPORT_FILE_MIB)?;
+        let mut file: Value = serde_json::from_str(&text).with_context(not_a_report)?;
+        let format = file["format"].as_u64().with_context(not_a_report)?;
         ensure!(
-            format == FORMAT,
-            "{name} has format {format}, but this version reads format {FORMAT}; save it again"
+            format == REPORT_FORMAT_VERSION,
+            "{name} has format {format}, but this version reads format {REPORT_FORMAT_VERSION}; save it again"
         );
         if file["verdict"] == "failed" {
             eprintln!("warning: the model in {name} has failed its own check");
         }
-        serde_json::from_value(file["evidence"].take()).with_context(is_none)
+        serde_json::from_value(file["evidence"].take()).with_context(not_a_report)
     }
 
-    pub fn save(&self, path: &Path, evidence: &Evidence) -> anyhow::Result<()> {
+    pub fn save(&self, path: &Path, measurements: &CheckMeasurements) -> anyhow::Result<()> {
         ensure!(
-            evidence.texts.iter().any(|text| text.scores.is_some()),
+            measurements.texts.iter().any(|text| text.scores.is_some()),
             "{} is not saved: without log-probabilities, it cannot serve as a reference",
             path.display()
         );
         // The file may hold the only report of an engine that no longer runs.
-        if path.exists() && !matches!(self.verdict, Verdict::Passed) {
+        if path.exists() && !matches!(self.verdict, ModelCheckVerdict::Passed) {
             eprintln!(
                 "warning: {} is not replaced, because the check has not passed",
                 path.display()
@@ -198,12 +206,12 @@ impl Report {
             return Ok(());
         }
         let mut file = json!(self);
-        file["format"] = FORMAT.into();
-        file["evidence"] = json!(evidence);
-        trial::save(path, &file.to_string())
+        file["format"] = REPORT_FORMAT_VERSION.into();
+        file["evidence"] = json!(measurements);
+        evaluation::save(path, &file.to_string())
     }
 
-    pub fn human(&self) -> String {
+    pub fn to_text(&self) -> String {
         let mut lines = vec![self.model.to_string()];
         lines.extend(
             self.reference
@@ -211,14 +219,14 @@ impl Report {
                 .map(|setup| format!("against {setup}")),
         );
         lines.push(String::new());
-        for (part, finding) in &self.parts {
-            let mut label = format!("{part:12}{}", finding.verdict);
-            for detail in &finding.details {
+        for (part, part_result) in &self.parts {
+            let mut label = format!("{part:12}{}", part_result.verdict);
+            for detail in &part_result.details {
                 lines.push(format!("{label:24}{detail}"));
                 label.clear();
             }
         }
-        if self.verdict == Verdict::Passed {
+        if self.verdict == ModelCheckVerdict::Passed {
             lines.extend([String::new(), self.conclusion()]);
         }
         lines
@@ -228,37 +236,44 @@ impl Report {
     }
 
     pub fn conclusion(&self) -> String {
-        let parts = |verdict: Verdict| {
+        let parts_with = |verdict: ModelCheckVerdict| {
             let found = self
                 .parts
                 .iter()
-                .filter(|(_, finding)| finding.verdict == verdict);
+                .filter(|(_, part_result)| part_result.verdict == verdict);
             Vec::from_iter(found.map(|(part, _)| part.to_string())).join(", ")
         };
         let name = &self.model.name;
-        let open = parts(Verdict::NotJudged);
+        let not_judged = parts_with(ModelCheckVerdict::NotJudged);
         match self.verdict {
-            Verdict::Passed if open.is_empty() => format!("{name} passed"),
-            Verdict::Passed => format!("{name} passed; not judged: {open}"),
-            Verdict::NotJudged => format!("{name} is not judged, for lack of evidence in: {open}"),
-            Verdict::Error => format!(
+            ModelCheckVerdict::Passed if not_judged.is_empty() => format!("{name} passed"),
+            ModelCheckVerdict::Passed => format!("{name} passed; not judged: {not_judged}"),
+            ModelCheckVerdict::NotJudged => {
+                format!("{name} is not judged, for lack of evidence in: {not_judged}")
+            }
+            ModelCheckVerdict::Error => format!(
                 "the check of {name} is incomplete; requests failed in: {}",
-                parts(Verdict::Error)
+                parts_with(ModelCheckVerdict::Error)
             ),
-            Verdict::Failed => format!("{name} failed: {}", parts(Verdict::Failed)),
+            ModelCheckVerdict::Failed => {
+                format!("{name} failed: {}", parts_with(ModelCheckVerdict::Failed))
+            }
         }
     }
 }
 
-impl Evidence {
+impl CheckMeasurements {
     /// Only tokenizes the texts, so that an unsuitable reference is refused at once.
-    pub async fn begin(subject: &Subject<'_>, texts: &[Text]) -> anyhow::Result<Self> {
+    pub async fn prepare(
+        deployment: &DeploymentUnderTest<'_>,
+        texts: &[EvaluationText],
+    ) -> anyhow::Result<Self> {
         let mut texts = texts.to_vec();
         for text in &mut texts {
-            text.tokenize(subject.model()).await?;
+            text.tokenize(deployment.model()).await?;
         }
         Ok(Self {
-            setup: subject.setup.clone(),
+            setup: deployment.setup.clone(),
             texts,
             ..Self::default()
         })

@@ -4,38 +4,39 @@
 //! with its line.
 
 use anyhow::{Context, anyhow, bail, ensure};
-use izar_documents::document::separated;
+use izar_documents::document::delimited;
 use izar_documents::training;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
 /// All answers are kept in memory.
-const QUESTIONS: usize = 10_000;
+const MAX_QUESTIONS: usize = 10_000;
 /// How many rows of titles may precede the header.
-const TITLE_ROWS: usize = 20;
-const SEPARATORS: &[u8] = b"|,;\t";
+const MAX_TITLE_ROWS: usize = 20;
+const CSV_SEPARATORS: &[u8] = b"|,;\t";
 /// In a file with one column, commas belong to the question.
 const NO_SEPARATOR: u8 = 0;
 
-/// The names of each column, without case, spaces and punctuation.
-const QUESTION: &str = "question questions prompt query input instruction q 问题 問題 题目 提问";
-const EXPECTED: &str = "expected expectedanswer expectedanswers expectedoutput answer answers correctanswer \
+/// The accepted names of each column, without case, spaces and punctuation.
+const QUESTION_COLUMN_NAMES: &str =
+    "question questions prompt query input instruction q 问题 問題 题目 提问";
+const EXPECTED_COLUMN_NAMES: &str = "expected expectedanswer expectedanswers expectedoutput answer answers correctanswer \
     reference referenceanswer target ideal output groundtruth expectedresponse expectedresult \
     预期结果 期望结果 预期输出 期望输出 參考答案 標準答案 答案 预期答案 期望答案 参考答案 标准答案 正确答案";
-const SYSTEM: &str = "system systemprompt systemmessage 系统提示 系统提示词";
+const SYSTEM_COLUMN_NAMES: &str = "system systemprompt systemmessage 系统提示 系统提示词";
 /// What a row of totals has in the place of a question.
-const TOTAL: &str = "total totals 合计 总计";
+const TOTAL_ROW_LABELS: &str = "total totals 合计 总计";
 
 #[derive(Debug, PartialEq, Serialize)]
-pub struct Question {
+pub struct ComparisonQuestion {
     pub question: String,
-    /// Any of them will do.
+    /// The acceptable answers. Any of them will do.
     pub expected: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub system: Option<String>,
 }
 
-pub fn read(text: &str) -> anyhow::Result<Vec<Question>> {
+pub fn parse(text: &str) -> anyhow::Result<Vec<ComparisonQuestion>> {
     // Text that was copied from a chat has a code fence. Its first line stays, empty, for the line numbers.
     let fenced = text
         .strip_prefix("```")
@@ -44,51 +45,52 @@ pub fn read(text: &str) -> anyhow::Result<Vec<Question>> {
     let start = text.trim_start_matches(|c: char| c.is_whitespace() || c == '[');
     let questions = match start.trim_end() {
         "" | "]" => Vec::new(),
-        _ if start.starts_with('{') || start.starts_with("//") => read_objects(text)?,
-        _ => read_table(text)?,
+        _ if start.starts_with('{') || start.starts_with("//") => parse_json_objects(text)?,
+        _ => parse_csv(text)?,
     };
     ensure!(!questions.is_empty(), "it has no questions");
     ensure!(
-        questions.len() <= QUESTIONS,
-        "it has more than {QUESTIONS} questions; divide it"
+        questions.len() <= MAX_QUESTIONS,
+        "it has more than {MAX_QUESTIONS} questions; divide it"
     );
     Ok(questions)
 }
 
-fn read_objects(text: &str) -> anyhow::Result<Vec<Question>> {
-    let file = training::File::new::<training::Error>(text.as_bytes(), |_| Ok(()))?;
+fn parse_json_objects(text: &str) -> anyhow::Result<Vec<ComparisonQuestion>> {
+    let file = training::TrainingFile::new::<training::Error>(text.as_bytes(), |_| Ok(()))?;
     let mut questions = Vec::new();
-    let read = file.each_object(&mut |json| {
-        questions.push(read_object(json).map_err(|error| error.to_string())?);
+    let result = file.for_each_object(&mut |json| {
+        questions.push(parse_json_object(json).map_err(|error| error.to_string())?);
         Ok(())
     });
-    read.map_err(|error| match error {
+    result.map_err(|error| match error {
         training::Error::Line { line, reason } => anyhow!("line {line}: {reason}"),
         other => other.into(),
     })?;
     Ok(questions)
 }
 
-fn read_object(json: &str) -> anyhow::Result<Question> {
+fn parse_json_object(json: &str) -> anyhow::Result<ComparisonQuestion> {
     let object: Map<String, Value> = serde_json::from_str(json)?;
-    let given = object
+    let filled_fields = object
         .iter()
         .filter(|(_, value)| !value.is_null() && value.as_str() != Some(""));
-    let (names, values): (Vec<&str>, Vec<&Value>) =
-        given.map(|(name, value)| (name.as_str(), value)).unzip();
+    let (names, values): (Vec<&str>, Vec<&Value>) = filled_fields
+        .map(|(name, value)| (name.as_str(), value))
+        .unzip();
     let text = |at: usize, value: &Value| match value {
         Value::String(text) => Ok(text.trim().to_owned()),
         Value::Number(_) | Value::Bool(_) => Ok(value.to_string()),
         _ => Err(anyhow!("`{}` must be text", names[at])),
     };
-    let field = |known| {
-        column(&names, known)?
+    let field = |accepted_names| {
+        find_column(&names, accepted_names)?
             .map(|at| text(at, values[at]))
             .transpose()
     };
 
     let mut expected = Vec::new();
-    if let Some(at) = column(&names, EXPECTED)? {
+    if let Some(at) = find_column(&names, EXPECTED_COLUMN_NAMES)? {
         match values[at] {
             Value::Array(all) => {
                 expected = all
@@ -96,65 +98,69 @@ fn read_object(json: &str) -> anyhow::Result<Question> {
                     .map(|one| text(at, one))
                     .collect::<anyhow::Result<_>>()?
             }
-            one => expected = alternatives(&text(at, one)?),
+            one => expected = split_alternatives(&text(at, one)?),
         }
     }
     expected.retain(|one| !one.is_empty());
-    let question = field(QUESTION)?.filter(|text| !text.is_empty());
-    Ok(Question {
+    let question = field(QUESTION_COLUMN_NAMES)?.filter(|text| !text.is_empty());
+    Ok(ComparisonQuestion {
         question: question.context("it has no `question`")?,
         expected,
-        system: field(SYSTEM)?,
+        system: field(SYSTEM_COLUMN_NAMES)?,
     })
 }
 
-fn read_table(text: &str) -> anyhow::Result<Vec<Question>> {
+fn parse_csv(text: &str) -> anyhow::Result<Vec<ComparisonQuestion>> {
     let (separator, title_rows) = find_header(text)?;
-    let text = separated::unpadded(text, separator);
-    let mut records = separated::records(&text, separator)
+    let text = delimited::trim_before_quotes(text, separator);
+    let mut records = delimited::parse_records(&text, separator)
         .skip(title_rows)
         .peekable();
     let header = records.next().context("it has no header")?;
     let names = Vec::from_iter(header.iter().map(str::trim));
     let columns = [
-        column(&names, QUESTION)?,
-        column(&names, EXPECTED)?,
-        column(&names, SYSTEM)?,
+        find_column(&names, QUESTION_COLUMN_NAMES)?,
+        find_column(&names, EXPECTED_COLUMN_NAMES)?,
+        find_column(&names, SYSTEM_COLUMN_NAMES)?,
     ];
-    let width = names
+    let column_count = names
         .iter()
         .rposition(|name| !name.is_empty())
         .map_or(0, |last| last + 1);
 
     let mut questions = Vec::new();
-    while let Some(record) = records.next().filter(|_| questions.len() <= QUESTIONS) {
+    while let Some(record) = records.next().filter(|_| questions.len() <= MAX_QUESTIONS) {
         let start = record.position().map_or(0, |at| at.byte() as usize);
         let end = records
             .peek()
             .and_then(|next| next.position())
             .map_or(text.len(), |at| at.byte() as usize);
-        let written = text[start..end].trim_start_matches('\n');
-        let line = || 1 + text[..end - written.len()].matches('\n').count();
-        let mut cells = Vec::from_iter(record.iter().map(|cell| separated::value(cell.trim())));
+        let raw_record = text[start..end].trim_start_matches('\n');
+        let line = || 1 + text[..end - raw_record.len()].matches('\n').count();
+        let mut cells = Vec::from_iter(
+            record
+                .iter()
+                .map(|cell| delimited::unwrap_text_formula(cell.trim())),
+        );
         // Files that were joined repeat their header.
         let is_header = cells == names;
         // Above a single column, the title "Questions" is taken for the header.
-        let follows_title =
-            questions.is_empty() && matches!(cells[..], [only] if is_named(only, QUESTION));
+        let follows_title = questions.is_empty()
+            && matches!(cells[..], [only] if is_named(only, QUESTION_COLUMN_NAMES));
         let is_markdown_rule =
-            written.contains("--") && written.chars().all(|c| "|-: \n".contains(c));
+            raw_record.contains("--") && raw_record.chars().all(|c| "|-: \n".contains(c));
         if is_header || follows_title || is_markdown_rule {
             continue;
         }
 
         // The parser drops the quotes of `"Hamlet" is by whom?`, and reads on if one is never closed.
         let is_intact = |cell: &str| match cell.contains('\n') {
-            false if written.contains(cell) => true,
+            false if raw_record.contains(cell) => true,
             _ => {
-                written.contains(&format!(
+                raw_record.contains(&format!(
                     "\"{}\"",
                     cell.trim_end_matches(' ').replace('"', "\"\"")
-                )) || written.contains(&format!("\"{}\"", cell.replace('"', "\"\"")))
+                )) || raw_record.contains(&format!("\"{}\"", cell.replace('"', "\"\"")))
             }
         };
         ensure!(
@@ -163,13 +169,13 @@ fn read_table(text: &str) -> anyhow::Result<Vec<Question>> {
             line()
         );
         ensure!(
-            cells.iter().skip(width).all(|cell| cell.is_empty()),
+            cells.iter().skip(column_count).all(|cell| cell.is_empty()),
             "line {}: it has more cells than the header; put a text with {:?} in quotes",
             line(),
             char::from(separator)
         );
 
-        cells.resize(width, "");
+        cells.resize(column_count, "");
         let [question, expected, system] = columns.map(|at| at.map_or("", |at| cells[at]));
         if question.is_empty() {
             ensure!(
@@ -180,7 +186,7 @@ fn read_table(text: &str) -> anyhow::Result<Vec<Question>> {
             continue;
         }
         ensure!(
-            !is_named(question, TOTAL),
+            !is_named(question, TOTAL_ROW_LABELS),
             "line {}: it is a row of totals; remove it",
             line()
         );
@@ -189,9 +195,9 @@ fn read_table(text: &str) -> anyhow::Result<Vec<Question>> {
             "line {}: `{expected}` looks like a spreadsheet's notation; write numbers like -1250.5, or add `|` to keep it",
             line()
         );
-        questions.push(Question {
+        questions.push(ComparisonQuestion {
             question: question.to_owned(),
-            expected: alternatives(expected),
+            expected: split_alternatives(expected),
             system: (!system.is_empty()).then(|| system.to_owned()),
         });
     }
@@ -201,15 +207,16 @@ fn read_table(text: &str) -> anyhow::Result<Vec<Question>> {
 /// Returns the separator, and the number of rows above the header. A title may be "Questions" too, so the
 /// row with the most known names wins.
 fn find_header(text: &str) -> anyhow::Result<(u8, usize)> {
-    let mut found = Vec::new();
-    for &separator in SEPARATORS {
-        let text = separated::unpadded(text, separator);
-        for (row, record) in separated::records(&text, separator)
-            .take(TITLE_ROWS + 1)
+    let mut candidates = Vec::new();
+    for &separator in CSV_SEPARATORS {
+        let text = delimited::trim_before_quotes(text, separator);
+        for (row, record) in delimited::parse_records(&text, separator)
+            .take(MAX_TITLE_ROWS + 1)
             .enumerate()
         {
-            let has = |known: &str| record.iter().any(|name| is_named(name, known));
-            if has(QUESTION) {
+            let has =
+                |accepted_names: &str| record.iter().any(|name| is_named(name, accepted_names));
+            if has(QUESTION_COLUMN_NAMES) {
                 let separator = if record.len() == 1 {
                     NO_SEPARATOR
                 } else {
@@ -217,16 +224,16 @@ fn find_header(text: &str) -> anyhow::Result<(u8, usize)> {
                 };
                 let filled = record.iter().filter(|name| !name.trim().is_empty()).count();
                 let rank = (
-                    has(EXPECTED),
+                    has(EXPECTED_COLUMN_NAMES),
                     filled > 1,
                     std::cmp::Reverse(row),
                     record.len(),
                 );
-                found.push((rank, separator, row));
+                candidates.push((rank, separator, row));
             }
         }
     }
-    match found.into_iter().max() {
+    match candidates.into_iter().max() {
         Some((_, separator, row)) => Ok((separator, row)),
         None => bail!(
             "it has no column of questions; begin it with the line `question` or `question,expected`"
@@ -234,16 +241,17 @@ fn find_header(text: &str) -> anyhow::Result<(u8, usize)> {
     }
 }
 
-/// Finds the one name that is among the `known` ones. The first of these wins over the others.
-fn column(names: &[&str], known: &str) -> anyhow::Result<Option<usize>> {
-    let usual = known.split(' ').next().unwrap_or_default();
-    for wanted in [usual, known] {
-        let found = Vec::from_iter((0..names.len()).filter(|at| is_named(names[*at], wanted)));
+/// Finds the one column whose name is among `accepted_names`. The first accepted name wins over the others.
+fn find_column(names: &[&str], accepted_names: &str) -> anyhow::Result<Option<usize>> {
+    let preferred_name = accepted_names.split(' ').next().unwrap_or_default();
+    for names_to_match in [preferred_name, accepted_names] {
+        let found =
+            Vec::from_iter((0..names.len()).filter(|at| is_named(names[*at], names_to_match)));
         match found[..] {
             [] => {}
             [at] => return Ok(Some(at)),
             [one, other, ..] => bail!(
-                "both `{}` and `{}` could be `{usual}`; give only one that name",
+                "both `{}` and `{}` could be `{preferred_name}`; give only one that name",
                 names[one],
                 names[other]
             ),
@@ -252,13 +260,15 @@ fn column(names: &[&str], known: &str) -> anyhow::Result<Option<usize>> {
     Ok(None)
 }
 
-fn is_named(name: &str, known: &str) -> bool {
+fn is_named(name: &str, accepted_names: &str) -> bool {
     // A remark may follow, as in "Expected (optional)".
     let name = name.split(['(', '（']).next().unwrap_or_default();
     let name = name
         .to_lowercase()
         .replace(|c: char| !c.is_alphanumeric(), "");
-    known.split_whitespace().any(|one| one == name)
+    accepted_names
+        .split_whitespace()
+        .any(|accepted| accepted == name)
 }
 
 /// Whether a cell has an error, or a number in a form that right answers would miss.
@@ -279,7 +289,7 @@ fn is_spreadsheet_notation(cell: &str) -> bool {
         || (is_numeric && (has_exponent || has_decimal_comma || is_accounting || !cell.is_ascii()))
 }
 
-fn alternatives(cell: &str) -> Vec<String> {
+fn split_alternatives(cell: &str) -> Vec<String> {
     let all = cell.split(['|', '｜']).map(str::trim);
     all.filter(|one| !one.is_empty())
         .map(str::to_owned)
@@ -293,9 +303,9 @@ mod tests {
 
     use super::*;
 
-    fn question(question: &str, expected: &[&str]) -> Question {
+    fn question(question: &str, expected: &[&str]) -> ComparisonQuestion {
         let expected = expected.iter().map(|one| one.to_string()).collect();
-        Question {
+        ComparisonQuestion {
             question: question.into(),
             expected,
             system: None,
@@ -313,7 +323,7 @@ mod tests {
             r#"[{"Question": "Two, or one?", "expected": [2, "two"], "system": null}]"#,
         ] {
             assert_eq!(
-                read(file).unwrap(),
+                parse(file).unwrap(),
                 [question("Two, or one?", &["2", "two"])],
                 "{file}"
             );
@@ -323,7 +333,7 @@ mod tests {
             "Questions\n\nquestion\nTwo, or one?",
             "| question | expected |\n| --- | :-- |\n| Two, or one? | |\n",
         ] {
-            assert_eq!(read(file).unwrap(), [question("Two, or one?", &[])]);
+            assert_eq!(parse(file).unwrap(), [question("Two, or one?", &[])]);
         }
     }
 
@@ -355,7 +365,7 @@ mod tests {
                 "line 2: it has no `question`",
             ),
         ] {
-            let error = read(file).unwrap_err().to_string();
+            let error = parse(file).unwrap_err().to_string();
             assert!(error.contains(cause), "{file}: {error}");
         }
     }
@@ -374,10 +384,10 @@ mod tests {
             );
             let object = json!({ "question": text, "expected": "y" }).to_string();
             for file in [table, object] {
-                assert_eq!(read(&file).unwrap(), [question(&text, &["y"])], "{file:?}");
+                assert_eq!(parse(&file).unwrap(), [question(&text, &["y"])], "{file:?}");
             }
-            let _ = read(&format!("question{separator}{noise}\n{noise}"));
-            let _ = read(&format!("{noise}\nquestion\n{noise}"));
+            let _ = parse(&format!("question{separator}{noise}\n{noise}"));
+            let _ = parse(&format!("{noise}\nquestion\n{noise}"));
         }
     }
 }

@@ -9,7 +9,7 @@ use icu_normalizer::ComposingNormalizerBorrowed;
 const CHINESE_NUMERALS: &str = "零〇一二两三四五六七八九十百千万亿";
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-pub enum Rule {
+pub enum AnswerMatchRule {
     /// The expected words appear anywhere in it
     Contains,
     /// It begins with them; for yes or no, and for choices
@@ -18,11 +18,11 @@ pub enum Rule {
     Exact,
 }
 
-impl Rule {
+impl AnswerMatchRule {
     pub fn is_met(self, expected: &str, answer: &str) -> bool {
-        let mut wanted = units(expected);
-        let mut given = units(answer);
-        if wanted.is_empty() {
+        let mut expected_units = split_units(expected);
+        let mut answer_units = split_units(answer);
+        if expected_units.is_empty() {
             return answer == expected;
         }
         // 四 (4) is not found in 十四 (14).
@@ -32,22 +32,25 @@ impl Rule {
             return false;
         }
         // The choice "A" is not the article.
-        let is_choice = wanted == ["A"] && given.len() > 1;
+        let is_choice = expected_units == ["A"] && answer_units.len() > 1;
         if !is_choice {
-            wanted
+            expected_units
                 .iter_mut()
-                .chain(&mut given)
+                .chain(&mut answer_units)
                 .for_each(|unit| *unit = unit.to_lowercase());
         }
         match self {
-            Self::Contains => given.windows(wanted.len()).any(|part| part == wanted),
-            Self::Starts => given.starts_with(&wanted),
-            Self::Exact => given == wanted,
+            Self::Contains => answer_units
+                .windows(expected_units.len())
+                .any(|part| part == expected_units),
+            Self::Starts => answer_units.starts_with(&expected_units),
+            Self::Exact => answer_units == expected_units,
         }
     }
 }
 
-fn units(text: &str) -> Vec<String> {
+/// Splits a text into the units that are compared: words, normalized numbers and single characters.
+fn split_units(text: &str) -> Vec<String> {
     // A Chinese comma never groups digits.
     let text = text.replace('，', " ").replace(['−', '–'], "-");
     // Models write Markdown's headings, and LaTeX's `1{,}000`.
@@ -68,9 +71,9 @@ fn units(text: &str) -> Vec<String> {
             let is_negative = before_sign
                 .is_some_and(|text| !text.ends_with(|c: char| c.is_ascii_alphanumeric()));
             length = number_length(rest);
-            units.push(number(&rest[..length], is_negative));
-        } else if is_letter(first) {
-            length = rest.find(|c| !is_letter(c)).unwrap_or(rest.len());
+            units.push(normalize_number(&rest[..length], is_negative));
+        } else if is_word_letter(first) {
+            length = rest.find(|c| !is_word_letter(c)).unwrap_or(rest.len());
             units.push(rest[..length].to_owned());
         } else if first.is_alphanumeric() || "+#%<>≤≥".contains(first) {
             units.push(first.to_string());
@@ -81,7 +84,7 @@ fn units(text: &str) -> Vec<String> {
 }
 
 /// A letter of a script that puts spaces between words: not Thai, Chinese, Japanese or Korean.
-fn is_letter(c: char) -> bool {
+fn is_word_letter(c: char) -> bool {
     c.is_alphabetic() && c < '\u{2e80}' && !('\u{e00}'..='\u{eff}').contains(&c)
 }
 
@@ -102,7 +105,7 @@ fn number_length(text: &str) -> usize {
     }
 }
 
-fn number(written: &str, is_negative: bool) -> String {
+fn normalize_number(written: &str, is_negative: bool) -> String {
     let digits = match written.matches('.').count() {
         1 => written.trim_end_matches('0').trim_end_matches('.'),
         _ => written,
@@ -138,10 +141,23 @@ mod tests {
             ("C++", "C", false),
             ("?", "Why", false),
         ] {
-            assert_eq!(Rule::Contains.is_met(expected, answer), is_met, "{answer}");
+            assert_eq!(
+                AnswerMatchRule::Contains.is_met(expected, answer),
+                is_met,
+                "{answer}"
+            );
         }
-        assert!(Rule::Starts.is_met("是", "是的") && !Rule::Starts.is_met("是", "不是"));
-        assert!(Rule::Starts.is_met("yes", "## Yes") && !Rule::Starts.is_met("yes", ""));
-        assert!(Rule::Exact.is_met("yes", "Yes.") && !Rule::Exact.is_met("yes", "Yes and no"));
+        assert!(
+            AnswerMatchRule::Starts.is_met("是", "是的")
+                && !AnswerMatchRule::Starts.is_met("是", "不是")
+        );
+        assert!(
+            AnswerMatchRule::Starts.is_met("yes", "## Yes")
+                && !AnswerMatchRule::Starts.is_met("yes", "")
+        );
+        assert!(
+            AnswerMatchRule::Exact.is_met("yes", "Yes.")
+                && !AnswerMatchRule::Exact.is_met("yes", "Yes and no")
+        );
     }
 }

@@ -1,41 +1,41 @@
 //! The result of a comparison, for a terminal, a script and a spreadsheet. Pure.
 
-use izar_terminal::{printable, sheet};
+use izar_terminal::{printable, spreadsheet};
 use serde::Serialize;
 
-use super::questions::Question;
-use super::{Reply, statistics};
+use super::questions::ComparisonQuestion;
+use super::{GradedAnswer, statistics};
 use crate::show;
 
-const SIGNIFICANCE: f64 = 0.05;
+const SIGNIFICANCE_LEVEL: f64 = 0.05;
 /// How many questions of each kind a terminal shows, and how much of each text.
-const SHOWN_QUESTIONS: usize = 10;
-const SHOWN_CHARS: usize = 100;
+const MAX_SHOWN_QUESTIONS: usize = 10;
+const MAX_EXCERPT_CHARS: usize = 100;
 
 #[derive(Serialize)]
-pub struct Summary {
-    models: [Side; 2],
-    /// The questions that have an expected answer, and one from each model.
+pub struct ComparisonSummary {
+    models: [ComparedModelStats; 2],
+    /// The number of questions that have an expected answer, and an answer from each model.
     judged: usize,
-    /// Those that a model has not answered.
+    /// The number of questions that a model has not answered.
     pub left_out: usize,
-    /// Those whose answers differ in their text.
+    /// The number of questions whose answers differ in their text.
     differing: usize,
     p_value: Option<f64>,
     /// The model that meets more answers, unless chance explains that.
     better: Option<String>,
-    questions: Vec<Row>,
+    questions: Vec<ComparisonRow>,
 }
 
 /// One model's figures, over the questions that both have answered.
 #[derive(Serialize)]
-struct Side {
+struct ComparedModelStats {
     name: String,
     met: usize,
-    /// Those that the other model has missed.
+    /// The questions that this model has met and the other one has missed.
     met_alone: usize,
     share: Option<f64>,
-    /// With 95% confidence.
+    /// The 95% confidence interval of `share`.
     interval: Option<[f64; 2]>,
     failed: usize,
     cut: usize,
@@ -46,23 +46,27 @@ struct Side {
 }
 
 #[derive(Serialize)]
-struct Row {
+struct ComparisonRow {
     number: usize,
     #[serde(flatten)]
-    asked: Question,
+    question: ComparisonQuestion,
     /// `None` unless both have answered.
     differs: Option<bool>,
-    answers: [Reply; 2],
+    answers: [GradedAnswer; 2],
 }
 
-impl Summary {
-    pub fn new(names: [&str; 2], questions: Vec<Question>, [a, b]: [Vec<Reply>; 2]) -> Self {
+impl ComparisonSummary {
+    pub fn new(
+        names: [&str; 2],
+        questions: Vec<ComparisonQuestion>,
+        [a, b]: [Vec<GradedAnswer>; 2],
+    ) -> Self {
         let mut rows = Vec::new();
-        for (asked, (a, b)) in questions.into_iter().zip(a.into_iter().zip(b)) {
+        for (question, (a, b)) in questions.into_iter().zip(a.into_iter().zip(b)) {
             let differs = (a.error.is_none() && b.error.is_none()).then_some(a.text != b.text);
-            rows.push(Row {
+            rows.push(ComparisonRow {
                 number: rows.len() + 1,
-                asked,
+                question,
                 differs,
                 answers: [a, b],
             });
@@ -70,33 +74,37 @@ impl Summary {
         let count = |differs| rows.iter().filter(|row| row.differs == differs).count();
         let judged = rows
             .iter()
-            .filter(|row| row.answers.iter().all(|one| one.met.is_some()))
+            .filter(|row| row.answers.iter().all(|answer| answer.met.is_some()))
             .count();
-        let models = [0, 1].map(|side| Side::new(names[side], side, &rows, judged));
-        let p_value = statistics::p_value(models[0].met_alone, models[1].met_alone);
-        let leader = names[usize::from(models[1].met > models[0].met)];
+        let models = [0, 1].map(|side| ComparedModelStats::new(names[side], side, &rows, judged));
+        let p_value = statistics::mcnemar_p_value(models[0].met_alone, models[1].met_alone);
+        let better_name = names[usize::from(models[1].met > models[0].met)];
         Self {
             models,
             judged,
             left_out: count(None),
             differing: count(Some(true)),
             p_value: (judged > 0).then_some(p_value),
-            better: (p_value < SIGNIFICANCE).then(|| leader.to_owned()),
+            better: (p_value < SIGNIFICANCE_LEVEL).then(|| better_name.to_owned()),
             questions: rows,
         }
     }
 
-    pub fn human(&self) -> String {
+    pub fn to_text(&self) -> String {
         let mut text = String::new();
         for differs in [Some(true), None] {
             let mut rows =
                 Vec::from_iter(self.questions.iter().filter(|row| row.differs == differs));
             rows.sort_by_key(|row| row.answers[0].met == row.answers[1].met);
-            text.extend(rows.iter().take(SHOWN_QUESTIONS).map(|row| row.human()));
-            if rows.len() > SHOWN_QUESTIONS {
+            text.extend(
+                rows.iter()
+                    .take(MAX_SHOWN_QUESTIONS)
+                    .map(|row| row.to_text()),
+            );
+            if rows.len() > MAX_SHOWN_QUESTIONS {
                 text += &format!(
                     "and {} more; --csv FILE has all answers\n\n",
-                    rows.len() - SHOWN_QUESTIONS
+                    rows.len() - MAX_SHOWN_QUESTIONS
                 );
             }
         }
@@ -162,18 +170,18 @@ impl Summary {
             );
         }
         let mut rows = vec![header];
-        rows.extend(self.questions.iter().map(Row::cells));
+        rows.extend(self.questions.iter().map(ComparisonRow::cells));
         // Without a byte order mark, Excel reads the file in the system's code page.
-        Ok(format!("\u{feff}{}", sheet::lines(&rows)?))
+        Ok(format!("\u{feff}{}", spreadsheet::lines(&rows)?))
     }
 }
 
-impl Side {
-    fn new(name: &str, side: usize, rows: &[Row], judged: usize) -> Self {
+impl ComparedModelStats {
+    fn new(name: &str, side: usize, rows: &[ComparisonRow], judged: usize) -> Self {
         let complete = || rows.iter().filter(|row| row.differs.is_some());
-        let replies = || complete().map(|row| &row.answers[side]);
-        let met = replies().filter(|reply| reply.met == Some(true)).count();
-        let mut latencies = Vec::from_iter(replies().map(|reply| reply.latency_ms));
+        let answers = || complete().map(|row| &row.answers[side]);
+        let met = answers().filter(|answer| answer.met == Some(true)).count();
+        let mut latencies = Vec::from_iter(answers().map(|answer| answer.latency_ms));
         latencies.sort_unstable();
         let percentile = |percent: usize| {
             latencies
@@ -187,16 +195,16 @@ impl Side {
                 .filter(|row| row.answers[side].met > row.answers[1 - side].met)
                 .count(),
             share: (judged > 0).then(|| met as f64 / judged as f64),
-            interval: (judged > 0).then(|| statistics::interval(met, judged)),
+            interval: (judged > 0).then(|| statistics::wilson_interval(met, judged)),
             failed: rows
                 .iter()
                 .filter(|row| row.answers[side].error.is_some())
                 .count(),
-            cut: replies().filter(|reply| reply.cut).count(),
+            cut: answers().filter(|answer| answer.cut).count(),
             median_ms: percentile(50),
             p95_ms: percentile(95),
-            prompt_tokens: replies().map(|reply| reply.prompt_tokens).sum(),
-            answer_tokens: replies().map(|reply| reply.answer_tokens).sum(),
+            prompt_tokens: answers().map(|answer| answer.prompt_tokens).sum(),
+            answer_tokens: answers().map(|answer| answer.answer_tokens).sum(),
         }
     }
 
@@ -223,20 +231,20 @@ impl Side {
     }
 }
 
-impl Row {
-    fn human(&self) -> String {
-        let mut text = format!("{}. {}\n", self.number, excerpt(&self.asked.question));
-        if !self.asked.expected.is_empty() {
+impl ComparisonRow {
+    fn to_text(&self) -> String {
+        let mut text = format!("{}. {}\n", self.number, excerpt(&self.question.question));
+        if !self.question.expected.is_empty() {
             text += &format!(
                 "   expected: {}\n",
-                excerpt(&self.asked.expected.join(" | "))
+                excerpt(&self.question.expected.join(" | "))
             );
         }
-        for (letter, reply) in ["A", "B"].into_iter().zip(&self.answers) {
+        for (letter, answer) in ["A", "B"].into_iter().zip(&self.answers) {
             let line = format!(
                 "   {letter} ({}) {}",
-                printable::line(&result(reply)),
-                excerpt(&reply.text)
+                printable::line(&format_outcome(answer)),
+                excerpt(&answer.text)
             );
             text += line.trim_end();
             text.push('\n');
@@ -247,39 +255,39 @@ impl Row {
     fn cells(&self) -> Vec<String> {
         let mut cells = vec![
             self.number.to_string(),
-            text_cell(&self.asked.question),
-            text_cell(&self.asked.expected.join(" | ")),
+            as_spreadsheet_text(&self.question.question),
+            as_spreadsheet_text(&self.question.expected.join(" | ")),
             self.differs
                 .map_or("", |differs| if differs { "yes" } else { "no" })
                 .to_owned(),
         ];
-        for reply in &self.answers {
+        for answer in &self.answers {
             let figure = |value: u64| {
-                if reply.error.is_none() {
+                if answer.error.is_none() {
                     value.to_string()
                 } else {
                     String::new()
                 }
             };
             cells.extend([
-                text_cell(&reply.text),
-                result(reply),
-                reply.answered_by.clone(),
+                as_spreadsheet_text(&answer.text),
+                format_outcome(answer),
+                answer.answered_by.clone(),
             ]);
-            cells.extend([reply.latency_ms, reply.answer_tokens].map(figure));
+            cells.extend([answer.latency_ms, answer.answer_tokens].map(figure));
         }
         cells
     }
 }
 
-fn result(reply: &Reply) -> String {
-    let word = match (&reply.error, reply.met) {
+fn format_outcome(answer: &GradedAnswer) -> String {
+    let word = match (&answer.error, answer.met) {
         (Some(error), _) => return format!("failed: {error}"),
         (None, Some(true)) => "met",
         (None, Some(false)) => "missed",
         (None, None) => "not judged",
     };
-    format!("{word}{}", if reply.cut { ", cut" } else { "" })
+    format!("{word}{}", if answer.cut { ", cut" } else { "" })
 }
 
 fn one_line(text: &str) -> String {
@@ -288,14 +296,14 @@ fn one_line(text: &str) -> String {
 
 fn excerpt(text: &str) -> String {
     let mut text = one_line(text);
-    if let Some((end, _)) = text.char_indices().nth(SHOWN_CHARS) {
+    if let Some((end, _)) = text.char_indices().nth(MAX_EXCERPT_CHARS) {
         text.replace_range(end.., "…");
     }
     printable::line(&text)
 }
 
-/// A spreadsheet would turn `007` into 7, and `1/2` into a date. `sheet` takes care of formulas.
-fn text_cell(text: &str) -> String {
+/// A spreadsheet would turn `007` into 7, and `1/2` into a date. `spreadsheet` takes care of formulas.
+fn as_spreadsheet_text(text: &str) -> String {
     let text = one_line(text);
     let is_numeric = text.contains(|c: char| c.is_ascii_digit())
         && text
@@ -317,25 +325,25 @@ mod tests {
 
     #[test]
     fn a_failed_request_counts_for_neither_model_and_answers_stay_text() {
-        let question = || Question {
+        let question = || ComparisonQuestion {
             question: "Code?".into(),
             expected: vec!["007".into()],
             system: None,
         };
-        let reply = |text: &str, met| Reply {
+        let answer = |text: &str, met| GradedAnswer {
             text: text.into(),
             met: Some(met),
-            ..Reply::default()
+            ..GradedAnswer::default()
         };
-        let failed = Reply {
+        let failed = GradedAnswer {
             error: Some("lost".into()),
-            ..Reply::default()
+            ..GradedAnswer::default()
         };
         let replies = [
-            vec![reply("007", true), reply("007", true)],
-            vec![failed, reply("=A1\nx", false)],
+            vec![answer("007", true), answer("007", true)],
+            vec![failed, answer("=A1\nx", false)],
         ];
-        let summary = Summary::new(["a", "b"], vec![question(), question()], replies);
+        let summary = ComparisonSummary::new(["a", "b"], vec![question(), question()], replies);
 
         assert_eq!(
             (summary.judged, summary.left_out, summary.differing),

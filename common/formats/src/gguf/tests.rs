@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 
 fn sample(version: u32) -> Vec<u8> {
-    Writer::default()
+    GgufWriter::default()
         .key("general.architecture", "llama")
         .key("llama.context_length", 77_u32)
         .key("llama.epsilon", 0.5_f32)
@@ -18,7 +18,7 @@ fn sample(version: u32) -> Vec<u8> {
 }
 
 fn refused(bytes: Vec<u8>, words: &str) {
-    let error = File::from_bytes(bytes)
+    let error = GgufFile::from_bytes(bytes)
         .expect_err("this file is wrong")
         .to_string();
     assert!(error.contains(words), "`{error}` does not say `{words}`");
@@ -27,14 +27,14 @@ fn refused(bytes: Vec<u8>, words: &str) {
 #[test]
 fn both_versions_are_read_with_their_metadata_and_tensors() {
     for version in [2, 3] {
-        let file = File::from_bytes(sample(version)).unwrap();
+        let file = GgufFile::from_bytes(sample(version)).unwrap();
         assert_eq!(file.str("general.architecture").unwrap(), "llama");
         assert_eq!(file.u32("llama.context_length").unwrap(), 77);
         assert_eq!(file.f32("llama.epsilon").unwrap(), 0.5);
         assert!(file.bool("flag").unwrap());
         assert_eq!(file.strings("words").unwrap(), ["a", "bc"]);
-        assert_eq!(file.meta("small"), Some(&Value::Signed(-1)));
-        let (tensor, bytes) = file.data("y").unwrap();
+        assert_eq!(file.value("small"), Some(&GgufValue::Signed(-1)));
+        let (tensor, bytes) = file.read_tensor("y").unwrap();
         assert_eq!(
             (tensor.ggml_type, &tensor.dims[..], tensor.bytes),
             (GgmlType::Q4_0, &[32][..], 18)
@@ -53,15 +53,18 @@ fn a_file_on_disk_gives_the_same_bytes_as_one_in_memory() {
     let path = dir.path().join("m.gguf");
     std::fs::write(&path, sample(3)).unwrap();
     let (disk, memory) = (
-        File::open(&path).unwrap(),
-        File::from_bytes(sample(3)).unwrap(),
+        GgufFile::open(&path).unwrap(),
+        GgufFile::from_bytes(sample(3)).unwrap(),
     );
-    assert_eq!(disk.data("x").unwrap(), memory.data("x").unwrap());
+    assert_eq!(
+        disk.read_tensor("x").unwrap(),
+        memory.read_tensor("x").unwrap()
+    );
 }
 
 #[test]
 fn getters_name_the_key_that_is_missing_or_of_another_type() {
-    let file = File::from_bytes(sample(3)).unwrap();
+    let file = GgufFile::from_bytes(sample(3)).unwrap();
     assert_eq!(
         file.u32("nope").unwrap_err().to_string(),
         "metadata key `nope` is missing"
@@ -73,7 +76,7 @@ fn getters_name_the_key_that_is_missing_or_of_another_type() {
     assert!(file.u32("small").is_err(), "-1 is not an unsigned number");
     assert!(file.strings("flag").is_err());
     assert_eq!(
-        file.data("nope").unwrap_err().to_string(),
+        file.read_tensor("nope").unwrap_err().to_string(),
         "there is no tensor `nope`"
     );
 }
@@ -92,7 +95,7 @@ fn a_tensor_outside_the_file_is_refused_by_name() {
     bytes.pop();
     refused(bytes, "tensor `y` reaches past the end");
     refused(
-        Writer::default()
+        GgufWriter::default()
             .raw_tensor("far", &[1], 0, u64::MAX - 31)
             .finish_as(3, &[0; 64]),
         "`far`",
@@ -102,7 +105,7 @@ fn a_tensor_outside_the_file_is_refused_by_name() {
 #[test]
 fn impossible_tensors_are_refused_by_name() {
     let with = |dims: &[u64], id| {
-        Writer::default()
+        GgufWriter::default()
             .raw_tensor("t", dims, id, 0)
             .finish_as(3, &[0; 64])
     };
@@ -128,7 +131,7 @@ fn impossible_tensors_are_refused_by_name() {
 #[test]
 fn overlapping_duplicate_and_misaligned_tensors_are_refused() {
     let two = |a, b, at| {
-        Writer::default()
+        GgufWriter::default()
             .raw_tensor(a, &[16], 0, 0)
             .raw_tensor(b, &[4], 0, at)
             .finish_as(3, &[0; 128])
@@ -136,12 +139,16 @@ fn overlapping_duplicate_and_misaligned_tensors_are_refused() {
     refused(two("a", "b", 32), "tensors `a` and `b` overlap");
     refused(two("a", "a", 64), "tensor `a` occurs twice");
     refused(two("a", "b", 65), "tensor `b` is not aligned");
-    assert!(File::from_bytes(two("a", "b", 64)).is_ok());
+    assert!(GgufFile::from_bytes(two("a", "b", 64)).is_ok());
 }
 
 #[test]
 fn impossible_metadata_is_refused_by_key() {
-    let with = |id, value: &[u8]| Writer::default().raw_key("k", id, value).finish_as(3, &[]);
+    let with = |id, value: &[u8]| {
+        GgufWriter::default()
+            .raw_key("k", id, value)
+            .finish_as(3, &[])
+    };
     refused(with(13, &[]), "`k` has the unknown value type 13");
     refused(with(7, &[2]), "`k` has 2 as a truth value");
     refused(with(8, &u64::MAX.to_le_bytes()), "over the limit");
@@ -160,14 +167,14 @@ fn impossible_metadata_is_refused_by_key() {
     deep.resize(deep.len() + 64, 0);
     refused(with(9, &deep), "nests lists deeper");
     refused(
-        Writer::default()
+        GgufWriter::default()
             .raw_key("k", 0, &[1])
             .raw_key("k", 0, &[1])
             .finish_as(3, &[]),
         "`k` occurs twice",
     );
     refused(
-        Writer::default()
+        GgufWriter::default()
             .key("general.alignment", 3_u32)
             .finish_as(3, &[]),
         "power of two",
@@ -176,19 +183,19 @@ fn impossible_metadata_is_refused_by_key() {
 
 #[test]
 fn written_files_can_be_read() {
-    let values: [(&str, Value); 7] = [
+    let values: [(&str, GgufValue); 7] = [
         ("n", 7_u32.into()),
         ("wide", (1_u64 << 40).into()),
         ("less", (-3_i32).into()),
         ("half", 0.5_f32.into()),
-        ("fine", Value::Float(0.1)),
+        ("fine", GgufValue::Float(0.1)),
         ("no", false.into()),
         (
             "list",
-            Value::Array(vec![[1_u32, 2].into(), [3_u32].into()]),
+            GgufValue::Array(vec![[1_u32, 2].into(), [3_u32].into()]),
         ),
     ];
-    let mut writer = Writer::default().f32s("t", &[2, 3], &[1.0; 6]).tensor(
+    let mut writer = GgufWriter::default().f32s("t", &[2, 3], &[1.0; 6]).tensor(
         "u",
         &[32],
         GgmlType::Q8_0,
@@ -197,14 +204,14 @@ fn written_files_can_be_read() {
     for (key, value) in &values {
         writer = writer.key(key, value.clone());
     }
-    let file = File::from_bytes(writer.finish()).unwrap();
+    let file = GgufFile::from_bytes(writer.finish()).unwrap();
     values
         .iter()
-        .for_each(|(key, value)| assert_eq!(file.meta(key), Some(value)));
+        .for_each(|(key, value)| assert_eq!(file.value(key), Some(value)));
     assert_eq!(file.tensor("t").unwrap().dims, [3, 2]);
-    assert_eq!(file.data("u").unwrap().1, [9; 34]);
-    let halves = [0, 1].map(|part| file.part("t", part, 2).unwrap().1);
-    assert_eq!(halves.concat(), file.data("t").unwrap().1);
+    assert_eq!(file.read_tensor("u").unwrap().1, [9; 34]);
+    let halves = [0, 1].map(|part| file.read_slice("t", part, 2).unwrap().1);
+    assert_eq!(halves.concat(), file.read_tensor("t").unwrap().1);
 }
 
 #[test]
@@ -217,10 +224,10 @@ fn ids_and_types_agree() {
 proptest! {
     #[test]
     fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..512)) {
-        let _ = File::from_bytes(bytes.clone());
+        let _ = GgufFile::from_bytes(bytes.clone());
         let mut headed = b"GGUF\x03\0\0\0".to_vec();
         headed.extend(bytes);
-        let _ = File::from_bytes(headed);
+        let _ = GgufFile::from_bytes(headed);
     }
 
     #[test]
@@ -237,9 +244,9 @@ proptest! {
         if shorten {
             bytes.truncate(cut.index(bytes.len()));
         }
-        if let Ok(file) = File::from_bytes(bytes) {
+        if let Ok(file) = GgufFile::from_bytes(bytes) {
             for tensor in file.tensors() {
-                file.data(&tensor.name).expect("its range was checked");
+                file.read_tensor(&tensor.name).expect("its range was checked");
             }
         }
     }

@@ -1,17 +1,17 @@
-//! The contents of a GGUF file: metadata values and number formats.
+//! The contents of a GGUF file: metadata values and ggml's tensor types.
 
 /// A metadata value. Integers and floats keep their value, but not their width.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Value {
+pub enum GgufValue {
     Unsigned(u64),
     Signed(i64),
     Float(f64),
     Bool(bool),
     String(String),
-    Array(Vec<Value>),
+    Array(Vec<GgufValue>),
 }
 
-impl Value {
+impl GgufValue {
     pub fn as_u64(&self) -> Option<u64> {
         match self {
             Self::Unsigned(n) => Some(*n),
@@ -41,7 +41,7 @@ impl Value {
             None
         }
     }
-    pub fn as_array(&self) -> Option<&[Value]> {
+    pub fn as_array(&self) -> Option<&[GgufValue]> {
         if let Self::Array(a) = self {
             Some(a)
         } else {
@@ -116,7 +116,7 @@ types! {
 }
 
 /// ggml's other types, by id. Such files are valid, but not supported here.
-const OTHERS: &[(u32, &str)] = &[
+const UNSUPPORTED_GGML_TYPES: &[(u32, &str)] = &[
     (9, "Q8_1"),
     (15, "Q8_K"),
     (16, "IQ2_XXS"),
@@ -137,8 +137,10 @@ const OTHERS: &[(u32, &str)] = &[
 ];
 
 /// The name of an unsupported type.
-pub(super) fn name_of_other(id: u32) -> String {
-    let known = OTHERS.iter().find(|(other, _)| *other == id);
+pub(super) fn unsupported_name(id: u32) -> String {
+    let known = UNSUPPORTED_GGML_TYPES
+        .iter()
+        .find(|(other, _)| *other == id);
     known.map_or_else(
         || format!("the unknown ggml type {id}"),
         |(_, name)| (*name).to_owned(),
@@ -146,7 +148,7 @@ pub(super) fn name_of_other(id: u32) -> String {
 }
 
 /// The names of the supported types, for error messages.
-pub(super) fn names() -> String {
+pub(super) fn supported_names() -> String {
     GgmlType::ALL
         .iter()
         .map(|kind| kind.name())

@@ -1,15 +1,15 @@
-//! The tokens in a GGUF file's metadata, and which of them end an answer.
+//! The vocabulary in a GGUF file's metadata, and its EOS tokens.
 
-use izar_common::chat::Token;
+use izar_common::chat::TokenId;
 
-use super::{Error, File};
+use super::{Error, GgufFile};
 
 /// The `token_type` of tokens that are never text.
-pub const CONTROL: u32 = 3;
+pub const CONTROL_TOKEN_TYPE: u32 = 3;
 
-/// Control tokens that end a turn regardless of the metadata, as in llama.cpp: if there are two,
-/// converters often name only one.
-const END_OF_TURN: [&str; 8] = [
+/// Control tokens that end an answer regardless of the metadata, as in llama.cpp: if a model has two, converters often
+/// name only one.
+const KNOWN_EOS_TOKENS: [&str; 8] = [
     "<|im_end|>",
     "<|eot_id|>",
     "<|eom_id|>",
@@ -21,7 +21,7 @@ const END_OF_TURN: [&str; 8] = [
 ];
 
 /// Reads the tokens and their types.
-pub fn tokens(file: &File) -> Result<(Vec<&str>, Vec<u32>), Error> {
+pub fn tokens(file: &GgufFile) -> Result<(Vec<&str>, Vec<u32>), Error> {
     let tokens = file.strings("tokenizer.ggml.tokens")?;
     let types = file.u32s("tokenizer.ggml.token_type")?;
     if types.len() != tokens.len() {
@@ -34,41 +34,45 @@ pub fn tokens(file: &File) -> Result<(Vec<&str>, Vec<u32>), Error> {
 
 /// Reads the tokens that end an answer from a GGUF file's metadata. The tokenizer need not be
 /// usable.
-pub fn ends(file: &File) -> Result<Vec<Token>, Error> {
+pub fn eos_tokens(file: &GgufFile) -> Result<Vec<TokenId>, Error> {
     let (tokens, types) = tokens(file)?;
-    let mut ends = Vec::new();
+    let mut eos = Vec::new();
     for key in ["eos", "eot", "eom"] {
-        ends.extend(named_token(file, key, tokens.len())?);
+        eos.extend(named_token(file, key, tokens.len())?);
     }
-    ends.extend(end_of_turn(&tokens, &types));
+    eos.extend(known_eos_tokens(&tokens, &types));
     let mut seen = std::collections::HashSet::new();
-    ends.retain(|id| seen.insert(*id));
-    if ends.is_empty() {
+    eos.retain(|id| seen.insert(*id));
+    if eos.is_empty() {
         return Err(Error::Invalid {
             name: "the GGUF metadata".into(),
             reason: "it names no end token".into(),
         });
     }
-    Ok(ends)
+    Ok(eos)
 }
 
 /// The token that a metadata key refers to, if the key exists.
-pub fn named_token(file: &File, key: &str, vocabulary: usize) -> Result<Option<Token>, Error> {
+pub fn named_token(
+    file: &GgufFile,
+    key: &str,
+    vocab_size: usize,
+) -> Result<Option<TokenId>, Error> {
     let key = format!("tokenizer.ggml.{key}_token_id");
-    if file.meta(&key).is_none() {
+    if file.value(&key).is_none() {
         return Ok(None);
     }
     let id = file.u32(&key)?;
-    if id as usize >= vocabulary {
-        let reason = format!("{id} is outside the vocabulary of {vocabulary}");
+    if id as usize >= vocab_size {
+        let reason = format!("{id} is outside the vocabulary of {vocab_size}");
         return Err(Error::Invalid { name: key, reason });
     }
     Ok(Some(id))
 }
 
-/// Tokens that end a turn according to their text.
-fn end_of_turn(tokens: &[&str], types: &[u32]) -> impl Iterator<Item = u32> {
+/// The control tokens whose text is in `KNOWN_EOS_TOKENS`.
+fn known_eos_tokens(tokens: &[&str], types: &[u32]) -> impl Iterator<Item = u32> {
     let all = types.iter().zip(tokens).zip(0..);
-    all.filter(|((kind, text), _)| **kind == CONTROL && END_OF_TURN.contains(text))
+    all.filter(|((kind, text), _)| **kind == CONTROL_TOKEN_TYPE && KNOWN_EOS_TOKENS.contains(text))
         .map(|(_, id)| id)
 }

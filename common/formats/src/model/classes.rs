@@ -1,4 +1,5 @@
-//! Classes of tokens that differ only in case, accents or spaces. V4.1's n-gram memory is addressed by them.
+//! Classes of tokens that differ only in case, accents or spaces. DeepSeek-V4.1's Engram (n-gram memory) is addressed
+//! by them.
 //!
 //! The checkpoint does not contain them. The rules are those of sglang 0.5.23, and the Unicode tables are
 //! those of `tokenizers`, as in sglang: one class more or less would move every later row.

@@ -1,4 +1,4 @@
-//! The shape of a model, read from `config.json` of transformers 4 or 5, or from GGUF metadata.
+//! A decoder's config, read from `config.json` of transformers 4 or 5, or from GGUF metadata.
 //!
 //! An unknown key might change the computation, and a model that answers slightly wrong is worse
 //! than one that does not load. Unknown keys are therefore refused by name, unless their value is
@@ -8,7 +8,7 @@ pub mod draft;
 mod engram;
 pub mod family;
 mod gguf;
-mod harmless;
+mod ignored_keys;
 mod json;
 pub(super) mod keys;
 mod layer;
@@ -17,90 +17,90 @@ pub(super) mod reader;
 mod rope;
 pub(super) mod tensors;
 
-use izar_common::chat::Token;
+use izar_common::chat::TokenId;
 use serde_json::Value;
 
 use super::Error;
-pub use engram::Engram;
-use family::Family;
+pub use engram::EngramConfig;
+use family::ModelFamily;
 pub use layer::{
-    Attention, Candidates, Compression, Experts, FeedForward, Indexer, Latent, LayerSpec,
-    Recurrent, Scoring, Windowed,
+    AttentionSpec, FeedForwardSpec, GatedDeltaNetSpec, IndexerCandidateSpec, KvCompressionSpec,
+    LayerSpec, MlaSpec, MoeSpec, RouterScoring, SparseIndexerSpec, WindowedAttentionSpec,
 };
-pub use rope::{Scaling, Yarn};
-pub use tensors::Wanted;
+pub use rope::{RopeScaling, YarnParams};
+pub use tensors::TensorSpec;
 
 /// The largest accepted size, so that products of three sizes cannot overflow.
-const SIZE_LIMIT: usize = 1 << 20;
+const MAX_DIM_SIZE: usize = 1 << 20;
 
-/// The shape of a decoder.
+/// The architecture and the sizes of a decoder.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Config {
-    pub family: &'static Family,
-    pub vocabulary: usize,
+pub struct DecoderConfig {
+    pub family: &'static ModelFamily,
+    pub vocab_size: usize,
     /// The context length for which the model was made: tokens of prompt and answer together.
-    pub context: usize,
+    pub max_context: usize,
     /// At least one.
     pub layers: Vec<LayerSpec>,
     /// Width of the residual stream.
-    pub hidden: usize,
-    pub residual: Residual,
+    pub hidden_size: usize,
+    pub residual: ResidualKind,
     /// The n-gram memory, whose tables stay on disk.
-    pub engram: Option<Engram>,
+    pub engram: Option<EngramConfig>,
     pub norm_epsilon: f32,
     pub rope_theta: f32,
-    pub rope_scaling: Scaling,
-    /// Whether the output projection is the embedding table.
-    pub tied: bool,
+    pub rope_scaling: RopeScaling,
+    /// Whether the LM head shares its weights with the embedding table.
+    pub has_tied_embeddings: bool,
 }
 
-/// How the results of the blocks are added up.
+/// How the outputs of a layer's blocks are added to the residual stream.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Residual {
+pub enum ResidualKind {
     /// Each block adds to one stream.
     Single,
-    HyperConnections(HyperConnections),
+    HyperConnections(HyperConnectionSpec),
 }
 
 /// Several residual streams, which are mixed around each block.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct HyperConnections {
+pub struct HyperConnectionSpec {
     pub streams: usize,
     pub sinkhorn_rounds: usize,
     pub stream_epsilon: f32,
 }
 
-/// The format's names for values that are checked after reading.
-struct Names {
+/// The keys under which a file format has the values that are checked after reading. Errors name them.
+struct ConfigKeyNames {
     kv_heads: &'static str,
     head_dim: &'static str,
     rope_dim: &'static str,
     norm_epsilon: &'static str,
     rope_theta: &'static str,
-    per_token: &'static str,
-    groups: &'static str,
-    groups_kept: &'static str,
+    experts_per_token: &'static str,
+    expert_groups: &'static str,
+    top_k_groups: &'static str,
 }
 
-impl Config {
-    /// The experts of the first layer that has any.
-    pub fn mixture(&self) -> Option<&Experts> {
-        self.layers.iter().find_map(LayerSpec::experts)
+impl DecoderConfig {
+    /// The MoE block of the first layer that has one.
+    pub fn moe(&self) -> Option<&MoeSpec> {
+        self.layers.iter().find_map(LayerSpec::moe)
     }
 
-    /// The width of the rotated part of a head. All layers share one rotary table.
+    /// The number of a head's dimensions that RoPE rotates. All layers share one RoPE table.
     pub fn rotary_dim(&self) -> usize {
-        let widths = self.layers.iter().map(LayerSpec::rotary_dim);
-        widths.max().unwrap_or(0)
+        let dims = self.layers.iter().map(LayerSpec::rotary_dim);
+        dims.max().unwrap_or(0)
     }
 
-    /// [`LayerSpec::block_values`] of all layers.
-    pub fn block_values(&self) -> usize {
-        self.layers.iter().map(LayerSpec::block_values).sum()
+    /// The sum of [`LayerSpec::kv_block_elements`] over all layers.
+    pub fn kv_block_elements(&self) -> usize {
+        self.layers.iter().map(LayerSpec::kv_block_elements).sum()
     }
 
-    /// [`LayerSpec::state_bytes`] of all layers. A model with state continues a cached prompt only
-    /// where it has saved that state.
+    /// The sum of [`LayerSpec::state_bytes`] over all layers. A model with such state can resume a cached prefix only
+    /// at a position where it has saved the state.
     pub fn state_bytes(&self) -> Option<usize> {
         self.layers
             .iter()
@@ -108,32 +108,31 @@ impl Config {
             .reduce(|sum, bytes| sum + bytes)
     }
 
-    /// Whether it can have LoRA adapters: its layers are dense and alike, with grouped attention.
-    pub fn takes_adapters(&self) -> bool {
+    /// Whether the model supports LoRA adapters: its layers are dense and identical, and use GQA.
+    pub fn supports_adapters(&self) -> bool {
         let first = &self.layers[0];
-        matches!(first.attention, Attention::Grouped { .. })
-            && first.experts().is_none()
+        matches!(first.attention, AttentionSpec::Gqa { .. })
+            && first.moe().is_none()
             && self.layers.iter().all(|layer| layer == first)
     }
 
-    /// The angle by which each pair of a head rotates between neighbouring positions, `[rotary_dim
-    /// / 2]`, in radians.
+    /// RoPE's inverse frequencies: the angle by which each pair of a head rotates between neighbouring positions,
+    /// `[rotary_dim / 2]`, in radians.
     pub fn rope_frequencies(&self) -> Vec<f32> {
         self.rope_scaling
             .frequencies(self.rope_theta, self.rotary_dim())
     }
-    /// The factor for cosines and sines: 1 except with YaRN.
-    pub fn rope_magnitude(&self) -> f32 {
-        if let Scaling::Yarn(yarn) = self.rope_scaling {
-            yarn.magnitude
+    /// The factor for RoPE's cosines and sines: 1 except with YaRN.
+    pub fn rope_attention_factor(&self) -> f32 {
+        if let RopeScaling::Yarn(yarn) = self.rope_scaling {
+            yarn.attention_factor
         } else {
             1.0
         }
     }
-    /// The factor for the product of a query and a key: one over the square root of the head's
-    /// width, times YaRN's gain.
-    pub fn score_scale(&self, layer: &LayerSpec) -> f32 {
-        let gain = if let Scaling::Yarn(yarn) = self.rope_scaling {
+    /// The factor for attention scores: `1 / sqrt(head_dim)`, times YaRN's gain.
+    pub fn softmax_scale(&self, layer: &LayerSpec) -> f32 {
+        let gain = if let RopeScaling::Yarn(yarn) = self.rope_scaling {
             yarn.score_gain
         } else {
             1.0
@@ -141,22 +140,27 @@ impl Config {
         gain / (layer.head_dim() as f32).sqrt()
     }
 
-    fn check(&self, names: &Names, bad: impl Fn(&str, &str) -> Error) -> Result<(), Error> {
+    fn check(
+        &self,
+        names: &ConfigKeyNames,
+        key_error: impl Fn(&str, &str) -> Error,
+    ) -> Result<(), Error> {
         for layer in &self.layers {
-            layer.check(names, &bad)?;
+            layer.check(names, &key_error)?;
         }
         let positive = |value: f32| value.is_finite() && value > 0.0;
         if !positive(self.norm_epsilon) {
-            return Err(bad(names.norm_epsilon, "is not a positive number"));
+            return Err(key_error(names.norm_epsilon, "is not a positive number"));
         }
         if !positive(self.rope_theta) || !self.rope_frequencies().iter().all(|f| f.is_finite()) {
-            return Err(bad(
+            return Err(key_error(
                 names.rope_theta,
                 "or the rotary scaling gives no finite frequencies",
             ));
         }
-        if !positive(self.rope_magnitude()) || !positive(self.score_scale(&self.layers[0])) {
-            return Err(bad(
+        if !positive(self.rope_attention_factor()) || !positive(self.softmax_scale(&self.layers[0]))
+        {
+            return Err(key_error(
                 names.rope_theta,
                 "has a rotary scaling that makes scores vanish or overflow",
             ));
@@ -166,8 +170,8 @@ impl Config {
 }
 
 /// Reads a token or a list of tokens; `eos_token_id` may be either.
-pub fn tokens(value: Option<&Value>) -> Vec<Token> {
-    let token = |v: &Value| v.as_u64().and_then(|n| Token::try_from(n).ok());
+pub fn token_ids(value: Option<&Value>) -> Vec<TokenId> {
+    let token = |v: &Value| v.as_u64().and_then(|n| TokenId::try_from(n).ok());
     match value {
         Some(Value::Array(list)) => list.iter().filter_map(token).collect(),
         Some(value) => token(value).into_iter().collect(),

@@ -1,20 +1,22 @@
-//! The shape of an encoder, which turns a text into a vector: BERT, XLM-RoBERTa, or the layers of a language
+//! The config of an encoder, which turns a text into an embedding: BERT, XLM-RoBERTa, or the layers of a language
 //! model. A cross-encoder turns that vector into the score of a document.
 //!
 //! As in `config`, keys that might change the computation and are not supported are refused by name.
 
 mod causal;
 
-use izar_common::manifest::{BERT, CROSS_ENCODER_SUFFIX, EMBEDDING_SUFFIX, XLM_ROBERTA};
+use izar_common::manifest::{
+    BERT_ARCHITECTURE, CROSS_ENCODER_SUFFIX, EMBEDDING_SUFFIX, XLM_ROBERTA_ARCHITECTURE,
+};
 use serde_json::Value;
 
 use super::Error;
-use super::config::Config;
-use super::config::keys::{self, Keys};
-use super::config::tensors::{List, Wanted};
+use super::config::DecoderConfig;
+use super::config::keys::{self, ConfigKeys};
+use super::config::tensors::{TensorSpec, TensorSpecList};
 
 /// Keys of `config.json` that do not affect the computation.
-const HARMLESS: &[&str] = &[
+const IGNORED_ENCODER_KEYS: &[&str] = &[
     "directionality",
     "pooler_fc_size",
     "pooler_num_attention_heads",
@@ -28,122 +30,125 @@ const HARMLESS: &[&str] = &[
     "tie_word_embeddings",
 ];
 
-/// The shape of an encoder.
+/// The architecture and the sizes of an encoder.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Encoder {
-    pub kind: Kind,
-    pub vocabulary: usize,
+pub struct EncoderConfig {
+    pub kind: EncoderKind,
+    pub vocab_size: usize,
     /// The most tokens of an input.
-    pub context: usize,
+    pub max_context: usize,
     /// The rows of the table of token types. Only BERT's cross-encoders use the second.
-    pub types: usize,
+    pub type_vocab_size: usize,
     pub layers: usize,
-    pub hidden: usize,
+    pub hidden_size: usize,
     /// Inner width of a feed-forward block.
-    pub intermediate: usize,
+    pub intermediate_size: usize,
     /// Number of attention heads.
     pub heads: usize,
     pub norm_epsilon: f32,
-    /// It makes a score instead of a vector.
-    pub is_cross: bool,
+    /// Whether the encoder outputs a score instead of an embedding.
+    pub is_cross_encoder: bool,
 }
 
-/// What an encoder's layers are.
+/// The architecture of an encoder's layers.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Kind {
+pub enum EncoderKind {
     Bert,
-    /// Like BERT, but positions count from `pad + 1`, and the token `pad` has the position `pad`.
+    /// Like BERT, but positions count from `pad_token + 1`, and `pad_token` itself has the position `pad_token`.
     XlmRoberta {
-        pad: usize,
+        pad_token: usize,
     },
-    Causal(Box<Causal>),
+    Causal(Box<CausalEncoderConfig>),
 }
 
-/// A language model whose hidden states are used.
+/// A causal language model whose hidden states serve as embeddings.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Causal {
-    pub config: Config,
-    /// What the names of its tensors begin with. Checkpoints without any head leave out `model.`.
+pub struct CausalEncoderConfig {
+    pub config: DecoderConfig,
+    /// The prefix of its tensor names. Checkpoints without any head leave out `model.`.
     pub prefix: &'static str,
-    /// The matrix that scores come from, `[rows, hidden]`.
-    pub head: Option<Wanted>,
+    /// The matrix that scores come from, `[rows, hidden_size]`.
+    pub head: Option<TensorSpec>,
 }
 
 /// Where a language model's score comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Head {
+pub enum RerankerHead {
     /// The logits of tokens.
     Vocabulary,
     /// A classifier with one label.
     Classifier,
 }
 
-impl Encoder {
+impl EncoderConfig {
     /// Reads `config.json`. Returns `None` unless it describes BERT or XLM-RoBERTa.
     pub fn from_json(file: &str, text: &[u8]) -> Result<Option<Self>, Error> {
-        let map = keys::parse(file, text)?;
-        let keys = Keys::new(file, String::new(), &map);
-        let kind = match keys.text("model_type")? {
-            Some(BERT) => Kind::Bert,
-            Some(XLM_ROBERTA) => Kind::XlmRoberta {
-                pad: keys
+        let map = keys::parse_object(file, text)?;
+        let keys = ConfigKeys::new(file, String::new(), &map);
+        let kind = match keys.string("model_type")? {
+            Some(BERT_ARCHITECTURE) => EncoderKind::Bert,
+            Some(XLM_ROBERTA_ARCHITECTURE) => EncoderKind::XlmRoberta {
+                pad_token: keys
                     .get("pad_token_id")
-                    .map_or(Ok(1), |_| keys.count("pad_token_id"))?,
+                    .map_or(Ok(1), |_| keys.size_or_zero("pad_token_id"))?,
             },
             _ => return Ok(None),
         };
         let positions = keys.size("max_position_embeddings")?;
         if positions <= kind.first_position() {
-            return Err(keys.bad(
+            return Err(keys.error(
                 "max_position_embeddings",
                 "leaves no position after `pad_token_id`",
             ));
         }
         let encoder = Self {
-            vocabulary: keys.size("vocab_size")?,
-            context: positions - kind.first_position(),
-            types: keys.size("type_vocab_size")?,
+            vocab_size: keys.size("vocab_size")?,
+            max_context: positions - kind.first_position(),
+            type_vocab_size: keys.size("type_vocab_size")?,
             layers: keys.size("num_hidden_layers")?,
-            hidden: keys.size("hidden_size")?,
-            intermediate: keys.size("intermediate_size")?,
+            hidden_size: keys.size("hidden_size")?,
+            intermediate_size: keys.size("intermediate_size")?,
             heads: keys.size("num_attention_heads")?,
             norm_epsilon: keys.positive("layer_norm_eps")?.unwrap_or(1e-12),
-            is_cross: keys.get("architectures").is_some_and(has_classifier),
+            is_cross_encoder: keys.get("architectures").is_some_and(has_classifier),
             kind,
         };
-        if !encoder.hidden.is_multiple_of(encoder.heads) {
-            return Err(keys.bad("num_attention_heads", "does not divide `hidden_size`"));
+        if !encoder.hidden_size.is_multiple_of(encoder.heads) {
+            return Err(keys.error("num_attention_heads", "does not divide `hidden_size`"));
         }
-        if encoder.is_cross && encoder.kind == Kind::Bert && encoder.types < 2 {
-            return Err(keys.bad("type_vocab_size", "must be at least 2 in a cross-encoder"));
+        if encoder.is_cross_encoder
+            && encoder.kind == EncoderKind::Bert
+            && encoder.type_vocab_size < 2
+        {
+            return Err(keys.error("type_vocab_size", "must be at least 2 in a cross-encoder"));
         }
         // Without this key, transformers assumes two labels.
         let labels = keys
             .get("id2label")
             .and_then(Value::as_object)
             .map_or(2, |labels| labels.len());
-        if encoder.is_cross && labels != 1 {
-            return Err(keys.bad(
+        if encoder.is_cross_encoder && labels != 1 {
+            return Err(keys.error(
                 "id2label",
                 "must have exactly one label, the score of a document",
             ));
         }
-        keys.only("hidden_act", "gelu")?;
-        keys.only("position_embedding_type", "absolute")?;
-        keys.refuse_unknown(HARMLESS)?;
+        keys.allow_only("hidden_act", "gelu")?;
+        keys.allow_only("position_embedding_type", "absolute")?;
+        keys.refuse_unknown(IGNORED_ENCODER_KEYS)?;
         Ok(Some(encoder))
     }
 
-    /// Its architecture in a manifest.
+    /// The name of the encoder's architecture in a manifest.
     pub fn architecture(&self) -> String {
         let (family, suffix) = match &self.kind {
-            Kind::Bert => (BERT, ""),
-            Kind::XlmRoberta { .. } => (XLM_ROBERTA, ""),
-            Kind::Causal(causal) => (causal.config.family.name(), EMBEDDING_SUFFIX),
+            EncoderKind::Bert => (BERT_ARCHITECTURE, ""),
+            EncoderKind::XlmRoberta { .. } => (XLM_ROBERTA_ARCHITECTURE, ""),
+            EncoderKind::Causal(causal) => (causal.config.family.name(), EMBEDDING_SUFFIX),
         };
         [
             family,
-            if self.is_cross {
+            if self.is_cross_encoder {
                 CROSS_ENCODER_SUFFIX
             } else {
                 suffix
@@ -153,35 +158,35 @@ impl Encoder {
     }
 
     /// Lists every tensor that the encoder reads.
-    pub fn tensors(&self) -> Vec<Wanted> {
-        if let Kind::Causal(causal) = &self.kind {
+    pub fn tensors(&self) -> Vec<TensorSpec> {
+        if let EncoderKind::Causal(causal) = &self.kind {
             return causal.tensors();
         }
-        let (hidden, mut list) = (self.hidden, List::default());
-        let norm = |list: &mut List, name: &str| {
-            list.add(format!("{name}.LayerNorm.weight"), &[hidden]);
-            list.add(format!("{name}.LayerNorm.bias"), &[hidden]);
+        let (hidden_size, mut list) = (self.hidden_size, TensorSpecList::default());
+        let norm = |list: &mut TensorSpecList, name: &str| {
+            list.add(format!("{name}.LayerNorm.weight"), &[hidden_size]);
+            list.add(format!("{name}.LayerNorm.bias"), &[hidden_size]);
         };
         for (table, rows) in [
-            ("word", self.vocabulary),
-            ("position", self.kind.first_position() + self.context),
-            ("token_type", self.types),
+            ("word", self.vocab_size),
+            ("position", self.kind.first_position() + self.max_context),
+            ("token_type", self.type_vocab_size),
         ] {
             list.add(
                 format!("embeddings.{table}_embeddings.weight"),
-                &[rows, hidden],
+                &[rows, hidden_size],
             );
         }
         norm(&mut list, "embeddings");
         for layer in 0..self.layers {
             let name = |part: &str| format!("encoder.layer.{layer}.{part}");
             for (part, outputs, inputs) in [
-                ("attention.self.query", hidden, hidden),
-                ("attention.self.key", hidden, hidden),
-                ("attention.self.value", hidden, hidden),
-                ("attention.output.dense", hidden, hidden),
-                ("intermediate.dense", self.intermediate, hidden),
-                ("output.dense", hidden, self.intermediate),
+                ("attention.self.query", hidden_size, hidden_size),
+                ("attention.self.key", hidden_size, hidden_size),
+                ("attention.self.value", hidden_size, hidden_size),
+                ("attention.output.dense", hidden_size, hidden_size),
+                ("intermediate.dense", self.intermediate_size, hidden_size),
+                ("output.dense", hidden_size, self.intermediate_size),
             ] {
                 list.add(name(&format!("{part}.weight")), &[outputs, inputs]);
                 list.add(name(&format!("{part}.bias")), &[outputs]);
@@ -189,27 +194,32 @@ impl Encoder {
             norm(&mut list, &name("attention.output"));
             norm(&mut list, &name("output"));
         }
-        if self.is_cross {
-            for (name, outputs) in self.kind.classifier().into_iter().zip([hidden, 1]) {
-                list.add(format!("{name}.weight"), &[outputs, hidden]);
+        if self.is_cross_encoder {
+            for (name, outputs) in self
+                .kind
+                .classifier_names()
+                .into_iter()
+                .zip([hidden_size, 1])
+            {
+                list.add(format!("{name}.weight"), &[outputs, hidden_size]);
                 list.add(format!("{name}.bias"), &[outputs]);
             }
         }
-        list.into_wanted()
+        list.into_specs()
     }
 }
 
-impl Kind {
+impl EncoderKind {
     /// The row of an input's first token in the table of positions.
     pub fn first_position(&self) -> usize {
         match self {
-            Self::XlmRoberta { pad } => pad + 1,
+            Self::XlmRoberta { pad_token } => pad_token + 1,
             Self::Bert | Self::Causal(_) => 0,
         }
     }
 
     /// The names of the two layers of a classifier on the first token.
-    pub fn classifier(&self) -> [&'static str; 2] {
+    pub fn classifier_names(&self) -> [&'static str; 2] {
         match self {
             Self::XlmRoberta { .. } => ["classifier.dense", "classifier.out_proj"],
             _ => ["pooler.dense", "classifier"],
@@ -217,14 +227,16 @@ impl Kind {
     }
 }
 
-impl Causal {
-    fn tensors(&self) -> Vec<Wanted> {
-        let inner = |wanted: Wanted| {
-            let name = [self.prefix, wanted.name.strip_prefix("model.")?].concat();
-            Some(Wanted { name, ..wanted })
+impl CausalEncoderConfig {
+    fn tensors(&self) -> Vec<TensorSpec> {
+        let with_prefix = |spec: TensorSpec| {
+            let name = [self.prefix, spec.name.strip_prefix("model.")?].concat();
+            Some(TensorSpec { name, ..spec })
         };
         let all = self.config.tensors().into_iter();
-        all.filter_map(inner).chain(self.head.clone()).collect()
+        all.filter_map(with_prefix)
+            .chain(self.head.clone())
+            .collect()
     }
 }
 
@@ -247,10 +259,10 @@ mod tests {
             "layer_norm_eps": 1e-12, "hidden_act": "gelu", "position_embedding_type": "absolute",
             "hidden_dropout_prob": 0.1})
     }
-    fn read(key: &str, value: Value) -> Result<Option<Encoder>, Error> {
+    fn read(key: &str, value: Value) -> Result<Option<EncoderConfig>, Error> {
         let mut config = config();
         config[key] = value;
-        Encoder::from_json("config.json", config.to_string().as_bytes())
+        EncoderConfig::from_json("config.json", config.to_string().as_bytes())
     }
 
     #[test]

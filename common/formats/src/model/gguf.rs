@@ -1,5 +1,4 @@
-//! Tensors in GGUF files: ggml's names for them, the order of rotary rows, and (in [`blocks`])
-//! number formats.
+//! Tensors in GGUF files: ggml's names for them, the order of RoPE rows, and (in [`blocks`]) their quantization types.
 //!
 //! `crate::gguf` reads the file format itself.
 
@@ -7,14 +6,14 @@ pub mod blocks;
 
 /// Where ggml stores a tensor.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place {
+pub struct GgufTensorRef {
     pub name: String,
     /// The index of the expert, if the tensor contains all experts.
     pub expert: Option<usize>,
 }
 
 /// Canonical names within a layer (those of Hugging Face), and ggml's.
-const LAYER: &[(&str, &str)] = &[
+const GGML_LAYER_TENSOR_NAMES: &[(&str, &str)] = &[
     ("input_layernorm", "attn_norm"),
     ("post_attention_layernorm", "ffn_norm"),
     ("self_attn.q_proj", "attn_q"),
@@ -43,54 +42,58 @@ const LAYER: &[(&str, &str)] = &[
 ];
 
 /// Canonical names within one expert, and ggml's for all experts together.
-const EXPERT: &[(&str, &str)] = &[
+const GGML_EXPERT_TENSOR_NAMES: &[(&str, &str)] = &[
     ("gate_proj", "ffn_gate_exps"),
     ("up_proj", "ffn_up_exps"),
     ("down_proj", "ffn_down_exps"),
 ];
 
 /// Finds where ggml stores a tensor, given its canonical name.
-pub fn place(canonical: &str) -> Option<Place> {
-    let whole = |name: String| Some(Place { name, expert: None });
+pub fn locate(canonical: &str) -> Option<GgufTensorRef> {
+    let whole_tensor = |name: String| Some(GgufTensorRef { name, expert: None });
     let (stem, suffix) = canonical.rsplit_once('.')?;
     match stem {
-        "model.embed_tokens" => return whole(format!("token_embd.{suffix}")),
-        "model.norm" => return whole(format!("output_norm.{suffix}")),
-        "lm_head" => return whole(format!("output.{suffix}")),
+        "model.embed_tokens" => return whole_tensor(format!("token_embd.{suffix}")),
+        "model.norm" => return whole_tensor(format!("output_norm.{suffix}")),
+        "lm_head" => return whole_tensor(format!("output.{suffix}")),
         _ => {}
     }
     let (layer, part) = stem.strip_prefix("model.layers.")?.split_once('.')?;
     // The only tensor whose last part is not `weight` or `bias`.
     if (part, suffix) == ("mlp.gate", "e_score_correction_bias") {
-        return whole(format!("blk.{layer}.exp_probs_b.bias"));
+        return whole_tensor(format!("blk.{layer}.exp_probs_b.bias"));
     }
     if let Some((number, part)) = part
         .strip_prefix("mlp.experts.")
         .and_then(|rest| rest.split_once('.'))
     {
-        let (_, name) = EXPERT.iter().find(|(canonical, _)| *canonical == part)?;
-        return Some(Place {
+        let (_, name) = GGML_EXPERT_TENSOR_NAMES
+            .iter()
+            .find(|(canonical, _)| *canonical == part)?;
+        return Some(GgufTensorRef {
             name: format!("blk.{layer}.{name}.{suffix}"),
             expert: Some(number.parse().ok()?),
         });
     }
-    let (_, name) = LAYER.iter().find(|(canonical, _)| *canonical == part)?;
-    whole(format!("blk.{layer}.{name}.{suffix}"))
+    let (_, name) = GGML_LAYER_TENSOR_NAMES
+        .iter()
+        .find(|(canonical, _)| *canonical == part)?;
+    whole_tensor(format!("blk.{layer}.{name}.{suffix}"))
 }
 
 /// Restores the original row order of a llama query or key projection.
 ///
-/// ggml's converter interleaves the two halves of each head, to form rotary pairs (0,1), (2,3), …;
-/// we rotate pairs (i, i + head_dim/2), as the original checkpoint does. `rows`: `[heads *
-/// head_dim]` rows of `row` items each, which may be values or the bytes of whole blocks.
-pub fn uninterleave<T: Copy>(rows: &[T], heads: usize, row: usize) -> Vec<T> {
-    let head_dim = rows.len() / row / heads;
+/// ggml's converter interleaves the two halves of each head, to form RoPE pairs (0,1), (2,3), …; we rotate pairs (i, i
+/// + head_dim/2), as the original checkpoint does. `rows` has `heads * head_dim` rows of `row_len` items each, which
+/// may be values or the bytes of whole blocks.
+pub fn uninterleave<T: Copy>(rows: &[T], heads: usize, row_len: usize) -> Vec<T> {
+    let head_dim = rows.len() / row_len / heads;
     let mut out = Vec::with_capacity(rows.len());
-    for head in rows.chunks_exact(head_dim * row) {
+    for head in rows.chunks_exact(head_dim * row_len) {
         for side in 0..2 {
             for pair in 0..head_dim / 2 {
                 let at = 2 * pair + side;
-                out.extend_from_slice(&head[at * row..(at + 1) * row]);
+                out.extend_from_slice(&head[at * row_len..(at + 1) * row_len]);
             }
         }
     }
@@ -115,8 +118,8 @@ mod tests {
     fn names_are_translated() {
         let check = |canonical, ggml: &str, expert| {
             assert_eq!(
-                place(canonical),
-                Some(Place {
+                locate(canonical),
+                Some(GgufTensorRef {
                     name: ggml.to_owned(),
                     expert
                 })
@@ -159,7 +162,7 @@ mod tests {
             "model.layers.0.mlp.experts.x.up_proj.weight",
             "unknown",
         ] {
-            assert_eq!(place(unknown), None);
+            assert_eq!(locate(unknown), None);
         }
     }
 }

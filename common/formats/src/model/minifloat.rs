@@ -1,8 +1,8 @@
-//! Floats of 8 and 4 bits, named by their bits of exponent and mantissa. All are exact in f32.
+//! FP8 and FP4 formats, named by their bits of exponent and mantissa. All are exact in f32.
 //!
 //! Source: OCP Microscaling Formats (MX) Specification 1.0, section 5.3.
 
-/// The variant without infinities; its largest value is 448.
+/// Decodes FP8 E4M3, the variant without infinities; its largest value is 448.
 pub fn e4m3(code: u8) -> f32 {
     let magnitude = match code & 0x7f {
         0x7f => f32::NAN,
@@ -12,16 +12,16 @@ pub fn e4m3(code: u8) -> f32 {
     f32::from_bits(magnitude.to_bits() | u32::from(code & 0x80) << 24)
 }
 
-/// The two codes in a byte, the low half first.
+/// Decodes the two FP4 codes in a byte, the low nibble first.
 pub fn e2m1(byte: u8) -> [f32; 2] {
     // The negative zero loses its sign, as in ggml.
-    const VALUES: [f32; 16] = [
+    const E2M1_VALUES: [f32; 16] = [
         0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0, 0.0, -0.5, -1.0, -1.5, -2.0, -3.0, -4.0, -6.0,
     ];
-    [byte & 15, byte >> 4].map(|code| VALUES[usize::from(code)])
+    [byte & 15, byte >> 4].map(|code| E2M1_VALUES[usize::from(code)])
 }
 
-/// A power of two. It has no zero.
+/// Decodes an E8M0 scale, which is a power of two. The format has no zero.
 pub fn e8m0(code: u8) -> f32 {
     match code {
         0 => f32::MIN_POSITIVE / 2.0,

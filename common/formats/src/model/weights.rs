@@ -7,77 +7,78 @@
 //! because they would ruin every answer.
 
 mod canonical;
-mod container;
+mod disk_matrix;
 mod folder;
+mod gguf_weights;
 mod packed;
-mod stored;
 
 use std::path::{Path, PathBuf};
 
-use izar_common::chat::Token;
-use izar_common::manifest::{Kind, Manifest};
+use izar_common::chat::TokenId;
+use izar_common::manifest::{Manifest, ModelFormat};
 use izar_common::seal::DataKey;
 
 use super::Error;
-use super::config::draft::Draft;
-use super::config::{Config, Engram, Wanted};
-use super::encoder::Encoder;
-use super::quantized::{Quantized, Scheme};
-use super::vision::Vision;
-use super::whisper::Whisper;
+use super::config::draft::DraftLayerConfig;
+use super::config::{DecoderConfig, EngramConfig, TensorSpec};
+use super::encoder::EncoderConfig;
+use super::quantized::{QuantScheme, QuantizedMatrix};
+use super::vision::VisionConfig;
+use super::whisper::WhisperConfig;
+use crate::byte_source::ModelFileLocation;
 use crate::gguf::{self, GgmlType};
-use crate::published;
-use crate::safetensors::INDEX;
-use crate::source::Location;
-use container::Container;
-pub use folder::Folder;
-pub use stored::{Number, Raw, Stored};
+use crate::hub_files;
+use crate::safetensors::SHARD_INDEX_FILE;
+pub use disk_matrix::{OnDiskMatrix, RawDtype, RawMatrix};
+pub use folder::CheckpointFolder;
+use gguf_weights::GgufWeights;
 
 /// A folder without any of these does not say how to scale images, and is served as text.
 /// DeepSeek's families need none.
-const PROCESSOR_FILES: [&str; 2] = ["preprocessor_config.json", "processor_config.json"];
+const IMAGE_PROCESSOR_FILES: [&str; 2] = ["preprocessor_config.json", "processor_config.json"];
 
 /// The files with a model's weights and configuration.
-pub enum Source {
-    Gguf { name: String, file: gguf::File },
-    Safetensors(Folder),
+pub enum WeightSource {
+    Gguf { name: String, file: gguf::GgufFile },
+    Safetensors(CheckpointFolder),
 }
 
 /// A matrix in ggml's blocks, with its rows in canonical order.
 ///
-/// Each row consists of `columns / kind.block_elements()` blocks. Every scale and minimum is
-/// finite.
+/// Each row consists of `columns / ggml_type.block_elements()` blocks. Every scale and minimum is finite.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Blocks {
+pub struct GgmlMatrix {
     /// Q4_0, Q4_1 or Q8_0.
-    pub kind: GgmlType,
+    pub ggml_type: GgmlType,
     pub bytes: Vec<u8>,
 }
 
 /// A tensor as `inspect` prints it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry {
+pub struct TensorSummary {
     pub name: String,
-    pub kind: String,
-    /// The parameters in it. Scales and zero points are none.
-    pub elements: u64,
+    pub dtype: String,
+    /// The number of parameters in the tensor. Scales and zero points do not count.
+    pub parameters: u64,
     pub bytes: u64,
 }
 
-impl Source {
+impl WeightSource {
     /// Opens an imported model. `paths` are those of the manifest's files, in the same order, and `key`
     /// decrypts them if they are encrypted.
-    pub fn of(
+    pub fn from_manifest(
         manifest: &Manifest,
-        paths: &[impl Into<Location> + Clone],
+        paths: &[impl Into<ModelFileLocation> + Clone],
         key: Option<&DataKey>,
     ) -> Result<Self, Error> {
         let names = manifest.files.iter().map(|file| file.name.as_str());
         let named: Vec<_> = names.zip(paths.iter().cloned().map(Into::into)).collect();
         match manifest.kind {
-            Kind::Gguf => Self::gguf(named.first().map_or("*.gguf", |(name, _)| name), paths, key),
-            Kind::Safetensors | Kind::Echo { .. } => {
-                let mut folder = Folder::open(&named, key)?;
+            ModelFormat::Gguf => {
+                Self::open_gguf(named.first().map_or("*.gguf", |(name, _)| name), paths, key)
+            }
+            ModelFormat::Safetensors | ModelFormat::Echo { .. } => {
+                let mut folder = CheckpointFolder::open(&named, key)?;
                 folder.reads_images = manifest.has_vision();
                 Ok(Self::Safetensors(folder))
             }
@@ -85,12 +86,12 @@ impl Source {
     }
 
     /// Opens a model in one or several GGUF files, given in order. Errors call it `name`.
-    fn gguf(
+    fn open_gguf(
         name: &str,
-        paths: &[impl Into<Location> + Clone],
+        paths: &[impl Into<ModelFileLocation> + Clone],
         key: Option<&DataKey>,
     ) -> Result<Self, Error> {
-        let file = gguf::File::open_all(paths, key).map_err(|source| Error::Gguf {
+        let file = gguf::GgufFile::open_shards(paths, key).map_err(|source| Error::Gguf {
             file: name.to_owned(),
             source,
         })?;
@@ -108,49 +109,51 @@ impl Source {
             .to_string_lossy()
             .into_owned();
         if !path.is_dir() {
-            let parts = gguf::parts(path).map_err(|source| Error::Gguf {
+            let shards = gguf::parts(path).map_err(|source| Error::Gguf {
                 file: name.clone(),
                 source,
             })?;
-            return Self::gguf(&name, &parts, None);
+            return Self::open_gguf(&name, &shards, None);
         }
-        let read = |source| Error::Read {
+        let read_error = |source| Error::Read {
             file: name.clone(),
             source,
         };
         let mut paths: Vec<PathBuf> = Vec::new();
-        for entry in std::fs::read_dir(path).map_err(read)? {
-            paths.push(entry.map_err(read)?.path());
+        for entry in std::fs::read_dir(path).map_err(read_error)? {
+            paths.push(entry.map_err(read_error)?.path());
         }
         paths.sort();
-        let mut named: Vec<(&str, Location)> = paths
+        let mut named: Vec<(&str, ModelFileLocation)> = paths
             .iter()
             .filter_map(|p| Some((p.file_name()?.to_str()?, p.into())))
             .collect();
         let names: Vec<_> = named.iter().map(|(name, _)| *name).collect();
-        if !names.contains(&INDEX) {
-            let chosen = published::weights(&names);
-            named.retain(|(name, _)| !published::is_weights(name) || chosen.contains(name));
+        if !names.contains(&SHARD_INDEX_FILE) {
+            let chosen = hub_files::choose_weight_files(&names);
+            named.retain(|(name, _)| !hub_files::is_weights(name) || chosen.contains(name));
         }
-        let mut folder = Folder::open(&named, None)?;
-        folder.reads_images = PROCESSOR_FILES.iter().any(|name| names.contains(name))
+        let mut folder = CheckpointFolder::open(&named, None)?;
+        folder.reads_images = IMAGE_PROCESSOR_FILES
+            .iter()
+            .any(|name| names.contains(name))
             || folder
                 .config()
                 .is_ok_and(|config| !config.family.layout.needs_processor);
         Ok(Self::Safetensors(folder))
     }
 
-    /// Reads the model's shape.
-    pub fn config(&self) -> Result<Config, Error> {
+    /// Reads the decoder's config.
+    pub fn config(&self) -> Result<DecoderConfig, Error> {
         match self {
-            Self::Gguf { name, file } => Config::from_gguf(name, file),
+            Self::Gguf { name, file } => DecoderConfig::from_gguf(name, file),
             Self::Safetensors(folder) => folder.config(),
         }
     }
 
-    /// Checks, without reading weights, that every tensor that the decoder needs exists and has a
-    /// supported shape and format. Returns the model's shape.
-    pub fn check(&self) -> Result<Config, Error> {
+    /// Checks, without reading weights, that every tensor that the decoder needs exists and has a supported shape and
+    /// format. Returns the decoder's config.
+    pub fn check(&self) -> Result<DecoderConfig, Error> {
         let config = self.config()?;
         self.check_tensors(&config, config.tensors())?;
         self.rope_divisors(config.rotary_dim() / 2)?;
@@ -161,9 +164,9 @@ impl Source {
         Ok(config)
     }
 
-    /// Reads the shape of the draft layers, and checks their tensors like [`Source::check`]. Fails if
-    /// there are none.
-    pub fn check_draft(&self, config: &Config) -> Result<Draft, Error> {
+    /// Reads the config of the draft layers, and checks their tensors like [`WeightSource::check`]. Fails if there are
+    /// none.
+    pub fn check_draft(&self, config: &DecoderConfig) -> Result<DraftLayerConfig, Error> {
         let folder = match self {
             Self::Safetensors(folder) => folder,
             Self::Gguf { name, .. } => {
@@ -175,14 +178,14 @@ impl Source {
             }
         };
         let (file, text) = folder.config_file()?;
-        let draft = Draft::from_json(file, text, config)?;
+        let draft = DraftLayerConfig::from_json(file, text, config)?;
         let tensors = draft.tensors(config);
-        if !tensors.iter().any(|tensor| folder.has(&tensor.name)) {
+        if !tensors.iter().any(|tensor| folder.has_tensor(&tensor.name)) {
             return Err(Error::Format {
                 file: file.to_owned(),
                 reason: format!(
                     "it announces draft layers, but the checkpoint has no tensors `{}.*`",
-                    draft.names[0]
+                    draft.layer_prefixes[0]
                 ),
             });
         }
@@ -190,15 +193,19 @@ impl Source {
         Ok(draft)
     }
 
-    pub(super) fn check_tensors(&self, config: &Config, all: Vec<Wanted>) -> Result<(), Error> {
-        for wanted in all {
+    pub(super) fn check_tensors(
+        &self,
+        config: &DecoderConfig,
+        specs: Vec<TensorSpec>,
+    ) -> Result<(), Error> {
+        for spec in specs {
             match self {
                 Self::Gguf { name, file } => {
-                    Container { name, file }.check(config, &wanted.name, &wanted.shape)?
+                    GgufWeights { name, file }.check(config, &spec.name, &spec.shape)?
                 }
                 Self::Safetensors(folder) => {
-                    if folder.packed(&wanted.name, &wanted.shape)?.is_none() {
-                        folder.check(&wanted.name, &wanted.shape)?;
+                    if folder.find_packed(&spec.name, &spec.shape)?.is_none() {
+                        folder.check(&spec.name, &spec.shape)?;
                     }
                 }
             }
@@ -207,69 +214,73 @@ impl Source {
     }
 
     /// Reads and checks the scales, zero points and groups of a folder's quantized matrices.
-    pub fn check_factors(&self, all: &[Wanted]) -> Result<(), Error> {
+    pub fn check_scales(&self, specs: &[TensorSpec]) -> Result<(), Error> {
         let Self::Safetensors(folder) = self else {
             return Ok(());
         };
-        for wanted in all {
-            if let Some(packed) = folder.packed(&wanted.name, &wanted.shape)? {
-                packed.check_factors()?;
+        for spec in specs {
+            if let Some(packed) = folder.find_packed(&spec.name, &spec.shape)? {
+                packed.check_scales()?;
             }
         }
         Ok(())
     }
 
     /// Like `check`, for encoders. Returns `None` if the model is a decoder.
-    pub fn check_encoder(&self) -> Result<Option<Encoder>, Error> {
+    pub fn check_encoder(&self) -> Result<Option<EncoderConfig>, Error> {
         let Self::Safetensors(folder) = self else {
             return Ok(None);
         };
         let Some(encoder) = folder.encoder()? else {
             return Ok(None);
         };
-        for wanted in encoder.tensors() {
-            folder.check(&folder.encoder_name(&wanted.name), &wanted.shape)?;
+        for spec in encoder.tensors() {
+            folder.check(&folder.encoder_tensor_name(&spec.name), &spec.shape)?;
         }
         Ok(Some(encoder))
     }
 
     /// Like `check`, for Whisper. Returns `None` for any other model.
-    pub fn check_whisper(&self) -> Result<Option<Whisper>, Error> {
+    pub fn check_whisper(&self) -> Result<Option<WhisperConfig>, Error> {
         let Self::Safetensors(folder) = self else {
             return Ok(None);
         };
         let whisper = folder.whisper()?;
-        for wanted in whisper.iter().flat_map(Whisper::tensors) {
-            folder.check(&wanted.name, &wanted.shape)?;
+        for spec in whisper.iter().flat_map(WhisperConfig::tensors) {
+            folder.check(&spec.name, &spec.shape)?;
         }
         Ok(whisper)
     }
 
     /// Like `check`, for the vision layers of a decoder. Returns `None` if it is served as text.
-    pub fn check_vision(&self) -> Result<Option<Vision>, Error> {
+    pub fn check_vision(&self) -> Result<Option<VisionConfig>, Error> {
         let Self::Safetensors(folder) = self else {
             return Ok(None);
         };
         let vision = folder.vision()?;
-        let of_decoder = vision.iter().flat_map(Vision::decoder_tensors);
-        for wanted in vision.iter().flat_map(Vision::tensors).chain(of_decoder) {
-            if folder.packed(&wanted.name, &wanted.shape)?.is_none() {
-                folder.check(&wanted.name, &wanted.shape)?;
+        let decoder_tensors = vision.iter().flat_map(VisionConfig::decoder_tensors);
+        for spec in vision
+            .iter()
+            .flat_map(VisionConfig::tensors)
+            .chain(decoder_tensors)
+        {
+            if folder.find_packed(&spec.name, &spec.shape)?.is_none() {
+                folder.check(&spec.name, &spec.shape)?;
             }
         }
         Ok(vision)
     }
 
     /// The tokens that end an answer.
-    pub fn eos(&self) -> Result<Vec<Token>, Error> {
+    pub fn eos_tokens(&self) -> Result<Vec<TokenId>, Error> {
         let mut eos = match self {
             Self::Gguf { name, file } => {
-                gguf::vocabulary::ends(file).map_err(|source| Error::Text {
+                gguf::vocabulary::eos_tokens(file).map_err(|source| Error::Tokenizer {
                     file: name.clone(),
                     source,
                 })?
             }
-            Self::Safetensors(folder) => folder.eos()?,
+            Self::Safetensors(folder) => folder.eos_tokens()?,
         };
         eos.sort_unstable();
         eos.dedup();
@@ -277,104 +288,147 @@ impl Source {
     }
 
     /// Whether a tensor with this name exists.
-    pub fn has(&self, name: &str) -> bool {
+    pub fn has_tensor(&self, name: &str) -> bool {
         match self {
-            Self::Gguf { name: of, file } => Container { name: of, file }.has(name),
-            Self::Safetensors(folder) => folder.has(name),
+            Self::Gguf {
+                name: file_name,
+                file,
+            } => GgufWeights {
+                name: file_name,
+                file,
+            }
+            .has_tensor(name),
+            Self::Safetensors(folder) => folder.has_tensor(name),
         }
     }
 
-    /// Reads the tensor with this name and shape, row by row.
-    pub fn rows(&self, config: &Config, name: &str, shape: &[usize]) -> Result<Vec<f32>, Error> {
+    /// Reads the tensor with this name and shape as row-major f32.
+    pub fn read_f32(
+        &self,
+        config: &DecoderConfig,
+        name: &str,
+        shape: &[usize],
+    ) -> Result<Vec<f32>, Error> {
         let values = match self {
-            Self::Gguf { name: of, file } => {
-                Container { name: of, file }.rows(config, name, shape)?
+            Self::Gguf {
+                name: file_name,
+                file,
+            } => GgufWeights {
+                name: file_name,
+                file,
             }
+            .read_f32(config, name, shape)?,
             Self::Safetensors(folder) => {
-                let mut values = folder.rows(name, shape)?;
-                (config.family.layout.folder_values)(name, &mut values);
+                let mut values = folder.read_f32(name, shape)?;
+                (config.family.layout.convert_values)(name, &mut values);
                 values
             }
         };
-        self.finite(name, values)
+        self.check_finite(name, values)
     }
 
-    /// Like `rows`, for encoders and Whisper.
-    pub fn encoder_rows(&self, name: &str, shape: &[usize]) -> Result<Vec<f32>, Error> {
+    /// Like `read_f32`, for encoders and Whisper.
+    pub fn read_encoder_f32(&self, name: &str, shape: &[usize]) -> Result<Vec<f32>, Error> {
         match self {
             Self::Safetensors(folder) => {
-                let name = folder.encoder_name(name);
-                self.finite(&name, folder.rows(&name, shape)?)
+                let name = folder.encoder_tensor_name(name);
+                self.check_finite(&name, folder.read_f32(&name, shape)?)
             }
-            Self::Gguf { .. } => Err(self.bad(
+            Self::Gguf { .. } => Err(self.tensor_error(
                 name,
                 "belongs to an encoder, which GGUF is not supported for".into(),
             )),
         }
     }
 
-    fn finite(&self, name: &str, values: Vec<f32>) -> Result<Vec<f32>, Error> {
-        match not_finite(&values) {
-            Some(at) => Err(self.bad(name, format!("contains {} at element {at}", values[at]))),
+    fn check_finite(&self, name: &str, values: Vec<f32>) -> Result<Vec<f32>, Error> {
+        match find_non_finite(&values) {
+            Some(at) => {
+                Err(self.tensor_error(name, format!("contains {} at element {at}", values[at])))
+            }
             None => Ok(values),
         }
     }
 
-    /// Reads a matrix in the blocks in which it is stored, so that its scales and integers can be
-    /// used exactly. Returns `None` if it is not stored as Q4_0, Q4_1 or Q8_0; use [`Source::rows`]
-    /// then.
-    pub fn blocks(
+    /// Reads a matrix in the ggml blocks in which it is stored, so that its scales and integers can be used exactly.
+    /// Returns `None` if it is not stored as Q4_0, Q4_1 or Q8_0; use [`WeightSource::read_f32`] then.
+    pub fn read_ggml(
         &self,
-        config: &Config,
+        config: &DecoderConfig,
         name: &str,
         shape: &[usize],
-    ) -> Result<Option<Blocks>, Error> {
-        let Self::Gguf { name: of, file } = self else {
+    ) -> Result<Option<GgmlMatrix>, Error> {
+        let Self::Gguf {
+            name: file_name,
+            file,
+        } = self
+        else {
             return Ok(None);
         };
-        Container { name: of, file }.blocks(config, name, shape)
+        GgufWeights {
+            name: file_name,
+            file,
+        }
+        .read_ggml(config, name, shape)
     }
 
     /// How a matrix is quantized. Returns `None` for floats, for DeepSeek's FP8 and FP4, and for what
-    /// [`Source::check`] refuses.
-    pub fn scheme(&self, config: &Config, name: &str, shape: [usize; 2]) -> Option<Scheme> {
+    /// [`WeightSource::check`] refuses.
+    pub fn scheme(
+        &self,
+        config: &DecoderConfig,
+        name: &str,
+        shape: [usize; 2],
+    ) -> Option<QuantScheme> {
         match self {
-            Self::Gguf { name: of, file } => Container { name: of, file }.scheme(config, name),
-            Self::Safetensors(folder) => Some(folder.packed(name, &shape).ok()??.scheme()),
+            Self::Gguf {
+                name: file_name,
+                file,
+            } => GgufWeights {
+                name: file_name,
+                file,
+            }
+            .scheme(config, name),
+            Self::Safetensors(folder) => Some(folder.find_packed(name, &shape).ok()??.scheme()),
         }
     }
 
-    /// Reads a matrix that has a [scheme](Source::scheme), unless [`Source::blocks`] does.
-    pub fn quantized(
+    /// Reads a matrix that has a [scheme](WeightSource::scheme), unless [`WeightSource::read_ggml`] reads it.
+    pub fn read_quantized(
         &self,
-        config: &Config,
+        config: &DecoderConfig,
         name: &str,
         shape: [usize; 2],
-    ) -> Result<Option<Quantized>, Error> {
+    ) -> Result<Option<QuantizedMatrix>, Error> {
         let matrix = match self {
-            Self::Gguf { name: of, file } => {
-                Container { name: of, file }.quantized(config, name, shape)?
+            Self::Gguf {
+                name: file_name,
+                file,
+            } => GgufWeights {
+                name: file_name,
+                file,
             }
+            .read_quantized(config, name, shape)?,
             Self::Safetensors(folder) => folder
-                .packed(name, &shape)?
+                .find_packed(name, &shape)?
                 .map(|packed| packed.read())
                 .transpose()?,
         };
         match matrix {
             Some(matrix) if !matrix.is_finite() => {
-                Err(self.bad(name, "has a scale or a weight that is not finite".into()))
+                Err(self.tensor_error(name, "has a scale or a weight that is not finite".into()))
             }
             matrix => Ok(matrix),
         }
     }
 
-    /// Reads a matrix without converting it. Returns `None` if it is not in a safetensors file, or has
-    /// a number that [`Source::rows`] would refuse; use that then.
-    pub fn raw(&self, name: &str, shape: [usize; 2]) -> Result<Option<Raw>, Error> {
+    /// Reads a matrix without converting it. Returns `None` if it is not in a safetensors file, or has a value that
+    /// [`WeightSource::read_f32`] would refuse; use that then.
+    pub fn read_raw(&self, name: &str, shape: [usize; 2]) -> Result<Option<RawMatrix>, Error> {
         let Self::Safetensors(folder) = self else {
             return Ok(None);
         };
-        let raw = folder.check(name, &shape)?.raw(shape[0]);
+        let raw = folder.check(name, &shape)?.read_raw(shape[0]);
         raw.map_err(|source| Error::Read {
             file: folder.file_of(name).to_owned(),
             source,
@@ -382,30 +436,30 @@ impl Source {
     }
 
     /// Opens the n-gram tables without reading them.
-    pub fn ngram_tables(&self, engram: &Engram) -> Result<Vec<Stored>, Error> {
+    pub fn ngram_tables(&self, engram: &EngramConfig) -> Result<Vec<OnDiskMatrix>, Error> {
         match self {
-            Self::Gguf { name, file } => Container { name, file }.ngram_tables(engram),
+            Self::Gguf { name, file } => GgufWeights { name, file }.ngram_tables(engram),
             Self::Safetensors(folder) => {
                 let names = engram
                     .tables
                     .iter()
                     .map(|table| format!("layers.{}.engram.embed.weight", table.layer));
                 names
-                    .zip(engram.sizes())
-                    .map(|(name, rows)| folder.check(&name, &[rows, engram.dim]))
+                    .zip(engram.table_sizes())
+                    .map(|(name, rows)| folder.check(&name, &[rows, engram.head_dim]))
                     .collect()
             }
         }
     }
 
     /// The class of each token in the n-gram memory.
-    pub fn token_classes(&self, engram: &Engram) -> Result<Vec<u32>, Error> {
+    pub fn token_classes(&self, engram: &EngramConfig) -> Result<Vec<u32>, Error> {
         let classes = match self {
             Self::Safetensors(folder) => folder.token_classes()?,
             Self::Gguf { file, .. } => {
                 let list = file
-                    .meta("deepseek41.engram.token_map")
-                    .and_then(gguf::Value::as_array);
+                    .value("deepseek41.engram.token_map")
+                    .and_then(gguf::GgufValue::as_array);
                 list.into_iter()
                     .flatten()
                     .filter_map(|class| Some(class.as_u64()? as u32))
@@ -413,7 +467,7 @@ impl Source {
             }
         };
         let found = classes.iter().max().map_or(0, |last| *last as usize + 1);
-        if found != engram.classes || engram.pad >= classes.len() {
+        if found != engram.classes || engram.pad_token >= classes.len() {
             let reason = format!(
                 "it does not match the n-gram memory ({found} token classes, {} expected); use the model's own tokenizer",
                 engram.classes
@@ -426,45 +480,49 @@ impl Source {
         Ok(classes)
     }
 
-    /// Reads the divisors of rotary frequencies, which some GGUF files contain (Llama 3.1).
+    /// Reads the divisors of the RoPE frequencies, which some GGUF files contain (Llama 3.1).
     pub fn rope_divisors(&self, pairs: usize) -> Result<Option<Vec<f32>>, Error> {
-        const DIVISORS: &str = "rope_freqs.weight";
+        const ROPE_DIVISORS_TENSOR: &str = "rope_freqs.weight";
         let Self::Gguf { name, file } = self else {
             return Ok(None);
         };
-        if file.tensor(DIVISORS).is_none() {
+        if file.tensor(ROPE_DIVISORS_TENSOR).is_none() {
             return Ok(None);
         }
-        let values = Container { name, file }.values(DIVISORS, &[pairs])?;
-        let good = values.iter().all(|v| v.is_finite() && *v > 0.0);
-        if good {
+        let values =
+            GgufWeights { name, file }.read_by_ggml_name(ROPE_DIVISORS_TENSOR, &[pairs])?;
+        let is_valid = values.iter().all(|v| v.is_finite() && *v > 0.0);
+        if is_valid {
             Ok(Some(values))
         } else {
-            Err(self.bad(DIVISORS, "contains a value that is not positive".into()))
+            Err(self.tensor_error(
+                ROPE_DIVISORS_TENSOR,
+                "contains a value that is not positive".into(),
+            ))
         }
     }
 
     /// All tensors, as they are stored.
-    pub fn entries(&self) -> Vec<Entry> {
+    pub fn tensor_summaries(&self) -> Vec<TensorSummary> {
         match self {
             Self::Gguf { file, .. } => {
-                let entry = |t: &gguf::Tensor| {
-                    let (name, kind) = (t.name.clone(), t.ggml_type.to_string());
-                    Entry {
+                let summarize = |t: &gguf::GgufTensor| {
+                    let (name, dtype) = (t.name.clone(), t.ggml_type.to_string());
+                    TensorSummary {
                         name,
-                        kind,
-                        elements: t.elements(),
+                        dtype,
+                        parameters: t.elements(),
                         bytes: t.bytes,
                     }
                 };
-                file.tensors().map(entry).collect()
+                file.tensors().map(summarize).collect()
             }
-            Self::Safetensors(folder) => folder.entries(),
+            Self::Safetensors(folder) => folder.tensor_summaries(),
         }
     }
 
     /// An error about a tensor.
-    pub fn bad(&self, tensor: &str, reason: String) -> Error {
+    pub fn tensor_error(&self, tensor: &str, reason: String) -> Error {
         let file = match self {
             Self::Gguf { name, .. } => name.clone(),
             Self::Safetensors(folder) => folder.file_of(tensor).to_owned(),
@@ -477,23 +535,24 @@ impl Source {
     }
 }
 
-/// The position of the first value that is not finite. Checks larger pieces first, which is enough
-/// for a valid model.
-fn not_finite(values: &[f32]) -> Option<usize> {
-    const PIECE: usize = 4096;
+/// The position of the first value that is not finite. Checks whole chunks first, which is enough for a valid model.
+fn find_non_finite(values: &[f32]) -> Option<usize> {
+    const SCAN_CHUNK_ELEMENTS: usize = 4096;
     // In infinities and NaNs all bits of the exponent are set, so it is greater than any finite
     // one's.
-    let good = |piece: &[f32]| {
-        piece
+    let is_finite = |chunk: &[f32]| {
+        chunk
             .iter()
-            .fold(0, |most, v| most.max(v.to_bits() & 0x7fff_ffff))
+            .fold(0, |max, v| max.max(v.to_bits() & 0x7fff_ffff))
             < f32::INFINITY.to_bits()
     };
-    let piece = values.chunks(PIECE).position(|piece| !good(piece))?;
-    let inside = values[piece * PIECE..]
+    let chunk = values
+        .chunks(SCAN_CHUNK_ELEMENTS)
+        .position(|chunk| !is_finite(chunk))?;
+    let inside = values[chunk * SCAN_CHUNK_ELEMENTS..]
         .iter()
         .position(|v| !v.is_finite())?;
-    Some(piece * PIECE + inside)
+    Some(chunk * SCAN_CHUNK_ELEMENTS + inside)
 }
 
 #[cfg(test)]

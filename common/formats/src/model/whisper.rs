@@ -1,72 +1,72 @@
-//! The shape of a Whisper model, which transcribes speech, read from `config.json`.
+//! The config of a Whisper model, which transcribes speech, read from `config.json`.
 
-use izar_common::manifest::WHISPER;
+use izar_common::manifest::WHISPER_ARCHITECTURE;
 
 use super::Error;
-use super::config::keys::{self, Keys};
-use super::config::tensors::{List, Wanted};
+use super::config::keys::{self, ConfigKeys};
+use super::config::tensors::{TensorSpec, TensorSpecList};
 
 /// Samples in a second of sound.
-pub const SAMPLE_RATE: usize = 16_000;
+pub const SAMPLE_RATE_HZ: usize = 16_000;
 
-/// The samples that the model hears at once: 30 s.
-pub const PIECE_SAMPLES: usize = 30 * SAMPLE_RATE;
+/// The samples in one chunk of audio, which the encoder reads at once: 30 s.
+pub const AUDIO_CHUNK_SAMPLES: usize = 30 * SAMPLE_RATE_HZ;
 
 /// The encoder's positions, and the steps between timestamps: one for each 20 ms.
-pub const POSITIONS: usize = 1500;
+pub const WHISPER_ENCODER_POSITIONS: usize = 1500;
 
-/// The shape of a Whisper model.
+/// The sizes of a Whisper model.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Whisper {
-    pub vocabulary: usize,
+pub struct WhisperConfig {
+    pub vocab_size: usize,
     /// The most tokens of prompt and transcript together.
-    pub context: usize,
+    pub max_context: usize,
     /// The number of frequency bands that the encoder reads.
-    pub mels: usize,
-    pub hidden: usize,
-    pub encoder: Stack,
-    pub decoder: Stack,
+    pub mel_bins: usize,
+    pub hidden_size: usize,
+    pub encoder: WhisperLayersConfig,
+    pub decoder: WhisperLayersConfig,
 }
 
-/// The shape of the encoder or the decoder.
+/// The sizes of the encoder's or the decoder's layers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Stack {
+pub struct WhisperLayersConfig {
     pub layers: usize,
     pub heads: usize,
     /// Inner width of a feed-forward block.
-    pub intermediate: usize,
+    pub intermediate_size: usize,
 }
 
-impl Whisper {
+impl WhisperConfig {
     /// Reads `config.json`. Returns `None` if it describes something else.
     pub fn from_json(file: &str, text: &[u8]) -> Result<Option<Self>, Error> {
-        let map = keys::parse(file, text)?;
-        let keys = Keys::new(file, String::new(), &map);
-        if keys.text("model_type")? != Some(WHISPER) {
+        let map = keys::parse_object(file, text)?;
+        let keys = ConfigKeys::new(file, String::new(), &map);
+        if keys.string("model_type")? != Some(WHISPER_ARCHITECTURE) {
             return Ok(None);
         }
-        keys.only("activation_function", "gelu")?;
-        keys.only("scale_embedding", false)?;
-        keys.only("tie_word_embeddings", true)?;
-        keys.only("max_source_positions", POSITIONS)?;
+        keys.allow_only("activation_function", "gelu")?;
+        keys.allow_only("scale_embedding", false)?;
+        keys.allow_only("tie_word_embeddings", true)?;
+        keys.allow_only("max_source_positions", WHISPER_ENCODER_POSITIONS)?;
 
-        let hidden = keys.size("d_model")?;
-        let stack = |layers, heads, intermediate| {
-            let stack = Stack {
-                layers: keys.size(layers)?,
-                heads: keys.size(heads)?,
-                intermediate: keys.size(intermediate)?,
+        let hidden_size = keys.size("d_model")?;
+        let stack = |layers_key, heads_key, intermediate_key| {
+            let stack = WhisperLayersConfig {
+                layers: keys.size(layers_key)?,
+                heads: keys.size(heads_key)?,
+                intermediate_size: keys.size(intermediate_key)?,
             };
-            match hidden.is_multiple_of(16 * stack.heads) {
+            match hidden_size.is_multiple_of(16 * stack.heads) {
                 true => Ok(stack),
-                false => Err(keys.bad(heads, "must divide `d_model` into multiples of 16")),
+                false => Err(keys.error(heads_key, "must divide `d_model` into multiples of 16")),
             }
         };
         Ok(Some(Self {
-            vocabulary: keys.size("vocab_size")?,
-            context: keys.size("max_target_positions")?,
-            mels: keys.size("num_mel_bins")?,
-            hidden,
+            vocab_size: keys.size("vocab_size")?,
+            max_context: keys.size("max_target_positions")?,
+            mel_bins: keys.size("num_mel_bins")?,
+            hidden_size,
             encoder: stack(
                 "encoder_layers",
                 "encoder_attention_heads",
@@ -81,41 +81,53 @@ impl Whisper {
     }
 
     /// Lists every tensor that the model reads.
-    pub fn tensors(&self) -> Vec<Wanted> {
-        let (hidden, mut list) = (self.hidden, List::default());
-        let mut add = |name: &str, shape: &[usize], is_biased: bool| {
+    pub fn tensors(&self) -> Vec<TensorSpec> {
+        let (hidden_size, mut list) = (self.hidden_size, TensorSpecList::default());
+        let mut add = |name: &str, shape: &[usize], has_bias: bool| {
             list.add(format!("model.{name}.weight"), shape);
-            if is_biased {
+            if has_bias {
                 list.add(format!("model.{name}.bias"), &shape[..1]);
             }
         };
-        add("encoder.conv1", &[hidden, self.mels, 3], true);
-        add("encoder.conv2", &[hidden, hidden, 3], true);
-        add("encoder.embed_positions", &[POSITIONS, hidden], false);
-        add("decoder.embed_positions", &[self.context, hidden], false);
-        add("decoder.embed_tokens", &[self.vocabulary, hidden], false);
+        add("encoder.conv1", &[hidden_size, self.mel_bins, 3], true);
+        add("encoder.conv2", &[hidden_size, hidden_size, 3], true);
+        add(
+            "encoder.embed_positions",
+            &[WHISPER_ENCODER_POSITIONS, hidden_size],
+            false,
+        );
+        add(
+            "decoder.embed_positions",
+            &[self.max_context, hidden_size],
+            false,
+        );
+        add(
+            "decoder.embed_tokens",
+            &[self.vocab_size, hidden_size],
+            false,
+        );
         for (side, stack, attentions) in [
             ("encoder", self.encoder, &["self_attn"][..]),
             ("decoder", self.decoder, &["self_attn", "encoder_attn"]),
         ] {
-            add(&format!("{side}.layer_norm"), &[hidden], true);
+            add(&format!("{side}.layer_norm"), &[hidden_size], true);
             for layer in 0..stack.layers {
                 let name = |part: &str| format!("{side}.layers.{layer}.{part}");
                 for attention in attentions.iter().map(|part| name(part)) {
-                    add(&format!("{attention}_layer_norm"), &[hidden], true);
+                    add(&format!("{attention}_layer_norm"), &[hidden_size], true);
                     for part in ["q", "k", "v", "out"] {
                         add(
                             &format!("{attention}.{part}_proj"),
-                            &[hidden; 2],
+                            &[hidden_size; 2],
                             part != "k",
                         );
                     }
                 }
-                add(&name("final_layer_norm"), &[hidden], true);
-                add(&name("fc1"), &[stack.intermediate, hidden], true);
-                add(&name("fc2"), &[hidden, stack.intermediate], true);
+                add(&name("final_layer_norm"), &[hidden_size], true);
+                add(&name("fc1"), &[stack.intermediate_size, hidden_size], true);
+                add(&name("fc2"), &[hidden_size, stack.intermediate_size], true);
             }
         }
-        list.into_wanted()
+        list.into_specs()
     }
 }

@@ -9,55 +9,55 @@ use std::collections::{BTreeMap, HashMap};
 use crate::tensor::Dtype;
 
 /// The most axes of a tensor, and the most bytes of a name. Both are copied for each tensor.
-const AXIS_LIMIT: usize = 8;
-const NAME_BYTES: usize = 1024;
+const MAX_PYTORCH_DIMS: usize = 8;
+const MAX_TENSOR_NAME_BYTES: usize = 1024;
 
-/// Where a tensor lies in its storage, counted in numbers.
+/// Where a tensor lies in its storage, counted in elements.
 #[derive(Debug)]
-pub struct View<'a> {
+pub struct TensorStorageView<'a> {
     pub storage: &'a str,
     pub dtype: Dtype,
-    pub first: u64,
+    pub storage_offset: u64,
     pub shape: Vec<u64>,
     pub strides: Vec<u64>,
 }
 
-type Id = usize;
+type PickleObjectId = usize;
 
-enum Object<'a> {
+enum PickleObject<'a> {
     /// `None`, `True` or `False`.
     Constant,
     Number(u64),
     Text(&'a str),
-    Tuple(Vec<Id>),
-    /// Keys and values in turn.
-    Dictionary(Vec<Id>),
-    /// With the arguments that it was built from.
-    Tensor(Id),
-    NewDictionary,
-    NewTensor,
+    Tuple(Vec<PickleObjectId>),
+    /// Alternating keys and values.
+    Dictionary(Vec<PickleObjectId>),
+    /// A tensor, with the tuple of arguments that it was built from.
+    Tensor(PickleObjectId),
+    DictionaryConstructor,
+    TensorConstructor,
     StorageType(Dtype),
 }
 
 #[derive(Default)]
-struct Machine<'a> {
+struct PickleMachine<'a> {
     rest: &'a [u8],
-    objects: Vec<Object<'a>>,
-    stack: Vec<Id>,
+    objects: Vec<PickleObject<'a>>,
+    stack: Vec<PickleObjectId>,
     /// Where the unfinished collections begin on the stack.
     marks: Vec<usize>,
-    memo: HashMap<u64, Id>,
-    /// The name that stopped the reading.
-    refused: Option<String>,
+    memo: HashMap<u64, PickleObjectId>,
+    /// The Python global that was refused, which stopped the reading.
+    refused_global: Option<String>,
 }
 
 /// Returns the tensors by their names.
-pub fn tensors(program: &[u8]) -> Result<BTreeMap<&str, View<'_>>, String> {
-    let mut machine = Machine {
+pub fn read_tensors(program: &[u8]) -> Result<BTreeMap<&str, TensorStorageView<'_>>, String> {
+    let mut machine = PickleMachine {
         rest: program,
-        ..Machine::default()
+        ..PickleMachine::default()
     };
-    machine.run().ok_or_else(|| match machine.refused {
+    machine.run().ok_or_else(|| match machine.refused_global {
         Some(name) => {
             format!("it needs the Python object {name:?}, and Izar runs no code of a model")
         }
@@ -65,15 +65,16 @@ pub fn tensors(program: &[u8]) -> Result<BTreeMap<&str, View<'_>>, String> {
     })
 }
 
-impl<'a> Machine<'a> {
-    fn run(&mut self) -> Option<BTreeMap<&'a str, View<'a>>> {
+impl<'a> PickleMachine<'a> {
+    fn run(&mut self) -> Option<BTreeMap<&'a str, TensorStorageView<'a>>> {
         while !self.rest.starts_with(b".") {
             self.step()?;
         }
-        let Object::Dictionary(items) = &self.objects[*self.stack.last()?] else {
+        let PickleObject::Dictionary(items) = &self.objects[*self.stack.last()?] else {
             return None;
         };
-        let item = |[name, tensor]: &[Id; 2]| Some((self.text(*name)?, self.view(*tensor)?));
+        let item =
+            |[name, tensor]: &[PickleObjectId; 2]| Some((self.text(*name)?, self.view(*tensor)?));
         items.as_chunks().0.iter().map(item).collect()
     }
 
@@ -84,23 +85,23 @@ impl<'a> Machine<'a> {
             // MARK
             b'(' => self.marks.push(self.stack.len()),
             // BINPUT, LONG_BINPUT
-            code @ (b'q' | b'r') => {
-                let slot = self.unsigned(if code == b'q' { 1 } else { 4 })?;
+            opcode @ (b'q' | b'r') => {
+                let slot = self.unsigned(if opcode == b'q' { 1 } else { 4 })?;
                 self.memo.insert(slot, *self.stack.last()?);
             }
             // BINGET, LONG_BINGET
-            code @ (b'h' | b'j') => {
-                let slot = self.unsigned(if code == b'h' { 1 } else { 4 })?;
+            opcode @ (b'h' | b'j') => {
+                let slot = self.unsigned(if opcode == b'h' { 1 } else { 4 })?;
                 self.stack.push(*self.memo.get(&slot)?);
             }
             // SETITEM, SETITEMS
-            code @ (b's' | b'u') => {
-                let new = if code == b's' {
+            opcode @ (b's' | b'u') => {
+                let new = if opcode == b's' {
                     self.pop(2)?
                 } else {
                     self.pop_marked()?
                 };
-                let Object::Dictionary(items) = &mut self.objects[*self.stack.last()?] else {
+                let PickleObject::Dictionary(items) = &mut self.objects[*self.stack.last()?] else {
                     return None;
                 };
                 items.extend(new);
@@ -109,8 +110,8 @@ impl<'a> Machine<'a> {
             b'b' => _ = self.stack.pop()?,
             // BINPERSID: the tuple that describes a storage stands for it.
             b'Q' => {}
-            code => {
-                let object = self.create(code)?;
+            opcode => {
+                let object = self.create(opcode)?;
                 self.stack.push(self.objects.len());
                 self.objects.push(object);
             }
@@ -118,31 +119,31 @@ impl<'a> Machine<'a> {
         Some(())
     }
 
-    fn create(&mut self, code: u8) -> Option<Object<'a>> {
-        Some(match code {
-            b'N' | 0x88 | 0x89 => Object::Constant,
-            b'K' => Object::Number(self.unsigned(1)?),
-            b'M' => Object::Number(self.unsigned(2)?),
-            b'J' => Object::Number(self.unsigned(4)?),
+    fn create(&mut self, opcode: u8) -> Option<PickleObject<'a>> {
+        Some(match opcode {
+            b'N' | 0x88 | 0x89 => PickleObject::Constant,
+            b'K' => PickleObject::Number(self.unsigned(1)?),
+            b'M' => PickleObject::Number(self.unsigned(2)?),
+            b'J' => PickleObject::Number(self.unsigned(4)?),
             0x8a => {
                 let bytes = self.unsigned(1)?;
-                Object::Number(self.unsigned(bytes as usize)?)
+                PickleObject::Number(self.unsigned(bytes as usize)?)
             }
             b'X' => {
                 let bytes = self.unsigned(4)?;
-                Object::Text(str::from_utf8(self.take(bytes as usize)?).ok()?)
+                PickleObject::Text(str::from_utf8(self.take(bytes as usize)?).ok()?)
             }
-            b')' => Object::Tuple(Vec::new()),
-            0x85..=0x87 => Object::Tuple(self.pop(usize::from(code - 0x84))?),
-            b't' => Object::Tuple(self.pop_marked()?),
-            b'}' => Object::Dictionary(Vec::new()),
+            b')' => PickleObject::Tuple(Vec::new()),
+            0x85..=0x87 => PickleObject::Tuple(self.pop(usize::from(opcode - 0x84))?),
+            b't' => PickleObject::Tuple(self.pop_marked()?),
+            b'}' => PickleObject::Dictionary(Vec::new()),
             b'c' => self.global()?,
             // REDUCE, which calls a function.
             b'R' => {
                 let arguments = self.stack.pop()?;
                 match self.objects[self.stack.pop()?] {
-                    Object::NewDictionary => Object::Dictionary(Vec::new()),
-                    Object::NewTensor => Object::Tensor(arguments),
+                    PickleObject::DictionaryConstructor => PickleObject::Dictionary(Vec::new()),
+                    PickleObject::TensorConstructor => PickleObject::Tensor(arguments),
                     _ => return None,
                 }
             }
@@ -150,71 +151,71 @@ impl<'a> Machine<'a> {
         })
     }
 
-    fn global(&mut self) -> Option<Object<'a>> {
+    fn global(&mut self) -> Option<PickleObject<'a>> {
         Some(match (self.line()?, self.line()?) {
-            ("collections", "OrderedDict") => Object::NewDictionary,
-            ("torch._utils", "_rebuild_tensor_v2") => Object::NewTensor,
-            ("torch", "FloatStorage") => Object::StorageType(Dtype::F32),
-            ("torch", "HalfStorage") => Object::StorageType(Dtype::F16),
-            ("torch", "BFloat16Storage") => Object::StorageType(Dtype::BF16),
-            ("torch", "IntStorage") => Object::StorageType(Dtype::I32),
-            ("torch", "LongStorage") => Object::StorageType(Dtype::I64),
+            ("collections", "OrderedDict") => PickleObject::DictionaryConstructor,
+            ("torch._utils", "_rebuild_tensor_v2") => PickleObject::TensorConstructor,
+            ("torch", "FloatStorage") => PickleObject::StorageType(Dtype::F32),
+            ("torch", "HalfStorage") => PickleObject::StorageType(Dtype::F16),
+            ("torch", "BFloat16Storage") => PickleObject::StorageType(Dtype::BF16),
+            ("torch", "IntStorage") => PickleObject::StorageType(Dtype::I32),
+            ("torch", "LongStorage") => PickleObject::StorageType(Dtype::I64),
             (module, name) => {
-                self.refused = Some(format!("{module:.60}.{name:.60}"));
+                self.refused_global = Some(format!("{module:.60}.{name:.60}"));
                 return None;
             }
         })
     }
 
-    fn view(&self, id: Id) -> Option<View<'a>> {
-        let Object::Tensor(arguments) = self.objects[id] else {
+    fn view(&self, id: PickleObjectId) -> Option<TensorStorageView<'a>> {
+        let PickleObject::Tensor(arguments) = self.objects[id] else {
             return None;
         };
-        let [storage, first, shape, strides] = *self.tuple(arguments)?.first_chunk()?;
-        let [_, kind, key] = *self.tuple(storage)?.first_chunk()?;
-        let Object::StorageType(dtype) = self.objects[kind] else {
+        let [storage, offset, shape, strides] = *self.tuple(arguments)?.first_chunk()?;
+        let [_, storage_type, key] = *self.tuple(storage)?.first_chunk()?;
+        let PickleObject::StorageType(dtype) = self.objects[storage_type] else {
             return None;
         };
-        let number = |id: &Id| match self.objects[*id] {
-            Object::Number(number) => Some(number),
+        let number = |id: &PickleObjectId| match self.objects[*id] {
+            PickleObject::Number(number) => Some(number),
             _ => None,
         };
         let axes = |id| {
             self.tuple(id)
-                .filter(|axes| axes.len() <= AXIS_LIMIT)?
+                .filter(|axes| axes.len() <= MAX_PYTORCH_DIMS)?
                 .iter()
                 .map(number)
                 .collect::<Option<Vec<_>>>()
         };
-        let view = View {
+        let view = TensorStorageView {
             storage: self.text(key)?,
             dtype,
-            first: number(&first)?,
+            storage_offset: number(&offset)?,
             shape: axes(shape)?,
             strides: axes(strides)?,
         };
         (view.shape.len() == view.strides.len()).then_some(view)
     }
 
-    fn tuple(&self, id: Id) -> Option<&[Id]> {
+    fn tuple(&self, id: PickleObjectId) -> Option<&[PickleObjectId]> {
         match &self.objects[id] {
-            Object::Tuple(items) => Some(items),
+            PickleObject::Tuple(items) => Some(items),
             _ => None,
         }
     }
 
-    fn text(&self, id: Id) -> Option<&'a str> {
+    fn text(&self, id: PickleObjectId) -> Option<&'a str> {
         match self.objects[id] {
-            Object::Text(text) if text.len() <= NAME_BYTES => Some(text),
+            PickleObject::Text(text) if text.len() <= MAX_TENSOR_NAME_BYTES => Some(text),
             _ => None,
         }
     }
 
-    fn pop(&mut self, count: usize) -> Option<Vec<Id>> {
+    fn pop(&mut self, count: usize) -> Option<Vec<PickleObjectId>> {
         Some(self.stack.split_off(self.stack.len().checked_sub(count)?))
     }
 
-    fn pop_marked(&mut self) -> Option<Vec<Id>> {
+    fn pop_marked(&mut self) -> Option<Vec<PickleObjectId>> {
         let mark = self.marks.pop()?;
         self.pop(self.stack.len().checked_sub(mark)?)
     }

@@ -9,27 +9,27 @@ use serde::de::{Error as _, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
 use super::Error;
-use crate::tensor::{Dtype, Tensor};
+use crate::tensor::{CheckpointTensor, Dtype};
 
 /// The longest header that is read; the format's own library has the same limit.
-const HEADER_LIMIT: u64 = 100_000_000;
+const MAX_HEADER_BYTES: u64 = 100_000_000;
 /// The most axes of a tensor. Models have at most four.
-const AXIS_LIMIT: usize = 8;
+const MAX_SAFETENSORS_DIMS: usize = 8;
 /// The only entry that is not a tensor.
-const METADATA: &str = "__metadata__";
+const HEADER_METADATA_KEY: &str = "__metadata__";
 
 /// Reads and checks the header of a file that is `length` bytes long. Returns the tensors in the
 /// order of their data.
-pub(crate) fn read(mut input: impl Read, length: u64) -> Result<Vec<Tensor>, Error> {
+pub(crate) fn read(mut input: impl Read, length: u64) -> Result<Vec<CheckpointTensor>, Error> {
     let mut size = [0; 8];
     if length < 8 {
         return Err(corrupt("the file ends within the length of its header"));
     }
     input.read_exact(&mut size).map_err(Error::Read)?;
     let size = u64::from_le_bytes(size);
-    if size > HEADER_LIMIT {
+    if size > MAX_HEADER_BYTES {
         return Err(corrupt(format!(
-            "not a safetensors file, or a header of {size} bytes (limit {HEADER_LIMIT})"
+            "not a safetensors file, or a header of {size} bytes (limit {MAX_HEADER_BYTES})"
         )));
     }
     if size > length - 8 {
@@ -39,20 +39,20 @@ pub(crate) fn read(mut input: impl Read, length: u64) -> Result<Vec<Tensor>, Err
     }
     let mut text = vec![0; size as usize];
     input.read_exact(&mut text).map_err(Error::Read)?;
-    let directory: Unique<Entry> =
+    let directory: UniqueKeyMap<Entry> =
         serde_json::from_slice(&text).map_err(|e| corrupt(format!("its header: {e}")))?;
-    let data = 8 + size;
+    let data_start = 8 + size;
     let mut tensors = Vec::with_capacity(directory.0.len());
     for (name, entry) in directory.0 {
-        tensors.push(entry.check(name, data, length)?);
+        tensors.push(entry.check(name, data_start, length)?);
     }
     tensors.sort_by(|a, b| (a.offset, a.bytes, &a.name).cmp(&(b.offset, b.bytes, &b.name)));
-    side_by_side(&tensors, data, length)?;
+    check_no_gaps(&tensors, data_start, length)?;
     Ok(tensors)
 }
 
-fn corrupt(what: impl Into<String>) -> Error {
-    Error::Corrupt(what.into())
+fn corrupt(reason: impl Into<String>) -> Error {
+    Error::Corrupt(reason.into())
 }
 
 /// The header's entry for a tensor.
@@ -65,11 +65,11 @@ struct Entry {
 }
 
 impl Entry {
-    fn check(self, name: String, data: u64, length: u64) -> Result<Tensor, Error> {
-        let bad = |what: String| corrupt(format!("tensor `{name}` {what}"));
-        if self.shape.len() > AXIS_LIMIT {
+    fn check(self, name: String, data_start: u64, length: u64) -> Result<CheckpointTensor, Error> {
+        let bad = |reason: String| corrupt(format!("tensor `{name}` {reason}"));
+        if self.shape.len() > MAX_SAFETENSORS_DIMS {
             return Err(bad(format!(
-                "has {} axes; up to {AXIS_LIMIT} are possible",
+                "has {} axes; up to {MAX_SAFETENSORS_DIMS} are possible",
                 self.shape.len()
             )));
         }
@@ -97,16 +97,16 @@ impl Entry {
                 "has a range of {range} bytes; {shape:?} of {dtype} take {bytes}"
             )));
         }
-        if end > length - data {
+        if end > length - data_start {
             return Err(bad(format!(
                 "reaches past the end of the file ({length} bytes)"
             )));
         }
-        Ok(Tensor {
+        Ok(CheckpointTensor {
             name,
             dtype,
             shape: self.shape,
-            offset: data + begin,
+            offset: data_start + begin,
             bytes,
             column_stride: None,
         })
@@ -115,13 +115,13 @@ impl Entry {
 
 /// Checks that the data consists of the tensors and nothing else. The format forbids gaps, because
 /// they could hide something.
-fn side_by_side(tensors: &[Tensor], data: u64, length: u64) -> Result<(), Error> {
-    let mut end = data;
-    let mut before = "the header";
+fn check_no_gaps(tensors: &[CheckpointTensor], data_start: u64, length: u64) -> Result<(), Error> {
+    let mut end = data_start;
+    let mut previous = "the header";
     for tensor in tensors {
         if tensor.offset < end {
             return Err(corrupt(format!(
-                "tensors `{before}` and `{}` overlap",
+                "tensors `{previous}` and `{}` overlap",
                 tensor.name
             )));
         }
@@ -132,7 +132,7 @@ fn side_by_side(tensors: &[Tensor], data: u64, length: u64) -> Result<(), Error>
                 tensor.name
             )));
         }
-        (end, before) = (end + tensor.bytes, &tensor.name);
+        (end, previous) = (end + tensor.bytes, &tensor.name);
     }
     match length - end {
         0 => Ok(()),
@@ -144,21 +144,21 @@ fn side_by_side(tensors: &[Tensor], data: u64, length: u64) -> Result<(), Error>
 
 /// A JSON object as pairs. A duplicate key is an error; a map would silently keep the last one.
 /// `__metadata__` is left out.
-pub(super) struct Unique<V>(pub Vec<(String, V)>);
+pub(super) struct UniqueKeyMap<V>(pub Vec<(String, V)>);
 
-impl<'de, V: Deserialize<'de>> Deserialize<'de> for Unique<V> {
+impl<'de, V: Deserialize<'de>> Deserialize<'de> for UniqueKeyMap<V> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Pairs<V>(PhantomData<V>);
-        impl<'de, V: Deserialize<'de>> Visitor<'de> for Pairs<V> {
-            type Value = Unique<V>;
+        struct UniqueKeyVisitor<V>(PhantomData<V>);
+        impl<'de, V: Deserialize<'de>> Visitor<'de> for UniqueKeyVisitor<V> {
+            type Value = UniqueKeyMap<V>;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an object")
             }
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Unique<V>, A::Error> {
+            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<UniqueKeyMap<V>, A::Error> {
                 let mut names = std::collections::HashSet::new();
                 let mut pairs = Vec::new();
                 while let Some(name) = map.next_key::<String>()? {
-                    if name == METADATA {
+                    if name == HEADER_METADATA_KEY {
                         map.next_value::<IgnoredAny>()?;
                         continue;
                     }
@@ -170,9 +170,9 @@ impl<'de, V: Deserialize<'de>> Deserialize<'de> for Unique<V> {
                         .map_err(|e| A::Error::custom(format!("tensor `{name}`: {e}")))?;
                     pairs.push((name, value));
                 }
-                Ok(Unique(pairs))
+                Ok(UniqueKeyMap(pairs))
             }
         }
-        deserializer.deserialize_map(Pairs(PhantomData))
+        deserializer.deserialize_map(UniqueKeyVisitor(PhantomData))
     }
 }

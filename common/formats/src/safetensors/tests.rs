@@ -24,7 +24,7 @@ fn entry(dtype: &str, shape: &[u64], begin: u64, end: u64) -> Value {
 }
 
 fn refused(bytes: Vec<u8>, words: &str) {
-    let error = File::from_bytes(bytes)
+    let error = SafetensorsFile::from_bytes(bytes)
         .expect_err("this file is wrong")
         .to_string();
     assert!(error.contains(words), "`{error}` does not say `{words}`");
@@ -45,7 +45,7 @@ fn files_written_by_the_formats_own_library_are_read() {
     ];
     let metadata = [("format".to_owned(), "pt".to_owned())].into();
     let bytes = serialize(tensors, Some(metadata)).unwrap();
-    let file = File::from_bytes(bytes.clone()).unwrap();
+    let file = SafetensorsFile::from_bytes(bytes.clone()).unwrap();
     let tensor = file.tensor("a").unwrap();
     assert_eq!(
         (tensor.dtype, &tensor.shape[..], tensor.elements()),
@@ -53,9 +53,9 @@ fn files_written_by_the_formats_own_library_are_read() {
     );
     assert_eq!(
         (
-            file.data("a").unwrap(),
-            file.data("b").unwrap(),
-            file.data("empty").unwrap()
+            file.read_tensor("a").unwrap(),
+            file.read_tensor("b").unwrap(),
+            file.read_tensor("empty").unwrap()
         ),
         (a, b, vec![])
     );
@@ -69,15 +69,18 @@ fn files_written_by_the_formats_own_library_are_read() {
         (4, None)
     );
     assert_eq!(
-        file.data("c").unwrap_err().to_string(),
+        file.read_tensor("c").unwrap_err().to_string(),
         "there is no tensor `c`"
     );
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("m.safetensors");
     std::fs::write(&path, bytes).unwrap();
     assert_eq!(
-        File::open(&path, None).unwrap().data("b").unwrap(),
-        file.data("b").unwrap()
+        SafetensorsFile::open(&path, None)
+            .unwrap()
+            .read_tensor("b")
+            .unwrap(),
+        file.read_tensor("b").unwrap()
     );
 }
 
@@ -138,7 +141,7 @@ fn impossible_ranges_are_refused_by_tensor() {
     );
     let two = |begin: u64| json!({"a": entry("F32", &[4], 0, 16), "b": entry("F32", &[4], begin, begin + 16)});
     refused(file(&two(12), &[0; 28]), "tensors `a` and `b` overlap");
-    assert!(File::from_bytes(file(&two(16), &[0; 32])).is_ok());
+    assert!(SafetensorsFile::from_bytes(file(&two(16), &[0; 32])).is_ok());
 }
 
 #[test]
@@ -189,7 +192,7 @@ impl Shards {
     fn put(&self, name: &str, bytes: &[u8]) {
         std::fs::write(self.dir.path().join(name), bytes).unwrap();
     }
-    fn open(&self, names: &[&str], map: Option<Value>) -> Result<Checkpoint, String> {
+    fn open(&self, names: &[&str], map: Option<Value>) -> Result<ShardedCheckpoint, String> {
         let paths: Vec<_> = names
             .iter()
             .map(|name| self.dir.path().join(name))
@@ -197,11 +200,11 @@ impl Shards {
         let files: Vec<_> = names
             .iter()
             .copied()
-            .zip(paths.iter().map(Location::from))
+            .zip(paths.iter().map(ModelFileLocation::from))
             .collect();
         let index =
             map.map(|map| json!({"metadata": {"total_size": 4}, "weight_map": map}).to_string());
-        Checkpoint::open(&files, index.as_ref().map(String::as_bytes), None)
+        ShardedCheckpoint::open(&files, index.as_ref().map(String::as_bytes), None)
             .map_err(|fault| format!("{fault}: {}", fault.source))
     }
     fn refused(&self, names: &[&str], map: Option<Value>, words: &str) {
@@ -220,11 +223,14 @@ fn several_files_are_read_as_one_checkpoint() {
         let checkpoint = shards.open(&BOTH, map).unwrap();
         assert_eq!(checkpoint.tensors().count(), 3);
         assert_eq!(
-            (checkpoint.data("a").unwrap(), checkpoint.data("c").unwrap()),
+            (
+                checkpoint.read_tensor("a").unwrap(),
+                checkpoint.read_tensor("c").unwrap()
+            ),
             (vec![1, 2], vec![4])
         );
         assert_eq!(checkpoint.tensor("c").unwrap().0, "two.safetensors");
-        assert!(checkpoint.data("d").is_err());
+        assert!(checkpoint.read_tensor("d").is_err());
     }
     // Files that the index does not name are ignored, even if they repeat every tensor.
     std::fs::copy(
@@ -289,7 +295,7 @@ fn a_tensor_in_two_files_is_refused() {
     );
     let twice = br#"{"weight_map": {"a": "one.safetensors", "a": "two.safetensors"}}"#;
     assert!(
-        Checkpoint::open(&[], Some(twice), None)
+        ShardedCheckpoint::open(&[], Some(twice), None)
             .unwrap_err()
             .source
             .to_string()
@@ -315,9 +321,9 @@ proptest! {
         if shorten {
             bytes.truncate(cut.index(bytes.len()));
         }
-        if let Ok(file) = File::from_bytes(bytes.clone()) {
+        if let Ok(file) = SafetensorsFile::from_bytes(bytes.clone()) {
             for tensor in file.tensors() {
-                file.data(&tensor.name).expect("its range was checked");
+                file.read_tensor(&tensor.name).expect("its range was checked");
             }
             prop_assert!(SafeTensors::deserialize(&bytes).is_ok(), "ours takes more than the library");
         }

@@ -3,21 +3,21 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::*;
-use crate::id::Role;
+use crate::id::NodeRole;
 use crate::manifest;
-use crate::quic::{Endpoint, Profile};
+use crate::quic::{ConnectionProfile, QuicEndpoint};
 use crate::tls::tests::Pki;
 
 const LIMIT: Duration = Duration::from_secs(20);
 
 /// A controller with files, and an agent that fetches them.
 struct World {
-    conn: Connection,
-    agent: Store,
-    controller: Store,
+    conn: PeerConnection,
+    agent: BlobStore,
+    controller: BlobStore,
     asked: std::sync::Arc<AtomicU64>,
     _dir: tempfile::TempDir,
-    _endpoints: [Endpoint; 2],
+    _endpoints: [QuicEndpoint; 2],
 }
 
 async fn world() -> World {
@@ -27,16 +27,21 @@ async fn world() -> World {
 async fn world_at(rate: Option<u64>) -> World {
     let pki = Pki::new("dev");
     let dir = tempfile::tempdir().unwrap();
-    let bind = |uri| Endpoint::bind("127.0.0.1:0".parse().unwrap(), &pki.node(uri)).unwrap();
+    let bind = |uri| QuicEndpoint::bind("127.0.0.1:0".parse().unwrap(), &pki.node(uri)).unwrap();
     let (c1, a1) = (
         bind("izar://dev/local/controller/c1"),
         bind("izar://dev/local/agent/a1"),
     );
     let (agent, controller) = (
-        Store::open(dir.path().join("agent")).unwrap(),
-        Store::open(dir.path().join("controller")).unwrap(),
+        BlobStore::open(dir.path().join("agent")).unwrap(),
+        BlobStore::open(dir.path().join("controller")).unwrap(),
     );
-    let dial = a1.connect(c1.local_addr(), Role::Controller, None, Profile::Requests);
+    let dial = a1.connect(
+        c1.local_addr(),
+        NodeRole::Controller,
+        None,
+        ConnectionProfile::Requests,
+    );
     let (conn, answered) = tokio::join!(dial, c1.accept());
     let (answered, store, asked) = (
         answered.unwrap(),
@@ -48,7 +53,7 @@ async fn world_at(rate: Option<u64>) -> World {
         while let Ok((_, tx, rx)) = answered.accept_bi().await {
             count.fetch_add(1, Ordering::Relaxed);
             let store = store.clone();
-            tokio::spawn(async move { answer([&store, &store], rate, tx, rx).await });
+            tokio::spawn(async move { handle_request([&store, &store], rate, tx, rx).await });
         }
     });
     World {
@@ -62,7 +67,7 @@ async fn world_at(rate: Option<u64>) -> World {
 }
 
 impl World {
-    async fn fetch(&self, file: &manifest::File) -> Result<Vec<u64>, FetchError> {
+    async fn fetch(&self, file: &manifest::ManifestFile) -> Result<Vec<u64>, BlobFetchError> {
         let heard = std::sync::Mutex::new(Vec::new());
         timeout(
             LIMIT,
@@ -80,8 +85,8 @@ fn content(bytes: usize) -> Vec<u8> {
     (0..bytes).map(|i| (i / 251 + i * 7) as u8).collect()
 }
 
-fn file(content: &[u8]) -> manifest::File {
-    manifest::File {
+fn file(content: &[u8]) -> manifest::ManifestFile {
+    manifest::ManifestFile {
         name: "model.gguf".into(),
         hash: super::super::hash(content),
         bytes: content.len() as u64,
@@ -91,7 +96,7 @@ fn file(content: &[u8]) -> manifest::File {
 #[tokio::test]
 async fn a_file_is_fetched_completely_and_progress_is_reported() {
     let world = world().await;
-    for length in [0, 1, PIECE_BYTES, 5 * PIECE_BYTES + 3] {
+    for length in [0, 1, IO_PIECE_BYTES, 5 * IO_PIECE_BYTES + 3] {
         let content = content(length);
         world.controller.add_bytes(&content).unwrap();
         let heard = world.fetch(&file(&content)).await.unwrap();
@@ -115,14 +120,18 @@ async fn an_existing_file_is_not_requested() {
 #[tokio::test]
 async fn a_fetch_resumes_a_partial_file() {
     let world = world().await;
-    let content = content(3 * PIECE_BYTES);
+    let content = content(3 * IO_PIECE_BYTES);
     let file = file(&content);
     world.controller.add_bytes(&content).unwrap();
-    std::fs::write(world.agent.partial(&file.hash), &content[..PIECE_BYTES + 5]).unwrap();
+    std::fs::write(
+        world.agent.partial_path(&file.hash),
+        &content[..IO_PIECE_BYTES + 5],
+    )
+    .unwrap();
     let heard = world.fetch(&file).await.unwrap();
-    assert_eq!(heard[0], PIECE_BYTES as u64 + 5);
+    assert_eq!(heard[0], IO_PIECE_BYTES as u64 + 5);
     assert!(std::fs::read(world.agent.path(&file.hash)).unwrap() == content);
-    assert!(!world.agent.partial(&file.hash).exists());
+    assert!(!world.agent.partial_path(&file.hash).exists());
 }
 
 #[tokio::test]
@@ -130,7 +139,7 @@ async fn a_partial_file_that_only_lacks_its_check_needs_no_peer() {
     let world = world().await;
     let content = content(5000);
     let file = file(&content);
-    std::fs::write(world.agent.partial(&file.hash), &content).unwrap();
+    std::fs::write(world.agent.partial_path(&file.hash), &content).unwrap();
     world.fetch(&file).await.unwrap();
     assert!(world.agent.has(&file.hash));
     assert_eq!(world.asked.load(Ordering::Relaxed), 0);
@@ -139,14 +148,14 @@ async fn a_partial_file_that_only_lacks_its_check_needs_no_peer() {
 #[tokio::test]
 async fn a_wrong_hash_is_refused_and_the_next_fetch_starts_over() {
     let world = world().await;
-    let content = content(2 * PIECE_BYTES);
+    let content = content(2 * IO_PIECE_BYTES);
     let file = file(&content);
     world.controller.add_bytes(&content).unwrap();
-    std::fs::write(world.agent.partial(&file.hash), vec![9; 100]).unwrap();
+    std::fs::write(world.agent.partial_path(&file.hash), vec![9; 100]).unwrap();
     assert!(
-        matches!(world.fetch(&file).await, Err(FetchError::WrongHash(hash)) if hash == file.hash)
+        matches!(world.fetch(&file).await, Err(BlobFetchError::WrongHash(hash)) if hash == file.hash)
     );
-    assert!(!world.agent.has(&file.hash) && !world.agent.partial(&file.hash).exists());
+    assert!(!world.agent.has(&file.hash) && !world.agent.partial_path(&file.hash).exists());
     world.fetch(&file).await.unwrap();
     assert!(world.agent.has(&file.hash));
     // The same happens if the peer's own copy is damaged.
@@ -155,7 +164,7 @@ async fn a_wrong_hash_is_refused_and_the_next_fetch_starts_over() {
     std::fs::write(world.controller.path(&file.hash), vec![1; 3000]).unwrap();
     assert!(matches!(
         world.fetch(&file).await,
-        Err(FetchError::WrongHash(_))
+        Err(BlobFetchError::WrongHash(_))
     ));
 }
 
@@ -165,13 +174,13 @@ async fn a_missing_file_and_a_wrong_length_are_different_errors() {
     let content = content(100);
     let mut file = file(&content);
     assert!(
-        matches!(world.fetch(&file).await, Err(FetchError::Missing(hash)) if hash == file.hash)
+        matches!(world.fetch(&file).await, Err(BlobFetchError::Missing(hash)) if hash == file.hash)
     );
     world.controller.add_bytes(&content).unwrap();
     file.bytes = 101;
     assert!(matches!(
         world.fetch(&file).await,
-        Err(FetchError::WrongLength {
+        Err(BlobFetchError::WrongLength {
             got: 100,
             expected: 101,
             ..
@@ -182,7 +191,7 @@ async fn a_missing_file_and_a_wrong_length_are_different_errors() {
 #[tokio::test]
 async fn data_from_an_interrupted_peer_is_kept() {
     let world = world().await;
-    let content = content(40 * PIECE_BYTES);
+    let content = content(40 * IO_PIECE_BYTES);
     let file = file(&content);
     world.controller.add_bytes(&content).unwrap();
     let conn = world.conn.clone();
@@ -193,15 +202,18 @@ async fn data_from_an_interrupted_peer_is_kept() {
     })
     .await
     .unwrap_err();
-    assert!(matches!(error, FetchError::Interrupted { .. }), "{error}");
-    let kept = std::fs::read(world.agent.partial(&file.hash)).unwrap();
+    assert!(
+        matches!(error, BlobFetchError::Interrupted { .. }),
+        "{error}"
+    );
+    let kept = std::fs::read(world.agent.partial_path(&file.hash)).unwrap();
     assert!(!kept.is_empty() && content.starts_with(&kept));
 }
 
 #[tokio::test]
 async fn two_fetches_of_one_file_send_one_request() {
     let world = world().await;
-    let content = content(4 * PIECE_BYTES);
+    let content = content(4 * IO_PIECE_BYTES);
     let file = file(&content);
     world.controller.add_bytes(&content).unwrap();
     let (first, second) = tokio::join!(world.fetch(&file), world.fetch(&file));
@@ -214,8 +226,8 @@ async fn two_fetches_of_one_file_send_one_request() {
 #[tokio::test]
 async fn a_transfer_is_no_faster_than_its_rate() {
     let (world, content) = (
-        world_at(Some(5 * PIECE_BYTES as u64)).await,
-        content(3 * PIECE_BYTES),
+        world_at(Some(5 * IO_PIECE_BYTES as u64)).await,
+        content(3 * IO_PIECE_BYTES),
     );
     world.controller.add_bytes(&content).unwrap();
     let begun = std::time::Instant::now();
@@ -227,7 +239,7 @@ async fn a_transfer_is_no_faster_than_its_rate() {
 #[tokio::test]
 async fn a_file_that_does_not_fit_is_not_requested() {
     let world = world().await;
-    let huge = manifest::File {
+    let huge = manifest::ManifestFile {
         bytes: 1 << 60,
         ..file(b"huge")
     };

@@ -9,47 +9,51 @@ use deepseek_recipe_core::conversation::{Conversation, ResponseFormat};
 use deepseek_recipe_core::json::stringify_python_style as to_json;
 use deepseek_recipe_core::messages::{InputMessage, ToolCall};
 use deepseek_recipe_core::prompt::Prompt;
-use izar_common::chat::Tool;
+use izar_common::chat::ChatTool;
 use serde_json::{Map, json};
 
-use crate::reply::{CLOSE, DSML, OPEN};
+use crate::answer_parser::{DSML_MARKER, THINK_CLOSE_TAG, THINK_OPEN_TAG};
 
-const TOOLS: &str = include_str!("v32-tools.txt");
-const FORMAT: &str =
+const TOOLS_PREAMBLE: &str = include_str!("v32-tools.txt");
+const RESPONSE_FORMAT_PREAMBLE: &str =
     "\n\n## Response Format:\n\nYou MUST strictly adhere to the following schema to reply:\n";
-const BEGIN: &str = "<｜begin▁of▁sentence｜>";
-const END: &str = "<｜end▁of▁sentence｜>";
-const USER: &str = "<｜User｜>";
-const ASSISTANT: &str = "<｜Assistant｜>";
+const BOS_MARKER: &str = "<｜begin▁of▁sentence｜>";
+const EOS_MARKER: &str = "<｜end▁of▁sentence｜>";
+const USER_MARKER: &str = "<｜User｜>";
+const ASSISTANT_MARKER: &str = "<｜Assistant｜>";
 
 /// `tools` are shown as the client wrote them.
-pub fn render(chat: Conversation, tools: &[Tool]) -> Prompt {
-    let (mut out, mut messages) = (Prompt::special(BEGIN), &chat.messages[..]);
+pub fn render(chat: Conversation, tools: &[ChatTool]) -> Prompt {
+    let (mut out, mut messages) = (Prompt::special(BOS_MARKER), &chat.messages[..]);
     if let [InputMessage::System { content, .. }, rest @ ..] = messages {
         out += content;
         messages = rest;
     }
-    instructions(&mut out, tools, &chat.response_format);
+    push_instructions(&mut out, tools, &chat.response_format);
 
     let is_result = |message: &InputMessage| matches!(message, InputMessage::Tool { .. });
     let runs: Vec<_> = messages
         .chunk_by(|a, b| is_result(a) && is_result(b))
         .collect();
-    let question = runs
+    let last_user_run = runs
         .iter()
         .rposition(|run| matches!(run, [InputMessage::User { .. }]));
-    let mut order = HashMap::new();
+    let mut call_order = HashMap::new();
     for (index, run) in runs.into_iter().enumerate() {
         // Reasoning is kept until the next user message.
-        let thinks = chat.thinking_mode && Some(index) >= question;
-        let answer = if thinks { OPEN } else { CLOSE };
+        let thinks = chat.thinking_mode && Some(index) >= last_user_run;
+        let thinking_tag = if thinks {
+            THINK_OPEN_TAG
+        } else {
+            THINK_CLOSE_TAG
+        };
         match &run[0] {
             InputMessage::System { content, .. } => out += content,
             InputMessage::User { content, .. } => {
-                out.push_special(USER);
+                out.push_special(USER_MARKER);
                 out += content;
-                out.push_special(ASSISTANT);
-                out.push_special(answer);
+                out.push_special(ASSISTANT_MARKER);
+                out.push_special(thinking_tag);
             }
             InputMessage::Assistant {
                 content,
@@ -60,31 +64,31 @@ pub fn render(chat: Conversation, tools: &[Tool]) -> Prompt {
                 if thinks {
                     out.push_plain(reasoning_content.as_deref().unwrap_or_default());
                     if !(*prefix && content.is_empty()) {
-                        out.push_special(CLOSE);
+                        out.push_special(THINK_CLOSE_TAG);
                     }
                 }
                 out.push_plain(content);
-                if let Some(all) = tool_calls {
-                    order = all.iter().map(|call| Some(&call.id)).zip(0..).collect();
-                    calls(&mut out, all);
+                if let Some(calls) = tool_calls {
+                    call_order = calls.iter().map(|call| Some(&call.id)).zip(0..).collect();
+                    push_tool_calls(&mut out, calls);
                 }
                 if !prefix {
-                    out.push_special(END);
+                    out.push_special(EOS_MARKER);
                 }
             }
             _ => {
-                results(&mut out, run, &order);
-                out.push_special(answer);
+                push_tool_results(&mut out, run, &call_order);
+                out.push_special(thinking_tag);
             }
         }
     }
     out
 }
 
-fn instructions(out: &mut Prompt, tools: &[Tool], format: &ResponseFormat) {
+fn push_instructions(out: &mut Prompt, tools: &[ChatTool], format: &ResponseFormat) {
     if !tools.is_empty() {
         out.push_plain("\n\n");
-        markup(out, TOOLS);
+        push_markup(out, TOOLS_PREAMBLE);
         tools
             .iter()
             .for_each(|tool| out.push_plain(to_json(&tool.definition["function"]) + "\n"));
@@ -95,13 +99,13 @@ fn instructions(out: &mut Prompt, tools: &[Tool], format: &ResponseFormat) {
         ResponseFormat::JsonSchema(schema) => schema,
         _ => return,
     };
-    out.push_plain(FORMAT.to_owned() + &to_json(schema));
+    out.push_plain(RESPONSE_FORMAT_PREAMBLE.to_owned() + &to_json(schema));
 }
 
-fn calls(out: &mut Prompt, calls: &[ToolCall]) {
-    markup(out, "\n\n<｜DSML｜function_calls>");
+fn push_tool_calls(out: &mut Prompt, calls: &[ToolCall]) {
+    push_markup(out, "\n\n<｜DSML｜function_calls>");
     for call in calls {
-        markup(out, "\n<｜DSML｜invoke");
+        push_markup(out, "\n<｜DSML｜invoke");
         out.push_plain(format!(" name=\"{}\">", call.name));
         // Arguments that are not an object become one parameter, as in V4.
         let arguments = serde_json::from_str(&call.arguments)
@@ -113,20 +117,24 @@ fn calls(out: &mut Prompt, calls: &[ToolCall]) {
             let text = value
                 .as_str()
                 .map_or_else(|| to_json(&value), str::to_owned);
-            markup(out, "\n<｜DSML｜parameter");
+            push_markup(out, "\n<｜DSML｜parameter");
             out.push_plain(format!(
                 " name=\"{name}\" string=\"{}\">{text}",
                 value.is_string()
             ));
-            markup(out, "</｜DSML｜parameter>");
+            push_markup(out, "</｜DSML｜parameter>");
         }
-        markup(out, "\n</｜DSML｜invoke>");
+        push_markup(out, "\n</｜DSML｜invoke>");
     }
-    markup(out, "\n</｜DSML｜function_calls>");
+    push_markup(out, "\n</｜DSML｜function_calls>");
 }
 
 /// The model sees no ids, so the results must be in the order of the calls.
-fn results(out: &mut Prompt, run: &[InputMessage], order: &HashMap<Option<&String>, usize>) {
+fn push_tool_results(
+    out: &mut Prompt,
+    run: &[InputMessage],
+    call_order: &HashMap<Option<&String>, usize>,
+) {
     let mut results = Vec::new();
     for message in run {
         if let InputMessage::Tool {
@@ -135,10 +143,13 @@ fn results(out: &mut Prompt, run: &[InputMessage], order: &HashMap<Option<&Strin
             ..
         } = message
         {
-            results.push((order.get(&tool_call_id.as_ref()).copied(), content.as_str()));
+            results.push((
+                call_order.get(&tool_call_id.as_ref()).copied(),
+                content.as_str(),
+            ));
         }
     }
-    results.sort_by_key(|(place, _)| *place);
+    results.sort_by_key(|(call_index, _)| *call_index);
     out.push_plain("\n\n<function_results>");
     results
         .iter()
@@ -147,8 +158,8 @@ fn results(out: &mut Prompt, run: &[InputMessage], order: &HashMap<Option<&Strin
 }
 
 /// Appends a fixed text that contains markers.
-fn markup(out: &mut Prompt, mut text: &'static str) {
-    while let Some((at, marker)) = [DSML, OPEN, CLOSE]
+fn push_markup(out: &mut Prompt, mut text: &'static str) {
+    while let Some((at, marker)) = [DSML_MARKER, THINK_OPEN_TAG, THINK_CLOSE_TAG]
         .into_iter()
         .filter_map(|marker| Some((text.find(marker)?, marker)))
         .min()

@@ -5,39 +5,39 @@
 //! first.
 
 mod elements;
-mod formatted;
+mod response_format;
 
 use std::collections::BTreeSet;
 
-use izar_common::chat::{Grammar, Tool, ToolChoice};
+use izar_common::chat::{ChatTool, OutputGrammar, ToolChoice};
 use serde_json::{Value, json};
 
-use super::style::{Marker, Style, sequence};
-use super::{Error, check, literal, neutral, relax, thinking, tokens, with_options};
-use crate::reply::{DSML, Format, Thinking, harmony};
+use super::style::{AnswerStyle, MarkerToken, lark_sequence};
+use super::{Error, check, lark_literal, relax, simplify, thinking, tokens, with_options};
+use crate::answer_parser::{DSML_MARKER, ThinkingMode, ToolCallFormat, harmony};
 
-/// What a request demands of an answer that may call tools.
+/// What a request requires of an answer that may call tools.
 #[derive(Debug, Clone, Default)]
-pub struct Demands {
+pub struct ToolCallOptions {
     pub choice: ToolChoice,
-    /// It may call several, if the choice and the model's format allow that.
+    /// The answer may call several tools, if the choice and the model's format allow that.
     pub parallel: bool,
-    /// The form of an answer that calls none. It has been checked.
-    pub format: Option<Grammar>,
+    /// The grammar of an answer that calls no tool. It has been checked.
+    pub response_format: Option<OutputGrammar>,
     /// The most tokens of thinking.
-    pub budget: Option<u32>,
+    pub thinking_budget: Option<u32>,
 }
 
 /// The grammar of an answer that may call tools.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Enforced {
-    pub grammar: Grammar,
-    /// Keywords that it does not enforce, each with the index of its tool.
-    pub skipped: Vec<(usize, &'static str)>,
+pub struct ToolCallGrammar {
+    pub grammar: OutputGrammar,
+    /// Schema keywords that the grammar does not enforce, each with the index of its tool.
+    pub skipped_keywords: Vec<(usize, &'static str)>,
 }
 
 /// The text around the names and arguments of calls.
-struct Layout {
+struct ToolCallLayout {
     /// A marker that tells calls from text, and what follows it. Llama has none.
     marker: &'static str,
     begin: &'static str,
@@ -48,7 +48,7 @@ struct Layout {
     end: &'static str,
 }
 
-const HERMES: Layout = Layout {
+const HERMES_CALL_LAYOUT: ToolCallLayout = ToolCallLayout {
     marker: "<tool_call>",
     begin: "",
     before_name: "\n{\"name\": \"",
@@ -57,13 +57,13 @@ const HERMES: Layout = Layout {
     between_calls: "\n<tool_call>",
     end: "",
 };
-const QWEN: Layout = Layout {
+const QWEN_CALL_LAYOUT: ToolCallLayout = ToolCallLayout {
     before_name: "\n<function=",
     after_name: ">\n",
     after_arguments: "</function>\n</tool_call>",
-    ..HERMES
+    ..HERMES_CALL_LAYOUT
 };
-const LLAMA: Layout = Layout {
+const LLAMA_CALL_LAYOUT: ToolCallLayout = ToolCallLayout {
     marker: "",
     begin: "",
     before_name: "{\"name\": \"",
@@ -72,7 +72,7 @@ const LLAMA: Layout = Layout {
     between_calls: "",
     end: "",
 };
-const MISTRAL_LIST: Layout = Layout {
+const MISTRAL_LIST_CALL_LAYOUT: ToolCallLayout = ToolCallLayout {
     marker: "[TOOL_CALLS]",
     begin: "[",
     before_name: "{\"name\": \"",
@@ -81,7 +81,7 @@ const MISTRAL_LIST: Layout = Layout {
     between_calls: ", ",
     end: "]",
 };
-const MISTRAL: Layout = Layout {
+const MISTRAL_CALL_LAYOUT: ToolCallLayout = ToolCallLayout {
     marker: "[TOOL_CALLS]",
     begin: "",
     before_name: "",
@@ -90,7 +90,7 @@ const MISTRAL: Layout = Layout {
     between_calls: "[TOOL_CALLS]",
     end: "",
 };
-const DEEPSEEK_V3: Layout = Layout {
+const DEEPSEEK_V3_CALL_LAYOUT: ToolCallLayout = ToolCallLayout {
     marker: "<｜tool▁calls▁begin｜>",
     begin: "",
     before_name: "<｜tool▁call▁begin｜>function<｜tool▁sep｜>",
@@ -99,7 +99,7 @@ const DEEPSEEK_V3: Layout = Layout {
     between_calls: "\n",
     end: "<｜tool▁calls▁end｜>",
 };
-const DEEPSEEK_V31: Layout = Layout {
+const DEEPSEEK_V31_CALL_LAYOUT: ToolCallLayout = ToolCallLayout {
     marker: "<｜tool▁calls▁begin｜>",
     begin: "",
     before_name: "<｜tool▁call▁begin｜>",
@@ -108,7 +108,7 @@ const DEEPSEEK_V31: Layout = Layout {
     between_calls: "",
     end: "<｜tool▁calls▁end｜>",
 };
-const GLM_47: Layout = Layout {
+const GLM_47_CALL_LAYOUT: ToolCallLayout = ToolCallLayout {
     marker: "<tool_call>",
     begin: "",
     before_name: "",
@@ -117,12 +117,12 @@ const GLM_47: Layout = Layout {
     between_calls: "<tool_call>",
     end: "",
 };
-const GLM_45: Layout = Layout {
+const GLM_45_CALL_LAYOUT: ToolCallLayout = ToolCallLayout {
     after_name: "\n",
     between_calls: "\n<tool_call>",
-    ..GLM_47
+    ..GLM_47_CALL_LAYOUT
 };
-const KIMI: Layout = Layout {
+const KIMI_CALL_LAYOUT: ToolCallLayout = ToolCallLayout {
     marker: "<|tool_calls_section_begin|>",
     begin: "",
     before_name: "<|tool_call_begin|>functions.",
@@ -131,14 +131,14 @@ const KIMI: Layout = Layout {
     between_calls: "",
     end: "<|tool_calls_section_end|>",
 };
-const MINIMAX_M1: Layout = Layout {
+const MINIMAX_M1_CALL_LAYOUT: ToolCallLayout = ToolCallLayout {
     marker: "<tool_calls>",
     after_arguments: "}",
     between_calls: "",
     end: "\n</tool_calls>",
-    ..HERMES
+    ..HERMES_CALL_LAYOUT
 };
-const MINIMAX_M2: Layout = Layout {
+const MINIMAX_M2_CALL_LAYOUT: ToolCallLayout = ToolCallLayout {
     marker: "<minimax:tool_call>",
     begin: "\n",
     before_name: "<invoke name=\"",
@@ -147,7 +147,7 @@ const MINIMAX_M2: Layout = Layout {
     between_calls: "",
     end: "</minimax:tool_call>",
 };
-const MINIMAX_M3: Layout = Layout {
+const MINIMAX_M3_CALL_LAYOUT: ToolCallLayout = ToolCallLayout {
     marker: "]<]minimax[>[",
     begin: "<tool_call>\n",
     before_name: "]<]minimax[>[<invoke name=\"",
@@ -156,7 +156,7 @@ const MINIMAX_M3: Layout = Layout {
     between_calls: "",
     end: "]<]minimax[>[</tool_call>",
 };
-const HARMONY: Layout = Layout {
+const HARMONY_CALL_LAYOUT: ToolCallLayout = ToolCallLayout {
     marker: "",
     begin: "",
     before_name: "<|channel|>commentary to=functions.",
@@ -166,39 +166,44 @@ const HARMONY: Layout = Layout {
     end: "",
 };
 
-fn layout(format: Format) -> &'static Layout {
+fn layout_for(format: ToolCallFormat) -> &'static ToolCallLayout {
     match format {
-        Format::Hermes => &HERMES,
-        Format::Qwen3Coder => &QWEN,
-        Format::Llama => &LLAMA,
-        Format::MistralList => &MISTRAL_LIST,
-        Format::Mistral => &MISTRAL,
-        Format::DeepSeekV3 => &DEEPSEEK_V3,
-        Format::DeepSeekV31 => &DEEPSEEK_V31,
-        Format::Dsml(version) => elements::dsml(version),
-        Format::Glm45 => &GLM_45,
-        Format::Glm47 => &GLM_47,
-        Format::Kimi => &KIMI,
-        Format::MiniMaxM1 => &MINIMAX_M1,
-        Format::MiniMaxM2 => &MINIMAX_M2,
-        Format::MiniMaxM3 => &MINIMAX_M3,
-        Format::Harmony => &HARMONY,
+        ToolCallFormat::Hermes => &HERMES_CALL_LAYOUT,
+        ToolCallFormat::Qwen3Coder => &QWEN_CALL_LAYOUT,
+        ToolCallFormat::Llama => &LLAMA_CALL_LAYOUT,
+        ToolCallFormat::MistralList => &MISTRAL_LIST_CALL_LAYOUT,
+        ToolCallFormat::Mistral => &MISTRAL_CALL_LAYOUT,
+        ToolCallFormat::DeepSeekV3 => &DEEPSEEK_V3_CALL_LAYOUT,
+        ToolCallFormat::DeepSeekV31 => &DEEPSEEK_V31_CALL_LAYOUT,
+        ToolCallFormat::Dsml(version) => elements::dsml_layout(version),
+        ToolCallFormat::Glm45 => &GLM_45_CALL_LAYOUT,
+        ToolCallFormat::Glm47 => &GLM_47_CALL_LAYOUT,
+        ToolCallFormat::Kimi => &KIMI_CALL_LAYOUT,
+        ToolCallFormat::MiniMaxM1 => &MINIMAX_M1_CALL_LAYOUT,
+        ToolCallFormat::MiniMaxM2 => &MINIMAX_M2_CALL_LAYOUT,
+        ToolCallFormat::MiniMaxM3 => &MINIMAX_M3_CALL_LAYOUT,
+        ToolCallFormat::Harmony => &HARMONY_CALL_LAYOUT,
     }
 }
 
 /// Builds the grammar of an answer that may or must call tools.
-pub fn enforce(style: &Style<'_>, tools: &[Tool], demands: &Demands) -> Result<Enforced, Error> {
-    let choice = &demands.choice;
-    let is_allowed = |tool: &Tool| match choice {
+pub fn build_grammar(
+    style: &AnswerStyle<'_>,
+    tools: &[ChatTool],
+    options: &ToolCallOptions,
+) -> Result<ToolCallGrammar, Error> {
+    let choice = &options.choice;
+    let is_allowed = |tool: &ChatTool| match choice {
         ToolChoice::Named(name) => tool.name == *name,
         ToolChoice::Auto | ToolChoice::Required => true,
     };
     let mut schemas = Vec::new();
-    let mut skipped = Vec::new();
+    let mut skipped_keywords = Vec::new();
     for (index, tool) in tools.iter().enumerate() {
         if is_allowed(tool) {
-            let (schema, keywords) = schema(tool, choice).map_err(|error| error.of_tool(index))?;
-            skipped.extend(keywords.into_iter().map(|keyword| (index, keyword)));
+            let (schema, keywords) =
+                arguments_schema(tool, choice).map_err(|error| error.for_tool(index))?;
+            skipped_keywords.extend(keywords.into_iter().map(|keyword| (index, keyword)));
             schemas.push((&*tool.name, schema));
         }
     }
@@ -207,18 +212,28 @@ pub fn enforce(style: &Style<'_>, tools: &[Tool], demands: &Demands) -> Result<E
     }
 
     // The check knows no tokens, so it gets the markers as text.
-    let spelled = Style {
-        token: &|_| None,
+    let text_only_style = AnswerStyle {
+        find_marker: &|_| None,
         ..*style
     };
-    check(&Grammar::Lark(lark(&spelled, &schemas, demands)?))?;
-    let grammar = Grammar::Lark(lark(style, &schemas, demands)?);
-    Ok(Enforced { grammar, skipped })
+    check(&OutputGrammar::Lark(write_lark(
+        &text_only_style,
+        &schemas,
+        options,
+    )?))?;
+    let grammar = OutputGrammar::Lark(write_lark(style, &schemas, options)?);
+    Ok(ToolCallGrammar {
+        grammar,
+        skipped_keywords,
+    })
 }
 
 /// The schema of a tool's arguments, and the keywords that had to be left out of it. A `strict` tool
 /// is enforced completely or refused. Others are enforced only if the model must call a tool.
-fn schema(tool: &Tool, choice: &ToolChoice) -> Result<(Value, BTreeSet<&'static str>), Error> {
+fn arguments_schema(
+    tool: &ChatTool,
+    choice: &ToolChoice,
+) -> Result<(Value, BTreeSet<&'static str>), Error> {
     let function = &tool.definition["function"];
     let is_strict = function["strict"] == Value::Bool(true);
     if *choice == ToolChoice::Auto && !is_strict {
@@ -228,7 +243,7 @@ fn schema(tool: &Tool, choice: &ToolChoice) -> Result<(Value, BTreeSet<&'static 
         Value::Null => json!({"type": "object", "properties": {}}),
         schema => schema.clone(),
     };
-    let keywords = schema.as_object_mut().ok_or(Error::NoObject)?;
+    let keywords = schema.as_object_mut().ok_or(Error::NotAnObject)?;
     // Arguments are always an object, even if the schema does not say so or allows more.
     let is_object = match keywords.get("type") {
         None => true,
@@ -239,28 +254,28 @@ fn schema(tool: &Tool, choice: &ToolChoice) -> Result<(Value, BTreeSet<&'static 
         return Err(Error::Refused("its `type` must be `object`".to_owned()));
     }
     keywords.insert("type".to_owned(), "object".into());
-    neutral::remove(&mut schema);
-    match closed(&schema) {
+    simplify::remove_no_op_keywords(&mut schema);
+    match close_and_check(&schema) {
         Ok(schema) => Ok((schema, BTreeSet::new())),
         Err(error) if is_strict => Err(error),
-        Err(_) => Ok(relax::until(schema, closed)),
+        Err(_) => Ok(relax::until_compilable(schema, close_and_check)),
     }
 }
 
 /// Closes the objects of a schema, and checks that it can be enforced.
-fn closed(schema: &Value) -> Result<Value, Error> {
+fn close_and_check(schema: &Value) -> Result<Value, Error> {
     let mut schema = schema.clone();
     if !combines_objects(&schema) {
-        close(&mut schema);
+        close_objects(&mut schema);
     }
-    check(&Grammar::JsonSchema(schema.to_string()))?;
+    check(&OutputGrammar::JsonSchema(schema.to_string()))?;
     Ok(schema)
 }
 
 /// Forbids properties that an object's schema does not name, unless it allows them explicitly. A
 /// schema without `additionalProperties` allows any, but then a model that writes the properties in
 /// another order is made to invent names (llguidance 1.9).
-fn close(schema: &mut Value) {
+fn close_objects(schema: &mut Value) {
     match schema {
         Value::Object(keywords) => {
             if keywords.contains_key("properties") && !keywords.contains_key("additionalProperties")
@@ -272,13 +287,15 @@ fn close(schema: &mut Value) {
                     "const" | "enum" | "required" => {}
                     "properties" | "patternProperties" | "$defs" | "definitions" => {
                         let named = value.as_object_mut().into_iter();
-                        named.flat_map(|all| all.values_mut()).for_each(close);
+                        named
+                            .flat_map(|all| all.values_mut())
+                            .for_each(close_objects);
                     }
-                    _ => close(value),
+                    _ => close_objects(value),
                 }
             }
         }
-        Value::Array(schemas) => schemas.iter_mut().for_each(close),
+        Value::Array(schemas) => schemas.iter_mut().for_each(close_objects),
         _ => {}
     }
 }
@@ -299,35 +316,44 @@ fn combines_objects(schema: &Value) -> bool {
     }
 }
 
-/// Writes the grammar.
-fn lark(style: &Style<'_>, schemas: &[(&str, Value)], demands: &Demands) -> Result<String, Error> {
-    let several = demands.parallel
-        && !matches!(demands.choice, ToolChoice::Named(_))
+/// Writes the grammar in Lark.
+fn write_lark(
+    style: &AnswerStyle<'_>,
+    schemas: &[(&str, Value)],
+    options: &ToolCallOptions,
+) -> Result<String, Error> {
+    let allows_several = options.parallel
+        && !matches!(options.choice, ToolChoice::Named(_))
         // Llama's template refuses a history with more than one call in a message.
-        && style.format != Format::Llama
+        && style.format != ToolCallFormat::Llama
         // A call of gpt-oss ends with an end token.
-        && style.format != Format::Harmony;
-    let optional = demands.choice == ToolChoice::Auto;
-    let format = demands.format.as_ref().filter(|_| optional);
+        && style.format != ToolCallFormat::Harmony;
+    let is_call_optional = options.choice == ToolChoice::Auto;
+    let format = options
+        .response_format
+        .as_ref()
+        .filter(|_| is_call_optional);
 
-    let layout = layout(style.format);
-    let sequence = |text: &str| sequence(text, style);
-    let (thought, rules) = thinking::rules(style, demands.budget);
-    let mut rules = format!("{rules}{}", thinking::TEXT);
-    let more = match several {
+    let layout = layout_for(style.format);
+    let sequence = |text: &str| lark_sequence(text, style);
+    let (thinking_prefix, rules) = thinking::rules(style, options.thinking_budget);
+    let mut rules = format!("{rules}{}", thinking::ANY_TEXT_RULE);
+    let further_calls = match allows_several {
         true => format!("({}call)* ", sequence(layout.between_calls)),
         false => String::new(),
     };
     let calls = format!(
-        "{}call {more}{}",
+        "{}call {further_calls}{}",
         sequence(layout.begin),
         sequence(layout.end)
     );
-    let has_free_text = optional && format.is_none();
-    let mut start = match (has_free_text, (style.token)(layout.marker)) {
-        _ if style.format == Format::Harmony => messages(style, has_free_text),
+    let has_free_text = is_call_optional && format.is_none();
+    let mut start = match (has_free_text, (style.find_marker)(layout.marker)) {
+        _ if style.format == ToolCallFormat::Harmony => harmony_start_rule(style, has_free_text),
         // In DSML, the marker is inside the first tag.
-        (false, _) if layout.marker == DSML => format!("/\\n{{0,2}}</ {}{calls}", sequence(DSML)),
+        (false, _) if layout.marker == DSML_MARKER => {
+            format!("/\\n{{0,2}}</ {}{calls}", sequence(DSML_MARKER))
+        }
         (false, _) => format!("{}{calls}", sequence(layout.marker)),
         (true, _) if layout.marker.is_empty() => {
             rules += "other: /[^{](?s:.*)/\n";
@@ -335,35 +361,35 @@ fn lark(style: &Style<'_>, schemas: &[(&str, Value)], demands: &Demands) -> Resu
         }
         (
             true,
-            Some(Marker {
+            Some(MarkerToken {
                 token,
-                special: true,
+                is_special: true,
             }),
         ) => {
             format!("(TEXT <[{token}]> {calls})* TEXT")
         }
         (true, _) => {
-            rules += &format!("marker[lazy]: TEXT {}\n", literal(layout.marker));
+            rules += &format!("marker[lazy]: TEXT {}\n", lark_literal(layout.marker));
             format!("(marker {calls})* TEXT")
         }
     };
     if let Some(format) = format {
-        rules += &formatted::rules(style, &start, schemas, format)?;
+        rules += &response_format::calls_or_answer_rules(style, &start, schemas, format)?;
         start = "calls_or_answer".to_owned();
     }
     let names: Vec<String> = (0..schemas.len()).map(|i| format!("call_{i}")).collect();
     let call = names.join(" | ");
-    let mut lark = format!("start: {thought}{start}\n{rules}call: {call}\n");
-    let elements = elements::rules(style);
+    let mut lark = format!("start: {thinking_prefix}{start}\n{rules}call: {call}\n");
+    let elements = elements::shared_rules(style);
     for (rule, (name, schema)) in names.iter().zip(schemas) {
         // A name is a word, so it needs no escapes in JSON.
         let before = format!("{}{name}{}", layout.before_name, layout.after_name);
         let after = sequence(layout.after_arguments);
         let json = || format!("%json {}", with_options(schema.clone()));
         let arguments = match style.format {
-            _ if elements.is_some() => elements::arguments(schema, style.format),
+            _ if elements.is_some() => elements::arguments_expression(schema, style.format),
             // The model numbers its calls through the conversation.
-            Format::Kimi => format!(
+            ToolCallFormat::Kimi => format!(
                 "/[0-9]{{1,6}}/ {}{}",
                 sequence("<|tool_call_argument_begin|>"),
                 json()
@@ -371,7 +397,7 @@ fn lark(style: &Style<'_>, schemas: &[(&str, Value)], demands: &Demands) -> Resu
             _ => json(),
         };
         let mut before = sequence(&before);
-        if style.format == Format::Harmony {
+        if style.format == ToolCallFormat::Harmony {
             // Its template names the recipient before the channel.
             let other = format!(" to=functions.{name}<|channel|>commentary json<|message|>");
             before = format!("({before}| {}) ", sequence(&other));
@@ -383,14 +409,17 @@ fn lark(style: &Style<'_>, schemas: &[(&str, Value)], demands: &Demands) -> Resu
 }
 
 /// What gpt-oss writes after its thinking. With free text, it may announce its call or make none.
-fn messages(style: &Style<'_>, has_free_text: bool) -> String {
-    let [next, announcement] =
-        [harmony::NEXT, "<|channel|>commentary<|message|>"].map(|text| sequence(text, style));
-    let text = thinking::before_text(style);
+fn harmony_start_rule(style: &AnswerStyle<'_>, has_free_text: bool) -> String {
+    let [next, announcement] = [
+        harmony::MESSAGE_SEPARATOR,
+        "<|channel|>commentary<|message|>",
+    ]
+    .map(|text| lark_sequence(text, style));
+    let text = thinking::answer_header(style);
     match (style.thinking, has_free_text) {
         // The prompt ends inside a message.
-        (Thinking::Never, true) => format!("(TEXT {next}call | TEXT)"),
-        (Thinking::Never, false) => format!("{next}call"),
+        (ThinkingMode::Never, true) => format!("(TEXT {next}call | TEXT)"),
+        (ThinkingMode::Never, false) => format!("{next}call"),
         (_, true) => format!("(({announcement}TEXT {next})? (call | {text}TEXT))"),
         (_, false) => "call".to_owned(),
     }

@@ -5,21 +5,21 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::{Error, literal};
+use super::{Error, lark_literal};
 
 /// How deeply groups may be nested. The compiler has a similar limit.
-const DEPTH: u32 = 25;
+const MAX_GBNF_NESTING_DEPTH: u32 = 25;
 
-type Alternatives = Vec<Vec<Item>>;
+type GbnfAlternatives = Vec<Vec<GbnfRepeatedAtom>>;
 
 /// A part of a rule, and how often it repeats: nothing, `*`, `+`, `?` or `{2,5}`.
-struct Item(Atom, String);
+struct GbnfRepeatedAtom(GbnfAtom, String);
 
-enum Atom {
+enum GbnfAtom {
     /// A literal or a regular expression, as Lark writes it.
     Text(String),
     Rule(String),
-    Group(Alternatives),
+    Group(GbnfAlternatives),
 }
 
 /// Whether a text is GBNF and not Lark: it has lines that begin with `name ::=`.
@@ -31,60 +31,64 @@ pub fn is_gbnf(text: &str) -> bool {
 
 /// Translates a grammar, whose first rule is `root`.
 pub fn to_lark(gbnf: &str) -> Result<String, Error> {
-    let rules = Reader {
+    let rules = GbnfParser {
         rest: gbnf,
-        whole: gbnf,
+        source: gbnf,
     }
-    .rules()?;
-    let numbers: HashMap<&str, usize> = rules
+    .parse_rules()?;
+    let rule_indices: HashMap<&str, usize> = rules
         .iter()
         .enumerate()
         .map(|(number, (name, _))| (&**name, number))
         .collect();
-    let root = *numbers
+    let root = *rule_indices
         .get("root")
         .ok_or_else(|| Error::Refused("it has no rule `root`".to_owned()))?;
-    let mut needs = Vec::new();
+    let mut dependencies = Vec::new();
     for (_, alternatives) in &rules {
         let mut names = Vec::new();
-        references(alternatives, &mut names);
+        collect_references(alternatives, &mut names);
         let number = |name: &&str| {
             let unknown = || Error::Refused(format!("it has no rule `{name}`"));
-            numbers.get(name).copied().ok_or_else(unknown)
+            rule_indices.get(name).copied().ok_or_else(unknown)
         };
-        needs.push(names.iter().map(number).collect::<Result<Vec<_>, _>>()?);
+        dependencies.push(names.iter().map(number).collect::<Result<Vec<_>, _>>()?);
     }
-    let terminal = terminals(&needs);
-    let names: HashMap<&str, String> = numbers
+    let is_terminal = find_terminals(&dependencies);
+    let names: HashMap<&str, String> = rule_indices
         .iter()
         .map(|(name, number)| {
-            let kind = if terminal[*number] { 'T' } else { 'r' };
+            let kind = if is_terminal[*number] { 'T' } else { 'r' };
             (*name, format!("{kind}{number}"))
         })
         .collect();
     let mut lark = format!("start: {}\n", names[&*rules[root].0]);
     for (name, alternatives) in &rules {
-        lark += &format!("{}: {}\n", names[&**name], write(alternatives, &names));
+        lark += &format!(
+            "{}: {}\n",
+            names[&**name],
+            write_alternatives(alternatives, &names)
+        );
     }
     Ok(lark)
 }
 
-/// Whether each rule needs only terminals, and so is one. Takes linear time: a grammar can have tens of
+/// For each rule, whether it refers only to terminals, and so is one. Takes linear time: a grammar can have tens of
 /// thousands of rules.
-fn terminals(needs: &[Vec<usize>]) -> Vec<bool> {
-    let mut users = vec![Vec::new(); needs.len()];
-    for (rule, needed) in needs.iter().enumerate() {
+fn find_terminals(dependencies: &[Vec<usize>]) -> Vec<bool> {
+    let mut users = vec![Vec::new(); dependencies.len()];
+    for (rule, needed) in dependencies.iter().enumerate() {
         needed.iter().for_each(|needed| users[*needed].push(rule));
     }
-    let mut missing: Vec<usize> = needs.iter().map(Vec::len).collect();
-    let mut found: Vec<usize> = (0..needs.len())
+    let mut missing: Vec<usize> = dependencies.iter().map(Vec::len).collect();
+    let mut ready: Vec<usize> = (0..dependencies.len())
         .filter(|rule| missing[*rule] == 0)
         .collect();
-    while let Some(terminal) = found.pop() {
+    while let Some(terminal) = ready.pop() {
         for &user in &users[terminal] {
             missing[user] -= 1;
             if missing[user] == 0 {
-                found.push(user);
+                ready.push(user);
             }
         }
     }
@@ -92,23 +96,23 @@ fn terminals(needs: &[Vec<usize>]) -> Vec<bool> {
 }
 
 /// Adds the names of all rules that stand in these alternatives.
-fn references<'a>(alternatives: &'a Alternatives, names: &mut Vec<&'a str>) {
-    for Item(atom, _) in alternatives.iter().flatten() {
+fn collect_references<'a>(alternatives: &'a GbnfAlternatives, names: &mut Vec<&'a str>) {
+    for GbnfRepeatedAtom(atom, _) in alternatives.iter().flatten() {
         match atom {
-            Atom::Text(_) => {}
-            Atom::Rule(name) => names.push(name),
-            Atom::Group(inner) => references(inner, names),
+            GbnfAtom::Text(_) => {}
+            GbnfAtom::Rule(name) => names.push(name),
+            GbnfAtom::Group(inner) => collect_references(inner, names),
         }
     }
 }
 
-fn write(alternatives: &Alternatives, names: &HashMap<&str, String>) -> String {
-    let item = |Item(atom, repeats): &Item| match atom {
-        Atom::Text(text) => format!("{text}{repeats}"),
-        Atom::Rule(name) => format!("{}{repeats}", names[&**name]),
-        Atom::Group(inner) => format!("({}){repeats}", write(inner, names)),
+fn write_alternatives(alternatives: &GbnfAlternatives, names: &HashMap<&str, String>) -> String {
+    let item = |GbnfRepeatedAtom(atom, repeats): &GbnfRepeatedAtom| match atom {
+        GbnfAtom::Text(text) => format!("{text}{repeats}"),
+        GbnfAtom::Rule(name) => format!("{}{repeats}", names[&**name]),
+        GbnfAtom::Group(inner) => format!("({}){repeats}", write_alternatives(inner, names)),
     };
-    let sequence = |items: &Vec<Item>| match items.is_empty() {
+    let sequence = |items: &Vec<GbnfRepeatedAtom>| match items.is_empty() {
         true => "\"\"".to_owned(),
         false => items.iter().map(item).collect::<Vec<_>>().join(" "),
     };
@@ -120,111 +124,111 @@ pub fn is_name_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '-' || c == '_'
 }
 
-struct Reader<'a> {
+struct GbnfParser<'a> {
     rest: &'a str,
-    whole: &'a str,
+    source: &'a str,
 }
 
-impl<'a> Reader<'a> {
-    fn rules(mut self) -> Result<Vec<(String, Alternatives)>, Error> {
+impl<'a> GbnfParser<'a> {
+    fn parse_rules(mut self) -> Result<Vec<(String, GbnfAlternatives)>, Error> {
         let (mut rules, mut names) = (Vec::new(), HashSet::new());
         loop {
-            self.blanks();
+            self.skip_blanks();
             if self.rest.is_empty() {
                 return Ok(rules);
             }
-            let name = self.name();
-            self.blanks();
+            let name = self.parse_name();
+            self.skip_blanks();
             if name.is_empty() || !self.skip("::=") {
                 return Err(self.error("a rule must begin with `name ::=`"));
             }
             if !names.insert(name) {
                 return Err(self.error(&format!("`{name}` already has a rule")));
             }
-            let alternatives = self.alternatives(0)?;
+            let alternatives = self.parse_alternatives(0)?;
             rules.push((name.to_owned(), alternatives));
         }
     }
 
-    fn alternatives(&mut self, depth: u32) -> Result<Alternatives, Error> {
-        if depth > DEPTH {
+    fn parse_alternatives(&mut self, depth: u32) -> Result<GbnfAlternatives, Error> {
+        if depth > MAX_GBNF_NESTING_DEPTH {
             return Err(self.error("groups are nested too deeply"));
         }
         let mut all = vec![Vec::new()];
         loop {
-            self.blanks();
+            self.skip_blanks();
             if self.skip("|") {
                 all.push(Vec::new());
                 continue;
             }
-            let Some(atom) = self.atom(depth)? else {
+            let Some(atom) = self.parse_atom(depth)? else {
                 return Ok(all);
             };
-            let repeats = self.repeats()?;
+            let repeats = self.parse_repetition()?;
             let sequence = all.last_mut().expect("it begins with one");
-            sequence.push(Item(atom, repeats));
+            sequence.push(GbnfRepeatedAtom(atom, repeats));
         }
     }
 
     /// The next part of a sequence. `None` at its end.
-    fn atom(&mut self, depth: u32) -> Result<Option<Atom>, Error> {
+    fn parse_atom(&mut self, depth: u32) -> Result<Option<GbnfAtom>, Error> {
         if self.skip("(") {
-            let inner = self.alternatives(depth + 1)?;
+            let inner = self.parse_alternatives(depth + 1)?;
             if !self.skip(")") {
                 return Err(self.error("a `)` is missing"));
             }
-            return Ok(Some(Atom::Group(inner)));
+            return Ok(Some(GbnfAtom::Group(inner)));
         }
         if self.skip("\"") {
             let mut text = String::new();
             while !self.skip("\"") {
-                text.push(self.char()?);
+                text.push(self.parse_char()?);
             }
-            return Ok(Some(Atom::Text(literal(&text))));
+            return Ok(Some(GbnfAtom::Text(lark_literal(&text))));
         }
         if self.skip("[") {
-            return Ok(Some(Atom::Text(self.class()?)));
+            return Ok(Some(GbnfAtom::Text(self.parse_class()?)));
         }
         if self.skip(".") {
-            return Ok(Some(Atom::Text("/(?s:.)/".to_owned())));
+            return Ok(Some(GbnfAtom::Text("/(?s:.)/".to_owned())));
         }
         let before = self.rest;
-        let name = self.name();
+        let name = self.parse_name();
         if name.is_empty() {
             return match self.rest.chars().next() {
                 None | Some(')') => Ok(None),
                 Some(c) => Err(self.error(&format!("`{c}` is not expected here"))),
             };
         }
-        self.blanks();
+        self.skip_blanks();
         if self.rest.starts_with("::=") {
             // The name of the next rule.
             self.rest = before;
             return Ok(None);
         }
-        Ok(Some(Atom::Rule(name.to_owned())))
+        Ok(Some(GbnfAtom::Rule(name.to_owned())))
     }
 
     /// A set of characters, after its `[`, as a regular expression.
-    fn class(&mut self) -> Result<String, Error> {
+    fn parse_class(&mut self) -> Result<String, Error> {
         let code = |c: char| format!("\\x{{{:x}}}", u32::from(c));
         let mut regex = if self.skip("^") { "/[^" } else { "/[" }.to_owned();
         while !self.skip("]") {
-            regex += &code(self.char()?);
+            regex += &code(self.parse_char()?);
             if self.rest.starts_with('-') && !self.rest.starts_with("-]") {
                 self.skip("-");
                 regex.push('-');
-                regex += &code(self.char()?);
+                regex += &code(self.parse_char()?);
             }
         }
         Ok(regex + "]/")
     }
 
-    fn repeats(&mut self) -> Result<String, Error> {
-        self.blanks();
-        for sign in ["*", "+", "?"] {
-            if self.skip(sign) {
-                return Ok(sign.to_owned());
+    fn parse_repetition(&mut self) -> Result<String, Error> {
+        self.skip_blanks();
+        for symbol in ["*", "+", "?"] {
+            if self.skip(symbol) {
+                return Ok(symbol.to_owned());
             }
         }
         if !self.skip("{") {
@@ -245,7 +249,7 @@ impl<'a> Reader<'a> {
     }
 
     /// A character, which may be escaped.
-    fn char(&mut self) -> Result<char, Error> {
+    fn parse_char(&mut self) -> Result<char, Error> {
         let mut chars = self.rest.chars();
         let first = chars.next();
         let second = if first == Some('\\') {
@@ -272,7 +276,7 @@ impl<'a> Reader<'a> {
         Ok(c)
     }
 
-    fn name(&mut self) -> &'a str {
+    fn parse_name(&mut self) -> &'a str {
         let end = self.rest.find(|c| !is_name_char(c));
         let (name, rest) = self.rest.split_at(end.unwrap_or(self.rest.len()));
         self.rest = rest;
@@ -280,7 +284,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Skips blanks and comments.
-    fn blanks(&mut self) {
+    fn skip_blanks(&mut self) {
         self.rest = self.rest.trim_start();
         while self.rest.starts_with('#') {
             let line = self.rest.find('\n').unwrap_or(self.rest.len());
@@ -288,14 +292,14 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn skip(&mut self, sign: &str) -> bool {
-        let rest = self.rest.strip_prefix(sign);
+    fn skip(&mut self, symbol: &str) -> bool {
+        let rest = self.rest.strip_prefix(symbol);
         self.rest = rest.unwrap_or(self.rest);
         rest.is_some()
     }
 
     fn error(&self, reason: &str) -> Error {
-        let read = &self.whole[..self.whole.len() - self.rest.len()];
+        let read = &self.source[..self.source.len() - self.rest.len()];
         let line = read.matches('\n').count() + 1;
         Error::Refused(format!("line {line}: {reason}"))
     }
@@ -303,7 +307,7 @@ impl<'a> Reader<'a> {
 
 #[cfg(test)]
 mod tests {
-    use izar_common::chat::Grammar;
+    use izar_common::chat::OutputGrammar;
 
     use super::super::check;
     use super::super::tests::allows;
@@ -350,7 +354,7 @@ ws ::= | " " | "\n" [ \t]{0,20}
             (steps, "- ab\n- b\n- c\n", false),
         ] {
             assert!(is_gbnf(gbnf));
-            let grammar = Grammar::Lark(gbnf.to_owned());
+            let grammar = OutputGrammar::Lark(gbnf.to_owned());
             assert_eq!(check(&grammar), Ok(()));
             assert_eq!(allows(&grammar, answer), expected, "{answer}");
         }

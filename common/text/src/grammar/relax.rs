@@ -1,8 +1,7 @@
 //! Leaves out the keywords of a schema that cannot be enforced, for tools that are not strict.
 //!
-//! The compiler only says that a schema fails, and each attempt is expensive. So keywords go in a
-//! few rounds, from those that never work to those that usually do. No round forbids a value that
-//! the schema allowed.
+//! The compiler only says that a schema fails, and each attempt is expensive. So keywords are removed in a few rounds,
+//! from those that never work to those that usually do. No round forbids a value that the schema allowed.
 
 use std::collections::BTreeSet;
 
@@ -10,11 +9,11 @@ use serde_json::{Map, Value, json};
 
 use super::Error;
 
-/// Named in place of a keyword if nothing of a schema is enforced.
-const EVERYTHING: &str = "schema";
+/// Reported instead of a keyword if nothing of a schema is enforced.
+const WHOLE_SCHEMA_LABEL: &str = "schema";
 
-/// Keywords that the compiler does not have.
-pub const UNKNOWN: [&str; 19] = [
+/// Keywords that the compiler does not support.
+pub const UNSUPPORTED_KEYWORDS: [&str; 19] = [
     "$dynamicAnchor",
     "$dynamicRef",
     "$recursiveAnchor",
@@ -36,43 +35,43 @@ pub const UNKNOWN: [&str; 19] = [
     "uniqueItems",
 ];
 
-/// Keywords that it has only for some values.
-pub const PARTIAL: [&str; 4] = [
+/// Keywords that the compiler supports only for some values.
+pub const PARTLY_SUPPORTED_KEYWORDS: [&str; 4] = [
     "maxProperties",
     "minProperties",
     "multipleOf",
     "patternProperties",
 ];
 
-/// Look-around, word boundaries and back-references, which its regular expressions lack.
-const IRREGULAR: [&str; 9] = [
+/// Look-around, word boundaries and back-references, which the compiler's regular expressions lack.
+const UNSUPPORTED_REGEX_SYNTAX: [&str; 9] = [
     "(?=", "(?!", "(?<=", "(?<!", r"\b", r"\B", r"\1", r"\2", r"\k<",
 ];
 
-type Keywords = Map<String, Value>;
+type SchemaKeywords = Map<String, Value>;
 
 /// Finds what to leave out of one schema. The second argument is the document that contains it.
-type Round = fn(&Keywords, &Value) -> Vec<&'static str>;
+type SchemaRelaxationRound = fn(&SchemaKeywords, &Value) -> Vec<&'static str>;
 
-const ROUNDS: [Round; 4] = [
-    impossible,
+const SCHEMA_RELAXATION_ROUNDS: [SchemaRelaxationRound; 4] = [
+    unenforceable_keywords,
     |_, _| vec!["oneOf"],
-    |_, _| PARTIAL.to_vec(),
+    |_, _| PARTLY_SUPPORTED_KEYWORDS.to_vec(),
     |_, _| vec!["pattern"],
 ];
 
 /// Relaxes the schema of an object until `compile` accepts it. Returns what `compile` made of it,
 /// and the keywords that were left out.
-pub fn until(
+pub fn until_compilable(
     mut schema: Value,
     compile: impl Fn(&Value) -> Result<Value, Error>,
 ) -> (Value, BTreeSet<&'static str>) {
     let mut skipped = BTreeSet::new();
-    for round in ROUNDS {
+    for round in SCHEMA_RELAXATION_ROUNDS {
         let before = schema.clone();
-        each_schema(&mut schema, &mut |keywords| {
+        for_each_subschema(&mut schema, &mut |keywords| {
             for keyword in round(keywords, &before) {
-                if remove(keywords, keyword) {
+                if remove_keyword(keywords, keyword) {
                     skipped.insert(keyword);
                 }
             }
@@ -83,14 +82,21 @@ pub fn until(
             return (compiled, skipped);
         }
     }
-    (json!({"type": "object"}), BTreeSet::from([EVERYTHING]))
+    (
+        json!({"type": "object"}),
+        BTreeSet::from([WHOLE_SCHEMA_LABEL]),
+    )
 }
 
-fn impossible(keywords: &Keywords, document: &Value) -> Vec<&'static str> {
+fn unenforceable_keywords(keywords: &SchemaKeywords, document: &Value) -> Vec<&'static str> {
     let text = |keyword| keywords.get(keyword).and_then(Value::as_str);
     let target = |reference: &str| document.pointer(reference.strip_prefix('#')?);
-    let mut found = UNKNOWN.to_vec();
-    if text("pattern").is_some_and(|pattern| IRREGULAR.iter().any(|sign| pattern.contains(sign))) {
+    let mut found = UNSUPPORTED_KEYWORDS.to_vec();
+    if text("pattern").is_some_and(|pattern| {
+        UNSUPPORTED_REGEX_SYNTAX
+            .iter()
+            .any(|syntax| pattern.contains(syntax))
+    }) {
         found.push("pattern");
     }
     if text("$ref").is_some_and(|reference| target(reference).is_none()) {
@@ -100,7 +106,7 @@ fn impossible(keywords: &Keywords, document: &Value) -> Vec<&'static str> {
 }
 
 /// Returns whether the keyword was there.
-fn remove(keywords: &mut Keywords, keyword: &str) -> bool {
+fn remove_keyword(keywords: &mut SchemaKeywords, keyword: &str) -> bool {
     let Some(value) = keywords.shift_remove(keyword) else {
         return false;
     };
@@ -125,10 +131,14 @@ fn remove(keywords: &mut Keywords, keyword: &str) -> bool {
 }
 
 /// Visits a schema and those in it that the compiler reads, but no values or names of the client.
-pub fn each_schema(schema: &mut Value, visit: &mut dyn FnMut(&mut Keywords)) {
+pub fn for_each_subschema(schema: &mut Value, visit: &mut dyn FnMut(&mut SchemaKeywords)) {
     let keywords = match schema {
         Value::Object(keywords) => keywords,
-        Value::Array(all) => return all.iter_mut().for_each(|one| each_schema(one, visit)),
+        Value::Array(all) => {
+            return all
+                .iter_mut()
+                .for_each(|subschema| for_each_subschema(subschema, visit));
+        }
         _ => return,
     };
     visit(keywords);
@@ -138,7 +148,9 @@ pub fn each_schema(schema: &mut Value, visit: &mut dyn FnMut(&mut Keywords)) {
                 "properties" | "patternProperties" | "$defs" | "definitions",
                 Value::Object(named),
             ) => {
-                named.values_mut().for_each(|one| each_schema(one, visit));
+                named
+                    .values_mut()
+                    .for_each(|subschema| for_each_subschema(subschema, visit));
             }
             (
                 "items"
@@ -149,7 +161,7 @@ pub fn each_schema(schema: &mut Value, visit: &mut dyn FnMut(&mut Keywords)) {
                 | "anyOf"
                 | "oneOf",
                 inner,
-            ) => each_schema(inner, visit),
+            ) => for_each_subschema(inner, visit),
             _ => {}
         }
     }

@@ -2,88 +2,92 @@
 //!
 //! The budget is a part of the grammar, so a worker that continues an answer counts the same tokens.
 
-use izar_common::chat::Grammar;
+use izar_common::chat::OutputGrammar;
 
-use super::style::{Style, sequence};
-use super::{Error, lark_of, literal, tokens};
-use crate::reply::{Format, Thinking};
+use super::style::{AnswerStyle, lark_sequence};
+use super::{Error, lark_literal, to_lark, tokens};
+use crate::answer_parser::{ThinkingMode, ToolCallFormat};
 
-/// Any text.
-pub const TEXT: &str = "TEXT: /(?s:.*)/\n";
+/// The Lark terminal for any text.
+pub const ANY_TEXT_RULE: &str = "TEXT: /(?s:.*)/\n";
 /// How the rule `start` can begin.
-const BEGUN: &str = "thought ";
-const PERHAPS: &str = "(thought_begin thought)? ";
-const PERHAPS_NONE: &str = "(thought_begin thought | thought_none)? ";
+const THINKING_OPEN_PREFIX: &str = "thought ";
+const THINKING_OPTIONAL_PREFIX: &str = "(thought_begin thought)? ";
+const THINKING_SKIPPABLE_PREFIX: &str = "(thought_begin thought | thought_none)? ";
 
-/// One of our grammars in two parts, for an engine that cannot apply it as a whole.
+/// One of our grammars, divided into thinking and answer, for an engine that cannot apply it as a whole.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Parts {
+pub struct ThinkingGrammarParts {
     /// The prompt has opened the thinking already.
-    pub is_begun: bool,
+    pub is_open: bool,
     /// The most tokens of thinking.
     pub budget: Option<u32>,
     /// What follows the thinking; `None` for any text.
-    pub answer: Option<Grammar>,
+    pub answer: Option<OutputGrammar>,
 }
 
-impl Parts {
+impl ThinkingGrammarParts {
     /// Undoes what [`rules`] adds. `None` for a grammar without thinking.
-    pub fn of(grammar: &Grammar) -> Option<Self> {
-        let Grammar::Lark(lark) = grammar else {
+    pub fn from_grammar(grammar: &OutputGrammar) -> Option<Self> {
+        let OutputGrammar::Lark(lark) = grammar else {
             return None;
         };
         let (start, rules) = lark.strip_prefix("start: ")?.split_once('\n')?;
         let (before, rest) = rules.split_once("thought: thought_end ")?;
         let (after, rest) = rest.split_once('\n')?;
-        let (opening, start) = [BEGUN, PERHAPS, PERHAPS_NONE]
-            .into_iter()
-            .find_map(|opening| Some((opening, start.strip_prefix(opening)?)))?;
-        let (own, rest) = rest.split_once(TEXT)?;
-        let budget = match own.split_once("thought_cut[max_tokens=") {
+        let (opening, start) = [
+            THINKING_OPEN_PREFIX,
+            THINKING_OPTIONAL_PREFIX,
+            THINKING_SKIPPABLE_PREFIX,
+        ]
+        .into_iter()
+        .find_map(|opening| Some((opening, start.strip_prefix(opening)?)))?;
+        let (thinking_rules, rest) = rest.split_once(ANY_TEXT_RULE)?;
+        let budget = match thinking_rules.split_once("thought_cut[max_tokens=") {
             Some((_, number)) => Some(number.split_once(']')?.0.parse().ok()?),
-            None if own.contains("[lazy]: TEXT ") => None,
+            None if thinking_rules.contains("[lazy]: TEXT ") => None,
             None => Some(0),
         };
-        let answer = format!("start: {after} {start}\n{before}{TEXT}{rest}");
+        let answer = format!("start: {after} {start}\n{before}{ANY_TEXT_RULE}{rest}");
         Some(Self {
-            is_begun: opening == BEGUN,
+            is_open: opening == THINKING_OPEN_PREFIX,
             budget,
-            answer: (start != "TEXT").then_some(Grammar::Lark(answer)),
+            answer: (start != "TEXT").then_some(OutputGrammar::Lark(answer)),
         })
     }
 }
 
-/// What the rule `start` begins with, and the rules that this needs besides [`TEXT`]. `budget` is the
+/// What the rule `start` begins with, and the rules that this needs besides [`ANY_TEXT_RULE`]. `budget` is the
 /// most tokens of thinking.
-pub fn rules(style: &Style<'_>, budget: Option<u32>) -> (&'static str, String) {
+pub fn rules(style: &AnswerStyle<'_>, budget: Option<u32>) -> (&'static str, String) {
     let [open, close] = style.format.thinking_tags();
     let after = match style.format {
-        Format::Harmony => sequence("<|start|>assistant", style),
-        Format::MiniMaxM2 => r"/\n{1,3}/?".to_owned(),
+        ToolCallFormat::Harmony => lark_sequence("<|start|>assistant", style),
+        ToolCallFormat::MiniMaxM2 => r"/\n{1,3}/?".to_owned(),
         _ => r"/\n{1,2}/?".to_owned(),
     };
-    let rules = format!("thought: thought_end {after}\n{}", end(close, budget));
+    let rules = format!("thought: thought_end {after}\n{}", end_rule(close, budget));
     let begin = match (style.format, budget) {
-        (Format::Harmony, _) => format!("thought_begin: {}\n", sequence(open, style)),
+        (ToolCallFormat::Harmony, _) => format!("thought_begin: {}\n", lark_sequence(open, style)),
         // Lazy, or free text would match the marker too and escape the budget.
         (_, Some(_)) => format!("thought_begin[lazy]: /\\n{{0,2}}{open}/\n"),
-        (Format::Glm45, None) => format!("thought_begin: \"\\n\"? \"{open}\"\n"),
+        (ToolCallFormat::Glm45, None) => format!("thought_begin: \"\\n\"? \"{open}\"\n"),
         (_, None) => format!("thought_begin: \"{open}\"\n"),
     };
     match style.thinking {
-        Thinking::Never => ("", String::new()),
-        Thinking::Begun => (BEGUN, rules),
-        Thinking::Perhaps if style.format == Format::MiniMaxM3 => (
-            PERHAPS_NONE,
+        ThinkingMode::Never => ("", String::new()),
+        ThinkingMode::AlreadyOpen => (THINKING_OPEN_PREFIX, rules),
+        ThinkingMode::Optional if style.format == ToolCallFormat::MiniMaxM3 => (
+            THINKING_SKIPPABLE_PREFIX,
             format!("{rules}{begin}thought_none: \"{close}\"\n"),
         ),
-        Thinking::Perhaps => (PERHAPS, rules + &begin),
+        ThinkingMode::Optional => (THINKING_OPTIONAL_PREFIX, rules + &begin),
     }
 }
 
 /// The rule for the thinking and its closing marker.
-fn end(marker: &str, budget: Option<u32>) -> String {
-    let close = literal(marker);
+fn end_rule(marker: &str, budget: Option<u32>) -> String {
+    let close = lark_literal(marker);
     match budget {
         None => format!("thought_end[lazy]: TEXT {close}\n"),
         Some(0 | 1) => format!("thought_end: {close}\n"),
@@ -101,39 +105,43 @@ fn end(marker: &str, budget: Option<u32>) -> String {
 }
 
 /// What comes between the thinking and the text of an answer.
-pub fn before_text(style: &Style<'_>) -> String {
-    match style.format == Format::Harmony && style.thinking != Thinking::Never {
-        true => sequence("<|channel|>final<|message|>", style),
+pub fn answer_header(style: &AnswerStyle<'_>) -> String {
+    match style.format == ToolCallFormat::Harmony && style.thinking != ThinkingMode::Never {
+        true => lark_sequence("<|channel|>final<|message|>", style),
         false => String::new(),
     }
 }
 
 /// Applies a grammar to what follows the thinking, if there is any.
-pub fn first(style: &Style<'_>, budget: Option<u32>, grammar: Grammar) -> Result<Grammar, Error> {
-    if style.thinking == Thinking::Never {
+pub fn allow_before(
+    style: &AnswerStyle<'_>,
+    budget: Option<u32>,
+    grammar: OutputGrammar,
+) -> Result<OutputGrammar, Error> {
+    if style.thinking == ThinkingMode::Never {
         return Ok(grammar);
     }
-    let answer = format!("answer\nanswer: %lark {{\n{}\n}}", lark_of(&grammar)?);
-    Ok(before(style, budget, &answer))
+    let answer = format!("answer\nanswer: %lark {{\n{}\n}}", to_lark(&grammar)?);
+    Ok(prepend_thinking(style, budget, &answer))
 }
 
 /// Limits the thinking, and allows any text after it.
-pub fn within(style: &Style<'_>, budget: u32) -> Grammar {
-    before(style, Some(budget), "TEXT")
+pub fn limit_to_budget(style: &AnswerStyle<'_>, budget: u32) -> OutputGrammar {
+    prepend_thinking(style, Some(budget), "TEXT")
 }
 
-fn before(style: &Style<'_>, budget: Option<u32>, answer: &str) -> Grammar {
-    let (thought, rules) = rules(style, budget);
-    let rules = tokens::bind_special(rules + TEXT, style);
-    Grammar::Lark(format!(
-        "start: {thought}{}{answer}\n{rules}",
-        before_text(style)
+fn prepend_thinking(style: &AnswerStyle<'_>, budget: Option<u32>, answer: &str) -> OutputGrammar {
+    let (thinking_prefix, rules) = rules(style, budget);
+    let rules = tokens::bind_special(rules + ANY_TEXT_RULE, style);
+    OutputGrammar::Lark(format!(
+        "start: {thinking_prefix}{}{answer}\n{rules}",
+        answer_header(style)
     ))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::Compiler;
+    use super::super::GrammarCompiler;
     use super::super::tests::{allows, golden, spelled};
     use super::*;
 
@@ -142,85 +150,101 @@ mod tests {
         let schema =
             r#"{"type": "object", "properties": {"a": {"type": "null"}}, "required": ["a"]}"#;
         for (grammar, good, bad) in [
-            (Grammar::JsonObject, r#"{"a": [1]}"#, "1"),
-            (Grammar::JsonSchema(schema.into()), r#"{"a": null}"#, "{}"),
-            (Grammar::Regex("a/[0-9]+".into()), "a/12", "a/"),
-            (Grammar::Choice(vec!["a".into(), "ab".into()]), "ab", "abb"),
+            (OutputGrammar::JsonObject, r#"{"a": [1]}"#, "1"),
             (
-                Grammar::Lark("start: A A\nA: \"a\" | \"b\"".into()),
+                OutputGrammar::JsonSchema(schema.into()),
+                r#"{"a": null}"#,
+                "{}",
+            ),
+            (OutputGrammar::Regex("a/[0-9]+".into()), "a/12", "a/"),
+            (
+                OutputGrammar::Choice(vec!["a".into(), "ab".into()]),
+                "ab",
+                "abb",
+            ),
+            (
+                OutputGrammar::Lark("start: A A\nA: \"a\" | \"b\"".into()),
                 "ab",
                 "a",
             ),
         ] {
             for (thinking, before) in [
-                (Thinking::Never, ""),
-                (Thinking::Perhaps, ""),
-                (Thinking::Perhaps, "<think>\nHm {\n</think>\n\n"),
-                (Thinking::Begun, "Hm {</think>"),
+                (ThinkingMode::Never, ""),
+                (ThinkingMode::Optional, ""),
+                (ThinkingMode::Optional, "<think>\nHm {\n</think>\n\n"),
+                (ThinkingMode::AlreadyOpen, "Hm {</think>"),
             ] {
-                let grammar = first(&spelled(thinking), None, grammar.clone()).unwrap();
+                let grammar = allow_before(&spelled(thinking), None, grammar.clone()).unwrap();
                 assert!(allows(&grammar, &format!("{before}{good}")), "{grammar:?}");
                 assert!(!allows(&grammar, &format!("{before}{bad}")), "{grammar:?}");
             }
-            let begun = first(&spelled(Thinking::Begun), None, grammar).unwrap();
+            let begun = allow_before(&spelled(ThinkingMode::AlreadyOpen), None, grammar).unwrap();
             assert!(!allows(&begun, good), "the thinking has not ended");
         }
     }
 
     #[test]
     fn a_grammar_comes_apart_into_its_budget_and_its_answer() {
-        let choice = Grammar::Choice(vec!["yes".into()]);
-        for thinking in [Thinking::Begun, Thinking::Perhaps] {
+        let choice = OutputGrammar::Choice(vec!["yes".into()]);
+        for thinking in [ThinkingMode::AlreadyOpen, ThinkingMode::Optional] {
             for budget in [None, Some(0), Some(20)] {
-                let whole = first(&spelled(thinking), budget, choice.clone()).unwrap();
-                let parts = Parts::of(&whole).unwrap();
-                assert_eq!(parts.is_begun, thinking == Thinking::Begun);
+                let whole = allow_before(&spelled(thinking), budget, choice.clone()).unwrap();
+                let parts = ThinkingGrammarParts::from_grammar(&whole).unwrap();
+                assert_eq!(parts.is_open, thinking == ThinkingMode::AlreadyOpen);
                 assert_eq!(parts.budget, budget);
                 let answer = parts.answer.unwrap();
                 assert!(allows(&answer, "\n\nyes") && allows(&answer, "yes"));
                 assert!(!allows(&answer, "no") && !allows(&answer, "Hm</think>yes"));
                 assert!(super::super::export::gbnf(&answer).is_ok());
             }
-            let free = Parts::of(&within(&spelled(thinking), 5)).unwrap();
+            let free = ThinkingGrammarParts::from_grammar(&limit_to_budget(&spelled(thinking), 5))
+                .unwrap();
             assert_eq!((free.budget, free.answer), (Some(5), None));
         }
-        assert_eq!(Parts::of(&within(&spelled(Thinking::Never), 5)), None);
-        assert_eq!(Parts::of(&choice), None);
+        assert_eq!(
+            ThinkingGrammarParts::from_grammar(&limit_to_budget(&spelled(ThinkingMode::Never), 5)),
+            None
+        );
+        assert_eq!(ThinkingGrammarParts::from_grammar(&choice), None);
     }
 
     #[test]
     fn thinking_ends_at_its_budget_also_in_an_answer_that_is_continued() {
         let text = golden();
-        let compiler = Compiler::new(&text).unwrap();
-        let word = text.encode_part("x").unwrap()[0];
-        for (thinking, begin) in [(Thinking::Begun, ""), (Thinking::Perhaps, "<think>")] {
+        let compiler = GrammarCompiler::new(&text).unwrap();
+        let word = text.encode_fragment("x").unwrap()[0];
+        for (thinking, begin) in [
+            (ThinkingMode::AlreadyOpen, ""),
+            (ThinkingMode::Optional, "<think>"),
+        ] {
             for budget in [0, 1, 2, 3, 20] {
                 let formatted =
-                    first(&spelled(thinking), Some(budget), Grammar::JsonObject).unwrap();
-                for grammar in [within(&spelled(thinking), budget), formatted] {
+                    allow_before(&spelled(thinking), Some(budget), OutputGrammar::JsonObject)
+                        .unwrap();
+                for grammar in [limit_to_budget(&spelled(thinking), budget), formatted] {
                     let next = |tokens: &[u32]| {
                         let mut matcher = compiler.compile(&grammar).unwrap();
                         matcher.accept(tokens).unwrap();
-                        matcher.mask().unwrap()
+                        matcher.compute_mask().unwrap()
                     };
-                    let mut tokens = text.encode_part(begin).unwrap();
+                    let mut tokens = text.encode_fragment(begin).unwrap();
                     let mut thought = 0;
-                    while next(&tokens).has(word) {
+                    while next(&tokens).contains(word) {
                         tokens.push(word);
                         thought += 1;
                         assert!(thought <= budget, "{grammar:?}");
                     }
                     assert!(thought + 1 >= budget, "{thought} {grammar:?}");
-                    assert!(!next(&tokens).has(text.eos()[0]));
-                    tokens.extend(text.encode_part("</think>\n\n{}").unwrap());
-                    assert!(next(&tokens).has(text.eos()[0]), "{grammar:?}");
+                    assert!(!next(&tokens).contains(text.eos()[0]));
+                    tokens.extend(text.encode_fragment("</think>\n\n{}").unwrap());
+                    assert!(next(&tokens).contains(text.eos()[0]), "{grammar:?}");
                 }
             }
             let early = format!("{begin}Hm.</think>{}", "A long answer. ".repeat(20));
-            assert!(allows(&within(&spelled(thinking), 20), &early));
+            assert!(allows(&limit_to_budget(&spelled(thinking), 20), &early));
         }
         assert!(allows(
-            &within(&spelled(Thinking::Perhaps), 2),
+            &limit_to_budget(&spelled(ThinkingMode::Optional), 2),
             "It does not think at all."
         ));
     }

@@ -4,53 +4,57 @@
 //! in angle brackets as special. llama.cpp needs their names instead. So a grammar lists its tokens in
 //! comments, and can be rewritten for these engines without the tokenizer.
 
-use izar_common::chat::Token;
+use izar_common::chat::TokenId;
 
-use super::literal;
-use super::style::{Marker, Style};
+use super::lark_literal;
+use super::style::{AnswerStyle, MarkerToken};
 
-const NOTE: &str = "// token ";
+const TOKEN_COMMENT_PREFIX: &str = "// token ";
 /// The most markers that a format has.
-const NOTES: usize = 8;
+const MAX_TOKEN_COMMENTS: usize = 8;
 
-/// Names the special tokens in one of our grammars, and lists all.
-pub fn bind_special(mut lark: String, style: &Style<'_>) -> String {
-    let mut notes = String::new();
+/// Binds the markers that are special tokens to their ids in one of our grammars, and lists all marker tokens in
+/// comments.
+pub fn bind_special(mut lark: String, style: &AnswerStyle<'_>) -> String {
+    let mut comments = String::new();
     for marker in style.format.all_markers() {
-        let Some(Marker { token, special }) = (style.token)(marker) else {
+        let Some(MarkerToken { token, is_special }) = (style.find_marker)(marker) else {
             continue;
         };
-        if special {
+        if is_special {
             lark = bind(&lark, marker, token);
         }
-        notes += &format!("{NOTE}{token} {marker}\n");
+        comments += &format!("{TOKEN_COMMENT_PREFIX}{token} {marker}\n");
     }
-    lark + &notes
+    lark + &comments
 }
 
-/// Also names the tokens that vLLM and SGLang take for special.
+/// Also binds the listed tokens that vLLM and SGLang treat as special.
 pub fn bind_listed(lark: &str) -> String {
-    let tags = listed(lark).filter(|(_, marker)| marker.starts_with('<'));
+    let tags = listed_tokens(lark).filter(|(_, marker)| marker.starts_with('<'));
     tags.fold(lark.to_owned(), |lark, (token, marker)| {
         bind(&lark, marker, token)
     })
 }
 
 /// The tokens that a grammar lists, with their names.
-pub fn listed(lark: &str) -> impl Iterator<Item = (Token, &str)> {
-    lark.lines().rev().take(NOTES).map_while(|line| {
-        let (token, marker) = line.strip_prefix(NOTE)?.split_once(' ')?;
-        Some((token.parse().ok()?, marker))
-    })
+pub fn listed_tokens(lark: &str) -> impl Iterator<Item = (TokenId, &str)> {
+    lark.lines()
+        .rev()
+        .take(MAX_TOKEN_COMMENTS)
+        .map_while(|line| {
+            let (token, marker) = line.strip_prefix(TOKEN_COMMENT_PREFIX)?.split_once(' ')?;
+            Some((token.parse().ok()?, marker))
+        })
 }
 
-fn bind(lark: &str, marker: &str, token: Token) -> String {
-    let text = literal(marker);
+fn bind(lark: &str, marker: &str, token: TokenId) -> String {
+    let text = lark_literal(marker);
     let rewrite = |line: &str| {
         if let Some(name) = line.strip_suffix(&format!("[lazy]: TEXT {text}"))
             && !name.ends_with("_spelled")
         {
-            // The reader also takes a marker that is spelled out for one.
+            // The answer parser also accepts a marker that is spelled out as text.
             format!("{name}: {name}_spelled | TEXT <[{token}]>\n{name}_spelled[lazy]: TEXT {text}")
         } else if line.starts_with("thought_begin[lazy]") && line.contains(marker) {
             format!("thought_begin: /\\n{{1,2}}/? <[{token}]>")

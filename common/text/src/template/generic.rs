@@ -6,41 +6,41 @@
 //! `<tool_call>` and `</tool_call>`. Earlier calls then become part of the assistant's text, and
 //! results become messages of the user, because such templates often know no other roles.
 
-use izar_common::chat::{Message, Role, Tool, ToolCall};
+use izar_common::chat::{ChatMessage, ChatTool, MessageRole, ToolCall};
 use minijinja::value::Value;
 
-use super::message::{Shown, arguments_text, map_strings, plain};
-use super::{Hide, explain, python};
+use super::message::{TemplateMessage, arguments_text, convert_without_calls, map_strings};
+use super::{TextEscapeFn, convert_error, python};
 use crate::Error;
 
 /// A conversation in which calls and results are text.
-pub(super) fn messages<'a>(
-    messages: &'a [Message],
-    hide: Hide<'_>,
-) -> Result<Vec<Shown<'a>>, Error> {
-    let mut shown: Vec<Shown<'a>> = Vec::with_capacity(messages.len() + 1);
+pub(super) fn inline_tool_messages<'a>(
+    messages: &'a [ChatMessage],
+    hide: TextEscapeFn<'_>,
+) -> Result<Vec<TemplateMessage<'a>>, Error> {
+    let mut inlined: Vec<TemplateMessage<'a>> = Vec::with_capacity(messages.len() + 1);
     let mut after_result = false;
     for message in messages {
-        let mut next = plain(message, hide);
-        for one in &message.calls {
-            append(&mut next, &call(one, hide)?, "\n");
+        let mut next = convert_without_calls(message, hide);
+        for call in &message.calls {
+            append(&mut next, &format_call(call, hide)?, "\n");
         }
-        if message.role == Role::Tool {
+        if message.role == MessageRole::Tool {
             next.role = "user";
             next.content = format!("<tool_response>\n{}\n</tool_response>", next.content).into();
         }
         // Many templates refuse two messages of the user in a row.
-        let last = shown.last_mut();
+        let last = inlined.last_mut();
         match last.filter(|_| after_result && next.role == "user") {
             Some(last) => append(last, &next.content, "\n"),
-            None => shown.push(next),
+            None => inlined.push(next),
         }
-        after_result = message.role == Role::Tool;
+        after_result = message.role == MessageRole::Tool;
     }
-    Ok(shown)
+    Ok(inlined)
 }
 
-fn append(message: &mut Shown<'_>, text: &str, separator: &str) {
+fn append(message: &mut TemplateMessage<'_>, text: &str, separator: &str) {
     let content = message.content.to_mut();
     if !content.is_empty() {
         content.push_str(separator);
@@ -49,8 +49,8 @@ fn append(message: &mut Shown<'_>, text: &str, separator: &str) {
 }
 
 /// A call as the model is asked to write it.
-pub(super) fn call(call: &ToolCall, hide: Hide<'_>) -> Result<String, Error> {
-    let name = json(&Value::from(hide(&call.name)))?;
+pub(super) fn format_call(call: &ToolCall, hide: TextEscapeFn<'_>) -> Result<String, Error> {
+    let name = to_json_string(&Value::from(hide(&call.name)))?;
     let arguments = hide(arguments_text(call));
     Ok(format!(
         "<tool_call>\n{{\"name\": {name}, \"arguments\": {arguments}}}\n</tool_call>"
@@ -59,17 +59,17 @@ pub(super) fn call(call: &ToolCall, hide: Hide<'_>) -> Result<String, Error> {
 
 /// Describes the tools in the system message. If the template shows none, the first message begins
 /// with them. `example` is a call as the model should write it.
-pub(super) fn describe(
-    tools: &[Tool],
+pub(super) fn describe_tools(
+    tools: &[ChatTool],
     example: &str,
-    messages: &mut Vec<Shown<'_>>,
+    messages: &mut Vec<TemplateMessage<'_>>,
     has_system: bool,
-    hide: Hide<'_>,
+    hide: TextEscapeFn<'_>,
 ) -> Result<(), Error> {
     let mut text = "You can call tools. These are their definitions:\n<tools>\n".to_owned();
     for tool in tools {
         let definition = Value::from_serialize(map_strings(&tool.definition, hide));
-        text += &json(&definition)?;
+        text += &to_json_string(&definition)?;
         text.push('\n');
     }
     text += "</tools>\nTo call a tool, write its name and arguments like this:\n";
@@ -80,19 +80,19 @@ pub(super) fn describe(
     match messages.first_mut() {
         Some(first) if first.role == "system" => append(first, &text, "\n\n"),
         Some(first) if !has_system => first.content = format!("{text}\n\n{}", first.content).into(),
-        _ => messages.insert(0, Shown::new("system", text)),
+        _ => messages.insert(0, TemplateMessage::new("system", text)),
     }
     Ok(())
 }
 
-fn json(value: &Value) -> Result<String, Error> {
-    let text = python::to_json(value, &[]).map_err(explain)?;
+fn to_json_string(value: &Value) -> Result<String, Error> {
+    let text = python::to_json(value, &[]).map_err(convert_error)?;
     Ok(text.to_string())
 }
 
 #[cfg(test)]
 mod tests {
-    use izar_common::chat::{Conversation, Message, Role, Tool, ToolCall};
+    use izar_common::chat::{ChatMessage, ChatTool, Conversation, MessageRole, ToolCall};
     use serde_json::json;
 
     use super::super::prompt;
@@ -106,23 +106,23 @@ mod tests {
             name: "weather".to_owned(),
             arguments: json!({"city": city}).to_string(),
         };
-        let result = |city: &str, text: &str| Message {
+        let result = |city: &str, text: &str| ChatMessage {
             call_id: Some(city.to_owned()),
-            ..Message::new(Role::Tool, text)
+            ..ChatMessage::new(MessageRole::Tool, text)
         };
-        let calls = Message {
+        let calls = ChatMessage {
             calls: vec![call("Batumi"), call("Poti")],
-            ..Message::new(Role::Assistant, "I look.")
+            ..ChatMessage::new(MessageRole::Assistant, "I look.")
         };
-        let mut messages: Vec<Message> = Vec::new();
-        messages.extend(system.map(|text| Message::new(Role::System, text)));
-        messages.push(Message::new(Role::User, "Where is it warm?"));
+        let mut messages: Vec<ChatMessage> = Vec::new();
+        messages.extend(system.map(|text| ChatMessage::new(MessageRole::System, text)));
+        messages.push(ChatMessage::new(MessageRole::User, "Where is it warm?"));
         messages.extend([calls, result("Batumi", "31"), result("Poti", "12")]);
         let definition =
             json!({"type": "function", "function": {"name": "weather", "description": "Now"}});
         Conversation {
             messages,
-            tools: vec![Tool {
+            tools: vec![ChatTool {
                 name: "weather".to_owned(),
                 definition,
             }],

@@ -3,20 +3,20 @@
 use std::borrow::Cow;
 use std::collections::{HashMap, VecDeque};
 
-use izar_common::chat::{Conversation, Message, Role, Tool};
+use izar_common::chat::{ChatMessage, ChatTool, Conversation, MessageRole};
 use serde_json::Value;
 
-use crate::reply::Format;
+use crate::answer_parser::ToolCallFormat;
 
-pub fn adapt(format: Format, chat: &Conversation) -> Cow<'_, Conversation> {
+pub fn adapt(format: ToolCallFormat, chat: &Conversation) -> Cow<'_, Conversation> {
     let mut chat = Cow::Borrowed(chat);
     match format {
-        Format::Kimi => number_calls(&mut chat.to_mut().messages),
-        Format::Harmony => {
+        ToolCallFormat::Kimi => assign_kimi_call_ids(&mut chat.to_mut().messages),
+        ToolCallFormat::Harmony => {
             let chat = chat.to_mut();
-            chat.messages = one_call_each(std::mem::take(&mut chat.messages).into());
-            chat.tools.iter_mut().for_each(complete);
-            match chat.variables.get_mut("reasoning_effort") {
+            chat.messages = split_parallel_calls(std::mem::take(&mut chat.messages).into());
+            chat.tools.iter_mut().for_each(fix_harmony_tool);
+            match chat.template_variables.get_mut("reasoning_effort") {
                 Some(effort) if effort == "none" || effort == "minimal" => *effort = "low".into(),
                 Some(effort) if effort == "xhigh" || effort == "max" => *effort = "high".into(),
                 _ => {}
@@ -29,7 +29,7 @@ pub fn adapt(format: Format, chat: &Conversation) -> Cow<'_, Conversation> {
 
 /// llama.cpp's copies of Kimi's template keep the ids of calls in a list that they change, which neither
 /// transformers nor minijinja allows. Results already have these ids here.
-pub fn without_queue(source: &str) -> String {
+pub fn remove_kimi_id_queue(source: &str) -> String {
     source
         .replace("tool_response_queue.ids.append(formatted_id)", "none")
         .replace("tool_response_queue.ids.pop(0)", "message.tool_call_id")
@@ -37,7 +37,7 @@ pub fn without_queue(source: &str) -> String {
 }
 
 /// Kimi sees only a call's id, so that must name the tool: `functions.time:0`.
-fn number_calls(messages: &mut [Message]) {
+fn assign_kimi_call_ids(messages: &mut [ChatMessage]) {
     let mut ids = HashMap::new();
     let mut numbers = 0_u64..;
     for message in messages {
@@ -53,11 +53,11 @@ fn number_calls(messages: &mut [Message]) {
 
 /// The template of gpt-oss shows only a message's first call, takes each result for that of the last
 /// call, and refuses a call that has both thinking and text.
-fn one_call_each(mut messages: VecDeque<Message>) -> Vec<Message> {
-    let mut all = Vec::new();
+fn split_parallel_calls(mut messages: VecDeque<ChatMessage>) -> Vec<ChatMessage> {
+    let mut split = Vec::new();
     while let Some(mut message) = messages.pop_front() {
         if message.calls.is_empty() {
-            all.push(message);
+            split.push(message);
             continue;
         }
         if let Some(thought) = &mut message.reasoning
@@ -67,21 +67,23 @@ fn one_call_each(mut messages: VecDeque<Message>) -> Vec<Message> {
             *thought += &format!("\n\n{}", std::mem::take(&mut message.content));
         }
         for call in std::mem::take(&mut message.calls) {
-            let mut results = messages.iter().take_while(|next| next.role == Role::Tool);
+            let mut results = messages
+                .iter()
+                .take_while(|next| next.role == MessageRole::Tool);
             let result = results.position(|result| result.call_id.as_ref() == Some(&call.id));
             message.calls.push(call);
-            all.push(std::mem::replace(
+            split.push(std::mem::replace(
                 &mut message,
-                Message::new(Role::Assistant, ""),
+                ChatMessage::new(MessageRole::Assistant, ""),
             ));
-            all.extend(result.and_then(|at| messages.remove(at)));
+            split.extend(result.and_then(|at| messages.remove(at)));
         }
     }
-    all
+    split
 }
 
-/// It also fails on a tool without a description, and on a choice whose default is not a string.
-fn complete(tool: &mut Tool) {
+/// The template of gpt-oss also fails on a tool without a description, and on a choice whose default is not a string.
+fn fix_harmony_tool(tool: &mut ChatTool) {
     let Some(function) = tool
         .definition
         .get_mut("function")

@@ -13,11 +13,13 @@ pub(super) fn environment() -> Environment<'static> {
     minijinja_contrib::add_to_environment(&mut environment);
     environment.set_trim_blocks(true);
     environment.set_lstrip_blocks(true);
-    environment.set_unknown_method_callback(method);
-    environment.set_formatter(|out, state, value| match python::differs(value) {
-        true => Ok(out.write_str(&python::str(value)?)?),
-        false => escape_formatter(out, state, value),
-    });
+    environment.set_unknown_method_callback(call_python_method);
+    environment.set_formatter(
+        |out, state, value| match python::needs_python_formatting(value) {
+            true => Ok(out.write_str(&python::str(value)?)?),
+            false => escape_formatter(out, state, value),
+        },
+    );
     environment.add_filter("tojson", |value: &Value, arguments: Rest<Value>| {
         python::to_json(value, &arguments)
     });
@@ -61,7 +63,7 @@ pub(super) fn environment() -> Environment<'static> {
 /// them.
 ///
 /// Each becomes an empty `with`, which also has its own scope.
-pub(super) fn without_generation_marks(source: &str) -> String {
+pub(super) fn remove_generation_tags(source: &str) -> String {
     let mut out = String::with_capacity(source.len());
     let mut rest = source;
     while let Some(at) = rest.find("{%") {
@@ -85,8 +87,8 @@ pub(super) fn without_generation_marks(source: &str) -> String {
     out + rest
 }
 
-fn trim(value: &Value, signs: Option<&str>) -> Result<String, Error> {
-    Ok(strip(&python::str(value)?, signs, true, true).to_owned())
+fn trim(value: &Value, chars: Option<&str>) -> Result<String, Error> {
+    Ok(strip(&python::str(value)?, chars, true, true).to_owned())
 }
 
 fn replace(value: &Value, old: &str, new: &str, count: Option<i64>) -> Result<String, Error> {
@@ -103,26 +105,26 @@ fn indent(
     width: Option<Value>,
     first: Option<bool>,
     blank: Option<bool>,
-    named: Kwargs,
+    kwargs: Kwargs,
 ) -> Result<String, Error> {
     let width = match width {
         Some(width) => width,
-        None => named
+        None => kwargs
             .get::<Option<Value>>("width")?
             .unwrap_or_else(|| Value::from(4)),
     };
     let first = first
-        .map_or_else(|| named.get("first"), |first| Ok(Some(first)))?
+        .map_or_else(|| kwargs.get("first"), |first| Ok(Some(first)))?
         .unwrap_or(false);
     let blank = blank
-        .map_or_else(|| named.get("blank"), |blank| Ok(Some(blank)))?
+        .map_or_else(|| kwargs.get("blank"), |blank| Ok(Some(blank)))?
         .unwrap_or(false);
-    named.assert_all_used()?;
-    let front = python::indentation(&width)?;
+    kwargs.assert_all_used()?;
+    let prefix = python::indentation(&width)?;
     let line =
         |(index, line): (usize, &str)| match index == 0 && !first || line.is_empty() && !blank {
             true => line.to_owned(),
-            false => format!("{front}{line}"),
+            false => format!("{prefix}{line}"),
         };
     Ok(text
         .split('\n')
@@ -132,13 +134,13 @@ fn indent(
         .join("\n"))
 }
 
-fn join(items: &Value, separator: Option<String>, named: Kwargs) -> Result<String, Error> {
-    let attribute: Option<Value> = named.get("attribute")?;
+fn join(items: &Value, separator: Option<String>, kwargs: Kwargs) -> Result<String, Error> {
+    let attribute: Option<Value> = kwargs.get("attribute")?;
     let separator = match separator {
         Some(separator) => separator,
-        None => named.get::<Option<String>>("d")?.unwrap_or_default(),
+        None => kwargs.get::<Option<String>>("d")?.unwrap_or_default(),
     };
-    named.assert_all_used()?;
+    kwargs.assert_all_used()?;
     let text = |item: Value| match &attribute {
         Some(name) => python::str(&item.get_item(name)?),
         None => python::str(&item),
@@ -151,7 +153,7 @@ fn join(items: &Value, separator: Option<String>, named: Kwargs) -> Result<Strin
 }
 
 /// Python methods that minijinja-contrib lacks or implements differently.
-fn method(
+fn call_python_method(
     state: &State<'_, '_>,
     value: &Value,
     name: &str,
@@ -161,46 +163,51 @@ fn method(
         return pycompat::unknown_method_callback(state, value, name, arguments);
     };
     // Python counts characters, not bytes.
-    let place = |found: Option<usize>| found.map_or(-1, |at| text[..at].chars().count() as i64);
+    let char_index =
+        |found: Option<usize>| found.map_or(-1, |at| text[..at].chars().count() as i64);
     match name {
         "strip" | "lstrip" | "rstrip" => {
-            let (signs,): (Option<&str>,) = from_args(arguments)?;
+            let (chars,): (Option<&str>,) = from_args(arguments)?;
             Ok(Value::from(strip(
                 text,
-                signs,
+                chars,
                 name != "rstrip",
                 name != "lstrip",
             )))
         }
-        "find" => from_args(arguments).map(|(what,): (&str,)| Value::from(place(text.find(what)))),
-        "rfind" => {
-            from_args(arguments).map(|(what,): (&str,)| Value::from(place(text.rfind(what))))
-        }
+        "find" => from_args(arguments)
+            .map(|(needle,): (&str,)| Value::from(char_index(text.find(needle)))),
+        "rfind" => from_args(arguments)
+            .map(|(needle,): (&str,)| Value::from(char_index(text.rfind(needle)))),
         "index" => {
-            let (what,): (&str,) = from_args(arguments)?;
+            let (needle,): (&str,) = from_args(arguments)?;
             let missing = || {
                 Error::new(
                     ErrorKind::InvalidOperation,
-                    format!("`{what}` is not in the text"),
+                    format!("`{needle}` is not in the text"),
                 )
             };
-            text.find(what)
-                .map(|at| Value::from(place(Some(at))))
+            text.find(needle)
+                .map(|at| Value::from(char_index(Some(at))))
                 .ok_or_else(missing)
         }
         "split" | "rsplit" => split(text, name == "rsplit", arguments),
-        "partition" => from_args(arguments).map(|(what,): (&str,)| match text.split_once(what) {
-            Some((before, after)) => pieces([before, what, after]),
-            None => pieces([text, "", ""]),
-        }),
-        "rpartition" => from_args(arguments).map(|(what,): (&str,)| match text.rsplit_once(what) {
-            Some((before, after)) => pieces([before, what, after]),
-            None => pieces(["", "", text]),
-        }),
+        "partition" => {
+            from_args(arguments).map(|(needle,): (&str,)| match text.split_once(needle) {
+                Some((before, after)) => string_list([before, needle, after]),
+                None => string_list([text, "", ""]),
+            })
+        }
+        "rpartition" => {
+            from_args(arguments).map(|(needle,): (&str,)| match text.rsplit_once(needle) {
+                Some((before, after)) => string_list([before, needle, after]),
+                None => string_list(["", "", text]),
+            })
+        }
         "removeprefix" => from_args(arguments)
-            .map(|(what,): (&str,)| Value::from(text.strip_prefix(what).unwrap_or(text))),
+            .map(|(needle,): (&str,)| Value::from(text.strip_prefix(needle).unwrap_or(text))),
         "removesuffix" => from_args(arguments)
-            .map(|(what,): (&str,)| Value::from(text.strip_suffix(what).unwrap_or(text))),
+            .map(|(needle,): (&str,)| Value::from(text.strip_suffix(needle).unwrap_or(text))),
         "islower" => Ok(Value::from(is_cased(text, char::is_uppercase))),
         "isupper" => Ok(Value::from(is_cased(text, char::is_lowercase))),
         // For an empty text, Python's answer is always false.
@@ -211,18 +218,18 @@ fn method(
     }
 }
 
-fn pieces<'a>(texts: impl IntoIterator<Item = &'a str>) -> Value {
+fn string_list<'a>(texts: impl IntoIterator<Item = &'a str>) -> Value {
     Value::from_iter(texts)
 }
 
 /// Splits a text at a separator or at blanks, at most as often as the limit says, from the left or
 /// the right.
 fn split(text: &str, from_right: bool, arguments: &[Value]) -> Result<Value, Error> {
-    let (separator, limit, named): (Option<&str>, Option<i64>, Kwargs) = from_args(arguments)?;
-    let separator = separator.map_or_else(|| named.get("sep"), |separator| Ok(Some(separator)))?;
-    let limit = limit.map_or_else(|| named.get("maxsplit"), |limit| Ok(Some(limit)))?;
-    named.assert_all_used()?;
-    let most = limit
+    let (separator, limit, kwargs): (Option<&str>, Option<i64>, Kwargs) = from_args(arguments)?;
+    let separator = separator.map_or_else(|| kwargs.get("sep"), |separator| Ok(Some(separator)))?;
+    let limit = limit.map_or_else(|| kwargs.get("maxsplit"), |limit| Ok(Some(limit)))?;
+    kwargs.assert_all_used()?;
+    let max_parts = limit
         .and_then(|limit| usize::try_from(limit).ok())
         .map_or(usize::MAX, |limit| limit.saturating_add(1));
     let mut parts: Vec<&str> = match separator {
@@ -232,8 +239,8 @@ fn split(text: &str, from_right: bool, arguments: &[Value]) -> Result<Value, Err
                 "an empty separator splits nothing",
             ));
         }
-        Some(separator) if from_right => text.rsplitn(most, separator).collect(),
-        Some(separator) => text.splitn(most, separator).collect(),
+        Some(separator) if from_right => text.rsplitn(max_parts, separator).collect(),
+        Some(separator) => text.splitn(max_parts, separator).collect(),
         None => {
             let mut parts = Vec::new();
             let mut rest = strip(text, None, !from_right, from_right);
@@ -243,7 +250,7 @@ fn split(text: &str, from_right: bool, arguments: &[Value]) -> Result<Value, Err
                 } else {
                     rest.find(is_blank)
                 };
-                let (part, left) = match cut.filter(|_| parts.len() + 1 < most) {
+                let (part, remainder) = match cut.filter(|_| parts.len() + 1 < max_parts) {
                     Some(at) if from_right => {
                         (rest[at..].trim_start_matches(is_blank), &rest[..at])
                     }
@@ -251,7 +258,7 @@ fn split(text: &str, from_right: bool, arguments: &[Value]) -> Result<Value, Err
                     None => (rest, ""),
                 };
                 parts.push(part);
-                rest = strip(left, None, !from_right, from_right);
+                rest = strip(remainder, None, !from_right, from_right);
             }
             parts
         }
@@ -259,22 +266,22 @@ fn split(text: &str, from_right: bool, arguments: &[Value]) -> Result<Value, Err
     if from_right {
         parts.reverse();
     }
-    Ok(pieces(parts))
+    Ok(string_list(parts))
 }
 
-/// Removes `signs` from the ends, or otherwise what Python treats as blanks.
-pub(super) fn strip<'a>(text: &'a str, signs: Option<&str>, left: bool, right: bool) -> &'a str {
-    let goes = |c: char| match signs {
-        Some(signs) => signs.contains(c),
+/// Removes `chars` from the ends, or otherwise what Python treats as blanks.
+pub(super) fn strip<'a>(text: &'a str, chars: Option<&str>, left: bool, right: bool) -> &'a str {
+    let is_stripped = |c: char| match chars {
+        Some(chars) => chars.contains(c),
         None => is_blank(c),
     };
     let text = if left {
-        text.trim_start_matches(goes)
+        text.trim_start_matches(is_stripped)
     } else {
         text
     };
     if right {
-        text.trim_end_matches(goes)
+        text.trim_end_matches(is_stripped)
     } else {
         text
     }

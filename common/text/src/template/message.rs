@@ -2,19 +2,19 @@
 
 use std::borrow::Cow;
 
-use izar_common::chat::{Message, Role, ToolCall};
+use izar_common::chat::{ChatMessage, MessageRole, ToolCall};
 use minijinja::value::Value;
 use serde::Serialize;
 use serde_json::{Value as Json, json};
 
-use super::Hide;
-use super::habits::{Arguments, Habits};
+use super::TextEscapeFn;
+use super::capabilities::{TemplateCapabilities, ToolArgumentsForm};
 
 /// The length of an id that Mistral's templates accept.
-const SHORT_ID: usize = 9;
+const MISTRAL_CALL_ID_LEN: usize = 9;
 
 #[derive(Debug, Serialize)]
-pub(super) struct Shown<'a> {
+pub(super) struct TemplateMessage<'a> {
     pub role: &'static str,
     pub content: Cow<'a, str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -23,25 +23,25 @@ pub(super) struct Shown<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub thinking: Option<Cow<'a, str>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub tool_calls: Vec<ShownCall<'a>>,
+    pub tool_calls: Vec<TemplateToolCall<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tool_call_id: Option<Cow<'a, str>>,
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct ShownCall<'a> {
+pub(super) struct TemplateToolCall<'a> {
     id: Cow<'a, str>,
     r#type: &'static str,
-    function: ShownFunction<'a>,
+    function: TemplateCallFunction<'a>,
 }
 
 #[derive(Debug, Serialize)]
-struct ShownFunction<'a> {
+struct TemplateCallFunction<'a> {
     name: Cow<'a, str>,
     arguments: Json,
 }
 
-impl<'a> Shown<'a> {
+impl<'a> TemplateMessage<'a> {
     pub(super) fn new(role: &'static str, content: impl Into<Cow<'a, str>>) -> Self {
         Self {
             role,
@@ -54,30 +54,38 @@ impl<'a> Shown<'a> {
     }
 }
 
-pub(super) fn all<'a>(messages: &'a [Message], hide: Hide<'_>, habits: &Habits) -> Vec<Shown<'a>> {
-    let call = |call: &'a ToolCall| ShownCall {
-        id: id(&call.id, hide, habits),
+pub(super) fn convert_all<'a>(
+    messages: &'a [ChatMessage],
+    hide: TextEscapeFn<'_>,
+    capabilities: &TemplateCapabilities,
+) -> Vec<TemplateMessage<'a>> {
+    let call = |call: &'a ToolCall| TemplateToolCall {
+        id: convert_call_id(&call.id, hide, capabilities),
         r#type: "function",
-        function: ShownFunction {
+        function: TemplateCallFunction {
             name: hide(&call.name),
-            arguments: arguments(call, hide, habits.arguments),
+            arguments: convert_arguments(call, hide, capabilities.arguments_form),
         },
     };
-    let one = |message: &'a Message| Shown {
+    let convert = |message: &'a ChatMessage| TemplateMessage {
         tool_calls: message.calls.iter().map(call).collect(),
         tool_call_id: message
             .call_id
             .as_deref()
-            .map(|call| id(call, hide, habits)),
-        ..plain(message, hide)
+            .map(|call| convert_call_id(call, hide, capabilities)),
+        ..convert_without_calls(message, hide)
     };
-    messages.iter().map(one).collect()
+    messages.iter().map(convert).collect()
 }
 
-/// The variable `messages`. A content is a list of parts if it has one of the characters in `images`,
-/// or if the template `needs_parts`.
-pub(super) fn values(messages: &[Shown<'_>], images: &[char], needs_parts: bool) -> Value {
-    let value = |message: &Shown<'_>| {
+/// The template variable `messages`. A content is a list of parts if it has one of the characters in `images`, or if
+/// the template `needs_parts`.
+pub(super) fn to_template_value(
+    messages: &[TemplateMessage<'_>],
+    images: &[char],
+    needs_parts: bool,
+) -> Value {
+    let value = |message: &TemplateMessage<'_>| {
         let has_images = !images.is_empty() && message.content.contains(images);
         if !has_images && !needs_parts {
             return Value::from_serialize(message);
@@ -98,29 +106,32 @@ pub(super) fn values(messages: &[Shown<'_>], images: &[char], needs_parts: bool)
     messages.iter().map(value).collect()
 }
 
-/// A message without its calls.
-pub(super) fn plain<'a>(message: &'a Message, hide: Hide<'_>) -> Shown<'a> {
+/// Converts a message without its calls.
+pub(super) fn convert_without_calls<'a>(
+    message: &'a ChatMessage,
+    hide: TextEscapeFn<'_>,
+) -> TemplateMessage<'a> {
     let role = match message.role {
-        Role::System | Role::Developer => "system",
-        Role::User => "user",
-        Role::Assistant => "assistant",
-        Role::Tool => "tool",
+        MessageRole::System | MessageRole::Developer => "system",
+        MessageRole::User => "user",
+        MessageRole::Assistant => "assistant",
+        MessageRole::Tool => "tool",
     };
     let reasoning = message.reasoning.as_deref().map(hide);
-    Shown {
+    TemplateMessage {
         thinking: reasoning.clone(),
         reasoning_content: reasoning,
-        ..Shown::new(role, hide(&message.content))
+        ..TemplateMessage::new(role, hide(&message.content))
     }
 }
 
 /// The arguments of a call in the form that the template expects. Clients write none as an empty
 /// text. What is no object stays as it is.
-fn arguments(call: &ToolCall, hide: Hide<'_>, form: Arguments) -> Json {
+fn convert_arguments(call: &ToolCall, hide: TextEscapeFn<'_>, form: ToolArgumentsForm) -> Json {
     let text = arguments_text(call);
     match form {
-        Arguments::Text => hide(text).into(),
-        Arguments::Object => match serde_json::from_str(text) {
+        ToolArgumentsForm::Text => hide(text).into(),
+        ToolArgumentsForm::Object => match serde_json::from_str(text) {
             Ok(arguments) => map_strings(&arguments, hide),
             Err(_) => hide(text).into(),
         },
@@ -136,7 +147,7 @@ pub(super) fn arguments_text(call: &ToolCall) -> &str {
 }
 
 /// Replaces all strings in a JSON value, and the keys of its objects.
-pub(super) fn map_strings(value: &Json, hide: Hide<'_>) -> Json {
+pub(super) fn map_strings(value: &Json, hide: TextEscapeFn<'_>) -> Json {
     match value {
         Json::String(text) => hide(text).into(),
         Json::Array(items) => items.iter().map(|item| map_strings(item, hide)).collect(),
@@ -150,9 +161,14 @@ pub(super) fn map_strings(value: &Json, hide: Hide<'_>) -> Json {
 
 /// A call's id. Templates that accept only short ones get a hash of the others, so that a call and
 /// its result still have the same.
-fn id<'a>(id: &'a str, hide: Hide<'_>, habits: &Habits) -> Cow<'a, str> {
-    let is_short = id.len() == SHORT_ID && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
-    if !habits.short_ids || is_short {
+fn convert_call_id<'a>(
+    id: &'a str,
+    hide: TextEscapeFn<'_>,
+    capabilities: &TemplateCapabilities,
+) -> Cow<'a, str> {
+    let is_short =
+        id.len() == MISTRAL_CALL_ID_LEN && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    if !capabilities.needs_short_ids || is_short {
         return hide(id);
     }
     // FNV-1a
@@ -160,5 +176,7 @@ fn id<'a>(id: &'a str, hide: Hide<'_>, habits: &Habits) -> Cow<'a, str> {
         (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
     });
     // Nine hexadecimal digits are more than a conversation needs.
-    format!("{hash:016x}")[..SHORT_ID].to_owned().into()
+    format!("{hash:016x}")[..MISTRAL_CALL_ID_LEN]
+        .to_owned()
+        .into()
 }

@@ -8,14 +8,14 @@ use std::fmt::Write as _;
 use minijinja::value::{Kwargs, Value, ValueKind, from_args};
 use minijinja::{Error, ErrorKind};
 
-use crate::special::FIRST_STAND_IN;
+use crate::special::FIRST_STAND_IN_CHAR;
 
 /// The deepest nesting of values; deeper ones would exhaust the stack.
-const DEPTH_LIMIT: usize = 200;
+const MAX_VALUE_DEPTH: usize = 200;
 /// The longest text of a value in bytes. A request has at most 4 MiB.
-const TEXT_LIMIT: usize = 16 << 20;
+const MAX_FORMATTED_VALUE_BYTES: usize = 16 << 20;
 /// The most blanks of one indentation step; no template uses more.
-const INDENT_LIMIT: usize = 16;
+const MAX_INDENT_STEP_SPACES: usize = 16;
 
 /// `str(value)`; empty for an undefined value.
 pub(super) fn str(value: &Value) -> Result<String, Error> {
@@ -29,7 +29,7 @@ pub(super) fn str(value: &Value) -> Result<String, Error> {
 }
 
 /// Whether minijinja formats such a value differently.
-pub(super) fn differs(value: &Value) -> bool {
+pub(super) fn needs_python_formatting(value: &Value) -> bool {
     matches!(
         value.kind(),
         ValueKind::Seq | ValueKind::Map | ValueKind::Iterable
@@ -41,7 +41,7 @@ fn is_float(value: &Value) -> bool {
 }
 
 fn write_repr(out: &mut String, value: &Value, depth: usize) -> Result<(), Error> {
-    check(out, depth)?;
+    check_limits(out, depth)?;
     let item = |out: &mut String, item: &Value| write_repr(out, item, depth + 1);
     match value.kind() {
         ValueKind::String => write_quoted(out, value.as_str().unwrap_or_default()),
@@ -53,11 +53,11 @@ fn write_repr(out: &mut String, value: &Value, depth: usize) -> Result<(), Error
             })?;
         }
         ValueKind::Seq | ValueKind::Iterable => {
-            write_joined(out, ["[", ", ", "]"], value.try_iter()?, |out, one| {
-                item(out, &one)
+            write_joined(out, ["[", ", ", "]"], value.try_iter()?, |out, element| {
+                item(out, &element)
             })?;
         }
-        _ if is_float(value) => out.push_str(&float(value)),
+        _ if is_float(value) => out.push_str(&format_float(value)),
         _ => write!(out, "{value}").expect("a string takes all"),
     }
     Ok(())
@@ -65,11 +65,13 @@ fn write_repr(out: &mut String, value: &Value, depth: usize) -> Result<(), Error
 
 /// Refuses values that would exhaust the stack or the memory. A small value can contain another one
 /// many times.
-fn check(out: &str, depth: usize) -> Result<(), Error> {
+fn check_limits(out: &str, depth: usize) -> Result<(), Error> {
     let reason = match () {
-        () if depth > DEPTH_LIMIT => format!("a value is nested deeper than {DEPTH_LIMIT} levels"),
-        () if out.len() > TEXT_LIMIT => {
-            format!("a value is longer than {TEXT_LIMIT} bytes as text")
+        () if depth > MAX_VALUE_DEPTH => {
+            format!("a value is nested deeper than {MAX_VALUE_DEPTH} levels")
+        }
+        () if out.len() > MAX_FORMATTED_VALUE_BYTES => {
+            format!("a value is longer than {MAX_FORMATTED_VALUE_BYTES} bytes as text")
         }
         () => return Ok(()),
     };
@@ -128,7 +130,7 @@ fn write_quoted(out: &mut String, text: &str) {
 
 /// Formats a float with the fewest digits that identify it, with an exponent below 1e-4 and from
 /// 1e16 on.
-fn float(value: &Value) -> String {
+fn format_float(value: &Value) -> String {
     let Ok(number) = f64::try_from(value.clone()) else {
         return value.to_string();
     };
@@ -154,20 +156,20 @@ fn float(value: &Value) -> String {
 
 /// `json.dumps`, with the arguments that transformers supports in `tojson`.
 pub(super) fn to_json(value: &Value, arguments: &[Value]) -> Result<Value, Error> {
-    let (positional, named): (&[Value], Kwargs) = from_args(arguments)?;
+    let (positional, kwargs): (&[Value], Kwargs) = from_args(arguments)?;
     let argument = |index: usize, name: &str| -> Result<Option<Value>, Error> {
-        let given = positional
+        let passed = positional
             .get(index)
             .cloned()
-            .map_or_else(|| named.get::<Option<Value>>(name), |v| Ok(Some(v)))?;
-        Ok(given.filter(|value| !value.is_none() && !value.is_undefined()))
+            .map_or_else(|| kwargs.get::<Option<Value>>(name), |v| Ok(Some(v)))?;
+        Ok(passed.filter(|value| !value.is_none() && !value.is_undefined()))
     };
     let ensure_ascii = argument(0, "ensure_ascii")?.is_some_and(|v| v.is_true());
     let indent = argument(1, "indent")?
         .map(|indent| indentation(&indent))
         .transpose()?;
     let separators = argument(2, "separators")?.map(|pair| -> Result<_, Error> {
-        let mut pair = pair.try_iter()?.map(|one| one.to_string());
+        let mut pair = pair.try_iter()?.map(|separator| separator.to_string());
         Ok((
             pair.next().unwrap_or_default(),
             pair.next().unwrap_or_default(),
@@ -178,8 +180,8 @@ pub(super) fn to_json(value: &Value, arguments: &[Value]) -> Result<Value, Error
         .transpose()?
         .unwrap_or_else(|| (between.to_owned(), ": ".to_owned()));
     let sort_keys = argument(3, "sort_keys")?.is_some_and(|v| v.is_true());
-    named.assert_all_used()?;
-    let style = Json {
+    kwargs.assert_all_used()?;
+    let options = JsonDumpsOptions {
         ensure_ascii,
         indent,
         item_separator,
@@ -187,7 +189,7 @@ pub(super) fn to_json(value: &Value, arguments: &[Value]) -> Result<Value, Error
         sort_keys,
     };
     let mut out = String::new();
-    style.write(&mut out, value, 0)?;
+    options.write(&mut out, value, 0)?;
     Ok(Value::from(out))
 }
 
@@ -195,14 +197,14 @@ pub(super) fn to_json(value: &Value, arguments: &[Value]) -> Result<Value, Error
 pub(super) fn indentation(indent: &Value) -> Result<String, Error> {
     match indent.as_str() {
         Some(text) => Ok(text.to_owned()),
-        None => {
-            Ok(" ".repeat(i64::try_from(indent.clone())?.clamp(0, INDENT_LIMIT as i64) as usize))
-        }
+        None => Ok(" ".repeat(
+            i64::try_from(indent.clone())?.clamp(0, MAX_INDENT_STEP_SPACES as i64) as usize,
+        )),
     }
 }
 
 /// The options for writing JSON.
-struct Json {
+struct JsonDumpsOptions {
     ensure_ascii: bool,
     indent: Option<String>,
     item_separator: String,
@@ -210,9 +212,9 @@ struct Json {
     sort_keys: bool,
 }
 
-impl Json {
+impl JsonDumpsOptions {
     fn write(&self, out: &mut String, value: &Value, depth: usize) -> Result<(), Error> {
-        check(out, depth)?;
+        check_limits(out, depth)?;
         match value.kind() {
             ValueKind::String => self.write_text(out, value.as_str().unwrap_or_default()),
             ValueKind::Map => {
@@ -239,7 +241,7 @@ impl Json {
             }
             ValueKind::None => out.push_str("null"),
             ValueKind::Bool => out.push_str(if value.is_true() { "true" } else { "false" }),
-            ValueKind::Number if is_float(value) => out.push_str(match &*float(value) {
+            ValueKind::Number if is_float(value) => out.push_str(match &*format_float(value) {
                 "nan" => "NaN",
                 "inf" => "Infinity",
                 "-inf" => "-Infinity",
@@ -295,7 +297,7 @@ impl Json {
                 '\0'..'\x20' => write!(out, "\\u{:04x}", c as u32).expect("a string takes all"),
                 // Stand-ins replace ASCII characters of a user's text (see `special`), so they are
                 // not escaped.
-                '\x7f'..FIRST_STAND_IN if self.ensure_ascii => {
+                '\x7f'..FIRST_STAND_IN_CHAR if self.ensure_ascii => {
                     for unit in c.encode_utf16(&mut [0; 2]) {
                         write!(out, "\\u{unit:04x}").expect("a string takes all");
                     }
@@ -350,6 +352,6 @@ mod tests {
     fn endlessly_nested_values_are_an_error() {
         let deep = (0..1000).fold(Value::from(1), |inner, _| Value::from(vec![inner]));
         assert!(str(&deep).is_err() && to_json(&deep, &[]).is_err());
-        assert!(check(&" ".repeat(TEXT_LIMIT + 1), 0).is_err());
+        assert!(check_limits(&" ".repeat(MAX_FORMATTED_VALUE_BYTES + 1), 0).is_err());
     }
 }

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use jiff::fmt::strtime;
 
 /// The directives that mean the same to jiff as to Python.
-const SHARED: &str = "YymdejHIpMSbhBaAuwFDTRUWVG%";
+const COMPATIBLE_STRFTIME_DIRECTIVES: &str = "YymdejHIpMSbhBaAuwFDTRUWVG%";
 
 /// Formats a time (UTC) with the directives of Python's `strftime`.
 pub(super) fn strftime(format: &str, now_ms: u64) -> Result<String, String> {
@@ -18,7 +18,7 @@ pub(super) fn strftime(format: &str, now_ms: u64) -> Result<String, String> {
         // `%-d` is `%d` without padding.
         let flag = chars.next_if_eq(&'-');
         match chars.next() {
-            Some(directive) if SHARED.contains(directive) => {
+            Some(directive) if COMPATIBLE_STRFTIME_DIRECTIVES.contains(directive) => {
                 translated.push('%');
                 translated.extend(flag);
                 translated.push(directive);

@@ -9,10 +9,10 @@ use serde_json::Value as Json;
 use super::python;
 
 /// The widest indentation, which every line of a description repeats.
-const INDENT_LIMIT: usize = 32;
+const MAX_TYPESCRIPT_INDENT_SPACES: usize = 32;
 
 /// Declares tools that are given in OpenAI's form.
-pub(super) fn declare(tools: impl Iterator<Item = Json>) -> Option<String> {
+pub(super) fn declare_tools(tools: impl Iterator<Item = Json>) -> Option<String> {
     let mut body = String::new();
     for mut tool in tools {
         tool.sort_all_objects();
@@ -29,7 +29,7 @@ pub(super) fn declare(tools: impl Iterator<Item = Json>) -> Option<String> {
         body += &format!(
             "{}type {name} = (_: {}) => any;\n",
             description(function, ""),
-            object(parameters, "")?
+            object_type(parameters, "")?
         );
     }
     (!body.is_empty())
@@ -47,7 +47,7 @@ fn type_of(schema: &Json, indent: &str) -> Option<String> {
         )
     };
     match ["$ref", "anyOf", "enum", "type"].map(|key| &schema[key]) {
-        _ if indent.len() > INDENT_LIMIT => None,
+        _ if indent.len() > MAX_TYPESCRIPT_INDENT_SPACES => None,
         [Json::String(path), ..] => {
             // Between the brackets of an array, a name with bars would become a marker.
             let name = path.strip_prefix("#/$defs/")?;
@@ -56,20 +56,20 @@ fn type_of(schema: &Json, indent: &str) -> Option<String> {
         [_, Json::Array(members), ..] => union(members, &|member| type_of(member, indent)),
         [_, _, Json::Array(values), _] => union(values, &|value| match value {
             Json::String(text) => Some(format!("\"{text}\"")),
-            other => as_in_python(other),
+            other => python_str(other),
         }),
-        [.., Json::Array(kinds)] => {
-            union(kinds, &|kind| named(kind.as_str()?, &Json::Null, indent))
-        }
-        [.., Json::String(kind)] => named(kind, schema, indent),
+        [.., Json::Array(kinds)] => union(kinds, &|kind| {
+            named_type(kind.as_str()?, &Json::Null, indent)
+        }),
+        [.., Json::String(kind)] => named_type(kind, schema, indent),
         _ => (*schema == true || schema.as_object()?.is_empty()).then(|| "any".to_owned()),
     }
 }
 
-fn named(kind: &str, schema: &Json, indent: &str) -> Option<String> {
+fn named_type(kind: &str, schema: &Json, indent: &str) -> Option<String> {
     let (items, inner) = (&schema["items"], format!("{indent}  "));
     Some(match kind {
-        "object" => object(schema, indent)?,
+        "object" => object_type(schema, indent)?,
         "array" if items.is_null() => "Array<any>".to_owned(),
         "array" => match comments(items, &inner).as_str() {
             "" => format!("Array<{}>", type_of(items, indent)?),
@@ -85,7 +85,7 @@ fn named(kind: &str, schema: &Json, indent: &str) -> Option<String> {
 }
 
 /// Required properties come first.
-fn object(schema: &Json, indent: &str) -> Option<String> {
+fn object_type(schema: &Json, indent: &str) -> Option<String> {
     let inner = format!("{indent}  ");
     let required = schema["required"].as_array().into_iter().flatten();
     let required: std::collections::HashSet<_> = required.filter_map(Json::as_str).collect();
@@ -96,7 +96,7 @@ fn object(schema: &Json, indent: &str) -> Option<String> {
     for (name, property) in properties {
         let default = match &property["default"] {
             Json::Null => None,
-            value @ Json::Bool(_) => as_in_python(value),
+            value @ Json::Bool(_) => python_str(value),
             value => Some(
                 python::to_json(&Value::from_serialize(value), &[])
                     .ok()?
@@ -137,7 +137,7 @@ fn comments(schema: &Json, indent: &str) -> String {
         Some("array") => &["maxItems", "minItems"],
         _ => &[],
     };
-    let bound = |key: &&str| Some(format!("{key}: {}", as_in_python(schema.get(key)?)?));
+    let bound = |key: &&str| Some(format!("{key}: {}", python_str(schema.get(key)?)?));
     let bounds: Vec<_> = keys.iter().filter_map(bound).collect();
     let mut lines = description(schema, indent);
     if !bounds.is_empty() {
@@ -160,7 +160,7 @@ fn description(schema: &Json, indent: &str) -> String {
         .collect()
 }
 
-fn as_in_python(value: &Json) -> Option<String> {
+fn python_str(value: &Json) -> Option<String> {
     python::str(&Value::from_serialize(value)).ok()
 }
 
@@ -174,7 +174,7 @@ mod tests {
         let properties =
             json!({"ward": ward, "all": {"type": ["boolean", "null"], "default": false}});
         let parameters = json!({"properties": properties, "required": ["ward"]});
-        declare([json!({"function": {"name": "beds", "description": "Finds beds", "parameters": parameters}})].into_iter())
+        declare_tools([json!({"function": {"name": "beds", "description": "Finds beds", "parameters": parameters}})].into_iter())
     }
 
     #[test]

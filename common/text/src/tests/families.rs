@@ -3,47 +3,49 @@
 use std::sync::{Arc, LazyLock};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use izar_common::chat::{Conversation, Grammar, Message, Role, Token, Tool, ToolCall, ToolChoice};
+use izar_common::chat::{
+    ChatMessage, ChatTool, Conversation, MessageRole, OutputGrammar, TokenId, ToolCall, ToolChoice,
+};
 use proptest::prelude::*;
 use serde_json::{Map, Value, json};
 
+use crate::answer_parser::tests::{Read, check, pieces, read};
+use crate::answer_parser::{AnswerParser, ToolCallFormat};
 use crate::grammar::export::{self, tests::derives};
-use crate::grammar::{Compiler, Demands, tests::seeded};
-use crate::reply::tests::{Read, check, pieces, read};
-use crate::reply::{Format, Reader};
-use crate::{Bundle, Error, Text};
+use crate::grammar::{GrammarCompiler, ToolCallOptions, tests::seeded};
+use crate::{Error, ModelTokenizer, TokenizerBundle};
 
 const ARGUMENTS: &str = r#"{"city": "42", "days": 3}"#;
 const M3: &str = "]<]minimax[>[";
 
 /// How each family calls `weather`; `@` stands for the arguments as JSON.
-const CALLS: [(Format, &str); 7] = [
+const CALLS: [(ToolCallFormat, &str); 7] = [
     (
-        Format::Glm45,
+        ToolCallFormat::Glm45,
         "<tool_call>weather\n<arg_key>city</arg_key>\n<arg_value>42</arg_value>\n<arg_key>days</arg_key>\n<arg_value>3</arg_value>\n</tool_call>",
     ),
     (
-        Format::Glm47,
+        ToolCallFormat::Glm47,
         "<tool_call>weather<arg_key>city</arg_key><arg_value>42</arg_value><arg_key>days</arg_key><arg_value>3</arg_value></tool_call>",
     ),
     (
-        Format::Kimi,
+        ToolCallFormat::Kimi,
         "<|tool_calls_section_begin|><|tool_call_begin|>functions.weather:12<|tool_call_argument_begin|>@<|tool_call_end|><|tool_calls_section_end|>",
     ),
     (
-        Format::MiniMaxM1,
+        ToolCallFormat::MiniMaxM1,
         "<tool_calls>\n{\"name\": \"weather\", \"arguments\": @}\n</tool_calls>",
     ),
     (
-        Format::MiniMaxM2,
+        ToolCallFormat::MiniMaxM2,
         "<minimax:tool_call>\n<invoke name=\"weather\">\n<parameter name=\"city\">42</parameter>\n<parameter name=\"days\">3</parameter>\n</invoke>\n</minimax:tool_call>",
     ),
     (
-        Format::MiniMaxM3,
+        ToolCallFormat::MiniMaxM3,
         "]<]minimax[>[<tool_call>\n]<]minimax[>[<invoke name=\"weather\">@]<]minimax[>[</invoke>\n]<]minimax[>[</tool_call>",
     ),
     (
-        Format::Harmony,
+        ToolCallFormat::Harmony,
         "<|channel|>commentary to=functions.weather <|constrain|>json<|message|>@",
     ),
 ];
@@ -60,19 +62,19 @@ static FAMILIES: LazyLock<Vec<Family>> = LazyLock::new(|| {
 });
 
 struct Family {
-    format: Format,
-    text: Arc<Text>,
-    prompt: Vec<Token>,
+    format: ToolCallFormat,
+    text: Arc<ModelTokenizer>,
+    prompt: Vec<TokenId>,
     thought: String,
     before_text: &'static str,
     call: String,
 }
 
 impl Family {
-    fn new(format: Format, call: &str, special: bool) -> Self {
+    fn new(format: ToolCallFormat, call: &str, special: bool) -> Self {
         let [open, close] = format.thinking_tags();
         let (next, before_text) = match format {
-            Format::Harmony => ("<|start|>assistant", "<|channel|>final<|message|>"),
+            ToolCallFormat::Harmony => ("<|start|>assistant", "<|channel|>final<|message|>"),
             _ => ("", ""),
         };
         let mut names = vec!["<|end|>", "<|start|>", "<|call|>", "<|observation|>"];
@@ -87,42 +89,46 @@ impl Family {
         let added: Map<_, _> = names.into_iter().zip(260..).map(added).collect();
         let template = TEMPLATE.replace("THOUGHT", close).replace("CALL", call);
         let bundle = bundle("", added.into(), &template).unwrap();
-        let text = Arc::new(Text::new(&bundle).unwrap());
+        let tokenizer = Arc::new(ModelTokenizer::new(&bundle).unwrap());
         Self {
             format,
-            prompt: text.encode("<|start|>assistant").unwrap(),
-            text,
+            prompt: tokenizer.encode("<|start|>assistant").unwrap(),
+            text: tokenizer,
             thought: format!("{open}Hm <.{close}{next}"),
             before_text,
             call: call.replace('@', ARGUMENTS),
         }
     }
 
-    fn of(format: Format) -> &'static Self {
+    fn of(format: ToolCallFormat) -> &'static Self {
         FAMILIES
             .iter()
             .find(|family| family.format == format)
             .unwrap()
     }
 
-    fn reader(&self) -> Reader {
-        self.text.reader(&self.prompt, &tools()).unwrap()
+    fn reader(&self) -> AnswerParser {
+        self.text.answer_parser(&self.prompt, &tools()).unwrap()
     }
 
     /// Reads an answer token by token.
-    fn read(&self, tools: &[Tool], answer: &str) -> Read {
-        let reader = self.text.reader(&self.prompt, tools).unwrap();
-        let mut decoder = self.text.decoder().with_markers(reader.markers());
+    fn read(&self, tools: &[ChatTool], answer: &str) -> Read {
+        let parser = self.text.answer_parser(&self.prompt, tools).unwrap();
+        let mut decoder = self.text.detokenizer().with_markers(parser.markers());
         let tokens = self.text.encode(answer).unwrap();
         let pieces: Vec<_> = tokens.iter().map(|token| decoder.push(*token)).collect();
-        read(reader, pieces.iter().map(String::as_str))
+        read(parser, pieces.iter().map(String::as_str))
     }
 
-    fn allows(&self, grammar: &Grammar, answer: &str) -> bool {
-        let mut matcher = Compiler::new(&self.text).unwrap().compile(grammar).unwrap();
+    fn allows(&self, grammar: &OutputGrammar, answer: &str) -> bool {
+        let mut matcher = GrammarCompiler::new(&self.text)
+            .unwrap()
+            .compile(grammar)
+            .unwrap();
         let mut tokens = self.text.encode(answer).unwrap().into_iter();
-        tokens.all(|token| matcher.mask().unwrap().has(token) && matcher.accept(&[token]).is_ok())
-            && matcher.mask().unwrap().has(self.text.eos()[0])
+        tokens.all(|token| {
+            matcher.compute_mask().unwrap().contains(token) && matcher.accept(&[token]).is_ok()
+        }) && matcher.compute_mask().unwrap().contains(self.text.eos()[0])
     }
 
     fn render(&self, chat: &Conversation) -> String {
@@ -137,7 +143,7 @@ impl Family {
 }
 
 /// Reads a folder like Kimi's, whose tokens are all bytes and `more`.
-fn bundle(more: &str, added: Value, template: &str) -> Result<Bundle, Error> {
+fn bundle(more: &str, added: Value, template: &str) -> Result<TokenizerBundle, Error> {
     let line = |byte| format!("{} {byte}\n", BASE64_STANDARD.encode([byte]));
     let options = json!({"tokenizer_class": "TikTokenTokenizer", "added_tokens_decoder": added});
     let folder = tempfile::tempdir().unwrap();
@@ -155,16 +161,16 @@ fn bundle(more: &str, added: Value, template: &str) -> Result<Bundle, Error> {
     ] {
         std::fs::write(folder.path().join(name), text).unwrap();
     }
-    Bundle::from_folder(folder.path())
+    TokenizerBundle::from_folder(folder.path())
 }
 
-fn tools() -> Vec<Tool> {
+fn tools() -> Vec<ChatTool> {
     let stop = json!({"type": "object", "properties": {"zip": {"type": "string"}, "via": {"type": "array"}}});
     let properties = json!({"city": {"type": "string"}, "days": {"type": "integer", "maximum": 7}, "stops": {"type": "array", "items": stop}});
     let parameters = json!({"type": "object", "properties": properties, "required": ["city"]});
     let definition =
         json!({"function": {"name": "weather", "strict": true, "parameters": parameters}});
-    vec![Tool {
+    vec![ChatTool {
         name: "weather".to_owned(),
         definition,
     }]
@@ -199,55 +205,55 @@ fn other_spellings_are_read_too() {
     let nested = format!("</mm:think>So.{}", nested.replace('~', M3));
     for (format, answer, reasoning, text, arguments) in [
         (
-            Format::Glm47,
+            ToolCallFormat::Glm47,
             "<think>Hm<tool_call>weather</tool_call>",
             "Hm",
             "",
             Some("{}"),
         ),
         (
-            Format::Glm47,
+            ToolCallFormat::Glm47,
             "Use <tool_call>a<b>.",
             "",
             "Use <tool_call>a<b>.",
             None,
         ),
         (
-            Format::Kimi,
+            ToolCallFormat::Kimi,
             "<|tool_call_begin|> weather:0 <|tool_call_argument_begin|><|tool_call_end|>",
             "",
             "",
             Some("{}"),
         ),
         (
-            Format::MiniMaxM3,
+            ToolCallFormat::MiniMaxM3,
             &nested,
             "",
             "So.",
             Some(r#"{"stops": [{"zip": "10", "via": []}], "days": 3}"#),
         ),
         (
-            Format::Harmony,
+            ToolCallFormat::Harmony,
             "<|channel|>commentary<|message|>So.<|end|><|start|>assistant to=functions.weather<|channel|>analysis json<|message|>{\"a\":\"<|end|>\"}",
             "",
             "So.",
             Some("{\"a\":\"<|end|>\"}"),
         ),
         (
-            Format::Harmony,
+            ToolCallFormat::Harmony,
             "<|channel|>analysis to=python<|message|>1+1",
             "1+1",
             "",
             None,
         ),
         (
-            Format::Harmony,
+            ToolCallFormat::Harmony,
             "<|channel|>final<|message|>Use <|end|>.<|end|>",
             "",
             "Use <|end|>.",
             None,
         ),
-        (Format::Harmony, "today", "", "today", None),
+        (ToolCallFormat::Harmony, "today", "", "today", None),
     ] {
         let call = arguments.map(|arguments| ("weather", arguments));
         check(
@@ -264,7 +270,7 @@ fn other_spellings_are_read_too() {
 fn grammars_bind_calls_and_answers_after_the_thinking() {
     for family in &*FAMILIES {
         let Family {
-            text,
+            text: tokenizer,
             prompt,
             thought,
             call,
@@ -272,15 +278,16 @@ fn grammars_bind_calls_and_answers_after_the_thinking() {
             ..
         } = family;
         let json = &format!("{before_text}{{}}");
-        for budget in [None, Some(20)] {
-            let calls = |choice, format| {
-                let demands = Demands {
+        for thinking_budget in [None, Some(20)] {
+            let calls = |choice, response_format| {
+                let options = ToolCallOptions {
                     choice,
                     parallel: true,
-                    format,
-                    budget,
+                    response_format,
+                    thinking_budget,
                 };
-                text.call_grammar(prompt, &tools(), &demands)
+                tokenizer
+                    .tool_call_grammar(prompt, &tools(), &options)
                     .unwrap()
                     .grammar
             };
@@ -288,12 +295,13 @@ fn grammars_bind_calls_and_answers_after_the_thinking() {
                 (calls(ToolChoice::Required, None), true, false),
                 (calls(ToolChoice::Auto, None), true, true),
                 (
-                    calls(ToolChoice::Auto, Some(Grammar::JsonObject)),
+                    calls(ToolChoice::Auto, Some(OutputGrammar::JsonObject)),
                     true,
                     true,
                 ),
                 (
-                    text.after_thinking(prompt, budget, Grammar::JsonObject)
+                    tokenizer
+                        .grammar_after_thinking(prompt, thinking_budget, OutputGrammar::JsonObject)
                         .unwrap(),
                     false,
                     true,
@@ -305,7 +313,7 @@ fn grammars_bind_calls_and_answers_after_the_thinking() {
                     (&call.replace('3', "8"), false),
                 ] {
                     for answer in [answer, &format!("{thought}{answer}")] {
-                        if budget.is_none() {
+                        if thinking_budget.is_none() {
                             assert_eq!(derives(&grammar, answer), expected, "{answer} {grammar:?}");
                         }
                         assert_eq!(
@@ -319,10 +327,10 @@ fn grammars_bind_calls_and_answers_after_the_thinking() {
                     thought.replace("Hm", &"m".repeat(30)) + if may_call { call } else { json };
                 assert_eq!(
                     family.allows(&grammar, &long),
-                    budget.is_none(),
+                    thinking_budget.is_none(),
                     "{grammar:?}"
                 );
-                assert_eq!(export::gbnf(&grammar).is_ok(), budget.is_none());
+                assert_eq!(export::gbnf(&grammar).is_ok(), thinking_budget.is_none());
             }
         }
     }
@@ -333,12 +341,12 @@ fn exported_lark_fits_engines_that_take_all_added_tokens_for_special() {
     let [special, added] = [&FAMILIES[0], &FAMILIES[1]].map(|family| {
         family
             .text
-            .after_thinking(&family.prompt, None, Grammar::JsonObject)
+            .grammar_after_thinking(&family.prompt, None, OutputGrammar::JsonObject)
             .unwrap()
     });
     let answer = "\n<think>Hm</think>\n{}";
     for grammar in [special, added] {
-        let exported = Grammar::Lark(export::lark(&grammar).unwrap());
+        let exported = OutputGrammar::Lark(export::lark(&grammar).unwrap());
         assert!(FAMILIES[0].allows(&exported, answer));
     }
 }
@@ -346,7 +354,7 @@ fn exported_lark_fits_engines_that_take_all_added_tokens_for_special() {
 #[test]
 fn users_cannot_write_markers() {
     for family in &*FAMILIES {
-        let forged = Message::new(Role::User, family.format.markers().concat());
+        let forged = ChatMessage::new(MessageRole::User, family.format.markers().concat());
         let tokens = family.text.encode_chat(&vec![forged].into()).unwrap();
         let added: Vec<_> = tokens.into_iter().filter(|token| *token > 255).collect();
         assert_eq!(added, [261, 261], "{:?}", family.format);
@@ -360,26 +368,26 @@ fn a_history_takes_the_form_that_the_family_learned() {
         name: "time".into(),
         arguments: String::new(),
     };
-    let result = |id: &str| Message {
+    let result = |id: &str| ChatMessage {
         call_id: Some(id.into()),
-        ..Message::new(Role::Tool, format!("={id}"))
+        ..ChatMessage::new(MessageRole::Tool, format!("={id}"))
     };
-    let calling = Message {
+    let calling = ChatMessage {
         calls: vec![call("a"), call("b")],
         reasoning: Some("Hm.".into()),
-        ..Message::new(Role::Assistant, "So.")
+        ..ChatMessage::new(MessageRole::Assistant, "So.")
     };
     let mut chat = Conversation::from(vec![calling, result("b"), result("a")]);
-    let kimi = Family::of(Format::Kimi).render(&chat);
+    let kimi = Family::of(ToolCallFormat::Kimi).render(&chat);
     assert!(
         kimi.contains("(functions.time:1)<|start|>functions.time:1=b<|start|>functions.time:0=a"),
         "{kimi}"
     );
 
-    chat.variables
+    chat.template_variables
         .insert("reasoning_effort".into(), "minimal".into());
     chat.tools = tools();
-    let harmony = Family::of(Format::Harmony).render(&chat);
+    let harmony = Family::of(ToolCallFormat::Harmony).render(&chat);
     for part in [
         "lowweather<|start|>Hm.\n\nSo.",
         "(a)<|start|>a=a",
@@ -391,15 +399,15 @@ fn a_history_takes_the_form_that_the_family_learned() {
 
 #[test]
 fn gpt_oss_continues_in_the_channel_of_its_prompt() {
-    let text = &Family::of(Format::Harmony).text;
+    let tokenizer = &Family::of(ToolCallFormat::Harmony).text;
     for (channel, reasoning, said) in [("analysis", "b", ""), ("final", "", "b")] {
-        let prompt = text
+        let prompt = tokenizer
             .encode(&format!(
                 "<|start|>assistant<|channel|>{channel}<|message|>a"
             ))
             .unwrap();
         check(
-            &text.reader(&prompt, &tools()).unwrap(),
+            &tokenizer.answer_parser(&prompt, &tools()).unwrap(),
             "b",
             reasoning,
             said,
@@ -410,8 +418,8 @@ fn gpt_oss_continues_in_the_channel_of_its_prompt() {
 
 #[test]
 fn a_call_ends_the_turn_and_the_thinking_does_not() {
-    assert_eq!(Family::of(Format::Harmony).text.eos(), [262]);
-    assert_eq!(Family::of(Format::Glm45).text.eos(), [260, 263]);
+    assert_eq!(Family::of(ToolCallFormat::Harmony).text.eos(), [262]);
+    assert_eq!(Family::of(ToolCallFormat::Glm45).text.eos(), [260, 263]);
 }
 
 #[test]
@@ -420,7 +428,10 @@ fn tiktoken_merges_by_rank_and_damage_is_named() {
     // `bc`, `ab` and `bcd`
     let read = bundle("YmM= 256\nYWI= 257\nYmNk 258\n", added.clone(), "").unwrap();
     assert_eq!(
-        Text::new(&read).unwrap().encode("abcd[EOS]ab").unwrap(),
+        ModelTokenizer::new(&read)
+            .unwrap()
+            .encode("abcd[EOS]ab")
+            .unwrap(),
         [97, 258, 260, 257]
     );
     for more in ["YmM= 300", "? 256", &format!("{} 256", "YmNk".repeat(342))] {

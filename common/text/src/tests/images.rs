@@ -1,6 +1,8 @@
 //! Tests prompts with images, with the tokenizer of `tests/golden/idefics3`.
 
-use izar_common::image::{Attachment, Image, Size, Source, is_placeholder};
+use izar_common::image::{
+    AttachmentSource, DecodedImage, ImageSize, MessageAttachment, is_placeholder,
+};
 
 use super::*;
 
@@ -8,14 +10,14 @@ const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden/id
 /// Where a test's message has an image.
 const HERE: char = '▣';
 
-fn model(template: Option<&str>) -> Arc<Text> {
-    let mut bundle = Bundle::from_folder(Path::new(FOLDER)).unwrap();
+fn model(template: Option<&str>) -> Arc<ModelTokenizer> {
+    let mut bundle = TokenizerBundle::from_folder(Path::new(FOLDER)).unwrap();
     bundle.chat_template = template.map(str::to_owned).or(bundle.chat_template);
     text(&bundle)
 }
 
 /// Each image is a single tile of another colour.
-fn chat(messages: &[(Role, &str)]) -> Conversation {
+fn chat(messages: &[(MessageRole, &str)]) -> Conversation {
     let mut chat = Conversation::default();
     for (role, content) in messages {
         let mut message = message(*role, "");
@@ -24,14 +26,14 @@ fn chat(messages: &[(Role, &str)]) -> Conversation {
                 message.content.push(c);
                 continue;
             }
-            message.attachments.push(Attachment {
-                at: message.content.len(),
+            message.attachments.push(MessageAttachment {
+                offset: message.content.len(),
                 field: String::new(),
-                source: Source::File(String::new()),
+                source: AttachmentSource::File(String::new()),
             });
             let (width, height) = (38, 38);
             let pixels = vec![chat.images.len() as u8; 3 * 38 * 38].into();
-            let image = Image::new(vec![Size { width, height }], 9, pixels);
+            let image = DecodedImage::new(vec![ImageSize { width, height }], 9, pixels);
             chat.images.push(image);
         }
         chat.messages.push(message);
@@ -40,14 +42,14 @@ fn chat(messages: &[(Role, &str)]) -> Conversation {
 }
 
 /// The prompt as text, with each image as `HERE`. Checks its placeholders.
-fn shown(text: &Text, chat: &Conversation) -> Result<String, Error> {
-    let prompt = text.encode_chat(chat)?;
+fn shown(tokenizer: &ModelTokenizer, chat: &Conversation) -> Result<String, Error> {
+    let prompt = tokenizer.encode_chat(chat)?;
     let placeholders = prompt.iter().copied().filter(|t| is_placeholder(*t));
-    assert!(placeholders.eq(chat.images.iter().flat_map(Image::placeholders)));
+    assert!(placeholders.eq(chat.images.iter().flat_map(DecodedImage::placeholders)));
 
     let names = prompt.iter().flat_map(|t| match is_placeholder(*t) {
         true => b"#".to_vec(),
-        false => text.token_name(*t),
+        false => tokenizer.token_name(*t),
     });
     let image = "<fake_token_around_image><global-img>#########<fake_token_around_image>";
     let names = String::from_utf8(names.collect()).unwrap();
@@ -57,8 +59,8 @@ fn shown(text: &Text, chat: &Conversation) -> Result<String, Error> {
 #[test]
 fn images_are_parts_and_a_written_marker_stays_text() {
     let chat = chat(&[
-        (Role::System, "Be brief."),
-        (Role::User, "▣▣是 <image>?\u{f0000}▣"),
+        (MessageRole::System, "Be brief."),
+        (MessageRole::User, "▣▣是 <image>?\u{f0000}▣"),
     ]);
     assert_eq!(
         shown(&model(None), &chat).unwrap(),
@@ -68,7 +70,7 @@ fn images_are_parts_and_a_written_marker_stays_text() {
 
 #[test]
 fn an_image_in_a_tool_result_reaches_the_model() {
-    let chat = chat(&[(Role::User, "▣Look"), (Role::Tool, "See ▣")]);
+    let chat = chat(&[(MessageRole::User, "▣Look"), (MessageRole::Tool, "See ▣")]);
     let generic = shown(&model(None), &chat).unwrap();
     assert!(generic.contains("<tool_response>\nSee ▣\n"), "{generic}");
 
@@ -79,7 +81,7 @@ fn an_image_in_a_tool_result_reaches_the_model() {
 
 #[test]
 fn an_image_that_the_template_drops_or_moves_is_refused() {
-    let chat = chat(&[(Role::System, "▣"), (Role::User, "▣")]);
+    let chat = chat(&[(MessageRole::System, "▣"), (MessageRole::User, "▣")]);
     for messages in ["messages[1:]", "messages | reverse", "messages + messages"] {
         let template = format!("{{% for m in {messages} %}}{{{{ m.content }}}}{{% endfor %}}");
         let error = shown(&model(Some(&template)), &chat).unwrap_err();
@@ -89,48 +91,49 @@ fn an_image_that_the_template_drops_or_moves_is_refused() {
 
 #[test]
 fn images_that_do_not_fit_the_model_or_their_message_are_refused() {
-    let check = |text: &Text, change: fn(&mut Conversation), reason: &str| {
-        let mut chat = chat(&[(Role::User, "是▣")]);
+    let check = |tokenizer: &ModelTokenizer, change: fn(&mut Conversation), reason: &str| {
+        let mut chat = chat(&[(MessageRole::User, "是▣")]);
         change(&mut chat);
-        let error = text.encode_chat(&chat).unwrap_err().to_string();
+        let error = tokenizer.encode_chat(&chat).unwrap_err().to_string();
         assert!(error.contains(reason), "{error}");
     };
     check(&text(&golden()), |_| {}, "only text");
-    check(&text(&Bundle::echo()), |_| {}, "only text");
+    check(&text(&TokenizerBundle::echo()), |_| {}, "only text");
     let model = model(None);
     check(&model, |chat| chat.images.clear(), "no place");
     check(&model, |chat| chat.images[0].tokens = 8, "another model");
-    let inside_a_character = |chat: &mut Conversation| chat.messages[0].attachments[0].at = 1;
+    let inside_a_character = |chat: &mut Conversation| chat.messages[0].attachments[0].offset = 1;
     check(&model, inside_a_character, "outside its message");
 }
 
 #[test]
 fn collapsed_images_are_the_markers_that_the_template_wrote() {
-    let (model, chat) = (model(None), chat(&[(Role::User, "▣▣ and ▣?")]));
+    let (model, chat) = (model(None), chat(&[(MessageRole::User, "▣▣ and ▣?")]));
     let prompt = model.encode_chat(&chat).unwrap();
     let written = "<|bos|>User:<image><image> and <image>?<|eos|>\nAssistant:";
     assert_eq!(
         model.collapse_images(&prompt, &chat.images),
-        model.encode_part(written).ok()
+        model.encode_fragment(written).ok()
     );
     for others in [&chat.images[..2], &chat.images[1..]] {
         assert_eq!(model.collapse_images(&prompt, others), None);
     }
 }
 
-fn family(name: &str) -> Arc<Text> {
-    text(&Bundle::from_folder(&Path::new(FOLDER).with_file_name(name)).unwrap())
+fn family(name: &str) -> Arc<ModelTokenizer> {
+    text(&TokenizerBundle::from_folder(&Path::new(FOLDER).with_file_name(name)).unwrap())
 }
 
 /// The prompt as text, with each image as `HERE`, for a family whose images are placeholders alone.
-fn plainly_shown(text: &Text, chat: &Conversation) -> Result<String, Error> {
-    let names = text
-        .encode_chat(chat)?
-        .into_iter()
-        .flat_map(|token| match is_placeholder(token) {
-            true => b"#".to_vec(),
-            false => text.token_name(token),
-        });
+fn plainly_shown(tokenizer: &ModelTokenizer, chat: &Conversation) -> Result<String, Error> {
+    let names =
+        tokenizer
+            .encode_chat(chat)?
+            .into_iter()
+            .flat_map(|token| match is_placeholder(token) {
+                true => b"#".to_vec(),
+                false => tokenizer.token_name(token),
+            });
     let names = String::from_utf8(names.collect()).unwrap();
     Ok(names.replace("#########", &HERE.to_string()))
 }
@@ -139,13 +142,14 @@ fn plainly_shown(text: &Text, chat: &Conversation) -> Result<String, Error> {
 fn ocr2_gets_the_vendors_prompts_and_its_tables_keep_their_cells() {
     let model = family("deepseek-ocr2");
     for content in ["▣\nFree OCR. ", "Free OCR.▣"] {
-        let mut chat = chat(&[(Role::User, content)]);
+        let mut chat = chat(&[(MessageRole::User, content)]);
         assert_eq!(plainly_shown(&model, &chat).unwrap(), "<|bos|>▣\nFree OCR.");
-        chat.variables.insert("grounding".into(), true.into());
+        chat.template_variables
+            .insert("grounding".into(), true.into());
         let grounded = plainly_shown(&model, &chat).unwrap();
         assert_eq!(grounded, "<|bos|>▣\n<|grounding|>Free OCR.");
     }
-    let answer = model.encode_part("<td>7<|grounding|>").unwrap();
+    let answer = model.encode_fragment("<td>7<|grounding|>").unwrap();
     assert_eq!(decode(&model, &answer), "<td>7");
 }
 
@@ -153,10 +157,10 @@ fn ocr2_gets_the_vendors_prompts_and_its_tables_keep_their_cells() {
 fn v41_shows_the_images_of_tools_unless_its_encoder_would_swap_them() {
     let model = family("deepseek-v4.1-vision");
     let mut chat = chat(&[
-        (Role::User, "Look"),
-        (Role::Assistant, ""),
-        (Role::Tool, "One▣"),
-        (Role::Tool, "▣Two"),
+        (MessageRole::User, "Look"),
+        (MessageRole::Assistant, ""),
+        (MessageRole::Tool, "One▣"),
+        (MessageRole::Tool, "▣Two"),
     ]);
     for (id, result) in [("a", 2), ("b", 3)] {
         chat.messages[result].call_id = Some(id.into());

@@ -2,30 +2,30 @@
 
 use super::*;
 
-fn read(config: Value, preprocessor: Value) -> Result<Processor, String> {
-    let files = Files {
+fn read(config: Value, preprocessor: Value) -> Result<ImageProcessor, String> {
+    let files = ProcessorConfigFiles {
         config,
         preprocessor,
         processor: Value::Null,
     };
-    let processor = Processor::read(&files).map_err(|error| error.to_string())?;
+    let processor = ImageProcessor::read(&files).map_err(|error| error.to_string())?;
     Ok(processor.unwrap())
 }
 
-fn qwen() -> Processor {
+fn qwen() -> ImageProcessor {
     let config = json!({"model_type": "qwen3_vl", "vision_config": {"patch_size": 16}});
     let settings = json!({"size": {"longest_edge": 16_777_216, "shortest_edge": 65_536}, "patch_size": 16,
         "merge_size": 2, "image_mean": [0.5, 0.5, 0.5], "image_std": [0.5, 0.5, 0.5]});
     read(config, settings).unwrap()
 }
 
-fn v41(more: Value) -> Result<Processor, String> {
+fn v41(more: Value) -> Result<ImageProcessor, String> {
     let mut config = json!({"model_type": "deepseek_v41", "vision_config": more});
     config["vision_config"]["num_hidden_layers"] = 32.into();
     read(config, Value::Null)
 }
 
-fn ocr2(settings: Value) -> Result<Processor, String> {
+fn ocr2(settings: Value) -> Result<ImageProcessor, String> {
     let config =
         json!({"model_type": "deepseek_vl_v2", "vision_config": {"width": {"qwen2-0-5b": {}}}});
     read(config, settings)
@@ -34,7 +34,11 @@ fn ocr2(settings: Value) -> Result<Processor, String> {
 #[test]
 fn images_of_any_shape_get_the_sizes_of_the_references() {
     let all = (qwen(), v41(json!({})).unwrap(), ocr2(Value::Null).unwrap());
-    let (Processor::Qwen(qwen), Processor::DeepSeekV41(v41), Processor::DeepSeekOcr2(ocr2)) = all
+    let (
+        ImageProcessor::Qwen(qwen),
+        ImageProcessor::DeepSeekV41(v41),
+        ImageProcessor::DeepSeekOcr2(ocr2),
+    ) = all
     else {
         panic!("{all:?}");
     };
@@ -55,11 +59,11 @@ fn a_large_least_size_is_reached_within_the_tokens_of_a_worker() {
     for tokens in [3000, 4000, 4096] {
         let config = json!({"model_type": "qwen3_vl", "vision_config": {"patch_size": 16}});
         let settings = json!({"min_pixels": tokens * 32 * 32, "max_pixels": 16_777_216});
-        let Ok(Processor::Qwen(qwen)) = read(config, settings) else {
+        let Ok(ImageProcessor::Qwen(qwen)) = read(config, settings) else {
             panic!("these are Qwen's settings");
         };
         for width in 1..=2000 {
-            let [columns, rows] = qwen.grid(Size { width, height: 10 });
+            let [columns, rows] = qwen.grid(ImageSize { width, height: 10 });
             let is_full = (columns + 1) * (rows + 1) > 4096;
             assert!(columns * rows <= 4096, "{tokens}, {width}");
             assert!(columns * rows >= tokens || is_full, "{tokens}, {width}");
@@ -70,7 +74,7 @@ fn a_large_least_size_is_reached_within_the_tokens_of_a_worker() {
 #[test]
 fn a_line_of_pixels_is_scaled_or_refused() {
     for shape in [[1, 2000], [2000, 1]].map(|pair| size(&json!(pair))) {
-        let prepare = |processor: Processor| processor.prepare(shape, &draw(shape));
+        let prepare = |processor: ImageProcessor| processor.preprocess(shape, &draw(shape));
         let error = prepare(qwen()).unwrap_err().to_string();
         assert!(error.contains("200 times"), "{error}");
         assert!(prepare(v41(json!({})).unwrap()).unwrap().tokens <= 1024);

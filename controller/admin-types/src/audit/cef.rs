@@ -3,10 +3,10 @@
 //! A line has the fields of a search and a summary; only the JSON is complete. Source: ArcSight's
 //! "Implementing Common Event Format", version 25.
 
-use super::Entry;
+use super::AuditSearchEntry;
 
 /// Writes a record as one line.
-pub fn line(entry: &Entry) -> String {
+pub fn format_line(entry: &AuditSearchEntry) -> String {
     let severity = match entry.status {
         Some(401 | 403) => 6,
         Some(400..) => 4,

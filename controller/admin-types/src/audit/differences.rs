@@ -2,18 +2,20 @@
 
 use std::fmt;
 
-use izar_state::audit::acts::Act;
+use izar_state::audit::acts::AdminAct;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// The differences of one act, and the characters of a name or value. Its record has everything.
-const DIFFERENCE_LIMIT: usize = 24;
-const TEXT_LIMIT: usize = 100;
+/// The limits for the differences of one act, and for the characters of a name or value. The act's record has
+/// everything.
+const MAX_DIFFERENCES_PER_ACT: usize = 24;
+const MAX_EXCERPT_CHARS: usize = 100;
 
 /// A field that has changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Difference {
+#[schemars(rename = "Difference")]
+pub struct FieldDifference {
     /// Such as `engine.max_batch`; empty for the whole thing.
     pub field: String,
     /// In JSON, cut after 100 characters; `None` if it was not set. What is created or removed has only its name.
@@ -22,19 +24,20 @@ pub struct Difference {
 }
 
 /// Compares an act's subject before and after.
-pub fn of(act: &Act) -> Vec<Difference> {
+pub fn of_act(act: &AdminAct) -> Vec<FieldDifference> {
     between(&act.before, &act.after)
 }
 
 /// Such as `engine.max_batch 16 -> 1, replicas 1 -> 2`.
-pub fn in_words(differences: &[Difference]) -> String {
-    let each: Vec<String> = differences.iter().map(ToString::to_string).collect();
-    each.join(", ")
+pub fn describe_differences(differences: &[FieldDifference]) -> String {
+    let texts: Vec<String> = differences.iter().map(ToString::to_string).collect();
+    texts.join(", ")
 }
 
-impl fmt::Display for Difference {
+impl fmt::Display for FieldDifference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [before, after] = [&self.before, &self.after].map(|it| it.as_deref().unwrap_or("null"));
+        let [before, after] =
+            [&self.before, &self.after].map(|value| value.as_deref().unwrap_or("null"));
         match self.field.as_str() {
             "" if self.before.is_none() => write!(f, "created {after}"),
             "" if self.after.is_none() => write!(f, "removed"),
@@ -44,19 +47,24 @@ impl fmt::Display for Difference {
     }
 }
 
-fn between(before: &Value, after: &Value) -> Vec<Difference> {
-    let (before, after) = (&readable(before), &readable(after));
-    let mut found = Vec::new();
+fn between(before: &Value, after: &Value) -> Vec<FieldDifference> {
+    let (before, after) = (&make_readable(before), &make_readable(after));
+    let mut differences = Vec::new();
     match (before, after) {
-        (Value::Null, _) | (_, Value::Null) => compare("", &name(before), &name(after), &mut found),
-        _ => compare("", before, after, &mut found),
+        (Value::Null, _) | (_, Value::Null) => compare(
+            "",
+            &subject_name(before),
+            &subject_name(after),
+            &mut differences,
+        ),
+        _ => compare("", before, after, &mut differences),
     }
-    found.truncate(DIFFERENCE_LIMIT);
-    found
+    differences.truncate(MAX_DIFFERENCES_PER_ACT);
+    differences
 }
 
 /// Rewrites the stored fields that would mislead a reader.
-fn readable(subject: &Value) -> Value {
+fn make_readable(subject: &Value) -> Value {
     let mut subject = subject.clone();
     if let Some(fields) = subject.as_object_mut() {
         // It only repeats some of a route's models.
@@ -74,8 +82,8 @@ fn readable(subject: &Value) -> Value {
     subject
 }
 
-/// Its name, or else the fields that are set.
-fn name(value: &Value) -> Value {
+/// A subject's name, or else its fields that are set.
+fn subject_name(value: &Value) -> Value {
     let mut name = value
         .get("id")
         .or(value.get("name"))
@@ -87,34 +95,37 @@ fn name(value: &Value) -> Value {
     name
 }
 
-fn compare(field: &str, before: &Value, after: &Value, found: &mut Vec<Difference>) {
-    let within = |name: &str| match field {
+fn compare(field: &str, before: &Value, after: &Value, differences: &mut Vec<FieldDifference>) {
+    let path_of = |name: &str| match field {
         "" => name.to_owned(),
         _ => format!("{field}.{name}"),
     };
-    let is_whole = field.is_empty() && (before.is_null() || after.is_null());
+    let is_created_or_removed = field.is_empty() && (before.is_null() || after.is_null());
     match (before, after) {
         _ if before == after => {}
-        (Value::Object(_) | Value::Null, Value::Object(_) | Value::Null) if !is_whole => {
+        (Value::Object(_) | Value::Null, Value::Object(_) | Value::Null)
+            if !is_created_or_removed =>
+        {
             let dropped = keys(before).filter(|key| after.get(key).is_none());
             for key in keys(after).chain(dropped) {
-                compare(&within(key), &before[key], &after[key], found);
+                compare(&path_of(key), &before[key], &after[key], differences);
             }
         }
         // The targets of a route.
         (Value::Array(old), Value::Array(new))
-            if let (Some(old), Some(new)) = (weights(old), weights(new))
+            if let (Some(old), Some(new)) = (target_weights(old), target_weights(new))
                 && old != new =>
         {
-            compare(field, &old, &new, found)
+            compare(field, &old, &new, differences)
         }
         _ => {
-            let [before, after] = [before, after].map(|it| (!it.is_null()).then(|| it.to_string()));
+            let [before, after] =
+                [before, after].map(|value| (!value.is_null()).then(|| value.to_string()));
             let skipped = match (&before, &after) {
-                (Some(before), Some(after)) => common_start(before, after),
+                (Some(before), Some(after)) => skipped_prefix_chars(before, after),
                 _ => 0,
             };
-            found.push(Difference {
+            differences.push(FieldDifference {
                 field: excerpt(field, 0),
                 before: before.map(|text| excerpt(&text, skipped)),
                 after: after.map(|text| excerpt(&text, skipped)),
@@ -129,24 +140,32 @@ fn keys(value: &Value) -> impl Iterator<Item = &str> {
 }
 
 /// Turns targets into an object of their weights.
-fn weights(targets: &[Value]) -> Option<Value> {
+fn target_weights(targets: &[Value]) -> Option<Value> {
     let each = targets.iter();
-    each.map(|it| Some((it["deployment"].as_str()?, it.get("weight")?.clone())))
-        .collect()
+    each.map(|target| {
+        Some((
+            target["deployment"].as_str()?,
+            target.get("weight")?.clone(),
+        ))
+    })
+    .collect()
 }
 
 /// How many characters to leave out, so that the excerpts of two long texts show where they differ.
-fn common_start(one: &str, other: &str) -> usize {
-    let same = one.chars().zip(other.chars()).take_while(|(a, b)| a == b);
-    match one.len().max(other.len()) > TEXT_LIMIT {
-        true => same.count().saturating_sub(TEXT_LIMIT / 2),
+fn skipped_prefix_chars(before: &str, after: &str) -> usize {
+    let same = before
+        .chars()
+        .zip(after.chars())
+        .take_while(|(a, b)| a == b);
+    match before.len().max(after.len()) > MAX_EXCERPT_CHARS {
+        true => same.count().saturating_sub(MAX_EXCERPT_CHARS / 2),
         false => 0,
     }
 }
 
 fn excerpt(text: &str, skipped: usize) -> String {
     let mut rest = text.chars().skip(skipped);
-    let shown: String = rest.by_ref().take(TEXT_LIMIT).collect();
+    let shown: String = rest.by_ref().take(MAX_EXCERPT_CHARS).collect();
     let [start, end] =
         [skipped > 0, rest.next().is_some()].map(|is_cut| if is_cut { "…" } else { "" });
     format!("{start}{shown}{end}").replace(char::is_control, " ")
@@ -189,15 +208,15 @@ mod tests {
                 r#"access "not allowed" -> "allowed, without documents""#,
             ),
         ] {
-            assert_eq!(in_words(&between(&before, &after)), words);
+            assert_eq!(describe_differences(&between(&before, &after)), words);
         }
     }
 
     #[test]
     fn long_values_are_cut_around_their_difference() {
         let with = |word: &str| json!(format!("{0}{word}{0}", "字".repeat(500)));
-        let words = in_words(&between(&with("old"), &with("new")));
+        let words = describe_differences(&between(&with("old"), &with("new")));
         assert!(words.contains("old") && words.contains("new"), "{words}");
-        assert!(words.chars().count() < 3 * TEXT_LIMIT);
+        assert!(words.chars().count() < 3 * MAX_EXCERPT_CHARS);
     }
 }

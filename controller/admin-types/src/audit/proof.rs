@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, ensure};
 use izar_common::id::{Hash, SiteId};
-use izar_common::seal::audit::{AuditKey, Signature};
-use izar_state::audit::{Checkpoint, Record};
+use izar_common::seal::audit::{AuditKey, AuditSignature};
+use izar_state::audit::{AuditCheckpoint, AuditRecord};
 use izar_state::base::merkle;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -13,59 +13,64 @@ use serde::{Deserialize, Serialize};
 /// The output of `izar audit prove`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "cluster.audit.proof.Proofs")]
-pub struct Proofs {
+pub struct AuditProofBundle {
     pub public_key: Hash,
-    pub proofs: Vec<Proof>,
+    pub proofs: Vec<InclusionProof>,
     /// Present once the master key was replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub endorsement: Option<Endorsement>,
+    pub endorsement: Option<SignerEndorsement>,
 }
 
 /// Other keys that signed checkpoints, and the current key's signature of that list.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "cluster.audit.proof.Endorsement")]
-pub struct Endorsement {
-    pub signers: Vec<Signer>,
-    pub signature: Signature,
+pub struct SignerEndorsement {
+    pub signers: Vec<CheckpointSigner>,
+    pub signature: AuditSignature,
 }
 
 /// An inclusion proof (RFC 9162, section 2.1.3).
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "cluster.audit.proof.Proof")]
-pub struct Proof {
+pub struct InclusionProof {
     /// The record's JSON as a string, so that reformatting the proof does not change it.
     pub record: String,
     pub path: Vec<Hash>,
-    pub checkpoint: Checkpoint,
+    pub checkpoint: AuditCheckpoint,
 }
 
 /// A key that may have signed checkpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "cluster.audit.signers.Signer")]
-pub struct Signer {
+pub struct CheckpointSigner {
     pub public_key: Hash,
     /// A replaced key signs nothing after these records. A site only knows the number in its own trail.
     pub until: BTreeMap<SiteId, u64>,
 }
 
-impl Proofs {
-    pub fn new(proofs: Vec<Proof>, key: &AuditKey, signers: Vec<Signer>) -> Self {
-        let endorsement = (!signers.is_empty()).then(|| Endorsement {
-            signature: key.sign(&Endorsement::message(&signers)),
+impl AuditProofBundle {
+    pub fn new(
+        proofs: Vec<InclusionProof>,
+        key: &AuditKey,
+        signers: Vec<CheckpointSigner>,
+    ) -> Self {
+        let endorsement = (!signers.is_empty()).then(|| SignerEndorsement {
+            signature: key.sign(&SignerEndorsement::signed_message(&signers)),
             signers,
         });
         Self {
-            public_key: key.public(),
+            public_key: key.public_key(),
             proofs,
             endorsement,
         }
     }
 
     /// Returns the records if all proofs hold, with this key or one that it endorses.
-    pub fn verify(&self, public_key: Hash) -> anyhow::Result<Vec<Record>> {
-        let others = match &self.endorsement {
-            Some(Endorsement { signers, signature })
-                if signature.signs(&Endorsement::message(signers), public_key) =>
+    pub fn verify(&self, public_key: Hash) -> anyhow::Result<Vec<AuditRecord>> {
+        let endorsed = match &self.endorsement {
+            Some(SignerEndorsement { signers, signature })
+                if signature
+                    .is_valid_for(&SignerEndorsement::signed_message(signers), public_key) =>
             {
                 &signers[..]
             }
@@ -73,23 +78,27 @@ impl Proofs {
         };
         self.proofs
             .iter()
-            .map(|proof| proof.verify(public_key, others))
+            .map(|proof| proof.verify(public_key, endorsed))
             .collect()
     }
 }
 
-impl Endorsement {
-    fn message(signers: &[Signer]) -> String {
+impl SignerEndorsement {
+    fn signed_message(signers: &[CheckpointSigner]) -> String {
         format!("izar audit signers\n{}\n", serde_json::json!(signers))
     }
 }
 
-impl Proof {
+impl InclusionProof {
     /// Returns the record if the proof holds.
-    pub fn verify(&self, public_key: Hash, others: &[Signer]) -> anyhow::Result<Record> {
-        let signers = Signer::all(public_key, others);
-        let record: Record = serde_json::from_str(&self.record).context("read a record")?;
-        let (seq, leaf) = (record.seq, merkle::leaf(self.record.as_bytes()));
+    pub fn verify(
+        &self,
+        public_key: Hash,
+        endorsed: &[CheckpointSigner],
+    ) -> anyhow::Result<AuditRecord> {
+        let signers = CheckpointSigner::all(public_key, endorsed);
+        let record: AuditRecord = serde_json::from_str(&self.record).context("read a record")?;
+        let (seq, leaf) = (record.seq, merkle::leaf_hash(self.record.as_bytes()));
         ensure!(
             signers
                 .iter()
@@ -105,17 +114,17 @@ impl Proof {
     }
 }
 
-impl Signer {
+impl CheckpointSigner {
     /// The trusted key, followed by those that it vouches for.
-    pub fn all(public_key: Hash, others: &[Self]) -> Vec<Self> {
+    pub fn all(public_key: Hash, endorsed: &[Self]) -> Vec<Self> {
         let until = BTreeMap::new();
-        [&[Self { public_key, until }][..], others].concat()
+        [&[Self { public_key, until }][..], endorsed].concat()
     }
 
-    pub fn has_signed(&self, site: &SiteId, checkpoint: &Checkpoint) -> bool {
+    pub fn has_signed(&self, site: &SiteId, checkpoint: &AuditCheckpoint) -> bool {
         self.until
             .get(site)
             .is_none_or(|last| checkpoint.last <= *last)
-            && checkpoint.is_signed(site, self.public_key)
+            && checkpoint.has_valid_signature(site, self.public_key)
     }
 }

@@ -6,8 +6,8 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail, ensure};
-use izar_cluster::outbound::secret;
-use izar_common::tls::MinVersion;
+use izar_cluster::outbound::read_secret;
+use izar_common::tls::MinTlsVersion;
 use izar_config::alerts::mail::Settings;
 use lettre::Message;
 use lettre::address::Envelope;
@@ -19,49 +19,53 @@ use lettre::transport::smtp::client::{
 };
 use lettre::transport::smtp::extension::ClientId;
 
-use super::notification::Notification;
-use super::{TIMEOUT, lock};
+use super::notification::AlertNotification;
+use super::{RECEIVER_RESPONSE_TIMEOUT, lock};
 
 /// The port of SMTP over TLS, and that of submission with STARTTLS (RFC 8314).
-const TLS_PORT: u16 = 465;
-const STARTTLS_PORT: u16 = 587;
+const SMTP_TLS_PORT: u16 = 465;
+const SMTP_STARTTLS_PORT: u16 = 587;
 
 /// How long a refused password is not used. A directory locks an account after a few failed logins, and
 /// usually forgets them within this time.
-const LOGIN_PAUSE: Duration = Duration::from_secs(30 * 60);
+const REFUSED_LOGIN_BACKOFF: Duration = Duration::from_secs(30 * 60);
 
-/// A mail receiver.
-pub struct Mail {
+/// Sends notifications to the addresses of one mail receiver.
+pub struct MailSender {
     host: String,
     port: u16,
     tls: TlsParameters,
-    min_tls: MinVersion,
-    is_implicit: bool,
-    hello: ClientId,
+    min_tls: MinTlsVersion,
+    is_implicit_tls: bool,
+    hello_name: ClientId,
     /// The user, and the file with the password, which is read for each login.
     login: Option<(String, PathBuf)>,
-    refusal: Mutex<Option<Refusal>>,
+    refused_login: Mutex<Option<RefusedLogin>>,
     from: Mailbox,
     to: Vec<Mailbox>,
 }
 
 /// The last login, if the server refused it.
-struct Refusal {
+struct RefusedLogin {
     password: String,
     at: Instant,
     message: String,
 }
 
-impl Mail {
+impl MailSender {
     /// Reads the files that the settings name. Does not connect.
     pub fn new(settings: &Settings) -> anyhow::Result<Self> {
-        let is_implicit = settings
+        let is_implicit_tls = settings
             .implicit_tls
-            .unwrap_or(settings.port == Some(TLS_PORT));
-        let usual_port = if is_implicit { TLS_PORT } else { STARTTLS_PORT };
+            .unwrap_or(settings.port == Some(SMTP_TLS_PORT));
+        let default_port = if is_implicit_tls {
+            SMTP_TLS_PORT
+        } else {
+            SMTP_STARTTLS_PORT
+        };
         let login = match (&settings.user, &settings.password_file) {
             (Some(user), Some(file)) => {
-                secret(file)?;
+                read_secret(file)?;
                 Some((user.clone(), file.clone()))
             }
             (None, None) => None,
@@ -75,20 +79,20 @@ impl Mail {
         ensure!(!settings.to.is_empty(), "to: add at least one address");
         let from: Mailbox = mailbox(&settings.from)?;
         let system = nix::sys::utsname::uname().context("read this host's name")?;
-        let own_name = system.nodename().to_string_lossy();
+        let host_name = system.nodename().to_string_lossy();
         Ok(Self {
             host: settings.host.clone(),
-            port: settings.port.unwrap_or(usual_port),
-            tls: tls(settings)?,
+            port: settings.port.unwrap_or(default_port),
+            tls: tls_parameters(settings)?,
             min_tls: settings.min_tls,
-            is_implicit,
-            hello: hello(
+            is_implicit_tls,
+            hello_name: choose_hello_name(
                 settings.hello_name.as_deref(),
-                &own_name,
+                &host_name,
                 from.email.domain(),
             )?,
             login,
-            refusal: Mutex::default(),
+            refused_login: Mutex::default(),
             from,
             to: settings.to.iter().map(mailbox).collect::<Result<_, _>>()?,
         })
@@ -97,7 +101,7 @@ impl Mail {
     /// Blocks until the server has accepted the mail. Returns a warning if it refused some addresses.
     ///
     /// Each address gets its own connection, because lettre closes it at the first one that is refused.
-    pub fn send(&self, notification: &Notification) -> anyhow::Result<Option<String>> {
+    pub fn send(&self, notification: &AlertNotification) -> anyhow::Result<Option<String>> {
         let id = format!("<{}@{}>", notification.id(), self.from.email.domain());
         let mut message = Message::builder()
             .message_id(Some(id))
@@ -112,34 +116,34 @@ impl Mail {
         let mut refused = Vec::new();
         for to in &self.to {
             let envelope = Envelope::new(Some(self.from.email.clone()), vec![to.email.clone()])?;
-            let mut connection = self.open(notification.alerts.is_empty())?;
+            let mut connection = self.connect_and_log_in(notification.alerts.is_empty())?;
             match connection.send(&envelope, &message) {
                 // This says QUIT, and ignores a failure: the mail is accepted.
                 Ok(_) => connection.abort(),
                 Err(error) if error.is_permanent() && refused.len() + 1 < self.to.len() => {
                     refused.push(format!("{} ({error})", to.email));
                 }
-                Err(error) => return Err(self.explain(&error)),
+                Err(error) => return Err(self.explain_error(&error)),
             }
         }
         let warning = format!(
             "{} refused {}; correct or remove it",
-            self.server(),
+            self.server_address(),
             refused.join(", ")
         );
         Ok(Some(warning).filter(|_| !refused.is_empty()))
     }
 
     /// Connects and logs in. A test tries even a password that was just refused.
-    fn open(&self, is_test: bool) -> anyhow::Result<SmtpConnection> {
+    fn connect_and_log_in(&self, is_test: bool) -> anyhow::Result<SmtpConnection> {
         let Some((user, file)) = &self.login else {
             return self.connect();
         };
-        let password = secret(file)?;
-        if let Some(refusal) = &*lock(&self.refusal)
+        let password = read_secret(file)?;
+        if let Some(refusal) = &*lock(&self.refused_login)
             && !is_test
             && refusal.password == password
-            && refusal.at.elapsed() < LOGIN_PAUSE
+            && refusal.at.elapsed() < REFUSED_LOGIN_BACKOFF
         {
             bail!("{}", refusal.message);
         }
@@ -148,17 +152,17 @@ impl Mail {
         let credentials = Credentials::new(user.clone(), password.clone());
         match connection.auth(DEFAULT_MECHANISMS, &credentials) {
             Ok(_) => {
-                *lock(&self.refusal) = None;
+                *lock(&self.refused_login) = None;
                 Ok(connection)
             }
             Err(error) if error.is_permanent() => {
                 connection.abort();
                 let message = format!(
                     "{} refused the login ({error}); check user, password_file and the account. This password is tried only every {} minutes, and by `izar alerts test`",
-                    self.server(),
-                    LOGIN_PAUSE.as_secs() / 60
+                    self.server_address(),
+                    REFUSED_LOGIN_BACKOFF.as_secs() / 60
                 );
-                *lock(&self.refusal) = Some(Refusal {
+                *lock(&self.refused_login) = Some(RefusedLogin {
                     password,
                     at: Instant::now(),
                     message: message.clone(),
@@ -167,50 +171,59 @@ impl Mail {
             }
             Err(error) if error.is_client() => bail!(
                 "cannot log in at {} ({error}); enable AUTH PLAIN or LOGIN there, or remove user and password_file",
-                self.server()
+                self.server_address()
             ),
-            Err(error) => Err(self.explain(&error)),
+            Err(error) => Err(self.explain_error(&error)),
         }
     }
 
     fn connect(&self) -> anyhow::Result<SmtpConnection> {
         let address = (self.host.as_str(), self.port);
-        let implicit = self.is_implicit.then_some(&self.tls);
-        let mut connection =
-            SmtpConnection::connect(address, Some(TIMEOUT), &self.hello, implicit, None)
-                .map_err(|error| self.explain(&error))?;
-        if !self.is_implicit {
+        let implicit = self.is_implicit_tls.then_some(&self.tls);
+        let mut connection = SmtpConnection::connect(
+            address,
+            Some(RECEIVER_RESPONSE_TIMEOUT),
+            &self.hello_name,
+            implicit,
+            None,
+        )
+        .map_err(|error| self.explain_error(&error))?;
+        if !self.is_implicit_tls {
             connection
-                .starttls(&self.tls, &self.hello)
-                .map_err(|error| self.explain(&error))?;
+                .starttls(&self.tls, &self.hello_name)
+                .map_err(|error| self.explain_error(&error))?;
         }
         Ok(connection)
     }
 
-    fn server(&self) -> String {
+    fn server_address(&self) -> String {
         format!("{}:{}", self.host, self.port)
     }
 
-    fn explain(&self, error: &lettre::transport::smtp::Error) -> anyhow::Error {
-        let server = self.server();
+    fn explain_error(&self, error: &lettre::transport::smtp::Error) -> anyhow::Error {
+        let server = self.server_address();
         match error.status() {
             Some(_) => anyhow!(
                 "{server} refused the mail ({error}); check user, password_file, from, to and hello_name"
             ),
             None if is_timeout(error) => anyhow!(
                 "{server} did not answer within {} s; check the server, port and implicit_tls",
-                TIMEOUT.as_secs()
+                RECEIVER_RESPONSE_TIMEOUT.as_secs()
             ),
             None => anyhow!(
                 "cannot talk to {server} ({error}); check host, port and ca{}",
-                self.min_tls.advice("min_tls = \"1.2\"")
+                self.min_tls.handshake_hint("min_tls = \"1.2\"")
             ),
         }
     }
 }
 
-/// Strict relays refuse a greeting without a fully qualified name.
-fn hello(configured: Option<&str>, host: &str, domain: &str) -> anyhow::Result<ClientId> {
+/// The name for SMTP's EHLO. Strict relays refuse a greeting without a fully qualified name.
+fn choose_hello_name(
+    configured: Option<&str>,
+    host: &str,
+    domain: &str,
+) -> anyhow::Result<ClientId> {
     let is_label = |label: &str| {
         (1..=63).contains(&label.len())
             && label
@@ -241,14 +254,14 @@ fn is_timeout(error: &lettre::transport::smtp::Error) -> bool {
         .is_some_and(|source| matches!(source.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock))
 }
 
-fn tls(settings: &Settings) -> anyhow::Result<TlsParameters> {
+fn tls_parameters(settings: &Settings) -> anyhow::Result<TlsParameters> {
     let read = || -> anyhow::Result<_> {
         let parameters = TlsParameters::builder(settings.host.clone())
             .certificate_store(CertificateStore::None)
             .add_root_certificate(Certificate::from_pem(&std::fs::read(&settings.ca)?)?)
             .set_min_tls_version(match settings.min_tls {
-                MinVersion::Tls12 => TlsVersion::Tlsv12,
-                MinVersion::Tls13 => TlsVersion::Tlsv13,
+                MinTlsVersion::Tls12 => TlsVersion::Tlsv12,
+                MinTlsVersion::Tls13 => TlsVersion::Tlsv13,
             });
         Ok(parameters.build_rustls()?)
     };
@@ -261,10 +274,14 @@ mod tests {
 
     #[test]
     fn the_greeting_is_a_qualified_name() {
-        let greet = |host| hello(None, host, "example.org").unwrap().to_string();
+        let greet = |host| {
+            choose_hello_name(None, host, "example.org")
+                .unwrap()
+                .to_string()
+        };
         assert_eq!(greet("c1.example.net"), "c1.example.net");
         assert_eq!(greet("c1"), "c1.example.org");
         assert_eq!(greet("(none)"), "example.org");
-        assert!(hello(Some("two\r\nlines"), "c1", "example.org").is_err());
+        assert!(choose_hello_name(Some("two\r\nlines"), "c1", "example.org").is_err());
     }
 }

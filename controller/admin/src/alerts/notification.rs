@@ -2,28 +2,28 @@
 
 use std::fmt::Write;
 
-use izar_admin_types::alerts::Severity;
+use izar_admin_types::alerts::AlertSeverity;
 use izar_common::blob;
 use izar_common::id::{ClusterId, SiteId};
-use izar_config::alerts::Language;
+use izar_config::alerts::NotificationLanguage;
 use izar_state::calendar;
 use izar_state::cluster::alerts::Alert;
 use serde_json::{Value, json};
 
-use super::rules::{RULES, Rule};
+use super::rules::{ALERT_RULES, AlertRule};
 
-/// Alerts in one notification. More follow in the next one.
-pub const ALERT_LIMIT: usize = 500;
+/// The most alerts in one notification. More follow in the next one.
+pub const MAX_ALERTS_PER_NOTIFICATION: usize = 500;
 
 /// The longest text that is sent, in bytes. WeCom accepts 2,048.
-const TEXT_BYTES: usize = 1_900;
+const MAX_CHAT_MESSAGE_BYTES: usize = 1_900;
 
 /// One message to one receiver.
 #[derive(Debug, Clone)]
-pub struct Notification {
+pub struct AlertNotification {
     pub cluster: ClusterId,
     pub site: SiteId,
-    pub language: Language,
+    pub language: NotificationLanguage,
     /// Where browsers find the manual, if anywhere. Ends with a slash.
     pub manual_url: Option<String>,
     /// Empty in a test.
@@ -32,11 +32,11 @@ pub struct Notification {
     pub now_ms: u64,
 }
 
-impl Notification {
+impl AlertNotification {
     /// Stays the same if the same changes are sent again, even by another controller. Receivers can use it
     /// to drop duplicates.
     pub fn id(&self) -> String {
-        let changes = self.alerts.iter().map(Alert::change);
+        let changes = self.alerts.iter().map(Alert::last_change);
         let test_ms = self.alerts.is_empty().then_some(self.now_ms);
         let content = json!([
             self.cluster,
@@ -49,9 +49,12 @@ impl Notification {
 
     /// One line, about the most urgent alert.
     pub fn subject(&self) -> String {
-        let origin = self.origin();
-        let Some(first) = self.by_urgency().into_iter().next() else {
-            return format!("{origin} {}", self.pick(["Test notification", "测试通知"]));
+        let origin = self.site_prefix();
+        let Some(first) = self.alerts_by_urgency().into_iter().next() else {
+            return format!(
+                "{origin} {}",
+                self.localize(["Test notification", "测试通知"])
+            );
         };
         match self.alerts.len() - 1 {
             0 => format!("{origin} {}", self.headline(first)),
@@ -66,38 +69,43 @@ impl Notification {
                 "This receiver works. No action is needed.",
                 "接收方配置正常，无需处理。",
             ];
-            return format!("{}\n", self.pick(test));
+            return format!("{}\n", self.localize(test));
         }
-        let paragraphs = self.by_urgency().into_iter().map(|one| self.paragraph(one));
+        let paragraphs = self
+            .alerts_by_urgency()
+            .into_iter()
+            .map(|alert| self.paragraph(alert));
         paragraphs.collect::<Vec<_>>().join("\n")
     }
 
     /// The subject and as much of the body as a chat message can hold.
-    pub fn short_text(&self) -> String {
+    pub fn chat_text(&self) -> String {
         let text = match self.alerts.len() {
-            1 => format!("{} {}", self.origin(), self.body()),
+            1 => format!("{} {}", self.site_prefix(), self.body()),
             _ => format!("{}\n\n{}", self.subject(), self.body()),
         };
-        if text.len() <= TEXT_BYTES {
+        if text.len() <= MAX_CHAT_MESSAGE_BYTES {
             return text;
         }
-        let rest = [
+        let truncation_hint = [
             "Run `izar alerts list` to see all of them.",
             "执行 `izar alerts list` 查看全部告警。",
         ];
-        let fitting = &text[..text.floor_char_boundary(TEXT_BYTES)];
-        let whole = fitting.rsplit_once("\n\n").map_or(fitting, |parts| parts.0);
-        format!("{whole}\n\n{}", self.pick(rest))
+        let fitting = &text[..text.floor_char_boundary(MAX_CHAT_MESSAGE_BYTES)];
+        let whole_paragraphs = fitting
+            .rsplit_once("\n\n")
+            .map_or(fitting, |halves| halves.0);
+        format!("{whole_paragraphs}\n\n{}", self.localize(truncation_hint))
     }
 
     /// The payload of a webhook; see `docs/alerts.md`.
-    pub fn json(&self) -> Value {
+    pub fn webhook_payload(&self) -> Value {
         let describe = |alert: &Alert| {
             json!({
                 "rule": alert.name.rule,
                 "subject": alert.name.subject,
                 "status": if alert.is_firing() { "firing" } else { "resolved" },
-                "severity": rule(alert).map(|rule| rule.severity),
+                "severity": rule_of(alert).map(|rule| rule.severity),
                 "detail": alert.detail,
                 "fired_at": calendar::format_time(alert.fired_ms),
                 "resolved_at": alert.resolved_ms.map(calendar::format_time),
@@ -116,31 +124,32 @@ impl Notification {
         })
     }
 
-    fn origin(&self) -> String {
+    fn site_prefix(&self) -> String {
         format!("[Izar {}/{}]", self.cluster, self.site)
     }
 
-    fn by_urgency(&self) -> Vec<&Alert> {
+    fn alerts_by_urgency(&self) -> Vec<&Alert> {
         let mut alerts: Vec<_> = self.alerts.iter().collect();
-        alerts.sort_by_key(|alert| (!alert.is_firing(), rule(alert).map(|rule| rule.severity)));
+        alerts.sort_by_key(|alert| (!alert.is_firing(), rule_of(alert).map(|rule| rule.severity)));
         alerts
     }
 
     fn headline(&self, alert: &Alert) -> String {
-        let state = match rule(alert).map(|rule| rule.severity) {
+        let state = match rule_of(alert).map(|rule| rule.severity) {
             _ if !alert.is_firing() => ["RESOLVED: ", "已恢复："],
-            Some(Severity::Critical) => ["CRITICAL: ", "严重："],
+            Some(AlertSeverity::Critical) => ["CRITICAL: ", "严重："],
             _ => ["WARNING: ", "警告："],
         };
-        let title = rule(alert).map_or(alert.name.rule.as_str(), |rule| self.pick(rule.title));
-        format!("{}{title} ({})", self.pick(state), alert.name.subject)
+        let title =
+            rule_of(alert).map_or(alert.name.rule.as_str(), |rule| self.localize(rule.title));
+        format!("{}{title} ({})", self.localize(state), alert.name.subject)
     }
 
     fn paragraph(&self, alert: &Alert) -> String {
         let mut text = self.headline(alert) + "\n";
         let mut line = |label, value: &str| {
             if !value.is_empty() {
-                let _ = writeln!(text, "{}{value}", self.pick(label));
+                let _ = writeln!(text, "{}{value}", self.localize(label));
             }
         };
         line(["Rule: ", "规则："], &alert.name.rule);
@@ -149,10 +158,10 @@ impl Notification {
             ["Fired: ", "触发时间："],
             &calendar::format_time(alert.fired_ms),
         );
-        match (alert.resolved_ms, rule(alert)) {
+        match (alert.resolved_ms, rule_of(alert)) {
             (Some(ms), _) => line(["Resolved: ", "恢复时间："], &calendar::format_time(ms)),
             (None, Some(rule)) => {
-                line(["What to do: ", "处理建议："], self.pick(rule.advice));
+                line(["What to do: ", "处理建议："], self.localize(rule.advice));
                 let url = self.runbook_url(alert).unwrap_or_default();
                 line(["Runbook: ", "运维手册："], &url);
             }
@@ -164,35 +173,35 @@ impl Notification {
     /// The alert's row in the runbook.
     fn runbook_url(&self, alert: &Alert) -> Option<String> {
         let manual = self.manual_url.as_ref()?;
-        let page = self.pick(["operating.html", "zh-CN/operating.html"]);
-        Some(format!("{manual}{page}#{}", rule(alert)?.name))
+        let page = self.localize(["operating.html", "zh-CN/operating.html"]);
+        Some(format!("{manual}{page}#{}", rule_of(alert)?.name))
     }
 
-    fn pick(&self, texts: [&'static str; 2]) -> &'static str {
+    fn localize(&self, texts: [&'static str; 2]) -> &'static str {
         texts[self.language as usize]
     }
 }
 
 /// `None` if a newer version fired the alert.
-fn rule(alert: &Alert) -> Option<&'static Rule> {
-    RULES.iter().find(|rule| rule.name == alert.name.rule)
+fn rule_of(alert: &Alert) -> Option<&'static AlertRule> {
+    ALERT_RULES.iter().find(|rule| rule.name == alert.name.rule)
 }
 
 #[cfg(test)]
 mod tests {
-    use izar_state::cluster::alerts::Name;
+    use izar_state::cluster::alerts::AlertId;
 
     use super::*;
 
-    fn notification(rules: &[&str]) -> Notification {
+    fn notification(rules: &[&str]) -> AlertNotification {
         let alert = |rule: &&str| {
             let (rule, subject) = (rule.to_string(), "a1".into());
-            Alert::new(Name { rule, subject }, "96 %".into(), 1_798_200_000_000)
+            Alert::new(AlertId { rule, subject }, "96 %".into(), 1_798_200_000_000)
         };
-        Notification {
+        AlertNotification {
             cluster: "bank".parse().unwrap(),
             site: "east".parse().unwrap(),
-            language: Language::English,
+            language: NotificationLanguage::English,
             manual_url: None,
             alerts: rules.iter().map(alert).collect(),
             now_ms: 1_798_200_001_000,
@@ -216,19 +225,22 @@ mod tests {
     fn an_alert_links_to_the_runbook_only_if_the_manual_is_served() {
         let mut busy = notification(&["IzarGpuBusy"]);
         assert!(!busy.body().contains("Runbook"));
-        assert!(busy.json()["data"]["alerts"][0]["runbook_url"].is_null());
+        assert!(busy.webhook_payload()["data"]["alerts"][0]["runbook_url"].is_null());
 
         busy.manual_url = Some("https://c1:8443/manual/".into());
-        busy.language = Language::Chinese;
+        busy.language = NotificationLanguage::Chinese;
         let url = "https://c1:8443/manual/zh-CN/operating.html#IzarGpuBusy";
         assert!(busy.body().ends_with(&format!("运维手册：{url}\n")));
-        assert_eq!(busy.json()["data"]["alerts"][0]["runbook_url"], url);
+        assert_eq!(
+            busy.webhook_payload()["data"]["alerts"][0]["runbook_url"],
+            url
+        );
     }
 
     #[test]
     fn a_repeated_notification_keeps_its_id() {
         let first = notification(&["IzarGpuBusy"]);
-        let mut again = Notification {
+        let mut again = AlertNotification {
             now_ms: 7,
             ..first.clone()
         };
@@ -239,9 +251,9 @@ mod tests {
 
     #[test]
     fn a_storm_fits_into_one_chat_message() {
-        let mut storm = notification(&["IzarGpuBusy"; ALERT_LIMIT]);
-        storm.language = Language::Chinese;
-        let text = storm.short_text();
+        let mut storm = notification(&["IzarGpuBusy"; MAX_ALERTS_PER_NOTIFICATION]);
+        storm.language = NotificationLanguage::Chinese;
+        let text = storm.chat_text();
         assert!(text.len() <= 2048 && text.contains("(+499)"), "{text}");
         assert!(text.ends_with("配额。\n\n执行 `izar alerts list` 查看全部告警。"));
     }

@@ -5,31 +5,31 @@
 
 use std::collections::BTreeMap;
 
-use izar_admin_types::alerts::{Alarm, Neighbour, Severity, Threshold};
-use izar_admin_types::sites::Report;
-use izar_common::health::gpu::{State, View};
-use izar_common::health::{Machine, WorkerState};
+use izar_admin_types::alerts::{AlertSeverity, AlertThreshold, ControllerAlarm, ExternalService};
+use izar_admin_types::sites::PartnerSiteReport;
+use izar_common::health::gpu::{GpuState, GpuStatus};
+use izar_common::health::{MachineStatus, WorkerState};
 use izar_common::id::{NodeId, SiteId};
-use izar_common::wire::agent::Troubles;
-use izar_config::alerts::Settings;
+use izar_common::wire::agent::AgentIncidents;
+use izar_config::alerts::AlertSettings;
 use izar_scheduler::fleet::AgentView;
 use izar_scheduler::planner;
-use izar_state::Config;
-use izar_state::cluster::alerts::{Alerts, Name};
-use izar_state::reports::QuotaMeter;
+use izar_state::ReplicatedConfig;
+use izar_state::cluster::alerts::{AlertId, AlertTable};
+use izar_state::reports::DailyQuotaUsage;
 use izar_state::sites::conflicts::RecentConflict;
 
-use crate::monitor::Snapshot;
-use crate::monitor::history::Traffic;
+use crate::monitor::MonitorSnapshot;
+use crate::monitor::history::TrafficCounters;
 
 mod table;
-pub use table::RULES;
+pub use table::ALERT_RULES;
 
 /// The rule that cannot use the replicated state, because it fires when nothing can be replicated.
-pub const NO_LEADER: &str = "IzarNoLeader";
+pub const NO_LEADER_RULE: &str = "IzarNoLeader";
 
-/// The rules for which failures that recur count as one that lasts, beside those about neighbours.
-const RECURRING: &[&str] = &[
+/// The rules for which recurring failures count as one lasting failure, besides those about external services.
+const RECURRING_FAILURE_RULES: &[&str] = &[
     "IzarErrorRateHigh",
     "IzarQueueRefuses",
     "IzarControllerDown",
@@ -44,133 +44,133 @@ const RECURRING: &[&str] = &[
 ];
 
 /// A disk is nearly full below this size, or below the rule's share.
-const LOW_DISK_BYTES: u64 = 2 << 30;
+const MIN_FREE_DISK_BYTES: u64 = 2 << 30;
 /// On a quiet site, one or two errors are a high rate, but no reason to wake anybody.
-const FEWEST_ERRORS: u64 = 5;
+const MIN_ERRORS_TO_ALERT: u64 = 5;
 /// How long a conflict between the sites is reported.
-const CONFLICT_MS: u64 = 3_600_000;
+const SITE_CONFLICT_ALERT_MS: u64 = 3_600_000;
 /// The longest detail that is stored.
-const DETAIL_CHARACTERS: usize = 300;
+const MAX_ALERT_DETAIL_CHARS: usize = 300;
 
-/// A condition that needs a person.
+/// An alert rule: a condition that needs a person's attention.
 #[derive(Debug, Clone)]
-pub struct Rule {
+pub struct AlertRule {
     pub name: &'static str,
-    pub severity: Severity,
+    pub severity: AlertSeverity,
     /// How long the condition must hold before the alert fires.
     pub for_s: u64,
-    pub threshold: Threshold,
+    pub threshold: AlertThreshold,
     /// What is wrong, in English and in Chinese.
     pub title: [&'static str; 2],
     /// What to do first, likewise.
     pub advice: [&'static str; 2],
-    check: fn(&Facts<'_>, f64, &mut Findings),
+    check: fn(&AlertRuleInputs<'_>, f64, &mut RuleFindings),
 }
 
 /// Everything that rules look at.
-pub struct Facts<'a> {
+pub struct AlertRuleInputs<'a> {
     pub now_ms: u64,
     pub site: &'a SiteId,
     pub node: &'a NodeId,
     pub has_leader: bool,
     /// The Raft term.
     pub term: u64,
-    pub snapshot: &'a Snapshot,
+    pub snapshot: &'a MonitorSnapshot,
     /// The site's recent traffic; `None` in the first seconds of a controller.
-    pub traffic: Option<&'a Traffic>,
-    pub config: &'a Config,
-    pub partner: Option<&'a Report>,
+    pub traffic: Option<&'a TrafficCounters>,
+    pub config: &'a ReplicatedConfig,
+    pub partner: Option<&'a PartnerSiteReport>,
     pub conflicts: &'a [RecentConflict],
     pub last_backup_ms: Option<u64>,
-    pub quotas: &'a [QuotaMeter],
+    pub quotas: &'a [DailyQuotaUsage],
     /// The alerts that have fired so far.
-    pub known: &'a Alerts,
+    pub alerts: &'a AlertTable,
 }
 
 /// The result of one rule. Subjects that appear nowhere are fine.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Findings {
+pub struct RuleFindings {
     /// The subjects for which the condition holds, each with its value or reason.
-    pub holds: BTreeMap<String, String>,
+    pub failing: BTreeMap<String, String>,
     /// The subjects without data. They keep their state. A reason is given if an operator can fix it.
-    pub unknown: BTreeMap<String, Option<&'static str>>,
-    /// A number for each subject and process, which changes when that restarts. It reveals failures
-    /// between two evaluations. A change to 0 is a fresh start, not a failure.
-    pub runs: BTreeMap<(String, String), u64>,
+    pub no_data: BTreeMap<String, Option<&'static str>>,
+    /// A number for each subject and process, which changes when the process restarts. It reveals failures between two
+    /// evaluations. A change to 0 is a fresh start, not a failure.
+    pub run_ids: BTreeMap<(String, String), u64>,
 }
 
-impl Rule {
-    pub fn evaluate(&self, facts: &Facts<'_>) -> Findings {
-        let mut findings = Findings::default();
+impl AlertRule {
+    pub fn evaluate(&self, inputs: &AlertRuleInputs<'_>) -> RuleFindings {
+        let mut findings = RuleFindings::default();
         let limit = match self.threshold {
-            Threshold::None => 0.0,
-            Threshold::Seconds(limit) | Threshold::Ratio(limit) => limit,
+            AlertThreshold::None => 0.0,
+            AlertThreshold::Seconds(limit) | AlertThreshold::Ratio(limit) => limit,
         };
-        (self.check)(facts, limit, &mut findings);
+        (self.check)(inputs, limit, &mut findings);
 
-        // An agent that is away has not recovered, even if this controller has never heard of it.
-        for (name, alert) in &facts.known.alerts {
+        // A disconnected agent has not recovered, even if this controller has never had a report from it.
+        for (name, alert) in &inputs.alerts.alerts {
             let is_open = name.rule == self.name && alert.is_firing();
-            if is_open && agent_of(name).is_some_and(|agent| facts.is_missing(agent)) {
-                findings.unknown.insert(name.subject.clone(), None);
+            if is_open && agent_of(name).is_some_and(|agent| inputs.is_agent_missing(agent)) {
+                findings.no_data.insert(name.subject.clone(), None);
             }
         }
         findings
     }
 }
 
-/// The rules that are enabled, with their changes.
-pub fn enabled(settings: &Settings) -> Vec<Rule> {
-    let changed = |rule: &Rule| {
-        let change = settings.rules.get(rule.name).cloned().unwrap_or_default();
+/// The rules that are enabled, with the overrides from the settings.
+pub fn enabled_rules(settings: &AlertSettings) -> Vec<AlertRule> {
+    let with_overrides = |rule: &AlertRule| {
+        let overrides = settings.rules.get(rule.name).cloned().unwrap_or_default();
         let mut rule = rule.clone();
-        rule.for_s = change.for_s.unwrap_or(rule.for_s);
-        if let Threshold::Seconds(limit) | Threshold::Ratio(limit) = &mut rule.threshold {
-            *limit = change.threshold.unwrap_or(*limit);
+        rule.for_s = overrides.for_s.unwrap_or(rule.for_s);
+        if let AlertThreshold::Seconds(limit) | AlertThreshold::Ratio(limit) = &mut rule.threshold {
+            *limit = overrides.threshold.unwrap_or(*limit);
         }
-        change.enabled.unwrap_or(true).then_some(rule)
+        overrides.enabled.unwrap_or(true).then_some(rule)
     };
-    RULES.iter().filter_map(changed).collect()
+    ALERT_RULES.iter().filter_map(with_overrides).collect()
 }
 
 /// Whether failures that recur make a rule fire, although none of them lasts.
 pub fn counts_recurrences(rule: &str) -> bool {
-    RECURRING.contains(&rule) || Neighbour::of_rule(rule).is_some()
+    RECURRING_FAILURE_RULES.contains(&rule) || ExternalService::of_rule(rule).is_some()
 }
 
 /// The agent that an alert is about, if its subject is an agent or a GPU.
-pub fn agent_of(name: &Name) -> Option<&str> {
-    let is_about_one = name.rule.starts_with("IzarAgent") || name.rule.starts_with("IzarGpu");
-    name.subject.split('/').next().filter(|_| is_about_one)
+pub fn agent_of(name: &AlertId) -> Option<&str> {
+    let is_about_agent = name.rule.starts_with("IzarAgent") || name.rule.starts_with("IzarGpu");
+    name.subject.split('/').next().filter(|_| is_about_agent)
 }
 
-impl Findings {
+impl RuleFindings {
     fn add(&mut self, subject: impl ToString, detail: impl AsRef<str>) {
-        let detail = detail.as_ref().chars().take(DETAIL_CHARACTERS);
+        let detail = detail.as_ref().chars().take(MAX_ALERT_DETAIL_CHARS);
         let plain = detail.map(|c| if c.is_control() { ' ' } else { c });
-        self.holds.insert(subject.to_string(), plain.collect());
+        self.failing.insert(subject.to_string(), plain.collect());
     }
 
-    fn add_run(&mut self, subject: impl ToString, process: impl ToString, run: u64) {
-        self.runs
-            .insert((subject.to_string(), process.to_string()), run);
+    fn add_run_id(&mut self, subject: impl ToString, process: impl ToString, run_id: u64) {
+        self.run_ids
+            .insert((subject.to_string(), process.to_string()), run_id);
     }
 }
 
-impl Facts<'_> {
-    /// An agent that was cordoned or drained is in maintenance, and may be away.
-    fn is_missing(&self, agent: &str) -> bool {
+impl AlertRuleInputs<'_> {
+    /// An agent that was cordoned or drained is in maintenance, and may be disconnected.
+    fn is_agent_missing(&self, agent: &str) -> bool {
         let view = self.snapshot.fleet.agents.get(agent);
         !view.is_some_and(|view| view.connected) && !self.config.standings.contains_key(agent)
     }
 
-    fn connected(&self) -> impl Iterator<Item = (&NodeId, &AgentView)> {
+    fn connected_agents(&self) -> impl Iterator<Item = (&NodeId, &AgentView)> {
         let agents = self.snapshot.fleet.agents.iter();
         agents.filter(|(_, view)| view.connected)
     }
 
     /// Every GPU as it was last reported, and whether its agent is connected.
-    fn gpus(&self) -> impl Iterator<Item = (&NodeId, &View, bool)> {
+    fn gpus(&self) -> impl Iterator<Item = (&NodeId, &GpuStatus, bool)> {
         self.snapshot.fleet.agents.iter().flat_map(|(agent, view)| {
             let gpus = view.report.iter().flat_map(|report| &report.health.gpus);
             gpus.map(move |gpu| (agent, gpu, view.connected))
@@ -178,330 +178,396 @@ impl Facts<'_> {
     }
 }
 
-fn percent(ratio: f64) -> String {
+fn format_percent(ratio: f64) -> String {
     format!("{:.1} %", ratio * 100.0)
 }
 
-fn gpu_name(agent: &NodeId, gpu: &View) -> String {
+fn gpu_name(agent: &NodeId, gpu: &GpuStatus) -> String {
     format!("{agent}/gpu{}", gpu.index)
 }
 
-fn slow_first_token(facts: &Facts<'_>, limit_s: f64, found: &mut Findings) {
-    for (deployment, latencies) in facts.traffic.iter().flat_map(|all| &all.first_token) {
+fn slow_first_token(inputs: &AlertRuleInputs<'_>, limit_s: f64, findings: &mut RuleFindings) {
+    for (deployment, latencies) in inputs
+        .traffic
+        .iter()
+        .flat_map(|traffic| &traffic.first_token)
+    {
         if let Some(p95) = latencies.quantile(0.95).filter(|p95| *p95 > limit_s) {
-            found.add(deployment, format!("p95 {:.0} ms", p95 * 1000.0));
+            findings.add(deployment, format!("p95 {:.0} ms", p95 * 1000.0));
         }
     }
 }
 
-fn high_error_rate(facts: &Facts<'_>, limit: f64, found: &mut Findings) {
-    if let Some(traffic) = facts.traffic {
+fn high_error_rate(inputs: &AlertRuleInputs<'_>, limit: f64, findings: &mut RuleFindings) {
+    if let Some(traffic) = inputs.traffic {
         let rate = traffic.errors as f64 / traffic.answers.max(1) as f64;
-        if rate > limit && traffic.errors >= FEWEST_ERRORS {
-            found.add(facts.site, percent(rate.min(1.0)));
+        if rate > limit && traffic.errors >= MIN_ERRORS_TO_ALERT {
+            findings.add(inputs.site, format_percent(rate.min(1.0)));
         }
     }
 }
 
-fn refusing_queue(facts: &Facts<'_>, _: f64, found: &mut Findings) {
-    if facts.traffic.is_some_and(|traffic| traffic.refused > 0) {
-        found.add(facts.site, "");
+fn refusing_queue(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+    if inputs.traffic.is_some_and(|traffic| traffic.refused > 0) {
+        findings.add(inputs.site, "");
     }
 }
 
-fn busy_gpu(facts: &Facts<'_>, limit: f64, found: &mut Findings) {
-    const UNREPORTED: &str =
+fn busy_gpu(inputs: &AlertRuleInputs<'_>, limit: f64, findings: &mut RuleFindings) {
+    const NO_GPU_UTILIZATION_REASON: &str =
         "the driver does not report its utilization; check it with nvidia-smi, or disable the rule";
-    for (agent, gpu, _) in facts.gpus().filter(|(.., connected)| *connected) {
+    for (agent, gpu, _) in inputs.gpus().filter(|(.., connected)| *connected) {
         match gpu.utilization_percent.map(|used| f64::from(used) / 100.0) {
-            Some(used) if used > limit => found.add(gpu_name(agent, gpu), percent(used)),
-            None if gpu.state == State::Healthy => {
-                found.unknown.insert(gpu_name(agent, gpu), Some(UNREPORTED));
+            Some(used) if used > limit => findings.add(gpu_name(agent, gpu), format_percent(used)),
+            None if gpu.state == GpuState::Healthy => {
+                findings
+                    .no_data
+                    .insert(gpu_name(agent, gpu), Some(NO_GPU_UTILIZATION_REASON));
             }
             _ => {}
         }
     }
 }
 
-fn gpu_in(state: State, facts: &Facts<'_>, found: &mut Findings) {
-    for (agent, gpu, _) in facts.gpus().filter(|(_, gpu, _)| gpu.state == state) {
-        found.add(gpu_name(agent, gpu), &gpu.reason);
+fn gpus_in_state(state: GpuState, inputs: &AlertRuleInputs<'_>, findings: &mut RuleFindings) {
+    for (agent, gpu, _) in inputs.gpus().filter(|(_, gpu, _)| gpu.state == state) {
+        findings.add(gpu_name(agent, gpu), &gpu.reason);
     }
 }
 
-fn faulty_server(facts: &Facts<'_>, _: f64, found: &mut Findings) {
-    for (agent, view) in facts.connected() {
+fn faulty_server(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+    for (agent, view) in inputs.connected_agents() {
         let fault = view.report.as_ref().map(|report| &report.health.fault);
         if let Some(fault) = fault.filter(|fault| !fault.is_empty()) {
-            found.add(agent, fault);
+            findings.add(agent, fault);
         }
     }
 }
 
-fn no_leader(facts: &Facts<'_>, _: f64, found: &mut Findings) {
-    if !facts.has_leader {
-        found.add(facts.node, "");
+fn no_leader(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+    if !inputs.has_leader {
+        findings.add(inputs.node, "");
     }
 }
 
-/// No single election is a fault, so this holds only when they recur.
-fn elections(facts: &Facts<'_>, _: f64, found: &mut Findings) {
-    found.add_run(facts.site, "", facts.term);
+/// No single election is a fault, so this rule fires only when elections recur.
+fn recurring_elections(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+    findings.add_run_id(inputs.site, "", inputs.term);
 }
 
-fn silent_controller(facts: &Facts<'_>, _: f64, found: &mut Findings) {
-    for (node, reading) in &facts.snapshot.controllers {
+fn unreachable_controller(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+    for (node, reading) in &inputs.snapshot.controllers {
         match reading {
-            Some(reading) => found.add_run(node, "", reading.incarnation),
-            None => found.add(node, ""),
+            Some(reading) => findings.add_run_id(node, "", reading.incarnation),
+            None => findings.add(node, ""),
         }
     }
 }
 
-fn disconnected_agent(facts: &Facts<'_>, _: f64, found: &mut Findings) {
-    for (agent, view) in facts.connected() {
+fn disconnected_agent(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+    for (agent, view) in inputs.connected_agents() {
         if let Some(report) = &view.report
-            && !facts.config.standings.contains_key(agent)
+            && !inputs.config.standings.contains_key(agent)
         {
-            found.add_run(agent, "", report.pid.into());
+            findings.add_run_id(agent, "", report.pid.into());
         }
     }
-    let planned = facts.config.plan.agents();
-    for agent in facts.snapshot.fleet.agents.keys().chain(planned) {
-        if facts.is_missing(agent.as_str()) {
-            found.add(agent, "");
+    let planned = inputs.config.plan.agents();
+    for agent in inputs.snapshot.fleet.agents.keys().chain(planned) {
+        if inputs.is_agent_missing(agent.as_str()) {
+            findings.add(agent, "");
         }
     }
 }
 
-fn missing_replicas(facts: &Facts<'_>, _: f64, found: &mut Findings) {
-    for (deployment, ready) in planner::ready(facts.config, &facts.snapshot.fleet) {
-        if ready < facts.config.min_replicas(deployment) {
-            found.add(&deployment.id, format!("{ready} / {}", deployment.replicas));
+fn missing_replicas(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+    for (deployment, ready) in planner::ready_replica_counts(inputs.config, &inputs.snapshot.fleet)
+    {
+        if ready < inputs.config.min_replicas(deployment) {
+            findings.add(&deployment.id, format!("{ready} / {}", deployment.replicas));
         }
     }
 }
 
 /// A worker that keeps failing alternates between loading and waiting, and starts afresh after a move.
-fn failing_workers(facts: &Facts<'_>, _: f64, found: &mut Findings) {
-    for place in facts.config.plan.workers.values() {
-        if facts.is_missing(place.agent.as_str()) {
-            found.unknown.insert(place.deployment.to_string(), None);
+fn failing_workers(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+    for placement in inputs.config.plan.workers.values() {
+        if inputs.is_agent_missing(placement.agent.as_str()) {
+            findings
+                .no_data
+                .insert(placement.deployment.to_string(), None);
         }
     }
-    for (agent, view) in facts.connected() {
+    for (agent, view) in inputs.connected_agents() {
         for worker in view.workers() {
             let process = format!("{agent}/{}", worker.worker);
-            found.add_run(&worker.deployment, process, worker.restarts.into());
+            findings.add_run_id(&worker.deployment, process, worker.restarts.into());
             let is_starting = matches!(worker.state, WorkerState::Fetching | WorkerState::Loading);
-            let mut setbacks = facts.snapshot.fleet.setbacks(&worker.deployment);
+            let mut crash_loops = inputs
+                .snapshot
+                .fleet
+                .crash_loop_histories(&worker.deployment);
             if worker.state == WorkerState::Backoff {
-                found.add(&worker.deployment, format!("{agent}: {}", worker.detail));
-            } else if is_starting && (worker.restarts > 0 || setbacks.next().is_some()) {
-                found.unknown.insert(worker.deployment.to_string(), None);
+                findings.add(&worker.deployment, format!("{agent}: {}", worker.detail));
+            } else if is_starting && (worker.restarts > 0 || crash_loops.next().is_some()) {
+                findings.no_data.insert(worker.deployment.to_string(), None);
             }
         }
     }
 }
 
-fn failed_change(facts: &Facts<'_>, _: f64, found: &mut Findings) {
-    for id in facts.config.deployments.keys() {
-        if let Some(failure) = facts.config.failed_change(id) {
-            found.add(id, &failure.reason);
+fn failed_change(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+    for id in inputs.config.deployments.keys() {
+        if let Some(failure) = inputs.config.failed_change(id) {
+            findings.add(id, &failure.reason);
         }
     }
 }
 
-fn cloned_agent(facts: &Facts<'_>, _: f64, found: &mut Findings) {
-    for (agent, _) in facts.connected().filter(|(_, view)| view.is_cloned()) {
-        found.add(agent, "");
+fn cloned_agent(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+    for (agent, _) in inputs
+        .connected_agents()
+        .filter(|(_, view)| view.is_cloned())
+    {
+        findings.add(agent, "");
     }
 }
 
-fn slow_worker(facts: &Facts<'_>, _: f64, found: &mut Findings) {
-    for (worker, reason) in facts.connected().flat_map(|(_, view)| &view.slow) {
-        found.add(worker, reason);
+fn slow_worker(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+    for (worker, reason) in inputs
+        .connected_agents()
+        .flat_map(|(_, view)| &view.slow_workers)
+    {
+        findings.add(worker, reason);
     }
 }
 
-fn erring_worker(facts: &Facts<'_>, _: f64, found: &mut Findings) {
-    for (worker, reason) in facts.connected().flat_map(|(_, view)| &view.failing) {
-        found.add(worker, reason);
+fn worker_failing_requests(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+    for (worker, reason) in inputs
+        .connected_agents()
+        .flat_map(|(_, view)| &view.failing_workers)
+    {
+        findings.add(worker, reason);
     }
 }
 
-fn crashing_request(facts: &Facts<'_>, _: f64, found: &mut Findings) {
+fn crashing_request(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
     let mut crashed: BTreeMap<_, Vec<&str>> = BTreeMap::new();
-    for (key, deployment) in facts.snapshot.fleet.suspects.refused() {
+    for (key, deployment) in inputs.snapshot.fleet.suspects.refused_keys() {
         crashed.entry(key).or_default().push(deployment.as_str());
     }
     for (key, deployments) in crashed {
-        found.add(key, deployments.join(", "));
+        findings.add(key, deployments.join(", "));
     }
 }
 
-fn avoided_server(facts: &Facts<'_>, _: f64, found: &mut Findings) {
-    for (agent, view) in facts.connected() {
-        let failed: Vec<_> = view.restarts.failed().map(|id| id.as_str()).collect();
+fn avoided_server(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+    for (agent, view) in inputs.connected_agents() {
+        let failed: Vec<_> = view
+            .restarts
+            .failed_deployments()
+            .map(|id| id.as_str())
+            .collect();
         if !failed.is_empty() {
-            found.add(agent, failed.join(", "));
+            findings.add(agent, failed.join(", "));
         }
     }
 }
 
-fn old_backup(facts: &Facts<'_>, limit_s: f64, found: &mut Findings) {
-    let age_ms = facts
+fn old_backup(inputs: &AlertRuleInputs<'_>, limit_s: f64, findings: &mut RuleFindings) {
+    let age_ms = inputs
         .now_ms
-        .saturating_sub(facts.last_backup_ms.unwrap_or(0));
+        .saturating_sub(inputs.last_backup_ms.unwrap_or(0));
     if age_ms as f64 / 1000.0 > limit_s {
-        found.add(facts.site, "");
+        findings.add(inputs.site, "");
     }
 }
 
-fn controllers_differ(facts: &Facts<'_>, _: f64, found: &mut Findings) {
-    let comparison = facts.snapshot.compare();
+fn controllers_differ(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+    let comparison = inputs.snapshot.compare_fingerprints();
     if !comparison.differences.is_empty() {
-        found.add(facts.site, comparison.differences.join("; "));
+        findings.add(inputs.site, comparison.differences.join("; "));
     } else if !comparison.is_complete {
-        found.unknown.insert(facts.site.to_string(), None);
+        findings.no_data.insert(inputs.site.to_string(), None);
     }
 }
 
-/// One alert for each neighbour, however many controllers cannot use it.
-fn neighbour_down(kind: Neighbour, facts: &Facts<'_>, found: &mut Findings) {
-    for (node, reading) in facts.snapshot.readings() {
+/// One alert for each external service, however many controllers cannot use it.
+fn external_service_down(
+    kind: ExternalService,
+    inputs: &AlertRuleInputs<'_>,
+    findings: &mut RuleFindings,
+) {
+    for (node, reading) in inputs.snapshot.readings() {
         for outage in reading.outages_of(kind) {
-            found.add(&outage.name, format!("{node}: {}", outage.cause));
+            findings.add(&outage.name, format!("{node}: {}", outage.cause));
         }
     }
 }
 
-/// One alert for each controller that cannot use a neighbour.
-fn cut_off_controller(kind: Neighbour, facts: &Facts<'_>, found: &mut Findings) {
-    for (node, reading) in &facts.snapshot.controllers {
+/// One alert for each controller that cannot use an external service.
+fn controller_lacks_service(
+    kind: ExternalService,
+    inputs: &AlertRuleInputs<'_>,
+    findings: &mut RuleFindings,
+) {
+    for (node, reading) in &inputs.snapshot.controllers {
         let Some(reading) = reading else {
-            found.unknown.insert(node.to_string(), None);
+            findings.no_data.insert(node.to_string(), None);
             continue;
         };
         let causes: Vec<_> = reading
             .outages_of(kind)
             .into_iter()
-            .map(|one| one.cause)
+            .map(|outage| outage.cause)
             .collect();
         if !causes.is_empty() {
-            found.add(node, causes.join("; "));
+            findings.add(node, causes.join("; "));
         }
     }
 }
 
-fn controller_alarm(alarm: Alarm, facts: &Facts<'_>, found: &mut Findings) {
-    for (node, reading) in &facts.snapshot.controllers {
+fn controller_alarm(
+    alarm: ControllerAlarm,
+    inputs: &AlertRuleInputs<'_>,
+    findings: &mut RuleFindings,
+) {
+    for (node, reading) in &inputs.snapshot.controllers {
         match reading
             .as_ref()
             .map(|reading| reading.alarms.get(alarm.name()))
         {
-            Some(Some(cause)) => found.add(node, cause),
+            Some(Some(cause)) => findings.add(node, cause),
             Some(None) => {}
-            None => drop(found.unknown.insert(node.to_string(), None)),
+            None => drop(findings.no_data.insert(node.to_string(), None)),
         }
     }
 }
 
 /// One alert for a condition that several controllers may report.
-fn site_alarm(alarm: Alarm, facts: &Facts<'_>, found: &mut Findings) {
-    let mut readings = facts.snapshot.readings();
+fn site_alarm(alarm: ControllerAlarm, inputs: &AlertRuleInputs<'_>, findings: &mut RuleFindings) {
+    let mut readings = inputs.snapshot.readings();
     if let Some(cause) = readings.find_map(|(_, reading)| reading.alarms.get(alarm.name())) {
-        found.add(facts.site, cause);
+        findings.add(inputs.site, cause);
     }
 }
 
-fn troubled_agent(causes: fn(&Troubles) -> &[String], facts: &Facts<'_>, found: &mut Findings) {
-    for (agent, view) in facts.connected() {
+fn agent_incidents(
+    causes: fn(&AgentIncidents) -> &[String],
+    inputs: &AlertRuleInputs<'_>,
+    findings: &mut RuleFindings,
+) {
+    for (agent, view) in inputs.connected_agents() {
         let causes = causes(&view.troubles);
         if !causes.is_empty() {
-            found.add(agent, causes.join("; "));
+            findings.add(agent, causes.join("; "));
         }
     }
 }
 
-fn clocks_apart(facts: &Facts<'_>, limit_s: f64, found: &mut Findings) {
-    let readings = facts.snapshot.readings();
-    let most_ms = readings.map(|(_, reading)| reading.clock_ahead_ms).max();
-    if let Some(ms) = most_ms.filter(|ms| *ms as f64 / 1000.0 > limit_s) {
-        found.add(facts.site, format!("{ms} ms"));
+fn clock_skew(inputs: &AlertRuleInputs<'_>, limit_s: f64, findings: &mut RuleFindings) {
+    let readings = inputs.snapshot.readings();
+    let max_skew_ms = readings.map(|(_, reading)| reading.clock_ahead_ms).max();
+    if let Some(ms) = max_skew_ms.filter(|ms| *ms as f64 / 1000.0 > limit_s) {
+        findings.add(inputs.site, format!("{ms} ms"));
     }
 }
 
 /// Returns the detail if a machine has a problem.
-type MachineCheck = fn(&Machine, &Facts<'_>, f64) -> Option<String>;
+type MachineStatusCheck = fn(&MachineStatus, &AlertRuleInputs<'_>, f64) -> Option<String>;
 
-fn of_controllers(check: MachineCheck, facts: &Facts<'_>, limit: f64, found: &mut Findings) {
-    for (node, reading) in &facts.snapshot.controllers {
+fn check_controllers(
+    check: MachineStatusCheck,
+    inputs: &AlertRuleInputs<'_>,
+    limit: f64,
+    findings: &mut RuleFindings,
+) {
+    for (node, reading) in &inputs.snapshot.controllers {
         match reading.as_ref().and_then(|reading| reading.machine) {
-            Some(machine) => check(&machine, facts, limit)
+            Some(machine) => check(&machine, inputs, limit)
                 .into_iter()
-                .for_each(|detail| found.add(node, detail)),
-            None => drop(found.unknown.insert(node.to_string(), None)),
+                .for_each(|detail| findings.add(node, detail)),
+            None => drop(findings.no_data.insert(node.to_string(), None)),
         }
     }
 }
 
-fn of_agents(check: MachineCheck, facts: &Facts<'_>, limit: f64, found: &mut Findings) {
-    for (agent, view) in &facts.snapshot.fleet.agents {
-        if let Some(detail) = view.machine.and_then(|one| check(&one, facts, limit)) {
-            found.add(agent, detail);
+fn check_agents(
+    check: MachineStatusCheck,
+    inputs: &AlertRuleInputs<'_>,
+    limit: f64,
+    findings: &mut RuleFindings,
+) {
+    for (agent, view) in &inputs.snapshot.fleet.agents {
+        if let Some(detail) = view
+            .machine
+            .and_then(|machine| check(&machine, inputs, limit))
+        {
+            findings.add(agent, detail);
         }
     }
 }
 
-fn expiring(machine: &Machine, facts: &Facts<'_>, limit_s: f64) -> Option<String> {
-    let left_s = machine.certificate_expires as f64 - facts.now_ms as f64 / 1000.0;
-    (left_s < limit_s).then(|| izar_common::tls::dates::day(machine.certificate_expires))
+fn certificate_expiring(
+    machine: &MachineStatus,
+    inputs: &AlertRuleInputs<'_>,
+    limit_s: f64,
+) -> Option<String> {
+    let left_s = machine.certificate_expires as f64 - inputs.now_ms as f64 / 1000.0;
+    (left_s < limit_s).then(|| izar_common::tls::dates::format_date(machine.certificate_expires))
 }
 
-fn nearly_full(machine: &Machine, _: &Facts<'_>, limit: f64) -> Option<String> {
+fn disk_nearly_full(
+    machine: &MachineStatus,
+    _: &AlertRuleInputs<'_>,
+    limit: f64,
+) -> Option<String> {
     let (free, size) = (machine.disk_free_bytes, machine.disk_bytes);
-    let is_low = free < LOW_DISK_BYTES || (free as f64) < limit * size as f64;
+    let is_low = free < MIN_FREE_DISK_BYTES || (free as f64) < limit * size as f64;
     (size > 0 && is_low).then(|| format!("{} / {} MiB", free >> 20, size >> 20))
 }
 
-fn of_partner(facts: &Facts<'_>, found: &mut Findings, holds: impl Fn(&Report) -> bool) {
-    if let Some(partner) = facts.partner.filter(|partner| holds(partner)) {
-        found.add(&partner.site, "");
+fn check_partner(
+    inputs: &AlertRuleInputs<'_>,
+    findings: &mut RuleFindings,
+    is_failing: impl Fn(&PartnerSiteReport) -> bool,
+) {
+    if let Some(partner) = inputs.partner.filter(|partner| is_failing(partner)) {
+        findings.add(&partner.site, "");
     }
 }
 
-fn recent_conflicts(facts: &Facts<'_>, _: f64, found: &mut Findings) {
-    for conflict in facts.conflicts {
-        if facts.now_ms.abs_diff(conflict.at_ms) < CONFLICT_MS {
+fn recent_conflicts(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+    for conflict in inputs.conflicts {
+        if inputs.now_ms.abs_diff(conflict.at_ms) < SITE_CONFLICT_ALERT_MS {
             // The strings in its JSON are its kind and its names, as in `deployment/prod`.
             let json = serde_json::json!(conflict.subject).to_string();
             let names: Vec<_> = json.split('"').skip(1).step_by(2).collect();
-            found.add(names.join("/"), &conflict.field);
+            findings.add(names.join("/"), &conflict.field);
         }
     }
 }
 
-fn lag_s(partner: &Report) -> f64 {
+fn replication_lag_s(partner: &PartnerSiteReport) -> f64 {
     partner.outgoing.lag_ms as f64 / 1000.0
 }
 
-fn nearly_used_quota(facts: &Facts<'_>, ratio: f64, found: &mut Findings) {
-    for QuotaMeter {
+fn nearly_used_quota(inputs: &AlertRuleInputs<'_>, ratio: f64, findings: &mut RuleFindings) {
+    for DailyQuotaUsage {
         project,
         key,
         unit,
         used,
         limit,
         ..
-    } in facts.quotas
+    } in inputs.quotas
     {
         // A quota of 0 blocks on purpose.
         if *limit > 0 && *used as f64 / *limit as f64 >= ratio {
             let subject = key
                 .as_ref()
                 .map_or(project.to_string(), |key| format!("{project}/{key}"));
-            found.add(subject, format!("{unit}_per_day: {used} / {limit}"));
+            findings.add(subject, format!("{unit}_per_day: {used} / {limit}"));
         }
     }
 }

@@ -1,14 +1,16 @@
 //! Alerts, silences and rules as the admin API shows them. Pure.
 
-use izar_admin_types::alerts::{AlertView, Listing, RuleView, Severity, Status};
-use izar_state::cluster::alerts::{Alerts, Name};
+use izar_admin_types::alerts::{
+    AlertListing, AlertRuleView, AlertSeverity, AlertStatus, AlertView,
+};
+use izar_state::cluster::alerts::{AlertId, AlertTable};
 
-use super::judge::Judge;
-use super::rules::{RULES, Rule};
-use crate::monitor::Snapshot;
+use super::evaluator::AlertEvaluator;
+use super::rules::{ALERT_RULES, AlertRule};
+use crate::monitor::MonitorSnapshot;
 
-impl From<&Rule> for RuleView {
-    fn from(rule: &Rule) -> Self {
+impl From<&AlertRule> for AlertRuleView {
+    fn from(rule: &AlertRule) -> Self {
         Self {
             name: rule.name.to_owned(),
             severity: rule.severity,
@@ -21,47 +23,60 @@ impl From<&Rule> for RuleView {
 }
 
 pub(super) fn listing(
-    judge: &Judge,
-    known: &Alerts,
+    evaluator: &AlertEvaluator,
+    alert_table: &AlertTable,
     receivers: Vec<String>,
-    snapshot: &Snapshot,
+    snapshot: &MonitorSnapshot,
     now_ms: u64,
-) -> Listing {
+) -> AlertListing {
     let mut alerts = Vec::new();
-    let mut holding: std::collections::BTreeMap<_, _> = judge.holding().collect();
-    for (name, alert) in &known.alerts {
-        let status = match known.silence(name, now_ms) {
-            _ if !alert.is_firing() => Status::Resolved,
-            Some(_) => Status::Silenced,
-            None => Status::Firing,
+    let mut active_conditions: std::collections::BTreeMap<_, _> =
+        evaluator.active_conditions().collect();
+    for (name, alert) in &alert_table.alerts {
+        let status = match alert_table.active_silence(name, now_ms) {
+            _ if !alert.is_firing() => AlertStatus::Resolved,
+            Some(_) => AlertStatus::Silenced,
+            None => AlertStatus::Firing,
         };
-        let current = alert.is_firing().then(|| holding.remove(name)).flatten();
+        let current = alert
+            .is_firing()
+            .then(|| active_conditions.remove(name))
+            .flatten();
         alerts.push(AlertView {
             name: name.clone(),
             status,
             severity: severity(name),
             since_ms: alert.changed_ms(),
-            detail: current.map_or(&alert.detail, |now| &now.detail).clone(),
+            detail: current
+                .map_or(&alert.detail, |condition| &condition.detail)
+                .clone(),
             notified: alert.notified.iter().cloned().collect(),
         });
     }
-    alerts.extend(holding.into_iter().map(|(name, condition)| AlertView {
-        name: name.clone(),
-        status: Status::Pending,
-        severity: severity(name),
-        since_ms: condition.since_ms.unwrap_or(now_ms),
-        detail: condition.detail.clone(),
-        notified: Vec::new(),
-    }));
+    alerts.extend(
+        active_conditions
+            .into_iter()
+            .map(|(name, condition)| AlertView {
+                name: name.clone(),
+                status: AlertStatus::Pending,
+                severity: severity(name),
+                since_ms: condition.since_ms.unwrap_or(now_ms),
+                detail: condition.detail.clone(),
+                notified: Vec::new(),
+            }),
+    );
     alerts.sort_by_key(|alert| (alert.status, alert.severity));
 
-    let mut problems = judge.problems.clone();
+    let mut problems = evaluator.problems.clone();
     for (node, reading) in snapshot.readings() {
-        let own = reading.problems.iter();
-        problems.extend(own.map(|problem| format!("{node}: {problem}")));
+        let node_problems = reading.problems.iter();
+        problems.extend(node_problems.map(|problem| format!("{node}: {problem}")));
     }
-    let silences = known.silences.values().filter(|one| one.until_ms > now_ms);
-    Listing {
+    let silences = alert_table
+        .silences
+        .values()
+        .filter(|silence| silence.until_ms > now_ms);
+    AlertListing {
         alerts,
         silences: silences.cloned().collect(),
         receivers,
@@ -69,7 +84,7 @@ pub(super) fn listing(
     }
 }
 
-fn severity(name: &Name) -> Severity {
-    let rule = RULES.iter().find(|rule| rule.name == name.rule);
-    rule.map_or(Severity::Warning, |rule| rule.severity)
+fn severity(name: &AlertId) -> AlertSeverity {
+    let rule = ALERT_RULES.iter().find(|rule| rule.name == name.rule);
+    rule.map_or(AlertSeverity::Warning, |rule| rule.severity)
 }

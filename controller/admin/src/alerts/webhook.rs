@@ -5,62 +5,73 @@
 use anyhow::{Context, bail, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use izar_cluster::outbound::{Answer, Client, secret};
+use izar_cluster::outbound::{HttpPostResponse, OutboundHttpClient, read_secret};
 use izar_common::signature::hmac_sha256;
-use izar_config::alerts::webhook::{Format, Settings};
+use izar_config::alerts::webhook::{Settings, WebhookFormat};
 use serde_json::{Value, json};
 
-use super::TIMEOUT;
-use super::notification::Notification;
+use super::RECEIVER_RESPONSE_TIMEOUT;
+use super::notification::AlertNotification;
 
-/// A webhook receiver.
-pub struct Webhook {
-    client: Client,
-    format: Format,
+/// Sends notifications to one webhook receiver.
+pub struct WebhookSender {
+    client: OutboundHttpClient,
+    format: WebhookFormat,
     url: String,
-    key: Option<Vec<u8>>,
+    signing_key: Option<Vec<u8>>,
 }
 
-impl Webhook {
+impl WebhookSender {
     /// Reads the files that the settings name. Does not connect.
     pub fn new(settings: &Settings) -> anyhow::Result<Self> {
-        let url = secret(&settings.url_file)?;
-        let secret = settings.secret_file.as_deref().map(secret).transpose()?;
-        let key = match (settings.format, secret) {
-            (Format::Json, None) => bail!("set secret_file; JSON webhooks are always signed"),
-            (Format::Json, Some(secret)) => {
-                let key = STANDARD.decode(secret.trim_start_matches("whsec_")).ok();
-                Some(key.filter(|key| key.len() >= 24).context(
+        let url = read_secret(&settings.url_file)?;
+        let secret = settings
+            .secret_file
+            .as_deref()
+            .map(read_secret)
+            .transpose()?;
+        let signing_key = match (settings.format, secret) {
+            (WebhookFormat::Json, None) => {
+                bail!("set secret_file; JSON webhooks are always signed")
+            }
+            (WebhookFormat::Json, Some(secret)) => {
+                let signing_key = STANDARD.decode(secret.trim_start_matches("whsec_")).ok();
+                Some(signing_key.filter(|signing_key| signing_key.len() >= 24).context(
                     "the secret must be at least 24 bytes in base64; create one with: openssl rand -base64 32",
                 )?)
             }
-            (Format::Wecom, Some(_)) => bail!("remove secret_file; WeCom bots have no secret"),
+            (WebhookFormat::Wecom, Some(_)) => {
+                bail!("remove secret_file; WeCom bots have no secret")
+            }
             (_, secret) => secret.map(String::into_bytes),
         };
         Ok(Self {
-            client: Client::for_url(&url, &settings.ca, TIMEOUT)?,
+            client: OutboundHttpClient::for_url(&url, &settings.ca, RECEIVER_RESPONSE_TIMEOUT)?,
             format: settings.format,
             url,
-            key,
+            signing_key,
         })
     }
 
     /// Blocks until the server has accepted the notification.
-    pub fn send(&self, notification: &Notification) -> anyhow::Result<()> {
-        let (url, body) = (self.url(notification), self.body(notification).to_string());
+    pub fn send(&self, notification: &AlertNotification) -> anyhow::Result<()> {
+        let (url, body) = (
+            self.signed_url(notification),
+            self.body(notification).to_string(),
+        );
         let signed = self.signed_headers(notification, &body);
         let mut headers = vec![("content-type", "application/json; charset=utf-8")];
         headers.extend(signed.iter().map(|(name, value)| (*name, value.as_str())));
 
         match self.client.post(&url, &headers, body.as_bytes()) {
-            Ok(answer) => self.check(&answer),
+            Ok(response) => self.check_response(&response),
             Err(error) => bail!("cannot reach the server ({error:#}); check url_file and ca"),
         }
     }
 
     /// DingTalk expects its signature in the query.
-    fn url(&self, notification: &Notification) -> String {
-        let (Format::Dingtalk, Some(key)) = (self.format, &self.key) else {
+    fn signed_url(&self, notification: &AlertNotification) -> String {
+        let (WebhookFormat::Dingtalk, Some(key)) = (self.format, &self.signing_key) else {
             return self.url.clone();
         };
         let now_ms = notification.now_ms;
@@ -73,16 +84,16 @@ impl Webhook {
     }
 
     /// Bots get plain text, so that no name or reason is taken for markup.
-    fn body(&self, notification: &Notification) -> Value {
+    fn body(&self, notification: &AlertNotification) -> Value {
         match self.format {
-            Format::Json => notification.json(),
-            Format::Dingtalk | Format::Wecom => {
-                json!({"msgtype": "text", "text": {"content": notification.short_text()}})
+            WebhookFormat::Json => notification.webhook_payload(),
+            WebhookFormat::Dingtalk | WebhookFormat::Wecom => {
+                json!({"msgtype": "text", "text": {"content": notification.chat_text()}})
             }
-            Format::Feishu => {
-                let text = notification.short_text();
+            WebhookFormat::Feishu => {
+                let text = notification.chat_text();
                 let mut body = json!({"msg_type": "text", "content": {"text": text}});
-                if let Some(key) = &self.key {
+                if let Some(key) = &self.signing_key {
                     // Feishu uses the time and the secret as the key, and signs an empty message.
                     let now_s = notification.now_ms / 1000;
                     let key = [format!("{now_s}\n").as_bytes(), key].concat();
@@ -94,8 +105,8 @@ impl Webhook {
         }
     }
 
-    fn signed_headers(&self, notification: &Notification, body: &str) -> Vec<(&str, String)> {
-        let (Format::Json, Some(key)) = (self.format, &self.key) else {
+    fn signed_headers(&self, notification: &AlertNotification, body: &str) -> Vec<(&str, String)> {
+        let (WebhookFormat::Json, Some(key)) = (self.format, &self.signing_key) else {
             return Vec::new();
         };
         let (id, now_s) = (notification.id(), notification.now_ms / 1000);
@@ -107,19 +118,19 @@ impl Webhook {
         ]
     }
 
-    /// Bots answer 200 even when they refuse a message. The result is in the body.
-    fn check(&self, answer: &Answer) -> anyhow::Result<()> {
-        let status = answer.status;
+    /// Bots respond with 200 even when they refuse a message. The result is in the body.
+    fn check_response(&self, response: &HttpPostResponse) -> anyhow::Result<()> {
+        let status = response.status;
         ensure!(
             (200..300).contains(&status),
             "the server answered with status {status}; check url_file, secret_file and the server's log"
         );
         let (code, message) = match self.format {
-            Format::Json => return Ok(()),
-            Format::Dingtalk | Format::Wecom => ("errcode", "errmsg"),
-            Format::Feishu => ("code", "msg"),
+            WebhookFormat::Json => return Ok(()),
+            WebhookFormat::Dingtalk | WebhookFormat::Wecom => ("errcode", "errmsg"),
+            WebhookFormat::Feishu => ("code", "msg"),
         };
-        let body: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+        let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
         ensure!(
             // Older versions of Feishu say it differently.
             body[code] == 0 || body["StatusCode"] == 0,

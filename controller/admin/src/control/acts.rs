@@ -2,67 +2,70 @@
 
 use axum::Json;
 use axum::extract::State as Extract;
-use izar_admin_types::audit::{Acts, Line};
-use izar_cluster::audit::search::{self, Query, Start};
-use izar_state::audit::{Event, Position, Record};
+use izar_admin_types::audit::{AdminActPage, AdminActRecord};
+use izar_cluster::audit::search::{self, AuditScanStart, AuditSearchQuery};
+use izar_state::audit::{AuditEvent, AuditRecord, AuditTrailPosition};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::Shared;
-use super::audit::blocking;
+use super::ControlApiState;
+use super::audit::read_blocking;
 use super::error::Error;
-use super::listings::{Asked, query};
+use super::listings::{QueryParams, parse_query};
 
 /// Acts on one page.
-const PAGE: usize = 100;
+const ACTS_PER_PAGE: usize = 100;
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-pub struct Wanted {
+pub struct AdminActQuery {
     /// Only this administrator: a user's name, or a key's id.
     actor: Option<String>,
-    before: Option<Position>,
+    before: Option<AuditTrailPosition>,
     stale: bool,
 }
 
 pub(super) async fn list(
-    Extract(control): Shared,
-    asked: Asked<Wanted>,
-) -> Result<Json<Acts>, Error> {
-    let Wanted {
+    Extract(control): ControlApiState,
+    query: QueryParams<AdminActQuery>,
+) -> Result<Json<AdminActPage>, Error> {
+    let AdminActQuery {
         actor,
         before,
         stale,
-    } = query(asked)?;
-    let wanted = Query {
+    } = parse_query(query)?;
+    let search_query = AuditSearchQuery {
         site: Some(
             control
-                .parts
+                .deps
                 .raft
                 .state()
                 .read(|state| state.site().to_string()),
         ),
         event: Some("administered".to_owned()),
         actor,
-        ..Query::default()
+        ..AuditSearchQuery::default()
     };
-    let (disk, indexes) = (control.trail(stale).await?, control.parts.audit.indexes());
-    blocking(move || {
-        let start = before.map_or(Start::NEWEST, Start::Before);
-        let page = search::page(&disk, &indexes, &wanted, start, PAGE)?;
+    let (store_reader, indexes) = (
+        control.audit_reader(stale).await?,
+        control.deps.audit.indexes(),
+    );
+    read_blocking(move || {
+        let start = before.map_or(AuditScanStart::FROM_NEWEST, AuditScanStart::Before);
+        let page = search::find_page(&store_reader, &indexes, &search_query, start, ACTS_PER_PAGE)?;
         let mut acts = Vec::new();
         for entry in &page.records {
-            let Record { seq, at, what, .. } = serde_json::from_str(entry.record.get())?;
-            if let Event::Administered { act } = what {
-                acts.push(Line {
+            let AuditRecord { seq, at, what, .. } = serde_json::from_str(entry.record.get())?;
+            if let AuditEvent::Administered { act } = what {
+                acts.push(AdminActRecord {
                     seq,
                     at_ms: at.ms(),
                     act,
                 });
             }
         }
-        let next = page.next();
-        Ok(Json(Acts { acts, next }))
+        let next = page.next_position();
+        Ok(Json(AdminActPage { acts, next }))
     })
     .await
 }

@@ -9,13 +9,13 @@ use izar_state::command::Command;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Shared;
+use super::ControlApiState;
 use super::error::Error;
-use super::orders::{JsonBody, read};
+use super::proposals::{JsonBody, read_json};
 use crate::describe;
 
 /// Longest time that answers on a draining agent may take to finish: a day.
-const MAX_DRAIN_MS: u64 = 86_400_000;
+const MAX_AGENT_DRAIN_MS: u64 = 86_400_000;
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -27,49 +27,49 @@ pub struct SetStanding {
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
-pub struct Evicted {
+pub struct EvictWorkersResponse {
     stopped: Vec<String>,
 }
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
-pub struct Forgotten {
+pub struct ForgetAgentResponse {
     agent: String,
 }
 
 pub async fn set_standing(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
     body: JsonBody<SetStanding>,
 ) -> Result<Json<AgentDetail>, Error> {
     let agent = NodeId::new(&name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
-    let SetStanding { standing } = read(body).await?;
+    let SetStanding { standing } = read_json(body).await?;
     if let Some(Standing::Draining { within_ms }) = standing
-        && within_ms > MAX_DRAIN_MS
+        && within_ms > MAX_AGENT_DRAIN_MS
     {
         return Err(Error::Invalid(format!(
-            "standing.draining.within_ms: {within_ms} is more than {MAX_DRAIN_MS}"
+            "standing.draining.within_ms: {within_ms} is more than {MAX_AGENT_DRAIN_MS}"
         )));
     }
-    let config = control.current().await?;
-    let known = control.parts.agents.fleet().agents.contains_key(&agent)
+    let config = control.current_config().await?;
+    let is_known = control.deps.agents.fleet().agents.contains_key(&agent)
         || config.standings.contains_key(&agent)
         || config.plan.agents().any(|planned| *planned == agent);
-    if !known {
+    if !is_known {
         return Err(Error::NotFound(format!(
             "there is no agent {agent}; see izar agents list"
         )));
     }
     control
-        .order(Command::SetStanding {
+        .propose(Command::SetStanding {
             agent: agent.clone(),
             standing,
         })
         .await?;
     log::info!(agent:%, standing:?; "changed the standing of an agent");
     let (config, fleet) = (
-        control.parts.raft.config().borrow().clone(),
-        control.parts.agents.fleet(),
+        control.deps.raft.config().borrow().clone(),
+        control.deps.agents.fleet(),
     );
     let view = fleet.agents.get(&agent).cloned().unwrap_or_default();
     Ok(Json(describe::agent(&agent, &view, &config)))
@@ -77,42 +77,42 @@ pub async fn set_standing(
 
 /// Stops the workers of a draining agent, without waiting for their replacements.
 pub async fn evict(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
-) -> Result<Json<Evicted>, Error> {
-    let config = control.current().await?;
+) -> Result<Json<EvictWorkersResponse>, Error> {
+    let config = control.current_config().await?;
     let Some(Standing::Draining { .. }) = config.standings.get(name.as_str()) else {
         return Err(Error::Conflict(format!(
             "agent {name} is not being drained"
         )));
     };
     let mut plan = config.plan.clone();
-    let on_agent = plan.workers.extract_if(.., |_, place| {
-        place.agents().any(|agent| agent.as_str() == name)
+    let on_agent = plan.workers.extract_if(.., |_, placement| {
+        placement.agents().any(|agent| agent.as_str() == name)
     });
     let stopped: Vec<_> = on_agent.map(|(worker, _)| worker.to_string()).collect();
     control
-        .order(Command::SetPlan {
+        .propose(Command::SetPlan {
             based_on: plan.version,
             plan,
         })
         .await?;
-    Ok(Json(Evicted { stopped }))
+    Ok(Json(EvictWorkersResponse { stopped }))
 }
 
 /// Removes an agent from this controller's list. Each controller has its own list.
 pub async fn forget_agent(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
-) -> Result<Json<Forgotten>, Error> {
+) -> Result<Json<ForgetAgentResponse>, Error> {
     let agent = NodeId::new(&name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
-    let config = control.current().await?;
-    let fleet = control.parts.agents.fleet();
+    let config = control.current_config().await?;
+    let fleet = control.deps.agents.fleet();
     let view = fleet.agents.get(&agent);
     // After a restart, only its alerts remember an agent that is gone.
-    if view.is_none() && control.parts.alerts.forget(&agent).await {
-        control.note_local("alerting", "removed").await;
-        return Ok(Json(Forgotten {
+    if view.is_none() && control.deps.alerts.resolve_agent_alerts(&agent).await {
+        control.try_record_local_act("alerting", "removed").await;
+        return Ok(Json(ForgetAgentResponse {
             agent: agent.into(),
         }));
     }
@@ -124,15 +124,15 @@ pub async fn forget_agent(
             "agent {agent} still has replicas; first move them with izar agents drain {agent}"
         )));
     }
-    if view.connected || !control.parts.agents.forget(&agent) {
+    if view.connected || !control.deps.agents.forget_agent(&agent) {
         return Err(Error::Conflict(format!(
             "agent {agent} is connected; stop it first"
         )));
     }
-    control.parts.alerts.forget(&agent).await;
-    control.note_local("listed", "removed").await;
+    control.deps.alerts.resolve_agent_alerts(&agent).await;
+    control.try_record_local_act("listed", "removed").await;
     log::info!(agent:%; "removed an agent from the list");
-    Ok(Json(Forgotten {
+    Ok(Json(ForgetAgentResponse {
         agent: agent.into(),
     }))
 }

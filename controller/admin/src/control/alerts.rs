@@ -2,22 +2,22 @@
 
 use axum::extract::State as Extract;
 use axum::{Extension, Json};
-use izar_admin_types::access::Administrator;
-use izar_admin_types::alerts::{Listing, RuleView, Tested};
-use izar_state::cluster::alerts::{Name, Order, Silence};
+use izar_admin_types::access::AdminIdentity;
+use izar_admin_types::alerts::{AlertListing, AlertRuleView, ReceiverTestResult};
+use izar_state::cluster::alerts::{AlertCommand, AlertId, AlertSilence};
 use izar_state::command::Command;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::Shared;
+use super::ControlApiState;
 use super::error::Error;
-use super::orders::{JsonBody, in_range, read};
-use crate::alerts::rules::RULES;
+use super::proposals::{JsonBody, check_range, read_json};
+use crate::alerts::rules::ALERT_RULES;
 
 /// The longest silence: 30 days. To switch a rule off for good, disable it.
-const LONGEST_S: u32 = 30 * 86_400;
+const MAX_SILENCE_DURATION_S: u32 = 30 * 86_400;
 /// The longest subject or reason.
-const TEXT_BYTES: usize = 256;
+const MAX_SILENCE_TEXT_BYTES: usize = 256;
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -41,68 +41,70 @@ pub(super) struct EndSilence {
     subject: String,
 }
 
-pub(super) async fn list(Extract(control): Shared) -> Json<Listing> {
-    Json(control.parts.alerts.listing())
+pub(super) async fn list(Extract(control): ControlApiState) -> Json<AlertListing> {
+    Json(control.deps.alerts.listing())
 }
 
-pub(super) async fn rules(Extract(control): Shared) -> Json<Vec<RuleView>> {
-    Json(control.parts.alerts.rules())
+pub(super) async fn rules(Extract(control): ControlApiState) -> Json<Vec<AlertRuleView>> {
+    Json(control.deps.alerts.rules())
 }
 
 pub(super) async fn silence(
-    Extract(control): Shared,
-    Extension(caller): Extension<Administrator>,
+    Extract(control): ControlApiState,
+    Extension(caller): Extension<AdminIdentity>,
     body: JsonBody<SetSilence>,
-) -> Result<Json<Silence>, Error> {
-    let order = read(body).await?;
-    let seconds = in_range("seconds", order.seconds, 1, LONGEST_S)?;
-    let silence = Silence {
-        name: name(order.rule, order.subject)?,
-        until_ms: control.parts.raft.clock().now().ms() + u64::from(seconds) * 1000,
-        reason: line("reason", order.reason)?,
+) -> Result<Json<AlertSilence>, Error> {
+    let request = read_json(body).await?;
+    let seconds = check_range("seconds", request.seconds, 1, MAX_SILENCE_DURATION_S)?;
+    let silence = AlertSilence {
+        name: parse_alert_id(request.rule, request.subject)?,
+        until_ms: control.deps.raft.clock().now().ms() + u64::from(seconds) * 1000,
+        reason: check_single_line("reason", request.reason)?,
         author: caller.name,
     };
-    let command = Command::Alerts(Order::Silence(silence.clone()));
-    control.order(command).await?;
+    let command = Command::Alerts(AlertCommand::Silence(silence.clone()));
+    control.propose(command).await?;
     Ok(Json(silence))
 }
 
 pub(super) async fn unsilence(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     body: JsonBody<EndSilence>,
-) -> Result<Json<Name>, Error> {
-    let EndSilence { rule, subject } = read(body).await?;
-    let name = name(rule, subject)?;
-    let command = Command::Alerts(Order::Unsilence(name.clone()));
-    control.order(command).await?;
+) -> Result<Json<AlertId>, Error> {
+    let EndSilence { rule, subject } = read_json(body).await?;
+    let name = parse_alert_id(rule, subject)?;
+    let command = Command::Alerts(AlertCommand::Unsilence(name.clone()));
+    control.propose(command).await?;
     Ok(Json(name))
 }
 
-pub(super) async fn test(Extract(control): Shared) -> Result<Json<Vec<Tested>>, Error> {
-    let tested = control.parts.alerts.test().await;
-    if tested.is_empty() {
+pub(super) async fn test(
+    Extract(control): ControlApiState,
+) -> Result<Json<Vec<ReceiverTestResult>>, Error> {
+    let results = control.deps.alerts.test_receivers().await;
+    if results.is_empty() {
         return Err(Error::Conflict(
             "this controller has no receivers; add [alerts.mail.NAME] or [alerts.webhooks.NAME] to its configuration".into(),
         ));
     }
-    control.note_local("", "test notification").await;
-    Ok(Json(tested))
+    control.try_record_local_act("", "test notification").await;
+    Ok(Json(results))
 }
 
-fn name(rule: String, subject: String) -> Result<Name, Error> {
-    if !RULES.iter().any(|known| known.name == rule) {
+fn parse_alert_id(rule: String, subject: String) -> Result<AlertId, Error> {
+    if !ALERT_RULES.iter().any(|known| known.name == rule) {
         return Err(Error::NotFound(format!(
             "there is no rule {rule:.100}; see izar alerts rules"
         )));
     }
-    let subject = line("subject", subject)?;
-    Ok(Name { rule, subject })
+    let subject = check_single_line("subject", subject)?;
+    Ok(AlertId { rule, subject })
 }
 
-fn line(field: &str, text: String) -> Result<String, Error> {
-    if text.len() > TEXT_BYTES || text.contains(char::is_control) {
+fn check_single_line(field: &str, text: String) -> Result<String, Error> {
+    if text.len() > MAX_SILENCE_TEXT_BYTES || text.contains(char::is_control) {
         return Err(Error::Invalid(format!(
-            "{field}: use one line of at most {TEXT_BYTES} bytes"
+            "{field}: use one line of at most {MAX_SILENCE_TEXT_BYTES} bytes"
         )));
     }
     Ok(text)

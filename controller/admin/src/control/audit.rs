@@ -5,36 +5,38 @@ use std::str::FromStr;
 use axum::Json;
 use axum::extract::{Path, State as Extract};
 use axum::response::Response;
-use izar_admin_types::audit::proof::Proofs;
-use izar_admin_types::audit::{Entry, Holds, PAGE_LIMIT, Page, Texts};
-use izar_cluster::audit::search::{self, Query, Start};
-use izar_cluster::audit::users::EndUser;
+use izar_admin_types::audit::proof::AuditProofBundle;
+use izar_admin_types::audit::{
+    AuditSearchEntry, AuditSearchPage, AuditedTurnTexts, LegalHoldList, MAX_AUDIT_PAGE_RECORDS,
+};
+use izar_cluster::audit::search::{self, AuditScanStart, AuditSearchQuery};
+use izar_cluster::audit::users::EndUserNameHash;
 use izar_cluster::audit::{export, proof};
 use izar_common::clock::wall_ms;
-use izar_common::id::{Hash, HoldId, TenantId, TurnId};
+use izar_common::id::{Hash, LegalHoldId, TenantId, TurnId};
 use izar_common::tasks::spawn_blocking;
-use izar_consensus::pieces;
-use izar_consensus::store::Reader;
+use izar_consensus::chunk_pipe;
+use izar_consensus::store::StoreReader;
 use izar_state::access::keys;
-use izar_state::audit::{Event, LegalHold, Order, Position, Record};
+use izar_state::audit::{AuditCommand, AuditEvent, AuditRecord, AuditTrailPosition, LegalHold};
 use izar_state::calendar;
-use izar_state::command::{Command, Effect};
+use izar_state::command::{AdminCallEffect, Command};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::error::Error;
-use super::listings::{Asked, Reading, query};
-use super::orders::{JsonBody, in_range, read};
-use super::{Control, Shared, backup, explain};
+use super::listings::{QueryParams, StaleReadQuery, parse_query};
+use super::proposals::{JsonBody, check_range, read_json};
+use super::{ControlApi, ControlApiState, backup, explain};
 
-/// The default and the largest number of records on a page.
-const PAGE: u32 = 100;
+/// The default number of records on a page.
+const DEFAULT_AUDIT_PAGE_RECORDS: u32 = 100;
 /// The longest reason of a legal hold, in bytes.
-const REASON_BYTES: u32 = 500;
+const MAX_HOLD_REASON_BYTES: u32 = 500;
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-pub(super) struct Search {
+pub(super) struct AuditRecordsQuery {
     since: Option<String>,
     until: Option<String>,
     site: Option<String>,
@@ -52,15 +54,15 @@ pub(super) struct Search {
     /// Only requests of projects that had this guard service.
     guard: Option<String>,
     /// The position of the last record of the previous page; with `after`, the oldest come first.
-    before: Option<Position>,
-    after: Option<Position>,
+    before: Option<AuditTrailPosition>,
+    after: Option<AuditTrailPosition>,
     limit: Option<u32>,
     stale: bool,
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Period {
+pub(super) struct AuditExportQuery {
     since: Option<String>,
     until: Option<String>,
     #[serde(default)]
@@ -69,7 +71,7 @@ pub(super) struct Period {
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Digest {
+pub(super) struct AuditDigestQuery {
     tenant: TenantId,
     sha256: Hash,
 }
@@ -84,133 +86,150 @@ pub(super) struct PutHold {
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
-pub(super) struct SigningKey {
+pub(super) struct AuditPublicKeyResponse {
     public_key: Hash,
 }
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
-pub(super) struct Digests {
+pub(super) struct AuditDigestResponse {
     digest: Hash,
     other_digests: Vec<Hash>,
 }
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
-pub(super) struct Released {
+pub(super) struct ReleaseLegalHoldResponse {
     released: String,
 }
 
 pub(super) async fn search(
-    Extract(control): Shared,
-    asked: Asked<Search>,
-) -> Result<Json<Page>, Error> {
-    find(&control, query(asked)?, None).await
+    Extract(control): ControlApiState,
+    query: QueryParams<AuditRecordsQuery>,
+) -> Result<Json<AuditSearchPage>, Error> {
+    search_page(&control, parse_query(query)?, None).await
 }
 
 /// Returns a page of records, with `user` only of that end user's turns and refusals.
-pub(super) async fn find(
-    control: &Control,
-    asked: Search,
-    user: Option<EndUser>,
-) -> Result<Json<Page>, Error> {
-    let names = [&asked.route, &asked.provider, &asked.guard];
+pub(super) async fn search_page(
+    control: &ControlApi,
+    query: AuditRecordsQuery,
+    user: Option<EndUserNameHash>,
+) -> Result<Json<AuditSearchPage>, Error> {
+    let names = [&query.route, &query.provider, &query.guard];
     if user.is_some() || names.iter().any(|name| name.is_some()) {
         let has_facts = matches!(
-            asked.event.as_deref(),
+            query.event.as_deref(),
             None | Some("turn_opened" | "called" | "erased")
         );
         // A search by status would miss every turn, because only its end has one.
-        if !has_facts || asked.status.is_some() || asked.actor.is_some() {
+        if !has_facts || query.status.is_some() || query.actor.is_some() {
             return Err(Error::Invalid("only turn_opened, called and erased records name a user, route, provider or guard, so these cannot be combined with status, actor or another event".into()));
         }
     }
-    let limit = in_range("limit", asked.limit.unwrap_or(PAGE), 1, PAGE_LIMIT)? as usize;
-    let start = match asked.after {
-        Some(after) => Start::After(after),
-        None => asked.before.map_or(Start::NEWEST, Start::Before),
+    let limit = check_range(
+        "limit",
+        query.limit.unwrap_or(DEFAULT_AUDIT_PAGE_RECORDS),
+        1,
+        MAX_AUDIT_PAGE_RECORDS,
+    )? as usize;
+    let start = match query.after {
+        Some(after) => AuditScanStart::After(after),
+        None => query
+            .before
+            .map_or(AuditScanStart::FROM_NEWEST, AuditScanStart::Before),
     };
-    let mut wanted = Query {
-        since_ms: time("since", asked.since)?,
-        until_ms: time("until", asked.until)?,
-        site: asked.site,
-        event: asked.event,
-        project: asked.project,
-        actor: asked.actor,
+    let mut search_query = AuditSearchQuery {
+        since_ms: parse_time_field("since", query.since)?,
+        until_ms: parse_time_field("until", query.until)?,
+        site: query.site,
+        event: query.event,
+        project: query.project,
+        actor: query.actor,
         // Records name a key pair by its id, not by its access key.
-        key: asked
+        key: query
             .key
-            .map(|key| keys::id_of(&key).map_or(key, |id| id.to_string())),
-        status: asked
+            .map(|key| keys::id_of_access_key(&key).map_or(key, |id| id.to_string())),
+        status: query
             .status
-            .map(|text| parse("status", &text))
+            .map(|text| parse_field("status", &text))
             .transpose()?,
-        request: asked.request.as_deref().map(explain::parse).transpose()?,
+        request: query
+            .request
+            .as_deref()
+            .map(explain::parse_request_id)
+            .transpose()?,
         arrived_ms: None,
         user: None,
-        route: asked.route,
-        provider: asked.provider,
-        guard: asked.guard,
+        route: query.route,
+        provider: query.provider,
+        guard: query.guard,
     };
-    let (disk, indexes) = (
-        control.trail(asked.stale).await?,
-        control.parts.audit.indexes(),
+    let (store_reader, indexes) = (
+        control.audit_reader(query.stale).await?,
+        control.deps.audit.indexes(),
     );
     // Only after catching up are all master keys known.
-    wanted.user = user.map(|user| control.parts.audit.seek(user));
-    let page = blocking(move || search::page(&disk, &indexes, &wanted, start, limit));
+    search_query.user = user.map(|user| control.deps.audit.user_matcher(user));
+    let page = read_blocking(move || {
+        search::find_page(&store_reader, &indexes, &search_query, start, limit)
+    });
     Ok(Json(page.await?))
 }
 
-/// With `stale`, it needs no quorum, and only the manifest signs the newest records.
+/// With `stale`, an export needs no quorum, and only the manifest signs the newest records.
 pub(super) async fn export(
-    Extract(control): Shared,
-    asked: Asked<Period>,
+    Extract(control): ControlApiState,
+    query: QueryParams<AuditExportQuery>,
 ) -> Result<Response, Error> {
-    let Period {
+    let AuditExportQuery {
         since,
         until,
         stale,
-    } = query(asked)?;
-    let since_ms = time("since", since)?.unwrap_or(0);
-    let until_ms = time("until", until)?.unwrap_or(u64::MAX);
-    let (audit, state) = (control.parts.audit.clone(), control.parts.raft.state());
-    control.note_local("", "exported the audit trail").await;
+    } = parse_query(query)?;
+    let since_ms = parse_time_field("since", since)?.unwrap_or(0);
+    let until_ms = parse_time_field("until", until)?.unwrap_or(u64::MAX);
+    let (audit, state) = (control.deps.audit.clone(), control.deps.raft.state());
+    control
+        .try_record_local_act("", "exported the audit trail")
+        .await;
     if !stale {
-        audit.record_calls().await;
+        audit.flush_pending().await;
         audit.sign().await?;
     }
-    let (disk, site) = (
-        control.trail(stale).await?,
+    let (store_reader, site) = (
+        control.audit_reader(stale).await?,
         state.read(|state| state.site().clone()),
     );
-    Ok(backup::streamed(pieces::give(move |out| {
-        Ok(export::send(
-            &disk,
-            &site,
-            (since_ms, until_ms),
-            audit.key(),
-            audit.other_signers(),
-            out,
-        )?)
-    })))
+    Ok(backup::streaming_response(chunk_pipe::spawn_chunk_writer(
+        move |out| {
+            Ok(export::send(
+                &store_reader,
+                &site,
+                (since_ms, until_ms),
+                audit.key(),
+                audit.other_signers(),
+                out,
+            )?)
+        },
+    )))
 }
 
 pub(super) async fn prove(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(id): Path<String>,
-) -> Result<Json<Proofs>, Error> {
-    let (request, audit) = (explain::parse(&id)?, &control.parts.audit);
+) -> Result<Json<AuditProofBundle>, Error> {
+    let (request, audit) = (explain::parse_request_id(&id)?, &control.deps.audit);
     audit.sign().await?;
-    let entries = control.records_of(request, None).await?;
-    let disk = control.trail(false).await?;
+    let entries = control.audit_records_of(request, None).await?;
+    let store_reader = control.audit_reader(false).await?;
     let audit = audit.clone();
-    let proofs = blocking(move || {
+    let proofs = read_blocking(move || {
         let indexes = audit.indexes();
         let each = entries
             .iter()
-            .map(|entry| proof::prove(&disk, &indexes, entry));
-        let proofs = Proofs::new(
+            .map(|entry| proof::prove(&store_reader, &indexes, entry));
+        let proofs = AuditProofBundle::new(
             each.collect::<Result<_, _>>()?,
             audit.key(),
             audit.other_signers(),
@@ -221,122 +240,140 @@ pub(super) async fn prove(
     Ok(Json(proofs.await?))
 }
 
-/// Nobody reads a text without a record of that.
-pub(super) async fn texts(
-    Extract(control): Shared,
+/// Returns a request's texts. The read is committed to the audit trail first, so nobody reads a text without a record.
+pub(super) async fn read_texts(
+    Extract(control): ControlApiState,
     Path(id): Path<String>,
-) -> Result<Json<Texts>, Error> {
-    let request = explain::parse(&id)?;
+) -> Result<Json<AuditedTurnTexts>, Error> {
+    let request = explain::parse_request_id(&id)?;
     let (before, after) = (String::new(), "read the texts of a request".to_owned());
-    control.administer(Effect::Local { before, after }).await?;
+    control
+        .propose_act(AdminCallEffect::Local { before, after })
+        .await?;
 
-    let text = |entry: &Entry| match serde_json::from_str(entry.record.get()) {
-        Ok(Record {
-            what: Event::Text(text),
+    let text = |entry: &AuditSearchEntry| match serde_json::from_str(entry.record.get()) {
+        Ok(AuditRecord {
+            what: AuditEvent::Text(text),
             ..
         }) => Some(text),
         _ => None,
     };
-    let entries = control.records_of(request, Some("text")).await?;
-    let parts: Vec<_> = entries.iter().filter_map(text).collect();
+    let entries = control.audit_records_of(request, Some("text")).await?;
+    let text_parts: Vec<_> = entries.iter().filter_map(text).collect();
     let texts = control
-        .parts
+        .deps
         .audit
-        .read_texts(&parts)
+        .read_texts(&text_parts)
         .await
-        .map_err(internal)?;
+        .map_err(internal_error)?;
     let erased = || Error::NotFound(format!("the texts of {request} have been erased"));
     texts.map(Json).ok_or_else(erased)
 }
 
-pub(super) async fn key(Extract(control): Shared) -> Json<SigningKey> {
-    Json(SigningKey {
-        public_key: control.parts.audit.key().public(),
+pub(super) async fn public_key(Extract(control): ControlApiState) -> Json<AuditPublicKeyResponse> {
+    Json(AuditPublicKeyResponse {
+        public_key: control.deps.audit.key().public_key(),
     })
 }
 
 pub(super) async fn digest(
-    Extract(control): Shared,
-    asked: Asked<Digest>,
-) -> Result<Json<Digests>, Error> {
-    let Digest { tenant, sha256 } = query(asked)?;
-    // It can confirm a guess about a prompt, so it is recorded like reading one.
+    Extract(control): ControlApiState,
+    query: QueryParams<AuditDigestQuery>,
+) -> Result<Json<AuditDigestResponse>, Error> {
+    let AuditDigestQuery { tenant, sha256 } = parse_query(query)?;
+    // A digest can confirm a guess about a prompt, so computing it is recorded like reading the prompt.
     let (before, after) = (String::new(), "computed a digest".to_owned());
-    control.administer(Effect::Local { before, after }).await?;
-    let audit = &control.parts.audit;
-    Ok(Json(Digests {
+    control
+        .propose_act(AdminCallEffect::Local { before, after })
+        .await?;
+    let audit = &control.deps.audit;
+    Ok(Json(AuditDigestResponse {
         digest: audit.key().digest(&tenant, sha256),
         other_digests: audit.other_digests(&tenant, sha256),
     }))
 }
 
-pub(super) async fn holds(
-    Extract(control): Shared,
-    asked: Asked<Reading>,
-) -> Result<Json<Holds>, Error> {
-    let config = control.config(query(asked)?.stale).await?;
-    let holds = config.holds.values().cloned().collect();
-    Ok(Json(Holds { holds }))
+pub(super) async fn list_holds(
+    Extract(control): ControlApiState,
+    query: QueryParams<StaleReadQuery>,
+) -> Result<Json<LegalHoldList>, Error> {
+    let config = control.read_config(parse_query(query)?.stale).await?;
+    let holds = config.legal_holds.values().cloned().collect();
+    Ok(Json(LegalHoldList { holds }))
 }
 
-pub(super) async fn hold(
-    Extract(control): Shared,
+pub(super) async fn place_hold(
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
     body: JsonBody<PutHold>,
 ) -> Result<Json<LegalHold>, Error> {
-    let PutHold { reason, since } = read(body).await?;
-    in_range("the length of reason", reason.len() as u32, 1, REASON_BYTES)?;
+    let PutHold { reason, since } = read_json(body).await?;
+    check_range(
+        "the length of reason",
+        reason.len() as u32,
+        1,
+        MAX_HOLD_REASON_BYTES,
+    )?;
     let hold = LegalHold {
-        name: parse("name", &name)?,
+        name: parse_field("name", &name)?,
         reason,
-        since_ms: time("since", since)?.unwrap_or(0),
+        since_ms: parse_time_field("since", since)?.unwrap_or(0),
     };
     control
-        .order(Command::Audit(Order::Hold(hold.clone())))
+        .propose(Command::Audit(AuditCommand::Hold(hold.clone())))
         .await?;
     Ok(Json(hold))
 }
 
-pub(super) async fn release(
-    Extract(control): Shared,
+pub(super) async fn release_hold(
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
-) -> Result<Json<Released>, Error> {
-    let name: HoldId = parse("name", &name)?;
+) -> Result<Json<ReleaseLegalHoldResponse>, Error> {
+    let name: LegalHoldId = parse_field("name", &name)?;
     control
-        .order(Command::Audit(Order::Release(name.clone())))
+        .propose(Command::Audit(AuditCommand::Release(name.clone())))
         .await?;
-    Ok(Json(Released {
+    Ok(Json(ReleaseLegalHoldResponse {
         released: name.into(),
     }))
 }
 
-impl Control {
-    /// A reader of the trail. Unless it may be stale, it has every record that was committed before.
-    pub(super) async fn trail(&self, stale: bool) -> Result<Reader, Error> {
-        let raft = &self.parts.raft;
+impl ControlApi {
+    /// A reader of the audit trail. Unless `stale` is set, it has every record that was committed before this call.
+    pub(super) async fn audit_reader(&self, stale: bool) -> Result<StoreReader, Error> {
+        let raft = &self.deps.raft;
         Ok(if stale {
-            raft.on_disk()
+            raft.disk_reader()
         } else {
-            raft.durable().await?
+            raft.wait_for_flush().await?
         })
     }
 
     /// A request's records, oldest first. Fails if there are none.
-    async fn records_of(&self, request: TurnId, event: Option<&str>) -> Result<Vec<Entry>, Error> {
-        let wanted = Query {
+    async fn audit_records_of(
+        &self,
+        request: TurnId,
+        event: Option<&str>,
+    ) -> Result<Vec<AuditSearchEntry>, Error> {
+        let search_query = AuditSearchQuery {
             request: Some(request),
             event: event.map(str::to_owned),
-            ..Query::default()
+            ..AuditSearchQuery::default()
         };
-        let (disk, indexes) = (self.trail(false).await?, self.parts.audit.indexes());
-        let entries = blocking(move || {
-            let mut entries = Vec::<Entry>::new();
+        let (store_reader, indexes) = (self.audit_reader(false).await?, self.deps.audit.indexes());
+        let entries = read_blocking(move || {
+            let mut entries = Vec::<AuditSearchEntry>::new();
             loop {
                 let after = entries.last().map(|last| last.position).unwrap_or_default();
-                let page =
-                    search::page(&disk, &indexes, &wanted, Start::After(after), PAGE as usize)?;
+                let page = search::find_page(
+                    &store_reader,
+                    &indexes,
+                    &search_query,
+                    AuditScanStart::After(after),
+                    DEFAULT_AUDIT_PAGE_RECORDS as usize,
+                )?;
                 entries.extend(page.records);
-                if !page.is_full || entries.len() >= PAGE_LIMIT as usize {
+                if !page.is_full || entries.len() >= MAX_AUDIT_PAGE_RECORDS as usize {
                     return Ok(entries);
                 }
             }
@@ -349,21 +386,21 @@ impl Control {
     }
 }
 
-/// Reads the trail on a thread that may block.
-pub(super) async fn blocking<T: Send + 'static>(
+/// Runs `read` on a thread that may block. Its errors become internal errors.
+pub(super) async fn read_blocking<T: Send + 'static>(
     read: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
 ) -> Result<T, Error> {
     let read = spawn_blocking(read).await;
     read.map_err(anyhow::Error::from)
         .flatten()
-        .map_err(internal)
+        .map_err(internal_error)
 }
 
-fn internal(error: anyhow::Error) -> Error {
+fn internal_error(error: anyhow::Error) -> Error {
     Error::Internal(format!("{error:#}"))
 }
 
-pub(super) fn parse<T: FromStr<Err: std::fmt::Display>>(
+pub(super) fn parse_field<T: FromStr<Err: std::fmt::Display>>(
     field: &str,
     text: &str,
 ) -> Result<T, Error> {
@@ -371,10 +408,10 @@ pub(super) fn parse<T: FromStr<Err: std::fmt::Display>>(
         .map_err(|error| Error::Invalid(format!("{field}: {error}")))
 }
 
-/// Reads a time; a duration counts back from now.
-pub(super) fn time(field: &str, text: Option<String>) -> Result<Option<u64>, Error> {
+/// Parses a time; a duration counts back from now.
+pub(super) fn parse_time_field(field: &str, text: Option<String>) -> Result<Option<u64>, Error> {
     let read = |text: String| {
-        let time = calendar::parse_moment(&text, |ms| Some(wall_ms().saturating_sub(ms)));
+        let time = calendar::parse_operator_time(&text, |ms| Some(wall_ms().saturating_sub(ms)));
         time.ok_or_else(|| {
             Error::Invalid(format!(
                 "{field}: `{text}` is not a time; use 1h, 7d, 2026-12-24 or 2026-12-24T09:30:00+08:00"

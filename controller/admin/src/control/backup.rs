@@ -17,34 +17,34 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::stream;
-use izar_admin_types::storage::{Kept, Names, Sent};
-use izar_backup::contents::Tenants;
-use izar_backup::take::{Chaining, Taking};
-use izar_backup::{Header, segment};
+use izar_admin_types::storage::{AuditSegmentNames, Kept, SentBackupReport};
+use izar_backup::contents::IncludedTenants;
+use izar_backup::take::{ChainOptions, PendingBackup};
+use izar_backup::{BackupHeader, segment};
 use izar_common::tasks::spawn_blocking;
-use izar_consensus::pieces;
-use izar_consensus::store::Sealed;
-use izar_state::cluster::histories::{HistoryId, Order};
-use izar_state::cluster::last_backup::{LastBackup, PLACE_BYTES};
+use izar_consensus::chunk_pipe;
+use izar_consensus::store::SealedAuditSegment;
+use izar_state::cluster::histories::{SiteHistoryCommand, SiteHistoryId};
+use izar_state::cluster::last_backup::{LastBackup, MAX_BACKUP_LOCATION_BYTES};
 use izar_state::command::Command;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::error::Error;
-use super::orders::{JsonBody, read};
-use super::{Control, Shared};
+use super::proposals::{JsonBody, read_json};
+use super::{ControlApi, ControlApiState};
 
 /// How many sent backups are remembered. A client asks about its own as soon as it has stored it.
-const RECENT: usize = 8;
-const NO_PANIC: &str = "no panic while the sent backups are held";
+const MAX_SENT_BACKUP_REPORTS: usize = 8;
+const POISONED_LOCK_MESSAGE: &str = "no panic while the sent backups are held";
 
 /// The last backups that this controller sent, newest first.
-pub(super) type Recent = VecDeque<(Header, Sent)>;
+pub(super) type RecentSentBackups = VecDeque<(BackupHeader, SentBackupReport)>;
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub struct Asked {
+pub struct BackupQuery {
     /// Include the weights of models.
     #[serde(default)]
     models: bool,
@@ -62,63 +62,63 @@ pub struct Asked {
     seen: u64,
 }
 
-pub async fn backup(
-    Extract(control): Shared,
-    asked: Result<Query<Asked>, QueryRejection>,
+pub async fn create_backup(
+    Extract(control): ControlApiState,
+    query: Result<Query<BackupQuery>, QueryRejection>,
 ) -> Result<Response, Error> {
-    let Query(Asked {
+    let Query(BackupQuery {
         models,
         apart,
         chain,
-        bases,
+        bases: base_nonces,
         seen,
-    }) = asked.map_err(|error| Error::Invalid(error.body_text()))?;
+    }) = query.map_err(|error| Error::Invalid(error.body_text()))?;
     control.refuse_in_drill()?;
-    let place = control.backup_place()?;
-    let new_id = HistoryId(rand::random());
+    let permit = control.try_acquire_backup_permit()?;
+    let new_id = SiteHistoryId(rand::random());
     control
-        .change_history(Order::BeginBackup { new_id, seen })
+        .propose_history_change(SiteHistoryCommand::BeginBackup { new_id, seen })
         .await?;
-    control.note_local("idle", "backup started").await;
-    let texts = control.parts.raft.texts().pin();
-    let store = control.parts.raft.durable().await?;
-    let parts = &control.parts;
-    let taking = Taking::of(
-        &parts.raft,
-        store,
-        &parts.cluster,
-        &parts.master_key,
-        models,
-    )
-    .await;
-    let taking = taking.map_err(|error| Error::Internal(format!("{error:#}")))?;
-    let data_dir = parts.data_dir.clone();
-    let taking = taking
-        .of_tenants(Tenants::WithoutStorage, texts)
-        .with_chaining(chain.then_some(Chaining { data_dir, bases }));
-    let taking = if apart {
-        taking.with_trail_listed()
+    control.try_record_local_act("idle", "backup started").await;
+    let texts_pin = control.deps.raft.texts().pin();
+    let store = control.deps.raft.wait_for_flush().await?;
+    let deps = &control.deps;
+    let backup =
+        PendingBackup::prepare(&deps.raft, store, &deps.cluster, &deps.master_key, models).await;
+    let backup = backup.map_err(|error| Error::Internal(format!("{error:#}")))?;
+    let data_dir = deps.data_dir.clone();
+    let backup = backup
+        .with_tenants(IncludedTenants::WithoutOwnStorage, texts_pin)
+        .with_chain_options(chain.then_some(ChainOptions {
+            data_dir,
+            base_nonces,
+        }));
+    let backup = if apart {
+        backup.with_segments_listed()
     } else {
-        taking
+        backup
     };
     // Keeps the files of models that are removed while the backup runs.
-    let (files, hold) = (parts.store.clone(), parts.store.hold().await);
-    let done = move |header, sent| {
-        let mut recent = control.sent_backups.lock().expect(NO_PANIC);
+    let (blob_store, sweep_block) = (
+        deps.blob_store.clone(),
+        deps.blob_store.block_sweeps().await,
+    );
+    let on_done = move |header, sent| {
+        let mut recent = control.sent_backups.lock().expect(POISONED_LOCK_MESSAGE);
         recent.push_front((header, sent));
-        recent.truncate(RECENT);
-        drop((place, hold));
+        recent.truncate(MAX_SENT_BACKUP_REPORTS);
+        drop((permit, sweep_block));
     };
-    Ok(streamed(taking.start(files, done)))
+    Ok(streaming_response(backup.start(blob_store, on_done)))
 }
 
 /// `GET /v1/backup/sent/{nonce}`: what the backup with this nonce in its header lacks. The client has no
 /// key to find that out itself.
-pub async fn sent(
-    Extract(control): Shared,
+pub async fn sent_backup_report(
+    Extract(control): ControlApiState,
     Path(nonce): Path<String>,
-) -> Result<Json<Sent>, Error> {
-    let recent = control.sent_backups.lock().expect(NO_PANIC);
+) -> Result<Json<SentBackupReport>, Error> {
+    let recent = control.sent_backups.lock().expect(POISONED_LOCK_MESSAGE);
     let found = recent.iter().find(|(header, _)| header.nonce == nonce);
     // Not 404, which means that the controller is too old for this route.
     let unknown = || Error::Conflict("this controller has not sent that backup recently".into());
@@ -127,55 +127,58 @@ pub async fn sent(
         .ok_or_else(unknown)
 }
 
-impl Control {
-    /// Permission to make or read a backup.
-    pub(super) fn backup_place(&self) -> Result<OwnedSemaphorePermit, Error> {
-        let place = self.backing_up.clone().try_acquire_owned();
-        place.map_err(|_| {
+impl ControlApi {
+    /// Takes this controller's one permit to create or restore a backup. Fails if it is taken.
+    pub(super) fn try_acquire_backup_permit(&self) -> Result<OwnedSemaphorePermit, Error> {
+        let permit = self.backup_slot.clone().try_acquire_owned();
+        permit.map_err(|_| {
             Error::Conflict("this controller is already creating or restoring a backup".into())
         })
     }
 }
 
-pub(super) fn streamed(taken: mpsc::Receiver<io::Result<Bytes>>) -> Response {
-    // An empty piece marks the end. Without it, the stream must end with an error.
-    let pieces = stream::unfold(taken, |mut taken| async {
+/// Streams the chunks from `chunks` as a response body.
+pub(super) fn streaming_response(chunks: mpsc::Receiver<io::Result<Bytes>>) -> Response {
+    // An empty chunk marks the end. Without it, the stream must end with an error.
+    let body_stream = stream::unfold(chunks, |mut chunks| async {
         let broken = || Err(io::Error::other("the backup ended early"));
-        match taken.recv().await.unwrap_or_else(broken) {
-            Ok(piece) if piece.is_empty() => None,
-            piece => Some((piece, taken)),
+        match chunks.recv().await.unwrap_or_else(broken) {
+            Ok(chunk) if chunk.is_empty() => None,
+            chunk => Some((chunk, chunks)),
         }
     });
     (
         [(CONTENT_TYPE, "application/octet-stream")],
-        Body::from_stream(pieces),
+        Body::from_stream(body_stream),
     )
         .into_response()
 }
 
 /// This controller's sealed audit segments, with their file names next to a backup.
-async fn segments(control: &Control) -> Result<Vec<(String, Sealed)>, Error> {
+async fn sealed_segments(control: &ControlApi) -> Result<Vec<(String, SealedAuditSegment)>, Error> {
     control.refuse_in_drill()?;
-    let disk = control.parts.raft.on_disk();
-    let listed = spawn_blocking(move || disk.here())
+    let store_reader = control.deps.raft.disk_reader();
+    let listed = spawn_blocking(move || store_reader.local_segments())
         .await
         .expect("reading does not panic");
     let listed = listed.map_err(|error| Error::Internal(format!("{error:#}")))?;
-    let parts = &control.parts;
-    let key = parts.master_key.fingerprint();
-    let named = |sealed: Sealed| {
-        let name = parts
+    let deps = &control.deps;
+    let key = deps.master_key.fingerprint();
+    let named = |sealed: SealedAuditSegment| {
+        let name = deps
             .raft
             .state()
-            .read(|state| segment::name_under(&parts.cluster, state, &key, &sealed));
+            .read(|state| segment::file_name_for_key(&deps.cluster, state, &key, &sealed));
         (name, sealed)
     };
     Ok(listed.into_iter().map(named).collect())
 }
 
-pub async fn segment_names(Extract(control): Shared) -> Result<Json<Names>, Error> {
-    Ok(Json(Names {
-        names: segments(&control)
+pub async fn segment_names(
+    Extract(control): ControlApiState,
+) -> Result<Json<AuditSegmentNames>, Error> {
+    Ok(Json(AuditSegmentNames {
+        names: sealed_segments(&control)
             .await?
             .into_iter()
             .map(|(name, _)| name)
@@ -183,36 +186,45 @@ pub async fn segment_names(Extract(control): Shared) -> Result<Json<Names>, Erro
     }))
 }
 
-/// `GET /v1/backup/segments/{name}`: one of them, encrypted with the master key.
-pub async fn one_segment(
-    Extract(control): Shared,
+/// `GET /v1/backup/segments/{name}`: one sealed audit segment, encrypted with the master key.
+pub async fn get_segment(
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
 ) -> Result<Response, Error> {
-    let found = segments(&control)
+    let found = sealed_segments(&control)
         .await?
         .into_iter()
         .find(|(known, _)| *known == name);
     let (_, sealed) = found
         .ok_or_else(|| Error::NotFound(format!("this controller has no audit segment {name}")))?;
     // A segment is stored only once, so a damaged copy would never be replaced.
-    let disk = control.parts.raft.on_disk();
-    let checked = disk.sealed().verify(sealed.hash, Duration::ZERO).await;
+    let store_reader = control.deps.raft.disk_reader();
+    let checked = store_reader
+        .sealed_store()
+        .verify(sealed.hash, Duration::ZERO)
+        .await;
     if !checked.map_err(|error| Error::Internal(format!("read {name}: {error}")))? {
         return Err(Error::NotFound(format!(
             "this controller's copy of {name} is damaged"
         )));
     }
     let (path, key) = (
-        control.parts.raft.on_disk().sealed().path(&sealed.hash),
-        control.parts.master_key.clone(),
+        control
+            .deps
+            .raft
+            .disk_reader()
+            .sealed_store()
+            .path(&sealed.hash),
+        control.deps.master_key.clone(),
     );
-    Ok(streamed(pieces::give(move |out| {
-        segment::write(&sealed, &path, &key, out).map(drop)
-    })))
+    Ok(streaming_response(chunk_pipe::spawn_chunk_writer(
+        move |out| segment::write(&sealed, &path, &key, out).map(drop),
+    )))
 }
 
-pub async fn kept(
-    Extract(control): Shared,
+/// `POST /v1/backup`: records where the client has stored a backup.
+pub async fn record_stored_backup(
+    Extract(control): ControlApiState,
     body: JsonBody<Kept>,
 ) -> Result<Json<LastBackup>, Error> {
     let Kept {
@@ -220,21 +232,23 @@ pub async fn kept(
         applied,
         kept_as,
         foreign,
-    } = read(body).await?;
-    if kept_as.len() > PLACE_BYTES {
+    } = read_json(body).await?;
+    if kept_as.len() > MAX_BACKUP_LOCATION_BYTES {
         return Err(Error::Invalid(format!(
-            "kept_as: longer than {PLACE_BYTES} bytes"
+            "kept_as: longer than {MAX_BACKUP_LOCATION_BYTES} bytes"
         )));
     }
     let backup = LastBackup {
-        node: control.parts.raft.origin().node.clone(),
+        node: control.deps.raft.origin().node.clone(),
         taken_ms,
         applied,
         kept_as,
     };
-    control.order(Command::NoteBackup(backup.clone())).await?;
+    control.propose(Command::NoteBackup(backup.clone())).await?;
     if let Some(count) = foreign {
-        control.change_history(Order::NoteForeign(count)).await?;
+        control
+            .propose_history_change(SiteHistoryCommand::NoteForeign(count))
+            .await?;
     }
     Ok(Json(backup))
 }

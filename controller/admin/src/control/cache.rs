@@ -2,31 +2,36 @@
 
 use axum::Json;
 use axum::extract::{Path, State as Extract};
-use izar_admin_types::storage::Cleared;
+use izar_admin_types::storage::CacheClearResult;
 use izar_common::id::TenantId;
 use izar_state::command::Command;
 
 use super::error::Error;
-use super::{Control, Shared, storage};
+use super::{ControlApi, ControlApiState, storage};
 
 /// `DELETE /v1/cache`.
-pub(super) async fn clear_all(Extract(control): Shared) -> Result<Json<Cleared>, Error> {
+pub(super) async fn clear_all(
+    Extract(control): ControlApiState,
+) -> Result<Json<CacheClearResult>, Error> {
     clear(&control, None).await
 }
 
 /// `DELETE /v1/tenants/{name}/cache`.
 pub(super) async fn clear_tenant(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
-) -> Result<Json<Cleared>, Error> {
-    let (tenant, _) = storage::find(&control, &name).await?;
+) -> Result<Json<CacheClearResult>, Error> {
+    let (tenant, _) = storage::find_tenant(&control, &name).await?;
     clear(&control, Some(tenant)).await
 }
 
-async fn clear(control: &Control, tenant: Option<TenantId>) -> Result<Json<Cleared>, Error> {
-    control.order(Command::ClearCache(tenant.clone())).await?;
-    let state = control.parts.raft.state();
-    Ok(Json(Cleared {
+async fn clear(
+    control: &ControlApi,
+    tenant: Option<TenantId>,
+) -> Result<Json<CacheClearResult>, Error> {
+    control.propose(Command::ClearCache(tenant.clone())).await?;
+    let state = control.deps.raft.state();
+    Ok(Json(CacheClearResult {
         tenant,
         has_other_site: state.read(|state| state.partner().is_some()),
     }))

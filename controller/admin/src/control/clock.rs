@@ -5,22 +5,22 @@
 
 use axum::Json;
 use axum::extract::State as Extract;
-use izar_admin_types::clock::{COUNTED, Clock};
+use izar_admin_types::clock::{MAX_COUNTED_CONVERSATIONS, RetentionClockStatus};
 use izar_common::tasks::spawn_blocking;
 use izar_common::wire::Tagged;
-use izar_state::State;
-use izar_state::ageing::{Confirmation, Date, Order};
+use izar_state::ReplicatedState;
 use izar_state::calendar::{format_time, parse_time};
-use izar_state::command::{Command, Effect};
+use izar_state::command::{AdminCallEffect, Command};
+use izar_state::site_date::{ClockConfirmation, SiteDate, SiteDateCommand};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::error::Error;
-use super::orders::{JsonBody, read};
-use super::{Control, Shared};
+use super::proposals::{JsonBody, read_json};
+use super::{ControlApi, ControlApiState};
 
 /// How far the stated time may be from the clocks.
-const STATED_WITHIN_MS: u64 = 10 * 60_000;
+const STATED_TIME_TOLERANCE_MS: u64 = 10 * 60_000;
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -37,49 +37,56 @@ pub(super) struct Confirm {
 }
 
 /// `GET /v1/clock`.
-pub(super) async fn show(Extract(control): Shared) -> Result<Json<Clock>, Error> {
-    Ok(Json(control.clock(false).await?))
+pub(super) async fn show(
+    Extract(control): ControlApiState,
+) -> Result<Json<RetentionClockStatus>, Error> {
+    Ok(Json(control.clock_status(false).await?))
 }
 
 /// `POST /v1/clock/confirm`.
 pub(super) async fn confirm(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     body: JsonBody<Confirm>,
-) -> Result<Json<Clock>, Error> {
-    let order = read(body).await?;
-    let stated_ms = parse_time(&order.time).ok_or_else(|| {
+) -> Result<Json<RetentionClockStatus>, Error> {
+    let request = read_json(body).await?;
+    let stated_ms = parse_time(&request.time).ok_or_else(|| {
         Error::Invalid(
             "time: give the present time with its offset, such as 2027-03-01T09:30+08:00".into(),
         )
     })?;
-    let view = control.clock(order.keep_ages).await?;
+    let view = control.clock_status(request.keep_ages).await?;
     let clock_ms = view.clock_ms.ok_or_else(|| {
         Error::Conflict(
             "no majority of the controllers agrees on the time; correct the clocks that izar doctor names".into(),
         )
     })?;
-    if stated_ms.abs_diff(clock_ms) > STATED_WITHIN_MS {
+    if stated_ms.abs_diff(clock_ms) > STATED_TIME_TOLERANCE_MS {
         return Err(Error::Conflict(format!(
             "you stated {}, but the controllers' clocks show {}; nothing was confirmed. If your time is right, correct the clocks",
             format_time(stated_ms),
             format_time(clock_ms)
         )));
     }
-    if order.dry_run || view.confirmed {
+    if request.dry_run || view.confirmed {
         return Ok(Json(view));
     }
 
-    let confirmation = Confirmation {
+    let confirmation = ClockConfirmation {
         clock_ms,
-        keeps_ages: order.keep_ages,
+        keeps_ages: request.keep_ages,
     };
-    if control.parts.raft.state().read(State::has_replicated_date) {
-        let command = Command::Ageing(Order::Confirm(Tagged(confirmation)));
-        control.order(command).await?;
+    if control
+        .deps
+        .raft
+        .state()
+        .read(ReplicatedState::has_replicated_date)
+    {
+        let command = Command::Ageing(SiteDateCommand::Confirm(Tagged(confirmation)));
+        control.propose(command).await?;
     } else {
         control.confirm_locally(confirmation, view.date_ms).await?;
     }
-    Ok(Json(Clock {
+    Ok(Json(RetentionClockStatus {
         confirmed: true,
         date_ms: clock_ms,
         may_have_stopped: false,
@@ -87,63 +94,70 @@ pub(super) async fn confirm(
     }))
 }
 
-impl Control {
-    async fn clock(&self, keeps_ages: bool) -> Result<Clock, Error> {
-        let (raft, dates) = (&self.parts.raft, &self.parts.dates);
-        let clock_ms = dates.compare().await.majority_ms;
+impl ControlApi {
+    async fn clock_status(&self, keeps_ages: bool) -> Result<RetentionClockStatus, Error> {
+        let (raft, dates) = (&self.deps.raft, &self.deps.dates);
+        let clock_ms = dates.compare_clocks().await.majority_ms;
         raft.read_index().await?;
-        let stored = raft.state().read(State::detached);
-        let is_judged =
-            |date: &&Date| !date.is_trusted || clock_ms.is_none_or(|ms| date.accepts(ms));
-        let date = stored.date().filter(is_judged).ok_or_else(|| {
+        let state_copy = raft.state().read(ReplicatedState::detached_copy);
+        let is_checked = |date: &&SiteDate| {
+            !date.is_trusted || clock_ms.is_none_or(|ms| date.agrees_with_clock(ms))
+        };
+        let date = state_copy.date().filter(is_checked).ok_or_else(|| {
             Error::Conflict("the clocks are still being checked; try again in a few seconds".into())
         })?;
-        let mut view = Clock {
+        let mut view = RetentionClockStatus {
             confirmed: date.is_trusted,
             clock_ms,
-            date_ms: date.calendar(date.ms),
+            date_ms: date.to_unix_ms(date.ms),
             may_have_stopped: date.has_gap,
             expiring_conversations: 0,
             expiring_audit_records: 0,
         };
         if let Some(clock_ms) = clock_ms.filter(|_| !date.is_trusted) {
-            let confirmation = Confirmation {
+            let confirmation = ClockConfirmation {
                 clock_ms,
                 keeps_ages,
             };
-            let next = date.confirmed(confirmation, stored.incarnation());
+            let next = date.after_confirmation(confirmation, state_copy.incarnation());
             view.expiring_audit_records = dates
                 .count_expiring_records(&next)
                 .await
-                .map_err(internal)?;
-            let counting = spawn_blocking(move || stored.count_expiring(&next, COUNTED));
-            view.expiring_conversations = counting.await.map_err(internal)?;
+                .map_err(counting_error)?;
+            let counting = spawn_blocking(move || {
+                state_copy.count_expiring_contexts(&next, MAX_COUNTED_CONVERSATIONS)
+            });
+            view.expiring_conversations = counting.await.map_err(counting_error)?;
         }
         Ok(view)
     }
 
     /// Below feature level 3, deadlines are times of the clock, and each controller has its own date.
-    async fn confirm_locally(&self, confirmation: Confirmation, was_ms: u64) -> Result<(), Error> {
+    async fn confirm_locally(
+        &self,
+        confirmation: ClockConfirmation,
+        old_date_ms: u64,
+    ) -> Result<(), Error> {
         if confirmation.keeps_ages {
             return Err(Error::Conflict(
                 "keeping the ages needs feature level 3; finish the upgrade first".into(),
             ));
         }
-        self.administer(Effect::Local {
-            before: format_time(was_ms),
+        self.propose_act(AdminCallEffect::Local {
+            before: format_time(old_date_ms),
             after: format_time(confirmation.clock_ms),
         })
         .await?;
-        self.parts.raft.state().write(|state| {
+        self.deps.raft.state().write(|state| {
             if let Some(mut date) = state.date().cloned() {
                 date.ms = date.ms.min(confirmation.clock_ms);
-                state.set_local_date(date.confirmed(confirmation, state.incarnation()));
+                state.set_local_date(date.after_confirmation(confirmation, state.incarnation()));
             }
         });
         Ok(())
     }
 }
 
-fn internal(error: impl std::fmt::Display) -> Error {
+fn counting_error(error: impl std::fmt::Display) -> Error {
     Error::Internal(format!("cannot count what would expire: {error:#}"))
 }

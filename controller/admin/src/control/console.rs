@@ -9,7 +9,7 @@ use axum::response::Redirect;
 use axum::routing::get;
 use bytes::Bytes;
 use izar_config::admin::oidc;
-use izar_config::console::Settings;
+use izar_config::console::ConsoleSettings;
 use serde_json::json;
 
 macro_rules! files {
@@ -19,7 +19,7 @@ macro_rules! files {
 }
 
 /// Names and contents.
-const FILES: &[(&str, &str)] = files![
+const CONSOLE_FILES: &[(&str, &str)] = files![
     "index.html",
     "console.css",
     "icon.svg",
@@ -81,17 +81,23 @@ const FILES: &[(&str, &str)] = files![
 ];
 
 /// The console's routes. The settings must have been checked.
-pub fn routes(settings: &Settings, oidc: Option<&oidc::Settings>, has_manual: bool) -> Router {
+pub fn routes(
+    settings: &ConsoleSettings,
+    oidc: Option<&oidc::Settings>,
+    has_manual: bool,
+) -> Router {
     let provider = oidc.map(|oidc| json!({"issuer": oidc.issuer, "client_id": oidc.audience}));
-    let for_page =
+    let settings_json =
         json!({"controllers": settings.controllers, "oidc": provider, "manual": has_manual})
             .to_string();
-    let files = FILES.iter().map(|(name, text)| (*name, Bytes::from(*text)));
-    let common = headers(settings, oidc);
+    let files = CONSOLE_FILES
+        .iter()
+        .map(|(name, text)| (*name, Bytes::from(*text)));
+    let common_headers = security_headers(settings, oidc);
 
     let mut router = Router::new().route("/console/", get(Redirect::permanent("/console")));
-    for (name, content) in files.chain([("settings.json", for_page.into())]) {
-        let mut headers = common.clone();
+    for (name, content) in files.chain([("settings.json", settings_json.into())]) {
+        let mut headers = common_headers.clone();
         headers.insert(
             header::CONTENT_TYPE,
             HeaderValue::from_static(content_type(name)),
@@ -120,7 +126,7 @@ pub(super) fn content_type(name: &str) -> &'static str {
 }
 
 /// The page may run only its own files, and talk only to the controllers and the OIDC provider.
-fn headers(settings: &Settings, oidc: Option<&oidc::Settings>) -> HeaderMap {
+fn security_headers(settings: &ConsoleSettings, oidc: Option<&oidc::Settings>) -> HeaderMap {
     let mut origins = settings.controllers.clone();
     origins.extend(oidc.and_then(oidc::Settings::origin));
     let policy = format!(

@@ -6,116 +6,128 @@ use std::collections::BTreeSet;
 use axum::Json;
 use axum::extract::{Path, State as Extract};
 use izar_admin_types::controllers::{ControllerList, ControllerView};
-use izar_cluster::peers::ask_all;
+use izar_cluster::peers::query_all;
 use izar_common::id::NodeId;
 use izar_common::wire::Tagged;
-use izar_common::wire::peer::Presence;
-use izar_state::cluster::members::{Addresses, Change, Controller, Membership, Refusal, Stage};
-use izar_state::command::{Command, Effect};
+use izar_common::wire::peer::ControllerLifecycle;
+use izar_state::cluster::members::{
+    Addresses, MembershipChange, MembershipChangeError, RaftMember, RaftMemberStage, RaftMembership,
+};
+use izar_state::command::{AdminCallEffect, Command};
 
 use super::error::Error;
-use super::orders::{JsonBody, read};
-use super::{Control, Shared};
+use super::proposals::{JsonBody, read_json};
+use super::{ControlApi, ControlApiState};
 
-pub async fn list(Extract(control): Shared) -> Json<ControllerList> {
-    Json(control.controllers())
+pub async fn list(Extract(control): ControlApiState) -> Json<ControllerList> {
+    Json(control.controller_list())
 }
 
 pub async fn add(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
     body: JsonBody<Addresses>,
 ) -> Result<Json<ControllerList>, Error> {
-    let addresses = read(body).await?;
-    change(&control, &name, Change::Add(addresses)).await
+    let addresses = read_json(body).await?;
+    change_membership(&control, &name, MembershipChange::Add(addresses)).await
 }
 
 pub async fn set_address(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
     body: JsonBody<Addresses>,
 ) -> Result<Json<ControllerList>, Error> {
-    let addresses = read(body).await?;
-    change(&control, &name, Change::Move(addresses)).await
+    let addresses = read_json(body).await?;
+    change_membership(&control, &name, MembershipChange::Move(addresses)).await
 }
 
 pub async fn remove(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
 ) -> Result<Json<ControllerList>, Error> {
-    change(&control, &name, Change::Remove).await
+    change_membership(&control, &name, MembershipChange::Remove).await
 }
 
-async fn change(
-    control: &Control,
+async fn change_membership(
+    control: &ControlApi,
     name: &str,
-    change: Change,
+    change: MembershipChange,
 ) -> Result<Json<ControllerList>, Error> {
     let node = NodeId::new(name).map_err(|error| Error::Invalid(format!("name: {error}")))?;
-    let raft = &control.parts.raft;
+    let raft = &control.deps.raft;
     raft.read_index().await?;
-    let list = raft.whole_members().ok_or_else(|| {
+    let membership = raft.complete_membership().ok_or_else(|| {
         Error::Conflict("this controller's configuration lacks some of the site's members; use another controller".into())
     })?;
 
-    let next = match check(control, &list, &node, change).await {
+    let next = match check_membership_change(control, &membership, &node, change).await {
         Ok(next) => next,
         Err(refusal) => {
             let text = refusal.to_string();
-            control.note(Effect::Refused(text.clone())).await;
+            control
+                .try_record_act(AdminCallEffect::Refused(text.clone()))
+                .await;
             return Err(match refusal {
-                Refusal::Unknown(_) => Error::NotFound(text),
-                Refusal::BadAddress(_) => Error::Invalid(text),
+                MembershipChangeError::UnknownController(_) => Error::NotFound(text),
+                MembershipChangeError::BadAddress(_) => Error::Invalid(text),
                 _ => Error::Conflict(text),
             });
         }
     };
-    control.order(Command::SetMembers(Tagged(next))).await?;
-    Ok(Json(control.controllers()))
+    control.propose(Command::SetMembers(Tagged(next))).await?;
+    Ok(Json(control.controller_list()))
 }
 
-/// Returns the next list, if enough of its voters answer at their addresses in it.
-async fn check(
-    control: &Control,
-    list: &Membership,
+/// Returns the membership after the change, if enough of its voters respond at their addresses in it.
+async fn check_membership_change(
+    control: &ControlApi,
+    membership: &RaftMembership,
     node: &NodeId,
-    change: Change,
-) -> Result<Membership, Refusal> {
-    let next = list.changed(node, change)?;
+    change: MembershipChange,
+) -> Result<RaftMembership, MembershipChangeError> {
+    let next = membership.with_change(node, change)?;
     let voters: Vec<_> = next
-        .at(Stage::Voting)
+        .in_stage(RaftMemberStage::Voting)
         .map(|voter| (voter.node.clone(), voter.address))
         .collect();
-    let answering: BTreeSet<NodeId> = ask_all(&control.parts.peers, &voters)
+    let reachable: BTreeSet<NodeId> = query_all(&control.deps.quic_endpoint, &voters)
         .await
         .into_iter()
-        .filter(|peer| matches!(peer.presence, Some(Presence::Serves | Presence::Drains)))
+        .filter(|peer| {
+            matches!(
+                peer.presence,
+                Some(ControllerLifecycle::Serves | ControllerLifecycle::Drains)
+            )
+        })
         .map(|peer| peer.node)
         .collect();
-    next.check_reachable(node, change, &answering)?;
+    next.check_reachable(node, change, &reachable)?;
     Ok(next)
 }
 
-impl Control {
-    fn controllers(&self) -> ControllerList {
-        let raft = &self.parts.raft;
-        let (list, away) = (raft.members(), raft.away());
-        let view = |member: &Controller| ControllerView {
+impl ControlApi {
+    fn controller_list(&self) -> ControllerList {
+        let raft = &self.deps.raft;
+        let (membership, unreachable) = (raft.membership(), raft.unreachable_peers());
+        let view = |member: &RaftMember| ControllerView {
             node: member.node.clone(),
             id: member.id,
             address: member.address,
             partner_address: member.partner_address,
             stage: member.stage,
-            connected: away.iter().all(|(node, _)| *node != member.node),
+            connected: unreachable.iter().all(|(node, _)| *node != member.node),
         };
-        let listed: BTreeSet<_> = list.iter().map(|one| (&one.node, one.address)).collect();
+        let listed: BTreeSet<_> = membership
+            .iter()
+            .map(|one| (&one.node, one.address))
+            .collect();
         let configured = raft.configured_members().iter();
         let configured: BTreeSet<_> = configured.map(|one| (&one.node, one.address)).collect();
         ControllerList {
             node: raft.origin().node.clone(),
             leader: raft.leadership().borrow().leader.clone(),
-            file_differs: listed != configured || raft.whole_members().is_none(),
-            controllers: list.iter().map(view).collect(),
+            file_differs: listed != configured || raft.complete_membership().is_none(),
+            controllers: membership.iter().map(view).collect(),
         }
     }
 }

@@ -9,42 +9,47 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use axum::Json;
 use axum::extract::{Path, State as Extract};
-use izar_admin_types::{Change, Deployed, Split};
+use izar_admin_types::{DeployResult, SettingChange, SplitSetting};
 use izar_common::engines::EngineKind;
-use izar_common::id::{DeploymentId, NAME_LIMIT, SiteId};
-use izar_common::wire::agent::{Activations, CacheType, Device, EngineOptions, Kernels, Quant};
+use izar_common::id::{DeploymentId, MAX_NAME_BYTES, SiteId};
+use izar_common::wire::agent::{
+    ActivationPrecision, ComputeDevice, EngineOptions, KernelBackend, KvCacheDtype,
+    WeightQuantization,
+};
 use izar_inference::sampling;
-use izar_scheduler::fleet::Fleet;
-use izar_scheduler::sizing::{MAX_SPLIT, Open, best_precision};
-use izar_state::command::{Command, Rejection};
-use izar_state::deployments::Sampling;
-use izar_state::deployments::options::Options;
-use izar_state::deployments::rollouts::Rollout;
-use izar_state::{Config, Constraints, Deployment, Model, REPLICA_LIMIT};
+use izar_scheduler::fleet::FleetView;
+use izar_scheduler::sizing::{AutoSizedOptions, MAX_SPLIT_RANKS, best_precision};
+use izar_state::command::{Command, CommandRejection};
+use izar_state::deployments::SamplingDefaults;
+use izar_state::deployments::options::ServingOptions;
+use izar_state::deployments::rollouts::RolloutStatus;
+use izar_state::{
+    Deployment, MAX_DEPLOYMENT_REPLICAS, PlacementConstraints, RegisteredModel, ReplicatedConfig,
+};
 use izar_text::Defaults;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::error::Error;
 use super::models::find_model;
-use super::orders::{JsonBody, check_name, in_range, read};
-use super::{Control, Shared, options, redeploy, sizing};
+use super::proposals::{JsonBody, check_range, parse_deployment_name, read_json};
+use super::{ControlApi, ControlApiState, options, redeploy, sizing};
 use crate::describe;
 
 /// Most sequences in a batch. With more, a step would take seconds on any processor.
-const MAX_BATCH: u32 = 4096;
+const MAX_BATCH_SEQUENCES: u32 = 4096;
 
 /// Most threads of a worker, as in an agent's settings.
-const MAX_THREADS: u32 = 1024;
+const MAX_WORKER_THREADS: u32 = 1024;
 
-/// Limits for the size of the key-value cache. A smaller one holds no sequence, and a larger number
-/// was probably meant in another unit.
-const MIN_CACHE: u64 = 1 << 20;
-const MAX_CACHE: u64 = 1 << 44;
+/// Limits for the size of the KV cache. A smaller one holds no sequence, and a larger number was probably meant in
+/// another unit.
+const MIN_KV_CACHE_BYTES: u64 = 1 << 20;
+const MAX_KV_CACHE_BYTES: u64 = 1 << 44;
 
 /// Most GPUs for one worker, and most labels that its agent must have.
-const MAX_GPUS: u32 = 64;
-const MAX_LABELS: usize = 32;
+const MAX_GPUS_PER_WORKER: u32 = 64;
+const MAX_CONSTRAINT_LABELS: usize = 32;
 
 /// Missing fields stay unchanged, or get their default in a new deployment.
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -57,13 +62,13 @@ pub struct Deploy {
     replicas: Option<u32>,
     max_batch: Option<u32>,
     max_context: Option<u32>,
-    device: Option<Device>,
-    quant: Option<Quant>,
-    activations: Option<Activations>,
-    kernels: Option<Kernels>,
-    cache_type: Option<CacheType>,
+    device: Option<ComputeDevice>,
+    quant: Option<WeightQuantization>,
+    activations: Option<ActivationPrecision>,
+    kernels: Option<KernelBackend>,
+    cache_type: Option<KvCacheDtype>,
     cache_bytes: Option<u64>,
-    split: Option<Split>,
+    split: Option<SplitSetting>,
     /// The threads of each worker; 0 lets its agent decide.
     threads: Option<u32>,
     /// What proposes tokens: `ngram`, `mtp`, `none`, or the name or revision of a draft model.
@@ -84,35 +89,41 @@ pub struct Deploy {
     #[serde(default)]
     constraints: SomeConstraints,
     /// Sampling defaults, for requests that set none.
-    #[schemars(with = "Option<izar_admin_types::Sampling>")]
+    #[schemars(with = "Option<izar_admin_types::SamplingDefaultsView>")]
     sampling: Option<Defaults>,
 }
 
 impl Deploy {
-    /// The deployment that this order is about, and its model.
-    fn subject<'a>(&self, config: &'a Config) -> Result<(DeploymentId, &'a Model), Error> {
+    /// The deployment that this request is about, and its model.
+    fn resolve_target<'a>(
+        &self,
+        config: &'a ReplicatedConfig,
+    ) -> Result<(DeploymentId, &'a RegisteredModel), Error> {
         match find_model(&self.model, config) {
             Ok(model) => {
                 let name = self.name.as_deref().unwrap_or(&model.manifest.name);
-                Ok((check_name(name)?, model))
+                Ok((parse_deployment_name(name)?, model))
             }
             Err(unknown) => self.named_deployment(config).ok_or(unknown),
         }
     }
 
-    fn named_deployment<'a>(&self, config: &'a Config) -> Option<(DeploymentId, &'a Model)> {
+    fn named_deployment<'a>(
+        &self,
+        config: &'a ReplicatedConfig,
+    ) -> Option<(DeploymentId, &'a RegisteredModel)> {
         let id = DeploymentId::new(&self.model).ok()?;
-        let aliased = || config.any_deployment(config.aliases.get(&id)?);
-        let was = config.any_deployment(&id).or_else(aliased)?;
+        let aliased = || config.deployment_of_any_site(config.aliases.get(&id)?);
+        let existing = config.deployment_of_any_site(&id).or_else(aliased)?;
         // Another name would look like a copy or a renaming, and be neither.
         if self
             .name
             .as_deref()
-            .is_some_and(|name| name != was.id.as_str())
+            .is_some_and(|name| name != existing.id.as_str())
         {
             return None;
         }
-        Some((was.id.clone(), config.models.get(&was.revision)?))
+        Some((existing.id.clone(), config.models.get(&existing.revision)?))
     }
 
     fn options(&self) -> options::SetOptions {
@@ -149,13 +160,13 @@ pub struct SetAlias {
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
-pub struct Undeployed {
+pub struct UndeployResponse {
     undeployed: String,
 }
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
-pub struct Alias {
+pub struct SetAliasResponse {
     alias: String,
     deployment: String,
     /// Present if the alias now stands for another kind of model.
@@ -165,90 +176,96 @@ pub struct Alias {
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
-pub struct RemovedAlias {
+pub struct RemoveAliasResponse {
     alias: String,
     deployment: (),
 }
 
 pub async fn deploy(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     body: JsonBody<Deploy>,
-) -> Result<Json<Deployed>, Error> {
-    let order = read(body).await?;
-    let (fleet, level) = prepare(&control, &order).await?;
-    let before = control.current().await?;
-    let (wanted, _) = check_deployment(&order, &before, &fleet, level)?;
-    let new_options = order.options().over(&before.options_of(&wanted.id))?;
-    let retries = is_retry(&before, &wanted, &new_options);
-    let after = preview::with(&control, &before, &wanted, new_options);
+) -> Result<Json<DeployResult>, Error> {
+    let request = read_json(body).await?;
+    let (fleet, level) = prepare_deployment(&control, &request).await?;
+    let before = control.current_config().await?;
+    let (desired, _) = build_deployment(&request, &before, &fleet, level)?;
+    let new_options = request
+        .options()
+        .apply_to(&before.options_of(&desired.id))?;
+    let is_retrying = is_retry(&before, &desired, &new_options);
+    let after = preview::config_after(&control, &before, &desired, new_options);
 
-    let Json(mut deployed) = control
-        .redeploy(|config| check_deployment(&order, config, &fleet, level))
+    let Json(mut result) = control
+        .propose_deployment(|config| build_deployment(&request, config, &fleet, level))
         .await?;
-    deployed.warnings = warnings::between(&before, &after, &fleet, &wanted.id);
-    let adapted = control
-        .parts
+    result.warnings = warnings::for_change(&before, &after, &fleet, &desired.id);
+    let adapter_warning = control
+        .deps
         .raft
         .state()
-        .read(|state| warnings::other_weights(state, &before, &wanted));
-    deployed.warnings.extend(adapted);
-    if retries {
-        let afresh = before
+        .read(|state| warnings::for_adapters(state, &before, &desired));
+    result.warnings.extend(adapter_warning);
+    if is_retrying {
+        let reset_rollout = before
             .rollouts
-            .get(&wanted.id)
-            .map(Rollout::without_failure);
+            .get(&desired.id)
+            .map(RolloutStatus::without_failure);
         control
-            .order(Command::set_rollout(wanted.id.clone(), afresh))
+            .propose(Command::set_rollout(desired.id.clone(), reset_rollout))
             .await?;
-        deployed.deployment = describe::deployment(&wanted, &after, &fleet);
+        result.deployment = describe::deployment(&desired, &after, &fleet);
     }
 
-    let was = &deployed.deployment.options;
-    let changes = changed_options(was, &order.options().over(was)?);
+    let old_options = &result.deployment.options;
+    let changes = changed_options(old_options, &request.options().apply_to(old_options)?);
     if !changes.is_empty() {
-        let name = deployed.deployment.name.clone();
-        options::change(&control, name.clone(), order.options()).await?;
-        let config = control.current().await?;
-        if let Some(deployment) = config.any_deployment(&name) {
-            deployed.deployment =
-                describe::deployment(deployment, &config, &control.parts.agents.fleet());
+        let name = result.deployment.name.clone();
+        options::change(&control, name.clone(), request.options()).await?;
+        let config = control.current_config().await?;
+        if let Some(deployment) = config.deployment_of_any_site(&name) {
+            result.deployment =
+                describe::deployment(deployment, &config, &control.deps.agents.fleet());
         }
-        if !deployed.created {
-            deployed.changes.extend(changes);
+        if !result.created {
+            result.changes.extend(changes);
         }
     }
-    Ok(Json(deployed))
+    Ok(Json(result))
 }
 
-/// Whether an order repeats a change that this site has reverted, and asks for nothing else.
-fn is_retry(config: &Config, wanted: &Deployment, options: &Options) -> bool {
-    config.reverted.get(&wanted.id) == Some(wanted) && *config.options_of(&wanted.id) == *options
+/// Whether a request repeats a change that this site has reverted, and asks for nothing else.
+fn is_retry(config: &ReplicatedConfig, desired: &Deployment, options: &ServingOptions) -> bool {
+    config.reverted_deployments.get(&desired.id) == Some(desired)
+        && *config.options_of(&desired.id) == *options
 }
 
-/// Makes the checks that have to wait for something. Returns the servers to plan for, and the feature level.
-async fn prepare(control: &Control, order: &Deploy) -> Result<(Fleet, u16), Error> {
-    for site in order.constraints.sites.iter().flatten() {
+/// Makes the checks that have to wait for something. Returns the fleet to plan for, and the feature level.
+async fn prepare_deployment(
+    control: &ControlApi,
+    request: &Deploy,
+) -> Result<(FleetView, u16), Error> {
+    for site in request.constraints.sites.iter().flatten() {
         control.check_site(site)?;
     }
     let (level, site) = control
-        .parts
+        .deps
         .raft
         .state()
         .read(|state| (state.usable_level(), state.site().clone()));
     // The options are a second command, which must not be refused after the first.
-    let asked = order.options().over(&Options::default())?;
-    let needed = asked.level();
-    if asked != Options::default() && level < needed {
-        return Err(Rejection::Level { needed, level }.into());
+    let requested_options = request.options().apply_to(&ServingOptions::default())?;
+    let needed = requested_options.level();
+    if requested_options != ServingOptions::default() && level < needed {
+        return Err(CommandRejection::Level { needed, level }.into());
     }
-    let config = control.current().await?;
-    let (id, model) = order.subject(&config)?;
-    let draft = draft::model(order, &id, &config)?;
+    let config = control.current_config().await?;
+    let (id, model) = request.resolve_target(&config)?;
+    let draft = draft::requested_model(request, &id, &config)?;
     if let Some(draft) = draft {
         draft::check_model(control, model, draft).await?;
     }
-    let mut fleet = control.survey(model, draft).await;
-    if order
+    let mut fleet = control.fleet_for_sizing(model, draft).await;
+    if request
         .constraints
         .sites
         .as_ref()
@@ -260,24 +277,24 @@ async fn prepare(control: &Control, order: &Deploy) -> Result<(Fleet, u16), Erro
     Ok((fleet, level))
 }
 
-fn changed_options(was: &Options, now: &Options) -> Vec<Change> {
+fn changed_options(old: &ServingOptions, new: &ServingOptions) -> Vec<SettingChange> {
     let options = [
-        ("idle_after_s", was.idle_after_s, now.idle_after_s),
-        ("max_replicas", was.max_replicas, now.max_replicas),
+        ("idle_after_s", old.idle_after_s, new.idle_after_s),
+        ("max_replicas", old.max_replicas, new.max_replicas),
         (
             "scale_up_after_s",
-            was.scale_up_after_s,
-            now.scale_up_after_s,
+            old.scale_up_after_s,
+            new.scale_up_after_s,
         ),
         (
             "scale_down_after_s",
-            was.scale_down_after_s,
-            now.scale_down_after_s,
+            old.scale_down_after_s,
+            new.scale_down_after_s,
         ),
     ];
     let changed = options.into_iter().filter(|(_, from, to)| from != to);
     changed
-        .map(|(setting, from, to)| Change {
+        .map(|(setting, from, to)| SettingChange {
             setting: setting.into(),
             from: from.unwrap_or(0).into(),
             to: to.unwrap_or(0).into(),
@@ -286,116 +303,122 @@ fn changed_options(was: &Options, now: &Options) -> Vec<Change> {
 }
 
 pub async fn undeploy(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
-) -> Result<Json<Undeployed>, Error> {
+) -> Result<Json<UndeployResponse>, Error> {
     let id = DeploymentId::new(&name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
-    control.order(Command::Undeploy(id.clone())).await?;
+    control.propose(Command::Undeploy(id.clone())).await?;
     log::info!(deployment:% = id; "deployment removed");
-    Ok(Json(Undeployed {
+    Ok(Json(UndeployResponse {
         undeployed: id.into(),
     }))
 }
 
 pub async fn set_alias(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
     body: JsonBody<SetAlias>,
-) -> Result<Json<Alias>, Error> {
-    let (alias, order) = (check_name(&name)?, read(body).await?);
-    let config = control.current().await?;
-    let was = config
+) -> Result<Json<SetAliasResponse>, Error> {
+    let (alias, request) = (parse_deployment_name(&name)?, read_json(body).await?);
+    let config = control.current_config().await?;
+    let old = config
         .aliases
         .get(&alias)
         .and_then(|id| config.deployments.get(id));
-    let both = was.zip(config.any_deployment(&order.deployment));
-    let warning = both.and_then(|(was, now)| warnings::other_kind(&config, &alias, was, now));
-    let deployment = Some(order.deployment.clone());
+    let both = old.zip(config.deployment_of_any_site(&request.deployment));
+    let warning = both.and_then(|(old, new)| warnings::for_model_kind(&config, &alias, old, new));
+    let deployment = Some(request.deployment.clone());
     control
-        .order(Command::SetAlias {
+        .propose(Command::SetAlias {
             alias: alias.clone(),
             deployment,
         })
         .await?;
-    log::info!(alias:%, deployment:% = order.deployment; "alias set");
-    Ok(Json(Alias {
+    log::info!(alias:%, deployment:% = request.deployment; "alias set");
+    Ok(Json(SetAliasResponse {
         alias: alias.into(),
-        deployment: order.deployment.into(),
+        deployment: request.deployment.into(),
         warning,
     }))
 }
 
 pub async fn remove_alias(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
-) -> Result<Json<RemovedAlias>, Error> {
+) -> Result<Json<RemoveAliasResponse>, Error> {
     let alias = DeploymentId::new(&name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
     control
-        .order(Command::SetAlias {
+        .propose(Command::SetAlias {
             alias: alias.clone(),
             deployment: None,
         })
         .await?;
     log::info!(alias:%; "alias removed");
-    Ok(Json(RemovedAlias {
+    Ok(Json(RemoveAliasResponse {
         alias: alias.into(),
         deployment: (),
     }))
 }
 
-/// The deployment after the change: the existing one, or the defaults, with the fields that `order`
-/// sets. Also returns what its operator should know.
-fn check_deployment(
-    order: &Deploy,
-    config: &Config,
-    fleet: &Fleet,
-    level: u16,
+/// The deployment after the change: the existing one, or the defaults, with the fields that `request` sets. Also
+/// returns notes for the operator.
+fn build_deployment(
+    request: &Deploy,
+    config: &ReplicatedConfig,
+    fleet: &FleetView,
+    feature_level: u16,
 ) -> Result<(Deployment, Vec<String>), Error> {
-    let (id, model) = order.subject(config)?;
-    let was = config.any_deployment(&id);
-    let base = was.cloned().unwrap_or_else(|| Deployment {
+    let (id, model) = request.resolve_target(config)?;
+    let old = config.deployment_of_any_site(&id);
+    let base = old.cloned().unwrap_or_else(|| Deployment {
         id,
         revision: model.revision,
         replicas: 1,
         engine: EngineOptions::default(),
-        constraints: Constraints::default(),
-        sampling: Sampling::default(),
+        constraints: PlacementConstraints::default(),
+        sampling: SamplingDefaults::default(),
     });
-    let mut engine = check_engine(order, &base.engine, model)?;
-    engine.external = external::choose(order, &base.engine, model, fleet)?;
-    external::complete(order, was.map(|was| &was.engine), model, fleet, &mut engine)?;
-    engine.draft = draft::choose(order, was, model, &engine, config, level)?;
-    let is_ours = engine.external.is_none();
-    let is_new = was.is_none_or(|was| was.engine.external.is_some());
-    let is_auto = order.split == Some(Split::Auto) && engine.device.is_cuda();
-    // `native` cannot follow a deployment that leaves a card's kernels.
-    let loses_quant = engine.quant == Quant::Native && engine.check().is_err();
-    let open = Open {
-        quant: is_ours && order.quant.is_none() && (is_new || loses_quant),
-        split: is_auto || (is_new && order.split.is_none() && engine.device == Device::AnyCuda),
-        cache: order.cache_bytes.is_none()
-            && (is_new || was.is_some_and(|was| draft::resizes_cache(was, &engine, fleet))),
-        level,
+    let mut engine = build_engine_options(request, &base.engine, model)?;
+    engine.external = external::choose_engine(request, &base.engine, model, fleet)?;
+    external::fill_defaults(
+        request,
+        old.map(|old| &old.engine),
+        model,
+        fleet,
+        &mut engine,
+    )?;
+    engine.draft = draft::choose_method(request, old, model, &engine, config, feature_level)?;
+    let is_built_in = engine.external.is_none();
+    let is_new = old.is_none_or(|old| old.engine.external.is_some());
+    let is_auto = request.split == Some(SplitSetting::Auto) && engine.device.is_cuda();
+    // `native` cannot follow a deployment that leaves a GPU's kernels.
+    let loses_quant = engine.quant == WeightQuantization::Native && engine.check().is_err();
+    let auto = AutoSizedOptions {
+        quant: is_built_in && request.quant.is_none() && (is_new || loses_quant),
+        split: is_auto
+            || (is_new && request.split.is_none() && engine.device == ComputeDevice::AnyCuda),
+        cache: request.cache_bytes.is_none()
+            && (is_new || old.is_some_and(|old| draft::resizes_kv_cache(old, &engine, fleet))),
+        feature_level,
     };
-    if open.quant {
+    if auto.quant {
         engine.quant = default_quant(model, &engine, fleet);
     }
     engine.check().map_err(Error::Invalid)?;
-    let replicas = in_range(
+    let replicas = check_range(
         "replicas",
-        order.replicas.unwrap_or(base.replicas),
+        request.replicas.unwrap_or(base.replicas),
         0,
-        REPLICA_LIMIT,
+        MAX_DEPLOYMENT_REPLICAS,
     )?;
-    options::check_bounds(
+    options::check_replica_bounds(
         replicas,
-        &order.options().over(&config.options_of(&base.id))?,
+        &request.options().apply_to(&config.options_of(&base.id))?,
     )?;
-    let constraints = check_constraints(&order.constraints, &base.constraints)?;
-    let sampling = match &order.sampling {
-        Some(asked) => {
-            sampling::read(asked).map_err(|reason| Error::Invalid(format!("sampling.{reason}")))?
-        }
+    let constraints = build_constraints(&request.constraints, &base.constraints)?;
+    let sampling = match &request.sampling {
+        Some(requested_sampling) => sampling::validate_defaults(requested_sampling)
+            .map_err(|reason| Error::Invalid(format!("sampling.{reason}")))?,
         None => base.sampling,
     };
     let mut deployment = Deployment {
@@ -407,68 +430,73 @@ fn check_deployment(
         ..base
     };
     let mut notes = Vec::new();
-    if is_ours && model.manifest.engine() == EngineKind::Decoder {
-        (deployment.engine, notes) = sizing::complete(config, fleet, &deployment, open, is_auto)?;
+    if is_built_in && model.manifest.engine() == EngineKind::Decoder {
+        (deployment.engine, notes) =
+            sizing::choose_engine_options(config, fleet, &deployment, auto, is_auto)?;
     }
-    draft::check_layers(&deployment, was, fleet)?;
+    draft::check_layers(&deployment, old, fleet)?;
     notes.extend(draft::size_note(&deployment, fleet));
-    if let Some(was) = was {
-        redeploy::check_intention(&order.model, was, &deployment, config)?;
+    if let Some(old) = old {
+        redeploy::check_revision_intended(&request.model, old, &deployment, config)?;
     }
     Ok((deployment, notes))
 }
 
 /// The precision of a new deployment, if it fits. Encoders are small, and their vectors are compared with
 /// stored ones, so their weights stay nearly exact. So do those of speech models, where one wrong word matters.
-fn default_quant(model: &Model, engine: &EngineOptions, fleet: &Fleet) -> Quant {
+fn default_quant(
+    model: &RegisteredModel,
+    engine: &EngineOptions,
+    fleet: &FleetView,
+) -> WeightQuantization {
     match model.manifest.engine() {
         EngineKind::Decoder => best_precision(fleet.footprint(&model.revision), engine),
-        EngineKind::Encoder | EngineKind::Speech => Quant::Int16,
+        EngineKind::Encoder | EngineKind::Speech => WeightQuantization::Int16,
         EngineKind::Echo | EngineKind::External => EngineOptions::default().quant,
     }
 }
 
-fn check_engine(
-    order: &Deploy,
+fn build_engine_options(
+    request: &Deploy,
     base: &EngineOptions,
-    model: &Model,
+    model: &RegisteredModel,
 ) -> Result<EngineOptions, Error> {
-    let context = model.manifest.context;
+    let max_context = model.manifest.context;
     let engine = EngineOptions {
-        max_batch: in_range(
+        max_batch: check_range(
             "max_batch",
-            order.max_batch.unwrap_or(base.max_batch),
+            request.max_batch.unwrap_or(base.max_batch),
             1,
-            MAX_BATCH,
+            MAX_BATCH_SEQUENCES,
         )?,
-        max_context: match order.max_context.unwrap_or(base.max_context) {
+        max_context: match request.max_context.unwrap_or(base.max_context) {
             0 => 0,
-            tokens => in_range("max_context", tokens, 1, context)?,
+            tokens => check_range("max_context", tokens, 1, max_context)?,
         },
-        threads: in_range(
+        threads: check_range(
             "threads",
-            order.threads.unwrap_or(base.threads),
+            request.threads.unwrap_or(base.threads),
             0,
-            MAX_THREADS,
+            MAX_WORKER_THREADS,
         )?,
         external: None,
         draft: None,
-        split: match order.split {
+        split: match request.split {
             None => base.split,
-            Some(Split::Auto) => 1,
-            Some(Split::Parts(parts)) => in_range("split", parts, 1, MAX_SPLIT)?,
+            Some(SplitSetting::Auto) => 1,
+            Some(SplitSetting::Parts(ranks)) => check_range("split", ranks, 1, MAX_SPLIT_RANKS)?,
         },
-        device: order.device.unwrap_or(base.device),
-        quant: order.quant.unwrap_or(base.quant),
-        activations: order.activations.unwrap_or(base.activations),
-        kernels: order.kernels.unwrap_or(base.kernels),
-        cache: order.cache_type.unwrap_or(base.cache),
-        cache_bytes: match order.cache_bytes.unwrap_or(base.cache_bytes) {
+        device: request.device.unwrap_or(base.device),
+        quant: request.quant.unwrap_or(base.quant),
+        activations: request.activations.unwrap_or(base.activations),
+        kernels: request.kernels.unwrap_or(base.kernels),
+        cache: request.cache_type.unwrap_or(base.cache),
+        cache_bytes: match request.cache_bytes.unwrap_or(base.cache_bytes) {
             0 => 0,
-            bytes if (MIN_CACHE..=MAX_CACHE).contains(&bytes) => bytes,
+            bytes if (MIN_KV_CACHE_BYTES..=MAX_KV_CACHE_BYTES).contains(&bytes) => bytes,
             bytes => {
                 return Err(Error::Invalid(format!(
-                    "cache_bytes: {bytes} is not 0 (the default) or in {MIN_CACHE}..={MAX_CACHE}"
+                    "cache_bytes: {bytes} is not 0 (the default) or in {MIN_KV_CACHE_BYTES}..={MAX_KV_CACHE_BYTES}"
                 )));
             }
         },
@@ -481,42 +509,48 @@ fn check_engine(
     Ok(engine)
 }
 
-fn check_constraints(order: &SomeConstraints, base: &Constraints) -> Result<Constraints, Error> {
-    let constraints = Constraints {
-        memory_bytes: order.memory_bytes.unwrap_or(base.memory_bytes),
-        gpus: order.gpus.unwrap_or(base.gpus),
-        labels: order.labels.clone().unwrap_or_else(|| base.labels.clone()),
-        apart: order.apart.unwrap_or(base.apart),
-        sites: order.sites.clone().unwrap_or_else(|| base.sites.clone()),
+fn build_constraints(
+    request: &SomeConstraints,
+    base: &PlacementConstraints,
+) -> Result<PlacementConstraints, Error> {
+    let constraints = PlacementConstraints {
+        memory_bytes: request.memory_bytes.unwrap_or(base.memory_bytes),
+        gpus: request.gpus.unwrap_or(base.gpus),
+        labels: request
+            .labels
+            .clone()
+            .unwrap_or_else(|| base.labels.clone()),
+        apart: request.apart.unwrap_or(base.apart),
+        sites: request.sites.clone().unwrap_or_else(|| base.sites.clone()),
     };
-    let Constraints {
+    let PlacementConstraints {
         memory_bytes,
         gpus,
         labels,
         ..
     } = &constraints;
-    if *memory_bytes > MAX_CACHE {
+    if *memory_bytes > MAX_KV_CACHE_BYTES {
         return Err(Error::Invalid(format!(
-            "constraints.memory_bytes: {memory_bytes} is more than {MAX_CACHE}"
+            "constraints.memory_bytes: {memory_bytes} is more than {MAX_KV_CACHE_BYTES}"
         )));
     }
-    in_range("constraints.gpus", *gpus, 0, MAX_GPUS)?;
-    if labels.len() > MAX_LABELS {
+    check_range("constraints.gpus", *gpus, 0, MAX_GPUS_PER_WORKER)?;
+    if labels.len() > MAX_CONSTRAINT_LABELS {
         return Err(Error::Invalid(format!(
-            "constraints.labels: {} labels, but at most {MAX_LABELS} are allowed",
+            "constraints.labels: {} labels, but at most {MAX_CONSTRAINT_LABELS} are allowed",
             labels.len()
         )));
     }
-    let long = |word: &&String| {
-        word.is_empty() || word.len() > NAME_LIMIT || word.contains(char::is_control)
+    let is_invalid = |word: &&String| {
+        word.is_empty() || word.len() > MAX_NAME_BYTES || word.contains(char::is_control)
     };
     match labels
         .iter()
         .flat_map(|(key, value)| [key, value])
-        .find(long)
+        .find(is_invalid)
     {
         Some(word) => Err(Error::Invalid(format!(
-            "constraints.labels: {word:?} is empty, longer than {NAME_LIMIT} bytes or not printable"
+            "constraints.labels: {word:?} is empty, longer than {MAX_NAME_BYTES} bytes or not printable"
         ))),
         None => Ok(constraints.clone()),
     }
@@ -529,9 +563,9 @@ mod tests {
 
     use super::*;
     use crate::control::models::tests::config;
-    use crate::control::orders::parse;
+    use crate::control::proposals::parse_json;
 
-    fn revision(config: &Config, registered: u64) -> String {
+    fn revision(config: &ReplicatedConfig, registered: u64) -> String {
         let model = config
             .models
             .values()
@@ -539,11 +573,16 @@ mod tests {
         model.expect("it is registered").revision.to_string()
     }
 
-    fn deploy(json: &str, config: &Config) -> Result<Deployment, String> {
-        let order = parse::<Deploy>(json.as_bytes()).map_err(|e| e.to_string())?;
-        check_deployment(&order, config, &Fleet::default(), level::NEWEST)
-            .map(|(deployment, _)| deployment)
-            .map_err(|e| e.to_string())
+    fn deploy(json: &str, config: &ReplicatedConfig) -> Result<Deployment, String> {
+        let order = parse_json::<Deploy>(json.as_bytes()).map_err(|e| e.to_string())?;
+        build_deployment(
+            &order,
+            config,
+            &FleetView::default(),
+            level::NEWEST_FEATURE_LEVEL,
+        )
+        .map(|(deployment, _)| deployment)
+        .map_err(|e| e.to_string())
     }
 
     #[test]
@@ -566,11 +605,11 @@ mod tests {
         let all = r#"{"model":"echo","max_batch":8,"device":"cuda:1","quant":"int8","activations":"int16","kernels":"reference","cache_type":"f32","cache_bytes":1048576}"#;
         let engine = EngineOptions {
             max_batch: 8,
-            device: Device::Cuda(1),
-            quant: Quant::Int8,
-            activations: Activations::Int16,
-            kernels: Kernels::Reference,
-            cache: CacheType::F32,
+            device: ComputeDevice::Cuda(1),
+            quant: WeightQuantization::Int8,
+            activations: ActivationPrecision::Int16,
+            kernels: KernelBackend::Reference,
+            cache: KvCacheDtype::F32,
             cache_bytes: 1 << 20,
             split: 1,
             external: None,
@@ -679,7 +718,7 @@ mod tests {
             deploy(r#"{"model":"echo","sampling":{}}"#, &config)
                 .unwrap()
                 .sampling,
-            Sampling::default()
+            SamplingDefaults::default()
         );
         let error =
             deploy(r#"{"model":"echo","sampling":{"temperature":9}}"#, &config).unwrap_err();
@@ -728,7 +767,7 @@ mod tests {
                 changed.constraints.gpus,
                 changed.constraints.labels.len()
             ),
-            (Quant::Int4, 1, 0)
+            (WeightQuantization::Int4, 1, 0)
         );
     }
 }

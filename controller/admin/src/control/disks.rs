@@ -1,53 +1,55 @@
-//! The disks that hold model files: their room, and `izar models prune`.
+//! The disks that hold model files: their free space, and `izar models prune`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State as Extract;
-use izar_admin_types::{Pruned, PrunedAgent};
-use izar_cluster::import::Peers;
-use izar_common::id::{Hash, NodeId, Role};
-use izar_common::manifest::File;
+use izar_admin_types::{AgentPruneResult, ModelPruneResult};
+use izar_cluster::import::PeerDiskSpace;
+use izar_common::id::{Hash, NodeId, NodeRole};
+use izar_common::manifest::ManifestFile;
 use izar_common::tasks;
-use izar_scheduler::disks::{self, Disk};
+use izar_scheduler::disks::{self, ModelDiskSpace};
 use izar_scheduler::fleet::AgentView;
-use izar_state::Config;
+use izar_state::ReplicatedConfig;
 use tokio::time::{Instant, sleep};
 
 use super::error::Error;
-use super::{Control, Shared};
+use super::{ControlApi, ControlApiState};
 
-/// How long the agents get to delete their files, and how often their reports are looked at.
-const PRUNE_WITHIN: Duration = Duration::from_secs(20);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// How long the agents get to delete their files, and how often their reports are polled.
+const AGENT_PRUNE_TIMEOUT: Duration = Duration::from_secs(20);
+const PRUNE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-impl Control {
-    pub(super) async fn peers(&self) -> Peers {
-        Peers::now(&self.parts.raft, &self.parts.store).await
+impl ControlApi {
+    pub(super) async fn peer_disk_space(&self) -> PeerDiskSpace {
+        PeerDiskSpace::query(&self.deps.raft, &self.deps.blob_store).await
     }
 
-    /// The disks whose room is known, each with what it lacks of a registered model's `files`.
-    pub(super) async fn disks(&self, files: &[File]) -> Vec<Disk> {
-        let store = self.parts.store.clone();
-        let own = tasks::blocking(move || store.spare_bytes()).await;
-        let own = own.map(|spare| (self.parts.raft.origin().node.clone(), spare));
-        let controllers = own.into_iter().chain(self.peers().await.spare_bytes);
-        // Their room was checked when the model was registered.
-        let controllers = controllers.map(|(node, spare_bytes)| Disk {
+    /// The disks whose free space is known, each with what it lacks of a registered model's `files`.
+    pub(super) async fn model_disks(&self, files: &[ManifestFile]) -> Vec<ModelDiskSpace> {
+        let store = self.deps.blob_store.clone();
+        let local_spare = tasks::blocking(move || store.spare_bytes()).await;
+        let local_spare = local_spare.map(|spare| (self.deps.raft.origin().node.clone(), spare));
+        let controllers = local_spare
+            .into_iter()
+            .chain(self.peer_disk_space().await.spare_bytes);
+        // The controllers' free space was checked when the model was registered.
+        let controllers = controllers.map(|(node, spare_bytes)| ModelDiskSpace {
             node,
-            role: Role::Controller,
+            role: NodeRole::Controller,
             spare_bytes,
             needed_bytes: 0,
         });
-        let agents = self.parts.agents.fleet().agents.into_iter();
+        let agents = self.deps.agents.fleet().agents.into_iter();
         let agents = agents.filter_map(|(node, view)| {
-            let disk = view.model_disk.filter(|_| view.connected)?;
-            Some(Disk {
+            let model_disk = view.model_disk.filter(|_| view.connected)?;
+            Some(ModelDiskSpace {
                 node,
-                role: Role::Agent,
-                spare_bytes: disk.spare_bytes?,
-                needed_bytes: disk.missing_bytes(files),
+                role: NodeRole::Agent,
+                spare_bytes: model_disk.spare_bytes?,
+                needed_bytes: model_disk.missing_bytes(files),
             })
         });
         controllers.chain(agents).collect()
@@ -55,12 +57,14 @@ impl Control {
 }
 
 /// `POST /v1/prune`. Deletes only what can be fetched again from the controllers, and unfinished copies.
-pub(super) async fn prune(Extract(control): Shared) -> Result<Json<Pruned>, Error> {
-    let config = control.current().await?;
+pub(super) async fn prune(
+    Extract(control): ControlApiState,
+) -> Result<Json<ModelPruneResult>, Error> {
+    let config = control.current_config().await?;
     let (mut controller_bytes, mut importing) = (0, true);
     // The copies of a running import stay.
-    if let Ok(_place) = control.importing.try_acquire() {
-        let store = control.parts.store.clone();
+    if let Ok(_permit) = control.import_slot.try_acquire() {
+        let store = control.deps.blob_store.clone();
         let removed = tasks::blocking(move || store.remove_staged(|_| false)).await;
         let failed = |error| Error::Internal(format!("delete unfinished copies: {error}"));
         controller_bytes = removed.map_err(failed)?;
@@ -69,16 +73,20 @@ pub(super) async fn prune(Extract(control): Shared) -> Result<Json<Pruned>, Erro
     let agents = prune_agents(&control, &config).await;
 
     let is_used = |revision: &Hash| {
-        let mut deployments = config.deployments.values().chain(config.elsewhere.values());
+        let mut deployments = config
+            .deployments
+            .values()
+            .chain(config.unserved_deployments.values());
         deployments.any(|deployment| {
-            deployment.uses(*revision) || config.saved(deployment).uses(*revision)
+            deployment.uses_revision(*revision)
+                || config.saved_deployment(deployment).uses_revision(*revision)
         })
     };
     let revisions = config.models.keys().copied();
     let freed: u64 = agents.iter().map(|agent| agent.freed_bytes).sum();
     let act = format!("pruned {} bytes of model files", controller_bytes + freed);
-    control.note_local("", &act).await;
-    Ok(Json(Pruned {
+    control.try_record_local_act("", &act).await;
+    Ok(Json(ModelPruneResult {
         controller_bytes,
         importing,
         agents,
@@ -86,10 +94,10 @@ pub(super) async fn prune(Extract(control): Shared) -> Result<Json<Pruned>, Erro
     }))
 }
 
-/// Gives the order, and waits until the agents' reports show its effect.
-async fn prune_agents(control: &Control, config: &Config) -> Vec<PrunedAgent> {
+/// Tells the agents to prune, and waits until their reports show the effect.
+async fn prune_agents(control: &ControlApi, config: &ReplicatedConfig) -> Vec<AgentPruneResult> {
     let unused = || -> BTreeMap<NodeId, Option<u64>> {
-        let agents = control.parts.agents.fleet().agents.into_iter();
+        let agents = control.deps.agents.fleet().agents.into_iter();
         let measure = |(agent, view)| {
             let bytes = unused_bytes(config, &agent, &view);
             (agent, bytes)
@@ -97,11 +105,11 @@ async fn prune_agents(control: &Control, config: &Config) -> Vec<PrunedAgent> {
         agents.map(measure).collect()
     };
     let before = unused();
-    control.parts.agents.prune();
-    let deadline = Instant::now() + PRUNE_WITHIN;
+    control.deps.agents.prune_disks();
+    let deadline = Instant::now() + AGENT_PRUNE_TIMEOUT;
     let mut after = unused();
     while after.values().any(|bytes| *bytes > Some(0)) && Instant::now() < deadline {
-        sleep(LOOK_EVERY).await;
+        sleep(PRUNE_POLL_INTERVAL).await;
         after = unused();
     }
 
@@ -117,7 +125,7 @@ async fn prune_agents(control: &Control, config: &Config) -> Vec<PrunedAgent> {
                 Some("it is not connected, or older than this controller"),
             ),
         };
-        PrunedAgent {
+        AgentPruneResult {
             agent,
             freed_bytes,
             problem: problem.map(str::to_owned),
@@ -127,9 +135,12 @@ async fn prune_agents(control: &Control, config: &Config) -> Vec<PrunedAgent> {
 }
 
 /// `None` if the agent cannot prune.
-fn unused_bytes(config: &Config, agent: &NodeId, view: &AgentView) -> Option<u64> {
-    let disk = view.model_disk.as_ref().filter(|_| view.connected)?;
-    let keep = disks::prune(config, agent).keep;
-    let unused = disk.files.iter().filter(|(file, _)| !keep.contains(file));
+fn unused_bytes(config: &ReplicatedConfig, agent: &NodeId, view: &AgentView) -> Option<u64> {
+    let model_disk = view.model_disk.as_ref().filter(|_| view.connected)?;
+    let keep = disks::prune_request(config, agent).keep;
+    let unused = model_disk
+        .files
+        .iter()
+        .filter(|(file, _)| !keep.contains(file));
     Some(unused.map(|(_, bytes)| bytes).sum())
 }

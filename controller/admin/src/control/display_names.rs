@@ -4,35 +4,39 @@ use std::collections::BTreeMap;
 
 use izar_admin_types::WithDisplayName;
 use izar_common::id::{ProjectId, TenantId};
-use izar_state::access::tenants::{DISPLAY_NAME_CHARACTERS, Named};
-use izar_state::command::{Command, Rejection};
-use izar_state::{Config, Project, State, Tenant};
+use izar_state::access::tenants::{DisplayNameOwner, MAX_DISPLAY_NAME_CHARS};
+use izar_state::command::{Command, CommandRejection};
+use izar_state::{Project, ReplicatedConfig, ReplicatedState, Tenant};
 
-use super::Control;
+use super::ControlApi;
 use super::error::Error;
 
-impl Control {
+impl ControlApi {
     /// The command that sets a display name, if `text` changes it. An empty text removes it.
-    pub(super) fn renaming(&self, of: Named, text: Option<&str>) -> Result<Option<Command>, Error> {
+    pub(super) fn display_name_command(
+        &self,
+        owner: DisplayNameOwner,
+        text: Option<&str>,
+    ) -> Result<Option<Command>, Error> {
         let Some(text) = text.map(str::trim) else {
             return Ok(None);
         };
-        if text.chars().count() > DISPLAY_NAME_CHARACTERS || text.contains(disturbs_layout) {
+        if text.chars().count() > MAX_DISPLAY_NAME_CHARS || text.contains(disturbs_layout) {
             return Err(Error::Invalid(format!(
-                "display_name: use one line of at most {DISPLAY_NAME_CHARACTERS} characters, without control characters"
+                "display_name: use one line of at most {MAX_DISPLAY_NAME_CHARS} characters, without control characters"
             )));
         }
         let name = (!text.is_empty()).then(|| text.to_owned());
-        if name == self.display_name(&of) {
+        if name == self.display_name(&owner) {
             return Ok(None);
         }
 
         // Checked now, so that the rest of the request is not carried out alone.
-        let command = Command::SetDisplayName { of, name };
+        let command = Command::SetDisplayName { of: owner, name };
         let needed = command.level();
-        let level = self.parts.raft.state().read(State::usable_level);
+        let level = self.deps.raft.state().read(ReplicatedState::usable_level);
         if level < needed {
-            return Err(Rejection::Level { needed, level }.into());
+            return Err(CommandRejection::Level { needed, level }.into());
         }
         Ok(Some(command))
     }
@@ -40,37 +44,45 @@ impl Control {
     pub(super) fn tenant_view(&self, tenant: &Tenant) -> WithDisplayName<Tenant> {
         WithDisplayName {
             settings: tenant.clone(),
-            display_name: self.display_name(&Named::Tenant(tenant.id.clone())),
+            display_name: self.display_name(&DisplayNameOwner::Tenant(tenant.id.clone())),
         }
     }
 
     pub(super) fn project_view(&self, project: &Project) -> WithDisplayName<Project> {
-        let of = Named::Project(project.id.clone(), project.tenant.clone());
+        let owner = DisplayNameOwner::Project(project.id.clone(), project.tenant.clone());
         WithDisplayName {
             settings: project.clone(),
-            display_name: self.display_name(&of),
+            display_name: self.display_name(&owner),
         }
     }
 
-    pub(super) fn tenant_names(&self, config: &Config) -> BTreeMap<TenantId, String> {
-        let named = config
-            .tenants
-            .keys()
-            .filter_map(|id| Some((id.clone(), self.display_name(&Named::Tenant(id.clone()))?)));
-        named.collect()
-    }
-
-    pub(super) fn project_names(&self, config: &Config) -> BTreeMap<ProjectId, String> {
-        let named = config.projects.iter().filter_map(|(id, project)| {
-            let of = Named::Project(id.clone(), project.tenant.clone());
-            Some((id.clone(), self.display_name(&of)?))
+    pub(super) fn tenant_display_names(
+        &self,
+        config: &ReplicatedConfig,
+    ) -> BTreeMap<TenantId, String> {
+        let named = config.tenants.keys().filter_map(|id| {
+            Some((
+                id.clone(),
+                self.display_name(&DisplayNameOwner::Tenant(id.clone()))?,
+            ))
         });
         named.collect()
     }
 
-    fn display_name(&self, of: &Named) -> Option<String> {
-        let state = self.parts.raft.state();
-        state.read(|state| state.display_name(of).map(str::to_owned))
+    pub(super) fn project_display_names(
+        &self,
+        config: &ReplicatedConfig,
+    ) -> BTreeMap<ProjectId, String> {
+        let named = config.projects.iter().filter_map(|(id, project)| {
+            let owner = DisplayNameOwner::Project(id.clone(), project.tenant.clone());
+            Some((id.clone(), self.display_name(&owner)?))
+        });
+        named.collect()
+    }
+
+    fn display_name(&self, owner: &DisplayNameOwner) -> Option<String> {
+        let state = self.deps.raft.state();
+        state.read(|state| state.display_name(owner).map(str::to_owned))
     }
 }
 

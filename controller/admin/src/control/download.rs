@@ -9,14 +9,16 @@ use std::sync::Arc;
 use anyhow::{Context, ensure};
 use axum::Json;
 use axum::extract::State as Extract;
-use izar_cluster::import::{Peers, pulls};
-use izar_common::blob::{Progress, Store};
+use izar_cluster::import::{PeerDiskSpace, pulls};
+use izar_common::blob::{BlobStore, ImportProgress};
 use izar_common::id::{Hash, NodeId};
 use izar_common::tasks;
-use izar_hub::{Destination, File, Outline, Purpose, Reference, Settings, sums};
-use izar_scheduler::sizing::hardware::Hardware;
-use izar_scheduler::sizing::report::{Given, Report};
-use izar_state::State;
+use izar_hub::{
+    DownloadDestination, DownloadPlan, File, HubModelRef, HubSettings, ModelPullOptions, checksums,
+};
+use izar_scheduler::sizing::hardware::ServerHardware;
+use izar_scheduler::sizing::report::{SizingInputs, SizingReport};
+use izar_state::ReplicatedState;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};
@@ -24,21 +26,21 @@ use tokio_util::sync::CancellationToken;
 
 use super::error::Error;
 use super::models::{self, Import};
-use super::orders::{CALL, JsonBody, check_name, read};
-use super::{Control, Shared};
+use super::proposals::{CURRENT_ADMIN_CALL, JsonBody, parse_deployment_name, read_json};
+use super::{ControlApi, ControlApiState};
 
 /// The latest download of this controller.
-pub(super) type Latest = watch::Sender<Option<Download>>;
+pub(super) type LatestDownload = watch::Sender<Option<ModelDownload>>;
 
 /// A download from a hub, and its progress in bytes.
 #[derive(Debug, Clone, Serialize, JsonSchema)]
 #[schemars(rename = "admin.control.download.Download")]
-pub(super) struct Download {
+pub(super) struct ModelDownload {
     model: String,
     name: String,
-    state: Stage,
+    state: DownloadStage,
     #[serde(flatten)]
-    progress: Progress,
+    progress: ImportProgress,
     error: Option<String>,
     #[serde(skip)]
     cancel: CancellationToken,
@@ -47,7 +49,7 @@ pub(super) struct Download {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "admin.control.download.Stage")]
-enum Stage {
+enum DownloadStage {
     Fetching,
     /// The import hashes the files. It cannot be cancelled.
     Checking,
@@ -71,75 +73,82 @@ pub(super) struct Order {
 }
 
 /// A model on a hub.
-struct Source {
-    settings: Settings,
-    reference: Reference,
-    purpose: Purpose,
+struct HubModelSource {
+    settings: HubSettings,
+    reference: HubModelRef,
+    pull_options: ModelPullOptions,
 }
 
 /// This controller's store as the destination of a download.
-struct Arrival {
-    store: Store,
-    peers: Peers,
+struct BlobStoreDestination {
+    store: BlobStore,
+    peer_space: PeerDiskSpace,
     encrypt: bool,
     cancel: CancellationToken,
-    pull: Option<Hash>,
+    pull_id: Option<Hash>,
 }
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
-pub(super) struct Planned {
+pub(super) struct DownloadPlanResponse {
     bytes: u64,
-    plan: Option<Report>,
+    plan: Option<SizingReport>,
 }
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
-pub(super) struct Shown {
-    download: Option<Download>,
+pub(super) struct DownloadStatusResponse {
+    download: Option<ModelDownload>,
 }
 
 /// `POST /v1/download/plan`: a model's size and where it would fit, without its weights.
 pub(super) async fn plan(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     body: JsonBody<Order>,
-) -> Result<Json<Planned>, Error> {
-    let source = Source::of(&read(body).await?)?;
-    let outline = detached(move || source.outline()).await?;
-    let servers = Hardware::of(&control.parts.agents.fleet());
-    let level = control.parts.raft.state().read(State::usable_level);
-    let given = Given {
-        level: Some(level),
-        ..Given::default()
+) -> Result<Json<DownloadPlanResponse>, Error> {
+    let source = HubModelSource::from_request(&read_json(body).await?)?;
+    let download_plan = run_on_detached_thread(move || source.fetch_plan()).await?;
+    let servers = ServerHardware::of_fleet(&control.deps.agents.fleet());
+    let level = control
+        .deps
+        .raft
+        .state()
+        .read(ReplicatedState::usable_level);
+    let inputs = SizingInputs {
+        feature_level: Some(level),
+        ..SizingInputs::default()
     };
-    let plan = outline
+    let plan = download_plan
         .footprint()
-        .map(|footprint| Report::new(footprint, servers, given))
+        .map(|footprint| SizingReport::new(footprint, servers, inputs))
         .transpose()
         .map_err(Error::Invalid)?;
-    let bytes = sums::total_bytes(outline.files());
-    Ok(Json(Planned { bytes, plan }))
+    let bytes = checksums::total_bytes(download_plan.files());
+    Ok(Json(DownloadPlanResponse { bytes, plan }))
 }
 
-/// `POST /v1/download`. It answers before the hub is asked.
+/// `POST /v1/download`. It responds before the hub is contacted.
 pub(super) async fn begin(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     body: JsonBody<Order>,
-) -> Result<Json<Shown>, Error> {
-    let order = read(body).await?;
-    let source = Source::of(&order)?;
-    let name = check_name(order.name.as_deref().unwrap_or(source.reference.name()))?;
-    let download = Download {
-        model: order.model.clone(),
+) -> Result<Json<DownloadStatusResponse>, Error> {
+    let request = read_json(body).await?;
+    let source = HubModelSource::from_request(&request)?;
+    let name = parse_deployment_name(request.name.as_deref().unwrap_or(source.reference.name()))?;
+    let download = ModelDownload {
+        model: request.model.clone(),
         name: name.to_string(),
-        state: Stage::Fetching,
-        progress: Progress::default(),
+        state: DownloadStage::Fetching,
+        progress: ImportProgress::default(),
         error: None,
         cancel: CancellationToken::new(),
     };
-    let has_begun = control.download.send_if_modified(|latest| {
+    let has_begun = control.latest_download.send_if_modified(|latest| {
         let stage = latest.as_ref().map(|other| other.state);
-        let is_free = !matches!(stage, Some(Stage::Fetching | Stage::Checking));
+        let is_free = !matches!(
+            stage,
+            Some(DownloadStage::Fetching | DownloadStage::Checking)
+        );
         if is_free {
             *latest = Some(download.clone());
         }
@@ -150,92 +159,121 @@ pub(super) async fn begin(
             "another download is running on this controller; wait for it, or cancel it".into(),
         ));
     }
-    let running = run(control.clone(), order, source, download);
-    tokio::spawn(tasks::job("download", CALL.scope(CALL.get(), running)));
+    let running = run_download(control.clone(), request, source, download);
+    tokio::spawn(tasks::job(
+        "download",
+        CURRENT_ADMIN_CALL.scope(CURRENT_ADMIN_CALL.get(), running),
+    ));
     Ok(show(Extract(control)).await)
 }
 
 /// `GET /v1/download`.
-pub(super) async fn show(Extract(control): Shared) -> Json<Shown> {
-    let mut latest = control.download.borrow().clone();
-    if let Some(download) = latest.as_mut().filter(|one| one.state == Stage::Checking) {
-        download.progress = *control.imported.borrow();
+pub(super) async fn show(Extract(control): ControlApiState) -> Json<DownloadStatusResponse> {
+    let mut latest = control.latest_download.borrow().clone();
+    if let Some(download) = latest
+        .as_mut()
+        .filter(|one| one.state == DownloadStage::Checking)
+    {
+        download.progress = *control.import_progress.borrow();
     }
-    Json(Shown { download: latest })
+    Json(DownloadStatusResponse { download: latest })
 }
 
 /// `DELETE /v1/download`. What has arrived stays for the next attempt.
-pub(super) async fn cancel(Extract(control): Shared) -> Result<Json<Shown>, Error> {
-    let was_running = control.download.send_if_modified(|latest| match latest {
-        Some(download) if download.state == Stage::Fetching => {
-            download.state = Stage::Cancelled;
-            download.cancel.cancel();
-            true
-        }
-        _ => false,
-    });
+pub(super) async fn cancel(
+    Extract(control): ControlApiState,
+) -> Result<Json<DownloadStatusResponse>, Error> {
+    let was_running = control
+        .latest_download
+        .send_if_modified(|latest| match latest {
+            Some(download) if download.state == DownloadStage::Fetching => {
+                download.state = DownloadStage::Cancelled;
+                download.cancel.cancel();
+                true
+            }
+            _ => false,
+        });
     if !was_running {
         return Err(Error::NotFound(
             "this controller is not downloading a model".into(),
         ));
     }
-    control.note_local("downloading", "cancelled").await;
+    control
+        .try_record_local_act("downloading", "cancelled")
+        .await;
     Ok(show(Extract(control)).await)
 }
 
-async fn run(control: Arc<Control>, order: Order, source: Source, download: Download) {
+async fn run_download(
+    control: Arc<ControlApi>,
+    request: Order,
+    source: HubModelSource,
+    download: ModelDownload,
+) {
     let act = format!("downloading {:.300}", download.model);
-    control.note_local("", &act).await;
-    let ended = tasks::attempt("pull", pull(&control, order, source, &download))
-        .await
-        .unwrap_or_else(|panicked| Err(Error::Internal(panicked.to_string())));
-    download.update(&control.download, |latest| match ended {
-        Ok(()) => latest.state = Stage::Finished,
+    control.try_record_local_act("", &act).await;
+    let result = tasks::attempt(
+        "pull",
+        pull_and_import(&control, request, source, &download),
+    )
+    .await
+    .unwrap_or_else(|panicked| Err(Error::Internal(panicked.to_string())));
+    download.update(&control.latest_download, |latest| match result {
+        Ok(()) => latest.state = DownloadStage::Finished,
         Err(error) => {
-            latest.state = Stage::Failed;
+            latest.state = DownloadStage::Failed;
             latest.error = Some(error.to_string());
         }
     });
 }
 
-async fn pull(
-    control: &Arc<Control>,
-    order: Order,
-    source: Source,
-    download: &Download,
+async fn pull_and_import(
+    control: &Arc<ControlApi>,
+    request: Order,
+    source: HubModelSource,
+    download: &ModelDownload,
 ) -> Result<(), Error> {
-    let mut arrival = Arrival {
-        store: control.parts.store.clone(),
-        peers: control.peers().await,
-        encrypt: order.encrypt,
+    let mut destination = BlobStoreDestination {
+        store: control.deps.blob_store.clone(),
+        peer_space: control.peer_disk_space().await,
+        encrypt: request.encrypt,
         cancel: download.cancel.clone(),
-        pull: None,
+        pull_id: None,
     };
-    let outline = detached(move || source.outline()).await?;
-    super::pulls::set_damaged_aside(&arrival.store, outline.files()).await?;
+    let plan = run_on_detached_thread(move || source.fetch_plan()).await?;
+    super::pulls::verify_existing_files(&destination.store, plan.files()).await?;
 
-    let (latest, own) = (control.download.clone(), download.clone());
-    let report = move |progress| own.update(&latest, |latest| latest.progress = progress);
-    let pull = detached(move || {
-        outline.download(&mut arrival, report)?;
-        Ok(arrival.pull)
+    let (latest, this_download) = (control.latest_download.clone(), download.clone());
+    let report = move |progress| this_download.update(&latest, |latest| latest.progress = progress);
+    let pull_id = run_on_detached_thread(move || {
+        plan.download(&mut destination, report)?;
+        Ok(destination.pull_id)
     })
     .await?;
 
-    download.update(&control.download, |latest| latest.state = Stage::Checking);
+    download.update(&control.latest_download, |latest| {
+        latest.state = DownloadStage::Checking
+    });
     if download.cancel.is_cancelled() {
         return Ok(());
     }
-    let import = Import::pulled(download.name.clone(), pull, order.engine, order.encrypt);
-    models::register(control.clone(), import).await.map(drop)
+    let import = Import::from_pull(
+        download.name.clone(),
+        pull_id,
+        request.engine,
+        request.encrypt,
+    );
+    models::import_and_register(control.clone(), import)
+        .await
+        .map(drop)
 }
 
 /// Runs on a thread outside the runtime, whose shutdown would otherwise wait for a silent hub.
-async fn detached<T: Send + 'static>(
+async fn run_on_detached_thread<T: Send + 'static>(
     work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
 ) -> Result<T, Error> {
     let (sender, result) = oneshot::channel();
-    std::thread::spawn(move || tasks::attempt_here("hub", || drop(sender.send(work()))));
+    std::thread::spawn(move || tasks::attempt_blocking("hub", || drop(sender.send(work()))));
     let lost = "the download ended unexpectedly; see the controller's log";
     result
         .await
@@ -243,9 +281,9 @@ async fn detached<T: Send + 'static>(
         .map_err(|error| Error::Invalid(format!("{error:#}")))
 }
 
-impl Download {
-    /// Does nothing once this one is cancelled, because another may have taken its place.
-    fn update(&self, latest: &Latest, change: impl FnOnce(&mut Self)) {
+impl ModelDownload {
+    /// Does nothing once this download is cancelled, because another may have replaced it.
+    fn update(&self, latest: &LatestDownload, change: impl FnOnce(&mut Self)) {
         latest.send_modify(|latest| {
             if let Some(latest) = latest.as_mut().filter(|_| !self.cancel.is_cancelled()) {
                 change(latest);
@@ -254,33 +292,34 @@ impl Download {
     }
 }
 
-impl Source {
-    fn of(order: &Order) -> Result<Self, Error> {
-        let hub = order.from.as_deref().unwrap_or("huggingface").parse();
+impl HubModelSource {
+    fn from_request(request: &Order) -> Result<Self, Error> {
+        let hub = request.from.as_deref().unwrap_or("huggingface").parse();
         let hub = hub.map_err(|why| Error::Invalid(format!("from: {why}")))?;
-        let mut settings = Settings::from_environment(hub);
-        settings.revision = order.revision.clone().unwrap_or(settings.revision);
-        let reference = order.model.parse::<Reference>();
+        let mut settings = HubSettings::from_environment(hub);
+        settings.revision = request.revision.clone().unwrap_or(settings.revision);
+        let reference = request.model.parse::<HubModelRef>();
         Ok(Self {
             settings,
             reference: reference.map_err(|why| Error::Invalid(format!("model: {why}")))?,
-            purpose: Purpose {
+            pull_options: ModelPullOptions {
                 pre_tokenizer: None,
-                is_external: order.engine.is_some(),
+                is_external: request.engine.is_some(),
             },
         })
     }
 
-    fn outline(self) -> anyhow::Result<Outline> {
-        Outline::fetch(&self.settings, &self.reference, &self.purpose).context(self.reference)
+    fn fetch_plan(self) -> anyhow::Result<DownloadPlan> {
+        DownloadPlan::fetch(&self.settings, &self.reference, &self.pull_options)
+            .context(self.reference)
     }
 }
 
-impl Destination for Arrival {
+impl DownloadDestination for BlobStoreDestination {
     fn begin(&mut self, files: &[File]) -> anyhow::Result<Vec<u64>> {
         ensure!(!self.cancel.is_cancelled(), "it was cancelled");
-        let begun = pulls::begin(&self.store, &self.peers, files, self.encrypt)?;
-        self.pull = Some(begun.id);
+        let begun = pulls::begin(&self.store, &self.peer_space, files, self.encrypt)?;
+        self.pull_id = Some(begun.id);
         Ok(begun.received)
     }
 
@@ -288,13 +327,13 @@ impl Destination for Arrival {
         self.cancel.is_cancelled()
     }
 
-    fn note_pause(&self, why: &str, pause: std::time::Duration) {
-        log::warn!(why, pause_s = pause.as_secs(); "a download pauses and will continue");
+    fn report_backoff(&self, why: &str, backoff: std::time::Duration) {
+        log::warn!(why, pause_s = backoff.as_secs(); "a download pauses and will continue");
     }
 
     fn append(&self, file: &File, offset: u64, piece: Vec<u8>) -> anyhow::Result<()> {
         ensure!(!self.cancel.is_cancelled(), "it was cancelled");
-        let id = self.pull.expect("a download calls `begin` first");
+        let id = self.pull_id.expect("a download calls `begin` first");
         pulls::append(&self.store, id, &file.path, offset, &piece)
     }
 }

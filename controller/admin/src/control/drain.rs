@@ -6,68 +6,76 @@
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State as Extract;
-use izar_admin_types::Drain;
+use izar_admin_types::ControllerDrainStatus;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::error::Error;
-use super::{Control, Shared, orders};
+use super::{ControlApi, ControlApiState, proposals};
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "admin.control.drain.Order")]
-pub struct Order {
+#[serde(expecting = "struct Order")]
+pub struct DrainControllerRequest {
     /// Drain even if no other controller serves clients.
     #[serde(default)]
     force: bool,
 }
 
-impl Control {
-    fn service(&self) -> &'static str {
-        if *self.parts.health.draining().borrow() {
+impl ControlApi {
+    fn serving_state(&self) -> &'static str {
+        if *self.deps.health.watch_draining().borrow() {
             "draining"
         } else {
             "serving"
         }
     }
 
-    fn drain_view(&self) -> Drain {
-        let raft = &self.parts.raft;
-        Drain {
+    fn drain_status(&self) -> ControllerDrainStatus {
+        let raft = &self.deps.raft;
+        ControllerDrainStatus {
             node: raft.origin().node.clone(),
-            draining: *self.parts.health.draining().borrow(),
+            draining: *self.deps.health.watch_draining().borrow(),
             leader: raft.leadership().borrow().leader.clone(),
-            running: self.parts.turns.running().len(),
+            running: self.deps.turns.list_running().len(),
         }
     }
 }
 
-/// Starts to drain. Answers when another controller leads, or when none could take over.
-pub async fn drain(Extract(control): Shared, body: Bytes) -> Result<Json<Drain>, Error> {
-    let Order { force } = if body.is_empty() {
-        Order::default()
+/// Starts to drain. Responds when another controller leads, or when none could take over.
+pub async fn drain(
+    Extract(control): ControlApiState,
+    body: Bytes,
+) -> Result<Json<ControllerDrainStatus>, Error> {
+    let DrainControllerRequest { force } = if body.is_empty() {
+        DrainControllerRequest::default()
     } else {
-        orders::parse(&body)?
+        proposals::parse_json(&body)?
     };
-    let before = control.service();
-    let (leaving, health) = (&control.parts.leaving, control.parts.health.clone());
-    let begun = move || health.drain(true);
-    leaving
-        .drain(force, begun)
+    let before = control.serving_state();
+    let (drainer, health) = (&control.deps.drainer, control.deps.health.clone());
+    let on_begin = move || health.set_draining(true);
+    drainer
+        .drain(force, on_begin)
         .await
-        .map_err(|last| Error::Conflict(last.to_string()))?;
-    leaving.hand_over().await;
-    control.note_local(before, control.service()).await;
-    Ok(Json(control.drain_view()))
+        .map_err(|refusal| Error::Conflict(refusal.to_string()))?;
+    drainer.transfer_leadership().await;
+    control
+        .try_record_local_act(before, control.serving_state())
+        .await;
+    Ok(Json(control.drain_status()))
 }
 
-pub async fn undrain(Extract(control): Shared) -> Json<Drain> {
-    let before = control.service();
+pub async fn undrain(Extract(control): ControlApiState) -> Json<ControllerDrainStatus> {
+    let before = control.serving_state();
     control
-        .parts
-        .leaving
-        .stay(|| control.parts.health.drain(false))
+        .deps
+        .drainer
+        .cancel_drain(|| control.deps.health.set_draining(false))
         .await;
-    control.note_local(before, control.service()).await;
-    Json(control.drain_view())
+    control
+        .try_record_local_act(before, control.serving_state())
+        .await;
+    Json(control.drain_status())
 }

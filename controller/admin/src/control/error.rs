@@ -1,14 +1,14 @@
-//! Errors of the admin socket: an HTTP status and `{"error": "…"}`.
+//! Errors of the admin API: an HTTP status and `{"error": "…"}`.
 
 use axum::Json;
 use axum::http::StatusCode;
 use axum::http::header::WWW_AUTHENTICATE;
 use axum::response::{IntoResponse, Response};
-use izar_cluster::sites::protocol::Failure;
+use izar_cluster::sites::protocol::PartnerRequestError;
 use izar_cluster::{kms, objects};
-use izar_common::key_text::redact;
+use izar_common::secret_scan::redact;
 use izar_consensus::raft::Unavailable;
-use izar_state::command::Rejection;
+use izar_state::command::CommandRejection;
 use serde_json::json;
 
 /// Why a call failed.
@@ -21,19 +21,19 @@ pub enum Error {
     Forbidden,
     /// The caller lacks a role.
     #[error("{0}")]
-    Role(String),
+    MissingRole(String),
     /// The caller's key or OIDC token is missing or invalid.
     #[error("{0}")]
-    Token(String),
+    Unauthenticated(String),
     #[error(
         "the token's signing key is unknown, and the OIDC provider's keys cannot be fetched (see the controller's log); retry later, or use the admin socket"
     )]
-    Provider,
+    OidcUnavailable,
     #[error("{0}")]
     NotFound(String),
     #[error("{0}")]
     Conflict(String),
-    /// What the handler has read is no longer current. `orders::repeating` starts it again.
+    /// What the handler has read is no longer current. `proposals::retry_on_conflict` starts it again.
     #[error("{0}")]
     Outdated(String),
     /// There is no quorum now. The caller can try again.
@@ -42,11 +42,11 @@ pub enum Error {
     #[error(
         "this controller reaches no quorum to confirm that the key is still valid; retry, use another controller, or use the admin socket"
     )]
-    Unconfirmed,
+    KeyUnconfirmed,
     #[error("the object store is unavailable: {0}")]
     ObjectStore(String),
     #[error("the guard gave no usable verdict: {0}")]
-    NoVerdict(String),
+    NoGuardVerdict(String),
     #[error("{0}")]
     Internal(String),
 }
@@ -55,29 +55,30 @@ impl Error {
     pub fn status(&self) -> StatusCode {
         match self {
             Self::Invalid(_) => StatusCode::BAD_REQUEST,
-            Self::Token(_) => StatusCode::UNAUTHORIZED,
-            Self::Forbidden | Self::Role(_) => StatusCode::FORBIDDEN,
+            Self::Unauthenticated(_) => StatusCode::UNAUTHORIZED,
+            Self::Forbidden | Self::MissingRole(_) => StatusCode::FORBIDDEN,
             Self::NotFound(_) => StatusCode::NOT_FOUND,
             Self::Conflict(_) | Self::Outdated(_) => StatusCode::CONFLICT,
             Self::Unavailable(_)
-            | Self::Unconfirmed
+            | Self::KeyUnconfirmed
             | Self::ObjectStore(_)
-            | Self::NoVerdict(_)
-            | Self::Provider => StatusCode::SERVICE_UNAVAILABLE,
+            | Self::NoGuardVerdict(_)
+            | Self::OidcUnavailable => StatusCode::SERVICE_UNAVAILABLE,
             Self::Internal(_) => StatusCode::INTERNAL_SERVER_ERROR,
         }
     }
 }
 
-impl From<izar_consensus::raft::room::NoRoom> for Error {
-    fn from(refusal: izar_consensus::raft::room::NoRoom) -> Self {
+impl From<izar_consensus::raft::disk_space::DiskFullError> for Error {
+    fn from(refusal: izar_consensus::raft::disk_space::DiskFullError) -> Self {
         Self::Conflict(refusal.to_string())
     }
 }
 
 impl IntoResponse for Error {
     fn into_response(self) -> Response {
-        let challenge = matches!(self, Self::Token(_)).then_some([(WWW_AUTHENTICATE, "Bearer")]);
+        let challenge =
+            matches!(self, Self::Unauthenticated(_)).then_some([(WWW_AUTHENTICATE, "Bearer")]);
         (
             self.status(),
             challenge,
@@ -110,66 +111,70 @@ impl From<objects::Error> for Error {
     }
 }
 
-impl From<Failure> for Error {
-    fn from(failure: Failure) -> Self {
+impl From<PartnerRequestError> for Error {
+    fn from(failure: PartnerRequestError) -> Self {
         Self::Conflict(failure.to_string())
     }
 }
 
-impl From<Rejection> for Error {
-    fn from(rejection: Rejection) -> Self {
+impl From<CommandRejection> for Error {
+    fn from(rejection: CommandRejection) -> Self {
         let text = rejection.to_string();
         match rejection {
-            Rejection::UnknownKey(_)
-            | Rejection::UnknownProject(_)
-            | Rejection::UnknownModel(_)
-            | Rejection::UnknownDeployment(_)
-            | Rejection::UnknownTenant(_)
-            | Rejection::UnknownAlias(_)
-            | Rejection::UnknownRepair(_)
-            | Rejection::UnknownContext(_)
-            | Rejection::UnknownFilter(_)
-            | Rejection::UnknownHold(_)
-            | Rejection::UnknownItem(_)
-            | Rejection::UnknownSilence
-            | Rejection::UnknownTurn(_) => Self::NotFound(text),
-            Rejection::KeyExpired(_) | Rejection::OutOfScope(_) => Self::Token(text),
-            Rejection::Outdated | Rejection::ChangedMeanwhile(_) => Self::Outdated(text),
-            Rejection::KeyExists(_)
-            | Rejection::Finished
-            | Rejection::Held { .. }
-            | Rejection::KeyRevoked(_)
-            | Rejection::TurnExists(_)
-            | Rejection::Repeats(_)
-            | Rejection::OtherRequest(_)
-            | Rejection::OtherTenant { .. }
-            | Rejection::IsDeployment(_)
-            | Rejection::IsAlias(_)
-            | Rejection::HasAlias { .. }
-            | Rejection::Route { .. }
-            | Rejection::ModelInUse { .. }
-            | Rejection::OutdatedPlan
-            | Rejection::MembersChanged
-            | Rejection::Level { .. }
-            | Rejection::NotHeld(_)
-            | Rejection::Quarantined(_)
-            | Rejection::BudgetSpent
-            | Rejection::HeldOtherwise(_)
-            | Rejection::TooOften(_)
-            | Rejection::KeyActive(_)
-            | Rejection::ManyNames { .. }
-            | Rejection::Quota(_)
-            | Rejection::NotPair(_)
-            | Rejection::TwoSecrets(_)
-            | Rejection::LastSecret(_)
-            | Rejection::UsedNonce
-            | Rejection::OldNonce { .. }
-            | Rejection::ContextBusy
-            | Rejection::Sites(_)
-            | Rejection::ContextFull
-            | Rejection::ManyBackgrounds { .. }
-            | Rejection::StorageFull { .. }
-            | Rejection::Full { .. } => Self::Conflict(text),
+            CommandRejection::UnknownKey(_)
+            | CommandRejection::UnknownProject(_)
+            | CommandRejection::UnknownModel(_)
+            | CommandRejection::UnknownDeployment(_)
+            | CommandRejection::UnknownTenant(_)
+            | CommandRejection::UnknownAlias(_)
+            | CommandRejection::UnknownRepair(_)
+            | CommandRejection::UnknownContext(_)
+            | CommandRejection::UnknownFilter(_)
+            | CommandRejection::UnknownHold(_)
+            | CommandRejection::UnknownItem(_)
+            | CommandRejection::UnknownSilence
+            | CommandRejection::UnknownTurn(_) => Self::NotFound(text),
+            CommandRejection::KeyExpired(_) | CommandRejection::OutOfScope(_) => {
+                Self::Unauthenticated(text)
+            }
+            CommandRejection::Outdated | CommandRejection::ChangedMeanwhile(_) => {
+                Self::Outdated(text)
+            }
+            CommandRejection::KeyExists(_)
+            | CommandRejection::Finished
+            | CommandRejection::Held { .. }
+            | CommandRejection::KeyRevoked(_)
+            | CommandRejection::TurnExists(_)
+            | CommandRejection::Repeats(_)
+            | CommandRejection::OtherRequest(_)
+            | CommandRejection::OtherTenant { .. }
+            | CommandRejection::IsDeployment(_)
+            | CommandRejection::IsAlias(_)
+            | CommandRejection::HasAlias { .. }
+            | CommandRejection::Route { .. }
+            | CommandRejection::ModelInUse { .. }
+            | CommandRejection::OutdatedPlan
+            | CommandRejection::MembersChanged
+            | CommandRejection::Level { .. }
+            | CommandRejection::NotHeld(_)
+            | CommandRejection::Quarantined(_)
+            | CommandRejection::BudgetSpent
+            | CommandRejection::HeldOtherwise(_)
+            | CommandRejection::TooOften(_)
+            | CommandRejection::KeyActive(_)
+            | CommandRejection::ManyNames { .. }
+            | CommandRejection::Quota(_)
+            | CommandRejection::NotPair(_)
+            | CommandRejection::TwoSecrets(_)
+            | CommandRejection::LastSecret(_)
+            | CommandRejection::UsedNonce
+            | CommandRejection::OldNonce { .. }
+            | CommandRejection::ContextBusy
+            | CommandRejection::Sites(_)
+            | CommandRejection::ContextFull
+            | CommandRejection::ManyBackgrounds { .. }
+            | CommandRejection::StorageFull { .. }
+            | CommandRejection::Full { .. } => Self::Conflict(text),
         }
     }
 }

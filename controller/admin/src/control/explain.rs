@@ -9,23 +9,23 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::{Path, State as Extract};
 use futures_util::future;
-use izar_admin_types::trace::Trace;
-use izar_admin_types::{Explained, Story, TurnView};
-use izar_cluster::sites::protocol::Question;
-use izar_common::id::{NodeId, Role, TurnId};
-use izar_common::quic::{self, Profile, Receiver, Sender};
-use izar_common::wire::handshake::Open;
-use izar_common::wire::peer::{ExplainAnswer, ExplainRequest};
-use izar_inference::turns::Turns;
+use izar_admin_types::trace::RequestTrace;
+use izar_admin_types::{ControllerTrace, TurnExplanation, TurnView};
+use izar_cluster::sites::protocol::PartnerStatusQuery;
+use izar_common::id::{NodeId, NodeRole, TurnId};
+use izar_common::quic::{self, ConnectionProfile, StreamReceiver, StreamSender};
+use izar_common::wire::handshake::StreamKind;
+use izar_common::wire::peer::{ExplainTurnRequest, ExplainTurnResponse};
+use izar_inference::turns::TurnLookup;
 
 use super::error::Error;
-use super::{Control, Shared, traffic};
+use super::{ControlApi, ControlApiState, traffic};
 
 /// Longest wait for another controller, because an operator is waiting, too.
-const PEER_LIMIT: Duration = Duration::from_secs(2);
+const PEER_EXPLAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Parses a request id in any form that clients and listings show.
-pub(super) fn parse(id: &str) -> Result<TurnId, Error> {
+pub(super) fn parse_request_id(id: &str) -> Result<TurnId, Error> {
     let bare = id.rsplit(['-', '_']).next().unwrap_or(id);
     let plain = u128::from_str_radix(bare, 16)
         .ok()
@@ -39,115 +39,125 @@ pub(super) fn parse(id: &str) -> Result<TurnId, Error> {
 }
 
 pub async fn explain(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(id): Path<String>,
-) -> Result<Json<Explained>, Error> {
-    let turn = parse(&id)?;
-    let parts = &control.parts;
-    let others = parts.raft.others();
-    let asked = others
+) -> Result<Json<TurnExplanation>, Error> {
+    let turn = parse_request_id(&id)?;
+    let deps = &control.deps;
+    let others = deps.raft.peer_addresses();
+    let queries = others
         .iter()
-        .map(|(node, address)| ask(&control, node, *address, turn));
-    let (answers, far) = tokio::join!(
-        future::join_all(asked),
-        parts
-            .sites
-            .inquire::<Option<Trace>>(Question::Explain(turn))
+        .map(|(node, address)| fetch_peer_trace(&control, node, *address, turn));
+    let (responses, partner_traces) = tokio::join!(
+        future::join_all(queries),
+        deps.sites
+            .query_all::<Option<RequestTrace>>(PartnerStatusQuery::Explain(turn))
     );
-    let unreachable_site = control.partner().ok().filter(|_| far.is_empty());
-    let here = parts.turns.explain(turn).map(|trace| Story {
-        node: parts.raft.origin().node.clone(),
+    let unreachable_site = control
+        .partner_site()
+        .ok()
+        .filter(|_| partner_traces.is_empty());
+    let local_trace = deps.turns.explain(turn).map(|trace| ControllerTrace {
+        node: deps.raft.origin().node.clone(),
         trace,
     });
-    let (mut stories, mut unreachable): (Vec<Story>, Vec<NodeId>) =
-        (here.into_iter().collect(), Vec::new());
-    for ((node, _), answer) in others.iter().zip(answers) {
-        match answer {
-            Some(trace) => stories.extend(trace.map(|trace| Story {
+    let (mut traces, mut unreachable): (Vec<ControllerTrace>, Vec<NodeId>) =
+        (local_trace.into_iter().collect(), Vec::new());
+    for ((node, _), response) in others.iter().zip(responses) {
+        match response {
+            Some(trace) => traces.extend(trace.map(|trace| ControllerTrace {
                 node: node.clone(),
                 trace,
             })),
             None => unreachable.push(node.clone()),
         }
     }
-    stories.extend(far.into_iter().filter_map(|(node, trace)| {
-        Some(Story {
+    traces.extend(partner_traces.into_iter().filter_map(|(node, trace)| {
+        Some(ControllerTrace {
             node,
             trace: trace?,
         })
     }));
-    stories.sort_by_key(|story| story.trace.started_ms);
-    let mut record = parts.raft.state().read(|state| {
+    traces.sort_by_key(|entry| entry.trace.started_ms);
+    let mut record = deps.raft.state().read(|state| {
         let site = match state.is_own_turn(&turn) {
             true => state.site(),
             false => &state.partner()?.site,
         };
-        Some(TurnView::at(site, state.turn(&turn)?))
+        Some(TurnView::new(site, state.turn(&turn)?))
     });
-    if record.is_none() && stories.is_empty() {
-        record = traffic::recorded(&control, turn).await?;
+    if record.is_none() && traces.is_empty() {
+        record = traffic::find_audited_turn(&control, turn).await?;
     }
-    if record.is_none() && stories.is_empty() {
+    if record.is_none() && traces.is_empty() {
         let site = unreachable_site.map(|site| format!("site {site}"));
-        let lost: Vec<_> = unreachable
+        let unreachable_names: Vec<_> = unreachable
             .iter()
             .map(NodeId::to_string)
             .chain(site)
             .collect();
-        let unasked = if lost.is_empty() {
+        let unreachable_note = if unreachable_names.is_empty() {
             String::new()
         } else {
-            format!(" (could not ask {})", lost.join(", "))
+            format!(" (could not ask {})", unreachable_names.join(", "))
         };
         return Err(Error::NotFound(format!(
-            "no controller has a record of request {turn}{unasked}"
+            "no controller has a record of request {turn}{unreachable_note}"
         )));
     }
-    Ok(Json(Explained {
+    Ok(Json(TurnExplanation {
         turn,
         record,
-        stories,
+        stories: traces,
         unreachable,
         unreachable_site,
     }))
 }
 
-/// Asks another controller. `None` means that it did not answer.
-async fn ask(
-    control: &Control,
+/// Requests a turn's trace from another controller. `None` means that it did not respond.
+async fn fetch_peer_trace(
+    control: &ControlApi,
     node: &NodeId,
     address: SocketAddr,
     turn: TurnId,
-) -> Option<Option<Trace>> {
-    let asking = async {
-        let connecting =
-            control
-                .parts
-                .peers
-                .connect(address, Role::Controller, Some(node), Profile::Requests);
+) -> Option<Option<RequestTrace>> {
+    let fetching = async {
+        let connecting = control.deps.quic_endpoint.connect(
+            address,
+            NodeRole::Controller,
+            Some(node),
+            ConnectionProfile::Requests,
+        );
         let connection = connecting.await.ok()?;
-        let (mut tx, mut rx) = connection.open_bi(Open::Explain).await.ok()?;
-        tx.send(&ExplainRequest { turn }).await.ok()?;
+        let (mut tx, mut rx) = connection.open_bi(StreamKind::Explain).await.ok()?;
+        tx.send(&ExplainTurnRequest { turn }).await.ok()?;
         quic::finish(&mut tx);
-        let answer = rx.expect::<ExplainAnswer>().await.ok()?;
+        let response = rx.expect::<ExplainTurnResponse>().await.ok()?;
         connection.close("done");
-        answer
+        response
             .trace
             .map(|json| serde_json::from_str(&json))
             .transpose()
             .ok()
     };
-    tokio::time::timeout(PEER_LIMIT, asking).await.ok()?
+    tokio::time::timeout(PEER_EXPLAIN_TIMEOUT, fetching)
+        .await
+        .ok()?
 }
 
-/// Answers another controller.
-pub async fn serve(turns: &Turns, mut tx: Sender, mut rx: Receiver) -> anyhow::Result<()> {
-    let ExplainRequest { turn } = tokio::time::timeout(PEER_LIMIT, rx.expect()).await??;
+/// Responds to another controller's request for a trace.
+pub async fn serve_peer(
+    turns: &TurnLookup,
+    mut tx: StreamSender,
+    mut rx: StreamReceiver,
+) -> anyhow::Result<()> {
+    let ExplainTurnRequest { turn } =
+        tokio::time::timeout(PEER_EXPLAIN_TIMEOUT, rx.expect()).await??;
     let trace = turns
         .explain(turn)
         .map(|trace| serde_json::to_string(&trace))
         .transpose()?;
-    tx.send(&ExplainAnswer { trace }).await?;
+    tx.send(&ExplainTurnResponse { trace }).await?;
     quic::finish(&mut tx);
     Ok(())
 }
@@ -167,10 +177,10 @@ mod tests {
             format!("resp_{hex}"),
             hex,
         ] {
-            assert_eq!(parse(&id).unwrap(), turn, "{id}");
+            assert_eq!(parse_request_id(&id).unwrap(), turn, "{id}");
         }
         assert!(
-            parse("nonsense")
+            parse_request_id("nonsense")
                 .unwrap_err()
                 .to_string()
                 .contains("X-Request-Id")

@@ -4,22 +4,22 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State as Extract};
-use izar_admin_types::filters::{Filters, Summary, Trial};
+use izar_admin_types::filters::{WordListSummaries, WordListSummary, WordListTestResult};
 use izar_common::id::ProjectId;
-use izar_documents::word_list::{self, Tidy};
-use izar_state::access::filters::Filter;
-use izar_state::command::{Command, Rejection};
-use izar_state::filter::{LIST_BYTES, List, Mistakes, Side};
+use izar_documents::word_list::{self, NormalizedWordList};
+use izar_state::access::filters::ProjectWordList;
+use izar_state::command::{Command, CommandRejection};
+use izar_state::filter::{FilterDirection, MAX_WORD_LIST_BYTES, WordList, WordListErrors};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Shared;
+use super::ControlApiState;
 use super::error::Error;
-use super::listings::{Asked, Reading, query};
-use super::orders::{JsonBody, read_up_to};
+use super::listings::{QueryParams, StaleReadQuery, parse_query};
+use super::proposals::{JsonBody, read_json_up_to};
 
-/// Room for the longest list, even if a client escapes every character of it.
-const BODY_LIMIT: usize = 8 * LIST_BYTES;
+/// Enough for the longest list, even if a client escapes every character of it.
+const MAX_WORD_LIST_BODY_BYTES: usize = 8 * MAX_WORD_LIST_BYTES;
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -38,103 +38,112 @@ pub(super) struct TestFilter {
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
-pub(super) struct Removed {
+pub(super) struct FilterOrGuardRemovalResponse {
     pub removed: String,
 }
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
-pub(super) struct Tested {
+pub(super) struct TestFilterResponse {
     terms: usize,
     /// The kinds of personal numbers that the list looks for.
     numbers: Vec<&'static str>,
     warnings: Vec<String>,
-    input: Trial,
-    output: Trial,
+    input: WordListTestResult,
+    output: WordListTestResult,
 }
 
 pub(super) async fn list(
-    Extract(control): Shared,
-    asked: Asked<Reading>,
-) -> Result<Json<Filters>, Error> {
-    let config = control.config(query(asked)?.stale).await?;
-    let filters = config.filters.values().map(summary).collect();
-    Ok(Json(Filters { filters }))
+    Extract(control): ControlApiState,
+    query: QueryParams<StaleReadQuery>,
+) -> Result<Json<WordListSummaries>, Error> {
+    let config = control.read_config(parse_query(query)?.stale).await?;
+    let filters = config.filters.values().map(summarize).collect();
+    Ok(Json(WordListSummaries { filters }))
 }
 
 pub(super) async fn show(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
-    asked: Asked<Reading>,
-) -> Result<Json<Filter>, Error> {
-    let (project, config) = (project(&name)?, control.config(query(asked)?.stale).await?);
+    query: QueryParams<StaleReadQuery>,
+) -> Result<Json<ProjectWordList>, Error> {
+    let (project, config) = (
+        parse_project_id(&name)?,
+        control.read_config(parse_query(query)?.stale).await?,
+    );
     let filter = config.filters.get(&project).cloned();
-    Ok(Json(filter.ok_or(Rejection::UnknownFilter(project))?))
+    Ok(Json(
+        filter.ok_or(CommandRejection::UnknownFilter(project))?,
+    ))
 }
 
 pub(super) async fn put(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
     body: JsonBody<PutFilter>,
-) -> Result<Json<Summary>, Error> {
-    let (project, PutFilter { text }) = (project(&name)?, read_up_to(body, BODY_LIMIT).await?);
-    let (tidy, _) = tokio::task::block_in_place(|| check(&text))?;
+) -> Result<Json<WordListSummary>, Error> {
+    let (project, PutFilter { text }) = (
+        parse_project_id(&name)?,
+        read_json_up_to(body, MAX_WORD_LIST_BODY_BYTES).await?,
+    );
+    let (normalized, _) = tokio::task::block_in_place(|| parse_word_list(&text))?;
 
-    let filter = Filter::new(project, &tidy.text);
-    let summary = Summary {
-        warnings: tidy.warnings(),
-        ..summary(&filter)
+    let filter = ProjectWordList::new(project, &normalized.text);
+    let summary = WordListSummary {
+        warnings: normalized.warnings(),
+        ..summarize(&filter)
     };
-    control.order(Command::PutFilter(filter)).await?;
+    control.propose(Command::PutFilter(filter)).await?;
     log::info!(project:% = summary.project, version:% = summary.version; "word list changed");
     Ok(Json(summary))
 }
 
 pub(super) async fn remove(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
-) -> Result<Json<Removed>, Error> {
-    let project = project(&name)?;
+) -> Result<Json<FilterOrGuardRemovalResponse>, Error> {
+    let project = parse_project_id(&name)?;
     control
-        .order(Command::RemoveFilter(project.clone()))
+        .propose(Command::RemoveFilter(project.clone()))
         .await?;
     log::info!(project:%; "word list removed");
-    Ok(Json(Removed {
+    Ok(Json(FilterOrGuardRemovalResponse {
         removed: project.into(),
     }))
 }
 
 /// `POST /v1/filter-test`: like `izar filters test`. It stores nothing.
-pub(super) async fn test(body: JsonBody<TestFilter>) -> Result<Json<Tested>, Error> {
-    let TestFilter { list, text } = read_up_to(body, BODY_LIMIT).await?;
+pub(super) async fn test(body: JsonBody<TestFilter>) -> Result<Json<TestFilterResponse>, Error> {
+    let TestFilter { list, text } = read_json_up_to(body, MAX_WORD_LIST_BODY_BYTES).await?;
     tokio::task::block_in_place(|| {
-        let (tidy, list) = check(&list)?;
+        let (normalized, list) = parse_word_list(&list)?;
         let list = Arc::new(list);
-        Ok(Json(Tested {
-            terms: list.count(),
-            numbers: list.numbers(),
-            warnings: tidy.warnings(),
-            input: Trial::new(&list, Side::Input, &text),
-            output: Trial::new(&list, Side::Output, &text),
+        Ok(Json(TestFilterResponse {
+            terms: list.term_count(),
+            numbers: list.pii_kind_names(),
+            warnings: normalized.warnings(),
+            input: WordListTestResult::new(&list, FilterDirection::Input, &text),
+            output: WordListTestResult::new(&list, FilterDirection::Output, &text),
         }))
     })
 }
 
-fn check(written: &str) -> Result<(Tidy, List), Error> {
+fn parse_word_list(text: &str) -> Result<(NormalizedWordList, WordList), Error> {
     let refuse =
-        |mistakes: Mistakes| Error::Invalid(format!("the list was not accepted:\n{mistakes}"));
-    List::check_size(written).map_err(refuse)?;
-    let tidy = word_list::tidy(written);
-    let list = List::parse_numbered(&tidy.text, &tidy.origins).map_err(refuse)?;
-    Ok((tidy, list))
+        |errors: WordListErrors| Error::Invalid(format!("the list was not accepted:\n{errors}"));
+    WordList::check_size(text).map_err(refuse)?;
+    let normalized = word_list::normalize(text);
+    let list = WordList::parse_with_line_numbers(&normalized.text, &normalized.source_lines)
+        .map_err(refuse)?;
+    Ok((normalized, list))
 }
 
-pub(super) fn project(name: &str) -> Result<ProjectId, Error> {
+pub(super) fn parse_project_id(name: &str) -> Result<ProjectId, Error> {
     ProjectId::new(name).map_err(|error| Error::Invalid(format!("name: {error}")))
 }
 
-fn summary(filter: &Filter) -> Summary {
-    Summary {
+fn summarize(filter: &ProjectWordList) -> WordListSummary {
+    WordListSummary {
         project: filter.project.clone(),
         version: filter.version,
         bytes: filter.text.len() as u64,

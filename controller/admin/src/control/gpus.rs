@@ -9,27 +9,26 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State as Extract;
-use izar_admin_types::WithOldNames;
-use izar_admin_types::gpus::{Gpu, Gpus, Released, Server};
-use izar_cluster::agents::Agents;
-use izar_common::health::Generation;
-use izar_common::health::gpu::{REASON, State};
+use izar_admin_types::WithOldFieldNames;
+use izar_admin_types::gpus::{GpuListing, GpuListingRow, GpuServerStatus, ReleasedGpu};
+use izar_cluster::agents::AgentPool;
+use izar_common::health::AssignmentGeneration;
+use izar_common::health::gpu::{GpuState, MAX_REASON_BYTES};
 use izar_common::id::{GpuId, NodeId};
-use izar_scheduler::fleet::Fleet;
-use izar_state::Config;
+use izar_scheduler::fleet::FleetView;
+use izar_state::ReplicatedConfig;
 use izar_state::command::Command;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::time::Instant;
 
 use super::error::Error;
-use super::orders::JsonBody;
-use super::{Shared, orders};
+use super::proposals::JsonBody;
+use super::{ControlApiState, proposals};
 
-/// How long a release waits until the agent knows about the hold, and how often it checks. Agents
-/// report every second.
-const TOLD_LIMIT: Duration = Duration::from_secs(3);
-const TOLD_LOOK: Duration = Duration::from_millis(50);
+/// How long a release waits until the agent knows about the hold, and how often it polls. Agents report every second.
+const GPU_HOLD_ACK_TIMEOUT: Duration = Duration::from_secs(3);
+const GPU_HOLD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// `POST /v1/gpus/release`.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
@@ -43,7 +42,7 @@ pub struct Release {
 }
 
 /// The state of every GPU. Pure.
-pub fn show(config: &Config, fleet: &Fleet) -> Gpus {
+pub fn build_listing(config: &ReplicatedConfig, fleet: &FleetView) -> GpuListing {
     let (mut gpus, mut agents) = (Vec::new(), Vec::new());
     for (agent, view) in &fleet.agents {
         let Some(health) = view.report.as_ref().map(|report| &report.health) else {
@@ -52,7 +51,7 @@ pub fn show(config: &Config, fleet: &Fleet) -> Gpus {
         if health.gpus.is_empty() && health.fault.is_empty() {
             continue;
         }
-        agents.push(Server {
+        agents.push(GpuServerStatus {
             agent: agent.clone(),
             connected: view.connected,
             last_report_ms: view.last_report_ms,
@@ -65,7 +64,7 @@ pub fn show(config: &Config, fleet: &Fleet) -> Gpus {
                 .gpus
                 .get(&gpu.id)
                 .is_some_and(|record| record.hold.is_some());
-            Gpu {
+            GpuListingRow {
                 agent: agent.clone(),
                 view: gpu.clone(),
                 held,
@@ -73,7 +72,7 @@ pub fn show(config: &Config, fleet: &Fleet) -> Gpus {
         }));
     }
     let remembered = config.gpus.values().cloned().collect();
-    Gpus {
+    GpuListing {
         gpus,
         agents,
         remembered,
@@ -82,7 +81,7 @@ pub fn show(config: &Config, fleet: &Fleet) -> Gpus {
 }
 
 /// The number of GPUs in each state.
-pub fn count(gpus: &[Gpu]) -> BTreeMap<State, usize> {
+pub fn count_by_state(gpus: &[GpuListingRow]) -> BTreeMap<GpuState, usize> {
     let mut states = BTreeMap::new();
     for gpu in gpus {
         *states.entry(gpu.view.state).or_default() += 1;
@@ -91,12 +90,17 @@ pub fn count(gpus: &[Gpu]) -> BTreeMap<State, usize> {
 }
 
 /// Finds a GPU of an agent by its index, its UUID or the first characters of that. Pure.
-fn find(config: &Config, fleet: &Fleet, agent: &NodeId, gpu: &str) -> Result<GpuId, Error> {
+fn find_gpu(
+    config: &ReplicatedConfig,
+    fleet: &FleetView,
+    agent: &NodeId,
+    gpu: &str,
+) -> Result<GpuId, Error> {
     let reported = fleet
         .agents
         .get(agent)
         .and_then(|view| view.report.as_ref());
-    let seen = reported.into_iter().flat_map(|report| {
+    let reported_gpus = reported.into_iter().flat_map(|report| {
         report
             .health
             .gpus
@@ -108,14 +112,14 @@ fn find(config: &Config, fleet: &Fleet, agent: &NodeId, gpu: &str) -> Result<Gpu
         .values()
         .filter(|record| record.agent == *agent)
         .map(|record| (None, &record.gpu));
-    let wanted = gpu.to_ascii_lowercase();
-    let means = |(index, id): &(Option<u32>, &GpuId)| match wanted.parse::<u32>() {
+    let pattern = gpu.to_ascii_lowercase();
+    let is_match = |(index, id): &(Option<u32>, &GpuId)| match pattern.parse::<u32>() {
         Ok(number) => *index == Some(number),
-        Err(_) => !wanted.is_empty() && id.as_str().starts_with(&wanted),
+        Err(_) => !pattern.is_empty() && id.as_str().starts_with(&pattern),
     };
-    let mut found: Vec<&GpuId> = seen
+    let mut found: Vec<&GpuId> = reported_gpus
         .chain(remembered)
-        .filter(means)
+        .filter(is_match)
         .map(|(_, id)| id)
         .collect();
     found.sort_unstable();
@@ -132,36 +136,39 @@ fn find(config: &Config, fleet: &Fleet, agent: &NodeId, gpu: &str) -> Result<Gpu
     }
 }
 
-pub async fn list(Extract(control): Shared) -> Json<WithOldNames<Gpus>> {
-    let config = control.parts.raft.config().borrow().clone();
-    Json(WithOldNames(show(&config, &control.parts.agents.fleet())))
+pub async fn list(Extract(control): ControlApiState) -> Json<WithOldFieldNames<GpuListing>> {
+    let config = control.deps.raft.config().borrow().clone();
+    Json(WithOldFieldNames(build_listing(
+        &config,
+        &control.deps.agents.fleet(),
+    )))
 }
 
 pub async fn release(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     body: JsonBody<Release>,
-) -> Result<Json<Released>, Error> {
-    let Release { agent, gpu, reason } = orders::read(body).await?;
+) -> Result<Json<ReleasedGpu>, Error> {
+    let Release { agent, gpu, reason } = proposals::read_json(body).await?;
     let reason = reason.trim().to_owned();
-    if reason.is_empty() || reason.len() > REASON {
+    if reason.is_empty() || reason.len() > MAX_REASON_BYTES {
         return Err(Error::Invalid(format!(
-            "reason: {} bytes; use 1 to {REASON}",
+            "reason: {} bytes; use 1 to {MAX_REASON_BYTES}",
             reason.len()
         )));
     }
-    let config = control.current().await?;
-    let gpu = find(&config, &control.parts.agents.fleet(), &agent, &gpu)?;
+    let config = control.current_config().await?;
+    let gpu = find_gpu(&config, &control.deps.agents.fleet(), &agent, &gpu)?;
     let record = config.gpus.get(&gpu).filter(|record| record.hold.is_some());
     if let Some(record) = record {
-        let known = Generation {
+        let hold_generation = AssignmentGeneration {
             incarnation: config.incarnation,
             applied: record.index,
         };
-        wait_until_known(&control.parts.agents, &agent, known).await;
+        wait_for_hold_ack(&control.deps.agents, &agent, hold_generation).await;
     }
     let hold = record.and_then(|record| record.hold.clone());
     control
-        .order(Command::ReleaseGpu {
+        .propose(Command::ReleaseGpu {
             gpu: gpu.clone(),
             reason: reason.clone(),
             operator: true,
@@ -171,7 +178,7 @@ pub async fn release(
     let (quarantined, was) = hold.map_or((false, String::new()), |hold| {
         (hold.quarantined, hold.reason)
     });
-    Ok(Json(Released {
+    Ok(Json(ReleasedGpu {
         agent,
         gpu,
         quarantined,
@@ -182,16 +189,20 @@ pub async fn release(
 /// Waits until a connected agent knows about the hold, because only then does it understand that a
 /// missing hold is a release. A disconnected agent, or one that takes too long, learns the current
 /// state when it reconnects.
-async fn wait_until_known(agents: &Agents, agent: &NodeId, known: Generation) {
-    let limit = Instant::now() + TOLD_LIMIT;
-    let unaware = || {
+async fn wait_for_hold_ack(
+    agents: &AgentPool,
+    agent: &NodeId,
+    hold_generation: AssignmentGeneration,
+) {
+    let deadline = Instant::now() + GPU_HOLD_ACK_TIMEOUT;
+    let is_unaware = || {
         let fleet = agents.fleet();
         let view = fleet.agents.get(agent).filter(|view| view.connected);
         view.and_then(|view| view.report.as_ref())
-            .is_some_and(|report| report.generation < known)
+            .is_some_and(|report| report.generation < hold_generation)
     };
-    while unaware() && Instant::now() < limit {
-        tokio::time::sleep(TOLD_LOOK).await;
+    while is_unaware() && Instant::now() < deadline {
+        tokio::time::sleep(GPU_HOLD_POLL_INTERVAL).await;
     }
 }
 
@@ -201,20 +212,20 @@ mod tests {
 
     use super::*;
 
-    fn fleet() -> Fleet {
-        let mut fleet = Fleet::new(0);
+    fn fleet() -> FleetView {
+        let mut fleet = FleetView::new(0);
         for (agent, ids) in [("a1", &["gpu-aa1", "gpu-aa2"][..]), ("a2", &[])] {
             let agent: NodeId = agent.parse().unwrap();
             fleet.connect(&agent, 1);
             let mut report = empty_report();
-            report.health.gpus = ids.iter().map(|id| gpu(id, State::Cordoned)).collect();
+            report.health.gpus = ids.iter().map(|id| gpu(id, GpuState::Cordoned)).collect();
             report
                 .health
                 .gpus
                 .iter_mut()
                 .zip(0..)
                 .for_each(|(gpu, index)| gpu.index = index);
-            fleet.report(&agent, report, 1);
+            fleet.handle_report(&agent, report, 1);
         }
         fleet
     }
@@ -222,7 +233,12 @@ mod tests {
     #[test]
     fn a_gpu_is_found_by_index_or_uuid_or_a_prefix_of_it() {
         let found = |agent: &str, gpu: &str| {
-            find(&Config::default(), &fleet(), &agent.parse().unwrap(), gpu)
+            find_gpu(
+                &ReplicatedConfig::default(),
+                &fleet(),
+                &agent.parse().unwrap(),
+                gpu,
+            )
         };
         for (word, expected) in [
             ("1", "gpu-aa2"),
@@ -245,7 +261,11 @@ mod tests {
     #[test]
     fn only_servers_that_have_or_should_have_gpus_are_listed() {
         let mut fleet = fleet();
-        let names = |fleet: &Fleet| show(&Config::default(), fleet).agents.len();
+        let names = |fleet: &FleetView| {
+            build_listing(&ReplicatedConfig::default(), fleet)
+                .agents
+                .len()
+        };
         assert_eq!(names(&fleet), 1);
         fleet
             .agents
@@ -259,7 +279,8 @@ mod tests {
             .fault = "0 GPUs of 2".into();
         assert_eq!(names(&fleet), 2);
         assert_eq!(
-            count(&show(&Config::default(), &fleet).gpus)[&State::Cordoned],
+            count_by_state(&build_listing(&ReplicatedConfig::default(), &fleet).gpus)
+                [&GpuState::Cordoned],
             2
         );
     }

@@ -2,93 +2,95 @@
 
 use axum::Json;
 use axum::extract::{Path, State as Extract};
-use izar_admin_types::guards::{GuardTrial, Guards, ProjectGuard, PutGuard, TestGuard};
+use izar_admin_types::guards::{GuardListing, GuardTestResult, ProjectGuard, PutGuard, TestGuard};
 use izar_common::id::ProjectId;
 use izar_common::wire::Tagged;
-use izar_inference::guards::Verdict;
-use izar_state::access::controls::Guard;
+use izar_inference::guards::GuardVerdict;
+use izar_state::access::external_services::ProjectGuardRule;
 use izar_state::command::Command;
 
 use super::error::Error;
-use super::filters::{Removed, project};
-use super::listings::{Asked, Reading, query};
-use super::orders::{JsonBody, read};
-use super::{Control, Shared};
+use super::filters::{FilterOrGuardRemovalResponse, parse_project_id};
+use super::listings::{QueryParams, StaleReadQuery, parse_query};
+use super::proposals::{JsonBody, read_json};
+use super::{ControlApi, ControlApiState};
 
 pub(super) async fn list(
-    Extract(control): Shared,
-    asked: Asked<Reading>,
-) -> Result<Json<Guards>, Error> {
-    let config = control.config(query(asked)?.stale).await?;
-    let guards = config.controls.guards.iter();
-    Ok(Json(Guards {
-        services: control.parts.guards.names(),
+    Extract(control): ControlApiState,
+    query: QueryParams<StaleReadQuery>,
+) -> Result<Json<GuardListing>, Error> {
+    let config = control.read_config(parse_query(query)?.stale).await?;
+    let guards = config.external_services.guards.iter();
+    Ok(Json(GuardListing {
+        services: control.deps.guards.names(),
         guards: guards
-            .map(|(project, guard)| row(project, &guard.0))
+            .map(|(project, guard)| guard_view(project, &guard.0))
             .collect(),
     }))
 }
 
 pub(super) async fn put(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
     body: JsonBody<PutGuard>,
 ) -> Result<Json<ProjectGuard>, Error> {
-    let (project, wanted) = (project(&name)?, read(body).await?);
-    check_service(&control, &wanted.service)?;
-    let guard = Guard {
-        service: wanted.service,
-        checks_answers: wanted.checks_answers,
-        fails_open: wanted.fails_open,
+    let (project, request) = (parse_project_id(&name)?, read_json(body).await?);
+    check_service(&control, &request.service)?;
+    let guard = ProjectGuardRule {
+        service: request.service,
+        checks_answers: request.checks_answers,
+        fails_open: request.fails_open,
     };
-    let row = row(&project, &guard);
+    let view = guard_view(&project, &guard);
     let guard = Some(Tagged(guard));
-    control.order(Command::SetGuard { project, guard }).await?;
-    log::info!(project:% = row.project, guard:% = row.service; "guard set");
-    Ok(Json(row))
+    control
+        .propose(Command::SetGuard { project, guard })
+        .await?;
+    log::info!(project:% = view.project, guard:% = view.service; "guard set");
+    Ok(Json(view))
 }
 
 pub(super) async fn remove(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
-) -> Result<Json<Removed>, Error> {
-    let project = project(&name)?;
-    if control.current().await?.guard_of(&project).is_none() {
+) -> Result<Json<FilterOrGuardRemovalResponse>, Error> {
+    let project = parse_project_id(&name)?;
+    if control.current_config().await?.guard_of(&project).is_none() {
         return Err(Error::NotFound(format!("project {project} has no guard")));
     }
     control
-        .order(Command::SetGuard {
+        .propose(Command::SetGuard {
             project,
             guard: None,
         })
         .await?;
     log::info!(project:% = name; "guard removed");
-    Ok(Json(Removed { removed: name }))
+    Ok(Json(FilterOrGuardRemovalResponse { removed: name }))
 }
 
 /// `POST /v1/guard-test`. It stores nothing.
 pub(super) async fn test(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     body: JsonBody<TestGuard>,
-) -> Result<Json<GuardTrial>, Error> {
-    let TestGuard { service, mut text } = read(body).await?;
+) -> Result<Json<GuardTestResult>, Error> {
+    let TestGuard { service, mut text } = read_json(body).await?;
     check_service(&control, &service)?;
-    let judged = control.parts.guards.trial(&service, &mut text).await;
-    let judged = judged.map_err(|error| Error::NoVerdict(format!("{error:#}")))?;
-    let verdict = judged.name().to_owned();
-    let (text, reason) = match judged {
-        Verdict::Blocked { reason } => (String::new(), reason),
+    let outcome = control.deps.guards.test_text(&service, &mut text).await;
+    let outcome = outcome.map_err(|error| Error::NoGuardVerdict(format!("{error:#}")))?;
+    let verdict = outcome.name().to_owned();
+    let (text, reason) = match outcome {
+        GuardVerdict::Blocked { reason } => (String::new(), reason),
         _ => (text, String::new()),
     };
-    Ok(Json(GuardTrial {
+    Ok(Json(GuardTestResult {
         verdict,
         text,
         reason,
     }))
 }
 
-fn check_service(control: &Control, service: &str) -> Result<(), Error> {
-    let names = control.parts.guards.names();
+fn check_service(control: &ControlApi, service: &str) -> Result<(), Error> {
+    let names = control.deps.guards.names();
     let advice = match &names[..] {
         _ if names.iter().any(|name| name == service) => return Ok(()),
         [] => "add it on every controller".to_owned(),
@@ -99,7 +101,7 @@ fn check_service(control: &Control, service: &str) -> Result<(), Error> {
     )))
 }
 
-fn row(project: &ProjectId, guard: &Guard) -> ProjectGuard {
+fn guard_view(project: &ProjectId, guard: &ProjectGuardRule) -> ProjectGuard {
     ProjectGuard {
         project: project.clone(),
         service: guard.service.clone(),

@@ -1,7 +1,7 @@
 //! Identifies callers of `/admin/v1`: by an API key that has roles, or by a token of the OIDC provider.
 //!
-//! A key is checked after this controller has caught up, again while its body arrives, and once more
-//! before anything that was read is sent. Every route passes here.
+//! A key is checked after this controller has caught up, again while the request's body arrives, and once more before
+//! anything that was read is sent. Every route passes through this middleware.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -13,66 +13,68 @@ use axum::http::{HeaderMap, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt, stream};
-use izar_admin_types::access::Administrator;
+use izar_admin_types::access::AdminIdentity;
 use izar_common::clock::wall_ms;
-use izar_common::key_text::BEARER_PREFIX;
-use izar_state::access::authority::Authority;
-use izar_state::{Key, KeyStatus};
+use izar_common::secret_scan::BEARER_KEY_PREFIX;
+use izar_state::access::authority::CallerAuthority;
+use izar_state::{ApiKey, ApiKeyStatus};
 
-use super::Control;
+use super::ControlApi;
+use super::call_audit::InFlightAdminCall;
 use super::error::Error;
-use super::oidc::Oidc;
-use super::visits::Visit;
+use super::oidc::OidcAuthenticator;
 
-/// Adds the [`Administrator`] and its [`Authority`] to a request, or refuses it.
+/// Adds the [`AdminIdentity`] and its [`CallerAuthority`] to a request, or refuses it.
 pub(super) async fn authenticate(
-    State((control, oidc)): State<(Arc<Control>, Option<Arc<Oidc>>)>,
+    State((control, oidc)): State<(Arc<ControlApi>, Option<Arc<OidcAuthenticator>>)>,
     request: Request,
     next: Next,
 ) -> Response {
     let (mut head, body) = request.into_parts();
-    let visit = Visit::begin(&mut head);
-    let caller = identify(&control, oidc, &mut head, visit.address).await;
-    let key = bearer(&head.headers).and_then(|secret| control.parts.keys.named(secret));
+    let audited_call = InFlightAdminCall::begin(&mut head);
+    let caller = identify(&control, oidc, &mut head, audited_call.address).await;
+    let key =
+        bearer_token(&head.headers).and_then(|secret| control.deps.keys.key_by_secret(secret));
 
-    let is_stranger = !caller.as_ref().is_ok_and(|caller| !caller.roles.is_empty());
+    let has_no_role = !caller.as_ref().is_ok_and(|caller| !caller.roles.is_empty());
     let response = match caller {
         Ok(caller) => {
             head.extensions.insert(caller);
-            answer(&control, head, body, next).await
+            run_while_authorized(&control, head, body, next).await
         }
         Err(error) => error.into_response(),
     };
-    visit.end(&control, key.as_ref(), is_stranger, response.status());
+    audited_call.end(&control, key.as_ref(), has_no_role, response.status());
     response
 }
 
 async fn identify(
-    control: &Control,
-    oidc: Option<Arc<Oidc>>,
+    control: &ControlApi,
+    oidc: Option<Arc<OidcAuthenticator>>,
     head: &mut Parts,
     address: IpAddr,
-) -> Result<Administrator, Error> {
-    let Some(token) = bearer(&head.headers) else {
-        return Err(Error::Token(
+) -> Result<AdminIdentity, Error> {
+    let Some(token) = bearer_token(&head.headers) else {
+        return Err(Error::Unauthenticated(
             "the key or token is missing or malformed; send `Authorization: Bearer <key or token>`"
                 .into(),
         ));
     };
-    let (caller, key) = if token.starts_with(BEARER_PREFIX) {
-        let Key { id, roles, .. } = by_key(control, token, address, is_diagnosis(head)).await?;
+    let (caller, key) = if token.starts_with(BEARER_KEY_PREFIX) {
+        let ApiKey { id, roles, .. } =
+            authenticate_key(control, token, address, is_diagnostic_read(head)).await?;
         let name = format!("key:{id}");
-        (Administrator { name, roles }, Some(id))
+        (AdminIdentity { name, roles }, Some(id))
     } else if let Some(oidc) = oidc {
         let (caller, hint) = oidc.identify(token).await?;
         head.extensions.insert(hint);
         (caller, None)
     } else {
-        return Err(Error::Token(format!(
-            "this is not an API key, which begins with {BEARER_PREFIX}; to accept tokens, configure [admin.oidc]"
+        return Err(Error::Unauthenticated(format!(
+            "this is not an API key, which begins with {BEARER_KEY_PREFIX}; to accept tokens, configure [admin.oidc]"
         )));
     };
-    head.extensions.insert(Authority {
+    head.extensions.insert(CallerAuthority {
         key,
         operation: None,
         address,
@@ -81,42 +83,47 @@ async fn identify(
 }
 
 /// Runs the handler for as long as the key stays valid.
-async fn answer(control: &Control, head: Parts, body: Body, next: Next) -> Response {
-    let caller: Authority = head
+async fn run_while_authorized(
+    control: &ControlApi,
+    head: Parts,
+    body: Body,
+    next: Next,
+) -> Response {
+    let authority: CallerAuthority = head
         .extensions
         .get()
         .cloned()
         .expect("`identify` has added it");
-    let state = control.parts.raft.state().clone();
-    let check = move || state.read(|state| state.check_authority(&caller, wall_ms()));
+    let state = control.deps.raft.state().clone();
+    let check = move || state.read(|state| state.check_authority(&authority, wall_ms()));
 
-    // The client decides when its body ends, so an empty piece checks that moment too.
-    let pieces = body
+    // The client decides when its body ends, so a final empty chunk checks the key at that moment too.
+    let chunks = body
         .into_data_stream()
         .chain(stream::iter([Ok(Default::default())]));
-    let check_piece = check.clone();
-    let pieces = pieces.map(move |piece| check_piece().map_err(axum::Error::new).and(piece));
+    let check_chunk = check.clone();
+    let chunks = chunks.map(move |chunk| check_chunk().map_err(axum::Error::new).and(chunk));
 
     let is_read = head.method.is_safe();
     let response = next
-        .run(Request::from_parts(head, Body::from_stream(pieces)))
+        .run(Request::from_parts(head, Body::from_stream(chunks)))
         .await;
     match check() {
         // A change that succeeded may have revoked its own key.
         Err(rejection) if is_read || !response.status().is_success() => {
-            refusal(rejection.into()).into_response()
+            key_error(rejection.into()).into_response()
         }
         _ => response,
     }
 }
 
-/// Whether a call only looks at the cluster, which must stay possible when the quorum is lost.
-fn is_diagnosis(head: &Parts) -> bool {
+/// Whether a call only reads the cluster's state, which must stay possible when the quorum is lost.
+fn is_diagnostic_read(head: &Parts) -> bool {
     let path = head.uri.path();
     head.method == Method::GET && !path.starts_with("/v1/backup") && !path.ends_with("/backup")
 }
 
-fn bearer(headers: &HeaderMap) -> Option<&str> {
+fn bearer_token(headers: &HeaderMap) -> Option<&str> {
     let (scheme, token) = headers
         .get(header::AUTHORIZATION)?
         .to_str()
@@ -127,37 +134,37 @@ fn bearer(headers: &HeaderMap) -> Option<&str> {
         .then_some(token.trim())
 }
 
-async fn by_key(
-    control: &Control,
+async fn authenticate_key(
+    control: &ControlApi,
     secret: &str,
     address: IpAddr,
-    is_diagnosis: bool,
-) -> Result<Key, Error> {
-    let keys = &control.parts.keys;
-    let status = keys.named(secret).map(|key| key.status);
-    let is_decided = match status {
-        Some(KeyStatus::Revoked) => true,
-        Some(KeyStatus::Active) if is_diagnosis && control.parts.raft.has_caught_up() => {
+    is_diagnostic: bool,
+) -> Result<ApiKey, Error> {
+    let keys = &control.deps.keys;
+    let status = keys.key_by_secret(secret).map(|key| key.status);
+    let is_status_confirmed = match status {
+        Some(ApiKeyStatus::Revoked) => true,
+        Some(ApiKeyStatus::Active) if is_diagnostic && control.deps.raft.has_caught_up() => {
             keys.catch_up().await.is_ok()
         }
-        _ => control.parts.raft.read_index().await.is_ok(),
+        _ => control.deps.raft.read_index().await.is_ok(),
     };
-    if !is_decided {
-        return Err(Error::Unconfirmed);
+    if !is_status_confirmed {
+        return Err(Error::KeyUnconfirmed);
     }
 
-    let key = keys.find_key(secret, address).map_err(refusal)?;
+    let key = keys.find_valid_key(secret, address).map_err(key_error)?;
     if key.roles.is_empty() {
-        return Err(Error::Role(
+        return Err(Error::MissingRole(
             "this API key has no administrator role; create one that has, with: izar keys create --roles system".into(),
         ));
     }
     Ok(key)
 }
 
-fn refusal(error: izar_inference::error::Error) -> Error {
-    match error.row().status >= 500 {
+fn key_error(error: izar_inference::error::Error) -> Error {
+    match error.http_spec().status >= 500 {
         true => Error::Unavailable(error.to_string()),
-        false => Error::Token(error.to_string()),
+        false => Error::Unauthenticated(error.to_string()),
     }
 }

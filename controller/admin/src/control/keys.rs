@@ -4,37 +4,37 @@ use std::collections::BTreeSet;
 
 use axum::extract::{Path, State as Extract};
 use axum::{Extension, Json};
-use izar_admin_types::access::Administrator;
-use izar_admin_types::{CreatedKey, KeyView};
+use izar_admin_types::access::AdminIdentity;
+use izar_admin_types::{ApiKeyView, CreatedApiKey};
 use izar_common::id::{KeyId, ProjectId, SiteId};
-use izar_common::key_text::{BEARER_PREFIX, PAIR_PREFIX};
-use izar_state::access::keys::{self, Credential};
+use izar_common::secret_scan::{BEARER_KEY_PREFIX, SECRET_KEY_PREFIX};
+use izar_state::access::keys::{self, KeyCredential};
 use izar_state::access::policy::Policy;
-use izar_state::access::tenants::DEFAULT;
-use izar_state::command::{Command, Rejection};
-use izar_state::expected::Expected;
-use izar_state::{Key, KeyStatus};
+use izar_state::access::tenants::DEFAULT_TENANT_AND_PROJECT;
+use izar_state::command::{Command, CommandRejection};
+use izar_state::preconditions::CommandPrecondition;
+use izar_state::{ApiKey, ApiKeyStatus};
 use rand::Rng;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::error::Error;
-use super::orders::{JsonBody, in_range, read, repeating};
-use super::policy::{self, Changes};
-use super::roles::Role;
-use super::separation::{WITHOUT_DATA, opens_data, pending};
-use super::{Control, Shared};
+use super::policy::{self, PolicyPatch};
+use super::proposals::{JsonBody, check_range, read_json, retry_on_conflict};
+use super::roles::AdminRole;
+use super::separation::{OPERATIONS_WITHOUT_DATA_ACCESS, grants_data_access, pending_policy};
+use super::{ControlApi, ControlApiState};
 
 /// How many requests of one key may run at the same time, for each controller: the default and the
 /// largest value.
-const DEFAULT_CONCURRENT: u32 = 256;
-const MAX_CONCURRENT: u32 = 100_000;
+const DEFAULT_KEY_CONCURRENCY: u32 = 256;
+const MAX_KEY_CONCURRENCY: u32 = 100_000;
 
 /// Longest note.
-const NOTE_BYTES: usize = 256;
+const MAX_KEY_NOTE_BYTES: usize = 256;
 
 /// Random characters in a key after the prefix: 62^40 is 238 bits.
-pub(super) const KEY_CHARACTERS: usize = 40;
+pub(super) const KEY_SECRET_RANDOM_CHARS: usize = 40;
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -48,9 +48,9 @@ pub struct CreateKey {
     pair: bool,
     #[serde(default)]
     #[schemars(with = "Policy")]
-    policy: Changes,
+    policy: PolicyPatch,
     #[serde(default)]
-    roles: BTreeSet<Role>,
+    roles: BTreeSet<AdminRole>,
     /// The key can do nothing until the audit role approves it.
     #[serde(default)]
     pending: bool,
@@ -65,78 +65,82 @@ pub struct Approval {
 }
 
 pub async fn create_key(
-    Extract(control): Shared,
-    Extension(caller): Extension<Administrator>,
+    Extract(control): ControlApiState,
+    Extension(caller): Extension<AdminIdentity>,
     body: JsonBody<CreateKey>,
-) -> Result<Json<CreatedKey>, Error> {
-    let order = read(body).await?;
-    check_roles(&order, &caller)?;
+) -> Result<Json<CreatedApiKey>, Error> {
+    let request = read_json(body).await?;
+    check_roles(&request, &caller)?;
     let id = new_key_id();
-    let (secret, credential, mut defaults) = if order.pair {
+    let (secret, credential, mut defaults) = if request.pair {
         let (secret, sealed) = new_signing_secret(&control, &id);
         let secrets = vec![sealed];
-        (secret, Credential::Pair { secrets }, Policy::of_new_pair())
+        (
+            secret,
+            KeyCredential::Pair { secrets },
+            Policy::for_new_key_pair(),
+        )
     } else {
         control
-            .parts
+            .deps
             .keys
             .check_shared_pepper()
             .map_err(Error::Conflict)?;
-        let (secret, pepper) = (new_secret(BEARER_PREFIX), &control.parts.pepper);
-        let credential = Credential::Bearer {
+        let (secret, pepper) = (new_secret(BEARER_KEY_PREFIX), &control.deps.pepper);
+        let credential = KeyCredential::Bearer {
             secret_hash: pepper.keyed_hash(&secret),
-            pepper: pepper.name(),
+            pepper: pepper.fingerprint(),
         };
         (secret, credential, Policy::default())
     };
-    let at = control.parts.raft.clock().now();
+    let created_at = control.deps.raft.clock().now();
     let (config, project) = (
-        control.current().await?,
-        check_project(order.project.as_deref())?,
+        control.current_config().await?,
+        parse_project_or_default(request.project.as_deref())?,
     );
-    let owner = config
+    let owning_project = config
         .projects
         .get(&project)
-        .ok_or_else(|| Rejection::UnknownProject(project.to_string()))?;
-    control.separate_new_cluster().await?;
-    if order.pending {
-        defaults.operations = pending().operations;
-    } else if !order.roles.is_empty() && control.is_separated() {
-        defaults.operations = Some(WITHOUT_DATA.into());
+        .ok_or_else(|| CommandRejection::UnknownProject(project.to_string()))?;
+    control.enable_separation_if_new().await?;
+    if request.pending {
+        defaults.operations = pending_policy().operations;
+    } else if !request.roles.is_empty() && control.has_duty_separation() {
+        defaults.operations = Some(OPERATIONS_WITHOUT_DATA_ACCESS.into());
     }
-    let key = Key {
+    let key = ApiKey {
         id,
-        tenant: owner.tenant.clone(),
+        tenant: owning_project.tenant.clone(),
         project,
         credential,
-        policy: policy::changed(&defaults, &order.policy)?,
-        max_concurrent: check_concurrent(order.max_concurrent)?,
-        status: KeyStatus::Active,
-        created: at,
-        note: check_note(order.note)?,
-        roles: order.roles,
+        policy: policy::apply_patch(&defaults, &request.policy)?,
+        max_concurrent: check_max_concurrent(request.max_concurrent)?,
+        status: ApiKeyStatus::Active,
+        created: created_at,
+        note: check_note(request.note)?,
+        roles: request.roles,
     };
-    check_access(&control, &caller, &pending(), &key.policy).await?;
+    check_may_grant_access(&control, &caller, &pending_policy(), &key.policy).await?;
     let view = control.key_view(&key);
-    control.order(Command::CreateKey(key)).await?;
+    control.propose(Command::CreateKey(key)).await?;
     log::info!(key:% = view.id; "key created");
-    Ok(Json(CreatedKey { key: secret, view }))
+    Ok(Json(CreatedApiKey { key: secret, view }))
 }
 
 /// Administrators can only pass on their own roles. Otherwise, the security role would include all others.
-fn check_roles(order: &CreateKey, caller: &Administrator) -> Result<(), Error> {
-    if order.pair && !order.roles.is_empty() {
+fn check_roles(request: &CreateKey, caller: &AdminIdentity) -> Result<(), Error> {
+    if request.pair && !request.roles.is_empty() {
         return Err(Error::Invalid(
             "roles: only bearer keys can have roles".into(),
         ));
     }
-    if order.pending && (!order.roles.is_empty() || order.policy.contains_key("operations")) {
+    if request.pending && (!request.roles.is_empty() || request.policy.contains_key("operations")) {
         return Err(Error::Invalid(
             "pending: such a key has no roles, and gets its operations when it is approved".into(),
         ));
     }
-    match order.roles.difference(&caller.roles).next() {
-        Some(role) => Err(Error::Role(format!(
+    match request.roles.difference(&caller.roles).next() {
+        Some(role) => Err(Error::MissingRole(format!(
             "{} cannot grant the {} role without having it; ask root to create this key",
             caller.name,
             role.as_str()
@@ -146,13 +150,13 @@ fn check_roles(order: &CreateKey, caller: &Administrator) -> Result<(), Error> {
 }
 
 /// Checks that the caller may hand out the access that `after` adds to `before`.
-async fn check_access(
-    control: &Control,
-    caller: &Administrator,
+async fn check_may_grant_access(
+    control: &ControlApi,
+    caller: &AdminIdentity,
     before: &Policy,
     after: &Policy,
 ) -> Result<(), Error> {
-    if !opens_data(before, after) {
+    if !grants_data_access(before, after) {
         return Ok(());
     }
     let advice = "create a key with --pending, and have an auditor run: izar keys approve";
@@ -163,35 +167,35 @@ async fn check_access(
 
 /// Gives a pending key its operations. The auditor never sees its secret.
 pub async fn approve(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(id): Path<String>,
     body: JsonBody<Approval>,
-) -> Result<Json<KeyView>, Error> {
-    let Approval { operations } = read(body).await?;
-    let changes = Changes::from_iter([("operations".to_owned(), operations)]);
-    repeating(|| async {
-        let key = find(&control, &id).await?;
+) -> Result<Json<ApiKeyView>, Error> {
+    let Approval { operations } = read_json(body).await?;
+    let changes = PolicyPatch::from_iter([("operations".to_owned(), operations)]);
+    retry_on_conflict(|| async {
+        let key = find_key(&control, &id).await?;
         if !key.policy.is_pending() {
             return Err(Error::Conflict(format!("key {} is not pending", key.id)));
         }
-        let policy = policy::changed(&key.policy, &changes)?;
-        store_policy(&control, key, policy).await
+        let policy = policy::apply_patch(&key.policy, &changes)?;
+        propose_policy(&control, key, policy).await
     })
     .await
 }
 
 pub async fn set_policy(
-    Extract(control): Shared,
-    Extension(caller): Extension<Administrator>,
+    Extract(control): ControlApiState,
+    Extension(caller): Extension<AdminIdentity>,
     Path(id): Path<String>,
-    body: JsonBody<Changes>,
-) -> Result<Json<KeyView>, Error> {
-    let changes = read(body).await?;
-    repeating(|| async {
-        let key = find(&control, &id).await?;
-        let policy = policy::changed(&key.policy, &changes)?;
-        check_access(&control, &caller, &key.policy, &policy).await?;
-        store_policy(&control, key, policy).await
+    body: JsonBody<PolicyPatch>,
+) -> Result<Json<ApiKeyView>, Error> {
+    let changes = read_json(body).await?;
+    retry_on_conflict(|| async {
+        let key = find_key(&control, &id).await?;
+        let policy = policy::apply_patch(&key.policy, &changes)?;
+        check_may_grant_access(&control, &caller, &key.policy, &policy).await?;
+        propose_policy(&control, key, policy).await
     })
     .await
 }
@@ -204,111 +208,119 @@ pub struct SetNote {
 }
 
 pub async fn set_note(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(id): Path<String>,
     body: JsonBody<SetNote>,
-) -> Result<Json<KeyView>, Error> {
-    let note = check_note(read(body).await?.note)?;
-    let key = find(&control, &id).await?;
+) -> Result<Json<ApiKeyView>, Error> {
+    let note = check_note(read_json(body).await?.note)?;
+    let key = find_key(&control, &id).await?;
     control
-        .order(Command::SetNote {
+        .propose(Command::SetNote {
             key: key.id.clone(),
             note: note.clone(),
         })
         .await?;
-    Ok(Json(KeyView { note, ..key }))
+    Ok(Json(ApiKeyView { note, ..key }))
 }
 
-async fn store_policy(
-    control: &Control,
-    key: KeyView,
+async fn propose_policy(
+    control: &ControlApi,
+    key: ApiKeyView,
     policy: Policy,
-) -> Result<Json<KeyView>, Error> {
-    let expected = vec![Expected::Policy(key.id.clone(), key.policy.clone().into())];
+) -> Result<Json<ApiKeyView>, Error> {
+    let precondition = vec![CommandPrecondition::Policy(
+        key.id.clone(),
+        key.policy.clone().into(),
+    )];
     let command = Command::SetPolicy {
         key: key.id.clone(),
         policy: policy.clone(),
     };
-    control.order_if(expected, command).await?;
+    control.propose_if_unchanged(precondition, command).await?;
     log::info!(key:% = key.id; "key changed");
-    Ok(Json(KeyView { policy, ..key }))
+    Ok(Json(ApiKeyView { policy, ..key }))
 }
 
 pub async fn rotate(
-    Extract(control): Shared,
-    Extension(caller): Extension<Administrator>,
+    Extract(control): ControlApiState,
+    Extension(caller): Extension<AdminIdentity>,
     Path(id): Path<String>,
-) -> Result<Json<CreatedKey>, Error> {
-    let key = find(&control, &id).await?;
+) -> Result<Json<CreatedApiKey>, Error> {
+    let key = find_key(&control, &id).await?;
     // A new secret is as good as a new key.
-    check_access(&control, &caller, &pending(), &key.policy).await?;
+    check_may_grant_access(&control, &caller, &pending_policy(), &key.policy).await?;
     let (secret, sealed) = new_signing_secret(&control, &key.id);
     control
-        .order(Command::AddSecret {
+        .propose(Command::AddSecret {
             key: key.id.clone(),
             sealed,
         })
         .await?;
     log::info!(key:% = key.id; "secret added");
-    let view = KeyView { secrets: 2, ..key };
-    Ok(Json(CreatedKey { key: secret, view }))
+    let view = ApiKeyView { secrets: 2, ..key };
+    Ok(Json(CreatedApiKey { key: secret, view }))
 }
 
 pub async fn retire(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(id): Path<String>,
-) -> Result<Json<KeyView>, Error> {
-    let key = find(&control, &id).await?;
-    control.order(Command::RetireSecret(key.id.clone())).await?;
+) -> Result<Json<ApiKeyView>, Error> {
+    let key = find_key(&control, &id).await?;
+    control
+        .propose(Command::RetireSecret(key.id.clone()))
+        .await?;
     log::info!(key:% = key.id; "secret retired");
-    Ok(Json(KeyView {
+    Ok(Json(ApiKeyView {
         secrets: key.secrets - 1,
-        pending_at: pending_at(&control, &key.id).await,
+        pending_at: wait_for_partner_ack(&control, &key.id).await,
         ..key
     }))
 }
 
 pub async fn revoke_key(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(id): Path<String>,
-) -> Result<Json<KeyView>, Error> {
-    let key = find(&control, &id).await?;
+) -> Result<Json<ApiKeyView>, Error> {
+    let key = find_key(&control, &id).await?;
     revoke(&control, key).await
 }
 
-pub(super) async fn revoke(control: &Control, key: KeyView) -> Result<Json<KeyView>, Error> {
-    control.order(Command::RevokeKey(key.id.clone())).await?;
+pub(super) async fn revoke(
+    control: &ControlApi,
+    key: ApiKeyView,
+) -> Result<Json<ApiKeyView>, Error> {
+    control.propose(Command::RevokeKey(key.id.clone())).await?;
     log::info!(key:% = key.id; "key revoked");
-    Ok(Json(KeyView {
-        status: KeyStatus::Revoked,
-        pending_at: pending_at(control, &key.id).await,
+    Ok(Json(ApiKeyView {
+        status: ApiKeyStatus::Revoked,
+        pending_at: wait_for_partner_ack(control, &key.id).await,
         ..key
     }))
 }
 
 pub async fn delete_key(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(id): Path<String>,
-) -> Result<Json<KeyView>, Error> {
-    let key = find(&control, &id).await?;
-    control.order(Command::DeleteKey(key.id.clone())).await?;
+) -> Result<Json<ApiKeyView>, Error> {
+    let key = find_key(&control, &id).await?;
+    control.propose(Command::DeleteKey(key.id.clone())).await?;
     log::info!(key:% = key.id; "key deleted");
     Ok(Json(key))
 }
 
-/// Waits briefly for the other site to confirm a change to a key. Returns its name if it has not.
-async fn pending_at(control: &Control, key: &KeyId) -> Option<SiteId> {
-    let is_pending = control.parts.sites.confirm_key(key).await;
-    control.partner().ok().filter(|_| is_pending)
+/// Waits briefly for the other site to confirm a change to a key. Returns the site's name if it has not.
+async fn wait_for_partner_ack(control: &ControlApi, key: &KeyId) -> Option<SiteId> {
+    let is_pending = control.deps.sites.confirm_key(key).await;
+    control.partner_site().ok().filter(|_| is_pending)
 }
 
 /// Finds a key by its id or its access key.
-async fn find(control: &Control, name: &str) -> Result<KeyView, Error> {
-    let id = match keys::id_of(name) {
+async fn find_key(control: &ControlApi, name: &str) -> Result<ApiKeyView, Error> {
+    let id = match keys::id_of_access_key(name) {
         Some(id) => id,
         None => KeyId::new(name).map_err(|e| Error::Invalid(format!("id: {e}")))?,
     };
-    let config = control.current().await?;
+    let config = control.current_config().await?;
     let key = config
         .keys
         .get(&id)
@@ -316,20 +328,20 @@ async fn find(control: &Control, name: &str) -> Result<KeyView, Error> {
     Ok(control.key_view(key))
 }
 
-/// Returns a secret key for a pair, and the same sealed.
-fn new_signing_secret(control: &Control, id: &KeyId) -> (String, Vec<u8>) {
-    let (secret, place) = (new_secret(PAIR_PREFIX), keys::access_key(id));
+/// Returns a new secret key for a pair, in plain text and sealed.
+fn new_signing_secret(control: &ControlApi, id: &KeyId) -> (String, Vec<u8>) {
+    let (secret, access_key) = (new_secret(SECRET_KEY_PREFIX), keys::access_key(id));
     let sealed = control
-        .parts
+        .deps
         .master_key
-        .seal(place.as_bytes(), secret.as_bytes());
+        .seal(access_key.as_bytes(), secret.as_bytes());
     (secret, sealed)
 }
 
 fn new_secret(prefix: &str) -> String {
     let random = rand::rng()
         .sample_iter(rand::distr::Alphanumeric)
-        .take(KEY_CHARACTERS)
+        .take(KEY_SECRET_RANDOM_CHARS)
         .map(char::from);
     prefix.chars().chain(random).collect()
 }
@@ -339,23 +351,24 @@ fn new_key_id() -> KeyId {
     KeyId::new(&format!("key-{random:016x}")).expect("`key-` and hexadecimal digits are a name")
 }
 
-fn check_project(project: Option<&str>) -> Result<ProjectId, Error> {
-    ProjectId::new(project.unwrap_or(DEFAULT)).map_err(|e| Error::Invalid(format!("project: {e}")))
+fn parse_project_or_default(project: Option<&str>) -> Result<ProjectId, Error> {
+    ProjectId::new(project.unwrap_or(DEFAULT_TENANT_AND_PROJECT))
+        .map_err(|e| Error::Invalid(format!("project: {e}")))
 }
 
-fn check_concurrent(wanted: Option<u32>) -> Result<u32, Error> {
-    in_range(
+fn check_max_concurrent(requested: Option<u32>) -> Result<u32, Error> {
+    check_range(
         "max_concurrent",
-        wanted.unwrap_or(DEFAULT_CONCURRENT),
+        requested.unwrap_or(DEFAULT_KEY_CONCURRENCY),
         1,
-        MAX_CONCURRENT,
+        MAX_KEY_CONCURRENCY,
     )
 }
 
 fn check_note(note: String) -> Result<String, Error> {
-    if note.len() > NOTE_BYTES {
+    if note.len() > MAX_KEY_NOTE_BYTES {
         return Err(Error::Invalid(format!(
-            "note: {} bytes; use at most {NOTE_BYTES}",
+            "note: {} bytes; use at most {MAX_KEY_NOTE_BYTES}",
             note.len()
         )));
     }
@@ -373,11 +386,11 @@ mod tests {
 
     #[test]
     fn keys_are_long_random_and_recognizable() {
-        let (a, b) = (new_secret(BEARER_PREFIX), new_secret(BEARER_PREFIX));
+        let (a, b) = (new_secret(BEARER_KEY_PREFIX), new_secret(BEARER_KEY_PREFIX));
         assert_ne!(a, b);
-        assert_eq!(a.len(), BEARER_PREFIX.len() + KEY_CHARACTERS);
+        assert_eq!(a.len(), BEARER_KEY_PREFIX.len() + KEY_SECRET_RANDOM_CHARS);
         assert!(
-            a.strip_prefix(BEARER_PREFIX)
+            a.strip_prefix(BEARER_KEY_PREFIX)
                 .unwrap()
                 .bytes()
                 .all(|c| c.is_ascii_alphanumeric())
@@ -386,23 +399,23 @@ mod tests {
 
     #[test]
     fn notes_and_limits_are_checked() {
-        assert!(check_note("x".repeat(NOTE_BYTES)).is_ok());
+        assert!(check_note("x".repeat(MAX_KEY_NOTE_BYTES)).is_ok());
         assert!(
-            check_note("x".repeat(NOTE_BYTES + 1))
+            check_note("x".repeat(MAX_KEY_NOTE_BYTES + 1))
                 .unwrap_err()
                 .to_string()
                 .contains("note")
         );
         assert!(check_note("a\nb".into()).is_err());
-        assert_eq!(check_concurrent(None).unwrap(), DEFAULT_CONCURRENT);
+        assert_eq!(check_max_concurrent(None).unwrap(), DEFAULT_KEY_CONCURRENCY);
         assert!(
-            check_concurrent(Some(0))
+            check_max_concurrent(Some(0))
                 .unwrap_err()
                 .to_string()
                 .contains("max_concurrent: 0")
         );
         assert!(
-            check_project(Some("No"))
+            parse_project_or_default(Some("No"))
                 .unwrap_err()
                 .to_string()
                 .contains("project")

@@ -2,20 +2,20 @@
 
 use axum::Json;
 use axum::extract::State as Extract;
-use izar_admin_types::knowledge::{self as view, Bases};
-use izar_inference::models::look_up;
-use izar_services::knowledge::{self, Base, Knowledge};
-use izar_state::Config;
-use izar_state::items::Item;
+use izar_admin_types::knowledge::{self as view, KnowledgeBaseList};
+use izar_inference::models::find_deployment;
+use izar_services::knowledge::{self, KnowledgeBase, KnowledgeService};
+use izar_state::ReplicatedConfig;
+use izar_state::items::ProjectItem;
 
-use super::Shared;
+use super::ControlApiState;
 use super::error::Error;
 
 /// `GET /v1/knowledge`.
-pub async fn list(Extract(control): Shared) -> Result<Json<Bases>, Error> {
-    let (config, knowledge) = (control.current().await?, &control.parts.knowledge);
+pub async fn list(Extract(control): ControlApiState) -> Result<Json<KnowledgeBaseList>, Error> {
+    let (config, knowledge) = (control.current_config().await?, &control.deps.knowledge);
     let (mut bases, mut unreadable) = (Vec::new(), Vec::new());
-    for item in knowledge::all_bases(knowledge) {
+    for item in knowledge::all_knowledge_bases(knowledge) {
         let project = item.project.clone();
         if unreadable.contains(&project) {
             continue;
@@ -26,24 +26,27 @@ pub async fn list(Extract(control): Shared) -> Result<Json<Bases>, Error> {
             Err(_) => unreadable.push(project),
         }
     }
-    Ok(Json(Bases { bases, unreadable }))
+    Ok(Json(KnowledgeBaseList { bases, unreadable }))
 }
 
 async fn describe(
-    knowledge: &Knowledge,
-    config: &Config,
-    item: Item,
-) -> Result<view::Base, izar_inference::error::Error> {
-    let base = Base::load(knowledge, item).await?;
-    let deployed = look_up(config, base.label.model.as_str()).map(|it| it.revision);
-    Ok(view::Base {
+    knowledge: &KnowledgeService,
+    config: &ReplicatedConfig,
+    item: ProjectItem,
+) -> Result<view::KnowledgeBaseView, izar_inference::error::Error> {
+    let base = KnowledgeBase::load(knowledge, item).await?;
+    let deployed =
+        find_deployment(config, base.settings.model.as_str()).map(|revision| revision.revision);
+    Ok(view::KnowledgeBaseView {
         needs_reindex: base.needs_reindex(knowledge).await?,
         documents: knowledge::totals(knowledge, &base.item).searchable,
-        is_served: deployed.map_or(Some(false), |it| base.is_served_by(knowledge, it)),
+        is_served: deployed.map_or(Some(false), |revision| {
+            base.is_served_by(knowledge, revision)
+        }),
         deployed,
         id: format!("vs_{}", base.item.id),
         project: base.item.project,
-        model: base.label.model,
-        revision: base.label.revision,
+        model: base.settings.model,
+        revision: base.settings.revision,
     })
 }

@@ -4,23 +4,23 @@
 
 use axum::Json;
 use axum::extract::State as Extract;
-use izar_admin_types::KeyView;
+use izar_admin_types::ApiKeyView;
 use izar_common::blob;
-use izar_common::key_text::{BEARER_PREFIX, PAIR_PREFIX};
+use izar_common::secret_scan::{BEARER_KEY_PREFIX, SECRET_KEY_PREFIX};
 use izar_inference::auth;
 use izar_state::access::keys::access_key;
-use izar_state::{Credential, Key};
+use izar_state::{ApiKey, KeyCredential};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::audit::blocking;
+use super::audit::read_blocking;
 use super::error::Error;
-use super::keys::{self, KEY_CHARACTERS};
-use super::orders::JsonBody;
-use super::{Control, Shared};
+use super::keys::{self, KEY_SECRET_RANDOM_CHARS};
+use super::proposals::JsonBody;
+use super::{ControlApi, ControlApiState};
 
 /// Largest body. A secret has 48 characters.
-const BODY_LIMIT: usize = 1 << 10;
+const MAX_LEAK_REPORT_BYTES: usize = 1 << 10;
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -31,48 +31,51 @@ pub(super) struct Leaked {
 }
 
 pub(super) async fn identify(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     body: JsonBody<Leaked>,
-) -> Result<Json<KeyView>, Error> {
-    let Leaked { secret } = read(body).await?;
-    Ok(Json(find(&control, &secret).await?))
+) -> Result<Json<ApiKeyView>, Error> {
+    let Leaked { secret } = read_secret_body(body).await?;
+    Ok(Json(find_key_by_secret(&control, &secret).await?))
 }
 
 pub(super) async fn revoke(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     body: JsonBody<Leaked>,
-) -> Result<Json<KeyView>, Error> {
-    let Leaked { secret } = read(body).await?;
-    let key = find(&control, &secret).await?;
+) -> Result<Json<ApiKeyView>, Error> {
+    let Leaked { secret } = read_secret_body(body).await?;
+    let key = find_key_by_secret(&control, &secret).await?;
     keys::revoke(&control, key).await
 }
 
-async fn read(body: JsonBody<Leaked>) -> Result<Leaked, Error> {
-    let bytes = axum::body::to_bytes(body.0, BODY_LIMIT).await.ok();
+/// Unlike `read_json`, this accepts a secret, and its error never quotes the body.
+async fn read_secret_body(body: JsonBody<Leaked>) -> Result<Leaked, Error> {
+    let bytes = axum::body::to_bytes(body.0, MAX_LEAK_REPORT_BYTES)
+        .await
+        .ok();
     let leaked = bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok());
     leaked.ok_or_else(|| Error::Invalid(r#"the body must be {"secret": "…"}, with one key"#.into()))
 }
 
-async fn find(control: &Control, pasted: &str) -> Result<KeyView, Error> {
-    let random = random_part(pasted)?;
-    let (config, pepper) = (control.current().await?, &control.parts.pepper);
-    let bearer = auth::id_of(&format!("{BEARER_PREFIX}{random}"), pepper, &config);
+async fn find_key_by_secret(control: &ControlApi, pasted: &str) -> Result<ApiKeyView, Error> {
+    let random = extract_random_part(pasted)?;
+    let (config, pepper) = (control.current_config().await?, &control.deps.pepper);
+    let bearer = auth::find_key_id(&format!("{BEARER_KEY_PREFIX}{random}"), pepper, &config);
     if let Some(key) = bearer.and_then(|id| config.keys.get(id)) {
         return Ok(control.key_view(key));
     }
 
-    // Pairs have no index. Comparing hashes reveals nothing by its duration.
-    let keyring = control.parts.keyring.clone();
-    let wanted = blob::hash(format!("{PAIR_PREFIX}{random}").as_bytes());
-    let has_secret = move |key: &&Key| match &key.credential {
-        Credential::Bearer { .. } => false,
-        Credential::Pair { secrets } => secrets
+    // Pairs have no index. They are compared by hash, so the timing reveals nothing about a secret.
+    let keyring = control.deps.keyring.clone();
+    let secret_hash = blob::hash(format!("{SECRET_KEY_PREFIX}{random}").as_bytes());
+    let has_secret = move |key: &&ApiKey| match &key.credential {
+        KeyCredential::Bearer { .. } => false,
+        KeyCredential::Pair { secrets } => secrets
             .iter()
-            .filter_map(|sealed| keyring.pair_secret(&access_key(&key.id), sealed))
-            .any(|secret| blob::hash(&secret) == wanted),
+            .filter_map(|sealed| keyring.open_pair_secret(&access_key(&key.id), sealed))
+            .any(|secret| blob::hash(&secret) == secret_hash),
     };
-    let pair = blocking(move || Ok(config.keys.values().find(has_secret).cloned())).await?;
-    match (pair, control.parts.keys.wrong_secret()) {
+    let pair = read_blocking(move || Ok(config.keys.values().find(has_secret).cloned())).await?;
+    match (pair, control.deps.keys.wrong_secret()) {
         (Some(key), _) => Ok(control.key_view(&key)),
         (None, Some(reason)) => Err(Error::Conflict(format!(
             "the key may still work, so repeat this at another controller: {reason}"
@@ -84,13 +87,15 @@ async fn find(control: &Control, pasted: &str) -> Result<KeyView, Error> {
 }
 
 /// Finds the secret in what was copied with it, such as quotes, `Bearer` or the name of a variable.
-fn random_part(pasted: &str) -> Result<&str, Error> {
+fn extract_random_part(pasted: &str) -> Result<&str, Error> {
     let words = pasted.split(|c: char| !c.is_ascii_alphanumeric());
-    let found: Vec<&str> = words.filter(|word| word.len() == KEY_CHARACTERS).collect();
+    let found: Vec<&str> = words
+        .filter(|word| word.len() == KEY_SECRET_RANDOM_CHARS)
+        .collect();
     match found[..] {
         [one] => Ok(one),
         [] => Err(Error::Invalid(format!(
-            "secret: it is incomplete; {KEY_CHARACTERS} letters and digits follow {BEARER_PREFIX} or {PAIR_PREFIX}"
+            "secret: it is incomplete; {KEY_SECRET_RANDOM_CHARS} letters and digits follow {BEARER_KEY_PREFIX} or {SECRET_KEY_PREFIX}"
         ))),
         // Taking only the first of a list would leave the others working.
         _ => Err(Error::Invalid("secret: give one key at a time".into())),

@@ -2,57 +2,57 @@
 
 use axum::Json;
 use axum::extract::State as Extract;
-use izar_admin_types::Level;
-use izar_state::cluster::level::{NEWEST, Program};
+use izar_admin_types::FeatureLevelStatus;
+use izar_state::cluster::level::{NEWEST_FEATURE_LEVEL, ProgramVersion};
 
 use super::error::Error;
-use super::{Control, Shared};
+use super::{ControlApi, ControlApiState};
 
-pub async fn show(Extract(control): Shared) -> Json<Level> {
-    Json(control.level())
+pub async fn show(Extract(control): ControlApiState) -> Json<FeatureLevelStatus> {
+    Json(control.level_status())
 }
 
-pub async fn hold(Extract(control): Shared) -> Result<Json<Level>, Error> {
-    control.hold_level(true).await
+pub async fn hold(Extract(control): ControlApiState) -> Result<Json<FeatureLevelStatus>, Error> {
+    control.set_level_hold(true).await
 }
 
-pub async fn release(Extract(control): Shared) -> Result<Json<Level>, Error> {
-    control.hold_level(false).await
+pub async fn release(Extract(control): ControlApiState) -> Result<Json<FeatureLevelStatus>, Error> {
+    control.set_level_hold(false).await
 }
 
-impl Control {
-    pub(super) fn level(&self) -> Level {
-        let parts = &self.parts;
-        let (level, usable, programs) = parts.raft.state().read(|state| {
+impl ControlApi {
+    pub(super) fn level_status(&self) -> FeatureLevelStatus {
+        let deps = &self.deps;
+        let (level, usable, programs) = deps.raft.state().read(|state| {
             (
                 state.level(),
                 state.usable_level(),
                 state.programs().clone(),
             )
         });
-        let snapshot = parts.monitor.snapshots().borrow().clone();
-        let version = Program::own().version;
+        let snapshot = deps.monitor.snapshots().borrow().clone();
+        let version = ProgramVersion::current().version;
 
-        let mut view = Level {
+        let mut view = FeatureLevelStatus {
             level,
             usable,
-            newest: NEWEST,
-            ..Level::default()
+            newest: NEWEST_FEATURE_LEVEL,
+            ..FeatureLevelStatus::default()
         };
-        for node in &parts.raft.members().nodes() {
+        for node in &deps.raft.membership().nodes() {
             let reading = snapshot.controllers.get(node).and_then(Option::as_ref);
-            let obstacles = match *node == parts.raft.origin().node {
-                true => Some(parts.upgrade.obstacles()),
+            let blockers = match *node == deps.raft.origin().node {
+                true => Some(deps.upgrade.blockers()),
                 false => reading.map(|reading| reading.obstacles.clone()),
             };
-            if obstacles.as_ref().is_some_and(|found| found.is_held) {
+            if blockers.as_ref().is_some_and(|found| found.is_held) {
                 view.held_by.insert(node.clone());
             }
-            match (programs.get(node), obstacles) {
-                _ if level >= NEWEST => {}
-                (Some(program), _) if program.level >= NEWEST => {}
-                (Some(program), Some(obstacles)) if program.version == version => {
-                    view.waits_for.extend(obstacles.agents)
+            match (programs.get(node), blockers) {
+                _ if level >= NEWEST_FEATURE_LEVEL => {}
+                (Some(program), _) if program.level >= NEWEST_FEATURE_LEVEL => {}
+                (Some(program), Some(blockers)) if program.version == version => {
+                    view.waits_for.extend(blockers.agents)
                 }
                 _ => view.waits_for.extend([node.clone()]),
             }
@@ -60,15 +60,15 @@ impl Control {
         view
     }
 
-    async fn hold_level(&self, is_held: bool) -> Result<Json<Level>, Error> {
-        let upgrade = &self.parts.upgrade;
-        let word = |is_held| if is_held { "held" } else { "released" };
-        let before = word(upgrade.obstacles().is_held);
+    async fn set_level_hold(&self, is_held: bool) -> Result<Json<FeatureLevelStatus>, Error> {
+        let upgrade = &self.deps.upgrade;
+        let hold_label = |is_held| if is_held { "held" } else { "released" };
+        let before = hold_label(upgrade.blockers().is_held);
 
         let changed = upgrade.set_hold(is_held).await;
         changed.map_err(|error| Error::Internal(format!("{error:#}")))?;
-        self.note_local(before, word(is_held)).await;
-        upgrade.report().await?;
-        Ok(Json(self.level()))
+        self.try_record_local_act(before, hold_label(is_held)).await;
+        upgrade.report_level().await?;
+        Ok(Json(self.level_status()))
     }
 }

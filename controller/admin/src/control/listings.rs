@@ -1,4 +1,4 @@
-//! Read-only calls of the admin socket.
+//! Read-only calls of the admin API.
 //!
 //! A listing contains every change that was committed before the call, which needs a quorum
 //! (ReadIndex). With `?stale=true`, it shows what this node knows. The status never needs a quorum,
@@ -12,194 +12,198 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State as Extract};
-use izar_admin_types::access::Revocations;
-use izar_admin_types::{self as view, DeploymentSummary, Peers};
-use izar_cluster::peers::ask_all;
+use izar_admin_types::access::RevokedCertificates;
+use izar_admin_types::{self as view, DeploymentSummary, PeerControllerList};
+use izar_cluster::peers::query_all;
 use izar_common::id::NodeId;
-use izar_state::Config;
+use izar_state::ReplicatedConfig;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::error::Error;
-use super::{Control, Shared};
+use super::{ControlApi, ControlApiState};
 use crate::describe;
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub struct Reading {
+pub struct StaleReadQuery {
     #[serde(default)]
     pub stale: bool,
 }
 
-pub(super) type Asked<T> = Result<Query<T>, QueryRejection>;
+/// A URL's query string as a `T`, or why it cannot be parsed. `parse_query` turns that into an [`Error`].
+pub(super) type QueryParams<T> = Result<Query<T>, QueryRejection>;
 
-pub(super) fn query<T>(asked: Asked<T>) -> Result<T, Error> {
-    asked
+pub(super) fn parse_query<T>(params: QueryParams<T>) -> Result<T, Error> {
+    params
         .map(|Query(query)| query)
         .map_err(|e| Error::Invalid(e.body_text()))
 }
 
-impl Control {
-    pub(super) fn key_view(&self, key: &izar_state::Key) -> view::KeyView {
-        let last_use = self
-            .parts
-            .raft
-            .state()
-            .read(|state| state.last_use(&key.id));
-        view::KeyView::new(key, &self.parts.pepper, last_use)
+impl ControlApi {
+    pub(super) fn key_view(&self, key: &izar_state::ApiKey) -> view::ApiKeyView {
+        let last_use = self.deps.raft.state().read(|state| state.last_use(&key.id));
+        view::ApiKeyView::new(key, &self.deps.pepper, last_use)
     }
 
-    /// The configuration. Unless it may be stale, this waits until the node has caught up.
-    pub(super) async fn config(&self, stale: bool) -> Result<Arc<Config>, Error> {
-        self.caught_up(stale).await?;
-        Ok(self.parts.raft.config().borrow().clone())
+    /// The configuration. Unless `stale` is set, this waits until the node has caught up.
+    pub(super) async fn read_config(&self, stale: bool) -> Result<Arc<ReplicatedConfig>, Error> {
+        self.catch_up_unless_stale(stale).await?;
+        Ok(self.deps.raft.config().borrow().clone())
     }
 
-    pub(super) async fn caught_up(&self, stale: bool) -> Result<(), Error> {
+    pub(super) async fn catch_up_unless_stale(&self, stale: bool) -> Result<(), Error> {
         if !stale {
-            self.parts.raft.read_index().await?;
+            self.deps.raft.read_index().await?;
         }
         Ok(())
     }
 }
 
-fn away((node, time): (NodeId, Duration)) -> view::Away {
-    view::Away {
+fn unreachable_member((node, duration): (NodeId, Duration)) -> view::UnreachableMember {
+    view::UnreachableMember {
         node,
-        for_ms: time.as_millis() as u64,
+        for_ms: duration.as_millis() as u64,
     }
 }
 
-pub async fn status(Extract(control): Shared) -> Json<view::Status> {
+pub async fn status(Extract(control): ControlApiState) -> Json<view::ControllerStatus> {
     Json(control.status())
 }
 
-impl Control {
-    pub(super) fn status(&self) -> view::Status {
-        let parts = &self.parts;
-        let leadership = parts.raft.leadership().borrow().clone();
-        let (config, fleet) = (parts.raft.config().borrow().clone(), parts.agents.fleet());
-        let summary = |d| {
-            let seen = describe::deployment(d, &config, &fleet);
+impl ControlApi {
+    pub(super) fn status(&self) -> view::ControllerStatus {
+        let deps = &self.deps;
+        let leadership = deps.raft.leadership().borrow().clone();
+        let (config, fleet) = (deps.raft.config().borrow().clone(), deps.agents.fleet());
+        let summary = |deployment| {
+            let described = describe::deployment(deployment, &config, &fleet);
             DeploymentSummary {
-                name: seen.name,
-                revision: seen.revision,
-                wanted: config.replicas(d),
-                ready: seen.ready,
+                name: described.name,
+                revision: described.revision,
+                wanted: config.desired_replicas(deployment),
+                ready: described.ready,
             }
         };
-        let (level, programs) = parts
+        let (level, programs) = deps
             .raft
             .state()
             .read(|state| (state.level(), state.programs().clone()));
-        let member = |m: &izar_state::cluster::members::Controller| view::Member {
+        let member = |m: &izar_state::cluster::members::RaftMember| view::RaftMemberView {
             program: programs.get(&m.node).cloned(),
             node: m.node.clone(),
             address: m.address.to_string(),
         };
         let refused = BTreeMap::from([
-            ("peers".to_owned(), parts.peers.refused()),
-            ("admin".to_owned(), self.refused.load(Relaxed)),
+            ("peers".to_owned(), deps.quic_endpoint.refused_count()),
+            ("admin".to_owned(), self.refused_callers.load(Relaxed)),
         ]);
-        let sending = parts.sending.borrow().clone();
-        view::Status {
-            node: parts.raft.origin().node.clone(),
+        let snapshot_progress = deps.snapshot_progress.borrow().clone();
+        view::ControllerStatus {
+            node: deps.raft.origin().node.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            role: describe::role(&leadership).to_owned(),
+            role: describe::raft_role(&leadership).to_owned(),
             leader: leadership.leader,
             term: leadership.term,
-            applied: parts.raft.state().applied(),
+            applied: deps.raft.state().applied(),
             incarnation: config.incarnation,
             drill: self.is_drill(),
             level,
-            upgrade: Some(self.level()),
-            members: parts.raft.members().iter().map(member).collect(),
-            api: parts.api.clone(),
+            upgrade: Some(self.level_status()),
+            members: deps.raft.membership().iter().map(member).collect(),
+            api: deps.api_endpoints.clone(),
             agents: fleet
                 .agents
                 .iter()
                 .map(|(id, agent)| describe::agent_summary(id, agent))
                 .collect(),
             deployments: config.deployments.values().map(summary).collect(),
-            running: parts.turns.running().len(),
-            draining: *parts.health.draining().borrow(),
-            rejoined: parts.raft.has_caught_up() && !parts.raft.old_copy().is_recovering(),
-            away: parts.raft.away().into_iter().map(away).collect(),
-            latest_ms: parts
-                .dates
-                .reached_ms(parts.raft.state().read(|state| state.latest().ms())),
-            last_backup: parts
+            running: deps.turns.list_running().len(),
+            draining: *deps.health.watch_draining().borrow(),
+            rejoined: deps.raft.has_caught_up() && !deps.raft.rollback_recovery().is_recovering(),
+            away: deps
                 .raft
-                .state()
-                .read(|state| state.last_backup().cloned()),
-            sending_state: sending.map(|(to, bytes)| view::SendingState { to, bytes }),
+                .unreachable_peers()
+                .into_iter()
+                .map(unreachable_member)
+                .collect(),
+            latest_ms: deps.dates.clamp_to_latest_clock(
+                deps.raft
+                    .state()
+                    .read(|state| state.latest_change_time().ms()),
+            ),
+            last_backup: deps.raft.state().read(|state| state.last_backup().cloned()),
+            sending_state: snapshot_progress
+                .map(|(to, bytes)| view::SnapshotProgress { to, bytes }),
             refused,
-            cache: parts.health.cache_use(),
-            alarms: parts.monitor.alarms(),
+            cache: deps.health.answer_cache_stats(),
+            alarms: deps.monitor.alarms(),
         }
     }
 }
 
 pub async fn keys(
-    Extract(control): Shared,
-    asked: Asked<Reading>,
-) -> Result<Json<view::Keys>, Error> {
-    let config = control.config(query(asked)?.stale).await?;
+    Extract(control): ControlApiState,
+    query: QueryParams<StaleReadQuery>,
+) -> Result<Json<view::ApiKeyList>, Error> {
+    let config = control.read_config(parse_query(query)?.stale).await?;
     let view = |key| control.key_view(key);
-    let previous_pepper = control.parts.pepper.has_previous();
-    Ok(Json(view::Keys {
+    let previous_pepper = control.deps.pepper.has_previous();
+    Ok(Json(view::ApiKeyList {
         keys: config.keys.values().map(view).collect(),
         previous_pepper,
     }))
 }
 
 pub async fn revocations(
-    Extract(control): Shared,
-    asked: Asked<Reading>,
-) -> Result<Json<Revocations>, Error> {
-    let config = control.config(query(asked)?.stale).await?;
-    Ok(Json(Revocations {
+    Extract(control): ControlApiState,
+    query: QueryParams<StaleReadQuery>,
+) -> Result<Json<RevokedCertificates>, Error> {
+    let config = control.read_config(parse_query(query)?.stale).await?;
+    Ok(Json(RevokedCertificates {
         revocations: config.revoked.iter().collect(),
     }))
 }
 
 pub async fn models(
-    Extract(control): Shared,
-    asked: Asked<Reading>,
-) -> Result<Json<view::Models>, Error> {
-    let config = control.config(query(asked)?.stale).await?;
-    let store = &control.parts.store;
+    Extract(control): ControlApiState,
+    query: QueryParams<StaleReadQuery>,
+) -> Result<Json<view::ModelList>, Error> {
+    let config = control.read_config(parse_query(query)?.stale).await?;
+    let store = &control.deps.blob_store;
     let mut models: Vec<view::ModelView> = config
         .models
         .values()
-        .map(|m| describe::model(m, &config, |hash| store.available(hash)))
+        .map(|m| describe::model(m, &config, |hash| store.available_bytes(hash)))
         .collect();
     models.sort_by(|a, b| (&a.name, a.registered_ms).cmp(&(&b.name, b.registered_ms)));
-    Ok(Json(view::Models { models }))
+    Ok(Json(view::ModelList { models }))
 }
 
 pub async fn deployments(
-    Extract(control): Shared,
-    asked: Asked<Reading>,
-) -> Result<Json<view::Deployments>, Error> {
-    let config = control.config(query(asked)?.stale).await?;
-    let fleet = control.parts.agents.fleet();
+    Extract(control): ControlApiState,
+    query: QueryParams<StaleReadQuery>,
+) -> Result<Json<view::DeploymentList>, Error> {
+    let config = control.read_config(parse_query(query)?.stale).await?;
+    let fleet = control.deps.agents.fleet();
     let deployments = config
         .deployments
         .values()
-        .chain(config.elsewhere.values())
+        .chain(config.unserved_deployments.values())
         .map(|d| describe::deployment(d, &config, &fleet))
         .collect();
-    Ok(Json(view::Deployments { deployments }))
+    Ok(Json(view::DeploymentList { deployments }))
 }
 
 /// Agents report to each controller separately, so this needs no quorum.
-pub async fn agents(Extract(control): Shared) -> Json<view::WithOldNames<view::Agents>> {
+pub async fn agents(
+    Extract(control): ControlApiState,
+) -> Json<view::WithOldFieldNames<view::AgentList>> {
     let (config, fleet) = (
-        control.parts.raft.config().borrow().clone(),
-        control.parts.agents.fleet(),
+        control.deps.raft.config().borrow().clone(),
+        control.deps.agents.fleet(),
     );
-    Json(view::WithOldNames(view::Agents {
+    Json(view::WithOldFieldNames(view::AgentList {
         agents: fleet
             .agents
             .iter()
@@ -209,11 +213,11 @@ pub async fn agents(Extract(control): Shared) -> Json<view::WithOldNames<view::A
 }
 
 pub async fn tenants(
-    Extract(control): Shared,
-    asked: Asked<Reading>,
-) -> Result<Json<view::Tenants>, Error> {
-    let config = control.config(query(asked)?.stale).await?;
-    Ok(Json(view::Tenants {
+    Extract(control): ControlApiState,
+    query: QueryParams<StaleReadQuery>,
+) -> Result<Json<view::TenantList>, Error> {
+    let config = control.read_config(parse_query(query)?.stale).await?;
+    Ok(Json(view::TenantList {
         tenants: config
             .tenants
             .values()
@@ -224,11 +228,11 @@ pub async fn tenants(
 }
 
 pub async fn projects(
-    Extract(control): Shared,
-    asked: Asked<Reading>,
-) -> Result<Json<view::Projects>, Error> {
-    let config = control.config(query(asked)?.stale).await?;
-    Ok(Json(view::Projects {
+    Extract(control): ControlApiState,
+    query: QueryParams<StaleReadQuery>,
+) -> Result<Json<view::ProjectList>, Error> {
+    let config = control.read_config(parse_query(query)?.stale).await?;
+    Ok(Json(view::ProjectList {
         projects: config
             .projects
             .values()
@@ -238,14 +242,18 @@ pub async fn projects(
     }))
 }
 
-pub async fn requests(Extract(control): Shared) -> Json<view::Requests> {
-    Json(view::Requests {
-        requests: control.parts.turns.running(),
+pub async fn requests(Extract(control): ControlApiState) -> Json<view::RunningTurnList> {
+    Json(view::RunningTurnList {
+        requests: control.deps.turns.list_running(),
     })
 }
 
-pub async fn peers(Extract(control): Shared) -> Json<Peers> {
-    Json(Peers {
-        peers: ask_all(&control.parts.peers, &control.parts.raft.others()).await,
+pub async fn peers(Extract(control): ControlApiState) -> Json<PeerControllerList> {
+    Json(PeerControllerList {
+        peers: query_all(
+            &control.deps.quic_endpoint,
+            &control.deps.raft.peer_addresses(),
+        )
+        .await,
     })
 }

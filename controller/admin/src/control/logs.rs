@@ -1,28 +1,28 @@
-//! The last lines of a deployment's workers, or of an agent's. Needs no quorum.
+//! The last log lines of a deployment's workers, or of an agent's workers. Needs no quorum.
 
 use axum::Json;
 use axum::extract::{Path, State as Extract};
 use futures_util::future::join_all;
-use izar_admin_types::logs::{AgentSupport, Logs, WorkerLog};
+use izar_admin_types::logs::{AgentSupportBundle, WorkerLog, WorkerLogList};
 use izar_common::id::NodeId;
-use izar_common::wire::logs::{Collect, LINES};
+use izar_common::wire::logs::{MAX_WORKER_LOG_LINES, SupportBundleOptions};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::Shared;
+use super::ControlApiState;
 use super::error::Error;
-use super::listings::{Asked, query};
-use super::orders::in_range;
+use super::listings::{QueryParams, parse_query};
+use super::proposals::check_range;
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub struct Length {
+pub struct WorkerLogLinesQuery {
     lines: Option<u32>,
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub struct Extent {
+pub struct SupportBundleQuery {
     /// Include what external engines have written after their first request.
     #[serde(default)]
     engine_output: bool,
@@ -30,28 +30,37 @@ pub struct Extent {
 
 /// `name` is a deployment, an alias or one worker.
 pub async fn show(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
-    asked: Asked<Length>,
-) -> Result<Json<Logs>, Error> {
-    let most = LINES as u32;
-    let count = in_range("lines", query(asked)?.lines.unwrap_or(most), 1, most)? as usize;
-    let config = control.config(true).await?;
+    query: QueryParams<WorkerLogLinesQuery>,
+) -> Result<Json<WorkerLogList>, Error> {
+    let max_lines = MAX_WORKER_LOG_LINES as u32;
+    let count = check_range(
+        "lines",
+        parse_query(query)?.lines.unwrap_or(max_lines),
+        1,
+        max_lines,
+    )? as usize;
+    let config = control.read_config(true).await?;
     let deployment = config
         .aliases
         .get(name.as_str())
         .map_or(name.as_str(), |id| id.as_str());
-    let agents = &control.parts.agents;
-    let asking = config
+    let agents = &control.deps.agents;
+    let fetches = config
         .plan
         .workers
         .iter()
-        .filter(|(worker, place)| {
-            worker.as_str() == name || place.deployment.as_str() == deployment
+        .filter(|(worker, placement)| {
+            worker.as_str() == name || placement.deployment.as_str() == deployment
         })
-        .flat_map(|(worker, place)| place.agents().map(|agent| (worker.clone(), agent.clone())))
+        .flat_map(|(worker, placement)| {
+            placement
+                .agents()
+                .map(|agent| (worker.clone(), agent.clone()))
+        })
         .map(|(worker, agent)| async move {
-            let (mut lines, error) = match agents.last_lines(&agent, worker.clone()).await {
+            let (mut lines, error) = match agents.fetch_worker_log(&agent, worker.clone()).await {
                 Ok(lines) => (lines, None),
                 Err(error) => (Vec::new(), Some(format!("{error:#}"))),
             };
@@ -63,7 +72,7 @@ pub async fn show(
                 error,
             }
         });
-    let workers = join_all(asking).await;
+    let workers = join_all(fetches).await;
     if workers.is_empty() {
         return Err(Error::NotFound(match config.asleep.contains(deployment) {
             true => format!(
@@ -72,27 +81,31 @@ pub async fn show(
             false => format!("no worker of {name} runs at this site; see izar models list"),
         }));
     }
-    Ok(Json(Logs { workers }))
+    Ok(Json(WorkerLogList { workers }))
 }
 
-pub async fn support(
-    Extract(control): Shared,
+pub async fn support_bundle(
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
-    asked: Asked<Extent>,
-) -> Result<Json<AgentSupport>, Error> {
+    query: QueryParams<SupportBundleQuery>,
+) -> Result<Json<AgentSupportBundle>, Error> {
     let agent = NodeId::new(&name).map_err(|error| Error::Invalid(format!("name: {error}")))?;
-    let wanted = Collect {
-        with_engine_output: query(asked)?.engine_output,
+    let options = SupportBundleOptions {
+        with_engine_output: parse_query(query)?.engine_output,
     };
-    let collected = control.parts.agents.collect(&agent, wanted).await;
+    let collected = control
+        .deps
+        .agents
+        .collect_support_bundle(&agent, options)
+        .await;
     let collected = collected.map_err(|error| Error::Conflict(format!("{error:#}")))?;
-    let workers = collected.workers.into_iter().map(|one| WorkerLog {
-        worker: one.worker,
+    let workers = collected.workers.into_iter().map(|worker_log| WorkerLog {
+        worker: worker_log.worker,
         agent: agent.clone(),
-        lines: one.lines,
+        lines: worker_log.lines,
         error: None,
     });
-    Ok(Json(AgentSupport {
+    Ok(Json(AgentSupportBundle {
         workers: workers.collect(),
         more_workers: collected.more_workers,
         kernel_report_error: collected.kernel_report.as_ref().err().cloned(),

@@ -22,27 +22,27 @@ use izar_config::Config;
 use super::console::content_type;
 
 /// The site stays in memory. It takes a small part of this, so a larger folder is something else.
-const SIZE_LIMIT: u64 = 64 << 20;
+const MAX_MANUAL_BYTES: u64 = 64 << 20;
 
 /// Never add `allow-same-origin` or `allow-popups-to-escape-sandbox`. The search runs in WebAssembly.
-const POLICY: &str = "sandbox allow-scripts allow-downloads; default-src 'none'; \
+const MANUAL_CONTENT_SECURITY_POLICY: &str = "sandbox allow-scripts allow-downloads; default-src 'none'; \
     script-src 'self' 'wasm-unsafe-eval'; style-src 'self'; img-src 'self'; connect-src 'self'; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-const NOT_INSTALLED: &str = "The manual is not installed on this controller. Read docs/README.md in Izar's source.\n\
+const MANUAL_MISSING_MESSAGE: &str = "The manual is not installed on this controller. Read docs/README.md in Izar's source.\n\
     此控制器未安装手册。请阅读 Izar 源码中的 docs/zh-CN/README.md。\n";
 
 /// The site's files, by their paths below `/manual/`. Empty if it is not installed.
 #[derive(Default)]
-pub struct Manual {
+pub struct ManualWebsite {
     files: HashMap<String, Bytes>,
 }
 
-impl Manual {
+impl ManualWebsite {
     /// Reads `$IZAR_MANUAL`, or else `../share/izar/manual` from the program's folder. A controller works
     /// without its manual, so a failure is only logged.
     pub fn load() -> Self {
-        let Some(folder) = folder() else {
+        let Some(folder) = find_folder() else {
             return Self::default();
         };
         Self::read(&folder).unwrap_or_else(|error| {
@@ -61,7 +61,9 @@ impl Manual {
         // An alert may be about another controller, so this one's origin is best. Installers list the origins
         // in the order of the members.
         let (members, origins) = (&config.members, &config.console.controllers);
-        let position = members.iter().position(|one| one.node == config.node)?;
+        let position = members
+            .iter()
+            .position(|member| member.node == config.node)?;
         let origin = origins.get(position * origins.len() / members.len())?;
         self.is_installed().then(|| format!("{origin}/manual/"))
     }
@@ -86,7 +88,11 @@ impl Manual {
                 let path = entry?.path();
                 let metadata = path.symlink_metadata()?;
                 size += metadata.len();
-                ensure!(size <= SIZE_LIMIT, "it exceeds {} MiB", SIZE_LIMIT >> 20);
+                ensure!(
+                    size <= MAX_MANUAL_BYTES,
+                    "it exceeds {} MiB",
+                    MAX_MANUAL_BYTES >> 20
+                );
 
                 if metadata.is_dir() {
                     folders.push(path);
@@ -100,27 +106,31 @@ impl Manual {
         Ok(Self { files })
     }
 
-    fn answer(&self, path: &str) -> Response {
+    fn respond(&self, path: &str) -> Response {
         let mut name = path.strip_prefix("/manual/").unwrap_or(path).to_owned();
         if path.ends_with('/') {
             name += "index.html";
         }
-        let (status, kind, content) = match (self.files.get(&name), self.files.get("404.html")) {
-            (Some(content), _) => (StatusCode::OK, content_type(&name), content.clone()),
-            (None, Some(page)) => (
-                StatusCode::NOT_FOUND,
-                content_type("404.html"),
-                page.clone(),
-            ),
-            (None, None) => (
-                StatusCode::NOT_FOUND,
-                content_type("404.txt"),
-                Bytes::from(NOT_INSTALLED),
-            ),
-        };
+        let (status, media_type, content) =
+            match (self.files.get(&name), self.files.get("404.html")) {
+                (Some(content), _) => (StatusCode::OK, content_type(&name), content.clone()),
+                (None, Some(page)) => (
+                    StatusCode::NOT_FOUND,
+                    content_type("404.html"),
+                    page.clone(),
+                ),
+                (None, None) => (
+                    StatusCode::NOT_FOUND,
+                    content_type("404.txt"),
+                    Bytes::from(MANUAL_MISSING_MESSAGE),
+                ),
+            };
         let headers = [
-            (header::CONTENT_TYPE, kind),
-            (header::CONTENT_SECURITY_POLICY, POLICY),
+            (header::CONTENT_TYPE, media_type),
+            (
+                header::CONTENT_SECURITY_POLICY,
+                MANUAL_CONTENT_SECURITY_POLICY,
+            ),
             // To a page in the sandbox, even its own search index has a foreign origin.
             (header::ACCESS_CONTROL_ALLOW_ORIGIN, "*"),
             (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
@@ -131,11 +141,11 @@ impl Manual {
     }
 }
 
-async fn serve(State(manual): State<Arc<Manual>>, uri: Uri) -> Response {
-    manual.answer(uri.path())
+async fn serve(State(manual): State<Arc<ManualWebsite>>, uri: Uri) -> Response {
+    manual.respond(uri.path())
 }
 
-fn folder() -> Option<PathBuf> {
+fn find_folder() -> Option<PathBuf> {
     if let Some(folder) = std::env::var_os("IZAR_MANUAL") {
         return Some(PathBuf::from(folder));
     }
@@ -162,7 +172,7 @@ mod tests {
         let folder = site();
         let secret = tempfile::NamedTempFile::new().unwrap();
         std::os::unix::fs::symlink(secret.path(), folder.path().join("link")).unwrap();
-        let manual = Manual::read(folder.path()).unwrap();
+        let manual = ManualWebsite::read(folder.path()).unwrap();
 
         let cases = [
             ("", 200),
@@ -172,7 +182,7 @@ mod tests {
             ("zh-CN/../index.html", 404),
         ];
         for (name, status) in cases {
-            let answer = manual.answer(&format!("/manual/{name}"));
+            let answer = manual.respond(&format!("/manual/{name}"));
             assert_eq!(answer.status().as_u16(), status, "{name}");
             let policy = answer.headers()[header::CONTENT_SECURITY_POLICY]
                 .to_str()
@@ -184,9 +194,14 @@ mod tests {
     #[test]
     fn a_folder_that_is_not_the_manual_is_refused() {
         let folder = site();
-        let refusal = || Manual::read(folder.path()).err().unwrap().to_string();
+        let refusal = || {
+            ManualWebsite::read(folder.path())
+                .err()
+                .unwrap()
+                .to_string()
+        };
         let large = std::fs::File::create(folder.path().join("large")).unwrap();
-        large.set_len(SIZE_LIMIT + 1).unwrap();
+        large.set_len(MAX_MANUAL_BYTES + 1).unwrap();
         assert_eq!(refusal(), "it exceeds 64 MiB");
 
         std::fs::remove_file(folder.path().join("index.html")).unwrap();

@@ -5,29 +5,29 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::{Path, State as Extract};
-use izar_admin_types::routes::{RouteInfo, RouteTarget, RouteTraffic, SetRoute, SetWeights};
+use izar_admin_types::routes::{RouteTarget, RouteTraffic, RouteView, SetRouteRequest, SetWeights};
 use izar_common::id::DeploymentId;
 use izar_common::wire::Tagged;
-use izar_state::Config;
+use izar_state::ReplicatedConfig;
 use izar_state::command::Command;
-use izar_state::deployments::routes::{Route, Target};
-use izar_state::expected::Expected;
+use izar_state::deployments::routes::{ModelRoute, WeightedRouteTarget};
+use izar_state::preconditions::CommandPrecondition;
 
 use super::error::Error;
-use super::listings::{Asked, Reading, query};
-use super::orders::{JsonBody, check_name, read, repeating};
-use super::{Control, Shared};
-use crate::monitor::history::{Routed, Traffic};
+use super::listings::{QueryParams, StaleReadQuery, parse_query};
+use super::proposals::{JsonBody, parse_deployment_name, read_json, retry_on_conflict};
+use super::{ControlApi, ControlApiState};
+use crate::monitor::history::{RouteTargetCounters, TrafficCounters};
 
 /// How far back the traffic goes.
-const WINDOW: Duration = Duration::from_secs(600);
+const ROUTE_TRAFFIC_WINDOW: Duration = Duration::from_secs(600);
 
 pub(super) async fn list(
-    Extract(control): Shared,
-    asked: Asked<Reading>,
-) -> Result<Json<Vec<RouteInfo>>, Error> {
-    let config = control.config(query(asked)?.stale).await?;
-    let traffic = recent(&control);
+    Extract(control): ControlApiState,
+    query: QueryParams<StaleReadQuery>,
+) -> Result<Json<Vec<RouteView>>, Error> {
+    let config = control.read_config(parse_query(query)?.stale).await?;
+    let traffic = recent_traffic(&control);
     let mut names: Vec<_> = config.routes.keys().chain(config.aliases.keys()).collect();
     names.sort();
     let all = names
@@ -37,36 +37,39 @@ pub(super) async fn list(
 }
 
 pub(super) async fn set(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
-    body: JsonBody<SetRoute>,
-) -> Result<Json<RouteInfo>, Error> {
-    let (name, order) = (check_name(&name)?, read(body).await?);
-    let targets = order.targets.into_iter();
-    let mut route = Route {
+    body: JsonBody<SetRouteRequest>,
+) -> Result<Json<RouteView>, Error> {
+    let (name, request) = (parse_deployment_name(&name)?, read_json(body).await?);
+    let targets = request.targets.into_iter();
+    let mut route = ModelRoute {
         targets: targets
-            .map(|RouteTarget { deployment, weight }| Target { deployment, weight })
+            .map(|RouteTarget { deployment, weight }| WeightedRouteTarget { deployment, weight })
             .collect(),
-        fallbacks: order.fallbacks,
-        hosted: order.hosted,
-        ..Route::default()
+        fallbacks: request.fallbacks,
+        hosted: request.hosted,
+        ..ModelRoute::default()
     };
-    let config = control.current().await?;
-    place_hosted(&control, &config, &mut route)
+    let config = control.current_config().await?;
+    classify_hosted_models(&control, &config, &mut route)
         .map_err(|reason| Error::Invalid(format!("route {name}: {reason}")))?;
-    store(&control, Vec::new(), name, route).await
+    propose_route(&control, Vec::new(), name, route).await
 }
 
 pub(super) async fn set_weights(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
     body: JsonBody<SetWeights>,
-) -> Result<Json<RouteInfo>, Error> {
-    let (name, order) = (check_name(&name)?, read(body).await?);
-    repeating(|| async {
-        let mut route = find(&*control.current().await?, &name)?;
-        let expected = vec![Expected::Route(name.clone(), Tagged(route.clone()))];
-        for (id, weight) in &order.weights {
+) -> Result<Json<RouteView>, Error> {
+    let (name, request) = (parse_deployment_name(&name)?, read_json(body).await?);
+    retry_on_conflict(|| async {
+        let mut route = find_route(&*control.current_config().await?, &name)?;
+        let precondition = vec![CommandPrecondition::Route(
+            name.clone(),
+            Tagged(route.clone()),
+        )];
+        for (id, weight) in &request.weights {
             let target = route.targets.iter_mut().find(|one| one.deployment == *id);
             let missing = || {
                 Error::Invalid(format!(
@@ -75,18 +78,21 @@ pub(super) async fn set_weights(
             };
             target.ok_or_else(missing)?.weight = *weight;
         }
-        store(&control, expected, name.clone(), route).await
+        propose_route(&control, precondition, name.clone(), route).await
     })
     .await
 }
 
 /// Returns the route as it was.
 pub(super) async fn remove(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
-) -> Result<Json<RouteInfo>, Error> {
-    let (name, config) = (check_name(&name)?, control.current().await?);
-    let removed = describe(&control, &config, &recent(&control), &name)?;
+) -> Result<Json<RouteView>, Error> {
+    let (name, config) = (
+        parse_deployment_name(&name)?,
+        control.current_config().await?,
+    );
+    let removed = describe(&control, &config, &recent_traffic(&control), &name)?;
     let command = match removed.is_alias {
         true => Command::SetAlias {
             alias: name,
@@ -94,40 +100,50 @@ pub(super) async fn remove(
         },
         false => Command::SetRoute { name, route: None },
     };
-    control.order(command).await?;
+    control.propose(command).await?;
     log::info!(route:% = removed.name; "route removed");
     Ok(Json(removed))
 }
 
-async fn store(
-    control: &Control,
-    expected: Vec<Expected>,
+async fn propose_route(
+    control: &ControlApi,
+    precondition: Vec<CommandPrecondition>,
     name: DeploymentId,
-    route: Route,
-) -> Result<Json<RouteInfo>, Error> {
+    route: ModelRoute,
+) -> Result<Json<RouteView>, Error> {
     let command = Command::SetRoute {
         name: name.clone(),
         route: Some(Tagged(route)),
     };
-    control.order_if(expected, command).await?;
+    control.propose_if_unchanged(precondition, command).await?;
     log::info!(route:% = name; "route set");
-    let config = control.current().await?;
-    describe(control, &config, &recent(control), &name).map(Json)
+    let config = control.current_config().await?;
+    describe(control, &config, &recent_traffic(control), &name).map(Json)
 }
 
-/// Tells the hosted models from the deployments, and checks them. A single one that is the only target, or the last
+/// Separates the hosted models from the deployments, and checks them. A single one that is the only target, or the last
 /// fall-back, gets the form that feature level 3 knows.
-fn place_hosted(control: &Control, config: &Config, route: &mut Route) -> Result<(), String> {
-    let known = control.parts.models.hosted();
+fn classify_hosted_models(
+    control: &ControlApi,
+    config: &ReplicatedConfig,
+    route: &mut ModelRoute,
+) -> Result<(), String> {
+    let hosted_models = control.deps.models.hosted_models();
     let is_hosted = |id: &DeploymentId| {
         let provider = id.as_str().split('/').next();
-        config.any_deployment(id).is_none()
-            && known
+        config.deployment_of_any_site(id).is_none()
+            && hosted_models
                 .iter()
                 .any(|model| provider == Some(model.provider.as_str()))
     };
-    if route.hosted.is_none() && route.listed().filter(|id| is_hosted(id)).count() == 1 {
-        route.hosted = match route.listed().count() {
+    if route.hosted.is_none()
+        && route
+            .targets_and_fallbacks()
+            .filter(|id| is_hosted(id))
+            .count()
+            == 1
+    {
+        route.hosted = match route.targets_and_fallbacks().count() {
             1 => route
                 .targets
                 .pop_if(|only| is_hosted(&only.deployment) && only.weight > 0)
@@ -142,8 +158,15 @@ fn place_hosted(control: &Control, config: &Config, route: &mut Route) -> Result
     {
         return Err(format!("it names {id} twice"));
     }
-    route.also_hosted = route.listed().filter(|id| is_hosted(id)).cloned().collect();
-    match route.hosted_models().find(|id| known.get(id).is_none()) {
+    route.also_hosted = route
+        .targets_and_fallbacks()
+        .filter(|id| is_hosted(id))
+        .cloned()
+        .collect();
+    match route
+        .hosted_models()
+        .find(|id| hosted_models.get(id).is_none())
+    {
         Some(id) => Err(format!(
             "this controller's settings have no hosted model {id}; see izar providers list"
         )),
@@ -151,56 +174,60 @@ fn place_hosted(control: &Control, config: &Config, route: &mut Route) -> Result
     }
 }
 
-fn find(config: &Config, name: &DeploymentId) -> Result<Route, Error> {
+fn find_route(config: &ReplicatedConfig, name: &DeploymentId) -> Result<ModelRoute, Error> {
     config
         .route_or_alias(name)
         .ok_or_else(|| Error::NotFound(format!("there is no route {name}; see izar routes list")))
 }
 
-fn recent(control: &Control) -> Traffic {
-    let snapshot = control.parts.monitor.snapshots().borrow().clone();
-    snapshot.history.recent(WINDOW).unwrap_or_default().traffic
+fn recent_traffic(control: &ControlApi) -> TrafficCounters {
+    let snapshot = control.deps.monitor.snapshots().borrow().clone();
+    snapshot
+        .history
+        .recent(ROUTE_TRAFFIC_WINDOW)
+        .unwrap_or_default()
+        .traffic
 }
 
 fn describe(
-    control: &Control,
-    config: &Config,
-    recent: &Traffic,
+    control: &ControlApi,
+    config: &ReplicatedConfig,
+    recent: &TrafficCounters,
     name: &DeploymentId,
-) -> Result<RouteInfo, Error> {
-    let route = find(config, name)?;
+) -> Result<RouteView, Error> {
+    let route = find_route(config, name)?;
     let is_alias = !config.routes.contains_key(name);
     let mut traffic: Vec<RouteTraffic> = Vec::new();
-    for model in route.listed().chain(&route.hosted) {
+    for model in route.targets_and_fallbacks().chain(&route.hosted) {
         if is_alias || traffic.iter().any(|known| known.model == *model) {
             continue;
         }
-        let counted = recent
+        let counters = recent
             .routed
-            .get(&Routed::key(name.as_str(), model.as_str()));
-        let counted = counted.cloned().unwrap_or_default();
+            .get(&RouteTargetCounters::key(name.as_str(), model.as_str()));
+        let counters = counters.cloned().unwrap_or_default();
         let quantile_ms =
-            |quantile| Some((counted.first_token.quantile(quantile)? * 1e3).round() as u64);
-        let ready = match control.parts.models.hosted().get(model) {
-            Some(hosted) => hosted.probed().map(|result| result.is_ok()),
-            None => Some(control.parts.models.is_ready(model)),
+            |quantile| Some((counters.first_token.quantile(quantile)? * 1e3).round() as u64);
+        let ready = match control.deps.models.hosted_models().get(model) {
+            Some(hosted) => hosted.last_probe().map(|result| result.is_ok()),
+            None => Some(control.deps.models.is_ready(model)),
         };
         traffic.push(RouteTraffic {
             model: model.clone(),
             ready,
-            requests: counted.requests,
-            errors: counted.errors,
-            passed_on: counted.passed_on,
+            requests: counters.requests,
+            errors: counters.errors,
+            passed_on: counters.passed_on,
             first_token_p50_ms: quantile_ms(0.5),
             first_token_p95_ms: quantile_ms(0.95),
         });
     }
     let targets = route.targets.into_iter();
-    Ok(RouteInfo {
+    Ok(RouteView {
         name: name.clone(),
         is_alias,
         targets: targets
-            .map(|Target { deployment, weight }| RouteTarget { deployment, weight })
+            .map(|WeightedRouteTarget { deployment, weight }| RouteTarget { deployment, weight })
             .collect(),
         fallbacks: route.fallbacks,
         hosted: route.hosted,

@@ -7,26 +7,26 @@ use axum::Json;
 use axum::extract::{Path, State as Extract};
 use izar_admin_types::ModelView;
 use izar_cluster::import::{self, pulls};
-use izar_common::blob::Progress;
+use izar_common::blob::ImportProgress;
 use izar_common::id::Hash;
 use izar_common::id::NodeId;
 use izar_common::manifest::Manifest;
 use izar_common::tasks::{self, spawn_blocking};
 use izar_state::command::Command;
-use izar_state::{Config, Model};
+use izar_state::{RegisteredModel, ReplicatedConfig};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::error::Error;
-use super::orders::{CALL, JsonBody, check_name, read};
-use super::{Control, Shared};
+use super::proposals::{CURRENT_ADMIN_CALL, JsonBody, parse_deployment_name, read_json};
+use super::{ControlApi, ControlApiState};
 use crate::describe;
 
 /// Longest time for a token of the echo model. More is probably a typo.
-const MAX_ECHO_US: u64 = 60_000_000;
+const MAX_ECHO_TOKEN_DELAY_US: u64 = 60_000_000;
 
 /// Fewest digits that identify a revision.
-const MIN_PREFIX: usize = 6;
+const MIN_REVISION_PREFIX_DIGITS: usize = 6;
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -54,8 +54,13 @@ struct Echo {
 }
 
 impl Import {
-    /// The import of files that a pull has brought.
-    pub fn pulled(name: String, pull: Option<Hash>, engine: Option<NodeId>, encrypt: bool) -> Self {
+    /// The request to import the files that a pull has downloaded.
+    pub fn from_pull(
+        name: String,
+        pull: Option<Hash>,
+        engine: Option<NodeId>,
+        encrypt: bool,
+    ) -> Self {
         Self {
             name,
             pull,
@@ -67,68 +72,75 @@ impl Import {
 }
 
 pub async fn import(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     body: JsonBody<Import>,
 ) -> Result<Json<ModelView>, Error> {
-    let order = read(body).await?;
+    let request = read_json(body).await?;
     // Hours of copying must not be lost if the caller disconnects.
     let registering = tokio::spawn(tasks::job(
         "import",
-        CALL.scope(CALL.get(), register(control, order)),
+        CURRENT_ADMIN_CALL.scope(
+            CURRENT_ADMIN_CALL.get(),
+            import_and_register(control, request),
+        ),
     ));
     registering
         .await
-        .map_err(|_| Error::Internal(tasks::Panicked.to_string()))?
+        .map_err(|_| Error::Internal(tasks::TaskPanicked.to_string()))?
 }
 
-pub(super) async fn register(
-    control: Arc<Control>,
-    mut order: Import,
+pub(super) async fn import_and_register(
+    control: Arc<ControlApi>,
+    mut request: Import,
 ) -> Result<Json<ModelView>, Error> {
     // The name must also be valid for a deployment.
-    check_name(&order.name)?;
-    let Ok(place) = control.importing.clone().try_acquire_owned() else {
+    parse_deployment_name(&request.name)?;
+    let Ok(permit) = control.import_slot.clone().try_acquire_owned() else {
         return Err(Error::Conflict(
             "another import is running on this controller; try again when it has finished".into(),
         ));
     };
-    let pulled = order.pull.map(|id| pulls::folder(&control.parts.store, id));
-    if let Some(folder) = &pulled
-        && order.path.replace(folder.clone()).is_some()
+    let pull_folder = request
+        .pull
+        .map(|id| pulls::folder(&control.deps.blob_store, id));
+    if let Some(folder) = &pull_folder
+        && request.path.replace(folder.clone()).is_some()
     {
         return Err(Error::Invalid("set either path or pull".into()));
     }
-    let source = check_source(&order)?;
-    if matches!(source, Source::Files { .. }) && control.parts.store.moves_files() {
-        control.parts.objects.check_writable()?;
+    let source = check_source(&request)?;
+    if matches!(source, ModelImportSource::Files { .. })
+        && control.deps.blob_store.moves_files_to_remote()
+    {
+        control.deps.objects.check_writable()?;
     }
-    let key = match order.encrypt {
-        true => Some(control.parts.keyring.model_key().await?),
+    let key = match request.encrypt {
+        true => Some(control.deps.keyring.create_model_key().await?),
         false => None,
     };
-    let progress = control.imported.clone();
-    progress.send_replace(Progress::default());
-    let peers = control.peers().await;
-    let (name, store) = (order.name, control.parts.store.clone());
+    let progress = control.import_progress.clone();
+    progress.send_replace(ImportProgress::default());
+    let peer_space = control.peer_disk_space().await;
+    let (name, store) = (request.name, control.deps.blob_store.clone());
     // Until the model is registered, the store would treat its files as unused and delete them.
-    let _hold = store.hold().await;
-    // This copies the whole model. `place` keeps other imports out until the end.
+    let _sweep_block = store.block_sweeps().await;
+    // This copies the whole model. The permit keeps other imports out until the end.
     let work = spawn_blocking(move || {
-        let _place = place;
+        let _permit = permit;
         match source {
-            Source::Files { path, given } => import::import(
+            ModelImportSource::Files { path, options } => import::import(
                 &path,
                 &name,
-                &import::Given {
-                    peers,
+                &import::ModelImportOptions {
+                    peer_space,
                     progress,
                     key,
-                    ..*given
+                    ..*options
                 },
                 &store,
             ),
-            Source::Echo(echo) => {
-                import::echo(&name, echo.first_token_us, echo.next_token_us, &store)
+            ModelImportSource::Echo(echo) => {
+                import::import_echo(&name, echo.first_token_us, echo.next_token_us, &store)
             }
         }
     });
@@ -138,24 +150,28 @@ pub(super) async fn register(
             Error::Internal("the import ended unexpectedly; see the controller's log".into())
         })?
         .map_err(|e| Error::Invalid(format!("{:#}", anyhow::Error::from(e))))?;
-    let model = Model {
+    let model = RegisteredModel {
         revision: manifest.revision(),
         manifest,
-        registered: control.parts.raft.clock().now(),
+        registered: control.deps.raft.clock().now(),
     };
-    let registered = match check_room(&control, &model.manifest).await {
+    let registered = match check_peer_disk_space(&control, &model.manifest).await {
         Ok(()) => {
             control
-                .order(Command::RegisterModel(model.manifest.clone()))
+                .propose(Command::RegisterModel(model.manifest.clone()))
                 .await
         }
         Err(refusal) => Err(refusal),
     };
-    if let Some(folder) = pulled {
+    if let Some(folder) = pull_folder {
         if registered.is_err() {
             // The store is about to delete these files, but the next attempt needs them.
             for file in &model.manifest.files {
-                pulls::reuse(&control.parts.store, &file.hash, &folder.join(&file.name));
+                pulls::reuse(
+                    &control.deps.blob_store,
+                    &file.hash,
+                    &folder.join(&file.name),
+                );
             }
         } else if let Err(error) = tokio::fs::remove_dir_all(&folder).await {
             log::warn!(error:%, path:% = folder.display(); "cannot remove a finished pull");
@@ -163,52 +179,52 @@ pub(super) async fn register(
     }
     registered?;
     log::info!(model = model.manifest.name, revision:% = model.revision; "model registered");
-    let config = control.parts.raft.config().borrow().clone();
+    let config = control.deps.raft.config().borrow().clone();
     let model = config.models.get(&model.revision).unwrap_or(&model);
     Ok(Json(describe::model(model, &config, |hash| {
-        control.parts.store.available(hash)
+        control.deps.blob_store.available_bytes(hash)
     })))
 }
 
-/// Fails if another controller has no room for those of a model's files that are new to the site.
-async fn check_room(control: &Control, manifest: &Manifest) -> Result<(), Error> {
-    let peers = control.peers().await;
-    let checked = peers.check(manifest.files.iter().map(|file| (file.hash, file.bytes)));
+/// Fails if another controller has no free space for those of a model's files that are new to the site.
+async fn check_peer_disk_space(control: &ControlApi, manifest: &Manifest) -> Result<(), Error> {
+    let peers = control.peer_disk_space().await;
+    let checked = peers.check_files(manifest.files.iter().map(|file| (file.hash, file.bytes)));
     checked.map_err(|refusal| Error::Conflict(refusal.to_string()))
 }
 
 /// `GET /v1/import`: the progress of the latest import on this controller.
-pub async fn progress(Extract(control): Shared) -> Json<Progress> {
-    Json(*control.imported.borrow())
+pub async fn progress(Extract(control): ControlApiState) -> Json<ImportProgress> {
+    Json(*control.import_progress.borrow())
 }
 
 /// What to import.
 #[derive(Debug)]
-enum Source {
+enum ModelImportSource {
     Files {
         path: PathBuf,
-        given: Box<import::Given>,
+        options: Box<import::ModelImportOptions>,
     },
     Echo(Echo),
 }
 
-fn check_source(order: &Import) -> Result<Source, Error> {
-    match (&order.path, &order.echo) {
-        (Some(path), None) if path.is_absolute() || order.pull.is_some() => {
-            let given = import::Given {
-                sha256: order.sha256,
-                pre_tokenizer: order.pre_tokenizer.clone(),
-                is_pulled: order.pull.is_some(),
-                engine: order
+fn check_source(request: &Import) -> Result<ModelImportSource, Error> {
+    match (&request.path, &request.echo) {
+        (Some(path), None) if path.is_absolute() || request.pull.is_some() => {
+            let options = import::ModelImportOptions {
+                sha256: request.sha256,
+                pre_tokenizer: request.pre_tokenizer.clone(),
+                is_pulled: request.pull.is_some(),
+                engine: request
                     .engine
                     .as_ref()
                     .map(NodeId::to_string)
                     .filter(|name| name != "izar"),
                 ..Default::default()
             };
-            Ok(Source::Files {
+            Ok(ModelImportSource::Files {
                 path: path.clone(),
-                given: Box::new(given),
+                options: Box::new(options),
             })
         }
         (Some(path), None) => Err(Error::Invalid(format!(
@@ -220,23 +236,23 @@ fn check_source(order: &Import) -> Result<Source, Error> {
                 ("echo.first_token_us", echo.first_token_us),
                 ("echo.next_token_us", echo.next_token_us),
             ] {
-                if us > MAX_ECHO_US {
+                if us > MAX_ECHO_TOKEN_DELAY_US {
                     return Err(Error::Invalid(format!(
-                        "{field}: {us} is more than {MAX_ECHO_US}"
+                        "{field}: {us} is more than {MAX_ECHO_TOKEN_DELAY_US}"
                     )));
                 }
             }
-            if order.sha256.is_some()
-                || order.pre_tokenizer.is_some()
-                || order.encrypt
-                || order.engine.is_some()
+            if request.sha256.is_some()
+                || request.pre_tokenizer.is_some()
+                || request.encrypt
+                || request.engine.is_some()
             {
                 return Err(Error::Invalid(
                     "engine, sha256, pre_tokenizer, encrypt: not allowed with echo, which has no files"
                         .into(),
                 ));
             }
-            Ok(Source::Echo(Echo { ..*echo }))
+            Ok(ModelImportSource::Echo(Echo { ..*echo }))
         }
         _ => Err(Error::Invalid("set either path or echo".into())),
     }
@@ -244,25 +260,32 @@ fn check_source(order: &Import) -> Result<Source, Error> {
 
 /// Removes an unused revision. Every controller and agent then deletes its files.
 pub async fn remove_model(
-    Extract(control): Shared,
-    Path(wanted): Path<String>,
+    Extract(control): ControlApiState,
+    Path(name): Path<String>,
 ) -> Result<Json<ModelView>, Error> {
-    let config = control.current().await?;
-    let model = find_one(&wanted, &config)?;
-    let view = describe::model(model, &config, |hash| control.parts.store.available(hash));
-    control.order(Command::RemoveModel(model.revision)).await?;
+    let config = control.current_config().await?;
+    let model = find_unambiguous_model(&name, &config)?;
+    let view = describe::model(model, &config, |hash| {
+        control.deps.blob_store.available_bytes(hash)
+    });
+    control
+        .propose(Command::RemoveModel(model.revision))
+        .await?;
     log::info!(model = model.manifest.name, revision:% = model.revision; "model removed");
     Ok(Json(view))
 }
 
 /// Like [`find_model`], but refuses a name with several revisions, because the newest is rarely the
 /// one to remove.
-fn find_one<'a>(wanted: &str, config: &'a Config) -> Result<&'a Model, Error> {
-    let model = find_model(wanted, config)?;
-    let mut named: Vec<&Model> = config
+fn find_unambiguous_model<'a>(
+    name: &str,
+    config: &'a ReplicatedConfig,
+) -> Result<&'a RegisteredModel, Error> {
+    let model = find_model(name, config)?;
+    let mut named: Vec<&RegisteredModel> = config
         .models
         .values()
-        .filter(|m| m.manifest.name == wanted)
+        .filter(|m| m.manifest.name == name)
         .collect();
     if named.len() < 2 {
         return Ok(model);
@@ -273,7 +296,7 @@ fn find_one<'a>(wanted: &str, config: &'a Config) -> Result<&'a Model, Error> {
         .map(|m| m.revision.to_string()[..12].to_owned())
         .collect();
     Err(Error::Invalid(format!(
-        "model: {wanted} has {} revisions; use one of {}",
+        "model: {name} has {} revisions; use one of {}",
         named.len(),
         revisions.join(", ")
     )))
@@ -281,13 +304,17 @@ fn find_one<'a>(wanted: &str, config: &'a Config) -> Result<&'a Model, Error> {
 
 /// Finds a model by its name, which means the newest revision, or by the first digits of a
 /// revision.
-pub(super) fn find_model<'a>(wanted: &str, config: &'a Config) -> Result<&'a Model, Error> {
-    let named = config.models.values().filter(|m| m.manifest.name == wanted);
+pub(super) fn find_model<'a>(
+    name: &str,
+    config: &'a ReplicatedConfig,
+) -> Result<&'a RegisteredModel, Error> {
+    let named = config.models.values().filter(|m| m.manifest.name == name);
     if let Some(newest) = named.max_by_key(|m| m.registered) {
         return Ok(newest);
     }
-    let is_prefix = wanted.len() >= MIN_PREFIX && wanted.bytes().all(|b| b.is_ascii_hexdigit());
-    let digits = wanted.to_ascii_lowercase();
+    let is_prefix =
+        name.len() >= MIN_REVISION_PREFIX_DIGITS && name.bytes().all(|b| b.is_ascii_hexdigit());
+    let digits = name.to_ascii_lowercase();
     let mut matching = config
         .models
         .values()
@@ -295,7 +322,7 @@ pub(super) fn find_model<'a>(wanted: &str, config: &'a Config) -> Result<&'a Mod
     match (matching.next(), matching.next()) {
         (Some(model), None) => Ok(model),
         (Some(_), Some(_)) => Err(Error::Invalid(format!(
-            "model: several revisions begin with {wanted}"
+            "model: several revisions begin with {name}"
         ))),
         _ => {
             let mut names: Vec<&str> = config
@@ -311,7 +338,7 @@ pub(super) fn find_model<'a>(wanted: &str, config: &'a Config) -> Result<&'a Mod
                 format!("registered: {}", names.join(", "))
             };
             Err(Error::NotFound(format!(
-                "model: there is no {wanted}; {registered}"
+                "model: there is no {name}; {registered}"
             )))
         }
     }
@@ -320,23 +347,23 @@ pub(super) fn find_model<'a>(wanted: &str, config: &'a Config) -> Result<&'a Mod
 #[cfg(test)]
 pub(super) mod tests {
     use izar_common::clock::Hlc;
-    use izar_common::manifest::{File, Kind};
+    use izar_common::manifest::{ManifestFile, ModelFormat};
 
     use super::*;
-    use crate::control::orders::parse;
+    use crate::control::proposals::parse_json;
 
     /// Models with a name and a time of registration.
-    pub fn config(names: &[(&str, u64)]) -> Config {
-        let mut config = Config::default();
+    pub fn config(names: &[(&str, u64)]) -> ReplicatedConfig {
+        let mut config = ReplicatedConfig::default();
         for (name, registered) in names {
             let manifest = Manifest {
                 name: (*name).to_owned(),
-                kind: Kind::Echo {
+                kind: ModelFormat::Echo {
                     first_token_us: *registered,
                     next_token_us: 0,
                 },
                 files: Vec::new(),
-                text: File {
+                text: ManifestFile {
                     name: "text.json".into(),
                     hash: Hash([0; 32]),
                     bytes: 2,
@@ -346,7 +373,7 @@ pub(super) mod tests {
                 architecture: "echo".into(),
                 encryption: None,
             };
-            let model = Model {
+            let model = RegisteredModel {
                 revision: manifest.revision(),
                 manifest,
                 registered: Hlc::from_ms(*registered),
@@ -380,15 +407,23 @@ pub(super) mod tests {
     #[test]
     fn a_name_with_several_revisions_cannot_be_removed() {
         let config = config(&[("echo", 1), ("echo", 9), ("other", 5)]);
-        assert_eq!(find_one("other", &config).unwrap().manifest.name, "other");
+        assert_eq!(
+            find_unambiguous_model("other", &config)
+                .unwrap()
+                .manifest
+                .name,
+            "other"
+        );
         let newest = find_model("echo", &config).unwrap().revision.to_string();
-        let error = find_one("echo", &config).unwrap_err().to_string();
+        let error = find_unambiguous_model("echo", &config)
+            .unwrap_err()
+            .to_string();
         assert!(
             error.contains("echo has 2 revisions; use one of ") && error.ends_with(&newest[..12]),
             "{error}"
         );
         assert_eq!(
-            find_one(&newest[..12], &config)
+            find_unambiguous_model(&newest[..12], &config)
                 .unwrap()
                 .revision
                 .to_string(),
@@ -399,11 +434,11 @@ pub(super) mod tests {
     #[test]
     fn an_import_has_one_source() {
         let source = |json: &str| {
-            check_source(&parse::<Import>(json.as_bytes()).unwrap()).map_err(|e| e.to_string())
+            check_source(&parse_json::<Import>(json.as_bytes()).unwrap()).map_err(|e| e.to_string())
         };
         assert!(matches!(
             source(r#"{"name":"m","path":"/m.gguf"}"#),
-            Ok(Source::Files { .. })
+            Ok(ModelImportSource::Files { .. })
         ));
         assert!(
             source(r#"{"name":"m","path":"m.gguf"}"#)

@@ -1,29 +1,29 @@
-//! The object store: how it is doing, and the adoption of its objects after a restore.
+//! The object store: its status, and the adoption of its objects after a restore.
 
 use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State as Extract;
 use axum::extract::rejection::JsonRejection;
-use izar_admin_types::storage::{Adoption, ObjectStore};
+use izar_admin_types::storage::{AdoptObjectsRequest, ObjectStoreStatus};
 use izar_state::command::Command;
-use izar_state::items::objects::Queue;
+use izar_state::items::objects::ObjectTaskQueue;
 use tokio::time::{Instant, sleep};
 
 use super::error::Error;
-use super::{Control, Shared};
+use super::{ControlApi, ControlApiState};
 
-/// How long a tenant's restore waits for the store to take a part, and how often it looks.
-const STALL: Duration = Duration::from_secs(45);
-const LOOK: Duration = Duration::from_millis(100);
+/// How long a tenant's restore waits for the store to take a part, and how often it polls.
+const UPLOAD_BACKLOG_TIMEOUT: Duration = Duration::from_secs(45);
+const UPLOAD_BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// `GET /v1/objects`. Needs no quorum.
-pub(super) async fn show(Extract(control): Shared) -> Json<ObjectStore> {
-    let objects = &control.parts.objects;
+pub(super) async fn show(Extract(control): ControlApiState) -> Json<ObjectStoreStatus> {
+    let objects = &control.deps.objects;
     let (active, problem) = (objects.is_active(), objects.problem());
     let read_only = control.is_drill();
-    Json(control.parts.raft.state().read(|state| {
-        ObjectStore {
+    Json(control.deps.raft.state().read(|state| {
+        ObjectStoreStatus {
             url: objects.url().map(str::to_owned),
             active,
             read_only,
@@ -39,36 +39,37 @@ pub(super) async fn show(Extract(control): Shared) -> Json<ObjectStore> {
                     .spaces()
                     .iter()
                     .any(|space| !state.owns_space(space.id)),
-            pending_deletions: state.count_object_tasks(Queue::FileDeletions),
-            pending_moves: state.count_object_tasks(Queue::Moves),
+            pending_deletions: state.count_object_tasks(ObjectTaskQueue::FileDeletions),
+            pending_moves: state.count_object_tasks(ObjectTaskQueue::Moves),
         }
     }))
 }
 
 /// `POST /v1/objects/adopt`.
 pub(super) async fn adopt(
-    Extract(control): Shared,
-    body: Result<Json<Adoption>, JsonRejection>,
-) -> Result<Json<ObjectStore>, Error> {
-    let Json(Adoption { lost }) = body.map_err(|error| Error::Invalid(error.body_text()))?;
+    Extract(control): ControlApiState,
+    body: Result<Json<AdoptObjectsRequest>, JsonRejection>,
+) -> Result<Json<ObjectStoreStatus>, Error> {
+    let Json(AdoptObjectsRequest { lost }) =
+        body.map_err(|error| Error::Invalid(error.body_text()))?;
     control.refuse_in_drill()?;
-    let order = control.parts.objects.adoption(lost).await?;
-    control.order(Command::Objects(order)).await?;
+    let command = control.deps.objects.prepare_adoption(lost).await?;
+    control.propose(Command::Objects(command)).await?;
     Ok(show(Extract(control)).await)
 }
 
-/// Slows a tenant's restore to the pace of the store.
-pub(super) async fn wait_for_room(control: &Control) -> Result<(), Error> {
-    let objects = &control.parts.objects;
+/// Backpressure: slows a tenant's restore to the speed of the object store.
+pub(super) async fn wait_for_upload_backlog(control: &ControlApi) -> Result<(), Error> {
+    let objects = &control.deps.objects;
     let began = Instant::now();
-    while objects.is_behind() {
+    while objects.has_upload_backlog() {
         objects.check_writable()?;
-        if began.elapsed() > STALL {
+        if began.elapsed() > UPLOAD_BACKLOG_TIMEOUT {
             return Err(Error::ObjectStore(
                 "too many files wait for it; see: izar objects".into(),
             ));
         }
-        sleep(LOOK).await;
+        sleep(UPLOAD_BACKLOG_POLL_INTERVAL).await;
     }
     Ok(())
 }

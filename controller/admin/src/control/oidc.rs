@@ -1,77 +1,82 @@
 //! Identifies callers of `/admin/v1` by a signed token of an OpenID Connect provider.
 //!
-//! The provider is only asked for its public keys (`provider`). So a token works until it expires, on
+//! The provider is only asked for its public keys (`jwks`). So a token works until it expires, on
 //! every controller, even while the provider is down.
 
+mod jwks;
 mod membership;
-mod provider;
 mod verifier;
 
 use std::path::Path;
 use std::sync::Arc;
 
-use izar_admin_types::access::Administrator;
-use izar_cluster::problems::Problems;
+use izar_admin_types::access::AdminIdentity;
+use izar_cluster::problems::ProblemRegistry;
 use izar_config::admin::oidc::Settings;
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, Validation};
 use serde_json::Value;
 
 use super::error::Error;
-use super::roles::{Hint, roles_of};
-use membership::Membership;
-use provider::Provider;
+use super::roles::{MissingRoleHint, roles_of};
+use jwks::JwksCache;
+use membership::OidcGroupMembership;
 
 /// How far the provider's clock may be from ours.
-const LEEWAY_S: u64 = 30;
+const TOKEN_CLOCK_LEEWAY_S: u64 = 30;
 
-/// Checks tokens.
-pub struct Oidc {
+/// Verifies OIDC tokens, and maps their groups to roles.
+pub struct OidcAuthenticator {
     settings: Settings,
-    provider: Provider,
+    jwks: JwksCache,
 }
 
-impl Oidc {
+impl OidcAuthenticator {
     /// Reads the CA's file, and the keys that an earlier run has saved. Needs no provider.
     pub fn new(settings: &Settings, data_dir: &Path) -> anyhow::Result<Self> {
         verifier::install();
         Ok(Self {
-            provider: Provider::new(settings, data_dir)?,
+            jwks: JwksCache::new(settings, data_dir)?,
             settings: settings.clone(),
         })
     }
 
     /// Keeps the provider's keys up to date, for ever.
-    pub async fn follow(self: Arc<Self>, problems: Problems) {
-        self.provider.follow(&problems).await;
+    pub async fn keep_keys_fresh(self: Arc<Self>, problems: ProblemRegistry) {
+        self.jwks.keep_fresh(&problems).await;
     }
 
-    pub(super) async fn identify(&self, token: &str) -> Result<(Administrator, Hint), Error> {
+    pub(super) async fn identify(
+        &self,
+        token: &str,
+    ) -> Result<(AdminIdentity, MissingRoleHint), Error> {
         let header = jsonwebtoken::decode_header(token).map_err(|_| {
-            Error::Token("the token is not a signed JWT; send the ID token if the provider's access tokens are opaque".into())
+            Error::Unauthenticated("the token is not a signed JWT; send the ID token if the provider's access tokens are opaque".into())
         })?;
         if !verifier::supports(header.alg) {
-            return Err(Error::Token(format!(
+            return Err(Error::Unauthenticated(format!(
                 "the token is signed with {:?}; have the provider use RS256, PS256 or ES256",
                 header.alg
             )));
         }
-        let key = self.provider.key(header.kid.as_deref()).await?;
+        let key = self.jwks.key(header.kid.as_deref()).await?;
         let token = jsonwebtoken::decode::<Value>(token, &key, &self.validation(header.alg));
-        let claims = token.map_err(|error| self.refusal(error.kind()))?.claims;
+        let claims = token
+            .map_err(|error| self.token_error(error.kind()))?
+            .claims;
 
-        let membership = Membership::new(&claims, &self.settings.groups_claim);
+        let membership = OidcGroupMembership::new(&claims, &self.settings.groups_claim);
         // People can often change their names, but never their subject.
         let subject = claims["sub"].as_str().unwrap_or_default();
         let name = claims["preferred_username"]
             .as_str()
             .or(claims["email"].as_str())
             .unwrap_or(subject);
-        let caller = Administrator {
+        let caller = AdminIdentity {
             name: format!("oidc:{name:.100} ({subject:.255})").replace(char::is_control, " "),
-            roles: roles_of(&self.settings.roles, |group| membership.has(group)),
+            roles: roles_of(&self.settings.roles, |group| membership.has_group(group)),
         };
-        Ok((caller, Hint(membership.describe())))
+        Ok((caller, MissingRoleHint(membership.describe())))
     }
 
     fn validation(&self, algorithm: Algorithm) -> Validation {
@@ -80,12 +85,12 @@ impl Oidc {
         validation.set_issuer(&[&self.settings.issuer]);
         validation.set_audience(&[&self.settings.audience]);
         validation.validate_nbf = true;
-        validation.leeway = LEEWAY_S;
+        validation.leeway = TOKEN_CLOCK_LEEWAY_S;
         validation
     }
 
-    fn refusal(&self, kind: &ErrorKind) -> Error {
-        Error::Token(match kind {
+    fn token_error(&self, kind: &ErrorKind) -> Error {
+        Error::Unauthenticated(match kind {
             ErrorKind::ExpiredSignature => "the token has expired; sign in again".into(),
             ErrorKind::ImmatureSignature => {
                 "the token is not valid yet; check the clocks of the provider and the controller"

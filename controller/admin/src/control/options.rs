@@ -4,19 +4,21 @@ use axum::Json;
 use axum::extract::{Path, State as Extract};
 use izar_common::id::DeploymentId;
 use izar_common::wire::Tagged;
-use izar_state::REPLICA_LIMIT;
+use izar_state::MAX_DEPLOYMENT_REPLICAS;
 use izar_state::command::Command;
-use izar_state::deployments::options::{DeploymentOptions, Options};
-use izar_state::expected::Expected;
+use izar_state::deployments::options::{DeploymentOptions, ServingOptions};
+use izar_state::preconditions::CommandPrecondition;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::error::Error;
-use super::orders::{JsonBody, check_name, in_range, read, repeating};
-use super::{Control, Shared};
+use super::proposals::{
+    JsonBody, check_range, parse_deployment_name, read_json, retry_on_conflict,
+};
+use super::{ControlApi, ControlApiState};
 
 /// The longest time before a replica is added or drained. Loads repeat daily.
-const SCALE_AFTER_LIMIT_S: u32 = 86_400;
+const MAX_AUTOSCALE_DELAY_S: u32 = 86_400;
 
 /// Missing fields stay unchanged.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
@@ -39,48 +41,50 @@ pub struct SetOptions {
 
 impl SetOptions {
     /// The options after this change.
-    pub(super) fn over(&self, was: &Options) -> Result<Options, Error> {
+    pub(super) fn apply_to(&self, current: &ServingOptions) -> Result<ServingOptions, Error> {
         for (field, value, limit) in [
-            ("max_replicas", self.max_replicas, REPLICA_LIMIT),
+            ("max_replicas", self.max_replicas, MAX_DEPLOYMENT_REPLICAS),
             (
                 "scale_up_after_s",
                 self.scale_up_after_s,
-                SCALE_AFTER_LIMIT_S,
+                MAX_AUTOSCALE_DELAY_S,
             ),
             (
                 "scale_down_after_s",
                 self.scale_down_after_s,
-                SCALE_AFTER_LIMIT_S,
+                MAX_AUTOSCALE_DELAY_S,
             ),
         ] {
-            in_range(field, value.unwrap_or(0), 0, limit)?;
+            check_range(field, value.unwrap_or(0), 0, limit)?;
         }
         let number = |new: Option<u32>, old| new.or(old).filter(|number| *number > 0);
         let switch = |new: Option<bool>, old| new.or(old).filter(|is_on| *is_on);
-        Ok(Options {
-            max_answer_tokens: number(self.max_answer_tokens, was.max_answer_tokens),
-            exact_prompt: switch(self.exact_prompt, was.exact_prompt),
-            idle_after_s: number(self.idle_after_s, was.idle_after_s),
-            truncate_inputs: switch(self.truncate_inputs, was.truncate_inputs),
-            max_replicas: number(self.max_replicas, was.max_replicas),
-            scale_up_after_s: number(self.scale_up_after_s, was.scale_up_after_s),
-            scale_down_after_s: number(self.scale_down_after_s, was.scale_down_after_s),
+        Ok(ServingOptions {
+            max_answer_tokens: number(self.max_answer_tokens, current.max_answer_tokens),
+            exact_prompt: switch(self.exact_prompt, current.exact_prompt),
+            idle_after_s: number(self.idle_after_s, current.idle_after_s),
+            truncate_inputs: switch(self.truncate_inputs, current.truncate_inputs),
+            max_replicas: number(self.max_replicas, current.max_replicas),
+            scale_up_after_s: number(self.scale_up_after_s, current.scale_up_after_s),
+            scale_down_after_s: number(self.scale_down_after_s, current.scale_down_after_s),
         })
     }
 }
 
 /// `PUT /v1/deployments/{name}/options`. The name may be an alias.
 pub async fn set(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
     body: JsonBody<SetOptions>,
 ) -> Result<Json<DeploymentOptions>, Error> {
-    let name = check_name(&name)?;
-    change(&control, name, read(body).await?).await.map(Json)
+    let name = parse_deployment_name(&name)?;
+    change(&control, name, read_json(body).await?)
+        .await
+        .map(Json)
 }
 
 /// Refuses a minimum above the maximum.
-pub(super) fn check_bounds(replicas: u32, options: &Options) -> Result<(), Error> {
+pub(super) fn check_replica_bounds(replicas: u32, options: &ServingOptions) -> Result<(), Error> {
     match options.max_replicas {
         Some(max) if max < replicas => Err(Error::Invalid(format!(
             "replicas ({replicas}) is more than max_replicas ({max}); raise the maximum with izar models set --max-replicas, or remove it with 0"
@@ -90,40 +94,43 @@ pub(super) fn check_bounds(replicas: u32, options: &Options) -> Result<(), Error
 }
 
 pub(super) async fn change(
-    control: &Control,
+    control: &ControlApi,
     name: DeploymentId,
-    order: SetOptions,
+    request: SetOptions,
 ) -> Result<DeploymentOptions, Error> {
-    repeating(|| try_change(control, name.clone(), &order)).await
+    retry_on_conflict(|| try_change(control, name.clone(), &request)).await
 }
 
 async fn try_change(
-    control: &Control,
+    control: &ControlApi,
     name: DeploymentId,
-    order: &SetOptions,
+    request: &SetOptions,
 ) -> Result<DeploymentOptions, Error> {
-    let config = control.current().await?;
+    let config = control.current_config().await?;
     let deployment = config.aliases.get(&name).cloned().unwrap_or(name);
 
-    let was = config.options_of(&deployment);
-    let options = Tagged(order.over(&was)?);
-    let deployed = config.any_deployment(&deployment).cloned().map(Box::new);
+    let old = config.options_of(&deployment);
+    let options = Tagged(request.apply_to(&old)?);
+    let deployed = config
+        .deployment_of_any_site(&deployment)
+        .cloned()
+        .map(Box::new);
     if let Some(deployed) = &deployed {
-        check_bounds(deployed.replicas, &options)?;
+        check_replica_bounds(deployed.replicas, &options)?;
     }
-    let expected = vec![
-        Expected::Deployment(deployment.clone(), deployed),
-        Expected::Options(deployment.clone(), was.clone()),
+    let precondition = vec![
+        CommandPrecondition::Deployment(deployment.clone(), deployed),
+        CommandPrecondition::Options(deployment.clone(), old.clone()),
     ];
     let new = DeploymentOptions {
         deployment,
         options,
     };
     let command = Command::SetOptions {
-        was,
+        was: old,
         new: new.clone(),
     };
-    control.order_if(expected, command).await?;
+    control.propose_if_unchanged(precondition, command).await?;
     log::info!(deployment:% = new.deployment; "deployment options changed");
     Ok(new)
 }

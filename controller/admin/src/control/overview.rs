@@ -1,7 +1,7 @@
-//! `GET /v1/overview`: the whole site in one answer, for the console and `izar top`. Needs no quorum.
+//! `GET /v1/overview`: the whole site in one response, for the console and `izar top`. Needs no quorum.
 //!
-//! Each table has only its first rows, with those that need attention on top, and the number of all. So
-//! the answer is small however large the site is; `find` reaches the other rows.
+//! Each table has only its first rows, with those that need attention on top, and the total number of rows. So the
+//! response is small however large the site is; `find` reaches the other rows.
 
 mod rows;
 
@@ -10,31 +10,31 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State as Extract;
 use izar_admin_types::TurnView;
-use izar_admin_types::alerts::{AlertView, Status};
-use izar_admin_types::overview::{Overview, Point, Table};
+use izar_admin_types::alerts::{AlertStatus, AlertView};
+use izar_admin_types::overview::{DashboardOverview, TrafficPoint, TruncatedTable};
 use izar_common::clock::wall_ms;
 use izar_common::tasks::spawn_blocking;
-use izar_state::cluster::alerts::Silence;
+use izar_state::cluster::alerts::AlertSilence;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::error::Error;
-use super::listings::{Asked, query};
-use super::orders::in_range;
-use super::{Control, Shared};
-use crate::monitor::history::Interval;
+use super::listings::{QueryParams, parse_query};
+use super::proposals::check_range;
+use super::{ControlApi, ControlApiState};
+use crate::monitor::history::MonitorInterval;
 
 /// The rows of a table by default, and at most.
-const ROWS: u32 = 50;
-const ROW_LIMIT: u32 = 1_000;
-/// The newest requests in which `find` searches. No entry is applied meanwhile.
-const REQUESTS_SEARCHED: usize = 1_000;
+const DEFAULT_OVERVIEW_ROWS: u32 = 50;
+const MAX_OVERVIEW_ROWS: u32 = 1_000;
+/// How many of the newest requests `find` searches. No Raft log entry is applied meanwhile.
+const MAX_SEARCHED_REQUESTS: usize = 1_000;
 /// The time over which the current figures are averaged.
-const CURRENT: Duration = Duration::from_secs(10);
+const CURRENT_TRAFFIC_WINDOW: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-pub(super) struct Wanted {
+pub(super) struct OverviewQuery {
     /// Only rows with this text in a name or a state.
     find: String,
     rows: Option<u32>,
@@ -43,38 +43,43 @@ pub(super) struct Wanted {
 }
 
 /// Chooses the rows of tables.
-struct Filter {
-    find: String,
-    rows: usize,
+struct OverviewRowFilter {
+    search_text: String,
+    max_rows: usize,
 }
 
 pub(super) async fn overview(
-    Extract(control): Shared,
-    asked: Asked<Wanted>,
-) -> Result<Json<Overview>, Error> {
-    let wanted = query(asked)?;
-    let filter = Filter {
-        find: wanted.find.trim().to_lowercase(),
-        rows: in_range("rows", wanted.rows.unwrap_or(ROWS), 1, ROW_LIMIT)? as usize,
+    Extract(control): ControlApiState,
+    params: QueryParams<OverviewQuery>,
+) -> Result<Json<DashboardOverview>, Error> {
+    let query = parse_query(params)?;
+    let filter = OverviewRowFilter {
+        search_text: query.find.trim().to_lowercase(),
+        max_rows: check_range(
+            "rows",
+            query.rows.unwrap_or(DEFAULT_OVERVIEW_ROWS),
+            1,
+            MAX_OVERVIEW_ROWS,
+        )? as usize,
     };
     // A large site takes milliseconds, which streams must not wait for.
-    let made = spawn_blocking(move || control.overview(&filter, wanted.after_ms));
-    Ok(Json(made.await.expect("making rows does not panic")))
+    let building = spawn_blocking(move || control.build_overview(&filter, query.after_ms));
+    Ok(Json(building.await.expect("making rows does not panic")))
 }
 
-impl Control {
-    fn overview(&self, filter: &Filter, after_ms: u64) -> Overview {
-        let (parts, now_ms) = (&self.parts, wall_ms());
-        let snapshot = parts.monitor.snapshots().borrow().clone();
-        let config = parts.raft.config().borrow().clone();
-        let leader = parts.raft.leadership().borrow().leader.clone();
-        let listing = parts.alerts.listing();
-        let is_firing = |alert: &&AlertView| alert.status == Status::Firing;
-        let replicas = rows::replicas(&config, &snapshot.fleet);
+impl ControlApi {
+    fn build_overview(&self, filter: &OverviewRowFilter, after_ms: u64) -> DashboardOverview {
+        let (deps, now_ms) = (&self.deps, wall_ms());
+        let snapshot = deps.monitor.snapshots().borrow().clone();
+        let config = deps.raft.config().borrow().clone();
+        let leader = deps.raft.leadership().borrow().leader.clone();
+        let listing = deps.alerts.listing();
+        let is_firing = |alert: &&AlertView| alert.status == AlertStatus::Firing;
+        let replicas = rows::group_replicas(&config, &snapshot.fleet);
         let intervals = snapshot.history.intervals();
 
-        let (site, requests, usage) = parts.raft.state().read(|state| {
-            let newest = state.turns().rev().take(REQUESTS_SEARCHED);
+        let (site, requests, usage) = deps.raft.state().read(|state| {
+            let newest = state.turns().rev().take(MAX_SEARCHED_REQUESTS);
             let found = newest.filter(|turn| {
                 let names = &turn.opening;
                 filter.matches(&[
@@ -83,23 +88,27 @@ impl Control {
                     names.key.as_str(),
                 ])
             });
-            let requests = filter.first(found, |turn| TurnView::at(state.site(), turn));
+            let requests = filter.first_rows(found, |turn| TurnView::new(state.site(), turn));
             let usage = rows::usage(state, &config, &self.calendar, now_ms, filter);
             (state.site().clone(), requests, usage)
         });
-        Overview {
+        DashboardOverview {
             now_ms,
-            cluster: parts.cluster.clone(),
+            cluster: deps.cluster.clone(),
             site,
-            node: parts.raft.origin().node.clone(),
+            node: deps.raft.origin().node.clone(),
             controllers: rows::controllers(&snapshot, leader.as_ref()),
             leader,
-            partner: parts.sites.report(),
-            counts: rows::counts(&config, &snapshot.fleet, &replicas),
-            current: snapshot.history.recent(CURRENT).as_ref().map(Point::from),
+            partner: deps.sites.report(),
+            counts: rows::health_counts(&config, &snapshot.fleet, &replicas),
+            current: snapshot
+                .history
+                .recent(CURRENT_TRAFFIC_WINDOW)
+                .as_ref()
+                .map(TrafficPoint::from),
             points: intervals
                 .filter(|one| one.end_ms > after_ms)
-                .map(Point::from)
+                .map(TrafficPoint::from)
                 .collect(),
             deployments: rows::deployments(&config, &snapshot, &replicas, filter),
             workers: rows::workers(&snapshot.fleet, &replicas, filter),
@@ -108,18 +117,18 @@ impl Control {
             usage,
             requests,
             firing: listing.alerts.iter().filter(is_firing).count(),
-            alerts: filter.first(
+            alerts: filter.first_rows(
                 listing.alerts.iter().filter(|one| {
                     filter.matches(&[&one.name.rule, &one.name.subject, one.status.as_str()])
                 }),
                 AlertView::clone,
             ),
-            silences: filter.first(
+            silences: filter.first_rows(
                 listing
                     .silences
                     .iter()
                     .filter(|one| filter.matches(&[&one.name.rule, &one.name.subject])),
-                Silence::clone,
+                AlertSilence::clone,
             ),
             receivers: listing.receivers,
             problems: listing.problems,
@@ -127,37 +136,41 @@ impl Control {
     }
 }
 
-impl Filter {
+impl OverviewRowFilter {
     fn matches(&self, texts: &[&str]) -> bool {
-        let contains = |text: &&str| text.to_lowercase().contains(&self.find);
-        self.find.is_empty() || texts.iter().any(contains)
+        let contains = |text: &&str| text.to_lowercase().contains(&self.search_text);
+        self.search_text.is_empty() || texts.iter().any(contains)
     }
 
     /// Makes rows of the first items, and counts the others.
-    fn first<T, R>(&self, mut items: impl Iterator<Item = T>, row: impl FnMut(T) -> R) -> Table<R> {
-        let rows: Vec<R> = items.by_ref().take(self.rows).map(row).collect();
+    fn first_rows<T, R>(
+        &self,
+        mut items: impl Iterator<Item = T>,
+        row: impl FnMut(T) -> R,
+    ) -> TruncatedTable<R> {
+        let rows: Vec<R> = items.by_ref().take(self.max_rows).map(row).collect();
         let total = rows.len() + items.count();
-        Table { rows, total }
+        TruncatedTable { rows, total }
     }
 
-    /// Like `first`, after sorting by `rank`. Equal items keep their order.
-    fn top<T, R, K: Ord>(
+    /// Like `first_rows`, after sorting by `rank`. Equal items keep their order.
+    fn top_rows<T, R, K: Ord>(
         &self,
         items: impl Iterator<Item = T>,
         rank: impl FnMut(&T) -> K,
         row: impl FnMut(T) -> R,
-    ) -> Table<R> {
+    ) -> TruncatedTable<R> {
         let mut items: Vec<T> = items.collect();
         items.sort_by_key(rank);
-        self.first(items.into_iter(), row)
+        self.first_rows(items.into_iter(), row)
     }
 }
 
-impl From<&Interval> for Point {
-    fn from(interval: &Interval) -> Self {
+impl From<&MonitorInterval> for TrafficPoint {
+    fn from(interval: &MonitorInterval) -> Self {
         let (traffic, seconds) = (&interval.traffic, interval.length.as_secs_f64().max(0.001));
         let tenths = |value: f64| ((value * 10.0).round() / 10.0) as f32;
-        let first_tokens = traffic.all_first_tokens();
+        let first_tokens = traffic.total_first_token_latencies();
         let quantile_ms = |quantile| first_tokens.quantile(quantile).map(|s| tenths(s * 1000.0));
         Self {
             at_ms: interval.end_ms,

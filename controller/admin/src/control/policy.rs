@@ -4,41 +4,43 @@ use izar_state::access::policy::Policy;
 use serde_json::{Map, Value, json};
 
 use super::error::Error;
-use super::orders::parse;
+use super::proposals::parse_json;
 
-/// Entries of a scope. Every request is compared with all of them.
-const ENTRIES: usize = 64;
+/// The most entries of a scope. Every request is compared with all of them.
+const MAX_POLICY_SCOPE_ENTRIES: usize = 64;
 /// The highest rate and burst: far more than a site can serve.
-const RATE: u64 = 1_000_000;
+const MAX_POLICY_RATE_LIMIT: u64 = 1_000_000;
 
 /// Fields of a [`Policy`]. Missing ones stay unchanged, and null lifts a restriction.
-pub type Changes = Map<String, Value>;
+pub type PolicyPatch = Map<String, Value>;
 
 /// Returns the changed policy, or an error that names the field.
-pub fn changed(policy: &Policy, changes: &Changes) -> Result<Policy, Error> {
+pub fn apply_patch(policy: &Policy, patch: &PolicyPatch) -> Result<Policy, Error> {
     let mut fields = json!(policy);
-    for (name, value) in changes {
+    for (name, value) in patch {
         fields[name] = value.clone();
     }
-    let policy: Policy = parse(fields.to_string().as_bytes())?;
+    let policy: Policy = parse_json(fields.to_string().as_bytes())?;
 
     for name in ["operations", "models", "networks"] {
-        if changes
+        if patch
             .get(name)
             .and_then(Value::as_array)
-            .is_some_and(|list| !(1..=ENTRIES).contains(&list.len()))
+            .is_some_and(|list| !(1..=MAX_POLICY_SCOPE_ENTRIES).contains(&list.len()))
         {
             return Err(Error::Invalid(format!(
-                "{name}: use 1 to {ENTRIES} entries"
+                "{name}: use 1 to {MAX_POLICY_SCOPE_ENTRIES} entries"
             )));
         }
     }
     for name in ["requests_per_second", "burst", "concurrent_requests"] {
         if fields[name]
             .as_u64()
-            .is_some_and(|limit| !(1..=RATE).contains(&limit))
+            .is_some_and(|limit| !(1..=MAX_POLICY_RATE_LIMIT).contains(&limit))
         {
-            return Err(Error::Invalid(format!("{name}: use 1 to {RATE}")));
+            return Err(Error::Invalid(format!(
+                "{name}: use 1 to {MAX_POLICY_RATE_LIMIT}"
+            )));
         }
     }
     if policy.burst.is_some() && policy.requests_per_second.is_none() {
@@ -53,8 +55,8 @@ pub fn changed(policy: &Policy, changes: &Changes) -> Result<Policy, Error> {
 mod tests {
     use super::*;
 
-    fn change(changes: &Value) -> Result<Policy, Error> {
-        changed(&Policy::of_new_pair(), changes.as_object().unwrap())
+    fn change(patch: &Value) -> Result<Policy, Error> {
+        apply_patch(&Policy::for_new_key_pair(), patch.as_object().unwrap())
     }
 
     #[test]

@@ -5,69 +5,88 @@ use std::collections::BTreeMap;
 use axum::Json;
 use axum::extract::{Path, State as Extract};
 use izar_admin_types::routes::{
-    AllowProvider, ProviderInfo, ProviderProject, ProviderTrial, TestProvider,
+    AllowProviderRequest, ProviderPermission, ProviderTestResult, ProviderView, TestProvider,
 };
 use izar_common::id::ProjectId;
 use izar_common::wire::Tagged;
-use izar_state::Config;
-use izar_state::access::controls::Access;
+use izar_state::ReplicatedConfig;
+use izar_state::access::external_services::ProviderAccess;
 use izar_state::command::Command;
 
 use super::error::Error;
-use super::listings::{Asked, Reading, query};
-use super::orders::{JsonBody, read};
-use super::{Control, Shared};
+use super::listings::{QueryParams, StaleReadQuery, parse_query};
+use super::proposals::{JsonBody, read_json};
+use super::{ControlApi, ControlApiState};
 
-type Listed = Result<Json<Vec<ProviderInfo>>, Error>;
+type ProviderListResult = Result<Json<Vec<ProviderView>>, Error>;
 
-pub(super) async fn list(Extract(control): Shared, asked: Asked<Reading>) -> Listed {
-    let config = control.config(query(asked)?.stale).await?;
+pub(super) async fn list(
+    Extract(control): ControlApiState,
+    query: QueryParams<StaleReadQuery>,
+) -> ProviderListResult {
+    let config = control.read_config(parse_query(query)?.stale).await?;
     Ok(Json(describe(&control, &config)))
 }
 
 pub(super) async fn test(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     body: JsonBody<TestProvider>,
-) -> Result<Json<ProviderTrial>, Error> {
-    let TestProvider { model: name } = read(body).await?;
-    let model = control.parts.models.hosted().get(&name).ok_or_else(|| {
-        Error::NotFound(format!(
-            "this controller's settings have no hosted model {name}; see izar providers list"
-        ))
-    })?;
-    Ok(Json(model.trial().await))
+) -> Result<Json<ProviderTestResult>, Error> {
+    let TestProvider { model: name } = read_json(body).await?;
+    let model = control
+        .deps
+        .models
+        .hosted_models()
+        .get(&name)
+        .ok_or_else(|| {
+            Error::NotFound(format!(
+                "this controller's settings have no hosted model {name}; see izar providers list"
+            ))
+        })?;
+    Ok(Json(model.run_provider_test().await))
 }
 
 pub(super) async fn allow(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path((provider, project)): Path<(String, String)>,
-    body: JsonBody<AllowProvider>,
-) -> Listed {
-    let AllowProvider { documents } = read(body).await?;
-    set(&control, provider, &project, Some(Access { documents })).await
+    body: JsonBody<AllowProviderRequest>,
+) -> ProviderListResult {
+    let AllowProviderRequest { documents } = read_json(body).await?;
+    set_access(
+        &control,
+        provider,
+        &project,
+        Some(ProviderAccess { documents }),
+    )
+    .await
 }
 
 pub(super) async fn deny(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path((provider, project)): Path<(String, String)>,
-) -> Listed {
-    set(&control, provider, &project, None).await
+) -> ProviderListResult {
+    set_access(&control, provider, &project, None).await
 }
 
-async fn set(control: &Control, provider: String, project: &str, access: Option<Access>) -> Listed {
+async fn set_access(
+    control: &ControlApi,
+    provider: String,
+    project: &str,
+    access: Option<ProviderAccess>,
+) -> ProviderListResult {
     let project =
         ProjectId::new(project).map_err(|error| Error::Invalid(format!("project: {error}")))?;
-    let config = control.current().await?;
-    if access.is_none() && config.access_of(&project, &provider).is_none() {
+    let config = control.current_config().await?;
+    if access.is_none() && config.provider_access_of(&project, &provider).is_none() {
         return Err(Error::NotFound(format!(
             "project {project} has no permission for {provider:.100}; see izar providers list"
         )));
     }
     if access.is_some()
         && !control
-            .parts
+            .deps
             .models
-            .hosted()
+            .hosted_models()
             .iter()
             .any(|model| model.provider == provider)
     {
@@ -77,41 +96,43 @@ async fn set(control: &Control, provider: String, project: &str, access: Option<
     }
     let access = access.map(Tagged);
     control
-        .order(Command::SetProviderAccess {
+        .propose(Command::SetProviderAccess {
             project,
             provider,
             access,
         })
         .await?;
-    Ok(Json(describe(control, &*control.current().await?)))
+    Ok(Json(describe(control, &*control.current_config().await?)))
 }
 
 /// A permission stays listed after its provider has left the settings.
-fn describe(control: &Control, config: &Config) -> Vec<ProviderInfo> {
-    let mut all: BTreeMap<String, ProviderInfo> = BTreeMap::new();
-    for model in control.parts.models.hosted().iter() {
-        let provider = all.entry(model.provider.clone()).or_default();
+fn describe(control: &ControlApi, config: &ReplicatedConfig) -> Vec<ProviderView> {
+    let mut providers: BTreeMap<String, ProviderView> = BTreeMap::new();
+    for model in control.deps.models.hosted_models().iter() {
+        let provider = providers.entry(model.provider.clone()).or_default();
         provider.url = Some(model.settings.url.clone());
         provider.models.push(model.name.clone());
         provider.allow_http = model.settings.allow_http;
         provider.probe_interval_s = model.settings.probe_interval_s;
-        if let Some(Err(cause)) = model.probed() {
+        if let Some(Err(cause)) = model.last_probe() {
             provider
                 .failing
                 .insert(model.name.clone(), format!("the provider {cause}"));
         }
     }
-    for ((project, provider), access) in &config.controls.providers {
-        let allowed = ProviderProject {
+    for ((project, provider), access) in &config.external_services.providers {
+        let allowed = ProviderPermission {
             project: project.clone(),
             documents: access.documents,
         };
-        all.entry(provider.clone())
+        providers
+            .entry(provider.clone())
             .or_default()
             .projects
             .push(allowed);
     }
-    all.into_iter()
-        .map(|(name, provider)| ProviderInfo { name, ..provider })
+    providers
+        .into_iter()
+        .map(|(name, provider)| ProviderView { name, ..provider })
         .collect()
 }

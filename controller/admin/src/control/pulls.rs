@@ -5,21 +5,21 @@ use std::time::Duration;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State as Extract};
-use izar_admin_types::Begun;
+use izar_admin_types::ModelPullSession;
 use izar_cluster::import::pulls;
-use izar_common::blob::Store;
+use izar_common::blob::BlobStore;
 use izar_common::id::Hash;
 use izar_common::tasks::spawn_blocking;
-use izar_hub::{File, FilePath, PIECE_BYTES};
+use izar_hub::{File, MAX_PIECE_BYTES, ModelFilePath};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Shared;
+use super::ControlApiState;
 use super::error::Error;
-use super::orders::{JsonBody, check_name, read_up_to};
+use super::proposals::{JsonBody, parse_deployment_name, read_json_up_to};
 
 /// Enough for the most files with the longest names.
-const LIST_BYTES: usize = 1 << 20;
+const MAX_FILE_LIST_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -34,22 +34,25 @@ pub struct Begin {
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
-pub struct Discarded {
+pub struct DiscardPullsResponse {
     discarded: usize,
 }
 
 /// `POST /v1/pulls`.
-pub async fn begin(Extract(control): Shared, body: JsonBody<Begin>) -> Result<Json<Begun>, Error> {
-    let order = read_up_to(body, LIST_BYTES).await?;
-    check_name(&order.name)?;
-    let store = control.parts.store.clone();
-    set_damaged_aside(&store, &order.files).await?;
-    let peers = control.peers().await;
-    on_disk(move || pulls::begin(&store, &peers, &order.files, order.encrypt)).await
+pub async fn begin(
+    Extract(control): ControlApiState,
+    body: JsonBody<Begin>,
+) -> Result<Json<ModelPullSession>, Error> {
+    let request = read_json_up_to(body, MAX_FILE_LIST_BYTES).await?;
+    parse_deployment_name(&request.name)?;
+    let store = control.deps.blob_store.clone();
+    verify_existing_files(&store, &request.files).await?;
+    let peers = control.peer_disk_space().await;
+    run_blocking(move || pulls::begin(&store, &peers, &request.files, request.encrypt)).await
 }
 
 /// Checks the files that are here already, so that a damaged one is downloaded instead of reused.
-pub(super) async fn set_damaged_aside(store: &Store, files: &[File]) -> Result<(), Error> {
+pub(super) async fn verify_existing_files(store: &BlobStore, files: &[File]) -> Result<(), Error> {
     for file in files {
         if store.has(&file.sha256) {
             let checked = store.verify(file.sha256, Duration::MAX).await;
@@ -61,31 +64,33 @@ pub(super) async fn set_damaged_aside(store: &Store, files: &[File]) -> Result<(
 
 /// `PUT /v1/pulls/{id}/{file}/{offset}`.
 pub async fn append(
-    Extract(control): Shared,
-    Path((id, file, offset)): Path<(Hash, FilePath, u64)>,
+    Extract(control): ControlApiState,
+    Path((id, file, offset)): Path<(Hash, ModelFilePath, u64)>,
     body: Body,
 ) -> Result<Json<()>, Error> {
-    let piece = axum::body::to_bytes(body, PIECE_BYTES as usize)
+    let piece = axum::body::to_bytes(body, MAX_PIECE_BYTES as usize)
         .await
         .map_err(|error| {
             Error::Invalid(format!(
-                "cannot read a piece of at most {PIECE_BYTES} bytes: {error}"
+                "cannot read a piece of at most {MAX_PIECE_BYTES} bytes: {error}"
             ))
         })?;
-    on_disk(move || pulls::append(&control.parts.store, id, &file, offset, &piece)).await
+    run_blocking(move || pulls::append(&control.deps.blob_store, id, &file, offset, &piece)).await
 }
 
 /// `DELETE /v1/pulls`.
-pub async fn discard(Extract(control): Shared) -> Result<Json<Discarded>, Error> {
-    on_disk(move || {
-        Ok(Discarded {
-            discarded: pulls::discard(&control.parts.store)?,
+pub async fn discard(
+    Extract(control): ControlApiState,
+) -> Result<Json<DiscardPullsResponse>, Error> {
+    run_blocking(move || {
+        Ok(DiscardPullsResponse {
+            discarded: pulls::discard(&control.deps.blob_store)?,
         })
     })
     .await
 }
 
-async fn on_disk<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
 ) -> Result<Json<T>, Error> {
     let done = spawn_blocking(work).await;

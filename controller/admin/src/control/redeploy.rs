@@ -1,26 +1,26 @@
-//! Changes existing deployments. Settings that a request does not name stay unchanged, and the
-//! answer lists each changed setting with its old and new value.
+//! Changes existing deployments. Settings that a request does not name stay unchanged, and the response lists each
+//! changed setting with its old and new value.
 
 use axum::Json;
 use axum::extract::{Path, State as Extract};
-use izar_admin_types::{Change, Deployed};
+use izar_admin_types::{DeployResult, SettingChange};
 use izar_common::id::DeploymentId;
 use izar_inference::sampling;
 use izar_state::command::Command;
-use izar_state::expected::Expected;
-use izar_state::{Config, Deployment, REPLICA_LIMIT};
+use izar_state::preconditions::CommandPrecondition;
+use izar_state::{Deployment, MAX_DEPLOYMENT_REPLICAS, ReplicatedConfig};
 use izar_text::Defaults;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::error::Error;
-use super::orders::{JsonBody, in_range, read, repeating};
-use super::{Control, Shared, options};
+use super::proposals::{JsonBody, check_range, read_json, retry_on_conflict};
+use super::{ControlApi, ControlApiState, options};
 use crate::describe;
 
 /// Fields that are groups of settings. Any other structured field is a single setting.
-const GROUPS: [&str; 2] = ["engine", "constraints"];
+const SETTING_GROUP_FIELDS: [&str; 2] = ["engine", "constraints"];
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -31,53 +31,53 @@ pub struct Scale {
 
 /// Changes only the number of replicas.
 pub async fn scale(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
     body: JsonBody<Scale>,
-) -> Result<Json<Deployed>, Error> {
+) -> Result<Json<DeployResult>, Error> {
     let id = DeploymentId::new(&name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
-    let order = read(body).await?;
+    let request = read_json(body).await?;
     control
-        .redeploy(|config| Ok((scaled(&id, &order, config)?, Vec::new())))
+        .propose_deployment(|config| Ok((scaled_deployment(&id, &request, config)?, Vec::new())))
         .await
 }
 
-impl Control {
-    /// Proposes the deployment that `wanted` makes from the current configuration. If another
-    /// change comes first, `wanted` runs again. It also returns notes for the operator.
-    pub(super) async fn redeploy(
+impl ControlApi {
+    /// Proposes the deployment that `build` makes from the current configuration. If another change comes first,
+    /// `build` runs again. It also returns notes for the operator.
+    pub(super) async fn propose_deployment(
         &self,
-        wanted: impl Fn(&Config) -> Result<(Deployment, Vec<String>), Error>,
-    ) -> Result<Json<Deployed>, Error> {
-        let (was, deployment, notes) = repeating(|| async {
-            let config = self.current().await?;
-            let (deployment, notes) = wanted(&config)?;
-            let was = config.any_deployment(&deployment.id).cloned();
-            let command = match was.clone() {
-                Some(was) => Command::Redeploy {
-                    was,
+        build: impl Fn(&ReplicatedConfig) -> Result<(Deployment, Vec<String>), Error>,
+    ) -> Result<Json<DeployResult>, Error> {
+        let (old, deployment, notes) = retry_on_conflict(|| async {
+            let config = self.current_config().await?;
+            let (deployment, notes) = build(&config)?;
+            let old = config.deployment_of_any_site(&deployment.id).cloned();
+            let command = match old.clone() {
+                Some(old) => Command::Redeploy {
+                    was: old,
                     deployment: deployment.clone(),
                 },
                 None => Command::Deploy(deployment.clone()),
             };
             // The options bound the number of replicas.
             let id = &deployment.id;
-            let expected = vec![
-                Expected::Deployment(id.clone(), was.clone().map(Box::new)),
-                Expected::Options(id.clone(), config.options_of(id)),
+            let precondition = vec![
+                CommandPrecondition::Deployment(id.clone(), old.clone().map(Box::new)),
+                CommandPrecondition::Options(id.clone(), config.options_of(id)),
             ];
-            self.order_if(expected, command).await?;
-            Ok((was, deployment, notes))
+            self.propose_if_unchanged(precondition, command).await?;
+            Ok((old, deployment, notes))
         })
         .await?;
         log::info!(deployment:% = deployment.id, revision:% = deployment.revision, replicas = deployment.replicas; "deployment changed");
-        let config = self.parts.raft.config().borrow().clone();
-        let view = describe::deployment(&deployment, &config, &self.parts.agents.fleet());
-        let changes = was
+        let config = self.deps.raft.config().borrow().clone();
+        let view = describe::deployment(&deployment, &config, &self.deps.agents.fleet());
+        let changes = old
             .as_ref()
-            .map_or_else(Vec::new, |was| between(was, &deployment, &config));
-        Ok(Json(Deployed {
-            created: was.is_none(),
+            .map_or_else(Vec::new, |old| changed_settings(old, &deployment, &config));
+        Ok(Json(DeployResult {
+            created: old.is_none(),
             changes,
             notes,
             warnings: Vec::new(),
@@ -86,72 +86,86 @@ impl Control {
     }
 }
 
-fn scaled(id: &DeploymentId, order: &Scale, config: &Config) -> Result<Deployment, Error> {
+fn scaled_deployment(
+    id: &DeploymentId,
+    request: &Scale,
+    config: &ReplicatedConfig,
+) -> Result<Deployment, Error> {
     // The name may be an alias.
     let id = config.aliases.get(id).unwrap_or(id);
-    let was = config.any_deployment(id);
-    let was = was.ok_or_else(|| {
+    let old = config.deployment_of_any_site(id);
+    let old = old.ok_or_else(|| {
         Error::NotFound(format!("there is no deployment {id}; see izar models list"))
     })?;
-    let replicas = in_range("replicas", order.replicas, 0, REPLICA_LIMIT)?;
-    options::check_bounds(replicas, &config.options_of(id))?;
+    let replicas = check_range("replicas", request.replicas, 0, MAX_DEPLOYMENT_REPLICAS)?;
+    options::check_replica_bounds(replicas, &config.options_of(id))?;
     Ok(Deployment {
         replicas,
-        ..was.clone()
+        ..old.clone()
     })
 }
 
 /// Refuses to change the revision by accident. A model's name means its newest revision, so after a
 /// rollback, `deploy m2 --replicas 2` would also undo the rollback. A request that changes other
 /// settings and the revision must name the revision.
-pub(super) fn check_intention(
+pub(super) fn check_revision_intended(
     model: &str,
-    was: &Deployment,
-    now: &Deployment,
-    config: &Config,
+    old: &Deployment,
+    new: &Deployment,
+    config: &ReplicatedConfig,
 ) -> Result<(), Error> {
-    let served = config.models.get(&was.revision);
-    let by_its_name = served.is_some_and(|served| served.manifest.name == model);
-    let settings_stay = *now
+    let served_model = config.models.get(&old.revision);
+    let is_named_by_model =
+        served_model.is_some_and(|served_model| served_model.manifest.name == model);
+    let has_same_settings = *new
         == Deployment {
-            revision: now.revision,
-            ..was.clone()
+            revision: new.revision,
+            ..old.clone()
         };
-    if was.revision == now.revision || !by_its_name || settings_stay {
+    if old.revision == new.revision || !is_named_by_model || has_same_settings {
         return Ok(());
     }
-    let (id, [old, new]) = (
-        &was.id,
-        [was.revision, now.revision].map(|revision| revision.to_string()[..12].to_owned()),
+    let (id, [old_revision, new_revision]) = (
+        &old.id,
+        [old.revision, new.revision].map(|revision| revision.to_string()[..12].to_owned()),
     );
     Err(Error::Conflict(format!(
-        "{id} serves revision {old}, but the newest revision of {model} is {new}. Name the revision to use (izar models deploy {old} --name {id} …), or change only the number of replicas (izar models scale {id} N)"
+        "{id} serves revision {old_revision}, but the newest revision of {model} is {new_revision}. Name the revision to use (izar models deploy {old_revision} --name {id} …), or change only the number of replicas (izar models scale {id} N)"
     )))
 }
 
 /// The settings that differ.
-pub fn between(was: &Deployment, now: &Deployment, config: &Config) -> Vec<Change> {
-    let (mut was, now) = (settings(was, config), settings(now, config));
-    let changed = now.into_iter().filter_map(|(setting, to)| {
-        let from = was.remove(&setting).unwrap_or_default();
-        (from != to).then_some(Change { setting, from, to })
+pub fn changed_settings(
+    old: &Deployment,
+    new: &Deployment,
+    config: &ReplicatedConfig,
+) -> Vec<SettingChange> {
+    let (mut old, new) = (flatten_settings(old, config), flatten_settings(new, config));
+    let changed = new.into_iter().filter_map(|(setting, to)| {
+        let from = old.remove(&setting).unwrap_or_default();
+        (from != to).then_some(SettingChange { setting, from, to })
     });
     changed.collect()
 }
 
-fn settings(deployment: &Deployment, config: &Config) -> Map<String, Value> {
+fn flatten_settings(deployment: &Deployment, config: &ReplicatedConfig) -> Map<String, Value> {
     let Ok(Value::Object(mut all)) = serde_json::to_value(deployment) else {
         return Map::new();
     };
     // In the form that operators use, not the stored one.
     all.insert(
         "sampling".to_owned(),
-        json!(sampling::over(&deployment.sampling, &Defaults::default())),
+        json!(sampling::merge_defaults(
+            &deployment.sampling,
+            &Defaults::default()
+        )),
     );
     let mut flat = Map::new();
     for (name, value) in all {
         match value {
-            Value::Object(group) if GROUPS.contains(&name.as_str()) => flat.extend(group),
+            Value::Object(group) if SETTING_GROUP_FIELDS.contains(&name.as_str()) => {
+                flat.extend(group)
+            }
             value => drop(flat.insert(name, value)),
         }
     }
@@ -178,8 +192,8 @@ fn settings(deployment: &Deployment, config: &Config) -> Map<String, Value> {
 #[cfg(test)]
 mod tests {
     use izar_common::id::Hash;
-    use izar_common::wire::agent::{EngineOptions, Quant};
-    use izar_state::Constraints;
+    use izar_common::wire::agent::{EngineOptions, WeightQuantization};
+    use izar_state::PlacementConstraints;
 
     use super::*;
 
@@ -187,7 +201,7 @@ mod tests {
         let (id, engine, constraints) = (
             "m".parse().unwrap(),
             EngineOptions::default(),
-            Constraints::default(),
+            PlacementConstraints::default(),
         );
         Deployment {
             id,
@@ -201,10 +215,10 @@ mod tests {
 
     #[test]
     fn only_existing_deployments_can_be_scaled() {
-        let mut config = Config::default();
+        let mut config = ReplicatedConfig::default();
         let order = Scale { replicas: 2 };
-        let refused = |id: &str, order: &Scale, config: &Config| {
-            scaled(&id.parse().unwrap(), order, config)
+        let refused = |id: &str, order: &Scale, config: &ReplicatedConfig| {
+            scaled_deployment(&id.parse().unwrap(), order, config)
                 .unwrap_err()
                 .to_string()
         };
@@ -215,7 +229,7 @@ mod tests {
             .insert("gpt".parse().unwrap(), deployment.id.clone());
         config.deployments.insert(deployment.id.clone(), deployment);
         assert_eq!(
-            scaled(&"gpt".parse().unwrap(), &order, &config)
+            scaled_deployment(&"gpt".parse().unwrap(), &order, &config)
                 .unwrap()
                 .replicas,
             2,
@@ -227,14 +241,17 @@ mod tests {
     #[test]
     fn changed_settings_are_listed_with_old_and_new_values() {
         let was = deployment();
-        assert_eq!(between(&was, &was, &Config::default()), []);
-        let mut now = Deployment {
+        assert_eq!(
+            changed_settings(&was, &was, &ReplicatedConfig::default()),
+            []
+        );
+        let mut new = Deployment {
             replicas: 2,
             ..was.clone()
         };
-        now.engine.quant = Quant::Int8;
-        now.constraints.labels.insert("rack".into(), "r7".into());
-        let shown = |setting: &str, from: Value, to: Value| Change {
+        new.engine.quant = WeightQuantization::Int8;
+        new.constraints.labels.insert("rack".into(), "r7".into());
+        let shown = |setting: &str, from: Value, to: Value| SettingChange {
             setting: setting.into(),
             from,
             to,
@@ -244,7 +261,7 @@ mod tests {
             shown("quant", json!("int4"), json!("int8")),
             shown("replicas", json!(1), json!(2)),
         ];
-        let mut changes = between(&was, &now, &Config::default());
+        let mut changes = changed_settings(&was, &new, &ReplicatedConfig::default());
         changes.sort_by(|a, b| a.setting.cmp(&b.setting));
         assert_eq!(changes, expected);
     }

@@ -2,104 +2,106 @@
 
 use axum::Json;
 use axum::extract::{Path, State as Extract};
-use izar_state::access::removals::Removal;
-use izar_state::access::tenants::DEFAULT;
+use izar_state::access::removals::TenantOrProjectRemoval;
+use izar_state::access::tenants::DEFAULT_TENANT_AND_PROJECT;
 use izar_state::command::Command;
-use izar_state::expected::Expected;
-use izar_state::{Config, Project, State};
+use izar_state::preconditions::CommandPrecondition;
+use izar_state::{Project, ReplicatedConfig, ReplicatedState};
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::error::Error;
-use super::{Control, Shared};
+use super::{ControlApi, ControlApiState};
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
-pub struct Removed {
+pub struct TenantOrProjectRemovalResponse {
     removed: String,
 }
 
-pub async fn tenant(
-    Extract(control): Shared,
+pub async fn remove_tenant(
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
-) -> Result<Json<Removed>, Error> {
-    let config = control.current().await?;
+) -> Result<Json<TenantOrProjectRemovalResponse>, Error> {
+    let config = control.current_config().await?;
     let tenant = config
         .tenants
         .get(name.as_str())
         .filter(|tenant| !config.is_tenant_removed(&tenant.id))
         .ok_or_else(|| Error::NotFound(format!("there is no tenant {name}")))?;
-    let obstacle = config
-        .any_project_of(&tenant.id)
+    let blocker = config
+        .any_remaining_project(&tenant.id)
         .map(|Project { id, .. }| format!("it has projects; run izar projects remove {id}"));
-    remove(
+    propose_removal(
         &control,
         &name,
-        Removal::Tenant(tenant.id.clone()),
-        obstacle,
+        TenantOrProjectRemoval::Tenant(tenant.id.clone()),
+        blocker,
     )
     .await
 }
 
-pub async fn project(
-    Extract(control): Shared,
+pub async fn remove_project(
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
-) -> Result<Json<Removed>, Error> {
-    let config = control.current().await?;
+) -> Result<Json<TenantOrProjectRemovalResponse>, Error> {
+    let config = control.current_config().await?;
     let project = config
         .projects
         .get(name.as_str())
         .filter(|project| !config.is_project_removed(&project.id))
         .ok_or_else(|| Error::NotFound(format!("there is no project {name}")))?;
-    let obstacle = control
-        .parts
+    let blocker = control
+        .deps
         .raft
         .state()
-        .read(|state| obstacle(project, &config, state));
-    remove(
+        .read(|state| project_removal_blocker(project, &config, state));
+    propose_removal(
         &control,
         &name,
-        Removal::Project(project.id.clone()),
-        obstacle,
+        TenantOrProjectRemoval::Project(project.id.clone()),
+        blocker,
     )
     .await
 }
 
-fn obstacle(
+fn project_removal_blocker(
     Project { id, tenant, .. }: &Project,
-    config: &Config,
-    state: &State,
+    config: &ReplicatedConfig,
+    state: &ReplicatedState,
 ) -> Option<String> {
-    // Files come first, because deleting them takes a key.
+    // Files come first, because deleting them needs an API key.
     if state.has_items(id) {
         return Some(format!(
             "it has files, knowledge bases, batches or tuning jobs; delete them with one of its keys, or erase all of its data with izar projects erase {id}"
         ));
     }
-    if state.erasable(tenant, id) > 0 {
+    if state.count_erasable(tenant, id) > 0 {
         return Some(format!(
             "it has conversations; run izar contexts remove {id} --all"
         ));
     }
     config
-        .any_key_of(id)
+        .any_active_key(id)
         .map(|key| format!("it has keys; run izar keys revoke {}", key.id))
 }
 
-async fn remove(
-    control: &Control,
+async fn propose_removal(
+    control: &ControlApi,
     name: &str,
-    removal: Removal,
-    obstacle: Option<String>,
-) -> Result<Json<Removed>, Error> {
-    let is_default =
-        (name == DEFAULT).then(|| "commands use it when they name no other".to_owned());
-    if let Some(reason) = is_default.or(obstacle) {
+    removal: TenantOrProjectRemoval,
+    blocker: Option<String>,
+) -> Result<Json<TenantOrProjectRemovalResponse>, Error> {
+    let is_default = (name == DEFAULT_TENANT_AND_PROJECT)
+        .then(|| "commands use it when they name no other".to_owned());
+    if let Some(reason) = is_default.or(blocker) {
         return Err(Error::Conflict(format!("cannot remove {name}: {reason}")));
     }
-    let expected = vec![Expected::Empty(removal.clone())];
-    control.order_if(expected, Command::Remove(removal)).await?;
-    Ok(Json(Removed {
+    let precondition = vec![CommandPrecondition::Empty(removal.clone())];
+    control
+        .propose_if_unchanged(precondition, Command::Remove(removal))
+        .await?;
+    Ok(Json(TenantOrProjectRemovalResponse {
         removed: name.to_owned(),
     }))
 }

@@ -6,19 +6,22 @@ use izar_admin_types::access::Revoke;
 use izar_common::tls::Revocation;
 use izar_state::command::Command;
 
-use super::Shared;
+use super::ControlApiState;
 use super::error::Error;
-use super::orders::{JsonBody, read};
+use super::proposals::{JsonBody, read_json};
 
 pub async fn revoke(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     body: JsonBody<Revoke>,
 ) -> Result<Json<Revocation>, Error> {
-    let order = read(body).await?;
-    let revocation = control.parts.peers.revocation_before(&order.newest);
+    let request = read_json(body).await?;
+    let revocation = control
+        .deps
+        .quic_endpoint
+        .revocation_before(&request.newest);
     let revocation = revocation.map_err(|error| Error::Invalid(format!("newest: {error:#}")))?;
     control
-        .order(Command::RevokeCertificates(revocation.clone()))
+        .propose(Command::RevokeCertificates(revocation.clone()))
         .await?;
     log::info!(role:% = revocation.role, node:% = revocation.node; "revoked the older certificates of a node");
     Ok(Json(revocation))

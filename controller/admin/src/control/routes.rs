@@ -11,41 +11,42 @@ use axum::middleware::from_fn_with_state;
 use izar_state::access::policy::Policy;
 
 use super::error::Error;
-use super::roles::{self, Role};
+use super::roles::{self, AdminRole};
 use super::{
-    Control, Shared, acts, agents, alerts, audit, backup, cache, clock, controllers, deploy, disks,
-    download, drain, explain, filters, gpus, guards, history, keys, knowledge, leaks, level,
-    listings, logs, model_routes, models, objects, options, overview, providers, pulls, reader,
-    redeploy, removals, revocations, separation, sites, sizing, storage, tenants, traffic, usage,
-    users,
+    ControlApi, ControlApiState, acts, agents, alerts, audit, backup, backup_history, cache, clock,
+    controllers, deploy, disks, document_reader, download, drain, explain, filters, gpus, guards,
+    keys, knowledge, leaks, level, listings, logs, model_routes, models, objects, options,
+    overview, providers, pulls, redeploy, removals, revocations, separation, sites, sizing,
+    storage, tenants, traffic, usage, users,
 };
-use route::{Route, delete, get, post, put};
+use route::{AdminHttpRoute, delete, get, post, put};
 
-pub use openapi::document;
+pub use openapi::openapi_document;
 
 mod openapi;
 mod route;
 
-/// The routes. Requests must already carry their [`access::Administrator`].
-pub fn all(control: &Arc<Control>) -> Router {
-    let mut all = router(unguarded());
-    for (role, routes) in guarded() {
-        let guard = from_fn_with_state((control.clone(), role), roles::guard);
-        all = all.merge(router(routes).route_layer(guard));
+/// The routes. Requests must already carry their [`access::AdminIdentity`].
+pub fn build_router(control: &Arc<ControlApi>) -> Router {
+    let mut merged = router_for(routes_without_role());
+    for (role, routes) in routes_by_role() {
+        let authorization = from_fn_with_state((control.clone(), role), roles::authorize);
+        merged = merged.merge(router_for(routes).route_layer(authorization));
     }
-    all.fallback(unknown)
-        .method_not_allowed_fallback(unknown)
+    merged
+        .fallback(unknown_route)
+        .method_not_allowed_fallback(unknown_route)
         .with_state(control.clone())
 }
 
-fn router(routes: Vec<Route>) -> Router<Arc<Control>> {
+fn router_for(routes: Vec<AdminHttpRoute>) -> Router<Arc<ControlApi>> {
     routes.into_iter().fold(Router::new(), |router, route| {
         router.route(route.path, route.handler)
     })
 }
 
 /// The routes for callers who may have no role.
-fn unguarded() -> Vec<Route> {
+fn routes_without_role() -> Vec<AdminHttpRoute> {
     vec![get(
         "/v1/whoami",
         roles::whoami,
@@ -54,17 +55,17 @@ fn unguarded() -> Vec<Route> {
 }
 
 /// The other routes, by the role that they need. `None` means any role.
-fn guarded() -> [(Option<Role>, Vec<Route>); 4] {
+fn routes_by_role() -> [(Option<AdminRole>, Vec<AdminHttpRoute>); 4] {
     [
-        (None, reading()),
-        (Some(Role::System), system()),
-        (Some(Role::Security), security()),
-        (Some(Role::Audit), auditing()),
+        (None, any_role_routes()),
+        (Some(AdminRole::System), system_routes()),
+        (Some(AdminRole::Security), security_routes()),
+        (Some(AdminRole::Audit), audit_routes()),
     ]
 }
 
 #[rustfmt::skip]
-fn reading() -> Vec<Route> {
+fn any_role_routes() -> Vec<AdminHttpRoute> {
     vec![
         get("/v1/status", listings::status, "Shows this controller's state"),
         get("/v1/level", level::show, "Shows the feature level"),
@@ -72,11 +73,11 @@ fn reading() -> Vec<Route> {
         get("/v1/overview", overview::overview, "Shows the whole site"),
         get("/v1/alerts", alerts::list, "Lists alerts and silences"),
         get("/v1/alerts/rules", alerts::rules, "Lists the enabled rules"),
-        get("/v1/audit/key", audit::key, "Returns the public key of exports and proofs"),
-        get("/v1/audit/holds", audit::holds, "Lists legal holds"),
+        get("/v1/audit/key", audit::public_key, "Returns the public key of exports and proofs"),
+        get("/v1/audit/holds", audit::list_holds, "Lists legal holds"),
         get("/v1/keys", listings::keys, "Lists keys"),
         post("/v1/keys/identify", leaks::identify, "Finds a key by its secret"),
-        get("/v1/reader", reader::show, "Shows how the document reader is confined"),
+        get("/v1/reader", document_reader::show, "Shows how the document reader is confined"),
         get("/v1/knowledge", knowledge::list, "Lists the knowledge bases with their embedding models"),
         get("/v1/separation", separation::show, "Shows the separation of duties"),
         get("/v1/revocations", listings::revocations, "Lists revoked certificates"),
@@ -103,7 +104,7 @@ fn reading() -> Vec<Route> {
         get("/v1/sites/comparison", sites::compare, "Compares the data of both sites"),
         get("/v1/gpus", gpus::list, "Lists GPUs and repairs"),
         get("/v1/projects/{name}/contexts", usage::contexts, "Lists conversations"),
-        get("/v1/erasures", storage::progress, "Says whether erasures are complete"),
+        get("/v1/erasures", storage::show_erasure_progress, "Says whether erasures are complete"),
         get("/v1/master-key", storage::master_key, "Shows how far the replacement of the master key is"),
         get("/v1/damage", storage::damage, "Lists damaged data"),
         get("/v1/objects", objects::show, "Shows the object store"),
@@ -115,17 +116,17 @@ fn reading() -> Vec<Route> {
 }
 
 #[rustfmt::skip]
-fn system() -> Vec<Route> {
+fn system_routes() -> Vec<AdminHttpRoute> {
     vec![
-        get("/v1/backup", backup::backup, "Returns a new backup"),
-        post("/v1/backup", backup::kept, "Records where a backup was stored"),
-        get("/v1/backup/sent/{nonce}", backup::sent, "Says what a backup contained"),
-        get("/v1/backup/history", history::show, "Says which backups are from this site's history"),
+        get("/v1/backup", backup::create_backup, "Returns a new backup"),
+        post("/v1/backup", backup::record_stored_backup, "Records where a backup was stored"),
+        get("/v1/backup/sent/{nonce}", backup::sent_backup_report, "Says what a backup contained"),
+        get("/v1/backup/history", backup_history::show, "Says which backups are from this site's history"),
         get("/v1/backup/erasures", storage::erasures, "Returns the list of erasures, encrypted"),
         get("/v1/backup/segments", backup::segment_names, "Lists the audit segments to back up"),
-        get("/v1/backup/segments/{name}", backup::one_segment, "Returns an audit segment, encrypted"),
-        get("/v1/tenants/{name}/backup", storage::backup, "Returns a tenant's backup"),
-        put("/v1/tenants/{name}/backup", storage::restore, "Restores a tenant's backup"),
+        get("/v1/backup/segments/{name}", backup::get_segment, "Returns an audit segment, encrypted"),
+        get("/v1/tenants/{name}/backup", storage::backup_tenant, "Returns a tenant's backup"),
+        put("/v1/tenants/{name}/backup", storage::restore_tenant, "Restores a tenant's backup"),
         post("/v1/pulls", pulls::begin, "Begins or resumes sending a model's files"),
         delete("/v1/pulls", pulls::discard, "Deletes unfinished pulls"),
         put("/v1/pulls/{id}/{file}/{offset}", pulls::append, "Appends to a file of a pull"),
@@ -147,7 +148,7 @@ fn system() -> Vec<Route> {
         put("/v1/routes/{name}/weights", model_routes::set_weights, "Changes the weights of a route's targets"),
         delete("/v1/routes/{name}", model_routes::remove, "Removes a route or an alias"),
         get("/v1/deployments/{name}/logs", logs::show, "Returns the workers' last log lines"),
-        get("/v1/agents/{name}/support", logs::support, "Returns an agent's part of a support bundle"),
+        get("/v1/agents/{name}/support", logs::support_bundle, "Returns an agent's part of a support bundle"),
         delete("/v1/agents/{name}", agents::forget_agent, "Removes an agent from this controller's list"),
         put("/v1/agents/{name}/standing", agents::set_standing, "Cordons, drains or uncordons an agent"),
         delete("/v1/agents/{name}/workers", agents::evict, "Stops the workers of a draining agent"),
@@ -157,7 +158,7 @@ fn system() -> Vec<Route> {
         post("/v1/gpus/release", gpus::release, "Returns a GPU to service"),
         post("/v1/sites/{name}/lost", sites::declare_lost, "Declares the other site lost"),
         post("/v1/sites/adopt/{life}", sites::adopt, "Adopts a life of the other site"),
-        post("/v1/sites/drill", sites::drill, "Starts a drill"),
+        post("/v1/sites/drill", sites::start_drill, "Starts a drill"),
         post("/v1/alerts/silence", alerts::silence, "Silences a rule"),
         post("/v1/alerts/unsilence", alerts::unsilence, "Ends a silence"),
         post("/v1/alerts/test", alerts::test, "Sends a test notification"),
@@ -165,7 +166,7 @@ fn system() -> Vec<Route> {
         delete("/v1/cache", cache::clear_all, "Empties the answer cache"),
         delete("/v1/tenants/{name}/cache", cache::clear_tenant, "Empties a tenant's answer cache"),
         post("/v1/drain", drain::drain, "Drains this controller")
-            .reads::<drain::Order>(),
+            .request_body::<drain::DrainControllerRequest>(),
         post("/v1/undrain", drain::undrain, "Cancels the drain"),
         put("/v1/level/hold", level::hold, "Holds the feature level"),
         delete("/v1/level/hold", level::release, "Releases the feature level"),
@@ -173,13 +174,13 @@ fn system() -> Vec<Route> {
 }
 
 #[rustfmt::skip]
-fn security() -> Vec<Route> {
+fn security_routes() -> Vec<AdminHttpRoute> {
     vec![
         post("/v1/keys", keys::create_key, "Creates a key, and returns its secret once"),
         post("/v1/keys/revoke", leaks::revoke, "Revokes a key by its secret"),
         delete("/v1/keys/{id}", keys::delete_key, "Removes a revoked key"),
         put("/v1/keys/{id}/policy", keys::set_policy, "Changes the given scopes and quotas; null lifts one")
-            .reads::<Policy>(),
+            .request_body::<Policy>(),
         put("/v1/keys/{id}/note", keys::set_note, "Changes a key's note"),
         post("/v1/keys/{id}/rotate", keys::rotate, "Gives a pair a second secret"),
         post("/v1/keys/{id}/retire", keys::retire, "Withdraws a pair's older secret"),
@@ -197,10 +198,10 @@ fn security() -> Vec<Route> {
         put("/v1/separation", separation::set, "Turns the separation of duties on or off"),
         post("/v1/revocations", revocations::revoke, "Revokes a node's older certificates"),
         put("/v1/tenants/{name}", tenants::put_tenant, "Creates or changes a tenant"),
-        delete("/v1/tenants/{name}", removals::tenant, "Removes a tenant without projects"),
+        delete("/v1/tenants/{name}", removals::remove_tenant, "Removes a tenant without projects"),
         delete("/v1/tenants/{name}/contexts", usage::erase_tenant, "Erases a tenant's data"),
         put("/v1/projects/{name}", tenants::put_project, "Creates or changes a project"),
-        delete("/v1/projects/{name}", removals::project, "Removes an empty project"),
+        delete("/v1/projects/{name}", removals::remove_project, "Removes an empty project"),
         delete("/v1/projects/{name}/contexts", usage::delete_contexts, "Erases one conversation or all"),
         delete("/v1/projects/{name}/data", usage::erase_project, "Erases a project's data"),
         post("/v1/projects/{name}/users/erase", users::erase, "Erases an end user's stored turns"),
@@ -208,27 +209,27 @@ fn security() -> Vec<Route> {
 }
 
 #[rustfmt::skip]
-fn auditing() -> Vec<Route> {
+fn audit_routes() -> Vec<AdminHttpRoute> {
     vec![
         get("/v1/acts", acts::list, "Lists what administrators changed"),
         post("/v1/keys/{id}/approve", keys::approve, "Approves a pending key"),
-        get("/v1/sites/audit", sites::audit, "Returns a segment of both sites' trails"),
+        get("/v1/sites/audit", sites::audit_segment, "Returns a segment of both sites' trails"),
         get("/v1/audit/records", audit::search, "Searches the trail"),
         post("/v1/audit/records", users::search, "Searches the trail for an end user's turns"),
         post("/v1/projects/{name}/users/export", users::export, "Returns a page of an end user's stored turns"),
         get("/v1/audit/export", audit::export, "Exports the trail, signed"),
         get("/v1/audit/proofs/{id}", audit::prove, "Proves that a request is in the trail"),
-        get("/v1/audit/texts/{id}", audit::texts, "Returns a request's body and answer"),
+        get("/v1/audit/texts/{id}", audit::read_texts, "Returns a request's body and answer"),
         get("/v1/audit/digest", audit::digest, "Returns the digest that records have for a text"),
-        put("/v1/audit/holds/{name}", audit::hold, "Places a legal hold"),
-        delete("/v1/audit/holds/{name}", audit::release, "Ends a legal hold"),
+        put("/v1/audit/holds/{name}", audit::place_hold, "Places a legal hold"),
+        delete("/v1/audit/holds/{name}", audit::release_hold, "Ends a legal hold"),
     ]
 }
 
-async fn metrics(Extract(control): Shared) -> String {
-    control.parts.metrics.render()
+async fn metrics(Extract(control): ControlApiState) -> String {
+    control.deps.metrics.render()
 }
 
-async fn unknown(method: Method, uri: Uri) -> Error {
+async fn unknown_route(method: Method, uri: Uri) -> Error {
     Error::NotFound(format!("there is no {method} {}", uri.path()))
 }

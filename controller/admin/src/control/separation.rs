@@ -8,26 +8,27 @@ use std::time::Duration;
 
 use axum::extract::State as Extract;
 use axum::{Extension, Json};
-use izar_admin_types::access::{Administrator, Separation};
+use izar_admin_types::access::{AdminIdentity, DutySeparationStatus};
 use izar_common::wire::{Tagged, level};
-use izar_state::access::policy::{Operation, Policy};
-use izar_state::access::safeguards::Safeguards;
-use izar_state::command::{Command, Effect};
-use izar_state::expected::Expected;
-use izar_state::{KeyStatus, State};
+use izar_state::access::policy::{ApiOperation, Policy};
+use izar_state::access::safeguards::AdminSafeguards;
+use izar_state::command::{AdminCallEffect, Command};
+use izar_state::preconditions::CommandPrecondition;
+use izar_state::{ApiKeyStatus, ReplicatedState};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::error::Error;
-use super::orders::{JsonBody, read};
-use super::roles::Role;
-use super::{Control, Shared};
+use super::proposals::{JsonBody, read_json};
+use super::roles::AdminRole;
+use super::{ControlApi, ControlApiState};
 
 /// The operations that reach nothing of what a project has stored, not even through an adapter.
-pub(super) const WITHOUT_DATA: [Operation; 2] = [Operation::Models, Operation::Usage];
+pub(super) const OPERATIONS_WITHOUT_DATA_ACCESS: [ApiOperation; 2] =
+    [ApiOperation::Models, ApiOperation::Usage];
 
 /// How long the first key of a cluster waits for the feature level, which rises just after the start.
-const LEVEL_WAIT: Duration = Duration::from_secs(5);
+const FEATURE_LEVEL_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -36,37 +37,37 @@ pub(super) struct Change {
     enabled: bool,
 }
 
-pub(super) async fn show(Extract(control): Shared) -> Json<Separation> {
-    let config = control.parts.raft.config().borrow().clone();
+pub(super) async fn show(Extract(control): ControlApiState) -> Json<DutySeparationStatus> {
+    let config = control.deps.raft.config().borrow().clone();
     let mixed = config.keys.values().filter(|key| {
-        key.status == KeyStatus::Active
+        key.status == ApiKeyStatus::Active
             && !key.roles.is_empty()
-            && opens_data(&pending(), &key.policy)
+            && grants_data_access(&pending_policy(), &key.policy)
     });
-    Json(Separation {
-        enabled: control.is_separated(),
+    Json(DutySeparationStatus {
+        enabled: control.has_duty_separation(),
         mixed_keys: mixed.map(|key| key.id.clone()).collect(),
     })
 }
 
 pub(super) async fn set(
-    Extract(control): Shared,
-    Extension(caller): Extension<Administrator>,
+    Extract(control): ControlApiState,
+    Extension(caller): Extension<AdminIdentity>,
     body: JsonBody<Change>,
-) -> Result<Json<Separation>, Error> {
-    let Change { enabled } = read(body).await?;
+) -> Result<Json<DutySeparationStatus>, Error> {
+    let Change { enabled } = read_json(body).await?;
     if !enabled {
-        control.current().await?;
+        control.current_config().await?;
         control
             .require_both_roles(&caller, "turning separation off", "ask root")
             .await?;
     }
-    control.order(command(enabled)).await?;
+    control.propose(set_separation_command(enabled)).await?;
     Ok(show(Extract(control)).await)
 }
 
 /// The policy of a key that waits for approval. No other call can empty the list of operations.
-pub(super) fn pending() -> Policy {
+pub(super) fn pending_policy() -> Policy {
     Policy {
         operations: Some(Vec::new()),
         ..Policy::default()
@@ -74,43 +75,49 @@ pub(super) fn pending() -> Policy {
 }
 
 /// Whether `after` allows an operation on data that `before` does not.
-pub(super) fn opens_data(before: &Policy, after: &Policy) -> bool {
+pub(super) fn grants_data_access(before: &Policy, after: &Policy) -> bool {
     match (&before.operations, &after.operations) {
         (None, _) => false,
         (Some(_), None) => true,
-        (Some(_), Some(new)) => new
-            .iter()
-            .any(|one| !before.allows(*one) && !WITHOUT_DATA.contains(one)),
+        (Some(_), Some(new)) => new.iter().any(|operation| {
+            !before.allows(*operation) && !OPERATIONS_WITHOUT_DATA_ACCESS.contains(operation)
+        }),
     }
 }
 
-fn command(separation: bool) -> Command {
-    Command::SetSafeguards(Tagged(Safeguards { separation }))
+fn set_separation_command(separation: bool) -> Command {
+    Command::SetSafeguards(Tagged(AdminSafeguards { separation }))
 }
 
-impl Control {
+impl ControlApi {
     /// Whether separation is on, or will be with the first key.
-    pub(super) fn is_separated(&self) -> bool {
-        let stored = self.parts.raft.config().borrow().safeguards.clone();
+    pub(super) fn has_duty_separation(&self) -> bool {
+        let stored = self.deps.raft.config().borrow().safeguards.clone();
         stored.map_or_else(
-            || self.parts.raft.state().read(State::is_new),
+            || self.deps.raft.state().read(ReplicatedState::is_new_cluster),
             |rules| rules.separation,
         )
     }
 
     /// Turns separation on if the cluster is new. One that stays at the first feature level cannot store
     /// that, and `izar doctor` then says that it is off.
-    pub(super) async fn separate_new_cluster(&self) -> Result<(), Error> {
-        let raft = &self.parts.raft;
-        let is_ready = |state: &State| !state.is_new() || state.usable_level() >= level::SECOND;
-        let mut applied = raft.applied();
+    pub(super) async fn enable_separation_if_new(&self) -> Result<(), Error> {
+        let raft = &self.deps.raft;
+        let is_ready = |state: &ReplicatedState| {
+            !state.is_new_cluster() || state.usable_level() >= level::FEATURE_LEVEL_2
+        };
+        let mut applied = raft.watch_applied_index();
         let ready =
             async { while !raft.state().read(is_ready) && applied.changed().await.is_ok() {} };
-        if tokio::time::timeout(LEVEL_WAIT, ready).await.is_ok() && raft.state().read(State::is_new)
+        if tokio::time::timeout(FEATURE_LEVEL_WAIT_TIMEOUT, ready)
+            .await
+            .is_ok()
+            && raft.state().read(ReplicatedState::is_new_cluster)
         {
             // An administrator may be turning it off at this moment.
-            let level = raft.state().read(State::usable_level);
-            let command = command(true).expecting(vec![Expected::NoSafeguards], level);
+            let level = raft.state().read(ReplicatedState::usable_level);
+            let command = set_separation_command(true)
+                .with_preconditions(vec![CommandPrecondition::NoSafeguards], level);
             raft.propose(command).await?;
         }
         Ok(())
@@ -119,18 +126,19 @@ impl Control {
     /// Refuses and records an `act` of the security role, if it also needs the audit role.
     pub(super) async fn require_both_roles(
         &self,
-        caller: &Administrator,
+        caller: &AdminIdentity,
         act: &str,
         advice: &str,
     ) -> Result<(), Error> {
-        if caller.roles.contains(&Role::Audit) || !self.is_separated() {
+        if caller.roles.contains(&AdminRole::Audit) || !self.has_duty_separation() {
             return Ok(());
         }
         let reason = format!(
             "{act} needs the audit role too, which {} does not have",
             caller.name
         );
-        self.note(Effect::Refused(reason.clone())).await;
-        Err(Error::Role(format!("{reason}; {advice}")))
+        self.try_record_act(AdminCallEffect::Refused(reason.clone()))
+            .await;
+        Err(Error::MissingRole(format!("{reason}; {advice}")))
     }
 }

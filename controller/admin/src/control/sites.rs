@@ -5,25 +5,27 @@ use std::sync::Weak;
 use axum::Json;
 use axum::extract::{Path, State as Extract};
 use izar_admin_types as view;
-use izar_admin_types::sites::{Comparison, LONGEST_DRILL_S, Overview, Page};
-use izar_cluster::sites::protocol::Question;
+use izar_admin_types::sites::{
+    AuditSegmentPage, DigestComparison, MAX_DRILL_DURATION_S, SitesOverview,
+};
+use izar_cluster::sites::protocol::PartnerStatusQuery;
 use izar_common::id::SiteId;
-use izar_consensus::store::Reader;
-use izar_state::audit::{self, Event};
-use izar_state::command::{Command, Rejection};
-use izar_state::sites::{Fault, Life, Order, Refusal, Replication};
+use izar_consensus::store::StoreReader;
+use izar_state::audit::{self, AuditEvent};
+use izar_state::command::{Command, CommandRejection};
+use izar_state::sites::{CrossSiteRejection, DrillFault, ReplicationMode, SiteCommand, SiteLife};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::error::Error;
-use super::listings::{Asked, query};
-use super::orders::{JsonBody, in_range, read};
-use super::{Control, Shared};
+use super::listings::{QueryParams, parse_query};
+use super::proposals::{JsonBody, check_range, read_json};
+use super::{ControlApi, ControlApiState};
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-pub(super) struct PageQuery {
+pub(super) struct AuditSegmentQuery {
     from: u64,
     stale: bool,
 }
@@ -32,33 +34,35 @@ pub(super) struct PageQuery {
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "admin.control.sites.StartDrill")]
 pub(super) struct StartDrill {
-    fault: Fault,
+    fault: DrillFault,
     seconds: u32,
 }
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
-pub(super) struct Lost {
+pub(super) struct DeclareSiteLostResponse {
     lost: String,
 }
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
-pub(super) struct Adopted {
+pub(super) struct AdoptSiteLifeResponse {
     site: String,
     life: String,
 }
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
-pub(super) struct Drilled {
+pub(super) struct StartDrillResponse {
     site: String,
 }
 
-pub(super) async fn overview(Extract(control): Shared) -> Json<Overview> {
-    let (sites, state) = (&control.parts.sites, control.parts.raft.state());
-    let statuses = sites.inquire::<view::Status>(Question::Status).await;
-    Json(Overview {
+pub(super) async fn overview(Extract(control): ControlApiState) -> Json<SitesOverview> {
+    let (sites, state) = (&control.deps.sites, control.deps.raft.state());
+    let statuses = sites
+        .query_all::<view::ControllerStatus>(PartnerStatusQuery::Status)
+        .await;
+    Json(SitesOverview {
         site: state.read(|state| state.site().clone()),
         partner: sites.report(),
         partner_status: statuses
@@ -68,118 +72,128 @@ pub(super) async fn overview(Extract(control): Shared) -> Json<Overview> {
     })
 }
 
-pub(super) async fn compare(Extract(control): Shared) -> Result<Json<Comparison>, Error> {
-    control.partner()?;
-    Ok(Json(control.parts.sites.compare().await?))
+pub(super) async fn compare(
+    Extract(control): ControlApiState,
+) -> Result<Json<DigestComparison>, Error> {
+    control.partner_site()?;
+    Ok(Json(control.deps.sites.compare_digests().await?))
 }
 
 pub(super) async fn declare_lost(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
-) -> Result<Json<Lost>, Error> {
-    let site = control.partner()?;
+) -> Result<Json<DeclareSiteLostResponse>, Error> {
+    let site = control.partner_site()?;
     if name != site.as_str() {
         return Err(Error::Invalid(format!(
             "`{name}` is not the other site, which is {site}"
         )));
     }
-    if control.parts.sites.is_partner_alive() {
+    if control.deps.sites.is_partner_alive() {
         return Err(Error::Conflict(format!(
             "site {site} is not lost: one of its controllers answers. Switch all of them off first"
         )));
     }
     control
-        .order(Command::Sites(Order::DeclareLost(site.clone())))
+        .propose(Command::Sites(SiteCommand::DeclareLost(site.clone())))
         .await?;
     log::warn!(site:%; "the other site was declared lost");
-    Ok(Json(Lost { lost: site.into() }))
+    Ok(Json(DeclareSiteLostResponse { lost: site.into() }))
 }
 
-/// Accepts a life of the other site that waits for an operator, in place of the current one.
+/// Adopts a life of the other site that waits for an operator, in place of the current one.
 pub(super) async fn adopt(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(digits): Path<String>,
-) -> Result<Json<Adopted>, Error> {
-    const WHERE: &str = "izar sites lists the lives that wait to be adopted";
-    let site = control.partner()?;
+) -> Result<Json<AdoptSiteLifeResponse>, Error> {
+    const LIST_SITE_LIVES_HINT: &str = "izar sites lists the lives that wait to be adopted";
+    let site = control.partner_site()?;
     let life = u64::from_str_radix(&digits, 16)
-        .map(Life)
-        .map_err(|_| Error::Invalid(format!("a life has 16 hexadecimal digits; {WHERE}")))?;
-    let order = control.parts.sites.adoption(life).await?.ok_or_else(|| {
+        .map(SiteLife)
+        .map_err(|_| {
+            Error::Invalid(format!(
+                "a life has 16 hexadecimal digits; {LIST_SITE_LIVES_HINT}"
+            ))
+        })?;
+    let request = control.deps.sites.prepare_adoption(life).await?.ok_or_else(|| {
         Error::Conflict(format!(
-            "life {life} of site {site} does not answer, or has no quorum; {WHERE}"
+            "life {life} of site {site} does not answer, or has no quorum; {LIST_SITE_LIVES_HINT}"
         ))
     })?;
-    control.order(Command::Sites(order)).await?;
+    control.propose(Command::Sites(request)).await?;
     log::warn!(site:%, life:%; "an operator adopted a life of the other site");
-    Ok(Json(Adopted {
+    Ok(Json(AdoptSiteLifeResponse {
         site: site.into(),
         life: life.to_string(),
     }))
 }
 
-/// Answers when the fault begins.
-pub(super) async fn drill(
-    Extract(control): Shared,
+/// Responds when the fault begins.
+pub(super) async fn start_drill(
+    Extract(control): ControlApiState,
     body: JsonBody<StartDrill>,
-) -> Result<Json<Drilled>, Error> {
-    let (site, StartDrill { fault, seconds }) = (control.partner()?, read(body).await?);
-    in_range("seconds", seconds, 1, LONGEST_DRILL_S as u32)?;
-    control.parts.sites.drill(fault, seconds.into()).await?;
+) -> Result<Json<StartDrillResponse>, Error> {
+    let (site, StartDrill { fault, seconds }) = (control.partner_site()?, read_json(body).await?);
+    check_range("seconds", seconds, 1, MAX_DRILL_DURATION_S as u32)?;
     control
-        .note_local("serving", &format!("drill at site {site}"))
+        .deps
+        .sites
+        .request_drill(fault, seconds.into())
+        .await?;
+    control
+        .try_record_local_act("serving", &format!("drill at site {site}"))
         .await;
-    Ok(Json(Drilled { site: site.into() }))
+    Ok(Json(StartDrillResponse { site: site.into() }))
 }
 
-pub(super) async fn audit(
-    Extract(control): Shared,
-    asked: Asked<PageQuery>,
-) -> Result<Json<Page>, Error> {
-    let PageQuery { from, stale } = query(asked)?;
-    let disk = control.trail(stale).await?;
-    super::audit::blocking(move || page(&disk, from))
+pub(super) async fn audit_segment(
+    Extract(control): ControlApiState,
+    query: QueryParams<AuditSegmentQuery>,
+) -> Result<Json<AuditSegmentPage>, Error> {
+    let AuditSegmentQuery { from, stale } = parse_query(query)?;
+    let store_reader = control.audit_reader(stale).await?;
+    super::audit::read_blocking(move || read_segment_page(&store_reader, from))
         .await
         .map(Json)
 }
 
-/// Answers a question from the other site.
-pub(super) fn inform(control: &Weak<Control>, question: Question) -> Value {
+/// Responds to a status query from the other site.
+pub(super) fn handle_partner_query(control: &Weak<ControlApi>, query: PartnerStatusQuery) -> Value {
     control
         .upgrade()
-        .map_or(Value::Null, |control| match question {
-            Question::Status => json!(control.status()),
-            Question::Erasures => json!(control.erasure_progress()),
-            Question::MasterKey => json!(control.parts.rotation.site()),
-            Question::Explain(turn) => json!(control.parts.turns.explain(turn)),
+        .map_or(Value::Null, |control| match query {
+            PartnerStatusQuery::Status => json!(control.status()),
+            PartnerStatusQuery::Erasures => json!(control.erasure_progress()),
+            PartnerStatusQuery::MasterKey => json!(control.deps.rotation.site_key_holders()),
+            PartnerStatusQuery::Explain(turn) => json!(control.deps.turns.explain(turn)),
         })
 }
 
-impl Control {
+impl ControlApi {
     /// The name of the other site.
-    pub(super) fn partner(&self) -> Result<SiteId, Rejection> {
+    pub(super) fn partner_site(&self) -> Result<SiteId, CommandRejection> {
         let site = self
-            .parts
+            .deps
             .raft
             .state()
             .read(|state| Some(state.partner()?.site.clone()));
-        Ok(site.ok_or(Refusal::NoPartner)?)
+        Ok(site.ok_or(CrossSiteRejection::NoPartner)?)
     }
 
     /// Refuses to promise replication without a second site.
-    pub(super) fn check_replicated(&self, wanted: Option<Replication>) -> Result<(), Error> {
-        if wanted > Some(Replication::Async) {
-            self.partner()
+    pub(super) fn check_replicated(&self, mode: Option<ReplicationMode>) -> Result<(), Error> {
+        if mode > Some(ReplicationMode::Async) {
+            self.partner_site()
                 .map_err(|error| Error::Invalid(format!("replicated: {error}")))?;
         }
         Ok(())
     }
 
     pub(super) fn check_site(&self, site: &SiteId) -> Result<(), Error> {
-        let own = self.parts.raft.state().read(|state| state.site().clone());
-        let known: Vec<String> = [own]
+        let local_site = self.deps.raft.state().read(|state| state.site().clone());
+        let known: Vec<String> = [local_site]
             .into_iter()
-            .chain(self.partner())
+            .chain(self.partner_site())
             .map(String::from)
             .collect();
         if known.contains(&site.to_string()) {
@@ -192,8 +206,8 @@ impl Control {
     }
 }
 
-fn page(disk: &Reader, from: u64) -> anyhow::Result<Page> {
-    let (trail, mut page) = (disk.trail()?, Page::default());
+fn read_segment_page(store_reader: &StoreReader, from: u64) -> anyhow::Result<AuditSegmentPage> {
+    let (trail, mut page) = (store_reader.audit_trail()?, AuditSegmentPage::default());
     let mut segments = trail
         .segments
         .iter()
@@ -208,7 +222,7 @@ fn page(disk: &Reader, from: u64) -> anyhow::Result<Page> {
     for frame in audit::frames(&bytes) {
         let frame = frame?;
         if frame.is_envelope()
-            && let Event::Envelope { life, frames } = frame.record()?.what
+            && let AuditEvent::Envelope { life, frames } = frame.record()?.what
         {
             for copy in audit::frames(&frames) {
                 page.push(Some(life.to_string()), copy?)?;

@@ -7,159 +7,173 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Path, Query, State as Extract};
-use izar_common::draft::Draft;
+use izar_common::draft::DraftMethod;
 use izar_common::engines::EngineKind;
-use izar_common::wire::agent::{Device, EngineOptions, Quant};
+use izar_common::wire::agent::{ComputeDevice, EngineOptions, WeightQuantization};
 use izar_common::wire::level;
-use izar_scheduler::cards;
-use izar_scheduler::disks::{Disk, Need};
-use izar_scheduler::fleet::{AgentView, Fleet, Unsized};
-use izar_scheduler::planner::{self, Beside};
-use izar_scheduler::sizing::hardware::Hardware;
-use izar_scheduler::sizing::report::{Given, Report};
-use izar_scheduler::sizing::{self, Choice, Open, advice};
-use izar_sizing::Footprint;
-use izar_state::{Config, Deployment, Model, State};
+use izar_scheduler::disks::{DiskRequirement, ModelDiskSpace};
+use izar_scheduler::fleet::{AgentView, FleetView, UnknownFootprint};
+use izar_scheduler::gpu_inventory;
+use izar_scheduler::planner::{self, CountedWorkers};
+use izar_scheduler::sizing::hardware::ServerHardware;
+use izar_scheduler::sizing::report::{SizingInputs, SizingReport};
+use izar_scheduler::sizing::{self, AutoSizedOptions, SizingChoice, advice};
+use izar_sizing::ModelFootprint;
+use izar_state::{Deployment, RegisteredModel, ReplicatedConfig, ReplicatedState};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use super::deploy::draft;
 use super::error::Error;
-use super::listings::query;
+use super::listings::parse_query;
 use super::models::find_model;
-use super::{Control, Shared};
+use super::{ControlApi, ControlApiState};
 
 /// How long a deployment waits for its model's headers, and for agents that have just connected.
-const SURVEY_TIMEOUT: Duration = Duration::from_secs(8);
-const SURVEY_POLL: Duration = Duration::from_millis(50);
+const SIZING_INPUTS_TIMEOUT: Duration = Duration::from_secs(8);
+const CUDA_CHECK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The largest cache that a CPU gets by default while no agent's memory is known.
-const BLIND_CACHE_BYTES: u64 = 2 << 30;
+/// The largest KV cache that a CPU gets by default while no agent's memory is known.
+const MAX_FALLBACK_KV_CACHE_BYTES: u64 = 2 << 30;
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub struct Question {
+pub struct SizingPlanQuery {
     gpus: Option<String>,
-    quant: Option<Quant>,
+    quant: Option<WeightQuantization>,
     max_context: Option<u32>,
     max_batch: Option<u32>,
     /// As in an order to deploy.
     draft: Option<String>,
 }
 
-/// A deployment that is being fitted.
-struct Fitting<'a> {
-    config: &'a Config,
-    fleet: &'a Fleet,
+/// Fits the options of one deployment to the fleet's memory.
+struct DeploymentSizer<'a> {
+    config: &'a ReplicatedConfig,
+    fleet: &'a FleetView,
     deployment: &'a Deployment,
-    footprint: &'a Footprint,
+    footprint: &'a ModelFootprint,
 }
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
-pub struct Servers {
-    servers: Vec<Hardware>,
-    disks: Vec<Disk>,
+pub struct HardwareListResponse {
+    servers: Vec<ServerHardware>,
+    disks: Vec<ModelDiskSpace>,
 }
 
 /// `GET /v1/hardware`.
-pub async fn hardware(Extract(control): Shared) -> Json<Servers> {
-    Json(Servers {
-        servers: Hardware::of(&control.parts.agents.fleet()),
-        disks: control.disks(&[]).await,
+pub async fn hardware(Extract(control): ControlApiState) -> Json<HardwareListResponse> {
+    Json(HardwareListResponse {
+        servers: ServerHardware::of_fleet(&control.deps.agents.fleet()),
+        disks: control.model_disks(&[]).await,
     })
 }
 
 /// `GET /v1/models/{name}/plan`.
 pub async fn plan(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
-    asked: Result<Query<Question>, QueryRejection>,
-) -> Result<Json<Report>, Error> {
-    let Question {
+    query: Result<Query<SizingPlanQuery>, QueryRejection>,
+) -> Result<Json<SizingReport>, Error> {
+    let SizingPlanQuery {
         gpus,
         quant,
         max_context,
         max_batch,
         draft,
-    } = query(asked)?;
-    let config = control.config(true).await?;
+    } = parse_query(query)?;
+    let config = control.read_config(true).await?;
     let model = find_model(&name, &config)?;
     let kind = model.manifest.engine();
     if kind != EngineKind::Decoder {
-        let models = kind.capabilities().models;
+        let models = kind.capabilities().model_label;
         return Err(Error::Invalid(format!(
             "only language models need a plan; {models} take about the size of their files"
         )));
     }
-    let agents = &control.parts.agents;
+    let agents = &control.deps.agents;
     let footprint = agents
         .footprint(model)
         .await
         .map_err(|why| Error::Conflict(why.to_string()))?;
-    let draft = draft::parse(draft.as_deref().unwrap_or("none"), &config)?;
-    let mut footprint = Footprint::clone(&footprint);
-    if let Some(Draft::Model { revision, .. }) = &draft {
-        let small = &config.models[revision];
-        draft::check_model(&control, model, small).await?;
-        let small = agents
-            .footprint(small)
+    let draft = draft::parse_method(draft.as_deref().unwrap_or("none"), &config)?;
+    let mut footprint = ModelFootprint::clone(&footprint);
+    if let Some(DraftMethod::Model { revision, .. }) = &draft {
+        let draft_model = &config.models[revision];
+        draft::check_model(&control, model, draft_model).await?;
+        let draft_model = agents
+            .footprint(draft_model)
             .await
             .map_err(|why| Error::Conflict(why.to_string()))?;
-        footprint = footprint.with_draft(Some(small));
+        footprint = footprint.with_draft(Some(draft_model));
     }
     let hardware = match gpus {
         Some(gpus) => vec![
             gpus.parse()
                 .map_err(|why| Error::Invalid(format!("gpus: {why}")))?,
         ],
-        None => Hardware::of(&agents.fleet()),
+        None => ServerHardware::of_fleet(&agents.fleet()),
     };
-    let given = Given {
+    let inputs = SizingInputs {
         quant,
         max_context,
         max_batch,
-        uses_draft_layers: draft == Some(Draft::Mtp),
-        level: Some(control.parts.raft.state().read(State::usable_level)),
+        uses_draft_layers: draft == Some(DraftMethod::Mtp),
+        feature_level: Some(
+            control
+                .deps
+                .raft
+                .state()
+                .read(ReplicatedState::usable_level),
+        ),
     };
-    let mut report = Report::new(&footprint, hardware, given).map_err(Error::Invalid)?;
+    let mut report = SizingReport::new(&footprint, hardware, inputs).map_err(Error::Invalid)?;
     let files = &model.manifest.files;
     // The small files are left out, as in a plan before the import.
     let weights = files.iter().filter(|file| !file.name.ends_with(".json"));
     let file_bytes = weights.map(|file| file.bytes).sum();
-    report.disks = Some(Need::new(file_bytes, control.disks(files).await));
+    report.disks = Some(DiskRequirement::new(
+        file_bytes,
+        control.model_disks(files).await,
+    ));
     Ok(Json(report))
 }
 
-impl Control {
-    /// The fleet, once it knows what a deployment of this model depends on.
-    pub(super) async fn survey(&self, model: &Model, draft: Option<&Model>) -> Fleet {
-        let agents = &self.parts.agents;
-        let is_new = |view: &AgentView| view.connected && cards::is_unchecked(view);
-        let learn = async {
+impl ControlApi {
+    /// The fleet, once the models' footprints and the agents' CUDA checks are known, or after a timeout.
+    pub(super) async fn fleet_for_sizing(
+        &self,
+        model: &RegisteredModel,
+        draft: Option<&RegisteredModel>,
+    ) -> FleetView {
+        let agents = &self.deps.agents;
+        let is_check_pending =
+            |view: &AgentView| view.connected && gpu_inventory::is_cuda_check_pending(view);
+        let gather_inputs = async {
             // The fleet keeps the result.
             for model in std::iter::once(model).chain(draft) {
                 let _ = agents.footprint(model).await;
             }
-            while agents.fleet().agents.values().any(is_new) {
-                sleep(SURVEY_POLL).await;
+            while agents.fleet().agents.values().any(is_check_pending) {
+                sleep(CUDA_CHECK_POLL_INTERVAL).await;
             }
         };
         if model.manifest.engine() == EngineKind::Decoder {
-            let _ = timeout(SURVEY_TIMEOUT, learn).await;
+            let _ = timeout(SIZING_INPUTS_TIMEOUT, gather_inputs).await;
         }
         agents.fleet()
     }
 }
 
-/// Chooses the open options of a language model's deployment. Returns them, and what its operator
-/// should know. If nothing fits, that is an error only with `must_fit`: servers may join later.
-pub(super) fn complete(
-    config: &Config,
-    fleet: &Fleet,
+/// Chooses the options that a language model's deployment leaves open. Returns them, and notes for the operator. If
+/// nothing fits, that is an error only with `must_fit`: servers may join later.
+pub(super) fn choose_engine_options(
+    config: &ReplicatedConfig,
+    fleet: &FleetView,
     deployment: &Deployment,
-    open: Open,
+    auto: AutoSizedOptions,
     must_fit: bool,
 ) -> Result<(EngineOptions, Vec<String>), Error> {
     let failed = |engine, why: String| match must_fit {
@@ -170,10 +184,10 @@ pub(super) fn complete(
     let footprint = match fleet
         .footprints
         .get(&deployment.revision)
-        .unwrap_or(&Err(Unsized::Unread))
+        .unwrap_or(&Err(UnknownFootprint::Pending))
     {
         Ok(footprint) => &fleet
-            .footprint_with(&deployment.revision, &engine)
+            .footprint_with_draft(&deployment.revision, &engine)
             .unwrap_or(Cow::Borrowed(footprint)),
         Err(why) => {
             return failed(
@@ -193,33 +207,36 @@ pub(super) fn complete(
             ),
         );
     }
-    let fitting = Fitting {
+    let sizer = DeploymentSizer {
         config,
         fleet,
         deployment,
         footprint,
     };
-    let choice = fitting
-        .choose(open, Beside::OtherDeployments)
-        .or_else(|| fitting.choose(open, Beside::Nothing));
+    let choice = sizer
+        .choose(auto, CountedWorkers::OtherDeployments)
+        .or_else(|| sizer.choose(auto, CountedWorkers::Nothing));
     if let Some(choice) = choice {
         let notes = [
-            fitting.rounding(&choice),
-            fitting.format_note(&choice, open.level),
-            fitting.context_note(&choice),
+            sizer.quantization_note(&choice),
+            sizer.format_note(&choice, auto.feature_level),
+            sizer.context_note(&choice),
         ];
         return Ok((choice.engine, notes.into_iter().flatten().collect()));
     }
 
-    let single = EngineOptions {
+    let unsplit = EngineOptions {
         split: 1,
         ..engine.clone()
     };
-    if !fitting.room(&single, Beside::Nothing).is_empty() {
-        return failed(engine, fitting.shortfall(open));
+    if !sizer
+        .memory_per_replica(&unsplit, CountedWorkers::Nothing)
+        .is_empty()
+    {
+        return failed(engine, sizer.describe_shortfall(auto));
     }
     if must_fit {
-        let why = planner::unmet(config, fleet, deployment)
+        let why = planner::unplaced_reason(config, fleet, deployment)
             .unwrap_or("no agent states its memory".into());
         return failed(
             engine,
@@ -228,51 +245,56 @@ pub(super) fn complete(
             ),
         );
     }
-    if open.cache && engine.device == Device::Cpu {
-        engine.cache_bytes = sizing::host_cache(footprint, &engine, BLIND_CACHE_BYTES);
+    if auto.cache && engine.device == ComputeDevice::Cpu {
+        engine.cache_bytes =
+            sizing::host_cache_bytes(footprint, &engine, MAX_FALLBACK_KV_CACHE_BYTES);
     }
-    let choice = Choice {
-        cache_bytes: engine.cache_budget(),
+    let choice = SizingChoice {
+        cache_bytes: engine.kv_cache_budget(),
         engine,
     };
-    let note = (choice.cache_bytes > 0).then(|| fitting.context_note(&choice));
+    let note = (choice.cache_bytes > 0).then(|| sizer.context_note(&choice));
     Ok((choice.engine, Vec::from_iter(note.flatten())))
 }
 
-impl Fitting<'_> {
-    fn room(&self, engine: &EngineOptions, beside: Beside) -> Vec<u64> {
+impl DeploymentSizer<'_> {
+    fn memory_per_replica(&self, engine: &EngineOptions, counted: CountedWorkers) -> Vec<u64> {
         let deployment = Deployment {
             engine: engine.clone(),
             ..self.deployment.clone()
         };
-        planner::room(self.config, self.fleet, &deployment, beside)
+        planner::memory_per_replica(self.config, self.fleet, &deployment, counted)
     }
 
-    fn choose(&self, open: Open, beside: Beside) -> Option<Choice> {
-        sizing::choose(self.footprint, &self.deployment.engine, open, |engine| {
-            self.room(engine, beside)
+    fn choose(&self, auto: AutoSizedOptions, counted: CountedWorkers) -> Option<SizingChoice> {
+        sizing::choose_options(self.footprint, &self.deployment.engine, auto, |engine| {
+            self.memory_per_replica(engine, counted)
         })
     }
 
-    /// Says so if a choice has less precision than the deployment would have had.
-    fn rounding(&self, choice: &Choice) -> Option<String> {
+    /// A note for the operator if a choice has less precision than the deployment would have had.
+    fn quantization_note(&self, choice: &SizingChoice) -> Option<String> {
         let best = self.deployment.engine.quant;
-        let rounded = match choice.engine.quant {
+        let quantized = match choice.engine.quant {
             quant if quant == best => return None,
-            Quant::Int4 => "4 bits (int4), which makes answers noticeably worse".to_owned(),
-            Quant::Int4Experts => "8 bits, and the routed experts to 4 (int4-experts)".to_owned(),
+            WeightQuantization::Int4 => {
+                "4 bits (int4), which makes answers noticeably worse".to_owned()
+            }
+            WeightQuantization::Int4Experts => {
+                "8 bits, and the routed experts to 4 (int4-experts)".to_owned()
+            }
             quant => quant.to_string(),
         };
         Some(format!(
-            "nothing better fits the free memory, so the weights are rounded to {rounded}; see izar models plan for what {best} needs"
+            "nothing better fits the free memory, so the weights are rounded to {quantized}; see izar models plan for what {best} needs"
         ))
     }
 
-    /// Says so if the format does not suit the model.
-    fn format_note(&self, choice: &Choice, level: u16) -> Option<String> {
-        match (choice.engine.quant, self.footprint.has_experts()) {
-            (Quant::Int4, true) if !self.footprint.is_int4() => {
-                let when = match level < level::THIRD {
+    /// A note for the operator if the quantization format does not suit the model.
+    fn format_note(&self, choice: &SizingChoice, level: u16) -> Option<String> {
+        match (choice.engine.quant, self.footprint.is_moe()) {
+            (WeightQuantization::Int4, true) if !self.footprint.is_int4() => {
+                let when = match level < level::FEATURE_LEVEL_3 {
                     true => ", and needs feature level 3 (see izar level)",
                     false => "",
                 };
@@ -280,30 +302,35 @@ impl Fitting<'_> {
                     "int4 also rounds attention and shared experts to 4 bits; --quant int4-experts keeps them at 8{when}"
                 ))
             }
-            (Quant::Int4Experts, false) => {
+            (WeightQuantization::Int4Experts, false) => {
                 Some("the model has no routed experts, so all its weights get 8 bits".to_owned())
             }
             _ => None,
         }
     }
 
-    /// Says what context remains, if the cache does not hold a full one, and what would hold it.
-    fn context_note(&self, choice: &Choice) -> Option<String> {
+    /// Says what context length remains, if the KV cache does not hold a full one, and what would hold it.
+    fn context_note(&self, choice: &SizingChoice) -> Option<String> {
         let (footprint, engine) = (self.footprint, &choice.engine);
-        let cache = footprint.cache(engine);
-        let tokens = cache.tokens(choice.cache_bytes);
-        let context = footprint.context(engine);
+        let kv_cache = footprint.kv_cache(engine);
+        let tokens = kv_cache.tokens(choice.cache_bytes);
+        let context = footprint.max_context(engine);
         if tokens >= context {
             return None;
         }
-        let split = |beside| {
-            advice::full_context_split(footprint, choice, |engine| self.room(engine, beside))
+        let split = |counted| {
+            advice::full_context_split(footprint, choice, |engine| {
+                self.memory_per_replica(engine, counted)
+            })
         };
-        let remedy = if engine.cache_budget() > 0 {
-            format!("--cache-mib {}", cache.bytes_for(context).div_ceil(1 << 20))
-        } else if let Some(split) = split(Beside::OtherDeployments) {
+        let remedy = if engine.kv_cache_budget() > 0 {
+            format!(
+                "--cache-mib {}",
+                kv_cache.bytes_for(context).div_ceil(1 << 20)
+            )
+        } else if let Some(split) = split(CountedWorkers::OtherDeployments) {
             format!("--split {split}")
-        } else if let Some(split) = split(Beside::Nothing) {
+        } else if let Some(split) = split(CountedWorkers::Nothing) {
             format!("--split {split}, once that many GPUs are free")
         } else {
             "more GPU memory than a connected server has".to_owned()
@@ -319,9 +346,15 @@ impl Fitting<'_> {
     }
 
     /// Says that the model fits no server, by how much, and what would.
-    fn shortfall(&self, open: Open) -> String {
-        let room = |engine: &EngineOptions| self.room(engine, Beside::Nothing);
-        let why = advice::shortfall(self.footprint, &self.deployment.engine, open, room);
+    fn describe_shortfall(&self, auto: AutoSizedOptions) -> String {
+        let available_memory =
+            |engine: &EngineOptions| self.memory_per_replica(engine, CountedWorkers::Nothing);
+        let why = advice::describe_shortfall(
+            self.footprint,
+            &self.deployment.engine,
+            auto,
+            available_memory,
+        );
         format!("the model does not fit any connected server: {why}")
     }
 }

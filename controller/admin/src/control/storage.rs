@@ -10,36 +10,36 @@ use axum::body::Body;
 use axum::extract::{Path, State as Extract};
 use axum::response::Response;
 use futures_util::StreamExt;
-use izar_admin_types::master_key::Replacement;
-use izar_admin_types::storage::{Damage, Imported, Progress};
+use izar_admin_types::master_key::KeyRotationStatus;
+use izar_admin_types::storage::{DamageReport, ErasureProgress, TenantRestoreResult};
 use izar_backup::{erasures, tenant};
 use izar_cluster::kms;
-use izar_cluster::sites::protocol::Question;
+use izar_cluster::sites::protocol::PartnerStatusQuery;
 use izar_common::id::{ProjectId, TenantId};
 use izar_common::seal::MasterKey;
 use izar_common::tasks::spawn_blocking;
-use izar_consensus::pieces::{Given, give};
+use izar_consensus::chunk_pipe::{ChunkReader, spawn_chunk_writer};
 use izar_consensus::scrub;
-use izar_state::base::text::TextId;
-use izar_state::command::{Rejection, import_exchanges, import_part};
-use izar_state::items::Class;
-use izar_state::items::objects::Queue;
+use izar_state::base::text::SealedTextId;
+use izar_state::command::{CommandRejection, import_exchanges, import_part};
+use izar_state::items::ItemCategory;
+use izar_state::items::objects::ObjectTaskQueue;
 use tokio::sync::mpsc;
 
-use super::backup::streamed;
+use super::backup::streaming_response;
 use super::error::Error;
-use super::{Control, Shared};
+use super::{ControlApi, ControlApiState};
 
-/// The longest pause in an upload.
-const STALL: Duration = Duration::from_secs(60);
+/// The longest wait for the next chunk of an uploaded backup.
+const RESTORE_UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// `GET /v1/damage`.
-pub(super) async fn damage(Extract(control): Shared) -> Result<Json<Damage>, Error> {
-    let parts = &control.parts;
-    let found = scrub::damage(
-        parts.raft.clone(),
-        parts.data_dir.clone(),
-        parts.store.clone(),
+pub(super) async fn damage(Extract(control): ControlApiState) -> Result<Json<DamageReport>, Error> {
+    let deps = &control.deps;
+    let found = scrub::collect_damage(
+        deps.raft.clone(),
+        deps.data_dir.clone(),
+        deps.blob_store.clone(),
     )
     .await;
     found
@@ -48,85 +48,99 @@ pub(super) async fn damage(Extract(control): Shared) -> Result<Json<Damage>, Err
 }
 
 /// `GET /v1/master-key`.
-pub(super) async fn master_key(Extract(control): Shared) -> Json<Replacement> {
-    Json(control.parts.rotation.status().await)
+pub(super) async fn master_key(Extract(control): ControlApiState) -> Json<KeyRotationStatus> {
+    Json(control.deps.rotation.status().await)
 }
 
 /// `GET /v1/erasures`.
-pub(super) async fn progress(Extract(control): Shared) -> Result<Json<Progress>, Error> {
-    control.parts.raft.durable().await?;
+pub(super) async fn show_erasure_progress(
+    Extract(control): ControlApiState,
+) -> Result<Json<ErasureProgress>, Error> {
+    control.deps.raft.wait_for_flush().await?;
     let mut progress = control.erasure_progress();
-    if control.partner().is_ok() {
-        let answers = control
-            .parts
+    if control.partner_site().is_ok() {
+        let responses = control
+            .deps
             .sites
-            .inquire::<Progress>(Question::Erasures)
+            .query_all::<ErasureProgress>(PartnerStatusQuery::Erasures)
             .await;
-        let is_complete = |(_, there): &(_, Progress)| {
-            there.objects_deleted != Some(false)
-                && there.storage_usable
-                && there.log_purged
-                && there.confirmed_by_partner
-                && there.listed_with_backups
+        let is_complete = |(_, partner_progress): &(_, ErasureProgress)| {
+            partner_progress.objects_deleted != Some(false)
+                && partner_progress.storage_usable
+                && partner_progress.log_purged
+                && partner_progress.confirmed_by_partner
+                && partner_progress.listed_with_backups
         };
-        progress.confirmed_by_partner &= !answers.is_empty() && answers.iter().all(is_complete);
+        progress.confirmed_by_partner &= !responses.is_empty() && responses.iter().all(is_complete);
     }
     Ok(Json(progress))
 }
 
-impl Control {
+impl ControlApi {
     /// How far erasures have got, without asking the other site.
-    pub(super) fn erasure_progress(&self) -> Progress {
-        let site = self.parts.monitor.snapshots().borrow().clone();
-        // A controller that does not answer may still have everything.
-        let indexes_purged = site
+    pub(super) fn erasure_progress(&self) -> ErasureProgress {
+        let snapshot = self.deps.monitor.snapshots().borrow().clone();
+        // A controller that does not respond may still have everything.
+        let indexes_purged = snapshot
             .controllers
             .iter()
-            .filter(|(node, _)| **node != self.parts.raft.origin().node)
-            .filter_map(|(_, reading)| reading.as_ref().map_or(Some(0), |it| it.indexes_purged))
-            .fold(self.parts.knowledge.purged().load(Relaxed), u64::min);
-        self.parts.raft.state().read(|state| Progress {
-            storage_usable: !self.parts.raft.texts().may_hold_erased(),
-            log_purged: !state.log_has_erased()
+            .filter(|(node, _)| **node != self.deps.raft.origin().node)
+            .filter_map(|(_, reading)| {
+                reading
+                    .as_ref()
+                    .map_or(Some(0), |reading| reading.indexes_purged)
+            })
+            .fold(
+                self.deps.knowledge.purged_erasure_index().load(Relaxed),
+                u64::min,
+            );
+        self.deps.raft.state().read(|state| ErasureProgress {
+            storage_usable: !self.deps.raft.texts().may_hold_erased(),
+            log_purged: !state.log_has_erased_texts()
                 && !state.has_pending_erasures()
-                && indexes_purged >= state.last_erasure(),
+                && indexes_purged >= state.last_erasure_index(),
             listed_with_backups: state
                 .last_backup()
-                .is_none_or(|backup| backup.applied >= state.last_erasure()),
+                .is_none_or(|backup| backup.applied >= state.last_erasure_index()),
             objects_deleted: (!state.spaces().is_empty()).then(|| {
-                !state.has_pending_erasures() && state.count_object_tasks(Queue::FileDeletions) == 0
+                !state.has_pending_erasures()
+                    && state.count_object_tasks(ObjectTaskQueue::FileDeletions) == 0
             }),
             confirmed_by_partner: state.unacknowledged_erasures() == 0,
         })
     }
 }
 
-/// `GET /v1/backup/erasures`: the sealed list.
-pub(super) async fn erasures(Extract(control): Shared) -> Response {
-    let stored = control.parts.raft.state().read(izar_state::State::detached);
-    streamed(give(move |out| {
-        erasures::write(stored.erasures(), &control.parts.master_key, out).map(drop)
+/// `GET /v1/backup/erasures`: the sealed list of erasures.
+pub(super) async fn erasures(Extract(control): ControlApiState) -> Response {
+    let state_copy = control
+        .deps
+        .raft
+        .state()
+        .read(izar_state::ReplicatedState::detached_copy);
+    streaming_response(spawn_chunk_writer(move |out| {
+        erasures::write(state_copy.erasures(), &control.deps.master_key, out).map(drop)
     }))
 }
 
 /// `GET /v1/tenants/{name}/backup`.
-pub(super) async fn backup(
-    Extract(control): Shared,
+pub(super) async fn backup_tenant(
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
 ) -> Result<Response, Error> {
     control.refuse_in_drill()?;
-    let (tenant, projects) = find(&control, &name).await?;
-    let place = control.backup_place()?;
-    control.note_local("idle", "backup started").await;
-    Ok(streamed(give(move |out| {
-        let _place = place;
-        let objects = &control.parts.objects;
+    let (tenant, projects) = find_tenant(&control, &name).await?;
+    let permit = control.try_acquire_backup_permit()?;
+    control.try_record_local_act("idle", "backup started").await;
+    Ok(streaming_response(spawn_chunk_writer(move |out| {
+        let _permit = permit;
+        let objects = &control.deps.objects;
         let runtime = tokio::runtime::Handle::current();
         tenant::write(
-            &control.parts.raft,
+            &control.deps.raft,
             &tenant,
             &projects,
-            &control.parts.master_key,
+            &control.deps.master_key,
             |part, sealed| Ok(runtime.block_on(objects.full_text(part, sealed))?),
             out,
         )
@@ -134,39 +148,42 @@ pub(super) async fn backup(
 }
 
 /// The items that a restore counts: as for an erasure, those that users see as a whole.
-const COUNTED: [Class; 5] = [
-    Class::File,
-    Class::Store,
-    Class::Job,
-    Class::Adapter,
-    Class::BatchJob,
+const RESTORE_COUNTED_CATEGORIES: [ItemCategory; 5] = [
+    ItemCategory::File,
+    ItemCategory::Store,
+    ItemCategory::Job,
+    ItemCategory::Adapter,
+    ItemCategory::BatchJob,
 ];
 
 /// `PUT /v1/tenants/{name}/backup`. If it fails halfway, it can be repeated.
-pub(super) async fn restore(
-    Extract(control): Shared,
+pub(super) async fn restore_tenant(
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
     body: Body,
-) -> Result<Json<Imported>, Error> {
-    let (tenant, _) = find(&control, &name).await?;
-    let _place = control.backup_place()?;
-    let ((pieces, given), (put, batches)) = (Given::queue(), mpsc::channel(1));
-    let key = control.parts.master_key.clone();
+) -> Result<Json<TenantRestoreResult>, Error> {
+    let (tenant, _) = find_tenant(&control, &name).await?;
+    let _permit = control.try_acquire_backup_permit()?;
+    let ((chunk_sender, upload), (batch_sender, batches)) =
+        (ChunkReader::channel(), mpsc::channel(1));
+    let key = control.deps.master_key.clone();
 
     let receiving = async move {
         let mut body = body.into_data_stream();
-        while let Ok(Some(Ok(piece))) = tokio::time::timeout(STALL, body.next()).await {
+        while let Ok(Some(Ok(chunk))) =
+            tokio::time::timeout(RESTORE_UPLOAD_IDLE_TIMEOUT, body.next()).await
+        {
             // After an error, the rest is still read, so that the client gets to see the error.
-            let _ = pieces.send(piece).await;
+            let _ = chunk_sender.send(chunk).await;
         }
     };
     let reading = spawn_blocking(move || {
-        tenant::read(given, &tenant, &key, |mut batch| {
-            adopt(&key, &tenant, &mut batch)?;
-            Ok(put.blocking_send(batch)?)
+        tenant::read(upload, &tenant, &key, |mut batch| {
+            reseal_batch(&key, &tenant, &mut batch)?;
+            Ok(batch_sender.blocking_send(batch)?)
         })
     });
-    let ((), read, imported) = tokio::join!(receiving, reading, import(&control, batches));
+    let ((), read, imported) = tokio::join!(receiving, reading, import_batches(&control, batches));
 
     let imported = imported?;
     read.expect("reading does not panic")
@@ -174,52 +191,60 @@ pub(super) async fn restore(
     Ok(Json(imported))
 }
 
-/// A backup may be from the time of the previous master key.
-fn adopt(key: &MasterKey, tenant: &TenantId, batch: &mut tenant::Batch) -> Result<(), kms::Error> {
+/// Reseals a batch under the current master key, because a backup may be from the time of the previous one.
+fn reseal_batch(
+    key: &MasterKey,
+    tenant: &TenantId,
+    batch: &mut tenant::TenantRestoreBatch,
+) -> Result<(), kms::Error> {
     match batch {
-        tenant::Batch::Wipe(_) => Ok(()),
-        tenant::Batch::Part(part, sealed) => kms::adopt(key, tenant, part.text(), sealed),
-        tenant::Batch::Exchanges(all) => all.iter_mut().try_for_each(|(exchange, sealed)| {
-            kms::adopt(key, tenant, TextId::exchange(exchange.turn), sealed)
-        }),
+        tenant::TenantRestoreBatch::Wipe(_) => Ok(()),
+        tenant::TenantRestoreBatch::ItemPart(part, sealed) => {
+            kms::reseal_incoming(key, tenant, part.text_id(), sealed)
+        }
+        tenant::TenantRestoreBatch::Exchanges(all) => {
+            all.iter_mut().try_for_each(|(exchange, sealed)| {
+                kms::reseal_incoming(key, tenant, SealedTextId::exchange(exchange.turn), sealed)
+            })
+        }
     }
 }
 
-async fn import(
-    control: &Control,
-    mut batches: mpsc::Receiver<tenant::Batch>,
-) -> Result<Imported, Error> {
-    let mut imported = Imported::default();
+async fn import_batches(
+    control: &ControlApi,
+    mut batches: mpsc::Receiver<tenant::TenantRestoreBatch>,
+) -> Result<TenantRestoreResult, Error> {
+    let mut imported = TenantRestoreResult::default();
     let mut wipes = Vec::new();
     let mut item_names = BTreeSet::new();
     while let Some(batch) = batches.recv().await {
         let batch = match batch {
-            tenant::Batch::Wipe(wipe) => {
+            tenant::TenantRestoreBatch::Wipe(wipe) => {
                 wipes.push(wipe);
                 continue;
             }
-            tenant::Batch::Exchanges(batch) => batch,
-            tenant::Batch::Part(part, sealed) => {
-                if COUNTED.contains(&part.item.kind.class()) {
-                    item_names.insert(part.item.name());
+            tenant::TenantRestoreBatch::Exchanges(batch) => batch,
+            tenant::TenantRestoreBatch::ItemPart(part, sealed) => {
+                if RESTORE_COUNTED_CATEGORIES.contains(&part.item.kind.category()) {
+                    item_names.insert(part.item.qualified_id());
                 }
-                super::objects::wait_for_room(control).await?;
-                let _room = control
-                    .parts
+                super::objects::wait_for_upload_backlog(control).await?;
+                let _reservation = control
+                    .deps
                     .raft
-                    .reserve(Some(&part.item.tenant), sealed.len())
+                    .reserve_disk_space(Some(&part.item.tenant), sealed.len())
                     .await?;
-                control.order(import_part(&wipes, *part, sealed)).await?;
+                control.propose(import_part(&wipes, *part, sealed)).await?;
                 continue;
             }
         };
         let tenant = batch.first().map(|(exchange, _)| &exchange.tenant);
         let bytes = batch.iter().map(|(_, sealed)| sealed.len()).sum();
-        let _room = control.parts.raft.reserve(tenant, bytes).await?;
+        let _reservation = control.deps.raft.reserve_disk_space(tenant, bytes).await?;
         control
-            .order(import_exchanges(&wipes, batch.clone()))
+            .propose(import_exchanges(&wipes, batch.clone()))
             .await?;
-        control.parts.raft.state().read(|state| {
+        control.deps.raft.state().read(|state| {
             for (exchange, _) in &batch {
                 let chain = state
                     .context(&exchange.project, exchange.link.context, 0)
@@ -232,7 +257,7 @@ async fn import(
         });
     }
     for (project, id) in item_names {
-        let state = control.parts.raft.state();
+        let state = control.deps.raft.state();
         let counts = imported.items.get_or_insert_default();
         match state.read(|state| state.item(&project, id).is_some()) {
             true => counts.restored += 1,
@@ -243,14 +268,14 @@ async fn import(
 }
 
 /// A tenant and its projects.
-pub(super) async fn find(
-    control: &Control,
+pub(super) async fn find_tenant(
+    control: &ControlApi,
     name: &str,
 ) -> Result<(TenantId, Vec<ProjectId>), Error> {
     let tenant = TenantId::new(name).map_err(|error| Error::Invalid(format!("name: {error}")))?;
-    let config = control.current().await?;
+    let config = control.current_config().await?;
     if !config.tenants.contains_key(&tenant) {
-        return Err(Rejection::UnknownTenant(tenant).into());
+        return Err(CommandRejection::UnknownTenant(tenant).into());
     }
     let projects = config
         .projects

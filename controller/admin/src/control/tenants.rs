@@ -4,25 +4,27 @@ use axum::Json;
 use axum::extract::{Path, State as Extract};
 use izar_admin_types::WithDisplayName;
 use izar_cluster::kms;
-use izar_common::chat::Class;
+use izar_common::chat::PriorityClass;
 use izar_common::id::{ProjectId, TenantId};
-use izar_state::access::caching::Caching;
+use izar_state::access::caching::AnswerCacheMode;
 use izar_state::access::policy::Policy;
-use izar_state::access::tenants::{DEADLINE_LIMIT_MS, DEFAULT, Named, WEIGHT_LIMIT};
+use izar_state::access::tenants::{
+    DEFAULT_TENANT_AND_PROJECT, DisplayNameOwner, MAX_DEADLINE_MS, MAX_TENANT_WEIGHT,
+};
 use izar_state::command::Command;
-use izar_state::expected::Expected;
-use izar_state::sites::Replication;
-use izar_state::{Config, Project, Tenant, calendar};
+use izar_state::preconditions::CommandPrecondition;
+use izar_state::sites::ReplicationMode;
+use izar_state::{Project, ReplicatedConfig, Tenant, calendar};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::error::Error;
-use super::orders::{JsonBody, in_range, read, repeating};
-use super::policy::{self, Changes};
-use super::{Control, Shared};
+use super::policy::{self, PolicyPatch};
+use super::proposals::{JsonBody, check_range, read_json, retry_on_conflict};
+use super::{ControlApi, ControlApiState};
 
 /// The longest time that conversations can be kept: ten years.
-const CONTEXT_HOURS: u32 = 87_600;
+const MAX_CONTEXT_RETENTION_HOURS: u32 = 87_600;
 
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -36,7 +38,7 @@ pub struct PutTenant {
     context_mib: Option<u32>,
     /// An absolute path, or `default` for the data directory.
     storage: Option<String>,
-    replicated: Option<Replication>,
+    replicated: Option<ReplicationMode>,
     /// The label of a key in the KMS, or `none`.
     kms_key: Option<String>,
 }
@@ -49,103 +51,110 @@ pub struct PutProject {
     /// A name for people, in any script, of up to 100 characters. An empty one removes it.
     display_name: Option<String>,
     tenant: Option<TenantId>,
-    class: Option<Class>,
+    class: Option<PriorityClass>,
     deadline_ms: Option<u32>,
     available: Option<bool>,
-    replicated: Option<Replication>,
-    cache: Option<Caching>,
+    replicated: Option<ReplicationMode>,
+    cache: Option<AnswerCacheMode>,
     audit_texts: Option<bool>,
     #[serde(default)]
     #[schemars(with = "Policy")]
-    policy: Changes,
+    policy: PolicyPatch,
 }
 
 pub async fn put_tenant(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
     body: JsonBody<PutTenant>,
 ) -> Result<Json<WithDisplayName<Tenant>>, Error> {
     let id = TenantId::new(&name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
-    let order = read(body).await?;
-    control.check_replicated(order.replicated)?;
-    let tenant = repeating(|| change_tenant(&control, id.clone(), order.clone())).await?;
+    let request = read_json(body).await?;
+    control.check_replicated(request.replicated)?;
+    let tenant = retry_on_conflict(|| change_tenant(&control, id.clone(), request.clone())).await?;
     log::info!(tenant:% = tenant.id, weight = tenant.weight; "tenant changed");
     Ok(Json(control.tenant_view(&tenant)))
 }
 
-async fn change_tenant(control: &Control, id: TenantId, order: PutTenant) -> Result<Tenant, Error> {
-    let was = control.current().await?.tenants.get(&id).cloned();
-    let expected = vec![Expected::Tenant(id.clone(), was.clone().map(Box::new))];
-    let mut tenant = was.unwrap_or_else(|| Tenant::new(id));
-    if let Some(weight) = order.weight {
-        tenant.weight = in_range("weight", weight, 1, WEIGHT_LIMIT)?;
+async fn change_tenant(
+    control: &ControlApi,
+    id: TenantId,
+    request: PutTenant,
+) -> Result<Tenant, Error> {
+    let old = control.current_config().await?.tenants.get(&id).cloned();
+    let precondition = vec![CommandPrecondition::Tenant(
+        id.clone(),
+        old.clone().map(Box::new),
+    )];
+    let mut tenant = old.unwrap_or_else(|| Tenant::new(id));
+    if let Some(weight) = request.weight {
+        tenant.weight = check_range("weight", weight, 1, MAX_TENANT_WEIGHT)?;
     }
-    if let Some(zone) = order.time_zone {
+    if let Some(zone) = request.time_zone {
         let unknown = format!("time_zone: `{zone}` is unknown; use a name such as Asia/Shanghai");
-        tenant.time_zone = calendar::zone_name(&zone).ok_or(Error::Invalid(unknown))?;
+        tenant.time_zone = calendar::canonical_zone_name(&zone).ok_or(Error::Invalid(unknown))?;
     }
-    if let Some(hours) = order.context_hours {
-        tenant.context_hours = in_range("context_hours", hours, 1, CONTEXT_HOURS)?;
+    if let Some(hours) = request.context_hours {
+        tenant.context_hours = check_range("context_hours", hours, 1, MAX_CONTEXT_RETENTION_HOURS)?;
     }
-    if let Some(mib) = order.context_mib {
+    if let Some(mib) = request.context_mib {
         tenant.context_mib = mib;
     }
-    if let Some(storage) = order.storage {
+    if let Some(storage) = request.storage {
         tenant.storage = tokio::task::block_in_place(|| check_storage(storage))?;
     }
-    if let Some(label) = order.kms_key {
-        in_range(
+    if let Some(label) = request.kms_key {
+        check_range(
             "the length of kms_key",
             label.len() as u32,
             1,
-            kms::LABEL_BYTES as u32,
+            kms::MAX_KEY_LABEL_BYTES as u32,
         )?;
         tenant.kms_key = (label != "none").then_some(label);
         if let Some(label) = &tenant.kms_key {
-            control.parts.keyring.check(label).await?;
+            control.deps.keyring.check_key(label).await?;
         }
     }
-    tenant.replicated = order.replicated.unwrap_or(tenant.replicated);
-    let named = Named::Tenant(tenant.id.clone());
-    let renaming = control.renaming(named, order.display_name.as_deref())?;
+    tenant.replicated = request.replicated.unwrap_or(tenant.replicated);
+    let owner = DisplayNameOwner::Tenant(tenant.id.clone());
+    let rename_command = control.display_name_command(owner, request.display_name.as_deref())?;
     control
-        .order_if(expected, Command::PutTenant(tenant.clone()))
+        .propose_if_unchanged(precondition, Command::PutTenant(tenant.clone()))
         .await?;
-    if let Some(command) = renaming {
-        control.order(command).await?;
+    if let Some(command) = rename_command {
+        control.propose(command).await?;
     }
     Ok(tenant)
 }
 
 pub async fn put_project(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
     body: JsonBody<PutProject>,
 ) -> Result<Json<WithDisplayName<Project>>, Error> {
     let id = ProjectId::new(&name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
-    let order = read(body).await?;
-    control.check_replicated(order.replicated)?;
-    let project = repeating(|| change_project(&control, id.clone(), &order)).await?;
+    let request = read_json(body).await?;
+    control.check_replicated(request.replicated)?;
+    let project = retry_on_conflict(|| change_project(&control, id.clone(), &request)).await?;
     log::info!(project:% = project.id; "project changed");
     Ok(Json(control.project_view(&project)))
 }
 
 async fn change_project(
-    control: &Control,
+    control: &ControlApi,
     id: ProjectId,
-    order: &PutProject,
+    request: &PutProject,
 ) -> Result<Project, Error> {
-    let config = control.current().await?;
-    let was = config.projects.get(&id).cloned().map(Box::new);
-    let expected = vec![Expected::Project(id.clone(), was)];
-    let project = changed_project(id, order, &config)?;
-    let named = Named::Project(project.id.clone(), project.tenant.clone());
-    let renaming = control.renaming(named, order.display_name.as_deref())?;
+    let config = control.current_config().await?;
+    let old_project = config.projects.get(&id).cloned().map(Box::new);
+    let precondition = vec![CommandPrecondition::Project(id.clone(), old_project)];
+    let project = build_project(id, request, &config)?;
+    let owner = DisplayNameOwner::Project(project.id.clone(), project.tenant.clone());
+    let rename_command = control.display_name_command(owner, request.display_name.as_deref())?;
     control
-        .order_if(expected, Command::PutProject(project.clone()))
+        .propose_if_unchanged(precondition, Command::PutProject(project.clone()))
         .await?;
-    if let Some(command) = renaming {
-        control.order(command).await?;
+    if let Some(command) = rename_command {
+        control.propose(command).await?;
     }
     Ok(project)
 }
@@ -163,44 +172,48 @@ fn check_storage(storage: String) -> Result<Option<String>, Error> {
     Ok(Some(storage))
 }
 
-fn changed_project(id: ProjectId, order: &PutProject, config: &Config) -> Result<Project, Error> {
-    let default = || TenantId::new(DEFAULT).expect("a valid name");
-    let tenant = || order.tenant.clone().unwrap_or_else(default);
+fn build_project(
+    id: ProjectId,
+    request: &PutProject,
+    config: &ReplicatedConfig,
+) -> Result<Project, Error> {
+    let default = || TenantId::new(DEFAULT_TENANT_AND_PROJECT).expect("a valid name");
+    let tenant = || request.tenant.clone().unwrap_or_else(default);
     let mut project = config
         .projects
         .get(&id)
         // A name that passes to another tenant begins with the defaults.
-        .filter(|old| order.tenant.as_ref().is_none_or(|new| old.tenant == *new))
+        .filter(|old| request.tenant.as_ref().is_none_or(|new| old.tenant == *new))
         .cloned()
         .unwrap_or_else(|| Project::new(id, tenant()));
-    if let Some(class) = order.class {
+    if let Some(class) = request.class {
         project.class = class;
     }
-    if let Some(deadline_ms) = order.deadline_ms {
-        project.deadline_ms = in_range("deadline_ms", deadline_ms, 0, DEADLINE_LIMIT_MS)?;
+    if let Some(deadline_ms) = request.deadline_ms {
+        project.deadline_ms = check_range("deadline_ms", deadline_ms, 0, MAX_DEADLINE_MS)?;
     }
-    if let Some(available) = order.available {
+    if let Some(available) = request.available {
         project.available = available;
     }
-    project.replicated = order.replicated.unwrap_or(project.replicated);
-    project.cache = order.cache.unwrap_or(project.cache);
-    project.audit_texts = order.audit_texts.unwrap_or(project.audit_texts);
-    project.policy = policy::changed(&project.policy, &order.policy)?;
+    project.replicated = request.replicated.unwrap_or(project.replicated);
+    project.cache = request.cache.unwrap_or(project.cache);
+    project.audit_texts = request.audit_texts.unwrap_or(project.audit_texts);
+    project.policy = policy::apply_patch(&project.policy, &request.policy)?;
     Ok(project)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::orders::parse;
+    use crate::control::proposals::parse_json;
 
     #[test]
     fn missing_fields_leave_a_project_unchanged() {
-        let mut config = Config::default();
-        let change = |json: &str, config: &Config| {
-            changed_project(
+        let mut config = ReplicatedConfig::default();
+        let change = |json: &str, config: &ReplicatedConfig| {
+            build_project(
                 "desk".parse().unwrap(),
-                &parse(json.as_bytes()).unwrap(),
+                &parse_json(json.as_bytes()).unwrap(),
                 config,
             )
         };
@@ -212,7 +225,7 @@ mod tests {
                 new.deadline_ms,
                 new.available
             ),
-            ("default", Class::Urgent, 200, false)
+            ("default", PriorityClass::Urgent, 200, false)
         );
         config.projects.insert(new.id.clone(), new.clone());
         assert_eq!(

@@ -9,33 +9,35 @@ use std::ops::Range;
 
 use axum::Json;
 use axum::extract::State as Extract;
-use izar_admin_types::history::{ChangeKind, Changes, ServingChange, TrafficReport};
-use izar_admin_types::{TurnView, Turns};
-use izar_cluster::audit::turns::{self, Filter};
+use izar_admin_types::history::{
+    ServingChange, ServingChangeKind, ServingChangeList, TrafficReport,
+};
+use izar_admin_types::{TurnList, TurnView};
+use izar_cluster::audit::turns::{self, TurnSearchFilter};
 use izar_common::clock::wall_ms;
 use izar_common::id::{DeploymentId, TurnId};
-use izar_history::{History, Query, WEEK_MS};
-use izar_state::turns::Turn;
-use izar_state::{Config, State};
+use izar_history::{TrafficHistory, TrafficQuery, WEEK_MS};
+use izar_state::turns::TurnRecord;
+use izar_state::{ReplicatedConfig, ReplicatedState};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::audit::{blocking, time};
+use super::audit::{parse_time_field, read_blocking};
 use super::error::Error;
-use super::listings::{Asked, query};
-use super::orders::in_range;
-use super::{Control, Shared};
+use super::listings::{QueryParams, parse_query};
+use super::proposals::check_range;
+use super::{ControlApi, ControlApiState};
 
 /// The steps of a report by default, and at most: a week in steps of five minutes.
-const STEPS: u32 = 300;
-const STEP_LIMIT: u32 = 2_016;
+const DEFAULT_TRAFFIC_REPORT_STEPS: u32 = 300;
+const MAX_TRAFFIC_REPORT_STEPS: u32 = 2_016;
 /// The turns of a listing by default, and at most: all closed turns that the state remembers.
-const TURNS: usize = 100;
-const TURN_LIMIT: usize = izar_state::turns::REMEMBERED;
+const DEFAULT_LISTED_TURNS: usize = 100;
+const MAX_LISTED_TURNS: usize = izar_state::turns::MAX_CLOSED_TURNS;
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-pub(super) struct HistoryQuery {
+pub(super) struct TrafficHistoryQuery {
     /// A time, or a duration before now; by default a week ago.
     since: Option<String>,
     until: Option<String>,
@@ -49,7 +51,7 @@ pub(super) struct HistoryQuery {
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct TurnsQuery {
+pub(super) struct TurnListQuery {
     #[serde(default = "default_turns")]
     limit: usize,
     /// Only turns that are still running.
@@ -68,108 +70,116 @@ pub(super) struct TurnsQuery {
 }
 
 fn default_turns() -> usize {
-    TURNS
+    DEFAULT_LISTED_TURNS
 }
 
 pub(super) async fn history(
-    Extract(control): Shared,
-    asked: Asked<HistoryQuery>,
+    Extract(control): ControlApiState,
+    params: QueryParams<TrafficHistoryQuery>,
 ) -> Result<Json<TrafficReport>, Error> {
-    read(&control, query(asked)?, |history, config, query, now_ms| {
-        TrafficReport {
+    read_history(
+        &control,
+        parse_query(params)?,
+        |history, config, query, now_ms| TrafficReport {
             changes: relevant_changes(history, config, query, now_ms),
             ..history.report(query, now_ms)
-        }
-    })
+        },
+    )
     .await
 }
 
 pub(super) async fn changes(
-    Extract(control): Shared,
-    asked: Asked<HistoryQuery>,
-) -> Result<Json<Changes>, Error> {
-    read(&control, query(asked)?, |history, config, query, now_ms| {
-        Changes {
+    Extract(control): ControlApiState,
+    params: QueryParams<TrafficHistoryQuery>,
+) -> Result<Json<ServingChangeList>, Error> {
+    read_history(
+        &control,
+        parse_query(params)?,
+        |history, config, query, now_ms| ServingChangeList {
             changes: relevant_changes(history, config, query, now_ms),
             is_complete: history.is_complete(),
-        }
-    })
+        },
+    )
     .await
 }
 
 pub(super) async fn turns(
-    Extract(control): Shared,
-    asked: Asked<TurnsQuery>,
-) -> Result<Json<Turns>, Error> {
-    let asked = query(asked)?;
-    let limit = asked.limit;
-    if !(1..=TURN_LIMIT).contains(&limit) {
+    Extract(control): ControlApiState,
+    query: QueryParams<TurnListQuery>,
+) -> Result<Json<TurnList>, Error> {
+    let query = parse_query(query)?;
+    let limit = query.limit;
+    if !(1..=MAX_LISTED_TURNS).contains(&limit) {
         return Err(Error::Invalid(format!(
-            "limit: {limit} is not in 1..={TURN_LIMIT}"
+            "limit: {limit} is not in 1..={MAX_LISTED_TURNS}"
         )));
     }
-    let texts = [&asked.since, &asked.until, &asked.model, &asked.project];
-    let is_search = texts.iter().any(|it| it.is_some()) || asked.min_duration_ms.is_some();
-    let filter = Filter {
-        arrived_ms: period(asked.since, asked.until)?,
-        model: asked.model,
-        project: asked.project,
-        min_duration_ms: asked.min_duration_ms.unwrap_or(0),
+    let texts = [&query.since, &query.until, &query.model, &query.project];
+    let is_search = texts.iter().any(|it| it.is_some()) || query.min_duration_ms.is_some();
+    let filter = TurnSearchFilter {
+        arrived_ms: parse_period(query.since, query.until)?,
+        model: query.model,
+        project: query.project,
+        min_duration_ms: query.min_duration_ms.unwrap_or(0),
         now_ms: wall_ms(),
     };
 
-    control.caught_up(asked.stale).await?;
-    let is_wanted = |turn: &Turn| (!asked.open || turn.closed.is_none()) && filter.matches(turn);
-    let state = control.parts.raft.state();
-    let mut found = state.read(|state| remembered(state, &is_wanted, limit));
-    if is_search && !asked.open {
-        let recorded = search(&control, filter, limit, asked.stale).await?;
+    control.catch_up_unless_stale(query.stale).await?;
+    let is_wanted =
+        |turn: &TurnRecord| (!query.open || turn.closed.is_none()) && filter.matches(turn);
+    let state = control.deps.raft.state();
+    let mut found = state.read(|state| turns_in_state(state, &is_wanted, limit));
+    if is_search && !query.open {
+        let recorded = search_audited_turns(&control, filter, limit, query.stale).await?;
         found.turns.extend(recorded.turns);
         found.searched_since_ms = recorded.searched_since_ms;
     }
 
-    // The sort is stable, so of two views of a turn the state's stays.
-    let here = state.read(|state| state.site().clone());
-    let rank = |view: &TurnView| (Reverse(view.turn), view.site != here);
+    // The sort is stable, so of two views of a turn, the one from the state stays.
+    let local_site = state.read(|state| state.site().clone());
+    let rank = |view: &TurnView| (Reverse(view.turn), view.site != local_site);
     found.turns.sort_by_key(rank);
     found.turns.dedup_by_key(|view| rank(view));
     found.turns.truncate(limit);
     Ok(Json(found))
 }
 
-/// A turn of the last week that the state has forgotten.
-pub(super) async fn recorded(control: &Control, turn: TurnId) -> Result<Option<TurnView>, Error> {
-    let filter = Filter {
+/// Finds a turn of the last week in the audit trail, for when the state has forgotten it.
+pub(super) async fn find_audited_turn(
+    control: &ControlApi,
+    turn: TurnId,
+) -> Result<Option<TurnView>, Error> {
+    let filter = TurnSearchFilter {
         arrived_ms: turn.ms()..turn.ms() + 1,
         model: None,
         project: None,
         min_duration_ms: 0,
         now_ms: wall_ms(),
     };
-    let found = search(control, filter, TURN_LIMIT, true).await?;
+    let found = search_audited_turns(control, filter, MAX_LISTED_TURNS, true).await?;
     Ok(found.turns.into_iter().find(|view| view.turn == turn))
 }
 
-async fn search(
-    control: &Control,
-    mut filter: Filter,
+async fn search_audited_turns(
+    control: &ControlApi,
+    mut filter: TurnSearchFilter,
     limit: usize,
     stale: bool,
-) -> Result<Turns, Error> {
+) -> Result<TurnList, Error> {
     let oldest_ms = filter.now_ms.saturating_sub(WEEK_MS);
     filter.arrived_ms.start = filter.arrived_ms.start.max(oldest_ms);
-    let disk = control.trail(stale).await?;
-    let indexes = control.parts.audit.indexes();
-    blocking(move || turns::find(&disk, &indexes, &filter, limit)).await
+    let store_reader = control.audit_reader(stale).await?;
+    let indexes = control.deps.audit.indexes();
+    read_blocking(move || turns::find(&store_reader, &indexes, &filter, limit)).await
 }
 
-async fn read<T: Send + 'static>(
-    control: &Control,
-    asked: HistoryQuery,
-    answer: fn(&mut History, &Config, &Query, u64) -> T,
+async fn read_history<T: Send + 'static>(
+    control: &ControlApi,
+    params: TrafficHistoryQuery,
+    build_response: fn(&mut TrafficHistory, &ReplicatedConfig, &TrafficQuery, u64) -> T,
 ) -> Result<Json<T>, Error> {
-    let period = period(asked.since, asked.until)?;
-    let query = Query {
+    let period = parse_period(params.since, params.until)?;
+    let query = TrafficQuery {
         since_ms: period.start,
         // A period in the future is moved to the present, where it must still be empty.
         until_ms: if period.start > wall_ms() {
@@ -177,26 +187,32 @@ async fn read<T: Send + 'static>(
         } else {
             period.end
         },
-        model: asked.model,
-        project: asked.project,
-        steps: in_range("steps", asked.steps.unwrap_or(STEPS), 1, STEP_LIMIT)?.into(),
+        model: params.model,
+        project: params.project,
+        steps: check_range(
+            "steps",
+            params.steps.unwrap_or(DEFAULT_TRAFFIC_REPORT_STEPS),
+            1,
+            MAX_TRAFFIC_REPORT_STEPS,
+        )?
+        .into(),
     };
-    let disk = control.trail(asked.stale).await?;
-    let config = control.parts.raft.config().borrow().clone();
-    let audit = control.parts.audit.clone();
+    let store_reader = control.audit_reader(params.stale).await?;
+    let config = control.deps.raft.config().borrow().clone();
+    let audit = control.deps.audit.clone();
     let read = move || {
-        audit.with_history(&disk, |history, _| {
-            answer(history, &config, &query, wall_ms())
+        audit.with_history(&store_reader, |history, _| {
+            build_response(history, &config, &query, wall_ms())
         })
     };
-    blocking(read).await.map(Json)
+    read_blocking(read).await.map(Json)
 }
 
 /// With a model, leaves out the routes that neither lead to it now nor name it in a change of the last week.
 fn relevant_changes(
-    history: &History,
-    config: &Config,
-    query: &Query,
+    history: &TrafficHistory,
+    config: &ReplicatedConfig,
+    query: &TrafficQuery,
     now_ms: u64,
 ) -> Vec<ServingChange> {
     let mut changes = history.changes(query, now_ms);
@@ -204,38 +220,49 @@ fn relevant_changes(
         return changes;
     };
     let (weight, quoted) = (format!("targets.{model}"), format!("\"{model}\""));
-    let names_it = |change: &ServingChange| {
+    let names_model = |change: &ServingChange| {
         change.differences.iter().any(|it| {
             let mut values = it.before.iter().chain(&it.after);
             it.field == weight || values.any(|value| value.contains(&quoted))
         })
     };
-    let leads_to_it = |name: &str| {
+    let leads_to_model = |name: &str| {
         let id = DeploymentId::new(name).ok();
         let route = id.and_then(|id| config.route_or_alias(&id));
-        route.is_some_and(|it| it.listed().chain(&it.hosted).any(|id| id.as_str() == model))
+        route.is_some_and(|it| {
+            it.targets_and_fallbacks()
+                .chain(&it.hosted)
+                .any(|id| id.as_str() == model)
+        })
     };
-    let week = Query {
+    let week = TrafficQuery {
         since_ms: 0,
         until_ms: u64::MAX,
         ..query.clone()
     };
-    let naming = history.changes(&week, now_ms).into_iter().filter(names_it);
+    let naming = history
+        .changes(&week, now_ms)
+        .into_iter()
+        .filter(names_model);
     let named: BTreeSet<String> = naming.map(|change| change.name).collect();
     changes.retain(|it| {
-        it.kind != ChangeKind::Route || named.contains(&it.name) || leads_to_it(&it.name)
+        it.kind != ServingChangeKind::Route || named.contains(&it.name) || leads_to_model(&it.name)
     });
     changes
 }
 
 /// The newest `limit` turns of each site that the state still has.
-fn remembered(state: &State, is_wanted: &dyn Fn(&Turn) -> bool, limit: usize) -> Turns {
-    let mut found = Turns::default();
-    let mut add = |site, all: &mut dyn DoubleEndedIterator<Item = &Turn>| {
-        let wanted = all.rev().filter(|turn| is_wanted(turn)).take(limit);
+fn turns_in_state(
+    state: &ReplicatedState,
+    is_wanted: &dyn Fn(&TurnRecord) -> bool,
+    limit: usize,
+) -> TurnList {
+    let mut found = TurnList::default();
+    let mut add = |site, all: &mut dyn DoubleEndedIterator<Item = &TurnRecord>| {
+        let matching = all.rev().filter(|turn| is_wanted(turn)).take(limit);
         found
             .turns
-            .extend(wanted.map(|turn| TurnView::at(site, turn)));
+            .extend(matching.map(|turn| TurnView::new(site, turn)));
     };
     add(state.site(), &mut state.turns());
     if let Some(partner) = state.partner() {
@@ -244,6 +271,7 @@ fn remembered(state: &State, is_wanted: &dyn Fn(&Turn) -> bool, limit: usize) ->
     found
 }
 
-fn period(since: Option<String>, until: Option<String>) -> Result<Range<u64>, Error> {
-    Ok(time("since", since)?.unwrap_or(0)..time("until", until)?.unwrap_or(u64::MAX))
+fn parse_period(since: Option<String>, until: Option<String>) -> Result<Range<u64>, Error> {
+    Ok(parse_time_field("since", since)?.unwrap_or(0)
+        ..parse_time_field("until", until)?.unwrap_or(u64::MAX))
 }

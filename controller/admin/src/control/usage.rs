@@ -2,44 +2,44 @@
 
 use axum::Json;
 use axum::extract::{Path, State as Extract};
-use izar_admin_types::{DeletedContexts, Quotas, Usage};
+use izar_admin_types::{ErasureSummary, QuotaList, UsageReport};
 use izar_cluster::audit::estimates;
 use izar_common::id::{ContextId, ProjectId};
 use izar_common::tasks::spawn_blocking;
 use izar_common::wire::level;
-use izar_state::command::{Command, Rejection};
-use izar_state::erasures::{ALL_ITEMS, Erasure};
-use izar_state::items::Class;
-use izar_state::reports::{self, ContextPage, Interval, Period};
+use izar_state::command::{Command, CommandRejection};
+use izar_state::erasures::{ERASE_ALL_ITEMS_ID, ErasureRecord};
+use izar_state::items::ItemCategory;
+use izar_state::reports::{self, ContextListPage, UsageGranularity, UsagePeriod};
 use izar_state::turns::facts::provider_of;
-use izar_state::{Config, State};
+use izar_state::{ReplicatedConfig, ReplicatedState};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::Shared;
+use super::ControlApiState;
 use super::error::Error;
-use super::listings::{Asked, Reading, query};
+use super::listings::{QueryParams, StaleReadQuery, parse_query};
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-pub struct UsageQuery {
+pub struct UsageReportQuery {
     project: Option<String>,
     from: Option<String>,
     to: Option<String>,
-    by: Option<Interval>,
+    by: Option<UsageGranularity>,
     stale: bool,
 }
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-pub struct PageQuery {
+pub struct ContextListQuery {
     after: Option<String>,
     stale: bool,
 }
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-pub struct DeleteQuery {
+pub struct DeleteContextsQuery {
     /// `None`: all contexts of the project.
     context: Option<String>,
     dry_run: bool,
@@ -47,30 +47,30 @@ pub struct DeleteQuery {
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-pub struct EraseQuery {
+pub struct DataErasureQuery {
     dry_run: bool,
 }
 
 pub async fn usage(
-    Extract(control): Shared,
-    asked: Asked<UsageQuery>,
-) -> Result<Json<Usage>, Error> {
-    let asked = query(asked)?;
-    let config = control.config(asked.stale).await?;
-    let project = asked
+    Extract(control): ControlApiState,
+    query: QueryParams<UsageReportQuery>,
+) -> Result<Json<UsageReport>, Error> {
+    let query = parse_query(query)?;
+    let config = control.read_config(query.stale).await?;
+    let project = query
         .project
-        .map(|name| project(&config, name))
+        .map(|name| find_project(&config, name))
         .transpose()?;
-    let period = Period {
-        from: asked.from,
-        to: asked.to,
-        by: asked.by.unwrap_or_default(),
+    let period = UsagePeriod {
+        from: query.from,
+        to: query.to,
+        by: query.by.unwrap_or_default(),
     };
-    let state = control.parts.raft.state().clone();
-    let now_ms = control.parts.raft.clock().now().ms();
-    let within = estimates::Scope::new(project.as_ref(), &period);
+    let state = control.deps.raft.state().clone();
+    let now_ms = control.deps.raft.clock().now().ms();
+    let scope = estimates::UsageReportScope::new(project.as_ref(), &period);
     let mut report =
-        spawn_blocking(move || reports::usage(&state, project.as_ref(), &period, now_ms))
+        spawn_blocking(move || reports::usage_report(&state, project.as_ref(), &period, now_ms))
             .await
             .map_err(|error| Error::Internal(error.to_string()))?
             .map_err(|error| Error::Invalid(error.to_string()))?;
@@ -80,226 +80,239 @@ pub async fn usage(
         .iter()
         .any(|line| provider_of(&line.model).is_some())
     {
-        let (disk, indexes) = (
-            control.trail(asked.stale).await?,
-            control.parts.audit.indexes(),
+        let (store_reader, indexes) = (
+            control.audit_reader(query.stale).await?,
+            control.deps.audit.indexes(),
         );
         let mut lines = std::mem::take(&mut report.lines);
         let mark = move || {
-            // A damaged trail has its own alert, and must not keep anybody from the bill.
-            if let Err(error) = estimates::mark(&disk, &indexes, &within, &mut lines) {
+            // A damaged audit trail has its own alert, and must not block a usage report, which billing needs.
+            if let Err(error) =
+                estimates::add_estimated_tokens(&store_reader, &indexes, &scope, &mut lines)
+            {
                 log::warn!(error:%; "cannot mark the estimates in a usage report");
             }
             Ok(lines)
         };
-        report.lines = super::audit::blocking(mark).await?;
+        report.lines = super::audit::read_blocking(mark).await?;
     }
     let tenants = config
         .projects
         .values()
         .map(|project| (project.id.to_string(), project.tenant.to_string()))
         .collect();
-    Ok(Json(Usage {
+    Ok(Json(UsageReport {
         usage: report.lines,
         tenants,
         incomplete: report.incomplete,
-        tenant_names: control.tenant_names(&config),
-        project_names: control.project_names(&config),
+        tenant_names: control.tenant_display_names(&config),
+        project_names: control.project_display_names(&config),
     }))
 }
 
 pub async fn quotas(
-    Extract(control): Shared,
-    asked: Asked<Reading>,
-) -> Result<Json<Quotas>, Error> {
-    control.config(query(asked)?.stale).await?;
-    let raft = &control.parts.raft;
+    Extract(control): ControlApiState,
+    query: QueryParams<StaleReadQuery>,
+) -> Result<Json<QuotaList>, Error> {
+    control.read_config(parse_query(query)?.stale).await?;
+    let raft = &control.deps.raft;
     let now_ms = raft.clock().now().ms();
     let quotas = raft
         .state()
-        .read(|state| reports::quotas(state, &control.calendar, now_ms));
-    Ok(Json(Quotas { quotas }))
+        .read(|state| reports::list_quotas(state, &control.calendar, now_ms));
+    Ok(Json(QuotaList { quotas }))
 }
 
 pub async fn contexts(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
-    asked: Asked<PageQuery>,
-) -> Result<Json<ContextPage>, Error> {
-    let asked = query(asked)?;
-    let project = project(&*control.config(asked.stale).await?, name)?;
-    let after = context_id(asked.after)?;
-    let stored = control.parts.raft.state().read(State::detached);
-    let page = spawn_blocking(move || reports::contexts(&stored, &project, after)).await;
+    query: QueryParams<ContextListQuery>,
+) -> Result<Json<ContextListPage>, Error> {
+    let query = parse_query(query)?;
+    let project = find_project(&*control.read_config(query.stale).await?, name)?;
+    let after = parse_context_id(query.after)?;
+    let state_copy = control
+        .deps
+        .raft
+        .state()
+        .read(ReplicatedState::detached_copy);
+    let page = spawn_blocking(move || reports::list_contexts(&state_copy, &project, after)).await;
     page.map(Json)
         .map_err(|error| Error::Internal(error.to_string()))
 }
 
 pub async fn delete_contexts(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
-    asked: Asked<DeleteQuery>,
-) -> Result<Json<DeletedContexts>, Error> {
-    let DeleteQuery { context, dry_run } = query(asked)?;
-    let config = control.current().await?;
-    let project = project(&config, name)?;
-    let context = context_id(context)?;
-    let contexts = control.parts.raft.state().read(|state| match context {
+    query: QueryParams<DeleteContextsQuery>,
+) -> Result<Json<ErasureSummary>, Error> {
+    let DeleteContextsQuery { context, dry_run } = parse_query(query)?;
+    let config = control.current_config().await?;
+    let project = find_project(&config, name)?;
+    let context = parse_context_id(context)?;
+    let contexts = control.deps.raft.state().read(|state| match context {
         Some(id) => usize::from(state.context(&project, id, 0).is_some()),
-        None => state.erasable(&config.projects[&project].tenant, &project),
+        None => state.count_erasable(&config.projects[&project].tenant, &project),
     });
-    let mut deleted = DeletedContexts {
+    let mut summary = ErasureSummary {
         contexts,
         dry_run,
         ..Default::default()
     };
     if context.is_none() {
         control
-            .parts
+            .deps
             .raft
             .state()
-            .read(|state| note_audit_texts(state, &config, &project, &mut deleted));
+            .read(|state| add_audit_texts_and_holds(state, &config, &project, &mut summary));
     }
     if !dry_run {
         control
-            .order(Command::Erase {
+            .propose(Command::Erase {
                 project,
                 turn: context.map(|id| id.0),
             })
             .await?;
     }
-    Ok(Json(deleted))
+    Ok(Json(summary))
 }
 
 /// Erases the conversations and the items of one project.
 pub async fn erase_project(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
-    asked: Asked<EraseQuery>,
-) -> Result<Json<DeletedContexts>, Error> {
-    let EraseQuery { dry_run } = query(asked)?;
-    let config = control.current().await?;
-    let project = project(&config, name)?;
-    let mut deleted = DeletedContexts {
+    query: QueryParams<DataErasureQuery>,
+) -> Result<Json<ErasureSummary>, Error> {
+    let DataErasureQuery { dry_run } = parse_query(query)?;
+    let config = control.current_config().await?;
+    let project = find_project(&config, name)?;
+    let mut summary = ErasureSummary {
         dry_run,
         ..Default::default()
     };
-    control.parts.raft.state().read(|state| {
-        deleted.contexts = state.erasable(&config.projects[&project].tenant, &project);
-        count_items(state, &project, &mut deleted);
-        note_audit_texts(state, &config, &project, &mut deleted);
+    control.deps.raft.state().read(|state| {
+        summary.contexts = state.count_erasable(&config.projects[&project].tenant, &project);
+        count_items(state, &project, &mut summary);
+        add_audit_texts_and_holds(state, &config, &project, &mut summary);
     });
     if !dry_run {
-        let order = izar_state::retention::Order::Project(project);
-        control.order(Command::Erasures(order)).await?;
+        let request = izar_state::retention::ErasureCommand::Project(project);
+        control.propose(Command::Erasures(request)).await?;
     }
-    Ok(Json(deleted))
+    Ok(Json(summary))
 }
 
 /// Erases the conversations and the items of all of a tenant's projects.
 pub async fn erase_tenant(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(name): Path<String>,
-    asked: Asked<EraseQuery>,
-) -> Result<Json<DeletedContexts>, Error> {
-    let EraseQuery { dry_run } = query(asked)?;
-    let (tenant, own) = super::storage::find(&control, &name).await?;
-    let config = control.current().await?;
-    let mut deleted = DeletedContexts {
+    query: QueryParams<DataErasureQuery>,
+) -> Result<Json<ErasureSummary>, Error> {
+    let DataErasureQuery { dry_run } = parse_query(query)?;
+    let (tenant, tenant_projects) = super::storage::find_tenant(&control, &name).await?;
+    let config = control.current_config().await?;
+    let mut summary = ErasureSummary {
         dry_run,
         ..Default::default()
     };
-    for project in &own {
-        control.parts.raft.state().read(|state| {
-            count_items(state, project, &mut deleted);
-            note_audit_texts(state, &config, project, &mut deleted);
+    for project in &tenant_projects {
+        control.deps.raft.state().read(|state| {
+            count_items(state, project, &mut summary);
+            add_audit_texts_and_holds(state, &config, project, &mut summary);
         });
     }
     // Before level 3, each project that this site knows is erased by its own commands.
-    let is_one_command = control.parts.raft.state().read(State::usable_level) >= level::THIRD;
+    let is_one_command = control
+        .deps
+        .raft
+        .state()
+        .read(ReplicatedState::usable_level)
+        >= level::FEATURE_LEVEL_3;
     let is_by_project = !dry_run && !is_one_command;
     for project in config.projects.keys().cloned() {
         let erasable = control
-            .parts
+            .deps
             .raft
             .state()
-            .read(|state| state.erasable(&tenant, &project));
-        deleted.contexts += erasable;
-        let command = if own.contains(&project) {
+            .read(|state| state.count_erasable(&tenant, &project));
+        summary.contexts += erasable;
+        let command = if tenant_projects.contains(&project) {
             Command::Erase {
                 project,
                 turn: None,
             }
         } else if erasable > 0 {
             // The other site has given this project name to another tenant.
-            Command::RepeatErasures(vec![Erasure {
+            Command::RepeatErasures(vec![ErasureRecord {
                 tenant: tenant.clone(),
                 project,
                 turn: None,
-                at_ms: control.parts.raft.clock().now().ms(),
+                at_ms: control.deps.raft.clock().now().ms(),
                 expires_ms: u64::MAX,
             }])
         } else {
             continue;
         };
         if is_by_project {
-            control.order(command).await?;
+            control.propose(command).await?;
         }
     }
-    for project in own.into_iter().filter(|_| is_by_project) {
+    for project in tenant_projects.into_iter().filter(|_| is_by_project) {
         // After an erasure under a clock that was ahead, ids have that time.
-        let raft = &control.parts.raft;
+        let raft = &control.deps.raft;
         let earliest_ms = raft.state().read(|state| state.earliest_item_ms(&project));
-        let items = Erasure {
+        let items = ErasureRecord {
             tenant: tenant.clone(),
             project,
-            turn: Some(ALL_ITEMS),
+            turn: Some(ERASE_ALL_ITEMS_ID),
             at_ms: raft.clock().now().ms().max(earliest_ms),
             expires_ms: u64::MAX,
         };
-        control.order(Command::RepeatErasures(vec![items])).await?;
+        control
+            .propose(Command::RepeatErasures(vec![items]))
+            .await?;
     }
     if !dry_run && is_one_command {
         control
-            .order(Command::Erasures(izar_state::retention::Order::Tenant(
-                tenant,
-            )))
+            .propose(Command::Erasures(
+                izar_state::retention::ErasureCommand::Tenant(tenant),
+            ))
             .await?;
     }
-    Ok(Json(deleted))
+    Ok(Json(summary))
 }
 
-fn count_items(state: &State, project: &ProjectId, deleted: &mut DeletedContexts) {
-    let count = |class| state.item_count(project, class) as usize;
-    deleted.files += count(Class::File);
-    deleted.knowledge_bases += count(Class::Store);
-    deleted.tuning_jobs += count(Class::Job);
-    deleted.adapters += count(Class::Adapter);
-    deleted.batch_jobs += count(Class::BatchJob);
+fn count_items(state: &ReplicatedState, project: &ProjectId, summary: &mut ErasureSummary) {
+    let count = |category| state.item_count(project, category) as usize;
+    summary.files += count(ItemCategory::File);
+    summary.knowledge_bases += count(ItemCategory::Store);
+    summary.tuning_jobs += count(ItemCategory::Job);
+    summary.adapters += count(ItemCategory::Adapter);
+    summary.batch_jobs += count(ItemCategory::BatchJob);
 }
 
-fn note_audit_texts(
-    state: &State,
-    config: &Config,
+fn add_audit_texts_and_holds(
+    state: &ReplicatedState,
+    config: &ReplicatedConfig,
     project: &ProjectId,
-    deleted: &mut DeletedContexts,
+    summary: &mut ErasureSummary,
 ) {
     if config.text_keys.values().any(|key| key.project == *project) {
-        deleted.audit_texts.push(project.clone());
+        summary.audit_texts.push(project.clone());
     }
-    if state.check_unheld(project).is_err() {
-        deleted.held.push(project.clone());
+    if state.check_no_legal_hold(project).is_err() {
+        summary.held.push(project.clone());
     }
 }
 
-fn project(config: &Config, name: String) -> Result<ProjectId, Rejection> {
+fn find_project(config: &ReplicatedConfig, name: String) -> Result<ProjectId, CommandRejection> {
     let found = config.projects.get(name.as_str());
     found
         .map(|project| project.id.clone())
-        .ok_or(Rejection::UnknownProject(name))
+        .ok_or(CommandRejection::UnknownProject(name))
 }
 
-fn context_id(text: Option<String>) -> Result<Option<ContextId>, Error> {
+fn parse_context_id(text: Option<String>) -> Result<Option<ContextId>, Error> {
     let id = text.map(|text| text.parse::<ContextId>()).transpose();
     id.map_err(|error| Error::Invalid(error.to_string()))
 }

@@ -2,7 +2,7 @@
 //!
 //! Names travel in bodies, because the audit trail and the logs of proxies keep URLs.
 
-mod share;
+mod ownership;
 
 use std::sync::Arc;
 
@@ -11,35 +11,35 @@ use axum::extract::{Path, State as Extract};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use futures_util::future::join_all;
-use izar_admin_types::audit::Page;
-use izar_admin_types::users::{ErasedUser, UserTurn, UserTurns};
-use izar_cluster::audit::users::EndUser;
+use izar_admin_types::audit::AuditSearchPage;
+use izar_admin_types::users::{UserErasureSummary, UserTurn, UserTurnPage};
+use izar_cluster::audit::users::EndUserNameHash;
 use izar_common::id::{ContextId, ProjectId, TurnId};
-use izar_inference::admit::images::item_id;
-use izar_inference::aside::at_length;
+use izar_inference::admit::images::attachment_item_id;
 use izar_inference::error::Error as ReadError;
-use izar_state::State;
-use izar_state::command::{Command, Effect, Rejection};
-use izar_state::conversations::Exchange;
-use izar_state::retention::Order;
-use izar_state::turns::user::UserDigest;
+use izar_inference::offload::offload_if_large;
+use izar_state::ReplicatedState;
+use izar_state::command::{AdminCallEffect, Command, CommandRejection};
+use izar_state::conversations::ConversationExchange;
+use izar_state::retention::ErasureCommand;
+use izar_state::turns::user::EndUserDigest;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::audit::{self, Search, blocking};
+use super::audit::{self, AuditRecordsQuery, read_blocking};
 use super::error::Error;
-use super::listings::{Asked, query};
-use super::orders::{JsonBody, read};
-use super::{Control, Shared};
-use share::Beginning;
+use super::listings::{QueryParams, parse_query};
+use super::proposals::{JsonBody, read_json};
+use super::{ControlApi, ControlApiState};
+use ownership::FirstTurnOwner;
 
 /// A page of an export ends with the turn that reaches either limit.
-const PAGE_TURNS: usize = 100;
-const PAGE_BYTES: usize = 4 << 20;
+const MAX_EXPORT_PAGE_TURNS: usize = 100;
+const MAX_EXPORT_PAGE_BYTES: usize = 4 << 20;
 
 /// How many erasures of whole conversations are proposed together.
-const ERASURES: usize = 32;
+const MAX_CONCURRENT_ERASURES: usize = 32;
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -65,47 +65,48 @@ pub(super) struct EraseUser {
 
 /// An end user of a project.
 #[derive(Clone)]
-struct User {
+struct ProjectEndUser {
     project: ProjectId,
-    digests: Vec<UserDigest>,
+    digests: Vec<EndUserDigest>,
 }
 
-/// Where a turn stands in an export.
-type Place = (ContextId, TurnId);
+/// The position of a turn in an export.
+type UserExportCursor = (ContextId, TurnId);
 
 pub(super) async fn search(
-    Extract(control): Shared,
-    asked: Asked<Search>,
+    Extract(control): ControlApiState,
+    query: QueryParams<AuditRecordsQuery>,
     body: JsonBody<SearchUser>,
-) -> Result<Json<Page>, Error> {
-    let user = parse_name(&read(body).await?.user)?;
-    audit::find(&control, query(asked)?, Some(user)).await
+) -> Result<Json<AuditSearchPage>, Error> {
+    let user = parse_user_name(&read_json(body).await?.user)?;
+    audit::search_page(&control, parse_query(query)?, Some(user)).await
 }
 
-/// Nobody reads a page without a record of that.
+/// Returns a page of an end user's turns. The read is committed to the audit trail first, so nobody reads a page
+/// without a record.
 pub(super) async fn export(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(project): Path<String>,
     body: JsonBody<ExportUser>,
-) -> Result<Json<UserTurns>, Error> {
-    let ExportUser { user, after } = read(body).await?;
-    let after = after.as_deref().map(parse_place).transpose()?;
-    let user = User::find(&control, project, &user).await?;
+) -> Result<Json<UserTurnPage>, Error> {
+    let ExportUser { user, after } = read_json(body).await?;
+    let after = after.as_deref().map(parse_cursor).transpose()?;
+    let user = ProjectEndUser::find(&control, project, &user).await?;
     let digests: Vec<_> = user.digests.iter().map(ToString::to_string).collect();
-    let act = Effect::Local {
+    let act = AdminCallEffect::Local {
         before: String::new(),
         after: format!("exported the conversations of user {}", digests.join(", ")),
     };
-    control.administer(act).await?;
+    control.propose_act(act).await?;
 
-    let mut page = UserTurns::default();
+    let mut page = UserTurnPage::default();
     let mut bytes = 0;
-    for exchange in user.page(&control, after).await? {
-        let Exchange { link, turn, .. } = exchange;
+    for exchange in user.next_page(&control, after).await? {
+        let ConversationExchange { link, turn, .. } = exchange;
         let read = read_turn(&control, &exchange, &mut bytes).await;
-        let unread = |error| Error::Unavailable(format!("cannot read {turn}: {error}"));
-        page.turns.push(read.map_err(unread)?);
-        if page.turns.len() == PAGE_TURNS || bytes >= PAGE_BYTES {
+        let read_error = |error| Error::Unavailable(format!("cannot read {turn}: {error}"));
+        page.turns.push(read.map_err(read_error)?);
+        if page.turns.len() == MAX_EXPORT_PAGE_TURNS || bytes >= MAX_EXPORT_PAGE_BYTES {
             page.next = Some(format!("{}.{turn}", link.context));
             break;
         }
@@ -114,38 +115,42 @@ pub(super) async fn export(
 }
 
 pub(super) async fn erase(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     Path(project): Path<String>,
     body: JsonBody<EraseUser>,
-) -> Result<Json<ErasedUser>, Error> {
-    let EraseUser { user, dry_run } = read(body).await?;
-    let user = User::find(&control, project, &user).await?;
-    let User { project, digests } = user.clone();
-    let config = control.parts.raft.config().borrow().clone();
+) -> Result<Json<UserErasureSummary>, Error> {
+    let EraseUser { user, dry_run } = read_json(body).await?;
+    let user = ProjectEndUser::find(&control, project, &user).await?;
+    let ProjectEndUser { project, digests } = user.clone();
+    let config = control.deps.raft.config().borrow().clone();
     let audit_texts_remain = config.text_keys.values().any(|key| key.project == project);
 
-    let state = control.parts.raft.state();
-    let mut contexts = state.read(|state| state.backgrounds_of_user(&project, &digests).len());
-    let stored = Arc::new(state.read(State::detached));
-    let (mut whole, mut shared_contexts, mut after) = (Vec::new(), Vec::new(), None);
-    while let Some(share) = user.next_share(&control, &stored, after).await? {
-        match share.beginning {
-            Beginning::Named => {}
-            Beginning::Implied => whole.push(share.context),
-            Beginning::Shared => shared_contexts.push(share.context.to_string()),
+    let state = control.deps.raft.state();
+    let mut contexts =
+        state.read(|state| state.background_requests_of_user(&project, &digests).len());
+    let state_copy = Arc::new(state.read(ReplicatedState::detached_copy));
+    let (mut implied_contexts, mut shared_contexts, mut after) = (Vec::new(), Vec::new(), None);
+    while let Some(owned) = user
+        .next_context_turns(&control, &state_copy, after)
+        .await?
+    {
+        match owned.first_turn_owner {
+            FirstTurnOwner::Named => {}
+            FirstTurnOwner::Implied => implied_contexts.push(owned.context),
+            FirstTurnOwner::Shared => shared_contexts.push(owned.context.to_string()),
         }
         contexts += 1;
-        after = Some(share.context);
+        after = Some(owned.context);
     }
-    drop(stored);
+    drop(state_copy);
     if !dry_run {
         // These come first: without the user's turns, a second attempt would not find them.
-        erase_whole(&control, &project, &whole).await?;
+        erase_contexts(&control, &project, &implied_contexts).await?;
         control
-            .order(Command::Erasures(Order::User(project, digests)))
+            .propose(Command::Erasures(ErasureCommand::User(project, digests)))
             .await?;
     }
-    Ok(Json(ErasedUser {
+    Ok(Json(UserErasureSummary {
         contexts,
         shared_contexts,
         dry_run,
@@ -153,18 +158,18 @@ pub(super) async fn erase(
     }))
 }
 
-async fn erase_whole(
-    control: &Control,
+async fn erase_contexts(
+    control: &ControlApi,
     project: &ProjectId,
     ids: &[ContextId],
 ) -> Result<(), Error> {
-    for some in ids.chunks(ERASURES) {
-        let mut orders = Vec::new();
-        for id in some {
+    for chunk in ids.chunks(MAX_CONCURRENT_ERASURES) {
+        let mut proposals = Vec::new();
+        for id in chunk {
             let (project, turn) = (project.clone(), Some(id.0));
-            orders.push(control.order(Command::Erase { project, turn }));
+            proposals.push(control.propose(Command::Erase { project, turn }));
         }
-        for erased in join_all(orders).await {
+        for erased in join_all(proposals).await {
             // It may have expired meanwhile.
             if !matches!(erased, Err(Error::NotFound(_))) {
                 erased?;
@@ -174,43 +179,53 @@ async fn erase_whole(
     Ok(())
 }
 
-impl User {
-    async fn find(control: &Control, project: String, name: &str) -> Result<Self, Error> {
-        let user = parse_name(name)?;
-        let config = control.current().await?;
+impl ProjectEndUser {
+    async fn find(control: &ControlApi, project: String, name: &str) -> Result<Self, Error> {
+        let user = parse_user_name(name)?;
+        let config = control.current_config().await?;
         // Below this level, stored turns have no users, and finding none would mislead.
-        let level = control.parts.raft.state().read(State::level);
-        let needed = izar_common::wire::level::THIRD;
+        let level = control.deps.raft.state().read(ReplicatedState::level);
+        let needed = izar_common::wire::level::FEATURE_LEVEL_3;
         if level < needed {
-            return Err(Rejection::Level { needed, level }.into());
+            return Err(CommandRejection::Level { needed, level }.into());
         }
         let Some(found) = config.projects.get(project.as_str()) else {
-            return Err(Rejection::UnknownProject(project).into());
+            return Err(CommandRejection::UnknownProject(project).into());
         };
         Ok(Self {
             project: found.id.clone(),
             digests: control
-                .parts
+                .deps
                 .audit
-                .seek(user)
+                .user_matcher(user)
                 .digests(&found.tenant, &project),
         })
     }
 
     /// The next turns of an export: at least a page, unless there are no more.
-    async fn page(&self, control: &Control, after: Option<Place>) -> Result<Vec<Exchange>, Error> {
-        let stored = Arc::new(control.parts.raft.state().read(State::detached));
+    async fn next_page(
+        &self,
+        control: &ControlApi,
+        after: Option<UserExportCursor>,
+    ) -> Result<Vec<ConversationExchange>, Error> {
+        let state_copy = Arc::new(
+            control
+                .deps
+                .raft
+                .state()
+                .read(ReplicatedState::detached_copy),
+        );
         // The context in which the last page ended may have more turns.
         let mut last = after.map(|(id, _)| ContextId(TurnId(id.0.0.saturating_sub(1))));
         let mut page = Vec::new();
-        while page.len() < PAGE_TURNS
-            && let Some(mut share) = self.next_share(control, &stored, last).await?
+        while page.len() < MAX_EXPORT_PAGE_TURNS
+            && let Some(mut owned) = self.next_context_turns(control, &state_copy, last).await?
         {
-            last = Some(share.context);
-            share
+            last = Some(owned.context);
+            owned
                 .turns
-                .retain(|one| Some((one.link.context, one.turn)) > after);
-            page.append(&mut share.turns);
+                .retain(|exchange| Some((exchange.link.context, exchange.turn)) > after);
+            page.append(&mut owned.turns);
         }
         Ok(page)
     }
@@ -218,24 +233,35 @@ impl User {
 
 /// Opens a turn with its images, and adds their size to `bytes`.
 async fn read_turn(
-    control: &Control,
-    exchange: &Exchange,
+    control: &ControlApi,
+    exchange: &ConversationExchange,
     bytes: &mut usize,
 ) -> Result<UserTurn, ReadError> {
-    let (contexts, items) = (&control.parts.contexts, &control.parts.items);
-    let stored = contexts.exchange(&exchange.tenant, exchange.turn).await?;
+    let (contexts, items) = (&control.deps.contexts, &control.deps.items);
+    let stored_exchange = contexts
+        .read_exchange(&exchange.tenant, exchange.turn)
+        .await?;
     *bytes += exchange.bytes as usize;
-    let metadata = stored.entry.as_ref().and_then(|it| it.metadata.clone());
+    let metadata = stored_exchange
+        .entry
+        .as_ref()
+        .and_then(|it| it.metadata.clone());
     let mut messages = Vec::new();
-    for said in stored.into_past(exchange.turn).messages {
+    for stored_message in stored_exchange.into_past_turn(exchange.turn).messages {
         let mut images = Vec::new();
-        for id in said.attachments.iter().filter_map(item_id) {
+        for id in stored_message
+            .attachments
+            .iter()
+            .filter_map(attachment_item_id)
+        {
             let item = items.find(&exchange.project, id, |_| true)?;
-            let file = items.content(&item).await?;
+            let file = items.read_content(&item).await?;
             *bytes += file.len();
-            images.push(at_length(file.len(), || BASE64_STANDARD.encode(&file)));
+            images.push(offload_if_large(file.len(), || {
+                BASE64_STANDARD.encode(&file)
+            }));
         }
-        let mut message = json!(said);
+        let mut message = json!(stored_message);
         message["images"] = images.into();
         if let Some(fields) = message.as_object_mut() {
             fields.retain(|_, value| !value.is_null() && *value != json!([]));
@@ -252,11 +278,11 @@ async fn read_turn(
     })
 }
 
-fn parse_name(name: &str) -> Result<EndUser, Error> {
-    audit::parse("user", name)
+fn parse_user_name(name: &str) -> Result<EndUserNameHash, Error> {
+    audit::parse_field("user", name)
 }
 
-fn parse_place(text: &str) -> Result<Place, Error> {
+fn parse_cursor(text: &str) -> Result<UserExportCursor, Error> {
     text.split_once('.')
         .and_then(|(context, turn)| Some((context.parse().ok()?, turn.parse().ok()?)))
         .ok_or_else(|| Error::Invalid("after: use the `next` of the previous page".into()))

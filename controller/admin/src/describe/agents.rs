@@ -4,10 +4,10 @@ use izar_admin_types::{AgentDetail, AgentSummary};
 use izar_common::health::{WorkerReport, WorkerState};
 use izar_common::id::NodeId;
 use izar_scheduler::fleet::AgentView;
-use izar_state::Config;
+use izar_state::ReplicatedConfig;
 
 /// Everything about one agent.
-pub fn agent(id: &NodeId, view: &AgentView, config: &Config) -> AgentDetail {
+pub fn agent(id: &NodeId, view: &AgentView, config: &ReplicatedConfig) -> AgentDetail {
     let report = view.report.as_ref();
     AgentDetail {
         cloned: view.is_cloned(),
@@ -25,28 +25,28 @@ pub fn agent(id: &NodeId, view: &AgentView, config: &Config) -> AgentDetail {
         repair: config.repair_of(id).cloned(),
         planned: config.plan.agents().filter(|agent| *agent == id).count(),
         generation: report.map(|r| r.generation),
-        jobs: view.jobs(),
-        engines: view.offers.engines.clone(),
+        jobs: view.jobs_in_flight(),
+        engines: view.engine_offers.engines.clone(),
         fall_backs: view.fall_backs.clone(),
         workers: view
             .workers()
             .iter()
-            .map(|worker| with_sickness(view, worker))
+            .map(|worker| with_health_note(view, worker))
             .collect(),
     }
 }
 
 /// An agent's report about a worker. Adds a note if this controller has taken the worker out.
-fn with_sickness(view: &AgentView, worker: &WorkerReport) -> WorkerReport {
+fn with_health_note(view: &AgentView, worker: &WorkerReport) -> WorkerReport {
     let mut worker = worker.clone();
     if let Some(reason) = view
-        .slow
+        .slow_workers
         .get(&worker.worker)
         .filter(|_| worker.detail.is_empty())
     {
         worker.detail = format!("slow: {reason}");
     }
-    if let Some(reason) = view.failing.get(&worker.worker) {
+    if let Some(reason) = view.failing_workers.get(&worker.worker) {
         worker.detail = format!("taken out: {reason}");
     }
     worker
@@ -69,7 +69,7 @@ pub fn agent_summary(id: &NodeId, view: &AgentView) -> AgentSummary {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use izar_common::health::{Generation, Load, Report};
+    use izar_common::health::{AgentReport, AssignmentGeneration, WorkerLoad};
     use izar_common::id::{Hash, NumericsId, WorkerId};
 
     use super::*;
@@ -83,7 +83,7 @@ pub(super) mod tests {
             revision,
             state,
             pid: Some(7),
-            load: Load::default(),
+            load: WorkerLoad::default(),
             max_batch: 32,
             restarts: 1,
             numerics: Some(NumericsId(0x17)),
@@ -93,8 +93,8 @@ pub(super) mod tests {
     }
 
     pub fn agent_with(connected: bool, workers: Vec<WorkerReport>) -> AgentView {
-        let report = Report {
-            generation: Generation::default(),
+        let report = AgentReport {
+            generation: AssignmentGeneration::default(),
             pid: 5,
             version: "0.1.0".into(),
             cores: 2,

@@ -1,29 +1,37 @@
 //! Describes models and deployments: what is configured, compared with what agents report.
 
 use izar_admin_types::{
-    DeploymentView, FailedChange, ModelView, ReplicaState, ReplicaView, Sampling, ScalingView,
+    AutoscalingView, DeploymentView, FailedDeploymentChange, ModelView, ReplicaState, ReplicaView,
+    SamplingDefaultsView,
 };
-use izar_common::draft::Draft;
+use izar_common::draft::DraftMethod;
 use izar_common::engines::EngineKind;
 use izar_common::id::{Hash, WorkerId};
 use izar_common::manifest::Manifest;
 use izar_common::wire::agent::EngineOptions;
 use izar_inference::sampling;
-use izar_scheduler::fleet::{AgentView, Fleet};
+use izar_scheduler::fleet::{AgentView, FleetView};
 use izar_scheduler::planner;
-use izar_state::{Config, Deployment, Model, Placement};
+use izar_state::{Deployment, RegisteredModel, ReplicatedConfig, WorkerPlacement};
 use izar_text::Defaults;
 
-/// Describes a model. `received` returns how many bytes of a file this controller has.
-pub fn model(model: &Model, config: &Config, received: impl Fn(&Hash) -> u64) -> ModelView {
+/// Describes a model. `available_bytes` returns how many bytes of a file this controller has.
+pub fn model(
+    model: &RegisteredModel,
+    config: &ReplicatedConfig,
+    available_bytes: impl Fn(&Hash) -> u64,
+) -> ModelView {
     let manifest: &Manifest = &model.manifest;
     let serving = config
         .deployments
         .values()
-        .chain(config.elsewhere.values())
-        .filter(|d| [d.revision, config.saved(d).revision].contains(&model.revision));
+        .chain(config.unserved_deployments.values())
+        .filter(|d| [d.revision, config.saved_deployment(d).revision].contains(&model.revision));
     let bytes = manifest.all_files().map(|file| file.bytes).sum();
-    let bytes_here = manifest.all_files().map(|file| received(&file.hash)).sum();
+    let bytes_here = manifest
+        .all_files()
+        .map(|file| available_bytes(&file.hash))
+        .sum();
     ModelView {
         revision: model.revision,
         name: manifest.name.clone(),
@@ -49,105 +57,115 @@ pub fn model(model: &Model, config: &Config, received: impl Fn(&Hash) -> u64) ->
     }
 }
 
-/// Describes a deployment: its settings, its place in the plan, and the agents' reports.
-pub fn deployment(wanted: &Deployment, config: &Config, fleet: &Fleet) -> DeploymentView {
-    let is_reverted = config.reverted.contains_key(&wanted.id);
+/// Describes a deployment: its settings, its placements in the plan, and the agents' reports.
+pub fn deployment(
+    desired: &Deployment,
+    config: &ReplicatedConfig,
+    fleet: &FleetView,
+) -> DeploymentView {
+    let is_reverted = config.reverted_deployments.contains_key(&desired.id);
     let running = config
         .deployments
-        .get(&wanted.id)
+        .get(&desired.id)
         .filter(|_| is_reverted)
-        .unwrap_or(wanted);
-    let wanted = config.saved(wanted);
+        .unwrap_or(desired);
+    let desired = config.saved_deployment(desired);
     let workers: Vec<ReplicaView> = config
         .plan
         .workers
         .iter()
-        .filter(|(_, place)| place.deployment == wanted.id)
-        .map(|(worker, place)| replica(worker, place, wanted, fleet))
+        .filter(|(_, placement)| placement.deployment == desired.id)
+        .map(|(worker, placement)| replica(worker, placement, desired, fleet))
         .collect();
-    let serves = |w: &&ReplicaView| w.is_current();
+    let is_current = |w: &&ReplicaView| w.is_current();
     let ready = workers
         .iter()
-        .filter(serves)
+        .filter(is_current)
         .filter(|w| w.state == ReplicaState::Ready)
         .count() as u32;
-    let placed = workers.iter().filter(serves).count() as u32;
+    let placed = workers.iter().filter(is_current).count() as u32;
     let aliases = config
         .aliases
         .iter()
-        .filter(|(_, to)| **to == wanted.id)
+        .filter(|(_, to)| **to == desired.id)
         .map(|(alias, _)| alias.clone())
         .collect();
     let model = config
         .models
-        .get(&wanted.revision)
+        .get(&desired.revision)
         .map_or_else(String::new, |m| m.manifest.name.clone());
-    let is_elsewhere = config.elsewhere.contains_key(&wanted.id);
-    let replicas = if is_elsewhere { 0 } else { wanted.replicas };
+    let is_elsewhere = config.unserved_deployments.contains_key(&desired.id);
+    let replicas = if is_elsewhere { 0 } else { desired.replicas };
     DeploymentView {
-        options: config.options_of(&wanted.id).0,
-        name: wanted.id.clone(),
-        revision: wanted.revision,
+        options: config.options_of(&desired.id).0,
+        name: desired.id.clone(),
+        revision: desired.revision,
         model,
         wanted: replicas,
         ready,
-        max_batch: wanted.engine.max_batch,
-        max_context: wanted.engine.max_context,
-        quant: wanted.engine.quant,
-        kernels: wanted.engine.kernels,
-        device: wanted.engine.device,
-        activations: wanted.engine.activations,
-        cache_type: wanted.engine.cache,
-        cache_bytes: wanted.engine.cache_budget(),
-        split: wanted.engine.split,
-        threads: wanted.engine.threads,
-        engine: wanted.engine.external.clone(),
-        draft: draft_name(&wanted.engine, config),
-        constraints: wanted.constraints.clone(),
-        sampling: own_sampling(wanted),
+        max_batch: desired.engine.max_batch,
+        max_context: desired.engine.max_context,
+        quant: desired.engine.quant,
+        kernels: desired.engine.kernels,
+        device: desired.engine.device,
+        activations: desired.engine.activations,
+        cache_type: desired.engine.cache,
+        cache_bytes: desired.engine.kv_cache_budget(),
+        split: desired.engine.split,
+        threads: desired.engine.threads,
+        engine: desired.engine.external.clone(),
+        draft: draft_name(&desired.engine, config),
+        constraints: desired.constraints.clone(),
+        sampling: configured_sampling(desired),
         aliases,
-        unplaced: replicas.min(config.replicas(wanted)).saturating_sub(placed),
-        asleep: config.asleep.contains(&wanted.id),
-        scaling: scaling(running, config, fleet).filter(|_| !is_elsewhere),
-        blocked: planner::blocked(config, fleet, running)
+        unplaced: replicas
+            .min(config.desired_replicas(desired))
+            .saturating_sub(placed),
+        asleep: config.asleep.contains(&desired.id),
+        scaling: autoscaling(running, config, fleet).filter(|_| !is_elsewhere),
+        blocked: planner::blocked_reason(config, fleet, running)
             .filter(|_| !is_elsewhere)
             .unwrap_or_default(),
-        unmet: planner::unmet(config, fleet, running)
+        unmet: planner::unplaced_reason(config, fleet, running)
             .filter(|_| !is_elsewhere)
             .unwrap_or_default(),
         failed_change: config
-            .failed_change(&wanted.id)
-            .map(|failure| FailedChange {
+            .failed_change(&desired.id)
+            .map(|failure| FailedDeploymentChange {
                 reason: failure.reason.clone(),
                 reverted: is_reverted,
             }),
         workers,
         stored_in_4_bits: fleet
-            .footprint(&wanted.revision)
+            .footprint(&desired.revision)
             .map(|model| model.is_int4()),
     }
 }
 
-fn scaling(wanted: &Deployment, config: &Config, fleet: &Fleet) -> Option<ScalingView> {
-    config.options_of(&wanted.id).max_replicas?;
-    let replicas = config.replicas(wanted);
-    Some(ScalingView {
+fn autoscaling(
+    desired: &Deployment,
+    config: &ReplicatedConfig,
+    fleet: &FleetView,
+) -> Option<AutoscalingView> {
+    config.options_of(&desired.id).max_replicas?;
+    let replicas = config.desired_replicas(desired);
+    Some(AutoscalingView {
         replicas,
-        lacks_room: replicas < config.max_replicas(wanted)
-            && planner::lacks_room(config, fleet, wanted),
+        lacks_room: replicas < config.max_replicas(desired)
+            && planner::lacks_capacity(config, fleet, desired),
         last: config
             .scaled
-            .get(&wanted.id)
+            .get(&desired.id)
             .map(|scaled| scaled.last.clone()),
     })
 }
 
-/// Names what proposes tokens, as in [`DeploymentView::draft`].
-pub fn draft_name(engine: &EngineOptions, config: &Config) -> Option<String> {
+/// Names the draft method, as in [`DeploymentView::draft`].
+pub fn draft_name(engine: &EngineOptions, config: &ReplicatedConfig) -> Option<String> {
     Some(match engine.draft.as_ref()? {
-        Draft::Ngram => "ngram".to_owned(),
-        Draft::Mtp => "mtp".to_owned(),
-        Draft::Model { revision, .. } => {
+        DraftMethod::Ngram => "ngram".to_owned(),
+        DraftMethod::Mtp => "mtp".to_owned(),
+        DraftMethod::Model { revision, .. } => {
             let model = config.models.get(revision);
             let name = model.map_or("", |model| &model.manifest.name);
             format!("{name}@{}", &revision.to_string()[..12])
@@ -158,26 +176,32 @@ pub fn draft_name(engine: &EngineOptions, config: &Config) -> Option<String> {
 /// Describes a replica, from the plan and its agent's report.
 pub fn replica(
     worker: &WorkerId,
-    place: &Placement,
-    wanted: &Deployment,
-    fleet: &Fleet,
+    placement: &WorkerPlacement,
+    desired: &Deployment,
+    fleet: &FleetView,
 ) -> ReplicaView {
-    let outdated = planner::is_outdated(place, wanted, fleet);
-    let describe =
-        |place: &Placement| part(worker, place, outdated, fleet.agents.get(&place.agent));
+    let outdated = planner::is_outdated(placement, desired, fleet);
+    let describe = |placement: &WorkerPlacement| {
+        replica_on_agent(
+            worker,
+            placement,
+            outdated,
+            fleet.agents.get(&placement.agent),
+        )
+    };
     ReplicaView {
-        members: place
-            .parts()
+        members: placement
+            .per_agent()
             .skip(1)
             .map(|member| describe(&member))
             .collect(),
-        ..describe(place)
+        ..describe(placement)
     }
 }
 
-fn part(
+fn replica_on_agent(
     worker: &WorkerId,
-    place: &Placement,
+    placement: &WorkerPlacement,
     outdated: bool,
     view: Option<&AgentView>,
 ) -> ReplicaView {
@@ -188,7 +212,7 @@ fn part(
     let (state, detail) = match report {
         None if connected => (ReplicaState::Assigned, String::new()),
         None => (ReplicaState::AgentAway, String::new()),
-        Some(report) if report.revision != place.revision => (
+        Some(report) if report.revision != placement.revision => (
             ReplicaState::Assigned,
             format!("still running revision {}", report.revision),
         ),
@@ -196,13 +220,13 @@ fn part(
     };
     ReplicaView {
         worker: worker.clone(),
-        agent: place.agent.clone(),
-        cards: place.engine.cards().collect(),
+        agent: placement.agent.clone(),
+        cards: placement.engine.gpus().collect(),
         members: Vec::new(),
         state,
-        revision: place.revision,
+        revision: placement.revision,
         outdated,
-        retiring: place.retiring_ms.is_some(),
+        retiring: placement.retiring_ms.is_some(),
         pid: report.and_then(|r| r.pid),
         restarts: report.map_or(0, |r| r.restarts),
         numerics: report.and_then(|r| r.numerics),
@@ -214,15 +238,15 @@ fn part(
 }
 
 /// What the operator has set, without the model's own defaults.
-fn own_sampling(wanted: &Deployment) -> Sampling {
+fn configured_sampling(desired: &Deployment) -> SamplingDefaultsView {
     let Defaults {
         temperature,
         top_p,
         top_k,
         min_p,
         repetition_penalty,
-    } = sampling::over(&wanted.sampling, &Defaults::default());
-    Sampling {
+    } = sampling::merge_defaults(&desired.sampling, &Defaults::default());
+    SamplingDefaultsView {
         temperature,
         top_p,
         top_k,
@@ -252,11 +276,11 @@ mod tests {
         }
     }
 
-    fn config(places: &[(&str, &str)]) -> Config {
-        let mut config = Config::default();
+    fn config(places: &[(&str, &str)]) -> ReplicatedConfig {
+        let mut config = ReplicatedConfig::default();
         for (worker, agent) in places {
             let (agent, engine) = (NodeId::new(agent).unwrap(), Default::default());
-            let place = Placement {
+            let place = WorkerPlacement {
                 deployment: wanted(1).id,
                 agent,
                 revision: REVISION,
@@ -271,14 +295,14 @@ mod tests {
         config
     }
 
-    fn fleet(agents: Vec<(&str, AgentView)>) -> Fleet {
+    fn fleet(agents: Vec<(&str, AgentView)>) -> FleetView {
         let agents = agents
             .into_iter()
             .map(|(id, view)| (NodeId::new(id).unwrap(), view))
             .collect();
-        Fleet {
+        FleetView {
             agents,
-            ..Fleet::default()
+            ..FleetView::default()
         }
     }
 
@@ -328,10 +352,10 @@ mod tests {
             "a1",
             agent_with(true, vec![report("echo.0", WorkerState::Ready, REVISION)]),
         )]);
-        let mut wanted = wanted(1);
-        assert_eq!(deployment(&wanted, &config, &fleet).ready, 1);
-        wanted.engine.max_batch += 1;
-        let view = deployment(&wanted, &config, &fleet);
+        let mut desired = wanted(1);
+        assert_eq!(deployment(&desired, &config, &fleet).ready, 1);
+        desired.engine.max_batch += 1;
+        let view = deployment(&desired, &config, &fleet);
         assert_eq!(
             (view.ready, view.unplaced, view.workers[0].outdated),
             (0, 1, true)

@@ -1,19 +1,19 @@
 //! Compares the fingerprints of a site's controllers (`raft/fingerprints`). Pure.
 
-use super::Snapshot;
+use super::MonitorSnapshot;
 
 /// How the controllers' copies of the replicated state relate.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Comparison {
+pub struct FingerprintComparison {
     /// A sentence for each pair that differs.
     pub differences: Vec<String>,
     /// Whether every pair was compared. Otherwise an earlier difference may still exist.
     pub is_complete: bool,
 }
 
-impl Snapshot {
+impl MonitorSnapshot {
     /// Compares each controller with every other one.
-    pub fn compare(&self) -> Comparison {
+    pub fn compare_fingerprints(&self) -> FingerprintComparison {
         let mut differences = Vec::new();
         let mut is_complete = self.readings().count() == self.controllers.len().max(1);
         for (node, ours) in self.readings() {
@@ -22,7 +22,7 @@ impl Snapshot {
             }
             for (other, theirs) in self.readings() {
                 if let Some((first, last)) =
-                    ours.fingerprints.lacks_records_of(&theirs.fingerprints)
+                    ours.fingerprints.lost_audit_records(&theirs.fingerprints)
                 {
                     differences.push(format!(
                         "{node} lacks audit records {first} to {last}, which {other} has"
@@ -39,7 +39,7 @@ impl Snapshot {
                 }
             }
         }
-        Comparison {
+        FingerprintComparison {
             differences,
             is_complete,
         }

@@ -4,25 +4,25 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use izar_cluster::metrics::Metrics;
+use izar_cluster::metrics::ControllerMetrics;
 use izar_common::id::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::Reading;
-use super::latencies::{Coarse, Latencies};
+use super::ControllerHealthReading;
+use super::latencies::{CoarseLatencyCounts, LatencyBucketCounts};
 
 /// Intervals that are kept: ten minutes.
-const INTERVALS: usize = 300;
+const MAX_TRAFFIC_INTERVALS: usize = 300;
 
-/// What happened in a span of time.
+/// The requests, errors, tokens and latencies of a span of time.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Traffic {
-    /// Answers of the API, without probes, metrics and administration.
+pub struct TrafficCounters {
+    /// Responses of the API, without probes, metrics and administration.
     pub answers: u64,
-    /// Answers with a 5xx status, and streams that ended in an error.
+    /// Responses with a 5xx status, and streams that ended in an error.
     pub errors: u64,
-    /// Answers with a 4xx status.
+    /// Responses with a 4xx status.
     pub client_errors: u64,
     /// Requests that a queue refused.
     pub refused: u64,
@@ -30,33 +30,33 @@ pub struct Traffic {
     pub tokens: u64,
     /// Times to the first token, by deployment.
     #[serde(rename = "first_token_us")]
-    pub first_token: BTreeMap<String, Latencies>,
+    pub first_token: BTreeMap<String, LatencyBucketCounts>,
     #[serde(rename = "first_token")]
-    pub coarse_first_token: BTreeMap<String, Coarse>,
-    /// By [`Routed::key`].
-    pub routed: BTreeMap<String, Routed>,
+    pub coarse_first_token: BTreeMap<String, CoarseLatencyCounts>,
+    /// By [`RouteTargetCounters::key`].
+    pub routed: BTreeMap<String, RouteTargetCounters>,
 }
 
-/// What a route has offered to one of its models.
+/// The traffic that a route has offered to one of its models.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Routed {
+pub struct RouteTargetCounters {
     pub requests: u64,
     pub errors: u64,
     /// Requests that went on to a fall-back.
     pub passed_on: u64,
     #[serde(rename = "first_token_us")]
-    pub first_token: Latencies,
+    pub first_token: LatencyBucketCounts,
     #[serde(rename = "first_token")]
-    pub coarse_first_token: Coarse,
+    pub coarse_first_token: CoarseLatencyCounts,
 }
 
-/// The time between two snapshots.
+/// The site's traffic between two snapshots.
 #[derive(Debug, Clone, Default)]
-pub struct Interval {
+pub struct MonitorInterval {
     pub end_ms: u64,
     pub length: Duration,
-    pub traffic: Traffic,
+    pub traffic: TrafficCounters,
     /// Requests at its end.
     pub running: u64,
     pub queued: u64,
@@ -64,21 +64,27 @@ pub struct Interval {
 
 /// The last intervals, oldest first. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub struct History(VecDeque<Arc<Interval>>);
+pub struct RecentTrafficHistory(VecDeque<Arc<MonitorInterval>>);
 
-type Readings = BTreeMap<NodeId, Option<Reading>>;
+type ReadingsByController = BTreeMap<NodeId, Option<ControllerHealthReading>>;
 
-impl History {
-    /// Adds the interval between two rounds of readings. A controller counts only if the same process
-    /// answered both times; otherwise, old requests would look like a burst of new ones.
-    pub fn add(&mut self, end_ms: u64, length: Duration, before: &Readings, now: &Readings) {
+impl RecentTrafficHistory {
+    /// Adds the interval between two rounds of readings. A controller counts only if the same process responded both
+    /// times; otherwise, old requests would look like a burst of new ones.
+    pub fn add(
+        &mut self,
+        end_ms: u64,
+        length: Duration,
+        before: &ReadingsByController,
+        now: &ReadingsByController,
+    ) {
         if before.is_empty() {
             return;
         }
-        let mut interval = Interval {
+        let mut interval = MonitorInterval {
             end_ms,
             length,
-            ..Interval::default()
+            ..MonitorInterval::default()
         };
         for (node, now) in now {
             let Some(now) = now else { continue };
@@ -87,22 +93,24 @@ impl History {
             if let Some(Some(before)) = before.get(node)
                 && before.incarnation == now.incarnation
             {
-                interval.traffic.add(&now.traffic.since(&before.traffic));
+                interval
+                    .traffic
+                    .add(&now.traffic.delta_since(&before.traffic));
             }
         }
-        if self.0.len() == INTERVALS {
+        if self.0.len() == MAX_TRAFFIC_INTERVALS {
             self.0.pop_front();
         }
         self.0.push_back(Arc::new(interval));
     }
 
-    pub fn intervals(&self) -> impl Iterator<Item = &Interval> {
+    pub fn intervals(&self) -> impl Iterator<Item = &MonitorInterval> {
         self.0.iter().map(Arc::as_ref)
     }
 
     /// The newest intervals that cover `window`, as one; `None` if there are none yet.
-    pub fn recent(&self, window: Duration) -> Option<Interval> {
-        let mut sum = Interval::clone(self.0.back()?);
+    pub fn recent(&self, window: Duration) -> Option<MonitorInterval> {
+        let mut sum = MonitorInterval::clone(self.0.back()?);
         for interval in self.0.iter().rev().skip(1) {
             if sum.length >= window {
                 break;
@@ -114,14 +122,14 @@ impl History {
     }
 }
 
-impl Traffic {
+impl TrafficCounters {
     /// Everything that a controller has counted.
-    pub fn of(metrics: &Metrics) -> Self {
+    pub fn from_metrics(metrics: &ControllerMetrics) -> Self {
         let mut traffic = Self {
             errors: metrics.failed_streams.get(),
             ..Self::default()
         };
-        metrics.requests.each(|labels, counter| {
+        metrics.requests.for_each_series(|labels, counter| {
             if let [dialect, _, code] = labels
                 && *dialect != "none"
             {
@@ -132,39 +140,43 @@ impl Traffic {
         });
         metrics
             .queue_refused
-            .each(|_, counter| traffic.refused += counter.get());
-        metrics.tokens.each(|labels, counter| {
+            .for_each_series(|_, counter| traffic.refused += counter.get());
+        metrics.tokens.for_each_series(|labels, counter| {
             traffic.tokens += u64::from(labels[0] == "completion") * counter.get();
         });
-        metrics.first_token_seconds.each(|labels, histogram| {
-            let latencies = Latencies::of(histogram);
-            traffic
-                .coarse_first_token
-                .insert(labels[0].to_owned(), latencies.coarse());
-            traffic.first_token.insert(labels[0].to_owned(), latencies);
-        });
-        metrics.route_requests.each(|labels, counter| {
+        metrics
+            .first_token_seconds
+            .for_each_series(|labels, histogram| {
+                let latencies = LatencyBucketCounts::from_histogram(histogram);
+                traffic
+                    .coarse_first_token
+                    .insert(labels[0].to_owned(), latencies.to_coarse());
+                traffic.first_token.insert(labels[0].to_owned(), latencies);
+            });
+        metrics.route_requests.for_each_series(|labels, counter| {
             let routed = traffic
                 .routed
-                .entry(Routed::key(labels[0], labels[1]))
+                .entry(RouteTargetCounters::key(labels[0], labels[1]))
                 .or_default();
             routed.requests += counter.get();
             routed.errors += u64::from(labels[2] == "failed") * counter.get();
             routed.passed_on += u64::from(labels[2] == "passed_on") * counter.get();
         });
-        metrics.route_first_token_seconds.each(|labels, histogram| {
-            let routed = traffic
-                .routed
-                .entry(Routed::key(labels[0], labels[1]))
-                .or_default();
-            routed.first_token = Latencies::of(histogram);
-            routed.coarse_first_token = routed.first_token.coarse();
-        });
+        metrics
+            .route_first_token_seconds
+            .for_each_series(|labels, histogram| {
+                let routed = traffic
+                    .routed
+                    .entry(RouteTargetCounters::key(labels[0], labels[1]))
+                    .or_default();
+                routed.first_token = LatencyBucketCounts::from_histogram(histogram);
+                routed.coarse_first_token = routed.first_token.to_coarse();
+            });
         traffic
     }
 
     /// Fills in the times of a controller that sent only coarse ones.
-    pub fn estimate_missing(&mut self) {
+    pub fn estimate_missing_latencies(&mut self) {
         for (deployment, coarse) in std::mem::take(&mut self.coarse_first_token) {
             let times = self.first_token.entry(deployment);
             times.or_insert_with(|| coarse.estimate());
@@ -177,13 +189,13 @@ impl Traffic {
     }
 
     /// The times to the first token of all deployments.
-    pub fn all_first_tokens(&self) -> Latencies {
-        let mut all = Latencies::default();
+    pub fn total_first_token_latencies(&self) -> LatencyBucketCounts {
+        let mut all = LatencyBucketCounts::default();
         self.first_token.values().for_each(|one| all.add(one));
         all
     }
 
-    fn since(&self, before: &Self) -> Self {
+    fn delta_since(&self, before: &Self) -> Self {
         let mut first_token = self.first_token.clone();
         first_token.retain(|deployment, now| {
             if let Some(before) = before.first_token.get(deployment) {
@@ -226,7 +238,7 @@ impl Traffic {
     }
 }
 
-impl Routed {
+impl RouteTargetCounters {
     /// Readings are JSON, whose keys are strings.
     pub fn key(route: &str, model: &str) -> String {
         format!("{route} {model}")
@@ -254,14 +266,14 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     /// The incarnation and the number of answers of each controller.
-    fn readings(controllers: &[Option<(u64, u64)>]) -> Readings {
-        let reading = |(incarnation, answers)| Reading {
+    fn readings(controllers: &[Option<(u64, u64)>]) -> ReadingsByController {
+        let reading = |(incarnation, answers)| ControllerHealthReading {
             incarnation,
-            traffic: Traffic {
+            traffic: TrafficCounters {
                 answers,
-                ..Traffic::default()
+                ..TrafficCounters::default()
             },
-            ..Reading::default()
+            ..ControllerHealthReading::default()
         };
         let named =
             |(i, one): (usize, &Option<_>)| (format!("c{i}").parse().unwrap(), one.map(reading));
@@ -277,7 +289,7 @@ mod tests {
             readings(&[Some((2, 900)), Some((1, 900))]),
             readings(&[Some((2, 904)), Some((1, 904))]),
         ];
-        let mut history = History::default();
+        let mut history = RecentTrafficHistory::default();
         for pair in rounds.windows(2) {
             history.add(0, SECOND, &pair[0], &pair[1]);
         }
@@ -286,36 +298,43 @@ mod tests {
         assert_eq!(history.recent(3 * SECOND).unwrap().traffic.answers, 9);
 
         (0..1000).for_each(|_| history.add(0, SECOND, &rounds[0], &rounds[1]));
-        assert_eq!(history.intervals().count(), INTERVALS);
+        assert_eq!(history.intervals().count(), MAX_TRAFFIC_INTERVALS);
     }
 
     #[test]
     fn only_server_errors_of_the_api_are_errors() {
-        let metrics = Metrics::default();
+        let metrics = ControllerMetrics::default();
         for (dialect, code) in [
             ("openai", "200"),
             ("openai", "401"),
             ("openai", "503"),
             ("none", "503"),
         ] {
-            metrics.requests.with(&[dialect, "route", code]).add(1);
+            metrics
+                .requests
+                .with_labels(&[dialect, "route", code])
+                .add(1);
         }
         metrics.failed_streams.add(1);
-        let traffic = Traffic::of(&metrics);
+        let traffic = TrafficCounters::from_metrics(&metrics);
         assert_eq!((traffic.answers, traffic.errors), (3, 2));
     }
 
     #[test]
     fn quantiles_are_right_and_estimated_for_an_older_controller() {
         for (ms, estimate_ms) in [(30, 37.5), (2_600, 3_750.0), (4_600, 3_750.0)] {
-            let metrics = Metrics::default();
-            let histogram = metrics.first_token_seconds.with(&["m"]);
+            let metrics = ControllerMetrics::default();
+            let histogram = metrics.first_token_seconds.with_labels(&["m"]);
             histogram.observe(Duration::from_millis(ms));
-            let mut sent = serde_json::json!(Traffic::of(&metrics));
+            let mut sent = serde_json::json!(TrafficCounters::from_metrics(&metrics));
             for expected_ms in [ms as f64, estimate_ms] {
-                let mut traffic: Traffic = serde_json::from_str(&sent.to_string()).unwrap();
-                traffic.estimate_missing();
-                let shown_ms = traffic.all_first_tokens().quantile(0.95).unwrap() * 1e3;
+                let mut traffic: TrafficCounters = serde_json::from_str(&sent.to_string()).unwrap();
+                traffic.estimate_missing_latencies();
+                let shown_ms = traffic
+                    .total_first_token_latencies()
+                    .quantile(0.95)
+                    .unwrap()
+                    * 1e3;
                 assert!((shown_ms / expected_ms - 1.0).abs() < 0.04, "{shown_ms}");
                 sent.as_object_mut().unwrap().remove("first_token_us");
             }

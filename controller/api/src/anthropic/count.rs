@@ -8,19 +8,27 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::http::Response;
 use izar_gateway::body;
-use izar_gateway::request::Taken;
-use izar_gateway::response::typed;
-use izar_inference::Inference;
+use izar_gateway::request::AuthorizedRequest;
+use izar_gateway::response::typed_response;
+use izar_inference::InferenceService;
 use izar_inference::error::Error;
 use serde_json::json;
 
 use super::request::Body as MessagesIn;
 
-pub const ROUTE: &str = "/v1/messages/count_tokens";
+pub const COUNT_TOKENS_ROUTE: &str = "/v1/messages/count_tokens";
 
-pub async fn count(inference: Arc<Inference>, taken: Taken) -> Result<Response<Body>, Error> {
-    let asked: MessagesIn = body::parse(&taken.body)?;
-    let tokens = inference.count(&taken.caller, asked.read_prompt()?).await?;
-    let counted = json!({"input_tokens": tokens});
-    Ok(typed("application/json", counted.to_string()))
+pub async fn count_tokens(
+    inference: Arc<InferenceService>,
+    request: AuthorizedRequest,
+) -> Result<Response<Body>, Error> {
+    let messages_body: MessagesIn = body::parse_json(&request.body)?;
+    let tokens = inference
+        .count_prompt_tokens(&request.caller, messages_body.into_prompt_request()?)
+        .await?;
+    let response_body = json!({"input_tokens": tokens});
+    Ok(typed_response(
+        "application/json",
+        response_body.to_string(),
+    ))
 }

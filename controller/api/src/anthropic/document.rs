@@ -2,82 +2,90 @@
 
 use axum::body::Body;
 use axum::http::Response;
-use izar_gateway::dialect::Dialect;
+use izar_gateway::dialect::ApiDialect;
 use izar_inference::error::Error;
-use izar_inference::input::STOPS;
+use izar_inference::input::MAX_STOP_STRINGS;
 use serde_json::json;
 
-use super::{Messages, count};
-use crate::openapi::{ANY, Errors, Limit, Note, Route, note};
+use super::{AnthropicDialect, count};
+use crate::openapi::{
+    FieldConstraint, FieldDoc, NO_UPPER_LIMIT, RouteDoc, RouteErrorSet, field_doc,
+};
 
-const NOTES: &[Note] = &[
-    note("model", "The name of a model, as `/v1/models` lists it.")
-        .within(&[Limit::Length(1, ANY)])
+const MESSAGES_FIELD_DOCS: &[FieldDoc] = &[
+    field_doc("model", "The name of a model, as `/v1/models` lists it.")
+        .constrained(&[FieldConstraint::StringLength(1, NO_UPPER_LIMIT)])
         .required(),
-    note("max_tokens", "The longest answer in tokens.")
-        .within(&[Limit::Range(1.0, f64::INFINITY)])
+    field_doc("max_tokens", "The longest answer in tokens.")
+        .constrained(&[FieldConstraint::Range(1.0, f64::INFINITY)])
         .required(),
-    note("messages", "The conversation so far.")
-        .within(&[Limit::Count(1, ANY)])
+    field_doc("messages", "The conversation so far.")
+        .constrained(&[FieldConstraint::ItemCount(1, NO_UPPER_LIMIT)])
         .required(),
-    note("messages[].role", "Who says it.")
-        .within(&[Limit::Texts(&["user", "assistant", "system"])])
+    field_doc("messages[].role", "Who says it.")
+        .constrained(&[FieldConstraint::OneOf(&["user", "assistant", "system"])])
         .required(),
-    note("messages[].content", "A text, or blocks.").required(),
-    note(
+    field_doc("messages[].content", "A text, or blocks.").required(),
+    field_doc(
         "messages[].content[].source",
         "An image or a document, as `data` or a `file_id`. Izar fetches no URL.",
     ),
-    note("system", "Instructions that come before the conversation."),
-    note(
+    field_doc("system", "Instructions that come before the conversation."),
+    field_doc(
         "stop_sequences",
         "Texts that end the answer. They are not part of it.",
     )
-    .within(&[Limit::Count(0, STOPS)]),
-    note("stop_sequences[]", "").within(&[Limit::Length(1, 1024)]),
-    note("stream", "Send the answer as events while it is generated."),
-    note(
+    .constrained(&[FieldConstraint::ItemCount(0, MAX_STOP_STRINGS)]),
+    field_doc("stop_sequences[]", "").constrained(&[FieldConstraint::StringLength(1, 1024)]),
+    field_doc("stream", "Send the answer as events while it is generated."),
+    field_doc(
         "temperature",
         "How random the answer is. 0 always takes the likeliest token.",
     )
-    .within(&[Limit::Range(0.0, 2.0)]),
-    note(
+    .constrained(&[FieldConstraint::Range(0.0, 2.0)]),
+    field_doc(
         "top_p",
         "Only the likeliest tokens that together have this probability are drawn from.",
     )
-    .within(&[Limit::Range(0.0, 1.0)]),
-    note(
+    .constrained(&[FieldConstraint::Range(0.0, 1.0)]),
+    field_doc(
         "top_k",
         "Only this many of the likeliest tokens are drawn from.",
     )
-    .within(&[Limit::Range(0.0, u32::MAX as f64)]),
+    .constrained(&[FieldConstraint::Range(0.0, u32::MAX as f64)]),
 ];
 
 /// Describes every route of this API.
-pub fn routes() -> Vec<Route> {
+pub fn route_docs() -> Vec<RouteDoc> {
     let hello = json!([{"role": "user", "content": "Hello!"}]);
     let summary = "Answers a conversation, in Anthropic's format";
-    let answer = Route::of(&Messages, summary, &[], refuse).reads(
-        &Messages::body(),
-        NOTES,
-        json!({"model": "smollm2-135m", "max_tokens": 50, "messages": hello}),
-    );
+    let messages_route = RouteDoc::for_dialect(&AnthropicDialect, summary, &[], write_error)
+        .post_with_body(
+            &AnthropicDialect::body_shape(),
+            MESSAGES_FIELD_DOCS,
+            json!({"model": "smollm2-135m", "max_tokens": 50, "messages": hello}),
+        );
     let summary = "Counts the tokens of a conversation, in Anthropic's format";
-    let notes: Vec<_> = NOTES
+    let notes: Vec<_> = MESSAGES_FIELD_DOCS
         .iter()
         .copied()
-        .filter(|note| note.field != "max_tokens")
+        .filter(|note| note.path != "max_tokens")
         .collect();
-    let count = Route::get(count::ROUTE, summary, Errors::Run, refuse)
-        .reads(
-            &Messages::body(),
-            &notes,
-            json!({"model": "smollm2-135m", "messages": hello}),
-        )
-        .answers(vec![json!({"input_tokens": 31})], &[]);
-    vec![answer, count]
+    let count_route = RouteDoc::new(
+        count::COUNT_TOKENS_ROUTE,
+        summary,
+        RouteErrorSet::Inference,
+        write_error,
+    )
+    .post_with_body(
+        &AnthropicDialect::body_shape(),
+        &notes,
+        json!({"model": "smollm2-135m", "messages": hello}),
+    )
+    .json_response(vec![json!({"input_tokens": 31})], &[]);
+    vec![messages_route, count_route]
 }
 
-fn refuse(error: &Error) -> Response<Body> {
-    Messages.error(error, true)
+fn write_error(error: &Error) -> Response<Body> {
+    AnthropicDialect.error_response(error, true)
 }

@@ -4,161 +4,188 @@
 //! kind form a block: what the model thinks, what it says, or one call of a tool.
 
 use bytes::{BufMut, BytesMut};
-use izar_common::chat::Usage;
-use izar_inference::cursor::Cursor;
+use izar_common::chat::TokenUsage;
+use izar_inference::cursor::StreamCursor;
 use izar_inference::error::Error;
-use izar_inference::generation::Piece;
-use izar_inference::output::{self, Ending, EventIds, Events, Head};
-use izar_text::reply::Kind;
+use izar_inference::generation::AnswerPiece;
+use izar_inference::output::{
+    self, AnswerMetadata, ChoiceEnding, EventIdPlacement, StreamEventWriter,
+};
+use izar_text::answer_parser::AnswerPartKind;
 use serde_json::{Value, json};
 
-use super::{MessageOut, error_json, signature, stop_reason, usage_json};
+use super::{AnthropicMessageOut, error_json, stop_reason, thinking_signature, usage_json};
 
 /// Writes the events of one answer, which has one choice.
-pub struct Writer {
-    head: Head,
+pub struct AnthropicEventWriter {
+    head: AnswerMetadata,
     /// How many blocks have begun.
-    blocks: u32,
-    /// What the last block is, until it ends. A call's arguments belong to `Kind::Call`.
-    block: Option<Kind>,
+    block_count: u32,
+    /// The kind of the last block, until it ends. A call's arguments belong to `AnswerPartKind::Call`.
+    open_block: Option<AnswerPartKind>,
     /// How the text ended. It is sent later, together with the usage.
-    ending: Option<Ending>,
+    ending: Option<ChoiceEnding>,
 }
 
 /// Writes an event whose name is also its `type`.
-fn event(name: &str, mut data: Value, out: &mut BytesMut) {
+fn write_event(name: &str, mut data: Value, out: &mut BytesMut) {
     data["type"] = name.into();
     out.put_slice(format!("event: {name}\ndata: {data}\n\n").as_bytes());
 }
 
-impl Writer {
-    pub fn new(head: &Head) -> Self {
+impl AnthropicEventWriter {
+    pub fn new(metadata: &AnswerMetadata) -> Self {
         Self {
-            head: head.clone(),
-            blocks: 0,
-            block: None,
+            head: metadata.clone(),
+            block_count: 0,
+            open_block: None,
             ending: None,
         }
     }
 
     /// Writes an event after which a client can resume, if there is an `id`.
-    fn event(&self, id: Option<&Cursor>, name: &str, mut data: Value, out: &mut BytesMut) {
+    fn write_resumable_event(
+        &self,
+        id: Option<&StreamCursor>,
+        name: &str,
+        mut data: Value,
+        out: &mut BytesMut,
+    ) {
         if let Some(id) = id {
             let mut text = BytesMut::new();
-            id.write(&mut text);
+            id.write_event_id(&mut text);
             let text = String::from_utf8_lossy(&text);
-            if self.head.event_ids != EventIds::Line {
+            if self.head.event_ids != EventIdPlacement::Line {
                 data["event_id"] = text.as_ref().into();
             }
-            if self.head.event_ids != EventIds::Field {
+            if self.head.event_ids != EventIdPlacement::Field {
                 out.put_slice(format!("id: {text}\n").as_bytes());
             }
         }
-        event(name, data, out);
+        write_event(name, data, out);
     }
 
     /// The number of the open block.
-    fn index(&self) -> u32 {
-        self.blocks.saturating_sub(1)
+    fn open_block_index(&self) -> u32 {
+        self.block_count.saturating_sub(1)
     }
 
     /// Begins a block, and ends the one before it.
-    fn begin_block(&mut self, kind: Kind, id: Option<&Cursor>, block: Value, out: &mut BytesMut) {
+    fn begin_block(
+        &mut self,
+        kind: AnswerPartKind,
+        id: Option<&StreamCursor>,
+        block: Value,
+        out: &mut BytesMut,
+    ) {
         self.end_block(None, out);
-        self.blocks += 1;
-        self.block = Some(kind);
-        let data = json!({"index": self.index(), "content_block": block});
-        self.event(id, "content_block_start", data, out);
+        self.block_count += 1;
+        self.open_block = Some(kind);
+        let data = json!({"index": self.open_block_index(), "content_block": block});
+        self.write_resumable_event(id, "content_block_start", data, out);
     }
 
     /// Ends the open block, if there is one.
-    fn end_block(&mut self, id: Option<&Cursor>, out: &mut BytesMut) {
-        let Some(kind) = self.block.take() else {
+    fn end_block(&mut self, id: Option<&StreamCursor>, out: &mut BytesMut) {
+        let Some(kind) = self.open_block.take() else {
             return;
         };
-        if kind == Kind::Reasoning {
-            let delta = json!({"type": "signature_delta", "signature": signature(&self.head)});
-            self.delta(None, delta, out);
+        if kind == AnswerPartKind::Reasoning {
+            let delta =
+                json!({"type": "signature_delta", "signature": thinking_signature(&self.head)});
+            self.write_delta(None, delta, out);
         }
-        self.event(
+        self.write_resumable_event(
             id,
             "content_block_stop",
-            json!({"index": self.index()}),
+            json!({"index": self.open_block_index()}),
             out,
         );
     }
 
-    fn delta(&self, id: Option<&Cursor>, delta: Value, out: &mut BytesMut) {
-        let data = json!({"index": self.index(), "delta": delta});
-        self.event(id, "content_block_delta", data, out);
+    fn write_delta(&self, id: Option<&StreamCursor>, delta: Value, out: &mut BytesMut) {
+        let data = json!({"index": self.open_block_index(), "delta": delta});
+        self.write_resumable_event(id, "content_block_delta", data, out);
     }
 }
 
-impl Events for Writer {
-    fn begin(&mut self, _: u32, out: &mut BytesMut) {
-        let usage = Usage {
+impl StreamEventWriter for AnthropicEventWriter {
+    fn begin_choice(&mut self, _: u32, out: &mut BytesMut) {
+        let usage = TokenUsage {
             prompt_tokens: self.head.prompt_tokens,
-            ..Usage::default()
+            ..TokenUsage::default()
         };
-        let message = MessageOut::new(&self.head, Vec::new(), None, usage);
-        event("message_start", json!({"message": message}), out);
+        let message = AnthropicMessageOut::new(&self.head, Vec::new(), None, usage);
+        write_event("message_start", json!({"message": message}), out);
     }
 
-    fn text(&mut self, choice: u32, id: Option<&Cursor>, piece: Piece<'_>, out: &mut BytesMut) {
+    fn write_piece(
+        &mut self,
+        choice: u32,
+        id: Option<&StreamCursor>,
+        piece: AnswerPiece<'_>,
+        out: &mut BytesMut,
+    ) {
         let text = piece.text;
         match piece.kind {
-            Kind::Text => {
-                if self.block != Some(Kind::Text) {
+            AnswerPartKind::Text => {
+                if self.open_block != Some(AnswerPartKind::Text) {
                     let block = json!({"type": "text", "text": ""});
-                    self.begin_block(Kind::Text, None, block, out);
+                    self.begin_block(AnswerPartKind::Text, None, block, out);
                 }
-                self.delta(id, json!({"type": "text_delta", "text": text}), out);
+                self.write_delta(id, json!({"type": "text_delta", "text": text}), out);
             }
-            Kind::Reasoning => {
-                if self.block != Some(Kind::Reasoning) {
+            AnswerPartKind::Reasoning => {
+                if self.open_block != Some(AnswerPartKind::Reasoning) {
                     let block = json!({"type": "thinking", "thinking": "", "signature": ""});
-                    self.begin_block(Kind::Reasoning, None, block, out);
+                    self.begin_block(AnswerPartKind::Reasoning, None, block, out);
                 }
-                self.delta(id, json!({"type": "thinking_delta", "thinking": text}), out);
+                self.write_delta(id, json!({"type": "thinking_delta", "thinking": text}), out);
             }
-            Kind::Call(number) => {
-                let call = output::call_id(self.head.turn, choice, number);
-                let block = json!({"type": "tool_use", "id": call, "name": text, "input": {}});
+            AnswerPartKind::Call(number) => {
+                let call_id = output::tool_call_id(self.head.turn, choice, number);
+                let block = json!({"type": "tool_use", "id": call_id, "name": text, "input": {}});
                 self.begin_block(piece.kind, id, block, out);
             }
-            Kind::Arguments(_) => {
+            AnswerPartKind::Arguments(_) => {
                 let delta = json!({"type": "input_json_delta", "partial_json": text});
-                self.delta(id, delta, out);
+                self.write_delta(id, delta, out);
             }
         }
     }
 
-    fn end(&mut self, _: u32, id: Option<&Cursor>, ending: &Ending, out: &mut BytesMut) {
+    fn end_choice(
+        &mut self,
+        _: u32,
+        id: Option<&StreamCursor>,
+        ending: &ChoiceEnding,
+        out: &mut BytesMut,
+    ) {
         // Programs read the first block without checking that there is one.
-        if self.blocks == 0 {
+        if self.block_count == 0 {
             let block = json!({"type": "text", "text": ""});
-            self.begin_block(Kind::Text, None, block, out);
+            self.begin_block(AnswerPartKind::Text, None, block, out);
         }
         self.end_block(id, out);
         self.ending = Some(ending.clone());
     }
 
-    fn finish(&mut self, usage: Usage, out: &mut BytesMut) {
+    fn finish(&mut self, usage: TokenUsage, out: &mut BytesMut) {
         let ending = self.ending.as_ref();
         let delta = json!({
             "stop_reason": ending.map(stop_reason),
             "stop_sequence": ending.and_then(|ending| ending.stop.as_deref()),
         });
         let data = json!({"delta": delta, "usage": usage_json(usage)});
-        event("message_delta", data, out);
-        event("message_stop", json!({}), out);
+        write_event("message_delta", data, out);
+        write_event("message_stop", json!({}), out);
     }
 
     fn fail(&mut self, error: &Error, out: &mut BytesMut) {
-        event("error", error_json(error), out);
+        write_event("error", error_json(error), out);
     }
 
     fn keep_alive(&mut self, _: u32, out: &mut BytesMut) {
-        event("ping", json!({}), out);
+        write_event("ping", json!({}), out);
     }
 }

@@ -1,27 +1,27 @@
 //! The fields `system` and `messages` of a request: blocks that become a conversation.
 
-use izar_common::chat::{Message, Role, ToolCall};
+use izar_common::chat::{ChatMessage, MessageRole, ToolCall};
 use izar_inference::admit::files;
-use izar_inference::attached::{Attached, Medium};
+use izar_inference::attachments::{AttachmentKind, RequestAttachments};
+use izar_inference::conversation_builder::{ConversationBuilder, UnknownToolCallError};
 use izar_inference::error::Error;
-use izar_inference::input::{self, Options};
+use izar_inference::input::{self, RequestOptions};
 use izar_inference::parts;
-use izar_inference::transcript::{Transcript, UnknownCall};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use crate::content::Content;
-use crate::images::{self, Location};
+use crate::content::TextOrParts;
+use crate::images::{self, AttachmentLocation};
 
 /// Claude Code writes this line into its system prompt. It differs in every request, so with it no
 /// prompt would be found in the cache. Only Anthropic's accounting reads it.
-const BILLING: &str = "x-anthropic-billing-header:";
+const BILLING_LINE_PREFIX: &str = "x-anthropic-billing-header:";
 
 #[derive(Debug, Deserialize, JsonSchema)]
 pub struct MessageIn {
     role: Option<String>,
-    content: Option<Content<Block>>,
+    content: Option<TextOrParts<Block>>,
 }
 
 /// A content block. Which fields it has depends on its type.
@@ -31,7 +31,7 @@ struct Block {
     text: Option<String>,
     thinking: Option<String>,
     // An image or a document.
-    source: Option<Location>,
+    source: Option<AttachmentLocation>,
     title: Option<String>,
     context: Option<String>,
     // A call.
@@ -40,7 +40,7 @@ struct Block {
     input: Option<Box<RawValue>>,
     // The result of a call.
     tool_use_id: Option<String>,
-    content: Option<Content<Piece>>,
+    content: Option<TextOrParts<Piece>>,
     is_error: Option<bool>,
 }
 
@@ -50,27 +50,27 @@ pub struct Piece {
     r#type: Option<String>,
     text: Option<String>,
     tool_name: Option<String>,
-    source: Option<Location>,
+    source: Option<AttachmentLocation>,
     title: Option<String>,
     context: Option<String>,
 }
 
 /// Builds the conversation, and returns whether the answer continues its last message.
-pub fn read(
-    system: Option<Content<Piece>>,
+pub fn read_conversation(
+    system: Option<TextOrParts<Piece>>,
     messages: Vec<MessageIn>,
-    options: &mut Options,
-) -> Result<(Vec<Message>, bool), Error> {
-    let mut transcript = Transcript::default();
-    for mut piece in system_pieces(system, &mut options.attached)? {
-        if let Some(header) = piece.content.strip_prefix(BILLING) {
+    options: &mut RequestOptions,
+) -> Result<(Vec<ChatMessage>, bool), Error> {
+    let mut builder = ConversationBuilder::default();
+    for mut piece in system_messages(system, &mut options.attached)? {
+        if let Some(header) = piece.content.strip_prefix(BILLING_LINE_PREFIX) {
             piece.content = header
                 .split_once('\n')
                 .map_or("", |(_, rest)| rest)
                 .to_owned();
         }
         if !input::is_blank(&piece) {
-            transcript.add(piece);
+            builder.add_message(piece);
         }
     }
     if messages.is_empty() {
@@ -78,73 +78,76 @@ pub fn read(
         return Err(Error::invalid("messages", message));
     }
 
-    let mut continues = false;
+    let mut continues_last_message = false;
     for (i, message) in messages.into_iter().enumerate() {
-        let at = |field: &str| format!("messages[{i}].{field}");
+        let path_of = |field: &str| format!("messages[{i}].{field}");
         let role = match message.role.as_deref() {
-            Some("user") => Role::User,
-            Some("assistant") => Role::Assistant,
-            Some("system") => Role::System,
+            Some("user") => MessageRole::User,
+            Some("assistant") => MessageRole::Assistant,
+            Some("system") => MessageRole::System,
             _ => {
-                let field = at("role");
+                let field = path_of("role");
                 let message = format!("`{field}` must be user, assistant or system");
                 return Err(Error::invalid(&field, message));
             }
         };
-        continues = role == Role::Assistant;
+        continues_last_message = role == MessageRole::Assistant;
         match message
             .content
-            .ok_or_else(|| Error::required(&at("content")))?
+            .ok_or_else(|| Error::required(&path_of("content")))?
         {
-            Content::Text(text) => transcript.say(role, &text),
-            Content::Parts(blocks) => add(&mut transcript, role, blocks, &at("content"), options)?,
+            TextOrParts::Text(text) => builder.add_text(role, &text),
+            TextOrParts::Parts(blocks) => {
+                add_blocks(&mut builder, role, blocks, &path_of("content"), options)?
+            }
         }
     }
 
-    let messages = transcript.into_messages();
-    if continues && messages.last().is_some_and(|last| !last.calls.is_empty()) {
+    let messages = builder.into_messages();
+    if continues_last_message && messages.last().is_some_and(|last| !last.calls.is_empty()) {
         let message = "the last message in `messages` calls tools; a message with their results \
                        (`tool_result`) must follow it";
         return Err(Error::invalid("messages", message));
     }
-    Ok((messages, continues))
+    Ok((messages, continues_last_message))
 }
 
-/// Adds the blocks of a message. `path` is where they are in the body. What a user says follows the results
-/// beside it, because templates expect those right after their calls.
-fn add(
-    transcript: &mut Transcript,
-    role: Role,
+/// Adds the blocks of a message. `path` is where they are in the body. A user's own content is added after the tool
+/// results in the same message, because chat templates expect those right after their calls.
+fn add_blocks(
+    builder: &mut ConversationBuilder,
+    role: MessageRole,
     blocks: Vec<Block>,
     path: &str,
-    options: &mut Options,
+    options: &mut RequestOptions,
 ) -> Result<(), Error> {
-    let mut said = None;
+    let mut message = None;
     for (j, block) in blocks.into_iter().enumerate() {
         let path = format!("{path}[{j}]");
         let required = |value: Option<String>, field| {
             value.ok_or_else(|| Error::required(&format!("{path}.{field}")))
         };
         match (block.r#type.as_deref(), role) {
-            (Some("thinking"), Role::Assistant) => {
-                transcript.think(&required(block.thinking, "thinking")?)
+            (Some("thinking"), MessageRole::Assistant) => {
+                builder.add_reasoning(&required(block.thinking, "thinking")?)
             }
             // Only Anthropic's servers could read it.
-            (Some("redacted_thinking"), Role::Assistant) => {}
+            (Some("redacted_thinking"), MessageRole::Assistant) => {}
             // The conversation began on a server that searches by itself.
-            (Some(kind @ ("server_tool_use" | "web_search_tool_result")), Role::Assistant) => {
-                options.omitted.add(&path, kind)
-            }
-            (Some("tool_use"), Role::Assistant) => transcript.call(ToolCall {
+            (
+                Some(kind @ ("server_tool_use" | "web_search_tool_result")),
+                MessageRole::Assistant,
+            ) => options.omissions.add(&path, kind),
+            (Some("tool_use"), MessageRole::Assistant) => builder.add_tool_call(ToolCall {
                 id: required(block.id, "id")?,
                 name: required(block.name, "name")?,
                 arguments: block.input.map_or_else(
                     || "{}".to_owned(),
-                    |input| crate::schema::compact(input.get()),
+                    |input| crate::schema::compact_json(input.get()),
                 ),
             }),
-            (Some("tool_result"), Role::User) => {
-                add_result(transcript, block, &path, &mut options.attached)?
+            (Some("tool_result"), MessageRole::User) => {
+                add_tool_result(builder, block, &path, &mut options.attached)?
             }
             _ => {
                 let Block {
@@ -163,81 +166,87 @@ fn add(
                     title,
                     context,
                 };
-                let said = said.get_or_insert_with(|| Message::new(role, ""));
-                piece.add_to(said, path, &mut options.attached)?;
+                let message = message.get_or_insert_with(|| ChatMessage::new(role, ""));
+                piece.add_to(message, path, &mut options.attached)?;
             }
         }
     }
-    said.into_iter().for_each(|said| transcript.add(said));
+    message
+        .into_iter()
+        .for_each(|message| builder.add_message(message));
     Ok(())
 }
 
-fn add_result(
-    transcript: &mut Transcript,
+fn add_tool_result(
+    builder: &mut ConversationBuilder,
     block: Block,
     path: &str,
-    attached: &mut Attached,
+    attachments: &mut RequestAttachments,
 ) -> Result<(), Error> {
     let field = format!("{path}.tool_use_id");
     let id = block.tool_use_id.ok_or_else(|| Error::required(&field))?;
-    let mut result = Message::new(Role::Tool, "");
+    let mut result = ChatMessage::new(MessageRole::Tool, "");
     match block.content {
-        Some(Content::Text(text)) => result.content = text,
-        Some(Content::Parts(pieces)) => {
+        Some(TextOrParts::Text(text)) => result.content = text,
+        Some(TextOrParts::Parts(pieces)) => {
             for (i, piece) in pieces.into_iter().enumerate() {
-                piece.add_to(&mut result, format!("{path}.content[{i}]"), attached)?;
+                piece.add_to(&mut result, format!("{path}.content[{i}]"), attachments)?;
             }
         }
         None => {}
     }
     if block.is_error == Some(true) {
-        // Templates have no other way to say it.
+        // Chat templates have no field for a tool's failure.
         parts::prepend(&mut result, "Error: ");
     }
-    transcript.result(id, result).map_err(|UnknownCall| {
-        let message = format!("`{field}` is not the id of an earlier `tool_use` block");
-        Error::invalid(&field, message)
-    })
+    builder
+        .add_tool_result(id, result)
+        .map_err(|UnknownToolCallError| {
+            let message = format!("`{field}` is not the id of an earlier `tool_use` block");
+            Error::invalid(&field, message)
+        })
 }
 
 /// A message for each block of `system`.
-fn system_pieces(
-    content: Option<Content<Piece>>,
-    attached: &mut Attached,
-) -> Result<Vec<Message>, Error> {
+fn system_messages(
+    content: Option<TextOrParts<Piece>>,
+    attachments: &mut RequestAttachments,
+) -> Result<Vec<ChatMessage>, Error> {
     let pieces = match content {
-        Some(Content::Text(text)) => return Ok(vec![Message::new(Role::System, text)]),
-        Some(Content::Parts(pieces)) => pieces,
+        Some(TextOrParts::Text(text)) => {
+            return Ok(vec![ChatMessage::new(MessageRole::System, text)]);
+        }
+        Some(TextOrParts::Parts(pieces)) => pieces,
         None => Vec::new(),
     };
-    let read = |(i, piece): (usize, Piece)| {
-        let mut message = Message::new(Role::System, "");
-        piece.add_to(&mut message, format!("system[{i}]"), attached)?;
+    let to_message = |(i, piece): (usize, Piece)| {
+        let mut message = ChatMessage::new(MessageRole::System, "");
+        piece.add_to(&mut message, format!("system[{i}]"), attachments)?;
         Ok(message)
     };
-    pieces.into_iter().enumerate().map(read).collect()
+    pieces.into_iter().enumerate().map(to_message).collect()
 }
 
 impl Piece {
     fn add_to(
         self,
-        message: &mut Message,
+        message: &mut ChatMessage,
         path: String,
-        attached: &mut Attached,
+        attachments: &mut RequestAttachments,
     ) -> Result<(), Error> {
         let required = |value: Option<String>, field| {
             value.ok_or_else(|| Error::required(&format!("{path}.{field}")))
         };
         match self.r#type.as_deref() {
-            Some("text") => parts::push(message, &required(self.text, "text")?),
+            Some("text") => parts::push_text(message, &required(self.text, "text")?),
             // The result of a search for tools. The prompt already describes all of them.
-            Some("tool_reference") if message.role == Role::Tool => {
+            Some("tool_reference") if message.role == MessageRole::Tool => {
                 let name = required(self.tool_name, "tool_name")?;
-                parts::push(message, &format!("The tool `{name}` is available."));
+                parts::push_text(message, &format!("The tool `{name}` is available."));
             }
             Some(kind) if images::is_image(kind) => {
-                let source = images::source(&path, self.source, None);
-                attached.add(message, path, Medium::Image, source);
+                let source = images::read_source(&path, self.source, None);
+                attachments.add(message, path, AttachmentKind::Image, source);
             }
             Some("document") => {
                 let (mut location, name) = (
@@ -245,20 +254,21 @@ impl Piece {
                     self.title.unwrap_or_default(),
                 );
                 if let Some(context) = &self.context {
-                    parts::push(message, context);
+                    parts::push_text(message, context);
                 }
                 match location.take_texts(&path) {
-                    Ok(Some(texts)) => {
-                        parts::push(message, &files::framed(&name, &texts.join("\n")))
-                    }
+                    Ok(Some(texts)) => parts::push_text(
+                        message,
+                        &files::with_file_markers(&name, &texts.join("\n")),
+                    ),
                     texts => {
                         let source =
-                            texts.and_then(|_| images::source(&path, Some(location), None));
-                        attached.add(message, path, Medium::File(name), source);
+                            texts.and_then(|_| images::read_source(&path, Some(location), None));
+                        attachments.add(message, path, AttachmentKind::File(name), source);
                     }
                 }
             }
-            kind => attached.add_other(message, path, kind)?,
+            kind => attachments.add_other(message, path, kind)?,
         }
         Ok(())
     }

@@ -4,9 +4,12 @@
 //! Coding tools send many fields that only matter to Anthropic's own servers, such as
 //! `cache_control`; these are ignored.
 
-use izar_common::chat::{Conversation, Tool, ToolChoice};
+use izar_common::chat::{ChatTool, Conversation, ToolChoice};
 use izar_inference::error::Error;
-use izar_inference::input::{self, Budget, Options, Prompt, Reasoning, Request, Variable, within};
+use izar_inference::input::{
+    self, InferenceRequest, Prompt, ReasoningPlacement, RequestOptions, TemplateVariable,
+    ThinkingBudget, check_range,
+};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -14,20 +17,20 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::messages::{self, MessageIn, Piece};
-use crate::content::Content;
+use crate::content::TextOrParts;
 use crate::schema;
-use crate::tools::Tools;
-use crate::user_field::UserField;
+use crate::tools::RequestTools;
+use crate::user_field::EndUserField;
 
 /// The values of `output_config.effort`.
-const EFFORTS: [&str; 5] = ["low", "medium", "high", "xhigh", "max"];
+const ANTHROPIC_EFFORT_LEVELS: [&str; 5] = ["low", "medium", "high", "xhigh", "max"];
 
 /// The body as clients write it.
 #[derive(Debug, Deserialize, JsonSchema)]
 pub struct Body {
     model: Option<String>,
     messages: Option<Vec<MessageIn>>,
-    system: Option<Content<Piece>>,
+    system: Option<TextOrParts<Piece>>,
     max_tokens: Option<u64>,
     stop_sequences: Option<Vec<String>>,
     stream: Option<bool>,
@@ -51,7 +54,7 @@ pub struct Body {
 
 #[derive(Debug, Deserialize, JsonSchema)]
 struct Metadata {
-    user_id: Option<UserField>,
+    user_id: Option<EndUserField>,
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -100,8 +103,8 @@ struct Edit {
 }
 
 impl Body {
-    /// Checks the range of every value.
-    pub fn read(self) -> Result<Request, Error> {
+    /// Converts the body into a request, and checks the range of every value.
+    pub fn into_request(self) -> Result<InferenceRequest, Error> {
         let max_tokens = match self.max_tokens {
             Some(count) if count > 0 => count,
             Some(_) => {
@@ -112,46 +115,51 @@ impl Body {
             }
             None => return Err(Error::required("max_tokens")),
         };
-        let mut request = self.read_prompt()?;
+        let mut request = self.into_prompt_request()?;
         request.options.max_tokens = Some(max_tokens);
         Ok(request)
     }
 
-    /// Like `read`, for requests that only count the tokens of their prompt and have no
-    /// `max_tokens`.
-    pub fn read_prompt(mut self) -> Result<Request, Error> {
+    /// Like `into_request`, for requests that only count the tokens of their prompt and have no `max_tokens`.
+    pub fn into_prompt_request(mut self) -> Result<InferenceRequest, Error> {
         self.check_supported()?;
         let model = match self.model.take() {
             Some(model) if !model.is_empty() => model,
             _ => return Err(Error::required("model")),
         };
-        let stops = self.stop_sequences.take().unwrap_or_default();
-        input::check_stops("stop_sequences", &stops)?;
-        let mut options = Options {
-            user: self.metadata.take().and_then(|given| given.user_id?.user()),
+        let stop_strings = self.stop_sequences.take().unwrap_or_default();
+        input::check_stop_strings("stop_sequences", &stop_strings)?;
+        let mut options = RequestOptions {
+            user: self
+                .metadata
+                .take()
+                .and_then(|metadata| metadata.user_id?.name_hash()),
             // Anthropic allows up to 1, and DeepSeek up to 2.
-            temperature: within("temperature", self.temperature, 0.0..=2.0)?,
+            temperature: check_range("temperature", self.temperature, 0.0..=2.0)?,
             // 0 would keep no token. The smallest positive number keeps only the most probable one.
-            top_p: within("top_p", self.top_p, 0.0..=1.0)?
+            top_p: check_range("top_p", self.top_p, 0.0..=1.0)?
                 .map(|share| share.max(f32::MIN_POSITIVE)),
             top_k: self.top_k,
-            stops,
+            stop_strings,
             stream: self.stream.unwrap_or(false),
             schema_field: "input_schema",
-            ..Options::default()
+            ..RequestOptions::default()
         };
         self.read_thinking(&mut options)?;
         self.read_format(&mut options)?;
         let tools = self.read_tools(&mut options)?;
-        let (messages, continues) =
-            messages::read(self.system, self.messages.unwrap_or_default(), &mut options)?;
+        let (messages, continues_last_message) = messages::read_conversation(
+            self.system,
+            self.messages.unwrap_or_default(),
+            &mut options,
+        )?;
         let conversation = Conversation {
             messages,
             tools,
-            continues,
+            continues_last_message,
             ..Conversation::default()
         };
-        Ok(Request {
+        Ok(InferenceRequest {
             model,
             prompts: vec![Prompt::Chat(conversation)],
             prompt_field: "messages",
@@ -161,7 +169,11 @@ impl Body {
 
     /// Refuses features that would change the answer.
     fn check_supported(&self) -> Result<(), Error> {
-        if self.mcp_servers.as_ref().is_some_and(|all| !all.is_empty()) {
+        if self
+            .mcp_servers
+            .as_ref()
+            .is_some_and(|servers| !servers.is_empty())
+        {
             return Err(Error::unsupported(
                 "mcp_servers",
                 "the client has to call tools itself",
@@ -173,7 +185,8 @@ impl Body {
                 "the client has to run code itself",
             ));
         }
-        // Clearing old content only saves room in the context; compaction writes a summary.
+        // Clearing old content only saves space in the context window, so it is ignored. Compaction would write a
+        // summary.
         let edits = self.context_management.iter().flat_map(|m| &m.edits);
         for (i, edit) in edits.flatten().enumerate() {
             let kind = edit.r#type.as_deref().unwrap_or_default();
@@ -181,7 +194,7 @@ impl Body {
                 let field = format!("context_management.edits[{i}].type");
                 return Err(Error::unsupported(
                     &field,
-                    &format!("it is `{}`", short(kind)),
+                    &format!("it is `{}`", excerpt(kind)),
                 ));
             }
         }
@@ -189,9 +202,9 @@ impl Body {
     }
 
     /// Reads the schema of the answer.
-    fn read_format(&mut self, options: &mut Options) -> Result<(), Error> {
-        let newer = self.output_config.take().and_then(|config| config.format);
-        let (field, format) = match (newer, self.output_format.take()) {
+    fn read_format(&mut self, options: &mut RequestOptions) -> Result<(), Error> {
+        let config_format = self.output_config.take().and_then(|config| config.format);
+        let (field, format) = match (config_format, self.output_format.take()) {
             (Some(format), _) => ("output_config.format", format),
             (None, Some(format)) => ("output_format", format),
             (None, None) => return Ok(()),
@@ -201,33 +214,33 @@ impl Body {
             let message = format!("`{field}` must be json_schema");
             return Err(Error::invalid(&field, message));
         }
-        let schema = schema::read(&format!("{field}.schema"), format.schema.as_deref())?;
+        let schema = schema::parse_schema(&format!("{field}.schema"), format.schema.as_deref())?;
         (options.grammar, options.format_field) = (Some(schema), Some(field));
         Ok(())
     }
 
-    /// Decides whether the model thinks, and whether the client reads that. Programs that do not ask
-    /// for thinking do not expect it in the answer.
-    fn read_thinking(&mut self, options: &mut Options) -> Result<(), Error> {
-        let variable = |name: &str, value: Value, field: &str| Variable {
+    /// Decides whether the model thinks, and whether the client gets the thinking. Programs that do not ask for
+    /// thinking do not expect it in the answer.
+    fn read_thinking(&mut self, options: &mut RequestOptions) -> Result<(), Error> {
+        let variable = |name: &str, value: Value, field: &str| TemplateVariable {
             name: name.to_owned(),
             value,
             field: field.to_owned(),
         };
-        let switch = |on: bool| variable("enable_thinking", on.into(), "thinking");
+        let enable_thinking = |on: bool| variable("enable_thinking", on.into(), "thinking");
         let thinking = self.thinking.take();
         let (kind, display) = match &thinking {
             None => (Some("disabled"), None),
             Some(thinking) => (thinking.r#type.as_deref(), thinking.display.as_deref()),
         };
         match kind {
-            // A model that always thinks does so unseen.
+            // If the model always thinks, its thinking is hidden.
             Some("disabled") => {
-                options.hints.push(switch(false));
-                options.reasoning = Reasoning::Hidden;
+                options.template_hints.push(enable_thinking(false));
+                options.reasoning = ReasoningPlacement::Hidden;
                 return Ok(());
             }
-            Some("enabled") => options.hints.push(switch(true)),
+            Some("enabled") => options.template_hints.push(enable_thinking(true)),
             Some("adaptive") => {}
             _ => {
                 let message = "`thinking.type` must be enabled, adaptive or disabled";
@@ -238,45 +251,46 @@ impl Body {
             .as_ref()
             .and_then(|thinking| thinking.budget_tokens)
         {
-            options.budget = Budget::read("thinking.budget_tokens", tokens.into())?;
+            options.thinking_budget =
+                ThinkingBudget::parse("thinking.budget_tokens", tokens.into())?;
         }
         if display == Some("omitted") {
-            options.reasoning = Reasoning::Hidden;
+            options.reasoning = ReasoningPlacement::Hidden;
         }
         let effort = self
             .output_config
             .as_mut()
             .and_then(|config| config.effort.take());
         if let Some(effort) = effort {
-            if !EFFORTS.contains(&&*effort) {
+            if !ANTHROPIC_EFFORT_LEVELS.contains(&&*effort) {
                 let message = format!(
                     "`output_config.effort` must be one of {}",
-                    EFFORTS.join(", ")
+                    ANTHROPIC_EFFORT_LEVELS.join(", ")
                 );
                 return Err(Error::invalid("output_config.effort", message));
             }
             let hint = variable("reasoning_effort", effort.into(), "output_config.effort");
-            options.hints.push(hint);
+            options.template_hints.push(hint);
         }
         Ok(())
     }
 
     /// Reads the tools, and how the model may use them.
-    fn read_tools(&mut self, options: &mut Options) -> Result<Vec<Tool>, Error> {
-        let mut tools = Tools::default();
+    fn read_tools(&mut self, options: &mut RequestOptions) -> Result<Vec<ChatTool>, Error> {
+        let mut tools = RequestTools::default();
         for (i, tool) in self.tools.take().into_iter().flatten().enumerate() {
-            let at = |field: &str| format!("tools[{i}].{field}");
+            let path_of = |field: &str| format!("tools[{i}].{field}");
             if let Some(kind) = tool.r#type.filter(|kind| kind != "custom") {
-                options.omitted.add(&format!("tools[{i}]"), &kind);
+                options.omissions.add(&format!("tools[{i}]"), &kind);
                 continue;
             }
-            let name = tool.name.ok_or_else(|| Error::required(&at("name")))?;
+            let name = tool.name.ok_or_else(|| Error::required(&path_of("name")))?;
             let schema = tool
                 .input_schema
-                .ok_or_else(|| Error::required(&at("input_schema")))?;
-            let parameters = tools.parse(&at("input_schema"), &schema)?;
+                .ok_or_else(|| Error::required(&path_of("input_schema")))?;
+            let parameters = tools.parse_json(&path_of("input_schema"), &schema)?;
             if !parameters.is_object() {
-                let field = at("input_schema");
+                let field = path_of("input_schema");
                 let message = format!("`{field}` must be a JSON schema, which is an object");
                 return Err(Error::invalid(field, message));
             }
@@ -289,13 +303,13 @@ impl Body {
                 function["strict"] = true.into();
             }
             let definition = json!({"type": "function", "function": function});
-            tools.add(&at("name"), &name, definition)?;
+            tools.add(&path_of("name"), &name, definition)?;
         }
         options.tool_paths = tools.paths();
         let Some(choice) = self.tool_choice.take() else {
             return Ok(tools.into_vec());
         };
-        options.parallel_calls = !choice.disable_parallel_tool_use.unwrap_or(false);
+        options.parallel_tool_calls = !choice.disable_parallel_tool_use.unwrap_or(false);
         options.tool_choice = match (choice.r#type.as_deref(), choice.name) {
             (Some("auto"), _) => ToolChoice::Auto,
             (Some("none"), _) => return Ok(Vec::new()),
@@ -305,7 +319,7 @@ impl Body {
             }
             (Some("any"), _) => ToolChoice::Required,
             (Some("tool"), Some(name)) => {
-                tools.find("tool_choice.name", &name)?;
+                tools.check_exists("tool_choice.name", &name)?;
                 ToolChoice::Named(name)
             }
             (Some("tool"), None) => return Err(Error::required("tool_choice.name")),
@@ -318,7 +332,7 @@ impl Body {
     }
 }
 
-/// The beginning of a client's word, for an error.
-fn short(word: &str) -> String {
+/// The beginning of a client's value, for an error message.
+fn excerpt(word: &str) -> String {
     word.chars().take(40).collect()
 }

@@ -1,28 +1,28 @@
 //! Requests and answers in Anthropic's format.
 
 use bytes::BytesMut;
-use izar_common::chat::{Conversation, Grammar, Role, ToolChoice};
-use izar_inference::generation::Piece;
-use izar_inference::input::{Prompt, Reasoning};
-use izar_inference::output::{Call, EventIds};
-use izar_text::reply::Kind;
+use izar_common::chat::{Conversation, MessageRole, OutputGrammar, ToolChoice};
+use izar_inference::generation::AnswerPiece;
+use izar_inference::input::{Prompt, ReasoningPlacement};
+use izar_inference::output::{AnswerToolCall, EventIdPlacement};
+use izar_text::answer_parser::AnswerPartKind;
 
 use super::*;
 
 const HELLO: &str = r#"[{"role": "user", "content": "hi"}]"#;
 const TOOL: &str = r#"{"name": "f", "description": "d", "input_schema": {"type": "object", "properties": {"z": {}, "a": {}}}}"#;
 
-fn head() -> Head {
-    Head {
+fn head() -> AnswerMetadata {
+    AnswerMetadata {
         prompt_tokens: 9,
-        event_ids: EventIds::Field,
-        ..Head::sample()
+        event_ids: EventIdPlacement::Field,
+        ..AnswerMetadata::example()
     }
 }
 
-fn parse(more: &str, messages: &str) -> Result<Request, Error> {
+fn parse(more: &str, messages: &str) -> Result<InferenceRequest, Error> {
     let body = format!(r#"{{"model": "m", "max_tokens": 8, {more} "messages": {messages}}}"#);
-    Messages.parse(body.as_bytes())
+    AnthropicDialect.parse_request(body.as_bytes())
 }
 
 fn conversation(more: &str, messages: &str) -> Conversation {
@@ -34,12 +34,12 @@ fn conversation(more: &str, messages: &str) -> Conversation {
 
 fn check_refused(more: &str, messages: &str, field: &str) {
     let error = parse(more, messages).expect_err(field);
-    let (status, named) = (error.row().status, error.field());
+    let (status, named) = (error.http_spec().status, error.field());
     assert_eq!((status, named), (400, Some(field)), "{error}");
     assert!(error.to_string().contains(field), "{error}");
 }
 
-fn texts(conversation: &Conversation) -> Vec<(Role, &str)> {
+fn texts(conversation: &Conversation) -> Vec<(MessageRole, &str)> {
     let messages = conversation.messages.iter();
     messages
         .map(|message| (message.role, message.content.as_str()))
@@ -57,21 +57,21 @@ fn texts_and_blocks_become_a_conversation() {
         "metadata": {"user_id": "u"}, "tools": [], "thinking": {"type": "disabled"}, "temperature": 0.5,"#;
     let read = conversation(options, messages);
     let expected = [
-        (Role::System, "be brief"),
-        (Role::User, "a"),
-        (Role::User, "b"),
-        (Role::Assistant, "c"),
-        (Role::User, "d"),
+        (MessageRole::System, "be brief"),
+        (MessageRole::User, "a"),
+        (MessageRole::User, "b"),
+        (MessageRole::Assistant, "c"),
+        (MessageRole::User, "d"),
     ];
     assert_eq!(texts(&read), expected);
     assert_eq!(read.messages[3].reasoning.as_deref(), Some("t"));
-    assert!(!read.continues);
+    assert!(!read.continues_last_message);
     let options = parse(options, messages).unwrap().options;
     assert_eq!(
         (options.max_tokens, options.temperature),
         (Some(8), Some(0.5))
     );
-    assert!(options.stream && options.stops == ["x"]);
+    assert!(options.stream && options.stop_strings == ["x"]);
 }
 
 #[test]
@@ -87,11 +87,11 @@ fn the_loop_of_a_tool_becomes_calls_and_results() {
             {"type": "text", "text": "and?"}]}]"#;
     let read = conversation(&format!(r#""tools": [{TOOL}],"#), messages);
     let expected = [
-        (Role::User, "weather?"),
-        (Role::Assistant, "I look."),
-        (Role::Tool, "sun"),
-        (Role::Tool, "Error: no city"),
-        (Role::User, "and?"),
+        (MessageRole::User, "weather?"),
+        (MessageRole::Assistant, "I look."),
+        (MessageRole::Tool, "sun"),
+        (MessageRole::Tool, "Error: no city"),
+        (MessageRole::User, "and?"),
     ];
     assert_eq!(texts(&read), expected);
     let call = &read.messages[1].calls[0];
@@ -117,7 +117,7 @@ fn the_choice_says_whether_a_tool_must_be_called() {
         (
             tools,
             request.options.tool_choice,
-            request.options.parallel_calls,
+            request.options.parallel_tool_calls,
         )
     };
     assert_eq!(ask(r#"{"type": "auto"}"#), (1, ToolChoice::Auto, true));
@@ -132,8 +132,8 @@ fn the_choice_says_whether_a_tool_must_be_called() {
 fn a_final_message_of_the_assistant_is_continued() {
     let messages = r#"[{"role": "user", "content": "a"}, {"role": "assistant", "content": "b"}]"#;
     let read = conversation("", messages);
-    assert_eq!(texts(&read)[1], (Role::Assistant, "b"));
-    assert!(read.continues);
+    assert_eq!(texts(&read)[1], (MessageRole::Assistant, "b"));
+    assert!(read.continues_last_message);
 }
 
 #[test]
@@ -142,12 +142,12 @@ fn the_header_that_claude_code_writes_into_its_prompt_is_left_out() {
         {"type": "text", "text": "You help.", "cache_control": {"type": "ephemeral"}}],"#;
     assert_eq!(
         texts(&conversation(system, HELLO))[0],
-        (Role::System, "You help.")
+        (MessageRole::System, "You help.")
     );
     let joined = r#""system": "x-anthropic-billing-header: cch=1a2b3;\nYou help.","#;
     assert_eq!(
         texts(&conversation(joined, HELLO))[0],
-        (Role::System, "You help.")
+        (MessageRole::System, "You help.")
     );
 }
 
@@ -157,21 +157,21 @@ fn clients_read_thinking_only_if_they_ask_for_it() {
     for off in ["", r#""thinking": {"type": "disabled"},"#] {
         let off = ask(off);
         assert_eq!(
-            (off.reasoning, &off.hints[0].value),
-            (Reasoning::Hidden, &json!(false))
+            (off.reasoning, &off.template_hints[0].value),
+            (ReasoningPlacement::Hidden, &json!(false))
         );
-        assert_eq!(off.variables, []);
+        assert_eq!(off.template_variables, []);
     }
     let on = ask(r#""thinking": {"type": "enabled", "budget_tokens": 1024},"#);
-    assert_eq!(on.reasoning, Reasoning::Apart);
-    assert_eq!(on.hints[0].value, true);
+    assert_eq!(on.reasoning, ReasoningPlacement::Apart);
+    assert_eq!(on.template_hints[0].value, true);
     let free = ask(r#""thinking": {"type": "adaptive"}, "output_config": {"effort": "high"},"#);
     assert_eq!(
-        (free.reasoning, &free.hints[0].value),
-        (Reasoning::Apart, &json!("high"))
+        (free.reasoning, &free.template_hints[0].value),
+        (ReasoningPlacement::Apart, &json!("high"))
     );
     let secret = ask(r#""thinking": {"type": "adaptive", "display": "omitted"},"#);
-    assert_eq!(secret.reasoning, Reasoning::Hidden);
+    assert_eq!(secret.reasoning, ReasoningPlacement::Hidden);
 }
 
 #[test]
@@ -182,7 +182,7 @@ fn a_schema_restricts_the_answer() {
         format!(r#""output_format": {format},"#),
     ] {
         let grammar = parse(&more, HELLO).unwrap().options.grammar;
-        let expected = Grammar::JsonSchema(r#"{"type":"object"}"#.into());
+        let expected = OutputGrammar::JsonSchema(r#"{"type":"object"}"#.into());
         assert_eq!(grammar, Some(expected), "{more}");
     }
 }
@@ -229,40 +229,40 @@ fn errors_about_unsupported_and_invalid_fields_name_the_field() {
     ] {
         check_refused("", messages, field);
     }
-    let error = Messages
-        .parse(br#"{"model": "m", "messages": []}"#)
+    let error = AnthropicDialect
+        .parse_request(br#"{"model": "m", "messages": []}"#)
         .unwrap_err();
     assert_eq!(error.field(), Some("max_tokens"));
 }
 
-const USAGE: Usage = Usage {
+const USAGE: TokenUsage = TokenUsage {
     prompt_tokens: 9,
     cached_tokens: 4,
     completion_tokens: 2,
     reasoning_tokens: 0,
-    drafted: izar_common::draft::Drafted::NONE,
+    drafted: izar_common::draft::DraftTokenCounts::NONE,
     is_estimate: false,
 };
 
 #[test]
 fn a_whole_answer_has_a_block_for_each_kind_of_content() {
-    let answer = |choice: Choice| {
-        let answer = Answer {
+    let answer = |choice: AnswerChoice| {
+        let answer = CompleteAnswer {
             choices: vec![choice],
             usage: USAGE,
             numerics: None,
         };
-        let whole = Messages.answer(&head(), &answer);
+        let whole = AnthropicDialect.write_answer(&head(), &answer);
         serde_json::from_slice::<Value>(&whole).unwrap()
     };
-    let ending = Ending {
+    let ending = ChoiceEnding {
         stop: Some("END".into()),
-        ..Finish::Stop.into()
+        ..FinishReason::Stop.into()
     };
-    let whole = answer(Choice {
+    let whole = answer(AnswerChoice {
         text: "hi".into(),
         ending,
-        ..Choice::default()
+        ..AnswerChoice::default()
     });
     let expected = json!({
         "id": "msg_00000000000000000000000000000001", "type": "message", "role": "assistant", "model": "m",
@@ -274,22 +274,22 @@ fn a_whole_answer_has_a_block_for_each_kind_of_content() {
     });
     assert_eq!(whole, expected);
 
-    let call = |arguments: &str| Call {
+    let call = |arguments: &str| AnswerToolCall {
         name: "f".into(),
         arguments: arguments.into(),
     };
-    let whole = answer(Choice {
+    let whole = answer(AnswerChoice {
         reasoning: "hm".into(),
-        calls: vec![call(r#"{"z":1,"a":2}"#), call(r#"{"z":"#)],
-        ending: Ending {
+        tool_calls: vec![call(r#"{"z":1,"a":2}"#), call(r#"{"z":"#)],
+        ending: ChoiceEnding {
             calls: true,
-            ..Finish::Stop.into()
+            ..FinishReason::Stop.into()
         },
-        ..Choice::default()
+        ..AnswerChoice::default()
     });
-    let ids = [0, 1].map(|number| izar_inference::output::call_id(head().turn, 0, number));
+    let ids = [0, 1].map(|number| izar_inference::output::tool_call_id(head().turn, 0, number));
     let content = json!([
-        {"type": "thinking", "thinking": "hm", "signature": signature(&head())},
+        {"type": "thinking", "thinking": "hm", "signature": thinking_signature(&head())},
         {"type": "tool_use", "id": ids[0], "name": "f", "input": {"z": 1, "a": 2}},
         {"type": "tool_use", "id": ids[1], "name": "f", "input": {}},
     ]);
@@ -298,15 +298,24 @@ fn a_whole_answer_has_a_block_for_each_kind_of_content() {
 }
 
 /// The events of a streamed answer: their names, and the data of each.
-fn stream(pieces: &[(Kind, &str)], ending: &Ending) -> Vec<(String, Value)> {
-    let (mut events, mut out) = (Messages.events(&head()), BytesMut::new());
-    events.begin(0, &mut out);
+fn stream(pieces: &[(AnswerPartKind, &str)], ending: &ChoiceEnding) -> Vec<(String, Value)> {
+    let (mut events, mut out) = (AnthropicDialect.event_writer(&head()), BytesMut::new());
+    events.begin_choice(0, &mut out);
     events.keep_alive(0, &mut out);
     for &(kind, text) in pieces {
-        let scored = &[];
-        events.text(0, None, Piece { kind, text, scored }, &mut out);
+        let scored_tokens = &[];
+        events.write_piece(
+            0,
+            None,
+            AnswerPiece {
+                kind,
+                text,
+                scored_tokens,
+            },
+            &mut out,
+        );
     }
-    events.end(0, None, ending, &mut out);
+    events.end_choice(0, None, ending, &mut out);
     events.finish(USAGE, &mut out);
     let text = String::from_utf8(out.to_vec()).unwrap();
     let event = |event: &str| {
@@ -323,17 +332,17 @@ fn stream(pieces: &[(Kind, &str)], ending: &Ending) -> Vec<(String, Value)> {
 #[test]
 fn a_streamed_answer_numbers_its_blocks_as_they_come() {
     let pieces = [
-        (Kind::Reasoning, "h"),
-        (Kind::Reasoning, "m"),
-        (Kind::Text, "h\"i"),
-        (Kind::Call(0), "f"),
-        (Kind::Arguments(0), "{\"a\":"),
-        (Kind::Arguments(0), "1}"),
-        (Kind::Call(1), "g"),
+        (AnswerPartKind::Reasoning, "h"),
+        (AnswerPartKind::Reasoning, "m"),
+        (AnswerPartKind::Text, "h\"i"),
+        (AnswerPartKind::Call(0), "f"),
+        (AnswerPartKind::Arguments(0), "{\"a\":"),
+        (AnswerPartKind::Arguments(0), "1}"),
+        (AnswerPartKind::Call(1), "g"),
     ];
-    let ending = Ending {
+    let ending = ChoiceEnding {
         calls: true,
-        ..Finish::Stop.into()
+        ..FinishReason::Stop.into()
     };
     let events = stream(&pieces, &ending);
     let read: Vec<_> = events
@@ -374,14 +383,14 @@ fn a_streamed_answer_numbers_its_blocks_as_they_come() {
     assert_eq!(read, expected);
     assert_eq!(events[0].1["message"]["usage"]["input_tokens"], 9);
     assert_eq!(events[0].1["message"]["content"], json!([]));
-    let id = izar_inference::output::call_id(head().turn, 0, 1);
+    let id = izar_inference::output::tool_call_id(head().turn, 0, 1);
     let call = json!({"type": "tool_use", "id": id, "name": "g", "input": {}});
     assert_eq!(events[14].1["content_block"], call);
 }
 
 #[test]
 fn an_empty_answer_has_one_empty_block() {
-    let events = stream(&[], &Finish::Length.into());
+    let events = stream(&[], &FinishReason::Length.into());
     let names: Vec<_> = events.iter().map(|(name, _)| name.as_str()).collect();
     let expected = [
         "message_start",

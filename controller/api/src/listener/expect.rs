@@ -1,7 +1,7 @@
 //! Answers `Expect: 100-continue` over HTTP/2. hyper does not, and Java's client waits for ever.
 //!
-//! `Inviting` sits between hyper and the socket, and writes the frame itself. hyper does not say which stream
-//! a request came on, but it delivers them in the order in which they were opened.
+//! `ExpectContinueSocket` sits between hyper and the socket, and writes the frame itself. hyper does not say which
+//! stream a request came on, but it delivers requests in the order in which their streams were opened.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -12,84 +12,93 @@ use std::task::{Context, Poll, ready};
 use axum::http::{HeaderMap, header};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::frames::{CONTINUATION, END_HEADERS, Frames, HEADERS, RST_STREAM};
+use super::frames::{
+    CONTINUATION_FRAME, END_HEADERS_FLAG, HEADERS_FRAME, Http2FrameScanner, RST_STREAM_FRAME,
+};
 
 /// `:status: 100` as a literal that HPACK does not index, so that hyper's table stays right.
-const CONTINUE: &[u8] = b"\x08\x03100";
+const HPACK_STATUS_100: &[u8] = b"\x08\x03100";
 
-/// The streams of a connection that have no response yet.
+/// The HTTP/2 streams of a connection that have no response yet.
 #[derive(Debug, Clone, Default)]
-pub struct Streams(Arc<Mutex<Unanswered>>);
+pub struct PendingHttp2Streams(Arc<Mutex<PendingStreamIds>>);
 
 #[derive(Debug, Default)]
-struct Unanswered {
-    /// Those whose requests hyper has not delivered.
+struct PendingStreamIds {
+    /// The streams whose requests hyper has not delivered.
     undelivered: VecDeque<u32>,
-    /// Those whose clients wait for `100 Continue`.
-    waiting: Vec<u32>,
+    /// The streams whose clients wait for `100 Continue`.
+    awaiting_continue: Vec<u32>,
 }
 
-/// A socket that invites clients to send their bodies.
+/// A socket that sends `100 Continue` to HTTP/2 clients that wait for it before they send their bodies.
 #[derive(Debug)]
-pub struct Inviting<S> {
+pub struct ExpectContinueSocket<S> {
     socket: S,
-    streams: Streams,
-    incoming: Frames,
-    outgoing: Frames,
+    streams: PendingHttp2Streams,
+    incoming: Http2FrameScanner,
+    outgoing: Http2FrameScanner,
     /// The last stream that the client has opened.
-    last: u32,
+    last_stream_id: u32,
     /// The headers of a response are partly sent, so that no other frame may follow.
     is_in_headers: bool,
     /// What is left to write of our own frames.
     unsent: Vec<u8>,
 }
 
-impl Streams {
+impl PendingHttp2Streams {
     /// Must be called for each request, as soon as hyper delivers it.
-    pub fn deliver(&self, headers: &HeaderMap) {
+    pub fn on_request_delivered(&self, headers: &HeaderMap) {
         let expectation = headers.get(header::EXPECT);
-        let waits =
+        let expects_continue =
             expectation.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"));
         let mut streams = self.lock();
         let stream = streams.undelivered.pop_front();
-        streams.waiting.extend(stream.filter(|_| waits));
+        streams
+            .awaiting_continue
+            .extend(stream.filter(|_| expects_continue));
     }
 
-    fn lock(&self) -> MutexGuard<'_, Unanswered> {
+    fn lock(&self) -> MutexGuard<'_, PendingStreamIds> {
         self.0
             .lock()
             .expect("no code panics while it holds this lock")
     }
 }
 
-impl Unanswered {
+impl PendingStreamIds {
     fn remove(&mut self, stream: u32) {
         self.undelivered.retain(|other| *other != stream);
-        self.waiting.retain(|other| *other != stream);
+        self.awaiting_continue.retain(|other| *other != stream);
     }
 }
 
-impl<S: AsyncWrite + Unpin> Inviting<S> {
-    pub fn new(socket: S, streams: Streams) -> Self {
+impl<S: AsyncWrite + Unpin> ExpectContinueSocket<S> {
+    pub fn new(socket: S, streams: PendingHttp2Streams) -> Self {
         Self {
             socket,
             streams,
-            incoming: Frames::incoming(),
-            outgoing: Frames::default(),
-            last: 0,
+            incoming: Http2FrameScanner::incoming(),
+            outgoing: Http2FrameScanner::default(),
+            last_stream_id: 0,
             is_in_headers: false,
             unsent: Vec::new(),
         }
     }
 
-    /// Writes the invitations that are due, if hyper is between two frames.
-    fn poll_invite(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.outgoing.is_between() && !self.is_in_headers {
-            for stream in self.streams.lock().waiting.drain(..) {
-                self.unsent
-                    .extend([0, 0, CONTINUE.len() as u8, HEADERS, END_HEADERS]);
+    /// Writes the `100 Continue` frames that are due, if hyper is between two frames.
+    fn poll_send_continue(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.outgoing.is_at_frame_boundary() && !self.is_in_headers {
+            for stream in self.streams.lock().awaiting_continue.drain(..) {
+                self.unsent.extend([
+                    0,
+                    0,
+                    HPACK_STATUS_100.len() as u8,
+                    HEADERS_FRAME,
+                    END_HEADERS_FLAG,
+                ]);
                 self.unsent.extend(stream.to_be_bytes());
-                self.unsent.extend(CONTINUE);
+                self.unsent.extend(HPACK_STATUS_100);
             }
         }
         while !self.unsent.is_empty() {
@@ -101,17 +110,18 @@ impl<S: AsyncWrite + Unpin> Inviting<S> {
         Poll::Ready(Ok(()))
     }
 
-    fn sent(&mut self, bytes: &[u8]) {
-        self.outgoing.pass(bytes, |kind, flags, stream| {
-            self.is_in_headers = matches!(kind, HEADERS | CONTINUATION) && flags & END_HEADERS == 0;
-            if matches!(kind, HEADERS | RST_STREAM) {
+    fn on_bytes_sent(&mut self, bytes: &[u8]) {
+        self.outgoing.scan(bytes, |kind, flags, stream| {
+            self.is_in_headers =
+                matches!(kind, HEADERS_FRAME | CONTINUATION_FRAME) && flags & END_HEADERS_FLAG == 0;
+            if matches!(kind, HEADERS_FRAME | RST_STREAM_FRAME) {
                 self.streams.lock().remove(stream);
             }
         });
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Inviting<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for ExpectContinueSocket<S> {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -120,20 +130,24 @@ impl<S: AsyncRead + Unpin> AsyncRead for Inviting<S> {
         let (this, before) = (self.get_mut(), buf.filled().len());
         ready!(Pin::new(&mut this.socket).poll_read(cx, buf))?;
         this.incoming
-            .pass(&buf.filled()[before..], |kind, _, stream| match kind {
-                HEADERS if stream > this.last => {
-                    this.last = stream;
+            .scan(&buf.filled()[before..], |kind, _, stream| match kind {
+                HEADERS_FRAME if stream > this.last_stream_id => {
+                    this.last_stream_id = stream;
                     this.streams.lock().undelivered.push_back(stream);
                 }
                 // hyper still delivers its request.
-                RST_STREAM => this.streams.lock().waiting.retain(|other| *other != stream),
+                RST_STREAM_FRAME => this
+                    .streams
+                    .lock()
+                    .awaiting_continue
+                    .retain(|other| *other != stream),
                 _ => {}
             });
         Poll::Ready(Ok(()))
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Inviting<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for ExpectContinueSocket<S> {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -146,12 +160,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Inviting<S> {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        ready!(self.poll_invite(cx))?;
+        ready!(self.poll_send_continue(cx))?;
         let written = ready!(Pin::new(&mut self.socket).poll_write_vectored(cx, slices))?;
         let mut left = written;
         for slice in slices {
             let part = &slice[..left.min(slice.len())];
-            self.sent(part);
+            self.on_bytes_sent(part);
             left -= part.len();
         }
         Poll::Ready(Ok(written))
@@ -160,7 +174,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Inviting<S> {
         self.socket.is_write_vectored()
     }
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_invite(cx))?;
+        ready!(self.poll_send_continue(cx))?;
         Pin::new(&mut self.socket).poll_flush(cx)
     }
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -174,27 +188,27 @@ mod tests {
 
     use super::*;
     use crate::listener::frames::tests::frame;
-    use crate::listener::frames::{DATA, PREFACE_BYTES};
+    use crate::listener::frames::{DATA_FRAME, HTTP2_PREFACE_BYTES};
 
     #[tokio::test]
     async fn only_the_stream_that_waits_is_invited_and_only_between_frames() {
         let (mut client, socket) = tokio::io::duplex(1024);
-        let streams = Streams::default();
-        let mut server = Inviting::new(socket, streams.clone());
-        let mut opened = vec![b'P'; PREFACE_BYTES];
+        let streams = PendingHttp2Streams::default();
+        let mut server = ExpectContinueSocket::new(socket, streams.clone());
+        let mut opened = vec![b'P'; HTTP2_PREFACE_BYTES];
         opened.extend(
             [1, 3, 5]
                 .into_iter()
-                .flat_map(|stream| frame(HEADERS, END_HEADERS, stream, b"x")),
+                .flat_map(|stream| frame(HEADERS_FRAME, END_HEADERS_FLAG, stream, b"x")),
         );
         client.write_all(&opened).await.unwrap();
         server.read_exact(&mut opened).await.unwrap();
 
-        let data = frame(DATA, 0, 1, b"answer");
+        let data = frame(DATA_FRAME, 0, 1, b"answer");
         let expects = HeaderMap::from_iter([(header::EXPECT, "100-Continue".parse().unwrap())]);
         server.write_all(&data[..11]).await.unwrap();
         for headers in [HeaderMap::new(), expects, HeaderMap::new()] {
-            streams.deliver(&headers);
+            streams.on_request_delivered(&headers);
         }
         server.write_all(&data[11..]).await.unwrap();
         server.flush().await.unwrap();
@@ -204,7 +218,11 @@ mod tests {
         client.read_to_end(&mut received).await.unwrap();
         assert_eq!(
             received,
-            [data, frame(HEADERS, END_HEADERS, 3, CONTINUE)].concat()
+            [
+                data,
+                frame(HEADERS_FRAME, END_HEADERS_FLAG, 3, HPACK_STATUS_100)
+            ]
+            .concat()
         );
     }
 }

@@ -1,62 +1,66 @@
 //! Decides who the client is, by following trusted proxies back to the first untrusted address.
 //!
-//! If a proxy fails to name its client, there is none. Falling back on the proxy's address would
+//! If a proxy fails to name its client, the request has no client address. Falling back on the proxy's address would
 //! give every client the rights of the proxy's network.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-use izar_config::api::proxies::{Mechanism, TrustedProxies};
+use izar_config::api::proxies::{ForwardingMechanism, TrustedProxies};
 
 /// Where a connection comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Source {
+pub enum ConnectionSource {
     Client(IpAddr),
     /// A proxy that names the client of each request in `X-Forwarded-For`.
-    Forwarder(IpAddr),
+    ForwardingProxy(IpAddr),
     /// A proxy that has not named the client in a PROXY header.
-    Unnamed(IpAddr),
+    UnresolvedProxy(IpAddr),
 }
 
 /// Why a request has no client. Anybody may read this, so it shows no internal addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Unknown {
+pub enum UnknownClientError {
     #[error("a trusted proxy did not add it to X-Forwarded-For")]
-    Missing,
+    MissingForwardedFor,
     #[error("a trusted proxy's entry in X-Forwarded-For is not an IP address")]
-    Malformed,
+    MalformedForwardedFor,
     #[error("a trusted proxy did not pass it on by the PROXY protocol")]
-    Unnamed,
+    MissingProxyHeader,
 }
 
-impl Source {
-    /// What an address stands for, until a header says more.
-    pub fn at(proxies: &TrustedProxies, address: IpAddr) -> Self {
+impl ConnectionSource {
+    /// Classifies an address as a client or a trusted proxy, before any header is read.
+    pub fn classify(proxies: &TrustedProxies, address: IpAddr) -> Self {
         let address = address.to_canonical();
         match proxies.mechanism(address) {
             None => Self::Client(address),
-            Some(Mechanism::ForwardedFor) => Self::Forwarder(address),
-            Some(Mechanism::ProxyProtocol) => Self::Unnamed(address),
+            Some(ForwardingMechanism::ForwardedFor) => Self::ForwardingProxy(address),
+            Some(ForwardingMechanism::ProxyProtocol) => Self::UnresolvedProxy(address),
         }
     }
 
-    /// The source of a connection for which the PROXY header of `proxy` has `named` an address.
-    pub fn behind(proxies: &TrustedProxies, proxy: IpAddr, named: Option<IpAddr>) -> Self {
-        match named {
+    /// The source of a connection for which the PROXY header of `proxy` has named `client_address`.
+    pub fn from_proxy_header(
+        proxies: &TrustedProxies,
+        proxy: IpAddr,
+        client_address: Option<IpAddr>,
+    ) -> Self {
+        match client_address {
             // A program on the proxy's own host.
             Some(address) if address.to_canonical() == proxy => Self::Client(proxy),
-            Some(address) => Self::at(proxies, address),
-            None => Self::Unnamed(proxy),
+            Some(address) => Self::classify(proxies, address),
+            None => Self::UnresolvedProxy(proxy),
         }
     }
 
     /// Finds the client of a request with these lines of `X-Forwarded-For`.
     ///
-    /// Whatever is left of the client's entry is its own claim, and is not even parsed.
-    pub fn client<'a>(
+    /// Entries to the left of the client's are the client's own claim, and are not even parsed.
+    pub fn resolve_client<'a>(
         self,
         proxies: &TrustedProxies,
         lines: impl DoubleEndedIterator<Item = &'a [u8]>,
-    ) -> Result<IpAddr, Unknown> {
+    ) -> Result<IpAddr, UnknownClientError> {
         let mut hops = lines
             .rev()
             .flat_map(|line| line.rsplit(|byte| *byte == b','));
@@ -65,14 +69,17 @@ impl Source {
         loop {
             let proxy = match source {
                 Self::Client(address) => return Ok(address),
-                Self::Unnamed(_) => return Err(Unknown::Unnamed),
-                Self::Forwarder(proxy) => proxy,
+                Self::UnresolvedProxy(_) => return Err(UnknownClientError::MissingProxyHeader),
+                Self::ForwardingProxy(proxy) => proxy,
             };
             source = match hops.next() {
-                Some(hop) => Self::at(proxies, parse_hop(hop).ok_or(Unknown::Malformed)?),
+                Some(hop) => Self::classify(
+                    proxies,
+                    parse_hop(hop).ok_or(UnknownClientError::MalformedForwardedFor)?,
+                ),
                 // A program on the proxy's own host.
                 None if named_by == Some(proxy) => return Ok(proxy),
-                None => return Err(Unknown::Missing),
+                None => return Err(UnknownClientError::MissingForwardedFor),
             };
             named_by = Some(proxy);
         }

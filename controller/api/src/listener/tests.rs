@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::http::Response;
 use axum::routing::post;
-use izar_cluster::metrics::Metrics;
+use izar_cluster::metrics::ControllerMetrics;
 use izar_common::tls::{self, pki};
 use izar_gateway::body;
 use izar_gateway::response::count_refusal;
@@ -19,9 +19,9 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::clients::network;
+use super::clients::client_network;
 use super::*;
-use crate::routes::{complete, label, write_error};
+use crate::routes::{metric_label, with_fallbacks, write_error};
 
 /// Time limit for every wait in these tests. It is short, so that none of the server's default time
 /// limits can stand in for the one under test.
@@ -29,24 +29,24 @@ const PATIENCE: Duration = Duration::from_secs(10);
 
 struct Server {
     address: SocketAddr,
-    front: Front,
-    acceptor: Arc<Acceptor>,
+    front: FrontMiddleware,
+    acceptor: Arc<ConnectionAcceptor>,
     draining: watch::Sender<bool>,
     stop: CancellationToken,
 }
 
-fn front(limits: Limits) -> Front {
+fn front(limits: ApiLimits) -> FrontMiddleware {
     let (limits, metrics, tasks) = (
         Arc::new(limits),
-        Arc::new(Metrics::default()),
+        Arc::new(ControllerMetrics::default()),
         TaskTracker::new(),
     );
     let (l, m) = (limits.clone(), metrics.clone());
     let echo = move |mut body: Body| {
         let (limits, metrics) = (l.clone(), m.clone());
         async move {
-            let _running = metrics.running_requests.hold();
-            match body::read(&mut body, &limits, memory::plenty(), None).await {
+            let _running = metrics.running_requests.track();
+            match body::read_all(&mut body, &limits, memory::large_test_reservation(), None).await {
                 Ok(bytes) => Response::new(Body::from(bytes)),
                 Err(error) => {
                     count_refusal(&metrics, &error);
@@ -55,22 +55,22 @@ fn front(limits: Limits) -> Front {
             }
         }
     };
-    Front {
-        refuse: crate::routes::refuse,
-        router: complete(Router::new().route("/v1/models", post(echo))),
-        label,
+    FrontMiddleware {
+        error_response: crate::routes::dialect_error_response,
+        router: with_fallbacks(Router::new().route("/v1/models", post(echo))),
+        metric_labels_for: metric_label,
         limits,
         metrics,
         tasks,
     }
 }
 
-async fn serve(limits: Limits) -> Server {
-    let front = front(limits);
+async fn serve(limits: ApiLimits) -> Server {
+    let middleware = front(limits);
     let (stop, abort) = (CancellationToken::new(), CancellationToken::new());
     let draining = watch::Sender::new(false);
-    let acceptor = Acceptor::new(
-        front.clone(),
+    let acceptor = ConnectionAcceptor::new(
+        middleware.clone(),
         TrustedProxies::default(),
         draining.subscribe(),
         stop.clone(),
@@ -81,11 +81,11 @@ async fn serve(limits: Limits) -> Server {
     tokio::spawn(
         acceptor
             .clone()
-            .accept(Listener::plain(socket).unwrap().unwrap()),
+            .accept_connections(HttpListener::plain(socket).unwrap().unwrap()),
     );
     Server {
         address,
-        front,
+        front: middleware,
         acceptor,
         draining,
         stop,
@@ -135,7 +135,7 @@ fn request(method: &str, path: &str, head: &str, body: &str) -> String {
 
 #[tokio::test]
 async fn every_response_has_a_request_id_and_errors_have_openais_format() {
-    let server = serve(Limits::default()).await;
+    let server = serve(ApiLimits::default()).await;
     let check = |answer: &str, status: &str, words: &str| {
         assert!(
             answer.starts_with(&format!("HTTP/1.1 {status}")),
@@ -170,7 +170,7 @@ async fn every_response_has_a_request_id_and_errors_have_openais_format() {
             .front
             .metrics
             .requests
-            .with(&["openai", "/v1/models", "405"])
+            .with_labels(&["openai", "/v1/models", "405"])
             .get(),
         1
     );
@@ -178,9 +178,9 @@ async fn every_response_has_a_request_id_and_errors_have_openais_format() {
 
 #[tokio::test]
 async fn a_body_over_the_limit_is_refused_before_it_is_read() {
-    let server = serve(Limits {
+    let server = serve(ApiLimits {
         body_bytes: 10,
-        ..Limits::default()
+        ..ApiLimits::default()
     })
     .await;
     let mut stream = server.connect().await;
@@ -202,9 +202,9 @@ async fn request_on(stream: &mut TcpStream, request: &str, end: &str) {
 
 #[tokio::test]
 async fn a_small_unread_body_does_not_close_the_connection() {
-    let server = serve(Limits {
+    let server = serve(ApiLimits {
         body_bytes: 10,
-        ..Limits::default()
+        ..ApiLimits::default()
     })
     .await;
     let mut stream = server.connect().await;
@@ -231,9 +231,9 @@ async fn a_small_unread_body_does_not_close_the_connection() {
 
 #[tokio::test]
 async fn a_large_or_late_unread_body_closes_the_connection_after_the_response() {
-    let server = serve(Limits {
+    let server = serve(ApiLimits {
         body_bytes: 10,
-        ..Limits::default()
+        ..ApiLimits::default()
     })
     .await;
     let late = "POST /nowhere HTTP/1.1\r\nhost: x\r\ncontent-length: 50\r\n\r\nx";
@@ -255,9 +255,9 @@ async fn a_large_or_late_unread_body_closes_the_connection_after_the_response() 
 
 #[tokio::test]
 async fn a_chunked_body_is_refused_as_soon_as_it_is_too_large() {
-    let server = serve(Limits {
+    let server = serve(ApiLimits {
         body_bytes: 10,
-        ..Limits::default()
+        ..ApiLimits::default()
     })
     .await;
     let mut stream = server.connect().await;
@@ -271,16 +271,21 @@ async fn a_chunked_body_is_refused_as_soon_as_it_is_too_large() {
     let answer = until(&mut stream, "body_too_large").await;
     assert!(answer.starts_with("HTTP/1.1 413"), "{answer}");
     assert_eq!(
-        server.front.metrics.refused.with(&["body_too_large"]).get(),
+        server
+            .front
+            .metrics
+            .refused
+            .with_labels(&["body_too_large"])
+            .get(),
         1
     );
 }
 
 #[tokio::test]
 async fn a_slow_head_closes_the_connection() {
-    let server = serve(Limits {
+    let server = serve(ApiLimits {
         header_ms: 30,
-        ..Limits::default()
+        ..ApiLimits::default()
     })
     .await;
     let mut stream = server.connect().await;
@@ -294,9 +299,9 @@ async fn a_slow_head_closes_the_connection() {
 
 #[tokio::test]
 async fn a_connection_without_a_request_is_closed() {
-    let server = serve(Limits {
+    let server = serve(ApiLimits {
         header_ms: 30,
-        ..Limits::default()
+        ..ApiLimits::default()
     })
     .await;
     assert_eq!(rest(&mut server.connect().await).await, "");
@@ -304,10 +309,10 @@ async fn a_connection_without_a_request_is_closed() {
 
 #[tokio::test]
 async fn an_idle_connection_outlives_the_time_limit_for_a_head() {
-    let server = serve(Limits {
+    let server = serve(ApiLimits {
         header_ms: 500,
         idle_ms: 2000,
-        ..Limits::default()
+        ..ApiLimits::default()
     })
     .await;
     let question = "POST /v1/models HTTP/1.1\r\nhost: x\r\ncontent-length: 2\r\n\r\nhi";
@@ -330,11 +335,11 @@ async fn an_idle_connection_outlives_the_time_limit_for_a_head() {
 
 #[tokio::test]
 async fn the_time_limit_for_a_head_applies_to_later_requests() {
-    let server = serve(Limits {
+    let server = serve(ApiLimits {
         header_ms: 500,
         // Longer than the test waits, so only the other limit can close the connection.
         idle_ms: 600_000,
-        ..Limits::default()
+        ..ApiLimits::default()
     })
     .await;
     let question = "POST /v1/models HTTP/1.1\r\nhost: x\r\ncontent-length: 2\r\n\r\nhi";
@@ -346,9 +351,9 @@ async fn the_time_limit_for_a_head_applies_to_later_requests() {
 
 #[tokio::test]
 async fn a_slow_body_gets_status_408() {
-    let server = serve(Limits {
+    let server = serve(ApiLimits {
         body_ms: 30,
-        ..Limits::default()
+        ..ApiLimits::default()
     })
     .await;
     let mut stream = server.connect().await;
@@ -362,9 +367,9 @@ async fn a_slow_body_gets_status_408() {
 
 #[tokio::test]
 async fn a_large_head_is_refused() {
-    let server = serve(Limits {
+    let server = serve(ApiLimits {
         header_bytes: 8192,
-        ..Limits::default()
+        ..ApiLimits::default()
     })
     .await;
     let answer = server
@@ -380,9 +385,9 @@ async fn a_large_head_is_refused() {
 
 #[tokio::test]
 async fn a_connection_over_the_limit_is_closed_at_once_and_counted() {
-    let server = serve(Limits {
+    let server = serve(ApiLimits {
         connections: 1,
-        ..Limits::default()
+        ..ApiLimits::default()
     })
     .await;
     let mut first = server.connect().await;
@@ -392,13 +397,21 @@ async fn a_connection_over_the_limit_is_closed_at_once_and_counted() {
         .unwrap();
     until(&mut first, "hi").await;
     assert_eq!(rest(&mut server.connect().await).await, "");
-    assert_eq!(server.front.metrics.refused.with(&["connections"]).get(), 1);
+    assert_eq!(
+        server
+            .front
+            .metrics
+            .refused
+            .with_labels(&["connections"])
+            .get(),
+        1
+    );
     assert_eq!(server.front.metrics.connections.get(), 1);
 }
 
 #[tokio::test]
 async fn stopping_closes_idle_connections_and_lets_running_requests_finish() {
-    let server = serve(Limits::default()).await;
+    let server = serve(ApiLimits::default()).await;
     let mut idle = server.connect().await;
     idle.write_all(b"POST /v1/models HTTP/1.1\r\nhost: x\r\ncontent-length: 2\r\n\r\nhi")
         .await
@@ -418,14 +431,14 @@ async fn stopping_closes_idle_connections_and_lets_running_requests_finish() {
     assert_eq!(rest(&mut idle).await, "");
     running.write_all(b"i").await.unwrap();
     assert!(rest(&mut running).await.ends_with("hi"));
-    tokio::time::timeout(PATIENCE, server.acceptor.ended())
+    tokio::time::timeout(PATIENCE, server.acceptor.wait_for_connections())
         .await
         .expect("every connection has ended");
 }
 
 #[tokio::test]
 async fn a_draining_server_still_answers_and_closes_each_connection_after_its_next_response() {
-    let server = serve(Limits::default()).await;
+    let server = serve(ApiLimits::default()).await;
     let question = b"POST /v1/models HTTP/1.1\r\nhost: x\r\ncontent-length: 2\r\n\r\nhi";
     let (mut held, mut kept) = (server.connect().await, server.connect().await);
     for stream in [&mut held, &mut kept] {
@@ -472,9 +485,9 @@ impl Http2 {
         let acceptor = server.acceptor.clone();
         let serving = tokio::spawn(async move {
             acceptor
-                .serve(
+                .serve_connection(
                     Box::new(theirs),
-                    Source::Client([127, 0, 0, 1].into()),
+                    ConnectionSource::Client([127, 0, 0, 1].into()),
                     true,
                 )
                 .await
@@ -546,7 +559,7 @@ impl Http2 {
 
 #[tokio::test]
 async fn unread_http2_bodies_do_not_block_the_one_that_is_being_read() {
-    let server = serve(Limits::default()).await;
+    let server = serve(ApiLimits::default()).await;
     let (mut client, _serving) = Http2::connect(&server).await;
     let number = |bytes: &[u8]| {
         bytes
@@ -575,7 +588,7 @@ async fn unread_http2_bodies_do_not_block_the_one_that_is_being_read() {
 #[tokio::test]
 async fn an_http2_connection_gets_goaway_only_when_its_client_cannot_lose_a_request() {
     const PYTHON: &str = "python-httpx/0.29.0";
-    let server = serve(Limits::default()).await;
+    let server = serve(ApiLimits::default()).await;
     let (mut client, serving) = Http2::connect(&server).await;
     client.begin_request(1, PYTHON).await;
     server.draining.send_replace(true);
@@ -593,7 +606,7 @@ async fn an_http2_connection_gets_goaway_only_when_its_client_cannot_lose_a_requ
         "it names the last request"
     );
     assert!(
-        ended.elapsed() >= QUIET,
+        ended.elapsed() >= GOAWAY_QUIET_PERIOD,
         "the client may still send more requests"
     );
     // A request that crosses with GOAWAY must not reset the connection before the client has read
@@ -609,7 +622,7 @@ async fn an_http2_connection_gets_goaway_only_when_its_client_cannot_lose_a_requ
 
 #[tokio::test]
 async fn a_client_that_handles_goaway_well_gets_it_as_soon_as_the_drain_begins() {
-    let server = serve(Limits::default()).await;
+    let server = serve(ApiLimits::default()).await;
     let (mut client, _serving) = Http2::connect(&server).await;
     client.begin_request(1, "Go-http-client/2.0").await;
     client.send(Http2::DATA, 0, 1, b"h").await;
@@ -630,36 +643,36 @@ async fn a_plaintext_listener_is_refused_on_an_address_that_other_machines_can_r
     let socket = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)).await.unwrap();
     let address = socket.local_addr().unwrap();
     assert_eq!(
-        Listener::plain(socket).unwrap().err(),
-        Some(NotLoopback(address))
+        HttpListener::plain(socket).unwrap().err(),
+        Some(NotLoopbackError(address))
     );
 }
 
 #[tokio::test]
 async fn silent_clients_delay_no_handshake_and_one_address_cannot_take_all_connections() {
-    let limits = Limits {
+    let limits = ApiLimits {
         handshakes: 1,
         handshake_ms: 600_000,
         connections_per_address: 41,
-        ..Limits::default()
+        ..ApiLimits::default()
     };
     let server = serve(limits).await;
     let dir = tempfile::tempdir().unwrap();
     pki::init(dir.path(), &"dev".parse().unwrap()).unwrap();
     pki::issue_server(dir.path(), "api", &["127.0.0.1".to_owned()], dir.path()).unwrap();
     let file = |name: &str| dir.path().join(name);
-    let config = tls::https_server(&file("api.pem"), &file("api.key")).unwrap();
+    let config = tls::https_server_config(&file("api.pem"), &file("api.key")).unwrap();
     let socket = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let address = socket.local_addr().unwrap();
     tokio::spawn(
         server
             .acceptor
             .clone()
-            .accept(Listener::https(socket, config)),
+            .accept_connections(HttpListener::https(socket, config)),
     );
 
     let (client, name) = (
-        tls::https_client(&file("ca.pem")).unwrap(),
+        tls::https_client_config(&file("ca.pem")).unwrap(),
         ServerName::from(address.ip()),
     );
     let mut hello = Vec::new();
@@ -698,7 +711,10 @@ async fn silent_clients_delay_no_handshake_and_one_address_cannot_take_all_conne
         "",
         "the address is at its limit"
     );
-    assert_eq!(server.front.metrics.refused.with(&["address"]).get(), 1);
+    assert_eq!(
+        server.front.metrics.refused.with_labels(&["address"]).get(),
+        1
+    );
     assert!(
         server.connect().await.write_all(b"x").await.is_ok(),
         "the plaintext listener has no limit per address"
@@ -707,7 +723,7 @@ async fn silent_clients_delay_no_handshake_and_one_address_cannot_take_all_conne
 
 #[test]
 fn ipv6_addresses_count_by_their_64_bit_network() {
-    let of = |address: &str| network(address.parse().unwrap()).to_string();
+    let of = |address: &str| client_network(address.parse().unwrap()).to_string();
     assert_eq!(
         (
             of("2001:db8:1:2:3::4").as_str(),

@@ -5,106 +5,110 @@ use axum::http::Response;
 use izar_inference::error::Error;
 use serde_json::json;
 
-use super::{Chat, Generate, MANAGING, embed, models, request};
-use crate::openapi::{Errors, Note, Route, Shape, note};
+use super::{
+    MODEL_MANAGEMENT_ROUTES, OllamaChatDialect, OllamaGenerateDialect, embed, models, request,
+};
+use crate::openapi::{FieldDoc, JsonShape, RouteDoc, RouteErrorSet, field_doc};
 
-const NOTES: &[Note] = &[
-    note("model", "The name of a model, as `/api/tags` lists it. `a:b` stands for `a-b`, and `a:latest` for `a`.").required(),
-    note("stream", "False: send the answer as one object, instead of a line for each piece."),
-    note("format", "`json`, or a JSON schema that the answer matches."),
-    note("think", "Whether the model thinks, or how much."),
-    note("truncate", "False: refuse a conversation that is too long, instead of leaving out its oldest messages."),
+const OLLAMA_FIELD_DOCS: &[FieldDoc] = &[
+    field_doc("model", "The name of a model, as `/api/tags` lists it. `a:b` stands for `a-b`, and `a:latest` for `a`.").required(),
+    field_doc("stream", "False: send the answer as one object, instead of a line for each piece."),
+    field_doc("format", "`json`, or a JSON schema that the answer matches."),
+    field_doc("think", "Whether the model thinks, or how much."),
+    field_doc("truncate", "False: refuse a conversation that is too long, instead of leaving out its oldest messages."),
 ];
 
 /// Describes every route of this API.
-pub fn routes() -> Vec<Route> {
-    let get = |path, summary, example| {
-        Route::get(path, summary, Errors::Run, refuse).answers(vec![example], &[])
+pub fn route_docs() -> Vec<RouteDoc> {
+    let json_route = |path, summary, example| {
+        RouteDoc::new(path, summary, RouteErrorSet::Inference, write_error)
+            .json_response(vec![example], &[])
     };
-    let body = Shape::read_by::<request::Body>;
-    let (embedding, required) = (Shape::read_by::<embed::Fields>, &NOTES[..1]);
+    let request_shape = JsonShape::of_type::<request::Body>;
+    let (embedding_shape, model_doc) =
+        (JsonShape::of_type::<embed::Fields>, &OLLAMA_FIELD_DOCS[..1]);
     let hello = json!([{"role": "user", "content": "Hello!"}]);
     let mut routes = vec![
-        Route::of(
-            &Chat,
+        RouteDoc::for_dialect(
+            &OllamaChatDialect,
             "Answers a conversation, in Ollama's format",
             &[],
-            refuse,
+            write_error,
         )
-        .reads(
-            &body().without(&["prompt", "system", "suffix", "images", "raw"]),
-            NOTES,
+        .post_with_body(
+            &request_shape().without_fields(&["prompt", "system", "suffix", "images", "raw"]),
+            OLLAMA_FIELD_DOCS,
             json!({"model": "smollm2-135m", "messages": hello}),
         ),
-        Route::of(
-            &Generate,
+        RouteDoc::for_dialect(
+            &OllamaGenerateDialect,
             "Answers a prompt, in Ollama's format",
             &[],
-            refuse,
+            write_error,
         )
-        .reads(
-            &body().without(&["messages", "tools"]),
-            NOTES,
+        .post_with_body(
+            &request_shape().without_fields(&["messages", "tools"]),
+            OLLAMA_FIELD_DOCS,
             json!({"model": "smollm2-135m", "prompt": "Hello!"}),
         ),
-        get(
+        json_route(
             "/api/embed",
             "Turns texts into vectors, in Ollama's format",
             json!({"embeddings": [[0.25]]}),
         )
-        .reads(
-            &embedding().without(&["prompt"]),
-            required,
+        .post_with_body(
+            &embedding_shape().without_fields(&["prompt"]),
+            model_doc,
             json!({"model": "all-minilm-l6-v2", "input": ["a cat"]}),
         ),
-        get(
+        json_route(
             "/api/embeddings",
             "Turns one text into a vector, in Ollama's older format",
             json!({"embedding": [0.25]}),
         )
-        .reads(
-            &embedding().without(&["input"]),
-            required,
+        .post_with_body(
+            &embedding_shape().without_fields(&["input"]),
+            model_doc,
             json!({"model": "all-minilm-l6-v2", "prompt": "a cat"}),
         ),
-        get(
+        json_route(
             "/api/tags",
             "Lists the models, in Ollama's format",
             json!({"models": []}),
         ),
-        get(
+        json_route(
             "/api/ps",
             "Lists the models that can answer now, in Ollama's format",
             json!({"models": []}),
         ),
-        get(
+        json_route(
             "/api/show",
             "Shows a model's abilities and context length",
             json!({"capabilities": ["completion"]}),
         )
-        .reads(
-            &Shape::read_by::<models::Wanted>(),
+        .post_with_body(
+            &JsonShape::of_type::<models::Wanted>(),
             &[],
             json!({"model": "smollm2-135m"}),
         ),
-        get(
+        json_route(
             "/api/version",
             "Names the release of Ollama whose API this follows",
-            json!({"version": models::VERSION}),
+            json!({"version": models::OLLAMA_API_VERSION}),
         ),
     ];
-    let refused = |(path, _)| {
-        get(
+    let refused_route = |(path, _)| {
+        json_route(
             path,
             "Always refused; the error names the `izar` command to use",
             json!({}),
         )
         .post()
     };
-    routes.extend(MANAGING.map(refused));
+    routes.extend(MODEL_MANAGEMENT_ROUTES.map(refused_route));
     routes
 }
 
-fn refuse(error: &Error) -> Response<Body> {
-    super::refuse(error, true)
+fn write_error(error: &Error) -> Response<Body> {
+    super::error_response(error, true)
 }

@@ -1,93 +1,97 @@
 //! `POST /api/embed`, and the older `POST /api/embeddings` for one text.
 
-use izar_common::chat::INPUTS;
+use izar_common::chat::MAX_EMBEDDING_INPUTS;
 use izar_gateway::body;
-use izar_gateway::request::vectors::Asked;
-use izar_inference::admit::inputs::{Cut, Inputs};
+use izar_gateway::request::vectors::VectorRequest;
+use izar_inference::admit::embedding_inputs::{EmbeddingRequest, InputTruncation};
 use izar_inference::error::Error;
 use izar_inference::input::Prompt;
-use izar_inference::models::Wanted;
-use izar_inference::output::Head;
+use izar_inference::models::ModelTask;
+use izar_inference::output::AnswerMetadata;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::model_name;
-use crate::openai::completions::{PromptIn, prompts};
-use crate::openai::embeddings::{dimensions, fields_of};
-use crate::openai::values::Whole;
+use super::parse_model_name;
+use crate::openai::completions::{PromptParam, read_prompts};
+use crate::openai::embeddings::{input_paths, read_dimensions};
+use crate::openai::values::JsonInteger;
 
 #[derive(Debug, Deserialize, JsonSchema)]
 pub struct Fields {
     model: Option<String>,
-    input: Option<PromptIn>,
-    prompt: Option<PromptIn>,
+    input: Option<PromptParam>,
+    prompt: Option<PromptParam>,
     truncate: Option<bool>,
-    dimensions: Option<Whole>,
+    dimensions: Option<JsonInteger>,
 }
 
 #[derive(Serialize)]
-struct Embedded {
+struct OllamaEmbedResponse {
     model: String,
     embeddings: Vec<Vec<f32>>,
     prompt_eval_count: u32,
 }
 
 #[derive(Serialize)]
-struct One {
+struct SingleEmbeddingResponse {
     embedding: Vec<f32>,
 }
 
 /// Reads a request to `/api/embed`.
-pub fn parse(json: &[u8]) -> Result<Asked, Error> {
-    let mut fields: Fields = body::parse(json)?;
-    let texts = prompts("input", fields.input.take(), INPUTS)?;
-    let inputs = inputs(&fields, "input", texts)?;
-    let write = Box::new(move |head: &Head, embeddings| {
+pub fn parse_embed(json: &[u8]) -> Result<VectorRequest, Error> {
+    let mut fields: Fields = body::parse_json(json)?;
+    let texts = read_prompts("input", fields.input.take(), MAX_EMBEDDING_INPUTS)?;
+    let inputs = embedding_request(&fields, "input", texts)?;
+    let write_response = Box::new(move |metadata: &AnswerMetadata, embeddings| {
         let model = fields.model.unwrap_or_default();
-        write(&Embedded {
+        to_json(&OllamaEmbedResponse {
             model,
             embeddings,
-            prompt_eval_count: head.prompt_tokens,
+            prompt_eval_count: metadata.prompt_tokens,
         })
     });
-    Ok(Asked {
+    Ok(VectorRequest {
         inputs,
-        write,
+        write_response,
         user: None,
     })
 }
 
 /// Reads a request to `/api/embeddings`.
-pub fn parse_one(json: &[u8]) -> Result<Asked, Error> {
-    let mut fields: Fields = body::parse(json)?;
-    let texts = prompts("prompt", fields.prompt.take(), 1)?;
-    let write = Box::new(|_: &Head, vectors: Vec<Vec<f32>>| {
-        write(&One {
+pub fn parse_single(json: &[u8]) -> Result<VectorRequest, Error> {
+    let mut fields: Fields = body::parse_json(json)?;
+    let texts = read_prompts("prompt", fields.prompt.take(), 1)?;
+    let write_response = Box::new(|_: &AnswerMetadata, vectors: Vec<Vec<f32>>| {
+        to_json(&SingleEmbeddingResponse {
             embedding: vectors.concat(),
         })
     });
-    Ok(Asked {
-        inputs: inputs(&fields, "prompt", texts)?,
-        write,
+    Ok(VectorRequest {
+        inputs: embedding_request(&fields, "prompt", texts)?,
+        write_response,
         user: None,
     })
 }
 
-fn inputs(fields: &Fields, field: &'static str, texts: Vec<Prompt>) -> Result<Inputs, Error> {
-    Ok(Inputs {
-        model: model_name(fields.model.as_deref())?,
-        wanted: Wanted::Embeddings,
-        queries: 0,
-        field: fields_of(field, texts.len()),
+fn embedding_request(
+    fields: &Fields,
+    field: &'static str,
+    texts: Vec<Prompt>,
+) -> Result<EmbeddingRequest, Error> {
+    Ok(EmbeddingRequest {
+        model_name: parse_model_name(fields.model.as_deref())?,
+        task: ModelTask::Embeddings,
+        query_count: 0,
+        field_of: input_paths(field, texts.len()),
         texts,
         // Ollama cuts long texts unless it is told not to.
-        cut: (fields.truncate != Some(false)).then_some(Cut::Noted),
-        shares: Default::default(),
-        prompting: Default::default(),
-        dimensions: dimensions(fields.dimensions)?,
+        truncation: (fields.truncate != Some(false)).then_some(InputTruncation::MaxContextReported),
+        pools: Default::default(),
+        prefix: Default::default(),
+        dimensions: read_dimensions(fields.dimensions)?,
     })
 }
 
-fn write(answer: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(answer).expect("strings and numbers are JSON")
+fn to_json(response: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(response).expect("strings and numbers are JSON")
 }

@@ -1,7 +1,7 @@
 //! Ollama's messages. Its tool calls need no ids, so a result is matched with its call here.
 
-use izar_common::chat::{Message, Role, ToolCall};
-use izar_inference::attached::{Attached, Medium};
+use izar_common::chat::{ChatMessage, MessageRole, ToolCall};
+use izar_inference::attachments::{AttachmentKind, RequestAttachments};
 use izar_inference::error::Error;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -16,7 +16,7 @@ pub struct MessageIn {
     thinking: Option<String>,
     images: Option<Vec<String>>,
     tool_calls: Option<Vec<CallIn>>,
-    // Of the result of a call.
+    // These two are for the result of a tool call.
     tool_name: Option<String>,
     tool_call_id: Option<String>,
 }
@@ -33,71 +33,74 @@ struct FunctionIn {
     arguments: Option<Box<RawValue>>,
 }
 
-/// The most calls of one message. Each result is looked up among them.
-const CALLS: usize = 1024;
+/// The maximum number of tool calls in one message. Each result is looked up among them.
+const MAX_MESSAGE_TOOL_CALLS: usize = 1024;
 
 /// Builds the conversation.
-pub fn read(given: Vec<MessageIn>, attached: &mut Attached) -> Result<Vec<Message>, Error> {
+pub fn read_conversation(
+    messages_in: Vec<MessageIn>,
+    attachments: &mut RequestAttachments,
+) -> Result<Vec<ChatMessage>, Error> {
     let mut messages = Vec::new();
     // The ids and tools of the last answer's calls that have no result yet.
-    let mut open: Vec<(String, String)> = Vec::new();
-    for (i, one) in given.into_iter().enumerate() {
-        let at = |field: &str| format!("messages[{i}].{field}");
-        let role = role(one.role.as_deref(), &at("role"))?;
-        let images = one.images.unwrap_or_default();
-        let mut said = message(
+    let mut open_calls: Vec<(String, String)> = Vec::new();
+    for (i, message_in) in messages_in.into_iter().enumerate() {
+        let path_of = |field: &str| format!("messages[{i}].{field}");
+        let role = parse_role(message_in.role.as_deref(), &path_of("role"))?;
+        let images = message_in.images.unwrap_or_default();
+        let mut message = message_with_images(
             role,
-            one.content.unwrap_or_default(),
+            message_in.content.unwrap_or_default(),
             images,
-            &at("images"),
-            attached,
+            &path_of("images"),
+            attachments,
         );
-        if role == Role::Assistant {
-            said.reasoning = one.thinking.filter(|text| !text.is_empty());
-            said.calls = calls(one.tool_calls.unwrap_or_default(), i)?;
-            open = said
+        if role == MessageRole::Assistant {
+            message.reasoning = message_in.thinking.filter(|text| !text.is_empty());
+            message.calls = read_tool_calls(message_in.tool_calls.unwrap_or_default(), i)?;
+            open_calls = message
                 .calls
                 .iter()
                 .map(|call| (call.id.clone(), call.name.clone()))
                 .collect();
-        } else if role == Role::Tool && !open.is_empty() {
-            let by_id = open
+        } else if role == MessageRole::Tool && !open_calls.is_empty() {
+            let by_id = open_calls
                 .iter()
-                .position(|(id, _)| Some(id) == one.tool_call_id.as_ref());
-            let by_name = open
+                .position(|(id, _)| Some(id) == message_in.tool_call_id.as_ref());
+            let by_name = open_calls
                 .iter()
-                .position(|(_, name)| Some(name) == one.tool_name.as_ref());
-            said.call_id = Some(open.remove(by_id.or(by_name).unwrap_or(0)).0);
+                .position(|(_, name)| Some(name) == message_in.tool_name.as_ref());
+            message.call_id = Some(open_calls.remove(by_id.or(by_name).unwrap_or(0)).0);
         }
-        messages.push(said);
+        messages.push(message);
     }
     Ok(messages)
 }
 
 /// A message whose images come before its text. `field` is where they are in the body.
-pub fn message(
-    role: Role,
+pub fn message_with_images(
+    role: MessageRole,
     text: String,
     images: Vec<String>,
     field: &str,
-    attached: &mut Attached,
-) -> Message {
-    let mut message = Message::new(role, "");
+    attachments: &mut RequestAttachments,
+) -> ChatMessage {
+    let mut message = ChatMessage::new(role, "");
     for (at, image) in images.iter().enumerate() {
         let field = format!("{field}[{at}]");
-        let source = images::inline(&field, image);
-        attached.add(&mut message, field, Medium::Image, source);
+        let source = images::decode_inline(&field, image);
+        attachments.add(&mut message, field, AttachmentKind::Image, source);
     }
     message.content = text;
     message
 }
 
-fn role(role: Option<&str>, field: &str) -> Result<Role, Error> {
+fn parse_role(role: Option<&str>, field: &str) -> Result<MessageRole, Error> {
     match role.map(str::to_ascii_lowercase).as_deref() {
-        Some("system" | "developer") => Ok(Role::System),
-        Some("user") => Ok(Role::User),
-        Some("assistant") => Ok(Role::Assistant),
-        Some("tool") => Ok(Role::Tool),
+        Some("system" | "developer") => Ok(MessageRole::System),
+        Some("user") => Ok(MessageRole::User),
+        Some("assistant") => Ok(MessageRole::Assistant),
+        Some("tool") => Ok(MessageRole::Tool),
         _ => Err(Error::invalid(
             field,
             format!("`{field}` must be system, user, assistant or tool"),
@@ -106,12 +109,12 @@ fn role(role: Option<&str>, field: &str) -> Result<Role, Error> {
 }
 
 /// Reads the calls of message `i`.
-fn calls(given: Vec<CallIn>, i: usize) -> Result<Vec<ToolCall>, Error> {
+fn read_tool_calls(calls_in: Vec<CallIn>, i: usize) -> Result<Vec<ToolCall>, Error> {
     let field = format!("messages[{i}].tool_calls");
-    if given.len() > CALLS {
+    if calls_in.len() > MAX_MESSAGE_TOOL_CALLS {
         return Err(Error::invalid(
             &field,
-            format!("`{field}` may have at most {CALLS} calls"),
+            format!("`{field}` may have at most {MAX_MESSAGE_TOOL_CALLS} calls"),
         ));
     }
     let call = |(j, call): (usize, CallIn)| {
@@ -134,8 +137,8 @@ fn calls(given: Vec<CallIn>, i: usize) -> Result<Vec<ToolCall>, Error> {
                 .filter(|id| !id.is_empty())
                 .unwrap_or_else(|| format!("call_{i}_{j:04}")),
             name: call.function.name,
-            arguments: crate::schema::compact(arguments),
+            arguments: crate::schema::compact_json(arguments),
         })
     };
-    given.into_iter().enumerate().map(call).collect()
+    calls_in.into_iter().enumerate().map(call).collect()
 }

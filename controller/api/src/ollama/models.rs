@@ -4,28 +4,28 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::Response;
-use izar_common::manifest::Kind;
+use izar_common::manifest::ModelFormat;
 use izar_gateway::body;
-use izar_gateway::request::Taken;
-use izar_gateway::response::json;
+use izar_gateway::request::AuthorizedRequest;
+use izar_gateway::response::json_response;
 use izar_inference::error::Error;
-use izar_inference::health::Health;
-use izar_inference::models::{self, Models};
+use izar_inference::health::ControllerHealth;
+use izar_inference::models::{self, ModelResolver};
 use izar_state::calendar::format_time;
-use izar_state::{Deployment, Model};
+use izar_state::{Deployment, RegisteredModel};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::model_name;
+use super::parse_model_name;
 
 /// The release of Ollama whose API this follows. Clients decide by it what they may send.
-pub const VERSION: &str = "0.12.11";
+pub const OLLAMA_API_VERSION: &str = "0.12.11";
 
 /// What these routes may use.
-pub struct Handles {
-    pub models: Arc<Models>,
-    pub health: Arc<Health>,
+pub struct OllamaModelRouteDeps {
+    pub models: Arc<ModelResolver>,
+    pub health: Arc<ControllerHealth>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -35,77 +35,93 @@ pub struct Wanted {
     name: Option<String>,
 }
 
-type Answered = Result<Response<Body>, Error>;
+type OllamaHandlerResult = Result<Response<Body>, Error>;
 
 /// `GET /api/tags`: every model that Ollama's routes can use.
-pub async fn tags(handles: Arc<Handles>, taken: Taken) -> Answered {
-    list(&handles, &taken, |_| true)
+pub async fn list_all(
+    deps: Arc<OllamaModelRouteDeps>,
+    request: AuthorizedRequest,
+) -> OllamaHandlerResult {
+    list_matching(&deps, &request, |_| true)
 }
 
-/// `GET /api/ps`: those that can answer now.
-pub async fn running(handles: Arc<Handles>, taken: Taken) -> Answered {
-    let ready = handles.health.readiness().deployments;
-    list(&handles, &taken, |deployment| {
+/// `GET /api/ps`: the models that can answer now.
+pub async fn list_ready(
+    deps: Arc<OllamaModelRouteDeps>,
+    request: AuthorizedRequest,
+) -> OllamaHandlerResult {
+    let ready = deps.health.readiness().deployments;
+    list_matching(&deps, &request, |deployment| {
         ready.iter().any(|id| id == deployment.id.as_str())
     })
 }
 
 /// `POST /api/show`.
-pub async fn show(handles: Arc<Handles>, taken: Taken) -> Answered {
-    let wanted: Wanted = body::parse(&taken.body)?;
-    let name = model_name(wanted.model.or(wanted.name).as_deref())?;
-    let (served, config) = (
-        handles.models.find(&taken.caller, &name)?,
-        handles.models.config(),
+pub async fn show(
+    deps: Arc<OllamaModelRouteDeps>,
+    request: AuthorizedRequest,
+) -> OllamaHandlerResult {
+    let show_request: Wanted = body::parse_json(&request.body)?;
+    let name = parse_model_name(show_request.model.or(show_request.name).as_deref())?;
+    let (resolved_model, config) = (
+        deps.models.resolve(&request.caller, &name)?,
+        deps.models.config(),
     );
-    let model = config.models.get(&served.revision);
-    let model = model.ok_or_else(|| models::unknown(&config, &taken.caller, &name))?;
+    let model = config.models.get(&resolved_model.revision);
+    let model =
+        model.ok_or_else(|| models::unknown_model_error(&config, &request.caller, &name))?;
 
-    let (text, family) = (&served.text, &model.manifest.architecture);
+    let (tokenizer, family) = (&resolved_model.tokenizer, &model.manifest.architecture);
     let abilities = [
-        ("completion", text.has_answers()),
+        ("completion", tokenizer.generates_text()),
         // Any model with a chat template is shown tools.
-        ("tools", text.has_answers() && text.has_chat()),
-        ("insert", text.infill("", "").is_some()),
-        ("vision", text.vision().is_some()),
-        ("thinking", text.thinks()),
+        (
+            "tools",
+            tokenizer.generates_text() && tokenizer.supports_chat(),
+        ),
+        ("insert", tokenizer.infill_prompt("", "").is_some()),
+        ("vision", tokenizer.image_processor().is_some()),
+        ("thinking", tokenizer.thinks()),
         (
             "embedding",
-            text.dimensions().is_some() && !text.is_cross_encoder(),
+            tokenizer.embedding_dimensions().is_some() && !tokenizer.is_cross_encoder(),
         ),
     ];
     let capabilities = abilities
         .into_iter()
         .filter_map(|(name, is_able)| is_able.then_some(name));
-    let mut info =
-        json!({"general.architecture": family, format!("{family}.context_length"): served.context});
-    if let Some(dimensions) = text.dimensions() {
-        info[format!("{family}.embedding_length")] = dimensions.into();
+    let mut model_info = json!({"general.architecture": family, format!("{family}.context_length"): resolved_model.context_len});
+    if let Some(dimensions) = tokenizer.embedding_dimensions() {
+        model_info[format!("{family}.embedding_length")] = dimensions.into();
     }
-    let shown = json!({
-        "modelfile": "", "parameters": "", "template": text.description().chat_template.as_deref().unwrap_or_default(),
-        "details": details(model), "model_info": info, "capabilities": Value::from_iter(capabilities),
+    let response_body = json!({
+        "modelfile": "", "parameters": "", "template": tokenizer.prompt_format().chat_template.as_deref().unwrap_or_default(),
+        "details": details_json(model), "model_info": model_info, "capabilities": Value::from_iter(capabilities),
         "modified_at": format_time(model.registered.ms()),
     });
-    Ok(json(shown.to_string()))
+    Ok(json_response(response_body.to_string()))
 }
 
 /// `GET /api/version`.
-pub async fn version(_: Arc<Handles>, _: Taken) -> Answered {
-    Ok(json(
-        json!({"version": VERSION, "izar": env!("CARGO_PKG_VERSION")}).to_string(),
+pub async fn version(_: Arc<OllamaModelRouteDeps>, _: AuthorizedRequest) -> OllamaHandlerResult {
+    Ok(json_response(
+        json!({"version": OLLAMA_API_VERSION, "izar": env!("CARGO_PKG_VERSION")}).to_string(),
     ))
 }
 
-fn list(handles: &Handles, taken: &Taken, is_wanted: impl Fn(&Deployment) -> bool) -> Answered {
-    let config = &*handles.models.config();
+fn list_matching(
+    deps: &OllamaModelRouteDeps,
+    request: &AuthorizedRequest,
+    is_included: impl Fn(&Deployment) -> bool,
+) -> OllamaHandlerResult {
+    let config = &*deps.models.config();
     let mut listed = Vec::new();
-    for (name, deployment) in models::listed(config, &taken.caller) {
+    for (name, deployment) in models::list_deployments(config, &request.caller) {
         let Some(model) = config.models.get(&deployment.revision) else {
             continue;
         };
         let manifest = &model.manifest;
-        if !is_wanted(deployment) || manifest.is_speech() || manifest.is_cross_encoder() {
+        if !is_included(deployment) || manifest.is_speech() || manifest.is_cross_encoder() {
             continue;
         }
         // Clients add this tag to a name before they look it up.
@@ -113,19 +129,19 @@ fn list(handles: &Handles, taken: &Taken, is_wanted: impl Fn(&Deployment) -> boo
         listed.push(json!({
             "name": name, "model": name, "modified_at": format_time(model.registered.ms()),
             "size": manifest.files.iter().map(|file| file.bytes).sum::<u64>(),
-            "digest": model.revision.to_string(), "details": details(model),
+            "digest": model.revision.to_string(), "details": details_json(model),
         }));
     }
-    Ok(json(json!({"models": listed}).to_string()))
+    Ok(json_response(json!({"models": listed}).to_string()))
 }
 
-/// Typed clients require every field, also those that a controller does not know.
-fn details(model: &Model) -> Value {
+/// A model's `details`. Typed clients require every field, also those that a controller does not know.
+fn details_json(model: &RegisteredModel) -> Value {
     let family = &model.manifest.architecture;
     let format = match model.manifest.kind {
-        Kind::Gguf => "gguf",
-        Kind::Safetensors => "safetensors",
-        Kind::Echo { .. } => "",
+        ModelFormat::Gguf => "gguf",
+        ModelFormat::Safetensors => "safetensors",
+        ModelFormat::Echo { .. } => "",
     };
     json!({
         "parent_model": "", "format": format, "family": family, "families": [family], "parameter_size": "",

@@ -1,27 +1,27 @@
 //! The field `options` of a request.
 //!
-//! Those that place or size the model, such as `num_ctx` and `num_gpu`, are ignored: its deployment decides that.
+//! Options that place or size the model, such as `num_ctx` and `num_gpu`, are ignored: its deployment decides that.
 
 use izar_inference::error::Error;
-use izar_inference::input::{Options, within};
-use izar_inference::omitted::Omitted;
+use izar_inference::input::{RequestOptions, check_range};
+use izar_inference::omissions::RequestOmissions;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use crate::openai::parameters::{self, share};
-use crate::openai::values::{Stop, Whole};
+use crate::openai::parameters::{self, positive_up_to};
+use crate::openai::values::{JsonInteger, StopStringsParam};
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 pub struct Settings {
     temperature: Option<f64>,
     top_p: Option<f64>,
-    top_k: Option<Whole>,
+    top_k: Option<JsonInteger>,
     min_p: Option<f64>,
-    seed: Option<Whole>,
-    num_predict: Option<Whole>,
-    stop: Option<Stop>,
+    seed: Option<JsonInteger>,
+    num_predict: Option<JsonInteger>,
+    stop: Option<StopStringsParam>,
     repeat_penalty: Option<f64>,
-    repeat_last_n: Option<Whole>,
+    repeat_last_n: Option<JsonInteger>,
     frequency_penalty: Option<f64>,
     presence_penalty: Option<f64>,
     typical_p: Option<f64>,
@@ -30,49 +30,51 @@ pub struct Settings {
 }
 
 impl Settings {
-    pub fn read(self) -> Result<Options, Error> {
+    pub fn into_options(self) -> Result<RequestOptions, Error> {
         // Front ends still offer these samplers, and their users cannot always switch them off.
-        let mut omitted = Omitted::default();
+        let mut omissions = RequestOmissions::default();
         for (field, value, neutral) in [
             ("options.typical_p", self.typical_p, 1.0),
             ("options.tfs_z", self.tfs_z, 1.0),
             ("options.mirostat", self.mirostat, 0.0),
         ] {
             if value.is_some_and(|value| value != neutral) {
-                omitted.add(field, "unsupported");
+                omissions.add(field, "unsupported");
             }
         }
 
-        let mut repetition_penalty = share("options.repeat_penalty", self.repeat_penalty, 2.0)?;
+        let mut repetition_penalty =
+            positive_up_to("options.repeat_penalty", self.repeat_penalty, 2.0)?;
         match self.repeat_last_n {
-            Some(Whole(0)) => repetition_penalty = Some(1.0),
+            Some(JsonInteger(0)) => repetition_penalty = Some(1.0),
             // The penalty applies to the whole text.
-            Some(Whole(1..)) if repetition_penalty.is_some_and(|penalty| penalty != 1.0) => {
-                omitted.add("options.repeat_last_n", "unsupported")
+            Some(JsonInteger(1..)) if repetition_penalty.is_some_and(|penalty| penalty != 1.0) => {
+                omissions.add("options.repeat_last_n", "unsupported")
             }
             _ => {}
         }
 
-        let penalty = |name, value| within(name, value, -2.0..=2.0).map(Option::unwrap_or_default);
-        Ok(Options {
-            temperature: within("options.temperature", self.temperature, 0.0..=2.0)?,
+        let penalty =
+            |name, value| check_range(name, value, -2.0..=2.0).map(Option::unwrap_or_default);
+        Ok(RequestOptions {
+            temperature: check_range("options.temperature", self.temperature, 0.0..=2.0)?,
             // 0 would keep no token. The smallest positive number keeps only the most probable one.
-            top_p: within("options.top_p", self.top_p, 0.0..=1.0)?
+            top_p: check_range("options.top_p", self.top_p, 0.0..=1.0)?
                 .map(|share| share.max(f32::MIN_POSITIVE)),
-            top_k: self.top_k.map(parameters::top_k).transpose()?,
-            min_p: within("options.min_p", self.min_p, 0.0..=1.0)?,
-            seed: self.seed.map(parameters::seed).transpose()?.flatten(),
-            // As in Ollama, no number below 1 is a limit.
+            top_k: self.top_k.map(parameters::parse_top_k).transpose()?,
+            min_p: check_range("options.min_p", self.min_p, 0.0..=1.0)?,
+            seed: self.seed.map(parameters::parse_seed).transpose()?.flatten(),
+            // As in Ollama, a number below 1 means no limit.
             max_tokens: self
                 .num_predict
-                .and_then(|Whole(most)| u64::try_from(most).ok())
-                .filter(|most| *most > 0),
-            stops: parameters::stops("options.stop", self.stop)?,
+                .and_then(|JsonInteger(max_tokens)| u64::try_from(max_tokens).ok())
+                .filter(|max_tokens| *max_tokens > 0),
+            stop_strings: parameters::parse_stops("options.stop", self.stop)?,
             repetition_penalty,
             frequency_penalty: penalty("options.frequency_penalty", self.frequency_penalty)?,
             presence_penalty: penalty("options.presence_penalty", self.presence_penalty)?,
-            omitted,
-            ..Options::default()
+            omissions,
+            ..RequestOptions::default()
         })
     }
 }

@@ -1,18 +1,18 @@
 //! Ollama's requests as they are read, and its answers as they are written.
 
 use bytes::BytesMut;
-use izar_common::chat::{Finish, Grammar, Usage};
-use izar_inference::generation::Piece;
-use izar_inference::input::{Overflow, Prompt, Reasoning};
-use izar_inference::output::Ending;
-use izar_text::reply::Kind;
+use izar_common::chat::{FinishReason, OutputGrammar, TokenUsage};
+use izar_inference::generation::AnswerPiece;
+use izar_inference::input::{Prompt, PromptOverflowPolicy, ReasoningPlacement};
+use izar_inference::output::ChoiceEnding;
+use izar_text::answer_parser::AnswerPartKind;
 use serde_json::Value;
 
 use super::*;
 
-fn parse(dialect: &dyn Dialect, mut body: Value) -> Result<Request, Error> {
+fn parse(dialect: &dyn ApiDialect, mut body: Value) -> Result<InferenceRequest, Error> {
     body["model"] = "deepseek-r1:7b".into();
-    dialect.parse(body.to_string().as_bytes())
+    dialect.parse_request(body.to_string().as_bytes())
 }
 
 #[test]
@@ -25,7 +25,7 @@ fn a_result_finds_its_call_by_id_or_name_or_else_by_order() {
         {"role": "tool", "content": "2", "tool_name": "g"},
         {"role": "tool", "content": "1"},
     ]);
-    let request = parse(&Chat, json!({"messages": messages})).unwrap();
+    let request = parse(&OllamaChatDialect, json!({"messages": messages})).unwrap();
     let [Prompt::Chat(chat)] = &request.prompts[..] else {
         panic!("{request:?}")
     };
@@ -40,7 +40,7 @@ fn a_result_finds_its_call_by_id_or_name_or_else_by_order() {
             .map(|result| result.call_id.as_ref()))
     );
     assert_eq!(request.model, "deepseek-r1-7b");
-    assert!(request.options.stream && request.options.overflow == Overflow::TrimAll);
+    assert!(request.options.stream && request.options.overflow == PromptOverflowPolicy::TrimAll);
 }
 
 #[test]
@@ -50,17 +50,17 @@ fn the_defaults_of_front_ends_are_accepted_and_what_is_not_followed_is_named() {
         "mirostat": 0, "tfs_z": 1, "typical_p": 0.7, "stop": [""], "use_mmap": true,
     });
     let body = json!({"prompt": "hi", "format": "json", "think": false, "keep_alive": "5m", "options": options});
-    let options = parse(&Generate, body).unwrap().options;
+    let options = parse(&OllamaGenerateDialect, body).unwrap().options;
     assert_eq!(
-        (options.max_tokens, options.seed, options.stops.len()),
+        (options.max_tokens, options.seed, options.stop_strings.len()),
         (None, None, 0)
     );
     assert_eq!(
         (options.grammar, options.reasoning),
-        (Some(Grammar::JsonObject), Reasoning::Hidden)
+        (Some(OutputGrammar::JsonObject), ReasoningPlacement::Hidden)
     );
     assert_eq!(
-        options.omitted.entries(),
+        options.omissions.entries(),
         [
             "options.typical_p=unsupported",
             "options.repeat_last_n=unsupported"
@@ -85,35 +85,46 @@ fn what_would_be_lost_is_refused_by_its_field() {
         ),
         (json!({"messages": []}), "prompt"),
     ] {
-        assert_eq!(parse(&Generate, body).unwrap_err().field(), Some(field));
+        assert_eq!(
+            parse(&OllamaGenerateDialect, body).unwrap_err().field(),
+            Some(field)
+        );
     }
-    assert!(parse(&Generate, json!({})).unwrap().prompts.is_empty());
+    assert!(
+        parse(&OllamaGenerateDialect, json!({}))
+            .unwrap()
+            .prompts
+            .is_empty()
+    );
 }
 
 #[test]
 fn a_stream_has_each_call_whole_and_leaves_out_one_that_is_cut() {
-    let (mut events, mut out) = (Chat.events(&Head::sample()), BytesMut::new());
+    let (mut events, mut out) = (
+        OllamaChatDialect.event_writer(&AnswerMetadata::example()),
+        BytesMut::new(),
+    );
     for (kind, text) in [
-        (Kind::Reasoning, "hm"),
-        (Kind::Call(0), "f"),
-        (Kind::Arguments(0), r#"{"x""#),
-        (Kind::Arguments(0), ": 1}"),
-        (Kind::Call(1), "g"),
-        (Kind::Arguments(1), r#"{"y"#),
+        (AnswerPartKind::Reasoning, "hm"),
+        (AnswerPartKind::Call(0), "f"),
+        (AnswerPartKind::Arguments(0), r#"{"x""#),
+        (AnswerPartKind::Arguments(0), ": 1}"),
+        (AnswerPartKind::Call(1), "g"),
+        (AnswerPartKind::Arguments(1), r#"{"y"#),
     ] {
-        events.text(
+        events.write_piece(
             0,
             None,
-            Piece {
+            AnswerPiece {
                 kind,
                 text,
-                scored: &[],
+                scored_tokens: &[],
             },
             &mut out,
         );
     }
-    events.end(0, None, &Ending::from(Finish::Length), &mut out);
-    events.finish(Usage::default(), &mut out);
+    events.end_choice(0, None, &ChoiceEnding::from(FinishReason::Length), &mut out);
+    events.finish(TokenUsage::default(), &mut out);
 
     let lines = str::from_utf8(&out).unwrap().lines();
     let lines: Vec<Value> = lines

@@ -7,111 +7,122 @@ use axum::Router;
 use axum::body::Body;
 use axum::routing::post;
 use futures_util::{StreamExt, stream};
-use izar_gateway::form::Form;
-use izar_gateway::front::Streamed;
-use izar_gateway::request::{Endpoint, Taken};
-use izar_gateway::response::{event_stream, typed};
+use izar_gateway::form::MultipartForm;
+use izar_gateway::front::StreamedResponseMarker;
+use izar_gateway::request::{ApiEndpoint, AuthorizedRequest};
+use izar_gateway::response::{sse_response, typed_response};
 use izar_gateway::{Gateway, headers};
 use izar_inference::error::Error;
-use izar_inference::omitted::Omitted;
-use izar_services::speech::{Recording, Segment, Transcriber, Transcription};
-use izar_state::access::policy::Operation;
+use izar_inference::omissions::RequestOmissions;
+use izar_services::speech::{
+    Transcriber, TranscriptSegment, TranscriptionRequest, TranscriptionSession,
+};
+use izar_state::access::policy::ApiOperation;
 use serde_json::{Value, json};
 
-use super::Chat;
-use super::objects::{Answered, answer};
+use super::OpenAiChatDialect;
+use super::objects::{HandlerResult, json_response};
 
-pub const ROUTE: &str = "/v1/audio/transcriptions";
-pub const TRANSLATIONS: &str = "/v1/audio/translations";
+pub const TRANSCRIPTIONS_ROUTE: &str = "/v1/audio/transcriptions";
+pub const TRANSLATIONS_ROUTE: &str = "/v1/audio/translations";
 
-const FORMATS: [&str; 5] = ["json", "text", "verbose_json", "srt", "vtt"];
+const TRANSCRIPTION_FORMATS: [&str; 5] = ["json", "text", "verbose_json", "srt", "vtt"];
 
 pub fn routes(router: Router<Gateway>, transcriber: &Arc<Transcriber>) -> Router<Gateway> {
-    let endpoint = Endpoint::new(&Chat, Operation::Audio, transcriber, transcribe)
-        .for_uploads()
-        .available();
+    let endpoint = ApiEndpoint::new(
+        &OpenAiChatDialect,
+        ApiOperation::Audio,
+        transcriber,
+        transcribe,
+    )
+    .accepting_uploads()
+    .available_without_quorum();
     router
-        .route(ROUTE, post(endpoint.clone()))
-        .route(TRANSLATIONS, post(endpoint))
+        .route(TRANSCRIPTIONS_ROUTE, post(endpoint.clone()))
+        .route(TRANSLATIONS_ROUTE, post(endpoint))
 }
 
-/// The key's permit for preparing a request is kept to the end, because the recording stays in memory.
-async fn transcribe(transcriber: Arc<Transcriber>, taken: Taken) -> Answered {
-    let form = Form::read(&taken.head.headers, taken.body.clone()).await?;
+/// The key's intake permit is kept to the end, because the recording stays in memory.
+async fn transcribe(transcriber: Arc<Transcriber>, request: AuthorizedRequest) -> HandlerResult {
+    let form = MultipartForm::parse(&request.http_head.headers, request.body.clone()).await?;
     let format = form.get("response_format").unwrap_or("json");
-    check(&form, format)?;
-    let translates = taken.head.uri.path() == TRANSLATIONS;
-    let recording = Recording {
-        translates,
-        temperature: temperature(&form)?,
-        model: form.need("model")?,
+    check_supported(&form, format)?;
+    let is_translation = request.http_head.uri.path() == TRANSLATIONS_ROUTE;
+    let recording = TranscriptionRequest {
+        translates: is_translation,
+        temperature: read_temperature(&form)?,
+        model: form.require("model")?,
         file: &form.file,
         language: form.get("language"),
         hint: form.get("prompt").unwrap_or_default(),
         wants_confidence: format == "verbose_json",
     };
     let mut transcription =
-        Transcription::new(transcriber, taken.caller, taken.ctx, recording).await?;
-    drop(taken.body);
+        TranscriptionSession::new(transcriber, request.caller, request.ctx, recording).await?;
+    drop(request.body);
 
-    // The first piece comes before the response, so that a refusal gets its status.
-    let mut segments = transcription.next().await?.unwrap_or_default();
+    // The first segments are awaited before the response begins, so that a refusal gets its status.
+    let mut segments = transcription.next_segments().await?.unwrap_or_default();
     if form
         .get("stream")
         .is_some_and(|word| word.eq_ignore_ascii_case("true"))
     {
-        let mut response = event_stream(events(transcription, segments));
-        response.extensions_mut().insert(Streamed);
+        let mut response = sse_response(event_stream_body(transcription, segments));
+        response.extensions_mut().insert(StreamedResponseMarker);
         return Ok(response);
     }
-    while let Some(more) = transcription.next().await? {
+    while let Some(more) = transcription.next_segments().await? {
         segments.extend(more);
     }
 
-    let mut response = whole(format, translates, &transcription, &segments)?;
-    let mut omitted = Omitted::default();
+    let mut response = transcript_response(format, is_translation, &transcription, &segments)?;
+    let mut omissions = RequestOmissions::default();
     for piece in segments
         .chunk_by(|a, b| a.seek == b.seek)
         .filter(|piece| piece[0].is_looping)
     {
-        omitted.add(&format!("file[{}s]", piece[0].start as u64), "repetition");
+        omissions.add(&format!("file[{}s]", piece[0].start as u64), "repetition");
     }
-    headers::write_omitted(&omitted, response.headers_mut());
+    headers::write_omitted(&omissions, response.headers_mut());
     Ok(response)
 }
 
-fn whole(
+fn transcript_response(
     format: &str,
-    translates: bool,
-    transcription: &Transcription,
-    segments: &[Segment],
-) -> Answered {
+    is_translation: bool,
+    transcription: &TranscriptionSession,
+    segments: &[TranscriptSegment],
+) -> HandlerResult {
     let text: String = segments.iter().map(|segment| &*segment.text).collect();
-    let (text, seconds) = (text.trim(), transcription.seconds());
+    let (text, seconds) = (text.trim(), transcription.duration_s());
     let usage = json!({"type": "duration", "seconds": seconds.ceil() as u64});
-    let plain = |text: String| Ok(typed("text/plain; charset=utf-8", text));
+    let plain = |text: String| Ok(typed_response("text/plain; charset=utf-8", text));
     match format {
         "text" => plain(format!("{text}\n")),
-        "srt" => plain(subtitles(segments, ',')),
-        "vtt" => plain(format!("WEBVTT\n\n{}", subtitles(segments, '.'))),
+        "srt" => plain(format_subtitles(segments, ',')),
+        "vtt" => plain(format!("WEBVTT\n\n{}", format_subtitles(segments, '.'))),
         "verbose_json" => {
-            let segments: Value = segments.iter().enumerate().map(verbose).collect();
-            answer(&json!({
-                "task": if translates { "translate" } else { "transcribe" }, "language": transcription.language(), "duration": seconds,
+            let segments: Value = segments
+                .iter()
+                .enumerate()
+                .map(verbose_segment_json)
+                .collect();
+            json_response(&json!({
+                "task": if is_translation { "translate" } else { "transcribe" }, "language": transcription.language(), "duration": seconds,
                 "text": text, "segments": segments, "usage": usage,
             }))
         }
-        _ => answer(&json!({"text": text, "usage": usage})),
+        _ => json_response(&json!({"text": text, "usage": usage})),
     }
 }
 
-fn verbose((id, segment): (usize, &Segment)) -> Value {
+fn verbose_segment_json((id, segment): (usize, &TranscriptSegment)) -> Value {
     let mut object = json!({
         "id": id, "seek": segment.seek, "start": segment.start, "end": segment.end, "text": segment.text,
         "tokens": segment.tokens, "compression_ratio": segment.compression_ratio,
         "temperature": (f64::from(segment.temperature) * 1000.0).round() / 1000.0,
     });
-    flag(segment, &mut object);
+    flag_repetition(segment, &mut object);
     if let Some(confidence) = segment.confidence {
         object["avg_logprob"] = confidence.avg_logprob.into();
         object["no_speech_prob"] = confidence.no_speech_prob.into();
@@ -120,27 +131,31 @@ fn verbose((id, segment): (usize, &Segment)) -> Value {
 }
 
 /// Marks the JSON of a segment from which words may be missing.
-fn flag(segment: &Segment, object: &mut Value) {
+fn flag_repetition(segment: &TranscriptSegment, object: &mut Value) {
     if segment.is_looping {
         object["repetition_cut"] = true.into();
     }
 }
 
-fn temperature(form: &Form) -> Result<f32, Error> {
+fn read_temperature(form: &MultipartForm) -> Result<f32, Error> {
     let number = form.get("temperature").map_or(Ok(0.0), str::parse).ok();
-    let wrong = || Error::invalid("temperature", "`temperature` must be a number from 0 to 1");
+    let out_of_range =
+        || Error::invalid("temperature", "`temperature` must be a number from 0 to 1");
     number
         .filter(|number| (0.0..=1.0).contains(number))
-        .ok_or_else(wrong)
+        .ok_or_else(out_of_range)
 }
 
-fn check(form: &Form, format: &str) -> Result<(), Error> {
-    if !FORMATS.contains(&format) {
-        let message = format!("`response_format` must be one of {}", FORMATS.join(", "));
+fn check_supported(form: &MultipartForm, format: &str) -> Result<(), Error> {
+    if !TRANSCRIPTION_FORMATS.contains(&format) {
+        let message = format!(
+            "`response_format` must be one of {}",
+            TRANSCRIPTION_FORMATS.join(", ")
+        );
         return Err(Error::invalid("response_format", message));
     }
     if form
-        .all("timestamp_granularities")
+        .get_all("timestamp_granularities")
         .any(|unit| unit != "segment")
     {
         return Err(Error::unsupported(
@@ -158,53 +173,63 @@ fn check(form: &Form, format: &str) -> Result<(), Error> {
 }
 
 /// An event for each segment, and one with the whole text.
-fn events(transcription: Transcription, first: Vec<Segment>) -> Body {
+fn event_stream_body(
+    transcription: TranscriptionSession,
+    first_segments: Vec<TranscriptSegment>,
+) -> Body {
     let event = |data: Value| format!("data: {data}\n\n");
-    let deltas = move |segments: Vec<Segment>, all: &mut String| {
-        let delta = |segment: Segment| {
-            let delta = if all.is_empty() {
+    let deltas = move |segments: Vec<TranscriptSegment>, full_text: &mut String| {
+        let delta = |segment: TranscriptSegment| {
+            let delta = if full_text.is_empty() {
                 segment.text.trim_start()
             } else {
                 &segment.text
             };
-            all.push_str(delta);
+            full_text.push_str(delta);
             let mut data = json!({"type": "transcript.text.delta", "delta": delta, "start": segment.start, "end": segment.end});
-            flag(&segment, &mut data);
+            flag_repetition(&segment, &mut data);
             event(data)
         };
         segments.into_iter().map(delta).collect::<String>()
     };
-    let mut all = String::new();
-    let first = deltas(first, &mut all);
-    let rest = stream::unfold(Some((transcription, all)), move |state| async move {
-        let (mut transcription, mut all) = state?;
-        let last = match transcription.next().await {
+    let mut full_text = String::new();
+    let first_segments = deltas(first_segments, &mut full_text);
+    let rest = stream::unfold(Some((transcription, full_text)), move |state| async move {
+        let (mut transcription, mut full_text) = state?;
+        let last_event = match transcription.next_segments().await {
             Ok(Some(segments)) => {
-                return Some((deltas(segments, &mut all), Some((transcription, all))));
+                return Some((
+                    deltas(segments, &mut full_text),
+                    Some((transcription, full_text)),
+                ));
             }
-            Ok(None) => json!({"type": "transcript.text.done", "text": all}),
+            Ok(None) => json!({"type": "transcript.text.done", "text": full_text}),
             Err(error) => {
-                json!({"error": {"message": error.to_string(), "type": error.row().kind, "code": error.row().code}})
+                json!({"error": {"message": error.to_string(), "type": error.http_spec().error_type, "code": error.http_spec().code}})
             }
         };
-        Some((event(last), None))
+        Some((event(last_event), None))
     });
-    Body::from_stream(stream::iter([first]).chain(rest).map(Ok::<_, Infallible>))
+    Body::from_stream(
+        stream::iter([first_segments])
+            .chain(rest)
+            .map(Ok::<_, Infallible>),
+    )
 }
 
-/// Writes cues as SubRip and WebVTT have them. They differ in the mark before the milliseconds.
-fn subtitles(segments: &[Segment], mark: char) -> String {
+/// Writes cues as SubRip and WebVTT have them. They differ in the separator before the milliseconds.
+fn format_subtitles(segments: &[TranscriptSegment], separator: char) -> String {
     let time = |seconds: f64| {
         let ms = (seconds * 1000.0).round() as u64;
         format!(
-            "{:02}:{:02}:{:02}{mark}{:03}",
+            "{:02}:{:02}:{:02}{separator}{:03}",
             ms / 3_600_000,
             ms / 60_000 % 60,
             ms / 1000 % 60,
             ms % 1000
         )
     };
-    let cue = |(number, segment): (usize, &Segment)| {
+    let cue = |(number, segment): (usize, &TranscriptSegment)| {
         format!(
             "{number}\n{} --> {}\n{}\n\n",
             time(segment.start),

@@ -1,4 +1,4 @@
-//! `/v1/batches`: files of requests that are answered when workers have room.
+//! `/v1/batches`: files of requests that are answered when workers have free capacity.
 //!
 //! `izar_services::batches` stores and runs them.
 
@@ -8,33 +8,38 @@ use std::sync::Arc;
 use axum::Router;
 use axum::routing::MethodFilter;
 use izar_common::id::ItemId;
-use izar_gateway::dialect::Dialect;
+use izar_gateway::dialect::ApiDialect;
 use izar_gateway::front::client_address;
-use izar_gateway::request::Taken;
-use izar_gateway::request::unattended::{Text, Vectors};
+use izar_gateway::request::AuthorizedRequest;
+use izar_gateway::request::batch_line::{TextBatchRoute, VectorBatchRoute};
 use izar_gateway::{Gateway, body};
 use izar_inference::error::Error;
-use izar_inference::items::{File, Items};
-use izar_services::batches::{Batches, Endpoints, Route, Status, Stop};
-use izar_services::file_tags::FileTags;
-use izar_state::access::policy::Operation;
-use izar_state::items::{Class, Item};
+use izar_inference::items::{ItemStore, UploadedFileLabel};
+use izar_services::batches::{
+    BatchEndpoints, BatchRoute, BatchService, BatchStatus, BatchStopReason,
+};
+use izar_services::file_tags::FileTagger;
+use izar_state::access::policy::ApiOperation;
+use izar_state::items::{ItemCategory, ProjectItem};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::objects::{self, Answered, BATCH_JOB, FILE, Page, Routes, answer};
-use super::{Chat, Completions, Responses, VECTORS, error};
+use super::objects::{
+    self, BATCH_JOB_ID_PREFIX, FILE_ID_PREFIX, HandlerResult, PageQuery, ScopedRouteBuilder,
+    json_response,
+};
+use super::{OpenAiChatDialect, OpenAiCompletionsDialect, ResponsesDialect, VECTOR_ROUTES, error};
 
-pub const ROUTE: &str = "/v1/batches";
+pub const BATCHES_ROUTE: &str = "/v1/batches";
 
 /// The purpose of a file of requests.
-pub const INPUT: &str = "batch";
+pub const BATCH_FILE_PURPOSE: &str = "batch";
 
 /// The only `completion_window` of OpenAI's API.
-const WINDOW: &str = "24h";
+const BATCH_COMPLETION_WINDOW: &str = "24h";
 
 /// The longest request to create a batch: enough for the largest `metadata`, with every character escaped.
-const CREATION_BYTES: usize = 128 << 10;
+const MAX_CREATE_BATCH_BYTES: usize = 128 << 10;
 
 #[derive(Deserialize)]
 struct Creation {
@@ -46,16 +51,16 @@ struct Creation {
 }
 
 /// What these routes may use.
-pub struct Handles {
-    pub items: Arc<Items>,
-    pub tags: Arc<FileTags>,
-    pub batches: Arc<Batches>,
+pub struct BatchRouteDeps {
+    pub items: Arc<ItemStore>,
+    pub tags: Arc<FileTagger>,
+    pub batches: Arc<BatchService>,
 }
 
-pub fn routes(router: Router<Gateway>, handles: Arc<Handles>) -> Router<Gateway> {
-    Routes::new(router, Operation::Files, handles)
-        .add(MethodFilter::POST, ROUTE, create)
-        .add(MethodFilter::GET, ROUTE, list)
+pub fn routes(router: Router<Gateway>, deps: Arc<BatchRouteDeps>) -> Router<Gateway> {
+    ScopedRouteBuilder::new(router, ApiOperation::Files, deps)
+        .add(MethodFilter::POST, BATCHES_ROUTE, create)
+        .add(MethodFilter::GET, BATCHES_ROUTE, list)
         .add(MethodFilter::GET, "/v1/batches/{id}", show)
         .add(MethodFilter::DELETE, "/v1/batches/{id}", delete)
         .add(MethodFilter::POST, "/v1/batches/{id}/cancel", cancel)
@@ -63,91 +68,116 @@ pub fn routes(router: Router<Gateway>, handles: Arc<Handles>) -> Router<Gateway>
 }
 
 /// The routes that a batch may name, and the form of its errors.
-pub fn endpoints(gateway: &Gateway) -> Endpoints {
-    let dialects: [&'static dyn Dialect; 3] = [&Chat, &Completions, &Responses];
-    let mut routes: Vec<Box<dyn Route>> = Vec::new();
+pub fn endpoints(gateway: &Gateway) -> BatchEndpoints {
+    let dialects: [&'static dyn ApiDialect; 3] = [
+        &OpenAiChatDialect,
+        &OpenAiCompletionsDialect,
+        &ResponsesDialect,
+    ];
+    let mut routes: Vec<Box<dyn BatchRoute>> = Vec::new();
     for dialect in dialects {
         let gateway = gateway.clone();
-        routes.push(Box::new(Text { gateway, dialect }));
+        routes.push(Box::new(TextBatchRoute { gateway, dialect }));
     }
-    for (path, parse) in VECTORS {
+    for (path, parse) in VECTOR_ROUTES {
         let gateway = gateway.clone();
-        routes.push(Box::new(Vectors {
+        routes.push(Box::new(VectorBatchRoute {
             gateway,
             path,
             parse,
         }));
     }
-    Endpoints {
+    BatchEndpoints {
         routes,
-        write_error: error::json,
+        write_error: error::to_json,
     }
 }
 
-async fn create(handles: Arc<Handles>, taken: Taken) -> Answered {
-    handles.batches.check_level()?;
-    if taken.body.len() > CREATION_BYTES {
-        return Err(Error::LargeBody {
-            limit: CREATION_BYTES,
+async fn create(deps: Arc<BatchRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
+    deps.batches.check_level()?;
+    if request.body.len() > MAX_CREATE_BATCH_BYTES {
+        return Err(Error::BodyTooLarge {
+            limit: MAX_CREATE_BATCH_BYTES,
         });
     }
-    let creation: Creation = body::parse(&taken.body)?;
-    if creation.completion_window != WINDOW {
-        let message = format!("`completion_window` must be `{WINDOW}`");
+    let create_request: Creation = body::parse_json(&request.body)?;
+    if create_request.completion_window != BATCH_COMPLETION_WINDOW {
+        let message = format!("`completion_window` must be `{BATCH_COMPLETION_WINDOW}`");
         return Err(Error::invalid("completion_window", message));
     }
-    let lifetime_s = super::lifetime::read(
-        &handles.items,
+    let lifetime_s = super::lifetime::parse(
+        &deps.items,
         "output_expires_after",
-        creation.output_expires_after,
+        create_request.output_expires_after,
     )?;
-    if let Some(pairs) = &creation.metadata {
-        objects::check_pairs("metadata", pairs.iter().map(|(key, value)| (key, &**value)))?;
+    if let Some(pairs) = &create_request.metadata {
+        objects::check_metadata_limits(
+            "metadata",
+            pairs.iter().map(|(key, value)| (key, &**value)),
+        )?;
     }
-    let file = objects::find(&handles.items, &taken, FILE, &creation.input_file_id)?;
-    if handles.items.label::<File>(&file).await?.purpose != INPUT {
+    let file = objects::find(
+        &deps.items,
+        &request,
+        FILE_ID_PREFIX,
+        &create_request.input_file_id,
+    )?;
+    if deps
+        .items
+        .read_label::<UploadedFileLabel>(&file)
+        .await?
+        .purpose
+        != BATCH_FILE_PURPOSE
+    {
         return Err(Error::invalid(
             "input_file_id",
             "upload the input file with the purpose batch",
         ));
     }
 
-    let address = client_address(&taken.ctx);
-    let item = handles
+    let address = client_address(&request.ctx);
+    let item = deps
         .batches
         .create(
-            &taken.caller,
-            (address, taken.ctx.user),
+            &request.caller,
+            (address, request.ctx.user),
             file.id,
-            creation.endpoint,
-            creation.metadata,
+            create_request.endpoint,
+            create_request.metadata,
             lifetime_s,
         )
         .await?;
-    answer(&object(&handles, &item).await?)
+    json_response(&batch_json(&deps, &item).await?)
 }
 
-async fn list(handles: Arc<Handles>, taken: Taken) -> Answered {
-    let (handles, mut page) = (&handles, Page::of(&taken)?);
+async fn list(deps: Arc<BatchRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
+    let (deps, mut page) = (&deps, PageQuery::from_request(&request)?);
     // As in OpenAI's API. A batch with its metadata and errors can have 50 KB.
     page.limit = page.limit.map(|limit| limit.min(100));
-    let all = objects::all(&taken, Class::BatchJob);
-    let write = |item: Item| async move { object(handles, &item).await.map(Some) };
-    page.list(&handles.items, &handles.tags, &taken, BATCH_JOB, all, write)
-        .await
+    let all = objects::ids_in_category(&request, ItemCategory::BatchJob);
+    let to_json = |item: ProjectItem| async move { batch_json(deps, &item).await.map(Some) };
+    page.list(
+        &deps.items,
+        &deps.tags,
+        &request,
+        BATCH_JOB_ID_PREFIX,
+        all,
+        to_json,
+    )
+    .await
 }
 
-async fn show(handles: Arc<Handles>, taken: Taken) -> Answered {
-    answer(&object(&handles, &named(&handles, &taken)?).await?)
+async fn show(deps: Arc<BatchRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
+    json_response(&batch_json(&deps, &batch_in_path(&deps, &request)?).await?)
 }
 
-async fn cancel(handles: Arc<Handles>, taken: Taken) -> Answered {
-    let item = named(&handles, &taken)?;
-    let stored = handles.batches.cancel(&taken.caller, &item).await;
-    let object = object(&handles, &item).await?;
-    match (stored, object["status"].as_str()) {
-        // A client may repeat a request whose answer it lost.
-        (Ok(()), _) | (_, Some("cancelling" | "cancelled")) => answer(&object),
+async fn cancel(deps: Arc<BatchRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
+    let item = batch_in_path(&deps, &request)?;
+    let cancel_result = deps.batches.cancel(&request.caller, &item).await;
+    let object = batch_json(&deps, &item).await?;
+    match (cancel_result, object["status"].as_str()) {
+        // A client may repeat a request whose response it lost.
+        (Ok(()), _) | (_, Some("cancelling" | "cancelled")) => json_response(&object),
         (Err(Error::Invalid { .. }), Some(status)) => Err(Error::Invalid {
             field: None,
             message: format!("the batch cannot be cancelled, because its status is `{status}`"),
@@ -157,37 +187,42 @@ async fn cancel(handles: Arc<Handles>, taken: Taken) -> Answered {
 }
 
 /// OpenAI does not have this route. Without it, a batch's metadata could not be erased.
-async fn delete(handles: Arc<Handles>, taken: Taken) -> Answered {
-    let item = named(&handles, &taken)?;
-    handles.items.remove(&taken.caller, item.id).await?;
-    objects::deleted(objects::segment(&taken, 1), "batch")
+async fn delete(deps: Arc<BatchRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
+    let item = batch_in_path(&deps, &request)?;
+    deps.items.remove(&request.caller, item.id).await?;
+    objects::deleted_response(objects::path_segment(&request, 1), "batch")
 }
 
-fn named(handles: &Handles, taken: &Taken) -> Result<Item, Error> {
-    objects::find(&handles.items, taken, BATCH_JOB, objects::segment(taken, 1))
+fn batch_in_path(deps: &BatchRouteDeps, request: &AuthorizedRequest) -> Result<ProjectItem, Error> {
+    objects::find(
+        &deps.items,
+        request,
+        BATCH_JOB_ID_PREFIX,
+        objects::path_segment(request, 1),
+    )
 }
 
-async fn object(handles: &Handles, item: &Item) -> Result<Value, Error> {
-    let Status {
-        order,
+async fn batch_json(deps: &BatchRouteDeps, item: &ProjectItem) -> Result<Value, Error> {
+    let BatchStatus {
+        spec,
         progress,
         stop,
         end,
-    } = handles.batches.status(item).await?;
+    } = deps.batches.status(item).await?;
 
-    let file = |id: ItemId| format!("{FILE}{id}");
+    let file = |id: ItemId| format!("{FILE_ID_PREFIX}{id}");
     let tokens = progress.tokens;
     let mut object = json!({
-        "id": format!("{BATCH_JOB}{}", item.id), "object": "batch", "endpoint": order.endpoint,
-        "input_file_id": file(order.input), "completion_window": WINDOW, "metadata": order.metadata,
+        "id": format!("{BATCH_JOB_ID_PREFIX}{}", item.id), "object": "batch", "endpoint": spec.endpoint,
+        "input_file_id": file(spec.input), "completion_window": BATCH_COMPLETION_WINDOW, "metadata": spec.metadata,
         "status": match &stop {
-            Some((_, Stop::Cancelled)) => "cancelling",
+            Some((_, BatchStopReason::Cancelled)) => "cancelling",
             _ if progress.began_s.is_none() => "validating",
             None if !progress.is_complete() => "in_progress",
             _ => "finalizing",
         },
         "errors": null, "output_file_id": null, "error_file_id": null,
-        "created_at": objects::created(item), "expires_at": order.expires_ms / 1000,
+        "created_at": objects::created_at(item), "expires_at": spec.expires_ms / 1000,
         "in_progress_at": progress.began_s, "finalizing_at": progress.complete_s, "completed_at": null,
         "failed_at": null, "expired_at": null, "cancelling_at": null, "cancelled_at": null,
         "request_counts": {"total": progress.total, "completed": progress.completed, "failed": progress.failed},
@@ -197,19 +232,22 @@ async fn object(handles: &Handles, item: &Item) -> Result<Value, Error> {
         "output_tokens": tokens.output, "output_tokens_details": {"reasoning_tokens": tokens.reasoning},
         "total_tokens": tokens.input + tokens.output,
     });
-    if let Some((at_s, Stop::Cancelled)) = stop {
+    if let Some((at_s, BatchStopReason::Cancelled)) = stop {
         object["cancelling_at"] = at_s.into();
     }
     let Some((at_s, end)) = end else {
         return Ok(object);
     };
 
-    let status = end.stop.as_ref().map_or("completed", Stop::status);
+    let status = end
+        .stop
+        .as_ref()
+        .map_or("completed", BatchStopReason::status);
     object["status"] = status.into();
     object[format!("{status}_at")] = at_s.into();
     object["output_file_id"] = end.output.map(file).into();
     object["error_file_id"] = end.errors.map(file).into();
-    if let Some(Stop::Failed(faults)) = end.stop {
+    if let Some(BatchStopReason::Failed(faults)) = end.stop {
         object["errors"] = json!({"object": "list", "data": faults});
     }
     Ok(object)

@@ -1,18 +1,20 @@
 //! `POST /v1/chat/completions`: a conversation goes in, the next message comes out.
 
-mod continued;
+mod continuation;
 
 use std::collections::HashSet;
 
 use axum::body::Body;
 use axum::http::Response;
-use izar_common::chat::{Conversation, Message, Role, ToolCall, ToolChoice};
+use izar_common::chat::{ChatMessage, Conversation, MessageRole, ToolCall, ToolChoice};
 use izar_common::id::TurnId;
-use izar_gateway::dialect::Dialect;
-use izar_inference::attached::{Attached, Medium};
+use izar_gateway::dialect::ApiDialect;
+use izar_inference::attachments::{AttachmentKind, RequestAttachments};
 use izar_inference::error::Error;
-use izar_inference::input::{Options, Prompt, Reasoning, Request, is_blank};
-use izar_inference::output::{self, Answer, Events, Head};
+use izar_inference::input::{
+    InferenceRequest, Prompt, ReasoningPlacement, RequestOptions, is_blank,
+};
+use izar_inference::output::{self, AnswerMetadata, CompleteAnswer, StreamEventWriter};
 use izar_inference::parts;
 use schemars::JsonSchema;
 use serde::{Deserialize as FromJson, Serialize};
@@ -20,51 +22,55 @@ use serde_json::Value;
 
 use super::parameters::Parameters;
 use super::stores::search;
-use super::{Kind, UsageOut, error, fingerprint, finish_reason, logprobs, sse, tools};
-use crate::content::Content;
-use crate::images::{self, FileIn, Location};
-use crate::openapi::Shape;
+use super::{
+    CompletionKind, OpenAiUsageOut, error, finish_reason, logprobs, sse, system_fingerprint, tools,
+};
+use crate::content::TextOrParts;
+use crate::images::{self, AttachmentLocation, FileIn};
+use crate::openapi::JsonShape;
 
 /// The dialect of `POST /v1/chat/completions`.
-pub struct Chat;
+pub struct OpenAiChatDialect;
 
-impl Chat {
+impl OpenAiChatDialect {
     /// The fields that it reads, for `/openapi.json`.
-    pub fn body() -> Shape {
-        Shape::read_by::<Parameters<Vec<MessageIn>, serde_json::Value>>()
+    pub fn body_shape() -> JsonShape {
+        JsonShape::of_type::<Parameters<Vec<MessageIn>, serde_json::Value>>()
     }
 }
 
-impl Dialect for Chat {
+impl ApiDialect for OpenAiChatDialect {
     fn name(&self) -> &'static str {
-        super::NAME
+        super::OPENAI_API_NAME
     }
 
     fn route(&self) -> &'static str {
         "/v1/chat/completions"
     }
 
-    fn parse(&self, body: &[u8]) -> Result<Request, Error> {
-        let mut parameters: Parameters<Vec<MessageIn>> = Parameters::parse(Kind::Chat, body)?;
+    fn parse_request(&self, body: &[u8]) -> Result<InferenceRequest, Error> {
+        let mut parameters: Parameters<Vec<MessageIn>> =
+            Parameters::parse(CompletionKind::Chat, body)?;
         let messages = parameters.messages.take().unwrap_or_default();
-        let continues = continued::is_wanted(&messages, &parameters)?;
-        let mut attached = Attached::default();
-        let messages = self::messages(messages, &mut attached)?;
-        if continues {
-            continued::check(&messages)?;
+        let continues_last_message = continuation::is_requested(&messages, &parameters)?;
+        let mut attachments = RequestAttachments::default();
+        let messages = self::read_messages(messages, &mut attachments)?;
+        if continues_last_message {
+            continuation::check_last_message(&messages)?;
         }
-        let definitions = parameters.tools.take().unwrap_or_default();
-        let choice = parameters.tool_choice.take();
+        let tool_definitions = parameters.tools.take().unwrap_or_default();
+        let tool_choice_in = parameters.tool_choice.take();
         let model = parameters.model()?.to_owned();
-        let mut options = Options {
-            attached,
-            ..parameters.options(Kind::Chat)?
+        let mut options = RequestOptions {
+            attached: attachments,
+            ..parameters.into_options(CompletionKind::Chat)?
         };
-        let (tools, tool_choice) = tools::read(definitions, choice, &mut options)?;
-        let chat = Conversation {
+        let (tools, tool_choice) =
+            tools::parse_tools(tool_definitions, tool_choice_in, &mut options)?;
+        let conversation = Conversation {
             messages,
             tools,
-            continues,
+            continues_last_message,
             ..Conversation::default()
         };
 
@@ -73,57 +79,57 @@ impl Dialect for Chat {
                 "`ignore_eos` cannot be combined with a `tool_choice` that requires a call";
             return Err(Error::invalid("ignore_eos", message));
         }
-        if options.reasoning == Reasoning::Inline && !chat.tools.is_empty() {
+        if options.reasoning == ReasoningPlacement::Inline && !conversation.tools.is_empty() {
             return Err(Error::Unsupported {
                 field: "tools".to_owned(),
                 detail: "the thinking cannot be a part of the text if the model may call tools"
                     .to_owned(),
             });
         }
-        Ok(Request {
-            prompts: vec![Prompt::Chat(chat)],
+        Ok(InferenceRequest {
+            prompts: vec![Prompt::Chat(conversation)],
             model,
             prompt_field: "messages",
-            options: Options {
+            options: RequestOptions {
                 tool_choice,
                 ..options
             },
         })
     }
 
-    fn answer(&self, head: &Head, answer: &Answer) -> Vec<u8> {
-        let completion = Completion {
-            id: sse::id(Kind::Chat, head),
+    fn write_answer(&self, metadata: &AnswerMetadata, answer: &CompleteAnswer) -> Vec<u8> {
+        let completion = ChatCompletionOut {
+            id: sse::completion_id(CompletionKind::Chat, metadata),
             object: "chat.completion",
-            created: head.created,
-            model: head.model.as_str(),
+            created: metadata.created,
+            model: metadata.model.as_str(),
             choices: (0..)
                 .zip(&answer.choices)
-                .map(|numbered| choice(head.turn, numbered))
+                .map(|numbered| choice_out(metadata.turn, numbered))
                 .collect(),
             usage: answer.usage.into(),
-            system_fingerprint: answer.numerics.map(fingerprint),
-            sources: head
-                .grounds
+            system_fingerprint: answer.numerics.map(system_fingerprint),
+            sources: metadata
+                .passages
                 .as_ref()
-                .map(|grounds| search::numbered(&grounds.sources)),
+                .map(|passages| search::numbered_sources(&passages.sources)),
         };
         serde_json::to_vec(&completion).expect("strings and numbers are JSON")
     }
 
-    fn events(&self, head: &Head) -> Box<dyn Events> {
-        Box::new(sse::Writer::new(Kind::Chat, head))
+    fn event_writer(&self, metadata: &AnswerMetadata) -> Box<dyn StreamEventWriter> {
+        Box::new(sse::OpenAiChunkWriter::new(CompletionKind::Chat, metadata))
     }
 
-    fn error(&self, error: &Error, retry: bool) -> Response<Body> {
-        error::response(error, retry)
+    fn error_response(&self, error: &Error, may_retry: bool) -> Response<Body> {
+        error::to_response(error, may_retry)
     }
 }
 
 #[derive(Debug, FromJson, JsonSchema)]
 struct MessageIn {
     role: Option<String>,
-    content: Option<Content<Part>>,
+    content: Option<TextOrParts<Part>>,
     /// From DeepSeek's API: the answer continues this message, which is the last one.
     prefix: Option<bool>,
     /// The same in Moonshot's and Alibaba's.
@@ -153,7 +159,7 @@ struct FunctionIn {
 struct Part {
     r#type: Option<String>,
     text: Option<String>,
-    image_url: Option<Location>,
+    image_url: Option<AttachmentLocation>,
     file: Option<FileIn>,
     /// DeepSeek has the fields of a file in the part itself.
     file_id: Option<String>,
@@ -161,19 +167,22 @@ struct Part {
     filename: Option<String>,
 }
 
-/// Checks the messages of a body.
-fn messages(messages: Vec<MessageIn>, attached: &mut Attached) -> Result<Vec<Message>, Error> {
+/// Checks and converts the messages of a body.
+fn read_messages(
+    messages: Vec<MessageIn>,
+    attachments: &mut RequestAttachments,
+) -> Result<Vec<ChatMessage>, Error> {
     if messages.is_empty() {
         return Err(Error::invalid(
             "messages",
             "`messages` must have at least one message",
         ));
     }
-    let mut called = HashSet::new();
+    let mut call_ids = HashSet::new();
     let messages: Vec<_> = messages
         .into_iter()
         .enumerate()
-        .map(|(i, message)| self::message(i, message, &mut called, attached))
+        .map(|(i, message)| self::read_message(i, message, &mut call_ids, attachments))
         .collect::<Result<_, _>>()?;
     if messages.iter().all(is_blank) {
         return Err(Error::invalid(
@@ -184,53 +193,64 @@ fn messages(messages: Vec<MessageIn>, attached: &mut Attached) -> Result<Vec<Mes
     Ok(messages)
 }
 
-/// Checks message `i`. `called` has the ids of all tool calls before it.
-fn message(
+/// Checks and converts message `i`. `call_ids` has the ids of all tool calls before it.
+fn read_message(
     i: usize,
     message: MessageIn,
-    called: &mut HashSet<String>,
-    attached: &mut Attached,
-) -> Result<Message, Error> {
-    let at = |field: &str| format!("messages[{i}].{field}");
-    let role = role(message.role.as_deref(), &at("role"))?;
-    let calls = calls(message.tool_calls.unwrap_or_default(), &at("tool_calls"))?;
-    if !calls.is_empty() && role != Role::Assistant {
-        let field = at("tool_calls");
+    call_ids: &mut HashSet<String>,
+    attachments: &mut RequestAttachments,
+) -> Result<ChatMessage, Error> {
+    let path_of = |field: &str| format!("messages[{i}].{field}");
+    let role = parse_role(message.role.as_deref(), &path_of("role"))?;
+    let calls = read_tool_calls(
+        message.tool_calls.unwrap_or_default(),
+        &path_of("tool_calls"),
+    )?;
+    if !calls.is_empty() && role != MessageRole::Assistant {
+        let field = path_of("tool_calls");
         let message = format!("`{field}`: only messages of the assistant can have tool calls");
         return Err(Error::invalid(field, message));
     }
-    let said = match message.content {
-        Some(Content::Text(text)) => Message::new(role, text),
-        Some(Content::Parts(parts)) => of_parts(role, parts, &at("content"), attached)?,
-        None if matches!(role, Role::Assistant | Role::Tool) => Message::new(role, ""),
-        None => return Err(required(at("content"))),
+    let chat_message = match message.content {
+        Some(TextOrParts::Text(text)) => ChatMessage::new(role, text),
+        Some(TextOrParts::Parts(parts)) => {
+            message_from_parts(role, parts, &path_of("content"), attachments)?
+        }
+        None if matches!(role, MessageRole::Assistant | MessageRole::Tool) => {
+            ChatMessage::new(role, "")
+        }
+        None => return Err(required_field_error(path_of("content"))),
     };
     let call_id = match role {
-        Role::Tool => Some(call_id(message.tool_call_id, &at("tool_call_id"), called)?),
+        MessageRole::Tool => Some(check_call_id(
+            message.tool_call_id,
+            &path_of("tool_call_id"),
+            call_ids,
+        )?),
         _ => None,
     };
-    called.extend(calls.iter().map(|call| call.id.clone()));
+    call_ids.extend(calls.iter().map(|call| call.id.clone()));
     let reasoning = message.reasoning_content.or(message.reasoning);
-    Ok(Message {
-        reasoning: reasoning.filter(|text| role == Role::Assistant && !text.is_empty()),
+    Ok(ChatMessage {
+        reasoning: reasoning.filter(|text| role == MessageRole::Assistant && !text.is_empty()),
         calls,
         call_id,
-        ..said
+        ..chat_message
     })
 }
 
-fn required(field: String) -> Error {
+fn required_field_error(field: String) -> Error {
     let message = format!("`{field}` is required");
     Error::invalid(field, message)
 }
 
-fn role(role: Option<&str>, field: &str) -> Result<Role, Error> {
+fn parse_role(role: Option<&str>, field: &str) -> Result<MessageRole, Error> {
     match role {
-        Some("system") => Ok(Role::System),
-        Some("developer") => Ok(Role::Developer),
-        Some("user") => Ok(Role::User),
-        Some("assistant") => Ok(Role::Assistant),
-        Some("tool") => Ok(Role::Tool),
+        Some("system") => Ok(MessageRole::System),
+        Some("developer") => Ok(MessageRole::Developer),
+        Some("user") => Ok(MessageRole::User),
+        Some("assistant") => Ok(MessageRole::Assistant),
+        Some("tool") => Ok(MessageRole::Tool),
         Some(other) => {
             let other: String = other.chars().take(40).collect();
             let message = format!(
@@ -238,29 +258,31 @@ fn role(role: Option<&str>, field: &str) -> Result<Role, Error> {
             );
             Err(Error::invalid(field, message))
         }
-        None => Err(required(field.to_owned())),
+        None => Err(required_field_error(field.to_owned())),
     }
 }
 
 /// Reads the tool calls of an earlier answer.
-fn calls(calls: Vec<CallIn>, field: &str) -> Result<Vec<ToolCall>, Error> {
+fn read_tool_calls(calls: Vec<CallIn>, field: &str) -> Result<Vec<ToolCall>, Error> {
     let call = |(j, call): (usize, CallIn)| {
-        let at = |name: &str| format!("{field}[{j}].{name}");
+        let path_of = |name: &str| format!("{field}[{j}].{name}");
         if call.r#type.is_some_and(|kind| kind != "function") {
             return Err(Error::Unsupported {
-                field: at("type"),
+                field: path_of("type"),
                 detail: "only calls of type `function` are supported".to_owned(),
             });
         }
         let Some(function) = call.function else {
-            return Err(required(at("function")));
+            return Err(required_field_error(path_of("function")));
         };
         // Clients return the arguments as they received them, and some servers write nothing if a
         // function has none.
         let arguments = function.arguments.filter(|text| !text.trim().is_empty());
         Ok(ToolCall {
-            id: call.id.ok_or_else(|| required(at("id")))?,
-            name: function.name.ok_or_else(|| required(at("function.name")))?,
+            id: call.id.ok_or_else(|| required_field_error(path_of("id")))?,
+            name: function
+                .name
+                .ok_or_else(|| required_field_error(path_of("function.name")))?,
             arguments: arguments.unwrap_or_else(|| "{}".to_owned()),
         })
     };
@@ -268,9 +290,13 @@ fn calls(calls: Vec<CallIn>, field: &str) -> Result<Vec<ToolCall>, Error> {
 }
 
 /// Checks that the result of a tool belongs to an earlier call.
-fn call_id(id: Option<String>, field: &str, called: &HashSet<String>) -> Result<String, Error> {
-    let id = id.ok_or_else(|| required(field.to_owned()))?;
-    if called.contains(&id) {
+fn check_call_id(
+    id: Option<String>,
+    field: &str,
+    call_ids: &HashSet<String>,
+) -> Result<String, Error> {
+    let id = id.ok_or_else(|| required_field_error(field.to_owned()))?;
+    if call_ids.contains(&id) {
         return Ok(id);
     }
     let id: String = id.chars().take(40).collect();
@@ -279,23 +305,25 @@ fn call_id(id: Option<String>, field: &str, called: &HashSet<String>) -> Result<
     Err(Error::invalid(field, message))
 }
 
-fn of_parts(
-    role: Role,
-    given: Vec<Part>,
-    at: &str,
-    attached: &mut Attached,
-) -> Result<Message, Error> {
-    let mut message = Message::new(role, "");
-    for (j, part) in given.into_iter().enumerate() {
-        let field = format!("{at}[{j}]");
+fn message_from_parts(
+    role: MessageRole,
+    content_parts: Vec<Part>,
+    content_path: &str,
+    attachments: &mut RequestAttachments,
+) -> Result<ChatMessage, Error> {
+    let mut message = ChatMessage::new(role, "");
+    for (j, part) in content_parts.into_iter().enumerate() {
+        let field = format!("{content_path}[{j}]");
         match part.r#type.as_deref() {
-            Some("text") => parts::push(
+            Some("text") => parts::push_text(
                 &mut message,
-                &part.text.ok_or_else(|| required(field + ".text"))?,
+                &part
+                    .text
+                    .ok_or_else(|| required_field_error(field + ".text"))?,
             ),
             Some(kind) if images::is_image(kind) => {
-                let source = images::source(&field, part.image_url, None);
-                attached.add(&mut message, field, Medium::Image, source);
+                let source = images::read_source(&field, part.image_url, None);
+                attachments.add(&mut message, field, AttachmentKind::Image, source);
             }
             Some("file" | "input_file") => {
                 let file = part.file.unwrap_or(FileIn {
@@ -304,22 +332,22 @@ fn of_parts(
                     filename: part.filename,
                     file_url: None,
                 });
-                file.attach(&mut message, field, attached);
+                file.attach(&mut message, field, attachments);
             }
-            kind => attached.add_other(&mut message, field, kind)?,
+            kind => attachments.add_other(&mut message, field, kind)?,
         }
     }
     Ok(message)
 }
 
 #[derive(Serialize)]
-struct Completion<'a> {
+struct ChatCompletionOut<'a> {
     id: String,
     object: &'static str,
     created: u64,
     model: &'a str,
-    choices: Vec<Choice<'a>>,
-    usage: UsageOut,
+    choices: Vec<ChatChoiceOut<'a>>,
+    usage: OpenAiUsageOut,
     #[serde(skip_serializing_if = "Option::is_none")]
     system_fingerprint: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -327,15 +355,15 @@ struct Completion<'a> {
 }
 
 #[derive(Serialize)]
-struct Choice<'a> {
+struct ChatChoiceOut<'a> {
     index: u32,
-    message: MessageOut<'a>,
+    message: ChatMessageOut<'a>,
     logprobs: Value,
     finish_reason: &'static str,
 }
 
 #[derive(Serialize)]
-struct MessageOut<'a> {
+struct ChatMessageOut<'a> {
     role: &'static str,
     /// `None` if the answer has nothing but tool calls.
     content: Option<&'a str>,
@@ -343,58 +371,62 @@ struct MessageOut<'a> {
     reasoning_content: &'a str,
     refusal: Option<()>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    tool_calls: Vec<CallOut<'a>>,
+    tool_calls: Vec<ToolCallOut<'a>>,
 }
 
 #[derive(Serialize)]
-struct CallOut<'a> {
+struct ToolCallOut<'a> {
     id: String,
     r#type: &'static str,
-    function: FunctionOut<'a>,
+    function: FunctionCallOut<'a>,
 }
 
 #[derive(Serialize)]
-struct FunctionOut<'a> {
+struct FunctionCallOut<'a> {
     name: &'a str,
     arguments: &'a str,
 }
 
-fn choice(turn: TurnId, (index, choice): (u32, &output::Choice)) -> Choice<'_> {
-    let calls = (0..).zip(&choice.calls).map(|(number, call)| CallOut {
-        id: output::call_id(turn, index, number),
-        r#type: "function",
-        function: FunctionOut {
-            name: &call.name,
-            arguments: &call.arguments,
-        },
-    });
-    let has_text = !choice.text.is_empty() || choice.calls.is_empty();
-    Choice {
+fn choice_out(turn: TurnId, (index, choice): (u32, &output::AnswerChoice)) -> ChatChoiceOut<'_> {
+    let calls = (0..)
+        .zip(&choice.tool_calls)
+        .map(|(number, call)| ToolCallOut {
+            id: output::tool_call_id(turn, index, number),
+            r#type: "function",
+            function: FunctionCallOut {
+                name: &call.name,
+                arguments: &call.arguments,
+            },
+        });
+    let has_text = !choice.text.is_empty() || choice.tool_calls.is_empty();
+    ChatChoiceOut {
         index,
-        message: MessageOut {
+        message: ChatMessageOut {
             role: "assistant",
             content: has_text.then_some(&*choice.text),
             reasoning_content: &choice.reasoning,
             refusal: None,
             tool_calls: calls.collect(),
         },
-        logprobs: logprobs::json(Kind::Chat, &choice.scored),
+        logprobs: logprobs::to_json(CompletionKind::Chat, &choice.scored_tokens),
         finish_reason: finish_reason(&choice.ending),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use izar_common::chat::{Finish, Usage};
+    use izar_common::chat::{FinishReason, TokenUsage};
     use izar_common::id::{DeploymentId, TurnId};
-    use izar_inference::output::EventIds;
+    use izar_inference::output::EventIdPlacement;
 
     use super::*;
 
     fn check(body: &str, field: Option<&str>, words: &str) {
-        let error = Chat.parse(body.as_bytes()).expect_err(body);
+        let error = OpenAiChatDialect
+            .parse_request(body.as_bytes())
+            .expect_err(body);
         assert_eq!(
-            (error.row().status, error.field()),
+            (error.http_spec().status, error.field()),
             (400, field),
             "{body}: {error}"
         );
@@ -495,13 +527,13 @@ mod tests {
                     {"id": "b", "type": "function", "function": {"name": "f", "arguments": ""}}]},
                 {"role": "tool", "tool_call_id": "b", "content": [{"type": "text", "text": "2"}]},
                 {"role": "tool", "tool_call_id": "a", "content": "1"}]}"#;
-        let mut request = Chat.parse(body.as_bytes()).unwrap();
+        let mut request = OpenAiChatDialect.parse_request(body.as_bytes()).unwrap();
         let Prompt::Chat(chat) = request.prompts.remove(0) else {
             panic!("a chat")
         };
         assert_eq!(chat.tools[0].name, "f");
         assert_eq!(request.options.tool_choice, ToolChoice::Required);
-        assert!(!request.options.parallel_calls);
+        assert!(!request.options.parallel_tool_calls);
         let answer = &chat.messages[1];
         assert_eq!(answer.reasoning.as_deref(), Some("hm"));
         let arguments: Vec<_> = answer.calls.iter().map(|call| &*call.arguments).collect();
@@ -519,11 +551,11 @@ mod tests {
             {"role": "system", "content": "be brief", "name": "x"},
             {"role": "assistant", "content": null},
             {"role": "user", "content": [{"type": "text", "text": "a"}, {"type": "text", "text": "b"}]}]}"#;
-        let mut request = Chat.parse(body.as_bytes()).unwrap();
+        let mut request = OpenAiChatDialect.parse_request(body.as_bytes()).unwrap();
         let Prompt::Chat(messages) = request.prompts.remove(0) else {
             panic!("a chat")
         };
-        assert_eq!(messages.messages[2].seams, [1]);
+        assert_eq!(messages.messages[2].part_offsets, [1]);
         let read: Vec<_> = messages
             .messages
             .iter()
@@ -532,41 +564,41 @@ mod tests {
         assert_eq!(
             read,
             [
-                (Role::System, "be brief"),
-                (Role::Assistant, ""),
-                (Role::User, "ab")
+                (MessageRole::System, "be brief"),
+                (MessageRole::Assistant, ""),
+                (MessageRole::User, "ab")
             ]
         );
     }
 
-    fn choice_of(text: &str) -> output::Choice {
-        output::Choice {
+    fn choice_of(text: &str) -> output::AnswerChoice {
+        output::AnswerChoice {
             text: text.into(),
-            ending: Finish::Stop.into(),
-            ..output::Choice::default()
+            ending: FinishReason::Stop.into(),
+            ..output::AnswerChoice::default()
         }
     }
 
     #[test]
     fn an_answer_has_openais_format() {
-        let head = Head {
+        let metadata = AnswerMetadata {
             turn: TurnId(1),
             created: 5,
             model: DeploymentId::new("m").unwrap(),
             prompt_tokens: 3,
             include_usage: false,
-            event_ids: EventIds::Field,
-            ..Head::sample()
+            event_ids: EventIdPlacement::Field,
+            ..AnswerMetadata::example()
         };
-        let usage = Usage {
+        let usage = TokenUsage {
             prompt_tokens: 3,
             cached_tokens: 0,
             completion_tokens: 4,
-            ..Usage::default()
+            ..TokenUsage::default()
         };
-        let json: Value = serde_json::from_slice(&Chat.answer(
-            &head,
-            &Answer {
+        let json: Value = serde_json::from_slice(&OpenAiChatDialect.write_answer(
+            &metadata,
+            &CompleteAnswer {
                 choices: vec![choice_of("hi"), choice_of("ho")],
                 usage,
                 numerics: None,

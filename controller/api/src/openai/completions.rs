@@ -4,183 +4,194 @@ use std::fmt;
 
 use axum::body::Body;
 use axum::http::Response;
-use izar_common::chat::Token;
-use izar_gateway::dialect::Dialect;
+use izar_common::chat::TokenId;
+use izar_gateway::dialect::ApiDialect;
 use izar_inference::error::Error;
-use izar_inference::input::{Prompt, Request};
-use izar_inference::output::{self, Answer, Events, Head};
-use izar_state::access::policy::Operation;
+use izar_inference::input::{InferenceRequest, Prompt};
+use izar_inference::output::{self, AnswerMetadata, CompleteAnswer, StreamEventWriter};
+use izar_state::access::policy::ApiOperation;
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde::de::{self, Deserialize, Deserializer, IgnoredAny, SeqAccess, Visitor};
 use serde_json::Value;
 
 use super::parameters::Parameters;
-use super::{Kind, UsageOut, error, fingerprint, finish_reason, logprobs, sse};
-use crate::openapi::Shape;
+use super::{
+    CompletionKind, OpenAiUsageOut, error, finish_reason, logprobs, sse, system_fingerprint,
+};
+use crate::openapi::JsonShape;
 
 /// The most prompts of one request, enough for the batches of evaluation harnesses. Each prompt
 /// becomes its own turn.
-pub const PROMPTS: usize = 128;
+pub const MAX_REQUEST_PROMPTS: usize = 128;
 
 /// The dialect of `POST /v1/completions`.
-pub struct Completions;
+pub struct OpenAiCompletionsDialect;
 
-impl Completions {
+impl OpenAiCompletionsDialect {
     /// The fields that it reads, for `/openapi.json`.
-    pub fn body() -> Shape {
-        Shape::read_by::<Parameters<serde_json::Value, PromptIn>>()
+    pub fn body_shape() -> JsonShape {
+        JsonShape::of_type::<Parameters<serde_json::Value, PromptParam>>()
     }
 }
 
-impl Dialect for Completions {
+impl ApiDialect for OpenAiCompletionsDialect {
     fn name(&self) -> &'static str {
-        super::NAME
+        super::OPENAI_API_NAME
     }
 
     fn route(&self) -> &'static str {
         "/v1/completions"
     }
 
-    fn operation(&self) -> Operation {
-        Operation::Completions
+    fn operation(&self) -> ApiOperation {
+        ApiOperation::Completions
     }
 
-    fn parse(&self, body: &[u8]) -> Result<Request, Error> {
-        let mut parameters: Parameters<IgnoredAny, PromptIn> =
-            Parameters::parse(Kind::Completion, body)?;
+    fn parse_request(&self, body: &[u8]) -> Result<InferenceRequest, Error> {
+        let mut parameters: Parameters<IgnoredAny, PromptParam> =
+            Parameters::parse(CompletionKind::Completion, body)?;
         let has_suffix = parameters
             .suffix
             .as_ref()
             .is_some_and(|text| !text.is_empty());
         let prompts = match parameters.prompt.take() {
             // An editor's cursor may be at the beginning of its file.
-            Some(PromptIn(items)) if has_suffix && matches!(items[..], [Item::Text(_)]) => {
-                items.into_iter().map(prompt_of).collect()
+            Some(PromptParam(items))
+                if has_suffix && matches!(items[..], [PromptElement::Text(_)]) =>
+            {
+                items.into_iter().map(element_to_prompt).collect()
             }
-            // Each would get a copy of it, beyond the memory that the body has reserved.
+            // Each prompt would get a copy of the suffix, beyond the memory that the body has reserved.
             Some(_) if has_suffix => {
                 return Err(Error::unsupported(
                     "suffix",
                     "`prompt` must be a single text",
                 ));
             }
-            prompt => prompts("prompt", prompt, PROMPTS)?,
+            prompt => read_prompts("prompt", prompt, MAX_REQUEST_PROMPTS)?,
         };
-        Ok(Request {
+        Ok(InferenceRequest {
             prompts,
             model: parameters.model()?.to_owned(),
             prompt_field: "prompt",
-            options: parameters.options(Kind::Completion)?,
+            options: parameters.into_options(CompletionKind::Completion)?,
         })
     }
 
-    fn answer(&self, head: &Head, answer: &Answer) -> Vec<u8> {
-        let completion = Completion {
-            id: sse::id(Kind::Completion, head),
+    fn write_answer(&self, metadata: &AnswerMetadata, answer: &CompleteAnswer) -> Vec<u8> {
+        let completion = TextCompletionOut {
+            id: sse::completion_id(CompletionKind::Completion, metadata),
             object: "text_completion",
-            created: head.created,
-            model: head.model.as_str(),
-            choices: (0..).zip(&answer.choices).map(choice).collect(),
+            created: metadata.created,
+            model: metadata.model.as_str(),
+            choices: (0..).zip(&answer.choices).map(choice_out).collect(),
             usage: answer.usage.into(),
-            system_fingerprint: answer.numerics.map(fingerprint),
+            system_fingerprint: answer.numerics.map(system_fingerprint),
         };
         serde_json::to_vec(&completion).expect("strings and numbers are JSON")
     }
 
-    fn events(&self, head: &Head) -> Box<dyn Events> {
-        Box::new(sse::Writer::new(Kind::Completion, head))
+    fn event_writer(&self, metadata: &AnswerMetadata) -> Box<dyn StreamEventWriter> {
+        Box::new(sse::OpenAiChunkWriter::new(
+            CompletionKind::Completion,
+            metadata,
+        ))
     }
 
-    fn error(&self, error: &Error, retry: bool) -> Response<Body> {
-        error::response(error, retry)
+    fn error_response(&self, error: &Error, may_retry: bool) -> Response<Body> {
+        error::to_response(error, may_retry)
     }
 }
 
 /// The value of `prompt`: a text, the tokens of one prompt, or an array of texts and token arrays.
 #[derive(Debug, JsonSchema)]
-#[schemars(with = "crate::content::Content<Item>")]
-pub struct PromptIn(Vec<Item>);
+#[schemars(with = "crate::content::TextOrParts<PromptElement>")]
+pub struct PromptParam(Vec<PromptElement>);
 
 #[derive(Debug, JsonSchema)]
 #[schemars(untagged)]
-pub enum Item {
+pub enum PromptElement {
     Text(String),
-    Token(Token),
-    Tokens(Vec<Token>),
+    Token(TokenId),
+    Tokens(Vec<TokenId>),
 }
 
-impl<'de> Deserialize<'de> for PromptIn {
+impl<'de> Deserialize<'de> for PromptParam {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Any;
-        impl<'de> Visitor<'de> for Any {
-            type Value = PromptIn;
+        struct PromptVisitor;
+        impl<'de> Visitor<'de> for PromptVisitor {
+            type Value = PromptParam;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a string, an array of strings, or an array of tokens")
             }
-            fn visit_str<E: de::Error>(self, text: &str) -> Result<PromptIn, E> {
-                Ok(PromptIn(vec![Item::Text(text.to_owned())]))
+            fn visit_str<E: de::Error>(self, text: &str) -> Result<PromptParam, E> {
+                Ok(PromptParam(vec![PromptElement::Text(text.to_owned())]))
             }
-            fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<PromptIn, A::Error> {
+            fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<PromptParam, A::Error> {
                 let mut items = Vec::new();
                 while let Some(item) = seq.next_element()? {
                     items.push(item);
                 }
-                Ok(PromptIn(items))
+                Ok(PromptParam(items))
             }
         }
-        deserializer.deserialize_any(Any)
+        deserializer.deserialize_any(PromptVisitor)
     }
 }
 
-impl<'de> Deserialize<'de> for Item {
+impl<'de> Deserialize<'de> for PromptElement {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Any;
-        impl<'de> Visitor<'de> for Any {
-            type Value = Item;
+        struct PromptElementVisitor;
+        impl<'de> Visitor<'de> for PromptElementVisitor {
+            type Value = PromptElement;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a string, a token or an array of tokens")
             }
-            fn visit_str<E: de::Error>(self, text: &str) -> Result<Item, E> {
-                Ok(Item::Text(text.to_owned()))
+            fn visit_str<E: de::Error>(self, text: &str) -> Result<PromptElement, E> {
+                Ok(PromptElement::Text(text.to_owned()))
             }
-            fn visit_u64<E: de::Error>(self, token: u64) -> Result<Item, E> {
-                let token =
-                    Token::try_from(token).map_err(|_| E::custom("a token is a 32-bit number"))?;
-                Ok(Item::Token(token))
+            fn visit_u64<E: de::Error>(self, token: u64) -> Result<PromptElement, E> {
+                let token = TokenId::try_from(token)
+                    .map_err(|_| E::custom("a token is a 32-bit number"))?;
+                Ok(PromptElement::Token(token))
             }
-            fn visit_i64<E: de::Error>(self, token: i64) -> Result<Item, E> {
+            fn visit_i64<E: de::Error>(self, token: i64) -> Result<PromptElement, E> {
                 Err(E::invalid_value(de::Unexpected::Signed(token), &self))
             }
-            fn visit_f64<E: de::Error>(self, token: f64) -> Result<Item, E> {
-                match token.fract() == 0.0 && (0.0..=f64::from(Token::MAX)).contains(&token) {
-                    true => Ok(Item::Token(token as Token)),
+            fn visit_f64<E: de::Error>(self, token: f64) -> Result<PromptElement, E> {
+                match token.fract() == 0.0 && (0.0..=f64::from(TokenId::MAX)).contains(&token) {
+                    true => Ok(PromptElement::Token(token as TokenId)),
                     false => Err(E::invalid_value(de::Unexpected::Float(token), &self)),
                 }
             }
-            fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Item, A::Error> {
+            fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<PromptElement, A::Error> {
                 let mut tokens = Vec::new();
                 while let Some(token) = seq.next_element()? {
                     tokens.push(token);
                 }
-                Ok(Item::Tokens(tokens))
+                Ok(PromptElement::Tokens(tokens))
             }
         }
-        deserializer.deserialize_any(Any)
+        deserializer.deserialize_any(PromptElementVisitor)
     }
 }
 
 /// Checks the prompts of a body, which the client sent in `field`: usually one, several if an
 /// evaluation harness scores or completes many texts at once.
-pub fn prompts(field: &str, prompt: Option<PromptIn>, most: usize) -> Result<Vec<Prompt>, Error> {
+pub fn read_prompts(
+    field: &str,
+    prompt: Option<PromptParam>,
+    max_prompts: usize,
+) -> Result<Vec<Prompt>, Error> {
     let invalid = |message: String| Err(Error::invalid(field, message));
-    let Some(PromptIn(items)) = prompt else {
+    let Some(PromptParam(items)) = prompt else {
         return invalid(format!("`{field}` is required"));
     };
-    let tokens: Vec<Token> = items
+    let tokens: Vec<TokenId> = items
         .iter()
         .filter_map(|item| {
-            if let Item::Token(t) = item {
+            if let PromptElement::Token(t) = item {
                 Some(*t)
             } else {
                 None
@@ -190,15 +201,15 @@ pub fn prompts(field: &str, prompt: Option<PromptIn>, most: usize) -> Result<Vec
     let prompts: Vec<Prompt> = match tokens.len() {
         // Only tokens: they are a single prompt. This also covers an empty array.
         count if count == items.len() => vec![Prompt::Tokens(tokens)],
-        0 => items.into_iter().map(prompt_of).collect(),
+        0 => items.into_iter().map(element_to_prompt).collect(),
         _ => {
             return invalid(format!("`{field}` mixes tokens with texts or token arrays"));
         }
     };
-    if prompts.len() > most {
+    if prompts.len() > max_prompts {
         let count = prompts.len();
         return invalid(format!(
-            "`{field}` has {count} elements; at most {most} are allowed"
+            "`{field}` has {count} elements; at most {max_prompts} are allowed"
         ));
     }
     match prompts.iter().position(Prompt::is_empty) {
@@ -211,40 +222,40 @@ pub fn prompts(field: &str, prompt: Option<PromptIn>, most: usize) -> Result<Vec
     }
 }
 
-fn prompt_of(item: Item) -> Prompt {
+fn element_to_prompt(item: PromptElement) -> Prompt {
     match item {
-        Item::Text(text) => Prompt::Text(text),
-        Item::Tokens(tokens) => Prompt::Tokens(tokens),
-        Item::Token(token) => Prompt::Tokens(vec![token]),
+        PromptElement::Text(text) => Prompt::Text(text),
+        PromptElement::Tokens(tokens) => Prompt::Tokens(tokens),
+        PromptElement::Token(token) => Prompt::Tokens(vec![token]),
     }
 }
 
 #[derive(Serialize)]
-struct Completion<'a> {
+struct TextCompletionOut<'a> {
     id: String,
     object: &'static str,
     created: u64,
     model: &'a str,
-    choices: Vec<Choice<'a>>,
-    usage: UsageOut,
+    choices: Vec<TextChoiceOut<'a>>,
+    usage: OpenAiUsageOut,
     #[serde(skip_serializing_if = "Option::is_none")]
     system_fingerprint: Option<String>,
 }
 
 #[derive(Serialize)]
-struct Choice<'a> {
+struct TextChoiceOut<'a> {
     index: u32,
     text: &'a str,
     logprobs: Value,
     finish_reason: &'static str,
 }
 
-fn choice((index, choice): (u32, &output::Choice)) -> Choice<'_> {
+fn choice_out((index, choice): (u32, &output::AnswerChoice)) -> TextChoiceOut<'_> {
     let (logprobs, finish_reason) = (
-        logprobs::json(Kind::Completion, &choice.scored),
+        logprobs::to_json(CompletionKind::Completion, &choice.scored_tokens),
         finish_reason(&choice.ending),
     );
-    Choice {
+    TextChoiceOut {
         index,
         text: &choice.text,
         logprobs,
@@ -254,15 +265,15 @@ fn choice((index, choice): (u32, &output::Choice)) -> Choice<'_> {
 
 #[cfg(test)]
 mod tests {
-    use izar_common::chat::{Finish, Usage};
+    use izar_common::chat::{FinishReason, TokenUsage};
     use izar_common::id::{DeploymentId, NumericsId, TurnId};
-    use izar_inference::output::EventIds;
+    use izar_inference::output::EventIdPlacement;
 
     use super::*;
 
     fn check(prompt_json: &str, expected: Result<Vec<Prompt>, &str>) {
-        let read = Completions
-            .parse(format!(r#"{{"model": "m", "prompt": {prompt_json}}}"#).as_bytes())
+        let read = OpenAiCompletionsDialect
+            .parse_request(format!(r#"{{"model": "m", "prompt": {prompt_json}}}"#).as_bytes())
             .map(|request| request.prompts);
         match (read, expected) {
             (Ok(read), Ok(expected)) => assert_eq!(read, expected, "{prompt_json}"),
@@ -283,7 +294,7 @@ mod tests {
     fn one_or_several_prompts_are_accepted_as_text_or_tokens() {
         let (text, tokens) = (
             |text: &str| Prompt::Text(text.into()),
-            |tokens: &[Token]| Prompt::Tokens(tokens.into()),
+            |tokens: &[TokenId]| Prompt::Tokens(tokens.into()),
         );
         check(r#""hi""#, Ok(vec![text("hi")]));
         check(r#"["hi"]"#, Ok(vec![text("hi")]));
@@ -302,7 +313,10 @@ mod tests {
         check("[[]]", Err("empty"));
         check(r#"[""]"#, Err("empty"));
         check(r#"["a", ""]"#, Err("`prompt[1]` is empty"));
-        check(&format!("{:?}", vec!["a"; PROMPTS + 1]), Err("at most 128"));
+        check(
+            &format!("{:?}", vec!["a"; MAX_REQUEST_PROMPTS + 1]),
+            Err("at most 128"),
+        );
         check(r#"[1, "b"]"#, Err("mixes"));
         check("[-1]", Err("a token"));
         check("[1.5]", Err("a token"));
@@ -312,28 +326,28 @@ mod tests {
 
     #[test]
     fn an_answer_has_openais_format() {
-        let head = Head {
+        let metadata = AnswerMetadata {
             turn: TurnId(1),
             created: 5,
             model: DeploymentId::new("m").unwrap(),
             prompt_tokens: 3,
             include_usage: false,
-            event_ids: EventIds::Field,
-            ..Head::sample()
+            event_ids: EventIdPlacement::Field,
+            ..AnswerMetadata::example()
         };
-        let usage = Usage {
+        let usage = TokenUsage {
             prompt_tokens: 3,
             cached_tokens: 0,
             completion_tokens: 4,
-            ..Usage::default()
+            ..TokenUsage::default()
         };
-        let whole = Completions.answer(
-            &head,
-            &Answer {
-                choices: vec![output::Choice {
+        let whole = OpenAiCompletionsDialect.write_answer(
+            &metadata,
+            &CompleteAnswer {
+                choices: vec![output::AnswerChoice {
                     text: "hi".into(),
-                    ending: Finish::Length.into(),
-                    ..output::Choice::default()
+                    ending: FinishReason::Length.into(),
+                    ..output::AnswerChoice::default()
                 }],
                 usage,
                 numerics: Some(NumericsId(0xa1)),

@@ -4,144 +4,156 @@
 use axum::body::Body;
 use axum::http::Response;
 use izar_inference::error::Error;
-use izar_inference::input::STOPS;
+use izar_inference::input::MAX_STOP_STRINGS;
 use serde_json::json;
 
-use super::thinking::EFFORTS;
-use super::{Chat, Completions, Responses, embeddings, error, rerank, score, tokens};
-use crate::openapi::{ANY, Errors, Limit, Note, Route, note};
+use super::thinking::REASONING_EFFORTS;
+use super::{
+    OpenAiChatDialect, OpenAiCompletionsDialect, ResponsesDialect, embeddings, error, rerank,
+    score, tokens,
+};
+use crate::openapi::{
+    FieldConstraint, FieldDoc, NO_UPPER_LIMIT, RouteDoc, RouteErrorSet, field_doc,
+};
 
 mod objects;
 
 /// The fields that chats and completions share.
-const SHARED: &[Note] = &[
-    note("model", "The name of a model, as `/v1/models` lists it.")
-        .within(&[Limit::Length(1, ANY)])
+const COMMON_FIELD_DOCS: &[FieldDoc] = &[
+    field_doc("model", "The name of a model, as `/v1/models` lists it.")
+        .constrained(&[FieldConstraint::StringLength(1, NO_UPPER_LIMIT)])
         .required(),
-    note(
+    field_doc(
         "temperature",
         "How random the answer is. 0 always takes the likeliest token.",
     )
-    .within(&[Limit::Range(0.0, 2.0)]),
-    note(
+    .constrained(&[FieldConstraint::Range(0.0, 2.0)]),
+    field_doc(
         "top_p",
         "Only the likeliest tokens that together have this probability are drawn from.",
     )
-    .within(&[Limit::Range(0.0, 1.0)]),
-    note(
+    .constrained(&[FieldConstraint::Range(0.0, 1.0)]),
+    field_doc(
         "top_k",
         "Only this many of the likeliest tokens are drawn from; -1 and 0 mean all.",
     )
-    .within(&[Limit::Range(-1.0, u32::MAX as f64)]),
-    note(
+    .constrained(&[FieldConstraint::Range(-1.0, u32::MAX as f64)]),
+    field_doc(
         "min_p",
         "Only tokens that are at least this likely, compared with the likeliest, are drawn.",
     )
-    .within(&[Limit::Range(0.0, 1.0)]),
-    note(
+    .constrained(&[FieldConstraint::Range(0.0, 1.0)]),
+    field_doc(
         "repetition_penalty",
         "Above 1, tokens that the text already has become less likely.",
     )
-    .within(&[Limit::Above(0.0, 2.0)]),
-    note(
+    .constrained(&[FieldConstraint::RangeAbove(0.0, 2.0)]),
+    field_doc(
         "frequency_penalty",
         "Above 0, tokens become less likely each time they occur in the answer.",
     )
-    .within(&[Limit::Range(-2.0, 2.0)]),
-    note(
+    .constrained(&[FieldConstraint::Range(-2.0, 2.0)]),
+    field_doc(
         "presence_penalty",
         "Above 0, tokens become less likely once they occur in the answer.",
     )
-    .within(&[Limit::Range(-2.0, 2.0)]),
-    note(
+    .constrained(&[FieldConstraint::Range(-2.0, 2.0)]),
+    field_doc(
         "logit_bias",
         "Makes tokens more or less likely: token ids with a number from -100 to 100.",
     ),
-    note("logit_bias.*", "").within(&[Limit::Range(-100.0, 100.0)]),
-    note(
+    field_doc("logit_bias.*", "").constrained(&[FieldConstraint::Range(-100.0, 100.0)]),
+    field_doc(
         "seed",
         "Requests with the same seed and the same fields get the same answer; -1 means a random one.",
     ),
-    note("n", "How many answers to return.").within(&[Limit::Range(1.0, 8.0)]),
-    note("best_of", "Must equal `n`."),
-    note(
+    field_doc("n", "How many answers to return.").constrained(&[FieldConstraint::Range(1.0, 8.0)]),
+    field_doc("best_of", "Must equal `n`."),
+    field_doc(
         "max_tokens",
         "The longest answer in tokens; -1 means as many as fit.",
     )
-    .within(&[Limit::Range(-1.0, f64::INFINITY)]),
-    note(
+    .constrained(&[FieldConstraint::Range(-1.0, f64::INFINITY)]),
+    field_doc(
         "max_completion_tokens",
         "The newer name of `max_tokens`, which takes precedence.",
     )
-    .within(&[Limit::Range(-1.0, f64::INFINITY)]),
-    note(
+    .constrained(&[FieldConstraint::Range(-1.0, f64::INFINITY)]),
+    field_doc(
         "min_tokens",
         "The answer does not end before it has this many tokens.",
     ),
-    note(
+    field_doc(
         "stop",
         "Texts that end the answer. They are not part of it.",
     )
-    .within(&[Limit::Length(0, 1024), Limit::Count(0, STOPS)]),
-    note("stop[]", "").within(&[Limit::Length(0, 1024)]),
-    note("stop_token_ids", "More tokens that end the answer."),
-    note(
+    .constrained(&[
+        FieldConstraint::StringLength(0, 1024),
+        FieldConstraint::ItemCount(0, MAX_STOP_STRINGS),
+    ]),
+    field_doc("stop[]", "").constrained(&[FieldConstraint::StringLength(0, 1024)]),
+    field_doc("stop_token_ids", "More tokens that end the answer."),
+    field_doc(
         "include_stop_str_in_output",
         "The answer includes what ends it.",
     ),
-    note("bad_words", "Words that the answer must not contain."),
-    note(
+    field_doc("bad_words", "Words that the answer must not contain."),
+    field_doc(
         "allowed_token_ids",
         "The only tokens that the answer may contain.",
     ),
-    note(
+    field_doc(
         "truncate_prompt_tokens",
         "Keeps only this many tokens at the end of the prompt; -1 means as many as fit.",
     ),
-    note(
+    field_doc(
         "ignore_eos",
         "The answer ends only at its length limit or at a stop string.",
     ),
-    note("stream", "Send the answer as events while it is generated."),
-    note(
+    field_doc("stream", "Send the answer as events while it is generated."),
+    field_doc(
         "stream_options.include_usage",
         "The last event before `[DONE]` has the numbers of tokens.",
     ),
-    note(
+    field_doc(
         "response_format",
         "The form of the answer: `json_object` for any JSON object, `json_schema` for one that matches a schema.",
     ),
-    note("response_format.type", "")
-        .within(&[Limit::Texts(&["text", "json_object", "json_schema"])])
+    field_doc("response_format.type", "")
+        .constrained(&[FieldConstraint::OneOf(&[
+            "text",
+            "json_object",
+            "json_schema",
+        ])])
         .required(),
-    note(
+    field_doc(
         "response_format.json_schema.name",
         "1 to 64 letters, digits, `_` and `-`.",
     ),
-    note(
+    field_doc(
         "guided_regex",
         "A regular expression that the whole answer matches.",
     ),
-    note("guided_choice", "The answer is one of these texts."),
-    note("guided_json", "A JSON schema that the answer matches."),
-    note(
+    field_doc("guided_choice", "The answer is one of these texts."),
+    field_doc("guided_json", "A JSON schema that the answer matches."),
+    field_doc(
         "guided_grammar",
         "A grammar that derives the answer, in GBNF or Lark.",
     ),
-    note(
+    field_doc(
         "skip_special_tokens",
         "False: the answer has the names of special tokens.",
     ),
-    note("echo", "Repeat the prompt before the answer."),
+    field_doc("echo", "Repeat the prompt before the answer."),
 ];
 
 /// The fields that only chats have, or that mean something else there.
-const CHAT: &[Note] = &[
-    note("messages", "The conversation so far.")
-        .within(&[Limit::Count(1, ANY)])
+const CHAT_FIELD_DOCS: &[FieldDoc] = &[
+    field_doc("messages", "The conversation so far.")
+        .constrained(&[FieldConstraint::ItemCount(1, NO_UPPER_LIMIT)])
         .required(),
-    note("messages[].role", "Who says it.")
-        .within(&[Limit::Texts(&[
+    field_doc("messages[].role", "Who says it.")
+        .constrained(&[FieldConstraint::OneOf(&[
             "system",
             "developer",
             "user",
@@ -149,81 +161,81 @@ const CHAT: &[Note] = &[
             "tool",
         ])])
         .required(),
-    note(
+    field_doc(
         "messages[].content",
         "A text, or parts of type `text`, `image_url` and `file`.",
     ),
-    note("messages[].content[].type", "")
-        .within(&[Limit::Texts(&["text", "image_url", "file"])])
+    field_doc("messages[].content[].type", "")
+        .constrained(&[FieldConstraint::OneOf(&["text", "image_url", "file"])])
         .required(),
-    note(
+    field_doc(
         "messages[].content[].image_url.url",
         "A data URL. Izar fetches no other.",
     ),
-    note(
+    field_doc(
         "messages[].prefix",
         "The answer continues this message, which is the last one.",
     ),
-    note(
+    field_doc(
         "continue_final_message",
         "The answer continues the last message.",
     ),
-    note(
+    field_doc(
         "messages[].reasoning_content",
         "What the model thought before this answer.",
     ),
-    note("messages[].tool_calls", "The tools that the model called."),
-    note(
+    field_doc("messages[].tool_calls", "The tools that the model called."),
+    field_doc(
         "messages[].tool_call_id",
         "The call whose result this is; required for the role `tool`.",
     ),
-    note(
+    field_doc(
         "tools",
         "The functions that the model may call, each as `{\"type\": \"function\", \"function\": {\"name\": …, \"parameters\": …}}`.",
     ),
-    note(
+    field_doc(
         "tool_choice",
         "`none`, `auto`, `required`, or an object that names a function.",
     ),
-    note(
+    field_doc(
         "parallel_tool_calls",
         "False: the answer ends after its first call.",
     ),
-    note(
+    field_doc(
         "reasoning_effort",
         "How much the model thinks; `none` means not at all.",
     )
-    .within(&[Limit::Texts(&EFFORTS)]),
-    note(
+    .constrained(&[FieldConstraint::OneOf(&REASONING_EFFORTS)]),
+    field_doc(
         "file_search",
         "Puts passages from knowledge bases before the last question. The answer lists them in `sources`.",
     ),
-    note("enable_thinking", "Whether the model thinks."),
-    note("thinking_budget", "The most tokens of thinking."),
-    note(
+    field_doc("enable_thinking", "Whether the model thinks."),
+    field_doc("thinking_budget", "The most tokens of thinking."),
+    field_doc(
         "chat_template_kwargs",
         "Variables of the model's chat template.",
     ),
-    note(
+    field_doc(
         "include_reasoning",
         "False: leave out what the model thinks.",
     ),
-    note("reasoning_format", "Where to return what the model thinks.").within(&[Limit::Texts(&[
-        "auto", "deepseek", "parsed", "none", "raw", "hidden",
-    ])]),
-    note(
+    field_doc("reasoning_format", "Where to return what the model thinks.").constrained(&[
+        FieldConstraint::OneOf(&["auto", "deepseek", "parsed", "none", "raw", "hidden"]),
+    ]),
+    field_doc(
         "logprobs",
         "Return the log-probability of each token of the answer.",
     ),
-    note(
+    field_doc(
         "top_logprobs",
         "How many alternatives to each token to return, with `logprobs`.",
     )
-    .within(&[Limit::Range(0.0, 20.0)]),
+    .constrained(&[FieldConstraint::Range(0.0, 20.0)]),
 ];
 
-/// Of the fields that completions read, those that are only for chats.
-const ONLY_CHATS: [&str; 18] = [
+/// The fields that completions parse, but that are only for chats.
+const CHAT_ONLY_FIELDS: [&str; 18] = [
     "file_search",
     "messages",
     "continue_final_message",
@@ -244,108 +256,112 @@ const ONLY_CHATS: [&str; 18] = [
     "reasoning_format",
 ];
 
-/// The same for completions.
-const COMPLETIONS: &[Note] = &[
-    note(
+/// The fields that only completions have, or that mean something else there.
+const COMPLETION_FIELD_DOCS: &[FieldDoc] = &[
+    field_doc(
         "prompt",
         "The text to continue, as text or tokens, or several of them.",
     )
-    .within(&[Limit::Length(1, ANY), Limit::Count(1, ANY)])
+    .constrained(&[
+        FieldConstraint::StringLength(1, NO_UPPER_LIMIT),
+        FieldConstraint::ItemCount(1, NO_UPPER_LIMIT),
+    ])
     .required(),
-    note(
+    field_doc(
         "logprobs",
         "Return log-probabilities, with this many alternatives to each token.",
     )
-    .within(&[Limit::Range(0.0, 20.0)]),
+    .constrained(&[FieldConstraint::Range(0.0, 20.0)]),
 ];
 
-/// The fields of requests for a response.
-const RESPONSES: &[Note] = &[
-    note("model", "The name of a model, as `/v1/models` lists it.")
-        .within(&[Limit::Length(1, ANY)])
+/// The fields of requests to `/v1/responses`.
+const RESPONSES_API_FIELD_DOCS: &[FieldDoc] = &[
+    field_doc("model", "The name of a model, as `/v1/models` lists it.")
+        .constrained(&[FieldConstraint::StringLength(1, NO_UPPER_LIMIT)])
         .required(),
-    note(
+    field_doc(
         "input[].content[].image_url",
         "A data URL. Izar fetches no other.",
     ),
-    note("input[].content[].file_id", "An uploaded image or file."),
-    note(
+    field_doc("input[].content[].file_id", "An uploaded image or file."),
+    field_doc(
         "conversation",
         "The id of the conversation that this response continues.",
     ),
-    note(
+    field_doc(
         "truncation",
         "`auto` leaves out the oldest messages until the rest fits; `disabled` refuses instead.",
     )
-    .within(&[Limit::Texts(&["auto", "disabled"])]),
-    note("input", "A text, or the items of the conversation so far.")
-        .within(&[Limit::Count(1, ANY)])
+    .constrained(&[FieldConstraint::OneOf(&["auto", "disabled"])]),
+    field_doc("input", "A text, or the items of the conversation so far.")
+        .constrained(&[FieldConstraint::ItemCount(1, NO_UPPER_LIMIT)])
         .required(),
-    note("instructions", "Becomes the first system message."),
-    note("store", "False: the response is not stored."),
-    note(
+    field_doc("instructions", "Becomes the first system message."),
+    field_doc("store", "False: the response is not stored."),
+    field_doc(
         "previous_response_id",
         "The stored response that this one continues.",
     ),
-    note(
+    field_doc(
         "background",
         "Return at once, and answer even if the client disconnects.",
     ),
-    note("max_output_tokens", "The longest answer in tokens.")
-        .within(&[Limit::Range(1.0, f64::INFINITY)]),
-    note(
+    field_doc("max_output_tokens", "The longest answer in tokens.")
+        .constrained(&[FieldConstraint::Range(1.0, f64::INFINITY)]),
+    field_doc(
         "temperature",
         "How random the answer is. 0 always takes the likeliest token.",
     )
-    .within(&[Limit::Range(0.0, 2.0)]),
-    note(
+    .constrained(&[FieldConstraint::Range(0.0, 2.0)]),
+    field_doc(
         "top_p",
         "Only the likeliest tokens that together have this probability are drawn from.",
     )
-    .within(&[Limit::Range(0.0, 1.0)]),
-    note("frequency_penalty", "").within(&[Limit::Range(-2.0, 2.0)]),
-    note("presence_penalty", "").within(&[Limit::Range(-2.0, 2.0)]),
-    note(
+    .constrained(&[FieldConstraint::Range(0.0, 1.0)]),
+    field_doc("frequency_penalty", "").constrained(&[FieldConstraint::Range(-2.0, 2.0)]),
+    field_doc("presence_penalty", "").constrained(&[FieldConstraint::Range(-2.0, 2.0)]),
+    field_doc(
         "top_logprobs",
         "How many alternatives to each token to return.",
     )
-    .within(&[Limit::Range(0.0, 20.0)]),
-    note("stream", "Send the answer as events while it is generated."),
+    .constrained(&[FieldConstraint::Range(0.0, 20.0)]),
+    field_doc("stream", "Send the answer as events while it is generated."),
 ];
 
-/// The answers of chats.
-const CHAT_ANSWER: &[Note] = &[
-    FINISH,
-    note(
+/// The fields of a chat's answer.
+const CHAT_ANSWER_DOCS: &[FieldDoc] = &[
+    FINISH_REASON_DOC,
+    field_doc(
         "choices[].message.content",
         "The answer; null if the model only calls tools.",
     ),
-    note(
+    field_doc(
         "choices[].message.reasoning_content",
         "What the model thought before it answered, if it thinks.",
     ),
-    note(
+    field_doc(
         "choices[].message.tool_calls[].function.arguments",
         "A JSON object as text.",
     ),
 ];
 
-/// The answers of completions.
-const COMPLETIONS_ANSWER: &[Note] = &[
-    FINISH,
-    note(
+/// The fields of a completion's answer.
+const COMPLETION_ANSWER_DOCS: &[FieldDoc] = &[
+    FINISH_REASON_DOC,
+    field_doc(
         "choices[].logprobs.top_logprobs[]",
         "The log-probabilities of alternatives to a token.",
     )
-    .within(&[Limit::Keys]),
+    .constrained(&[FieldConstraint::ArbitraryKeys]),
 ];
 
-const FINISH: Note = note("choices[].finish_reason", "Why the answer ended.").within(&[
-    Limit::Texts(&["stop", "length", "tool_calls", "content_filter"]),
-]);
+const FINISH_REASON_DOC: FieldDoc =
+    field_doc("choices[].finish_reason", "Why the answer ended.").constrained(&[
+        FieldConstraint::OneOf(&["stop", "length", "tool_calls", "content_filter"]),
+    ]);
 
 /// Describes every route of this API.
-pub fn routes() -> Vec<Route> {
+pub fn route_docs() -> Vec<RouteDoc> {
     let hello = json!([{"role": "user", "content": "Hello!"}]);
     let model = json!({
         "id": "smollm2-135m", "object": "model", "created": 1_766_000_000, "owned_by": "izar", "max_model_len": 2048,
@@ -359,68 +375,68 @@ pub fn routes() -> Vec<Route> {
         "calls": 2, "prompt_tokens": 62, "completion_tokens": 40, "reserved_tokens": 0,
     });
     let mut routes = vec![
-        Route::of(&Chat, "Answers a conversation", CHAT_ANSWER, refuse).reads(
-            &Chat::body().without(&["prompt", "suffix", "echo", "best_of"]),
-            &[CHAT, SHARED].concat(),
+        RouteDoc::for_dialect(&OpenAiChatDialect, "Answers a conversation", CHAT_ANSWER_DOCS, write_error).post_with_body(
+            &OpenAiChatDialect::body_shape().without_fields(&["prompt", "suffix", "echo", "best_of"]),
+            &[CHAT_FIELD_DOCS, COMMON_FIELD_DOCS].concat(),
             json!({"model": "smollm2-135m", "messages": hello, "max_tokens": 50}),
         ),
-        Route::of(
-            &Completions,
+        RouteDoc::for_dialect(
+            &OpenAiCompletionsDialect,
             "Continues a text, or scores it",
-            COMPLETIONS_ANSWER,
-            refuse,
+            COMPLETION_ANSWER_DOCS,
+            write_error,
         )
-        .reads(
-            &Completions::body().without(&ONLY_CHATS),
-            &[COMPLETIONS, SHARED].concat(),
+        .post_with_body(
+            &OpenAiCompletionsDialect::body_shape().without_fields(&CHAT_ONLY_FIELDS),
+            &[COMPLETION_FIELD_DOCS, COMMON_FIELD_DOCS].concat(),
             json!({"model": "smollm2-135m", "prompt": "Once upon a time", "max_tokens": 50}),
         ),
-        Route::of(
-            &Responses,
+        RouteDoc::for_dialect(
+            &ResponsesDialect,
             "Answers a conversation, in OpenAI's newer format",
             &[],
-            refuse,
+            write_error,
         )
-        .reads(
-            &Responses::body(),
-            RESPONSES,
+        .post_with_body(
+            &ResponsesDialect::body_shape(),
+            RESPONSES_API_FIELD_DOCS,
             json!({"model": "smollm2-135m", "input": "Hello!", "max_output_tokens": 50}),
         ),
-        Route::of(&Responses, "Shows a stored response; `?stream=true&starting_after=N` streams one that runs in the background", &[], refuse).at("/v1/responses/{id}"),
-        Route::of(&Responses, "Cancels a response that runs in the background", &[], refuse).at("/v1/responses/{id}/cancel").post(),
-        Route::get("/v1/responses/{id}", "Erases a response and all that continue from it", Errors::Run, refuse).answers(vec![json!({"id": "resp_1", "object": "response", "deleted": true})], &[]).delete(),
-        embeddings::documented(refuse),
-        super::moderations::documented(refuse),
-        tokens::to_tokens_documented(refuse),
-        tokens::to_text_documented(refuse),
-        tokens::info_documented(refuse),
-        score::documented("/v1/score", refuse),
-        score::documented("/score", refuse),
-        Route::get("/v1/user/balance", "Says whether today's quota has tokens left, in DeepSeek's form", Errors::Run, refuse)
-            .answers(vec![json!({"is_available": true, "balance_infos": []})], &[]),
-        rerank::documented("/v1/rerank", refuse),
-        rerank::documented("/v2/rerank", refuse),
-        rerank::documented("/rerank", refuse),
-        Route::get(
+        RouteDoc::for_dialect(&ResponsesDialect, "Shows a stored response; `?stream=true&starting_after=N` streams one that runs in the background", &[], write_error).with_path("/v1/responses/{id}"),
+        RouteDoc::for_dialect(&ResponsesDialect, "Cancels a response that runs in the background", &[], write_error).with_path("/v1/responses/{id}/cancel").post(),
+        RouteDoc::new("/v1/responses/{id}", "Erases a response and all that continue from it", RouteErrorSet::Inference, write_error).json_response(vec![json!({"id": "resp_1", "object": "response", "deleted": true})], &[]).delete(),
+        embeddings::route_doc(write_error),
+        super::moderations::route_doc(write_error),
+        tokens::tokenize_route_doc(write_error),
+        tokens::detokenize_route_doc(write_error),
+        tokens::tokenizer_info_route_doc(write_error),
+        score::route_doc("/v1/score", write_error),
+        score::route_doc("/score", write_error),
+        RouteDoc::new("/v1/user/balance", "Says whether today's quota has tokens left, in DeepSeek's form", RouteErrorSet::Inference, write_error)
+            .json_response(vec![json!({"is_available": true, "balance_infos": []})], &[]),
+        rerank::route_doc("/v1/rerank", write_error),
+        rerank::route_doc("/v2/rerank", write_error),
+        rerank::route_doc("/rerank", write_error),
+        RouteDoc::new(
             "/v1/usage",
             "Lists the project's usage by day, key and model",
-            Errors::Run,
-            refuse,
+            RouteErrorSet::Inference,
+            write_error,
         )
-        .answers(vec![json!({"object": "list", "data": [usage], "incomplete": [gap]})], &[]),
-        Route::get("/v1/key", "Shows the scopes and quotas of the caller's key and project, and their usage today", Errors::Run, refuse)
-            .answers(vec![json!({"object": "key", "id": "key-1", "tenant": "default", "day": "2026-12-24"})], &[]),
-        Route::get("/v1/models", "Lists the models", Errors::Key, refuse)
-            .answers(vec![json!({"object": "list", "data": [language_model, model]})], &[]),
-        Route::get("/v1/models/{id}", "Shows a model", Errors::Model, refuse)
-            .answers(vec![language_model, model], &[]),
+        .json_response(vec![json!({"object": "list", "data": [usage], "incomplete": [gap]})], &[]),
+        RouteDoc::new("/v1/key", "Shows the scopes and quotas of the caller's key and project, and their usage today", RouteErrorSet::Inference, write_error)
+            .json_response(vec![json!({"object": "key", "id": "key-1", "tenant": "default", "day": "2026-12-24"})], &[]),
+        RouteDoc::new("/v1/models", "Lists the models", RouteErrorSet::ApiKey, write_error)
+            .json_response(vec![json!({"object": "list", "data": [language_model, model]})], &[]),
+        RouteDoc::new("/v1/models/{id}", "Shows a model", RouteErrorSet::ModelLookup, write_error)
+            .json_response(vec![language_model, model], &[]),
     ];
-    routes.extend(objects::routes());
+    routes.extend(objects::route_docs());
     routes
 }
 
-fn refuse(error: &Error) -> Response<Body> {
-    error::response(error, true)
+fn write_error(error: &Error) -> Response<Body> {
+    error::to_response(error, true)
 }
 
 #[cfg(test)]
@@ -429,10 +445,10 @@ mod tests {
 
     #[test]
     fn every_note_is_about_a_field_that_exists() {
-        let chat = Chat::body().object.unwrap();
-        for note in [SHARED, CHAT, COMPLETIONS].concat() {
-            let name = note.field.split(['.', '[']).next().unwrap();
-            assert!(chat.contains_key(name), "{}", note.field);
+        let chat = OpenAiChatDialect::body_shape().object.unwrap();
+        for note in [COMMON_FIELD_DOCS, CHAT_FIELD_DOCS, COMPLETION_FIELD_DOCS].concat() {
+            let name = note.path.split(['.', '[']).next().unwrap();
+            assert!(chat.contains_key(name), "{}", note.path);
         }
     }
 }

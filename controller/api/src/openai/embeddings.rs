@@ -8,33 +8,35 @@ use axum::body::Body;
 use axum::http::Response;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use izar_common::chat::{DIMENSIONS, INPUTS};
+use izar_common::chat::{MAX_EMBEDDING_DIMENSIONS, MAX_EMBEDDING_INPUTS};
 use izar_gateway::body;
-use izar_gateway::request::vectors::Asked;
-use izar_inference::admit::inputs::{Cut, Inputs, Prompting};
+use izar_gateway::request::vectors::VectorRequest;
+use izar_inference::admit::embedding_inputs::{EmbeddingPrefix, EmbeddingRequest, InputTruncation};
 use izar_inference::error::Error;
-use izar_inference::models::Wanted;
-use izar_inference::output::Head;
+use izar_inference::models::ModelTask;
+use izar_inference::output::AnswerMetadata;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::completions::{PromptIn, prompts};
-use super::values::Whole;
-use crate::openapi::{ANY, Errors, Limit, Note, Route, Shape, note};
-use crate::user_field::UserField;
+use super::completions::{PromptParam, read_prompts};
+use super::values::JsonInteger;
+use crate::openapi::{
+    FieldConstraint, FieldDoc, JsonShape, NO_UPPER_LIMIT, RouteDoc, RouteErrorSet, field_doc,
+};
+use crate::user_field::EndUserField;
 
 /// The fields of OpenAI and vLLM, and two that choose a prompt. Others do not change the vectors.
 #[derive(Debug, Deserialize, JsonSchema)]
 struct Fields {
     model: Option<String>,
-    input: Option<PromptIn>,
+    input: Option<PromptParam>,
     encoding_format: Option<String>,
-    dimensions: Option<Whole>,
+    dimensions: Option<JsonInteger>,
     prompt_name: Option<String>,
     input_type: Option<String>,
-    truncate_prompt_tokens: Option<Whole>,
-    user: Option<UserField>,
+    truncate_prompt_tokens: Option<JsonInteger>,
+    user: Option<EndUserField>,
     add_special_tokens: Option<bool>,
     normalize: Option<bool>,
     use_activation: Option<bool>,
@@ -47,61 +49,63 @@ struct Fields {
 
 /// How the numbers of a vector are written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Format {
+enum EmbeddingEncoding {
     Float,
     /// 32-bit numbers, little-endian.
     Base64,
 }
 
 /// Reads a request.
-pub fn parse(json: &[u8]) -> Result<Asked, Error> {
-    let fields: Fields = body::parse(json)?;
-    let user = fields.user.and_then(UserField::user);
-    check_fixed(&fields)?;
+pub fn parse_request(json: &[u8]) -> Result<VectorRequest, Error> {
+    let fields: Fields = body::parse_json(json)?;
+    let user = fields.user.and_then(EndUserField::name_hash);
+    check_supported(&fields)?;
     let format = match fields.encoding_format.as_deref() {
-        None | Some("float") => Format::Float,
-        Some("base64") => Format::Base64,
+        None | Some("float") => EmbeddingEncoding::Float,
+        Some("base64") => EmbeddingEncoding::Base64,
         Some(_) => {
             let message = "`encoding_format` must be `float` or `base64`";
             return Err(Error::invalid("encoding_format", message));
         }
     };
-    let texts = prompts("input", fields.input, INPUTS)?;
-    let inputs = Inputs {
-        model: model(fields.model)?,
-        wanted: Wanted::Embeddings,
-        prompting: match (fields.prompt_name, fields.input_type) {
-            (Some(name), _) => Prompting::Named {
+    let texts = read_prompts("input", fields.input, MAX_EMBEDDING_INPUTS)?;
+    let inputs = EmbeddingRequest {
+        model_name: require_model(fields.model)?,
+        task: ModelTask::Embeddings,
+        prefix: match (fields.prompt_name, fields.input_type) {
+            (Some(name), _) => EmbeddingPrefix::Named {
                 field: "prompt_name",
                 name,
             },
-            (None, Some(name)) => Prompting::Named {
+            (None, Some(name)) => EmbeddingPrefix::Named {
                 field: "input_type",
                 name,
             },
-            (None, None) => Prompting::Default,
+            (None, None) => EmbeddingPrefix::Default,
         },
-        shares: Default::default(),
-        queries: 0,
-        field: fields_of("input", texts.len()),
+        pools: Default::default(),
+        query_count: 0,
+        field_of: input_paths("input", texts.len()),
         texts,
-        cut: cut(fields.truncate_prompt_tokens)?,
-        dimensions: dimensions(fields.dimensions)?,
+        truncation: read_truncation(fields.truncate_prompt_tokens)?,
+        dimensions: read_dimensions(fields.dimensions)?,
     };
-    let write = Box::new(move |head: &Head, vectors| write(head, vectors, format));
-    Ok(Asked {
+    let write_response = Box::new(move |metadata: &AnswerMetadata, vectors| {
+        write_embeddings(metadata, vectors, format)
+    });
+    Ok(VectorRequest {
         inputs,
-        write,
+        write_response,
         user,
     })
 }
 
 /// Refuses values that would change the vectors in a way that Izar does not support.
-fn check_fixed(fields: &Fields) -> Result<(), Error> {
-    let is = |value: &Option<String>, words: &[&str]| {
+fn check_supported(fields: &Fields) -> Result<(), Error> {
+    let is_unset_or_among = |value: &Option<String>, words: &[&str]| {
         value.as_deref().is_none_or(|value| words.contains(&value))
     };
-    let fixed = [
+    let checks = [
         (
             "add_special_tokens",
             fields.add_special_tokens != Some(false),
@@ -119,22 +123,22 @@ fn check_fixed(fields: &Fields) -> Result<(), Error> {
         ),
         (
             "truncation_side",
-            is(&fields.truncation_side, &["right"]),
+            is_unset_or_among(&fields.truncation_side, &["right"]),
             "inputs are cut at their end",
         ),
         (
             "embed_dtype",
-            is(&fields.embed_dtype, &["float32"]),
+            is_unset_or_among(&fields.embed_dtype, &["float32"]),
             "numbers always have 32 bits",
         ),
         (
             "endianness",
-            is(&fields.endianness, &["native", "little"]),
+            is_unset_or_among(&fields.endianness, &["native", "little"]),
             "numbers are always little-endian",
         ),
         ("messages", fields.messages.is_none(), "send `input`"),
     ];
-    match fixed.iter().find(|(_, supported, _)| !supported) {
+    match checks.iter().find(|(_, supported, _)| !supported) {
         None => Ok(()),
         Some((field, _, detail)) => Err(Error::Unsupported {
             field: (*field).to_owned(),
@@ -144,58 +148,69 @@ fn check_fixed(fields: &Fields) -> Result<(), Error> {
 }
 
 /// What the fields mean, for `/openapi.json`.
-const NOTES: &[Note] = &[
-    note("model", "The name of a model for embeddings.")
-        .within(&[Limit::Length(1, ANY)])
+const EMBEDDING_FIELD_DOCS: &[FieldDoc] = &[
+    field_doc("model", "The name of a model for embeddings.")
+        .constrained(&[FieldConstraint::StringLength(1, NO_UPPER_LIMIT)])
         .required(),
-    note(
+    field_doc(
         "input",
         "A text, an array of texts, an array of the model's tokens, or an array of such arrays.",
     )
-    .within(&[Limit::Length(1, ANY), Limit::Count(1, INPUTS)])
+    .constrained(&[
+        FieldConstraint::StringLength(1, NO_UPPER_LIMIT),
+        FieldConstraint::ItemCount(1, MAX_EMBEDDING_INPUTS),
+    ])
     .required(),
-    note("encoding_format", "How vectors are written.")
-        .within(&[Limit::Texts(&["float", "base64"])]),
-    note(
+    field_doc("encoding_format", "How vectors are written.")
+        .constrained(&[FieldConstraint::OneOf(&["float", "base64"])]),
+    field_doc(
         "prompt_name",
         "Which of the model's prompts precedes each text, such as `query` or `document`.",
     ),
-    note("input_type", "The same as `prompt_name`."),
-    note("dimensions", "Keep only this many numbers of each vector.")
-        .within(&[Limit::Range(1.0, DIMENSIONS as f64)]),
-    note(
+    field_doc("input_type", "The same as `prompt_name`."),
+    field_doc("dimensions", "Keep only this many numbers of each vector.")
+        .constrained(&[FieldConstraint::Range(1.0, MAX_EMBEDDING_DIMENSIONS as f64)]),
+    field_doc(
         "truncate_prompt_tokens",
         "Cut longer inputs to this many tokens, or with -1 to as many as the model reads.",
     )
-    .within(&[Limit::Range(-1.0, u32::MAX as f64)]),
+    .constrained(&[FieldConstraint::Range(-1.0, u32::MAX as f64)]),
 ];
 
 /// Describes the route for `/openapi.json`.
-pub fn documented(write_error: fn(&Error) -> Response<Body>) -> Route {
+pub fn route_doc(write_error: fn(&Error) -> Response<Body>) -> RouteDoc {
     let embedding = json!({"object": "embedding", "index": 0, "embedding": [0.25, -0.5]});
-    let packed = json!({"object": "embedding", "index": 0, "embedding": "AACAPgAAAL8="});
+    let base64_embedding = json!({"object": "embedding", "index": 0, "embedding": "AACAPgAAAL8="});
     let list = |data| {
         let usage = json!({"prompt_tokens": 4, "total_tokens": 4});
         json!({"object": "list", "data": [data], "model": "all-minilm-l6-v2", "usage": usage})
     };
     let summary = "Turns texts into vectors";
-    Route::get("/v1/embeddings", summary, Errors::Run, write_error)
-        .reads(
-            &Shape::read_by::<Fields>(),
-            NOTES,
-            json!({"model": "all-minilm-l6-v2", "input": ["a cat", "a kitten"]}),
-        )
-        .answers(vec![list(embedding), list(packed)], &[])
+    RouteDoc::new(
+        "/v1/embeddings",
+        summary,
+        RouteErrorSet::Inference,
+        write_error,
+    )
+    .post_with_body(
+        &JsonShape::of_type::<Fields>(),
+        EMBEDDING_FIELD_DOCS,
+        json!({"model": "all-minilm-l6-v2", "input": ["a cat", "a kitten"]}),
+    )
+    .json_response(vec![list(embedding), list(base64_embedding)], &[])
 }
 
-pub fn model(model: Option<String>) -> Result<String, Error> {
+pub fn require_model(model: Option<String>) -> Result<String, Error> {
     model
         .filter(|name| !name.is_empty())
         .ok_or_else(|| Error::invalid("model", "`model` is required"))
 }
 
-/// Names each of `count` texts that a client has sent in `field`.
-pub fn fields_of(field: &'static str, count: usize) -> Box<dyn Fn(usize) -> String + Send + Sync> {
+/// Returns a function that gives the path in the body of each of `count` texts that a client has sent in `field`.
+pub fn input_paths(
+    field: &'static str,
+    count: usize,
+) -> Box<dyn Fn(usize) -> String + Send + Sync> {
     Box::new(move |at| match count {
         1 => field.to_owned(),
         _ => format!("{field}[{at}]"),
@@ -203,78 +218,84 @@ pub fn fields_of(field: &'static str, count: usize) -> Box<dyn Fn(usize) -> Stri
 }
 
 /// Reads `truncate_prompt_tokens`.
-pub fn cut(most: Option<Whole>) -> Result<Option<Cut>, Error> {
-    most.map(|Whole(most)| Cut::read(most)).transpose()
+pub fn read_truncation(max_tokens: Option<JsonInteger>) -> Result<Option<InputTruncation>, Error> {
+    max_tokens
+        .map(|JsonInteger(max_tokens)| InputTruncation::parse(max_tokens))
+        .transpose()
 }
 
-pub fn dimensions(wanted: Option<Whole>) -> Result<Option<u32>, Error> {
-    let Some(Whole(wanted)) = wanted else {
+pub fn read_dimensions(requested: Option<JsonInteger>) -> Result<Option<u32>, Error> {
+    let Some(JsonInteger(requested)) = requested else {
         return Ok(None);
     };
-    match u32::try_from(wanted) {
-        Ok(wanted) if wanted > 0 => Ok(Some(wanted)),
+    match u32::try_from(requested) {
+        Ok(requested) if requested > 0 => Ok(Some(requested)),
         _ => {
-            let message = format!("`dimensions` is {wanted}; it must be at least 1");
+            let message = format!("`dimensions` is {requested}; it must be at least 1");
             Err(Error::invalid("dimensions", message))
         }
     }
 }
 
 #[derive(Serialize)]
-struct List<'a> {
+struct EmbeddingListOut<'a> {
     object: &'static str,
-    data: Vec<Embedding>,
+    data: Vec<EmbeddingOut>,
     model: &'a str,
-    usage: Usage,
+    usage: EmbeddingUsageOut,
 }
 
 #[derive(Serialize)]
-struct Embedding {
+struct EmbeddingOut {
     object: &'static str,
     index: usize,
-    embedding: Numbers,
+    embedding: EncodedVector,
 }
 
 #[derive(Serialize)]
 #[serde(untagged)]
-enum Numbers {
+enum EncodedVector {
     Float(Vec<f32>),
     Base64(String),
 }
 
 /// The tokens of all inputs. Nothing is generated, so the total is the same.
 #[derive(Serialize)]
-pub struct Usage {
+pub struct EmbeddingUsageOut {
     prompt_tokens: u32,
     total_tokens: u32,
 }
 
-impl Usage {
-    pub fn of(head: &Head) -> Self {
+impl EmbeddingUsageOut {
+    pub fn from_metadata(metadata: &AnswerMetadata) -> Self {
         Self {
-            prompt_tokens: head.prompt_tokens,
-            total_tokens: head.prompt_tokens,
+            prompt_tokens: metadata.prompt_tokens,
+            total_tokens: metadata.prompt_tokens,
         }
     }
 }
 
-fn write(head: &Head, vectors: Vec<Vec<f32>>, format: Format) -> Vec<u8> {
-    let embedding = |(index, vector): (usize, Vec<f32>)| Embedding {
+fn write_embeddings(
+    metadata: &AnswerMetadata,
+    vectors: Vec<Vec<f32>>,
+    format: EmbeddingEncoding,
+) -> Vec<u8> {
+    let embedding = |(index, vector): (usize, Vec<f32>)| EmbeddingOut {
         object: "embedding",
         index,
         embedding: match format {
-            Format::Float => Numbers::Float(vector),
-            Format::Base64 => {
+            EmbeddingEncoding::Float => EncodedVector::Float(vector),
+            EmbeddingEncoding::Base64 => {
                 let bytes: Vec<u8> = vector.iter().flat_map(|x| x.to_le_bytes()).collect();
-                Numbers::Base64(BASE64_STANDARD.encode(bytes))
+                EncodedVector::Base64(BASE64_STANDARD.encode(bytes))
             }
         },
     };
-    let list = List {
+    let list = EmbeddingListOut {
         object: "list",
         data: vectors.into_iter().enumerate().map(embedding).collect(),
-        model: head.model.as_str(),
-        usage: Usage::of(head),
+        model: metadata.model.as_str(),
+        usage: EmbeddingUsageOut::from_metadata(metadata),
     };
     serde_json::to_vec(&list).expect("strings and numbers are JSON")
 }
@@ -286,21 +307,21 @@ pub mod tests {
 
     use super::*;
 
-    fn read(more: Value) -> Result<Asked, Error> {
+    fn read(more: Value) -> Result<VectorRequest, Error> {
         let mut body = json!({"model": "m", "input": "hi"});
         let fields = body.as_object_mut().unwrap();
         fields.extend(more.as_object().unwrap().clone());
-        parse(body.to_string().as_bytes())
+        parse_request(body.to_string().as_bytes())
     }
 
     fn refused(more: Value) -> Error {
         read(more.clone()).err().unwrap_or_else(|| panic!("{more}"))
     }
 
-    pub fn head() -> Head {
-        Head {
+    pub fn head() -> AnswerMetadata {
+        AnswerMetadata {
             prompt_tokens: 3,
-            ..Head::sample()
+            ..AnswerMetadata::example()
         }
     }
 
@@ -310,10 +331,13 @@ pub mod tests {
             .unwrap()
             .inputs;
         assert_eq!(one.texts, [Prompt::Text("hi".into())]);
-        assert_eq!(((one.field)(0), one.dimensions), ("input".into(), Some(8)));
+        assert_eq!(
+            ((one.field_of)(0), one.dimensions),
+            ("input".into(), Some(8))
+        );
         let two = read(json!({"input": [[1, 2], [3]]})).unwrap().inputs;
         assert_eq!(two.texts[1], Prompt::Tokens(vec![3]));
-        assert_eq!((two.field)(1), "input[1]");
+        assert_eq!((two.field_of)(1), "input[1]");
     }
 
     #[test]
@@ -323,7 +347,7 @@ pub mod tests {
             (json!({"input": ""}), "input", "empty"),
             (json!({"input": ["a", ""]}), "input[1]", "empty"),
             (
-                json!({"input": vec!["a"; INPUTS + 1]}),
+                json!({"input": vec!["a"; MAX_EMBEDDING_INPUTS + 1]}),
                 "input",
                 "at most 2048",
             ),
@@ -352,23 +376,26 @@ pub mod tests {
 
     #[test]
     fn the_cut_is_vllms() {
-        let cut = |most: i64| {
+        let truncation = |most: i64| {
             read(json!({"truncate_prompt_tokens": most}))
                 .unwrap()
                 .inputs
-                .cut
+                .truncation
         };
         assert_eq!(
-            (cut(-1), cut(7)),
-            (Some(Cut::Context), Some(Cut::Tokens(7)))
+            (truncation(-1), truncation(7)),
+            (
+                Some(InputTruncation::MaxContext),
+                Some(InputTruncation::Tokens(7))
+            )
         );
     }
 
     #[test]
     fn vectors_are_written_as_numbers_or_as_little_endian_bytes() {
         let written = |format: &str| {
-            let asked = read(json!({"encoding_format": format})).unwrap();
-            let json = (asked.write)(&head(), vec![vec![0.5, -2.0], vec![0.1]]);
+            let request = read(json!({"encoding_format": format})).unwrap();
+            let json = (request.write_response)(&head(), vec![vec![0.5, -2.0], vec![0.1]]);
             serde_json::from_slice::<Value>(&json).unwrap()
         };
         let float = written("float");

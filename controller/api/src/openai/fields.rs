@@ -5,7 +5,7 @@
 //! of their defaults, so whether a field is refused can depend on its value.
 //!
 //! Most requests have no such field and are parsed only once: parsing reports fields that it does
-//! not know. Only if one of them may have to be refused, [`check`] scans the body again for values.
+//! not know. Only if one of them may have to be refused, [`refuse_unsupported`] scans the body again for values.
 
 mod table;
 
@@ -18,82 +18,88 @@ use serde::de::{
 };
 use serde_ignored::Path;
 
-use super::Kind;
+use super::CompletionKind;
 
 /// A field and its rule.
 #[derive(Debug)]
-struct Row {
+struct FieldRuleEntry {
     name: &'static str,
-    rule: Rule,
+    rule: FieldRule,
 }
 
 #[derive(Debug)]
-enum Rule {
+enum FieldRule {
     /// `parameters` reads it.
     Supported,
     /// It does not affect the answer.
     Ignored,
     /// Refused unless it is null or one of the `neutral` values. `detail` completes the error.
     Refused {
-        neutral: &'static [Neutral],
+        neutral: &'static [NeutralValue],
         detail: &'static str,
     },
     /// An object, or an array of objects, whose fields have rules of their own.
-    Within(&'static [Row]),
+    Nested(&'static [FieldRuleEntry]),
 }
 
 /// A value that does not change what Izar does anyway, usually the default.
 #[derive(Debug, Clone, Copy)]
-enum Neutral {
-    No,
+enum NeutralValue {
+    False,
     Number(f64),
     Text(&'static str),
     /// An empty string, array or object.
     Empty,
     /// `["text"]`.
-    Texts,
+    TextOnlyArray,
     /// A value that is neutral only in chats, because completions have another default.
     InChats(bool),
     /// A value that is neutral only in completions.
     InCompletions(bool),
 }
 
-const fn supported(name: &'static str) -> Row {
-    Row {
+const fn supported(name: &'static str) -> FieldRuleEntry {
+    FieldRuleEntry {
         name,
-        rule: Rule::Supported,
+        rule: FieldRule::Supported,
     }
 }
-const fn ignored(name: &'static str) -> Row {
-    Row {
+const fn ignored(name: &'static str) -> FieldRuleEntry {
+    FieldRuleEntry {
         name,
-        rule: Rule::Ignored,
+        rule: FieldRule::Ignored,
     }
 }
-const fn refused(name: &'static str, neutral: &'static [Neutral], detail: &'static str) -> Row {
-    Row {
+const fn refused(
+    name: &'static str,
+    neutral: &'static [NeutralValue],
+    detail: &'static str,
+) -> FieldRuleEntry {
+    FieldRuleEntry {
         name,
-        rule: Rule::Refused { neutral, detail },
+        rule: FieldRule::Refused { neutral, detail },
     }
 }
-const fn within(name: &'static str, rows: &'static [Row]) -> Row {
-    Row {
+const fn nested(name: &'static str, entries: &'static [FieldRuleEntry]) -> FieldRuleEntry {
+    FieldRuleEntry {
         name,
-        rule: Rule::Within(rows),
+        rule: FieldRule::Nested(entries),
     }
 }
 
-impl Neutral {
-    fn is(self, given: Given<'_>, kind: Kind) -> bool {
+impl NeutralValue {
+    fn matches(self, summary: ValueSummary<'_>, kind: CompletionKind) -> bool {
         match self {
-            Neutral::No => given == Given::Bool(false),
-            Neutral::Number(number) => given == Given::Number(number),
-            Neutral::Text(text) => given == Given::Text(text),
-            Neutral::Empty => matches!(given, Given::Empty | Given::Text("")),
-            Neutral::Texts => given == Given::Texts,
-            Neutral::InChats(default) => kind == Kind::Chat && given == Given::Bool(default),
-            Neutral::InCompletions(default) => {
-                kind == Kind::Completion && given == Given::Bool(default)
+            NeutralValue::False => summary == ValueSummary::Bool(false),
+            NeutralValue::Number(number) => summary == ValueSummary::Number(number),
+            NeutralValue::Text(text) => summary == ValueSummary::Text(text),
+            NeutralValue::Empty => matches!(summary, ValueSummary::Empty | ValueSummary::Text("")),
+            NeutralValue::TextOnlyArray => summary == ValueSummary::TextOnlyArray,
+            NeutralValue::InChats(default) => {
+                kind == CompletionKind::Chat && summary == ValueSummary::Bool(default)
+            }
+            NeutralValue::InCompletions(default) => {
+                kind == CompletionKind::Completion && summary == ValueSummary::Bool(default)
             }
         }
     }
@@ -102,39 +108,39 @@ impl Neutral {
 /// The part of a value that decides whether it is neutral. The rest is skipped, because a parsed
 /// value could need far more memory than the request has reserved.
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Given<'a> {
+enum ValueSummary<'a> {
     Bool(bool),
     Number(f64),
     Text(&'a str),
     /// An empty array or object.
     Empty,
     /// An array that only contains "text".
-    Texts,
+    TextOnlyArray,
     Other,
 }
 
 /// Reads a value and returns whether it is null or neutral.
-struct IsNeutral {
-    neutral: &'static [Neutral],
-    kind: Kind,
+struct NeutralValueVisitor {
+    neutral_values: &'static [NeutralValue],
+    kind: CompletionKind,
 }
 
-impl IsNeutral {
-    fn has(&self, given: Given<'_>) -> bool {
-        self.neutral
+impl NeutralValueVisitor {
+    fn is_neutral(&self, summary: ValueSummary<'_>) -> bool {
+        self.neutral_values
             .iter()
-            .any(|neutral| neutral.is(given, self.kind))
+            .any(|neutral| neutral.matches(summary, self.kind))
     }
 }
 
-impl<'de> DeserializeSeed<'de> for IsNeutral {
+impl<'de> DeserializeSeed<'de> for NeutralValueVisitor {
     type Value = bool;
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<bool, D::Error> {
         deserializer.deserialize_any(self)
     }
 }
 
-impl<'de> Visitor<'de> for IsNeutral {
+impl<'de> Visitor<'de> for NeutralValueVisitor {
     type Value = bool;
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a value")
@@ -143,85 +149,87 @@ impl<'de> Visitor<'de> for IsNeutral {
         Ok(true)
     }
     fn visit_bool<E: serde::de::Error>(self, value: bool) -> Result<bool, E> {
-        Ok(self.has(Given::Bool(value)))
+        Ok(self.is_neutral(ValueSummary::Bool(value)))
     }
     fn visit_i64<E: serde::de::Error>(self, value: i64) -> Result<bool, E> {
-        Ok(self.has(Given::Number(value as f64)))
+        Ok(self.is_neutral(ValueSummary::Number(value as f64)))
     }
     fn visit_u64<E: serde::de::Error>(self, value: u64) -> Result<bool, E> {
-        Ok(self.has(Given::Number(value as f64)))
+        Ok(self.is_neutral(ValueSummary::Number(value as f64)))
     }
     fn visit_f64<E: serde::de::Error>(self, value: f64) -> Result<bool, E> {
-        Ok(self.has(Given::Number(value)))
+        Ok(self.is_neutral(ValueSummary::Number(value)))
     }
     fn visit_str<E: serde::de::Error>(self, value: &str) -> Result<bool, E> {
-        Ok(self.has(Given::Text(value)))
+        Ok(self.is_neutral(ValueSummary::Text(value)))
     }
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<bool, A::Error> {
-        let mut given = Given::Empty;
-        let text = || IsNeutral {
-            neutral: &[Neutral::Text("text")],
+        let mut summary = ValueSummary::Empty;
+        let text = || NeutralValueVisitor {
+            neutral_values: &[NeutralValue::Text("text")],
             kind: self.kind,
         };
-        while given != Given::Other {
+        while summary != ValueSummary::Other {
             match seq.next_element_seed(text())? {
-                Some(true) => given = Given::Texts,
-                Some(false) => given = Given::Other,
-                None => return Ok(self.has(given)),
+                Some(true) => summary = ValueSummary::TextOnlyArray,
+                Some(false) => summary = ValueSummary::Other,
+                None => return Ok(self.is_neutral(summary)),
             }
         }
         while seq.next_element::<IgnoredAny>()?.is_some() {}
-        Ok(self.has(given))
+        Ok(self.is_neutral(summary))
     }
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<bool, A::Error> {
-        let mut given = Given::Empty;
+        let mut summary = ValueSummary::Empty;
         while map.next_entry::<IgnoredAny, IgnoredAny>()?.is_some() {
-            given = Given::Other;
+            summary = ValueSummary::Other;
         }
-        Ok(self.has(given))
+        Ok(self.is_neutral(summary))
     }
 }
 
 /// Whether an unknown field may have to be refused, depending on its value.
-pub fn is_suspect(path: &Path<'_>) -> bool {
-    matches!(rule(path), Some(Rule::Refused { .. }))
+pub fn may_be_refused(path: &Path<'_>) -> bool {
+    matches!(rule_for_path(path), Some(FieldRule::Refused { .. }))
 }
 
 /// Finds the rule of a field by its path.
-fn rule(path: &Path<'_>) -> Option<&'static Rule> {
+fn rule_for_path(path: &Path<'_>) -> Option<&'static FieldRule> {
     match path {
         Path::Map { parent, key } => {
-            let rows = match parent {
-                Path::Root => table::REQUEST,
-                parent => match rule(parent)? {
-                    Rule::Within(rows) => rows,
+            let entries = match parent {
+                Path::Root => table::REQUEST_FIELD_RULES,
+                parent => match rule_for_path(parent)? {
+                    FieldRule::Nested(entries) => entries,
                     _ => return None,
                 },
             };
-            find(rows, key).map(|row| &row.rule)
+            find_entry(entries, key).map(|entry| &entry.rule)
         }
         // The elements of an array have the rule of the array.
         Path::Seq { parent, .. }
         | Path::Some { parent }
         | Path::NewtypeStruct { parent }
-        | Path::NewtypeVariant { parent } => rule(parent),
+        | Path::NewtypeVariant { parent } => rule_for_path(parent),
         Path::Root => None,
     }
 }
 
-fn find(rows: &'static [Row], name: &str) -> Option<&'static Row> {
-    let at = rows.binary_search_by(|row| row.name.cmp(name)).ok()?;
-    Some(&rows[at])
+fn find_entry(entries: &'static [FieldRuleEntry], name: &str) -> Option<&'static FieldRuleEntry> {
+    let at = entries
+        .binary_search_by(|entry| entry.name.cmp(name))
+        .ok()?;
+    Some(&entries[at])
 }
 
 /// Refuses a body with a field that would change the answer and that Izar does not support.
-pub fn check(kind: Kind, json: &[u8]) -> Result<(), Error> {
+pub fn refuse_unsupported(kind: CompletionKind, json: &[u8]) -> Result<(), Error> {
     let found = match kind {
-        Kind::Chat => body::parse::<Scanned<true>>(json)?.0,
-        Kind::Completion => body::parse::<Scanned<false>>(json)?.0,
+        CompletionKind::Chat => body::parse_json::<UnsupportedFieldScan<true>>(json)?.0,
+        CompletionKind::Completion => body::parse_json::<UnsupportedFieldScan<false>>(json)?.0,
     };
     match found {
-        Some(Found { path, detail }) => Err(Error::Unsupported {
+        Some(UnsupportedField { path, detail }) => Err(Error::Unsupported {
             field: path,
             detail: detail.to_owned(),
         }),
@@ -231,14 +239,14 @@ pub fn check(kind: Kind, json: &[u8]) -> Result<(), Error> {
 
 /// The first field that must be refused.
 #[derive(Debug)]
-struct Found {
+struct UnsupportedField {
     path: String,
     detail: &'static str,
 }
 
-impl Found {
+impl UnsupportedField {
     /// Prepends the field or the array index that contains the object.
-    fn within(self, parent: impl fmt::Display) -> Self {
+    fn under_parent(self, parent: impl fmt::Display) -> Self {
         let dot = if self.path.starts_with('[') { "" } else { "." };
         Self {
             path: format!("{parent}{dot}{}", self.path),
@@ -248,36 +256,40 @@ impl Found {
 }
 
 /// The result of scanning a whole body, as a chat or as a completion.
-struct Scanned<const CHAT: bool>(Option<Found>);
+struct UnsupportedFieldScan<const CHAT: bool>(Option<UnsupportedField>);
 
-impl<'de, const CHAT: bool> Deserialize<'de> for Scanned<CHAT> {
+impl<'de, const CHAT: bool> Deserialize<'de> for UnsupportedFieldScan<CHAT> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let kind = if CHAT { Kind::Chat } else { Kind::Completion };
-        Scan {
+        let kind = if CHAT {
+            CompletionKind::Chat
+        } else {
+            CompletionKind::Completion
+        };
+        UnsupportedFieldVisitor {
             kind,
-            rows: table::REQUEST,
+            entries: table::REQUEST_FIELD_RULES,
         }
         .deserialize(deserializer)
         .map(Self)
     }
 }
 
-/// Scans a value for fields that must be refused. `rows` are the rules for its objects.
+/// Scans a value for fields that must be refused. `entries` are the rules for its objects.
 #[derive(Clone, Copy)]
-struct Scan {
-    kind: Kind,
-    rows: &'static [Row],
+struct UnsupportedFieldVisitor {
+    kind: CompletionKind,
+    entries: &'static [FieldRuleEntry],
 }
 
-impl<'de> DeserializeSeed<'de> for Scan {
-    type Value = Option<Found>;
+impl<'de> DeserializeSeed<'de> for UnsupportedFieldVisitor {
+    type Value = Option<UnsupportedField>;
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
         deserializer.deserialize_any(self)
     }
 }
 
-impl<'de> Visitor<'de> for Scan {
-    type Value = Option<Found>;
+impl<'de> Visitor<'de> for UnsupportedFieldVisitor {
+    type Value = Option<UnsupportedField>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("an object")
@@ -285,30 +297,34 @@ impl<'de> Visitor<'de> for Scan {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
         let mut found = None;
-        while let Some(row) = map.next_key_seed(Name(self.rows))? {
-            let new = match row {
-                Some(Row {
+        while let Some(entry) = map.next_key_seed(FieldNameVisitor(self.entries))? {
+            let unsupported = match entry {
+                Some(FieldRuleEntry {
                     name,
-                    rule: Rule::Refused { neutral, detail },
+                    rule:
+                        FieldRule::Refused {
+                            neutral: neutral_values,
+                            detail,
+                        },
                 }) => {
-                    let harmless = map.next_value_seed(IsNeutral {
-                        neutral,
+                    let is_neutral = map.next_value_seed(NeutralValueVisitor {
+                        neutral_values,
                         kind: self.kind,
                     })?;
-                    (!harmless).then(|| Found {
+                    (!is_neutral).then(|| UnsupportedField {
                         path: (*name).to_owned(),
                         detail,
                     })
                 }
-                Some(Row {
+                Some(FieldRuleEntry {
                     name,
-                    rule: Rule::Within(rows),
+                    rule: FieldRule::Nested(entries),
                 }) => {
-                    let inner = map.next_value_seed(Self { rows, ..self })?;
-                    inner.map(|inner| inner.within(name))
+                    let inner = map.next_value_seed(Self { entries, ..self })?;
+                    inner.map(|inner| inner.under_parent(name))
                 }
-                Some(Row {
-                    rule: Rule::Supported | Rule::Ignored,
+                Some(FieldRuleEntry {
+                    rule: FieldRule::Supported | FieldRule::Ignored,
                     ..
                 })
                 | None => {
@@ -316,7 +332,7 @@ impl<'de> Visitor<'de> for Scan {
                     None
                 }
             };
-            found = found.or(new);
+            found = found.or(unsupported);
         }
         Ok(found)
     }
@@ -324,7 +340,8 @@ impl<'de> Visitor<'de> for Scan {
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Self::Value, A::Error> {
         let (mut found, mut index) = (None, 0);
         while let Some(inner) = seq.next_element_seed(self)? {
-            found = found.or_else(|| inner.map(|inner| inner.within(format_args!("[{index}]"))));
+            found =
+                found.or_else(|| inner.map(|inner| inner.under_parent(format_args!("[{index}]"))));
             index += 1;
         }
         Ok(found)
@@ -351,58 +368,65 @@ impl<'de> Visitor<'de> for Scan {
     }
 }
 
-/// Reads the name of a field and finds its row, without copying the name.
-struct Name(&'static [Row]);
+/// Reads the name of a field and finds its entry, without copying the name.
+struct FieldNameVisitor(&'static [FieldRuleEntry]);
 
-impl<'de> DeserializeSeed<'de> for Name {
-    type Value = Option<&'static Row>;
+impl<'de> DeserializeSeed<'de> for FieldNameVisitor {
+    type Value = Option<&'static FieldRuleEntry>;
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
         deserializer.deserialize_str(self)
     }
 }
 
-impl Visitor<'_> for Name {
-    type Value = Option<&'static Row>;
+impl Visitor<'_> for FieldNameVisitor {
+    type Value = Option<&'static FieldRuleEntry>;
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("the name of a field")
     }
     fn visit_str<E: serde::de::Error>(self, name: &str) -> Result<Self::Value, E> {
-        Ok(find(self.0, name))
+        Ok(find_entry(self.0, name))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::openai::{Chat, Completions};
-    use crate::openapi::Shape;
+    use crate::openai::{OpenAiChatDialect, OpenAiCompletionsDialect};
+    use crate::openapi::JsonShape;
 
-    fn refuses(kind: Kind, body: &str) -> Option<String> {
-        check(kind, body.as_bytes()).err().map(|error| {
-            assert_eq!(error.row().code, "unsupported_parameter", "{body}: {error}");
-            let field = error.field().expect("it names the field").to_owned();
-            assert!(error.to_string().contains(&field), "{body}: {error}");
-            field
-        })
+    fn refuses(kind: CompletionKind, body: &str) -> Option<String> {
+        refuse_unsupported(kind, body.as_bytes())
+            .err()
+            .map(|error| {
+                assert_eq!(
+                    error.http_spec().code,
+                    "unsupported_parameter",
+                    "{body}: {error}"
+                );
+                let field = error.field().expect("it names the field").to_owned();
+                assert!(error.to_string().contains(&field), "{body}: {error}");
+                field
+            })
     }
 
-    fn each_row(rows: &'static [Row], see: &mut impl FnMut(&'static Row)) {
-        for row in rows {
-            see(row);
-            if let Rule::Within(rows) = row.rule {
-                each_row(rows, see);
+    fn each_row(entries: &'static [FieldRuleEntry], see: &mut impl FnMut(&'static FieldRuleEntry)) {
+        for entry in entries {
+            see(entry);
+            if let FieldRule::Nested(entries) = entry.rule {
+                each_row(entries, see);
             }
         }
     }
 
     #[test]
     fn every_table_is_sorted_by_name() {
-        let sorted = |rows: &[Row]| rows.windows(2).all(|pair| pair[0].name < pair[1].name);
-        assert!(sorted(table::REQUEST));
-        each_row(table::REQUEST, &mut |row| {
+        let sorted =
+            |entries: &[FieldRuleEntry]| entries.windows(2).all(|pair| pair[0].name < pair[1].name);
+        assert!(sorted(table::REQUEST_FIELD_RULES));
+        each_row(table::REQUEST_FIELD_RULES, &mut |entry| {
             assert!(
-                !matches!(row.rule, Rule::Within(rows) if !sorted(rows)),
-                "{row:?}"
+                !matches!(entry.rule, FieldRule::Nested(entries) if !sorted(entries)),
+                "{entry:?}"
             )
         });
     }
@@ -412,48 +436,57 @@ mod tests {
         let document = include_str!("../../../../docs/requests.md");
         let (_, lists) = document.split_once("## Ignored").expect("a section");
         let (ignored, refused) = lists.split_once("## Refused").expect("a section");
-        each_row(table::REQUEST, &mut |row| {
-            let section = match row.rule {
-                Rule::Ignored => ignored,
-                Rule::Refused { .. } => refused,
+        each_row(table::REQUEST_FIELD_RULES, &mut |entry| {
+            let section = match entry.rule {
+                FieldRule::Ignored => ignored,
+                FieldRule::Refused { .. } => refused,
                 _ => return,
             };
             assert!(
-                section.contains(&format!("`{}`", row.name)),
+                section.contains(&format!("`{}`", entry.name)),
                 "docs/requests.md lacks `{}`",
-                row.name
+                entry.name
             );
         });
     }
 
     /// Compares the fields that a type reads with the rules for them.
-    fn check_read(rows: &'static [Row], shape: &Shape, path: &str) {
+    fn check_read(entries: &'static [FieldRuleEntry], shape: &JsonShape, path: &str) {
         let Some(fields) = &shape.object else {
             return;
         };
-        for row in rows {
-            let is_read = matches!(row.rule, Rule::Supported | Rule::Within(_));
-            let (name, field) = (row.name, fields.get(row.name));
-            assert_eq!(field.is_some(), is_read, "{path}{name}: {:?}", row.rule);
-            if let (Rule::Within(rows), Some(field)) = (&row.rule, field) {
+        for entry in entries {
+            let is_read = matches!(entry.rule, FieldRule::Supported | FieldRule::Nested(_));
+            let (name, field) = (entry.name, fields.get(entry.name));
+            assert_eq!(field.is_some(), is_read, "{path}{name}: {:?}", entry.rule);
+            if let (FieldRule::Nested(entries), Some(field)) = (&entry.rule, field) {
                 let element = field.array.as_deref().unwrap_or(field);
-                check_read(rows, element, &format!("{path}{name}."));
+                check_read(entries, element, &format!("{path}{name}."));
             }
         }
         for name in fields.keys() {
-            assert!(find(rows, name).is_some(), "{path}{name} has no rule");
+            assert!(
+                find_entry(entries, name).is_some(),
+                "{path}{name} has no rule"
+            );
         }
     }
 
     #[test]
     fn every_field_that_is_read_is_supported_and_the_other_way_round() {
-        for shape in [Chat::body(), Completions::body()] {
+        for shape in [
+            OpenAiChatDialect::body_shape(),
+            OpenAiCompletionsDialect::body_shape(),
+        ] {
             let mut shape = shape;
             // Each of the two ignores the other's prompt, but knows its name.
-            let messages = Chat::body().object.unwrap().remove("messages");
+            let messages = OpenAiChatDialect::body_shape()
+                .object
+                .unwrap()
+                .remove("messages");
             let fields = shape.object.as_mut().unwrap();
             fields.insert("messages".to_owned(), messages.unwrap());
-            check_read(table::REQUEST, &shape, "");
+            check_read(table::REQUEST_FIELD_RULES, &shape, "");
         }
     }
 
@@ -484,10 +517,18 @@ mod tests {
             ),
             (r#"{"add_special_tokens": true}"#, "add_special_tokens"),
         ] {
-            assert_eq!(refuses(Kind::Chat, body).as_deref(), Some(field), "{body}");
+            assert_eq!(
+                refuses(CompletionKind::Chat, body).as_deref(),
+                Some(field),
+                "{body}"
+            );
         }
         assert_eq!(
-            refuses(Kind::Completion, r#"{"add_special_tokens": false}"#).as_deref(),
+            refuses(
+                CompletionKind::Completion,
+                r#"{"add_special_tokens": false}"#
+            )
+            .as_deref(),
             Some("add_special_tokens")
         );
     }
@@ -501,13 +542,17 @@ mod tests {
             r#"["text", {}, 1e999]"#,
         ] {
             assert_eq!(
-                refuses(Kind::Chat, &format!(r#"{{"functions": {functions}}}"#)).as_deref(),
+                refuses(
+                    CompletionKind::Chat,
+                    &format!(r#"{{"functions": {functions}}}"#)
+                )
+                .as_deref(),
                 Some("functions"),
                 "{functions}"
             );
         }
         assert_eq!(
-            refuses(Kind::Chat, r#"{"modalities": ["text", "audio"]}"#).as_deref(),
+            refuses(CompletionKind::Chat, r#"{"modalities": ["text", "audio"]}"#).as_deref(),
             Some("modalities")
         );
     }
@@ -529,10 +574,13 @@ mod tests {
         let others = r#"{"stream_options": {"include_usage": true, "continuous_usage_stats": true},
             "prediction": {"type": "content", "content": "fn main() {}"}}"#;
         for body in [vllm, openai, llama, others] {
-            assert_eq!(refuses(Kind::Chat, body), None, "{body}");
+            assert_eq!(refuses(CompletionKind::Chat, body), None, "{body}");
         }
         assert_eq!(
-            refuses(Kind::Completion, r#"{"add_special_tokens": true}"#),
+            refuses(
+                CompletionKind::Completion,
+                r#"{"add_special_tokens": true}"#
+            ),
             None
         );
     }
@@ -544,7 +592,7 @@ mod tests {
             r#"{"messages": [1, null, "a", 1.5, true, -1, [[]]]}"#,
             r#"{"stream_options": 5}"#,
         ] {
-            assert_eq!(refuses(Kind::Chat, body), None, "{body}");
+            assert_eq!(refuses(CompletionKind::Chat, body), None, "{body}");
         }
     }
 }

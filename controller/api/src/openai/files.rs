@@ -9,165 +9,187 @@ use axum::routing::MethodFilter;
 use futures_util::stream;
 use izar_common::blob;
 use izar_gateway::Gateway;
-use izar_gateway::form::Form;
-use izar_gateway::request::{Endpoint, Taken, query};
-use izar_gateway::response::typed;
-use izar_inference::budget::Budget;
+use izar_gateway::form::MultipartForm;
+use izar_gateway::request::{ApiEndpoint, AuthorizedRequest, parse_query};
+use izar_gateway::response::typed_response;
+use izar_inference::budget::ResourceBudget;
 use izar_inference::error::Error;
-use izar_inference::items::{File, Items};
-use izar_inference::memory::{Charge, charged};
-use izar_services::batches::Batches;
-use izar_services::file_tags::FileTags;
-use izar_services::tuning::{Tuning, dataset};
-use izar_state::State;
-use izar_state::access::policy::Operation;
-use izar_state::items::tags::Tag;
-use izar_state::items::{Class, Item, Kind, PART_BYTES, Window};
+use izar_inference::items::{ItemStore, UploadedFileLabel};
+use izar_inference::memory::{MemoryReservation, attach_reservation};
+use izar_services::batches::BatchService;
+use izar_services::file_tags::FileTagger;
+use izar_services::tuning::{TuningService, dataset};
+use izar_state::ReplicatedState;
+use izar_state::access::policy::ApiOperation;
+use izar_state::items::tags::FileSearchTag;
+use izar_state::items::{
+    ItemCategory, ItemKind, MAX_ITEM_PART_BYTES, PaginationWindow, ProjectItem,
+};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::objects::{self, Answered, FILE, Page, READERS, Routes, answer};
+use super::objects::{
+    self, DOCUMENT_READ_OPERATIONS, FILE_ID_PREFIX, HandlerResult, PageQuery, ScopedRouteBuilder,
+    json_response,
+};
 use super::{batches, lifetime};
 
 /// The purpose of a training file.
-pub const TRAINING: &str = "fine-tune";
+pub const TRAINING_PURPOSE: &str = "fine-tune";
 
-const IMAGE: &str = "vision";
-const PURPOSES: [&str; 5] = ["assistants", "user_data", IMAGE, batches::INPUT, TRAINING];
+const VISION_PURPOSE: &str = "vision";
+const FILE_PURPOSES: [&str; 5] = [
+    "assistants",
+    "user_data",
+    VISION_PURPOSE,
+    batches::BATCH_FILE_PURPOSE,
+    TRAINING_PURPOSE,
+];
 
-/// Larger items are sent part by part. The output of a batch can exceed the whole memory budget.
-const WHOLE_BYTES: u64 = 8 << 20;
+/// Larger items are streamed part by part. The output of a batch can exceed the whole memory budget.
+const MAX_BUFFERED_DOWNLOAD_BYTES: u64 = 8 << 20;
 
-/// What these routes may use.
-pub struct Handles {
-    pub items: Arc<Items>,
-    pub budget: Arc<Budget>,
-    pub tags: Arc<FileTags>,
-    pub batches: Arc<Batches>,
-    pub tuning: Arc<Tuning>,
+/// The dependencies of the `/v1/files` routes.
+pub struct FileRouteDeps {
+    pub items: Arc<ItemStore>,
+    pub budget: Arc<ResourceBudget>,
+    pub tags: Arc<FileTagger>,
+    pub batches: Arc<BatchService>,
+    pub tuning: Arc<TuningService>,
 }
 
-/// OpenAI does not have this.
+/// Izar's own query parameters for `GET /v1/files`. OpenAI does not have them.
 #[derive(Deserialize)]
-struct Filters {
+struct FileListFilters {
     /// Lists only the files that no knowledge base has.
     #[serde(default)]
     unused: bool,
 }
 
-pub fn routes(router: Router<Gateway>, handles: Arc<Handles>) -> Router<Gateway> {
-    Routes::new(router, Operation::Files, handles)
-        .upload("/v1/files", Endpoint::for_uploads, create)
+pub fn routes(router: Router<Gateway>, deps: Arc<FileRouteDeps>) -> Router<Gateway> {
+    ScopedRouteBuilder::new(router, ApiOperation::Files, deps)
+        .add_upload("/v1/files", ApiEndpoint::accepting_uploads, create)
         .add(MethodFilter::GET, "/v1/files", list)
-        .read(READERS, "/v1/files/{id}", show)
+        .add_readable_by(DOCUMENT_READ_OPERATIONS, "/v1/files/{id}", show)
         .add(MethodFilter::DELETE, "/v1/files/{id}", delete)
-        .read(READERS, "/v1/files/{id}/content", download)
+        .add_readable_by(DOCUMENT_READ_OPERATIONS, "/v1/files/{id}/content", download)
         .router
 }
 
-async fn create(handles: Arc<Handles>, taken: Taken) -> Answered {
+async fn create(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
     let (caller, form) = (
-        &taken.caller,
-        Form::read(&taken.head.headers, taken.body.clone()).await?,
+        &request.caller,
+        MultipartForm::parse(&request.http_head.headers, request.body.clone()).await?,
     );
-    let purpose = form.need("purpose")?.to_owned();
-    if !PURPOSES.contains(&&*purpose) {
+    let purpose = form.require("purpose")?.to_owned();
+    if !FILE_PURPOSES.contains(&&*purpose) {
         return Err(Error::invalid(
             "purpose",
             "`purpose` must be assistants, user_data, vision, batch or fine-tune",
         ));
     }
-    if purpose == batches::INPUT {
-        handles.batches.check_level()?;
+    if purpose == batches::BATCH_FILE_PURPOSE {
+        deps.batches.check_level()?;
     }
-    if purpose == IMAGE {
+    if purpose == VISION_PURPOSE {
         let checked = izar_documents::image::check_start(&form.file);
         checked.map_err(|error| Error::invalid("file", format!("`file`: {error}")))?;
     }
-    let lifetime_s = lifetime::read(
-        &handles.items,
+    let lifetime_s = lifetime::parse(
+        &deps.items,
         "expires_after",
-        form.object("expires_after"),
+        form.get_object("expires_after"),
     )?;
-    if lifetime_s.is_some() && purpose == TRAINING {
+    if lifetime_s.is_some() && purpose == TRAINING_PURPOSE {
         return Err(Error::unsupported(
             "expires_after",
             "a training file cannot expire, because the models that were trained on it would go with it",
         ));
     }
 
-    let (file, is_training) = (form.file.clone(), purpose == TRAINING);
-    let screen = match is_training {
-        true => handles.tuning.screen(&caller.project.id).await?,
+    let (file, is_training) = (form.file.clone(), purpose == TRAINING_PURPOSE);
+    let file_filter = match is_training {
+        true => deps.tuning.training_file_filter(&caller.project.id).await?,
         false => None,
     };
-    let memory = handles.budget.open(&caller.tenant, &caller.key.id);
-    let read = handles.budget.compute(&caller.key.id, None, move || {
+    let memory = deps.budget.new_reservation(&caller.tenant, &caller.key.id);
+    let hashing = deps.budget.run_blocking(&caller.key.id, None, move || {
         let checked = is_training
-            .then(|| dataset::check(&file, screen, memory))
+            .then(|| dataset::validate(&file, file_filter, memory))
             .transpose();
         checked.map(|_| blob::hash(&file))
     });
-    let digest = handles
+    let digest = deps
         .items
-        .digest(&caller.tenant, read.await?.ok_or(Error::Stopping)??);
-    let label = File {
+        .digest(&caller.tenant, hashing.await?.ok_or(Error::ShuttingDown)??);
+    let label = UploadedFileLabel {
         name: form.filename,
         purpose,
         lifetime_s,
     };
-    let item = handles
+    let item = deps
         .items
-        .describe(caller, Kind::File { digest }, Vec::new());
-    answer(&object(
-        &handles.items.put(item, &label, &form.file).await?,
+        .new_item(caller, ItemKind::File { digest }, Vec::new());
+    json_response(&file_object(
+        &deps.items.put(item, &label, &form.file).await?,
         &label,
     ))
 }
 
-async fn list(handles: Arc<Handles>, taken: Taken) -> Answered {
-    let mut page = Page::of(&taken)?;
-    page.limit.get_or_insert(objects::PAGE_LIMIT);
-    let (page, handles, caller) = (&page, &handles, &taken.caller);
-    let key = handles.tags.key();
+async fn list(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
+    let mut page = PageQuery::from_request(&request)?;
+    page.limit.get_or_insert(objects::MAX_PAGE_SIZE);
+    let (page, deps, caller) = (&page, &deps, &request.caller);
+    let key = deps.tags.key_id();
     let purpose = page.purpose.as_ref().map(|purpose| {
-        handles
-            .tags
+        deps.tags
             .digest(&caller.tenant, blob::hash(purpose.as_bytes()))
     });
-    let ids = |state: &State, window: &Window| match purpose {
-        Some(purpose) => state.tagged_page(&caller.project.id, key, Tag::Purpose(purpose), window),
-        None => state.item_page(&caller.project.id, Class::File, window),
+    let next_ids = |state: &ReplicatedState, window: &PaginationWindow| match purpose {
+        Some(purpose) => state.tagged_page(
+            &caller.project.id,
+            key,
+            FileSearchTag::Purpose(purpose),
+            window,
+        ),
+        None => state.item_page(&caller.project.id, ItemCategory::File, window),
     };
-    let Filters { unused } = query(&taken.head.uri)?;
-    let write = |item: Item| async move {
-        if unused && handles.items.is_in_a_store(&item) {
+    let FileListFilters { unused } = parse_query(&request.http_head.uri)?;
+    let to_object = |item: ProjectItem| async move {
+        if unused && deps.items.is_in_knowledge_base(&item) {
             return Ok(None);
         }
-        let label: File = handles.items.label(&item).await?;
-        let is_wanted = page
+        let label: UploadedFileLabel = deps.items.read_label(&item).await?;
+        let has_purpose = page
             .purpose
             .as_ref()
             .is_none_or(|purpose| *purpose == label.purpose);
-        let mut object = object(&item, &label);
+        let mut object = file_object(&item, &label);
         if unused {
             // So that a client can tell that the filter was understood.
             object["unused"] = true.into();
         }
-        Ok(is_wanted.then_some(object))
+        Ok(has_purpose.then_some(object))
     };
-    page.list(&handles.items, &handles.tags, &taken, FILE, ids, write)
-        .await
+    page.list(
+        &deps.items,
+        &deps.tags,
+        &request,
+        FILE_ID_PREFIX,
+        next_ids,
+        to_object,
+    )
+    .await
 }
 
-async fn show(handles: Arc<Handles>, taken: Taken) -> Answered {
-    let item = named(&handles, &taken)?;
-    answer(&object(&item, &handles.items.label(&item).await?))
+async fn show(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
+    let item = file_from_path(&deps, &request)?;
+    json_response(&file_object(&item, &deps.items.read_label(&item).await?))
 }
 
-async fn download(handles: Arc<Handles>, taken: Taken) -> Answered {
-    let item = named(&handles, &taken)?;
-    let mut response = send(&handles.items, &handles.budget, &taken, &item).await?;
+async fn download(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
+    let item = file_from_path(&deps, &request)?;
+    let mut response = send_content(&deps.items, &deps.budget, &request, &item).await?;
     // The console has this origin, and a proxy may add the key for a browser. No upload may run there.
     for (name, value) in [
         (header::CONTENT_DISPOSITION, "attachment"),
@@ -180,45 +202,55 @@ async fn download(handles: Arc<Handles>, taken: Taken) -> Answered {
     Ok(response)
 }
 
-/// Answers with the content of an item.
-pub async fn send(items: &Arc<Items>, budget: &Budget, taken: &Taken, item: &Item) -> Answered {
-    let mut memory = budget.open(&taken.caller.tenant, &taken.caller.key.id);
-    if item.bytes > WHOLE_BYTES {
-        return send_parts(items, item, memory).await;
+/// Responds with the content of an item.
+pub async fn send_content(
+    items: &Arc<ItemStore>,
+    budget: &ResourceBudget,
+    request: &AuthorizedRequest,
+    item: &ProjectItem,
+) -> HandlerResult {
+    let mut memory = budget.new_reservation(&request.caller.tenant, &request.caller.key.id);
+    if item.bytes > MAX_BUFFERED_DOWNLOAD_BYTES {
+        return stream_parts(items, item, memory).await;
     }
     memory.grow(item.bytes as usize)?;
-    let content = items.content(item).await?;
-    Ok(typed(
+    let content = items.read_content(item).await?;
+    Ok(typed_response(
         "application/octet-stream",
-        charged(content.into(), memory),
+        attach_reservation(content.into(), memory),
     ))
 }
 
-/// If a later part cannot be read, the connection breaks before the announced length.
-async fn send_parts(items: &Arc<Items>, item: &Item, mut memory: Charge) -> Answered {
-    // One part is on its way while the next one is read and opened.
-    memory.grow(3 * PART_BYTES)?;
-    // Storage that is unavailable still gets its own status.
-    items.part(item, 1).await?;
-    let first = (items.clone(), item.clone(), memory, 1);
-    let parts = stream::try_unfold(first, |(items, item, memory, index)| async move {
+/// Streams a large item. If a later part cannot be read, the connection breaks before the announced length.
+async fn stream_parts(
+    items: &Arc<ItemStore>,
+    item: &ProjectItem,
+    mut memory: MemoryReservation,
+) -> HandlerResult {
+    // One part is being sent while the next one is read and decrypted.
+    memory.grow(3 * MAX_ITEM_PART_BYTES)?;
+    // Read the first part before the headers are sent, so that unavailable storage still gets its own HTTP status.
+    items.read_part(item, 1).await?;
+    let initial_state = (items.clone(), item.clone(), memory, 1);
+    let parts = stream::try_unfold(initial_state, |(items, item, memory, index)| async move {
         if index == item.parts {
             return Ok::<_, Error>(None);
         }
-        let part = items.part(&item, index).await?;
+        let part = items.read_part(&item, index).await?;
         Ok(Some((part, (items, item, memory, index + 1))))
     });
-    let mut response = typed("application/octet-stream", Body::from_stream(parts));
+    let mut response = typed_response("application/octet-stream", Body::from_stream(parts));
     response
         .headers_mut()
         .insert(header::CONTENT_LENGTH, item.bytes.into());
     Ok(response)
 }
 
-/// An adapter holds traces of its training file, so it would go with it. That must not happen by accident.
-async fn delete(handles: Arc<Handles>, taken: Taken) -> Answered {
-    let item = named(&handles, &taken)?;
-    if let Some(name) = handles.items.adapter_trained_on(&item) {
+/// Deletes a file, unless an adapter was trained on it. The adapter holds traces of the file, so it would be deleted
+/// too, and that must not happen by accident.
+async fn delete(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
+    let item = file_from_path(&deps, &request)?;
+    if let Some(name) = deps.items.adapter_trained_on(&item) {
         let message = format!(
             "the model `{name}` was trained on this file and holds traces of it; delete that model first"
         );
@@ -227,25 +259,26 @@ async fn delete(handles: Arc<Handles>, taken: Taken) -> Answered {
             message,
         });
     }
-    handles.items.remove(&taken.caller, item.id).await?;
-    objects::deleted(objects::segment(&taken, 1), "file")
+    deps.items.remove(&request.caller, item.id).await?;
+    objects::deleted_response(objects::path_segment(&request, 1), "file")
 }
 
-/// For [`READERS`], a file that no knowledge base has does not exist.
-fn named(handles: &Handles, taken: &Taken) -> Result<Item, Error> {
-    let id = objects::segment(taken, 1);
-    let file = objects::find(&handles.items, taken, FILE, id)?;
-    if taken.caller.may(Operation::Files) || handles.items.is_in_a_store(&file) {
+/// Finds the file that the path names. For keys with only [`DOCUMENT_READ_OPERATIONS`], a file that is in no knowledge
+/// base does not exist.
+fn file_from_path(deps: &FileRouteDeps, request: &AuthorizedRequest) -> Result<ProjectItem, Error> {
+    let id = objects::path_segment(request, 1);
+    let file = objects::find(&deps.items, request, FILE_ID_PREFIX, id)?;
+    if request.caller.is_allowed(ApiOperation::Files) || deps.items.is_in_knowledge_base(&file) {
         return Ok(file);
     }
     Err(Error::UnknownItem { id: id.to_owned() })
 }
 
-fn object(item: &Item, label: &File) -> Value {
+fn file_object(item: &ProjectItem, label: &UploadedFileLabel) -> Value {
     json!({
-        "id": format!("{FILE}{}", item.id), "object": "file", "bytes": item.bytes,
-        "created_at": objects::created(item), "filename": label.name, "purpose": label.purpose,
+        "id": format!("{FILE_ID_PREFIX}{}", item.id), "object": "file", "bytes": item.bytes,
+        "created_at": objects::created_at(item), "filename": label.name, "purpose": label.purpose,
         "status": "processed",
-        "expires_at": label.lifetime_s.map(|seconds| objects::created(item) + seconds),
+        "expires_at": label.lifetime_s.map(|seconds| objects::created_at(item) + seconds),
     })
 }

@@ -4,29 +4,36 @@
 
 use std::sync::Arc;
 
-use izar_gateway::request::Taken;
-use izar_inference::quota::Quotas;
-use izar_state::access::policy::Operation;
+use izar_gateway::request::AuthorizedRequest;
+use izar_inference::quota::QuotaAccounting;
+use izar_state::access::policy::ApiOperation;
 use serde_json::json;
 
-use super::objects::{Answered, answer};
+use super::objects::{HandlerResult, json_response};
 
-pub async fn show(quotas: Arc<Quotas>, Taken { caller, ctx, .. }: Taken) -> Answered {
+pub async fn show(
+    quotas: Arc<QuotaAccounting>,
+    AuthorizedRequest { caller, ctx, .. }: AuthorizedRequest,
+) -> HandlerResult {
     let (key, project) = (&caller.key, &caller.project);
     let (today, _) = quotas.today(&caller);
-    let [own, shared] = quotas.spent(&caller, today.day);
-    // This includes what other keys have used.
-    let shared = Some(shared).filter(|_| caller.check_in(Operation::Usage, &ctx).is_ok());
-    answer(&json!({
-        "object": "key", "id": key.id, "roles": key.roles, "policy": key.policy, "today": own,
-        "project": {"id": project.id, "policy": project.policy, "today": shared},
+    let [key_usage, project_usage] = quotas.usage_on_day(&caller, today.day);
+    // The project's usage includes what other keys have used.
+    let project_usage = Some(project_usage).filter(|_| {
+        caller
+            .check_request_scopes(ApiOperation::Usage, &ctx)
+            .is_ok()
+    });
+    json_response(&json!({
+        "object": "key", "id": key.id, "roles": key.roles, "policy": key.policy, "today": key_usage,
+        "project": {"id": project.id, "policy": project.policy, "today": project_usage},
         "tenant": caller.tenant, "day": today.day.to_string(), "resets_ms": today.span_ms.end,
     }))
 }
 
 /// `GET /user/balance`, which DeepSeek's clients call to test a key. There is no money here, so it only says
 /// whether today's quota has tokens left.
-pub async fn balance(quotas: Arc<Quotas>, taken: Taken) -> Answered {
-    let is_available = quotas.tokens_left(&taken.caller) != Some(0);
-    answer(&json!({"is_available": is_available, "balance_infos": []}))
+pub async fn balance(quotas: Arc<QuotaAccounting>, request: AuthorizedRequest) -> HandlerResult {
+    let is_available = quotas.tokens_left(&request.caller) != Some(0);
+    json_response(&json!({"is_available": is_available, "balance_infos": []}))
 }

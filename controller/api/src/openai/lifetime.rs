@@ -4,26 +4,32 @@ use std::ops::RangeInclusive;
 
 use izar_common::wire::level;
 use izar_inference::error::Error;
-use izar_inference::items::Items;
+use izar_inference::items::ItemStore;
 use serde_json::Value;
 
 /// Up to a hundred years. OpenAI allows 30 days, but records are kept for decades.
-const SECONDS: RangeInclusive<u64> = 1..=100 * 365 * 86_400;
+const LIFETIME_RANGE_S: RangeInclusive<u64> = 1..=100 * 365 * 86_400;
 
-/// Reads the seconds of such a field, if it is there.
-pub fn read(items: &Items, field: &str, given: Option<Value>) -> Result<Option<u64>, Error> {
-    let Some(given) = given.filter(|value| !value.is_null()) else {
+/// Parses an `expires_after` object into seconds, if the client sent one.
+pub fn parse(
+    items: &ItemStore,
+    field: &str,
+    expires_after: Option<Value>,
+) -> Result<Option<u64>, Error> {
+    let Some(expires_after) = expires_after.filter(|value| !value.is_null()) else {
         return Ok(None);
     };
-    let is_anchored = given["anchor"].is_null() || given["anchor"] == "created_at";
-    let seconds = given["seconds"].as_u64().filter(|it| SECONDS.contains(it));
+    let is_anchored = expires_after["anchor"].is_null() || expires_after["anchor"] == "created_at";
+    let seconds = expires_after["seconds"]
+        .as_u64()
+        .filter(|seconds_value| LIFETIME_RANGE_S.contains(seconds_value));
     if !is_anchored || seconds.is_none() {
-        let (least, most) = SECONDS.into_inner();
+        let (min, max) = LIFETIME_RANGE_S.into_inner();
         let message = format!(
-            "`{field}` must have the `anchor` created_at, and `seconds` from {least} to {most}"
+            "`{field}` must have the `anchor` created_at, and `seconds` from {min} to {max}"
         );
         return Err(Error::invalid(field, message));
     }
-    items.check_level(field, level::THIRD)?;
+    items.check_feature_level(field, level::FEATURE_LEVEL_3)?;
     Ok(seconds)
 }

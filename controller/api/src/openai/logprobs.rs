@@ -1,83 +1,89 @@
 //! Log-probabilities of tokens, in OpenAI's two formats: one for chats, one for completions.
 
-use izar_inference::generation::Scored;
+use izar_inference::generation::ScoredToken;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-use super::Kind;
+use super::CompletionKind;
 
 /// OpenAI writes this for a probability of 0, because JSON has no infinity.
-const NEVER: f32 = -9999.0;
+const MIN_LOGPROB: f32 = -9999.0;
 
-/// Writes the tokens of a piece of an answer, or `null` for none.
-pub fn json(kind: Kind, scored: &[Scored]) -> Value {
-    if scored.is_empty() {
+/// Writes the log-probabilities of a piece of an answer, or `null` if it has none.
+pub fn to_json(kind: CompletionKind, scored_tokens: &[ScoredToken]) -> Value {
+    if scored_tokens.is_empty() {
         return Value::Null;
     }
     let value = match kind {
-        Kind::Chat => serde_json::to_value(Chat {
-            content: scored.iter().map(Token::from).collect(),
+        CompletionKind::Chat => serde_json::to_value(ChatLogprobs {
+            content: scored_tokens
+                .iter()
+                .map(TokenWithTopLogprobs::from)
+                .collect(),
             refusal: None,
         }),
-        Kind::Completion => serde_json::to_value(completion(scored)),
+        CompletionKind::Completion => serde_json::to_value(completion_logprobs(scored_tokens)),
     };
     value.expect("strings and finite numbers are JSON")
 }
 
-/// Writes the tokens of a piece as a list, as responses have them.
-pub fn tokens(scored: &[Scored]) -> Value {
-    let tokens: Vec<_> = scored.iter().map(Token::from).collect();
+/// Writes the log-probabilities of a piece as a list, in the format of the Responses API.
+pub fn to_token_list(scored_tokens: &[ScoredToken]) -> Value {
+    let tokens: Vec<_> = scored_tokens
+        .iter()
+        .map(TokenWithTopLogprobs::from)
+        .collect();
     serde_json::to_value(tokens).expect("strings and finite numbers are JSON")
 }
 
 #[derive(Serialize)]
-struct Chat<'a> {
-    content: Vec<Token<'a>>,
+struct ChatLogprobs<'a> {
+    content: Vec<TokenWithTopLogprobs<'a>>,
     refusal: Option<()>,
 }
 
 #[derive(Serialize)]
-struct Token<'a> {
+struct TokenWithTopLogprobs<'a> {
     #[serde(flatten)]
-    token: Named<'a>,
-    top_logprobs: Vec<Named<'a>>,
+    token: TokenLogprobJson<'a>,
+    top_logprobs: Vec<TokenLogprobJson<'a>>,
 }
 
 #[derive(Serialize)]
-struct Named<'a> {
+struct TokenLogprobJson<'a> {
     token: String,
     logprob: f32,
     bytes: &'a [u8],
 }
 
-fn named(bytes: &[u8], logprob: f32) -> Named<'_> {
-    Named {
-        token: text(bytes),
-        logprob: logprob.max(NEVER),
+fn token_logprob(bytes: &[u8], logprob: f32) -> TokenLogprobJson<'_> {
+    TokenLogprobJson {
+        token: token_text(bytes),
+        logprob: logprob.max(MIN_LOGPROB),
         bytes,
     }
 }
 
 /// Converts a token to text. A token can be part of a character; that becomes U+FFFD.
-fn text(bytes: &[u8]) -> String {
+fn token_text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-impl<'a> From<&'a Scored> for Token<'a> {
-    fn from(scored: &'a Scored) -> Self {
+impl<'a> From<&'a ScoredToken> for TokenWithTopLogprobs<'a> {
+    fn from(scored: &'a ScoredToken) -> Self {
         Self {
-            token: named(&scored.token, scored.logprob.unwrap_or(NEVER)),
+            token: token_logprob(&scored.token, scored.logprob.unwrap_or(MIN_LOGPROB)),
             top_logprobs: scored
-                .top
+                .top_logprobs
                 .iter()
-                .map(|(token, logprob)| named(token, *logprob))
+                .map(|(token, logprob)| token_logprob(token, *logprob))
                 .collect(),
         }
     }
 }
 
 #[derive(Serialize)]
-struct Completion {
+struct CompletionLogprobs {
     tokens: Vec<String>,
     /// Null for the first token of a prompt.
     token_logprobs: Vec<Option<f32>>,
@@ -85,23 +91,26 @@ struct Completion {
     text_offset: Vec<usize>,
 }
 
-fn completion(scored: &[Scored]) -> Completion {
-    Completion {
-        tokens: scored.iter().map(|s| text(&s.token)).collect(),
-        token_logprobs: scored.iter().map(|s| Some(s.logprob?.max(NEVER))).collect(),
-        top_logprobs: scored.iter().map(alternatives).collect(),
-        text_offset: scored.iter().map(|s| s.offset).collect(),
+fn completion_logprobs(scored_tokens: &[ScoredToken]) -> CompletionLogprobs {
+    CompletionLogprobs {
+        tokens: scored_tokens.iter().map(|s| token_text(&s.token)).collect(),
+        token_logprobs: scored_tokens
+            .iter()
+            .map(|s| Some(s.logprob?.max(MIN_LOGPROB)))
+            .collect(),
+        top_logprobs: scored_tokens.iter().map(top_logprobs).collect(),
+        text_offset: scored_tokens.iter().map(|s| s.char_offset).collect(),
     }
 }
 
-/// The most probable tokens, and the one that was drawn if it is not among them.
-fn alternatives(scored: &Scored) -> Option<Map<String, Value>> {
+/// The most probable tokens, and the sampled one if it is not among them.
+fn top_logprobs(scored: &ScoredToken) -> Option<Map<String, Value>> {
     let mut map = Map::new();
-    let own = (scored.token.clone(), scored.logprob?);
-    for (token, logprob) in scored.top.iter().chain([&own]) {
+    let sampled = (scored.token.clone(), scored.logprob?);
+    for (token, logprob) in scored.top_logprobs.iter().chain([&sampled]) {
         // Several tokens can have the same text. The first one is the most probable.
-        map.entry(text(token))
-            .or_insert_with(|| Value::from(logprob.max(NEVER)));
+        map.entry(token_text(token))
+            .or_insert_with(|| Value::from(logprob.max(MIN_LOGPROB)));
     }
     Some(map)
 }
@@ -112,20 +121,20 @@ mod tests {
 
     use super::*;
 
-    fn scored() -> Vec<Scored> {
-        let top = vec![(b" b".to_vec(), -0.5), (b" a".to_vec(), f32::NEG_INFINITY)];
-        let half = Scored {
+    fn scored() -> Vec<ScoredToken> {
+        let top_logprobs = vec![(b" b".to_vec(), -0.5), (b" a".to_vec(), f32::NEG_INFINITY)];
+        let half = ScoredToken {
             token: vec![0xc3],
             logprob: Some(-2.0),
-            top: vec![],
-            offset: 2,
+            top_logprobs: vec![],
+            char_offset: 2,
         };
         vec![
-            Scored {
+            ScoredToken {
                 token: b" a".to_vec(),
                 logprob: Some(-1.5),
-                top,
-                offset: 0,
+                top_logprobs,
+                char_offset: 0,
             },
             half,
         ]
@@ -139,8 +148,8 @@ mod tests {
                 {"token": " a", "logprob": -9999.0, "bytes": [32, 97]}]},
             {"token": "\u{fffd}", "logprob": -2.0, "bytes": [195], "top_logprobs": []},
         ], "refusal": null});
-        assert_eq!(json(Kind::Chat, &scored()), expected);
-        assert_eq!(json(Kind::Chat, &[]), Value::Null);
+        assert_eq!(to_json(CompletionKind::Chat, &scored()), expected);
+        assert_eq!(to_json(CompletionKind::Chat, &[]), Value::Null);
     }
 
     #[test]
@@ -149,18 +158,18 @@ mod tests {
             "tokens": [" a", "\u{fffd}"], "token_logprobs": [-1.5, -2.0], "text_offset": [0, 2],
             "top_logprobs": [{" b": -0.5, " a": -9999.0}, {"\u{fffd}": -2.0}],
         });
-        assert_eq!(json(Kind::Completion, &scored()), expected);
+        assert_eq!(to_json(CompletionKind::Completion, &scored()), expected);
     }
 
     #[test]
     fn the_first_token_of_a_prompt_has_no_log_probability() {
-        let first = Scored {
+        let first = ScoredToken {
             token: b"a".to_vec(),
             logprob: None,
-            top: Vec::new(),
-            offset: 0,
+            top_logprobs: Vec::new(),
+            char_offset: 0,
         };
         let expected = json!({"tokens": ["a"], "token_logprobs": [null], "top_logprobs": [null], "text_offset": [0]});
-        assert_eq!(json(Kind::Completion, &[first]), expected);
+        assert_eq!(to_json(CompletionKind::Completion, &[first]), expected);
     }
 }

@@ -3,29 +3,29 @@
 use std::sync::Arc;
 
 use izar_common::id::DeploymentId;
-use izar_inference::auth::Caller;
+use izar_inference::auth::ApiCaller;
 use izar_inference::error::Error;
-use izar_inference::health::Health;
+use izar_inference::health::ControllerHealth;
 use izar_inference::models;
-use izar_inference::models::Models;
-use izar_state::items::{Item, Kind};
-use izar_state::{Config, Deployment};
+use izar_inference::models::ModelResolver;
+use izar_state::items::{ItemKind, ProjectItem};
+use izar_state::{Deployment, ReplicatedConfig};
 use serde::Serialize;
 
-/// What these routes may use.
-pub struct Handles {
-    pub models: Arc<Models>,
-    pub health: Arc<Health>,
+/// The dependencies of the `/v1/models` routes.
+pub struct ModelRouteDeps {
+    pub models: Arc<ModelResolver>,
+    pub health: Arc<ControllerHealth>,
 }
 
 #[derive(Serialize)]
-struct List {
+struct OpenAiModelList {
     object: &'static str,
-    data: Vec<Model>,
+    data: Vec<OpenAiModelObject>,
 }
 
 #[derive(Serialize)]
-pub struct Model {
+pub struct OpenAiModelObject {
     id: String,
     object: &'static str,
     /// When its revision was registered, in Unix seconds.
@@ -42,19 +42,23 @@ pub struct Model {
     /// Whether a language model has a replica that can answer now.
     #[serde(skip_serializing_if = "Option::is_none")]
     ready: Option<bool>,
-    /// What it reads. OpenAI does not have this field.
+    /// The kinds of input that the model accepts. OpenAI does not have this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     input_modalities: Option<&'static [&'static str]>,
 }
 
-fn model(config: &Config, name: &DeploymentId, deployment: &Deployment) -> Option<Model> {
+fn model_object(
+    config: &ReplicatedConfig,
+    name: &DeploymentId,
+    deployment: &Deployment,
+) -> Option<OpenAiModelObject> {
     let revision = config.models.get(&deployment.revision)?;
-    Some(Model {
+    Some(OpenAiModelObject {
         id: name.to_string(),
         object: "model",
         created: revision.registered.ms() / 1000,
         owned_by: "izar",
-        max_model_len: models::context(revision, deployment),
+        max_model_len: models::context_len(revision, deployment),
         parent: None,
         examples: None,
         ready: None,
@@ -62,29 +66,34 @@ fn model(config: &Config, name: &DeploymentId, deployment: &Deployment) -> Optio
     })
 }
 
-/// Like [`model`], given the deployments that are ready.
-fn with_readiness(
-    handles: &Handles,
-    caller: &Caller,
-    config: &Config,
-    ready: &[String],
+/// Like [`model_object`], but also with readiness and input modalities.
+fn model_object_with_readiness(
+    deps: &ModelRouteDeps,
+    caller: &ApiCaller,
+    config: &ReplicatedConfig,
+    ready_deployments: &[String],
     name: &DeploymentId,
     deployment: &Deployment,
-) -> Option<Model> {
+) -> Option<OpenAiModelObject> {
     let manifest = &config.models.get(&deployment.revision)?.manifest;
-    let is_ready = ready.iter().any(|id| id == deployment.id.as_str())
-        || handles.models.is_route_ready(caller, name);
-    Some(Model {
+    let is_ready = ready_deployments
+        .iter()
+        .any(|id| id == deployment.id.as_str())
+        || deps.models.is_route_ready(caller, name);
+    Some(OpenAiModelObject {
         ready: manifest.is_language_model().then_some(is_ready),
-        input_modalities: Some(handles.models.modalities(deployment)),
-        ..model(config, name, deployment)?
+        input_modalities: Some(deps.models.input_modalities(deployment)),
+        ..model_object(config, name, deployment)?
     })
 }
 
 /// The routes that lead only to a hosted model.
-fn hosted(handles: &Handles, caller: &Caller) -> impl Iterator<Item = Model> {
-    let routes = handles.models.listed_hosted(caller).into_iter();
-    routes.map(|(name, model)| Model {
+fn hosted_models(
+    deps: &ModelRouteDeps,
+    caller: &ApiCaller,
+) -> impl Iterator<Item = OpenAiModelObject> {
+    let routes = deps.models.list_hosted_routes(caller).into_iter();
+    routes.map(|(name, model)| OpenAiModelObject {
         id: name.to_string(),
         object: "model",
         created: 0,
@@ -98,8 +107,8 @@ fn hosted(handles: &Handles, caller: &Caller) -> impl Iterator<Item = Model> {
 }
 
 /// Describes an item, if it is an adapter whose base model is deployed.
-pub fn adapter(config: &Config, item: &Item) -> Option<Model> {
-    let Kind::Adapter {
+pub fn adapter_object(config: &ReplicatedConfig, item: &ProjectItem) -> Option<OpenAiModelObject> {
+    let ItemKind::Adapter {
         name,
         base,
         training,
@@ -107,35 +116,41 @@ pub fn adapter(config: &Config, item: &Item) -> Option<Model> {
     else {
         return None;
     };
-    Some(Model {
+    Some(OpenAiModelObject {
         created: item.id.0.ms() / 1000,
         parent: Some(base.clone()),
         examples: training.as_ref().map(|training| training.examples),
-        ..model(config, name, models::look_up(config, base.as_str())?)?
+        ..model_object(
+            config,
+            name,
+            models::find_deployment(config, base.as_str())?,
+        )?
     })
 }
 
 /// Lists every name that the caller can use.
-pub fn list(handles: &Handles, caller: &Caller) -> Vec<u8> {
-    let config = &*handles.models.config();
-    let items = handles.models.adapters(&caller.project.id);
-    let mut adapters: Vec<Model> = items.filter_map(|item| adapter(config, &item)).collect();
+pub fn list(deps: &ModelRouteDeps, caller: &ApiCaller) -> Vec<u8> {
+    let config = &*deps.models.config();
+    let items = deps.models.list_adapters(&caller.project.id);
+    let mut adapters: Vec<OpenAiModelObject> = items
+        .filter_map(|item| adapter_object(config, &item))
+        .collect();
     adapters.retain(|model| {
         model
             .parent
             .iter()
             .all(|base| models::check_scope(config, caller, base.as_str()).is_ok())
     });
-    let ready = handles.health.readiness().deployments;
-    let data = models::listed(config, caller)
+    let ready_deployments = deps.health.readiness().deployments;
+    let data = models::list_deployments(config, caller)
         .into_iter()
         .filter_map(|(name, deployment)| {
-            with_readiness(handles, caller, config, &ready, name, deployment)
+            model_object_with_readiness(deps, caller, config, &ready_deployments, name, deployment)
         })
-        .chain(hosted(handles, caller))
+        .chain(hosted_models(deps, caller))
         .chain(adapters)
         .collect();
-    serde_json::to_vec(&List {
+    serde_json::to_vec(&OpenAiModelList {
         object: "list",
         data,
     })
@@ -143,25 +158,25 @@ pub fn list(handles: &Handles, caller: &Caller) -> Vec<u8> {
 }
 
 /// Describes one deployment, alias, route or adapter.
-pub fn one(handles: &Handles, caller: &Caller, name: &str) -> Result<Vec<u8>, Error> {
-    let config = &*handles.models.config();
-    let adapter = handles
+pub fn show(deps: &ModelRouteDeps, caller: &ApiCaller, name: &str) -> Result<Vec<u8>, Error> {
+    let config = &*deps.models.config();
+    let adapter = deps
         .models
-        .adapter(caller, name)
-        .and_then(|item| adapter(config, &item));
+        .find_adapter(caller, name)
+        .and_then(|item| adapter_object(config, &item));
     let base = adapter.as_ref().and_then(|model| model.parent.as_ref());
     models::check_scope(config, caller, base.map_or(name, DeploymentId::as_str))?;
-    let ready = handles.health.readiness().deployments;
-    let named = name
+    let ready_deployments = deps.health.readiness().deployments;
+    let named_deployment = name
         .parse()
         .ok()
-        .zip(models::described(config, caller, name));
-    let found = named.and_then(|(name, deployment)| {
-        with_readiness(handles, caller, config, &ready, &name, deployment)
+        .zip(models::listed_deployment(config, caller, name));
+    let deployed = named_deployment.and_then(|(name, deployment)| {
+        model_object_with_readiness(deps, caller, config, &ready_deployments, &name, deployment)
     });
     let model = adapter
-        .or(found)
-        .or_else(|| hosted(handles, caller).find(|one| one.id == name))
-        .ok_or_else(|| models::unknown(config, caller, name))?;
+        .or(deployed)
+        .or_else(|| hosted_models(deps, caller).find(|hosted| hosted.id == name))
+        .ok_or_else(|| models::unknown_model_error(config, caller, name))?;
     Ok(serde_json::to_vec(&model).expect("strings and numbers are JSON"))
 }

@@ -1,5 +1,5 @@
-//! `POST /v1/moderations`: what the project's word list and guard make of some texts. No model runs, so it
-//! opens no turn.
+//! `POST /v1/moderations`: checks texts against the project's word list and guard. No model runs, so the request opens
+//! no turn.
 
 use std::sync::Arc;
 
@@ -8,26 +8,26 @@ use axum::http::Response;
 use futures_util::future::try_join_all;
 use izar_common::id::TurnId;
 use izar_gateway::body;
-use izar_gateway::request::Taken;
-use izar_inference::Inference;
+use izar_gateway::request::AuthorizedRequest;
+use izar_inference::InferenceService;
 use izar_inference::error::Error;
-use izar_inference::gate::Moderation;
+use izar_inference::gate::ModerationResult;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use super::objects::{Answered, answer};
-use crate::openapi::{Errors, Route, Shape, note};
+use super::objects::{HandlerResult, json_response};
+use crate::openapi::{JsonShape, RouteDoc, RouteErrorSet, field_doc};
 
-pub const ROUTE: &str = "/v1/moderations";
+pub const MODERATIONS_ROUTE: &str = "/v1/moderations";
 
-/// The most texts of a request. Each is a check of its own, because a guard gives one verdict for a check.
-const INPUTS: usize = 32;
+/// The most texts in a request. Each is checked separately, because a guard gives one verdict for each check.
+const MAX_MODERATION_INPUTS: usize = 32;
 
 /// OpenAI's categories, which typed clients require.
-const CATEGORIES: &str = "harassment harassment/threatening hate hate/threatening illicit illicit/violent \
+const MODERATION_CATEGORIES: &str = "harassment harassment/threatening hate hate/threatening illicit illicit/violent \
     self-harm self-harm/instructions self-harm/intent sexual sexual/minors violence violence/graphic";
 
 #[derive(Deserialize, JsonSchema)]
@@ -42,44 +42,50 @@ struct Part {
 }
 
 /// Describes the route for `/openapi.json`.
-pub fn documented(write_error: fn(&Error) -> Response<Body>) -> Route {
-    let about = "A text, up to 32 texts, or up to 32 text parts that are judged as one.";
-    let example = |reason| {
-        let found = Moderation {
+pub fn route_doc(write_error: fn(&Error) -> Response<Body>) -> RouteDoc {
+    let description = "A text, up to 32 texts, or up to 32 text parts that are judged as one.";
+    let example = |block_reason| {
+        let moderation = ModerationResult {
             checked_by: vec!["word_list", "guard"],
             hits: Vec::new(),
-            reason,
+            block_reason,
         };
-        write(TurnId(1), &[found])
+        response_json(TurnId(1), &[moderation])
     };
     let summary = "Checks texts with the project's word list and guard";
-    Route::get(ROUTE, summary, Errors::Run, write_error)
-        .reads(
-            &Shape::read_by::<Moderate>(),
-            &[note("input", about).required()],
-            json!({"input": "Hello"}),
-        )
-        .answers(vec![example(None), example(Some("…".into()))], &[])
+    RouteDoc::new(
+        MODERATIONS_ROUTE,
+        summary,
+        RouteErrorSet::Inference,
+        write_error,
+    )
+    .post_with_body(
+        &JsonShape::of_type::<Moderate>(),
+        &[field_doc("input", description).required()],
+        json!({"input": "Hello"}),
+    )
+    .json_response(vec![example(None), example(Some("…".into()))], &[])
 }
 
-pub async fn create(inference: Arc<Inference>, taken: Taken) -> Answered {
-    let Moderate { input } = body::parse(&taken.body)?;
-    let texts = read(input.ok_or_else(|| Error::required("input"))?.get())?;
-    let turn = taken.ctx.turn;
+pub async fn create(inference: Arc<InferenceService>, request: AuthorizedRequest) -> HandlerResult {
+    let Moderate { input } = body::parse_json(&request.body)?;
+    let texts = parse_input(input.ok_or_else(|| Error::required("input"))?.get())?;
+    let turn = request.ctx.turn;
     let checks = texts
         .into_iter()
-        .map(|text| inference.moderate(&taken.caller, turn, text));
-    answer(&write(turn, &try_join_all(checks).await?))
+        .map(|text| inference.moderate(&request.caller, turn, text));
+    json_response(&response_json(turn, &try_join_all(checks).await?))
 }
 
-fn read(input: &str) -> Result<Vec<String>, Error> {
+fn parse_input(input: &str) -> Result<Vec<String>, Error> {
     if let Ok(text) = serde_json::from_str(input) {
         return Ok(vec![text]);
     }
-    // Counting takes no memory.
+    // Count the elements first, which allocates no memory.
     let count = serde_json::from_str::<Vec<IgnoredAny>>(input).map_or(0, |items| items.len());
-    if !(1..=INPUTS).contains(&count) {
-        let message = format!("`input` must be a text, or a list of 1 to {INPUTS} texts");
+    if !(1..=MAX_MODERATION_INPUTS).contains(&count) {
+        let message =
+            format!("`input` must be a text, or a list of 1 to {MAX_MODERATION_INPUTS} texts");
         return Err(Error::invalid("input", message));
     }
     serde_json::from_str(input).or_else(|_| {
@@ -91,26 +97,28 @@ fn read(input: &str) -> Result<Vec<String>, Error> {
     })
 }
 
-fn write(turn: TurnId, found: &[Moderation]) -> Value {
-    let results: Vec<_> = found.iter().map(result).collect();
+fn response_json(turn: TurnId, moderations: &[ModerationResult]) -> Value {
+    let results: Vec<_> = moderations.iter().map(result_json).collect();
     json!({"id": format!("modr-{turn}"), "model": "izar-moderation", "results": results})
 }
 
-fn result(found: &Moderation) -> Value {
+fn result_json(moderation: &ModerationResult) -> Value {
     let by_category = |absent: Value, present: Value| -> Value {
-        let usual = CATEGORIES.split(' ').map(|name| (name, absent.clone()));
-        let own = found
+        let standard = MODERATION_CATEGORIES
+            .split(' ')
+            .map(|name| (name, absent.clone()));
+        let flagged = moderation
             .hits
             .iter()
             .map(|hit| (hit.category.as_str(), present.clone()));
-        usual.chain(own).collect()
+        standard.chain(flagged).collect()
     };
     json!({
-        "flagged": !found.hits.is_empty(),
+        "flagged": !moderation.hits.is_empty(),
         "categories": by_category(json!(false), json!(true)),
         "category_scores": by_category(json!(0.0), json!(1.0)),
         "category_applied_input_types": by_category(json!(["text"]), json!(["text"])),
-        "checked_by": found.checked_by,
-        "reason": found.reason,
+        "checked_by": moderation.checked_by,
+        "reason": moderation.block_reason,
     })
 }

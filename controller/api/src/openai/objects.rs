@@ -1,4 +1,4 @@
-//! What the routes for stored objects share: ids, lists in pages, and deletions.
+//! What the routes for stored objects share: ids, cursor pagination, and deletions.
 
 use std::sync::Arc;
 
@@ -8,186 +8,201 @@ use axum::http::Response;
 use axum::routing::{MethodFilter, on};
 use izar_common::id::ItemId;
 use izar_gateway::Gateway;
-use izar_gateway::request::{Endpoint, Taken, query};
-use izar_gateway::response::typed;
+use izar_gateway::request::{ApiEndpoint, AuthorizedRequest, parse_query};
+use izar_gateway::response::typed_response;
 use izar_inference::error::Error;
-use izar_inference::items::{self, Items};
+use izar_inference::items::{self, ItemStore};
 use izar_services::batches;
-use izar_services::file_tags::FileTags;
-use izar_state::State;
-use izar_state::access::policy::Operation;
-use izar_state::items::{Class, Item, Kind, Window};
+use izar_services::file_tags::FileTagger;
+use izar_state::ReplicatedState;
+use izar_state::access::policy::ApiOperation;
+use izar_state::items::{ItemCategory, ItemKind, PaginationWindow, ProjectItem};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::Chat;
+use super::OpenAiChatDialect;
 
-/// What the ids of objects begin with.
-pub const FILE: &str = items::FILE_PREFIX;
-pub const STORE: &str = "vs_";
-pub const BATCH: &str = "vsfb_";
-pub const JOB: &str = "ftjob-";
-pub const EVENT: &str = "ftevent-";
-pub const BATCH_JOB: &str = batches::PREFIX;
+/// The prefixes of object ids.
+pub const FILE_ID_PREFIX: &str = items::FILE_ID_PREFIX;
+pub const STORE_ID_PREFIX: &str = "vs_";
+pub const FILE_BATCH_ID_PREFIX: &str = "vsfb_";
+pub const TUNING_JOB_ID_PREFIX: &str = "ftjob-";
+pub const TUNING_EVENT_ID_PREFIX: &str = "ftevent-";
+pub const BATCH_JOB_ID_PREFIX: &str = batches::BATCH_ID_PREFIX;
 
-/// Who may read the documents of knowledge bases, besides those who may change them.
-pub const READERS: &[Operation] = &[Operation::Documents];
+/// The operations that allow a key to read the documents of knowledge bases, besides the one that allows changes.
+pub const DOCUMENT_READ_OPERATIONS: &[ApiOperation] = &[ApiOperation::Documents];
 
 /// The most objects in a page.
-pub const PAGE_LIMIT: usize = 10_000;
+pub const MAX_PAGE_SIZE: usize = 10_000;
 
-/// How many it has if the client names no limit.
-const USUAL_LIMIT: usize = 20;
+/// The number of objects in a page if the client sets no limit.
+const DEFAULT_PAGE_SIZE: usize = 20;
 
-/// The most files that a filtered list passes over while their tags are being made.
-const UNTAGGED_LIMIT: usize = if cfg!(test) { 256 } else { 100_000 };
+/// The most files that a filtered list skips while their search tags are still being computed.
+const MAX_SKIPPED_UNTAGGED_FILES: usize = if cfg!(test) { 256 } else { 100_000 };
 
 /// The most pairs in `metadata` and `attributes`, and the longest key and value, as in OpenAI's API.
-const PAIRS: usize = 16;
-const KEY_CHARS: usize = 64;
-const VALUE_CHARS: usize = 512;
+const MAX_METADATA_PAIRS: usize = 16;
+const MAX_METADATA_KEY_CHARS: usize = 64;
+const MAX_METADATA_VALUE_CHARS: usize = 512;
 
-pub type Answered = Result<Response<Body>, Error>;
+pub type HandlerResult = Result<Response<Body>, Error>;
 
-/// The query of a list.
+/// The pagination parameters in the URL of a list.
 #[derive(Deserialize)]
-pub struct Page {
+pub struct PageQuery {
     pub limit: Option<usize>,
     pub after: Option<String>,
     before: Option<String>,
-    order: Option<Order>,
+    order: Option<SortOrder>,
     /// Only for files.
     pub purpose: Option<String>,
 }
 
 #[derive(Deserialize, PartialEq)]
 #[serde(rename_all = "lowercase")]
-enum Order {
+enum SortOrder {
     Asc,
     Desc,
 }
 
-/// Adds routes that need the same scope and the same handles.
-pub struct Routes<H> {
+/// Adds routes that need the same scope and the same dependencies.
+pub struct ScopedRouteBuilder<H> {
     pub router: Router<Gateway>,
-    operation: Operation,
-    handles: Arc<H>,
+    operation: ApiOperation,
+    deps: Arc<H>,
 }
 
-impl<H: Send + Sync + 'static> Routes<H> {
-    pub fn new(router: Router<Gateway>, operation: Operation, handles: Arc<H>) -> Self {
+impl<H: Send + Sync + 'static> ScopedRouteBuilder<H> {
+    pub fn new(router: Router<Gateway>, operation: ApiOperation, deps: Arc<H>) -> Self {
         Self {
             router,
             operation,
-            handles,
+            deps,
         }
     }
 
-    pub fn add<F>(self, method: MethodFilter, path: &str, answer: fn(Arc<H>, Taken) -> F) -> Self
-    where
-        F: Future<Output = Answered> + Send + 'static,
-    {
-        self.add_for(method, &[], path, answer)
-    }
-
-    /// Adds a `GET` that keys with one of the `narrower` operations may call too.
-    pub fn read<F>(
+    pub fn add<F>(
         self,
-        narrower: &'static [Operation],
+        method: MethodFilter,
         path: &str,
-        answer: fn(Arc<H>, Taken) -> F,
+        handler: fn(Arc<H>, AuthorizedRequest) -> F,
     ) -> Self
     where
-        F: Future<Output = Answered> + Send + 'static,
+        F: Future<Output = HandlerResult> + Send + 'static,
     {
-        self.add_for(MethodFilter::GET, narrower, path, answer)
+        self.add_with_operations(method, &[], path, handler)
     }
 
-    fn add_for<F>(
+    /// Adds a `GET` route that keys with one of the `narrower_operations` may call too.
+    pub fn add_readable_by<F>(
+        self,
+        narrower_operations: &'static [ApiOperation],
+        path: &str,
+        handler: fn(Arc<H>, AuthorizedRequest) -> F,
+    ) -> Self
+    where
+        F: Future<Output = HandlerResult> + Send + 'static,
+    {
+        self.add_with_operations(MethodFilter::GET, narrower_operations, path, handler)
+    }
+
+    fn add_with_operations<F>(
         mut self,
         method: MethodFilter,
-        narrower: &'static [Operation],
+        narrower_operations: &'static [ApiOperation],
         path: &str,
-        answer: fn(Arc<H>, Taken) -> F,
+        handler: fn(Arc<H>, AuthorizedRequest) -> F,
     ) -> Self
     where
-        F: Future<Output = Answered> + Send + 'static,
+        F: Future<Output = HandlerResult> + Send + 'static,
     {
-        let checked = move |handles, taken: Taken| async move {
-            izar_gateway::misplaced::check(&taken.body)?;
-            answer(handles, taken).await
+        let checked_handler = move |deps, request: AuthorizedRequest| async move {
+            izar_gateway::misplaced_keys::ensure_no_secret(&request.body)?;
+            handler(deps, request).await
         };
-        let endpoint = Endpoint::new(&Chat, self.operation, &self.handles, checked)
-            .also_for(narrower)
-            .counted();
+        let endpoint = ApiEndpoint::new(
+            &OpenAiChatDialect,
+            self.operation,
+            &self.deps,
+            checked_handler,
+        )
+        .also_allowing(narrower_operations)
+        .rate_limited();
         self.router = self.router.route(path, on(method, endpoint));
         self
     }
 
-    /// Adds a route with a large body. `allow` is [`Endpoint::for_uploads`] or its like.
-    pub fn upload<F>(
+    /// Adds a `POST` route with a large body. `allow_large_body` is [`Endpoint::for_uploads`] or a similar method.
+    pub fn add_upload<F>(
         mut self,
         path: &str,
-        allow: fn(Endpoint) -> Endpoint,
-        answer: fn(Arc<H>, Taken) -> F,
+        allow_large_body: fn(ApiEndpoint) -> ApiEndpoint,
+        handler: fn(Arc<H>, AuthorizedRequest) -> F,
     ) -> Self
     where
-        F: Future<Output = Answered> + Send + 'static,
+        F: Future<Output = HandlerResult> + Send + 'static,
     {
-        let endpoint = allow(Endpoint::new(&Chat, self.operation, &self.handles, answer).counted());
+        let endpoint = allow_large_body(
+            ApiEndpoint::new(&OpenAiChatDialect, self.operation, &self.deps, handler)
+                .rate_limited(),
+        );
         self.router = self.router.route(path, on(MethodFilter::POST, endpoint));
         self
     }
 }
 
-impl Page {
-    pub fn of(taken: &Taken) -> Result<Self, Error> {
-        let page: Self = query(&taken.head.uri)?;
+impl PageQuery {
+    pub fn from_request(request: &AuthorizedRequest) -> Result<Self, Error> {
+        let page: Self = parse_query(&request.http_head.uri)?;
         if page
             .limit
-            .is_some_and(|limit| !(1..=PAGE_LIMIT).contains(&limit))
+            .is_some_and(|limit| !(1..=MAX_PAGE_SIZE).contains(&limit))
         {
             return Err(Error::invalid(
                 "limit",
-                format!("`limit` must be from 1 to {PAGE_LIMIT}"),
+                format!("`limit` must be from 1 to {MAX_PAGE_SIZE}"),
             ));
         }
         Ok(page)
     }
 
-    /// Lists items of the caller's project, which `ids` finds page by page. `write` returns nothing for
-    /// those that are filtered out.
+    /// Lists items of the caller's project, which `next_ids` finds page by page. `to_objects` returns nothing for items
+    /// that are filtered out.
     ///
     /// The object that `after` names need not exist any more: clients often delete while they list.
     pub async fn list<F, T>(
         &self,
-        items: &Items,
-        tags: &FileTags,
-        taken: &Taken,
+        items: &ItemStore,
+        tags: &FileTagger,
+        request: &AuthorizedRequest,
         prefix: &str,
-        ids: impl Fn(&State, &Window) -> Vec<ItemId>,
-        write: impl Fn(Item) -> F,
-    ) -> Answered
+        next_ids: impl Fn(&ReplicatedState, &PaginationWindow) -> Vec<ItemId>,
+        to_objects: impl Fn(ProjectItem) -> F,
+    ) -> HandlerResult
     where
         F: Future<Output = Result<T, Error>>,
         T: IntoIterator<Item = Value>,
     {
-        let [above, below] = self.bounds(prefix, |digits| digits.parse().ok())?;
-        let mut window = Window {
+        let [above, below] = self.cursor_bounds(prefix, |digits| digits.parse().ok())?;
+        let mut window = PaginationWindow {
             above,
             below,
-            is_descending: self.reads_descending(),
+            is_descending: self.is_scan_descending(),
         };
 
-        let limit = self.limit.unwrap_or(USUAL_LIMIT);
-        let project = &taken.caller.project.id;
+        let limit = self.limit.unwrap_or(DEFAULT_PAGE_SIZE);
+        let project = &request.caller.project.id;
         let mut data = Vec::new();
         let mut examined = 0;
         'pages: loop {
-            if examined >= UNTAGGED_LIMIT + data.len() && tags.are_pending(project, &window) {
+            if examined >= MAX_SKIPPED_UNTAGGED_FILES + data.len()
+                && tags.has_pending_tags(project, &window)
+            {
                 return Err(Error::Indexing);
             }
-            let page = items.page(&window, &ids);
+            let page = items.list_ids(&window, &next_ids);
             if !window.advance(&page) {
                 break;
             }
@@ -196,7 +211,7 @@ impl Page {
                 let Ok(item) = items.find(project, id, |_| true) else {
                     continue;
                 };
-                match write(item).await {
+                match to_objects(item).await {
                     Ok(objects) => data.extend(objects),
                     Err(Error::UnknownItem { .. }) => {}
                     Err(error) => return Err(error),
@@ -207,64 +222,67 @@ impl Page {
             }
             tokio::task::yield_now().await;
         }
-        self.answer(data)
+        self.page_response(data)
     }
 
-    /// Lists objects that are all in memory, oldest first. `position` orders ids without their prefix.
-    pub fn select<K: Ord>(
+    /// Paginates objects that are all in memory, oldest first. `sort_key` orders ids without their prefix.
+    pub fn paginate<K: Ord>(
         &self,
-        mut all: Vec<Value>,
+        mut objects: Vec<Value>,
         prefix: &str,
-        position: impl Fn(&str) -> Option<K>,
-    ) -> Answered {
-        let [above, below] = self.bounds(prefix, &position)?;
-        all.retain(|object| {
-            let at = object["id"]
+        sort_key: impl Fn(&str) -> Option<K>,
+    ) -> HandlerResult {
+        let [above, below] = self.cursor_bounds(prefix, &sort_key)?;
+        objects.retain(|object| {
+            let key = object["id"]
                 .as_str()
-                .and_then(|id| position(id.strip_prefix(prefix)?));
-            at > above && (below.is_none() || at < below)
+                .and_then(|id| sort_key(id.strip_prefix(prefix)?));
+            key > above && (below.is_none() || key < below)
         });
-        if self.reads_descending() {
-            all.reverse();
+        if self.is_scan_descending() {
+            objects.reverse();
         }
-        self.answer(all)
+        self.page_response(objects)
     }
 
-    /// Reads the cursors, and returns the lower one first.
-    fn bounds<K>(
+    /// Parses the cursors, and returns the lower one first.
+    fn cursor_bounds<K>(
         &self,
         prefix: &str,
-        position: impl Fn(&str) -> Option<K>,
+        sort_key: impl Fn(&str) -> Option<K>,
     ) -> Result<[Option<K>; 2], Error> {
-        let read = |field, cursor: &Option<String>| {
+        let parse_cursor = |field, cursor: &Option<String>| {
             let Some(id) = cursor else { return Ok(None) };
-            let at = id.strip_prefix(prefix).and_then(&position);
-            at.map(Some).ok_or_else(|| {
+            let key = id.strip_prefix(prefix).and_then(&sort_key);
+            key.map(Some).ok_or_else(|| {
                 Error::invalid(
                     field,
                     format!("`{field}` must be an id from this list, such as `{prefix}…`"),
                 )
             })
         };
-        let (after, before) = (read("after", &self.after)?, read("before", &self.before)?);
+        let (after, before) = (
+            parse_cursor("after", &self.after)?,
+            parse_cursor("before", &self.before)?,
+        );
         Ok(match self.order {
-            Some(Order::Asc) => [after, before],
+            Some(SortOrder::Asc) => [after, before],
             _ => [before, after],
         })
     }
 
-    /// A page before a cursor is filled from there.
+    /// Whether the page ends at a `before` cursor. Such a page is filled backwards from the cursor.
     fn is_backwards(&self) -> bool {
         self.before.is_some() && self.after.is_none()
     }
 
-    fn reads_descending(&self) -> bool {
-        (self.order == Some(Order::Asc)) == self.is_backwards()
+    fn is_scan_descending(&self) -> bool {
+        (self.order == Some(SortOrder::Asc)) == self.is_backwards()
     }
 
     /// Makes a page of objects in the order in which they were read.
-    fn answer(&self, mut data: Vec<Value>) -> Answered {
-        let limit = self.limit.unwrap_or(USUAL_LIMIT);
+    fn page_response(&self, mut data: Vec<Value>) -> HandlerResult {
+        let limit = self.limit.unwrap_or(DEFAULT_PAGE_SIZE);
         let has_more = data.len() > limit;
         data.truncate(limit);
         if self.is_backwards() {
@@ -272,19 +290,22 @@ impl Page {
         }
         let [first, last] =
             [data.first(), data.last()].map(|object| object.map(|object| object["id"].clone()));
-        answer(
+        json_response(
             &json!({"object": "list", "data": data, "first_id": first, "last_id": last, "has_more": has_more}),
         )
     }
 }
 
-/// Finds all items of a class, for [`Page::list`].
-pub fn all(taken: &Taken, class: Class) -> impl Fn(&State, &Window) -> Vec<ItemId> {
-    move |state, window| state.item_page(&taken.caller.project.id, class, window)
+/// Finds the ids of all items of a category, for [`PageQuery::list`].
+pub fn ids_in_category(
+    request: &AuthorizedRequest,
+    category: ItemCategory,
+) -> impl Fn(&ReplicatedState, &PaginationWindow) -> Vec<ItemId> {
+    move |state, window| state.item_page(&request.caller.project.id, category, window)
 }
 
-/// Reads the id of an object.
-pub fn id(prefix: &str, text: &str) -> Result<ItemId, Error> {
+/// Parses the id of an object.
+pub fn parse_id(prefix: &str, text: &str) -> Result<ItemId, Error> {
     let id = text
         .strip_prefix(prefix)
         .and_then(|digits| digits.parse().ok());
@@ -294,58 +315,68 @@ pub fn id(prefix: &str, text: &str) -> Result<ItemId, Error> {
 }
 
 /// Finds an object of the caller's project.
-pub fn find(items: &Items, taken: &Taken, prefix: &str, text: &str) -> Result<Item, Error> {
-    let is_wanted = |kind: &Kind| match kind {
-        Kind::File { .. } => prefix == FILE,
-        Kind::Store => prefix == STORE,
-        Kind::Batch => prefix == BATCH,
-        Kind::Job => prefix == JOB,
-        Kind::BatchJob => prefix == BATCH_JOB,
+pub fn find(
+    items: &ItemStore,
+    request: &AuthorizedRequest,
+    prefix: &str,
+    text: &str,
+) -> Result<ProjectItem, Error> {
+    let matches_prefix = |kind: &ItemKind| match kind {
+        ItemKind::File { .. } => prefix == FILE_ID_PREFIX,
+        ItemKind::Store => prefix == STORE_ID_PREFIX,
+        ItemKind::Batch => prefix == FILE_BATCH_ID_PREFIX,
+        ItemKind::Job => prefix == TUNING_JOB_ID_PREFIX,
+        ItemKind::BatchJob => prefix == BATCH_JOB_ID_PREFIX,
         _ => false,
     };
-    let found = items.find(&taken.caller.project.id, id(prefix, text)?, is_wanted);
+    let found = items.find(
+        &request.caller.project.id,
+        parse_id(prefix, text)?,
+        matches_prefix,
+    );
     found.map_err(|_| Error::UnknownItem {
         id: text.to_owned(),
     })
 }
 
-/// A part of the path. The one after `/v1/` has the number 0.
-pub fn segment(taken: &Taken, number: usize) -> &str {
-    taken
-        .head
+/// A segment of the request's path. The one after `/v1/` has the index 0.
+pub fn path_segment(request: &AuthorizedRequest, index: usize) -> &str {
+    request
+        .http_head
         .uri
         .path()
         .split('/')
-        .nth(2 + number)
+        .nth(2 + index)
         .unwrap_or_default()
 }
 
 /// When an item was created, in Unix seconds.
-pub fn created(item: &Item) -> u64 {
+pub fn created_at(item: &ProjectItem) -> u64 {
     item.id.0.ms() / 1000
 }
 
 /// Checks the size of `metadata` or `attributes`, given each value as text.
-pub fn check_pairs<'a>(
+pub fn check_metadata_limits<'a>(
     field: &str,
     pairs: impl ExactSizeIterator<Item = (&'a String, &'a str)>,
 ) -> Result<(), Error> {
     let is_short = |(key, value): (&String, &str)| {
-        key.chars().count() <= KEY_CHARS && value.chars().count() <= VALUE_CHARS
+        key.chars().count() <= MAX_METADATA_KEY_CHARS
+            && value.chars().count() <= MAX_METADATA_VALUE_CHARS
     };
-    if pairs.len() <= PAIRS && pairs.into_iter().all(is_short) {
+    if pairs.len() <= MAX_METADATA_PAIRS && pairs.into_iter().all(is_short) {
         return Ok(());
     }
     let message = format!(
-        "`{field}` can have {PAIRS} keys of up to {KEY_CHARS} characters, with values of up to {VALUE_CHARS}"
+        "`{field}` can have {MAX_METADATA_PAIRS} keys of up to {MAX_METADATA_KEY_CHARS} characters, with values of up to {MAX_METADATA_VALUE_CHARS}"
     );
     Err(Error::invalid(field, message))
 }
 
-pub fn deleted(id: &str, object: &str) -> Answered {
-    answer(&json!({"id": id, "object": object, "deleted": true}))
+pub fn deleted_response(id: &str, object: &str) -> HandlerResult {
+    json_response(&json!({"id": id, "object": object, "deleted": true}))
 }
 
-pub fn answer(object: &Value) -> Answered {
-    Ok(typed("application/json", object.to_string()))
+pub fn json_response(object: &Value) -> HandlerResult {
+    Ok(typed_response("application/json", object.to_string()))
 }

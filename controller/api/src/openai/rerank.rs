@@ -10,39 +10,43 @@ use std::fmt;
 use axum::body::Body;
 use axum::http::Response;
 use izar_gateway::body;
-use izar_gateway::request::vectors::Asked;
-use izar_inference::admit::inputs::{Inputs, Prompting, Shares};
+use izar_gateway::request::vectors::VectorRequest;
+use izar_inference::admit::embedding_inputs::{
+    EmbeddingPrefix, EmbeddingRequest, RerankTokenLimits,
+};
 use izar_inference::error::Error;
 use izar_inference::input::Prompt;
-use izar_inference::models::Wanted;
-use izar_inference::output::Head;
+use izar_inference::models::ModelTask;
+use izar_inference::output::AnswerMetadata;
 use schemars::JsonSchema;
 use serde::de::{self, Deserialize, Deserializer, MapAccess, Visitor};
 use serde::{Deserialize as FromJson, Serialize};
 use serde_json::{Value, json};
 
-use super::embeddings::{Usage, cut, model};
-use super::values::Whole;
-use crate::openapi::{ANY, Errors, Limit, Note, Route, Shape, note};
-use crate::user_field::UserField;
+use super::embeddings::{EmbeddingUsageOut, read_truncation, require_model};
+use super::values::JsonInteger;
+use crate::openapi::{
+    FieldConstraint, FieldDoc, JsonShape, NO_UPPER_LIMIT, RouteDoc, RouteErrorSet, field_doc,
+};
+use crate::user_field::EndUserField;
 
 /// The most documents of a request, as Cohere recommends.
-pub const DOCUMENTS: usize = 1000;
+pub const MAX_RERANK_DOCUMENTS: usize = 1000;
 
 /// What the model reads in place of a blank document, so that the others keep their indexes.
-const BLANK: &str = "-";
+const BLANK_DOCUMENT_PLACEHOLDER: &str = "-";
 
 /// The schema skips the fields of other servers that are only read to refuse them.
 #[derive(Debug, FromJson, JsonSchema)]
 struct Fields {
     model: Option<String>,
-    query: Option<TextIn>,
-    documents: Option<Vec<TextIn>>,
+    query: Option<RerankText>,
+    documents: Option<Vec<RerankText>>,
     instruction: Option<String>,
-    top_n: Option<Whole>,
+    top_n: Option<JsonInteger>,
     return_documents: Option<bool>,
-    truncate_prompt_tokens: Option<Whole>,
-    user: Option<UserField>,
+    truncate_prompt_tokens: Option<JsonInteger>,
+    user: Option<EndUserField>,
     max_tokens_per_doc: Option<usize>,
     max_tokens_per_query: Option<usize>,
     #[schemars(skip)]
@@ -61,56 +65,57 @@ struct Fields {
 /// A text, or an object with the text.
 #[derive(Debug, JsonSchema)]
 #[schemars(schema_with = "crate::openapi::object_or::<String>")]
-struct TextIn(Option<String>);
+struct RerankText(Option<String>);
 
-impl<'de> Deserialize<'de> for TextIn {
+impl<'de> Deserialize<'de> for RerankText {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(FromJson)]
-        struct Object {
+        struct TextObject {
             text: Option<String>,
         }
-        struct Either;
-        impl<'de> Visitor<'de> for Either {
-            type Value = TextIn;
+        struct RerankTextVisitor;
+        impl<'de> Visitor<'de> for RerankTextVisitor {
+            type Value = RerankText;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a string or an object with `text`")
             }
-            fn visit_str<E: de::Error>(self, text: &str) -> Result<TextIn, E> {
-                Ok(TextIn(Some(text.to_owned())))
+            fn visit_str<E: de::Error>(self, text: &str) -> Result<RerankText, E> {
+                Ok(RerankText(Some(text.to_owned())))
             }
-            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<TextIn, A::Error> {
-                let object = Object::deserialize(de::value::MapAccessDeserializer::new(map))?;
-                Ok(TextIn(object.text))
+            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<RerankText, A::Error> {
+                let object = TextObject::deserialize(de::value::MapAccessDeserializer::new(map))?;
+                Ok(RerankText(object.text))
             }
         }
-        deserializer.deserialize_any(Either)
+        deserializer.deserialize_any(RerankTextVisitor)
     }
 }
 
 /// Reads a request.
-pub fn parse(json: &[u8]) -> Result<Asked, Error> {
-    let fields: Fields = body::parse(json)?;
-    let user = fields.user.and_then(UserField::user);
-    check_fixed(&fields)?;
-    let query = text(fields.query, "query")?;
+pub fn parse(json: &[u8]) -> Result<VectorRequest, Error> {
+    let fields: Fields = body::parse_json(json)?;
+    let user = fields.user.and_then(EndUserField::name_hash);
+    check_supported(&fields)?;
+    let query = required_text(fields.query, "query")?;
     if query.is_empty() {
         return Err(Error::invalid("query", "`query` is empty"));
     }
     let documents = fields.documents.unwrap_or_default();
-    if !(1..=DOCUMENTS).contains(&documents.len()) {
+    if !(1..=MAX_RERANK_DOCUMENTS).contains(&documents.len()) {
         let count = documents.len();
-        let message = format!("`documents` has {count} documents; it must have 1 to {DOCUMENTS}");
+        let message =
+            format!("`documents` has {count} documents; it must have 1 to {MAX_RERANK_DOCUMENTS}");
         return Err(Error::invalid("documents", message));
     }
     let documents = documents.into_iter().enumerate();
     let documents: Vec<String> = documents
-        .map(|(at, document)| text(Some(document), &field(at + 1)))
+        .map(|(at, document)| required_text(Some(document), &input_field_name(at + 1)))
         .collect::<Result<_, _>>()?;
-    let most = match fields.top_n {
+    let top_n = match fields.top_n {
         // vLLM's default is 0, which stands for all of them.
-        None | Some(Whole(0)) => usize::MAX,
-        Some(Whole(most)) => usize::try_from(most).map_err(|_| {
-            let message = format!("`top_n` is {most}; it must be at least 1, or 0 for all");
+        None | Some(JsonInteger(0)) => usize::MAX,
+        Some(JsonInteger(top_n)) => usize::try_from(top_n).map_err(|_| {
+            let message = format!("`top_n` is {top_n}; it must be at least 1, or 0 for all");
             Error::invalid("top_n", message)
         })?,
     };
@@ -118,35 +123,38 @@ pub fn parse(json: &[u8]) -> Result<Asked, Error> {
         .iter()
         .map(|text| text.trim().is_empty())
         .collect();
-    let read = documents
-        .iter()
-        .zip(&blanks)
-        .map(|(text, is_blank)| if *is_blank { BLANK } else { text });
-    let texts = std::iter::once(&*query).chain(read);
-    let inputs = Inputs {
-        model: model(fields.model)?,
-        wanted: Wanted::Rankings,
+    let model_texts = documents.iter().zip(&blanks).map(|(text, is_blank)| {
+        if *is_blank {
+            BLANK_DOCUMENT_PLACEHOLDER
+        } else {
+            text
+        }
+    });
+    let texts = std::iter::once(&*query).chain(model_texts);
+    let inputs = EmbeddingRequest {
+        model_name: require_model(fields.model)?,
+        task: ModelTask::Rankings,
         texts: texts.map(|text| Prompt::Text(text.to_owned())).collect(),
-        queries: 1,
-        field: Box::new(field),
-        cut: cut(fields.truncate_prompt_tokens)?,
+        query_count: 1,
+        field_of: Box::new(input_field_name),
+        truncation: read_truncation(fields.truncate_prompt_tokens)?,
         dimensions: None,
-        prompting: fields
+        prefix: fields
             .instruction
-            .map_or(Prompting::Default, Prompting::Instruction),
+            .map_or(EmbeddingPrefix::Default, EmbeddingPrefix::Instruction),
         // vLLM's default is 0, which stands for no limit.
-        shares: Shares {
-            query: fields.max_tokens_per_query.filter(|most| *most > 0),
-            document: fields.max_tokens_per_doc.filter(|most| *most > 0),
+        pools: RerankTokenLimits {
+            query: fields.max_tokens_per_query.filter(|top_n| *top_n > 0),
+            document: fields.max_tokens_per_doc.filter(|top_n| *top_n > 0),
         },
     };
     let documents = match fields.return_documents {
         Some(false) => Vec::new(),
         _ => documents,
     };
-    let write = Box::new(move |head: &Head, vectors: Vec<_>| {
-        let mut scores = scores(&vectors, blanks.len());
-        // A blank document answers nothing, whatever the model makes of its stand-in.
+    let write = Box::new(move |metadata: &AnswerMetadata, vectors: Vec<_>| {
+        let mut scores = compute_scores(&vectors, blanks.len());
+        // A blank document is never relevant, whatever score the model gives its placeholder.
         let lowest = scores.iter().copied().fold(0.0, f64::min);
         for (score, _) in scores
             .iter_mut()
@@ -155,83 +163,91 @@ pub fn parse(json: &[u8]) -> Result<Asked, Error> {
         {
             *score = lowest;
         }
-        write(head, scores, documents, most)
+        write_response(metadata, scores, documents, top_n)
     });
-    Ok(Asked {
+    Ok(VectorRequest {
         inputs,
-        write,
+        write_response: write,
         user,
     })
 }
 
 /// What the fields mean, for `/openapi.json`.
-const NOTES: &[Note] = &[
-    note("model", "A cross-encoder, or a model for embeddings.")
-        .within(&[Limit::Length(1, ANY)])
+const RERANK_FIELD_DOCS: &[FieldDoc] = &[
+    field_doc("model", "A cross-encoder, or a model for embeddings.")
+        .constrained(&[FieldConstraint::StringLength(1, NO_UPPER_LIMIT)])
         .required(),
-    note("query", "What the documents are compared with.").required(),
-    note("documents", "Texts, or objects with `text`.")
-        .within(&[Limit::Count(1, DOCUMENTS)])
+    field_doc("query", "What the documents are compared with.").required(),
+    field_doc("documents", "Texts, or objects with `text`.")
+        .constrained(&[FieldConstraint::ItemCount(1, MAX_RERANK_DOCUMENTS)])
         .required(),
-    note(
+    field_doc(
         "instruction",
         "What makes a document relevant, for rerankers that take instructions.",
     ),
-    note("top_n", "Return only this many documents; 0 means all."),
-    note("return_documents", "Repeat the texts in the answer."),
+    field_doc("top_n", "Return only this many documents; 0 means all."),
+    field_doc("return_documents", "Repeat the texts in the answer."),
 ];
 
 /// Describes one of the routes for `/openapi.json`.
-pub fn documented(path: &'static str, write_error: fn(&Error) -> Response<Body>) -> Route {
+pub fn route_doc(path: &'static str, write_error: fn(&Error) -> Response<Body>) -> RouteDoc {
     let result =
         json!({"index": 1, "document": {"text": "Paris is in France."}, "relevance_score": 0.75});
     let usage = json!({"prompt_tokens": 17, "total_tokens": 17});
-    let answer = json!({"id": "rerank-1", "model": "all-minilm-l6-v2", "usage": usage, "results": [result], "meta": {"tokens": {"input_tokens": 17}}});
+    let response = json!({"id": "rerank-1", "model": "all-minilm-l6-v2", "usage": usage, "results": [result], "meta": {"tokens": {"input_tokens": 17}}});
     let summary = "Sorts documents by how well they match a query";
     let documents = ["Cats sleep all day.", "Paris is in France."];
-    Route::get(path, summary, Errors::Run, write_error)
-        .reads(
-            &Shape::read_by::<Fields>(),
-            NOTES,
+    RouteDoc::new(path, summary, RouteErrorSet::Inference, write_error)
+        .post_with_body(
+            &JsonShape::of_type::<Fields>(),
+            RERANK_FIELD_DOCS,
             json!({"model": "all-minilm-l6-v2", "query": "What is the capital of France?", "documents": documents}),
         )
-        .answers(vec![answer], &[])
+        .json_response(vec![response], &[])
 }
 
-/// The field of an input: first the query, then the documents.
-fn field(at: usize) -> String {
-    match at {
+/// The request field that an input came from: first the query, then the documents.
+fn input_field_name(index: usize) -> String {
+    match index {
         0 => "query".to_owned(),
-        at => format!("documents[{}]", at - 1),
+        index => format!("documents[{}]", index - 1),
     }
 }
 
 /// Refuses what would change the ranking in a way that Izar does not support.
-fn check_fixed(fields: &Fields) -> Result<(), Error> {
-    let cut = "to cut long documents, send `max_tokens_per_doc`";
-    let raw = "scores are never raw logits";
-    let by_text = |fields: &Vec<String>| fields.iter().all(|field| field == "text");
-    let fixed = [
+fn check_supported(fields: &Fields) -> Result<(), Error> {
+    let chunks_hint = "to cut long documents, send `max_tokens_per_doc`";
+    let raw_scores_hint = "scores are never raw logits";
+    let is_only_text = |fields: &Vec<String>| fields.iter().all(|field| field == "text");
+    let checks = [
         (
             "truncation_side",
             matches!(fields.truncation_side.as_deref(), None | Some("right")),
             "texts are cut at their end",
         ),
-        ("use_activation", fields.use_activation != Some(false), raw),
-        ("raw_scores", fields.raw_scores != Some(true), raw),
+        (
+            "use_activation",
+            fields.use_activation != Some(false),
+            raw_scores_hint,
+        ),
+        (
+            "raw_scores",
+            fields.raw_scores != Some(true),
+            raw_scores_hint,
+        ),
         ("top_k", fields.top_k.is_none(), "use `top_n`"),
         (
             "max_chunks_per_doc",
             fields.max_chunks_per_doc.is_none(),
-            cut,
+            chunks_hint,
         ),
         (
             "rank_fields",
-            fields.rank_fields.as_ref().is_none_or(by_text),
+            fields.rank_fields.as_ref().is_none_or(is_only_text),
             "documents are ranked by `text`",
         ),
     ];
-    match fixed.iter().find(|(_, supported, _)| !supported) {
+    match checks.iter().find(|(_, supported, _)| !supported) {
         None => Ok(()),
         Some((field, _, detail)) => Err(Error::Unsupported {
             field: (*field).to_owned(),
@@ -240,10 +256,10 @@ fn check_fixed(fields: &Fields) -> Result<(), Error> {
     }
 }
 
-fn text(given: Option<TextIn>, field: &str) -> Result<String, Error> {
-    match given {
-        Some(TextIn(Some(text))) => Ok(text),
-        Some(TextIn(None)) => Err(Error::invalid(
+fn required_text(value: Option<RerankText>, field: &str) -> Result<String, Error> {
+    match value {
+        Some(RerankText(Some(text))) => Ok(text),
+        Some(RerankText(None)) => Err(Error::invalid(
             field,
             format!("`{field}` has no `text`; only texts can be ranked"),
         )),
@@ -252,60 +268,65 @@ fn text(given: Option<TextIn>, field: &str) -> Result<String, Error> {
 }
 
 #[derive(Serialize)]
-struct Ranking<'a> {
+struct RerankResponse<'a> {
     id: String,
     model: &'a str,
-    usage: Usage,
-    results: Vec<Ranked>,
+    usage: EmbeddingUsageOut,
+    results: Vec<RerankResult>,
     /// Cohere's clients require it.
     meta: Value,
 }
 
 #[derive(Serialize)]
-struct Ranked {
+struct RerankResult {
     index: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
-    document: Option<Document>,
+    document: Option<RerankResultDocument>,
     relevance_score: f64,
 }
 
 #[derive(Serialize)]
-struct Document {
+struct RerankResultDocument {
     text: String,
 }
 
 /// Writes the ranking, best first; equal scores keep their order. `documents` is empty if the client
 /// does not want their texts.
-fn write(head: &Head, scores: Vec<f64>, mut documents: Vec<String>, most: usize) -> Vec<u8> {
+fn write_response(
+    metadata: &AnswerMetadata,
+    scores: Vec<f64>,
+    mut documents: Vec<String>,
+    top_n: usize,
+) -> Vec<u8> {
     let mut ranked: Vec<_> = scores.into_iter().enumerate().collect();
     ranked.sort_by(|(_, a), (_, b)| b.partial_cmp(a).unwrap_or(Ordering::Equal));
-    let ranked = ranked.into_iter().take(most);
-    let ranked = ranked.map(|(index, relevance_score)| Ranked {
+    let ranked = ranked.into_iter().take(top_n);
+    let ranked = ranked.map(|(index, relevance_score)| RerankResult {
         index,
-        document: documents.get_mut(index).map(|text| Document {
+        document: documents.get_mut(index).map(|text| RerankResultDocument {
             text: std::mem::take(text),
         }),
         relevance_score,
     });
-    let ranking = Ranking {
-        id: format!("rerank-{}", head.turn),
-        model: head.model.as_str(),
-        usage: Usage::of(head),
+    let response = RerankResponse {
+        id: format!("rerank-{}", metadata.turn),
+        model: metadata.model.as_str(),
+        usage: EmbeddingUsageOut::from_metadata(metadata),
         results: ranked.collect(),
-        meta: json!({"tokens": {"input_tokens": head.prompt_tokens}}),
+        meta: json!({"tokens": {"input_tokens": metadata.prompt_tokens}}),
     };
-    serde_json::to_vec(&ranking).expect("strings and numbers are JSON")
+    serde_json::to_vec(&response).expect("strings and numbers are JSON")
 }
 
 /// Scores `count` documents. A model for embeddings returns the vectors of the queries before theirs: one for
 /// all, or one for each. A cross-encoder returns only one logit for each document.
-pub fn scores(vectors: &[Vec<f32>], count: usize) -> Vec<f64> {
+pub fn compute_scores(vectors: &[Vec<f32>], count: usize) -> Vec<f64> {
     match vectors.split_at(vectors.len().saturating_sub(count)) {
         ([], logits) => logits.iter().flatten().copied().map(sigmoid).collect(),
         (queries, documents) => {
             let pairs = queries.iter().cycle().zip(documents);
             pairs
-                .map(|(query, document)| cosine(query, document))
+                .map(|(query, document)| cosine_similarity(query, document))
                 .collect()
         }
     }
@@ -316,14 +337,14 @@ fn sigmoid(logit: f32) -> f64 {
 }
 
 /// The cosine of the angle between two vectors, -1 to 1; 0 if one of them has no length.
-fn cosine(a: &[f32], b: &[f32]) -> f64 {
-    let product = |a: &[f32], b: &[f32]| -> f64 {
+fn cosine_similarity(a: &[f32], b: &[f32]) -> f64 {
+    let dot = |a: &[f32], b: &[f32]| -> f64 {
         let pairs = a.iter().zip(b);
         pairs.map(|(a, b)| f64::from(*a) * f64::from(*b)).sum()
     };
-    let lengths = (product(a, a) * product(b, b)).sqrt();
-    match lengths > 0.0 {
-        true => (product(a, b) / lengths).clamp(-1.0, 1.0),
+    let norm_product = (dot(a, a) * dot(b, b)).sqrt();
+    match norm_product > 0.0 {
+        true => (dot(a, b) / norm_product).clamp(-1.0, 1.0),
         false => 0.0,
     }
 }
@@ -335,7 +356,7 @@ mod tests {
     use super::super::embeddings::tests::head;
     use super::*;
 
-    fn read(more: Value) -> Result<Asked, Error> {
+    fn read(more: Value) -> Result<VectorRequest, Error> {
         let mut body = json!({"model": "m", "query": "q", "documents": ["a", {"text": "b"}, "c"]});
         let fields = body.as_object_mut().unwrap();
         fields.extend(more.as_object().unwrap().clone());
@@ -345,7 +366,7 @@ mod tests {
     fn results(more: Value) -> Value {
         let vectors = [[1.0, 0.0], [0.0, 2.0], [3.0, 0.0], [1.0, 1.0]];
         let vectors = vectors.map(Vec::from).to_vec();
-        let json = (read(more).unwrap().write)(&head(), vectors);
+        let json = (read(more).unwrap().write_response)(&head(), vectors);
         serde_json::from_slice::<Value>(&json).unwrap()["results"].take()
     }
 
@@ -399,7 +420,7 @@ mod tests {
 
     #[test]
     fn a_vector_without_length_is_like_nothing() {
-        assert_eq!(cosine(&[0.0, 0.0], &[1.0, 0.0]), 0.0);
-        assert_eq!(cosine(&[1.0, 0.0], &[-2.0, 0.0]), -1.0);
+        assert_eq!(cosine_similarity(&[0.0, 0.0], &[1.0, 0.0]), 0.0);
+        assert_eq!(cosine_similarity(&[1.0, 0.0], &[-2.0, 0.0]), -1.0);
     }
 }

@@ -1,9 +1,9 @@
-//! `POST /v1/responses`: items go in, items come out.
+//! `POST /v1/responses`: OpenAI's Responses API, whose input and output are lists of items.
 //!
 //! This is OpenAI's newer form of a chat, which agents use. Responses are stored unless the
 //! client declines, and a later request can continue from any of them.
 
-mod completed;
+mod always_completed;
 pub mod conversations;
 mod events;
 mod input;
@@ -16,70 +16,79 @@ use axum::body::Body;
 use axum::http::{HeaderMap, Response};
 use izar_common::id::TurnId;
 use izar_gateway::body;
-use izar_gateway::dialect::Dialect;
+use izar_gateway::dialect::ApiDialect;
 use izar_inference::error::Error;
-use izar_inference::input::Request;
-use izar_inference::output::{Answer, Events, Head, Progress};
+use izar_inference::input::InferenceRequest;
+use izar_inference::output::{
+    AnswerMetadata, BackgroundRequestStatus, CompleteAnswer, StreamEventWriter,
+};
 
 use super::error;
-use crate::openapi::Shape;
-use output::Output;
+use crate::openapi::JsonShape;
+use output::ResponseOutputBuilder;
 
 /// The dialect of `POST /v1/responses`.
-pub struct Responses;
+pub struct ResponsesDialect;
 
-impl Responses {
-    /// The fields that it reads, for `/openapi.json`.
-    pub fn body() -> Shape {
-        Shape::read_by::<request::Body>()
+impl ResponsesDialect {
+    /// The fields of its request body, for `/openapi.json`.
+    pub fn body_shape() -> JsonShape {
+        JsonShape::of_type::<request::Body>()
     }
 }
 
-impl Dialect for Responses {
+impl ApiDialect for ResponsesDialect {
     fn name(&self) -> &'static str {
-        super::NAME
+        super::OPENAI_API_NAME
     }
 
     fn route(&self) -> &'static str {
         "/v1/responses"
     }
 
-    fn variant(&self, headers: &HeaderMap) -> Option<&'static dyn Dialect> {
-        completed::is_needed(headers).then_some(&completed::AlwaysCompleted)
+    fn variant_for_client(&self, headers: &HeaderMap) -> Option<&'static dyn ApiDialect> {
+        always_completed::is_openai_sdk(headers)
+            .then_some(&always_completed::AlwaysCompletedResponsesDialect)
     }
 
-    fn parse(&self, body: &[u8]) -> Result<Request, Error> {
-        let body: request::Body = body::parse(body)?;
-        body.read()
+    fn parse_request(&self, body: &[u8]) -> Result<InferenceRequest, Error> {
+        let body: request::Body = body::parse_json(body)?;
+        body.into_request()
     }
 
-    fn answer(&self, head: &Head, answer: &Answer) -> Vec<u8> {
-        let (choice, mut output) = (&answer.choices[0], Output::new(head));
+    fn write_answer(&self, metadata: &AnswerMetadata, answer: &CompleteAnswer) -> Vec<u8> {
+        let (choice, mut output) = (&answer.choices[0], ResponseOutputBuilder::new(metadata));
         choice.pieces().for_each(|piece| output.push(piece));
         output.end(&choice.ending);
-        let response = output.response(Some((&choice.ending, answer.usage)));
+        let response = output.response_json(Some((&choice.ending, answer.usage)));
         response.into_bytes()
     }
 
-    fn unanswered(&self, head: &Head, progress: &Progress) -> Vec<u8> {
-        Output::new(head).unanswered(progress).into_bytes()
+    fn write_background_status(
+        &self,
+        metadata: &AnswerMetadata,
+        progress: &BackgroundRequestStatus,
+    ) -> Vec<u8> {
+        ResponseOutputBuilder::new(metadata)
+            .unanswered_json(progress)
+            .into_bytes()
     }
 
-    fn events(&self, head: &Head) -> Box<dyn Events> {
-        Box::new(events::Writer::new(head))
+    fn event_writer(&self, metadata: &AnswerMetadata) -> Box<dyn StreamEventWriter> {
+        Box::new(events::ResponsesEventWriter::new(metadata))
     }
 
-    fn error(&self, error: &Error, retry: bool) -> Response<Body> {
-        error::response(error, retry)
+    fn error_response(&self, error: &Error, retry: bool) -> Response<Body> {
+        error::to_response(error, retry)
     }
 }
 
 /// The id of a turn's response.
-fn id(turn: TurnId) -> String {
+fn response_id(turn: TurnId) -> String {
     format!("resp_{:032x}", turn.0)
 }
 
-fn turn_of(id: &str) -> Result<TurnId, Error> {
+fn parse_response_id(id: &str) -> Result<TurnId, Error> {
     let number = id
         .strip_prefix("resp_")
         .and_then(|digits| u128::from_str_radix(digits, 16).ok());

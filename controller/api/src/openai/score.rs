@@ -1,141 +1,154 @@
-//! `POST /v1/score`: vLLM's form of a ranking, which keeps the order of its pairs of texts.
+//! `POST /v1/score`: vLLM's variant of reranking, which returns the scores in the order of the text pairs.
 
 use axum::body::Body;
 use axum::http::Response;
 use izar_gateway::body;
-use izar_gateway::request::vectors::Asked;
-use izar_inference::admit::inputs::{Inputs, Prompting};
+use izar_gateway::request::vectors::VectorRequest;
+use izar_inference::admit::embedding_inputs::{EmbeddingPrefix, EmbeddingRequest};
 use izar_inference::error::Error;
 use izar_inference::input::Prompt;
-use izar_inference::models::Wanted;
-use izar_inference::output::Head;
+use izar_inference::models::ModelTask;
+use izar_inference::output::AnswerMetadata;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::embeddings::{Usage, cut, fields_of, model};
-use super::rerank::{DOCUMENTS, scores};
-use super::values::Whole;
-use crate::content::Content;
-use crate::openapi::{Errors, Route, Shape, note};
-use crate::user_field::UserField;
+use super::embeddings::{EmbeddingUsageOut, input_paths, read_truncation, require_model};
+use super::rerank::{MAX_RERANK_DOCUMENTS, compute_scores};
+use super::values::JsonInteger;
+use crate::content::TextOrParts;
+use crate::openapi::{JsonShape, RouteDoc, RouteErrorSet, field_doc};
+use crate::user_field::EndUserField;
 
 /// vLLM has renamed the texts twice.
 #[derive(Debug, Deserialize, JsonSchema)]
 struct Fields {
     model: Option<String>,
-    text_1: Option<Content<String>>,
-    text_2: Option<Content<String>>,
-    queries: Option<Content<String>>,
-    documents: Option<Content<String>>,
-    data_1: Option<Content<String>>,
-    data_2: Option<Content<String>>,
+    text_1: Option<TextOrParts<String>>,
+    text_2: Option<TextOrParts<String>>,
+    queries: Option<TextOrParts<String>>,
+    documents: Option<TextOrParts<String>>,
+    data_1: Option<TextOrParts<String>>,
+    data_2: Option<TextOrParts<String>>,
     instruction: Option<String>,
-    truncate_prompt_tokens: Option<Whole>,
-    user: Option<UserField>,
+    truncate_prompt_tokens: Option<JsonInteger>,
+    user: Option<EndUserField>,
     #[schemars(skip)]
     use_activation: Option<bool>,
 }
 
 /// Reads a request.
-pub fn parse(json: &[u8]) -> Result<Asked, Error> {
-    let fields: Fields = body::parse(json)?;
-    let user = fields.user.and_then(UserField::user);
+pub fn parse(json: &[u8]) -> Result<VectorRequest, Error> {
+    let fields: Fields = body::parse_json(json)?;
+    let user = fields.user.and_then(EndUserField::name_hash);
     if fields.use_activation == Some(false) {
         return Err(Error::unsupported(
             "use_activation",
             "scores are never raw logits",
         ));
     }
-    let (first, queries) = texts([
+    let (query_field, queries) = first_set_texts([
         ("text_1", fields.text_1),
         ("queries", fields.queries),
         ("data_1", fields.data_1),
     ])?;
-    let (second, documents) = texts([
+    let (document_field, documents) = first_set_texts([
         ("text_2", fields.text_2),
         ("documents", fields.documents),
         ("data_2", fields.data_2),
     ])?;
-    let (asked, count) = (queries.len(), documents.len());
-    if asked != 1 && asked != count {
+    let (query_count, document_count) = (queries.len(), documents.len());
+    if query_count != 1 && query_count != document_count {
         let message = format!(
-            "`{first}` has {asked} texts; it must have one, or as many as `{second}`, which has {count}"
+            "`{query_field}` has {query_count} texts; it must have one, or as many as `{document_field}`, which has {document_count}"
         );
-        return Err(Error::invalid(first, message));
+        return Err(Error::invalid(query_field, message));
     }
 
-    let (of_query, of_document) = (fields_of(first, asked), fields_of(second, count));
-    let inputs = Inputs {
-        model: model(fields.model)?,
-        wanted: Wanted::Rankings,
+    let (query_field_name, document_field_name) = (
+        input_paths(query_field, query_count),
+        input_paths(document_field, document_count),
+    );
+    let inputs = EmbeddingRequest {
+        model_name: require_model(fields.model)?,
+        task: ModelTask::Rankings,
         texts: queries
             .into_iter()
             .chain(documents)
             .map(Prompt::Text)
             .collect(),
-        queries: asked,
-        field: Box::new(move |at| {
-            at.checked_sub(asked)
-                .map_or_else(|| of_query(at), &of_document)
+        query_count,
+        field_of: Box::new(move |at| {
+            at.checked_sub(query_count)
+                .map_or_else(|| query_field_name(at), &document_field_name)
         }),
-        cut: cut(fields.truncate_prompt_tokens)?,
+        truncation: read_truncation(fields.truncate_prompt_tokens)?,
         dimensions: None,
-        prompting: fields
+        prefix: fields
             .instruction
-            .map_or(Prompting::Default, Prompting::Instruction),
-        shares: Default::default(),
+            .map_or(EmbeddingPrefix::Default, EmbeddingPrefix::Instruction),
+        pools: Default::default(),
     };
-    let write = Box::new(move |head: &Head, vectors: Vec<_>| {
-        list(head, &scores(&vectors, count))
+    let write_response = Box::new(move |metadata: &AnswerMetadata, vectors: Vec<_>| {
+        response_json(metadata, &compute_scores(&vectors, document_count))
             .to_string()
             .into_bytes()
     });
-    Ok(Asked {
+    Ok(VectorRequest {
         inputs,
-        write,
+        write_response,
         user,
     })
 }
 
 /// Describes one of the routes for `/openapi.json`.
-pub fn documented(path: &'static str, write_error: fn(&Error) -> Response<Body>) -> Route {
-    let notes = [
-        note("model", "A cross-encoder, or a model for embeddings.").required(),
-        note("text_1", "One query for all documents, or one for each."),
-        note("text_2", "The documents."),
+pub fn route_doc(path: &'static str, write_error: fn(&Error) -> Response<Body>) -> RouteDoc {
+    let field_docs = [
+        field_doc("model", "A cross-encoder, or a model for embeddings.").required(),
+        field_doc("text_1", "One query for all documents, or one for each."),
+        field_doc("text_2", "The documents."),
     ];
     let example = json!({"model": "all-minilm-l6-v2", "text_1": "Where do owls live?", "text_2": ["In trees."]});
-    Route::get(path, "Scores pairs of texts", Errors::Run, write_error)
-        .reads(&Shape::read_by::<Fields>(), &notes, example)
-        .answers(vec![list(&Head::sample(), &[0.75])], &[])
+    RouteDoc::new(
+        path,
+        "Scores pairs of texts",
+        RouteErrorSet::Inference,
+        write_error,
+    )
+    .post_with_body(&JsonShape::of_type::<Fields>(), &field_docs, example)
+    .json_response(
+        vec![response_json(&AnswerMetadata::example(), &[0.75])],
+        &[],
+    )
 }
 
-/// Reads the first of these fields that is given, and returns its name.
-fn texts(
-    fields: [(&'static str, Option<Content<String>>); 3],
+/// Takes the first of these fields that is set, and returns its name and its texts.
+fn first_set_texts(
+    fields: [(&'static str, Option<TextOrParts<String>>); 3],
 ) -> Result<(&'static str, Vec<String>), Error> {
-    let usual = fields[0].0;
-    let given = fields
+    let primary_field = fields[0].0;
+    let first_set = fields
         .into_iter()
-        .find_map(|(field, given)| Some((field, given?)));
-    let (field, texts) = match given.ok_or_else(|| Error::required(usual))? {
-        (field, Content::Text(text)) => (field, vec![text]),
-        (field, Content::Parts(texts)) => (field, texts),
+        .find_map(|(field, first_set)| Some((field, first_set?)));
+    let (field, texts) = match first_set.ok_or_else(|| Error::required(primary_field))? {
+        (field, TextOrParts::Text(text)) => (field, vec![text]),
+        (field, TextOrParts::Parts(texts)) => (field, texts),
     };
-    if !(1..=DOCUMENTS).contains(&texts.len()) || texts.iter().any(|text| text.trim().is_empty()) {
+    if !(1..=MAX_RERANK_DOCUMENTS).contains(&texts.len())
+        || texts.iter().any(|text| text.trim().is_empty())
+    {
         return Err(Error::invalid(
             field,
-            format!("`{field}` must have 1 to {DOCUMENTS} texts that are not empty"),
+            format!("`{field}` must have 1 to {MAX_RERANK_DOCUMENTS} texts that are not empty"),
         ));
     }
     Ok((field, texts))
 }
 
-fn list(head: &Head, scores: &[f64]) -> Value {
+fn response_json(metadata: &AnswerMetadata, scores: &[f64]) -> Value {
     let score = |(index, score)| json!({"index": index, "object": "score", "score": score});
     json!({
-        "id": format!("score-{}", head.turn), "object": "list", "created": head.created, "model": head.model,
-        "data": Value::from_iter(scores.iter().enumerate().map(score)), "usage": Usage::of(head),
+        "id": format!("score-{}", metadata.turn), "object": "list", "created": metadata.created, "model": metadata.model,
+        "data": Value::from_iter(scores.iter().enumerate().map(score)), "usage": EmbeddingUsageOut::from_metadata(metadata),
     })
 }

@@ -1,4 +1,4 @@
-//! The events of a streamed answer, in OpenAI's format.
+//! The server-sent events (SSE) of a streamed answer, in OpenAI's format.
 //!
 //! The events of an answer differ only in their text, so everything around it is prepared once for
 //! each request and then copied. Tests compare the result with what serde would write.
@@ -10,171 +10,195 @@
 use std::fmt::Write as _;
 
 use bytes::{BufMut, BytesMut};
-use izar_common::chat::Usage;
+use izar_common::chat::TokenUsage;
 use izar_common::id::TurnId;
-use izar_inference::cursor::Cursor;
+use izar_inference::cursor::StreamCursor;
 use izar_inference::error::Error;
-use izar_inference::generation::Piece;
-use izar_inference::output::{self, Ending, EventIds, Events, Head};
-use izar_text::reply;
+use izar_inference::generation::AnswerPiece;
+use izar_inference::output::{
+    self, AnswerMetadata, ChoiceEnding, EventIdPlacement, StreamEventWriter,
+};
+use izar_text::answer_parser;
 use serde_json::Value;
 
 use super::stores::search;
-use super::{Kind, UsageOut, error, fingerprint, finish_reason, logprobs};
+use super::{CompletionKind, OpenAiUsageOut, error, finish_reason, logprobs, system_fingerprint};
 
 /// Space to reserve for an event id and its field name. Enough for most answers, which have one
 /// choice.
-const ID_ROOM: usize = 128;
+const EVENT_ID_RESERVED_BYTES: usize = 128;
 
-/// What comes after the text of a chat's event.
-const CHAT_AFTER: &str = r#""},"logprobs":null,"finish_reason":null}"#;
-/// The same for the name of a tool, and for its arguments.
-const CALL_AFTER: &str = r#""}}]},"logprobs":null,"finish_reason":null}"#;
+/// The JSON that follows the text of a chat's event.
+const CHAT_DELTA_SUFFIX: &str = r#""},"logprobs":null,"finish_reason":null}"#;
+/// The JSON that follows the name of a tool, or its arguments.
+const TOOL_CALL_DELTA_SUFFIX: &str = r#""}}]},"logprobs":null,"finish_reason":null}"#;
 
 /// The id of an answer.
-pub fn id(kind: Kind, head: &Head) -> String {
+pub fn completion_id(kind: CompletionKind, metadata: &AnswerMetadata) -> String {
     let prefix = match kind {
-        Kind::Chat => "chatcmpl",
-        Kind::Completion => "cmpl",
+        CompletionKind::Chat => "chatcmpl",
+        CompletionKind::Completion => "cmpl",
     };
-    format!("{prefix}-{:032x}", head.turn.0)
+    format!("{prefix}-{:032x}", metadata.turn.0)
 }
 
 /// Writes the events of one answer.
 #[derive(Debug)]
-pub struct Writer {
-    kind: Kind,
+pub struct OpenAiChunkWriter {
+    kind: CompletionKind,
     turn: TurnId,
     /// From `data: ` to the opening bracket of `choices`.
-    head: String,
+    chunk_prefix: String,
     /// From the closing bracket of `choices` to the end of the event.
-    tail: &'static str,
+    chunk_suffix: &'static str,
     include_usage: bool,
-    ids: EventIds,
+    event_ids: EventIdPlacement,
     /// The passages that the model was given. The first event has them.
     sources: Option<Value>,
 }
 
-impl Writer {
-    pub fn new(kind: Kind, head: &Head) -> Self {
+impl OpenAiChunkWriter {
+    pub fn new(kind: CompletionKind, metadata: &AnswerMetadata) -> Self {
         let object = match kind {
-            Kind::Chat => "chat.completion.chunk",
-            Kind::Completion => "text_completion",
+            CompletionKind::Chat => "chat.completion.chunk",
+            CompletionKind::Completion => "text_completion",
         };
-        let mut text = String::with_capacity(160);
-        let (id, model) = (id(kind, head), Value::from(head.model.as_str()));
-        let _ = write!(
-            text,
-            r#"data: {{"id":"{id}","object":"{object}","created":{},"model":{model},"choices":["#,
-            head.created
+        let mut prefix = String::with_capacity(160);
+        let (id, model) = (
+            completion_id(kind, metadata),
+            Value::from(metadata.model.as_str()),
         );
-        let tail = if head.include_usage {
+        let _ = write!(
+            prefix,
+            r#"data: {{"id":"{id}","object":"{object}","created":{},"model":{model},"choices":["#,
+            metadata.created
+        );
+        let chunk_suffix = if metadata.include_usage {
             ",\"usage\":null}\n\n"
         } else {
             "}\n\n"
         };
         Self {
             kind,
-            turn: head.turn,
-            head: text,
-            tail,
-            include_usage: head.include_usage,
-            ids: head.event_ids,
-            sources: head
-                .grounds
+            turn: metadata.turn,
+            chunk_prefix: prefix,
+            chunk_suffix,
+            include_usage: metadata.include_usage,
+            event_ids: metadata.event_ids,
+            sources: metadata
+                .passages
                 .as_ref()
-                .map(|grounds| search::numbered(&grounds.sources)),
+                .map(|passages| search::numbered_sources(&passages.sources)),
         }
     }
 
     /// Writes an event of one choice. `before` and `after` are the JSON around `text`, which is
     /// escaped here.
-    fn choice(
+    fn write_chunk(
         &self,
         choice: u32,
-        id: Option<&Cursor>,
+        cursor: Option<&StreamCursor>,
         out: &mut BytesMut,
         before: &str,
         text: &str,
         after: &str,
     ) {
-        self.choice_without_tail(choice, id, out, before, text, after);
-        out.put_slice(self.tail.as_bytes());
+        self.write_chunk_without_suffix(choice, cursor, out, before, text, after);
+        out.put_slice(self.chunk_suffix.as_bytes());
     }
 
-    fn choice_without_tail(
+    fn write_chunk_without_suffix(
         &self,
         choice: u32,
-        id: Option<&Cursor>,
+        cursor: Option<&StreamCursor>,
         out: &mut BytesMut,
         before: &str,
         text: &str,
         after: &str,
     ) {
         out.reserve(
-            self.head.len() + before.len() + text.len() + after.len() + self.tail.len() + ID_ROOM,
+            self.chunk_prefix.len()
+                + before.len()
+                + text.len()
+                + after.len()
+                + self.chunk_suffix.len()
+                + EVENT_ID_RESERVED_BYTES,
         );
-        if let (Some(id), EventIds::Line | EventIds::Both) = (id, self.ids) {
+        if let (Some(cursor), EventIdPlacement::Line | EventIdPlacement::Both) =
+            (cursor, self.event_ids)
+        {
             out.put_slice(b"id: ");
-            id.write(out);
+            cursor.write_event_id(out);
             out.put_slice(b"\n");
         }
-        out.put_slice(self.head.as_bytes());
+        out.put_slice(self.chunk_prefix.as_bytes());
         let _ = write!(out, r#"{{"index":{choice},"#);
         out.put_slice(before.as_bytes());
-        escape(text, out);
+        write_json_escaped(text, out);
         out.put_slice(after.as_bytes());
         out.put_slice(b"]");
-        if let (Some(id), EventIds::Field | EventIds::Both) = (id, self.ids) {
+        if let (Some(cursor), EventIdPlacement::Field | EventIdPlacement::Both) =
+            (cursor, self.event_ids)
+        {
             out.put_slice(b",\"event_id\":\"");
-            id.write(out);
+            cursor.write_event_id(out);
             out.put_slice(b"\"");
         }
     }
 }
 
-impl Events for Writer {
+impl StreamEventWriter for OpenAiChunkWriter {
     /// In chats, the first event of each choice has the role. Completions have no such event.
-    fn begin(&mut self, choice: u32, out: &mut BytesMut) {
-        if self.kind == Kind::Chat {
+    fn begin_choice(&mut self, choice: u32, out: &mut BytesMut) {
+        if self.kind == CompletionKind::Chat {
             let before = r#""delta":{"role":"assistant","content":""#;
-            self.choice_without_tail(choice, None, out, before, "", CHAT_AFTER);
+            self.write_chunk_without_suffix(choice, None, out, before, "", CHAT_DELTA_SUFFIX);
             if let Some(sources) = self.sources.take() {
                 let _ = write!(out, r#","sources":{sources}"#);
             }
-            out.put_slice(self.tail.as_bytes());
+            out.put_slice(self.chunk_suffix.as_bytes());
         }
     }
 
-    fn text(&mut self, choice: u32, id: Option<&Cursor>, piece: Piece<'_>, out: &mut BytesMut) {
-        let mut call = String::new();
+    fn write_piece(
+        &mut self,
+        choice: u32,
+        id: Option<&StreamCursor>,
+        piece: AnswerPiece<'_>,
+        out: &mut BytesMut,
+    ) {
+        let mut call_prefix = String::new();
         let (before, after) = match (self.kind, piece.kind) {
-            (Kind::Completion, _) => (r#""text":""#, r#"","logprobs":null,"finish_reason":null}"#),
-            (Kind::Chat, reply::Kind::Text) => (r#""delta":{"content":""#, CHAT_AFTER),
-            (Kind::Chat, reply::Kind::Reasoning) => {
-                (r#""delta":{"reasoning_content":""#, CHAT_AFTER)
+            (CompletionKind::Completion, _) => {
+                (r#""text":""#, r#"","logprobs":null,"finish_reason":null}"#)
             }
-            (Kind::Chat, reply::Kind::Call(index)) => {
-                let id = output::call_id(self.turn, choice, index);
+            (CompletionKind::Chat, answer_parser::AnswerPartKind::Text) => {
+                (r#""delta":{"content":""#, CHAT_DELTA_SUFFIX)
+            }
+            (CompletionKind::Chat, answer_parser::AnswerPartKind::Reasoning) => {
+                (r#""delta":{"reasoning_content":""#, CHAT_DELTA_SUFFIX)
+            }
+            (CompletionKind::Chat, answer_parser::AnswerPartKind::Call(index)) => {
+                let id = output::tool_call_id(self.turn, choice, index);
                 let _ = write!(
-                    call,
+                    call_prefix,
                     r#""delta":{{"tool_calls":[{{"index":{index},"id":"{id}","type":"function","function":{{"arguments":"","name":""#
                 );
-                (&*call, CALL_AFTER)
+                (&*call_prefix, TOOL_CALL_DELTA_SUFFIX)
             }
-            (Kind::Chat, reply::Kind::Arguments(index)) => {
+            (CompletionKind::Chat, answer_parser::AnswerPartKind::Arguments(index)) => {
                 let _ = write!(
-                    call,
+                    call_prefix,
                     r#""delta":{{"tool_calls":[{{"index":{index},"function":{{"arguments":""#
                 );
-                (&*call, CALL_AFTER)
+                (&*call_prefix, TOOL_CALL_DELTA_SUFFIX)
             }
         };
-        if piece.scored.is_empty() {
-            return self.choice(choice, id, out, before, piece.text, after);
+        if piece.scored_tokens.is_empty() {
+            return self.write_chunk(choice, id, out, before, piece.text, after);
         }
-        let logprobs = logprobs::json(self.kind, piece.scored).to_string();
-        self.choice(
+        let logprobs = logprobs::to_json(self.kind, piece.scored_tokens).to_string();
+        self.write_chunk(
             choice,
             id,
             out,
@@ -184,23 +208,34 @@ impl Events for Writer {
         );
     }
 
-    fn end(&mut self, choice: u32, id: Option<&Cursor>, ending: &Ending, out: &mut BytesMut) {
+    fn end_choice(
+        &mut self,
+        choice: u32,
+        cursor: Option<&StreamCursor>,
+        ending: &ChoiceEnding,
+        out: &mut BytesMut,
+    ) {
         let before = match self.kind {
-            Kind::Chat => r#""delta":{},"logprobs":null,"finish_reason":""#,
-            Kind::Completion => r#""text":"","logprobs":null,"finish_reason":""#,
+            CompletionKind::Chat => r#""delta":{},"logprobs":null,"finish_reason":""#,
+            CompletionKind::Completion => r#""text":"","logprobs":null,"finish_reason":""#,
         };
         let reason = finish_reason(ending);
-        self.choice_without_tail(choice, id, out, before, reason, r#""}"#);
-        if let Some(numerics) = id.and_then(|id| id.numerics) {
-            let _ = write!(out, r#","system_fingerprint":"{}""#, fingerprint(numerics));
+        self.write_chunk_without_suffix(choice, cursor, out, before, reason, r#""}"#);
+        if let Some(numerics) = cursor.and_then(|cursor| cursor.numerics) {
+            let _ = write!(
+                out,
+                r#","system_fingerprint":"{}""#,
+                system_fingerprint(numerics)
+            );
         }
-        out.put_slice(self.tail.as_bytes());
+        out.put_slice(self.chunk_suffix.as_bytes());
     }
 
-    fn finish(&mut self, usage: Usage, out: &mut BytesMut) {
+    fn finish(&mut self, usage: TokenUsage, out: &mut BytesMut) {
         if self.include_usage {
-            out.put_slice(self.head.as_bytes());
-            let usage = serde_json::to_string(&UsageOut::from(usage)).expect("numbers are JSON");
+            out.put_slice(self.chunk_prefix.as_bytes());
+            let usage =
+                serde_json::to_string(&OpenAiUsageOut::from(usage)).expect("numbers are JSON");
             out.put_slice(b"],\"usage\":");
             out.put_slice(usage.as_bytes());
             out.put_slice(b"}\n\n");
@@ -210,7 +245,7 @@ impl Events for Writer {
 
     fn fail(&mut self, error: &Error, out: &mut BytesMut) {
         out.put_slice(b"data: ");
-        out.put_slice(&error::json(error));
+        out.put_slice(&error::to_json(error));
         out.put_slice(b"\n\n");
     }
 
@@ -220,33 +255,33 @@ impl Events for Writer {
     /// (Dify). A chunk without text is safe for all of them. A client that asks for `id:` lines
     /// parses the format properly: it gets a comment, without the blank line.
     fn keep_alive(&mut self, choice: u32, out: &mut BytesMut) {
-        match self.ids {
-            EventIds::Field => self.text(
+        match self.event_ids {
+            EventIdPlacement::Field => self.write_piece(
                 choice,
                 None,
-                Piece {
-                    kind: reply::Kind::Text,
+                AnswerPiece {
+                    kind: answer_parser::AnswerPartKind::Text,
                     text: "",
-                    scored: &[],
+                    scored_tokens: &[],
                 },
                 out,
             ),
-            EventIds::Line | EventIds::Both => out.put_slice(b": keep-alive\n"),
+            EventIdPlacement::Line | EventIdPlacement::Both => out.put_slice(b": keep-alive\n"),
         }
     }
 }
 
 /// Appends a text as the inside of a JSON string.
-fn escape(text: &str, out: &mut BytesMut) {
+fn write_json_escaped(text: &str, out: &mut BytesMut) {
     let bytes = text.as_bytes();
     // Characters that need no escape are copied in runs. The current run begins here.
-    let mut copied = 0;
+    let mut run_start = 0;
     for (i, &byte) in bytes.iter().enumerate() {
         if byte >= 0x20 && byte != b'"' && byte != b'\\' {
             continue;
         }
-        out.put_slice(&bytes[copied..i]);
-        copied = i + 1;
+        out.put_slice(&bytes[run_start..i]);
+        run_start = i + 1;
         match byte {
             b'"' => out.put_slice(b"\\\""),
             b'\\' => out.put_slice(b"\\\\"),
@@ -265,14 +300,14 @@ fn escape(text: &str, out: &mut BytesMut) {
             }
         }
     }
-    out.put_slice(&bytes[copied..]);
+    out.put_slice(&bytes[run_start..]);
 }
 
 #[cfg(test)]
 mod tests {
-    use izar_common::chat::Finish;
+    use izar_common::chat::FinishReason;
     use izar_common::id::{DeploymentId, TurnId};
-    use izar_inference::generation::Scored;
+    use izar_inference::generation::ScoredToken;
     use proptest::prelude::*;
     use serde_json::json;
 
@@ -280,32 +315,36 @@ mod tests {
 
     const ID: &str = "000000000000000000000000000000ab-0000000000000002-0000000000000003-4";
 
-    fn events(kind: Kind, include_usage: bool) -> Writer {
-        events_with(kind, include_usage, EventIds::Field)
+    fn events(kind: CompletionKind, include_usage: bool) -> OpenAiChunkWriter {
+        events_with(kind, include_usage, EventIdPlacement::Field)
     }
 
-    fn events_with(kind: Kind, include_usage: bool, ids: EventIds) -> Writer {
-        let head = Head {
+    fn events_with(
+        kind: CompletionKind,
+        include_usage: bool,
+        ids: EventIdPlacement,
+    ) -> OpenAiChunkWriter {
+        let metadata = AnswerMetadata {
             turn: TurnId(0xab),
             created: 17,
             model: DeploymentId::new("m").unwrap(),
             prompt_tokens: 3,
             include_usage,
             event_ids: ids,
-            ..Head::sample()
+            ..AnswerMetadata::example()
         };
-        Writer::new(kind, &head)
+        OpenAiChunkWriter::new(kind, &metadata)
     }
 
-    fn id() -> Cursor {
+    fn id() -> StreamCursor {
         ID.parse().unwrap()
     }
 
-    fn piece(text: &str) -> Piece<'_> {
-        Piece {
-            kind: reply::Kind::Text,
+    fn piece(text: &str) -> AnswerPiece<'_> {
+        AnswerPiece {
+            kind: answer_parser::AnswerPartKind::Text,
             text,
-            scored: &[],
+            scored_tokens: &[],
         }
     }
 
@@ -340,17 +379,17 @@ mod tests {
 
     #[test]
     fn a_chat_begins_with_the_role_and_ends_with_done() {
-        let mut events = events(Kind::Chat, false);
-        let usage = Usage {
+        let mut events = events(CompletionKind::Chat, false);
+        let usage = TokenUsage {
             prompt_tokens: 2,
             cached_tokens: 0,
             completion_tokens: 3,
-            ..Usage::default()
+            ..TokenUsage::default()
         };
         let written = written(|out| {
-            events.begin(0, out);
-            events.text(0, Some(&id()), piece("hi"), out);
-            events.end(0, Some(&id()), &Finish::Stop.into(), out);
+            events.begin_choice(0, out);
+            events.write_piece(0, Some(&id()), piece("hi"), out);
+            events.end_choice(0, Some(&id()), &FinishReason::Stop.into(), out);
             events.finish(usage, out);
         });
         let choice = |delta: Value, finish: Value| json!([{"index": 0, "delta": delta, "logprobs": null, "finish_reason": finish}]);
@@ -370,16 +409,16 @@ mod tests {
 
     #[test]
     fn usage_comes_last_in_an_event_without_choices_and_is_null_before() {
-        let mut events = events(Kind::Chat, true);
-        let usage = Usage {
+        let mut events = events(CompletionKind::Chat, true);
+        let usage = TokenUsage {
             prompt_tokens: 2,
             cached_tokens: 0,
             completion_tokens: 3,
-            ..Usage::default()
+            ..TokenUsage::default()
         };
         let written = written(|out| {
-            events.text(0, Some(&id()), piece("hi"), out);
-            events.end(0, Some(&id()), &Finish::Length.into(), out);
+            events.write_piece(0, Some(&id()), piece("hi"), out);
+            events.end_choice(0, Some(&id()), &FinishReason::Length.into(), out);
             events.finish(usage, out);
         });
         assert_eq!(written[0]["usage"], Value::Null);
@@ -394,11 +433,11 @@ mod tests {
 
     #[test]
     fn a_completion_has_text_and_no_role() {
-        let mut events = events(Kind::Completion, false);
+        let mut events = events(CompletionKind::Completion, false);
         let mut none = BytesMut::new();
-        events.begin(0, &mut none);
+        events.begin_choice(0, &mut none);
         assert!(none.is_empty());
-        let written = written(|out| events.text(0, Some(&id()), piece("hi"), out));
+        let written = written(|out| events.write_piece(0, Some(&id()), piece("hi"), out));
         assert_eq!(written[0]["object"], "text_completion");
         assert_eq!(
             written[0]["choices"],
@@ -409,29 +448,29 @@ mod tests {
 
     #[test]
     fn every_event_has_the_index_of_its_choice_and_the_requested_log_probabilities() {
-        let scored = [Scored {
+        let scored = [ScoredToken {
             token: b"null".to_vec(),
             logprob: Some(-0.5),
-            top: Vec::new(),
-            offset: 0,
+            top_logprobs: Vec::new(),
+            char_offset: 0,
         }];
         for (kind, place) in [
-            (Kind::Chat, "/choices/0/logprobs/content/0/token"),
-            (Kind::Completion, "/choices/0/logprobs/tokens/0"),
+            (CompletionKind::Chat, "/choices/0/logprobs/content/0/token"),
+            (CompletionKind::Completion, "/choices/0/logprobs/tokens/0"),
         ] {
             let mut events = events(kind, false);
             let written = written(|out| {
-                events.text(
+                events.write_piece(
                     7,
                     Some(&id()),
-                    Piece {
-                        kind: reply::Kind::Text,
+                    AnswerPiece {
+                        kind: answer_parser::AnswerPartKind::Text,
                         text: "null",
-                        scored: &scored,
+                        scored_tokens: &scored,
                     },
                     out,
                 );
-                events.end(7, Some(&id()), &Finish::Stop.into(), out);
+                events.end_choice(7, Some(&id()), &FinishReason::Stop.into(), out);
             });
             assert_eq!(written[0].pointer(place).unwrap(), "null", "{written:?}");
             assert!(
@@ -446,7 +485,8 @@ mod tests {
 
     #[test]
     fn a_failed_answer_ends_with_an_error_event() {
-        let written = written(|out| events(Kind::Chat, false).fail(&Error::Stopping, out));
+        let written =
+            written(|out| events(CompletionKind::Chat, false).fail(&Error::ShuttingDown, out));
         assert_eq!(written[0]["error"]["code"], "stopping");
     }
 
@@ -454,7 +494,12 @@ mod tests {
     fn an_event_id_is_where_the_client_expects_it() {
         let event = |ids| {
             let mut out = BytesMut::new();
-            events_with(Kind::Chat, true, ids).text(0, Some(&id()), piece("hi"), &mut out);
+            events_with(CompletionKind::Chat, true, ids).write_piece(
+                0,
+                Some(&id()),
+                piece("hi"),
+                &mut out,
+            );
             String::from_utf8(out.to_vec()).unwrap()
         };
         let (line, field) = (
@@ -462,9 +507,9 @@ mod tests {
             format!(r#"}}],"event_id":"{ID}","usage":null}}"#),
         );
         let (plain, lines, both) = (
-            event(EventIds::Field),
-            event(EventIds::Line),
-            event(EventIds::Both),
+            event(EventIdPlacement::Field),
+            event(EventIdPlacement::Line),
+            event(EventIdPlacement::Both),
         );
         assert!(
             plain.starts_with("data: {") && plain.contains(&field),
@@ -480,14 +525,14 @@ mod tests {
     #[test]
     fn by_default_a_stream_has_only_data_lines_with_json() {
         for (kind, place) in [
-            (Kind::Chat, "/choices/0/delta/content"),
-            (Kind::Completion, "/choices/0/text"),
+            (CompletionKind::Chat, "/choices/0/delta/content"),
+            (CompletionKind::Completion, "/choices/0/text"),
         ] {
             let mut events = events(kind, true);
             let written = written(|out| {
-                events.begin(0, out);
+                events.begin_choice(0, out);
                 events.keep_alive(1, out);
-                events.text(0, Some(&id()), piece("hi"), out);
+                events.write_piece(0, Some(&id()), piece("hi"), out);
             });
             let alive = &written[written.len() - 2];
             assert_eq!(
@@ -500,7 +545,7 @@ mod tests {
             );
         }
         let mut out = BytesMut::new();
-        events_with(Kind::Chat, false, EventIds::Line).keep_alive(0, &mut out);
+        events_with(CompletionKind::Chat, false, EventIdPlacement::Line).keep_alive(0, &mut out);
         assert_eq!(
             out, ": keep-alive\n",
             "some clients would take a blank line after an id for an event without data"
@@ -509,7 +554,7 @@ mod tests {
 
     fn check_escape(text: &str) {
         let mut out = BytesMut::new();
-        escape(text, &mut out);
+        write_json_escaped(text, &mut out);
         assert_eq!(
             format!("\"{}\"", std::str::from_utf8(&out).unwrap()),
             serde_json::to_string(text).unwrap()

@@ -9,26 +9,30 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::routing::MethodFilter;
-use izar_gateway::request::Taken;
+use izar_gateway::request::AuthorizedRequest;
 use izar_gateway::{Gateway, body};
-use izar_inference::budget::Budget;
+use izar_inference::budget::ResourceBudget;
 use izar_inference::error::Error;
-use izar_inference::items::{Items, repeating};
-use izar_services::file_tags::FileTags;
-use izar_services::knowledge::{self, Base, Knowledge, Move, Store, readings};
-use izar_state::access::policy::Operation;
-use izar_state::items::{Class, Item, Kind};
+use izar_inference::items::{ItemStore, retry_on_conflict};
+use izar_services::file_tags::FileTagger;
+use izar_services::knowledge::{
+    self, EmbeddingModelChange, KnowledgeBase, KnowledgeBaseSettings, KnowledgeService, reindex,
+};
+use izar_state::access::policy::ApiOperation;
+use izar_state::items::{ItemCategory, ItemKind, ProjectItem};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use super::objects::{self, Answered, Page, Routes, STORE, answer};
+use super::objects::{
+    self, HandlerResult, PageQuery, STORE_ID_PREFIX, ScopedRouteBuilder, json_response,
+};
 
-/// Who may list knowledge bases, besides those who may change them.
-const LISTERS: &[Operation] = &[Operation::Documents, Operation::Search];
+/// The operations that allow a key to list knowledge bases, besides the one that allows changes.
+const STORE_LIST_OPERATIONS: &[ApiOperation] = &[ApiOperation::Documents, ApiOperation::Search];
 
 /// The longest name or prefix, in bytes.
-const TEXT_BYTES: usize = 1024;
+const MAX_STORE_TEXT_FIELD_BYTES: usize = 1024;
 
 #[derive(Deserialize)]
 struct Creation {
@@ -44,7 +48,7 @@ struct Creation {
     vision_model: Option<String>,
 }
 
-/// What is not given stays as it is.
+/// The body of an update. Fields that are not set stay as they are.
 #[derive(Deserialize)]
 struct Change {
     name: Option<String>,
@@ -55,156 +59,187 @@ struct Change {
     passage_prefix: Option<String>,
 }
 
-/// What these routes may use.
-pub struct Handles {
-    pub items: Arc<Items>,
-    pub budget: Arc<Budget>,
-    pub tags: Arc<FileTags>,
-    pub knowledge: Knowledge,
+/// The dependencies of the `/v1/vector_stores` routes.
+pub struct VectorStoreRouteDeps {
+    pub items: Arc<ItemStore>,
+    pub budget: Arc<ResourceBudget>,
+    pub tags: Arc<FileTagger>,
+    pub knowledge: KnowledgeService,
 }
 
-pub fn routes(router: Router<Gateway>, handles: Arc<Handles>) -> Router<Gateway> {
-    let routes = Routes::new(router, Operation::Files, handles.clone())
+pub fn routes(router: Router<Gateway>, deps: Arc<VectorStoreRouteDeps>) -> Router<Gateway> {
+    let routes = ScopedRouteBuilder::new(router, ApiOperation::Files, deps.clone())
         .add(MethodFilter::POST, "/v1/vector_stores", create)
-        .read(LISTERS, "/v1/vector_stores", list)
-        .read(LISTERS, "/v1/vector_stores/{id}", show)
-        .add(MethodFilter::POST, "/v1/vector_stores/{id}", change)
+        .add_readable_by(STORE_LIST_OPERATIONS, "/v1/vector_stores", list)
+        .add_readable_by(STORE_LIST_OPERATIONS, "/v1/vector_stores/{id}", show)
+        .add(MethodFilter::POST, "/v1/vector_stores/{id}", update)
         .add(MethodFilter::DELETE, "/v1/vector_stores/{id}", delete);
-    search::routes(documents::routes(routes).router, handles)
+    search::routes(documents::routes(routes).router, deps)
 }
 
-async fn create(handles: Arc<Handles>, taken: Taken) -> Answered {
-    let creation: Creation = body::parse(&taken.body)?;
-    refuse_expiry(creation.expires_after)?;
-    let served = knowledge::embedder(&handles.knowledge, &taken.caller, creation.model.as_deref())?;
-    let prompts = served.text.prompts();
-    let prefix = |field, given, own: &str| {
-        text(field, given).map(|given| given.unwrap_or_else(|| own.to_owned()))
+async fn create(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
+    let params: Creation = body::parse_json(&request.body)?;
+    refuse_expiry(params.expires_after)?;
+    let embedder =
+        knowledge::find_embedding_model(&deps.knowledge, &request.caller, params.model.as_deref())?;
+    let prompts = embedder.tokenizer.embedding_prompts();
+    let prefix_or_default = |field, value, model_default: &str| {
+        check_text_length(field, value)
+            .map(|value| value.unwrap_or_else(|| model_default.to_owned()))
     };
-    let vision_model = creation
+    let vision_model = params
         .vision_model
-        .map(|name| knowledge::vision_model(&handles.knowledge, &taken.caller, &name));
-    let label = Store {
-        name: text("name", creation.name)?.unwrap_or_default(),
-        metadata: metadata(creation.metadata)?.unwrap_or_default(),
-        model: served.deployment,
-        revision: served.revision,
-        dimensions: served.text.dimensions(),
-        query_prefix: prefix("query_prefix", creation.query_prefix, prompts.query())?,
-        passage_prefix: prefix(
+        .map(|name| knowledge::check_vision_model(&deps.knowledge, &request.caller, &name));
+    let settings = KnowledgeBaseSettings {
+        name: check_text_length("name", params.name)?.unwrap_or_default(),
+        metadata: check_metadata(params.metadata)?.unwrap_or_default(),
+        model: embedder.deployment,
+        revision: embedder.revision,
+        dimensions: embedder.tokenizer.embedding_dimensions(),
+        query_prefix: prefix_or_default("query_prefix", params.query_prefix, prompts.query())?,
+        passage_prefix: prefix_or_default(
             "passage_prefix",
-            creation.passage_prefix,
+            params.passage_prefix,
             prompts.document(),
         )?,
-        edition: readings::edition(&handles.knowledge),
+        edition: reindex::newest_edition(&deps.knowledge),
         vision_model: vision_model.transpose()?,
     };
-    let additions = additions::Addition::each(creation.file_ids, None, creation.chunking_strategy);
-    let checked = additions::check(&handles, &taken, &label, additions).await?;
+    let additions = additions::Addition::for_files(params.file_ids, None, params.chunking_strategy);
+    let validated = additions::validate_additions(&deps, &request, &settings, additions).await?;
 
-    let item = handles
+    let item = deps
         .items
-        .describe(&taken.caller, Kind::Store, Vec::new());
-    let item = handles.items.put(item, &label, &[]).await?;
-    if let Err(error) = additions::add(&handles, &taken, &item, checked).await {
-        handles.items.remove(&taken.caller, item.id).await?;
+        .new_item(&request.caller, ItemKind::Store, Vec::new());
+    let item = deps.items.put(item, &settings, &[]).await?;
+    if let Err(error) = additions::add_documents(&deps, &request, &item, validated).await {
+        deps.items.remove(&request.caller, item.id).await?;
         return Err(error);
     }
-    answer(&object(&handles, &item).await?)
+    json_response(&store_object(&deps, &item).await?)
 }
 
-async fn list(handles: Arc<Handles>, taken: Taken) -> Answered {
-    let (all, handles) = (objects::all(&taken, Class::Store), &handles);
-    let write = |item: Item| async move { object(handles, &item).await.map(Some) };
-    Page::of(&taken)?
-        .list(&handles.items, &handles.tags, &taken, STORE, all, write)
+async fn list(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
+    let (next_ids, deps) = (
+        objects::ids_in_category(&request, ItemCategory::Store),
+        &deps,
+    );
+    let to_object = |item: ProjectItem| async move { store_object(deps, &item).await.map(Some) };
+    PageQuery::from_request(&request)?
+        .list(
+            &deps.items,
+            &deps.tags,
+            &request,
+            STORE_ID_PREFIX,
+            next_ids,
+            to_object,
+        )
         .await
 }
 
-async fn show(handles: Arc<Handles>, taken: Taken) -> Answered {
-    answer(&object(&handles, &named(&handles, &taken)?).await?)
+async fn show(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
+    json_response(&store_object(&deps, &store_from_path(&deps, &request)?).await?)
 }
 
-async fn change(handles: Arc<Handles>, taken: Taken) -> Answered {
-    let store = repeating(|| try_change(&handles, &taken)).await?;
-    answer(&object(&handles, &store).await?)
+async fn update(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
+    let store = retry_on_conflict(|| try_update(&deps, &request)).await?;
+    json_response(&store_object(&deps, &store).await?)
 }
 
-async fn try_change(handles: &Handles, taken: &Taken) -> Result<Item, Error> {
-    let (knowledge, caller) = (&handles.knowledge, &taken.caller);
-    let change: Change = body::parse(&taken.body)?;
+async fn try_update(
+    deps: &VectorStoreRouteDeps,
+    request: &AuthorizedRequest,
+) -> Result<ProjectItem, Error> {
+    let (knowledge, caller) = (&deps.knowledge, &request.caller);
+    let change: Change = body::parse_json(&request.body)?;
     refuse_expiry(change.expires_after)?;
-    let mut base = base(handles, taken).await?;
-    if let Some(name) = text("name", change.name)? {
-        base.label.name = name;
+    let mut base = load_knowledge_base(deps, request).await?;
+    if let Some(name) = check_text_length("name", change.name)? {
+        base.settings.name = name;
     }
-    if let Some(pairs) = metadata(change.metadata)? {
-        base.label.metadata = pairs;
+    if let Some(pairs) = check_metadata(change.metadata)? {
+        base.settings.metadata = pairs;
     }
 
-    let query_prefix = text("query_prefix", change.query_prefix)?;
-    let passage_prefix = text("passage_prefix", change.passage_prefix)?;
+    let query_prefix = check_text_length("query_prefix", change.query_prefix)?;
+    let passage_prefix = check_text_length("passage_prefix", change.passage_prefix)?;
     if change.model.is_some() || query_prefix.is_some() || passage_prefix.is_some() {
-        let name = change.model.unwrap_or(base.label.model.to_string());
-        let to = Move {
-            model: knowledge::embedder(knowledge, caller, Some(&name))?,
+        let name = change.model.unwrap_or(base.settings.model.to_string());
+        let target = EmbeddingModelChange {
+            model: knowledge::find_embedding_model(knowledge, caller, Some(&name))?,
             query_prefix,
             passage_prefix,
         };
-        Box::pin(base.move_to(knowledge, caller, &taken.ctx, to)).await?;
+        Box::pin(base.change_model(knowledge, caller, &request.ctx, target)).await?;
     }
     base.save(knowledge, caller).await?;
     Ok(base.item)
 }
 
-async fn delete(handles: Arc<Handles>, taken: Taken) -> Answered {
-    handles
-        .items
-        .remove(&taken.caller, named(&handles, &taken)?.id)
+async fn delete(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
+    deps.items
+        .remove(&request.caller, store_from_path(&deps, &request)?.id)
         .await?;
-    objects::deleted(objects::segment(&taken, 1), "vector_store.deleted")
+    objects::deleted_response(objects::path_segment(&request, 1), "vector_store.deleted")
 }
 
-fn refuse_expiry(given: Option<IgnoredAny>) -> Result<(), Error> {
+fn refuse_expiry(expires_after: Option<IgnoredAny>) -> Result<(), Error> {
     let reason = "only a file can expire; give it that when you upload it";
-    given.map_or(Ok(()), |_| Err(Error::unsupported("expires_after", reason)))
+    expires_after.map_or(Ok(()), |_| Err(Error::unsupported("expires_after", reason)))
 }
 
-fn text(field: &str, given: Option<String>) -> Result<Option<String>, Error> {
-    if given.as_ref().is_some_and(|text| text.len() > TEXT_BYTES) {
-        let message = format!("`{field}` is longer than {TEXT_BYTES} bytes");
+fn check_text_length(field: &str, value: Option<String>) -> Result<Option<String>, Error> {
+    if value
+        .as_ref()
+        .is_some_and(|text| text.len() > MAX_STORE_TEXT_FIELD_BYTES)
+    {
+        let message = format!("`{field}` is longer than {MAX_STORE_TEXT_FIELD_BYTES} bytes");
         return Err(Error::invalid(field, message));
     }
-    Ok(given)
+    Ok(value)
 }
 
-fn metadata(
-    given: Option<BTreeMap<String, String>>,
+fn check_metadata(
+    metadata: Option<BTreeMap<String, String>>,
 ) -> Result<Option<BTreeMap<String, String>>, Error> {
-    if let Some(pairs) = &given {
-        objects::check_pairs("metadata", pairs.iter().map(|(key, value)| (key, &**value)))?;
+    if let Some(pairs) = &metadata {
+        objects::check_metadata_limits(
+            "metadata",
+            pairs.iter().map(|(key, value)| (key, &**value)),
+        )?;
     }
-    Ok(given)
+    Ok(metadata)
 }
 
-async fn base(handles: &Handles, taken: &Taken) -> Result<Base, Error> {
-    Base::load(&handles.knowledge, named(handles, taken)?).await
+async fn load_knowledge_base(
+    deps: &VectorStoreRouteDeps,
+    request: &AuthorizedRequest,
+) -> Result<KnowledgeBase, Error> {
+    KnowledgeBase::load(&deps.knowledge, store_from_path(deps, request)?).await
 }
 
-fn named(handles: &Handles, taken: &Taken) -> Result<Item, Error> {
-    objects::find(&handles.items, taken, STORE, objects::segment(taken, 1))
+fn store_from_path(
+    deps: &VectorStoreRouteDeps,
+    request: &AuthorizedRequest,
+) -> Result<ProjectItem, Error> {
+    objects::find(
+        &deps.items,
+        request,
+        STORE_ID_PREFIX,
+        objects::path_segment(request, 1),
+    )
 }
 
-async fn object(handles: &Handles, item: &Item) -> Result<Value, Error> {
-    let base = Base::load(&handles.knowledge, item.clone()).await?;
-    let (label, needs_reindex) = (&base.label, base.needs_reindex(&handles.knowledge).await?);
-    let totals = knowledge::totals(&handles.knowledge, item);
+async fn store_object(deps: &VectorStoreRouteDeps, item: &ProjectItem) -> Result<Value, Error> {
+    let base = KnowledgeBase::load(&deps.knowledge, item.clone()).await?;
+    let (settings, needs_reindex) = (&base.settings, base.needs_reindex(&deps.knowledge).await?);
+    let totals = knowledge::totals(&deps.knowledge, item);
     let (status, counts) =
         documents::file_counts([totals.in_progress, totals.completed, totals.failed]);
     Ok(json!({
-        "id": format!("{STORE}{}", item.id), "object": "vector_store", "created_at": objects::created(item),
-        "name": label.name, "metadata": label.metadata, "model": label.model,
-        "vision_model": label.vision_model, "status": status, "needs_reindex": needs_reindex,
+        "id": format!("{STORE_ID_PREFIX}{}", item.id), "object": "vector_store", "created_at": objects::created_at(item),
+        "name": settings.name, "metadata": settings.metadata, "model": settings.model,
+        "vision_model": settings.vision_model, "status": status, "needs_reindex": needs_reindex,
         "file_counts": counts, "usage_bytes": totals.bytes, "last_active_at": null, "expires_at": null,
     }))
 }

@@ -7,8 +7,8 @@
 use std::fmt;
 
 use izar_inference::error::Error;
-pub use izar_inference::input::EFFORTS;
-use izar_inference::input::{Budget, Reasoning, Variable};
+pub use izar_inference::input::REASONING_EFFORTS;
+use izar_inference::input::{ReasoningPlacement, TemplateVariable, ThinkingBudget};
 use schemars::JsonSchema;
 use serde::Deserialize as FromJson;
 use serde::de::value::MapAccessDeserializer;
@@ -16,28 +16,28 @@ use serde::de::{self, Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
-use super::values::Whole;
+use super::values::JsonInteger;
 
 /// The longest `chat_template_kwargs`, in bytes. Parsed JSON needs many times the memory.
-const KWARGS_BYTES: usize = 8 << 10;
+const MAX_TEMPLATE_KWARGS_BYTES: usize = 8 << 10;
 
 /// The value of `thinking`: true, false, or an object as in DeepSeek's API.
 #[derive(Debug, JsonSchema)]
 #[schemars(schema_with = "crate::openapi::object_or::<bool>")]
-pub struct Switch {
+pub struct ThinkingSwitch {
     on: Option<bool>,
-    budget: Option<Whole>,
+    budget: Option<JsonInteger>,
 }
 
 #[derive(Debug, FromJson)]
-struct Tagged {
-    r#type: Option<Kind>,
-    budget_tokens: Option<Whole>,
+struct ThinkingSwitchObject {
+    r#type: Option<ThinkingSwitchType>,
+    budget_tokens: Option<JsonInteger>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, FromJson)]
 #[serde(rename_all = "lowercase")]
-enum Kind {
+enum ThinkingSwitchType {
     Enabled,
     Disabled,
     /// The model decides.
@@ -45,34 +45,34 @@ enum Kind {
     Auto,
 }
 
-impl<'de> Deserialize<'de> for Switch {
+impl<'de> Deserialize<'de> for ThinkingSwitch {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Either;
-        impl<'de> Visitor<'de> for Either {
-            type Value = Switch;
+        struct ThinkingSwitchVisitor;
+        impl<'de> Visitor<'de> for ThinkingSwitchVisitor {
+            type Value = ThinkingSwitch;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("true, false or an object with a type")
             }
-            fn visit_bool<E: de::Error>(self, on: bool) -> Result<Switch, E> {
-                Ok(Switch {
+            fn visit_bool<E: de::Error>(self, on: bool) -> Result<ThinkingSwitch, E> {
+                Ok(ThinkingSwitch {
                     on: Some(on),
                     budget: None,
                 })
             }
-            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Switch, A::Error> {
-                let tagged = Tagged::deserialize(MapAccessDeserializer::new(map))?;
-                let on = match tagged.r#type {
-                    Some(Kind::Enabled) => Some(true),
-                    Some(Kind::Disabled) => Some(false),
-                    Some(Kind::Adaptive | Kind::Auto) | None => None,
+            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<ThinkingSwitch, A::Error> {
+                let object = ThinkingSwitchObject::deserialize(MapAccessDeserializer::new(map))?;
+                let on = match object.r#type {
+                    Some(ThinkingSwitchType::Enabled) => Some(true),
+                    Some(ThinkingSwitchType::Disabled) => Some(false),
+                    Some(ThinkingSwitchType::Adaptive | ThinkingSwitchType::Auto) | None => None,
                 };
-                Ok(Switch {
+                Ok(ThinkingSwitch {
                     on,
-                    budget: tagged.budget_tokens,
+                    budget: object.budget_tokens,
                 })
             }
         }
-        deserializer.deserialize_any(Either)
+        deserializer.deserialize_any(ThinkingSwitchVisitor)
     }
 }
 
@@ -82,17 +82,17 @@ pub struct ReasoningIn {
     effort: Option<String>,
     enabled: Option<bool>,
     exclude: Option<bool>,
-    max_tokens: Option<Whole>,
+    max_tokens: Option<JsonInteger>,
 }
 
-/// All these fields of a request.
+/// All fields of a chat request that control thinking.
 #[derive(Debug, Default)]
-pub struct Fields {
+pub struct ThinkingFields {
     pub chat_template_kwargs: Option<Box<RawValue>>,
     pub enable_thinking: Option<bool>,
-    pub thinking: Option<Switch>,
-    pub thinking_budget: Option<Whole>,
-    pub thinking_token_budget: Option<Whole>,
+    pub thinking: Option<ThinkingSwitch>,
+    pub thinking_budget: Option<JsonInteger>,
+    pub thinking_token_budget: Option<JsonInteger>,
     pub reasoning_effort: Option<String>,
     pub reasoning: Option<ReasoningIn>,
     pub include_reasoning: Option<bool>,
@@ -100,12 +100,12 @@ pub struct Fields {
     pub reasoning_format: Option<String>,
 }
 
-impl Fields {
-    /// What the client sets in the chat template. If several fields set the same variable, the last
-    /// one applies, so the most precise field comes last.
-    pub fn variables(&mut self) -> Result<Vec<Variable>, Error> {
+impl ThinkingFields {
+    /// The chat template variables that the client sets. If several fields set the same variable, the last one applies,
+    /// so the most precise field comes last.
+    pub fn take_template_variables(&mut self) -> Result<Vec<TemplateVariable>, Error> {
         let reasoning = self.reasoning.as_ref();
-        let switch = |field: &str, on: bool| Variable {
+        let switch = |field: &str, on: bool| TemplateVariable {
             name: "enable_thinking".to_owned(),
             value: on.into(),
             field: field.to_owned(),
@@ -124,22 +124,22 @@ impl Fields {
             ),
             ("reasoning_effort", self.reasoning_effort.as_deref()),
         ];
-        let mut all = Vec::new();
+        let mut variables = Vec::new();
         for (field, effort) in efforts {
             if let Some(effort) = effort {
-                all.push(self::effort(field, effort)?);
+                variables.push(self::parse_effort(field, effort)?);
             }
         }
         let switches = switches.into_iter();
-        all.extend(switches.filter_map(|(field, on)| Some(switch(field, on?))));
+        variables.extend(switches.filter_map(|(field, on)| Some(switch(field, on?))));
         if let Some(json) = self.chat_template_kwargs.take() {
-            all.extend(kwargs(&json)?);
+            variables.extend(parse_template_kwargs(&json)?);
         }
-        Ok(all)
+        Ok(variables)
     }
 
     /// The most tokens of thinking. If several fields set it, the smallest applies.
-    pub fn budget(&self) -> Result<Option<Budget>, Error> {
+    pub fn token_budget(&self) -> Result<Option<ThinkingBudget>, Error> {
         let fields = [
             ("thinking_budget", self.thinking_budget),
             ("thinking_token_budget", self.thinking_token_budget),
@@ -156,43 +156,45 @@ impl Fields {
         ];
         let mut budgets = Vec::new();
         for (field, tokens) in fields {
-            if let Some(Whole(tokens)) = tokens {
-                budgets.extend(Budget::read(field, tokens)?);
+            if let Some(JsonInteger(tokens)) = tokens {
+                budgets.extend(ThinkingBudget::parse(field, tokens)?);
             }
         }
-        Ok(budgets.into_iter().min_by_key(|budget| budget.tokens))
+        Ok(budgets
+            .into_iter()
+            .min_by_key(|thinking_budget| thinking_budget.tokens))
     }
 
     /// Where the client wants to read what the model thinks.
-    pub fn place(&self) -> Result<Reasoning, Error> {
+    pub fn reasoning_output(&self) -> Result<ReasoningPlacement, Error> {
         let exclude = self
             .reasoning
             .as_ref()
             .and_then(|reasoning| reasoning.exclude);
         if self.include_reasoning == Some(false) || exclude == Some(true) {
-            return Ok(Reasoning::Hidden);
+            return Ok(ReasoningPlacement::Hidden);
         }
         match self.reasoning_format.as_deref() {
-            Some("none" | "raw") => Ok(Reasoning::Inline),
-            Some("hidden") => Ok(Reasoning::Hidden),
-            Some("auto" | "deepseek" | "parsed") => Ok(Reasoning::Apart),
+            Some("none" | "raw") => Ok(ReasoningPlacement::Inline),
+            Some("hidden") => Ok(ReasoningPlacement::Hidden),
+            Some("auto" | "deepseek" | "parsed") => Ok(ReasoningPlacement::Apart),
             Some(_) => Err(Error::invalid(
                 "reasoning_format",
                 "`reasoning_format` must be auto, deepseek or parsed (apart from the answer), none or raw (in its text), or hidden",
             )),
-            None if self.separate_reasoning == Some(false) => Ok(Reasoning::Inline),
-            None => Ok(Reasoning::Apart),
+            None if self.separate_reasoning == Some(false) => Ok(ReasoningPlacement::Inline),
+            None => Ok(ReasoningPlacement::Apart),
         }
     }
 }
 
 /// Reads an effort that the client sent in `field`.
-pub fn effort(field: &str, effort: &str) -> Result<Variable, Error> {
-    if !EFFORTS.contains(&effort) {
-        let message = format!("`{field}` must be one of {}", EFFORTS.join(", "));
+pub fn parse_effort(field: &str, effort: &str) -> Result<TemplateVariable, Error> {
+    if !REASONING_EFFORTS.contains(&effort) {
+        let message = format!("`{field}` must be one of {}", REASONING_EFFORTS.join(", "));
         return Err(Error::invalid(field, message));
     }
-    Ok(Variable {
+    Ok(TemplateVariable {
         name: "reasoning_effort".to_owned(),
         value: effort.into(),
         field: field.to_owned(),
@@ -200,17 +202,17 @@ pub fn effort(field: &str, effort: &str) -> Result<Variable, Error> {
 }
 
 /// The variables that a client sets by name. Null means "not given", as everywhere.
-fn kwargs(json: &RawValue) -> Result<Vec<Variable>, Error> {
+fn parse_template_kwargs(json: &RawValue) -> Result<Vec<TemplateVariable>, Error> {
     let field = "chat_template_kwargs";
     let invalid = |reason: &dyn fmt::Display| Error::invalid(field, format!("`{field}`: {reason}"));
-    if json.get().len() > KWARGS_BYTES {
-        let reason = format!("it may have at most {KWARGS_BYTES} bytes");
+    if json.get().len() > MAX_TEMPLATE_KWARGS_BYTES {
+        let reason = format!("it may have at most {MAX_TEMPLATE_KWARGS_BYTES} bytes");
         return Err(invalid(&reason));
     }
     let variables: Map<String, Value> =
         serde_json::from_str(json.get()).map_err(|error| invalid(&error))?;
     let variables = variables.into_iter().filter(|(_, value)| !value.is_null());
-    let variable = |(name, value)| Variable {
+    let variable = |(name, value)| TemplateVariable {
         field: format!("{field}.{name}"),
         name,
         value,
@@ -231,15 +233,15 @@ mod tests {
     #[test]
     fn every_servers_field_becomes_a_variable_and_the_most_precise_one_comes_last() {
         let object = r#"{"type": "enabled"}"#;
-        let mut fields = Fields {
+        let mut fields = ThinkingFields {
             chat_template_kwargs: Some(raw(json!({"thinking": false, "a": [1], "b": null}))),
             enable_thinking: Some(true),
             thinking: Some(serde_json::from_str(object).unwrap()),
             reasoning_effort: Some("low".into()),
             reasoning: Some(serde_json::from_str(r#"{"effort": "none", "summary": 1}"#).unwrap()),
-            ..Fields::default()
+            ..ThinkingFields::default()
         };
-        let variables = fields.variables().unwrap();
+        let variables = fields.take_template_variables().unwrap();
         let read: Vec<_> = variables
             .iter()
             .map(|v| (&*v.field, &*v.name, v.value.clone()))
@@ -257,32 +259,32 @@ mod tests {
 
     #[test]
     fn invalid_values_are_refused_by_name() {
-        let check = |mut fields: Fields, field: &str| {
+        let check = |mut fields: ThinkingFields, field: &str| {
             let error = fields
-                .variables()
-                .and_then(|_| fields.budget())
-                .and_then(|_| fields.place())
+                .take_template_variables()
+                .and_then(|_| fields.token_budget())
+                .and_then(|_| fields.reasoning_output())
                 .unwrap_err();
             assert_eq!(error.field(), Some(field), "{error}");
         };
-        let effort = Fields {
+        let effort = ThinkingFields {
             reasoning_effort: Some("much".into()),
-            ..Fields::default()
+            ..ThinkingFields::default()
         };
         check(effort, "reasoning_effort");
-        let long = Fields {
-            chat_template_kwargs: Some(raw(json!({"a": "x".repeat(KWARGS_BYTES)}))),
-            ..Fields::default()
+        let long = ThinkingFields {
+            chat_template_kwargs: Some(raw(json!({"a": "x".repeat(MAX_TEMPLATE_KWARGS_BYTES)}))),
+            ..ThinkingFields::default()
         };
         check(long, "chat_template_kwargs");
-        let budget = Fields {
+        let budget = ThinkingFields {
             reasoning: Some(serde_json::from_str(r#"{"max_tokens": -5}"#).unwrap()),
-            ..Fields::default()
+            ..ThinkingFields::default()
         };
         check(budget, "reasoning.max_tokens");
-        let format = Fields {
+        let format = ThinkingFields {
             reasoning_format: Some("deepseek-legacy".into()),
-            ..Fields::default()
+            ..ThinkingFields::default()
         };
         check(format, "reasoning_format");
     }
@@ -291,23 +293,23 @@ mod tests {
     fn a_client_chooses_where_it_reads_the_thinking() {
         let place = |json: Value| {
             let text = |name: &str| json[name].as_str().map(str::to_owned);
-            let fields = Fields {
+            let fields = ThinkingFields {
                 include_reasoning: json["include"].as_bool(),
                 separate_reasoning: json["separate"].as_bool(),
                 reasoning_format: text("format"),
-                ..Fields::default()
+                ..ThinkingFields::default()
             };
-            fields.place().unwrap()
+            fields.reasoning_output().unwrap()
         };
         for (json, expected) in [
-            (json!({}), Reasoning::Apart),
+            (json!({}), ReasoningPlacement::Apart),
             (
                 json!({"include": true, "separate": true, "format": "auto"}),
-                Reasoning::Apart,
+                ReasoningPlacement::Apart,
             ),
-            (json!({"include": false}), Reasoning::Hidden),
-            (json!({"separate": false}), Reasoning::Inline),
-            (json!({"format": "none"}), Reasoning::Inline),
+            (json!({"include": false}), ReasoningPlacement::Hidden),
+            (json!({"separate": false}), ReasoningPlacement::Inline),
+            (json!({"format": "none"}), ReasoningPlacement::Inline),
         ] {
             assert_eq!(place(json.clone()), expected, "{json}");
         }

@@ -1,5 +1,5 @@
-//! `POST /tokenize`, `POST /detokenize` and `GET /tokenizer_info`, as vLLM has them: what a text or a
-//! conversation becomes for a model, the way back, and what a client needs to write prompts itself.
+//! `POST /tokenize`, `POST /detokenize` and `GET /tokenizer_info`, as vLLM has them: the tokens of a text or a
+//! conversation, the text of tokens, and what a client needs to write prompts itself.
 //!
 //! Nothing is computed by a worker, so these requests are not recorded. They count towards the
 //! limits of their key while they are prepared, like any other.
@@ -8,24 +8,24 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::Response;
-use izar_common::chat::Token;
+use izar_common::chat::TokenId;
 use izar_common::image::is_placeholder;
 use izar_gateway::body;
-use izar_gateway::dialect::Dialect;
-use izar_gateway::request::{Taken, query};
-use izar_inference::budget::Budget;
+use izar_gateway::dialect::ApiDialect;
+use izar_gateway::request::{AuthorizedRequest, parse_query};
+use izar_inference::budget::ResourceBudget;
 use izar_inference::error::Error;
-use izar_inference::input::{Options, Prompt, Request};
-use izar_inference::memory::ENCODING_BYTES;
-use izar_inference::models::{self, Models, Served};
-use izar_inference::{Inference, admit};
+use izar_inference::input::{InferenceRequest, Prompt, RequestOptions};
+use izar_inference::memory::TOKENIZER_BYTES_PER_INPUT_BYTE;
+use izar_inference::models::{self, ModelResolver, ResolvedModel};
+use izar_inference::{InferenceService, admit};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::Chat;
-use super::completions::Item;
-use crate::openapi::{Errors, Note, Route, Shape, note};
+use super::OpenAiChatDialect;
+use super::completions::PromptElement;
+use crate::openapi::{FieldDoc, JsonShape, RouteDoc, RouteErrorSet, field_doc};
 
 #[derive(Debug, Deserialize, JsonSchema)]
 struct Tokenize {
@@ -37,20 +37,20 @@ struct Tokenize {
     return_token_strs: Option<bool>,
 }
 
-/// What is to be tokenized.
+/// A parsed `POST /tokenize` request.
 #[derive(Debug)]
-struct Asked {
-    request: Request,
+struct ParsedTokenizeRequest {
+    prompt_request: InferenceRequest,
     /// Adds the tokens that the model expects around every text. Chat templates write their own.
-    special: bool,
-    names: bool,
+    add_special_tokens: bool,
+    return_token_strs: bool,
 }
 
 #[derive(Serialize)]
-struct Tokenized {
+struct TokenizeResponse {
     count: usize,
     max_model_len: u32,
-    tokens: Vec<Token>,
+    tokens: Vec<TokenId>,
     #[serde(skip_serializing_if = "Option::is_none")]
     token_strs: Option<Vec<String>>,
 }
@@ -58,164 +58,197 @@ struct Tokenized {
 #[derive(Debug, Deserialize, JsonSchema)]
 struct Detokenize {
     model: Option<String>,
-    tokens: Option<Vec<Item>>,
+    tokens: Option<Vec<PromptElement>>,
 }
 
 #[derive(Serialize)]
-struct Detokenized {
+struct DetokenizeResponse {
     prompt: String,
 }
 
-const MODEL: &str = "The name of a model. A key with only one language model needs none.";
+const MODEL_FIELD_DESCRIPTION: &str =
+    "The name of a model. A key with only one language model needs none.";
 
 /// Describes `POST /tokenize` for `/openapi.json`.
-pub fn to_tokens_documented(write_error: fn(&Error) -> Response<Body>) -> Route {
-    let notes = [
-        note("model", MODEL),
-        note("prompt", "A text."),
-        note(
+pub fn tokenize_route_doc(write_error: fn(&Error) -> Response<Body>) -> RouteDoc {
+    let field_docs = [
+        field_doc("model", MODEL_FIELD_DESCRIPTION),
+        field_doc("prompt", "A text."),
+        field_doc(
             "messages",
             "A conversation, with the other fields of a chat.",
         ),
-        note("return_token_strs", "Also return the text of each token."),
+        field_doc("return_token_strs", "Also return the text of each token."),
     ];
-    let bare = json!({"count": 1, "max_model_len": 2048, "tokens": [28120]});
-    let named =
+    let without_strs = json!({"count": 1, "max_model_len": 2048, "tokens": [28120]});
+    let with_strs =
         json!({"count": 1, "max_model_len": 2048, "tokens": [28120], "token_strs": ["Hello"]});
     let summary = "Converts a text or a conversation to tokens";
-    Route::get("/tokenize", summary, Errors::Run, write_error)
-        .reads(
-            &Shape::read_by::<Tokenize>(),
-            &notes,
+    RouteDoc::new("/tokenize", summary, RouteErrorSet::Inference, write_error)
+        .post_with_body(
+            &JsonShape::of_type::<Tokenize>(),
+            &field_docs,
             json!({"model": "smollm2-135m", "prompt": "Hello"}),
         )
-        .answers(vec![bare, named], &[])
+        .json_response(vec![without_strs, with_strs], &[])
 }
 
 /// Describes `POST /detokenize` for `/openapi.json`.
-pub fn to_text_documented(write_error: fn(&Error) -> Response<Body>) -> Route {
-    let notes = [
-        note("model", MODEL),
-        note("tokens", "Token ids.").required(),
+pub fn detokenize_route_doc(write_error: fn(&Error) -> Response<Body>) -> RouteDoc {
+    let field_docs = [
+        field_doc("model", MODEL_FIELD_DESCRIPTION),
+        field_doc("tokens", "Token ids.").required(),
     ];
     let summary = "Converts tokens to text";
-    Route::get("/detokenize", summary, Errors::Run, write_error)
-        .reads(
-            &Shape::read_by::<Detokenize>(),
-            &notes,
-            json!({"model": "smollm2-135m", "tokens": [28120]}),
-        )
-        .answers(vec![json!({"prompt": "Hello"})], &[])
+    RouteDoc::new(
+        "/detokenize",
+        summary,
+        RouteErrorSet::Inference,
+        write_error,
+    )
+    .post_with_body(
+        &JsonShape::of_type::<Detokenize>(),
+        &field_docs,
+        json!({"model": "smollm2-135m", "tokens": [28120]}),
+    )
+    .json_response(vec![json!({"prompt": "Hello"})], &[])
 }
 
 /// Describes `GET /tokenizer_info` for `/openapi.json`.
-pub fn info_documented(write_error: fn(&Error) -> Response<Body>) -> Route {
-    const QUERY: &[Note] = &[note("model", MODEL)];
-    let info = |text: Option<&str>| json!({"bos_token": text, "eos_token": text, "chat_template": text, "model_max_length": 2048});
+pub fn tokenizer_info_route_doc(write_error: fn(&Error) -> Response<Body>) -> RouteDoc {
+    const TOKENIZER_INFO_QUERY_DOCS: &[FieldDoc] = &[field_doc("model", MODEL_FIELD_DESCRIPTION)];
+    let example = |text: Option<&str>| json!({"bos_token": text, "eos_token": text, "chat_template": text, "model_max_length": 2048});
     let summary = "Shows a model's chat template and the tokens that begin and end a text";
-    Route::get("/tokenizer_info", summary, Errors::Run, write_error)
-        .query(QUERY)
-        .answers(vec![info(Some("…")), info(None)], &[])
+    RouteDoc::new(
+        "/tokenizer_info",
+        summary,
+        RouteErrorSet::Inference,
+        write_error,
+    )
+    .with_query(TOKENIZER_INFO_QUERY_DOCS)
+    .json_response(vec![example(Some("…")), example(None)], &[])
 }
 
-/// What these routes may use.
-pub struct Handles {
-    pub inference: Arc<Inference>,
-    pub models: Arc<Models>,
-    pub budget: Arc<Budget>,
+/// The dependencies of the tokenizer routes.
+pub struct TokenizerRouteDeps {
+    pub inference: Arc<InferenceService>,
+    pub models: Arc<ModelResolver>,
+    pub budget: Arc<ResourceBudget>,
 }
 
-/// Answers `POST /tokenize`.
-pub async fn tokenize(handles: Arc<Handles>, taken: Taken) -> Result<Response<Body>, Error> {
-    let Asked {
-        mut request,
-        special,
-        names,
-    } = parse(&taken.body)?;
-    request.model = named(&handles, &taken, Some(request.model))?;
-    let (served, prompt, _memory) = handles.inference.preview(&taken.caller, request).await?;
+/// Handles `POST /tokenize`.
+pub async fn tokenize(
+    deps: Arc<TokenizerRouteDeps>,
+    request: AuthorizedRequest,
+) -> Result<Response<Body>, Error> {
+    let ParsedTokenizeRequest {
+        mut prompt_request,
+        add_special_tokens,
+        return_token_strs,
+    } = parse_tokenize_request(&request.body)?;
+    prompt_request.model = model_name_or_default(&deps, &request, Some(prompt_request.model))?;
+    let (model, prompt, _memory) = deps
+        .inference
+        .preview_prompt(&request.caller, prompt_request)
+        .await?;
     let bytes = admit::prompt_bytes(&prompt);
-    let work = move || encode(&served, &prompt, special, names);
-    prepare(&handles, &taken, bytes, work).await
+    let work = move || encode_prompt(&model, &prompt, add_special_tokens, return_token_strs);
+    run_offloaded(&deps, &request, bytes, work).await
 }
 
-/// Answers `POST /detokenize`.
-pub async fn detokenize(handles: Arc<Handles>, taken: Taken) -> Result<Response<Body>, Error> {
-    let asked: Detokenize = body::parse(&taken.body)?;
-    let served = handles
-        .models
-        .find(&taken.caller, &named(&handles, &taken, asked.model)?)?;
-    let tokens = tokens(asked.tokens, served.vocabulary)?;
+/// Handles `POST /detokenize`.
+pub async fn detokenize(
+    deps: Arc<TokenizerRouteDeps>,
+    request: AuthorizedRequest,
+) -> Result<Response<Body>, Error> {
+    let fields: Detokenize = body::parse_json(&request.body)?;
+    let model = deps.models.resolve(
+        &request.caller,
+        &model_name_or_default(&deps, &request, fields.model)?,
+    )?;
+    let tokens = parse_token_ids(fields.tokens, model.vocab_size)?;
     let work = move || {
-        let prompt = served.text.decode(&tokens);
-        Ok(write(&Detokenized { prompt }))
+        let prompt = model.tokenizer.decode(&tokens);
+        Ok(to_json_bytes(&DetokenizeResponse { prompt }))
     };
-    prepare(&handles, &taken, taken.body.len(), work).await
+    run_offloaded(&deps, &request, request.body.len(), work).await
 }
 
-/// Answers `GET /tokenizer_info`.
-pub async fn describe(handles: Arc<Handles>, taken: Taken) -> Result<Response<Body>, Error> {
+/// Handles `GET /tokenizer_info`.
+pub async fn tokenizer_info(
+    deps: Arc<TokenizerRouteDeps>,
+    request: AuthorizedRequest,
+) -> Result<Response<Body>, Error> {
     #[derive(Deserialize)]
-    struct Wanted {
+    struct TokenizerInfoQuery {
         model: Option<String>,
     }
-    let Wanted { model } = query(&taken.head.uri)?;
-    let served = handles
-        .models
-        .find(&taken.caller, &named(&handles, &taken, model)?)?;
-    let description = served.text.description();
-    Ok(super::json(write(&json!({
-        "bos_token": description.bos, "eos_token": description.eos, "chat_template": description.chat_template,
-        "model_max_length": served.context,
+    let TokenizerInfoQuery { model: model_name } = parse_query(&request.http_head.uri)?;
+    let model = deps.models.resolve(
+        &request.caller,
+        &model_name_or_default(&deps, &request, model_name)?,
+    )?;
+    let prompt_format = model.tokenizer.prompt_format();
+    Ok(super::json_response(to_json_bytes(&json!({
+        "bos_token": prompt_format.bos, "eos_token": prompt_format.eos, "chat_template": prompt_format.chat_template,
+        "model_max_length": model.context_len,
     }))))
 }
 
-/// vLLM serves one model, so its clients often name none.
-fn named(handles: &Handles, taken: &Taken, model: Option<String>) -> Result<String, Error> {
+/// The model's name, or else that of the caller's only language model. vLLM serves one model, so its clients often name
+/// none.
+fn model_name_or_default(
+    deps: &TokenizerRouteDeps,
+    request: &AuthorizedRequest,
+    model: Option<String>,
+) -> Result<String, Error> {
     match model.filter(|name| !name.is_empty()) {
         Some(name) => Ok(name),
-        None => models::only_language_model(&handles.models.config(), &taken.caller),
+        None => models::only_language_model(&deps.models.config(), &request.caller),
     }
 }
 
-/// Does the work on one of the threads for long prompts. Its memory depends on the `bytes` of its text.
-async fn prepare(
-    handles: &Handles,
-    taken: &Taken,
-    bytes: usize,
+/// Runs `work` on one of the threads for long prompts, with a memory reservation that depends on `text_bytes`.
+async fn run_offloaded(
+    deps: &TokenizerRouteDeps,
+    request: &AuthorizedRequest,
+    text_bytes: usize,
     work: impl FnOnce() -> Result<Vec<u8>, Error> + Send + 'static,
 ) -> Result<Response<Body>, Error> {
-    let key = &taken.caller.key.id;
-    let memory = handles.budget.open(&taken.caller.tenant, key);
-    let charge = (memory, ENCODING_BYTES * bytes);
-    let done = handles.budget.compute(key, Some(charge), work).await?;
-    let written = done.unwrap_or_else(|| {
+    let key_id = &request.caller.key.id;
+    let memory = deps.budget.new_reservation(&request.caller.tenant, key_id);
+    let reservation = (memory, TOKENIZER_BYTES_PER_INPUT_BYTE * text_bytes);
+    let result = deps
+        .budget
+        .run_blocking(key_id, Some(reservation), work)
+        .await?;
+    let json = result.unwrap_or_else(|| {
         let reason = "the text could not be converted".to_owned();
         Err(Error::Failed { reason })
     })?;
-    Ok(super::json(written))
+    Ok(super::json_response(json))
 }
 
 /// Reads a request. Conversations are read like those of chats, with all their fields.
-fn parse(json: &[u8]) -> Result<Asked, Error> {
-    let fields: Tokenize = body::parse(json)?;
-    let names = fields.return_token_strs.unwrap_or(false);
+fn parse_tokenize_request(json: &[u8]) -> Result<ParsedTokenizeRequest, Error> {
+    let fields: Tokenize = body::parse_json(json)?;
+    let return_token_strs = fields.return_token_strs.unwrap_or(false);
     let invalid = |message: &str| Err(Error::invalid("prompt", message));
     match (fields.prompt, fields.messages) {
-        (Some(text), None) => Ok(Asked {
-            request: Request {
+        (Some(text), None) => Ok(ParsedTokenizeRequest {
+            prompt_request: InferenceRequest {
                 model: fields.model.unwrap_or_default(),
                 prompts: vec![Prompt::Text(text)],
                 prompt_field: "prompt",
-                options: Options::default(),
+                options: RequestOptions::default(),
             },
-            special: fields.add_special_tokens.unwrap_or(true),
-            names,
+            add_special_tokens: fields.add_special_tokens.unwrap_or(true),
+            return_token_strs,
         }),
-        (None, Some(_)) => Ok(Asked {
-            request: Chat.parse(json)?,
-            special: false,
-            names,
+        (None, Some(_)) => Ok(ParsedTokenizeRequest {
+            prompt_request: OpenAiChatDialect.parse_request(json)?,
+            add_special_tokens: false,
+            return_token_strs,
         }),
         (Some(_), Some(_)) => invalid("`prompt` and `messages` cannot be combined"),
         (None, None) => invalid("`prompt` or `messages` is required"),
@@ -223,38 +256,49 @@ fn parse(json: &[u8]) -> Result<Asked, Error> {
 }
 
 /// Encodes a prompt, however long it is.
-fn encode(served: &Served, prompt: &Prompt, special: bool, names: bool) -> Result<Vec<u8>, Error> {
-    let text = &served.text;
+fn encode_prompt(
+    model: &ResolvedModel,
+    prompt: &Prompt,
+    add_special_tokens: bool,
+    return_token_strs: bool,
+) -> Result<Vec<u8>, Error> {
+    let text_model = &model.tokenizer;
     let (field, tokens) = match prompt {
-        Prompt::Chat(chat) => ("messages", text.encode_chat(chat)),
-        Prompt::Text(prompt) if special => ("prompt", text.encode(prompt)),
-        Prompt::Text(prompt) => ("prompt", text.encode_part(prompt)),
+        Prompt::Chat(chat) => ("messages", text_model.encode_chat(chat)),
+        Prompt::Text(prompt) if add_special_tokens => ("prompt", text_model.encode(prompt)),
+        Prompt::Text(prompt) => ("prompt", text_model.encode_fragment(prompt)),
         Prompt::Tokens(tokens) => ("prompt", Ok(tokens.clone())),
     };
     let invalid = |error: izar_text::Error| Error::invalid(field, format!("`{field}`: {error}"));
     let mut tokens = tokens.map_err(invalid)?;
     // Placeholders mean nothing to a client, so it gets the model's own token for images.
-    if let Some(processor) = text.vision()
-        && let [marker] = text.encode_part(processor.marker()).map_err(invalid)?[..]
+    if let Some(processor) = text_model.image_processor()
+        && let [marker] = text_model
+            .encode_fragment(processor.marker())
+            .map_err(invalid)?[..]
     {
         let placeholders = tokens.iter_mut().filter(|token| is_placeholder(**token));
         placeholders.for_each(|token| *token = marker);
     }
-    let name = |token: &Token| String::from_utf8_lossy(&text.token_name(*token)).into_owned();
-    Ok(write(&Tokenized {
+    let token_str =
+        |token: &TokenId| String::from_utf8_lossy(&text_model.token_name(*token)).into_owned();
+    Ok(to_json_bytes(&TokenizeResponse {
         count: tokens.len(),
-        max_model_len: served.context,
-        token_strs: names.then(|| tokens.iter().map(name).collect()),
+        max_model_len: model.context_len,
+        token_strs: return_token_strs.then(|| tokens.iter().map(token_str).collect()),
         tokens,
     }))
 }
 
-fn tokens(items: Option<Vec<Item>>, vocabulary: u32) -> Result<Vec<Token>, Error> {
+fn parse_token_ids(
+    items: Option<Vec<PromptElement>>,
+    vocab_size: u32,
+) -> Result<Vec<TokenId>, Error> {
     let items = items.ok_or_else(|| Error::invalid("tokens", "`tokens` is required"))?;
     let token = |(at, item)| match item {
-        Item::Token(token) if token < vocabulary => Ok(token),
-        Item::Token(token) => {
-            let message = format!("`tokens[{at}]` is {token}; the vocabulary ends at {vocabulary}");
+        PromptElement::Token(token) if token < vocab_size => Ok(token),
+        PromptElement::Token(token) => {
+            let message = format!("`tokens[{at}]` is {token}; the vocabulary ends at {vocab_size}");
             Err(Error::invalid(format!("tokens[{at}]"), message))
         }
         _ => {
@@ -265,6 +309,6 @@ fn tokens(items: Option<Vec<Item>>, vocabulary: u32) -> Result<Vec<Token>, Error
     items.into_iter().enumerate().map(token).collect()
 }
 
-fn write(body: &impl Serialize) -> Vec<u8> {
+fn to_json_bytes(body: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(body).expect("strings and numbers are JSON")
 }

@@ -2,10 +2,10 @@
 
 use std::fmt;
 
-use izar_common::chat::{Tool, ToolChoice};
+use izar_common::chat::{ChatTool, ToolChoice};
 use izar_inference::error::Error;
-use izar_inference::input::Options;
-use izar_inference::omitted::Omitted;
+use izar_inference::input::RequestOptions;
+use izar_inference::omissions::RequestOmissions;
 use schemars::JsonSchema;
 use serde::Deserialize as FromJson;
 use serde::de::value::MapAccessDeserializer;
@@ -13,12 +13,12 @@ use serde::de::{self, Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
-use crate::tools::Tools;
+use crate::tools::RequestTools;
 
 /// The value of `tool_choice`: a word or an object.
 #[derive(Debug, JsonSchema)]
 #[schemars(schema_with = "crate::openapi::object_or::<String>")]
-pub enum Choice {
+pub enum ChatToolChoice {
     Mode(String),
     Object(ChoiceObject),
 }
@@ -42,44 +42,45 @@ struct Allowed {
     tools: Option<Vec<ChoiceObject>>,
 }
 
-impl<'de> Deserialize<'de> for Choice {
+impl<'de> Deserialize<'de> for ChatToolChoice {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Either;
-        impl<'de> Visitor<'de> for Either {
-            type Value = Choice;
+        struct ChatToolChoiceVisitor;
+        impl<'de> Visitor<'de> for ChatToolChoiceVisitor {
+            type Value = ChatToolChoice;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a string or an object that names a function")
             }
-            fn visit_str<E: de::Error>(self, mode: &str) -> Result<Choice, E> {
-                Ok(Choice::Mode(mode.to_owned()))
+            fn visit_str<E: de::Error>(self, mode: &str) -> Result<ChatToolChoice, E> {
+                Ok(ChatToolChoice::Mode(mode.to_owned()))
             }
-            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Choice, A::Error> {
-                ChoiceObject::deserialize(MapAccessDeserializer::new(map)).map(Choice::Object)
+            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<ChatToolChoice, A::Error> {
+                ChoiceObject::deserialize(MapAccessDeserializer::new(map))
+                    .map(ChatToolChoice::Object)
             }
         }
-        deserializer.deserialize_any(Either)
+        deserializer.deserialize_any(ChatToolChoiceVisitor)
     }
 }
 
 /// Reads the tools to describe in the prompt, and whether the model must call one.
-pub fn read(
+pub fn parse_tools(
     definitions: Vec<Box<RawValue>>,
-    choice: Option<Choice>,
-    options: &mut Options,
-) -> Result<(Vec<Tool>, ToolChoice), Error> {
-    let mut tools = Tools::default();
+    choice: Option<ChatToolChoice>,
+    options: &mut RequestOptions,
+) -> Result<(Vec<ChatTool>, ToolChoice), Error> {
+    let mut tools = RequestTools::default();
     for (i, json) in definitions.iter().enumerate() {
-        add(
+        add_definition(
             &mut tools,
             &format!("tools[{i}]"),
             json,
-            &mut options.omitted,
+            &mut options.omissions,
         )?;
     }
     options.tool_paths = tools.paths();
     let choice = match choice {
         None => ToolChoice::Auto,
-        Some(choice) => match choose(&mut tools, choice)? {
+        Some(choice) => match resolve_tool_choice(&mut tools, choice)? {
             Some(choice) => choice,
             None => return Ok((Vec::new(), ToolChoice::Auto)),
         },
@@ -92,47 +93,52 @@ pub fn read(
 }
 
 /// Checks a definition and adds it.
-fn add(tools: &mut Tools, at: &str, json: &RawValue, omitted: &mut Omitted) -> Result<(), Error> {
-    let required = |field: String, what: &str| {
-        let message = format!("`{field}` is required and must be {what}");
+fn add_definition(
+    tools: &mut RequestTools,
+    path: &str,
+    json: &RawValue,
+    omissions: &mut RequestOmissions,
+) -> Result<(), Error> {
+    let required = |field: String, expected: &str| {
+        let message = format!("`{field}` is required and must be {expected}");
         Err(Error::invalid(field, message))
     };
-    let Value::Object(mut tool) = tools.parse(at, json)? else {
-        return required(at.to_owned(), "an object");
+    let Value::Object(mut tool) = tools.parse_json(path, json)? else {
+        return required(path.to_owned(), "an object");
     };
     match tool.get("type").and_then(Value::as_str) {
         Some("function") => {}
-        // Other servers take it for a function as well. Templates expect the type to be there.
+        // Other servers also treat a tool without a type as a function. Chat templates expect the type to be there.
         None if !tool.contains_key("type") => {
             let first = ("type".to_owned(), "function".into());
             tool = std::iter::once(first).chain(tool).collect();
         }
-        // A mistyped function is no tool of another kind.
+        // A function with a misspelled type is an error, and not a tool of another kind.
         Some(_) if tool.get("function").is_some_and(Value::is_object) => {
-            return required(format!("{at}.type"), "\"function\"");
+            return required(format!("{path}.type"), "\"function\"");
         }
         Some(kind) => {
-            omitted.add(at, kind);
+            omissions.add(path, kind);
             return Ok(());
         }
-        None => return required(format!("{at}.type"), "a string"),
+        None => return required(format!("{path}.type"), "a string"),
     }
     let Some(function) = tool.get("function").and_then(Value::as_object) else {
-        return required(format!("{at}.function"), "an object");
+        return required(format!("{path}.function"), "an object");
     };
     let Some(name) = function.get("name").and_then(Value::as_str) else {
-        return required(format!("{at}.function.name"), "a string");
+        return required(format!("{path}.function.name"), "a string");
     };
     let name = name.to_owned();
-    check_parameters(function, at)?;
-    tools.add(&format!("{at}.function.name"), &name, Value::Object(tool))
+    check_parameters(function, path)?;
+    tools.add(&format!("{path}.function.name"), &name, Value::Object(tool))
 }
 
-fn check_parameters(function: &Map<String, Value>, at: &str) -> Result<(), Error> {
+fn check_parameters(function: &Map<String, Value>, path: &str) -> Result<(), Error> {
     match function.get("parameters") {
         None | Some(Value::Null | Value::Object(_)) => Ok(()),
         Some(_) => {
-            let field = format!("{at}.function.parameters");
+            let field = format!("{path}.function.parameters");
             let message = format!("`{field}` must be a JSON schema, which is an object");
             Err(Error::invalid(field, message))
         }
@@ -140,10 +146,13 @@ fn check_parameters(function: &Map<String, Value>, at: &str) -> Result<(), Error
 }
 
 /// Applies `tool_choice`. Returns `None` if the model must not call any tool.
-fn choose(tools: &mut Tools, choice: Choice) -> Result<Option<ToolChoice>, Error> {
+fn resolve_tool_choice(
+    tools: &mut RequestTools,
+    choice: ChatToolChoice,
+) -> Result<Option<ToolChoice>, Error> {
     match choice {
-        Choice::Mode(mode) => by_mode("tool_choice", &mode),
-        Choice::Object(ChoiceObject {
+        ChatToolChoice::Mode(mode) => parse_mode("tool_choice", &mode),
+        ChatToolChoice::Object(ChoiceObject {
             r#type: Some(kind),
             allowed_tools: Some(allowed),
             ..
@@ -151,20 +160,20 @@ fn choose(tools: &mut Tools, choice: Choice) -> Result<Option<ToolChoice>, Error
             let mut names = Vec::new();
             for (i, tool) in allowed.tools.unwrap_or_default().into_iter().enumerate() {
                 let field = format!("tool_choice.allowed_tools.tools[{i}].function.name");
-                names.push(named(tools, tool, &field)?);
+                names.push(chosen_function_name(tools, tool, &field)?);
             }
             tools.retain(&names);
             let mode = allowed.mode.as_deref().unwrap_or("auto");
-            by_mode("tool_choice.allowed_tools.mode", mode)
+            parse_mode("tool_choice.allowed_tools.mode", mode)
         }
-        Choice::Object(object) => {
-            let name = named(tools, object, "tool_choice.function.name")?;
+        ChatToolChoice::Object(object) => {
+            let name = chosen_function_name(tools, object, "tool_choice.function.name")?;
             Ok(Some(ToolChoice::Named(name)))
         }
     }
 }
 
-fn by_mode(field: &str, mode: &str) -> Result<Option<ToolChoice>, Error> {
+fn parse_mode(field: &str, mode: &str) -> Result<Option<ToolChoice>, Error> {
     match mode {
         "none" => Ok(None),
         "auto" => Ok(Some(ToolChoice::Auto)),
@@ -179,12 +188,16 @@ fn by_mode(field: &str, mode: &str) -> Result<Option<ToolChoice>, Error> {
     }
 }
 
-/// The name of a function that `tools` must have.
-fn named(tools: &Tools, object: ChoiceObject, field: &str) -> Result<String, Error> {
+/// Returns the name of the chosen function, and checks that `tools` has it.
+fn chosen_function_name(
+    tools: &RequestTools,
+    object: ChoiceObject,
+    field: &str,
+) -> Result<String, Error> {
     let Some(name) = object.function.and_then(|function| function.name) else {
         return Err(Error::invalid(field, format!("`{field}` is required")));
     };
-    tools.find(field, &name)?;
+    tools.check_exists(field, &name)?;
     Ok(name)
 }
 
@@ -199,12 +212,12 @@ mod tests {
             "parameters": {"type": "object", "properties": {"z": {}, "a": {}}}}})
     }
 
-    fn ask(tools: Value, choice: Value) -> Result<(Vec<Tool>, ToolChoice), Error> {
+    fn ask(tools: Value, choice: Value) -> Result<(Vec<ChatTool>, ToolChoice), Error> {
         let tools = serde_json::from_str(&tools.to_string()).unwrap();
-        read(
+        parse_tools(
             tools,
             serde_json::from_value(choice).unwrap(),
-            &mut Options::default(),
+            &mut RequestOptions::default(),
         )
     }
 

@@ -1,37 +1,41 @@
-//! One error of each kind, for the document: with which status and in which form clients get it.
+//! An example of each kind of error, from which the OpenAPI document gets the statuses and the error formats.
 
-use izar_common::chat::Class;
+use izar_common::chat::PriorityClass;
 use izar_inference::error::Error;
 
-use super::Errors;
+use super::RouteErrorSet;
 
-/// Every error that a route can answer with.
-pub fn of(routes: Errors) -> Vec<Error> {
-    match routes {
-        Errors::Never => Vec::new(),
-        Errors::Key => vec![
-            Error::NoKey,
-            Error::WrongKey,
-            Error::ExpiredKey,
+/// An example of every error in a set.
+pub fn examples(error_set: RouteErrorSet) -> Vec<Error> {
+    match error_set {
+        RouteErrorSet::Never => Vec::new(),
+        RouteErrorSet::ApiKey => vec![
+            Error::MissingApiKey,
+            Error::InvalidApiKey,
+            Error::ExpiredApiKey,
             Error::OutOfScope {
                 what: "the operation `chat`".into(),
             },
         ],
-        Errors::Model => [of(Errors::Key), vec![unknown_model()]].concat(),
-        Errors::Signed => {
-            let mut all = of(Errors::Run);
-            all.retain(|error| *error != Error::NoKey);
-            all.extend([
+        RouteErrorSet::ModelLookup => {
+            [examples(RouteErrorSet::ApiKey), vec![unknown_model()]].concat()
+        }
+        RouteErrorSet::Signed => {
+            let mut errors = examples(RouteErrorSet::Inference);
+            errors.retain(|error| *error != Error::MissingApiKey);
+            errors.extend([
                 Error::WrongSignature,
-                Error::Skewed {
+                Error::ClockSkew {
                     now_ms: 1_766_000_000_000,
                 },
-                Error::Replayed,
+                Error::NonceReused,
             ]);
-            all
+            errors
         }
-        Errors::Metrics => vec![Error::NoMetrics, Error::WrongMetricsToken],
-        Errors::Run => [of(Errors::Model), run()].concat(),
+        RouteErrorSet::Metrics => vec![Error::MetricsDisabled, Error::WrongMetricsToken],
+        RouteErrorSet::Inference => {
+            [examples(RouteErrorSet::ModelLookup), inference_errors()].concat()
+        }
     }
 }
 
@@ -43,7 +47,7 @@ fn unknown_model() -> Error {
 }
 
 /// The errors of routes that run a model.
-fn run() -> Vec<Error> {
+fn inference_errors() -> Vec<Error> {
     vec![
         Error::Invalid {
             field: None,
@@ -54,29 +58,29 @@ fn run() -> Vec<Error> {
             field: "suffix".into(),
             detail: String::new(),
         },
-        Error::Blocked {
+        Error::BlockedByWordList {
             category: "secrets".into(),
         },
-        Error::ContextTooShort {
-            context: 2048,
+        Error::ContextLengthExceeded {
+            max_context: 2048,
             prompt: 2000,
             max_tokens: 100,
         },
         Error::ClassNotAllowed {
-            requested: Class::Urgent,
-            allowed: Class::Interactive,
+            requested: PriorityClass::Urgent,
+            allowed: PriorityClass::Interactive,
         },
         Error::ProviderNotAllowed {
             provider: "deepseek".into(),
-            what: "requests",
+            content_kind: "requests",
         },
         Error::Provider {
             message:
                 "the hosted provider of lab/chat cut its stream before the answer was complete"
                     .into(),
-            fault: izar_inference::error::Fault::Broken,
+            fault: izar_inference::error::ProviderFault::FailedMidStream,
         },
-        Error::SlowBody {
+        Error::BodyTooSlow {
             bytes: 512,
             after_ms: 5000,
         },
@@ -89,22 +93,22 @@ fn run() -> Vec<Error> {
         Error::ObjectStore {
             reason: "it cannot be reached".into(),
         },
-        Error::NoVerdict {
+        Error::GuardUnavailable {
             service: "names".into(),
             reason: "it answered 500".into(),
-            is_lasting: false,
+            is_permanent: false,
         },
         Error::ContextBusy,
-        Error::ChangedMeanwhile,
-        Error::MissingText,
+        Error::ConcurrentModification,
+        Error::StorageUnreadable,
         Error::Indexing,
         Error::StorageFull { mib: 1024 },
-        Error::InProgress,
+        Error::IdempotencyInProgress,
         Error::AnswerLost {
             reason: "it was not kept".into(),
         },
-        Error::LargeBody { limit: 16 << 20 },
-        Error::OtherRequest,
+        Error::BodyTooLarge { limit: 16 << 20 },
+        Error::IdempotencyMismatch,
         Error::TooManyRequests {
             limit: 4,
             retry_after_s: 2,
@@ -113,11 +117,11 @@ fn run() -> Vec<Error> {
             reason: "this key is at its limit of 200 requests per second".into(),
             retry_after_s: 1,
         },
-        Error::QuotaSpent {
+        Error::QuotaExhausted {
             reason: "this key has used its 100000 calls for today".into(),
             retry_after_s: 3600,
         },
-        Error::MemoryShare,
+        Error::MemoryShareExhausted,
         Error::ReplicasFull {
             reason: "all replicas of smollm2-135m are busy".into(),
         },
@@ -125,7 +129,7 @@ fn run() -> Vec<Error> {
             reason: "too many requests wait for smollm2-135m".into(),
             retry_after_s: 7,
         },
-        Error::ManyKeys {
+        Error::TooManyIdempotencyKeys {
             limit: 10_000,
             retry_after_s: 7,
         },
@@ -146,7 +150,7 @@ fn run() -> Vec<Error> {
         Error::Interrupted {
             reason: "the worker stopped".into(),
         },
-        Error::Stopping,
+        Error::ShuttingDown,
         Error::CrashesWorkers,
     ]
 }
@@ -166,12 +170,16 @@ mod tests {
         let others = ["rate_limit_error", "unknown_url", "method_not_supported"];
         codes.retain(|code| !others.contains(code));
         assert!(codes.len() > 20, "{codes:?}");
-        let documented: Vec<_> = [Errors::Run, Errors::Signed, Errors::Metrics]
-            .map(of)
-            .concat()
-            .iter()
-            .map(|error| error.row().code)
-            .collect();
+        let documented: Vec<_> = [
+            RouteErrorSet::Inference,
+            RouteErrorSet::Signed,
+            RouteErrorSet::Metrics,
+        ]
+        .map(examples)
+        .concat()
+        .iter()
+        .map(|error| error.http_spec().code)
+        .collect();
         for code in codes {
             assert!(documented.contains(&code), "{code} is not documented");
         }

@@ -1,34 +1,37 @@
-//! What a dialect writes, found out by letting it write: an answer with text and one with tool
-//! calls, whole and as a stream.
+//! Sample responses of a dialect, which the dialect itself writes: an answer with text and one with tool calls, whole
+//! and as a stream.
 
 use bytes::BytesMut;
-use izar_common::chat::{Finish, Usage};
-use izar_common::draft::Drafted;
+use izar_common::chat::{FinishReason, TokenUsage};
+use izar_common::draft::DraftTokenCounts;
 use izar_common::id::{ContextId, DeploymentId, TurnId};
-use izar_gateway::dialect::Dialect;
-use izar_inference::generation::Scored;
-use izar_inference::output::{Answer, Call, Choice, Ending, EventIds, Head, Progress};
-use izar_state::conversations::background::Stop;
+use izar_gateway::dialect::ApiDialect;
+use izar_inference::generation::ScoredToken;
+use izar_inference::output::{
+    AnswerChoice, AnswerMetadata, AnswerToolCall, BackgroundRequestStatus, ChoiceEnding,
+    CompleteAnswer, EventIdPlacement,
+};
+use izar_state::conversations::background::BackgroundStopReason;
 use serde_json::Value;
 
-const USAGE: Usage = Usage {
+const SAMPLE_TOKEN_USAGE: TokenUsage = TokenUsage {
     prompt_tokens: 14,
     cached_tokens: 0,
     completion_tokens: 3,
     reasoning_tokens: 0,
-    drafted: Drafted::NONE,
+    drafted: DraftTokenCounts::NONE,
     is_estimate: false,
 };
 
-/// A request that each dialect reads in one of these forms. Some repeat parts of it.
-const REQUESTS: [&str; 3] = [
+/// Minimal requests, of which each dialect can parse at least one. Some dialects echo parts of the request.
+const MINIMAL_SAMPLE_REQUESTS: [&str; 3] = [
     r#"{"model": "m", "input": "Hello!"}"#,
     r#"{"model": "m", "prompt": "Hello!"}"#,
     r#"{"model": "m", "max_tokens": 5, "messages": [{"role": "user", "content": "Hello!"}]}"#,
 ];
 
-/// Requests whose answers repeat all that can be repeated.
-const REPEATED: [&str; 1] = [
+/// Requests that set every field that a response can echo.
+const ECHO_SAMPLE_REQUESTS: [&str; 1] = [
     r#"{"model": "m", "input": "Hello!", "instructions": "Be brief.", "max_output_tokens": 50,
         "previous_response_id": "resp_1", "top_logprobs": 1,
         "frequency_penalty": 0.5, "presence_penalty": 0.5, "metadata": {}, "prompt_cache_key": "a",
@@ -38,110 +41,119 @@ const REPEATED: [&str; 1] = [
         "tool_choice": {"type": "function", "name": "weather"}}"#,
 ];
 
-/// What a dialect knows when it answers the first of these requests that it can read.
-fn head(dialect: &dyn Dialect, requests: &[&str]) -> Option<Head> {
+/// The metadata of a dialect's answer to the first of these requests that it can parse.
+fn sample_metadata(dialect: &dyn ApiDialect, requests: &[&str]) -> Option<AnswerMetadata> {
     let mut requests = requests.iter();
-    let request = requests.find_map(|body| dialect.parse(body.as_bytes()).ok());
+    let request = requests.find_map(|body| dialect.parse_request(body.as_bytes()).ok());
     let options = request?.options;
-    Some(Head {
+    Some(AnswerMetadata {
         turn: TurnId(0x0197_3a5c_0f2e_4b6d_8c1a_7e5f_3d2b_1c09),
         context: None,
         background: false,
         created: 1_766_000_000,
         model: DeploymentId::new("smollm2-135m").expect("a valid name"),
-        prompt_tokens: USAGE.prompt_tokens,
+        prompt_tokens: SAMPLE_TOKEN_USAGE.prompt_tokens,
         include_usage: true,
-        event_ids: EventIds::Field,
+        event_ids: EventIdPlacement::Field,
         temperature: 1.0,
         top_p: 1.0,
         reasoning: options.reasoning,
-        repeated: options.repeated,
-        grounds: None,
+        echoed_fields: options.echoed_fields,
+        passages: None,
     })
 }
 
-fn usual(dialect: &dyn Dialect) -> Head {
-    head(dialect, &REQUESTS).expect("a dialect reads one of them")
+fn minimal_metadata(dialect: &dyn ApiDialect) -> AnswerMetadata {
+    sample_metadata(dialect, &MINIMAL_SAMPLE_REQUESTS).expect("a dialect reads one of them")
 }
 
 /// A short text, as most answers are.
-fn text() -> Choice {
-    Choice {
+fn text_choice() -> AnswerChoice {
+    AnswerChoice {
         text: "Hello!".to_owned(),
-        ending: Finish::Stop.into(),
-        ..Choice::default()
+        ending: FinishReason::Stop.into(),
+        ..AnswerChoice::default()
     }
 }
 
 /// An answer with everything that a request can ask for.
-fn all() -> Choice {
-    let scored = |text: &str| Scored {
+fn full_choice() -> AnswerChoice {
+    let scored = |text: &str| ScoredToken {
         token: text.into(),
         logprob: Some(-0.25),
-        top: vec![(text.into(), -0.25)],
-        offset: 0,
+        top_logprobs: vec![(text.into(), -0.25)],
+        char_offset: 0,
     };
-    Choice {
+    AnswerChoice {
         text: "Let me look.".to_owned(),
         reasoning: "The user wants the weather.".to_owned(),
-        calls: vec![Call {
+        tool_calls: vec![AnswerToolCall {
             name: "weather".to_owned(),
             arguments: r#"{"city":"Paris"}"#.to_owned(),
         }],
-        scored: vec![scored("Let"), scored(" me look.")],
+        scored_tokens: vec![scored("Let"), scored(" me look.")],
         vectors: Vec::new(),
-        tokens: Vec::new(),
-        ending: Ending {
+        transcript_tokens: Vec::new(),
+        ending: ChoiceEnding {
             calls: true,
-            ..Finish::Stop.into()
+            ..FinishReason::Stop.into()
         },
     }
 }
 
-/// Whole answers; the first is the example.
-pub fn answers(dialect: &dyn Dialect) -> Vec<Value> {
-    // The first token of a repeated prompt has no log-probability.
-    let mut first = all();
-    first.scored[0].logprob = None;
-    first.scored[0].top.clear();
-    let write = |head: &Head, choice| {
-        let answer = Answer {
+/// Sample responses that are not streamed. The first is the document's example.
+pub fn json_responses(dialect: &dyn ApiDialect) -> Vec<Value> {
+    // The first token of an echoed prompt has no log-probability.
+    let mut echoed_prompt = full_choice();
+    echoed_prompt.scored_tokens[0].logprob = None;
+    echoed_prompt.scored_tokens[0].top_logprobs.clear();
+    let to_json = |metadata: &AnswerMetadata, choice| {
+        let answer = CompleteAnswer {
             choices: vec![choice],
-            usage: USAGE,
+            usage: SAMPLE_TOKEN_USAGE,
             numerics: None,
         };
-        let json = dialect.answer(head, &answer);
+        let json = dialect.write_answer(metadata, &answer);
         serde_json::from_slice(&json).expect("answers are JSON")
     };
-    let cut = Choice {
-        ending: Finish::Length.into(),
-        ..text()
+    let truncated = AnswerChoice {
+        ending: FinishReason::Length.into(),
+        ..text_choice()
     };
-    let usual = usual(dialect);
-    let mut answers: Vec<_> = [text(), all(), first, cut]
-        .map(|choice| write(&usual, choice))
+    let base_metadata = minimal_metadata(dialect);
+    let mut responses: Vec<_> = [text_choice(), full_choice(), echoed_prompt, truncated]
+        .map(|choice| to_json(&base_metadata, choice))
         .into();
-    let stored = Head {
-        context: Some(ContextId(usual.turn)),
-        ..usual.clone()
+    let stored_metadata = AnswerMetadata {
+        context: Some(ContextId(base_metadata.turn)),
+        ..base_metadata.clone()
     };
-    answers.push(write(&stored, text()));
-    answers.extend(head(dialect, &REPEATED).map(|head| write(&head, text())));
-    let failed = Progress::Stopped(Stop::Failed {
+    responses.push(to_json(&stored_metadata, text_choice()));
+    responses.extend(
+        sample_metadata(dialect, &ECHO_SAMPLE_REQUESTS)
+            .map(|metadata| to_json(&metadata, text_choice())),
+    );
+    let failed = BackgroundRequestStatus::Stopped(BackgroundStopReason::Failed {
         reason: "the worker stopped".into(),
     });
-    answers.extend(serde_json::from_slice::<Value>(&dialect.unanswered(&usual, &failed)).ok());
-    answers
+    responses.extend(
+        serde_json::from_slice::<Value>(&dialect.write_background_status(&base_metadata, &failed))
+            .ok(),
+    );
+    responses
 }
 
 /// A streamed answer.
-pub fn stream(dialect: &dyn Dialect) -> String {
-    let (mut events, mut out) = (dialect.events(&usual(dialect)), BytesMut::new());
-    events.begin(0, &mut out);
-    for piece in text().pieces() {
-        events.text(0, None, piece, &mut out);
+pub fn streamed_response(dialect: &dyn ApiDialect) -> String {
+    let (mut events, mut out) = (
+        dialect.event_writer(&minimal_metadata(dialect)),
+        BytesMut::new(),
+    );
+    events.begin_choice(0, &mut out);
+    for piece in text_choice().pieces() {
+        events.write_piece(0, None, piece, &mut out);
     }
-    events.end(0, None, &text().ending, &mut out);
-    events.finish(USAGE, &mut out);
+    events.end_choice(0, None, &text_choice().ending, &mut out);
+    events.finish(SAMPLE_TOKEN_USAGE, &mut out);
     String::from_utf8_lossy(&out).into_owned()
 }

@@ -1,55 +1,58 @@
-//! Writes the schema of a request or an answer: its shape, and what notes say about its fields.
+//! Writes the JSON schema of a request or a response from its shape and the hand-written docs of its fields.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::shape::Shape;
+use super::shape::JsonShape;
 
-/// What a field means, and which values are valid of those that its type reads.
+/// What a field means, and which of the values that its type can parse are valid.
 #[derive(Debug, Clone, Copy)]
-pub struct Note {
+pub struct FieldDoc {
     /// The path of the field, such as `stream_options.include_usage`. `messages[]` is an element of
     /// the array `messages`.
-    pub field: &'static str,
-    pub text: &'static str,
-    pub limits: &'static [Limit],
+    pub path: &'static str,
+    pub description: &'static str,
+    pub constraints: &'static [FieldConstraint],
     pub required: bool,
 }
 
-/// Which values are valid.
+/// Which values of a field are valid.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Limit {
+pub enum FieldConstraint {
     /// Numbers from the first to the second.
     Range(f64, f64),
     /// Numbers above the first, up to the second.
-    Above(f64, f64),
+    RangeAbove(f64, f64),
     /// Texts with this many characters.
-    Length(usize, usize),
+    StringLength(usize, usize),
     /// Arrays with this many elements.
-    Count(usize, usize),
+    ItemCount(usize, usize),
     /// One of these texts.
-    Texts(&'static [&'static str]),
+    OneOf(&'static [&'static str]),
     /// Objects whose keys are data, such as tokens.
-    Keys,
+    ArbitraryKeys,
 }
 
 /// No upper limit for a length or a number of elements.
-pub const ANY: usize = usize::MAX;
+pub const NO_UPPER_LIMIT: usize = usize::MAX;
 
 /// Says what a field means.
-pub const fn note(field: &'static str, text: &'static str) -> Note {
-    Note {
-        field,
-        text,
-        limits: &[],
+pub const fn field_doc(path: &'static str, description: &'static str) -> FieldDoc {
+    FieldDoc {
+        path,
+        description,
+        constraints: &[],
         required: false,
     }
 }
 
-impl Note {
-    pub const fn within(self, limits: &'static [Limit]) -> Self {
-        Self { limits, ..self }
+impl FieldDoc {
+    pub const fn constrained(self, constraints: &'static [FieldConstraint]) -> Self {
+        Self {
+            constraints,
+            ..self
+        }
     }
 
     pub const fn required(self) -> Self {
@@ -61,33 +64,38 @@ impl Note {
 }
 
 /// Writes the schema of a shape.
-pub fn schema(shape: &Shape, notes: &[Note]) -> Value {
-    at("", shape, notes)
+pub fn to_schema(shape: &JsonShape, field_docs: &[FieldDoc]) -> Value {
+    schema_at("", shape, field_docs)
 }
 
-fn at(path: &str, shape: &Shape, notes: &[Note]) -> Value {
-    let note = notes.iter().find(|note| note.field == path);
+fn schema_at(path: &str, shape: &JsonShape, field_docs: &[FieldDoc]) -> Value {
+    let field_doc = field_docs.iter().find(|field_doc| field_doc.path == path);
     // The elements of an array that is empty in every example can be anything.
     let mut schema = if shape.any || shape.is_unknown() {
         json!({})
     } else {
-        match &alternatives(path, shape, note, notes)[..] {
+        match &alternative_schemas(path, shape, field_doc, field_docs)[..] {
             [only] => only.clone(),
             several => json!({"oneOf": several}),
         }
     };
-    if let Some(note) = note.filter(|note| !note.text.is_empty()) {
-        schema["description"] = note.text.into();
+    if let Some(field_doc) = field_doc.filter(|field_doc| !field_doc.description.is_empty()) {
+        schema["description"] = field_doc.description.into();
     }
     schema
 }
 
-/// A schema for the simple types of a shape, and one for each of its types that has parts.
-fn alternatives(path: &str, shape: &Shape, note: Option<&Note>, notes: &[Note]) -> Vec<Value> {
-    let limits = note.map_or(&[][..], |note| note.limits);
+/// One schema for the scalar types of a shape, and one for each of its array and object types.
+fn alternative_schemas(
+    path: &str,
+    shape: &JsonShape,
+    field_doc: Option<&FieldDoc>,
+    field_docs: &[FieldDoc],
+) -> Vec<Value> {
+    let constraints = field_doc.map_or(&[][..], |field_doc| field_doc.constraints);
     // Null is another type of the first alternative, because generated clients handle that best.
-    let is_null = shape.null && !note.is_some_and(|note| note.required);
-    let mut null = is_null.then_some("null");
+    let is_nullable = shape.null && !field_doc.is_some_and(|field_doc| field_doc.required);
+    let mut null = is_nullable.then_some("null");
     let mut types = |types: &[&'static str]| {
         let all: Vec<_> = types.iter().copied().chain(null.take()).collect();
         match all[..] {
@@ -97,32 +105,40 @@ fn alternatives(path: &str, shape: &Shape, note: Option<&Note>, notes: &[Note]) 
     };
 
     let mut alternatives = Vec::new();
-    let simple = simple(shape);
-    if !simple.is_empty()
+    let scalars = scalar_types(shape);
+    if !scalars.is_empty()
         || (shape.array.is_none() && shape.object.is_none() && shape.map.is_none())
     {
-        alternatives.push(value(types(&simple), is_null, shape, limits));
+        alternatives.push(scalar_schema(
+            types(&scalars),
+            is_nullable,
+            shape,
+            constraints,
+        ));
     }
     if let Some(element) = &shape.array {
-        let items = at(&format!("{path}[]"), element, notes);
-        alternatives.push(array(types(&["array"]), items, limits));
+        let items = schema_at(&format!("{path}[]"), element, field_docs);
+        alternatives.push(array_schema(types(&["array"]), items, constraints));
     }
     let mut map = shape.map.clone();
-    if let (Some(fields), true) = (&shape.object, limits.contains(&Limit::Keys)) {
-        let value = fields.values().cloned().reduce(Shape::or);
+    if let (Some(fields), true) = (
+        &shape.object,
+        constraints.contains(&FieldConstraint::ArbitraryKeys),
+    ) {
+        let value = fields.values().cloned().reduce(JsonShape::union);
         map = value.map(Box::new);
     } else if let Some(fields) = &shape.object {
-        alternatives.push(object(types(&["object"]), path, fields, notes));
+        alternatives.push(object_schema(types(&["object"]), path, fields, field_docs));
     }
     if let Some(values) = &map {
-        let values = at(&format!("{path}.*"), values, notes);
+        let values = schema_at(&format!("{path}.*"), values, field_docs);
         alternatives.push(json!({"type": types(&["object"]), "additionalProperties": values}));
     }
     alternatives
 }
 
-/// The types of a shape that have no parts.
-fn simple(shape: &Shape) -> Vec<&'static str> {
+/// The scalar types of a shape.
+fn scalar_types(shape: &JsonShape) -> Vec<&'static str> {
     let types = [
         (shape.boolean, "boolean"),
         // A number can also be whole.
@@ -134,60 +150,72 @@ fn simple(shape: &Shape) -> Vec<&'static str> {
     accepted.map(|(_, kind)| kind).collect()
 }
 
-fn value(types: Value, is_null: bool, shape: &Shape, limits: &[Limit]) -> Value {
+fn scalar_schema(
+    types: Value,
+    is_nullable: bool,
+    shape: &JsonShape,
+    constraints: &[FieldConstraint],
+) -> Value {
     let mut value = json!({"type": types});
-    let mut texts = shape.texts.clone();
-    for limit in limits {
-        match *limit {
-            Limit::Range(least, most) => {
-                set_bound(&mut value, "minimum", least);
-                set_bound(&mut value, "maximum", most);
+    let mut enum_values = shape.enum_values.clone();
+    for constraint in constraints {
+        match *constraint {
+            FieldConstraint::Range(min, max) => {
+                set_bound(&mut value, "minimum", min);
+                set_bound(&mut value, "maximum", max);
             }
-            Limit::Above(least, most) => {
-                set_bound(&mut value, "exclusiveMinimum", least);
-                set_bound(&mut value, "maximum", most);
+            FieldConstraint::RangeAbove(min, max) => {
+                set_bound(&mut value, "exclusiveMinimum", min);
+                set_bound(&mut value, "maximum", max);
             }
-            Limit::Length(least, most) => {
-                value["minLength"] = least.into();
-                if most != ANY {
-                    value["maxLength"] = most.into();
+            FieldConstraint::StringLength(min, max) => {
+                value["minLength"] = min.into();
+                if max != NO_UPPER_LIMIT {
+                    value["maxLength"] = max.into();
                 }
             }
-            Limit::Texts(these) => texts = these.iter().copied().map(Value::from).collect(),
-            Limit::Count(..) | Limit::Keys => {}
+            FieldConstraint::OneOf(allowed) => {
+                enum_values = allowed.iter().copied().map(Value::from).collect()
+            }
+            FieldConstraint::ItemCount(..) | FieldConstraint::ArbitraryKeys => {}
         }
     }
-    if !texts.is_empty() {
-        texts.extend(is_null.then_some(Value::Null));
-        value["enum"] = texts.into();
+    if !enum_values.is_empty() {
+        enum_values.extend(is_nullable.then_some(Value::Null));
+        value["enum"] = enum_values.into();
     }
     value
 }
 
-fn array(types: Value, items: Value, limits: &[Limit]) -> Value {
+fn array_schema(types: Value, items: Value, constraints: &[FieldConstraint]) -> Value {
     let mut array = json!({"type": types, "items": items});
-    for limit in limits {
-        if let Limit::Count(least, most) = *limit {
-            array["minItems"] = least.into();
-            if most != ANY {
-                array["maxItems"] = most.into();
+    for constraint in constraints {
+        if let FieldConstraint::ItemCount(min, max) = *constraint {
+            array["minItems"] = min.into();
+            if max != NO_UPPER_LIMIT {
+                array["maxItems"] = max.into();
             }
         }
     }
     array
 }
 
-fn object(types: Value, path: &str, fields: &BTreeMap<String, Shape>, notes: &[Note]) -> Value {
+fn object_schema(
+    types: Value,
+    path: &str,
+    fields: &BTreeMap<String, JsonShape>,
+    field_docs: &[FieldDoc],
+) -> Value {
     let mut object = json!({"type": types});
     let mut required = Vec::new();
     for (name, field) in fields {
         let dot = if path.is_empty() { "" } else { "." };
         let path = format!("{path}{dot}{name}");
-        let is_required = |note: &Note| note.required && note.field == path;
-        if !field.optional || notes.iter().any(is_required) {
+        let is_required = |field_doc: &FieldDoc| field_doc.required && field_doc.path == path;
+        if !field.optional || field_docs.iter().any(is_required) {
             required.push(name);
         }
-        object["properties"][name] = at(&path, field, notes);
+        object["properties"][name] = schema_at(&path, field, field_docs);
     }
     if !required.is_empty() {
         object["required"] = json!(required);
@@ -208,18 +236,22 @@ fn set_bound(schema: &mut Value, keyword: &str, bound: f64) {
 mod tests {
     use super::*;
 
-    fn check(shape: Shape, notes: &[Note], expected: Value) {
-        assert_eq!(schema(&shape, notes), expected);
+    fn check(shape: JsonShape, field_docs: &[FieldDoc], expected: Value) {
+        assert_eq!(to_schema(&shape, field_docs), expected);
     }
 
     #[test]
     fn a_shape_and_its_notes_become_a_schema() {
-        let shape = Shape::of(&json!({"share": 0.5, "stop": "a", "rows": [{"on": true}]}));
-        let stop = Shape::of(&json!({"stop": ["a"]}));
-        let notes = [
-            note("share", "How much.").within(&[Limit::Above(0.0, 1.0)]),
-            note("stop", "Where to stop.").within(&[Limit::Count(1, 4), Limit::Length(1, ANY)]),
-            note("rows[].on", "").required(),
+        let shape =
+            JsonShape::of_value(&json!({"share": 0.5, "stop": "a", "rows": [{"on": true}]}));
+        let stop = JsonShape::of_value(&json!({"stop": ["a"]}));
+        let field_docs = [
+            field_doc("share", "How much.").constrained(&[FieldConstraint::RangeAbove(0.0, 1.0)]),
+            field_doc("stop", "Where to stop.").constrained(&[
+                FieldConstraint::ItemCount(1, 4),
+                FieldConstraint::StringLength(1, NO_UPPER_LIMIT),
+            ]),
+            field_doc("rows[].on", "").required(),
         ];
         let expected = json!({
             "type": "object",
@@ -234,17 +266,17 @@ mod tests {
                     "properties": {"on": {"type": "boolean"}}}},
             },
         });
-        check(shape.or(stop), &notes, expected);
+        check(shape.union(stop), &field_docs, expected);
     }
 
     #[test]
     fn null_is_a_type_unless_the_field_is_required() {
-        let shape = || Shape {
+        let shape = || JsonShape {
             null: true,
             string: true,
-            ..Shape::default()
+            ..JsonShape::default()
         };
-        let texts = note("", "").within(&[Limit::Texts(&["a"])]);
+        let texts = field_doc("", "").constrained(&[FieldConstraint::OneOf(&["a"])]);
         let expected = json!({"type": ["string", "null"], "enum": ["a", null]});
         check(shape(), &[texts], expected);
         let expected = json!({"type": "string", "enum": ["a"]});

@@ -1,8 +1,8 @@
-//! The kinds of JSON that a request or an answer has at each place.
+//! The JSON types that a request or a response has at each path.
 //!
-//! A request's shape comes from the derived schema of the type that reads it, and an answer's from
-//! examples. Meanings, and what is checked after reading, such as ranges and required fields, come
-//! from notes (`schema`).
+//! A request's shape comes from the derived schema of the type that parses it, and a response's from examples.
+//! Descriptions, and what is checked after parsing, such as ranges and required fields, come from field docs
+//! (`schema`).
 
 use std::collections::BTreeMap;
 
@@ -10,10 +10,10 @@ use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde_json::Value;
 
-/// The kinds of JSON values that a place accepts.
+/// The JSON types that are accepted at one path of a request or a response.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Shape {
-    /// Everything, so nothing else is noted.
+pub struct JsonShape {
+    /// Any value is accepted, so the other fields do not matter.
     pub any: bool,
     pub null: bool,
     pub boolean: bool,
@@ -21,27 +21,28 @@ pub struct Shape {
     /// Numbers with a fraction, too.
     pub number: bool,
     pub string: bool,
-    /// The only texts that are accepted; empty if all are.
-    pub texts: Vec<Value>,
+    /// The only strings that are accepted; empty if all are.
+    pub enum_values: Vec<Value>,
     /// The elements of an array.
-    pub array: Option<Box<Shape>>,
+    pub array: Option<Box<JsonShape>>,
     /// The fields of an object.
-    pub object: Option<BTreeMap<String, Shape>>,
+    pub object: Option<BTreeMap<String, JsonShape>>,
     /// The values of an object with arbitrary keys.
-    pub map: Option<Box<Shape>>,
+    pub map: Option<Box<JsonShape>>,
     /// Whether the field that holds it can be missing.
     pub optional: bool,
 }
 
-impl Shape {
-    /// What `T` reads.
-    pub fn read_by<T: JsonSchema>() -> Self {
-        let settings = SchemaSettings::draft2020_12().with(|all| all.inline_subschemas = true);
+impl JsonShape {
+    /// The shape of the JSON that `T` is deserialized from.
+    pub fn of_type<T: JsonSchema>() -> Self {
+        let settings =
+            SchemaSettings::draft2020_12().with(|options| options.inline_subschemas = true);
         Self::from_schema(settings.into_generator().subschema_for::<T>().as_value())
     }
 
     /// The shape of a value that the server writes.
-    pub fn of(value: &Value) -> Self {
+    pub fn of_value(value: &Value) -> Self {
         let mut shape = Self::default();
         match value {
             Value::Null => shape.null = true,
@@ -50,13 +51,13 @@ impl Shape {
             Value::Number(_) => shape.integer = true,
             Value::String(_) => shape.string = true,
             Value::Array(values) => {
-                let shapes = values.iter().map(Self::of);
-                shape.array = Some(Box::new(shapes.fold(Self::default(), Self::or)));
+                let shapes = values.iter().map(Self::of_value);
+                shape.array = Some(Box::new(shapes.fold(Self::default(), Self::union)));
             }
             Value::Object(fields) => {
                 let fields = fields
                     .iter()
-                    .map(|(name, value)| (name.clone(), Self::of(value)));
+                    .map(|(name, value)| (name.clone(), Self::of_value(value)));
                 shape.object = Some(fields.collect());
             }
         }
@@ -65,20 +66,20 @@ impl Shape {
 
     /// Whether no kind of value has been seen here.
     pub fn is_unknown(&self) -> bool {
-        let simple = self.null || self.boolean || self.integer || self.number || self.string;
-        let parts = self.array.is_some() || self.object.is_some() || self.map.is_some();
-        !(self.any || simple || parts)
+        let is_scalar = self.null || self.boolean || self.integer || self.number || self.string;
+        let is_compound = self.array.is_some() || self.object.is_some() || self.map.is_some();
+        !(self.any || is_scalar || is_compound)
     }
 
     /// Leaves out fields that belong to another route.
-    pub fn without(mut self, others: &[&str]) -> Self {
+    pub fn without_fields(mut self, names: &[&str]) -> Self {
         if let Some(fields) = &mut self.object {
-            fields.retain(|name, _| !others.contains(&name.as_str()));
+            fields.retain(|name, _| !names.contains(&name.as_str()));
         }
         self
     }
 
-    /// Leaves out null, here and within.
+    /// Leaves out null, at every depth.
     pub fn without_null(self) -> Self {
         let field = |(name, shape): (String, Self)| (name, shape.without_null());
         Self {
@@ -92,10 +93,10 @@ impl Shape {
         }
     }
 
-    /// Accepts what either accepts.
-    pub fn or(self, other: Self) -> Self {
-        let both = |one: Option<Box<Self>>, other: Option<Box<Self>>| match (one, other) {
-            (Some(one), Some(other)) => Some(Box::new(one.or(*other))),
+    /// The shape that accepts whatever either shape accepts.
+    pub fn union(self, other: Self) -> Self {
+        let union_of = |one: Option<Box<Self>>, other: Option<Box<Self>>| match (one, other) {
+            (Some(one), Some(other)) => Some(Box::new(one.union(*other))),
             (one, other) => one.or(other),
         };
         let object = match (self.object, other.object) {
@@ -109,7 +110,7 @@ impl Shape {
                         ..Self::default()
                     };
                     let known = fields.remove(&name).unwrap_or(missing);
-                    fields.insert(name, known.or(shape));
+                    fields.insert(name, known.union(shape));
                 }
                 Some(fields)
             }
@@ -122,29 +123,29 @@ impl Shape {
             integer: self.integer || other.integer,
             number: self.number || other.number,
             string: self.string || other.string,
-            texts: [self.texts, other.texts].concat(),
-            array: both(self.array, other.array),
+            enum_values: [self.enum_values, other.enum_values].concat(),
+            array: union_of(self.array, other.array),
             object,
-            map: both(self.map, other.map),
+            map: union_of(self.map, other.map),
             optional: self.optional || other.optional,
         }
     }
 
-    /// Where a type contains itself, the inner one accepts everything.
+    /// Converts a JSON schema. Where a type contains itself, the inner one accepts everything.
     fn from_schema(schema: &Value) -> Self {
         if let Some(alternatives) = schema["anyOf"].as_array().or(schema["oneOf"].as_array()) {
             return alternatives
                 .iter()
                 .map(Self::from_schema)
-                .fold(Self::default(), Self::or);
+                .fold(Self::default(), Self::union);
         }
 
         let types = &schema["type"];
-        let has = |kind: &str| match types {
+        let has_type = |kind: &str| match types {
             Value::Array(several) => several.iter().any(|one| one == kind),
             one => one == kind,
         };
-        let within = |keyword: &str| Box::new(Self::from_schema(&schema[keyword]));
+        let subschema = |keyword: &str| Box::new(Self::from_schema(&schema[keyword]));
         let field = |(name, schema): (&String, &Value)| {
             let mut shape = Self::from_schema(schema);
             shape.optional = true;
@@ -155,15 +156,16 @@ impl Shape {
         let values = values.chain(schema.get("const"));
         Self {
             any: types.is_null(),
-            null: has("null"),
-            boolean: has("boolean"),
-            integer: has("integer"),
-            number: has("number"),
-            string: has("string"),
-            texts: values.filter(|value| value.is_string()).cloned().collect(),
-            array: has("array").then(|| within("items")),
+            null: has_type("null"),
+            boolean: has_type("boolean"),
+            integer: has_type("integer"),
+            number: has_type("number"),
+            string: has_type("string"),
+            enum_values: values.filter(|value| value.is_string()).cloned().collect(),
+            array: has_type("array").then(|| subschema("items")),
             object: fields.map(|fields| fields.iter().map(field).collect()),
-            map: (has("object") && fields.is_none()).then(|| within("additionalProperties")),
+            map: (has_type("object") && fields.is_none())
+                .then(|| subschema("additionalProperties")),
             optional: false,
         }
     }
@@ -180,7 +182,7 @@ mod tests {
     use serde_json::json;
     use serde_json::value::RawValue;
 
-    use crate::content::Content;
+    use crate::content::TextOrParts;
 
     #[derive(JsonSchema)]
     #[schemars(rename_all = "lowercase")]
@@ -194,7 +196,7 @@ mod tests {
     #[derive(JsonSchema)]
     #[allow(dead_code)]
     struct Sheet {
-        rows: Content<Option<u32>>,
+        rows: TextOrParts<Option<u32>>,
         r#type: Option<Colour>,
         anything: Option<Value>,
         raw: Box<RawValue>,
@@ -202,11 +204,11 @@ mod tests {
 
     #[test]
     fn a_type_shows_every_field_and_every_kind_that_it_reads() {
-        let sheet = Shape::read_by::<Sheet>().object.unwrap();
+        let sheet = JsonShape::of_type::<Sheet>().object.unwrap();
         let names: Vec<_> = sheet.keys().map(String::as_str).collect();
         assert_eq!(names, ["anything", "raw", "rows", "type"]);
         assert!(sheet["anything"].any && sheet["raw"].any);
-        assert_eq!(sheet["type"].texts, ["red", "green"]);
+        assert_eq!(sheet["type"].enum_values, ["red", "green"]);
         assert!(sheet["type"].null && !sheet["rows"].null);
 
         assert!(sheet["rows"].string);
@@ -218,7 +220,7 @@ mod tests {
     fn examples_together_show_what_the_server_writes() {
         let one = json!({"text": "a", "calls": []});
         let other = json!({"text": null, "calls": [{"name": "f"}], "seconds": 0.5});
-        let shape = Shape::of(&one).or(Shape::of(&other));
+        let shape = JsonShape::of_value(&one).union(JsonShape::of_value(&other));
         let fields = shape.object.unwrap();
         assert!(fields["text"].string && fields["text"].null);
         assert!(fields["seconds"].number && fields["seconds"].optional);

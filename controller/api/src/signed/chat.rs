@@ -1,4 +1,4 @@
-//! `POST /api/v1/chat/complete`: one turn of a conversation that the server remembers.
+//! `POST /api/v1/chat/complete`: one turn of a conversation that the server stores.
 //!
 //! The events of a stream have the same form as a whole answer. The last one has the finish reason
 //! and the usage, and means that the turn is stored.
@@ -6,30 +6,32 @@
 use axum::body::Body;
 use axum::http::{HeaderMap, Response};
 use bytes::BytesMut;
-use izar_common::chat::{Finish, Message, Role, Usage};
+use izar_common::chat::{ChatMessage, FinishReason, MessageRole, TokenUsage};
 use izar_common::id::TurnId;
-use izar_common::image::Source;
+use izar_common::image::AttachmentSource;
 use izar_gateway::body;
-use izar_gateway::dialect::{Dialect, Proof};
-use izar_gateway::signature::Signature;
-use izar_inference::attached::{Attached, Medium};
-use izar_inference::cursor::Cursor;
+use izar_gateway::dialect::{ApiDialect, RequestCredential};
+use izar_gateway::signature::RequestSignature;
+use izar_inference::attachments::{AttachmentKind, RequestAttachments};
+use izar_inference::cursor::StreamCursor;
 use izar_inference::error::Error;
-use izar_inference::generation::Piece;
-use izar_inference::input::{Options, Prompt, Request, Store, check_stops, within};
-use izar_inference::items::FILE_PREFIX;
-use izar_inference::output::{Answer, Ending, Events, Head};
-use izar_text::reply::Kind;
+use izar_inference::generation::AnswerPiece;
+use izar_inference::input::{
+    ConversationTarget, InferenceRequest, Prompt, RequestOptions, check_range, check_stop_strings,
+};
+use izar_inference::items::FILE_ID_PREFIX;
+use izar_inference::output::{AnswerMetadata, ChoiceEnding, CompleteAnswer, StreamEventWriter};
+use izar_text::answer_parser::AnswerPartKind;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{error_json, error_response, ok};
-use crate::content::Content;
+use super::{error_json, error_response, success_json};
+use crate::content::TextOrParts;
 use crate::images;
-use crate::user_field::UserField;
+use crate::user_field::EndUserField;
 
 /// The dialect of `POST /api/v1/chat/complete`.
-pub struct Chat;
+pub struct SignedChatDialect;
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -43,12 +45,12 @@ pub struct Fields {
     top_p: Option<f64>,
     max_tokens: Option<u64>,
     #[schemars(with = "Option<Vec<String>>")]
-    stop: Option<Content<String>>,
+    stop: Option<TextOrParts<String>>,
     seed: Option<u64>,
     stream: Option<bool>,
     context_id: Option<String>,
     store: Option<bool>,
-    user: Option<UserField>,
+    user: Option<EndUserField>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -59,76 +61,76 @@ struct MessageIn {
     images: Option<Vec<String>>,
 }
 
-/// `data` of an answer or an event.
+/// The `data` field of a response or an event.
 #[derive(Serialize)]
-struct Data<'a> {
+struct SignedChatPayload<'a> {
     text: &'a str,
     #[serde(skip_serializing_if = "str::is_empty")]
     reasoning: &'a str,
     context_id: Option<String>,
     model_id: &'a str,
     finish_reason: Option<&'static str>,
-    usage: Option<UsageOut>,
+    usage: Option<SignedChatUsage>,
     request_id: TurnId,
 }
 
 #[derive(Serialize)]
-struct UsageOut {
+struct SignedChatUsage {
     prompt_tokens: u32,
     completion_tokens: u32,
     total_tokens: u32,
 }
 
-struct Writer {
-    head: Head,
-    finish: &'static str,
+struct SignedChatEventWriter {
+    metadata: AnswerMetadata,
+    finish_reason: &'static str,
 }
 
-impl Dialect for Chat {
+impl ApiDialect for SignedChatDialect {
     fn name(&self) -> &'static str {
-        super::NAME
+        super::DIALECT_LABEL
     }
 
     fn route(&self) -> &'static str {
         "/api/v1/chat/complete"
     }
 
-    fn proof<'a>(&self, headers: &'a HeaderMap) -> Result<Proof<'a>, Error> {
-        Signature::read(headers).map(Proof::Signed)
+    fn read_credential<'a>(&self, headers: &'a HeaderMap) -> Result<RequestCredential<'a>, Error> {
+        RequestSignature::from_headers(headers).map(RequestCredential::Signed)
     }
 
-    fn parse(&self, body: &[u8]) -> Result<Request, Error> {
-        let fields: Fields = body::parse(body)?;
-        let mut attached = Attached::default();
+    fn parse_request(&self, body: &[u8]) -> Result<InferenceRequest, Error> {
+        let fields: Fields = body::parse_json(body)?;
+        let mut attachments = RequestAttachments::default();
         let images = fields.images.unwrap_or_default();
         let (prompt_field, messages) =
-            messages(fields.prompt, images, fields.messages, &mut attached)?;
-        let stops = match fields.stop {
+            parse_messages(fields.prompt, images, fields.messages, &mut attachments)?;
+        let stop_strings = match fields.stop {
             None => Vec::new(),
-            Some(Content::Text(stop)) => vec![stop],
-            Some(Content::Parts(stops)) => stops,
+            Some(TextOrParts::Text(stop)) => vec![stop],
+            Some(TextOrParts::Parts(stop_strings)) => stop_strings,
         };
-        check_stops("stop", &stops)?;
+        check_stop_strings("stop", &stop_strings)?;
         if fields.max_tokens == Some(0) {
             return Err(Error::invalid(
                 "max_tokens",
                 "`max_tokens` must be at least 1",
             ));
         }
-        let options = Options {
-            temperature: within("temperature", fields.temperature, 0.0..=2.0)?,
+        let options = RequestOptions {
+            temperature: check_range("temperature", fields.temperature, 0.0..=2.0)?,
             // 0 would keep no token. The smallest positive number keeps the most probable one.
-            top_p: within("top_p", fields.top_p, 0.0..=1.0)?.map(|p| p.max(f32::MIN_POSITIVE)),
+            top_p: check_range("top_p", fields.top_p, 0.0..=1.0)?.map(|p| p.max(f32::MIN_POSITIVE)),
             max_tokens: fields.max_tokens,
             seed: fields.seed,
-            user: fields.user.and_then(UserField::user),
-            stops,
-            attached,
+            user: fields.user.and_then(EndUserField::name_hash),
+            stop_strings,
+            attached: attachments,
             stream: fields.stream.unwrap_or(false),
-            store: store(fields.context_id, fields.store)?,
-            ..Options::default()
+            store: parse_storage(fields.context_id, fields.store)?,
+            ..RequestOptions::default()
         };
-        Ok(Request {
+        Ok(InferenceRequest {
             model: fields.model_id,
             prompts: vec![Prompt::Chat(messages.into())],
             prompt_field,
@@ -136,53 +138,53 @@ impl Dialect for Chat {
         })
     }
 
-    fn answer(&self, head: &Head, answer: &Answer) -> Vec<u8> {
+    fn write_answer(&self, metadata: &AnswerMetadata, answer: &CompleteAnswer) -> Vec<u8> {
         let choice = &answer.choices[0];
-        ok(Data {
+        success_json(SignedChatPayload {
             text: &choice.text,
             reasoning: &choice.reasoning,
-            ..Data::last(head, finish_reason(&choice.ending), answer.usage)
+            ..SignedChatPayload::last(metadata, finish_reason(&choice.ending), answer.usage)
         })
     }
 
-    fn events(&self, head: &Head) -> Box<dyn Events> {
-        Box::new(Writer {
-            head: head.clone(),
-            finish: "stop",
+    fn event_writer(&self, metadata: &AnswerMetadata) -> Box<dyn StreamEventWriter> {
+        Box::new(SignedChatEventWriter {
+            metadata: metadata.clone(),
+            finish_reason: "stop",
         })
     }
 
-    fn error(&self, error: &Error, _retry: bool) -> Response<Body> {
+    fn error_response(&self, error: &Error, _retry: bool) -> Response<Body> {
         error_response(error)
     }
 }
 
-/// Returns what the client says, and the field that held it.
-fn messages(
+/// Returns the request field that held the client's messages, and the messages.
+fn parse_messages(
     prompt: Option<String>,
     images: Vec<String>,
     messages: Option<Vec<MessageIn>>,
-    attached: &mut Attached,
-) -> Result<(&'static str, Vec<Message>), Error> {
+    attachments: &mut RequestAttachments,
+) -> Result<(&'static str, Vec<ChatMessage>), Error> {
     // Images come before their text, where most models saw them in training.
-    let mut say = |role: Role, text: String, images: Vec<String>, path: &str| {
-        let mut message = Message::new(role, "");
+    let mut build_message = |role: MessageRole, text: String, images: Vec<String>, path: &str| {
+        let mut message = ChatMessage::new(role, "");
         for (at, image) in images.into_iter().enumerate() {
             let field = format!("{path}[{at}]");
-            let source = match image.starts_with(FILE_PREFIX) {
-                true => Ok(Source::File(image)),
-                false => images::inline(&field, &image),
+            let source = match image.starts_with(FILE_ID_PREFIX) {
+                true => Ok(AttachmentSource::File(image)),
+                false => images::decode_inline(&field, &image),
             };
-            attached.add(&mut message, field, Medium::Image, source);
+            attachments.add(&mut message, field, AttachmentKind::Image, source);
         }
         message.content = text;
         message
     };
-    let read = |(at, message): (usize, MessageIn)| {
+    let parse_message = |(at, message): (usize, MessageIn)| {
         let role = match message.role.as_str() {
-            "system" => Role::System,
-            "user" => Role::User,
-            "assistant" => Role::Assistant,
+            "system" => MessageRole::System,
+            "user" => MessageRole::User,
+            "assistant" => MessageRole::Assistant,
             _ => {
                 let field = format!("messages[{at}].role");
                 let message = format!("`{field}` must be system, user or assistant");
@@ -193,19 +195,20 @@ fn messages(
             message.images.unwrap_or_default(),
             format!("messages[{at}].images"),
         );
-        Ok(say(role, message.content, images, &path))
+        Ok(build_message(role, message.content, images, &path))
     };
     match (prompt, messages) {
-        (Some(text), None) if !text.is_empty() || !images.is_empty() => {
-            Ok(("prompt", vec![say(Role::User, text, images, "images")]))
-        }
+        (Some(text), None) if !text.is_empty() || !images.is_empty() => Ok((
+            "prompt",
+            vec![build_message(MessageRole::User, text, images, "images")],
+        )),
         (None, Some(_)) if !images.is_empty() => Err(Error::invalid(
             "images",
             "`images` belongs to `prompt`; each of `messages` has its own `images`",
         )),
-        (None, Some(all)) if !all.is_empty() => {
-            let all: Result<_, _> = all.into_iter().enumerate().map(read).collect();
-            Ok(("messages", all?))
+        (None, Some(list)) if !list.is_empty() => {
+            let list: Result<_, _> = list.into_iter().enumerate().map(parse_message).collect();
+            Ok(("messages", list?))
         }
         _ => Err(Error::invalid(
             "prompt",
@@ -214,90 +217,112 @@ fn messages(
     }
 }
 
-fn store(context_id: Option<String>, store: Option<bool>) -> Result<Option<Store>, Error> {
+fn parse_storage(
+    context_id: Option<String>,
+    store: Option<bool>,
+) -> Result<Option<ConversationTarget>, Error> {
     match (context_id, store) {
         (None, Some(false)) => Ok(None),
-        (None, _) => Ok(Some(Store::New)),
+        (None, _) => Ok(Some(ConversationTarget::New)),
         (Some(_), Some(false)) => Err(Error::invalid(
             "store",
             "`store` cannot be false if `context_id` is set",
         )),
         (Some(id), _) => {
             let id = id.parse().map_err(|_| Error::UnknownContext)?;
-            Ok(Some(Store::Continue(id)))
+            Ok(Some(ConversationTarget::Continue(id)))
         }
     }
 }
 
-impl<'a> Data<'a> {
-    fn empty(head: &'a Head) -> Self {
+impl<'a> SignedChatPayload<'a> {
+    fn empty(metadata: &'a AnswerMetadata) -> Self {
         Self {
             text: "",
             reasoning: "",
-            context_id: head.context.map(|id| id.to_string()),
-            model_id: head.model.as_str(),
+            context_id: metadata.context.map(|id| id.to_string()),
+            model_id: metadata.model.as_str(),
             finish_reason: None,
             usage: None,
-            request_id: head.turn,
+            request_id: metadata.turn,
         }
     }
 
-    fn last(head: &'a Head, finish: &'static str, usage: Usage) -> Self {
+    fn last(metadata: &'a AnswerMetadata, finish_reason: &'static str, usage: TokenUsage) -> Self {
         Self {
-            finish_reason: Some(finish),
-            usage: Some(UsageOut {
+            finish_reason: Some(finish_reason),
+            usage: Some(SignedChatUsage {
                 prompt_tokens: usage.prompt_tokens,
                 completion_tokens: usage.completion_tokens,
                 total_tokens: usage.prompt_tokens + usage.completion_tokens,
             }),
-            ..Self::empty(head)
+            ..Self::empty(metadata)
         }
     }
 }
 
-fn finish_reason(ending: &Ending) -> &'static str {
+fn finish_reason(ending: &ChoiceEnding) -> &'static str {
     match ending.finish {
         _ if ending.filtered => "content_filter",
-        Finish::Stop => "stop",
-        Finish::Length => "length",
+        FinishReason::Stop => "stop",
+        FinishReason::Length => "length",
     }
 }
 
-impl Events for Writer {
-    fn begin(&mut self, _choice: u32, _out: &mut BytesMut) {}
+impl StreamEventWriter for SignedChatEventWriter {
+    fn begin_choice(&mut self, _choice: u32, _out: &mut BytesMut) {}
 
-    fn text(&mut self, _choice: u32, id: Option<&Cursor>, piece: Piece<'_>, out: &mut BytesMut) {
-        let mut data = Data::empty(&self.head);
+    fn write_piece(
+        &mut self,
+        _choice: u32,
+        id: Option<&StreamCursor>,
+        piece: AnswerPiece<'_>,
+        out: &mut BytesMut,
+    ) {
+        let mut data = SignedChatPayload::empty(&self.metadata);
         match piece.kind {
-            Kind::Reasoning => data.reasoning = piece.text,
+            AnswerPartKind::Reasoning => data.reasoning = piece.text,
             _ => data.text = piece.text,
         }
         if let Some(id) = id {
             out.extend_from_slice(b"id: ");
-            id.write(out);
+            id.write_event_id(out);
             out.extend_from_slice(b"\n");
         }
-        event(&ok(data), out);
+        write_event(&success_json(data), out);
     }
 
-    fn end(&mut self, _choice: u32, _id: Option<&Cursor>, ending: &Ending, _out: &mut BytesMut) {
-        self.finish = finish_reason(ending);
+    fn end_choice(
+        &mut self,
+        _choice: u32,
+        _id: Option<&StreamCursor>,
+        ending: &ChoiceEnding,
+        _out: &mut BytesMut,
+    ) {
+        self.finish_reason = finish_reason(ending);
     }
 
-    fn finish(&mut self, usage: Usage, out: &mut BytesMut) {
-        event(&ok(Data::last(&self.head, self.finish, usage)), out);
+    fn finish(&mut self, usage: TokenUsage, out: &mut BytesMut) {
+        write_event(
+            &success_json(SignedChatPayload::last(
+                &self.metadata,
+                self.finish_reason,
+                usage,
+            )),
+            out,
+        );
     }
 
     fn fail(&mut self, error: &Error, out: &mut BytesMut) {
-        event(&error_json(error), out);
+        write_event(&error_json(error), out);
     }
 
     fn keep_alive(&mut self, _choice: u32, out: &mut BytesMut) {
-        event(&ok(Data::empty(&self.head)), out);
+        write_event(&success_json(SignedChatPayload::empty(&self.metadata)), out);
     }
 }
 
-fn event(json: &[u8], out: &mut BytesMut) {
+fn write_event(json: &[u8], out: &mut BytesMut) {
     out.extend_from_slice(b"data: ");
     out.extend_from_slice(json);
     out.extend_from_slice(b"\n\n");

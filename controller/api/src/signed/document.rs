@@ -1,76 +1,81 @@
 //! The signed API in `/openapi.json`.
 
-use izar_common::chat::INPUTS;
-use izar_state::reports::ContextPage;
+use izar_common::chat::MAX_EMBEDDING_INPUTS;
+use izar_state::reports::ContextListPage;
 use schemars::JsonSchema;
 use serde_json::{Value, json};
 
 use super::{
-    CONTEXT, CONTEXTS, Chat, EMBEDDINGS, EmbeddingFields, MODELS, USAGE, chat, error_response,
+    CONTEXT_BY_ID_ROUTE, CONTEXT_LIST_ROUTE, EMBEDDINGS_ROUTE, EmbeddingFields, MODELS_ROUTE,
+    SignedChatDialect, USAGE_ROUTE, chat, error_response,
 };
-use crate::openapi::{Errors, Limit, Note, Route, Shape, note};
+use crate::openapi::{FieldConstraint, FieldDoc, JsonShape, RouteDoc, RouteErrorSet, field_doc};
 
-const MODEL: Note = note(
+const MODEL_ID_FIELD_DOC: FieldDoc = field_doc(
     "model_id",
     "A deployment or an alias. The field may also be called `model`.",
 )
 .required();
 
-const CHAT: &[Note] = &[
-    MODEL,
-    note(
+const CHAT_FIELD_DOCS: &[FieldDoc] = &[
+    MODEL_ID_FIELD_DOC,
+    field_doc(
         "prompt",
         "What the user says. Send either this or `messages`.",
     ),
-    note(
+    field_doc(
         "images",
         "What the user shows before `prompt`: data URLs, or ids of uploaded files.",
     ),
-    note("messages[].role", "Who says it.")
-        .within(&[Limit::Texts(&["system", "user", "assistant"])])
+    field_doc("messages[].role", "Who says it.")
+        .constrained(&[FieldConstraint::OneOf(&["system", "user", "assistant"])])
         .required(),
-    note("messages[].content", "").required(),
-    note("temperature", "0 always takes the likeliest token.").within(&[Limit::Range(0.0, 2.0)]),
-    note(
+    field_doc("messages[].content", "").required(),
+    field_doc("temperature", "0 always takes the likeliest token.")
+        .constrained(&[FieldConstraint::Range(0.0, 2.0)]),
+    field_doc(
         "top_p",
         "The share of probability that tokens are drawn from.",
     )
-    .within(&[Limit::Range(0.0, 1.0)]),
-    note("max_tokens", "The longest answer.").within(&[Limit::Range(1.0, f64::INFINITY)]),
-    note(
+    .constrained(&[FieldConstraint::Range(0.0, 1.0)]),
+    field_doc("max_tokens", "The longest answer.")
+        .constrained(&[FieldConstraint::Range(1.0, f64::INFINITY)]),
+    field_doc(
         "context_id",
         "Continues this conversation instead of starting one.",
     ),
-    note("store", "If false, the conversation is not stored."),
+    field_doc("store", "If false, the conversation is not stored."),
 ];
 
-const VECTORS: &[Note] = &[
-    MODEL,
-    note("input", "One text or several.")
-        .within(&[Limit::Count(1, INPUTS)])
+const EMBEDDINGS_FIELD_DOCS: &[FieldDoc] = &[
+    MODEL_ID_FIELD_DOC,
+    field_doc("input", "One text or several.")
+        .constrained(&[FieldConstraint::ItemCount(1, MAX_EMBEDDING_INPUTS)])
         .required(),
 ];
 
-const DAYS: &[Note] = &[
-    note("from", "The first day, such as 2026-12-01."),
-    note("to", "The last day."),
-    note("by", "`month` adds up the days of each month."),
+const USAGE_QUERY_DOCS: &[FieldDoc] = &[
+    field_doc("from", "The first day, such as 2026-12-01."),
+    field_doc("to", "The last day."),
+    field_doc("by", "`month` adds up the days of each month."),
 ];
 
-const IMAGE: &[Note] = &[note(
+const CONTEXT_EXPORT_QUERY_DOCS: &[FieldDoc] = &[field_doc(
     "image",
     "A number from a message's `images`: returns only that image.",
 )];
 
-const PAGE: &[Note] = &[note("after", "The `next` of the previous page.")];
+const CONTEXT_LIST_QUERY_DOCS: &[FieldDoc] =
+    &[field_doc("after", "The `next` of the previous page.")];
 
 /// Describes every route of this API.
-pub fn documented() -> Vec<Route> {
-    let get = |path, summary, data: &[Value]| {
-        let answers = data
+pub fn route_docs() -> Vec<RouteDoc> {
+    let route = |path, summary, data: &[Value]| {
+        let responses = data
             .iter()
             .map(|data| json!({"code": 0, "message": "ok", "data": data}));
-        Route::get(path, summary, Errors::Signed, error_response).answers(answers.collect(), &[])
+        RouteDoc::new(path, summary, RouteErrorSet::Signed, error_response)
+            .json_response(responses.collect(), &[])
     };
     let usage = json!({"usage": [{
         "day": "2026-12-01", "tenant": "bank", "project": "risk", "key": "key-…", "model": "smollm2-135m",
@@ -79,56 +84,56 @@ pub fn documented() -> Vec<Route> {
     let page = json!({
         "contexts": [{"context_id": "ctx_…", "turns": 1, "created_ms": 0, "expires_ms": 0}], "next": "ctx_…",
     });
-    let last_page = json!(ContextPage {
+    let last_page = json!(ContextListPage {
         contexts: Vec::new(),
         next: None
     });
-    let said = [None, Some("turn_…")].map(|parent| json!({"role": "user", "content": "Hello!", "request_id": "turn_…", "parent_id": parent}));
-    let mut shown = said[0].clone();
-    shown["images"] = json!([0]);
+    let messages = [None, Some("turn_…")].map(|parent| json!({"role": "user", "content": "Hello!", "request_id": "turn_…", "parent_id": parent}));
+    let mut message_with_image = messages[0].clone();
+    message_with_image["images"] = json!([0]);
     let image = json!({"context_id": "ctx_…", "image": "data:image/png;base64,…"});
     let vectors = json!({
         "embeddings": [[0.6, 0.8]], "model_id": "embedder", "request_id": "turn_…",
         "usage": {"prompt_tokens": 3, "total_tokens": 3},
     });
 
-    let chat = Route::of(
-        &Chat,
+    let chat = RouteDoc::for_dialect(
+        &SignedChatDialect,
         "Answers a turn of a stored conversation",
         &[],
         error_response,
     );
     vec![
-        chat.signed().reads(
-            &body::<chat::Fields>(),
-            CHAT,
+        chat.signed().post_with_body(
+            &body_shape::<chat::Fields>(),
+            CHAT_FIELD_DOCS,
             json!({"model_id": "smollm2-135m", "prompt": "Hello!", "max_tokens": 50}),
         ),
-        get(EMBEDDINGS, "Makes a vector of each text", &[vectors]).reads(
-            &body::<EmbeddingFields>(),
-            VECTORS,
+        route(EMBEDDINGS_ROUTE, "Makes a vector of each text", &[vectors]).post_with_body(
+            &body_shape::<EmbeddingFields>(),
+            EMBEDDINGS_FIELD_DOCS,
             json!({"model_id": "embedder", "input": "Hello!"}),
         ),
-        get(
-            MODELS,
+        route(
+            MODELS_ROUTE,
             "Lists the models",
             &[
                 json!({"models": [{"model_id": "smollm2-135m", "context_length": 8192, "input_modalities": ["text"]}]}),
             ],
         ),
-        get(USAGE, "Lists the project's usage", &[usage]).query(DAYS),
-        get(CONTEXTS, "Lists the conversations", &[page, last_page]).query(PAGE),
-        get(
-            CONTEXT,
+        route(USAGE_ROUTE, "Lists the project's usage", &[usage]).with_query(USAGE_QUERY_DOCS),
+        route(CONTEXT_LIST_ROUTE, "Lists the conversations", &[page, last_page]).with_query(CONTEXT_LIST_QUERY_DOCS),
+        route(
+            CONTEXT_BY_ID_ROUTE,
             "Returns a conversation",
             &[
-                json!({"context_id": "ctx_…", "messages": [said[1], said[0], shown]}),
+                json!({"context_id": "ctx_…", "messages": [messages[1], messages[0], message_with_image]}),
                 image,
             ],
         )
-        .query(IMAGE),
-        get(
-            CONTEXT,
+        .with_query(CONTEXT_EXPORT_QUERY_DOCS),
+        route(
+            CONTEXT_BY_ID_ROUTE,
             "Erases a conversation",
             &[json!({"context_id": "ctx_…", "deleted": true})],
         )
@@ -136,7 +141,7 @@ pub fn documented() -> Vec<Route> {
     ]
 }
 
-/// This API's clients are told to leave a field out, not to send null.
-fn body<T: JsonSchema>() -> Shape {
-    Shape::read_by::<T>().without_null()
+/// The shape of a request body. This API's clients are told to leave a field out, not to send null.
+fn body_shape<T: JsonSchema>() -> JsonShape {
+    JsonShape::of_type::<T>().without_null()
 }

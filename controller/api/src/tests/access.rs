@@ -1,13 +1,13 @@
 //! What other origins and callers without a key can see.
 
-use izar_config::limits::Limits;
+use izar_config::limits::ApiLimits;
 use serde_json::json;
 
 use super::world::{KEY, ORIGIN, World, chat_body};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pages_of_allowed_origins_may_call_the_api_and_read_errors() {
-    let world = World::start(Limits::default()).await;
+    let world = World::start(ApiLimits::default()).await;
     let with_origin = |origin: &str| format!("{KEY}\r\norigin: {origin}");
     let preflight = "x\r\naccess-control-request-method: POST\r\naccess-control-request-headers: authorization,x-stainless-os";
     let path = "/v1/chat/completions";
@@ -30,7 +30,7 @@ async fn pages_of_allowed_origins_may_call_the_api_and_read_errors() {
             .contains("access-control-allow-headers: authorization,x-stainless-os"),
         "{allowed:?}"
     );
-    let large = "x".repeat(Limits::default().body_bytes + 1);
+    let large = "x".repeat(ApiLimits::default().body_bytes + 1);
     for (path, body, status) in [
         (path, chat_body("say", json!({})), 200),
         (path, "{".to_owned(), 400),
@@ -63,7 +63,7 @@ async fn pages_of_allowed_origins_may_call_the_api_and_read_errors() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_key_only_the_readiness_is_visible() {
-    let world = World::start(Limits::default()).await;
+    let world = World::start(ApiLimits::default()).await;
     for key in [None, Some("wrong")] {
         let ready = world.request("GET", "/readyz", key, "").await;
         assert_eq!((ready.status, ready.body.as_str()), (200, ""), "{ready:?}");

@@ -1,9 +1,9 @@
 //! Answers without incidents: whole, streamed, with several choices or prompts.
 
-use izar_common::chat::Usage;
-use izar_config::limits::Limits;
-use izar_state::command::{Command, Reply};
-use izar_state::turns::Turn;
+use izar_common::chat::TokenUsage;
+use izar_config::limits::ApiLimits;
+use izar_state::command::{Command, CommandReply};
+use izar_state::turns::TurnRecord;
 use serde_json::json;
 
 use super::world::{CACHED_TOKENS, KEY, METRICS_TOKEN, Response, World, chat_body, until};
@@ -11,7 +11,7 @@ use super::{SAY_TOKENS, has_finished};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_answer_is_returned_whole_or_streamed_and_recorded_once() {
-    let world = World::start(Limits::default()).await;
+    let world = World::start(ApiLimits::default()).await;
     let whole = world.chat("say", json!({})).await;
     assert_eq!(whole.status, 200, "{whole:?}");
     assert_eq!(whole.json()["choices"][0]["message"]["content"], "one two");
@@ -42,15 +42,15 @@ async fn an_answer_is_returned_whole_or_streamed_and_recorded_once() {
     );
 
     let turns = world.closed(2).await;
-    let usage = Usage {
+    let usage = TokenUsage {
         prompt_tokens: SAY_TOKENS,
         cached_tokens: CACHED_TOKENS,
         completion_tokens: 7,
-        ..Usage::default()
+        ..TokenUsage::default()
     };
     // Turns of the same millisecond can be in any order.
     for (answer, stream) in [(&streamed, true), (&whole, false)] {
-        let named = |turn: &&Turn| {
+        let named = |turn: &&TurnRecord| {
             answer
                 .head
                 .contains(&format!("x-request-id: {}", turn.opening.turn))
@@ -63,7 +63,7 @@ async fn an_answer_is_returned_whole_or_streamed_and_recorded_once() {
         assert_eq!(turn.opening.stream, stream);
     }
     world.idle().await;
-    assert!(world.handles.turns.running().is_empty());
+    assert!(world.handles.turns.list_running().is_empty());
     let page = world
         .request("GET", "/metrics", Some(METRICS_TOKEN), "")
         .await
@@ -91,7 +91,7 @@ async fn an_answer_is_returned_whole_or_streamed_and_recorded_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stop_strings_completions_and_the_list_of_models_work() {
-    let world = World::start(Limits::default()).await;
+    let world = World::start(ApiLimits::default()).await;
     let stopped = world
         .chat("say", json!({"stop": "tw", "stream": true}))
         .await;
@@ -137,7 +137,7 @@ async fn stop_strings_completions_and_the_list_of_models_work() {
             .propose(Command::SetAlias { alias, deployment })
             .await
             .unwrap(),
-        Reply::Done
+        CommandReply::Done
     );
     until("the alias", || {
         world
@@ -172,7 +172,7 @@ async fn stop_strings_completions_and_the_list_of_models_work() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn several_choices_are_retried_separately_and_recorded_as_one_turn() {
-    let world = World::start(Limits::default()).await;
+    let world = World::start(ApiLimits::default()).await;
     let mut options = json!({"n": 3, "logprobs": true, "top_logprobs": 1});
     let body = chat_body("choice", options.clone());
     let response = world
@@ -182,7 +182,7 @@ async fn several_choices_are_retried_separately_and_recorded_as_one_turn() {
         world
             .handles
             .turns
-            .running()
+            .list_running()
             .iter()
             .any(|turn| turn.tokens == 4)
     })
@@ -241,24 +241,27 @@ async fn several_choices_are_retried_separately_and_recorded_as_one_turn() {
         streamed.body.contains(&format!(r#""usage":{usage}"#)),
         "{streamed:?}"
     );
-    assert_eq!(world.metrics.placed_again.get(), 6);
-    let usage = Usage {
+    assert_eq!(world.metrics.redispatched_jobs.get(), 6);
+    let usage = TokenUsage {
         prompt_tokens: SAY_TOKENS + 3,
         cached_tokens: CACHED_TOKENS,
         completion_tokens: 5,
-        ..Usage::default()
+        ..TokenUsage::default()
     };
     for turn in world.closed(2).await {
         assert!(has_finished(&turn, usage), "{turn:?}");
-        let course = turn.closed.as_ref().unwrap().1.course().unwrap();
-        assert!(course.answers.len() == 3 && course.moves > 0, "{course:?}");
+        let answer_details = turn.closed.as_ref().unwrap().1.answer_details().unwrap();
+        assert!(
+            answer_details.answers.len() == 3 && answer_details.moves > 0,
+            "{answer_details:?}"
+        );
     }
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn several_prompts_become_separate_turns_and_one_answer() {
-    let world = World::start(Limits::default()).await;
+    let world = World::start(ApiLimits::default()).await;
     let complete = async |more: serde_json::Value| {
         let mut body =
             json!({"model": "echo", "prompt": ["say", "choice", "say"], "n": 2, "echo": true});

@@ -1,13 +1,13 @@
 //! Every dialect, from the request to the events, and resumed after any of them.
 
 use bytes::BytesMut;
-use izar_common::chat::{Finish, Usage};
-use izar_config::limits::Limits;
-use izar_gateway::dialect::Dialect;
-use izar_gateway::response::EVENT_STREAM;
-use izar_inference::generation::Piece;
-use izar_inference::output::{Ending, EventIds, Head};
-use izar_text::reply::Kind;
+use izar_common::chat::{FinishReason, TokenUsage};
+use izar_config::limits::ApiLimits;
+use izar_gateway::dialect::ApiDialect;
+use izar_gateway::response::SSE_MEDIA_TYPE;
+use izar_inference::generation::AnswerPiece;
+use izar_inference::output::{AnswerMetadata, ChoiceEnding, EventIdPlacement};
+use izar_text::answer_parser::AnswerPartKind;
 use serde_json::{Value, json};
 
 use super::SAY_TOKENS;
@@ -30,42 +30,50 @@ fn body(route: &str) -> Value {
 }
 
 /// The events of an answer for a client that has received the first `had` of those with an id.
-fn rest(dialect: &dyn Dialect, had: u32) -> String {
-    const PIECES: [(Kind, &str); 8] = [
-        (Kind::Reasoning, "h"),
-        (Kind::Reasoning, "m"),
-        (Kind::Text, "a"),
-        (Kind::Text, "b"),
-        (Kind::Call(0), "f"),
-        (Kind::Arguments(0), "{}"),
-        (Kind::Call(1), "g"),
-        (Kind::Arguments(1), "{}"),
+fn rest(dialect: &dyn ApiDialect, had: u32) -> String {
+    const PIECES: [(AnswerPartKind, &str); 8] = [
+        (AnswerPartKind::Reasoning, "h"),
+        (AnswerPartKind::Reasoning, "m"),
+        (AnswerPartKind::Text, "a"),
+        (AnswerPartKind::Text, "b"),
+        (AnswerPartKind::Call(0), "f"),
+        (AnswerPartKind::Arguments(0), "{}"),
+        (AnswerPartKind::Call(1), "g"),
+        (AnswerPartKind::Arguments(1), "{}"),
     ];
-    let request = dialect.parse(body(dialect.route()).to_string().as_bytes());
-    let head = Head {
-        event_ids: EventIds::Line,
-        repeated: request.unwrap().options.repeated,
-        ..Head::sample()
+    let request = dialect.parse_request(body(dialect.route()).to_string().as_bytes());
+    let metadata = AnswerMetadata {
+        event_ids: EventIdPlacement::Line,
+        echoed_fields: request.unwrap().options.echoed_fields,
+        ..AnswerMetadata::example()
     };
-    let ending = Ending {
+    let ending = ChoiceEnding {
         calls: true,
-        ..Finish::Stop.into()
+        ..FinishReason::Stop.into()
     };
-    let (mut events, mut new, mut old) = (dialect.events(&head), BytesMut::new(), BytesMut::new());
-    events.begin(0, if had > 0 { &mut old } else { &mut new });
+    let (mut events, mut new, mut old) = (
+        dialect.event_writer(&metadata),
+        BytesMut::new(),
+        BytesMut::new(),
+    );
+    events.begin_choice(0, if had > 0 { &mut old } else { &mut new });
     for (number, &(kind, text)) in (1..).zip(&PIECES) {
-        let scored = &[];
-        let piece = Piece { kind, text, scored };
+        let scored_tokens = &[];
+        let piece = AnswerPiece {
+            kind,
+            text,
+            scored_tokens,
+        };
         let id = format!("{:032x}-{:016x}-{:016x}-{number}", 1, 2, 3)
             .parse()
             .unwrap();
         match number > had {
-            true => events.text(0, Some(&id), piece, &mut new),
-            false => events.text(0, None, piece, &mut old),
+            true => events.write_piece(0, Some(&id), piece, &mut new),
+            false => events.write_piece(0, None, piece, &mut old),
         }
     }
-    events.end(0, None, &ending, &mut new);
-    events.finish(Usage::default(), &mut new);
+    events.end_choice(0, None, &ending, &mut new);
+    events.finish(TokenUsage::default(), &mut new);
     String::from_utf8(new.to_vec()).unwrap()
 }
 
@@ -74,7 +82,7 @@ fn a_stream_goes_on_after_any_event_as_if_it_had_never_stopped() {
     // Ollama's lines have their ids in a field.
     for dialect in DIALECTS
         .iter()
-        .filter(|it| it.stream_type() == EVENT_STREAM)
+        .filter(|it| it.stream_media_type() == SSE_MEDIA_TYPE)
     {
         let all = rest(*dialect, 0);
         for had in 1..=8 {
@@ -94,7 +102,7 @@ fn a_stream_goes_on_after_any_event_as_if_it_had_never_stopped() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_dialect_resumes_its_streams() {
-    let world = World::start(Limits::default()).await;
+    let world = World::start(ApiLimits::default()).await;
     for route in ["/v1/responses", "/v1/messages"] {
         assert!(dialect_at(route).is_some());
         let body = body(route).to_string();
@@ -122,7 +130,7 @@ async fn every_dialect_resumes_its_streams() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_tokens_of_a_prompt_are_counted_without_an_answer() {
-    let world = World::start(Limits::default()).await;
+    let world = World::start(ApiLimits::default()).await;
     let body =
         json!({"model": MODEL, "messages": [{"role": "user", "content": "say"}]}).to_string();
     let route = "/v1/messages/count_tokens";

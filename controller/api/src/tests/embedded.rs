@@ -1,7 +1,7 @@
 //! Requests whose answers are made of vectors, and those about tokens.
 
-use izar_config::limits::Limits;
-use izar_state::turns::Outcome;
+use izar_config::limits::ApiLimits;
+use izar_state::turns::TurnOutcome;
 use serde_json::{Value, json};
 
 use super::world::{KEY, Response, World};
@@ -20,7 +20,7 @@ async fn embed(world: &World, body: Value) -> Response {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_inputs_of_a_request_are_one_turn_even_if_its_workers_fail() {
-    let world = World::start(Limits::default()).await;
+    let world = World::start(ApiLimits::default()).await;
     let vectors = |answer: &Response| {
         assert_eq!(answer.status, 200, "{answer:?}");
         let data = answer.json()["data"].take();
@@ -46,8 +46,9 @@ async fn all_inputs_of_a_request_are_one_turn_even_if_its_workers_fail() {
         (first.opening.prompt_tokens, first.opening.max_tokens),
         (7, 0)
     );
-    let finished =
-        |turn: &izar_state::turns::Turn| matches!(turn.closed, Some((_, Outcome::Finished { .. })));
+    let finished = |turn: &izar_state::turns::TurnRecord| {
+        matches!(turn.closed, Some((_, TurnOutcome::Finished { .. })))
+    };
     assert!(turns.iter().all(finished), "{turns:?}");
     assert_eq!(whole.turn(), first.opening.turn.to_string());
     world.stop().await;
@@ -55,7 +56,7 @@ async fn all_inputs_of_a_request_are_one_turn_even_if_its_workers_fail() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn inputs_that_the_model_cannot_read_are_refused_by_name() {
-    let world = World::start(Limits::default()).await;
+    let world = World::start(ApiLimits::default()).await;
     let long = "a".repeat(1001);
     for (body, param, words) in [
         (json!({"input": ["a", long]}), "input[1]", "1000 tokens"),
@@ -95,7 +96,7 @@ async fn inputs_that_the_model_cannot_read_are_refused_by_name() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn documents_are_ranked_at_every_path_that_clients_use() {
-    let world = World::start(Limits::default()).await;
+    let world = World::start(ApiLimits::default()).await;
     let body = json!({"query": "ab", "documents": ["ccc", {"text": "aabb"}, "aac"], "top_n": 2});
     for path in ["/v1/rerank", "/v2/rerank", "/rerank"] {
         let ranked = post(&world, path, body.clone()).await;
@@ -111,7 +112,7 @@ async fn documents_are_ranked_at_every_path_that_clients_use() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn texts_and_chats_become_tokens_and_text_again() {
-    let world = World::start(Limits::default()).await;
+    let world = World::start(ApiLimits::default()).await;
     let tokens = post(&world, "/tokenize", json!({"prompt": "hé"})).await;
     let expected = json!({"count": 3, "max_model_len": 1000, "tokens": [104, 195, 169]});
     assert_eq!(tokens.json(), expected);

@@ -1,14 +1,14 @@
 //! Filtered lists of files whose tags are not made yet.
 
-use izar_config::limits::Limits;
-use izar_state::cluster::level::Program;
+use izar_config::limits::ApiLimits;
+use izar_state::cluster::level::ProgramVersion;
 use izar_state::command::Command;
 
 use super::world::{KEY, World, until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_filter_is_refused_until_it_can_use_the_index() {
-    let world = World::start(Limits::default()).await;
+    let world = World::start(ApiLimits::default()).await;
     upload(&world, "user_data").await;
     for _ in 0..256 {
         upload(&world, "assistants").await;
@@ -22,8 +22,8 @@ async fn a_filter_is_refused_until_it_can_use_the_index() {
     // Nothing is tagged before an upgrade is final, so waiting would not help.
     assert_eq!(count("user_data").await, 1);
     let report = Command::ReportProgram {
-        program: Program::own(),
-        members: world.raft.members().nodes(),
+        program: ProgramVersion::current(),
+        members: world.raft.membership().nodes(),
     };
     world.raft.propose(report).await.unwrap();
 
@@ -33,7 +33,12 @@ async fn a_filter_is_refused_until_it_can_use_the_index() {
     assert_eq!(refused.json()["error"]["code"], "files_indexing");
 
     let project = "default".parse().unwrap();
-    let is_tagged = || !world.runner.tags.are_pending(&project, &Default::default());
+    let is_tagged = || {
+        !world
+            .runner
+            .file_tagger
+            .has_pending_tags(&project, &Default::default())
+    };
     tokio::select! {
         () = world.runner.clone().run() => {}
         () = until("the tags", is_tagged) => {}

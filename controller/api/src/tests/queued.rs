@@ -1,9 +1,9 @@
 //! Requests that arrive while all workers are busy: they wait, leave, or are refused.
 
-use izar_admin_types::Stage;
-use izar_config::limits::Limits;
-use izar_state::command::{Command, Reply};
-use izar_state::{Credential, Deployment, Key};
+use izar_admin_types::TurnStage;
+use izar_config::limits::ApiLimits;
+use izar_state::command::{Command, CommandReply};
+use izar_state::{ApiKey, Deployment, KeyCredential};
 use serde_json::json;
 
 use super::world::{KEY, LIMIT, MODEL, Response, World, chat_body, until};
@@ -18,24 +18,27 @@ const OTHER_KEY: &str = "izar-narrow-key";
 
 /// A world with the narrow model, and a key that is allowed many concurrent requests.
 async fn narrow() -> World {
-    let world = World::start(Limits::default()).await;
+    let world = World::start(ApiLimits::default()).await;
     let config = world.raft.config().borrow().clone();
     let mut deployment: Deployment = config.deployments[MODEL].clone();
     deployment.id = NARROW.parse().unwrap();
     deployment.engine.max_batch = 1;
     let first = config.keys.values().next().unwrap().clone();
     let secret_hash = world.pepper.keyed_hash(OTHER_KEY);
-    let key = Key {
+    let key = ApiKey {
         id: "k3".parse().unwrap(),
-        credential: Credential::Bearer {
+        credential: KeyCredential::Bearer {
             secret_hash,
-            pepper: world.pepper.name(),
+            pepper: world.pepper.fingerprint(),
         },
         max_concurrent: 1000,
         ..first
     };
     for command in [Command::CreateKey(key), Command::Deploy(deployment)] {
-        assert_eq!(world.raft.propose(command).await.unwrap(), Reply::Done);
+        assert_eq!(
+            world.raft.propose(command).await.unwrap(),
+            CommandReply::Done
+        );
     }
     until("the narrow model", || {
         world
@@ -95,9 +98,9 @@ async fn requests_wait_for_a_busy_worker_and_abandoned_ones_are_neither_computed
         world
             .handles
             .turns
-            .running()
+            .list_running()
             .iter()
-            .filter(|turn| turn.state == Stage::Answering)
+            .filter(|turn| turn.state == TurnStage::Answering)
             .count()
     };
     until("both places to be taken", || answering() == PLACES).await;
@@ -112,7 +115,7 @@ async fn requests_wait_for_a_busy_worker_and_abandoned_ones_are_neither_computed
     );
     drop(left);
     until("the queue to be empty", || {
-        waiting(&world) == 0.0 && world.handles.turns.running().len() == PLACES
+        waiting(&world) == 0.0 && world.handles.turns.list_running().len() == PLACES
     })
     .await;
     let stays = world
@@ -183,9 +186,9 @@ async fn a_deadline_that_cannot_be_met_is_refused_with_the_expected_time() {
         world
             .handles
             .turns
-            .running()
+            .list_running()
             .iter()
-            .filter(|turn| turn.state == Stage::Answering)
+            .filter(|turn| turn.state == TurnStage::Answering)
             .count()
     };
     until("both places to be taken", || answering() == PLACES).await;
@@ -216,7 +219,7 @@ async fn a_deadline_that_cannot_be_met_is_refused_with_the_expected_time() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn errors_about_invalid_headers_name_the_header() {
-    let world = World::start(Limits::default()).await;
+    let world = World::start(ApiLimits::default()).await;
     for (header, status, param) in [
         ("x-izar-deadline-ms: 0", 400, "X-Izar-Deadline-Ms"),
         ("x-izar-deadline-ms: -1", 400, "X-Izar-Deadline-Ms"),

@@ -1,7 +1,7 @@
 //! Requests that are refused or have to wait, and the limits of a key.
 
-use izar_admin_types::Stage;
-use izar_config::limits::Limits;
+use izar_admin_types::TurnStage;
+use izar_config::limits::ApiLimits;
 use izar_state::command::Command;
 use serde_json::json;
 use tokio::io::AsyncWriteExt;
@@ -10,7 +10,7 @@ use super::world::{KEY, MAX_CONCURRENT, OTHER_KEY, Response, World, chat_body, u
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn refused_requests_get_a_clear_error_and_are_not_recorded() {
-    let world = World::start(Limits::default()).await;
+    let world = World::start(ApiLimits::default()).await;
     let check = |answer: Response, status: u16, param: &str, words: &str| {
         assert_eq!(
             (answer.status, answer.error("param").as_str()),
@@ -106,7 +106,7 @@ async fn refused_requests_get_a_clear_error_and_are_not_recorded() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_revoked_key_is_refused() {
-    let world = World::start(Limits::default()).await;
+    let world = World::start(ApiLimits::default()).await;
     assert_eq!(world.chat("say", json!({})).await.status, 200);
     world
         .raft
@@ -120,7 +120,7 @@ async fn a_revoked_key_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_model_without_a_replica_gives_503_and_is_not_ready() {
-    let world = World::start(Limits::default()).await;
+    let world = World::start(ApiLimits::default()).await;
     let mut deployment = world.raft.config().borrow().deployments["echo"].clone();
     deployment.id = "idle".parse().unwrap();
     deployment.replicas = 0;
@@ -160,7 +160,7 @@ async fn a_model_without_a_replica_gives_503_and_is_not_ready() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_beyond_the_limit_of_a_key_wait() {
-    let world = World::start(Limits::default()).await;
+    let world = World::start(ApiLimits::default()).await;
     let body = chat_body("hold", json!({"stream": true}));
     let mut running = Vec::new();
     for count in 1..=MAX_CONCURRENT as usize {
@@ -170,7 +170,7 @@ async fn requests_beyond_the_limit_of_a_key_wait() {
                 .await,
         );
         until("the request", || {
-            world.handles.turns.running().len() == count
+            world.handles.turns.list_running().len() == count
         })
         .await;
     }
@@ -178,9 +178,9 @@ async fn requests_beyond_the_limit_of_a_key_wait() {
         world
             .handles
             .turns
-            .running()
+            .list_running()
             .iter()
-            .all(|turn| turn.state == Stage::Answering)
+            .all(|turn| turn.state == TurnStage::Answering)
     })
     .await;
     let more = 20;
@@ -201,9 +201,9 @@ async fn requests_beyond_the_limit_of_a_key_wait() {
         world
             .handles
             .turns
-            .running()
+            .list_running()
             .iter()
-            .filter(|turn| turn.state == Stage::Queued)
+            .filter(|turn| turn.state == TurnStage::Queued)
             .count()
     };
     until("all other requests to wait", || queued() == more).await;
@@ -269,11 +269,11 @@ async fn upload(world: &World, key: &str) -> tokio::net::TcpStream {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_key_that_uploads_slowly_only_delays_itself() {
-    let world = World::start(Limits {
+    let world = World::start(ApiLimits {
         // Longer than the test waits, so the uploads do not make room by timing out.
         body_ms: 600_000,
         memory_bytes: 1 << 20,
-        ..Limits::default()
+        ..ApiLimits::default()
     })
     .await;
     let mut uploads = Vec::new();

@@ -1,9 +1,9 @@
 //! Requests that are repeated with an `Idempotency-Key`.
 
-use izar_common::chat::Usage;
-use izar_config::limits::Limits;
+use izar_common::chat::TokenUsage;
+use izar_config::limits::ApiLimits;
 use izar_state::command::Command;
-use izar_state::turns::Outcome;
+use izar_state::turns::TurnOutcome;
 use serde_json::json;
 
 use super::has_finished;
@@ -11,7 +11,7 @@ use super::world::{CACHED_TOKENS, KEY, METRICS_TOKEN, Response, World, chat_body
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_with_an_idempotency_key_has_one_turn_and_one_answer() {
-    let world = World::start(Limits::default()).await;
+    let world = World::start(ApiLimits::default()).await;
     for stream in [false, true] {
         let (name, options) = (format!("order-{stream}"), json!({"stream": stream}));
         let first = world.chat_once(&name, "say", options.clone()).await;
@@ -55,11 +55,11 @@ async fn a_request_with_an_idempotency_key_has_one_turn_and_one_answer() {
     let turns = world.closed(3).await;
     assert!(turns.iter().all(|turn| has_finished(
         turn,
-        Usage {
+        TokenUsage {
             prompt_tokens: 10,
             cached_tokens: CACHED_TOKENS,
             completion_tokens: 7,
-            ..Usage::default()
+            ..TokenUsage::default()
         }
     )));
     world.stop().await;
@@ -67,7 +67,7 @@ async fn a_request_with_an_idempotency_key_has_one_turn_and_one_answer() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repeated_request_waits_for_the_first_one_and_reruns_a_failed_one() {
-    let world = World::start(Limits::default()).await;
+    let world = World::start(ApiLimits::default()).await;
     let body = chat_body("hold", json!({}));
     let key = format!("{KEY}\r\nidempotency-key: h");
     let first = world
@@ -93,7 +93,7 @@ async fn a_repeated_request_waits_for_the_first_one_and_reruns_a_failed_one() {
     }
     let turns = world.closed(2).await;
     assert!(
-        matches!(turns[0].closed, Some((_, Outcome::Failed { .. }))),
+        matches!(turns[0].closed, Some((_, TurnOutcome::Failed { .. }))),
         "a failed turn can run again: {turns:?}"
     );
     world.stop().await;
@@ -101,7 +101,7 @@ async fn a_repeated_request_waits_for_the_first_one_and_reruns_a_failed_one() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_record_of_a_turn_is_corrected_if_its_controller_was_only_believed_dead() {
-    let world = World::start(Limits::default()).await;
+    let world = World::start(ApiLimits::default()).await;
     let first = world
         .send(
             "POST",
@@ -119,15 +119,15 @@ async fn the_record_of_a_turn_is_corrected_if_its_controller_was_only_believed_d
     world.raft.propose(command).await.unwrap();
     assert_eq!(
         world.closed(1).await[0].closed.as_ref().unwrap().1,
-        Outcome::Abandoned
+        TurnOutcome::Abandoned
     );
     world.go.notify_one();
     assert_eq!(Response::read(first).await.status, 200);
-    let usage = Usage {
+    let usage = TokenUsage {
         prompt_tokens: 11,
         cached_tokens: CACHED_TOKENS,
         completion_tokens: 3,
-        ..Usage::default()
+        ..TokenUsage::default()
     };
     until("the record to be corrected", || {
         has_finished(&world.turns()[0], usage)

@@ -3,16 +3,16 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use izar_common::id::NumericsId;
-use izar_config::limits::Limits;
-use izar_inference::cursor::Cursor;
-use izar_state::turns::Outcome;
+use izar_config::limits::ApiLimits;
+use izar_inference::cursor::StreamCursor;
+use izar_state::turns::TurnOutcome;
 use serde_json::json;
 
 use super::world::{KEY, OTHER_KEY, Response, World, chat_body, until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repeated_request_resumes_its_stream_after_any_event() {
-    let world = World::start(Limits::default()).await;
+    let world = World::start(ApiLimits::default()).await;
     let options = json!({"stream": true, "n": 1});
     let all = world.chat("say", options.clone()).await;
     let ids = all.ids();
@@ -58,7 +58,7 @@ async fn a_repeated_request_resumes_its_stream_after_any_event() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_id_lines_a_client_can_resume_by_the_event_ids_in_the_json() {
-    let world = World::start(Limits::default()).await;
+    let world = World::start(ApiLimits::default()).await;
     let options = json!({"stream": true, "stream_options": {"include_usage": true}});
     let plain = async |more: &str| {
         let head = format!("{KEY}\r\nx-izar-event-ids: false{more}");
@@ -126,12 +126,14 @@ async fn without_id_lines_a_client_can_resume_by_the_event_ids_in_the_json() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_answer_that_moves_between_workers_with_tensor_cores_is_inexact() {
-    let world = World::start(Limits::default()).await;
-    world.numerics.store(NumericsId::SEVERAL.0, Relaxed);
+    let world = World::start(ApiLimits::default()).await;
+    world
+        .numerics
+        .store(NumericsId::NOT_REPRODUCIBLE.0, Relaxed);
     until("the worker's report", || {
         let fleet = world.agents.fleet();
         let mut workers = fleet.agents.values().flat_map(|agent| agent.workers());
-        workers.any(|worker| worker.numerics == Some(NumericsId::SEVERAL))
+        workers.any(|worker| worker.numerics == Some(NumericsId::NOT_REPRODUCIBLE))
     })
     .await;
     let body = chat_body("move", json!({"stream": true}));
@@ -143,14 +145,14 @@ async fn an_answer_that_moves_between_workers_with_tensor_cores_is_inexact() {
     assert_eq!(Response::read(stream).await.streamed_text(), "one two");
     let recorded = world.closed(1).await.remove(0).closed.unwrap().1;
     assert!(
-        matches!(recorded, Outcome::Finished { inexact: true, .. }),
+        matches!(recorded, TurnOutcome::Finished { inexact: true, .. }),
         "{recorded:?}"
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn event_ids_show_that_an_answer_continued_with_other_numerics() {
-    let world = World::start(Limits::default()).await;
+    let world = World::start(ApiLimits::default()).await;
     let computed_by = async |id: u64| {
         world.numerics.store(id, Relaxed);
         until("the worker's report", || {
@@ -177,9 +179,9 @@ async fn event_ids_show_that_an_answer_continued_with_other_numerics() {
     let by: Vec<_> = all
         .ids()
         .iter()
-        .map(|id| id.parse::<Cursor>().unwrap().numerics)
+        .map(|id| id.parse::<StreamCursor>().unwrap().numerics)
         .collect();
-    let (one, several) = (Some(NumericsId(1)), Some(NumericsId::SEVERAL));
+    let (one, several) = (Some(NumericsId(1)), Some(NumericsId::NOT_REPRODUCIBLE));
     assert_eq!(
         by,
         [one, one, one, several, several, several, several, several]
@@ -187,7 +189,7 @@ async fn event_ids_show_that_an_answer_continued_with_other_numerics() {
     let turn = world.closed(1).await.remove(0);
     let recorded = turn.closed.unwrap().1;
     assert!(
-        matches!(recorded, Outcome::Finished { inexact: true, numerics, .. } if numerics == several),
+        matches!(recorded, TurnOutcome::Finished { inexact: true, numerics, .. } if numerics == several),
         "{recorded:?}"
     );
     assert_eq!(world.metrics.inexact_moves.get(), 1);
@@ -199,7 +201,7 @@ async fn event_ids_show_that_an_answer_continued_with_other_numerics() {
             world
                 .handles
                 .turns
-                .running()
+                .list_running()
                 .iter()
                 .any(|turn| turn.tokens == 3)
         })
@@ -210,7 +212,7 @@ async fn event_ids_show_that_an_answer_continued_with_other_numerics() {
     let by: Vec<_> = rest
         .ids()
         .iter()
-        .map(|id| id.parse::<Cursor>().unwrap().numerics)
+        .map(|id| id.parse::<StreamCursor>().unwrap().numerics)
         .collect();
     assert_eq!(by, [several; 7], "{rest:?}");
     world.stop().await;
@@ -218,7 +220,7 @@ async fn event_ids_show_that_an_answer_continued_with_other_numerics() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_can_be_resumed_by_its_event_id_alone_but_only_with_the_same_key() {
-    let world = World::start(Limits::default()).await;
+    let world = World::start(ApiLimits::default()).await;
     let all = world
         .chat(
             "say",

@@ -1,6 +1,6 @@
 //! Answers that call tools.
 
-use izar_config::limits::Limits;
+use izar_config::limits::ApiLimits;
 use serde_json::{Value, json};
 
 use super::world::{KEY, World};
@@ -11,7 +11,7 @@ fn tools() -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_tool_call_is_the_same_whole_streamed_moved_and_resumed() {
-    let world = World::start(Limits::default()).await;
+    let world = World::start(ApiLimits::default()).await;
     let whole = world.chat("call", json!({"tools": tools()})).await.json();
     let choice = &whole["choices"][0];
     let called = json!({"name": "walk", "arguments": r#"{"to": "the mill", "back": true}"#});
@@ -20,7 +20,11 @@ async fn a_tool_call_is_the_same_whole_streamed_moved_and_resumed() {
         "{whole}"
     );
     assert_eq!(choice["finish_reason"], "tool_calls");
-    assert_eq!(world.metrics.placed_again.get(), 1, "its worker failed");
+    assert_eq!(
+        world.metrics.redispatched_jobs.get(),
+        1,
+        "its worker failed"
+    );
 
     let options = json!({"tools": tools(), "stream": true});
     let streamed = world.chat("call", options.clone()).await;

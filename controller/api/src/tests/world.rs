@@ -13,40 +13,45 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use izar_admin_types::Stage;
-use izar_cluster::agents::Agents;
-use izar_cluster::catalog::Catalog;
-use izar_cluster::metrics::Metrics;
+use izar_admin_types::TurnStage;
+use izar_cluster::agents::AgentPool;
+use izar_cluster::catalog::ModelCatalog;
+use izar_cluster::metrics::ControllerMetrics;
 use izar_cluster::{gauges, import};
 use izar_common::blob;
-use izar_common::chat::{Finish, Inputs, Job, JobEvent, Logprobs, Task, Token, Usage};
-use izar_common::clock::{Clock, Hlc};
-use izar_common::health::{Generation, Load, Report, WorkerReport, WorkerState};
-use izar_common::id::{Identity, KeyId, NodeId, NumericsId, ProjectId, Role, TurnId};
-use izar_common::quic::{self, Endpoint, Profile, Sender};
-use izar_common::seal::{MasterKey, Pepper};
+use izar_common::chat::{
+    EmbeddingInputs, FinishReason, JobEvent, JobTask, TokenId, TokenLogprobs, TokenUsage, WorkerJob,
+};
+use izar_common::clock::{Hlc, HybridClock};
+use izar_common::health::{
+    AgentReport, AssignmentGeneration, WorkerLoad, WorkerReport, WorkerState,
+};
+use izar_common::id::{KeyId, NodeId, NodeIdentity, NodeRole, NumericsId, ProjectId, TurnId};
+use izar_common::quic::{self, ConnectionProfile, QuicEndpoint, StreamSender};
+use izar_common::seal::{HmacPepper, MasterKey};
 use izar_common::tls::{Files, NodeTls, pki};
 use izar_common::wire::agent::{
-    Assignment, Down, EngineOptions, Recall, Recalled, Resume, Resumed, Submit, Up,
+    AgentAssignment, AgentToController, ControllerToAgent, EngineOptions, FetchSealedRequest,
+    ResumeJobRequest, ResumeJobResponse, SealedRequestResponse, SubmitJob,
 };
-use izar_common::wire::handshake::Open;
-use izar_config::limits::Limits;
-use izar_consensus::raft::{self, Driver, Raft};
+use izar_common::wire::handshake::StreamKind;
+use izar_config::limits::ApiLimits;
+use izar_consensus::raft::{self, Raft, RaftDriver};
 use izar_gateway::Gateway;
-use izar_gateway::access::Access;
-use izar_inference::Handles;
-use izar_inference::provisional::Provisional;
-use izar_services::background::Backgrounds;
-use izar_services::batches::Batches;
-use izar_services::file_tags::FileTags;
-use izar_services::knowledge::Knowledge;
-use izar_services::runner::Runner;
+use izar_gateway::access::HttpAccessRules;
+use izar_inference::InferenceHandles;
+use izar_inference::provisional::ProvisionalLog;
+use izar_services::background::BackgroundService;
+use izar_services::batches::BatchService;
+use izar_services::file_tags::FileTagger;
+use izar_services::knowledge::KnowledgeService;
+use izar_services::runner::BacklogRunner;
 use izar_services::speech::Transcriber;
-use izar_services::tuning::Tuning;
-use izar_state::cluster::level::Program;
-use izar_state::command::{Command, Reply};
-use izar_state::turns::Turn;
-use izar_state::{Credential, Deployment, Key, KeyStatus};
+use izar_services::tuning::TuningService;
+use izar_state::cluster::level::ProgramVersion;
+use izar_state::command::{Command, CommandReply};
+use izar_state::turns::TurnRecord;
+use izar_state::{ApiKey, ApiKeyStatus, Deployment, KeyCredential};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -66,11 +71,11 @@ pub const MODEL: &str = "echo";
 pub const MAX_CONCURRENT: u32 = 2;
 
 pub struct World {
-    pub handles: Handles,
+    pub handles: InferenceHandles,
     /// It runs only in the tests that start it.
-    pub runner: Arc<Runner>,
-    pub metrics: Arc<Metrics>,
-    pub pepper: Arc<Pepper>,
+    pub runner: Arc<BacklogRunner>,
+    pub metrics: Arc<ControllerMetrics>,
+    pub pepper: Arc<HmacPepper>,
     pub raft: Raft,
     pub address: SocketAddr,
     /// Lets a job continue that waits, such as `hold`.
@@ -79,16 +84,16 @@ pub struct World {
     pub numerics: Arc<AtomicU64>,
     /// Receives the turn of every job that is cancelled.
     pub cancelled: mpsc::Receiver<TurnId>,
-    pub agents: Agents,
-    driver: Driver,
+    pub agents: AgentPool,
+    driver: RaftDriver,
     shutdown: CancellationToken,
     end: CancellationToken,
     tasks: TaskTracker,
     _dir: tempfile::TempDir,
 }
 
-fn node(dir: &Path, role: Role, name: &str) -> NodeTls {
-    let identity: Identity = format!("izar://dev/local/{role}/{name}").parse().unwrap();
+fn node(dir: &Path, role: NodeRole, name: &str) -> NodeTls {
+    let identity: NodeIdentity = format!("izar://dev/local/{role}/{name}").parse().unwrap();
     pki::issue(dir, &identity, &["127.0.0.1".to_owned()], dir).unwrap();
     let at = |file: String| dir.join(file);
     let files = Files {
@@ -99,29 +104,29 @@ fn node(dir: &Path, role: Role, name: &str) -> NodeTls {
     NodeTls::load(&files).unwrap()
 }
 
-fn bind(tls: &NodeTls) -> Arc<Endpoint> {
-    Arc::new(Endpoint::bind((Ipv4Addr::LOCALHOST, 0).into(), tls).unwrap())
+fn bind(tls: &NodeTls) -> Arc<QuicEndpoint> {
+    Arc::new(QuicEndpoint::bind((Ipv4Addr::LOCALHOST, 0).into(), tls).unwrap())
 }
 
-fn options(dir: &Path, address: SocketAddr) -> raft::Options {
+fn options(dir: &Path, address: SocketAddr) -> raft::RaftOptions {
     let node: NodeId = "c1".parse().unwrap();
-    raft::Options {
+    raft::RaftOptions {
         partner: None,
         data_dir: dir.join("c1"),
         cluster: "dev".parse().unwrap(),
         site: "local".parse().unwrap(),
-        members: vec![raft::Member {
+        members: vec![raft::RaftPeer {
             id: 1,
             node: node.clone(),
             address,
         }],
         node,
-        tick: Duration::from_millis(5),
+        tick_interval: Duration::from_millis(5),
         election_ticks: 10,
         heartbeat_ticks: 2,
-        program: Program::own(),
-        log_bytes: 1 << 30,
-        audit_ms: u64::MAX,
+        program: ProgramVersion::current(),
+        max_log_bytes: 1 << 30,
+        audit_retention_ms: u64::MAX,
     }
 }
 
@@ -138,26 +143,30 @@ pub async fn until(what: &str, mut met: impl FnMut() -> bool) {
 }
 
 impl World {
-    pub async fn start(limits: Limits) -> Self {
+    pub async fn start(limits: ApiLimits) -> Self {
         let dir = tempfile::tempdir().unwrap();
         pki::init(dir.path(), &"dev".parse().unwrap()).unwrap();
-        let endpoint = bind(&node(dir.path(), Role::Controller, "c1"));
+        let endpoint = bind(&node(dir.path(), NodeRole::Controller, "c1"));
         let options = options(dir.path(), endpoint.local_addr());
         raft::claim_data_dir(&options).unwrap();
         let (raft, driver) =
-            Raft::start(options, endpoint.clone(), Arc::new(Clock::default())).unwrap();
-        let store = blob::Store::open(dir.path().join("blobs")).unwrap();
+            Raft::start(options, endpoint.clone(), Arc::new(HybridClock::default())).unwrap();
+        let store = blob::BlobStore::open(dir.path().join("blobs")).unwrap();
         let master_key = Arc::new(MasterKey::generate());
         let keyring = izar_cluster::kms::Keyring::new(master_key.clone(), None, Default::default());
-        let audit =
-            izar_cluster::audit::Audit::new(raft.clone(), &master_key, keyring.clone(), dir.path());
-        let agents = Agents::start(raft.clone(), store.clone(), keyring.clone());
+        let audit = izar_cluster::audit::AuditTrail::new(
+            raft.clone(),
+            &master_key,
+            keyring.clone(),
+            dir.path(),
+        );
+        let agents = AgentPool::start(raft.clone(), store.clone(), keyring.clone());
         let (tasks, end, shutdown) = (
             TaskTracker::new(),
             CancellationToken::new(),
             CancellationToken::new(),
         );
-        let catalog = Catalog::start(
+        let catalog = ModelCatalog::start(
             raft.config(),
             store.clone(),
             endpoint.clone(),
@@ -166,51 +175,51 @@ impl World {
             &tasks,
             end.clone(),
         );
-        let pepper = Arc::new(Pepper::generate());
-        let provisional = Provisional::open(dir.path()).unwrap();
-        let access = Access::new(
+        let pepper = Arc::new(HmacPepper::generate());
+        let provisional_log = ProvisionalLog::open(dir.path()).unwrap();
+        let access = HttpAccessRules::new(
             &[ORIGIN.to_owned()],
             &[],
             Some(blob::hash(METRICS_TOKEN.as_bytes())),
         )
         .unwrap();
-        let metrics = Arc::new(Metrics::default());
+        let metrics = Arc::new(ControllerMetrics::default());
         let handles = {
-            gauges::measure(&metrics, &raft, &agents);
-            let parts = izar_inference::Parts {
+            gauges::register_metrics(&metrics, &raft, &agents);
+            let parts = izar_inference::InferenceDeps {
                 raft: raft.clone(),
-                sites: izar_cluster::sites::Sites::alone(raft.clone()),
+                sites: izar_cluster::sites::PartnerSiteLink::without_partner(raft.clone()),
                 agents: agents.clone(),
                 catalog,
-                hosted: Default::default(),
-                objects: izar_cluster::objects::Objects::new(
+                hosted_models: Default::default(),
+                objects: izar_cluster::objects::ObjectStore::new(
                     None,
                     raft.clone(),
                     keyring.clone(),
                     audit.clone(),
                     &store,
                 ),
-                cache: izar_inference::cache::Cache::new(&Default::default()).unwrap(),
+                answer_cache: izar_inference::cache::AnswerCache::new(&Default::default()).unwrap(),
                 guards: Default::default(),
                 audit: audit.clone(),
                 metrics: metrics.clone(),
                 pepper: pepper.clone(),
                 keyring: keyring.clone(),
-                provisional,
+                provisional_log,
             };
-            Handles::new(parts, limits)
+            InferenceHandles::new(parts, limits)
         };
-        let runner = Arc::new(Runner {
+        let runner = Arc::new(BacklogRunner {
             raft: raft.clone(),
             health: handles.health.clone(),
             items: handles.items.clone(),
-            tags: FileTags::new(&handles, raft.clone(), audit.clone()),
-            knowledge: Knowledge::new(&handles, raft.clone(), keyring, dir.path(), "c1"),
-            tuning: Tuning::new(&handles, raft.clone()),
+            file_tagger: FileTagger::new(&handles, raft.clone(), audit.clone()),
+            knowledge: KnowledgeService::new(&handles, raft.clone(), keyring, dir.path(), "c1"),
+            tuning: TuningService::new(&handles, raft.clone()),
         });
-        let parts = izar_gateway::Parts {
+        let parts = izar_gateway::GatewayDeps {
             knowledge: runner.knowledge.clone(),
-            backgrounds: Backgrounds::new(&handles, raft.clone()),
+            backgrounds: BackgroundService::new(&handles, raft.clone()),
             audit,
             metrics: metrics.clone(),
             pepper: pepper.clone(),
@@ -221,20 +230,20 @@ impl World {
         let gateway = Gateway::new(&handles, parts);
         let plain = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let address = plain.local_addr().unwrap();
-        let parts = crate::Parts {
-            batches: Batches::new(&handles, raft.clone(), crate::batch_endpoints(&gateway)),
+        let parts = crate::ApiServerDeps {
+            batches: BatchService::new(&handles, raft.clone(), crate::batch_endpoints(&gateway)),
             gateway,
             access,
             proxies: Default::default(),
             traces: Default::default(),
             admin_document: || serde_json::json!({}),
             metrics: metrics.clone(),
-            tags: runner.tags.clone(),
+            tags: runner.file_tagger.clone(),
             knowledge: runner.knowledge.clone(),
             tuning: runner.tuning.clone(),
             transcriber: Transcriber::new(&handles, agents.clone()),
         };
-        let server = crate::Server::new(&handles, parts);
+        let server = crate::ApiServer::new(&handles, parts);
         let stop = shutdown.clone();
         tasks.spawn(async move {
             let listening = server
@@ -245,7 +254,7 @@ impl World {
         });
         let (go, (cancel, cancelled)) = (Arc::new(Notify::new()), mpsc::channel(16));
         let numerics = Arc::new(AtomicU64::new(0));
-        let tls = node(dir.path(), Role::Agent, "a1");
+        let tls = node(dir.path(), NodeRole::Agent, "a1");
         let agent = Agent {
             tls,
             go: go.clone(),
@@ -288,25 +297,25 @@ impl World {
     }
 
     /// Creates the keys and deploys the model. Returns when it can answer.
-    async fn furnish(&self, pepper: &Pepper, store: &blob::Store) {
-        until("a leader", || self.raft.leadership().borrow().here).await;
-        let key = |id: &str, secret: &str| Key {
+    async fn furnish(&self, pepper: &HmacPepper, store: &blob::BlobStore) {
+        until("a leader", || self.raft.leadership().borrow().is_leader).await;
+        let key = |id: &str, secret: &str| ApiKey {
             tenant: "default".parse().unwrap(),
             id: KeyId::new(id).unwrap(),
             project: ProjectId::new("default").unwrap(),
-            credential: Credential::Bearer {
+            credential: KeyCredential::Bearer {
                 secret_hash: pepper.keyed_hash(secret),
-                pepper: pepper.name(),
+                pepper: pepper.fingerprint(),
             },
             policy: Default::default(),
             max_concurrent: MAX_CONCURRENT,
             roles: Default::default(),
-            status: KeyStatus::Active,
+            status: ApiKeyStatus::Active,
             created: Hlc::default(),
             note: String::new(),
         };
         let (key, other) = (key("k1", KEY), key("k2", OTHER_KEY));
-        let manifest = import::echo(MODEL, 0, 0, store).unwrap();
+        let manifest = import::import_echo(MODEL, 0, 0, store).unwrap();
         let engine = EngineOptions {
             max_context: 1000,
             ..EngineOptions::default()
@@ -324,7 +333,10 @@ impl World {
             Command::RegisterModel(manifest),
             Command::Deploy(deployment),
         ]) {
-            assert_eq!(self.raft.propose(command).await.unwrap(), Reply::Done);
+            assert_eq!(
+                self.raft.propose(command).await.unwrap(),
+                CommandReply::Done
+            );
         }
         until("a ready replica", || self.handles.health.readiness().ready).await;
     }
@@ -418,8 +430,10 @@ impl World {
     /// Waits until a running turn has received its first token.
     pub async fn first_token(&self) {
         until("the first token", || {
-            let running = self.handles.turns.running();
-            running.iter().any(|turn| turn.state == Stage::Answering)
+            let running = self.handles.turns.list_running();
+            running
+                .iter()
+                .any(|turn| turn.state == TurnStage::Answering)
         })
         .await;
     }
@@ -432,12 +446,12 @@ impl World {
     }
 
     /// The record of every turn, newest first.
-    pub fn turns(&self) -> Vec<Turn> {
-        self.raft.state().turns(1000, |_| true)
+    pub fn turns(&self) -> Vec<TurnRecord> {
+        self.raft.state().recent_turns(1000, |_| true)
     }
 
     /// Waits until every turn is closed and returns them, newest first.
-    pub async fn closed(&self, count: usize) -> Vec<Turn> {
+    pub async fn closed(&self, count: usize) -> Vec<TurnRecord> {
         until("the end of every turn", || {
             let turns = self.turns();
             turns.len() == count && turns.iter().all(|turn| turn.closed.is_some())
@@ -551,44 +565,49 @@ impl Agent {
     async fn run(self, controller: SocketAddr) {
         let endpoint = bind(&self.tls);
         let connection = endpoint
-            .connect(controller, Role::Controller, None, Profile::Requests)
+            .connect(
+                controller,
+                NodeRole::Controller,
+                None,
+                ConnectionProfile::Requests,
+            )
             .await
             .unwrap();
-        let (mut tx, mut rx) = connection.open_bi(Open::Session).await.unwrap();
+        let (mut tx, mut rx) = connection.open_bi(StreamKind::Session).await.unwrap();
         let mut workers = Vec::new();
         let capsules = Arc::new(Mutex::new(HashMap::new()));
         let mut again = tokio::time::interval(Duration::from_millis(200));
         loop {
             tokio::select! {
-                down = rx.expect::<Down>() => {
+                down = rx.expect::<ControllerToAgent>() => {
                     let Ok(down) = down else { return };
-                    let Down::Assignment(assignment) = down else { continue };
+                    let ControllerToAgent::Assignment(assignment) = down else { continue };
                     workers = ready(&assignment);
                     again.reset_immediately();
                 }
                 _ = again.tick() => {
-                    if tx.send(&Up::Report(Box::new(report(workers.clone(), self.numerics.load(Relaxed))))).await.is_err() {
+                    if tx.send(&AgentToController::Report(Box::new(report(workers.clone(), self.numerics.load(Relaxed))))).await.is_err() {
                         return;
                     }
                 }
                 job = connection.accept_bi() => {
-                    let Ok((open, mut tx, mut rx)) = job else { return };
+                    let Ok((stream_kind, mut tx, mut rx)) = job else { return };
                     let (go, cancel, capsules) = (self.go.clone(), self.cancel.clone(), capsules.clone());
                     tokio::spawn(async move {
-                        match open {
-                            Open::Recall => {
-                                let Recall { turn } = rx.expect().await.unwrap();
-                                let capsule = capsules.lock().unwrap().get(&turn).cloned();
-                                tx.send(&Recalled { capsule }).await.unwrap();
+                        match stream_kind {
+                            StreamKind::Recall => {
+                                let FetchSealedRequest { turn } = rx.expect().await.unwrap();
+                                let sealed_request = capsules.lock().unwrap().get(&turn).cloned();
+                                tx.send(&SealedRequestResponse { sealed_request }).await.unwrap();
                             }
                             // This agent keeps no answers.
-                            Open::Resume => {
-                                rx.expect::<Resume>().await.unwrap();
-                                tx.send(&Resumed::Missing).await.unwrap();
+                            StreamKind::Resume => {
+                                rx.expect::<ResumeJobRequest>().await.unwrap();
+                                tx.send(&ResumeJobResponse::Missing).await.unwrap();
                             }
                             _ => {
-                                let Ok(Submit { mut job, .. }) = rx.expect().await else { return };
-                                capsules.lock().unwrap().insert(job.turn, std::mem::take(&mut job.capsule));
+                                let Ok(SubmitJob { mut job, .. }) = rx.expect().await else { return };
+                                capsules.lock().unwrap().insert(job.turn, std::mem::take(&mut job.sealed_request));
                                 act(job, tx, &go, &cancel).await;
                             }
                         }
@@ -599,14 +618,14 @@ impl Agent {
     }
 }
 
-fn ready(assignment: &Assignment) -> Vec<WorkerReport> {
+fn ready(assignment: &AgentAssignment) -> Vec<WorkerReport> {
     let worker = |spec: &izar_common::wire::agent::WorkerSpec| WorkerReport {
         worker: spec.worker.clone(),
         deployment: spec.deployment.clone(),
         revision: spec.revision,
         state: WorkerState::Ready,
         pid: None,
-        load: Load::default(),
+        load: WorkerLoad::default(),
         max_batch: spec.engine.max_batch,
         restarts: 0,
         numerics: None,
@@ -616,12 +635,12 @@ fn ready(assignment: &Assignment) -> Vec<WorkerReport> {
     assignment.workers.iter().map(worker).collect()
 }
 
-fn report(mut workers: Vec<WorkerReport>, numerics: u64) -> Report {
+fn report(mut workers: Vec<WorkerReport>, numerics: u64) -> AgentReport {
     workers
         .iter_mut()
         .for_each(|worker| worker.numerics = (numerics > 0).then_some(NumericsId(numerics)));
-    let generation = Generation::default();
-    Report {
+    let generation = AssignmentGeneration::default();
+    AgentReport {
         generation,
         pid: 1,
         version: "0".into(),
@@ -648,7 +667,7 @@ fn report(mut workers: Vec<WorkerReport>, numerics: u64) -> Report {
 /// - `call`: calls a tool ([`CALL`]). The first attempt fails in the middle of the arguments.
 ///
 /// A job for embeddings counts letters, see [`embed`].
-async fn act(job: Job, mut tx: Sender, go: &Notify, cancel: &mpsc::Sender<TurnId>) {
+async fn act(job: WorkerJob, mut tx: StreamSender, go: &Notify, cancel: &mpsc::Sender<TurnId>) {
     let prompt: Vec<u8> = job.prompt.iter().map(|token| *token as u8).collect();
     let prompt = String::from_utf8(prompt).unwrap();
     let has = |word: &str| prompt.contains(word);
@@ -657,7 +676,7 @@ async fn act(job: Job, mut tx: Sender, go: &Notify, cancel: &mpsc::Sender<TurnId
         retryable,
     };
     let events = match () {
-        () if job.task != Task::Answer => embed(&job),
+        () if job.task != JobTask::Answer => embed(&job),
         () if has("hold") => {
             let _ = tx.send(&tokens(0, "one")).await;
             tokio::select! {
@@ -713,7 +732,7 @@ async fn cancelled(cancel: &mpsc::Sender<TurnId>, turn: TurnId) {
 
 /// Every choice fails on its first attempt, then answers with its number. Choice 0 first waits for
 /// `go`; the others add an exclamation mark.
-async fn choose(job: &Job, go: &Notify) -> Vec<JobEvent> {
+async fn choose(job: &WorkerJob, go: &Notify) -> Vec<JobEvent> {
     if job.attempt == 0 {
         return vec![JobEvent::Failed {
             reason: "the script says so".into(),
@@ -733,12 +752,14 @@ async fn choose(job: &Job, go: &Notify) -> Vec<JobEvent> {
 
 /// The vector of an input says how often `a`, `b` and `c` occur in it. If an input has a `!`, each
 /// attempt returns a single vector and fails.
-fn embed(job: &Job) -> Vec<JobEvent> {
-    let Task::Embed(Inputs { delivered, .. }) = job.task else {
+fn embed(job: &WorkerJob) -> Vec<JobEvent> {
+    let JobTask::Embed(EmbeddingInputs { delivered, .. }) = job.task else {
         return Vec::new();
     };
-    let count = |input: &&[Token], letter: u8| {
-        let matches = input.iter().filter(|token| **token == Token::from(letter));
+    let count = |input: &&[TokenId], letter: u8| {
+        let matches = input
+            .iter()
+            .filter(|token| **token == TokenId::from(letter));
         matches.count() as f32
     };
     let inputs = job.inputs().expect("the lengths fit the prompt");
@@ -754,7 +775,7 @@ fn embed(job: &Job) -> Vec<JobEvent> {
             vectors: vec![vector],
         })
         .collect();
-    if job.prompt.contains(&Token::from(b'!')) && events.len() > 1 {
+    if job.prompt.contains(&TokenId::from(b'!')) && events.len() > 1 {
         events.truncate(1);
         events.push(JobEvent::Failed {
             reason: "the script says so".into(),
@@ -769,15 +790,15 @@ fn embed(job: &Job) -> Vec<JobEvent> {
 fn tokens(position: u32, text: &str) -> JobEvent {
     JobEvent::Tokens {
         position,
-        tokens: text.bytes().map(Token::from).collect(),
+        tokens: text.bytes().map(TokenId::from).collect(),
         logprobs: Vec::new(),
     }
 }
 
 /// Like `tokens`, with log-probabilities if the job asks for them.
-fn scored(job: &Job, position: u32, text: &str) -> JobEvent {
-    let tokens: Vec<Token> = text.bytes().map(Token::from).collect();
-    let score = |token: &Token| Logprobs {
+fn scored(job: &WorkerJob, position: u32, text: &str) -> JobEvent {
+    let tokens: Vec<TokenId> = text.bytes().map(TokenId::from).collect();
+    let score = |token: &TokenId| TokenLogprobs {
         logprob: -0.5,
         top: vec![(*token, -0.5)],
     };
@@ -797,18 +818,18 @@ fn scored(job: &Job, position: u32, text: &str) -> JobEvent {
 /// How many tokens of the prompt the worker reports as cached, in every answer that it ends.
 pub const CACHED_TOKENS: u32 = 4;
 
-fn done(job: &Job, completion_tokens: u32) -> JobEvent {
+fn done(job: &WorkerJob, completion_tokens: u32) -> JobEvent {
     // The first choice fills the cache for the others.
     let (prompt_tokens, cached_tokens) =
         (job.prompt.len() as u32, CACHED_TOKENS * (1 + job.choice));
-    let usage = Usage {
+    let usage = TokenUsage {
         prompt_tokens,
         cached_tokens,
         completion_tokens,
-        ..Usage::default()
+        ..TokenUsage::default()
     };
     JobEvent::Done {
-        finish: Finish::Stop,
+        finish: FinishReason::Stop,
         usage,
     }
 }

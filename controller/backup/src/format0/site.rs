@@ -5,42 +5,43 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, bail, ensure};
-use izar_common::blob::Hasher;
+use izar_common::blob::Sha256Hasher;
 use izar_common::clock::Hlc;
 use izar_common::id::{DeploymentId, Hash, NodeId, ProjectId, SiteId, TenantId, TurnId};
-use izar_common::wire::{self, Wire};
-use izar_state::audit::Progress;
+use izar_common::wire::{self, WireMessage};
+use izar_state::audit::AuditTrailProgress;
 use izar_state::cluster::last_backup::LastBackup;
 use izar_state::cluster::level;
-use izar_state::deployments::repairs::OpenRepair;
-use izar_state::sites::Life;
-use izar_state::turns::Turn;
-use izar_state::turns::usage::Spent;
-use izar_state::{GpuRecord, Standing, State};
+use izar_state::deployments::repairs::OpenGpuRepair;
+use izar_state::sites::SiteLife;
+use izar_state::turns::TurnRecord;
+use izar_state::turns::usage::UsageCounts;
+use izar_state::{GpuHealthRecord, ReplicatedState, Standing};
 use serde::{Deserialize, Serialize};
 
 use super::{decode, encode, types};
 
 /// The frame type of every row of format 0.
-const OLD_ROW: u16 = 65;
+const FORMAT0_ROW_TYPE: u16 = 65;
 /// Frame types of rows of format 1.
-const HEAD: u16 = 0x100;
-const TURN: u16 = 0x107;
-const PROPOSER: u16 = 0x108;
-const ALIAS: u16 = 0x109;
-const STANDING: u16 = 0x10a;
+const HEAD_ROW_TYPE: u16 = 0x100;
+const TURN_ROW_TYPE: u16 = 0x107;
+const PROPOSER_ROW_TYPE: u16 = 0x108;
+const ALIAS_ROW_TYPE: u16 = 0x109;
+const STANDING_ROW_TYPE: u16 = 0x10a;
 
 /// The state of a site while it is migrated.
-pub struct Site {
-    pub head: Head,
+pub struct Format0SiteState {
+    pub head: Format0HeadRow,
     /// Everything except the head, the turns and the proposers.
-    pub config: State,
-    pub turns: Turns,
-    pub proposers: BTreeMap<NodeId, Seen>,
+    pub config: ReplicatedState,
+    pub turns: Format0TurnTable,
+    pub proposers: BTreeMap<NodeId, Format0ProposerProgress>,
 }
 
+/// The first row of a state: its site and its counters.
 #[derive(Serialize, Deserialize)]
-pub struct Head {
+pub struct Format0HeadRow {
     site: SiteId,
     pub incarnation: u64,
     config_seq: u64,
@@ -52,63 +53,63 @@ pub struct Head {
     compacted: u64,
 }
 
-/// The batches of a controller's newest start that have taken effect.
+/// The batches that have taken effect since a controller's newest start. Used to drop repeated proposals.
 #[derive(Default, Serialize, Deserialize)]
-pub struct Seen {
+pub struct Format0ProposerProgress {
     pub incarnation: u64,
     pub floor: u64,
     pub applied: BTreeSet<u64>,
 }
 
 #[derive(Default)]
-pub struct Turns {
-    /// Each turn with its place among the closed ones, which is 0 while it is open.
-    pub by_id: BTreeMap<TurnId, (Turn, u64)>,
+pub struct Format0TurnTable {
+    /// Each turn with its position in the order of closing, which is 0 while it is open.
+    pub by_id: BTreeMap<TurnId, (TurnRecord, u64)>,
     pub closed: BTreeMap<u64, TurnId>,
     /// The idempotency keys in use.
-    pub names: BTreeSet<Hash>,
+    pub idempotency_keys: BTreeSet<Hash>,
 }
 
 #[derive(Serialize, Deserialize)]
-enum Row {
-    Head(Head),
-    Tenant(types::Tenant),
-    Project(types::Project),
-    Key(types::Key),
+enum Format0Row {
+    Head(Format0HeadRow),
+    Tenant(types::Format0Tenant),
+    Project(types::Format0Project),
+    Key(types::Format0ApiKey),
     Model {
         revision: Hash,
-        manifest: types::Manifest,
+        manifest: types::Format0Manifest,
         registered: Hlc,
     },
-    Deployment(types::Deployment),
-    Plan(types::Plan),
+    Deployment(types::Format0Deployment),
+    Plan(types::Format0PlacementPlan),
     Turn {
-        opening: types::Opening,
+        opening: types::Format0TurnOpening,
         opened: Hlc,
-        closed: Option<(Hlc, types::Outcome)>,
+        closed: Option<(Hlc, types::Format0TurnOutcome)>,
         order: u64,
     },
-    Origin(NodeId, Seen),
+    Origin(NodeId, Format0ProposerProgress),
     Alias {
         alias: DeploymentId,
         deployment: DeploymentId,
     },
     Standing(NodeId, Standing),
-    Gpu(GpuRecord),
+    Gpu(GpuHealthRecord),
     LastBackup(LastBackup),
-    Remedy(OpenRepair),
+    Remedy(OpenGpuRepair),
 }
 
 /// Whether a row claims to be of format 0.
-pub fn is_old(row: &[u8]) -> bool {
-    matches!(wire::type_of(row), Ok(OLD_ROW))
+pub fn is_format0_row(row: &[u8]) -> bool {
+    matches!(wire::type_of(row), Ok(FORMAT0_ROW_TYPE))
 }
 
 /// The fingerprint of rows, as format 0 computed it.
 pub fn digest(rows: &[Vec<u8>]) -> anyhow::Result<Hash> {
-    let mut hasher = Hasher::default();
+    let mut hasher = Sha256Hasher::default();
     for row in rows {
-        for part in [&Row::read(row)?.key(), row] {
+        for part in [&Format0Row::decode(row)?.key(), row] {
             hasher.update(&(part.len() as u64).to_be_bytes());
             hasher.update(part);
         }
@@ -116,70 +117,74 @@ pub fn digest(rows: &[Vec<u8>]) -> anyhow::Result<Hash> {
     Ok(hasher.finish())
 }
 
-impl Site {
+impl Format0SiteState {
     /// Reads all rows of a site, in the order of their keys.
     pub fn load(id: &SiteId, rows: &[Vec<u8>]) -> anyhow::Result<Self> {
-        let mut rows = rows.iter().map(|row| Row::read(row));
-        let Some(Row::Head(head)) = rows.next().transpose()? else {
+        let mut rows = rows.iter().map(|row| Format0Row::decode(row));
+        let Some(Format0Row::Head(head)) = rows.next().transpose()? else {
             bail!("the first row does not say which site the rows belong to");
         };
-        let mut config = vec![head.convert(0, Progress::default())];
+        let mut config_rows = vec![head.convert(0, AuditTrailProgress::default())];
         let mut site = Self {
             head,
-            config: State::new(id.clone()),
-            turns: Turns::default(),
+            config: ReplicatedState::new(id.clone()),
+            turns: Format0TurnTable::default(),
             proposers: BTreeMap::new(),
         };
 
-        let mut owners = BTreeMap::new();
+        let mut tenant_of_project = BTreeMap::new();
         for row in rows {
-            config.extend(site.take(row?, &mut owners)?);
+            config_rows.extend(site.convert_row(row?, &mut tenant_of_project)?);
         }
-        site.config = State::from_rows(id.clone(), 0, config)?;
+        site.config = ReplicatedState::from_rows(id.clone(), 0, config_rows)?;
         Ok(site)
     }
 
-    /// Returns the state at entry `applied`, with the trail that `audit` describes.
-    pub fn finish(self, applied: u64, audit: Progress) -> anyhow::Result<State> {
+    /// Returns the state at log entry `applied`, with the audit trail that `audit` describes.
+    pub fn finish(
+        self,
+        applied: u64,
+        audit: AuditTrailProgress,
+    ) -> anyhow::Result<ReplicatedState> {
         let mut rows = vec![self.head.convert(applied, audit)];
         rows.extend(self.config.rows().skip(1).map(|row| row.value));
         // Format 0 did not count usage, so no turn has been charged.
-        let bill = (Spent::default(), Life::default(), false);
+        let billing = (UsageCounts::default(), SiteLife::default(), false);
         for (turn, order) in self.turns.by_id.into_values() {
-            rows.push(encode::<TURN>((turn, order, bill)));
+            rows.push(encode::<TURN_ROW_TYPE>((turn, order, billing)));
         }
-        rows.extend(self.proposers.into_iter().map(encode::<PROPOSER>));
+        rows.extend(self.proposers.into_iter().map(encode::<PROPOSER_ROW_TYPE>));
 
-        let mut state = State::from_rows(self.head.site, applied, rows)?;
-        state.version_settings();
+        let mut state = ReplicatedState::from_rows(self.head.site, applied, rows)?;
+        state.assign_setting_versions();
         Ok(state)
     }
 
-    /// Keeps a turn or a proposer, and returns any other row in format 1.
-    fn take(
+    /// Stores a turn or a proposer in this state, and returns any other row in format 1.
+    fn convert_row(
         &mut self,
-        row: Row,
-        owners: &mut BTreeMap<ProjectId, TenantId>,
+        row: Format0Row,
+        tenant_of_project: &mut BTreeMap<ProjectId, TenantId>,
     ) -> anyhow::Result<Option<Vec<u8>>> {
         Ok(Some(match row {
-            Row::Head(_) => bail!("the rows have two heads"),
-            Row::Tenant(tenant) => frame::<izar_state::Tenant>(tenant.into()),
-            Row::Project(project) => {
-                owners.insert(project.id.clone(), project.tenant.clone());
-                frame::<izar_state::Project>(project.into())
+            Format0Row::Head(_) => bail!("the rows have two heads"),
+            Format0Row::Tenant(tenant) => encode_row::<izar_state::Tenant>(tenant.into()),
+            Format0Row::Project(project) => {
+                tenant_of_project.insert(project.id.clone(), project.tenant.clone());
+                encode_row::<izar_state::Project>(project.into())
             }
-            Row::Key(key) => {
-                let tenant = owners
+            Format0Row::Key(key) => {
+                let tenant = tenant_of_project
                     .get(&key.project)
                     .with_context(|| format!("the project of key {} is missing", key.id))?;
-                frame(key.convert(tenant.clone()))
+                encode_row(key.convert(tenant.clone()))
             }
-            Row::Model {
+            Format0Row::Model {
                 revision,
                 manifest,
                 registered,
             } => {
-                let model = izar_state::Model {
+                let model = izar_state::RegisteredModel {
                     revision,
                     manifest: manifest.into(),
                     registered,
@@ -188,22 +193,26 @@ impl Site {
                     model.manifest.revision() == revision,
                     "model {revision} does not match its manifest"
                 );
-                frame(model)
+                encode_row(model)
             }
-            Row::Deployment(deployment) => frame::<izar_state::Deployment>(deployment.into()),
-            Row::Plan(plan) => frame::<izar_state::Plan>(plan.into()),
-            Row::Alias { alias, deployment } => encode::<ALIAS>((alias, deployment)),
-            Row::Standing(agent, standing) => encode::<STANDING>((agent, standing)),
-            Row::Gpu(record) => frame(record),
-            Row::LastBackup(backup) => frame(backup),
-            Row::Remedy(repair) => frame(repair),
-            Row::Turn {
+            Format0Row::Deployment(deployment) => {
+                encode_row::<izar_state::Deployment>(deployment.into())
+            }
+            Format0Row::Plan(plan) => encode_row::<izar_state::PlacementPlan>(plan.into()),
+            Format0Row::Alias { alias, deployment } => {
+                encode::<ALIAS_ROW_TYPE>((alias, deployment))
+            }
+            Format0Row::Standing(agent, standing) => encode::<STANDING_ROW_TYPE>((agent, standing)),
+            Format0Row::Gpu(record) => encode_row(record),
+            Format0Row::LastBackup(backup) => encode_row(backup),
+            Format0Row::Remedy(repair) => encode_row(repair),
+            Format0Row::Turn {
                 opening,
                 opened,
                 closed,
                 order,
             } => {
-                let turn = Turn {
+                let turn = TurnRecord {
                     opening: opening.into(),
                     opened,
                     closed: closed.map(|(at, outcome)| (at, outcome.into())),
@@ -211,32 +220,33 @@ impl Site {
                 self.turns.insert(turn, order);
                 return Ok(None);
             }
-            Row::Origin(node, seen) => {
-                self.proposers.insert(node, seen);
+            Format0Row::Origin(node, progress) => {
+                self.proposers.insert(node, progress);
                 return Ok(None);
             }
         }))
     }
 }
 
-impl Turns {
-    pub fn insert(&mut self, turn: Turn, order: u64) {
+impl Format0TurnTable {
+    pub fn insert(&mut self, turn: TurnRecord, close_order: u64) {
         let id = turn.opening.turn;
-        if order > 0 {
-            self.closed.insert(order, id);
+        if close_order > 0 {
+            self.closed.insert(close_order, id);
         }
-        self.names.extend(turn.opening.once.map(|once| once.name));
-        self.by_id.insert(id, (turn, order));
+        self.idempotency_keys
+            .extend(turn.opening.once.map(|once| once.name));
+        self.by_id.insert(id, (turn, close_order));
     }
 }
 
-impl Head {
-    /// The head of format 1. The log is left behind, so its marks are all at `applied`.
-    fn convert(&self, applied: u64, audit: Progress) -> Vec<u8> {
+impl Format0HeadRow {
+    /// Encodes the head row of format 1. The log is not migrated, so the row's log indexes are all `applied`.
+    fn convert(&self, applied: u64, audit: AuditTrailProgress) -> Vec<u8> {
         let version = Hlc::default();
         let (config_index, compacted) = (applied, applied);
-        let marks_of_texts = [0_u64; 3];
-        encode::<HEAD>((
+        let text_marks = [0_u64; 3];
+        encode::<HEAD_ROW_TYPE>((
             self.site.clone(),
             self.incarnation,
             self.turn_seq,
@@ -245,15 +255,15 @@ impl Head {
             version,
             config_index,
             compacted,
-            marks_of_texts,
-            level::FIRST,
+            text_marks,
+            level::FEATURE_LEVEL_1,
         ))
     }
 }
 
-impl Row {
-    fn read(bytes: &[u8]) -> anyhow::Result<Self> {
-        decode::<OLD_ROW, _>(bytes).context("a row is damaged, or is not of format 0")
+impl Format0Row {
+    fn decode(bytes: &[u8]) -> anyhow::Result<Self> {
+        decode::<FORMAT0_ROW_TYPE, _>(bytes).context("a row is damaged, or is not of format 0")
     }
 
     fn key(&self) -> Vec<u8> {
@@ -277,6 +287,6 @@ impl Row {
     }
 }
 
-fn frame<T: Wire>(row: T) -> Vec<u8> {
+fn encode_row<T: WireMessage>(row: T) -> Vec<u8> {
     wire::to_bytes(&row).into()
 }

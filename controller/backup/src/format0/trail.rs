@@ -12,19 +12,21 @@ use izar_common::health::gpu::RepairOutcome;
 use izar_common::id::{KeyId, NodeId, ProjectId, SiteId, TurnId};
 use izar_common::seal::MasterKey;
 use izar_common::seal::audit::AuditKey;
-use izar_state::audit::{self, Checkpoint, Event, Frames, Progress, Record};
+use izar_state::audit::{
+    self, AuditCheckpoint, AuditEvent, AuditFrameBuffer, AuditRecord, AuditTrailProgress,
+};
 use izar_state::base::merkle;
-use izar_state::deployments::repairs::OpenRepair;
-use izar_state::turns::{Closing, Opening, Outcome};
+use izar_state::deployments::repairs::OpenGpuRepair;
+use izar_state::turns::{TurnClosing, TurnOpening, TurnOutcome};
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::types;
 
 /// Records of a segment: as many as a busy leader signs at once, and about 7 MB.
-pub const SEGMENT_RECORDS: u64 = 10_000;
+pub const RECORDS_PER_SEGMENT: u64 = 10_000;
 /// Events that have the same JSON in both formats.
-const UNCHANGED: [&str; 12] = [
+const UNCHANGED_EVENT_NAMES: [&str; 12] = [
     "turn_resumed",
     "key_revoked",
     "model_registered",
@@ -39,53 +41,54 @@ const UNCHANGED: [&str; 12] = [
     "backup_kept",
 ];
 
-/// The new trail, as far as it is written.
-pub struct Trail {
+/// Converts the old audit records, and holds the new trail as far as it is written.
+pub struct AuditTrailConverter {
     site: SiteId,
     key: AuditKey,
-    progress: Progress,
+    progress: AuditTrailProgress,
     /// The number of the last old record.
-    last_read: u64,
-    /// The owners of turns that may still end. The record of an end now repeats them.
-    owners: HashMap<TurnId, (ProjectId, KeyId)>,
-    open: Frames,
+    last_old_seq: u64,
+    /// The project and key of each turn that may still end. In format 1, the record of a turn's end repeats them.
+    turn_owners: HashMap<TurnId, (ProjectId, KeyId)>,
+    open_segment: AuditFrameBuffer,
     /// The number of the last complete segment.
-    segments: u64,
+    last_segment_number: u64,
     /// Complete segments with their numbers. The caller takes them as they appear.
-    pub complete: Vec<(u64, Frames)>,
+    pub complete_segments: Vec<(u64, AuditFrameBuffer)>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct OldRecord {
+struct Format0AuditRecord {
     site: SiteId,
     seq: u64,
     at: Hlc,
     what: Value,
 }
 
+/// The audit events whose JSON differs between the formats.
 #[derive(Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case", deny_unknown_fields)]
-enum Changed {
+enum Format0ChangedEvent {
     TurnOpened {
-        opening: types::Opening,
+        opening: types::Format0TurnOpening,
     },
     TurnClosed {
         turn: TurnId,
-        outcome: types::Outcome,
+        outcome: types::Format0TurnOutcome,
     },
     KeyCreated {
         key: KeyId,
         project: ProjectId,
     },
     TenantSet {
-        tenant: types::Tenant,
+        tenant: types::Format0Tenant,
     },
     ProjectSet {
-        project: types::Project,
+        project: types::Format0Project,
     },
     RemedyOrdered {
-        remedy: OpenRepair,
+        remedy: OpenGpuRepair,
     },
     RemedyEnded {
         id: u64,
@@ -95,116 +98,128 @@ enum Changed {
     },
 }
 
-impl Trail {
+impl AuditTrailConverter {
     pub fn new(site: SiteId, key: &MasterKey) -> Self {
         Self {
             site,
             key: AuditKey::new(key),
-            progress: Progress::default(),
-            last_read: 0,
-            owners: HashMap::new(),
-            open: Frames::default(),
-            segments: 0,
-            complete: Vec::new(),
+            progress: AuditTrailProgress::default(),
+            last_old_seq: 0,
+            turn_owners: HashMap::new(),
+            open_segment: AuditFrameBuffer::default(),
+            last_segment_number: 0,
+            complete_segments: Vec::new(),
         }
     }
 
     /// Converts the next old segment. Format 0 never expired records, so they begin at 1.
-    pub fn read(&mut self, segment: &[u8]) -> anyhow::Result<()> {
+    pub fn convert_segment(&mut self, segment: &[u8]) -> anyhow::Result<()> {
         for frame in audit::frames(segment) {
-            let seq = self.last_read + 1;
+            let seq = self.last_old_seq + 1;
             let unknown = || format!("audit record {seq} is not of format 0");
-            let old: OldRecord = serde_json::from_slice(frame?.payload()).with_context(unknown)?;
+            let old: Format0AuditRecord =
+                serde_json::from_slice(frame?.payload()).with_context(unknown)?;
             ensure!(
                 old.seq == seq && old.site == self.site,
                 "found audit record {} of site {} in the place of record {seq}",
                 old.seq,
                 old.site
             );
-            let event = self.convert(old.what).with_context(unknown)?;
+            let event = self.convert_event(old.what).with_context(unknown)?;
             self.push(old.at, event);
-            self.last_read = seq;
+            self.last_old_seq = seq;
         }
         Ok(())
     }
 
     /// Checks that all records that the old state counts were read.
-    pub fn check_count(&self, counted: u64) -> anyhow::Result<()> {
+    pub fn check_record_count(&self, expected: u64) -> anyhow::Result<()> {
         ensure!(
-            self.last_read == counted,
-            "the audit trail ends at record {}, but the state counts {counted}",
-            self.last_read
+            self.last_old_seq == expected,
+            "the audit trail ends at record {}, but the state counts {expected}",
+            self.last_old_seq
         );
         Ok(())
     }
 
-    pub fn push(&mut self, at: Hlc, event: Event) {
-        let Progress {
+    pub fn push(&mut self, at: Hlc, event: AuditEvent) {
+        let AuditTrailProgress {
             written, signed, ..
         } = &mut self.progress;
-        if written.size - signed.size == SEGMENT_RECORDS {
+        if written.size - signed.size == RECORDS_PER_SEGMENT {
             let before = std::mem::replace(signed, written.clone());
-            let checkpoint = Checkpoint::new(&self.site, before, written, &self.key);
+            let checkpoint = AuditCheckpoint::new(&self.site, before, written, &self.key);
             self.end_segment();
-            self.write(at, Event::Checkpoint(checkpoint));
+            self.write_record(at, AuditEvent::Checkpoint(checkpoint));
         }
-        self.write(at, event);
+        self.write_record(at, event);
     }
 
     /// Completes the last segment, and returns what the state keeps about the trail.
-    pub fn finish(&mut self) -> Progress {
+    pub fn finish(&mut self) -> AuditTrailProgress {
         self.end_segment();
         self.progress.clone()
     }
 
     fn end_segment(&mut self) {
-        self.segments += 1;
-        self.complete
-            .push((self.segments, std::mem::take(&mut self.open)));
+        self.last_segment_number += 1;
+        self.complete_segments.push((
+            self.last_segment_number,
+            std::mem::take(&mut self.open_segment),
+        ));
     }
 
-    fn write(&mut self, at: Hlc, what: Event) {
-        let frame = self.open.push(&Record {
+    fn write_record(&mut self, at: Hlc, what: AuditEvent) {
+        let frame = self.open_segment.push(&AuditRecord {
             site: self.site.clone(),
             seq: self.progress.written.size + 1,
             at,
             what,
         });
-        self.progress.written.push(merkle::leaf(frame.payload()));
+        self.progress
+            .written
+            .push(merkle::leaf_hash(frame.payload()));
     }
 
-    fn convert(&mut self, old: Value) -> anyhow::Result<Event> {
-        if UNCHANGED.iter().any(|name| old["event"] == *name) {
-            let event = Event::deserialize(&old)?;
+    fn convert_event(&mut self, old: Value) -> anyhow::Result<AuditEvent> {
+        if UNCHANGED_EVENT_NAMES
+            .iter()
+            .any(|name| old["event"] == *name)
+        {
+            let event = AuditEvent::deserialize(&old)?;
             ensure!(serde_json::to_value(&event)? == old, "it has other fields");
             return Ok(event);
         }
-        Ok(match Changed::deserialize(old)? {
-            Changed::TurnOpened { opening } => {
-                let opening = Opening::from(opening);
+        Ok(match Format0ChangedEvent::deserialize(old)? {
+            Format0ChangedEvent::TurnOpened { opening } => {
+                let opening = TurnOpening::from(opening);
                 let owner = (opening.project.clone(), opening.key.clone());
-                self.owners.insert(opening.turn, owner);
-                Event::TurnOpened { opening }
+                self.turn_owners.insert(opening.turn, owner);
+                AuditEvent::TurnOpened { opening }
             }
-            Changed::TurnClosed { turn, outcome } => self.closing(turn, outcome.into())?,
-            Changed::KeyCreated { key, project } => Event::KeyCreated {
+            Format0ChangedEvent::TurnClosed { turn, outcome } => {
+                self.convert_turn_closed(turn, outcome.into())?
+            }
+            Format0ChangedEvent::KeyCreated { key, project } => AuditEvent::KeyCreated {
                 key,
                 project,
                 policy: Default::default(),
             },
-            Changed::TenantSet { tenant } => Event::TenantSet {
+            Format0ChangedEvent::TenantSet { tenant } => AuditEvent::TenantSet {
                 tenant: tenant.into(),
             },
-            Changed::ProjectSet { project } => Event::ProjectSet {
+            Format0ChangedEvent::ProjectSet { project } => AuditEvent::ProjectSet {
                 project: project.into(),
             },
-            Changed::RemedyOrdered { remedy } => Event::RepairOrdered { repair: remedy },
-            Changed::RemedyEnded {
+            Format0ChangedEvent::RemedyOrdered { remedy } => {
+                AuditEvent::RepairOrdered { repair: remedy }
+            }
+            Format0ChangedEvent::RemedyEnded {
                 id,
                 agent,
                 outcome,
                 reason,
-            } => Event::RepairEnded {
+            } => AuditEvent::RepairEnded {
                 id,
                 agent,
                 outcome,
@@ -213,14 +228,18 @@ impl Trail {
         })
     }
 
-    fn closing(&mut self, turn: TurnId, outcome: Outcome) -> anyhow::Result<Event> {
+    fn convert_turn_closed(
+        &mut self,
+        turn: TurnId,
+        outcome: TurnOutcome,
+    ) -> anyhow::Result<AuditEvent> {
         let owner = match outcome {
-            Outcome::Finished { .. } => self.owners.remove(&turn),
+            TurnOutcome::Finished { .. } => self.turn_owners.remove(&turn),
             // It may be resumed, and end again.
-            _ => self.owners.get(&turn).cloned(),
+            _ => self.turn_owners.get(&turn).cloned(),
         };
         let (project, key) = owner.with_context(|| format!("{turn} ends, but is not open"))?;
-        Ok(Event::TurnClosed(Closing {
+        Ok(AuditEvent::TurnClosed(TurnClosing {
             turn,
             project,
             key,

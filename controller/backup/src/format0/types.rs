@@ -5,71 +5,74 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use izar_common::chat::{self, Class, Finish};
-use izar_common::clock::{Hlc, civil};
+use izar_common::chat::{self, FinishReason, PriorityClass};
+use izar_common::clock::{Hlc, civil_from_days};
 use izar_common::id::{
     DeploymentId, Hash, KeyId, NodeId, NumericsId, ProjectId, TenantId, TurnId, WorkerId,
 };
-use izar_common::manifest::{self, File, Kind};
-use izar_common::wire::agent::{Activations, CacheType, Device, EngineOptions, Kernels, Quant};
-use izar_state::access::keys::UNNAMED_PEPPER;
-use izar_state::command::Origin;
-use izar_state::turns::usage::Day;
-use izar_state::turns::{self, Once, Terms};
-use izar_state::{Credential, KeyStatus};
+use izar_common::manifest::{self, ManifestFile, ModelFormat};
+use izar_common::wire::agent::{
+    ActivationPrecision, ComputeDevice, EngineOptions, KernelBackend, KvCacheDtype,
+    WeightQuantization,
+};
+use izar_state::access::keys::FORMAT0_PEPPER_ID;
+use izar_state::command::ControllerIncarnation;
+use izar_state::turns::usage::CalendarDay;
+use izar_state::turns::{self, AdmissionTerms, IdempotencyHashes};
+use izar_state::{ApiKeyStatus, KeyCredential};
 use serde::{Deserialize, Serialize};
 
 const DAY_MS: u64 = 86_400_000;
-/// What `cache_bytes = 0` meant on every device. On an NVIDIA card it now means all free memory.
-const DEFAULT_CACHE_BYTES: u64 = 512 << 20;
+/// What `cache_bytes = 0` meant on every device in format 0. On an NVIDIA GPU it now means all free memory.
+const FORMAT0_DEFAULT_KV_CACHE_BYTES: u64 = 512 << 20;
 /// Format 0 did not record the HTTP status of a failed turn.
-const FAILED_STATUS: u16 = 500;
+const FAILED_TURN_HTTP_STATUS: u16 = 500;
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Tenant {
+pub struct Format0Tenant {
     pub id: TenantId,
     weight: u32,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Project {
+pub struct Format0Project {
     pub id: ProjectId,
     pub tenant: TenantId,
-    class: Class,
+    class: PriorityClass,
     deadline_ms: u32,
     available: bool,
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct Key {
+pub struct Format0ApiKey {
     pub id: KeyId,
     pub project: ProjectId,
     secret_hash: Hash,
     max_concurrent: u32,
-    status: KeyStatus,
+    status: ApiKeyStatus,
     created: Hlc,
     note: String,
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct Manifest {
+pub struct Format0Manifest {
     name: String,
-    kind: Kind,
-    files: Vec<File>,
-    text: File,
+    kind: ModelFormat,
+    files: Vec<ManifestFile>,
+    text: ManifestFile,
     context: u32,
     vocabulary: u32,
     architecture: String,
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct Deployment {
+pub struct Format0Deployment {
     pub id: DeploymentId,
     revision: Hash,
     replicas: u32,
-    engine: Engine,
+    engine: Format0EngineOptions,
     memory_bytes: u64,
     gpus: u32,
     labels: BTreeMap<String, String>,
@@ -77,36 +80,36 @@ pub struct Deployment {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Engine {
+struct Format0EngineOptions {
     max_batch: u32,
     max_context: u32,
     threads: u32,
-    device: Device,
-    quant: Quant,
-    activations: Activations,
-    kernels: Kernels,
-    cache: CacheType,
+    device: ComputeDevice,
+    quant: WeightQuantization,
+    activations: ActivationPrecision,
+    kernels: KernelBackend,
+    cache: KvCacheDtype,
     cache_bytes: u64,
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct Plan {
+pub struct Format0PlacementPlan {
     version: u64,
-    workers: BTreeMap<WorkerId, Placement>,
+    workers: BTreeMap<WorkerId, Format0WorkerPlacement>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Placement {
+struct Format0WorkerPlacement {
     deployment: DeploymentId,
     agent: NodeId,
     revision: Hash,
-    engine: Engine,
+    engine: Format0EngineOptions,
     retiring_ms: Option<u64>,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Opening {
+pub struct Format0TurnOpening {
     pub turn: TurnId,
     tenant: TenantId,
     project: ProjectId,
@@ -116,40 +119,40 @@ pub struct Opening {
     prompt_tokens: u32,
     max_tokens: u32,
     stream: bool,
-    origin: Origin,
-    once: Option<Once>,
+    origin: ControllerIncarnation,
+    once: Option<IdempotencyHashes>,
     provisional: bool,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum Outcome {
+pub enum Format0TurnOutcome {
     Finished {
-        finish: Finish,
-        usage: Usage,
+        finish: FinishReason,
+        usage: Format0TokenUsage,
         inexact: bool,
         numerics: Option<NumericsId>,
     },
     Cancelled {
-        usage: Usage,
+        usage: Format0TokenUsage,
     },
     Failed {
         reason: String,
-        usage: Usage,
+        usage: Format0TokenUsage,
     },
     Abandoned,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Usage {
+pub struct Format0TokenUsage {
     prompt_tokens: u32,
     cached_tokens: u32,
     completion_tokens: u32,
 }
 
-impl From<Tenant> for izar_state::Tenant {
-    fn from(old: Tenant) -> Self {
+impl From<Format0Tenant> for izar_state::Tenant {
+    fn from(old: Format0Tenant) -> Self {
         Self {
             weight: old.weight,
             ..Self::new(old.id)
@@ -157,8 +160,8 @@ impl From<Tenant> for izar_state::Tenant {
     }
 }
 
-impl From<Project> for izar_state::Project {
-    fn from(old: Project) -> Self {
+impl From<Format0Project> for izar_state::Project {
+    fn from(old: Format0Project) -> Self {
         Self {
             class: old.class,
             deadline_ms: old.deadline_ms,
@@ -168,16 +171,16 @@ impl From<Project> for izar_state::Project {
     }
 }
 
-impl Key {
+impl Format0ApiKey {
     /// A bearer key without quotas or roles. `tenant` is that of its project.
-    pub fn convert(self, tenant: TenantId) -> izar_state::Key {
-        izar_state::Key {
+    pub fn convert(self, tenant: TenantId) -> izar_state::ApiKey {
+        izar_state::ApiKey {
             id: self.id,
             tenant,
             project: self.project,
-            credential: Credential::Bearer {
+            credential: KeyCredential::Bearer {
                 secret_hash: self.secret_hash,
-                pepper: UNNAMED_PEPPER,
+                pepper: FORMAT0_PEPPER_ID,
             },
             policy: Default::default(),
             max_concurrent: self.max_concurrent,
@@ -189,8 +192,8 @@ impl Key {
     }
 }
 
-impl From<Manifest> for manifest::Manifest {
-    fn from(old: Manifest) -> Self {
+impl From<Format0Manifest> for manifest::Manifest {
+    fn from(old: Format0Manifest) -> Self {
         Self {
             name: old.name,
             kind: old.kind,
@@ -204,14 +207,14 @@ impl From<Manifest> for manifest::Manifest {
     }
 }
 
-impl From<Deployment> for izar_state::Deployment {
-    fn from(old: Deployment) -> Self {
+impl From<Format0Deployment> for izar_state::Deployment {
+    fn from(old: Format0Deployment) -> Self {
         Self {
             id: old.id,
             revision: old.revision,
             replicas: old.replicas,
             engine: old.engine.into(),
-            constraints: izar_state::Constraints {
+            constraints: izar_state::PlacementConstraints {
                 memory_bytes: old.memory_bytes,
                 gpus: old.gpus,
                 labels: old.labels,
@@ -223,10 +226,10 @@ impl From<Deployment> for izar_state::Deployment {
     }
 }
 
-impl From<Engine> for EngineOptions {
-    fn from(old: Engine) -> Self {
+impl From<Format0EngineOptions> for EngineOptions {
+    fn from(old: Format0EngineOptions) -> Self {
         let cache_bytes = match (old.cache_bytes, old.device) {
-            (0, Device::Cuda(_)) => DEFAULT_CACHE_BYTES,
+            (0, ComputeDevice::Cuda(_)) => FORMAT0_DEFAULT_KV_CACHE_BYTES,
             (bytes, _) => bytes,
         };
         Self {
@@ -246,18 +249,20 @@ impl From<Engine> for EngineOptions {
     }
 }
 
-impl From<Plan> for izar_state::Plan {
-    fn from(old: Plan) -> Self {
+impl From<Format0PlacementPlan> for izar_state::PlacementPlan {
+    fn from(old: Format0PlacementPlan) -> Self {
         let workers = old.workers.into_iter();
         Self {
             version: old.version,
-            workers: workers.map(|(id, place)| (id, place.into())).collect(),
+            workers: workers
+                .map(|(id, placement)| (id, placement.into()))
+                .collect(),
         }
     }
 }
 
-impl From<Placement> for izar_state::Placement {
-    fn from(old: Placement) -> Self {
+impl From<Format0WorkerPlacement> for izar_state::WorkerPlacement {
+    fn from(old: Format0WorkerPlacement) -> Self {
         Self {
             deployment: old.deployment,
             agent: old.agent,
@@ -268,16 +273,16 @@ impl From<Placement> for izar_state::Placement {
     }
 }
 
-impl From<Opening> for turns::Opening {
-    fn from(old: Opening) -> Self {
+impl From<Format0TurnOpening> for turns::TurnOpening {
+    fn from(old: Format0TurnOpening) -> Self {
         // Migrated tenants count their days in UTC.
         let days = old.turn.ms() / DAY_MS;
-        let (year, month, day) = civil(days as i64);
-        let terms = Terms {
-            day: Day(year as u32 * 10_000 + month as u32 * 100 + day as u32),
+        let (year, month, day) = civil_from_days(days as i64);
+        let terms = AdmissionTerms {
+            day: CalendarDay(year as u32 * 10_000 + month as u32 * 100 + day as u32),
             day_began_ms: days * DAY_MS,
             tokens: u64::from(old.prompt_tokens) + u64::from(old.max_tokens),
-            ..Terms::default()
+            ..AdmissionTerms::default()
         };
         Self {
             turn: old.turn,
@@ -298,11 +303,11 @@ impl From<Opening> for turns::Opening {
     }
 }
 
-impl From<Outcome> for turns::Outcome {
-    fn from(old: Outcome) -> Self {
-        let course = Box::default();
+impl From<Format0TurnOutcome> for turns::TurnOutcome {
+    fn from(old: Format0TurnOutcome) -> Self {
+        let answer_details = Box::default();
         match old {
-            Outcome::Finished {
+            Format0TurnOutcome::Finished {
                 finish,
                 usage,
                 inexact,
@@ -312,25 +317,25 @@ impl From<Outcome> for turns::Outcome {
                 usage: usage.into(),
                 inexact,
                 numerics,
-                course,
+                course: answer_details,
             },
-            Outcome::Cancelled { usage } => Self::Cancelled {
+            Format0TurnOutcome::Cancelled { usage } => Self::Cancelled {
                 usage: usage.into(),
-                course,
+                course: answer_details,
             },
-            Outcome::Failed { reason, usage } => Self::Failed {
+            Format0TurnOutcome::Failed { reason, usage } => Self::Failed {
                 reason,
-                status: FAILED_STATUS,
+                status: FAILED_TURN_HTTP_STATUS,
                 usage: usage.into(),
-                course,
+                course: answer_details,
             },
-            Outcome::Abandoned => Self::Abandoned,
+            Format0TurnOutcome::Abandoned => Self::Abandoned,
         }
     }
 }
 
-impl From<Usage> for chat::Usage {
-    fn from(old: Usage) -> Self {
+impl From<Format0TokenUsage> for chat::TokenUsage {
+    fn from(old: Format0TokenUsage) -> Self {
         Self {
             prompt_tokens: old.prompt_tokens,
             cached_tokens: old.cached_tokens,

@@ -1,26 +1,26 @@
 //! Chains of incremental backups, from a store whose stored turns change at random.
 
-use izar_admin_types::storage::Sent;
+use izar_admin_types::storage::SentBackupReport;
 use izar_common::id::{ContextId, TurnId};
-use izar_state::base::text::{TextChange, TextId};
+use izar_state::base::text::{SealedTextChange, SealedTextId};
 use izar_state::command::Command;
-use izar_state::conversations::{Exchange, Link};
-use izar_state::erasures::Erasure;
+use izar_state::conversations::{ContextLink, ConversationExchange};
+use izar_state::erasures::ErasureRecord;
 use izar_state::fixture::{apply, name};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
-use crate::archive::Item;
-use crate::contents::Tenants;
-use crate::take::Chaining;
+use crate::archive::ArchiveItem;
+use crate::contents::IncludedTenants;
+use crate::take::ChainOptions;
 use izar_consensus::texts;
 
 /// A member, and a folder with its backups.
 struct Site {
-    opened: Opened,
-    texts: texts::Writer,
-    last: Option<Header>,
+    opened: OpenedStateStore,
+    texts: texts::TextWriter,
+    last: Option<BackupHeader>,
     dir: tempfile::TempDir,
 }
 
@@ -29,25 +29,25 @@ impl Site {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
         let mut site = Self {
-            opened: Store::open(&path("state"), &path("audit"), &name("east"), &[1]).unwrap(),
-            texts: texts::Writer::empty(path("texts"), "c1".into()).unwrap(),
+            opened: StateStore::open(&path("state"), &path("audit"), &name("east"), &[1]).unwrap(),
+            texts: texts::TextWriter::empty(path("texts"), "c1".into()).unwrap(),
             last: None,
             dir,
         };
-        site.run(izar_state::fixture::key("k"));
+        site.run(izar_state::fixture::create_key("k"));
         site
     }
 
     /// Applies a command, and returns its texts instead of storing them.
-    fn run_without_texts(&mut self, command: Command) -> Vec<TextChange> {
-        let Opened { store, state, .. } = &mut self.opened;
+    fn run_without_texts(&mut self, command: Command) -> Vec<SealedTextChange> {
+        let OpenedStateStore { store, state, .. } = &mut self.opened;
         let applied = apply(state, vec![command]);
-        store.put(Write {
-            applied: state.applied(),
+        store.put(StateWriteBatch {
+            applied_index: state.applied_index(),
             changes: applied.changes,
             audit: applied.audit,
         });
-        applied.texts
+        applied.text_changes
     }
 
     fn run(&mut self, command: Command) {
@@ -56,18 +56,18 @@ impl Site {
     }
 
     /// Takes a backup that is based on the last one, if possible.
-    fn back_up(&mut self, key: &MasterKey, now_ms: u64) -> (Vec<u8>, Sent) {
+    fn back_up(&mut self, key: &MasterKey, now_ms: u64) -> (Vec<u8>, SentBackupReport) {
         self.run(store([]));
         self.opened.store.flush().unwrap();
-        let contents =
-            contents_of(&self.opened.store).with_texts(self.texts.reader().pin(), Tenants::All);
-        let chaining = Chaining {
+        let contents = contents_of(&self.opened.store)
+            .with_texts(self.texts.reader().pin(), IncludedTenants::All);
+        let chain_options = ChainOptions {
             data_dir: self.dir.path().into(),
-            bases: self.last.take().map(|last| last.nonce),
+            base_nonces: self.last.take().map(|last| last.nonce),
         };
-        let nonce = self.opened.state.applied().into();
+        let nonce = self.opened.state.applied_index().into();
         let header = contents.header(
-            &Maker {
+            &BackupOrigin {
                 nonce,
                 now_ms,
                 ..maker()
@@ -75,7 +75,9 @@ impl Site {
             key,
         );
         let mut bytes = Vec::new();
-        let (header, _, sent) = chaining.write(&contents, header, key, &mut bytes).unwrap();
+        let (header, _, sent) = chain_options
+            .write(&contents, header, key, &mut bytes)
+            .unwrap();
         fs::write(self.dir.path().join(header.file_name()), &bytes).unwrap();
         self.last = Some(header);
         (bytes, sent)
@@ -88,36 +90,36 @@ impl Site {
     /// Checks that a chain has exactly the rows and the texts of the state.
     fn check(&self, bytes: &[u8]) -> anyhow::Result<()> {
         let mut rows = Vec::new();
-        let mut texts: Vec<TextId> = Vec::new();
+        let mut texts: Vec<SealedTextId> = Vec::new();
         let take_row = |row| {
             rows.push(row);
             Ok(())
         };
-        let loaded = load::load(
-            Chain::open(bytes, &key(), &|name| self.open(name))?,
+        let verified = load::load(
+            BackupChain::open(bytes, &key(), &|name| self.open(name))?,
             take_row,
             |item| {
-                if let Item::Text(text) = item {
+                if let ArchiveItem::Text(text) = item {
                     texts.push(text.id);
                 }
                 Ok(())
             },
         )?;
-        rows.extend(loaded.state.rows());
+        rows.extend(verified.state.rows());
         rows.sort_by(|one, other| one.key.cmp(&other.key));
         texts.sort_unstable();
         assert!(self.opened.state.rows().eq(rows));
         assert!(self.opened.state.texts().map(|(_, id)| id).eq(texts));
-        assert!(loaded.coverage.missing.is_empty());
+        assert!(verified.coverage.missing.is_empty());
         Ok(())
     }
 }
 
 fn store(turns: impl IntoIterator<Item = u128>) -> Command {
-    let exchange = |turn| Exchange {
+    let exchange = |turn| ConversationExchange {
         tenant: name("default"),
         project: name("default"),
-        link: Link {
+        link: ContextLink {
             context: ContextId(turn),
             parent: None,
             branches: false,
@@ -134,7 +136,7 @@ fn store(turns: impl IntoIterator<Item = u128>) -> Command {
 }
 
 fn erase(turn: u128) -> Command {
-    Command::RepeatErasures(vec![Erasure {
+    Command::RepeatErasures(vec![ErasureRecord {
         tenant: name("default"),
         project: name("default"),
         turn: Some(TurnId(turn)),
@@ -150,7 +152,7 @@ fn every_backup_of_a_chain_is_small_and_gives_exactly_its_state() {
     site.run(store((1..500).map(|turn| 2 * turn)));
     let (full, _) = site.back_up(&key(), 0);
     let mut newest = Vec::new();
-    for _ in 1..chain::LIMIT {
+    for _ in 1..chain::MAX_CHAIN_LENGTH {
         site.run(store([random.random_range(1..1_000)]));
         site.run(erase(random.random_range(1..1_000)));
         (newest, _) = site.back_up(&key(), 0);
@@ -168,7 +170,7 @@ fn every_backup_of_a_chain_is_small_and_gives_exactly_its_state() {
     verify(&plain, &key()).unwrap();
     let member = options(site.dir.path(), "c2");
     let restored = restored_with(&newest, &member, None, &|name| site.open(name)).unwrap();
-    let state = remains(&member).unwrap().state;
+    let state = replay_stopped_member(&member).unwrap().state;
     assert_eq!(restored.digest, state.digest().hash);
     assert!(state.texts().eq(site.opened.state.texts()));
 }

@@ -1,39 +1,39 @@
 //! Derives what an agent must run from replicated state alone. Pure.
 
-use izar_common::draft::Draft;
-use izar_common::health::Generation;
-use izar_common::health::gpu::GPUS;
+use izar_common::draft::DraftMethod;
+use izar_common::health::AssignmentGeneration;
+use izar_common::health::gpu::MAX_GPUS_PER_SERVER;
 use izar_common::id::NodeId;
-use izar_common::wire::agent::{Assignment, EngineOptions, Quant, WorkerSpec};
+use izar_common::wire::agent::{AgentAssignment, EngineOptions, WeightQuantization, WorkerSpec};
 use izar_common::wire::level;
-use izar_scheduler::planner::WORKERS_PER_AGENT;
-use izar_state::Config;
-use izar_state::deployments::repairs::OpenRepair;
+use izar_scheduler::planner::MAX_WORKERS_PER_AGENT;
+use izar_state::ReplicatedConfig;
+use izar_state::deployments::repairs::OpenGpuRepair;
 
-/// Files in one assignment. With their names they stay below the frame's limit of 4 MiB. The
-/// largest models published so far have fewer than 200.
-const FILES: usize = 8 * 1024;
+/// The most files in one assignment. With their names they stay below the frame's limit of 4 MiB. The largest models
+/// published so far have fewer than 200.
+const MAX_ASSIGNED_FILES: usize = 8 * 1024;
 
 /// Files of registered models that an agent is told about, so that it keeps them: 1 MiB of its
 /// frame. An agent fetches files beyond this limit again when it needs them.
-const KNOWN_FILES: usize = 128 * 1024;
+const MAX_RETAINED_FILE_HASHES: usize = 128 * 1024;
 
 /// Returns the whole assignment of an agent, whose connection has this feature `level`.
 ///
 /// A plan that exceeds what a frame can carry is cut off at the limit, last workers first. The
 /// planner never makes such a plan.
-pub fn assignment(config: &Config, agent: &NodeId, level: u16) -> Assignment {
+pub fn build_assignment(config: &ReplicatedConfig, agent: &NodeId, level: u16) -> AgentAssignment {
     let mut files = 0;
-    let placed = config
+    let placements = config
         .plan
         .workers
         .iter()
-        .filter_map(|(worker, placement)| Some((worker, placement.on(agent)?)));
+        .filter_map(|(worker, placement)| Some((worker, placement.for_agent(agent)?)));
     // An older agent could not decode its assignment. The planner moves such a worker elsewhere.
-    let placed = placed.filter(|(_, placement)| {
-        placement.engine.quant != Quant::Int4Experts || level >= level::THIRD
+    let placements = placements.filter(|(_, placement)| {
+        placement.engine.quant != WeightQuantization::Int4Experts || level >= level::FEATURE_LEVEL_3
     });
-    let specs = placed.filter_map(|(worker, placement)| {
+    let specs = placements.filter_map(|(worker, placement)| {
         let model = config.models.get(&placement.revision)?;
         Some(WorkerSpec {
             worker: worker.clone(),
@@ -42,25 +42,26 @@ pub fn assignment(config: &Config, agent: &NodeId, level: u16) -> Assignment {
             manifest: model.manifest.clone(),
             engine: EngineOptions {
                 // An agent of the first release gives the same answers without drafting.
-                draft: draft(config, &placement.engine).filter(|_| level >= level::SECOND),
+                draft: resolve_draft(config, &placement.engine)
+                    .filter(|_| level >= level::FEATURE_LEVEL_2),
                 ..placement.engine.clone()
             },
         })
     });
-    let workers = specs.take(WORKERS_PER_AGENT).take_while(|spec| {
+    let workers = specs.take(MAX_WORKERS_PER_AGENT).take_while(|spec| {
         let models = spec.engine.revisions(spec.revision);
         let models = models.filter_map(|revision| config.models.get(&revision));
         files += models.flat_map(|model| model.manifest.all_files()).count();
-        files <= FILES
+        files <= MAX_ASSIGNED_FILES
     });
     let workers = workers.collect();
-    let held = config.gpus.values().filter(|record| record.agent == *agent);
-    let holds = held
+    let gpu_records = config.gpus.values().filter(|record| record.agent == *agent);
+    let holds = gpu_records
         .filter_map(|record| record.hold.clone())
-        .take(GPUS)
+        .take(MAX_GPUS_PER_SERVER)
         .collect();
-    let order = config.repair_of(agent).map(OpenRepair::order);
-    let generation = Generation {
+    let repair_order = config.repair_of(agent).map(OpenGpuRepair::order);
+    let generation = AssignmentGeneration {
         incarnation: config.incarnation,
         applied: config.applied,
     };
@@ -71,20 +72,20 @@ pub fn assignment(config: &Config, agent: &NodeId, level: u16) -> Assignment {
     let mut files: Vec<u64> = all_files.map(|file| file.hash.short()).collect();
     files.sort_unstable();
     files.dedup();
-    files.truncate(KNOWN_FILES);
-    Assignment {
+    files.truncate(MAX_RETAINED_FILE_HASHES);
+    AgentAssignment {
         generation,
         workers,
         holds,
-        order,
+        order: repair_order,
         files,
     }
 }
 
 /// A worker's draft, with the manifest of a draft model.
-fn draft(config: &Config, engine: &EngineOptions) -> Option<Draft> {
+fn resolve_draft(config: &ReplicatedConfig, engine: &EngineOptions) -> Option<DraftMethod> {
     match engine.draft_model() {
-        Some(revision) => Some(Draft::Model {
+        Some(revision) => Some(DraftMethod::Model {
             revision,
             manifest: Some(config.models.get(&revision)?.manifest.clone().into()),
         }),
@@ -94,14 +95,18 @@ fn draft(config: &Config, engine: &EngineOptions) -> Option<Draft> {
 
 #[cfg(test)]
 mod tests {
-    use izar_common::health::gpu::{Hold, Repair};
+    use izar_common::health::gpu::{GpuRestriction, RequiredRepair};
     use izar_scheduler::fixture::config;
 
     use super::*;
 
     fn check(agent: &str, expected: &str) {
         let config = config("m 2, n 1", "m.0@a1 m.1@a2 n.0@a2 gone.0@a3!");
-        let assignment = assignment(&config, &agent.parse().unwrap(), level::NEWEST);
+        let assignment = build_assignment(
+            &config,
+            &agent.parse().unwrap(),
+            level::NEWEST_FEATURE_LEVEL,
+        );
         let names: Vec<_> = assignment
             .workers
             .iter()
@@ -110,7 +115,7 @@ mod tests {
         assert_eq!(names.join(" "), expected);
         assert_eq!(
             assignment.generation,
-            Generation {
+            AssignmentGeneration {
                 incarnation: config.incarnation,
                 applied: config.applied
             }
@@ -128,8 +133,8 @@ mod tests {
             let (gpu, agent): (izar_common::id::GpuId, _) =
                 (gpu.parse().unwrap(), agent.parse().unwrap());
             let (reason, boot) = ("Xid 54".to_owned(), String::new());
-            let (repair, standing) = (Repair::Replace, false);
-            let hold = held.then(|| Hold {
+            let (repair, standing) = (RequiredRepair::Replace, false);
+            let hold = held.then(|| GpuRestriction {
                 gpu: gpu.clone(),
                 quarantined: true,
                 reason,
@@ -137,7 +142,7 @@ mod tests {
                 standing,
                 boot,
             });
-            let record = izar_state::GpuRecord {
+            let record = izar_state::GpuHealthRecord {
                 gpu: gpu.clone(),
                 agent,
                 hold,
@@ -147,7 +152,8 @@ mod tests {
             };
             config.gpus.insert(gpu, record);
         }
-        let holds = assignment(&config, &"a1".parse().unwrap(), level::NEWEST).holds;
+        let holds =
+            build_assignment(&config, &"a1".parse().unwrap(), level::NEWEST_FEATURE_LEVEL).holds;
         assert_eq!(
             holds
                 .iter()
@@ -162,25 +168,28 @@ mod tests {
         let mut config = config("m 1", "m.0@a1");
         let place = config.plan.workers.values_mut().next().unwrap();
         let revision = place.revision;
-        let model = |manifest| Some(Draft::Model { revision, manifest });
+        let model = |manifest| Some(DraftMethod::Model { revision, manifest });
         place.engine.draft = model(None);
         let draft = |level| {
-            let mut workers = assignment(&config, &"a1".parse().unwrap(), level).workers;
+            let mut workers = build_assignment(&config, &"a1".parse().unwrap(), level).workers;
             workers.remove(0).engine.draft
         };
         let manifest = config.models[&revision].manifest.clone();
-        assert_eq!(draft(level::SECOND), model(Some(manifest.into())));
-        assert_eq!(draft(level::FIRST), None);
+        assert_eq!(draft(level::FEATURE_LEVEL_2), model(Some(manifest.into())));
+        assert_eq!(draft(level::FEATURE_LEVEL_1), None);
     }
 
     #[test]
     fn an_older_agent_gets_no_worker_in_a_format_that_it_cannot_decode() {
         let mut config = config("m 1, n 1", "m.0@a1 n.0@a1");
         let place = config.plan.workers.values_mut().next().unwrap();
-        place.engine.quant = Quant::Int4Experts;
-        let workers = |level| assignment(&config, &"a1".parse().unwrap(), level).workers;
-        assert_eq!(workers(level::THIRD).len(), 2);
-        assert_eq!(workers(level::SECOND), workers(level::THIRD)[1..]);
+        place.engine.quant = WeightQuantization::Int4Experts;
+        let workers = |level| build_assignment(&config, &"a1".parse().unwrap(), level).workers;
+        assert_eq!(workers(level::FEATURE_LEVEL_3).len(), 2);
+        assert_eq!(
+            workers(level::FEATURE_LEVEL_2),
+            workers(level::FEATURE_LEVEL_3)[1..]
+        );
     }
 
     #[test]

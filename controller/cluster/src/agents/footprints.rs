@@ -1,8 +1,8 @@
 //! Reads how much memory each deployed language model needs, for the planner.
 //!
-//! Every controller can read every model's files, so this is soft state, and covers models that an earlier
-//! release imported. Only headers are read, beside the planner's loop, which a slow disk or KMS must
-//! not delay. The same loop drops what the fleet knows of settings that have changed.
+//! Every controller can read every model's files, so footprints are soft state, and cover models that an earlier
+//! release imported. Only headers are read. That runs outside the planner's loop, which a slow disk or KMS must not
+//! delay. This loop also forgets the crash loops of deployments whose settings have changed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,31 +10,31 @@ use std::time::Duration;
 
 use izar_common::engines::EngineKind;
 use izar_common::tasks::spawn_blocking;
-use izar_formats::Location;
-use izar_formats::model::weights::Source;
-use izar_scheduler::fleet::Unsized;
-use izar_sizing::Footprint;
-use izar_state::Model;
+use izar_formats::ModelFileLocation;
+use izar_formats::model::weights::WeightSource;
+use izar_scheduler::fleet::UnknownFootprint;
+use izar_sizing::ModelFootprint;
+use izar_state::RegisteredModel;
 
-use super::Inner;
+use super::AgentPoolShared;
 
-/// How often to look for files that are on their way, and to retry those that could not be read.
-const ABSENT_RETRY: Duration = Duration::from_secs(1);
-const UNREADABLE_RETRY: Duration = Duration::from_secs(30);
+/// How often to poll for files that are still being fetched, and to retry those that could not be read.
+const MISSING_FILE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const UNREADABLE_FILE_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Runs until the controller stops.
-pub(super) async fn run(inner: &Inner) {
-    let mut changes = inner.raft.config();
-    let mut before = changes.borrow().clone();
+pub(super) async fn run(shared: &AgentPoolShared) {
+    let mut config_rx = shared.raft.config();
+    let mut previous_config = config_rx.borrow().clone();
     loop {
-        let config = changes.borrow_and_update().clone();
-        inner.roster.with_fleet(|fleet| {
-            fleet.forget_setbacks(&before, &config);
+        let config = config_rx.borrow_and_update().clone();
+        shared.registry.with_fleet(|fleet| {
+            fleet.forget_crash_loops(&previous_config, &config);
             fleet
                 .footprints
                 .retain(|revision, _| config.models.contains_key(revision))
         });
-        before = config.clone();
+        previous_config = config.clone();
         let deployed: BTreeSet<_> = config
             .deployments
             .values()
@@ -43,66 +43,74 @@ pub(super) async fn run(inner: &Inner) {
         let models = deployed
             .iter()
             .filter_map(|revision| config.models.get(revision));
-        let mut retry = Duration::MAX;
+        let mut retry_after = Duration::MAX;
         for model in models.filter(|model| model.manifest.engine() == EngineKind::Decoder) {
-            match get(inner, model).await {
+            match get_or_read(shared, model).await {
                 Ok(_) => {}
-                Err(Unsized::Unreadable(_)) => retry = retry.min(UNREADABLE_RETRY),
-                Err(_) => retry = ABSENT_RETRY,
+                Err(UnknownFootprint::Unreadable(_)) => {
+                    retry_after = retry_after.min(UNREADABLE_FILE_RETRY_INTERVAL)
+                }
+                Err(_) => retry_after = MISSING_FILE_RETRY_INTERVAL,
             }
         }
-        if let Ok(Err(_)) = tokio::time::timeout(retry, changes.changed()).await {
+        if let Ok(Err(_)) = tokio::time::timeout(retry_after, config_rx.changed()).await {
             return;
         }
     }
 }
 
 /// Returns a model's footprint, and reads it unless that has succeeded before.
-pub(super) async fn get(inner: &Inner, model: &Model) -> Result<Arc<Footprint>, Unsized> {
-    let known = inner
-        .roster
+pub(super) async fn get_or_read(
+    shared: &AgentPoolShared,
+    model: &RegisteredModel,
+) -> Result<Arc<ModelFootprint>, UnknownFootprint> {
+    let cached = shared
+        .registry
         .with_fleet(|fleet| fleet.footprints.get(&model.revision).cloned());
-    if let Some(Ok(footprint)) = known {
+    if let Some(Ok(footprint)) = cached {
         return Ok(footprint);
     }
-    let found = match model
-        .manifest
-        .files
-        .iter()
-        .all(|file| inner.store.has(&file.hash) || inner.store.is_remote(&file.hash))
-    {
-        true => read(inner, model.clone())
-            .await
-            .map_err(|error| Unsized::Unreadable(format!("{error:#}"))),
-        false => Err(Unsized::Absent),
-    };
-    inner
-        .roster
-        .with_fleet(|fleet| fleet.footprints.insert(model.revision, found.clone()));
-    inner.roster.moved.notify_one();
-    found
+    let footprint_result =
+        match model.manifest.files.iter().all(|file| {
+            shared.blob_store.has(&file.hash) || shared.blob_store.is_remote(&file.hash)
+        }) {
+            true => read_footprint(shared, model.clone())
+                .await
+                .map_err(|error| UnknownFootprint::Unreadable(format!("{error:#}"))),
+            false => Err(UnknownFootprint::FilesMissing),
+        };
+    shared.registry.with_fleet(|fleet| {
+        fleet
+            .footprints
+            .insert(model.revision, footprint_result.clone())
+    });
+    shared.registry.fleet_changed.notify_one();
+    footprint_result
 }
 
-async fn read(inner: &Inner, model: Model) -> anyhow::Result<Arc<Footprint>> {
-    let Model {
+async fn read_footprint(
+    shared: &AgentPoolShared,
+    model: RegisteredModel,
+) -> anyhow::Result<Arc<ModelFootprint>> {
+    let RegisteredModel {
         revision, manifest, ..
     } = model;
-    let wrapped = inner
+    let wrapped_key = shared
         .raft
         .state()
         .read(|state| state.model_key(revision, &manifest));
-    let key = match &wrapped {
-        Some(wrapped) => Some(inner.keyring.open_model_key(wrapped).await?),
+    let key = match &wrapped_key {
+        Some(wrapped_key) => Some(shared.keyring.open_model_key(wrapped_key).await?),
         None => None,
     };
-    let store = inner.store.clone();
-    let read = move || -> anyhow::Result<Footprint> {
-        let opened = manifest
+    let store = shared.blob_store.clone();
+    let read = move || -> anyhow::Result<ModelFootprint> {
+        let readers = manifest
             .files
             .iter()
-            .map(|file| store.reader(&file.hash).map(Location::Open));
-        let files = opened.collect::<Result<Vec<_>, _>>()?;
-        Ok(Footprint::read(&Source::of(
+            .map(|file| store.reader(&file.hash).map(ModelFileLocation::Open));
+        let files = readers.collect::<Result<Vec<_>, _>>()?;
+        Ok(ModelFootprint::read(&WeightSource::from_manifest(
             &manifest,
             &files,
             key.as_ref(),

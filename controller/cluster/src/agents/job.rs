@@ -5,72 +5,73 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use izar_admin_types::trace::Decision;
+use izar_admin_types::trace::RoutingDecision;
 use izar_common::chat::JobEvent;
 use izar_common::id::{KeyId, NodeId, NumericsId, WorkerId};
-use izar_common::image::Image;
-use izar_common::quic::{self, Receiver, Sender};
+use izar_common::image::DecodedImage;
+use izar_common::quic::{self, StreamReceiver, StreamSender};
 use izar_common::wire;
-use izar_common::wire::agent::Submit;
-use izar_common::wire::faults::{Fingerprint, Loss, Origin, Suspicion};
-use izar_common::wire::pixels::{self, Lacking};
+use izar_common::wire::agent::SubmitJob;
+use izar_common::wire::faults::{CrashSuspicion, JobOrigin, RequestFingerprint, WorkerLoss};
+use izar_common::wire::pixels::{self, MissingImages};
 
-use super::roster::Roster;
+use super::registry::AgentRegistry;
 
 /// The events of a job. Dropping the stream cancels the job.
-pub struct JobStream {
+pub struct JobEventStream {
     pub agent: NodeId,
     pub worker: WorkerId,
     /// The numerics of the worker.
     pub numerics: Option<NumericsId>,
-    /// Why it was placed there; `None` if another controller started the job.
-    pub why: Option<Decision>,
+    /// Why routing chose this worker; `None` if another controller started the job.
+    pub decision: Option<RoutingDecision>,
     /// When it was sent to the worker.
-    pub sent: Instant,
+    pub sent_at: Instant,
     /// `None` once the job has ended or its connection is lost.
-    streams: Option<(Sender, Receiver)>,
-    /// An event that is returned once, in place of those from the worker.
-    instead: Option<Result<JobEvent, AgentLost>>,
+    streams: Option<(StreamSender, StreamReceiver)>,
+    /// An event that is returned once, instead of further events from the worker.
+    injected_event: Option<Result<JobEvent, AgentLostError>>,
     /// Counts the job as running until it ends.
-    counted: Option<Counted>,
-    pace: Option<Pace>,
-    /// Its agent tells a lost worker from one that lives and has failed the job.
-    pub is_watched: bool,
+    in_flight: Option<InFlightJobGuard>,
+    throughput: Option<ThroughputWindow>,
+    /// Whether the job was sent with its origin. Its agent then distinguishes a lost worker from a live one that has
+    /// failed the job.
+    pub is_crash_watched: bool,
 }
 
-/// The request behind a job, by which it is remembered if its worker crashes.
+/// Identifies the request behind a job, so that a crash of its worker can be attributed to that request.
 #[derive(Debug)]
-pub struct Watch {
-    pub(super) request: Fingerprint,
+pub struct CrashWatch {
+    pub(super) fingerprint: RequestFingerprint,
     key: KeyId,
-    /// The worker of its first choice.
-    pub(super) first: OnceLock<WorkerId>,
-    /// The only worker that may compute it, if an administrator has chosen one.
-    pub chosen: Option<WorkerId>,
+    /// The worker that got the request's first choice (of `n`).
+    pub(super) first_worker: OnceLock<WorkerId>,
+    /// The only worker that may run the request, if an administrator has pinned one.
+    pub pinned_worker: Option<WorkerId>,
 }
 
-impl Watch {
-    pub fn new(request: Fingerprint, key: KeyId) -> Self {
+impl CrashWatch {
+    pub fn new(fingerprint: RequestFingerprint, key: KeyId) -> Self {
         Self {
-            request,
+            fingerprint,
             key,
-            first: OnceLock::new(),
-            chosen: None,
+            first_worker: OnceLock::new(),
+            pinned_worker: None,
         }
     }
 
-    pub(super) fn origin(&self, suspicion: Suspicion) -> Origin {
-        Origin {
-            request: self.request,
+    pub(super) fn origin(&self, suspicion: CrashSuspicion) -> JobOrigin {
+        JobOrigin {
+            request: self.fingerprint,
             key: self.key.clone(),
             suspicion,
         }
     }
 }
 
-/// Where a job has run.
+/// The agent and worker on which a job has run.
 #[derive(Debug, Clone)]
-pub struct Seat {
+pub struct JobLocation {
     pub agent: NodeId,
     pub worker: WorkerId,
     pub(super) numerics: Option<NumericsId>,
@@ -78,95 +79,102 @@ pub struct Seat {
 
 /// The job's agent or worker is gone or cannot be reached, and why. The job may be placed again.
 #[derive(Debug, Clone, PartialEq)]
-pub struct AgentLost(pub String);
+pub struct AgentLostError(pub String);
 
-/// Tokens since the last measurement of the pace, and its time. It starts with the first token,
-/// because before that the prompt is computed.
-struct Pace {
+/// The tokens that a job has decoded since its throughput was last reported, and the time of that report. The first
+/// window starts with the first token, so that it excludes the prefill.
+struct ThroughputWindow {
     tokens: u32,
     since: Instant,
 }
 
-/// Shortest time between two measurements of a job's pace.
-const LOOK: Duration = Duration::from_millis(250);
+/// The shortest time between two measurements of a job's throughput.
+const MIN_THROUGHPUT_WINDOW: Duration = Duration::from_millis(250);
 
-/// Counts a job on its worker until it is dropped.
-pub(super) struct Counted {
-    pub roster: Arc<Roster>,
+/// Counts a job as in flight on its worker until it is dropped.
+pub(super) struct InFlightJobGuard {
+    pub registry: Arc<AgentRegistry>,
     pub agent: NodeId,
     pub worker: WorkerId,
     pub numerics: Option<NumericsId>,
-    pub why: Option<Decision>,
-    pub sent: Instant,
-    /// Whether the job stays where it is even if its worker is slow.
-    pub stays: bool,
-    /// The tokens that the worker must read, until its first output.
-    pub prompt: Option<u32>,
+    pub decision: Option<RoutingDecision>,
+    pub sent_at: Instant,
+    /// Whether the job stays on its worker even if that is a straggler.
+    pub is_sticky: bool,
+    /// The uncached prompt tokens that the worker must prefill. `None` after its first output.
+    pub prefill_tokens: Option<u32>,
 }
 
-impl Drop for Counted {
+impl Drop for InFlightJobGuard {
     fn drop(&mut self) {
-        // Clients may give up on a worker that hangs, long before its agent does.
-        if self.prompt.is_some() {
-            self.roster.prompt_pace(self, 0);
+        // Report the prefill as stalled: clients may give up on a worker that hangs, long before its agent does.
+        if self.prefill_tokens.is_some() {
+            self.registry.record_prefill_rate(self, 0);
         }
-        self.roster.end(&self.agent, &self.worker);
+        self.registry.end_job(&self.agent, &self.worker);
     }
 }
 
-fn failed(reason: String, retryable: bool) -> JobEvent {
+fn failed_event(reason: String, retryable: bool) -> JobEvent {
     JobEvent::Failed { reason, retryable }
 }
 
-impl JobStream {
-    pub(super) fn running(counted: Counted, tx: Sender, rx: Receiver) -> Self {
-        Self::placed(counted, Some((tx, rx)), None)
+impl JobEventStream {
+    pub(super) fn running(
+        in_flight: InFlightJobGuard,
+        tx: StreamSender,
+        rx: StreamReceiver,
+    ) -> Self {
+        Self::new(in_flight, Some((tx, rx)), None)
     }
 
     /// Creates the stream of a job that no worker can do.
-    pub(super) fn refused(counted: Counted, reason: String) -> Self {
-        Self::over(counted, Ok(failed(reason, false)))
+    pub(super) fn refused(in_flight: InFlightJobGuard, reason: String) -> Self {
+        Self::already_ended(in_flight, Ok(failed_event(reason, false)))
     }
 
     /// Creates the stream of a job that did not reach its agent.
-    pub(super) fn unreached(counted: Counted, reason: String) -> Self {
-        Self::over(counted, Err(AgentLost(reason)))
+    pub(super) fn undelivered(in_flight: InFlightJobGuard, reason: String) -> Self {
+        Self::already_ended(in_flight, Err(AgentLostError(reason)))
     }
 
-    fn over(counted: Counted, instead: Result<JobEvent, AgentLost>) -> Self {
-        let mut stream = Self::placed(counted, None, Some(instead));
-        stream.counted = None;
+    fn already_ended(
+        in_flight: InFlightJobGuard,
+        injected_event: Result<JobEvent, AgentLostError>,
+    ) -> Self {
+        let mut stream = Self::new(in_flight, None, Some(injected_event));
+        stream.in_flight = None;
         stream
     }
 
-    fn placed(
-        mut counted: Counted,
-        streams: Option<(Sender, Receiver)>,
-        instead: Option<Result<JobEvent, AgentLost>>,
+    fn new(
+        mut in_flight: InFlightJobGuard,
+        streams: Option<(StreamSender, StreamReceiver)>,
+        injected_event: Option<Result<JobEvent, AgentLostError>>,
     ) -> Self {
         let (agent, worker, numerics) = (
-            counted.agent.clone(),
-            counted.worker.clone(),
-            counted.numerics,
+            in_flight.agent.clone(),
+            in_flight.worker.clone(),
+            in_flight.numerics,
         );
-        let why = counted.why.take();
-        let sent = counted.sent;
+        let decision = in_flight.decision.take();
+        let sent_at = in_flight.sent_at;
         Self {
             agent,
             worker,
             numerics,
-            why,
-            sent,
+            decision,
+            sent_at,
             streams,
-            instead,
-            counted: Some(counted),
-            pace: None,
-            is_watched: false,
+            injected_event,
+            in_flight: Some(in_flight),
+            throughput: None,
+            is_crash_watched: false,
         }
     }
 
-    pub fn seat(&self) -> Seat {
-        Seat {
+    pub fn location(&self) -> JobLocation {
+        JobLocation {
             agent: self.agent.clone(),
             worker: self.worker.clone(),
             numerics: self.numerics,
@@ -174,14 +182,14 @@ impl JobStream {
     }
 
     /// Sends the job, and the images that the agent lacks.
-    pub(super) async fn submit(&mut self, submit: &Submit, origin: Option<Origin>) {
+    pub(super) async fn submit(&mut self, submit: &SubmitJob, origin: Option<JobOrigin>) {
         let Some((tx, rx)) = &mut self.streams else {
             return;
         };
-        tx.put(submit);
+        tx.enqueue(submit);
         if let Some(origin) = &origin {
-            tx.put(origin);
-            self.is_watched = true;
+            tx.enqueue(origin);
+            self.is_crash_watched = true;
         }
         // If a write fails, reading fails too, and returns the reason.
         if tx.flush().await.is_err() {
@@ -192,32 +200,32 @@ impl JobStream {
             Err(error) => {
                 self.cancel();
                 let reason = format!("lost agent {}: {error}", self.agent);
-                self.instead = Some(Err(AgentLost(reason)));
+                self.injected_event = Some(Err(AgentLostError(reason)));
             }
         }
     }
 
     /// Waits for the next event. After the last event, or once the agent is lost, every further
     /// call returns a `Failed` that must not be retried. Cancellation-safe.
-    pub async fn next(&mut self) -> Result<JobEvent, AgentLost> {
+    pub async fn next(&mut self) -> Result<JobEvent, AgentLostError> {
         let Some((_, rx)) = &mut self.streams else {
             return self
-                .instead
+                .injected_event
                 .take()
-                .unwrap_or_else(|| Ok(failed("the job has ended".into(), false)));
+                .unwrap_or_else(|| Ok(failed_event("the job has ended".into(), false)));
         };
         match rx.next::<JobEvent>().await {
             Ok(Some(event)) if !event.is_last() => {
-                if let Some(counted) = &mut self.counted
-                    && let Some(tokens) = counted.prompt.take()
+                if let Some(in_flight) = &mut self.in_flight
+                    && let Some(tokens) = in_flight.prefill_tokens.take()
                 {
-                    counted.roster.prompt_pace(counted, tokens);
+                    in_flight.registry.record_prefill_rate(in_flight, tokens);
                 }
                 if let JobEvent::Tokens { tokens, .. } = &event
-                    && let Some(reason) = self.paced(tokens.len() as u32)
+                    && let Some(reason) = self.record_tokens(tokens.len() as u32)
                 {
                     self.cancel();
-                    self.instead = Some(Ok(failed(
+                    self.injected_event = Some(Ok(failed_event(
                         format!("worker {} is slow: {reason}", self.worker),
                         true,
                     )));
@@ -228,41 +236,49 @@ impl JobStream {
                 // The job ended by itself. Its sending side was finished with the submission, so
                 // nothing is left to cancel.
                 self.streams = None;
-                self.end(last)
+                self.handle_last_event(last)
             }
             Ok(None) => {
                 self.cancel();
-                Ok(failed(
+                Ok(failed_event(
                     format!("agent {} ended the stream early", self.agent),
                     true,
                 ))
             }
             Err(error) => {
                 self.cancel();
-                Err(AgentLost(format!("lost agent {}: {error}", self.agent)))
+                Err(AgentLostError(format!(
+                    "lost agent {}: {error}",
+                    self.agent
+                )))
             }
         }
     }
 
-    fn end(&mut self, last: JobEvent) -> Result<JobEvent, AgentLost> {
-        let mut counted = self.counted.take().expect("a job with streams is counted");
-        counted.prompt = None;
+    fn handle_last_event(&mut self, last: JobEvent) -> Result<JobEvent, AgentLostError> {
+        let mut in_flight = self
+            .in_flight
+            .take()
+            .expect("a job with streams is counted");
+        in_flight.prefill_tokens = None;
         match last {
             JobEvent::Lost(loss) => {
-                let Loss { reason, crash } = loss.0;
+                let WorkerLoss { reason, crash } = loss.0;
                 if let Some(crash) = crash {
-                    counted.roster.crashed(&self.agent, crash.0);
+                    in_flight.registry.record_crash(&self.agent, crash.0);
                 }
-                return Err(AgentLost(reason));
+                return Err(AgentLostError(reason));
             }
             // Otherwise short answers would never be measured.
             JobEvent::Done { .. } => {
-                if let Some(Pace {
+                if let Some(ThroughputWindow {
                     tokens: tokens @ 1..,
                     since,
-                }) = self.pace
+                }) = self.throughput
                 {
-                    counted.roster.pace(&counted, tokens, since.elapsed());
+                    in_flight
+                        .registry
+                        .record_decode_rate(&in_flight, tokens, since.elapsed());
                 }
             }
             _ => {}
@@ -270,25 +286,27 @@ impl JobStream {
         Ok(last)
     }
 
-    /// Counts tokens; returns the reason if the job should move to another worker.
-    fn paced(&mut self, tokens: u32) -> Option<String> {
+    /// Records decoded tokens. Returns the reason if the job should move to another worker.
+    fn record_tokens(&mut self, tokens: u32) -> Option<String> {
         let now = Instant::now();
-        let Some(pace) = &mut self.pace else {
-            self.pace = Some(Pace {
+        let Some(window) = &mut self.throughput else {
+            self.throughput = Some(ThroughputWindow {
                 tokens: 0,
                 since: now,
             });
             return None;
         };
-        pace.tokens += tokens;
-        let took = now - pace.since;
-        if took < LOOK {
+        window.tokens += tokens;
+        let elapsed = now - window.since;
+        if elapsed < MIN_THROUGHPUT_WINDOW {
             return None;
         }
-        let tokens = std::mem::take(&mut pace.tokens);
-        pace.since = now;
-        let counted = self.counted.as_ref()?;
-        counted.roster.pace(counted, tokens, took)
+        let tokens = std::mem::take(&mut window.tokens);
+        window.since = now;
+        let in_flight = self.in_flight.as_ref()?;
+        in_flight
+            .registry
+            .record_decode_rate(in_flight, tokens, elapsed)
     }
 
     fn cancel(&mut self) {
@@ -296,30 +314,30 @@ impl JobStream {
             quic::reset(&mut tx);
             quic::stop(&mut rx);
         }
-        self.counted = None;
+        self.in_flight = None;
     }
 }
 
 async fn send_pixels(
-    images: &[Image],
-    tx: &mut Sender,
-    rx: &mut Receiver,
+    images: &[DecodedImage],
+    tx: &mut StreamSender,
+    rx: &mut StreamReceiver,
 ) -> Result<(), wire::Error> {
     if images.is_empty() {
         return Ok(());
     }
-    let Lacking(indexes) = rx.expect().await?;
+    let MissingImages(indexes) = rx.expect().await?;
     for (index, image) in (0..).zip(images) {
         if indexes.contains(&index) {
-            for part in pixels::parts(image) {
-                tx.send(&part).await?;
+            for chunk in pixels::chunks(image) {
+                tx.send(&chunk).await?;
             }
         }
     }
     Ok(())
 }
 
-impl Drop for JobStream {
+impl Drop for JobEventStream {
     fn drop(&mut self) {
         self.cancel();
     }

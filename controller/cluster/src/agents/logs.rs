@@ -1,65 +1,70 @@
-//! Asks an agent for the last lines of a worker, or for its part of a support bundle.
+//! Asks an agent for the last log lines of a worker, or for its part of a support bundle.
 
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use izar_common::id::{NodeId, WorkerId};
 use izar_common::quic;
-use izar_common::wire::handshake::Open;
+use izar_common::wire::handshake::StreamKind;
 use izar_common::wire::logs::{
-    Collect, Collected, LogLines, LogRequest, SupportReply, SupportRequest, Wanted,
+    AgentSupportBundle, SupportBundleOptions, SupportBundleRequest, SupportBundleResponse,
+    WorkerLogQuery, WorkerLogRequest, WorkerLogResponse,
 };
-use izar_common::wire::{Tagged, Wire, level};
+use izar_common::wire::{Tagged, WireMessage, level};
 
-use super::Agents;
+use super::AgentPool;
 
 /// An operator is waiting, and the lines are in the agent's memory.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const LOG_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Agents {
-    pub async fn last_lines(
+impl AgentPool {
+    pub async fn fetch_worker_log(
         &self,
         agent: &NodeId,
         worker: WorkerId,
     ) -> anyhow::Result<Vec<String>> {
-        let request = LogRequest(Tagged(Wanted { worker }));
-        let LogLines(lines) = self
-            .ask_for_lines(agent, level::SECOND, Open::Logs, request)
+        let request = WorkerLogRequest(Tagged(WorkerLogQuery { worker }));
+        let WorkerLogResponse(lines) = self
+            .request_diagnostics(agent, level::FEATURE_LEVEL_2, StreamKind::Logs, request)
             .await?;
         Ok(lines)
     }
 
-    pub async fn collect(&self, agent: &NodeId, wanted: Collect) -> anyhow::Result<Collected> {
-        let request = SupportRequest(Tagged(wanted));
-        let SupportReply(Tagged(collected)) = self
-            .ask_for_lines(agent, level::FOURTH, Open::Support, request)
-            .await?;
-        Ok(collected)
-    }
-
-    async fn ask_for_lines<A: Wire>(
+    pub async fn collect_support_bundle(
         &self,
         agent: &NodeId,
-        level: u16,
-        open: Open,
-        request: impl Wire,
+        options: SupportBundleOptions,
+    ) -> anyhow::Result<AgentSupportBundle> {
+        let request = SupportBundleRequest(Tagged(options));
+        let SupportBundleResponse(Tagged(bundle)) = self
+            .request_diagnostics(agent, level::FEATURE_LEVEL_4, StreamKind::Support, request)
+            .await?;
+        Ok(bundle)
+    }
+
+    async fn request_diagnostics<A: WireMessage>(
+        &self,
+        agent: &NodeId,
+        min_level: u16,
+        stream_kind: StreamKind,
+        request: impl WireMessage,
     ) -> anyhow::Result<A> {
         let connection = self
-            .inner
-            .roster
+            .shared
+            .registry
             .connection(agent)
             .context("the agent is disconnected; see its journal")?;
         ensure!(
-            connection.level() >= level,
+            connection.level() >= min_level,
             "the agent's version is too old; see its journal"
         );
-        let asking = async {
-            let (mut tx, mut rx) = connection.open_bi(open).await?;
+        let round_trip = async {
+            let (mut tx, mut rx) = connection.open_bi(stream_kind).await?;
             tx.send(&request).await?;
             quic::finish(&mut tx);
             Ok(rx.expect().await?)
         };
-        tokio::time::timeout(TIMEOUT, asking)
+        tokio::time::timeout(LOG_REQUEST_TIMEOUT, round_trip)
             .await
             .context("the agent does not answer")?
     }

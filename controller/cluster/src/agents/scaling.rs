@@ -1,67 +1,78 @@
-//! Shows the load to `izar_scheduler::scaling` on every controller, and proposes its decisions.
+//! The autoscaling loop. On every controller, it feeds the load to `izar_scheduler::scaling`, and proposes the
+//! resulting decisions.
 
 use izar_common::clock::wall_ms;
 use izar_common::id::DeploymentId;
 use izar_common::tasks;
 use izar_common::wire::Tagged;
-use izar_scheduler::scaling::{self, Scaler};
-use izar_state::command::{Command, Reply};
+use izar_scheduler::scaling::{self, Autoscaler};
+use izar_state::command::{Command, CommandReply};
 use izar_state::deployments::scaling::ScalingChange;
 
-use super::{Agents, Inner};
+use super::{AgentPool, AgentPoolShared};
 
 /// Lists the deployments for which requests wait on this controller.
-pub(super) type Queued = Box<dyn Fn() -> Vec<DeploymentId> + Send + Sync>;
+pub(super) type QueuedDeploymentsFn = Box<dyn Fn() -> Vec<DeploymentId> + Send + Sync>;
 
-impl Agents {
-    /// Lets scaling see the queues, which start later. Only the first call has an effect.
-    pub fn watch_queues(&self, queued: impl Fn() -> Vec<DeploymentId> + Send + Sync + 'static) {
-        self.inner.queued.get_or_init(|| Box::new(queued));
+impl AgentPool {
+    /// Gives the autoscaler access to the request queues, which start later. Only the first call has an effect.
+    pub fn set_queue_source(
+        &self,
+        list_queued: impl Fn() -> Vec<DeploymentId> + Send + Sync + 'static,
+    ) {
+        self.shared
+            .queued_deployments
+            .get_or_init(|| Box::new(list_queued));
     }
 }
 
 /// Runs until the controller stops.
-pub(super) async fn run(inner: &Inner) {
-    let mut configs = inner.raft.config();
-    let mut scaler = Scaler::default();
+pub(super) async fn run(shared: &AgentPoolShared) {
+    let mut config_rx = shared.raft.config();
+    let mut autoscaler = Autoscaler::default();
     loop {
-        let config = configs.borrow_and_update().clone();
-        if scaling::scalable(&config).next().is_none() {
-            scaler = Scaler::default();
-            if configs.changed().await.is_err() {
+        let config = config_rx.borrow_and_update().clone();
+        if scaling::scalable_deployments(&config).next().is_none() {
+            autoscaler = Autoscaler::default();
+            if config_rx.changed().await.is_err() {
                 return;
             }
             continue;
         }
 
-        let next_tick = tokio::time::sleep(scaling::TICK);
-        let leads = inner.raft.leadership().borrow().here;
-        let fleet = inner.roster.fleet();
-        let queued = inner.queued.get().map_or_else(Vec::new, |list| list());
+        let next_tick = tokio::time::sleep(scaling::AUTOSCALE_INTERVAL);
+        let is_leader = shared.raft.leadership().borrow().is_leader;
+        let fleet = shared.registry.fleet();
+        let queued = shared
+            .queued_deployments
+            .get()
+            .map_or_else(Vec::new, |list| list());
         let now_ms = wall_ms();
         let change;
-        (scaler, change) = tasks::blocking(move || {
-            scaler.observe(&config, &fleet, &queued);
-            let change = scaler.decide(&config, &fleet, now_ms, leads);
-            (scaler, change)
+        (autoscaler, change) = tasks::blocking(move || {
+            autoscaler.observe(&config, &fleet, &queued);
+            let change = autoscaler.decide(&config, &fleet, now_ms, is_leader);
+            (autoscaler, change)
         })
         .await;
         if let Some(change) = change {
-            propose(inner, change).await;
+            propose_scaling(shared, change).await;
         }
         next_tick.await;
     }
 }
 
 /// Another controller may be first. After any failure, the next tick decides again.
-async fn propose(inner: &Inner, change: ScalingChange) {
+async fn propose_scaling(shared: &AgentPoolShared, change: ScalingChange) {
     let command = Command::Scale(Tagged(change.clone()));
     let deployment = change.deployment;
-    match inner.raft.propose(command).await {
-        Ok(Reply::Done) => {
+    match shared.raft.propose(command).await {
+        Ok(CommandReply::Done) => {
             log::info!(deployment:%, from = change.from, to = change.to, reason = change.reason; "deployment scaled")
         }
-        Ok(Reply::Rejected(rejection)) => log::info!(deployment:%, rejection:%; "scaling refused"),
+        Ok(CommandReply::Rejected(rejection)) => {
+            log::info!(deployment:%, rejection:%; "scaling refused")
+        }
         Err(unavailable) => {
             log::debug!(deployment:%, reason = unavailable.reason; "scaling not committed")
         }

@@ -1,36 +1,36 @@
-//! Unloads deployments that nobody uses, and loads them for the next request. `izar_scheduler::idle`
+//! Scale to zero: unloads deployments that nobody uses, and loads them for the next request. `izar_scheduler::idle`
 //! decides; the leader puts them to sleep, and any controller wakes them.
 
 use std::time::Duration;
 
 use izar_common::clock::wall_ms;
 use izar_common::id::DeploymentId;
-use izar_scheduler::idle::{self, Wakefulness};
-use izar_state::command::{Command, Reply};
+use izar_scheduler::idle::{self, WakeState};
+use izar_state::command::{Command, CommandReply};
 use tokio::time::{Instant, sleep};
 
-use super::{Agents, Inner};
+use super::{AgentPool, AgentPoolShared};
 
 /// How long a request waits for its model to load: the default timeout of OpenAI's and Anthropic's clients.
-const WAKE_TIMEOUT: Duration = Duration::from_secs(600);
+const MODEL_WAKE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How long it waits while the model cannot load. A card that was just freed still looks full.
-const STUCK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a request waits while its model cannot load. A GPU that was just freed still looks full.
+const STUCK_LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
-const POLL: Duration = Duration::from_millis(100);
+const WAKE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-impl Agents {
-    /// Whether a request must call [`Agents::wake`] before it looks for a worker.
+impl AgentPool {
+    /// Whether a request must call [`AgentPool::wake`] before it looks for a worker.
     pub fn needs_waking(&self, deployment: &DeploymentId) -> bool {
         let may_sleep = self
-            .inner
+            .shared
             .raft
             .config()
             .borrow()
             .options_of(deployment)
             .idle_after_s
             .is_some();
-        may_sleep && self.wakefulness(deployment) != Wakefulness::Awake
+        may_sleep && self.wake_state(deployment) != WakeState::Awake
     }
 
     /// Wakes a deployment, and waits for its first replica. The error is a reason for clients. The
@@ -40,64 +40,72 @@ impl Agents {
         deployment: &DeploymentId,
         deadline: Option<Instant>,
     ) -> Result<(), String> {
-        let limit = Instant::now() + WAKE_TIMEOUT;
-        let limit = deadline.map_or(limit, |deadline| deadline.min(limit));
-        let mut stuck = Duration::ZERO;
+        let give_up_at = Instant::now() + MODEL_WAKE_TIMEOUT;
+        let give_up_at = deadline.map_or(give_up_at, |deadline| deadline.min(give_up_at));
+        let mut stuck_for = Duration::ZERO;
         loop {
-            match self.wakefulness(deployment) {
-                Wakefulness::Awake => return Ok(()),
-                Wakefulness::Loading => {}
-                Wakefulness::Asleep => set_asleep(&self.inner, deployment, false)
-                    .await
-                    .map_err(|why| format!("{deployment} is asleep, and cannot be woken: {why}"))?,
-                Wakefulness::Stuck(why) if stuck >= STUCK_TIMEOUT => {
+            match self.wake_state(deployment) {
+                WakeState::Awake => return Ok(()),
+                WakeState::Loading => {}
+                WakeState::Asleep => {
+                    set_asleep(&self.shared, deployment, false)
+                        .await
+                        .map_err(|reason| {
+                            format!("{deployment} is asleep, and cannot be woken: {reason}")
+                        })?
+                }
+                WakeState::Stuck(reason) if stuck_for >= STUCK_LOAD_TIMEOUT => {
                     return Err(format!(
-                        "{deployment} cannot be loaded, because {why}; its operator finds the cause in `izar models list`"
+                        "{deployment} cannot be loaded, because {reason}; its operator finds the cause in `izar models list`"
                     ));
                 }
-                Wakefulness::Stuck(_) => stuck += POLL,
+                WakeState::Stuck(_) => stuck_for += WAKE_POLL_INTERVAL,
             }
-            if Instant::now() + POLL >= limit {
+            if Instant::now() + WAKE_POLL_INTERVAL >= give_up_at {
                 return Err(format!(
                     "{deployment} was idle, and is still loading; retry later"
                 ));
             }
-            sleep(POLL).await;
+            sleep(WAKE_POLL_INTERVAL).await;
         }
     }
 
-    fn wakefulness(&self, deployment: &DeploymentId) -> Wakefulness {
-        let config = self.inner.raft.config().borrow().clone();
-        self.inner
-            .roster
-            .with_fleet(|fleet| idle::wakefulness(&config, fleet, deployment))
+    fn wake_state(&self, deployment: &DeploymentId) -> WakeState {
+        let config = self.shared.raft.config().borrow().clone();
+        self.shared
+            .registry
+            .with_fleet(|fleet| idle::wake_state(&config, fleet, deployment))
     }
 }
 
-/// One round of the leader.
-pub(super) async fn unload_unused(inner: &Inner) {
-    let config = inner.raft.config().borrow().clone();
-    for deployment in inner
-        .roster
-        .with_fleet(|fleet| idle::unused(&config, fleet, wall_ms()))
+/// Puts idle deployments to sleep. The leader calls it once in each round.
+pub(super) async fn unload_idle_deployments(shared: &AgentPoolShared) {
+    let config = shared.raft.config().borrow().clone();
+    for deployment in shared
+        .registry
+        .with_fleet(|fleet| idle::idle_deployments(&config, fleet, wall_ms()))
     {
-        if let Err(reason) = set_asleep(inner, &deployment, true).await {
+        if let Err(reason) = set_asleep(shared, &deployment, true).await {
             log::debug!(deployment:%, reason; "an idle deployment stays loaded");
         }
     }
 }
 
-async fn set_asleep(inner: &Inner, deployment: &DeploymentId, asleep: bool) -> Result<(), String> {
+async fn set_asleep(
+    shared: &AgentPoolShared,
+    deployment: &DeploymentId,
+    asleep: bool,
+) -> Result<(), String> {
     let command = Command::SetAsleep {
         deployment: deployment.clone(),
         asleep,
     };
-    let reply = inner
+    let reply = shared
         .raft
         .propose(command)
         .await
         .map_err(|unavailable| unavailable.reason)?;
-    if let Reply::Rejected(rejection) = reply {
+    if let CommandReply::Rejected(rejection) = reply {
         return Err(rejection.to_string());
     }
     match asleep {

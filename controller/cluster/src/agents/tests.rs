@@ -4,22 +4,26 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use izar_common::chat::{Class, Finish, Job, JobEvent, Sampling, Task, Usage};
-use izar_common::health::{Report, WorkerState};
-use izar_common::id::{ClusterId, Hash, Identity, NodeId, Role, TurnId};
-use izar_common::manifest::Kind;
-use izar_common::prefix::{Namer, Sketch};
-use izar_common::quic::{self, Connection, Endpoint, Profile, Receiver, Sender};
+use izar_common::chat::{
+    FinishReason, JobEvent, JobTask, PriorityClass, SamplingOptions, TokenUsage, WorkerJob,
+};
+use izar_common::health::{AgentReport, WorkerState};
+use izar_common::id::{ClusterId, Hash, NodeId, NodeIdentity, NodeRole, TurnId};
+use izar_common::manifest::ModelFormat;
+use izar_common::prefix::{BlockHasher, PrefixCacheSketch};
+use izar_common::quic::{
+    self, ConnectionProfile, PeerConnection, QuicEndpoint, StreamReceiver, StreamSender,
+};
 use izar_common::tls::{Files, NodeTls, pki};
-use izar_common::wire::agent::Submit;
-use izar_common::wire::handshake::Open;
+use izar_common::wire::agent::SubmitJob;
+use izar_common::wire::handshake::StreamKind;
 use izar_scheduler::fixture::{config, fleet};
-use izar_scheduler::routing::NoPlace;
-use izar_state::Config;
+use izar_scheduler::routing::RoutingError;
+use izar_state::ReplicatedConfig;
 use tokio::sync::watch;
 
-use super::job::AgentLost;
-use super::roster::{JOB_TOKENS, Roster};
+use super::job::AgentLostError;
+use super::registry::{AgentRegistry, MAX_JOB_TOKENS};
 
 const LIMIT: Duration = Duration::from_secs(180);
 
@@ -29,12 +33,12 @@ async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
         .unwrap_or_else(|_| panic!("not reached: {what}"))
 }
 
-fn bind(dir: &Path, role: Role, node: &str) -> Endpoint {
+fn bind(dir: &Path, role: NodeRole, node: &str) -> QuicEndpoint {
     let cluster = ClusterId::new("test").unwrap();
     if !dir.join("ca.pem").exists() {
         pki::init(dir, &cluster).unwrap();
     }
-    let identity = Identity {
+    let identity = NodeIdentity {
         cluster,
         site: "east".parse().unwrap(),
         role,
@@ -51,19 +55,19 @@ fn bind(dir: &Path, role: Role, node: &str) -> Endpoint {
         key,
     })
     .unwrap();
-    Endpoint::bind("127.0.0.1:0".parse().unwrap(), &tls).unwrap()
+    QuicEndpoint::bind("127.0.0.1:0".parse().unwrap(), &tls).unwrap()
 }
 
 /// A controller's roster, with agent `a1` that runs `m.0`. The test holds the agent's side of the
 /// connection.
 struct Pair {
-    roster: Arc<Roster>,
-    controller: Endpoint,
-    agent: Endpoint,
+    roster: Arc<AgentRegistry>,
+    controller: QuicEndpoint,
+    agent: QuicEndpoint,
     /// The agent's side and the controller's side.
-    agent_side: Connection,
-    controller_side: Connection,
-    _config: watch::Sender<Arc<Config>>,
+    agent_side: PeerConnection,
+    controller_side: PeerConnection,
+    _config: watch::Sender<Arc<ReplicatedConfig>>,
     _dir: tempfile::TempDir,
 }
 
@@ -72,7 +76,7 @@ fn a1() -> NodeId {
 }
 
 async fn pair() -> Pair {
-    pair_of(Kind::Echo {
+    pair_of(ModelFormat::Echo {
         first_token_us: 0,
         next_token_us: 0,
     })
@@ -80,10 +84,10 @@ async fn pair() -> Pair {
 }
 
 /// `kind` is the kind of model that the worker runs.
-async fn pair_of(kind: Kind) -> Pair {
+async fn pair_of(kind: ModelFormat) -> Pair {
     let dir = tempfile::tempdir().unwrap();
-    let controller = bind(dir.path(), Role::Controller, "c1");
-    let agent = bind(dir.path(), Role::Agent, "a1");
+    let controller = bind(dir.path(), NodeRole::Controller, "c1");
+    let agent = bind(dir.path(), NodeRole::Agent, "a1");
     let (agent_side, controller_side) = dial(&controller, &agent).await;
     let mut config = config("m 1", "m.0@a1");
     config
@@ -91,11 +95,11 @@ async fn pair_of(kind: Kind) -> Pair {
         .values_mut()
         .for_each(|model| model.manifest.kind = kind.clone());
     let config_tx = watch::Sender::new(Arc::new(config));
-    let roster = Arc::new(Roster::new(config_tx.subscribe()));
-    assert!(roster.join(&a1(), &controller_side));
-    roster.report(&a1(), &controller_side, report());
+    let registry = Arc::new(AgentRegistry::new(config_tx.subscribe()));
+    assert!(registry.add_session(&a1(), &controller_side));
+    registry.handle_report(&a1(), &controller_side, report());
     Pair {
-        roster,
+        roster: registry,
         controller,
         agent,
         agent_side,
@@ -105,12 +109,12 @@ async fn pair_of(kind: Kind) -> Pair {
     }
 }
 
-async fn dial(controller: &Endpoint, agent: &Endpoint) -> (Connection, Connection) {
+async fn dial(controller: &QuicEndpoint, agent: &QuicEndpoint) -> (PeerConnection, PeerConnection) {
     let dialled = agent.connect(
         controller.local_addr(),
-        Role::Controller,
+        NodeRole::Controller,
         None,
-        Profile::Requests,
+        ConnectionProfile::Requests,
     );
     let (dialled, accepted) = within("a connection", async {
         tokio::join!(dialled, controller.accept())
@@ -119,7 +123,7 @@ async fn dial(controller: &Endpoint, agent: &Endpoint) -> (Connection, Connectio
     (dialled.unwrap(), accepted.unwrap())
 }
 
-fn report() -> Report {
+fn report() -> AgentReport {
     fleet("a1 m.0 ready 0 0 0", 0).agents[&a1()]
         .report
         .as_deref()
@@ -127,27 +131,27 @@ fn report() -> Report {
         .unwrap()
 }
 
-fn job() -> Job {
-    let sampling = Sampling {
+fn job() -> WorkerJob {
+    let sampling = SamplingOptions {
         temperature: 0.0,
         seed: 1,
         max_tokens: 9,
-        ..Sampling::default()
+        ..SamplingOptions::default()
     };
-    Job {
+    WorkerJob {
         turn: TurnId(1),
         choice: 0,
         attempt: 0,
         deployment: "m".parse().unwrap(),
         revision: Hash([1; 32]),
-        task: Task::Answer,
+        task: JobTask::Answer,
         prompt: vec![1, 2],
         delivered: Vec::new(),
         sampling,
         cache_salt: [0; 16],
         numerics: None,
-        class: Class::default(),
-        capsule: Vec::new(),
+        class: PriorityClass::default(),
+        sealed_request: Vec::new(),
     }
 }
 
@@ -161,23 +165,25 @@ fn tokens(position: u32) -> JobEvent {
 
 fn done() -> JobEvent {
     JobEvent::Done {
-        finish: Finish::Length,
-        usage: Usage::default(),
+        finish: FinishReason::Length,
+        usage: TokenUsage::default(),
     }
 }
 
 impl Pair {
-    async fn accept_job(&self) -> (Submit, Sender, Receiver) {
-        let (open, tx, mut rx) = within("a job", self.agent_side.accept_bi()).await.unwrap();
-        assert_eq!(open, Open::Job);
+    async fn accept_job(&self) -> (SubmitJob, StreamSender, StreamReceiver) {
+        let (stream_kind, tx, mut rx) = within("a job", self.agent_side.accept_bi()).await.unwrap();
+        assert_eq!(stream_kind, StreamKind::Job);
         (
-            within("a submission", rx.expect::<Submit>()).await.unwrap(),
+            within("a submission", rx.expect::<SubmitJob>())
+                .await
+                .unwrap(),
             tx,
             rx,
         )
     }
     fn in_flight(&self) -> u32 {
-        self.roster.fleet().agents[&a1()].jobs()
+        self.roster.fleet().agents[&a1()].jobs_in_flight()
     }
 }
 
@@ -189,7 +195,7 @@ async fn events_come_back_and_a_job_is_counted_until_its_last() {
     assert_eq!((submit.worker.as_str(), &submit.job), ("m.0", &job()));
     assert_eq!(pair.in_flight(), 1);
     for event in [tokens(0), tokens(1), done()] {
-        tx.put(&event);
+        tx.enqueue(&event);
     }
     tx.flush().await.unwrap();
     quic::finish(&mut tx);
@@ -234,7 +240,7 @@ async fn a_stream_that_ends_early_or_is_lost_is_a_failure_that_may_be_retried() 
                 ),
                 "{last:?}"
             ),
-            _ => assert!(matches!(last, Err(AgentLost(_))), "{how}: {last:?}"),
+            _ => assert!(matches!(last, Err(AgentLostError(_))), "{how}: {last:?}"),
         }
         assert_eq!(pair.in_flight(), 0, "{how}");
     }
@@ -253,8 +259,8 @@ async fn a_dropped_stream_is_seen_by_the_agent() {
 #[tokio::test]
 async fn a_job_that_cannot_be_sent_fails_as_its_first_event() {
     let pair = pair().await;
-    let long = Job {
-        prompt: vec![0; JOB_TOKENS + 1],
+    let long = WorkerJob {
+        prompt: vec![0; MAX_JOB_TOKENS + 1],
         ..job()
     };
     let mut stream = pair.roster.submit(long, &[], None).await.unwrap();
@@ -267,7 +273,7 @@ async fn a_job_that_cannot_be_sent_fails_as_its_first_event() {
     ));
     pair.controller_side.close("test");
     let mut stream = pair.roster.submit(job(), &[], None).await.unwrap();
-    assert!(matches!(stream.next().await, Err(AgentLost(_))));
+    assert!(matches!(stream.next().await, Err(AgentLostError(_))));
     assert_eq!(pair.in_flight(), 0);
 }
 
@@ -275,21 +281,22 @@ async fn a_job_that_cannot_be_sent_fails_as_its_first_event() {
 async fn an_agent_without_a_session_gets_no_jobs_and_a_newer_session_replaces_the_older() {
     let pair = pair().await;
     let (newer_agent, newer) = dial(&pair.controller, &pair.agent).await;
-    assert!(pair.roster.join(&a1(), &newer));
+    assert!(pair.roster.add_session(&a1(), &newer));
     within("the older one's end", pair.agent_side.closed()).await;
     assert!(
-        !pair.roster.leave(&a1(), &pair.controller_side),
+        !pair.roster.remove_session(&a1(), &pair.controller_side),
         "the older one no longer counts"
     );
-    pair.roster.report(&a1(), &pair.controller_side, report());
+    pair.roster
+        .handle_report(&a1(), &pair.controller_side, report());
     let error = pair.roster.submit(job(), &[], None).await.err().unwrap();
     assert!(
-        matches!(error, NoPlace::NoReplicaReady { .. }),
+        matches!(error, RoutingError::NoReplicaReady { .. }),
         "a report of the older session is ignored"
     );
-    pair.roster.report(&a1(), &newer, report());
+    pair.roster.handle_report(&a1(), &newer, report());
     assert!(pair.roster.submit(job(), &[], None).await.is_ok());
-    assert!(pair.roster.leave(&a1(), &newer));
+    assert!(pair.roster.remove_session(&a1(), &newer));
     let view = pair.roster.fleet().agents.remove(&a1()).unwrap();
     assert!(
         !view.connected && view.workers()[0].state == WorkerState::Ready,
@@ -301,40 +308,40 @@ async fn an_agent_without_a_session_gets_no_jobs_and_a_newer_session_replaces_th
 
 #[tokio::test]
 async fn a_job_comes_with_the_reasons_for_its_place_and_cached_prefixes_count() {
-    let pair = pair_of(Kind::Gguf).await;
+    let pair = pair_of(ModelFormat::Gguf).await;
     let prompt: Vec<u32> = (0..40).collect();
-    let ask = Job {
+    let ask = WorkerJob {
         prompt: prompt.clone(),
         ..job()
     };
     let first = pair.roster.submit(ask.clone(), &[], None).await.unwrap();
-    assert_eq!(first.why.as_ref().unwrap().chosen.cached_tokens, 0);
+    assert_eq!(first.decision.as_ref().unwrap().chosen.cached_tokens, 0);
     let second = pair.roster.submit(ask.clone(), &[], None).await.unwrap();
     assert_eq!(
-        second.why.as_ref().unwrap().chosen.cached_tokens,
+        second.decision.as_ref().unwrap().chosen.cached_tokens,
         32,
         "the same prompt was just sent there"
     );
     // After a new session, nothing counts as cached until the worker has reported.
     let (_newer_agent, newer) = dial(&pair.controller, &pair.agent).await;
-    assert!(pair.roster.join(&a1(), &newer));
-    pair.roster.report(&a1(), &newer, report());
-    let names = Namer::new([0; 16]).names(&prompt, 9);
-    pair.roster.sketch(
+    assert!(pair.roster.add_session(&a1(), &newer));
+    pair.roster.handle_report(&a1(), &newer, report());
+    let names = BlockHasher::new([0; 16]).hash_blocks(&prompt, 9);
+    pair.roster.update_prefix_sketch(
         &a1(),
         &pair.controller_side,
         &"m.0".parse().unwrap(),
-        Sketch::of(names.iter()),
+        PrefixCacheSketch::of(names.iter()),
     );
-    pair.roster.sketch(
+    pair.roster.update_prefix_sketch(
         &a1(),
         &newer,
         &"m.0".parse().unwrap(),
-        Sketch::of(names[..1].iter()),
+        PrefixCacheSketch::of(names[..1].iter()),
     );
     let third = pair.roster.submit(ask, &[], None).await.unwrap();
     assert_eq!(
-        third.why.as_ref().unwrap().chosen.cached_tokens,
+        third.decision.as_ref().unwrap().chosen.cached_tokens,
         16,
         "the older session no longer counts"
     );
@@ -350,24 +357,25 @@ async fn a_job_moves_away_from_a_worker_that_is_far_slower_than_its_peers() {
         config
             .models
             .values_mut()
-            .for_each(|model| model.manifest.kind = Kind::Gguf);
+            .for_each(|model| model.manifest.kind = ModelFormat::Gguf);
         config
     };
     pair._config.send_replace(Arc::new(two));
-    let second = bind(pair._dir.path(), Role::Agent, "a2");
+    let second = bind(pair._dir.path(), NodeRole::Agent, "a2");
     let (second_agent, second_controller) = dial(&pair.controller, &second).await;
     let a2: NodeId = "a2".parse().unwrap();
-    assert!(pair.roster.join(&a2, &second_controller));
+    assert!(pair.roster.add_session(&a2, &second_controller));
     let other = fleet("a2 m.1 ready 0 0 0", 0).agents[&a2]
         .report
         .as_deref()
         .cloned()
         .unwrap();
-    pair.roster.report(&a2, &second_controller, other.clone());
+    pair.roster
+        .handle_report(&a2, &second_controller, other.clone());
 
     // Each computes one job until the difference is noticed.
-    let long = || Job {
-        sampling: Sampling {
+    let long = || WorkerJob {
+        sampling: SamplingOptions {
             max_tokens: 100_000,
             ..job().sampling
         },
@@ -384,10 +392,10 @@ async fn a_job_moves_away_from_a_worker_that_is_far_slower_than_its_peers() {
         .await
         .unwrap();
     assert_eq!((slow.worker.as_str(), fast.worker.as_str()), ("m.0", "m.1"));
-    let give = |agent: Connection, every: Duration| {
+    let give = |agent: PeerConnection, every: Duration| {
         tokio::spawn(async move {
             let (_, mut tx, mut rx) = agent.accept_bi().await.unwrap();
-            rx.expect::<Submit>().await.unwrap();
+            rx.expect::<SubmitJob>().await.unwrap();
             let mut tick = tokio::time::interval(every);
             for position in 0.. {
                 tick.tick().await;
@@ -426,15 +434,21 @@ async fn a_job_moves_away_from_a_worker_that_is_far_slower_than_its_peers() {
             .unwrap()
             >= 8
     );
-    assert!(pair.roster.fleet().agents[&a1()].slow.contains_key("m.0"));
+    assert!(
+        pair.roster.fleet().agents[&a1()]
+            .slow_workers
+            .contains_key("m.0")
+    );
     // A job that found no other place stays there even if a better one appears.
-    assert!(pair.roster.leave(&a2, &second_controller));
+    assert!(pair.roster.remove_session(&a2, &second_controller));
     let giving = give(pair.agent_side.clone(), Duration::from_millis(300));
-    pair.roster.report(&a1(), &pair.controller_side, report());
+    pair.roster
+        .handle_report(&a1(), &pair.controller_side, report());
     let mut content = pair.roster.submit(long(), &[], None).await.unwrap();
     assert_eq!(content.worker.as_str(), "m.0");
-    assert!(pair.roster.join(&a2, &second_controller));
-    pair.roster.report(&a2, &second_controller, other.clone());
+    assert!(pair.roster.add_session(&a2, &second_controller));
+    pair.roster
+        .handle_report(&a2, &second_controller, other.clone());
     for position in 0..5 {
         assert_eq!(
             within("a token", content.next()).await,
@@ -444,8 +458,9 @@ async fn a_job_moves_away_from_a_worker_that_is_far_slower_than_its_peers() {
     drop(content);
     assert!(within("its end", giving).await.unwrap() >= 5);
     // Both agents have reported again, so that they only differ in their pace.
-    pair.roster.report(&a1(), &pair.controller_side, report());
-    pair.roster.report(&a2, &second_controller, other);
+    pair.roster
+        .handle_report(&a1(), &pair.controller_side, report());
+    pair.roster.handle_report(&a2, &second_controller, other);
     for _ in 0..20 {
         let next = pair.roster.submit(job(), &[], None).await.unwrap();
         assert_eq!(

@@ -1,16 +1,16 @@
 //! Tripwires: TCP connections that agents hold open, and that break the moment their agent's
 //! process dies.
 //!
-//! QUIC only notices a dead peer by its silence. A tripwire carries nothing but the random words
-//! that name it. It is only a hint: if its connection breaks and the agent reports right
-//! afterwards, the agent is fine. So nobody gains anything by cutting one, and if it cannot be
-//! opened, for example because of a firewall, noticing a dead agent takes a second longer.
+//! QUIC only notices a dead peer by its silence. A tripwire carries nothing but the random token that identifies it. It
+//! is only a hint: if its connection breaks and the agent reports right afterwards, the agent is fine. So nobody gains
+//! anything by cutting one, and if it cannot be opened, for example because of a firewall, noticing a dead agent takes
+//! a second longer.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use izar_common::descriptors::Direction;
+use izar_common::descriptors::ConnectionDirection;
 use izar_common::tasks;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
@@ -18,45 +18,44 @@ use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Names a tripwire.
-pub type Words = [u8; 16];
+/// The random bytes that identify a tripwire.
+pub type TripwireToken = [u8; 16];
 
-/// Connections at once: one for each agent that can be remembered, and as many again that come and
-/// go.
-const CONNECTIONS: usize = 2048;
+/// One connection for each agent that the fleet view can hold, and as many again that come and go.
+const MAX_TRIPWIRE_CONNECTIONS: usize = 2048;
 
-/// How long a new connection may take to send its words.
-const WORDS_LIMIT: Duration = Duration::from_secs(5);
+/// How long a new connection may take to send its token.
+const TRIPWIRE_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// All tripwires of this controller.
 #[derive(Debug, Default)]
-pub struct Tripwires {
-    armed: Mutex<HashMap<Words, Arc<Notify>>>,
+pub struct LivenessTripwireServer {
+    armed: Mutex<HashMap<TripwireToken, Arc<Notify>>>,
 }
 
 /// The tripwire of one session, until it is dropped.
 #[derive(Debug)]
-pub struct Tripwire {
-    pub words: Words,
-    fell: Arc<Notify>,
-    all: Arc<Tripwires>,
+pub struct AgentLivenessTripwire {
+    pub token: TripwireToken,
+    broken: Arc<Notify>,
+    server: Arc<LivenessTripwireServer>,
 }
 
-impl Tripwires {
-    fn armed(&self) -> MutexGuard<'_, HashMap<Words, Arc<Notify>>> {
+impl LivenessTripwireServer {
+    fn armed(&self) -> MutexGuard<'_, HashMap<TripwireToken, Arc<Notify>>> {
         self.armed
             .lock()
             .expect("no panic while the wires are held")
     }
 
     /// Creates a tripwire that an agent can be told about.
-    pub fn arm(self: &Arc<Self>) -> Tripwire {
-        let (words, fell) = (rand::random(), Arc::new(Notify::new()));
-        self.armed().insert(words, fell.clone());
-        Tripwire {
-            words,
-            fell,
-            all: self.clone(),
+    pub fn arm(self: &Arc<Self>) -> AgentLivenessTripwire {
+        let (token, broken) = (rand::random(), Arc::new(Notify::new()));
+        self.armed().insert(token, broken.clone());
+        AgentLivenessTripwire {
+            token,
+            broken,
+            server: self.clone(),
         }
     }
 
@@ -67,52 +66,53 @@ impl Tripwires {
         stop: CancellationToken,
         tasks: TaskTracker,
     ) {
-        let places = Arc::new(Semaphore::new(CONNECTIONS));
+        let permits = Arc::new(Semaphore::new(MAX_TRIPWIRE_CONNECTIONS));
         while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
-            // If there is no free place or no file descriptor left, agents are watched by their
-            // reports alone.
-            let (Ok((stream, _)), Ok(place)) = (accepted, places.clone().try_acquire_owned())
+            // If there is no free permit or no file descriptor left, agents are watched by their reports alone.
+            let (Ok((stream, _)), Ok(permit)) = (accepted, permits.clone().try_acquire_owned())
             else {
                 tokio::time::sleep(Duration::from_millis(10)).await;
                 continue;
             };
-            if !Direction::Incoming.has_room_for(&stream) {
+            if !ConnectionDirection::Incoming.has_capacity_for(&stream) {
                 continue;
             }
-            let (wires, stop) = (self.clone(), stop.clone());
+            let (server, stop) = (self.clone(), stop.clone());
             tasks.spawn(tasks::job("tripwire", async move {
-                stop.run_until_cancelled(wires.hold(stream)).await;
-                drop(place);
+                stop.run_until_cancelled(server.watch_connection(stream))
+                    .await;
+                drop(permit);
             }));
         }
     }
 
     /// Waits until a connection breaks, and notifies the session that it belongs to.
-    async fn hold(&self, mut stream: TcpStream) {
-        let mut words = Words::default();
-        match tokio::time::timeout(WORDS_LIMIT, stream.read_exact(&mut words)).await {
+    async fn watch_connection(&self, mut stream: TcpStream) {
+        let mut token = TripwireToken::default();
+        match tokio::time::timeout(TRIPWIRE_HANDSHAKE_TIMEOUT, stream.read_exact(&mut token)).await
+        {
             Ok(Ok(_)) => {}
             _ => return,
         }
-        let Some(fell) = self.armed().get(&words).cloned() else {
+        let Some(broken) = self.armed().get(&token).cloned() else {
             return;
         };
         // Agents send nothing more. If a byte arrives, the connection is not from one of them.
         let _ = stream.read(&mut [0]).await;
-        fell.notify_one();
+        broken.notify_one();
     }
 }
 
-impl Tripwire {
-    /// Waits until the connection with these words breaks. Cancellation-safe.
-    pub async fn fell(&self) {
-        self.fell.notified().await;
+impl AgentLivenessTripwire {
+    /// Waits until the connection that presented this token breaks. Cancellation-safe.
+    pub async fn wait_until_broken(&self) {
+        self.broken.notified().await;
     }
 }
 
-impl Drop for Tripwire {
+impl Drop for AgentLivenessTripwire {
     fn drop(&mut self) {
-        self.all.armed().remove(&self.words);
+        self.server.armed().remove(&self.token);
     }
 }
 
@@ -124,7 +124,7 @@ mod tests {
     #[tokio::test]
     async fn a_broken_tripwire_notifies_its_own_session_only() {
         let (wires, stop, tasks) = (
-            Arc::new(Tripwires::default()),
+            Arc::new(LivenessTripwireServer::default()),
             CancellationToken::new(),
             TaskTracker::new(),
         );
@@ -135,24 +135,24 @@ mod tests {
         let mut stranger = TcpStream::connect(address).await.unwrap();
         stranger.write_all(&[7; 16]).await.unwrap();
         let mut stream = TcpStream::connect(address).await.unwrap();
-        stream.write_all(&ours.words).await.unwrap();
+        stream.write_all(&ours.token).await.unwrap();
         assert_eq!(
             stranger.read(&mut [0]).await.unwrap(),
             0,
             "unknown words are refused"
         );
         assert!(
-            tokio::time::timeout(Duration::from_millis(50), ours.fell())
+            tokio::time::timeout(Duration::from_millis(50), ours.wait_until_broken())
                 .await
                 .is_err(),
             "it stands"
         );
         drop(stream);
-        tokio::time::timeout(Duration::from_secs(180), ours.fell())
+        tokio::time::timeout(Duration::from_secs(180), ours.wait_until_broken())
             .await
             .expect("the session is notified");
         assert!(
-            tokio::time::timeout(Duration::from_millis(10), other.fell())
+            tokio::time::timeout(Duration::from_millis(10), other.wait_until_broken())
                 .await
                 .is_err()
         );

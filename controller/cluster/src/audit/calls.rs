@@ -1,8 +1,8 @@
-//! Calls that opened no turn, on their way into the trail.
+//! Queues the API calls that opened no turn, until they are recorded in the audit trail.
 //!
-//! They are recorded after their response, so that a refusal needs no quorum and no wait. The queue has
-//! limits, so that nobody can fill the disk by being refused; calls beyond them are counted. A tenant
-//! may take only as many places as it leaves free, so its flood hides no other tenant's calls.
+//! They are recorded after their response, so that a refusal needs no quorum and no wait. The queue has limits, so that
+//! nobody can fill the disk by being refused; calls beyond them are counted. A tenant may take only as many slots as it
+//! leaves free, so its flood hides no other tenant's calls.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard};
@@ -11,59 +11,67 @@ use std::time::Duration;
 use izar_common::id::{KeyId, TenantId};
 use izar_common::wire::{Tagged, level};
 use izar_consensus::raft::Raft;
-use izar_state::State;
-use izar_state::audit::{Call, Order};
+use izar_state::ReplicatedState;
+use izar_state::audit::{AuditCommand, AuditedApiCall};
 use izar_state::command::Command;
-use izar_state::turns::facts::RequestFacts;
+use izar_state::turns::facts::RequestRoutingFacts;
 
 /// How often the queue is emptied.
-pub const EVERY: Duration = Duration::from_millis(500);
+pub const CALL_FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 /// Calls that may wait, and how many of them may be failed attempts to authenticate.
-const WAITING: usize = 1_000;
-const UNAUTHENTICATED: usize = 25;
+const MAX_PENDING_CALLS: usize = 1_000;
+const MAX_PENDING_AUTH_FAILURES: usize = 25;
 /// Refusals with the same key and status that are recorded in a row. One more is allowed each time that
 /// the queue is emptied. Otherwise, a rate limit would only turn a key's records into those of refusals.
-const REFUSALS: u32 = 100;
+const MAX_REFUSAL_BURST: u32 = 100;
 
 #[derive(Debug, Default)]
-pub struct Queue(Mutex<Waiting>);
+pub struct AuditedCallQueue(Mutex<PendingAuditedCalls>);
 
 #[derive(Debug, Default)]
-struct Waiting {
-    calls: Vec<Noted>,
-    held: HashMap<Option<TenantId>, usize>,
-    /// How much of [`REFUSALS`] is used, by key and status.
-    refusals: HashMap<(KeyId, u16), u32>,
+struct PendingAuditedCalls {
+    calls: Vec<PendingAuditedCall>,
+    count_by_tenant: HashMap<Option<TenantId>, usize>,
+    /// How much of [`MAX_REFUSAL_BURST`] is used, by key and status.
+    refusal_bursts: HashMap<(KeyId, u16), u32>,
     omitted: u64,
 }
 
 /// A call with its tenant, which is `None` for a failed attempt to authenticate.
-type Noted = (Option<TenantId>, Call, RequestFacts);
+type PendingAuditedCall = (Option<TenantId>, AuditedApiCall, RequestRoutingFacts);
 
-impl Waiting {
-    fn push(&mut self, tenant: Option<TenantId>, call: Call, facts: RequestFacts) {
+impl PendingAuditedCalls {
+    fn push(&mut self, tenant: Option<TenantId>, call: AuditedApiCall, facts: RequestRoutingFacts) {
         let tenant = tenant.filter(|_| call.status != 401);
         if let (Some(_), Some(key), 400..500) = (&tenant, &call.key, call.status) {
-            let used = self.refusals.entry((key.clone(), call.status)).or_default();
-            if *used == REFUSALS {
+            let used = self
+                .refusal_bursts
+                .entry((key.clone(), call.status))
+                .or_default();
+            if *used == MAX_REFUSAL_BURST {
                 self.omitted += 1;
                 return;
             }
             *used += 1;
         }
-        self.queue(tenant, call, facts);
+        self.enqueue(tenant, call, facts);
     }
 
-    fn queue(&mut self, tenant: Option<TenantId>, call: Call, facts: RequestFacts) {
-        let free = WAITING - self.calls.len();
+    fn enqueue(
+        &mut self,
+        tenant: Option<TenantId>,
+        call: AuditedApiCall,
+        facts: RequestRoutingFacts,
+    ) {
+        let free = MAX_PENDING_CALLS - self.calls.len();
         let share = if tenant.is_some() {
             free
         } else {
-            free.min(UNAUTHENTICATED)
+            free.min(MAX_PENDING_AUTH_FAILURES)
         };
-        let held = self.held.entry(tenant.clone()).or_default();
-        if *held < share {
-            *held += 1;
+        let queued = self.count_by_tenant.entry(tenant.clone()).or_default();
+        if *queued < share {
+            *queued += 1;
             self.calls.push((tenant, call, facts));
         } else {
             self.omitted += 1;
@@ -71,9 +79,9 @@ impl Waiting {
     }
 
     /// Empties the queue. Returns the calls, and how many were omitted.
-    fn take(&mut self) -> (Vec<Noted>, u64) {
-        self.held.clear();
-        self.refusals.retain(|_, used| {
+    fn take(&mut self) -> (Vec<PendingAuditedCall>, u64) {
+        self.count_by_tenant.clear();
+        self.refusal_bursts.retain(|_, used| {
             *used -= 1;
             *used > 0
         });
@@ -84,40 +92,41 @@ impl Waiting {
     }
 }
 
-impl Queue {
-    pub fn push(&self, tenant: Option<TenantId>, call: Call, facts: RequestFacts) {
-        self.waiting().push(tenant, call, facts);
+impl AuditedCallQueue {
+    pub fn push(&self, tenant: Option<TenantId>, call: AuditedApiCall, facts: RequestRoutingFacts) {
+        self.lock().push(tenant, call, facts);
     }
 
     /// If the quorum is lost meanwhile, the calls wait again, and may be recorded twice.
-    pub async fn record(&self, raft: &Raft) {
-        let (calls, omitted) = self.waiting().take();
+    pub async fn flush(&self, raft: &Raft) {
+        let (calls, omitted) = self.lock().take();
         if calls.is_empty() && omitted == 0 {
             return;
         }
         let copies = calls.iter().cloned();
-        let order = match raft.state().read(State::usable_level) >= level::FOURTH {
-            true => Order::DescribedCalls {
-                calls: copies
-                    .map(|(_, call, facts)| (call, Tagged(facts)))
-                    .collect(),
-                omitted,
-            },
-            false => Order::Calls {
-                calls: copies.map(|(_, call, _)| call).collect(),
-                omitted,
-            },
-        };
-        if raft.propose(Command::Audit(order)).await.is_err() {
-            let mut waiting = self.waiting();
+        let command =
+            match raft.state().read(ReplicatedState::usable_level) >= level::FEATURE_LEVEL_4 {
+                true => AuditCommand::DescribedCalls {
+                    calls: copies
+                        .map(|(_, call, facts)| (call, Tagged(facts)))
+                        .collect(),
+                    omitted,
+                },
+                false => AuditCommand::Calls {
+                    calls: copies.map(|(_, call, _)| call).collect(),
+                    omitted,
+                },
+            };
+        if raft.propose(Command::Audit(command)).await.is_err() {
+            let mut waiting = self.lock();
             waiting.omitted += omitted;
             for (tenant, call, facts) in calls {
-                waiting.queue(tenant, call, facts);
+                waiting.enqueue(tenant, call, facts);
             }
         }
     }
 
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
+    fn lock(&self) -> MutexGuard<'_, PendingAuditedCalls> {
         self.0.lock().expect("no panic while the queue is held")
     }
 }
@@ -130,8 +139,8 @@ mod tests {
     use super::*;
 
     /// Returns how many of the calls are queued.
-    fn flood(waiting: &mut Waiting, tenant: &str, status: u16, count: usize) -> usize {
-        let call = Call {
+    fn flood(waiting: &mut PendingAuditedCalls, tenant: &str, status: u16, count: usize) -> usize {
+        let call = AuditedApiCall {
             turn: TurnId(1),
             address: [127, 0, 0, 1].into(),
             project: None,
@@ -141,14 +150,19 @@ mod tests {
             code: None,
         };
         let before = waiting.calls.len();
-        (0..count)
-            .for_each(|_| waiting.push(Some(name(tenant)), call.clone(), RequestFacts::default()));
+        (0..count).for_each(|_| {
+            waiting.push(
+                Some(name(tenant)),
+                call.clone(),
+                RequestRoutingFacts::default(),
+            )
+        });
         waiting.calls.len() - before
     }
 
     #[test]
     fn a_flood_leaves_room_for_other_tenants_and_is_counted() {
-        let waiting = &mut Waiting::default();
+        let waiting = &mut PendingAuditedCalls::default();
         assert_eq!(flood(waiting, "a", 200, 501), 500);
         assert_eq!(flood(waiting, "b", 200, 251), 250);
         assert_eq!(flood(waiting, "c", 401, 26), 25);
@@ -159,7 +173,7 @@ mod tests {
 
     #[test]
     fn repeated_refusals_slow_to_a_trickle_and_hide_no_other_kind() {
-        let waiting = &mut Waiting::default();
+        let waiting = &mut PendingAuditedCalls::default();
         assert_eq!(flood(waiting, "a", 429, 101), 100);
         assert_eq!(flood(waiting, "a", 403, 1), 1);
         assert_eq!(waiting.take().1, 1);

@@ -12,37 +12,39 @@ use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
 use izar_admin_types::audit::cef;
-use izar_admin_types::audit::proof::Signer;
-use izar_common::blob::Hasher;
+use izar_admin_types::audit::proof::CheckpointSigner;
+use izar_common::blob::Sha256Hasher;
 use izar_common::clock::wall_ms;
 use izar_common::id::{Hash, SiteId};
-use izar_common::seal::audit::{AuditKey, Signature};
-use izar_consensus::store::{Reader, Sealed, Segment};
-use izar_state::audit::{self, Event, Frames, Heading, Position, Progress};
+use izar_common::seal::audit::{AuditKey, AuditSignature};
+use izar_consensus::store::{AuditSegment, SealedAuditSegment, StoreReader};
+use izar_state::audit::{
+    self, AuditEvent, AuditFrameBuffer, AuditRecordPrefix, AuditTrailPosition, AuditTrailProgress,
+};
 use izar_state::base::merkle;
-use izar_state::sites::Life;
+use izar_state::sites::SiteLife;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::search;
 
-pub const MANIFEST: &str = "manifest.json";
-const BUFFER_BYTES: usize = 1 << 20;
+pub const EXPORT_MANIFEST_FILE: &str = "manifest.json";
+const EXPORT_BUFFER_BYTES: usize = 1 << 20;
 
 /// What an export contains. Later versions may add optional fields.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Manifest {
+pub struct AuditExportManifest {
     pub site: SiteId,
     pub created_ms: u64,
     /// By name: the site, and for a copy also the life that wrote it.
-    pub trails: BTreeMap<String, Trail>,
+    pub trails: BTreeMap<String, ExportedAuditTrail>,
     /// Keys that signed checkpoints before the master key was replaced, or meanwhile.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub other_signers: Vec<Signer>,
+    pub other_signers: Vec<CheckpointSigner>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Trail {
+pub struct ExportedAuditTrail {
     /// The first and last number of each run of consecutive records. There is one unless some are missing.
     pub runs: Vec<(u64, u64)>,
     /// Checkpoints must sign its records up to here.
@@ -51,12 +53,12 @@ pub struct Trail {
     pub leaves: Hash,
     /// Only for the site's own trail, from feature level 3 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub beginning: Option<Beginning>,
+    pub beginning: Option<RetainedTrailStart>,
 }
 
 /// Where the trail begins on the controller, whatever period was exported.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub struct Beginning {
+pub struct RetainedTrailStart {
     pub first: u64,
     /// The last record whose expiry was recorded.
     pub expired: u64,
@@ -64,114 +66,121 @@ pub struct Beginning {
     pub unrecorded: u64,
 }
 
-/// The content of [`MANIFEST`].
+/// The content of [`EXPORT_MANIFEST_FILE`].
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Signed {
-    /// A [`Manifest`] as it was written, with the fields that this version does not know.
+pub struct SignedExportManifest {
+    /// A [`AuditExportManifest`] as it was written, with the fields that this version does not know.
     manifest: Value,
     pub public_key: Hash,
-    signature: Signature,
+    signature: AuditSignature,
 }
 
 /// A line of the stream that is not a record.
 #[derive(Serialize, Deserialize)]
-enum Note {
+enum ExportControlLine {
     /// The following records belong to this trail.
     Trail(String),
-    End(Signed),
+    End(SignedExportManifest),
     Failed(String),
 }
 
 /// Sends the records of several trails, and remembers what it has sent.
-struct Sender<'a, W> {
+struct AuditExportWriter<'a, W> {
     out: W,
-    current: String,
+    current_trail: String,
     site: &'a SiteId,
-    trails: BTreeMap<String, Sent>,
+    trails: BTreeMap<String, TrailExportProgress>,
     /// How many of this site's checkpoints it has sent.
-    checkpoints: usize,
+    checkpoints_sent: usize,
 }
 
 #[derive(Default)]
-struct Sent {
-    life: Option<Life>,
+struct TrailExportProgress {
+    life: Option<SiteLife>,
     runs: Vec<(u64, u64)>,
-    leaves: Hasher,
+    leaves: Sha256Hasher,
 }
 
 /// The files of a trail.
-struct Files {
+struct ExportedTrailFiles {
     lines: BufWriter<File>,
     leaves: BufWriter<File>,
     cef: Option<BufWriter<File>>,
 }
 
-impl Signed {
+impl SignedExportManifest {
     pub(super) fn new(manifest: Value, key: &AuditKey) -> Self {
         Self {
-            signature: key.sign(&Self::message(&manifest)),
-            public_key: key.public(),
+            signature: key.sign(&Self::signed_message(&manifest)),
+            public_key: key.public_key(),
             manifest,
         }
     }
 
     /// Returns the manifest if the signature covers all of its stored JSON.
-    pub(super) fn verify(&self, public_key: Hash) -> anyhow::Result<Manifest> {
-        let is_signed = |json: &Value| self.signature.signs(&Self::message(json), public_key);
-        let manifest = Manifest::deserialize(&self.manifest);
+    pub(super) fn verify(&self, public_key: Hash) -> anyhow::Result<AuditExportManifest> {
+        let is_signed = |json: &Value| {
+            self.signature
+                .is_valid_for(&Self::signed_message(json), public_key)
+        };
+        let manifest = AuditExportManifest::deserialize(&self.manifest);
         // A tool may have sorted the keys. Equality ignores their order.
         let in_order = manifest.as_ref().ok().map(|manifest| json!(manifest));
         ensure!(
             is_signed(&self.manifest)
                 || in_order.is_some_and(|json| json == self.manifest && is_signed(&json)),
-            "{MANIFEST} was changed, or was not signed with the key {public_key}"
+            "{EXPORT_MANIFEST_FILE} was changed, or was not signed with the key {public_key}"
         );
         manifest.with_context(|| {
-            format!("{MANIFEST} is from a later version; verify it with that version")
+            format!("{EXPORT_MANIFEST_FILE} is from a later version; verify it with that version")
         })
     }
 
-    fn message(manifest: &Value) -> String {
+    fn signed_message(manifest: &Value) -> String {
         format!("izar audit export\n{manifest}\n")
     }
 }
 
 /// Sends the whole segments that cover a period in Unix milliseconds, and the checkpoints that sign them.
 pub fn send(
-    disk: &Reader,
+    disk: &StoreReader,
     site: &SiteId,
     period: (u64, u64),
     key: &AuditKey,
-    other_signers: Vec<Signer>,
+    other_signers: Vec<CheckpointSigner>,
     out: impl Write,
 ) -> std::io::Result<()> {
-    let mut sender = Sender {
-        out: BufWriter::with_capacity(BUFFER_BYTES, out),
-        current: String::new(),
+    let mut writer = AuditExportWriter {
+        out: BufWriter::with_capacity(EXPORT_BUFFER_BYTES, out),
+        current_trail: String::new(),
         site,
         trails: BTreeMap::new(),
-        checkpoints: 0,
+        checkpoints_sent: 0,
     };
-    let note = match sender.period(disk, period) {
-        Err(error) => Note::Failed(format!("{error:#}")),
+    let control_line = match writer.write_period(disk, period) {
+        Err(error) => ExportControlLine::Failed(format!("{error:#}")),
         Ok(trails) => {
-            let manifest = Manifest {
+            let manifest = AuditExportManifest {
                 site: site.clone(),
                 created_ms: wall_ms(),
                 trails,
                 other_signers,
             };
-            Note::End(Signed::new(json!(manifest), key))
+            ExportControlLine::End(SignedExportManifest::new(json!(manifest), key))
         }
     };
-    sender.note(&note)?;
-    sender.out.flush()
+    writer.write_control_line(&control_line)?;
+    writer.out.flush()
 }
 
 /// Writes what [`send`] sends into an empty folder; with `has_cef`, also as `NAME.cef`.
-pub fn receive(mut stream: impl BufRead, folder: &Path, has_cef: bool) -> anyhow::Result<Manifest> {
-    let (mut trails, mut current, mut line) = (BTreeMap::new(), String::new(), Vec::new());
+pub fn receive(
+    mut stream: impl BufRead,
+    folder: &Path,
+    has_cef: bool,
+) -> anyhow::Result<AuditExportManifest> {
+    let (mut trails, mut current_trail, mut line) = (BTreeMap::new(), String::new(), Vec::new());
     loop {
         line.clear();
         stream.read_until(b'\n', &mut line)?;
@@ -179,153 +188,171 @@ pub fn receive(mut stream: impl BufRead, folder: &Path, has_cef: bool) -> anyhow
             line.pop() == Some(b'\n'),
             "the controller stopped before the end of the export"
         );
-        let Some(note) = line.strip_prefix(b"#") else {
-            let files: &mut Files = trails.get_mut(&current).context("a record has no trail")?;
-            files.add(&line)?;
+        let Some(control_line) = line.strip_prefix(b"#") else {
+            let files: &mut ExportedTrailFiles = trails
+                .get_mut(&current_trail)
+                .context("a record has no trail")?;
+            files.append_record(&line)?;
             continue;
         };
-        match serde_json::from_slice(note)? {
-            Note::Trail(name) => {
+        match serde_json::from_slice(control_line)? {
+            ExportControlLine::Trail(name) => {
                 if !trails.contains_key(&name) {
-                    trails.insert(name.clone(), Files::create(folder, &name, has_cef)?);
+                    trails.insert(
+                        name.clone(),
+                        ExportedTrailFiles::create(folder, &name, has_cef)?,
+                    );
                 }
-                current = name;
+                current_trail = name;
             }
-            Note::Failed(reason) => bail!("{reason}; export from another controller"),
-            Note::End(signed) => {
-                trails.into_values().try_for_each(Files::finish)?;
-                std::fs::write(folder.join(MANIFEST), serde_json::to_vec_pretty(&signed)?)?;
+            ExportControlLine::Failed(reason) => bail!("{reason}; export from another controller"),
+            ExportControlLine::End(signed) => {
+                trails
+                    .into_values()
+                    .try_for_each(ExportedTrailFiles::finish)?;
+                std::fs::write(
+                    folder.join(EXPORT_MANIFEST_FILE),
+                    serde_json::to_vec_pretty(&signed)?,
+                )?;
                 return Ok(serde_json::from_value(signed.manifest)?);
             }
         }
     }
 }
 
-impl<W: Write> Sender<'_, W> {
+impl<W: Write> AuditExportWriter<'_, W> {
     /// Sends the segments of a period, and describes what it has sent.
-    fn period(
+    fn write_period(
         &mut self,
-        disk: &Reader,
+        disk: &StoreReader,
         (since_ms, until_ms): (u64, u64),
-    ) -> anyhow::Result<BTreeMap<String, Trail>> {
-        let (cut, rows) = disk.trail_and_snapshot()?;
-        let start = rows.outline()?.trail_start();
+    ) -> anyhow::Result<BTreeMap<String, ExportedAuditTrail>> {
+        let (trail, rows) = disk.audit_trail_and_rows()?;
+        let start = rows.load_outline()?.audit_trail_start();
         drop(rows);
-        let first = cut.first_record()?;
-        let beginning = start.map(|start| Beginning {
+        let first = trail.first_record_seq()?;
+        let beginning = start.map(|start| RetainedTrailStart {
             first,
             expired: start.expired,
             unrecorded: start.unrecorded,
         });
-        let Progress {
+        let AuditTrailProgress {
             signed, mut copies, ..
-        } = cut.audit_progress()?;
-        let (mut signed, mut enough) = (signed.size, None);
-        for segment in &cut.segments {
-            if matches!(segment, Segment::Sealed { sealed, .. } if sealed.last_ms < since_ms) {
+        } = trail.audit_progress()?;
+        let (mut signed, mut checkpoints_needed) = (signed.size, None);
+        for segment in &trail.segments {
+            if matches!(segment, AuditSegment::Sealed { sealed, .. } if sealed.last_ms < since_ms) {
                 continue;
             }
-            if enough.is_some_and(|enough| self.checkpoints >= enough) {
+            if checkpoints_needed
+                .is_some_and(|checkpoints_needed| self.checkpoints_sent >= checkpoints_needed)
+            {
                 // The checkpoints of copies may come any time later.
                 copies.values_mut().for_each(|signed| *signed = 0);
                 break;
             }
-            let sent = segment.read().and_then(|bytes| self.frames(&bytes, None));
+            let sent = segment
+                .read()
+                .and_then(|bytes| self.write_frames(&bytes, None));
             sent.with_context(|| format!("audit segment {}", segment.number()))?;
-            if let (Segment::Sealed { sealed, .. }, None) = (segment, enough)
+            if let (AuditSegment::Sealed { sealed, .. }, None) = (segment, checkpoints_needed)
                 && sealed.last_ms > until_ms
-                && !is_misdated(sealed, &cut.segments)
+                && !is_misdated(sealed, &trail.segments)
             {
                 // The next checkpoint may have been made before this segment ended, but not the one after it.
-                (signed, enough) = (signed.min(sealed.last), Some(self.checkpoints + 2));
+                (signed, checkpoints_needed) =
+                    (signed.min(sealed.last), Some(self.checkpoints_sent + 2));
             }
         }
 
-        let describe = |(name, Sent { life, runs, leaves }): (String, Sent)| {
-            let signed = life.map_or(Some(signed), |life| copies.get(&life).copied());
-            let signed = signed.with_context(|| {
-                format!("the segments were changed: no trail {name} was ever received")
-            })?;
-            Ok((
-                name,
-                Trail {
-                    runs,
-                    signed,
-                    leaves: leaves.finish(),
-                    beginning: beginning.filter(|_| life.is_none()),
-                },
-            ))
-        };
+        let describe =
+            |(name, TrailExportProgress { life, runs, leaves }): (String, TrailExportProgress)| {
+                let signed = life.map_or(Some(signed), |life| copies.get(&life).copied());
+                let signed = signed.with_context(|| {
+                    format!("the segments were changed: no trail {name} was ever received")
+                })?;
+                Ok((
+                    name,
+                    ExportedAuditTrail {
+                        runs,
+                        signed,
+                        leaves: leaves.finish(),
+                        beginning: beginning.filter(|_| life.is_none()),
+                    },
+                ))
+            };
         std::mem::take(&mut self.trails)
             .into_iter()
             .map(describe)
             .collect()
     }
 
-    /// `life` is set for the frames in an envelope.
-    fn frames(&mut self, bytes: &[u8], life: Option<Life>) -> anyhow::Result<()> {
+    /// Sends the records in `bytes`. `life` is set for the frames in an envelope.
+    fn write_frames(&mut self, bytes: &[u8], life: Option<SiteLife>) -> anyhow::Result<()> {
         for frame in audit::frames(bytes) {
             let frame = frame?;
             if frame.is_envelope()
-                && let Event::Envelope { life, frames } = frame.record()?.what
+                && let AuditEvent::Envelope { life, frames } = frame.record()?.what
             {
-                self.frames(&frames, Some(life))?;
+                self.write_frames(&frames, Some(life))?;
                 continue;
             }
-            let heading = Heading::of(frame.payload()).ok_or(audit::Error::Damaged(frame.at))?;
+            let prefix = AuditRecordPrefix::parse(frame.payload())
+                .ok_or(audit::Error::Damaged(frame.offset))?;
             ensure!(
-                life.is_some() || heading.site == self.site.as_str(),
+                life.is_some() || prefix.site == self.site.as_str(),
                 "record {} was changed: it names site {}",
-                heading.seq,
-                heading.site
+                prefix.seq,
+                prefix.site
             );
-            self.checkpoints += usize::from(life.is_none() && heading.event == "checkpoint");
-            let name = life.map_or(heading.site.into(), |life| {
-                format!("{}.{life}", heading.site)
-            });
-            if name != self.current {
-                self.current.clone_from(&name);
-                self.note(&Note::Trail(name.clone()))?;
+            self.checkpoints_sent += usize::from(life.is_none() && prefix.event == "checkpoint");
+            let name = life.map_or(prefix.site.into(), |life| format!("{}.{life}", prefix.site));
+            if name != self.current_trail {
+                self.current_trail.clone_from(&name);
+                self.write_control_line(&ExportControlLine::Trail(name.clone()))?;
             }
-            let Sent { runs, leaves, .. } = self.trails.entry(name).or_insert_with(|| Sent {
-                life,
-                ..Sent::default()
-            });
+            let TrailExportProgress { runs, leaves, .. } =
+                self.trails
+                    .entry(name)
+                    .or_insert_with(|| TrailExportProgress {
+                        life,
+                        ..TrailExportProgress::default()
+                    });
             match runs.last_mut() {
-                Some((_, last)) if *last + 1 == heading.seq => *last += 1,
-                _ => runs.push((heading.seq, heading.seq)),
+                Some((_, last)) if *last + 1 == prefix.seq => *last += 1,
+                _ => runs.push((prefix.seq, prefix.seq)),
             }
-            leaves.update(&merkle::leaf(frame.payload()).0);
+            leaves.update(&merkle::leaf_hash(frame.payload()).0);
             self.out.write_all(frame.payload())?;
             self.out.write_all(b"\n")?;
         }
         Ok(())
     }
 
-    fn note(&mut self, note: &Note) -> std::io::Result<()> {
-        writeln!(self.out, "#{}", serde_json::json!(note))
+    fn write_control_line(&mut self, control_line: &ExportControlLine) -> std::io::Result<()> {
+        writeln!(self.out, "#{}", serde_json::json!(control_line))
     }
 }
 
 /// Whether a segment ends with the time of a clock that was ahead. Earlier times then follow it.
-fn is_misdated(sealed: &Sealed, all: &[Segment]) -> bool {
-    let goes_back = |other: &Segment| match other {
-        Segment::Sealed { sealed: other, .. } => {
+fn is_misdated(sealed: &SealedAuditSegment, segments: &[AuditSegment]) -> bool {
+    let goes_back = |other: &AuditSegment| match other {
+        AuditSegment::Sealed { sealed: other, .. } => {
             other.number > sealed.number && other.last_ms < sealed.last_ms
         }
-        Segment::Open { .. } => wall_ms() < sealed.last_ms,
+        AuditSegment::Open { .. } => wall_ms() < sealed.last_ms,
     };
-    all.iter().any(goes_back)
+    segments.iter().any(goes_back)
 }
 
-impl Files {
+impl ExportedTrailFiles {
     fn create(folder: &Path, name: &str, has_cef: bool) -> anyhow::Result<Self> {
         ensure!(!name.contains('/'), "`{name}` is not the name of a trail");
-        let create = |ending| {
-            let path = folder.join(format!("{name}.{ending}"));
+        let create = |extension| {
+            let path = folder.join(format!("{name}.{extension}"));
             let file =
                 File::create_new(&path).with_context(|| format!("create {}", path.display()))?;
-            anyhow::Ok(BufWriter::with_capacity(BUFFER_BYTES, file))
+            anyhow::Ok(BufWriter::with_capacity(EXPORT_BUFFER_BYTES, file))
         };
         Ok(Self {
             lines: create("jsonl")?,
@@ -334,17 +361,17 @@ impl Files {
         })
     }
 
-    fn add(&mut self, json: &[u8]) -> anyhow::Result<()> {
+    fn append_record(&mut self, json: &[u8]) -> anyhow::Result<()> {
         self.lines.write_all(json)?;
         self.lines.write_all(b"\n")?;
-        self.leaves.write_all(&merkle::leaf(json).0)?;
+        self.leaves.write_all(&merkle::leaf_hash(json).0)?;
         if let Some(file) = &mut self.cef {
-            let mut frames = Frames::default();
-            let entry = search::entry(
-                Position::default(),
+            let mut frames = AuditFrameBuffer::default();
+            let entry = search::to_search_entry(
+                AuditTrailPosition::default(),
                 &frames.push(&serde_json::from_slice(json)?),
             )?;
-            writeln!(file, "{}", cef::line(&entry))?;
+            writeln!(file, "{}", cef::format_line(&entry))?;
         }
         Ok(())
     }
@@ -366,20 +393,21 @@ mod tests {
     #[test]
     fn the_signature_covers_the_stored_manifest_with_its_unknown_fields() {
         let key = AuditKey::new(&MasterKey::generate());
-        let stored = |manifest: Value| -> Signed {
-            let text = serde_json::to_string_pretty(&Signed::new(manifest, &key)).unwrap();
+        let stored = |manifest: Value| -> SignedExportManifest {
+            let text =
+                serde_json::to_string_pretty(&SignedExportManifest::new(manifest, &key)).unwrap();
             serde_json::from_str(&text).unwrap()
         };
 
         let mut later = stored(json!({"site": "east", "added": 1, "created_ms": 5, "trails": {}}));
-        assert_eq!(later.verify(key.public()).unwrap().created_ms, 5);
+        assert_eq!(later.verify(key.public_key()).unwrap().created_ms, 5);
         later.manifest["added"] = json!(2);
-        assert!(later.verify(key.public()).is_err());
+        assert!(later.verify(key.public_key()).is_err());
 
         let mut current = stored(json!({"site": "east", "created_ms": 5, "trails": {}}));
         current.manifest.sort_all_objects();
-        assert!(current.verify(key.public()).is_ok());
+        assert!(current.verify(key.public_key()).is_ok());
         current.manifest["added"] = json!(1);
-        assert!(current.verify(key.public()).is_err());
+        assert!(current.verify(key.public_key()).is_err());
     }
 }

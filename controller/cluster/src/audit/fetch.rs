@@ -9,77 +9,82 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use izar_common::blob;
-use izar_common::id::{NodeId, Role};
-use izar_common::manifest::File;
-use izar_common::quic::{Endpoint, Profile};
+use izar_common::id::{NodeId, NodeRole};
+use izar_common::manifest::ManifestFile;
+use izar_common::quic::{ConnectionProfile, QuicEndpoint};
 use izar_consensus::raft::Raft;
-use izar_consensus::store::{Reader, Sealed};
+use izar_consensus::store::{SealedAuditSegment, StoreReader};
 
-/// Pauses before the others are asked again for segments that none of them had: the shortest and
-/// the longest; they double.
-const AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(64));
+/// The shortest and the longest backoff before the others are asked again for segments that none of them had. It
+/// doubles with each attempt.
+const SEGMENT_FETCH_BACKOFF_RANGE: (Duration, Duration) =
+    (Duration::from_secs(1), Duration::from_secs(64));
 
 /// Fetches missing segments after the start, and whenever one is lost. Cancellation-safe.
-pub async fn run(raft: Raft, endpoint: Arc<Endpoint>) {
-    let disk = raft.on_disk();
+pub async fn run(raft: Raft, endpoint: Arc<QuicEndpoint>) {
+    let disk = raft.disk_reader();
     loop {
-        let mut losses = disk.sealed().losses();
-        complete(&disk, &endpoint, &raft).await;
+        let mut losses = disk.sealed_store().subscribe_losses();
+        fetch_missing_segments(&disk, &endpoint, &raft).await;
         let _ = losses.recv().await;
     }
 }
 
 /// Fetches segments until none is missing. A member that has all of them seals later ones itself.
-async fn complete(disk: &Reader, endpoint: &Endpoint, raft: &Raft) {
-    let (mut pause, mut reported) = (AGAIN.0, false);
+async fn fetch_missing_segments(disk: &StoreReader, endpoint: &QuicEndpoint, raft: &Raft) {
+    let (mut backoff, mut has_warned) = (SEGMENT_FETCH_BACKOFF_RANGE.0, false);
     loop {
-        let missing = match disk.missing() {
+        let missing = match disk.missing_segments() {
             Ok(missing) if missing.is_empty() => return,
             Ok(missing) => missing,
             Err(error) => {
                 return log::error!(error = format!("{error:#}"); "cannot list the audit segments");
             }
         };
-        let mut absent = 0;
+        let mut unavailable = 0;
         for sealed in &missing {
-            if !fetched(disk, endpoint, &raft.others(), sealed).await {
-                absent += 1;
+            if !try_fetch_segment(disk, endpoint, &raft.peer_addresses(), sealed).await {
+                unavailable += 1;
             }
         }
-        let came = missing.len() - absent;
-        if came > 0 {
-            log::info!(segments = came; "fetched audit segments from other controllers");
+        let fetched = missing.len() - unavailable;
+        if fetched > 0 {
+            log::info!(segments = fetched; "fetched audit segments from other controllers");
         }
         // At first, the other controllers may still be starting.
-        if absent > 0 && pause == AGAIN.1 && !reported {
-            reported = true;
-            log::warn!(segments = absent; "audit segments are missing here, and no other controller has them");
+        if unavailable > 0 && backoff == SEGMENT_FETCH_BACKOFF_RANGE.1 && !has_warned {
+            has_warned = true;
+            log::warn!(segments = unavailable; "audit segments are missing here, and no other controller has them");
         }
-        tokio::time::sleep(pause).await;
-        pause = (2 * pause).min(AGAIN.1);
+        tokio::time::sleep(backoff).await;
+        backoff = (2 * backoff).min(SEGMENT_FETCH_BACKOFF_RANGE.1);
     }
 }
 
-async fn fetched(
-    disk: &Reader,
-    endpoint: &Endpoint,
+async fn try_fetch_segment(
+    disk: &StoreReader,
+    endpoint: &QuicEndpoint,
     peers: &[(NodeId, SocketAddr)],
-    sealed: &Sealed,
+    sealed: &SealedAuditSegment,
 ) -> bool {
-    let file = File {
+    let file = ManifestFile {
         name: format!("audit segment {}", sealed.number),
         hash: sealed.hash,
         bytes: sealed.bytes,
     };
     for (node, address) in peers {
-        let connecting =
-            endpoint.connect(*address, Role::Controller, Some(node), Profile::Requests);
+        let connecting = endpoint.connect(
+            *address,
+            NodeRole::Controller,
+            Some(node),
+            ConnectionProfile::Requests,
+        );
         let Ok(connection) = connecting.await else {
             continue;
         };
-        let came = blob::fetch(&connection, &file, disk.sealed(), |_| ()).await;
+        let result = blob::fetch(&connection, &file, disk.sealed_store(), |_| ()).await;
         connection.close("done");
-        match came {
+        match result {
             Ok(()) => return true,
             Err(error) => {
                 log::debug!(node:%, segment = sealed.number, error:%; "could not fetch an audit segment")

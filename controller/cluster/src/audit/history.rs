@@ -1,4 +1,4 @@
-//! Keeps this controller's history of traffic (`izar-history`) up with the trail.
+//! Keeps this controller's traffic history (`izar-history`) up to date with the audit trail.
 
 use std::path::PathBuf;
 use std::sync::PoisonError;
@@ -6,31 +6,31 @@ use std::time::{Duration, Instant};
 
 use izar_common::clock::wall_ms;
 use izar_common::tasks::spawn_blocking;
-use izar_consensus::store::{Reader, Segment};
-use izar_history::History;
+use izar_consensus::store::{AuditSegment, StoreReader};
+use izar_history::TrafficHistory;
 
-use super::Audit;
+use super::AuditTrail;
 
 /// How often new records are read. A query reads the rest.
-const EVERY: Duration = Duration::from_secs(10);
+const HISTORY_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the trail is read at a time. After that, a query is answered with what has been counted.
-const READ_LIMIT: Duration = Duration::from_secs(2);
+const MAX_HISTORY_READ_TIME: Duration = Duration::from_secs(2);
 /// How often the history may be saved or started again, and how much of the trail makes saving worthwhile.
-const UPKEEP_EVERY: Duration = Duration::from_secs(300);
-const SAVE_AFTER_BYTES: usize = 32 << 20;
+const HISTORY_MAINTENANCE_INTERVAL: Duration = Duration::from_secs(300);
+const HISTORY_SAVE_THRESHOLD_BYTES: usize = 32 << 20;
 
-impl Audit {
+impl AuditTrail {
     /// Runs for ever. Cancellation-safe.
     pub async fn follow_history(self) {
-        let mut upkeep_at = Instant::now();
+        let mut next_maintenance = Instant::now();
         loop {
             let started = Instant::now();
-            let is_due = started >= upkeep_at;
+            let is_due = started >= next_maintenance;
             let audit = self.clone();
             let read = move || {
-                audit.with_history(&audit.0.raft.on_disk(), |history, trail| {
+                audit.with_history(&audit.0.raft.disk_reader(), |history, trail| {
                     if is_due {
-                        audit.keep_up(history, trail);
+                        audit.maintain_history(history, trail);
                     }
                 })
             };
@@ -39,10 +39,10 @@ impl Audit {
                 log::debug!(error = format!("{error:#}"); "cannot read the history of traffic");
             }
             if is_due {
-                upkeep_at = started + UPKEEP_EVERY;
+                next_maintenance = started + HISTORY_MAINTENANCE_INTERVAL;
             }
-            if started.elapsed() < READ_LIMIT {
-                tokio::time::sleep(EVERY).await;
+            if started.elapsed() < MAX_HISTORY_READ_TIME {
+                tokio::time::sleep(HISTORY_UPDATE_INTERVAL).await;
             }
         }
     }
@@ -50,36 +50,36 @@ impl Audit {
     /// Reads the new records, and passes the history and the trail to `visit`. Blocks on the disk.
     pub fn with_history<T>(
         &self,
-        disk: &Reader,
-        visit: impl FnOnce(&mut History, &[Segment]) -> T,
+        disk: &StoreReader,
+        visit: impl FnOnce(&mut TrafficHistory, &[AuditSegment]) -> T,
     ) -> anyhow::Result<T> {
         let started = Instant::now();
-        let mut held = self
+        let mut guard = self
             .0
             .history
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        let trail = disk.trail()?;
+        let trail = disk.audit_trail()?;
         let segments = &trail.segments;
         // It is taken out, so that a panic leaves no half-counted history behind.
-        let mut history = held.take().unwrap_or_else(|| self.load_history(segments));
-        while history.advance(segments, wall_ms()) && started.elapsed() < READ_LIMIT {}
-        let answer = visit(&mut history, segments);
-        *held = Some(history);
-        Ok(answer)
+        let mut history = guard.take().unwrap_or_else(|| self.load_history(segments));
+        while history.advance(segments, wall_ms()) && started.elapsed() < MAX_HISTORY_READ_TIME {}
+        let result = visit(&mut history, segments);
+        *guard = Some(history);
+        Ok(result)
     }
 
-    fn load_history(&self, trail: &[Segment]) -> History {
+    fn load_history(&self, trail: &[AuditSegment]) -> TrafficHistory {
         let site = self.0.raft.state().read(|state| state.site().clone());
-        History::load(site.clone(), &self.history_file(), trail).unwrap_or_else(|error| {
+        TrafficHistory::load(site.clone(), &self.history_file(), trail).unwrap_or_else(|error| {
             log::debug!(reason = format!("{error:#}"); "counting the history of traffic from the audit trail");
-            History::new(site)
+            TrafficHistory::new(site)
         })
     }
 
-    fn keep_up(&self, history: &mut History, trail: &[Segment]) {
-        history.review(trail, wall_ms());
-        if history.unsaved_bytes() >= SAVE_AFTER_BYTES
+    fn maintain_history(&self, history: &mut TrafficHistory, trail: &[AuditSegment]) {
+        history.reset_if_stale(trail, wall_ms());
+        if history.unsaved_bytes() >= HISTORY_SAVE_THRESHOLD_BYTES
             && !self.is_full()
             && let Err(error) = history.save(&self.history_file(), wall_ms())
         {

@@ -1,8 +1,8 @@
-//! An index for each sealed segment, which says where in it a search can find anything.
+//! A sparse index for each sealed audit segment. It lets a search skip the blocks that cannot match.
 //!
-//! A segment is cut into at most 128 stretches. The index has the times and request ids that each one
-//! spans, and for each combination of site, event, project, key and status the stretches that contain it.
-//! Indexes are local files that are made again if they are missing. Everything here blocks on the disk.
+//! A segment is cut into at most 128 blocks. The index has the times and request ids that each block spans, and for
+//! each combination of site, event, project, key and status a bitmap of the blocks that contain it. Indexes are local
+//! files that are rebuilt if they are missing. Everything here blocks on the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -12,35 +12,35 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use izar_common::id::TurnId;
-use izar_common::wire::{self, Wire};
-use izar_consensus::store::{Reader, Sealed, Segment};
+use izar_common::wire::{self, WireMessage};
+use izar_consensus::store::{AuditSegment, SealedAuditSegment, StoreReader};
 use izar_state::audit;
 use serde::{Deserialize, Serialize};
 
-use super::brief::Brief;
-use super::search::Query;
+use super::search::AuditSearchQuery;
+use super::search_fields::AuditSearchFields;
 
-const STRETCHES: usize = u128::BITS as usize;
-/// How many indexes one call of `complete` makes, so that it never delays a shutdown for long.
-const AT_ONCE: usize = 16;
+const MAX_INDEX_BLOCKS: usize = u128::BITS as usize;
+/// How many indexes one call of `build_missing` builds, so that it never delays a shutdown for long.
+const MAX_INDEX_BUILDS_PER_PASS: usize = 16;
 
 /// The folder of indexes.
 #[derive(Debug, Clone)]
-pub struct Indexes(PathBuf);
+pub struct AuditIndexStore(PathBuf);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Index {
-    stretches: Vec<Stretch>,
-    /// A bit for each stretch.
-    kinds: Vec<(Kind, u128)>,
+struct AuditSegmentIndex {
+    stretches: Vec<AuditIndexBlock>,
+    /// For each key, a bitmap with a bit for each block.
+    kinds: Vec<(AuditIndexKey, u128)>,
 }
-impl Wire for Index {
-    const TYPE: u16 = 76;
-    const LIMIT: usize = 16 << 20;
+impl WireMessage for AuditSegmentIndex {
+    const MESSAGE_TYPE: u16 = 76;
+    const MAX_PAYLOAD_BYTES: usize = 16 << 20;
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Stretch {
+struct AuditIndexBlock {
     bytes: Range<usize>,
     /// The least and the greatest value.
     ms: (u64, u64),
@@ -48,54 +48,60 @@ struct Stretch {
 }
 
 /// Checksums of site, event, project and key, and the status. A collision only makes a search read more.
-type Kind = ([u32; 4], Option<u16>);
+type AuditIndexKey = ([u32; 4], Option<u16>);
 
-impl Indexes {
+impl AuditIndexStore {
     pub fn new(data_dir: &Path) -> Self {
         Self(data_dir.join("audit-index"))
     }
 
-    /// Makes some missing indexes, and removes those of expired segments. Returns how many it made.
-    pub fn complete(&self, disk: &Reader) -> anyhow::Result<usize> {
+    /// Builds some missing indexes, and removes those of expired segments. Returns how many it built.
+    pub fn build_missing(&self, disk: &StoreReader) -> anyhow::Result<usize> {
         let listing = fs::read_dir(&self.0).into_iter().flatten().flatten();
         let mut unused: BTreeSet<_> = listing.map(|entry| entry.file_name()).collect();
-        let mut made = 0;
-        for segment in disk.trail()?.segments.iter().rev() {
-            if let Segment::Sealed { sealed, path } = segment
+        let mut built = 0;
+        for segment in disk.audit_trail()?.segments.iter().rev() {
+            if let AuditSegment::Sealed { sealed, path } = segment
                 && !unused.remove(&OsString::from(sealed.hash.to_string()))
-                && made < AT_ONCE
+                && built < MAX_INDEX_BUILDS_PER_PASS
                 && path.exists()
             {
-                made += usize::from(self.make(segment, sealed).is_ok());
+                built += usize::from(self.build_and_save(segment, sealed).is_ok());
             }
         }
         for name in unused {
             fs::remove_file(self.0.join(name))?;
         }
-        Ok(made)
+        Ok(built)
     }
 
     /// The byte ranges of a segment that may hold matches, in order.
-    pub(super) fn ranges(
+    pub(super) fn candidate_ranges(
         &self,
-        segment: &Segment,
-        query: &Query,
+        segment: &AuditSegment,
+        query: &AuditSearchQuery,
     ) -> anyhow::Result<Vec<Range<usize>>> {
         let sealed = match segment {
-            Segment::Sealed { sealed, .. } => sealed,
-            Segment::Open { bytes, .. } => return Ok(std::iter::once(0..*bytes as usize).collect()),
+            AuditSegment::Sealed { sealed, .. } => sealed,
+            AuditSegment::Open { bytes, .. } => {
+                return Ok(std::iter::once(0..*bytes as usize).collect());
+            }
         };
         // A file that was cut off by a crash fails its checksum.
         let stored = fs::read(self.0.join(sealed.hash.to_string())).ok();
-        let index = match stored.and_then(|bytes| wire::decode::<Index>(&bytes).ok()) {
+        let index = match stored.and_then(|bytes| wire::decode::<AuditSegmentIndex>(&bytes).ok()) {
             Some((index, _)) => index,
-            None => self.make(segment, sealed)?,
+            None => self.build_and_save(segment, sealed)?,
         };
-        Ok(index.ranges(query))
+        Ok(index.candidate_ranges(query))
     }
 
-    fn make(&self, segment: &Segment, sealed: &Sealed) -> anyhow::Result<Index> {
-        let index = Index::of(&segment.read()?)
+    fn build_and_save(
+        &self,
+        segment: &AuditSegment,
+        sealed: &SealedAuditSegment,
+    ) -> anyhow::Result<AuditSegmentIndex> {
+        let index = AuditSegmentIndex::build(&segment.read()?)
             .with_context(|| format!("read audit segment {}", sealed.number))?;
         // Searches must work on a full disk, too.
         let _ = fs::create_dir_all(&self.0)
@@ -104,78 +110,82 @@ impl Indexes {
     }
 }
 
-impl Index {
-    fn of(segment: &[u8]) -> Result<Self, audit::Error> {
-        let least_bytes = segment.len().div_ceil(STRETCHES);
-        let (mut stretches, mut kinds) = (Vec::<Stretch>::new(), BTreeMap::<Kind, u128>::new());
-        for frame in audit::records(segment) {
+impl AuditSegmentIndex {
+    fn build(segment: &[u8]) -> Result<Self, audit::Error> {
+        let min_block_bytes = segment.len().div_ceil(MAX_INDEX_BLOCKS);
+        let (mut blocks, mut bitmaps) = (
+            Vec::<AuditIndexBlock>::new(),
+            BTreeMap::<AuditIndexKey, u128>::new(),
+        );
+        for frame in audit::flattened_frames(segment) {
             let frame = frame?;
-            let brief = Brief::of(&frame)?;
-            if stretches
+            let fields = AuditSearchFields::parse(&frame)?;
+            if blocks
                 .last()
-                .is_none_or(|last| last.bytes.len() >= least_bytes)
+                .is_none_or(|last| last.bytes.len() >= min_block_bytes)
             {
-                stretches.push(Stretch {
-                    bytes: frame.at..frame.at,
+                blocks.push(AuditIndexBlock {
+                    bytes: frame.offset..frame.offset,
                     ms: (u64::MAX, 0),
                     requests: (u128::MAX, 0),
                 });
             }
             let names = [
-                Some(brief.site),
-                Some(brief.event),
-                brief.project.as_deref(),
-                brief.key,
+                Some(fields.site),
+                Some(fields.event),
+                fields.project.as_deref(),
+                fields.key,
             ];
-            let kind = (
+            let key = (
                 names.map(|name| checksum(name.unwrap_or_default())),
-                brief.status,
+                fields.status,
             );
-            *kinds.entry(kind).or_default() |= 1 << (stretches.len() - 1);
+            *bitmaps.entry(key).or_default() |= 1 << (blocks.len() - 1);
 
-            let stretch = stretches.last_mut().expect("one was just added");
-            stretch.bytes.end = frame.end();
-            widen(&mut stretch.ms, brief.ms);
-            if let Some(request) = brief.request {
-                widen(&mut stretch.requests, request.0);
+            let block = blocks.last_mut().expect("one was just added");
+            block.bytes.end = frame.end();
+            widen(&mut block.ms, fields.ms);
+            if let Some(request) = fields.request {
+                widen(&mut block.requests, request.0);
             }
         }
-        let kinds = kinds.into_iter().collect();
-        Ok(Self { stretches, kinds })
+        let bitmaps = bitmaps.into_iter().collect();
+        Ok(Self {
+            stretches: blocks,
+            kinds: bitmaps,
+        })
     }
 
-    fn ranges(&self, query: &Query) -> Vec<Range<usize>> {
+    fn candidate_ranges(&self, query: &AuditSearchQuery) -> Vec<Range<usize>> {
         let mut wanted = [&query.site, &query.event, &query.project, &query.key]
             .map(|name| name.as_deref().map(checksum));
-        let (act, nobody) = (checksum("administered"), checksum(""));
+        let (act, empty_name) = (checksum("administered"), checksum(""));
         if query.actor.is_some() {
             wanted[1] = Some(act);
         }
         let word_list = checksum("filter_set");
-        let is_wanted = |(names, status): &Kind| {
+        let is_wanted = |(names, status): &AuditIndexKey| {
             // Indexes that older versions made lack the projects and keys of these events.
             let may_lack = names[1] == act || names[1] == word_list;
             let mut pairs = wanted.iter().zip(*names);
             pairs.all(|(wanted, name)| {
-                wanted.is_none_or(|wanted| wanted == name) || (may_lack && name == nobody)
-            }) && query.has_status(*status)
+                wanted.is_none_or(|wanted| wanted == name) || (may_lack && name == empty_name)
+            }) && query.matches_status(*status)
         };
-        let kinds = self.kinds.iter().filter(|(kind, _)| is_wanted(kind));
-        let bits = kinds.fold(0, |all, (_, bits)| all | bits);
+        let matching = self.kinds.iter().filter(|(key, _)| is_wanted(key));
+        let bits = matching.fold(0, |all, (_, bits)| all | bits);
 
-        let may_match = |(at, stretch): &(usize, &Stretch)| {
-            let (least, greatest) = stretch.requests;
+        let may_match = |(at, block): &(usize, &AuditIndexBlock)| {
+            let (least, greatest) = block.requests;
             bits >> at & 1 == 1
-                && query.has_arrivals(TurnId(least), TurnId(greatest))
-                && query.overlaps(stretch.ms.0, stretch.ms.1)
+                && query.overlaps_arrivals(TurnId(least), TurnId(greatest))
+                && query.overlaps_period(block.ms.0, block.ms.1)
                 && query
                     .request
                     .is_none_or(|id| (least..=greatest).contains(&id.0))
         };
-        let stretches = self.stretches.iter().enumerate().filter(may_match);
-        stretches
-            .map(|(_, stretch)| stretch.bytes.clone())
-            .collect()
+        let blocks = self.stretches.iter().enumerate().filter(may_match);
+        blocks.map(|(_, block)| block.bytes.clone()).collect()
     }
 }
 

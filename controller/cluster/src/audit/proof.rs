@@ -1,25 +1,29 @@
-//! Proves that one record is in a site's trail, without showing any other.
+//! Builds a Merkle inclusion proof, which shows that one record is in a site's trail without revealing any other.
 
 use std::ops::ControlFlow;
 
 use anyhow::{Context, ensure};
-use izar_admin_types::audit::Entry;
-use izar_admin_types::audit::proof::Proof;
-use izar_consensus::store::Reader;
-use izar_state::audit::{Event, Heading};
+use izar_admin_types::audit::AuditSearchEntry;
+use izar_admin_types::audit::proof::InclusionProof;
+use izar_consensus::store::StoreReader;
+use izar_state::audit::{AuditEvent, AuditRecordPrefix};
 use izar_state::base::merkle;
 
-use super::index::Indexes;
-use super::search::{self, Query, Start};
+use super::index::AuditIndexStore;
+use super::search::{self, AuditScanStart, AuditSearchQuery};
 
 /// Proves a record with the first checkpoint that signs it. Blocks on the disk.
-pub fn prove(disk: &Reader, indexes: &Indexes, entry: &Entry) -> anyhow::Result<Proof> {
-    let of_site = |event: Option<&str>| Query {
+pub fn prove(
+    disk: &StoreReader,
+    indexes: &AuditIndexStore,
+    entry: &AuditSearchEntry,
+) -> anyhow::Result<InclusionProof> {
+    let of_site = |event: Option<&str>| AuditSearchQuery {
         site: Some(entry.site.clone()),
         event: event.map(str::to_owned),
-        ..Query::default()
+        ..AuditSearchQuery::default()
     };
-    let (mut found, after) = (None, Start::After(entry.position));
+    let (mut found, after) = (None, AuditScanStart::After(entry.position));
     search::scan(
         disk,
         indexes,
@@ -27,7 +31,7 @@ pub fn prove(disk: &Reader, indexes: &Indexes, entry: &Entry) -> anyhow::Result<
         after,
         |position, frame| {
             Ok(match frame.record()?.what {
-                Event::Checkpoint(checkpoint) if checkpoint.last >= entry.seq => {
+                AuditEvent::Checkpoint(checkpoint) if checkpoint.last >= entry.seq => {
                     found = Some((position, checkpoint));
                     ControlFlow::Break(())
                 }
@@ -42,32 +46,36 @@ pub fn prove(disk: &Reader, indexes: &Indexes, entry: &Entry) -> anyhow::Result<
         )
     })?;
 
-    let (mut leaves, mut wanted) = (Vec::new(), checkpoint.last);
+    let (mut leaves, mut next_seq) = (Vec::new(), checkpoint.last);
     search::scan(
         disk,
         indexes,
         &of_site(None),
-        Start::Before(position),
+        AuditScanStart::Before(position),
         |_, frame| {
-            if wanted == checkpoint.before.size {
+            if next_seq == checkpoint.before.size {
                 return Ok(ControlFlow::Break(()));
             }
-            if Heading::of(frame.payload()).is_some_and(|heading| heading.seq == wanted) {
-                leaves.push(merkle::leaf(frame.payload()));
-                wanted -= 1;
+            if AuditRecordPrefix::parse(frame.payload())
+                .is_some_and(|prefix| prefix.seq == next_seq)
+            {
+                leaves.push(merkle::leaf_hash(frame.payload()));
+                next_seq -= 1;
             }
             Ok(ControlFlow::Continue(()))
         },
     )?;
     ensure!(
-        wanted == checkpoint.before.size && wanted < entry.seq && checkpoint.before.is_whole(),
+        next_seq == checkpoint.before.size
+            && next_seq < entry.seq
+            && checkpoint.before.is_well_formed(),
         "other records that the checkpoint of record {} signs have expired or are missing",
         entry.seq
     );
     leaves.reverse();
-    Ok(Proof {
+    Ok(InclusionProof {
         record: entry.record.get().to_owned(),
-        path: checkpoint.before.path(&leaves, entry.seq - 1),
+        path: checkpoint.before.inclusion_proof(&leaves, entry.seq - 1),
         checkpoint,
     })
 }

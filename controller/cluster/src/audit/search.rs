@@ -5,26 +5,26 @@ use std::ops::{ControlFlow, Range};
 use std::str::FromStr;
 
 use anyhow::Context;
-use izar_admin_types::audit::{Entry, Page, differences};
+use izar_admin_types::audit::{AuditSearchEntry, AuditSearchPage, differences};
 use izar_common::id::TurnId;
-use izar_consensus::store::{Reader, Segment};
-use izar_state::audit::{self, Event, Frame, Position, Record};
-use izar_state::erasures::{ErasureTarget, Extent};
-use izar_state::filter::Hit;
-use izar_state::turns::Outcome;
-use izar_state::turns::facts::RequestFacts;
+use izar_consensus::store::{AuditSegment, StoreReader};
+use izar_state::audit::{self, AuditEvent, AuditFrame, AuditRecord, AuditTrailPosition};
+use izar_state::erasures::{ErasureTarget, WipeScope};
+use izar_state::filter::CategoryHit;
+use izar_state::turns::TurnOutcome;
+use izar_state::turns::facts::RequestRoutingFacts;
 use serde_json::Value;
 
-use super::brief::Brief;
-use super::index::Indexes;
-use super::users::Sought;
+use super::index::AuditIndexStore;
+use super::search_fields::AuditSearchFields;
+use super::users::EndUserMatcher;
 
 /// A page ends after this many bytes of records, however few they are.
-const PAGE_BYTES: usize = 8 << 20;
+const MAX_SEARCH_PAGE_BYTES: usize = 8 << 20;
 
 /// What a record must match. Fields that are not set match everything.
 #[derive(Debug, Clone, Default)]
-pub struct Query {
+pub struct AuditSearchQuery {
     /// In Unix milliseconds; `until_ms` is excluded.
     pub since_ms: Option<u64>,
     pub until_ms: Option<u64>,
@@ -34,12 +34,12 @@ pub struct Query {
     pub key: Option<String>,
     /// Only the acts of this administrator: `unix:alice (1000)`, `unix:alice` or `alice`.
     pub actor: Option<String>,
-    pub status: Option<Status>,
+    pub status: Option<HttpStatusRange>,
     pub request: Option<TurnId>,
     /// Only the records of requests that arrived in this time.
     pub arrived_ms: Option<Range<u64>>,
     /// These four match `turn_opened` and `called` records. With `event`, the first also finds a user's erasures.
-    pub user: Option<Sought>,
+    pub user: Option<EndUserMatcher>,
     pub route: Option<String>,
     pub provider: Option<String>,
     pub guard: Option<String>,
@@ -47,30 +47,30 @@ pub struct Query {
 
 /// An HTTP status such as `429`, or a class such as `4xx`.
 #[derive(Debug, Clone, Copy)]
-pub struct Status(u16, u16);
+pub struct HttpStatusRange(u16, u16);
 
 /// Where a search begins, and its direction.
 #[derive(Debug, Clone, Copy)]
-pub enum Start {
+pub enum AuditScanStart {
     /// Newest first, among the records that end before this position.
-    Before(Position),
+    Before(AuditTrailPosition),
     /// Oldest first, among those that end after it.
-    After(Position),
+    After(AuditTrailPosition),
 }
 
 /// Returns up to `limit` matches.
-pub fn page(
-    disk: &Reader,
-    indexes: &Indexes,
-    query: &Query,
-    start: Start,
+pub fn find_page(
+    disk: &StoreReader,
+    indexes: &AuditIndexStore,
+    query: &AuditSearchQuery,
+    start: AuditScanStart,
     limit: usize,
-) -> anyhow::Result<Page> {
-    let (mut page, mut bytes) = (Page::default(), 0);
+) -> anyhow::Result<AuditSearchPage> {
+    let (mut page, mut bytes) = (AuditSearchPage::default(), 0);
     page.end = scan(disk, indexes, query, start, |position, frame| {
-        page.records.push(entry(position, frame)?);
+        page.records.push(to_search_entry(position, frame)?);
         bytes += frame.bytes.len();
-        page.is_full = page.records.len() >= limit || bytes >= PAGE_BYTES;
+        page.is_full = page.records.len() >= limit || bytes >= MAX_SEARCH_PAGE_BYTES;
         Ok(match page.is_full {
             true => ControlFlow::Break(()),
             false => ControlFlow::Continue(()),
@@ -79,63 +79,63 @@ pub fn page(
     Ok(page)
 }
 
-/// Shows matches to `visit` until it has enough. Returns the end of the trail.
+/// Passes matching records to `visit` until it breaks. Returns the end of the trail.
 pub(super) fn scan(
-    disk: &Reader,
-    indexes: &Indexes,
-    query: &Query,
-    start: Start,
-    mut visit: impl FnMut(Position, &Frame<'_>) -> anyhow::Result<ControlFlow<()>>,
-) -> anyhow::Result<Position> {
-    candidates(disk, indexes, query, start, |position, frame| {
+    disk: &StoreReader,
+    indexes: &AuditIndexStore,
+    query: &AuditSearchQuery,
+    start: AuditScanStart,
+    mut visit: impl FnMut(AuditTrailPosition, &AuditFrame<'_>) -> anyhow::Result<ControlFlow<()>>,
+) -> anyhow::Result<AuditTrailPosition> {
+    scan_candidates(disk, indexes, query, start, |position, frame| {
         let damaged = || {
             format!(
                 "read audit segment {} before byte {}",
                 position.segment, position.offset
             )
         };
-        match query.selects(frame).with_context(damaged)? {
+        match query.matches_frame(frame).with_context(damaged)? {
             true => visit(position, frame),
             false => Ok(ControlFlow::Continue(())),
         }
     })
 }
 
-/// Like [`scan`], but shows every record that the indexes cannot rule out.
-pub(super) fn candidates(
-    disk: &Reader,
-    indexes: &Indexes,
-    query: &Query,
-    start: Start,
-    mut visit: impl FnMut(Position, &Frame<'_>) -> anyhow::Result<ControlFlow<()>>,
-) -> anyhow::Result<Position> {
-    let trail = disk.trail()?;
-    for segment in start.order(trail.segments.iter().collect()) {
+/// Like [`scan`], but visits every record that the indexes cannot rule out.
+pub(super) fn scan_candidates(
+    disk: &StoreReader,
+    indexes: &AuditIndexStore,
+    query: &AuditSearchQuery,
+    start: AuditScanStart,
+    mut visit: impl FnMut(AuditTrailPosition, &AuditFrame<'_>) -> anyhow::Result<ControlFlow<()>>,
+) -> anyhow::Result<AuditTrailPosition> {
+    let trail = disk.audit_trail()?;
+    for segment in start.in_scan_order(trail.segments.iter().collect()) {
         let number = segment.number();
-        let at = |offset: usize| Position::new(number, offset);
-        if !start.reaches(at(0), at(usize::MAX)) {
+        let at = |offset: usize| AuditTrailPosition::new(number, offset);
+        if !start.covers(at(0), at(usize::MAX)) {
             continue;
         }
-        if let (Segment::Sealed { sealed, .. }, Some(arrived)) = (segment, &query.arrived_ms)
+        if let (AuditSegment::Sealed { sealed, .. }, Some(arrived)) = (segment, &query.arrived_ms)
             && sealed.last_ms < arrived.start
         {
             continue;
         }
-        for mut range in start.order(indexes.ranges(segment, query)?) {
-            if !start.reaches(at(range.start), at(range.end)) {
+        for mut range in start.in_scan_order(indexes.candidate_ranges(segment, query)?) {
+            if !start.covers(at(range.start), at(range.end)) {
                 continue;
             }
-            if let Start::After(after) = start
+            if let AuditScanStart::After(after) = start
                 && after > at(range.start)
             {
                 range.start = after.offset as usize;
             }
             let bytes = segment.read_range(range.clone())?;
             let damaged = || format!("read audit segment {number} from byte {}", range.start);
-            let frames: Result<_, _> = audit::records(&bytes).collect();
-            for frame in start.order(frames.with_context(damaged)?) {
+            let frames: Result<_, _> = audit::flattened_frames(&bytes).collect();
+            for frame in start.in_scan_order(frames.with_context(damaged)?) {
                 let position = at(range.start + frame.end());
-                if start.reaches(position, position) && visit(position, &frame)?.is_break() {
+                if start.covers(position, position) && visit(position, &frame)?.is_break() {
                     return Ok(trail.end());
                 }
             }
@@ -144,17 +144,17 @@ pub(super) fn candidates(
     Ok(trail.end())
 }
 
-impl Start {
-    pub const NEWEST: Self = Self::Before(Position::END);
+impl AuditScanStart {
+    pub const FROM_NEWEST: Self = Self::Before(AuditTrailPosition::END);
 
-    fn reaches(self, first: Position, last: Position) -> bool {
+    fn covers(self, first: AuditTrailPosition, last: AuditTrailPosition) -> bool {
         match self {
             Self::Before(before) => first < before,
             Self::After(after) => last > after,
         }
     }
 
-    fn order<T>(self, mut items: Vec<T>) -> Vec<T> {
+    fn in_scan_order<T>(self, mut items: Vec<T>) -> Vec<T> {
         if let Self::Before(_) = self {
             items.reverse();
         }
@@ -162,50 +162,52 @@ impl Start {
     }
 }
 
-impl Query {
-    fn selects(&self, frame: &Frame<'_>) -> Result<bool, audit::Error> {
-        let brief = Brief::of(frame)?;
-        if !self.matches(&brief) {
+impl AuditSearchQuery {
+    fn matches_frame(&self, frame: &AuditFrame<'_>) -> Result<bool, audit::Error> {
+        let fields = AuditSearchFields::parse(frame)?;
+        if !self.matches_fields(&fields) {
             return Ok(false);
         }
         let names = [&self.route, &self.provider, &self.guard];
         if self.user.is_none() && names.iter().all(|name| name.is_none()) {
             return Ok(true);
         }
-        let is_candidate = self.event.is_some() || matches!(brief.event, "turn_opened" | "called");
+        let is_candidate = self.event.is_some() || matches!(fields.event, "turn_opened" | "called");
         Ok(is_candidate
-            && self.has_facts(
+            && self.matches_facts(
                 &frame.record()?.what,
-                brief.project.as_deref().unwrap_or_default(),
+                fields.project.as_deref().unwrap_or_default(),
             ))
     }
 
-    fn matches(&self, brief: &Brief<'_>) -> bool {
-        let is = |wanted: &Option<String>, name| wanted.is_none() || wanted.as_deref() == name;
-        is(&self.site, Some(brief.site))
-            && is(&self.event, Some(brief.event))
-            && is(&self.project, brief.project.as_deref())
-            && is(&self.key, brief.key)
-            && self.has_actor(brief.actor.as_deref())
-            && self.has_status(brief.status)
-            && self.overlaps(brief.ms, brief.ms)
-            && (self.request.is_none() || self.request == brief.request)
-            && brief
-                .request
-                .map_or(self.arrived_ms.is_none(), |id| self.has_arrivals(id, id))
+    fn matches_fields(&self, fields: &AuditSearchFields<'_>) -> bool {
+        let is =
+            |expected: &Option<String>, name| expected.is_none() || expected.as_deref() == name;
+        is(&self.site, Some(fields.site))
+            && is(&self.event, Some(fields.event))
+            && is(&self.project, fields.project.as_deref())
+            && is(&self.key, fields.key)
+            && self.matches_actor(fields.actor.as_deref())
+            && self.matches_status(fields.status)
+            && self.overlaps_period(fields.ms, fields.ms)
+            && (self.request.is_none() || self.request == fields.request)
+            && fields.request.map_or(self.arrived_ms.is_none(), |id| {
+                self.overlaps_arrivals(id, id)
+            })
     }
 
-    fn has_facts(&self, event: &Event, project: &str) -> bool {
-        let facts = facts(event);
-        let is =
-            |wanted: &Option<String>, name: &Option<String>| wanted.is_none() || wanted == name;
-        let is_user = |sought: &Sought| {
+    fn matches_facts(&self, event: &AuditEvent, project: &str) -> bool {
+        let facts = routing_facts(event);
+        let is = |expected: &Option<String>, name: &Option<String>| {
+            expected.is_none() || expected == name
+        };
+        let is_user = |matcher: &EndUserMatcher| {
             let tenant = match event {
-                Event::TurnOpened { opening } => Some(&opening.tenant),
-                _ => sought.tenant_of(project),
+                AuditEvent::TurnOpened { opening } => Some(&opening.tenant),
+                _ => matcher.tenant_of(project),
             };
             let named = tenant.zip(facts.user);
-            named.is_some_and(|(tenant, user)| sought.digests(tenant, project).contains(&user))
+            named.is_some_and(|(tenant, user)| matcher.digests(tenant, project).contains(&user))
         };
         is(&self.route, &facts.route)
             && is(&self.provider, &facts.provider)
@@ -213,32 +215,32 @@ impl Query {
             && self.user.as_ref().is_none_or(is_user)
     }
 
-    fn has_actor(&self, actor: Option<&str>) -> bool {
-        let (Some(wanted), Some(actor)) = (&self.actor, actor) else {
+    fn matches_actor(&self, actor: Option<&str>) -> bool {
+        let (Some(expected), Some(actor)) = (&self.actor, actor) else {
             return self.actor.is_none();
         };
         let short = actor.rsplit_once(" (").map_or(actor, |(name, _)| name);
         let bare = short.split_once(':').map_or(short, |(_, name)| name);
-        [actor, short, bare].contains(&wanted.as_str())
+        [actor, short, bare].contains(&expected.as_str())
     }
 
-    pub(super) fn has_status(&self, status: Option<u16>) -> bool {
+    pub(super) fn matches_status(&self, status: Option<u16>) -> bool {
         self.status
-            .is_none_or(|Status(low, high)| (Some(low)..=Some(high)).contains(&status))
+            .is_none_or(|HttpStatusRange(low, high)| (Some(low)..=Some(high)).contains(&status))
     }
 
-    pub(super) fn has_arrivals(&self, first: TurnId, last: TurnId) -> bool {
+    pub(super) fn overlaps_arrivals(&self, first: TurnId, last: TurnId) -> bool {
         let arrived = self.arrived_ms.as_ref();
-        arrived.is_none_or(|wanted| last.ms() >= wanted.start && first.ms() < wanted.end)
+        arrived.is_none_or(|expected| last.ms() >= expected.start && first.ms() < expected.end)
     }
 
-    pub(super) fn overlaps(&self, first_ms: u64, last_ms: u64) -> bool {
+    pub(super) fn overlaps_period(&self, first_ms: u64, last_ms: u64) -> bool {
         self.since_ms.is_none_or(|since| last_ms >= since)
             && self.until_ms.is_none_or(|until| first_ms < until)
     }
 }
 
-impl FromStr for Status {
+impl FromStr for HttpStatusRange {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -253,155 +255,175 @@ impl FromStr for Status {
 }
 
 /// Describes a stored record.
-pub(super) fn entry(position: Position, frame: &Frame<'_>) -> anyhow::Result<Entry> {
-    let (brief, Record { seq, what, .. }) = (Brief::of(frame)?, frame.record()?);
-    let address = match &what {
-        Event::TurnOpened { opening } => opening.details.address,
-        Event::Called { call, .. } => Some(call.address),
-        Event::Administered { act } => act.address,
+pub(super) fn to_search_entry(
+    position: AuditTrailPosition,
+    frame: &AuditFrame<'_>,
+) -> anyhow::Result<AuditSearchEntry> {
+    let (
+        fields,
+        AuditRecord {
+            seq, what: event, ..
+        },
+    ) = (AuditSearchFields::parse(frame)?, frame.record()?);
+    let address = match &event {
+        AuditEvent::TurnOpened { opening } => opening.details.address,
+        AuditEvent::Called { call, .. } => Some(call.address),
+        AuditEvent::Administered { act } => act.address,
         _ => None,
     };
-    let RequestFacts {
+    let RequestRoutingFacts {
         user,
         route,
         provider,
         sent_to,
         guard,
-    } = facts(&what);
-    let named = brief.project.map(String::from);
-    let (project, changed_project) = match what {
-        Event::Administered { .. } | Event::FilterSet { .. } => (None, named),
-        _ => (named, None),
+    } = routing_facts(&event);
+    let named_project = fields.project.map(String::from);
+    let (project, changed_project) = match event {
+        AuditEvent::Administered { .. } | AuditEvent::FilterSet { .. } => (None, named_project),
+        _ => (named_project, None),
     };
-    Ok(Entry {
+    Ok(AuditSearchEntry {
         position,
-        at_ms: brief.ms,
-        site: brief.site.to_owned(),
+        at_ms: fields.ms,
+        site: fields.site.to_owned(),
         seq,
-        event: brief.event.to_owned(),
-        request: brief.request,
+        event: fields.event.to_owned(),
+        request: fields.request,
         project,
         changed_project,
-        key: brief.key.map(str::to_owned),
+        key: fields.key.map(str::to_owned),
         address,
-        status: brief.status,
+        status: fields.status,
         user: user.map(|digest| digest.to_string()),
         route,
         provider,
         sent_to,
         guard,
-        summary: format!("{:.200}", summary(&what)).replace(char::is_control, " "),
-        is_reservation: matches!(&what, Event::TurnOpened { opening } if opening.provider().is_some()),
-        differences: match &what {
-            Event::Administered { act } => differences::of(act),
+        summary: format!("{:.200}", summarize_event(&event)).replace(char::is_control, " "),
+        is_reservation: matches!(&event, AuditEvent::TurnOpened { opening } if opening.provider().is_some()),
+        differences: match &event {
+            AuditEvent::Administered { act } => differences::of_act(act),
             _ => Vec::new(),
         },
         record: serde_json::from_slice(frame.payload())?,
     })
 }
 
-fn facts(event: &Event) -> RequestFacts {
-    if let Event::Erased { turn, .. } = event
-        && let ErasureTarget::User(user) = ErasureTarget::of(*turn)
+fn routing_facts(event: &AuditEvent) -> RequestRoutingFacts {
+    if let AuditEvent::Erased { turn, .. } = event
+        && let ErasureTarget::User(user) = ErasureTarget::decode(*turn)
     {
-        return RequestFacts {
+        return RequestRoutingFacts {
             user: Some(user),
-            ..RequestFacts::default()
+            ..RequestRoutingFacts::default()
         };
     }
     match event {
-        Event::TurnOpened { opening } => opening.facts(),
-        Event::Called { facts, .. } => RequestFacts::clone(facts),
-        _ => RequestFacts::default(),
+        AuditEvent::TurnOpened { opening } => opening.facts(),
+        AuditEvent::Called { facts, .. } => RequestRoutingFacts::clone(facts),
+        _ => RequestRoutingFacts::default(),
     }
 }
 
-fn summary(event: &Event) -> String {
-    let found = |hits: &[Hit]| -> String {
-        let describe = |hit: &Hit| format!("; {} {}", hit.verdict.as_str(), hit.category);
+fn summarize_event(event: &AuditEvent) -> String {
+    let describe_hits = |hits: &[CategoryHit]| -> String {
+        let describe = |hit: &CategoryHit| format!("; {} {}", hit.verdict.as_str(), hit.category);
         hits.iter().map(describe).collect()
     };
     match event {
-        Event::TurnOpened { opening } => format!(
+        AuditEvent::TurnOpened { opening } => format!(
             "{} for {}, {} prompt tokens{}",
             opening.details.route,
             opening.deployment,
             opening.prompt_tokens,
-            found(&opening.details.hits)
+            describe_hits(&opening.details.hits)
         ),
-        Event::TurnClosed(end) | Event::TurnCorrected(end) => match &end.outcome {
-            Outcome::Finished { usage, course, .. } => format!(
+        AuditEvent::TurnClosed(end) | AuditEvent::TurnCorrected(end) => match &end.outcome {
+            TurnOutcome::Finished {
+                usage,
+                course: answer_details,
+                ..
+            } => format!(
                 "finished, {} tokens in {} ms{}",
                 usage.completion_tokens,
-                course.total_ms,
-                found(&course.hits)
+                answer_details.total_ms,
+                describe_hits(&answer_details.hits)
             ),
-            Outcome::Cancelled { .. } => "cancelled by the client".to_owned(),
-            Outcome::Failed { reason, .. } => format!("failed: {reason}"),
-            Outcome::Abandoned => "abandoned: its controller failed".to_owned(),
+            TurnOutcome::Cancelled { .. } => "cancelled by the client".to_owned(),
+            TurnOutcome::Failed { reason, .. } => format!("failed: {reason}"),
+            TurnOutcome::Abandoned => "abandoned: its controller failed".to_owned(),
         },
-        Event::Called { call, .. } => match &call.code {
+        AuditEvent::Called { call, .. } => match &call.code {
             Some(code) => format!("{}: {code}", call.request),
             None => call.request.clone(),
         },
-        Event::Administered { act } => {
+        AuditEvent::Administered { act } => {
             let refused = act.refused.as_ref().map_or("", |_| " (refused)");
             format!("{}: {}{refused}", act.call.actor, act.call.request)
         }
-        Event::Erased {
+        AuditEvent::Erased {
             project,
             turn,
             count,
         } => {
-            let target = match ErasureTarget::of(*turn) {
-                ErasureTarget::One(id) => format!("turn {id}"),
+            let target = match ErasureTarget::decode(*turn) {
+                ErasureTarget::TurnOrItem(id) => format!("turn {id}"),
                 ErasureTarget::User(user) => format!("end user {user}"),
                 ErasureTarget::EarlierConversations
-                | ErasureTarget::Wipe(Extent::Conversations) => "all conversations".to_owned(),
+                | ErasureTarget::Wipe(WipeScope::Conversations) => "all conversations".to_owned(),
                 ErasureTarget::EarlierItems => "all items".to_owned(),
-                ErasureTarget::Wipe(Extent::Project | Extent::Tenant) => "all data".to_owned(),
+                ErasureTarget::Wipe(WipeScope::Project | WipeScope::Tenant) => {
+                    "all data".to_owned()
+                }
             };
             format!("project {project}, {target}, count {count}")
         }
-        Event::RefusalsCounted(refusals) => {
-            let count: u64 = refusals.counts.iter().map(|one| one.count).sum();
+        AuditEvent::RefusalsCounted(refusals) => {
+            let count: u64 = refusals.counts.iter().map(|group| group.count).sum();
             format!("count {count}")
         }
-        Event::Checkpoint(signed) => {
+        AuditEvent::Checkpoint(signed) => {
             format!(
                 "signs records {} to {}",
                 signed.before.size + 1,
                 signed.last
             )
         }
-        Event::Text(text) if text.is_answer => "the answer, encrypted".to_owned(),
-        Event::Text(_) => "the request, encrypted".to_owned(),
+        AuditEvent::Text(text) if text.is_answer => "the answer, encrypted".to_owned(),
+        AuditEvent::Text(_) => "the request, encrypted".to_owned(),
         other => {
             let json = serde_json::json!(other);
             let fields = json.as_object().into_iter().flatten().skip(1);
-            in_words(fields)
+            format_fields(fields)
         }
     }
 }
 
-/// Lists the fields that are set, also those within others.
-fn in_words<'a>(fields: impl Iterator<Item = (&'a String, &'a Value)>) -> String {
-    fn words(value: &Value) -> String {
-        let within = match value {
+/// Lists the fields that are set, including nested ones.
+fn format_fields<'a>(fields: impl Iterator<Item = (&'a String, &'a Value)>) -> String {
+    fn format_value(value: &Value) -> String {
+        let nested = match value {
             Value::Null => return String::new(),
             Value::String(text) => return text.clone(),
             Value::Bool(_) | Value::Number(_) => return value.to_string(),
-            Value::Object(fields) => in_words(fields.iter()),
-            Value::Array(items) => items.iter().map(words).collect::<Vec<_>>().join(", "),
+            Value::Object(fields) => format_fields(fields.iter()),
+            Value::Array(items) => items
+                .iter()
+                .map(format_value)
+                .collect::<Vec<_>>()
+                .join(", "),
         };
-        match within.is_empty() {
-            true => within,
-            false => format!("({within})"),
+        match nested.is_empty() {
+            true => nested,
+            false => format!("({nested})"),
         }
     }
-    let set = fields
-        .map(|(name, value)| (name, words(value)))
+    let present = fields
+        .map(|(name, value)| (name, format_value(value)))
         .filter(|(_, words)| !words.is_empty());
-    let set: Vec<_> = set.map(|(name, words)| format!("{name} {words}")).collect();
-    set.join(", ")
+    let present: Vec<_> = present
+        .map(|(name, words)| format!("{name} {words}"))
+        .collect();
+    present.join(", ")
 }

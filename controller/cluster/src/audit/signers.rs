@@ -4,18 +4,18 @@
 
 use std::collections::BTreeMap;
 
-use izar_admin_types::audit::proof::Signer;
+use izar_admin_types::audit::proof::CheckpointSigner;
 use izar_common::id::{Hash, TenantId};
 use izar_common::seal::DataKey;
 use izar_common::seal::audit::AuditKey;
-use izar_state::sites::decisions::Carried;
+use izar_state::sites::decisions::RewrappedKeyId;
 
-use super::Audit;
-use crate::kms::carried_context;
+use super::AuditTrail;
+use crate::kms::rewrapped_key_aad;
 
-impl Audit {
-    /// The keys besides [`Audit::key`] that may have signed checkpoints.
-    pub fn other_signers(&self) -> Vec<Signer> {
+impl AuditTrail {
+    /// The keys besides [`AuditTrail::key`] that may have signed checkpoints.
+    pub fn other_signers(&self) -> Vec<CheckpointSigner> {
         let (site, keys) = self
             .0
             .raft
@@ -23,7 +23,7 @@ impl Audit {
             .read(|state| (state.site().clone(), state.master_keys().clone()));
         let signer = |(fingerprint, (public_key, _)): (String, (Hash, DataKey))| {
             let last = keys.retired.get(&fingerprint);
-            Signer {
+            CheckpointSigner {
                 public_key,
                 until: last.map(|last| (site.clone(), *last)).into_iter().collect(),
             }
@@ -38,18 +38,18 @@ impl Audit {
             .collect()
     }
 
-    /// The public key and the key of digests, by the fingerprint of their master key.
+    /// The public key and the digest key of every other master key, by its fingerprint.
     pub(super) fn other_keys(&self) -> BTreeMap<String, (Hash, DataKey)> {
-        let master = &self.0.master;
+        let master = &self.0.master_key;
         let mut keys = BTreeMap::new();
         let in_use = self.0.raft.state().read(|state| {
             for (id, sealed) in state.carried_keys() {
-                // That it opens also shows that the cluster has stored this public key.
-                if let Carried::Audit {
+                // Opening the sealed key also shows that the cluster has stored this public key.
+                if let RewrappedKeyId::Audit {
                     fingerprint,
                     public_key,
                 } = id
-                    && let Ok(opened) = master.open(&carried_context(id), sealed)
+                    && let Ok(opened) = master.open(&rewrapped_key_aad(id), sealed)
                     && let Ok(bytes) = opened.try_into()
                 {
                     keys.insert(fingerprint.clone(), (*public_key, DataKey(bytes)));
@@ -62,7 +62,7 @@ impl Audit {
             .filter(|key| in_use.contains(&key.fingerprint()))
         {
             let audit = AuditKey::new(key);
-            keys.insert(key.fingerprint(), (audit.public(), audit.digest_key()));
+            keys.insert(key.fingerprint(), (audit.public_key(), audit.digest_key()));
         }
         keys.remove(&master.fingerprint());
         keys

@@ -7,73 +7,77 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail};
-use izar_admin_types::alerts::Neighbour;
-use izar_admin_types::audit::{Entry, cef};
+use izar_admin_types::alerts::ExternalService;
+use izar_admin_types::audit::{AuditSearchEntry, cef};
 use izar_common::tasks::spawn_blocking;
 use izar_common::tls;
-use izar_config::audit::syslog::{Format, Framing, Settings};
+use izar_config::audit::syslog::{Settings, SyslogFormat, SyslogFraming};
 use izar_consensus::raft::Raft;
-use izar_state::audit::Order;
+use izar_state::audit::AuditCommand;
 use izar_state::calendar;
 use izar_state::command::Command;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use super::index::Indexes;
-use super::search::{self, Query, Start};
-use crate::problems::Problems;
+use super::index::AuditIndexStore;
+use super::search::{self, AuditScanStart, AuditSearchQuery};
+use crate::problems::ProblemRegistry;
 
 /// The pause when there is nothing new, and after a failure.
-const POLL: Duration = Duration::from_millis(250);
-const RETRY: Duration = Duration::from_secs(1);
+const SYSLOG_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const SYSLOG_RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// How long connecting or one write may take.
-const PATIENCE: Duration = Duration::from_secs(60);
+const SYSLOG_IO_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a connection must stay open before what was written counts as delivered.
-const SETTLE: Duration = Duration::from_secs(10);
-const RECORDS_AT_ONCE: usize = 10_000;
+const ASSUME_DELIVERED_AFTER: Duration = Duration::from_secs(10);
+const MAX_SYSLOG_BATCH_RECORDS: usize = 10_000;
 /// Writes are small, so that a slow server does not seem to have stopped.
-const WRITE_BYTES: usize = 16 << 10;
+const MAX_SYSLOG_WRITE_BYTES: usize = 16 << 10;
 /// Facility 13 (log audit), severity 6 (informational).
-const PRIORITY: u8 = 13 * 8 + 6;
+const SYSLOG_PRIORITY: u8 = 13 * 8 + 6;
 
 /// Runs for ever. Cancellation-safe.
 pub(super) async fn forward(
     settings: &Settings,
     raft: &Raft,
-    indexes: &Indexes,
-    problems: &Problems,
+    indexes: &AuditIndexStore,
+    problems: &ProblemRegistry,
 ) {
-    let forwarder = Forwarder {
+    let forwarder = SyslogForwarder {
         settings,
         raft,
         indexes,
         problems,
     };
     loop {
-        let failure = match forwarder.leads() {
-            true => forwarder.connect().await.err(),
+        let failure = match forwarder.is_leader() {
+            true => forwarder.connect_and_send().await.err(),
             false => None,
         };
         let describe = |error| format!("cannot send audit records to {}: {error:#}", settings.host);
-        problems.note_neighbour(Neighbour::Syslog, &settings.host, failure.map(describe));
-        sleep(RETRY).await;
+        problems.set_service_outage(
+            ExternalService::Syslog,
+            &settings.host,
+            failure.map(describe),
+        );
+        sleep(SYSLOG_RETRY_BACKOFF).await;
     }
 }
 
-struct Forwarder<'a> {
+struct SyslogForwarder<'a> {
     settings: &'a Settings,
     raft: &'a Raft,
-    indexes: &'a Indexes,
-    problems: &'a Problems,
+    indexes: &'a AuditIndexStore,
+    problems: &'a ProblemRegistry,
 }
 
-impl Forwarder<'_> {
-    fn leads(&self) -> bool {
-        self.raft.leadership().borrow().here
+impl SyslogForwarder<'_> {
+    fn is_leader(&self) -> bool {
+        self.raft.leadership().borrow().is_leader
     }
 
-    async fn connect(&self) -> anyhow::Result<()> {
+    async fn connect_and_send(&self) -> anyhow::Result<()> {
         let Settings {
             host,
             port,
@@ -81,15 +85,23 @@ impl Forwarder<'_> {
             min_tls,
             ..
         } = self.settings;
-        let stream = timeout(PATIENCE, TcpStream::connect((host.as_str(), *port))).await??;
+        let stream = timeout(
+            SYSLOG_IO_TIMEOUT,
+            TcpStream::connect((host.as_str(), *port)),
+        )
+        .await??;
         let Some(ca) = ca else {
             return self.send(stream).await;
         };
-        let connector = tokio_rustls::TlsConnector::from(tls::service_client(ca, *min_tls)?);
+        let connector = tokio_rustls::TlsConnector::from(tls::service_client_config(ca, *min_tls)?);
         let handshake = connector.connect(host.clone().try_into()?, stream);
-        let explain = |error| anyhow!("{error}{}", min_tls.advice("min_tls = \"1.2\""));
-        self.send(timeout(PATIENCE, handshake).await?.map_err(explain)?)
-            .await
+        let explain = |error| anyhow!("{error}{}", min_tls.handshake_hint("min_tls = \"1.2\""));
+        self.send(
+            timeout(SYSLOG_IO_TIMEOUT, handshake)
+                .await?
+                .map_err(explain)?,
+        )
+        .await
     }
 
     /// Returns when this controller no longer leads.
@@ -97,69 +109,80 @@ impl Forwarder<'_> {
         let state = self.raft.state();
         let (site, mut sent) =
             state.read(|state| (state.site().to_string(), state.audit_progress().forwarded));
-        let (mut delivered, mut settling) = (sent, (sent, Instant::now()));
-        while self.leads() {
-            let (disk, indexes) = (self.raft.on_disk(), self.indexes.clone());
-            let query = Query {
+        let (mut delivered, mut unconfirmed) = (sent, (sent, Instant::now()));
+        while self.is_leader() {
+            let (disk, indexes) = (self.raft.disk_reader(), self.indexes.clone());
+            let query = AuditSearchQuery {
                 site: Some(site.clone()),
-                ..Query::default()
+                ..AuditSearchQuery::default()
             };
-            let read =
-                move || search::page(&disk, &indexes, &query, Start::After(sent), RECORDS_AT_ONCE);
+            let read = move || {
+                search::find_page(
+                    &disk,
+                    &indexes,
+                    &query,
+                    AuditScanStart::After(sent),
+                    MAX_SYSLOG_BATCH_RECORDS,
+                )
+            };
             let page = spawn_blocking(read).await??;
             let messages: String = page
                 .records
                 .iter()
-                .map(|entry| self.message(entry))
+                .map(|entry| self.format_message(entry))
                 .collect();
-            for piece in messages.as_bytes().chunks(WRITE_BYTES) {
+            for piece in messages.as_bytes().chunks(MAX_SYSLOG_WRITE_BYTES) {
                 let write = async {
                     stream.write_all(piece).await?;
                     stream.flush().await
                 };
-                timeout(PATIENCE, write)
+                timeout(SYSLOG_IO_TIMEOUT, write)
                     .await
                     .context("the server does not read")??;
             }
-            sent = page.next().unwrap_or(sent.max(page.end));
+            sent = page.next_position().unwrap_or(sent.max(page.end));
 
-            let pause = if page.is_full { Duration::ZERO } else { POLL };
+            let pause = if page.is_full {
+                Duration::ZERO
+            } else {
+                SYSLOG_POLL_INTERVAL
+            };
             if timeout(pause, stream.read(&mut [0])).await.is_ok() {
                 bail!("the server has closed the connection");
             }
             self.problems
-                .note_neighbour(Neighbour::Syslog, &self.settings.host, None);
-            if settling.1.elapsed() >= SETTLE {
-                let order = Command::Audit(Order::Forwarded(settling.0));
-                if settling.0 > delivered && self.raft.propose(order).await.is_ok() {
-                    delivered = settling.0;
+                .set_service_outage(ExternalService::Syslog, &self.settings.host, None);
+            if unconfirmed.1.elapsed() >= ASSUME_DELIVERED_AFTER {
+                let command = Command::Audit(AuditCommand::Forwarded(unconfirmed.0));
+                if unconfirmed.0 > delivered && self.raft.propose(command).await.is_ok() {
+                    delivered = unconfirmed.0;
                 }
-                settling = (sent, Instant::now());
+                unconfirmed = (sent, Instant::now());
             }
         }
         Ok(())
     }
 
-    /// A message in its frame.
-    fn message(&self, entry: &Entry) -> String {
+    /// Formats a record as a syslog message, with its framing.
+    fn format_message(&self, entry: &AuditSearchEntry) -> String {
         let body = match self.settings.format {
-            Format::Json => entry.record.get().to_owned(),
-            Format::Cef => cef::line(entry),
+            SyslogFormat::Json => entry.record.get().to_owned(),
+            SyslogFormat::Cef => cef::format_line(entry),
         };
         let (time, node) = (calendar::format_time(entry.at_ms), &self.raft.origin().node);
         let message = format!(
-            "<{PRIORITY}>1 {time} {node} izar - {} - {body}",
+            "<{SYSLOG_PRIORITY}>1 {time} {node} izar - {} - {body}",
             entry.event
         );
-        frame(self.settings.framing, &message)
+        add_framing(self.settings.framing, &message)
     }
 }
 
-fn frame(framing: Framing, message: &str) -> String {
+fn add_framing(framing: SyslogFraming, message: &str) -> String {
     match framing {
-        Framing::OctetCounting => format!("{} {message}", message.len()),
+        SyslogFraming::OctetCounting => format!("{} {message}", message.len()),
         // These are CEF's escapes. A record in JSON has no line break.
-        Framing::Newline => message.replace('\n', r"\n").replace('\r', r"\r") + "\n",
+        SyslogFraming::Newline => message.replace('\n', r"\n").replace('\r', r"\r") + "\n",
     }
 }
 
@@ -169,7 +192,13 @@ mod tests {
 
     #[test]
     fn a_line_break_in_a_record_starts_no_message() {
-        assert_eq!(frame(Framing::Newline, "病\r\nb"), "病\\r\\nb\n");
-        assert_eq!(frame(Framing::OctetCounting, "病\r\nb"), "6 病\r\nb");
+        assert_eq!(
+            add_framing(SyslogFraming::Newline, "病\r\nb"),
+            "病\\r\\nb\n"
+        );
+        assert_eq!(
+            add_framing(SyslogFraming::OctetCounting, "病\r\nb"),
+            "6 病\r\nb"
+        );
     }
 }

@@ -4,43 +4,47 @@ use std::fs;
 use std::path::Path;
 
 use izar_admin_types::TurnView;
-use izar_admin_types::audit::proof::Signer;
-use izar_admin_types::audit::{Entry, cef};
+use izar_admin_types::audit::proof::CheckpointSigner;
+use izar_admin_types::audit::{AuditSearchEntry, cef};
 use izar_common::clock::Hlc;
 use izar_common::id::TurnId;
 use izar_common::seal::MasterKey;
 use izar_common::seal::audit::AuditKey;
-use izar_consensus::store::{Opened, Store, Write};
-use izar_state::State;
-use izar_state::audit::{self, Call, Checkpoint, Event, Frames, Order, Position, Record};
-use izar_state::command::{Batch, Command, Origin};
+use izar_consensus::store::{OpenedStateStore, StateStore, StateWriteBatch};
+use izar_state::ReplicatedState;
+use izar_state::audit::{
+    self, AuditCheckpoint, AuditCommand, AuditEvent, AuditFrameBuffer, AuditRecord,
+    AuditTrailPosition, AuditedApiCall,
+};
+use izar_state::command::{Command, CommandBatch, ControllerIncarnation};
 use izar_state::fixture::{self, name};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde_json::json;
 
-use super::index::Indexes;
+use super::index::AuditIndexStore;
 use super::proof::prove;
-use super::search::{self, Query, Start};
+use super::search::{self, AuditScanStart, AuditSearchQuery};
 use super::{export, turns, verify};
 
 const DAY_MS: u64 = 86_400_000;
 
 struct Site {
     dir: tempfile::TempDir,
-    store: Store,
-    state: State,
+    store: StateStore,
+    state: ReplicatedState,
     key: AuditKey,
-    other_signers: Vec<Signer>,
+    other_signers: Vec<CheckpointSigner>,
 }
 
 impl Site {
     /// Twenty days with 60 calls and a checkpoint each, in three segments. `edit` changes records on their
     /// way to the disk, like someone who can write to it.
-    fn new(edit: impl Fn(&mut Record)) -> Self {
+    fn new(edit: impl Fn(&mut AuditRecord)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let (path, audit) = (dir.path().join("state"), dir.path().join("audit"));
-        let Opened { store, state, .. } = Store::open(&path, &audit, &name("a"), &[1]).unwrap();
+        let OpenedStateStore { store, state, .. } =
+            StateStore::open(&path, &audit, &name("a"), &[1]).unwrap();
         let key = AuditKey::new(&MasterKey::generate());
         let (mut site, mut random) = (
             Self {
@@ -53,7 +57,7 @@ impl Site {
             SmallRng::seed_from_u64(7),
         );
         for day in 0..20 {
-            let call = |_| Call {
+            let call = |_| AuditedApiCall {
                 turn: TurnId(u128::from(day) << 80 | random.random_range(0..100)),
                 address: [192, 0, 2, 1].into(),
                 project: Some(name(&format!("p{}", random.random_range(0..3)))),
@@ -63,27 +67,27 @@ impl Site {
                 code: None,
             };
             let calls = (0..60).map(call).collect();
-            site.apply(day, Order::Calls { calls, omitted: 0 }, &edit);
-            let audit::Progress {
+            site.apply(day, AuditCommand::Calls { calls, omitted: 0 }, &edit);
+            let audit::AuditTrailProgress {
                 written: tree,
                 signed,
                 ..
             } = site.state.audit_progress().clone();
-            let checkpoint = Checkpoint::new(&name("a"), signed, &tree, &site.key);
-            site.apply(day, Order::Checkpoint { checkpoint, tree }, &edit);
+            let checkpoint = AuditCheckpoint::new(&name("a"), signed, &tree, &site.key);
+            site.apply(day, AuditCommand::Checkpoint { checkpoint, tree }, &edit);
         }
         site.store.flush().unwrap();
         site
     }
 
-    fn apply(&mut self, day: u64, order: Order, edit: impl Fn(&mut Record)) {
+    fn apply(&mut self, day: u64, order: AuditCommand, edit: impl Fn(&mut AuditRecord)) {
         self.run(day, vec![Command::Audit(order)], edit);
     }
 
-    fn run(&mut self, day: u64, commands: Vec<Command>, edit: impl Fn(&mut Record)) {
-        let seq = self.state.applied() + 1;
-        let batch = Batch {
-            origin: Origin {
+    fn run(&mut self, day: u64, commands: Vec<Command>, edit: impl Fn(&mut AuditRecord)) {
+        let seq = self.state.applied_index() + 1;
+        let batch = CommandBatch {
+            origin: ControllerIncarnation {
                 node: name("c1"),
                 incarnation: 1,
             },
@@ -92,29 +96,29 @@ impl Site {
             at: Hlc::from_ms(day * DAY_MS),
             commands,
         };
-        let (applied, mut audit) = (self.state.apply(seq, &batch), Frames::default());
+        let (applied, mut audit) = (self.state.apply(seq, &batch), AuditFrameBuffer::default());
         for mut record in applied.audit.decoded() {
             edit(&mut record);
             audit.push(&record);
         }
-        self.store.put(Write {
-            applied: seq,
+        self.store.put(StateWriteBatch {
+            applied_index: seq,
             changes: applied.changes,
             audit,
         });
     }
 
     /// All matches, fetched in small pages.
-    fn search(&self, query: &Query, mut start: Start) -> Vec<Entry> {
-        let (indexes, mut found) = (Indexes::new(self.dir.path()), Vec::new());
+    fn search(&self, query: &AuditSearchQuery, mut start: AuditScanStart) -> Vec<AuditSearchEntry> {
+        let (indexes, mut found) = (AuditIndexStore::new(self.dir.path()), Vec::new());
         loop {
-            let page = search::page(&self.store.reader(), &indexes, query, start, 97).unwrap();
-            let next = page.next();
+            let page = search::find_page(&self.store.reader(), &indexes, query, start, 97).unwrap();
+            let next = page.next_position();
             found.extend(page.records);
             start = match (next, start) {
                 (None, _) => return found,
-                (Some(next), Start::Before(_)) => Start::Before(next),
-                (Some(next), Start::After(_)) => Start::After(next),
+                (Some(next), AuditScanStart::Before(_)) => AuditScanStart::Before(next),
+                (Some(next), AuditScanStart::After(_)) => AuditScanStart::After(next),
             };
         }
     }
@@ -139,7 +143,7 @@ impl Site {
     }
 
     fn faults(&self, export: &Path) -> Vec<String> {
-        let mut report = verify::export(export, Some(self.key.public())).unwrap();
+        let mut report = verify::verify_export(export, Some(self.key.public_key())).unwrap();
         report.trails.remove(0).faults
     }
 }
@@ -147,22 +151,22 @@ impl Site {
 #[test]
 fn the_trail_shows_turns_as_the_state_does_even_across_segments() {
     let mut site = Site::new(|_| ());
-    site.run(20, vec![fixture::key("k")], |_| ());
+    site.run(20, vec![fixture::create_key("k")], |_| ());
     for (opened, closed) in [(20, 20), (21, 30), (31, 32), (40, 40)] {
         let turn = TurnId::random(opened * DAY_MS).0;
-        site.run(opened, vec![fixture::open(turn, "k", 1)], |_| ());
-        site.run(closed, vec![fixture::close(turn)], |_| ());
+        site.run(opened, vec![fixture::open_turn(turn, "k", 1)], |_| ());
+        site.run(closed, vec![fixture::close_turn(turn)], |_| ());
     }
     site.store.flush().unwrap();
 
-    let indexes = Indexes::new(site.dir.path());
+    let indexes = AuditIndexStore::new(site.dir.path());
     for (days, least_days, model, count) in [
         (0..50, 0, "m", 4),
         (21..22, 0, "m", 1),
         (0..50, 1, "m", 2),
         (0..50, 0, "other", 0),
     ] {
-        let filter = turns::Filter {
+        let filter = turns::TurnSearchFilter {
             arrived_ms: days.start * DAY_MS..days.end * DAY_MS,
             model: Some(model.into()),
             project: Some("default".into()),
@@ -171,7 +175,7 @@ fn the_trail_shows_turns_as_the_state_does_even_across_segments() {
         };
         let found = turns::find(&site.store.reader(), &indexes, &filter, 9).unwrap();
         let known = site.state.turns().rev().filter(|turn| filter.matches(turn));
-        let known: Vec<_> = known.map(|turn| TurnView::at(&name("a"), turn)).collect();
+        let known: Vec<_> = known.map(|turn| TurnView::new(&name("a"), turn)).collect();
         assert_eq!(known.len(), count);
         assert_eq!(format!("{:?}", found.turns), format!("{known:?}"));
     }
@@ -180,8 +184,8 @@ fn the_trail_shows_turns_as_the_state_does_even_across_segments() {
 #[test]
 fn a_search_finds_exactly_what_reading_everything_finds() {
     let site = Site::new(|_| ());
-    let oldest = Start::After(Position::default());
-    let all = site.search(&Query::default(), oldest);
+    let oldest = AuditScanStart::After(AuditTrailPosition::default());
+    let all = site.search(&AuditSearchQuery::default(), oldest);
     assert!(
         all.iter()
             .map(|entry| entry.seq)
@@ -189,7 +193,7 @@ fn a_search_finds_exactly_what_reading_everything_finds() {
     );
     assert_eq!(all.last().unwrap().position.segment, 3);
 
-    let check = |query: Query, is_wanted: &dyn Fn(&Entry) -> bool| {
+    let check = |query: AuditSearchQuery, is_wanted: &dyn Fn(&AuditSearchEntry) -> bool| {
         let seqs = |start| -> Vec<_> {
             site.search(&query, start)
                 .iter()
@@ -204,21 +208,21 @@ fn a_search_finds_exactly_what_reading_everything_finds() {
         assert!(!wanted.is_empty());
         assert_eq!(seqs(oldest), wanted, "{query:?}");
         wanted.reverse();
-        assert_eq!(seqs(Start::NEWEST), wanted, "{query:?}");
+        assert_eq!(seqs(AuditScanStart::FROM_NEWEST), wanted, "{query:?}");
     };
     for one in all.iter().filter(|entry| entry.key.is_some()).step_by(170) {
         let (key, project, request) = (one.key.clone(), one.project.clone(), one.request);
         check(
-            Query {
+            AuditSearchQuery {
                 key,
-                ..Query::default()
+                ..AuditSearchQuery::default()
             },
             &|entry| entry.key == one.key,
         );
         check(
-            Query {
+            AuditSearchQuery {
                 request,
-                ..Query::default()
+                ..AuditSearchQuery::default()
             },
             &|entry| entry.request == request,
         );
@@ -228,12 +232,12 @@ fn a_search_finds_exactly_what_reading_everything_finds() {
             "4xx".parse().ok(),
         );
         check(
-            Query {
+            AuditSearchQuery {
                 project,
                 since_ms,
                 until_ms,
                 status,
-                ..Query::default()
+                ..AuditSearchQuery::default()
             },
             &|entry| {
                 entry.project == one.project
@@ -242,7 +246,7 @@ fn a_search_finds_exactly_what_reading_everything_finds() {
             },
         );
     }
-    assert!(cef::line(&all[0]).ends_with(r" src=192.0.2.1 msg=GET /v1/models/a\=b\\c"));
+    assert!(cef::format_line(&all[0]).ends_with(r" src=192.0.2.1 msg=GET /v1/models/a\=b\\c"));
 }
 
 #[test]
@@ -307,8 +311,8 @@ fn whatever_is_done_to_an_export_is_found_and_located() {
         site.faults(folder)[1],
         "records 61 to 121 are not what their checkpoint signs"
     );
-    let stranger = AuditKey::new(&MasterKey::generate()).public();
-    assert!(verify::export(folder, Some(stranger)).is_err());
+    let stranger = AuditKey::new(&MasterKey::generate()).public_key();
+    assert!(verify::verify_export(folder, Some(stranger)).is_err());
 }
 
 #[test]
@@ -316,7 +320,7 @@ fn a_record_that_was_changed_on_the_disk_is_found_by_its_checkpoint() {
     let replaced = |seq| {
         let site = Site::new(|record| {
             if record.seq == seq {
-                record.what = Event::PartnerCaughtUp;
+                record.what = AuditEvent::PartnerCaughtUp;
             }
         });
         site.faults(site.export().path())
@@ -335,7 +339,7 @@ fn a_record_that_was_changed_on_the_disk_is_found_by_its_checkpoint() {
 #[test]
 fn the_export_of_a_period_ends_with_checkpoints_for_it() {
     let site = Site::new(|_| ());
-    let report = verify::export(site.export_of((0, DAY_MS)).path(), None).unwrap();
+    let report = verify::verify_export(site.export_of((0, DAY_MS)).path(), None).unwrap();
     let trail = &report.trails[0];
     assert_eq!(
         (trail.last, trail.checkpointed, trail.faults.len()),
@@ -347,15 +351,15 @@ fn the_export_of_a_period_ends_with_checkpoints_for_it() {
 fn a_beginning_that_is_missing_without_having_expired_is_a_fault() {
     let mut site = Site::new(|_| ());
     let date = izar_common::wire::Tagged::default();
-    let begin = Command::Ageing(izar_state::ageing::Order::Begin {
+    let begin = Command::Ageing(izar_state::site_date::SiteDateCommand::Begin {
         date,
         unrecorded: 0,
     });
     let changes = izar_state::fixture::apply(&mut site.state, vec![begin]).changes;
-    site.store.put(Write {
-        applied: site.state.applied(),
+    site.store.put(StateWriteBatch {
+        applied_index: site.state.applied_index(),
         changes,
-        audit: Frames::default(),
+        audit: AuditFrameBuffer::default(),
     });
     site.store.flush().unwrap();
     assert_eq!(
@@ -363,7 +367,7 @@ fn a_beginning_that_is_missing_without_having_expired_is_a_fault() {
         [""; 0]
     );
 
-    site.store.expire(1).unwrap();
+    site.store.expire_audit_segments(1).unwrap();
     let faults = site.faults(site.export().path());
     assert!(
         faults[0].starts_with("records 1 to 427 are missing"),
@@ -384,8 +388,12 @@ fn only_a_copy_may_begin_within_its_first_checkpoint() {
     let faults_at = |exporter: &str| {
         let trail = json!({"runs": [[2, 1220]], "signed": 1219, "leaves": hash});
         let manifest = json!({"site": exporter, "created_ms": 0, "trails": {"a": trail}});
-        let signed = json!(export::Signed::new(manifest, &site.key));
-        fs::write(folder.path().join(export::MANIFEST), signed.to_string()).unwrap();
+        let signed = json!(export::SignedExportManifest::new(manifest, &site.key));
+        fs::write(
+            folder.path().join(export::EXPORT_MANIFEST_FILE),
+            signed.to_string(),
+        )
+        .unwrap();
         site.faults(folder.path())
     };
     assert_eq!(faults_at("b"), [""; 0]);
@@ -398,20 +406,26 @@ fn only_a_copy_may_begin_within_its_first_checkpoint() {
 #[test]
 fn records_can_be_verified_and_proved_after_older_ones_have_expired() {
     let mut site = Site::new(|_| ());
-    assert_eq!(site.store.expire(1).unwrap(), Some(1));
+    assert_eq!(site.store.expire_audit_segments(1).unwrap(), Some(1));
     assert_eq!(site.faults(site.export().path()), [""; 0]);
 
-    let (disk, indexes) = (site.store.reader(), Indexes::new(site.dir.path()));
-    let all = site.search(&Query::default(), Start::After(Position::default()));
+    let (disk, indexes) = (site.store.reader(), AuditIndexStore::new(site.dir.path()));
+    let all = site.search(
+        &AuditSearchQuery::default(),
+        AuditScanStart::After(AuditTrailPosition::default()),
+    );
     assert!(
         prove(&disk, &indexes, &all[0]).is_err(),
         "its checkpoint also signs an expired record"
     );
     for entry in all[61..].iter().step_by(100) {
         let mut proof = prove(&disk, &indexes, entry).unwrap();
-        assert_eq!(proof.verify(site.key.public(), &[]).unwrap().seq, entry.seq);
+        assert_eq!(
+            proof.verify(site.key.public_key(), &[]).unwrap().seq,
+            entry.seq
+        );
         proof.record.push(' ');
-        assert!(proof.verify(site.key.public(), &[]).is_err());
+        assert!(proof.verify(site.key.public_key(), &[]).is_err());
     }
 }
 
@@ -423,8 +437,8 @@ fn a_replaced_key_counts_only_if_it_is_listed_and_only_until_it_was_retired() {
 
     let last = site.state.audit_seq();
     for (until, is_intact) in [(last, true), (last - 2, false)] {
-        site.other_signers = vec![Signer {
-            public_key: old.public(),
+        site.other_signers = vec![CheckpointSigner {
+            public_key: old.public_key(),
             until: [(name("a"), until)].into(),
         }];
         assert_eq!(site.faults(site.export().path()).is_empty(), is_intact);

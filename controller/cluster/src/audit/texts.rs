@@ -4,39 +4,39 @@
 use anyhow::Context;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use izar_admin_types::audit::Texts;
+use izar_admin_types::audit::AuditedTurnTexts;
 use izar_common::id::{Hash, ProjectId, TenantId, TurnId};
 use izar_common::seal::{DataKey, MasterKey};
-use izar_state::audit::{Order, Text, TextKey};
-use izar_state::command::{Command, Reply};
+use izar_state::audit::{AuditCommand, AuditTextKey, AuditedTextPart};
+use izar_state::command::{Command, CommandReply};
 
-use super::Audit;
+use super::AuditTrail;
 use crate::kms;
 
 /// Plain bytes in a record. In Base64, they must fit into an envelope for the other site.
-const PART_BYTES: usize = 512 << 10;
+const AUDITED_TEXT_PART_BYTES: usize = 512 << 10;
 
 /// The turn that a text belongs to.
 #[derive(Debug, Clone, Copy)]
-pub struct Owner<'a> {
+pub struct AuditedTextOwner<'a> {
     pub tenant: &'a TenantId,
     pub project: &'a ProjectId,
     pub turn: TurnId,
 }
 
-impl Audit {
+impl AuditTrail {
     /// Returns once the text is committed.
     pub async fn record_text(
         &self,
-        owner: Owner<'_>,
+        owner: AuditedTextOwner<'_>,
         is_answer: bool,
         plain: &[u8],
     ) -> anyhow::Result<()> {
         let key = self.text_key(owner).await?;
-        let cipher = self.unseal(&key).await?;
-        for (part, plain) in (0..).zip(plain.chunks(PART_BYTES)) {
-            let sealed = cipher.seal(&place(owner.turn, is_answer, part), plain);
-            self.order(Order::Text(Text {
+        let cipher = self.open_text_key(&key).await?;
+        for (part, plain) in (0..).zip(plain.chunks(AUDITED_TEXT_PART_BYTES)) {
+            let sealed = cipher.seal(&text_part_aad(owner.turn, is_answer, part), plain);
+            self.propose(AuditCommand::Text(AuditedTextPart {
                 turn: owner.turn,
                 project: owner.project.clone(),
                 is_answer,
@@ -50,18 +50,21 @@ impl Audit {
     }
 
     /// Decrypts the parts of one turn, oldest first. Returns `None` if they have been erased.
-    pub async fn read_texts(&self, parts: &[Text]) -> anyhow::Result<Option<Texts>> {
+    pub async fn read_texts(
+        &self,
+        parts: &[AuditedTextPart],
+    ) -> anyhow::Result<Option<AuditedTurnTexts>> {
         let config = self.0.raft.config().borrow().clone();
         let (mut request, mut answers) = (Vec::new(), Vec::<Vec<u8>>::new());
         for text in parts {
             let Some(key) = config.text_keys.get(&text.sealed_with) else {
                 return Ok(None);
             };
-            let place = place(text.turn, text.is_answer, text.part);
+            let aad = text_part_aad(text.turn, text.is_answer, text.part);
             let plain = self
-                .unseal(key)
+                .open_text_key(key)
                 .await?
-                .open(&place, &STANDARD.decode(&text.sealed)?)?;
+                .open(&aad, &STANDARD.decode(&text.sealed)?)?;
             match (text.is_answer, text.part, answers.last_mut()) {
                 (false, 0, _) => request = plain,
                 (false, ..) => request.extend(plain),
@@ -70,7 +73,7 @@ impl Audit {
             }
         }
         let string = |bytes: &Vec<u8>| String::from_utf8_lossy(bytes).into_owned();
-        Ok(Some(Texts {
+        Ok(Some(AuditedTurnTexts {
             request: string(&request),
             answers: answers.iter().map(string).collect(),
         }))
@@ -80,15 +83,19 @@ impl Audit {
     ///
     /// An old master key opens the keys of its time in any old backup, so new texts must not use them.
     /// A key's id therefore begins with the fingerprint of the master key under which it was created.
-    async fn text_key(&self, owner: Owner<'_>) -> anyhow::Result<TextKey> {
+    async fn text_key(&self, owner: AuditedTextOwner<'_>) -> anyhow::Result<AuditTextKey> {
         let config = self.0.raft.config().borrow().clone();
         let keys = config.text_keys.values();
-        let own = keys.filter(|key| (&key.tenant, &key.project) == (owner.tenant, owner.project));
+        let project_keys =
+            keys.filter(|key| (&key.tenant, &key.project) == (owner.tenant, owner.project));
         let master = self.0.keyring.fingerprint();
-        let is_safe = |key: &&TextKey| {
+        let is_safe = |key: &&AuditTextKey| {
             !config.master_keys.is_successor(&master) || key.id.0.starts_with(master.as_bytes())
         };
-        if let Some(key) = own.filter(is_safe).max_by_key(|key| key.created_ms) {
+        if let Some(key) = project_keys
+            .filter(is_safe)
+            .max_by_key(|key| key.created_ms)
+        {
             return Ok(key.clone());
         }
         let tenant = config
@@ -97,7 +104,7 @@ impl Audit {
             .context("its tenant is unknown")?;
         let mut id = Hash(rand::random());
         id.0[..master.len()].copy_from_slice(master.as_bytes());
-        let key = TextKey {
+        let key = AuditTextKey {
             id,
             tenant: owner.tenant.clone(),
             project: owner.project.clone(),
@@ -108,11 +115,11 @@ impl Audit {
                 .seal(tenant, &id.0, &DataKey::generate().0)
                 .await?,
         };
-        self.order(Order::AddTextKey(key.clone())).await?;
+        self.propose(AuditCommand::AddTextKey(key.clone())).await?;
         Ok(key)
     }
 
-    async fn unseal(&self, key: &TextKey) -> Result<MasterKey, kms::Error> {
+    async fn open_text_key(&self, key: &AuditTextKey) -> Result<MasterKey, kms::Error> {
         let bytes = self
             .0
             .keyring
@@ -122,15 +129,15 @@ impl Audit {
         Ok(MasterKey::from_bytes(bytes))
     }
 
-    async fn order(&self, order: Order) -> anyhow::Result<()> {
+    async fn propose(&self, order: AuditCommand) -> anyhow::Result<()> {
         match self.0.raft.propose(Command::Audit(order)).await? {
-            Reply::Done => Ok(()),
-            Reply::Rejected(rejection) => Err(rejection.into()),
+            CommandReply::Done => Ok(()),
+            CommandReply::Rejected(rejection) => Err(rejection.into()),
         }
     }
 }
 
-/// Binds a part to its place, so that it cannot be opened anywhere else.
-fn place(turn: TurnId, is_answer: bool, part: u32) -> Vec<u8> {
+/// The associated data of a part. It binds the part to its position, so that it cannot be opened anywhere else.
+fn text_part_aad(turn: TurnId, is_answer: bool, part: u32) -> Vec<u8> {
     format!("{turn} {is_answer} {part}").into_bytes()
 }

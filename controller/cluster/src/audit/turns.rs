@@ -4,22 +4,22 @@ use std::collections::HashMap;
 use std::ops::{ControlFlow, Range};
 use std::time::{Duration, Instant};
 
-use izar_admin_types::{TurnView, Turns};
+use izar_admin_types::{TurnList, TurnView};
 use izar_common::id::TurnId;
-use izar_consensus::store::Reader;
-use izar_history::fields::{Closed, Opened};
-use izar_state::audit::{Event, Heading, Record};
-use izar_state::turns::{OPEN_LIMIT, Turn};
+use izar_consensus::store::StoreReader;
+use izar_history::fields::{TurnClosedFields, TurnOpenedFields};
+use izar_state::audit::{AuditEvent, AuditRecord, AuditRecordPrefix};
+use izar_state::turns::{MAX_OPEN_TURNS, TurnRecord};
 
-use super::index::Indexes;
-use super::search::{self, Query, Start};
+use super::index::AuditIndexStore;
+use super::search::{self, AuditScanStart, AuditSearchQuery};
 
 /// A search ends after this time, before clients give up, and says how far back it got.
-const TIME_LIMIT: Duration = Duration::from_secs(4);
+const TURN_SEARCH_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// What a turn must match.
 #[derive(Debug, Clone)]
-pub struct Filter {
+pub struct TurnSearchFilter {
     pub arrived_ms: Range<u64>,
     pub model: Option<String>,
     pub project: Option<String>,
@@ -28,19 +28,21 @@ pub struct Filter {
     pub now_ms: u64,
 }
 
-impl Filter {
-    pub fn matches(&self, turn: &Turn) -> bool {
-        let opened = Opened {
+impl TurnSearchFilter {
+    pub fn matches(&self, turn: &TurnRecord) -> bool {
+        let opened = TurnOpenedFields {
             turn: turn.opening.turn,
             project: turn.opening.project.as_str(),
             model: turn.opening.deployment.as_str(),
             is_provisional: turn.opening.provisional,
         };
-        self.selects(&opened, turn.closed.as_ref().map(|(at, _)| at.ms()))
+        self.matches_opening(&opened, turn.closed.as_ref().map(|(at, _)| at.ms()))
     }
 
-    fn selects(&self, opened: &Opened<'_>, closed_ms: Option<u64>) -> bool {
-        let is = |wanted: &Option<String>, name: &str| wanted.as_ref().is_none_or(|it| it == name);
+    fn matches_opening(&self, opened: &TurnOpenedFields<'_>, closed_ms: Option<u64>) -> bool {
+        let is = |expected: &Option<String>, name: &str| {
+            expected.as_ref().is_none_or(|value| value == name)
+        };
         let arrived_ms = opened.turn.ms();
         let duration_ms = match opened.is_provisional {
             true => 0,
@@ -55,68 +57,76 @@ impl Filter {
 
 /// Returns the last `limit` closed turns of both sites that match.
 pub fn find(
-    disk: &Reader,
-    indexes: &Indexes,
-    filter: &Filter,
+    disk: &StoreReader,
+    indexes: &AuditIndexStore,
+    filter: &TurnSearchFilter,
     limit: usize,
-) -> anyhow::Result<Turns> {
-    let query = Query {
+) -> anyhow::Result<TurnList> {
+    let query = AuditSearchQuery {
         project: filter.project.clone(),
         arrived_ms: Some(filter.arrived_ms.clone()),
-        ..Query::default()
+        ..AuditSearchQuery::default()
     };
     let started = Instant::now();
-    let mut found = Turns::default();
+    let mut found = TurnList::default();
     // The search runs backwards, so it meets a turn's last end first, and keeps its time and JSON.
     let mut ends = HashMap::<(String, TurnId), (u64, Vec<u8>)>::new();
-    search::candidates(disk, indexes, &query, Start::NEWEST, |_, frame| {
-        let json = frame.payload();
-        let Some(heading) = Heading::of(json) else {
-            return Ok(ControlFlow::Continue(()));
-        };
-        if matches!(heading.event, "turn_closed" | "turn_corrected")
-            && let Some(closed) = Closed::of(json)
-            && filter.arrived_ms.contains(&closed.turn.ms())
-            && filter
-                .project
-                .as_ref()
-                .is_none_or(|it| it == closed.project)
-        {
-            let end = ends.entry((heading.site.to_owned(), closed.turn));
-            end.or_insert_with(|| (heading.ms, json.to_vec()));
-        }
-        if heading.event == "turn_opened"
-            && let Some(opened) = Opened::of(json)
-            && let Some((closed_ms, end)) = ends.remove(&(heading.site.to_owned(), opened.turn))
-            && filter.selects(&opened, Some(closed_ms))
-        {
-            let end = serde_json::from_slice(&end)?;
-            found.turns.extend(view(frame.record()?, end));
-        }
+    search::scan_candidates(
+        disk,
+        indexes,
+        &query,
+        AuditScanStart::FROM_NEWEST,
+        |_, frame| {
+            let json = frame.payload();
+            let Some(prefix) = AuditRecordPrefix::parse(json) else {
+                return Ok(ControlFlow::Continue(()));
+            };
+            if matches!(prefix.event, "turn_closed" | "turn_corrected")
+                && let Some(closed) = TurnClosedFields::parse(json)
+                && filter.arrived_ms.contains(&closed.turn.ms())
+                && filter
+                    .project
+                    .as_ref()
+                    .is_none_or(|project| project == closed.project)
+            {
+                let end = ends.entry((prefix.site.to_owned(), closed.turn));
+                end.or_insert_with(|| (prefix.ms, json.to_vec()));
+            }
+            if prefix.event == "turn_opened"
+                && let Some(opened) = TurnOpenedFields::parse(json)
+                && let Some((closed_ms, end)) = ends.remove(&(prefix.site.to_owned(), opened.turn))
+                && filter.matches_opening(&opened, Some(closed_ms))
+            {
+                let end = serde_json::from_slice(&end)?;
+                found.turns.extend(to_turn_view(frame.record()?, end));
+            }
 
-        if started.elapsed() > TIME_LIMIT || ends.len() > 2 * OPEN_LIMIT {
-            found.searched_since_ms = Some(heading.ms);
-        }
-        Ok(
-            match found.turns.len() >= limit || found.searched_since_ms.is_some() {
-                true => ControlFlow::Break(()),
-                false => ControlFlow::Continue(()),
-            },
-        )
-    })?;
+            if started.elapsed() > TURN_SEARCH_TIMEOUT || ends.len() > 2 * MAX_OPEN_TURNS {
+                found.searched_since_ms = Some(prefix.ms);
+            }
+            Ok(
+                match found.turns.len() >= limit || found.searched_since_ms.is_some() {
+                    true => ControlFlow::Break(()),
+                    false => ControlFlow::Continue(()),
+                },
+            )
+        },
+    )?;
     Ok(found)
 }
 
-fn view(first: Record, last: Record) -> Option<TurnView> {
-    let (Event::TurnOpened { opening }, Event::TurnClosed(end) | Event::TurnCorrected(end)) =
-        (first.what, last.what)
+fn to_turn_view(opening_record: AuditRecord, closing_record: AuditRecord) -> Option<TurnView> {
+    let (
+        AuditEvent::TurnOpened { opening },
+        AuditEvent::TurnClosed(end) | AuditEvent::TurnCorrected(end),
+    ) = (opening_record.what, closing_record.what)
     else {
         return None;
     };
-    let turn = Turn {
+    let turn = TurnRecord {
         opening,
-        opened: first.at,
-        closed: Some((last.at, end.outcome)),
+        opened: opening_record.at,
+        closed: Some((closing_record.at, end.outcome)),
     };
-    Some(TurnView::at(&first.site, &turn))
+    Some(TurnView::new(&opening_record.site, &turn))
 }

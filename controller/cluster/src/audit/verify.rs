@@ -10,32 +10,34 @@ use std::io::{BufRead, BufReader, Read, Seek, SeekFrom};
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use izar_admin_types::audit::proof::Signer;
+use izar_admin_types::audit::proof::CheckpointSigner;
 use izar_common::blob;
 use izar_common::id::Hash;
-use izar_state::audit::{Event, Heading, RECORD_LIMIT, Record};
-use izar_state::base::merkle::{self, Tree};
+use izar_state::audit::{AuditEvent, AuditRecord, AuditRecordPrefix, MAX_AUDIT_RECORD_BYTES};
+use izar_state::base::merkle::{self, MerkleFrontier};
 use serde::Serialize;
 
-use super::export::{Beginning, MANIFEST, Signed, Trail};
+use super::export::{
+    EXPORT_MANIFEST_FILE, ExportedAuditTrail, RetainedTrailStart, SignedExportManifest,
+};
 
 /// Faults that are listed for one trail. Checking stops after them.
-const FAULTS: usize = 100;
+const MAX_REPORTED_FAULTS: usize = 100;
 /// Records that may wait for their checkpoint: 128 MiB, and minutes at the highest rate.
-const PENDING: usize = 4 << 20;
-const BUFFER_BYTES: usize = 1 << 20;
+const MAX_RECORDS_AWAITING_CHECKPOINT: usize = 4 << 20;
+const READ_BUFFER_BYTES: usize = 1 << 20;
 
 /// The result for an export.
 #[derive(Debug, Serialize)]
-pub struct Report {
+pub struct ExportVerificationReport {
     pub public_key: Hash,
     pub created_ms: u64,
-    pub trails: Vec<TrailReport>,
+    pub trails: Vec<TrailVerificationReport>,
 }
 
 /// The result for one trail.
 #[derive(Debug, Default, Serialize)]
-pub struct TrailReport {
+pub struct TrailVerificationReport {
     pub name: String,
     pub records: u64,
     /// The times of the first and the last record.
@@ -48,38 +50,42 @@ pub struct TrailReport {
     pub last: u64,
     pub faults: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub beginning: Option<Beginning>,
+    pub beginning: Option<RetainedTrailStart>,
 }
 
 /// Compares lines with the hashes that the manifest signs.
-struct Listed<'a> {
+struct LeafHashVerifier<'a> {
     runs: &'a [(u64, u64)],
     leaves: BufReader<File>,
-    /// The place in `leaves` of the line that should come next.
-    next: u64,
+    /// The index in `leaves` of the line that should come next.
+    next_index: u64,
 }
 
 /// Compares lines with the checkpoints among them.
 #[derive(Default)]
-struct Checkpoints {
+struct CheckpointVerifier {
     /// The hashes of consecutive records that wait for their checkpoint, and the number before the first.
     pending: VecDeque<Hash>,
-    before: u64,
+    seq_before_pending: u64,
     /// What the last checkpoint signed, if it matched.
-    signed: Option<Tree>,
-    checked: Option<(u64, u64)>,
+    signed_tree: Option<MerkleFrontier>,
+    verified_range: Option<(u64, u64)>,
     /// Whether the trail may begin within its first checkpoint, as after a jump of the clocks. The site's own
     /// may if the manifest accounts for the records before. A copy always may: it begins with whatever the
     /// other site still had, and expires with this site's segments.
     may_begin_late: bool,
 }
 
-/// Verifies the export in a folder. Without `trusted`, it uses the key that the export names. Blocks.
-pub fn export(folder: &Path, trusted: Option<Hash>) -> anyhow::Result<Report> {
-    let path = folder.join(MANIFEST);
+/// Verifies the export in a folder. Without `trusted_key`, it uses the key that the export names. Blocks.
+pub fn verify_export(
+    folder: &Path,
+    trusted_key: Option<Hash>,
+) -> anyhow::Result<ExportVerificationReport> {
+    let path = folder.join(EXPORT_MANIFEST_FILE);
     let read = || anyhow::Ok(serde_json::from_slice(&std::fs::read(&path)?)?);
-    let signed: Signed = read().with_context(|| format!("read {}", path.display()))?;
-    let public_key = trusted.unwrap_or(signed.public_key);
+    let signed: SignedExportManifest =
+        read().with_context(|| format!("read {}", path.display()))?;
+    let public_key = trusted_key.unwrap_or(signed.public_key);
     let manifest = signed.verify(public_key)?;
     for entry in std::fs::read_dir(folder)? {
         let name = entry?.file_name().to_string_lossy().into_owned();
@@ -90,13 +96,13 @@ pub fn export(folder: &Path, trusted: Option<Hash>) -> anyhow::Result<Report> {
         );
     }
 
-    let signers = Signer::all(public_key, &manifest.other_signers);
+    let signers = CheckpointSigner::all(public_key, &manifest.other_signers);
     let mut trails = Vec::new();
     for (name, trail) in &manifest.trails {
-        let mut report = TrailReport {
+        let mut report = TrailVerificationReport {
             name: name.clone(),
             beginning: trail.beginning,
-            ..TrailReport::default()
+            ..TrailVerificationReport::default()
         };
         let is_copy = name != manifest.site.as_str();
         if let Err(error) = report.check(folder, trail, is_copy, &signers) {
@@ -104,20 +110,20 @@ pub fn export(folder: &Path, trusted: Option<Hash>) -> anyhow::Result<Report> {
         }
         trails.push(report);
     }
-    Ok(Report {
+    Ok(ExportVerificationReport {
         public_key,
         created_ms: manifest.created_ms,
         trails,
     })
 }
 
-impl TrailReport {
+impl TrailVerificationReport {
     fn check(
         &mut self,
         folder: &Path,
-        trail: &Trail,
+        trail: &ExportedAuditTrail,
         is_copy: bool,
-        signers: &[Signer],
+        signers: &[CheckpointSigner],
     ) -> anyhow::Result<()> {
         if let Some(beginning) = trail.beginning {
             let removed = beginning.expired.max(beginning.unrecorded);
@@ -135,52 +141,53 @@ impl TrailReport {
                 "record {after} follows record {before} on the controller"
             ));
         }
-        let [lines, leaves] = ["jsonl", "leaves"].map(|ending| format!("{}.{ending}", self.name));
+        let [lines, leaves] =
+            ["jsonl", "leaves"].map(|extension| format!("{}.{extension}", self.name));
         let open = |name: &str| {
             let file = File::open(folder.join(name)).with_context(|| format!("open {name}"))?;
-            anyhow::Ok(BufReader::with_capacity(BUFFER_BYTES, file))
+            anyhow::Ok(BufReader::with_capacity(READ_BUFFER_BYTES, file))
         };
-        let mut listed = Some(Listed {
+        let mut leaf_verifier = Some(LeafHashVerifier {
             runs: &trail.runs,
             leaves: open(&leaves)?,
-            next: 0,
+            next_index: 0,
         });
         if blob::hash_file(&folder.join(&leaves))?.0 != trail.leaves {
             self.faults.push(format!("{leaves} was changed"));
-            listed = None;
+            leaf_verifier = None;
         }
 
         let (mut lines, mut line) = (open(&lines)?, Vec::new());
-        let mut checkpoints = Checkpoints {
-            may_begin_late: is_copy || trail.beginning.is_some_and(|it| it.unrecorded == 0),
-            ..Checkpoints::default()
+        let mut checkpoints = CheckpointVerifier {
+            may_begin_late: is_copy || trail.beginning.is_some_and(|start| start.unrecorded == 0),
+            ..CheckpointVerifier::default()
         };
         while (&mut lines)
-            .take(RECORD_LIMIT as u64)
+            .take(MAX_AUDIT_RECORD_BYTES as u64)
             .read_until(b'\n', &mut line)?
             > 0
         {
             ensure!(
-                self.faults.len() < FAULTS,
+                self.faults.len() < MAX_REPORTED_FAULTS,
                 "stopped at line {}",
                 self.records
             );
             self.records += 1;
             let json = line.strip_suffix(b"\n").unwrap_or(&line);
-            if let Some(heading) = Heading::of(json) {
-                let leaf = merkle::leaf(json);
-                if let Some(listed) = &mut listed {
-                    listed.check(heading.seq, leaf, &mut self.faults)?;
+            if let Some(prefix) = AuditRecordPrefix::parse(json) {
+                let leaf = merkle::leaf_hash(json);
+                if let Some(leaf_verifier) = &mut leaf_verifier {
+                    leaf_verifier.check(prefix.seq, leaf, &mut self.faults)?;
                 }
-                checkpoints.push(heading.seq, leaf);
-                if heading.event == "checkpoint" {
+                checkpoints.push(prefix.seq, leaf);
+                if prefix.event == "checkpoint" {
                     self.faults
-                        .extend(checkpoints.check(json, heading.seq, signers).err());
+                        .extend(checkpoints.check(json, prefix.seq, signers).err());
                 }
                 if self.records == 1 {
-                    (self.first, self.first_ms) = (heading.seq, heading.ms);
+                    (self.first, self.first_ms) = (prefix.seq, prefix.ms);
                 }
-                (self.last, self.last_ms) = (heading.seq, heading.ms);
+                (self.last, self.last_ms) = (prefix.seq, prefix.ms);
             } else {
                 self.faults
                     .push(format!("line {} is not a record", self.records));
@@ -188,12 +195,14 @@ impl TrailReport {
             line.clear();
         }
 
-        self.checkpointed = checkpoints.checked;
-        if let Some(seq) = listed.and_then(|listed| listed.seq_at(listed.next)) {
+        self.checkpointed = checkpoints.verified_range;
+        if let Some(seq) =
+            leaf_verifier.and_then(|leaf_verifier| leaf_verifier.seq_at(leaf_verifier.next_index))
+        {
             self.faults
                 .push(format!("the file ends before record {seq}"));
         }
-        let (reached, required) = (checkpoints.before, trail.signed);
+        let (reached, required) = (checkpoints.seq_before_pending, trail.signed);
         ensure!(
             reached >= required,
             "no checkpoint signs records {} to {required}",
@@ -203,11 +212,11 @@ impl TrailReport {
     }
 }
 
-impl Listed<'_> {
+impl LeafHashVerifier<'_> {
     fn check(&mut self, seq: u64, leaf: Hash, faults: &mut Vec<String>) -> std::io::Result<()> {
-        let expected = self.seq_at(self.next);
+        let expected = self.seq_at(self.next_index);
         if expected != Some(seq) {
-            let Some(place) = self.place_of(seq) else {
+            let Some(index) = self.index_of(seq) else {
                 faults.push(format!("record {seq} was added"));
                 return Ok(());
             };
@@ -215,30 +224,30 @@ impl Listed<'_> {
                 Some(expected) => format!("record {seq} is where record {expected} belongs"),
                 None => format!("record {seq} is after the last one"),
             });
-            self.next = place;
+            self.next_index = index;
             self.leaves
-                .seek(SeekFrom::Start(place * size_of::<Hash>() as u64))?;
+                .seek(SeekFrom::Start(index * size_of::<Hash>() as u64))?;
         }
         let mut signed = [0; 32];
         self.leaves.read_exact(&mut signed)?;
-        self.next += 1;
+        self.next_index += 1;
         if signed != leaf.0 {
             faults.push(format!("record {seq} was changed"));
         }
         Ok(())
     }
 
-    fn seq_at(&self, mut place: u64) -> Option<u64> {
+    fn seq_at(&self, mut index: u64) -> Option<u64> {
         for (first, last) in self.runs {
-            match place.checked_sub(last - first + 1) {
-                Some(later) => place = later,
-                None => return Some(first + place),
+            match index.checked_sub(last - first + 1) {
+                Some(later) => index = later,
+                None => return Some(first + index),
             }
         }
         None
     }
 
-    fn place_of(&self, seq: u64) -> Option<u64> {
+    fn index_of(&self, seq: u64) -> Option<u64> {
         let mut before = 0;
         for (first, last) in self.runs {
             if (first..=last).contains(&&seq) {
@@ -250,23 +259,25 @@ impl Listed<'_> {
     }
 }
 
-impl Checkpoints {
+impl CheckpointVerifier {
     fn push(&mut self, seq: u64, leaf: Hash) {
         let before = seq.saturating_sub(1);
-        if self.pending.len() == PENDING || self.before + self.pending.len() as u64 != before {
+        if self.pending.len() == MAX_RECORDS_AWAITING_CHECKPOINT
+            || self.seq_before_pending + self.pending.len() as u64 != before
+        {
             self.pending.clear();
-            (self.before, self.signed) = (before, None);
+            (self.seq_before_pending, self.signed_tree) = (before, None);
         }
         self.pending.push_back(leaf);
     }
 
     /// Checks the checkpoint in record `seq`, which was just pushed.
-    fn check(&mut self, json: &[u8], seq: u64, signers: &[Signer]) -> Result<(), String> {
-        let previous = self.signed.take();
+    fn check(&mut self, json: &[u8], seq: u64, signers: &[CheckpointSigner]) -> Result<(), String> {
+        let previous = self.signed_tree.take();
         let checkpoint = match serde_json::from_slice(json) {
-            Ok(Record {
+            Ok(AuditRecord {
                 site,
-                what: Event::Checkpoint(checkpoint),
+                what: AuditEvent::Checkpoint(checkpoint),
                 ..
             }) if signers.iter().any(|key| key.has_signed(&site, &checkpoint))
                 && checkpoint.last < seq =>
@@ -284,15 +295,15 @@ impl Checkpoints {
             tree.size + 1,
             previous.is_none_or(|previous| previous == tree),
         );
-        let is_complete = tree.size >= self.before;
+        let is_complete = tree.size >= self.seq_before_pending;
 
         let covered = self
             .pending
-            .drain(..last.saturating_sub(self.before) as usize);
-        for leaf in covered.skip(tree.size.saturating_sub(self.before) as usize) {
+            .drain(..last.saturating_sub(self.seq_before_pending) as usize);
+        for leaf in covered.skip(tree.size.saturating_sub(self.seq_before_pending) as usize) {
             tree.push(leaf);
         }
-        self.before = self.before.max(last);
+        self.seq_before_pending = self.seq_before_pending.max(last);
         if !follows {
             return Err(format!(
                 "the checkpoint in record {seq} does not continue the one before it"
@@ -307,8 +318,9 @@ impl Checkpoints {
                     "records {first} to {last} are not what their checkpoint signs"
                 ));
             }
-            self.checked = Some((self.checked.map_or(first, |(first, _)| first), last));
-            self.signed = Some(tree);
+            self.verified_range =
+                Some((self.verified_range.map_or(first, |(first, _)| first), last));
+            self.signed_tree = Some(tree);
         }
         Ok(())
     }

@@ -13,22 +13,22 @@ use izar_common::tasks::spawn_blocking;
 use izar_consensus::raft::Raft;
 
 /// Pause between attempts, while files are being imported or fetched, or without a quorum.
-const RETRY: Duration = Duration::from_secs(2);
+const SWEEP_RETRY_BACKOFF: Duration = Duration::from_secs(2);
 
 /// Sweeps once at the start, for models that were removed while this controller was away, and
 /// whenever a model is removed.
-pub async fn run(raft: Raft, store: blob::Store) {
+pub async fn run(raft: Raft, store: blob::BlobStore) {
     let mut config = raft.config();
     let mut swept: Option<BTreeSet<Hash>> = None;
     loop {
         let models: BTreeSet<Hash> = config.borrow_and_update().models.keys().copied().collect();
-        let due = swept
+        let is_due = swept
             .as_ref()
             .is_none_or(|before| !before.is_subset(&models));
-        if due {
+        if is_due {
             while let Err(reason) = sweep(&raft, &store).await {
                 log::debug!(reason; "cannot delete the files of removed models yet");
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(SWEEP_RETRY_BACKOFF).await;
             }
         }
         swept = Some(models);
@@ -38,13 +38,13 @@ pub async fn run(raft: Raft, store: blob::Store) {
     }
 }
 
-async fn sweep(raft: &Raft, store: &blob::Store) -> Result<(), String> {
+async fn sweep(raft: &Raft, store: &blob::BlobStore) -> Result<(), String> {
     // Without a quorum nothing can be deleted, and nothing should wait for the store meanwhile.
     raft.read_index()
         .await
         .map_err(|unavailable| unavailable.to_string())?;
-    let listed = store.clone();
-    let sweep = blocking(move || listed.sweep())
+    let owned_store = store.clone();
+    let sweep = run_blocking(move || owned_store.start_sweep())
         .await?
         .ok_or("the store is in use")?;
     raft.read_index()
@@ -57,14 +57,14 @@ async fn sweep(raft: &Raft, store: &blob::Store) -> Result<(), String> {
             .map(|file| file.hash)
             .collect()
     });
-    let removed = blocking(move || sweep.keep_only(|hash| needed.contains(hash))).await?;
+    let removed = run_blocking(move || sweep.keep_only(|hash| needed.contains(hash))).await?;
     if removed.files > 0 {
         log::info!(files = removed.files, bytes = removed.bytes; "deleted the files of removed models");
     }
     Ok(())
 }
 
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> Result<T, String> {
     let done = spawn_blocking(work).await;

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use izar_common::clock::Hlc;
-use izar_common::id::Identity;
+use izar_common::id::NodeIdentity;
 use izar_common::tls::{Files, NodeTls, pki};
-use izar_state::Model;
+use izar_state::RegisteredModel;
 
 use super::*;
 use crate::import;
@@ -18,16 +18,16 @@ const LIMIT: Duration = Duration::from_secs(180);
 struct Site {
     dir: tempfile::TempDir,
     /// The peer's store.
-    source: blob::Store,
+    source: blob::BlobStore,
     /// The catalog's store.
-    store: blob::Store,
-    config: watch::Sender<Arc<Config>>,
+    store: blob::BlobStore,
+    config: watch::Sender<Arc<ReplicatedConfig>>,
     tasks: TaskTracker,
     end: CancellationToken,
 }
 
 fn node(dir: &Path, name: &str) -> NodeTls {
-    let identity: Identity = format!("izar://dev/local/controller/{name}")
+    let identity: NodeIdentity = format!("izar://dev/local/controller/{name}")
         .parse()
         .unwrap();
     pki::issue(dir, &identity, &["127.0.0.1".to_owned()], dir).unwrap();
@@ -40,8 +40,8 @@ fn node(dir: &Path, name: &str) -> NodeTls {
     .unwrap()
 }
 
-fn endpoint(tls: &NodeTls) -> Arc<Endpoint> {
-    Arc::new(Endpoint::bind("127.0.0.1:0".parse().unwrap(), tls).unwrap())
+fn endpoint(tls: &NodeTls) -> Arc<QuicEndpoint> {
+    Arc::new(QuicEndpoint::bind("127.0.0.1:0".parse().unwrap(), tls).unwrap())
 }
 
 impl Site {
@@ -49,16 +49,16 @@ impl Site {
         let dir = tempfile::tempdir().unwrap();
         pki::init(dir.path(), &"dev".parse().unwrap()).unwrap();
         Self {
-            source: blob::Store::open(dir.path().join("source")).unwrap(),
-            store: blob::Store::open(dir.path().join("store")).unwrap(),
-            config: watch::Sender::new(Arc::new(Config::default())),
+            source: blob::BlobStore::open(dir.path().join("source")).unwrap(),
+            store: blob::BlobStore::open(dir.path().join("store")).unwrap(),
+            config: watch::Sender::new(Arc::new(ReplicatedConfig::default())),
             tasks: TaskTracker::new(),
             end: CancellationToken::new(),
             dir,
         }
     }
     /// Starts a catalog that knows one peer, `source`, or none.
-    fn start(&self, with_peer: bool) -> Catalog {
+    fn start(&self, with_peer: bool) -> ModelCatalog {
         let mut peers = Vec::new();
         if with_peer {
             let peer = endpoint(&node(self.dir.path(), "c1"));
@@ -69,7 +69,7 @@ impl Site {
         }
         let endpoint = endpoint(&node(self.dir.path(), "c2"));
         let config = self.config.subscribe();
-        Catalog::start(
+        ModelCatalog::start(
             config,
             self.store.clone(),
             endpoint,
@@ -82,7 +82,7 @@ impl Site {
     fn register(&self, manifest: izar_common::manifest::Manifest) -> Hash {
         let revision = manifest.revision();
         self.config.send_modify(|config| {
-            let model = Model {
+            let model = RegisteredModel {
                 revision,
                 manifest,
                 registered: Hlc::default(),
@@ -100,7 +100,7 @@ impl Site {
     }
 }
 
-async fn serve(endpoint: Arc<Endpoint>, store: blob::Store) {
+async fn serve(endpoint: Arc<QuicEndpoint>, store: blob::BlobStore) {
     while let Some(connection) = endpoint.accept().await {
         let store = store.clone();
         tokio::spawn(async move {
@@ -132,19 +132,19 @@ async fn a_registered_model_is_fetched_from_a_peer_that_has_it() {
     let catalog = site.start(true);
     let manifest = import::import(&golden(), "tiny", &Default::default(), &site.source).unwrap();
     let revision = site.register(manifest.clone());
-    until("the text", || catalog.text(&revision).is_some()).await;
+    until("the text", || catalog.tokenizer(&revision).is_some()).await;
     let here = BTreeMap::from([(
         revision,
-        Holding {
-            text: Part::Here,
-            files: Part::Here,
+        LocalModelStatus {
+            text: ModelPartStatus::Here,
+            files: ModelPartStatus::Here,
         },
     )]);
-    until("the files", || catalog.holdings() == here).await;
+    until("the files", || catalog.model_statuses() == here).await;
     assert!(manifest.all_files().all(|file| site.store.has(&file.hash)));
     site.config.send_replace(Arc::default());
     until("forgetting", || {
-        catalog.text(&revision).is_none() && catalog.holdings().is_empty()
+        catalog.tokenizer(&revision).is_none() && catalog.model_statuses().is_empty()
     })
     .await;
     site.stop().await;
@@ -154,52 +154,55 @@ async fn a_registered_model_is_fetched_from_a_peer_that_has_it() {
 async fn a_file_is_fetched_once_a_peer_has_it() {
     let site = Site::new();
     let catalog = site.start(true);
-    let elsewhere = blob::Store::open(site.dir.path().join("elsewhere")).unwrap();
-    let manifest = import::echo("echo", 1, 1, &elsewhere).unwrap();
+    let elsewhere = blob::BlobStore::open(site.dir.path().join("elsewhere")).unwrap();
+    let manifest = import::import_echo("echo", 1, 1, &elsewhere).unwrap();
     let revision = site.register(manifest.clone());
     let text = || {
         catalog
-            .holdings()
+            .model_statuses()
             .get(&revision)
             .map(|holding| holding.text.clone())
     };
     until(
         "a failed attempt",
-        || matches!(text(), Some(Part::Failed(why)) if why.starts_with("c1: ")),
+        || matches!(text(), Some(ModelPartStatus::Failed(why)) if why.starts_with("c1: ")),
     )
     .await;
     site.source
         .add_bytes(&std::fs::read(elsewhere.path(&manifest.text.hash)).unwrap())
         .unwrap();
-    until("the text", || catalog.text(&revision).is_some()).await;
-    assert_eq!(text(), Some(Part::Here));
+    until("the text", || catalog.tokenizer(&revision).is_some()).await;
+    assert_eq!(text(), Some(ModelPartStatus::Here));
     site.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn existing_files_need_no_peer_and_unusable_ones_are_reported() {
     let site = Site::new();
-    let good = site.register(import::echo("echo", 1, 1, &site.store).unwrap());
-    let mut broken = import::echo("broken", 1, 1, &site.store).unwrap();
+    let good = site.register(import::import_echo("echo", 1, 1, &site.store).unwrap());
+    let mut broken = import::import_echo("broken", 1, 1, &site.store).unwrap();
     broken.text.hash = site.store.add_bytes(b"not a bundle").unwrap();
     let broken = site.register(broken);
     let catalog = site.start(false);
-    until("the text", || catalog.text(&good).is_some()).await;
+    until("the text", || catalog.tokenizer(&good).is_some()).await;
     until("the report", || {
-        matches!(catalog.holdings()[&broken].text, Part::Failed(_))
+        matches!(
+            catalog.model_statuses()[&broken].text,
+            ModelPartStatus::Failed(_)
+        )
     })
     .await;
-    assert!(catalog.text(&broken).is_none());
+    assert!(catalog.tokenizer(&broken).is_none());
     site.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_tokenizer_is_fetched_again_instead_of_being_loaded() {
     let site = Site::new();
-    let manifest = import::echo("echo", 1, 1, &site.source).unwrap();
+    let manifest = import::import_echo("echo", 1, 1, &site.source).unwrap();
     std::fs::write(site.store.path(&manifest.text.hash), "damaged").unwrap();
     let revision = site.register(manifest);
     let catalog = site.start(true);
-    until("the text", || catalog.text(&revision).is_some()).await;
+    until("the text", || catalog.tokenizer(&revision).is_some()).await;
     site.stop().await;
 }

@@ -1,43 +1,46 @@
-//! Finds out whether an unconfirmed date keeps data beyond its retention. Until it does, nobody must hurry.
+//! Finds out whether an unconfirmed date keeps data beyond its retention. Until it does, confirming the clocks is not
+//! urgent.
 
 use std::sync::atomic::Ordering::Relaxed;
 
 use izar_common::tasks::spawn_blocking;
-use izar_state::State;
-use izar_state::ageing::Confirmation;
+use izar_state::ReplicatedState;
+use izar_state::site_date::ClockConfirmation;
 
-use super::{Comparison, Dates};
+use super::{ClockComparison, SiteDateTracker};
 
-/// Conversations and files that are looked at, those that end first.
-const CANDIDATES: usize = 1000;
+/// How many conversations and files are checked, starting with those that expire first.
+const MAX_EXPIRY_CANDIDATES: usize = 1000;
 
-impl Dates {
-    /// Says that data is overdue, for an alert. Only the leader speaks.
-    pub fn overdue(&self) -> Option<String> {
+impl SiteDateTracker {
+    /// Says that data is overdue, for an alert. Only the leader reports it.
+    pub fn overdue_data_problem(&self) -> Option<String> {
         let cause = "by the clocks, stored data has passed its retention; see: izar clock";
-        self.trouble()
+        self.site_clock_problem()
             .filter(|_| self.is_overdue.load(Relaxed))
             .map(|_| cause.to_owned())
     }
 
-    pub(super) async fn look_for_overdue_data(&self, clocks: &Comparison) {
+    pub(super) async fn check_overdue_data(&self, clocks: &ClockComparison) {
         match self.has_overdue_data(clocks).await {
             Ok(is_overdue) => self.is_overdue.store(is_overdue, Relaxed),
             Err(error) => log::debug!(error = format!("{error:#}"); "cannot look for overdue data"),
         }
     }
 
-    async fn has_overdue_data(&self, clocks: &Comparison) -> anyhow::Result<bool> {
-        let unconfirmed = self.date().filter(|date| !date.is_trusted && self.leads());
+    async fn has_overdue_data(&self, clocks: &ClockComparison) -> anyhow::Result<bool> {
+        let unconfirmed = self
+            .date()
+            .filter(|date| !date.is_trusted && self.is_leader());
         let Some((date, clock_ms)) = unconfirmed.zip(clocks.majority_ms) else {
             return Ok(false);
         };
-        let stored = self.raft.state().read(State::detached);
-        let confirmation = Confirmation {
+        let state = self.raft.state().read(ReplicatedState::detached_copy);
+        let confirmation = ClockConfirmation {
             clock_ms,
             keeps_ages: false,
         };
-        let next = date.confirmed(confirmation, stored.incarnation());
+        let next = date.after_confirmation(confirmation, state.incarnation());
         // If the clocks went back, what expires does so on time.
         if next.ms <= date.ms {
             return Ok(false);
@@ -45,10 +48,10 @@ impl Dates {
         if self.count_expiring_records(&next).await? > 0 {
             return Ok(true);
         }
-        let look = move || {
-            stored.count_expiring(&next, CANDIDATES) > 0
-                || stored.has_overdue_file(next.ms, clock_ms, CANDIDATES)
+        let check = move || {
+            state.count_expiring_contexts(&next, MAX_EXPIRY_CANDIDATES) > 0
+                || state.has_overdue_file(next.ms, clock_ms, MAX_EXPIRY_CANDIDATES)
         };
-        Ok(spawn_blocking(look).await?)
+        Ok(spawn_blocking(check).await?)
     }
 }

@@ -3,78 +3,93 @@
 
 use izar_common::tasks::spawn_blocking;
 use izar_common::wire::{Tagged, level};
-use izar_consensus::store::Segment;
-use izar_state::State;
-use izar_state::ageing::{DAY_MS, Date, Order, TrailExpiry};
+use izar_consensus::store::AuditSegment;
+use izar_state::ReplicatedState;
+use izar_state::site_date::{AuditTrailExpiry, DAY_MS, SiteDate, SiteDateCommand};
 
-use super::Dates;
+use super::SiteDateTracker;
 
 /// How long after their retention older versions kept records: a segment spans a week, and an idle
 /// site removed nothing.
-const OVERDUE_MS: u64 = 14 * DAY_MS;
+const LEGACY_RETENTION_SLACK_MS: u64 = 14 * DAY_MS;
 
-/// The trail on this controller's disk.
-pub(super) struct Outline {
+/// A summary of the audit trail on this controller's disk.
+pub(super) struct AuditTrailOutline {
     /// The number of its first record.
-    pub first: u64,
-    sealed: Vec<TrailExpiry>,
+    pub first_seq: u64,
+    sealed_segments: Vec<AuditTrailExpiry>,
     /// The time in the first record of the open segment.
-    open_ms: Option<u64>,
+    open_segment_ms: Option<u64>,
 }
 
-impl Dates {
+impl SiteDateTracker {
     /// How many audit records would expire at once if the date were `next`.
-    pub async fn count_expiring_records(&self, next: &Date) -> anyhow::Result<u64> {
-        let outline = self.outline().await?;
+    pub async fn count_expiring_records(&self, next: &SiteDate) -> anyhow::Result<u64> {
+        let outline = self.read_trail_outline().await?;
         let state = self.raft.state();
-        let expired = state.read(|state| state.expired_trail(&outline.sealed, next));
-        Ok(expired.map_or(0, |one| (one.last + 1).saturating_sub(outline.first)))
+        let expired =
+            state.read(|state| state.last_expired_segment(&outline.sealed_segments, next));
+        Ok(expired.map_or(0, |segment| {
+            (segment.last + 1).saturating_sub(outline.first_seq)
+        }))
     }
 
-    pub(super) async fn tidy_trail(&self, date: &Date) -> anyhow::Result<()> {
+    pub(super) async fn expire_audit_segments(&self, date: &SiteDate) -> anyhow::Result<()> {
         let state = self.raft.state();
-        if !self.leads() || state.read(State::usable_level) < level::THIRD {
+        if !self.is_leader() || state.read(ReplicatedState::usable_level) < level::FEATURE_LEVEL_3 {
             return Ok(());
         }
-        let outline = self.outline().await?;
-        if let Some(expiry) = state.read(|state| state.expired_trail(&outline.sealed, date)) {
-            self.order(Order::ExpireTrail(Tagged(expiry))).await?;
+        let outline = self.read_trail_outline().await?;
+        if let Some(expiry) =
+            state.read(|state| state.last_expired_segment(&outline.sealed_segments, date))
+        {
+            self.propose(SiteDateCommand::ExpireTrail(Tagged(expiry)))
+                .await?;
         }
-        // It would stay open, and so could not expire, until a week after that time.
-        if date.is_trusted && outline.open_ms > Some(date.calendar(date.ms) + DAY_MS) {
-            self.order(Order::BeginSegment).await?;
+        // A segment that begins in the future would stay open, and so could not expire, until a week after that time.
+        if date.is_trusted && outline.open_segment_ms > Some(date.to_unix_ms(date.ms) + DAY_MS) {
+            self.propose(SiteDateCommand::BeginSegment).await?;
         }
         Ok(())
     }
 
     /// When the oldest segment was written, and when an older version would have removed it.
     pub(super) async fn oldest_segment_ms(&self) -> anyhow::Result<Option<(u64, u64)>> {
-        let outline = self.outline().await?;
-        let sealed_ms = outline.sealed.first().map(|oldest| oldest.last_ms);
+        let outline = self.read_trail_outline().await?;
+        let sealed_ms = outline.sealed_segments.first().map(|oldest| oldest.last_ms);
         let config = self.raft.config().borrow().clone();
-        let is_free = |ms: &u64| config.holds.values().all(|hold| *ms < hold.since_ms);
-        let written_ms = sealed_ms.or(outline.open_ms).filter(is_free);
-        Ok(written_ms.map(|ms| (ms, self.audit_ms.saturating_add(ms + OVERDUE_MS))))
+        let is_outside_holds =
+            |ms: &u64| config.legal_holds.values().all(|hold| *ms < hold.since_ms);
+        let written_ms = sealed_ms
+            .or(outline.open_segment_ms)
+            .filter(is_outside_holds);
+        Ok(written_ms.map(|ms| {
+            (
+                ms,
+                self.audit_retention_ms
+                    .saturating_add(ms + LEGACY_RETENTION_SLACK_MS),
+            )
+        }))
     }
 
-    pub(super) async fn outline(&self) -> anyhow::Result<Outline> {
-        let disk = self.raft.on_disk();
-        let retention_ms = self.audit_ms;
+    pub(super) async fn read_trail_outline(&self) -> anyhow::Result<AuditTrailOutline> {
+        let disk = self.raft.disk_reader();
+        let retention_ms = self.audit_retention_ms;
         let read = move || {
-            let cut = disk.trail()?;
-            let sealed = cut.segments.iter().filter_map(|segment| match segment {
-                Segment::Sealed { sealed, .. } => Some(TrailExpiry {
+            let trail = disk.audit_trail()?;
+            let sealed = trail.segments.iter().filter_map(|segment| match segment {
+                AuditSegment::Sealed { sealed, .. } => Some(AuditTrailExpiry {
                     segment: sealed.number,
                     last: sealed.last,
                     last_ms: sealed.last_ms,
                     retention_ms,
                 }),
-                Segment::Open { .. } => None,
+                AuditSegment::Open { .. } => None,
             });
-            Ok(Outline {
-                first: cut.first_record()?,
-                sealed: sealed.collect(),
-                open_ms: cut.first_open()?.map(|place| place.ms),
+            Ok(AuditTrailOutline {
+                first_seq: trail.first_record_seq()?,
+                sealed_segments: sealed.collect(),
+                open_segment_ms: trail.first_open_record()?.map(|location| location.ms),
             })
         };
         spawn_blocking(read).await?

@@ -4,16 +4,16 @@ use std::path::Path;
 
 use izar_common::blob;
 use izar_common::id::Hash;
-use izar_hub::sums;
+use izar_hub::checksums;
 
 use super::Error;
 
 /// The SHA-256 that a file should have: from `SHA256SUMS` in its folder, from the metadata of `hf download
 /// --local-dir`, or from its name in Hugging Face's cache. The hub uses SHA-256 only for large files.
-pub fn expected(path: &Path) -> Option<Hash> {
+pub fn expected_hash(path: &Path) -> Option<Hash> {
     let (folder, name) = (path.parent()?, path.file_name()?.to_str()?);
-    let read = |file: &str| String::from_utf8(super::read_file(folder, file).ok()?).ok();
-    sums::parse(&list(folder))
+    let read = |file: &str| String::from_utf8(super::read_config_file(folder, file).ok()?).ok();
+    checksums::parse(&read_sums_file(folder))
         .find_map(|(file, hash)| (file == name).then_some(hash))
         .or_else(|| {
             read(&format!(".cache/huggingface/download/{name}.metadata"))?
@@ -32,21 +32,24 @@ pub fn expected(path: &Path) -> Option<Hash> {
 /// Checks the tokenizer, the template and the other small files that `SHA256SUMS` lists. Weights are
 /// checked while they are stored.
 pub fn check_configuration(folder: &Path) -> Result<(), Error> {
-    let (path, list) = (folder.join(sums::NAME), list(folder));
-    if path.exists() && sums::parse(&list).next().is_none() {
+    let (path, listing) = (
+        folder.join(checksums::CHECKSUMS_FILE),
+        read_sums_file(folder),
+    );
+    if path.exists() && checksums::parse(&listing).next().is_none() {
         let reason = "it has no readable line in the format of sha256sum; copy it again, or delete it to import without the check".into();
         return Err(Error::Malformed { path, reason });
     }
-    sums::parse(&list)
+    checksums::parse(&listing)
         .filter(|(name, _)| izar_hub::is_configuration(name))
-        .try_for_each(|(name, expected)| check(folder, name, expected))
+        .try_for_each(|(name, expected)| check_file(folder, name, expected))
 }
 
 /// Removes the files of a pull that have a wrong hash, and returns the error of one of them.
 pub fn remove_damaged(folder: &Path) -> Option<Error> {
     let mut damage = None;
-    for (name, expected) in sums::parse(&list(folder)) {
-        if let Err(error @ Error::Checksum { .. }) = check(folder, name, expected) {
+    for (name, expected) in checksums::parse(&read_sums_file(folder)) {
+        if let Err(error @ Error::Checksum { .. }) = check_file(folder, name, expected) {
             // If it stays, the next attempt reports it again.
             let _ = std::fs::remove_file(folder.join(name));
             damage = Some(error);
@@ -55,7 +58,7 @@ pub fn remove_damaged(folder: &Path) -> Option<Error> {
     damage
 }
 
-fn check(folder: &Path, name: &str, expected: Hash) -> Result<(), Error> {
+fn check_file(folder: &Path, name: &str, expected: Hash) -> Result<(), Error> {
     let path = folder.join(name);
     match blob::hash_file(&path) {
         Ok((found, _)) if found == expected => Ok(()),
@@ -68,8 +71,8 @@ fn check(folder: &Path, name: &str, expected: Hash) -> Result<(), Error> {
     }
 }
 
-fn list(folder: &Path) -> String {
-    let bytes = super::read_file(folder, sums::NAME).unwrap_or_default();
+fn read_sums_file(folder: &Path) -> String {
+    let bytes = super::read_config_file(folder, checksums::CHECKSUMS_FILE).unwrap_or_default();
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
@@ -82,7 +85,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("config.json"), "{}").unwrap();
         let check = |list: &str| {
-            std::fs::write(folder.path().join(sums::NAME), list).unwrap();
+            std::fs::write(folder.path().join(checksums::CHECKSUMS_FILE), list).unwrap();
             check_configuration(folder.path())
         };
         let from_windows = |content| {

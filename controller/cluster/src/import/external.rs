@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use izar_common::blob;
-use izar_common::manifest::{Kind, Manifest};
-use izar_formats::{gguf, published, safetensors};
-use izar_text::Bundle;
+use izar_common::manifest::{Manifest, ModelFormat};
+use izar_formats::{gguf, hub_files, safetensors};
+use izar_text::TokenizerBundle;
 use serde_json::Value;
 
-use super::{Error, Given, Shape};
+use super::{Error, ImportedModelShape, ModelImportOptions};
 
 /// What architectures call their context length, the most binding first.
-const CONTEXT_KEYS: [&str; 6] = [
+const CONTEXT_LENGTH_KEYS: [&str; 6] = [
     "max_position_embeddings",
     "n_positions",
     "max_seq_len",
@@ -22,50 +22,50 @@ const CONTEXT_KEYS: [&str; 6] = [
     "model_max_length",
 ];
 /// For models without positions, such as Mamba and BLOOM. vLLM and SGLang assume the same.
-const DEFAULT_CONTEXT: u32 = 2048;
+const DEFAULT_CONTEXT_TOKENS: u32 = 2048;
 
 pub fn import_folder(
     folder: &Path,
     name: &str,
     engine: &str,
-    given: &Given,
-    store: &blob::Store,
+    options: &ModelImportOptions,
+    store: &blob::BlobStore,
 ) -> Result<Manifest, Error> {
-    let bundle = Bundle::from_folder(folder).map_err(|source| Error::Text {
+    let bundle = TokenizerBundle::from_folder(folder).map_err(|source| Error::Text {
         path: folder.to_owned(),
         source,
     })?;
-    let config = super::read_file(folder, "config.json")?;
-    let config =
-        serde_json::from_str(published::text(&config).unwrap_or_default()).unwrap_or_default();
+    let config = super::read_config_file(folder, "config.json")?;
+    let config = serde_json::from_str(hub_files::decode_text(&config).unwrap_or_default())
+        .unwrap_or_default();
     let shape = folder_shape(&config, engine).ok_or_else(|| Error::Malformed {
         path: folder.join("config.json"),
         reason: "it lacks model_type or vocab_size".to_owned(),
     })?;
-    super::prove(folder, &bundle, &shape)?;
+    super::check_tokenizer(folder, &bundle, &shape)?;
 
     let is_shard = |name: &String| name.ends_with(".safetensors");
-    // A server that is already running has its own.
+    // A server that is already running has its own weights.
     let has_weights = file_names(folder)?.iter().any(is_shard);
-    let mut names = companions(folder)?;
+    let mut names = companion_files(folder)?;
     if has_weights {
-        names.extend(super::weights(folder)?);
+        names.extend(super::weight_file_names(folder)?);
     }
     for path in names
         .iter()
         .filter(|name| is_shard(name))
         .map(|name| folder.join(name))
     {
-        safetensors::File::open(&path, None)
+        safetensors::SafetensorsFile::open(&path, None)
             .map_err(|source| Error::Safetensors { path, source })?;
     }
 
     let paths: Vec<_> = names.iter().map(|name| folder.join(name)).collect();
-    let files = super::store_files(folder, &paths, given, store)?;
-    super::manifest(
+    let files = super::store_files(folder, &paths, options, store)?;
+    super::build_manifest(
         folder,
         name,
-        Kind::Safetensors,
+        ModelFormat::Safetensors,
         files,
         &bundle,
         shape,
@@ -74,9 +74,9 @@ pub fn import_folder(
 }
 
 /// The names of the small files that an engine may read beside the weights.
-pub fn companions(folder: &Path) -> Result<BTreeSet<String>, Error> {
+pub fn companion_files(folder: &Path) -> Result<BTreeSet<String>, Error> {
     let mut names = file_names(folder)?;
-    names.retain(|name| izar_hub::is_for_engines(name) && folder.join(name).is_file());
+    names.retain(|name| izar_hub::is_for_external_engines(name) && folder.join(name).is_file());
     Ok(names)
 }
 
@@ -92,16 +92,16 @@ fn file_names(folder: &Path) -> Result<BTreeSet<String>, Error> {
     Ok(names)
 }
 
-pub fn gguf_shape(file: &gguf::File, engine: &str) -> Result<Shape, gguf::Error> {
+pub fn gguf_shape(file: &gguf::GgufFile, engine: &str) -> Result<ImportedModelShape, gguf::Error> {
     let architecture = file.str("general.architecture")?;
-    Ok(Shape {
-        context: file.u32(&format!("{architecture}.context_length"))?,
-        vocabulary: file.strings("tokenizer.ggml.tokens")?.len() as u32,
+    Ok(ImportedModelShape {
+        max_context: file.u32(&format!("{architecture}.context_length"))?,
+        vocab_size: file.strings("tokenizer.ggml.tokens")?.len() as u32,
         architecture: format!("{engine}:{architecture:.64}"),
     })
 }
 
-fn folder_shape(config: &Value, engine: &str) -> Option<Shape> {
+fn folder_shape(config: &Value, engine: &str) -> Option<ImportedModelShape> {
     // Models with vision keep their language model in a section.
     let sections = ["text_config", "llm_config", "language_config"].map(|key| &config[key]);
     let get = |key: &str| {
@@ -116,17 +116,17 @@ fn folder_shape(config: &Value, engine: &str) -> Option<Shape> {
             .ok()
             .filter(|number| *number > 0)
     };
-    let extended = || {
+    let yarn_context = || {
         let rope = get("rope_scaling").or(get("rope_parameters"))?;
         let tokens =
             rope["original_max_position_embeddings"].as_f64()? * rope["factor"].as_f64()?;
         (rope["rope_type"] == "yarn" || rope["type"] == "yarn").then_some(tokens as u32)
     };
-    Some(Shape {
-        context: extended()
-            .or(CONTEXT_KEYS.into_iter().find_map(number))
-            .unwrap_or(DEFAULT_CONTEXT),
-        vocabulary: number("vocab_size").or(number("padded_vocab_size"))?,
+    Some(ImportedModelShape {
+        max_context: yarn_context()
+            .or(CONTEXT_LENGTH_KEYS.into_iter().find_map(number))
+            .unwrap_or(DEFAULT_CONTEXT_TOKENS),
+        vocab_size: number("vocab_size").or(number("padded_vocab_size"))?,
         architecture: format!("{engine}:{:.64}", config["model_type"].as_str()?),
     })
 }
@@ -151,12 +151,15 @@ mod tests {
                 json!({ "max_position_embeddings": 100, "rope_scaling": yarn }),
                 400,
             ),
-            (json!({ "max_position_embeddings": -1 }), DEFAULT_CONTEXT),
+            (
+                json!({ "max_position_embeddings": -1 }),
+                DEFAULT_CONTEXT_TOKENS,
+            ),
         ] {
             assert!(folder_shape(&config, "e").is_none());
             config["model_type"] = "new".into();
             config["vocab_size"] = 9.into();
-            assert_eq!(folder_shape(&config, "e").unwrap().context, context);
+            assert_eq!(folder_shape(&config, "e").unwrap().max_context, context);
         }
     }
 }

@@ -1,27 +1,27 @@
-//! Whether the other controllers have room for a new model, which each of them will fetch.
+//! Checks that the other controllers have disk space for a new model, which each of them will fetch.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::ensure;
-use izar_common::blob::Store;
+use izar_common::blob::BlobStore;
 use izar_common::id::{Hash, NodeId};
 use izar_consensus::raft::Raft;
 
-/// The room of the other controllers at one moment. The default has none.
+/// The free space of the other controllers at one moment. The default lists no controller.
 #[derive(Debug, Clone, Default)]
-pub struct Peers {
+pub struct PeerDiskSpace {
     /// How many more bytes of model files each can take.
     pub spare_bytes: Vec<(NodeId, u64)>,
-    /// The files of registered models, which need no further room.
-    known: BTreeSet<Hash>,
+    /// The files of registered models, which need no further space.
+    registered_files: BTreeSet<Hash>,
     /// The bytes of those that this controller lacks. An import may be meant to replace them.
     lost_bytes: u64,
 }
 
-impl Peers {
+impl PeerDiskSpace {
     /// With an object store, controllers do not copy weights from each other.
-    pub async fn now(raft: &Raft, store: &Store) -> Self {
-        if store.moves_files() {
+    pub async fn query(raft: &Raft, store: &BlobStore) -> Self {
+        if store.moves_files_to_remote() {
             return Self::default();
         }
         let config = raft.config().borrow().clone();
@@ -33,20 +33,20 @@ impl Peers {
         let lost = sizes.iter().filter(|(hash, _)| !store.has(hash));
         let lost_bytes = lost.map(|(_, bytes)| bytes).sum();
         Self {
-            spare_bytes: raft.model_room(lost_bytes).await,
+            spare_bytes: raft.peer_space_for_models(lost_bytes).await,
             lost_bytes,
-            known: sizes.into_keys().collect(),
+            registered_files: sizes.into_keys().collect(),
         }
     }
 
-    /// Fails if one of them cannot take those of these files, each with its size, that are new to the site.
-    pub fn check(&self, files: impl Iterator<Item = (Hash, u64)>) -> anyhow::Result<()> {
-        let new = files.filter(|(hash, _)| !self.known.contains(hash));
+    /// Fails if a controller has no space for those of `files`, each with its size, that are new to the site.
+    pub fn check_files(&self, files: impl Iterator<Item = (Hash, u64)>) -> anyhow::Result<()> {
+        let new = files.filter(|(hash, _)| !self.registered_files.contains(hash));
         self.check_bytes(BTreeMap::from_iter(new).values().sum())
     }
 
-    /// Like [`Peers::check`], for files that this controller lacks, and whose hashes are not known yet.
-    pub(super) fn admit(&self, bytes: u64) -> anyhow::Result<()> {
+    /// Like [`PeerDiskSpace::check_files`], for files that this controller lacks, and whose hashes are not known yet.
+    pub(super) fn check_unhashed_bytes(&self, bytes: u64) -> anyhow::Result<()> {
         self.check_bytes(bytes.saturating_sub(self.lost_bytes))
     }
 

@@ -13,7 +13,7 @@ fn golden() -> PathBuf {
 
 struct Case {
     dir: tempfile::TempDir,
-    store: blob::Store,
+    store: blob::BlobStore,
 }
 
 impl Case {
@@ -23,7 +23,7 @@ impl Case {
     }
     fn of(checkpoint: &Path) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let store = blob::Store::open(dir.path().join("blobs")).unwrap();
+        let store = blob::BlobStore::open(dir.path().join("blobs")).unwrap();
         let folder = dir.path().join("model");
         std::fs::create_dir(&folder).unwrap();
         for entry in std::fs::read_dir(checkpoint).unwrap() {
@@ -49,7 +49,7 @@ impl Case {
         import(
             &self.dir.path().join("model"),
             "tiny",
-            &Given::default(),
+            &ModelImportOptions::default(),
             &self.store,
         )
     }
@@ -93,7 +93,7 @@ fn a_folder_is_stored_whole_and_twice_gives_the_same_revision() {
     assert!(manifest.all_files().all(|file| case.store.has(&file.hash)));
     assert_eq!(case.import().unwrap().revision(), manifest.revision());
     let json = std::fs::read(case.store.path(&manifest.text.hash)).unwrap();
-    assert!(Text::new(&serde_json::from_slice(&json).unwrap()).is_ok());
+    assert!(ModelTokenizer::new(&serde_json::from_slice(&json).unwrap()).is_ok());
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn shard(case: &Case, change: impl FnOnce(&mut serde_json::Map<String, Value>)) 
     std::fs::remove_file(case.file("model.safetensors")).unwrap();
     change(&mut map);
     std::fs::write(
-        case.file(INDEX),
+        case.file(SHARD_INDEX_FILE),
         serde_json::json!({"weight_map": map}).to_string(),
     )
     .unwrap();
@@ -169,7 +169,12 @@ fn shards_and_their_index_are_imported() {
     let names: Vec<&str> = manifest.files.iter().map(|f| f.name.as_str()).collect();
     assert_eq!(
         names,
-        ["config.json", INDEX, "one.safetensors", "two.safetensors"]
+        [
+            "config.json",
+            SHARD_INDEX_FILE,
+            "one.safetensors",
+            "two.safetensors"
+        ]
     );
 }
 
@@ -191,15 +196,15 @@ fn shards_that_are_not_as_their_index_says_are_refused() {
     );
     refused(
         &promise("x", "../one.safetensors"),
-        &[INDEX, "is not the name"],
+        &[SHARD_INDEX_FILE, "is not the name"],
     );
     refused(
         &promise("x", "one.safetensors"),
-        &[INDEX, "tensor `x` should be in one.safetensors"],
+        &[SHARD_INDEX_FILE, "tensor `x` should be in one.safetensors"],
     );
     refused(
         &promise("model.norm.weight", "one.safetensors"),
-        &[INDEX, "but is in two.safetensors"],
+        &[SHARD_INDEX_FILE, "but is in two.safetensors"],
     );
     let case = Case::new();
     shard(&case, |_| {});
@@ -330,13 +335,19 @@ fn a_tokenizer_larger_than_the_embeddings_is_refused() {
 fn checksums_are_only_for_single_files() {
     let case = Case::new();
     let hash = Some(Hash([7; 32]));
-    let given = Given {
+    let options = ModelImportOptions {
         sha256: hash,
-        ..Given::default()
+        ..ModelImportOptions::default()
     };
-    let folder = import(&case.dir.path().join("model"), "tiny", &given, &case.store).unwrap_err();
+    let folder = import(
+        &case.dir.path().join("model"),
+        "tiny",
+        &options,
+        &case.store,
+    )
+    .unwrap_err();
     assert!(matches!(folder, Error::ChecksumOfMany(_)));
-    let file = import(&case.file("config.json"), "tiny", &given, &case.store).unwrap_err();
+    let file = import(&case.file("config.json"), "tiny", &options, &case.store).unwrap_err();
     assert!(matches!(file, Error::Checksum { expected, .. } if Some(expected) == hash));
 }
 
@@ -346,7 +357,9 @@ fn other_paths_and_names_are_refused() {
     let check = |path: &Path, name: &str, words: &str| {
         let chain = format!(
             "{:#}",
-            anyhow::Error::from(import(path, name, &Given::default(), &case.store).unwrap_err())
+            anyhow::Error::from(
+                import(path, name, &ModelImportOptions::default(), &case.store).unwrap_err()
+            )
         );
         assert!(chain.contains(words), "`{chain}` does not say `{words}`");
     };
@@ -357,14 +370,14 @@ fn other_paths_and_names_are_refused() {
 }
 
 /// The metadata and the tokenizer of a small Llama model.
-fn metadata(tokenizer: bool) -> gguf::Writer {
+fn metadata(tokenizer: bool) -> gguf::GgufWriter {
     let sizes = [
         ("block_count", 1),
         ("embedding_length", 8),
         ("feed_forward_length", 8),
         ("attention.head_count", 1),
     ];
-    let writer = gguf::Writer::default()
+    let writer = gguf::GgufWriter::default()
         .key("general.architecture", "llama")
         .key("llama.context_length", 64_u32);
     let writer = sizes.iter().fold(writer, |writer, (key, size)| {
@@ -386,7 +399,7 @@ fn metadata(tokenizer: bool) -> gguf::Writer {
 }
 
 /// Adds the weights of its only layer.
-fn layer(writer: gguf::Writer) -> gguf::Writer {
+fn layer(writer: gguf::GgufWriter) -> gguf::GgufWriter {
     let vectors = ["attn_norm", "ffn_norm"].into_iter();
     let writer = vectors.fold(writer, |w, name| {
         w.f32s(&format!("blk.0.{name}.weight"), &[8], &[0.0; 8])
@@ -406,7 +419,7 @@ fn layer(writer: gguf::Writer) -> gguf::Writer {
     })
 }
 
-fn tables(writer: gguf::Writer, rows: usize) -> gguf::Writer {
+fn tables(writer: gguf::GgufWriter, rows: usize) -> gguf::GgufWriter {
     writer.f32s("output_norm.weight", &[8], &[0.0; 8]).f32s(
         "token_embd.weight",
         &[rows, 8],
@@ -420,18 +433,18 @@ fn tiny_gguf(tokenizer: bool, rows: usize) -> Vec<u8> {
     tables(layer(writer), rows).finish()
 }
 
-fn import_files(files: &[(&str, &[u8])], given: &Given) -> Result<Manifest, String> {
+fn import_files(files: &[(&str, &[u8])], options: &ModelImportOptions) -> Result<Manifest, String> {
     let dir = tempfile::tempdir().unwrap();
-    let store = blob::Store::open(dir.path().join("blobs")).unwrap();
+    let store = blob::BlobStore::open(dir.path().join("blobs")).unwrap();
     for (name, bytes) in files {
         std::fs::write(dir.path().join(name), bytes).unwrap();
     }
     let path = dir.path().join(files[0].0);
-    import(&path, "tiny", given, &store).map_err(|e| format!("{:#}", anyhow::Error::from(e)))
+    import(&path, "tiny", options, &store).map_err(|e| format!("{:#}", anyhow::Error::from(e)))
 }
 
 fn import_bytes(bytes: &[u8]) -> Result<Manifest, String> {
-    import_files(&[("m.gguf", bytes)], &Given::default())
+    import_files(&[("m.gguf", bytes)], &ModelImportOptions::default())
 }
 
 #[test]
@@ -439,7 +452,7 @@ fn a_gguf_is_imported_with_its_metadata() {
     let manifest = import_bytes(&tiny_gguf(true, 6)).unwrap();
     assert_eq!(
         (manifest.kind, manifest.context, manifest.vocabulary),
-        (Kind::Gguf, 64, 6)
+        (ModelFormat::Gguf, 64, 6)
     );
     assert_eq!(manifest.files[0].name, "m.gguf");
 }
@@ -480,16 +493,16 @@ fn a_gguf_that_is_not_whole_is_refused() {
 
 #[test]
 fn a_gguf_in_several_files_is_stored_whole_or_its_missing_file_is_named() {
-    let split = |writer: gguf::Writer, number: u32| {
+    let split = |writer: gguf::GgufWriter, number: u32| {
         writer.key("split.count", 2_u32).key("split.no", number)
     };
     let first = layer(split(metadata(true).key("tokenizer.ggml.pre", "smollm"), 0)).finish();
-    let second = tables(split(gguf::Writer::default(), 1), 6).finish();
+    let second = tables(split(gguf::GgufWriter::default(), 1), 6).finish();
     let files = [
         ("m-00001-of-00002.gguf", &first[..]),
         ("m-00002-of-00002.gguf", &second[..]),
     ];
-    let manifest = import_files(&files, &Given::default()).unwrap();
+    let manifest = import_files(&files, &ModelImportOptions::default()).unwrap();
     assert_eq!(
         manifest
             .files
@@ -498,7 +511,7 @@ fn a_gguf_in_several_files_is_stored_whole_or_its_missing_file_is_named() {
             .collect::<Vec<_>>(),
         files.map(|(name, _)| name)
     );
-    let error = import_files(&files[..1], &Given::default()).unwrap_err();
+    let error = import_files(&files[..1], &ModelImportOptions::default()).unwrap_err();
     assert!(
         error.contains("`m-00002-of-00002.gguf` is missing"),
         "{error}"
@@ -517,20 +530,20 @@ fn a_gguf_without_a_pre_tokenizer_is_imported_with_the_given_one() {
         error.contains("`default`") && error.contains("--pre-tokenizer"),
         "{error}"
     );
-    let given = Given {
+    let options = ModelImportOptions {
         pre_tokenizer: Some("qwen2".into()),
-        ..Given::default()
+        ..ModelImportOptions::default()
     };
-    import_files(&[("m.gguf", &bytes)], &given).unwrap();
+    import_files(&[("m.gguf", &bytes)], &options).unwrap();
 }
 
 #[test]
 fn echo_needs_no_files() {
     let case = Case::new();
-    let manifest = echo("echo", 5000, 100, &case.store).unwrap();
+    let manifest = import_echo("echo", 5000, 100, &case.store).unwrap();
     assert_eq!(
         manifest.kind,
-        Kind::Echo {
+        ModelFormat::Echo {
             first_token_us: 5000,
             next_token_us: 100
         }
@@ -542,14 +555,17 @@ fn echo_needs_no_files() {
 fn an_encoder_is_imported_with_the_limit_of_its_texts() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/golden/bert");
     let dir = tempfile::tempdir().unwrap();
-    let store = blob::Store::open(dir.path().join("blobs")).unwrap();
-    let manifest = import(&folder, "tiny", &Given::default(), &store).unwrap();
+    let store = blob::BlobStore::open(dir.path().join("blobs")).unwrap();
+    let manifest = import(&folder, "tiny", &ModelImportOptions::default(), &store).unwrap();
     assert!(manifest.is_encoder());
     // Its position table has 40 rows, its tokenizer truncates to 8 tokens, and neither counts.
     assert_eq!((manifest.context, manifest.vocabulary), (32, 128));
     let json = std::fs::read(store.path(&manifest.text.hash)).unwrap();
-    let text = Text::new(&serde_json::from_slice(&json).unwrap()).unwrap();
-    assert_eq!((text.dimensions(), text.has_answers()), (Some(40), false));
+    let tokenizer = ModelTokenizer::new(&serde_json::from_slice(&json).unwrap()).unwrap();
+    assert_eq!(
+        (tokenizer.embedding_dimensions(), tokenizer.generates_text()),
+        (Some(40), false)
+    );
 }
 
 #[test]

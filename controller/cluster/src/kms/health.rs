@@ -5,16 +5,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use izar_admin_types::alerts::Neighbour;
-use izar_state::Config;
+use izar_admin_types::alerts::ExternalService;
+use izar_state::ReplicatedConfig;
 use tokio::sync::watch;
 
 use super::{Error, Keyring};
 
 /// How often a failing key is tried.
-const ROUND: Duration = Duration::from_secs(10);
+const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The other keys are tried once in this many rounds, because an HSM logs every call.
-const ROUNDS: u64 = 30;
+const ROUNDS_PER_FULL_KEY_CHECK: u64 = 30;
 
 impl Keyring {
     /// Why keys have failed at their last use.
@@ -23,25 +23,25 @@ impl Keyring {
     }
 
     /// Tries the keys that are in use, for ever. Cancellation-safe.
-    pub async fn watch(self, config: watch::Receiver<Arc<Config>>) {
+    pub async fn run_health_checks(self, config: watch::Receiver<Arc<ReplicatedConfig>>) {
         for round in 1_u64.. {
-            tokio::time::sleep(ROUND).await;
-            let in_use = self.labels(&config.borrow());
+            tokio::time::sleep(KEY_CHECK_INTERVAL).await;
+            let in_use = self.labels_in_use(&config.borrow());
             let failing: BTreeSet<_> = self.cache().failures.keys().cloned().collect();
-            let is_full_round = round.is_multiple_of(ROUNDS);
+            let is_full_round = round.is_multiple_of(ROUNDS_PER_FULL_KEY_CHECK);
             for label in in_use.union(&failing) {
                 if is_full_round && !in_use.contains(label) {
-                    self.note(label, None);
+                    self.record_result(label, None);
                 } else if is_full_round || failing.contains(label) {
-                    let result = self.check(label).await;
-                    self.note(label, result.as_ref().err());
+                    let result = self.check_key(label).await;
+                    self.record_result(label, result.as_ref().err());
                 }
             }
         }
     }
 
-    /// Notes how the last use of a key went.
-    pub(super) fn note(&self, label: &str, error: Option<&Error>) {
+    /// Records the result of a key's last use.
+    pub(super) fn record_result(&self, label: &str, error: Option<&Error>) {
         let problem = error.map(Error::to_string);
         match problem.clone() {
             Some(problem) => self.cache().failures.insert(label.to_owned(), problem),
@@ -49,10 +49,10 @@ impl Keyring {
         };
         self.0
             .problems
-            .note_neighbour(Neighbour::Kms, label, problem);
+            .set_service_outage(ExternalService::Kms, label, problem);
     }
 
-    fn labels(&self, config: &Config) -> BTreeSet<String> {
+    fn labels_in_use(&self, config: &ReplicatedConfig) -> BTreeSet<String> {
         let of_models = self.0.kms.iter().map(|(settings, _)| settings.key.clone());
         let of_tenants = config
             .tenants

@@ -20,58 +20,63 @@ use cryptoki::types::AuthPin;
 use serde::{Deserialize, Serialize};
 
 /// The controller runs [`main`] if it is started under this name.
-pub const PROGRAM: &str = "izar-kms";
-const NONCE_BYTES: usize = 12;
+pub const KMS_PROGRAM_NAME: &str = "izar-kms";
+const GCM_NONCE_BYTES: usize = 12;
 /// Reasons are passed on to agents and shown in listings.
-const REASON_CHARS: usize = 400;
-const TAG_BITS: u64 = 128;
+const MAX_FAILURE_REASON_CHARS: usize = 400;
+const GCM_TAG_BITS: u64 = 128;
 /// The length of a key of 32 bytes under AES-GCM. Key wrap gives 40, or 48 with some vendors' padding.
-const GCM_BYTES: usize = NONCE_BYTES + 32 + TAG_BITS as usize / 8;
+const GCM_WRAPPED_KEY_BYTES: usize = GCM_NONCE_BYTES + 32 + GCM_TAG_BITS as usize / 8;
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct Request {
+pub(super) struct Pkcs11Request {
     pub module: PathBuf,
     pub token: String,
     pub pin: String,
     pub key: String,
-    pub operation: Operation,
+    pub operation: Pkcs11Operation,
     pub input: Vec<u8>,
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum Operation {
-    Wrap(super::Mechanism),
+pub(super) enum Pkcs11Operation {
+    Wrap(super::KeyWrapMechanism),
     Unwrap,
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum Reply {
+pub(super) enum Pkcs11Response {
     Done(Vec<u8>),
     WrongPin,
     Failed(String),
 }
 
-/// Reads a request from standard input, and writes the reply to standard output.
+/// Reads a request from standard input, and writes the response to standard output.
 pub fn main() -> anyhow::Result<()> {
     // A call that hangs must not outlive a controller that is killed.
     nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL)?;
     let request = serde_json::from_reader(io::stdin())?;
-    // Whatever the library prints goes to the controller's log, and not into the reply.
+    // Whatever the library prints goes to the controller's log, and not into the response.
     let mut pipe = File::from(io::stdout().as_fd().try_clone_to_owned()?);
     nix::unistd::dup2_stdout(io::stderr())?;
-    let reply = match call(request) {
-        Ok(output) => Reply::Done(output),
+    let response = match call(request) {
+        Ok(output) => Pkcs11Response::Done(output),
         Err(error) => match error.downcast_ref() {
-            Some(Error::Pkcs11(RvError::PinIncorrect, _)) => Reply::WrongPin,
-            _ => Reply::Failed(format!("{error:#}").chars().take(REASON_CHARS).collect()),
+            Some(Error::Pkcs11(RvError::PinIncorrect, _)) => Pkcs11Response::WrongPin,
+            _ => Pkcs11Response::Failed(
+                format!("{error:#}")
+                    .chars()
+                    .take(MAX_FAILURE_REASON_CHARS)
+                    .collect(),
+            ),
         },
     };
-    pipe.write_all(&serde_json::to_vec(&reply)?)?;
+    pipe.write_all(&serde_json::to_vec(&response)?)?;
     Ok(())
 }
 
-fn call(request: Request) -> anyhow::Result<Vec<u8>> {
-    let Request {
+fn call(request: Pkcs11Request) -> anyhow::Result<Vec<u8>> {
+    let Pkcs11Request {
         module,
         token,
         pin,
@@ -83,11 +88,11 @@ fn call(request: Request) -> anyhow::Result<Vec<u8>> {
     library
         .initialize(CInitializeArgs::new(CInitializeFlags::OS_LOCKING_OK))
         .context("initialize its library")?;
-    let is_wanted = |slot: &_| {
+    let has_token = |slot: &_| {
         let info = library.get_token_info(*slot);
         info.is_ok_and(|info| info.label() == token)
     };
-    let slot = library.get_slots_with_token()?.into_iter().find(is_wanted);
+    let slot = library.get_slots_with_token()?.into_iter().find(has_token);
     let slot = slot.with_context(|| format!("it has no token `{token}`"))?;
     ensure!(
         !library.get_token_info(slot)?.user_pin_final_try(),
@@ -98,33 +103,33 @@ fn call(request: Request) -> anyhow::Result<Vec<u8>> {
         .login(UserType::User, Some(&AuthPin::from(pin)))
         .context("log in")?;
 
-    let wanted = [
+    let template = [
         Attribute::Class(ObjectClass::SECRET_KEY),
         Attribute::Label(key.into_bytes()),
     ];
-    let key = match session.find_objects(&wanted)?[..] {
+    let key = match session.find_objects(&template)?[..] {
         [key] => key,
         [] => bail!("token `{token}` has no secret key with this label"),
         _ => bail!("token `{token}` has several keys with this label"),
     };
-    let key = WrappingKey { session, key };
+    let key = Pkcs11WrappingKey { session, key };
     match operation {
-        Operation::Wrap(super::Mechanism::AesGcm) => key
+        Pkcs11Operation::Wrap(super::KeyWrapMechanism::AesGcm) => key
             .encrypt(&input)
             .and_then(|wrapped| key.verify(wrapped, &input))
             .context("AES-GCM failed (if the token chooses its own nonces, set kms.mechanism = \"aes-key-wrap-pad\")"),
-        Operation::Wrap(super::Mechanism::AesKeyWrapPad) => key.verify(key.wrap(&input)?, &input),
-        Operation::Unwrap => key.open(&input).context("decrypt; is it the key that this label had before?"),
+        Pkcs11Operation::Wrap(super::KeyWrapMechanism::AesKeyWrapPad) => key.verify(key.wrap(&input)?, &input),
+        Pkcs11Operation::Unwrap => key.open(&input).context("decrypt; is it the key that this label had before?"),
     }
 }
 
 /// A key in a token.
-struct WrappingKey {
+struct Pkcs11WrappingKey {
     session: Session,
     key: ObjectHandle,
 }
 
-impl WrappingKey {
+impl Pkcs11WrappingKey {
     /// Returns `wrapped` only if it opens again. Otherwise all that is sealed with the key would be lost.
     fn verify(&self, wrapped: Vec<u8>, plain: &[u8]) -> anyhow::Result<Vec<u8>> {
         let failure = "the token cannot unwrap what it has wrapped";
@@ -134,18 +139,18 @@ impl WrappingKey {
 
     fn open(&self, wrapped: &[u8]) -> anyhow::Result<Vec<u8>> {
         match wrapped.split_first_chunk() {
-            Some((nonce, sealed)) if wrapped.len() >= GCM_BYTES => {
-                Ok(self
-                    .session
-                    .decrypt(&gcm(&mut { *nonce })?, self.key, sealed)?)
-            }
+            Some((nonce, sealed)) if wrapped.len() >= GCM_WRAPPED_KEY_BYTES => Ok(self
+                .session
+                .decrypt(&gcm_mechanism(&mut { *nonce })?, self.key, sealed)?),
             _ => self.unwrap(wrapped),
         }
     }
 
     fn encrypt(&self, plain: &[u8]) -> anyhow::Result<Vec<u8>> {
-        let mut nonce: [u8; NONCE_BYTES] = rand::random();
-        let sealed = self.session.encrypt(&gcm(&mut nonce)?, self.key, plain)?;
+        let mut nonce: [u8; GCM_NONCE_BYTES] = rand::random();
+        let sealed = self
+            .session
+            .encrypt(&gcm_mechanism(&mut nonce)?, self.key, plain)?;
         // Some HSMs replace the nonce with their own.
         Ok([&nonce[..], &sealed].concat())
     }
@@ -155,12 +160,12 @@ impl WrappingKey {
         let Self { session, key } = self;
         let mechanism = Mechanism::AesKeyWrapPad;
         session.encrypt(&mechanism, *key, plain).or_else(|first| {
-            let mut template = data_key();
+            let mut template = data_key_template();
             template.push(Attribute::Value(plain.to_vec()));
             session
                 .create_object(&template)
                 .and_then(|object| session.wrap_key(&mechanism, *key, object))
-                .map_err(|second| both(&first, &second))
+                .map_err(|second| key_wrap_error(&first, &second))
         })
     }
 
@@ -169,8 +174,8 @@ impl WrappingKey {
         let mechanism = Mechanism::AesKeyWrapPad;
         session.decrypt(&mechanism, *key, wrapped).or_else(|first| {
             let object = session
-                .unwrap_key(&mechanism, *key, wrapped, &data_key())
-                .map_err(|second| both(&first, &second))?;
+                .unwrap_key(&mechanism, *key, wrapped, &data_key_template())
+                .map_err(|second| key_wrap_error(&first, &second))?;
             match session
                 .get_attributes(object, &[AttributeType::Value])?
                 .pop()
@@ -183,14 +188,14 @@ impl WrappingKey {
 }
 
 /// Names two failures by their codes, because their descriptions would not fit into a reason.
-fn both(first: &Error, second: &Error) -> anyhow::Error {
+fn key_wrap_error(first: &Error, second: &Error) -> anyhow::Error {
     anyhow!(
         "CKM_AES_KEY_WRAP_PAD failed with {first:?} and {second:?}; check the key's permissions"
     )
 }
 
 /// The attributes of a data key, which the token forgets when the session ends.
-fn data_key() -> Vec<Attribute> {
+fn data_key_template() -> Vec<Attribute> {
     vec![
         Attribute::Class(ObjectClass::SECRET_KEY),
         Attribute::KeyType(KeyType::AES),
@@ -200,7 +205,7 @@ fn data_key() -> Vec<Attribute> {
     ]
 }
 
-fn gcm(nonce: &mut [u8; NONCE_BYTES]) -> anyhow::Result<Mechanism<'_>> {
-    let parameters = GcmParams::new(nonce, PROGRAM.as_bytes(), TAG_BITS.into())?;
+fn gcm_mechanism(nonce: &mut [u8; GCM_NONCE_BYTES]) -> anyhow::Result<Mechanism<'_>> {
+    let parameters = GcmParams::new(nonce, KMS_PROGRAM_NAME.as_bytes(), GCM_TAG_BITS.into())?;
     Ok(Mechanism::AesGcm(parameters))
 }

@@ -11,47 +11,47 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use izar_config::drill;
 use izar_config::objects::Settings;
-use izar_s3::{Client, Error};
-use izar_state::items::objects::SpaceId;
+use izar_s3::{Error, S3Client};
+use izar_state::items::objects::ObjectSpaceId;
 use tokio::sync::{Notify, Semaphore};
 
 /// Requests at the same time. Each has its own connection; others wait, within their time limit.
-const REQUESTS: usize = 64;
-/// Objects of a folder that are listed, and then deleted, at a time.
-const DELETED_AT_ONCE: usize = 4;
-const LISTED: usize = 1000;
-const MARKER: &[u8] = b"Izar keeps objects in this folder. Do not change it.\n";
+const MAX_CONCURRENT_S3_REQUESTS: usize = 64;
+/// How many objects of a folder are deleted concurrently, and how many are listed at a time.
+const MAX_CONCURRENT_OBJECT_DELETES: usize = 4;
+const OBJECT_LISTING_PAGE_SIZE: usize = 1000;
+const MARKER_OBJECT_CONTENT: &[u8] = b"Izar keeps objects in this folder. Do not change it.\n";
 /// The reason of the error for a missing marker.
-pub(super) const NO_MARKER: &str = "it lacks this site's objects";
+pub(super) const MISSING_MARKER_REASON: &str = "it lacks this site's objects";
 
 /// The configured bucket. All requests are cancellation-safe, but may still take effect.
 #[derive(Debug)]
-pub struct Bucket {
+pub struct S3Bucket {
     pub(super) settings: Settings,
     /// Notified whenever a request fails.
-    pub(super) failed: Notify,
+    pub(super) request_failed: Notify,
     /// Whether the store gave the last object a version.
     pub(super) has_versions: AtomicBool,
-    client: Client,
-    running: Semaphore,
+    client: S3Client,
+    request_permits: Semaphore,
 }
 
-impl Bucket {
+impl S3Bucket {
     /// Does not connect to the store.
     pub fn new(settings: Settings) -> anyhow::Result<Self> {
         Ok(Self {
-            client: super::client(&settings)?,
+            client: super::build_client(&settings)?,
             settings,
-            failed: Notify::new(),
+            request_failed: Notify::new(),
             has_versions: AtomicBool::new(false),
-            running: Semaphore::new(REQUESTS),
+            request_permits: Semaphore::new(MAX_CONCURRENT_S3_REQUESTS),
         })
     }
 
     pub(super) async fn put(&self, name: &str, content: Bytes) -> Result<(), Error> {
         self.check_may_write()?;
         let has_versions = self
-            .limited(Box::pin(self.client.put(name, content)))
+            .with_limits(Box::pin(self.client.put(name, content)))
             .await?;
         if has_versions && !self.has_versions.load(Relaxed) {
             log::warn!(url = self.settings.url; "the object store keeps old versions, so erased data remains there");
@@ -60,30 +60,35 @@ impl Bucket {
         Ok(())
     }
 
-    /// See [`Client::get_whole`].
-    pub(super) async fn get_whole(&self, name: &str, limit: usize) -> Result<Option<Bytes>, Error> {
-        self.limited(Box::pin(self.client.get_whole(name, limit as u64)))
+    /// See [`S3Client::get_whole`].
+    pub(super) async fn get_whole(
+        &self,
+        name: &str,
+        max_bytes: usize,
+    ) -> Result<Option<Bytes>, Error> {
+        self.with_limits(Box::pin(self.client.get_whole(name, max_bytes as u64)))
             .await
     }
 
-    /// See [`Client::get`].
+    /// See [`S3Client::get_range`].
     pub(super) async fn get(&self, name: &str, range: Range<u64>) -> Result<Option<Bytes>, Error> {
-        self.limited(Box::pin(self.client.get(name, range))).await
+        self.with_limits(Box::pin(self.client.get_range(name, range)))
+            .await
     }
 
     pub(super) async fn is_empty(&self, folder: &str) -> Result<bool, Error> {
         Ok(self
-            .limited(Box::pin(self.client.list(folder, 1)))
+            .with_limits(Box::pin(self.client.list(folder, 1)))
             .await?
             .is_empty())
     }
 
     /// Deletes objects in a folder until a listing shows none.
-    pub(super) async fn clear(&self, folder: &str) -> Result<(), Error> {
+    pub(super) async fn clear_folder(&self, folder: &str) -> Result<(), Error> {
         let mut deleted = Vec::new();
         loop {
             let names = self
-                .limited(Box::pin(self.client.list(folder, LISTED)))
+                .with_limits(Box::pin(self.client.list(folder, OBJECT_LISTING_PAGE_SIZE)))
                 .await?;
             if names.is_empty() {
                 return Ok(());
@@ -91,13 +96,14 @@ impl Bucket {
             if names == deleted {
                 let detail = format!(
                     "the store still lists deleted objects in {}",
-                    self.shown(folder)
+                    self.object_url(folder)
                 );
                 return Err(Error::new("it does not delete objects", detail));
             }
-            for some in names.chunks(DELETED_AT_ONCE) {
+            for batch in names.chunks(MAX_CONCURRENT_OBJECT_DELETES) {
                 try_join_all(
-                    some.iter()
+                    batch
+                        .iter()
                         .map(|name| self.delete(format!("{folder}/{name}"))),
                 )
                 .await?;
@@ -106,85 +112,89 @@ impl Bucket {
         }
     }
 
-    pub(super) async fn mark(&self, space: SpaceId) -> Result<(), Error> {
-        self.put(&marker(space), MARKER.into()).await
+    pub(super) async fn write_marker(&self, space: ObjectSpaceId) -> Result<(), Error> {
+        self.put(&marker_name(space), MARKER_OBJECT_CONTENT.into())
+            .await
     }
 
-    pub(super) async fn unmark(&self, space: SpaceId) -> Result<(), Error> {
-        self.delete(marker(space)).await
+    pub(super) async fn delete_marker(&self, space: ObjectSpaceId) -> Result<(), Error> {
+        self.delete(marker_name(space)).await
     }
 
-    pub(super) async fn has_marker(&self, space: SpaceId) -> Result<bool, Error> {
-        Ok(self.get(&marker(space), 0..1).await?.is_some())
+    pub(super) async fn has_marker(&self, space: ObjectSpaceId) -> Result<bool, Error> {
+        Ok(self.get(&marker_name(space), 0..1).await?.is_some())
     }
 
-    pub(super) async fn check_marker(&self, space: SpaceId) -> Result<(), Error> {
+    pub(super) async fn check_marker(&self, space: ObjectSpaceId) -> Result<(), Error> {
         if self.has_marker(space).await? {
             return Ok(());
         }
         let detail = format!(
             "{} is missing; check objects.url and objects.endpoint. If the store has lost its objects, run: izar objects adopt --lost",
-            self.shown(&marker(space))
+            self.object_url(&marker_name(space))
         );
-        Err(Error::new(NO_MARKER, detail))
+        Err(Error::new(MISSING_MARKER_REASON, detail))
     }
 
     /// The error for an object that should exist.
-    pub(super) fn damaged(&self, name: &str) -> Error {
+    pub(super) fn damaged_error(&self, name: &str) -> Error {
         let detail = format!(
             "{} is missing or damaged; see docs/object-store.md",
-            self.shown(name)
+            self.object_url(name)
         );
         Error::new("an object is missing or damaged", detail)
     }
 
     /// The error for a store that accepts an object, but then misbehaves.
-    pub(super) fn fault(&self, reason: &str, name: &str) -> Error {
+    pub(super) fn misbehavior_error(&self, reason: &str, name: &str) -> Error {
         let detail = format!(
             "{reason} ({}); check the access key's permissions, and any proxy before the store",
-            self.shown(name)
+            self.object_url(name)
         );
         Error::new(reason, detail)
     }
 
-    fn shown(&self, name: &str) -> String {
+    fn object_url(&self, name: &str) -> String {
         format!("{}/{name}", self.settings.url.trim_end_matches('/'))
     }
 
     async fn delete(&self, name: String) -> Result<(), Error> {
         self.check_may_write()?;
-        self.limited(Box::pin(self.client.delete(&name))).await
+        self.with_limits(Box::pin(self.client.delete(&name))).await
     }
 
     fn check_may_write(&self) -> Result<(), Error> {
         if self.settings.is_read_only {
-            return Err(Error::new("a drill only reads it", drill::REFUSAL));
+            return Err(Error::new(
+                "a drill only reads it",
+                drill::DRILL_REFUSAL_MESSAGE,
+            ));
         }
         Ok(())
     }
 
-    async fn limited<T>(&self, request: BoxFuture<'_, Result<T, Error>>) -> Result<T, Error> {
+    async fn with_limits<T>(&self, request: BoxFuture<'_, Result<T, Error>>) -> Result<T, Error> {
         let Settings {
             endpoint,
             timeout_s,
             ..
         } = &self.settings;
-        let answered = tokio::time::timeout(Duration::from_secs(*timeout_s), async {
-            let _place = self.running.acquire().await;
+        let timed_request = tokio::time::timeout(Duration::from_secs(*timeout_s), async {
+            let _permit = self.request_permits.acquire().await;
             request.await
         });
-        let late = |_| {
-            let what = format!("did not answer within {timeout_s} s");
+        let timeout_error = |_| {
+            let message = format!("did not answer within {timeout_s} s");
             Error::new(
-                format!("it {what}"),
-                format!("the store at {endpoint} {what}"),
+                format!("it {message}"),
+                format!("the store at {endpoint} {message}"),
             )
         };
-        let result = answered.await.map_err(late).flatten();
-        result.inspect_err(|_| self.failed.notify_one())
+        let result = timed_request.await.map_err(timeout_error).flatten();
+        result.inspect_err(|_| self.request_failed.notify_one())
     }
 }
 
-fn marker(space: SpaceId) -> String {
+fn marker_name(space: ObjectSpaceId) -> String {
     format!("{space}/marker")
 }

@@ -2,14 +2,14 @@
 
 use anyhow::Context;
 use izar_config::objects::Settings;
-use izar_s3::{Access, Client, Names};
+use izar_s3::{S3Access, S3Client, S3SettingNames};
 
 use crate::outbound;
 
 /// Few, because clients and background work repeat their requests too.
-const RETRIES: usize = 2;
+const MAX_S3_RETRIES: usize = 2;
 
-const NAMES: Names = Names {
+const S3_SETTING_NAMES: S3SettingNames = S3SettingNames {
     endpoint: "objects.endpoint",
     region: "objects.region",
     key_id: "objects.access_key_id",
@@ -20,20 +20,20 @@ const NAMES: Names = Names {
 };
 
 /// Checks the settings and reads their files, without connecting to the store.
-pub fn client(settings: &Settings) -> anyhow::Result<Client> {
+pub fn build_client(settings: &Settings) -> anyhow::Result<S3Client> {
     settings.check()?;
-    let access = Access {
+    let access = S3Access {
         endpoint: settings.endpoint.clone(),
         region: settings.region.clone(),
         key_id: settings.access_key_id.clone(),
-        secret: outbound::secret(&settings.secret_file).context(NAMES.secret)?,
+        secret: outbound::read_secret(&settings.secret_file).context(S3_SETTING_NAMES.secret)?,
         token: None,
         ca: Some(settings.ca.clone()),
         min_tls: settings.min_tls,
-        is_virtual: settings.virtual_host,
-        names: &NAMES,
+        is_virtual_hosted: settings.virtual_host,
+        setting_names: &S3_SETTING_NAMES,
     };
-    Client::new(&settings.url, access, RETRIES)
+    S3Client::new(&settings.url, access, MAX_S3_RETRIES)
 }
 
 #[cfg(test)]
@@ -47,7 +47,7 @@ mod tests {
         let secret = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&secret, "secret").unwrap();
         let good = json!({"url": "s3://b/p", "endpoint": "http://127.0.0.1:1", "access_key_id": "k", "secret_file": secret.path()});
-        let client = |settings| client(&serde_json::from_value(settings).unwrap());
+        let client = |settings| build_client(&serde_json::from_value(settings).unwrap());
         client(good.clone()).unwrap();
         for (name, value) in [
             ("url", json!("b/p")),

@@ -9,21 +9,21 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
-use izar_state::items::PART_BYTES;
-use izar_state::items::objects::Queue;
+use izar_state::items::MAX_ITEM_PART_BYTES;
+use izar_state::items::objects::ObjectTaskQueue;
 use tokio::time::{sleep, timeout};
 
-use super::bucket::NO_MARKER;
-use super::{Bucket, Error, Objects};
-use crate::metrics::{Kind, Metrics};
+use super::bucket::MISSING_MARKER_REASON;
+use super::{Error, ObjectStore, S3Bucket};
+use crate::metrics::{ControllerMetrics, MetricKind};
 
 /// The shortest time between two probes, and what is added to it while nothing fails.
-const PAUSE: Duration = Duration::from_secs(1);
-const QUIET_PAUSE: Duration = Duration::from_secs(10);
+const MIN_STORE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const HEALTHY_STORE_PROBE_DELAY: Duration = Duration::from_secs(10);
 
-/// What can fail by itself.
+/// The uses of the store that can fail independently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Activity {
+pub(super) enum ObjectStoreActivity {
     Reading,
     Writing,
     Tasks,
@@ -32,11 +32,11 @@ pub(super) enum Activity {
 
 /// The activities whose last attempt failed.
 #[derive(Default)]
-pub(super) struct Health(Mutex<BTreeMap<Activity, izar_s3::Error>>);
+pub(super) struct ObjectStoreHealth(Mutex<BTreeMap<ObjectStoreActivity, izar_s3::Error>>);
 
-impl Health {
-    /// Only changes are logged.
-    pub fn note(&self, activity: Activity, result: Result<(), Error>) {
+impl ObjectStoreHealth {
+    /// Records the result of an attempt. Only changes are logged.
+    pub fn record(&self, activity: ObjectStoreActivity, result: Result<(), Error>) {
         match result {
             Ok(()) => {
                 if self.failing().remove(&activity).is_some() {
@@ -54,25 +54,26 @@ impl Health {
     }
 
     /// Forgets the failures that a missing marker caused.
-    pub fn note_markers_found(&self) {
-        self.failing().retain(|_, error| error.reason != NO_MARKER);
+    pub fn clear_marker_failures(&self) {
+        self.failing()
+            .retain(|_, error| error.reason != MISSING_MARKER_REASON);
     }
 
-    pub fn check(&self, activity: Activity) -> Result<(), izar_s3::Error> {
+    pub fn check(&self, activity: ObjectStoreActivity) -> Result<(), izar_s3::Error> {
         self.failing().get(&activity).cloned().map_or(Ok(()), Err)
     }
 
-    fn failing(&self) -> MutexGuard<'_, BTreeMap<Activity, izar_s3::Error>> {
+    fn failing(&self) -> MutexGuard<'_, BTreeMap<ObjectStoreActivity, izar_s3::Error>> {
         self.0.lock().expect("no panic while the failures are held")
     }
 }
 
-impl Objects {
+impl ObjectStore {
     /// What is wrong with the store, for operators.
     pub fn problem(&self) -> Option<String> {
         let error = match self.bucket() {
             Ok(_) => self.health.failing().values().next().cloned(),
-            Err(unconfigured) => (!self.spaces().is_empty()).then_some(unconfigured),
+            Err(unconfigured) => (!self.space_ids().is_empty()).then_some(unconfigured),
         };
         error.map(|error| error.detail)
     }
@@ -85,79 +86,91 @@ impl Objects {
 
     /// Fails if the store is known to take no objects now.
     pub fn check_writable(&self) -> Result<(), Error> {
-        self.health.check(Activity::Reading)?;
-        Ok(self.health.check(Activity::Writing)?)
+        self.health.check(ObjectStoreActivity::Reading)?;
+        Ok(self.health.check(ObjectStoreActivity::Writing)?)
     }
 
     /// Adds the metrics of the store.
-    pub fn measure(self: Arc<Self>, metrics: &Metrics) {
+    pub fn register_metrics(self: Arc<Self>, metrics: &ControllerMetrics) {
         let state = self.raft.state().clone();
         let help = "Removed files whose objects are not deleted yet.";
-        metrics.number(
+        metrics.register_scalar(
             "izar_object_store_pending_deletions",
             help,
-            Kind::Gauge,
-            move || state.read(|state| state.count_object_tasks(Queue::FileDeletions)) as f64,
+            MetricKind::Gauge,
+            move || {
+                state.read(|state| state.count_object_tasks(ObjectTaskQueue::FileDeletions)) as f64
+            },
         );
         let help = "1 if the object store keeps old versions, so that erased data remains there.";
         let objects = self.clone();
-        metrics.number(
+        metrics.register_scalar(
             "izar_object_store_versioned",
             help,
-            Kind::Gauge,
+            MetricKind::Gauge,
             move || f64::from(u8::from(objects.has_versions())),
         );
         let help = "1 if this controller cannot use its site's object store.";
-        metrics.number("izar_object_store_failing", help, Kind::Gauge, move || {
-            f64::from(u8::from(self.problem().is_some()))
-        });
+        metrics.register_scalar(
+            "izar_object_store_failing",
+            help,
+            MetricKind::Gauge,
+            move || f64::from(u8::from(self.problem().is_some())),
+        );
     }
 
     /// Reads a marker now and then. Writes only at the start and after failures.
-    pub(super) async fn watch(&self, bucket: &Bucket) {
+    pub(super) async fn run_health_checks(&self, bucket: &S3Bucket) {
         let mut is_suspect = true;
         loop {
-            if let Some(newest) = self.spaces().pop() {
+            if let Some(newest) = self.space_ids().pop() {
                 let found = bucket.has_marker(newest).await;
                 is_suspect |= !matches!(found, Ok(true));
-                self.health
-                    .note(Activity::Reading, found.map(drop).map_err(Error::from));
+                self.health.record(
+                    ObjectStoreActivity::Reading,
+                    found.map(drop).map_err(Error::from),
+                );
             }
-            if is_suspect && self.is_active() && self.health.check(Activity::Reading).is_ok() {
+            if is_suspect
+                && self.is_active()
+                && self.health.check(ObjectStoreActivity::Reading).is_ok()
+            {
                 let written = self.probe(bucket).await;
                 is_suspect = written.is_err();
-                self.health.note(Activity::Writing, written);
+                self.health.record(ObjectStoreActivity::Writing, written);
             }
-            sleep(PAUSE).await;
+            sleep(MIN_STORE_PROBE_INTERVAL).await;
             if !is_suspect {
-                is_suspect = timeout(QUIET_PAUSE, bucket.failed.notified()).await.is_ok();
+                is_suspect = timeout(HEALTHY_STORE_PROBE_DELAY, bucket.request_failed.notified())
+                    .await
+                    .is_ok();
             }
         }
     }
 
     /// Writes, reads, lists and deletes an object that is as large as a part.
-    async fn probe(&self, bucket: &Bucket) -> Result<(), Error> {
+    async fn probe(&self, bucket: &S3Bucket) -> Result<(), Error> {
         let space = self.own_space().await?;
         bucket.check_marker(space).await?;
         let folder = format!("{space}/probes/{}", self.raft.origin().node);
         let name = format!("{folder}/probe");
         // Random, so that no cache on the way can answer with an earlier one.
-        let content = Bytes::from(rand::random::<[u8; 16]>().repeat(PART_BYTES / 16));
+        let content = Bytes::from(rand::random::<[u8; 16]>().repeat(MAX_ITEM_PART_BYTES / 16));
         bucket.put(&name, content.clone()).await?;
 
         // Files are read whole, and models in ranges.
-        let whole = bucket.get_whole(&name, PART_BYTES).await?;
+        let whole = bucket.get_whole(&name, MAX_ITEM_PART_BYTES).await?;
         let range = bucket.get(&name, 1..17).await?;
         if whole.as_ref() != Some(&content) || range != Some(content.slice(1..17)) {
             return Err(bucket
-                .fault("it does not return what was written", &name)
+                .misbehavior_error("it does not return what was written", &name)
                 .into());
         }
         if bucket.is_empty(&folder).await? {
             return Err(bucket
-                .fault("it does not list what was written", &name)
+                .misbehavior_error("it does not list what was written", &name)
                 .into());
         }
-        Ok(bucket.clear(&folder).await?)
+        Ok(bucket.clear_folder(&folder).await?)
     }
 }

@@ -1,6 +1,6 @@
 //! Reads a model's file from the store, for agents, backups and the planner. It keeps nothing on disk.
 //!
-//! Requests start small, because the planner reads only headers, and double while reading is in order.
+//! Requests start small, because the planner reads only headers. The read-ahead doubles while reads are sequential.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -8,31 +8,31 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use izar_common::read_at::ReadAt;
 use izar_common::tasks;
-use izar_state::items::objects::ModelFile;
+use izar_state::items::objects::ModelFileObject;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-use super::Bucket;
+use super::S3Bucket;
 
 /// The size of a model's objects. This is a format.
-pub(super) const CHUNK_BYTES: u64 = 8 << 20;
-const FIRST_REQUEST_BYTES: usize = 64 << 10;
+pub(super) const MODEL_CHUNK_BYTES: u64 = 8 << 20;
+const MIN_READ_AHEAD_BYTES: usize = 64 << 10;
 
 #[derive(Debug)]
-pub(super) struct Reader {
-    bucket: Arc<Bucket>,
-    file: ModelFile,
+pub(super) struct RemoteModelFileReader {
+    bucket: Arc<S3Bucket>,
+    file: ModelFileObject,
     runtime: Handle,
-    /// The last answer, and its offset in the file.
+    /// The offset in the file and the bytes of the last response.
     window: Mutex<(u64, Bytes)>,
 }
 
-pub(super) fn chunk_name(file: &ModelFile, number: u64) -> String {
+pub(super) fn chunk_name(file: &ModelFileObject, number: u64) -> String {
     format!("{}/{}/{number}", file.space, file.folder())
 }
 
-impl Reader {
-    pub fn new(bucket: Arc<Bucket>, file: ModelFile, runtime: Handle) -> Self {
+impl RemoteModelFileReader {
+    pub fn new(bucket: Arc<S3Bucket>, file: ModelFileObject, runtime: Handle) -> Self {
         Self {
             bucket,
             file,
@@ -41,27 +41,27 @@ impl Reader {
         }
     }
 
-    /// Returns `wanted` bytes, or the rest of their chunk.
-    fn fetch(&self, offset: u64, wanted: usize) -> io::Result<Bytes> {
-        let start = offset % CHUNK_BYTES;
-        let length = (wanted as u64)
-            .min(CHUNK_BYTES - start)
+    /// Returns `max_bytes` bytes, or the rest of their chunk.
+    fn fetch(&self, offset: u64, max_bytes: usize) -> io::Result<Bytes> {
+        let start = offset % MODEL_CHUNK_BYTES;
+        let length = (max_bytes as u64)
+            .min(MODEL_CHUNK_BYTES - start)
             .min(self.file.bytes - offset);
-        let name = chunk_name(&self.file, offset / CHUNK_BYTES);
+        let name = chunk_name(&self.file, offset / MODEL_CHUNK_BYTES);
         let bucket = self.bucket.clone();
-        let (sender, answer) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         // Unlike `block_on`, a task simply ends if the runtime stops.
         self.runtime.spawn(tasks::job("object-read", async move {
             let found = bucket
                 .get(&name, start..start + length)
                 .await
                 .and_then(|found| {
-                    let whole = found.filter(|bytes| bytes.len() as u64 == length);
-                    whole.ok_or_else(|| bucket.damaged(&name))
+                    let complete = found.filter(|bytes| bytes.len() as u64 == length);
+                    complete.ok_or_else(|| bucket.damaged_error(&name))
                 });
             let _ = sender.send(found);
         }));
-        let found = answer.blocking_recv().map_err(io::Error::other)?;
+        let found = receiver.blocking_recv().map_err(io::Error::other)?;
         found.map_err(|error| {
             // An agent only sees that its transfer ends.
             log::warn!(error:%; "cannot read a model file from the object store");
@@ -70,7 +70,7 @@ impl Reader {
     }
 }
 
-impl ReadAt for Reader {
+impl ReadAt for RemoteModelFileReader {
     fn length(&self) -> io::Result<u64> {
         Ok(self.file.bytes)
     }
@@ -87,8 +87,9 @@ impl ReadAt for Reader {
         while !into.is_empty() {
             let end = *start + bytes.len() as u64;
             if !(*start..end).contains(&offset) {
-                let ahead = if offset == end { 2 * bytes.len() } else { 0 };
-                *bytes = self.fetch(offset, into.len().max(ahead).max(FIRST_REQUEST_BYTES))?;
+                let read_ahead = if offset == end { 2 * bytes.len() } else { 0 };
+                *bytes =
+                    self.fetch(offset, into.len().max(read_ahead).max(MIN_READ_AHEAD_BYTES))?;
                 *start = offset;
             }
             let rest = &bytes[(offset - *start) as usize..];

@@ -2,19 +2,24 @@
 //! fingerprints. Pure.
 
 use anyhow::{bail, ensure};
-use izar_admin_types::master_key::{Holder, KeyReport, KeyStage, Pass, Replacement};
+use izar_admin_types::master_key::{
+    KeyRotationStage, KeyRotationStatus, MasterKeyHolder, MasterKeyReport, ResealingPass,
+};
 use izar_common::id::SiteId;
-use izar_config::secrets::Held;
-use izar_state::cluster::master_keys::{MasterKeys, Update};
+use izar_config::secrets::HeldMasterKeyIds;
+use izar_state::cluster::master_keys::{MasterKeyFingerprints, MasterKeyUpdate};
 
 /// Fails if a controller with these keys could not read its data, or would write what others
 /// cannot read.
-pub fn check(held: &Held, keys: &MasterKeys) -> anyhow::Result<()> {
-    let Held {
+pub fn check_configured_keys(
+    fingerprints: &HeldMasterKeyIds,
+    keys: &MasterKeyFingerprints,
+) -> anyhow::Result<()> {
+    let HeldMasterKeyIds {
         current,
         next,
         previous,
-    } = held;
+    } = fingerprints;
     let Some(usable) = keys.target.as_ref().or(keys.in_use.first()) else {
         ensure!(
             previous.is_none(),
@@ -34,7 +39,7 @@ pub fn check(held: &Held, keys: &MasterKeys) -> anyhow::Result<()> {
         keys.target.is_none() || current == usable,
         "stored data is being moved to the key {usable}; set it as secrets.master_key"
     );
-    if let Some(missing) = keys.in_use.iter().find(|key| !held.has(key)) {
+    if let Some(missing) = keys.in_use.iter().find(|key| !fingerprints.contains(key)) {
         bail!(
             "stored data may still need the master key {missing}; keep it as secrets.previous_master_key (or next_master_key, if it is the new one) until izar master-key says that it can be removed"
         );
@@ -45,7 +50,7 @@ pub fn check(held: &Held, keys: &MasterKeys) -> anyhow::Result<()> {
             "secrets.next_master_key ({next}) was replaced earlier; create a new key"
         );
         ensure!(
-            !keys.is_changing(),
+            !keys.is_rotating(),
             "secrets.next_master_key ({next}) would be a third key; finish the current replacement first"
         );
     }
@@ -53,27 +58,31 @@ pub fn check(held: &Held, keys: &MasterKeys) -> anyhow::Result<()> {
 }
 
 /// Derives the stage from the controllers' reports.
-pub(super) fn replacement(
-    own: &KeyReport,
-    controllers: Vec<Holder>,
+pub(super) fn rotation_status(
+    own_report: &MasterKeyReport,
+    controllers: Vec<MasterKeyHolder>,
     obstacle: Option<String>,
-) -> Replacement {
-    let silent = controllers.iter().find(|it| it.report.is_none());
-    let silent = silent.map(|it| format!("controller {} does not answer", it.node));
-    let mut status = Replacement {
-        current: own.held.current.clone(),
-        stage: KeyStage::Idle,
+) -> KeyRotationStatus {
+    let silent = controllers.iter().find(|holder| holder.report.is_none());
+    let silent = silent.map(|holder| format!("controller {} does not answer", holder.node));
+    let mut status = KeyRotationStatus {
+        current: own_report.held.current.clone(),
+        stage: KeyRotationStage::Idle,
         obstacle: obstacle.or(silent),
         controllers,
     };
-    if !own.is_idle() || !status.reports().all(KeyReport::is_idle) {
+    if !own_report.is_idle() || !status.reports().all(MasterKeyReport::is_idle) {
         status.stage = running_stage(&status);
     }
     status
 }
 
 /// The next change of a site's row, if one is due.
-pub(super) fn update(status: &Replacement, site: &SiteId, keys: &MasterKeys) -> Option<Update> {
+pub(super) fn next_update(
+    status: &KeyRotationStatus,
+    site: &SiteId,
+    keys: &MasterKeyFingerprints,
+) -> Option<MasterKeyUpdate> {
     let members = status.controllers.iter().filter(|it| it.site == *site);
     let is_fresh = members
         .flat_map(|it| &it.report)
@@ -82,22 +91,22 @@ pub(super) fn update(status: &Replacement, site: &SiteId, keys: &MasterKeys) -> 
         return None;
     }
 
-    let mut candidates = status.wanted();
+    let mut candidates = status.sealing_keys();
     if keys.in_use.is_empty() {
         // A new site receives data under all keys of its partner.
         candidates.extend(status.reports().flat_map(|it| it.in_use.clone()));
     }
-    candidates.retain(|key| status.reports().all(|it| it.held.has(key)));
+    candidates.retain(|key| status.reports().all(|it| it.held.contains(key)));
     let mut in_use = &keys.in_use | &candidates;
     if !status.reports().all(|it| in_use.contains(&it.held.current)) {
         return None;
     }
 
     let mut target = (in_use.len() > 1 && status.have_switched()).then(|| status.current.clone());
-    if target.is_some() && target == keys.target && status.have_reached(Pass::Done) {
+    if target.is_some() && target == keys.target && status.have_reached(ResealingPass::Done) {
         in_use = target.take().into_iter().collect();
     }
-    (in_use != keys.in_use || target != keys.target).then(|| Update {
+    (in_use != keys.in_use || target != keys.target).then(|| MasterKeyUpdate {
         round: keys.round,
         current: status.current.clone(),
         in_use,
@@ -105,66 +114,73 @@ pub(super) fn update(status: &Replacement, site: &SiteId, keys: &MasterKeys) -> 
     })
 }
 
-fn running_stage(status: &Replacement) -> KeyStage {
-    let wanted = status.wanted();
+fn running_stage(status: &KeyRotationStatus) -> KeyRotationStage {
+    let sealing_keys = status.sealing_keys();
     if status.obstacle.is_some() {
-        KeyStage::Blocked
-    } else if !status.reports().all(|it| it.in_use.is_superset(&wanted)) {
-        KeyStage::Accepting
+        KeyRotationStage::Blocked
+    } else if !status
+        .reports()
+        .all(|it| it.in_use.is_superset(&sealing_keys))
+    {
+        KeyRotationStage::Accepting
     } else if !status.have_switched() {
-        KeyStage::Switching
-    } else if status.reports().all(KeyReport::needs_only_current) {
-        KeyStage::Removable
+        KeyRotationStage::Switching
+    } else if status.reports().all(MasterKeyReport::needs_only_current) {
+        KeyRotationStage::Removable
     } else {
-        KeyStage::Resealing
+        KeyRotationStage::Resealing
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use izar_admin_types::master_key::Resealing;
+    use izar_admin_types::master_key::ResealingProgress;
     use izar_state::fixture::name;
 
     use super::*;
 
     /// The previous, current and next key, one letter each, or `-`.
-    fn held(letters: &str) -> Held {
+    fn held(letters: &str) -> HeldMasterKeyIds {
         let key = |at: usize| Some(letters[at..=at].to_owned()).filter(|key| key != "-");
-        Held {
+        HeldMasterKeyIds {
             previous: key(0),
             current: key(1).unwrap(),
             next: key(2),
         }
     }
 
-    fn row(in_use: &str, target: Option<&str>) -> MasterKeys {
-        MasterKeys {
+    fn row(in_use: &str, target: Option<&str>) -> MasterKeyFingerprints {
+        MasterKeyFingerprints {
             in_use: in_use.chars().map(String::from).collect(),
             target: target.map(String::from),
             retired: [("z".to_owned(), 1)].into(),
-            ..MasterKeys::default()
+            ..MasterKeyFingerprints::default()
         }
     }
 
     /// One controller at each site. The one at this site is done.
-    fn status(keys: &MasterKeys, here: &str, there: Option<(&str, Pass)>) -> Replacement {
-        let report = |(letters, pass): (&str, Pass)| KeyReport {
+    fn status(
+        keys: &MasterKeyFingerprints,
+        here: &str,
+        there: Option<(&str, ResealingPass)>,
+    ) -> KeyRotationStatus {
+        let report = |(letters, pass): (&str, ResealingPass)| MasterKeyReport {
             held: held(letters),
             round: 0,
             in_use: keys.in_use.clone(),
-            resealing: Some(Resealing {
+            resealing: Some(ResealingProgress {
                 pass,
-                ..Resealing::default()
+                ..ResealingProgress::default()
             }),
         };
-        let own = report((here, Pass::Done));
+        let own = report((here, ResealingPass::Done));
         let all = [("east", Some(own.clone())), ("west", there.map(report))];
-        let all = all.map(|(site, report)| Holder {
+        let all = all.map(|(site, report)| MasterKeyHolder {
             site: name(site),
             node: name("c1"),
             report,
         });
-        replacement(&own, all.into(), None)
+        rotation_status(&own, all.into(), None)
     }
 
     #[test]
@@ -180,20 +196,26 @@ mod tests {
             ("az-", row("a", None), "was replaced;"),
             ("-az", row("a", None), "was replaced earlier"),
         ] {
-            let error = check(&held(letters), &keys).unwrap_err().to_string();
+            let error = check_configured_keys(&held(letters), &keys)
+                .unwrap_err()
+                .to_string();
             assert!(error.contains(reason), "{letters}: {error}");
         }
         for (letters, in_use) in [("-ab", ""), ("-ab", "a"), ("ba-", "ab"), ("za-", "a")] {
-            check(&held(letters), &row(in_use, None)).unwrap();
+            check_configured_keys(&held(letters), &row(in_use, None)).unwrap();
         }
     }
 
     #[test]
     fn each_step_waits_for_every_controller_of_both_sites() {
-        use KeyStage::{Accepting, Blocked, Idle, Removable, Switching};
-        let check = |keys: &MasterKeys, here, there, stage, next: Option<&MasterKeys>| {
+        use KeyRotationStage::{Accepting, Blocked, Idle, Removable, Switching};
+        let check = |keys: &MasterKeyFingerprints,
+                     here,
+                     there,
+                     stage,
+                     next: Option<&MasterKeyFingerprints>| {
             let status = status(keys, here, there);
-            let update = update(&status, &name("east"), keys);
+            let update = next_update(&status, &name("east"), keys);
             assert_eq!(status.stage, stage, "{here} {there:?}");
             assert_eq!(
                 update.map(|it| (it.in_use, it.target)),
@@ -203,8 +225,8 @@ mod tests {
         };
         let [none, old, both, new] = ["", "a", "ab", "b"].map(|keys| row(keys, None));
         let moving = row("ab", Some("b"));
-        let done = |letters| Some((letters, Pass::Done));
-        let resealing = KeyStage::Resealing;
+        let done = |letters| Some((letters, ResealingPass::Done));
+        let resealing = KeyRotationStage::Resealing;
 
         check(&none, "-a-", done("-b-"), Idle, None);
         check(&none, "-a-", done("-a-"), Idle, Some(&old));
@@ -217,7 +239,7 @@ mod tests {
         check(
             &moving,
             "ab-",
-            Some(("ab-", Pass::Checking)),
+            Some(("ab-", ResealingPass::Checking)),
             resealing,
             None,
         );
@@ -228,7 +250,7 @@ mod tests {
         // The other site was restored from an older backup.
         check(&new, "ab-", done("-ab"), Accepting, Some(&both));
 
-        let later = MasterKeys { round: 1, ..moving };
+        let later = MasterKeyFingerprints { round: 1, ..moving };
         check(&later, "ab-", done("ab-"), resealing, None);
     }
 }

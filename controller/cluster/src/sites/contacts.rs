@@ -1,8 +1,8 @@
 //! Connections to the partner's controllers, and what each last said about itself.
 //!
-//! Both sites dial, and a connection serves both directions, so it is enough if one site can reach the
-//! other. No data crosses a connection until pepper and master key have been compared. A *stranger*, which
-//! belongs to another life than the accepted one, is only watched.
+//! Both sites dial, and a connection serves both directions, so it is enough if one site can reach the other. No data
+//! crosses a connection until pepper and master key have been compared. A controller that belongs to another life than
+//! the accepted one is only watched.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -10,123 +10,127 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use izar_common::clock::wall_ms;
-use izar_common::id::{NodeId, Role};
-use izar_common::quic::{ConnectError, Connection, Profile};
-use izar_common::seal::Under;
+use izar_common::id::{NodeId, NodeRole};
+use izar_common::quic::{ConnectionProfile, PeerConnectError, PeerConnection};
+use izar_common::seal::PepperGeneration;
 use izar_common::tasks;
 use izar_common::wire::level;
-use izar_state::sites::Life;
+use izar_state::sites::SiteLife;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::Link;
-use super::protocol::{self, Answer, Failure, PROOF, Request, Standing};
+use super::PartnerLinkShared;
+use super::protocol::{
+    self, MASTER_KEY_PROOF_AAD, PartnerControllerStatus, PartnerRequest, PartnerRequestError,
+    PartnerResponse,
+};
 
-/// How often a controller's standing is polled. A new leader must be found well within the time
-/// that clients wait for acknowledgements.
-const HEARTBEAT: Duration = Duration::from_millis(500);
+/// How often a controller's status is polled. A new leader must be found well within the time that clients wait for
+/// acknowledgements.
+const PARTNER_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// How often a controller is asked for its site's members.
-const MEMBERS_EVERY: Duration = Duration::from_secs(3);
+const PARTNER_MEMBERS_POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// Pause before an address is dialled again.
-const REDIAL: Duration = Duration::from_millis(250);
+const PARTNER_REDIAL_BACKOFF: Duration = Duration::from_millis(250);
 /// Accepted connections: seven controllers, and room for those that are about to time out.
-const CONNECTIONS: usize = 32;
+const MAX_INBOUND_PARTNER_CONNECTIONS: usize = 32;
 /// A problem that has not recurred for this long is over. All retry intervals are shorter.
-const PROBLEM_LASTS: Duration = Duration::from_secs(4);
+const LINK_PROBLEM_TTL: Duration = Duration::from_secs(4);
 
 /// A connection to a controller that shares this site's secrets.
 #[derive(Clone)]
-pub(super) struct Contact {
-    pub connection: Connection,
-    pub standing: Arc<Standing>,
-    /// When `standing` was requested.
-    pub asked: Instant,
+pub(super) struct PartnerConnection {
+    pub connection: PeerConnection,
+    pub status: Arc<PartnerControllerStatus>,
+    /// When `status` was requested.
+    pub polled_at: Instant,
     /// When it first named its life on this connection.
-    pub since: Instant,
+    pub life_seen_since: Instant,
     /// This site has accepted another life of the partner.
-    pub is_stranger: bool,
+    pub is_other_life: bool,
     /// A lower bound on how far its clock is ahead of this one; negative if it is behind.
     pub ahead_ms: i64,
 }
 
-/// What this controller has heard from the partner.
+/// This controller's connections to the partner, and what it has received on them.
 #[derive(Default)]
-pub(super) struct Contacts {
+pub(super) struct PartnerConnectionTable {
     /// By the id of their connection.
-    pub known: watch::Sender<BTreeMap<usize, Contact>>,
-    history: Mutex<History>,
+    pub connections: watch::Sender<BTreeMap<usize, PartnerConnection>>,
+    history: Mutex<PartnerContactHistory>,
 }
 
 /// What remains after connections have closed.
 #[derive(Default)]
-pub(super) struct History {
+pub(super) struct PartnerContactHistory {
     /// The latest contact with the partner's leader.
-    pub leader: Option<Contact>,
-    /// When any of its controllers last answered, even with the wrong secrets.
-    pub alive: Option<Instant>,
+    pub leader: Option<PartnerConnection>,
+    /// When any of its controllers last responded, even with the wrong secrets.
+    pub last_seen: Option<Instant>,
     /// Rivals that the replicated state does not list yet. That needs a quorum and feature level 3.
-    pub unrecorded_rivals: BTreeSet<Life>,
+    pub unrecorded_rivals: BTreeSet<SiteLife>,
     /// The latest problem of each activity, and its time.
     problems: BTreeMap<String, (String, Instant)>,
 }
 
-impl Contact {
+impl PartnerConnection {
     /// Its life, if it knows a leader.
-    pub fn running_life(&self) -> Option<Life> {
-        self.standing.term.and(self.standing.life)
+    pub fn running_life(&self) -> Option<SiteLife> {
+        self.status.term.and(self.status.life)
     }
 }
 
-impl Contacts {
+impl PartnerConnectionTable {
     /// One contact for each controller of the accepted life.
-    pub fn all(&self) -> BTreeMap<NodeId, Contact> {
-        let known = self.known.borrow();
-        known
+    pub fn by_node(&self) -> BTreeMap<NodeId, PartnerConnection> {
+        let connections = self.connections.borrow();
+        connections
             .values()
-            .filter(|contact| !contact.is_stranger)
+            .filter(|contact| !contact.is_other_life)
             .map(|contact| (contact.connection.peer().node.clone(), contact.clone()))
             .collect()
     }
 
     /// The partner's leader, or else a controller that can pass proposals on to it.
-    pub fn best(&self) -> Option<Contact> {
-        let known = self.known.borrow();
-        let with_quorum = known
+    pub fn best(&self) -> Option<PartnerConnection> {
+        let connections = self.connections.borrow();
+        let with_quorum = connections
             .values()
-            .filter(|contact| !contact.is_stranger && contact.standing.term.is_some());
+            .filter(|contact| !contact.is_other_life && contact.status.term.is_some());
         with_quorum
-            .max_by_key(|contact| (contact.standing.term, contact.standing.leads))
+            .max_by_key(|contact| (contact.status.term, contact.status.leads))
             .cloned()
     }
 
     /// Sends a request to the best contact. Gives up if the partner elects another leader meanwhile.
-    pub async fn ask(&self, request: &Request) -> Result<Answer, Failure> {
-        let mut known = self.known.subscribe();
-        let Contact {
-            connection,
-            standing,
-            ..
-        } = self.best().ok_or(Failure::Unreachable)?;
-        let elected = known.wait_for(|known| {
-            known
+    pub async fn request(
+        &self,
+        request: &PartnerRequest,
+    ) -> Result<PartnerResponse, PartnerRequestError> {
+        let mut connections = self.connections.subscribe();
+        let PartnerConnection {
+            connection, status, ..
+        } = self.best().ok_or(PartnerRequestError::Unreachable)?;
+        let elected = connections.wait_for(|connections| {
+            connections
                 .values()
-                .any(|other| !other.is_stranger && other.standing.term > standing.term)
+                .any(|other| !other.is_other_life && other.status.term > status.term)
         });
         tokio::select! {
-            answer = protocol::ask(&connection, request) => answer,
-            _ = elected => Err(Failure::Unreachable),
+            response = protocol::send_request(&connection, request) => response,
+            _ = elected => Err(PartnerRequestError::Unreachable),
         }
     }
 
-    /// Notes a problem for `izar sites`, and logs it if it is new.
-    pub fn complain(&self, activity: &str, problem: impl ToString) {
+    /// Records a problem for `izar sites`, and logs it if it is new.
+    pub fn report_problem(&self, activity: &str, problem: impl ToString) {
         let problem = problem.to_string();
         let before = self
             .history()
             .problems
             .insert(activity.to_owned(), (problem.clone(), Instant::now()));
-        if before.is_none_or(|(old, at)| old != problem || at.elapsed() > 10 * PROBLEM_LASTS) {
+        if before.is_none_or(|(old, at)| old != problem || at.elapsed() > 10 * LINK_PROBLEM_TTL) {
             log::warn!(activity, problem; "problem with the other site");
         }
     }
@@ -136,24 +140,24 @@ impl Contacts {
         let current = history
             .problems
             .iter()
-            .filter(|(_, (_, at))| at.elapsed() < PROBLEM_LASTS);
+            .filter(|(_, (_, at))| at.elapsed() < LINK_PROBLEM_TTL);
         current
             .map(|(activity, (problem, _))| format!("{activity}: {problem}"))
             .collect()
     }
 
-    pub fn history(&self) -> MutexGuard<'_, History> {
+    pub fn history(&self) -> MutexGuard<'_, PartnerContactHistory> {
         self.history
             .lock()
             .expect("no panic while the history is held")
     }
 }
 
-impl Link {
+impl PartnerLinkShared {
     /// Dials the partner's controllers, and serves the connections. Cancellation-safe.
     pub(super) async fn dial_all(self: &Arc<Self>) {
         self.controllers
-            .follow(|address| self.clone().dial(address))
+            .run_dialers(|address| self.clone().dial(address))
             .await;
     }
 
@@ -162,49 +166,54 @@ impl Link {
         let mut accepted = JoinSet::new();
         while let Some(connection) = self.endpoint.accept().await {
             while accepted.try_join_next().is_some() {}
-            if connection.peer().role == Role::Controller && accepted.len() < CONNECTIONS {
+            if connection.peer().role == NodeRole::Controller
+                && accepted.len() < MAX_INBOUND_PARTNER_CONNECTIONS
+            {
                 accepted.spawn(tasks::job(
                     "partner-connection",
-                    self.clone().attend(connection),
+                    self.clone().run_connection(connection),
                 ));
             }
         }
     }
 
     async fn dial(self: Arc<Self>, address: SocketAddr) {
-        const NO_ANSWER: &str = "no answer; check that the controller is running and that UDP passes in both directions";
-        const MISMATCH: &str =
+        const UNREACHABLE_PARTNER_HINT: &str = "no answer; check that the controller is running and that UDP passes in both directions";
+        const PARTNER_MISMATCH_HINT: &str =
             "both sites need the same CA and cluster name, and must name each other in [partner]";
         let activity = format!("connecting to {address}");
-        while self.controllers.wanted().contains(&address) {
+        while self.controllers.addresses_to_dial().contains(&address) {
             match self
                 .endpoint
-                .connect(address, Role::Controller, None, Profile::Raft)
+                .connect(address, NodeRole::Controller, None, ConnectionProfile::Raft)
                 .await
             {
                 Ok(connection) => {
                     self.contacts.history().problems.remove(&activity);
-                    self.clone().attend(connection).await;
+                    self.clone().run_connection(connection).await;
                 }
-                Err(_) if !self.is_missed(address) => sleep(MEMBERS_EVERY).await,
-                Err(ConnectError::Unreachable { .. }) => {
-                    self.contacts.complain(&activity, NO_ANSWER)
+                Err(_) if !self.should_be_reachable(address) => {
+                    sleep(PARTNER_MEMBERS_POLL_INTERVAL).await
                 }
+                Err(PeerConnectError::Unreachable { .. }) => self
+                    .contacts
+                    .report_problem(&activity, UNREACHABLE_PARTNER_HINT),
                 Err(
-                    ConnectError::WrongPeer { reason, .. } | ConnectError::Refused { reason, .. },
+                    PeerConnectError::WrongPeer { reason, .. }
+                    | PeerConnectError::Refused { reason, .. },
                 ) => {
                     self.contacts
-                        .complain(&activity, format!("{reason}; {MISMATCH}"));
+                        .report_problem(&activity, format!("{reason}; {PARTNER_MISMATCH_HINT}"));
                 }
             }
-            sleep(REDIAL).await;
+            sleep(PARTNER_REDIAL_BACKOFF).await;
         }
     }
 
-    /// Whether it is a problem that nothing answers at an address. Its controller may have been removed,
-    /// or be connected in another way.
-    fn is_missed(&self, address: SocketAddr) -> bool {
-        let connected = self.contacts.all();
+    /// Whether it is a problem that nothing responds at an address. Its controller may have been removed, or be
+    /// connected in another way.
+    fn should_be_reachable(&self, address: SocketAddr) -> bool {
+        let connected = self.contacts.by_node();
         self.controllers.changed_list().is_none_or(|list| {
             list.addresses
                 .iter()
@@ -213,102 +222,115 @@ impl Link {
     }
 
     /// Learns the partner's members from one of them. Never returns.
-    async fn follow_members(&self, connection: &Connection) {
+    async fn poll_members(&self, connection: &PeerConnection) {
         loop {
-            if connection.level() >= level::SECOND
+            if connection.level() >= level::FEATURE_LEVEL_2
                 && self.check_accepted(connection.stable_id()).await.is_ok()
-                && let Ok(Answer::Controllers(list)) =
-                    protocol::ask(connection, &Request::Controllers).await
+                && let Ok(PartnerResponse::Controllers(list)) =
+                    protocol::send_request(connection, &PartnerRequest::Controllers).await
             {
                 self.controllers.learn(list.0);
             }
-            sleep(MEMBERS_EVERY).await;
+            sleep(PARTNER_MEMBERS_POLL_INTERVAL).await;
         }
     }
 
     /// Uses a connection until it closes.
-    async fn attend(self: Arc<Self>, connection: Connection) {
-        self.contacts.history().alive = Some(Instant::now());
+    async fn run_connection(self: Arc<Self>, connection: PeerConnection) {
+        self.contacts.history().last_seen = Some(Instant::now());
         let serving = async {
             tokio::select! {
                 biased;
-                () = self.drill_begins() => {}
+                () = self.wait_for_drill() => {}
                 () = self.serve(&connection) => {}
-                () = self.follow(&connection) => {}
-                () = self.follow_members(&connection) => {}
+                () = self.run_heartbeats(&connection) => {}
+                () = self.poll_members(&connection) => {}
             }
         };
         // After a panic, too, the connection is closed, and dialled again.
         let _ = tasks::attempt("partner-session", serving).await;
         connection.close("done");
         self.contacts
-            .known
-            .send_modify(|known| drop(known.remove(&connection.stable_id())));
+            .connections
+            .send_modify(|connections| drop(connections.remove(&connection.stable_id())));
     }
 
-    async fn follow(&self, connection: &Connection) {
+    async fn run_heartbeats(&self, connection: &PeerConnection) {
         loop {
-            let mut pause = HEARTBEAT;
-            match self.greet(connection).await {
+            let mut interval = PARTNER_HEARTBEAT_INTERVAL;
+            match self.poll_status(connection).await {
                 Ok(contact) => {
-                    if contact.standing.leads && !contact.is_stranger {
+                    if contact.status.leads && !contact.is_other_life {
                         self.contacts.history().leader = Some(contact.clone());
                     }
-                    if contact.standing.term.is_none() {
+                    if contact.status.term.is_none() {
                         // An election is under way.
-                        pause /= 5;
+                        interval /= 5;
                     }
-                    self.contacts
-                        .known
-                        .send_modify(|known| drop(known.insert(connection.stable_id(), contact)));
+                    self.contacts.connections.send_modify(|connections| {
+                        drop(connections.insert(connection.stable_id(), contact))
+                    });
                 }
-                Err(Failure::Unreachable) => return,
+                Err(PartnerRequestError::Unreachable) => return,
                 Err(failure) => self
                     .contacts
-                    .complain(&format!("controller {}", connection.peer().node), failure),
+                    .report_problem(&format!("controller {}", connection.peer().node), failure),
             }
-            self.contacts.history().alive = Some(Instant::now());
-            sleep(pause).await;
+            self.contacts.history().last_seen = Some(Instant::now());
+            sleep(interval).await;
         }
     }
 
-    async fn greet(&self, connection: &Connection) -> Result<Contact, Failure> {
-        let (asked, asked_ms) = (Instant::now(), wall_ms());
-        let Answer::Standing(standing) = protocol::ask(connection, &Request::Standing).await?
+    async fn poll_status(
+        &self,
+        connection: &PeerConnection,
+    ) -> Result<PartnerConnection, PartnerRequestError> {
+        let (polled_at, polled_ms) = (Instant::now(), wall_ms());
+        let PartnerResponse::Standing(status) =
+            protocol::send_request(connection, &PartnerRequest::Standing).await?
         else {
-            return Err(Failure::Version);
+            return Err(PartnerRequestError::Version);
         };
-        if self.master_key.open(PROOF, &standing.proof).is_err() {
-            return Err(Failure::other(
+        if self
+            .master_key
+            .open(MASTER_KEY_PROOF_AAD, &status.proof)
+            .is_err()
+        {
+            return Err(PartnerRequestError::other(
                 "it has another master key, so nothing is replicated; give both sites the same one",
             ));
         }
-        if self.pepper.under(standing.pepper) == Under::Unknown {
-            return Err(Failure::other(
+        if self.pepper.generation_of(status.pepper) == PepperGeneration::Unknown {
+            return Err(PartnerRequestError::other(
                 "it has another pepper, so nothing is replicated; give both sites the same one",
             ));
         }
 
         let state = self.raft.state();
         let accepted = state.read(|state| state.partner()?.met.last().copied());
-        let is_stranger = accepted.is_some() && accepted != standing.life;
-        if !is_stranger {
-            self.endpoint.revoke(standing.revoked.iter().cloned());
+        let is_other_life = accepted.is_some() && accepted != status.life;
+        if !is_other_life {
+            self.endpoint.revoke(status.revoked.iter().cloned());
         }
-        let since = match self.contacts.known.borrow().get(&connection.stable_id()) {
-            Some(before) if before.standing.life == standing.life => before.since,
+        let life_seen_since = match self
+            .contacts
+            .connections
+            .borrow()
+            .get(&connection.stable_id())
+        {
+            Some(before) if before.status.life == status.life => before.life_seen_since,
             _ => Instant::now(),
         };
 
-        // It read its clock at some time between the question and the answer.
-        let nearest_ms = standing.now_ms.max(asked_ms).min(wall_ms());
-        let ahead_ms = standing.now_ms.wrapping_sub(nearest_ms).cast_signed();
-        Ok(Contact {
+        // The other controller read its clock at some time between the request and the response.
+        let nearest_ms = status.now_ms.max(polled_ms).min(wall_ms());
+        let ahead_ms = status.now_ms.wrapping_sub(nearest_ms).cast_signed();
+        Ok(PartnerConnection {
             connection: connection.clone(),
-            standing: standing.into(),
-            asked,
-            since,
-            is_stranger,
+            status: status.into(),
+            polled_at,
+            life_seen_since,
+            is_other_life,
             ahead_ms,
         })
     }

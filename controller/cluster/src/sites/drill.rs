@@ -3,45 +3,53 @@
 
 use std::time::Duration;
 
-use izar_admin_types::sites::LONGEST_DRILL_S;
+use izar_admin_types::sites::MAX_DRILL_DURATION_S;
 use izar_common::clock::wall_ms;
-use izar_state::sites::{Drill, Fault, Order};
+use izar_state::sites::{DrillFault, FailureDrill, SiteCommand};
 use tokio::time::sleep;
 
-use super::protocol::{Failure, Request};
-use super::{Link, Sites, order};
+use super::protocol::{PartnerRequest, PartnerRequestError};
+use super::{PartnerLinkShared, PartnerSiteLink, propose};
 
 /// Time for every controller to store the plan before the fault begins.
-const NOTICE_MS: u64 = 1_000;
+const DRILL_START_DELAY_MS: u64 = 1_000;
 /// How often a controller checks whether a drill has begun or ended.
-const LOOK: Duration = Duration::from_millis(100);
+const DRILL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// `EX_TEMPFAIL`, so that the supervisor starts the controller again.
-const EXIT_STATUS: i32 = 75;
+const DRILL_EXIT_STATUS: i32 = 75;
 
-impl Sites {
+impl PartnerSiteLink {
     /// Asks the partner for a drill, and waits until its fault begins.
-    pub async fn drill(&self, fault: Fault, seconds: u64) -> Result<(), Failure> {
+    pub async fn request_drill(
+        &self,
+        fault: DrillFault,
+        seconds: u64,
+    ) -> Result<(), PartnerRequestError> {
         self.link()?
             .contacts
-            .ask(&Request::Drill { fault, seconds })
+            .request(&PartnerRequest::Drill { fault, seconds })
             .await?;
-        sleep(Duration::from_millis(NOTICE_MS)).await;
+        sleep(Duration::from_millis(DRILL_START_DELAY_MS)).await;
         Ok(())
     }
 }
 
-impl Link {
-    pub(super) async fn plan_drill(&self, fault: Fault, seconds: u64) -> Result<(), Failure> {
+impl PartnerLinkShared {
+    pub(super) async fn schedule_drill(
+        &self,
+        fault: DrillFault,
+        seconds: u64,
+    ) -> Result<(), PartnerRequestError> {
         if !self.settings.drills {
-            return Err(Failure::other(
+            return Err(PartnerRequestError::other(
                 "the other site allows no drills; if it is a staging site, set partner.drills = true there",
             ));
         }
-        let from_ms = wall_ms() + NOTICE_MS;
-        let until_ms = from_ms + seconds.min(LONGEST_DRILL_S) * 1000;
-        order(
+        let from_ms = wall_ms() + DRILL_START_DELAY_MS;
+        let until_ms = from_ms + seconds.min(MAX_DRILL_DURATION_S) * 1000;
+        propose(
             &self.raft,
-            Order::Drill(Drill {
+            SiteCommand::Drill(FailureDrill {
                 fault,
                 from_ms,
                 until_ms,
@@ -51,36 +59,36 @@ impl Link {
     }
 
     /// Ends the process when a drill stops the site, as abruptly as a crash.
-    pub(super) async fn obey_drills(&self) {
-        self.sit_out_drill().await;
-        self.until_fault(|fault| fault == Fault::Site).await;
+    pub(super) async fn exit_on_site_drill(&self) {
+        self.wait_for_site_drill_end().await;
+        self.wait_for_fault(|fault| fault == DrillFault::Site).await;
         log::warn!("exiting for a drill");
         log::logger().flush();
-        std::process::exit(EXIT_STATUS);
+        std::process::exit(DRILL_EXIT_STATUS);
     }
 
     /// Waits until the site is no longer stopped for a drill.
-    pub(super) async fn sit_out_drill(&self) {
-        while self.fault() == Some(Fault::Site) {
-            sleep(LOOK).await;
+    pub(super) async fn wait_for_site_drill_end(&self) {
+        while self.active_fault() == Some(DrillFault::Site) {
+            sleep(DRILL_POLL_INTERVAL).await;
         }
     }
 
     /// Resolves when a drill takes the link away. Cancellation-safe.
-    pub(super) async fn drill_begins(&self) {
-        self.until_fault(|_| true).await;
+    pub(super) async fn wait_for_drill(&self) {
+        self.wait_for_fault(|_| true).await;
     }
 
-    async fn until_fault(&self, is_wanted: fn(Fault) -> bool) {
+    async fn wait_for_fault(&self, matches: fn(DrillFault) -> bool) {
         if !self.settings.drills {
             return std::future::pending().await;
         }
-        while !self.fault().is_some_and(is_wanted) {
-            sleep(LOOK).await;
+        while !self.active_fault().is_some_and(matches) {
+            sleep(DRILL_POLL_INTERVAL).await;
         }
     }
 
-    fn fault(&self) -> Option<Fault> {
+    fn active_fault(&self) -> Option<DrillFault> {
         let drill = self.raft.state().read(|state| state.partner()?.drill)?;
         (drill.from_ms..drill.until_ms)
             .contains(&wall_ms())

@@ -1,37 +1,37 @@
-//! Messages between the controllers of two sites: one request and one answer on each stream.
+//! Messages between the controllers of two sites: one request and one response on each stream.
 //!
-//! A later version adds variants, and uses them once [`Standing::level`] shows that the partner knows them.
+//! A later version adds variants, and uses them once [`PartnerControllerStatus::level`] shows that the partner knows them.
 
 use std::time::Duration;
 
 use izar_common::id::{Hash, TurnId};
-use izar_common::quic::{self, Connection};
+use izar_common::quic::{self, PeerConnection};
 use izar_common::tls::Revocation;
-use izar_common::wire::handshake::Open;
-use izar_common::wire::peer::Controllers;
-use izar_common::wire::{Tagged, Wire};
-use izar_state::partner::Feed;
-use izar_state::sites::digest::{Digest, Horizon};
-use izar_state::sites::feed::{Backlog, Shipment};
-use izar_state::sites::{Fault, Life, Lives, Refusal};
-use izar_state::turns::rights::Need;
+use izar_common::wire::handshake::StreamKind;
+use izar_common::wire::peer::ControllerAddressList;
+use izar_common::wire::{Tagged, WireMessage};
+use izar_state::partner::ReplicationFeed;
+use izar_state::sites::digest::{AntiEntropyDigest, DigestCutoff};
+use izar_state::sites::feed::{FeedShipment, ReplicationBacklog};
+use izar_state::sites::{CrossSiteRejection, DrillFault, SiteLife, SiteLifePair};
+use izar_state::turns::quota_shares::QuotaTransferRequest;
 use serde::{Deserialize, Serialize};
 
-/// The longest exchange: the largest shipment at 1 Mbit/s. A dead connection is noticed within 3 s.
-pub(super) const LIMIT: Duration = Duration::from_secs(40);
-/// The context under which [`Standing::proof`] is sealed.
-pub const PROOF: &[u8] = b"partner site";
+/// The longest round trip: the largest shipment at 1 Mbit/s. A dead connection is noticed within 3 s.
+pub(super) const PARTNER_REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
+/// The associated data under which [`PartnerControllerStatus::proof`] is sealed.
+pub const MASTER_KEY_PROOF_AAD: &[u8] = b"partner site";
 
 /// What a controller asks of the other site.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum Request {
+pub enum PartnerRequest {
     Standing,
-    Merge(Box<Shipment>),
-    HandOver(Need),
-    Digest(Horizon),
-    Inquire(Question),
+    Merge(Box<FeedShipment>),
+    HandOver(QuotaTransferRequest),
+    Digest(DigestCutoff),
+    Inquire(PartnerStatusQuery),
     Drill {
-        fault: Fault,
+        fault: DrillFault,
         seconds: u64,
     },
     /// Level 2.
@@ -40,7 +40,7 @@ pub enum Request {
 
 /// What an operator wants to know about the other site.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Question {
+pub enum PartnerStatusQuery {
     Status,
     Erasures,
     Explain(TurnId),
@@ -48,24 +48,24 @@ pub enum Question {
     MasterKey,
 }
 
-/// The answer to a [`Request`].
+/// The response to a [`PartnerRequest`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum Answer {
-    Failed(Failure),
+pub enum PartnerResponse {
+    Failed(PartnerRequestError),
     Done,
-    Standing(Box<Standing>),
+    Standing(Box<PartnerControllerStatus>),
     /// The shipment is committed, and the audit trail is there through this record.
     Merged {
         trail: u64,
     },
-    Digest(Digest),
+    Digest(AntiEntropyDigest),
     Json(String),
-    Controllers(Tagged<Controllers>),
+    Controllers(Tagged<ControllerAddressList>),
 }
 
 /// A controller's description of itself and its site.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Standing {
+pub struct PartnerControllerStatus {
     pub version: String,
     /// The feature level of its site.
     pub level: u16,
@@ -77,25 +77,25 @@ pub struct Standing {
     /// `None` unless it knows a leader.
     pub term: Option<u64>,
     pub leads: bool,
-    pub life: Option<Life>,
+    pub life: Option<SiteLife>,
     /// The earliest life of the requesting site that it has seen.
-    pub first_met: Option<Life>,
+    pub first_met: Option<SiteLife>,
     /// The lives that `heads` belong to.
-    pub lives: Option<Lives>,
-    /// By [`Feed`].
-    pub heads: [u64; Feed::ALL.len()],
-    pub backlog: Backlog,
+    pub lives: Option<SiteLifePair>,
+    /// By [`ReplicationFeed`].
+    pub heads: [u64; ReplicationFeed::ALL.len()],
+    pub backlog: ReplicationBacklog,
     /// Certificates of its site's controllers that must be refused.
     pub revoked: Vec<Revocation>,
 }
 
 /// Why a request to the partner failed.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, thiserror::Error)]
-pub enum Failure {
+pub enum PartnerRequestError {
     #[error("the other site is unreachable or has no quorum")]
     Unreachable,
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Refused(#[from] CrossSiteRejection),
     #[error(
         "cannot decode a message, so one site must be running a newer version; upgrade the older site"
     )]
@@ -104,27 +104,31 @@ pub enum Failure {
     Other(String),
 }
 
-impl Wire for Request {
-    const TYPE: u16 = 73;
-    const LIMIT: usize = 8 << 20;
+impl WireMessage for PartnerRequest {
+    const MESSAGE_TYPE: u16 = 73;
+    const MAX_PAYLOAD_BYTES: usize = 8 << 20;
 }
 
-impl Wire for Answer {
-    const TYPE: u16 = 74;
-    const LIMIT: usize = 8 << 20;
+impl WireMessage for PartnerResponse {
+    const MESSAGE_TYPE: u16 = 74;
+    const MAX_PAYLOAD_BYTES: usize = 8 << 20;
 }
 
-impl Failure {
+impl PartnerRequestError {
     pub(super) fn other(error: impl std::fmt::Display) -> Self {
         Self::Other(format!("{error:#}"))
     }
 }
 
-/// Sends a request and waits for its answer. Cancellation-safe, but the request may still take effect.
-pub async fn ask(connection: &Connection, request: &Request) -> Result<Answer, Failure> {
-    let exchange = async {
-        let (mut tx, mut rx) = connection.open_bi(Open::Partner).await.ok()?;
-        if !matches!(request, Request::Merge(shipment) if shipment.feed != Feed::Decisions) {
+/// Sends a request and waits for its response. Cancellation-safe, but the request may still take effect.
+pub async fn send_request(
+    connection: &PeerConnection,
+    request: &PartnerRequest,
+) -> Result<PartnerResponse, PartnerRequestError> {
+    let round_trip = async {
+        let (mut tx, mut rx) = connection.open_bi(StreamKind::Partner).await.ok()?;
+        if !matches!(request, PartnerRequest::Merge(shipment) if shipment.feed != ReplicationFeed::Decisions)
+        {
             // Ahead of conversations, which are ahead of model files.
             let _ = tx.get_mut().set_priority(1);
         }
@@ -132,10 +136,14 @@ pub async fn ask(connection: &Connection, request: &Request) -> Result<Answer, F
         quic::finish(&mut tx);
         Some(rx.expect().await)
     };
-    match tokio::time::timeout(LIMIT, exchange).await.ok().flatten() {
-        Some(Ok(Answer::Failed(failure))) => Err(failure),
-        Some(Ok(answer)) => Ok(answer),
-        Some(Err(error)) if !error.is_lost() => Err(Failure::Version),
-        _ => Err(Failure::Unreachable),
+    match tokio::time::timeout(PARTNER_REQUEST_TIMEOUT, round_trip)
+        .await
+        .ok()
+        .flatten()
+    {
+        Some(Ok(PartnerResponse::Failed(failure))) => Err(failure),
+        Some(Ok(response)) => Ok(response),
+        Some(Err(error)) if !error.is_disconnect() => Err(PartnerRequestError::Version),
+        _ => Err(PartnerRequestError::Unreachable),
     }
 }

@@ -2,30 +2,30 @@
 
 use std::time::Duration;
 
-use izar_admin_types::sites::Report;
+use izar_admin_types::sites::PartnerSiteReport;
 use izar_common::clock::wall_ms;
-use izar_state::State;
-use izar_state::calendar::Calendar;
-use izar_state::sites::feed::{Backlog, Name};
-use izar_state::turns::usage::{Account, Day};
+use izar_state::ReplicatedState;
+use izar_state::calendar::TimeZoneCalendar;
+use izar_state::sites::feed::{ReplicationBacklog, SharedRowId};
+use izar_state::turns::usage::{CalendarDay, QuotaAccount};
 
-use super::contacts::Contact;
-use super::{Link, Sites};
-use crate::metrics::{Kind, Metrics};
+use super::contacts::PartnerConnection;
+use super::{PartnerLinkShared, PartnerSiteLink};
+use crate::metrics::{ControllerMetrics, MetricKind};
 
-/// A controller that answered this recently counts as running: the idle timeout of its connection.
-const ALIVE: Duration = Duration::from_secs(3);
+/// A controller that responded this recently counts as running: the idle timeout of its connection.
+const PARTNER_LIVENESS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Clocks that differ by more are reported.
-const CLOCK_MS: u64 = 500;
+const CLOCK_SKEW_WARNING_MS: u64 = 500;
 /// Covers today and yesterday in every time zone.
-const RECENT_MS: u64 = 2 * 86_400_000;
+const RECENT_DAYS_WINDOW_MS: u64 = 2 * 86_400_000;
 /// The most dangling references that are listed.
-const LISTED: usize = 100;
+const MAX_LISTED_PROBLEMS: usize = 100;
 
-impl Sites {
+impl PartnerSiteLink {
     /// `None` without a partner.
-    pub fn report(&self) -> Option<Report> {
-        let mut report = self.numbers()?;
+    pub fn report(&self) -> Option<PartnerSiteReport> {
+        let mut report = self.report_without_problems()?;
         report.problems = match &self.link {
 Some(link) => link.problems(&report),
 None if report.declared_lost => Vec::new(),
@@ -33,119 +33,119 @@ None => vec!["this controller's configuration has no [partner]; add it, or decla
 };
         self.raft.state().read(|state| {
             report.problems.extend(
-                unsent_texts(state)
+                describe_unsent_texts(state)
                     .into_iter()
-                    .chain(state.dangling())
-                    .chain(overdrafts(state))
-                    .take(LISTED),
+                    .chain(state.dangling_references())
+                    .chain(describe_overdrafts(state))
+                    .take(MAX_LISTED_PROBLEMS),
             )
         });
         Some(report)
     }
 
-    /// Whether any controller of the partner answers, with or without a quorum.
+    /// Whether any controller of the partner responds, with or without a quorum.
     pub fn is_partner_alive(&self) -> bool {
-        let alive = self
+        let last_seen = self
             .link
             .as_ref()
-            .and_then(|link| link.contacts.history().alive);
-        self.is_connected() || alive.is_some_and(|at| at.elapsed() < ALIVE)
+            .and_then(|link| link.contacts.history().last_seen);
+        self.is_connected() || last_seen.is_some_and(|at| at.elapsed() < PARTNER_LIVENESS_TIMEOUT)
     }
 
     /// Adds the link's metrics. They have no samples without a partner.
-    pub fn measure(&self, metrics: &Metrics) {
-        let add = |name, kind, help, number: fn(&Report) -> f64| {
+    pub fn register_metrics(&self, metrics: &ControllerMetrics) {
+        let add = |name, kind, help, read_value: fn(&PartnerSiteReport) -> f64| {
             let sites = self.clone();
-            metrics.numbers(name, help, kind, move |samples| {
+            metrics.register_labeled(name, help, kind, move |samples| {
                 if let Some(report) = sites
-                    .numbers()
+                    .report_without_problems()
                     .filter(|report| sites.link.is_some() || !report.declared_lost)
                 {
-                    samples(&[("partner", report.site.as_str())], number(&report));
+                    samples(&[("partner", report.site.as_str())], read_value(&report));
                 }
             });
         };
         add(
             "izar_partner_connected",
-            Kind::Gauge,
+            MetricKind::Gauge,
             "Whether this controller can replicate with the other site.",
             |report| report.connected.into(),
         );
         add(
             "izar_partner_lost",
-            Kind::Gauge,
+            MetricKind::Gauge,
             "Whether the other site is declared lost.",
             |report| report.declared_lost.into(),
         );
         add(
             "izar_partner_catching_up",
-            Kind::Gauge,
+            MetricKind::Gauge,
             "Whether this site refuses requests until it has the other site's data.",
             |report| report.catching_up.into(),
         );
         add(
             "izar_partner_lag_seconds",
-            Kind::Gauge,
+            MetricKind::Gauge,
             "Upper bound on the age of changes that the other site lacks.",
             |report| report.outgoing.lag_ms as f64 / 1000.0,
         );
         add(
             "izar_partner_backlog",
-            Kind::Gauge,
+            MetricKind::Gauge,
             "Rows and audit records that the other site lacks.",
             |report| (report.outgoing.rows + report.outgoing.records) as f64,
         );
         add(
             "izar_partner_pending_withdrawals",
-            Kind::Gauge,
+            MetricKind::Gauge,
             "Revocations and erasures that the other site lacks.",
             |report| (report.pending_revocations.len() + report.pending_erasures) as f64,
         );
         add(
             "izar_partner_clock_ahead_seconds",
-            Kind::Gauge,
+            MetricKind::Gauge,
             "How far the other site's clock is ahead of this one.",
             |report| report.clock_ahead_ms as f64 / 1000.0,
         );
         add(
             "izar_partner_conflicts_total",
-            Kind::Counter,
+            MetricKind::Counter,
             "Values that lost against a concurrent change.",
             |report| report.conflicts as f64,
         );
         add(
             "izar_partner_repairs_total",
-            Kind::Counter,
+            MetricKind::Counter,
             "Times that rows were sent again because the sites differed.",
             |report| report.repairs as f64,
         );
     }
 
     /// The report without its problems.
-    pub fn numbers(&self) -> Option<Report> {
+    pub fn report_without_problems(&self) -> Option<PartnerSiteReport> {
         let contacts = self.link.as_ref().map(|link| &link.contacts);
         let best = contacts.and_then(|contacts| contacts.best());
         let last = best.clone().or_else(|| contacts?.history().leader.clone());
-        let age_ms = |contact: &Contact| contact.asked.elapsed().as_millis() as u64;
+        let age_ms = |contact: &PartnerConnection| contact.polled_at.elapsed().as_millis() as u64;
 
         self.raft.state().read(|state| {
             let partner = state.partner()?;
-            let lives = best.as_ref().and_then(|best| best.standing.lives);
+            let lives = best.as_ref().and_then(|best| best.status.lives);
             let connected = lives.is_some_and(|lives| Some(lives.reversed()) == partner.lives());
-            let mut outgoing = Backlog::of(state, self.raft.clock().now().ms());
+            let mut outgoing = ReplicationBacklog::of(state, self.raft.clock().now().ms());
             if !connected {
                 outgoing.lag_ms = outgoing.lag_ms.max(last.as_ref().map_or(0, age_ms));
             }
-            Some(Report {
+            Some(PartnerSiteReport {
                 site: partner.site.clone(),
                 connected,
                 declared_lost: state.is_partner_lost(),
                 catching_up: partner.is_catching_up,
                 synchronous: !partner.is_behind,
                 outgoing,
-                incoming: last.as_ref().map(|last| Backlog {
-                    lag_ms: last.standing.backlog.lag_ms.saturating_add(age_ms(last)),
-                    ..last.standing.backlog
+                incoming: last.as_ref().map(|last| ReplicationBacklog {
+                    lag_ms: last.status.backlog.lag_ms.saturating_add(age_ms(last)),
+                    ..last.status.backlog
                 }),
                 pending_revocations: state.pending_revocations().cloned().collect(),
                 pending_erasures: state.unacknowledged_erasures(),
@@ -158,29 +158,29 @@ None => vec!["this controller's configuration has no [partner]; add it, or decla
     }
 }
 
-impl Link {
-    fn problems(&self, report: &Report) -> Vec<String> {
-        let (mut problems, own) = (self.contacts.problems(), env!("CARGO_PKG_VERSION"));
-        problems.extend(self.unconfirmed());
-        problems.extend(self.rejection());
-        let all = self.contacts.all();
-        if !all.is_empty() && self.contacts.best().is_none() {
+impl PartnerLinkShared {
+    fn problems(&self, report: &PartnerSiteReport) -> Vec<String> {
+        let (mut problems, own_version) = (self.contacts.problems(), env!("CARGO_PKG_VERSION"));
+        problems.extend(self.unconfirmed_lives());
+        problems.extend(self.own_life_problem());
+        let contacts = self.contacts.by_node();
+        if !contacts.is_empty() && self.contacts.best().is_none() {
             problems.push(format!("site {} answers, but has no quorum", report.site));
         }
         for (
             node,
-            Contact {
-                standing, ahead_ms, ..
+            PartnerConnection {
+                status, ahead_ms, ..
             },
-        ) in all
+        ) in contacts
         {
-            if ahead_ms.unsigned_abs() > CLOCK_MS {
+            if ahead_ms.unsigned_abs() > CLOCK_SKEW_WARNING_MS {
                 problems.push(format!("controller {node}: its clock differs by {ahead_ms:+} ms; check NTP at both sites"));
             }
-            if standing.version != own {
+            if status.version != own_version {
                 problems.push(format!(
-                    "controller {node}: it runs version {}, and this one {own}; finish the upgrade",
-                    standing.version
+                    "controller {node}: it runs version {}, and this one {own_version}; finish the upgrade",
+                    status.version
                 ));
             }
         }
@@ -189,14 +189,14 @@ impl Link {
 }
 
 /// A day that is over in every time zone.
-pub(super) fn recent_day() -> Day {
-    Calendar::default()
-        .today("UTC", wall_ms().saturating_sub(RECENT_MS))
+pub(super) fn recent_day() -> CalendarDay {
+    TimeZoneCalendar::default()
+        .today("UTC", wall_ms().saturating_sub(RECENT_DAYS_WINDOW_MS))
         .day
 }
 
-fn unsent_texts(state: &State) -> Option<String> {
-    let (count, Name::Text(project, context, _)) = state.unread_texts()? else {
+fn describe_unsent_texts(state: &ReplicatedState) -> Option<String> {
+    let (count, SharedRowId::Text(project, context, _)) = state.unread_texts()? else {
         return None;
     };
     Some(format!(
@@ -205,16 +205,16 @@ fn unsent_texts(state: &State) -> Option<String> {
 }
 
 /// Describes the quotas that were exceeded while a site counted as lost.
-fn overdrafts(state: &State) -> Vec<String> {
+fn describe_overdrafts(state: &ReplicatedState) -> Vec<String> {
     if state.losses().all(|loss| {
         loss.until_ms
-            .is_some_and(|until_ms| until_ms + RECENT_MS < wall_ms())
+            .is_some_and(|until_ms| until_ms + RECENT_DAYS_WINDOW_MS < wall_ms())
     }) {
         return Vec::new();
     }
     let describe = |(day, account)| {
         let account = match account {
-            Account::Key(id) => format!("key {id}"),
+            QuotaAccount::Key(id) => format!("key {id}"),
             project => project.to_string(),
         };
         format!(
@@ -222,7 +222,7 @@ fn overdrafts(state: &State) -> Vec<String> {
         )
     };
     state
-        .overdrawn(recent_day())
+        .overdrawn_accounts(recent_day())
         .into_iter()
         .map(describe)
         .collect()

@@ -6,38 +6,34 @@ use std::time::{Duration, Instant};
 
 use izar_common::tasks::spawn_blocking;
 use izar_consensus::raft::Raft;
-use izar_consensus::raft::tail::Records;
-use izar_consensus::store::{Reader, Segment};
+use izar_consensus::raft::audit_tail::AuditFrameWindow;
+use izar_consensus::store::{AuditSegment, StoreReader};
 use izar_state::audit;
 
 /// How long a segment may be unreadable before it is skipped. A new member needs time to fetch old
 /// segments, but one that is lost must not stop replication for good.
-const SKIP_AFTER: Duration = Duration::from_secs(300);
+const UNREADABLE_SEGMENT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Reads this site's own records.
 #[derive(Debug, Default)]
-pub(super) struct Trail {
+pub(super) struct OutgoingAuditReader {
     /// The rest of the segment that was read last.
-    segment: Records,
+    segment: AuditFrameWindow,
     failing_since: Option<Instant>,
 }
 
-impl Trail {
+impl OutgoingAuditReader {
     /// Returns the first frames of a range. They begin later if older records have expired or are lost.
     pub async fn read(
         &mut self,
         raft: &Raft,
-        wanted: &RangeInclusive<u64>,
+        range: &RangeInclusive<u64>,
     ) -> anyhow::Result<Vec<u8>> {
-        if let Some(frames) = raft.tail().read(wanted) {
+        if let Some(frames) = raft.audit_tail().read(range) {
             *self = Self::default();
             return Ok(frames);
         }
-        if let Some(frames) = self
-            .segment
-            .read(wanted)
-            .filter(|frames| !frames.is_empty())
-        {
+        if let Some(frames) = self.segment.read(range).filter(|frames| !frames.is_empty()) {
             return Ok(frames);
         }
 
@@ -45,24 +41,29 @@ impl Trail {
             .failing_since
             .get_or_insert_with(Instant::now)
             .elapsed()
-            > SKIP_AFTER;
-        let (disk, first) = (raft.on_disk(), *wanted.start());
-        let (first, segment) = spawn_blocking(move || load(&disk, first, may_skip)).await??;
+            > UNREADABLE_SEGMENT_TIMEOUT;
+        let (disk, first) = (raft.disk_reader(), *range.start());
+        let (first, segment) =
+            spawn_blocking(move || load_segment(&disk, first, may_skip)).await??;
         *self = Self {
             segment,
             failing_since: None,
         };
         Ok(self
             .segment
-            .read(&(first..=*wanted.end()))
+            .read(&(first..=*range.end()))
             .unwrap_or_default())
     }
 }
 
 /// Reads the oldest segment with records from `first` on. Returns them, and the first number.
-fn load(disk: &Reader, first: u64, may_skip: bool) -> anyhow::Result<(u64, Records)> {
-    let (trail, mut records) = (disk.trail()?, Records::default());
-    let is_too_old = |segment: &&Segment| matches!(segment, Segment::Sealed { sealed, .. } if sealed.last < first.max(sealed.first));
+fn load_segment(
+    disk: &StoreReader,
+    first: u64,
+    may_skip: bool,
+) -> anyhow::Result<(u64, AuditFrameWindow)> {
+    let (trail, mut records) = (disk.audit_trail()?, AuditFrameWindow::default());
+    let is_too_old = |segment: &&AuditSegment| matches!(segment, AuditSegment::Sealed { sealed, .. } if sealed.last < first.max(sealed.first));
     for segment in trail.segments.iter().filter(|segment| !is_too_old(segment)) {
         let bytes = match segment.read() {
             Err(error) if may_skip => {
@@ -71,12 +72,15 @@ fn load(disk: &Reader, first: u64, may_skip: bool) -> anyhow::Result<(u64, Recor
             }
             read => read?,
         };
-        let Some(begin) = audit::first(&bytes)? else {
+        let Some(begin) = audit::first_location(&bytes)? else {
             continue;
         };
-        let own = audit::frames(&bytes)
-            .filter(|frame| !frame.as_ref().is_ok_and(audit::Frame::is_envelope));
-        for (seq, frame) in (begin.seq..).zip(own).filter(|(seq, _)| *seq >= first) {
+        let own_frames = audit::frames(&bytes)
+            .filter(|frame| !frame.as_ref().is_ok_and(audit::AuditFrame::is_envelope));
+        for (seq, frame) in (begin.seq..)
+            .zip(own_frames)
+            .filter(|(seq, _)| *seq >= first)
+        {
             records.push(seq, frame?.bytes);
         }
         return Ok((first.max(begin.seq), records));

@@ -1,146 +1,157 @@
-//! The few things that wait for the partner: a start, a revocation, a withdrawal, a replicated turn, and a
-//! request whose site has used its share of a quota. Every wait has a limit.
+//! The few things that wait for the partner: a start, a revocation, a withdrawal, a replicated turn, and a request
+//! whose site has used its share of a quota. Every wait has a timeout.
 
 use std::time::Duration;
 
 use izar_common::id::{KeyId, SiteId, TurnId};
 use izar_common::service;
 use izar_consensus::raft::Raft;
-use izar_state::State;
-use izar_state::items::Item;
-use izar_state::sites::decisions::Subject;
-use izar_state::sites::feed::Name;
-use izar_state::sites::{Order, PATIENCE_MS, Refusal, Replication};
-use izar_state::turns::rights::Need;
+use izar_state::ReplicatedState;
+use izar_state::items::ProjectItem;
+use izar_state::sites::decisions::SettingId;
+use izar_state::sites::feed::SharedRowId;
+use izar_state::sites::{CrossSiteRejection, PARTNER_ACK_TIMEOUT_MS, ReplicationMode, SiteCommand};
+use izar_state::turns::quota_shares::QuotaTransferRequest;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::protocol::{Request, Standing};
-use super::{Link, Sites, order};
+use super::protocol::{PartnerControllerStatus, PartnerRequest};
+use super::{PartnerLinkShared, PartnerSiteLink, propose};
 
-pub(super) const PATIENCE: Duration = Duration::from_millis(PATIENCE_MS);
+pub(super) const PARTNER_ACK_TIMEOUT: Duration = Duration::from_millis(PARTNER_ACK_TIMEOUT_MS);
 /// How long a starting controller looks for the partner: longer than a connection attempt.
-const FIND: Duration = Duration::from_secs(3);
-/// How long it then fetches what its site has missed.
-const CATCH_UP: Duration = Duration::from_secs(30);
-/// How often it checks.
-const LOOK: Duration = Duration::from_millis(20);
+const PARTNER_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a starting controller then waits for the changes that its site has missed.
+const PARTNER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+/// How often a starting controller checks whether it has found the partner's leader.
+const PARTNER_DISCOVERY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-impl Sites {
+impl PartnerSiteLink {
     /// Waits until a starting controller has what its site missed, if the partner can be reached.
     pub async fn catch_up(&self) {
         let Some(link) = &self.link else { return };
-        service::status("catching up with the other site");
-        link.sit_out_drill().await;
-        let Some(standing) = link.find_leader().await else {
+        service::set_status("catching up with the other site");
+        link.wait_for_site_drill_end().await;
+        let Some(status) = link.find_leader().await else {
             return;
         };
 
-        let has_all = |state: &State| match state.partner() {
+        let has_all = |state: &ReplicatedState| match state.partner() {
             // A restored site refuses requests by itself, and a new partner has nothing to send.
             Some(partner)
                 if !partner.is_catching_up
-                    && partner.lives().map(|lives| lives.reversed()) == standing.lives =>
+                    && partner.lives().map(|lives| lives.reversed()) == status.lives =>
             {
                 partner
                     .feeds
                     .iter()
-                    .zip(standing.heads)
+                    .zip(status.heads)
                     .all(|(feed, head)| feed.received >= head)
             }
             _ => true,
         };
-        if timeout(CATCH_UP, until(&self.raft, has_all)).await.is_err() {
+        if timeout(PARTNER_CATCH_UP_TIMEOUT, wait_until(&self.raft, has_all))
+            .await
+            .is_err()
+        {
             log::warn!("serving before all changes from the other site have arrived");
         }
     }
 
     /// Waits until the partner has a key's row. Returns whether it is still pending there.
     pub async fn confirm_key(&self, key: &KeyId) -> bool {
-        self.confirm_row(Name::Decision(Subject::Key(key.clone())))
+        self.confirm_row(SharedRowId::Decision(SettingId::Key(key.clone())))
             .await
     }
 
     /// Waits until the partner has an item without content. Returns the partner if it is still pending there.
-    pub async fn confirm_item(&self, item: &Item) -> Option<SiteId> {
-        let name = Name::Part(item.project.clone(), item.id, 0);
-        let is_pending = self.confirm_row(name).await;
-        let partner = |state: &State| state.partner().map(|partner| partner.site.clone());
+    pub async fn confirm_item(&self, item: &ProjectItem) -> Option<SiteId> {
+        let row_id = SharedRowId::Part(item.project.clone(), item.id, 0);
+        let is_pending = self.confirm_row(row_id).await;
+        let partner = |state: &ReplicatedState| state.partner().map(|partner| partner.site.clone());
         self.raft.state().read(partner).filter(|_| is_pending)
     }
 
-    async fn confirm_row(&self, name: Name) -> bool {
-        let is_over = |state: &State| !state.is_unacknowledged(&name) || state.is_partner_lost();
-        let _ = timeout(PATIENCE, until(&self.raft, is_over)).await;
+    async fn confirm_row(&self, row_id: SharedRowId) -> bool {
+        let is_over =
+            |state: &ReplicatedState| !state.is_unacknowledged(&row_id) || state.is_partner_lost();
+        let _ = timeout(PARTNER_ACK_TIMEOUT, wait_until(&self.raft, is_over)).await;
         self.raft
             .state()
-            .read(|state| state.is_unacknowledged(&name))
+            .read(|state| state.is_unacknowledged(&row_id))
     }
 
     /// Waits until the partner has what this controller has applied of a turn, if `replication` asks for that.
     pub async fn confirm_turn(
         &self,
         turn: TurnId,
-        replication: Replication,
-    ) -> Result<(), Refusal> {
+        replication: ReplicationMode,
+    ) -> Result<(), CrossSiteRejection> {
         let state = self.raft.state();
-        let (waits, record) =
-            state.read(|state| (state.check_waiting(replication), state.awaited_record()));
-        if !waits? {
+        let (must_wait, record) = state.read(|state| {
+            (
+                state.check_partner_wait(replication),
+                state.awaited_record(),
+            )
+        });
+        if !must_wait? {
             return Ok(());
         }
-        let is_acknowledged = |state: &State| {
+        let is_acknowledged = |state: &ReplicatedState| {
             state
                 .partner()
                 .is_some_and(|partner| partner.trail_acknowledged >= record)
                 && !state.is_text_unsent(turn)
         };
-        let is_over =
-            |state: &State| is_acknowledged(state) || state.check_waiting(replication) != Ok(true);
-        let _ = timeout(PATIENCE, until(&self.raft, is_over)).await;
+        let is_over = |state: &ReplicatedState| {
+            is_acknowledged(state) || state.check_partner_wait(replication) != Ok(true)
+        };
+        let _ = timeout(PARTNER_ACK_TIMEOUT, wait_until(&self.raft, is_over)).await;
         if state.read(is_acknowledged) {
             return Ok(());
         }
 
         // Without a quorum, the next turn tries again.
-        let _ = order(&self.raft, Order::StopWaiting(turn)).await;
+        let _ = propose(&self.raft, SiteCommand::StopWaiting(turn)).await;
         match replication {
-            Replication::Strict => Err(Refusal::Unacknowledged),
+            ReplicationMode::Strict => Err(CrossSiteRejection::Unacknowledged),
             _ => Ok(()),
         }
     }
 
     /// Asks the partner for a part of its share of a quota. Returns whether any has arrived.
-    pub async fn ask_for_rights(&self, need: &Need) -> bool {
-        let has_more = |state: &State| state.granted(&need.received.grant) > need.received.amount;
-        let asking = async {
+    pub async fn request_quota_transfer(&self, transfer: &QuotaTransferRequest) -> bool {
+        let has_more = |state: &ReplicatedState| {
+            state.granted_amount(&transfer.received.grant) > transfer.received.amount
+        };
+        let round_trip = async {
             self.link()
                 .ok()?
                 .contacts
-                .ask(&Request::HandOver(need.clone()))
+                .request(&PartnerRequest::HandOver(transfer.clone()))
                 .await
                 .ok()?;
-            until(&self.raft, has_more).await;
+            wait_until(&self.raft, has_more).await;
             Some(())
         };
-        matches!(timeout(PATIENCE, asking).await, Ok(Some(())))
+        matches!(timeout(PARTNER_ACK_TIMEOUT, round_trip).await, Ok(Some(())))
     }
 }
 
-impl Link {
-    async fn find_leader(&self) -> Option<std::sync::Arc<Standing>> {
-        let begun = Instant::now();
-        while begun.elapsed() < FIND {
+impl PartnerLinkShared {
+    async fn find_leader(&self) -> Option<std::sync::Arc<PartnerControllerStatus>> {
+        let started_at = Instant::now();
+        while started_at.elapsed() < PARTNER_DISCOVERY_TIMEOUT {
             match self.contacts.best() {
-                Some(contact) if contact.standing.leads => break,
-                _ => sleep(LOOK).await,
+                Some(contact) if contact.status.leads => break,
+                _ => sleep(PARTNER_DISCOVERY_POLL_INTERVAL).await,
             }
         }
-        Some(self.contacts.best()?.standing)
+        Some(self.contacts.best()?.status)
     }
 }
 
 /// Waits until the link's part of the state meets a condition. Cancellation-safe.
-pub(super) async fn until(raft: &Raft, is_met: impl Fn(&State) -> bool) {
-    let mut wakes = raft.tail().wakes.subscribe();
+pub(super) async fn wait_until(raft: &Raft, is_met: impl Fn(&ReplicatedState) -> bool) {
+    let mut wakes = raft.audit_tail().partner_link_wakeup.subscribe();
     while !raft.state().read(&is_met) && wakes.changed().await.is_ok() {}
 }

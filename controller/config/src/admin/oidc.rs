@@ -22,13 +22,13 @@ pub struct Settings {
     pub ca: PathBuf,
     /// The claim that lists a person's groups: a name, or a JSON pointer such as
     /// `/realm_access/roles`. Default: `groups`.
-    #[serde(default = "groups")]
+    #[serde(default = "default_groups_claim")]
     pub groups_claim: String,
     /// The provider's groups that have each role.
     pub roles: Groups,
 }
 
-fn groups() -> String {
+fn default_groups_claim() -> String {
     "groups".to_owned()
 }
 

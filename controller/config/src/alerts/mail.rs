@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use izar_common::tls::MinVersion;
+use izar_common::tls::MinTlsVersion;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -22,7 +22,7 @@ pub struct Settings {
     pub ca: PathBuf,
     /// The oldest version of TLS: "1.2" or "1.3". Default: "1.3".
     #[serde(default)]
-    pub min_tls: MinVersion,
+    pub min_tls: MinTlsVersion,
     /// The name in `EHLO`. Default: this host's name, followed by the domain of `from` if it has no dot.
     pub hello_name: Option<String>,
     /// Default: no authentication.

@@ -11,7 +11,7 @@ use serde::Deserialize;
 pub struct Settings {
     /// `json` (default), `dingtalk`, `wecom` or `feishu`.
     #[serde(default)]
-    pub format: Format,
+    pub format: WebhookFormat,
     /// A file with the URL, which often contains a token.
     #[schemars(extend("format" = "path"))]
     pub url_file: PathBuf,
@@ -26,7 +26,8 @@ pub struct Settings {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-pub enum Format {
+#[schemars(rename = "Format")]
+pub enum WebhookFormat {
     #[default]
     Json,
     Dingtalk,

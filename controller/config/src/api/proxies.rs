@@ -1,7 +1,6 @@
-//! `[api.trusted_proxies]`: the proxies that may say who their client is.
+//! `[api.trusted_proxies]`: the proxies that may state their client's address.
 //!
-//! Each is trusted for one mechanism. A proxy that passes TLS through also passes a forged
-//! `X-Forwarded-For` through.
+//! Each is trusted for one mechanism. A proxy that passes TLS through also passes a forged `X-Forwarded-For` through.
 
 use std::net::IpAddr;
 
@@ -19,42 +18,42 @@ pub struct TrustedProxies {
     /// the end of `X-Forwarded-For`. Default: none.
     #[serde(default)]
     #[schemars(with = "Vec<String>")]
-    forwarded_for: Vec<Network>,
+    forwarded_for: Vec<ProxyNetwork>,
     /// Addresses or networks of proxies that begin every connection with a header of the PROXY
     /// protocol, version 1 or 2. Default: none.
     #[serde(default)]
     #[schemars(with = "Vec<String>")]
-    proxy_protocol: Vec<Network>,
+    proxy_protocol: Vec<ProxyNetwork>,
 }
 
-/// How a proxy names its client.
+/// How a proxy passes on its client's address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mechanism {
+pub enum ForwardingMechanism {
     ForwardedFor,
     ProxyProtocol,
 }
 
 #[derive(Debug, Clone, Deserialize)]
 #[serde(try_from = "String")]
-struct Network(IpNet);
+struct ProxyNetwork(IpNet);
 
 impl TrustedProxies {
     /// What an address is trusted for, if it is a proxy's.
-    pub fn mechanism(&self, address: IpAddr) -> Option<Mechanism> {
+    pub fn mechanism(&self, address: IpAddr) -> Option<ForwardingMechanism> {
         let address = address.to_canonical();
-        let is_in = |list: &[Network]| list.iter().any(|network| network.0.contains(&address));
+        let is_in = |list: &[ProxyNetwork]| list.iter().any(|network| network.0.contains(&address));
         if is_in(&self.forwarded_for) {
-            return Some(Mechanism::ForwardedFor);
+            return Some(ForwardingMechanism::ForwardedFor);
         }
-        is_in(&self.proxy_protocol).then_some(Mechanism::ProxyProtocol)
+        is_in(&self.proxy_protocol).then_some(ForwardingMechanism::ProxyProtocol)
     }
 
     pub(super) fn check(&self) -> anyhow::Result<()> {
-        for Network(one) in &self.forwarded_for {
-            for Network(other) in &self.proxy_protocol {
+        for ProxyNetwork(forwarded) in &self.forwarded_for {
+            for ProxyNetwork(proxied) in &self.proxy_protocol {
                 ensure!(
-                    !one.contains(other) && !other.contains(one),
-                    "api.trusted_proxies: {one} in forwarded_for overlaps {other} in \
+                    !forwarded.contains(proxied) && !proxied.contains(forwarded),
+                    "api.trusted_proxies: {forwarded} in forwarded_for overlaps {proxied} in \
                      proxy_protocol; trust each proxy for one mechanism only"
                 );
             }
@@ -63,7 +62,7 @@ impl TrustedProxies {
     }
 }
 
-impl TryFrom<String> for Network {
+impl TryFrom<String> for ProxyNetwork {
     type Error = anyhow::Error;
 
     fn try_from(text: String) -> anyhow::Result<Self> {
@@ -71,7 +70,7 @@ impl TryFrom<String> for Network {
         let network = single.or_else(|_| text.parse::<IpNet>()).map_err(|_| {
             anyhow!("`{text}` is not an IP address or a network such as 192.0.2.0/28")
         })?;
-        let (address, whole) = (network.addr(), network.trunc());
+        let (address, truncated) = (network.addr(), network.trunc());
         ensure!(
             network.prefix_len() > 0,
             "`{text}` would let every client choose its address; list only the proxies"
@@ -81,8 +80,8 @@ impl TryFrom<String> for Network {
             "`{text}` is a mapped IPv4 address; write it as IPv4"
         );
         ensure!(
-            network == whole,
-            "`{text}` is ambiguous; write {address} for one proxy, or {whole} for its network"
+            network == truncated,
+            "`{text}` is ambiguous; write {address} for one proxy, or {truncated} for its network"
         );
         Ok(Self(network))
     }

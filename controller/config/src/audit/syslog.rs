@@ -19,19 +19,20 @@ pub struct Settings {
     pub ca: Option<PathBuf>,
     /// `json` (default) or `cef`.
     #[serde(default)]
-    pub format: Format,
+    pub format: SyslogFormat,
     /// `octet-counting` (default) or `newline`.
     #[serde(default)]
-    pub framing: Framing,
+    pub framing: SyslogFraming,
     /// The oldest version of TLS, if `ca` is set: "1.2" or "1.3". Default: "1.3".
     #[serde(default)]
-    pub min_tls: tls::MinVersion,
+    pub min_tls: tls::MinTlsVersion,
 }
 
 /// How the server finds the end of a message.
 #[derive(Debug, Clone, Copy, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
-pub enum Framing {
+#[schemars(rename = "Framing")]
+pub enum SyslogFraming {
     /// Its length comes first.
     #[default]
     OctetCounting,
@@ -41,7 +42,8 @@ pub enum Framing {
 
 #[derive(Debug, Clone, Copy, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-pub enum Format {
+#[schemars(rename = "Format")]
+pub enum SyslogFormat {
     #[default]
     Json,
     Cef,

@@ -1,208 +1,219 @@
-//! The thread that applies committed entries. Only it changes the state.
+//! The thread that applies committed entries to the state machine. Only it changes the state.
 //!
-//! Changes are in memory and the log is on a quorum of disks, so callers get their reply as soon
-//! as an entry is applied. `keeper` makes the changes durable afterwards, together with the index
-//! that they belong to.
+//! The changes are in memory and the log is on a quorum of disks, so callers get their reply as soon as an entry is
+//! applied. `flusher` writes the changes to disk afterwards, together with their applied index.
 
 use std::sync::mpsc::Receiver;
 use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context, bail, ensure};
-use izar_common::clock::Clock;
+use izar_common::clock::HybridClock;
 use izar_common::id::NodeId;
-use izar_common::vitals::Vital;
+use izar_common::watchdog::WatchdogHandle;
 use izar_common::wire;
-use izar_disk::Write;
-use izar_state::audit::Frames;
-use izar_state::base::merkle::Tree;
-use izar_state::cluster::level::Program;
-use izar_state::command::{Batch, Origin, Reply};
-use izar_state::{Config, Shared};
+use izar_disk::StateWriteBatch;
+use izar_state::audit::AuditFrameBuffer;
+use izar_state::base::merkle::MerkleFrontier;
+use izar_state::cluster::level::ProgramVersion;
+use izar_state::command::{CommandBatch, CommandReply, ControllerIncarnation};
+use izar_state::{ReplicatedConfig, SharedState};
 use raft::eraftpb::{Entry, EntryType};
 use tokio::sync::watch;
 
-use super::fatal;
-use super::fingerprints::{Fingerprints, Trees, signed_tree};
-use super::inbox::Inbox;
-use super::keeper::{self, Lot};
-use super::old_copy::{OldCopy, known_starts};
-use super::proposer::Unsettled;
-use super::room::Room;
-use super::tail::Tail;
-use crate::texts::Texts;
+use super::abort_process;
+use super::audit_tail::AuditTail;
+use super::disk_space::DiskSpaceTracker;
+use super::fingerprints::{RecentAuditTrees, StateFingerprints, signed_tree};
+use super::flusher::{self, AppliedBatch};
+use super::inbox::RaftInbox;
+use super::proposer::InFlightBatches;
+use super::rollback::{DiskRollbackRecovery, last_known_incarnation};
+use crate::texts::TextStore;
 
-/// Lots of committed entries that may wait for the applier, 4 MiB each at most. When the queue is
-/// full, the raft loop waits: a node whose state is that far behind would be a poor leader.
-pub const QUEUE: usize = 64;
-/// Entries that are applied under one lock. Readers of the state wait that long, a few milliseconds
-/// at most.
-const LOCKED: usize = 16;
+/// Vectors of committed entries that may wait for the applier, 4 MiB each at most. When the queue is full, the raft
+/// loop waits: a node whose state is that far behind would be a poor leader.
+pub const APPLY_QUEUE_CAPACITY: usize = 64;
+/// Entries that are applied under one write lock of the state. Readers wait that long, a few milliseconds at most.
+const MAX_ENTRIES_PER_LOCK: usize = 16;
 
-static OBSERVER: OnceLock<fn(&Batch, &[Reply])> = OnceLock::new();
+static APPLY_OBSERVER: OnceLock<fn(&CommandBatch, &[CommandReply])> = OnceLock::new();
 
-/// Shows `observer` every batch that this process applies from now on. The simulation counts commands so.
-pub fn observe(observer: fn(&Batch, &[Reply])) {
-    OBSERVER.get_or_init(|| observer);
+/// Passes every batch that this process applies from now on to `observer`. The simulation uses this to count commands.
+pub fn set_apply_observer(observer: fn(&CommandBatch, &[CommandReply])) {
+    APPLY_OBSERVER.get_or_init(|| observer);
 }
 
-/// The index of an entry, and its batch if it has one.
-type Decoded = (u64, Option<Batch>);
+/// The index of a log entry, and its command batch if it has one.
+type DecodedEntry = (u64, Option<CommandBatch>);
 
-/// What the applier works with.
+/// The state of the apply thread, and the channels on which it publishes.
 #[derive(Debug)]
-pub struct Applier {
-    pub state: Shared,
-    pub texts: Texts,
-    pub tail: Arc<Tail>,
-    pub config: watch::Sender<Arc<Config>>,
-    pub applied: watch::Sender<u64>,
-    pub unsettled: Arc<Unsettled>,
-    pub origin: Origin,
-    pub old_copy: Arc<OldCopy>,
-    pub room: Arc<Room>,
-    pub clock: Arc<Clock>,
-    pub inbox: Arc<Inbox>,
-    pub program: Program,
-    pub trees: Trees,
-    pub fingerprints: watch::Sender<Fingerprints>,
+pub struct EntryApplier {
+    pub state: SharedState,
+    pub texts: TextStore,
+    pub audit_tail: Arc<AuditTail>,
+    pub config: watch::Sender<Arc<ReplicatedConfig>>,
+    pub applied_index: watch::Sender<u64>,
+    pub in_flight: Arc<InFlightBatches>,
+    pub origin: ControllerIncarnation,
+    pub rollback_recovery: Arc<DiskRollbackRecovery>,
+    pub disk_space: Arc<DiskSpaceTracker>,
+    pub clock: Arc<HybridClock>,
+    pub inbox: Arc<RaftInbox>,
+    pub program: ProgramVersion,
+    pub audit_trees: RecentAuditTrees,
+    pub fingerprints: watch::Sender<StateFingerprints>,
 }
 
-impl Applier {
+impl EntryApplier {
     /// Applies entries until the raft loop closes the queue.
-    pub fn run(mut self, committed: &Receiver<Vec<Entry>>, keeper: &keeper::Sender) {
-        let vital = Vital::new("raft-apply");
-        while let Ok(entries) = committed.recv() {
-            vital.work();
-            for entries in entries.chunks(LOCKED) {
+    pub fn run(
+        mut self,
+        apply_queue: &Receiver<Vec<Entry>>,
+        flush_queue: &flusher::FlushQueueSender,
+    ) {
+        let watchdog = WatchdogHandle::new("raft-apply");
+        while let Ok(entries) = apply_queue.recv() {
+            watchdog.begin_work();
+            for entries in entries.chunks(MAX_ENTRIES_PER_LOCK) {
                 let decoded = entries
                     .iter()
-                    .map(|entry| Ok((entry.index, batch_of(entry)?)));
-                let decoded: Vec<Decoded> = decoded
+                    .map(|entry| Ok((entry.index, decode_batch(entry)?)));
+                let decoded: Vec<DecodedEntry> = decoded
                     .collect::<anyhow::Result<_>>()
-                    .unwrap_or_else(|error| fatal("apply an entry", &error));
+                    .unwrap_or_else(|error| abort_process("apply an entry", &error));
                 for (entry, (index, batch)) in entries.iter().zip(&decoded) {
-                    self.room.count(*index, entry.data.len() as u64);
+                    self.disk_space
+                        .record_applied(*index, entry.data.len() as u64);
                     if batch
                         .as_ref()
-                        .is_some_and(|batch| self.is_forgotten(entry, batch))
+                        .is_some_and(|batch| self.is_forgotten_proposal(entry, batch))
                     {
-                        self.old_copy.notice(format!(
+                        self.rollback_recovery.report_evidence(format!(
                             "entry {index} is from this controller, which does not remember it"
                         ));
                     }
                 }
-                // A checkpoint ends its lot, so that all members flush at its index.
-                for entries in decoded.split_inclusive(|entry| checkpoint_of(entry).is_some()) {
-                    let lot = self
+                // An audit checkpoint ends its `AppliedBatch`, so that all members flush at its index.
+                for entries in decoded.split_inclusive(|entry| audit_checkpoint_of(entry).is_some())
+                {
+                    let applied_batch = self
                         .apply(entries)
-                        .unwrap_or_else(|error| fatal("apply an entry", &error));
-                    let applied = lot.write.applied;
-                    self.applied.send_replace(applied);
-                    self.inbox.applied(applied);
-                    if keeper.send(lot).is_err() {
+                        .unwrap_or_else(|error| abort_process("apply an entry", &error));
+                    let applied_index = applied_batch.write_batch.applied_index;
+                    self.applied_index.send_replace(applied_index);
+                    self.inbox.report_applied(applied_index);
+                    if flush_queue.send(applied_batch).is_err() {
                         return;
                     }
                 }
             }
-            vital.rest();
+            watchdog.clear_deadline();
         }
     }
 
-    /// Whether a batch is of another process that had this start's number. Its replies must reach no caller.
-    fn is_forgotten(&self, entry: &Entry, batch: &Batch) -> bool {
+    /// Whether a batch comes from another process with this incarnation number, which proves a rollback of the data
+    /// directory. Its replies must reach no caller.
+    fn is_forgotten_proposal(&self, entry: &Entry, batch: &CommandBatch) -> bool {
         let frame = match entry.entry_type {
             EntryType::EntryNormal => &entry.data,
             _ => &entry.context,
         };
-        batch.origin == self.origin && !self.unsettled.may_have_sent(batch.seq, frame)
+        batch.origin == self.origin && !self.in_flight.may_have_sent(batch.seq, frame)
     }
 
-    /// Applies one or more entries, replies to the callers that wait for them, and returns what
-    /// must become durable.
-    fn apply(&mut self, entries: &[Decoded]) -> anyhow::Result<Lot> {
+    /// Applies one or more entries, replies to the callers that wait for them, and returns the changes for the flusher.
+    fn apply(&mut self, entries: &[DecodedEntry]) -> anyhow::Result<AppliedBatch> {
         let mut results = Vec::with_capacity(entries.len());
-        let mut acknowledged = None;
-        let mut starts = 0;
-        let (compacted, purged, trail_start, config, level) = self.state.write(|state| {
-            let config_before = state.config_index();
-            for (index, batch) in entries {
-                self.trees.note(&state.audit_progress().written);
-                match batch {
-                    Some(batch) => results.push((batch, state.apply(*index, batch))),
-                    None => state.pass(*index),
+        let mut partner_acknowledged = None;
+        let mut known_incarnation = 0;
+        let (compact_index, purge_index, trail_start, changed_config, level) =
+            self.state.write(|state| {
+                let old_config_index = state.config_index();
+                for (index, batch) in entries {
+                    self.audit_trees.record(&state.audit_progress().written);
+                    match batch {
+                        Some(batch) => results.push((batch, state.apply(*index, batch))),
+                        None => state.skip_entry(*index),
+                    }
                 }
-            }
-            // Under the lock, so that no reader finds an exchange without its text.
-            for (_, result) in &results {
-                self.texts.stage(&result.texts);
-            }
-            starts = known_starts(state, &self.origin.node);
-            acknowledged = state.partner().map(|partner| partner.trail_acknowledged);
-            let config = (state.config_index() != config_before).then(|| state.config_snapshot());
-            (
-                state.compacted(),
-                state.purged(),
-                state.trail_start(),
-                config,
-                state.level(),
-            )
-        });
+                // Under the lock, so that no reader finds an exchange without its text.
+                for (_, result) in &results {
+                    self.texts.stage(&result.text_changes);
+                }
+                known_incarnation = last_known_incarnation(state, &self.origin.node);
+                partner_acknowledged = state.partner().map(|partner| partner.trail_acknowledged);
+                let changed_config =
+                    (state.config_index() != old_config_index).then(|| state.config_snapshot());
+                (
+                    state.compacted_index(),
+                    state.purged_index(),
+                    state.audit_trail_start(),
+                    changed_config,
+                    state.level(),
+                )
+            });
         // The entries that follow may need a later version of the program. Stop here, and write
         // nothing of them to this disk.
-        if let Some(why) = self.program.outgrown(level) {
-            bail!(why);
+        if let Some(reason) = self.program.incompatibility(level) {
+            bail!(reason);
         }
-        if starts > self.origin.incarnation {
-            self.old_copy.notice(format!(
-                "the log knows a later start of this controller, number {starts}"
+        if known_incarnation > self.origin.incarnation {
+            self.rollback_recovery.report_evidence(format!(
+                "the log knows a later start of this controller, number {known_incarnation}"
             ));
         }
-        // Before the applied index, because the raft loop takes its voters from here.
-        if let Some(config) = config {
-            self.config.send_replace(Arc::new(config));
+        // Publish the configuration before the applied index, because the raft loop takes its voters from it.
+        if let Some(changed_config) = changed_config {
+            self.config.send_replace(Arc::new(changed_config));
         }
-        let last = entries.last().expect("at least one");
-        let checkpoint = checkpoint_of(last);
+        let last_entry = entries.last().expect("at least one");
+        let checkpoint = audit_checkpoint_of(last_entry);
         if let Some((signer, tree)) = checkpoint
-            && let Some(is_same) = self.trees.had(tree)
+            && let Some(is_same) = self.audit_trees.contains(tree)
         {
-            self.fingerprints
-                .send_modify(|own| own.other_trail = (!is_same).then(|| signer.clone()));
+            self.fingerprints.send_modify(|fingerprints| {
+                fingerprints.other_trail = (!is_same).then(|| signer.clone())
+            });
         }
-        let applied = last.0;
-        let mut write = Write {
-            applied,
+        let applied_index = last_entry.0;
+        let mut write_batch = StateWriteBatch {
+            applied_index,
             changes: Vec::new(),
-            audit: Frames::default(),
+            audit: AuditFrameBuffer::default(),
         };
-        let wakes_link = results.iter().any(|(_, result)| result.wakes_link);
-        let mut texts = Vec::new();
+        let wakes_partner_link = results.iter().any(|(_, result)| result.wakes_partner_link);
+        let mut text_changes = Vec::new();
         for (batch, result) in results {
-            self.clock.see(batch.at);
-            if let Some(observer) = OBSERVER.get() {
+            self.clock.observe(batch.at);
+            if let Some(observer) = APPLY_OBSERVER.get() {
                 observer(batch, &result.replies);
             }
-            if batch.origin == self.origin && !result.ignored && !self.old_copy.abstains() {
-                self.unsettled.settle(batch.seq, result.replies);
+            if batch.origin == self.origin
+                && !result.is_ignored
+                && !self.rollback_recovery.must_abstain()
+            {
+                self.in_flight.complete(batch.seq, result.replies);
             }
-            match write.changes.is_empty() {
-                true => write.changes = result.changes,
-                false => write.changes.extend(result.changes),
+            match write_batch.changes.is_empty() {
+                true => write_batch.changes = result.changes,
+                false => write_batch.changes.extend(result.changes),
             }
-            texts.extend(result.texts);
-            write.audit.append(result.audit);
+            text_changes.extend(result.text_changes);
+            write_batch.audit.append(result.audit);
         }
-        if let Some(acknowledged) = acknowledged {
-            self.tail.extend(&write.audit, acknowledged);
+        if let Some(partner_acknowledged) = partner_acknowledged {
+            self.audit_tail
+                .extend(&write_batch.audit, partner_acknowledged);
         }
-        if wakes_link {
-            self.tail.wakes.send_replace(());
+        if wakes_partner_link {
+            self.audit_tail.partner_link_wakeup.send_replace(());
         }
-        Ok(Lot {
-            write,
-            texts,
-            compacted,
-            purged,
+        Ok(AppliedBatch {
+            write_batch,
+            text_changes,
+            compact_index,
+            purge_index,
             trail_start,
             is_checkpoint: checkpoint.is_some(),
         })
@@ -210,16 +221,16 @@ impl Applier {
 }
 
 /// The signer and the tree of the audit checkpoint in an entry.
-fn checkpoint_of((_, batch): &Decoded) -> Option<(&NodeId, &Tree)> {
+fn audit_checkpoint_of((_, batch): &DecodedEntry) -> Option<(&NodeId, &MerkleFrontier)> {
     let batch = batch.as_ref()?;
     Some((&batch.origin.node, signed_tree(batch)?))
 }
 
-/// Returns the batch of an entry, or `None` for the empty entry of a new leader.
+/// Decodes the command batch of an entry. Returns `None` for the empty entry of a new leader.
 ///
 /// An entry that does not decode is damaged or comes from a newer version. Skipping it would make
 /// this node's state differ from that of the others.
-pub fn batch_of(entry: &Entry) -> anyhow::Result<Option<Batch>> {
+pub fn decode_batch(entry: &Entry) -> anyhow::Result<Option<CommandBatch>> {
     let bytes = match entry.entry_type {
         EntryType::EntryNormal => &entry.data,
         EntryType::EntryConfChange => &entry.context,
@@ -231,8 +242,8 @@ pub fn batch_of(entry: &Entry) -> anyhow::Result<Option<Batch>> {
     if bytes.is_empty() {
         return Ok(None);
     }
-    let (batch, length) = wire::decode::<Batch>(bytes).with_context(|| {
-        let Program { version, .. } = Program::own();
+    let (batch, length) = wire::decode::<CommandBatch>(bytes).with_context(|| {
+        let ProgramVersion { version, .. } = ProgramVersion::current();
         format!("entry {} does not decode: it is damaged, or of a later version than this one ({version})", entry.index)
     })?;
     ensure!(
@@ -246,8 +257,8 @@ pub fn batch_of(entry: &Entry) -> anyhow::Result<Option<Batch>> {
 #[cfg(test)]
 mod tests {
     use izar_common::clock::Hlc;
-    use izar_state::State;
-    use izar_state::cluster::level::FIRST;
+    use izar_state::ReplicatedState;
+    use izar_state::cluster::level::FEATURE_LEVEL_1;
     use izar_state::command::Command;
 
     use super::*;
@@ -260,36 +271,36 @@ mod tests {
 
     #[test]
     fn a_program_below_the_feature_level_of_the_cluster_stops_applying() {
-        let origin = Origin {
+        let origin = ControllerIncarnation {
             node: "c1".parse().unwrap(),
             incarnation: 1,
         };
         let dir = tempfile::tempdir().unwrap();
-        let texts = crate::texts::Writer::empty(dir.path().into(), "c1".into()).unwrap();
-        let mut applier = Applier {
-            trees: Trees::default(),
+        let texts = crate::texts::TextWriter::empty(dir.path().into(), "c1".into()).unwrap();
+        let mut applier = EntryApplier {
+            audit_trees: RecentAuditTrees::default(),
             fingerprints: watch::Sender::default(),
             texts: texts.reader(),
-            state: Shared::new(State::new("east".parse().unwrap())),
+            state: SharedState::new(ReplicatedState::new("east".parse().unwrap())),
             config: watch::Sender::new(Arc::default()),
-            applied: watch::Sender::new(0),
-            tail: Arc::default(),
-            unsettled: Arc::default(),
-            old_copy: Arc::new(OldCopy::open(dir.path()).unwrap()),
-            room: Arc::default(),
+            applied_index: watch::Sender::new(0),
+            audit_tail: Arc::default(),
+            in_flight: Arc::default(),
+            rollback_recovery: Arc::new(DiskRollbackRecovery::open(dir.path()).unwrap()),
+            disk_space: Arc::default(),
             origin: origin.clone(),
             clock: Arc::default(),
             inbox: Arc::default(),
-            program: Program {
+            program: ProgramVersion {
                 version: "0.0.9".into(),
-                level: FIRST,
+                level: FEATURE_LEVEL_1,
             },
         };
         let report = Command::ReportProgram {
-            program: Program::own(),
+            program: ProgramVersion::current(),
             members: vec![origin.node.clone()],
         };
-        let batch = Batch {
+        let batch = CommandBatch {
             origin,
             seq: 1,
             floor: 1,
@@ -298,11 +309,11 @@ mod tests {
         };
         let bytes = wire::to_bytes(&batch);
         let said = applier.apply(&[(1, Some(batch))]).unwrap_err().to_string();
-        let level = Program::own().level;
+        let level = ProgramVersion::current().level;
         let expected =
             format!("is at feature level {level}, and this program (version 0.0.9) knows up to 1");
         assert!(said.contains(&expected), "{said}");
-        let said = batch_of(&entry(2, &bytes[..bytes.len() - 1]))
+        let said = decode_batch(&entry(2, &bytes[..bytes.len() - 1]))
             .unwrap_err()
             .to_string();
         assert!(

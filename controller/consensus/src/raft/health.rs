@@ -1,8 +1,8 @@
-//! Whether proposals and reads can succeed on this member while there is a leader.
+//! Readiness: whether proposals and reads can succeed on this member while there is a leader.
 //!
-//! The measure is the time for which callers wait. A member that is merely slow still answers them, and
-//! must keep its clients, or the others would get its load. A member that is not ready gets no requests, so
-//! it finds out by itself when it works again.
+//! The measure is the time for which callers wait. A member that is merely slow still replies to them, and must keep
+//! its clients, or the others would get its load. A member that is not ready gets no requests, so it probes by itself
+//! whether it works again.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -11,17 +11,17 @@ use izar_state::command::Command;
 use tokio::time::{sleep, timeout};
 
 use super::Raft;
-use super::proposer::PATIENCE;
+use super::proposer::PROPOSAL_TIMEOUT;
 
 /// The time between two checks.
-const EVERY: Duration = Duration::from_secs(1);
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why requests fail on this member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Hindrance {
+pub enum NotReadyReason {
     #[error("this controller has just started, and is catching up")]
     Starting,
-    #[error("this controller is more than {} s behind the leader; if it does not catch up, check its disk, load and network", PATIENCE.as_secs())]
+    #[error("this controller is more than {} s behind the leader; if it does not catch up, check its disk, load and network", PROPOSAL_TIMEOUT.as_secs())]
     Lagging,
     #[error(
         "this controller's proposals time out; check the disks and the load of all controllers, and the network between them"
@@ -29,95 +29,99 @@ pub enum Hindrance {
     Stalled,
 }
 
-/// The last entries that have reached each stage on this member.
+/// The last log index that has reached each stage on this member.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Progress {
-    /// A majority has it, which need not include this member, even if it leads.
-    pub committed: u64,
-    pub applied: u64,
-    /// The state on disk includes it.
-    pub saved: u64,
+pub struct ApplyProgress {
+    /// A majority has this entry. That majority need not include this member, even if it is the leader.
+    pub commit_index: u64,
+    pub applied_index: u64,
+    /// The state on disk includes this entry.
+    pub flushed_index: u64,
 }
 
-/// The results of the checks.
+/// The results of the health checks.
 #[derive(Debug, Default)]
-pub(super) struct Health {
+pub(super) struct HealthFlags {
     has_caught_up: AtomicBool,
-    lags: AtomicBool,
+    is_lagging: AtomicBool,
 }
 
 impl Raft {
     /// Why requests fail here although there is a leader.
-    pub fn hindrance(&self) -> Option<Hindrance> {
+    pub fn not_ready_reason(&self) -> Option<NotReadyReason> {
         self.leadership.borrow().leader.as_ref()?;
-        if self.health.lags.load(Relaxed) {
-            Some(Hindrance::Lagging)
-        } else if self.unsettled.is_stalled() {
-            Some(Hindrance::Stalled)
+        if self.health.is_lagging.load(Relaxed) {
+            Some(NotReadyReason::Lagging)
+        } else if self.in_flight.is_stalled() {
+            Some(NotReadyReason::Stalled)
         } else {
-            (!self.has_caught_up()).then_some(Hindrance::Starting)
+            (!self.has_caught_up()).then_some(NotReadyReason::Starting)
         }
     }
 
-    /// How far this member is. It waits for neither the state nor the disk.
-    pub fn progress(&self) -> Progress {
-        Progress {
-            committed: self.reports.reach().announced,
-            applied: *self.applied.borrow(),
-            saved: *self.durable.reached.borrow(),
+    /// This member's commit, applied and flushed index. Waits for neither the state's lock nor the disk.
+    pub fn apply_progress(&self) -> ApplyProgress {
+        ApplyProgress {
+            commit_index: self.reports.log_progress().announced,
+            applied_index: *self.applied_index.borrow(),
+            flushed_index: *self.durable.flushed_index.borrow(),
         }
     }
 
     /// Whether this member has caught up at least once since its start. If not, its state may be of any age.
     pub fn has_caught_up(&self) -> bool {
-        self.health.has_caught_up.load(Relaxed) || self.unsettled.has_settled()
+        self.health.has_caught_up.load(Relaxed) || self.in_flight.has_applied_any()
     }
 }
 
-/// Keeps [`Raft::hindrance`] current. Cancellation-safe.
+/// Keeps [`Raft::not_ready_reason`] current. Cancellation-safe.
 pub(super) async fn run(raft: Raft) {
-    tokio::join!(catch_up(&raft), watch_lag(&raft), probe(&raft));
+    tokio::join!(
+        detect_catch_up(&raft),
+        watch_lag(&raft),
+        probe_while_stalled(&raft)
+    );
 }
 
-async fn catch_up(raft: &Raft) {
-    // A read that has timed out is repeated at once, and one that was refused after a pause.
+async fn detect_catch_up(raft: &Raft) {
+    // A read index that has timed out is repeated at once. One that was refused is repeated after the interval.
     loop {
-        let pause = sleep(EVERY);
+        let interval = sleep(HEALTH_CHECK_INTERVAL);
         if raft.read_index().await.is_ok() {
             return raft.health.has_caught_up.store(true, Relaxed);
         }
-        pause.await;
+        interval.await;
     }
 }
 
 async fn watch_lag(raft: &Raft) {
-    let mut applied = raft.applied();
+    let mut applied_index = raft.watch_applied_index();
     loop {
         // The leader's reports arrive even if its appends are stuck.
-        let committed = raft
+        let commit_index = raft
             .peer_reports()
             .iter()
             .filter(|(_, report)| report.leads)
-            .map(|(_, report)| report.reach.committed.index)
-            .fold(raft.reports.reach().announced, u64::max);
-        let reaching = applied.wait_for(|applied| *applied >= committed);
-        let lags = timeout(PATIENCE, reaching).await.is_err();
-        if raft.health.lags.swap(lags, Relaxed) != lags {
-            log::info!(lags, committed, applied = raft.state().applied(); "this controller fell behind or caught up");
+            .map(|(_, report)| report.log_progress.committed.index)
+            .fold(raft.reports.log_progress().announced, u64::max);
+        let catching_up = applied_index.wait_for(|applied_index| *applied_index >= commit_index);
+        let is_lagging = timeout(PROPOSAL_TIMEOUT, catching_up).await.is_err();
+        if raft.health.is_lagging.swap(is_lagging, Relaxed) != is_lagging {
+            log::info!(lags = is_lagging, committed = commit_index, applied = raft.state().applied(); "this controller fell behind or caught up");
         }
-        if !lags {
-            sleep(EVERY).await;
+        if !is_lagging {
+            sleep(HEALTH_CHECK_INTERVAL).await;
         }
     }
 }
 
-async fn probe(raft: &Raft) {
+async fn probe_while_stalled(raft: &Raft) {
     loop {
-        let pause = sleep(EVERY);
-        if raft.unsettled.is_stalled() {
-            // It changes nothing, and every version knows it.
+        let interval = sleep(HEALTH_CHECK_INTERVAL);
+        if raft.in_flight.is_stalled() {
+            // A no-op that every version knows.
             let _ = raft.propose(Command::CompactLog { through: 0 }).await;
         }
-        pause.await;
+        interval.await;
     }
 }

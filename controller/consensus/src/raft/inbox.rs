@@ -1,205 +1,210 @@
-//! The inbox of the raft loop: the one place where other threads and tasks leave something for it.
+//! The inbox of the raft loop: the only way for other threads and tasks to pass it input.
 //!
-//! Leaving something here never blocks on the loop, so the loop, the log writer and the applier
-//! cannot wait for each other in a circle. Of progress only the newest number is kept; messages and
-//! proposals have limited queues.
+//! Adding input never blocks on the loop, so the loop, the log writer and the applier cannot deadlock. For progress
+//! notifications only the highest number is kept; messages and proposals have bounded queues.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::Instant;
 
 use bytes::Bytes;
-use izar_state::cluster::members::Membership;
+use izar_state::cluster::members::RaftMembership;
 use raft::eraftpb::Message;
 use tokio::sync::Notify;
 
-use super::{Position, message};
+use super::{LogPosition, message};
 
 /// Votes and heartbeats that may wait; peers send a few in each tick. When there are more, the
 /// oldest are dropped.
-const URGENT_LIMIT: usize = 256;
-/// Bytes of other messages that may wait. When there are more, reading from peers pauses and QUIC
-/// slows them down.
-const BULK_BYTES: usize = 32 << 20;
-/// Proposals that may wait. Each controller has only a few unsettled ones, so the limit is reached
-/// only if the loop hangs. A proposal that does not fit is dropped, and its proposer sends it
-/// again.
-const PROPOSALS: usize = 256;
+const MAX_INBOX_URGENT_MESSAGES: usize = 256;
+/// Bytes of appends and append responses that may wait. When there are more, reading from peers pauses, and QUIC's flow
+/// control slows them down.
+const MAX_INBOX_APPEND_BYTES: usize = 32 << 20;
+/// Proposals that may wait. Each controller has only a few batches in flight, so the limit is reached only if the loop
+/// hangs. A proposal that does not fit is dropped, and its proposer sends it again.
+const MAX_INBOX_PROPOSALS: usize = 256;
 
-/// Everything that the loop takes out at once.
+/// Everything that the raft loop takes from the inbox for one step of the node.
 #[derive(Debug, Default)]
-pub struct Inputs {
-    /// The log writer has written every ready up to this number.
-    pub persisted: u64,
+pub struct StepInputs {
+    /// The log writer has persisted every `Ready` up to this number.
+    pub persisted_ready: u64,
     /// The applier has applied every entry up to this index.
-    pub applied: u64,
-    /// Every entry up to this index may be dropped from the log.
-    pub compact: u64,
-    /// Those up to this index must leave no trace in the log's file.
-    pub purge: u64,
-    pub urgent: VecDeque<Message>,
-    pub bulk: VecDeque<Message>,
+    pub applied_index: u64,
+    /// Every entry up to this index may be compacted.
+    pub compact_index: u64,
+    /// Compacted entries up to this index must leave no trace in the log file.
+    pub purge_index: u64,
+    /// Every Raft message but appends and append responses: votes, heartbeats, read index and so on.
+    pub urgent_messages: VecDeque<Message>,
+    /// Appends and append responses.
+    pub append_messages: VecDeque<Message>,
     pub proposals: VecDeque<Bytes>,
-    /// The newest proposal that changes the members, and its list.
-    pub change: Option<(Bytes, Membership)>,
-    /// The members as of `applied` or a later entry, if they may have changed.
-    pub members: Option<Membership>,
-    /// The newest read-index request; its answer also answers older ones.
-    pub read: Option<Vec<u8>>,
+    /// The newest proposal that is a conf change, and the membership that it sets.
+    pub conf_change: Option<(Bytes, RaftMembership)>,
+    /// The membership as of `applied_index` or a later entry, if it may have changed.
+    pub membership: Option<RaftMembership>,
+    /// The context of the newest read-index request. Its response also serves the older ones.
+    pub read_index_context: Option<Vec<u8>>,
     /// Peers to which a message could not be delivered.
-    pub unreachable: BTreeSet<u64>,
-    /// Members that are copying the state.
-    pub rejoining: BTreeSet<u64>,
-    /// Whether the state is about to become durable and needs its commit index in the log first.
-    pub log_commit: bool,
-    /// If this node leads, it hands leadership to one of these members.
-    pub hand_over: BTreeSet<u64>,
-    /// Whether this member must ignore its peers, its proposals and the time.
-    pub abstains: bool,
+    pub unreachable_peers: BTreeSet<u64>,
+    /// Members that are installing a snapshot, and for which compaction must wait.
+    pub compaction_hold_requests: BTreeSet<u64>,
+    /// Whether the flusher needs the commit index persisted in the log before it can flush the state.
+    pub must_persist_commit: bool,
+    /// If this node is the leader, it transfers leadership to one of these members.
+    pub transfer_candidates: BTreeSet<u64>,
+    /// Whether this member must ignore its peers' messages, its proposals and ticks: until the first peer reports
+    /// arrive, and after a rollback was detected.
+    pub must_abstain: bool,
     /// Whether this process has just been suspended for longer than its connections last.
     pub was_suspended: bool,
-    /// No log that is behind this position may be elected.
-    pub floor: Position,
+    /// This node votes for no candidate, itself included, whose log ends before this position.
+    pub election_floor: LogPosition,
     pub shutdown: bool,
     /// Whether something was added since the inbox was last emptied.
-    pub(super) filled: bool,
-    pub(super) bulk_bytes: usize,
+    pub(super) has_input: bool,
+    pub(super) append_bytes: usize,
 }
 
-/// The inbox itself; shared by reference.
+/// Collects the next [`StepInputs`]. All threads and tasks share it.
 #[derive(Debug, Default)]
-pub struct Inbox {
-    inputs: Mutex<Inputs>,
-    filled: Condvar,
-    space: Notify,
+pub struct RaftInbox {
+    inputs: Mutex<StepInputs>,
+    input_added: Condvar,
+    space_freed: Notify,
 }
 
-impl Inbox {
-    fn lock(&self) -> MutexGuard<'_, Inputs> {
+impl RaftInbox {
+    fn lock(&self) -> MutexGuard<'_, StepInputs> {
         self.inputs
             .lock()
             .expect("no panic while the inbox is held")
     }
-    fn put(&self, change: impl FnOnce(&mut Inputs)) {
+    fn update(&self, change: impl FnOnce(&mut StepInputs)) {
         let mut inputs = self.lock();
         change(&mut inputs);
-        inputs.filled = true;
-        self.filled.notify_one();
+        inputs.has_input = true;
+        self.input_added.notify_one();
     }
 
-    pub fn persisted(&self, number: u64) {
-        self.put(|inputs| inputs.persisted = inputs.persisted.max(number));
+    pub fn report_persisted(&self, ready_number: u64) {
+        self.update(|inputs| inputs.persisted_ready = inputs.persisted_ready.max(ready_number));
     }
-    pub fn applied(&self, index: u64) {
-        self.put(|inputs| inputs.applied = inputs.applied.max(index));
+    pub fn report_applied(&self, index: u64) {
+        self.update(|inputs| inputs.applied_index = inputs.applied_index.max(index));
     }
-    pub fn compact(&self, index: u64, purge: u64) {
-        self.put(|inputs| {
-            inputs.compact = inputs.compact.max(index);
-            inputs.purge = inputs.purge.max(purge);
+    pub fn request_compaction(&self, compact_index: u64, purge_index: u64) {
+        self.update(|inputs| {
+            inputs.compact_index = inputs.compact_index.max(compact_index);
+            inputs.purge_index = inputs.purge_index.max(purge_index);
         });
     }
-    pub fn read(&self, context: Vec<u8>) {
-        self.put(|inputs| inputs.read = Some(context));
+    pub fn request_read_index(&self, context: Vec<u8>) {
+        self.update(|inputs| inputs.read_index_context = Some(context));
     }
-    pub fn unreachable(&self, peer: u64) {
-        self.put(|inputs| {
-            inputs.unreachable.insert(peer);
+    pub fn report_unreachable(&self, peer: u64) {
+        self.update(|inputs| {
+            inputs.unreachable_peers.insert(peer);
         });
     }
-    pub fn rejoining(&self, peer: u64) {
-        self.put(|inputs| {
-            inputs.rejoining.insert(peer);
+    pub fn request_compaction_hold(&self, peer: u64) {
+        self.update(|inputs| {
+            inputs.compaction_hold_requests.insert(peer);
         });
     }
-    pub fn log_commit(&self) {
-        self.put(|inputs| inputs.log_commit = true);
+    pub fn request_commit_persist(&self) {
+        self.update(|inputs| inputs.must_persist_commit = true);
     }
-    pub fn hand_over(&self, to: BTreeSet<u64>) {
-        self.put(|inputs| inputs.hand_over = to);
+    pub fn request_leadership_transfer(&self, candidates: BTreeSet<u64>) {
+        self.update(|inputs| inputs.transfer_candidates = candidates);
     }
     pub fn shutdown(&self) {
-        self.put(|inputs| inputs.shutdown = true);
-        self.space.notify_waiters();
+        self.update(|inputs| inputs.shutdown = true);
+        self.space_freed.notify_waiters();
     }
 
     /// Adds votes and heartbeats; drops the oldest if there are too many.
-    pub fn urgent(&self, messages: impl IntoIterator<Item = Message>) {
-        self.put(|inputs| {
-            inputs.urgent.extend(messages);
-            let excess = inputs.urgent.len().saturating_sub(URGENT_LIMIT);
-            inputs.urgent.drain(..excess);
+    pub fn push_urgent(&self, messages: impl IntoIterator<Item = Message>) {
+        self.update(|inputs| {
+            inputs.urgent_messages.extend(messages);
+            let excess = inputs
+                .urgent_messages
+                .len()
+                .saturating_sub(MAX_INBOX_URGENT_MESSAGES);
+            inputs.urgent_messages.drain(..excess);
         });
     }
 
-    /// Adds other messages once there is room. If the future is dropped, the messages are lost,
-    /// which Raft tolerates.
-    pub async fn bulk(&self, messages: Vec<Message>) {
+    /// Adds appends and append responses once there is capacity. If the future is dropped, the messages are lost, which
+    /// Raft tolerates.
+    pub async fn push_appends(&self, messages: Vec<Message>) {
         loop {
-            let space = self.space.notified();
-            tokio::pin!(space);
-            space.as_mut().enable();
+            let space_freed = self.space_freed.notified();
+            tokio::pin!(space_freed);
+            space_freed.as_mut().enable();
             {
                 let inputs = self.lock();
                 if inputs.shutdown {
                     return;
                 }
-                if inputs.bulk_bytes < BULK_BYTES {
+                if inputs.append_bytes < MAX_INBOX_APPEND_BYTES {
                     break;
                 }
             }
-            space.await;
+            space_freed.await;
         }
-        self.put(|inputs| {
-            inputs.bulk_bytes += messages.iter().map(message::size).sum::<usize>();
-            inputs.bulk.extend(messages);
+        self.update(|inputs| {
+            inputs.append_bytes += messages.iter().map(message::message_size).sum::<usize>();
+            inputs.append_messages.extend(messages);
         });
     }
 
-    /// Adds an encoded batch; returns whether there was room.
+    /// Adds an encoded command batch; returns whether there was capacity.
     pub fn propose(&self, batch: Bytes) -> bool {
         let mut inputs = self.lock();
-        let room = inputs.proposals.len() < PROPOSALS;
-        if room {
+        let has_capacity = inputs.proposals.len() < MAX_INBOX_PROPOSALS;
+        if has_capacity {
             inputs.proposals.push_back(batch);
-            inputs.filled = true;
-            self.filled.notify_one();
+            inputs.has_input = true;
+            self.input_added.notify_one();
         }
-        room
+        has_capacity
     }
 
-    /// Adds an encoded batch that sets `list`. It replaces one that waits, which is then sent again.
-    pub fn propose_change(&self, batch: Bytes, list: Membership) {
-        self.put(|inputs| inputs.change = Some((batch, list)));
+    /// Adds an encoded batch that sets `membership`. It replaces a waiting conf change, which its proposer then sends
+    /// again.
+    pub fn propose_conf_change(&self, batch: Bytes, membership: RaftMembership) {
+        self.update(|inputs| inputs.conf_change = Some((batch, membership)));
     }
 
     /// Takes everything out. If there is nothing, waits until `deadline`.
-    pub fn take(&self, deadline: Instant) -> Inputs {
+    pub fn take(&self, deadline: Instant) -> StepInputs {
         let mut inputs = self.lock();
-        while !inputs.filled {
+        while !inputs.has_input {
             let now = Instant::now();
             if now >= deadline {
                 break;
             }
             inputs = self
-                .filled
+                .input_added
                 .wait_timeout(inputs, deadline - now)
                 .expect("no panic while the inbox is held")
                 .0;
         }
-        let was_full = inputs.bulk_bytes >= BULK_BYTES;
-        let next = Inputs {
-            persisted: inputs.persisted,
-            applied: inputs.applied,
-            compact: inputs.compact,
-            purge: inputs.purge,
+        let was_full = inputs.append_bytes >= MAX_INBOX_APPEND_BYTES;
+        let carried_over = StepInputs {
+            persisted_ready: inputs.persisted_ready,
+            applied_index: inputs.applied_index,
+            compact_index: inputs.compact_index,
+            purge_index: inputs.purge_index,
             shutdown: inputs.shutdown,
-            ..Inputs::default()
+            ..StepInputs::default()
         };
-        let taken = std::mem::replace(&mut *inputs, next);
+        let taken = std::mem::replace(&mut *inputs, carried_over);
         drop(inputs);
         if was_full {
-            self.space.notify_waiters();
+            self.space_freed.notify_waiters();
         }
         taken
     }
@@ -216,54 +221,60 @@ mod tests {
 
     #[test]
     fn progress_is_kept_as_the_newest_number() {
-        let inbox = Inbox::default();
-        inbox.persisted(3);
-        inbox.persisted(2);
-        inbox.applied(5);
+        let inbox = RaftInbox::default();
+        inbox.report_persisted(3);
+        inbox.report_persisted(2);
+        inbox.report_applied(5);
         let taken = inbox.take(soon());
-        assert_eq!((taken.persisted, taken.applied), (3, 5));
+        assert_eq!((taken.persisted_ready, taken.applied_index), (3, 5));
         let nothing = inbox.take(Instant::now());
         assert_eq!(
-            (nothing.persisted, nothing.applied, nothing.filled),
+            (
+                nothing.persisted_ready,
+                nothing.applied_index,
+                nothing.has_input
+            ),
             (3, 5, false)
         );
     }
 
     #[test]
     fn a_full_queue_drops_its_oldest_messages_or_refuses_new_ones() {
-        let inbox = Inbox::default();
-        inbox.urgent((0..URGENT_LIMIT as u64 + 2).map(|term| Message {
-            term,
-            ..Message::default()
-        }));
-        let proposed = (0..PROPOSALS + 1)
+        let inbox = RaftInbox::default();
+        inbox.push_urgent(
+            (0..MAX_INBOX_URGENT_MESSAGES as u64 + 2).map(|term| Message {
+                term,
+                ..Message::default()
+            }),
+        );
+        let proposed = (0..MAX_INBOX_PROPOSALS + 1)
             .filter(|_| inbox.propose(Bytes::new()))
             .count();
-        assert_eq!(proposed, PROPOSALS);
+        assert_eq!(proposed, MAX_INBOX_PROPOSALS);
         let taken = inbox.take(soon());
         assert_eq!(
-            (taken.urgent.len(), taken.urgent[0].term),
-            (URGENT_LIMIT, 2)
+            (taken.urgent_messages.len(), taken.urgent_messages[0].term),
+            (MAX_INBOX_URGENT_MESSAGES, 2)
         );
         assert!(inbox.propose(Bytes::new()));
     }
 
     #[tokio::test]
     async fn a_full_inbox_holds_bulk_messages_back_until_they_are_taken() {
-        let inbox = std::sync::Arc::new(Inbox::default());
+        let inbox = std::sync::Arc::new(RaftInbox::default());
         let mut entry = raft::eraftpb::Entry::default();
-        entry.data = vec![0; BULK_BYTES].into();
+        entry.data = vec![0; MAX_INBOX_APPEND_BYTES].into();
         let mut big = Message::default();
         big.entries = vec![entry].into();
-        inbox.bulk(vec![big]).await;
+        inbox.push_appends(vec![big]).await;
         let waiting = tokio::spawn({
             let inbox = inbox.clone();
-            async move { inbox.bulk(vec![Message::default()]).await }
+            async move { inbox.push_appends(vec![Message::default()]).await }
         });
         tokio::task::yield_now().await;
         assert!(!waiting.is_finished());
-        assert_eq!(inbox.take(soon()).bulk.len(), 1);
+        assert_eq!(inbox.take(soon()).append_messages.len(), 1);
         waiting.await.unwrap();
-        assert_eq!(inbox.take(soon()).bulk.len(), 1);
+        assert_eq!(inbox.take(soon()).append_messages.len(), 1);
     }
 }

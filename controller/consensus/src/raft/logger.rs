@@ -1,18 +1,18 @@
-//! Forwards the log records of the raft crate to `log`.
+//! Forwards the log records of raft-rs to `log`.
 //!
-//! What the crate logs as information is a detail for an operator, so it becomes DEBUG. `node`
-//! reports elections itself.
+//! What raft-rs logs as INFO is a detail for an operator, so it becomes DEBUG. The raft loop logs leader changes
+//! itself.
 
 use slog::{Drain, KV, Level, Never, OwnedKVList, Record};
 
 /// Creates the logger that `RawNode` needs.
 pub fn logger() -> slog::Logger {
-    slog::Logger::root(Forward, slog::o!())
+    slog::Logger::root(SlogForwarder, slog::o!())
 }
 
-struct Forward;
+struct SlogForwarder;
 
-impl Drain for Forward {
+impl Drain for SlogForwarder {
     type Ok = ();
     type Err = Never;
 
@@ -26,7 +26,7 @@ impl Drain for Forward {
         if record.level() == Level::Trace || level > log::max_level() {
             return Ok(());
         }
-        let mut fields = Fields(String::new());
+        let mut fields = SlogFieldWriter(String::new());
         let _ = record.kv().serialize(record, &mut fields);
         let _ = values.serialize(record, &mut fields);
         log::log!(target: "raft", level, "{}{}", record.msg(), fields.0);
@@ -35,9 +35,9 @@ impl Drain for Forward {
 }
 
 /// Fields as text, each as `key=value`.
-struct Fields(String);
+struct SlogFieldWriter(String);
 
-impl slog::Serializer for Fields {
+impl slog::Serializer for SlogFieldWriter {
     fn emit_arguments(&mut self, key: slog::Key, value: &std::fmt::Arguments<'_>) -> slog::Result {
         use std::fmt::Write;
         write!(self.0, " {key}={value}").map_err(|_| slog::Error::Other)

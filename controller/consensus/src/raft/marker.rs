@@ -8,19 +8,19 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
-use izar_common::durable::{self, Readers};
+use izar_common::durable::{self, ReadPermission};
 use izar_common::id::{ClusterId, NodeId, SiteId};
 use serde::{Deserialize, Serialize};
 
-use super::Options;
+use super::RaftOptions;
 
 /// The name of the marker file. The names of Raft's and the state's files are in `raft`.
-pub(super) const MARKER: &str = "izar.json";
+pub(super) const DATA_DIR_MARKER_FILE: &str = "izar.json";
 /// Version of the layout of a data directory.
-const FORMAT: u32 = 1;
+const DATA_DIR_FORMAT_VERSION: u32 = 1;
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Marker {
+struct DataDirMarker {
     format: u32,
     cluster: ClusterId,
     site: SiteId,
@@ -28,48 +28,47 @@ struct Marker {
     /// Whether log and state were created. If they are missing later, the member has lost its data,
     /// and must not vote under its old id.
     ready: bool,
-    /// Whether the group's state is still being copied to this directory (`consensus/rejoin`). The
-    /// member has not started yet.
+    /// Whether a snapshot is still being installed in this directory (`consensus/rejoin`). The member has not started
+    /// yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     joining: bool,
-    /// Whether the group's log no longer reaches back to what this member has, so that it must take
-    /// the state from another member first.
+    /// Whether the group has compacted entries that this member needs, so that it must install a snapshot first.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     behind: bool,
 }
 
-/// What a member has of the log and state that it once had.
+/// What a data directory holds of a member's log and state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Memory {
+pub enum DataDirStatus {
     /// Log and state were created.
-    Begun,
+    Initialized,
     /// The member has never started.
-    None,
-    /// The member was receiving the group's state when that was interrupted. It must not start
-    /// without it.
-    Joining,
-    /// Log and state exist, but the member was away for longer than the others' logs reach back.
-    Behind,
+    Empty,
+    /// The member was interrupted while it installed a snapshot. It must not start without one.
+    JoinInterrupted,
+    /// Log and state exist, but the others have compacted entries that this member needs.
+    NeedsSnapshot,
 }
 
 /// The only field that every newer format is sure to have.
 #[derive(Deserialize)]
-struct Version {
+struct MarkerFormatVersion {
     format: u32,
 }
 
 /// Marks the directory as this node's and creates it if necessary; refuses a directory that belongs
 /// to another one.
-pub fn claim(options: &Options) -> anyhow::Result<()> {
+pub fn claim(options: &RaftOptions) -> anyhow::Result<()> {
     let dir = &options.data_dir;
-    let path = dir.join(MARKER);
+    let path = dir.join(DATA_DIR_MARKER_FILE);
     match fs::read(&path) {
         Ok(bytes) => {
-            check(&bytes, options).with_context(|| format!("data directory {}", dir.display()))?;
+            parse_and_check(&bytes, options)
+                .with_context(|| format!("data directory {}", dir.display()))?;
             Ok(())
         }
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            for file in [super::LOG_FILE, super::STATE_FILE] {
+            for file in [super::RAFT_LOG_FILE, super::STATE_DATABASE_FILE] {
                 let file = dir.join(file);
                 ensure!(
                     !file.exists(),
@@ -86,83 +85,85 @@ pub fn claim(options: &Options) -> anyhow::Result<()> {
 }
 
 /// Whether log and state must already exist.
-pub fn is_ready(options: &Options) -> anyhow::Result<bool> {
-    let path = options.data_dir.join(MARKER);
+pub fn is_initialized(options: &RaftOptions) -> anyhow::Result<bool> {
+    let path = options.data_dir.join(DATA_DIR_MARKER_FILE);
     let bytes = fs::read(&path).with_context(|| format!("read {}", path.display()))?;
-    Ok(check(&bytes, options)?.ready)
+    Ok(parse_and_check(&bytes, options)?.ready)
 }
 
 /// Returns what the directory holds; refuses a directory that belongs to another node.
-pub fn memory(options: &Options) -> anyhow::Result<Memory> {
-    let path = options.data_dir.join(MARKER);
+pub fn data_dir_status(options: &RaftOptions) -> anyhow::Result<DataDirStatus> {
+    let path = options.data_dir.join(DATA_DIR_MARKER_FILE);
     match fs::read(&path) {
         Ok(bytes) => {
             let dir = options.data_dir.display();
-            let marker = check(&bytes, options).with_context(|| format!("data directory {dir}"))?;
+            let marker = parse_and_check(&bytes, options)
+                .with_context(|| format!("data directory {dir}"))?;
             Ok(match marker {
-                Marker { joining: true, .. } => Memory::Joining,
-                Marker { behind: true, .. } => Memory::Behind,
-                Marker { ready: true, .. } => Memory::Begun,
-                Marker { .. } => Memory::None,
+                DataDirMarker { joining: true, .. } => DataDirStatus::JoinInterrupted,
+                DataDirMarker { behind: true, .. } => DataDirStatus::NeedsSnapshot,
+                DataDirMarker { ready: true, .. } => DataDirStatus::Initialized,
+                DataDirMarker { .. } => DataDirStatus::Empty,
             })
         }
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Memory::None),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(DataDirStatus::Empty),
         Err(error) => Err(error).with_context(|| format!("read {}", path.display())),
     }
 }
 
-/// Records that the group's state is being copied to this directory.
-pub fn set_joining(options: &Options) -> anyhow::Result<()> {
+/// Records that a snapshot is being installed in this directory.
+pub fn mark_joining(options: &RaftOptions) -> anyhow::Result<()> {
     write(options, false, true, false)
 }
 
-/// Records that this member, which is stopped, must take the state from another one.
-pub fn set_behind(options: &Options) -> anyhow::Result<()> {
+/// Records that this member, which is stopped, must install a snapshot.
+pub fn mark_needs_snapshot(options: &RaftOptions) -> anyhow::Result<()> {
     write(options, true, false, true)
 }
 
 /// Returns the node that a directory belongs to, if that is one of this site.
-pub fn owner(options: &Options) -> anyhow::Result<NodeId> {
-    let path = options.data_dir.join(MARKER);
+pub fn owner(options: &RaftOptions) -> anyhow::Result<NodeId> {
+    let path = options.data_dir.join(DATA_DIR_MARKER_FILE);
     let bytes = fs::read(&path).with_context(|| format!("read {}", path.display()))?;
-    let marker: Marker = serde_json::from_slice(&bytes).context("izar.json is damaged")?;
-    let options = Options {
+    let marker: DataDirMarker = serde_json::from_slice(&bytes).context("izar.json is damaged")?;
+    let options = RaftOptions {
         node: marker.node.clone(),
         ..options.clone()
     };
-    check(&bytes, &options)
+    parse_and_check(&bytes, &options)
         .with_context(|| format!("data directory {}", options.data_dir.display()))?;
     Ok(marker.node)
 }
 
 /// Records that log and state were created.
-pub fn set_ready(options: &Options) -> anyhow::Result<()> {
+pub fn mark_initialized(options: &RaftOptions) -> anyhow::Result<()> {
     write(options, true, false, false)
 }
 
-fn check(bytes: &[u8], options: &Options) -> anyhow::Result<Marker> {
-    let Version { format } = serde_json::from_slice(bytes).context("izar.json is damaged")?;
+fn parse_and_check(bytes: &[u8], options: &RaftOptions) -> anyhow::Result<DataDirMarker> {
+    let MarkerFormatVersion { format } =
+        serde_json::from_slice(bytes).context("izar.json is damaged")?;
     ensure!(
-        format <= FORMAT,
-        "it has format {format}, this version knows up to {FORMAT}: install a newer izar"
+        format <= DATA_DIR_FORMAT_VERSION,
+        "it has format {format}, this version knows up to {DATA_DIR_FORMAT_VERSION}: install a newer izar"
     );
-    let marker: Marker = serde_json::from_slice(bytes).context("izar.json is damaged")?;
-    let is = |what, have: &str, want: &str| -> anyhow::Result<()> {
-        if have == want {
+    let marker: DataDirMarker = serde_json::from_slice(bytes).context("izar.json is damaged")?;
+    let ensure_same = |what, actual: &str, expected: &str| -> anyhow::Result<()> {
+        if actual == expected {
             Ok(())
         } else {
-            bail!("it belongs to {what} {have}, but this is {what} {want}")
+            bail!("it belongs to {what} {actual}, but this is {what} {expected}")
         }
     };
-    is("cluster", marker.cluster.as_str(), options.cluster.as_str())?;
-    is("site", marker.site.as_str(), options.site.as_str())?;
-    is("node", marker.node.as_str(), options.node.as_str())?;
+    ensure_same("cluster", marker.cluster.as_str(), options.cluster.as_str())?;
+    ensure_same("site", marker.site.as_str(), options.site.as_str())?;
+    ensure_same("node", marker.node.as_str(), options.node.as_str())?;
     Ok(marker)
 }
 
-fn write(options: &Options, ready: bool, joining: bool, behind: bool) -> anyhow::Result<()> {
-    let marker = Marker {
-        format: FORMAT,
+fn write(options: &RaftOptions, ready: bool, joining: bool, behind: bool) -> anyhow::Result<()> {
+    let marker = DataDirMarker {
+        format: DATA_DIR_FORMAT_VERSION,
         cluster: options.cluster.clone(),
         site: options.site.clone(),
         node: options.node.clone(),
@@ -170,14 +171,18 @@ fn write(options: &Options, ready: bool, joining: bool, behind: bool) -> anyhow:
         joining,
         behind,
     };
-    let path = options.data_dir.join(MARKER);
-    durable::write(&path, &serde_json::to_vec_pretty(&marker)?, Readers::Owner)
-        .with_context(|| format!("write {}", path.display()))
+    let path = options.data_dir.join(DATA_DIR_MARKER_FILE);
+    durable::write(
+        &path,
+        &serde_json::to_vec_pretty(&marker)?,
+        ReadPermission::Owner,
+    )
+    .with_context(|| format!("write {}", path.display()))
 }
 
 /// Creates a directory that only this user may enter, unless it exists.
 fn create_dir(dir: &Path) -> anyhow::Result<()> {
-    durable::create_folder(dir, Readers::Owner)
+    durable::create_folder(dir, ReadPermission::Owner)
         .with_context(|| format!("create data directory {}", dir.display()))
 }
 
@@ -185,24 +190,24 @@ fn create_dir(dir: &Path) -> anyhow::Result<()> {
 mod tests {
     use std::time::Duration;
 
-    use izar_state::cluster::level::Program;
+    use izar_state::cluster::level::ProgramVersion;
 
     use super::*;
 
-    fn options(dir: &Path) -> Options {
-        Options {
+    fn options(dir: &Path) -> RaftOptions {
+        RaftOptions {
             partner: None,
             data_dir: dir.join("data"),
             cluster: "bank".parse().unwrap(),
             site: "east".parse().unwrap(),
             node: "c1".parse().unwrap(),
             members: Vec::new(),
-            tick: Duration::from_millis(20),
+            tick_interval: Duration::from_millis(20),
             election_ticks: 10,
             heartbeat_ticks: 2,
-            program: Program::own(),
-            log_bytes: 1 << 30,
-            audit_ms: u64::MAX,
+            program: ProgramVersion::current(),
+            max_log_bytes: 1 << 30,
+            audit_retention_ms: u64::MAX,
         }
     }
 
@@ -211,21 +216,21 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mine = options(dir.path());
         claim(&mine).unwrap();
-        assert!(!is_ready(&mine).unwrap());
-        set_ready(&mine).unwrap();
+        assert!(!is_initialized(&mine).unwrap());
+        mark_initialized(&mine).unwrap();
         claim(&mine).unwrap();
-        assert!(is_ready(&mine).unwrap());
-        let before = fs::read(mine.data_dir.join(MARKER)).unwrap();
+        assert!(is_initialized(&mine).unwrap());
+        let before = fs::read(mine.data_dir.join(DATA_DIR_MARKER_FILE)).unwrap();
         let others = [
-            Options {
+            RaftOptions {
                 cluster: "shop".parse().unwrap(),
                 ..mine.clone()
             },
-            Options {
+            RaftOptions {
                 site: "west".parse().unwrap(),
                 ..mine.clone()
             },
-            Options {
+            RaftOptions {
                 node: "c2".parse().unwrap(),
                 ..mine.clone()
             },
@@ -234,7 +239,10 @@ mod tests {
             let error = format!("{:#}", claim(&other).unwrap_err());
             assert!(error.contains("it belongs to"), "{error}");
         }
-        assert_eq!(fs::read(mine.data_dir.join(MARKER)).unwrap(), before);
+        assert_eq!(
+            fs::read(mine.data_dir.join(DATA_DIR_MARKER_FILE)).unwrap(),
+            before
+        );
     }
 
     #[test]
@@ -242,10 +250,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mine = options(dir.path());
         fs::create_dir(&mine.data_dir).unwrap();
-        fs::write(mine.data_dir.join(super::super::LOG_FILE), b"log").unwrap();
+        fs::write(mine.data_dir.join(super::super::RAFT_LOG_FILE), b"log").unwrap();
         assert!(claim(&mine).is_err());
         assert_eq!(fs::read_dir(&mine.data_dir).unwrap().count(), 1);
-        fs::write(mine.data_dir.join(MARKER), br#"{"format":2,"future":true}"#).unwrap();
+        fs::write(
+            mine.data_dir.join(DATA_DIR_MARKER_FILE),
+            br#"{"format":2,"future":true}"#,
+        )
+        .unwrap();
         let error = format!("{:#}", claim(&mine).unwrap_err());
         assert!(error.contains("format 2"), "{error}");
         assert_eq!(fs::read_dir(&mine.data_dir).unwrap().count(), 2);

@@ -1,20 +1,20 @@
-//! Converts Raft's messages between our own structs and those of the raft crate.
+//! Converts Raft messages between our wire structs and those of raft-rs.
 //!
-//! The crate's protobuf is never parsed from the network or the disk (RUSTSEC-2024-0437). Messages
-//! from a peer are checked here, because the crate panics on messages that no correct peer sends.
+//! The protobuf of raft-rs is never parsed from the network or the disk (RUSTSEC-2024-0437). Messages from a peer are
+//! checked here, because raft-rs panics on messages that no correct peer sends.
 
 use izar_common::wire::peer::{RaftEntry, RaftMessage};
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
-use super::terms::life_of;
+use super::terms::life_of_term;
 
 /// Why a peer's message is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub enum InvalidRaftMessage {
     #[error("message of kind {0}, which peers may not send")]
-    Kind(i32),
+    ForbiddenType(i32),
     #[error("message from {from} to {to}, but the peer is {peer} and this node is {me}")]
-    Address {
+    WrongAddress {
         from: u64,
         to: u64,
         peer: u64,
@@ -23,9 +23,9 @@ pub enum Refused {
     #[error("message without a term")]
     NoTerm,
     #[error("entries whose indices have a gap")]
-    Entries,
+    InvalidEntries,
     #[error("a read-index request without exactly one context")]
-    ReadIndex,
+    InvalidReadIndex,
 }
 
 /// Returns the message in the form in which it is sent.
@@ -49,20 +49,20 @@ pub fn to_wire(message: Message) -> RaftMessage {
 }
 
 /// Checks a message that `peer` sent to `me`.
-pub fn from_wire(message: RaftMessage, peer: u64, me: u64) -> Result<Message, Refused> {
+pub fn from_wire(message: RaftMessage, peer: u64, me: u64) -> Result<Message, InvalidRaftMessage> {
     if message.from != peer || message.to != me {
-        return Err(Refused::Address {
+        return Err(InvalidRaftMessage::WrongAddress {
             from: message.from,
             to: message.to,
             peer,
             me,
         });
     }
-    let kind = kind(message.msg_type).ok_or(Refused::Kind(message.msg_type))?;
-    // The crate takes a message of term 0 for a local one. Only read-index requests really have no
-    // term.
+    let kind = peer_message_type(message.msg_type)
+        .ok_or(InvalidRaftMessage::ForbiddenType(message.msg_type))?;
+    // raft-rs takes a message of term 0 for a local one. Only read-index requests really have no term.
     if message.term == 0 && kind != MessageType::MsgReadIndex {
-        return Err(Refused::NoTerm);
+        return Err(InvalidRaftMessage::NoTerm);
     }
     check_entries(&message, kind)?;
     let mut out = Message::default();
@@ -75,7 +75,7 @@ pub fn from_wire(message: RaftMessage, peer: u64, me: u64) -> Result<Message, Re
     out.entries = message
         .entries
         .into_iter()
-        .map(|entry| entry_from_wire(entry).ok_or(Refused::Entries))
+        .map(|entry| entry_from_wire(entry).ok_or(InvalidRaftMessage::InvalidEntries))
         .collect::<Result<Vec<_>, _>>()?
         .into();
     out.commit = message.commit;
@@ -88,46 +88,50 @@ pub fn from_wire(message: RaftMessage, peer: u64, me: u64) -> Result<Message, Re
     Ok(out)
 }
 
-/// Removes the messages of another life and returns which life that was. Its terms and indices are
-/// not comparable with ours, so a member could take something for an acknowledgement that is none.
-/// A read-index request has no term and stays; its answer has one.
-pub fn strike_other_lives(messages: &mut Vec<RaftMessage>, life: u64) -> Option<u64> {
-    let mut other = None;
+/// Removes the messages of another site life and returns which life that was. Its terms and indices are not comparable
+/// with ours, so a member could mistake one for an acknowledgement. A read-index request has no term and stays; its
+/// response has one.
+pub fn drop_other_life_messages(messages: &mut Vec<RaftMessage>, life: u64) -> Option<u64> {
+    let mut other_life = None;
     messages.retain(|message| {
-        let is_ours = message.term == 0 || life_of(message.term) == life;
+        let is_ours = message.term == 0 || life_of_term(message.term) == life;
         if !is_ours {
-            other = Some(life_of(message.term));
+            other_life = Some(life_of_term(message.term));
         }
         is_ours
     });
-    other
+    other_life
 }
 
-fn check_entries(message: &RaftMessage, kind: MessageType) -> Result<(), Refused> {
+fn check_entries(message: &RaftMessage, kind: MessageType) -> Result<(), InvalidRaftMessage> {
     match kind {
         MessageType::MsgAppend => {
-            let follows = |(i, entry): (usize, &RaftEntry)| {
+            let is_consecutive = |(i, entry): (usize, &RaftEntry)| {
                 entry.index == message.index + 1 + i as u64
                     && (1..=message.term).contains(&entry.term)
             };
-            if message.index < u64::MAX / 2 && message.entries.iter().enumerate().all(follows) {
+            if message.index < u64::MAX / 2
+                && message.entries.iter().enumerate().all(is_consecutive)
+            {
                 Ok(())
             } else {
-                Err(Refused::Entries)
+                Err(InvalidRaftMessage::InvalidEntries)
             }
         }
         MessageType::MsgReadIndex | MessageType::MsgReadIndexResp if message.entries.len() == 1 => {
             Ok(())
         }
-        MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => Err(Refused::ReadIndex),
+        MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => {
+            Err(InvalidRaftMessage::InvalidReadIndex)
+        }
         _ if message.entries.is_empty() => Ok(()),
-        _ => Err(Refused::Entries),
+        _ => Err(InvalidRaftMessage::InvalidEntries),
     }
 }
 
-/// The kinds of messages that peers may send. Local ones are refused, and proposals have their own
-/// stream. `MsgSnapshot` carries no snapshot: it says where the leader's log begins (`node`).
-fn kind(number: i32) -> Option<MessageType> {
+/// Parses a message type that peers may send. Local types are refused, and proposals have their own stream.
+/// `MsgSnapshot` carries no snapshot data: it says where the leader's log begins (`node`).
+fn peer_message_type(number: i32) -> Option<MessageType> {
     use MessageType::*;
     [
         MsgAppend,
@@ -159,7 +163,7 @@ pub fn entry_to_wire(entry: &Entry) -> RaftEntry {
     }
 }
 
-/// Returns an entry in the crate's form, or `None` if its kind is unknown.
+/// Returns an entry in the form of raft-rs, or `None` if its type is unknown.
 pub fn entry_from_wire(entry: RaftEntry) -> Option<Entry> {
     let mut out = Entry::default();
     out.entry_type = match entry.entry_type {
@@ -176,10 +180,10 @@ pub fn entry_from_wire(entry: RaftEntry) -> Option<Entry> {
 }
 
 /// Estimates how many bytes a message takes.
-pub fn size(message: &Message) -> usize {
+pub fn message_size(message: &Message) -> usize {
     /// The numbers of a message or an entry as varints; they rarely take more.
-    const FIXED: usize = 64;
-    FIXED + message.entries.iter().map(entry_size).sum::<usize>()
+    const MESSAGE_OVERHEAD_BYTES: usize = 64;
+    MESSAGE_OVERHEAD_BYTES + message.entries.iter().map(entry_size).sum::<usize>()
 }
 
 /// Estimates how many bytes an entry takes.
@@ -216,7 +220,7 @@ mod tests {
         }
     }
 
-    fn check(change: impl FnOnce(&mut RaftMessage), expected: Refused) {
+    fn check(change: impl FnOnce(&mut RaftMessage), expected: InvalidRaftMessage) {
         let mut message = append();
         change(&mut message);
         assert_eq!(from_wire(message, 2, 1).unwrap_err(), expected);
@@ -232,7 +236,11 @@ mod tests {
         let of = |term| RaftMessage { term, ..append() };
         let check = |life, terms: &[u64], heard: &[u64], other| {
             let mut messages: Vec<_> = terms.iter().map(|term| of(*term)).collect();
-            assert_eq!(strike_other_lives(&mut messages, life), other, "{terms:?}");
+            assert_eq!(
+                drop_other_life_messages(&mut messages, life),
+                other,
+                "{terms:?}"
+            );
             assert_eq!(
                 messages
                     .iter()
@@ -252,7 +260,7 @@ mod tests {
     fn messages_that_no_correct_peer_sends_are_refused() {
         check(
             |m| m.from = 3,
-            Refused::Address {
+            InvalidRaftMessage::WrongAddress {
                 from: 3,
                 to: 1,
                 peer: 2,
@@ -261,7 +269,7 @@ mod tests {
         );
         check(
             |m| m.to = 3,
-            Refused::Address {
+            InvalidRaftMessage::WrongAddress {
                 from: 2,
                 to: 3,
                 peer: 2,
@@ -269,19 +277,31 @@ mod tests {
             },
         );
         for kind in [-1, 0, 1, 2, 10, 11, 12, 19, 99] {
-            check(|m| m.msg_type = kind, Refused::Kind(kind));
+            check(
+                |m| m.msg_type = kind,
+                InvalidRaftMessage::ForbiddenType(kind),
+            );
         }
-        check(|m| m.term = 0, Refused::NoTerm);
-        check(|m| m.entries[1].index = 10, Refused::Entries);
-        check(|m| m.entries[0].term = 4, Refused::Entries);
-        check(|m| m.entries[0].entry_type = 3, Refused::Entries);
+        check(|m| m.term = 0, InvalidRaftMessage::NoTerm);
+        check(
+            |m| m.entries[1].index = 10,
+            InvalidRaftMessage::InvalidEntries,
+        );
+        check(
+            |m| m.entries[0].term = 4,
+            InvalidRaftMessage::InvalidEntries,
+        );
+        check(
+            |m| m.entries[0].entry_type = 3,
+            InvalidRaftMessage::InvalidEntries,
+        );
         check(
             |m| m.msg_type = MessageType::MsgHeartbeat as i32,
-            Refused::Entries,
+            InvalidRaftMessage::InvalidEntries,
         );
         check(
             |m| m.msg_type = MessageType::MsgReadIndex as i32,
-            Refused::ReadIndex,
+            InvalidRaftMessage::InvalidReadIndex,
         );
     }
 }

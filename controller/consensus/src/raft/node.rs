@@ -1,239 +1,240 @@
-//! The Raft node as a plain struct: inputs and ticks go in, effects come out. It uses no thread,
-//! socket, disk or clock.
+//! The Raft node as a plain struct around the `RawNode` of raft-rs: inputs and ticks go in, effects come out. It uses
+//! no thread, socket, disk or clock.
 //!
-//! Correctness depends on this order. The entries and hard state of a ready become one job for the
-//! disk. Messages that promise something wait for that job; the leader's own messages promise
-//! nothing and leave at once. Entries go to the applier only when they are committed and on this
-//! node's disk.
+//! Correctness depends on this order. The entries and hard state of a `Ready` become one `LogWrite`. Votes and
+//! acknowledgements are sent only after that write is persisted; the leader's appends and heartbeats promise nothing
+//! and are sent at once. Entries go to the applier only when they are committed and persisted on this node.
 //!
-//! Two things differ from the crate's examples. First, a change of the commit index alone is not
-//! written to disk, so that an idle node writes nothing; it is written with the next entries, or
-//! when the state asks for it. Second, the answer to a heartbeat does not wait for entries that are
-//! being written, unless the answer's term is being written as well. It promises nothing but the
-//! term, and a slow fsync must not look like a dead follower.
+//! Two things differ from the examples of raft-rs. First, a change of the commit index alone is not persisted, so that
+//! an idle node writes nothing; it is written with the next entries, or when the flusher requests it. Second, a
+//! heartbeat response does not wait for entries that are being written, unless its term is being written as well. It
+//! promises nothing but the term, and a slow fsync must not look like a dead follower.
 
-mod changes;
-mod flow;
-mod promises;
+mod conf_change;
+mod flow_control;
+mod rollback_checks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
-use izar_state::cluster::members::{self, Membership};
+use izar_state::cluster::members::{self, RaftMembership};
 use raft::eraftpb::{Entry, HardState, Message, MessageType};
 use raft::{ReadOnlyOption, ReadState, StateRole};
 
-use super::compaction::{self, Voter};
-use super::inbox::Inputs;
-use super::log::{Log, Position};
-use super::rejoining::Rejoining;
-use super::strain::Strain;
-use super::writer::Job;
+use super::compaction::{self, MemberProgress};
+use super::compaction_holds::CompactionHolds;
+use super::election_throttle::ElectionClockThrottle;
+use super::inbox::StepInputs;
+use super::log::{LogPosition, RaftLogStorage};
+use super::log_writer::LogWrite;
 
 /// Bytes of entries in one append; a single larger entry is allowed.
-const APPEND_BYTES: u64 = 256 << 10;
-/// Appends in flight to one follower. Unless single entries are larger than the limit above, they have
-/// 32 MiB at most, half of what its queue holds.
-const APPENDS_IN_FLIGHT: usize = 128;
+const MAX_APPEND_BYTES: u64 = 256 << 10;
+/// Appends in flight to one follower. Unless single entries are larger than `MAX_APPEND_BYTES`, they have 32 MiB at
+/// most, half of what the follower's outbox holds.
+const MAX_IN_FLIGHT_APPENDS: usize = 128;
 /// Bytes of uncommitted entries. Beyond that, proposals are dropped until the followers keep up;
 /// their proposers send them again.
-const UNCOMMITTED_BYTES: u64 = 64 << 20;
+const MAX_UNCOMMITTED_BYTES: u64 = 64 << 20;
 /// Bytes of committed entries that go to the applier at once.
-const COMMITTED_BYTES: u64 = 4 << 20;
-/// A follower that was silent for this many ticks counts as away: 5 s at 20 ms per tick, which is
-/// at least 25 heartbeats of a quiet group.
-const AWAY_TICKS: usize = 250;
-/// A group is quiet after this many ticks with nothing but heartbeats: 5 s at 20 ms per tick. A
-/// quiet leader sends only every other heartbeat, which halves the work of an idle node. A group
-/// with anything to lose is never quiet.
-const QUIET_TICKS: usize = 250;
-/// Heartbeats that a quiet leader must still send within the shortest election timeout.
-const QUIET_BEATS: usize = 2;
+const MAX_COMMITTED_BYTES_PER_READY: u64 = 4 << 20;
+/// A follower that was silent for this many ticks counts as unreachable: 5 s at 20 ms per tick, which is at least 25
+/// heartbeats of an idle group.
+const UNREACHABLE_AFTER_TICKS: usize = 250;
+/// A group is idle after this many ticks with nothing but heartbeats: 5 s at 20 ms per tick. An idle leader sends only
+/// every other heartbeat, which halves the work of an idle node. A group with proposals or reads in progress is never
+/// idle.
+const IDLE_AFTER_TICKS: usize = 250;
+/// Heartbeats that an idle leader must still send within the shortest election timeout.
+const MIN_HEARTBEATS_PER_TIMEOUT: usize = 2;
 
 /// The group's timeouts, in ticks.
 #[derive(Debug, Clone, Copy)]
-pub struct Times {
+pub struct RaftTimeouts {
     pub election_ticks: usize,
     pub heartbeat_ticks: usize,
 }
 
-impl Times {
-    /// The ticks of silence after which a member campaigns; `rank` is its place among the voters.
+impl RaftTimeouts {
+    /// The ticks of silence after which a member campaigns. `rank` is its position among the voters, sorted by id.
     ///
     /// Each member has its own range, so votes hardly ever split, and a long timeout still gives a quick
     /// failover. The first range begins a little late, because the others refuse to vote before
     /// `election_ticks`.
-    fn election_timeout(self, rank: usize) -> Range<usize> {
+    fn election_timeout_range(self, rank: usize) -> Range<usize> {
         let width = (self.election_ticks / 8).max(2);
         let start = self.election_ticks + 2 + rank * width;
         start..start + width - 1
     }
 }
 
-/// The current leader, by Raft's numbers.
+/// The current leader and term, as this node knows them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Lead {
-    /// 0 if this node knows no leader.
-    pub leader: u64,
+pub struct LeaderAndTerm {
+    /// The leader's Raft id; 0 if this node knows no leader.
+    pub leader_id: u64,
     pub term: u64,
-    pub here: bool,
+    pub is_leader: bool,
 }
 
 /// What the caller must do after a step, in this order.
 #[derive(Debug, Default)]
-pub struct Effects {
+pub struct StepEffects {
     /// Messages to send at once.
     pub messages: Vec<Message>,
-    /// Jobs for the disk, in order.
-    pub jobs: Vec<Job>,
+    /// Writes for the log writer, in order.
+    pub log_writes: Vec<LogWrite>,
     /// Entries for the applier, in order.
-    pub committed: Vec<Entry>,
-    /// Answers to read-index requests.
-    pub reads: Vec<ReadState>,
-    /// Set only when it changed.
-    pub lead: Option<Lead>,
+    pub committed_entries: Vec<Entry>,
+    /// Responses to read-index requests.
+    pub read_states: Vec<ReadState>,
+    /// Set only when the leader or the term has changed.
+    pub leader_change: Option<LeaderAndTerm>,
     /// Index through which the log is no longer needed, if that is worth a `CompactLog`.
-    pub compactable: Option<u64>,
-    /// Index through which every voter has the log on disk. Only a leader knows it.
-    pub replicated: Option<u64>,
-    /// Whether the leader's log no longer reaches back to what this node has.
-    pub behind: bool,
-    /// An entry that this member has acknowledged to the leader, but does not have.
-    pub forgotten: Option<u64>,
+    pub compactable_index: Option<u64>,
+    /// Index through which every member has persisted the log. Only a leader knows it.
+    pub replicated_index: Option<u64>,
+    /// Whether the leader has compacted entries that this node needs.
+    pub needs_snapshot: bool,
+    /// An entry that this member has acknowledged to the leader, but does not have: evidence of a rollback.
+    pub lost_acknowledged_index: Option<u64>,
 }
 
-/// One member of the group.
-pub struct Node {
-    raw: raft::RawNode<Log>,
+/// The Raft state machine of one member.
+pub struct RaftNode {
+    raw_node: raft::RawNode<RaftLogStorage>,
     hard_state: HardState,
-    /// Whether the hard state changed since it was last given to the disk.
-    unlogged: bool,
-    /// Number of the last ready that was given to the disk.
-    submitted: u64,
-    /// Number of the last ready that is on disk.
-    persisted: u64,
-    /// Number of the last ready that changed term or vote.
-    term_changed: u64,
-    applied: u64,
-    lead: Lead,
-    proposed_compaction: u64,
-    /// The last purge that was given to the disk.
-    purged: u64,
-    times: Times,
-    strain: Strain,
-    /// Bytes of the log that are kept for members that are away.
-    log_bytes: u64,
-    /// For each follower, the ticks since it was last heard.
-    silent: BTreeMap<u64, usize>,
-    rejoining: Rejoining,
+    /// Whether the hard state has changed since it was last submitted to the log writer.
+    is_hard_state_dirty: bool,
+    /// Number of the last `Ready` that was submitted to the log writer.
+    submitted_ready: u64,
+    /// Number of the last `Ready` that is persisted.
+    persisted_ready: u64,
+    /// Number of the last `Ready` that changed term or vote.
+    last_term_or_vote_ready: u64,
+    applied_index: u64,
+    known_leader: LeaderAndTerm,
+    proposed_compact_index: u64,
+    /// The index of the last purge that was submitted to the log writer.
+    submitted_purge_index: u64,
+    timeouts: RaftTimeouts,
+    election_throttle: ElectionClockThrottle,
+    /// Bytes of the log that are retained for unreachable members.
+    max_log_bytes: u64,
+    /// For each follower, the ticks since it was last active.
+    silent_ticks: BTreeMap<u64, usize>,
+    compaction_holds: CompactionHolds,
     /// Ticks since anything but a heartbeat happened.
-    quiet: usize,
-    /// Whether the last heartbeat was left out.
-    left_out: bool,
-    /// The version of the list by which votes are counted.
-    members_version: u64,
-    /// This member's place among the voters.
-    rank: usize,
-    /// See [`Inputs::floor`].
-    floor: Position,
-    /// A term, and the index through which its leader counts on this member.
-    acknowledged: (u64, u64),
-    /// The highest commit index that a leader has named.
-    announced: u64,
+    idle_ticks: usize,
+    /// Whether the last heartbeat was skipped.
+    skipped_last_heartbeat: bool,
+    /// The version of the membership by which votes are counted.
+    membership_version: u64,
+    /// This member's position among the voters, sorted by id.
+    voter_rank: usize,
+    /// See [`StepInputs::election_floor`].
+    election_floor: LogPosition,
+    /// A term, and the index through which its leader holds this member's acknowledgements.
+    acknowledged_to_leader: (u64, u64),
+    /// The highest commit index that a leader has announced, even if this log lacks the entry.
+    announced_commit_index: u64,
 }
 
-impl std::fmt::Debug for Node {
+impl std::fmt::Debug for RaftNode {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Node")
-            .field("lead", &self.lead)
-            .field("applied", &self.applied)
+            .field("lead", &self.known_leader)
+            .field("applied", &self.applied_index)
             .finish_non_exhaustive()
     }
 }
 
-impl Node {
-    /// Starts from an opened log. `applied` is the index that the state has on disk, and `members` its
-    /// list, which replaces the log's voters.
+impl RaftNode {
+    /// Starts from an opened log. `applied_index` and `membership` are those of the state on disk. The membership
+    /// replaces the log's voters.
     pub fn new(
         id: u64,
-        log: Log,
-        applied: u64,
-        members: Option<&Membership>,
-        times: Times,
-        log_bytes: u64,
+        log: RaftLogStorage,
+        applied_index: u64,
+        membership: Option<&RaftMembership>,
+        timeouts: RaftTimeouts,
+        max_log_bytes: u64,
     ) -> anyhow::Result<Self> {
         let voters = raft::Storage::initial_state(&log)?.conf_state.voters;
         let last_rank = voters
             .len()
-            .max(members.map_or(0, |list| list.members.len()))
-            .max(members::LIMIT);
+            .max(membership.map_or(0, |applied_membership| applied_membership.members.len()))
+            .max(members::MAX_CONTROLLERS);
         let config = raft::Config {
             id,
-            min_election_tick: times.election_timeout(0).start,
-            max_election_tick: times.election_timeout(last_rank).end,
-            election_tick: times.election_ticks,
-            heartbeat_tick: times.heartbeat_ticks,
-            applied,
-            max_size_per_msg: APPEND_BYTES,
-            max_inflight_msgs: APPENDS_IN_FLIGHT,
+            min_election_tick: timeouts.election_timeout_range(0).start,
+            max_election_tick: timeouts.election_timeout_range(last_rank).end,
+            election_tick: timeouts.election_ticks,
+            heartbeat_tick: timeouts.heartbeat_ticks,
+            applied: applied_index,
+            max_size_per_msg: MAX_APPEND_BYTES,
+            max_inflight_msgs: MAX_IN_FLIGHT_APPENDS,
             check_quorum: true,
             pre_vote: true,
             read_only_option: ReadOnlyOption::Safe,
-            // Proposals are already batched. The crate's own batching of appends has no limit: it
-            // would put everything that a lagging follower misses into one message.
+            // Proposals are already batched. The append batching of raft-rs has no limit: it would put everything that
+            // a lagging follower misses into one message.
             batch_append: false,
-            max_uncommitted_size: UNCOMMITTED_BYTES,
-            max_committed_size_per_ready: COMMITTED_BYTES,
+            max_uncommitted_size: MAX_UNCOMMITTED_BYTES,
+            max_committed_size_per_ready: MAX_COMMITTED_BYTES_PER_READY,
             ..raft::Config::default()
         };
-        let raw = raft::RawNode::new(&config, log, &super::logger::logger())?;
-        let hard_state = raw.raft.hard_state();
+        let raw_node = raft::RawNode::new(&config, log, &super::logger::logger())?;
+        let hard_state = raw_node.raft.hard_state();
         let mut node = Self {
-            raw,
+            raw_node,
             hard_state,
-            unlogged: false,
-            submitted: 0,
-            persisted: 0,
-            term_changed: 0,
-            applied,
-            lead: Lead::default(),
-            proposed_compaction: 0,
-            purged: 0,
-            times,
-            strain: Strain::new(times.election_ticks, times.heartbeat_ticks),
-            log_bytes,
-            silent: BTreeMap::new(),
-            rejoining: Rejoining::default(),
-            quiet: 0,
-            left_out: false,
-            members_version: 0,
-            floor: Position::default(),
-            acknowledged: (0, 0),
-            announced: 0,
-            rank: voters.iter().filter(|voter| **voter < id).count(),
+            is_hard_state_dirty: false,
+            submitted_ready: 0,
+            persisted_ready: 0,
+            last_term_or_vote_ready: 0,
+            applied_index,
+            known_leader: LeaderAndTerm::default(),
+            proposed_compact_index: 0,
+            submitted_purge_index: 0,
+            timeouts,
+            election_throttle: ElectionClockThrottle::new(
+                timeouts.election_ticks,
+                timeouts.heartbeat_ticks,
+            ),
+            max_log_bytes,
+            silent_ticks: BTreeMap::new(),
+            compaction_holds: CompactionHolds::default(),
+            idle_ticks: 0,
+            skipped_last_heartbeat: false,
+            membership_version: 0,
+            election_floor: LogPosition::default(),
+            acknowledged_to_leader: (0, 0),
+            announced_commit_index: 0,
+            voter_rank: voters.iter().filter(|voter| **voter < id).count(),
         };
-        if let Some(list) = members {
-            node.set_members(list);
+        if let Some(applied_membership) = membership {
+            node.apply_membership(applied_membership);
         }
         if node.is_only_voter() {
             // It need not wait for an election timeout.
-            node.raw.campaign()?;
+            node.raw_node.campaign()?;
         }
-        node.stagger_election();
+        node.stagger_election_timeout();
         Ok(node)
     }
 
-    /// Returns the number of ticks until a timeout can expire. Until then, this node need not be
-    /// woken for the sake of time.
+    /// Returns the number of ticks until an election or heartbeat timeout can expire. Until then, this node needs no
+    /// tick.
     pub fn ticks_to_wait(&self) -> usize {
-        let raft = &self.raw.raft;
-        let due = match raft.state {
+        let raft = &self.raw_node.raft;
+        let ticks_until_due = match raft.state {
             StateRole::Leader => {
-                let beat = raft
+                let ticks_until_heartbeat = raft
                     .heartbeat_timeout()
                     .saturating_sub(raft.heartbeat_elapsed());
-                beat.min(
+                ticks_until_heartbeat.min(
                     raft.election_timeout()
                         .saturating_sub(raft.election_elapsed),
                 )
@@ -242,18 +243,19 @@ impl Node {
                 .randomized_election_timeout()
                 .saturating_sub(raft.election_elapsed),
         };
-        due.max(1)
+        ticks_until_due.max(1)
     }
 
     /// Takes the inputs and the ticks that have passed, at most `ticks_to_wait`, and returns what
     /// to do.
-    pub fn step(&mut self, inputs: Inputs, ticks: usize) -> Effects {
-        let mut effects = Effects::default();
-        self.floor = self.floor.max(inputs.floor);
+    pub fn step(&mut self, inputs: StepInputs, ticks: usize) -> StepEffects {
+        let mut effects = StepEffects::default();
+        self.election_floor = self.election_floor.max(inputs.election_floor);
         if inputs.was_suspended {
-            self.strain.excuse(2 * self.times.election_ticks);
+            self.election_throttle
+                .begin_grace_period(2 * self.timeouts.election_ticks);
         }
-        let (inputs, ticks) = match inputs.abstains {
+        let (inputs, ticks) = match inputs.must_abstain {
             true => (self.abstain(inputs), 0),
             false => (inputs, ticks),
         };
@@ -262,221 +264,238 @@ impl Node {
         for _ in 1..ticks {
             self.tick();
         }
-        self.quiet = if inputs.proposals.is_empty() && inputs.read.is_none() {
-            self.quiet + ticks
+        self.idle_ticks = if inputs.proposals.is_empty() && inputs.read_index_context.is_none() {
+            self.idle_ticks + ticks
         } else {
             0
         };
-        // This node's own progress comes first, because a peer's answer may depend on it.
-        self.progress(&inputs, &mut effects);
-        for message in inputs.urgent.into_iter().chain(inputs.bulk) {
-            let Some(message) = self.screen(message, &mut effects) else {
+        // This node's own progress comes first, because a peer's response may depend on it.
+        self.record_local_progress(&inputs, &mut effects);
+        for message in inputs
+            .urgent_messages
+            .into_iter()
+            .chain(inputs.append_messages)
+        {
+            let Some(message) = self.filter_message(message, &mut effects) else {
                 continue;
             };
-            let Some(message) = self.on_log_beginning(message, &mut effects) else {
+            let Some(message) = self.handle_snapshot_notice(message, &mut effects) else {
                 continue;
             };
             if let MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse = message.msg_type
             {
-                self.strain.hear(message.from, message.term);
+                self.election_throttle
+                    .record_heartbeat(message.from, message.term);
             }
-            // The crate would pass these on under their sender's name, which the leader refuses. The
-            // sender asks again when it learns who leads.
+            // raft-rs would forward these under their sender's id, which the leader refuses. The sender retries when it
+            // learns who the leader is.
             let needs_leader = matches!(
                 message.msg_type,
                 MessageType::MsgReadIndex | MessageType::MsgTransferLeader
             );
-            if needs_leader && self.raw.raft.state != StateRole::Leader {
+            if needs_leader && self.raw_node.raft.state != StateRole::Leader {
                 continue;
             }
             if let Err(error) = self.receive(message) {
                 log::debug!(error:%; "raft refused a message");
             }
         }
-        self.rejoining.tick(ticks);
-        for peer in inputs.rejoining {
-            self.rejoining.renew(peer);
+        self.compaction_holds.tick(ticks);
+        for peer in inputs.compaction_hold_requests {
+            self.compaction_holds.renew(peer);
         }
-        for peer in inputs.unreachable {
-            self.raw.report_unreachable(peer);
+        for peer in inputs.unreachable_peers {
+            self.raw_node.report_unreachable(peer);
         }
         for batch in inputs.proposals {
             self.propose(batch);
         }
-        if let Some((batch, list)) = inputs.change {
-            self.propose_change(batch, &list);
+        if let Some((batch, membership)) = inputs.conf_change {
+            self.propose_conf_change(batch, &membership);
         }
-        if let Some(context) = inputs.read {
-            self.raw.read_index(context);
+        if let Some(context) = inputs.read_index_context {
+            self.raw_node.read_index(context);
         }
-        if !inputs.hand_over.is_empty() {
-            self.hand_over(&inputs.hand_over);
+        if !inputs.transfer_candidates.is_empty() {
+            self.transfer_leadership(&inputs.transfer_candidates);
         }
         if ticks > 0 {
             self.tick();
         }
-        self.withhold_campaign();
-        while self.raw.has_ready() {
-            self.ready(&mut effects);
+        self.suppress_campaign_below_floor();
+        while self.raw_node.has_ready() {
+            self.handle_ready(&mut effects);
         }
-        self.send_log_beginning(&mut effects);
-        self.thin_heartbeats(&mut effects);
-        if inputs.log_commit && self.unlogged {
-            self.unlogged = false;
-            effects.jobs.push(Job {
+        self.send_snapshot_notices(&mut effects);
+        self.skip_idle_heartbeats(&mut effects);
+        if inputs.must_persist_commit && self.is_hard_state_dirty {
+            self.is_hard_state_dirty = false;
+            effects.log_writes.push(LogWrite {
                 hard_state: Some(self.hard_state.clone()),
-                ..Job::default()
+                ..LogWrite::default()
             });
         }
-        self.notice_lead(&mut effects);
-        self.stagger_election();
-        let term = self.raw.raft.term;
-        let commits = effects.committed.last().is_some_and(|it| it.term == term);
-        self.strain.see_term(term, commits);
+        self.detect_leader_change(&mut effects);
+        self.stagger_election_timeout();
+        let term = self.raw_node.raft.term;
+        let has_committed_in_term = effects
+            .committed_entries
+            .last()
+            .is_some_and(|entry| entry.term == term);
+        self.election_throttle
+            .record_term(term, has_committed_in_term);
         if ticks > 0 {
-            self.notice_compaction(ticks, &mut effects);
+            self.plan_compaction(ticks, &mut effects);
         }
         effects
     }
 
-    /// Returns what must still be written before this node stops.
-    pub fn last_job(&mut self) -> Option<Job> {
+    /// Returns the hard state that must still be persisted before this node stops.
+    pub fn final_log_write(&mut self) -> Option<LogWrite> {
         let hard_state = Some(self.hard_state.clone());
-        std::mem::take(&mut self.unlogged).then(|| Job {
+        std::mem::take(&mut self.is_hard_state_dirty).then(|| LogWrite {
             hard_state,
-            ..Job::default()
+            ..LogWrite::default()
         })
     }
 
     fn is_only_voter(&self) -> bool {
-        self.raw.raft.promotable() && self.raw.raft.prs().is_singleton()
+        self.raw_node.raft.promotable() && self.raw_node.raft.prs().is_singleton()
     }
 
     fn tick(&mut self) {
-        // The last voter wins at once, and the crate expects a new leader's log to be on disk.
-        let raft = &self.raw.raft;
-        let is_writing = raft.raft_log.persisted < raft.raft_log.last_index();
-        if is_writing && raft.state != StateRole::Leader && self.is_only_voter() {
+        // A single voter wins its election at once, and raft-rs expects a new leader's log to be persisted.
+        let raft = &self.raw_node.raft;
+        let has_unpersisted_entries = raft.raft_log.persisted < raft.raft_log.last_index();
+        if has_unpersisted_entries && raft.state != StateRole::Leader && self.is_only_voter() {
             return;
         }
-        // A hand-over blocks proposals until this clock ends it.
-        if !self.strain.tick() && self.raw.raft.lead_transferee.is_none() {
-            let elapsed = &mut self.raw.raft.election_elapsed;
+        // A throttled tick does not count toward an election. A leadership transfer is exempt, because it blocks
+        // proposals until this clock ends it.
+        if !self.election_throttle.tick() && self.raw_node.raft.lead_transferee.is_none() {
+            let elapsed = &mut self.raw_node.raft.election_elapsed;
             *elapsed = elapsed.saturating_sub(1);
         }
-        self.raw.tick();
+        self.raw_node.tick();
     }
 
-    fn progress(&mut self, inputs: &Inputs, effects: &mut Effects) {
-        if inputs.persisted > self.persisted {
-            self.persisted = inputs.persisted;
-            self.raw.on_persist_ready(inputs.persisted);
-            let persisted = self.raw.raft.raft_log.persisted;
-            self.raw.mut_store().evict(persisted);
+    /// Tells raft-rs what the log writer has persisted and the applier has applied, then compacts and purges the log.
+    fn record_local_progress(&mut self, inputs: &StepInputs, effects: &mut StepEffects) {
+        if inputs.persisted_ready > self.persisted_ready {
+            self.persisted_ready = inputs.persisted_ready;
+            self.raw_node.on_persist_ready(inputs.persisted_ready);
+            let persisted_index = self.raw_node.raft.raft_log.persisted;
+            self.raw_node.mut_store().evict(persisted_index);
         }
-        if let Some(list) = &inputs.members {
-            self.set_members(list);
+        if let Some(membership) = &inputs.membership {
+            self.apply_membership(membership);
         }
-        if inputs.applied > self.applied {
-            self.applied = inputs.applied;
-            self.raw.advance_apply_to(inputs.applied);
+        if inputs.applied_index > self.applied_index {
+            self.applied_index = inputs.applied_index;
+            self.raw_node.advance_apply_to(inputs.applied_index);
         }
-        let through = inputs.compact.min(self.applied);
-        if let Some(truncated) = self.raw.mut_store().compact(through) {
-            effects.jobs.push(Job {
+        let compact_index = inputs.compact_index.min(self.applied_index);
+        if let Some(truncated) = self.raw_node.mut_store().compact(compact_index) {
+            effects.log_writes.push(LogWrite {
                 truncated: Some(truncated),
-                ..Job::default()
+                ..LogWrite::default()
             });
         }
-        if inputs.purge > self.purged && inputs.purge <= through {
-            self.purged = inputs.purge;
-            effects.jobs.push(Job {
-                purge: inputs.purge,
-                ..Job::default()
+        if inputs.purge_index > self.submitted_purge_index && inputs.purge_index <= compact_index {
+            self.submitted_purge_index = inputs.purge_index;
+            effects.log_writes.push(LogWrite {
+                purge_index: inputs.purge_index,
+                ..LogWrite::default()
             });
         }
     }
 
-    /// Tells voters that need dropped entries where the log begins.
-    fn send_log_beginning(&mut self, effects: &mut Effects) {
-        let behind = self.raw.mut_store().take_behind();
-        if self.raw.raft.state != StateRole::Leader {
+    /// Sends a `MsgSnapshot` without data to followers that need compacted entries. It says where the log begins.
+    fn send_snapshot_notices(&mut self, effects: &mut StepEffects) {
+        let lagging_followers = self.raw_node.mut_store().take_snapshot_requests();
+        if self.raw_node.raft.state != StateRole::Leader {
             return;
         }
-        let (begins, raft) = (self.raw.store().truncated(), &self.raw.raft);
+        let (truncated, raft) = (self.raw_node.store().truncated(), &self.raw_node.raft);
         effects
             .messages
-            .extend(behind.into_iter().map(|to| Message {
+            .extend(lagging_followers.into_iter().map(|to| Message {
                 msg_type: MessageType::MsgSnapshot,
                 to,
                 from: raft.id,
                 term: raft.term,
-                index: begins.index,
-                log_term: begins.term,
-                commit: begins.index,
+                index: truncated.index,
+                log_term: truncated.term,
+                commit: truncated.index,
                 ..Message::default()
             }));
     }
 
-    /// Handles a leader's message about where its log begins, and passes all others on. If this
-    /// node has that entry, it acknowledges it, because it may have received the state since. If
-    /// not, it must take the state from another member.
-    fn on_log_beginning(&self, mut message: Message, effects: &mut Effects) -> Option<Message> {
+    /// Handles a leader's `MsgSnapshot`, and passes all other messages on. If this node has the entry at which the
+    /// leader's log begins, because it has installed a snapshot since, it acknowledges that entry. If not, it needs a
+    /// snapshot.
+    fn handle_snapshot_notice(
+        &self,
+        mut message: Message,
+        effects: &mut StepEffects,
+    ) -> Option<Message> {
         if message.msg_type != MessageType::MsgSnapshot {
             return Some(message);
         }
-        let log = &self.raw.raft.raft_log;
-        if message.term < self.raw.raft.term {
+        let log = &self.raw_node.raft.raft_log;
+        if message.term < self.raw_node.raft.term {
             return None;
         }
         if message.index <= log.committed || log.term(message.index) == Ok(message.log_term) {
             message.msg_type = MessageType::MsgAppend;
             return Some(message);
         }
-        effects.behind = true;
+        effects.needs_snapshot = true;
         None
     }
 
-    /// Only a leader proposes. If a follower passed a proposal on, it could take effect twice, or
-    /// its outcome could remain unknown.
+    /// Only a leader proposes. If a follower forwarded a proposal, it could take effect twice, or its outcome could
+    /// remain unknown.
     fn propose(&mut self, batch: Bytes) {
-        if self.raw.raft.state != StateRole::Leader {
+        if self.raw_node.raft.state != StateRole::Leader {
             log::debug!("dropped a proposal: this node is not the leader");
             return;
         }
-        if let Err(error) = self.raw.propose(Vec::new(), batch.into()) {
+        if let Err(error) = self.raw_node.propose(Vec::new(), batch.into()) {
             log::debug!(error:%; "raft dropped a proposal");
         }
     }
 
-    /// Hands leadership to the most advanced of these followers: it is asked to start an election
-    /// at once, without waiting for a timeout. Until then, proposals are dropped; they are sent
-    /// again to the new leader.
-    fn hand_over(&mut self, to: &BTreeSet<u64>) {
-        let raft = &self.raw.raft;
+    /// Transfers leadership to the most up-to-date of these followers, which campaigns at once, without waiting for a
+    /// timeout. Until then, proposals are dropped; their proposers resend them to the new leader.
+    fn transfer_leadership(&mut self, candidates: &BTreeSet<u64>) {
+        let raft = &self.raw_node.raft;
         if raft.state != StateRole::Leader {
             return;
         }
         let voters = self.voters();
-        let others = raft
+        let eligible = raft
             .prs()
             .iter()
-            .filter(|(id, _)| **id != raft.id && to.contains(id) && voters.contains(id));
-        let best = others
+            .filter(|(id, _)| **id != raft.id && candidates.contains(id) && voters.contains(id));
+        let transferee = eligible
             .max_by_key(|(_, progress)| (progress.recent_active, progress.matched))
             .map(|(id, _)| *id);
-        if let Some(id) = best {
-            self.raw.transfer_leader(id);
+        if let Some(id) = transferee {
+            self.raw_node.transfer_leader(id);
         }
     }
 
-    fn ready(&mut self, effects: &mut Effects) {
-        let mut ready = self.raw.ready();
-        let number = ready.number();
-        let mut leading = ready.take_messages();
-        effects.committed.extend(ready.take_committed_entries());
-        effects.reads.extend(ready.take_read_states());
-        let mut held = ready.take_persisted_messages();
+    /// Turns one `Ready` into effects, and holds back the messages that must wait for its log write.
+    fn handle_ready(&mut self, effects: &mut StepEffects) {
+        let mut ready = self.raw_node.ready();
+        let ready_number = ready.number();
+        let mut leader_messages = ready.take_messages();
+        effects
+            .committed_entries
+            .extend(ready.take_committed_entries());
+        effects.read_states.extend(ready.take_read_states());
+        let mut messages_after_persist = ready.take_persisted_messages();
         let entries = ready.take_entries();
         assert!(
             ready.snapshot().is_empty(),
@@ -484,124 +503,140 @@ impl Node {
         );
         if let Some(hard_state) = ready.hs() {
             if (hard_state.term, hard_state.vote) != (self.hard_state.term, self.hard_state.vote) {
-                self.term_changed = number;
+                self.last_term_or_vote_ready = ready_number;
             }
             self.hard_state = hard_state.clone();
-            self.unlogged = true;
+            self.is_hard_state_dirty = true;
         }
-        // A single voter leads before its term is on disk. After a crash it would use that term again, for
-        // other entries than a learner has.
-        match self.persisted >= self.term_changed {
-            true => effects.messages.append(&mut leading),
-            false => held.append(&mut leading),
+        // A single voter is leader before its term is persisted, so its messages must wait too. After a crash it would
+        // use that term again, for other entries than a learner has.
+        match self.persisted_ready >= self.last_term_or_vote_ready {
+            true => effects.messages.append(&mut leader_messages),
+            false => messages_after_persist.append(&mut leader_messages),
         }
-        let must_write = ready.must_sync();
-        self.raw.mut_store().append(&entries);
-        self.raw.advance_append_async(ready);
-        if must_write {
-            let hard_state = std::mem::take(&mut self.unlogged).then(|| self.hard_state.clone());
-            self.submit(
+        let must_sync = ready.must_sync();
+        self.raw_node.mut_store().append(&entries);
+        self.raw_node.advance_append_async(ready);
+        if must_sync {
+            let hard_state =
+                std::mem::take(&mut self.is_hard_state_dirty).then(|| self.hard_state.clone());
+            self.submit_log_write(
                 effects,
-                Job {
-                    number,
+                LogWrite {
+                    ready_number,
                     entries,
                     hard_state,
-                    messages: held,
-                    ..Job::default()
+                    messages: messages_after_persist,
+                    ..LogWrite::default()
                 },
             );
-        } else if self.persisted >= self.submitted {
+        } else if self.persisted_ready >= self.submitted_ready {
             // There is nothing to write, so there is nothing to wait for.
-            self.submitted = number;
-            self.persisted = number;
-            self.raw.on_persist_ready(number);
-            effects.messages.append(&mut held);
-        } else if !held.is_empty() {
-            let term_is_durable = self.persisted >= self.term_changed;
-            let harmless =
-                |m: &Message| term_is_durable && m.msg_type == MessageType::MsgHeartbeatResponse;
-            let (now, later): (Vec<_>, Vec<_>) = held.into_iter().partition(harmless);
-            effects.messages.extend(now);
-            self.submit(
+            self.submitted_ready = ready_number;
+            self.persisted_ready = ready_number;
+            self.raw_node.on_persist_ready(ready_number);
+            effects.messages.append(&mut messages_after_persist);
+        } else if !messages_after_persist.is_empty() {
+            let is_term_persisted = self.persisted_ready >= self.last_term_or_vote_ready;
+            let may_send_now =
+                |m: &Message| is_term_persisted && m.msg_type == MessageType::MsgHeartbeatResponse;
+            let (immediate, deferred): (Vec<_>, Vec<_>) =
+                messages_after_persist.into_iter().partition(may_send_now);
+            effects.messages.extend(immediate);
+            self.submit_log_write(
                 effects,
-                Job {
-                    number,
-                    messages: later,
-                    ..Job::default()
+                LogWrite {
+                    ready_number,
+                    messages: deferred,
+                    ..LogWrite::default()
                 },
             );
         }
     }
 
-    fn submit(&mut self, effects: &mut Effects, job: Job) {
-        self.submitted = job.number;
-        effects.jobs.push(job);
+    fn submit_log_write(&mut self, effects: &mut StepEffects, log_write: LogWrite) {
+        self.submitted_ready = log_write.ready_number;
+        effects.log_writes.push(log_write);
     }
 
-    /// Leaves out every other heartbeat of a quiet group, except for one that carries a read-index
-    /// request.
-    fn thin_heartbeats(&mut self, effects: &mut Effects) {
-        if !(effects.committed.is_empty() && effects.jobs.is_empty() && effects.reads.is_empty()) {
-            self.quiet = 0;
+    /// Skips every other heartbeat of an idle group, except for one that carries a read-index request.
+    fn skip_idle_heartbeats(&mut self, effects: &mut StepEffects) {
+        if !(effects.committed_entries.is_empty()
+            && effects.log_writes.is_empty()
+            && effects.read_states.is_empty())
+        {
+            self.idle_ticks = 0;
         }
-        let plain = |m: &Message| m.msg_type == MessageType::MsgHeartbeat && m.context.is_empty();
-        let room = self.times.election_ticks >= (2 * QUIET_BEATS + 1) * self.times.heartbeat_ticks;
-        if self.quiet < QUIET_TICKS || !room || !effects.messages.iter().any(plain) {
+        let is_plain_heartbeat =
+            |m: &Message| m.msg_type == MessageType::MsgHeartbeat && m.context.is_empty();
+        let timeout_allows_skipping = self.timeouts.election_ticks
+            >= (2 * MIN_HEARTBEATS_PER_TIMEOUT + 1) * self.timeouts.heartbeat_ticks;
+        if self.idle_ticks < IDLE_AFTER_TICKS
+            || !timeout_allows_skipping
+            || !effects.messages.iter().any(is_plain_heartbeat)
+        {
             return;
         }
-        self.left_out = !self.left_out;
-        if self.left_out {
-            effects.messages.retain(|m| !plain(m));
+        self.skipped_last_heartbeat = !self.skipped_last_heartbeat;
+        if self.skipped_last_heartbeat {
+            effects.messages.retain(|m| !is_plain_heartbeat(m));
         }
     }
 
-    fn notice_lead(&mut self, effects: &mut Effects) {
-        let raft = &self.raw.raft;
-        let lead = Lead {
-            leader: raft.leader_id,
+    fn detect_leader_change(&mut self, effects: &mut StepEffects) {
+        let raft = &self.raw_node.raft;
+        let current = LeaderAndTerm {
+            leader_id: raft.leader_id,
             term: raft.term,
-            here: raft.state == StateRole::Leader,
+            is_leader: raft.state == StateRole::Leader,
         };
-        if lead != self.lead {
-            self.lead = lead;
-            effects.lead = Some(lead);
+        if current != self.known_leader {
+            self.known_leader = current;
+            effects.leader_change = Some(current);
         }
     }
 
-    fn notice_compaction(&mut self, ticks: usize, effects: &mut Effects) {
-        if !self.lead.here {
-            return self.silent.clear();
+    /// On the leader, reports how far all members have replicated the log, and how far it may be compacted.
+    fn plan_compaction(&mut self, ticks: usize, effects: &mut StepEffects) {
+        if !self.known_leader.is_leader {
+            return self.silent_ticks.clear();
         }
-        let progress = self.raw.raft.prs();
+        let progress = self.raw_node.raft.prs();
         // Learners count too: they need the log, and must not keep what is erased.
-        let voters: Vec<Voter> = progress
+        let members: Vec<MemberProgress> = progress
             .iter()
             .map(|(id, progress)| {
-                let silent = self.silent.entry(*id).or_default();
-                // The crate resets this with every election timeout, within which several
-                // heartbeats are answered.
-                let heard = progress.recent_active || *id == self.raw.raft.id;
-                *silent = if heard { 0 } else { *silent + ticks };
-                let voter = Voter {
-                    matched: progress.matched,
-                    away: *silent >= AWAY_TICKS,
+                let silent_ticks = self.silent_ticks.entry(*id).or_default();
+                // raft-rs resets `recent_active` with every election timeout, within which a follower responds to
+                // several heartbeats.
+                let is_active = progress.recent_active || *id == self.raw_node.raft.id;
+                *silent_ticks = if is_active { 0 } else { *silent_ticks + ticks };
+                let member = MemberProgress {
+                    match_index: progress.matched,
+                    is_unreachable: *silent_ticks >= UNREACHABLE_AFTER_TICKS,
                 };
-                self.rejoining.observe(*id, voter, self.applied);
-                voter
+                self.compaction_holds
+                    .record_progress(*id, member, self.applied_index);
+                member
             })
             .collect();
-        effects.replicated = voters.iter().map(|voter| voter.matched).min();
-        let held = self.raw.store().held();
-        if self.rejoining.holds(held.bytes, self.log_bytes) {
+        effects.replicated_index = members.iter().map(|member| member.match_index).min();
+        let extent = self.raw_node.store().extent();
+        if self
+            .compaction_holds
+            .blocks_compaction(extent.bytes, self.max_log_bytes)
+        {
             return;
         }
-        let held = compaction::Held {
-            dropping: self.proposed_compaction,
-            ..held
+        let extent = compaction::LogExtent {
+            proposed_compact_index: self.proposed_compact_index,
+            ..extent
         };
-        if let Some(through) = compaction::through(held, self.applied, &voters, self.log_bytes) {
-            self.proposed_compaction = through;
-            effects.compactable = Some(through);
+        if let Some(through) =
+            compaction::compact_index(extent, self.applied_index, &members, self.max_log_bytes)
+        {
+            self.proposed_compact_index = through;
+            effects.compactable_index = Some(through);
         }
     }
 }

@@ -1,12 +1,11 @@
 //! Group commit: collects the commands of this controller into numbered batches and sends them to
 //! the leader.
 //!
-//! A command leaves at once if no batch is unsettled; otherwise it waits for that one, but not for long,
-//! and shares the next batch with all that arrive meanwhile. So higher load makes larger batches instead
-//! of more of them. No client waits for the end of a turn, so it may also wait briefly for other commands.
-//! If the leader changes or does not react, a batch is sent again with the same bytes; the state applies
-//! it only once. A batch is settled when this node applies it, and only then do its callers get their
-//! replies.
+//! A command is sent at once if no batch is in flight; otherwise it waits for that batch, but not for long, and shares
+//! the next batch with all commands that arrive meanwhile. So higher load makes larger batches instead of more of them.
+//! No client waits for the end of a turn, so that command may also linger briefly for others. If the leader changes or
+//! does not react, a batch is resent with the same bytes; the state applies it only once. A batch is in flight until
+//! this node applies it, and only then do its callers get their replies.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
@@ -15,240 +14,252 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
-use izar_common::clock::{Clock, Hlc};
+use izar_common::clock::{Hlc, HybridClock};
 use izar_common::wire;
-use izar_state::cluster::members::Membership;
-use izar_state::command::{Batch, Command, Origin, Reply};
+use izar_state::cluster::members::RaftMembership;
+use izar_state::command::{Command, CommandBatch, CommandReply, ControllerIncarnation};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::inbox::Inbox;
-use super::net::Net;
-use super::{Leadership, Unavailable};
+use super::inbox::RaftInbox;
+use super::transport::RaftTransport;
+use super::{LeadershipStatus, Unavailable};
 
 /// Commands that may wait for a batch: several seconds of full load. Beyond that, a proposal is
 /// refused at once.
-pub const QUEUE: usize = 16_384;
+pub const PROPOSAL_QUEUE_CAPACITY: usize = 16_384;
 /// Commands in a batch.
-const BATCH_COMMANDS: usize = 1024;
+const MAX_BATCH_COMMANDS: usize = 1024;
 /// Bytes of commands in a batch; a single larger command is allowed.
-const BATCH_BYTES: usize = 1 << 20;
+const MAX_BATCH_BYTES: usize = 1 << 20;
 /// Bytes of a single command; a log entry may have more.
-pub const COMMAND_BYTES: usize = 4 << 20;
+pub const MAX_COMMAND_BYTES: usize = 4 << 20;
 /// Batches in flight, if they are large or slow: enough to keep disk and network busy.
-const UNSETTLED: usize = 4;
-/// How long a small batch holds back the next one: longer than a commit usually takes, and much shorter
-/// than [`RESEND`], so that a lost batch delays only its own commands.
-const HOLD: Duration = Duration::from_millis(20);
-/// How long the ends of turns wait for other commands. Every batch that this saves also saves an
-/// fsync on each member.
-const RIDE: Duration = Duration::from_millis(10);
+const MAX_IN_FLIGHT_BATCHES: usize = 4;
+/// How long a small batch in flight delays the next one: longer than a commit usually takes, and much shorter than
+/// [`BATCH_RESEND_INTERVAL`], so that a lost batch delays only its own commands.
+const MAX_NEXT_BATCH_DELAY: Duration = Duration::from_millis(20);
+/// How long commands that end turns linger for other commands. Every batch that this saves also saves an fsync on each
+/// member.
+const BATCH_LINGER_TIME: Duration = Duration::from_millis(10);
 /// A batch is sent again if it is not applied after this time.
-const RESEND: Duration = Duration::from_millis(500);
-/// The same for a batch of [`BATCH_BYTES`] or more, such as a part of a file. The leader writes every
+const BATCH_RESEND_INTERVAL: Duration = Duration::from_millis(500);
+/// The same for a batch of [`MAX_BATCH_BYTES`] or more, such as a part of a file. The leader writes every
 /// copy, so quick repeats would slow down a disk that is already behind.
-const RESEND_LARGE: Duration = Duration::from_secs(3);
+const LARGE_BATCH_RESEND_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a caller waits, and for how long a batch is sent again.
-pub const PATIENCE: Duration = Duration::from_secs(5);
+pub const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A command that waits for its reply.
+/// A command that waits to be put into a batch, and the channel for its reply.
 #[derive(Debug)]
-pub struct Waiting {
+pub struct QueuedProposal {
     pub command: Command,
-    /// A time in place of the clock. The command then gets a batch of its own.
-    pub at: Option<Hlc>,
-    pub reply: oneshot::Sender<Reply>,
+    /// A timestamp to use instead of the clock. The command then gets a batch of its own.
+    pub timestamp: Option<Hlc>,
+    pub reply: oneshot::Sender<CommandReply>,
 }
 
 /// Batches that were sent but not yet applied on this node.
 #[derive(Debug, Default)]
-pub struct Unsettled {
-    batches: Mutex<BTreeMap<u64, Sent>>,
-    settled: Notify,
-    /// The highest number of a batch that was sent, and of one that was settled.
-    last_sent: AtomicU64,
-    last_settled: AtomicU64,
+pub struct InFlightBatches {
+    batches: Mutex<BTreeMap<u64, InFlightBatch>>,
+    batch_applied: Notify,
+    /// The highest sequence number of a batch that was sent, and of one that was applied.
+    last_sent_seq: AtomicU64,
+    last_applied_seq: AtomicU64,
     is_stalled: AtomicBool,
 }
 
 #[derive(Debug)]
-struct Sent {
+struct InFlightBatch {
     frame: Bytes,
-    /// The list of members that the batch sets.
-    members: Option<Membership>,
-    replies: Vec<oneshot::Sender<Reply>>,
-    first: Instant,
-    last: Instant,
+    /// The membership that the batch sets, if it is a conf change.
+    new_membership: Option<RaftMembership>,
+    reply_senders: Vec<oneshot::Sender<CommandReply>>,
+    first_sent_at: Instant,
+    last_sent_at: Instant,
 }
 
-impl Sent {
+impl InFlightBatch {
     fn is_small(&self) -> bool {
-        self.frame.len() < BATCH_BYTES
+        self.frame.len() < MAX_BATCH_BYTES
     }
 
     /// When it is sent again, unless the leader changes.
-    fn due(&self) -> Instant {
+    fn resend_at(&self) -> Instant {
         match self.is_small() {
-            true => self.last + RESEND,
-            false => self.last + RESEND_LARGE,
+            true => self.last_sent_at + BATCH_RESEND_INTERVAL,
+            false => self.last_sent_at + LARGE_BATCH_RESEND_INTERVAL,
         }
     }
 }
 
-impl Unsettled {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Sent>> {
+impl InFlightBatches {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, InFlightBatch>> {
         self.batches
             .lock()
             .expect("no panic while the batches are held")
     }
-    /// When the next batch may leave at the latest. `None` if one must be settled or given up first.
-    fn next_departure(&self, now: Instant) -> Option<Instant> {
+    /// When the next batch may be sent at the latest. `None` if one must be applied or time out first.
+    fn next_send_time(&self, now: Instant) -> Option<Instant> {
         let batches = self.lock();
         match batches.values().next_back() {
-            _ if batches.len() >= UNSETTLED => None,
-            Some(newest) if newest.is_small() => Some(now.max(newest.first + HOLD)),
+            _ if batches.len() >= MAX_IN_FLIGHT_BATCHES => None,
+            Some(newest) if newest.is_small() => {
+                Some(now.max(newest.first_sent_at + MAX_NEXT_BATCH_DELAY))
+            }
             _ => Some(now),
         }
     }
-    /// Whether a batch was given up although there was a leader, and none was settled since.
+    /// Whether a batch has timed out although there was a leader, and none was applied since.
     pub fn is_stalled(&self) -> bool {
         self.is_stalled.load(SeqCst)
     }
-    /// Whether any batch was settled, which proves that this node has caught up since its start.
-    pub fn has_settled(&self) -> bool {
-        self.last_settled.load(SeqCst) > 0
+    /// Whether any batch of this process was applied, which proves that this node has caught up since its start.
+    pub fn has_applied_any(&self) -> bool {
+        self.last_applied_seq.load(SeqCst) > 0
     }
-    /// Whether this process can have sent `frame` under this number.
+    /// Whether this process can have sent `frame` under this sequence number.
     pub fn may_have_sent(&self, seq: u64, frame: &[u8]) -> bool {
         match self.lock().get(&seq) {
-            Some(sent) => sent.frame == frame,
-            None => seq <= self.last_sent.load(SeqCst),
+            Some(batch) => batch.frame == frame,
+            None => seq <= self.last_sent_seq.load(SeqCst),
         }
     }
     /// Replies to the callers of a batch. Called by the applier.
-    pub fn settle(&self, seq: u64, replies: Vec<Reply>) {
-        let Some(sent) = self.lock().remove(&seq) else {
+    pub fn complete(&self, seq: u64, replies: Vec<CommandReply>) {
+        let Some(batch) = self.lock().remove(&seq) else {
             return;
         };
-        self.last_settled.fetch_max(seq, SeqCst);
+        self.last_applied_seq.fetch_max(seq, SeqCst);
         self.is_stalled.store(false, SeqCst);
-        for (waiting, reply) in sent.replies.into_iter().zip(replies) {
+        for (reply_sender, reply) in batch.reply_senders.into_iter().zip(replies) {
             // The caller may have given up.
-            let _ = waiting.send(reply);
+            let _ = reply_sender.send(reply);
         }
-        self.settled.notify_one();
+        self.batch_applied.notify_one();
     }
 }
 
 /// The task behind `Raft::propose`.
 #[derive(Debug)]
-pub struct Proposer {
-    pub origin: Origin,
-    pub clock: Arc<Clock>,
-    pub commands: mpsc::Receiver<Waiting>,
-    pub unsettled: Arc<Unsettled>,
-    pub leadership: watch::Receiver<Leadership>,
-    pub inbox: Arc<Inbox>,
-    pub net: Arc<Net>,
-    pub end: CancellationToken,
+pub struct BatchProposer {
+    pub origin: ControllerIncarnation,
+    pub clock: Arc<HybridClock>,
+    pub proposals: mpsc::Receiver<QueuedProposal>,
+    pub in_flight: Arc<InFlightBatches>,
+    pub leadership: watch::Receiver<LeadershipStatus>,
+    pub inbox: Arc<RaftInbox>,
+    pub transport: Arc<RaftTransport>,
+    pub shutdown_token: CancellationToken,
 }
 
-impl Proposer {
+impl BatchProposer {
     /// Runs until the driver stops; callers that still wait then get no reply.
     pub async fn run(mut self) {
         let mut next_seq = 1;
         let mut backlog = VecDeque::new();
         let mut arrived = Vec::new();
-        // Until when the backlog may wait for other commands; `None` if it may not, or is empty.
-        let mut ride: Option<Instant> = None;
-        let mut timer = pin!(tokio::time::sleep(PATIENCE));
-        let end = self.end.clone();
-        let mut ended = pin!(end.cancelled());
+        // Until when the backlog may linger for other commands; `None` if it may not, or is empty.
+        let mut linger_until: Option<Instant> = None;
+        let mut timer = pin!(tokio::time::sleep(PROPOSAL_TIMEOUT));
+        let shutdown_token = self.shutdown_token.clone();
+        let mut shutdown = pin!(shutdown_token.cancelled());
         loop {
-            if ride.is_some_and(|until| until <= Instant::now()) {
-                ride = None;
+            if linger_until.is_some_and(|until| until <= Instant::now()) {
+                linger_until = None;
             }
-            let pause = ride.or_else(|| self.send_backlog(&mut backlog, &mut next_seq));
-            let reminder = self.next_wake();
-            let wake = reminder.into_iter().chain(pause).min();
-            if let Some(wake) = wake.filter(|wake| *wake != timer.deadline()) {
-                timer.as_mut().reset(wake);
+            let next_send_at =
+                linger_until.or_else(|| self.send_backlog(&mut backlog, &mut next_seq));
+            let next_retry_at = self.next_retry_time();
+            let wake_at = next_retry_at.into_iter().chain(next_send_at).min();
+            if let Some(wake_at) = wake_at.filter(|wake_at| *wake_at != timer.deadline()) {
+                timer.as_mut().reset(wake_at);
             }
             tokio::select! {
                 biased;
-                () = &mut ended => break,
+                () = &mut shutdown => break,
                 changed = self.leadership.changed() => match changed {
                     Ok(()) => self.resend(|_| true),
                     Err(_) => break,
                 },
-                () = self.unsettled.settled.notified() => {}
-                () = &mut timer, if wake.is_some() => match wake == reminder {
-                    true => self.remind(),
-                    false => ride = None,
+                () = self.in_flight.batch_applied.notified() => {}
+                () = &mut timer, if wake_at.is_some() => match wake_at == next_retry_at {
+                    true => self.expire_and_resend(),
+                    false => linger_until = None,
                 },
-                count = self.commands.recv_many(&mut arrived, BATCH_COMMANDS), if backlog.is_empty() || ride.is_some() => {
+                count = self.proposals.recv_many(&mut arrived, MAX_BATCH_COMMANDS), if backlog.is_empty() || linger_until.is_some() => {
                     if count == 0 {
                         break;
                     }
-                    let alone = arrived.iter().all(|waiting| waiting.command.may_ride());
-                    let full = backlog.len() + arrived.len() >= BATCH_COMMANDS;
-                    ride = (alone && !full).then(|| ride.unwrap_or_else(|| Instant::now() + RIDE));
+                    let all_can_linger = arrived.iter().all(|proposal| proposal.command.can_wait_for_next_batch());
+                    let is_batch_full = backlog.len() + arrived.len() >= MAX_BATCH_COMMANDS;
+                    linger_until = (all_can_linger && !is_batch_full).then(|| linger_until.unwrap_or_else(|| Instant::now() + BATCH_LINGER_TIME));
                     backlog.extend(arrived.drain(..));
                 }
             }
         }
-        self.unsettled.lock().clear();
+        self.in_flight.lock().clear();
     }
 
-    /// Sends what may leave now. Returns until when the rest is held back.
+    /// Sends the batches that may be sent now. Returns until when the rest is held back.
     fn send_backlog(
         &mut self,
-        backlog: &mut VecDeque<Waiting>,
+        backlog: &mut VecDeque<QueuedProposal>,
         next_seq: &mut u64,
     ) -> Option<Instant> {
         while !backlog.is_empty() {
             let now = Instant::now();
-            let departure = self.unsettled.next_departure(now)?;
-            if departure > now {
-                return Some(departure);
+            let send_at = self.in_flight.next_send_time(now)?;
+            if send_at > now {
+                return Some(send_at);
             }
             // These arrived while the backlog waited, without waking this task.
-            while backlog.len() < BATCH_COMMANDS
-                && let Ok(waiting) = self.commands.try_recv()
+            while backlog.len() < MAX_BATCH_COMMANDS
+                && let Ok(proposal) = self.proposals.try_recv()
             {
-                backlog.push_back(waiting);
+                backlog.push_back(proposal);
             }
-            self.send_next(backlog, next_seq);
+            self.send_next_batch(backlog, next_seq);
         }
         None
     }
 
     /// Puts waiting commands into the next batch and sends it.
-    fn send_next(&self, backlog: &mut VecDeque<Waiting>, next_seq: &mut u64) {
-        let (mut commands, mut replies, mut bytes) = (Vec::new(), Vec::new(), 0);
-        let mut members = None;
-        let mut time = None;
-        while let Some(Waiting { command, at, reply }) = backlog.pop_front() {
+    fn send_next_batch(&self, backlog: &mut VecDeque<QueuedProposal>, next_seq: &mut u64) {
+        let (mut commands, mut reply_senders, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut new_membership = None;
+        let mut batch_timestamp = None;
+        while let Some(QueuedProposal {
+            command,
+            timestamp,
+            reply,
+        }) = backlog.pop_front()
+        {
             if reply.is_closed() {
                 continue;
             }
-            let weight = command.weight();
+            let command_bytes = command.estimated_bytes();
             if !commands.is_empty()
-                && (at.is_some()
-                    || bytes + weight > BATCH_BYTES
-                    || commands.len() == BATCH_COMMANDS)
+                && (timestamp.is_some()
+                    || bytes + command_bytes > MAX_BATCH_BYTES
+                    || commands.len() == MAX_BATCH_COMMANDS)
             {
-                backlog.push_front(Waiting { command, at, reply });
+                backlog.push_front(QueuedProposal {
+                    command,
+                    timestamp,
+                    reply,
+                });
                 break;
             }
-            bytes += weight;
-            time = at;
-            members = command.new_members().cloned();
+            bytes += command_bytes;
+            batch_timestamp = timestamp;
+            new_membership = command.new_members().cloned();
             commands.push(command);
-            replies.push(reply);
-            // One entry must not change the members twice.
-            if members.is_some() || time.is_some() {
+            reply_senders.push(reply);
+            // One entry must not change the membership twice.
+            if new_membership.is_some() || batch_timestamp.is_some() {
                 break;
             }
         }
@@ -257,99 +268,113 @@ impl Proposer {
         }
         let seq = *next_seq;
         *next_seq += 1;
-        let mut unsettled = self.unsettled.lock();
-        self.unsettled.last_sent.store(seq, SeqCst);
-        let floor = unsettled.keys().next().copied().unwrap_or(seq);
-        let batch = Batch {
+        let mut in_flight = self.in_flight.lock();
+        self.in_flight.last_sent_seq.store(seq, SeqCst);
+        let oldest_in_flight_seq = in_flight.keys().next().copied().unwrap_or(seq);
+        let batch = CommandBatch {
             origin: self.origin.clone(),
             seq,
-            floor,
-            at: time.unwrap_or_else(|| self.clock.now()),
+            floor: oldest_in_flight_seq,
+            at: batch_timestamp.unwrap_or_else(|| self.clock.now()),
             commands,
         };
         let frame = wire::to_bytes(&batch).freeze();
         let now = Instant::now();
-        unsettled.insert(
+        in_flight.insert(
             seq,
-            Sent {
+            InFlightBatch {
                 frame: frame.clone(),
-                members: members.clone(),
-                replies,
-                first: now,
-                last: now,
+                new_membership: new_membership.clone(),
+                reply_senders,
+                first_sent_at: now,
+                last_sent_at: now,
             },
         );
-        drop(unsettled);
-        self.send(frame, members);
+        drop(in_flight);
+        self.send_to_leader(frame, new_membership);
     }
 
-    fn send(&self, frame: Bytes, members: Option<Membership>) {
+    /// Passes a batch to this node's raft loop if it is the leader, and otherwise forwards it to the leader.
+    fn send_to_leader(&self, frame: Bytes, new_membership: Option<RaftMembership>) {
         let leadership = self.leadership.borrow();
-        if leadership.here {
-            match members {
-                Some(list) => self.inbox.propose_change(frame, list),
+        if leadership.is_leader {
+            match new_membership {
+                Some(membership) => self.inbox.propose_conf_change(frame, membership),
                 None => _ = self.inbox.propose(frame),
             }
         } else if let Some(leader) = &leadership.leader {
-            self.net.propose(leader, frame);
+            self.transport.forward_proposal(leader, frame);
         }
     }
 
-    /// Sends again every batch for which `due` returns true.
-    fn resend(&self, due: impl Fn(&Sent) -> bool) {
+    /// Resends every batch for which `is_due` returns true.
+    fn resend(&self, is_due: impl Fn(&InFlightBatch) -> bool) {
         let now = Instant::now();
         let mut frames = Vec::new();
-        for sent in self.unsettled.lock().values_mut().filter(|sent| due(sent)) {
-            sent.last = now;
-            frames.push((sent.frame.clone(), sent.members.clone()));
+        for batch in self
+            .in_flight
+            .lock()
+            .values_mut()
+            .filter(|batch| is_due(batch))
+        {
+            batch.last_sent_at = now;
+            frames.push((batch.frame.clone(), batch.new_membership.clone()));
         }
-        for (frame, members) in frames {
-            self.send(frame, members);
+        for (frame, new_membership) in frames {
+            self.send_to_leader(frame, new_membership);
         }
     }
 
-    /// Gives up batches that are too old and sends the others to the leader again. A batch that was
-    /// given up can still take effect if a leader has received it.
-    fn remind(&self) {
+    /// Gives up batches that have timed out, and resends the others that are due. A batch that was given up can still
+    /// take effect if a leader has received it.
+    fn expire_and_resend(&self) {
         let now = Instant::now();
         let has_leader = self.leadership.borrow().leader.is_some();
-        self.unsettled.lock().retain(|seq, sent| {
-            let is_too_old = now - sent.first >= PATIENCE;
-            if is_too_old && has_leader && *seq > self.unsettled.last_settled.load(SeqCst) {
-                self.unsettled.is_stalled.store(true, SeqCst);
+        self.in_flight.lock().retain(|seq, batch| {
+            let has_timed_out = now - batch.first_sent_at >= PROPOSAL_TIMEOUT;
+            if has_timed_out && has_leader && *seq > self.in_flight.last_applied_seq.load(SeqCst) {
+                self.in_flight.is_stalled.store(true, SeqCst);
             }
-            !is_too_old
+            !has_timed_out
         });
-        self.resend(|sent| sent.due() <= now);
+        self.resend(|batch| batch.resend_at() <= now);
     }
 
     /// Returns when a batch must next be sent again or given up.
-    fn next_wake(&self) -> Option<Instant> {
-        self.unsettled
+    fn next_retry_time(&self) -> Option<Instant> {
+        self.in_flight
             .lock()
             .values()
-            .map(|sent| sent.due().min(sent.first + PATIENCE))
+            .map(|batch| {
+                batch
+                    .resend_at()
+                    .min(batch.first_sent_at + PROPOSAL_TIMEOUT)
+            })
             .min()
     }
 }
 
 /// Hands a command to the proposer and waits for the reply.
 pub async fn propose(
-    commands: &mpsc::Sender<Waiting>,
+    proposals: &mpsc::Sender<QueuedProposal>,
     command: Command,
-    at: Option<Hlc>,
-) -> Result<Reply, Unavailable> {
+    timestamp: Option<Hlc>,
+) -> Result<CommandReply, Unavailable> {
     let unavailable = |reason: &str| Unavailable {
         reason: reason.to_owned(),
     };
-    let (reply, replied) = oneshot::channel();
-    commands
-        .try_send(Waiting { command, at, reply })
+    let (reply, reply_receiver) = oneshot::channel();
+    proposals
+        .try_send(QueuedProposal {
+            command,
+            timestamp,
+            reply,
+        })
         .map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => unavailable("too many proposals are waiting"),
             mpsc::error::TrySendError::Closed(_) => unavailable("this controller is stopping"),
         })?;
-    match tokio::time::timeout(PATIENCE, replied).await {
+    match tokio::time::timeout(PROPOSAL_TIMEOUT, reply_receiver).await {
         Ok(Ok(reply)) => Ok(reply),
         Ok(Err(_)) => Err(unavailable(
             "gave up on the proposal; it may still take effect",
@@ -366,26 +391,36 @@ mod tests {
 
     /// How long the next batch waits, if batches of these sizes left `age` ago and are unsettled.
     fn delay(sizes: &[usize], age: Duration) -> Option<Duration> {
-        let (unsettled, first) = (Unsettled::default(), Instant::now());
-        let batches = sizes.iter().map(|size| Sent {
+        let (in_flight, first_sent_at) = (InFlightBatches::default(), Instant::now());
+        let batches = sizes.iter().map(|size| InFlightBatch {
             frame: vec![0; *size].into(),
-            members: None,
-            replies: Vec::new(),
-            first,
-            last: first,
+            new_membership: None,
+            reply_senders: Vec::new(),
+            first_sent_at,
+            last_sent_at: first_sent_at,
         });
-        unsettled.lock().extend((1..).zip(batches));
-        let now = first + age;
-        Some(unsettled.next_departure(now)? - now)
+        in_flight.lock().extend((1..).zip(batches));
+        let now = first_sent_at + age;
+        Some(in_flight.next_send_time(now)? - now)
     }
 
     #[test]
     fn only_a_small_and_recent_batch_holds_back_the_next() {
         let zero = Duration::ZERO;
         assert_eq!(delay(&[], zero), Some(zero));
-        assert_eq!(delay(&[100], HOLD / 4), Some(HOLD * 3 / 4));
-        assert_eq!(delay(&[100], RESEND / 10), Some(zero), "it may be lost");
-        assert_eq!(delay(&[100, BATCH_BYTES], zero), Some(zero));
-        assert_eq!(delay(&[100; UNSETTLED], RESEND), None);
+        assert_eq!(
+            delay(&[100], MAX_NEXT_BATCH_DELAY / 4),
+            Some(MAX_NEXT_BATCH_DELAY * 3 / 4)
+        );
+        assert_eq!(
+            delay(&[100], BATCH_RESEND_INTERVAL / 10),
+            Some(zero),
+            "it may be lost"
+        );
+        assert_eq!(delay(&[100, MAX_BATCH_BYTES], zero), Some(zero));
+        assert_eq!(
+            delay(&[100; MAX_IN_FLIGHT_BATCHES], BATCH_RESEND_INTERVAL),
+            None
+        );
     }
 }

@@ -1,7 +1,7 @@
-//! Keeps texts from lingering in the log: the leader has it purged every minute, and sooner after an
-//! erasure.
+//! Keeps texts from lingering in the log file: the leader proposes a purge every minute, and sooner after an erasure. A
+//! purge is a compaction that also rewrites the file.
 //!
-//! While a member is away, nothing is purged, because it needs the log to catch up.
+//! While a member is unreachable, nothing is purged, because it needs the log to catch up.
 
 use std::time::Duration;
 
@@ -12,25 +12,28 @@ use tokio::time::{Instant, sleep};
 use super::Raft;
 
 /// The shortest time between two purges. Each costs a member a few fsyncs.
-const LOOK: Duration = Duration::from_secs(3);
+const MIN_LOG_PURGE_INTERVAL: Duration = Duration::from_secs(3);
 /// The time between two purges while nothing is erased.
-const EVERY: Duration = Duration::from_secs(60);
+const LOG_PURGE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// `replicated` is the index through which every voter has the log, while this member leads.
-pub async fn run(raft: Raft, replicated: watch::Receiver<u64>) {
-    let mut last = Instant::now();
+/// `replicated_index` is the index through which every member has the log, while this member is the leader.
+pub async fn run(raft: Raft, replicated_index: watch::Receiver<u64>) {
+    let mut last_purge_at = Instant::now();
     loop {
-        let earlier = raft.state().applied();
-        sleep(LOOK).await;
+        let applied_before_sleep = raft.state().applied();
+        sleep(MIN_LOG_PURGE_INTERVAL).await;
 
-        let through = *replicated.borrow();
+        let through = *replicated_index.borrow();
         let is_due = raft.state().read(|state| {
-            state.log_has_erased() || (state.log_has_texts() && last.elapsed() >= EVERY)
+            state.log_has_erased_texts()
+                || (state.log_has_texts() && last_purge_at.elapsed() >= LOG_PURGE_INTERVAL)
         });
-        // Members copy the entries after `through`, so there must be few of them.
-        let all_follow = raft.leadership.borrow().here && through >= earlier;
-        if is_due && all_follow && raft.propose(Command::PurgeLog { through }).await.is_ok() {
-            last = Instant::now();
+        // Each member copies the entries after `through` to its new log file, so there must be few of them.
+        let are_all_caught_up =
+            raft.leadership.borrow().is_leader && through >= applied_before_sleep;
+        if is_due && are_all_caught_up && raft.propose(Command::PurgeLog { through }).await.is_ok()
+        {
+            last_purge_at = Instant::now();
         }
     }
 }

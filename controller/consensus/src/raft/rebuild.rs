@@ -1,50 +1,48 @@
-//! Data directories of stopped members: reads what a member left behind, and creates the files of a
-//! member that continues from a state without the log that it came from. That happens in a new
-//! life, or, if the member lost its data, in the same one (`consensus/rejoin`).
+//! Data directories of stopped members: reads what a member left behind, and creates the files of a member that starts
+//! from a state without its log. That is a restore into a new life, or the installation of a snapshot in the same life
+//! (`consensus/rejoin`).
 //!
-//! A new life has its own terms and indices, all above those of the old one, so a term shows its
-//! life. Members of different lives ignore each other (`message::strike_other_lives`): a member
-//! that is left over from the old life cannot decide anything in the new one, and members of the
-//! new life acknowledge nothing to it. Nothing here works while a daemon runs, because redb locks
-//! its files.
+//! A new life has its own terms and indices, all above those of the old one, so a term shows its life. Members of
+//! different lives ignore each other (`message::drop_other_life_messages`): a member that is left over from the old
+//! life cannot commit anything in the new one, and members of the new life acknowledge nothing to it. Nothing here
+//! works while a daemon runs, because redb locks its files.
 
 use std::path::Path;
 
 use anyhow::{Context, ensure};
 use izar_common::durable;
 use izar_common::id::{Hash, NodeId};
-use izar_disk::{self as store, Segment, Segments, Store};
-use izar_state::State;
-use izar_state::cluster::rebirth::{Rebirth, TERMS};
+use izar_disk::{self as store, AuditSegment, InitialAuditSegments, StateStore};
+use izar_state::ReplicatedState;
+use izar_state::cluster::new_life::{MAX_TERMS_PER_LIFE, NewSiteLife};
 
-use super::applier::batch_of;
-use super::log::{self, Position, Promise};
-use super::marker::{self, Memory};
-use super::{AUDIT_DIR, LOG_FILE, Options, STATE_FILE, TEXTS_DIR};
-use crate::texts::{self, Texts};
+use super::applier::decode_batch;
+use super::log::{self, LogPosition, VoteState};
+use super::marker::{self, DataDirStatus};
+use super::{AUDIT_SEGMENTS_DIR, RAFT_LOG_FILE, RaftOptions, STATE_DATABASE_FILE, TEXT_STORE_DIR};
+use crate::texts::{self, TextStore};
 
 /// The data of a stopped member, with its whole log applied.
 #[derive(Debug)]
-pub struct Remains {
-    pub state: State,
-    pub texts: Texts,
+pub struct StoppedMemberState {
+    pub state: ReplicatedState,
+    pub texts: TextStore,
     /// The audit trail on its disk, in order.
-    pub segments: Vec<Segment>,
-    /// The audit records after it, from entries that the state on disk did not contain yet.
-    pub tail: Vec<u8>,
-    pub reach: Reach,
+    pub audit_segments: Vec<AuditSegment>,
+    /// The audit records after those segments, from entries that the state on disk did not contain yet.
+    pub audit_tail: Vec<u8>,
+    pub progress: StoppedMemberProgress,
 }
 
 /// How far a stopped member got.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
-pub struct Reach {
+pub struct StoppedMemberProgress {
     pub node: NodeId,
     /// The last entry that its state on disk contains.
     pub applied: u64,
     /// The last entry that it knew to be committed.
     pub committed: u64,
-    /// Its last entry. The most advanced of several members is the one with the highest term, then
-    /// the highest index.
+    /// Its last index. The most up-to-date of several members is the one with the highest term, then the highest index.
     pub last: u64,
     pub last_term: u64,
     /// Time of the last entry, in Unix milliseconds.
@@ -54,75 +52,77 @@ pub struct Reach {
 /// Reads a stopped member's data directory and applies its whole log, including entries that it did
 /// not know to be committed: they may have been committed and acknowledged. An entry that was not
 /// committed takes effect late, which can happen to any proposal.
-pub fn remains(options: &Options) -> anyhow::Result<Remains> {
+pub fn replay_stopped_member(options: &RaftOptions) -> anyhow::Result<StoppedMemberState> {
     let dir = &options.data_dir;
     let node = marker::owner(options)?;
-    let path = dir.join(STATE_FILE);
+    let path = dir.join(STATE_DATABASE_FILE);
     ensure!(
         path.exists(),
         "{} is missing: take another member's data directory",
         path.display()
     );
-    let opened = Store::open(&path, &dir.join(AUDIT_DIR), &options.site, &[])?;
-    let (mut state, segments) = (opened.state, opened.store.reader().trail()?.segments);
-    let kept = log::read_after(&dir.join(LOG_FILE), state.applied())?;
-    let (applied, last) = (state.applied(), kept.last());
-    let (first, committed) = (kept.truncated.index, kept.hard_state.commit);
+    let opened = StateStore::open(&path, &dir.join(AUDIT_SEGMENTS_DIR), &options.site, &[])?;
+    let (mut state, audit_segments) = (opened.state, opened.store.reader().audit_trail()?.segments);
+    let contents = log::read_after(&dir.join(RAFT_LOG_FILE), state.applied_index())?;
+    let (applied, last_entry) = (state.applied_index(), contents.last_position());
+    let (truncated_index, committed) = (contents.truncated.index, contents.hard_state.commit);
     ensure!(
-        first <= applied && applied <= last.index,
+        truncated_index <= applied && applied <= last_entry.index,
         "log and state in {} do not fit together: the log holds {}..={}, applied are {applied}",
         dir.display(),
-        first + 1,
-        last.index
+        truncated_index + 1,
+        last_entry.index
     );
-    let texts = Options {
+    let texts = RaftOptions {
         node: node.clone(),
         ..options.clone()
     }
     .open_texts(&state, None)?
     .reader();
-    let mut tail = Vec::new();
-    for entry in &kept.entries[(applied - first) as usize..] {
-        match batch_of(entry)? {
+    let mut audit_tail = Vec::new();
+    for entry in &contents.entries[(applied - truncated_index) as usize..] {
+        match decode_batch(entry)? {
             Some(batch) => {
                 let applied = state.apply(entry.index, &batch);
-                texts.stage(&applied.texts);
-                tail.extend_from_slice(applied.audit.bytes());
+                texts.stage(&applied.text_changes);
+                audit_tail.extend_from_slice(applied.audit.bytes());
             }
-            None => state.pass(entry.index),
+            None => state.skip_entry(entry.index),
         }
     }
-    let latest_ms = state.not_ahead(state.latest()).ms();
-    let reach = Reach {
+    let latest_ms = state.clamp_future_time(state.latest_change_time()).ms();
+    let progress = StoppedMemberProgress {
         node,
         applied,
         committed,
-        last: last.index,
-        last_term: last.term,
+        last: last_entry.index,
+        last_term: last_entry.term,
         latest_ms,
     };
-    Ok(Remains {
+    Ok(StoppedMemberState {
         state,
         texts,
-        segments,
-        tail,
-        reach,
+        audit_segments,
+        audit_tail,
+        progress,
     })
 }
 
-/// Claims an empty directory for a member of a new life. From now on, a daemon refuses it until
-/// `finish` was called.
+/// Claims an empty directory for a member of a new life. From now on, a daemon refuses it until `finish_restore` was
+/// called.
 ///
 /// It may already contain model files, and answers that are still to be recorded.
-pub fn claim(options: &Options) -> anyhow::Result<()> {
+pub fn claim_for_restore(options: &RaftOptions) -> anyhow::Result<()> {
     let dir = &options.data_dir;
     for entry in std::fs::read_dir(dir).into_iter().flatten() {
         let name = entry
             .with_context(|| format!("list {}", dir.display()))?
             .file_name();
-        let welcome = MAY_BE_THERE.iter().any(|may| name == *may);
+        let is_allowed = ALLOWED_EXISTING_FILES
+            .iter()
+            .any(|allowed| name == *allowed);
         ensure!(
-            welcome,
+            is_allowed,
             "{} is not empty: it holds {}; stop its controller, and move its contents away (after an interrupted restore, delete all of them)",
             dir.display(),
             name.to_string_lossy()
@@ -130,24 +130,31 @@ pub fn claim(options: &Options) -> anyhow::Result<()> {
         refuse_links(&dir.join(name))?;
     }
     marker::claim(options)?;
-    // A directory that is marked ready but has no log and state belongs to a member that lost its
-    // data. No daemon starts on it.
-    marker::set_ready(options)?;
-    create_audit(dir)
+    // A directory that is marked as initialized but has no log and state belongs to a member that lost its data. No
+    // daemon starts on it.
+    marker::mark_initialized(options)?;
+    create_audit_dir(dir)
 }
 
-/// Undoes a successful [`claim`] and what was written since. Whatever `claim` accepts stays, and so
+/// Undoes a successful [`claim_for_restore`] and what was written since. The files that a claim accepts stay, and so
 /// does the directory if it `existed` before.
-pub fn release(options: &Options, existed: bool) -> anyhow::Result<()> {
+pub fn abort_restore(options: &RaftOptions, existed: bool) -> anyhow::Result<()> {
     let dir = &options.data_dir;
     let mut entries = std::fs::read_dir(dir)
         .and_then(|entries| entries.collect::<std::io::Result<Vec<_>>>())
         .with_context(|| format!("list {}", dir.display()))?;
-    entries.retain(|entry| !MAY_BE_THERE.iter().any(|may| entry.file_name() == *may));
+    entries.retain(|entry| {
+        !ALLOWED_EXISTING_FILES
+            .iter()
+            .any(|allowed| entry.file_name() == *allowed)
+    });
     // The state goes first and the marker last, so that no daemon starts after an interruption.
     entries.sort_by_key(|entry| {
         let name = entry.file_name();
-        (name != STATE_FILE, name == marker::MARKER)
+        (
+            name != STATE_DATABASE_FILE,
+            name == marker::DATA_DIR_MARKER_FILE,
+        )
     });
     for entry in entries {
         let path = entry.path();
@@ -155,7 +162,7 @@ pub fn release(options: &Options, existed: bool) -> anyhow::Result<()> {
             true => std::fs::remove_dir_all(&path),
             false => std::fs::remove_file(&path),
         };
-        absent(removed).with_context(|| format!("remove {}", path.display()))?;
+        ignore_not_found(removed).with_context(|| format!("remove {}", path.display()))?;
     }
     if !existed {
         // This fails if model files have arrived, which do not block another restore.
@@ -164,29 +171,30 @@ pub fn release(options: &Options, existed: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Claims a directory for a member that receives the group's state, and removes what an earlier
-/// attempt left. From now on, a daemon does not start without that state.
-pub fn claim_to_join(options: &Options) -> anyhow::Result<()> {
+/// Claims a directory for a member that installs a snapshot, and removes what an earlier attempt left. From now on, a
+/// daemon does not start without a complete snapshot.
+pub fn claim_for_snapshot(options: &RaftOptions) -> anyhow::Result<()> {
     let dir = &options.data_dir;
     ensure!(
-        marker::memory(options)? != Memory::Begun,
+        marker::data_dir_status(options)? != DataDirStatus::Initialized,
         "{} already holds a member's log and state",
         dir.display()
     );
     marker::claim(options)?;
-    marker::set_joining(options)?;
-    for file in [LOG_FILE, STATE_FILE] {
-        absent(std::fs::remove_file(dir.join(file))).with_context(|| format!("remove {file}"))?;
+    marker::mark_joining(options)?;
+    for file in [RAFT_LOG_FILE, STATE_DATABASE_FILE] {
+        ignore_not_found(std::fs::remove_file(dir.join(file)))
+            .with_context(|| format!("remove {file}"))?;
     }
-    for folder in [AUDIT_DIR, TEXTS_DIR] {
-        absent(std::fs::remove_dir_all(dir.join(folder)))
+    for folder in [AUDIT_SEGMENTS_DIR, TEXT_STORE_DIR] {
+        ignore_not_found(std::fs::remove_dir_all(dir.join(folder)))
             .with_context(|| format!("remove {folder}"))?;
     }
-    create_audit(dir)
+    create_audit_dir(dir)
 }
 
-fn absent(removed: std::io::Result<()>) -> std::io::Result<()> {
-    removed.or_else(|error| {
+fn ignore_not_found(result: std::io::Result<()>) -> std::io::Result<()> {
+    result.or_else(|error| {
         if error.kind() == std::io::ErrorKind::NotFound {
             Ok(())
         } else {
@@ -195,8 +203,8 @@ fn absent(removed: std::io::Result<()>) -> std::io::Result<()> {
     })
 }
 
-fn create_audit(dir: &Path) -> anyhow::Result<()> {
-    let audit = dir.join(AUDIT_DIR);
+fn create_audit_dir(dir: &Path) -> anyhow::Result<()> {
+    let audit = dir.join(AUDIT_SEGMENTS_DIR);
     std::fs::create_dir(&audit).with_context(|| format!("create {}", audit.display()))
 }
 
@@ -225,263 +233,279 @@ pub fn refuse_links(path: &Path) -> anyhow::Result<()> {
 }
 
 /// What a new member's directory may already contain.
-const MAY_BE_THERE: [&str; 2] = [BLOBS, "provisional.log"];
+const ALLOWED_EXISTING_FILES: [&str; 2] = [MODEL_BLOBS_DIR, "provisional.log"];
 /// The folder of model files.
-const BLOBS: &str = "blobs";
+const MODEL_BLOBS_DIR: &str = "blobs";
 
 /// The folder of a member's sealed audit segments.
-pub fn sealed_segments(options: &Options) -> std::path::PathBuf {
-    options.data_dir.join(AUDIT_DIR).join(store::SEALED_DIR)
+pub fn sealed_segments_dir(options: &RaftOptions) -> std::path::PathBuf {
+    options
+        .data_dir
+        .join(AUDIT_SEGMENTS_DIR)
+        .join(store::SEALED_SEGMENTS_DIR)
 }
 
 /// Writes texts into a claimed directory. The daemon moves them to their tenants' storage.
-pub fn texts(options: &Options) -> anyhow::Result<texts::Writer> {
-    texts::Writer::empty(options.data_dir.join(TEXTS_DIR), options.node.to_string())
+pub fn text_writer(options: &RaftOptions) -> anyhow::Result<texts::TextWriter> {
+    texts::TextWriter::empty(
+        options.data_dir.join(TEXT_STORE_DIR),
+        options.node.to_string(),
+    )
 }
 
 /// Writes bulk rows into a claimed directory. Finishing it adds the other rows.
-pub fn rows(options: &Options) -> anyhow::Result<store::Import> {
-    store::Import::create(&options.data_dir.join(STATE_FILE))
+pub fn row_importer(options: &RaftOptions) -> anyhow::Result<store::RowImporter> {
+    store::RowImporter::create(&options.data_dir.join(STATE_DATABASE_FILE))
 }
 
 /// The fingerprint of a finished member's rows.
-pub fn digest(options: &Options) -> anyhow::Result<Hash> {
-    store::digest_of(&options.data_dir.join(STATE_FILE))
+pub fn row_digest(options: &RaftOptions) -> anyhow::Result<Hash> {
+    store::digest_closed_store(&options.data_dir.join(STATE_DATABASE_FILE))
 }
 
 /// The path of a plain audit segment in a member's directory.
-pub fn audit_segment(options: &Options, number: u64) -> std::path::PathBuf {
-    store::audit_segment(&options.data_dir.join(AUDIT_DIR), number)
+pub fn audit_segment_path(options: &RaftOptions, number: u64) -> std::path::PathBuf {
+    store::audit_segment_path(&options.data_dir.join(AUDIT_SEGMENTS_DIR), number)
 }
 
 /// Writes state and log of a claimed member of a new life.
-pub fn finish(
-    options: &Options,
-    state: &State,
-    rebirth: &Rebirth,
-    segments: &Segments,
+pub fn finish_restore(
+    options: &RaftOptions,
+    state: &ReplicatedState,
+    new_life: &NewSiteLife,
+    segments: &InitialAuditSegments,
 ) -> anyhow::Result<()> {
-    let base = Position {
-        index: rebirth.applied,
+    let base = LogPosition {
+        index: new_life.applied_index,
         term: first_term(state.incarnation()),
     };
-    write(
+    write_state_and_log(
         options,
         state,
         base,
-        Promise {
+        VoteState {
             term: base.term,
             vote: 0,
-            starts: rebirth.starts,
+            last_incarnation: new_life.starts,
         },
         segments,
     )
 }
 
-/// Writes state and log of a member that received the group's state at an entry of `term`. It
-/// counts as having voted for itself in that term, so that it does not vote twice in a term in
-/// which it may already have voted.
-pub(crate) fn finish_joining(
-    options: &Options,
-    state: &State,
+/// Writes state and log of a member that lost its data, from a snapshot whose last entry is of `term`. The member
+/// counts as having voted for itself in that term, so that it does not vote twice in a term in which it may already
+/// have voted.
+pub(crate) fn finish_join(
+    options: &RaftOptions,
+    state: &ReplicatedState,
     term: u64,
-    segments: &Segments,
+    segments: &InitialAuditSegments,
 ) -> anyhow::Result<()> {
-    let me = options
+    let own_id = options
         .members
         .iter()
         .find(|member| member.node == options.node);
-    let me = me
+    let own_id = own_id
         .with_context(|| format!("{} is not among the members", options.node))?
         .id;
-    // It may have voted for any voter, so it must have asked them all for their terms.
-    let was_asked = |id: u64| options.members.iter().any(|member| member.id == id);
+    // The member may have voted for any voter, so it must have queried them all for their terms.
+    let was_queried = |id: u64| options.members.iter().any(|member| member.id == id);
     ensure!(
         state
             .members()
-            .is_none_or(|list| list.voters().into_iter().all(was_asked)),
+            .is_none_or(|membership| membership.voters().into_iter().all(was_queried)),
         "the site's controllers changed during the copy; start this one again"
     );
-    let base = Position {
-        index: state.applied(),
+    let base = LogPosition {
+        index: state.applied_index(),
         term,
     };
-    let promise = Promise {
+    let vote_state = VoteState {
         term,
-        vote: me,
-        starts: state.starts_of(&options.node),
+        vote: own_id,
+        last_incarnation: state.last_incarnation_of(&options.node),
     };
-    write(options, state, base, promise, segments)?;
-    marker::set_ready(options)
+    write_state_and_log(options, state, base, vote_state, segments)?;
+    marker::mark_initialized(options)
 }
 
-/// The directory in which a member that is behind collects another one's state. Its own data stays
-/// until the copy is complete.
-pub(crate) fn aside(options: &Options) -> Options {
-    Options {
+/// The options for the staging directory, in which a lagging member receives a snapshot. Its own data stays until the
+/// snapshot is complete.
+pub(crate) fn staging_options(options: &RaftOptions) -> RaftOptions {
+    RaftOptions {
         data_dir: options.data_dir.join("refill"),
         ..options.clone()
     }
 }
 
-/// Removes that directory.
-fn clear_aside(options: &Options) -> anyhow::Result<()> {
-    let dir = aside(options).data_dir;
-    absent(std::fs::remove_dir_all(&dir)).with_context(|| format!("remove {}", dir.display()))
+/// Removes the staging directory.
+fn remove_staging_dir(options: &RaftOptions) -> anyhow::Result<()> {
+    let dir = staging_options(options).data_dir;
+    ignore_not_found(std::fs::remove_dir_all(&dir))
+        .with_context(|| format!("remove {}", dir.display()))
 }
 
-/// Records that this member, which is stopped, must take the state from another one.
-pub fn set_behind(options: &Options) -> anyhow::Result<()> {
-    // Remains of an earlier attempt must not be taken for the new state.
-    clear_aside(options)?;
-    marker::set_behind(options)
+/// Records that this member, which is stopped, must install a snapshot.
+pub fn mark_needs_snapshot(options: &RaftOptions) -> anyhow::Result<()> {
+    // Leftovers of an earlier attempt must not be taken for the new snapshot.
+    remove_staging_dir(options)?;
+    marker::mark_needs_snapshot(options)
 }
 
-/// The promises of a member that is behind, and the life that it belongs to.
-pub(crate) fn promised(options: &Options) -> anyhow::Result<Promise> {
-    log::promise(&options.data_dir.join(LOG_FILE))
+/// The term, vote and incarnation of a lagging member. The term also shows its life.
+pub(crate) fn read_vote_state(options: &RaftOptions) -> anyhow::Result<VoteState> {
+    log::read_vote_state(&options.data_dir.join(RAFT_LOG_FILE))
 }
 
-/// Whether the state at `decided` would bring a member that is behind forward, without losing
-/// anything that it may have acknowledged.
-pub(crate) fn lacks(options: &Options, decided: Position) -> anyhow::Result<bool> {
-    log::lacks(&options.data_dir.join(LOG_FILE), decided)
+/// Whether a snapshot at `committed` would bring a lagging member forward, without losing anything that it may have
+/// acknowledged.
+pub(crate) fn lacks_entry(options: &RaftOptions, committed: LogPosition) -> anyhow::Result<bool> {
+    log::lacks_entry(&options.data_dir.join(RAFT_LOG_FILE), committed)
 }
 
-/// Lets a member that is behind continue with its own state, log and promises, because no member
-/// has more.
-pub(crate) fn keep_own(options: &Options) -> anyhow::Result<()> {
-    marker::set_ready(options)?;
-    clear_aside(options)
+/// Lets a lagging member continue with its own state, log and hard state, because no member has more.
+pub(crate) fn continue_without_snapshot(options: &RaftOptions) -> anyhow::Result<()> {
+    marker::mark_initialized(options)?;
+    remove_staging_dir(options)
 }
 
-/// Writes the new state and log of a member that is behind next to its own ones. `term` is that of
-/// the last entry in the state.
-pub(crate) fn finish_refill(
-    aside: &Options,
-    state: &State,
+/// Writes the new state and log of a lagging member into the staging directory. `term` is that of the snapshot's last
+/// entry.
+pub(crate) fn finish_staging(
+    staging: &RaftOptions,
+    state: &ReplicatedState,
     term: u64,
-    promise: Promise,
-    segments: &Segments,
+    vote_state: VoteState,
+    segments: &InitialAuditSegments,
 ) -> anyhow::Result<()> {
-    // It has not voted in a term that it did not know.
-    let promise = if term > promise.term {
-        Promise {
+    // The member has not voted in a term that it did not know.
+    let vote_state = if term > vote_state.term {
+        VoteState {
             term,
             vote: 0,
-            ..promise
+            ..vote_state
         }
     } else {
-        promise
+        vote_state
     };
-    write(
-        aside,
+    write_state_and_log(
+        staging,
         state,
-        Position {
-            index: state.applied(),
+        LogPosition {
+            index: state.applied_index(),
             term,
         },
-        promise,
+        vote_state,
         segments,
     )?;
-    marker::set_ready(aside)
+    marker::mark_initialized(staging)
 }
 
-/// Replaces the data of a member that is behind with the state that it collected; returns whether
-/// that was complete. If a crash interrupts this at any step, the next start completes it.
-pub(crate) fn refill(options: &Options) -> anyhow::Result<bool> {
-    let (dir, from) = (&options.data_dir, aside(options));
-    if marker::memory(&from)? != Memory::Begun {
+/// Replaces a lagging member's data with the staged snapshot, if that is complete; returns whether it was. If a crash
+/// interrupts this at any step, the next start completes it.
+pub(crate) fn install_staged_snapshot(options: &RaftOptions) -> anyhow::Result<bool> {
+    let (dir, staging) = (&options.data_dir, staging_options(options));
+    if marker::data_dir_status(&staging)? != DataDirStatus::Initialized {
         return Ok(false);
     }
-    let moved = |name: &Path| {
-        absent(std::fs::rename(from.data_dir.join(name), dir.join(name)))
+    let move_file = |name: &Path| {
+        ignore_not_found(std::fs::rename(staging.data_dir.join(name), dir.join(name)))
             .with_context(|| format!("move {} into {}", name.display(), dir.display()))
     };
-    moved(Path::new(LOG_FILE))?;
-    let index = options.data_dir.join(TEXTS_DIR).join(texts::INDEX_FILE);
-    absent(std::fs::remove_file(index)).context("remove the index of the old state's texts")?;
-    moved(Path::new(STATE_FILE))?;
+    move_file(Path::new(RAFT_LOG_FILE))?;
+    let text_index = options
+        .data_dir
+        .join(TEXT_STORE_DIR)
+        .join(texts::INDEX_FILE);
+    ignore_not_found(std::fs::remove_file(text_index))
+        .context("remove the index of the old state's texts")?;
+    move_file(Path::new(STATE_DATABASE_FILE))?;
     // Existing sealed segments stay; the next start removes those that the new state does not list.
     for folder in [
-        Path::new(AUDIT_DIR),
-        &Path::new(AUDIT_DIR).join(store::SEALED_DIR),
-        Path::new(BLOBS),
-        Path::new(TEXTS_DIR),
+        Path::new(AUDIT_SEGMENTS_DIR),
+        &Path::new(AUDIT_SEGMENTS_DIR).join(store::SEALED_SEGMENTS_DIR),
+        Path::new(MODEL_BLOBS_DIR),
+        Path::new(TEXT_STORE_DIR),
     ] {
         std::fs::create_dir_all(dir.join(folder))
             .with_context(|| format!("create {}", folder.display()))?;
-        for entry in std::fs::read_dir(from.data_dir.join(folder))
+        for entry in std::fs::read_dir(staging.data_dir.join(folder))
             .into_iter()
             .flatten()
         {
             let entry = entry.with_context(|| format!("list {}", folder.display()))?;
             if entry.file_type().is_ok_and(|kind| kind.is_file()) {
-                moved(&folder.join(entry.file_name()))?;
+                move_file(&folder.join(entry.file_name()))?;
             }
         }
         durable::sync_folder(&dir.join(folder))
             .with_context(|| format!("sync {}", folder.display()))?;
     }
     durable::sync_folder(dir).with_context(|| format!("sync {}", dir.display()))?;
-    marker::set_ready(options)?;
-    clear_aside(options)?;
+    marker::mark_initialized(options)?;
+    remove_staging_dir(options)?;
     Ok(true)
 }
 
-fn write(
-    options: &Options,
-    state: &State,
-    base: Position,
-    promise: Promise,
-    segments: &Segments,
+fn write_state_and_log(
+    options: &RaftOptions,
+    state: &ReplicatedState,
+    base: LogPosition,
+    vote_state: VoteState,
+    segments: &InitialAuditSegments,
 ) -> anyhow::Result<()> {
     let dir: &Path = &options.data_dir;
-    let (audit, blobs) = (dir.join(AUDIT_DIR), dir.join(BLOBS));
+    let (audit, blobs) = (dir.join(AUDIT_SEGMENTS_DIR), dir.join(MODEL_BLOBS_DIR));
     durable::sync_folder(&audit).with_context(|| format!("sync {}", audit.display()))?;
     if blobs.is_dir() {
         durable::sync_folder(&blobs).with_context(|| format!("sync {}", blobs.display()))?;
     }
     let mut voters: Vec<u64> = options.members.iter().map(|member| member.id).collect();
     voters.sort_unstable();
-    store::begin(&dir.join(STATE_FILE), &audit, state, &voters, segments)?;
-    log::begin(&dir.join(LOG_FILE), base, promise)?;
+    store::create_store(
+        &dir.join(STATE_DATABASE_FILE),
+        &audit,
+        state,
+        &voters,
+        segments,
+    )?;
+    log::create_empty(&dir.join(RAFT_LOG_FILE), base, vote_state)?;
     durable::sync_folder(dir).with_context(|| format!("sync {}", dir.display()))
 }
 
 /// The first term of a life, above every term of the lives before.
-fn first_term(incarnation: u64) -> u64 {
-    incarnation.saturating_mul(TERMS)
+fn first_term(life: u64) -> u64 {
+    life.saturating_mul(MAX_TERMS_PER_LIFE)
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
-    use izar_state::cluster::level::Program;
+    use izar_state::cluster::level::ProgramVersion;
 
     use super::*;
-    use crate::raft::Member;
+    use crate::raft::RaftPeer;
 
-    fn options(dir: &Path) -> Options {
-        let member = |id: u64| Member {
+    fn options(dir: &Path) -> RaftOptions {
+        let member = |id: u64| RaftPeer {
             id,
             node: format!("c{id}").parse().unwrap(),
             address: format!("127.0.0.1:{id}").parse().unwrap(),
         };
-        Options {
+        RaftOptions {
             partner: None,
             data_dir: dir.join("data"),
             cluster: "bank".parse().unwrap(),
             site: "east".parse().unwrap(),
             node: "c1".parse().unwrap(),
             members: (1..=3).map(member).collect(),
-            tick: Duration::from_millis(20),
+            tick_interval: Duration::from_millis(20),
             election_ticks: 10,
             heartbeat_ticks: 2,
-            program: Program::own(),
-            log_bytes: 1 << 30,
-            audit_ms: u64::MAX,
+            program: ProgramVersion::current(),
+            max_log_bytes: 1 << 30,
+            audit_retention_ms: u64::MAX,
         }
     }
 
@@ -489,46 +513,46 @@ mod tests {
     fn a_restored_member_opens_and_a_half_restored_one_does_not() {
         let dir = tempfile::tempdir().unwrap();
         let options = options(dir.path());
-        claim(&options).unwrap();
+        claim_for_restore(&options).unwrap();
         let error = format!(
             "{:#}",
             super::super::start::open(&options).err().expect("refused")
         );
         assert!(error.contains("is missing"), "{error}");
-        let error = format!("{:#}", claim(&options).unwrap_err());
+        let error = format!("{:#}", claim_for_restore(&options).unwrap_err());
         assert!(error.contains("is not empty"), "{error}");
-        let mut state = State::new(options.site.clone());
-        let rebirth = state.begin_life(2);
-        std::fs::write(audit_segment(&options, 1), b"").unwrap();
-        finish(
+        let mut state = ReplicatedState::new(options.site.clone());
+        let new_life = state.begin_life(2);
+        std::fs::write(audit_segment_path(&options, 1), b"").unwrap();
+        finish_restore(
             &options,
             &state,
-            &rebirth,
-            &Segments {
-                open: 1,
-                ..Segments::default()
+            &new_life,
+            &InitialAuditSegments {
+                open_number: 1,
+                ..InitialAuditSegments::default()
             },
         )
         .unwrap();
         drop(super::super::start::open(&options).unwrap());
-        let remains = remains(&options).unwrap();
+        let remains = replay_stopped_member(&options).unwrap();
         assert_eq!(
-            (remains.state.digest(), remains.tail.len()),
+            (remains.state.digest(), remains.audit_tail.len()),
             (state.digest(), 0)
         );
         assert_eq!(
-            (remains.reach.last, remains.reach.last_term),
-            (rebirth.applied, 2 << 32)
+            (remains.progress.last, remains.progress.last_term),
+            (new_life.applied_index, 2 << 32)
         );
     }
 
     /// A member that has started three times, voted for member 2 in term 5, and has entries 1 to 4,
     /// of which only the first two are known to be committed.
-    fn behind(options: &Options) {
+    fn behind(options: &RaftOptions) {
         drop(super::super::start::open(options).unwrap());
-        let path = options.data_dir.join(LOG_FILE);
+        let path = options.data_dir.join(RAFT_LOG_FILE);
         for _ in 0..2 {
-            let mut opened = log::Disk::open(&path).unwrap();
+            let mut opened = log::RaftLogFile::open(&path).unwrap();
             let entry = |index| {
                 let mut entry = raft::eraftpb::Entry::default();
                 (entry.index, entry.term) = (index, 4);
@@ -541,28 +565,35 @@ mod tests {
                 ..Default::default()
             };
             opened
-                .disk
+                .file
                 .write(&[1, 2, 3, 4].map(entry), Some(&hard_state), None)
                 .unwrap();
         }
-        marker::set_behind(options).unwrap();
+        marker::mark_needs_snapshot(options).unwrap();
     }
 
     /// Writes another member's state at entry 9 of `term` to where a member that is behind collects
     /// it.
-    fn collect(options: &Options, term: u64) -> State {
-        let aside = aside(options);
-        claim_to_join(&aside).unwrap();
-        let mut state = State::new(options.site.clone());
-        (1..=9).for_each(|index| state.pass(index));
-        std::fs::create_dir(aside.data_dir.join(BLOBS)).unwrap();
-        std::fs::write(aside.data_dir.join(BLOBS).join("text"), "a").unwrap();
-        std::fs::write(audit_segment(&aside, 1), b"").unwrap();
-        let segments = Segments {
-            open: 1,
-            ..Segments::default()
+    fn collect(options: &RaftOptions, term: u64) -> ReplicatedState {
+        let aside = staging_options(options);
+        claim_for_snapshot(&aside).unwrap();
+        let mut state = ReplicatedState::new(options.site.clone());
+        (1..=9).for_each(|index| state.skip_entry(index));
+        std::fs::create_dir(aside.data_dir.join(MODEL_BLOBS_DIR)).unwrap();
+        std::fs::write(aside.data_dir.join(MODEL_BLOBS_DIR).join("text"), "a").unwrap();
+        std::fs::write(audit_segment_path(&aside, 1), b"").unwrap();
+        let segments = InitialAuditSegments {
+            open_number: 1,
+            ..InitialAuditSegments::default()
         };
-        finish_refill(&aside, &state, term, promised(options).unwrap(), &segments).unwrap();
+        finish_staging(
+            &aside,
+            &state,
+            term,
+            read_vote_state(options).unwrap(),
+            &segments,
+        )
+        .unwrap();
         state
     }
 
@@ -572,25 +603,34 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let options = options(dir.path());
             behind(&options);
-            assert!(!refill(&options).unwrap(), "nothing was collected yet");
-            assert_eq!(marker::memory(&options).unwrap(), Memory::Behind);
-            assert!(lacks(&options, Position { index: 9, term }).unwrap());
-            assert!(!lacks(&options, Position { index: 4, term: 4 }).unwrap());
-            let state = collect(&options, term);
-            assert!(refill(&options).unwrap());
-            assert_eq!(marker::memory(&options).unwrap(), Memory::Begun);
-            let kept = promised(&options).unwrap();
+            assert!(
+                !install_staged_snapshot(&options).unwrap(),
+                "nothing was collected yet"
+            );
             assert_eq!(
-                (kept.term, kept.vote, kept.starts),
+                marker::data_dir_status(&options).unwrap(),
+                DataDirStatus::NeedsSnapshot
+            );
+            assert!(lacks_entry(&options, LogPosition { index: 9, term }).unwrap());
+            assert!(!lacks_entry(&options, LogPosition { index: 4, term: 4 }).unwrap());
+            let state = collect(&options, term);
+            assert!(install_staged_snapshot(&options).unwrap());
+            assert_eq!(
+                marker::data_dir_status(&options).unwrap(),
+                DataDirStatus::Initialized
+            );
+            let kept = read_vote_state(&options).unwrap();
+            assert_eq!(
+                (kept.term, kept.vote, kept.last_incarnation),
                 (promised_then.0, promised_then.1, 3),
                 "term {term}"
             );
-            let remains = remains(&options).unwrap();
+            let remains = replay_stopped_member(&options).unwrap();
             assert_eq!(
                 (
                     remains.state.digest(),
-                    remains.reach.last,
-                    remains.reach.last_term
+                    remains.progress.last,
+                    remains.progress.last_term
                 ),
                 (state.digest(), 9, term)
             );
@@ -606,35 +646,41 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let options = options(dir.path());
         behind(&options);
-        let promise = promised(&options).unwrap();
-        keep_own(&options).unwrap();
-        assert_eq!(marker::memory(&options).unwrap(), Memory::Begun);
-        assert_eq!(promised(&options).unwrap(), promise);
-        assert_eq!(remains(&options).unwrap().reach.last, 4);
+        let vote_state = read_vote_state(&options).unwrap();
+        continue_without_snapshot(&options).unwrap();
+        assert_eq!(
+            marker::data_dir_status(&options).unwrap(),
+            DataDirStatus::Initialized
+        );
+        assert_eq!(read_vote_state(&options).unwrap(), vote_state);
+        assert_eq!(replay_stopped_member(&options).unwrap().progress.last, 4);
     }
 
     #[test]
     fn a_refill_that_a_crash_interrupts_is_completed_by_the_next_start() {
         // What a crash can leave behind: the first steps are done, the rest are not.
-        let steps: [fn(&Options); 4] = [
+        let steps: [fn(&RaftOptions); 4] = [
             |_| {},
             |options| {
                 std::fs::rename(
-                    aside(options).data_dir.join(LOG_FILE),
-                    options.data_dir.join(LOG_FILE),
+                    staging_options(options).data_dir.join(RAFT_LOG_FILE),
+                    options.data_dir.join(RAFT_LOG_FILE),
                 )
                 .unwrap()
             },
             |options| {
                 std::fs::rename(
-                    aside(options).data_dir.join(STATE_FILE),
-                    options.data_dir.join(STATE_FILE),
+                    staging_options(options).data_dir.join(STATE_DATABASE_FILE),
+                    options.data_dir.join(STATE_DATABASE_FILE),
                 )
                 .unwrap()
             },
             |options| {
-                std::fs::rename(audit_segment(&aside(options), 1), audit_segment(options, 1))
-                    .unwrap()
+                std::fs::rename(
+                    audit_segment_path(&staging_options(options), 1),
+                    audit_segment_path(options, 1),
+                )
+                .unwrap()
             },
         ];
         for done in 0..steps.len() {
@@ -643,12 +689,21 @@ mod tests {
             behind(&options);
             let state = collect(&options, 6);
             steps[..=done].iter().for_each(|step| step(&options));
-            assert_eq!(marker::memory(&options).unwrap(), Memory::Behind);
-            assert!(refill(&options).unwrap(), "after step {done}");
+            assert_eq!(
+                marker::data_dir_status(&options).unwrap(),
+                DataDirStatus::NeedsSnapshot
+            );
+            assert!(
+                install_staged_snapshot(&options).unwrap(),
+                "after step {done}"
+            );
             let found = super::super::start::open(&options);
             assert!(found.is_ok(), "after step {done}");
             drop(found);
-            assert_eq!(remains(&options).unwrap().state.digest(), state.digest());
+            assert_eq!(
+                replay_stopped_member(&options).unwrap().state.digest(),
+                state.digest()
+            );
         }
     }
 
@@ -657,14 +712,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let options = options(dir.path());
         std::fs::create_dir_all(options.data_dir.join("blobs")).unwrap();
-        claim(&options).unwrap();
-        let other = Options {
+        claim_for_restore(&options).unwrap();
+        let other = RaftOptions {
             data_dir: dir.path().join("other"),
             ..options
         };
         std::fs::create_dir(&other.data_dir).unwrap();
         std::fs::write(other.data_dir.join("notes"), "").unwrap();
-        let error = claim(&other).unwrap_err().to_string();
+        let error = claim_for_restore(&other).unwrap_err().to_string();
         assert!(error.contains("holds notes"), "{error}");
     }
 
@@ -673,9 +728,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let elsewhere = dir.path().join("elsewhere");
         std::fs::create_dir(&elsewhere).unwrap();
-        let refused = |options: &Options, link: &str, to: &Path| {
+        let refused = |options: &RaftOptions, link: &str, to: &Path| {
             std::os::unix::fs::symlink(to, options.data_dir.join(link)).unwrap();
-            let error = claim(options).unwrap_err().to_string();
+            let error = claim_for_restore(options).unwrap_err().to_string();
             assert!(
                 error.contains(link) && error.contains("neither a file nor a directory"),
                 "{error}"
@@ -688,7 +743,7 @@ mod tests {
         let one = options(dir.path());
         std::fs::create_dir(&one.data_dir).unwrap();
         refused(&one, "blobs", &elsewhere);
-        let other = Options {
+        let other = RaftOptions {
             data_dir: dir.path().join("other"),
             ..one
         };

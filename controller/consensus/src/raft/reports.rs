@@ -1,9 +1,9 @@
-//! What members regularly tell each other besides Raft's messages: how far their logs are, what they know
-//! of the other one's past, the room on their disks, the names of their secrets, and how fit they are to lead.
+//! Status reports that members exchange regularly, besides Raft's messages: their log progress, what they know of the
+//! receiver's past, their free disk space, the fingerprints of their secrets, and their fitness to lead.
 //!
-//! An exchange carries a report each way, so a member that starts and its peers learn of each other at
-//! once. It takes part in Raft after the leader or all peers have answered, or after a short wait, so any
-//! majority can start. All of this is soft state.
+//! An exchange carries a report each way, so a member that starts and its peers learn of each other at once. The member
+//! takes part in Raft after the leader or all peers have responded, or after a short wait, so any majority can start.
+//! All of this is soft state.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -11,365 +11,422 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use futures_util::future;
-use izar_common::id::{Hash, NodeId, Role};
-use izar_common::quic::{self, Connection, Endpoint, Profile, Receiver, Sender};
-use izar_common::wire::handshake::Open;
-use izar_common::wire::{Wire, level};
+use izar_common::id::{Hash, NodeId, NodeRole};
+use izar_common::quic::{
+    self, ConnectionProfile, PeerConnection, QuicEndpoint, StreamReceiver, StreamSender,
+};
+use izar_common::wire::handshake::StreamKind;
+use izar_common::wire::{WireMessage, level};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::old_copy::known_starts;
-use super::room::Spare;
-use super::terms::life_of;
-use super::{Member, Options, Position, Raft};
+use super::disk_space::FreeSpace;
+use super::rollback::last_known_incarnation;
+use super::terms::life_of_term;
+use super::{LogPosition, Raft, RaftOptions, RaftPeer};
 
 /// The time between two exchanges that one member begins with another.
-const EVERY: Duration = Duration::from_secs(2);
-/// The same while much data is being stored.
-const HURRIED: Duration = Duration::from_millis(100);
-/// How long connecting may take, and an exchange.
-const LIMIT: Duration = Duration::from_secs(3);
+const PEER_REPORT_INTERVAL: Duration = Duration::from_secs(2);
+/// The shortest time between two exchanges, used while much data is being stored.
+const MIN_PEER_REPORT_INTERVAL: Duration = Duration::from_millis(100);
+/// The timeout of connecting, and of an exchange.
+const PEER_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A member whose last report is older counts as unreachable.
-const VALID_FOR: Duration = Duration::from_secs(15);
+const MAX_PEER_REPORT_AGE: Duration = Duration::from_secs(15);
 
 /// A report as JSON, so that versions can add fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReportFrame(pub String);
-impl Wire for ReportFrame {
-    const TYPE: u16 = 58;
+pub struct PeerReportFrame(pub String);
+impl WireMessage for PeerReportFrame {
+    const MESSAGE_TYPE: u16 = 58;
     /// Each tenant can have a disk of its own.
-    const LIMIT: usize = 8 << 20;
+    const MAX_PAYLOAD_BYTES: usize = 8 << 20;
 }
 
-/// What one member tells another.
+/// The status that one member reports to another.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Report {
-    pub reach: Reach,
+pub struct PeerReport {
+    #[serde(rename = "reach")]
+    pub log_progress: LogProgress,
     pub leads: bool,
     pub applied: u64,
     pub members_version: u64,
-    /// The newest start of the receiver that the sender's state knows.
-    pub your_starts: u64,
+    /// The newest incarnation of the receiver that the sender's state knows.
+    #[serde(rename = "your_starts")]
+    pub receiver_incarnation: u64,
     /// The last entry that the receiver has reported as applied, and so had on its disk.
-    pub your_applied: u64,
-    pub room: Vec<Spare>,
-    pub secrets: Option<Secrets>,
+    #[serde(rename = "your_applied")]
+    pub receiver_applied_index: u64,
+    #[serde(rename = "room")]
+    pub free_space: Vec<FreeSpace>,
+    pub secrets: Option<SecretFingerprints>,
     /// The sender's start has failed. Only `secrets` is set.
     pub has_failed: bool,
     /// Older versions neither send nor read it.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub fitness: Option<Fitness>,
+    pub fitness: Option<LeaderFitness>,
 }
 
 /// How well a member would do a leader's work.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Fitness {
-    /// It serves, keeps up with the log, and would not hand over at once.
+pub struct LeaderFitness {
+    /// The member serves, keeps up with the log, and would not transfer leadership away at once.
     pub can_lead: bool,
-    /// How many agents it hears.
+    /// How many agents have reported to it recently.
     pub agents: usize,
     pub reaches_partner: bool,
     /// How many members it cannot reach.
     pub missing_peers: usize,
 }
 
-/// How far a member's log is.
+/// A member's term, last persisted entry and commit index.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-pub struct Reach {
+pub struct LogProgress {
     pub term: u64,
     /// The last entry on its disk.
-    pub stored: Position,
-    pub committed: Position,
+    pub stored: LogPosition,
+    pub committed: LogPosition,
     /// The highest index that it knows to be committed, even if it lacks the entry.
     pub announced: u64,
 }
 
-/// The public names of a controller's current secrets.
+/// The public fingerprints of a controller's current secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Secrets {
+pub struct SecretFingerprints {
     pub pepper: Hash,
     pub master_key: String,
 }
 
-/// What this member reports, and what it has heard.
+/// What this member reports, and the last report of each peer.
 #[derive(Debug)]
-pub struct Reports {
-    known: Mutex<Known>,
-    hurry: watch::Sender<()>,
+pub struct PeerReportExchange {
+    state: Mutex<PeerReportState>,
+    expedite_signal: watch::Sender<()>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
-    reach: Reach,
-    secrets: Option<Secrets>,
-    fitness: Fitness,
-    /// No log that is behind this position may be elected.
-    floor: Position,
+struct PeerReportState {
+    log_progress: LogProgress,
+    secrets: Option<SecretFingerprints>,
+    fitness: LeaderFitness,
+    /// This member votes for no candidate whose log ends before this position.
+    election_floor: LogPosition,
     /// Until when a member that has just started waits for reports.
-    waits_until: Option<Instant>,
-    /// Without a leader, no proposal of this start has left.
+    startup_deadline: Option<Instant>,
+    /// Until this is set, this incarnation cannot have sent a proposal.
     has_had_leader: bool,
-    /// By Raft's number. A peer of an older version has an empty report.
-    peers: BTreeMap<u64, (Instant, Arc<Report>)>,
+    /// The last report of each peer and its arrival time, by Raft id. A peer of an older version has an empty report.
+    peers: BTreeMap<u64, (Instant, Arc<PeerReport>)>,
 }
 
-/// Why there is no report.
-pub(super) enum Unanswered {
+/// Why a peer has sent no report.
+pub(super) enum ReportExchangeError {
     OldVersion,
-    Away,
+    Unreachable,
 }
 
-impl Reports {
-    /// `wait` is how long this member waits for the first reports, at most.
-    pub(super) fn new(reach: Reach, floor: Position, wait: Duration) -> Self {
-        let waits_until = Some(Instant::now() + wait.min(LIMIT));
+impl PeerReportExchange {
+    /// `max_wait` is how long this member waits for the first reports.
+    pub(super) fn new(
+        log_progress: LogProgress,
+        election_floor: LogPosition,
+        max_wait: Duration,
+    ) -> Self {
+        let startup_deadline = Some(Instant::now() + max_wait.min(PEER_REPORT_TIMEOUT));
         Self {
-            known: Mutex::new(Known {
-                reach,
-                floor,
-                waits_until,
-                ..Known::default()
+            state: Mutex::new(PeerReportState {
+                log_progress,
+                election_floor,
+                startup_deadline,
+                ..PeerReportState::default()
             }),
-            hurry: watch::Sender::new(()),
+            expedite_signal: watch::Sender::new(()),
         }
     }
 
-    pub(super) fn is_waiting(&self) -> bool {
-        self.known()
-            .waits_until
+    pub(super) fn is_awaiting_first_reports(&self) -> bool {
+        self.lock_state()
+            .startup_deadline
             .is_some_and(|until| Instant::now() < until)
     }
 
-    pub(super) fn floor(&self) -> Position {
-        self.known().floor
+    pub(super) fn election_floor(&self) -> LogPosition {
+        self.lock_state().election_floor
     }
 
-    pub(super) fn reach(&self) -> Reach {
-        self.known().reach
+    pub(super) fn log_progress(&self) -> LogProgress {
+        self.lock_state().log_progress
     }
 
-    /// The raft loop calls this before it acts on a step.
-    pub(super) fn set_reach(&self, reach: Reach, has_leader: bool) {
-        let mut known = self.known();
-        known.reach = reach;
-        known.has_had_leader |= has_leader;
+    /// The raft loop calls this before it executes the effects of a step.
+    pub(super) fn set_log_progress(&self, log_progress: LogProgress, has_leader: bool) {
+        let mut report_state = self.lock_state();
+        report_state.log_progress = log_progress;
+        report_state.has_had_leader |= has_leader;
     }
 
-    /// Has the next exchanges take place soon.
-    pub(super) fn hurry(&self) {
-        self.hurry.send_replace(());
+    /// Makes the next exchanges take place soon.
+    pub(super) fn expedite(&self) {
+        self.expedite_signal.send_replace(());
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known
+    fn lock_state(&self) -> MutexGuard<'_, PeerReportState> {
+        self.state
             .lock()
             .expect("no panic while the reports are held")
     }
 }
 
 impl Raft {
-    /// Sets the names of the secrets that this member reports.
-    pub fn report_secrets(&self, secrets: Secrets) {
-        self.reports.known().secrets = Some(secrets);
-        self.reports.hurry();
+    /// Sets the fingerprints of the secrets that this member reports.
+    pub fn report_secrets(&self, secrets: SecretFingerprints) {
+        self.reports.lock_state().secrets = Some(secrets);
+        self.reports.expedite();
     }
 
     /// Sets the fitness that this member reports.
-    pub fn report_fitness(&self, fitness: Fitness) {
-        self.reports.known().fitness = fitness;
+    pub fn report_fitness(&self, fitness: LeaderFitness) {
+        self.reports.lock_state().fitness = fitness;
     }
 
     /// The reports of the peers that can be reached, and of those whose last start has failed.
-    pub fn peer_reports(&self) -> Vec<(NodeId, Arc<Report>)> {
-        let (members, known) = (self.net.members(), self.reports.known());
-        let valid = known
+    pub fn peer_reports(&self) -> Vec<(NodeId, Arc<PeerReport>)> {
+        let (membership, report_state) = (self.transport.membership(), self.reports.lock_state());
+        let valid = report_state
             .peers
             .iter()
-            .filter(|(_, (at, report))| report.has_failed || at.elapsed() < VALID_FOR);
+            .filter(|(_, (at, report))| report.has_failed || at.elapsed() < MAX_PEER_REPORT_AGE);
         valid
-            .filter_map(|(id, (_, report))| {
-                Some((members.by_id(*id)?.node.clone(), report.clone()))
+            .filter_map(|(peer_id, (_, report))| {
+                Some((membership.by_id(*peer_id)?.node.clone(), report.clone()))
             })
             .collect()
     }
 
-    /// Answers on a stream that `peer` opened with `Open::Report`.
+    /// Responds on a stream that `peer` opened with `StreamKind::Report`.
     pub async fn serve_report(
         &self,
         peer: &NodeId,
-        mut tx: Sender,
-        mut rx: Receiver,
+        mut tx: StreamSender,
+        mut rx: StreamReceiver,
     ) -> anyhow::Result<()> {
-        let id = self
-            .net
+        let peer_id = self
+            .transport
             .id_of(peer)
             .with_context(|| format!("{peer} is no member of this group"))?;
-        let theirs = timeout(LIMIT, receive(&mut rx)).await??;
-        self.hear(id, peer, theirs);
-        send(&self.report_for(id, peer).await, &mut tx).await
+        let peer_report = timeout(PEER_REPORT_TIMEOUT, receive(&mut rx)).await??;
+        self.handle_report(peer_id, peer, peer_report);
+        send(&self.build_report(peer_id, peer).await, &mut tx).await
     }
 
-    async fn report_for(&self, id: u64, peer: &NodeId) -> Report {
-        let room = self.measure_room().await;
-        let (applied, your_starts) = self
+    async fn build_report(&self, peer_id: u64, peer: &NodeId) -> PeerReport {
+        let free_space = self.measure_free_space().await;
+        let (applied_index, receiver_incarnation) = self
             .state
-            .read(|state| (state.applied(), known_starts(state, peer)));
-        let (leads, members_version) = (self.leadership.borrow().here, self.members().version);
-        let known = self.reports.known();
-        Report {
-            reach: known.reach,
+            .read(|state| (state.applied_index(), last_known_incarnation(state, peer)));
+        let (leads, members_version) = (
+            self.leadership.borrow().is_leader,
+            self.membership().version,
+        );
+        let report_state = self.reports.lock_state();
+        PeerReport {
+            log_progress: report_state.log_progress,
             leads,
-            applied,
+            applied: applied_index,
             members_version,
-            your_starts,
-            your_applied: known.peers.get(&id).map_or(0, |(_, last)| last.applied),
-            room,
-            secrets: known.secrets.clone(),
+            receiver_incarnation,
+            receiver_applied_index: report_state
+                .peers
+                .get(&peer_id)
+                .map_or(0, |(_, last)| last.applied),
+            free_space,
+            secrets: report_state.secrets.clone(),
             has_failed: false,
-            fitness: Some(known.fitness),
+            fitness: Some(report_state.fitness),
         }
     }
 
-    fn hear(&self, id: u64, peer: &NodeId, mut report: Report) {
-        let members = self.net.members();
-        let mut known = self.reports.known();
-        if !report.has_failed && life_of(report.reach.term) != life_of(known.reach.term) {
-            // The numbers of another life mean nothing here.
-            report = Report::default();
-        }
-        // A recovery already covers all that a peer can remember.
-        if self.old_copy.promises().is_none()
-            && let Some(evidence) = known.contradiction(&report, self.origin.incarnation)
+    /// Stores a peer's report, checks it for evidence of a rollback, and raises the election floor to its committed
+    /// entry.
+    fn handle_report(&self, peer_id: u64, peer: &NodeId, mut report: PeerReport) {
+        let membership = self.transport.membership();
+        let mut report_state = self.reports.lock_state();
+        if !report.has_failed
+            && life_of_term(report.log_progress.term)
+                != life_of_term(report_state.log_progress.term)
         {
-            self.old_copy.notice(format!("{peer} {evidence}"));
+            // The terms and indices of another life mean nothing here.
+            report = PeerReport::default();
         }
-        known.floor = known.floor.max(report.reach.committed);
+        // A rollback recovery already covers all that a peer can remember.
+        if self.rollback_recovery.bounds().is_none()
+            && let Some(evidence) = report_state.rollback_evidence(&report, self.origin.incarnation)
+        {
+            self.rollback_recovery
+                .report_evidence(format!("{peer} {evidence}"));
+        }
+        report_state.election_floor = report_state
+            .election_floor
+            .max(report.log_progress.committed);
 
         let leads = report.leads;
-        if let Some((_, last)) = known.peers.get(&id) {
-            report.applied = report.applied.max(last.applied);
+        if let Some((_, previous)) = report_state.peers.get(&peer_id) {
+            report.applied = report.applied.max(previous.applied);
         }
-        known.peers.insert(id, (Instant::now(), Arc::new(report)));
-        known.peers.retain(|id, _| members.by_id(*id).is_some());
-        if leads || known.peers.len() + 1 >= members.members.len() {
-            known.waits_until = None;
+        report_state
+            .peers
+            .insert(peer_id, (Instant::now(), Arc::new(report)));
+        report_state
+            .peers
+            .retain(|peer_id, _| membership.by_id(*peer_id).is_some());
+        if leads || report_state.peers.len() + 1 >= membership.members.len() {
+            report_state.startup_deadline = None;
         }
     }
 }
 
-impl Known {
-    /// What a report proves this member to have forgotten, in its start of number `start`.
-    fn contradiction(&self, report: &Report, start: u64) -> Option<String> {
-        let Report {
-            your_starts,
-            your_applied,
+impl PeerReportState {
+    /// Describes what a report proves this member to have forgotten. `incarnation` is this member's current one.
+    fn rollback_evidence(&self, report: &PeerReport, incarnation: u64) -> Option<String> {
+        let PeerReport {
+            receiver_incarnation,
+            receiver_applied_index,
             ..
         } = *report;
-        if your_starts > start || (your_starts == start && !self.has_had_leader) {
+        if receiver_incarnation > incarnation
+            || (receiver_incarnation == incarnation && !self.has_had_leader)
+        {
             return Some(format!(
-                "already knows start {your_starts} of this controller, and this is start {start}"
+                "already knows start {receiver_incarnation} of this controller, and this is start {incarnation}"
             ));
         }
-        let last = self.reach.stored.index;
-        (your_applied > last).then(|| {
-            format!("has seen this controller at entry {your_applied}, but its log ends at {last}")
+        let last_index = self.log_progress.stored.index;
+        (receiver_applied_index > last_index).then(|| {
+            format!("has seen this controller at entry {receiver_applied_index}, but its log ends at {last_index}")
         })
     }
 }
 
-/// Tells the other members with which secrets this one has failed to start, so that they can raise an alert.
-pub async fn report_failed_start(options: &Options, endpoint: &Endpoint, secrets: Secrets) {
-    let report = &Report {
+/// Reports to the other members with which secrets this one has failed to start, so that they can raise an alert.
+pub async fn report_failed_start(
+    options: &RaftOptions,
+    endpoint: &QuicEndpoint,
+    secrets: SecretFingerprints,
+) {
+    let report = &PeerReport {
         secrets: Some(secrets),
         has_failed: true,
-        ..Report::default()
+        ..PeerReport::default()
     };
-    let mut others = options.members.clone();
-    others.retain(|member| member.node != options.node);
-    let told = others
+    let mut peers = options.members.clone();
+    peers.retain(|member| member.node != options.node);
+    let exchanges = peers
         .iter()
-        .map(|member| async move { call(&connect(endpoint, member).await?, report).await });
-    future::join_all(told).await;
+        .map(|member| async move { exchange_on(&connect(endpoint, member).await?, report).await });
+    future::join_all(exchanges).await;
 }
 
 /// Exchanges reports with every peer. Cancellation-safe.
 pub(super) async fn run(raft: Raft) {
-    let mut lists = raft.watch_members();
+    let mut membership_watch = raft.watch_membership();
     loop {
         let peers = raft.peers();
-        let all = peers.iter().map(|peer| keep_exchanging(&raft, peer));
+        let exchange_loops = peers.iter().map(|peer| exchange_loop(&raft, peer));
         tokio::select! {
-            _ = future::join_all(all), if !peers.is_empty() => {}
-            _ = lists.changed() => {}
+            _ = future::join_all(exchange_loops), if !peers.is_empty() => {}
+            _ = membership_watch.changed() => {}
         }
     }
 }
 
-async fn keep_exchanging(raft: &Raft, peer: &Member) {
-    let mut hurry = raft.reports.hurry.subscribe();
-    let Some(mut connections) = raft.net.connection(&peer.node) else {
+async fn exchange_loop(raft: &Raft, peer: &RaftPeer) {
+    let mut expedite_signal = raft.reports.expedite_signal.subscribe();
+    let Some(mut connections) = raft.transport.watch_connection(&peer.node) else {
         return;
     };
     loop {
         match exchange(raft, peer).await {
-            Ok(report) => raft.hear(peer.id, &peer.node, report),
-            Err(Unanswered::OldVersion) => raft.hear(peer.id, &peer.node, Report::default()),
-            Err(Unanswered::Away) => {}
+            Ok(report) => raft.handle_report(peer.id, &peer.node, report),
+            Err(ReportExchangeError::OldVersion) => {
+                raft.handle_report(peer.id, &peer.node, PeerReport::default())
+            }
+            Err(ReportExchangeError::Unreachable) => {}
         }
-        // A new connection may lead to a new process, which must be heard before Raft relies on it.
+        // A new connection may lead to a new process, whose report must arrive before Raft relies on it.
         let due = async {
             tokio::select! {
-                _ = hurry.changed() => {}
+                _ = expedite_signal.changed() => {}
                 Ok(()) = connections.changed() => {}
             }
         };
-        let _ = tokio::join!(sleep(HURRIED), timeout(EVERY, due));
+        let _ = tokio::join!(
+            sleep(MIN_PEER_REPORT_INTERVAL),
+            timeout(PEER_REPORT_INTERVAL, due)
+        );
     }
 }
 
-/// Sends a report to a peer, and returns its own.
-pub(super) async fn exchange(raft: &Raft, peer: &Member) -> Result<Report, Unanswered> {
-    let connected = timeout(LIMIT, raft.connection_to(&peer.node)).await;
-    let connection = connected.ok().flatten().ok_or(Unanswered::Away)?;
-    call(&connection, &raft.report_for(peer.id, &peer.node).await).await
+/// Sends a report to a peer, and returns the peer's report.
+pub(super) async fn exchange(
+    raft: &Raft,
+    peer: &RaftPeer,
+) -> Result<PeerReport, ReportExchangeError> {
+    let connected = timeout(PEER_REPORT_TIMEOUT, raft.connection_to(&peer.node)).await;
+    let connection = connected
+        .ok()
+        .flatten()
+        .ok_or(ReportExchangeError::Unreachable)?;
+    exchange_on(&connection, &raft.build_report(peer.id, &peer.node).await).await
 }
 
-async fn connect(endpoint: &Endpoint, peer: &Member) -> Result<Connection, Unanswered> {
+async fn connect(
+    endpoint: &QuicEndpoint,
+    peer: &RaftPeer,
+) -> Result<PeerConnection, ReportExchangeError> {
     let connecting = endpoint.connect(
         peer.address,
-        Role::Controller,
+        NodeRole::Controller,
         Some(&peer.node),
-        Profile::Requests,
+        ConnectionProfile::Requests,
     );
-    let connected = timeout(LIMIT, connecting).await;
-    connected.ok().and_then(Result::ok).ok_or(Unanswered::Away)
+    let connected = timeout(PEER_REPORT_TIMEOUT, connecting).await;
+    connected
+        .ok()
+        .and_then(Result::ok)
+        .ok_or(ReportExchangeError::Unreachable)
 }
 
-async fn call(connection: &Connection, own: &Report) -> Result<Report, Unanswered> {
-    if connection.level() < level::THIRD {
-        return Err(Unanswered::OldVersion);
+async fn exchange_on(
+    connection: &PeerConnection,
+    own_report: &PeerReport,
+) -> Result<PeerReport, ReportExchangeError> {
+    if connection.level() < level::FEATURE_LEVEL_3 {
+        return Err(ReportExchangeError::OldVersion);
     }
-    let calling = async {
-        let (mut tx, mut rx) = connection.open_bi(Open::Report).await?;
-        send(own, &mut tx).await?;
+    let round_trip = async {
+        let (mut tx, mut rx) = connection.open_bi(StreamKind::Report).await?;
+        send(own_report, &mut tx).await?;
         receive(&mut rx).await
     };
-    let answer = timeout(LIMIT, calling).await;
-    answer.ok().and_then(Result::ok).ok_or(Unanswered::Away)
+    let response = timeout(PEER_REPORT_TIMEOUT, round_trip).await;
+    response
+        .ok()
+        .and_then(Result::ok)
+        .ok_or(ReportExchangeError::Unreachable)
 }
 
-async fn send(report: &Report, tx: &mut Sender) -> anyhow::Result<()> {
-    tx.send(&ReportFrame(serde_json::to_string(report)?))
+async fn send(report: &PeerReport, tx: &mut StreamSender) -> anyhow::Result<()> {
+    tx.send(&PeerReportFrame(serde_json::to_string(report)?))
         .await?;
     quic::finish(tx);
     Ok(())
 }
 
-async fn receive(rx: &mut Receiver) -> anyhow::Result<Report> {
-    let ReportFrame(json) = rx.expect().await?;
+async fn receive(rx: &mut StreamReceiver) -> anyhow::Result<PeerReport> {
+    let PeerReportFrame(json) = rx.expect().await?;
     Ok(serde_json::from_str(&json)?)
 }
 
@@ -379,18 +436,18 @@ mod tests {
 
     #[test]
     fn a_peer_that_knows_this_start_or_a_longer_log_proves_an_old_copy() {
-        let is_old = |your_starts, your_applied, has_had_leader| {
-            let mut known = Known {
+        let is_old = |receiver_incarnation, receiver_applied_index, has_had_leader| {
+            let mut report_state = PeerReportState {
                 has_had_leader,
-                ..Known::default()
+                ..PeerReportState::default()
             };
-            known.reach.stored.index = 40;
-            let report = Report {
-                your_starts,
-                your_applied,
-                ..Report::default()
+            report_state.log_progress.stored.index = 40;
+            let report = PeerReport {
+                receiver_incarnation,
+                receiver_applied_index,
+                ..PeerReport::default()
             };
-            known.contradiction(&report, 5).is_some()
+            report_state.rollback_evidence(&report, 5).is_some()
         };
         assert!(!is_old(4, 40, false), "an ordinary restart");
         assert!(!is_old(5, 40, true), "this start has proposed");

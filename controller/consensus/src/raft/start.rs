@@ -9,120 +9,122 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use futures_util::FutureExt;
-use izar_common::clock::Clock;
+use izar_common::clock::HybridClock;
 use izar_common::durable;
-use izar_common::quic::Endpoint;
+use izar_common::quic::QuicEndpoint;
 use izar_common::tasks;
-use izar_disk::{Reader, SEALED_DIR, Store, database};
-use izar_state::Config;
-use izar_state::command::{Command, Origin};
+use izar_disk::{SEALED_SEGMENTS_DIR, StateStore, StoreReader, database};
+use izar_state::ReplicatedConfig;
+use izar_state::command::{Command, ControllerIncarnation};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::applier::{self, Applier};
-use super::drive::Loop;
-use super::fingerprints::{Fingerprints, Trees};
-use super::inbox::Inbox;
-use super::net::Net;
-use super::node::{Node, Times};
-use super::old_copy::{self, OldCopy};
-use super::proposer::{self, Proposer, Unsettled, Waiting};
-use super::reads::{self, Answer, Reads};
-use super::reports::{self, Reach, Reports};
-use super::room::Room;
-use super::roster::Roster;
-use super::tail::Tail;
-use super::writer::{self, LoggedCommit};
+use super::applier::{self, EntryApplier};
+use super::audit_tail::AuditTail;
+use super::disk_space::DiskSpaceTracker;
+use super::fingerprints::{RecentAuditTrees, StateFingerprints};
+use super::inbox::RaftInbox;
+use super::log_writer::{self, PersistedCommitIndex};
+use super::membership::StartupMembership;
+use super::node::{RaftNode, RaftTimeouts};
+use super::proposer::{self, BatchProposer, InFlightBatches, QueuedProposal};
+use super::raft_loop::RaftLoop;
+use super::read_index::{self, ReadIndexBatcher, ReadIndexResponse};
+use super::reports::{self, LogProgress, PeerReportExchange};
+use super::rollback::{self, DiskRollbackRecovery};
+use super::transport::RaftTransport;
 use super::{
-    AUDIT_DIR, Driver, Durable, LOG_FILE, Leadership, Options, Raft, STATE_FILE, TEXTS_DIR, fatal,
-    keeper, log, marker,
+    AUDIT_SEGMENTS_DIR, DurableState, LeadershipStatus, RAFT_LOG_FILE, Raft, RaftDriver,
+    RaftOptions, STATE_DATABASE_FILE, TEXT_STORE_DIR, abort_process, flusher, log, marker,
 };
-use crate::texts::{self, Texts};
+use crate::texts::{self, TextStore};
 
 /// The opened contents of the data directory.
-pub struct Found {
-    roster: Roster,
-    old_copy: OldCopy,
-    log: log::Opened,
-    state: izar_disk::Opened,
-    texts: texts::Writer,
+pub struct OpenedDataDir {
+    startup_membership: StartupMembership,
+    rollback_recovery: DiskRollbackRecovery,
+    log: log::OpenedRaftLog,
+    state: izar_disk::OpenedStateStore,
+    text_writer: texts::TextWriter,
 }
 
 /// Checks and opens the data directory, or creates its contents.
-pub fn open(options: &Options) -> anyhow::Result<Found> {
+pub fn open(options: &RaftOptions) -> anyhow::Result<OpenedDataDir> {
     marker::claim(options)?;
 
     let (log_path, state_path) = (
-        options.data_dir.join(LOG_FILE),
-        options.data_dir.join(STATE_FILE),
+        options.data_dir.join(RAFT_LOG_FILE),
+        options.data_dir.join(STATE_DATABASE_FILE),
     );
-    let ready = marker::is_ready(options)?;
+    let is_initialized = marker::is_initialized(options)?;
     for path in [&log_path, &state_path] {
         ensure!(
-            !ready || path.metadata().is_ok_and(|file| file.len() > 0),
+            !is_initialized || path.metadata().is_ok_and(|file| file.len() > 0),
             "{} is missing or empty: move the directory away, and this member receives the group's state",
             path.display()
         );
     }
-    if !ready {
-        // The first start was interrupted, and has promised nothing.
+    if !is_initialized {
+        // The first start was interrupted, so this member has neither voted nor acknowledged anything.
         database::remove_unfinished(&log_path)?;
         database::remove_unfinished(&state_path)?;
     }
-    let mut ids: Vec<u64> = options.members.iter().map(|member| member.id).collect();
-    ids.sort_unstable();
-    let state = Store::open(
+    let mut configured_ids: Vec<u64> = options.members.iter().map(|member| member.id).collect();
+    configured_ids.sort_unstable();
+    let state = StateStore::open(
         &state_path,
-        &options.data_dir.join(AUDIT_DIR),
+        &options.data_dir.join(AUDIT_SEGMENTS_DIR),
         &options.site,
-        &ids,
+        &configured_ids,
     )?;
-    if let Some(why) = options.program.outgrown(state.state.level()) {
-        bail!(why);
+    if let Some(reason) = options.program.incompatibility(state.state.level()) {
+        bail!(reason);
     }
-    let roster = Roster::open(options, &state.state, &state.voters)?;
-    let mut log = log::Disk::open(&log_path)?;
-    let (applied, commit) = (state.state.applied(), log.hard_state.commit);
+    let startup_membership = StartupMembership::open(options, &state.state, &state.voters)?;
+    let mut log = log::RaftLogFile::open(&log_path)?;
+    let (applied_index, commit_index) = (state.state.applied_index(), log.hard_state.commit);
     ensure!(
-        log.truncated.index <= applied && applied <= commit && commit <= log.last.index,
-        "log and state in {} do not fit together: the log holds {}..={}, committed are {commit}, applied are {applied}; they may have been copied at different moments. Move the directory away, and this member receives the group's state",
+        log.truncated.index <= applied_index
+            && applied_index <= commit_index
+            && commit_index <= log.last_entry.index,
+        "log and state in {} do not fit together: the log holds {}..={}, committed are {commit_index}, applied are {applied_index}; they may have been copied at different moments. Move the directory away, and this member receives the group's state",
         options.data_dir.display(),
         log.truncated.index + 1,
-        log.last.index
+        log.last_entry.index
     );
-    if !ready {
+    if !is_initialized {
         durable::sync_folder(&options.data_dir)?;
-        marker::set_ready(options)?;
+        marker::mark_initialized(options)?;
     }
-    let old_copy = OldCopy::open(&options.data_dir)?;
-    if let Some(promises) = old_copy.promises() {
-        log.raise(promises.term, promises.starts)
+    let rollback_recovery = DiskRollbackRecovery::open(&options.data_dir)?;
+    if let Some(bounds) = rollback_recovery.bounds() {
+        log.raise_term_and_incarnation(bounds.term, bounds.starts)
             .context("write the raft log")?;
     }
-    let starts = state.state.starts_of(&options.node);
-    if starts >= log.incarnation {
-        old_copy.notice(format!(
-            "the state already knows start {starts} of this controller"
+    let known_incarnation = state.state.last_incarnation_of(&options.node);
+    if known_incarnation >= log.incarnation {
+        rollback_recovery.report_evidence(format!(
+            "the state already knows start {known_incarnation} of this controller"
         ));
     }
-    let texts = options.open_texts(&state.state, Some(log.incarnation))?;
+    let text_writer = options.open_texts(&state.state, Some(log.incarnation))?;
     sync_folders(&options.data_dir)?;
-    Ok(Found {
-        old_copy,
-        roster,
+    Ok(OpenedDataDir {
+        rollback_recovery,
+        startup_membership,
         log,
         state,
-        texts,
+        text_writer,
     })
 }
 
-/// An earlier process may have ended between changing a name and syncing its folder. This one sees the name
-/// and builds on it, so a power cut must not take it back.
+/// An earlier process may have ended between creating or renaming a file and syncing its folder. This process sees the
+/// file and builds on it, so a power cut must not take it back.
 fn sync_folders(data_dir: &Path) -> anyhow::Result<()> {
-    let audit = data_dir.join(AUDIT_DIR);
-    let texts = data_dir.join(TEXTS_DIR);
-    for folder in [&audit.join(SEALED_DIR), &audit, &texts, data_dir] {
+    let audit = data_dir.join(AUDIT_SEGMENTS_DIR);
+    let texts = data_dir.join(TEXT_STORE_DIR);
+    for folder in [&audit.join(SEALED_SEGMENTS_DIR), &audit, &texts, data_dir] {
         durable::sync_folder(folder).with_context(|| format!("sync {}", folder.display()))?;
     }
     match durable::sync_parent(data_dir) {
@@ -142,355 +144,389 @@ fn sync_folders(data_dir: &Path) -> anyhow::Result<()> {
 }
 
 /// What threads and tasks share.
-struct Common {
-    me: u64,
-    origin: Origin,
-    clock: Arc<Clock>,
-    inbox: Arc<Inbox>,
-    net: Arc<Net>,
-    unsettled: Arc<Unsettled>,
-    old_copy: Arc<OldCopy>,
-    reports: Arc<Reports>,
-    room: Arc<Room>,
-    state: izar_state::Shared,
-    texts: Texts,
+struct RaftShared {
+    own_id: u64,
+    origin: ControllerIncarnation,
+    clock: Arc<HybridClock>,
+    inbox: Arc<RaftInbox>,
+    transport: Arc<RaftTransport>,
+    in_flight: Arc<InFlightBatches>,
+    rollback_recovery: Arc<DiskRollbackRecovery>,
+    reports: Arc<PeerReportExchange>,
+    disk_space: Arc<DiskSpaceTracker>,
+    state: izar_state::SharedState,
+    texts: TextStore,
 }
 
 /// What the threads publish.
-struct Published {
-    config: watch::Receiver<Arc<Config>>,
-    leadership: watch::Receiver<Leadership>,
-    applied: watch::Receiver<u64>,
-    tail: Arc<Tail>,
-    answers: watch::Receiver<Answer>,
-    compactable: watch::Receiver<u64>,
-    replicated: watch::Receiver<u64>,
-    behind: watch::Receiver<bool>,
-    durable: watch::Receiver<u64>,
-    fingerprints: watch::Receiver<Fingerprints>,
+struct RaftThreadOutputs {
+    config: watch::Receiver<Arc<ReplicatedConfig>>,
+    leadership: watch::Receiver<LeadershipStatus>,
+    applied_index: watch::Receiver<u64>,
+    audit_tail: Arc<AuditTail>,
+    read_responses: watch::Receiver<ReadIndexResponse>,
+    compactable_index: watch::Receiver<u64>,
+    replicated_index: watch::Receiver<u64>,
+    needs_snapshot: watch::Receiver<bool>,
+    flushed_index: watch::Receiver<u64>,
+    fingerprints: watch::Receiver<StateFingerprints>,
 }
 
 /// Starts the threads and tasks of a member.
 pub fn run(
-    options: &Options,
-    found: Found,
-    endpoint: &Arc<Endpoint>,
-    clock: Arc<Clock>,
-) -> (Raft, Driver) {
-    let Found {
-        old_copy,
-        roster,
+    options: &RaftOptions,
+    data_dir: OpenedDataDir,
+    endpoint: &Arc<QuicEndpoint>,
+    clock: Arc<HybridClock>,
+) -> (Raft, RaftDriver) {
+    let OpenedDataDir {
+        rollback_recovery,
+        startup_membership,
         log,
-        texts,
+        text_writer,
         state:
-            izar_disk::Opened {
+            izar_disk::OpenedStateStore {
                 store,
                 state,
                 voters,
             },
-    } = found;
-    let terms = log.disk.terms();
-    clock.see(state.latest());
-    let origin = Origin {
+    } = data_dir;
+    let term_reader = log.file.term_reader();
+    clock.observe(state.latest_change_time());
+    let origin = ControllerIncarnation {
         node: options.node.clone(),
         incarnation: log.incarnation,
     };
     let reader = store.reader();
     ::log::info!(
-        node:% = options.node, incarnation = origin.incarnation, applied = state.applied(), last = log.last.index;
+        node:% = options.node, incarnation = origin.incarnation, applied = state.applied_index(), last = log.last_entry.index;
         "raft starts"
     );
-    let reach = Reach {
+    let log_progress = LogProgress {
         term: log.hard_state.term,
-        stored: log.last,
-        ..Reach::default()
+        stored: log.last_entry,
+        ..LogProgress::default()
     };
-    let floor = old_copy.promises().unwrap_or_default().floor;
-    // A new member has promised nothing, and the only voter has nobody to ask.
-    let wait = match reach.term > 0 && roster.newest.voters().len() > 1 {
-        true => options.tick * 2 * options.election_ticks as u32,
-        false => Duration::ZERO,
-    };
-    let common = Common {
-        old_copy: Arc::new(old_copy),
-        reports: Arc::new(Reports::new(reach, floor, wait)),
-        room: Arc::default(),
-        me: roster.me,
+    let election_floor = rollback_recovery.bounds().unwrap_or_default().floor;
+    // A new member cannot have been rolled back, and a single voter has no peer to wait for.
+    let max_report_wait =
+        match log_progress.term > 0 && startup_membership.newest.voters().len() > 1 {
+            true => options.tick_interval * 2 * options.election_ticks as u32,
+            false => Duration::ZERO,
+        };
+    let shared = RaftShared {
+        rollback_recovery: Arc::new(rollback_recovery),
+        reports: Arc::new(PeerReportExchange::new(
+            log_progress,
+            election_floor,
+            max_report_wait,
+        )),
+        disk_space: Arc::default(),
+        own_id: startup_membership.own_id,
         origin,
         clock,
         inbox: Arc::default(),
-        net: Arc::new(Net::new(roster, options.members.clone())),
-        unsettled: Arc::default(),
-        state: izar_state::Shared::new(state),
-        texts: texts.reader(),
+        transport: Arc::new(RaftTransport::new(
+            startup_membership,
+            options.members.clone(),
+        )),
+        in_flight: Arc::default(),
+        state: izar_state::SharedState::new(state),
+        texts: text_writer.reader(),
     };
-    let (threads, published) = start_threads(options, &common, log, voters, store, texts);
-    start_tasks(common, published, (reader, terms), endpoint, threads)
+    let (threads, outputs) = start_threads(options, &shared, log, voters, store, text_writer);
+    start_tasks(shared, outputs, (reader, term_reader), endpoint, threads)
 }
 
 fn start_threads(
-    options: &Options,
-    common: &Common,
-    found: log::Opened,
+    options: &RaftOptions,
+    shared: &RaftShared,
+    opened_log: log::OpenedRaftLog,
     voters: Vec<u64>,
-    store: Store,
-    texts: texts::Writer,
-) -> (Vec<JoinHandle<()>>, Published) {
-    let (applied_index, snapshot) = common
+    store: StateStore,
+    text_writer: texts::TextWriter,
+) -> (Vec<JoinHandle<()>>, RaftThreadOutputs) {
+    let (applied_index, config_snapshot) = shared
         .state
-        .read(|state| (state.applied(), state.config_snapshot()));
-    let members = snapshot.members.clone();
-    let (config_tx, config) = watch::channel(Arc::new(snapshot));
-    let (applied_tx, applied) = watch::channel(applied_index);
+        .read(|state| (state.applied_index(), state.config_snapshot()));
+    let membership = config_snapshot.members.clone();
+    let (config_tx, config) = watch::channel(Arc::new(config_snapshot));
+    let (applied_tx, applied_rx) = watch::channel(applied_index);
     // Publish the term before the first tick, so that a member with a log is not taken for a new
     // one.
-    let begun = Leadership {
-        term: found.hard_state.term,
+    let initial_leadership = LeadershipStatus {
+        term: opened_log.hard_state.term,
         leaderless_since: Some(std::time::Instant::now()),
-        ..Leadership::default()
+        ..LeadershipStatus::default()
     };
-    let (leadership_tx, leadership) = watch::channel(begun);
-    let (answers_tx, answers) = watch::channel(Answer::default());
-    let (compactable_tx, compactable) = watch::channel(0);
-    let (replicated_tx, replicated) = watch::channel(0);
-    let (behind_tx, behind) = watch::channel(false);
-    let (durable_tx, durable) = watch::channel(applied_index);
-    let (jobs, jobs_rx) = writer::queue();
-    let (committed, committed_rx) = std::sync::mpsc::sync_channel(applier::QUEUE);
-    let (lots, lots_rx) = keeper::queue();
-    let logged = Arc::new(LoggedCommit::default());
-    logged.set(found.hard_state.commit);
+    let (leadership_tx, leadership) = watch::channel(initial_leadership);
+    let (read_responses_tx, read_responses) = watch::channel(ReadIndexResponse::default());
+    let (compactable_tx, compactable_index) = watch::channel(0);
+    let (replicated_tx, replicated_index) = watch::channel(0);
+    let (needs_snapshot_tx, needs_snapshot) = watch::channel(false);
+    let (flushed_index_tx, flushed_index) = watch::channel(applied_index);
+    let (log_writes, log_writes_rx) = log_writer::queue();
+    let (apply_queue, apply_queue_rx) =
+        std::sync::mpsc::sync_channel(applier::APPLY_QUEUE_CAPACITY);
+    let (flush_queue_tx, flush_queue_rx) = flusher::flush_queue();
+    let persisted_commit = Arc::new(PersistedCommitIndex::default());
+    persisted_commit.set(opened_log.hard_state.commit);
 
-    let (me, inbox, net) = (common.me, common.inbox.clone(), common.net.clone());
-    let times = Times {
+    let (own_id, inbox, transport) = (
+        shared.own_id,
+        shared.inbox.clone(),
+        shared.transport.clone(),
+    );
+    let timeouts = RaftTimeouts {
         election_ticks: options.election_ticks,
         heartbeat_ticks: options.heartbeat_ticks,
     };
-    let (log, log_bytes) = (log::Log::new(&found, voters), options.log_bytes);
-    let drive = Loop {
-        old_copy: common.old_copy.clone(),
-        reports: common.reports.clone(),
-        me,
-        tick: options.tick,
+    let (log, max_log_bytes) = (
+        log::RaftLogStorage::new(&opened_log, voters),
+        options.max_log_bytes,
+    );
+    let raft_loop = RaftLoop {
+        rollback_recovery: shared.rollback_recovery.clone(),
+        reports: shared.reports.clone(),
+        own_id,
+        tick_interval: options.tick_interval,
         config: config.clone(),
         inbox: inbox.clone(),
-        net: net.clone(),
-        jobs,
-        committed,
+        transport: transport.clone(),
+        log_writes,
+        apply_queue,
         leadership: leadership_tx,
-        answers: answers_tx,
-        compactable: compactable_tx,
-        replicated: replicated_tx,
-        behind: behind_tx,
+        read_responses: read_responses_tx,
+        compactable_index: compactable_tx,
+        replicated_index: replicated_tx,
+        needs_snapshot: needs_snapshot_tx,
     };
-    let tail = Arc::new(Tail::default());
-    let (fingerprints_tx, fingerprints) = watch::channel(Fingerprints {
-        latest: Some(store.sum()),
-        ..Fingerprints::default()
+    let audit_tail = Arc::new(AuditTail::default());
+    let (fingerprints_tx, fingerprints) = watch::channel(StateFingerprints {
+        latest: Some(store.flushed_digest()),
+        ..StateFingerprints::default()
     });
-    let applier = Applier {
-        old_copy: common.old_copy.clone(),
-        room: common.room.clone(),
-        trees: Trees::default(),
+    let applier = EntryApplier {
+        rollback_recovery: shared.rollback_recovery.clone(),
+        disk_space: shared.disk_space.clone(),
+        audit_trees: RecentAuditTrees::default(),
         fingerprints: fingerprints_tx.clone(),
-        tail: tail.clone(),
-        state: common.state.clone(),
-        texts: common.texts.clone(),
+        audit_tail: audit_tail.clone(),
+        state: shared.state.clone(),
+        texts: shared.texts.clone(),
         config: config_tx,
-        applied: applied_tx,
-        unsettled: common.unsettled.clone(),
-        origin: common.origin.clone(),
-        clock: common.clock.clone(),
+        applied_index: applied_tx,
+        in_flight: shared.in_flight.clone(),
+        origin: shared.origin.clone(),
+        clock: shared.clock.clone(),
         inbox: inbox.clone(),
         program: options.program.clone(),
     };
-    let keeper = keeper::Keeper {
+    let flusher = flusher::StateFlusher {
         store,
-        texts,
-        state: common.state.clone(),
+        text_writer,
+        state: shared.state.clone(),
         config: config.clone(),
         inbox: inbox.clone(),
-        logged: logged.clone(),
-        durable: durable_tx,
+        persisted_commit: persisted_commit.clone(),
+        flushed_index: flushed_index_tx,
         fingerprints: fingerprints_tx,
     };
     let threads = vec![
-        thread("raft", move || {
-            let node = Node::new(me, log, applied_index, members.as_deref(), times, log_bytes);
-            drive.run(node.unwrap_or_else(|error| fatal("start raft", &error)));
+        spawn_thread("raft", move || {
+            let node = RaftNode::new(
+                own_id,
+                log,
+                applied_index,
+                membership.as_deref(),
+                timeouts,
+                max_log_bytes,
+            );
+            raft_loop.run(node.unwrap_or_else(|error| abort_process("start raft", &error)));
         }),
-        thread("raft-log", move || {
-            writer::run(found.disk, &jobs_rx, &inbox, &net, &logged)
+        spawn_thread("raft-log", move || {
+            log_writer::run(
+                opened_log.file,
+                &log_writes_rx,
+                &inbox,
+                &transport,
+                &persisted_commit,
+            )
         }),
-        thread("raft-apply", move || applier.run(&committed_rx, &lots)),
-        thread("state-keep", move || keeper.run(&lots_rx)),
+        spawn_thread("raft-apply", move || {
+            applier.run(&apply_queue_rx, &flush_queue_tx)
+        }),
+        spawn_thread("state-keep", move || flusher.run(&flush_queue_rx)),
     ];
     (
         threads,
-        Published {
+        RaftThreadOutputs {
             config,
             leadership,
-            applied,
-            tail,
-            answers,
-            compactable,
-            replicated,
-            behind,
-            durable,
+            applied_index: applied_rx,
+            audit_tail,
+            read_responses,
+            compactable_index,
+            replicated_index,
+            needs_snapshot,
+            flushed_index,
             fingerprints,
         },
     )
 }
 
 fn start_tasks(
-    common: Common,
-    published: Published,
-    (store, terms): (Reader, log::Terms),
-    endpoint: &Arc<Endpoint>,
+    shared: RaftShared,
+    outputs: RaftThreadOutputs,
+    (reader, term_reader): (StoreReader, log::LogTermReader),
+    endpoint: &Arc<QuicEndpoint>,
     threads: Vec<JoinHandle<()>>,
-) -> (Raft, Driver) {
-    let Common {
-        me,
+) -> (Raft, RaftDriver) {
+    let RaftShared {
+        own_id,
         origin,
         clock,
         inbox,
-        net,
-        unsettled,
+        transport,
+        in_flight,
         state,
         texts,
-        old_copy,
+        rollback_recovery,
         reports,
-        room,
-    } = common;
-    let Published {
+        disk_space,
+    } = shared;
+    let RaftThreadOutputs {
         config,
         leadership,
-        applied,
-        tail,
-        answers,
-        compactable,
-        replicated,
-        behind,
-        durable,
+        applied_index,
+        audit_tail,
+        read_responses,
+        compactable_index,
+        replicated_index,
+        needs_snapshot,
+        flushed_index: durable,
         fingerprints,
-    } = published;
-    // An election never leads to another life, so this cannot change.
-    let life = super::terms::life_of(leadership.borrow().term);
-    let (tasks, end) = (TaskTracker::new(), CancellationToken::new());
-    let (commands, commands_rx) = mpsc::channel(proposer::QUEUE);
-    let (readers, readers_rx) = mpsc::channel(reads::QUEUE);
-    let proposer = Proposer {
+    } = outputs;
+    // An election never leads to another site life, so this cannot change.
+    let life = super::terms::life_of_term(leadership.borrow().term);
+    let (tasks, shutdown_token) = (TaskTracker::new(), CancellationToken::new());
+    let (proposals, proposals_rx) = mpsc::channel(proposer::PROPOSAL_QUEUE_CAPACITY);
+    let (read_requests, read_requests_rx) = mpsc::channel(read_index::READ_INDEX_QUEUE_CAPACITY);
+    let proposer = BatchProposer {
         origin: origin.clone(),
         clock: clock.clone(),
-        commands: commands_rx,
-        unsettled: unsettled.clone(),
+        proposals: proposals_rx,
+        in_flight: in_flight.clone(),
         leadership: leadership.clone(),
         inbox: inbox.clone(),
-        net: net.clone(),
-        end: end.clone(),
+        transport: transport.clone(),
+        shutdown_token: shutdown_token.clone(),
     };
     tasks.spawn(tasks::vital("raft-proposer", proposer.run()));
-    let reads = Reads {
-        asker: me,
-        first: origin.incarnation << 32,
-        readers: readers_rx,
-        answers,
-        applied: applied.clone(),
+    let read_index_batcher = ReadIndexBatcher {
+        own_id,
+        base_request_number: origin.incarnation << 32,
+        read_requests: read_requests_rx,
+        responses: read_responses,
+        applied_index: applied_index.clone(),
         inbox: inbox.clone(),
-        end: end.clone(),
+        shutdown_token: shutdown_token.clone(),
     };
-    tasks.spawn(tasks::vital("raft-reads", reads.run()));
-    let dialling = net.clone().dial_all(endpoint.clone(), inbox.clone());
+    tasks.spawn(tasks::vital("raft-reads", read_index_batcher.run()));
+    let dialling = transport.clone().dial_all(endpoint.clone(), inbox.clone());
     tasks.spawn(tasks::vital(
         "raft-peers",
-        end.clone().run_until_cancelled_owned(dialling),
+        shutdown_token.clone().run_until_cancelled_owned(dialling),
     ));
     tasks.spawn(tasks::vital(
         "raft-compaction",
-        compact(compactable, commands.clone(), end.clone()),
+        propose_compactions(compactable_index, proposals.clone(), shutdown_token.clone()),
     ));
-    let (net_too, inbox_too) = (net.clone(), inbox.clone());
-    let durable = Durable {
-        store,
-        terms,
-        reached: durable,
+    let (handle_transport, handle_inbox) = (transport.clone(), inbox.clone());
+    let durable = DurableState {
+        reader,
+        term_reader,
+        flushed_index: durable,
     };
     let raft = Raft {
         fingerprints,
-        commands,
-        readers,
+        proposals,
+        read_requests,
         config,
         leadership,
         state,
-        applied,
+        applied_index,
         texts,
-        tail,
+        audit_tail,
         durable,
-        behind,
+        needs_snapshot,
         origin,
         clock,
-        net: net_too,
-        inbox: inbox_too,
-        unsettled,
+        transport: handle_transport,
+        inbox: handle_inbox,
+        in_flight,
         health: Arc::default(),
-        old_copy,
+        rollback_recovery,
         reports,
-        room,
+        disk_space,
     };
     let checks = [
         ("raft-reports", reports::run(raft.clone()).boxed()),
         (
             "raft-old-copy",
-            old_copy::run(raft.clone(), endpoint.clone()).boxed(),
+            rollback::run(raft.clone(), endpoint.clone()).boxed(),
         ),
         ("raft-health", super::health::run(raft.clone()).boxed()),
     ];
     for (name, check) in checks {
-        tasks.spawn(tasks::indispensable(
+        tasks.spawn(tasks::vital_until_done(
             name,
-            end.clone().run_until_cancelled_owned(check),
+            shutdown_token.clone().run_until_cancelled_owned(check),
         ));
     }
-    tasks.spawn(end.clone().run_until_cancelled_owned(tasks::restarting(
-        "raft-purge",
-        (raft.clone(), replicated),
-        |(raft, replicated)| super::purge::run(raft, replicated),
-    )));
+    tasks.spawn(
+        shutdown_token
+            .clone()
+            .run_until_cancelled_owned(tasks::restarting(
+                "raft-purge",
+                (raft.clone(), replicated_index),
+                |(raft, replicated_index)| super::purge::run(raft, replicated_index),
+            )),
+    );
     (
         raft,
-        Driver {
-            me,
+        RaftDriver {
+            own_id,
             life,
             inbox,
-            net,
+            transport,
             tasks,
-            end,
+            shutdown_token,
             threads: Mutex::new(threads),
         },
     )
 }
 
 /// Starts a thread; if it panics, the process ends.
-fn thread(name: &'static str, body: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
+fn spawn_thread(name: &'static str, body: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
     tasks::thread(name, body).expect("the system can start a thread")
 }
 
-/// Proposes to drop the part of the log that every voter has. If that fails, a later attempt
-/// follows.
-async fn compact(
-    mut compactable: watch::Receiver<u64>,
-    commands: mpsc::Sender<Waiting>,
-    end: CancellationToken,
+/// Proposes to compact the part of the log that is no longer needed. If that fails, a later attempt follows.
+async fn propose_compactions(
+    mut compactable_index: watch::Receiver<u64>,
+    proposals: mpsc::Sender<QueuedProposal>,
+    shutdown_token: CancellationToken,
 ) {
     let propose = async {
-        while compactable.changed().await.is_ok() {
-            let through = *compactable.borrow_and_update();
+        while compactable_index.changed().await.is_ok() {
+            let through = *compactable_index.borrow_and_update();
             if let Err(error) =
-                proposer::propose(&commands, Command::CompactLog { through }, None).await
+                proposer::propose(&proposals, Command::CompactLog { through }, None).await
             {
                 ::log::debug!(error:%; "the log was not compacted");
             }
         }
     };
-    end.run_until_cancelled(propose).await;
+    shutdown_token.run_until_cancelled(propose).await;
 }

@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use izar_common::clock::Hlc;
-use izar_common::id::{Hash, Identity, Role, TurnId};
+use izar_common::id::{Hash, NodeIdentity, NodeRole, TurnId};
 use izar_common::tls::{Files, NodeTls, pki};
 use izar_state::fixture::limit_answers;
-use izar_state::turns::Opening;
-use izar_state::{Credential, Digest, Key, KeyStatus};
+use izar_state::turns::TurnOpening;
+use izar_state::{ApiKey, ApiKeyStatus, KeyCredential, StateDigest};
 
 use super::*;
 
@@ -26,15 +26,15 @@ fn name<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
 struct Group {
     dir: tempfile::TempDir,
     site: SiteId,
-    members: Vec<Member>,
+    members: Vec<RaftPeer>,
     election_ticks: usize,
 }
 
 /// A running member.
 struct Running {
     raft: Raft,
-    driver: Arc<Driver>,
-    endpoint: Arc<Endpoint>,
+    driver: Arc<RaftDriver>,
+    endpoint: Arc<QuicEndpoint>,
     accepting: tokio::task::JoinHandle<()>,
 }
 
@@ -53,8 +53,8 @@ impl Group {
         for id in 1..=size {
             let node: NodeId = name(&format!("c{id}"));
             group.issue(&node);
-            let endpoint = Endpoint::bind(name("127.0.0.1:0"), &group.tls(&node)).unwrap();
-            group.members.push(Member {
+            let endpoint = QuicEndpoint::bind(name("127.0.0.1:0"), &group.tls(&node)).unwrap();
+            group.members.push(RaftPeer {
                 id,
                 node,
                 address: endpoint.local_addr(),
@@ -87,10 +87,10 @@ impl Group {
 
     fn issue(&self, node: &NodeId) {
         let (cluster, site) = (name("bank"), self.site.clone());
-        let identity = Identity {
+        let identity = NodeIdentity {
             cluster,
             site,
-            role: Role::Controller,
+            role: NodeRole::Controller,
             node: node.clone(),
         };
         pki::issue(
@@ -112,34 +112,34 @@ impl Group {
         NodeTls::load(&Files { ca, cert, key }).unwrap()
     }
 
-    fn options(&self, index: usize) -> Options {
-        Options {
+    fn options(&self, index: usize) -> RaftOptions {
+        RaftOptions {
             partner: None,
             data_dir: self.dir.path().join(format!("data{index}")),
             cluster: name("bank"),
             site: self.site.clone(),
             node: self.members[index].node.clone(),
             members: self.members.clone(),
-            tick: Duration::from_millis(20),
+            tick_interval: Duration::from_millis(20),
             election_ticks: self.election_ticks,
             heartbeat_ticks: 2,
-            program: Program::own(),
-            log_bytes: 1 << 30,
-            audit_ms: u64::MAX,
+            program: ProgramVersion::current(),
+            max_log_bytes: 1 << 30,
+            audit_retention_ms: u64::MAX,
         }
     }
 
     async fn start(&self, index: usize) -> Running {
-        self.start_as(index, Program::own()).await
+        self.start_as(index, ProgramVersion::current()).await
     }
 
-    async fn start_as(&self, index: usize, program: Program) -> Running {
-        let Member { node, address, .. } = &self.members[index];
+    async fn start_as(&self, index: usize, program: ProgramVersion) -> Running {
+        let RaftPeer { node, address, .. } = &self.members[index];
         let tls = self.tls(node);
-        let bind = async || Endpoint::bind(*address, &tls).ok();
+        let bind = async || QuicEndpoint::bind(*address, &tls).ok();
         let endpoint = Arc::new(until("the address is free", bind).await);
         let (raft, driver) = Raft::start(
-            Options {
+            RaftOptions {
                 program,
                 ..self.options(index)
             },
@@ -166,7 +166,7 @@ impl Group {
     }
 }
 
-async fn accept(endpoint: Arc<Endpoint>, driver: Arc<Driver>) {
+async fn accept(endpoint: Arc<QuicEndpoint>, driver: Arc<RaftDriver>) {
     while let Some(connection) = endpoint.accept().await {
         let driver = driver.clone();
         tokio::spawn(async move {
@@ -188,7 +188,7 @@ impl Running {
         let proposed = async || self.raft.propose(command.clone()).await.ok();
         assert_eq!(
             until("the command is decided", proposed).await,
-            Reply::Done,
+            CommandReply::Done,
             "{command:?}"
         );
     }
@@ -219,15 +219,15 @@ async fn leader(members: &[&Running]) -> usize {
         let agreed = seen
             .iter()
             .all(|one| one.leader.is_some() && one.leader == seen[0].leader);
-        seen.iter().position(|one| one.here).filter(|_| agreed)
+        seen.iter().position(|one| one.is_leader).filter(|_| agreed)
     })
     .await
 }
 
 /// Waits until all members have the same state at the same index, and returns its digest.
-async fn same_digest(members: &[&Running]) -> Digest {
+async fn same_digest(members: &[&Running]) -> StateDigest {
     until("all have the same state", async || {
-        let digests: Vec<Digest> = members
+        let digests: Vec<StateDigest> = members
             .iter()
             .map(|member| member.raft.state().digest())
             .collect();
@@ -246,14 +246,14 @@ async fn same_digest(members: &[&Running]) -> Digest {
 }
 
 fn key(id: &str) -> Command {
-    let (status, created) = (KeyStatus::Active, Hlc::from_ms(1));
+    let (status, created) = (ApiKeyStatus::Active, Hlc::from_ms(1));
     let secret_hash = izar_common::blob::hash(id.as_bytes());
     let (project, note, pepper) = (name("default"), String::new(), Hash([0; 32]));
-    Command::CreateKey(Key {
+    Command::CreateKey(ApiKey {
         tenant: "default".parse().unwrap(),
         id: name(id),
         project,
-        credential: Credential::Bearer {
+        credential: KeyCredential::Bearer {
             secret_hash,
             pepper,
         },
@@ -266,8 +266,8 @@ fn key(id: &str) -> Command {
     })
 }
 
-fn turn(id: u128, origin: &Origin) -> Command {
-    Command::OpenTurn(Opening {
+fn turn(id: u128, origin: &ControllerIncarnation) -> Command {
+    Command::OpenTurn(TurnOpening {
         turn: TurnId(id),
         tenant: name("default"),
         project: name("default"),
@@ -293,7 +293,7 @@ async fn open_turns(member: &Running, ids: std::ops::Range<u128>) {
         opening.spawn(async move { raft.propose(turn(id, raft.origin())).await });
     }
     while let Some(reply) = opening.join_next().await {
-        assert_eq!(reply.unwrap(), Ok(Reply::Done));
+        assert_eq!(reply.unwrap(), Ok(CommandReply::Done));
     }
 }
 
@@ -327,9 +327,12 @@ async fn a_single_member_commits_and_keeps_its_state_over_a_restart() {
     open_turns(&one, 100..110).await;
     assert!(has_turns(&one, 0..110));
     let leadership = one.raft.leadership();
-    assert!(leadership.borrow().here);
+    assert!(leadership.borrow().is_leader);
     one.stop().await;
-    assert!(!leadership.borrow().here, "a stopped member does not lead");
+    assert!(
+        !leadership.borrow().is_leader,
+        "a stopped member does not lead"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -408,7 +411,7 @@ async fn leadership_is_handed_over_under_load_and_nothing_is_lost() {
         // is the follower that proposes and the one that does not.
         let successor = [nodes[(led + 1 + round as usize % 2) % 3].clone()];
         let (next, ()) = tokio::join!(
-            from.raft.hand_over(LIMIT, &successor),
+            from.raft.transfer_leadership(LIMIT, &successor),
             open_turns(&all[(led + 1) % 3], ids)
         );
         let next = next.expect("another one leads");
@@ -421,18 +424,18 @@ async fn leadership_is_handed_over_under_load_and_nothing_is_lost() {
             "there was exactly one election"
         );
         assert_eq!(
-            from.raft.hand_over(LIMIT, &nodes).await,
+            from.raft.transfer_leadership(LIMIT, &nodes).await,
             Some(next),
             "there is nothing to hand over"
         );
     }
     assert_eq!(
-        all[led].raft.hand_over(LIMIT, &[]).await,
+        all[led].raft.transfer_leadership(LIMIT, &[]).await,
         None,
         "no other member may lead"
     );
     let term = all[led].raft.leadership().borrow().term;
-    all[led].raft.hand_over(LIMIT, &nodes).await;
+    all[led].raft.transfer_leadership(LIMIT, &nodes).await;
     led = leader(&members).await;
     assert!(
         all[led].raft.leadership().borrow().term > term,
@@ -447,7 +450,7 @@ async fn leadership_is_handed_over_under_load_and_nothing_is_lost() {
     let alone = group.start(0).await;
     alone.done(key("k")).await;
     assert_eq!(
-        alone.raft.hand_over(LIMIT, &nodes).await,
+        alone.raft.transfer_leadership(LIMIT, &nodes).await,
         None,
         "there is no other member"
     );
@@ -500,14 +503,14 @@ async fn a_slow_election_is_awaited_while_a_majority_is_connected() {
     let (stays, leaves) = (group.start(0).await, group.start(1).await);
     let since = stays.raft.leadership().borrow().leaderless_since.unwrap();
     until("a majority is connected", async || {
-        stays.raft.net.has_majority().then_some(())
+        stays.raft.transport.has_majority().then_some(())
     })
     .await;
     assert!(!stays.raft.wait_for_leader().await);
-    assert!(since.elapsed() >= ELECTION_PATIENCE);
+    assert!(since.elapsed() >= LEADER_WAIT_TIMEOUT);
     leaves.stop().await;
     until("the majority is gone", async || {
-        (!stays.raft.net.has_majority()).then_some(())
+        (!stays.raft.transport.has_majority()).then_some(())
     })
     .await;
     stays.stop().await;
@@ -533,17 +536,17 @@ async fn a_controller_of_another_site_at_a_members_address_does_not_count() {
     theirs[0].done(key("k")).await;
     // This member has connected to both, and both have connected to it.
     until("both are refused", async || {
-        (mine.endpoint.refused() >= 2).then_some(())
+        (mine.endpoint.refused_count() >= 2).then_some(())
     })
     .await;
     until("they refuse it", async || {
         theirs
             .iter()
-            .all(|one| one.endpoint.refused() >= 1)
+            .all(|one| one.endpoint.refused_count() >= 1)
             .then_some(())
     })
     .await;
-    assert_eq!(mine.raft.away().len(), 2);
+    assert_eq!(mine.raft.unreachable_peers().len(), 2);
     assert_eq!(
         (
             mine.raft.leadership().borrow().leader.clone(),
@@ -560,9 +563,9 @@ async fn a_controller_of_another_site_at_a_members_address_does_not_count() {
 async fn a_newer_leader_proposes_nothing_that_older_members_do_not_know() {
     let mut group = Group::new(3).await;
     group.election_ticks = STABLE_TICKS;
-    let old = Program {
+    let old = ProgramVersion {
         version: "0.0.9".into(),
-        level: FIRST,
+        level: FEATURE_LEVEL_1,
     };
     let mut all = vec![group.start(0).await];
     for index in 1..3 {
@@ -573,11 +576,15 @@ async fn a_newer_leader_proposes_nothing_that_older_members_do_not_know() {
     let led = leader(&members).await;
     if led != 0 {
         assert_eq!(
-            all[led].raft.hand_over(LIMIT, &new).await.as_ref(),
+            all[led]
+                .raft
+                .transfer_leadership(LIMIT, &new)
+                .await
+                .as_ref(),
             new.first()
         );
     }
-    let report = |program: Program| Command::ReportProgram {
+    let report = |program: ProgramVersion| Command::ReportProgram {
         program,
         members: group
             .members
@@ -585,24 +592,28 @@ async fn a_newer_leader_proposes_nothing_that_older_members_do_not_know() {
             .map(|member| member.node.clone())
             .collect(),
     };
-    for (member, program) in all.iter().zip([Program::own(), old.clone(), old.clone()]) {
+    for (member, program) in all
+        .iter()
+        .zip([ProgramVersion::current(), old.clone(), old.clone()])
+    {
         member.done(report(program)).await;
     }
     let known = |members: &[&Running], level: u16| {
-        let all_know = |state: &State| state.programs().len() == 3 && state.level() == level;
+        let all_know =
+            |state: &ReplicatedState| state.programs().len() == 3 && state.level() == level;
         members
             .iter()
             .all(|member| member.raft.state().read(all_know))
             .then_some(())
     };
     until("every member has reported its version", async || {
-        known(&members, FIRST)
+        known(&members, FEATURE_LEVEL_1)
     })
     .await;
     for member in &members {
-        let refused = Reply::Rejected(Rejection::Level {
-            needed: FIRST + 1,
-            level: FIRST,
+        let refused = CommandReply::Rejected(CommandRejection::Level {
+            needed: FEATURE_LEVEL_1 + 1,
+            level: FEATURE_LEVEL_1,
         });
         assert_eq!(
             member.raft.propose(limit_answers(None, Some(5))).await,
@@ -619,16 +630,18 @@ async fn a_newer_leader_proposes_nothing_that_older_members_do_not_know() {
     let members: Vec<&Running> = all.iter().collect();
     leader(&members).await;
     for member in &members {
-        member.done(report(Program::own())).await;
+        member.done(report(ProgramVersion::current())).await;
     }
     until("the level rises after the last upgrade", async || {
-        known(&members, Program::own().level)
+        known(&members, ProgramVersion::current().level)
     })
     .await;
     let applied = all[2].raft.propose(limit_answers(None, Some(5))).await;
     assert!(matches!(
         applied,
-        Ok(Reply::Rejected(Rejection::UnknownDeployment(_)))
+        Ok(CommandReply::Rejected(CommandRejection::UnknownDeployment(
+            _
+        )))
     ));
     same_digest(&members).await;
 
@@ -636,7 +649,7 @@ async fn a_newer_leader_proposes_nothing_that_older_members_do_not_know() {
     let (last, endpoint) = (all.remove(2), all[0].endpoint.clone());
     last.stop().await;
     let refused = Raft::start(
-        Options {
+        RaftOptions {
             program: old,
             ..group.options(2)
         },
@@ -647,7 +660,7 @@ async fn a_newer_leader_proposes_nothing_that_older_members_do_not_know() {
         .err()
         .map(|error| format!("{error:#}"))
         .expect("it is refused");
-    let level = format!("feature level {}", Program::own().level);
+    let level = format!("feature level {}", ProgramVersion::current().level);
     assert!(
         refused.contains(&level) && refused.contains("(version 0.0.9)"),
         "{refused}"
@@ -664,7 +677,7 @@ async fn a_data_directory_of_another_member_or_without_its_log_is_refused() {
     one.done(key("k")).await;
     let endpoint = one.endpoint.clone();
     one.stop().await;
-    let refused = |options: Options| {
+    let refused = |options: RaftOptions| {
         let started = Raft::start(options, endpoint.clone(), Arc::default());
         match started {
             Err(error) => format!("{error:#}"),
@@ -673,22 +686,22 @@ async fn a_data_directory_of_another_member_or_without_its_log_is_refused() {
     };
     let mine = group.options(0);
     assert!(
-        refused(Options {
+        refused(RaftOptions {
             site: name("west"),
             ..mine.clone()
         })
         .contains("belongs to site east")
     );
-    let other = Member {
+    let other = RaftPeer {
         id: 2,
         ..group.members[0].clone()
     };
-    let moved = Options {
+    let moved = RaftOptions {
         members: vec![other],
         ..mine.clone()
     };
     assert!(refused(moved).contains("use izar controllers to change it"));
-    std::fs::remove_file(mine.data_dir.join(LOG_FILE)).unwrap();
+    std::fs::remove_file(mine.data_dir.join(RAFT_LOG_FILE)).unwrap();
     assert!(refused(mine).contains("receives the group's state"));
 }
 
@@ -712,7 +725,10 @@ async fn many_commands_are_committed_in_a_row() {
             let raft = entry.raft.clone();
             lanes.spawn(async move {
                 for id in (lane..COMMANDS).step_by(AT_ONCE as usize) {
-                    assert_eq!(raft.propose(turn(id, raft.origin())).await, Ok(Reply::Done));
+                    assert_eq!(
+                        raft.propose(turn(id, raft.origin())).await,
+                        Ok(CommandReply::Done)
+                    );
                 }
             });
         }
@@ -728,7 +744,7 @@ async fn many_commands_are_committed_in_a_row() {
                     .raft
                     .propose(turn(COMMANDS + id, entry.raft.origin()))
                     .await,
-                Ok(Reply::Done)
+                Ok(CommandReply::Done)
             );
             alone.push(begun.elapsed());
         }

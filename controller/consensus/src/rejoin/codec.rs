@@ -1,7 +1,7 @@
-//! How a copy of the state becomes bytes, and back.
+//! How a snapshot becomes bytes, and back.
 //!
-//! This crate decides when a copy is safe to give and to take. The bytes are those of a backup, so the
-//! functions come from `izar-backup`, which is above this crate.
+//! This crate decides when a snapshot is safe to send and to install. The bytes are those of a backup, so the functions
+//! come from `izar-backup`, which is above this crate.
 
 use std::sync::Arc;
 
@@ -9,53 +9,66 @@ use izar_common::blob;
 use izar_common::id::{ClusterId, NodeId, SiteId};
 use izar_common::seal::MasterKey;
 use izar_common::tasks::spawn_blocking;
-use izar_disk::{Cut, Reader, Segments, Snapshot};
-use izar_state::State;
-use izar_state::base::text::Text;
+use izar_disk::{AuditTrailSnapshot, InitialAuditSegments, RowSnapshot, StoreReader};
+use izar_state::ReplicatedState;
+use izar_state::base::text::SealedText;
 
-use crate::pieces::{Given, Giving};
-use crate::raft::{Options, Raft};
-use crate::texts::Pinned;
+use crate::chunk_pipe::{ChunkReader, ChunkWriter};
+use crate::raft::{Raft, RaftOptions};
+use crate::texts::PinnedTexts;
 
-/// The format of the copies that members send to each other. All functions block.
+/// The format of the snapshots that members send to each other. All functions block.
 #[derive(Clone, Copy)]
-pub struct Codec {
-    /// Writes a copy, with the tokenizers from the store.
-    pub write: Write,
-    /// Claims a data directory, and fills it with a copy's bulk rows, texts and audit segments. Returns
-    /// the rest, which the caller writes together with the log.
-    pub install: Install,
-    /// Passes on each text of a copy.
-    pub read_texts: ReadTexts,
+pub struct SnapshotCodec {
+    /// Writes a snapshot, with the tokenizers from the blob store.
+    pub write: WriteSnapshotFn,
+    /// Claims a data directory, and fills it with a snapshot's bulk rows, texts and audit segments. Returns the rest,
+    /// which the caller writes together with the log.
+    pub install: InstallSnapshotFn,
+    /// Passes each text of a snapshot to a callback.
+    pub read_texts: ReadSnapshotTextsFn,
 }
 
-type Write =
-    fn(Frozen, &ClusterId, &Arc<MasterKey>, &blob::Store, &mut Giving) -> anyhow::Result<()>;
-type Install = fn(Given, &MasterKey, &Options) -> anyhow::Result<(State, Segments)>;
-type ReadTexts =
-    fn(Given, &MasterKey, &mut dyn FnMut(Text) -> anyhow::Result<()>) -> anyhow::Result<()>;
+type WriteSnapshotFn = fn(
+    RaftSnapshot,
+    &ClusterId,
+    &Arc<MasterKey>,
+    &blob::BlobStore,
+    &mut ChunkWriter,
+) -> anyhow::Result<()>;
+type InstallSnapshotFn = fn(
+    ChunkReader,
+    &MasterKey,
+    &RaftOptions,
+) -> anyhow::Result<(ReplicatedState, InitialAuditSegments)>;
+type ReadSnapshotTextsFn = fn(
+    ChunkReader,
+    &MasterKey,
+    &mut dyn FnMut(SealedText) -> anyhow::Result<()>,
+) -> anyhow::Result<()>;
 
-/// What a running member had on disk at one index. It stays readable while the member goes on.
-pub struct Frozen {
+/// The rows, audit trail and texts that a running member had on disk at one applied index. They stay readable while the
+/// member goes on.
+pub struct RaftSnapshot {
     pub site: SiteId,
     pub node: NodeId,
-    pub cut: Cut,
-    pub snapshot: Snapshot,
-    pub texts: Pinned,
+    pub audit_trail: AuditTrailSnapshot,
+    pub rows: RowSnapshot,
+    pub texts: PinnedTexts,
 }
 
-impl Frozen {
-    /// Freezes what is on disk now.
-    pub async fn of(raft: &Raft, disk: Reader) -> anyhow::Result<Self> {
+impl RaftSnapshot {
+    /// Takes a snapshot of what is on disk now.
+    pub async fn capture(raft: &Raft, reader: StoreReader) -> anyhow::Result<Self> {
         let texts = raft.texts().pin();
-        let (cut, snapshot) = spawn_blocking(move || disk.trail_and_snapshot())
+        let (audit_trail, rows) = spawn_blocking(move || reader.audit_trail_and_rows())
             .await
             .expect("reading does not panic")?;
         Ok(Self {
             site: raft.state().read(|state| state.site().clone()),
             node: raft.origin().node.clone(),
-            cut,
-            snapshot,
+            audit_trail,
+            rows,
             texts,
         })
     }

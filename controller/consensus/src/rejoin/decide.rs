@@ -1,100 +1,107 @@
-//! What a member that lacks the state concludes from the answers of the others. Pure.
+//! Decides from the other members' statuses how a member without the state starts. Pure.
 
 use izar_common::id::NodeId;
 
-use crate::raft::Memory;
+use crate::raft::DataDirStatus;
 
 /// What a started member knows about the group.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Standing {
+pub struct PeerRaftStatus {
     /// The newest term that it knows.
     pub term: u64,
     pub leader: Option<NodeId>,
-    /// Whether the asking member must receive the state: the state there contains a batch from it,
-    /// or the cluster is not in its first life.
-    pub known: bool,
+    /// Whether the querying member must install a snapshot: the peer's state contains a batch from it, the site is not
+    /// in its first life, or the membership has changed.
+    pub requires_snapshot: bool,
 }
 
-/// The answer of another member.
+/// The result of querying another member's status.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
-    Begun(Standing),
+pub enum PeerStatusResponse {
+    Started(PeerRaftStatus),
     /// It has no data either.
-    None,
-    /// It did not answer.
-    Away,
+    NoData,
+    /// It did not respond.
+    Unreachable,
 }
 
 /// What a member without data does next.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Next {
+pub enum RejoinDecision {
     /// Start with an empty log.
-    Begin,
-    /// Ask again later, for this reason.
+    StartEmpty,
+    /// Query again later, for this reason.
     Wait(String),
-    /// Take the state from the leader. `newest` is the newest term in which this member can have
-    /// voted.
-    Join { leader: NodeId, newest: u64 },
+    /// Install the leader's snapshot. `newest_term` is the newest term in which this member can have voted.
+    InstallSnapshot { leader: NodeId, newest_term: u64 },
 }
 
-/// Why a member that is behind did not take another one's state.
+/// Why a lagging member did not install a peer's snapshot.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Untaken {
-    /// It contains nothing that is missing here.
-    NoMore,
-    /// The other member is waiting for a state as well.
-    Waits,
+pub enum SnapshotFetchFailure {
+    /// The snapshot contains nothing that is missing here.
+    NotNewer,
+    /// The peer is waiting for a snapshot as well.
+    PeerAlsoLagging,
     Refused(String),
 }
 
-pub fn decide(memory: Memory, answers: &[(NodeId, Answer)]) -> Next {
-    let begun = answers.iter().filter_map(|(node, answer)| match answer {
-        Answer::Begun(standing) => Some((node, standing)),
-        _ => None,
-    });
-    let away: Vec<&str> = answers
+pub fn decide_rejoin(
+    dir_status: DataDirStatus,
+    responses: &[(NodeId, PeerStatusResponse)],
+) -> RejoinDecision {
+    let started_peers = responses
         .iter()
-        .filter(|(_, a)| *a == Answer::Away)
+        .filter_map(|(node, response)| match response {
+            PeerStatusResponse::Started(status) => Some((node, status)),
+            _ => None,
+        });
+    let unreachable_peers: Vec<&str> = responses
+        .iter()
+        .filter(|(_, a)| *a == PeerStatusResponse::Unreachable)
         .map(|(node, _)| node.as_str())
         .collect();
-    let away = away.join(", ");
-    let Some((_, newest)) = begun.clone().max_by_key(|(_, standing)| standing.term) else {
-        return match away.as_str() {
-            "" if memory == Memory::None => Next::Begin,
-            "" => Next::Wait("no member has any data".into()),
-            away => Next::Wait(format!(
-                "{away} does not answer, and may have the group's data"
+    let unreachable_peers = unreachable_peers.join(", ");
+    let Some((_, newest_status)) = started_peers.clone().max_by_key(|(_, status)| status.term)
+    else {
+        return match unreachable_peers.as_str() {
+            "" if dir_status == DataDirStatus::Empty => RejoinDecision::StartEmpty,
+            "" => RejoinDecision::Wait("no member has any data".into()),
+            unreachable_peers => RejoinDecision::Wait(format!(
+                "{unreachable_peers} does not answer, and may have the group's data"
             )),
         };
     };
     // Only the leader itself is sure to know every member that ever took part.
-    let leads = |(node, standing): &(&NodeId, &Standing)| {
-        standing.term == newest.term && standing.leader.as_ref() == Some(*node)
+    let is_current_leader = |(node, status): &(&NodeId, &PeerRaftStatus)| {
+        status.term == newest_status.term && status.leader.as_ref() == Some(*node)
     };
-    let led = begun.clone().find(leads);
-    if memory == Memory::None && led.is_some_and(|(_, standing)| !standing.known) {
-        return Next::Begin;
+    let leader_status = started_peers.clone().find(is_current_leader);
+    if dir_status == DataDirStatus::Empty
+        && leader_status.is_some_and(|(_, status)| !status.requires_snapshot)
+    {
+        return RejoinDecision::StartEmpty;
     }
-    if !away.is_empty() {
-        return Next::Wait(format!(
-            "every other member must answer, and {away} does not"
+    if !unreachable_peers.is_empty() {
+        return RejoinDecision::Wait(format!(
+            "every other member must answer, and {unreachable_peers} does not"
         ));
     }
-    let Some((leader, _)) = led else {
-        return Next::Wait("the group has no leader".into());
+    let Some((leader, _)) = leader_status else {
+        return RejoinDecision::Wait("the group has no leader".into());
     };
-    Next::Join {
+    RejoinDecision::InstallSnapshot {
         leader: leader.clone(),
-        newest: newest.term,
+        newest_term: newest_status.term,
     }
 }
 
-/// Whether a member that is behind has everything that the members have which answered.
-pub fn has_all(answered: &[Untaken]) -> bool {
-    answered.contains(&Untaken::NoMore)
-        && !answered
+/// Whether a lagging member already has everything that the responding members have.
+pub fn is_up_to_date(failures: &[SnapshotFetchFailure]) -> bool {
+    failures.contains(&SnapshotFetchFailure::NotNewer)
+        && !failures
             .iter()
-            .any(|untaken| matches!(untaken, Untaken::Refused(_)))
+            .any(|failure| matches!(failure, SnapshotFetchFailure::Refused(_)))
 }
 
 #[cfg(test)]
@@ -103,19 +110,20 @@ mod tests {
 
     /// The answers of c1, c2, …: `-` for none, `0` for no data, or a term. The term is followed by
     /// the number of the leader, and by `!` if that member knows the one that asks.
-    fn answers(of: &[&str]) -> Vec<(NodeId, Answer)> {
+    fn answers(of: &[&str]) -> Vec<(NodeId, PeerStatusResponse)> {
         let node = |i: &str| NodeId::new(&format!("c{i}")).unwrap();
         let read = |text: &str| match text {
-            "-" => Answer::Away,
-            "0" => Answer::None,
+            "-" => PeerStatusResponse::Unreachable,
+            "0" => PeerStatusResponse::NoData,
             _ => {
-                let (numbers, known) = (text.trim_end_matches('!'), text.ends_with('!'));
+                let (numbers, requires_snapshot) =
+                    (text.trim_end_matches('!'), text.ends_with('!'));
                 let (term, leader) = numbers.split_once('/').unwrap();
                 let leader = (!leader.is_empty()).then(|| node(leader));
-                Answer::Begun(Standing {
+                PeerStatusResponse::Started(PeerRaftStatus {
                     term: term.parse().unwrap(),
                     leader,
-                    known,
+                    requires_snapshot,
                 })
             }
         };
@@ -125,11 +133,14 @@ mod tests {
             .collect()
     }
 
-    fn check(memory: Memory, of: &[&str], expected: &str) {
-        let said = match decide(memory, &answers(of)) {
-            Next::Begin => "begin".to_owned(),
-            Next::Wait(reason) => format!("wait: {reason}"),
-            Next::Join { leader, newest } => format!("join {leader} {newest}"),
+    fn check(dir_status: DataDirStatus, of: &[&str], expected: &str) {
+        let said = match decide_rejoin(dir_status, &answers(of)) {
+            RejoinDecision::StartEmpty => "begin".to_owned(),
+            RejoinDecision::Wait(reason) => format!("wait: {reason}"),
+            RejoinDecision::InstallSnapshot {
+                leader,
+                newest_term,
+            } => format!("join {leader} {newest_term}"),
         };
         assert!(
             said.starts_with(expected),
@@ -139,62 +150,87 @@ mod tests {
 
     #[test]
     fn a_group_starts_when_all_members_answer_and_none_has_data() {
-        check(Memory::None, &["0", "0"], "begin");
-        check(Memory::Joining, &["0", "0"], "wait: no member has any data");
+        check(DataDirStatus::Empty, &["0", "0"], "begin");
+        check(
+            DataDirStatus::JoinInterrupted,
+            &["0", "0"],
+            "wait: no member has any data",
+        );
         // Two members that were replaced at the same time do not start without the third, which has
         // all the data.
-        check(Memory::None, &["-", "0"], "wait: c1 does not answer");
         check(
-            Memory::None,
+            DataDirStatus::Empty,
+            &["-", "0"],
+            "wait: c1 does not answer",
+        );
+        check(
+            DataDirStatus::Empty,
             &["-", "-", "0", "-"],
             "wait: c1, c2, c4 does not answer",
         );
-        check(Memory::None, &["5/!", "0"], "wait: the group has no leader");
+        check(
+            DataDirStatus::Empty,
+            &["5/!", "0"],
+            "wait: the group has no leader",
+        );
     }
 
     #[test]
     fn a_member_that_is_behind_starts_with_its_own_data_if_no_other_has_more() {
-        let refused = || Untaken::Refused("it is being sent to another member".into());
-        assert!(has_all(&[Untaken::NoMore, Untaken::Waits]));
+        let refused = || SnapshotFetchFailure::Refused("it is being sent to another member".into());
+        assert!(is_up_to_date(&[
+            SnapshotFetchFailure::NotNewer,
+            SnapshotFetchFailure::PeerAlsoLagging
+        ]));
         assert!(
-            !has_all(&[Untaken::NoMore, refused()]) && !has_all(&[Untaken::Waits]) && !has_all(&[])
+            !is_up_to_date(&[SnapshotFetchFailure::NotNewer, refused()])
+                && !is_up_to_date(&[SnapshotFetchFailure::PeerAlsoLagging])
+                && !is_up_to_date(&[])
         );
     }
 
     #[test]
     fn a_member_that_the_group_has_never_seen_starts() {
-        check(Memory::None, &["7/1", "7/1"], "begin");
-        check(Memory::None, &["7/1", "-"], "begin");
-        check(Memory::None, &["7/1", "7/1!"], "begin");
-        check(Memory::None, &["7/2", "-"], "wait: every other member");
-        check(Memory::Joining, &["7/1", "7/1"], "join c1 7");
+        check(DataDirStatus::Empty, &["7/1", "7/1"], "begin");
+        check(DataDirStatus::Empty, &["7/1", "-"], "begin");
+        check(DataDirStatus::Empty, &["7/1", "7/1!"], "begin");
+        check(
+            DataDirStatus::Empty,
+            &["7/2", "-"],
+            "wait: every other member",
+        );
+        check(DataDirStatus::JoinInterrupted, &["7/1", "7/1"], "join c1 7");
     }
 
     #[test]
     fn a_member_that_lost_its_data_needs_all_others_and_a_leader() {
-        check(Memory::None, &["7/1!", "7/1!"], "join c1 7");
-        check(Memory::None, &["7/1!", "7/1"], "join c1 7");
+        check(DataDirStatus::Empty, &["7/1!", "7/1!"], "join c1 7");
+        check(DataDirStatus::Empty, &["7/1!", "7/1"], "join c1 7");
         check(
-            Memory::None,
+            DataDirStatus::Empty,
             &["7/1!", "-"],
             "wait: every other member must answer, and c2 does not",
         );
         check(
-            Memory::None,
+            DataDirStatus::Empty,
             &["7/!", "7/!"],
             "wait: the group has no leader",
         );
         check(
-            Memory::None,
+            DataDirStatus::Empty,
             &["8/!", "7/1!"],
             "wait: the group has no leader",
         );
         check(
-            Memory::None,
+            DataDirStatus::Empty,
             &["7/1!", "8/1!"],
             "wait: the group has no leader",
         );
-        check(Memory::None, &["7/1", "8/2!"], "join c2 8");
-        check(Memory::None, &["7/1!", "7/1!", "0", "7/1!"], "join c1 7");
+        check(DataDirStatus::Empty, &["7/1", "8/2!"], "join c2 8");
+        check(
+            DataDirStatus::Empty,
+            &["7/1!", "7/1!", "0", "7/1!"],
+            "join c1 7",
+        );
     }
 }

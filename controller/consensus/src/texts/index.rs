@@ -1,8 +1,7 @@
-//! Which texts exist and where each lies, in a redb file beside them.
+//! The index of the text store: which texts exist and where each is, in a redb file beside the segments.
 //!
-//! It holds ids and positions only, and follows from the state and the files. So an index that is
-//! damaged, or that missed a start of its controller, is made again. Changes are readable at once, and
-//! durable after `commit`.
+//! It holds ids and positions only, and is derived from the state and the segments. So an index that is damaged, or
+//! that missed an incarnation of its controller, is rebuilt. Changes are readable at once, and durable after `commit`.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -11,43 +10,45 @@ use std::time::SystemTime;
 
 use anyhow::anyhow;
 use izar_common::id::TenantId;
-use izar_state::base::text::TextId;
+use izar_state::base::text::SealedTextId;
 use redb::{
     Database, ReadOnlyTable, ReadableDatabase, ReadableTable, ReadableTableMetadata,
     TableDefinition,
 };
 use serde::{Deserialize, Serialize};
 
-use super::segment::Span;
+use super::segment::TextRecordSpan;
 
 /// The name of the index, in the folder of texts.
-pub const FILE: &str = "index.redb";
+pub const TEXT_INDEX_FILE: &str = "index.redb";
 /// Holds the upper levels of the tree; the kernel caches the rest.
-const CACHE_BYTES: usize = 4 << 20;
+const TEXT_INDEX_CACHE_BYTES: usize = 4 << 20;
 
-type Key = &'static [u8; 17];
-/// File, offset and size; or only the tenant, if the text is missing.
-type Value<'a> = (SegmentId, u32, u32, &'a str);
+type TextIndexKey = &'static [u8; 17];
+/// Segment, offset and size; or only the tenant, if the text is missing.
+type TextIndexValue<'a> = (TextSegmentId, u32, u32, &'a str);
 
-const ENTRIES: TableDefinition<'_, Key, Value<'static>> = TableDefinition::new("entries");
-/// A [`Summary`] of each file, as JSON.
-const SEGMENTS: TableDefinition<'_, SegmentId, &[u8]> = TableDefinition::new("segments");
-/// The [`Head`], as JSON.
-const HEAD: TableDefinition<'_, (), &[u8]> = TableDefinition::new("head");
+const TEXT_LOCATIONS_TABLE: TableDefinition<'_, TextIndexKey, TextIndexValue<'static>> =
+    TableDefinition::new("entries");
+/// A [`TextSegmentSummary`] of each segment, as JSON.
+const SEGMENT_SUMMARIES_TABLE: TableDefinition<'_, TextSegmentId, &[u8]> =
+    TableDefinition::new("segments");
+/// The [`TextIndexHeader`], as JSON.
+const INDEX_HEADER_TABLE: TableDefinition<'_, (), &[u8]> = TableDefinition::new("head");
 
-/// Identifies a file of texts.
-pub type SegmentId = u32;
+/// Identifies a segment file of texts.
+pub type TextSegmentId = u32;
 
-/// What is known of a text that the state names.
+/// Where a text is that the state references.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Entry {
-    At(SegmentId, Span),
+pub enum TextLocation {
+    Stored(TextSegmentId, TextRecordSpan),
     Missing(TenantId),
 }
 
-/// What a start needs to know of a file without reading it.
+/// What a start needs to know of a segment without reading it.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Summary {
+pub struct TextSegmentSummary {
     /// Only the name, if it is in the data directory.
     pub path: PathBuf,
     pub bytes: u32,
@@ -57,8 +58,8 @@ pub struct Summary {
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Head {
-    /// The start of the controller that uses the index; `None` until it has all names.
+struct TextIndexHeader {
+    /// The incarnation of the controller that uses the index; `None` until it lists all referenced texts.
     start: Option<u64>,
     /// The number of missing texts of each tenant that has any.
     missing: BTreeMap<TenantId, u64>,
@@ -66,18 +67,18 @@ struct Head {
 
 /// The index with its latest changes.
 #[derive(Debug)]
-pub struct Index {
-    head: Head,
+pub struct TextIndex {
+    header: TextIndexHeader,
     /// Changes since the last commit; `None` for a text that was erased.
-    recent: BTreeMap<TextId, Option<Entry>>,
-    stored: ReadOnlyTable<Key, Value<'static>>,
+    uncommitted: BTreeMap<SealedTextId, Option<TextLocation>>,
+    committed_table: ReadOnlyTable<TextIndexKey, TextIndexValue<'static>>,
     database: Database,
 }
 
-impl Index {
-    /// Opens the index that the start before `start` has left, or else an empty one.
-    pub fn open(home: &Path, start: u64) -> anyhow::Result<Self> {
-        let path = home.join(FILE);
+impl TextIndex {
+    /// Opens the index that the previous incarnation has left, or else an empty one.
+    pub fn open(texts_dir: &Path, incarnation: u64) -> anyhow::Result<Self> {
+        let path = texts_dir.join(TEXT_INDEX_FILE);
         if path.try_exists()? {
             let open = || {
                 let mut database = builder().open(&path)?;
@@ -86,11 +87,11 @@ impl Index {
             };
             // redb panics on some damaged pages.
             match std::panic::catch_unwind(open).unwrap_or(Err(anyhow!("a page is damaged"))) {
-                Ok(index) if index.head.start == Some(start - 1) => return Ok(index),
+                Ok(index) if index.header.start == Some(incarnation - 1) => return Ok(index),
                 Ok(_) => log::info!("the index of texts is out of date; making it again"),
                 Err(error) => {
                     log::warn!(path:% = path.display(), error:%; "the index of texts is damaged; making it again");
-                    izar_common::incidents::damaged(&path);
+                    izar_common::incidents::record_damage(&path);
                 }
             }
             std::fs::remove_file(&path)?;
@@ -99,82 +100,86 @@ impl Index {
     }
 
     /// An empty index that leaves no file behind.
-    pub fn temporary(home: &Path) -> anyhow::Result<Self> {
-        let file = redb::backends::FileBackend::new(tempfile::tempfile_in(home)?)?;
+    pub fn temporary(texts_dir: &Path) -> anyhow::Result<Self> {
+        let file = redb::backends::FileBackend::new(tempfile::tempfile_in(texts_dir)?)?;
         Self::new(builder().create_with_backend(file)?)
     }
 
     fn new(database: Database) -> anyhow::Result<Self> {
         let mut transaction = database.begin_write()?;
         transaction.set_durability(redb::Durability::None)?;
-        transaction.open_table(ENTRIES)?;
-        transaction.open_table(SEGMENTS)?;
-        let head = match transaction.open_table(HEAD)?.get(())? {
+        transaction.open_table(TEXT_LOCATIONS_TABLE)?;
+        transaction.open_table(SEGMENT_SUMMARIES_TABLE)?;
+        let header = match transaction.open_table(INDEX_HEADER_TABLE)?.get(())? {
             Some(json) => serde_json::from_slice(json.value())?,
-            None => Head::default(),
+            None => TextIndexHeader::default(),
         };
         transaction.commit()?;
         Ok(Self {
-            head,
-            recent: BTreeMap::new(),
-            stored: database.begin_read()?.open_table(ENTRIES)?,
+            header,
+            uncommitted: BTreeMap::new(),
+            committed_table: database.begin_read()?.open_table(TEXT_LOCATIONS_TABLE)?,
             database,
         })
     }
 
-    /// Whether it has an entry for every text that the state names.
-    pub fn has_all_names(&self) -> bool {
-        self.head.start.is_some()
+    /// Whether the index has an entry for every text that the state references.
+    pub fn is_complete(&self) -> bool {
+        self.header.start.is_some()
     }
 
-    /// Declares that it has all names, and follows this start of the controller.
-    pub fn set_start(&mut self, start: Option<u64>) {
-        self.head.start = start;
+    /// Declares that the index is complete, and belongs to this incarnation of the controller.
+    pub fn set_incarnation(&mut self, incarnation: Option<u64>) {
+        self.header.start = incarnation;
     }
 
-    pub fn get(&self, id: TextId) -> anyhow::Result<Option<Entry>> {
-        if let Some(recent) = self.recent.get(&id) {
-            return Ok(recent.clone());
+    pub fn get(&self, id: SealedTextId) -> anyhow::Result<Option<TextLocation>> {
+        if let Some(uncommitted) = self.uncommitted.get(&id) {
+            return Ok(uncommitted.clone());
         }
-        let stored = self.stored.get(&id.0)?;
+        let stored = self.committed_table.get(&id.0)?;
         stored.map(|entry| decode(entry.value())).transpose()
     }
 
     /// Changes or removes an entry, and returns the earlier one.
-    pub fn set(&mut self, id: TextId, entry: Option<Entry>) -> anyhow::Result<Option<Entry>> {
-        let earlier = self.get(id)?;
-        let missing = &mut self.head.missing;
-        if let Some(Entry::Missing(tenant)) = &entry {
+    pub fn set(
+        &mut self,
+        id: SealedTextId,
+        entry: Option<TextLocation>,
+    ) -> anyhow::Result<Option<TextLocation>> {
+        let previous = self.get(id)?;
+        let missing = &mut self.header.missing;
+        if let Some(TextLocation::Missing(tenant)) = &entry {
             *missing.entry(tenant.clone()).or_default() += 1;
         }
-        if let Some(Entry::Missing(tenant)) = &earlier {
+        if let Some(TextLocation::Missing(tenant)) = &previous {
             match missing.get_mut(tenant) {
                 Some(count @ 2..) => *count -= 1,
                 _ => drop(missing.remove(tenant)),
             }
         }
-        self.recent.insert(id, entry);
-        Ok(earlier)
+        self.uncommitted.insert(id, entry);
+        Ok(previous)
     }
 
     /// The number of missing texts of each tenant that has any.
-    pub fn missing(&self) -> &BTreeMap<TenantId, u64> {
-        &self.head.missing
+    pub fn missing_counts(&self) -> &BTreeMap<TenantId, u64> {
+        &self.header.missing
     }
 
     /// Up to `limit` entries that follow `after`. Texts that are new since the last commit are left out.
     pub fn page(
         &self,
-        after: Option<TextId>,
+        after: Option<SealedTextId>,
         limit: usize,
-    ) -> anyhow::Result<Vec<(TextId, Entry)>> {
+    ) -> anyhow::Result<Vec<(SealedTextId, TextLocation)>> {
         let from = after.as_ref().map(|id| Bound::Excluded(&id.0));
         let range = (from.unwrap_or(Bound::Unbounded), Bound::Unbounded);
-        let rows = self.stored.range::<&[u8; 17]>(range)?.map(|row| {
+        let rows = self.committed_table.range::<&[u8; 17]>(range)?.map(|row| {
             let (id, stored) = row?;
-            let id = TextId(*id.value());
-            let entry = match self.recent.get(&id) {
-                Some(recent) => recent.clone(),
+            let id = SealedTextId(*id.value());
+            let entry = match self.uncommitted.get(&id) {
+                Some(uncommitted) => uncommitted.clone(),
                 None => Some(decode(stored.value())?),
             };
             Ok(entry.map(|entry| (id, entry)))
@@ -184,12 +189,15 @@ impl Index {
 
     /// The number of entries as of the last commit.
     pub fn count(&self) -> u64 {
-        self.stored.len().unwrap_or_default()
+        self.committed_table.len().unwrap_or_default()
     }
 
-    /// The files as of the last commit.
-    pub fn segments(&self) -> anyhow::Result<Vec<(SegmentId, Summary)>> {
-        let table = self.database.begin_read()?.open_table(SEGMENTS)?;
+    /// The segments as of the last commit.
+    pub fn segments(&self) -> anyhow::Result<Vec<(TextSegmentId, TextSegmentSummary)>> {
+        let table = self
+            .database
+            .begin_read()?
+            .open_table(SEGMENT_SUMMARIES_TABLE)?;
         let rows = table.iter()?.map(|row| {
             let (id, json) = row?;
             Ok((id.value(), serde_json::from_slice(json.value())?))
@@ -198,59 +206,67 @@ impl Index {
     }
 
     /// The number of entries that `commit` would write.
-    pub fn changes(&self) -> usize {
-        self.recent.len()
+    pub fn uncommitted_len(&self) -> usize {
+        self.uncommitted.len()
     }
 
-    /// Stores the changed entries together with their files, without keeping readers waiting. A file
-    /// without a summary is gone. Call `committed` before the next change.
-    pub fn commit(&self, segments: &[(SegmentId, Option<Summary>)]) -> anyhow::Result<()> {
+    /// Stores the changed entries together with the summaries of their segments, without keeping readers waiting. A
+    /// segment without a summary is gone. Call `finish_commit` before the next change.
+    pub fn commit(
+        &self,
+        segments: &[(TextSegmentId, Option<TextSegmentSummary>)],
+    ) -> anyhow::Result<()> {
         let transaction = self.database.begin_write()?;
         {
-            let mut entries = transaction.open_table(ENTRIES)?;
-            for (id, entry) in &self.recent {
+            let mut entries = transaction.open_table(TEXT_LOCATIONS_TABLE)?;
+            for (id, entry) in &self.uncommitted {
                 match entry {
                     Some(entry) => entries.insert(&id.0, encode(entry))?,
                     None => entries.remove(&id.0)?,
                 };
             }
-            let mut summaries = transaction.open_table(SEGMENTS)?;
+            let mut summaries = transaction.open_table(SEGMENT_SUMMARIES_TABLE)?;
             for (id, summary) in segments {
                 match summary {
                     Some(summary) => summaries.insert(id, &*serde_json::to_vec(summary)?)?,
                     None => summaries.remove(id)?,
                 };
             }
-            let head = serde_json::to_vec(&self.head)?;
-            transaction.open_table(HEAD)?.insert((), &*head)?;
+            let head = serde_json::to_vec(&self.header)?;
+            transaction
+                .open_table(INDEX_HEADER_TABLE)?
+                .insert((), &*head)?;
         }
         Ok(transaction.commit()?)
     }
 
     /// Frees the changes that `commit` has stored.
-    pub fn committed(&mut self) -> anyhow::Result<()> {
-        self.stored = self.database.begin_read()?.open_table(ENTRIES)?;
-        self.recent.clear();
+    pub fn finish_commit(&mut self) -> anyhow::Result<()> {
+        self.committed_table = self
+            .database
+            .begin_read()?
+            .open_table(TEXT_LOCATIONS_TABLE)?;
+        self.uncommitted.clear();
         Ok(())
     }
 }
 
 fn builder() -> redb::Builder {
     let mut builder = Database::builder();
-    builder.set_cache_size(CACHE_BYTES);
+    builder.set_cache_size(TEXT_INDEX_CACHE_BYTES);
     builder
 }
 
-fn encode(entry: &Entry) -> Value<'_> {
+fn encode(entry: &TextLocation) -> TextIndexValue<'_> {
     match entry {
-        Entry::At(segment, span) => (*segment, span.offset, span.bytes, ""),
-        Entry::Missing(tenant) => (0, 0, 0, tenant.as_str()),
+        TextLocation::Stored(segment, span) => (*segment, span.offset, span.bytes, ""),
+        TextLocation::Missing(tenant) => (0, 0, 0, tenant.as_str()),
     }
 }
 
-fn decode((segment, offset, bytes, tenant): Value<'_>) -> anyhow::Result<Entry> {
+fn decode((segment, offset, bytes, tenant): TextIndexValue<'_>) -> anyhow::Result<TextLocation> {
     Ok(match tenant {
-        "" => Entry::At(segment, Span { offset, bytes }),
-        _ => Entry::Missing(TenantId::new(tenant)?),
+        "" => TextLocation::Stored(segment, TextRecordSpan { offset, bytes }),
+        _ => TextLocation::Missing(TenantId::new(tenant)?),
     })
 }

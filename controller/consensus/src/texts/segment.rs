@@ -1,4 +1,4 @@
-//! A file of one tenant's texts, named `TENANT.RANDOM.texts`.
+//! A segment: a file of one tenant's texts, named `TENANT.RANDOM.texts`.
 //!
 //! A record is `length u32 | crc32 u32 | id 17 | sealed text`, big-endian. The length counts what
 //! follows it, and the checksum covers id and text. Erasing a record zeroes all but its length.
@@ -10,54 +10,60 @@ use std::path::Path;
 
 use bytes::Bytes;
 use izar_common::id::TenantId;
-use izar_common::planted::Bug;
+use izar_common::planted_bugs::PlantedBug;
 use izar_common::wire::checksum;
 use izar_common::{descriptors, durable};
-use izar_state::base::text::{Text, TextId};
+use izar_state::base::text::{SealedText, SealedTextId};
 
-const ENDING: &str = ".texts";
+const TEXT_SEGMENT_SUFFIX: &str = ".texts";
 
 /// Where a record is in its file, without its length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Span {
+pub struct TextRecordSpan {
     pub offset: u32,
     pub bytes: u32,
 }
 
 /// A name that no other file has.
-pub fn new_name(tenant: &TenantId) -> String {
-    format!("{tenant}.{:016x}{ENDING}", rand::random::<u64>())
+pub fn new_file_name(tenant: &TenantId) -> String {
+    format!(
+        "{tenant}.{:016x}{TEXT_SEGMENT_SUFFIX}",
+        rand::random::<u64>()
+    )
 }
 
 /// Whose texts a file holds; `None` for any other file.
 pub fn tenant_of(path: &Path) -> Option<TenantId> {
-    let stem = path.file_name()?.to_str()?.strip_suffix(ENDING)?;
+    let stem = path
+        .file_name()?
+        .to_str()?
+        .strip_suffix(TEXT_SEGMENT_SUFFIX)?;
     TenantId::new(stem.rsplit_once('.')?.0).ok()
 }
 
 /// Reads the text of one record.
-pub fn read(path: &Path, id: TextId, span: Span) -> io::Result<Bytes> {
+pub fn read(path: &Path, id: SealedTextId, span: TextRecordSpan) -> io::Result<Bytes> {
     let mut record = vec![0; span.bytes as usize];
-    descriptors::retry(|| File::open(path))?.read_exact_at(&mut record, span.offset.into())?;
-    let (_, sealed) = decode(&record.into())
+    descriptors::retry_open(|| File::open(path))?.read_exact_at(&mut record, span.offset.into())?;
+    let (_, sealed) = decode_record(&record.into())
         .filter(|(found, _)| *found == id)
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "a text is damaged"))?;
     Ok(sealed)
 }
 
 /// The size of a text's record, without its length.
-pub fn record_bytes(text: &Text) -> u32 {
+pub fn record_bytes(text: &SealedText) -> u32 {
     (4 + text.id.0.len() + text.sealed.len()) as u32
 }
 
 /// Adds texts to a file that has `length` bytes, and makes them durable. Length 0 creates the file.
-pub fn append(path: &Path, length: u32, texts: &[Text]) -> io::Result<Vec<Span>> {
+pub fn append(path: &Path, length: u32, texts: &[SealedText]) -> io::Result<Vec<TextRecordSpan>> {
     let (mut out, mut spans) = (Vec::new(), Vec::new());
     for text in texts {
         let content = [&text.id.0[..], &text.sealed].concat();
         let bytes = record_bytes(text);
         out.extend_from_slice(&bytes.to_be_bytes());
-        spans.push(Span {
+        spans.push(TextRecordSpan {
             offset: length + out.len() as u32,
             bytes,
         });
@@ -67,7 +73,7 @@ pub fn append(path: &Path, length: u32, texts: &[Text]) -> io::Result<Vec<Span>>
 
     let mut options = File::options();
     options.write(true).create_new(length == 0).mode(0o600);
-    let file = descriptors::retry(|| options.open(path))?;
+    let file = descriptors::retry_open(|| options.open(path))?;
     let written = file
         .write_all_at(&out, length.into())
         .and_then(|()| file.sync_data());
@@ -83,11 +89,11 @@ pub fn append(path: &Path, length: u32, texts: &[Text]) -> io::Result<Vec<Span>>
 }
 
 /// Overwrites records with zeros.
-pub fn wipe(path: &Path, spans: &[Span]) -> io::Result<()> {
-    if Bug::KeepsErasedText.is_planted() {
+pub fn wipe(path: &Path, spans: &[TextRecordSpan]) -> io::Result<()> {
+    if PlantedBug::KeepsErasedText.is_planted() {
         return Ok(());
     }
-    let file = descriptors::retry(|| File::options().write(true).open(path))?;
+    let file = descriptors::retry_open(|| File::options().write(true).open(path))?;
     for span in spans {
         file.write_all_at(&vec![0; span.bytes as usize], span.offset.into())?;
     }
@@ -95,8 +101,9 @@ pub fn wipe(path: &Path, spans: &[Span]) -> io::Result<()> {
 }
 
 /// Checks a record, given without its length.
-pub fn decode(record: &Bytes) -> Option<(TextId, Bytes)> {
+pub fn decode_record(record: &Bytes) -> Option<(SealedTextId, Bytes)> {
     let (crc, content) = record.split_first_chunk()?;
     let (id, sealed) = content.split_first_chunk()?;
-    (checksum(content) == u32::from_be_bytes(*crc)).then(|| (TextId(*id), record.slice_ref(sealed)))
+    (checksum(content) == u32::from_be_bytes(*crc))
+        .then(|| (SealedTextId(*id), record.slice_ref(sealed)))
 }

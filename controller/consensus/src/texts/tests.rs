@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use izar_common::id::TurnId;
-use izar_state::{Config, Tenant};
+use izar_state::{ReplicatedConfig, Tenant};
 use proptest::prelude::*;
 
 use super::*;
@@ -12,16 +12,16 @@ use super::*;
 /// A writer, and the state that it follows.
 struct Member {
     dir: tempfile::TempDir,
-    writer: Option<Writer>,
-    config: Config,
+    writer: Option<TextWriter>,
+    config: ReplicatedConfig,
     named: BTreeSet<u8>,
     starts: u64,
 }
 
-fn text(number: u8) -> Text {
-    Text {
+fn text(number: u8) -> SealedText {
+    SealedText {
         tenant: "ward".parse().unwrap(),
-        id: TextId::exchange(TurnId(u128::from_be_bytes([number + 100; 16]))),
+        id: SealedTextId::exchange(TurnId(u128::from_be_bytes([number + 100; 16]))),
         sealed: format!("<text {number}>").into(),
     }
 }
@@ -47,7 +47,7 @@ impl Member {
         let mut member = Self {
             dir,
             writer: None,
-            config: Config::default(),
+            config: ReplicatedConfig::default(),
             named: BTreeSet::new(),
             starts: 0,
         };
@@ -64,7 +64,7 @@ impl Member {
         self.starts += 1;
         let named = self.named.iter().map(|number| text(*number));
         let named = named.map(|text| (text.tenant, text.id));
-        let writer = Writer::open(
+        let writer = TextWriter::open(
             self.path("home"),
             "c1".into(),
             Some(self.starts),
@@ -83,7 +83,7 @@ impl Member {
         std::fs::write(path, before).unwrap();
     }
 
-    fn replace(&mut self, new: Vec<Text>) {
+    fn replace(&mut self, new: Vec<SealedText>) {
         let texts = self.texts();
         let replacing = std::thread::spawn(move || texts.replace(new).unwrap());
         while !replacing.is_finished() {
@@ -106,7 +106,7 @@ impl Member {
         self.writer
             .as_mut()
             .unwrap()
-            .apply(TextChange::Put(text(number)))
+            .apply(SealedTextChange::Put(text(number)))
             .unwrap();
         self.settle();
     }
@@ -116,7 +116,7 @@ impl Member {
         self.writer
             .as_mut()
             .unwrap()
-            .apply(TextChange::Erase(text(number).id))
+            .apply(SealedTextChange::Erase(text(number).id))
             .unwrap();
         self.settle();
     }
@@ -124,12 +124,12 @@ impl Member {
     fn settle(&mut self) {
         let (writer, mut busy) = (self.writer.as_mut().unwrap(), true);
         while busy {
-            busy = writer.tidy(&self.config).unwrap();
+            busy = writer.maintenance_step(&self.config).unwrap();
             writer.flush(&self.config).unwrap();
         }
     }
 
-    fn texts(&self) -> Texts {
+    fn texts(&self) -> TextStore {
         self.writer.as_ref().unwrap().reader()
     }
 
@@ -168,7 +168,7 @@ fn a_damaged_text_keeps_no_other_from_moving() {
     let mut member = Member::new();
     member.put(1);
     member.put(2);
-    let file = member.texts().paths()[&1].clone();
+    let file = member.texts().segment_paths()[&1].clone();
     let bytes = std::fs::read(&file).unwrap();
     std::fs::write(&file, &bytes[..bytes.len() - 1]).unwrap();
     member.set_storage(Some("a"));
@@ -186,7 +186,7 @@ const RECORD: usize = 33;
 fn damaged(damage: impl FnOnce(&mut Vec<u8>)) -> (Member, PathBuf) {
     let mut member = Member::new();
     (0..4).for_each(|number| member.put(number));
-    let file = member.texts().paths()[&1].clone();
+    let file = member.texts().segment_paths()[&1].clone();
     let mut bytes = std::fs::read(&file).unwrap();
     damage(&mut bytes);
     std::fs::write(&file, bytes).unwrap();
@@ -257,7 +257,7 @@ fn damage_at_any_position_costs_only_the_records_that_it_touches() {
         ] {
             let mut bytes = intact.clone();
             bytes[at..intact.len().min(at + length)].fill(value);
-            let found = scan::scan(&bytes.clone().into(), |id| ids.contains(&id));
+            let found = scan::scan_segment(&bytes.clone().into(), |id| ids.contains(&id));
             for ((now, was), id) in bytes.chunks(RECORD).zip(intact.chunks(RECORD)).zip(ids) {
                 let is_found = found.records.iter().any(|record| record.id == id);
                 assert!(is_found || now != was, "{length} times {value} at {at}");
@@ -312,7 +312,7 @@ fn a_file_that_was_away_for_a_while_is_read_again() {
 fn a_start_reads_neither_the_state_nor_unchanged_files() {
     let mut member = Member::new();
     member.put(1);
-    let path = member.texts().paths()[&1].clone();
+    let path = member.texts().segment_paths()[&1].clone();
     let modified = path.metadata().unwrap().modified().unwrap();
     std::fs::write(&path, [7; RECORD]).unwrap();
     std::fs::File::open(path)
@@ -321,7 +321,7 @@ fn a_start_reads_neither_the_state_nor_unchanged_files() {
         .unwrap();
     member.named.clear();
     member.restart();
-    assert!(member.texts().has(text(1).id));
+    assert!(member.texts().contains(text(1).id));
 
     // The first read finds the damage.
     assert!(member.texts().read(text(1).id).is_err());
@@ -337,7 +337,10 @@ fn the_texts_of_a_file_that_is_gone_at_a_start_are_missing() {
     let (mut member, file) = damaged(|_| ());
     std::fs::remove_file(file).unwrap();
     member.restart();
-    let missing = member.texts().missing(&[text(0).tenant].into(), 9).unwrap();
+    let missing = member
+        .texts()
+        .list_missing(&[text(0).tenant].into(), 9)
+        .unwrap();
     assert!(missing.into_keys().eq((0..4).map(|number| text(number).id)));
 }
 
@@ -345,12 +348,12 @@ fn the_texts_of_a_file_that_is_gone_at_a_start_are_missing() {
 fn a_text_whose_row_came_first_is_missing_until_it_follows() {
     let mut member = Member::new();
     member.put(1);
-    for Text { tenant, id, .. } in [text(1), text(2)] {
+    for SealedText { tenant, id, .. } in [text(1), text(2)] {
         member
             .writer
             .as_mut()
             .unwrap()
-            .apply(TextChange::Expect(tenant, id))
+            .apply(SealedTextChange::Expect(tenant, id))
             .unwrap();
     }
     assert_eq!(
@@ -365,7 +368,7 @@ fn a_text_whose_row_came_first_is_missing_until_it_follows() {
 fn a_replacement_does_not_undo_a_later_change_of_content() {
     let mut member = Member::new();
     member.put(1);
-    member.replace(vec![Text {
+    member.replace(vec![SealedText {
         sealed: text(19).sealed,
         ..text(1)
     }]);
@@ -378,7 +381,7 @@ fn an_older_copy_in_storage_that_returns_does_not_undo_a_replacement() {
     member.set_storage(Some("a"));
     member.put(1);
     std::fs::rename(member.path("a/c1"), member.path("away")).unwrap();
-    member.replace(vec![Text {
+    member.replace(vec![SealedText {
         sealed: text(9).sealed,
         ..text(1)
     }]);
@@ -407,14 +410,14 @@ fn a_damaged_index_is_made_again() {
 fn a_replaced_text_leaves_no_copy_even_while_its_file_moves() {
     let (mut member, _) = damaged(|_| ());
     let (done, _is_done) = sync_channel(1);
-    let texts = vec![Text {
+    let texts = vec![SealedText {
         sealed: text(9).sealed,
         ..text(1)
     }];
     member
         .texts()
         .replacements
-        .send(Replacement { texts, done })
+        .send(TextReplacement { texts, done })
         .unwrap();
     member.set_storage(Some("a"));
     member.settle();

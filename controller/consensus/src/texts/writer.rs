@@ -1,4 +1,5 @@
-//! Stores and erases texts, and moves them to where their tenants want them. Only one thread uses it.
+//! Stores and erases texts, compacts sparse segments, and moves texts to their tenants' storage. Only one thread uses
+//! it.
 
 mod damage;
 mod discover;
@@ -12,139 +13,143 @@ use std::time::SystemTime;
 
 use izar_common::descriptors;
 use izar_common::id::TenantId;
-use izar_state::Config;
-use izar_state::base::text::{Text, TextChange, TextId};
+use izar_state::ReplicatedConfig;
+use izar_state::base::text::{SealedText, SealedTextChange, SealedTextId};
 
-use super::folders::Folders;
-use super::index::{Entry, Index, SegmentId, Summary};
-use super::scan::{Record, Scan, Unreadable, scan};
-use super::segment::{self, Span};
-use super::{Replacement, Texts};
+use super::folders::TextFolders;
+use super::index::{TextIndex, TextLocation, TextSegmentId, TextSegmentSummary};
+use super::scan::{TextRecord, TextSegmentScan, UnreadableSpan, scan_segment};
+use super::segment::{self, TextRecordSpan};
+use super::{TextReplacement, TextStore};
 
-/// A file takes no more texts from this size on. Moving one delays the state by some milliseconds.
-const SEGMENT_BYTES: u32 = 4 << 20;
+/// A segment takes no more texts from this size on. Moving one delays the state's flush by some milliseconds.
+const TEXT_SEGMENT_TARGET_BYTES: u32 = 4 << 20;
 /// Changes to the index that may wait in memory for a commit.
-const UNCOMMITTED: usize = 50_000;
+const MAX_UNCOMMITTED_INDEX_CHANGES: usize = 50_000;
 
-/// The half of the store that changes files.
+/// The half of the text store that changes files.
 #[derive(Debug)]
-pub struct Writer {
-    texts: Texts,
-    folders: Folders,
-    segments: BTreeMap<SegmentId, Segment>,
-    /// The file that takes each tenant's next texts. Files from before a restart take none.
-    open: BTreeMap<TenantId, SegmentId>,
-    next_id: SegmentId,
+pub struct TextWriter {
+    texts: TextStore,
+    folders: TextFolders,
+    segments: BTreeMap<TextSegmentId, TextSegment>,
+    /// The segment that takes each tenant's next texts. Segments from before a restart take none.
+    open_segments: BTreeMap<TenantId, TextSegmentId>,
+    last_segment_id: TextSegmentId,
     /// What the next flush writes.
-    pending: BTreeMap<TextId, Text>,
+    pending: BTreeMap<SealedTextId, SealedText>,
     pending_bytes: usize,
-    search: Option<damage::Search>,
-    replacements: Receiver<Replacement>,
-    /// Tells the sender of a replacement that the next flush is done.
-    replaced: Option<SyncSender<()>>,
-    /// The folder of each tenant with storage of its own, when `may_move` was last filled.
-    storages: BTreeMap<TenantId, PathBuf>,
-    // These three keep a flush from visiting every file.
-    /// Files whose summary in the index is out of date.
-    changed: BTreeSet<SegmentId>,
-    /// Files that may have stale or unreadable bytes.
-    untidy: BTreeSet<SegmentId>,
-    /// Files that may be sparse, damaged or in the wrong folder.
-    may_move: BTreeSet<SegmentId>,
+    lost_text_search: Option<damage::LostTextSearch>,
+    replacements: Receiver<TextReplacement>,
+    /// Notifies the sender of a replacement when the next flush is done.
+    replacement_done: Option<SyncSender<()>>,
+    /// The folder of each tenant with storage of its own, when `move_candidates` was last filled.
+    tenant_folders: BTreeMap<TenantId, PathBuf>,
+    // These three sets keep a flush from visiting every segment.
+    /// Segments whose summary in the index is out of date.
+    dirty_summaries: BTreeSet<TextSegmentId>,
+    /// Segments that may have stale or unreadable bytes.
+    wipe_candidates: BTreeSet<TextSegmentId>,
+    /// Segments that may be sparse, damaged or in the wrong folder.
+    move_candidates: BTreeSet<TextSegmentId>,
 }
 
 #[derive(Debug)]
-struct Segment {
+struct TextSegment {
     tenant: TenantId,
     path: PathBuf,
     bytes: u32,
     /// The size of the records that are still needed.
     live_bytes: u32,
     /// Records that are waiting to be overwritten.
-    stale: Vec<Span>,
-    unreadable: Vec<Unreadable>,
-    /// Whether its intact records must move to another file.
+    stale: Vec<TextRecordSpan>,
+    unreadable: Vec<UnreadableSpan>,
+    /// Whether its intact records must move to another segment.
     is_damaged: bool,
-    /// See [`Summary::settled_at`]; as it was at the start.
-    settled_at: Option<SystemTime>,
+    /// See [`TextSegmentSummary::settled_at`]; as it was at the start.
+    clean_modified_at: Option<SystemTime>,
 }
 
-impl Writer {
-    /// Finds the texts in `home` and in the storage of tenants. It changes none of them.
+impl TextWriter {
+    /// Finds the texts in `texts_dir` and in the storage of tenants. It changes none of them.
     ///
-    /// `start` counts the starts of the controller; without it, the stored index is left alone. `named`
-    /// are the texts of the state, and are only read if the index has to be made.
+    /// Without an `incarnation`, the stored index is left alone. `referenced_texts` are the texts of the state, and are
+    /// only read if the index has to be rebuilt.
     pub fn open(
-        home: PathBuf,
-        owner: String,
-        start: Option<u64>,
-        config: &Config,
-        named: impl Iterator<Item = (TenantId, TextId)>,
+        texts_dir: PathBuf,
+        folder_name: String,
+        incarnation: Option<u64>,
+        config: &ReplicatedConfig,
+        referenced_texts: impl Iterator<Item = (TenantId, SealedTextId)>,
     ) -> anyhow::Result<Self> {
-        let mut writer = Self::new(home.clone(), owner, start)?;
-        let has_all_names = writer.texts.index().has_all_names();
-        match has_all_names {
+        let mut writer = Self::new(texts_dir.clone(), folder_name, incarnation)?;
+        let is_index_complete = writer.texts.index().is_complete();
+        match is_index_complete {
             true => writer.load_segments()?,
-            false => writer.load_names(named)?,
+            false => writer.load_referenced_texts(referenced_texts)?,
         }
-        writer.texts.index_mut().set_start(start);
-        writer.commit()?;
+        writer.texts.index_mut().set_incarnation(incarnation);
+        writer.commit_index()?;
 
-        writer.discover(&home)?;
-        writer.attach(config)?;
+        writer.discover(&texts_dir)?;
+        writer.reconcile_folders(config)?;
         Ok(writer)
     }
 
     /// A writer that ignores existing files, for a member that is being restored.
-    pub fn empty(home: PathBuf, owner: String) -> anyhow::Result<Self> {
-        Self::new(home, owner, None)
+    pub fn empty(texts_dir: PathBuf, folder_name: String) -> anyhow::Result<Self> {
+        Self::new(texts_dir, folder_name, None)
     }
 
-    fn new(home: PathBuf, owner: String, start: Option<u64>) -> anyhow::Result<Self> {
-        let folders = Folders::open(home.clone(), owner)?;
-        let index = match start {
-            Some(start) => Index::open(&home, start)?,
-            None => Index::temporary(&home)?,
+    fn new(
+        texts_dir: PathBuf,
+        folder_name: String,
+        incarnation: Option<u64>,
+    ) -> anyhow::Result<Self> {
+        let folders = TextFolders::open(texts_dir.clone(), folder_name)?;
+        let index = match incarnation {
+            Some(incarnation) => TextIndex::open(&texts_dir, incarnation)?,
+            None => TextIndex::temporary(&texts_dir)?,
         };
-        let (texts, replacements) = Texts::new(home, index);
+        let (texts, replacements) = TextStore::new(texts_dir, index);
         Ok(Self {
             texts,
             folders,
             segments: BTreeMap::new(),
-            open: BTreeMap::new(),
-            next_id: 0,
+            open_segments: BTreeMap::new(),
+            last_segment_id: 0,
             pending: BTreeMap::new(),
             pending_bytes: 0,
-            search: None,
+            lost_text_search: None,
             replacements,
-            replaced: None,
-            storages: BTreeMap::new(),
-            changed: BTreeSet::new(),
-            untidy: BTreeSet::new(),
-            may_move: BTreeSet::new(),
+            replacement_done: None,
+            tenant_folders: BTreeMap::new(),
+            dirty_summaries: BTreeSet::new(),
+            wipe_candidates: BTreeSet::new(),
+            move_candidates: BTreeSet::new(),
         })
     }
 
-    pub fn reader(&self) -> Texts {
+    pub fn reader(&self) -> TextStore {
         self.texts.clone()
     }
 
-    /// Takes a change; it is durable after the next `flush`. Repeating one does no harm.
-    pub fn apply(&mut self, change: TextChange) -> anyhow::Result<()> {
+    /// Buffers a change; it is durable after the next `flush`. Repeating one does no harm.
+    pub fn apply(&mut self, change: SealedTextChange) -> anyhow::Result<()> {
         match change {
-            TextChange::Put(text) => {
+            SealedTextChange::Put(text) => {
                 self.pending_bytes += text.sealed.len();
                 self.pending.insert(text.id, text);
             }
-            TextChange::Erase(id) => {
+            SealedTextChange::Erase(id) => {
                 self.texts.copy_to_pins(id);
                 self.pending.remove(&id);
-                self.texts.unwritten().remove(&id);
-                self.set(id, None)?;
+                self.texts.staged().remove(&id);
+                self.set_location(id, None)?;
             }
-            TextChange::Expect(tenant, id) => {
-                if self.entry(id)?.is_none() {
-                    self.set(id, Some(Entry::Missing(tenant)))?;
+            SealedTextChange::Expect(tenant, id) => {
+                if self.location_of(id)?.is_none() {
+                    self.set_location(id, Some(TextLocation::Missing(tenant)))?;
                 }
             }
         }
@@ -152,12 +157,13 @@ impl Writer {
     }
 
     /// Whether enough has been collected for a `flush`.
-    pub fn is_full(&self) -> bool {
-        self.pending_bytes >= SEGMENT_BYTES as usize || self.texts.index().changes() >= UNCOMMITTED
+    pub fn needs_flush(&self) -> bool {
+        self.pending_bytes >= TEXT_SEGMENT_TARGET_BYTES as usize
+            || self.texts.index().uncommitted_len() >= MAX_UNCOMMITTED_INDEX_CHANGES
     }
 
     /// Writes new texts and overwrites erased ones. Fails only if the data directory does.
-    pub fn flush(&mut self, config: &Config) -> anyhow::Result<()> {
+    pub fn flush(&mut self, config: &ReplicatedConfig) -> anyhow::Result<()> {
         let mut by_tenant = BTreeMap::<_, Vec<_>>::new();
         for text in std::mem::take(&mut self.pending).into_values() {
             by_tenant.entry(text.tenant.clone()).or_default().push(text);
@@ -170,44 +176,44 @@ impl Writer {
                 let folder = self.usable_folder(config, &tenant);
                 match self.append(&folder, &tenant, &texts) {
                     Ok(appended) => break appended,
-                    Err(error) => self.folders.fail(&folder, error)?,
+                    Err(error) => self.folders.report_failure(&folder, error)?,
                 }
             };
             for (text, span) in texts.iter().zip(spans) {
-                self.segment(id).bytes = span.offset + span.bytes;
-                self.set(text.id, Some(Entry::At(id, span)))?;
-                self.texts.unwritten().remove(&text.id);
+                self.segment_mut(id).bytes = span.offset + span.bytes;
+                self.set_location(text.id, Some(TextLocation::Stored(id, span)))?;
+                self.texts.staged().remove(&text.id);
             }
         }
         self.release_unreadable()?;
-        self.wipe()?;
-        // If a crash comes before this, the next start finds the files changed, and reads them.
-        if !self.changed.is_empty() || self.texts.index().changes() > 0 {
-            self.commit()?;
+        self.wipe_stale_records()?;
+        // If a crash comes before this commit, the next start finds the segments changed, and reads them.
+        if !self.dirty_summaries.is_empty() || self.texts.index().uncommitted_len() > 0 {
+            self.commit_index()?;
         }
-        if let Some(replaced) = self.replaced.take() {
+        if let Some(replaced) = self.replacement_done.take() {
             let _ = replaced.send(());
         }
 
         let is_impaired = self
             .folders
-            .listed()
+            .external_folders()
             .iter()
             .any(|folder| !self.folders.is_claimed(folder));
-        self.texts.impaired.store(is_impaired, Relaxed);
+        self.texts.is_storage_impaired.store(is_impaired, Relaxed);
         Ok(())
     }
 
-    /// Takes one step towards having every text in its folder, in files that are mostly in use. The
-    /// step is completed by the next `flush`. Returns whether there was one.
-    pub fn tidy(&mut self, config: &Config) -> anyhow::Result<bool> {
-        self.attach(config)?;
-        self.take_suspects();
+    /// Takes one step towards having every text in its tenant's folder, in segments that are mostly live. The next
+    /// `flush` completes the step. Returns whether there was one.
+    pub fn maintenance_step(&mut self, config: &ReplicatedConfig) -> anyhow::Result<bool> {
+        self.reconcile_folders(config)?;
+        self.mark_suspects_damaged();
         self.take_replacement()?;
-        if self.continue_search()? {
+        if self.continue_lost_text_search()? {
             return Ok(true);
         }
-        while let Some(id) = self.may_move.pop_first() {
+        while let Some(id) = self.move_candidates.pop_first() {
             if self.should_move(config, id) {
                 return self.move_texts(id);
             }
@@ -216,96 +222,104 @@ impl Writer {
     }
 
     fn take_replacement(&mut self) -> anyhow::Result<()> {
-        let Ok(Replacement { texts, done }) = self.replacements.try_recv() else {
+        let Ok(TextReplacement { texts, done }) = self.replacements.try_recv() else {
             return Ok(());
         };
-        self.replaced = Some(done);
+        self.replacement_done = Some(done);
         for text in texts {
-            // If the index names the text, any erasure is still to come. Another size means that the
-            // log has put other content there since it was read.
-            let is_same = match self.entry(text.id)? {
+            // If the index has the text, any erasure is still to come. Another size means that the log has put other
+            // content there since it was read.
+            let is_same = match self.location_of(text.id)? {
                 None => false,
-                Some(Entry::Missing(_)) => true,
-                Some(Entry::At(_, span)) => span.bytes == segment::record_bytes(&text),
+                Some(TextLocation::Missing(_)) => true,
+                Some(TextLocation::Stored(_, span)) => span.bytes == segment::record_bytes(&text),
             };
             if is_same && !self.pending.contains_key(&text.id) {
-                self.apply(TextChange::Put(text))?;
+                self.apply(SealedTextChange::Put(text))?;
             }
         }
         Ok(())
     }
 
-    fn should_move(&self, config: &Config, id: SegmentId) -> bool {
+    fn should_move(&self, config: &ReplicatedConfig, id: TextSegmentId) -> bool {
         let segment = &self.segments[&id];
-        let wanted = self.folders.of(config.tenants.get(&segment.tenant));
-        let is_sparse =
-            segment.live_bytes < segment.bytes / 4 && self.open.get(&segment.tenant) != Some(&id);
-        (is_sparse || segment.is_damaged || segment.folder() != wanted)
+        let target_folder = self.folders.folder_for(config.tenants.get(&segment.tenant));
+        let is_sparse = segment.live_bytes < segment.bytes / 4
+            && self.open_segments.get(&segment.tenant) != Some(&id);
+        (is_sparse || segment.is_damaged || segment.folder() != target_folder)
             && segment.live_bytes > 0
-            && self.folders.is_claimed(&wanted)
+            && self.folders.is_claimed(&target_folder)
             && self.folders.is_claimed(segment.folder())
     }
 
-    /// Has the next flush write the texts of a file again. Returns whether the file could be read.
-    fn move_texts(&mut self, id: SegmentId) -> anyhow::Result<bool> {
+    /// Queues the live texts of a segment, so that the next flush writes them again. Returns whether the file could be
+    /// read.
+    fn move_texts(&mut self, id: TextSegmentId) -> anyhow::Result<bool> {
         let segment = &self.segments[&id];
-        let file = match descriptors::retry(|| std::fs::read(&segment.path)) {
+        let file = match descriptors::retry_open(|| std::fs::read(&segment.path)) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound && segment.folder().exists() => {
                 Vec::new()
             }
-            Err(error) => return self.folders.fail(segment.folder(), error).map(|()| false),
+            Err(error) => {
+                return self
+                    .folders
+                    .report_failure(segment.folder(), error)
+                    .map(|()| false);
+            }
         };
         let tenant = segment.tenant.clone();
-        let found = self.scan(file);
-        let (live, _) = self.partition(id, found.records)?;
-        if segment.has_more_than(&live) {
-            self.keep_unreadable(id, found.unreadable);
+        let scan = self.scan_file(file);
+        let (live, _) = self.partition_live(id, scan.records)?;
+        if segment.has_lost_records(&live) {
+            self.keep_unreadable(id, scan.unreadable);
             let intact = live.iter().map(|record| record.id).collect();
-            self.search = Some(damage::Search {
+            self.lost_text_search = Some(damage::LostTextSearch {
                 intact: [(id, intact)].into(),
-                after: None,
+                resume_after: None,
             });
             log::warn!(path:% = self.segments[&id].path.display(); "stored texts are damaged");
-            izar_common::incidents::damaged(&self.segments[&id].path);
+            izar_common::incidents::record_damage(&self.segments[&id].path);
         }
-        for Record { id, sealed, .. } in live {
+        for TextRecord { id, sealed, .. } in live {
             // A copy that is waiting already is newer.
             if !self.pending.contains_key(&id) {
                 let tenant = tenant.clone();
-                self.apply(TextChange::Put(Text { tenant, id, sealed }))?;
+                self.apply(SealedTextChange::Put(SealedText { tenant, id, sealed }))?;
             }
         }
         Ok(true)
     }
 
-    fn scan(&self, file: Vec<u8>) -> Scan {
-        scan(&file.into(), |text| matches!(self.entry(text), Ok(Some(_))))
+    fn scan_file(&self, file: Vec<u8>) -> TextSegmentScan {
+        scan_segment(&file.into(), |text| {
+            matches!(self.location_of(text), Ok(Some(_)))
+        })
     }
 
-    /// Divides the records of a file into those that the index points to, and the others.
-    fn partition(
+    /// Divides the records of a segment into the live ones, which the index points to, and the stale ones.
+    fn partition_live(
         &self,
-        id: SegmentId,
-        records: Vec<Record>,
-    ) -> anyhow::Result<(Vec<Record>, Vec<Record>)> {
+        id: TextSegmentId,
+        records: Vec<TextRecord>,
+    ) -> anyhow::Result<(Vec<TextRecord>, Vec<TextRecord>)> {
         let mut live = Vec::new();
-        let mut others = Vec::new();
+        let mut stale = Vec::new();
         for record in records {
-            match self.entry(record.id)? == Some(Entry::At(id, record.span)) {
+            match self.location_of(record.id)? == Some(TextLocation::Stored(id, record.span)) {
                 true => live.push(record),
-                false => others.push(record),
+                false => stale.push(record),
             }
         }
-        Ok((live, others))
+        Ok((live, stale))
     }
 
-    fn usable_folder(&self, config: &Config, tenant: &TenantId) -> PathBuf {
-        let wanted = self.folders.of(config.tenants.get(tenant));
-        if self.folders.is_claimed(&wanted) {
-            wanted
+    fn usable_folder(&self, config: &ReplicatedConfig, tenant: &TenantId) -> PathBuf {
+        let target_folder = self.folders.folder_for(config.tenants.get(tenant));
+        if self.folders.is_claimed(&target_folder) {
+            target_folder
         } else {
-            self.folders.home.clone()
+            self.folders.local_dir.clone()
         }
     }
 
@@ -313,132 +327,138 @@ impl Writer {
         &mut self,
         folder: &Path,
         tenant: &TenantId,
-        texts: &[Text],
-    ) -> io::Result<(SegmentId, Vec<Span>)> {
-        let has_room = |segment: &Segment| {
-            segment.bytes < SEGMENT_BYTES && !segment.is_damaged && segment.folder() == folder
+        texts: &[SealedText],
+    ) -> io::Result<(TextSegmentId, Vec<TextRecordSpan>)> {
+        let has_capacity = |segment: &TextSegment| {
+            segment.bytes < TEXT_SEGMENT_TARGET_BYTES
+                && !segment.is_damaged
+                && segment.folder() == folder
         };
-        let open = self.open.remove(tenant);
-        let open = open.filter(|id| self.segments.contains_key(id));
-        self.may_move.extend(open);
-        let id = match open.filter(|id| has_room(&self.segments[id])) {
+        let open_segment = self.open_segments.remove(tenant);
+        let open_segment = open_segment.filter(|id| self.segments.contains_key(id));
+        self.move_candidates.extend(open_segment);
+        let id = match open_segment.filter(|id| has_capacity(&self.segments[id])) {
             Some(id) => id,
-            None => self.add_segment(tenant.clone(), folder.join(segment::new_name(tenant))),
+            None => self.add_segment(tenant.clone(), folder.join(segment::new_file_name(tenant))),
         };
         self.publish(id);
 
-        let Segment { path, bytes, .. } = self.segment(id);
+        let TextSegment { path, bytes, .. } = self.segment_mut(id);
         let spans = segment::append(path, *bytes, texts)?;
-        self.open.insert(tenant.clone(), id);
+        self.open_segments.insert(tenant.clone(), id);
         Ok((id, spans))
     }
 
-    /// Overwrites stale records, and removes files that have no others.
-    fn wipe(&mut self) -> anyhow::Result<()> {
-        for id in std::mem::take(&mut self.untidy) {
+    /// Overwrites stale records, and removes segments that have no others.
+    fn wipe_stale_records(&mut self) -> anyhow::Result<()> {
+        for id in std::mem::take(&mut self.wipe_candidates) {
             let segment = self.segments.get_mut(&id).expect("it exists while listed");
             let is_due = !segment.stale.is_empty() || segment.is_empty();
             if is_due && self.folders.is_claimed(segment.folder()) {
-                self.changed.insert(id);
+                self.dirty_summaries.insert(id);
                 match segment.wipe() {
                     Ok(()) if segment.is_empty() => {
                         self.remove_segment(id);
                         continue;
                     }
                     Ok(()) => {}
-                    Err(error) => self.folders.fail(segment.folder(), error)?,
+                    Err(error) => self.folders.report_failure(segment.folder(), error)?,
                 }
             }
-            if !segment.is_settled() {
-                self.untidy.insert(id);
+            if !segment.is_clean() {
+                self.wipe_candidates.insert(id);
             }
         }
         Ok(())
     }
 
     /// Makes the index durable.
-    fn commit(&mut self) -> anyhow::Result<()> {
-        let changed = std::mem::take(&mut self.changed).into_iter();
+    fn commit_index(&mut self) -> anyhow::Result<()> {
+        let changed = std::mem::take(&mut self.dirty_summaries).into_iter();
         let summaries: Vec<_> = changed.map(|id| (id, self.summary(id))).collect();
         self.texts.index().commit(&summaries)?;
-        self.texts.index_mut().committed()
+        self.texts.index_mut().finish_commit()
     }
 
-    fn commit_if_large(&mut self) -> anyhow::Result<()> {
-        if self.texts.index().changes() >= UNCOMMITTED {
-            self.commit()?;
+    fn commit_index_if_large(&mut self) -> anyhow::Result<()> {
+        if self.texts.index().uncommitted_len() >= MAX_UNCOMMITTED_INDEX_CHANGES {
+            self.commit_index()?;
         }
         Ok(())
     }
 
-    fn summary(&self, id: SegmentId) -> Option<Summary> {
+    fn summary(&self, id: TextSegmentId) -> Option<TextSegmentSummary> {
         let segment = self.segments.get(&id)?;
-        let in_home = segment.path.strip_prefix(&self.folders.home);
-        let is_settled = self.is_published(id) && segment.is_settled();
-        Some(Summary {
-            path: in_home.unwrap_or(&segment.path).to_owned(),
+        let relative_path = segment.path.strip_prefix(&self.folders.local_dir);
+        let is_clean = self.is_published(id) && segment.is_clean();
+        Some(TextSegmentSummary {
+            path: relative_path.unwrap_or(&segment.path).to_owned(),
             bytes: segment.bytes,
             live_bytes: segment.live_bytes,
-            settled_at: is_settled.then(|| segment.modified()).flatten(),
+            settled_at: is_clean.then(|| segment.modified_at()).flatten(),
         })
     }
 
-    fn add_segment(&mut self, tenant: TenantId, path: PathBuf) -> SegmentId {
-        self.next_id += 1;
+    fn add_segment(&mut self, tenant: TenantId, path: PathBuf) -> TextSegmentId {
+        self.last_segment_id += 1;
         self.segments
-            .insert(self.next_id, Segment::new(tenant, path));
-        self.next_id
+            .insert(self.last_segment_id, TextSegment::new(tenant, path));
+        self.last_segment_id
     }
 
-    fn remove_segment(&mut self, id: SegmentId) {
+    fn remove_segment(&mut self, id: TextSegmentId) {
         self.segments.remove(&id);
-        self.texts.paths().remove(&id);
-        self.untidy.remove(&id);
-        self.may_move.remove(&id);
-        self.changed.insert(id);
+        self.texts.segment_paths().remove(&id);
+        self.wipe_candidates.remove(&id);
+        self.move_candidates.remove(&id);
+        self.dirty_summaries.insert(id);
     }
 
-    /// Lets readers use a file.
-    fn publish(&self, id: SegmentId) {
+    /// Lets readers use a segment.
+    fn publish(&self, id: TextSegmentId) {
         self.texts
-            .paths()
+            .segment_paths()
             .insert(id, self.segments[&id].path.clone());
     }
 
-    fn is_published(&self, id: SegmentId) -> bool {
-        self.texts.paths().contains_key(&id)
+    fn is_published(&self, id: TextSegmentId) -> bool {
+        self.texts.segment_paths().contains_key(&id)
     }
 
-    fn entry(&self, text: TextId) -> anyhow::Result<Option<Entry>> {
+    fn location_of(&self, text: SealedTextId) -> anyhow::Result<Option<TextLocation>> {
         self.texts.index().get(text)
     }
 
     /// Records where a text is, or that it is erased. An earlier copy becomes stale.
-    fn set(&mut self, text: TextId, entry: Option<Entry>) -> anyhow::Result<()> {
-        if let Some(Entry::At(id, span)) = entry {
-            self.segment(id).live_bytes += span.bytes;
+    fn set_location(
+        &mut self,
+        text: SealedTextId,
+        location: Option<TextLocation>,
+    ) -> anyhow::Result<()> {
+        if let Some(TextLocation::Stored(id, span)) = location {
+            self.segment_mut(id).live_bytes += span.bytes;
         }
-        let earlier = self.texts.index_mut().set(text, entry)?;
-        if let Some(Entry::At(id, span)) = earlier {
-            let segment = self.segment(id);
+        let previous = self.texts.index_mut().set(text, location)?;
+        if let Some(TextLocation::Stored(id, span)) = previous {
+            let segment = self.segment_mut(id);
             segment.live_bytes -= span.bytes;
             segment.stale.push(span);
         }
         Ok(())
     }
 
-    /// A file that is about to change.
-    fn segment(&mut self, id: SegmentId) -> &mut Segment {
-        self.changed.insert(id);
-        self.untidy.insert(id);
-        self.may_move.insert(id);
+    /// Returns a segment that is about to change, and marks it for the next flush.
+    fn segment_mut(&mut self, id: TextSegmentId) -> &mut TextSegment {
+        self.dirty_summaries.insert(id);
+        self.wipe_candidates.insert(id);
+        self.move_candidates.insert(id);
         self.segments
             .get_mut(&id)
             .expect("a file stays while it has texts")
     }
 }
 
-impl Segment {
+impl TextSegment {
     fn new(tenant: TenantId, path: PathBuf) -> Self {
         Self {
             tenant,
@@ -448,31 +468,31 @@ impl Segment {
             stale: Vec::new(),
             unreadable: Vec::new(),
             is_damaged: false,
-            settled_at: None,
+            clean_modified_at: None,
         }
     }
 
     /// Whether it holds live records and zeros only.
-    fn is_settled(&self) -> bool {
+    fn is_clean(&self) -> bool {
         self.live_bytes > 0 && self.stale.is_empty() && !self.is_damaged
     }
 
     /// Whether it is as the index last saw it.
     fn is_unchanged(&self) -> bool {
-        self.settled_at.is_some() && self.settled_at == self.modified()
+        self.clean_modified_at.is_some() && self.clean_modified_at == self.modified_at()
     }
 
     /// Its time of modification, if it has the expected size.
-    fn modified(&self) -> Option<SystemTime> {
+    fn modified_at(&self) -> Option<SystemTime> {
         let file = self.path.metadata().ok()?;
         file.modified()
             .ok()
             .filter(|_| file.len() == u64::from(self.bytes))
     }
 
-    /// Whether the index expects more in it than these records.
-    fn has_more_than(&self, found: &[Record]) -> bool {
-        self.live_bytes > found.iter().map(|record| record.span.bytes).sum()
+    /// Whether the index expects more live bytes in it than these records have.
+    fn has_lost_records(&self, intact: &[TextRecord]) -> bool {
+        self.live_bytes > intact.iter().map(|record| record.span.bytes).sum()
     }
 
     fn is_empty(&self) -> bool {

@@ -4,27 +4,27 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
 use izar_common::id::TurnId;
-use izar_state::State;
-use izar_state::command::{Command, Reply};
-use izar_state::conversations::Exchange;
+use izar_state::ReplicatedState;
+use izar_state::command::{Command, CommandReply};
+use izar_state::conversations::ConversationExchange;
 use izar_state::fixture::{apply, name};
-use izar_state::partner::Feed;
-use izar_state::sites::feed::Shipment;
-use izar_state::sites::merge::SharedRow;
-use izar_state::sites::{Life, Order};
-use izar_state::turns::usage::{Day, Tally};
-use izar_tables::{Entry, Key, Span};
+use izar_state::partner::ReplicationFeed;
+use izar_state::sites::feed::FeedShipment;
+use izar_state::sites::merge::SiteSharedRow;
+use izar_state::sites::{SiteCommand, SiteLife};
+use izar_state::turns::usage::{CalendarDay, DailyUsageTally};
+use izar_tables::{KeyRange, TableEntry, TableKey};
 use rand::prelude::*;
 
-use crate::commit::{DERIVED, ROWS, with_checksum};
-use crate::{Opened, Store, Write};
+use crate::commit::{ROWS_TABLE, SECONDARY_INDEX_TABLE, with_checksum};
+use crate::{OpenedStateStore, StateStore, StateWriteBatch};
 use workload::*;
 
 #[path = "../../../state/src/tests/workload.rs"]
 mod workload;
 
-fn open_store(dir: &Path) -> anyhow::Result<Opened> {
-    Store::open(
+fn open_store(dir: &Path) -> anyhow::Result<OpenedStateStore> {
+    StateStore::open(
         &dir.join("state.redb"),
         &dir.join("audit"),
         &name("east"),
@@ -32,10 +32,10 @@ fn open_store(dir: &Path) -> anyhow::Result<Opened> {
     )
 }
 
-fn store(disk: &mut Opened, commands: Vec<Command>) -> Vec<Reply> {
+fn store(disk: &mut OpenedStateStore, commands: Vec<Command>) -> Vec<CommandReply> {
     let applied = apply(&mut disk.state, commands);
-    disk.store.put(Write {
-        applied: disk.state.applied(),
+    disk.store.put(StateWriteBatch {
+        applied_index: disk.state.applied_index(),
         changes: applied.changes,
         audit: applied.audit,
     });
@@ -43,28 +43,30 @@ fn store(disk: &mut Opened, commands: Vec<Command>) -> Vec<Reply> {
 }
 
 /// Meets a new life of the partner, or has it send or acknowledge a shipment.
-fn random_orders(state: &State, random: &mut SmallRng) -> Vec<Command> {
-    let shipment = state.next_shipment(Feed::ALL[random.random_range(0..3)], 2_000);
+fn random_orders(state: &ReplicatedState, random: &mut SmallRng) -> Vec<Command> {
+    let shipment = state.next_shipment(ReplicationFeed::ALL[random.random_range(0..3)], 2_000);
     let orders = match shipment.filter(|_| random.random_bool(0.9)) {
         Some((shipment, _)) if state.level() >= 3 && random.random() => {
-            vec![Order::Merge(Box::new(Shipment {
+            vec![SiteCommand::Merge(Box::new(FeedShipment {
                 lives: shipment.lives.reversed(),
                 after: 0,
-                through: state.applied(),
+                through: state.applied_index(),
                 rows: vec![archived_usage(random)],
-                trail: izar_state::audit::pack(&[]),
+                trail: izar_state::audit::compress_frames(&[]),
                 ..shipment
             }))]
         }
-        Some((shipment, records)) => vec![Order::Acknowledge(shipment.receipt(&records, 0, 0))],
+        Some((shipment, records)) => {
+            vec![SiteCommand::Acknowledge(shipment.to_ack(&records, 0, 0))]
+        }
         None => vec![
-            Order::Pair {
+            SiteCommand::Pair {
                 partner: name("west"),
-                life: Life(1),
+                life: SiteLife(1),
             },
-            Order::Meet {
+            SiteCommand::Meet {
                 was: state.lives().map(|lives| lives.to),
-                life: Life(random.random()),
+                life: SiteLife(random.random()),
                 first_met: None,
             },
         ],
@@ -72,18 +74,18 @@ fn random_orders(state: &State, random: &mut SmallRng) -> Vec<Command> {
     orders.into_iter().map(Command::Sites).collect()
 }
 
-fn archived_usage(random: &mut SmallRng) -> SharedRow {
-    let tally = Tally {
-        day: Day(random.random_range(20_270_101..20_270_104)),
+fn archived_usage(random: &mut SmallRng) -> SiteSharedRow {
+    let tally = DailyUsageTally {
+        day: CalendarDay(random.random_range(20_270_101..20_270_104)),
         tenant: name("default"),
         project: name("default"),
         key: name("k"),
         model: name("m"),
-        life: Life(2),
+        life: SiteLife(2),
         version: random.random(),
         spent: Default::default(),
     };
-    SharedRow::Sheet((&tally).into())
+    SiteSharedRow::Sheet((&tally).into())
 }
 
 fn edit(dir: &Path, change: impl FnOnce(&redb::WriteTransaction)) {
@@ -100,7 +102,7 @@ fn a_state_on_disk_equals_one_in_memory_whenever_it_flushes_or_restarts() {
         let mut random = SmallRng::seed_from_u64(seed);
         let dir = tempfile::tempdir().unwrap();
         let mut disk = open_store(dir.path()).unwrap();
-        let mut memory = State::new(name("east"));
+        let mut memory = ReplicatedState::new(name("east"));
         let mut log = Vec::new();
         for step in 0..200 {
             let commands = match step % 5 {
@@ -120,16 +122,20 @@ fn a_state_on_disk_equals_one_in_memory_whenever_it_flushes_or_restarts() {
             );
             match random.random_range(0..50) {
                 0..4 => disk.store.flush().unwrap(),
-                4..12 => disk.store.snapshot().unwrap().advance(&mut disk.state),
+                4..12 => disk
+                    .store
+                    .row_snapshot()
+                    .unwrap()
+                    .rebase_state(&mut disk.state),
                 12 => {
                     drop(disk);
                     if random.random() {
                         edit(dir.path(), |all| {
-                            assert!(all.delete_table(DERIVED).unwrap())
+                            assert!(all.delete_table(SECONDARY_INDEX_TABLE).unwrap())
                         });
                     }
                     disk = open_store(dir.path()).unwrap();
-                    for commands in &log[disk.state.applied() as usize..] {
+                    for commands in &log[disk.state.applied_index() as usize..] {
                         store(&mut disk, commands.clone());
                     }
                 }
@@ -138,8 +144,11 @@ fn a_state_on_disk_equals_one_in_memory_whenever_it_flushes_or_restarts() {
             assert_eq!(disk.state.digest(), memory.digest());
             assert_eq!(indexes(&mut disk.state), indexes(&mut memory));
 
-            let mut scans = [&mut disk.state, &mut memory]
-                .map(|state| state.bulk().entries(Key::row::<Exchange>().all()));
+            let mut scans = [&mut disk.state, &mut memory].map(|state| {
+                state
+                    .bulk_mut()
+                    .entries(TableKey::row::<ConversationExchange>().prefix_range())
+            });
             for _ in 0..40 {
                 let [ours, theirs] = match random.random() {
                     true => scans.each_mut().map(Iterator::next),
@@ -149,7 +158,7 @@ fn a_state_on_disk_equals_one_in_memory_whenever_it_flushes_or_restarts() {
             }
         }
         disk.store.flush().unwrap();
-        let snapshot = disk.store.snapshot().unwrap();
+        let snapshot = disk.store.row_snapshot().unwrap();
         assert_eq!(snapshot.digest().unwrap(), memory.digest());
         let texts = snapshot.texts(&[]).map(|text| text.unwrap().id);
         assert!(texts.eq(memory.texts().map(|(_, id)| id)));
@@ -157,7 +166,7 @@ fn a_state_on_disk_equals_one_in_memory_whenever_it_flushes_or_restarts() {
 }
 
 /// A closed store with contexts on several pages.
-fn filled() -> (tempfile::TempDir, Vec<Exchange>) {
+fn filled() -> (tempfile::TempDir, Vec<ConversationExchange>) {
     let dir = tempfile::tempdir().unwrap();
     let mut disk = open_store(dir.path()).unwrap();
     store(&mut disk, set_up(2));
@@ -212,11 +221,15 @@ fn a_damaged_row_stops_the_store_and_is_never_taken_as_absent() {
 fn a_snapshot_that_lacks_a_row_ends_with_an_error() {
     let (dir, all) = filled();
     edit(dir.path(), |transaction| {
-        let mut table = transaction.open_table(ROWS).unwrap();
-        let row = izar_state::describe(&izar_common::wire::to_bytes(&all[9])).unwrap();
+        let mut table = transaction.open_table(ROWS_TABLE).unwrap();
+        let row = izar_state::describe_row(&izar_common::wire::to_bytes(&all[9])).unwrap();
         table.remove(&*row.key).unwrap();
     });
-    let snapshot = open_store(dir.path()).unwrap().store.snapshot().unwrap();
+    let snapshot = open_store(dir.path())
+        .unwrap()
+        .store
+        .row_snapshot()
+        .unwrap();
     let error = snapshot.digest().unwrap_err();
     assert!(format!("{error:#}").contains("rows are missing"));
 }
@@ -225,21 +238,24 @@ fn a_snapshot_that_lacks_a_row_ends_with_an_error() {
 fn indexes_are_rebuilt_after_a_version_without_them_has_changed_the_rows() {
     let (dir, all) = filled();
     let mut disk = open_store(dir.path()).unwrap();
-    let outdated: Vec<_> = disk.state.bulk().entries(Span::indexes()).collect();
+    let outdated: Vec<_> = disk.state.bulk_mut().entries(KeyRange::indexes()).collect();
     store(&mut disk, vec![erase(Some(all[0].turn))]);
     disk.store.flush().unwrap();
-    let expected = (indexes(&mut disk.state), disk.store.sum());
+    let expected = (indexes(&mut disk.state), disk.store.flushed_digest());
     drop(disk);
 
     edit(dir.path(), |transaction| {
-        transaction.delete_table(DERIVED).unwrap();
-        let mut table = transaction.open_table(DERIVED).unwrap();
-        for Entry { key, value } in outdated {
+        transaction.delete_table(SECONDARY_INDEX_TABLE).unwrap();
+        let mut table = transaction.open_table(SECONDARY_INDEX_TABLE).unwrap();
+        for TableEntry { key, value } in outdated {
             table.insert(&*key, &*with_checksum(&key, &value)).unwrap();
         }
     });
     let mut disk = open_store(dir.path()).unwrap();
-    assert_eq!((indexes(&mut disk.state), disk.store.sum()), expected);
+    assert_eq!(
+        (indexes(&mut disk.state), disk.store.flushed_digest()),
+        expected
+    );
 }
 
 #[test]
@@ -259,21 +275,31 @@ fn a_new_partner_is_sent_every_row_page_by_page_across_restarts() {
     store(&mut disk, meeting);
 
     let mut sent = 0;
-    for feed in Feed::ALL {
+    for feed in ReplicationFeed::ALL {
         let mut ends = Vec::new();
         while ends.last() != Some(&true) {
             let (shipment, records) = disk.state.next_shipment(feed, usize::MAX).unwrap();
             sent += shipment.rows.len();
             ends.push(shipment.reaches_head);
-            let mut receipt = shipment.receipt(&records, 0, 0);
+            let mut receipt = shipment.to_ack(&records, 0, 0);
             // This test adds no texts, which would have the parts sent again.
             receipt.unread.clear();
-            store(&mut disk, vec![Command::Sites(Order::Acknowledge(receipt))]);
+            store(
+                &mut disk,
+                vec![Command::Sites(SiteCommand::Acknowledge(receipt))],
+            );
             disk.store.flush().unwrap();
             drop(disk);
             disk = open_store(dir.path()).unwrap();
         }
-        assert_eq!(ends.len(), if feed == Feed::Traffic { 1 } else { 2 });
+        assert_eq!(
+            ends.len(),
+            if feed == ReplicationFeed::Traffic {
+                1
+            } else {
+                2
+            }
+        );
     }
-    assert_eq!(sent, disk.state.shared_names().count());
+    assert_eq!(sent, disk.state.shared_row_names().count());
 }

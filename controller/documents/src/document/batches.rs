@@ -1,7 +1,7 @@
 //! Reads XML that repeats an element too often for one tree, such as the rows of a sheet.
 //!
-//! quick-xml passes over the file once and cuts those elements out, in batches. What remains is the frame,
-//! which is small. Only one batch at a time becomes a tree, so readers still work with nodes.
+//! quick-xml passes over the file once and cuts those elements out, in batches. What remains is the skeleton, which is
+//! small. Only one batch at a time becomes a tree, so readers still work with nodes.
 
 use quick_xml::Reader;
 use quick_xml::escape::escape;
@@ -9,63 +9,64 @@ use quick_xml::events::Event;
 use quick_xml::name::QName;
 use roxmltree::Node;
 
-use super::package::{Xml, parse};
+use super::package::{XmlNodeExt, parse};
 use super::{Error, damaged};
 
 /// A batch ends after this much XML. Its tree stays in the processor's cache.
-const BATCH_BYTES: usize = 32 << 10;
+const XML_BATCH_BYTES: usize = 32 << 10;
 
-/// Stands for a batch in the frame.
-const PLACE: &str = "izar-batch";
+/// The element that stands for a batch in the skeleton.
+const BATCH_PLACEHOLDER_TAG: &str = "izar-batch";
 
-pub(super) struct Batches<'a> {
+pub(super) struct XmlBatches<'a> {
     /// The XML without the repeated elements.
-    pub frame: String,
+    pub skeleton: String,
     batches: Vec<&'a str>,
 }
 
-impl<'a> Batches<'a> {
+impl<'a> XmlBatches<'a> {
     /// Cuts out the elements with this name that have `depth` elements around them.
-    pub fn cut(xml: &'a str, name: &str, depth: usize) -> Result<Self, Error> {
-        let mut cut = Self {
-            frame: String::new(),
+    pub fn split(xml: &'a str, name: &str, depth: usize) -> Result<Self, Error> {
+        let mut result = Self {
+            skeleton: String::new(),
             batches: Vec::new(),
         };
-        let mut open = 0_usize;
-        // Where the current batch begins and ends. All before it is in the frame.
-        let (mut first, mut last) = (0, 0);
-        // It begins again after each element that is cut out.
-        let mut reader = reader_of(xml);
+        let mut open_elements = 0_usize;
+        // Where the current batch begins and ends. Everything before it is in the skeleton.
+        let (mut batch_start, mut batch_end) = (0, 0);
+        // The reader restarts after each element that is cut out.
+        let mut reader = lenient_reader(xml);
         loop {
             let start = xml.len() - reader.get_ref().len();
             let event = reader.read_event().map_err(invalid)?;
             match &event {
                 Event::Start(tag) | Event::Empty(tag)
-                    if open == depth && tag.local_name().as_ref() == name =>
+                    if open_elements == depth && tag.local_name().as_ref() == name =>
                 {
-                    let between = &xml[last..start];
-                    if last - first > BATCH_BYTES || !between.trim_ascii().is_empty() {
-                        cut.add(&xml[first..last], between);
-                        first = start;
+                    let between = &xml[batch_end..start];
+                    if batch_end - batch_start > XML_BATCH_BYTES || !between.trim_ascii().is_empty()
+                    {
+                        result.push_batch(&xml[batch_start..batch_end], between);
+                        batch_start = start;
                     }
-                    last = xml.len() - reader.get_ref().len();
+                    batch_end = xml.len() - reader.get_ref().len();
                     if matches!(event, Event::Start(_)) {
-                        last += length_to_end(&xml[last..], tag.name())?;
+                        batch_end += length_to_end(&xml[batch_end..], tag.name())?;
                     }
-                    reader = reader_of(&xml[last..]);
+                    reader = lenient_reader(&xml[batch_end..]);
                 }
-                Event::Start(_) => open += 1,
-                Event::End(_) => open = open.saturating_sub(1),
+                Event::Start(_) => open_elements += 1,
+                Event::End(_) => open_elements = open_elements.saturating_sub(1),
                 Event::Eof => break,
                 _ => {}
             }
         }
-        cut.add(&xml[first..last], &xml[last..]);
-        Ok(cut)
+        result.push_batch(&xml[batch_start..batch_end], &xml[batch_end..]);
+        Ok(result)
     }
 
-    /// Visits the elements that were cut out of a node of the frame.
-    pub fn each(
+    /// Visits the elements that were cut out of a node of the skeleton.
+    pub fn for_each_element(
         &self,
         parent: Node<'_, '_>,
         mut visit: impl FnMut(Node<'_, '_>) -> Result<(), Error>,
@@ -77,8 +78,8 @@ impl<'a> Batches<'a> {
             }
         }
         let indices = parent
-            .all(PLACE)
-            .filter_map(|place| place.number::<usize>("index"));
+            .children_named(BATCH_PLACEHOLDER_TAG)
+            .filter_map(|placeholder| placeholder.parse_attr::<usize>("index"));
         for batch in indices.filter_map(|index| self.batches.get(index)) {
             let xml = format!("<batch{namespaces}>{batch}</batch>");
             let tree = parse(&xml)?;
@@ -88,12 +89,12 @@ impl<'a> Batches<'a> {
         Ok(())
     }
 
-    fn add(&mut self, batch: &'a str, after: &str) {
+    fn push_batch(&mut self, batch: &'a str, after: &str) {
         if !batch.is_empty() {
-            self.frame += &format!("<{PLACE} index='{}'/>", self.batches.len());
+            self.skeleton += &format!("<{BATCH_PLACEHOLDER_TAG} index='{}'/>", self.batches.len());
             self.batches.push(batch);
         }
-        self.frame += after;
+        self.skeleton += after;
     }
 }
 
@@ -107,13 +108,13 @@ fn length_to_end(rest: &str, name: QName<'_>) -> Result<usize, Error> {
     {
         return Ok(content.len() + end.len() + 1);
     }
-    let mut reader = reader_of(rest);
+    let mut reader = lenient_reader(rest);
     reader.read_to_end(name).map_err(invalid)?;
     Ok(rest.len() - reader.get_ref().len())
 }
 
-/// It need not match tags, because parsing the frame and the batches does.
-fn reader_of(xml: &str) -> Reader<&[u8]> {
+/// The reader need not match tags, because parsing the skeleton and the batches does.
+fn lenient_reader(xml: &str) -> Reader<&[u8]> {
     let mut reader = Reader::from_str(xml);
     reader.config_mut().check_end_names = false;
     reader.config_mut().allow_unmatched_ends = true;

@@ -1,31 +1,31 @@
-//! Recognizes the numbered titles of tables and pictures.
+//! Recognizes the numbered captions of tables and figures.
 
 pub(super) mod sides;
 
 use super::{headings, table};
-use sides::Kind;
+use sides::CaptioningRole;
 
-/// What a paragraph is to the tables around it. See [`Kind::Caption`] for `is_apart`.
-pub(super) fn kind(text: &str, is_bold: bool, is_apart: bool) -> Kind {
-    let is_line = !table::is_prose(text) && !text.ends_with('.');
-    if is_title(text) {
-        Kind::Caption {
+/// Classifies a paragraph by its role for the tables around it. See [`CaptioningRole::Caption`] for `is_apart`.
+pub(super) fn classify(text: &str, is_bold: bool, is_apart: bool) -> CaptioningRole {
+    let is_title_like = !table::is_prose(text) && !text.ends_with('.');
+    if is_table_caption(text) {
+        CaptioningRole::Caption {
             is_apart: is_apart || is_continuation(text),
         }
-    } else if table::is_note(text) || (is_line && table::is_unit(text)) {
-        Kind::Skipped
-    } else if is_line
+    } else if table::is_note(text) || (is_title_like && table::is_unit_caption(text)) {
+        CaptioningRole::Skipped
+    } else if is_title_like
         && !is_apart
         && (is_bold || table::is_title(text))
         && !headings::has_number(text)
     {
-        Kind::Title
+        CaptioningRole::Title
     } else {
-        Kind::Text
+        CaptioningRole::Text
     }
 }
 
-/// Whether a title stands above the rest of a table.
+/// Whether a caption heads the continuation of a table.
 pub(super) fn is_continuation(title: &str) -> bool {
     ["续表", "续）", "续)", "ontinued"]
         .iter()
@@ -33,22 +33,22 @@ pub(super) fn is_continuation(title: &str) -> bool {
 }
 
 /// Such as "Table 3.1: Rates" or "表2 利率".
-pub(super) fn is_title(text: &str) -> bool {
+pub(super) fn is_table_caption(text: &str) -> bool {
     is_numbered(text, &["table", "tab.", "exhibit", "表", "附表", "续表"])
 }
 
-/// The caption of a picture.
-pub(super) fn is_figure(text: &str) -> bool {
+/// Such as "Figure 2: Doses" or "图3 流程".
+pub(super) fn is_figure_caption(text: &str) -> bool {
     is_numbered(text, &["figure", "fig.", "chart", "图", "附图"])
 }
 
 /// A sentence such as "Table 3 shows the rates" is no caption.
-fn is_numbered(text: &str, words: &[&str]) -> bool {
+fn is_numbered(text: &str, prefixes: &[&str]) -> bool {
     let after = |word: &&str| {
         let (start, rest) = text.split_at_checked(word.len())?;
         (start.eq_ignore_ascii_case(word) && !(word.is_ascii() && start == *word)).then_some(rest)
     };
-    let Some(rest) = words.iter().find_map(after) else {
+    let Some(rest) = prefixes.iter().find_map(after) else {
         return false;
     };
     let (number, title) = rest

@@ -2,8 +2,8 @@
 //!
 //! Leaving out visible text is worse than keeping hidden text, so a doubt only causes a warning.
 
-/// Colours whose red, green and blue each differ by less look the same.
-const ALIKE: u8 = 5;
+/// Two colours look the same if their red, green and blue each differ by less than this.
+const SAME_COLOUR_TOLERANCE: u8 = 5;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Colour {
@@ -18,26 +18,27 @@ impl Colour {
     pub const WHITE: Self = Self::Rgb([255; 3]);
     pub const BLACK: Self = Self::Rgb([0; 3]);
 
-    /// Reads a colour of CSS or of an Office file.
-    pub fn named(name: &str) -> Self {
+    /// Parses a colour of CSS or of an Office file.
+    pub fn parse(name: &str) -> Self {
         match name {
             "white" => Self::WHITE,
             "black" => Self::BLACK,
-            _ => rgb(name).map_or(Self::Other, Self::Rgb),
+            _ => parse_rgb(name).map_or(Self::Other, Self::Rgb),
         }
     }
 
     pub fn looks_like(self, other: Self) -> bool {
         match (self, other) {
-            (Self::Rgb(one), Self::Rgb(other)) => {
-                one.iter().zip(other).all(|(a, b)| a.abs_diff(b) < ALIKE)
-            }
+            (Self::Rgb(one), Self::Rgb(other)) => one
+                .iter()
+                .zip(other)
+                .all(|(a, b)| a.abs_diff(b) < SAME_COLOUR_TOLERANCE),
             _ => false,
         }
     }
 }
 
-fn rgb(text: &str) -> Option<[u8; 3]> {
+fn parse_rgb(text: &str) -> Option<[u8; 3]> {
     if let Some(list) = text.strip_prefix("rgb(") {
         let parts = list.split([',', ' ', ')']).filter(|part| !part.is_empty());
         let parts: Option<Vec<u8>> = parts.map(|part| part.parse().ok()).collect();

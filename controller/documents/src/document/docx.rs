@@ -1,102 +1,110 @@
 //! Reads Word's DOCX files, with tracked changes accepted.
 //!
-//! Unknown elements are searched for text rather than skipped. Notes and text boxes follow the paragraph
-//! that refers to them, so that a condition stays in the passage of its rule.
+//! Unknown elements are searched for text rather than skipped. Footnotes, endnotes and text boxes follow the paragraph
+//! that refers to them, so that a rule and its condition stay in one passage.
 
+mod headers_footers;
+mod manual_headings;
 mod numbering;
-mod pages;
 mod styles;
 mod tables;
-mod typed;
 
 use std::collections::{HashMap, HashSet};
 
 use roxmltree::{Document, Node};
 
 use super::colour::Colour;
-use super::drawing::{self, Drawings, pictures};
-use super::flow::{self, Item};
-use super::gaps::{Gap, Gaps};
-use super::outline::{Block, flatten};
-use super::package::{Links, Package, Xml, parse};
-use super::script::Look;
+use super::drawing::{self, DrawingMlReader, pictures};
+use super::flow::{self, FlowItem};
+use super::outline::{ParsedBlock, flatten};
+use super::package::{OpcRelationships, XmlNodeExt, ZipPackage, parse};
+use super::script::RunFormatting;
 use super::symbols::{self, SymbolFont};
+use super::warnings::{WarningCollector, WarningKind};
 
-use super::{Error, Format, equation, nested, numerals};
-use numbering::Numbering;
-use styles::Styles;
+use super::{DocumentFormat, Error, equation, nested, numerals};
+use numbering::DocxNumbering;
+use styles::DocxStyles;
 
-struct Reader<'a> {
-    package: &'a Package<'a>,
-    links: Links,
-    styles: &'a Styles<'a>,
-    numbering: Numbering<'a>,
+struct DocxReader<'a> {
+    package: &'a ZipPackage<'a>,
+    relationships: OpcRelationships,
+    styles: &'a DocxStyles<'a>,
+    numbering: DocxNumbering<'a>,
     /// The notes that nothing has referred to yet, by their kind and id.
-    notes: HashMap<(&'a str, String), Node<'a, 'a>>,
-    notes_read: HashMap<&'a str, i64>,
+    unreferenced_notes: HashMap<(&'a str, String), Node<'a, 'a>>,
+    note_counts: HashMap<&'a str, i64>,
     /// For each open field, whether its instruction is being read, which Word does not show.
-    fields: Vec<bool>,
+    open_fields: Vec<bool>,
     /// Whether the current cell has text that is not bold.
-    has_plain_text: bool,
-    /// Of the current page, cell or text box.
+    has_non_bold_text: bool,
+    /// The background of the current page, cell or text box.
     background: Colour,
-    gaps: &'a mut Gaps,
+    warnings: &'a mut WarningCollector,
 }
 
 /// A paragraph that is being read.
 #[derive(Default)]
-struct Line {
+struct DocxParagraph {
     text: String,
-    has_plain_text: bool,
-    /// That of its smallest text, in half points.
-    size: Option<u16>,
+    has_non_bold_text: bool,
+    /// The font size of its smallest text, in half points.
+    min_font_size: Option<u16>,
     /// Its notes and text boxes.
-    after: Vec<Block>,
+    trailing_blocks: Vec<ParsedBlock>,
 }
 
-pub(super) fn read(file: &[u8], gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
-    let package = Package::open(file)?;
-    let main = package.main()?;
-    let links = package.links(&main)?;
-    let [styles, numbering, footnotes, endnotes] =
-        ["styles", "numbering", "footnotes", "endnotes"].map(|kind| package.optional(&links, kind));
+pub(super) fn read(
+    file: &[u8],
+    warnings: &mut WarningCollector,
+) -> Result<Vec<ParsedBlock>, Error> {
+    let package = ZipPackage::open(file)?;
+    let main_path = package.main_part_path()?;
+    let relationships = package.relationships(&main_path)?;
+    let [styles, numbering, footnotes, endnotes] = ["styles", "numbering", "footnotes", "endnotes"]
+        .map(|kind| package.read_optional_xml(&relationships, kind));
     let (styles, numbering, footnotes, endnotes) = (styles?, numbering?, footnotes?, endnotes?);
     let (styles, numbering) = (parse(&styles)?, parse(&numbering)?);
     let notes = [parse(&footnotes)?, parse(&endnotes)?];
     let notes = notes.iter().flat_map(|tree| tree.root_element().children());
-    let mut reader = Reader {
+    let mut reader = DocxReader {
         package: &package,
-        links: Links::default(),
-        styles: &Styles::new(styles.root_element()),
-        numbering: Numbering::new(numbering.root_element()),
-        notes: notes
+        relationships: OpcRelationships::default(),
+        styles: &DocxStyles::new(styles.root_element()),
+        numbering: DocxNumbering::new(numbering.root_element()),
+        unreferenced_notes: notes
             .filter_map(|note| Some(((note.name(), note.attr("id")?.to_owned()), note)))
             .collect(),
-        notes_read: HashMap::new(),
-        fields: Vec::new(),
-        has_plain_text: false,
+        note_counts: HashMap::new(),
+        open_fields: Vec::new(),
+        has_non_bold_text: false,
         background: Colour::WHITE,
-        gaps,
+        warnings,
     };
 
     // Page headers and footers come first, once each, unless they are only a page number.
-    let (xml, settings) = (package.part(&main)?, package.optional(&links, "settings")?);
+    let (xml, settings) = (
+        package.read_xml(&main_path)?,
+        package.read_optional_xml(&relationships, "settings")?,
+    );
     let (tree, settings) = (parse(&xml)?, parse(&settings)?);
     let mut blocks = Vec::new();
     let mut seen = HashSet::new();
-    for path in pages::margins(tree.root_element(), settings.root_element(), &links) {
-        let text = flatten(&reader.part(path, &parse(&package.part(path)?)?)?);
+    for path in
+        headers_footers::shown_parts(tree.root_element(), settings.root_element(), &relationships)
+    {
+        let text = flatten(&reader.read_part(path, &parse(&package.read_xml(path)?)?)?);
         if text.parse::<u8>().is_err() && seen.insert(text.clone()) {
-            blocks.push(Block::Text(text));
+            blocks.push(ParsedBlock::Text(text));
         }
     }
-    blocks.extend(reader.part(&main, &tree)?);
+    blocks.extend(reader.read_part(&main_path, &tree)?);
     Ok(blocks)
 }
 
-impl Reader<'_> {
-    fn part(&mut self, path: &str, tree: &Document<'_>) -> Result<Vec<Block>, Error> {
-        self.links = self.package.links(path)?;
+impl DocxReader<'_> {
+    fn read_part(&mut self, path: &str, tree: &Document<'_>) -> Result<Vec<ParsedBlock>, Error> {
+        self.relationships = self.package.relationships(path)?;
 
         // A floating shape can be behind any text, and that of a header on every page.
         let is_backdrop =
@@ -104,71 +112,87 @@ impl Reader<'_> {
         if tree.descendants().any(is_backdrop) {
             self.background = Colour::Unknown;
         }
-        self.blocks(tree.root_element())
+        self.read_blocks(tree.root_element())
     }
 
-    fn blocks_on(&mut self, background: Colour, parent: Node<'_, '_>) -> Result<Vec<Block>, Error> {
+    fn read_blocks_on(
+        &mut self,
+        background: Colour,
+        parent: Node<'_, '_>,
+    ) -> Result<Vec<ParsedBlock>, Error> {
         let outer = std::mem::replace(&mut self.background, background);
-        let blocks = self.blocks(parent);
+        let blocks = self.read_blocks(parent);
         self.background = outer;
         blocks
     }
 
-    fn cell(&mut self, node: Node<'_, '_>) -> Result<Vec<Block>, Error> {
-        self.blocks_on(self.styles.cell(node).unwrap_or(self.background), node)
+    fn read_cell(&mut self, node: Node<'_, '_>) -> Result<Vec<ParsedBlock>, Error> {
+        self.read_blocks_on(
+            self.styles.cell_background(node).unwrap_or(self.background),
+            node,
+        )
     }
 
-    fn blocks(&mut self, parent: Node<'_, '_>) -> Result<Vec<Block>, Error> {
+    fn read_blocks(&mut self, parent: Node<'_, '_>) -> Result<Vec<ParsedBlock>, Error> {
         let mut items = Vec::new();
-        self.items(parent, &mut items)?;
+        self.read_items(parent, &mut items)?;
         let mut items = flow::place_captions(items);
         // Cells, notes and text boxes have no sections.
         if parent.parent_element().is_none() {
-            items = typed::mark_headings(items);
+            items = manual_headings::mark_headings(items);
         }
-        flow::write(items, self.gaps)
+        flow::into_blocks(items, self.warnings)
     }
 
-    fn items(&mut self, parent: Node<'_, '_>, items: &mut Vec<Item>) -> Result<(), Error> {
-        for node in drawing::children(parent) {
+    fn read_items(&mut self, parent: Node<'_, '_>, items: &mut Vec<FlowItem>) -> Result<(), Error> {
+        for node in drawing::child_elements(parent) {
             match node.name() {
-                "p" => self.paragraph(node, items)?,
-                "tbl" => self.table(node, items)?,
+                "p" => self.read_paragraph(node, items)?,
+                "tbl" => self.read_table(node, items)?,
                 "tc" => {
                     let outer = self.background;
-                    self.background = self.styles.cell(node).unwrap_or(outer);
-                    self.items(node, items)?;
+                    self.background = self.styles.cell_background(node).unwrap_or(outer);
+                    self.read_items(node, items)?;
                     self.background = outer;
                 }
-                "oMath" | "oMathPara" => {
-                    items.push(Item::Block(Block::Text(equation::office(node))))
+                "oMath" | "oMathPara" => items.push(FlowItem::Block(ParsedBlock::Text(
+                    equation::omml_to_text(node),
+                ))),
+                "altChunk" => {
+                    items.extend(self.read_alt_chunk(node)?.into_iter().map(FlowItem::Block))
                 }
-                "altChunk" => items.extend(self.chunk(node)?.into_iter().map(Item::Block)),
                 _ if is_omitted(node) => {}
-                _ => self.items(node, items)?,
+                _ => self.read_items(node, items)?,
             }
         }
         Ok(())
     }
 
-    fn paragraph(&mut self, node: Node<'_, '_>, items: &mut Vec<Item>) -> Result<(), Error> {
-        let style = self.styles.paragraph(node.child("pPr"), self.background);
-        let mark = node
+    fn read_paragraph(
+        &mut self,
+        node: Node<'_, '_>,
+        items: &mut Vec<FlowItem>,
+    ) -> Result<(), Error> {
+        let style = self
+            .styles
+            .resolve_paragraph(node.child("pPr"), self.background);
+        let paragraph_mark = node
             .child("pPr")
             .and_then(|properties| properties.child("rPr"));
-        let is_gone = mark.is_some_and(|mark| {
-            mark.children().any(is_omitted) || mark.flag("vanish") == Some(true)
+        let is_mark_removed = paragraph_mark.is_some_and(|paragraph_mark| {
+            paragraph_mark.children().any(is_omitted)
+                || paragraph_mark.child_flag("vanish") == Some(true)
         });
-        let number = if is_gone {
+        let number = if is_mark_removed {
             None
         } else {
-            self.numbering.next(&style)
+            self.numbering.next_number(&style)
         };
 
-        let mut line = Line::default();
-        self.inline(node, style.look, &mut line)?;
+        let mut line = DocxParagraph::default();
+        self.read_inline(node, style.formatting, &mut line)?;
         // A field that is never closed must not hide the rest of the document.
-        self.fields.fill(false);
+        self.open_fields.fill(false);
         // In a table, the number may be all that a cell has.
         let is_cell = node.parent().is_some_and(|parent| parent.name() == "tc");
         let text = match number {
@@ -178,113 +202,153 @@ impl Reader<'_> {
             _ => line.text,
         };
         if !text.trim().is_empty() {
-            items.push(Item::Line(flow::Line {
+            items.push(FlowItem::Paragraph(flow::FlowParagraph {
                 text,
-                is_bold: !line.has_plain_text,
-                size: f64::from(line.size.unwrap_or(self.styles.size)) / 2.0,
-                level: style.heading,
+                is_bold: !line.has_non_bold_text,
+                font_size: f64::from(line.min_font_size.unwrap_or(self.styles.default_font_size))
+                    / 2.0,
+                heading_level: style.heading_level,
                 keeps_with_next: style.keeps_with_next,
             }));
         }
-        items.extend(line.after.into_iter().map(Item::Block));
+        items.extend(line.trailing_blocks.into_iter().map(FlowItem::Block));
         Ok(())
     }
 
-    fn inline(&mut self, parent: Node<'_, '_>, look: Look, line: &mut Line) -> Result<(), Error> {
-        for node in drawing::children(parent) {
+    fn read_inline(
+        &mut self,
+        parent: Node<'_, '_>,
+        formatting: RunFormatting,
+        paragraph: &mut DocxParagraph,
+    ) -> Result<(), Error> {
+        for node in drawing::child_elements(parent) {
             match node.name() {
                 "pPr" | "rPr" | "sdtPr" => {}
                 _ if is_omitted(node) => {}
-                "r" => self.inline(node, self.styles.run(look, node.child("rPr")), line)?,
-                "t" => self.write(node.text().unwrap_or(""), look, line),
-                "tab" | "ptab" => self.write("\t", look, line),
-                "br" | "cr" => self.write("\n", look, line),
-                "noBreakHyphen" => self.write("-", look, line),
-                "sym" => self.symbol(node, look, line),
-                "fldChar" => self.field(node, look, line),
-                "instrText" => self.instruction(node.text().unwrap_or(""), look, line),
-                "oMath" | "oMathPara" => {
-                    self.write(&format!(" {} ", equation::office(node)), look, line)
+                "r" => self.read_inline(
+                    node,
+                    self.styles.resolve_run(formatting, node.child("rPr")),
+                    paragraph,
+                )?,
+                "t" => self.write(node.text().unwrap_or(""), formatting, paragraph),
+                "tab" | "ptab" => self.write("\t", formatting, paragraph),
+                "br" | "cr" => self.write("\n", formatting, paragraph),
+                "noBreakHyphen" => self.write("-", formatting, paragraph),
+                "sym" => self.read_symbol(node, formatting, paragraph),
+                "fldChar" => self.read_field_char(node, formatting, paragraph),
+                "instrText" => {
+                    self.read_field_instruction(node.text().unwrap_or(""), formatting, paragraph)
                 }
-                "ruby" => self.ruby(node, look, line)?,
-                "commentReference" => self.gaps.add(Gap::Comments, 1),
-                _ if !look.is_shown() => self.inline(node, look, line)?,
-                "footnoteReference" => self.note("footnote", node, line)?,
-                "endnoteReference" => self.note("endnote", node, line)?,
-                "txbxContent" => line.after.extend(self.blocks_on(Colour::Unknown, node)?),
-                "textpath" => line
-                    .after
-                    .extend(node.attr("string").map(|text| Block::Text(text.to_owned()))),
-                "OLEObject" | "control" => self.gaps.add(Gap::Objects, 1),
-                "pic" | "imagedata" => self.picture(node, line),
+                "oMath" | "oMathPara" => self.write(
+                    &format!(" {} ", equation::omml_to_text(node)),
+                    formatting,
+                    paragraph,
+                ),
+                "ruby" => self.read_ruby(node, formatting, paragraph)?,
+                "commentReference" => self.warnings.add(WarningKind::Comments, 1),
+                _ if !formatting.is_visible() => self.read_inline(node, formatting, paragraph)?,
+                "footnoteReference" => self.read_note("footnote", node, paragraph)?,
+                "endnoteReference" => self.read_note("endnote", node, paragraph)?,
+                "txbxContent" => paragraph
+                    .trailing_blocks
+                    .extend(self.read_blocks_on(Colour::Unknown, node)?),
+                "textpath" => paragraph.trailing_blocks.extend(
+                    node.attr("string")
+                        .map(|text| ParsedBlock::Text(text.to_owned())),
+                ),
+                "OLEObject" | "control" => self.warnings.add(WarningKind::EmbeddedObjects, 1),
+                "pic" | "imagedata" => self.count_picture(node, paragraph),
                 "chart" | "relIds" | "txBody" => {
-                    let mut drawings = Drawings {
+                    let mut reader = DrawingMlReader {
                         package: self.package,
-                        links: &self.links,
+                        relationships: &self.relationships,
                         layouts: &[],
-                        gaps: self.gaps,
+                        warnings: self.warnings,
                     };
-                    drawings.read(node, &mut line.after)?;
+                    reader.read(node, &mut paragraph.trailing_blocks)?;
                 }
-                _ => self.inline(node, look, line)?,
+                _ => self.read_inline(node, formatting, paragraph)?,
             }
         }
         Ok(())
     }
 
-    fn write(&mut self, text: &str, look: Look, line: &mut Line) {
-        if !self.fields.contains(&true) {
+    fn write(&mut self, text: &str, formatting: RunFormatting, paragraph: &mut DocxParagraph) {
+        if !self.open_fields.contains(&true) {
             if !text.trim().is_empty() {
-                self.has_plain_text |= !look.is_bold;
-                line.has_plain_text |= !look.is_bold;
-                let size = look.size.unwrap_or(self.styles.size);
-                line.size = Some(line.size.map_or(size, |least| least.min(size)));
+                self.has_non_bold_text |= !formatting.is_bold;
+                paragraph.has_non_bold_text |= !formatting.is_bold;
+                let size = formatting.size.unwrap_or(self.styles.default_font_size);
+                paragraph.min_font_size = Some(
+                    paragraph
+                        .min_font_size
+                        .map_or(size, |smallest| smallest.min(size)),
+                );
             }
-            look.write(text, &mut line.text, self.gaps);
+            formatting.write(text, &mut paragraph.text, self.warnings);
         }
     }
 
-    fn symbol(&mut self, node: Node<'_, '_>, mut look: Look, line: &mut Line) {
+    fn read_symbol(
+        &mut self,
+        node: Node<'_, '_>,
+        mut formatting: RunFormatting,
+        paragraph: &mut DocxParagraph,
+    ) {
         let code = node
             .attr("char")
             .and_then(|code| u32::from_str_radix(code, 16).ok());
-        look.font = node.attr("font").and_then(SymbolFont::named);
+        formatting.symbol_font = node.attr("font").and_then(SymbolFont::from_name);
         self.write(
             &code
                 .and_then(char::from_u32)
-                .unwrap_or(symbols::UNKNOWN)
+                .unwrap_or(symbols::UNKNOWN_CHAR)
                 .to_string(),
-            look,
-            line,
+            formatting,
+            paragraph,
         );
     }
 
-    /// Check boxes and lists of forms have their value at the field's beginning, not as its result.
-    fn field(&mut self, node: Node<'_, '_>, look: Look, line: &mut Line) {
-        if let Some(check) = node.below("checkBox") {
-            let is_checked = check.flag("checked").or(check.flag("default"));
-            self.write(symbols::check_box(is_checked == Some(true)), look, line);
-        } else if let Some(list) = node.below("ddList") {
+    /// The check boxes and drop-down lists of forms have their value at the field's beginning, not as its result.
+    fn read_field_char(
+        &mut self,
+        node: Node<'_, '_>,
+        formatting: RunFormatting,
+        paragraph: &mut DocxParagraph,
+    ) {
+        if let Some(check) = node.first_descendant("checkBox") {
+            let is_checked = check.child_flag("checked").or(check.child_flag("default"));
+            self.write(
+                symbols::check_box(is_checked == Some(true)),
+                formatting,
+                paragraph,
+            );
+        } else if let Some(list) = node.first_descendant("ddList") {
             let chosen = list
                 .child("result")
                 .or(list.child("default"))
-                .and_then(|index| index.number("val"));
-            let entry = list.all("listEntry").nth(chosen.unwrap_or(0));
+                .and_then(|index| index.parse_attr("val"));
+            let entry = list.children_named("listEntry").nth(chosen.unwrap_or(0));
             self.write(
                 entry.and_then(|entry| entry.attr("val")).unwrap_or(""),
-                look,
-                line,
+                formatting,
+                paragraph,
             );
         }
-        match (node.attr("fldCharType"), self.fields.last_mut()) {
-            (Some("begin"), _) => self.fields.push(true),
+        match (node.attr("fldCharType"), self.open_fields.last_mut()) {
+            (Some("begin"), _) => self.open_fields.push(true),
             (Some("separate"), Some(is_instruction)) => *is_instruction = false,
-            _ => drop(self.fields.pop()),
+            _ => drop(self.open_fields.pop()),
         }
     }
 
     /// Two old kinds of fields have no result either: `SYMBOL 109 \f "Symbol"`, and equations.
-    fn instruction(&mut self, text: &str, mut look: Look, line: &mut Line) {
+    fn read_field_instruction(
+        &mut self,
+        text: &str,
+        mut formatting: RunFormatting,
+        paragraph: &mut DocxParagraph,
+    ) {
         let mut words = text.split_whitespace();
         match &*words.next().unwrap_or("").to_ascii_uppercase() {
             "SYMBOL" => {
@@ -293,52 +357,59 @@ impl Reader<'_> {
                     .and_then(|code| code.parse().ok())
                     .and_then(char::from_u32);
                 let font = text.split('\\').find_map(|switch| switch.strip_prefix('f'));
-                look.font = font.map_or(look.font, SymbolFont::named);
-                look.write(
-                    &code.unwrap_or(symbols::UNKNOWN).to_string(),
-                    &mut line.text,
-                    self.gaps,
+                formatting.symbol_font = font.map_or(formatting.symbol_font, SymbolFont::from_name);
+                formatting.write(
+                    &code.unwrap_or(symbols::UNKNOWN_CHAR).to_string(),
+                    &mut paragraph.text,
+                    self.warnings,
                 );
             }
-            "EQ" if look.is_shown() => {
-                line.text.push(symbols::UNKNOWN);
-                self.gaps.add(Gap::Objects, 1);
+            "EQ" if formatting.is_visible() => {
+                paragraph.text.push(symbols::UNKNOWN_CHAR);
+                self.warnings.add(WarningKind::EmbeddedObjects, 1);
             }
             _ => {}
         }
     }
 
     /// The pronunciation goes after the paragraph, where it does not split a word.
-    fn ruby(&mut self, node: Node<'_, '_>, look: Look, line: &mut Line) -> Result<(), Error> {
-        let mut guide = Line::default();
+    fn read_ruby(
+        &mut self,
+        node: Node<'_, '_>,
+        formatting: RunFormatting,
+        paragraph: &mut DocxParagraph,
+    ) -> Result<(), Error> {
+        let mut guide = DocxParagraph::default();
         for part in node.children() {
-            self.inline(
+            self.read_inline(
                 part,
-                look,
+                formatting,
                 if part.name() == "rt" {
                     &mut guide
                 } else {
-                    line
+                    paragraph
                 },
             )?;
         }
-        line.after.push(Block::Text(guide.text));
+        paragraph
+            .trailing_blocks
+            .push(ParsedBlock::Text(guide.text));
         Ok(())
     }
 
-    fn note(
+    fn read_note(
         &mut self,
         kind: &'static str,
         reference: Node<'_, '_>,
-        line: &mut Line,
+        paragraph: &mut DocxParagraph,
     ) -> Result<(), Error> {
         let id = reference.attr("id").unwrap_or("").to_owned();
-        let Some(note) = self.notes.remove(&(kind, id)) else {
+        let Some(note) = self.unreferenced_notes.remove(&(kind, id)) else {
             return Ok(());
         };
-        let count = self.notes_read.entry(kind).or_default();
+        let count = self.note_counts.entry(kind).or_default();
         *count += 1;
-        let number = numerals::write(
+        let number = numerals::format_number(
             *count,
             if kind == "endnote" {
                 "lowerRoman"
@@ -347,47 +418,51 @@ impl Reader<'_> {
             },
         );
         // A plain `[1]` would pass for a citation in a model's answer.
-        line.text += &format!("[^{number}]");
-        line.after.push(Block::Text(format!(
+        paragraph.text += &format!("[^{number}]");
+        paragraph.trailing_blocks.push(ParsedBlock::Text(format!(
             "[^{number}]: {}",
-            flatten(&self.blocks(note)?)
+            flatten(&self.read_blocks(note)?)
         )));
         Ok(())
     }
 
     /// A picture in a sentence or in a table's body stands for a word or a value, however small it is.
-    fn picture(&mut self, node: Node<'_, '_>, line: &Line) {
-        let is_below_head = |row: Node<'_, '_>| {
+    fn count_picture(&mut self, node: Node<'_, '_>, paragraph: &DocxParagraph) {
+        let is_below_header = |row: Node<'_, '_>| {
             row.name() == "tr"
                 && row
                     .prev_sibling_element()
                     .is_some_and(|above| above.name() == "tr")
         };
-        let is_value = !line.text.trim().is_empty() || node.ancestors().any(is_below_head);
+        let is_value = !paragraph.text.trim().is_empty() || node.ancestors().any(is_below_header);
         let is_in_body = !matches!(node.document().root_element().name(), "hdr" | "ftr");
         // An object's preview is counted with the object.
         let is_preview = node.ancestors().any(|outer| outer.name() == "object");
         let counts =
             pictures::may_hold_text(node) || (is_value && is_in_body && pictures::is_inline(node));
-        self.gaps
-            .add(Gap::Pictures, usize::from(counts && !is_preview));
+        self.warnings
+            .add(WarningKind::Pictures, usize::from(counts && !is_preview));
     }
 
-    /// Reads a file that Word inserts when it opens the document. Report generators write these.
-    fn chunk(&mut self, node: Node<'_, '_>) -> Result<Vec<Block>, Error> {
-        let path = self.links.target(node, "id")?;
-        let named = Format::of(path).unwrap_or_default();
-        Ok(nested::read(named, &self.package.bytes(path)?, self.gaps))
+    /// Reads an `altChunk`: a file that Word inserts when it opens the document. Report generators write these.
+    fn read_alt_chunk(&mut self, node: Node<'_, '_>) -> Result<Vec<ParsedBlock>, Error> {
+        let path = self.relationships.target(node, "id")?;
+        let format_hint = DocumentFormat::from_file_name(path).unwrap_or_default();
+        Ok(nested::read(
+            format_hint,
+            &self.package.read_bytes(path)?,
+            self.warnings,
+        ))
     }
 }
 
-/// Whether it is a tracked deletion, or the prompt of a field that nobody has filled in.
+/// Whether a node is a tracked deletion, or the placeholder of a content control that nobody has filled in.
 fn is_omitted(node: Node<'_, '_>) -> bool {
     match node.name() {
         "del" | "moveFrom" => true,
         "sdt" => {
             node.child("sdtPr")
-                .and_then(|control| control.flag("showingPlcHdr"))
+                .and_then(|control| control.child_flag("showingPlcHdr"))
                 == Some(true)
         }
         _ => false,

@@ -3,73 +3,78 @@
 use roxmltree::Node;
 use scraper::ElementRef;
 
-use super::package::Xml;
+use super::package::XmlNodeExt;
 
-/// Office Math (ECMA-376, part 1, section 22.1).
-pub(super) fn office(node: Node<'_, '_>) -> String {
-    let part = |name| node.child(name).map(office).unwrap_or_default();
-    let parts = |name| node.all(name).map(office).collect::<Vec<_>>();
+/// Converts Office Math (OMML; ECMA-376, part 1, section 22.1).
+pub(super) fn omml_to_text(node: Node<'_, '_>) -> String {
+    let part = |name| node.child(name).map(omml_to_text).unwrap_or_default();
+    let parts = |name| {
+        node.children_named(name)
+            .map(omml_to_text)
+            .collect::<Vec<_>>()
+    };
     let properties = node.children().find(|child| child.name().ends_with("Pr"));
-    let sign = |name, default| {
+    let property = |name, default| {
         properties
-            .and_then(|properties| properties.value(name))
+            .and_then(|properties| properties.child_val(name))
             .unwrap_or(default)
     };
-    let scripts = || script('_', &part("sub")) + &script('^', &part("sup"));
+    let scripts = || with_script_sign('_', &part("sub")) + &with_script_sign('^', &part("sup"));
     match node.name() {
         "t" => node.text().unwrap_or("").to_owned(),
         "del" => String::new(),
-        "r" if node
-            .all("rPr")
-            .any(|look| look.flag("strike") == Some(true) || look.flag("vanish") == Some(true)) =>
+        "r" if node.children_named("rPr").any(|run_properties| {
+            run_properties.child_flag("strike") == Some(true)
+                || run_properties.child_flag("vanish") == Some(true)
+        }) =>
         {
             String::new()
         }
-        "f" if sign("type", "") == "noBar" => format!("{}; {}", part("num"), part("den")),
+        "f" if property("type", "") == "noBar" => format!("{}; {}", part("num"), part("den")),
         "f" => fraction(&part("num"), &part("den")),
         "sSup" | "sSub" | "sSubSup" => part("e") + &scripts(),
         "sPre" => format!("{} {}", scripts(), part("e")),
-        "rad" => root(&part("e"), &part("deg")),
-        "nary" => format!("{}{} {}", sign("chr", "∫"), scripts(), part("e")),
+        "rad" => radical(&part("e"), &part("deg")),
+        "nary" => format!("{}{} {}", property("chr", "∫"), scripts(), part("e")),
         "d" => format!(
             "{}{}{}",
-            sign("begChr", "("),
-            parts("e").join(sign("sepChr", "|")),
-            sign("endChr", ")")
+            property("begChr", "("),
+            parts("e").join(property("sepChr", "|")),
+            property("endChr", ")")
         ),
         "func" => format!("{} {}", part("fName"), part("e")),
-        "limLow" => part("e") + &script('_', &part("lim")),
-        "limUpp" => part("e") + &script('^', &part("lim")),
-        "acc" => part("e") + sign("chr", "\u{302}"),
-        "bar" => group(&part("e")) + "\u{305}",
+        "limLow" => part("e") + &with_script_sign('_', &part("lim")),
+        "limUpp" => part("e") + &with_script_sign('^', &part("lim")),
+        "acc" => part("e") + property("chr", "\u{302}"),
+        "bar" => parenthesize(&part("e")) + "\u{305}",
         "m" => parts("mr").join("; "),
         "mr" => parts("e").join(", "),
         "eqArr" => parts("e").join("; "),
         "oMathPara" => parts("oMath").join("; "),
-        _ => sequence(
+        _ => join_terms(
             node.children()
-                .map(|child| (office(child), child.name() != "r")),
+                .map(|child| (omml_to_text(child), child.name() != "r")),
         ),
     }
 }
 
-pub(super) fn mathml(element: ElementRef<'_>) -> String {
-    let parts: Vec<_> = element.child_elements().map(mathml).collect();
+pub(super) fn mathml_to_text(element: ElementRef<'_>) -> String {
+    let parts: Vec<_> = element.child_elements().map(mathml_to_text).collect();
     match (element.value().name(), &parts[..]) {
         ("annotation" | "annotation-xml" | "mphantom", _) => String::new(),
         (_, []) => element.text().collect::<String>().trim().to_owned(),
         ("mfrac", [above, below]) => fraction(above, below),
-        ("msup" | "mover", [base, above]) => base.clone() + &script('^', above),
-        ("msub" | "munder", [base, below]) => base.clone() + &script('_', below),
+        ("msup" | "mover", [base, above]) => base.clone() + &with_script_sign('^', above),
+        ("msub" | "munder", [base, below]) => base.clone() + &with_script_sign('_', below),
         ("msubsup" | "munderover", [base, below, above]) => {
-            base.clone() + &script('_', below) + &script('^', above)
+            base.clone() + &with_script_sign('_', below) + &with_script_sign('^', above)
         }
-        ("msqrt", _) => root(&parts.concat(), ""),
-        ("mroot", [base, degree]) => root(base, degree),
+        ("msqrt", _) => radical(&parts.concat(), ""),
+        ("mroot", [base, degree]) => radical(base, degree),
         ("mfenced", _) => format!("({})", parts.join(", ")),
         ("mtable", _) => parts.join("; "),
         ("mtr", _) => parts.join(", "),
-        _ => sequence(
+        _ => join_terms(
             parts.into_iter().zip(
                 element
                     .child_elements()
@@ -79,12 +84,12 @@ pub(super) fn mathml(element: ElementRef<'_>) -> String {
     }
 }
 
-pub(super) fn fraction(above: &str, below: &str) -> String {
-    format!("{}/{}", group(above), group(below))
+pub(super) fn fraction(numerator: &str, denominator: &str) -> String {
+    format!("{}/{}", parenthesize(numerator), parenthesize(denominator))
 }
 
 /// Joins terms. Those marked as compound are kept apart from their neighbours: 1½ is not 11/2.
-fn sequence(terms: impl Iterator<Item = (String, bool)>) -> String {
+fn join_terms(terms: impl Iterator<Item = (String, bool)>) -> String {
     let mut text = String::new();
     let mut after_compound = false;
     for (term, is_compound) in terms.filter(|(term, _)| !term.is_empty()) {
@@ -100,21 +105,21 @@ fn sequence(terms: impl Iterator<Item = (String, bool)>) -> String {
     text
 }
 
-fn root(base: &str, degree: &str) -> String {
+fn radical(base: &str, degree: &str) -> String {
     match degree {
-        "" => format!("√{}", group(base)),
-        _ => format!("{}^(1/{})", group(base), group(degree)),
+        "" => format!("√{}", parenthesize(base)),
+        _ => format!("{}^(1/{})", parenthesize(base), parenthesize(degree)),
     }
 }
 
-fn script(sign: char, text: &str) -> String {
+fn with_script_sign(sign: char, text: &str) -> String {
     match text {
         "" => String::new(),
-        _ => format!("{sign}{}", group(text)),
+        _ => format!("{sign}{}", parenthesize(text)),
     }
 }
 
-fn group(text: &str) -> String {
+fn parenthesize(text: &str) -> String {
     if text.chars().count() == 1 || text.chars().all(|c| c.is_ascii_digit() || c == '.') {
         text.to_owned()
     } else {

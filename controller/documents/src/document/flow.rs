@@ -1,54 +1,62 @@
-//! Holds the paragraphs and tables of Word and HTML until their neighbours are known, which decide what is a
+//! Buffers the paragraphs and tables of Word and HTML until their neighbours are known. The neighbours decide what is a
 //! caption, and of which table.
 
 use super::Error;
 use super::caption;
-use super::caption::sides::{self, Kind, Side};
-use super::gaps::Gaps;
-use super::outline::Block;
-use super::table::{Row, Writer};
+use super::caption::sides::{self, CaptionSide, CaptioningRole};
+use super::outline::ParsedBlock;
+use super::table::{TableRow, TableWriter};
+use super::warnings::WarningCollector;
 
-pub(super) enum Item {
-    Block(Block),
-    Line(Line),
+pub(super) enum FlowItem {
+    Block(ParsedBlock),
+    Paragraph(FlowParagraph),
     Table {
-        rows: Vec<Row>,
-        /// Whether the line before it is known to be its caption.
+        rows: Vec<TableRow>,
+        /// Whether the paragraph before it is known to be its caption.
         has_caption: bool,
     },
 }
 
 /// A paragraph with text.
 #[derive(Default)]
-pub(super) struct Line {
+pub(super) struct FlowParagraph {
     pub text: String,
     pub is_bold: bool,
     /// In points. HTML leaves it at 0.
-    pub size: f64,
+    pub font_size: f64,
     /// Its level, if its style makes it a heading.
-    pub level: Option<usize>,
+    pub heading_level: Option<usize>,
     /// Whether it must stay on one page with what follows.
     pub keeps_with_next: bool,
 }
 
-/// Moves captions from below their tables to above them, and keeps doubtful ones from heading anything.
-pub(super) fn place_captions(items: Vec<Item>) -> Vec<Item> {
-    if !items.iter().any(|item| matches!(item, Item::Table { .. })) {
+/// Moves captions from below their tables to above them, and keeps doubtful ones from becoming the heading of a table.
+pub(super) fn place_captions(items: Vec<FlowItem>) -> Vec<FlowItem> {
+    if !items
+        .iter()
+        .any(|item| matches!(item, FlowItem::Table { .. }))
+    {
         return items;
     }
-    let kinds: Vec<_> = (0..items.len()).map(|at| kind(&items[at..])).collect();
-    let mut sides = sides::decide(&kinds);
+    let roles: Vec<_> = (0..items.len())
+        .map(|at| captioning_role(&items[at..]))
+        .collect();
+    let mut sides = sides::decide_sides(&roles);
     sides.sort_by_key(|(at, _)| *at);
     let mut sides = sides.into_iter().peekable();
 
     let mut placed = Vec::with_capacity(items.len());
     for (at, item) in items.into_iter().enumerate() {
         match (sides.next_if(|(next, _)| *next == at), item) {
-            (Some((_, Side::Below(table))), item) => {
+            (Some((_, CaptionSide::Below(table))), item) => {
                 placed.insert(placed.len() - (at - table), item)
             }
-            (Some(_), Item::Line(line)) => {
-                placed.extend([Block::Text(line.text), Block::EndCaptions].map(Item::Block));
+            (Some(_), FlowItem::Paragraph(paragraph)) => {
+                placed.extend(
+                    [ParsedBlock::Text(paragraph.text), ParsedBlock::EndCaptions]
+                        .map(FlowItem::Block),
+                );
             }
             (_, item) => placed.push(item),
         }
@@ -56,27 +64,31 @@ pub(super) fn place_captions(items: Vec<Item>) -> Vec<Item> {
     placed
 }
 
-pub(super) fn write(items: Vec<Item>, gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
+pub(super) fn into_blocks(
+    items: Vec<FlowItem>,
+    warnings: &mut WarningCollector,
+) -> Result<Vec<ParsedBlock>, Error> {
     let mut blocks = Vec::with_capacity(items.len());
     let mut follows_bold = false;
     for item in items {
-        let is_bold = matches!(&item, Item::Line(line) if line.is_bold);
+        let is_bold = matches!(&item, FlowItem::Paragraph(paragraph) if paragraph.is_bold);
         match item {
-            Item::Block(block) => blocks.push(block),
-            Item::Line(Line {
+            FlowItem::Block(block) => blocks.push(block),
+            FlowItem::Paragraph(FlowParagraph {
                 text,
-                level: Some(level),
+                heading_level: Some(level),
                 ..
-            }) => blocks.push(Block::Heading(level, text)),
-            Item::Line(line) => blocks.push(Block::Text(line.text)),
-            Item::Table { rows, has_caption } => {
-                let mut writer = Writer::below_titles(&mut blocks, follows_bold || has_caption);
+            }) => blocks.push(ParsedBlock::Heading(level, text)),
+            FlowItem::Paragraph(paragraph) => blocks.push(ParsedBlock::Text(paragraph.text)),
+            FlowItem::Table { rows, has_caption } => {
+                let mut writer =
+                    TableWriter::with_preceding_titles(&mut blocks, follows_bold || has_caption);
                 for row in rows {
-                    writer.push(row, &mut blocks, gaps)?;
+                    writer.push(row, &mut blocks, warnings)?;
                 }
-                writer.finish(&mut blocks, gaps)?;
-                // Its last row is no title of the next table.
-                blocks.push(Block::EndCaptions);
+                writer.finish(&mut blocks, warnings)?;
+                // The table's last row must not become the title of the next table.
+                blocks.push(ParsedBlock::EndCaptions);
             }
         }
         follows_bold = is_bold;
@@ -84,26 +96,30 @@ pub(super) fn write(items: Vec<Item>, gaps: &mut Gaps) -> Result<Vec<Block>, Err
     Ok(blocks)
 }
 
-/// That of the first item.
-fn kind(items: &[Item]) -> Kind {
+/// The role of the first item.
+fn captioning_role(items: &[FlowItem]) -> CaptioningRole {
     match items {
         [
-            Item::Line(_),
-            Item::Table {
+            FlowItem::Paragraph(_),
+            FlowItem::Table {
                 has_caption: true, ..
             },
             ..,
-        ] => Kind::End,
+        ] => CaptioningRole::Boundary,
         [
-            Item::Table {
+            FlowItem::Table {
                 has_caption: false, ..
             },
             ..,
-        ] => Kind::Table,
-        [Item::Line(line), ..] if line.level.is_none() => {
-            caption::kind(line.text.trim(), line.is_bold, line.keeps_with_next)
+        ] => CaptioningRole::Table,
+        [FlowItem::Paragraph(paragraph), ..] if paragraph.heading_level.is_none() => {
+            caption::classify(
+                paragraph.text.trim(),
+                paragraph.is_bold,
+                paragraph.keeps_with_next,
+            )
         }
-        [Item::Block(Block::Text(_)), ..] => Kind::Skipped,
-        _ => Kind::End,
+        [FlowItem::Block(ParsedBlock::Text(_)), ..] => CaptioningRole::Skipped,
+        _ => CaptioningRole::Boundary,
     }
 }

@@ -1,25 +1,25 @@
 //! Infers headings and their levels from size, weight and numbering, for PDFs and for Word.
 //!
-//! A heading that outlives its section states something false. So a numbered paragraph ends the heading
+//! A heading that continues beyond its section mislabels the text below it. So a numbered paragraph ends the heading
 //! that was numbered like it, even if it is too long to become a heading itself.
 
 use std::collections::BTreeMap;
 
-use super::outline::HEADING_CHARS;
+use super::outline::MAX_HEADING_TEXT_CHARS;
 use super::pdf::is_chinese;
 use super::{caption, table};
 
 /// Text this much larger than the body is a heading.
-const LARGER: f64 = 1.12;
+const MIN_HEADING_SIZE_RATIO: f64 = 1.12;
 
-/// The most bytes of a heading that only its number shows.
-const PLAIN_BYTES: usize = 75;
+/// The length limit of a heading that is recognized only by its number.
+const MAX_PLAIN_HEADING_BYTES: usize = 75;
 
 const CHINESE_DIGITS: &str = "〇零一二三四五六七八九十百";
 
 /// The ways to number a heading, in the order in which they are usually nested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Numbering {
+enum HeadingNumbering {
     Part,
     Chapter,
     Section,
@@ -35,36 +35,36 @@ enum Numbering {
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct Style {
+pub(super) struct HeadingStyle {
     pub size: f64,
     is_bold: bool,
-    numbering: Option<Numbering>,
+    numbering: Option<HeadingNumbering>,
     /// The level that a bookmark or a style states.
     pub level: Option<usize>,
 }
 
 /// What stands around a line.
-pub(super) struct Neighbours {
-    /// How many of the two lines on each side are of its kind. Such lines are a list, or a table of contents.
-    pub alike: usize,
+pub(super) struct HeadingNeighbours {
+    /// How many of the two lines on each side have its style. Such lines are a list, or a table of contents.
+    pub similar_lines: usize,
     pub is_above_table: bool,
 }
 
 pub(crate) fn has_number(text: &str) -> bool {
-    Numbering::of(text).is_some()
+    HeadingNumbering::detect(text).is_some()
 }
 
-/// Whether it is numbered in a way that no page number is.
+/// Whether a text is numbered in a way that no page number is.
 pub(super) fn is_chapter(text: &str) -> bool {
-    Numbering::of(text).is_some_and(|numbering| numbering < Numbering::Decimal(0))
+    HeadingNumbering::detect(text).is_some_and(|numbering| numbering < HeadingNumbering::Decimal(0))
 }
 
-impl Style {
+impl HeadingStyle {
     pub fn new(text: &str, size: f64, is_bold: bool) -> Self {
         Self {
             size,
             is_bold,
-            numbering: Numbering::of(text),
+            numbering: HeadingNumbering::detect(text),
             level: None,
         }
     }
@@ -72,17 +72,18 @@ impl Style {
     /// The style of most of the text, from the size, weight and length of each paragraph. Notes and tables
     /// are often smaller, so a larger common style wins.
     pub fn of_body(paragraphs: impl Iterator<Item = (f64, bool, usize)>) -> Self {
-        let mut bytes: BTreeMap<(u64, bool), usize> = BTreeMap::new();
+        let mut bytes_by_style: BTreeMap<(u64, bool), usize> = BTreeMap::new();
         for (size, is_bold, length) in paragraphs {
-            *bytes
+            *bytes_by_style
                 .entry(((2.0 * size).round() as u64, is_bold))
                 .or_default() += length;
         }
-        let most = bytes.values().copied().max().unwrap_or(0);
+        let max_bytes = bytes_by_style.values().copied().max().unwrap_or(0);
         let is_common = |((_, is_bold), count): &(&(u64, bool), &usize)| {
-            **count == most || (!is_bold && 3 * **count > most && **count > 2 * HEADING_CHARS)
+            **count == max_bytes
+                || (!is_bold && 3 * **count > max_bytes && **count > 2 * MAX_HEADING_TEXT_CHARS)
         };
-        let (half_points, is_bold) = bytes
+        let (half_points, is_bold) = bytes_by_style
             .iter()
             .rfind(is_common)
             .map_or((0, false), |(style, _)| *style);
@@ -94,12 +95,12 @@ impl Style {
         }
     }
 
-    pub fn is_heading(&self, text: &str, body: &Self, neighbours: Neighbours) -> bool {
-        let Neighbours {
-            alike,
+    pub fn is_heading(&self, text: &str, body_style: &Self, neighbours: HeadingNeighbours) -> bool {
+        let HeadingNeighbours {
+            similar_lines,
             is_above_table,
         } = neighbours;
-        if text.chars().nth(HEADING_CHARS).is_some()
+        if text.chars().nth(MAX_HEADING_TEXT_CHARS).is_some()
             || text.matches(char::is_alphabetic).nth(1).is_none()
         {
             return false;
@@ -114,56 +115,66 @@ impl Style {
             || text.starts_with(|c: char| c.is_lowercase() || "•◦▪·➢☐☑☒".contains(c))
             || text.contains('。');
         if is_sentence
-            || caption::is_title(text)
-            || caption::is_figure(text)
-            || table::is_unit(text)
+            || caption::is_table_caption(text)
+            || caption::is_figure_caption(text)
+            || table::is_unit_caption(text)
         {
             return false;
         }
-        if self.is_larger(body) {
-            return alike < 2;
+        if self.is_larger(body_style) {
+            return similar_lines < 2;
         }
-        if alike > 0 || self.size < 0.93 * body.size || (has_value && self.numbering.is_none()) {
+        if similar_lines > 0
+            || self.size < 0.93 * body_style.size
+            || (has_value && self.numbering.is_none())
+        {
             return false;
         }
-        let is_short = text.len() <= PLAIN_BYTES
+        let is_short = text.len() <= MAX_PLAIN_HEADING_BYTES
             && !has_value
             && !text.contains('，')
             && !text.ends_with(char::is_numeric);
         match self.numbering {
-            _ if self.is_bold && !body.is_bold => true,
+            _ if self.is_bold && !body_style.is_bold => true,
             Some(numbering) => {
                 is_short
                     && (is_above_table
                         || !matches!(
                             numbering,
-                            Numbering::Article | Numbering::Decimal(1) | Numbering::Bracketed
+                            HeadingNumbering::Article
+                                | HeadingNumbering::Decimal(1)
+                                | HeadingNumbering::Bracketed
                         ))
             }
             None => is_short && text.starts_with('【') && text.ends_with('】'),
         }
     }
 
-    /// How many of the `open` headings, outermost first, stay above a heading of this style.
-    pub fn depth(&self, open: &[Self]) -> usize {
-        let peer = open.iter().position(|outer| self.is_peer(outer));
-        peer.unwrap_or_else(|| open.iter().take_while(|outer| self.is_below(outer)).count())
+    /// How many of the open headings, outermost first, stay above a heading of this style.
+    pub fn depth(&self, open_headings: &[Self]) -> usize {
+        let peer = open_headings.iter().position(|outer| self.is_peer(outer));
+        peer.unwrap_or_else(|| {
+            open_headings
+                .iter()
+                .take_while(|outer| self.is_below(outer))
+                .count()
+        })
     }
 
-    pub fn is_larger(&self, body: &Self) -> bool {
-        self.size > LARGER * body.size
+    pub fn is_larger(&self, body_style: &Self) -> bool {
+        self.size > MIN_HEADING_SIZE_RATIO * body_style.size
     }
 
     /// Whether it has neither the size nor the number of a heading.
-    pub fn is_weak(&self, body: &Self) -> bool {
-        !self.is_larger(body) && self.numbering.is_none()
+    pub fn is_weak(&self, body_style: &Self) -> bool {
+        !self.is_larger(body_style) && self.numbering.is_none()
     }
 
     /// Whether its number or its size gives it at least the rank of a heading.
-    pub fn rivals(&self, heading: &Self, body: &Self) -> bool {
+    pub fn ranks_at_least(&self, heading: &Self, body_style: &Self) -> bool {
         match self.numbering.zip(heading.numbering) {
-            Some((own, theirs)) => own == theirs || (own < theirs && self.size >= heading.size),
-            None => self.is_larger(body) && self.size >= heading.size,
+            Some((ours, theirs)) => ours == theirs || (ours < theirs && self.size >= heading.size),
+            None => self.is_larger(body_style) && self.size >= heading.size,
         }
     }
 
@@ -177,7 +188,7 @@ impl Style {
 
     pub fn is_peer(&self, other: &Self) -> bool {
         match (self.level, other.level) {
-            (Some(own), Some(theirs)) => own == theirs,
+            (Some(ours), Some(theirs)) => ours == theirs,
             _ => self.is_like(other),
         }
     }
@@ -187,26 +198,28 @@ impl Style {
             self.level.zip(outer.level),
             self.numbering.zip(outer.numbering),
         ) {
-            (Some((own, theirs)), _) => own > theirs,
-            (_, Some((own, theirs))) if own != theirs && self.size < 1.06 * outer.size => {
-                own > theirs || self.size < 0.94 * outer.size
+            (Some((ours, theirs)), _) => ours > theirs,
+            (_, Some((ours, theirs))) if ours != theirs && self.size < 1.06 * outer.size => {
+                ours > theirs || self.size < 0.94 * outer.size
             }
             _ => {
                 let is_weaker = (outer.is_bold && !self.is_bold)
-                    || (self.numbering.is_none() && outer.numbering > Some(Numbering::Decimal(1)));
+                    || (self.numbering.is_none()
+                        && outer.numbering > Some(HeadingNumbering::Decimal(1)));
                 self.size < outer.size * if is_weaker { 1.06 } else { 0.94 }
             }
         }
     }
 
-    /// Whether a paragraph of this style is the next after a heading's section. Numbered lists are not.
-    pub fn ends(&self, heading: &Self, text: &str) -> bool {
+    /// Whether a paragraph of this style ends a heading's section. The items of numbered lists do not.
+    pub fn ends_section_of(&self, heading: &Self, text: &str) -> bool {
         let is_list = matches!(
             self.numbering,
-            Some(Numbering::Decimal(1) | Numbering::Bracketed)
+            Some(HeadingNumbering::Decimal(1) | HeadingNumbering::Bracketed)
         );
-        let is_long_heading =
-            self.looks_like(heading) && self.is_bold && text.chars().nth(HEADING_CHARS).is_some();
+        let is_long_heading = self.looks_like(heading)
+            && self.is_bold
+            && text.chars().nth(MAX_HEADING_TEXT_CHARS).is_some();
         self.numbering == heading.numbering
             && match self.numbering {
                 Some(_) => !is_list || self.looks_like(heading),
@@ -215,8 +228,8 @@ impl Style {
     }
 }
 
-impl Numbering {
-    fn of(text: &str) -> Option<Self> {
+impl HeadingNumbering {
+    fn detect(text: &str) -> Option<Self> {
         let is_digit = |c: char| c.is_ascii_digit() || CHINESE_DIGITS.contains(c);
         if let Some(rest) = text.strip_prefix('第') {
             let word = rest.trim_start_matches(|c| is_digit(c) || c == ' ');

@@ -8,136 +8,143 @@ use std::fmt;
 use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::gaps::Gaps;
-use super::outline::Block;
-use super::{Error, Record, TEXT_BYTES, damaged, record};
-use crate::fields::{self, IDENTITY_CHARS};
+use super::outline::ParsedBlock;
+use super::warnings::WarningCollector;
+use super::{Error, MAX_DOCUMENT_TEXT_BYTES, RecordMarker, damaged, record};
+use crate::fields::{self, MAX_RECORD_IDENTITY_CHARS};
 
-/// Each level is parsed again, and takes room on the stack.
-const DEPTH: usize = 64;
+/// Each level is parsed again, and takes stack space.
+const MAX_JSON_DEPTH: usize = 64;
 
 /// A record stays in one piece up to this length, which fits a passage.
-const RECORD_CHARS: usize = 300;
+const MAX_UNSPLIT_RECORD_CHARS: usize = 300;
 
-/// More JSON is not tried as one piece. Escapes and indentation make it longer than its text.
-const RECORD_BYTES: usize = 16 * RECORD_CHARS;
+/// Longer JSON is not tried as one piece. Escapes and indentation make it longer than its text.
+const MAX_UNSPLIT_JSON_BYTES: usize = 16 * MAX_UNSPLIT_RECORD_CHARS;
 
 /// An object with more keys is a dictionary, whose entries have nothing to do with each other, unless it is in a
 /// list.
-const RECORD_KEYS: usize = 64;
+const MAX_JSON_RECORD_KEYS: usize = 64;
 
-/// One level of a value.
-enum Value<'a> {
+/// A JSON value that is parsed one level deep.
+enum ShallowJsonValue<'a> {
     Scalar(String),
     List(Vec<&'a RawValue>),
-    Object(Members<'a>),
+    Object(JsonMembers<'a>),
 }
 
-/// In their order. A key may occur twice.
-struct Members<'a>(Vec<(Text, &'a RawValue)>);
+/// The members of an object, in their order. A key may occur twice.
+struct JsonMembers<'a>(Vec<(LossyJsonString, &'a RawValue)>);
 
-/// A string that may have half of a surrogate pair, as a text that was cut does.
-struct Text(String);
+/// A string that may have half of a surrogate pair, as a truncated text does.
+struct LossyJsonString(String);
 
-struct Writer<'a> {
-    gaps: &'a mut Gaps,
+struct JsonRecordWriter<'a> {
+    warnings: &'a mut WarningCollector,
     /// Whether a record of several paragraphs has just ended.
-    follows_parts: bool,
-    blocks: Vec<Block>,
-    bytes: usize,
+    follows_split_record: bool,
+    blocks: Vec<ParsedBlock>,
+    text_bytes: usize,
 }
 
-/// Whether a text is JSON, whatever its name. A line such as `[1]` does not count.
-pub(super) fn is_evident(text: &str) -> bool {
+/// Whether a text is JSON, whatever its file name. A line such as `[1]` does not count.
+pub(super) fn is_clearly_json(text: &str) -> bool {
     let text = text.trim_start();
     let mut values = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
     text.starts_with(['{', '[']) && text.contains('"') && values.all(|value| value.is_ok())
 }
 
-pub(super) fn read(text: &str, gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
-    let mut writer = Writer::new(gaps);
+pub(super) fn read(text: &str, warnings: &mut WarningCollector) -> Result<Vec<ParsedBlock>, Error> {
+    let mut writer = JsonRecordWriter::new(warnings);
     let mut values = serde_json::Deserializer::from_str(text)
         .into_iter()
         .peekable();
     let mut is_item = false;
     while let Some(raw) = values.next() {
         is_item |= values.peek().is_some();
-        writer.value("", raw.map_err(invalid)?, is_item, 0)?;
+        writer.write_value("", raw.map_err(invalid)?, is_item, 0)?;
     }
     Ok(writer.blocks)
 }
 
 /// Reads one object. Each record in it gets a paragraph, however small the whole is.
-pub(super) fn read_object(json: &[u8], gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
-    let mut writer = Writer::new(gaps);
-    writer.object("", serde_json::from_slice(json).map_err(invalid)?, false, 0)?;
+pub(super) fn read_object(
+    json: &[u8],
+    warnings: &mut WarningCollector,
+) -> Result<Vec<ParsedBlock>, Error> {
+    let mut writer = JsonRecordWriter::new(warnings);
+    writer.write_object("", serde_json::from_slice(json).map_err(invalid)?, false, 0)?;
     Ok(writer.blocks)
 }
 
-impl<'a> Writer<'a> {
-    fn new(gaps: &'a mut Gaps) -> Self {
+impl<'a> JsonRecordWriter<'a> {
+    fn new(warnings: &'a mut WarningCollector) -> Self {
         Self {
-            gaps,
-            follows_parts: false,
+            warnings,
+            follows_split_record: false,
             blocks: Vec::new(),
-            bytes: 0,
+            text_bytes: 0,
         }
     }
 
     /// `path` is empty, or ends with ` > `. `is_item` says that the value is in a list.
-    fn value(
+    fn write_value(
         &mut self,
         path: &str,
         raw: &RawValue,
         is_item: bool,
         depth: usize,
     ) -> Result<(), Error> {
-        let value = Value::parse(raw, depth)?;
-        if matches!(value, Value::Object(_)) && raw.get().len() <= RECORD_BYTES {
-            let mut gaps = Gaps::default();
-            let line = value.line(depth, &mut gaps)?;
-            if line.chars().count() <= RECORD_CHARS {
-                self.gaps.absorb(gaps);
+        let value = ShallowJsonValue::parse(raw, depth)?;
+        if matches!(value, ShallowJsonValue::Object(_)) && raw.get().len() <= MAX_UNSPLIT_JSON_BYTES
+        {
+            let mut warnings = WarningCollector::default();
+            let line = value.to_line(depth, &mut warnings)?;
+            if line.chars().count() <= MAX_UNSPLIT_RECORD_CHARS {
+                self.warnings.merge_nested(warnings);
                 return self.push(path, &line);
             }
         }
         match value {
-            Value::List(items) if !items.iter().all(|item| is_scalar(item)) => items
+            ShallowJsonValue::List(items) if !items.iter().all(|item| is_scalar(item)) => items
                 .iter()
-                .try_for_each(|item| self.value(path, item, true, depth + 1)),
-            Value::Object(members) => {
+                .try_for_each(|item| self.write_value(path, item, true, depth + 1)),
+            ShallowJsonValue::Object(members) => {
                 let first = self.blocks.len();
-                self.object(path, members, is_item, depth + 1)?;
-                if is_item && let [Block::Record(record, _), _, ..] = &mut self.blocks[first..] {
+                self.write_object(path, members, is_item, depth + 1)?;
+                if is_item
+                    && let [ParsedBlock::Record(record, _), _, ..] = &mut self.blocks[first..]
+                {
                     record.starts_passage = true;
-                    self.follows_parts = true;
+                    self.follows_split_record = true;
                 }
                 Ok(())
             }
-            whole => {
-                let line = whole.line(depth, self.gaps)?;
+            unsplit => {
+                let line = unsplit.to_line(depth, self.warnings)?;
                 self.push(path, &line)
             }
         }
     }
 
-    fn object(
+    fn write_object(
         &mut self,
         path: &str,
-        members: Members<'_>,
+        members: JsonMembers<'_>,
         is_item: bool,
         depth: usize,
     ) -> Result<(), Error> {
-        let is_record = is_item || members.0.len() <= RECORD_KEYS;
-        let repeated = members.check_names(self.gaps);
+        let is_record = is_item || members.0.len() <= MAX_JSON_RECORD_KEYS;
+        let repeated = members.check_names(self.warnings);
         // Each member, with its text if it is one of the record's own fields.
         let mut parts = Vec::new();
-        for (Text(key), raw) in &members.0 {
+        for (LossyJsonString(key), raw) in &members.0 {
             // As in `patient: {name: A}`.
-            let is_owner = raw.get().starts_with('{')
-                && raw.get().len() <= RECORD_CHARS
-                && fields::names_subject(key);
-            let field = (is_scalar(raw) || is_owner).then(|| field(key, raw, depth, self.gaps));
+            let is_subject = raw.get().starts_with('{')
+                && raw.get().len() <= MAX_UNSPLIT_RECORD_CHARS
+                && fields::is_subject_name(key);
+            let field = (is_scalar(raw) || is_subject)
+                .then(|| format_field(key, raw, depth, self.warnings));
             parts.push((key.as_str(), *raw, field.transpose()?));
         }
         // If names repeat, only the order says what belongs together.
@@ -150,19 +157,22 @@ impl<'a> Writer<'a> {
             let unique = parts
                 .iter()
                 .take_while(|(key, ..)| repeated.binary_search(key).is_err());
-            let own: Vec<_> = unique.filter_map(|(.., field)| field.as_deref()).collect();
-            inner_path += &label(&own.join("; "));
+            let own_fields: Vec<_> = unique.filter_map(|(.., field)| field.as_deref()).collect();
+            inner_path += &identifying_segment(&own_fields.join("; "));
         }
         let runs = parts.chunk_by(|one, next| is_record && one.2.is_some() && next.2.is_some());
         for (index, run) in runs.enumerate() {
             if let [(key, raw, None)] = run {
-                self.value(&format!("{inner_path}{key} > "), raw, false, depth)?;
+                self.write_value(&format!("{inner_path}{key} > "), raw, false, depth)?;
             } else {
-                let own: Vec<_> = run
+                let own_fields: Vec<_> = run
                     .iter()
                     .filter_map(|(.., field)| field.as_deref())
                     .collect();
-                self.push(if index == 0 { path } else { &inner_path }, &own.join("; "))?;
+                self.push(
+                    if index == 0 { path } else { &inner_path },
+                    &own_fields.join("; "),
+                )?;
             }
         }
         Ok(())
@@ -172,55 +182,63 @@ impl<'a> Writer<'a> {
         if line.is_empty() {
             return Ok(());
         }
-        self.bytes += path.len() + line.len();
-        if self.bytes > TEXT_BYTES {
+        self.text_bytes += path.len() + line.len();
+        if self.text_bytes > MAX_DOCUMENT_TEXT_BYTES {
             return Err(Error::TooLarge("64 MiB of text"));
         }
-        let record = Record {
+        let record = RecordMarker {
             lead: path.len() as u32,
-            starts_passage: std::mem::take(&mut self.follows_parts),
+            starts_passage: std::mem::take(&mut self.follows_split_record),
         };
         self.blocks
-            .push(Block::Record(record, [path, line].concat()));
+            .push(ParsedBlock::Record(record, [path, line].concat()));
         Ok(())
     }
 }
 
-impl Members<'_> {
-    fn check_names(&self, gaps: &mut Gaps) -> Vec<&str> {
-        record::check_names(self.0.iter().map(|(Text(key), _)| &**key).collect(), gaps)
+impl JsonMembers<'_> {
+    fn check_names(&self, warnings: &mut WarningCollector) -> Vec<&str> {
+        record::check_duplicate_names(
+            self.0
+                .iter()
+                .map(|(LossyJsonString(key), _)| &**key)
+                .collect(),
+            warnings,
+        )
     }
 }
 
-impl<'a> Value<'a> {
+impl<'a> ShallowJsonValue<'a> {
     fn parse(raw: &'a RawValue, depth: usize) -> Result<Self, Error> {
-        if depth > DEPTH {
+        if depth > MAX_JSON_DEPTH {
             return Err(Error::TooLarge("64 levels of nested values"));
         }
         let json = raw.get();
         let parsed = match json.as_bytes().first() {
             Some(b'[') => serde_json::from_str(json).map(Self::List),
             Some(b'{') => serde_json::from_str(json).map(Self::Object),
-            Some(b'"') => serde_json::from_str(json).map(|Text(text)| Self::Scalar(text)),
+            Some(b'"') => {
+                serde_json::from_str(json).map(|LossyJsonString(text)| Self::Scalar(text))
+            }
             _ => Ok(Self::Scalar(json.to_owned())),
         };
         parsed.map_err(invalid)
     }
 
-    /// All of it, without brackets around it.
-    fn line(&self, depth: usize, gaps: &mut Gaps) -> Result<String, Error> {
+    /// The whole value on one line, without brackets around it.
+    fn to_line(&self, depth: usize, warnings: &mut WarningCollector) -> Result<String, Error> {
         let parts: Result<Vec<_>, _> = match self {
             Self::Scalar(text) => return Ok(text.clone()),
             Self::List(items) => items
                 .iter()
-                .map(|item| field("", item, depth + 1, gaps))
+                .map(|item| format_field("", item, depth + 1, warnings))
                 .collect(),
             Self::Object(members) => {
-                members.check_names(gaps);
+                members.check_names(warnings);
                 members
                     .0
                     .iter()
-                    .map(|(Text(key), raw)| field(key, raw, depth + 1, gaps))
+                    .map(|(LossyJsonString(key), raw)| format_field(key, raw, depth + 1, warnings))
                     .collect()
             }
         };
@@ -229,11 +247,16 @@ impl<'a> Value<'a> {
 }
 
 /// A value within a line, after its name if it has one.
-fn field(name: &str, raw: &RawValue, depth: usize, gaps: &mut Gaps) -> Result<String, Error> {
-    let value = match Value::parse(raw, depth)? {
-        Value::Scalar(text) => text,
-        list @ Value::List(_) => format!("[{}]", list.line(depth, gaps)?),
-        object => format!("{{{}}}", object.line(depth, gaps)?),
+fn format_field(
+    name: &str,
+    raw: &RawValue,
+    depth: usize,
+    warnings: &mut WarningCollector,
+) -> Result<String, Error> {
+    let value = match ShallowJsonValue::parse(raw, depth)? {
+        ShallowJsonValue::Scalar(text) => text,
+        list @ ShallowJsonValue::List(_) => format!("[{}]", list.to_line(depth, warnings)?),
+        object => format!("{{{}}}", object.to_line(depth, warnings)?),
     };
     Ok(if name.is_empty() {
         value
@@ -242,9 +265,11 @@ fn field(name: &str, raw: &RawValue, depth: usize, gaps: &mut Gaps) -> Result<St
     })
 }
 
-/// The step of a path that tells a record from its neighbours.
-fn label(record: &str) -> String {
-    let chosen = fields::identify(record, IDENTITY_CHARS, &|text| text.chars().count());
+/// The path segment that distinguishes a record from its neighbours.
+fn identifying_segment(record: &str) -> String {
+    let chosen = fields::choose_identifying(record, MAX_RECORD_IDENTITY_CHARS, &|text| {
+        text.chars().count()
+    });
     let texts: Vec<_> = chosen.into_iter().map(|one| one.text).collect();
     if texts.is_empty() {
         return String::new();
@@ -260,13 +285,13 @@ fn invalid(error: serde_json::Error) -> Error {
     damaged("JSON", format!("{error}; correct it, or name it .txt"))
 }
 
-impl<'de> Deserialize<'de> for Members<'de> {
+impl<'de> Deserialize<'de> for JsonMembers<'de> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_map(Self(Vec::new()))
     }
 }
 
-impl<'de> Visitor<'de> for Members<'de> {
+impl<'de> Visitor<'de> for JsonMembers<'de> {
     type Value = Self;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -281,13 +306,13 @@ impl<'de> Visitor<'de> for Members<'de> {
     }
 }
 
-impl<'de> Deserialize<'de> for Text {
+impl<'de> Deserialize<'de> for LossyJsonString {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_bytes(Self(String::new()))
     }
 }
 
-impl Visitor<'_> for Text {
+impl Visitor<'_> for LossyJsonString {
     type Value = Self;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -6,7 +6,7 @@
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 
 /// Anything else in angle brackets is text.
-const TAGS: &str = "a b blockquote br caption center code col colgroup dd del details div dl dt em figcaption figure font \
+const KNOWN_HTML_TAGS: &str = "a b blockquote br caption center code col colgroup dd del details div dl dt em figcaption figure font \
     h1 h2 h3 h4 h5 h6 hr i img input ins kbd li mark ol p pre s script section small span strike strong style sub summary \
     sup table tbody td tfoot th thead tr u ul";
 
@@ -18,30 +18,30 @@ pub(super) fn to_html(source: &str) -> String {
         | Options::ENABLE_TASKLISTS
         | Options::ENABLE_FOOTNOTES;
     let has_table = source.contains("<table");
-    let is_tag = |html: &str| is_tag(html) || (has_table && is_wrapper(html));
+    let is_tag = |html: &str| is_tag(html) || (has_table && is_page_wrapper(html));
     let mut is_html = false;
     let mut cell_end = 0;
     let events = Parser::new_ext(source, options)
         .into_offset_iter()
         .map(|(event, range)| {
-            let (before, typed) = (&source[..range.start], &source[range.clone()]);
+            let (before, span) = (&source[..range.start], &source[range.clone()]);
             match event {
                 Event::Start(Tag::Emphasis) | Event::End(TagEnd::Emphasis)
-                    if is_product(before, typed) =>
+                    if is_multiplication(before, span) =>
                 {
                     Event::Text("*".into())
                 }
                 Event::Start(Tag::Strong) | Event::End(TagEnd::Strong)
-                    if is_between_digits(before, typed) =>
+                    if is_between_digits(before, span) =>
                 {
                     Event::Text("**".into())
                 }
                 Event::Start(Tag::Strikethrough) | Event::End(TagEnd::Strikethrough)
-                    if !typed.starts_with("~~") =>
+                    if !span.starts_with("~~") =>
                 {
                     Event::Text("~".into())
                 }
-                Event::Start(Tag::Item) => item(typed),
+                Event::Start(Tag::Item) => list_item_start(span),
                 Event::Start(Tag::MetadataBlock(_)) => Event::Html("<pre>".into()),
                 Event::End(TagEnd::MetadataBlock(_)) => Event::Html("</pre>".into()),
                 Event::FootnoteReference(name) => Event::Text(format!("[^{name}]").into()),
@@ -50,7 +50,7 @@ pub(super) fn to_html(source: &str) -> String {
                 }
                 Event::End(TagEnd::FootnoteDefinition) | Event::SoftBreak => Event::HardBreak,
                 Event::Start(Tag::HtmlBlock) => {
-                    is_html = is_tag(typed);
+                    is_html = is_tag(span);
                     Event::Html(if is_html { "" } else { "<pre>" }.into())
                 }
                 Event::End(TagEnd::HtmlBlock) if !is_html => Event::Html("</pre>".into()),
@@ -71,22 +71,21 @@ pub(super) fn to_html(source: &str) -> String {
     html
 }
 
-fn is_product(before: &str, typed: &str) -> bool {
-    let Some(inside) = typed.strip_prefix('*') else {
+fn is_multiplication(before: &str, span: &str) -> bool {
+    let Some(inside) = span.strip_prefix('*') else {
         return false;
     };
     before.ends_with(|c: char| c.is_alphanumeric() || c == ')' || c == '%')
         && !inside.starts_with('*')
 }
 
-fn is_between_digits(before: &str, typed: &str) -> bool {
-    before.ends_with(char::is_numeric)
-        && typed.trim_start_matches('*').starts_with(char::is_numeric)
+fn is_between_digits(before: &str, span: &str) -> bool {
+    before.ends_with(char::is_numeric) && span.trim_start_matches('*').starts_with(char::is_numeric)
 }
 
 /// An item keeps its typed number, except in the common list whose items are all typed `1.`.
-fn item(typed: &str) -> Event<'static> {
-    let digits = typed.trim_start().split(['.', ')']).next().unwrap_or("");
+fn list_item_start(span: &str) -> Event<'static> {
+    let digits = span.trim_start().split(['.', ')']).next().unwrap_or("");
     match digits.parse::<u32>() {
         Ok(number @ 2..) => Event::Html(format!("<li value={number}>").into()),
         _ => Event::Start(Tag::Item),
@@ -103,8 +102,8 @@ fn row_end(excess: &str) -> Event<'static> {
     Event::Html(format!("<td>{text}</td></tr>").into())
 }
 
-/// MinerU wraps each table like a page.
-fn is_wrapper(html: &str) -> bool {
+/// Whether a tag is `html` or `body`, in which MinerU wraps each table.
+fn is_page_wrapper(html: &str) -> bool {
     let inside = html.trim_start().trim_start_matches(['<', '/']);
     matches!(inside.split([' ', '>']).next(), Some("html" | "body"))
 }
@@ -117,5 +116,8 @@ pub(super) fn is_tag(html: &str) -> bool {
     // `a<b and c>d` has a tag's name, but no attribute with a value.
     let is_comparison = name.len() == 1 && inside[1..].starts_with(' ') && !rest.contains('=');
     name.starts_with("!--")
-        || (!is_comparison && TAGS.split(' ').any(|tag| tag.eq_ignore_ascii_case(name)))
+        || (!is_comparison
+            && KNOWN_HTML_TAGS
+                .split(' ')
+                .any(|tag| tag.eq_ignore_ascii_case(name)))
 }

@@ -3,48 +3,62 @@
 //! Such a file gets neither LibreOffice nor a vision model. If it cannot be read, the outer file is kept,
 //! with a warning.
 
-use super::gaps::{Gap, Gaps};
-use super::outline::Block;
-use super::{Error, Format, Paragraph, Scans};
+use super::outline::ParsedBlock;
+use super::warnings::{WarningCollector, WarningKind};
+use super::{DocumentFormat, Error, Paragraph, ScanPolicy};
 
-/// The most files around a file: enough for a report in an email that was forwarded three times.
-const DEPTH: usize = 4;
+/// The deepest nesting of files: enough for a report in an email that was forwarded three times.
+const MAX_FILE_NESTING_DEPTH: usize = 4;
 
 /// Returns no blocks for a file that cannot be read.
-pub(super) fn read(named: Format, file: &[u8], gaps: &mut Gaps) -> Vec<Block> {
-    let blocks = within(gaps, |gaps| {
-        super::blocks(named, Scans::Omit, file, &mut Vec::new(), gaps)
+pub(super) fn read(
+    format_hint: DocumentFormat,
+    file: &[u8],
+    warnings: &mut WarningCollector,
+) -> Vec<ParsedBlock> {
+    let blocks = run_reader(warnings, |warnings| {
+        super::read_blocks(
+            format_hint,
+            ScanPolicy::Omit,
+            file,
+            &mut Vec::new(),
+            warnings,
+        )
     });
     blocks.unwrap_or_default()
 }
 
 /// Runs the reader of an inner file. Returns `None` if it fails, or if the file is nested too deeply.
-pub(super) fn within(
-    gaps: &mut Gaps,
-    reader: impl FnOnce(&mut Gaps) -> Result<Vec<Block>, Error>,
-) -> Option<Vec<Block>> {
-    let mut inner = Gaps::default();
-    inner.depth = gaps.depth + 1;
-    if inner.depth <= DEPTH
+pub(super) fn run_reader(
+    warnings: &mut WarningCollector,
+    reader: impl FnOnce(&mut WarningCollector) -> Result<Vec<ParsedBlock>, Error>,
+) -> Option<Vec<ParsedBlock>> {
+    let mut inner = WarningCollector::default();
+    inner.nesting_depth = warnings.nesting_depth + 1;
+    if inner.nesting_depth <= MAX_FILE_NESTING_DEPTH
         && let Ok(blocks) = reader(&mut inner)
     {
-        gaps.absorb(inner);
+        warnings.merge_nested(inner);
         return Some(blocks);
     }
-    gaps.add(Gap::Objects, 1);
+    warnings.add(WarningKind::EmbeddedObjects, 1);
     None
 }
 
 /// Puts finished paragraphs below further headings, outermost first. They lose their pages, because a
 /// citation could not tell whose page it names.
-pub(super) fn below(titles: &[&str], paragraphs: Vec<Paragraph>, blocks: &mut Vec<Block>) {
+pub(super) fn push_below_headings(
+    titles: &[&str],
+    paragraphs: Vec<Paragraph>,
+    blocks: &mut Vec<ParsedBlock>,
+) {
     if paragraphs.is_empty() {
         return;
     }
     for (level, title) in (1..).zip(titles) {
-        blocks.push(Block::Heading(level, (*title).to_owned()));
+        blocks.push(ParsedBlock::Heading(level, (*title).to_owned()));
     }
-    let mut current = String::new();
+    let mut current_heading = String::new();
     for Paragraph {
         heading,
         text,
@@ -52,17 +66,18 @@ pub(super) fn below(titles: &[&str], paragraphs: Vec<Paragraph>, blocks: &mut Ve
         ..
     } in paragraphs
     {
-        // As captions, their own headings end without another one.
-        if heading != current {
-            blocks.push(Block::EndCaptions);
+        // The paragraphs' own headings become captions, which can end without another heading.
+        if heading != current_heading {
+            blocks.push(ParsedBlock::EndCaptions);
             let levels = (1..).zip(heading.split(" > "));
-            blocks.extend(levels.map(|(level, title)| Block::Caption(level, title.to_owned())));
-            current = heading;
+            blocks
+                .extend(levels.map(|(level, title)| ParsedBlock::Caption(level, title.to_owned())));
+            current_heading = heading;
         }
         blocks.push(match record {
-            Some(record) => Block::Record(record, text),
-            None => Block::Text(text),
+            Some(record) => ParsedBlock::Record(record, text),
+            None => ParsedBlock::Text(text),
         });
     }
-    blocks.push(Block::EndCaptions);
+    blocks.push(ParsedBlock::EndCaptions);
 }

@@ -12,39 +12,40 @@ mod section;
 
 use ssfmt::{DateSystem, FormatOptions};
 
-use super::gaps::{Gap, Gaps};
-use section::{Kind, Section, Token};
+use super::warnings::{WarningCollector, WarningKind};
+use section::{FormatSectionKind, NumberFormatSection, NumberFormatToken};
 
-/// Excel allows no longer formats.
-const CODE_CHARS: usize = 255;
+/// Excel's limit on the length of a format code.
+const MAX_FORMAT_CODE_CHARS: usize = 255;
 
-/// These say nothing about a number's sign.
-const UNITS: &str = "¥￥$€£%元万亿千百KMkm.,";
+/// Literals that say nothing about a number's sign.
+const CURRENCY_AND_UNIT_CHARS: &str = "¥￥$€£%元万亿千百KMkm.,";
 
 #[derive(Default)]
-pub(super) struct NumberFormat {
-    /// For positive numbers, negative ones and zero, unless they have conditions. Without any, numbers are
-    /// plain.
-    sections: Vec<Section>,
-    for_text: Option<Section>,
-    system: DateSystem,
+pub(super) struct CellNumberFormat {
+    /// The sections for positive numbers, negative ones and zero, unless they have conditions. Without sections,
+    /// numbers are plain.
+    sections: Vec<NumberFormatSection>,
+    text_section: Option<NumberFormatSection>,
+    date_system: DateSystem,
     /// Whether a colour may replace that of the cell's font.
     pub has_colour: bool,
 }
 
-impl NumberFormat {
+impl CellNumberFormat {
     pub fn new(code: &str, counts_from_1904: bool) -> Self {
         let mut sections = match code.chars().count() {
             0 => Vec::new(),
-            1..=CODE_CHARS => section::parse(code),
-            _ => vec![Section::default()],
+            1..=MAX_FORMAT_CODE_CHARS => section::parse(code),
+            _ => vec![NumberFormatSection::default()],
         };
         let has_fourth = sections.len() == 4;
-        let for_text = sections.pop_if(|last| has_fourth || last.tokens.contains(&Token::Text));
+        let text_section =
+            sections.pop_if(|last| has_fourth || last.tokens.contains(&NumberFormatToken::Text));
         Self {
             sections,
-            for_text,
-            system: if counts_from_1904 {
+            text_section,
+            date_system: if counts_from_1904 {
                 DateSystem::Date1904
             } else {
                 DateSystem::Date1900
@@ -53,8 +54,8 @@ impl NumberFormat {
         }
     }
 
-    /// Shows a number as a file stores it. What is no number stays as it is.
-    pub fn number(&self, stored: &str, gaps: &mut Gaps) -> String {
+    /// Formats a number, given as the file stores it. Text that is not a number stays as it is.
+    pub fn format_number(&self, stored: &str, warnings: &mut WarningCollector) -> String {
         let stored = stored.trim();
         let Some(number) = stored
             .parse()
@@ -63,47 +64,55 @@ impl NumberFormat {
         else {
             return stored.to_owned();
         };
-        let plain = digits::plain(stored, number);
+        let plain = digits::format_plain(stored, number);
         if self.sections.is_empty() {
             return plain;
         }
 
-        let index = self.choose(number);
-        let shown = index.and_then(|index| self.show(&self.sections[index], number, &plain));
-        let (Some(index), Some(shown)) = (index, shown) else {
-            gaps.add(Gap::NumberFormats, 1);
+        let index = self.select_section(number);
+        let formatted =
+            index.and_then(|index| self.format_magnitude(&self.sections[index], number, &plain));
+        let (Some(index), Some(formatted)) = (index, formatted) else {
+            warnings.add(WarningKind::NumberFormats, 1);
             let section = index.map(|index| &self.sections[index]);
             let date = section.filter(|section| section.is_date() && !section.has_digits());
             return date.and_then(|_| self.iso_date(number)).unwrap_or(plain);
         };
-        match shown.trim() {
+        match formatted.trim() {
             "" if number == 0.0 || self.sections[index].has_digits() => "0".to_owned(),
             "" => {
-                gaps.omit(Gap::Hidden, &plain);
+                warnings.add_characters(WarningKind::HiddenText, &plain);
                 String::new()
             }
-            shown if number < 0.0 && self.lacks_sign(index, shown) => format!("-{shown}"),
-            shown => shown.to_owned(),
+            formatted if number < 0.0 && self.needs_minus(index, formatted) => {
+                format!("-{formatted}")
+            }
+            formatted => formatted.to_owned(),
         }
     }
 
     /// Adds what the format puts around a text, or hides it.
-    pub fn apply_to_text(&self, text: &mut String, gaps: &mut Gaps) {
-        match &self.for_text {
+    pub fn apply_to_text(&self, text: &mut String, warnings: &mut WarningCollector) {
+        match &self.text_section {
             Some(section) if section.tokens.is_empty() => {
-                gaps.omit(Gap::Hidden, &std::mem::take(text))
+                warnings.add_characters(WarningKind::HiddenText, &std::mem::take(text))
             }
-            Some(section) if !text.is_empty() && section.tokens.contains(&Token::Text) => {
-                *text = section.around(text)
+            Some(section)
+                if !text.is_empty() && section.tokens.contains(&NumberFormatToken::Text) =>
+            {
+                *text = section.substitute(text)
             }
             _ => {}
         }
     }
 
     /// The index of a number's section.
-    fn choose(&self, number: f64) -> Option<usize> {
+    fn select_section(&self, number: f64) -> Option<usize> {
         let count = self.sections.len();
-        let has_conditions = self.sections.iter().any(|one| one.condition.is_some());
+        let has_conditions = self
+            .sections
+            .iter()
+            .any(|section| section.condition.is_some());
         (0..count).find(|index| match (self.sections[*index].condition, index) {
             (Some(condition), _) => condition.evaluate(number),
             _ if index + 1 == count => true,
@@ -112,41 +121,48 @@ impl NumberFormat {
         })
     }
 
-    /// Shows a number without its sign.
-    fn show(&self, section: &Section, number: f64, plain: &str) -> Option<String> {
+    /// Formats a number without its sign.
+    fn format_magnitude(
+        &self,
+        section: &NumberFormatSection,
+        number: f64,
+        plain: &str,
+    ) -> Option<String> {
         let plain = plain.trim_start_matches('-');
         match &section.kind {
-            Kind::Unknown => None,
-            Kind::General => Some(section.around(&digits::general(plain, section.numerals)?)),
-            Kind::Digits => Some(digits::place(plain, section)),
-            Kind::Date => date::write(number, section, self.system),
-            Kind::Library(format, [before, after]) => {
-                let shown = format
+            FormatSectionKind::Unknown => None,
+            FormatSectionKind::General => {
+                Some(section.substitute(&digits::format_general(plain, section.numerals)?))
+            }
+            FormatSectionKind::Digits => Some(digits::fill_placeholders(plain, section)),
+            FormatSectionKind::Date => date::format_date(number, section, self.date_system),
+            FormatSectionKind::FractionOrScientific(format, [before, after]) => {
+                let formatted = format
                     .try_format(number.abs(), &FormatOptions::default())
                     .ok()?;
-                Some([before, shown.trim(), after].concat())
+                Some([before, formatted.trim(), after].concat())
             }
         }
     }
 
     fn iso_date(&self, number: f64) -> Option<String> {
-        let shown = date::write(
+        let formatted = date::format_date(
             number,
             &section::parse("yyyy-mm-dd hh:mm:ss")[0],
-            self.system,
+            self.date_system,
         )?;
-        Some(shown.trim_end_matches(" 00:00:00").to_owned())
+        Some(formatted.trim_end_matches(" 00:00:00").to_owned())
     }
 
     /// Whether a negative number that is shown in this section needs a minus.
-    fn lacks_sign(&self, index: usize, shown: &str) -> bool {
+    fn needs_minus(&self, index: usize, formatted: &str) -> bool {
         let section = &self.sections[index];
-        let is_zero = section.numerals.is_none() && !shown.contains(|c| matches!(c, '1'..='9'));
+        let is_zero = section.numerals.is_none() && !formatted.contains(|c| matches!(c, '1'..='9'));
         let first = section
             .tokens
             .iter()
-            .find(|token| **token != Token::Literal(' '));
-        if is_zero || !section.has_digits() || first == Some(&Token::Literal('-')) {
+            .find(|token| **token != NumberFormatToken::Literal(' '));
+        if is_zero || !section.has_digits() || first == Some(&NumberFormatToken::Literal('-')) {
             return false;
         }
         let is_for_negatives = match section.condition {
@@ -155,17 +171,17 @@ impl NumberFormat {
                 .any(|n| condition.evaluate(*n)),
             None => index == 1 && (self.sections.len() > 2 || self.sections[0].condition.is_none()),
         };
-        // Such as a bracket, or a word for a decrease. The section for zero often has a dash.
+        // A sign is a literal such as a bracket, or a word for a decrease. The section for zero often has a dash.
         let positive = &self.sections[usize::from(index == 0 && self.sections.len() > 1)];
         let is_sign = |c: char| {
             let is_shared = self.sections.len() > 1 && positive.literals().any(|other| other == c);
-            !c.is_whitespace() && !UNITS.contains(c) && !is_shared
+            !c.is_whitespace() && !CURRENCY_AND_UNIT_CHARS.contains(c) && !is_shared
         };
         !(is_for_negatives && section.literals().any(is_sign))
     }
 }
 
-/// Shows one number whose format is not that of a cell, such as a point of a chart.
-pub(super) fn show(stored: &str, code: &str) -> String {
-    NumberFormat::new(code, false).number(stored, &mut Gaps::default())
+/// Formats one number whose format is not that of a cell, such as a point of a chart.
+pub(super) fn format_with_code(stored: &str, code: &str) -> String {
+    CellNumberFormat::new(code, false).format_number(stored, &mut WarningCollector::default())
 }

@@ -1,43 +1,43 @@
 //! Reads OFD (GB/T 33190), China's format for official documents and invoices: a ZIP archive of XML pages.
 //!
-//! Like a PDF's page, each has only characters and lines at positions. `canvas` and `text` record them, and
-//! the PDF reader's layout makes paragraphs and tables of them. Signatures and their seals are not read.
+//! Like a PDF page, an OFD page has only characters and lines at positions. `recorder` and `text` record them, and the
+//! PDF reader's layout analysis makes paragraphs and tables of them. Signatures and their stamps are not read.
 
-mod canvas;
+mod recorder;
 mod text;
 
 use std::collections::HashMap;
 
 use roxmltree::{Document, Node};
 
-use super::gaps::{Gap, Gaps};
-use super::outline::Block;
-use super::package::{Package, Xml, parse};
-use super::pdf::{Drawing, Pages};
-use super::{Error, Scans, damaged};
+use super::outline::ParsedBlock;
+use super::package::{XmlNodeExt, ZipPackage, parse};
+use super::pdf::{PageCollector, PageDrawing};
+use super::warnings::{WarningCollector, WarningKind};
+use super::{Error, ScanPolicy, damaged};
 use crate::document::pdf::kurbo::{Affine, Rect};
-use canvas::Canvas;
+use recorder::OfdPageRecorder;
 
 /// The entry that lists the documents of a file.
-pub(super) const ROOT: &str = "ofd.xml";
+pub(super) const OFD_ROOT_PATH: &str = "ofd.xml";
 
 /// OFD measures in millimetres, and the layout in points.
-const POINTS: f64 = 72.0 / 25.4;
+const POINTS_PER_MM: f64 = 72.0 / 25.4;
 
 /// For pages that state no size.
-const A4: Rect = Rect::new(0.0, 0.0, 210.0, 297.0);
+const A4_PAGE_MM: Rect = Rect::new(0.0, 0.0, 210.0, 297.0);
 
 /// An XML file of the archive.
-struct Part {
+struct OfdPart {
     path: String,
     xml: String,
 }
 
 /// One of the documents of a file.
-struct Body<'a, 'file> {
-    package: &'a Package<'file>,
-    part: &'a Part,
-    area: Rect,
+struct OfdDocument<'a, 'file> {
+    package: &'a ZipPackage<'file>,
+    part: &'a OfdPart,
+    default_page_area: Rect,
     /// Fonts, shared drawing parameters, and groups of objects, by their ids.
     resources: HashMap<&'a str, Node<'a, 'a>>,
     /// The paths of template pages by their ids, and of annotations by the ids of their pages.
@@ -45,163 +45,186 @@ struct Body<'a, 'file> {
     annotations: HashMap<String, Vec<String>>,
 }
 
-pub(super) fn read(file: &[u8], gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
-    let package = Package::open(file)?;
-    if package.has("encryptions.xml") {
+pub(super) fn read(
+    file: &[u8],
+    warnings: &mut WarningCollector,
+) -> Result<Vec<ParsedBlock>, Error> {
+    let package = ZipPackage::open(file)?;
+    if package.has_part("encryptions.xml") {
         return Err(Error::Password("OFD file"));
     }
-    let root = Part::open(&package, ROOT.to_owned())?;
-    let mut pages = Pages::default();
-    let mut count = 0;
-    for body in root.tree()?.root_element().all("DocBody") {
+    let root = OfdPart::open(&package, OFD_ROOT_PATH.to_owned())?;
+    let mut pages = PageCollector::default();
+    let mut page_number = 0;
+    for body in root.parse_tree()?.root_element().children_named("DocBody") {
         let location = body.child("DocRoot").and_then(|path| path.text());
-        let part = root.follow(&package, location.unwrap_or(""))?;
-        let tree = part.tree()?;
+        let part = root.open_linked(&package, location.unwrap_or(""))?;
+        let tree = part.parse_tree()?;
         let document = tree.root_element();
         let common = document.child("CommonData").unwrap_or(document);
         let lists = part.resource_lists(&package, common)?;
         let lists = lists
             .iter()
-            .map(Part::tree)
+            .map(OfdPart::parse_tree)
             .collect::<Result<Vec<_>, _>>()?;
         let template = |node| {
             Some((
-                Xml::attr(node, "ID")?,
-                part.locate(&package, Xml::attr(node, "BaseLoc")?),
+                XmlNodeExt::attr(node, "ID")?,
+                part.resolve_location(&package, XmlNodeExt::attr(node, "BaseLoc")?),
             ))
         };
-        let body = Body {
+        let body = OfdDocument {
             package: &package,
             part: &part,
-            area: area(common, "PageArea").unwrap_or(A4),
-            resources: resources(&lists).collect(),
-            templates: common.all("TemplatePage").filter_map(template).collect(),
-            annotations: annotations(&package, &part, document)?,
+            default_page_area: physical_box(common, "PageArea").unwrap_or(A4_PAGE_MM),
+            resources: resources_by_id(&lists).collect(),
+            templates: common
+                .children_named("TemplatePage")
+                .filter_map(template)
+                .collect(),
+            annotations: annotation_paths(&package, &part, document)?,
         };
 
-        gaps.page = None;
-        count_attachments(&package, &part, document, gaps)?;
-        for entry in document.all("Pages").flat_map(|list| list.all("Page")) {
-            count += 1;
-            gaps.page = Some(count);
-            pages.push(body.page(entry, gaps)?, Scans::Omit, gaps);
+        warnings.page = None;
+        count_attachments(&package, &part, document, warnings)?;
+        for entry in document
+            .children_named("Pages")
+            .flat_map(|list| list.children_named("Page"))
+        {
+            page_number += 1;
+            warnings.page = Some(page_number);
+            pages.push(body.draw_page(entry, warnings)?, ScanPolicy::Omit, warnings);
         }
     }
-    pages.finish(gaps)
+    pages.finish(warnings)
 }
 
-impl Body<'_, '_> {
-    fn page(&self, entry: Node<'_, '_>, gaps: &mut Gaps) -> Result<Drawing, Error> {
+impl OfdDocument<'_, '_> {
+    fn draw_page(
+        &self,
+        entry: Node<'_, '_>,
+        warnings: &mut WarningCollector,
+    ) -> Result<PageDrawing, Error> {
         let part = self
             .part
-            .follow(self.package, entry.attr("BaseLoc").unwrap_or(""))?;
-        let tree = part.tree()?;
+            .open_linked(self.package, entry.attr("BaseLoc").unwrap_or(""))?;
+        let tree = part.parse_tree()?;
         let page = tree.root_element();
         let lists = part.resource_lists(self.package, page)?;
         let lists = lists
             .iter()
-            .map(Part::tree)
+            .map(OfdPart::parse_tree)
             .collect::<Result<Vec<_>, _>>()?;
-        let own: HashMap<_, _> = resources(&lists).collect();
+        let page_resources: HashMap<_, _> = resources_by_id(&lists).collect();
 
-        let area = area(page, "Area").unwrap_or(self.area);
-        let mut canvas = Canvas::new(area.size() * POINTS, [&own, &self.resources], gaps);
-        let transform = Affine::scale(POINTS);
-        for template in page.all("Template") {
+        let area = physical_box(page, "Area").unwrap_or(self.default_page_area);
+        let mut recorder = OfdPageRecorder::new(
+            area.size() * POINTS_PER_MM,
+            [&page_resources, &self.resources],
+            warnings,
+        );
+        let transform = Affine::scale(POINTS_PER_MM);
+        for template in page.children_named("Template") {
             let path = self
                 .templates
                 .get(template.attr("TemplateID").unwrap_or(""));
-            match path.filter(|path| self.package.has(path)) {
-                Some(path) => {
-                    canvas.draw(parse(&self.package.part(path)?)?.root_element(), transform)?
-                }
-                None => canvas.gaps.add_page(Gap::DamagedPages),
+            match path.filter(|path| self.package.has_part(path)) {
+                Some(path) => recorder.draw(
+                    parse(&self.package.read_xml(path)?)?.root_element(),
+                    transform,
+                )?,
+                None => recorder.warnings.add_page(WarningKind::DamagedPages),
             }
         }
-        canvas.draw(page, transform)?;
+        recorder.draw(page, transform)?;
         let annotations = self.annotations.get(entry.attr("ID").unwrap_or(""));
         for path in annotations.into_iter().flatten() {
-            canvas.draw(parse(&self.package.part(path)?)?.root_element(), transform)?;
+            recorder.draw(
+                parse(&self.package.read_xml(path)?)?.root_element(),
+                transform,
+            )?;
         }
-        Ok(canvas.finish())
+        Ok(recorder.finish())
     }
 }
 
-impl Part {
-    fn open(package: &Package<'_>, path: String) -> Result<Self, Error> {
-        if !package.has(&path) {
+impl OfdPart {
+    fn open(package: &ZipPackage<'_>, path: String) -> Result<Self, Error> {
+        if !package.has_part(&path) {
             return Err(damaged("OFD", "one of its parts is missing"));
         }
-        let xml = package.part(&path)?;
+        let xml = package.read_xml(&path)?;
         Ok(Self { path, xml })
     }
 
-    fn tree(&self) -> Result<Document<'_>, Error> {
+    fn parse_tree(&self) -> Result<Document<'_>, Error> {
         parse(&self.xml)
     }
 
-    fn follow(&self, package: &Package<'_>, location: &str) -> Result<Self, Error> {
-        Self::open(package, self.locate(package, location))
+    fn open_linked(&self, package: &ZipPackage<'_>, location: &str) -> Result<Self, Error> {
+        Self::open(package, self.resolve_location(package, location))
     }
 
-    /// A location is relative to this part. Some programs leave out the slash of one that is not.
-    fn locate(&self, package: &Package<'_>, location: &str) -> String {
+    /// Resolves a location relative to this part. Some programs omit the leading slash of an absolute one.
+    fn resolve_location(&self, package: &ZipPackage<'_>, location: &str) -> String {
         let folder = self.path.rsplit_once('/').map_or("", |(folder, _)| folder);
-        let relative = super::package::resolve(folder, location.trim());
-        if package.has(&relative) {
+        let relative = super::package::resolve_path(folder, location.trim());
+        if package.has_part(&relative) {
             return relative;
         }
-        super::package::resolve("", location.trim())
+        super::package::resolve_path("", location.trim())
     }
 
-    /// The parts that the children of a node name, if they are there.
-    fn optional(
+    /// Opens the parts that the children of a node name, skipping those that are missing.
+    fn open_optional(
         &self,
-        package: &Package<'_>,
+        package: &ZipPackage<'_>,
         node: Node<'_, '_>,
         names: &[&str],
     ) -> Result<Vec<Self>, Error> {
         let links = node
             .children()
             .filter(|child| names.contains(&child.name()));
-        let paths = links.filter_map(|link| Some(self.locate(package, link.text()?)));
+        let paths = links.filter_map(|link| Some(self.resolve_location(package, link.text()?)));
         paths
-            .filter(|path| package.has(path))
+            .filter(|path| package.has_part(path))
             .map(|path| Self::open(package, path))
             .collect()
     }
 
     fn resource_lists(
         &self,
-        package: &Package<'_>,
+        package: &ZipPackage<'_>,
         node: Node<'_, '_>,
     ) -> Result<Vec<Self>, Error> {
-        self.optional(package, node, &["PublicRes", "DocumentRes", "PageRes"])
+        self.open_optional(package, node, &["PublicRes", "DocumentRes", "PageRes"])
     }
 }
 
-fn resources<'a>(lists: &'a [Document<'a>]) -> impl Iterator<Item = (&'a str, Node<'a, 'a>)> {
+fn resources_by_id<'a>(lists: &'a [Document<'a>]) -> impl Iterator<Item = (&'a str, Node<'a, 'a>)> {
     let kinds = lists.iter().flat_map(|list| list.root_element().children());
     kinds
         .flat_map(|kind| kind.children())
         .filter_map(|node| Some((node.attr("ID")?, node)))
 }
 
-fn annotations(
-    package: &Package<'_>,
-    part: &Part,
+fn annotation_paths(
+    package: &ZipPackage<'_>,
+    part: &OfdPart,
     document: Node<'_, '_>,
 ) -> Result<HashMap<String, Vec<String>>, Error> {
     let mut paths: HashMap<_, Vec<_>> = HashMap::new();
-    for list in part.optional(package, document, &["Annotations"])? {
-        for page in list.tree()?.root_element().all("Page") {
-            let locations = page.all("FileLoc").filter_map(|location| location.text());
-            let found = locations.map(|location| list.locate(package, location));
+    for list in part.open_optional(package, document, &["Annotations"])? {
+        for page in list.parse_tree()?.root_element().children_named("Page") {
+            let locations = page
+                .children_named("FileLoc")
+                .filter_map(|location| location.text());
+            let found = locations.map(|location| list.resolve_location(package, location));
             let id = page.attr("PageID").unwrap_or("").to_owned();
             paths
                 .entry(id)
                 .or_default()
-                .extend(found.filter(|path| package.has(path)));
+                .extend(found.filter(|path| package.has_part(path)));
         }
     }
     Ok(paths)
@@ -209,42 +232,42 @@ fn annotations(
 
 /// An invoice has its own data as an invisible attachment, which does not count.
 fn count_attachments(
-    package: &Package<'_>,
-    part: &Part,
+    package: &ZipPackage<'_>,
+    part: &OfdPart,
     document: Node<'_, '_>,
-    gaps: &mut Gaps,
+    warnings: &mut WarningCollector,
 ) -> Result<(), Error> {
-    for list in part.optional(package, document, &["Attachments"])? {
-        let tree = list.tree()?;
-        let attachments = tree.root_element().all("Attachment");
-        gaps.add(
-            Gap::Objects,
+    for list in part.open_optional(package, document, &["Attachments"])? {
+        let tree = list.parse_tree()?;
+        let attachments = tree.root_element().children_named("Attachment");
+        warnings.add(
+            WarningKind::EmbeddedObjects,
             attachments
-                .filter(|one| one.attr("Visible") != Some("false"))
+                .filter(|attachment| attachment.attr("Visible") != Some("false"))
                 .count(),
         );
     }
     Ok(())
 }
 
-fn area(parent: Node<'_, '_>, name: &str) -> Option<Rect> {
-    let area = rectangle(parent.child(name)?.child("PhysicalBox")?.text()?)?;
+fn physical_box(parent: Node<'_, '_>, name: &str) -> Option<Rect> {
+    let area = parse_box(parent.child(name)?.child("PhysicalBox")?.text()?)?;
     (area.area() > 0.0).then_some(area)
 }
 
-/// It is written as its corner, its width and its height.
-fn rectangle(text: &str) -> Option<Rect> {
-    let [x, y, width, height] = numbers(text)?;
+/// A rectangle is written as its corner, its width and its height.
+fn parse_box(text: &str) -> Option<Rect> {
+    let [x, y, width, height] = parse_numbers(text)?;
     Some(Rect::from_origin_size((x, y), (width, height)))
 }
 
-fn numbers<const N: usize>(text: &str) -> Option<[f64; N]> {
-    let numbers: Option<Vec<_>> = text.split_whitespace().map(number).collect();
+fn parse_numbers<const N: usize>(text: &str) -> Option<[f64; N]> {
+    let numbers: Option<Vec<_>> = text.split_whitespace().map(parse_number).collect();
     numbers?.try_into().ok()
 }
 
-/// No page has a use for larger numbers, and their products stay finite.
-fn number(word: &str) -> Option<f64> {
+/// Refuses huge numbers: no page needs them, and the products of smaller ones stay finite.
+fn parse_number(word: &str) -> Option<f64> {
     word.trim()
         .parse()
         .ok()

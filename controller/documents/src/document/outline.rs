@@ -1,16 +1,16 @@
-//! Turns the blocks that every format is read into, into paragraphs with their headings and pages.
+//! Turns blocks, which the reader of every format produces, into paragraphs with their headings and pages.
 
-use super::{Error, Paragraph, Record, TEXT_BYTES, script};
+use super::{Error, MAX_DOCUMENT_TEXT_BYTES, Paragraph, RecordMarker, script};
 use crate::{excerpt, passage};
 
 /// A longer "heading" is a paragraph in a heading's style. Passages would keep only its end.
-pub(super) const HEADING_CHARS: usize = 100;
+pub(super) const MAX_HEADING_TEXT_CHARS: usize = 100;
 
 /// Added to a caption's level, which puts it below every heading.
-const CAPTION_LEVEL: usize = 1 << 16;
+const CAPTION_LEVEL_OFFSET: usize = 1 << 16;
 
-pub(super) enum Block {
-    /// With its level, from 1.
+pub(super) enum ParsedBlock {
+    /// A heading with its level, from 1.
     Heading(usize, String),
     /// Ends the headings of this level and of deeper ones.
     EndHeading(usize),
@@ -20,64 +20,69 @@ pub(super) enum Block {
     /// Ends all captions. The headings above them stay.
     EndCaptions,
     Text(String),
-    Record(Record, String),
+    Record(RecordMarker, String),
     /// Begins a slide or a scan, which has headings of its own.
-    Page(u32),
+    StandalonePage(u32),
     /// Begins a page below the current headings.
     NextPage(u32),
 }
 
 #[derive(Default)]
-pub(super) struct Outline {
-    /// With their levels.
-    headings: Vec<(usize, String)>,
+pub(super) struct ParagraphBuilder {
+    /// The open headings with their levels, outermost first.
+    open_headings: Vec<(usize, String)>,
     /// Whether anything has followed the last heading.
     has_body: bool,
     page: Option<u32>,
     paragraphs: Vec<Paragraph>,
-    bytes: usize,
+    text_bytes: usize,
 }
 
 /// Puts blocks on one line, for a cell or a note.
-pub(super) fn flatten(blocks: &[Block]) -> String {
+pub(super) fn flatten(blocks: &[ParsedBlock]) -> String {
     let texts = blocks.iter().filter_map(|block| match block {
-        Block::Heading(_, text)
-        | Block::Caption(_, text)
-        | Block::Text(text)
-        | Block::Record(_, text) => Some(text),
-        Block::EndHeading(_) | Block::EndCaptions | Block::Page(_) | Block::NextPage(_) => None,
+        ParsedBlock::Heading(_, text)
+        | ParsedBlock::Caption(_, text)
+        | ParsedBlock::Text(text)
+        | ParsedBlock::Record(_, text) => Some(text),
+        ParsedBlock::EndHeading(_)
+        | ParsedBlock::EndCaptions
+        | ParsedBlock::StandalonePage(_)
+        | ParsedBlock::NextPage(_) => None,
     });
     let words: Vec<_> = texts.flat_map(|text| text.split_whitespace()).collect();
     words.join(" ")
 }
 
 /// The start of a title that is too long for a heading.
-pub(super) fn shortened(title: &str) -> Option<String> {
-    let (end, _) = title.char_indices().nth(HEADING_CHARS - 1)?;
+pub(super) fn shorten_title(title: &str) -> Option<String> {
+    let (end, _) = title.char_indices().nth(MAX_HEADING_TEXT_CHARS - 1)?;
     let space = title[..end].rfind(' ').filter(|at| *at > end / 2);
-    Some(excerpt::until(title, space.unwrap_or(end)))
+    Some(excerpt::cut_after(title, space.unwrap_or(end)))
 }
 
-impl Outline {
-    pub fn push(&mut self, block: Block) -> Result<(), Error> {
+impl ParagraphBuilder {
+    pub fn push(&mut self, block: ParsedBlock) -> Result<(), Error> {
         match block {
-            Block::Heading(level, text) if text.chars().count() <= HEADING_CHARS => {
-                self.heading(level, clean(&text))
+            ParsedBlock::Heading(level, text) if text.chars().count() <= MAX_HEADING_TEXT_CHARS => {
+                self.push_heading(level, clean_text(&text))
             }
-            Block::Heading(_, text) | Block::Text(text) => self.paragraph(clean(&text)),
-            Block::Record(record, text) => self.record(record, &text),
-            Block::Caption(level, text) => {
+            ParsedBlock::Heading(_, text) | ParsedBlock::Text(text) => {
+                self.push_text(clean_text(&text))
+            }
+            ParsedBlock::Record(record, text) => self.push_record(record, &text),
+            ParsedBlock::Caption(level, text) => {
                 // Even an empty or a long one ends the previous caption of its level.
-                self.end_headings(CAPTION_LEVEL + level)?;
-                self.push(Block::Heading(CAPTION_LEVEL + level, text))
+                self.end_headings(CAPTION_LEVEL_OFFSET + level)?;
+                self.push(ParsedBlock::Heading(CAPTION_LEVEL_OFFSET + level, text))
             }
-            Block::EndHeading(level) => self.end_headings(level),
-            Block::EndCaptions => self.end_headings(CAPTION_LEVEL),
-            Block::Page(page) => {
+            ParsedBlock::EndHeading(level) => self.end_headings(level),
+            ParsedBlock::EndCaptions => self.end_headings(CAPTION_LEVEL_OFFSET),
+            ParsedBlock::StandalonePage(page) => {
                 self.end_headings(0)?;
-                self.push(Block::NextPage(page))
+                self.push(ParsedBlock::NextPage(page))
             }
-            Block::NextPage(page) => {
+            ParsedBlock::NextPage(page) => {
                 // A heading at the foot of a page is also found on that page.
                 self.repeat_bare_heading()?;
                 self.page = Some(page);
@@ -91,20 +96,20 @@ impl Outline {
         Ok(self.paragraphs)
     }
 
-    fn heading(&mut self, level: usize, text: String) -> Result<(), Error> {
+    fn push_heading(&mut self, level: usize, text: String) -> Result<(), Error> {
         if text.is_empty() {
             return Ok(());
         }
         self.end_headings(level)?;
         // Passages keep only the end of long headings.
         let outer = self
-            .headings
+            .open_headings
             .iter()
             .map(|(_, text)| text.chars().count() + 3);
-        if outer.sum::<usize>() + text.chars().count() > passage::HEADING_CHARS {
+        if outer.sum::<usize>() + text.chars().count() > passage::MAX_PASSAGE_HEADING_CHARS {
             self.repeat_bare_heading()?;
         }
-        self.headings.push((level, text.replace('\n', " ")));
+        self.open_headings.push((level, text.replace('\n', " ")));
         self.has_body = false;
         Ok(())
     }
@@ -113,45 +118,45 @@ impl Outline {
     fn end_headings(&mut self, level: usize) -> Result<(), Error> {
         // A heading without anything below it becomes a paragraph, so that it can be found.
         let is_bare = |(last, _): &mut (usize, String)| *last >= level && !self.has_body;
-        if let Some((_, text)) = self.headings.pop_if(is_bare) {
-            self.paragraph(text)?;
+        if let Some((_, text)) = self.open_headings.pop_if(is_bare) {
+            self.push_text(text)?;
         }
-        self.headings.retain(|(outer, _)| *outer < level);
+        self.open_headings.retain(|(outer, _)| *outer < level);
         Ok(())
     }
 
     /// Writes the last heading as a paragraph too, if nothing has followed it.
     fn repeat_bare_heading(&mut self) -> Result<(), Error> {
-        if let Some((level, text)) = self.headings.pop_if(|_| !self.has_body) {
-            self.paragraph(text.clone())?;
-            self.headings.push((level, text));
+        if let Some((level, text)) = self.open_headings.pop_if(|_| !self.has_body) {
+            self.push_text(text.clone())?;
+            self.open_headings.push((level, text));
         }
         Ok(())
     }
 
-    fn record(&mut self, mut record: Record, text: &str) -> Result<(), Error> {
+    fn push_record(&mut self, mut record: RecordMarker, text: &str) -> Result<(), Error> {
         // Cleaning may change the length of the lead, and trims the space after it.
         if let Some(lead) = text
             .get(..record.lead as usize)
             .filter(|lead| !lead.is_empty())
         {
-            record.lead = clean(lead).len() as u32 + 1;
+            record.lead = clean_text(lead).len() as u32 + 1;
         }
-        self.write(clean(text), Some(record))
+        self.push_paragraph(clean_text(text), Some(record))
     }
 
-    fn paragraph(&mut self, text: String) -> Result<(), Error> {
-        self.write(text, None)
+    fn push_text(&mut self, text: String) -> Result<(), Error> {
+        self.push_paragraph(text, None)
     }
 
-    fn write(&mut self, text: String, record: Option<Record>) -> Result<(), Error> {
+    fn push_paragraph(&mut self, text: String, record: Option<RecordMarker>) -> Result<(), Error> {
         if text.is_empty() {
             return Ok(());
         }
-        let headings: Vec<&str> = self.headings.iter().map(|(_, text)| &**text).collect();
+        let headings: Vec<&str> = self.open_headings.iter().map(|(_, text)| &**text).collect();
         let heading = headings.join(" > ");
-        self.bytes += heading.len() + text.len();
-        if self.bytes > TEXT_BYTES {
+        self.text_bytes += heading.len() + text.len();
+        if self.text_bytes > MAX_DOCUMENT_TEXT_BYTES {
             return Err(Error::TooLarge("64 MiB of text"));
         }
         self.has_body = true;
@@ -166,8 +171,8 @@ impl Outline {
     }
 }
 
-/// Removes what only steers line breaks or terminals, and marks of scripts that have no partner.
-fn clean(text: &str) -> String {
+/// Removes characters that only control line breaks or terminals, and unpaired superscript and subscript marks.
+fn clean_text(text: &str) -> String {
     // Most rows of a large table need no change.
     if text
         .chars()
@@ -175,14 +180,17 @@ fn clean(text: &str) -> String {
     {
         return text.trim().to_owned();
     }
-    let shown = |c: char| match c {
+    let visible = |c: char| match c {
         '\u{ad}' | '\u{200b}' | '\u{2060}' | '\u{feff}' => None,
         _ if script::is_mark(c) => None,
         '\n' | '\t' => Some(c),
         _ if c.is_control() || matches!(c, '\u{a0}' | '\u{2061}'..='\u{2064}') => Some(' '),
         _ => Some(c),
     };
-    let text: String = script::spell(text).chars().filter_map(shown).collect();
+    let text: String = script::expand_marks(text)
+        .chars()
+        .filter_map(visible)
+        .collect();
     // TeX draws the stroke of a negation before its sign.
     [("\u{338}=", "≠"), ("\u{338}∈", "∉")]
         .iter()
@@ -195,29 +203,32 @@ fn clean(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn titled(blocks: Vec<Block>) -> Vec<String> {
-        let mut outline = Outline::default();
+    fn titled(blocks: Vec<ParsedBlock>) -> Vec<String> {
+        let mut builder = ParagraphBuilder::default();
         for block in blocks {
-            outline.push(block).unwrap();
+            builder.push(block).unwrap();
         }
-        let paragraphs = outline.finish().unwrap();
-        paragraphs.iter().map(Paragraph::titled).collect()
+        let paragraphs = builder.finish().unwrap();
+        paragraphs
+            .iter()
+            .map(Paragraph::text_with_heading)
+            .collect()
     }
 
     #[test]
     fn captions_head_their_rows_and_leave_the_headings_as_they_were() {
         let paragraphs = titled(vec![
-            Block::Heading(3, "Doses".into()),
-            Block::Caption(1, "in mg".into()),
-            Block::Caption(2, "Adults".into()),
-            Block::Text("40".into()),
-            Block::Caption(2, "Children".into()),
-            Block::Text("20".into()),
-            Block::Caption(2, String::new()),
-            Block::Text("60".into()),
-            Block::Caption(2, "Infants".into()),
-            Block::EndCaptions,
-            Block::Text("Take with food.".into()),
+            ParsedBlock::Heading(3, "Doses".into()),
+            ParsedBlock::Caption(1, "in mg".into()),
+            ParsedBlock::Caption(2, "Adults".into()),
+            ParsedBlock::Text("40".into()),
+            ParsedBlock::Caption(2, "Children".into()),
+            ParsedBlock::Text("20".into()),
+            ParsedBlock::Caption(2, String::new()),
+            ParsedBlock::Text("60".into()),
+            ParsedBlock::Caption(2, "Infants".into()),
+            ParsedBlock::EndCaptions,
+            ParsedBlock::Text("Take with food.".into()),
         ]);
         let expected = [
             "Doses > in mg > Adults\n40",

@@ -1,37 +1,37 @@
 //! Reads PDFs. hayro interprets the file; the modules here turn what it draws back into text.
 //!
-//! A PDF has no paragraphs, tables or superscripts, only glyphs and lines at positions. `canvas` records
-//! them, `watermark` sets aside what is no content, `marks` applies the lines that change a text, `notes`
-//! finds footnotes, `spans` joins glyphs, `grid`, `figures` and `aligned` find tables, and `columns` and
-//! `layout` the order of reading. `story` then joins the pages, with their `headings`. Positions are in
-//! points, from the top left. `paint` makes the picture of a scanned page, if `complete` finds all of its
+//! A PDF has no paragraphs, tables or superscripts, only glyphs and lines at positions. `recorder` records
+//! them, `watermark` sets aside what is no content, `drawn_formatting` applies the lines that change a text, `footnotes`
+//! finds footnotes, `spans` joins glyphs, `grid`, `numeric_tables` and `borderless` find tables, and `columns` and
+//! `layout` the order of reading. `page_flow` then joins the pages, with their `headings`. Positions are in
+//! points, from the top left. `raster` makes the picture of a scanned page, if `image_integrity` finds all of its
 //! data.
 
-mod aligned;
-mod below;
-mod canvas;
+mod borderless;
+mod captions_below;
+mod cell_value;
+mod check_boxes;
 mod columns;
-mod complete;
-mod figures;
+mod drawn_formatting;
+mod font_weight;
 mod fonts;
+mod footnotes;
 mod forms;
 mod fragment;
 mod gbk;
 mod grid;
 mod headings;
+mod image_integrity;
 mod layout;
-mod marks;
-mod narrow;
-mod notes;
-mod paint;
-mod rules;
+mod narrow_columns;
+mod numeric_tables;
+mod page_flow;
+mod raster;
+mod recorder;
+mod rulings;
 mod spans;
-mod story;
-mod ticks;
-mod value;
-mod vertical;
+mod vertical_text;
 mod watermark;
-mod weight;
 
 use hayro_interpret::InterpreterCache;
 use hayro_interpret::hayro_syntax::object::{Array, Dict};
@@ -40,129 +40,146 @@ pub(super) use hayro_interpret::kurbo;
 use hayro_interpret::kurbo::Rect;
 
 use super::caption;
-use super::gaps::{Gap, Gaps};
-use super::outline::Block;
-use super::symbols::UNKNOWN;
-use super::{Error, Scans, damaged};
-use crate::image::Picture;
-pub(super) use canvas::Drawing;
-use fonts::Fonts;
-use headings::Bookmarks;
-pub(super) use spans::Glyph;
-use spans::Piece;
+use super::outline::ParsedBlock;
+use super::symbols::UNKNOWN_CHAR;
+use super::warnings::{WarningCollector, WarningKind};
+use super::{Error, ScanPolicy, damaged};
+use crate::image::DecodedPicture;
+use fonts::PdfFontCache;
+use headings::BookmarkIndex;
+use page_flow::{PageElement, PageElementRole, PageLayout};
+pub(super) use recorder::PageDrawing;
+use spans::LayoutPiece;
+pub(super) use spans::PageGlyph;
 pub(super) use spans::is_chinese;
-use story::{Page, Part, Role};
 
 /// A scanner's stamp, or a page number and a running title, has fewer characters.
-const STAMP_CHARS: usize = 40;
+const MAX_SCANNER_STAMP_CHARS: usize = 40;
 
 /// A picture that fills most of a page is a scan if fewer characters are typed on it: the lines of an
 /// archive or a fax server, or the entries in a form.
-const LONG_STAMP_CHARS: usize = 400;
+const MAX_TYPED_CHARS_ON_SCAN: usize = 400;
 
 /// The pages that have been read. Any format that places its characters on pages can use it.
 #[derive(Default)]
-pub(super) struct Pages {
-    pages: Vec<Page>,
-    bookmarks: Bookmarks,
-    characters: usize,
-    /// The text on each page that is only a scan.
+pub(super) struct PageCollector {
+    pages: Vec<PageLayout>,
+    bookmarks: BookmarkIndex,
+    character_count: usize,
+    /// The text of each page that is only a scan, such as a scanner's stamp.
     stamps: Vec<String>,
 }
 
-/// What tells a scanned page from a typed one.
-struct Look {
-    characters: usize,
+/// What distinguishes a scanned page from a typed one.
+struct ScanEvidence {
+    character_count: usize,
     /// The share of the page that pictures cover.
-    pictured: f64,
-    has_outlines: bool,
-    is_recognized: bool,
+    picture_coverage: f64,
+    has_outlined_text: bool,
+    has_ocr_text: bool,
 }
 
-/// With `Scans::List`, it adds the numbers of scanned pages to `scanned`.
+/// With `ScanPolicy::List`, it adds the numbers of scanned pages to `scanned_pages`.
 pub(super) fn read(
     file: &[u8],
-    scans: Scans,
-    scanned: &mut Vec<u32>,
-    gaps: &mut Gaps,
-) -> Result<Vec<Block>, Error> {
-    let pdf = open(file, gaps)?;
+    scan_policy: ScanPolicy,
+    scanned_pages: &mut Vec<u32>,
+    warnings: &mut WarningCollector,
+) -> Result<Vec<ParsedBlock>, Error> {
+    let pdf = open(file, warnings)?;
     let cache = InterpreterCache::new();
-    let mut fonts = Fonts::new(&pdf);
-    let mut pages = Pages {
-        bookmarks: Bookmarks::of(&pdf),
-        ..Pages::default()
+    let mut fonts = PdfFontCache::new(&pdf);
+    let mut pages = PageCollector {
+        bookmarks: BookmarkIndex::read(&pdf),
+        ..PageCollector::default()
     };
     for (number, page) in (1..).zip(pdf.pages().iter()) {
-        gaps.page = Some(number);
-        let drawing = canvas::draw(page, &cache, &mut fonts, gaps);
-        if pages.push(drawing, scans, gaps) {
-            scanned.push(number);
+        warnings.page = Some(number);
+        let drawing = recorder::record_page(page, &cache, &mut fonts, warnings);
+        if pages.push(drawing, scan_policy, warnings) {
+            scanned_pages.push(number);
         }
     }
 
-    let Pages {
-        characters, stamps, ..
+    let PageCollector {
+        character_count,
+        stamps,
+        ..
     } = &pages;
-    if *characters == 0 && gaps.count(Gap::DamagedPages) > 0 {
+    if *character_count == 0 && warnings.count(WarningKind::DamagedPages) > 0 {
         Err(damaged("PDF", "none of its pages can be read"))
     } else if stamps.len() == pdf.pages().len() && stamps.iter().all(|stamp| *stamp == stamps[0]) {
         Err(Error::Scanned)
-    } else if 2 * gaps.count(Gap::Unmapped) > *characters {
-        Err(Error::Unmapped)
+    } else if 2 * warnings.count(WarningKind::UnmappedCharacters) > *character_count {
+        Err(Error::UnmappedFonts)
     } else {
-        pages.finish(gaps)
+        pages.finish(warnings)
     }
 }
 
-impl Pages {
+impl PageCollector {
     /// Reads the next page, and returns whether a vision model has to read it too.
-    pub fn push(&mut self, drawing: Drawing, scans: Scans, gaps: &mut Gaps) -> bool {
+    pub fn push(
+        &mut self,
+        drawing: PageDrawing,
+        scan_policy: ScanPolicy,
+        warnings: &mut WarningCollector,
+    ) -> bool {
         let characters = drawing.glyphs.iter().map(|glyph| glyph.c);
         let mut text: String = characters.filter(|c| *c != ' ').collect();
-        self.characters += text.chars().count();
-        count_characters(&text, gaps);
+        self.character_count += text.chars().count();
+        count_doubtful_characters(&text, warnings);
 
-        let look = Look::of(&drawing, &text);
-        let is_listed = scans == Scans::List && look.gap().is_some_and(|gap| look.suits_model(gap));
-        if let Some(gap) = look.gap().filter(|_| !is_listed) {
-            gaps.add(gap, 1);
-            if look.is_only_scan(gap) {
+        let evidence = ScanEvidence::of(&drawing, &text);
+        let is_listed = scan_policy == ScanPolicy::List
+            && evidence
+                .warning_kind()
+                .is_some_and(|kind| evidence.needs_vision_model(kind));
+        if let Some(kind) = evidence.warning_kind().filter(|_| !is_listed) {
+            warnings.add(kind, 1);
+            if evidence.is_only_scan(kind) {
                 text.retain(char::is_alphabetic);
                 self.stamps.push(text);
             }
         }
-        // What a scan continues or begins is unknown here.
-        let is_scan = look.pictured > 0.5 && look.gap().is_some_and(|gap| look.suits_model(gap));
-        let stands_alone = is_scan || is_slide(drawing.page);
-        self.pages.push(Page {
+        // Which text or table a scan continues or begins is unknown here.
+        let is_scan = evidence.picture_coverage > 0.5
+            && evidence
+                .warning_kind()
+                .is_some_and(|kind| evidence.needs_vision_model(kind));
+        let stands_alone = is_scan || is_slide(drawing.page_area);
+        self.pages.push(PageLayout {
             stands_alone,
-            ..read_page(drawing, gaps)
+            ..read_page(drawing, warnings)
         });
         is_listed
     }
 
-    pub fn finish(self, gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
-        story::write(self.pages, &self.bookmarks, gaps)
+    pub fn finish(self, warnings: &mut WarningCollector) -> Result<Vec<ParsedBlock>, Error> {
+        page_flow::to_blocks(self.pages, &self.bookmarks, warnings)
     }
 }
 
-/// The picture of a page, which counts from 1.
-pub(super) fn picture(file: &[u8], page: u32, most_pixels: f64) -> Result<Picture, Error> {
-    let pdf = open(file, &mut Gaps::default())?;
+/// Renders a page, which counts from 1.
+pub(super) fn render_page(
+    file: &[u8],
+    page: u32,
+    max_pixels: f64,
+) -> Result<DecodedPicture, Error> {
+    let pdf = open(file, &mut WarningCollector::default())?;
     let cache = InterpreterCache::new();
     let found = pdf.pages().get(page as usize - 1);
-    let picture = found.and_then(|found| paint::paint(found, &cache, most_pixels));
+    let picture = found.and_then(|found| raster::rasterize_page(found, &cache, max_pixels));
     picture.ok_or_else(|| damaged("PDF", format!("the scan on page {page} cannot be decoded")))
 }
 
-fn open(file: &[u8], gaps: &mut Gaps) -> Result<Pdf, Error> {
+fn open(file: &[u8], warnings: &mut WarningCollector) -> Result<Pdf, Error> {
     let pdf = Pdf::new(file.to_vec()).map_err(|error| match error {
         LoadPdfError::Decryption(DecryptionError::PasswordProtected) => Error::Password("PDF"),
         LoadPdfError::Decryption(_) => damaged("PDF", "its encryption is not supported"),
         LoadPdfError::Invalid => damaged("PDF", "its pages cannot be found"),
     })?;
-    // hayro would recover the first pages of a file that was cut off, and not tell.
+    // hayro would silently recover the first pages of a truncated file.
     if !file.windows(5).rev().any(|bytes| bytes == b"%%EOF") {
         return Err(damaged("PDF", "its end is missing"));
     }
@@ -175,19 +192,21 @@ fn open(file: &[u8], gaps: &mut Gaps) -> Result<Pdf, Error> {
             "an XFA form, which has no pages until it is printed to a PDF",
         ));
     }
-    let promised = catalog
+    let declared_pages = catalog
         .get::<Dict<'_>>("Pages")
         .and_then(|pages| pages.get::<usize>("Count"));
-    gaps.add(
-        Gap::DamagedPages,
-        promised.unwrap_or(0).saturating_sub(pdf.pages().len()),
+    warnings.add(
+        WarningKind::DamagedPages,
+        declared_pages
+            .unwrap_or(0)
+            .saturating_sub(pdf.pages().len()),
     );
     if let Some(files) = catalog
         .get::<Dict<'_>>("Names")
         .and_then(|names| names.get::<Dict<'_>>("EmbeddedFiles"))
     {
-        gaps.add(
-            Gap::Objects,
+        warnings.add(
+            WarningKind::EmbeddedObjects,
             files
                 .get::<Array<'_>>("Names")
                 .map_or(1, |pairs| pairs.raw_iter().count() / 2),
@@ -197,41 +216,49 @@ fn open(file: &[u8], gaps: &mut Gaps) -> Result<Pdf, Error> {
     Ok(pdf)
 }
 
-fn count_characters(text: &str, gaps: &mut Gaps) {
-    gaps.add(Gap::Unmapped, text.matches(UNKNOWN).count());
-    gaps.add(Gap::RightToLeft, text.matches(|c| matches!(c, '\u{590}'..='\u{8ff}' | '\u{fb1d}'..='\u{fdcf}' | '\u{fe70}'..='\u{fefc}')).count());
+fn count_doubtful_characters(text: &str, warnings: &mut WarningCollector) {
+    warnings.add(
+        WarningKind::UnmappedCharacters,
+        text.matches(UNKNOWN_CHAR).count(),
+    );
+    warnings.add(WarningKind::RightToLeft, text.matches(|c| matches!(c, '\u{590}'..='\u{8ff}' | '\u{fb1d}'..='\u{fdcf}' | '\u{fe70}'..='\u{fefc}')).count());
 }
 
-impl Look {
-    fn of(drawing: &Drawing, text: &str) -> Self {
+impl ScanEvidence {
+    fn of(drawing: &PageDrawing, text: &str) -> Self {
         Self {
-            characters: text.chars().count(),
-            pictured: drawing.pictures.iter().map(Rect::area).sum::<f64>() / drawing.page.area(),
+            character_count: text.chars().count(),
+            picture_coverage: drawing.pictures.iter().map(Rect::area).sum::<f64>()
+                / drawing.page_area.area(),
             // Text that was converted to outlines has about ten curves a character.
-            has_outlines: drawing.curves > 1000,
-            is_recognized: drawing.is_recognized,
+            has_outlined_text: drawing.curve_count > 1000,
+            has_ocr_text: drawing.has_ocr_text,
         }
     }
 
-    /// What the page's text lacks, if no model reads it.
-    fn gap(&self) -> Option<Gap> {
-        let is_pictured = |share| self.pictured > share || self.has_outlines;
-        if self.is_recognized {
+    /// The warning that the page gets if no vision model reads it.
+    fn warning_kind(&self) -> Option<WarningKind> {
+        let is_covered = |share| self.picture_coverage > share || self.has_outlined_text;
+        if self.has_ocr_text {
             None
-        } else if self.characters == 0 || (self.characters < STAMP_CHARS && is_pictured(0.03)) {
-            Some(Gap::ScannedPages)
+        } else if self.character_count == 0
+            || (self.character_count < MAX_SCANNER_STAMP_CHARS && is_covered(0.03))
+        {
+            Some(WarningKind::ScannedPages)
         } else {
-            is_pictured(0.08).then_some(Gap::Pictures)
+            is_covered(0.08).then_some(WarningKind::Pictures)
         }
     }
 
-    fn suits_model(&self, gap: Gap) -> bool {
-        gap == Gap::ScannedPages || (self.characters < LONG_STAMP_CHARS && self.pictured > 0.5)
+    fn needs_vision_model(&self, kind: WarningKind) -> bool {
+        kind == WarningKind::ScannedPages
+            || (self.character_count < MAX_TYPED_CHARS_ON_SCAN && self.picture_coverage > 0.5)
     }
 
     /// Whether the page is nothing but a scan, perhaps with a stamp.
-    fn is_only_scan(&self, gap: Gap) -> bool {
-        gap == Gap::ScannedPages && (self.characters == 0 || self.pictured > 0.5)
+    fn is_only_scan(&self, kind: WarningKind) -> bool {
+        kind == WarningKind::ScannedPages
+            && (self.character_count == 0 || self.picture_coverage > 0.5)
     }
 }
 
@@ -243,33 +270,41 @@ fn is_slide(page: Rect) -> bool {
         .any(|ratio| (page.width() / page.height() - ratio).abs() < 0.01)
 }
 
-fn read_page(mut drawing: Drawing, gaps: &mut Gaps) -> Page {
-    let mut page = Page {
-        area: drawing.page,
-        ..Page::default()
+fn read_page(mut drawing: PageDrawing, warnings: &mut WarningCollector) -> PageLayout {
+    let mut page = PageLayout {
+        area: drawing.page_area,
+        ..PageLayout::default()
     };
-    let watermarks = watermark::take(&mut drawing.glyphs);
-    vertical::turn(&mut drawing.glyphs);
+    let watermarks = watermark::extract(&mut drawing.glyphs);
+    vertical_text::rotate_stacked_glyphs(&mut drawing.glyphs);
     for (layer, (mut glyphs, rules)) in drawing.into_layers().into_iter().enumerate() {
         if layer == 0 {
-            page.area = canvas::upright(glyphs[0].degrees).transform_rect_bbox(page.area);
+            page.area =
+                recorder::upright_transform(glyphs[0].degrees).transform_rect_bbox(page.area);
         }
-        marks::apply(&mut glyphs, &rules, gaps);
-        notes::link(&mut glyphs, gaps);
-        let mut pieces = grid::take_tables(&mut glyphs, &rules, gaps);
-        pieces.extend(spans::join(glyphs));
-        let role = if layer == 0 { Role::Body } else { Role::Aside };
-        let pieces = layout::arrange(pieces, &rules, gaps);
-        page.parts
-            .extend(pieces.into_iter().map(|piece| Part::new(piece, role)));
+        drawn_formatting::apply(&mut glyphs, &rules, warnings);
+        footnotes::link(&mut glyphs, warnings);
+        let mut pieces = grid::take_tables(&mut glyphs, &rules, warnings);
+        pieces.extend(spans::join_glyphs(glyphs));
+        let role = if layer == 0 {
+            PageElementRole::Body
+        } else {
+            PageElementRole::Artifact
+        };
+        let pieces = layout::arrange(pieces, &rules, warnings);
+        page.elements.extend(
+            pieces
+                .into_iter()
+                .map(|piece| PageElement::new(piece, role)),
+        );
     }
     for text in watermarks {
-        page.parts.push(Part::new(
-            Piece {
+        page.elements.push(PageElement::new(
+            LayoutPiece {
                 text,
-                ..Piece::default()
+                ..LayoutPiece::default()
             },
-            Role::Aside,
+            PageElementRole::Artifact,
         ));
     }
     page

@@ -1,20 +1,24 @@
-//! Decodes text files, and reads those without markup: prose, and tables with separators.
+//! Decodes text files, and reads those without markup: prose, and delimited tables (CSV and TSV).
 
-pub mod separated;
+pub mod delimited;
 
-use super::gaps::{Gap, Gaps};
-use super::outline::Block;
-use super::{Error, Format, damaged};
+use super::outline::ParsedBlock;
+use super::warnings::{WarningCollector, WarningKind};
+use super::{DocumentFormat, Error, damaged};
 use crate::encoding;
 
 /// Returns the text of a file, with `\n` at the ends of lines.
-pub(super) fn decode(named: Format, file: &[u8], gaps: &mut Gaps) -> Result<String, Error> {
-    let head = String::from_utf8_lossy(&file[..file.len().min(1024)]).to_ascii_lowercase();
-    let declared = head
+pub(super) fn decode(
+    named_format: DocumentFormat,
+    file: &[u8],
+    warnings: &mut WarningCollector,
+) -> Result<String, Error> {
+    let prefix = String::from_utf8_lossy(&file[..file.len().min(1024)]).to_ascii_lowercase();
+    let declared = prefix
         .split("<meta")
         .skip(1)
         .find_map(|tag| tag.split_once("charset="));
-    let prolog = head
+    let prolog = prefix
         .trim_start()
         .strip_prefix("<?xml")
         .and_then(|rest| rest.split("?>").next());
@@ -23,21 +27,22 @@ pub(super) fn decode(named: Format, file: &[u8], gaps: &mut Gaps) -> Result<Stri
         rest.split(['"', '\'', ' ', '>', '/', ';'])
             .find(|word| !word.is_empty())
     });
-    let decoded = encoding::decode_declared(file, label).map_err(|error| match named {
-        Format::Text | Format::Markdown | Format::Html | Format::Csv => {
-            damaged(named.noun(), error)
-        }
+    let decoded = encoding::decode_declared(file, label).map_err(|error| match named_format {
+        DocumentFormat::Text
+        | DocumentFormat::Markdown
+        | DocumentFormat::Html
+        | DocumentFormat::Csv => damaged(named_format.display_name(), error),
         _ => damaged(
-            named.noun(),
+            named_format.display_name(),
             "it does not begin like one; security software may have encrypted it",
         ),
     })?;
-    gaps.add(Gap::Undecodable, decoded.undecodable);
-    Ok(without_colour_codes(decoded.text))
+    warnings.add(WarningKind::UndecodableBytes, decoded.undecodable_bytes);
+    Ok(strip_ansi_colours(decoded.text))
 }
 
-/// Output that was copied from a terminal has codes such as `ESC[32m`, whose digits are no text.
-fn without_colour_codes(text: String) -> String {
+/// Output that was copied from a terminal has ANSI codes such as `ESC[32m`, whose digits are not text.
+fn strip_ansi_colours(text: String) -> String {
     let Some((first, rest)) = text.split_once("\u{1b}[") else {
         return text;
     };
@@ -48,13 +53,17 @@ fn without_colour_codes(text: String) -> String {
     [first].into_iter().chain(parts).collect()
 }
 
-pub(super) fn read(format: Format, text: &str, gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
-    if let Some(table) = separated::read(format, text, gaps) {
+pub(super) fn read(
+    format: DocumentFormat,
+    text: &str,
+    warnings: &mut WarningCollector,
+) -> Result<Vec<ParsedBlock>, Error> {
+    if let Some(table) = delimited::read(format, text, warnings) {
         return table;
     }
     let lines: Vec<_> = text.lines().map(str::trim_end).collect();
     let paragraphs = lines.split(|line| line.is_empty());
     Ok(paragraphs
-        .map(|lines| Block::Text(lines.join("\n")))
+        .map(|lines| ParsedBlock::Text(lines.join("\n")))
         .collect())
 }

@@ -3,90 +3,103 @@
 use std::collections::HashMap;
 
 use super::Error;
-use super::drawing::{self, Drawings};
-use super::gaps::{Gap, Gaps};
-use super::outline::Block;
-use super::package::{Links, Package, Xml, parse};
+use super::drawing::{self, DrawingMlReader};
+use super::outline::ParsedBlock;
+use super::package::{OpcRelationships, XmlNodeExt, ZipPackage, parse};
+use super::warnings::{WarningCollector, WarningKind};
 
 /// The XML of each layout and its master, by the layout's path. Many slides share one.
 #[derive(Default)]
-struct Templates(HashMap<String, [String; 2]>);
+struct SlideLayoutCache(HashMap<String, [String; 2]>);
 
-pub(super) fn read(file: &[u8], gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
-    let package = Package::open(file)?;
-    let main = package.main()?;
-    let links = package.links(&main)?;
-    let xml = package.part(&main)?;
+pub(super) fn read(
+    file: &[u8],
+    warnings: &mut WarningCollector,
+) -> Result<Vec<ParsedBlock>, Error> {
+    let package = ZipPackage::open(file)?;
+    let main = package.main_part_path()?;
+    let relationships = package.relationships(&main)?;
+    let xml = package.read_xml(&main)?;
     let tree = parse(&xml)?;
 
     let mut blocks = Vec::new();
-    let mut templates = Templates::default();
+    let mut layout_cache = SlideLayoutCache::default();
     let slides = tree
         .root_element()
-        .all("sldIdLst")
-        .flat_map(|list| list.all("sldId"));
+        .children_named("sldIdLst")
+        .flat_map(|list| list.children_named("sldId"));
     for (page, entry) in (1..).zip(slides) {
-        gaps.page = Some(page);
-        blocks.push(Block::Page(page));
-        blocks.extend(slide(
+        warnings.page = Some(page);
+        blocks.push(ParsedBlock::StandalonePage(page));
+        blocks.extend(read_slide(
             &package,
-            links.target(entry, "id")?,
-            &mut templates,
-            gaps,
+            relationships.target(entry, "id")?,
+            &mut layout_cache,
+            warnings,
         )?);
     }
     Ok(blocks)
 }
 
-fn slide(
-    package: &Package<'_>,
+fn read_slide(
+    package: &ZipPackage<'_>,
     path: &str,
-    templates: &mut Templates,
-    gaps: &mut Gaps,
-) -> Result<Vec<Block>, Error> {
-    let links = &package.links(path)?;
-    let xml = package.part(path)?;
+    layout_cache: &mut SlideLayoutCache,
+    warnings: &mut WarningCollector,
+) -> Result<Vec<ParsedBlock>, Error> {
+    let relationships = &package.relationships(path)?;
+    let xml = package.read_xml(path)?;
     let tree = parse(&xml)?;
     let slide = tree.root_element();
 
     let mut blocks = Vec::new();
-    let xml = templates.of(package, links)?;
+    let xml = layout_cache.get_or_load(package, relationships)?;
     let trees = [parse(&xml[0])?, parse(&xml[1])?];
     let layouts = &trees.each_ref().map(|tree| tree.root_element());
-    Drawings {
+    DrawingMlReader {
         package,
-        links,
+        relationships,
         layouts,
-        gaps,
+        warnings,
     }
     .read(slide, &mut blocks)?;
     if slide.attr("show").is_none() || slide.is_set("show") {
-        for notes in links.of_kind("notesSlide") {
-            drawing::part(package, notes, gaps, &mut blocks)?;
+        for notes in relationships.of_kind("notesSlide") {
+            drawing::read_part(package, notes, warnings, &mut blocks)?;
         }
     }
-    let comments = package.optional(links, "comments")?;
-    gaps.add(
-        Gap::Comments,
-        parse(&comments)?.root_element().all("cm").count(),
+    let comments = package.read_optional_xml(relationships, "comments")?;
+    warnings.add(
+        WarningKind::Comments,
+        parse(&comments)?
+            .root_element()
+            .children_named("cm")
+            .count(),
     );
     Ok(blocks)
 }
 
-impl Templates {
-    fn of(&mut self, package: &Package<'_>, slide: &Links) -> Result<&[String; 2], Error> {
-        let path = slide.of_kind("slideLayout").next().unwrap_or("");
+impl SlideLayoutCache {
+    fn get_or_load(
+        &mut self,
+        package: &ZipPackage<'_>,
+        slide_links: &OpcRelationships,
+    ) -> Result<&[String; 2], Error> {
+        let path = slide_links.of_kind("slideLayout").next().unwrap_or("");
         if !self.0.contains_key(path) {
-            // They only place the shapes, so a slide is read without them if they are missing.
-            let read = |links, kind| {
+            // The layout and the master only position the shapes, so a slide is read without them if they are missing.
+            let read = |relationships, kind| {
                 package
-                    .optional(links, kind)
+                    .read_optional_xml(relationships, kind)
                     .unwrap_or_else(|_| "<none/>".to_owned())
             };
-            let layout = package.links(path)?;
+            let layout = package.relationships(path)?;
             self.0.insert(
                 path.to_owned(),
-                [read(slide, "slideLayout"), read(&layout, "slideMaster")],
+                [
+                    read(slide_links, "slideLayout"),
+                    read(&layout, "slideMaster"),
+                ],
             );
         }
         Ok(&self.0[path])

@@ -1,91 +1,97 @@
 //! Writes text so that its formatting keeps its meaning: 10⁹ as `10^9`, and struck-out text not at all.
 //!
-//! Unicode's superscript digits would not do, because tokenizers turn them into plain digits. How a
-//! script is spelled depends on what follows it, so readers only mark it, with noncharacters.
+//! Unicode's superscript digits would not do, because tokenizers turn them into plain digits. How a superscript or
+//! subscript is written depends on what follows it, so readers only mark it, with Unicode noncharacters.
 
 use std::borrow::Cow;
 
 use super::colour::Colour;
-use super::gaps::{Gap, Gaps};
 use super::symbols::{self, SymbolFont};
+use super::warnings::{WarningCollector, WarningKind};
 
-const RAISED: char = '\u{fdd0}';
-const LOWERED: char = '\u{fdd1}';
-const END: char = '\u{fdd2}';
+const SUPERSCRIPT_MARK: char = '\u{fdd0}';
+const SUBSCRIPT_MARK: char = '\u{fdd1}';
+const SCRIPT_END_MARK: char = '\u{fdd2}';
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Script {
+pub(super) enum ScriptPosition {
     #[default]
     Normal,
-    Raised,
-    Lowered,
+    Superscript,
+    Subscript,
 }
 
 /// The formatting of a run of text, as far as it matters to the meaning.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Look {
-    pub script: Script,
+pub(super) struct RunFormatting {
+    pub script: ScriptPosition,
     /// Moved down a little, as either a subscript or a whole line can be.
-    pub is_sunk: bool,
-    pub font: Option<SymbolFont>,
+    pub is_shifted_down: bool,
+    pub symbol_font: Option<SymbolFont>,
     pub is_struck: bool,
     pub is_hidden: bool,
-    /// Of one point or less.
+    /// Whether the font size is one point or less.
     pub is_tiny: bool,
-    /// In half points, if Word states it.
+    /// The font size in half points, if Word states it.
     pub size: Option<u16>,
     pub is_bold: bool,
     pub colour: Colour,
     pub background: Colour,
 }
 
-impl Look {
-    pub fn is_shown(self) -> bool {
+impl RunFormatting {
+    pub fn is_visible(self) -> bool {
         !self.is_hidden && !self.is_struck
     }
 
     /// Appends what a person would read.
-    pub fn write(mut self, text: &str, line: &mut String, gaps: &mut Gaps) {
+    pub fn write(mut self, text: &str, line: &mut String, warnings: &mut WarningCollector) {
         if self.is_hidden {
-            return gaps.omit(Gap::Hidden, text);
+            return warnings.add_characters(WarningKind::HiddenText, text);
         }
         if self.is_struck {
-            return gaps.omit(Gap::Struck, text);
+            return warnings.add_characters(WarningKind::StruckText, text);
         }
         if self.is_tiny || self.colour.looks_like(self.background) {
-            // It still keeps its neighbours apart.
+            // Invisible text still separates its neighbours.
             if !line.ends_with(' ') && !text.is_empty() {
                 line.push(' ');
             }
-            return gaps.omit(Gap::Hidden, text);
+            return warnings.add_characters(WarningKind::HiddenText, text);
         }
         if self.colour.looks_like(Colour::WHITE) && self.background == Colour::Unknown {
-            gaps.omit(Gap::White, text);
+            warnings.add_characters(WarningKind::WhiteText, text);
         }
         let takes_subscript = || {
             line.ends_with(|c: char| c.is_ascii_alphabetic())
-                || line.trim_end_matches('/').ends_with(END)
+                || line.trim_end_matches('/').ends_with(SCRIPT_END_MARK)
         };
-        if self.is_sunk && is_digits(text) && takes_subscript() {
-            self.script = Script::Lowered;
+        if self.is_shifted_down && is_digits(text) && takes_subscript() {
+            self.script = ScriptPosition::Subscript;
         }
-        if let Some(font) = self.font {
+        if let Some(font) = self.symbol_font {
             let text: String = text.chars().map(|c| font.decode(c)).collect();
-            gaps.add(Gap::Unmapped, text.matches(symbols::UNKNOWN).count());
+            warnings.add(
+                WarningKind::UnmappedCharacters,
+                text.matches(symbols::UNKNOWN_CHAR).count(),
+            );
             self.script.write(&text, line);
         } else {
-            gaps.add(Gap::Unmapped, text.matches(symbols::is_private).count());
+            warnings.add(
+                WarningKind::UnmappedCharacters,
+                text.matches(symbols::is_private_use).count(),
+            );
             self.script.write(text, line);
         }
     }
 }
 
-impl Script {
-    /// From the names in Office files and in CSS.
-    pub fn named(name: &str) -> Self {
+impl ScriptPosition {
+    /// Parses the names that Office files and CSS use.
+    pub fn from_name(name: &str) -> Self {
         match name {
-            "superscript" | "super" => Self::Raised,
-            "subscript" | "sub" => Self::Lowered,
+            "superscript" | "super" => Self::Superscript,
+            "subscript" | "sub" => Self::Subscript,
             _ => Self::Normal,
         }
     }
@@ -93,66 +99,71 @@ impl Script {
     pub fn write(self, text: &str, line: &mut String) {
         let mark = match self {
             Self::Normal => return line.push_str(text),
-            Self::Raised => RAISED,
-            Self::Lowered => LOWERED,
+            Self::Superscript => SUPERSCRIPT_MARK,
+            Self::Subscript => SUBSCRIPT_MARK,
         };
-        if line.ends_with(END)
-            && line.chars().rfind(|c| [RAISED, LOWERED].contains(c)) == Some(mark)
+        if line.ends_with(SCRIPT_END_MARK)
+            && line
+                .chars()
+                .rfind(|c| [SUPERSCRIPT_MARK, SUBSCRIPT_MARK].contains(c))
+                == Some(mark)
         {
             line.pop();
         } else {
             line.push(mark);
         }
         line.push_str(text);
-        line.push(END);
+        line.push(SCRIPT_END_MARK);
     }
 }
 
-/// Replaces the marks.
-pub(super) fn spell(text: &str) -> Cow<'_, str> {
-    if !text.contains(END) {
+/// Replaces the script marks with plain notation, such as `10^9`.
+pub(super) fn expand_marks(text: &str) -> Cow<'_, str> {
+    if !text.contains(SCRIPT_END_MARK) {
         return text.into();
     }
-    let mut spelled = String::new();
+    let mut expanded = String::new();
     let mut rest = text;
-    while let Some(at) = rest.find([RAISED, LOWERED]) {
-        spelled.push_str(&rest[..at]);
-        let is_raised = rest[at..].starts_with(RAISED);
-        let marked = &rest[at + RAISED.len_utf8()..];
-        let (inside, after) = marked.split_once(END).unwrap_or((marked, ""));
+    while let Some(at) = rest.find([SUPERSCRIPT_MARK, SUBSCRIPT_MARK]) {
+        expanded.push_str(&rest[..at]);
+        let is_raised = rest[at..].starts_with(SUPERSCRIPT_MARK);
+        let marked = &rest[at + SUPERSCRIPT_MARK.len_utf8()..];
+        let (inside, after) = marked.split_once(SCRIPT_END_MARK).unwrap_or((marked, ""));
         if is_raised
             && is_digits(inside)
-            && let Some((below, after)) = denominator(after)
+            && let Some((below, after)) = split_denominator(after)
         {
-            if spelled.ends_with(char::is_numeric) {
-                spelled.push(' ');
+            if expanded.ends_with(char::is_numeric) {
+                expanded.push(' ');
             }
-            spelled.extend([inside, "/", below]);
+            expanded.extend([inside, "/", below]);
             if after.starts_with(char::is_numeric) {
-                spelled.push(' ');
+                expanded.push(' ');
             }
             rest = after;
             continue;
         }
         let space = &inside[inside.trim_end().len()..];
         let next = space.chars().chain(after.chars()).next().unwrap_or(' ');
-        spell_one(is_raised, inside.trim(), next, &mut spelled);
-        spelled.push_str(space);
+        write_script(is_raised, inside.trim(), next, &mut expanded);
+        expanded.push_str(space);
         rest = after;
     }
-    (spelled + rest).into()
+    (expanded + rest).into()
 }
 
-/// Whether it is one of the characters that mark scripts. A file can contain them too.
+/// Whether a character is one of the script marks. A file can contain them too.
 pub(super) fn is_mark(c: char) -> bool {
-    matches!(c, RAISED | LOWERED | END)
+    matches!(c, SUPERSCRIPT_MARK | SUBSCRIPT_MARK | SCRIPT_END_MARK)
 }
 
 /// The lowered digits after the slash of a fraction such as 1¹/₂, and the text after them.
-fn denominator(text: &str) -> Option<(&str, &str)> {
-    let lowered = text.strip_prefix(['/', '⁄'])?.strip_prefix(LOWERED)?;
+fn split_denominator(text: &str) -> Option<(&str, &str)> {
+    let lowered = text
+        .strip_prefix(['/', '⁄'])?
+        .strip_prefix(SUBSCRIPT_MARK)?;
     lowered
-        .split_once(END)
+        .split_once(SCRIPT_END_MARK)
         .filter(|(digits, _)| is_digits(digits))
 }
 
@@ -160,7 +171,7 @@ fn is_digits(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-fn spell_one(is_raised: bool, script: &str, next: char, line: &mut String) {
+fn write_script(is_raised: bool, script: &str, next: char, line: &mut String) {
     // TeX draws a degree as a raised ring.
     let script = if is_raised && matches!(script, "◦" | "∘") {
         "°"
@@ -202,13 +213,13 @@ mod tests {
 
     #[test]
     fn fractions_and_sunk_digits_keep_their_value() {
-        let plain = Look::default();
-        let raised = Look {
-            script: Script::Raised,
+        let plain = RunFormatting::default();
+        let raised = RunFormatting {
+            script: ScriptPosition::Superscript,
             ..plain
         };
-        let sunk = Look {
-            is_sunk: true,
+        let sunk = RunFormatting {
+            is_shifted_down: true,
             ..plain
         };
         for (runs, expected) in [
@@ -224,10 +235,10 @@ mod tests {
             (&[(sunk, "每日"), (sunk, "2"), (sunk, "5")], "每日25"),
         ] {
             let mut line = String::new();
-            for (look, text) in runs {
-                look.write(text, &mut line, &mut Gaps::default());
+            for (formatting, text) in runs {
+                formatting.write(text, &mut line, &mut WarningCollector::default());
             }
-            assert_eq!(spell(&line), expected);
+            assert_eq!(expand_marks(&line), expected);
         }
     }
 }

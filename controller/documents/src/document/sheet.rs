@@ -2,125 +2,133 @@
 //!
 //! A merged cell is repeated in each of its rows that has other cells.
 
-mod margins;
+mod header_footer;
 
 use std::collections::BTreeMap;
 
 use calamine::Dimensions;
 
-use super::gaps::Gaps;
-use super::outline::Block;
-use super::table::{Cell, Row, Writer};
-use super::{Error, TEXT_BYTES};
-pub(super) use margins::Margins;
+use super::outline::ParsedBlock;
+use super::table::{TableCell, TableRow, TableWriter};
+use super::warnings::WarningCollector;
+use super::{Error, MAX_DOCUMENT_TEXT_BYTES};
+pub(super) use header_footer::SheetHeaderFooter;
 
 /// The sheets that have been read.
 #[derive(Default)]
-pub(super) struct Workbook {
-    pub blocks: Vec<Block>,
-    bytes: usize,
+pub(super) struct WorkbookBlocks {
+    pub blocks: Vec<ParsedBlock>,
+    text_bytes: usize,
 }
 
-pub(super) struct Sheet {
-    writer: Writer,
-    blocks: Vec<Block>,
-    /// The last row and column of each merged cell, by its first ones. They count from 0.
-    corners: BTreeMap<(u32, u32), (u32, u32)>,
+pub(super) struct SheetBuilder {
+    writer: TableWriter,
+    blocks: Vec<ParsedBlock>,
+    /// The last row and column of each merged cell, by its first row and column. They count from 0.
+    merged_ranges: BTreeMap<(u32, u32), (u32, u32)>,
     /// The merged cells that have begun, by their first column, each with its last row.
-    open: BTreeMap<usize, (u32, Cell)>,
+    open_merges: BTreeMap<usize, (u32, TableCell)>,
     /// The row after the last one that was hidden or had cells.
-    next: u32,
+    next_row: u32,
 }
 
-impl Workbook {
+impl WorkbookBlocks {
     /// Puts a sheet's content below its name and its page header, which often has the unit of its numbers.
-    pub fn add(&mut self, name: &str, margins: Margins, content: Vec<Block>) -> Result<(), Error> {
+    pub fn add_sheet(
+        &mut self,
+        name: &str,
+        header_footer: SheetHeaderFooter,
+        content: Vec<ParsedBlock>,
+    ) -> Result<(), Error> {
         if content.is_empty() {
             return Ok(());
         }
         for block in &content {
-            if let Block::Text(text) | Block::Record(_, text) = block {
-                self.bytes += text.len();
+            if let ParsedBlock::Text(text) | ParsedBlock::Record(_, text) = block {
+                self.text_bytes += text.len();
             }
         }
-        if self.bytes > TEXT_BYTES {
+        if self.text_bytes > MAX_DOCUMENT_TEXT_BYTES {
             return Err(Error::TooLarge("64 MiB of text"));
         }
-        self.blocks.push(Block::Heading(1, name.to_owned()));
+        self.blocks.push(ParsedBlock::Heading(1, name.to_owned()));
         self.blocks
-            .push(Block::Heading(2, margins.headers.join("; ")));
+            .push(ParsedBlock::Heading(2, header_footer.headers.join("; ")));
         self.blocks.extend(content);
-        self.blocks.push(Block::Text(margins.footers.join("; ")));
+        self.blocks
+            .push(ParsedBlock::Text(header_footer.footers.join("; ")));
         Ok(())
     }
 }
 
-impl Sheet {
+impl SheetBuilder {
     pub fn new() -> Self {
         Self {
-            writer: Writer::new(false),
+            writer: TableWriter::new(false),
             blocks: Vec::new(),
-            corners: BTreeMap::new(),
-            open: BTreeMap::new(),
-            next: 0,
+            merged_ranges: BTreeMap::new(),
+            open_merges: BTreeMap::new(),
+            next_row: 0,
         }
     }
 
     /// Call it before the first row of the area is added.
-    pub fn merge(&mut self, area: Dimensions) {
-        self.corners.insert(area.start, area.end);
+    pub fn add_merged_range(&mut self, area: Dimensions) {
+        self.merged_ranges.insert(area.start, area.end);
     }
 
     /// Whether a merged cell that begins here reaches into later rows. It still shows there if its first
     /// row is hidden.
-    pub fn reaches_down(&self, row: u32, column: u32) -> bool {
-        let end = self.corners.get(&(row, column));
+    pub fn spans_later_rows(&self, row: u32, column: u32) -> bool {
+        let end = self.merged_ranges.get(&(row, column));
         end.is_some_and(|(bottom, _)| *bottom > row)
     }
 
     /// Adds a row. Of a hidden one, only the merged cells count.
-    pub fn push(
+    pub fn push_row(
         &mut self,
         index: u32,
-        mut row: Row,
+        mut row: TableRow,
         is_hidden: bool,
-        gaps: &mut Gaps,
+        warnings: &mut WarningCollector,
     ) -> Result<(), Error> {
         row.cells.retain(|cell| !cell.text.is_empty());
         if row.cells.is_empty() && !is_hidden {
             return Ok(());
         }
-        if index > self.next && self.next > 0 {
-            self.writer.push(Row::default(), &mut self.blocks, gaps)?;
+        if index > self.next_row && self.next_row > 0 {
+            self.writer
+                .push(TableRow::default(), &mut self.blocks, warnings)?;
         }
-        self.next = index.saturating_add(1);
+        self.next_row = index.saturating_add(1);
 
-        self.open.retain(|_, (bottom, _)| *bottom >= index);
+        self.open_merges.retain(|_, (bottom, _)| *bottom >= index);
         for cell in &mut row.cells {
             let left = cell.columns.start;
-            if let Some((bottom, right)) = self.corners.remove(&(index, left as u32)) {
+            if let Some((bottom, right)) = self.merged_ranges.remove(&(index, left as u32)) {
                 cell.columns.end = left.max(right as usize) + 1;
-                self.open.insert(left, (bottom, cell.clone()));
+                self.open_merges.insert(left, (bottom, cell.clone()));
             }
         }
         if is_hidden {
             return Ok(());
         }
 
-        row.cells.retain(|cell| !self.covers(cell.columns.start));
         row.cells
-            .extend(self.open.values().map(|(_, cell)| cell.clone()));
+            .retain(|cell| !self.is_in_open_merge(cell.columns.start));
+        row.cells
+            .extend(self.open_merges.values().map(|(_, cell)| cell.clone()));
         row.cells.sort_by_key(|cell| cell.columns.start);
-        self.writer.push(row, &mut self.blocks, gaps)
+        self.writer.push(row, &mut self.blocks, warnings)
     }
 
-    pub fn finish(mut self, gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
-        self.writer.finish(&mut self.blocks, gaps)?;
+    pub fn finish(mut self, warnings: &mut WarningCollector) -> Result<Vec<ParsedBlock>, Error> {
+        self.writer.finish(&mut self.blocks, warnings)?;
         Ok(self.blocks)
     }
 
-    fn covers(&self, column: usize) -> bool {
-        let nearest = self.open.range(..=column).next_back();
+    fn is_in_open_merge(&self, column: usize) -> bool {
+        let nearest = self.open_merges.range(..=column).next_back();
         nearest.is_some_and(|(_, (_, cell))| cell.columns.contains(&column))
     }
 }

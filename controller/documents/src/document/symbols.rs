@@ -1,23 +1,23 @@
 //! Fonts that show symbols in place of letters: an `m` in the font Symbol is a μ.
 
 /// Stands for a character that cannot be identified. Dropping it could join two numbers.
-pub(super) const UNKNOWN: char = char::REPLACEMENT_CHARACTER;
+pub(super) const UNKNOWN_CHAR: char = char::REPLACEMENT_CHARACTER;
 
 /// Adobe's Symbol encoding, from 0x20 and from 0xa0.
-const SYMBOL_LOW: &str = " !∀#∃%&∋()∗+,−./0123456789:;<=>?≅ΑΒΧΔΕΦΓΗΙϑΚΛΜΝΟΠΘΡΣΤΥςΩΞΨΖ[∴]⊥_‾αβχδεφγηιϕκλμνοπθρστυϖωξψζ{|}∼";
-const SYMBOL_HIGH: &str = "€ϒ′≤⁄∞ƒ♣♦♥♠↔←↑→↓°±″≥×∝∂•÷≠≡≈…⏐⎯↵ℵℑℜ℘⊗⊕∅∩∪⊃⊇⊄⊂⊆∈∉∠∇®©™∏√⋅¬∧∨⇔⇐⇑⇒⇓◊〈®©™∑⎛⎜⎝⎡⎢⎣⎧⎨⎩⎪\u{fffd}〉∫⌠⎮⌡⎞⎟⎠⎤⎥⎦⎫⎬⎭";
+const SYMBOL_FONT_LOW_CHARS: &str = " !∀#∃%&∋()∗+,−./0123456789:;<=>?≅ΑΒΧΔΕΦΓΗΙϑΚΛΜΝΟΠΘΡΣΤΥςΩΞΨΖ[∴]⊥_‾αβχδεφγηιϕκλμνοπθρστυϖωξψζ{|}∼";
+const SYMBOL_FONT_HIGH_CHARS: &str = "€ϒ′≤⁄∞ƒ♣♦♥♠↔←↑→↓°±″≥×∝∂•÷≠≡≈…⏐⎯↵ℵℑℜ℘⊗⊕∅∩∪⊃⊇⊄⊂⊆∈∉∠∇®©™∏√⋅¬∧∨⇔⇐⇑⇒⇓◊〈®©™∑⎛⎜⎝⎡⎢⎣⎧⎨⎩⎪\u{fffd}〉∫⌠⎮⌡⎞⎟⎠⎤⎥⎦⎫⎬⎭";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SymbolFont {
     Symbol,
     Wingdings,
     Wingdings2,
-    /// Has only pictures.
+    /// A font that has only pictographs.
     Other,
 }
 
 impl SymbolFont {
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         let mut name = name.to_ascii_lowercase();
         name.retain(|c| c.is_alphanumeric());
         match name.trim_end_matches("regular") {
@@ -38,7 +38,10 @@ impl SymbolFont {
         };
         // Each entry has the characters of consecutive codes.
         let ranges: &[(usize, &str)] = match self {
-            Self::Symbol => &[(0x20, SYMBOL_LOW), (0xa0, SYMBOL_HIGH)],
+            Self::Symbol => &[
+                (0x20, SYMBOL_FONT_LOW_CHARS),
+                (0xa0, SYMBOL_FONT_HIGH_CHARS),
+            ],
             Self::Wingdings => &[
                 (0x28, "☎✆✉"),
                 (0x4a, "☺😐☹"),
@@ -59,12 +62,12 @@ impl SymbolFont {
             Self::Other => &[],
         };
         let find = |(first, shown): &(usize, &str)| shown.chars().nth(code.checked_sub(*first)?);
-        ranges.iter().find_map(find).unwrap_or(UNKNOWN)
+        ranges.iter().find_map(find).unwrap_or(UNKNOWN_CHAR)
     }
 }
 
-/// Whether a character means something only in one font.
-pub(super) fn is_private(c: char) -> bool {
+/// Whether a character is in a Private Use Area, and so means something only in one font.
+pub(super) fn is_private_use(c: char) -> bool {
     matches!(c, '\u{e000}'..='\u{f8ff}' | '\u{f0000}'..)
 }
 

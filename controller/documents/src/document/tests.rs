@@ -28,8 +28,8 @@ const SLIDE: &str = "<txBody><p><pPr lvl='1'><buAutoNum type='romanLcPeriod' sta
     <r><rPr baseline='30000'/><t>2</t></r></p></txBody><tbl><tr><tc gridSpan='2'><p><t>a</t></p></tc></tr></tbl>";
 
 /// A line for each paragraph, after its heading if it has one, and a line for each warning.
-fn lines(named: Format, file: impl AsRef<[u8]>) -> Vec<String> {
-    let content = read(named, Scans::Omit, file.as_ref()).unwrap();
+fn lines(named: DocumentFormat, file: impl AsRef<[u8]>) -> Vec<String> {
+    let content = read(named, ScanPolicy::Omit, file.as_ref()).unwrap();
     let paragraphs = content
         .paragraphs
         .into_iter()
@@ -47,8 +47,8 @@ fn lines(named: Format, file: impl AsRef<[u8]>) -> Vec<String> {
         .collect()
 }
 
-fn refusal(named: Format, file: impl AsRef<[u8]>) -> String {
-    read(named, Scans::Omit, file.as_ref())
+fn refusal(named: DocumentFormat, file: impl AsRef<[u8]>) -> String {
+    read(named, ScanPolicy::Omit, file.as_ref())
         .unwrap_err()
         .to_string()
 }
@@ -56,29 +56,38 @@ fn refusal(named: Format, file: impl AsRef<[u8]>) -> String {
 #[test]
 fn the_content_decides_the_format_and_a_refusal_names_its_cause() {
     assert_eq!(
-        lines(Format::Pdf, office::docx("<p><r><t>ok</t></r></p>", &[])),
+        lines(
+            DocumentFormat::Pdf,
+            office::docx("<p><r><t>ok</t></r></p>", &[])
+        ),
         ["ok"]
     );
     assert_eq!(
-        lines(Format::Text, pdf::file(&[&pdf::text(70, 700, "ok")], "")),
+        lines(
+            DocumentFormat::Text,
+            pdf::file(&[&pdf::text(70, 700, "ok")], "")
+        ),
         ["ok"]
     );
     assert_eq!(
-        lines(Format::Xls, "<table><tr><th>a<th>b<tr><td>1<td>2</table>"),
+        lines(
+            DocumentFormat::Xls,
+            "<table><tr><th>a<th>b<tr><td>1<td>2</table>"
+        ),
         ["a: 1; b: 2"]
     );
     for (named, file, cause) in [
         (
-            Format::Text,
+            DocumentFormat::Text,
             &b"\x7fELF\x02\x01\x01\0\0\0\0\0\x03\0>\0\x01"[..],
             "binary",
         ),
-        (Format::Docx, b"PK\x03\x04 cut", "damaged"),
-        (Format::Docx, b"{\\rtf1 text}", "LibreOffice"),
-        (Format::Pdf, b"\x89PNG", "OCR"),
-        (Format::Pdf, b"access denied", "plain text"),
-        (Format::Markdown, b" \n", "no text"),
-        (Format::Html, b"<s>old</s>", "struck-out"),
+        (DocumentFormat::Docx, b"PK\x03\x04 cut", "damaged"),
+        (DocumentFormat::Docx, b"{\\rtf1 text}", "LibreOffice"),
+        (DocumentFormat::Pdf, b"\x89PNG", "OCR"),
+        (DocumentFormat::Pdf, b"access denied", "plain text"),
+        (DocumentFormat::Markdown, b" \n", "no text"),
+        (DocumentFormat::Html, b"<s>old</s>", "struck-out"),
     ] {
         assert!(refusal(named, file).contains(cause), "{cause}");
     }
@@ -134,22 +143,31 @@ fn any_table_is_read_alike_from_every_format() {
             "</v></c></row>",
         );
         for (format, file) in [
-            (Format::Csv, write("\"", "\";\"", "\"\r\n").into_bytes()),
-            (Format::Text, write("", "\t", "\n").into_bytes()),
             (
-                Format::Html,
+                DocumentFormat::Csv,
+                write("\"", "\";\"", "\"\r\n").into_bytes(),
+            ),
+            (DocumentFormat::Text, write("", "\t", "\n").into_bytes()),
+            (
+                DocumentFormat::Html,
                 format!("<table>{}", write("<tr><td>", "<td>", "")).into_bytes(),
             ),
             (
-                Format::Docx,
+                DocumentFormat::Docx,
                 office::docx(&format!("<tbl>{word}</tbl>"), &[]),
             ),
             (
-                Format::Xlsx,
+                DocumentFormat::Xlsx,
                 office::xlsx(&format!("<sheetData>{excel}</sheetData>")),
             ),
-            (Format::Pdf, pdf::file(&[&pdf::table(&rows, true)], "")),
-            (Format::Pdf, pdf::file(&[&pdf::table(&rows, false)], "")),
+            (
+                DocumentFormat::Pdf,
+                pdf::file(&[&pdf::table(&rows, true)], ""),
+            ),
+            (
+                DocumentFormat::Pdf,
+                pdf::file(&[&pdf::table(&rows, false)], ""),
+            ),
         ] {
             assert_eq!(lines(format, file), expected, "seed {seed}, {format:?}");
         }
@@ -160,22 +178,22 @@ fn any_table_is_read_alike_from_every_format() {
 fn damaged_files_are_refused_or_give_clean_paragraphs() {
     let rows = vec![vec!["a".to_owned(), "12".to_owned()]; 3];
     let samples = [
-        (Format::Pdf, pdf::file(&[&pdf::table(&rows, true)], "")),
-        (Format::Markdown, "# 剂量\n1. a*2*3 ~~b~~ <b c>\n\n|a|b|\n|-|-|\n|1<sup>2</sup>|2|3|\n".into()),
-        (Format::Html, "<style>a{display:none}</style><table><tr><td rowspan=2 colspan=3>一<td>b<tr><td><ol start=9><li>c".into()),
-        (Format::Csv, "sep=;\n药;量\n\"a\";1\n;\nb;2;3\n".into()),
-        (Format::Docx, WORD.into()),
-        (Format::Xlsx, EXCEL.into()),
-        (Format::Pptx, SLIDE.into()),
+        (DocumentFormat::Pdf, pdf::file(&[&pdf::table(&rows, true)], "")),
+        (DocumentFormat::Markdown, "# 剂量\n1. a*2*3 ~~b~~ <b c>\n\n|a|b|\n|-|-|\n|1<sup>2</sup>|2|3|\n".into()),
+        (DocumentFormat::Html, "<style>a{display:none}</style><table><tr><td rowspan=2 colspan=3>一<td>b<tr><td><ol start=9><li>c".into()),
+        (DocumentFormat::Csv, "sep=;\n药;量\n\"a\";1\n;\nb;2;3\n".into()),
+        (DocumentFormat::Docx, WORD.into()),
+        (DocumentFormat::Xlsx, EXCEL.into()),
+        (DocumentFormat::Pptx, SLIDE.into()),
     ];
     for seed in 0..2000 {
         let mut random = StdRng::seed_from_u64(seed);
         let (format, mut file) = samples.choose(&mut random).unwrap().clone();
         match format {
             // Damage to the archive would only fail its checksums, and never reach our readers.
-            Format::Docx => file = office::docx(&damage_xml(&file, &mut random), &[]),
-            Format::Xlsx => file = office::xlsx(&damage_xml(&file, &mut random)),
-            Format::Pptx => file = office::pptx(&damage_xml(&file, &mut random)),
+            DocumentFormat::Docx => file = office::docx(&damage_xml(&file, &mut random), &[]),
+            DocumentFormat::Xlsx => file = office::xlsx(&damage_xml(&file, &mut random)),
+            DocumentFormat::Pptx => file = office::pptx(&damage_xml(&file, &mut random)),
             _ => {
                 for _ in 0..random.random_range(1..6) {
                     let at = random.random_range(0..file.len());
@@ -183,9 +201,12 @@ fn damaged_files_are_refused_or_give_clean_paragraphs() {
                 }
             }
         }
-        let result = std::panic::catch_unwind(|| read(format, Scans::Omit, &file))
+        let result = std::panic::catch_unwind(|| read(format, ScanPolicy::Omit, &file))
             .unwrap_or_else(|_| panic!("seed {seed}"));
-        if matches!(format, Format::Docx | Format::Xlsx | Format::Pptx) {
+        if matches!(
+            format,
+            DocumentFormat::Docx | DocumentFormat::Xlsx | DocumentFormat::Pptx
+        ) {
             assert!(!matches!(result, Err(Error::Damaged { .. })), "seed {seed}");
         }
         for Paragraph { text, .. } in result.into_iter().flat_map(|content| content.paragraphs) {

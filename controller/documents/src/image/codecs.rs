@@ -5,7 +5,7 @@ use std::io::Cursor;
 use image::ImageDecoder;
 use image::codecs::{bmp::BmpDecoder, gif::GifDecoder, webp::WebPDecoder};
 use image::metadata::Orientation;
-use izar_common::image::Size;
+use izar_common::image::ImageSize;
 use zune_jpeg::JpegDecoder;
 use zune_jpeg::errors::DecodeErrors;
 use zune_jpeg::zune_core::bit_depth::ByteEndian;
@@ -14,18 +14,18 @@ use zune_jpeg::zune_core::colorspace::ColorSpace;
 use zune_jpeg::zune_core::options::DecoderOptions;
 use zune_png::PngDecoder;
 
-use super::samples::Layout;
-use super::{Error, Format, Picture, entropy};
+use super::samples::PixelLayout;
+use super::{DecodedPicture, Error, ImageFormat, jpeg_truncation};
 
 /// A JPEG whose headers have been read and whose size is within the limits.
-pub(super) struct Jpeg {
-    pub size: Size,
+pub(super) struct ParsedJpeg {
+    pub size: ImageSize,
     decoder: JpegDecoder<ZCursor<Vec<u8>>>,
 }
 
-pub(super) fn png(file: &[u8]) -> Result<Picture, Error> {
-    let damaged = |error| Format::Png.damaged(format_args!("{error:?}"));
-    let options = any_size()
+pub(super) fn decode_png(file: &[u8]) -> Result<DecodedPicture, Error> {
+    let damaged = |error| ImageFormat::Png.damaged(format_args!("{error:?}"));
+    let options = unlimited_size_options()
         .set_strict_mode(true)
         .set_byte_endian(ByteEndian::BE);
     let mut decoder = PngDecoder::new_with_options(ZCursor::new(file), options);
@@ -33,58 +33,62 @@ pub(super) fn png(file: &[u8]) -> Result<Picture, Error> {
     let (Some(info), Some(colour), Some(depth)) =
         (decoder.info(), decoder.colorspace(), decoder.depth())
     else {
-        return Err(Format::Png.damaged("its header is missing"));
+        return Err(ImageFormat::Png.damaged("its header is missing"));
     };
 
-    let layout = Layout::plain(colour.num_components(), 8 * depth.size_of());
-    let stated = (info.width as u32, info.height as u32);
-    let size = Format::Png.admit(stated, layout.channels * layout.bits)?;
-    let orientation = orientation(info.exif.as_ref());
+    let layout = PixelLayout::grey_or_rgb(colour.num_components(), 8 * depth.size_of());
+    let dimensions = (info.width as u32, info.height as u32);
+    let size = ImageFormat::Png.check_size(dimensions, layout.channels * layout.bits_per_sample)?;
+    let orientation = exif_orientation(info.exif.as_ref());
     let mut samples = vec![0; size.pixels() * layout.channels * depth.size_of()];
     decoder.decode_into(&mut samples).map_err(damaged)?;
-    layout.check_levels(layout.picture(size, samples).upright(orientation))
+    layout.check_levels(
+        layout
+            .to_picture(size, samples)
+            .apply_orientation(orientation),
+    )
 }
 
 /// Four channels count as inverted, as Adobe's programs save them and browsers read them.
-pub(super) fn jpeg(file: &[u8]) -> Result<Picture, Error> {
-    let jpeg = Jpeg::open(file)?;
+pub(super) fn decode_jpeg(file: &[u8]) -> Result<DecodedPicture, Error> {
+    let jpeg = ParsedJpeg::open(file)?;
     let size = jpeg.size;
-    let orientation = orientation(jpeg.decoder.exif());
+    let orientation = exif_orientation(jpeg.decoder.exif());
     let rgb = jpeg.into_rgb()?;
-    Ok(Picture { size, rgb }.upright(orientation))
+    Ok(DecodedPicture { size, rgb }.apply_orientation(orientation))
 }
 
-pub(super) fn webp(file: &[u8]) -> Result<Picture, Error> {
+pub(super) fn decode_webp(file: &[u8]) -> Result<DecodedPicture, Error> {
     // Its entropy coder would read zeros past the end.
-    let stated = u32::from_le_bytes([file[4], file[5], file[6], file[7]]);
-    if file.len() - 8 < stated as usize {
-        return Err(Format::WebP.damaged("its end is missing"));
+    let riff_len = u32::from_le_bytes([file[4], file[5], file[6], file[7]]);
+    if file.len() - 8 < riff_len as usize {
+        return Err(ImageFormat::WebP.damaged("its end is missing"));
     }
-    first_frame(Format::WebP, WebPDecoder::new(Cursor::new(file)))
+    decode_first_frame(ImageFormat::WebP, WebPDecoder::new(Cursor::new(file)))
 }
 
-pub(super) fn gif(file: &[u8]) -> Result<Picture, Error> {
-    first_frame(Format::Gif, GifDecoder::new(Cursor::new(file)))
+pub(super) fn decode_gif(file: &[u8]) -> Result<DecodedPicture, Error> {
+    decode_first_frame(ImageFormat::Gif, GifDecoder::new(Cursor::new(file)))
 }
 
-pub(super) fn bmp(file: &[u8]) -> Result<Picture, Error> {
-    first_frame(Format::Bmp, BmpDecoder::new(Cursor::new(file)))
+pub(super) fn decode_bmp(file: &[u8]) -> Result<DecodedPicture, Error> {
+    decode_first_frame(ImageFormat::Bmp, BmpDecoder::new(Cursor::new(file)))
 }
 
-impl Jpeg {
+impl ParsedJpeg {
     pub fn open(file: &[u8]) -> Result<Self, Error> {
         Self::with_height(file, None)
     }
 
     /// Reads no more rows than its container states.
     pub fn with_height(file: &[u8], stated_height: Option<u16>) -> Result<Self, Error> {
-        let file = entropy::guarded(file, stated_height)?;
+        let file = jpeg_truncation::with_sentinels(file, stated_height)?;
         // Cameras write odd headers, which harm no pixel.
-        let options = any_size().set_strict_mode(false);
+        let options = unlimited_size_options().set_strict_mode(false);
         let mut decoder = JpegDecoder::new_with_options(ZCursor::new(file), options);
-        decoder.decode_headers().map_err(Self::refusal)?;
+        decoder.decode_headers().map_err(Self::convert_error)?;
         let (width, height) = decoder.dimensions().unwrap_or_default();
-        let size = Format::Jpeg.admit((width as u32, height as u32), 32)?;
+        let size = ImageFormat::Jpeg.check_size((width as u32, height as u32), 32)?;
         Ok(Self { size, decoder })
     }
 
@@ -92,43 +96,43 @@ impl Jpeg {
         self.decode(ColorSpace::RGB)
     }
 
-    /// Its channels as they are stored.
+    /// Returns the channels as they are stored, without colour conversion.
     pub fn into_samples(self) -> Result<Vec<u8>, Error> {
         let stored = self.decoder.input_colorspace();
         self.decode(stored.unwrap_or(ColorSpace::RGB))
     }
 
     fn decode(mut self, colour: ColorSpace) -> Result<Vec<u8>, Error> {
-        let options = any_size()
+        let options = unlimited_size_options()
             .set_strict_mode(true)
             .jpeg_set_out_colorspace(colour);
         self.decoder.set_options(options);
-        let samples = self.decoder.decode().map_err(Self::refusal)?;
+        let samples = self.decoder.decode().map_err(Self::convert_error)?;
         if samples.len() != self.size.pixels() * colour.num_components() {
-            return Err(Format::Jpeg.damaged("it has another size than its header says"));
+            return Err(ImageFormat::Jpeg.damaged("it has another size than its header says"));
         }
         Ok(samples)
     }
 
-    fn refusal(error: DecodeErrors) -> Error {
+    fn convert_error(error: DecodeErrors) -> Error {
         match error {
             DecodeErrors::Unsupported(_) => {
                 Error::Unsupported("a JPEG in a rare coding, such as arithmetic or lossless")
             }
-            error => Format::Jpeg.damaged(error),
+            error => ImageFormat::Jpeg.damaged(error),
         }
     }
 }
 
-fn first_frame(
-    format: Format,
+fn decode_first_frame(
+    format: ImageFormat,
     decoder: image::ImageResult<impl ImageDecoder>,
-) -> Result<Picture, Error> {
+) -> Result<DecodedPicture, Error> {
     let damaged = |error: image::ImageError| format.damaged(error);
     let mut decoder = decoder.map_err(damaged)?;
-    let layout = Layout::plain(decoder.color_type().channel_count().into(), 8);
-    let size = format.admit(decoder.dimensions(), 8 * layout.channels)?;
-    let orientation = orientation(decoder.exif_metadata().map_err(damaged)?.as_ref());
+    let layout = PixelLayout::grey_or_rgb(decoder.color_type().channel_count().into(), 8);
+    let size = format.check_size(decoder.dimensions(), 8 * layout.channels)?;
+    let orientation = exif_orientation(decoder.exif_metadata().map_err(damaged)?.as_ref());
     // A GIF's frame has a size of its own, which these limit.
     decoder
         .set_limits(image::Limits::default())
@@ -136,18 +140,20 @@ fn first_frame(
 
     let mut samples = vec![0; size.pixels() * layout.channels];
     decoder.read_image(&mut samples).map_err(damaged)?;
-    Ok(layout.picture(size, samples).upright(orientation))
+    Ok(layout
+        .to_picture(size, samples)
+        .apply_orientation(orientation))
 }
 
-/// `Format::admit` judges the size, with a better message.
-fn any_size() -> DecoderOptions {
+/// Decoder options without size limits. `ImageFormat::check_size` checks the size, with a better message.
+fn unlimited_size_options() -> DecoderOptions {
     DecoderOptions::default()
         .set_max_width(usize::MAX)
         .set_max_height(usize::MAX)
 }
 
-fn orientation(exif: Option<&Vec<u8>>) -> u8 {
-    // Some programs copy the prefix that it has in a JPEG into other formats.
+fn exif_orientation(exif: Option<&Vec<u8>>) -> u8 {
+    // Some programs copy the prefix that EXIF has in a JPEG into other formats.
     exif.map(|exif| exif.strip_prefix(b"Exif\0\0").unwrap_or(exif))
         .and_then(Orientation::from_exif_chunk)
         .map_or(1, Orientation::to_exif)

@@ -1,7 +1,7 @@
-//! Decoded pixels, and turning and scaling them.
+//! Decoded pixels, and rotating and scaling them.
 
-use izar_common::image::Size;
-use izar_vision::{Filter, Rounding};
+use izar_common::image::ImageSize;
+use izar_vision::{ResampleFilter, ResampleRounding};
 use zune_png::PngEncoder;
 use zune_png::zune_core::bit_depth::BitDepth;
 use zune_png::zune_core::colorspace::ColorSpace;
@@ -9,41 +9,41 @@ use zune_png::zune_core::options::EncoderOptions;
 
 /// An image in RGB.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Picture {
-    pub size: Size,
+pub struct DecodedPicture {
+    pub size: ImageSize,
     /// Row by row, with a byte each for red, green and blue.
     pub rgb: Vec<u8>,
 }
 
-impl Picture {
+impl DecodedPicture {
     /// Applies an orientation of EXIF or TIFF. Values other than 2 to 8 change nothing.
-    pub(super) fn upright(self, orientation: u8) -> Self {
-        let Size { width, height } = self.size;
+    pub(super) fn apply_orientation(self, orientation: u8) -> Self {
+        let ImageSize { width, height } = self.size;
         let (right, bottom) = (width as usize - 1, height as usize - 1);
-        let turned = Size {
+        let transposed = ImageSize {
             width: height,
             height: width,
         };
         match orientation {
-            2 => self.sample(self.size, |x, y| (right - x, y)),
-            3 => self.sample(self.size, |x, y| (right - x, bottom - y)),
-            4 => self.sample(self.size, |x, y| (x, bottom - y)),
-            5 => self.sample(turned, |x, y| (y, x)),
-            6 => self.sample(turned, |x, y| (y, bottom - x)),
-            7 => self.sample(turned, |x, y| (right - y, bottom - x)),
-            8 => self.sample(turned, |x, y| (right - y, x)),
+            2 => self.remap(self.size, |x, y| (right - x, y)),
+            3 => self.remap(self.size, |x, y| (right - x, bottom - y)),
+            4 => self.remap(self.size, |x, y| (x, bottom - y)),
+            5 => self.remap(transposed, |x, y| (y, x)),
+            6 => self.remap(transposed, |x, y| (y, bottom - x)),
+            7 => self.remap(transposed, |x, y| (right - y, bottom - x)),
+            8 => self.remap(transposed, |x, y| (right - y, x)),
             _ => self,
         }
     }
 
     /// Repeats rows or columns to reach a larger size.
-    pub(crate) fn stretch(self, size: Size) -> Self {
+    pub(crate) fn stretch(self, size: ImageSize) -> Self {
         if size == self.size {
             return self;
         }
         let nearest =
             |at: usize, from: u32, to: u32| (2 * at + 1) * from as usize / (2 * to as usize);
-        self.sample(size, |x, y| {
+        self.remap(size, |x, y| {
             (
                 nearest(x, self.size.width, size.width),
                 nearest(y, self.size.height, size.height),
@@ -52,16 +52,20 @@ impl Picture {
     }
 
     /// Scales down each side that is longer than given.
-    pub(crate) fn shrink(self, width: f64, height: f64) -> Result<Self, izar_vision::Error> {
-        let source = izar_vision::Picture::new(self.size, &self.rgb)?;
-        let size = Size {
-            width: (width as u32).clamp(1, self.size.width),
-            height: (height as u32).clamp(1, self.size.height),
+    pub(crate) fn shrink(
+        self,
+        max_width: f64,
+        max_height: f64,
+    ) -> Result<Self, izar_vision::Error> {
+        let source = izar_vision::RgbPicture::new(self.size, &self.rgb)?;
+        let size = ImageSize {
+            width: (max_width as u32).clamp(1, self.size.width),
+            height: (max_height as u32).clamp(1, self.size.height),
         };
         if size == self.size {
             return Ok(self);
         }
-        let scaled = source.resize(size, Filter::Bilinear, Rounding::Torch);
+        let scaled = source.resize(size, ResampleFilter::Bilinear, ResampleRounding::Torch);
         let rgb = scaled.rgb.into_owned();
         Ok(Self { size, rgb })
     }
@@ -77,7 +81,7 @@ impl Picture {
     }
 
     /// Makes a picture whose pixel at `(x, y)` is ours at `source(x, y)`.
-    fn sample(&self, size: Size, source: impl Fn(usize, usize) -> (usize, usize)) -> Self {
+    fn remap(&self, size: ImageSize, source: impl Fn(usize, usize) -> (usize, usize)) -> Self {
         let (pixels, _) = self.rgb.as_chunks::<3>();
         let mut rgb = vec![0; 3 * size.pixels()];
         for (y, row) in rgb.chunks_exact_mut(3 * size.width as usize).enumerate() {

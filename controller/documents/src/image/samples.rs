@@ -1,23 +1,23 @@
 //! Turns the samples that a file stores into RGB of 8 bits, on white.
 
-use izar_common::image::Size;
+use izar_common::image::ImageSize;
 
-use super::{Error, Picture};
+use super::{DecodedPicture, Error};
 
-/// What the largest sample of 12 bits becomes if it is stored in 16.
-const TWELVE_BITS: u8 = 16;
+/// The 8-bit level that the largest 12-bit sample becomes if it is stored in 16 bits.
+const MAX_12_BIT_LEVEL: u8 = 16;
 
 /// What the samples of a pixel mean.
-pub(super) struct Layout {
-    pub colour: Colour,
-    pub alpha: Alpha,
+pub(super) struct PixelLayout {
+    pub colour_model: PixelColourModel,
+    pub alpha: AlphaMode,
     /// The samples of a pixel: its colour, its alpha, and any others, which are ignored.
     pub channels: usize,
     /// 1, 2, 4, 8 or 16. The most significant bits come first.
-    pub bits: usize,
+    pub bits_per_sample: usize,
 }
 
-pub(super) enum Colour {
+pub(super) enum PixelColourModel {
     Grey,
     WhiteIsZero,
     /// With an entry for every value of a sample.
@@ -27,13 +27,13 @@ pub(super) enum Colour {
 }
 
 #[derive(PartialEq, Eq)]
-pub(super) enum Alpha {
+pub(super) enum AlphaMode {
     Opaque,
     Straight,
     Premultiplied,
 }
 
-impl Colour {
+impl PixelColourModel {
     pub fn channels(&self) -> usize {
         match self {
             Self::Grey | Self::WhiteIsZero | Self::Palette(_) => 1,
@@ -43,44 +43,44 @@ impl Colour {
     }
 }
 
-impl Layout {
+impl PixelLayout {
     /// Grey or RGB, with alpha if `channels` is even.
-    pub fn plain(channels: usize, bits: usize) -> Self {
+    pub fn grey_or_rgb(channels: usize, bits_per_sample: usize) -> Self {
         Self {
-            colour: if channels < 3 {
-                Colour::Grey
+            colour_model: if channels < 3 {
+                PixelColourModel::Grey
             } else {
-                Colour::Rgb
+                PixelColourModel::Rgb
             },
             alpha: match channels % 2 {
-                0 => Alpha::Straight,
-                _ => Alpha::Opaque,
+                0 => AlphaMode::Straight,
+                _ => AlphaMode::Opaque,
             },
             channels,
-            bits,
+            bits_per_sample,
         }
     }
 
     /// Converts a whole image whose rows have no padding.
-    pub fn picture(&self, size: Size, samples: Vec<u8>) -> Picture {
+    pub fn to_picture(&self, size: ImageSize, samples: Vec<u8>) -> DecodedPicture {
         if self.is_rgb8() {
-            return Picture { size, rgb: samples };
+            return DecodedPicture { size, rgb: samples };
         }
         let mut rgb = vec![0; 3 * size.pixels()];
         self.convert(&samples, &mut rgb);
-        Picture { size, rgb }
+        DecodedPicture { size, rgb }
     }
 
     /// Refuses what medical devices often save: 10 or 12 bits in samples of 16. Which of them is unknown.
-    pub fn check_levels(&self, picture: Picture) -> Result<Picture, Error> {
-        let flip = if matches!(self.colour, Colour::WhiteIsZero) {
+    pub fn check_levels(&self, picture: DecodedPicture) -> Result<DecodedPicture, Error> {
+        let flip = if matches!(self.colour_model, PixelColourModel::WhiteIsZero) {
             255
         } else {
             0
         };
         let largest = || picture.rgb.iter().map(|level| level ^ flip).max();
-        match self.bits == 16 && matches!(largest(), Some(1..=TWELVE_BITS)) {
-            true => Err(Error::Dark),
+        match self.bits_per_sample == 16 && matches!(largest(), Some(1..=MAX_12_BIT_LEVEL)) {
+            true => Err(Error::UnusedHighBits),
             false => Ok(picture),
         }
     }
@@ -92,21 +92,24 @@ impl Layout {
         }
         for (index, pixel) in rgb.as_chunks_mut().0.iter_mut().enumerate() {
             let first = index * self.channels;
-            let level = |channel: usize| self.scale(self.sample(samples, first + channel));
-            *pixel = match &self.colour {
-                Colour::Grey => [level(0); 3],
-                Colour::WhiteIsZero => [!level(0); 3],
-                Colour::Palette(colours) => colours[self.sample(samples, first) as usize],
-                Colour::Rgb => [level(0), level(1), level(2)],
-                Colour::Cmyk => [0, 1, 2].map(|ink| multiply(!level(ink), !level(3))),
+            let level =
+                |channel: usize| self.scale_to_8_bits(self.read_sample(samples, first + channel));
+            *pixel = match &self.colour_model {
+                PixelColourModel::Grey => [level(0); 3],
+                PixelColourModel::WhiteIsZero => [!level(0); 3],
+                PixelColourModel::Palette(colours) => {
+                    colours[self.read_sample(samples, first) as usize]
+                }
+                PixelColourModel::Rgb => [level(0), level(1), level(2)],
+                PixelColourModel::Cmyk => [0, 1, 2].map(|ink| multiply(!level(ink), !level(3))),
             };
-            if self.alpha == Alpha::Opaque {
+            if self.alpha == AlphaMode::Opaque {
                 continue;
             }
 
-            let alpha = level(self.colour.channels());
+            let alpha = level(self.colour_model.channels());
             for value in pixel {
-                if self.alpha == Alpha::Straight {
+                if self.alpha == AlphaMode::Straight {
                     *value = multiply(*value, alpha);
                 }
                 *value = value.saturating_add(!alpha);
@@ -116,21 +119,21 @@ impl Layout {
 
     fn is_rgb8(&self) -> bool {
         matches!(
-            (&self.colour, self.channels, self.bits),
-            (Colour::Rgb, 3, 8)
+            (&self.colour_model, self.channels, self.bits_per_sample),
+            (PixelColourModel::Rgb, 3, 8)
         )
     }
 
-    fn sample(&self, samples: &[u8], index: usize) -> u32 {
-        match self.bits {
+    fn read_sample(&self, samples: &[u8], index: usize) -> u32 {
+        match self.bits_per_sample {
             8 => samples[index].into(),
             16 => u16::from_be_bytes([samples[2 * index], samples[2 * index + 1]]).into(),
             bits => u32::from((samples[index * bits / 8] << (index * bits % 8)) >> (8 - bits)),
         }
     }
 
-    fn scale(&self, sample: u32) -> u8 {
-        match self.bits {
+    fn scale_to_8_bits(&self, sample: u32) -> u8 {
+        match self.bits_per_sample {
             1 => sample as u8 * 255,
             2 => sample as u8 * 85,
             4 => sample as u8 * 17,

@@ -11,7 +11,7 @@ use crate::document::scan;
 struct Case {
     name: String,
     file: Vec<u8>,
-    expected: Picture,
+    expected: DecodedPicture,
     tolerance: u8,
 }
 
@@ -20,12 +20,12 @@ fn golden(name: &str) -> Vec<u8> {
     std::fs::read(folder.join(name)).unwrap()
 }
 
-fn ppm(name: &str) -> Picture {
+fn ppm(name: &str) -> DecodedPicture {
     let file = golden(name);
     let parts: Vec<_> = file.splitn(5, u8::is_ascii_whitespace).collect();
     let [width, height] = [1, 2].map(|at| str::from_utf8(parts[at]).unwrap().parse().unwrap());
-    Picture {
-        size: Size { width, height },
+    DecodedPicture {
+        size: ImageSize { width, height },
         rgb: parts[4].to_vec(),
     }
 }
@@ -45,7 +45,7 @@ fn cases(index: &str) -> Vec<Case> {
 }
 
 impl Case {
-    fn mismatch(&self, picture: &Picture) -> Option<String> {
+    fn mismatch(&self, picture: &DecodedPicture) -> Option<String> {
         let pairs = picture.rgb.iter().zip(&self.expected.rgb);
         let difference = pairs.map(|(a, b)| a.abs_diff(*b)).max().unwrap();
         (picture.size != self.expected.size || difference > self.tolerance)
@@ -87,7 +87,7 @@ fn every_kind_of_file_has_the_pixels_that_pillow_sees() {
 
 #[test]
 fn a_scanned_page_of_a_pdf_has_the_pixels_that_went_into_it() {
-    let wrong = |case: &Case| match scan::picture(&case.file, 1) {
+    let wrong = |case: &Case| match scan::page_to_png(&case.file, 1) {
         Ok(png) => case.mismatch(&decode(&png.expect(&case.name)).unwrap()),
         Err(error) => Some(format!("{}: {error}", case.name)),
     };
@@ -97,7 +97,7 @@ fn a_scanned_page_of_a_pdf_has_the_pixels_that_went_into_it() {
 
 #[test]
 fn a_scan_that_is_cut_off_within_a_pdf_is_refused() {
-    let is_read = |name: &&str| scan::picture(&golden(name), 1).is_ok();
+    let is_read = |name: &&str| scan::page_to_png(&golden(name), 1).is_ok();
     let mut names = vec!["cut-jpeg.pdf", "cut-ccitt.pdf", "cut-flate.pdf"];
     names.retain(is_read);
     assert!(names.is_empty(), "{names:?}");
@@ -112,7 +112,7 @@ fn a_scan_in_any_coding_is_refused_without_the_end_of_its_last_picture_or_mask()
         let tail = &mut file[end.unwrap() - 40..][..50];
         tail[..40].fill(b' ');
         tail.rotate_left(40);
-        scan::picture(&file, 1).is_ok()
+        scan::page_to_png(&file, 1).is_ok()
     };
     let read = cases("scans.txt").into_iter().filter(is_read);
     let names: Vec<_> = read.map(|case| case.name).collect();
@@ -216,18 +216,18 @@ fn too_many_pixels_are_refused_by_the_header_alone() {
             "the image has 20000 x 20000 pixels, and the limit is 128 million; scale it down"
         );
     }
-    assert!(Format::Jpeg.admit((12_032, 9_024), 32).is_ok());
-    let deep = Format::Png.admit((12_032, 9_024), 48);
-    assert!(matches!(deep, Err(Error::Samples)));
+    assert!(ImageFormat::Jpeg.check_size((12_032, 9_024), 32).is_ok());
+    let deep = ImageFormat::Png.check_size((12_032, 9_024), 48);
+    assert!(matches!(deep, Err(Error::SamplesTooLarge)));
 }
 
 #[test]
 fn a_long_file_is_refused_by_its_length() {
     let mut file = golden("phone.jpg");
-    file.resize(FILE_BYTES, 0);
+    file.resize(MAX_IMAGE_FILE_BYTES, 0);
     assert_eq!(check_start(&file).unwrap(), "image/jpeg");
     file.push(0);
-    assert!(matches!(check_start(&file), Err(Error::Bytes)));
+    assert!(matches!(check_start(&file), Err(Error::FileTooLarge)));
 }
 
 #[test]
@@ -236,7 +236,7 @@ fn each_page_of_a_tiff_can_be_read_but_not_as_one_image() {
     assert!(refusal(&file).starts_with("the TIFF has 3 pages"));
     let first = ppm("1.png.ppm");
     assert!(decode_page(&file, 1).unwrap() == first);
-    assert!(decode_page(&file, 3).unwrap() == first.upright(3));
+    assert!(decode_page(&file, 3).unwrap() == first.apply_orientation(3));
     assert!(decode_page(&file, 4).is_err());
 }
 

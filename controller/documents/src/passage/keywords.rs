@@ -1,4 +1,4 @@
-//! Lets the search by words find a Chinese name, however a question is segmented.
+//! Lets keyword search find a Chinese personal name, however a question is segmented.
 //!
 //! No dictionary has people's names, so `张秀华住了多久` may become `张秀华住 了 多久`. A passage therefore gets an
 //! artificial word for each name that identifies it, and a query gets one for everything that could be a name. A
@@ -7,57 +7,60 @@
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
-use crate::fields::names_party;
+use crate::fields::is_party_name;
 
 /// The lengths of names, and the usual one.
-const NAME_CHARS: RangeInclusive<usize> = 2..=4;
-const USUAL_CHARS: usize = 3;
+const CHINESE_NAME_LENGTHS: RangeInclusive<usize> = 2..=4;
+const USUAL_CHINESE_NAME_CHARS: usize = 3;
 
 /// How much of a query is tried. Each character costs three look-ups in each segment.
-const QUERY_CHARS: usize = 200;
+const MAX_NAME_SEARCH_QUERY_CHARS: usize = 200;
 
-const COLONS: [char; 2] = [':', '：'];
+const COLON_CHARS: [char; 2] = [':', '：'];
 
 /// A query with its keywords.
 pub fn with_keywords(query: &str) -> String {
-    let chars = Vec::from_iter(query.chars().take(QUERY_CHARS));
+    let chars = Vec::from_iter(query.chars().take(MAX_NAME_SEARCH_QUERY_CHARS));
     let mut text = query.to_owned();
     for run in chars.split(|c| !is_chinese(*c)) {
-        for length in NAME_CHARS {
-            text.extend(run.windows(length).map(keyword));
+        for length in CHINESE_NAME_LENGTHS {
+            text.extend(run.windows(length).map(name_to_keyword));
         }
     }
     text
 }
 
 /// The keywords of a passage, each after a space. In its `text`, only the values of fields such as `姓名` count.
-pub(super) fn of(filename: &str, subject: &str, text: &str) -> String {
+pub(super) fn of_passage(filename: &str, subject: &str, text: &str) -> String {
     let mut keywords = BTreeSet::new();
     for line in [filename, subject] {
         let parts = line.split_inclusive(|c: char| !is_chinese(c));
-        for run in parts.filter(|part| !part.ends_with(COLONS)).map(first_run) {
-            if NAME_CHARS.contains(&run.len()) {
-                keywords.insert(keyword(&run));
+        for run in parts
+            .filter(|part| !part.ends_with(COLON_CHARS))
+            .map(leading_chinese_chars)
+        {
+            if CHINESE_NAME_LENGTHS.contains(&run.len()) {
+                keywords.insert(name_to_keyword(&run));
             } else {
                 // As in `张秀华出院记录`.
-                let mut names = run.windows(USUAL_CHARS).map(keyword);
+                let mut names = run.windows(USUAL_CHINESE_NAME_CHARS).map(name_to_keyword);
                 keywords.extend(names.next());
                 keywords.extend(names.next_back());
             }
         }
     }
-    for (at, colon) in text.match_indices(COLONS) {
-        let value = first_run(text[at + colon.len()..].trim_start());
+    for (at, colon) in text.match_indices(COLON_CHARS) {
+        let value = leading_chinese_chars(text[at + colon.len()..].trim_start());
         let label = text[..at].rsplit(|c: char| !c.is_alphabetic()).next();
-        if NAME_CHARS.contains(&value.len()) && label.is_some_and(names_party) {
-            keywords.insert(keyword(&value));
+        if CHINESE_NAME_LENGTHS.contains(&value.len()) && label.is_some_and(is_party_name) {
+            keywords.insert(name_to_keyword(&value));
         }
     }
     keywords.into_iter().collect()
 }
 
 /// Spells a name in Latin letters, which are not segmented. The `q` at its end keeps it from being stemmed.
-fn keyword(name: &[char]) -> String {
+fn name_to_keyword(name: &[char]) -> String {
     let mut word = " q".to_owned();
     for byte in name.iter().flat_map(|c| (*c as u16).to_be_bytes()) {
         word.extend([byte >> 4, byte & 15].map(|half| char::from(b'a' + half)));
@@ -65,7 +68,7 @@ fn keyword(name: &[char]) -> String {
     word + "q"
 }
 
-fn first_run(text: &str) -> Vec<char> {
+fn leading_chinese_chars(text: &str) -> Vec<char> {
     text.chars().take_while(|c| is_chinese(*c)).collect()
 }
 
@@ -87,7 +90,7 @@ mod tests {
             ("", "", "患者: 张秀华; 剂量: 5", 1),
             ("", "姓名：张秀英", "医师：张秀华", 0),
         ] {
-            let keywords = of(filename, subject, text);
+            let keywords = of_passage(filename, subject, text);
             let shared = keywords
                 .split_whitespace()
                 .filter(|one| query.contains(*one));

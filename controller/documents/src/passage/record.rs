@@ -5,85 +5,109 @@
 
 use std::ops::Range;
 
-use super::cut;
-use crate::excerpt::{MARK, beginning};
-use crate::fields::{self, IDENTITY_CHARS, Identifier};
+use super::cut_into_pieces;
+use crate::excerpt::{CUT_MARK, prefix_within};
+use crate::fields::{self, IdentifyingField, MAX_RECORD_IDENTITY_CHARS};
 
 /// The tokens of `: …` after a name.
-const MARK_TOKENS: usize = 3;
+const CONTINUATION_MARK_TOKENS: usize = 3;
 
 /// What each part of a record repeats.
-struct Identity {
+struct RecordIdentity {
     path: String,
-    identifiers: Vec<Identifier>,
+    identifiers: Vec<IdentifyingField>,
 }
 
 #[derive(Default)]
-struct Part<'a> {
+struct RecordPart<'a> {
     span: Range<usize>,
     /// The name of the field in whose middle it begins.
-    continued: Option<&'a str>,
+    continued_field: Option<&'a str>,
     tokens: usize,
 }
 
-/// `take` gets what each part repeats, and its own text.
+/// `emit` gets what each part repeats, and its own text.
 pub(super) fn split<E>(
     (path, text): (&str, &str),
-    room: usize,
-    count: &dyn Fn(&str) -> usize,
-    take: &mut dyn FnMut(&str, &str) -> Result<(), E>,
+    max_tokens: usize,
+    count_tokens: &dyn Fn(&str) -> usize,
+    emit: &mut dyn FnMut(&str, &str) -> Result<(), E>,
 ) -> Result<(), E> {
-    let identity = Identity::new(path, text, room / 2, count);
+    let identity = RecordIdentity::new(path, text, max_tokens / 2, count_tokens);
     if identity.path != path {
-        cut(path, room, count, &mut |piece| take("", piece.text))?;
-    }
-    let mut part = Part::default();
-    let room = room.saturating_sub(count(&identity.lead(&part))).max(1);
-
-    for field in fields::of(text) {
-        let with_separator = &text[field.span.start..text.len().min(field.span.end + 2)];
-        let name_tokens = count(field.name) + MARK_TOKENS;
-        let name = Some(field.name).filter(|name| !name.is_empty() && name_tokens <= room / 2);
-        let name_tokens = name.map_or(0, |_| name_tokens);
-        cut(with_separator, room - name_tokens, count, &mut |piece| {
-            if part.tokens + piece.tokens > room {
-                take(&identity.lead(&part), &text[part.span.clone()])?;
-                part.span.start = part.span.end;
-                part.continued = name.filter(|_| part.span.start > field.span.start);
-                part.tokens = part.continued.map_or(0, |_| name_tokens);
-            }
-            part.span.end += piece.text.len();
-            part.tokens += piece.tokens;
-            Ok(())
+        cut_into_pieces(path, max_tokens, count_tokens, &mut |piece| {
+            emit("", piece.text)
         })?;
     }
-    take(&identity.lead(&part), &text[part.span])
+    let mut part = RecordPart::default();
+    let max_tokens = max_tokens
+        .saturating_sub(count_tokens(&identity.lead(&part)))
+        .max(1);
+
+    for field in fields::parse(text) {
+        let with_separator = &text[field.span.start..text.len().min(field.span.end + 2)];
+        let name_tokens = count_tokens(field.name) + CONTINUATION_MARK_TOKENS;
+        let name =
+            Some(field.name).filter(|name| !name.is_empty() && name_tokens <= max_tokens / 2);
+        let name_tokens = name.map_or(0, |_| name_tokens);
+        cut_into_pieces(
+            with_separator,
+            max_tokens - name_tokens,
+            count_tokens,
+            &mut |piece| {
+                if part.tokens + piece.tokens > max_tokens {
+                    emit(&identity.lead(&part), &text[part.span.clone()])?;
+                    part.span.start = part.span.end;
+                    part.continued_field = name.filter(|_| part.span.start > field.span.start);
+                    part.tokens = part.continued_field.map_or(0, |_| name_tokens);
+                }
+                part.span.end += piece.text.len();
+                part.tokens += piece.tokens;
+                Ok(())
+            },
+        )?;
+    }
+    emit(&identity.lead(&part), &text[part.span])
 }
 
-impl Identity {
-    fn new(path: &str, text: &str, room: usize, count: &dyn Fn(&str) -> usize) -> Self {
-        let path = match beginning(path, 2 * IDENTITY_CHARS, 3 * room / 4, count) {
+impl RecordIdentity {
+    fn new(
+        path: &str,
+        text: &str,
+        max_tokens: usize,
+        count_tokens: &dyn Fn(&str) -> usize,
+    ) -> Self {
+        let path = match prefix_within(
+            path,
+            2 * MAX_RECORD_IDENTITY_CHARS,
+            3 * max_tokens / 4,
+            count_tokens,
+        ) {
             start if start == path => path.to_owned(),
-            start => format!("{start}{MARK} > "),
+            start => format!("{start}{CUT_MARK} > "),
         };
         // The first items of a plain list say nothing about the others.
-        let is_list = !path.is_empty() && fields::of(text).all(|field| field.name.is_empty());
+        let is_list = !path.is_empty() && fields::parse(text).all(|field| field.name.is_empty());
         let identifiers = match is_list {
             true => Vec::new(),
-            false => fields::identify(text, room.saturating_sub(count(&path)), count),
+            false => fields::choose_identifying(
+                text,
+                max_tokens.saturating_sub(count_tokens(&path)),
+                count_tokens,
+            ),
         };
         Self { path, identifiers }
     }
 
     /// What stands before a part's own text.
-    fn lead(&self, part: &Part<'_>) -> String {
+    fn lead(&self, part: &RecordPart<'_>) -> String {
         let mut lead = self.path.clone();
-        for Identifier { span, text } in &self.identifiers {
+        for IdentifyingField { span, text } in &self.identifiers {
             if span.start < part.span.start || span.end > part.span.end {
                 lead.extend([text.as_str(), "; "]);
             }
         }
-        if let Some(name) = part.continued {
+        if let Some(name) = part.continued_field {
             lead.extend([name, ": … "]);
         }
         lead

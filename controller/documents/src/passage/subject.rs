@@ -7,46 +7,46 @@
 use std::ops::Range;
 
 use crate::document::{Paragraph, has_number};
-use crate::fields::{names_number, names_party, names_subject};
+use crate::fields::{is_id_name, is_party_name, is_subject_name};
 
 /// The most characters of all lines. A model reads them with each passage.
-const SUBJECT_CHARS: usize = 200;
+const MAX_SUBJECT_CHARS: usize = 200;
 
-/// How many lines may belong to it, and how many are searched for others like them.
-const OPENING_LINES: usize = 16;
-const COMPARED_LINES: usize = 2000;
+/// How many lines at the start may belong to the subject, and how many are searched for others like them.
+const MAX_SUBJECT_CANDIDATE_LINES: usize = 16;
+const MAX_SUBJECT_COMPARISON_LINES: usize = 2000;
 
 /// The most lines of a page's header and footer.
-const HEADER_LINES: usize = 3;
+const MAX_PAGE_HEADER_LINES: usize = 3;
 
 /// More lines without a label or a number are a list.
-const TITLE_LINES: usize = 3;
+const MAX_TITLE_LINES: usize = 3;
 
 /// The longest label, name of a person, or unit after a number.
-const LABEL_BYTES: usize = 40;
+const MAX_SUBJECT_LABEL_BYTES: usize = 40;
 
 /// The fewest digits of a number that identifies something.
-const CODE_DIGITS: usize = 3;
+const MIN_ID_NUMBER_DIGITS: usize = 3;
 
 /// The most lines of a signature, with the closing above it.
-const SIGNATURE_LINES: usize = 4;
+const MAX_SIGNATURE_LINES: usize = 4;
 
 #[rustfmt::skip]
-const CLOSINGS: &[&str] = &[
+const LETTER_CLOSINGS: &[&str] = &[
     "signed", "signed by", "signature", "sincerely", "yours sincerely", "yours faithfully", "regards",
     "kind regards", "best regards", "签名", "签字", "医师签名", "医生签名", "敬礼",
 ];
 
 #[derive(Clone, Copy)]
-struct Line<'a> {
+struct SubjectCandidateLine<'a> {
     text: &'a str,
     heading: &'a str,
     is_record: bool,
 }
 
-/// The best evidence comes first.
+/// What a line is. The best evidence for a subject comes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Kind {
+enum SubjectLineKind {
     /// Its words say that it has a name or a number.
     Identifier,
     Title,
@@ -61,7 +61,7 @@ pub(super) fn find(paragraphs: &[Paragraph]) -> Vec<&str> {
     let lines: Vec<_> = paragraphs
         .iter()
         .flat_map(lines)
-        .take(COMPARED_LINES)
+        .take(MAX_SUBJECT_COMPARISON_LINES)
         .collect();
     let headings = || {
         lines
@@ -73,19 +73,19 @@ pub(super) fn find(paragraphs: &[Paragraph]) -> Vec<&str> {
     let heads_all = headings().all(|heading| heading.starts_with(first_heading));
     let is_chapter = !heads_all && has_number(first_heading);
 
-    let mut found = Vec::new();
+    let mut candidates = Vec::new();
     let mut is_collection = false;
     let mut is_greeted = false;
-    let signer = signer(&lines);
-    for (at, line) in lines.iter().enumerate().take(OPENING_LINES) {
+    let signer = signer_line(&lines);
+    for (at, line) in lines.iter().enumerate().take(MAX_SUBJECT_CANDIDATE_LINES) {
         let is_in_section = !line.heading.is_empty() && !heads_all;
         if !line.heading.is_empty() && (line.heading != first_heading || is_chapter) {
             break;
         }
         let kind = line.kind();
         // A page header above the title may be a sentence.
-        if kind == Kind::Body
-            && at < HEADER_LINES
+        if kind == SubjectLineKind::Body
+            && at < MAX_PAGE_HEADER_LINES
             && line.heading.is_empty()
             && !first_heading.is_empty()
         {
@@ -97,153 +97,165 @@ pub(super) fn find(paragraphs: &[Paragraph]) -> Vec<&str> {
             continue;
         }
         // Another entry would have a number too.
-        let ignored = signer.filter(|_| has_code(line.text));
+        let ignored = signer.filter(|_| has_id_number(line.text));
         let has_peers = lines
             .iter()
             .enumerate()
-            .any(|(place, other)| Some(place) != ignored && are_peers(line.text, other.text));
+            .any(|(index, other)| Some(index) != ignored && are_peers(line.text, other.text));
         if is_greeted && (has_peers || !line.is_reference()) {
             break;
         }
-        if kind == Kind::Body || (has_peers && line.is_record) || is_first_subheading(&lines[at..])
+        if kind == SubjectLineKind::Body
+            || (has_peers && line.is_record)
+            || is_first_subheading(&lines[at..])
         {
             break;
         }
-        is_collection |= has_peers && label(line.text).is_some();
-        if !has_peers && (kind == Kind::Identifier || (kind < Kind::Quantity && !is_in_section)) {
-            found.push((kind, at + 1, line.text));
+        is_collection |= has_peers && split_label(line.text).is_some();
+        if !has_peers
+            && (kind == SubjectLineKind::Identifier
+                || (kind < SubjectLineKind::Quantity && !is_in_section))
+        {
+            candidates.push((kind, at + 1, line.text));
         }
     }
-    drop_entries(&mut found, is_collection);
+    drop_entries(&mut candidates, is_collection);
 
     // Converters give a title the same level as its sections.
-    let is_only_code = || headings().all(|one| one.starts_with(first_heading) || !has_code(one));
-    if !heads_all && !is_chapter && has_code(first_heading) && is_only_code() {
-        found.push((Kind::Title, 0, first_heading));
+    let is_only_code =
+        || headings().all(|one| one.starts_with(first_heading) || !has_id_number(one));
+    if !heads_all && !is_chapter && has_id_number(first_heading) && is_only_code() {
+        candidates.push((SubjectLineKind::Title, 0, first_heading));
     }
-    within_limit(found)
+    keep_best(candidates)
 }
 
 /// Where a text has the names of people and the numbers that the `subject` states.
 ///
 /// They are not embedded. Otherwise, a question about Ann Lee would be nearer to the opening of every other
 /// Ann's letter than to the rest of her own.
-pub(super) fn identifiers(subject: &[&str], text: &str) -> Vec<Range<usize>> {
+pub(super) fn identifier_spans(subject: &[&str], text: &str) -> Vec<Range<usize>> {
     let lines = text.lines().filter(|line| subject.contains(&line.trim()));
     let fields = lines.flat_map(|line| {
         let is_chinese = line.contains('：');
         line.split(move |c: char| ";；,，|\t".contains(c) || (is_chinese && c.is_whitespace()))
     });
     let identifies = |(name, value): &(&str, &str)| {
-        (names_party(name) || names_number(name)) && value.len() <= LABEL_BYTES
+        (is_party_name(name) || is_id_name(name)) && value.len() <= MAX_SUBJECT_LABEL_BYTES
     };
     let span = |(_, value): (&str, &str)| {
         let start = value.as_ptr().addr() - text.as_ptr().addr();
         start..start + value.len()
     };
     fields
-        .filter_map(label)
+        .filter_map(split_label)
         .filter(identifies)
         .map(span)
         .collect()
 }
 
 /// Drops the lines that may belong to a list, or to the first entry of a collection.
-fn drop_entries(found: &mut Vec<(Kind, usize, &str)>, is_collection: bool) {
-    let titles = found.iter().filter(|(kind, ..)| *kind == Kind::Title);
-    let is_list = titles.count() > TITLE_LINES;
-    found.retain(|(kind, _, text)| match kind {
-        Kind::Identifier => true,
-        Kind::Title => has_code(text) || !(is_collection || is_list),
-        _ => has_code(text) || !is_collection,
+fn drop_entries(candidates: &mut Vec<(SubjectLineKind, usize, &str)>, is_collection: bool) {
+    let titles = candidates
+        .iter()
+        .filter(|(kind, ..)| *kind == SubjectLineKind::Title);
+    let is_list = titles.count() > MAX_TITLE_LINES;
+    candidates.retain(|(kind, _, text)| match kind {
+        SubjectLineKind::Identifier => true,
+        SubjectLineKind::Title => has_id_number(text) || !(is_collection || is_list),
+        _ => has_id_number(text) || !is_collection,
     });
 }
 
-/// Keeps the best lines that fit. Each comes with its place.
-fn within_limit(mut found: Vec<(Kind, usize, &str)>) -> Vec<&str> {
-    found.sort();
-    let mut room = SUBJECT_CHARS;
-    found.retain(|(.., text)| {
-        let left = room.checked_sub(text.chars().count());
-        room = left.unwrap_or(room);
+/// Keeps the best lines that fit. Each comes with its position.
+fn keep_best(mut candidates: Vec<(SubjectLineKind, usize, &str)>) -> Vec<&str> {
+    candidates.sort();
+    let mut free_chars = MAX_SUBJECT_CHARS;
+    candidates.retain(|(.., text)| {
+        let left = free_chars.checked_sub(text.chars().count());
+        free_chars = left.unwrap_or(free_chars);
         left.is_some()
     });
-    found.sort_by_key(|(_, at, _)| *at);
-    found.into_iter().map(|(.., text)| text).collect()
+    candidates.sort_by_key(|(_, at, _)| *at);
+    candidates.into_iter().map(|(.., text)| text).collect()
 }
 
-fn lines(paragraph: &Paragraph) -> impl Iterator<Item = Line<'_>> {
+fn lines(paragraph: &Paragraph) -> impl Iterator<Item = SubjectCandidateLine<'_>> {
     let texts = paragraph.text.lines().map(str::trim);
     texts
         .filter(|text| text.contains(char::is_alphanumeric))
-        .map(|text| Line {
+        .map(|text| SubjectCandidateLine {
             text,
             heading: &paragraph.heading,
             is_record: paragraph.record.is_some(),
         })
 }
 
-/// The place of the line below the closing that ends a single letter, unless it has a number.
-fn signer(lines: &[Line<'_>]) -> Option<usize> {
+/// The index of the line below the closing that ends a single letter, unless that line has a number.
+fn signer_line(lines: &[SubjectCandidateLine<'_>]) -> Option<usize> {
     let closing = lines.iter().position(|line| {
         let words = line.text.trim_matches(|c: char| !c.is_alphanumeric());
-        CLOSINGS.iter().any(|one| one.eq_ignore_ascii_case(words))
+        LETTER_CLOSINGS
+            .iter()
+            .any(|phrase| phrase.eq_ignore_ascii_case(words))
     })?;
     let name = lines.get(closing + 1)?;
     let ends_letter =
-        lines.len() - closing <= SIGNATURE_LINES && name.heading == lines[closing].heading;
-    (ends_letter && !has_code(name.text)).then_some(closing + 1)
+        lines.len() - closing <= MAX_SIGNATURE_LINES && name.heading == lines[closing].heading;
+    (ends_letter && !has_id_number(name.text)).then_some(closing + 1)
 }
 
-impl Line<'_> {
+impl SubjectCandidateLine<'_> {
     fn is_greeting(&self) -> bool {
         (self.text.starts_with("Dear ") || self.text.starts_with("尊敬的"))
             && self.text.ends_with([',', ':', '：'])
-            && self.kind() == Kind::Body
+            && self.kind() == SubjectLineKind::Body
     }
 
     /// Whether its label says that it names what a letter is about.
     fn is_reference(&self) -> bool {
-        label(self.text).is_some_and(|(name, _)| {
-            name.eq_ignore_ascii_case("re") || names_party(name) || names_number(name)
+        split_label(self.text).is_some_and(|(name, _)| {
+            name.eq_ignore_ascii_case("re") || is_party_name(name) || is_id_name(name)
         })
     }
 
-    fn kind(&self) -> Kind {
+    fn kind(&self) -> SubjectLineKind {
         let text = self.text;
-        if text.chars().nth(SUBJECT_CHARS).is_some() {
-            return Kind::Body;
+        if text.chars().nth(MAX_SUBJECT_CHARS).is_some() {
+            return SubjectLineKind::Body;
         }
         let is_sentence = text.ends_with(['.', '!', '?', ':', ',', ';', '：', '！', '？', '；'])
             || text.contains('。');
         let mut words = text.split(|c: char| !c.is_alphabetic() || "为是".contains(c));
-        let has_number = has_code(text) && words.any(names_number);
-        match label(text) {
-            None if self.is_record && text.matches("; ").count() > 1 => Kind::Body,
-            _ if has_number => Kind::Identifier,
-            Some((name, _)) if names_subject(name) || names_number(name) => Kind::Identifier,
-            _ if is_sentence => Kind::Body,
-            Some((_, value)) if is_quantity(value) => Kind::Quantity,
-            Some(_) => Kind::Labelled,
-            None if self.is_record => Kind::Body,
-            None => Kind::Title,
+        let has_number = has_id_number(text) && words.any(is_id_name);
+        match split_label(text) {
+            None if self.is_record && text.matches("; ").count() > 1 => SubjectLineKind::Body,
+            _ if has_number => SubjectLineKind::Identifier,
+            Some((name, _)) if is_subject_name(name) || is_id_name(name) => {
+                SubjectLineKind::Identifier
+            }
+            _ if is_sentence => SubjectLineKind::Body,
+            Some((_, value)) if is_quantity(value) => SubjectLineKind::Quantity,
+            Some(_) => SubjectLineKind::Labelled,
+            None if self.is_record => SubjectLineKind::Body,
+            None => SubjectLineKind::Title,
         }
     }
 }
 
 /// Whether the first line is one of several that head a text without being marked as headings.
-fn is_first_subheading(lines: &[Line<'_>]) -> bool {
-    let heads_text = |pair: &[Line<'_>]| {
+fn is_first_subheading(lines: &[SubjectCandidateLine<'_>]) -> bool {
+    let heads_text = |pair: &[SubjectCandidateLine<'_>]| {
         pair.iter().all(|line| line.heading == lines[0].heading)
-            && (pair[0].kind(), pair[1].kind()) == (Kind::Title, Kind::Body)
+            && (pair[0].kind(), pair[1].kind()) == (SubjectLineKind::Title, SubjectLineKind::Body)
     };
     let mut pairs = lines.windows(2);
-    pairs.next().is_some_and(heads_text) && !has_code(lines[0].text) && pairs.any(heads_text)
+    pairs.next().is_some_and(heads_text) && !has_id_number(lines[0].text) && pairs.any(heads_text)
 }
 
 /// Whether two lines have different values for one label, or differ only in their numbers.
 fn are_peers(one: &str, other: &str) -> bool {
-    if let Some((name, value)) = label(one) {
+    if let Some((name, value)) = split_label(one) {
         // A page header may repeat the first of several values.
         let differs = |theirs: &str| {
             let (short, long) = if value.len() < theirs.len() {
@@ -255,7 +267,7 @@ fn are_peers(one: &str, other: &str) -> bool {
                 .is_none_or(|rest| rest.starts_with(char::is_alphanumeric))
         };
         return other.starts_with(name)
-            && label(other).is_some_and(|(theirs, value)| theirs == name && differs(value));
+            && split_label(other).is_some_and(|(theirs, value)| theirs == name && differs(value));
     }
     let is_kept = |c: &char| !c.is_numeric();
     one != other
@@ -266,21 +278,22 @@ fn are_peers(one: &str, other: &str) -> bool {
 }
 
 /// The label that a line begins with, and the rest.
-fn label(text: &str) -> Option<(&str, &str)> {
+fn split_label(text: &str) -> Option<(&str, &str)> {
     let (name, value) = text.split_once([':', '：'])?;
-    let is_label = name.len() <= LABEL_BYTES && !name.contains("; ") && !value.is_empty();
+    let is_label =
+        name.len() <= MAX_SUBJECT_LABEL_BYTES && !name.contains("; ") && !value.is_empty();
     is_label.then(|| (name.trim(), value.trim()))
 }
 
 /// Such as `5 mg`.
 fn is_quantity(value: &str) -> bool {
     let unit = value.trim_start_matches(|c: char| c.is_numeric() || "., ".contains(c));
-    unit.len() < value.len() && unit.len() <= LABEL_BYTES && !has_code(value)
+    unit.len() < value.len() && unit.len() <= MAX_SUBJECT_LABEL_BYTES && !has_id_number(value)
 }
 
-/// Whether a text has a long number that is no amount.
-fn has_code(text: &str) -> bool {
-    const UNITS: [&str; 16] = [
+/// Whether a text has a long number that is not an amount.
+fn has_id_number(text: &str) -> bool {
+    const AMOUNT_UNITS: [&str; 16] = [
         "%", "mg", "ml", "kg", "g ", "yuan", "dollar", "euro", "day", "元", "万", "亿", "毫", "克",
         "天", "年",
     ];
@@ -293,8 +306,8 @@ fn has_code(text: &str) -> bool {
                 digits = run + 1;
                 return false;
             }
-            run >= CODE_DIGITS
-                && !UNITS
+            run >= MIN_ID_NUMBER_DIGITS
+                && !AMOUNT_UNITS
                     .iter()
                     .any(|unit| text[at..].trim_start().starts_with(unit))
         })
@@ -302,10 +315,15 @@ fn has_code(text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use crate::document::{Format, Scans, read};
+    use crate::document::{DocumentFormat, ScanPolicy, read};
 
     fn subject(markdown: &str) -> String {
-        let content = read(Format::Markdown, Scans::Omit, markdown.as_bytes()).unwrap();
+        let content = read(
+            DocumentFormat::Markdown,
+            ScanPolicy::Omit,
+            markdown.as_bytes(),
+        )
+        .unwrap();
         super::find(&content.paragraphs).join("|")
     }
 

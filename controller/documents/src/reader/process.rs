@@ -1,4 +1,4 @@
-//! The reader process itself: it takes a file from standard input, confines itself, and prints the result.
+//! The reader process itself: it takes a file from standard input, enters its sandbox, and prints the result.
 
 use std::io::{Read, Write};
 use std::os::fd::RawFd;
@@ -6,18 +6,21 @@ use std::os::fd::RawFd;
 use anyhow::Context;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-use super::{CPU_SECONDS, Conversion, MEMORY_BYTES, REFUSED, Task, confine, office};
-use crate::document::{self, Content, Format, TEXT_BYTES, scan};
+use super::{
+    FILE_REFUSED_EXIT_CODE, LibreOfficePaths, MAX_READER_CPU_SECONDS, MAX_READER_MEMORY_BYTES,
+    ReaderTask, libreoffice, sandbox,
+};
+use crate::document::{self, DocumentContent, DocumentFormat, MAX_DOCUMENT_TEXT_BYTES, scan};
 use crate::{audio, image};
 
 /// The largest file that LibreOffice may write to its scratch folder.
-const SCRATCH_FILE_BYTES: u64 = 512 << 20;
+const MAX_SCRATCH_FILE_BYTES: u64 = 512 << 20;
 
 /// Does the task in the first argument. Call it before any thread is started.
 pub fn main() -> anyhow::Result<()> {
     for (resource, limit) in [
-        (Resource::RLIMIT_DATA, MEMORY_BYTES),
-        (Resource::RLIMIT_FSIZE, SCRATCH_FILE_BYTES),
+        (Resource::RLIMIT_DATA, MAX_READER_MEMORY_BYTES),
+        (Resource::RLIMIT_FSIZE, MAX_SCRATCH_FILE_BYTES),
         // The kernel ignores 0 if it passes core files to a program.
         (Resource::RLIMIT_CORE, 1),
     ] {
@@ -25,74 +28,88 @@ pub fn main() -> anyhow::Result<()> {
         setrlimit(resource, limit, limit)?;
     }
     // The soft limit has a signal of its own, which tells the controller why the process has ended.
-    let seconds = (CPU_SECONDS + 1).min(getrlimit(Resource::RLIMIT_CPU)?.1);
+    let seconds = (MAX_READER_CPU_SECONDS + 1).min(getrlimit(Resource::RLIMIT_CPU)?.1);
     setrlimit(Resource::RLIMIT_CPU, seconds.saturating_sub(1), seconds)?;
     close_inherited_files()?;
     let task = serde_json::from_str(&std::env::args().nth(1).context("the task is missing")?)?;
     // A client waits for an image or a recording, but not for a document.
-    if matches!(task, Task::Document(..) | Task::Page(_) | Task::Transcript) {
+    if matches!(
+        task,
+        ReaderTask::Document(..) | ReaderTask::Page(_) | ReaderTask::Transcript
+    ) {
         izar_common::priority::lower();
     }
     let mut file = Vec::new();
     std::io::stdin().read_to_end(&mut file)?;
 
-    let result = perform(task, file).map_err(|error| format!("{error:#}"));
+    let result = run_task(task, file).map_err(|error| format!("{error:#}"));
     let mut stdout = std::io::stdout();
     stdout.write_all(result.as_deref().unwrap_or_else(String::as_bytes))?;
     stdout.flush()?;
-    std::process::exit(if result.is_ok() { 0 } else { REFUSED })
+    std::process::exit(if result.is_ok() {
+        0
+    } else {
+        FILE_REFUSED_EXIT_CODE
+    })
 }
 
-fn perform(task: Task, mut file: Vec<u8>) -> anyhow::Result<Vec<u8>> {
-    if let Task::Document(_, _, Some(conversion)) = &task {
+fn run_task(task: ReaderTask, mut file: Vec<u8>) -> anyhow::Result<Vec<u8>> {
+    if let ReaderTask::Document(_, _, Some(conversion)) = &task {
         file = convert(conversion, file)?;
     }
-    let confinement = confine::fully();
+    let sandbox_status = sandbox::restrict_fully();
     match task {
-        Task::Probe => Ok(serde_json::to_vec(&confinement)?),
-        Task::Image(processor) => {
+        ReaderTask::Probe => Ok(serde_json::to_vec(&sandbox_status)?),
+        ReaderTask::Image(processor) => {
             let picture = image::decode(&file)?;
-            let image = processor.prepare(picture.size, &picture.rgb)?;
-            let head = serde_json::to_vec(&(&image.views, image.tokens))?;
-            Ok([&head[..], b"\n", &image.pixels].concat())
+            let image = processor.preprocess(picture.size, &picture.rgb)?;
+            let header = serde_json::to_vec(&(&image.views, image.tokens))?;
+            Ok([&header[..], b"\n", &image.pixels].concat())
         }
-        Task::Recording => audio::decode(file).map_err(|error| anyhow::anyhow!("{error}")),
-        Task::Document(named, scans, _) => to_json(&document::read(named, scans, &file)?),
-        Task::Page(page) => Ok(scan::picture(&file, page)?.unwrap_or_default()),
-        Task::Transcript => to_json(&scan::read(&serde_json::from_slice(&file)?)?),
+        ReaderTask::Recording => audio::decode(file).map_err(|error| anyhow::anyhow!("{error}")),
+        ReaderTask::Document(named_format, scan_policy, _) => {
+            to_json(&document::read(named_format, scan_policy, &file)?)
+        }
+        ReaderTask::Page(page) => Ok(scan::page_to_png(&file, page)?.unwrap_or_default()),
+        ReaderTask::Transcript => {
+            to_json(&scan::parse_transcript(&serde_json::from_slice(&file)?)?)
+        }
     }
 }
 
-fn to_json(content: &Content) -> anyhow::Result<Vec<u8>> {
+fn to_json(content: &DocumentContent) -> anyhow::Result<Vec<u8>> {
     let json = serde_json::to_vec(content)?;
-    let records = content.paragraphs.iter().filter(|one| one.record.is_some());
-    let marks = records.count() * r#","record":{}"#.len();
+    let records = content
+        .paragraphs
+        .iter()
+        .filter(|paragraph| paragraph.record.is_some());
+    let marker_bytes = records.count() * r#","record":{}"#.len();
     anyhow::ensure!(
-        json.len() - marks <= TEXT_BYTES,
+        json.len() - marker_bytes <= MAX_DOCUMENT_TEXT_BYTES,
         document::Error::TooLarge("64 MiB of text")
     );
     Ok(json)
 }
 
-fn convert(conversion: &Conversion, file: Vec<u8>) -> anyhow::Result<Vec<u8>> {
-    let Conversion {
+fn convert(conversion: &LibreOfficePaths, file: Vec<u8>) -> anyhow::Result<Vec<u8>> {
+    let LibreOfficePaths {
         installation,
         scratch,
     } = conversion;
-    confine::for_conversion(installation, scratch);
-    let format = Format::of_binary(&file)?.unwrap_or_default();
+    sandbox::restrict_for_conversion(installation, scratch);
+    let format = DocumentFormat::detect_binary(&file)?.unwrap_or_default();
     // Outlook saves emails in the container of Office 97.
-    if format == Format::Msg {
+    if format == DocumentFormat::Msg {
         return Ok(file);
     }
-    match office::convert(installation, scratch, format, &file) {
+    match libreoffice::convert(installation, scratch, format, &file) {
         // Its values can still be read, with a warning.
-        Err(_) if format == Format::Xls => Ok(file),
+        Err(_) if format == DocumentFormat::Xls => Ok(file),
         converted => converted,
     }
 }
 
-/// Confinement does not cover what is already open, such as a socket from the controller's supervisor.
+/// The sandbox does not cover what is already open, such as a socket from the controller's supervisor.
 fn close_inherited_files() -> std::io::Result<()> {
     let entries = std::fs::read_dir("/proc/self/fd")?.flatten();
     let open: Vec<RawFd> = entries

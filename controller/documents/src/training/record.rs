@@ -1,98 +1,100 @@
-//! Understands one object of a training file, in OpenAI's form, Alpaca's or ShareGPT's.
+//! Parses one object of a training file, in OpenAI's format, Alpaca's or ShareGPT's.
 //!
-//! A field stays JSON text until its form needs it, because data sets have many other columns.
+//! A field stays JSON text until its format needs it, because data sets have many other columns.
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 
-const NO_FORM: &str = "it must have either `messages` or `text`, or Alpaca's `instruction` and `output`, or ShareGPT's `conversations`";
-const NO_TOOLS: &str = "tools cannot be trained";
+const UNKNOWN_FORMAT_MESSAGE: &str = "it must have either `messages` or `text`, or Alpaca's `instruction` and `output`, or ShareGPT's `conversations`";
+const TOOLS_UNSUPPORTED_MESSAGE: &str = "tools cannot be trained";
 
-/// What a model learns from.
+/// One training example.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Record {
+pub enum TrainingRecord {
     Text(String),
-    /// At least one message is learned, but not the first.
-    Conversation(Vec<Message>),
+    /// At least one message is a training target, but not the first.
+    Conversation(Vec<TrainingMessage>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Message {
-    pub role: Role,
+pub struct TrainingMessage {
+    pub role: TrainingRole,
     pub content: String,
     /// What the assistant thinks before it answers. May be empty.
     pub reasoning: String,
-    pub is_learned: bool,
+    /// Whether the model is trained to write this message.
+    pub is_target: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role {
+pub enum TrainingRole {
     System,
     Developer,
     User,
     Assistant,
 }
 
-type Field<'a> = Option<&'a RawValue>;
+type RawJsonField<'a> = Option<&'a RawValue>;
 
 #[derive(Deserialize)]
-struct Fields<'a> {
+struct RawTrainingRecord<'a> {
     #[serde(borrow)]
-    messages: Field<'a>,
-    text: Field<'a>,
-    tools: Field<'a>,
-    conversations: Field<'a>,
-    system: Field<'a>,
-    history: Field<'a>,
-    instruction: Field<'a>,
-    input: Field<'a>,
-    output: Field<'a>,
+    messages: RawJsonField<'a>,
+    text: RawJsonField<'a>,
+    tools: RawJsonField<'a>,
+    conversations: RawJsonField<'a>,
+    system: RawJsonField<'a>,
+    history: RawJsonField<'a>,
+    instruction: RawJsonField<'a>,
+    input: RawJsonField<'a>,
+    output: RawJsonField<'a>,
     // LLaMA-Factory's columns for other kinds of training.
-    images: Field<'a>,
-    audios: Field<'a>,
-    videos: Field<'a>,
-    rejected: Field<'a>,
-    kto_tag: Field<'a>,
+    images: RawJsonField<'a>,
+    audios: RawJsonField<'a>,
+    videos: RawJsonField<'a>,
+    rejected: RawJsonField<'a>,
+    kto_tag: RawJsonField<'a>,
 }
 
 #[derive(Deserialize)]
-struct MessageFields<'a> {
+struct RawTrainingMessage<'a> {
     #[serde(borrow)]
-    role: Field<'a>,
-    content: Field<'a>,
-    from: Field<'a>,
-    value: Field<'a>,
-    reasoning_content: Field<'a>,
-    tool_calls: Field<'a>,
-    weight: Field<'a>,
+    role: RawJsonField<'a>,
+    content: RawJsonField<'a>,
+    from: RawJsonField<'a>,
+    value: RawJsonField<'a>,
+    reasoning_content: RawJsonField<'a>,
+    tool_calls: RawJsonField<'a>,
+    weight: RawJsonField<'a>,
 }
 
 #[derive(Deserialize)]
-struct Part {
+struct TrainingTextPart {
     text: String,
 }
 
-pub fn read(json: &str) -> Result<Record, String> {
-    let fields: Fields<'_> = serde_json::from_str(json).map_err(|_| "it has a field twice")?;
+pub fn read(json: &str) -> Result<TrainingRecord, String> {
+    let fields: RawTrainingRecord<'_> =
+        serde_json::from_str(json).map_err(|_| "it has a field twice")?;
     if is_filled(fields.tools) {
-        return Err(NO_TOOLS.to_owned());
+        return Err(TOOLS_UNSUPPORTED_MESSAGE.to_owned());
     }
-    let plain: String = parse(fields.text, "text")?;
+    let plain: String = parse_field(fields.text, "text")?;
     let messages = match (is_filled(fields.messages), !plain.trim().is_empty()) {
         (true, true) => return Err("it must have either `messages` or `text`, not both".to_owned()),
-        (false, true) => return Ok(Record::Text(plain)),
-        (true, false) => messages(fields.messages, "messages")?,
-        (false, false) => fields.converted()?,
+        (false, true) => return Ok(TrainingRecord::Text(plain)),
+        (true, false) => parse_messages(fields.messages, "messages")?,
+        (false, false) => fields.convert_to_messages()?,
     };
-    match messages.iter().position(|message| message.is_learned) {
-        Some(1..) => Ok(Record::Conversation(messages)),
+    match messages.iter().position(|message| message.is_target) {
+        Some(1..) => Ok(TrainingRecord::Conversation(messages)),
         _ => Err("it must have a message of the user, and then one of the assistant".to_owned()),
     }
 }
 
-impl Fields<'_> {
-    fn converted(&self) -> Result<Vec<Message>, String> {
+impl RawTrainingRecord<'_> {
+    fn convert_to_messages(&self) -> Result<Vec<TrainingMessage>, String> {
         if [self.images, self.audios, self.videos]
             .into_iter()
             .any(is_filled)
@@ -102,136 +104,156 @@ impl Fields<'_> {
         if is_filled(self.rejected) || is_filled(self.kto_tag) {
             return Err("preferences (`rejected`, `kto_tag`) cannot be trained".to_owned());
         }
-        let mut all = match self.conversations {
-            Some(_) => messages(self.conversations, "conversations")?,
-            None => self.alpaca()?,
+        let mut converted = match self.conversations {
+            Some(_) => parse_messages(self.conversations, "conversations")?,
+            None => self.alpaca_messages()?,
         };
-        let system = text(self.system, "system")?;
-        if !system.is_empty() && all.first().is_some_and(|first| first.role != Role::System) {
-            all.insert(0, Message::new(Role::System, system, "system")?);
+        let system = parse_text(self.system, "system")?;
+        if !system.is_empty()
+            && converted
+                .first()
+                .is_some_and(|first| first.role != TrainingRole::System)
+        {
+            converted.insert(
+                0,
+                TrainingMessage::new(TrainingRole::System, system, "system")?,
+            );
         }
-        Ok(all)
+        Ok(converted)
     }
 
-    fn alpaca(&self) -> Result<Vec<Message>, String> {
+    fn alpaca_messages(&self) -> Result<Vec<TrainingMessage>, String> {
         if self.instruction.or(self.output).is_none() {
-            return Err(NO_FORM.to_owned());
+            return Err(UNKNOWN_FORMAT_MESSAGE.to_owned());
         }
-        let mut all = Vec::new();
-        for [question, answer] in parse::<Vec<[String; 2]>>(self.history, "history")? {
-            all.push(Message::new(Role::User, question, "history")?);
-            all.push(Message::new(Role::Assistant, answer, "history")?);
+        let mut converted = Vec::new();
+        for [question, answer] in parse_field::<Vec<[String; 2]>>(self.history, "history")? {
+            converted.push(TrainingMessage::new(
+                TrainingRole::User,
+                question,
+                "history",
+            )?);
+            converted.push(TrainingMessage::new(
+                TrainingRole::Assistant,
+                answer,
+                "history",
+            )?);
         }
         let mut question = vec![
-            text(self.instruction, "instruction")?,
-            text(self.input, "input")?,
+            parse_text(self.instruction, "instruction")?,
+            parse_text(self.input, "input")?,
         ];
         question.retain(|part| !part.is_empty());
-        all.push(Message::new(
-            Role::User,
+        converted.push(TrainingMessage::new(
+            TrainingRole::User,
             question.join("\n"),
             "instruction",
         )?);
-        all.push(Message::new(
-            Role::Assistant,
-            text(self.output, "output")?,
+        converted.push(TrainingMessage::new(
+            TrainingRole::Assistant,
+            parse_text(self.output, "output")?,
             "output",
         )?);
-        Ok(all)
+        Ok(converted)
     }
 }
 
-fn messages(list: Field<'_>, name: &str) -> Result<Vec<Message>, String> {
-    let list: Vec<&RawValue> = parse(list, name)?;
-    let read = |(at, json): (usize, &RawValue)| Message::read(json, &format!("{name}[{at}]"));
+fn parse_messages(list: RawJsonField<'_>, name: &str) -> Result<Vec<TrainingMessage>, String> {
+    let list: Vec<&RawValue> = parse_field(list, name)?;
+    let read =
+        |(at, json): (usize, &RawValue)| TrainingMessage::read(json, &format!("{name}[{at}]"));
     list.into_iter().enumerate().map(read).collect()
 }
 
-impl Message {
-    fn new(role: Role, content: String, path: &str) -> Result<Self, String> {
+impl TrainingMessage {
+    fn new(role: TrainingRole, content: String, path: &str) -> Result<Self, String> {
         // An empty system message turns off the one that a chat template has.
-        if content.trim().is_empty() && matches!(role, Role::User | Role::Assistant) {
-            return Err(no_content(path));
+        if content.trim().is_empty() && matches!(role, TrainingRole::User | TrainingRole::Assistant)
+        {
+            return Err(no_content_message(path));
         }
         Ok(Self {
             role,
             content,
             reasoning: String::new(),
-            is_learned: role == Role::Assistant,
+            is_target: role == TrainingRole::Assistant,
         })
     }
 
     fn read(json: &RawValue, path: &str) -> Result<Self, String> {
-        let fields: MessageFields<'_> =
-            serde_json::from_str(json.get()).map_err(|_| wrong(path))?;
+        let fields: RawTrainingMessage<'_> =
+            serde_json::from_str(json.get()).map_err(|_| invalid_field_message(path))?;
         let path = |name: &str| format!("{path}.{name}");
         let (role, role_path, content, content_path) = match (fields.role, fields.from) {
             (None, Some(_)) => (fields.from, path("from"), fields.value, path("value")),
             _ => (fields.role, path("role"), fields.content, path("content")),
         };
-        let role = match &*parse::<String>(role, &role_path)?
+        let role = match &*parse_field::<String>(role, &role_path)?
             .trim()
             .to_ascii_lowercase()
         {
-            _ if is_filled(fields.tool_calls) => return Err(NO_TOOLS.to_owned()),
-            "system" => Role::System,
-            "developer" => Role::Developer,
-            "user" | "human" => Role::User,
-            "assistant" | "gpt" => Role::Assistant,
+            _ if is_filled(fields.tool_calls) => return Err(TOOLS_UNSUPPORTED_MESSAGE.to_owned()),
+            "system" => TrainingRole::System,
+            "developer" => TrainingRole::Developer,
+            "user" | "human" => TrainingRole::User,
+            "assistant" | "gpt" => TrainingRole::Assistant,
             "tool" | "function" | "function_call" | "observation" => {
-                return Err(NO_TOOLS.to_owned());
+                return Err(TOOLS_UNSUPPORTED_MESSAGE.to_owned());
             }
             _ => return Err(format!("`{role_path}` must be system, user or assistant")),
         };
         if content.is_none() {
-            return Err(no_content(&content_path));
+            return Err(no_content_message(&content_path));
         }
-        let mut message = Self::new(role, text(content, &content_path)?, &content_path)?;
-        message.reasoning = text(fields.reasoning_content, &path("reasoning_content"))?;
+        let mut message = Self::new(role, parse_text(content, &content_path)?, &content_path)?;
+        message.reasoning = parse_text(fields.reasoning_content, &path("reasoning_content"))?;
 
         // pandas writes 1.0.
-        let weight = parse::<Option<f64>>(fields.weight, &path("weight"))?.unwrap_or(1.0);
+        let weight = parse_field::<Option<f64>>(fields.weight, &path("weight"))?.unwrap_or(1.0);
         if weight < 0.0 || weight.fract() != 0.0 {
             return Err(format!("`{}` must be 0 or 1", path("weight")));
         }
-        message.is_learned &= weight > 0.0;
+        message.is_target &= weight > 0.0;
         Ok(message)
     }
 }
 
 /// Reads a string, a list of text parts, or the number that a spreadsheet has made of an answer.
-fn text(field: Field<'_>, path: &str) -> Result<String, String> {
+fn parse_text(field: RawJsonField<'_>, path: &str) -> Result<String, String> {
     let json = field.map_or("", RawValue::get);
     match json.bytes().next() {
         Some(b'-' | b'0'..=b'9') => Ok(json.to_owned()),
         Some(b'[') => {
-            let parts: Vec<Part> = serde_json::from_str(json).map_err(|_| {
+            let parts: Vec<TrainingTextPart> = serde_json::from_str(json).map_err(|_| {
                 format!("`{path}` has parts that are not text; only text can be trained")
             })?;
             let texts: Vec<_> = parts.into_iter().map(|part| part.text).collect();
             Ok(texts.join("\n"))
         }
-        _ => parse(field, path),
+        _ => parse_field(field, path),
     }
 }
 
-fn parse<'a, T: Deserialize<'a> + Default>(field: Field<'a>, path: &str) -> Result<T, String> {
+fn parse_field<'a, T: Deserialize<'a> + Default>(
+    field: RawJsonField<'a>,
+    path: &str,
+) -> Result<T, String> {
     match field {
-        Some(json) => serde_json::from_str(json.get()).map_err(|_| wrong(path)),
+        Some(json) => serde_json::from_str(json.get()).map_err(|_| invalid_field_message(path)),
         None => Ok(T::default()),
     }
 }
 
 /// ShareGPT writes the list of tools into a string.
-fn is_filled(field: Field<'_>) -> bool {
+fn is_filled(field: RawJsonField<'_>) -> bool {
     let json = field.map_or("", RawValue::get).trim_matches('"');
     !json.is_empty() && serde_json::from_str::<[IgnoredAny; 0]>(json).is_err()
 }
 
-fn wrong(path: &str) -> String {
+fn invalid_field_message(path: &str) -> String {
     format!("`{path}` is incomplete or has a wrong value")
 }
 
-fn no_content(path: &str) -> String {
+fn no_content_message(path: &str) -> String {
     format!("a message has no content: `{path}` is missing or empty")
 }

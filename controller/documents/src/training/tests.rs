@@ -9,9 +9,9 @@ use super::*;
 
 const GOOD: &str = r#"{"messages":[{"role":"user","content":"几点可以探视？"},{"role":"assistant","content":"下午两点 ]},"}]}"#;
 
-fn records(file: impl AsRef<[u8]>) -> Result<Vec<Record>, Error> {
+fn records(file: impl AsRef<[u8]>) -> Result<Vec<TrainingRecord>, Error> {
     let mut all = Vec::new();
-    File::new(file.as_ref(), |_| Ok::<_, Error>(()))?.read(&mut |record| {
+    TrainingFile::new(file.as_ref(), |_| Ok::<_, Error>(()))?.for_each_record(&mut |record| {
         all.push(record);
         Ok(())
     })?;
@@ -21,17 +21,17 @@ fn records(file: impl AsRef<[u8]>) -> Result<Vec<Record>, Error> {
 #[test]
 fn every_form_gives_the_same_conversation() {
     let expected = [
-        (Role::System, "s"),
-        (Role::User, "q"),
-        (Role::Assistant, "a"),
-        (Role::User, "add\n2 2"),
-        (Role::Assistant, "4"),
+        (TrainingRole::System, "s"),
+        (TrainingRole::User, "q"),
+        (TrainingRole::Assistant, "a"),
+        (TrainingRole::User, "add\n2 2"),
+        (TrainingRole::Assistant, "4"),
     ];
-    let expected = expected.map(|(role, content)| Message {
+    let expected = expected.map(|(role, content)| TrainingMessage {
         role,
         content: content.to_owned(),
         reasoning: String::new(),
-        is_learned: role == Role::Assistant,
+        is_target: role == TrainingRole::Assistant,
     });
     for form in [
         json!({"input": {}, "messages": [
@@ -51,11 +51,14 @@ fn every_form_gives_the_same_conversation() {
     ] {
         assert_eq!(
             records(form.to_string()).unwrap(),
-            [Record::Conversation(expected.to_vec())]
+            [TrainingRecord::Conversation(expected.to_vec())]
         );
     }
     let rendered = r#"{"instruction": "q", "output": "a", "text": "q: a"}"#;
-    assert_eq!(records(rendered).unwrap(), [Record::Text("q: a".into())]);
+    assert_eq!(
+        records(rendered).unwrap(),
+        [TrainingRecord::Text("q: a".into())]
+    );
 }
 
 #[test]
@@ -89,7 +92,7 @@ fn layout_line_ends_and_encoding_change_nothing() {
 
 #[test]
 fn a_bad_line_is_named_but_not_quoted() {
-    let long = json!({"text": "x".repeat(RECORD_BYTES)}).to_string();
+    let long = json!({"text": "x".repeat(MAX_TRAINING_RECORD_BYTES)}).to_string();
     for (line, expected) in [
         (r#"{"messages": [secret"#, "not a JSON object"),
         ("secret,answer", "JSON Lines"),

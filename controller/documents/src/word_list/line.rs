@@ -1,29 +1,29 @@
-//! Takes one line of a word list apart. Nothing inside double quotes has a special meaning.
+//! Parses one line of a word list. Nothing inside double quotes has a special meaning.
 
-use super::Doubt;
+use super::WordListAmbiguity;
 
-pub const QUOTES: [char; 3] = ['"', '“', '”'];
-const SEPARATORS: [char; 8] = ['\t', ',', '，', '、', ';', '；', '|', '｜'];
-const VERDICTS: [&str; 5] = ["block", "refuse", "mask", "pseudonymize", "flag"];
-const NUMBER_KINDS: [&str; 4] = ["id-number", "bank-card", "mobile-number", "email-address"];
+pub const DOUBLE_QUOTES: [char; 3] = ['"', '“', '”'];
+const TERM_SEPARATORS: [char; 8] = ['\t', ',', '，', '、', ';', '；', '|', '｜'];
+const WORD_LIST_ACTIONS: [&str; 5] = ["block", "refuse", "mask", "pseudonymize", "flag"];
+const PII_KIND_NAMES: [&str; 4] = ["id-number", "bank-card", "mobile-number", "email-address"];
 
 #[derive(Default)]
-pub struct Line<'a> {
+pub struct WordListLine<'a> {
     pub number: usize,
     /// Without numbering and a trailing comment.
     pub content: &'a str,
-    /// In the strict form, if the line is one.
+    /// The heading in the strict form, if the line is one.
     pub heading: Option<String>,
     /// What stands between its separators. A heading or a comment has none.
     pub cells: Vec<&'a str>,
-    pub doubts: Vec<Doubt>,
+    pub ambiguities: Vec<WordListAmbiguity>,
 }
 
-impl<'a> Line<'a> {
-    pub fn read(number: usize, written: &'a str) -> Self {
+impl<'a> WordListLine<'a> {
+    pub fn parse(number: usize, raw_line: &'a str) -> Self {
         let mut line = Self {
             number,
-            content: written.trim(),
+            content: raw_line.trim(),
             ..Self::default()
         };
         // A reply may contain anything, even quotes.
@@ -34,42 +34,43 @@ impl<'a> Line<'a> {
         if line.content.starts_with('#') {
             return line;
         }
-        // Tabs at its ends stay for now, because they tell the columns.
-        let mut text = written;
-        if let Some(at) = unquoted(text).find(|at| begins_comment(text, *at)) {
-            line.doubts.push(Doubt::Comment);
+        // Tabs at the line's ends stay for now, because they mark the columns.
+        let mut text = raw_line;
+        if let Some(at) = unquoted_positions(text).find(|at| begins_comment(text, *at)) {
+            line.ambiguities.push(WordListAmbiguity::Comment);
             text = &text[..at];
         }
-        let bare = text.trim_matches(|c: char| c.is_whitespace() || SEPARATORS.contains(&c));
-        line.heading = heading(bare);
+        let bare = text.trim_matches(|c: char| c.is_whitespace() || TERM_SEPARATORS.contains(&c));
+        line.heading = parse_heading(bare);
         if line.heading.is_some() || bare.is_empty() {
             if line.heading.as_ref().is_some_and(|strict| strict != bare) {
-                line.doubts.push(Doubt::Heading);
+                line.ambiguities.push(WordListAmbiguity::Heading);
             }
             line.content = bare;
             return line;
         }
 
-        text = line.without_number(text);
-        line.cells = cells(text)
+        text = line.strip_numbering(text);
+        line.cells = split_cells(text)
             .into_iter()
-            .map(|cell| line.without_number(cell))
+            .map(|cell| line.strip_numbering(cell))
             .collect();
         line.content = text.trim();
         line
     }
 
-    pub fn filled(&self) -> impl Iterator<Item = &'a str> {
+    pub fn filled_cells(&self) -> impl Iterator<Item = &'a str> {
         self.cells.iter().copied().filter(|cell| has_letters(cell))
     }
 
     pub fn is_one_term(&self) -> bool {
-        self.doubts.is_empty() && self.filled().count() == 1
+        self.ambiguities.is_empty() && self.filled_cells().count() == 1
     }
 
-    fn without_number(&mut self, text: &'a str) -> &'a str {
-        let rest = after_number(text.trim_start());
-        self.doubts.extend(rest.map(|_| Doubt::Numbering));
+    fn strip_numbering(&mut self, text: &'a str) -> &'a str {
+        let rest = after_numbering(text.trim_start());
+        self.ambiguities
+            .extend(rest.map(|_| WordListAmbiguity::Numbering));
         rest.unwrap_or(text)
     }
 }
@@ -78,8 +79,8 @@ pub fn has_letters(text: &str) -> bool {
     text.chars().any(char::is_alphanumeric)
 }
 
-/// Whether a term looks like several, or has a remark, although that is too unsure to act on.
-pub fn is_doubtful(term: &str) -> bool {
+/// Whether a term looks like several, or has a remark, although that is too uncertain to act on.
+pub fn is_ambiguous(term: &str) -> bool {
     let after_digits = term.trim_start_matches(|c: char| c.is_ascii_digit());
     let word = after_digits.strip_prefix(['.', ' ']).unwrap_or_default();
     if matches!(term.len() - after_digits.len(), 1 | 2) && word.starts_with(char::is_alphabetic) {
@@ -96,7 +97,7 @@ pub fn is_doubtful(term: &str) -> bool {
     }
     let is_address = term.contains('.');
     let inside = 1..term.rfind(char::is_alphanumeric).unwrap_or(0);
-    unquoted(term).any(|at| {
+    unquoted_positions(term).any(|at| {
         let (before, rest) = term.split_at(at);
         let mut after = rest.chars();
         match after.next() {
@@ -120,8 +121,8 @@ pub fn is_doubtful(term: &str) -> bool {
 }
 
 /// Whether a line looks like a regular expression, or like Grok's `%{MOBILE}`.
-pub fn is_pattern(text: &str) -> bool {
-    const MARKS: [&str; 15] = [
+pub fn looks_like_regex(text: &str) -> bool {
+    const REGEX_FRAGMENTS: [&str; 15] = [
         ".*", ".+", ".?", "(?", "[^", "]+", "]*", "]?", ")+", ")?", "%{", r"\.", r"\p{", r"\d",
         r"\w",
     ];
@@ -139,15 +140,18 @@ pub fn is_pattern(text: &str) -> bool {
             .is_some_and(|(inside, _)| inside.contains('|'))
     });
     let is_anchored = text.starts_with('^') || text.starts_with(r"\b");
-    has_syntax || has_choice || is_anchored || MARKS.iter().any(|mark| text.contains(mark))
+    has_syntax
+        || has_choice
+        || is_anchored
+        || REGEX_FRAGMENTS.iter().any(|mark| text.contains(mark))
 }
 
-pub fn names_numbers(term: &str) -> bool {
+pub fn names_pii_kinds(term: &str) -> bool {
     term.split_whitespace()
-        .all(|word| NUMBER_KINDS.contains(&word))
+        .all(|word| PII_KIND_NAMES.contains(&word))
 }
 
-fn heading(text: &str) -> Option<String> {
+fn parse_heading(text: &str) -> Option<String> {
     if text.starts_with('[') {
         return Some(text.to_owned());
     }
@@ -160,13 +164,13 @@ fn heading(text: &str) -> Option<String> {
         .strip_prefix(['[', '【', '［', '〔'])?
         .split_once([']', '】', '］', '〕'])?;
     let is_heading = match rest.split_whitespace().next() {
-        Some(word) => VERDICTS.contains(&&*word.to_ascii_lowercase()),
+        Some(word) => WORD_LIST_ACTIONS.contains(&&*word.to_ascii_lowercase()),
         None => name == "allow",
     };
     is_heading.then(|| format!("[{name}]{rest}"))
 }
 
-/// `C#`, `Room #5` and `https://` begin none.
+/// Whether a comment begins at `at`. `C#`, `Room #5` and `https://` begin none.
 fn begins_comment(text: &str, at: usize) -> bool {
     let (before, rest) = text.split_at(at);
     let Some(after) = rest.strip_prefix(['#', '＃']).or(rest.strip_prefix("//")) else {
@@ -178,7 +182,7 @@ fn begins_comment(text: &str, at: usize) -> bool {
 }
 
 /// What follows `1. `, `（2）`, `三、` or `④`. `163.com` and `3.5 mg` have no numbering.
-fn after_number(text: &str) -> Option<&str> {
+fn after_numbering(text: &str) -> Option<&str> {
     let is_digit =
         |c: char| matches!(c, '0'..='9' | '０'..='９') || "一二三四五六七八九十".contains(c);
     let plain = || {
@@ -186,7 +190,7 @@ fn after_number(text: &str) -> Option<&str> {
         let mark = number.trim_start_matches(is_digit);
         let number = &number[..number.len() - mark.len()];
         // Two Chinese numerals without a ten are a word, as in 五一.
-        let most = if number.starts_with(is_chinese) && !number.contains('十') {
+        let max_digits = if number.starts_with(is_chinese) && !number.contains('十') {
             1
         } else {
             5
@@ -198,7 +202,7 @@ fn after_number(text: &str) -> Option<&str> {
             // An area code.
             _ => rest.trim_start().starts_with(char::is_numeric),
         };
-        ((1..=most).contains(&number.chars().count()) && !continues).then_some(rest)
+        ((1..=max_digits).contains(&number.chars().count()) && !continues).then_some(rest)
     };
     let rest = text
         .strip_prefix(|c| ('①'..='⒛').contains(&c))
@@ -206,7 +210,7 @@ fn after_number(text: &str) -> Option<&str> {
     has_letters(rest).then(|| rest.trim_start())
 }
 
-fn cells(text: &str) -> Vec<&str> {
+fn split_cells(text: &str) -> Vec<&str> {
     let is_in_number = |at: usize| {
         let digits_before = text[..at]
             .bytes()
@@ -220,8 +224,8 @@ fn cells(text: &str) -> Vec<&str> {
             .count();
         text[at..].starts_with(',') && (1..=3).contains(&digits_before) && digits_after == 3
     };
-    let mut cuts: Vec<usize> = unquoted(text)
-        .filter(|at| text[*at..].starts_with(SEPARATORS) && !is_in_number(*at))
+    let mut cuts: Vec<usize> = unquoted_positions(text)
+        .filter(|at| text[*at..].starts_with(TERM_SEPARATORS) && !is_in_number(*at))
         .collect();
     // `Acme, Inc.` and `Smith, John` are names.
     if matches!(cuts[..], [at] if text[at..].starts_with(", ") && !text.contains(is_chinese)) {
@@ -237,11 +241,11 @@ fn cells(text: &str) -> Vec<&str> {
 }
 
 /// The positions of the characters outside of quotes. A quote without a partner protects nothing.
-fn unquoted(text: &str) -> impl Iterator<Item = usize> {
-    let last_quote = text.rfind(QUOTES);
+fn unquoted_positions(text: &str) -> impl Iterator<Item = usize> {
+    let last_quote = text.rfind(DOUBLE_QUOTES);
     let mut is_quoted = false;
     text.char_indices().filter_map(move |(at, c)| {
-        if QUOTES.contains(&c) {
+        if DOUBLE_QUOTES.contains(&c) {
             is_quoted = !is_quoted && Some(at) != last_quote;
         }
         (!is_quoted).then_some(at)

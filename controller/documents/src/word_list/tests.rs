@@ -30,9 +30,12 @@ fn a_typed_or_pasted_list_gives_its_terms_and_a_warning() {
             "lines 2, 3: columns; only column 3",
         ),
     ] {
-        let tidy = tidy(&format!("[a] block\n{terms}"));
-        assert_eq!(tidy.text, CLEAN, "{terms}");
-        assert!(tidy.warnings()[0].starts_with(warning), "{tidy:?}");
+        let normalized = normalize(&format!("[a] block\n{terms}"));
+        assert_eq!(normalized.text, CLEAN, "{terms}");
+        assert!(
+            normalized.warnings()[0].starts_with(warning),
+            "{normalized:?}"
+        );
     }
     for heading in [
         "【a】 block",
@@ -40,17 +43,20 @@ fn a_typed_or_pasted_list_gives_its_terms_and_a_warning() {
         "[a] block,,",
         "\"[a] block\"",
     ] {
-        assert_eq!(tidy(&CLEAN.replace("[a] block", heading)).text, CLEAN);
+        assert_eq!(normalize(&CLEAN.replace("[a] block", heading)).text, CLEAN);
     }
-    assert_eq!(tidy("[a] block\n枪，毒品\nx").origins, [1, 2, 2, 3]);
+    assert_eq!(
+        normalize("[a] block\n枪，毒品\nx").source_lines,
+        [1, 2, 2, 3]
+    );
 }
 
 #[test]
 fn a_strict_list_keeps_its_bytes() {
     let list = "\u{feff}# a, b\r\n[a] refuse \"No, see # 5\"\r\n\r\n C#\n163.com\n3.5 mg\n1,000,000\n\
         (010) 5550\nhttps://a.example\n平等\nC++\nstock tip,\n\"保本，高收益\"\n“1. 夜莺 # 计划”";
-    let tidy = tidy(&decode(list.as_bytes()).unwrap());
-    assert_eq!((&*tidy.text, tidy.warnings()), (list, vec![]));
+    let normalized = normalize(&decode(list.as_bytes()).unwrap());
+    assert_eq!((&*normalized.text, normalized.warnings()), (list, vec![]));
 }
 
 #[test]
@@ -73,19 +79,27 @@ fn an_ambiguous_line_stays_whole_and_is_named() {
         "【机密】",
     ] {
         let list = format!("[a] block\n{term}");
-        let tidy = tidy(&list);
-        assert_eq!(tidy.text, list);
-        assert!(tidy.doubts()[0].starts_with("line 2: perhaps"), "{term}");
+        let normalized = normalize(&list);
+        assert_eq!(normalized.text, list);
+        assert!(
+            normalized.describe_ambiguities()[0].starts_with("line 2: perhaps"),
+            "{term}"
+        );
     }
     assert_eq!(
-        tidy("[allow]\n你好，夜莺").text,
+        normalize("[allow]\n你好，夜莺").text,
         "[allow]\n\"你好，夜莺\"\n"
     );
 }
 
 #[test]
 fn a_pattern_or_a_misplaced_kind_of_number_is_named() {
-    let last = |term: &str| tidy(&format!("[a] mask\n{term}")).doubts().pop().unwrap();
+    let last = |term: &str| {
+        normalize(&format!("[a] mask\n{term}"))
+            .describe_ambiguities()
+            .pop()
+            .unwrap()
+    };
     for term in [
         r"1[3-9]\d{9}",
         r"\d{16,19}",
@@ -125,12 +139,20 @@ fn letters_are_never_dropped_silently_and_a_second_pass_keeps_the_terms() {
         let list: String = (0..14)
             .map(|_| *pieces.choose(&mut random).unwrap())
             .collect();
-        let once = tidy(&list);
-        assert_eq!(once.origins.len(), once.text.lines().count(), "{list:?}");
+        let once = normalize(&list);
+        assert_eq!(
+            once.source_lines.len(),
+            once.text.lines().count(),
+            "{list:?}"
+        );
         assert!(
             terms(&once.text) == terms(&list) || !once.warnings().is_empty(),
             "{list:?}"
         );
-        assert_eq!(terms(&tidy(&once.text).text), terms(&once.text), "{list:?}");
+        assert_eq!(
+            terms(&normalize(&once.text).text),
+            terms(&once.text),
+            "{list:?}"
+        );
     }
 }

@@ -2,11 +2,11 @@
 
 use std::ops::Range;
 
-use super::NumberKind;
-use crate::view::View;
+use super::PiiKind;
+use crate::view::PartialTextView;
 
 /// These stand before or after a figure. `narrow` turns all currency signs into `$`.
-const CURRENCIES: &[&str] = &[
+const CURRENCY_WORDS: &[&str] = &[
     "$",
     "人民币",
     "港币",
@@ -31,11 +31,11 @@ const CURRENCIES: &[&str] = &[
     "cad",
     "chf",
 ];
-/// These only follow it.
-const MONEY: &[&str] = &["元", "万元", "亿元", "yuan", "dollars", "euros"];
-const MEASURES: &[&str] = &["毫克", "毫升", "mg", "ml", "mL", "kg", "IU", "CFU", "bytes"];
-/// Before these, a currency is not the beginning of a name, as it is in `元朗` and `USD account`.
-const SEQUELS: &[&str] = &[
+/// Currency words that only follow a figure.
+const CURRENCY_SUFFIXES: &[&str] = &["元", "万元", "亿元", "yuan", "dollars", "euros"];
+const MEASUREMENT_UNITS: &[&str] = &["毫克", "毫升", "mg", "ml", "mL", "kg", "IU", "CFU", "bytes"];
+/// Before these words, a currency is not the beginning of a name, as it is in `元朗` and `USD account`.
+const WORDS_AFTER_AMOUNTS: &[&str] = &[
     "整",
     "的",
     "人民币",
@@ -56,14 +56,14 @@ const SEQUELS: &[&str] = &[
     "was",
     "is",
 ];
-const LABELS: &[&str] = &[
+const AMOUNT_LABELS: &[&str] = &[
     "金额", "总额", "余额", "合计", "共计", "总计", "amount", "total", "balance",
 ];
 
-pub fn is_amount(view: &View<'_>, digits: Range<usize>, kind: NumberKind) -> bool {
+pub fn is_amount(view: &PartialTextView<'_>, digits: Range<usize>, kind: PiiKind) -> bool {
     let point = digits.end;
     let decimals = match view.at(point) {
-        b'.' => view.digits(point + 1),
+        b'.' => view.digit_count(point + 1),
         _ => 0,
     };
     // More digits are the next number.
@@ -75,24 +75,25 @@ pub fn is_amount(view: &View<'_>, digits: Range<usize>, kind: NumberKind) -> boo
     };
     // Spreadsheets add `.00` to telephone numbers, and `.12.139…` is the next item of a list.
     let has_cents = decimals == 2
-        && !(kind == NumberKind::Mobile && view.has(point, ".00"))
-        && !(view.at(end) == b'.' && view.digits(end + 1) > 0);
+        && !(kind == PiiKind::Mobile && view.matches_at(point, ".00"))
+        && !(view.at(end) == b'.' && view.digit_count(end + 1) > 0);
 
-    let is_one_group = view.digits(digits.start) == digits.len();
+    let is_one_group = view.digit_count(digits.start) == digits.len();
     // In `500 RMB 138…`, the currency belongs to the figure before it.
-    let follows_currency = word_before(view, digits.start, CURRENCIES)
+    let follows_currency = word_before(view, digits.start, CURRENCY_WORDS)
         .is_some_and(|start| !view.before(before_space(view, start)).is_ascii_digit());
     let colon = word_before(view, digits.start, &[":", "：", "为", "是"]).unwrap_or(digits.start);
-    let has_label = word_before(view, colon, LABELS).is_some();
+    let has_label = word_before(view, colon, AMOUNT_LABELS).is_some();
 
     let unit = after_space(view, end);
     let is_round = view.slice(digits).ends_with(b"00000");
-    let currency = word_at(view, unit, CURRENCIES).or_else(|| word_at(view, unit, MONEY));
+    let currency =
+        word_at(view, unit, CURRENCY_WORDS).or_else(|| word_at(view, unit, CURRENCY_SUFFIXES));
     let has_currency = currency
         .is_some_and(|after| has_label || is_round && unit == end || ends_phrase(view, after));
     // In upper case, `ML` and `KG` are initials.
-    let has_measure = word_at(view, unit, MEASURES).is_some_and(|after| {
-        MEASURES
+    let has_measure = word_at(view, unit, MEASUREMENT_UNITS).is_some_and(|after| {
+        MEASUREMENT_UNITS
             .iter()
             .any(|word| word.as_bytes() == view.slice(unit..after))
     });
@@ -102,40 +103,40 @@ pub fn is_amount(view: &View<'_>, digits: Range<usize>, kind: NumberKind) -> boo
         || is_one_group && (follows_currency || has_label && has_decimals)
 }
 
-/// Whether the currency that ends at a place belongs to no word or figure after it.
-fn ends_phrase(view: &View<'_>, end: usize) -> bool {
+/// Whether the currency that ends at `end` belongs to no word or figure after it.
+fn ends_phrase(view: &PartialTextView<'_>, end: usize) -> bool {
     let next = after_space(view, end);
     // U+4000 to U+9FFF are Chinese.
-    let goes_on = view.at(next).is_ascii_alphanumeric() || matches!(view.at(next), 0xe4..=0xe9);
+    let continues = view.at(next).is_ascii_alphanumeric() || matches!(view.at(next), 0xe4..=0xe9);
     // `元` never stands before its figure.
-    let is_yuan = || word_before(view, end, CURRENCIES).is_none();
-    !goes_on || next > end && is_yuan() || word_at(view, next, SEQUELS).is_some()
+    let is_yuan = || word_before(view, end, CURRENCY_WORDS).is_none();
+    !continues || next > end && is_yuan() || word_at(view, next, WORDS_AFTER_AMOUNTS).is_some()
 }
 
-/// The end of the one of `words` that stands at a place.
-fn word_at(view: &View<'_>, place: usize, words: &[&str]) -> Option<usize> {
+/// If one of `words` stands at `offset`, returns its end.
+fn word_at(view: &PartialTextView<'_>, offset: usize, words: &[&str]) -> Option<usize> {
     let is_whole = |end: &usize| {
         !view.before(*end).is_ascii_alphabetic()
             || !(view.at(*end).is_ascii_alphanumeric() || view.at(*end) == b'@')
     };
-    let found = words.iter().filter(|word| view.has(place, word));
-    found.map(|word| place + word.len()).find(is_whole)
+    let found = words.iter().filter(|word| view.matches_at(offset, word));
+    found.map(|word| offset + word.len()).find(is_whole)
 }
 
-/// The beginning of the one of `words` that ends at a place, or a space before it.
-fn word_before(view: &View<'_>, place: usize, words: &[&str]) -> Option<usize> {
+/// If one of `words` ends at `offset`, or a space before it, returns its beginning.
+fn word_before(view: &PartialTextView<'_>, offset: usize, words: &[&str]) -> Option<usize> {
     words.iter().find_map(|word| {
-        let start = before_space(view, place).checked_sub(word.len())?;
+        let start = before_space(view, offset).checked_sub(word.len())?;
         let is_inside =
             view.at(start).is_ascii_alphabetic() && view.before(start).is_ascii_alphabetic();
-        (view.has(start, word) && !is_inside).then_some(start)
+        (view.matches_at(start, word) && !is_inside).then_some(start)
     })
 }
 
-fn before_space(view: &View<'_>, place: usize) -> usize {
-    place - usize::from(view.before(place) == b' ')
+fn before_space(view: &PartialTextView<'_>, offset: usize) -> usize {
+    offset - usize::from(view.before(offset) == b' ')
 }
 
-fn after_space(view: &View<'_>, place: usize) -> usize {
-    place + usize::from(view.at(place) == b' ')
+fn after_space(view: &PartialTextView<'_>, offset: usize) -> usize {
+    offset + usize::from(view.at(offset) == b' ')
 }

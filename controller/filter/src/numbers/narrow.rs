@@ -8,24 +8,24 @@ use std::ops::Range;
 use icu_properties::CodePointMapData;
 use icu_properties::props::GeneralCategory;
 
-use super::{NumberKind, begins_number};
+use super::{PiiKind, pii_begins_in};
 use crate::escape;
-use crate::fold::{Part, fold};
+use crate::fold::{FoldedChar, fold};
 
-pub struct Narrow {
+pub struct NormalizedText {
     bytes: Vec<u8>,
-    /// Places in `bytes` with their positions in the whole text: the first, and one after each change.
-    /// A place with invisible characters has them before and after these.
+    /// Offsets in `bytes` with their positions in the whole text: the first, and one after each change. An offset with
+    /// invisible characters has an anchor before them and one after them.
     anchors: Vec<(usize, usize)>,
-    read: usize,
+    consumed_bytes: usize,
 }
 
-impl Narrow {
+impl NormalizedText {
     pub fn new() -> Self {
         Self {
             bytes: Vec::new(),
             anchors: vec![(0, 0)],
-            read: 0,
+            consumed_bytes: 0,
         }
     }
 
@@ -33,87 +33,87 @@ impl Narrow {
         &self.bytes
     }
 
-    /// How many bytes of the whole text it has taken.
-    pub fn read(&self) -> usize {
-        self.read
+    /// How many bytes of the whole text have been consumed.
+    pub fn consumed_bytes(&self) -> usize {
+        self.consumed_bytes
     }
 
-    /// The position of a place in the whole text.
-    pub fn source(&self, place: usize) -> usize {
-        if place == self.bytes.len() {
-            return self.read;
+    /// Maps an offset in `bytes` to its position in the whole text.
+    pub fn source_position(&self, offset: usize) -> usize {
+        if offset == self.bytes.len() {
+            return self.consumed_bytes;
         }
-        let after = self.anchors.partition_point(|(at, _)| *at <= place);
+        let after = self.anchors.partition_point(|(at, _)| *at <= offset);
         let (at, position) = self.anchors[after - 1];
-        position + (place - at)
+        position + (offset - at)
     }
 
-    /// Where the letters and digits among some places are in the whole text.
-    pub fn letters(&self, places: Range<usize>) -> Vec<Range<usize>> {
-        let written = |place: usize| {
-            let start = self.source(place);
-            let after = self.anchors.partition_point(|(at, _)| *at <= place);
-            let change = self.anchors.get(after).filter(|(at, _)| *at == place + 1);
+    /// Where the letters and digits among some offsets are in the whole text.
+    pub fn letter_spans(&self, offsets: Range<usize>) -> Vec<Range<usize>> {
+        let source_span = |offset: usize| {
+            let start = self.source_position(offset);
+            let after = self.anchors.partition_point(|(at, _)| *at <= offset);
+            let change = self.anchors.get(after).filter(|(at, _)| *at == offset + 1);
             start..change.map_or(start + 1, |(_, end)| *end)
         };
-        places
-            .filter(|place| self.bytes[*place].is_ascii_alphanumeric())
-            .map(written)
+        offsets
+            .filter(|offset| self.bytes[*offset].is_ascii_alphanumeric())
+            .map(source_span)
             .collect()
     }
 
     /// Takes all of a text but an incomplete escape.
-    pub fn push(&mut self, text: &str, is_end: bool, is_wanted: &impl Fn(NumberKind) -> bool) {
+    pub fn push(&mut self, text: &str, is_end: bool, is_enabled: &impl Fn(PiiKind) -> bool) {
         let (mut copied, mut next) = (0, 0);
         while let Some(skipped) = find_change(&text.as_bytes()[next..]) {
             let at = next + skipped;
-            let written = text[at..].chars().next().expect("a character begins here");
-            let read = match written {
-                '\\' | '%' | '&' | '=' => unescape(&text[at..], is_end, is_wanted),
-                _ => Some((written, written.len_utf8())),
+            let raw = text[at..].chars().next().expect("a character begins here");
+            let decoded = match raw {
+                '\\' | '%' | '&' | '=' => unescape(&text[at..], is_end, is_enabled),
+                _ => Some((raw, raw.len_utf8())),
             };
-            let Some((c, length)) = read else {
-                return self.copy(&text[copied..at]);
+            let Some((c, length)) = decoded else {
+                return self.push_unchanged(&text[copied..at]);
             };
             next = at + length;
-            let narrowed = narrow(c);
-            if narrowed != Some(written) || length != written.len_utf8() {
-                self.copy(&text[copied..at]);
-                self.replace(length, narrowed);
+            let narrowed = normalize_char(c);
+            if narrowed != Some(raw) || length != raw.len_utf8() {
+                self.push_unchanged(&text[copied..at]);
+                self.push_replacement(length, narrowed);
                 copied = next;
             }
         }
-        self.copy(&text[copied..]);
+        self.push_unchanged(&text[copied..]);
         if is_end {
             // No number spans a tab, should the text go on after a pause.
-            self.replace(0, Some('\t'));
+            self.push_replacement(0, Some('\t'));
         }
     }
 
-    /// Drops the first bytes, so that all places move.
-    pub fn forget(&mut self, count: usize) {
-        let first = (0, self.source(count));
+    /// Drops the first bytes, so that all offsets move.
+    pub fn discard_prefix(&mut self, count: usize) {
+        let first = (0, self.source_position(count));
         self.anchors.retain(|(at, _)| *at > count);
         self.anchors.iter_mut().for_each(|(at, _)| *at -= count);
         self.anchors.insert(0, first);
         self.bytes.drain(..count);
     }
 
-    fn copy(&mut self, text: &str) {
+    fn push_unchanged(&mut self, text: &str) {
         self.bytes.extend_from_slice(text.as_bytes());
-        self.read += text.len();
+        self.consumed_bytes += text.len();
     }
 
-    fn replace(&mut self, length: usize, with: Option<char>) {
-        if let Some(c) = with {
+    fn push_replacement(&mut self, length: usize, replacement: Option<char>) {
+        if let Some(c) = replacement {
             self.bytes.extend(c.encode_utf8(&mut [0; 4]).bytes());
         } else if matches!(self.anchors[..], [.., (at, _), _] if at == self.bytes.len()) {
             self.anchors.pop();
         } else {
-            self.anchors.push((self.bytes.len(), self.read));
+            self.anchors.push((self.bytes.len(), self.consumed_bytes));
         }
-        self.read += length;
-        self.anchors.push((self.bytes.len(), self.read));
+        self.consumed_bytes += length;
+        self.anchors.push((self.bytes.len(), self.consumed_bytes));
     }
 }
 
@@ -121,19 +121,19 @@ impl Narrow {
 fn unescape(
     text: &str,
     is_end: bool,
-    is_wanted: &impl Fn(NumberKind) -> bool,
+    is_enabled: &impl Fn(PiiKind) -> bool,
 ) -> Option<(char, usize)> {
-    let read = escape::read(text, is_end, &|view, _, body| {
-        begins_number(view, body, is_wanted)
+    let decoded = escape::decode_at_start(text, is_end, &|view, _, body| {
+        pii_begins_in(view, body, is_enabled)
     })?;
-    Some(match read.invalid_bytes {
+    Some(match decoded.invalid_bytes {
         // A byte of GBK, as in `%ba%c7`, must not join the number after it either.
         Some(bytes) => (char::REPLACEMENT_CHARACTER, bytes),
-        None => (read.c, read.bytes),
+        None => (decoded.c, decoded.bytes),
     })
 }
 
-/// The first character that may change. Like `view::find`, it tests 16 bytes at once.
+/// The first character that may change. Like `view::find_byte`, it tests 16 bytes at once.
 #[inline]
 fn find_change(bytes: &[u8]) -> Option<usize> {
     // Everything but ASCII, continuation bytes, and U+4000 to U+9FFF, which are Chinese.
@@ -158,7 +158,7 @@ fn find_change(bytes: &[u8]) -> Option<usize> {
 }
 
 /// Returns `None` for an invisible character.
-fn narrow(c: char) -> Option<char> {
+fn normalize_char(c: char) -> Option<char> {
     let category = || CodePointMapData::<GeneralCategory>::new().get(c);
     Some(match c {
         '，' | '。' | '、' | '：' | '；' => c,
@@ -181,8 +181,8 @@ fn narrow(c: char) -> Option<char> {
         _ => match fold(c) {
             [] => return None,
             // `①` and `²` number a list or a footnote, and are no part of the digits beside them.
-            [Part::Spaced(_)] if category() == GeneralCategory::OtherNumber => c,
-            [Part::Spaced(folded)] if folded.is_ascii() => *folded,
+            [FoldedChar::Spaced(_)] if category() == GeneralCategory::OtherNumber => c,
+            [FoldedChar::Spaced(folded)] if folded.is_ascii() => *folded,
             _ => c,
         },
     })

@@ -4,7 +4,7 @@ use rand::prelude::*;
 use serde_json::{Value, json};
 
 use crate::tests::{check_with, list, stream};
-use crate::{Findings, List, Screen, Side, Syntax};
+use crate::{FilterDirection, FilterFindings, TextFilter, TextSyntax, WordList};
 
 const ALL: &str = "[p] mask id-number bank-card mobile-number email-address";
 
@@ -20,7 +20,7 @@ fn check(marked: &str) {
         count => format!("p (mask, {count})"),
     };
     assert_eq!(
-        check_with(ALL, Syntax::Plain, &parts.concat()),
+        check_with(ALL, TextSyntax::Plain, &parts.concat()),
         (expected, hits),
         "{marked}"
     );
@@ -136,7 +136,7 @@ fn neither_an_escape_nor_what_looks_like_one_hides_a_number() {
         ("138%200013%208000", "***%20****%20****"),
         (r"a %EF%BC%91%3380013800\x30, b", "a ***********, b"),
     ] {
-        for syntax in [Syntax::Plain, Syntax::Json] {
+        for syntax in [TextSyntax::Plain, TextSyntax::Json] {
             assert_eq!(check_with(ALL, syntax, text).0, expected);
         }
     }
@@ -158,7 +158,7 @@ fn json_in_json_is_masked_at_any_depth() {
     ] {
         let mut pair = [text, expected].map(str::to_owned);
         for _ in 0..depths {
-            for syntax in [Syntax::Plain, Syntax::Json] {
+            for syntax in [TextSyntax::Plain, TextSyntax::Json] {
                 assert_eq!(check_with(ALL, syntax, &pair[0]).0, pair[1]);
             }
             pair = pair.map(|inner| json!([inner]).to_string());
@@ -184,7 +184,7 @@ fn masked_json_is_still_json() {
         ("13800138000", r#""***********""#),
         ("13800138000,13800138000", "***********,***********"),
     ] {
-        assert_eq!(check_with(ALL, Syntax::Json, text).0, expected);
+        assert_eq!(check_with(ALL, TextSyntax::Json, text).0, expected);
     }
 }
 
@@ -204,7 +204,7 @@ fn numbers_have_verdicts_sides_and_exceptions_like_terms() {
         ("li@rival.cn", "**@", "c (block, 1) e (mask, 1)"),
     ] {
         assert_eq!(
-            check_with(list, Syntax::Plain, text),
+            check_with(list, TextSyntax::Plain, text),
             (shown.into(), hits.into())
         );
     }
@@ -213,17 +213,17 @@ fn numbers_have_verdicts_sides_and_exceptions_like_terms() {
 #[test]
 fn only_a_heading_turns_numbers_on() {
     let old = "# [a] mask bank-card\n[bank-card] refuse \"No mobile-number\"\nmobile-number";
-    assert!(!List::names_numbers(old));
-    assert_eq!(check_with(old, Syntax::Plain, "13800138000").1, "");
-    assert!(List::names_numbers(
+    assert!(!WordList::mentions_pii(old));
+    assert_eq!(check_with(old, TextSyntax::Plain, "13800138000").1, "");
+    assert!(WordList::mentions_pii(
         "\u{feff} [a] refuse input Bank-Card，id-number \"No.\""
     ));
 }
 
 #[test]
 fn a_stream_holds_little_back_and_a_pause_ends_a_number() {
-    let mut findings = Findings::default();
-    let new = || Screen::new(list(ALL), Side::Output, Syntax::Plain);
+    let mut findings = FilterFindings::default();
+    let new = || TextFilter::new(list(ALL), FilterDirection::Output, TextSyntax::Plain);
     for piece in [
         "1", "a", "1 ", "4242 ", "a@b.cc", "电", " ", "\\", "%25", "=",
     ] {
@@ -239,10 +239,13 @@ fn a_stream_holds_little_back_and_a_pause_ends_a_number() {
             "{piece}"
         );
     }
-    let mut screen = new();
-    assert_eq!(screen.push("房间5", &mut findings), "房间");
-    assert_eq!(screen.pause(&mut findings), "5");
-    assert_eq!(screen.check("13800138000", &mut findings), "***********");
+    let mut text_filter = new();
+    assert_eq!(text_filter.push("房间5", &mut findings), "房间");
+    assert_eq!(text_filter.pause(&mut findings), "5");
+    assert_eq!(
+        text_filter.check("13800138000", &mut findings),
+        "***********"
+    );
 }
 
 #[test]
@@ -264,9 +267,9 @@ fn random_texts_give_the_same_result_however_they_are_cut() {
         let json = json!([text, -13800138000.0, {&text: 13800138000_u64}]).to_string();
         let list = lists.choose(&mut random).unwrap();
         for (syntax, text) in [
-            (Syntax::Plain, &text),
-            (Syntax::Json, &text),
-            (Syntax::Json, &json),
+            (TextSyntax::Plain, &text),
+            (TextSyntax::Json, &text),
+            (TextSyntax::Json, &json),
         ] {
             let pieces: Vec<_> = text.split_inclusive(|_| random.random()).collect();
             let (whole, cut) = (stream(list, syntax, &[text]), stream(list, syntax, &pieces));
@@ -275,7 +278,7 @@ fn random_texts_give_the_same_result_however_they_are_cut() {
                 (whole.0.concat(), &whole.1),
                 "seed {seed}"
             );
-            if *text == json && whole.1.stop.is_none() {
+            if *text == json && whole.1.stopped_by.is_none() {
                 assert!(
                     serde_json::from_str::<Value>(&whole.0.concat()).is_ok(),
                     "seed {seed}"

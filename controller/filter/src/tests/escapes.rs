@@ -48,11 +48,11 @@ fn a_value_is_found_through_any_layers_however_the_text_is_cut() {
         let value = values.choose(&mut random).unwrap();
         let plain = format!("号{value}，ok");
         let mut text = plain.clone();
-        let layers = random.random_range(1..=DEPTH);
+        let layers = random.random_range(1..=MAX_ESCAPE_DEPTH);
         for _ in 0..layers {
             text = encode(&text, layers <= 2 && random.random(), &mut random);
         }
-        if check_depth(&text).is_err() {
+        if check_escape_depth(&text).is_err() {
             assert!(text.len() > 4096, "seed {seed}: {text}");
             continue;
         }
@@ -63,12 +63,22 @@ fn a_value_is_found_through_any_layers_however_the_text_is_cut() {
         let pieces: Vec<_> = text
             .split_inclusive(|_| random.random_ratio(1, odds))
             .collect();
-        let syntax = *[Syntax::Plain, Syntax::Json].choose(&mut random).unwrap();
+        let syntax = *[TextSyntax::Plain, TextSyntax::Json]
+            .choose(&mut random)
+            .unwrap();
         let (shown, findings) = stream(&list, syntax, &pieces);
         assert_eq!(decode(&shown.concat()), masked, "seed {seed}: {text}");
         assert_eq!(findings.counts[&0], 1, "seed {seed}: {text}");
-        assert_eq!(decode(&carry_over(&text, &masked)), masked, "seed {seed}");
-        assert_eq!(carry_over(&text, &plain), text, "seed {seed}");
+        assert_eq!(
+            decode(&apply_changes_to_original(&text, &masked)),
+            masked,
+            "seed {seed}"
+        );
+        assert_eq!(
+            apply_changes_to_original(&text, &plain),
+            text,
+            "seed {seed}"
+        );
     }
 }
 
@@ -83,7 +93,7 @@ fn what_only_looks_like_an_escape_hides_nothing() {
         ),
         ("&#22812&#33722 R&D &amp; %E5", "** R&D &amp; %E5"),
     ] {
-        assert_eq!(check_with(NAMES, Syntax::Plain, text).0, expected);
+        assert_eq!(check_with(NAMES, TextSyntax::Plain, text).0, expected);
     }
     let plain = r"DOMAIN\nancy year=2024&id=A017 '%4111111111111111%' %Ada% 5% R&D";
     assert_eq!(decode(plain), plain);
@@ -98,7 +108,7 @@ fn mail_may_wrap_a_line_inside_a_character() {
             text.insert_str(at, wrap);
             assert_eq!(decode(&text), "夜莺", "{text}");
             let pieces: Vec<_> = text.split_inclusive(|_: char| true).collect();
-            let (_, findings) = stream(&list, Syntax::Plain, &pieces);
+            let (_, findings) = stream(&list, TextSyntax::Plain, &pieces);
             assert_eq!(findings.counts[&0], 1, "{text}");
         }
     }
@@ -114,13 +124,17 @@ fn one_layer_beyond_the_limit_is_refused() {
     ] {
         let mut text = first.to_owned();
         for layers in 1..16 {
-            assert_eq!(check_depth(&text).is_ok(), layers <= DEPTH, "{text}");
+            assert_eq!(
+                check_escape_depth(&text).is_ok(),
+                layers <= MAX_ESCAPE_DEPTH,
+                "{text}"
+            );
             text = text.replace(mark, escaped);
         }
     }
     assert_eq!(
-        check_depth(&format!("&#{}65;", "0".repeat(5000))),
-        Err(TooDeep)
+        check_escape_depth(&format!("&#{}65;", "0".repeat(5000))),
+        Err(EscapesTooDeep)
     );
 }
 
@@ -133,10 +147,13 @@ fn long_runs_of_marks_pass_unchanged() {
     ] {
         let text = piece.repeat(40_000 / piece.len());
         assert!(
-            stream(&list, Syntax::Plain, &[&text]).0.concat() == text,
+            stream(&list, TextSyntax::Plain, &[&text]).0.concat() == text,
             "{piece}"
         );
-        assert!(carry_over(&text, &decode(&text)) == text, "{piece}");
+        assert!(
+            apply_changes_to_original(&text, &decode(&text)) == text,
+            "{piece}"
+        );
     }
 }
 
@@ -145,7 +162,7 @@ fn a_guards_change_leaves_the_other_escapes_and_valid_json() {
     let text = r#"{"a": "\u5f20\u4e09\n\"x\" a%26b \u597d", "b": "\u5f20\u4e09&lt;"}"#;
     let changed = decode(text).replace("张三", "<NAME>");
     assert_eq!(
-        carry_over(text, &changed),
+        apply_changes_to_original(text, &changed),
         text.replace(r"\u5f20\u4e09", "<NAME>")
     );
 
@@ -159,7 +176,7 @@ fn a_guards_change_leaves_the_other_escapes_and_valid_json() {
             .collect();
         let original = json!([text, json!([text]).to_string()]).to_string();
         let copy = decode(&original);
-        let changed = carry_over(&original, &copy.replace('张', "<NAME>"));
+        let changed = apply_changes_to_original(&original, &copy.replace('张', "<NAME>"));
         assert!(!decode(&changed).contains('张'), "seed {seed}");
         for json in [&*copy, &changed] {
             assert!(serde_json::from_str::<Value>(json).is_ok(), "seed {seed}");
@@ -172,5 +189,8 @@ fn a_guard_reads_the_names_in_a_web_form() {
     let text = "to=Ren%C3%A9e+Lee&via=New+York&sum=a+b";
     assert_eq!(decode(text), "to=Renée Lee&via=New York&sum=a+b");
     let changed = decode(text).replace("Renée Lee", "*");
-    assert_eq!(carry_over(text, &changed), "to=*&via=New+York&sum=a+b");
+    assert_eq!(
+        apply_changes_to_original(text, &changed),
+        "to=*&via=New+York&sum=a+b"
+    );
 }

@@ -18,18 +18,18 @@ const VALUES: [&str; 7] = [
     "夜莺计划",
 ];
 
-fn personal(verdict: &str) -> Arc<List> {
+fn personal(verdict: &str) -> Arc<WordList> {
     list(&format!("[p] {verdict} {KINDS}\nann lee\n夜莺计划\nmobile"))
 }
 
-fn prompt(list: &Arc<List>, text: &str, table: Option<&mut Pseudonyms>) -> String {
-    let labels = Labels::new(|value| {
+fn prompt(list: &Arc<WordList>, text: &str, table: Option<&mut PseudonymTable>) -> String {
+    let labeler = MaskLabeler::new(|value| {
         let mut hasher = DefaultHasher::new();
         value.hash(&mut hasher);
         u128::from(hasher.finish()).to_le_bytes()
     });
-    let screen = Screen::new(list.clone(), Side::Input, Syntax::Json);
-    screen.prompt(text, &labels, table, &mut Findings::default())
+    let text_filter = TextFilter::new(list.clone(), FilterDirection::Input, TextSyntax::Json);
+    text_filter.check_prompt(text, &labeler, table, &mut FilterFindings::default())
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn values_never_leave_and_come_back_however_the_stream_is_cut() {
         let foreign = prompt(
             &list,
             "Ann Lee",
-            Some(&mut Pseudonyms::new(random.random())),
+            Some(&mut PseudonymTable::new(random.random())),
         );
         let mut plain = String::new();
         let mut written = String::new();
@@ -84,14 +84,14 @@ fn values_never_leave_and_come_back_however_the_stream_is_cut() {
             plain += &format!("{noise}，{value}，");
             written += &format!("{noise}，{encoded}，");
         }
-        let mut syntax = Syntax::Plain;
+        let mut syntax = TextSyntax::Plain;
         for _ in 0..random.random_range(0..3) {
             [plain, written] = [plain, written].map(|text| json!({"a": text}).to_string());
-            syntax = Syntax::Json;
+            syntax = TextSyntax::Json;
         }
         assert_eq!(prompt(&list, &written, None), written, "seed {seed}");
 
-        let mut table = Pseudonyms::new(random.random());
+        let mut table = PseudonymTable::new(random.random());
         let sent = prompt(&list, &written, Some(&mut table));
         assert!(
             !VALUES.iter().any(|value| decode(&sent).contains(value)),
@@ -99,7 +99,7 @@ fn values_never_leave_and_come_back_however_the_stream_is_cut() {
         );
         assert_eq!(prompt(&list, &sent, Some(&mut table)), sent, "seed {seed}");
 
-        let mut restorer = Restorer::new(table.into(), syntax);
+        let mut restorer = PseudonymRestorer::new(table.into(), syntax);
         let pieces = sent.split_inclusive(|_| random.random());
         let restored: String = pieces.map(|piece| restorer.push(piece)).collect();
         assert_eq!(restored + &restorer.finish(), plain, "seed {seed}");
@@ -108,7 +108,7 @@ fn values_never_leave_and_come_back_however_the_stream_is_cut() {
 
 #[test]
 fn only_issued_placeholders_are_put_back_and_json_stays_valid() {
-    let mut table = Pseudonyms::new(0);
+    let mut table = PseudonymTable::new(0);
     let text = r#"{"ann":"lee","a":1.3800138E10,"b":"138 0013 8000"}"#;
     assert_eq!(
         prompt(&personal("pseudonymize"), text, Some(&mut table)),
@@ -116,11 +116,11 @@ fn only_issued_placeholders_are_put_back_and_json_stays_valid() {
     );
     let call = r#"[MOBILE3bbbbbbbb,TERM1bbbbbbbb,"\\\u0054erm2BBBBBBBB"]"#;
     assert_eq!(
-        table.restore(call, Syntax::Json),
+        table.restore(call, TextSyntax::Json),
         r#"[13800138000,"ann","\\lee"]"#
     );
     let others = "TERM3bbbbbbbb TERM4bbbbbbbb TERM01bbbbbbbb TERMbbbbbbbb TERM1bbbbbbbc TERM1bbb";
-    assert_eq!(table.restore(others, Syntax::Plain), others);
+    assert_eq!(table.restore(others, TextSyntax::Plain), others);
 }
 
 #[test]
@@ -136,9 +136,9 @@ fn a_placeholder_never_brings_back_what_is_masked() {
         let text: String = (0..12)
             .map(|_| *parts.choose(&mut random).unwrap())
             .collect();
-        let mut table = Pseudonyms::new(seed);
+        let mut table = PseudonymTable::new(seed);
         let sent = prompt(&list, &json!([text]).to_string(), Some(&mut table));
-        let restored = table.restore(&sent, Syntax::Json);
+        let restored = table.restore(&sent, TextSyntax::Json);
         assert!(
             serde_json::from_str::<Value>(&restored).is_ok(),
             "seed {seed}"

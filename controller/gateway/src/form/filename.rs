@@ -8,27 +8,27 @@ use std::borrow::Cow;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use encoding_rs::Encoding;
-use izar_documents::encoding::decode_name;
+use izar_documents::encoding::decode_file_name;
 use percent_encoding::percent_decode_str;
 
 /// Returns the name without its folders and without control characters.
-pub fn read(header: &[u8]) -> Option<String> {
+pub fn parse(header: &[u8]) -> Option<String> {
     // Decode first: in GBK, the second byte of a character can be that of a backslash.
-    let header = decode_name(header);
+    let header = decode_file_name(header);
     let plain = || {
-        let name = parameter(&header, "filename")?;
-        let words: Option<String> = name.split(' ').map(encoded_word).collect();
+        let name = find_parameter(&header, "filename")?;
+        let words: Option<String> = name.split(' ').map(decode_encoded_word).collect();
         Some(words.unwrap_or_else(|| name.replace("\\\"", "\"")))
     };
-    let path = parameter(&header, "filename*")
-        .and_then(extended)
+    let path = find_parameter(&header, "filename*")
+        .and_then(decode_extended_value)
         .or_else(plain)?;
     let name = path.rsplit(['/', '\\']).next()?;
     Some(name.replace(char::is_control, " "))
 }
 
 /// The value of a parameter, without its quotes.
-fn parameter<'a>(header: &'a str, wanted: &str) -> Option<&'a str> {
+fn find_parameter<'a>(header: &'a str, parameter_name: &str) -> Option<&'a str> {
     let mut rest = header;
     loop {
         let (before, after) = rest.split_once('=')?;
@@ -45,29 +45,29 @@ fn parameter<'a>(header: &'a str, wanted: &str) -> Option<&'a str> {
             }
         };
         let name = before.trim_end().rsplit([';', ' ', '\t']).next()?;
-        if name.eq_ignore_ascii_case(wanted) {
+        if name.eq_ignore_ascii_case(parameter_name) {
             return Some(value);
         }
     }
 }
 
 /// Decodes `charset'language'percent-encoded`.
-fn extended(value: &str) -> Option<String> {
+fn decode_extended_value(value: &str) -> Option<String> {
     let (charset, rest) = value.split_once('\'')?;
     let (_language, encoded) = rest.split_once('\'')?;
-    decode(charset, &Cow::from(percent_decode_str(encoded)))
+    decode_charset(charset, &Cow::from(percent_decode_str(encoded)))
 }
 
 /// Decodes `=?charset?B?base64?=`.
-fn encoded_word(word: &str) -> Option<String> {
+fn decode_encoded_word(word: &str) -> Option<String> {
     let inner = word.strip_prefix("=?")?.strip_suffix("?=")?;
     let (charset, encoded) = inner
         .split_once("?B?")
         .or_else(|| inner.split_once("?b?"))?;
-    decode(charset, &STANDARD.decode(encoded).ok()?)
+    decode_charset(charset, &STANDARD.decode(encoded).ok()?)
 }
 
-fn decode(charset: &str, bytes: &[u8]) -> Option<String> {
+fn decode_charset(charset: &str, bytes: &[u8]) -> Option<String> {
     let encoding = Encoding::for_label(charset.as_bytes())?;
     let text = encoding.decode_without_bom_handling_and_without_replacement(bytes)?;
     (!text.is_empty()).then(|| text.into_owned())
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     fn name(parameters: impl AsRef<[u8]>) -> Option<String> {
-        read(&[b"form-data; name=\"file\"; ", parameters.as_ref()].concat())
+        parse(&[b"form-data; name=\"file\"; ", parameters.as_ref()].concat())
     }
 
     #[test]

@@ -1,9 +1,10 @@
-//! The way into every route that needs a key: authenticate, check scopes, read the body. On the way
-//! out, errors are written in the route's dialect, responses get the caller's quotas, and calls
-//! without a turn are noted for the audit trail.
+//! The wrapper of every route that needs a key. Before the handler runs, it authenticates the caller, checks scopes and
+//! reads the body. Afterwards, it writes errors in the route's dialect, adds the caller's quotas to the response, and
+//! records calls without a turn in the audit trail.
 //!
-//! A handler need not check its key again: it runs after this controller has caught up, and the state
-//! checks whatever it proposes. Only routes that open a turn skip the first, because their commit does it.
+//! A handler need not check its key again: it runs after this controller has caught up with the Raft log, and the state
+//! machine checks whatever it proposes. Only routes that open a turn skip catching up, because committing the turn
+//! checks the key.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -16,334 +17,385 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use izar_common::clock::wall_ms;
 use izar_common::id::KeyId;
-use izar_inference::auth::{Caller, Grant};
-use izar_inference::body_size::is_within;
+use izar_inference::auth::{AccessGrant, ApiCaller};
+use izar_inference::body_size::is_within_limit;
 use izar_inference::error::Error;
 use izar_inference::keys::on_behalf_of;
-use izar_inference::output::EventIds;
+use izar_inference::output::EventIdPlacement;
 use izar_inference::permits::Permit;
-use izar_inference::request_context::{RequestContext, Urgency};
-use izar_state::access::authority::Authority;
-use izar_state::access::policy::Operation;
+use izar_inference::request_context::{RequestContext, RequestUrgency};
+use izar_state::access::authority::CallerAuthority;
+use izar_state::access::policy::ApiOperation;
 
-use super::{event_ids, identify, receive, wait_for_intake};
-use crate::dialect::{Dialect, Proof};
-use crate::front::{client_address, context};
+use super::{acquire_intake_permit, authenticate, parse_and_respond, read_event_id_placement};
+use crate::call_recorder::ApiCallRecorder;
+use crate::dialect::{ApiDialect, RequestCredential};
+use crate::front::{client_address, request_context};
 use crate::response::count_refusal;
-use crate::visit::Visit;
 use crate::{Gateway, body, headers, urgency};
 
-/// A request with a longer body is handled off the runtime. Parsing this much can take a millisecond.
-const INLINE_BYTES: usize = 32 << 10;
+/// The handler of a request with a longer body is offloaded from the runtime. Parsing this much can take a millisecond.
+const MAX_INLINE_BODY_BYTES: usize = 32 << 10;
 
-/// The handler of a route that needs a key.
+/// The axum handler of a route that needs a key. It authorizes each request, and then calls the route's own handler.
 #[derive(Clone)]
-pub struct Endpoint {
+pub struct ApiEndpoint {
     /// Decides how callers authenticate and how errors look.
-    dialect: &'static dyn Dialect,
+    dialect: &'static dyn ApiDialect,
     /// `None`: any valid key may call.
-    operation: Option<Operation>,
-    /// What will also do for a key without `operation`.
-    narrower: &'static [Operation],
-    holds: Holds,
-    catch_up: CatchUp,
-    is_counted: bool,
-    answer: Arc<dyn Fn(Gateway, Taken) -> BoxFuture<'static, Answered> + Send + Sync>,
+    operation: Option<ApiOperation>,
+    /// Narrower operations that also allow a key without `operation` to call.
+    narrower_operations: &'static [ApiOperation],
+    body_kind: RequestBodyKind,
+    catch_up_policy: CatchUpPolicy,
+    is_rate_limited: bool,
+    handler:
+        Arc<dyn Fn(Gateway, AuthorizedRequest) -> BoxFuture<'static, HandlerResult> + Send + Sync>,
 }
 
 /// What the bodies of a route may hold besides text. It decides their limit.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Holds {
+enum RequestBodyKind {
     Text,
     Images,
     Upload,
     Adapter,
 }
 
-/// How a route makes sure that it has the current state of the key.
+/// When a route catches up with the Raft log, so that it checks the current state of the key.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum CatchUp {
-    First,
-    /// First, but a project that prefers availability is served without a quorum.
+enum CatchUpPolicy {
+    BeforeHandler,
+    /// Before the handler, but a project that prefers availability is served without a quorum.
     IfPossible,
-    WithTurn,
+    /// Not separately: committing the request's turn checks the key.
+    WithTurnCommit,
 }
 
 /// A request whose caller is known and may use the route.
-pub struct Taken {
+pub struct AuthorizedRequest {
     pub ctx: RequestContext,
     /// Where the client expects the ids of events.
-    pub event_ids: EventIds,
-    pub head: request::Parts,
-    pub caller: Caller,
+    pub event_id_placement: EventIdPlacement,
+    pub http_head: request::Parts,
+    pub caller: ApiCaller,
     pub body: Bytes,
-    /// Takes the place of `body` on a route [for adapters](Endpoint::for_adapters).
-    pub unread: Option<Box<body::Unread>>,
-    /// For preparing the request; returned as soon as that is done.
-    pub permit: Permit<KeyId>,
+    /// Replaces `body` on a route that [accepts adapters](ApiEndpoint::accepting_adapters).
+    pub streaming_body: Option<Box<body::StreamingRequestBody>>,
+    /// Limits how many requests of the key are being read and admitted. Released as soon as this one is admitted.
+    pub intake_permit: Permit<KeyId>,
 }
 
-type Answered = Result<Response<Body>, Error>;
+type HandlerResult = Result<Response<Body>, Error>;
 
-impl Endpoint {
-    /// A route that `answer` serves, with only the `handles` that it needs.
+impl ApiEndpoint {
+    /// A route that `handler` serves, with only the dependencies that it needs.
     pub fn new<H, F>(
-        dialect: &'static dyn Dialect,
-        operation: impl Into<Option<Operation>>,
-        handles: &Arc<H>,
-        answer: impl Fn(Arc<H>, Taken) -> F + Send + Sync + 'static,
+        dialect: &'static dyn ApiDialect,
+        operation: impl Into<Option<ApiOperation>>,
+        deps: &Arc<H>,
+        handler: impl Fn(Arc<H>, AuthorizedRequest) -> F + Send + Sync + 'static,
     ) -> Self
     where
         H: Send + Sync + 'static,
-        F: Future<Output = Answered> + Send + 'static,
+        F: Future<Output = HandlerResult> + Send + 'static,
     {
-        let handles = handles.clone();
-        Self::on_gateway(dialect, operation, move |_, taken| {
-            answer(handles.clone(), taken)
+        let deps = deps.clone();
+        Self::with_gateway(dialect, operation, move |_, request| {
+            handler(deps.clone(), request)
         })
     }
 
-    /// A route whose `answer` continues on the gateway's path.
-    pub fn on_gateway<F>(
-        dialect: &'static dyn Dialect,
-        operation: impl Into<Option<Operation>>,
-        answer: impl Fn(Gateway, Taken) -> F + Send + Sync + 'static,
+    /// A route whose `handler` gets the whole gateway, because it continues on the gateway's request path.
+    pub fn with_gateway<F>(
+        dialect: &'static dyn ApiDialect,
+        operation: impl Into<Option<ApiOperation>>,
+        handler: impl Fn(Gateway, AuthorizedRequest) -> F + Send + Sync + 'static,
     ) -> Self
     where
-        F: Future<Output = Answered> + Send + 'static,
+        F: Future<Output = HandlerResult> + Send + 'static,
     {
         Self {
             dialect,
             operation: operation.into(),
-            narrower: &[],
-            holds: Holds::Text,
-            catch_up: CatchUp::First,
-            is_counted: false,
-            answer: Arc::new(move |gateway, taken| Box::pin(answer(gateway, taken))),
+            narrower_operations: &[],
+            body_kind: RequestBodyKind::Text,
+            catch_up_policy: CatchUpPolicy::BeforeHandler,
+            is_rate_limited: false,
+            handler: Arc::new(move |gateway, request| Box::pin(handler(gateway, request))),
         }
     }
 
     /// Also lets in keys that have one of these operations. A refusal names the last, which should allow the least.
-    pub fn also_for(self, narrower: &'static [Operation]) -> Self {
-        Self { narrower, ..self }
+    pub fn also_allowing(self, narrower_operations: &'static [ApiOperation]) -> Self {
+        Self {
+            narrower_operations,
+            ..self
+        }
     }
 
     /// Allows bodies as large as an upload.
-    pub fn for_uploads(self) -> Self {
+    pub fn accepting_uploads(self) -> Self {
         Self {
-            holds: Holds::Upload,
+            body_kind: RequestBodyKind::Upload,
             ..self
         }
     }
 
     /// Allows bodies as large as an adapter, and leaves reading them to the handler. Not for a dialect
     /// whose signatures cover the body.
-    pub fn for_adapters(self) -> Self {
+    pub fn accepting_adapters(self) -> Self {
         Self {
-            holds: Holds::Adapter,
+            body_kind: RequestBodyKind::Adapter,
             ..self
         }
     }
 
     /// Allows larger bodies, if what they have beyond the usual limit is images.
-    pub fn for_images(self) -> Self {
+    pub fn accepting_images(self) -> Self {
         Self {
-            holds: Holds::Images,
+            body_kind: RequestBodyKind::Images,
             ..self
         }
     }
 
     /// Counts each request against rate limits, for a route that opens no turn.
-    pub fn counted(self) -> Self {
+    pub fn rate_limited(self) -> Self {
         Self {
-            is_counted: true,
+            is_rate_limited: true,
             ..self
         }
     }
 
     /// Serves projects that prefer availability even without a quorum.
-    pub fn available(self) -> Self {
+    pub fn available_without_quorum(self) -> Self {
         Self {
-            catch_up: CatchUp::IfPossible,
+            catch_up_policy: CatchUpPolicy::IfPossible,
             ..self
         }
     }
 
-    /// Saves the round trip that catches up. Only for a route whose every answer comes from a turn.
-    pub fn opens_turn(self) -> Self {
+    /// Skips the round trip that catches up with the Raft log. Only for a route whose every answer comes from a turn.
+    pub fn confirmed_by_turn_commit(self) -> Self {
         Self {
-            catch_up: CatchUp::WithTurn,
+            catch_up_policy: CatchUpPolicy::WithTurnCommit,
             ..self
         }
     }
 
-    /// The dialect's own route, which answers with text.
-    pub fn of(dialect: &'static dyn Dialect) -> Self {
-        let answer = move |gateway, taken| receive(gateway, dialect, taken);
-        Self::on_gateway(dialect, dialect.operation(), answer)
-            .for_images()
-            .opens_turn()
+    /// The route at which a dialect generates text, such as `POST /v1/chat/completions`.
+    pub fn for_dialect(dialect: &'static dyn ApiDialect) -> Self {
+        let handler = move |gateway, request| parse_and_respond(gateway, dialect, request);
+        Self::with_gateway(dialect, dialect.operation(), handler)
+            .accepting_images()
+            .confirmed_by_turn_commit()
     }
 
+    /// Authorizes a request, runs the route's handler, and records the call.
     async fn serve(self, gateway: Gateway, request: Request<Body>) -> Response<Body> {
-        let mut ctx = context(request.extensions());
-        let mut visit = Visit::new(request.method(), request.uri(), ctx);
-        let mut limited = None;
-        let answered = match self.take_in(&gateway, &mut ctx, &mut visit, request).await {
-            Ok(taken) => {
-                limited = taken.caller.has_quota().then(|| taken.caller.clone());
-                let handler = pin!(self.handle_on_behalf(&gateway, taken));
-                visit.watch(handler).await
+        let mut ctx = request_context(request.extensions());
+        let mut call_recorder = ApiCallRecorder::new(request.method(), request.uri(), ctx);
+        let mut caller_with_quota = None;
+        let result = match self
+            .authorize_request(&gateway, &mut ctx, &mut call_recorder, request)
+            .await
+        {
+            Ok(authorized_request) => {
+                caller_with_quota = authorized_request
+                    .caller
+                    .has_quota()
+                    .then(|| authorized_request.caller.clone());
+                let handler_future = pin!(self.run_handler_as_caller(&gateway, authorized_request));
+                call_recorder.run_handler(handler_future).await
             }
-            Err(error) => Err(gateway.keys.doubt_wrong_key(error)),
+            Err(error) => Err(gateway.keys.retryable_if_wrong_secret(error)),
         };
-        let mut response = answered.unwrap_or_else(|error| {
-            visit.fail(&error);
+        let mut response = result.unwrap_or_else(|error| {
+            call_recorder.set_error(&error);
             self.refuse(&gateway, &error.for_client(), ctx.urgency)
         });
-        if let Some(caller) = limited {
+        if let Some(caller) = caller_with_quota {
             headers::write_quotas(&gateway.quotas, &caller, response.headers_mut());
         }
-        visit.end(&gateway, &mut response);
+        call_recorder.finish(&gateway, &mut response);
         response
     }
 
-    async fn handle_on_behalf(&self, gateway: &Gateway, taken: Taken) -> Answered {
-        let caller = Authority {
-            key: Some(taken.caller.key.id.clone()),
-            operation: self.operation_of(&taken.caller),
-            address: client_address(&taken.ctx).to_canonical(),
+    /// Runs the handler with the caller's authority, against which the state machine checks its proposals.
+    async fn run_handler_as_caller(
+        &self,
+        gateway: &Gateway,
+        request: AuthorizedRequest,
+    ) -> HandlerResult {
+        let authority = CallerAuthority {
+            key: Some(request.caller.key.id.clone()),
+            operation: self.operation_for(&request.caller),
+            address: client_address(&request.ctx).to_canonical(),
         };
-        match on_behalf_of(Some(caller.clone()), self.handle(gateway, taken)).await {
-            Err(error) if self.catch_up == CatchUp::WithTurn => {
-                Err(Box::pin(gateway.keys.confirm_refusal(&caller, error)).await)
+        match on_behalf_of(Some(authority.clone()), self.run_handler(gateway, request)).await {
+            Err(error) if self.catch_up_policy == CatchUpPolicy::WithTurnCommit => {
+                Err(Box::pin(gateway.keys.confirm_refusal(&authority, error)).await)
             }
-            answered => answered,
+            result => result,
         }
     }
 
-    async fn handle(&self, gateway: &Gateway, mut taken: Taken) -> Answered {
-        match self.catch_up {
-            CatchUp::First => taken.caller = Box::pin(gateway.keys.confirm(&taken.caller)).await?,
-            CatchUp::IfPossible => {
-                taken.caller = Box::pin(gateway.keys.confirm_or_serve(&taken.caller)).await?
+    /// Catches up and counts the request as the route requires, then calls the route's handler.
+    async fn run_handler(
+        &self,
+        gateway: &Gateway,
+        mut request: AuthorizedRequest,
+    ) -> HandlerResult {
+        match self.catch_up_policy {
+            CatchUpPolicy::BeforeHandler => {
+                request.caller = Box::pin(gateway.keys.confirm_caller(&request.caller)).await?
             }
-            CatchUp::WithTurn => {}
+            CatchUpPolicy::IfPossible => {
+                request.caller =
+                    Box::pin(gateway.keys.confirm_unless_no_quorum(&request.caller)).await?
+            }
+            CatchUpPolicy::WithTurnCommit => {}
         }
-        if self.is_counted {
-            Box::pin(gateway.quotas.count_request(&mut taken.caller)).await?;
+        if self.is_rate_limited {
+            Box::pin(gateway.quotas.count_request(&mut request.caller)).await?;
         }
-        if taken.body.len() <= INLINE_BYTES {
-            return (self.answer)(gateway.clone(), taken).await;
+        if request.body.len() <= MAX_INLINE_BODY_BYTES {
+            return (self.handler)(gateway.clone(), request).await;
         }
-        let tenant = taken.caller.tenant.clone();
-        let answer = (self.answer)(gateway.clone(), taken);
-        gateway.budget.shares.handlers.drive(&tenant, answer).await
+        let tenant = request.caller.tenant.clone();
+        let handler_future = (self.handler)(gateway.clone(), request);
+        gateway
+            .budget
+            .pools
+            .large_body_handlers
+            .run_blocking_future(&tenant, handler_future)
+            .await
     }
 
-    /// Authenticates the caller and reads the body, within the limits of the caller's key.
-    async fn take_in(
+    /// Authenticates the caller, reads the body within the limits of the caller's key, and checks the key's scopes.
+    async fn authorize_request(
         &self,
         gateway: &Gateway,
         ctx: &mut RequestContext,
-        visit: &mut Visit,
+        call_recorder: &mut ApiCallRecorder,
         request: Request<Body>,
-    ) -> Result<Taken, Error> {
-        let (head, mut body) = request.into_parts();
-        let (proof, address) = (self.dialect.proof(&head.headers)?, client_address(ctx));
-        // Before the body, so that other networks cannot use up the key's permits.
-        let mut caller = identify::caller(&gateway.keys, &proof, address, visit).await?;
+    ) -> Result<AuthorizedRequest, Error> {
+        let (http_head, mut body) = request.into_parts();
+        let (credential, address) = (
+            self.dialect.read_credential(&http_head.headers)?,
+            client_address(ctx),
+        );
+        // Authenticate before reading the body, so that other networks cannot use up the key's permits.
+        let mut caller =
+            authenticate::authenticate_caller(&gateway.keys, &credential, address, call_recorder)
+                .await?;
         let (class, deadline_ms) = (caller.project.class, caller.project.deadline_ms);
-        ctx.urgency = urgency::read(&head.headers, class, deadline_ms, ctx.at)?;
-        ctx.user = gateway.header_user(&head.headers)?;
-        visit.name_user(ctx.user);
-        let event_ids = event_ids(&head.headers, false)?;
+        ctx.urgency =
+            urgency::from_headers(&http_head.headers, class, deadline_ms, ctx.arrived_at)?;
+        ctx.user = gateway.read_end_user(&http_head.headers)?;
+        call_recorder.set_end_user(ctx.user);
+        let event_id_placement = read_event_id_placement(&http_head.headers, false)?;
 
-        let permit = wait_for_intake(gateway, &caller, ctx).await?;
-        let charge = gateway.budget.open(&caller.tenant, &caller.key.id);
-        let usual = &gateway.limits;
-        let mut unread = None;
-        let larger = match (self.holds, self.operation) {
-            (Holds::Adapter, _) => {
-                unread = Some(Box::new(body::Unread::new(
+        let intake_permit = acquire_intake_permit(gateway, &caller, ctx).await?;
+        let reservation = gateway
+            .budget
+            .new_reservation(&caller.tenant, &caller.key.id);
+        let default_limits = &gateway.limits;
+        let mut streaming_body = None;
+        let raised_limits = match (self.body_kind, self.operation) {
+            (RequestBodyKind::Adapter, _) => {
+                streaming_body = Some(Box::new(body::StreamingRequestBody::new(
                     std::mem::take(&mut body),
-                    usual.of_adapters(),
+                    default_limits.for_adapters(),
                     gateway.budget.clone(),
                     caller.tenant.clone(),
                 )?));
                 None
             }
-            (Holds::Upload, Some(_)) => Some(usual.of_uploads()),
-            (Holds::Images, _) => Some(usual.of_images()),
+            (RequestBodyKind::Upload, Some(_)) => Some(default_limits.for_uploads()),
+            (RequestBodyKind::Images, _) => Some(default_limits.for_images()),
             _ => None,
         };
-        let body = body::read(
+        let body = body::read_all(
             &mut body,
-            larger.as_ref().unwrap_or(usual),
-            charge,
-            Some((&gateway.budget.shares.bodies, &caller.tenant)),
+            raised_limits.as_ref().unwrap_or(default_limits),
+            reservation,
+            Some((&gateway.budget.pools.body_reads, &caller.tenant)),
         )
         .await?;
-        if self.holds == Holds::Images && !is_within(&body, usual.body_bytes) {
-            let limit = usual.body_bytes;
-            return Err(Error::LargeBody { limit });
+        if self.body_kind == RequestBodyKind::Images
+            && !is_within_limit(&body, default_limits.body_bytes)
+        {
+            let limit = default_limits.body_bytes;
+            return Err(Error::BodyTooLarge { limit });
         }
 
-        let allow = |caller: &mut Caller| {
-            let secret = match &proof {
-                Proof::Signed(signature) => {
-                    Some(signature.verify(caller, &gateway.master_key, &head, &body)?)
+        let authorize = |caller: &mut ApiCaller| {
+            let secret_index = match &credential {
+                RequestCredential::Signed(signature) => {
+                    Some(signature.verify(caller, &gateway.master_key, &http_head, &body)?)
                 }
-                Proof::Bearer(_) => None,
+                RequestCredential::Bearer(_) => None,
             };
-            let operation = self.operation_of(caller);
-            caller.allow(
-                Grant {
+            let operation = self.operation_for(caller);
+            caller.authorize(
+                AccessGrant {
                     operation,
                     address,
-                    secret,
+                    secret_index,
                 },
                 wall_ms(),
             )
         };
-        if let Err(refusal) = allow(&mut caller) {
-            Box::pin(gateway.keys.reconsider(Some(&caller.key), refusal)).await?;
-            caller = gateway.keys.recheck(&caller)?;
-            allow(&mut caller)?;
+        if let Err(refusal) = authorize(&mut caller) {
+            Box::pin(
+                gateway
+                    .keys
+                    .catch_up_after_refusal(Some(&caller.key), refusal),
+            )
+            .await?;
+            caller = gateway.keys.recheck_caller(&caller)?;
+            authorize(&mut caller)?;
         }
-        Ok(Taken {
+        Ok(AuthorizedRequest {
             ctx: *ctx,
-            event_ids,
-            head,
+            event_id_placement,
+            http_head,
             caller,
             body,
-            unread,
-            permit,
+            streaming_body,
+            intake_permit,
         })
     }
 
     /// The operation under which a caller uses the route. The route's own comes first, because the result enters
     /// the log, and older controllers may not know a narrower one.
-    fn operation_of(&self, caller: &Caller) -> Option<Operation> {
-        let [.., narrowest] = self.narrower else {
+    fn operation_for(&self, caller: &ApiCaller) -> Option<ApiOperation> {
+        let [.., narrowest] = self.narrower_operations else {
             return self.operation;
         };
-        let mut all = self.operation.iter().chain(self.narrower);
-        Some(*all.find(|one| caller.may(**one)).unwrap_or(narrowest))
+        let mut operations = self.operation.iter().chain(self.narrower_operations);
+        Some(
+            *operations
+                .find(|operation| caller.is_allowed(**operation))
+                .unwrap_or(narrowest),
+        )
     }
 
-    /// Writes an error. If the request's deadline will have passed when the client may retry, the
-    /// error tells it not to.
-    fn refuse(&self, gateway: &Gateway, error: &Error, urgency: Urgency) -> Response<Body> {
+    /// Counts a refusal and writes its error response. If the request's deadline will have passed when the client may
+    /// retry, the response tells it not to.
+    fn refuse(&self, gateway: &Gateway, error: &Error, urgency: RequestUrgency) -> Response<Body> {
         count_refusal(&gateway.metrics, error);
-        let row = error.row();
-        let wait = Duration::from_secs(row.retry_after_s.unwrap_or(0).into());
-        self.dialect
-            .error(error, row.repeatable && !urgency.is_over_after(wait))
+        let spec = error.http_spec();
+        let retry_after = Duration::from_secs(spec.retry_after_s.unwrap_or(0).into());
+        self.dialect.error_response(
+            error,
+            spec.is_retryable && !urgency.is_too_late_after(retry_after),
+        )
     }
 }
 
-impl Handler<(), Gateway> for Endpoint {
+impl Handler<(), Gateway> for ApiEndpoint {
     type Future = BoxFuture<'static, Response<Body>>;
 
     fn call(self, request: Request<Body>, gateway: Gateway) -> Self::Future {

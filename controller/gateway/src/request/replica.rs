@@ -4,23 +4,24 @@
 
 use axum::http::{HeaderName, HeaderValue};
 use izar_inference::error::Error;
-use izar_inference::input::Request;
-use izar_state::access::keys::Role;
+use izar_inference::input::InferenceRequest;
+use izar_state::access::keys::AdminRole;
 
-use super::Received;
+use super::RawRequest;
 use crate::Gateway;
 
-pub(super) const HEADER: HeaderName = HeaderName::from_static("x-izar-replica");
+pub(super) const REPLICA_HEADER: HeaderName = HeaderName::from_static("x-izar-replica");
 
-/// Confines a request to the replica with this name.
-pub(super) fn choose(
+/// Pins a request to the replica with this name.
+pub(super) fn pin_request(
     gateway: &Gateway,
-    name: &HeaderValue,
-    request: &Request,
-    received: &mut Received,
+    replica_name: &HeaderValue,
+    request: &InferenceRequest,
+    raw_request: &mut RawRequest,
 ) -> Result<(), Error> {
-    let invalid = |why: &str| Error::invalid("X-Izar-Replica", format!("X-Izar-Replica {why}"));
-    if !received.caller.key.roles.contains(&Role::System) {
+    let invalid =
+        |reason: &str| Error::invalid("X-Izar-Replica", format!("X-Izar-Replica {reason}"));
+    if !raw_request.caller.key.roles.contains(&AdminRole::System) {
         let what = "X-Izar-Replica, which needs the system role".to_owned();
         return Err(Error::OutOfScope { what });
     }
@@ -28,15 +29,19 @@ pub(super) fn choose(
         return Err(invalid("does not work with a route, or in the background"));
     }
 
-    let served = gateway.models.find(&received.caller, &request.model)?;
+    let model = gateway
+        .models
+        .resolve(&raw_request.caller, &request.model)?;
     let config = gateway.models.config();
-    let found = config.plan.workers.iter().find(|(worker, place)| {
-        place.deployment == served.deployment && worker.as_str().as_bytes() == name.as_bytes()
+    let found = config.plan.workers.iter().find(|(worker, placement)| {
+        placement.deployment == model.deployment
+            && worker.as_str().as_bytes() == replica_name.as_bytes()
     });
-    let (worker, place) =
+    let (worker, placement) =
         found.ok_or_else(|| invalid("names no replica of this model; see `izar models list`"))?;
-    received.caller.replica = Some(Box::new((place.deployment.clone(), worker.clone())));
+    raw_request.caller.pinned_replica =
+        Some(Box::new((placement.deployment.clone(), worker.clone())));
     // A cached answer may come from another replica.
-    received.ctx.may_reuse = false;
+    raw_request.ctx.may_use_cache = false;
     Ok(())
 }

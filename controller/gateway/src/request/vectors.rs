@@ -8,193 +8,206 @@ use axum::body::Body;
 use axum::http::Response;
 use bytes::Bytes;
 use izar_common::id::KeyId;
-use izar_inference::admit::inputs::Inputs;
-use izar_inference::aside::at_length;
-use izar_inference::auth::Caller;
-use izar_inference::end_user::EndUser;
+use izar_inference::admit::embedding_inputs::EmbeddingRequest;
+use izar_inference::auth::ApiCaller;
+use izar_inference::end_user::EndUserNameHash;
 use izar_inference::error::Error;
-use izar_inference::input::Reasoning;
-use izar_inference::memory::charged;
-use izar_inference::output::Head;
+use izar_inference::input::ReasoningPlacement;
+use izar_inference::memory::attach_reservation;
+use izar_inference::offload::offload_if_large;
+use izar_inference::output::AnswerMetadata;
 use izar_inference::permits::Permit;
 use izar_inference::request_context::RequestContext;
-use izar_inference::routes::Routed;
-use izar_state::turns::Turn;
+use izar_inference::routes::RouteChoice;
+use izar_state::turns::TurnRecord;
 
-use super::{REQUEST_ID, Taken, request_id, wait_for_intake};
-use crate::response::json;
+use super::{AuthorizedRequest, REQUEST_ID_HEADER, acquire_intake_permit, request_id_value};
+use crate::response::json_response;
 use crate::{Gateway, headers};
 
 /// Memory for each number of a vector: 4 bytes as it arrives, and at most 16 as text.
-const NUMBER_BYTES: usize = 20;
+const BYTES_PER_VECTOR_ELEMENT: usize = 20;
 
-/// Reads the body of a request.
-pub type Parse = fn(&[u8]) -> Result<Asked, Error>;
+/// Parses the body of a request.
+pub type VectorRequestParser = fn(&[u8]) -> Result<VectorRequest, Error>;
 
 /// Writes the body of a response, from a vector for each input.
-pub type Write = Box<dyn FnOnce(&Head, Vec<Vec<f32>>) -> Vec<u8> + Send>;
+pub type VectorResponseWriter = Box<dyn FnOnce(&AnswerMetadata, Vec<Vec<f32>>) -> Vec<u8> + Send>;
 
-/// A request as its route has read it.
-pub struct Asked {
-    pub inputs: Inputs,
-    pub write: Write,
-    pub user: Option<EndUser>,
+/// A request for embeddings or rankings, as its route has parsed it.
+pub struct VectorRequest {
+    pub inputs: EmbeddingRequest,
+    pub write_response: VectorResponseWriter,
+    pub user: Option<EndUserNameHash>,
 }
 
-/// What a request needs anew for each model that it tries.
-struct Attempt {
-    asked: Asked,
-    permit: Permit<KeyId>,
-    routed: Option<Routed>,
+/// What a request needs anew for each model of its route that it tries.
+struct RouteTargetAttempt {
+    request: VectorRequest,
+    intake_permit: Permit<KeyId>,
+    route_choice: Option<RouteChoice>,
 }
 
-/// Answers a request that `parse` reads.
-pub async fn answer(gateway: Gateway, taken: Taken, parse: Parse) -> Result<Response<Body>, Error> {
-    let Taken {
+/// Parses a request with `parse` and responds with its vectors.
+pub async fn respond(
+    gateway: Gateway,
+    request: AuthorizedRequest,
+    parse: VectorRequestParser,
+) -> Result<Response<Body>, Error> {
+    let AuthorizedRequest {
         ctx,
         caller,
         body,
-        permit,
+        intake_permit,
         ..
-    } = taken;
-    answer_again(&gateway, ctx, caller, body, permit, parse, None).await
+    } = request;
+    respond_or_repeat(&gateway, ctx, caller, body, intake_permit, parse, None).await
 }
 
-/// Like [`answer`], but repeats the `earlier` turn of the same request, if there is one.
-pub(super) async fn answer_again(
+/// Like [`respond`], but repeats `earlier_turn`, the turn of the same request, if there is one.
+pub(super) async fn respond_or_repeat(
     gateway: &Gateway,
     mut ctx: RequestContext,
-    caller: Caller,
-    received: Bytes,
-    permit: Permit<KeyId>,
-    parse: Parse,
-    earlier: Option<Turn>,
+    caller: ApiCaller,
+    body: Bytes,
+    intake_permit: Permit<KeyId>,
+    parse: VectorRequestParser,
+    earlier_turn: Option<TurnRecord>,
 ) -> Result<Response<Body>, Error> {
-    if let Some(earlier) = &earlier {
-        ctx.turn = earlier.opening.turn;
+    if let Some(earlier_turn) = &earlier_turn {
+        ctx.turn = earlier_turn.opening.turn;
     }
-    // The received body's memory stays reserved until the end: the answer may repeat parts of it.
-    let read = || at_length(received.len(), || parse(&received));
-    let asked = read().inspect_err(|_| crate::visit::note_invalid_body(&received))?;
-    crate::visit::note_body(asked.user, &asked.inputs.model);
-    let ctx = ctx.or_user(asked.user);
-    let first_model = earlier.as_ref().map(|turn| &turn.opening.deployment);
-    let targets = gateway
-        .inference
-        .input_targets(&ctx, &caller, &asked.inputs, first_model)?;
-    let mut attempt = Attempt {
-        asked,
-        permit,
-        routed: None,
+    // The body's memory stays reserved until the end: the answer may repeat parts of it.
+    let parse_body = || offload_if_large(body.len(), || parse(&body));
+    let request = parse_body().inspect_err(|_| crate::call_recorder::note_invalid_body(&body))?;
+    crate::call_recorder::note_user_and_model(request.user, &request.inputs.model_name);
+    let ctx = ctx.or_user(request.user);
+    let first_model = earlier_turn.as_ref().map(|turn| &turn.opening.deployment);
+    let candidates = gateway.inference.route_candidates_for_vectors(
+        &ctx,
+        &caller,
+        &request.inputs,
+        first_model,
+    )?;
+    let mut attempt = RouteTargetAttempt {
+        request,
+        intake_permit,
+        route_choice: None,
     };
-    let Some(mut targets) = targets else {
-        return respond(gateway, ctx, caller, &received, attempt, earlier).await;
+    let Some(mut candidates) = candidates else {
+        return respond_with_model(gateway, ctx, caller, &body, attempt, earlier_turn).await;
     };
     loop {
-        targets.skip_unready();
-        attempt.routed = Some(targets.current());
-        match respond(
+        candidates.skip_unready();
+        attempt.route_choice = Some(candidates.current());
+        match respond_with_model(
             gateway,
             ctx,
             caller.clone(),
-            &received,
+            &body,
             attempt,
-            earlier.clone(),
+            earlier_turn.clone(),
         )
         .await
         {
-            Err(error) => targets.pass_on(ctx.turn, error)?,
-            answered => return answered,
+            Err(error) => candidates.fall_back(ctx.turn, error)?,
+            result => return result,
         }
-        let permit = wait_for_intake(gateway, &caller, &ctx).await?;
-        attempt = Attempt {
-            asked: read()?,
-            permit,
-            routed: None,
+        let intake_permit = acquire_intake_permit(gateway, &caller, &ctx).await?;
+        attempt = RouteTargetAttempt {
+            request: parse_body()?,
+            intake_permit,
+            route_choice: None,
         };
     }
 }
 
-async fn respond(
+async fn respond_with_model(
     gateway: &Gateway,
     ctx: RequestContext,
-    caller: Caller,
-    received: &Bytes,
-    attempt: Attempt,
-    earlier: Option<Turn>,
+    caller: ApiCaller,
+    body: &Bytes,
+    attempt: RouteTargetAttempt,
+    earlier_turn: Option<TurnRecord>,
 ) -> Result<Response<Body>, Error> {
-    let Asked {
-        mut inputs, write, ..
-    } = attempt.asked;
-    if let Some(routed) = &attempt.routed {
-        inputs.model = routed.model.to_string();
+    let VectorRequest {
+        mut inputs,
+        write_response,
+        ..
+    } = attempt.request;
+    if let Some(route_choice) = &attempt.route_choice {
+        inputs.model_name = route_choice.model.to_string();
     }
-    let (key, model) = (caller.key.id.clone(), inputs.model.clone());
+    let (key_id, model_name) = (caller.key.id.clone(), inputs.model_name.clone());
     let dimensions = inputs.dimensions;
-    let asked = gateway.inference.asked(&caller, received);
+    let audited_body = gateway.inference.audited_body(&caller, body);
     let admitted = gateway
         .inference
-        .admit_inputs(ctx, caller, inputs, asked)
+        .admit_embeddings(ctx, caller, inputs, audited_body)
         .await;
-    let mut admitted =
-        admitted.inspect_err(|error| gateway.turns.note_refusal(&ctx, &key, &model, error))?;
-    admitted.served.routed = attempt.routed;
-    if let Some(earlier) = earlier {
-        admitted.repeat(earlier)?;
+    let mut admitted = admitted.inspect_err(|error| {
+        gateway
+            .turns
+            .record_refusal(&ctx, &key_id, &model_name, error)
+    })?;
+    admitted.model.route_choice = attempt.route_choice;
+    if let Some(earlier_turn) = earlier_turn {
+        admitted.mark_repeated(earlier_turn)?;
     }
-    let numbers = admitted.inputs() * admitted.served.text.dimensions().unwrap_or(0) as usize;
-    let mut memory = admitted.held.memory.another();
-    memory.grow(NUMBER_BYTES * numbers)?;
-    drop(attempt.permit);
+    let element_count = admitted.embedding_count()
+        * admitted.model.tokenizer.embedding_dimensions().unwrap_or(0) as usize;
+    let mut memory = admitted.resources.memory.new_for_same_key();
+    memory.grow(BYTES_PER_VECTOR_ELEMENT * element_count)?;
+    drop(attempt.intake_permit);
 
-    let head = Head {
+    let metadata = AnswerMetadata {
         turn: ctx.turn,
         context: None,
         background: false,
         created: ctx.turn.ms() / 1000,
         model: admitted.deployment().clone(),
-        prompt_tokens: admitted.work.prompt.len() as u32,
+        prompt_tokens: admitted.job_spec.prompt.len() as u32,
         include_usage: false,
         event_ids: Default::default(),
-        temperature: admitted.work.sampling.temperature,
-        top_p: admitted.work.sampling.top_p,
-        reasoning: Reasoning::default(),
-        repeated: Default::default(),
-        grounds: None,
+        temperature: admitted.job_spec.sampling.temperature,
+        top_p: admitted.job_spec.sampling.top_p,
+        reasoning: ReasoningPlacement::default(),
+        echoed_fields: Default::default(),
+        passages: None,
     };
-    let omitted = admitted.delivery.omitted.clone();
+    let omissions = admitted.delivery.omissions.clone();
     let mut answer = gateway.inference.answer(admitted).await?;
     let mut vectors = std::mem::take(&mut answer.choices[0].vectors);
-    let written = at_length(size_of::<f32>() * numbers, || {
+    let response_body = offload_if_large(size_of::<f32>() * element_count, || {
         if let Some(dimensions) = dimensions {
             vectors
                 .iter_mut()
-                .for_each(|vector| shorten(vector, dimensions as usize));
+                .for_each(|vector| truncate_keeping_norm(vector, dimensions as usize));
         }
-        write(&head, vectors)
+        write_response(&metadata, vectors)
     });
-    let mut response = json(charged(written.into(), memory));
+    let mut response = json_response(attach_reservation(response_body.into(), memory));
     response
         .headers_mut()
-        .insert(REQUEST_ID, request_id(head.turn));
-    headers::write_omitted(&omitted, response.headers_mut());
+        .insert(REQUEST_ID_HEADER, request_id_value(metadata.turn));
+    headers::write_omitted(&omissions, response.headers_mut());
     Ok(response)
 }
 
-/// Keeps the first numbers of a vector, and its length: most models make vectors of length 1.
-fn shorten(vector: &mut Vec<f32>, dimensions: usize) {
+/// Truncates a vector to `dimensions` and rescales it to its former norm: most models make vectors of norm 1.
+fn truncate_keeping_norm(vector: &mut Vec<f32>, dimensions: usize) {
     if dimensions >= vector.len() {
         return;
     }
-    let length = |vector: &[f32]| {
+    let norm = |vector: &[f32]| {
         let squares = vector.iter().map(|x| f64::from(*x).powi(2));
         squares.sum::<f64>().sqrt()
     };
-    let before = length(vector);
+    let norm_before = norm(vector);
     vector.truncate(dimensions);
-    let after = length(vector);
-    if after > 0.0 {
-        let factor = before / after;
+    let norm_after = norm(vector);
+    if norm_after > 0.0 {
+        let factor = norm_before / norm_after;
         vector
             .iter_mut()
             .for_each(|x| *x = (f64::from(*x) * factor) as f32);
@@ -209,7 +222,7 @@ mod tests {
     fn a_shortened_vector_keeps_its_length() {
         let shortened = |vector: &[f32], dimensions| {
             let mut vector = vector.to_vec();
-            shorten(&mut vector, dimensions);
+            truncate_keeping_norm(&mut vector, dimensions);
             vector
         };
         assert_eq!(shortened(&[3.0, 4.0, 12.0], 2), [7.8, 10.4]);

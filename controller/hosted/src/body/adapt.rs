@@ -4,19 +4,19 @@
 
 use serde_json::{Value, json};
 
-use super::{Changes, Format, Thinking};
-use crate::flavor::{Rules, Schemas, Switch};
+use super::{FieldAdaptations, ResponseFormat, ThinkingOptions};
+use crate::flavor::{JsonSchemaSupport, ProviderRules, ThinkingSwitchStyle};
 use crate::schema::is_closed;
 
 /// Sets the form of the answer. Returns what the prompt must say about it.
-pub fn format(
+pub fn set_response_format(
     body: &mut Value,
-    format: &Format,
-    rules: &Rules,
-    changes: &mut Changes,
+    format: &ResponseFormat,
+    rules: &ProviderRules,
+    adaptations: &mut FieldAdaptations,
 ) -> Option<String> {
     let form = match format {
-        Format::JsonObject => {
+        ResponseFormat::JsonObject => {
             body["response_format"] = json!({"type": "json_object"});
             let mut messages = body["messages"].as_array().into_iter().flatten();
             if !rules.needs_json_word || messages.any(asks_for_json) {
@@ -24,29 +24,32 @@ pub fn format(
             }
             "a JSON object.".to_owned()
         }
-        Format::JsonSchema { schema, .. } if rules.schemas == Schemas::InPrompt => {
+        ResponseFormat::JsonSchema { schema, .. }
+            if rules.schema_support == JsonSchemaSupport::InPrompt =>
+        {
             // JSON mode gives only objects.
             if schema["type"] == "object" {
                 body["response_format"] = json!({"type": "json_object"});
             }
             format!("JSON alone, without a code fence, with this schema: {schema}")
         }
-        Format::JsonSchema { schema, is_strict } => {
-            let strict = *is_strict && (rules.schemas == Schemas::Any || is_closed(schema));
+        ResponseFormat::JsonSchema { schema, is_strict } => {
+            let strict =
+                *is_strict && (rules.schema_support == JsonSchemaSupport::Any || is_closed(schema));
             if strict != *is_strict {
-                changes.push(("response_format.strict", "checked"));
+                adaptations.push(("response_format.strict", "checked"));
             }
             let named = json!({"name": "answer", "strict": strict, "schema": schema});
             body["response_format"] = json!({"type": "json_schema", "json_schema": named});
             return None;
         }
     };
-    changes.push(("response_format", "prompted"));
+    adaptations.push(("response_format", "prompted"));
     Some(format!("Write your final answer as {form}"))
 }
 
 /// Adds to the first system message, because many templates take only one.
-pub fn instruct(body: &mut Value, instruction: &str) {
+pub fn add_system_instruction(body: &mut Value, instruction: &str) {
     let messages = body["messages"]
         .as_array_mut()
         .expect("it was written as a list");
@@ -60,17 +63,21 @@ pub fn instruct(body: &mut Value, instruction: &str) {
 }
 
 /// Leaves `strict` out where it would be refused. Izar checks those calls itself.
-pub fn tools(tools: &mut [Value], rules: &Rules, changes: &mut Changes) {
+pub fn relax_strict_tools(
+    tools: &mut [Value],
+    rules: &ProviderRules,
+    adaptations: &mut FieldAdaptations,
+) {
     let is_strict = |tool: &Value| tool["function"]["strict"].as_bool() == Some(true);
     let mut is_changed = false;
     for tool in tools {
-        let stays = match rules.schemas {
-            Schemas::Any => true,
-            Schemas::StrictIfClosed => is_closed(&tool["function"]["parameters"]),
+        let keeps_strict = match rules.schema_support {
+            JsonSchemaSupport::Any => true,
+            JsonSchemaSupport::StrictIfClosed => is_closed(&tool["function"]["parameters"]),
             // DeepSeek refuses it with many keywords, beside other tools, and with a `response_format`.
-            Schemas::InPrompt => false,
+            JsonSchemaSupport::InPrompt => false,
         };
-        if is_strict(tool) && !stays {
+        if is_strict(tool) && !keeps_strict {
             tool["function"]["strict"] = false.into();
             is_changed = true;
         }
@@ -80,17 +87,18 @@ pub fn tools(tools: &mut [Value], rules: &Rules, changes: &mut Changes) {
         }
     }
     if is_changed {
-        changes.push(("tools.strict", "checked"));
+        adaptations.push(("tools.strict", "checked"));
     }
 }
 
-/// Sets the switch, after all other fields. If the client has left thinking open, it gives way to what the client
-/// did ask for. The error is a field that cannot go with the thinking that the client wants.
-pub fn thinking(
+/// Turns thinking on or off. Call it after all other fields are set: if the client has left thinking open, thinking is
+/// turned off in favor of the fields that the client did set. The error is a field that cannot go with the thinking
+/// that the client wants.
+pub fn set_thinking(
     body: &mut Value,
-    wanted: &Thinking,
-    rules: &Rules,
-    changes: &mut Changes,
+    requested: &ThinkingOptions,
+    rules: &ProviderRules,
+    adaptations: &mut FieldAdaptations,
 ) -> Result<(), &'static str> {
     // 1 is the neutral `temperature` and `top_p`.
     let is_set = |field: &&str| !body[*field].is_null() && body[*field].as_f64() != Some(1.0);
@@ -101,31 +109,34 @@ pub fn thinking(
         .copied()
         .filter(is_set)
         .collect();
-    let is_on = match (wanted.is_on, refused) {
+    let is_on = match (requested.is_on, refused) {
         (Some(true), Some(field)) => return Err(field),
         (Some(is_on), _) => is_on,
         (None, None) if ignored.is_empty() => return Ok(()),
         (None, _) => {
-            changes.push(("thinking", "disabled"));
+            adaptations.push(("thinking", "disabled"));
             false
         }
     };
     if is_on {
-        changes.extend(ignored.into_iter().map(|field| (field, "unsupported")));
+        adaptations.extend(ignored.into_iter().map(|field| (field, "unsupported")));
     }
-    match wanted.effort {
-        Some(_) if !rules.has_effort => changes.push(("reasoning_effort", "unsupported")),
+    match requested.effort {
+        Some(_) if !rules.supports_reasoning_effort => {
+            adaptations.push(("reasoning_effort", "unsupported"))
+        }
         effort => body["reasoning_effort"] = effort.into(),
     }
-    let (field, value) = match (rules.switch, is_on) {
-        (Switch::ReasoningEffort, true) => {
-            ("reasoning_effort", json!(wanted.effort.unwrap_or("medium")))
-        }
-        (Switch::ReasoningEffort, false) => ("reasoning_effort", json!("none")),
-        (Switch::ThinkingType, true) => ("thinking", json!({"type": "enabled"})),
-        (Switch::ThinkingType, false) => ("thinking", json!({"type": "disabled"})),
-        (Switch::EnableThinking, _) => ("enable_thinking", json!(is_on)),
-        (Switch::TemplateVariables, _) => (
+    let (field, value) = match (rules.thinking_switch, is_on) {
+        (ThinkingSwitchStyle::ReasoningEffort, true) => (
+            "reasoning_effort",
+            json!(requested.effort.unwrap_or("medium")),
+        ),
+        (ThinkingSwitchStyle::ReasoningEffort, false) => ("reasoning_effort", json!("none")),
+        (ThinkingSwitchStyle::ThinkingType, true) => ("thinking", json!({"type": "enabled"})),
+        (ThinkingSwitchStyle::ThinkingType, false) => ("thinking", json!({"type": "disabled"})),
+        (ThinkingSwitchStyle::EnableThinking, _) => ("enable_thinking", json!(is_on)),
+        (ThinkingSwitchStyle::TemplateVariables, _) => (
             "chat_template_kwargs",
             json!({"enable_thinking": is_on, "thinking": is_on}),
         ),
@@ -134,8 +145,8 @@ pub fn thinking(
     Ok(())
 }
 
-/// Joins a call with the assistant's messages after it, because its result must come next.
-pub fn join_calls(messages: &mut Vec<Value>, changes: &mut Changes) {
+/// Joins a tool call with the assistant's messages after it, because its result must come next.
+pub fn join_tool_calls(messages: &mut Vec<Value>, adaptations: &mut FieldAdaptations) {
     let count = messages.len();
     messages.dedup_by(|next, call| {
         let joins = call["tool_calls"].is_array()
@@ -161,7 +172,7 @@ pub fn join_calls(messages: &mut Vec<Value>, changes: &mut Changes) {
         true
     });
     if messages.len() < count {
-        changes.push(("messages", "joined"));
+        adaptations.push(("messages", "joined"));
     }
 }
 

@@ -1,37 +1,47 @@
-//! Completes a prompt, in the same steps for local and hosted models: stored turns, and then the gate.
+//! Completes a prompt, in the same steps for local and hosted models: adds the stored turns, and applies the word list
+//! and the guard (`gate`).
 
-use super::Query;
-use super::history::History;
-use crate::Inference;
-use crate::contexts::Pending;
+use super::AdmissionRequest;
+use super::history::ConversationHistory;
+use crate::InferenceService;
+use crate::contexts::PendingExchange;
 use crate::error::Error;
-use crate::gate::{Passed, Purpose, Reach};
-use crate::memory::Charge;
-use crate::models::Served;
+use crate::gate::{GateResult, ModelLocation, TextPurpose};
+use crate::memory::MemoryReservation;
+use crate::models::ResolvedModel;
 
-/// Returns what the gate has found, and what will be stored. The request's own files have been read.
-pub async fn assemble(
-    inference: &Inference,
-    served: &Served,
-    query: &mut Query,
-    memory: &mut Charge,
-) -> Result<(Passed, Option<Pending>), Error> {
-    let purpose = match query.options.reads_document {
-        true => Purpose::Indexing,
-        false => Purpose::Chat(Reach::of(served)),
+/// Returns the gate's result, and the exchange that will be stored. The request's own files must have been read.
+pub async fn assemble_prompt(
+    inference: &InferenceService,
+    model: &ResolvedModel,
+    request: &mut AdmissionRequest,
+    memory: &mut MemoryReservation,
+) -> Result<(GateResult, Option<PendingExchange>), Error> {
+    let purpose = match request.options.is_document_scan {
+        true => TextPurpose::Indexing,
+        false => TextPurpose::Chat(ModelLocation::of(model)),
     };
     let gate = inference
-        .gate(&query.caller, query.ctx.turn, Some(&query.model), purpose)
+        .content_gate(
+            &request.caller,
+            request.ctx.turn,
+            Some(&request.model_name),
+            purpose,
+        )
         .await?;
-    let Some(mut history) = History::recall(inference, served, query, memory).await? else {
-        return Ok((gate.chat(served, query, None).await?, None));
+    let Some(mut history) = ConversationHistory::load(inference, model, request, memory).await?
+    else {
+        return Ok((gate.check_prompt(model, request, None).await?, None));
     };
     // A stored conversation can be far longer than what the model reads, and guards are slow.
     if gate.has_guard() {
-        Box::pin(history.shorten(inference, served, query, memory)).await?;
+        Box::pin(history.skip_oldest_turns(inference, model, request, memory)).await?;
     }
-    let passed = gate.chat(served, query, Some(&mut history)).await?;
-    let pending =
-        Box::pin(history.complete(inference, served, query, memory, passed.checked)).await?;
-    Ok((passed, pending))
+    let gate_result = gate
+        .check_prompt(model, request, Some(&mut history))
+        .await?;
+    let pending_exchange =
+        Box::pin(history.complete_prompt(inference, model, request, memory, gate_result.proof))
+            .await?;
+    Ok((gate_result, pending_exchange))
 }

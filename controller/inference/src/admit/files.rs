@@ -7,65 +7,65 @@ use std::collections::BTreeSet;
 use std::fmt::Write;
 
 use bytes::Bytes;
-use izar_common::chat::Message;
+use izar_common::chat::ChatMessage;
 use izar_common::id::ItemId;
-use izar_common::image::{Attachment, Source};
-use izar_documents::document::{Content, Format, Scans};
+use izar_common::image::{AttachmentSource, MessageAttachment};
+use izar_documents::document::{DocumentContent, DocumentFormat, ScanPolicy};
 use izar_documents::{encoding, excerpt, image, reader};
-use izar_state::items::Kind;
+use izar_state::items::ItemKind;
 
 use super::images;
-use crate::Inference;
-use crate::attached::{self, Medium, Reason};
-use crate::auth::Caller;
+use crate::InferenceService;
+use crate::attachments::{self, AttachmentKind, OmissionReason};
+use crate::auth::ApiCaller;
 use crate::error::Error;
-use crate::input::Options;
-use crate::items::File;
-use crate::memory::Charge;
-use crate::omitted::Omitted;
-use crate::parts::{self, Part};
+use crate::input::RequestOptions;
+use crate::items::UploadedFileLabel;
+use crate::memory::MemoryReservation;
+use crate::omissions::RequestOmissions;
+use crate::parts::{self, MessagePart};
 
-/// The most files of a request. Each may need a process.
-const LIMIT: usize = 64;
+/// The most files in a request. Each may need a reader process.
+const MAX_REQUEST_FILES: usize = 64;
 /// The most text of a file: about two million tokens, which is more than any context.
-const TEXT_BYTES: usize = 8 << 20;
+const MAX_FILE_TEXT_BYTES: usize = 8 << 20;
 
 /// How much of a file's start shows its format.
-const START_BYTES: usize = 2048;
+const FORMAT_SNIFF_BYTES: usize = 2048;
 /// What office programs write at the start of a document in XML.
-const OFFICE_MARKS: [&str; 4] = [
+const OFFICE_XML_MARKERS: [&str; 4] = [
     "mso-application",
     "urn:schemas-microsoft-com:office",
     "<pkg:package",
     "<office:document",
 ];
 
-pub(super) const END: &str = "[file content end]";
+pub(super) const FILE_END_MARKER: &str = "[file content end]";
 
 /// Reads the files of one request.
 #[derive(Clone, Copy)]
-pub struct Reader<'a> {
-    pub inference: &'a Inference,
-    pub caller: &'a Caller,
-    /// What stands between two parts.
+pub struct FileAttachmentReader<'a> {
+    pub inference: &'a InferenceService,
+    pub caller: &'a ApiCaller,
+    /// The separator between two content parts of a message.
     pub separator: &'a str,
-    pub reads_images: bool,
+    pub supports_images: bool,
 }
 
-/// A file of a message, whichever way it came.
-struct Loaded {
+/// An attached file, which came inline or as an upload.
+struct LoadedFile {
     name: String,
     content: Bytes,
     upload: Option<ItemId>,
 }
 
-impl Reader<'_> {
-    /// Returns the uploads that were read. `memory` is charged for what the messages gain.
+impl FileAttachmentReader<'_> {
+    /// Returns the uploads that were read. `memory` grows by what the messages gain.
     pub async fn read(
         self,
-        messages: &mut [Message],
-        options: &mut Options,
-        memory: &mut Charge,
+        messages: &mut [ChatMessage],
+        options: &mut RequestOptions,
+        memory: &mut MemoryReservation,
     ) -> Result<BTreeSet<ItemId>, Error> {
         if options.attached.has_only_images() {
             messages
@@ -78,175 +78,201 @@ impl Reader<'_> {
 
     async fn read_all(
         self,
-        messages: &mut [Message],
-        options: &mut Options,
-        memory: &mut Charge,
+        messages: &mut [ChatMessage],
+        options: &mut RequestOptions,
+        memory: &mut MemoryReservation,
     ) -> Result<BTreeSet<ItemId>, Error> {
-        let is_file = |one: &&Attachment| matches!(options.attached.medium(one), Medium::File(_));
-        if let Some(Attachment { field, .. }) =
-            images::attachments(messages).filter(is_file).nth(LIMIT)
+        let is_file = |attachment: &&MessageAttachment| {
+            matches!(
+                options.attached.kind_of(attachment),
+                AttachmentKind::File(_)
+            )
+        };
+        if let Some(MessageAttachment { field, .. }) = images::all_attachments(messages)
+            .filter(is_file)
+            .nth(MAX_REQUEST_FILES)
         {
-            let message = format!("`{field}`: a request may have at most {LIMIT} files");
+            let message =
+                format!("`{field}`: a request may have at most {MAX_REQUEST_FILES} files");
             return Err(Error::invalid(field, message));
         }
 
         let mut uploads = BTreeSet::new();
-        for (is_needed, message) in attached::needed(messages).into_iter().zip(messages) {
+        for (is_required, message) in attachments::required_messages(messages)
+            .into_iter()
+            .zip(messages)
+        {
             for part in parts::take(message) {
-                let read = match part {
-                    Part::Attachment(one) if *options.attached.medium(&one) != Medium::Image => {
-                        let (read, upload) = self
-                            .read_one(&one, is_needed, options, memory.another())
+                let replacement = match part {
+                    MessagePart::Attachment(attachment)
+                        if *options.attached.kind_of(&attachment) != AttachmentKind::Image =>
+                    {
+                        let (replacement, upload) = self
+                            .read_attachment(
+                                &attachment,
+                                is_required,
+                                options,
+                                memory.new_for_same_key(),
+                            )
                             .await?;
-                        memory.grow(read.iter().map(bytes).sum())?;
+                        memory.grow(replacement.iter().map(part_bytes).sum())?;
                         uploads.extend(upload);
-                        read
+                        replacement
                     }
                     part => vec![part],
                 };
-                parts::put(message, read, self.separator);
+                parts::append_joined(message, replacement, self.separator);
             }
         }
         Ok(uploads)
     }
 
-    /// Returns what stands for an attachment, and the upload that it is from.
-    async fn read_one(
+    /// Returns the parts that replace an attachment, and the upload that it is from.
+    async fn read_attachment(
         self,
-        attachment: &Attachment,
-        is_needed: bool,
-        options: &mut Options,
-        mut memory: Charge,
-    ) -> Result<(Vec<Part>, Option<ItemId>), Error> {
-        let Options {
-            attached, omitted, ..
+        attachment: &MessageAttachment,
+        is_required: bool,
+        options: &mut RequestOptions,
+        mut memory: MemoryReservation,
+    ) -> Result<(Vec<MessagePart>, Option<ItemId>), Error> {
+        let RequestOptions {
+            attached: attachments,
+            omissions,
+            ..
         } = options;
-        let (name, word, reason) = match attached.medium(attachment) {
-            Medium::Other(word) => ("", *word, Reason::Unsupported),
-            Medium::File(name) => (&**name, "file", Reason::Unreadable),
-            Medium::Image => ("", "image", Reason::Unreadable),
+        let (name, media_type, reason) = match attachments.kind_of(attachment) {
+            AttachmentKind::Other(media_type) => ("", *media_type, OmissionReason::Unsupported),
+            AttachmentKind::File(name) => (&**name, "file", OmissionReason::Unreadable),
+            AttachmentKind::Image => ("", "image", OmissionReason::Unreadable),
         };
-        let read = async {
-            attached.check(attachment)?;
+        let result = async {
+            attachments.check_has_content(attachment)?;
             let file = self.load(attachment, name, &mut memory).await?;
             let parts = self
-                .parts(attachment, &file, is_needed, omitted, &mut memory)
+                .convert_to_parts(attachment, &file, is_required, omissions, &mut memory)
                 .await?;
             Ok((parts, file.upload))
         };
-        match read.await {
-            Err(Error::Invalid { .. } | Error::Unsupported { .. }) if !is_needed => {
-                let note = attached::omit(attachment, word, reason, omitted);
-                Ok((vec![Part::Text(note)], None))
+        match result.await {
+            Err(Error::Invalid { .. } | Error::Unsupported { .. }) if !is_required => {
+                let note = attachments::omission_note(attachment, media_type, reason, omissions);
+                Ok((vec![MessagePart::Text(note)], None))
             }
-            read => read.map_err(|error| blame(&attachment.field, error)),
+            result => result.map_err(|error| attribute_to_field(&attachment.field, error)),
         }
     }
 
     async fn load(
         self,
-        attachment: &Attachment,
+        attachment: &MessageAttachment,
         name: &str,
-        memory: &mut Charge,
-    ) -> Result<Loaded, Error> {
-        if let Source::Data(content) = &attachment.source {
-            return Ok(Loaded {
+        memory: &mut MemoryReservation,
+    ) -> Result<LoadedFile, Error> {
+        if let AttachmentSource::Data(content) = &attachment.source {
+            return Ok(LoadedFile {
                 name: name.to_owned(),
                 content: content.clone(),
                 upload: None,
             });
         }
-        let is_upload = |kind: &Kind| matches!(kind, Kind::File { .. });
-        let item = images::find(self.inference, self.caller, attachment, is_upload).await?;
-        memory.reserve(item.bytes as usize)?;
-        let label: File = self.inference.items.label(&item).await?;
-        Ok(Loaded {
+        let is_upload = |kind: &ItemKind| matches!(kind, ItemKind::File { .. });
+        let item =
+            images::find_stored_file(self.inference, self.caller, attachment, is_upload).await?;
+        memory.grow_for_file(item.bytes as usize)?;
+        let label: UploadedFileLabel = self.inference.items.read_label(&item).await?;
+        Ok(LoadedFile {
             name: label.name,
-            content: self.inference.items.content(&item).await?.into(),
+            content: self.inference.items.read_content(&item).await?.into(),
             upload: Some(item.id),
         })
     }
 
-    /// What the model gets of a file.
-    async fn parts(
+    /// Converts a file into the text and images that the model gets.
+    async fn convert_to_parts(
         self,
-        attachment: &Attachment,
-        file: &Loaded,
-        is_needed: bool,
-        omitted: &mut Omitted,
-        memory: &mut Charge,
-    ) -> Result<Vec<Part>, Error> {
+        attachment: &MessageAttachment,
+        file: &LoadedFile,
+        is_required: bool,
+        omissions: &mut RequestOmissions,
+        memory: &mut MemoryReservation,
+    ) -> Result<Vec<MessagePart>, Error> {
         if image::check_start(&file.content).is_ok() {
-            return Ok(vec![Part::Attachment(attachment.clone())]);
+            return Ok(vec![MessagePart::Attachment(attachment.clone())]);
         }
         if let Some(text) = plain_text(&file.name, &file.content) {
-            check_size(text.len())?;
-            return Ok(vec![Part::Text(framed(&file.name, &text))]);
+            check_text_size(text.len())?;
+            return Ok(vec![MessagePart::Text(with_file_markers(
+                &file.name, &text,
+            ))]);
         }
 
-        let _process = self
+        let _process_permit = self
             .inference
             .budget
-            .shares
-            .readers
-            .enter(&self.caller.tenant)
+            .pools
+            .document_readers
+            .acquire(&self.caller.tenant)
             .await?;
-        let mut reserve = |bytes| memory.reserve(bytes).map_err(Error::from);
+        let mut reserve = |bytes| memory.grow_for_file(bytes).map_err(Error::from);
         let content =
-            reader::document(&file.name, Scans::List, &file.content, &mut reserve).await?;
-        let mut text = self.trim_cuts(text_of(&content)?).await?;
-        if content.scans.len() > images::LIMIT {
-            let (pages, most) = (content.scans.len(), images::LIMIT);
-            return Err(unreadable(format!(
-                "the file has {pages} scanned pages, and a request may have at most {most} images; add it to a knowledge base"
+            reader::read_document(&file.name, ScanPolicy::List, &file.content, &mut reserve)
+                .await?;
+        let mut text = self.trim_cut_terms(render_paragraphs(&content)?).await?;
+        if content.scans.len() > images::MAX_PROMPT_IMAGES {
+            let (pages, max_images) = (content.scans.len(), images::MAX_PROMPT_IMAGES);
+            return Err(unreadable_file(format!(
+                "the file has {pages} scanned pages, and a request may have at most {max_images} images; add it to a knowledge base"
             )));
         }
 
-        let (mut scans, mut unread) = (Vec::new(), Vec::new());
+        let (mut scan_parts, mut omitted_pages) = (Vec::new(), Vec::new());
         for &page in &content.scans {
-            let Some(png) = reader::page(&file.content, page, &mut reserve).await? else {
+            let Some(png) = reader::render_page(&file.content, page, &mut reserve).await? else {
                 continue;
             };
-            if self.reads_images {
-                scans.push(Part::Text(format!("[page {page}]")));
-                let source = Source::Data(png.into());
-                scans.push(Part::Attachment(Attachment {
+            if self.supports_images {
+                scan_parts.push(MessagePart::Text(format!("[page {page}]")));
+                let source = AttachmentSource::Data(png.into());
+                scan_parts.push(MessagePart::Attachment(MessageAttachment {
                     source,
                     ..attachment.clone()
                 }));
-            } else if is_needed {
-                return Err(unreadable(format!(
+            } else if is_required {
+                return Err(unreadable_file(format!(
                     "page {page} of the file is a scan, which only a model with vision can read; use one, or run the file through OCR first"
                 )));
             } else {
-                unread.push(page);
+                omitted_pages.push(page);
             }
         }
-        if !unread.is_empty() {
-            omitted.add(&attachment.field, "scanned_pages");
-            text += &format!("\n[scanned pages omitted: {unread:?}]");
+        if !omitted_pages.is_empty() {
+            omissions.add(&attachment.field, "scanned_pages");
+            text += &format!("\n[scanned pages omitted: {omitted_pages:?}]");
         }
         for warning in &content.warnings {
-            omitted.add(&attachment.field, &warning.code);
+            omissions.add(&attachment.field, &warning.code);
             text += &format!("\n[{}]", warning.message);
         }
 
-        if scans.is_empty() {
-            return Ok(vec![Part::Text(framed(&file.name, &text))]);
+        if scan_parts.is_empty() {
+            return Ok(vec![MessagePart::Text(with_file_markers(
+                &file.name, &text,
+            ))]);
         }
-        scans.insert(0, Part::Text(heading(&file.name) + &text));
-        scans.push(Part::Text(END.to_owned()));
-        Ok(scans)
+        scan_parts.insert(0, MessagePart::Text(file_header(&file.name) + &text));
+        scan_parts.push(MessagePart::Text(FILE_END_MARKER.to_owned()));
+        Ok(scan_parts)
     }
 
-    /// The readers shorten long titles, and the word list would not find a part of a term.
-    async fn trim_cuts(self, text: String) -> Result<String, Error> {
-        let Some(list) = self.inference.word_list(&self.caller.project.id).await? else {
+    /// Trims text at the points where document readers have shortened long titles. The word list would not find a part
+    /// of a term.
+    async fn trim_cut_terms(self, text: String) -> Result<String, Error> {
+        let Some(word_list) = self.inference.word_list(&self.caller.project.id).await? else {
             return Ok(text);
         };
-        let trim = move || excerpt::trim(&list, &text);
+        let trim = move || excerpt::trim_cut_terms(&word_list, &text);
         let budget = &self.inference.budget;
-        let trimmed = budget.compute(&self.caller.key.id, None, trim).await?;
+        let trimmed = budget.run_blocking(&self.caller.key.id, None, trim).await?;
         trimmed.ok_or_else(|| Error::Failed {
             reason: "checking the file failed".to_owned(),
         })
@@ -254,11 +280,15 @@ impl Reader<'_> {
 }
 
 /// A file's text between the markers that DeepSeek recommends for uploads.
-pub fn framed(name: &str, text: &str) -> String {
-    format!("{}{}\n{END}", heading(name), text.trim_end())
+pub fn with_file_markers(name: &str, text: &str) -> String {
+    format!(
+        "{}{}\n{FILE_END_MARKER}",
+        file_header(name),
+        text.trim_end()
+    )
 }
 
-fn heading(name: &str) -> String {
+fn file_header(name: &str) -> String {
     match name.replace(char::is_control, " ").trim() {
         "" => "[file content begin]\n".to_owned(),
         name => format!("[file name]: {name}\n[file content begin]\n"),
@@ -269,22 +299,26 @@ fn heading(name: &str) -> String {
 /// readers would not keep. This parses no format, so it needs no confinement.
 fn plain_text(name: &str, file: &[u8]) -> Option<String> {
     let is_plain = matches!(
-        Format::of(name).unwrap_or_default(),
-        Format::Text | Format::Markdown | Format::Csv | Format::Json | Format::Xml
+        DocumentFormat::from_file_name(name).unwrap_or_default(),
+        DocumentFormat::Text
+            | DocumentFormat::Markdown
+            | DocumentFormat::Csv
+            | DocumentFormat::Json
+            | DocumentFormat::Xml
     );
     let is_pdf = file
         .windows(5)
-        .take(START_BYTES)
+        .take(FORMAT_SNIFF_BYTES)
         .any(|bytes| bytes == b"%PDF-");
     if !is_plain || is_pdf || file.starts_with(b"PK\x03\x04") || file.starts_with(b"{\\rtf") {
         return None;
     }
 
-    let text = encoding::decode(file).ok()?.complete().ok()?;
-    let start = text[..text.floor_char_boundary(START_BYTES)].trim_start();
+    let text = encoding::decode(file).ok()?.into_lossless_text().ok()?;
+    let start = text[..text.floor_char_boundary(FORMAT_SNIFF_BYTES)].trim_start();
     // Without a name, tags are more likely those of a page than of a program.
     let is_document = start.starts_with('<')
-        && (!name.contains('.') || OFFICE_MARKS.iter().any(|mark| start.contains(mark)));
+        && (!name.contains('.') || OFFICE_XML_MARKERS.iter().any(|mark| start.contains(mark)));
     let is_binary = text
         .bytes()
         .any(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace());
@@ -292,7 +326,7 @@ fn plain_text(name: &str, file: &[u8]) -> Option<String> {
 }
 
 /// Writes paragraphs with their pages and headings.
-fn text_of(content: &Content) -> Result<String, Error> {
+fn render_paragraphs(content: &DocumentContent) -> Result<String, Error> {
     let (mut text, mut page, mut heading) = (String::new(), None, "");
     for paragraph in &content.paragraphs {
         if let Some(number) = paragraph.page.filter(|number| page != Some(*number)) {
@@ -309,45 +343,45 @@ fn text_of(content: &Content) -> Result<String, Error> {
             writeln!(text, "{line}").expect("writing to a string succeeds");
         }
         text.extend([&paragraph.text, "\n"]);
-        check_size(text.len())?;
+        check_text_size(text.len())?;
     }
     text.pop();
     Ok(text)
 }
 
-fn check_size(bytes: usize) -> Result<(), Error> {
-    if bytes <= TEXT_BYTES {
+fn check_text_size(bytes: usize) -> Result<(), Error> {
+    if bytes <= MAX_FILE_TEXT_BYTES {
         return Ok(());
     }
-    let mib = TEXT_BYTES >> 20;
-    Err(unreadable(format!(
+    let mib = MAX_FILE_TEXT_BYTES >> 20;
+    Err(unreadable_file(format!(
         "the file has more than {mib} MiB of text; add it to a knowledge base"
     )))
 }
 
-fn bytes(part: &Part) -> usize {
+fn part_bytes(part: &MessagePart) -> usize {
     match part {
-        Part::Text(text) => text.len(),
-        Part::Attachment(Attachment {
-            source: Source::Data(file),
+        MessagePart::Text(text) => text.len(),
+        MessagePart::Attachment(MessageAttachment {
+            source: AttachmentSource::Data(file),
             ..
         }) => file.len(),
-        Part::Attachment(_) => 0,
+        MessagePart::Attachment(_) => 0,
     }
 }
 
-/// An error in the form that readers give theirs.
-fn unreadable(message: String) -> Error {
+/// An error in the form that document readers use.
+fn unreadable_file(message: String) -> Error {
     Error::invalid("file", message)
 }
 
-/// Makes a reader's error name the part of the request.
-fn blame(field: &str, error: Error) -> Error {
+/// Makes a document reader's error name the field of the request.
+fn attribute_to_field(field: &str, error: Error) -> Error {
     match error {
         Error::Invalid {
-            field: Some(named),
+            field: Some(error_field),
             message,
-        } if named == "file" => Error::invalid(field, format!("`{field}`: {message}")),
+        } if error_field == "file" => Error::invalid(field, format!("`{field}`: {message}")),
         other => other,
     }
 }

@@ -1,224 +1,260 @@
-//! Checks the form that an answer must have, and makes the grammar of one that calls tools.
+//! Structured output: checks the format that an answer must have, and builds the grammar for tool calls and the
+//! thinking budget.
 
 use std::sync::Arc;
 
-use izar_common::chat::{Grammar, Token, Tool, ToolChoice};
+use izar_common::chat::{ChatTool, OutputGrammar, TokenId, ToolChoice};
 use izar_common::id::KeyId;
-use izar_text::grammar::{self, Demands};
-use izar_text::reply::Reader;
+use izar_text::answer_parser::AnswerParser;
+use izar_text::grammar::{self, ToolCallOptions};
 use serde_json::Value;
 
-use crate::Inference;
+use crate::InferenceService;
 use crate::error::Error;
-use crate::input::{Options, Prompt};
-use crate::models::Served;
+use crate::input::{Prompt, RequestOptions};
+use crate::models::ResolvedModel;
 
-/// An answer whose grammar is to be made.
-pub struct Answer<'a> {
-    pub inference: &'a Inference,
-    pub served: &'a Served,
-    pub key: &'a KeyId,
-    pub given: &'a Arc<Prompt>,
-    /// The tokens of `given`.
-    pub prompt: &'a [Token],
+/// Builds the grammar that constrains one answer.
+pub struct GrammarBuilder<'a> {
+    pub inference: &'a InferenceService,
+    pub model: &'a ResolvedModel,
+    pub key_id: &'a KeyId,
+    pub source_prompt: &'a Arc<Prompt>,
+    /// The tokens of `source_prompt`.
+    pub prompt_token_ids: &'a [TokenId],
     pub max_tokens: u32,
 }
 
-impl Answer<'_> {
+impl GrammarBuilder<'_> {
     /// Combines the format, the tools and the thinking budget. `None` if nothing restricts the answer.
-    pub async fn grammar(&self, options: &mut Options) -> Result<Option<Grammar>, Error> {
-        let text = &self.served.text;
-        let tools = tools(self.given, options);
-        let budget = self.budget(options);
+    pub async fn build(
+        &self,
+        options: &mut RequestOptions,
+    ) -> Result<Option<OutputGrammar>, Error> {
+        let tokenizer = &self.model.tokenizer;
+        let tools = callable_tools(self.source_prompt, options);
+        let thinking_budget = self.effective_thinking_budget(options);
 
         // A required call replaces the format.
-        if let Some(format) = options.grammar.take().filter(|_| !is_required(options)) {
+        if let Some(format) = options
+            .grammar
+            .take()
+            .filter(|_| !is_tool_call_required(options))
+        {
             let field = options.format_field.unwrap_or(grammar_field(&format));
             let format =
-                check_grammar(self.inference, self.served, format, field, self.key).await?;
+                check_grammar(self.inference, self.model, format, field, self.key_id).await?;
             if !tools.is_empty() {
-                return self.calls(options, Some(format), budget).await.map(Some);
+                return self
+                    .tool_call_grammar(options, Some(format), thinking_budget)
+                    .await
+                    .map(Some);
             }
-            if self.continues() {
+            if self.continues_prompt() {
                 return Ok(Some(format));
             }
             let invalid = |error| Error::invalid(field, format!("`{field}`: {error}"));
-            return text
-                .after_thinking(self.prompt, budget, format)
+            return tokenizer
+                .grammar_after_thinking(self.prompt_token_ids, thinking_budget, format)
                 .map(Some)
                 .map_err(invalid);
         }
-        if must_follow_schemas(self.served, tools, options) {
-            return self.calls(options, None, budget).await.map(Some);
+        if must_follow_schemas(self.model, tools, options) {
+            return self
+                .tool_call_grammar(options, None, thinking_budget)
+                .await
+                .map(Some);
         }
-        match budget {
+        match thinking_budget {
             None => Ok(None),
-            Some(budget) if tools.is_empty() => Ok(Some(text.thinking_within(self.prompt, budget))),
+            Some(thinking_budget) if tools.is_empty() => Ok(Some(
+                tokenizer.thinking_budget_grammar(self.prompt_token_ids, thinking_budget),
+            )),
             // Free text has no special tokens, so the grammar must spell out the calls.
-            Some(_) => match self.calls(options, None, budget).await {
+            Some(_) => match self.tool_call_grammar(options, None, thinking_budget).await {
                 Err(Error::Invalid { .. }) => {
-                    omit_budget(options);
+                    omit_thinking_budget(options);
                     Ok(None)
                 }
-                made => made.map(Some),
+                result => result.map(Some),
             },
         }
     }
 
-    fn continues(&self) -> bool {
-        !matches!(&**self.given, Prompt::Chat(chat) if !chat.continues)
+    fn continues_prompt(&self) -> bool {
+        !matches!(&**self.source_prompt, Prompt::Chat(chat) if !chat.continues_last_message)
     }
 
     /// The thinking budget, if it can have an effect. Otherwise the answer is spared a grammar.
-    fn budget(&self, options: &mut Options) -> Option<u32> {
-        let text = &self.served.text;
-        let tokens = options.budget?.tokens;
+    fn effective_thinking_budget(&self, options: &mut RequestOptions) -> Option<u32> {
+        let tokenizer = &self.model.tokenizer;
+        let tokens = options.thinking_budget?.tokens;
         // The closing marker takes a token, too.
-        if tokens.saturating_add(1) >= self.max_tokens || !text.may_think(self.prompt) {
+        if tokens.saturating_add(1) >= self.max_tokens
+            || !tokenizer.may_think(self.prompt_token_ids)
+        {
             return None;
         }
         let cannot_end =
-            options.ignore_eos || !options.allowed_tokens.is_empty() || text.eos().is_empty();
-        if cannot_end || self.continues() {
-            omit_budget(options);
+            options.ignore_eos || !options.allowed_tokens.is_empty() || tokenizer.eos().is_empty();
+        if cannot_end || self.continues_prompt() {
+            omit_thinking_budget(options);
             return None;
         }
         Some(tokens)
     }
 
     /// Makes the grammar of an answer that may or must call tools.
-    async fn calls(
+    async fn tool_call_grammar(
         &self,
-        options: &mut Options,
-        format: Option<Grammar>,
-        budget: Option<u32>,
-    ) -> Result<Grammar, Error> {
-        let demands = Demands {
+        options: &mut RequestOptions,
+        response_format: Option<OutputGrammar>,
+        thinking_budget: Option<u32>,
+    ) -> Result<OutputGrammar, Error> {
+        let tool_call_options = ToolCallOptions {
             choice: options.tool_choice.clone(),
-            parallel: options.parallel_calls,
-            format,
-            budget,
+            parallel: options.parallel_tool_calls,
+            response_format,
+            thinking_budget,
         };
-        let (given, prompt, text) = (
-            self.given.clone(),
-            self.prompt.to_vec(),
-            self.served.text.clone(),
+        let (source_prompt, prompt, tokenizer) = (
+            self.source_prompt.clone(),
+            self.prompt_token_ids.to_vec(),
+            self.model.tokenizer.clone(),
         );
-        let make = move || {
-            let made = text.call_grammar(&prompt, offered(&given), &demands)?;
-            grammar::check_characters(&made.grammar, &text)?;
-            Ok(made)
+        let build = move || {
+            let built = tokenizer.tool_call_grammar(
+                &prompt,
+                offered_tools(&source_prompt),
+                &tool_call_options,
+            )?;
+            grammar::check_characters(&built.grammar, &tokenizer)?;
+            Ok(built)
         };
-        let made = self.inference.budget.compute(self.key, None, make).await?;
-        let made = made.unwrap_or_else(|| Err(grammar::Error::Refused("it failed".to_owned())));
+        let built = self
+            .inference
+            .budget
+            .run_blocking(self.key_id, None, build)
+            .await?;
+        let built = built.unwrap_or_else(|| Err(grammar::Error::Refused("it failed".to_owned())));
 
-        let field = |index: usize| {
-            let path = options.tool_paths.get(&offered(self.given)[index].name);
+        let schema_field = |index: usize| {
+            let path = options
+                .tool_paths
+                .get(&offered_tools(self.source_prompt)[index].name);
             format!(
                 "{}.{}",
                 path.map_or("tools", String::as_str),
                 options.schema_field
             )
         };
-        let made = made.map_err(|error| match error {
+        let built = built.map_err(|error| match error {
             grammar::Error::Tool { index, error } => {
-                let field = field(index);
-                let message = format!("`{field}` cannot be enforced: {error}");
-                Error::invalid(field, message)
+                let schema_field = schema_field(index);
+                let message = format!("`{schema_field}` cannot be enforced: {error}");
+                Error::invalid(schema_field, message)
             }
             error => Error::invalid("tools", format!("`tools`: {error}")),
         })?;
-        for (index, keyword) in made.skipped {
-            options.omitted.add(&field(index), keyword);
+        for (index, keyword) in built.skipped_keywords {
+            options.omissions.add(&schema_field(index), keyword);
         }
-        Ok(made.grammar)
+        Ok(built.grammar)
     }
 }
 
-/// Separates thinking and calls from the text of an answer, as its grammar allows them.
-pub fn reader(
-    served: &Served,
-    given: &Prompt,
-    prompt: &[Token],
-    options: &Options,
-) -> Option<Reader> {
-    let reader = served.text.reader(prompt, tools(given, options))?;
+/// Creates the parser that separates thinking and tool calls from the text of an answer, as its grammar allows them.
+pub fn answer_parser(
+    model: &ResolvedModel,
+    source_prompt: &Prompt,
+    prompt_token_ids: &[TokenId],
+    options: &RequestOptions,
+) -> Option<AnswerParser> {
+    let parser = model
+        .tokenizer
+        .answer_parser(prompt_token_ids, callable_tools(source_prompt, options))?;
     Some(match options.grammar {
-        _ if is_required(options) => reader.only_calls(),
-        Some(_) => reader.calls_or_text(),
-        None => reader,
+        _ if is_tool_call_required(options) => parser.only_calls(),
+        Some(_) => parser.calls_or_text(),
+        None => parser,
     })
 }
 
-fn omit_budget(options: &mut Options) {
-    if let Some(budget) = options.budget.take() {
-        options.omitted.add(budget.field, "unsupported");
+fn omit_thinking_budget(options: &mut RequestOptions) {
+    if let Some(budget) = options.thinking_budget.take() {
+        options.omissions.add(budget.field, "unsupported");
     }
 }
 
 /// The field that asks for a grammar, for errors.
-fn grammar_field(grammar: &Grammar) -> &'static str {
+fn grammar_field(grammar: &OutputGrammar) -> &'static str {
     match grammar {
-        Grammar::JsonObject | Grammar::JsonSchema(_) => "response_format",
-        Grammar::Regex(_) => "guided_regex",
-        Grammar::Choice(_) => "guided_choice",
-        Grammar::Lark(_) => "guided_grammar",
+        OutputGrammar::JsonObject | OutputGrammar::JsonSchema(_) => "response_format",
+        OutputGrammar::Regex(_) => "guided_regex",
+        OutputGrammar::Choice(_) => "guided_choice",
+        OutputGrammar::Lark(_) => "guided_grammar",
     }
 }
 
 /// Checks that a grammar can be compiled and satisfied, before anything is recorded or computed.
 /// `field` is the one that asks for it.
 async fn check_grammar(
-    inference: &Inference,
-    served: &Served,
-    grammar: Grammar,
+    inference: &InferenceService,
+    model: &ResolvedModel,
+    grammar: OutputGrammar,
     field: &str,
-    key: &KeyId,
-) -> Result<Grammar, Error> {
+    key_id: &KeyId,
+) -> Result<OutputGrammar, Error> {
     let invalid =
         |reason: &dyn std::fmt::Display| Error::invalid(field, format!("`{field}`: {reason}"));
-    if served.text.eos().is_empty() {
-        return Err(invalid(&grammar::Error::NoEnd));
+    if model.tokenizer.eos().is_empty() {
+        return Err(invalid(&grammar::Error::NoEosToken));
     }
-    let text = served.text.clone();
+    let tokenizer = model.tokenizer.clone();
     let check = move || {
         grammar::check(&grammar)?;
-        grammar::check_characters(&grammar, &text)?;
+        grammar::check_characters(&grammar, &tokenizer)?;
         Ok(grammar)
     };
-    match inference.budget.compute(key, None, check).await? {
+    match inference.budget.run_blocking(key_id, None, check).await? {
         Some(checked) => checked.map_err(|error: grammar::Error| invalid(&error)),
         None => Err(invalid(&"it cannot be compiled")),
     }
 }
 
 /// The tools that the answer may call. A text with a format that has begun cannot become a call.
-fn tools<'a>(given: &'a Prompt, options: &Options) -> &'a [Tool] {
-    match given {
+fn callable_tools<'a>(source_prompt: &'a Prompt, options: &RequestOptions) -> &'a [ChatTool] {
+    match source_prompt {
         Prompt::Chat(chat)
-            if chat.continues && options.grammar.is_some() && !is_required(options) =>
+            if chat.continues_last_message
+                && options.grammar.is_some()
+                && !is_tool_call_required(options) =>
         {
             &[]
         }
-        _ => offered(given),
+        _ => offered_tools(source_prompt),
     }
 }
 
-fn offered(given: &Prompt) -> &[Tool] {
-    match given {
+fn offered_tools(source_prompt: &Prompt) -> &[ChatTool] {
+    match source_prompt {
         Prompt::Chat(chat) => &chat.tools,
         Prompt::Text(_) | Prompt::Tokens(_) => &[],
     }
 }
 
-fn is_required(options: &Options) -> bool {
+fn is_tool_call_required(options: &RequestOptions) -> bool {
     options.tool_choice != ToolChoice::Auto
 }
 
 /// Whether the arguments of at least one tool must conform to its schema. Without end tokens, no
 /// grammar can be enforced; of the models that answer chats, only the echo model has none.
-fn must_follow_schemas(served: &Served, tools: &[Tool], options: &Options) -> bool {
-    let is_strict = |tool: &Tool| tool.definition["function"]["strict"] == Value::Bool(true);
-    let has_end = !served.text.eos().is_empty();
-    is_required(options) || (has_end && tools.iter().any(is_strict))
+fn must_follow_schemas(
+    model: &ResolvedModel,
+    tools: &[ChatTool],
+    options: &RequestOptions,
+) -> bool {
+    let is_strict = |tool: &ChatTool| tool.definition["function"]["strict"] == Value::Bool(true);
+    let has_eos = !model.tokenizer.eos().is_empty();
+    is_tool_call_required(options) || (has_eos && tools.iter().any(is_strict))
 }

@@ -5,256 +5,304 @@
 
 use std::collections::HashSet;
 
-use izar_common::chat::{Conversation, Message, Role};
+use izar_common::chat::{ChatMessage, Conversation, MessageRole};
 use izar_common::id::{ContextId, TurnId};
-use izar_common::image::Source;
+use izar_common::image::AttachmentSource;
 use izar_common::wire::level;
-use izar_state::State;
-use izar_state::command::Rejection;
-use izar_state::conversations::{Exchange, Link};
-use izar_state::turns::Outcome;
+use izar_state::ReplicatedState;
+use izar_state::command::CommandRejection;
+use izar_state::conversations::{ContextLink, ConversationExchange};
+use izar_state::turns::TurnOutcome;
 
-use super::images::{self, attachments, pixel_bytes};
+use super::images::{self, all_attachments, pixel_bytes};
 use super::tokenize::{chat_bytes, message_bytes};
-use super::{Query, trim};
-use crate::Inference;
-use crate::auth::Caller;
-use crate::contexts::{Past, Pending};
+use super::{AdmissionRequest, trim};
+use crate::InferenceService;
+use crate::auth::ApiCaller;
+use crate::contexts::{PastTurn, PendingExchange};
 use crate::error::Error;
-use crate::gate::Checked;
-use crate::input::{Overflow, Prompt, Store};
-use crate::memory::Charge;
-use crate::models::Served;
+use crate::gate::GateProof;
+use crate::input::{ConversationTarget, Prompt, PromptOverflowPolicy};
+use crate::memory::MemoryReservation;
+use crate::models::ResolvedModel;
 
 /// The most that a client can have stored in one turn. With the answer, it must fit into a command.
-pub const TURN_BYTES: usize = 1 << 20;
+pub const MAX_STORED_TURN_BYTES: usize = 1 << 20;
 
 /// Which turns provide the system message.
 #[derive(Clone, Copy, PartialEq)]
-enum System {
-    /// Each stays in its place, so that a new one does not change the cached prefix.
+enum SystemMessagePolicy {
+    /// Each system message stays in its position, so that a new one does not change the cached prefix.
     All,
-    /// The latest one that has any.
+    /// Only the latest turn that has a system message.
     Latest,
 }
 
 /// The stored turns before a request, from when they are read until they have passed the gate.
-pub(crate) struct History {
+pub(crate) struct ConversationHistory {
     /// Set if the turn is stored.
-    link: Option<Link>,
-    past: Vec<Past>,
+    link: Option<ContextLink>,
+    past: Vec<PastTurn>,
     /// This many of the oldest turns are known not to fit.
-    skipped: usize,
-    /// What is stored of the request, if not the messages of its prompt.
-    kept: Option<Vec<Message>>,
-    _memory: Charge,
+    skipped_turns: usize,
+    /// The messages to store for this turn, if they differ from those of its prompt.
+    stored_messages: Option<Vec<ChatMessage>>,
+    _memory: MemoryReservation,
 }
 
-impl History {
-    /// Returns `None` for a request that has nothing to do with stored conversations.
-    pub(super) async fn recall(
-        inference: &Inference,
-        served: &Served,
-        query: &mut Query,
-        memory: &Charge,
+impl ConversationHistory {
+    /// Reads the stored turns before a request. Returns `None` if it has nothing to do with stored conversations.
+    pub(super) async fn load(
+        inference: &InferenceService,
+        model: &ResolvedModel,
+        request: &mut AdmissionRequest,
+        memory: &MemoryReservation,
     ) -> Result<Option<Self>, Error> {
-        let (Some(store), Prompt::Chat(own)) = (query.options.store, &query.prompt) else {
+        let (Some(store), Prompt::Chat(new_chat)) = (request.options.store, &request.prompt) else {
             return Ok(None);
         };
-        let bytes = chat_bytes(own) + query.options.repeated.len();
-        let (link, earlier) = find(inference, query, store, bytes).await?;
+        let bytes = chat_bytes(new_chat) + request.options.echoed_fields.len();
+        let (link, earlier_exchanges) =
+            find_link_and_ancestors(inference, request, store, bytes).await?;
 
-        let mut reading = memory.another();
-        let mut past = inference.contexts.read(&earlier, &mut reading).await?;
-        if served.text.vision().is_none() && served.hosted.is_none() {
+        let mut read_memory = memory.new_for_same_key();
+        let mut past = inference
+            .contexts
+            .read_past_turns(&earlier_exchanges, &mut read_memory)
+            .await?;
+        if model.tokenizer.image_processor().is_none() && model.hosted.is_none() {
             for message in past.iter_mut().flat_map(|past| &mut past.messages) {
-                images::omit_all(served, message, &mut query.options.omitted);
+                images::replace_with_notes(model, message, &mut request.options.omissions);
             }
         }
-        if !past.is_empty() || !query.options.references.is_empty() {
-            check_results(&past, &own.messages, query.prompt_field)?;
+        if !past.is_empty() || !request.options.references.is_empty() {
+            check_tool_results(&past, &new_chat.messages, request.prompt_field)?;
         }
         Ok(Some(Self {
             link,
             past,
-            skipped: 0,
-            kept: None,
-            _memory: reading,
+            skipped_turns: 0,
+            stored_messages: None,
+            _memory: read_memory,
         }))
     }
 
     /// Leaves out the turns that do not fit even before they are masked.
-    pub(super) async fn shorten(
+    pub(super) async fn skip_oldest_turns(
         &mut self,
-        inference: &Inference,
-        served: &Served,
-        query: &Query,
-        memory: &Charge,
+        inference: &InferenceService,
+        model: &ResolvedModel,
+        request: &AdmissionRequest,
+        memory: &MemoryReservation,
     ) -> Result<(), Error> {
-        if let (Prompt::Chat(own), false) = (&query.prompt, self.past.is_empty()) {
-            self.skipped = fit(inference, served, query, self, own, memory).await?.1;
+        if let (Prompt::Chat(new_chat), false) = (&request.prompt, self.past.is_empty()) {
+            self.skipped_turns = fit_to_context(inference, model, request, self, new_chat, memory)
+                .await?
+                .1;
         }
         Ok(())
     }
 
     /// All stored messages that the prompt may get.
-    pub fn messages(&mut self) -> Vec<&mut Message> {
-        let (skipped, rest) = self.past.split_at_mut(self.skipped);
+    pub fn messages_mut(&mut self) -> Vec<&mut ChatMessage> {
+        let (skipped, rest) = self.past.split_at_mut(self.skipped_turns);
         let skipped = skipped.iter_mut().flat_map(|past| &mut past.messages);
         let rest = rest.iter_mut().flat_map(|past| &mut past.messages);
         skipped
-            .filter(|one| one.role == Role::System)
+            .filter(|message| message.role == MessageRole::System)
             .chain(rest)
             .collect()
     }
 
-    pub fn store_instead(&mut self, messages: Vec<Message>) {
-        self.kept = Some(messages);
+    pub fn store_instead(&mut self, messages: Vec<ChatMessage>) {
+        self.stored_messages = Some(messages);
     }
 
     /// Completes the prompt, and returns what will be stored.
-    pub(super) async fn complete(
+    pub(super) async fn complete_prompt(
         mut self,
-        inference: &Inference,
-        served: &Served,
-        query: &mut Query,
-        memory: &mut Charge,
-        _: Checked,
-    ) -> Result<Option<Pending>, Error> {
-        let Prompt::Chat(own) = &query.prompt else {
+        inference: &InferenceService,
+        model: &ResolvedModel,
+        request: &mut AdmissionRequest,
+        memory: &mut MemoryReservation,
+        _: GateProof,
+    ) -> Result<Option<PendingExchange>, Error> {
+        let Prompt::Chat(new_chat) = &request.prompt else {
             unreachable!("only a chat has a history");
         };
         if self.link.is_some() {
-            let size = |messages: &[Message]| messages.iter().map(message_bytes).sum::<usize>();
-            let kept = self.kept.as_ref().unwrap_or(&own.messages);
-            let bytes =
-                chat_bytes(own) - size(&own.messages) + size(kept) + query.options.repeated.len();
-            if bytes > TURN_BYTES {
+            let size = |messages: &[ChatMessage]| messages.iter().map(message_bytes).sum::<usize>();
+            let stored_messages = self.stored_messages.as_ref().unwrap_or(&new_chat.messages);
+            let bytes = chat_bytes(new_chat) - size(&new_chat.messages)
+                + size(stored_messages)
+                + request.options.echoed_fields.len();
+            if bytes > MAX_STORED_TURN_BYTES {
                 let message = "a stored turn is limited to 1 MiB; shorten it";
-                return Err(Error::invalid(query.prompt_field, message));
+                return Err(Error::invalid(request.prompt_field, message));
             }
-            memory.grow(bytes + file_bytes(inference, kept)?)?;
+            memory.grow(bytes + inline_image_bytes(inference, stored_messages)?)?;
         }
-        let pending = self.link.map(|link| Pending {
+        let pending_exchange = self.link.map(|link| PendingExchange {
             link,
-            messages: self.kept.take().unwrap_or_else(|| own.messages.clone()),
+            messages: self
+                .stored_messages
+                .take()
+                .unwrap_or_else(|| new_chat.messages.clone()),
             head: None,
-            is_entry: matches!(query.options.store, Some(Store::Conversation(_))),
+            is_conversation_entry: matches!(
+                request.options.store,
+                Some(ConversationTarget::Conversation(_))
+            ),
         });
 
         if !self.past.is_empty() {
-            let (chat, skipped) = fit(inference, served, query, &self, own, memory).await?;
+            let (chat, skipped) =
+                fit_to_context(inference, model, request, &self, new_chat, memory).await?;
             if skipped > 0 {
-                query.options.omitted.add("stored_turns", "truncated");
+                request.options.omissions.add("stored_turns", "truncated");
             }
-            memory.grow(pixel_bytes(&chat.images) - pixel_bytes(&own.images))?;
-            query.prompt = Prompt::Chat(chat);
-        } else if let Prompt::Chat(own) = &mut query.prompt {
-            instruct(&mut own.messages, &query.options.instructions);
+            memory.grow(pixel_bytes(&chat.images) - pixel_bytes(&new_chat.images))?;
+            request.prompt = Prompt::Chat(chat);
+        } else if let Prompt::Chat(new_chat) = &mut request.prompt {
+            prepend_instructions(&mut new_chat.messages, &request.options.instructions);
         }
-        Ok(pending)
+        Ok(pending_exchange)
     }
 }
 
 /// The messages of the last `count` stored turns that a turn follows, oldest first.
-pub async fn recent(
-    inference: &Inference,
-    caller: &Caller,
+pub async fn recent_messages(
+    inference: &InferenceService,
+    caller: &ApiCaller,
     turn: TurnId,
-    store: Store,
+    store: ConversationTarget,
     count: usize,
-) -> Result<Vec<Message>, Error> {
-    let (Store::Continue(ContextId(known))
-    | Store::Conversation(known)
-    | Store::Branch {
-        parent: Some(known),
+) -> Result<Vec<ChatMessage>, Error> {
+    let (ConversationTarget::Continue(ContextId(known_turn))
+    | ConversationTarget::Conversation(known_turn)
+    | ConversationTarget::Branch {
+        parent: Some(known_turn),
         ..
     }) = store
     else {
         return Ok(Vec::new());
     };
     inference.raft.read_index().await?;
-    let earlier = match store {
-        Store::Branch { parent, .. } => ancestry(inference.contexts.tree(caller, known)?, parent),
+    let earlier_exchanges = match store {
+        ConversationTarget::Branch { parent, .. } => {
+            ancestry(inference.contexts.find_tree(caller, known_turn)?, parent)
+        }
         _ => {
             let chain = match store {
-                Store::Conversation(_) => inference.contexts.entry_exchanges(caller, known).await?,
-                _ => inference.contexts.chain(caller, ContextId(known))?,
+                ConversationTarget::Conversation(_) => {
+                    inference
+                        .contexts
+                        .entry_exchanges(caller, known_turn)
+                        .await?
+                }
+                _ => inference
+                    .contexts
+                    .find_chain(caller, ContextId(known_turn))?,
             };
             // A repeated turn is stored already.
-            Vec::from_iter(chain.into_iter().take_while(|one| one.turn != turn))
+            Vec::from_iter(
+                chain
+                    .into_iter()
+                    .take_while(|exchange| exchange.turn != turn),
+            )
         }
     };
-    let last = &earlier[earlier.len().saturating_sub(count)..];
-    let mut memory = inference.budget.open(&caller.tenant, &caller.key.id);
-    let past = inference.contexts.read(last, &mut memory).await?;
-    Ok(past.into_iter().flat_map(|one| one.messages).collect())
+    let last = &earlier_exchanges[earlier_exchanges.len().saturating_sub(count)..];
+    let mut memory = inference
+        .budget
+        .new_reservation(&caller.tenant, &caller.key.id);
+    let past = inference
+        .contexts
+        .read_past_turns(last, &mut memory)
+        .await?;
+    Ok(past
+        .into_iter()
+        .flat_map(|exchange| exchange.messages)
+        .collect())
 }
 
 /// The size of the images that are stored with these messages.
-fn file_bytes(inference: &Inference, messages: &[Message]) -> Result<usize, Error> {
+fn inline_image_bytes(
+    inference: &InferenceService,
+    messages: &[ChatMessage],
+) -> Result<usize, Error> {
     let mut bytes = 0;
-    for attachment in attachments(messages) {
+    for attachment in all_attachments(messages) {
         // An older controller would continue the conversation without its images.
-        let level = inference.raft.state().read(State::usable_level);
-        if level < level::SECOND {
-            let needed = level::SECOND;
+        let level = inference.raft.state().read(ReplicatedState::usable_level);
+        if level < level::FEATURE_LEVEL_2 {
+            let needed = level::FEATURE_LEVEL_2;
             let detail = format!(
                 "it cannot be stored: {}",
-                Rejection::Level { needed, level }
+                CommandRejection::Level { needed, level }
             );
             return Err(Error::unsupported(&attachment.field, &detail));
         }
-        if let Source::Data(file) = &attachment.source {
+        if let AttachmentSource::Data(file) = &attachment.source {
             bytes += file.len();
         }
     }
     Ok(bytes)
 }
 
-/// Finds the turn's place if it is to be stored, and the exchanges before it.
-async fn find(
-    inference: &Inference,
-    query: &Query,
-    store: Store,
+/// Returns the turn's link in its context if it is to be stored, and the exchanges before it.
+async fn find_link_and_ancestors(
+    inference: &InferenceService,
+    request: &AdmissionRequest,
+    store: ConversationTarget,
     bytes: usize,
-) -> Result<(Option<Link>, Vec<Exchange>), Error> {
-    let (caller, turn) = (&query.caller, query.ctx.turn);
-    let is_new = query.claim.turn().is_none();
-    if !is_new || !matches!(store, Store::New | Store::Branch { parent: None, .. }) {
+) -> Result<(Option<ContextLink>, Vec<ConversationExchange>), Error> {
+    let (caller, turn) = (&request.caller, request.ctx.turn);
+    let is_new = request.claim.existing_turn().is_none();
+    if !is_new
+        || !matches!(
+            store,
+            ConversationTarget::New | ConversationTarget::Branch { parent: None, .. }
+        )
+    {
         // Another controller may have acknowledged the last turn a moment ago.
         inference.raft.read_index().await?;
     }
     let chain = match store {
-        Store::Continue(context) => inference.contexts.chain(caller, context)?,
-        Store::Branch {
+        ConversationTarget::Continue(context) => inference.contexts.find_chain(caller, context)?,
+        ConversationTarget::Branch {
             parent: Some(parent),
             ..
-        } => inference.contexts.tree(caller, parent)?,
-        Store::Conversation(id) => Box::pin(inference.contexts.entry_exchanges(caller, id)).await?,
+        } => inference.contexts.find_tree(caller, parent)?,
+        ConversationTarget::Conversation(id) => {
+            Box::pin(inference.contexts.entry_exchanges(caller, id)).await?
+        }
         _ => Vec::new(),
     };
 
     let context = chain
         .first()
         .map_or(ContextId(turn), |first| first.link.context);
-    let is_conversation = matches!(store, Store::Conversation(_));
-    let (parent, branches, keep) = match store {
-        Store::Branch { parent, keep } => (parent, true, keep),
+    let is_conversation = matches!(store, ConversationTarget::Conversation(_));
+    let (parent, branches, should_store) = match store {
+        ConversationTarget::Branch {
+            parent,
+            keep: should_store,
+        } => (parent, true, should_store),
         _ => (
             chain.last().map(|head| head.turn),
             is_conversation,
             Some(true),
         ),
     };
-    let can_keep = || {
-        // The rest is for clients that have asked for storage.
-        let has_room = inference
+    let can_store = || {
+        // The rest of the tenant's storage is for clients that have asked for it.
+        let has_spare_storage = inference
             .raft
             .state()
             .read(|state| state.has_spare_storage(&caller.tenant));
         // Storing needs a quorum, which such a project does not want to depend on.
-        has_room && bytes <= TURN_BYTES && !caller.project.available
+        has_spare_storage && bytes <= MAX_STORED_TURN_BYTES && !caller.project.available
     };
     // The other site may have been lost before it could send the record.
     let is_unrecorded = || {
@@ -264,56 +312,73 @@ async fn find(
             .read(|state| state.partner().is_some() && state.turn(&turn).is_none())
     };
     let link = match is_new || is_unrecorded() {
-        true if !keep.unwrap_or_else(can_keep) => None,
-        true => match check_disks(inference, query, bytes).await {
-            Ok(()) => Some(Link {
+        true if !should_store.unwrap_or_else(can_store) => None,
+        true => match check_disk_space(inference, request, bytes).await {
+            Ok(()) => Some(ContextLink {
                 context,
                 parent,
                 branches,
             }),
-            Err(Error::DiskFull) if keep.is_none() => None,
+            Err(Error::DiskFull) if should_store.is_none() => None,
             Err(error) => return Err(error),
         },
-        false => recorded_link(inference, query)?,
+        false => recorded_link(inference, request)?,
     };
     let parent = link.map_or(parent, |link| link.parent);
     if is_conversation {
         // Turns that ran at the same time have the same parent, and all of them count.
-        let last = chain.iter().position(|one| Some(one.turn) == parent);
+        let last = chain
+            .iter()
+            .position(|exchange| Some(exchange.turn) == parent);
         return Ok((link, chain[..=last.ok_or(Error::UnknownContext)?].to_vec()));
     }
     Ok((link, ancestry(chain, parent)))
 }
 
-/// A request in the background was checked when it was accepted.
-async fn check_disks(inference: &Inference, query: &Query, bytes: usize) -> Result<(), Error> {
-    let caller = &query.caller;
-    let is_accepted = |state: &State| {
+/// Checks that the disks have space for the turn. A background request was checked when it was accepted.
+async fn check_disk_space(
+    inference: &InferenceService,
+    request: &AdmissionRequest,
+    bytes: usize,
+) -> Result<(), Error> {
+    let caller = &request.caller;
+    let is_accepted = |state: &ReplicatedState| {
         state
-            .background(&caller.project.id, query.ctx.turn)
+            .background_request(&caller.project.id, request.ctx.turn)
             .is_some()
     };
-    match Box::pin(inference.raft.reserve(Some(&caller.tenant), bytes)).await {
+    match Box::pin(
+        inference
+            .raft
+            .reserve_disk_space(Some(&caller.tenant), bytes),
+    )
+    .await
+    {
         Err(_) if inference.raft.state().read(is_accepted) => Ok(()),
         reserved => Ok(reserved.map(drop)?),
     }
 }
 
-/// A repeated or resumed turn keeps its place, whatever has followed it since.
-fn recorded_link(inference: &Inference, query: &Query) -> Result<Option<Link>, Error> {
-    let id = query.ctx.turn;
+/// A repeated or resumed turn keeps its recorded link, whatever has followed it since.
+fn recorded_link(
+    inference: &InferenceService,
+    request: &AdmissionRequest,
+) -> Result<Option<ContextLink>, Error> {
+    let id = request.ctx.turn;
     let turn = inference
         .raft
         .state()
         .read(|state| state.turn(&id).cloned());
     let turn = turn
-        .filter(|turn| turn.opening.key == query.caller.key.id)
+        .filter(|turn| turn.opening.key == request.caller.key.id)
         .ok_or(Error::UnknownStream)?;
-    if let (Some(link), Some((_, Outcome::Finished { .. }))) =
+    if let (Some(link), Some((_, TurnOutcome::Finished { .. }))) =
         (turn.opening.terms.link, &turn.closed)
     {
         // An agent may still have an answer that was erased.
-        let chain = inference.contexts.chain(&query.caller, link.context)?;
+        let chain = inference
+            .contexts
+            .find_chain(&request.caller, link.context)?;
         if chain.iter().all(|exchange| exchange.turn != id) {
             return Err(Error::UnknownContext);
         }
@@ -322,7 +387,10 @@ fn recorded_link(inference: &Inference, query: &Query) -> Result<Option<Link>, E
 }
 
 /// The exchanges from the first one to `last`, without other branches.
-fn ancestry(chain: Vec<Exchange>, mut last: Option<TurnId>) -> Vec<Exchange> {
+fn ancestry(
+    chain: Vec<ConversationExchange>,
+    mut last: Option<TurnId>,
+) -> Vec<ConversationExchange> {
     let mut path = Vec::new();
     for exchange in chain.into_iter().rev() {
         if Some(exchange.turn) == last {
@@ -334,17 +402,24 @@ fn ancestry(chain: Vec<Exchange>, mut last: Option<TurnId>) -> Vec<Exchange> {
     path
 }
 
-/// Checks that each result of a tool belongs to a call.
-fn check_results(past: &[Past], own: &[Message], field: &str) -> Result<(), Error> {
-    let messages = past.iter().flat_map(|past| &past.messages).chain(own);
-    let calls: HashSet<_> = messages
+/// Checks that each tool result belongs to a tool call.
+fn check_tool_results(
+    past: &[PastTurn],
+    new_messages: &[ChatMessage],
+    field: &str,
+) -> Result<(), Error> {
+    let messages = past
+        .iter()
+        .flat_map(|past| &past.messages)
+        .chain(new_messages);
+    let call_ids: HashSet<_> = messages
         .flat_map(|message| &message.calls)
         .map(|call| &call.id)
         .collect();
-    match own
+    match new_messages
         .iter()
         .filter_map(|message| message.call_id.as_ref())
-        .find(|id| !calls.contains(id))
+        .find(|id| !call_ids.contains(id))
     {
         Some(id) => Err(Error::invalid(
             field,
@@ -355,108 +430,146 @@ fn check_results(past: &[Past], own: &[Message], field: &str) -> Result<(), Erro
 }
 
 /// Puts instructions first. Many chat templates take only one system message.
-fn instruct(messages: &mut Vec<Message>, instructions: &str) {
+fn prepend_instructions(messages: &mut Vec<ChatMessage>, instructions: &str) {
     match messages.first_mut() {
         _ if instructions.is_empty() => {}
-        Some(first) if first.role == Role::System => {
+        Some(first) if first.role == MessageRole::System => {
             first.content = format!("{instructions}\n{}", first.content)
         }
-        _ => messages.insert(0, Message::new(Role::System, instructions)),
+        _ => messages.insert(0, ChatMessage::new(MessageRole::System, instructions)),
     }
 }
 
-/// Keeps as many turns as leave room for the answer, and says how many it leaves out.
-async fn fit(
-    inference: &Inference,
-    served: &Served,
-    query: &Query,
-    history: &History,
-    own: &Conversation,
-    memory: &Charge,
+/// Keeps as many turns as leave room for the answer. Returns the conversation, and how many turns it leaves out.
+async fn fit_to_context(
+    inference: &InferenceService,
+    model: &ResolvedModel,
+    request: &AdmissionRequest,
+    history: &ConversationHistory,
+    new_chat: &Conversation,
+    memory: &MemoryReservation,
 ) -> Result<(Conversation, usize), Error> {
     let past = &history.past[..];
-    let room = trim::room(served, query);
-    let system = match query.options.store {
-        Some(Store::Branch { .. } | Store::Conversation(_)) => System::All,
-        _ => System::Latest,
+    let max_prompt_tokens = trim::prompt_token_limit(model, request);
+    let system_policy = match request.options.store {
+        Some(ConversationTarget::Branch { .. } | ConversationTarget::Conversation(_)) => {
+            SystemMessagePolicy::All
+        }
+        _ => SystemMessagePolicy::Latest,
     };
-    let mut cuts = match query.options.overflow {
-        Overflow::Refuse => vec![0],
-        Overflow::TrimStored | Overflow::TrimAll => cuts(past, &own.messages),
+    let mut cut_points = match request.options.overflow {
+        PromptOverflowPolicy::Refuse => vec![0],
+        PromptOverflowPolicy::TrimStored | PromptOverflowPolicy::TrimAll => {
+            valid_cut_points(past, &new_chat.messages)
+        }
     };
-    let reader = images::Reader {
+    let image_reader = images::ImageAttachmentReader {
         inference,
-        served,
-        caller: &query.caller,
-        pixels: query.options.pixels,
+        model,
+        caller: &request.caller,
+        pixel_bounds: request.options.pixel_limits,
     };
-    let (needed, mut copies) = (past.len() - cuts[cuts.len() - 1], memory.another());
-    let earlier = match served.hosted {
+    let (required_turns, mut image_memory) = (
+        past.len() - cut_points[cut_points.len() - 1],
+        memory.new_for_same_key(),
+    );
+    let past_images = match model.hosted {
         // A provider gets the files of images, which are loaded later.
         Some(_) => vec![Vec::new(); past.len()],
-        None => Box::pin(reader.read_past(past, needed, &own.images, room, &mut copies)).await?,
+        None => {
+            Box::pin(image_reader.read_past_turns(
+                past,
+                required_turns,
+                &new_chat.images,
+                max_prompt_tokens,
+                &mut image_memory,
+            ))
+            .await?
+        }
     };
-    let first = past.len() - earlier.len();
-    cuts.retain(|cut| *cut >= first.max(history.skipped));
+    let first_loaded = past.len() - past_images.len();
+    cut_points.retain(|cut| *cut >= first_loaded.max(history.skipped_turns));
 
     let candidate = |cut: usize| {
-        let mut messages = join(past, cuts[cut], &own.messages, system);
-        instruct(&mut messages, &query.options.instructions);
-        let earlier = earlier[cuts[cut] - first..].iter().flatten();
+        let mut messages = join_turns(past, cut_points[cut], &new_chat.messages, system_policy);
+        prepend_instructions(&mut messages, &request.options.instructions);
+        let past_images = past_images[cut_points[cut] - first_loaded..]
+            .iter()
+            .flatten();
         Conversation {
             messages,
-            images: earlier.chain(&own.images).cloned().collect(),
-            ..own.clone()
+            images: past_images.chain(&new_chat.images).cloned().collect(),
+            ..new_chat.clone()
         }
     };
 
-    let skipped = trim::fewest(inference, served, query, cuts.len() - 1, candidate, memory).await?;
-    Ok((candidate(skipped), cuts[skipped]))
+    let chosen_cut = trim::first_fitting_candidate(
+        inference,
+        model,
+        request,
+        cut_points.len() - 1,
+        candidate,
+        memory,
+    )
+    .await?;
+    Ok((candidate(chosen_cut), cut_points[chosen_cut]))
 }
 
 /// The numbers of turns that can be left out without separating a tool's result from its call. What the user
 /// has added since the last answer stays.
-fn cuts(past: &[Past], own: &[Message]) -> Vec<usize> {
-    let last_role = |past: &Past| {
+fn valid_cut_points(past: &[PastTurn], new_messages: &[ChatMessage]) -> Vec<usize> {
+    let last_role = |past: &PastTurn| {
         let mut roles = past.messages.iter().map(|message| message.role);
-        roles.rfind(|role| matches!(role, Role::User | Role::Assistant))
+        roles.rfind(|role| matches!(role, MessageRole::User | MessageRole::Assistant))
     };
-    let answered = past
+    let last_answer = past
         .iter()
-        .rposition(|past| last_role(past) == Some(Role::Assistant));
-    let asked =
-        (answered.map_or(0, |at| at + 1)..past.len()).find(|at| last_role(&past[*at]).is_some());
+        .rposition(|past| last_role(past) == Some(MessageRole::Assistant));
+    let question_start =
+        (last_answer.map_or(0, |at| at + 1)..past.len()).find(|at| last_role(&past[*at]).is_some());
     let turns = past
         .iter()
         .map(|past| &past.messages[..])
-        .chain([own])
+        .chain([new_messages])
         .enumerate()
-        .take(asked.unwrap_or(past.len()) + 1);
-    let can_begin = |(at, messages): &(usize, &[Message])| {
-        *at == 0 || messages.iter().all(|message| message.role != Role::Tool)
+        .take(question_start.unwrap_or(past.len()) + 1);
+    let can_begin = |(at, messages): &(usize, &[ChatMessage])| {
+        *at == 0
+            || messages
+                .iter()
+                .all(|message| message.role != MessageRole::Tool)
     };
     turns.filter(can_begin).map(|(at, _)| at).collect()
 }
 
 /// Joins all turns but the first `skipped`, whose system messages still apply.
-fn join(past: &[Past], skipped: usize, own: &[Message], system: System) -> Vec<Message> {
-    let is_system = |message: &Message| message.role == Role::System;
-    let turns = || past.iter().map(|past| &past.messages[..]).chain([own]);
+fn join_turns(
+    past: &[PastTurn],
+    skipped: usize,
+    new_messages: &[ChatMessage],
+    system_policy: SystemMessagePolicy,
+) -> Vec<ChatMessage> {
+    let is_system = |message: &ChatMessage| message.role == MessageRole::System;
+    let turns = || {
+        past.iter()
+            .map(|past| &past.messages[..])
+            .chain([new_messages])
+    };
     let mut messages: Vec<_> = turns().skip(skipped).flatten().cloned().collect();
-    let moved: Vec<_> = match system {
-        System::All => turns().take(skipped).collect(),
-        System::Latest => {
+    let system_turns: Vec<_> = match system_policy {
+        SystemMessagePolicy::All => turns().take(skipped).collect(),
+        SystemMessagePolicy::Latest => {
             messages.retain(|message| !is_system(message));
             Vec::from_iter(turns().rfind(|turn| turn.iter().any(is_system)))
         }
     };
-    for message in moved
+    for message in system_turns
         .into_iter()
         .flatten()
         .rev()
         .filter(|message| is_system(message))
     {
-        instruct(&mut messages, &message.content);
+        prepend_instructions(&mut messages, &message.content);
     }
     messages
 }
@@ -468,42 +581,45 @@ mod tests {
     #[test]
     fn the_latest_system_message_stays_when_its_turn_is_left_out() {
         let (system, user) = (
-            |text| Message::new(Role::System, text),
-            |text| Message::new(Role::User, text),
+            |text| ChatMessage::new(MessageRole::System, text),
+            |text| ChatMessage::new(MessageRole::User, text),
         );
         let turns = [
             vec![system("old"), user("a")],
             vec![system("new"), user("b")],
             vec![user("c")],
         ];
-        let past = turns.map(|messages| Past {
+        let past = turns.map(|messages| PastTurn {
             turn: TurnId(1),
             messages,
         });
         assert_eq!(
-            join(&past, 2, &[user("d")], System::Latest),
+            join_turns(&past, 2, &[user("d")], SystemMessagePolicy::Latest),
             [system("new"), user("c"), user("d")]
         );
-        assert_eq!(join(&past, 3, &[], System::All), [system("old\nnew")]);
+        assert_eq!(
+            join_turns(&past, 3, &[], SystemMessagePolicy::All),
+            [system("old\nnew")]
+        );
     }
 
     /// Where turns can be cut, given a letter for each message. The last turn is the request's own.
     fn cuts_of(turns: &str) -> Vec<usize> {
         let role = |letter| match letter {
-            'u' => Role::User,
-            'a' => Role::Assistant,
-            _ => Role::Tool,
+            'u' => MessageRole::User,
+            'a' => MessageRole::Assistant,
+            _ => MessageRole::Tool,
         };
-        let turn = |letters: &str| Past {
+        let turn = |letters: &str| PastTurn {
             turn: TurnId(1),
             messages: letters
                 .chars()
-                .map(|letter| Message::new(role(letter), ""))
+                .map(|letter| ChatMessage::new(role(letter), ""))
                 .collect(),
         };
         let mut past: Vec<_> = turns.split(' ').map(turn).collect();
         let own = past.pop().unwrap();
-        cuts(&past, &own.messages)
+        valid_cut_points(&past, &own.messages)
     }
 
     #[test]

@@ -1,9 +1,10 @@
 //! Admits a chat for a hosted model, and writes the body that will leave the site.
 //!
-//! Whatever such a model cannot get or do is refused by name, and a route then skips it. What is adapted is
-//! named as an omission. `answer::hosted` sends the body once the turn is on record.
+//! A request that such a model may not get or cannot honour is refused with an error that names the field, and a route
+//! then skips the model. Each adaptation is reported as an omission. `answer::hosted` sends the body once the turn is
+//! recorded.
 
-mod demands;
+mod constraints;
 mod limits;
 
 use std::collections::BTreeSet;
@@ -11,161 +12,167 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
-use izar_common::chat::{Conversation, Grammar, Task};
+use izar_common::chat::{Conversation, JobTask, OutputGrammar};
 use izar_common::id::{Hash, ItemId};
-use izar_common::image::Source;
-use izar_hosted::Model;
-use izar_hosted::body::{Body, Chat, Format};
-use izar_hosted::estimate::Estimate;
-use izar_state::access::controls::Guard;
-use izar_state::filter::Pseudonyms;
-use izar_state::items::Kind;
+use izar_common::image::AttachmentSource;
+use izar_hosted::HostedModel;
+use izar_hosted::body::{HostedChatRequest, ProviderRequestBody, ResponseFormat};
+use izar_hosted::estimate::TokenEstimate;
+use izar_state::access::external_services::ProjectGuardRule;
+use izar_state::filter::PseudonymTable;
+use izar_state::items::ItemKind;
 use serde_json::Value;
 
-use super::images::{self, attachments};
+use super::images::{self, all_attachments};
 use super::tokenize::chat_bytes;
-use super::{Admitted, Query, allowance, assemble, files, references, sampling, trim};
-use crate::aside::at_length;
+use super::{
+    AdmissionRequest, AdmittedRequest, assemble, files, quota_limit, references, resolve_sampling,
+    trim,
+};
 use crate::error::Error;
-use crate::gate::Checked;
-use crate::input::{Options, Overflow, Prompt, Reasoning};
-use crate::memory::{self, Charge};
-use crate::models::Served;
-use crate::{Inference, evidence, variables};
-pub use demands::Demands;
-pub use limits::{check, check_access, check_claim, only_chats};
+use crate::gate::GateProof;
+use crate::input::{Prompt, PromptOverflowPolicy, ReasoningPlacement, RequestOptions};
+use crate::memory::{self, MemoryReservation};
+use crate::models::ResolvedModel;
+use crate::offload::offload_if_large;
+use crate::{InferenceService, audit_content, template_variables};
+pub use constraints::AnswerConstraints;
+pub use limits::{check, check_access, check_claim, only_chats_error};
 
-/// An estimate of the rest of a context never lowers an answer's limit below this.
-const LEAST_ROOM: u32 = 256;
+/// An estimate of the remaining context never lowers `max_tokens` below this.
+const MIN_ANSWER_TOKENS: u32 = 256;
 /// What a server's chat template may add, such as a system message or how to call tools.
-const TEMPLATE_TOKENS: u32 = 256;
+const TEMPLATE_OVERHEAD_TOKENS: u32 = 256;
 
-/// What a provider gets, and what was assumed when it was written.
-pub struct Outgoing {
-    pub model: Arc<Model>,
+/// The request that a provider gets, and what was assumed when its body was written.
+pub struct HostedRequest {
+    pub model: Arc<HostedModel>,
     pub body: Bytes,
-    /// What is reserved for the prompt, and what it probably has.
-    pub prompt_tokens: u32,
-    pub estimate: Estimate,
+    /// The tokens that are reserved for the prompt. `estimate` is what it probably has.
+    pub reserved_prompt_tokens: u32,
+    pub estimate: TokenEstimate,
     /// Set with the first token.
-    pub has_begun: AtomicBool,
-    /// What it contains that needs the second permission.
-    pub documents: Option<&'static str>,
-    pub guard: Option<Guard>,
-    pub demands: Arc<Demands>,
-    /// Set if the body has placeholders. They exist only here.
-    pub pseudonyms: Option<Arc<Pseudonyms>>,
-    _checked: Checked,
+    pub has_first_token: AtomicBool,
+    /// The kind of content in the body that needs the provider's `documents` permission, if any.
+    pub document_kind: Option<&'static str>,
+    pub guard: Option<ProjectGuardRule>,
+    pub constraints: Arc<AnswerConstraints>,
+    /// Set if the body has placeholders. Their real values are kept only here.
+    pub pseudonyms: Option<Arc<PseudonymTable>>,
+    _checked: GateProof,
 }
 
 pub(super) async fn admit(
-    inference: &Inference,
-    served: Served,
-    model: Arc<Model>,
-    mut query: Query,
-) -> Result<Box<Admitted>, Error> {
+    inference: &InferenceService,
+    model: ResolvedModel,
+    hosted_model: Arc<HostedModel>,
+    mut request: AdmissionRequest,
+) -> Result<Box<AdmittedRequest>, Error> {
     let config = inference.models.config();
-    let prompts = std::slice::from_ref(&query.prompt);
-    let documents = check(
+    let prompts = std::slice::from_ref(&request.prompt);
+    let document_kind = check(
         &config,
-        &query.caller,
-        &model,
+        &request.caller,
+        &hosted_model,
         prompts,
-        &query.options,
-        &query.claim,
+        &request.options,
+        &request.claim,
     )?;
     let mut memory = inference
         .budget
-        .open(&query.caller.tenant, &query.caller.key.id);
-    let sources = read_own(inference, &mut query, &mut memory).await?;
+        .new_reservation(&request.caller.tenant, &request.caller.key.id);
+    let source_items = resolve_references_and_files(inference, &mut request, &mut memory).await?;
 
-    let (passed, pending) = assemble::assemble(inference, &served, &mut query, &mut memory).await?;
-    if query.options.overflow == Overflow::TrimAll {
-        Box::pin(trim::trim(inference, &served, &mut query, &memory)).await?;
+    let (gate_result, pending_exchange) =
+        assemble::assemble_prompt(inference, &model, &mut request, &mut memory).await?;
+    if request.options.overflow == PromptOverflowPolicy::TrimAll {
+        Box::pin(trim::trim_to_fit(inference, &model, &mut request, &memory)).await?;
     }
-    let image_digests = load_images(inference, &model, &mut query, &mut memory).await?;
+    let image_digests = load_images(inference, &hosted_model, &mut request, &mut memory).await?;
 
-    let demands = Arc::new(Demands::new(
-        chat(&mut query.prompt),
-        &query.options,
-        passed.pseudonyms.as_deref(),
+    let constraints = Arc::new(AnswerConstraints::new(
+        expect_chat(&mut request.prompt),
+        &request.options,
+        gate_result.pseudonyms.as_deref(),
     ));
-    if demands.has_schema() {
-        let demands = demands.clone();
+    if constraints.has_schema() {
+        let constraints = constraints.clone();
         let checked = inference
             .budget
-            .compute(&query.caller.key.id, None, move || demands.can_be_checked());
+            .run_blocking(&request.caller.key.id, None, move || {
+                constraints.is_schema_valid()
+            });
         if checked.await? != Some(true) {
-            let field = query.options.format_field.unwrap_or("response_format");
+            let field = request.options.format_field.unwrap_or("response_format");
             let detail =
                 "the schema is invalid, or too complex to check a hosted model's answer against it";
             return Err(Error::unsupported(field, detail));
         }
     }
-    variables::imply(&query.model, &mut query.options);
-    let body = write(
-        &model,
-        chat(&mut query.prompt),
-        &mut query.options,
+    template_variables::infer_thinking_from_name(&request.model_name, &mut request.options);
+    let body = build_body(
+        &hosted_model,
+        expect_chat(&mut request.prompt),
+        &mut request.options,
         &mut memory,
     )?;
-    let max_tokens = answer_limit(inference, &model, &mut query, &body).await;
-    let outgoing = Outgoing {
-        prompt_tokens: body.reserved_tokens,
-        estimate: body.estimate,
-        has_begun: AtomicBool::new(false),
-        body: body.with_limit(max_tokens).into(),
-        demands,
-        guard: config.guard_of(&query.caller.project.id).cloned(),
-        model,
-        documents,
-        pseudonyms: passed.pseudonyms,
-        _checked: passed.checked,
+    let max_tokens = resolve_max_tokens(inference, &hosted_model, &mut request, &body).await;
+    let hosted_request = HostedRequest {
+        reserved_prompt_tokens: body.reserved_tokens,
+        estimate: body.prompt_estimate,
+        has_first_token: AtomicBool::new(false),
+        body: body.with_max_tokens(max_tokens).into(),
+        constraints,
+        guard: config.guard_of(&request.caller.project.id).cloned(),
+        model: hosted_model,
+        document_kind,
+        pseudonyms: gate_result.pseudonyms,
+        _checked: gate_result.proof,
     };
 
-    let Query {
+    let AdmissionRequest {
         ctx,
         caller,
         options,
         claim,
-        asked,
+        audited_body,
         ..
-    } = query;
-    let mut admitted = Admitted::plain(
+    } = request;
+    let mut admitted = AdmittedRequest::with_defaults(
         ctx,
         caller,
-        served,
-        Task::answer(None, Vec::new()),
-        asked,
+        model,
+        JobTask::answer(None, Vec::new()),
+        audited_body,
         memory,
-        passed.checked,
+        gate_result.proof,
     );
     admitted.claim = claim;
-    admitted.work.sampling = sampling(
-        &admitted.served,
+    admitted.job_spec.sampling = resolve_sampling(
+        &admitted.model,
         &options,
         options.grammar.clone(),
         max_tokens,
     );
-    admitted.work.sampling.seed = options.seed.unwrap_or(ctx.turn.seed());
-    admitted.work.outgoing = Some(Box::new(outgoing));
-    let Admitted {
+    admitted.job_spec.sampling.seed = options.seed.unwrap_or(ctx.turn.seed());
+    admitted.job_spec.hosted_request = Some(Box::new(hosted_request));
+    let AdmittedRequest {
         delivery, record, ..
     } = &mut *admitted;
     delivery.stream = options.stream;
-    delivery.stops = options.stops;
-    delivery.hides_reasoning = options.reasoning == Reasoning::Hidden;
-    delivery.single_call = !options.parallel_calls;
-    delivery.omitted = options.omitted;
-    delivery.screening = passed.screening;
-    delivery.guarding = passed.guarding;
-    record.sources = sources;
+    delivery.stop_strings = options.stop_strings;
+    delivery.hides_reasoning = options.reasoning == ReasoningPlacement::Hidden;
+    delivery.single_tool_call = !options.parallel_tool_calls;
+    delivery.omissions = options.omissions;
+    delivery.word_list_check = gate_result.word_list_check;
+    delivery.guard_check = gate_result.guard_check;
+    record.source_items = source_items;
     record.image_digests = image_digests;
-    record.pending = pending;
+    record.pending_exchange = pending_exchange;
     Ok(admitted)
 }
 
-fn chat(prompt: &mut Prompt) -> &mut Conversation {
+fn expect_chat(prompt: &mut Prompt) -> &mut Conversation {
     match prompt {
         Prompt::Chat(chat) => chat,
         Prompt::Text(_) | Prompt::Tokens(_) => unreachable!("`check` allows only chats"),
@@ -173,85 +180,97 @@ fn chat(prompt: &mut Prompt) -> &mut Conversation {
 }
 
 /// Puts the texts of stored answers and of files into the request's own messages. Returns the uploads that it uses.
-async fn read_own(
-    inference: &Inference,
-    query: &mut Query,
-    memory: &mut Charge,
+async fn resolve_references_and_files(
+    inference: &InferenceService,
+    request: &mut AdmissionRequest,
+    memory: &mut MemoryReservation,
 ) -> Result<BTreeSet<ItemId>, Error> {
-    if !query.options.references.is_empty() {
-        references::resolve(inference, query, memory).await?;
+    if !request.options.references.is_empty() {
+        references::resolve(inference, request, memory).await?;
     }
-    let (caller, messages) = (&query.caller, &mut chat(&mut query.prompt).messages);
-    let reader = files::Reader {
+    let (caller, messages) = (
+        &request.caller,
+        &mut expect_chat(&mut request.prompt).messages,
+    );
+    let file_reader = files::FileAttachmentReader {
         inference,
         caller,
         separator: "\n",
-        reads_images: true,
+        supports_images: true,
     };
-    let mut uploads = reader.read(messages, &mut query.options, memory).await?;
-    for image in Vec::from_iter(attachments(messages)) {
-        query.options.attached.check(image)?;
-        if let Source::File(_) = image.source {
-            let is_upload = |kind: &Kind| matches!(kind, Kind::File { .. });
-            uploads.insert(images::find(inference, caller, image, is_upload).await?.id);
+    let mut uploads = file_reader
+        .read(messages, &mut request.options, memory)
+        .await?;
+    for image in Vec::from_iter(all_attachments(messages)) {
+        request.options.attached.check_has_content(image)?;
+        if let AttachmentSource::File(_) = image.source {
+            let is_upload = |kind: &ItemKind| matches!(kind, ItemKind::File { .. });
+            uploads.insert(
+                images::find_stored_file(inference, caller, image, is_upload)
+                    .await?
+                    .id,
+            );
         }
     }
     Ok(uploads)
 }
 
-/// Gives every image its file, also those of earlier turns. Returns their keyed digests.
+/// Loads the file of every image, also for earlier turns. Returns their keyed digests.
 async fn load_images(
-    inference: &Inference,
-    model: &Model,
-    query: &mut Query,
-    memory: &mut Charge,
+    inference: &InferenceService,
+    hosted_model: &HostedModel,
+    request: &mut AdmissionRequest,
+    memory: &mut MemoryReservation,
 ) -> Result<Vec<Hash>, Error> {
-    let (caller, messages) = (&query.caller, &mut chat(&mut query.prompt).messages);
-    images::check_places(messages)?;
+    let (caller, messages) = (
+        &request.caller,
+        &mut expect_chat(&mut request.prompt).messages,
+    );
+    images::check_roles_and_count(messages)?;
     let mut digests = Vec::new();
     for message in messages {
         for image in &mut message.attachments {
-            limits::check_image(model, image)?;
+            limits::check_image(hosted_model, image)?;
             let file = match &image.source {
-                Source::Data(file) => file.clone(),
-                Source::File(_) => {
-                    let item = images::find(inference, caller, image, |_| true).await?;
+                AttachmentSource::Data(file) => file.clone(),
+                AttachmentSource::File(_) => {
+                    let item = images::find_stored_file(inference, caller, image, |_| true).await?;
                     memory.grow(item.bytes as usize)?;
-                    inference.items.content(&item).await?.into()
+                    inference.items.read_content(&item).await?.into()
                 }
             };
             let field = &image.field;
             izar_documents::image::check_start(&file)
                 .map_err(|error| Error::invalid(field, format!("`{field}`: {error}")))?;
-            digests.push(evidence::file_digest(inference, &caller.tenant, &file));
-            image.source = Source::Data(file);
+            digests.push(audit_content::file_digest(inference, &caller.tenant, &file));
+            image.source = AttachmentSource::Data(file);
         }
     }
     Ok(digests)
 }
 
-fn write(
-    model: &Model,
+fn build_body(
+    hosted_model: &HostedModel,
     conversation: &Conversation,
-    options: &mut Options,
-    memory: &mut Charge,
-) -> Result<Body, Error> {
+    options: &mut RequestOptions,
+    memory: &mut MemoryReservation,
+) -> Result<ProviderRequestBody, Error> {
     // Anthropic's API has no thinking without a budget, so refusing one would refuse thinking.
-    if let Some(budget) = options.budget {
-        options.omitted.add(budget.field, "unsupported");
+    if let Some(budget) = options.thinking_budget {
+        options.omissions.add(budget.field, "unsupported");
     }
-    let chat = Chat {
+    let chat = HostedChatRequest {
         conversation,
         tool_choice: &options.tool_choice,
-        parallel_calls: options.parallel_calls,
+        parallel_calls: options.parallel_tool_calls,
         format: match &options.grammar {
-            Some(Grammar::JsonSchema(text)) => Some(Format::JsonSchema {
-                schema: schema(text)?,
+            Some(OutputGrammar::JsonSchema(text)) => Some(ResponseFormat::JsonSchema {
+                schema: parse_schema(text)?,
                 is_strict: !options.is_schema_loose,
             }),
-            other => other.as_ref().map(|_| Format::JsonObject),
+            other => other.as_ref().map(|_| ResponseFormat::JsonObject),
         },
-        stops: &options.stops,
+        stops: &options.stop_strings,
         temperature: options.temperature,
         top_p: options.top_p,
         top_k: options.top_k.filter(|it| *it != 0),
@@ -260,28 +279,30 @@ fn write(
         frequency_penalty: Some(options.frequency_penalty).filter(|it| *it != 0.0),
         presence_penalty: Some(options.presence_penalty).filter(|it| *it != 0.0),
         seed: options.seed,
-        thinking: limits::thinking(model, options)?,
+        thinking: limits::parse_thinking(hosted_model, options)?,
     };
-    let files = attachments(&conversation.messages).map(|image| match &image.source {
-        Source::Data(file) => file.len(),
-        Source::File(_) => 0,
+    let image_sizes = all_attachments(&conversation.messages).map(|image| match &image.source {
+        AttachmentSource::Data(file) => file.len(),
+        AttachmentSource::File(_) => 0,
     });
-    let bytes = chat_bytes(conversation) + files.sum::<usize>();
-    memory.grow(memory::TURN_BYTES + memory::BODY_COPIES * bytes)?;
-    let body = at_length(bytes, || Body::new(model, &chat)).map_err(|field| {
-        let detail = format!(
-            "the hosted model `{}` cannot honour it while it thinks",
-            model.name
-        );
-        Error::unsupported(field, &detail)
-    })?;
-    for (field, kind) in &body.changes {
-        options.omitted.add(field, kind);
+    let bytes = chat_bytes(conversation) + image_sizes.sum::<usize>();
+    memory.grow(memory::TURN_OVERHEAD_BYTES + memory::BODY_COPIES_IN_MEMORY * bytes)?;
+    let body = offload_if_large(bytes, || ProviderRequestBody::new(hosted_model, &chat)).map_err(
+        |field| {
+            let detail = format!(
+                "the hosted model `{}` cannot honour it while it thinks",
+                hosted_model.name
+            );
+            Error::unsupported(field, &detail)
+        },
+    )?;
+    for (field, kind) in &body.adaptations {
+        options.omissions.add(field, kind);
     }
     Ok(body)
 }
 
-fn schema(text: &str) -> Result<Value, Error> {
+fn parse_schema(text: &str) -> Result<Value, Error> {
     serde_json::from_str(text).map_err(|error| {
         Error::invalid(
             "response_format",
@@ -290,27 +311,42 @@ fn schema(text: &str) -> Result<Value, Error> {
     })
 }
 
-/// The least of what the client, the settings, the context and the quota allow.
-async fn answer_limit(inference: &Inference, model: &Model, query: &mut Query, body: &Body) -> u32 {
-    let (context, mut most) = (model.settings.context, model.settings.max_answer_tokens);
+/// The smallest `max_tokens` that the client, the settings, the context length and the quota allow.
+async fn resolve_max_tokens(
+    inference: &InferenceService,
+    hosted_model: &HostedModel,
+    request: &mut AdmissionRequest,
+    body: &ProviderRequestBody,
+) -> u32 {
+    let (max_context, mut limit) = (
+        hosted_model.settings.context,
+        hosted_model.settings.max_answer_tokens,
+    );
     // Beyond the context, either the provider refuses the prompt, or the setting is too low.
-    if model.rules.limit_must_fit && body.estimate.tokens() < context {
-        let room = context.saturating_sub(body.estimate.cautious_tokens() + TEMPLATE_TOKENS);
-        most = most.min(room.max(LEAST_ROOM));
+    if hosted_model.rules.max_tokens_must_fit && body.prompt_estimate.tokens() < max_context {
+        let remaining = max_context
+            .saturating_sub(body.prompt_estimate.tokens_with_margin() + TEMPLATE_OVERHEAD_TOKENS);
+        limit = limit.min(remaining.max(MIN_ANSWER_TOKENS));
     }
-    let most = u64::from(most);
-    if query.options.max_tokens > Some(most) {
-        query.options.omitted.add("max_tokens", "lowered");
+    let limit = u64::from(limit);
+    if request.options.max_tokens > Some(limit) {
+        request.options.omissions.add("max_tokens", "lowered");
     }
-    let max_tokens = query.options.max_tokens.unwrap_or(most).min(most) as u32;
-    let wanted = allowance::Wanted {
-        prompt: body.reserved_tokens as usize,
+    let max_tokens = request.options.max_tokens.unwrap_or(limit).min(limit) as u32;
+    let requested_tokens = quota_limit::RequestedTokens {
+        prompt_tokens: body.reserved_tokens as usize,
         max_tokens,
-        options: &query.options,
+        options: &request.options,
     };
-    let allowed = allowance::limit(inference, &query.caller, &query.claim, wanted).await;
-    if allowed.is_some() {
-        query.options.omitted.add("max_tokens", "quota");
+    let quota_max_tokens = quota_limit::lowered_max_tokens(
+        inference,
+        &request.caller,
+        &request.claim,
+        requested_tokens,
+    )
+    .await;
+    if quota_max_tokens.is_some() {
+        request.options.omissions.add("max_tokens", "quota");
     }
-    allowed.unwrap_or(max_tokens)
+    quota_max_tokens.unwrap_or(max_tokens)
 }

@@ -3,115 +3,124 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use izar_common::chat::{Conversation, Message, Role};
+use izar_common::chat::{ChatMessage, Conversation, MessageRole};
 use izar_common::id::{Hash, ItemId};
-use izar_common::image::{Attachment, Image, JOB_BYTES, Source};
-use izar_state::items::{Item, Kind};
-use izar_text::Processor;
+use izar_common::image::{AttachmentSource, DecodedImage, MAX_JOB_PIXEL_BYTES, MessageAttachment};
+use izar_state::items::{ItemKind, ProjectItem};
+use izar_text::ImageProcessor;
 
-use crate::attached::Reason;
-use crate::auth::Caller;
-use crate::contexts::Past;
+use crate::attachments::OmissionReason;
+use crate::auth::ApiCaller;
+use crate::contexts::PastTurn;
 use crate::error::Error;
-use crate::input::{Options, Pixels, Prompt};
-pub use crate::items::item_id;
-use crate::memory::Charge;
-use crate::models::Served;
-use crate::omitted::Omitted;
-use crate::parts::{self, Part};
-use crate::{Inference, attached, decoded, evidence};
+use crate::input::{ImagePixelLimits, Prompt, RequestOptions};
+pub use crate::items::attachment_item_id;
+use crate::memory::MemoryReservation;
+use crate::models::ResolvedModel;
+use crate::omissions::RequestOmissions;
+use crate::parts::{self, MessagePart};
+use crate::{InferenceService, attachments, audit_content, image_cache};
 
-/// The most images in a prompt. Each may need a process, and has its digest in the turn's record.
-pub const LIMIT: usize = 64;
+/// The most images in a prompt. Each may need a reader process, and has its digest in the turn's record.
+pub const MAX_PROMPT_IMAGES: usize = 64;
 
 /// Reads the images of one request.
 #[derive(Clone, Copy)]
-pub struct Reader<'a> {
-    pub inference: &'a Inference,
-    pub served: &'a Served,
-    pub caller: &'a Caller,
-    pub pixels: Pixels,
+pub struct ImageAttachmentReader<'a> {
+    pub inference: &'a InferenceService,
+    pub model: &'a ResolvedModel,
+    pub caller: &'a ApiCaller,
+    pub pixel_bounds: ImagePixelLimits,
 }
 
 /// What the record of a turn says about the images in its request.
 #[derive(Debug, Default)]
-pub struct Seen {
+pub struct ImageSources {
     /// The keyed digest of each file.
     pub digests: Vec<Hash>,
-    /// Those that were uploaded before.
+    /// The images that were uploaded before.
     pub uploads: BTreeSet<ItemId>,
 }
 
-impl Reader<'_> {
-    /// Fills in the images of a request's own messages, and charges `memory` for them.
+impl ImageAttachmentReader<'_> {
+    /// Decodes the images of a request's own messages, and reserves `memory` for them.
     pub async fn read(
         self,
         prompt: &mut Prompt,
-        options: &mut Options,
-        memory: &mut Charge,
-    ) -> Result<Seen, Error> {
+        options: &mut RequestOptions,
+        memory: &mut MemoryReservation,
+    ) -> Result<ImageSources, Error> {
         match prompt {
-            Prompt::Chat(chat) if attachments(&chat.messages).next().is_some() => {
-                match self.served.text.vision() {
+            Prompt::Chat(chat) if all_attachments(&chat.messages).next().is_some() => {
+                match self.model.tokenizer.image_processor() {
                     Some(_) => Box::pin(self.read_all(chat, options, memory)).await,
-                    None => self.omit(chat, options).map(|()| Seen::default()),
+                    None => self
+                        .omit_or_refuse(chat, options)
+                        .map(|()| ImageSources::default()),
                 }
             }
-            _ => Ok(Seen::default()),
+            _ => Ok(ImageSources::default()),
         }
     }
 
-    /// Returns the images of the newest stored turns, turn by turn: of the last `needed` ones, and of as
-    /// many before them as may fit beside `own` into a prompt of `room` tokens.
-    pub async fn read_past(
+    /// Returns the images of the newest stored turns, turn by turn: of the last `required_turns`, and of as many before
+    /// them as may fit beside `new_images` into `max_prompt_tokens`.
+    pub async fn read_past_turns(
         self,
-        past: &[Past],
-        needed: usize,
-        own: &[Image],
-        room: usize,
-        memory: &mut Charge,
-    ) -> Result<Vec<Vec<Image>>, Error> {
-        let (mut turns, mut all) = (Vec::new(), own.to_vec());
-        'turns: for turn in past.iter().rev() {
+        past_turns: &[PastTurn],
+        required_turns: usize,
+        new_images: &[DecodedImage],
+        max_prompt_tokens: usize,
+        memory: &mut MemoryReservation,
+    ) -> Result<Vec<Vec<DecodedImage>>, Error> {
+        let (mut images_by_turn, mut all_images) = (Vec::new(), new_images.to_vec());
+        'turns: for turn in past_turns.iter().rev() {
             let mut images = Vec::new();
-            for attachment in attachments(&turn.messages) {
-                let item = find(self.inference, self.caller, attachment, |_| true).await;
-                // It may still be on its way from the other site.
-                let item = item.map_err(|_| Error::MissingText)?;
-                let image = match self.of_item(&attachment.field, &item, memory).await {
+            for attachment in all_attachments(&turn.messages) {
+                let item =
+                    find_stored_file(self.inference, self.caller, attachment, |_| true).await;
+                // The image may still be on its way from the other site.
+                let item = item.map_err(|_| Error::StorageUnreadable)?;
+                let image = match self.decode_item(&attachment.field, &item, memory).await {
                     // An earlier model of the conversation may have taken other shapes.
-                    Err(Error::Invalid { .. }) if turns.len() >= needed => break 'turns,
+                    Err(Error::Invalid { .. }) if images_by_turn.len() >= required_turns => {
+                        break 'turns;
+                    }
                     image => image?,
                 };
-                all.push(image.clone());
+                all_images.push(image.clone());
                 images.push(image);
 
-                let checked = check_count(&attachment.field, all.len())
-                    .and_then(|()| check_bytes(&attachment.field, &all));
-                let tokens: usize = all.iter().map(|image| image.tokens as usize).sum();
-                if turns.len() < needed {
+                let checked = check_count(&attachment.field, all_images.len())
+                    .and_then(|()| check_pixel_bytes(&attachment.field, &all_images));
+                let tokens: usize = all_images.iter().map(|image| image.tokens as usize).sum();
+                if images_by_turn.len() < required_turns {
                     checked?;
-                } else if checked.is_err() || tokens > room {
+                } else if checked.is_err() || tokens > max_prompt_tokens {
                     break 'turns;
                 }
             }
-            turns.push(images);
+            images_by_turn.push(images);
         }
-        turns.reverse();
-        Ok(turns)
+        images_by_turn.reverse();
+        Ok(images_by_turn)
     }
 
-    fn omit(self, chat: &mut Conversation, options: &mut Options) -> Result<(), Error> {
-        for (is_needed, message) in attached::needed(&chat.messages)
+    fn omit_or_refuse(
+        self,
+        chat: &mut Conversation,
+        options: &mut RequestOptions,
+    ) -> Result<(), Error> {
+        for (is_required, message) in attachments::required_messages(&chat.messages)
             .into_iter()
             .zip(&mut chat.messages)
         {
-            if let Some(image) = message.attachments.first().filter(|_| is_needed) {
-                let name = self.served.name();
+            if let Some(image) = message.attachments.first().filter(|_| is_required) {
+                let name = self.model.name();
                 let detail = format!("it is an image, and the model `{name}` reads only text");
                 return Err(Error::unsupported(&image.field, &detail));
             }
-            omit_all(self.served, message, &mut options.omitted);
+            replace_with_notes(self.model, message, &mut options.omissions);
         }
         Ok(())
     }
@@ -119,80 +128,83 @@ impl Reader<'_> {
     async fn read_all(
         self,
         chat: &mut Conversation,
-        options: &mut Options,
-        memory: &mut Charge,
-    ) -> Result<Seen, Error> {
-        check_places(&chat.messages)?;
+        options: &mut RequestOptions,
+        memory: &mut MemoryReservation,
+    ) -> Result<ImageSources, Error> {
+        check_roles_and_count(&chat.messages)?;
 
-        let mut seen = Seen::default();
-        for (is_needed, message) in attached::needed(&chat.messages)
+        let mut sources = ImageSources::default();
+        for (is_required, message) in attachments::required_messages(&chat.messages)
             .into_iter()
             .zip(&mut chat.messages)
         {
             let mut notes = Vec::new();
             for attachment in &message.attachments {
                 let read = async {
-                    options.attached.check(attachment)?;
-                    self.read_one(attachment, &mut seen, memory).await
+                    options.attached.check_has_content(attachment)?;
+                    self.read_attachment(attachment, &mut sources, memory).await
                 };
                 notes.push(match read.await {
-                    Err(Error::Invalid { .. }) if !is_needed => Some(attached::omit(
+                    Err(Error::Invalid { .. }) if !is_required => Some(attachments::omission_note(
                         attachment,
                         "image",
-                        Reason::Unreadable,
-                        &mut options.omitted,
+                        OmissionReason::Unreadable,
+                        &mut options.omissions,
                     )),
                     image => {
                         chat.images.push(image?);
-                        check_bytes(&attachment.field, &chat.images)?;
+                        check_pixel_bytes(&attachment.field, &chat.images)?;
                         None
                     }
                 });
             }
             let mut notes = notes.into_iter();
-            parts::replace(message, self.served.text.part_separator(), |_| {
+            parts::replace_attachments(message, self.model.tokenizer.part_separator(), |_| {
                 notes.next()?
             });
-            if let Some(processor @ Processor::DeepSeekOcr2(_)) = self.served.text.vision() {
+            if let Some(processor @ ImageProcessor::DeepSeekOcr2(_)) =
+                self.model.tokenizer.image_processor()
+            {
                 drop_markers(message, processor.marker());
             }
         }
-        Ok(seen)
+        Ok(sources)
     }
 
-    async fn read_one(
+    async fn read_attachment(
         self,
-        attachment: &Attachment,
-        seen: &mut Seen,
-        memory: &mut Charge,
-    ) -> Result<Image, Error> {
+        attachment: &MessageAttachment,
+        sources: &mut ImageSources,
+        memory: &mut MemoryReservation,
+    ) -> Result<DecodedImage, Error> {
         let field = &attachment.field;
         let (digest, image) = match &attachment.source {
-            Source::Data(file) => self.of_data(field, file, memory).await?,
-            Source::File(_) => {
-                let is_upload = |kind: &Kind| matches!(kind, Kind::File { .. });
-                let item = find(self.inference, self.caller, attachment, is_upload).await?;
-                let image = self.of_item(field, &item, memory).await?;
-                seen.uploads.insert(item.id);
-                (digest(&item)?, image)
+            AttachmentSource::Data(file) => self.decode_inline(field, file, memory).await?,
+            AttachmentSource::File(_) => {
+                let is_upload = |kind: &ItemKind| matches!(kind, ItemKind::File { .. });
+                let item =
+                    find_stored_file(self.inference, self.caller, attachment, is_upload).await?;
+                let image = self.decode_item(field, &item, memory).await?;
+                sources.uploads.insert(item.id);
+                (item_digest(&item)?, image)
             }
         };
-        seen.digests.push(digest);
+        sources.digests.push(digest);
         Ok(image)
     }
 
-    async fn of_data(
+    async fn decode_inline(
         self,
         field: &str,
         file: &Bytes,
-        memory: &mut Charge,
-    ) -> Result<(Hash, Image), Error> {
+        memory: &mut MemoryReservation,
+    ) -> Result<(Hash, DecodedImage), Error> {
         let (inference, tenant) = (self.inference, &self.caller.tenant);
-        let digest = evidence::file_digest(inference, tenant, file);
+        let digest = audit_content::file_digest(inference, tenant, file);
         let file = std::future::ready(Ok(file));
-        let image = decoded::image(
+        let image = image_cache::get_or_decode(
             inference,
-            (self.served, self.pixels),
+            (self.model, self.pixel_bounds),
             tenant,
             (field, digest),
             file,
@@ -201,18 +213,23 @@ impl Reader<'_> {
         Ok((digest, image.await?))
     }
 
-    async fn of_item(self, field: &str, item: &Item, memory: &mut Charge) -> Result<Image, Error> {
-        let mut reading = memory.another();
+    async fn decode_item(
+        self,
+        field: &str,
+        item: &ProjectItem,
+        memory: &mut MemoryReservation,
+    ) -> Result<DecodedImage, Error> {
+        let mut read_memory = memory.new_for_same_key();
         let file = async {
-            reading.reserve(item.bytes as usize)?;
-            self.inference.items.content(item).await
+            read_memory.grow_for_file(item.bytes as usize)?;
+            self.inference.items.read_content(item).await
         };
-        let named = (field, digest(item)?);
-        decoded::image(
+        let field_and_digest = (field, item_digest(item)?);
+        image_cache::get_or_decode(
             self.inference,
-            (self.served, self.pixels),
+            (self.model, self.pixel_bounds),
             &item.tenant,
-            named,
+            field_and_digest,
             file,
             memory,
         )
@@ -221,17 +238,17 @@ impl Reader<'_> {
 }
 
 /// Finds the stored file that an attachment names.
-pub(super) async fn find(
-    inference: &Inference,
-    caller: &Caller,
-    attachment: &Attachment,
-    is_wanted: fn(&Kind) -> bool,
-) -> Result<Item, Error> {
+pub(super) async fn find_stored_file(
+    inference: &InferenceService,
+    caller: &ApiCaller,
+    attachment: &MessageAttachment,
+    matches_kind: fn(&ItemKind) -> bool,
+) -> Result<ProjectItem, Error> {
     let project = &caller.project.id;
     let find = || {
         inference
             .items
-            .find(project, item_id(attachment)?, is_wanted)
+            .find(project, attachment_item_id(attachment)?, matches_kind)
             .ok()
     };
     if let Some(item) = find() {
@@ -247,73 +264,82 @@ pub(super) async fn find(
 }
 
 /// Replaces each image of a message by a note, for a model that reads only text.
-pub(super) fn omit_all(served: &Served, message: &mut Message, omitted: &mut Omitted) {
-    parts::replace(message, served.text.part_separator(), |image| {
-        Some(attached::omit(image, "image", Reason::Unsupported, omitted))
+pub(super) fn replace_with_notes(
+    model: &ResolvedModel,
+    message: &mut ChatMessage,
+    omissions: &mut RequestOmissions,
+) {
+    parts::replace_attachments(message, model.tokenizer.part_separator(), |image| {
+        Some(attachments::omission_note(
+            image,
+            "image",
+            OmissionReason::Unsupported,
+            omissions,
+        ))
     });
 }
 
 /// The vendor's prompts for OCR name each image by its marker. The template writes that already.
-fn drop_markers(message: &mut Message, marker: &str) {
-    let mut left = message.attachments.len();
-    let mut all = parts::take(message);
-    for part in &mut all {
-        if let Part::Text(text) = part {
-            let count = text.matches(marker).count().min(left);
+fn drop_markers(message: &mut ChatMessage, marker: &str) {
+    let mut remaining = message.attachments.len();
+    let mut message_parts = parts::take(message);
+    for part in &mut message_parts {
+        if let MessagePart::Text(text) = part {
+            let count = text.matches(marker).count().min(remaining);
             *text = text.replacen(marker, "", count);
-            left -= count;
+            remaining -= count;
         }
     }
-    parts::put(message, all, "");
+    parts::append_joined(message, message_parts, "");
 }
 
 /// The attachments of all messages, in order.
-pub fn attachments(messages: &[Message]) -> impl Iterator<Item = &Attachment> {
+pub fn all_attachments(messages: &[ChatMessage]) -> impl Iterator<Item = &MessageAttachment> {
     messages.iter().flat_map(|message| &message.attachments)
 }
 
 /// The memory of decoded images.
-pub fn pixel_bytes(images: &[Image]) -> usize {
-    images.iter().map(Image::bytes).sum()
+pub fn pixel_bytes(images: &[DecodedImage]) -> usize {
+    images.iter().map(DecodedImage::byte_len).sum()
 }
 
-fn digest(item: &Item) -> Result<Hash, Error> {
+fn item_digest(item: &ProjectItem) -> Result<Hash, Error> {
     match item.kind {
-        Kind::File { digest } | Kind::Image { digest } => Ok(digest),
-        _ => Err(Error::MissingText),
+        ItemKind::File { digest } | ItemKind::Image { digest } => Ok(digest),
+        _ => Err(Error::StorageUnreadable),
     }
 }
 
-/// Checks what needs no decoding.
-pub(super) fn check_places(messages: &[Message]) -> Result<(), Error> {
+/// Checks what needs no decoding: the number of images, and the roles of their messages.
+pub(super) fn check_roles_and_count(messages: &[ChatMessage]) -> Result<(), Error> {
     let misplaced = messages
         .iter()
-        .filter(|message| !matches!(message.role, Role::User | Role::Tool))
+        .filter(|message| !matches!(message.role, MessageRole::User | MessageRole::Tool))
         .find_map(|message| message.attachments.first());
     if let Some(image) = misplaced {
         let detail = "only a user's message or the result of a tool can have an image";
         return Err(Error::unsupported(&image.field, detail));
     }
     (1..)
-        .zip(attachments(messages))
+        .zip(all_attachments(messages))
         .try_for_each(|(count, image)| check_count(&image.field, count))
 }
 
 fn check_count(field: &str, count: usize) -> Result<(), Error> {
-    if count <= LIMIT {
+    if count <= MAX_PROMPT_IMAGES {
         return Ok(());
     }
-    let message = format!("`{field}`: a request may have at most {LIMIT} images");
+    let message = format!("`{field}`: a request may have at most {MAX_PROMPT_IMAGES} images");
     Err(Error::invalid(field, message))
 }
 
-fn check_bytes(field: &str, images: &[Image]) -> Result<(), Error> {
-    if pixel_bytes(images) <= JOB_BYTES {
+fn check_pixel_bytes(field: &str, images: &[DecodedImage]) -> Result<(), Error> {
+    if pixel_bytes(images) <= MAX_JOB_PIXEL_BYTES {
         return Ok(());
     }
     let message = format!(
         "`{field}`: scaled for this model, the images of the request have more than {} MiB of pixels; send fewer",
-        JOB_BYTES >> 20
+        MAX_JOB_PIXEL_BYTES >> 20
     );
     Err(Error::invalid(field, message))
 }

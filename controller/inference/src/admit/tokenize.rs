@@ -1,48 +1,52 @@
-//! Turns a prompt into tokens, off the runtime if it is long.
+//! Tokenizes a prompt, off the async runtime if it is long.
 
 use std::sync::Arc;
 
-use izar_common::chat::{Conversation, Message, Token};
+use izar_common::chat::{ChatMessage, Conversation, TokenId};
 use izar_common::id::KeyId;
 
-use crate::Inference;
+use crate::InferenceService;
 use crate::body_size::json_bytes;
 use crate::error::Error;
-use crate::input::{Prompt, Truncation};
-use crate::memory::{self, Charge};
-use crate::models::Served;
+use crate::input::{Prompt, PromptTruncation};
+use crate::memory::{self, MemoryReservation};
+use crate::models::ResolvedModel;
 
 /// Prompts up to this size are tokenized in the request's own task, in well under a millisecond.
 /// Longer ones would delay the streams of other requests, so they get a separate thread.
-pub const INLINE_BYTES: usize = 4 << 10;
+pub const MAX_INLINE_TOKENIZE_BYTES: usize = 4 << 10;
 
 /// Roughly what a chat template adds to each message. A hundred thousand empty messages are a long
 /// prompt, too.
-const MESSAGE_BYTES: usize = 32;
+const MESSAGE_OVERHEAD_BYTES: usize = 32;
 
 /// Turns a prompt into tokens, with the model's chat template if it is a chat. Refuses one with more
-/// than `longest` tokens.
+/// than `max_prompt_tokens` tokens.
 pub async fn tokenize(
-    inference: &Inference,
-    served: &Served,
+    inference: &InferenceService,
+    model: &ResolvedModel,
     prompt: &Arc<Prompt>,
     field: &'static str,
-    longest: usize,
-    key: &KeyId,
-    memory: &Charge,
-) -> Result<Vec<Token>, Error> {
+    max_prompt_tokens: usize,
+    key_id: &KeyId,
+    memory: &MemoryReservation,
+) -> Result<Vec<TokenId>, Error> {
     let bytes = prompt_bytes(prompt);
-    if bytes <= INLINE_BYTES {
-        return encode(served, prompt, field, longest);
+    if bytes <= MAX_INLINE_TOKENIZE_BYTES {
+        return encode(model, prompt, field, max_prompt_tokens);
     }
-    // If a prompt is much longer than that, only its beginning is read.
-    let read = bytes.min(izar_text::BYTES_PER_TOKEN.saturating_mul(longest));
-    let charge = (memory.another(), memory::ENCODING_BYTES * read);
-    let (served, prompt) = (served.clone(), prompt.clone());
+    // If a prompt is far too long, only its beginning is tokenized.
+    let bytes_to_encode =
+        bytes.min(izar_text::LONG_TEXT_BYTES_PER_TOKEN.saturating_mul(max_prompt_tokens));
+    let encoding_memory = (
+        memory.new_for_same_key(),
+        memory::TOKENIZER_BYTES_PER_INPUT_BYTE * bytes_to_encode,
+    );
+    let (model, prompt) = (model.clone(), prompt.clone());
     let encoded = inference
         .budget
-        .compute(key, Some(charge), move || {
-            encode(&served, &prompt, field, longest)
+        .run_blocking(key_id, Some(encoding_memory), move || {
+            encode(&model, &prompt, field, max_prompt_tokens)
         })
         .await?;
     encoded.unwrap_or_else(|| {
@@ -54,17 +58,19 @@ pub async fn tokenize(
 
 /// Shortens a prompt that is too long, if the client wants that.
 pub fn truncate(
-    mut prompt: Vec<Token>,
-    truncation: Option<Truncation>,
-    context: u32,
-) -> Vec<Token> {
+    mut prompt: Vec<TokenId>,
+    truncation: Option<PromptTruncation>,
+    max_context: u32,
+) -> Vec<TokenId> {
     let Some(truncation) = truncation else {
         return prompt;
     };
-    let kept = truncation.tokens.unwrap_or(context.saturating_sub(1)) as usize;
+    let kept_tokens = truncation
+        .max_tokens
+        .unwrap_or(max_context.saturating_sub(1)) as usize;
     match truncation.keeps_beginning {
-        true => prompt.truncate(kept),
-        false => drop(prompt.drain(..prompt.len().saturating_sub(kept))),
+        true => prompt.truncate(kept_tokens),
+        false => drop(prompt.drain(..prompt.len().saturating_sub(kept_tokens))),
     }
     prompt
 }
@@ -83,30 +89,32 @@ pub(crate) fn chat_bytes(chat: &Conversation) -> usize {
     messages.chain(tools).sum()
 }
 
-pub(crate) fn message_bytes(message: &Message) -> usize {
+pub(crate) fn message_bytes(message: &ChatMessage) -> usize {
     let reasoning = message.reasoning.as_ref().map_or(0, String::len);
     let calls = message
         .calls
         .iter()
-        .map(|call| call.arguments.len() + MESSAGE_BYTES);
-    MESSAGE_BYTES + message.content.len() + reasoning + calls.sum::<usize>()
+        .map(|call| call.arguments.len() + MESSAGE_OVERHEAD_BYTES);
+    MESSAGE_OVERHEAD_BYTES + message.content.len() + reasoning + calls.sum::<usize>()
 }
 
 fn encode(
-    served: &Served,
+    model: &ResolvedModel,
     prompt: &Prompt,
     field: &'static str,
-    longest: usize,
-) -> Result<Vec<Token>, Error> {
-    let context = served.context;
+    max_prompt_tokens: usize,
+) -> Result<Vec<TokenId>, Error> {
+    let max_context = model.context_len;
     let tokens = match prompt {
-        Prompt::Chat(chat) => served.text.encode_chat_within(chat, longest),
-        Prompt::Text(text) => served.text.encode_within(text, longest),
+        Prompt::Chat(chat) => model
+            .tokenizer
+            .encode_chat_with_limit(chat, max_prompt_tokens),
+        Prompt::Text(text) => model.tokenizer.encode_with_limit(text, max_prompt_tokens),
         Prompt::Tokens(tokens) => {
-            if let Some(token) = tokens.iter().find(|token| **token >= served.vocabulary) {
+            if let Some(token) = tokens.iter().find(|token| **token >= model.vocab_size) {
                 let message = format!(
                     "`{field}` has token {token}; the vocabulary ends at {}",
-                    served.vocabulary
+                    model.vocab_size
                 );
                 return Err(Error::invalid(field, message));
             }
@@ -114,10 +122,10 @@ fn encode(
         }
     };
     tokens.map_err(|error| match error {
-        izar_text::Error::TooLong { least } => Error::PromptTooLong {
+        izar_text::Error::TooLong { max_tokens } => Error::PromptTooLong {
             field,
-            context,
-            least,
+            max_context,
+            min_tokens: max_tokens,
         },
         error => Error::invalid(field, format!("`{field}`: {error}")),
     })

@@ -5,103 +5,127 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use izar_common::chat::{Conversation, Message, Role};
-use izar_hosted::estimate::Estimate;
+use izar_common::chat::{ChatMessage, Conversation, MessageRole};
+use izar_hosted::estimate::TokenEstimate;
 
-use super::Query;
+use super::AdmissionRequest;
 use super::tokenize::{chat_bytes, tokenize};
-use crate::aside::at_length;
 use crate::error::Error;
 use crate::input::Prompt;
-use crate::memory::Charge;
-use crate::models::Served;
-use crate::{Inference, attached};
+use crate::memory::MemoryReservation;
+use crate::models::ResolvedModel;
+use crate::offload::offload_if_large;
+use crate::{InferenceService, attachments};
 
 /// More tokens than a chat template adds by itself, such as for a default system message.
-const TEMPLATE_TOKENS: usize = 1024;
+const MAX_TEMPLATE_TOKENS: usize = 1024;
 
-/// Shortens the prompt, and names that as an omission.
-pub async fn trim(
-    inference: &Inference,
-    served: &Served,
-    query: &mut Query,
-    memory: &Charge,
+/// Shortens the prompt, and reports that as an omission.
+pub async fn trim_to_fit(
+    inference: &InferenceService,
+    model: &ResolvedModel,
+    request: &mut AdmissionRequest,
+    memory: &MemoryReservation,
 ) -> Result<(), Error> {
-    let Prompt::Chat(chat) = &query.prompt else {
+    let Prompt::Chat(chat) = &request.prompt else {
         return Ok(());
     };
-    let groups = groups(&chat.messages);
-    let candidate = |dropped: usize| without(chat, &groups[..dropped]);
-    let dropped = fewest(inference, served, query, groups.len(), candidate, memory).await?;
+    let groups = droppable_groups(&chat.messages);
+    let candidate = |dropped: usize| without_ranges(chat, &groups[..dropped]);
+    let dropped =
+        first_fitting_candidate(inference, model, request, groups.len(), candidate, memory).await?;
     if dropped > 0 {
-        query.prompt = Prompt::Chat(candidate(dropped));
-        query.options.omitted.add(query.prompt_field, "truncated");
+        request.prompt = Prompt::Chat(candidate(dropped));
+        request
+            .options
+            .omissions
+            .add(request.prompt_field, "truncated");
     }
     Ok(())
 }
 
 /// The most tokens of a prompt that leave room for the answer.
-pub fn room(served: &Served, query: &Query) -> usize {
-    let context = u64::from(served.context);
-    let answer = query.options.max_tokens.unwrap_or(context / 4);
-    (context - answer.min(context / 2)) as usize
+pub fn prompt_token_limit(model: &ResolvedModel, request: &AdmissionRequest) -> usize {
+    let max_context = u64::from(model.context_len);
+    let answer_tokens = request.options.max_tokens.unwrap_or(max_context / 4);
+    (max_context - answer_tokens.min(max_context / 2)) as usize
 }
 
-/// Finds the first of ever shorter candidates that leaves room for the answer, or else the `last` one.
-pub async fn fewest(
-    inference: &Inference,
-    served: &Served,
-    query: &Query,
+/// Returns the index of the first of ever shorter candidates that leaves room for the answer, or else `last`.
+pub async fn first_fitting_candidate(
+    inference: &InferenceService,
+    model: &ResolvedModel,
+    request: &AdmissionRequest,
     last: usize,
     candidate: impl Fn(usize) -> Conversation + Sync,
-    memory: &Charge,
+    memory: &MemoryReservation,
 ) -> Result<usize, Error> {
-    let room = room(served, query);
-    if let Some(model) = &served.hosted {
+    let max_prompt_tokens = prompt_token_limit(model, request);
+    if let Some(hosted_model) = &model.hosted {
         let bytes = chat_bytes(&candidate(0));
-        let mut copies = memory.another();
-        copies.grow(3 * bytes)?;
-        let is_long = |cut: &usize| {
-            let estimate = Estimate::of_chat(&candidate(*cut), model.settings.image_tokens);
-            estimate.cautious_tokens() as usize > room
+        let mut copy_memory = memory.new_for_same_key();
+        copy_memory.grow(3 * bytes)?;
+        let is_too_long = |cut: &usize| {
+            let estimate =
+                TokenEstimate::of_chat(&candidate(*cut), hosted_model.settings.image_tokens);
+            estimate.tokens_with_margin() as usize > max_prompt_tokens
         };
-        return Ok(at_length(bytes, || {
-            Vec::from_iter(0..last).partition_point(is_long)
+        return Ok(offload_if_large(bytes, || {
+            Vec::from_iter(0..last).partition_point(is_too_long)
         }));
     }
     // A token has at least one byte, so most conversations fit without counting.
-    let whole = candidate(0);
-    if whole.images.is_empty() && chat_bytes(&whole) + TEMPLATE_TOKENS <= room {
+    let full_chat = candidate(0);
+    if full_chat.images.is_empty()
+        && chat_bytes(&full_chat) + MAX_TEMPLATE_TOKENS <= max_prompt_tokens
+    {
         return Ok(0);
     }
     // The messages exist three times meanwhile: as they were read, joined, and in the candidate.
-    let mut copies = memory.another();
-    copies.grow(3 * chat_bytes(&whole))?;
+    let mut copy_memory = memory.new_for_same_key();
+    copy_memory.grow(3 * chat_bytes(&full_chat))?;
 
     // A binary search that tries 0 first.
-    let (mut low, mut high, mut tried) = (0, last, 0);
+    let (mut low, mut high, mut probe) = (0, last, 0);
     while low < high {
-        let prompt = Arc::new(Prompt::Chat(candidate(tried)));
-        let (field, key) = (query.prompt_field, &query.caller.key.id);
-        match tokenize(inference, served, &prompt, field, room, key, memory).await {
-            Ok(tokens) if tokens.len() <= room => high = tried,
-            Ok(_) | Err(Error::PromptTooLong { .. }) => low = tried + 1,
+        let prompt = Arc::new(Prompt::Chat(candidate(probe)));
+        let (field, key_id) = (request.prompt_field, &request.caller.key.id);
+        match tokenize(
+            inference,
+            model,
+            &prompt,
+            field,
+            max_prompt_tokens,
+            key_id,
+            memory,
+        )
+        .await
+        {
+            Ok(tokens) if tokens.len() <= max_prompt_tokens => high = probe,
+            Ok(_) | Err(Error::PromptTooLong { .. }) => low = probe + 1,
             Err(error) => return Err(error),
         }
-        tried = low.midpoint(high);
+        probe = low.midpoint(high);
     }
     Ok(low)
 }
 
 /// What may be left out, oldest first: each exchange before the question, then each call with its results.
-fn groups(messages: &[Message]) -> Vec<Range<usize>> {
-    let question = attached::question(messages);
+fn droppable_groups(messages: &[ChatMessage]) -> Vec<Range<usize>> {
+    let question = attachments::question_range(messages);
     let begins = |at: &usize, role| messages[*at].role == role && messages[at - 1].role != role;
-    let exchanges = (1..question.start).filter(|at| begins(at, Role::User));
+    let exchanges = (1..question.start).filter(|at| begins(at, MessageRole::User));
     // A result between the last answer and the question belongs to that answer.
-    let asked = question.clone().find(|at| messages[*at].role == Role::User);
-    let before: Vec<_> = [0].into_iter().chain(exchanges).chain(asked).collect();
-    let calls = (question.end.max(1)..messages.len()).filter(|at| begins(at, Role::Assistant));
+    let first_user_message = question
+        .clone()
+        .find(|at| messages[*at].role == MessageRole::User);
+    let before: Vec<_> = [0]
+        .into_iter()
+        .chain(exchanges)
+        .chain(first_user_message)
+        .collect();
+    let calls =
+        (question.end.max(1)..messages.len()).filter(|at| begins(at, MessageRole::Assistant));
     let after: Vec<_> = calls.collect();
     let pairs = before.windows(2).chain(after.windows(2));
     let ranges = pairs.map(|pair| pair[0]..pair[1]);
@@ -110,7 +134,7 @@ fn groups(messages: &[Message]) -> Vec<Range<usize>> {
         .collect()
 }
 
-fn without(chat: &Conversation, dropped: &[Range<usize>]) -> Conversation {
+fn without_ranges(chat: &Conversation, dropped: &[Range<usize>]) -> Conversation {
     let mut is_dropped = vec![false; chat.messages.len()];
     dropped
         .iter()
@@ -119,13 +143,13 @@ fn without(chat: &Conversation, dropped: &[Range<usize>]) -> Conversation {
     let (mut messages, mut images) = (Vec::new(), Vec::new());
     let mut all_images = chat.images.iter();
     for (message, is_dropped) in chat.messages.iter().zip(is_dropped) {
-        let own: Vec<_> = all_images
+        let message_images: Vec<_> = all_images
             .by_ref()
             .take(message.attachments.len())
             .collect();
         if !is_dropped || is_system(message) {
             messages.push(message.clone());
-            images.extend(own.into_iter().cloned());
+            images.extend(message_images.into_iter().cloned());
         }
     }
     Conversation {
@@ -135,8 +159,8 @@ fn without(chat: &Conversation, dropped: &[Range<usize>]) -> Conversation {
     }
 }
 
-fn is_system(message: &Message) -> bool {
-    matches!(message.role, Role::System | Role::Developer)
+fn is_system(message: &ChatMessage) -> bool {
+    matches!(message.role, MessageRole::System | MessageRole::Developer)
 }
 
 #[cfg(test)]
@@ -147,17 +171,17 @@ mod tests {
     fn steps(roles: &str) -> Vec<String> {
         let message = |letter: char| {
             let role = match letter {
-                's' => Role::System,
-                'u' => Role::User,
-                'a' => Role::Assistant,
-                _ => Role::Tool,
+                's' => MessageRole::System,
+                'u' => MessageRole::User,
+                'a' => MessageRole::Assistant,
+                _ => MessageRole::Tool,
             };
-            Message::new(role, letter)
+            ChatMessage::new(role, letter)
         };
         let chat = Conversation::from(roles.chars().map(message).collect::<Vec<_>>());
-        let groups = groups(&chat.messages);
+        let groups = droppable_groups(&chat.messages);
         let step = |count| {
-            without(&chat, &groups[..count])
+            without_ranges(&chat, &groups[..count])
                 .messages
                 .into_iter()
                 .map(|one| one.content)

@@ -1,258 +1,279 @@
-//! The client's side of a running turn: a client that waits for the whole answer, or one that reads
-//! a stream.
+//! The client's side of a running turn: collects a non-streaming answer, or writes the events of a stream.
 //!
-//! The head of a streamed answer leaves together with its first text. So a turn that fails earlier
-//! still gets the status code of its error.
+//! The HTTP status of a streamed answer is sent together with its first text. So a turn that fails earlier still gets
+//! the status code of its error.
 
 use std::time::Duration;
 
 use bytes::BytesMut;
-use izar_common::chat::{Token, Usage};
+use izar_common::chat::{TokenId, TokenUsage};
 use izar_common::id::NumericsId;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::cursor::Cursor;
+use crate::cursor::StreamCursor;
 use crate::error::Error;
-use crate::generation::Shown;
-use crate::outlet::{Closed, Outlet};
-use crate::output::{Answer, Choice, Ending, Events};
+use crate::generation::AnswerDelta;
+use crate::output::{AnswerChoice, ChoiceEnding, CompleteAnswer, StreamEventWriter};
+use crate::stream_buffer::{StreamBuffer, StreamClosedError};
 
-/// How long the head of a streamed answer waits for the first text. Most failures happen within
-/// this time, and no client gives up so early.
-const HEAD_AFTER: Duration = Duration::from_secs(3);
+/// How long the HTTP status of a streamed answer waits for the first text. Most failures happen within this time, and
+/// no client gives up so early.
+const MAX_STATUS_DELAY: Duration = Duration::from_secs(3);
 
-/// The longest silence while an answer moves to another worker, so that the client sees that the
-/// connection is alive.
-pub const PAUSED: Duration = Duration::from_secs(1);
+/// The keep-alive interval while an answer moves to another worker, so that the client sees that the connection is
+/// alive.
+pub const FAILOVER_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A client that waits for an answer.
-pub enum Client {
-    Whole {
-        client: oneshot::Sender<Result<Answer, Error>>,
-        choices: Vec<Choice>,
+/// Where a turn writes its answer for the client.
+pub enum ClientSink {
+    NonStreaming {
+        sender: oneshot::Sender<Result<CompleteAnswer, Error>>,
+        choices: Vec<AnswerChoice>,
         numerics: Option<NumericsId>,
     },
-    Stream(Stream),
+    Streaming(StreamingSink),
 }
 
-/// A client that reads the answer while it is computed.
-pub struct Stream {
+/// Writes the events of an answer to a client that reads it while it is generated.
+pub struct StreamingSink {
     /// Receives the decision whether the response is a stream or an error; `None` once it is made.
-    head: Option<oneshot::Sender<Result<(), Error>>>,
+    status_sender: Option<oneshot::Sender<Result<(), Error>>>,
     /// Whether the first event of each choice has been written.
-    begun: bool,
-    outlet: Outlet,
-    events: Box<dyn Events>,
+    has_begun: bool,
+    outlet: StreamBuffer,
+    event_writer: Box<dyn StreamEventWriter>,
     /// What the client has received. A client that resumed its stream has some events of each
     /// choice already; these are not written again.
-    cursor: Cursor,
+    cursor: StreamCursor,
     /// How many events each choice has had so far, including those that the client had received
     /// before it resumed the stream.
-    counts: Vec<u32>,
+    event_counts: Vec<u32>,
     /// One bit for each choice that has ended. There are at most eight.
-    ended: u8,
+    ended_mask: u8,
     /// When something was last written.
-    written: Instant,
-    /// The longest silence before a keep-alive.
-    silence: Duration,
+    last_write: Instant,
+    keep_alive_interval: Duration,
     /// A choice has lost its worker, and no text has arrived since.
-    paused: bool,
+    is_failing_over: bool,
 }
 
-impl Client {
-    pub fn whole(client: oneshot::Sender<Result<Answer, Error>>, choices: u32) -> Self {
-        Self::Whole {
-            client,
-            choices: (0..choices).map(|_| Choice::default()).collect(),
+impl ClientSink {
+    pub fn non_streaming(
+        sender: oneshot::Sender<Result<CompleteAnswer, Error>>,
+        choices: u32,
+    ) -> Self {
+        Self::NonStreaming {
+            sender,
+            choices: (0..choices).map(|_| AnswerChoice::default()).collect(),
             numerics: None,
         }
     }
 
-    /// `cursor`: where the client is in its stream; events that it has are not written again.
-    /// `silence`: the longest silence before a keep-alive.
-    pub fn stream(
-        head: oneshot::Sender<Result<(), Error>>,
-        outlet: Outlet,
-        events: Box<dyn Events>,
-        cursor: Cursor,
-        silence: Duration,
+    /// `cursor` says where the client is in its stream; events that it has are not written again.
+    pub fn streaming(
+        status_sender: oneshot::Sender<Result<(), Error>>,
+        stream_buffer: StreamBuffer,
+        events: Box<dyn StreamEventWriter>,
+        cursor: StreamCursor,
+        keep_alive_interval: Duration,
     ) -> Self {
-        let begun = cursor.events.iter().any(|events| *events > 0);
-        let mut stream = Stream {
-            head: Some(head),
-            begun,
-            outlet,
-            events,
-            counts: vec![0; cursor.events.len()],
-            ended: 0,
+        let has_begun = cursor.received_events.iter().any(|events| *events > 0);
+        let mut stream = StreamingSink {
+            status_sender: Some(status_sender),
+            has_begun,
+            outlet: stream_buffer,
+            event_writer: events,
+            event_counts: vec![0; cursor.received_events.len()],
+            ended_mask: 0,
             cursor,
-            written: Instant::now(),
-            silence,
-            paused: false,
+            last_write: Instant::now(),
+            keep_alive_interval,
+            is_failing_over: false,
         };
-        if begun {
-            let choices = stream.counts.len() as u32;
-            stream.recall(|events, out| (0..choices).for_each(|choice| events.begin(choice, out)));
+        if has_begun {
+            let choices = stream.event_counts.len() as u32;
+            stream.replay_silently(|events, out| {
+                (0..choices).for_each(|choice| events.begin_choice(choice, out))
+            });
         }
-        Self::Stream(stream)
+        Self::Streaming(stream)
     }
 
-    /// Waits until the client has left. Cancellation-safe.
-    pub async fn gone(&mut self) {
+    /// Waits until the client has disconnected. Cancellation-safe.
+    pub async fn disconnected(&mut self) {
         match self {
-            Client::Whole { client, .. } => client.closed().await,
-            Client::Stream(stream) => drop(stream.outlet.gone().await),
+            ClientSink::NonStreaming { sender, .. } => sender.closed().await,
+            ClientSink::Streaming(stream) => drop(stream.outlet.wait_until_closed().await),
         }
     }
 
-    /// Passes on new text of a choice. In a stream, each piece becomes one event.
-    pub fn text(&mut self, choice: u32, shown: &Shown, now: Instant) -> Result<(), Closed> {
+    /// Sends new text of a choice. In a stream, each piece becomes one event.
+    pub fn send_text(
+        &mut self,
+        choice: u32,
+        delta: &AnswerDelta,
+        now: Instant,
+    ) -> Result<(), StreamClosedError> {
         match self {
-            Client::Whole { choices, .. } => {
+            ClientSink::NonStreaming { choices, .. } => {
                 let choice = &mut choices[choice as usize];
-                shown.pieces().for_each(|piece| choice.push(piece));
+                delta.pieces().for_each(|piece| choice.push(piece));
             }
-            Client::Stream(stream) => {
-                let new = stream.count(choice, shown.len());
-                let known = shown.len() - new;
-                if known > 0 {
-                    stream.recall(|events, out| {
-                        let pieces = shown.pieces().take(known);
-                        pieces.for_each(|piece| events.text(choice, None, piece, out));
+            ClientSink::Streaming(stream) => {
+                let new_events = stream.count_new_events(choice, delta.len());
+                let already_received = delta.len() - new_events;
+                if already_received > 0 {
+                    stream.replay_silently(|writer, out| {
+                        let pieces = delta.pieces().take(already_received);
+                        pieces.for_each(|piece| writer.write_piece(choice, None, piece, out));
                     });
                 }
-                stream.write(new, |events, cursor, out| {
-                    for piece in shown.pieces().skip(known) {
-                        cursor.events[choice as usize] += 1;
-                        events.text(choice, Some(&*cursor), piece, out);
+                stream.write_events(new_events, |writer, cursor, out| {
+                    for piece in delta.pieces().skip(already_received) {
+                        cursor.received_events[choice as usize] += 1;
+                        writer.write_piece(choice, Some(&*cursor), piece, out);
                     }
                 })?;
-                (stream.written, stream.paused) = (now, false);
-                stream.send_head();
+                (stream.last_write, stream.is_failing_over) = (now, false);
+                stream.send_status();
             }
         }
         Ok(())
     }
 
     /// Discards the text of a choice. Returns false if some of it was sent.
-    pub fn take_back(&mut self, choice: u32) -> bool {
+    pub fn try_discard_text(&mut self, choice: u32) -> bool {
         match self {
-            Client::Whole { choices, .. } => {
-                choices[choice as usize] = Choice::default();
+            ClientSink::NonStreaming { choices, .. } => {
+                choices[choice as usize] = AnswerChoice::default();
                 true
             }
-            Client::Stream(stream) => stream.cursor.events[choice as usize] == 0,
+            ClientSink::Streaming(stream) => stream.cursor.received_events[choice as usize] == 0,
         }
     }
 
-    /// Passes on the vectors of an answer. Only whole answers have any.
-    pub fn vectors(&mut self, choice: u32, vectors: Vec<Vec<f32>>) {
-        if let Client::Whole { choices, .. } = self {
+    /// Sets the embedding vectors of an answer. Only non-streaming answers have any.
+    pub fn set_vectors(&mut self, choice: u32, vectors: Vec<Vec<f32>>) {
+        if let ClientSink::NonStreaming { choices, .. } = self {
             choices[choice as usize].vectors = vectors;
         }
     }
 
-    /// The same for the tokens of a transcript.
-    pub fn tokens(&mut self, choice: u32, tokens: &[Token]) {
-        if let Client::Whole { choices, .. } = self {
-            choices[choice as usize].tokens = tokens.to_vec();
+    /// Sets the tokens of a transcript. Only non-streaming answers have any.
+    pub fn set_transcript_tokens(&mut self, choice: u32, tokens: &[TokenId]) {
+        if let ClientSink::NonStreaming { choices, .. } = self {
+            choices[choice as usize].transcript_tokens = tokens.to_vec();
         }
     }
 
     /// Sets the numerics id of the answer, which becomes part of the event ids.
-    pub fn computed_by(&mut self, by: Option<NumericsId>) {
+    pub fn set_numerics(&mut self, new_numerics: Option<NumericsId>) {
         match self {
-            Client::Whole { numerics, .. } => *numerics = by,
-            Client::Stream(stream) => stream.cursor.numerics = by,
+            ClientSink::NonStreaming { numerics, .. } => *numerics = new_numerics,
+            ClientSink::Streaming(stream) => stream.cursor.numerics = new_numerics,
         }
     }
 
     /// Notes that the answer pauses because it moves to another worker. Keep-alives then come more
     /// often.
-    pub fn pause(&mut self) {
-        if let Client::Stream(stream) = self {
-            stream.paused = true;
+    pub fn mark_failover(&mut self) {
+        if let ClientSink::Streaming(stream) = self {
+            stream.is_failing_over = true;
         }
     }
 
     /// Ends a choice while others are still running.
-    pub fn ended(&mut self, choice: u32, ending: Ending) -> Result<(), Closed> {
+    pub fn end_choice(
+        &mut self,
+        choice: u32,
+        ending: ChoiceEnding,
+    ) -> Result<(), StreamClosedError> {
         match self {
-            Client::Whole { choices, .. } => choices[choice as usize].ending = ending,
-            Client::Stream(stream) => stream.end_of(choice, &ending, 0, |_, _| ())?,
+            ClientSink::NonStreaming { choices, .. } => choices[choice as usize].ending = ending,
+            ClientSink::Streaming(stream) => {
+                stream.write_choice_end(choice, &ending, 0, |_, _| ())?
+            }
         }
         Ok(())
     }
 
     /// Writes a keep-alive if one is due. Returns when the next one will be due.
-    pub fn beat(&mut self, now: Instant) -> Option<Instant> {
-        let Client::Stream(stream) = self else {
+    pub fn keep_alive_if_due(&mut self, now: Instant) -> Option<Instant> {
+        let ClientSink::Streaming(stream) = self else {
             return None;
         };
-        let after = match (&stream.head, stream.paused) {
-            (Some(_), _) => HEAD_AFTER,
-            (None, paused) => stream.longest_silence(paused),
+        let interval = match (&stream.status_sender, stream.is_failing_over) {
+            (Some(_), _) => MAX_STATUS_DELAY,
+            (None, is_failing_over) => stream.current_keep_alive_interval(is_failing_over),
         };
-        if now < stream.written + after {
-            return Some(stream.written + after);
+        if now < stream.last_write + interval {
+            return Some(stream.last_write + interval);
         }
         // Errors do not matter here. Whoever writes the next text will notice them.
-        match stream.head {
-            Some(_) => drop(stream.write(0, |_, _, _| ())),
-            None => stream.keep_alive(),
+        match stream.status_sender {
+            Some(_) => drop(stream.write_events(0, |_, _, _| ())),
+            None => stream.write_keep_alive(),
         }
-        stream.send_head();
-        stream.written = now;
-        Some(now + stream.longest_silence(stream.paused))
+        stream.send_status();
+        stream.last_write = now;
+        Some(now + stream.current_keep_alive_interval(stream.is_failing_over))
     }
 
     /// Ends the last choice, and with it the answer. Returns the outlet if there may be unsent
     /// events.
-    pub fn finish(mut self, choice: u32, ending: Ending, usage: Usage) -> Option<Outlet> {
-        if let Client::Whole { .. } = self {
-            let _ = self.ended(choice, ending.clone());
+    pub fn finish(
+        mut self,
+        choice: u32,
+        ending: ChoiceEnding,
+        usage: TokenUsage,
+    ) -> Option<StreamBuffer> {
+        if let ClientSink::NonStreaming { .. } = self {
+            let _ = self.end_choice(choice, ending.clone());
         }
         match self {
-            Client::Whole {
-                client,
+            ClientSink::NonStreaming {
+                sender,
                 choices,
                 numerics,
             } => {
-                let _ = client.send(Ok(Answer {
+                let _ = sender.send(Ok(CompleteAnswer {
                     choices,
                     usage,
                     numerics,
                 }));
                 None
             }
-            Client::Stream(mut stream) => {
-                let _ = stream.end_of(choice, &ending, 1, |events, out| events.finish(usage, out));
+            ClientSink::Streaming(mut stream) => {
+                let _ = stream
+                    .write_choice_end(choice, &ending, 1, |writer, out| writer.finish(usage, out));
                 stream.end()
             }
         }
     }
 
     /// Whether the status of the response has been sent.
-    pub fn has_status(&self) -> bool {
-        matches!(self, Client::Stream(stream) if stream.head.is_none())
+    pub fn has_sent_status(&self) -> bool {
+        matches!(self, ClientSink::Streaming(stream) if stream.status_sender.is_none())
     }
 
     /// Ends the answer with an error: as the status of the response if nothing was sent yet,
     /// otherwise as the last event.
-    pub fn fail(self, error: Error) -> Option<Outlet> {
+    pub fn fail(self, error: Error) -> Option<StreamBuffer> {
         match self {
-            Client::Whole { client, .. } => {
-                let _ = client.send(Err(error));
+            ClientSink::NonStreaming { sender, .. } => {
+                let _ = sender.send(Err(error));
                 None
             }
-            Client::Stream(mut stream) => match stream.head.take() {
-                Some(head) => {
-                    let _ = head.send(Err(error));
+            ClientSink::Streaming(mut stream) => match stream.status_sender.take() {
+                Some(status_sender) => {
+                    let _ = status_sender.send(Err(error));
                     None
                 }
                 None => {
-                    let _ = stream.outlet.event(|out| stream.events.fail(&error, out));
+                    let _ = stream
+                        .outlet
+                        .write_event(|out| stream.event_writer.fail(&error, out));
                     stream.end()
                 }
             },
@@ -260,86 +281,90 @@ impl Client {
     }
 }
 
-impl Stream {
+impl StreamingSink {
     /// Writes `count` events. The first time, the events that begin each choice come before them.
-    fn write(
+    fn write_events(
         &mut self,
         count: usize,
-        write: impl FnOnce(&mut dyn Events, &mut Cursor, &mut BytesMut),
-    ) -> Result<(), Closed> {
-        let first = if self.begun { 0 } else { self.counts.len() };
-        self.begun = true;
-        let (events, cursor) = (self.events.as_mut(), &mut self.cursor);
-        self.outlet.events(count + first, |out| {
-            (0..first as u32).for_each(|choice| events.begin(choice, out));
-            write(events, cursor, out);
+        write: impl FnOnce(&mut dyn StreamEventWriter, &mut StreamCursor, &mut BytesMut),
+    ) -> Result<(), StreamClosedError> {
+        let begin_events = if self.has_begun {
+            0
+        } else {
+            self.event_counts.len()
+        };
+        self.has_begun = true;
+        let (writer, cursor) = (self.event_writer.as_mut(), &mut self.cursor);
+        self.outlet.write_events(count + begin_events, |out| {
+            (0..begin_events as u32).for_each(|choice| writer.begin_choice(choice, out));
+            write(writer, cursor, out);
         })
     }
 
-    /// Writes events that the client already has, and drops them. So the writer knows the whole
+    /// Gives the event writer events that the client already has, and drops their bytes. So the writer knows the whole
     /// answer.
-    fn recall(&mut self, write: impl FnOnce(&mut dyn Events, &mut BytesMut)) {
-        write(self.events.as_mut(), &mut BytesMut::new());
+    fn replay_silently(&mut self, write: impl FnOnce(&mut dyn StreamEventWriter, &mut BytesMut)) {
+        write(self.event_writer.as_mut(), &mut BytesMut::new());
     }
 
     /// Counts the next events of a choice. Returns how many of them the client does not have yet.
-    fn count(&mut self, choice: u32, new: usize) -> usize {
-        let count = &mut self.counts[choice as usize];
-        let received = self.cursor.events[choice as usize];
-        *count += new as u32;
+    fn count_new_events(&mut self, choice: u32, added: usize) -> usize {
+        let count = &mut self.event_counts[choice as usize];
+        let received = self.cursor.received_events[choice as usize];
+        *count += added as u32;
         count.saturating_sub(received) as usize
     }
 
-    /// Writes the event that ends a choice, unless the client already has it, and `more` events
-    /// after it.
-    fn end_of(
+    /// Writes the event that ends a choice, unless the client already has it, and `extra_events` after it.
+    fn write_choice_end(
         &mut self,
         choice: u32,
-        ending: &Ending,
-        more: usize,
-        rest: impl FnOnce(&mut dyn Events, &mut BytesMut),
-    ) -> Result<(), Closed> {
-        let new = self.count(choice, 1);
-        self.ended |= 1 << choice;
-        if new == 0 {
-            self.recall(|events, out| events.end(choice, None, ending, out));
+        ending: &ChoiceEnding,
+        extra_events: usize,
+        write_extra: impl FnOnce(&mut dyn StreamEventWriter, &mut BytesMut),
+    ) -> Result<(), StreamClosedError> {
+        let new_events = self.count_new_events(choice, 1);
+        self.ended_mask |= 1 << choice;
+        if new_events == 0 {
+            self.replay_silently(|writer, out| writer.end_choice(choice, None, ending, out));
         }
-        self.write(new + more, |events, cursor, out| {
-            if new > 0 {
-                cursor.events[choice as usize] += 1;
-                events.end(choice, Some(&*cursor), ending, out);
+        self.write_events(new_events + extra_events, |writer, cursor, out| {
+            if new_events > 0 {
+                cursor.received_events[choice as usize] += 1;
+                writer.end_choice(choice, Some(&*cursor), ending, out);
             }
-            rest(events, out);
+            write_extra(writer, out);
         })
     }
 
-    fn longest_silence(&self, paused: bool) -> Duration {
-        if paused {
-            self.silence.min(PAUSED)
+    fn current_keep_alive_interval(&self, is_failing_over: bool) -> Duration {
+        if is_failing_over {
+            self.keep_alive_interval.min(FAILOVER_KEEP_ALIVE_INTERVAL)
         } else {
-            self.silence
+            self.keep_alive_interval
         }
     }
 
     /// Writes a keep-alive, unless the client still has earlier events to read.
-    fn keep_alive(&mut self) {
-        if self.outlet.drained() {
-            let _ = self
-                .outlet
-                .event(|out| self.events.keep_alive(self.ended.trailing_ones(), out));
+    fn write_keep_alive(&mut self) {
+        if self.outlet.is_drained() {
+            let _ = self.outlet.write_event(|out| {
+                self.event_writer
+                    .keep_alive(self.ended_mask.trailing_ones(), out)
+            });
         }
     }
 
-    fn send_head(&mut self) {
-        if let Some(head) = self.head.take() {
-            let _ = head.send(Ok(()));
+    fn send_status(&mut self) {
+        if let Some(status_sender) = self.status_sender.take() {
+            let _ = status_sender.send(Ok(()));
         }
     }
 
-    /// Ends the stream. The head is sent last, so that a short answer leaves in a single write.
-    fn end(mut self) -> Option<Outlet> {
+    /// Ends the stream. The status is sent last, so that a short answer leaves in a single write.
+    fn end(mut self) -> Option<StreamBuffer> {
         self.outlet.end();
-        self.send_head();
+        self.send_status();
         Some(self.outlet)
     }
 }

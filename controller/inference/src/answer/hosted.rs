@@ -5,123 +5,133 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use izar_admin_types::Stage;
-use izar_admin_types::trace::EventKind;
-use izar_common::chat::{Finish, Usage};
+use izar_admin_types::TurnStage;
+use izar_admin_types::trace::TraceEventKind;
+use izar_common::chat::{FinishReason, TokenUsage};
 use izar_common::wire::{Tagged, level};
-use izar_hosted::Exchange;
-use izar_hosted::events::{self, TOKEN_BYTES, Update};
+use izar_hosted::ProviderCall;
+use izar_hosted::events::{self, AnswerUpdate, MAX_ANSWER_BYTES_PER_TOKEN};
 use izar_state::command::Command;
-use izar_state::turns::Course;
-use izar_state::turns::usage::Estimate;
-use izar_state::{State, audit};
-use izar_text::reply::Kind;
+use izar_state::turns::AnswerDetails;
+use izar_state::turns::usage::UsageEstimate;
+use izar_state::{ReplicatedState, audit};
+use izar_text::answer_parser::AnswerPartKind;
 use tokio::time::{Instant, sleep_until};
 
-use super::client::Client;
-use super::outcome::{Ended, Totals};
-use super::restore::Restoring;
-use crate::Inference;
-use crate::admit::Admitted;
-use crate::admit::hosted::{Outgoing, check_access};
-use crate::contexts::Pieces;
-use crate::error::{Error, Fault};
-use crate::evidence::Answered;
-use crate::generation::{End, Guard, Step};
-use crate::memory::{self, Charge};
-use crate::output::{Call, Ending};
-use crate::running::Listed;
+use super::client::ClientSink;
+use super::outcome::{TurnEnd, TurnTotals};
+use super::pseudonyms::AnswerPseudonymRestorer;
+use crate::InferenceService;
+use crate::admit::AdmittedRequest;
+use crate::admit::hosted::{HostedRequest, check_access};
+use crate::audit_content::AuditedAnswer;
+use crate::contexts::AnswerPieces;
+use crate::error::{Error, ProviderFault};
+use crate::generation::{AnswerWordFilter, GenerationStep, JobEnd};
+use crate::memory::{self, MemoryReservation};
+use crate::output::{AnswerToolCall, ChoiceEnding};
+use crate::running_turns::RunningTurnHandle;
 
-/// A hosted answer while it arrives.
-struct Relay<'a> {
-    inference: &'a Inference,
-    exchange: Exchange<'a>,
-    request: &'a Admitted,
-    outgoing: &'a Outgoing,
-    listed: &'a Listed,
-    restoring: Option<Restoring>,
-    guard: Option<Guard>,
-    answered: Answered,
-    pieces: Pieces,
-    memory: Charge,
-    has_calls: bool,
-    bytes: usize,
-    first_token: Option<Duration>,
+/// Relays a hosted model's answer to the client while it arrives.
+struct HostedRelay<'a> {
+    inference: &'a InferenceService,
+    provider_call: ProviderCall<'a>,
+    request: &'a AdmittedRequest,
+    hosted_request: &'a HostedRequest,
+    running_turn: &'a RunningTurnHandle,
+    restorer: Option<AnswerPseudonymRestorer>,
+    word_filter: Option<AnswerWordFilter>,
+    answer_audit: AuditedAnswer,
+    pieces: AnswerPieces,
+    memory: MemoryReservation,
+    has_tool_calls: bool,
+    received_bytes: usize,
+    time_to_first_token: Option<Duration>,
     /// The text so far, if it has a schema.
     text: String,
 }
 
-/// Returns how the turn ended.
-pub async fn relay(
-    inference: &Inference,
-    request: &Admitted,
-    listed: &Listed,
-    client: &mut Client,
-) -> (Ended, Totals) {
-    let outgoing = request
-        .work
-        .outgoing
+/// Calls the provider and relays its answer. Returns how the turn ended.
+pub async fn relay_answer(
+    inference: &InferenceService,
+    request: &AdmittedRequest,
+    running_turn: &RunningTurnHandle,
+    client: &mut ClientSink,
+) -> (TurnEnd, TurnTotals) {
+    let hosted_request = request
+        .job_spec
+        .hosted_request
         .as_deref()
         .expect("its supply is hosted");
-    if let Err(error) = check_current(inference, request, outgoing).await {
-        return (error.into(), Totals::default());
+    if let Err(error) = check_still_allowed(inference, request, hosted_request).await {
+        return (error.into(), TurnTotals::default());
     }
-    let pseudonyms = outgoing
+    let pseudonyms = hosted_request
         .pseudonyms
         .as_ref()
-        .zip(request.delivery.screening.as_ref());
-    let mut relay = Relay {
+        .zip(request.delivery.word_list_check.as_ref());
+    let mut relay = HostedRelay {
         inference,
-        exchange: Exchange::new(&outgoing.model, outgoing.body.clone()),
+        provider_call: ProviderCall::new(&hosted_request.model, hosted_request.body.clone()),
         request,
-        outgoing,
-        listed,
-        restoring: pseudonyms.map(|(all, screening)| Restoring::new(all, screening.syntax)),
-        guard: request.delivery.screening.as_ref().and_then(Guard::new),
-        answered: Answered::new(&request.caller),
-        pieces: Pieces::default(),
-        memory: request.held.memory.another(),
-        has_calls: false,
-        bytes: 0,
-        first_token: None,
+        hosted_request,
+        running_turn,
+        restorer: pseudonyms.map(|(table, word_list_check)| {
+            AnswerPseudonymRestorer::new(table, word_list_check.answer_syntax)
+        }),
+        word_filter: request
+            .delivery
+            .word_list_check
+            .as_ref()
+            .and_then(AnswerWordFilter::new),
+        answer_audit: AuditedAnswer::new(&request.caller),
+        pieces: AnswerPieces::default(),
+        memory: request.resources.memory.new_for_same_key(),
+        has_tool_calls: false,
+        received_bytes: 0,
+        time_to_first_token: None,
         text: String::new(),
     };
-    let ended = loop {
-        let beat = match request.may_pass_on() {
+    let turn_end = loop {
+        let next_keep_alive = match request.may_fall_back() {
             true => None,
-            false => client.beat(Instant::now()),
+            false => client.keep_alive_if_due(Instant::now()),
         };
         tokio::select! {
             biased;
-            () = client.gone() => break Ended::Gone,
-            () = inference.kill.cancelled() => break Error::Stopping.into(),
-            update = relay.exchange.update() => {
-                if let Err(ended) = relay.pass_on(update, client).await {
-                    break ended;
+            () = client.disconnected() => break TurnEnd::ClientGone,
+            () = inference.interrupt.cancelled() => break Error::ShuttingDown.into(),
+            update = relay.provider_call.next_update() => {
+                if let Err(turn_end) = relay.forward_update(update, client).await {
+                    break turn_end;
                 }
             }
-            () = sleep_until(beat.unwrap_or_else(Instant::now)), if beat.is_some() => {}
+            () = sleep_until(next_keep_alive.unwrap_or_else(Instant::now)), if next_keep_alive.is_some() => {}
         }
     };
-    let (usage, estimated) = relay.usage(&ended);
+    let (usage, estimated_tokens) = relay.charged_usage(&turn_end);
     let totals = relay.totals(usage);
-    relay.count(usage);
+    relay.record_metrics(usage);
     // The provider must stop now, however long the record takes.
     drop(relay);
     if usage.is_estimate {
-        record_estimate(inference, request, estimated).await;
+        record_estimate(inference, request, estimated_tokens).await;
     }
-    (ended, totals)
+    (turn_end, totals)
 }
 
 /// Notes in the audit trail that a part of a turn's charge is an estimate.
-async fn record_estimate(inference: &Inference, request: &Admitted, tokens: u32) {
-    let is_known = inference.raft.state().read(State::usable_level) >= level::FOURTH;
-    let turn = inference.turns.find(request.ctx.turn).filter(|_| is_known);
+async fn record_estimate(inference: &InferenceService, request: &AdmittedRequest, tokens: u32) {
+    let is_supported =
+        inference.raft.state().read(ReplicatedState::usable_level) >= level::FEATURE_LEVEL_4;
+    let turn = inference
+        .turns
+        .find(request.ctx.turn)
+        .filter(|_| is_supported);
     let Some(opening) = turn.map(|turn| turn.opening) else {
         return;
     };
-    let order = audit::Order::NoteEstimate(Tagged(Estimate {
+    let command = audit::AuditCommand::NoteEstimate(Tagged(UsageEstimate {
         turn: opening.turn,
         project: opening.project,
         key: opening.key,
@@ -129,35 +139,52 @@ async fn record_estimate(inference: &Inference, request: &Admitted, tokens: u32)
         day: opening.terms.day,
         tokens,
     }));
-    if inference.raft.propose(Command::Audit(order)).await.is_err() {
+    if inference
+        .raft
+        .propose(Command::Audit(command))
+        .await
+        .is_err()
+    {
         log::warn!(turn:% = request.ctx.turn, tokens; "cannot mark an estimated charge without a quorum");
     }
 }
 
-/// The body was written by what this controller knew then. It leaves only if that still holds.
-async fn check_current(
-    inference: &Inference,
-    request: &Admitted,
-    outgoing: &Outgoing,
+/// Checks that the key, the route, the word list and the guard are still those for which the body was written.
+async fn check_still_allowed(
+    inference: &InferenceService,
+    request: &AdmittedRequest,
+    hosted_request: &HostedRequest,
 ) -> Result<(), Error> {
-    let caller = inference.keys.confirm(&request.caller).await?;
+    let caller = inference.keys.confirm_caller(&request.caller).await?;
     let (config, project) = (inference.models.config(), &caller.project.id);
-    let routed = request
-        .served
-        .routed
+    let route_choice = request
+        .model
+        .route_choice
         .as_ref()
         .expect("only routes lead to hosted models");
     inference
         .models
-        .find_hosted(&caller, &routed.route, &routed.model)?;
-    check_access(&config, &caller, &outgoing.model, outgoing.documents)?;
+        .resolve_hosted(&caller, &route_choice.route, &route_choice.model)?;
+    check_access(
+        &config,
+        &caller,
+        &hosted_request.model,
+        hosted_request.document_kind,
+    )?;
 
-    let list = config.filters.get(project).map(|list| list.version);
-    let applied = request.delivery.screening.as_ref().map(|it| it.version);
-    let route = config.routes.get(&routed.route);
-    if !route.is_some_and(|route| route.is_hosted(&routed.model))
-        || list != applied
-        || config.guard_of(project) != outgoing.guard.as_ref()
+    let current_version = config
+        .filters
+        .get(project)
+        .map(|current_version| current_version.version);
+    let applied_version = request
+        .delivery
+        .word_list_check
+        .as_ref()
+        .map(|check| check.version);
+    let route = config.routes.get(&route_choice.route);
+    if !route.is_some_and(|route| route.is_hosted(&route_choice.model))
+        || current_version != applied_version
+        || config.guard_of(project) != hosted_request.guard.as_ref()
     {
         let reason =
             "the route, or the project's word list or guard, has just changed; retry".into();
@@ -166,149 +193,164 @@ async fn check_current(
     Ok(())
 }
 
-impl Relay<'_> {
-    /// Shows an update. The error is how the turn ended.
-    async fn pass_on(
+impl HostedRelay<'_> {
+    /// Sends a provider's update to the client. `Err` means that the turn has ended, and says how.
+    async fn forward_update(
         &mut self,
-        update: Result<Update, izar_hosted::Error>,
-        client: &mut Client,
-    ) -> Result<(), Ended> {
+        update: Result<AnswerUpdate, izar_hosted::Error>,
+        client: &mut ClientSink,
+    ) -> Result<(), TurnEnd> {
         let mut update = match update {
             // As with the word list, an answer that has begun ends as filtered.
-            Err(izar_hosted::Error::Filtered) if self.bytes > 0 => Update {
-                end: Some(events::End::Filtered),
-                ..Update::default()
+            Err(izar_hosted::Error::Filtered) if self.received_bytes > 0 => AnswerUpdate {
+                finish_reason: Some(events::ProviderFinishReason::Filtered),
+                ..AnswerUpdate::default()
             },
-            update => update.map_err(|error| self.explain(error))?,
+            update => update.map_err(|error| self.report_provider_error(error))?,
         };
-        self.bytes += update.bytes;
-        if self.bytes > TOKEN_BYTES * self.request.work.sampling.max_tokens as usize {
-            return Err(self.explain(events::Error::TooLarge.into()).into());
+        self.received_bytes += update.bytes;
+        if self.received_bytes
+            > MAX_ANSWER_BYTES_PER_TOKEN * self.request.job_spec.sampling.max_tokens as usize
+        {
+            return Err(self
+                .report_provider_error(events::Error::TooLarge.into())
+                .into());
         }
         self.memory
-            .grow(memory::BODY_COPIES * update.bytes)
+            .grow(memory::BODY_COPIES_IN_MEMORY * update.bytes)
             .map_err(Error::from)?;
-        if self.first_token.is_none() {
-            self.first_token = Some(self.request.ctx.at.elapsed());
-            self.outgoing.has_begun.store(true, Ordering::Relaxed);
-            self.listed.note(EventKind::FirstToken);
-            self.listed.enter(Stage::Answering);
+        if self.time_to_first_token.is_none() {
+            self.time_to_first_token = Some(self.request.ctx.arrived_at.elapsed());
+            self.hosted_request
+                .has_first_token
+                .store(true, Ordering::Relaxed);
+            self.running_turn.record_event(TraceEventKind::FirstToken);
+            self.running_turn.set_stage(TurnStage::Answering);
         }
 
-        if let Some(restoring) = &mut self.restoring {
-            let size = |pieces: &[(Kind, String)]| {
+        if let Some(restorer) = &mut self.restorer {
+            let size = |pieces: &[(AnswerPartKind, String)]| {
                 pieces.iter().map(|(_, text)| text.len()).sum::<usize>()
             };
             let before = size(&update.pieces);
-            update.pieces = restoring.update(update.pieces, update.end.is_some());
+            update.pieces = restorer.restore_pieces(update.pieces, update.finish_reason.is_some());
             let added = size(&update.pieces).saturating_sub(before);
             self.memory
-                .grow(memory::BODY_COPIES * added)
+                .grow(memory::BODY_COPIES_IN_MEMORY * added)
                 .map_err(Error::from)?;
         }
-        self.check(&update).await?;
-        let is_filtered = update.end == Some(events::End::Filtered);
-        let step = self.step(update);
-        for piece in step.shown.pieces() {
-            self.has_calls |= matches!(piece.kind, Kind::Call(_));
-            self.answered.push(piece);
-            if let Some(pending) = &self.request.record.pending {
-                pending.collect(&mut self.pieces, piece);
+        self.check_constraints(&update).await?;
+        let is_filtered = update.finish_reason == Some(events::ProviderFinishReason::Filtered);
+        let step = self.filter_update(update);
+        for piece in step.delta.pieces() {
+            self.has_tool_calls |= matches!(piece.kind, AnswerPartKind::Call(_));
+            self.answer_audit.push(piece);
+            if let Some(pending_exchange) = &self.request.record.pending_exchange {
+                pending_exchange.collect_piece(&mut self.pieces, piece);
             }
         }
-        if !step.shown.is_empty() {
+        if !step.delta.is_empty() {
             client
-                .text(0, &step.shown, Instant::now())
-                .map_err(|_| Ended::Gone)?;
+                .send_text(0, &step.delta, Instant::now())
+                .map_err(|_| TurnEnd::ClientGone)?;
         }
-        let Some(End::Finished(finish)) = step.end else {
+        let Some(JobEnd::Finished(finish)) = step.end else {
             return Ok(());
         };
-        let filtered = is_filtered || self.guard.as_ref().is_some_and(Guard::has_ended);
-        Err(Ended::Finished {
-            choice: 0,
-            ending: Ending {
-                calls: self.has_calls && finish == Finish::Stop && !filtered,
+        let filtered = is_filtered
+            || self
+                .word_filter
+                .as_ref()
+                .is_some_and(AnswerWordFilter::has_ended);
+        Err(TurnEnd::Finished {
+            last_choice: 0,
+            ending: ChoiceEnding {
+                calls: self.has_tool_calls && finish == FinishReason::Stop && !filtered,
                 filtered,
                 ..finish.into()
             },
-            recorded: finish,
-            inexact: false,
+            overall_finish: finish,
+            is_inexact: false,
             numerics: None,
             pieces: std::mem::take(&mut self.pieces),
         })
     }
 
-    /// Holds the answer to its demands, before the client gets its end or any call.
-    async fn check(&mut self, update: &Update) -> Result<(), Error> {
-        let demands = self.outgoing.demands.clone();
-        let mut calls: Vec<Call> = Vec::new();
+    /// Checks the answer against its constraints, before the client gets its end or any tool call.
+    async fn check_constraints(&mut self, update: &AnswerUpdate) -> Result<(), Error> {
+        let constraints = self.hosted_request.constraints.clone();
+        let mut calls: Vec<AnswerToolCall> = Vec::new();
         for (kind, text) in &update.pieces {
             match kind {
-                Kind::Text if demands.has_schema() => self.text += text,
-                Kind::Call(_) => calls.push(Call {
+                AnswerPartKind::Text if constraints.has_schema() => self.text += text,
+                AnswerPartKind::Call(_) => calls.push(AnswerToolCall {
                     name: text.clone(),
                     arguments: String::new(),
                 }),
-                Kind::Arguments(index) => calls[*index as usize].arguments += text,
-                Kind::Text | Kind::Reasoning => {}
+                AnswerPartKind::Arguments(index) => calls[*index as usize].arguments += text,
+                AnswerPartKind::Text | AnswerPartKind::Reasoning => {}
             }
         }
-        let is_whole = update.end == Some(events::End::Stop);
-        demands
-            .check_names(&calls, is_whole)
-            .map_err(|error| self.explain(error.into()))?;
-        if !is_whole || !demands.restricts(&calls) {
+        let is_complete = update.finish_reason == Some(events::ProviderFinishReason::Stop);
+        constraints
+            .check_tool_calls(&calls, is_complete)
+            .map_err(|error| self.report_provider_error(error.into()))?;
+        if !is_complete || !constraints.needs_validation(&calls) {
             return Ok(());
         }
         let (inference, request) = (self.inference, self.request);
         let text = std::mem::take(&mut self.text);
-        let conforms = move || demands.conforms(&text, &calls);
+        let conforms = move || constraints.conforms(&text, &calls);
         match inference
             .budget
-            .compute(&request.caller.key.id, None, conforms)
+            .run_blocking(&request.caller.key.id, None, conforms)
             .await?
         {
             Some(true) => Ok(()),
-            _ => Err(self.explain(events::Error::OffSchema.into())),
+            _ => Err(self.report_provider_error(events::Error::SchemaViolation.into())),
         }
     }
 
     /// What the client may see of an update.
-    fn step(&mut self, update: Update) -> Step {
+    fn filter_update(&mut self, update: AnswerUpdate) -> GenerationStep {
         let delivery = &self.request.delivery;
-        let mut step = Step::default();
+        let mut step = GenerationStep::default();
         for (kind, text) in update.pieces {
             match kind {
-                Kind::Reasoning if delivery.hides_reasoning => {}
-                Kind::Call(1..) | Kind::Arguments(1..) if delivery.single_call => {}
-                _ => step.shown.push_part(kind, text, []),
+                AnswerPartKind::Reasoning if delivery.hides_reasoning => {}
+                AnswerPartKind::Call(1..) | AnswerPartKind::Arguments(1..)
+                    if delivery.single_tool_call => {}
+                _ => step.delta.push_part(kind, text, []),
             }
         }
-        step.end = update.end.map(|end| match end {
-            events::End::Length => End::Finished(Finish::Length),
-            events::End::Stop | events::End::Filtered => End::Finished(Finish::Stop),
+        step.end = update.finish_reason.map(|end| match end {
+            events::ProviderFinishReason::Length => JobEnd::Finished(FinishReason::Length),
+            events::ProviderFinishReason::Stop | events::ProviderFinishReason::Filtered => {
+                JobEnd::Finished(FinishReason::Stop)
+            }
         });
-        match &mut self.guard {
-            Some(guard) => guard.check(step),
+        match &mut self.word_filter {
+            Some(word_filter) => word_filter.filter_step(step),
             None => step,
         }
     }
 
-    /// The error is also logged, because a fall-back may hide it from the client.
-    fn explain(&self, error: izar_hosted::Error) -> Error {
+    /// Converts a provider's error for the client. It is also logged, because a fall-back may hide it from the client.
+    fn report_provider_error(&self, error: izar_hosted::Error) -> Error {
         use izar_hosted::Error as Cause;
 
-        let model = &self.outgoing.model;
+        let model = &self.hosted_request.model;
         let fault = match &error {
-            _ if self.bytes > 0 => Fault::Broken,
-            Cause::Filtered => Fault::Filtered,
-            Cause::TooLong => Fault::TooLong {
-                context: model.settings.context,
-                prompt: self.outgoing.estimate.tokens(),
+            _ if self.received_bytes > 0 => ProviderFault::FailedMidStream,
+            Cause::Filtered => ProviderFault::Filtered,
+            Cause::ContextTooLong => ProviderFault::PromptTooLong {
+                max_context: model.settings.context,
+                prompt_tokens: self.hosted_request.estimate.tokens(),
             },
-            Cause::Invalid(field) => Fault::Lacks(*field),
-            Cause::RateLimited(wait_s) => Fault::RateLimited { wait_s: *wait_s },
+            Cause::Invalid(field) => ProviderFault::Rejected(*field),
+            Cause::RateLimited(wait_s) => ProviderFault::RateLimited {
+                retry_after_s: *wait_s,
+            },
             Cause::Unreachable(_)
             | Cause::Proxy(_)
             | Cause::Certificate(_)
@@ -316,80 +358,99 @@ impl Relay<'_> {
             | Cause::UnknownModel
             | Cause::Unpaid
             | Cause::Status(300..400 | 502 | 503 | 529)
-            | Cause::Stream(events::Error::Overloaded) => Fault::Down,
-            Cause::HungUp(_) | Cause::Status(_) | Cause::Silent(_) | Cause::Stream(_) => {
-                Fault::Failed
-            }
+            | Cause::Stream(events::Error::Overloaded) => ProviderFault::Down,
+            Cause::ConnectionClosed(_)
+            | Cause::Status(_)
+            | Cause::IdleTimeout(_)
+            | Cause::Stream(_) => ProviderFault::FailedBeforeOutput,
         };
-        let cause = self.exchange.describe(&error);
+        let cause = self.provider_call.describe_error(&error);
         log::warn!(turn:% = self.request.ctx.turn, model:% = model.name, cause:%; "a hosted model gave no whole answer");
         Error::provider(&model.name, fault, &cause)
     }
 
-    fn totals(&self, usage: Usage) -> Totals {
+    fn totals(&self, usage: TokenUsage) -> TurnTotals {
         let (inference, request) = (self.inference, self.request);
-        let screened = self.guard.as_ref().zip(request.delivery.screening.as_ref());
-        let hits = screened.map(|(guard, screening)| guard.findings().hits(&screening.list));
-        Totals {
+        let filter_and_check = self
+            .word_filter
+            .as_ref()
+            .zip(request.delivery.word_list_check.as_ref());
+        let hits = filter_and_check.map(|(word_filter, word_list_check)| {
+            word_filter.findings().hits(&word_list_check.list)
+        });
+        TurnTotals {
             usage,
-            course: Box::new(Course {
-                answers: vec![self.answered.digest(inference, &request.caller)],
+            details: Box::new(AnswerDetails {
+                answers: vec![self.answer_audit.digest(inference, &request.caller)],
                 hits: hits.unwrap_or_default(),
-                first_token_ms: self.first_token.map(|time| time.as_millis() as u32),
-                ..Course::default()
+                first_token_ms: self.time_to_first_token.map(|time| time.as_millis() as u32),
+                ..AnswerDetails::default()
             }),
-            text: self
-                .answered
-                .text()
+            audit_text: self
+                .answer_audit
+                .to_json()
                 .map(|text| serde_json::json!([text]).to_string()),
         }
     }
 
-    /// What is charged, which is never more than was reserved, and how many of these tokens are estimates.
-    fn usage(&self, ended: &Ended) -> (Usage, u32) {
-        let (usage, estimated) = self.exchange.usage(self.outgoing.estimate);
-        if matches!(ended, Ended::Failed(_)) && self.bytes == 0 && estimated > 0 {
-            return (Usage::default(), 0);
+    /// The usage that is charged, which is never more than was reserved, and how many of these tokens are estimates.
+    fn charged_usage(&self, turn_end: &TurnEnd) -> (TokenUsage, u32) {
+        let (usage, estimated_tokens) = self.provider_call.usage(self.hosted_request.estimate);
+        if matches!(turn_end, TurnEnd::Failed(_))
+            && self.received_bytes == 0
+            && estimated_tokens > 0
+        {
+            return (TokenUsage::default(), 0);
         }
-        let (prompt, limit) = (
-            self.outgoing.prompt_tokens,
-            self.request.work.sampling.max_tokens,
+        let (reserved_prompt, max_tokens) = (
+            self.hosted_request.reserved_prompt_tokens,
+            self.request.job_spec.sampling.max_tokens,
         );
-        let most = if estimated > 0 { limit } else { u32::MAX };
-        let excess = usage.completion_tokens.saturating_sub(most);
+        let completion_cap = if estimated_tokens > 0 {
+            max_tokens
+        } else {
+            u32::MAX
+        };
+        let excess = usage.completion_tokens.saturating_sub(completion_cap);
         let prompt_tokens = usage
             .prompt_tokens
-            .min(prompt + limit - usage.completion_tokens.min(limit));
+            .min(reserved_prompt + max_tokens - usage.completion_tokens.min(max_tokens));
         let completion_tokens = usage
             .completion_tokens
-            .min(most)
-            .min(prompt + limit - prompt_tokens);
-        let usage = Usage {
+            .min(completion_cap)
+            .min(reserved_prompt + max_tokens - prompt_tokens);
+        let usage = TokenUsage {
             prompt_tokens,
             completion_tokens,
             cached_tokens: usage.cached_tokens.min(prompt_tokens),
             reasoning_tokens: usage.reasoning_tokens.min(completion_tokens),
-            is_estimate: estimated > 0,
+            is_estimate: estimated_tokens > 0,
             ..usage
         };
         (
             usage,
-            estimated
+            estimated_tokens
                 .saturating_sub(excess)
                 .min(prompt_tokens + completion_tokens),
         )
     }
 
-    fn count(&self, usage: Usage) {
-        let (metrics, name) = (&self.inference.metrics, self.outgoing.model.name.as_str());
+    fn record_metrics(&self, usage: TokenUsage) {
+        let (metrics, name) = (
+            &self.inference.metrics,
+            self.hosted_request.model.name.as_str(),
+        );
         for (kind, tokens) in [
             ("prompt", usage.prompt_tokens),
             ("completion", usage.completion_tokens),
         ] {
-            metrics.tokens.with(&[kind, name]).add(tokens.into());
+            metrics.tokens.with_labels(&[kind, name]).add(tokens.into());
         }
-        if let Some(time) = self.first_token {
-            metrics.first_token_seconds.with(&[name]).observe(time);
+        if let Some(time) = self.time_to_first_token {
+            metrics
+                .first_token_seconds
+                .with_labels(&[name])
+                .observe(time);
         }
     }
 }

@@ -1,94 +1,97 @@
 //! How a turn ended, and what it used.
 
-use izar_common::chat::{Finish, Usage};
-use izar_common::draft::Drafted;
+use izar_common::chat::{FinishReason, TokenUsage};
+use izar_common::draft::DraftTokenCounts;
 use izar_common::id::NumericsId;
-use izar_state::turns::{Course, Outcome};
+use izar_state::turns::{AnswerDetails, TurnOutcome};
 
-use crate::contexts::Pieces;
+use crate::contexts::AnswerPieces;
 use crate::error::Error;
-use crate::output::Ending;
+use crate::output::ChoiceEnding;
 
-/// How a turn ended. Neither the client nor the record has this yet.
+/// How a turn ended, before the client and the record are told.
 #[derive(Debug)]
-pub enum Ended {
-    /// All choices have ended. `choice` was the last one, and the client has not received its
-    /// `ending` yet. `recorded` summarizes all of them.
+pub enum TurnEnd {
+    /// All choices have ended. The client has not received the `ending` of `last_choice` yet. `overall_finish`
+    /// summarizes all choices for the record.
     Finished {
-        choice: u32,
-        ending: Ending,
-        recorded: Finish,
-        inexact: bool,
+        last_choice: u32,
+        ending: ChoiceEnding,
+        overall_finish: FinishReason,
+        is_inexact: bool,
         numerics: Option<NumericsId>,
         /// The answer, if it is to be stored.
-        pieces: Pieces,
+        pieces: AnswerPieces,
     },
-    /// The client left.
-    Gone,
+    /// The client has disconnected.
+    ClientGone,
     Failed(Error),
 }
 
-/// What the choices of a turn have used together, and how they came about.
+/// The usage of all choices of a turn, and the details for its record.
 #[derive(Debug, Clone, Default)]
-pub struct Totals {
-    pub usage: Usage,
-    pub course: Box<Course>,
+pub struct TurnTotals {
+    pub usage: TokenUsage,
+    pub details: Box<AnswerDetails>,
     /// The choices as JSON, if the project keeps full texts.
-    pub text: Option<String>,
+    pub audit_text: Option<String>,
 }
 
-impl Ended {
-    pub fn outcome(&self, totals: &Totals) -> Outcome {
+impl TurnEnd {
+    pub fn to_outcome(&self, totals: &TurnTotals) -> TurnOutcome {
         // A command must equal what other controllers decode.
-        let usage = Usage {
-            drafted: Drafted::NONE,
+        let usage = TokenUsage {
+            drafted: DraftTokenCounts::NONE,
             is_estimate: false,
             ..totals.usage
         };
-        let course = totals.course.clone();
+        let details = totals.details.clone();
         match self {
-            Ended::Finished {
-                recorded,
-                inexact,
+            TurnEnd::Finished {
+                overall_finish,
+                is_inexact,
                 numerics,
                 ..
-            } => Outcome::Finished {
-                finish: *recorded,
+            } => TurnOutcome::Finished {
+                finish: *overall_finish,
                 usage,
-                inexact: *inexact,
+                inexact: *is_inexact,
                 numerics: *numerics,
-                course,
+                course: details,
             },
-            Ended::Gone => Outcome::Cancelled { usage, course },
-            Ended::Failed(error) => Outcome::Failed {
-                reason: izar_common::key_text::redact(&error.to_string()).into_owned(),
-                status: error.row().status,
+            TurnEnd::ClientGone => TurnOutcome::Cancelled {
                 usage,
-                course,
+                course: details,
+            },
+            TurnEnd::Failed(error) => TurnOutcome::Failed {
+                reason: izar_common::secret_scan::redact(&error.to_string()).into_owned(),
+                status: error.http_spec().status,
+                usage,
+                course: details,
             },
         }
     }
 
-    /// Whether Izar has failed a request that it did not find wrong.
-    pub fn is_our_failure(&self) -> bool {
+    /// Whether the turn failed through Izar's fault, and not because the request was wrong.
+    pub fn is_server_failure(&self) -> bool {
         match self {
-            Ended::Failed(Error::CrashesWorkers | Error::ReplicasFull { .. }) => true,
-            Ended::Failed(error) => error.row().status >= 500,
-            Ended::Finished { .. } | Ended::Gone => false,
+            TurnEnd::Failed(Error::CrashesWorkers | Error::ReplicasFull { .. }) => true,
+            TurnEnd::Failed(error) => error.http_spec().status >= 500,
+            TurnEnd::Finished { .. } | TurnEnd::ClientGone => false,
         }
     }
 
     /// The name in metrics and in `izar turns list`.
-    pub fn name(&self) -> &'static str {
+    pub fn label(&self) -> &'static str {
         match self {
-            Ended::Finished { .. } => "finished",
-            Ended::Gone => "cancelled",
-            Ended::Failed(_) => "failed",
+            TurnEnd::Finished { .. } => "finished",
+            TurnEnd::ClientGone => "cancelled",
+            TurnEnd::Failed(_) => "failed",
         }
     }
 }
 
-impl From<Error> for Ended {
+impl From<Error> for TurnEnd {
     fn from(error: Error) -> Self {
         Self::Failed(error)
     }

@@ -11,426 +11,478 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::stream::{BoxStream, StreamExt};
-use izar_admin_types::Stage;
-use izar_admin_types::trace::EventKind;
-use izar_cluster::agents::{AgentLost, JobStream};
+use izar_admin_types::TurnStage;
+use izar_admin_types::trace::TraceEventKind;
+use izar_cluster::agents::{AgentLostError, JobEventStream};
 use izar_cluster::metrics::{Counter, Histogram};
-use izar_common::chat::{Finish, Job, JobEvent, Task, Usage};
-use izar_common::draft::Drafted;
+use izar_common::chat::{FinishReason, JobEvent, JobTask, TokenUsage, WorkerJob};
+use izar_common::draft::DraftTokenCounts;
 use izar_common::id::{NumericsId, WorkerId};
 use izar_common::wire::Tagged;
-use izar_state::filter::Findings;
-use izar_state::turns::Course;
+use izar_state::filter::FilterFindings;
+use izar_state::turns::AnswerDetails;
 use tokio::time::Instant;
 
-use super::client::Client;
-use super::jobs::{RETRY_PAUSE, job, place_again, supply, watch};
-use super::outcome::{Ended, Totals};
+use super::client::ClientSink;
+use super::jobs::{JOB_RETRY_BACKOFF, build_job, crash_watch, resubmit, send_adapter_and_resubmit};
+use super::outcome::{TurnEnd, TurnTotals};
 use super::record;
-use super::reservation::Reservation;
-use super::wait::Supply;
-use crate::Inference;
-use crate::admit::Admitted;
-use crate::cache::Recording;
-use crate::contexts::Pieces;
+use super::reservation::QuotaReservationWatch;
+use super::wait::TokenSource;
+use crate::InferenceService;
+use crate::admit::AdmittedRequest;
+use crate::audit_content::AuditedAnswer;
+use crate::cache::AnswerCacheWriter;
+use crate::cacheable::CacheableRequest;
+use crate::contexts::AnswerPieces;
 use crate::error::Error;
-use crate::evidence::Answered;
-use crate::generation::{ATTEMPTS, End, Generation, Guard, Settings};
-use crate::output::Ending;
-use crate::reuse::Reuse;
-use crate::running::Listed;
+use crate::generation::{
+    AnswerWordFilter, ChoiceGeneration, GenerationSettings, JobEnd, MAX_JOB_ATTEMPTS,
+};
+use crate::output::ChoiceEnding;
+use crate::running_turns::RunningTurnHandle;
 
-/// How many agents the record of a turn names.
-const RECORDED_AGENTS: usize = 16;
+/// The most agents that the record of a turn names.
+const MAX_RECORDED_AGENTS: usize = 16;
 
 /// Passes on tokens until every choice has ended, and retries failed jobs. Returns how the turn
 /// ended.
-pub async fn pump(
-    inference: &Inference,
-    request: &Admitted,
-    listed: &Listed,
-    streams: Vec<JobStream>,
-    supply: Supply,
-    client: &mut Client,
-) -> (Ended, Totals) {
-    if let Supply::Hosted = supply {
-        return Box::pin(super::hosted::relay(inference, request, listed, client)).await;
+pub async fn pump_tokens(
+    inference: &InferenceService,
+    request: &AdmittedRequest,
+    running_turn: &RunningTurnHandle,
+    job_streams: Vec<JobEventStream>,
+    token_source: TokenSource,
+    client: &mut ClientSink,
+) -> (TurnEnd, TurnTotals) {
+    if let TokenSource::Hosted = token_source {
+        return Box::pin(super::hosted::relay_answer(
+            inference,
+            request,
+            running_turn,
+            client,
+        ))
+        .await;
     }
-    let mut pump = Pump::new(inference, request, listed, streams, supply);
-    client.computed_by(pump.numerics());
-    let silence = inference.limits.worker_silence();
-    let mut killed = pin!(inference.kill.cancelled());
-    let mut tick = pin!(tokio::time::sleep_until(pump.next_tick(client, silence)));
-    let mut reservation = Reservation::of(request);
+    let mut pump = TokenPump::new(inference, request, running_turn, job_streams, token_source);
+    client.set_numerics(pump.numerics());
+    let silence_timeout = inference.limits.worker_silence_timeout();
+    let mut killed = pin!(inference.interrupt.cancelled());
+    let mut tick = pin!(tokio::time::sleep_until(
+        pump.next_tick(client, silence_timeout)
+    ));
+    let mut quota_watch = QuotaReservationWatch::for_request(request);
     let mut rotation = 0;
     loop {
         // Polls a different choice first each time.
         rotation += 1;
-        let (at, happened) = tokio::select! {
+        let (index, choice_event) = tokio::select! {
             biased;
             next = poll_fn(|cx| pump.poll(rotation, cx)) => next,
-            () = client.gone(), if !pump.is_client_gone => {
+            () = client.disconnected(), if !pump.is_client_gone => {
                 pump.is_client_gone = true;
-                if !pump.has_readers() {
-                    return (Ended::Gone, pump.totals());
+                if !pump.has_cache_readers() {
+                    return (TurnEnd::ClientGone, pump.totals());
                 }
                 continue;
             }
-            () = &mut killed => return (Ended::Failed(Error::Stopping), pump.totals()),
+            () = &mut killed => return (TurnEnd::Failed(Error::ShuttingDown), pump.totals()),
             () = &mut tick => {
                 let now = Instant::now();
-                let silent = |(at, branch): (usize, &Branch<'_>)| Some((at, branch.silent(silence, now)?));
-                match pump.branches.iter().enumerate().find_map(silent) {
-                    Some((at, event)) => (at, Happened::Event(Ok(event))),
+                let find_silent = |(index, choice): (usize, &RunningChoice<'_>)| Some((index, choice.silence_failure(silence_timeout, now)?));
+                match pump.choices.iter().enumerate().find_map(find_silent) {
+                    Some((index, event)) => (index, ChoiceEvent::Job(Ok(event))),
                     None => {
-                        tick.as_mut().reset(pump.next_tick(client, silence));
+                        tick.as_mut().reset(pump.next_tick(client, silence_timeout));
                         continue;
                     }
                 }
             }
         };
-        if request.caller.has_quota() && record::is_given_up(inference, request.ctx.turn) {
+        if request.caller.has_quota() && record::is_aborted(inference, request.ctx.turn) {
             let reason = "another connection to the same answer has ended it, or it was abandoned"
                 .to_owned();
-            return (Ended::Failed(Error::Interrupted { reason }), pump.totals());
+            return (
+                TurnEnd::Failed(Error::Interrupted { reason }),
+                pump.totals(),
+            );
         }
-        match (&mut reservation, &happened) {
-            (Some(reservation), Happened::Event(Ok(JobEvent::Tokens { .. }))) => {
-                reservation.note_event()
+        match (&mut quota_watch, &choice_event) {
+            (Some(quota_watch), ChoiceEvent::Job(Ok(JobEvent::Tokens { .. }))) => {
+                quota_watch.record_event()
             }
-            (Some(reservation), Happened::Placed(Ok(_))) => {
-                if let Err(error) = Box::pin(reservation.confirm(inference, request.ctx.turn)).await
+            (Some(quota_watch), ChoiceEvent::Resubmitted(Ok(_))) => {
+                if let Err(error) = Box::pin(quota_watch.confirm(inference, request.ctx.turn)).await
                 {
-                    return (Ended::Failed(error), pump.totals());
+                    return (TurnEnd::Failed(error), pump.totals());
                 }
             }
             _ => {}
         }
-        let ended = match happened {
-            Happened::Event(event) => pump.event(at, event, client),
-            Happened::Placed(placed) => pump.placed(at, placed, client),
+        let turn_end = match choice_event {
+            ChoiceEvent::Job(event) => pump.handle_job_event(index, event, client),
+            ChoiceEvent::Resubmitted(submitted) => {
+                pump.handle_resubmitted(index, submitted, client)
+            }
         };
-        if pump.is_client_gone && (ended.is_some() || !pump.has_readers()) {
-            return (Ended::Gone, pump.totals());
+        if pump.is_client_gone && (turn_end.is_some() || !pump.has_cache_readers()) {
+            return (TurnEnd::ClientGone, pump.totals());
         }
-        if let Some(ended) = ended {
-            return (ended, pump.totals());
+        if let Some(turn_end) = turn_end {
+            return (turn_end, pump.totals());
         }
-        if tick.is_elapsed() || std::mem::take(&mut pump.moving) {
-            tick.as_mut().reset(pump.next_tick(client, silence));
+        if tick.is_elapsed() || std::mem::take(&mut pump.failover_started) {
+            tick.as_mut().reset(pump.next_tick(client, silence_timeout));
         }
     }
 }
 
-/// Measures the tokens of a turn.
-struct Gauges {
-    between: Histogram,
-    completion: Counter,
+/// Records the token metrics of a turn: counts, time to first token, and inter-token latency.
+struct TokenMetrics {
+    inter_token_latency: Histogram,
+    completion_tokens: Counter,
     /// Whether the first token of any choice has arrived.
-    begun: bool,
-    /// The same, until `Pump::event` has noted it for `izar explain`.
-    just_begun: bool,
+    has_first_token: bool,
+    /// The first token has arrived, but `TokenPump::handle_job_event` has not traced it for `izar explain` yet.
+    needs_first_token_trace: bool,
     /// When the first job was sent. `None` once a token has arrived.
-    sent: Option<std::time::Instant>,
+    first_job_sent: Option<std::time::Instant>,
 }
 
-impl Gauges {
-    fn new(inference: &Inference, request: &Admitted, sent: Option<std::time::Instant>) -> Self {
-        let deployment = request.served.deployment.as_str();
+impl TokenMetrics {
+    fn new(
+        inference: &InferenceService,
+        request: &AdmittedRequest,
+        first_job_sent: Option<std::time::Instant>,
+    ) -> Self {
+        let deployment = request.model.deployment.as_str();
         let tokens = &inference.metrics.tokens;
         tokens
-            .with(&["prompt", deployment])
-            .add(request.work.prompt.len() as u64);
+            .with_labels(&["prompt", deployment])
+            .add(request.job_spec.prompt.len() as u64);
         Self {
-            between: inference.metrics.between_tokens_seconds.with(&[deployment]),
-            completion: tokens.with(&["completion", deployment]),
-            begun: false,
-            just_begun: false,
-            sent,
+            inter_token_latency: inference
+                .metrics
+                .between_tokens_seconds
+                .with_labels(&[deployment]),
+            completion_tokens: tokens.with_labels(&["completion", deployment]),
+            has_first_token: false,
+            needs_first_token_trace: false,
+            first_job_sent,
         }
     }
 
-    /// Counts the new tokens of an event. `tokens` is the total of its choice so far.
-    fn event(
+    /// Counts the new tokens of an event. `total_tokens` is the total of its choice so far.
+    fn record_event(
         &mut self,
-        inference: &Inference,
-        request: &Admitted,
-        branch: &mut Branch<'_>,
-        tokens: u32,
+        inference: &InferenceService,
+        request: &AdmittedRequest,
+        choice: &mut RunningChoice<'_>,
+        total_tokens: u32,
         now: Instant,
     ) {
-        let vectors = branch.generation.vectors.len();
-        if tokens > branch.tokens || vectors > branch.vectors {
-            branch.failed.clear();
-            if !self.begun {
-                let first = inference
+        let vectors = choice.generation.vectors.len();
+        if total_tokens > choice.token_count || vectors > choice.vector_count {
+            choice.failed_workers.clear();
+            if !self.has_first_token {
+                let time_to_first_token = inference
                     .metrics
                     .first_token_seconds
-                    .with(&[request.served.deployment.as_str()]);
-                first.observe(now - request.ctx.at);
-                if let Some(sent) = self.sent.take() {
+                    .with_labels(&[request.model.deployment.as_str()]);
+                time_to_first_token.observe(now - request.ctx.arrived_at);
+                if let Some(sent) = self.first_job_sent.take() {
                     inference
                         .metrics
                         .worker_first_token_seconds
                         .observe(now.into_std() - sent);
                 }
-                (self.begun, self.just_begun) = (true, true);
-                if let Some(pass) = &request.held.pass {
-                    pass.first_token(now.into_std());
+                (self.has_first_token, self.needs_first_token_trace) = (true, true);
+                if let Some(queue_permit) = &request.resources.queue_permit {
+                    queue_permit.record_first_token(now.into_std());
                 }
             }
-            if branch.tokens > 0 {
-                self.between.observe(now - branch.last);
+            if choice.token_count > 0 {
+                self.inter_token_latency.observe(now - choice.last_event_at);
             }
-            self.completion.add(u64::from(tokens - branch.tokens));
+            self.completion_tokens
+                .add(u64::from(total_tokens - choice.token_count));
         }
-        (branch.tokens, branch.vectors, branch.last) = (tokens, vectors, now);
+        (
+            choice.token_count,
+            choice.vector_count,
+            choice.last_event_at,
+        ) = (total_tokens, vectors, now);
     }
 }
 
-/// One choice of a turn.
-struct Branch<'a> {
-    choice: u32,
-    source: Source<'a>,
-    generation: Generation,
+/// One choice of a turn while it is generated.
+struct RunningChoice<'a> {
+    index: u32,
+    source: ChoiceSource<'a>,
+    generation: ChoiceGeneration,
     /// Set if a word list applies to the answer.
-    guard: Option<Guard>,
-    answered: Answered,
-    /// When its last event arrived, or its job was placed.
-    last: Instant,
+    word_filter: Option<AnswerWordFilter>,
+    answer_audit: AuditedAnswer,
+    /// When its last event arrived, or its job was submitted.
+    last_event_at: Instant,
     /// How many tokens or vectors of the answer have arrived.
-    tokens: u32,
-    vectors: usize,
-    /// Identifies what has computed the part that the client has, and computes the rest.
+    token_count: u32,
+    vector_count: usize,
+    /// The numerics id of the worker that has computed the part that the client has, and computes the rest.
     numerics: Option<NumericsId>,
     /// The client has received a part of it in an earlier stream.
-    resumed: bool,
+    is_resumed: bool,
     /// Workers that have failed since the last token.
-    failed: Vec<WorkerId>,
-    /// The first workers that answered it with an error, or not at all, although they lived.
-    erred: Vec<WorkerId>,
+    failed_workers: Vec<WorkerId>,
+    /// The first workers that returned an error for it, or nothing at all, although they were alive.
+    erring_workers: Vec<WorkerId>,
     /// The workers that have lacked its adapter, once for each time.
-    supplied: Vec<WorkerId>,
+    workers_lacking_adapter: Vec<WorkerId>,
 }
 
 /// Where a choice's events come from.
-enum Source<'a> {
-    Worker(Box<JobStream>),
-    Tape(BoxStream<'static, JobEvent>),
+enum ChoiceSource<'a> {
+    Worker(Box<JobEventStream>),
+    Cache(BoxStream<'static, JobEvent>),
     /// Its job failed and is being sent to another worker.
-    Placing(Pin<Box<dyn Future<Output = Result<Box<JobStream>, Error>> + Send + 'a>>),
+    Resubmitting(Pin<Box<dyn Future<Output = Result<Box<JobEventStream>, Error>> + Send + 'a>>),
     Ended,
 }
 
 /// What happened to a choice.
-enum Happened {
-    Event(Result<JobEvent, AgentLost>),
-    Placed(Result<Box<JobStream>, Error>),
+enum ChoiceEvent {
+    Job(Result<JobEvent, AgentLostError>),
+    Resubmitted(Result<Box<JobEventStream>, Error>),
 }
 
-impl Branch<'_> {
-    /// Sets what computes the choice from now on. Returns whether that changes an answer that has
+impl RunningChoice<'_> {
+    /// Sets the numerics id that computes the choice from now on. Returns whether that changes an answer that has
     /// already begun, so that it may differ from one that was never interrupted.
-    fn computed_by(&mut self, numerics: Option<NumericsId>) -> bool {
-        let begun = self.resumed || self.tokens > 0 || self.vectors > 0;
-        let inexact = begun && !NumericsId::continues(self.numerics, numerics);
-        self.numerics = if inexact {
-            Some(NumericsId::SEVERAL)
+    fn switch_numerics(&mut self, numerics: Option<NumericsId>) -> bool {
+        let has_begun = self.is_resumed || self.token_count > 0 || self.vector_count > 0;
+        let is_inexact = has_begun && !NumericsId::continues_exactly(self.numerics, numerics);
+        self.numerics = if is_inexact {
+            Some(NumericsId::NOT_REPRODUCIBLE)
         } else {
             numerics
         };
-        inexact
+        is_inexact
     }
 
     /// Polls for the next event. Each call creates a new future, which is fine because
-    /// `JobStream::next` is cancellation-safe.
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Happened> {
+    /// `JobEventStream::next` is cancellation-safe.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<ChoiceEvent> {
         match &mut self.source {
-            Source::Worker(stream) => pin!(stream.next()).poll(cx).map(Happened::Event),
-            Source::Tape(events) => events.poll_next_unpin(cx).map(|event| {
-                let lost =
-                    || AgentLost("the equal request that computed the answer has ended".to_owned());
-                Happened::Event(event.ok_or_else(lost))
+            ChoiceSource::Worker(stream) => pin!(stream.next()).poll(cx).map(ChoiceEvent::Job),
+            ChoiceSource::Cache(events) => events.poll_next_unpin(cx).map(|event| {
+                let lost = || {
+                    AgentLostError(
+                        "the equal request that computed the answer has ended".to_owned(),
+                    )
+                };
+                ChoiceEvent::Job(event.ok_or_else(lost))
             }),
-            Source::Placing(placing) => placing.as_mut().poll(cx).map(Happened::Placed),
-            Source::Ended => Poll::Pending,
+            ChoiceSource::Resubmitting(submission) => {
+                submission.as_mut().poll(cx).map(ChoiceEvent::Resubmitted)
+            }
+            ChoiceSource::Ended => Poll::Pending,
         }
     }
 
-    fn runs(&self) -> bool {
-        !matches!(self.source, Source::Ended)
+    fn is_running(&self) -> bool {
+        !matches!(self.source, ChoiceSource::Ended)
     }
 
     /// Returns a failure if the worker has been silent for too long.
-    fn silent(&self, silence: Duration, now: Instant) -> Option<JobEvent> {
-        let Source::Worker(stream) = &self.source else {
+    fn silence_failure(&self, silence_timeout: Duration, now: Instant) -> Option<JobEvent> {
+        let ChoiceSource::Worker(stream) = &self.source else {
             return None;
         };
         let reason = || {
             format!(
                 "worker {} sent nothing for {} ms",
                 stream.worker,
-                silence.as_millis()
+                silence_timeout.as_millis()
             )
         };
-        (self.last + silence <= now).then(|| JobEvent::Failed {
+        (self.last_event_at + silence_timeout <= now).then(|| JobEvent::Failed {
             reason: reason(),
             retryable: true,
         })
     }
 }
 
-/// A turn while its choices are computed.
-struct Pump<'a> {
-    inference: &'a Inference,
-    request: &'a Admitted,
-    listed: &'a Listed,
-    branches: Vec<Branch<'a>>,
-    gauges: Gauges,
+/// Moves the tokens of a turn's choices from their sources to the client.
+struct TokenPump<'a> {
+    inference: &'a InferenceService,
+    request: &'a AdmittedRequest,
+    running_turn: &'a RunningTurnHandle,
+    choices: Vec<RunningChoice<'a>>,
+    token_metrics: TokenMetrics,
     /// `Length` if at least one choice reached `max_tokens`.
-    finish: Finish,
+    overall_finish: FinishReason,
     /// A choice continued with different numerics than it had begun with.
-    inexact: bool,
+    is_inexact: bool,
     /// A choice has just lost its worker, so the client needs keep-alives more often.
-    moving: bool,
+    failover_started: bool,
     /// The answer so far, if it is to be stored.
-    pieces: Pieces,
+    pieces: AnswerPieces,
     /// Set if the answer is to be cached. It then has one choice.
-    recording: Option<Recording>,
-    /// The answer then goes on only while equal requests read it.
+    cache_writer: Option<AnswerCacheWriter>,
+    /// Once the client is gone, the answer goes on only while equal requests read it from the cache.
     is_client_gone: bool,
     /// Times, agents and moves so far.
-    course: Course,
+    details: AnswerDetails,
 }
 
-impl<'a> Pump<'a> {
+impl<'a> TokenPump<'a> {
     fn new(
-        inference: &'a Inference,
-        request: &'a Admitted,
-        listed: &'a Listed,
-        streams: Vec<JobStream>,
-        supply: Supply,
+        inference: &'a InferenceService,
+        request: &'a AdmittedRequest,
+        running_turn: &'a RunningTurnHandle,
+        job_streams: Vec<JobEventStream>,
+        token_source: TokenSource,
     ) -> Self {
-        let settings = settings(request);
-        let sent = streams.iter().map(|stream| stream.sent).min();
-        let mut course = Course::default();
-        streams
+        let settings = generation_settings(request);
+        let first_job_sent = job_streams.iter().map(|stream| stream.sent_at).min();
+        let mut details = AnswerDetails::default();
+        job_streams
             .iter()
-            .for_each(|stream| note_agent(&mut course, stream));
-        let from_worker = |(choice, stream): (u32, JobStream)| {
-            listed.placed(choice, &stream.agent, &stream.worker, stream.why.as_ref());
-            (stream.numerics, Source::Worker(Box::new(stream)))
+            .for_each(|stream| record_agent(&mut details, stream));
+        let from_worker = |(choice_index, stream): (u32, JobEventStream)| {
+            running_turn.record_placement(
+                choice_index,
+                &stream.agent,
+                &stream.worker,
+                stream.decision.as_ref(),
+            );
+            (stream.numerics, ChoiceSource::Worker(Box::new(stream)))
         };
-        let (sources, recording): (Vec<_>, _) = match supply {
-            Supply::Workers(recording) => {
-                ((0..).zip(streams).map(from_worker).collect(), recording)
-            }
-            Supply::Hosted => unreachable!("it has no tokens"),
-            Supply::Tape(player) => {
+        let (sources, cache_writer): (Vec<_>, _) = match token_source {
+            TokenSource::Workers(cache_writer) => (
+                (0..).zip(job_streams).map(from_worker).collect(),
+                cache_writer,
+            ),
+            TokenSource::Hosted => unreachable!("it has no tokens"),
+            TokenSource::Cache(cache_reader) => {
                 let source = |_| {
                     (
-                        player.numerics(),
-                        Source::Tape(player.clone().events(settings.prompt_tokens)),
+                        cache_reader.numerics(),
+                        ChoiceSource::Cache(
+                            cache_reader.clone().into_events(settings.prompt_tokens),
+                        ),
                     )
                 };
-                ((0..request.work.choices).map(source).collect(), None)
+                ((0..request.job_spec.choices).map(source).collect(), None)
             }
         };
 
-        let mut inexact = false;
-        let branch = |(choice, (by, source))| {
-            let begun_by = request.delivery.cursor.numerics;
-            let mut branch = Branch {
-                choice,
+        let mut is_inexact = false;
+        let running_choice = |(choice_index, (numerics, source))| {
+            let initial_numerics = request.delivery.cursor.numerics;
+            let mut running_choice = RunningChoice {
+                index: choice_index,
                 source,
-                generation: Generation::new(request.served.text.clone(), settings.clone()),
-                guard: request.delivery.screening.as_ref().and_then(Guard::new),
-                answered: Answered::new(&request.caller),
-                last: Instant::now(),
-                tokens: 0,
-                vectors: 0,
-                numerics: begun_by,
-                resumed: begun_by.is_some() && request.delivery.cursor.events[choice as usize] > 0,
-                failed: Vec::new(),
-                erred: Vec::new(),
-                supplied: Vec::new(),
+                generation: ChoiceGeneration::new(
+                    request.model.tokenizer.clone(),
+                    settings.clone(),
+                ),
+                word_filter: request
+                    .delivery
+                    .word_list_check
+                    .as_ref()
+                    .and_then(AnswerWordFilter::new),
+                answer_audit: AuditedAnswer::new(&request.caller),
+                last_event_at: Instant::now(),
+                token_count: 0,
+                vector_count: 0,
+                numerics: initial_numerics,
+                is_resumed: initial_numerics.is_some()
+                    && request.delivery.cursor.received_events[choice_index as usize] > 0,
+                failed_workers: Vec::new(),
+                erring_workers: Vec::new(),
+                workers_lacking_adapter: Vec::new(),
             };
-            inexact |= branch.computed_by(by);
-            branch
+            is_inexact |= running_choice.switch_numerics(numerics);
+            running_choice
         };
-        let branches = (0..).zip(sources).map(branch).collect();
+        let choices = (0..).zip(sources).map(running_choice).collect();
         Self {
             inference,
             request,
-            listed,
-            branches,
-            gauges: Gauges::new(inference, request, sent),
-            finish: Finish::Stop,
-            inexact,
-            moving: false,
-            pieces: Pieces::default(),
-            recording,
+            running_turn,
+            choices,
+            token_metrics: TokenMetrics::new(inference, request, first_job_sent),
+            overall_finish: FinishReason::Stop,
+            is_inexact,
+            failover_started: false,
+            pieces: AnswerPieces::default(),
+            cache_writer,
             is_client_gone: false,
-            course,
+            details,
         }
     }
 
     /// Polls all choices for the next event, beginning with the one that `rotation` selects.
-    fn poll(&mut self, rotation: usize, cx: &mut Context<'_>) -> Poll<(usize, Happened)> {
-        let count = self.branches.len();
-        for at in (0..count).map(|i| (i + rotation) % count) {
-            if let Poll::Ready(happened) = self.branches[at].poll(cx) {
-                return Poll::Ready((at, happened));
+    fn poll(&mut self, rotation: usize, cx: &mut Context<'_>) -> Poll<(usize, ChoiceEvent)> {
+        let count = self.choices.len();
+        for index in (0..count).map(|i| (i + rotation) % count) {
+            if let Poll::Ready(event) = self.choices[index].poll(cx) {
+                return Poll::Ready((index, event));
             }
         }
         Poll::Pending
     }
 
-    /// Identifies what has computed the answer: `SEVERAL` if the choices differ.
+    /// The numerics id of the answer: `NOT_REPRODUCIBLE` if the choices differ.
     fn numerics(&self) -> Option<NumericsId> {
-        let first = self.branches[0].numerics;
-        let one = self.branches.iter().all(|branch| branch.numerics == first);
-        if one {
+        let first = self.choices[0].numerics;
+        let all_equal = self.choices.iter().all(|choice| choice.numerics == first);
+        if all_equal {
             first
         } else {
-            Some(NumericsId::SEVERAL)
+            Some(NumericsId::NOT_REPRODUCIBLE)
         }
     }
 
-    /// The usage of all choices together. The prompt counts once. Of its tokens, only those count
-    /// as cached that no choice had to compute: the first choice may fill the cache for the others.
-    fn usage(&self) -> Usage {
+    /// The usage of all choices together. The prompt counts once. Of its tokens, only those count as cached that no
+    /// choice had to prefill: the first choice may fill the prefix cache for the others.
+    fn usage(&self) -> TokenUsage {
         let cached_tokens = self
-            .branches
+            .choices
             .iter()
-            .filter_map(|branch| branch.generation.cached())
+            .filter_map(|choice| choice.generation.cached_tokens())
             .min()
             .unwrap_or(0);
         let completion_tokens = self
-            .branches
+            .choices
             .iter()
-            .map(|branch| branch.generation.usage().completion_tokens)
+            .map(|choice| choice.generation.usage().completion_tokens)
             .sum();
         let reasoning_tokens = self
-            .branches
+            .choices
             .iter()
-            .map(|branch| branch.generation.usage().reasoning_tokens)
+            .map(|choice| choice.generation.usage().reasoning_tokens)
             .sum();
-        let mut drafted = Drafted::NONE;
-        for branch in &self.branches {
-            let usage = branch.generation.usage();
-            drafted += usage.drafted.within(usage.completion_tokens);
+        let mut drafted = DraftTokenCounts::NONE;
+        for choice in &self.choices {
+            let usage = choice.generation.usage();
+            drafted += usage.drafted.capped_at(usage.completion_tokens);
         }
-        let prompt_tokens = self.request.work.prompt.len() as u32;
-        let is_hit = self
+        let prompt_tokens = self.request.job_spec.prompt.len() as u32;
+        let is_cache_hit = self
             .request
             .delivery
-            .reuse
+            .cacheable
             .as_ref()
-            .is_some_and(Reuse::is_hit);
-        Usage {
+            .is_some_and(CacheableRequest::is_hit);
+        TokenUsage {
             prompt_tokens,
-            cached_tokens: if is_hit { prompt_tokens } else { cached_tokens },
+            cached_tokens: if is_cache_hit {
+                prompt_tokens
+            } else {
+                cached_tokens
+            },
             completion_tokens,
             reasoning_tokens,
             drafted,
@@ -438,323 +490,378 @@ impl<'a> Pump<'a> {
         }
     }
 
-    fn has_readers(&self) -> bool {
-        self.recording.as_ref().is_some_and(Recording::has_readers)
+    fn has_cache_readers(&self) -> bool {
+        self.cache_writer
+            .as_ref()
+            .is_some_and(AnswerCacheWriter::has_readers)
     }
 
-    fn totals(&self) -> Totals {
-        let mut findings = Findings::default();
-        for guard in self.branches.iter().flat_map(|branch| &branch.guard) {
-            findings.add(guard.findings());
+    fn totals(&self) -> TurnTotals {
+        let mut findings = FilterFindings::default();
+        for word_filter in self.choices.iter().flat_map(|choice| &choice.word_filter) {
+            findings.merge(word_filter.findings());
         }
-        let screening = self.request.delivery.screening.as_ref();
-        // Vectors are no text.
-        let answered = self
-            .branches
+        let word_list_check = self.request.delivery.word_list_check.as_ref();
+        // Embeddings have no text to audit.
+        let answer_audits = self
+            .choices
             .iter()
-            .map(|branch| &branch.answered)
-            .filter(|_| self.request.inputs() == 0);
-        let texts: Vec<_> = answered.clone().filter_map(Answered::text).collect();
-        Totals {
+            .map(|choice| &choice.answer_audit)
+            .filter(|_| self.request.embedding_count() == 0);
+        let texts: Vec<_> = answer_audits
+            .clone()
+            .filter_map(AuditedAnswer::to_json)
+            .collect();
+        TurnTotals {
             usage: self.usage(),
-            course: Box::new(Course {
-                answers: answered
-                    .map(|one| one.digest(self.inference, &self.request.caller))
+            details: Box::new(AnswerDetails {
+                answers: answer_audits
+                    .map(|audit| audit.digest(self.inference, &self.request.caller))
                     .collect(),
-                hits: screening.map_or_else(Vec::new, |screening| findings.hits(&screening.list)),
-                ..self.course.clone()
+                hits: word_list_check.map_or_else(Vec::new, |word_list_check| {
+                    findings.hits(&word_list_check.list)
+                }),
+                ..self.details.clone()
             }),
-            text: (!texts.is_empty()).then(|| serde_json::Value::from(texts).to_string()),
+            audit_text: (!texts.is_empty()).then(|| serde_json::Value::from(texts).to_string()),
         }
     }
 
     /// When the next keep-alive is due, or the next worker will have been silent for too long.
-    fn next_tick(&self, client: &mut Client, silence: Duration) -> Instant {
+    fn next_tick(&self, client: &mut ClientSink, silence_timeout: Duration) -> Instant {
         let now = Instant::now();
-        let working = self
-            .branches
+        let on_workers = self
+            .choices
             .iter()
-            .filter(|branch| matches!(branch.source, Source::Worker(_)));
-        let worker = working.map(|branch| branch.last).min().unwrap_or(now) + silence;
-        client.beat(now).map_or(worker, |client| client.min(worker))
+            .filter(|choice| matches!(choice.source, ChoiceSource::Worker(_)));
+        let worker_deadline = on_workers
+            .map(|choice| choice.last_event_at)
+            .min()
+            .unwrap_or(now)
+            + silence_timeout;
+        client
+            .keep_alive_if_due(now)
+            .map_or(worker_deadline, |client| client.min(worker_deadline))
     }
 
-    /// Handles an event of a choice. Returns how the turn ended, if it did.
-    fn event(
+    /// Handles an event of a choice's job. Returns how the turn ended, if it did.
+    fn handle_job_event(
         &mut self,
-        at: usize,
-        event: Result<JobEvent, AgentLost>,
-        client: &mut Client,
-    ) -> Option<Ended> {
+        index: usize,
+        event: Result<JobEvent, AgentLostError>,
+        client: &mut ClientSink,
+    ) -> Option<TurnEnd> {
         let now = Instant::now();
-        if let (Ok(JobEvent::Tuned(_)), Source::Worker(stream)) =
-            (&event, &self.branches[at].source)
+        if let (Ok(JobEvent::Tuned(_)), ChoiceSource::Worker(stream)) =
+            (&event, &self.choices[index].source)
         {
-            let seat = stream.seat();
-            let job = self.rest(at, 0);
-            let branch = &mut self.branches[at];
-            branch.supplied.push(seat.worker.clone());
-            let tried = branch.supplied.clone();
-            let supplied = supply(self.inference, self.request, seat, job, tried);
-            branch.source = Source::Placing(Box::pin(supplied));
+            let location = stream.location();
+            let job = self.continuation_job(index, 0);
+            let choice = &mut self.choices[index];
+            choice.workers_lacking_adapter.push(location.worker.clone());
+            let tried_workers = choice.workers_lacking_adapter.clone();
+            let submission = send_adapter_and_resubmit(
+                self.inference,
+                self.request,
+                location,
+                job,
+                tried_workers,
+            );
+            choice.source = ChoiceSource::Resubmitting(Box::pin(submission));
             return None;
         }
         if let Ok(JobEvent::Drafted(drafted)) = event {
-            self.note_drafted(at, drafted);
+            self.record_draft_counts(index, drafted);
             return None;
         }
-        let branch = &mut self.branches[at];
-        if let (Ok(JobEvent::Failed { .. }), Source::Worker(stream)) = (&event, &branch.source)
-            && stream.is_watched
-            && branch.erred.len() < ATTEMPTS as usize
+        let choice = &mut self.choices[index];
+        if let (Ok(JobEvent::Failed { .. }), ChoiceSource::Worker(stream)) =
+            (&event, &choice.source)
+            && stream.is_crash_watched
+            && choice.erring_workers.len() < MAX_JOB_ATTEMPTS as usize
         {
-            branch.erred.push(stream.worker.clone());
+            choice.erring_workers.push(stream.worker.clone());
         }
-        let step = match (event, &mut branch.guard) {
-            (Ok(event), Some(guard)) => guard.on(&mut branch.generation, event),
-            (Ok(event), None) => branch.generation.on(event),
-            (Err(AgentLost(reason)), _) => branch.generation.agent_lost(reason),
+        let step = match (event, &mut choice.word_filter) {
+            (Ok(event), Some(word_filter)) => {
+                word_filter.handle_event(&mut choice.generation, event)
+            }
+            (Ok(event), None) => choice.generation.handle_event(event),
+            (Err(AgentLostError(reason)), _) => choice.generation.handle_agent_lost(reason),
         };
-        if let Some(recording) = &self.recording {
-            recording.publish(branch.generation.delivered(), branch.numerics);
+        if let Some(cache_writer) = &self.cache_writer {
+            cache_writer.publish(choice.generation.delivered_tokens(), choice.numerics);
         }
-        let tokens = branch.generation.usage().completion_tokens;
-        self.gauges
-            .event(self.inference, self.request, branch, tokens, now);
-        step.shown
+        let tokens = choice.generation.usage().completion_tokens;
+        self.token_metrics
+            .record_event(self.inference, self.request, choice, tokens, now);
+        step.delta
             .pieces()
-            .for_each(|piece| branch.answered.push(piece));
-        let choice = branch.choice;
-        self.listed.tokens(self.usage().completion_tokens);
-        if std::mem::take(&mut self.gauges.just_begun) {
-            self.course.first_token_ms = Some((now - self.request.ctx.at).as_millis() as u32);
-            self.listed.note(EventKind::FirstToken);
+            .for_each(|piece| choice.answer_audit.push(piece));
+        let choice_index = choice.index;
+        self.running_turn
+            .set_answer_tokens(self.usage().completion_tokens);
+        if std::mem::take(&mut self.token_metrics.needs_first_token_trace) {
+            self.details.first_token_ms =
+                Some((now - self.request.ctx.arrived_at).as_millis() as u32);
+            self.running_turn.record_event(TraceEventKind::FirstToken);
         }
-        if !step.shown.is_empty() {
-            self.listed.enter(Stage::Answering);
-            if let Some(pending) = &self.request.record.pending {
-                step.shown
+        if !step.delta.is_empty() {
+            self.running_turn.set_stage(TurnStage::Answering);
+            if let Some(pending_exchange) = &self.request.record.pending_exchange {
+                step.delta
                     .pieces()
-                    .for_each(|piece| pending.collect(&mut self.pieces, piece));
+                    .for_each(|piece| pending_exchange.collect_piece(&mut self.pieces, piece));
             }
             self.is_client_gone =
-                self.is_client_gone || client.text(choice, &step.shown, now).is_err();
+                self.is_client_gone || client.send_text(choice_index, &step.delta, now).is_err();
         }
         match step.end? {
-            End::Finished(finish) => self.finished(at, finish, client),
-            End::Refused { reason } => Some(Ended::Failed(Error::Invalid {
+            JobEnd::Finished(finish) => self.finish_choice(index, finish, client),
+            JobEnd::Refused { reason } => Some(TurnEnd::Failed(Error::Invalid {
                 field: None,
                 message: reason,
             })),
-            End::Failed {
+            JobEnd::Failed {
                 reason,
                 retryable: true,
-            } => Some(Ended::Failed(Error::Interrupted { reason })),
-            End::Failed { reason, .. } => Some(Ended::Failed(Error::Failed { reason })),
-            End::Again { reason, attempt } => {
-                if let Err(error) = self.rewind(at, attempt, client) {
-                    return Some(Ended::Failed(error));
+            } => Some(TurnEnd::Failed(Error::Interrupted { reason })),
+            JobEnd::Failed { reason, .. } => Some(TurnEnd::Failed(Error::Failed { reason })),
+            JobEnd::Retry { reason, attempt } => {
+                if let Err(error) = self.restart_if_needed(index, attempt, client) {
+                    return Some(TurnEnd::Failed(error));
                 }
-                client.pause();
-                self.moving = true;
-                self.place_again(at, attempt, &reason);
+                client.mark_failover();
+                self.failover_started = true;
+                self.fail_over(index, attempt, &reason);
                 None
             }
         }
     }
 
-    /// Counts proposed tokens. That is no token, so the time since the last one goes on.
-    fn note_drafted(&mut self, at: usize, drafted: Tagged<Drafted>) {
-        let deployment = self.request.served.deployment.as_str();
+    /// Counts the tokens that a draft has proposed. The event brings no token, so the time since the last one keeps
+    /// running.
+    fn record_draft_counts(&mut self, index: usize, drafted: Tagged<DraftTokenCounts>) {
+        let deployment = self.request.model.deployment.as_str();
         for (outcome, count) in [
             ("accepted", drafted.accepted),
             ("rejected", drafted.rejected),
         ] {
             let tokens = &self.inference.metrics.draft_tokens;
-            tokens.with(&[outcome, deployment]).add(count.into());
+            tokens.with_labels(&[outcome, deployment]).add(count.into());
         }
-        self.listed.drafted(*drafted);
-        self.branches[at].generation.on(JobEvent::Drafted(drafted));
+        self.running_turn.add_draft_tokens(*drafted);
+        self.choices[index]
+            .generation
+            .handle_event(JobEvent::Drafted(drafted));
     }
 
     /// Ends a choice. Returns how the turn ended, if this was the last one.
-    fn finished(&mut self, at: usize, finish: Finish, client: &mut Client) -> Option<Ended> {
-        let branch = &mut self.branches[at];
-        if let Source::Worker(stream) = &branch.source {
-            let watch = watch(self.inference, self.request);
+    fn finish_choice(
+        &mut self,
+        index: usize,
+        finish: FinishReason,
+        client: &mut ClientSink,
+    ) -> Option<TurnEnd> {
+        let choice = &mut self.choices[index];
+        if let ChoiceSource::Worker(stream) = &choice.source {
+            let watch = crash_watch(self.inference, self.request);
             self.inference
                 .agents
-                .finished(watch, &stream.worker, &branch.erred);
+                .record_finished(watch, &stream.worker, &choice.erring_workers);
         }
-        branch.source = Source::Ended;
-        let choice = branch.choice;
-        client.vectors(choice, branch.generation.vectors.take());
-        if let Task::Transcribe(_) = self.request.work.task {
-            client.tokens(choice, branch.generation.delivered());
+        choice.source = ChoiceSource::Ended;
+        let choice_index = choice.index;
+        client.set_vectors(choice_index, choice.generation.vectors.take());
+        if let JobTask::Transcribe(_) = self.request.job_spec.task {
+            client.set_transcript_tokens(choice_index, choice.generation.delivered_tokens());
         }
-        let ending = match branch.guard.as_ref().is_some_and(Guard::has_ended) {
-            true => Ending {
+        let ending = match choice
+            .word_filter
+            .as_ref()
+            .is_some_and(AnswerWordFilter::has_ended)
+        {
+            true => ChoiceEnding {
                 filtered: true,
                 ..finish.into()
             },
-            false => Ending {
-                calls: finish == Finish::Stop && branch.generation.has_calls(),
-                stop: branch.generation.stop_string().map(str::to_owned),
+            false => ChoiceEnding {
+                calls: finish == FinishReason::Stop && choice.generation.has_tool_calls(),
+                stop: choice.generation.stop_string().map(str::to_owned),
                 ..finish.into()
             },
         };
-        if let Some(recording) = self.recording.take() {
-            recording.finish(finish, branch.generation.usage().completion_tokens);
+        if let Some(cache_writer) = self.cache_writer.take() {
+            cache_writer.finish(finish, choice.generation.usage().completion_tokens);
         }
-        if finish == Finish::Length {
-            self.finish = finish;
+        if finish == FinishReason::Length {
+            self.overall_finish = finish;
         }
-        if !self.branches.iter().any(Branch::runs) {
-            let deployment = self.request.served.deployment.as_str();
+        if !self.choices.iter().any(RunningChoice::is_running) {
+            let deployment = self.request.model.deployment.as_str();
             let cached = u64::from(self.usage().cached_tokens);
             self.inference
                 .metrics
                 .cached_prompt_tokens
-                .with(&[deployment])
+                .with_labels(&[deployment])
                 .add(cached);
-            let (recorded, inexact, numerics) = (self.finish, self.inexact, self.numerics());
-            return Some(Ended::Finished {
-                choice,
+            let (overall_finish, is_inexact, numerics) =
+                (self.overall_finish, self.is_inexact, self.numerics());
+            return Some(TurnEnd::Finished {
+                last_choice: choice_index,
                 ending,
-                recorded,
-                inexact,
+                overall_finish,
+                is_inexact,
                 numerics,
                 pieces: std::mem::take(&mut self.pieces),
             });
         }
-        client.ended(choice, ending).err().map(|_| Ended::Gone)
+        client
+            .end_choice(choice_index, ending)
+            .err()
+            .map(|_| TurnEnd::ClientGone)
     }
 
     /// An external engine cannot start a grammar in its middle. So such a choice starts over, unless the
     /// client has seen a part of it.
-    fn rewind(&mut self, at: usize, attempt: u32, client: &mut Client) -> Result<(), Error> {
+    fn restart_if_needed(
+        &mut self,
+        index: usize,
+        attempt: u32,
+        client: &mut ClientSink,
+    ) -> Result<(), Error> {
         let request = self.request;
-        let branch = &mut self.branches[at];
-        if request.served.engine.external.is_none()
-            || request.work.sampling.grammar.is_none()
-            || branch.tokens == 0
+        let choice = &mut self.choices[index];
+        if request.model.engine.external.is_none()
+            || request.job_spec.sampling.grammar.is_none()
+            || choice.token_count == 0
         {
             return Ok(());
         }
-        if attempt > ATTEMPTS || request.is_exact() || !client.take_back(branch.choice) {
+        if attempt > MAX_JOB_ATTEMPTS
+            || request.must_repeat_exactly()
+            || !client.try_discard_text(choice.index)
+        {
             let reason =
                 "its engine failed, and cannot continue structured output or a forced tool call"
                     .to_owned();
             return Err(Error::Interrupted { reason });
         }
-        branch.generation.restart(settings(request));
-        branch.guard = request.delivery.screening.as_ref().and_then(Guard::new);
-        branch.answered = Answered::new(&request.caller);
-        branch.tokens = 0;
-        self.pieces = Pieces::default();
-        self.recording = None;
+        choice.generation.restart(generation_settings(request));
+        choice.word_filter = request
+            .delivery
+            .word_list_check
+            .as_ref()
+            .and_then(AnswerWordFilter::new);
+        choice.answer_audit = AuditedAnswer::new(&request.caller);
+        choice.token_count = 0;
+        self.pieces = AnswerPieces::default();
+        self.cache_writer = None;
         Ok(())
     }
 
     /// Sends the job of a choice to another worker, to continue after the last token.
-    fn place_again(&mut self, at: usize, attempt: u32, reason: &str) {
+    fn fail_over(&mut self, index: usize, attempt: u32, reason: &str) {
         let (inference, request) = (self.inference, self.request);
-        let branch = &mut self.branches[at];
-        if let Source::Worker(stream) = &branch.source {
+        let choice = &mut self.choices[index];
+        if let ChoiceSource::Worker(stream) = &choice.source {
             log::debug!(turn:% = request.ctx.turn, worker:% = stream.worker, reason; "moving a job to another worker");
-            self.listed.lost(branch.choice, &stream.worker, reason);
-            branch.failed.push(stream.worker.clone());
+            self.running_turn
+                .record_worker_loss(choice.index, &stream.worker, reason);
+            choice.failed_workers.push(stream.worker.clone());
         }
-        inference.metrics.placed_again.add(1);
-        if let Some(pass) = &request.held.pass {
-            pass.disturbed();
+        inference.metrics.redispatched_jobs.add(1);
+        if let Some(queue_permit) = &request.resources.queue_permit {
+            queue_permit.mark_moved();
         }
-        let job = self.rest(at, attempt);
-        let branch = &mut self.branches[at];
-        let failures = branch.generation.fruitless() as usize;
-        let pause = RETRY_PAUSE[(failures - 1).min(RETRY_PAUSE.len() - 1)];
-        branch.source = Source::Placing(Box::pin(place_again(
+        let job = self.continuation_job(index, attempt);
+        let choice = &mut self.choices[index];
+        let failures = choice.generation.retries_without_progress() as usize;
+        let backoff = JOB_RETRY_BACKOFF[(failures - 1).min(JOB_RETRY_BACKOFF.len() - 1)];
+        choice.source = ChoiceSource::Resubmitting(Box::pin(resubmit(
             inference,
             request,
             job,
-            branch.failed.clone(),
-            pause,
+            choice.failed_workers.clone(),
+            backoff,
         )));
     }
 
     /// The job for the rest of a choice.
-    fn rest(&self, at: usize, attempt: u32) -> Job {
-        let (inference, request, branch) = (self.inference, self.request, &self.branches[at]);
-        let mut job = job(inference, request, branch.choice, attempt);
-        job.delivered = branch.generation.delivered().to_vec();
-        if let Task::Embed(inputs) = &mut job.task {
-            inputs.delivered = branch.vectors as u32;
+    fn continuation_job(&self, index: usize, attempt: u32) -> WorkerJob {
+        let (inference, request, choice) = (self.inference, self.request, &self.choices[index]);
+        let mut job = build_job(inference, request, choice.index, attempt);
+        job.delivered = choice.generation.delivered_tokens().to_vec();
+        if let JobTask::Embed(inputs) = &mut job.task {
+            inputs.delivered = choice.vector_count as u32;
         }
         // A choice that has no tokens yet may start on any replica, whatever its numerics.
-        job.numerics = branch.numerics.filter(|_| {
-            let begun = !job.delivered.is_empty() || branch.vectors > 0;
-            branch.resumed || begun || request.is_exact()
+        job.numerics = choice.numerics.filter(|_| {
+            let has_begun = !job.delivered.is_empty() || choice.vector_count > 0;
+            choice.is_resumed || has_begun || request.must_repeat_exactly()
         });
         job
     }
 
     /// Continues a choice on its new worker. Fails the turn if there was none.
-    fn placed(
+    fn handle_resubmitted(
         &mut self,
-        at: usize,
-        placed: Result<Box<JobStream>, Error>,
-        client: &mut Client,
-    ) -> Option<Ended> {
-        let stream = match placed {
+        index: usize,
+        submitted: Result<Box<JobEventStream>, Error>,
+        client: &mut ClientSink,
+    ) -> Option<TurnEnd> {
+        let stream = match submitted {
             Ok(stream) => stream,
-            Err(error) => return Some(Ended::Failed(error)),
+            Err(error) => return Some(TurnEnd::Failed(error)),
         };
-        self.listed.placed(
-            self.branches[at].choice,
+        self.running_turn.record_placement(
+            self.choices[index].index,
             &stream.agent,
             &stream.worker,
-            stream.why.as_ref(),
+            stream.decision.as_ref(),
         );
         // A job that only had to wait for its adapter has not moved.
-        self.course.moves += u32::from(stream.why.is_some());
-        note_agent(&mut self.course, &stream);
-        if self.request.is_exact() && stream.numerics != self.request.delivery.cursor.numerics {
-            return Some(Ended::Failed(super::repeat::no_exact_replica()));
+        self.details.moves += u32::from(stream.decision.is_some());
+        record_agent(&mut self.details, &stream);
+        if self.request.must_repeat_exactly()
+            && stream.numerics != self.request.delivery.cursor.numerics
+        {
+            return Some(TurnEnd::Failed(super::repeat::no_exact_replica()));
         }
-        if self.branches[at].computed_by(stream.numerics) {
+        if self.choices[index].switch_numerics(stream.numerics) {
             // No worker could continue or repeat such an answer exactly.
-            (self.inexact, self.recording) = (true, None);
+            (self.is_inexact, self.cache_writer) = (true, None);
             self.inference.metrics.inexact_moves.add(1);
         }
-        client.computed_by(self.numerics());
-        let branch = &mut self.branches[at];
+        client.set_numerics(self.numerics());
+        let choice = &mut self.choices[index];
         // The time limit for silence starts again.
-        branch.last = Instant::now();
-        branch.source = Source::Worker(stream);
+        choice.last_event_at = Instant::now();
+        choice.source = ChoiceSource::Worker(stream);
         None
     }
 }
 
-fn settings(request: &Admitted) -> Settings {
-    Settings {
-        stops: request.delivery.stops.clone(),
-        special: request.delivery.special.clone(),
-        include_stop: request.work.sampling.include_stop,
-        min_tokens: request.work.sampling.min_tokens,
-        prompt_tokens: request.work.prompt.len() as u32,
-        max_tokens: request.work.sampling.max_tokens,
-        scored: request.work.sampling.logprobs.is_some(),
-        continues: request.delivery.continues,
+fn generation_settings(request: &AdmittedRequest) -> GenerationSettings {
+    GenerationSettings {
+        stop_strings: request.delivery.stop_strings.clone(),
+        shown_special_tokens: request.delivery.shown_special_tokens.clone(),
+        include_stop: request.job_spec.sampling.include_stop,
+        min_tokens: request.job_spec.sampling.min_tokens,
+        prompt_tokens: request.job_spec.prompt.len() as u32,
+        max_tokens: request.job_spec.sampling.max_tokens,
+        has_logprobs: request.job_spec.sampling.logprobs.is_some(),
+        continues_prompt: request.delivery.continues_prompt,
         echo: request.delivery.echo.clone(),
-        reader: request.delivery.reader.clone(),
-        vectors: request.inputs(),
+        answer_parser: request.delivery.answer_parser.clone(),
+        vector_count: request.embedding_count(),
         hides_reasoning: request.delivery.hides_reasoning,
-        single_call: request.delivery.single_call,
+        single_tool_call: request.delivery.single_tool_call,
     }
 }
 
-fn note_agent(course: &mut Course, stream: &JobStream) {
-    if course.agents.len() < RECORDED_AGENTS && !course.agents.contains(&stream.agent) {
-        course.agents.push(stream.agent.clone());
+fn record_agent(details: &mut AnswerDetails, stream: &JobEventStream) {
+    if details.agents.len() < MAX_RECORDED_AGENTS && !details.agents.contains(&stream.agent) {
+        details.agents.push(stream.agent.clone());
     }
 }

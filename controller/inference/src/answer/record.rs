@@ -1,52 +1,52 @@
 //! Records a turn in the replicated state: its opening, before the first byte of the answer, and
 //! its end.
 //!
-//! Without a quorum nothing can be recorded. Projects that prefer availability may then have their
-//! turns noted on the local disk and recorded later (`provisional`).
+//! Without a quorum nothing can be recorded. Projects that prefer availability may then have their turns written to the
+//! local disk and recorded later (`provisional`).
 
 use std::time::Duration;
 
 use izar_common::id::TurnId;
 use izar_consensus::raft::Unavailable;
-use izar_consensus::raft::room::SMALL_BYTES;
-use izar_state::base::text::TextId;
-use izar_state::command::{Command, Rejection, Reply};
-use izar_state::conversations::Link;
-use izar_state::sites::Replication;
-use izar_state::turns::quota::Exceeded;
-use izar_state::turns::{Details, Opening, Outcome, Terms, Turn};
+use izar_consensus::raft::disk_space::MAX_SMALL_WRITE_BYTES;
+use izar_state::base::text::SealedTextId;
+use izar_state::command::{Command, CommandRejection, CommandReply};
+use izar_state::conversations::ContextLink;
+use izar_state::sites::ReplicationMode;
+use izar_state::turns::quota::QuotaExceeded;
+use izar_state::turns::{AdmissionTerms, RequestDetails, TurnOpening, TurnOutcome, TurnRecord};
 use tokio::time::Instant;
 
-use crate::admit::{Admitted, Claim};
-use crate::contexts::Stored;
+use crate::admit::{AdmittedRequest, TurnClaim};
+use crate::cacheable::CacheableRequest;
+use crate::contexts::StoredExchange;
 use crate::error::Error;
-use crate::reuse::Reuse;
-use crate::screening::Screening;
-use crate::{Inference, evidence};
+use crate::word_lists::WordListCheck;
+use crate::{InferenceService, audit_content};
 
-/// Pause after the first failed attempt to record the end of a turn. It doubles after each further
-/// one, up to `MAX_RECORD_PAUSE`.
-const FIRST_RECORD_PAUSE: Duration = Duration::from_millis(100);
-const MAX_RECORD_PAUSE: Duration = Duration::from_secs(2);
+/// Backoff after the first failed attempt to record the end of a turn. It doubles after each further one, up to
+/// `MAX_RECORD_BACKOFF`.
+const INITIAL_RECORD_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_RECORD_BACKOFF: Duration = Duration::from_secs(2);
 /// How many times a request asks the other site for more quota. A key and its project have two daily quotas
 /// each, and other requests may use up what arrives.
-const ASKS: usize = 8;
+const MAX_QUOTA_REQUESTS: usize = 8;
 
-/// Why the opening of a turn is not on record.
-pub struct NotOpened {
+/// Why the opening of a turn was not recorded.
+pub struct TurnOpeningError {
     pub error: Error,
-    /// It may still be committed, so the end of the turn must be recorded as well.
+    /// The opening may still be committed, so the end of the turn must be recorded as well.
     pub may_commit: bool,
 }
 
-impl Inference {
+impl InferenceService {
     /// Refuses a new turn that the replicated state would reject, before it waits for a worker.
-    pub async fn check_begin(&self, request: &Admitted) -> Result<(), Error> {
-        if !request.is_new() || !needs_quorum(request) {
+    pub async fn precheck_opening(&self, request: &AdmittedRequest) -> Result<(), Error> {
+        if !request.is_new_turn() || !needs_quorum(request) {
             return Ok(());
         }
-        let (opening, now) = (opening(self, request), self.raft.clock().now());
-        let mut asks = 0..ASKS;
+        let (opening, now) = (build_opening(self, request), self.raft.clock().now());
+        let mut attempts = 0..MAX_QUOTA_REQUESTS;
         loop {
             match self
                 .raft
@@ -55,13 +55,17 @@ impl Inference {
             {
                 // The end of the client's last request may still be on its way to this controller.
                 Ok(())
-                | Err(Rejection::Quota(Exceeded::Concurrent { .. } | Exceeded::Reserved { .. })) => {
+                | Err(CommandRejection::Quota(
+                    QuotaExceeded::Concurrent { .. } | QuotaExceeded::Reserved { .. },
+                )) => {
                     return Ok(());
                 }
-                Err(Rejection::Quota(Exceeded::Share(need)))
-                    if asks.next().is_some()
-                        && Box::pin(self.sites.ask_for_rights(&need)).await => {}
-                Err(rejection) => return Err(self.quotas.refusal(&request.caller, rejection)),
+                Err(CommandRejection::Quota(QuotaExceeded::Share(need)))
+                    if attempts.next().is_some()
+                        && Box::pin(self.sites.request_quota_transfer(&need)).await => {}
+                Err(rejection) => {
+                    return Err(self.quotas.rejection_error(&request.caller, rejection));
+                }
             }
         }
     }
@@ -69,19 +73,19 @@ impl Inference {
 
 /// Records that a turn begins, or that this controller continues it. No byte of the answer is sent
 /// before that.
-pub(super) async fn record_begin(
-    inference: &Inference,
-    request: &Admitted,
-) -> Result<(), NotOpened> {
-    let mut opening = opening(inference, request);
-    if let Some(guarding) = &request.delivery.guarding {
-        guarding.record(&mut opening.details);
+pub(super) async fn record_opening(
+    inference: &InferenceService,
+    request: &AdmittedRequest,
+) -> Result<(), TurnOpeningError> {
+    let mut opening = build_opening(inference, request);
+    if let Some(guard_check) = &request.delivery.guard_check {
+        guard_check.add_to_record(&mut opening.details);
     }
     if !inference.raft.wait_for_leader().await {
-        return note_begin(inference, request, opening, "no leader is known", false).await;
+        return open_provisionally(inference, request, opening, "no leader is known", false).await;
     }
     if inference.audit.is_full() {
-        return note_begin(
+        return open_provisionally(
             inference,
             request,
             opening,
@@ -91,60 +95,63 @@ pub(super) async fn record_begin(
         .await;
     }
     let command = match &request.claim {
-        Claim::Begin { .. } => Command::OpenTurn(opening.clone()),
-        _ if is_foreign(inference, opening.turn) => Command::AdoptTurn(opening.clone()),
+        TurnClaim::New { .. } => Command::OpenTurn(opening.clone()),
+        _ if belongs_to_partner(inference, opening.turn) => Command::AdoptTurn(opening.clone()),
         _ => Command::ResumeTurn {
             turn: opening.turn,
             key: opening.key.clone(),
             origin: opening.origin.clone(),
         },
     };
-    let begun = Instant::now();
+    let proposed_at = Instant::now();
     match propose_opening(inference, command).await {
-        Ok(Reply::Done) => {
-            inference.metrics.commit_seconds.observe(begun.elapsed());
+        Ok(CommandReply::Done) => {
+            inference
+                .metrics
+                .commit_seconds
+                .observe(proposed_at.elapsed());
             // The commit has brought this controller up to date.
             inference
                 .keys
                 .recheck_turn(request)
-                .map_err(|error| NotOpened {
+                .map_err(|error| TurnOpeningError {
                     error,
                     may_commit: true,
                 })
         }
-        Ok(Reply::Rejected(Rejection::UnknownTurn(_))) => Err(NotOpened {
+        Ok(CommandReply::Rejected(CommandRejection::UnknownTurn(_))) => Err(TurnOpeningError {
             error: Error::UnknownStream,
             may_commit: false,
         }),
-        Ok(Reply::Rejected(rejection)) => Err(NotOpened {
-            error: inference.quotas.refusal(&request.caller, rejection),
+        Ok(CommandReply::Rejected(rejection)) => Err(TurnOpeningError {
+            error: inference.quotas.rejection_error(&request.caller, rejection),
             may_commit: false,
         }),
         // It may still be committed after we have stopped waiting.
         Err(unavailable) => {
-            note_begin(inference, request, opening, &unavailable.reason, true).await
+            open_provisionally(inference, request, opening, &unavailable.reason, true).await
         }
     }
 }
 
 /// Proposes to open a turn, and asks the other site for more quota if this one has too little.
 pub(crate) async fn propose_opening(
-    inference: &Inference,
+    inference: &InferenceService,
     command: Command,
-) -> Result<Reply, Unavailable> {
-    let mut asks = 0..ASKS;
+) -> Result<CommandReply, Unavailable> {
+    let mut attempts = 0..MAX_QUOTA_REQUESTS;
     loop {
         match inference.raft.propose(command.clone()).await {
-            Ok(Reply::Rejected(Rejection::Quota(Exceeded::Share(need))))
-                if asks.next().is_some()
-                    && Box::pin(inference.sites.ask_for_rights(&need)).await => {}
+            Ok(CommandReply::Rejected(CommandRejection::Quota(QuotaExceeded::Share(need))))
+                if attempts.next().is_some()
+                    && Box::pin(inference.sites.request_quota_transfer(&need)).await => {}
             reply => return reply,
         }
     }
 }
 
 /// Whether a turn that a client resumes or repeats belongs to the other site.
-pub(super) fn is_foreign(inference: &Inference, turn: TurnId) -> bool {
+pub(super) fn belongs_to_partner(inference: &InferenceService, turn: TurnId) -> bool {
     inference
         .raft
         .state()
@@ -152,109 +159,118 @@ pub(super) fn is_foreign(inference: &Inference, turn: TurnId) -> bool {
 }
 
 /// Waits until the other site has what is recorded of a turn, if its project or tenant asks for that.
-pub(super) async fn replicate(
-    inference: &Inference,
+pub(super) async fn wait_for_replication(
+    inference: &InferenceService,
     turn: TurnId,
-    replication: Replication,
+    replication: ReplicationMode,
 ) -> Result<(), Error> {
-    if replication == Replication::Async || inference.provisional.holds(turn) {
+    if replication == ReplicationMode::Async || inference.provisional_log.contains(turn) {
         return Ok(());
     }
     Ok(Box::pin(inference.sites.confirm_turn(turn, replication)).await?)
 }
 
-/// Like [`replicate`], for the end of a finished turn. A strict turn fails unless its end is recorded.
-pub(super) async fn replicate_end(
-    inference: &Inference,
+/// Like [`wait_for_replication`], for the end of a finished turn. A strict turn fails unless its end is recorded.
+pub(super) async fn wait_for_end_replication(
+    inference: &InferenceService,
     turn: TurnId,
-    replication: Replication,
+    replication: ReplicationMode,
 ) -> Result<(), Error> {
     let is_recorded = inference
         .raft
         .state()
         .read(|state| state.turn(&turn).is_none_or(|turn| turn.is_finished()));
-    if replication == Replication::Strict && !is_recorded {
+    if replication == ReplicationMode::Strict && !is_recorded {
         return Err(Error::Unavailable {
             reason: "the end of its answer was not committed".to_owned(),
         });
     }
-    replicate(inference, turn, replication).await
+    wait_for_replication(inference, turn, replication).await
 }
 
-fn opening(inference: &Inference, request: &Admitted) -> Opening {
+fn build_opening(inference: &InferenceService, request: &AdmittedRequest) -> TurnOpening {
     let (today, _) = inference.quotas.today(&request.caller);
-    let answers = u64::from(request.work.sampling.max_tokens) * u64::from(request.work.choices);
-    let screening = request.delivery.screening.as_ref();
-    Opening {
+    let max_answer_tokens =
+        u64::from(request.job_spec.sampling.max_tokens) * u64::from(request.job_spec.choices);
+    let word_list_check = request.delivery.word_list_check.as_ref();
+    TurnOpening {
         turn: request.ctx.turn,
         tenant: request.caller.tenant.clone(),
         project: request.caller.key.project.clone(),
         key: request.caller.key.id.clone(),
-        deployment: request.served.deployment.clone(),
-        revision: request.served.revision,
+        deployment: request.model.deployment.clone(),
+        revision: request.model.revision,
         prompt_tokens: request.prompt_tokens(),
-        max_tokens: request.work.sampling.max_tokens,
+        max_tokens: request.job_spec.sampling.max_tokens,
         stream: request.delivery.stream,
         origin: inference.raft.origin().clone(),
-        once: if let Claim::Begin { once } = request.claim {
-            once
+        once: if let TurnClaim::New { idempotency } = request.claim {
+            idempotency
         } else {
             None
         },
         provisional: false,
-        terms: Terms {
+        terms: AdmissionTerms {
             day: today.day,
             day_began_ms: today.span_ms.start,
             replicated: request.replication(),
-            rate_ms: inference.raft.clock().moving_ms(),
-            tokens: u64::from(request.prompt_tokens()) + answers,
+            rate_ms: inference.raft.clock().rate_time_ms(),
+            tokens: u64::from(request.prompt_tokens()) + max_answer_tokens,
             nonce: request.caller.nonce,
-            link: request.record.pending.as_ref().map(|pending| pending.link),
+            link: request
+                .record
+                .pending_exchange
+                .as_ref()
+                .map(|pending_exchange| pending_exchange.link),
         },
-        details: Box::new(Details {
+        details: Box::new(RequestDetails {
             address: request.ctx.address.map(|address| address.to_canonical()),
-            route: request.ctx.label.route.to_owned(),
-            parameters: parameters(inference, request),
-            adapter: request.served.adapter_id(),
-            sources: request.record.sources.iter().copied().collect(),
-            request_digest: Some(request.record.asked.digest),
-            filter: screening.map(|screening| screening.version),
-            hits: screening.map(Screening::hits).unwrap_or_default(),
-            cached: request.delivery.reuse.as_ref().is_some_and(Reuse::is_hit),
+            route: request.ctx.metric_labels.route.to_owned(),
+            parameters: format_parameters(inference, request),
+            adapter: request.model.adapter_id(),
+            sources: request.record.source_items.iter().copied().collect(),
+            request_digest: Some(request.record.audited_body.digest),
+            filter: word_list_check.map(|word_list_check| word_list_check.version),
+            hits: word_list_check.map(WordListCheck::hits).unwrap_or_default(),
+            cached: request
+                .delivery
+                .cacheable
+                .as_ref()
+                .is_some_and(CacheableRequest::is_hit),
             cache_seed: request.record.cache_seed,
         }),
     }
 }
 
-fn parameters(inference: &Inference, request: &Admitted) -> String {
-    let mut parameters = match request.inputs() {
-        0 => evidence::parameters(
-            &request.work.sampling,
+fn format_parameters(inference: &InferenceService, request: &AdmittedRequest) -> String {
+    let mut parameters = match request.embedding_count() {
+        0 => audit_content::format_parameters(
+            &request.job_spec.sampling,
             request.ctx.turn,
-            request.work.choices,
-            request.delivery.stops.len(),
+            request.job_spec.choices,
+            request.delivery.stop_strings.len(),
             &request.record.image_digests,
         ),
-        inputs => format!("inputs={inputs}"),
+        input_count => format!("inputs={input_count}"),
     };
-    if let Some(routed) = &request.served.routed {
-        parameters += &format!(" via={}", routed.route);
+    if let Some(route_choice) = &request.model.route_choice {
+        parameters += &format!(" via={}", route_choice.route);
     }
-    if let Some(outgoing) = request
-        .work
-        .outgoing
+    if let Some(hosted_request) = request
+        .job_spec
+        .hosted_request
         .as_ref()
-        .filter(|_| !request.is_stopped())
+        .filter(|_| !request.is_prompt_stopped())
     {
-        parameters += &format!(" sent_to={}", outgoing.model.host());
+        parameters += &format!(" sent_to={}", hosted_request.model.host());
     }
     // A turn that moves to this site keeps its user, even if it is resumed without the header.
-    let recorded = request.claim.turn().and_then(|id| {
+    let recorded_user = request.claim.existing_turn().and_then(|id| {
         let state = inference.raft.state();
         state.read(|state| state.turn(&id)?.opening.facts().user)
     });
     if let Some(user) =
-        recorded.or_else(|| inference.user_digest(&request.caller, request.ctx.user))
+        recorded_user.or_else(|| inference.user_digest(&request.caller, request.ctx.user))
     {
         user.add_to(&mut parameters);
     }
@@ -262,105 +278,106 @@ fn parameters(inference: &Inference, request: &Admitted) -> String {
 }
 
 /// Whether only the replicated state can allow the turn.
-fn needs_quorum(request: &Admitted) -> bool {
+fn needs_quorum(request: &AdmittedRequest) -> bool {
     request.caller.has_quota()
         || request.caller.nonce.is_some()
-        || request.work.outgoing.is_some()
-        || request.record.pending.is_some()
+        || request.job_spec.hosted_request.is_some()
+        || request.record.pending_exchange.is_some()
         || request.caller.project.audit_texts
-        || request.replication() == Replication::Strict
+        || request.replication() == ReplicationMode::Strict
 }
 
-/// Notes a turn that cannot be recorded now on the local disk, if its project allows that.
-/// `proposed`: the replicated state may still record it.
-async fn note_begin(
-    inference: &Inference,
-    request: &Admitted,
-    opening: Opening,
+/// Writes the opening of a turn that cannot be recorded now to the local disk, if its project allows that.
+/// `may_commit`: the replicated state may still record it.
+async fn open_provisionally(
+    inference: &InferenceService,
+    request: &AdmittedRequest,
+    opening: TurnOpening,
     reason: &str,
-    proposed: bool,
-) -> Result<(), NotOpened> {
-    let refused = |reason: String| {
-        Err(NotOpened {
+    may_commit: bool,
+) -> Result<(), TurnOpeningError> {
+    let refuse = |reason: String| {
+        Err(TurnOpeningError {
             error: Error::Unavailable { reason },
-            may_commit: proposed,
+            may_commit,
         })
     };
     inference
         .keys
         .recheck_turn(request)
-        .map_err(|error| NotOpened {
-            error,
-            may_commit: proposed,
-        })?;
+        .map_err(|error| TurnOpeningError { error, may_commit })?;
     if !request.caller.project.available {
-        return refused(reason.to_owned());
+        return refuse(reason.to_owned());
     }
-    if inference.raft.old_copy().is_recovering() {
-        return refused(format!("{reason}; this controller's data is an old copy"));
+    if inference.raft.rollback_recovery().is_recovering() {
+        return refuse(format!("{reason}; this controller's data is an old copy"));
     }
     if needs_quorum(request) {
-        return refused(format!(
+        return refuse(format!(
             "{reason}; quotas, signed requests, strict replication, audited texts, hosted models and stored turns need a quorum"
         ));
     }
-    if !matches!(request.claim, Claim::Begin { once: None }) {
-        return refused(format!(
+    if !matches!(request.claim, TurnClaim::New { idempotency: None }) {
+        return refuse(format!(
             "{reason}; without a quorum, streams cannot be resumed and Idempotency-Keys cannot be used"
         ));
     }
     match inference
-        .provisional
-        .begin(Opening {
+        .provisional_log
+        .open_turn(TurnOpening {
             provisional: true,
             ..opening
         })
         .await
     {
         Ok(()) => Ok(()),
-        Err(error) => refused(format!("{reason}; {error}")),
+        Err(error) => refuse(format!("{reason}; {error}")),
     }
 }
 
 /// Whether a turn is recorded as cancelled or failed. Several connections can read one turn, and the
 /// end of one of them returns the turn's share of the quotas; the others must not go on without it.
 /// The same holds once the leader has released the reservation of an abandoned turn.
-pub(super) fn is_given_up(inference: &Inference, turn: TurnId) -> bool {
+pub(super) fn is_aborted(inference: &InferenceService, turn: TurnId) -> bool {
     inference.raft.state().read(|state| {
         let closed = state.turn(&turn).and_then(|turn| turn.closed.as_ref());
         match closed {
-            Some((_, Outcome::Cancelled { .. } | Outcome::Failed { .. })) => true,
-            Some((_, Outcome::Abandoned)) => state.is_released(&turn),
-            Some((_, Outcome::Finished { .. })) | None => false,
+            Some((_, TurnOutcome::Cancelled { .. } | TurnOutcome::Failed { .. })) => true,
+            Some((_, TurnOutcome::Abandoned)) => state.is_released(&turn),
+            Some((_, TurnOutcome::Finished { .. })) | None => false,
         }
     })
 }
 
 /// Records that a turn has finished, and adds it to its context.
-pub(super) async fn append(
-    inference: &Inference,
-    request: &Admitted,
-    link: Link,
-    mut stored: Stored,
-    outcome: Outcome,
+pub(super) async fn append_exchange(
+    inference: &InferenceService,
+    request: &AdmittedRequest,
+    link: ContextLink,
+    mut exchange: StoredExchange,
+    outcome: TurnOutcome,
 ) -> Result<(), Error> {
     let turn = request.ctx.turn;
     let state = inference.raft.state();
-    // The first report counts, so a repeated request need not store its images again.
-    if !state.read(|state| state.turn(&turn).is_some_and(Turn::is_finished)) {
-        Box::pin(stored.keep_images(inference, &request.caller, turn, link)).await?;
+    // The first recorded end counts, so a repeated request need not store its images again.
+    if !state.read(|state| state.turn(&turn).is_some_and(TurnRecord::is_finished)) {
+        Box::pin(exchange.store_images(inference, &request.caller, turn, link)).await?;
     }
     let sealed = inference
-        .texts
-        .seal(&request.caller.tenant, TextId::exchange(turn), &stored)
+        .sealed_texts
+        .seal(
+            &request.caller.tenant,
+            SealedTextId::exchange(turn),
+            &exchange,
+        )
         .await?;
-    // Many large turns can have been admitted at once. The reserve is enough for the small ones.
-    let _room = match sealed.len() > SMALL_BYTES {
+    // Many large turns can have been admitted at once. The disk's reserve is enough for the small ones.
+    let _disk_reservation = match sealed.len() > MAX_SMALL_WRITE_BYTES {
         true => Some(
             Box::pin(
                 inference
                     .raft
-                    .reserve(Some(&request.caller.tenant), sealed.len()),
+                    .reserve_disk_space(Some(&request.caller.tenant), sealed.len()),
             )
             .await?,
         ),
@@ -372,25 +389,31 @@ pub(super) async fn append(
         sealed,
     };
     match inference.raft.propose(command).await? {
-        Reply::Done => Ok(()),
-        Reply::Rejected(rejection) => Err(inference.quotas.refusal(&request.caller, rejection)),
+        CommandReply::Done => Ok(()),
+        CommandReply::Rejected(rejection) => {
+            Err(inference.quotas.rejection_error(&request.caller, rejection))
+        }
     }
 }
 
-/// Records how a turn ended, however long that takes. Without a quorum the end is noted on the
-/// local disk and recorded later, by the next process if need be.
-pub(crate) async fn record_end(inference: &Inference, turn: TurnId, outcome: Outcome) {
-    if inference.provisional.holds(turn) {
-        return inference.provisional.end(turn, outcome).await;
+/// Records how a turn ended, however long that takes. Without a quorum the end is written to the local disk and
+/// recorded later, by the next process if need be.
+pub(crate) async fn record_end(inference: &InferenceService, turn: TurnId, outcome: TurnOutcome) {
+    if inference.provisional_log.contains(turn) {
+        return inference.provisional_log.close_turn(turn, outcome).await;
     }
-    let mut pause = FIRST_RECORD_PAUSE;
+    let mut backoff = INITIAL_RECORD_BACKOFF;
     while !try_record_end(inference, turn, &outcome).await {
-        if inference.provisional.take_end(turn, outcome.clone()).await {
+        if inference
+            .provisional_log
+            .try_defer_end(turn, outcome.clone())
+            .await
+        {
             return;
         }
         tokio::select! {
-            () = tokio::time::sleep(pause) => pause = (2 * pause).min(MAX_RECORD_PAUSE),
-            () = inference.kill.cancelled() => {
+            () = tokio::time::sleep(backoff) => backoff = (2 * backoff).min(MAX_RECORD_BACKOFF),
+            () = inference.interrupt.cancelled() => {
                 return log::warn!(turn:%; "stopped before the end of a turn was recorded");
             }
         }
@@ -398,7 +421,11 @@ pub(crate) async fn record_end(inference: &Inference, turn: TurnId, outcome: Out
 }
 
 /// Tries once to record the end of a turn. Returns false if there was no quorum.
-pub(super) async fn try_record_end(inference: &Inference, turn: TurnId, outcome: &Outcome) -> bool {
+pub(super) async fn try_record_end(
+    inference: &InferenceService,
+    turn: TurnId,
+    outcome: &TurnOutcome,
+) -> bool {
     match inference
         .raft
         .propose(Command::CloseTurn {
@@ -407,13 +434,13 @@ pub(super) async fn try_record_end(inference: &Inference, turn: TurnId, outcome:
         })
         .await
     {
-        Ok(Reply::Done) => {}
+        Ok(CommandReply::Done) => {}
         // The turn was never opened, an earlier attempt closed it but its reply was lost, or
         // another controller has taken it over.
-        Ok(Reply::Rejected(Rejection::UnknownTurn(_))) => {
+        Ok(CommandReply::Rejected(CommandRejection::UnknownTurn(_))) => {
             log::debug!(turn:%; "no such turn was open")
         }
-        Ok(Reply::Rejected(rejection)) => {
+        Ok(CommandReply::Rejected(rejection)) => {
             log::error!(turn:%, rejection:%; "the end of a turn was rejected")
         }
         Err(unavailable) => {

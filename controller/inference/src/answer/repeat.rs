@@ -10,58 +10,61 @@
 use std::time::Duration;
 
 use futures_util::future;
-use izar_cluster::agents::JobStream;
+use izar_cluster::agents::JobEventStream;
 use izar_common::id::NumericsId;
-use izar_state::command::{Command, Origin, Reply};
-use izar_state::turns::{Outcome, Turn};
+use izar_state::command::{Command, CommandReply, ControllerIncarnation};
+use izar_state::turns::{TurnOutcome, TurnRecord};
 use tokio::time::Instant;
 
-use super::jobs::start;
+use super::jobs::submit_choice;
 use super::record::record_end;
-use crate::Inference;
-use crate::admit::{Admitted, Claim};
+use crate::InferenceService;
+use crate::admit::{AdmittedRequest, TurnClaim};
 use crate::error::Error;
 
-/// How long a request waits until an agent has the answer of a first request that has just started,
-/// and how often it checks.
-const PATIENCE: Duration = Duration::from_secs(2);
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+/// How long a request waits until an agent has the answer of a first request that has just started, and how often it
+/// polls.
+const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const FIRST_TURN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long the first request's controller may take to record an end that this one has seen.
-const OTHERS_RECORD: Duration = Duration::from_secs(1);
+/// How long the first request's controller may take to record an end that this controller has seen.
+const END_RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What has become of the first request's answer.
-pub enum First {
-    /// These jobs give it. The first request records the turn.
-    Readable(Vec<JobStream>),
+pub enum FirstAnswer {
+    /// These job streams deliver it. The first request records the turn.
+    Readable(Vec<JobEventStream>),
     /// No controller works on it any more.
     Abandoned,
 }
 
-/// The state of the first request.
+/// The state of the first request's turn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Progress {
-    Runs,
+enum FirstTurnStatus {
+    Running,
     Finished,
     /// It ended without an answer.
-    Broken,
+    Aborted,
 }
 
-fn progress(first: &Turn) -> Progress {
-    match &first.closed {
-        None => Progress::Runs,
-        Some((_, Outcome::Finished { .. })) => Progress::Finished,
-        Some(_) => Progress::Broken,
+fn turn_status(first_turn: &TurnRecord) -> FirstTurnStatus {
+    match &first_turn.closed {
+        None => FirstTurnStatus::Running,
+        Some((_, TurnOutcome::Finished { .. })) => FirstTurnStatus::Finished,
+        Some(_) => FirstTurnStatus::Aborted,
     }
 }
 
 /// Whether a request only reads the answer of a turn that another task runs.
-pub(super) fn reads_along(request: &Admitted) -> bool {
-    matches!(&request.claim, Claim::Repeat(first) if progress(first) != Progress::Broken)
+pub(super) fn is_follower(request: &AdmittedRequest) -> bool {
+    matches!(&request.claim, TurnClaim::Repeat(first_turn) if turn_status(first_turn) != FirstTurnStatus::Aborted)
 }
 
-/// Such a request commits nothing before it answers, so it must catch up to check its key.
-pub(super) async fn confirm_caller(inference: &Inference, request: &Admitted) -> Result<(), Error> {
+/// A follower commits nothing before it answers, so it must catch up with the Raft log to check its API key.
+pub(super) async fn confirm_caller(
+    inference: &InferenceService,
+    request: &AdmittedRequest,
+) -> Result<(), Error> {
     inference.raft.read_index().await?;
     inference.keys.recheck_turn(request)
 }
@@ -73,66 +76,66 @@ pub(super) fn no_exact_replica() -> Error {
 }
 
 /// Looks for the answer of the first request.
-pub(super) async fn find(
-    inference: &Inference,
-    request: &Admitted,
-    first: &Turn,
-) -> Result<First, Error> {
-    match progress(first) {
-        Progress::Broken => Ok(First::Abandoned),
-        Progress::Finished => {
-            let again =
-                (0..request.work.choices).map(|choice| compute_again(inference, request, choice));
-            let streams: Result<_, Error> = future::join_all(again).await.into_iter().collect();
-            Ok(First::Readable(streams?))
+pub(super) async fn find_first_answer(
+    inference: &InferenceService,
+    request: &AdmittedRequest,
+    first_turn: &TurnRecord,
+) -> Result<FirstAnswer, Error> {
+    match turn_status(first_turn) {
+        FirstTurnStatus::Aborted => Ok(FirstAnswer::Abandoned),
+        FirstTurnStatus::Finished => {
+            let replays = (0..request.job_spec.choices)
+                .map(|choice| attach_or_recompute(inference, request, choice));
+            let streams: Result<_, Error> = future::join_all(replays).await.into_iter().collect();
+            Ok(FirstAnswer::Readable(streams?))
         }
-        Progress::Runs => read_along(inference, request, first).await,
+        FirstTurnStatus::Running => attach_to_running(inference, request, first_turn).await,
     }
 }
 
-async fn read_along(
-    inference: &Inference,
-    request: &Admitted,
-    first: &Turn,
-) -> Result<First, Error> {
+async fn attach_to_running(
+    inference: &InferenceService,
+    request: &AdmittedRequest,
+    first_turn: &TurnRecord,
+) -> Result<FirstAnswer, Error> {
     let turn = request.ctx.turn;
-    let patience = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + FIRST_ANSWER_TIMEOUT;
     loop {
         let attached =
-            (0..request.work.choices).map(|choice| inference.agents.attach(turn, choice));
+            (0..request.job_spec.choices).map(|choice| inference.agents.attach(turn, choice));
         let attached: Option<Vec<_>> = future::join_all(attached).await.into_iter().collect();
         if let Some(streams) = attached {
-            return Ok(First::Readable(streams));
+            return Ok(FirstAnswer::Readable(streams));
         }
         if inference
             .raft
             .state()
             .read(|state| state.turn(&turn).is_none_or(|turn| turn.closed.is_some()))
         {
-            return Err(Error::Repeats { turn });
+            return Err(Error::IdempotencyKeyRecorded { turn });
         }
-        let is_running = match super::record::is_foreign(inference, turn) {
-            true => inference.sites.is_serving(&first.opening.origin.node),
-            false => lives(inference, &first.opening.origin),
+        let is_running = match super::record::belongs_to_partner(inference, turn) {
+            true => inference.sites.is_serving(&first_turn.opening.origin.node),
+            false => may_be_alive(inference, &first_turn.opening.origin),
         };
         if !is_running {
-            return Ok(First::Abandoned);
+            return Ok(FirstAnswer::Abandoned);
         }
-        if Instant::now() >= patience {
-            return Err(Error::InProgress);
+        if Instant::now() >= deadline {
+            return Err(Error::IdempotencyInProgress);
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(FIRST_TURN_POLL_INTERVAL).await;
     }
 }
 
 /// Whether the process that runs a turn may still be alive.
-fn lives(inference: &Inference, origin: &Origin) -> bool {
-    let here = inference.raft.origin();
-    match origin.node == here.node {
-        true => origin.incarnation == here.incarnation,
+fn may_be_alive(inference: &InferenceService, origin: &ControllerIncarnation) -> bool {
+    let this_controller = inference.raft.origin();
+    match origin.node == this_controller.node {
+        true => origin.incarnation == this_controller.incarnation,
         false => inference
             .raft
-            .away()
+            .unreachable_peers()
             .iter()
             .all(|(node, _)| *node != origin.node),
     }
@@ -140,21 +143,21 @@ fn lives(inference: &Inference, origin: &Origin) -> bool {
 
 /// Reads a choice of a finished answer from an agent, or has it computed again with the same
 /// numerics.
-async fn compute_again(
-    inference: &Inference,
-    request: &Admitted,
+async fn attach_or_recompute(
+    inference: &InferenceService,
+    request: &AdmittedRequest,
     choice: u32,
-) -> Result<JobStream, Error> {
+) -> Result<JobEventStream, Error> {
     if let Some(stream) = inference.agents.attach(request.ctx.turn, choice).await {
         return Ok(stream);
     }
-    if request.delivery.cursor.numerics == Some(NumericsId::SEVERAL) {
+    if request.delivery.cursor.numerics == Some(NumericsId::NOT_REPRODUCIBLE) {
         let reason = "it was computed by replicas with different or unrepeatable numerics, and no agent has it any more";
         return Err(Error::AnswerLost {
             reason: reason.to_owned(),
         });
     }
-    let stream = start(inference, request, choice).await?;
+    let stream = submit_choice(inference, request, choice).await?;
     if stream.numerics != request.delivery.cursor.numerics {
         return Err(no_exact_replica());
     }
@@ -163,28 +166,32 @@ async fn compute_again(
 
 /// Makes sure that the end of a turn is recorded after this request has only read its answer.
 /// Usually the controller of the first request does that.
-pub(super) async fn settle(inference: &Inference, request: &Admitted, outcome: Outcome) {
+pub(super) async fn ensure_end_recorded(
+    inference: &InferenceService,
+    request: &AdmittedRequest,
+    outcome: TurnOutcome,
+) {
     if !matches!(
         (&request.claim, &outcome),
-        (Claim::Repeat(_), Outcome::Finished { .. })
+        (TurnClaim::Repeat(_), TurnOutcome::Finished { .. })
     ) {
         return;
     }
     let turn = request.ctx.turn;
-    let finished = |turn: &Turn| progress(turn) == Progress::Finished;
-    let limit = Instant::now() + OTHERS_RECORD;
+    let is_finished = |turn: &TurnRecord| turn_status(turn) == FirstTurnStatus::Finished;
+    let deadline = Instant::now() + END_RECORD_TIMEOUT;
     loop {
-        let recorded = inference
+        let is_recorded = inference
             .raft
             .state()
-            .read(|state| state.turn(&turn).is_none_or(finished));
-        if recorded {
+            .read(|state| state.turn(&turn).is_none_or(is_finished));
+        if is_recorded {
             return;
         }
-        if Instant::now() >= limit {
+        if Instant::now() >= deadline {
             break;
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(FIRST_TURN_POLL_INTERVAL).await;
     }
     let (key, origin) = (
         request.caller.key.id.clone(),
@@ -195,8 +202,8 @@ pub(super) async fn settle(inference: &Inference, request: &Admitted, outcome: O
         .propose(Command::ResumeTurn { turn, key, origin })
         .await
     {
-        Ok(Reply::Done) => record_end(inference, request.ctx.turn, outcome).await,
-        Ok(Reply::Rejected(rejection)) => {
+        Ok(CommandReply::Done) => record_end(inference, request.ctx.turn, outcome).await,
+        Ok(CommandReply::Rejected(rejection)) => {
             log::debug!(turn:%, rejection:%; "a turn was deleted while its answer was read")
         }
         Err(unavailable) => {

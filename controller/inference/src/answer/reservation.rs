@@ -1,58 +1,61 @@
-//! Keeps an answer within its token quota if the leader has taken this controller for dead.
+//! Keeps an answer within its token quota if the leader has declared this controller dead.
 //!
-//! The leader releases a turn's reservation once no agent has had a job of it for `ACTIVE_FOR`. An answer
-//! that runs, or moves sooner, needs no quorum. After a longer pause it must ask before it continues.
+//! The leader releases a turn's quota reservation once no agent has had a job of it for `ACTIVE_TURN_GRACE_PERIOD`. An
+//! answer that keeps running, or fails over sooner, needs no quorum. After a longer gap it must check its reservation
+//! before it continues.
 
 use std::time::Duration;
 
 use izar_common::id::TurnId;
-use izar_common::wire::computed::ACTIVE_FOR;
-use izar_state::turns::Outcome;
+use izar_common::wire::computed_tokens::ACTIVE_TURN_GRACE_PERIOD;
+use izar_state::turns::TurnOutcome;
 use tokio::time::Instant;
 
-use crate::Inference;
-use crate::admit::Admitted;
+use crate::InferenceService;
+use crate::admit::AdmittedRequest;
 use crate::error::Error;
 
-/// Leaves time for the last event to arrive, and for the next job to reach its agent.
-const SAFE_PAUSE: Duration = ACTIVE_FOR.saturating_sub(Duration::from_secs(5));
+/// The longest gap between events that needs no check. Leaves time for the last event to arrive, and for the next job
+/// to reach its agent.
+const MAX_SAFE_EVENT_GAP: Duration =
+    ACTIVE_TURN_GRACE_PERIOD.saturating_sub(Duration::from_secs(5));
 
-/// Watches the pauses between a turn's events.
-pub(super) struct Reservation {
+/// Watches the gaps between a turn's events, to know whether its quota reservation may have been released.
+pub(super) struct QuotaReservationWatch {
     last_event: Instant,
     /// Later events do not clear this: a process that was frozen finds old ones in its buffers.
-    is_in_doubt: bool,
+    may_be_released: bool,
 }
 
-impl Reservation {
+impl QuotaReservationWatch {
     /// `None` without a token quota.
-    pub fn of(request: &Admitted) -> Option<Self> {
+    pub fn for_request(request: &AdmittedRequest) -> Option<Self> {
         let policies = request.caller.policies();
         let is_limited = policies
             .iter()
             .any(|policy| policy.tokens_per_day.is_some());
         is_limited.then(|| Self {
             last_event: Instant::now(),
-            is_in_doubt: false,
+            may_be_released: false,
         })
     }
 
     /// Notes that tokens have arrived.
-    pub fn note_event(&mut self) {
+    pub fn record_event(&mut self) {
         let now = Instant::now();
-        self.is_in_doubt |= now - self.last_event > SAFE_PAUSE;
+        self.may_be_released |= now - self.last_event > MAX_SAFE_EVENT_GAP;
         self.last_event = now;
     }
 
     /// Checks that the turn may continue with a new job.
-    pub async fn confirm(&self, inference: &Inference, turn: TurnId) -> Result<(), Error> {
-        if !self.is_in_doubt && self.last_event.elapsed() <= SAFE_PAUSE {
+    pub async fn confirm(&self, inference: &InferenceService, turn: TurnId) -> Result<(), Error> {
+        if !self.may_be_released && self.last_event.elapsed() <= MAX_SAFE_EVENT_GAP {
             return Ok(());
         }
         inference.raft.read_index().await?;
         inference.raft.state().read(|state| {
             match state.turn(&turn).and_then(|turn| turn.closed.as_ref()) {
-                Some((_, Outcome::Abandoned)) => Err(Error::Interrupted {
+                Some((_, TurnOutcome::Abandoned)) => Err(Error::Interrupted {
                     reason: "its controller was cut off, and has lost the reserved quota"
                         .to_owned(),
                 }),

@@ -1,175 +1,182 @@
-//! The life of a turn: it waits, opens, generates and closes.
+//! The lifecycle of a turn: it waits, opens, generates and closes.
 //!
-//! Only [`Turn`] decides what comes next. The modules beside it each do one step and return.
+//! Only [`TurnTask`] decides what comes next. The modules beside it each do one step and return.
 
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future;
-use izar_admin_types::Stage;
-use izar_admin_types::trace::EventKind;
-use izar_cluster::agents::{JobStream, NoPlace};
-use izar_common::chat::Usage;
+use izar_admin_types::TurnStage;
+use izar_admin_types::trace::TraceEventKind;
+use izar_cluster::agents::{JobEventStream, RoutingError};
+use izar_common::chat::TokenUsage;
 use izar_common::clock::wall_ms;
 use izar_common::tasks;
-use izar_state::filter::Hit;
-use izar_state::sites::Replication;
-use izar_state::turns::Outcome;
+use izar_state::filter::CategoryHit;
+use izar_state::sites::ReplicationMode;
+use izar_state::turns::TurnOutcome;
 
-use super::client::Client;
-use super::held;
-use super::jobs::{refused, resume_all, start};
-use super::outcome::{Ended, Totals};
-use super::pump::pump;
-use super::record::{self, NotOpened};
-use super::repeat::{self, First};
-use super::wait::{self, Supply};
-use crate::admit::{Admitted, Claim};
+use super::client::ClientSink;
+use super::holdback;
+use super::jobs::{first_routing_error, resume_choices, submit_choice};
+use super::outcome::{TurnEnd, TurnTotals};
+use super::pump::pump_tokens;
+use super::record::{self, TurnOpeningError};
+use super::repeat::{self, FirstAnswer};
+use super::wait::{self, TokenSource};
+use crate::admit::{AdmittedRequest, TurnClaim};
 use crate::error::Error;
-use crate::outlet::Outlet;
-use crate::queues::{Pass, Wait};
-use crate::running::{self, Details, Listed};
+use crate::queues::{QueuePermit, QueueWait};
+use crate::running_turns::{self, RunningTurnDetails, RunningTurnHandle};
+use crate::stream_buffer::StreamBuffer;
 use crate::trace;
-use crate::{Inference, evidence, guards};
+use crate::{InferenceService, audit_content, guards};
 
-/// Pause before another attempt to place a job that no worker had room for. It is long enough for
-/// another job to end, and clients hardly notice it.
-const PLACE_AGAIN: Duration = Duration::from_millis(20);
+/// Backoff before a job that no worker had capacity for is submitted again. It is long enough for another job to end,
+/// and clients hardly notice it.
+const SUBMIT_RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
-/// A request from its admission until its end is recorded.
-pub struct Turn {
-    inference: Arc<Inference>,
-    request: Box<Admitted>,
-    client: Client,
-    listed: Listed,
-    /// Becomes `Here` as soon as this task's opening is committed, or may still be.
-    recorder: Recorder,
+/// The task that drives a request from its admission until its end is recorded.
+pub struct TurnTask {
+    inference: Arc<InferenceService>,
+    request: Box<AdmittedRequest>,
+    client: ClientSink,
+    running_turn: RunningTurnHandle,
+    /// Becomes `ThisTask` as soon as this task's opening is committed, or may still be.
+    end_recorder: TurnEndRecorder,
 }
 
 /// Which task records the end of a turn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Recorder {
-    /// This one.
-    Here,
+enum TurnEndRecorder {
+    ThisTask,
     /// The task of an earlier request, which runs the same turn; or none, because the turn never
     /// began.
-    Elsewhere,
+    EarlierTask,
     /// The task that has resumed the turn on this same controller.
-    Resumed,
+    ResumingTask,
 }
 
-impl Turn {
-    /// The task of a turn.
-    pub async fn run(inference: Arc<Inference>, request: Box<Admitted>, client: Client) {
-        let _running = inference.metrics.running_requests.hold();
-        let mut turn = Self {
-            listed: list(&inference, &request),
+impl TurnTask {
+    /// Opens the turn, generates its answer, and closes it.
+    pub async fn run(
+        inference: Arc<InferenceService>,
+        request: Box<AdmittedRequest>,
+        client: ClientSink,
+    ) {
+        let _running = inference.metrics.running_requests.track();
+        let mut task = Self {
+            running_turn: register_running_turn(&inference, &request),
             inference,
             request,
             client,
-            recorder: Recorder::Elsewhere,
+            end_recorder: TurnEndRecorder::EarlierTask,
         };
 
         let answering = async {
-            let opened = turn.open().await;
-            turn.trace_opening(opened.as_ref().err());
+            let opened = task.open().await;
+            task.trace_opening(opened.as_ref().err());
             match opened {
-                Ok((jobs, supply)) => turn.generate(jobs, supply).await,
-                Err(ended) => (ended, Totals::default()),
+                Ok((job_streams, token_source)) => task.generate(job_streams, token_source).await,
+                Err(turn_end) => (turn_end, TurnTotals::default()),
             }
         };
-        // Also after a panic, the client gets an error, and the turn gives back its quota.
-        let (ended, totals) = tasks::attempt("answer", answering)
+        // Also after a panic, the client gets an error, and the turn releases its quota.
+        let (turn_end, totals) = tasks::attempt("answer", answering)
             .await
-            .unwrap_or_else(|panicked| (Ended::Failed(panicked.into()), Totals::default()));
-        turn.close(ended, totals).await;
+            .unwrap_or_else(|panicked| (TurnEnd::Failed(panicked.into()), TurnTotals::default()));
+        task.close(turn_end, totals).await;
     }
 
-    /// Waits for room, records the opening, and returns the jobs of the choices.
-    async fn open(&mut self) -> Result<(Vec<JobStream>, Supply), Ended> {
+    /// Waits for capacity, records the opening, and returns the job stream of each choice.
+    async fn open(&mut self) -> Result<(Vec<JobEventStream>, TokenSource), TurnEnd> {
         if self.request.answer_guard().is_none() {
-            held::check_same(&self.inference, &self.request, None)?;
+            holdback::check_verdict_unchanged(&self.inference, &self.request, None)?;
         }
-        let supply = wait::wait(
+        let token_source = wait::wait_for_capacity(
             &self.inference,
             &mut self.request,
-            &self.listed,
+            &self.running_turn,
             &mut self.client,
         )
         .await?;
-        if repeat::reads_along(&self.request) {
+        if repeat::is_follower(&self.request) {
             Box::pin(repeat::confirm_caller(&self.inference, &self.request)).await?;
         }
-        if let Supply::Tape(_) | Supply::Hosted = supply {
-            if !repeat::reads_along(&self.request) {
+        if let TokenSource::Cache(_) | TokenSource::Hosted = token_source {
+            if !repeat::is_follower(&self.request) {
                 Box::pin(self.record_opening()).await?;
             }
-            return Ok((Vec::new(), supply));
+            return Ok((Vec::new(), token_source));
         }
 
-        let jobs = match &self.request.claim {
-            Claim::Begin { .. } => self.begin().await?,
-            Claim::Resume(_) => self.take_over().await?,
-            Claim::Repeat(first) => {
-                match repeat::find(&self.inference, &self.request, first).await? {
-                    First::Readable(jobs) => jobs,
-                    First::Abandoned => self.take_over().await?,
+        let job_streams = match &self.request.claim {
+            TurnClaim::New { .. } => self.open_new().await?,
+            TurnClaim::Resume(_) => self.take_over().await?,
+            TurnClaim::Repeat(first_turn) => {
+                match repeat::find_first_answer(&self.inference, &self.request, first_turn).await? {
+                    FirstAnswer::Readable(job_streams) => job_streams,
+                    FirstAnswer::Abandoned => self.take_over().await?,
                 }
             }
         };
-        Ok((jobs, supply))
+        Ok((job_streams, token_source))
     }
 
-    /// Records a new turn and places its jobs at the same time.
-    async fn begin(&mut self) -> Result<Vec<JobStream>, Ended> {
+    /// Records a new turn and submits its jobs at the same time.
+    async fn open_new(&mut self) -> Result<Vec<JobEventStream>, TurnEnd> {
         let Self {
             inference,
             request,
             client,
-            recorder,
+            end_recorder,
             ..
         } = self;
-        let mut jobs = loop {
-            let mut jobs: Vec<_> = (0..request.work.choices)
-                .map(|choice| start(inference, request, choice))
+        let mut submissions = loop {
+            let mut submissions: Vec<_> = (0..request.job_spec.choices)
+                .map(|choice| submit_choice(inference, request, choice))
                 .map(|submitted| future::maybe_done(Box::pin(submitted)))
                 .collect();
-            let Some(no_place) = refused(&mut jobs).await else {
-                break jobs;
+            let Some(routing_error) = first_routing_error(&mut submissions).await else {
+                break submissions;
             };
-            let may_wait = request.held.pass.as_ref().is_some_and(Pass::may_wait);
-            let passes = match no_place {
-                NoPlace::AllFull { .. } => true,
-                NoPlace::Spared { is_awaited, .. } => is_awaited,
+            let may_wait = request
+                .resources
+                .queue_permit
+                .as_ref()
+                .is_some_and(QueuePermit::may_retry);
+            let is_transient = match routing_error {
+                RoutingError::AllFull { .. } => true,
+                RoutingError::NoSpareReplica { is_awaited, .. } => is_awaited,
                 _ => false,
             };
-            if !(may_wait && passes) {
-                return Err(Ended::Failed(no_place.into()));
+            if !(may_wait && is_transient) {
+                return Err(TurnEnd::Failed(routing_error.into()));
             }
-            drop(jobs);
-            // Another controller was faster and filled the worker, or a suspect waits for a second replica.
-            // This request keeps its position and tries again before later ones.
+            drop(submissions);
+            // Another controller was faster and filled the worker, or a request that is suspected of crashing workers
+            // waits for a second replica. This request keeps its queue position and tries again before later ones.
             tokio::select! {
-                () = tokio::time::sleep(PLACE_AGAIN) => {}
-                () = client.gone() => return Err(Ended::Gone),
-                () = inference.kill.cancelled() => return Err(Error::Stopping.into()),
+                () = tokio::time::sleep(SUBMIT_RETRY_BACKOFF) => {}
+                () = client.disconnected() => return Err(TurnEnd::ClientGone),
+                () = inference.interrupt.cancelled() => return Err(Error::ShuttingDown.into()),
             }
         };
         inference
             .metrics
             .admission_seconds
-            .observe(request.ctx.at.elapsed());
-        if let Some(pass) = &request.held.pass {
-            pass.placed();
+            .observe(request.ctx.arrived_at.elapsed());
+        if let Some(queue_permit) = &request.resources.queue_permit {
+            queue_permit.mark_placed();
         }
 
         let (opened, _) = tokio::join!(
-            record::record_begin(inference, request),
-            future::join_all(&mut jobs)
+            record::record_opening(inference, request),
+            future::join_all(&mut submissions)
         );
-        recorder.note(opened)?;
-        let placed: Result<_, NoPlace> = jobs
+        end_recorder.update(opened)?;
+        let job_streams: Result<_, RoutingError> = submissions
             .iter_mut()
             .map(|job| {
                 Pin::new(job)
@@ -177,169 +184,202 @@ impl Turn {
                     .expect("all jobs were waited for")
             })
             .collect();
-        placed.map_err(|no_place| Ended::Failed(no_place.into()))
+        job_streams.map_err(|routing_error| TurnEnd::Failed(routing_error.into()))
     }
 
     /// Makes this controller responsible for a turn and continues its answer.
-    async fn take_over(&mut self) -> Result<Vec<JobStream>, Error> {
-        if record::is_foreign(&self.inference, self.request.ctx.turn) {
-            return Box::pin(self.adopt()).await;
+    async fn take_over(&mut self) -> Result<Vec<JobEventStream>, Error> {
+        if record::belongs_to_partner(&self.inference, self.request.ctx.turn) {
+            return Box::pin(self.adopt_from_partner()).await;
         }
         self.record_opening().await?;
-        resume_all(&self.inference, &self.request).await
+        resume_choices(&self.inference, &self.request).await
     }
 
     /// Continues a turn of the other site. Its tokens are not here, so the answer is computed from the start,
     /// and with other numerics it might not match what the client has.
-    async fn adopt(&mut self) -> Result<Vec<JobStream>, Error> {
-        let placed = resume_all(&self.inference, &self.request).await?;
+    async fn adopt_from_partner(&mut self) -> Result<Vec<JobEventStream>, Error> {
+        let job_streams = resume_choices(&self.inference, &self.request).await?;
         let cursor = &self.request.delivery.cursor;
-        let has_begun = cursor.events.iter().any(|events| *events > 0);
-        if has_begun && placed.iter().any(|job| job.numerics != cursor.numerics) {
+        let has_begun = cursor.received_events.iter().any(|events| *events > 0);
+        if has_begun
+            && job_streams
+                .iter()
+                .any(|job| job.numerics != cursor.numerics)
+        {
             return Err(Error::UnknownStream);
         }
         self.record_opening().await?;
-        Ok(placed)
+        Ok(job_streams)
     }
 
     async fn record_opening(&mut self) -> Result<(), Error> {
-        let opened = record::record_begin(&self.inference, &self.request).await;
-        self.recorder.note(opened)
+        let opened = record::record_opening(&self.inference, &self.request).await;
+        self.end_recorder.update(opened)
     }
 
-    /// Notes for `izar explain` how long the turn waited, and why it did not open.
-    fn trace_opening(&self, ended: Option<&Ended>) {
-        if let Some(wait) = self.request.held.wait.filter(Wait::waited) {
-            self.listed.note(EventKind::Waited {
-                class: wait.class,
-                ahead: wait.ahead,
-                waited_ms: wait.waited_ms,
+    /// Traces for `izar explain` how long the turn waited, and why it did not open.
+    fn trace_opening(&self, turn_end: Option<&TurnEnd>) {
+        if let Some(queue_wait) = self
+            .request
+            .resources
+            .queue_wait
+            .filter(QueueWait::has_waited)
+        {
+            self.running_turn.record_event(TraceEventKind::Waited {
+                class: queue_wait.class,
+                ahead: queue_wait.ahead,
+                waited_ms: queue_wait.waited_ms,
             });
         }
-        if let Some(Ended::Failed(error)) = ended {
-            self.listed.note(EventKind::Refused {
-                code: error.row().code.to_owned(),
-                reason: trace::reason(&error.to_string()),
+        if let Some(TurnEnd::Failed(error)) = turn_end {
+            self.running_turn.record_event(TraceEventKind::Refused {
+                code: error.http_spec().code.to_owned(),
+                reason: trace::shorten_reason(&error.to_string()),
             });
         }
     }
 
-    /// Passes the answer on, up to its last event.
-    async fn generate(&mut self, jobs: Vec<JobStream>, supply: Supply) -> (Ended, Totals) {
-        if let Err(error) = self.check_answerable().await {
-            return (error.into(), Totals::default());
+    /// Sends the answer to the client, up to but without its last event.
+    async fn generate(
+        &mut self,
+        job_streams: Vec<JobEventStream>,
+        token_source: TokenSource,
+    ) -> (TurnEnd, TurnTotals) {
+        if let Err(error) = self.record_body_and_check_block().await {
+            return (error.into(), TurnTotals::default());
         }
         if self.request.answer_guard().is_some() {
             let (request, client) = (&mut self.request, &mut self.client);
-            let held = held::hold(&self.inference, request, &self.listed, jobs, supply, client);
-            return Box::pin(held).await;
+            let guarded = holdback::pump_and_check(
+                &self.inference,
+                request,
+                &self.running_turn,
+                job_streams,
+                token_source,
+                client,
+            );
+            return Box::pin(guarded).await;
         }
-        pump(
+        pump_tokens(
             &self.inference,
             &self.request,
-            &self.listed,
-            jobs,
-            supply,
+            &self.running_turn,
+            job_streams,
+            token_source,
             &mut self.client,
         )
         .await
     }
 
-    /// Records a turn's body and waits for the other site, if these are wanted. Only then is a blocked prompt
-    /// rejected, so that it is on record like any other.
-    async fn check_answerable(&self) -> Result<(), Error> {
+    /// Records the request's body and waits for the other site, if the project wants that. Only then is a blocked
+    /// prompt rejected, so that it is recorded like any other.
+    async fn record_body_and_check_block(&self) -> Result<(), Error> {
         let Self {
             inference, request, ..
         } = self;
         let turn = request.ctx.turn;
         if let Some(body) = request
             .record
-            .asked
+            .audited_body
             .text
             .as_ref()
-            .filter(|_| request.is_new())
+            .filter(|_| request.is_new_turn())
         {
-            evidence::record_text(inference, &request.caller, turn, false, body).await?;
+            audit_content::record_text(inference, &request.caller, turn, false, body).await?;
         }
-        record::replicate(inference, turn, request.replication()).await?;
-        request.blocked().map_or(Ok(()), Err)
+        record::wait_for_replication(inference, turn, request.replication()).await?;
+        request.blocked_error().map_or(Ok(()), Err)
     }
 
-    /// Tells the queue, the client and the record that the turn has ended.
-    async fn close(mut self, mut ended: Ended, mut totals: Totals) {
-        match (self.request.held.pass.take(), &ended) {
-            (Some(pass), Ended::Finished { .. }) => pass.finish(Some(totals.usage)),
-            (Some(pass), Ended::Failed(_)) => pass.finish(None),
+    /// Releases the queue permit, sends the last event, and records the turn's end.
+    async fn close(mut self, mut turn_end: TurnEnd, mut totals: TurnTotals) {
+        match (self.request.resources.queue_permit.take(), &turn_end) {
+            (Some(queue_permit), TurnEnd::Finished { .. }) => {
+                queue_permit.finish(Some(totals.usage))
+            }
+            (Some(queue_permit), TurnEnd::Failed(_)) => queue_permit.finish(None),
             _ => {}
         }
-        self.listed.enter(Stage::Closing);
-        let closing = Instant::now();
-        if self.recorder == Recorder::Here && !self.listed.is_current() {
-            self.recorder = Recorder::Resumed;
+        self.running_turn.set_stage(TurnStage::Closing);
+        let closing_started = Instant::now();
+        if self.end_recorder == TurnEndRecorder::ThisTask && !self.running_turn.is_current() {
+            self.end_recorder = TurnEndRecorder::ResumingTask;
         }
-        totals.course.total_ms = self.request.ctx.at.elapsed().as_millis() as u32;
+        totals.details.total_ms = self.request.ctx.arrived_at.elapsed().as_millis() as u32;
         let has_output = totals.usage.completion_tokens > 0;
-        if !has_output && ended.is_our_failure() && self.request.work.outgoing.is_none() {
-            totals.usage = Usage::default();
+        if !has_output
+            && turn_end.is_server_failure()
+            && self.request.job_spec.hosted_request.is_none()
+        {
+            totals.usage = TokenUsage::default();
         }
 
-        // A tenant's setting applies only while the request still has its exchange.
+        // Read this first: the tenant's setting applies only while the request still has its pending exchange.
         let replication = self.request.replication();
-        let is_recorded = self.record_before_last_event(&mut ended, &mut totals).await;
+        let is_recorded = self
+            .record_before_last_event(&mut turn_end, &mut totals)
+            .await;
         // The record stands even if the other site does not confirm it.
-        let outcome = ended.outcome(&totals);
-        let name = ended.name();
-        if let Err(error) = self.replicate_end(&outcome, replication).await {
-            ended = error.into();
+        let outcome = turn_end.to_outcome(&totals);
+        let outcome_label = turn_end.label();
+        if let Err(error) = self.wait_for_end_replication(&outcome, replication).await {
+            turn_end = error.into();
         }
-        self.listed.note(EventKind::Ended {
-            outcome: name.to_owned(),
+        self.running_turn.record_event(TraceEventKind::Ended {
+            outcome: outcome_label.to_owned(),
             tokens: totals.usage.completion_tokens,
         });
 
-        // The key's place is free before the client knows that its answer has ended.
-        self.request.held.permit = None;
+        // The key's permit is released before the client knows that its answer has ended.
+        self.request.resources.key_permit = None;
         let Self {
             inference, request, ..
         } = self;
-        let is_passed_on = request.may_pass_on()
-            && matches!(&ended, Ended::Failed(error) if crate::routes::lets_pass(error));
+        let falls_back = request.may_fall_back()
+            && matches!(&turn_end, TurnEnd::Failed(error) if crate::routes::allows_fallback(error));
         let unsent = send_last_event(
             &inference,
             &request,
             self.client,
-            ended,
+            turn_end,
             totals.usage,
-            closing,
+            closing_started,
         );
 
-        match self.recorder {
-            Recorder::Here => {
-                inference.metrics.turns.with(&[name]).add(1);
-                count_hits(&inference, &request, &totals.course.hits);
-                count_route(&inference, &request, &outcome, is_passed_on);
+        match self.end_recorder {
+            TurnEndRecorder::ThisTask => {
+                inference.metrics.turns.with_labels(&[outcome_label]).add(1);
+                record_filter_metrics(&inference, &request, &totals.details.hits);
+                record_route_metrics(&inference, &request, &outcome, falls_back);
                 if !is_recorded {
                     record::record_end(&inference, request.ctx.turn, outcome).await;
                 }
             }
-            Recorder::Elsewhere => repeat::settle(&inference, &request, outcome).await,
-            Recorder::Resumed => {}
+            TurnEndRecorder::EarlierTask => {
+                repeat::ensure_end_recorded(&inference, &request, outcome).await
+            }
+            TurnEndRecorder::ResumingTask => {}
         }
-        drop((self.listed, request));
+        drop((self.running_turn, request));
         if let Some(unsent) = unsent {
-            unsent.drain(inference.limits.write_stall()).await;
+            unsent.drain(inference.limits.write_stall_timeout()).await;
         }
     }
 
     /// Records what a client may rely on once it has the whole answer; a failure to do so fails the turn.
     /// Returns whether that included the turn's end.
-    async fn record_before_last_event(&mut self, ended: &mut Ended, totals: &mut Totals) -> bool {
-        let records = self.recorder == Recorder::Here;
+    async fn record_before_last_event(
+        &mut self,
+        turn_end: &mut TurnEnd,
+        totals: &mut TurnTotals,
+    ) -> bool {
+        let is_recorder = self.end_recorder == TurnEndRecorder::ThisTask;
         let Self {
             inference, request, ..
         } = self;
-        if let Some(text) = totals.text.take().filter(|_| records) {
-            let recorded = evidence::record_text(
+        if let Some(text) = totals.audit_text.take().filter(|_| is_recorder) {
+            let recorded = audit_content::record_text(
                 inference,
                 &request.caller,
                 request.ctx.turn,
@@ -347,58 +387,61 @@ impl Turn {
                 text.as_bytes(),
             )
             .await;
-            if let (Err(error), Ended::Finished { .. }) = (recorded, &ended) {
-                *ended = error.into();
+            if let (Err(error), TurnEnd::Finished { .. }) = (recorded, &turn_end) {
+                *turn_end = error.into();
             }
         }
 
-        let is_stored = request.record.pending.is_some();
-        let outcome = ended.outcome(totals);
-        if let (Some(pending), Ended::Finished { pieces, ending, .. }) =
-            (request.record.pending.take(), &mut *ended)
+        let is_stored = request.record.pending_exchange.is_some();
+        let outcome = turn_end.to_outcome(totals);
+        if let (Some(pending_exchange), TurnEnd::Finished { pieces, ending, .. }) =
+            (request.record.pending_exchange.take(), &mut *turn_end)
         {
-            let link = pending.link;
-            let stored = pending.finish(std::mem::take(pieces), ending, totals.usage);
-            match record::append(inference, request, link, stored, outcome).await {
+            let link = pending_exchange.link;
+            let exchange =
+                pending_exchange.into_stored(std::mem::take(pieces), ending, totals.usage);
+            match record::append_exchange(inference, request, link, exchange, outcome).await {
                 Ok(()) => return true,
-                Err(error) => *ended = error.into(),
+                Err(error) => *turn_end = error.into(),
             }
         }
-        records
-            && is_awaited(inference, request, ended, is_stored)
-            && record::try_record_end(inference, request.ctx.turn, &ended.outcome(totals)).await
+        is_recorder
+            && must_record_end_first(inference, request, turn_end, is_stored)
+            && record::try_record_end(inference, request.ctx.turn, &turn_end.to_outcome(totals))
+                .await
     }
 
     /// Waits until the other site has a finished turn, if that is wanted.
-    async fn replicate_end(
+    async fn wait_for_end_replication(
         &self,
-        outcome: &Outcome,
-        replication: Replication,
+        outcome: &TurnOutcome,
+        replication: ReplicationMode,
     ) -> Result<(), Error> {
-        if replication == Replication::Async || !matches!(outcome, Outcome::Finished { .. }) {
+        if replication == ReplicationMode::Async || !matches!(outcome, TurnOutcome::Finished { .. })
+        {
             return Ok(());
         }
-        if self.recorder == Recorder::Elsewhere {
-            Box::pin(repeat::settle(
+        if self.end_recorder == TurnEndRecorder::EarlierTask {
+            Box::pin(repeat::ensure_end_recorded(
                 &self.inference,
                 &self.request,
                 outcome.clone(),
             ))
             .await;
         }
-        record::replicate_end(&self.inference, self.request.ctx.turn, replication).await
+        record::wait_for_end_replication(&self.inference, self.request.ctx.turn, replication).await
     }
 }
 
-impl Recorder {
-    /// Takes in the result of recording an opening.
-    fn note(&mut self, opened: Result<(), NotOpened>) -> Result<(), Error> {
+impl TurnEndRecorder {
+    /// Makes this task the recorder if the opening is committed, or may still be.
+    fn update(&mut self, opened: Result<(), TurnOpeningError>) -> Result<(), Error> {
         if opened
             .as_ref()
             .err()
             .is_none_or(|failure| failure.may_commit)
         {
-            *self = Self::Here;
+            *self = Self::ThisTask;
         }
         opened.map_err(|failure| failure.error)
     }
@@ -406,118 +449,150 @@ impl Recorder {
 
 /// Ends the client's answer. Returns its buffer if that may hold unsent events.
 fn send_last_event(
-    inference: &Inference,
-    request: &Admitted,
-    client: Client,
-    ended: Ended,
-    usage: Usage,
-    closing: Instant,
-) -> Option<Outlet> {
+    inference: &InferenceService,
+    request: &AdmittedRequest,
+    client: ClientSink,
+    turn_end: TurnEnd,
+    usage: TokenUsage,
+    closing_started: Instant,
+) -> Option<StreamBuffer> {
     let metrics = &inference.metrics;
-    let unsent = match ended {
-        Ended::Finished { choice, ending, .. } => {
-            let unsent = client.finish(choice, ending, usage);
-            metrics.ending_seconds.observe(closing.elapsed());
+    let unsent = match turn_end {
+        TurnEnd::Finished {
+            last_choice,
+            ending,
+            ..
+        } => {
+            let unsent = client.finish(last_choice, ending, usage);
+            metrics.ending_seconds.observe(closing_started.elapsed());
             unsent
         }
-        Ended::Gone => None,
-        Ended::Failed(error) => {
+        TurnEnd::ClientGone => None,
+        TurnEnd::Failed(error) => {
             log::debug!(turn:% = request.ctx.turn, error:%; "a turn failed");
-            if client.has_status() {
+            if client.has_sent_status() {
                 metrics.failed_streams.add(1);
             }
             client.fail(error)
         }
     };
     if request.delivery.stream {
-        let label = request.ctx.label;
+        let label = request.ctx.metric_labels;
         metrics
             .request_seconds
-            .with(&[label.dialect, label.route])
-            .observe(request.ctx.at.elapsed());
+            .with_labels(&[label.dialect, label.route])
+            .observe(request.ctx.arrived_at.elapsed());
     }
     unsent
 }
 
 /// Puts the turn on the list of running requests.
-fn list(inference: &Inference, request: &Admitted) -> Listed {
-    let details = Details {
+fn register_running_turn(
+    inference: &InferenceService,
+    request: &AdmittedRequest,
+) -> RunningTurnHandle {
+    let details = RunningTurnDetails {
         turn: request.ctx.turn,
         key: request.caller.key.id.clone(),
-        deployment: request.served.deployment.clone(),
+        deployment: request.model.deployment.clone(),
         stream: request.delivery.stream,
-        prompt_tokens: request.work.prompt.len() as u32,
+        prompt_tokens: request.job_spec.prompt.len() as u32,
         // The time in its record. For a turn that is resumed here: now.
-        started_ms: if request.is_new() {
+        started_ms: if request.is_new_turn() {
             request.ctx.turn.ms()
         } else {
             wall_ms()
         },
     };
     // A request that only reads what an earlier one computes is not listed: the turn already is.
-    let listed = match repeat::reads_along(request) {
-        false => inference.turns.running.begin(details),
-        true => running::List::unlisted(details),
+    let running_turn = match repeat::is_follower(request) {
+        false => inference.turns.running.register(details),
+        true => running_turns::RunningTurnRegistry::unregistered(details),
     };
-    if !request.is_new() {
-        listed.note(EventKind::Resumed);
+    if !request.is_new_turn() {
+        running_turn.record_event(TraceEventKind::Resumed);
     }
-    listed.omitted(request.delivery.omitted.entries());
-    listed
+    running_turn.set_omissions(request.delivery.omissions.entries());
+    running_turn
 }
 
-fn count_route(inference: &Inference, request: &Admitted, outcome: &Outcome, is_passed_on: bool) {
-    let Some(routed) = &request.served.routed else {
+fn record_route_metrics(
+    inference: &InferenceService,
+    request: &AdmittedRequest,
+    outcome: &TurnOutcome,
+    falls_back: bool,
+) {
+    let Some(route_choice) = &request.model.route_choice else {
         return;
     };
-    let name = match outcome {
-        Outcome::Finished { .. } => "finished",
-        Outcome::Cancelled { .. } => "cancelled",
-        Outcome::Failed { .. } if is_passed_on => "passed_on",
-        Outcome::Failed { status: 429, .. } if request.served.hosted.is_some() => "failed",
-        Outcome::Failed { status: ..500, .. } => "refused",
-        Outcome::Failed { .. } | Outcome::Abandoned => "failed",
+    let outcome_label = match outcome {
+        TurnOutcome::Finished { .. } => "finished",
+        TurnOutcome::Cancelled { .. } => "cancelled",
+        TurnOutcome::Failed { .. } if falls_back => "passed_on",
+        TurnOutcome::Failed { status: 429, .. } if request.model.hosted.is_some() => "failed",
+        TurnOutcome::Failed { status: ..500, .. } => "refused",
+        TurnOutcome::Failed { .. } | TurnOutcome::Abandoned => "failed",
     };
-    routed.count(&inference.metrics, name);
-    if let Some(ms) = outcome.course().and_then(|course| course.first_token_ms) {
-        let labels = [routed.route.as_str(), routed.model.as_str()];
-        let times = inference.metrics.route_first_token_seconds.with(&labels);
-        times.observe(Duration::from_millis(ms.into()));
+    route_choice.count_request(&inference.metrics, outcome_label);
+    if let Some(ms) = outcome
+        .answer_details()
+        .and_then(|answer_details| answer_details.first_token_ms)
+    {
+        let labels = [route_choice.route.as_str(), route_choice.model.as_str()];
+        let histogram = inference
+            .metrics
+            .route_first_token_seconds
+            .with_labels(&labels);
+        histogram.observe(Duration::from_millis(ms.into()));
     }
 }
 
-fn count_hits(inference: &Inference, request: &Admitted, output: &[Hit]) {
-    let Some(screening) = &request.delivery.screening else {
+fn record_filter_metrics(
+    inference: &InferenceService,
+    request: &AdmittedRequest,
+    output_hits: &[CategoryHit],
+) {
+    let Some(word_list_check) = &request.delivery.word_list_check else {
         return;
     };
-    for (side, hits) in [("input", &screening.hits()[..]), ("output", output)] {
+    for (direction, hits) in [
+        ("input", &word_list_check.hits()[..]),
+        ("output", output_hits),
+    ] {
         for hit in hits
             .iter()
-            .filter(|hit| !hit.category.starts_with(guards::CATEGORY))
+            .filter(|hit| !hit.category.starts_with(guards::GUARD_CATEGORY_PREFIX))
         {
             let counter = inference
                 .metrics
                 .filter_hits
-                .with(&[side, hit.verdict.as_str()]);
+                .with_labels(&[direction, hit.verdict.as_str()]);
             counter.add(hit.count.into());
         }
     }
 }
 
-/// Whether the client's next request depends on this end being recorded. A repeated request must
-/// know what computed the answer; others need the turn's place in a quota, or its context.
-fn is_awaited(inference: &Inference, request: &Admitted, ended: &Ended, is_stored: bool) -> bool {
-    let is_replicated = request.replication() != Replication::Async
-        && !inference.provisional.holds(request.ctx.turn);
+/// Whether the client's next request depends on this end being recorded. A repeated request must know what computed the
+/// answer; others need the turn's slot in a concurrency quota, or its context.
+fn must_record_end_first(
+    inference: &InferenceService,
+    request: &AdmittedRequest,
+    turn_end: &TurnEnd,
+    is_stored: bool,
+) -> bool {
+    let is_replicated = request.replication() != ReplicationMode::Async
+        && !inference.provisional_log.contains(request.ctx.turn);
     let policies = request.caller.policies();
-    let holds_place = policies
+    let holds_quota_slot = policies
         .iter()
         .any(|policy| policy.concurrent_requests.is_some());
-    match ended {
-        Ended::Finished { .. } => holds_place || request.claim.repeatable() || is_replicated,
-        Ended::Gone | Ended::Failed(Error::Unavailable { .. }) => false,
+    match turn_end {
+        TurnEnd::Finished { .. } => {
+            holds_quota_slot || request.claim.is_idempotent() || is_replicated
+        }
+        TurnEnd::ClientGone | TurnEnd::Failed(Error::Unavailable { .. }) => false,
         // The request may go on to another model, with the same quota and idempotency key.
-        Ended::Failed(Error::Provider { .. }) => true,
-        Ended::Failed(_) => holds_place || is_stored,
+        TurnEnd::Failed(Error::Provider { .. }) => true,
+        TurnEnd::Failed(_) => holds_quota_slot || is_stored,
     }
 }

@@ -1,269 +1,293 @@
-//! Waits until a request may be computed, as long as its client stays connected. First, if its key
-//! is at its limit, another request of the key has to end. Then the request waits in the queue of
-//! its deployment, unless its answer needs no worker.
+//! Waits until a request may run, as long as its client stays connected. First, if its API key is at its concurrency
+//! limit, another request of the key has to end. Then the request waits in the queue of its deployment, unless its
+//! answer needs no worker.
 
 use std::pin::pin;
 use std::time::Duration;
 
-use izar_admin_types::Stage;
-use izar_common::chat::Class;
+use izar_admin_types::TurnStage;
+use izar_common::chat::PriorityClass;
 use izar_common::id::TenantId;
-use izar_scheduler::queue::estimate::Size;
-use izar_scheduler::queue::{self, BATCH_WAIT, INTERACTIVE_WAIT, URGENT_WITHIN};
+use izar_scheduler::queue::latency_model::JobSize;
+use izar_scheduler::queue::{self, MAX_BATCH_WAIT, MAX_INTERACTIVE_WAIT, URGENT_ANSWER_TIMEOUT};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::client::Client;
-use super::outcome::Ended;
-use crate::Inference;
-use crate::admit::Admitted;
-use crate::cache::{self, Found, Player, Recording};
+use super::client::ClientSink;
+use super::outcome::TurnEnd;
+use crate::InferenceService;
+use crate::admit::AdmittedRequest;
+use crate::cache::{self, AnswerCacheWriter, CacheLookup, CachedAnswerReader};
+use crate::cacheable::CacheableRequest;
 use crate::error::Error;
-use crate::queues::{Entered, Pass, Refused};
-use crate::request_context::Urgency;
-use crate::reuse::Reuse;
-use crate::running::Listed;
+use crate::queues::{EnqueueOutcome, QueuePermit, RefusedQueueRequest};
+use crate::request_context::RequestUrgency;
+use crate::running_turns::RunningTurnHandle;
 
 /// After this much silence, a streaming client gets a keep-alive, because some proxies close
 /// connections after 30 s. From then on, an error can only be an event of the stream.
-pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(15);
+pub(super) const WAITING_KEEP_ALIVE_DELAY: Duration = Duration::from_secs(15);
 
 /// How often a queued request that has a fall-back checks that its deployment still has a replica.
-const REPLICA_CHECK: Duration = Duration::from_millis(250);
+const REPLICA_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Waits until a request may be computed, or returns how it ended before that.
-pub(super) async fn wait(
-    inference: &Inference,
-    request: &mut Admitted,
-    listed: &Listed,
-    client: &mut Client,
-) -> Result<Supply, Ended> {
+/// Waits until a request may run, and returns where its tokens come from, or how it ended before that.
+pub(super) async fn wait_for_capacity(
+    inference: &InferenceService,
+    request: &mut AdmittedRequest,
+    running_turn: &RunningTurnHandle,
+    client: &mut ClientSink,
+) -> Result<TokenSource, TurnEnd> {
     inference
-        .check_begin(request)
+        .precheck_opening(request)
         .await
-        .map_err(Ended::Failed)?;
-    let waited = wait_for_key(inference, request, listed, client).await?;
-    take_place(inference, request)?;
-    if request.is_stopped() {
-        return Ok(Supply::Tape(Player::empty()));
+        .map_err(TurnEnd::Failed)?;
+    let key_wait = wait_for_key_permit(inference, request, running_turn, client).await?;
+    acquire_controller_permit(inference, request)?;
+    if request.is_prompt_stopped() {
+        return Ok(TokenSource::Cache(CachedAnswerReader::empty()));
     }
-    if request.work.outgoing.is_some() {
-        return Ok(Supply::Hosted);
+    if request.job_spec.hosted_request.is_some() {
+        return Ok(TokenSource::Hosted);
     }
-    let mut supply = Supply::Workers(None);
-    if let Some(reuse) = &request.delivery.reuse {
-        supply = Box::pin(while_client_stays(
+    let mut token_source = TokenSource::Workers(None);
+    if let Some(cacheable) = &request.delivery.cacheable {
+        token_source = Box::pin(while_connected(
             inference,
             request,
             client,
-            look_up(inference, request, reuse),
+            look_up_cache(inference, request, cacheable),
         ))
         .await?;
-        reuse.set_hit(matches!(supply, Supply::Tape(_)));
+        cacheable.set_hit(matches!(token_source, TokenSource::Cache(_)));
         inference
             .metrics
             .cache_lookups
-            .with(&[reuse.result()])
+            .with_labels(&[cacheable.result_label()])
             .add(1);
-        if reuse.is_hit() {
-            return Ok(supply);
+        if cacheable.is_hit() {
+            return Ok(token_source);
         }
     }
 
-    let watch = super::jobs::watch(inference, request);
-    inference.agents.check(watch).map_err(Error::from)?;
-    if inference.agents.needs_waking(&request.served.deployment) {
-        Box::pin(wake(inference, request, listed, client)).await?;
+    let watch = super::jobs::crash_watch(inference, request);
+    inference
+        .agents
+        .check_not_crashing(watch)
+        .map_err(Error::from)?;
+    if inference.agents.needs_waking(&request.model.deployment) {
+        Box::pin(wake_deployment(inference, request, running_turn, client)).await?;
     }
-    let done = wait_for_workers(inference, request, listed, client).await;
-    if let Some(wait) = &mut request.held.wait {
-        wait.waited_ms += waited.as_millis() as u64;
+    let result = wait_for_queue_permit(inference, request, running_turn, client).await;
+    if let Some(queue_wait) = &mut request.resources.queue_wait {
+        queue_wait.waited_ms += key_wait.as_millis() as u64;
     }
-    done.map(|()| supply)
+    result.map(|()| token_source)
 }
 
 /// Counts a request among those that this controller runs.
-fn take_place(inference: &Inference, request: &mut Admitted) -> Result<(), Ended> {
-    let place = inference.running_total.clone().try_acquire_owned();
-    request.held.place = Some(place.map_err(|_| Ended::Failed(Error::Overloaded))?);
+fn acquire_controller_permit(
+    inference: &InferenceService,
+    request: &mut AdmittedRequest,
+) -> Result<(), TurnEnd> {
+    let permit = inference.controller_permits.clone().try_acquire_owned();
+    request.resources.controller_permit =
+        Some(permit.map_err(|_| TurnEnd::Failed(Error::Overloaded))?);
     Ok(())
 }
 
 /// Waits until a deployment that was idle has loaded its model.
-async fn wake(
-    inference: &Inference,
-    request: &mut Admitted,
-    listed: &Listed,
-    client: &mut Client,
-) -> Result<(), Ended> {
-    // That can take minutes, in which requests for other models must find a place. The limits of the
-    // key and of the tenant's memory still bound those that wait.
-    request.held.place = None;
-    listed.enter(Stage::Queued);
+async fn wake_deployment(
+    inference: &InferenceService,
+    request: &mut AdmittedRequest,
+    running_turn: &RunningTurnHandle,
+    client: &mut ClientSink,
+) -> Result<(), TurnEnd> {
+    // Loading can take minutes, in which requests for other models need the controller's permits. The limits of the key
+    // and of the tenant's memory still bound the waiting requests.
+    request.resources.controller_permit = None;
+    running_turn.set_stage(TurnStage::Queued);
     // A fall-back answers while the model loads.
     let deadline = request
-        .served
+        .model
         .has_fallback()
         .then(Instant::now)
         .or(request.ctx.urgency.deadline);
-    let awake = inference.agents.wake(&request.served.deployment, deadline);
-    let awake = while_client_stays(inference, request, client, awake).await?;
-    awake.map_err(|reason| Ended::Failed(Error::NoReplica { reason }))?;
-    listed.enter(Stage::Opening);
-    take_place(inference, request)
+    let awake = inference.agents.wake(&request.model.deployment, deadline);
+    let awake = while_connected(inference, request, client, awake).await?;
+    awake.map_err(|reason| TurnEnd::Failed(Error::NoReplica { reason }))?;
+    running_turn.set_stage(TurnStage::Opening);
+    acquire_controller_permit(inference, request)
 }
 
-/// Looks in the cache. If an equal request is waiting for a worker, this one waits for its first token.
-async fn look_up(inference: &Inference, request: &Admitted, reuse: &Reuse) -> Supply {
+/// Looks in the answer cache. If an equal request is waiting for a worker, this one waits for its first token.
+async fn look_up_cache(
+    inference: &InferenceService,
+    request: &AdmittedRequest,
+    cacheable: &CacheableRequest,
+) -> TokenSource {
     let epoch = inference
         .raft
         .state()
         .read(|state| state.cache_epoch(&request.caller.tenant));
-    let key = cache::Key::new(&inference.pepper, reuse.request, epoch.as_bytes());
+    let cache_key =
+        cache::AnswerCacheKey::new(&inference.pepper, cacheable.request_hash, epoch.as_bytes());
     // Only the queue can tell whether a deadline will be met.
-    let Urgency { class, deadline } = request.ctx.urgency;
-    let patience = Instant::now() + longest_wait(class);
+    let RequestUrgency { class, deadline } = request.ctx.urgency;
+    let wait_deadline = Instant::now() + max_wait(class);
     loop {
-        match inference.cache.look_up(key.clone(), class).await {
-            Found::Nothing(recording) => return Supply::Workers(Some(recording)),
-            Found::Answer(player) if player.has_begun() => return Supply::Tape(player),
-            Found::Answer(_) if deadline.is_some() => return Supply::Workers(None),
-            Found::Answer(mut player) => match timeout_at(patience, player.begins()).await {
-                Ok(true) => return Supply::Tape(player),
-                // That request has ended without a token, so one of its readers takes its place.
-                Ok(false) => {}
-                Err(_) => return Supply::Workers(None),
-            },
+        match inference
+            .answer_cache
+            .look_up(cache_key.clone(), class)
+            .await
+        {
+            CacheLookup::Miss(cache_writer) => return TokenSource::Workers(Some(cache_writer)),
+            CacheLookup::Hit(cache_reader) if cache_reader.has_begun() => {
+                return TokenSource::Cache(cache_reader);
+            }
+            CacheLookup::Hit(_) if deadline.is_some() => return TokenSource::Workers(None),
+            CacheLookup::Hit(mut cache_reader) => {
+                match timeout_at(wait_deadline, cache_reader.wait_for_start()).await {
+                    Ok(true) => return TokenSource::Cache(cache_reader),
+                    // The equal request has ended without a token, so one of its readers computes the answer instead.
+                    Ok(false) => {}
+                    Err(_) => return TokenSource::Workers(None),
+                }
+            }
         }
     }
 }
 
-fn longest_wait(class: Class) -> Duration {
+fn max_wait(class: PriorityClass) -> Duration {
     match class {
-        Class::Urgent => URGENT_WITHIN,
-        Class::Interactive => INTERACTIVE_WAIT,
-        Class::Batch => BATCH_WAIT,
+        PriorityClass::Urgent => URGENT_ANSWER_TIMEOUT,
+        PriorityClass::Interactive => MAX_INTERACTIVE_WAIT,
+        PriorityClass::Batch => MAX_BATCH_WAIT,
     }
 }
 
 /// Waits for one of the key's permits. Returns how long that took.
-async fn wait_for_key(
-    inference: &Inference,
-    request: &mut Admitted,
-    listed: &Listed,
-    client: &mut Client,
-) -> Result<Duration, Ended> {
-    let (key, limit) = (&request.caller.key.id, request.caller.key.max_concurrent);
-    if let Some(permit) = inference.running_per_key.take(key, limit) {
-        request.held.permit = Some(permit);
+async fn wait_for_key_permit(
+    inference: &InferenceService,
+    request: &mut AdmittedRequest,
+    running_turn: &RunningTurnHandle,
+    client: &mut ClientSink,
+) -> Result<Duration, TurnEnd> {
+    let (key_id, limit) = (&request.caller.key.id, request.caller.key.max_concurrent);
+    if let Some(permit) = inference.key_permits.try_acquire(key_id, limit) {
+        request.resources.key_permit = Some(permit);
         return Ok(Duration::ZERO);
     }
-    listed.enter(Stage::Queued);
+    running_turn.set_stage(TurnStage::Queued);
     let (began, urgency) = (Instant::now(), request.ctx.urgency);
-    let longest = longest_wait(urgency.class);
-    let patience = urgency
-        .deadline
-        .map_or(longest, |deadline| longest.min(deadline - began));
-    let permit = while_client_stays(
+    let class_timeout = max_wait(urgency.class);
+    let timeout = urgency.deadline.map_or(class_timeout, |deadline| {
+        class_timeout.min(deadline - began)
+    });
+    let permit = while_connected(
         inference,
         request,
         client,
         inference
-            .running_per_key
-            .wait_as(key, user(request), limit, patience),
+            .key_permits
+            .acquire_for_user(key_id, end_user_key(request), limit, timeout),
     )
     .await?;
-    request.held.permit = Some(permit.map_err(|busy| Ended::Failed(Error::too_many(limit, busy)))?);
-    listed.enter(Stage::Opening);
+    request.resources.key_permit =
+        Some(permit.map_err(|busy| TurnEnd::Failed(Error::too_many_requests(limit, busy)))?);
+    running_turn.set_stage(TurnStage::Opening);
     Ok(began.elapsed())
 }
 
-/// Waits for a pass from the deployment's queue. A request that continues an earlier turn does not
-/// wait, because that turn already did.
-async fn wait_for_workers(
-    inference: &Inference,
-    request: &mut Admitted,
-    listed: &Listed,
-    client: &mut Client,
-) -> Result<(), Ended> {
-    if !request.is_new() {
+/// Waits for a permit from the deployment's queue. A request that continues an earlier turn does not wait, because that
+/// turn already did.
+async fn wait_for_queue_permit(
+    inference: &InferenceService,
+    request: &mut AdmittedRequest,
+    running_turn: &RunningTurnHandle,
+    client: &mut ClientSink,
+) -> Result<(), TurnEnd> {
+    if !request.is_new_turn() {
         return Ok(());
     }
-    let mut waiting = match inference.queues.enter(
-        &request.served.deployment,
-        request.served.revision,
-        entry(request),
+    let mut queued = match inference.queues.enqueue(
+        &request.model.deployment,
+        request.model.revision,
+        queue_request(request),
     ) {
-        Entered::Passed(pass) => return enter(request, pass),
-        Entered::Refused(refused) => return refuse(request, refused),
-        Entered::Waits(waiting) => waiting,
-    };
-    listed.enter(Stage::Queued);
-    let verdict = tokio::select! {
-        verdict = while_client_stays(inference, request, client, waiting.verdict()) => verdict?,
-        error = last_replica_lost(inference, request), if request.served.has_fallback() => return Err(error.into()),
-    };
-    match verdict {
-        Ok(pass) => {
-            listed.enter(Stage::Opening);
-            enter(request, pass)
+        EnqueueOutcome::Dispatched(queue_permit) => {
+            return store_queue_permit(request, queue_permit);
         }
-        Err(refused) => refuse(request, refused),
+        EnqueueOutcome::Refused(refused) => return fail_with_refusal(request, refused),
+        EnqueueOutcome::Queued(queued) => queued,
+    };
+    running_turn.set_stage(TurnStage::Queued);
+    let decision = tokio::select! {
+        decision = while_connected(inference, request, client, queued.wait_for_dispatch()) => decision?,
+        error = last_replica_lost(inference, request), if request.model.has_fallback() => return Err(error.into()),
+    };
+    match decision {
+        Ok(queue_permit) => {
+            running_turn.set_stage(TurnStage::Opening);
+            store_queue_permit(request, queue_permit)
+        }
+        Err(refused) => fail_with_refusal(request, refused),
     }
 }
 
-/// The queue would wait for a replica to come back.
-async fn last_replica_lost(inference: &Inference, request: &Admitted) -> Error {
-    let served = &request.served;
+/// Returns an error once the deployment has no ready replica. The queue would wait for one to come back.
+async fn last_replica_lost(inference: &InferenceService, request: &AdmittedRequest) -> Error {
+    let model = &request.model;
     while inference
         .agents
-        .room(&served.deployment, served.revision)
-        .replicas
+        .dispatch_capacity(&model.deployment, model.revision)
+        .ready_replicas
         > 0
     {
-        tokio::time::sleep(REPLICA_CHECK).await;
+        tokio::time::sleep(REPLICA_CHECK_INTERVAL).await;
     }
-    crate::routes::not_ready(&served.deployment)
+    crate::routes::not_ready_error(&model.deployment)
 }
 
-/// Waits for `until` as long as the client stays, and sends keep-alives to a streaming client.
+/// Awaits `future` as long as the client stays connected, and sends keep-alives to a streaming client.
 ///
 /// A request that may still fall back gets none, because the first event of a stream names its model.
-async fn while_client_stays<T>(
-    inference: &Inference,
-    request: &Admitted,
-    client: &mut Client,
-    until: impl Future<Output = T>,
-) -> Result<T, Ended> {
-    let (mut until, mut beat) = (pin!(until), Instant::now() + KEEP_ALIVE);
+async fn while_connected<T>(
+    inference: &InferenceService,
+    request: &AdmittedRequest,
+    client: &mut ClientSink,
+    future: impl Future<Output = T>,
+) -> Result<T, TurnEnd> {
+    let (mut future, mut next_keep_alive) =
+        (pin!(future), Instant::now() + WAITING_KEEP_ALIVE_DELAY);
     loop {
         tokio::select! {
             biased;
-            done = &mut until => return Ok(done),
-            () = client.gone() => return Err(Ended::Gone),
-            () = inference.kill.cancelled() => return Err(Ended::Failed(Error::Stopping)),
-            () = sleep_until(beat), if !request.served.has_fallback() => {
+            output = &mut future => return Ok(output),
+            () = client.disconnected() => return Err(TurnEnd::ClientGone),
+            () = inference.interrupt.cancelled() => return Err(TurnEnd::Failed(Error::ShuttingDown)),
+            () = sleep_until(next_keep_alive), if !request.model.has_fallback() => {
                 let now = Instant::now();
-                beat = client.beat(now).unwrap_or(now + KEEP_ALIVE);
+                next_keep_alive = client.keep_alive_if_due(now).unwrap_or(now + WAITING_KEEP_ALIVE_DELAY);
             }
         }
     }
 }
 
 /// The request as the queue sees it.
-fn entry(request: &Admitted) -> queue::Request {
+fn queue_request(request: &AdmittedRequest) -> queue::QueueRequest {
     let (urgency, caller) = (request.ctx.urgency, &request.caller);
     let tenant: TenantId = caller.tenant.clone();
-    let size = Size {
-        prompt_tokens: request.work.prompt.len() as u32,
-        max_tokens: request.work.sampling.max_tokens,
-        choices: request.work.choices,
+    let size = JobSize {
+        prompt_tokens: request.job_spec.prompt.len() as u32,
+        max_tokens: request.job_spec.sampling.max_tokens,
+        choices: request.job_spec.choices,
     };
-    queue::Request {
+    queue::QueueRequest {
         class: urgency.class,
         tenant,
-        sender: queue::Sender {
+        sender: queue::RequestSender {
             project: caller.project.id.clone(),
-            user: user(request),
+            user: end_user_key(request),
         },
         weight: caller.weight,
         deadline: urgency.deadline.map(Instant::into_std),
@@ -272,7 +296,7 @@ fn entry(request: &Admitted) -> queue::Request {
 }
 
 /// Tells the end users of waiting requests apart.
-fn user(request: &Admitted) -> Option<u64> {
+fn end_user_key(request: &AdmittedRequest) -> Option<u64> {
     request
         .ctx
         .user?
@@ -282,24 +306,30 @@ fn user(request: &Admitted) -> Option<u64> {
         .map(u64::from_le_bytes)
 }
 
-fn enter(request: &mut Admitted, pass: Pass) -> Result<(), Ended> {
-    request.held.wait = Some(pass.wait());
-    request.held.pass = Some(pass);
+fn store_queue_permit(
+    request: &mut AdmittedRequest,
+    queue_permit: QueuePermit,
+) -> Result<(), TurnEnd> {
+    request.resources.queue_wait = Some(queue_permit.queue_wait());
+    request.resources.queue_permit = Some(queue_permit);
     Ok(())
 }
 
-fn refuse(request: &mut Admitted, refused: Refused) -> Result<(), Ended> {
-    request.held.wait = Some(refused.wait);
-    Err(Ended::Failed(refused.error))
+fn fail_with_refusal(
+    request: &mut AdmittedRequest,
+    refusal: RefusedQueueRequest,
+) -> Result<(), TurnEnd> {
+    request.resources.queue_wait = Some(refusal.queue_wait);
+    Err(TurnEnd::Failed(refusal.error))
 }
 
 /// Where the tokens of a turn come from.
-pub enum Supply {
-    /// Workers compute them, and the cache may record them.
-    Workers(Option<Recording>),
-    /// The cache has them, or gets them from an equal request. A prompt that the word filter has stopped
-    /// has an empty tape.
-    Tape(Player),
+pub enum TokenSource {
+    /// Workers compute them, and the answer cache may record them.
+    Workers(Option<AnswerCacheWriter>),
+    /// The answer cache has them, or gets them from an equal request. A prompt that the word list or the guard has
+    /// stopped gets an empty answer.
+    Cache(CachedAnswerReader),
     /// A hosted model sends text instead.
     Hosted,
 }

@@ -19,53 +19,53 @@ use redis::aio::MultiplexedConnection;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 
-use super::ENTRY_BYTES;
+use super::MAX_CACHE_ENTRY_BYTES;
 
-/// The longest wait of a request: many round trips in a data centre, and less than a first token.
-const LOOKUP_WITHIN: Duration = Duration::from_millis(50);
-/// The longest wait for everything else, and the pause before the next connection.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// Entries that wait to be written. Further ones stay in this controller's memory alone.
-const WRITES: usize = 256;
+/// The longest that a request waits for Redis: many round trips in a data centre, and less than a first token.
+const REDIS_LOOKUP_TIMEOUT: Duration = Duration::from_millis(50);
+/// The timeout of all other commands. It is also the backoff before reconnecting, and the interval of probes.
+const REDIS_COMMAND_TIMEOUT: Duration = Duration::from_secs(1);
+/// The most entries that wait to be written. Further ones stay in this controller's memory alone.
+const MAX_PENDING_REDIS_WRITES: usize = 256;
 /// How many keys a new connection tries. A node of Redis Cluster refuses those of other nodes.
-const PROBES: usize = 16;
+const REDIS_PROBE_KEY_COUNT: usize = 16;
 
-type Writes = mpsc::Receiver<redis::Cmd>;
+type RedisWriteQueue = mpsc::Receiver<redis::Cmd>;
 
-pub(super) struct Remote {
+pub(super) struct RedisCache {
     client: redis::Client,
     connection: ArcSwapOption<MultiplexedConnection>,
     /// Why there is no connection.
-    failure: ArcSwapOption<String>,
+    failure_reason: ArcSwapOption<String>,
     /// A lookup has dropped the connection.
-    dropped: Notify,
+    connection_dropped: Notify,
     writes: mpsc::Sender<redis::Cmd>,
-    /// Until `run` takes it.
-    unwritten: Mutex<Option<Writes>>,
+    /// The receiver of `writes`, until `run` takes it.
+    pending_writes: Mutex<Option<RedisWriteQueue>>,
     /// Each of these is logged once, because it would repeat with every request.
-    has_damage: AtomicBool,
-    has_refusal: AtomicBool,
+    logged_damage: AtomicBool,
+    logged_refusal: AtomicBool,
 }
 
-impl Remote {
+impl RedisCache {
     /// The configuration has checked `url`.
     pub fn new(url: &str, password_file: Option<&Path>) -> anyhow::Result<Self> {
         let mut address = url.into_connection_info()?;
         if let Some(file) = password_file {
-            let password = izar_cluster::outbound::secret(file)?;
+            let password = izar_cluster::outbound::read_secret(file)?;
             let settings = address.redis_settings().clone().set_password(password);
             address = address.set_redis_settings(settings);
         }
-        let (writes, unwritten) = mpsc::channel(WRITES);
+        let (writes, pending_writes) = mpsc::channel(MAX_PENDING_REDIS_WRITES);
         Ok(Self {
             client: redis::Client::open(address)?,
             connection: ArcSwapOption::empty(),
-            failure: ArcSwapOption::empty(),
-            dropped: Notify::new(),
+            failure_reason: ArcSwapOption::empty(),
+            connection_dropped: Notify::new(),
             writes,
-            unwritten: Mutex::new(Some(unwritten)),
-            has_damage: AtomicBool::new(false),
-            has_refusal: AtomicBool::new(false),
+            pending_writes: Mutex::new(Some(pending_writes)),
+            logged_damage: AtomicBool::new(false),
+            logged_refusal: AtomicBool::new(false),
         })
     }
 
@@ -74,33 +74,33 @@ impl Remote {
     }
 
     pub fn problem(&self) -> Option<String> {
-        let reason = self.failure.load_full()?;
+        let reason = self.failure_reason.load_full()?;
         Some(format!("Redis is unavailable: {reason}"))
     }
 
-    pub async fn get(&self, name: Hash) -> Option<Vec<u8>> {
+    pub async fn get(&self, id: Hash) -> Option<Vec<u8>> {
         let mut connection = (*self.connection.load_full()?).clone();
         // Unlike GET, this limits the size of the reply.
         let mut command = redis::cmd("GETRANGE");
-        command.arg(key(name)).arg(0).arg(ENTRY_BYTES);
+        command.arg(redis_key(id)).arg(0).arg(MAX_CACHE_ENTRY_BYTES);
         match timeout(
-            LOOKUP_WITHIN,
+            REDIS_LOOKUP_TIMEOUT,
             command.query_async::<Vec<u8>>(&mut connection),
         )
         .await
         {
             Ok(Ok(sealed)) => return Some(sealed).filter(|sealed| !sealed.is_empty()),
-            Ok(Err(error)) if concerns_one_command(&error) => self.report_refusal(&error),
-            _ if self.connection.swap(None).is_some() => self.dropped.notify_one(),
+            Ok(Err(error)) if is_command_error(&error) => self.report_refusal(&error),
+            _ if self.connection.swap(None).is_some() => self.connection_dropped.notify_one(),
             _ => {}
         }
         None
     }
 
-    pub fn put(&self, name: Hash, sealed: Bytes, max_age: Duration) {
+    pub fn put(&self, id: Hash, sealed: Bytes, max_age: Duration) {
         let mut command = redis::cmd("SET");
         command
-            .arg(key(name))
+            .arg(redis_key(id))
             .arg(&*sealed)
             .arg("EX")
             .arg(max_age.as_secs());
@@ -108,69 +108,72 @@ impl Remote {
     }
 
     pub fn report_damage(&self) {
-        if !self.has_damage.swap(true, Relaxed) {
+        if !self.logged_damage.swap(true, Relaxed) {
             log::warn!("Redis returned a damaged cache entry; such entries are computed again");
         }
     }
 
     fn report_refusal(&self, error: &redis::RedisError) {
-        if !self.has_refusal.swap(true, Relaxed) {
+        if !self.logged_refusal.swap(true, Relaxed) {
             log::warn!(error:%; "Redis refused a command; check its permissions and its memory");
         }
     }
 
-    /// Connects again and again. Never returns.
+    /// Connects, and reconnects after each failure. Never returns.
     pub async fn run(&self) {
-        let taken = self
-            .unwritten
+        let receiver = self
+            .pending_writes
             .lock()
             .expect("no panic while it is held")
             .take();
-        let mut unwritten = taken.expect("the cache runs once");
-        let mut reported = None;
+        let mut pending_writes = receiver.expect("the cache runs once");
+        let mut logged_advice = None;
         loop {
-            let reason = match answered(self.client.get_multiplexed_async_connection()).await {
-                Ok(connection) => self.serve(connection, &mut unwritten, &mut reported).await,
+            let reason = match with_timeout(self.client.get_multiplexed_async_connection()).await {
+                Ok(connection) => {
+                    self.run_connection(connection, &mut pending_writes, &mut logged_advice)
+                        .await
+                }
                 Err(reason) => reason,
             };
             self.connection.store(None);
             // An outage is logged once, and again if it turns out to have another remedy.
-            let advice = reason.downcast_ref().and_then(unsuited);
+            let advice = reason.downcast_ref().and_then(unusable_reason);
             let reason = advice.map_or_else(|| reason.to_string(), str::to_owned);
-            self.failure.store(Some(Arc::new(reason.clone())));
-            if reported.replace(advice) != Some(advice) {
+            self.failure_reason.store(Some(Arc::new(reason.clone())));
+            if logged_advice.replace(advice) != Some(advice) {
                 log::warn!(reason:%; "Redis is unavailable; answers are cached in memory only");
             }
-            tokio::time::sleep(PATIENCE).await;
+            tokio::time::sleep(REDIS_COMMAND_TIMEOUT).await;
         }
     }
 
     /// Offers a connection to lookups, and writes entries. Returns why it has failed.
-    async fn serve(
+    async fn run_connection(
         &self,
         mut connection: MultiplexedConnection,
-        unwritten: &mut Writes,
-        reported: &mut Option<Option<&'static str>>,
+        pending_writes: &mut RedisWriteQueue,
+        logged_advice: &mut Option<Option<&'static str>>,
     ) -> anyhow::Error {
         let ping = redis::cmd("PING");
-        if let Err(reason) = answered(ping.exec_async(&mut connection)).await {
+        if let Err(reason) = with_timeout(ping.exec_async(&mut connection)).await {
             return reason;
         }
-        for number in 0..PROBES {
-            if let Err(reason) = self.write(&mut connection, &probe(number)).await {
+        for number in 0..REDIS_PROBE_KEY_COUNT {
+            if let Err(reason) = self.write(&mut connection, &probe_command(number)).await {
                 return reason;
             }
         }
         log::info!("connected to Redis");
-        *reported = None;
-        self.failure.store(None);
+        *logged_advice = None;
+        self.failure_reason.store(None);
         self.connection.store(Some(Arc::new(connection.clone())));
 
         loop {
             let command = tokio::select! {
-                () = self.dropped.notified() => return anyhow!("a lookup failed or took longer than {LOOKUP_WITHIN:?}"),
-                Some(write) = unwritten.recv() => write,
-                () = tokio::time::sleep(PATIENCE) => probe(0),
+                () = self.connection_dropped.notified() => return anyhow!("a lookup failed or took longer than {REDIS_LOOKUP_TIMEOUT:?}"),
+                Some(write) = pending_writes.recv() => write,
+                () = tokio::time::sleep(REDIS_COMMAND_TIMEOUT) => probe_command(0),
             };
             if let Err(reason) = self.write(&mut connection, &command).await {
                 return reason;
@@ -184,11 +187,11 @@ impl Remote {
         connection: &mut MultiplexedConnection,
         command: &redis::Cmd,
     ) -> anyhow::Result<()> {
-        let Err(reason) = answered(command.exec_async(connection)).await else {
+        let Err(reason) = with_timeout(command.exec_async(connection)).await else {
             return Ok(());
         };
         match reason.downcast_ref() {
-            Some(error) if concerns_one_command(error) => self.report_refusal(error),
+            Some(error) if is_command_error(error) => self.report_refusal(error),
             _ => return Err(reason),
         }
         Ok(())
@@ -196,21 +199,21 @@ impl Remote {
 }
 
 /// A write that changes nothing, because its key does not exist. Unlike a ping, it fails on a replica.
-fn probe(number: usize) -> redis::Cmd {
+fn probe_command(number: usize) -> redis::Cmd {
     let mut command = redis::cmd("SET");
     command
-        .arg(key(format!("probe-{number}")))
+        .arg(redis_key(format!("probe-{number}")))
         .arg("")
         .arg("XX");
     command
 }
 
-fn concerns_one_command(error: &redis::RedisError) -> bool {
-    error.code().is_some() && unsuited(error).is_none()
+fn is_command_error(error: &redis::RedisError) -> bool {
+    error.code().is_some() && unusable_reason(error).is_none()
 }
 
 /// Says why this server cannot hold the cache, if the error shows that.
-fn unsuited(error: &redis::RedisError) -> Option<&'static str> {
+fn unusable_reason(error: &redis::RedisError) -> Option<&'static str> {
     Some(match error.code()? {
         "READONLY" | "MASTERDOWN" => {
             "the server is a replica; cache.redis must lead to the primary"
@@ -227,13 +230,15 @@ fn unsuited(error: &redis::RedisError) -> Option<&'static str> {
     })
 }
 
-async fn answered<T>(reply: impl Future<Output = redis::RedisResult<T>>) -> anyhow::Result<T> {
-    let reply = timeout(PATIENCE, reply).await;
-    Ok(reply.map_err(|_| anyhow!("no reply within {PATIENCE:?}"))??)
+async fn with_timeout<T>(
+    response: impl Future<Output = redis::RedisResult<T>>,
+) -> anyhow::Result<T> {
+    let response = timeout(REDIS_COMMAND_TIMEOUT, response).await;
+    Ok(response.map_err(|_| anyhow!("no reply within {REDIS_COMMAND_TIMEOUT:?}"))??)
 }
 
-fn key(name: impl std::fmt::Display) -> String {
-    format!("izar:answer:{name}")
+fn redis_key(id: impl std::fmt::Display) -> String {
+    format!("izar:answer:{id}")
 }
 
 #[cfg(test)]
@@ -274,7 +279,7 @@ mod tests {
                     let address = url.as_str().into_connection_info();
                     let is_usable =
                         address.is_ok_and(|it| it.redis_settings().password().is_none());
-                    let settings = izar_config::cache::Settings {
+                    let settings = izar_config::cache::AnswerCacheSettings {
                         redis: Some(url.clone()),
                         ..Default::default()
                     };

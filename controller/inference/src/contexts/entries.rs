@@ -8,60 +8,60 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use izar_common::chat::{Finish, Message, Usage};
+use izar_common::chat::{ChatMessage, FinishReason, TokenUsage};
 use izar_common::id::{ContextId, DeploymentId, TurnId};
 use izar_common::tasks;
 use izar_common::wire::level;
-use izar_state::base::text::TextId;
-use izar_state::command::{Command, Reply};
-use izar_state::conversations::{Exchange, Link};
-use izar_state::turns::facts::NO_REVISION;
-use izar_state::turns::{Details, Opening, Outcome, Terms};
+use izar_state::base::text::SealedTextId;
+use izar_state::command::{Command, CommandReply};
+use izar_state::conversations::{ContextLink, ConversationExchange};
+use izar_state::turns::facts::NO_MODEL_REVISION;
+use izar_state::turns::{AdmissionTerms, RequestDetails, TurnOpening, TurnOutcome};
 use serde::{Deserialize, Serialize};
 
-use super::{Contexts, Pieces, Stored};
-use crate::Inference;
-use crate::admit::history::TURN_BYTES;
+use super::{AnswerPieces, ContextStore, StoredExchange};
+use crate::InferenceService;
+use crate::admit::history::MAX_STORED_TURN_BYTES;
 use crate::admit::{files, images, message_bytes};
 use crate::answer::record;
-use crate::auth::Caller;
+use crate::audit_content::{self, AuditedBody};
+use crate::auth::ApiCaller;
 use crate::error::Error;
-use crate::evidence::{self, Asked};
-use crate::gate::{Checked, Purpose};
-use crate::input::Options;
-use crate::memory::Charge;
+use crate::gate::{GateProof, TextPurpose};
+use crate::input::RequestOptions;
+use crate::memory::MemoryReservation;
 use crate::request_context::RequestContext;
-use crate::screening::Screening;
+use crate::word_lists::WordListCheck;
 
 /// What records and usage name as the model of an entry that no model has answered.
-const NO_MODEL: &str = "conversations";
+const ENTRY_PLACEHOLDER_MODEL: &str = "conversations";
 
 /// The field of a request that has the messages.
-const FIELD: &str = "items";
+const MESSAGES_FIELD_NAME: &str = "items";
 
 /// What an entry has besides its messages.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Entry {
+pub struct ConversationEntry {
     /// Replaces the conversation's metadata.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metadata: Option<BTreeMap<String, String>>,
 }
 
 /// An entry that a client adds without asking for an answer.
-pub struct Addition {
+pub struct NewConversationEntry {
     /// `None` begins a conversation, whose id is that of this turn.
     pub conversation: Option<TurnId>,
-    pub messages: Vec<Message>,
+    pub messages: Vec<ChatMessage>,
     /// What the dialect has noted about the messages.
-    pub options: Options,
-    pub entry: Entry,
+    pub options: RequestOptions,
+    pub entry: ConversationEntry,
 }
 
-impl Addition {
-    fn take(&mut self, _: Checked) -> Stored {
-        Stored {
+impl NewConversationEntry {
+    fn take_exchange(&mut self, _: GateProof) -> StoredExchange {
+        StoredExchange {
             messages: std::mem::take(&mut self.messages),
-            answer: Pieces::default(),
+            answer: AnswerPieces::default(),
             receipt: None,
             images: Vec::new(),
             entry: Some(std::mem::take(&mut self.entry)),
@@ -69,82 +69,86 @@ impl Addition {
     }
 }
 
-impl Contexts {
-    /// The entries of a conversation of the caller's project, oldest first. `memory` is charged for them.
-    pub async fn entries(
+impl ContextStore {
+    /// The entries of a conversation of the caller's project, oldest first. Reserves `memory` for them.
+    pub async fn read_entries(
         &self,
-        caller: &Caller,
+        caller: &ApiCaller,
         id: TurnId,
-        memory: &mut Charge,
-    ) -> Result<Vec<(Exchange, Stored)>, Error> {
-        let tree = self.tree(caller, id)?;
-        let stored = self.open(&tree, memory).await?;
+        memory: &mut MemoryReservation,
+    ) -> Result<Vec<(ConversationExchange, StoredExchange)>, Error> {
+        let tree = self.find_tree(caller, id)?;
+        let stored = self.read_exchanges(&tree, memory).await?;
         if tree[0].turn != id || stored[0].entry.is_none() {
             return Err(Error::UnknownContext);
         }
-        let all = tree.into_iter().zip(stored);
-        Ok(all.filter(|(_, stored)| stored.entry.is_some()).collect())
+        let exchanges = tree.into_iter().zip(stored);
+        Ok(exchanges
+            .filter(|(_, stored)| stored.entry.is_some())
+            .collect())
     }
 
-    /// The same without their texts. There is at least one.
+    /// Like [`Self::read_entries`], but without their texts. There is at least one.
     pub(crate) async fn entry_exchanges(
         &self,
-        caller: &Caller,
+        caller: &ApiCaller,
         id: TurnId,
-    ) -> Result<Vec<Exchange>, Error> {
-        let mut memory = self.budget.open(&caller.tenant, &caller.key.id);
-        let entries = self.entries(caller, id, &mut memory).await?;
+    ) -> Result<Vec<ConversationExchange>, Error> {
+        let mut memory = self.budget.new_reservation(&caller.tenant, &caller.key.id);
+        let entries = self.read_entries(caller, id, &mut memory).await?;
         Ok(entries.into_iter().map(|(exchange, _)| exchange).collect())
     }
 }
 
-impl Inference {
+impl InferenceService {
     /// Stores an entry as the turn of `ctx`, and returns it. It counts as a call without tokens.
-    pub async fn add_entry(
+    pub async fn add_conversation_entry(
         self: &Arc<Self>,
-        caller: &Caller,
+        caller: &ApiCaller,
         ctx: &RequestContext,
-        asked: Asked,
-        addition: &mut Addition,
-    ) -> Result<Stored, Error> {
+        audited_body: AuditedBody,
+        new_entry: &mut NewConversationEntry,
+    ) -> Result<StoredExchange, Error> {
         // An older controller would continue it as if a model had answered with nothing.
-        self.items.check_level("conversation", level::THIRD)?;
-        let parent = match addition.conversation {
+        self.items
+            .check_feature_level("conversation", level::FEATURE_LEVEL_3)?;
+        let parent = match new_entry.conversation {
             Some(id) => self.contexts.entry_exchanges(caller, id).await?.pop(),
             None => None,
         };
-        let link = Link {
-            context: ContextId(addition.conversation.unwrap_or(ctx.turn)),
+        let link = ContextLink {
+            context: ContextId(new_entry.conversation.unwrap_or(ctx.turn)),
             parent: parent.map(|parent| parent.turn),
             branches: true,
         };
 
-        let mut memory = self.budget.open(&caller.tenant, &caller.key.id);
-        let (found, checked) = self
-            .check_entry(caller, ctx.turn, addition, &mut memory)
+        let mut memory = self.budget.new_reservation(&caller.tenant, &caller.key.id);
+        let (checked_details, gate_proof) = self
+            .check_entry(caller, ctx.turn, new_entry, &mut memory)
             .await?;
-        let mut details = Details {
+        let mut details = RequestDetails {
             address: ctx.address.map(|address| address.to_canonical()),
-            route: ctx.label.route.to_owned(),
-            request_digest: Some(asked.digest),
-            ..found
+            route: ctx.metric_labels.route.to_owned(),
+            request_digest: Some(audited_body.digest),
+            ..checked_details
         };
         if let Some(user) = self.user_digest(caller, ctx.user) {
             user.add_to(&mut details.parameters);
         }
-        let stored = addition.take(checked);
+        let stored = new_entry.take_exchange(gate_proof);
         let sealed = self
-            .texts
-            .seal(&caller.tenant, TextId::exchange(ctx.turn), &stored)
+            .sealed_texts
+            .seal(&caller.tenant, SealedTextId::exchange(ctx.turn), &stored)
             .await?;
-        let _room = self
+        let _disk_reservation = self
             .raft
-            .reserve(Some(&caller.tenant), sealed.len())
+            .reserve_disk_space(Some(&caller.tenant), sealed.len())
             .await?;
 
         let opening = self.entry_opening(caller, ctx.turn, link, details);
         let replication = opening.terms.replicated;
-        self.record_entry(caller, opening, asked, sealed).await?;
+        self.record_entry(caller, opening, audited_body, sealed)
+            .await?;
         self.sites.confirm_turn(ctx.turn, replication).await?;
         Ok(stored)
     }
@@ -152,75 +156,80 @@ impl Inference {
     /// Reads the files of an entry, and takes it through the gate. Returns what its record says about both.
     async fn check_entry(
         &self,
-        caller: &Caller,
+        caller: &ApiCaller,
         turn: TurnId,
-        addition: &mut Addition,
-        memory: &mut Charge,
-    ) -> Result<(Details, Checked), Error> {
-        let Addition {
+        new_entry: &mut NewConversationEntry,
+        memory: &mut MemoryReservation,
+    ) -> Result<(RequestDetails, GateProof), Error> {
+        let NewConversationEntry {
             messages, options, ..
-        } = addition;
+        } = new_entry;
         if let Some(reference) = options.references.first() {
             let detail = format!("send the item `{}` itself instead of its id", reference.id);
-            return Err(Error::unsupported(FIELD, &detail));
+            return Err(Error::unsupported(MESSAGES_FIELD_NAME, &detail));
         }
-        let files = files::Reader {
+        let file_reader = files::FileAttachmentReader {
             inference: self,
             caller,
             separator: "\n",
-            reads_images: false,
+            supports_images: false,
         };
-        let sources = files.read(messages, options, memory).await?;
-        if let Some(image) = images::attachments(messages).next() {
+        let sources = file_reader.read(messages, options, memory).await?;
+        if let Some(image) = images::all_attachments(messages).next() {
             let detail =
                 "an image needs a model; send it as `input` of a response in this conversation";
             return Err(Error::unsupported(&image.field, detail));
         }
         check_size(messages)?;
-        let gate = self.gate(caller, turn, None, Purpose::Entry).await?;
-        let passed = gate.entry(FIELD, messages).await?;
-        // A label can be longer than its number.
+        let gate = self
+            .content_gate(caller, turn, None, TextPurpose::ConversationEntry)
+            .await?;
+        let gate_result = gate.check_entry(MESSAGES_FIELD_NAME, messages).await?;
+        // Check again, because the label that masks a number can be longer than the number.
         check_size(messages)?;
 
-        let screening = passed.screening.as_ref();
-        let mut details = Details {
+        let word_list_check = gate_result.word_list_check.as_ref();
+        let mut details = RequestDetails {
             sources: sources.into_iter().collect(),
-            filter: screening.map(|screening| screening.version),
-            hits: screening.map(Screening::hits).unwrap_or_default(),
-            ..Details::default()
+            filter: word_list_check.map(|word_list_check| word_list_check.version),
+            hits: word_list_check.map(WordListCheck::hits).unwrap_or_default(),
+            ..RequestDetails::default()
         };
-        if let Some(guarding) = &passed.guarding {
-            guarding.record(&mut details);
+        if let Some(guard_check) = &gate_result.guard_check {
+            guard_check.add_to_record(&mut details);
         }
-        Ok((details, passed.checked))
+        Ok((details, gate_result.proof))
     }
 
     fn entry_opening(
         &self,
-        caller: &Caller,
+        caller: &ApiCaller,
         turn: TurnId,
-        link: Link,
-        details: Details,
-    ) -> Opening {
+        link: ContextLink,
+        details: RequestDetails,
+    ) -> TurnOpening {
         let (today, _) = self.quotas.today(caller);
-        Opening {
+        TurnOpening {
             turn,
             tenant: caller.tenant.clone(),
             project: caller.key.project.clone(),
             key: caller.key.id.clone(),
-            deployment: DeploymentId::new(NO_MODEL).expect("it is a valid name"),
-            revision: NO_REVISION,
+            deployment: DeploymentId::new(ENTRY_PLACEHOLDER_MODEL).expect("it is a valid name"),
+            revision: NO_MODEL_REVISION,
             prompt_tokens: 0,
             max_tokens: 0,
             stream: false,
             origin: self.raft.origin().clone(),
             once: None,
             provisional: false,
-            terms: Terms {
+            terms: AdmissionTerms {
                 day: today.day,
                 day_began_ms: today.span_ms.start,
-                replicated: caller.project.replicated.max(caller.stored_turns),
-                rate_ms: self.raft.clock().moving_ms(),
+                replicated: caller
+                    .project
+                    .replicated
+                    .max(caller.stored_turn_replication),
+                rate_ms: self.raft.clock().rate_time_ms(),
                 tokens: 0,
                 nonce: caller.nonce,
                 link: Some(link),
@@ -232,33 +241,35 @@ impl Inference {
     /// Opens the turn, and ends it with its exchange. If that fails, the turn is closed in the background.
     async fn record_entry(
         self: &Arc<Self>,
-        caller: &Caller,
-        opening: Opening,
-        asked: Asked,
+        caller: &ApiCaller,
+        opening: TurnOpening,
+        audited_body: AuditedBody,
         sealed: Vec<u8>,
     ) -> Result<(), Error> {
         let turn = opening.turn;
-        let check = |reply| match reply {
-            Reply::Done => Ok(()),
-            Reply::Rejected(rejection) => Err(self.quotas.refusal(caller, rejection)),
+        let check_reply = |reply| match reply {
+            CommandReply::Done => Ok(()),
+            CommandReply::Rejected(rejection) => {
+                Err(self.quotas.rejection_error(caller, rejection))
+            }
         };
-        let mut open = Unfinished {
+        let mut cancel_on_drop = CancelTurnOnDrop {
             inference: Some(self.clone()),
             turn,
         };
         let opened = record::propose_opening(self, Command::OpenTurn(opening)).await?;
-        check(opened).inspect_err(|_| open.inference = None)?;
-        if let Some(body) = &asked.text {
-            evidence::record_text(self, caller, turn, false, body).await?;
+        check_reply(opened).inspect_err(|_| cancel_on_drop.inference = None)?;
+        if let Some(body) = &audited_body.text {
+            audit_content::record_text(self, caller, turn, false, body).await?;
         }
-        let outcome = Outcome::Finished {
-            finish: Finish::Stop,
-            usage: Usage::default(),
+        let outcome = TurnOutcome::Finished {
+            finish: FinishReason::Stop,
+            usage: TokenUsage::default(),
             inexact: false,
             numerics: None,
             course: Box::default(),
         };
-        check(
+        check_reply(
             self.raft
                 .propose(Command::AppendTurn {
                     turn,
@@ -267,15 +278,15 @@ impl Inference {
                 })
                 .await?,
         )?;
-        open.inference = None;
+        cancel_on_drop.inference = None;
         Ok(())
     }
 }
 
-fn check_size(messages: &[Message]) -> Result<(), Error> {
-    if messages.iter().map(message_bytes).sum::<usize>() > TURN_BYTES {
+fn check_size(messages: &[ChatMessage]) -> Result<(), Error> {
+    if messages.iter().map(message_bytes).sum::<usize>() > MAX_STORED_TURN_BYTES {
         return Err(Error::invalid(
-            FIELD,
+            MESSAGES_FIELD_NAME,
             "`items`: a stored turn is limited to 1 MiB; shorten it",
         ));
     }
@@ -283,19 +294,19 @@ fn check_size(messages: &[Message]) -> Result<(), Error> {
 }
 
 /// Closes a turn that may be open when its request fails, or its client leaves.
-struct Unfinished {
+struct CancelTurnOnDrop {
     /// `None` once the turn needs no closing.
-    inference: Option<Arc<Inference>>,
+    inference: Option<Arc<InferenceService>>,
     turn: TurnId,
 }
 
-impl Drop for Unfinished {
+impl Drop for CancelTurnOnDrop {
     fn drop(&mut self) {
         let (Some(inference), turn) = (self.inference.take(), self.turn) else {
             return;
         };
-        let outcome = Outcome::Cancelled {
-            usage: Usage::default(),
+        let outcome = TurnOutcome::Cancelled {
+            usage: TokenUsage::default(),
             course: Box::default(),
         };
         inference

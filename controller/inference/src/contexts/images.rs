@@ -2,52 +2,54 @@
 //! and the turn's text only names it. An uploaded file is named, not copied.
 
 use izar_common::id::{ItemId, TurnId};
-use izar_common::image::{Attachment, Source};
-use izar_state::conversations::Link;
-use izar_state::items::Kind;
+use izar_common::image::{AttachmentSource, MessageAttachment};
+use izar_state::conversations::ContextLink;
+use izar_state::items::ItemKind;
 use izar_state::items::attachments::owners;
 use serde::{Deserialize, Serialize};
 
-use super::Stored;
-use crate::auth::Caller;
+use super::StoredExchange;
+use crate::auth::ApiCaller;
 use crate::error::Error;
-use crate::{Inference, evidence, items};
+use crate::{InferenceService, audit_content, items};
 
 /// What errors and omissions call an image of an earlier turn.
-const FIELD: &str = "history";
+const HISTORY_FIELD_NAME: &str = "history";
 
-/// An image in the text of an exchange.
+/// A reference to an image in the text of an exchange.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Kept {
-    /// The index of its message, and its place in that.
+pub struct StoredImageRef {
+    /// The index of its message. `at` is its byte offset in that message.
     message: usize,
     at: usize,
     item: ItemId,
 }
 
-impl Stored {
+impl StoredExchange {
     /// Stores the files of the attachments. They expire if the exchange does not follow.
-    pub(crate) async fn keep_images(
+    pub(crate) async fn store_images(
         &mut self,
-        inference: &Inference,
-        caller: &Caller,
+        inference: &InferenceService,
+        caller: &ApiCaller,
         turn: TurnId,
-        link: Link,
+        link: ContextLink,
     ) -> Result<(), Error> {
         for (index, message) in self.messages.iter().enumerate() {
             for attachment in &message.attachments {
                 let item = match &attachment.source {
-                    Source::File(_) => items::item_id(attachment).ok_or(Error::MissingText)?,
-                    Source::Data(file) => {
-                        let digest = evidence::file_digest(inference, &caller.tenant, file);
-                        let kind = Kind::Image { digest };
-                        let item = inference.items.describe(caller, kind, owners(turn, link));
+                    AttachmentSource::File(_) => {
+                        items::attachment_item_id(attachment).ok_or(Error::StorageUnreadable)?
+                    }
+                    AttachmentSource::Data(file) => {
+                        let digest = audit_content::file_digest(inference, &caller.tenant, file);
+                        let kind = ItemKind::Image { digest };
+                        let item = inference.items.new_item(caller, kind, owners(turn, link));
                         inference.items.put(item, &(), file).await?.id
                     }
                 };
-                self.images.push(Kept {
+                self.images.push(StoredImageRef {
                     message: index,
-                    at: attachment.at,
+                    at: attachment.offset,
                     item,
                 });
             }
@@ -57,11 +59,16 @@ impl Stored {
 
     /// Gives the messages their attachments back.
     pub(super) fn attach_images(&mut self) {
-        for Kept { message, at, item } in self.images.drain(..) {
-            self.messages[message].attachments.push(Attachment {
-                at,
-                field: FIELD.to_owned(),
-                source: Source::File(format!("{}{item}", items::FILE_PREFIX)),
+        for StoredImageRef {
+            message,
+            at: offset,
+            item,
+        } in self.images.drain(..)
+        {
+            self.messages[message].attachments.push(MessageAttachment {
+                offset,
+                field: HISTORY_FIELD_NAME.to_owned(),
+                source: AttachmentSource::File(format!("{}{item}", items::FILE_ID_PREFIX)),
             });
         }
     }

@@ -1,155 +1,168 @@
 //! Takes a chat or a completion through the gate, in the same way for local and hosted models.
 
-use izar_common::chat::{Grammar, Message, ToolChoice};
-use izar_state::filter::{Side, Syntax};
+use izar_common::chat::{ChatMessage, OutputGrammar, ToolChoice};
+use izar_state::filter::{FilterDirection, TextSyntax};
 
-use super::walk::Texts;
-use super::{Gate, Passed, WITHHELD, list};
-use crate::admit::history::History;
-use crate::admit::{Query, fit_tokens};
+use super::walk::RequestTexts;
+use super::{ContentGate, GateResult, WITHHELD_OMISSION_KIND, masker};
+use crate::admit::history::ConversationHistory;
+use crate::admit::{AdmissionRequest, fit_tokens_to_context};
 use crate::error::Error;
-use crate::guards::Verdict;
-use crate::input::{Options, Prompt};
-use crate::models::Served;
+use crate::guards::GuardVerdict;
+use crate::input::{Prompt, RequestOptions};
+use crate::models::ResolvedModel;
 
-impl Gate {
-    /// Checks and changes a prompt whose files have been read, and the stored turns before it.
-    pub(crate) async fn chat(
+impl ContentGate {
+    /// Checks and rewrites a prompt whose files have been read, and the stored turns before it.
+    pub(crate) async fn check_prompt(
         mut self,
-        served: &Served,
-        query: &mut Query,
-        history: Option<&mut History>,
-    ) -> Result<Passed, Error> {
-        if !self.is_open() {
-            Box::pin(self.check_chat(served, query, history)).await?;
+        model: &ResolvedModel,
+        request: &mut AdmissionRequest,
+        history: Option<&mut ConversationHistory>,
+    ) -> Result<GateResult, Error> {
+        if !self.has_no_checks() {
+            Box::pin(self.run_prompt_checks(model, request, history)).await?;
         }
-        Ok(self.pass())
+        Ok(self.into_result())
     }
 
-    async fn check_chat(
+    async fn run_prompt_checks(
         &mut self,
-        served: &Served,
-        query: &mut Query,
-        mut history: Option<&mut History>,
+        model: &ResolvedModel,
+        request: &mut AdmissionRequest,
+        mut history: Option<&mut ConversationHistory>,
     ) -> Result<(), Error> {
-        let Query {
+        let AdmissionRequest {
             prompt,
             prompt_field,
             options,
             claim,
             ..
-        } = query;
-        self.prepare(options)?;
+        } = request;
+        self.apply_options(options)?;
         if let Prompt::Tokens(tokens) = prompt {
-            // A token can stand for many bytes, so only those that fit into the context are decoded.
-            fit_tokens(tokens, options, served)?;
+            // A token can stand for many bytes, so only those that fit into the context length are decoded.
+            fit_tokens_to_context(tokens, options, model)?;
         }
         let pseudonymizes = self
             .masker
             .as_ref()
-            .is_some_and(|one| one.pseudonyms.is_some());
-        let written = match &*prompt {
+            .is_some_and(|masker| masker.pseudonyms.is_some());
+        let original_messages = match &*prompt {
             Prompt::Chat(chat) if pseudonymizes && history.is_some() => Some(chat.messages.clone()),
             _ => None,
         };
 
-        let stored = history
+        let stored_messages = history
             .as_deref_mut()
-            .map_or_else(Vec::new, History::messages);
-        let texts = Texts::of_request(prompt_field, prompt, options, stored, &served.text)?;
-        for field in self.check(texts).await? {
-            options.omitted.add(&field, WITHHELD);
+            .map_or_else(Vec::new, ConversationHistory::messages_mut);
+        let texts = RequestTexts::from_request(
+            prompt_field,
+            prompt,
+            options,
+            stored_messages,
+            &model.tokenizer,
+        )?;
+        for field in self.run_checks(texts).await? {
+            options.omissions.add(&field, WITHHELD_OMISSION_KIND);
         }
 
-        if let (Some(written), Some(history), Prompt::Chat(sent)) = (written, history, &*prompt) {
+        if let (Some(original_messages), Some(history), Prompt::Chat(sent_chat)) =
+            (original_messages, history, &*prompt)
+        {
             history.store_instead(self.without_placeholders(
                 prompt_field,
-                written,
-                &sent.messages,
+                original_messages,
+                &sent_chat.messages,
             )?);
         }
         if self
             .masker
             .as_ref()
-            .is_some_and(|one| one.screening.stop().is_some())
+            .is_some_and(|masker| masker.word_list_check.stopping_category().is_some())
         {
             (options.echo, options.logprobs) = (false, None);
         }
-        let Some(guarding) = &mut self.guarding else {
+        let Some(guard_check) = &mut self.guard_check else {
             return Ok(());
         };
-        if guarding.verdict == Verdict::Changed && lacks_chosen_tool(prompt, options) {
+        if guard_check.prompt_verdict == GuardVerdict::Changed && lacks_chosen_tool(prompt, options)
+        {
             let reason = "it has removed the tool that `tool_choice` names".to_owned();
-            guarding.verdict = Verdict::Blocked { reason };
+            guard_check.prompt_verdict = GuardVerdict::Blocked { reason };
             // Otherwise no grammar could be made, and the block would not be recorded.
             options.tool_choice = ToolChoice::Auto;
         }
-        // Only a new turn gets a record.
-        guarding
-            .blocked()
-            .filter(|_| claim.turn().is_some())
+        // Only a new turn records the block. A repeated or resumed one fails at once.
+        guard_check
+            .blocked_error()
+            .filter(|_| claim.existing_turn().is_some())
             .map_or(Ok(()), Err)
     }
 
-    /// Refuses log-probabilities if the answer is checked, and tells the list what the options say.
-    fn prepare(&mut self, options: &Options) -> Result<(), Error> {
+    /// Refuses log-probabilities if the answer is checked. Gives the word list check the answer's syntax, and the
+    /// findings in withheld passages.
+    fn apply_options(&mut self, options: &RequestOptions) -> Result<(), Error> {
         if let Some(masker) = &mut self.masker {
-            let screening = &mut masker.screening;
-            if options.logprobs.is_some() && screening.list.applies_to(Side::Output) {
+            let word_list_check = &mut masker.word_list_check;
+            if options.logprobs.is_some()
+                && word_list_check.list.applies_to(FilterDirection::Output)
+            {
                 let detail = "this project's answers are filtered, and log-probabilities would show what the filter removes";
                 return Err(Error::unsupported("logprobs", detail));
             }
-            if let Some(Grammar::JsonObject | Grammar::JsonSchema(_)) = options.grammar {
-                screening.syntax = Syntax::Json;
+            if let Some(OutputGrammar::JsonObject | OutputGrammar::JsonSchema(_)) = options.grammar
+            {
+                word_list_check.answer_syntax = TextSyntax::Json;
             }
-            // Findings mean nothing under another list.
-            for (version, findings) in &options.withheld {
-                if *version == screening.version {
-                    screening.findings.add(findings);
+            // Findings are valid only for the version of the word list that produced them.
+            for (version, findings) in &options.withheld_findings {
+                if *version == word_list_check.version {
+                    word_list_check.findings.merge(findings);
                 }
             }
         }
-        let is_held = self
-            .guarding
+        let is_answer_guarded = self
+            .guard_check
             .as_ref()
-            .is_some_and(|one| one.guard.checks_answers);
-        if options.logprobs.is_some() && is_held {
+            .is_some_and(|check| check.settings.checks_answers);
+        if options.logprobs.is_some() && is_answer_guarded {
             let detail = "this project's answers are guarded, and log-probabilities would show what the guard removes";
             return Err(Error::unsupported("logprobs", detail));
         }
         Ok(())
     }
 
-    /// The messages to store, from those that the client has `written` and those that are `sent`. A placeholder
-    /// means nothing after its request.
+    /// Returns the messages to store: the client's own, with any changes by the guard, masked as for a local model.
+    /// `sent` has the messages for the provider, whose placeholders mean nothing after this request.
     fn without_placeholders(
         &self,
         field: &str,
-        mut written: Vec<Message>,
-        sent: &[Message],
-    ) -> Result<Vec<Message>, Error> {
+        mut messages: Vec<ChatMessage>,
+        sent: &[ChatMessage],
+    ) -> Result<Vec<ChatMessage>, Error> {
         let masker = self
             .masker
             .as_ref()
             .expect("only a list makes placeholders");
         let is_changed = self
-            .guarding
+            .guard_check
             .as_ref()
-            .is_some_and(|one| one.verdict == Verdict::Changed);
+            .is_some_and(|check| check.prompt_verdict == GuardVerdict::Changed);
         if let Some(pseudonyms) = masker.pseudonyms.as_ref().filter(|_| is_changed) {
-            written = sent.to_vec();
-            Texts::of_messages(field, &mut written)
-                .visit(&mut |_, text| Ok(Some(pseudonyms.restore(text, Syntax::Plain))))?;
+            messages = sent.to_vec();
+            RequestTexts::from_messages(field, &mut messages)
+                .visit(&mut |_, text| Ok(Some(pseudonyms.restore(text, TextSyntax::Plain))))?;
         }
-        list::apply(
-            Some(&mut masker.on_site()),
-            &mut Texts::of_messages(field, &mut written),
+        masker::mask_texts(
+            Some(&mut masker.for_local_model()),
+            &mut RequestTexts::from_messages(field, &mut messages),
         )?;
-        Ok(written)
+        Ok(messages)
     }
 }
 
-fn lacks_chosen_tool(prompt: &Prompt, options: &Options) -> bool {
+fn lacks_chosen_tool(prompt: &Prompt, options: &RequestOptions) -> bool {
     let (Prompt::Chat(chat), ToolChoice::Named(name)) = (prompt, &options.tool_choice) else {
         return false;
     };

@@ -1,56 +1,60 @@
-//! Says what a project's word list and guard make of a text as a prompt, without a model.
+//! Reports what a project's word list and guard find in a text if it is a prompt. No model runs.
 
 use izar_common::id::TurnId;
-use izar_state::filter::Hit;
+use izar_state::filter::CategoryHit;
 
-use super::Purpose;
-use super::walk::Texts;
-use crate::Inference;
-use crate::auth::Caller;
+use super::TextPurpose;
+use super::walk::RequestTexts;
+use crate::InferenceService;
+use crate::auth::ApiCaller;
 use crate::error::Error;
-use crate::guards::Verdict;
+use crate::guards::GuardVerdict;
 
-/// What was found in a text.
+/// What the word list and the guard have found in a text.
 #[derive(Debug, Default)]
-pub struct Moderation {
-    /// `word_list` and `guard`, as far as they have read it.
+pub struct ModerationResult {
+    /// Which of `word_list` and `guard` have checked the text.
     pub checked_by: Vec<&'static str>,
-    pub hits: Vec<Hit>,
-    /// Why the guard blocks it.
-    pub reason: Option<String>,
+    pub hits: Vec<CategoryHit>,
+    /// Why the guard blocks the text.
+    pub block_reason: Option<String>,
 }
 
-impl Inference {
+impl InferenceService {
     /// Checks one text. It never fails open, because the verdict is all that the caller wants.
     pub async fn moderate(
         &self,
-        caller: &Caller,
+        caller: &ApiCaller,
         turn: TurnId,
         mut text: String,
-    ) -> Result<Moderation, Error> {
-        let mut gate = self.gate(caller, turn, None, Purpose::Moderation).await?;
-        let mut found = Moderation::default();
-        if gate.is_open() {
-            return Ok(found);
+    ) -> Result<ModerationResult, Error> {
+        let mut gate = self
+            .content_gate(caller, turn, None, TextPurpose::Moderation)
+            .await?;
+        let mut moderation = ModerationResult::default();
+        if gate.has_no_checks() {
+            return Ok(moderation);
         }
-        if let Some(guarding) = &mut gate.guarding {
-            guarding.guard.fails_open = false;
+        if let Some(guard_check) = &mut gate.guard_check {
+            guard_check.settings.fails_open = false;
         }
-        gate.check(Texts::of_strings("input", vec![&mut text]))
+        gate.run_checks(RequestTexts::from_strings("input", vec![&mut text]))
             .await?;
 
-        let passed = gate.pass();
-        if let Some(screening) = passed.screening {
-            found.checked_by.push("word_list");
-            found.hits = screening.hits();
+        let gate_result = gate.into_result();
+        if let Some(word_list_check) = gate_result.word_list_check {
+            moderation.checked_by.push("word_list");
+            moderation.hits = word_list_check.hits();
         }
-        if let Some(guarding) = passed.guarding {
-            found.checked_by.push("guard");
-            found.hits.extend(guarding.hit(&guarding.verdict));
-            if let Verdict::Blocked { reason } = guarding.verdict {
-                found.reason = Some(reason);
+        if let Some(guard_check) = gate_result.guard_check {
+            moderation.checked_by.push("guard");
+            moderation
+                .hits
+                .extend(guard_check.to_hit(&guard_check.prompt_verdict));
+            if let GuardVerdict::Blocked { reason } = guard_check.prompt_verdict {
+                moderation.block_reason = Some(reason);
             }
         }
-        Ok(found)
+        Ok(moderation)
     }
 }

@@ -1,69 +1,80 @@
-//! What a chat needs of the gate while it searches a knowledge base, before its prompt is complete.
+//! The checks that a chat needs while it searches a knowledge base, before its prompt is complete.
 
 use std::slice;
 
-use izar_common::chat::Message;
-use izar_state::filter::{Findings, Screen, Side, Syntax, check_depth};
+use izar_common::chat::ChatMessage;
+use izar_state::filter::{
+    FilterDirection, FilterFindings, TextFilter, TextSyntax, check_escape_depth,
+};
 
-use super::walk::Texts;
-use super::{Gate, WITHHELD, list};
-use crate::aside::at_length;
+use super::walk::RequestTexts;
+use super::{ContentGate, WITHHELD_OMISSION_KIND, masker};
 use crate::error::Error;
-use crate::guards::{Content, Verdict};
-use crate::input::Options;
+use crate::guards::{GuardContent, GuardVerdict};
+use crate::input::RequestOptions;
+use crate::offload::offload_if_large;
 
-impl Gate {
-    /// Whether a question will be kept from the model. Nothing is counted.
-    pub fn stops(&self, question: &Message) -> bool {
-        !self.is_open()
+impl ContentGate {
+    /// Whether the gate will keep a question from the model. No findings are counted.
+    pub fn would_stop(&self, question: &ChatMessage) -> bool {
+        !self.has_no_checks()
             && self
-                .objection(Texts::of_messages(
+                .findings_if_stopped(RequestTexts::from_messages(
                     "",
                     slice::from_mut(&mut question.clone()),
                 ))
                 .is_some()
     }
 
-    /// Replaces the passages that would stop the prompt, and notes them for its header and its record. The
-    /// others keep their text, which is masked and counted with the prompt.
-    pub fn withhold(&self, passages: &mut [String], options: &mut Options) {
-        if self.is_open() {
+    /// Replaces the passages that would stop the prompt, and lists them for the response header and the turn's record.
+    /// The others keep their text, which is masked and counted with the prompt.
+    pub fn withhold_passages(&self, passages: &mut [String], options: &mut RequestOptions) {
+        if self.has_no_checks() {
             return;
         }
         for (at, passage) in passages.iter_mut().enumerate() {
             if let Some(findings) =
-                self.objection(Texts::of_strings("", vec![&mut passage.clone()]))
+                self.findings_if_stopped(RequestTexts::from_strings("", vec![&mut passage.clone()]))
             {
                 *passage = "*".to_owned();
-                options.omitted.add(&format!("sources[{at}]"), WITHHELD);
+                options
+                    .omissions
+                    .add(&format!("sources[{at}]"), WITHHELD_OMISSION_KIND);
                 let masker = self.masker.as_ref();
                 options
-                    .withheld
-                    .extend(masker.map(|one| (one.screening.version, findings)));
+                    .withheld_findings
+                    .extend(masker.map(|masker| (masker.word_list_check.version, findings)));
             }
         }
     }
 
-    /// Checks and changes parts of a prompt that are sent back with the answer, so both sides of the list apply.
-    /// A text that it would stop becomes `*`, and all do if the guard blocks them. Nothing is counted.
-    pub async fn quotations(&self, mut texts: Vec<&mut String>) -> Result<(), Error> {
-        if self.is_open() {
+    /// Checks and rewrites parts of a prompt that are sent back with the answer, so both directions of the word list
+    /// apply. A text that the list would stop becomes `*`, and all do if the guard blocks them. No findings are
+    /// counted.
+    pub async fn check_quotations(&self, mut texts: Vec<&mut String>) -> Result<(), Error> {
+        if self.has_no_checks() {
             return Ok(());
         }
-        at_length(texts.iter().map(|text| text.len()).sum(), || {
+        offload_if_large(texts.iter().map(|text| text.len()).sum(), || {
             for text in &mut texts {
-                **text = self.quotation(text).unwrap_or_else(|| "*".to_owned());
+                **text = self.mask_quotation(text).unwrap_or_else(|| "*".to_owned());
             }
         });
-        let Some(guarding) = &self.guarding else {
+        let Some(guard_check) = &self.guard_check else {
             return Ok(());
         };
-        let (side, veil) = match guarding.guard.checks_answers {
-            true => (Side::Output, None),
-            false => (Side::Input, self.masker.as_ref().map(|one| one.veil())),
+        let (direction, redactor) = match guard_check.settings.checks_answers {
+            true => (FilterDirection::Output, None),
+            false => (
+                FilterDirection::Input,
+                self.masker.as_ref().map(|masker| masker.guard_redactor()),
+            ),
         };
-        let mut content = Content::of(texts);
-        if let Verdict::Blocked { .. } = guarding.check(side, veil, &mut content).await? {
+        let mut content = GuardContent::from_texts(texts);
+        if let GuardVerdict::Blocked { .. } = guard_check
+            .evaluate(direction, redactor, &mut content)
+            .await?
+        {
             for text in content.texts {
                 *text = "*".to_owned();
             }
@@ -71,27 +82,34 @@ impl Gate {
         Ok(())
     }
 
-    fn quotation(&self, text: &str) -> Option<String> {
-        check_depth(text).ok()?;
+    fn mask_quotation(&self, text: &str) -> Option<String> {
+        check_escape_depth(text).ok()?;
         let Some(masker) = &self.masker else {
             return Some(text.to_owned());
         };
-        let list = &masker.screening.list;
-        let check = |side, text: &str| {
-            let mut findings = Findings::default();
-            let masked = Screen::new(list.clone(), side, Syntax::Plain).check(text, &mut findings);
-            findings.stop(list).is_none().then_some(masked)
+        let list = &masker.word_list_check.list;
+        let check = |direction, text: &str| {
+            let mut findings = FilterFindings::default();
+            let masked = TextFilter::new(list.clone(), direction, TextSyntax::Plain)
+                .check(text, &mut findings);
+            findings.stopping_category(list).is_none().then_some(masked)
         };
-        check(Side::Output, &check(Side::Input, text)?)
+        check(
+            FilterDirection::Output,
+            &check(FilterDirection::Input, text)?,
+        )
     }
 
-    /// What the list finds in texts that it stops, or that are nested too deeply.
-    fn objection(&self, mut texts: Texts<'_>) -> Option<Findings> {
-        let mut trial = self.masker.as_ref().map(|one| one.on_site());
-        if list::apply(trial.as_deref_mut(), &mut texts).is_err() {
-            return Some(Findings::default());
+    /// Returns the findings if the word list stops the texts, or if their escapes are nested too deeply.
+    fn findings_if_stopped(&self, mut texts: RequestTexts<'_>) -> Option<FilterFindings> {
+        let mut trial_masker = self.masker.as_ref().map(|masker| masker.for_local_model());
+        if masker::mask_texts(trial_masker.as_deref_mut(), &mut texts).is_err() {
+            return Some(FilterFindings::default());
         }
-        let screening = trial?.screening;
-        screening.stop().is_some().then_some(screening.findings)
+        let word_list_check = trial_masker?.word_list_check;
+        word_list_check
+            .stopping_category()
+            .is_some()
+            .then_some(word_list_check.findings)
     }
 }

@@ -1,19 +1,19 @@
-//! The table of what applies to each use of a text. Pure.
+//! The table of which checks apply to each use of a text. Pure.
 
-use crate::models::Served;
+use crate::models::ResolvedModel;
 
 /// What a text is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Purpose {
+pub enum TextPurpose {
     /// A chat or a completion, with its passages and stored turns.
-    Chat(Reach),
+    Chat(ModelLocation),
     /// Items that are added to a conversation without an answer.
-    Entry,
+    ConversationEntry,
     /// A client's inputs for embeddings or rankings.
     Vectors,
-    /// The query of a knowledge base. The search stays on site; the reach is that of the chat that it is for.
-    Search(Reach),
-    /// What a knowledge base has its own models read: scans, passages, and queries that have passed the gate.
+    /// The query of a knowledge base. The search stays on site; the location is that of the chat's model.
+    Search(ModelLocation),
+    /// What a knowledge base sends to its own models: scans, passages, and queries that have passed the gate.
     Indexing,
     /// The hint for a transcription.
     Transcription,
@@ -23,66 +23,86 @@ pub enum Purpose {
 
 /// Where the answering model runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reach {
+pub enum ModelLocation {
     /// Exact values stay as they are, and `pseudonymize` does nothing.
-    Site,
+    Local,
     Provider,
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Rules {
-    pub list: ListRule,
-    pub guard: GuardRule,
-    pub reach: Reach,
-    /// A refused text can be stored with the list's reply.
+pub(super) struct GateRules {
+    pub word_list: WordListRule,
+    pub guard: GuardCheckScope,
+    pub location: ModelLocation,
+    /// A refused text can be stored together with the word list's reply.
     pub stores_refusals: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ListRule {
+pub(super) enum WordListRule {
     Off,
     /// Only what the guard reads is masked. A mask would spoil a vector or a search.
-    GuardCopy,
+    GuardCopyOnly,
     Enforced,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum GuardRule {
+pub(super) enum GuardCheckScope {
     Off,
     Prompt,
-    /// The answer only if the project wants that.
+    /// The answer is checked only if the project wants that.
     PromptAndAnswer,
 }
 
-impl Purpose {
-    pub(super) fn rules(self) -> Rules {
-        let (list, guard, reach) = match self {
-            Self::Chat(reach) => (ListRule::Enforced, GuardRule::PromptAndAnswer, reach),
-            Self::Entry | Self::Moderation => {
-                (ListRule::Enforced, GuardRule::PromptAndAnswer, Reach::Site)
-            }
-            Self::Vectors | Self::Transcription => {
-                (ListRule::GuardCopy, GuardRule::Prompt, Reach::Site)
-            }
-            Self::Search(reach) => (ListRule::GuardCopy, GuardRule::Prompt, reach),
+impl TextPurpose {
+    pub(super) fn rules(self) -> GateRules {
+        let (word_list, guard, location) = match self {
+            Self::Chat(location) => (
+                WordListRule::Enforced,
+                GuardCheckScope::PromptAndAnswer,
+                location,
+            ),
+            Self::ConversationEntry | Self::Moderation => (
+                WordListRule::Enforced,
+                GuardCheckScope::PromptAndAnswer,
+                ModelLocation::Local,
+            ),
+            Self::Vectors | Self::Transcription => (
+                WordListRule::GuardCopyOnly,
+                GuardCheckScope::Prompt,
+                ModelLocation::Local,
+            ),
+            Self::Search(location) => (
+                WordListRule::GuardCopyOnly,
+                GuardCheckScope::Prompt,
+                location,
+            ),
             // A passage is checked when it enters a prompt.
-            Self::Indexing => (ListRule::Off, GuardRule::Off, Reach::Site),
-            Self::Training => (ListRule::Enforced, GuardRule::Off, Reach::Site),
+            Self::Indexing => (
+                WordListRule::Off,
+                GuardCheckScope::Off,
+                ModelLocation::Local,
+            ),
+            Self::Training => (
+                WordListRule::Enforced,
+                GuardCheckScope::Off,
+                ModelLocation::Local,
+            ),
         };
-        Rules {
-            list,
+        GateRules {
+            word_list,
             guard,
-            reach,
+            location,
             stores_refusals: matches!(self, Self::Chat(_)),
         }
     }
 }
 
-impl Reach {
-    pub fn of(served: &Served) -> Self {
-        match served.hosted {
+impl ModelLocation {
+    pub fn of(model: &ResolvedModel) -> Self {
+        match model.hosted {
             Some(_) => Self::Provider,
-            None => Self::Site,
+            None => Self::Local,
         }
     }
 }

@@ -1,60 +1,64 @@
 //! Applies a project's word list to the records of a training file.
 //!
-//! The model reads every text, so each is checked as a prompt. What it learns to say is also checked as
-//! an answer. Numbers become stars, because a model should not learn labels.
+//! The model reads every text, so each is checked as a prompt. A text that it is trained to produce is also checked as
+//! an answer. Personal numbers become stars, because a model should not learn mask labels.
 
 use izar_common::id::{Hash, ProjectId};
-use izar_documents::training::Record;
-use izar_state::filter::{Findings, Hit, Screen, Side, Syntax, check_depth};
+use izar_documents::training::TrainingRecord;
+use izar_state::filter::{
+    CategoryHit, FilterDirection, FilterFindings, TextFilter, TextSyntax, check_escape_depth,
+};
 use serde::{Deserialize, Serialize};
 
-use super::Purpose;
-use crate::Inference;
+use super::TextPurpose;
+use crate::InferenceService;
 use crate::error::Error;
-use crate::screening::Screening;
+use crate::word_lists::WordListCheck;
 
-/// A word list while it checks one file.
-pub struct FileScreen {
-    prompts: Screening,
-    answers: Findings,
+/// Applies a word list to one training file, and collects the findings.
+pub struct TrainingFileFilter {
+    prompt_check: WordListCheck,
+    answer_findings: FilterFindings,
 }
 
 /// What a word list has found in a file.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Screened {
+pub struct TrainingFileFindings {
     pub version: Hash,
-    pub hits: Vec<Hit>,
+    pub hits: Vec<CategoryHit>,
 }
 
-impl Inference {
+impl InferenceService {
     /// Begins to check a training file, if its project has a word list.
-    pub async fn training_gate(&self, project: &ProjectId) -> Result<Option<FileScreen>, Error> {
-        let screening = self
-            .screening(project, Purpose::Training.rules(), false)
+    pub async fn training_file_filter(
+        &self,
+        project: &ProjectId,
+    ) -> Result<Option<TrainingFileFilter>, Error> {
+        let word_list_check = self
+            .begin_word_list_check(project, TextPurpose::Training.rules(), false)
             .await?;
-        Ok(screening.map(|prompts| FileScreen {
-            prompts,
-            answers: Findings::default(),
+        Ok(word_list_check.map(|prompt_check| TrainingFileFilter {
+            prompt_check,
+            answer_findings: FilterFindings::default(),
         }))
     }
 }
 
-impl FileScreen {
+impl TrainingFileFilter {
     /// Masks a record, or says why it must not be trained on. The reason quotes nothing of it.
-    pub fn record(&mut self, record: &mut Record) -> Result<(), String> {
+    pub fn mask_record(&mut self, record: &mut TrainingRecord) -> Result<(), String> {
         match record {
-            Record::Text(text) => self.text(text, true)?,
-            Record::Conversation(messages) => {
-                for said in messages {
-                    self.text(&mut said.content, said.is_learned)?;
-                    self.text(&mut said.reasoning, said.is_learned)?;
+            TrainingRecord::Text(text) => self.mask_text(text, true)?,
+            TrainingRecord::Conversation(messages) => {
+                for message in messages {
+                    self.mask_text(&mut message.content, message.is_target)?;
+                    self.mask_text(&mut message.reasoning, message.is_target)?;
                 }
             }
         }
-        match self
-            .prompts
-            .stop()
-            .or(self.answers.stop(&self.prompts.list))
+        match self.prompt_check.stopping_category().or(self
+            .answer_findings
+            .stopping_category(&self.prompt_check.list))
         {
             Some(category) => Err(format!(
                 "it contains a term or a personal number that this project's word list blocks (category `{}`); remove it",
@@ -64,30 +68,35 @@ impl FileScreen {
         }
     }
 
-    pub fn finish(self) -> Screened {
-        let mut hits = self.prompts.hits();
-        for hit in self.answers.hits(&self.prompts.list) {
-            // A category for both sides has counted every text already.
+    pub fn finish(self) -> TrainingFileFindings {
+        let mut hits = self.prompt_check.hits();
+        for hit in self.answer_findings.hits(&self.prompt_check.list) {
+            // A category for both directions has counted every text already.
             if hits.iter().all(|known| known.category != hit.category) {
                 hits.push(hit);
             }
         }
-        Screened {
-            version: self.prompts.version,
+        TrainingFileFindings {
+            version: self.prompt_check.version,
             hits,
         }
     }
 
-    fn text(&mut self, text: &mut String, is_learned: bool) -> Result<(), String> {
-        check_depth(text).map_err(|error| error.to_string())?;
+    fn mask_text(&mut self, text: &mut String, is_learned: bool) -> Result<(), String> {
+        check_escape_depth(text).map_err(|error| error.to_string())?;
         // A model that is taught to answer in JSON must not learn broken JSON.
         let is_json = text.trim_start().starts_with(['{', '['])
             && serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok();
-        let syntax = if is_json { Syntax::Json } else { Syntax::Plain };
-        let Screening { list, findings, .. } = &mut self.prompts;
-        *text = Screen::new(list.clone(), Side::Input, syntax).check(text, findings);
+        let syntax = if is_json {
+            TextSyntax::Json
+        } else {
+            TextSyntax::Plain
+        };
+        let WordListCheck { list, findings, .. } = &mut self.prompt_check;
+        *text = TextFilter::new(list.clone(), FilterDirection::Input, syntax).check(text, findings);
         if is_learned {
-            *text = Screen::new(list.clone(), Side::Output, syntax).check(text, &mut self.answers);
+            *text = TextFilter::new(list.clone(), FilterDirection::Output, syntax)
+                .check(text, &mut self.answer_findings);
         }
         Ok(())
     }

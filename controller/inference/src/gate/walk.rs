@@ -7,43 +7,45 @@ mod visit;
 
 use std::sync::Arc;
 
-use izar_common::chat::{Conversation, Grammar, Message, Role, Token, Tool, ToolChoice};
-use izar_text::Text;
+use izar_common::chat::{
+    ChatMessage, ChatTool, Conversation, MessageRole, OutputGrammar, TokenId, ToolChoice,
+};
+use izar_text::ModelTokenizer;
 use serde_json::Value;
 
-use crate::admit::inputs::{Inputs, Prompting};
+use crate::admit::embedding_inputs::{EmbeddingPrefix, EmbeddingRequest};
 use crate::admit::message_bytes;
-use crate::aside::at_length;
 use crate::body_size::json_bytes;
 use crate::error::Error;
-use crate::input::{Options, Prompt, Variable};
-pub use visit::{Form, Place};
+use crate::input::{Prompt, RequestOptions, TemplateVariable};
+use crate::offload::offload_if_large;
+pub use visit::{TextForm, TextPosition};
 
 /// The most text that the tokens of a request are decoded to. One token can stand for many bytes.
-const DECODED_BYTES: usize = 4 << 20;
+const MAX_DETOKENIZED_BYTES: usize = 4 << 20;
 
 /// The texts of a request. The prompt comes last, because some guards read only the last text.
-pub struct Texts<'a> {
-    pub items: Vec<Item<'a>>,
+pub struct RequestTexts<'a> {
+    pub items: Vec<TextItem<'a>>,
     /// The field that held the prompt.
-    field: String,
+    prompt_field: String,
     decoded_bytes: usize,
 }
 
 /// A part of a request that has text.
-pub enum Item<'a> {
+pub enum TextItem<'a> {
     Instructions(&'a mut String),
     /// The answer's JSON schema.
-    Schema(&'a mut String),
-    Variable(&'a mut Value),
-    Stop(&'a mut String),
+    ResponseSchema(&'a mut String),
+    TemplateVariable(&'a mut Value),
+    StopString(&'a mut String),
     /// The name of the tool that must be called.
-    Choice(&'a mut String),
-    Tools(&'a mut Vec<Tool>),
-    /// Its parts are joined.
-    Message(Age, &'a mut Message),
+    ToolChoiceName(&'a mut String),
+    Tools(&'a mut Vec<ChatTool>),
+    /// A message whose parts have been joined.
+    Message(TextAge, &'a mut ChatMessage),
     Text(&'a mut String),
-    /// What a prompt of tokens says. `text` is checked, and must stay equal to `decoded`.
+    /// The detokenized text of a prompt of tokens. `text` is checked, and must stay equal to `decoded`.
     Tokens {
         text: String,
         decoded: String,
@@ -52,7 +54,7 @@ pub enum Item<'a> {
 
 /// Which turn a text belongs to. Only a new one can stop a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Age {
+pub enum TextAge {
     /// The user's last message and all after it, instructions, and tools.
     New,
     /// History that the client has sent again.
@@ -60,44 +62,49 @@ pub enum Age {
     Stored,
 }
 
-impl<'a> Texts<'a> {
+impl<'a> RequestTexts<'a> {
     /// `stored` has the earlier turns of a stored conversation.
-    pub fn of_request(
+    pub fn from_request(
         field: &str,
         prompt: &'a mut Prompt,
-        options: &'a mut Options,
-        stored: Vec<&'a mut Message>,
-        tokenizer: &Arc<Text>,
+        options: &'a mut RequestOptions,
+        stored: Vec<&'a mut ChatMessage>,
+        tokenizer: &Arc<ModelTokenizer>,
     ) -> Result<Self, Error> {
         let mut texts = Self::new(field, []);
         texts.add_options(options);
         texts.items.extend(
             stored
                 .into_iter()
-                .map(|one| Item::Message(Age::Stored, one)),
+                .map(|message| TextItem::Message(TextAge::Stored, message)),
         );
         texts.add_prompt(prompt, tokenizer)?;
         Ok(texts)
     }
 
-    pub fn of_inputs(inputs: &'a mut Inputs, tokenizer: &Arc<Text>) -> Result<Self, Error> {
-        let Inputs {
+    pub fn from_inputs(
+        inputs: &'a mut EmbeddingRequest,
+        tokenizer: &Arc<ModelTokenizer>,
+    ) -> Result<Self, Error> {
+        let EmbeddingRequest {
             texts: prompts,
-            prompting,
-            field,
-            model: _,
-            wanted: _,
-            queries: _,
-            cut: _,
-            shares: _,
+            prefix,
+            field_of,
+            model_name: _,
+            task: _,
+            query_count: _,
+            truncation: _,
+            pools: _,
             dimensions: _,
         } = inputs;
-        let instruction = match prompting {
-            Prompting::Instruction(text) => Some(Item::Instructions(text)),
+        let instruction = match prefix {
+            EmbeddingPrefix::Instruction(text) => Some(TextItem::Instructions(text)),
             // These choose among the model's own prompts.
-            Prompting::Default | Prompting::None | Prompting::Named { field: _, name: _ } => None,
+            EmbeddingPrefix::Default
+            | EmbeddingPrefix::None
+            | EmbeddingPrefix::Named { field: _, name: _ } => None,
         };
-        let mut texts = Self::new(&field(0), instruction);
+        let mut texts = Self::new(&field_of(0), instruction);
         for prompt in prompts {
             texts.add_prompt(prompt, tokenizer)?;
         }
@@ -105,49 +112,50 @@ impl<'a> Texts<'a> {
     }
 
     /// Messages that are all new.
-    pub fn of_messages(field: &str, messages: &'a mut [Message]) -> Self {
+    pub fn from_messages(field: &str, messages: &'a mut [ChatMessage]) -> Self {
         Self::new(
             field,
-            messages.iter_mut().map(|one| Item::Message(Age::New, one)),
+            messages
+                .iter_mut()
+                .map(|message| TextItem::Message(TextAge::New, message)),
         )
     }
 
-    pub fn of_strings(field: &str, texts: Vec<&'a mut String>) -> Self {
-        Self::new(field, texts.into_iter().map(Item::Text))
+    pub fn from_strings(field: &str, texts: Vec<&'a mut String>) -> Self {
+        Self::new(field, texts.into_iter().map(TextItem::Text))
     }
 
     pub fn bytes(&self) -> usize {
-        self.items.iter().map(Item::bytes).sum()
+        self.items.iter().map(TextItem::bytes).sum()
     }
 
-    /// Refuses tokens whose text has changed. Encoding that again would lose the special ones.
-    pub fn check_tokens(&self) -> Result<(), Error> {
-        let is_changed =
-            |item: &Item<'_>| matches!(item, Item::Tokens { text, decoded } if text != decoded);
+    /// Refuses a prompt of tokens whose text has changed. Tokenizing the new text would lose the special tokens.
+    pub fn check_tokens_unchanged(&self) -> Result<(), Error> {
+        let is_changed = |item: &TextItem<'_>| matches!(item, TextItem::Tokens { text, decoded } if text != decoded);
         match self.items.iter().any(is_changed) {
-            true => Err(self.needs_text("changes")),
+            true => Err(self.text_required_error("changes")),
             false => Ok(()),
         }
     }
 
-    fn new(field: &str, items: impl IntoIterator<Item = Item<'a>>) -> Self {
+    fn new(field: &str, items: impl IntoIterator<Item = TextItem<'a>>) -> Self {
         Self {
             items: Vec::from_iter(items),
-            field: field.to_owned(),
+            prompt_field: field.to_owned(),
             decoded_bytes: 0,
         }
     }
 
-    fn add_options(&mut self, options: &'a mut Options) {
-        let Options {
+    fn add_options(&mut self, options: &'a mut RequestOptions) {
+        let RequestOptions {
             instructions,
             grammar,
-            variables,
+            template_variables,
             suffix,
-            stops,
+            stop_strings,
             tool_choice,
-            routed,
-            // What these name is in the messages by now.
+            route_choice,
+            // The content that these refer to is in the messages by now.
             attached: _,
             references: _,
             retrieval: _,
@@ -155,14 +163,14 @@ impl<'a> Texts<'a> {
             // Text that no model reads and no provider gets.
             user: _,
             bad_words: _,
-            repeated: _,
+            echoed_fields: _,
             tool_paths: _,
-            // Izar's own words.
-            hints: _,
+            // Written by Izar, not by the client.
+            template_hints: _,
             format_field: _,
             schema_field: _,
-            omitted: _,
-            withheld: _,
+            omissions: _,
+            withheld_findings: _,
             // Numbers and switches.
             temperature: _,
             top_p: _,
@@ -175,12 +183,12 @@ impl<'a> Texts<'a> {
             logprobs: _,
             truncation: _,
             overflow: _,
-            pixels: _,
-            shows_special: _,
+            pixel_limits: _,
+            shows_special_tokens: _,
             echo: _,
-            budget: _,
+            thinking_budget: _,
             seed: _,
-            choices: _,
+            choice_count: _,
             max_tokens: _,
             min_tokens: _,
             ignore_eos: _,
@@ -189,59 +197,70 @@ impl<'a> Texts<'a> {
             allowed_tokens: _,
             stream: _,
             include_usage: _,
-            parallel_calls: _,
+            parallel_tool_calls: _,
             reasoning: _,
-            repeats_model: _,
+            echoes_model_name: _,
             background: _,
-            reads_document: _,
+            is_document_scan: _,
             is_schema_loose: _,
             can_wait: _,
         } = options;
 
         if !instructions.is_empty() {
-            self.items.push(Item::Instructions(instructions));
+            self.items.push(TextItem::Instructions(instructions));
         }
         self.add_grammar(grammar);
-        for Variable {
+        for TemplateVariable {
             value,
             name: _,
             field: _,
-        } in variables
+        } in template_variables
         {
-            self.items.push(Item::Variable(value));
+            self.items.push(TextItem::TemplateVariable(value));
         }
         if !suffix.is_empty() {
-            self.items.push(Item::Text(suffix));
+            self.items.push(TextItem::Text(suffix));
         }
-        // No model reads them, but a route may send them to a provider.
-        if routed.is_some() {
-            self.items.extend(stops.iter_mut().map(Item::Stop));
+        // No model reads stop strings, but a route may send them to a provider.
+        if route_choice.is_some() {
+            self.items
+                .extend(stop_strings.iter_mut().map(TextItem::StopString));
         }
         match tool_choice {
-            ToolChoice::Named(name) => self.items.push(Item::Choice(name)),
+            ToolChoice::Named(name) => self.items.push(TextItem::ToolChoiceName(name)),
             ToolChoice::Auto | ToolChoice::Required => {}
         }
     }
 
-    fn add_grammar(&mut self, grammar: &'a mut Option<Grammar>) {
+    fn add_grammar(&mut self, grammar: &'a mut Option<OutputGrammar>) {
         match grammar {
-            Some(Grammar::JsonSchema(schema)) => self.items.push(Item::Schema(schema)),
+            Some(OutputGrammar::JsonSchema(schema)) => {
+                self.items.push(TextItem::ResponseSchema(schema))
+            }
             // These only restrict a local sampler.
-            Some(Grammar::Regex(_) | Grammar::Choice(_) | Grammar::Lark(_)) => {}
-            Some(Grammar::JsonObject) | None => {}
+            Some(OutputGrammar::Regex(_) | OutputGrammar::Choice(_) | OutputGrammar::Lark(_)) => {}
+            Some(OutputGrammar::JsonObject) | None => {}
         }
     }
 
-    fn add_prompt(&mut self, prompt: &'a mut Prompt, tokenizer: &Arc<Text>) -> Result<(), Error> {
+    fn add_prompt(
+        &mut self,
+        prompt: &'a mut Prompt,
+        tokenizer: &Arc<ModelTokenizer>,
+    ) -> Result<(), Error> {
         match prompt {
             Prompt::Chat(chat) => self.add_chat(chat),
-            Prompt::Text(text) => self.items.push(Item::Text(text)),
+            Prompt::Text(text) => self.items.push(TextItem::Text(text)),
             Prompt::Tokens(tokens) => {
-                let decoded = decode(tokens, tokenizer, DECODED_BYTES - self.decoded_bytes);
-                let decoded = decoded.ok_or_else(|| self.needs_text("must read"))?;
+                let decoded = detokenize(
+                    tokens,
+                    tokenizer,
+                    MAX_DETOKENIZED_BYTES - self.decoded_bytes,
+                );
+                let decoded = decoded.ok_or_else(|| self.text_required_error("must read"))?;
                 self.decoded_bytes += decoded.len();
                 let text = decoded.clone();
-                self.items.push(Item::Tokens { text, decoded });
+                self.items.push(TextItem::Tokens { text, decoded });
             }
         }
         Ok(())
@@ -251,30 +270,39 @@ impl<'a> Texts<'a> {
         let Conversation {
             messages,
             tools,
-            variables,
+            template_variables,
             format,
             images: _,
-            continues: _,
+            continues_last_message: _,
         } = chat;
         self.add_grammar(format);
-        self.items
-            .extend(variables.values_mut().map(Item::Variable));
+        self.items.extend(
+            template_variables
+                .values_mut()
+                .map(TextItem::TemplateVariable),
+        );
 
-        // Some clients keep a blocked question without an answer, so two in a row are two turns.
-        let question = messages.iter().rposition(|one| one.role == Role::User);
+        // Some clients keep a blocked question without an answer, so two user messages in a row are two turns.
+        let last_user_index = messages
+            .iter()
+            .rposition(|message| message.role == MessageRole::User);
         for (at, message) in messages.iter_mut().enumerate() {
             let age = match message.role {
-                Role::System | Role::Developer => Age::New,
-                Role::User | Role::Assistant | Role::Tool if Some(at) < question => Age::Earlier,
-                Role::User | Role::Assistant | Role::Tool => Age::New,
+                MessageRole::System | MessageRole::Developer => TextAge::New,
+                MessageRole::User | MessageRole::Assistant | MessageRole::Tool
+                    if Some(at) < last_user_index =>
+                {
+                    TextAge::Earlier
+                }
+                MessageRole::User | MessageRole::Assistant | MessageRole::Tool => TextAge::New,
             };
-            self.items.push(Item::Message(age, message));
+            self.items.push(TextItem::Message(age, message));
         }
-        self.items.push(Item::Tools(tools));
+        self.items.push(TextItem::Tools(tools));
     }
 
-    fn needs_text(&self, verb: &str) -> Error {
-        let field = self.field.as_str();
+    fn text_required_error(&self, verb: &str) -> Error {
+        let field = self.prompt_field.as_str();
         let message = format!(
             "this project's word list or guard {verb} this `{field}`; send it as text, not as tokens"
         );
@@ -282,15 +310,15 @@ impl<'a> Texts<'a> {
     }
 }
 
-impl Item<'_> {
+impl TextItem<'_> {
     fn bytes(&self) -> usize {
         match self {
             Self::Instructions(text)
-            | Self::Schema(text)
-            | Self::Stop(text)
-            | Self::Choice(text)
+            | Self::ResponseSchema(text)
+            | Self::StopString(text)
+            | Self::ToolChoiceName(text)
             | Self::Text(text) => text.len(),
-            Self::Variable(value) => json_bytes(value),
+            Self::TemplateVariable(value) => json_bytes(value),
             Self::Tools(tools) => tools.iter().map(|tool| json_bytes(&tool.definition)).sum(),
             Self::Message(_, message) => message_bytes(message),
             Self::Tokens { text, decoded: _ } => text.len(),
@@ -298,13 +326,17 @@ impl Item<'_> {
     }
 }
 
-/// Returns `None` if the text would have more than `room` bytes.
-fn decode(tokens: &[Token], tokenizer: &Arc<Text>, room: usize) -> Option<String> {
-    let (mut decoder, mut text) = (tokenizer.decoder(), String::new());
-    at_length(size_of_val(tokens), || {
+/// Returns `None` if the text would have more than `max_bytes`.
+fn detokenize(
+    tokens: &[TokenId],
+    tokenizer: &Arc<ModelTokenizer>,
+    max_bytes: usize,
+) -> Option<String> {
+    let (mut detokenizer, mut text) = (tokenizer.detokenizer(), String::new());
+    offload_if_large(size_of_val(tokens), || {
         tokens.iter().try_for_each(|token| {
-            decoder.push_to(*token, &mut text);
-            (text.len() <= room).then_some(())
+            detokenizer.push_to(*token, &mut text);
+            (text.len() <= max_bytes).then_some(())
         })
     })?;
     Some(text)

@@ -4,7 +4,7 @@
 //! workers fail, and which invalid messages they send. Whatever happens, the client must see a
 //! prefix of what an undisturbed run shows, and all of it if the turn succeeds.
 
-use izar_text::{Bundle, echo};
+use izar_text::{TokenizerBundle, echo};
 use proptest::prelude::*;
 
 use super::*;
@@ -14,7 +14,7 @@ use super::*;
 #[derive(Debug, Clone)]
 struct Answer {
     /// All tokens, including those beyond `max_tokens`.
-    tokens: Vec<Token>,
+    tokens: Vec<TokenId>,
     stops: Vec<String>,
     max_tokens: u32,
     scored: bool,
@@ -44,23 +44,23 @@ enum Act {
 /// Everything that a client sees of a choice.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct Seen {
-    pieces: Vec<(String, Vec<Scored>)>,
-    end: Option<Finish>,
-    usage: Usage,
+    pieces: Vec<(String, Vec<ScoredToken>)>,
+    end: Option<FinishReason>,
+    usage: TokenUsage,
 }
 
 impl Seen {
-    fn take(&mut self, shown: &Shown) {
-        let pieces: Vec<_> = shown
+    fn take(&mut self, delta: &AnswerDelta) {
+        let pieces: Vec<_> = delta
             .pieces()
-            .map(|p| (p.text.to_owned(), p.scored.to_vec()))
+            .map(|p| (p.text.to_owned(), p.scored_tokens.to_vec()))
             .collect();
         assert_eq!(
             pieces
                 .iter()
                 .map(|(text, _)| text.as_str())
                 .collect::<String>(),
-            shown.text()
+            delta.text()
         );
         self.pieces.extend(pieces);
     }
@@ -71,34 +71,34 @@ impl Seen {
 }
 
 impl Answer {
-    fn turn(&self) -> Generation {
-        thread_local!(static TEXT: Arc<Text> = Arc::new(Text::new(&Bundle::echo()).unwrap()));
-        let settings = Settings {
-            stops: self.stops.clone(),
-            special: Default::default(),
+    fn turn(&self) -> ChoiceGeneration {
+        thread_local!(static TEXT: Arc<ModelTokenizer> = Arc::new(ModelTokenizer::new(&TokenizerBundle::echo()).unwrap()));
+        let settings = GenerationSettings {
+            stop_strings: self.stops.clone(),
+            shown_special_tokens: Default::default(),
             include_stop: false,
             min_tokens: 0,
             prompt_tokens: 7,
             max_tokens: self.max_tokens,
-            scored: self.scored,
-            continues: false,
+            has_logprobs: self.scored,
+            continues_prompt: false,
             echo: None,
-            reader: None,
-            vectors: 0,
+            answer_parser: None,
+            vector_count: 0,
             hides_reasoning: false,
-            single_call: false,
+            single_tool_call: false,
         };
-        Generation::new(TEXT.with(Arc::clone), settings)
+        ChoiceGeneration::new(TEXT.with(Arc::clone), settings)
     }
 
     /// The tokens that a correct worker sends.
-    fn expected(&self) -> &[Token] {
+    fn expected(&self) -> &[TokenId] {
         &self.tokens[..self.tokens.len().min(self.max_tokens as usize)]
     }
 
     /// The event with some of the answer's tokens. Log-probabilities depend only on the position.
     fn give(&self, from: usize, to: usize) -> JobEvent {
-        let logprob = |at: usize| Logprobs {
+        let logprob = |at: usize| TokenLogprobs {
             logprob: -(at as f32),
             top: vec![(self.tokens[at], -(at as f32))],
         };
@@ -119,17 +119,17 @@ impl Answer {
     fn done(&self) -> JobEvent {
         let given = self.expected().len() as u32;
         let (finish, completion_tokens) = if given < self.max_tokens {
-            (Finish::Stop, given + 1)
+            (FinishReason::Stop, given + 1)
         } else {
-            (Finish::Length, given)
+            (FinishReason::Length, given)
         };
         JobEvent::Done {
             finish,
-            usage: Usage {
+            usage: TokenUsage {
                 prompt_tokens: 7,
                 completion_tokens,
                 cached_tokens: 0,
-                ..Usage::default()
+                ..TokenUsage::default()
             },
         }
     }
@@ -142,12 +142,12 @@ impl Answer {
             .map(|at| self.give(at, at + 1))
             .chain([self.done()])
         {
-            let step = turn.on(event);
-            seen.take(&step.shown);
+            let step = turn.handle_event(event);
+            seen.take(&step.delta);
             seen.usage = turn.usage();
             match step.end {
                 None => {}
-                Some(End::Finished(finish)) => {
+                Some(JobEnd::Finished(finish)) => {
                     seen.end = Some(finish);
                     return seen;
                 }
@@ -159,7 +159,7 @@ impl Answer {
 
     /// The text and the end, computed in a simpler way: all bytes at once, cut before the first
     /// stop string.
-    fn reference(&self) -> (String, Finish) {
+    fn reference(&self) -> (String, FinishReason) {
         let bytes: Vec<u8> = self
             .expected()
             .iter()
@@ -172,20 +172,20 @@ impl Answer {
             .filter_map(|s| whole.find(s.as_str()).map(|at| (at + s.len(), at)))
             .min();
         let ended = if self.expected().len() < self.max_tokens as usize {
-            Finish::Stop
+            FinishReason::Stop
         } else {
-            Finish::Length
+            FinishReason::Length
         };
         first.map_or((whole.clone(), ended), |(_, at)| {
-            (whole[..at].to_owned(), Finish::Stop)
+            (whole[..at].to_owned(), FinishReason::Stop)
         })
     }
 }
 
-fn bytes(token: Token) -> Vec<u8> {
-    match token.checked_sub(echo::FIRST_WORD) {
+fn bytes(token: TokenId) -> Vec<u8> {
+    match token.checked_sub(echo::FIRST_WORD_TOKEN) {
         None => vec![token as u8],
-        Some(word) => format!(" {}", echo::WORDS[word as usize]).into_bytes(),
+        Some(word) => format!(" {}", echo::ANSWER_WORDS[word as usize]).into_bytes(),
     }
 }
 
@@ -205,7 +205,7 @@ fn check(answer: &Answer, schedule: &[Act]) {
         .copied()
         .chain(std::iter::repeat(Act::Give(1)))
     {
-        let at = turn.delivered().len();
+        let at = turn.delivered_tokens().len();
         let event = match act {
             Act::Lose => JobEvent::Failed {
                 reason: "unused".into(),
@@ -235,11 +235,11 @@ fn check(answer: &Answer, schedule: &[Act]) {
             Act::Repeat { .. } | Act::Skip(_) | Act::Bare => continue,
         };
         let step = if let Act::Lose = act {
-            turn.agent_lost("lost".into())
+            turn.handle_agent_lost("lost".into())
         } else {
-            turn.on(event)
+            turn.handle_event(event)
         };
-        seen.take(&step.shown);
+        seen.take(&step.delta);
         seen.usage = turn.usage();
         assert!(
             expected.pieces.starts_with(&seen.pieces),
@@ -247,9 +247,9 @@ fn check(answer: &Answer, schedule: &[Act]) {
             seen.pieces,
             expected.pieces
         );
-        let came = turn.delivered().len() - at;
+        let came = turn.delivered_tokens().len() - at;
         assert_eq!(
-            turn.delivered(),
+            turn.delivered_tokens(),
             &answer.tokens[..at + came],
             "the next worker continues after the tokens that have arrived"
         );
@@ -257,30 +257,30 @@ fn check(answer: &Answer, schedule: &[Act]) {
             (fruitless, suspicion) = (0, 0);
         }
         suspicion += match act {
-            Act::Die => AGENTS_FOR_A_WORKER,
+            Act::Die => LOSSES_PER_FAILURE,
             Act::Lose => 1,
             _ => 0,
         };
         match (act, step.end) {
             (Act::Give(_), None) => assert!(at < last),
-            (Act::Give(_), Some(End::Finished(finish))) => {
+            (Act::Give(_), Some(JobEnd::Finished(finish))) => {
                 seen.end = Some(finish);
                 assert_eq!(seen, expected);
                 return;
             }
-            (Act::Die | Act::Lose, Some(End::Again { attempt, .. })) => {
+            (Act::Die | Act::Lose, Some(JobEnd::Retry { attempt, .. })) => {
                 (fruitless, placed) = (fruitless + 1, placed + 1);
-                assert!(attempt == placed && fruitless == turn.fruitless());
-                assert!(suspicion < ATTEMPTS * AGENTS_FOR_A_WORKER);
+                assert!(attempt == placed && fruitless == turn.retries_without_progress());
+                assert!(suspicion < MAX_JOB_ATTEMPTS * LOSSES_PER_FAILURE);
             }
             (
                 Act::Die | Act::Lose,
-                Some(End::Failed {
+                Some(JobEnd::Failed {
                     retryable: true, ..
                 }),
             ) => {
                 assert!(
-                    suspicion >= ATTEMPTS * AGENTS_FOR_A_WORKER,
+                    suspicion >= MAX_JOB_ATTEMPTS * LOSSES_PER_FAILURE,
                     "the job was given up too early"
                 );
                 return;
@@ -288,12 +288,12 @@ fn check(answer: &Answer, schedule: &[Act]) {
             (Act::Die | Act::Lose | Act::Give(_), end) => panic!("{act:?} led to {end:?}"),
             (
                 _,
-                Some(End::Failed {
+                Some(JobEnd::Failed {
                     retryable: false, ..
                 }),
             ) => {
                 return assert!(
-                    step.shown.is_empty() && came == 0,
+                    step.delta.is_empty() && came == 0,
                     "nothing of an invalid message is shown"
                 );
             }
@@ -304,14 +304,14 @@ fn check(answer: &Answer, schedule: &[Act]) {
 
 /// Characters of one to four bytes, invalid bytes, and words. There are only a few different ones,
 /// so that stop strings often match.
-fn tokens() -> impl Strategy<Value = Vec<Token>> {
+fn tokens() -> impl Strategy<Value = Vec<TokenId>> {
     let character = prop::sample::select(vec!["a", "b", "E", "é", "€", "😀", " "]);
     let some = prop_oneof![
-        8 => character.prop_map(|c| c.bytes().map(Token::from).collect::<Vec<_>>()),
-        1 => any::<u8>().prop_map(|byte| vec![Token::from(byte)]),
-        2 => (0..4_u32).prop_map(|word| vec![echo::FIRST_WORD + word]),
+        8 => character.prop_map(|c| c.bytes().map(TokenId::from).collect::<Vec<_>>()),
+        1 => any::<u8>().prop_map(|byte| vec![TokenId::from(byte)]),
+        2 => (0..4_u32).prop_map(|word| vec![echo::FIRST_WORD_TOKEN + word]),
     ];
-    prop::collection::vec(some, 0..24).prop_map(|parts: Vec<Vec<Token>>| parts.concat())
+    prop::collection::vec(some, 0..24).prop_map(|parts: Vec<Vec<TokenId>>| parts.concat())
 }
 
 fn stops() -> impl Strategy<Value = Vec<String>> {
@@ -365,7 +365,7 @@ proptest! {
         let seen = answer.undisturbed();
         prop_assert_eq!((seen.text(), seen.end.unwrap()), answer.reference());
         if answer.scored {
-            let scored: Vec<&Scored> = seen.pieces.iter().flat_map(|(_, scored)| scored).collect();
+            let scored: Vec<&ScoredToken> = seen.pieces.iter().flat_map(|(_, scored)| scored).collect();
             let places: Vec<i32> = scored.iter().map(|scored| -scored.logprob.unwrap() as i32).collect();
             prop_assert_eq!(&places, &(0..scored.len() as i32).collect::<Vec<_>>(), "each token appears once, in order");
         }
@@ -374,7 +374,7 @@ proptest! {
 
 #[test]
 fn an_answer_never_exceeds_max_tokens_however_they_arrive() {
-    let tokens = b"abcdef".map(Token::from).to_vec();
+    let tokens = b"abcdef".map(TokenId::from).to_vec();
     let answer = Answer {
         tokens,
         stops: Vec::new(),

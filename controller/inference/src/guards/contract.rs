@@ -1,67 +1,67 @@
-//! LiteLLM's generic guardrail API: what a guard is sent, and how its reply changes that. Pure.
+//! LiteLLM's generic guardrail API: what a guard is sent, and how its response changes that. Pure.
 //!
-//! Source: `generic_guardrail_api.py` in LiteLLM 1.115.1. That lets a reply without a known `action` pass;
-//! here it is no verdict. Errors never quote a reply, because that may quote the prompt.
+//! Source: `generic_guardrail_api.py` in LiteLLM 1.115.1. LiteLLM accepts a response without a known `action`; here
+//! that counts as no verdict. Errors never quote a response, because it may quote the prompt.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;
 
 use anyhow::{Context, bail, ensure};
-use izar_common::chat::{Role, Tool, ToolCall};
+use izar_common::chat::{ChatTool, MessageRole, ToolCall};
 use izar_common::id::TurnId;
-use izar_common::key_text::redact;
-use izar_state::filter::Side;
+use izar_common::secret_scan::redact;
+use izar_state::filter::FilterDirection;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use crate::body_size::json_bytes;
 
 /// How many characters of a guard's reason a client gets.
-const REASON_CHARS: usize = 500;
+const MAX_BLOCK_REASON_CHARS: usize = 500;
 
-/// About what a text or a call takes as a JSON value, besides its letters.
-const ITEM_BYTES: usize = 128;
+/// About how much memory a text or a tool call takes as a JSON value, besides its characters.
+const JSON_ITEM_OVERHEAD_BYTES: usize = 128;
 
 /// What a guard sees and may change, borrowed from a request or an answer.
 #[derive(Default)]
-pub struct Content<'a> {
-    /// None is empty.
+pub struct GuardContent<'a> {
+    /// Contains no empty text.
     pub texts: Vec<&'a mut String>,
-    calls: Vec<&'a mut ToolCall>,
-    pub tools: Option<&'a mut Vec<Tool>>,
-    messages: Vec<Row<'a>>,
+    tool_calls: Vec<&'a mut ToolCall>,
+    pub tools: Option<&'a mut Vec<ChatTool>>,
+    messages: Vec<GuardMessageSpan<'a>>,
 }
 
-/// A message, by the places of its texts and calls.
-struct Row<'a> {
-    role: Role,
+/// A message, as index ranges into the texts and tool calls of a [`GuardContent`].
+struct GuardMessageSpan<'a> {
+    role: MessageRole,
     call_id: Option<&'a str>,
     texts: Range<usize>,
     calls: Range<usize>,
 }
 
-/// A reply with a known `action`.
-pub struct Reply(Value);
+/// A guard's response that has a known `action`.
+pub struct GuardResponse(Value);
 
-/// What a guard has made of some texts.
+/// What a guard has decided about some texts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
+pub enum GuardVerdict {
     Passed,
-    /// It intervened, but returned everything as it was sent.
+    /// The guard intervened, but returned everything as it was sent.
     Flagged,
     Changed,
     /// The reason may quote the texts, so it is never recorded or logged.
     Blocked {
         reason: String,
     },
-    /// It gave no verdict, and the project fails open.
+    /// The guard gave no verdict, and the project fails open.
     Skipped,
 }
 
 /// The fields of a check that do not depend on its content.
-pub fn envelope(side: Side, turn: TurnId) -> Value {
-    let kind = if side == Side::Input {
+pub fn request_envelope(direction: FilterDirection, turn: TurnId) -> Value {
+    let kind = if direction == FilterDirection::Input {
         "request"
     } else {
         "response"
@@ -72,8 +72,8 @@ pub fn envelope(side: Side, turn: TurnId) -> Value {
     })
 }
 
-impl<'a> Content<'a> {
-    pub fn of(texts: Vec<&'a mut String>) -> Self {
+impl<'a> GuardContent<'a> {
+    pub fn from_texts(texts: Vec<&'a mut String>) -> Self {
         let mut content = Self::default();
         content.add(texts, &mut []);
         content
@@ -87,56 +87,62 @@ impl<'a> Content<'a> {
     ) {
         self.texts
             .extend(texts.into_iter().filter(|text| !text.is_empty()));
-        self.calls.extend(calls);
+        self.tool_calls.extend(calls);
     }
 
     pub fn add_message(
         &mut self,
-        role: Role,
+        role: MessageRole,
         call_id: Option<&'a str>,
         texts: impl IntoIterator<Item = &'a mut String>,
         calls: &'a mut [ToolCall],
     ) {
-        let (first_text, first_call) = (self.texts.len(), self.calls.len());
+        let (first_text, first_call) = (self.texts.len(), self.tool_calls.len());
         self.add(texts, calls);
-        self.messages.push(Row {
+        self.messages.push(GuardMessageSpan {
             role,
             call_id,
             texts: first_text..self.texts.len(),
-            calls: first_call..self.calls.len(),
+            calls: first_call..self.tool_calls.len(),
         });
     }
 
     /// Its texts, and the names and arguments of its calls.
-    pub(super) fn strings(&mut self) -> Vec<&mut String> {
+    pub(super) fn strings_mut(&mut self) -> Vec<&mut String> {
         let texts = self.texts.iter_mut().map(|text| &mut **text);
-        let calls = self.calls.iter_mut();
+        let calls = self.tool_calls.iter_mut();
         texts
             .chain(calls.flat_map(|call| [&mut call.name, &mut call.arguments]))
             .collect()
     }
 
     /// About how much memory a copy takes; 0 if there is nothing to check.
-    pub(super) fn bytes(&self) -> usize {
+    pub(super) fn estimated_bytes(&self) -> usize {
         let texts = self.texts.iter().map(|text| text.len());
-        let calls = self.calls.iter().map(|call| call.arguments.len());
-        let items = texts.chain(calls).chain(self.definitions().map(json_bytes));
-        items.map(|bytes| bytes + ITEM_BYTES).sum::<usize>() + self.messages.len() * ITEM_BYTES
+        let calls = self.tool_calls.iter().map(|call| call.arguments.len());
+        let items = texts
+            .chain(calls)
+            .chain(self.tool_definitions().map(json_bytes));
+        items
+            .map(|bytes| bytes + JSON_ITEM_OVERHEAD_BYTES)
+            .sum::<usize>()
+            + self.messages.len() * JSON_ITEM_OVERHEAD_BYTES
     }
 
-    /// The body of a check. Keys that a user has pasted are taken out.
-    pub(super) fn write(&self, mut envelope: Value) -> Vec<u8> {
-        let listed = |items: Vec<Value>| Value::from(Some(items).filter(|items| !items.is_empty()));
+    /// The request body of a check. API keys that a user has pasted are redacted.
+    pub(super) fn to_request_body(&self, mut envelope: Value) -> Vec<u8> {
+        let array_or_null =
+            |items: Vec<Value>| Value::from(Some(items).filter(|items| !items.is_empty()));
         envelope["texts"] = json!(self.texts);
-        envelope["tool_calls"] = listed(write_calls(&self.calls));
-        envelope["tools"] = listed(self.definitions().cloned().collect());
-        envelope["structured_messages"] = listed(
+        envelope["tool_calls"] = array_or_null(calls_to_json(&self.tool_calls));
+        envelope["tools"] = array_or_null(self.tool_definitions().cloned().collect());
+        envelope["structured_messages"] = array_or_null(
             self.messages
                 .iter()
-                .map(|row| self.write_message(row))
+                .map(|span| self.message_to_json(span))
                 .collect(),
         );
-        for text in strings(&mut envelope) {
+        for text in json_strings_mut(&mut envelope) {
             if let Cow::Owned(redacted) = redact(text) {
                 *text = redacted;
             }
@@ -144,8 +150,8 @@ impl<'a> Content<'a> {
         envelope.to_string().into_bytes()
     }
 
-    fn write_message(&self, row: &Row<'_>) -> Value {
-        let content = match &self.texts[row.texts.clone()] {
+    fn message_to_json(&self, span: &GuardMessageSpan<'_>) -> Value {
+        let content = match &self.texts[span.texts.clone()] {
             [] => json!(""),
             [text] => json!(text),
             parts => parts
@@ -153,109 +159,116 @@ impl<'a> Content<'a> {
                 .map(|text| json!({"type": "text", "text": text}))
                 .collect(),
         };
-        let mut message = json!({"role": row.role, "content": content});
-        if row.role == Role::Tool {
-            message["tool_call_id"] = row.call_id.unwrap_or_default().into();
+        let mut message = json!({"role": span.role, "content": content});
+        if span.role == MessageRole::Tool {
+            message["tool_call_id"] = span.call_id.unwrap_or_default().into();
         }
-        if !row.calls.is_empty() {
-            message["tool_calls"] = write_calls(&self.calls[row.calls.clone()]).into();
+        if !span.calls.is_empty() {
+            message["tool_calls"] = calls_to_json(&self.tool_calls[span.calls.clone()]).into();
         }
         message
     }
 
-    fn definitions(&self) -> impl Iterator<Item = &Value> {
+    fn tool_definitions(&self) -> impl Iterator<Item = &Value> {
         let tools = self.tools.as_deref().into_iter().flatten();
         tools.map(|tool| &tool.definition)
     }
 }
 
-impl Reply {
-    pub fn read(json: &[u8]) -> anyhow::Result<Self> {
-        let reply: Value = serde_json::from_slice(json)
+impl GuardResponse {
+    pub fn parse(json: &[u8]) -> anyhow::Result<Self> {
+        let response: Value = serde_json::from_slice(json)
             .ok()
             .context("its reply is not JSON")?;
-        match reply["action"].as_str() {
-            Some("NONE" | "BLOCKED" | "GUARDRAIL_INTERVENED") => Ok(Self(reply)),
+        match response["action"].as_str() {
+            Some("NONE" | "BLOCKED" | "GUARDRAIL_INTERVENED") => Ok(Self(response)),
             _ => bail!("its reply has no `action` of NONE, BLOCKED or GUARDRAIL_INTERVENED"),
         }
     }
 
-    /// Makes the reply's changes, also if its action is `NONE`. After an error, the content must not be used.
-    pub fn apply(&self, content: &mut Content<'_>) -> anyhow::Result<Verdict> {
-        let reply = &self.0;
-        if reply["action"] == "BLOCKED" {
-            let reason = reply["blocked_reason"].as_str().unwrap_or_default();
-            let reason = format!("{reason:.REASON_CHARS$}").replace(char::is_control, " ");
-            return Ok(Verdict::Blocked { reason });
+    /// Applies the response's changes, even if its action is `NONE`. After an error, the content must not be used.
+    pub fn apply(&self, content: &mut GuardContent<'_>) -> anyhow::Result<GuardVerdict> {
+        let response = &self.0;
+        if response["action"] == "BLOCKED" {
+            let reason = response["blocked_reason"].as_str().unwrap_or_default();
+            let reason =
+                format!("{reason:.MAX_BLOCK_REASON_CHARS$}").replace(char::is_control, " ");
+            return Ok(GuardVerdict::Blocked { reason });
         }
-        let (texts, calls) = (list(reply, "texts")?, list(reply, "tool_calls")?);
-        let (tools, messages) = (list(reply, "tools")?, list(reply, "structured_messages")?);
-        let is_bare = [texts, calls, tools, messages]
+        let (texts, calls) = (
+            array_field(response, "texts")?,
+            array_field(response, "tool_calls")?,
+        );
+        let (tools, messages) = (
+            array_field(response, "tools")?,
+            array_field(response, "structured_messages")?,
+        );
+        let has_no_content = [texts, calls, tools, messages]
             .iter()
             .all(|list| list.is_empty());
         ensure!(
-            reply["action"] == "NONE" || !is_bare,
+            response["action"] == "NONE" || !has_no_content,
             "it intervened, but returned no `texts`"
         );
 
-        let mut changes = Changes::default();
+        let mut changes = GuardChanges::default();
         if !texts.is_empty() {
-            changes.note_texts(content, 0..content.texts.len(), texts.iter().collect())?;
+            changes.diff_texts(content, 0..content.texts.len(), texts.iter().collect())?;
         }
         if !calls.is_empty() {
-            changes.note_calls(content, 0..content.calls.len(), calls)?;
+            changes.diff_calls(content, 0..content.tool_calls.len(), calls)?;
         }
         if !messages.is_empty() {
-            changes.note_messages(content, messages)?;
+            changes.diff_messages(content, messages)?;
         }
-        let has_new_tools = !tools.is_empty() && !content.definitions().eq(tools);
+        let has_new_tools = !tools.is_empty() && !content.tool_definitions().eq(tools);
         if has_new_tools {
             replace_tools(content, tools).context("it returned `tools` that it was not sent")?;
         }
-        Ok(match changes.make(content) || has_new_tools {
-            true => Verdict::Changed,
-            false if reply["action"] == "NONE" => Verdict::Passed,
-            false => Verdict::Flagged,
+        Ok(match changes.apply_to(content) || has_new_tools {
+            true => GuardVerdict::Changed,
+            false if response["action"] == "NONE" => GuardVerdict::Passed,
+            false => GuardVerdict::Flagged,
         })
     }
 }
 
-/// Where a reply differs from what was sent: texts, and the names and arguments of calls, by their places.
+/// Where a response differs from what was sent: texts, and the names and arguments of tool calls, by their indexes.
 #[derive(Default)]
-struct Changes<'r> {
+struct GuardChanges<'r> {
     texts: BTreeMap<usize, &'r str>,
     calls: BTreeMap<usize, (&'r str, &'r str)>,
 }
 
-impl<'r> Changes<'r> {
-    fn note_texts(
+impl<'r> GuardChanges<'r> {
+    fn diff_texts(
         &mut self,
-        content: &Content<'_>,
-        places: Range<usize>,
+        content: &GuardContent<'_>,
+        indexes: Range<usize>,
         returned: Vec<&'r Value>,
     ) -> anyhow::Result<()> {
-        check_count("texts", returned.len(), places.len())?;
-        for (at, text) in places.zip(returned) {
+        check_count("texts", returned.len(), indexes.len())?;
+        for (at, text) in indexes.zip(returned) {
             let text = text
                 .as_str()
                 .context("it returned a text that is no string")?;
             if text != redact(content.texts[at].as_str()) {
-                note_once(&mut self.texts, at, text, "texts")?;
+                insert_change(&mut self.texts, at, text, "texts")?;
             }
         }
         Ok(())
     }
 
-    fn note_calls(
+    fn diff_calls(
         &mut self,
-        content: &Content<'_>,
-        places: Range<usize>,
+        content: &GuardContent<'_>,
+        indexes: Range<usize>,
         returned: &'r [Value],
     ) -> anyhow::Result<()> {
-        check_count("tool calls", returned.len(), places.len())?;
+        check_count("tool calls", returned.len(), indexes.len())?;
         let is_json = |text: &str| serde_json::from_str::<IgnoredAny>(text).is_ok();
-        for (at, call) in places.zip(returned) {
-            let (sent, function) = (&content.calls[at], &call["function"]);
+        for (at, call) in indexes.zip(returned) {
+            let (sent, function) = (&content.tool_calls[at], &call["function"]);
             let name = function["name"].as_str().filter(|name| !name.is_empty());
             let (name, arguments) = name
                 .zip(function["arguments"].as_str())
@@ -264,52 +277,57 @@ impl<'r> Changes<'r> {
                 is_json(arguments) || !is_json(&sent.arguments),
                 "it returned `arguments` that are not JSON"
             );
-            check_id(&call["id"], &sent.id)?;
+            check_call_id(&call["id"], &sent.id)?;
             if name != sent.name || arguments != redact(&sent.arguments) {
-                note_once(&mut self.calls, at, (name, arguments), "tool_calls")?;
+                insert_change(&mut self.calls, at, (name, arguments), "tool_calls")?;
             }
         }
         Ok(())
     }
 
-    fn note_messages(
+    fn diff_messages(
         &mut self,
-        content: &Content<'_>,
+        content: &GuardContent<'_>,
         returned: &'r [Value],
     ) -> anyhow::Result<()> {
         check_count("messages", returned.len(), content.messages.len())?;
-        for (row, message) in content.messages.iter().zip(returned) {
+        for (span, message) in content.messages.iter().zip(returned) {
             ensure!(
-                message["role"] == json!(row.role),
+                message["role"] == json!(span.role),
                 "it changed the role of a message"
             );
-            check_id(&message["tool_call_id"], row.call_id.unwrap_or_default())?;
+            check_call_id(&message["tool_call_id"], span.call_id.unwrap_or_default())?;
             let texts = match &message["content"] {
                 Value::Array(parts) => parts.iter().map(|part| &part["text"]).collect(),
-                text if row.texts.is_empty() && (text.is_null() || text == "") => Vec::new(),
+                text if span.texts.is_empty() && (text.is_null() || text == "") => Vec::new(),
                 text => vec![text],
             };
-            self.note_texts(content, row.texts.clone(), texts)?;
-            self.note_calls(content, row.calls.clone(), list(message, "tool_calls")?)?;
+            self.diff_texts(content, span.texts.clone(), texts)?;
+            self.diff_calls(
+                content,
+                span.calls.clone(),
+                array_field(message, "tool_calls")?,
+            )?;
         }
         Ok(())
     }
 
-    /// Returns whether there were any.
-    fn make(&self, content: &mut Content<'_>) -> bool {
+    /// Writes the changes into the content. Returns whether there were any.
+    fn apply_to(&self, content: &mut GuardContent<'_>) -> bool {
         for (&at, &text) in &self.texts {
             *content.texts[at] = text.to_owned();
         }
         for (&at, &(name, arguments)) in &self.calls {
-            content.calls[at].name = name.to_owned();
-            content.calls[at].arguments = arguments.to_owned();
+            content.tool_calls[at].name = name.to_owned();
+            content.tool_calls[at].arguments = arguments.to_owned();
         }
         !self.texts.is_empty() || !self.calls.is_empty()
     }
 }
 
-/// A text or a call can come back twice. Choosing between two changes could undo the one that masks.
-fn note_once<T: Copy + PartialEq>(
+/// A text or a tool call can come back twice. Conflicting changes are an error, because choosing one could undo the one
+/// that masks.
+fn insert_change<T: Copy + PartialEq>(
     changes: &mut BTreeMap<usize, T>,
     at: usize,
     new: T,
@@ -322,8 +340,8 @@ fn note_once<T: Copy + PartialEq>(
     Ok(())
 }
 
-/// A guard may leave the id of a call out, but a change could not be made.
-fn check_id(returned: &Value, sent: &str) -> anyhow::Result<()> {
+/// A guard may leave out the id of a tool call. It must not change it, because that change could not be applied.
+fn check_call_id(returned: &Value, sent: &str) -> anyhow::Result<()> {
     ensure!(
         returned.as_str().is_none_or(|id| id == redact(sent)),
         "it changed the id of a tool call"
@@ -332,11 +350,11 @@ fn check_id(returned: &Value, sent: &str) -> anyhow::Result<()> {
 }
 
 /// A guard may change or drop tools. It may add none, because the client could not run that.
-fn replace_tools(content: &mut Content<'_>, returned: &[Value]) -> Option<()> {
+fn replace_tools(content: &mut GuardContent<'_>, returned: &[Value]) -> Option<()> {
     let tools = content.tools.as_deref_mut()?;
     let mut names: HashSet<_> = tools.iter().map(|tool| tool.name.clone()).collect();
     let tool = |definition: &Value| {
-        Some(Tool {
+        Some(ChatTool {
             name: names.take(definition["function"]["name"].as_str()?)?,
             definition: definition.clone(),
         })
@@ -346,24 +364,24 @@ fn replace_tools(content: &mut Content<'_>, returned: &[Value]) -> Option<()> {
 }
 
 /// Every string in a value.
-pub fn strings(value: &mut Value) -> Vec<&mut String> {
+pub fn json_strings_mut(value: &mut Value) -> Vec<&mut String> {
     match value {
         Value::String(text) => vec![text],
-        Value::Array(items) => items.iter_mut().flat_map(strings).collect(),
-        Value::Object(fields) => fields.values_mut().flat_map(strings).collect(),
+        Value::Array(items) => items.iter_mut().flat_map(json_strings_mut).collect(),
+        Value::Object(fields) => fields.values_mut().flat_map(json_strings_mut).collect(),
         _ => Vec::new(),
     }
 }
 
-fn write_calls(calls: &[&mut ToolCall]) -> Vec<Value> {
-    let write = |call: &&mut ToolCall| {
+fn calls_to_json(calls: &[&mut ToolCall]) -> Vec<Value> {
+    let to_json = |call: &&mut ToolCall| {
         let function = json!({"name": call.name, "arguments": call.arguments});
         json!({"id": call.id, "type": "function", "function": function})
     };
-    calls.iter().map(write).collect()
+    calls.iter().map(to_json).collect()
 }
 
-fn list<'r>(object: &'r Value, field: &str) -> anyhow::Result<&'r [Value]> {
+fn array_field<'r>(object: &'r Value, field: &str) -> anyhow::Result<&'r [Value]> {
     match &object[field] {
         Value::Null => Ok(&[]),
         Value::Array(items) => Ok(items),
@@ -409,15 +427,15 @@ mod tests {
             edit in select(vec![json!(7), json!("[777]"), json!(["[777]"]), json!([{}]), json!({})]),
         ) {
             let mut calls = [ToolCall { id: "1".into(), name: "f".into(), arguments: "{}".into() }];
-            let mut content = Content::default();
-            content.add_message(Role::Assistant, None, &mut texts, &mut calls);
-            let mut reply = Reply::read(&content.write(json!({"action": "NONE"}))).unwrap();
-            prop_assert_eq!(reply.apply(&mut content).unwrap(), Verdict::Passed);
+            let mut content = GuardContent::default();
+            content.add_message(MessageRole::Assistant, None, &mut texts, &mut calls);
+            let mut response = GuardResponse::parse(&content.to_request_body(json!({"action": "NONE"}))).unwrap();
+            prop_assert_eq!(response.apply(&mut content).unwrap(), GuardVerdict::Passed);
 
-            if let Some(value) = reply.0.pointer_mut(place) {
+            if let Some(value) = response.0.pointer_mut(place) {
                 *value = edit;
-                if let Ok(verdict) = reply.apply(&mut content) {
-                    prop_assert_eq!(verdict, Verdict::Changed);
+                if let Ok(verdict) = response.apply(&mut content) {
+                    prop_assert_eq!(verdict, GuardVerdict::Changed);
                     prop_assert!((texts.concat() + &calls[0].arguments).contains("[777]"));
                 }
             }

@@ -6,68 +6,69 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use izar_common::chat::Tool;
+use izar_common::chat::ChatTool;
 use izar_state::filter::{
-    Disguise, Labels, List, Pseudonyms, Screen, Side, Syntax, carry_over, decode,
+    FilterDirection, MaskLabeler, PseudonymTable, RedactedText, TextFilter, TextSyntax, WordList,
+    apply_changes_to_original, decode,
 };
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use super::Content;
+use super::GuardContent;
 
-/// The word list, as far as a guard's copy needs it.
-pub struct Veil {
-    pub list: Arc<List>,
-    pub labels: Labels,
-    pub pseudonyms: Option<Pseudonyms>,
+/// Masks a guard's copy with the project's word list.
+pub struct GuardCopyRedactor {
+    pub list: Arc<WordList>,
+    pub labeler: MaskLabeler,
+    pub pseudonyms: Option<PseudonymTable>,
 }
 
-/// What a content had before it became a guard's copy.
-pub struct Originals {
-    lens: Lens,
-    /// For each of [`Content::strings`]; `None` if the copy is the same.
+/// The texts and tools of a [`GuardContent`] before they were replaced by the guard's copy.
+pub struct OriginalGuardContent {
+    copier: GuardCopier,
+    /// One for each of [`GuardContent::strings_mut`]; `None` if the copy is the same.
     strings: Vec<Option<String>>,
-    tools: Vec<Tool>,
+    tools: Vec<ChatTool>,
 }
 
-/// Makes copies. The same text always gets the same one.
-struct Lens(Option<Veil>);
+/// Makes the guard's copy of a text or a JSON value. The same text always gets the same copy.
+struct GuardCopier(Option<GuardCopyRedactor>);
 
-impl Originals {
-    /// Turns a content into the guard's copy.
-    pub fn take(content: &mut Content<'_>, veil: Option<Veil>) -> Self {
-        let mut lens = Lens(veil);
+impl OriginalGuardContent {
+    /// Replaces the content by the guard's copy, and returns the originals.
+    pub fn swap_out(content: &mut GuardContent<'_>, redactor: Option<GuardCopyRedactor>) -> Self {
+        let mut copier = GuardCopier(redactor);
         let swap = |text: &mut String| {
-            let copy = lens.text(text);
+            let copy = copier.copy_text(text);
             (copy != *text).then(|| std::mem::replace(text, copy))
         };
-        let strings = content.strings().into_iter().map(swap).collect();
+        let strings = content.strings_mut().into_iter().map(swap).collect();
 
         let mut tools = Vec::new();
-        if let Some(shown) = &mut content.tools {
-            tools = std::mem::take(*shown);
-            shown.extend(tools.iter().map(|tool| Tool {
-                name: lens.text(&tool.name),
-                definition: lens.value(&tool.definition),
+        if let Some(copied_tools) = &mut content.tools {
+            tools = std::mem::take(*copied_tools);
+            copied_tools.extend(tools.iter().map(|tool| ChatTool {
+                name: copier.copy_text(&tool.name),
+                definition: copier.copy_value(&tool.definition),
             }));
         }
         Self {
-            lens,
+            copier,
             strings,
             tools,
         }
     }
 
     /// Puts the originals back, with the guard's changes if it has made any.
-    pub fn put_back(self, content: &mut Content<'_>, is_changed: bool) {
+    pub fn restore(self, content: &mut GuardContent<'_>, is_changed: bool) {
         let Self {
-            mut lens,
+            mut copier,
             strings,
             mut tools,
         } = self;
-        for (text, original) in content.strings().into_iter().zip(strings) {
+        for (text, original) in content.strings_mut().into_iter().zip(strings) {
             match original {
-                Some(original) if is_changed => *text = lens.changed_text(&original, text),
+                Some(original) if is_changed => *text = copier.merge_text(&original, text),
                 Some(original) => *text = original,
                 None => {}
             }
@@ -81,7 +82,10 @@ impl Originals {
             return;
         }
         // Masks can make two names equal, so each tool is matched only once.
-        let mut names: Vec<_> = tools.iter().map(|tool| lens.text(&tool.name)).collect();
+        let mut names: Vec<_> = tools
+            .iter()
+            .map(|tool| copier.copy_text(&tool.name))
+            .collect();
         for tool in returned.iter_mut() {
             let at = names
                 .iter()
@@ -89,86 +93,94 @@ impl Originals {
                 .expect("a guard can add no tool");
             names.remove(at);
             let original = tools.remove(at);
-            tool.definition = lens.changed_value(&original.definition, &tool.definition);
+            tool.definition = copier.merge_value(&original.definition, &tool.definition);
             tool.name = original.name;
         }
     }
 }
 
-impl Veil {
-    fn disguise(&mut self, text: &str) -> Disguise {
+impl GuardCopyRedactor {
+    fn redact(&mut self, text: &str) -> RedactedText {
         let is_json = text.starts_with('{') && serde_json::from_str::<IgnoredAny>(text).is_ok();
-        let syntax = if is_json { Syntax::Json } else { Syntax::Plain };
-        Screen::new(self.list.clone(), Side::Input, syntax).disguise(
+        let syntax = if is_json {
+            TextSyntax::Json
+        } else {
+            TextSyntax::Plain
+        };
+        TextFilter::new(self.list.clone(), FilterDirection::Input, syntax).redact(
             text,
-            &self.labels,
+            &self.labeler,
             self.pseudonyms.as_mut(),
         )
     }
 }
 
-impl Lens {
-    fn text(&mut self, text: &str) -> String {
+impl GuardCopier {
+    fn copy_text(&mut self, text: &str) -> String {
         match &mut self.0 {
-            Some(veil) => decode(&veil.disguise(text).text).into_owned(),
+            Some(redactor) => decode(&redactor.redact(text).text).into_owned(),
             None => decode(text).into_owned(),
         }
     }
 
-    /// Only a text's own numbers come back, so a label that the model is meant to read stays one.
-    fn changed_text(&mut self, original: &str, returned: &str) -> String {
-        let Some(veil) = &mut self.0 else {
-            return carry_over(original, returned);
+    /// Applies the guard's changes to the original. Only the text's own masked numbers are restored, so a label that
+    /// the model is meant to read stays a label.
+    fn merge_text(&mut self, original: &str, returned: &str) -> String {
+        let Some(redactor) = &mut self.0 else {
+            return apply_changes_to_original(original, returned);
         };
-        let disguise = veil.disguise(original);
-        let changed = carry_over(&disguise.text, returned);
-        if changed == disguise.text {
+        let redacted = redactor.redact(original);
+        let changed = apply_changes_to_original(&redacted.text, returned);
+        if changed == redacted.text {
             return original.to_owned();
         }
-        let changed = disguise.with_numbers(&changed);
-        match &veil.pseudonyms {
-            Some(pseudonyms) => pseudonyms.restore(&changed, Syntax::Plain),
+        let changed = redacted.restore_numbers(&changed);
+        match &redactor.pseudonyms {
+            Some(pseudonyms) => pseudonyms.restore(&changed, TextSyntax::Plain),
             None => changed,
         }
     }
 
-    fn value(&mut self, value: &Value) -> Value {
+    fn copy_value(&mut self, value: &Value) -> Value {
         match value {
             Value::Null | Value::Bool(_) => value.clone(),
-            Value::String(text) => self.text(text).into(),
+            Value::String(text) => self.copy_text(text).into(),
             Value::Number(number) => {
-                let written = number.to_string();
-                let copy = Some(self.text(&written)).filter(|copy| *copy != written);
+                let digits = number.to_string();
+                let copy = Some(self.copy_text(&digits)).filter(|copy| *copy != digits);
                 copy.map_or_else(|| value.clone(), Value::from)
             }
-            Value::Array(items) => items.iter().map(|item| self.value(item)).collect(),
+            Value::Array(items) => items.iter().map(|item| self.copy_value(item)).collect(),
             Value::Object(fields) => fields
                 .iter()
-                .map(|(key, inner)| (self.text(key), self.value(inner)))
+                .map(|(key, inner)| (self.copy_text(key), self.copy_value(inner)))
                 .collect(),
         }
     }
 
-    fn changed_value(&mut self, original: &Value, returned: &Value) -> Value {
+    fn merge_value(&mut self, original: &Value, returned: &Value) -> Value {
         match (original, returned) {
-            _ if self.value(original) == *returned => original.clone(),
-            (Value::String(old), Value::String(new)) => self.changed_text(old, new).into(),
+            _ if self.copy_value(original) == *returned => original.clone(),
+            (Value::String(old), Value::String(new)) => self.merge_text(old, new).into(),
             (Value::Array(old), Value::Array(new)) if old.len() == new.len() => old
                 .iter()
                 .zip(new)
-                .map(|(old, new)| self.changed_value(old, new))
+                .map(|(old, new)| self.merge_value(old, new))
                 .collect(),
             (Value::Array(old), Value::Array(new)) => {
-                let by_copy: HashMap<_, _> =
-                    old.iter().map(|item| (self.value(item), item)).collect();
+                let by_copy: HashMap<_, _> = old
+                    .iter()
+                    .map(|item| (self.copy_value(item), item))
+                    .collect();
                 new.iter()
                     .map(|item| by_copy.get(item).copied().unwrap_or(item).clone())
                     .collect()
             }
             (Value::Object(old), Value::Object(new)) => {
-                let by_copy: HashMap<_, _> = old.keys().map(|key| (self.text(key), key)).collect();
+                let by_copy: HashMap<_, _> =
+                    old.keys().map(|key| (self.copy_text(key), key)).collect();
                 let field = |(key, inner): (&String, &Value)| match by_copy.get(key) {
-                    Some(&key) => (key.clone(), self.changed_value(&old[key], inner)),
+                    Some(&key) => (key.clone(), self.merge_value(&old[key], inner)),
                     None => (key.clone(), inner.clone()),
                 };
                 new.iter().map(field).collect()

@@ -1,7 +1,7 @@
-//! Knows which guards are down, also while no request asks them.
+//! Tracks which guards are down, even while no request uses them.
 //!
-//! A guard may charge for each check. So an idle one is only connected to, and only one that has failed
-//! gets a fixed text, until it answers.
+//! A guard may charge for each check. So the probe of an idle guard only opens a connection. Only a guard that has
+//! failed gets a fixed text, until it responds.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,23 +11,23 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use futures_util::future;
 
-use super::{Guards, UNKNOWN};
+use super::{GuardServices, UNKNOWN_GUARD_REASON};
 
-/// A guard that nobody has asked for this long is probed.
-const PROBE_EVERY: Duration = Duration::from_secs(10);
-const PROBE_TEXT: &str = "ping";
+/// A guard that no request has used for this long is probed.
+const GUARD_PROBE_INTERVAL: Duration = Duration::from_secs(10);
+const GUARD_PROBE_TEXT: &str = "ping";
 
 /// How the last call to one guard went.
 #[derive(Default)]
-pub(super) struct Health {
+pub(super) struct GuardHealth {
     failure: ArcSwapOption<String>,
-    was_asked: AtomicBool,
+    was_called: AtomicBool,
 }
 
-impl Health {
-    /// Only changes are logged.
-    pub fn note(&self, guard: &str, error: Option<&anyhow::Error>) {
-        self.was_asked.store(true, Relaxed);
+impl GuardHealth {
+    /// Records the result of a call. Only changes of state are logged.
+    pub fn record_result(&self, guard: &str, error: Option<&anyhow::Error>) {
+        self.was_called.store(true, Relaxed);
         let was_failing = self.is_failing();
         if let Some(error) = error {
             self.failure.store(Some(Arc::new(error.to_string())));
@@ -45,25 +45,25 @@ impl Health {
     }
 }
 
-impl Guards {
+impl GuardServices {
     /// The guards that a project needs and that give no verdict, each with a sentence for operators.
     pub fn outages(&self) -> Vec<(String, String)> {
         let outage = |name: String| {
             let reason = match self.services.get(&name) {
                 Some((_, health)) => health.failure.load_full()?.to_string(),
-                None => UNKNOWN.to_owned(),
+                None => UNKNOWN_GUARD_REASON.to_owned(),
             };
             let cause = format!("guard {name} gives no verdict: {reason}");
             Some((name, cause))
         };
-        self.in_use().into_iter().filter_map(outage).collect()
+        self.names_in_use().into_iter().filter_map(outage).collect()
     }
 
     /// Probes the guards that are in use, for ever. Cancellation-safe.
-    pub async fn watch(self: Arc<Self>) {
+    pub async fn run_probes(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(PROBE_EVERY).await;
-            let probes = self.in_use().into_iter().map(|name| self.probe(name));
+            tokio::time::sleep(GUARD_PROBE_INTERVAL).await;
+            let probes = self.names_in_use().into_iter().map(|name| self.probe(name));
             future::join_all(probes).await;
         }
     }
@@ -72,21 +72,23 @@ impl Guards {
         let Some((service, health)) = self.services.get(&name) else {
             return;
         };
-        if health.was_asked.swap(false, Relaxed) {
+        if health.was_called.swap(false, Relaxed) {
             return;
         }
         if health.is_failing() {
-            // The trial notes its own result.
-            let _ = self.trial(&name, &mut PROBE_TEXT.to_owned()).await;
-        } else if let Err(error) = service.connect().await {
-            health.note(&name, Some(&error));
+            // `test_text` records its own result.
+            let _ = self
+                .test_text(&name, &mut GUARD_PROBE_TEXT.to_owned())
+                .await;
+        } else if let Err(error) = service.check_reachable().await {
+            health.record_result(&name, Some(&error));
         }
-        health.was_asked.store(false, Relaxed);
+        health.was_called.store(false, Relaxed);
     }
 
-    fn in_use(&self) -> BTreeSet<String> {
+    fn names_in_use(&self) -> BTreeSet<String> {
         let config = self.config.borrow().clone();
-        let guards = config.controls.guards.values();
+        let guards = config.external_services.guards.values();
         guards.map(|guard| guard.0.service.clone()).collect()
     }
 }

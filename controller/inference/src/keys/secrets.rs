@@ -4,35 +4,35 @@
 //! clients instead. It keeps running, because the site may need its vote, and because a site that has lost
 //! its pepper needs the admin socket to create new keys.
 
-use izar_common::seal::Under;
-use izar_state::access::keys::UNNAMED_PEPPER;
-use izar_state::cluster::members::Stage;
-use izar_state::{Credential, KeyStatus};
+use izar_common::seal::PepperGeneration;
+use izar_state::access::keys::FORMAT0_PEPPER_ID;
+use izar_state::cluster::members::RaftMemberStage;
+use izar_state::{ApiKeyStatus, KeyCredential};
 
-use super::Keys;
+use super::KeyAuthenticator;
 use crate::error::Error;
 
-const OTHER_PEPPER: &str = "this controller has another pepper than the other controllers, so it refuses clients; give it their secrets.pepper, and restart it";
-const LOST_PEPPER: &str = "this controller has another pepper than the site's API keys were created with, so it refuses clients; restore secrets.pepper and restart it, or create new keys if the pepper is lost";
+const PEPPER_MISMATCH_MESSAGE: &str = "this controller has another pepper than the other controllers, so it refuses clients; give it their secrets.pepper, and restart it";
+const LOST_PEPPER_MESSAGE: &str = "this controller has another pepper than the site's API keys were created with, so it refuses clients; restore secrets.pepper and restart it, or create new keys if the pepper is lost";
 
-/// What speaks for and against this controller's peppers.
+/// The facts that show whether this controller has the right pepper.
 #[derive(Debug, Clone, Copy, Default)]
-struct Evidence {
+struct PepperEvidence {
     has_usable_keys: bool,
     has_unusable_keys: bool,
     /// Most voters use a pepper that this controller does not accept.
     is_outvoted: bool,
 }
 
-impl Keys {
+impl KeyAuthenticator {
     /// Compares the secrets again. `master_key` is the fingerprint of this controller's.
     pub fn check_secrets(&self, master_key: &str) {
-        let pepper = self.evidence().verdict();
-        let wrong = pepper
+        let pepper_problem = self.pepper_evidence().problem();
+        let problem = pepper_problem
             .map(str::to_owned)
-            .or_else(|| self.other_master_key("this controller", master_key));
-        if self.wrong_secret.send_replace(wrong.clone()) != wrong
-            && let Some(reason) = wrong
+            .or_else(|| self.master_key_mismatch("this controller", master_key));
+        if self.wrong_secret.send_replace(problem.clone()) != problem
+            && let Some(reason) = problem
         {
             log::error!(reason; "this controller has a wrong secret");
         }
@@ -44,9 +44,9 @@ impl Keys {
     }
 
     /// Turns the refusal of a key that may well be valid into an error that clients retry.
-    pub fn doubt_wrong_key(&self, error: Error) -> Error {
+    pub fn retryable_if_wrong_secret(&self, error: Error) -> Error {
         match (error, self.wrong_secret()) {
-            (Error::WrongKey, Some(reason)) => Error::Unavailable { reason },
+            (Error::InvalidApiKey, Some(reason)) => Error::Unavailable { reason },
             (error, _) => error,
         }
     }
@@ -54,7 +54,7 @@ impl Keys {
     /// Fails if a key that is created here would not work at the other controllers.
     pub fn check_shared_pepper(&self) -> Result<(), String> {
         match self.wrong_secret() {
-            Some(reason) if reason == OTHER_PEPPER => Err(reason),
+            Some(reason) if reason == PEPPER_MISMATCH_MESSAGE => Err(reason),
             _ => Ok(()),
         }
     }
@@ -65,7 +65,7 @@ impl Keys {
         reports
             .filter(|(_, report)| report.has_failed)
             .filter_map(|(node, report)| {
-                self.other_master_key(
+                self.master_key_mismatch(
                     &format!("controller {node}"),
                     &report.secrets.as_ref()?.master_key,
                 )
@@ -73,21 +73,21 @@ impl Keys {
             .collect()
     }
 
-    fn other_master_key(&self, who: &str, fingerprint: &str) -> Option<String> {
+    fn master_key_mismatch(&self, controller_name: &str, fingerprint: &str) -> Option<String> {
         let keys = &self.config().master_keys;
         let usable = keys.target.as_ref().or(keys.in_use.first())?;
         (!keys.in_use.contains(fingerprint)).then(|| {
-            format!("{who} has another master key ({fingerprint}) than its site; set the key {usable} as its secrets.master_key, and restart it")
+            format!("{controller_name} has another master key ({fingerprint}) than its site; set the key {usable} as its secrets.master_key, and restart it")
         })
     }
 
-    fn evidence(&self) -> Evidence {
-        let is_unknown = |name| self.pepper.under(name) == Under::Unknown;
-        let mut evidence = Evidence::default();
+    fn pepper_evidence(&self) -> PepperEvidence {
+        let is_unknown = |name| self.pepper.generation_of(name) == PepperGeneration::Unknown;
+        let mut evidence = PepperEvidence::default();
         for key in self.config().keys.values() {
-            if let Credential::Bearer { pepper, .. } = key.credential
-                && key.status == KeyStatus::Active
-                && pepper != UNNAMED_PEPPER
+            if let KeyCredential::Bearer { pepper, .. } = key.credential
+                && key.status == ApiKeyStatus::Active
+                && pepper != FORMAT0_PEPPER_ID
             {
                 evidence.has_unusable_keys |= is_unknown(pepper);
                 evidence.has_usable_keys |= !is_unknown(pepper);
@@ -97,18 +97,24 @@ impl Keys {
         let secrets = reports
             .iter()
             .filter_map(|(_, report)| report.secrets.as_ref());
-        let others = secrets.filter(|theirs| is_unknown(theirs.pepper)).count();
-        evidence.is_outvoted = others > self.raft.members().at(Stage::Voting).count() / 2;
+        let differing_peers = secrets.filter(|theirs| is_unknown(theirs.pepper)).count();
+        evidence.is_outvoted = differing_peers
+            > self
+                .raft
+                .membership()
+                .in_stage(RaftMemberStage::Voting)
+                .count()
+                / 2;
         evidence
     }
 }
 
-impl Evidence {
-    fn verdict(self) -> Option<&'static str> {
+impl PepperEvidence {
+    fn problem(self) -> Option<&'static str> {
         match (self.has_usable_keys, self.has_unusable_keys) {
             (true, false) => None,
-            _ if self.is_outvoted => Some(OTHER_PEPPER),
-            (false, true) => Some(LOST_PEPPER),
+            _ if self.is_outvoted => Some(PEPPER_MISMATCH_MESSAGE),
+            (false, true) => Some(LOST_PEPPER_MESSAGE),
             // Keys that were left behind by a change of the pepper work at no controller.
             _ => None,
         }
@@ -123,20 +129,23 @@ mod tests {
     fn the_keys_decide_about_a_pepper_and_the_majority_breaks_a_tie() {
         let verdicts = |has_usable_keys, has_unusable_keys| {
             [false, true].map(|is_outvoted| {
-                Evidence {
+                PepperEvidence {
                     has_usable_keys,
                     has_unusable_keys,
                     is_outvoted,
                 }
-                .verdict()
+                .problem()
             })
         };
         assert_eq!(verdicts(true, false), [None, None]);
         assert_eq!(
             verdicts(false, true),
-            [Some(LOST_PEPPER), Some(OTHER_PEPPER)]
+            [Some(LOST_PEPPER_MESSAGE), Some(PEPPER_MISMATCH_MESSAGE)]
         );
-        assert_eq!(verdicts(true, true), [None, Some(OTHER_PEPPER)]);
-        assert_eq!(verdicts(false, false), [None, Some(OTHER_PEPPER)]);
+        assert_eq!(verdicts(true, true), [None, Some(PEPPER_MISMATCH_MESSAGE)]);
+        assert_eq!(
+            verdicts(false, false),
+            [None, Some(PEPPER_MISMATCH_MESSAGE)]
+        );
     }
 }

@@ -1,36 +1,36 @@
 //! Reads `provisional.log` after a restart, whatever has happened to it.
 //!
-//! Only a torn end is dropped: that note was being written when the machine went down, so its turn had
-//! not been answered. Any other unreadable note may be the only record of an answer, so a copy of the
-//! whole file is kept for the operator. Notes contain no prompts or answers.
+//! Only a torn end is dropped: that entry was being written when the machine went down, so its turn had not been
+//! answered. Any other unreadable entry may be the only record of an answer, so a copy of the whole file is kept for
+//! the operator. Entries contain no prompts or answers.
 
 use std::fs::File;
 use std::io;
 use std::path::Path;
 
-use izar_common::durable::{self, Readers};
+use izar_common::durable::{self, ReadPermission};
 use izar_common::{blob, wire};
 
-use super::Note;
+use super::ProvisionalLogEntry;
 
 /// Where a frame's checksum begins. Its payload follows the checksum.
-const CHECKSUM_AT: usize = 12;
+const FRAME_CHECKSUM_OFFSET: usize = 12;
 
-/// Returns every readable note, and leaves only those in the file.
-pub(super) fn read(path: &Path) -> io::Result<Vec<Note>> {
+/// Returns every readable entry, and leaves only those in the file.
+pub(super) fn read_and_repair(path: &Path) -> io::Result<Vec<ProvisionalLogEntry>> {
     let bytes = match std::fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         read => read?,
     };
-    let mut notes = Vec::new();
+    let mut entries = Vec::new();
     let mut readable = Vec::new();
     let mut at = 0;
     while at < bytes.len() {
-        let Ok((note, length)) = wire::decode::<Note>(&bytes[at..]) else {
+        let Ok((entry, length)) = wire::decode::<ProvisionalLogEntry>(&bytes[at..]) else {
             at += 1;
             continue;
         };
-        notes.push(note);
+        entries.push(entry);
         readable.extend_from_slice(&bytes[at..at + length]);
         at += length;
     }
@@ -47,18 +47,24 @@ pub(super) fn read(path: &Path) -> io::Result<Vec<Note>> {
         _ => {
             let copy =
                 path.with_extension(format!("log.{:016x}.damaged", blob::hash(&bytes).short()));
-            durable::write(&copy, &bytes, Readers::Owner)?;
-            durable::write(path, &readable, Readers::Owner)?;
+            durable::write(&copy, &bytes, ReadPermission::Owner)?;
+            durable::write(path, &readable, ReadPermission::Owner)?;
             log::error!(copy:% = copy.display(), bytes = bytes.len() - readable.len(); "provisional.log is damaged, so the audit trail may lack answered requests; give the copy to your auditor");
         }
     }
-    Ok(notes)
+    Ok(entries)
 }
 
-/// Whether these bytes are the beginning of a note, and not a whole one with a wrong length.
+/// Whether these bytes are the beginning of an entry, and not a whole one with a wrong length.
 fn is_torn(end: &[u8]) -> bool {
-    let checked = end.get(CHECKSUM_AT..).and_then(<[u8]>::split_first_chunk);
+    let checked = end
+        .get(FRAME_CHECKSUM_OFFSET..)
+        .and_then(<[u8]>::split_first_chunk);
     let is_whole =
         checked.is_some_and(|(crc, payload)| wire::checksum(payload) == u32::from_be_bytes(*crc));
-    !is_whole && matches!(wire::decode::<Note>(end), Err(wire::Error::Truncated))
+    !is_whole
+        && matches!(
+            wire::decode::<ProvisionalLogEntry>(end),
+            Err(wire::Error::Truncated)
+        )
 }

@@ -1,56 +1,61 @@
-//! Decides whether a model's refusal lets a request go on, and what the client hears if no model takes it. Pure.
+//! Decides whether a model's refusal lets a request fall back, and which error the client gets if no model takes it.
+//! Pure.
 
-use crate::error::{Error, Fault};
+use crate::error::{Error, ProviderFault};
 
 /// Why a model has not taken a request that another may take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    /// It may pass with time.
+pub enum RouteRefusalKind {
+    /// The model is busy or down, which may be temporary.
     Busy,
     /// The prompt is too long for the model, or the model is gone.
-    Unfit,
+    Unsuitable,
     /// The model lacks a feature.
-    Lacking,
+    MissingFeature,
 }
 
-/// What the models of a route have said to one request.
+/// The errors with which the models of a route have refused one request.
 #[derive(Default)]
-pub struct Refusals {
-    tried: Vec<(Kind, Error)>,
+pub struct RouteRefusals {
+    tried: Vec<(RouteRefusalKind, Error)>,
     /// Why a hosted model was not even tried.
-    skipped: Option<Error>,
+    skip_reason: Option<Error>,
     /// The route has only one model, whose refusal is final.
-    is_sole: bool,
+    has_single_model: bool,
 }
 
-impl Refusals {
-    pub fn new(skipped: Option<Error>, is_sole: bool) -> Self {
+impl RouteRefusals {
+    pub fn new(skip_reason: Option<Error>, has_single_model: bool) -> Self {
         Self {
             tried: Vec::new(),
-            skipped,
-            is_sole,
+            skip_reason,
+            has_single_model,
         }
     }
 
-    /// Returns `None` for an error that ends the request.
-    pub fn note(&mut self, error: &Error, is_hosted: bool) -> Option<Kind> {
+    /// Classifies and keeps an error. Returns `None` for one that ends the request.
+    pub fn record(&mut self, error: &Error, is_hosted: bool) -> Option<RouteRefusalKind> {
         let kind = match error {
             Error::NoReplica { .. }
             | Error::QueueFull { .. }
             | Error::ReplicasFull { .. }
-            | Error::DeadlineUnreachable { .. } => Kind::Busy,
-            Error::ContextTooShort { .. }
+            | Error::DeadlineUnreachable { .. } => RouteRefusalKind::Busy,
+            Error::ContextLengthExceeded { .. }
             | Error::PromptTooLong { .. }
             | Error::InputTooLong { .. }
             | Error::UnknownModel { .. }
-            | Error::UnknownStream => Kind::Unfit,
+            | Error::UnknownStream => RouteRefusalKind::Unsuitable,
             // A fall-back may lack what the busy target has, such as vision. The request is not wrong then.
-            Error::Unsupported { .. } if is_hosted || self.is_busy() => Kind::Lacking,
+            Error::Unsupported { .. } if is_hosted || self.has_busy_model() => {
+                RouteRefusalKind::MissingFeature
+            }
             Error::Provider { fault, .. } => match fault {
-                Fault::Down | Fault::Failed | Fault::RateLimited { .. } => Kind::Busy,
-                Fault::TooLong { .. } => Kind::Unfit,
-                Fault::Lacks(_) => Kind::Lacking,
-                Fault::Broken | Fault::Filtered => return None,
+                ProviderFault::Down
+                | ProviderFault::FailedBeforeOutput
+                | ProviderFault::RateLimited { .. } => RouteRefusalKind::Busy,
+                ProviderFault::PromptTooLong { .. } => RouteRefusalKind::Unsuitable,
+                ProviderFault::Rejected(_) => RouteRefusalKind::MissingFeature,
+                ProviderFault::FailedMidStream | ProviderFault::Filtered => return None,
             },
             _ => return None,
         };
@@ -58,52 +63,70 @@ impl Refusals {
         Some(kind)
     }
 
-    pub fn is_busy(&self) -> bool {
-        self.of(Kind::Busy).next().is_some()
+    pub fn has_busy_model(&self) -> bool {
+        self.errors_of_kind(RouteRefusalKind::Busy).next().is_some()
     }
 
-    /// The error for the client, unless nothing was noted.
-    pub fn verdict(&self) -> Option<Error> {
+    /// The error for the client, unless no refusal was recorded.
+    pub fn client_error(&self) -> Option<Error> {
         let last = self
-            .skipped
+            .skip_reason
             .as_ref()
             .or(self.tried.last().map(|(_, error)| error))?;
         // A provider's failure says more than "no replica", and may have a wait.
-        let of_provider = self.of(Kind::Busy).rfind(|error| error.fault().is_some());
-        if let Some(busy) = of_provider.or(self.of(Kind::Busy).next()) {
+        let provider_error = self
+            .errors_of_kind(RouteRefusalKind::Busy)
+            .rfind(|error| error.provider_fault().is_some());
+        if let Some(busy) = provider_error.or(self.errors_of_kind(RouteRefusalKind::Busy).next()) {
             let is_outage = self
-                .of(Kind::Busy)
-                .any(|error| error.fault() != Some(Fault::Failed));
-            let mut verdict = busy.clone();
-            match &mut verdict {
+                .errors_of_kind(RouteRefusalKind::Busy)
+                .any(|error| error.provider_fault() != Some(ProviderFault::FailedBeforeOutput));
+            let mut client_error = busy.clone();
+            match &mut client_error {
                 Error::NoReplica { reason } | Error::QueueFull { reason, .. } if busy != last => {
                     *reason += &format!(", and no fall-back can take the request ({last})");
                 }
                 // A batch must wait for the model that is down.
-                Error::Provider { fault, .. } if *fault == Fault::Failed && is_outage => {
-                    *fault = Fault::Down
+                Error::Provider { fault, .. }
+                    if *fault == ProviderFault::FailedBeforeOutput && is_outage =>
+                {
+                    *fault = ProviderFault::Down
                 }
                 _ => {}
             }
-            return Some(verdict);
+            return Some(client_error);
         }
-        if let Some(unfit) = self.of(Kind::Unfit).next_back() {
-            return Some(unfit.clone());
+        if let Some(unsuitable) = self
+            .errors_of_kind(RouteRefusalKind::Unsuitable)
+            .next_back()
+        {
+            return Some(unsuitable.clone());
         }
-        let foreseen = matches!(last, Error::Unsupported { .. }).then_some(last);
-        Some(match self.of(Kind::Lacking).next_back().or(foreseen) {
-            Some(lack) if !self.is_sole => Error::Provider {
-                message: format!("no model of the route can take the request now ({lack})"),
-                fault: Fault::Failed,
+        let unsupported = matches!(last, Error::Unsupported { .. }).then_some(last);
+        Some(
+            match self
+                .errors_of_kind(RouteRefusalKind::MissingFeature)
+                .next_back()
+                .or(unsupported)
+            {
+                Some(missing_feature) if !self.has_single_model => Error::Provider {
+                    message: format!(
+                        "no model of the route can take the request now ({missing_feature})"
+                    ),
+                    fault: ProviderFault::FailedBeforeOutput,
+                },
+                _ => last.clone(),
             },
-            _ => last.clone(),
-        })
+        )
     }
 
-    fn of(&self, wanted: Kind) -> impl DoubleEndedIterator<Item = &Error> {
+    fn errors_of_kind(
+        &self,
+        wanted_kind: RouteRefusalKind,
+    ) -> impl DoubleEndedIterator<Item = &Error> {
         self.tried
             .iter()
-            .filter(move |(kind, _)| *kind == wanted)
+            .filter(move |(kind, _)| *kind == wanted_kind)
             .map(|(_, error)| error)
     }
 }

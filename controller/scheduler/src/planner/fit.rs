@@ -1,150 +1,150 @@
-//! Whether an agent can take one more worker of a deployment, and on which cards.
+//! Feasibility and ranking: whether an agent can take one more worker of a deployment, and on which GPUs.
 //!
-//! A worker's memory comes from its model's footprint, with the arithmetic that the worker itself will
-//! use. A split worker gets neighbouring cards, because a plan names only the first.
+//! A worker's memory comes from its model's footprint, with the arithmetic that the worker itself will use. A split
+//! worker gets adjacent GPUs, because a plan names only the first.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
 
 use izar_common::engines::EngineKind;
 use izar_common::id::{DeploymentId, Hash, NodeId};
-use izar_common::wire::agent::{Device, EngineOptions, Quant};
-use izar_common::wire::external::Group;
+use izar_common::wire::agent::{ComputeDevice, EngineOptions, WeightQuantization};
+use izar_common::wire::external::MultiNodeGroup;
 use izar_common::wire::level;
-use izar_state::{Deployment, Placement, Standing};
+use izar_state::{Deployment, Standing, WorkerPlacement};
 
-use super::{Draft, WORKERS_PER_AGENT, is_twin};
-use crate::cards::{self, Card, DRIVER_BYTES, Lack};
-use crate::fleet::{AgentView, Fleet};
-use crate::{disks, gpus, offload, sizing};
+use super::{MAX_WORKERS_PER_AGENT, PlanBuilder, matches_deployment};
+use crate::fleet::{AgentView, FleetView};
+use crate::gpu_inventory::{self, GPU_OVERHEAD_BYTES, NoGpuReason, OfferedGpu};
+use crate::{disks, gpu_health, offload, sizing};
 
 /// What one agent runs of a worker.
-pub type Part<'a> = Cow<'a, Placement>;
+pub type AgentPlacement<'a> = Cow<'a, WorkerPlacement>;
 
-/// A place for a worker.
+/// An agent and a device on which a worker could run.
 #[derive(Debug, Clone)]
-pub struct Spot {
+pub struct PlacementCandidate {
     pub agent: NodeId,
-    pub device: Device,
-    /// Of the host, or of the fullest card; `None` if it is unknown.
+    pub device: ComputeDevice,
+    /// The free memory of the host, or of the fullest GPU; `None` if it is unknown.
     pub free_bytes: Option<u64>,
-    pub rank: Rank,
+    pub penalty: PlacementPenalty,
     /// The other servers, if the worker has several.
-    pub group: Option<Group>,
+    pub group: Option<MultiNodeGroup>,
 }
 
-/// What makes a spot worse than another, the most important first.
+/// What makes a candidate worse than another. The fields are compared in order, the most important first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Rank {
-    /// The deployment has just kept failing on this agent.
+pub struct PlacementPenalty {
+    /// The deployment was recently in a crash loop on this agent.
     pub is_avoided: bool,
-    twins_on_agent: usize,
-    setbacks: u32,
-    twins_on_cards: usize,
-    /// A failing worker tries its server's cards in turn, so it cannot alternate between two bad ones.
-    is_tried: bool,
-    health: Reverse<u8>,
-    /// A split model sums over its cards twice in every layer.
+    replicas_on_agent: usize,
+    crash_loops: u32,
+    replicas_on_gpus: usize,
+    /// A failing worker tries its server's GPUs in order, so it cannot alternate between two bad ones.
+    is_already_tried: bool,
+    gpu_capacity_percent: Reverse<u8>,
+    /// A split model needs two all-reduces in every layer.
     lacks_nvlink: bool,
-    /// Cards 1 and 2 of four would leave no pair.
+    /// A worker on GPUs 1 and 2 of four would leave no adjacent pair.
     is_unaligned: bool,
-    card_free_gib: Reverse<u64>,
-    workers_on_cards: usize,
+    gpu_free_gib: Reverse<u64>,
+    workers_on_gpus: usize,
     workers_on_agent: usize,
 }
 
 /// Why a worker cannot go to an agent.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Misfit {
+pub enum FitError {
     #[error("is cordoned")]
     Cordoned,
     #[error("is being drained")]
     Draining,
     #[error("is having its GPUs repaired")]
-    Repair,
+    UnderRepair,
     #[error("has no label {key}={value}")]
-    Label { key: String, value: String },
+    MissingLabel { key: String, value: String },
     #[error("has {free} free GPUs of {needed} needed")]
-    Gpus { free: u32, needed: u32 },
+    TooFewGpus { free: u32, needed: u32 },
     #[error("has {} MiB of free memory of {} MiB needed", free >> 20, needed >> 20)]
-    Memory { free: u64, needed: u64 },
+    HostMemory { free: u64, needed: u64 },
     #[error(
         "has room for {} MiB of model files of {} MiB needed (see izar models prune)",
         spare >> 20,
         needed.div_ceil(1 << 20)
     )]
-    Disk { spare: u64, needed: u64 },
+    DiskSpace { spare: u64, needed: u64 },
     #[error("has {} MiB free on {device} of {} MiB needed", free >> 20, needed >> 20)]
-    CardMemory {
-        device: Device,
+    GpuMemory {
+        device: ComputeDevice,
         free: u64,
         needed: u64,
     },
-    /// Another worker is on one of its cards, and the cache of either would take all that is left.
+    /// Another worker is on one of its GPUs, and the KV cache of either would take all remaining memory.
     #[error(
-        "has given cuda:{card} to {by} (--device cuda chooses free cards; deployments share one if both set --cache-mib)"
+        "has given cuda:{gpu} to {by} (--device cuda chooses free cards; deployments share one if both set --cache-mib)"
     )]
-    Card { card: u16, by: DeploymentId },
+    GpuTaken { gpu: u16, by: DeploymentId },
     #[error(
         "has no GPU left ({taken} in use, {unhealthy} unhealthy; deployments share one if both set --cache-mib)"
     )]
-    NoCardLeft { taken: usize, unhealthy: usize },
+    NoGpuLeft { taken: usize, unhealthy: usize },
     #[error("has no usable cuda:{0}")]
-    NoCard(u16),
+    UnusableGpu(u16),
     #[error("lacks {0} free and healthy GPUs in a row, of one type")]
-    NoRow(u32),
+    NoAdjacentGpus(u32),
     #[error(transparent)]
-    Lack(#[from] Lack),
+    NoGpus(#[from] NoGpuReason),
     #[error("{0}")]
-    Engine(String),
+    ExternalEngine(String),
     #[error("is too old for the format {0}; upgrade it")]
-    Format(Quant),
+    UnsupportedFormat(WeightQuantization),
     #[error("has one already")]
-    Occupied,
-    #[error("has {WORKERS_PER_AGENT} workers already")]
-    Full,
+    HasReplica,
+    #[error("has {MAX_WORKERS_PER_AGENT} workers already")]
+    TooManyWorkers,
     /// Its GPUs, or the one that the worker would use, are unhealthy.
     #[error("is unhealthy ({0})")]
-    Unsound(String),
+    Unhealthy(String),
 }
 
-impl Draft<'_> {
-    /// Returns the best spot on an agent with the workers `placed`.
-    pub(super) fn fits(
+impl PlanBuilder<'_> {
+    /// Returns the best candidate on an agent that already has `placements`.
+    pub(super) fn best_candidate_on(
         &self,
         agent: &NodeId,
-        placed: &[Part<'_>],
+        placements: &[AgentPlacement<'_>],
         deployment: &Deployment,
-    ) -> Result<Spot, Misfit> {
-        let spots = self.spots(agent, placed, deployment)?;
+    ) -> Result<PlacementCandidate, FitError> {
+        let candidates = self.candidates_on(agent, placements, deployment)?;
         let Deployment {
             id,
             revision,
             engine,
             ..
         } = deployment;
-        let free = self.host_free_bytes(agent, placed);
-        let needed = self.host_bytes(id, revision, engine);
+        let free = self.host_free_bytes(agent, placements);
+        let needed = self.needed_host_bytes(id, revision, engine);
         if needed > free {
-            return Err(Misfit::Memory { free, needed });
+            return Err(FitError::HostMemory { free, needed });
         }
-        self.check_disk(agent, placed, deployment)?;
+        self.check_disk(agent, placements, deployment)?;
 
         let needed = match engine.device {
-            Device::AnyCuda => self.card_bytes(revision, engine),
-            // The operator may have filled this card to the brim, so leave no margin.
-            Device::Cuda(_) => self
-                .card_bytes(revision, engine)
-                .saturating_sub(DRIVER_BYTES),
-            Device::Cpu | Device::Wgpu => 0,
+            ComputeDevice::AnyCuda => self.needed_gpu_bytes(revision, engine),
+            // The operator may have filled this GPU completely, so leave no margin.
+            ComputeDevice::Cuda(_) => self
+                .needed_gpu_bytes(revision, engine)
+                .saturating_sub(GPU_OVERHEAD_BYTES),
+            ComputeDevice::Cpu | ComputeDevice::Wgpu => 0,
         };
-        let free = |spot: &Spot| spot.free_bytes.unwrap_or(u64::MAX);
-        let best = spots
+        let free = |candidate: &PlacementCandidate| candidate.free_bytes.unwrap_or(u64::MAX);
+        let best = candidates
             .into_iter()
-            .min_by_key(|spot| (needed.saturating_sub(free(spot)), spot.rank));
+            .min_by_key(|candidate| (needed.saturating_sub(free(candidate)), candidate.penalty));
         let best = best.expect("an agent has a spot or a misfit");
         match free(&best) {
-            free if free < needed => Err(Misfit::CardMemory {
+            free if free < needed => Err(FitError::GpuMemory {
                 device: best.device,
                 free,
                 needed,
@@ -157,318 +157,347 @@ impl Draft<'_> {
     fn check_disk(
         &self,
         agent: &NodeId,
-        placed: &[Part<'_>],
+        placements: &[AgentPlacement<'_>],
         deployment: &Deployment,
-    ) -> Result<(), Misfit> {
+    ) -> Result<(), FitError> {
         let view = self.fleet.agents.get(agent);
         let Some(disk) = view.and_then(|view| view.model_disk.as_deref()) else {
             return Ok(());
         };
-        let own = || disks::files(self.config, deployment.revision, &deployment.engine);
-        let Some(spare) = disk.spare_bytes.filter(|_| disk.missing_bytes(own()) > 0) else {
+        let model_files =
+            || disks::worker_files(self.config, deployment.revision, &deployment.engine);
+        let Some(spare) = disk
+            .spare_bytes
+            .filter(|_| disk.missing_bytes(model_files()) > 0)
+        else {
             return Ok(());
         };
-        let others = placed
-            .iter()
-            .flat_map(|place| disks::files(self.config, place.revision, &place.engine));
-        match disk.missing_bytes(own().chain(others)) {
-            needed if needed > spare => Err(Misfit::Disk { spare, needed }),
+        let other_files = placements.iter().flat_map(|placement| {
+            disks::worker_files(self.config, placement.revision, &placement.engine)
+        });
+        match disk.missing_bytes(model_files().chain(other_files)) {
+            needed if needed > spare => Err(FitError::DiskSpace { spare, needed }),
             _ => Ok(()),
         }
     }
 
-    /// Returns the spots on an agent, at least one, whether or not they have enough memory.
-    pub(super) fn spots(
+    /// Returns the candidates on an agent, at least one, whether or not they have enough memory.
+    pub(super) fn candidates_on(
         &self,
         agent: &NodeId,
-        placed: &[Part<'_>],
+        placements: &[AgentPlacement<'_>],
         deployment: &Deployment,
-    ) -> Result<Vec<Spot>, Misfit> {
+    ) -> Result<Vec<PlacementCandidate>, FitError> {
         if self.config.repair_of(agent).is_some() {
-            return Err(Misfit::Repair);
+            return Err(FitError::UnderRepair);
         }
         match self.config.standings.get(agent) {
-            Some(Standing::Cordoned) => return Err(Misfit::Cordoned),
-            Some(Standing::Draining { .. }) => return Err(Misfit::Draining),
-            None => allows(self.fleet, agent, deployment)?,
+            Some(Standing::Cordoned) => return Err(FitError::Cordoned),
+            Some(Standing::Draining { .. }) => return Err(FitError::Draining),
+            None => check_constraints(self.fleet, agent, deployment)?,
         }
-        let view = self.fleet.agents.get(agent).ok_or(Lack::Unchecked)?;
-        let report = view.report.as_ref().ok_or(Lack::Unchecked)?;
-        if let Some(why) = gpus::stops(report, deployment.engine.cards()) {
-            return Err(Misfit::Unsound(why));
+        let view = self.fleet.agents.get(agent).ok_or(NoGpuReason::Unchecked)?;
+        let report = view.report.as_ref().ok_or(NoGpuReason::Unchecked)?;
+        if let Some(reason) = gpu_health::unhealthy_reason(report, deployment.engine.gpus()) {
+            return Err(FitError::Unhealthy(reason));
         }
         if let Some(external) = &deployment.engine.external {
-            view.offers.find(external).map_err(Misfit::Engine)?;
+            view.engine_offers
+                .find(external)
+                .map_err(FitError::ExternalEngine)?;
         }
-        if placed.len() >= WORKERS_PER_AGENT {
-            return Err(Misfit::Full);
+        if placements.len() >= MAX_WORKERS_PER_AGENT {
+            return Err(FitError::TooManyWorkers);
         }
-        let twins = placed
+        let replicas = placements
             .iter()
-            .filter(|place| is_twin(place, deployment))
+            .filter(|placement| matches_deployment(placement, deployment))
             .count();
-        if (deployment.constraints.apart || deployment.engine.is_attached()) && twins > 0 {
-            return Err(Misfit::Occupied);
+        if (deployment.constraints.apart || deployment.engine.is_attached()) && replicas > 0 {
+            return Err(FitError::HasReplica);
         }
-        let others = placed
+        let others = placements
             .iter()
-            .filter_map(|place| self.config.deployments.get(&place.deployment));
-        let free =
-            gpus::usable(report).saturating_sub(others.map(|other| other.constraints.gpus).sum());
+            .filter_map(|placement| self.config.deployments.get(&placement.deployment));
+        let free = gpu_health::usable_gpu_count(report)
+            .saturating_sub(others.map(|other| other.constraints.gpus).sum());
         let needed = deployment.constraints.gpus;
         if needed > free {
-            return Err(Misfit::Gpus { free, needed });
+            return Err(FitError::TooFewGpus { free, needed });
         }
 
         let device = deployment.engine.device;
-        let host = Spot {
+        let base = PlacementCandidate {
             agent: agent.clone(),
             group: None,
             device,
-            free_bytes: (device == Device::Cpu).then(|| self.host_free_bytes(agent, placed)),
-            rank: Rank {
+            free_bytes: (device == ComputeDevice::Cpu)
+                .then(|| self.host_free_bytes(agent, placements)),
+            penalty: PlacementPenalty {
                 is_avoided: view.restarts.is_avoided_by(&deployment.id),
-                twins_on_agent: twins,
-                setbacks: view
+                replicas_on_agent: replicas,
+                crash_loops: view
                     .restarts
-                    .setback(&deployment.id)
-                    .map_or(0, |setback| setback.count),
-                workers_on_agent: placed.len(),
-                ..Rank::default()
+                    .history(&deployment.id)
+                    .map_or(0, |history| history.count),
+                workers_on_agent: placements.len(),
+                ..PlacementPenalty::default()
             },
         };
         if !device.is_cuda() {
-            return Ok(vec![host]);
+            return Ok(vec![base]);
         }
-        let cards = self.free_cards(view, placed, deployment)?;
+        let gpus = self.free_gpus(view, placements, deployment)?;
         let split = deployment.engine.split.max(1);
-        let is_row = |row: &&[Card<'_>]| {
-            row.is_sorted_by(|a, b| a.number + 1 == b.number && a.name == b.name)
+        let are_adjacent = |gpu_range: &&[OfferedGpu<'_>]| {
+            gpu_range.is_sorted_by(|a, b| a.cuda_index + 1 == b.cuda_index && a.name == b.name)
         };
-        let rows = cards.windows(split as usize).filter(is_row);
-        let spots: Vec<Spot> = rows
-            .map(|row| self.on_cards(&host, view, row, placed, deployment))
+        let gpu_ranges = gpus.windows(split as usize).filter(are_adjacent);
+        let candidates: Vec<PlacementCandidate> = gpu_ranges
+            .map(|gpu_range| self.gpu_candidate(&base, view, gpu_range, placements, deployment))
             .collect();
-        match spots.is_empty() {
-            true => Err(Misfit::NoRow(split)),
-            false => Ok(spots),
+        match candidates.is_empty() {
+            true => Err(FitError::NoAdjacentGpus(split)),
+            false => Ok(candidates),
         }
     }
 
-    /// The cards of an agent that a worker could open: all of them, or those that its options name.
-    pub(super) fn cards<'v>(
+    /// The GPUs of an agent that a worker could open: all of them, or those that its options name.
+    pub(super) fn openable_gpus<'v>(
         &self,
         view: &'v AgentView,
         revision: &Hash,
         engine: &EngineOptions,
-    ) -> Result<Vec<Card<'v>>, Misfit> {
-        let is_ours = engine.external.is_none();
-        let mut cards = cards::of(
+    ) -> Result<Vec<OfferedGpu<'v>>, FitError> {
+        let is_native_engine = engine.external.is_none();
+        let mut gpus = gpu_inventory::offered_gpus(
             view,
-            is_ours && self.kind(revision) != Some(EngineKind::Echo),
+            is_native_engine && self.engine_kind(revision) != Some(EngineKind::Echo),
         )?;
         let split_problem = view
             .cards
             .as_ref()
-            .and_then(|cards| cards.split_problem.as_ref());
-        if let Some(problem) = split_problem.filter(|_| is_ours && engine.split > 1) {
-            return Err(Lack::Unusable(problem.clone()).into());
+            .and_then(|gpus| gpus.split_problem.as_ref());
+        if let Some(problem) = split_problem.filter(|_| is_native_engine && engine.split > 1) {
+            return Err(NoGpuReason::Unusable(problem.clone()).into());
         }
         if let Some(missing) = engine
-            .cards()
-            .find(|number| cards.iter().all(|card| card.number != *number))
+            .gpus()
+            .find(|cuda_index| gpus.iter().all(|gpu| gpu.cuda_index != *cuda_index))
         {
-            return Err(Misfit::NoCard(missing));
+            return Err(FitError::UnusableGpu(missing));
         }
-        cards.retain(|card| {
-            engine.device == Device::AnyCuda || engine.cards().contains(&card.number)
+        gpus.retain(|gpu| {
+            engine.device == ComputeDevice::AnyCuda || engine.gpus().contains(&gpu.cuda_index)
         });
-        Ok(cards)
+        Ok(gpus)
     }
 
-    /// Those of them that are healthy, and that no other worker keeps to itself.
-    fn free_cards<'v>(
+    /// The openable GPUs that are healthy, and that no other worker uses exclusively.
+    fn free_gpus<'v>(
         &self,
         view: &'v AgentView,
-        placed: &[Part<'_>],
+        placements: &[AgentPlacement<'_>],
         deployment: &Deployment,
-    ) -> Result<Vec<Card<'v>>, Misfit> {
+    ) -> Result<Vec<OfferedGpu<'v>>, FitError> {
         let Deployment {
             revision, engine, ..
         } = deployment;
-        let mut cards = self.cards(view, revision, engine)?;
-        let is_greedy = self.fills_cards(revision, engine);
-        let owner = |card: u16| {
-            on_card(placed, card)
-                .find(|place| is_greedy || self.fills_cards(&place.revision, &place.engine))
+        let mut gpus = self.openable_gpus(view, revision, engine)?;
+        let is_exclusive = self.fills_gpus(revision, engine);
+        let owner = |gpu: u16| {
+            placements_on_gpu(placements, gpu).find(|placement| {
+                is_exclusive || self.fills_gpus(&placement.revision, &placement.engine)
+            })
         };
-        if let Some((card, place)) = engine.cards().find_map(|card| Some((card, owner(card)?))) {
-            let by = place.deployment.clone();
-            return Err(Misfit::Card { card, by });
+        if let Some((gpu, placement)) = engine.gpus().find_map(|gpu| Some((gpu, owner(gpu)?))) {
+            let by = placement.deployment.clone();
+            return Err(FitError::GpuTaken { gpu, by });
         }
-        let unhealthy = cards.extract_if(.., |card| card.share == 0).count();
-        let taken = cards
-            .extract_if(.., |card| owner(card.number).is_some())
+        let unhealthy = gpus.extract_if(.., |gpu| gpu.capacity_percent == 0).count();
+        let taken = gpus
+            .extract_if(.., |gpu| owner(gpu.cuda_index).is_some())
             .count();
-        match cards.is_empty() {
-            true => Err(Misfit::NoCardLeft { taken, unhealthy }),
-            false => Ok(cards),
+        match gpus.is_empty() {
+            true => Err(FitError::NoGpuLeft { taken, unhealthy }),
+            false => Ok(gpus),
         }
     }
 
-    /// The spot on a row of cards of the agent `host`.
-    fn on_cards(
+    /// The candidate for a range of adjacent GPUs, on the agent of `base`.
+    fn gpu_candidate(
         &self,
-        host: &Spot,
+        base: &PlacementCandidate,
         view: &AgentView,
-        row: &[Card<'_>],
-        placed: &[Part<'_>],
+        gpu_range: &[OfferedGpu<'_>],
+        placements: &[AgentPlacement<'_>],
         deployment: &Deployment,
-    ) -> Spot {
-        // The draft may have removed these already, but a card's readings still include them.
+    ) -> PlacementCandidate {
+        // The working copy may have removed these workers already, but a GPU's readings still include them.
         let running = view.workers().iter().filter_map(|worker| {
             self.config
                 .plan
                 .workers
                 .get(&worker.worker)?
-                .on(&host.agent)
+                .for_agent(&base.agent)
         });
-        let running: Vec<Part<'_>> = running.collect();
-        let free = |card: &Card<'_>| {
-            let usable = card.usable_bytes(self.taken_bytes(&running, card.number))?;
-            Some(usable.saturating_sub(self.taken_bytes(placed, card.number)))
+        let running: Vec<AgentPlacement<'_>> = running.collect();
+        let free = |gpu: &OfferedGpu<'_>| {
+            let usable = gpu.usable_bytes(self.reserved_gpu_bytes(&running, gpu.cuda_index))?;
+            Some(usable.saturating_sub(self.reserved_gpu_bytes(placements, gpu.cuda_index)))
         };
-        let free_bytes = row.iter().filter_map(free).min();
+        let free_bytes = gpu_range.iter().filter_map(free).min();
 
-        let first = row[0].number;
-        let numbers = first..first + row.len() as u16;
-        let neighbours = || numbers.clone().flat_map(|card| on_card(placed, card));
-        let mut failing = view
+        let first_index = gpu_range[0].cuda_index;
+        let cuda_indexes = first_index..first_index + gpu_range.len() as u16;
+        let colocated = || {
+            cuda_indexes
+                .clone()
+                .flat_map(|gpu| placements_on_gpu(placements, gpu))
+        };
+        let mut crash_looping = view
             .workers()
             .iter()
-            .filter(|worker| view.restarts.failing(&worker.worker).is_some())
+            .filter(|worker| view.restarts.crash_loop(&worker.worker).is_some())
             .filter_map(|worker| self.workers.get(&worker.worker));
-        let rank = Rank {
-            is_tried: failing
-                .any(|place| is_twin(place, deployment) && first <= place.engine.cards().start),
-            twins_on_cards: neighbours()
-                .filter(|place| is_twin(place, deployment))
+        let penalty = PlacementPenalty {
+            is_already_tried: crash_looping.any(|placement| {
+                matches_deployment(placement, deployment)
+                    && first_index <= placement.engine.gpus().start
+            }),
+            replicas_on_gpus: colocated()
+                .filter(|placement| matches_deployment(placement, deployment))
                 .count(),
-            health: Reverse(row.iter().map(|card| card.share).min().unwrap_or(0)),
+            gpu_capacity_percent: Reverse(
+                gpu_range
+                    .iter()
+                    .map(|gpu| gpu.capacity_percent)
+                    .min()
+                    .unwrap_or(0),
+            ),
             lacks_nvlink: view
                 .report
                 .as_ref()
-                .is_none_or(|report| !report.health.are_linked(numbers.clone())),
-            is_unaligned: !usize::from(first).is_multiple_of(row.len()),
-            card_free_gib: Reverse(free_bytes.unwrap_or(0) >> 30),
-            workers_on_cards: neighbours().count(),
-            ..host.rank
+                .is_none_or(|report| !report.health.are_fully_linked(cuda_indexes.clone())),
+            is_unaligned: !usize::from(first_index).is_multiple_of(gpu_range.len()),
+            gpu_free_gib: Reverse(free_bytes.unwrap_or(0) >> 30),
+            workers_on_gpus: colocated().count(),
+            ..base.penalty
         };
-        Spot {
-            agent: host.agent.clone(),
+        PlacementCandidate {
+            agent: base.agent.clone(),
             group: None,
-            device: Device::Cuda(first),
+            device: ComputeDevice::Cuda(first_index),
             free_bytes,
-            rank,
+            penalty,
         }
     }
 
-    pub(super) fn kind(&self, revision: &Hash) -> Option<EngineKind> {
+    pub(super) fn engine_kind(&self, revision: &Hash) -> Option<EngineKind> {
         Some(self.config.models.get(revision)?.manifest.engine())
     }
 
-    /// Whether a worker's cache takes all that is left of its cards.
-    fn fills_cards(&self, revision: &Hash, engine: &EngineOptions) -> bool {
+    /// Whether a worker's KV cache takes all remaining memory of its GPUs.
+    fn fills_gpus(&self, revision: &Hash, engine: &EngineOptions) -> bool {
         engine.external.is_some()
-            || (engine.cache_budget() == 0 && self.kind(revision) == Some(EngineKind::Decoder))
+            || (engine.kv_cache_budget() == 0
+                && self.engine_kind(revision) == Some(EngineKind::Decoder))
     }
 
-    /// The memory that some workers take of a card.
-    fn taken_bytes(&self, workers: &[Part<'_>], card: u16) -> u64 {
-        let bytes = |Placement {
-                         revision, engine, ..
-                     }: &Placement| match self.fills_cards(revision, engine) {
-            true => u64::MAX,
-            false => self.card_bytes(revision, engine),
-        };
-        on_card(workers, card)
+    /// The memory that the given workers reserve on a GPU.
+    fn reserved_gpu_bytes(&self, workers: &[AgentPlacement<'_>], gpu: u16) -> u64 {
+        let bytes =
+            |WorkerPlacement {
+                 revision, engine, ..
+             }: &WorkerPlacement| match self.fills_gpus(revision, engine) {
+                true => u64::MAX,
+                false => self.needed_gpu_bytes(revision, engine),
+            };
+        placements_on_gpu(workers, gpu)
             .map(bytes)
             .fold(0, u64::saturating_add)
     }
 
-    /// The least memory that a worker needs on each of its cards, as far as it is known.
-    fn card_bytes(&self, revision: &Hash, engine: &EngineOptions) -> u64 {
+    /// The minimum memory that a worker needs on each of its GPUs, as far as it is known.
+    fn needed_gpu_bytes(&self, revision: &Hash, engine: &EngineOptions) -> u64 {
         if let Some(external) = &engine.external {
-            let cards = u64::from(engine.split * external.nodes);
-            return if offload::is_elastic(external) {
+            let gpus = u64::from(engine.split * external.nodes);
+            return if offload::may_shrink_weights(external) {
                 0
             } else {
-                self.file_bytes(revision) / cards
+                self.model_file_bytes(revision) / gpus
             };
         }
         match (
-            self.fleet.footprint_with(revision, engine),
-            self.kind(revision),
+            self.fleet.footprint_with_draft(revision, engine),
+            self.engine_kind(revision),
         ) {
-            (Some(footprint), _) => sizing::least_bytes(&footprint, engine),
-            (None, Some(EngineKind::Decoder)) => engine.cache_budget(),
-            (None, _) => self.file_bytes(revision),
+            (Some(footprint), _) => sizing::min_memory_bytes(&footprint, engine),
+            (None, Some(EngineKind::Decoder)) => engine.kv_cache_budget(),
+            (None, _) => self.model_file_bytes(revision),
         }
     }
 
-    fn host_free_bytes(&self, agent: &NodeId, placed: &[Part<'_>]) -> u64 {
+    fn host_free_bytes(&self, agent: &NodeId, placements: &[AgentPlacement<'_>]) -> u64 {
         let report = self
             .fleet
             .agents
             .get(agent)
             .and_then(|view| view.report.as_ref());
-        let memory = report.map_or(0, |report| report.memory_bytes / 100 * sizing::MEMORY_SHARE);
-        let taken = placed
-            .iter()
-            .map(|place| self.host_bytes(&place.deployment, &place.revision, &place.engine));
-        taken.fold(memory, u64::saturating_sub)
+        let usable_bytes = report.map_or(0, |report| {
+            report.memory_bytes / 100 * sizing::USABLE_HOST_MEMORY_PERCENT
+        });
+        let reserved = placements.iter().map(|placement| {
+            self.needed_host_bytes(
+                &placement.deployment,
+                &placement.revision,
+                &placement.engine,
+            )
+        });
+        reserved.fold(usable_bytes, u64::saturating_sub)
     }
 
-    /// The memory that a worker needs on its agent.
-    fn host_bytes(
+    /// The host memory that a worker needs.
+    fn needed_host_bytes(
         &self,
         deployment: &DeploymentId,
         revision: &Hash,
         engine: &EngineOptions,
     ) -> u64 {
         let deployment = self.config.deployments.get(deployment);
-        let stated = deployment.map_or(0, |deployment| deployment.constraints.memory_bytes);
-        if let Some(external) = engine.external.as_ref().filter(|_| stated == 0) {
-            let bytes = if external.attached {
+        let declared_bytes = deployment.map_or(0, |deployment| deployment.constraints.memory_bytes);
+        if let Some(external) = engine.external.as_ref().filter(|_| declared_bytes == 0) {
+            let model_bytes = if external.attached {
                 0
             } else {
-                self.file_bytes(revision)
+                self.model_file_bytes(revision)
             };
             let model = self.config.models.get(revision);
             // Every server holds a whole decrypted copy in memory.
             let is_encrypted = model.is_some_and(|model| model.manifest.encryption.is_some());
-            let weights =
-                u64::from(engine.device == Device::Cpu) * bytes / u64::from(external.nodes);
-            let offloaded = offload::host_bytes(external, engine.split, bytes);
-            return offloaded.saturating_add(weights + u64::from(is_encrypted) * bytes);
+            let weight_bytes = u64::from(engine.device == ComputeDevice::Cpu) * model_bytes
+                / u64::from(external.nodes);
+            let offloaded_bytes = offload::host_bytes(external, engine.split, model_bytes);
+            return offloaded_bytes
+                .saturating_add(weight_bytes + u64::from(is_encrypted) * model_bytes);
         }
-        if stated > 0 || engine.device != Device::Cpu {
-            return stated;
+        if declared_bytes > 0 || engine.device != ComputeDevice::Cpu {
+            return declared_bytes;
         }
-        let parts = u64::from(engine.split);
+        let ranks = u64::from(engine.split);
         match (
-            self.fleet.footprint_with(revision, engine),
-            self.kind(revision),
+            self.fleet.footprint_with_draft(revision, engine),
+            self.engine_kind(revision),
         ) {
-            (Some(footprint), _) => parts * sizing::least_bytes(&footprint, engine),
+            (Some(footprint), _) => ranks * sizing::min_memory_bytes(&footprint, engine),
             (None, Some(EngineKind::Decoder)) => {
-                self.file_bytes(revision) + parts * engine.cache_budget()
+                self.model_file_bytes(revision) + ranks * engine.kv_cache_budget()
             }
-            (None, _) => self.file_bytes(revision),
+            (None, _) => self.model_file_bytes(revision),
         }
     }
 
-    fn file_bytes(&self, revision: &Hash) -> u64 {
+    fn model_file_bytes(&self, revision: &Hash) -> u64 {
         let model = self.config.models.get(revision);
         model
             .iter()
@@ -480,18 +509,22 @@ impl Draft<'_> {
 
 /// Whether an agent has the labels and knows the format that a deployment requires. Without a report,
 /// assume that it does.
-pub(super) fn allows(fleet: &Fleet, agent: &NodeId, deployment: &Deployment) -> Result<(), Misfit> {
+pub(super) fn check_constraints(
+    fleet: &FleetView,
+    agent: &NodeId,
+    deployment: &Deployment,
+) -> Result<(), FitError> {
     let view = fleet.agents.get(agent);
     let Some((view, report)) = view.and_then(|view| Some((view, view.report.as_ref()?))) else {
         return Ok(());
     };
     let quant = deployment.engine.quant;
-    if quant == Quant::Int4Experts && view.level < level::THIRD {
-        return Err(Misfit::Format(quant));
+    if quant == WeightQuantization::Int4Experts && view.level < level::FEATURE_LEVEL_3 {
+        return Err(FitError::UnsupportedFormat(quant));
     }
     let mut labels = deployment.constraints.labels.iter();
     match labels.find(|(key, value)| report.labels.get(*key) != Some(value)) {
-        Some((key, value)) => Err(Misfit::Label {
+        Some((key, value)) => Err(FitError::MissingLabel {
             key: key.clone(),
             value: value.clone(),
         }),
@@ -499,9 +532,12 @@ pub(super) fn allows(fleet: &Fleet, agent: &NodeId, deployment: &Deployment) -> 
     }
 }
 
-fn on_card<'p>(workers: &'p [Part<'_>], card: u16) -> impl Iterator<Item = &'p Placement> {
+fn placements_on_gpu<'p>(
+    workers: &'p [AgentPlacement<'_>],
+    gpu: u16,
+) -> impl Iterator<Item = &'p WorkerPlacement> {
     workers
         .iter()
-        .map(|place| &**place)
-        .filter(move |place| place.engine.cards().contains(&card))
+        .map(|placement| &**placement)
+        .filter(move |placement| placement.engine.gpus().contains(&gpu))
 }

@@ -1,167 +1,191 @@
-//! Judges the changes of deployments: their settings are proven once a worker is ready with them, and
-//! have failed if none can start.
+//! Monitors the rollouts of deployments: changed settings are proven once a worker is ready with them, and have failed
+//! if none can start.
 //!
-//! While all previous workers still run, a failed change is tried on, because that costs nothing. If some
-//! are gone, the site reverts to their settings. Another attempt would stop them again, so only an operator
-//! orders one.
+//! While all previous workers still run, a failed change is retried, because that costs nothing. If some are gone, the
+//! site rolls back to their settings. Another attempt would stop them again, so only an operator starts one.
 
 use std::collections::BTreeMap;
 
 use izar_common::health::WorkerState;
 use izar_common::id::{DeploymentId, WorkerId};
 use izar_common::wire::Tagged;
-use izar_state::deployments::rollouts::{Failure, Rollout};
-use izar_state::{Config, Deployment};
+use izar_state::deployments::rollouts::{RolloutFailure, RolloutStatus};
+use izar_state::{Deployment, ReplicatedConfig};
 
-use super::{Draft, Prospect, blocked, is_outdated, prospect};
-use crate::fleet::Fleet;
-use crate::restarts::Failing;
+use super::{PlacementOutcome, PlanBuilder, blocked_reason, is_outdated, predict_placement};
+use crate::fleet::FleetView;
+use crate::restarts::CrashLoopKind;
 
-/// After failing in this many places, the change is to blame rather than a server.
-const PLACES: u32 = 2;
+/// After this many failed placements, the change is to blame rather than a server.
+const MAX_FAILED_PLACEMENTS: u32 = 2;
 
-/// How long a change may leave a deployment without any worker. A card that was just freed looks full.
-const BLOCKED_MS: u64 = 30_000;
+/// How long a change may leave a deployment without any worker. A GPU that was just freed looks full.
+const BLOCKED_ROLLOUT_TIMEOUT_MS: u64 = 30_000;
 
 /// The longest reason that is stored.
-const REASON_CHARACTERS: usize = 1_000;
+const MAX_FAILURE_REASON_CHARS: usize = 1_000;
 
-/// The most verdicts of one round. After an upgrade every deployment gets one, and planning must go on.
-const VERDICT_LIMIT: usize = 16;
+/// After an upgrade every deployment gets an update, and planning must go on.
+const MAX_ROLLOUT_UPDATES: usize = 16;
 
-/// A deployment's new row; `None` deletes it.
-pub type Verdict = (DeploymentId, Option<Rollout>);
+/// A deployment's new rollout record; `None` deletes it.
+pub type RolloutUpdate = (DeploymentId, Option<RolloutStatus>);
 
 /// What the leader remembers between rounds. Soft state.
 #[derive(Debug, Default)]
-pub struct Judge {
+pub struct RolloutMonitor {
     blocked_since_ms: BTreeMap<DeploymentId, u64>,
 }
 
-impl Judge {
-    /// Returns the rows that should change.
-    pub fn decide(&mut self, config: &Config, fleet: &Fleet, now_ms: u64) -> Vec<Verdict> {
-        let draft = Draft::timeless(config, fleet);
-        let known = std::mem::take(&mut self.blocked_since_ms);
+impl RolloutMonitor {
+    /// Returns the rollout records that should change.
+    pub fn updates(
+        &mut self,
+        config: &ReplicatedConfig,
+        fleet: &FleetView,
+        now_ms: u64,
+    ) -> Vec<RolloutUpdate> {
+        let builder = PlanBuilder::without_clock(config, fleet);
+        let previously_blocked = std::mem::take(&mut self.blocked_since_ms);
         let changed = config.deployments.iter().filter_map(|(id, running)| {
-            let stays_blocked = || {
-                let since_ms = known
+            let is_blocked_too_long = || {
+                let since_ms = previously_blocked
                     .get(id)
                     .map_or(now_ms, |since_ms| now_ms.min(*since_ms));
                 self.blocked_since_ms.insert(id.clone(), since_ms);
-                now_ms - since_ms >= BLOCKED_MS
+                now_ms - since_ms >= BLOCKED_ROLLOUT_TIMEOUT_MS
             };
-            let new = draft.judge(config.saved(running), stays_blocked)?;
-            Some((id.clone(), Some(new)))
+            let rollout =
+                builder.evaluate_rollout(config.saved_deployment(running), is_blocked_too_long)?;
+            Some((id.clone(), Some(rollout)))
         });
         let removed = config
             .rollouts
             .keys()
-            .filter(|id| config.any_deployment(id).is_none());
+            .filter(|id| config.deployment_of_any_site(id).is_none());
         changed
             .chain(removed.map(|id| (id.clone(), None)))
-            .take(VERDICT_LIMIT)
+            .take(MAX_ROLLOUT_UPDATES)
             .collect()
     }
 }
 
 /// Whether the last ready worker of a changed deployment must stop before a new one can start.
-pub fn interrupts(config: &Config, fleet: &Fleet, deployment: &Deployment) -> bool {
-    let serves = |draft: &Draft<'_>| draft.own(deployment).any(|(id, _)| draft.ready(id));
-    let mut draft = Draft::timeless(config, fleet);
-    if !serves(&draft) {
+pub fn causes_downtime(
+    config: &ReplicatedConfig,
+    fleet: &FleetView,
+    deployment: &Deployment,
+) -> bool {
+    let is_serving = |builder: &PlanBuilder<'_>| {
+        builder
+            .active_workers(deployment)
+            .any(|(id, _)| builder.is_worker_ready(id))
+    };
+    let mut builder = PlanBuilder::without_clock(config, fleet);
+    if !is_serving(&builder) {
         return false;
     }
     // Each round retires at least one worker, and none becomes ready.
     loop {
-        draft
-            .workers
-            .to_mut()
-            .retain(|_, place| place.deployment != deployment.id || place.retiring_ms.is_none());
-        draft.place_missing(deployment);
-        let before = draft.own(deployment).count();
-        draft.renew(deployment);
-        if draft.own(deployment).count() == before {
-            return !serves(&draft);
+        builder.workers.to_mut().retain(|_, placement| {
+            placement.deployment != deployment.id || placement.retiring_ms.is_none()
+        });
+        builder.place_missing(deployment);
+        let active_before = builder.active_workers(deployment).count();
+        builder.retire_replaced(deployment);
+        if builder.active_workers(deployment).count() == active_before {
+            return !is_serving(&builder);
         }
     }
 }
 
-impl Draft<'_> {
-    /// Returns a deployment's new row, or `None` if the present one is right.
-    fn judge(&self, saved: &Deployment, stays_blocked: impl FnOnce() -> bool) -> Option<Rollout> {
-        let row = self.config.rollouts.get(&saved.id);
-        let known = self.config.failed_change(&saved.id);
-        if let Some(row) = row {
-            if row.failure.is_some() && known.is_none() {
-                return Some(row.without_failure());
+impl PlanBuilder<'_> {
+    /// Returns a deployment's new rollout record, or `None` if the present one is up to date.
+    fn evaluate_rollout(
+        &self,
+        saved: &Deployment,
+        is_blocked_too_long: impl FnOnce() -> bool,
+    ) -> Option<RolloutStatus> {
+        let rollout = self.config.rollouts.get(&saved.id);
+        let known_failure = self.config.failed_change(&saved.id);
+        if let Some(rollout) = rollout {
+            if rollout.failure.is_some() && known_failure.is_none() {
+                return Some(rollout.without_failure());
             }
-            if row.proven.runs_like(saved) {
+            if rollout.proven.has_same_worker_settings(saved) {
                 return None;
             }
         }
-        let new = self.current(saved);
-        if new.iter().any(|id| self.ready(id)) {
-            return Some(Rollout {
+        let new_workers = self.workers_with_settings(saved);
+        if new_workers.iter().any(|id| self.is_worker_ready(id)) {
+            return Some(RolloutStatus {
                 proven: saved.clone(),
                 failure: None,
             });
         }
 
-        let row = row?;
-        let reason = match known {
-            Some(known) if known.is_reverted => return None,
-            Some(known) => known.reason.clone(),
-            None if self.own(saved).next().is_none() => blocked(self.config, self.fleet, saved)
-                .filter(|_| self.must_revert(saved) && stays_blocked())?,
-            None => self.why_none_starts(saved, &new)?,
+        let rollout = rollout?;
+        let reason = match known_failure {
+            Some(known_failure) if known_failure.is_reverted => return None,
+            Some(known_failure) => known_failure.reason.clone(),
+            None if self.active_workers(saved).next().is_none() => {
+                blocked_reason(self.config, self.fleet, saved)
+                    .filter(|_| self.must_revert(saved) && is_blocked_too_long())?
+            }
+            None => self.start_failure_reason(saved, &new_workers)?,
         };
-        let failure = Failure {
+        let failure = RolloutFailure {
             of: saved.clone(),
-            reason: reason.chars().take(REASON_CHARACTERS).collect(),
+            reason: reason.chars().take(MAX_FAILURE_REASON_CHARS).collect(),
             is_reverted: self.must_revert(saved),
         };
-        (known != Some(&failure)).then(|| Rollout {
-            proven: row.proven.clone(),
+        (known_failure != Some(&failure)).then(|| RolloutStatus {
+            proven: rollout.proven.clone(),
             failure: Some(Tagged(failure)),
         })
     }
 
     /// The workers that have these settings.
-    fn current(&self, deployment: &Deployment) -> Vec<&WorkerId> {
-        let own = self.own(deployment);
-        own.filter(|(_, place)| !is_outdated(place, deployment, self.fleet))
+    fn workers_with_settings(&self, deployment: &Deployment) -> Vec<&WorkerId> {
+        let active = self.active_workers(deployment);
+        active
+            .filter(|(_, placement)| !is_outdated(placement, deployment, self.fleet))
             .map(|(id, _)| id)
             .collect()
     }
 
-    fn why_none_starts(&self, saved: &Deployment, new: &[&WorkerId]) -> Option<String> {
-        let id = *new
+    fn start_failure_reason(
+        &self,
+        saved: &Deployment,
+        new_workers: &[&WorkerId],
+    ) -> Option<String> {
+        let id = *new_workers
             .iter()
-            .find(|id| self.failing(id) == Some(Failing::CannotStart))?;
-        if new.iter().any(|id| self.is_coming(id))
-            || (self.failed_places(saved) < PLACES && self.other_server(saved, id).is_some())
+            .find(|id| self.crash_loop(id) == Some(CrashLoopKind::CannotStart))?;
+        if new_workers.iter().any(|id| self.is_starting(id))
+            || (self.failed_placement_count(saved) < MAX_FAILED_PLACEMENTS
+                && self.candidate_on_other_server(saved, id).is_some())
         {
             return None;
         }
-        let parts = self.workers[id].agents().filter_map(|agent| {
+        let details = self.workers[id].agents().filter_map(|agent| {
             let reported = self.fleet.agents.get(agent)?.workers();
             let worker = reported.iter().find(|worker| worker.worker == *id)?;
             // A process that is still ending has no reason yet.
             let is_ending = worker.state == WorkerState::Backoff && worker.pid.is_some();
             (!is_ending).then(|| format!("{agent}: {}", worker.detail))
         });
-        parts.reduce(|all, part| format!("{all}; {part}"))
+        details.reduce(|all, detail| format!("{all}; {detail}"))
     }
 
-    /// Whether previous workers are missing, and could have a place.
+    /// Whether previous workers are missing, and could be placed.
     fn must_revert(&self, saved: &Deployment) -> bool {
-        let Some(mut previous) = self.config.previous(saved) else {
+        let Some(mut previous) = self.config.with_proven_settings(saved) else {
             return false;
         };
-        let mut running = self.current(&previous);
+        let mut running = self.workers_with_settings(&previous);
         running.retain(|id| is_outdated(&self.workers[*id], saved, self.fleet));
-        if running.len() >= self.config.replicas(saved) as usize {
+        if running.len() >= self.config.desired_replicas(saved) as usize {
             return false;
         }
         previous.replicas = 1;
@@ -170,8 +194,8 @@ impl Draft<'_> {
             .deployments
             .insert(saved.id.clone(), previous.clone());
         !matches!(
-            prospect(&reverted, self.fleet, &previous),
-            Prospect::Blocked(_)
+            predict_placement(&reverted, self.fleet, &previous),
+            PlacementOutcome::Blocked(_)
         )
     }
 }

@@ -1,7 +1,7 @@
 //! Tests the planner's decisions with clusters that are written as words, and checks that no
 //! rollout removes a ready worker before its replacement is ready.
 
-mod cards;
+mod gpus;
 
 use izar_common::id::Hash;
 
@@ -9,14 +9,14 @@ use super::*;
 use crate::fixture::{config, empty_report, fleet, gpu};
 
 const NOW: u64 = 1_000_000;
-const TIMES: Times = Times {
+const TIMES: PlanningTimes = PlanningTimes {
     now_ms: NOW,
     leader_since_ms: 0,
 };
 
 /// The workers as `worker@agent`, followed by `!` if they retire.
-fn words(workers: &BTreeMap<WorkerId, Placement>) -> String {
-    let word = |(id, place): (&WorkerId, &Placement)| {
+fn words(workers: &BTreeMap<WorkerId, WorkerPlacement>) -> String {
+    let word = |(id, place): (&WorkerId, &WorkerPlacement)| {
         format!(
             "{id}@{}{}",
             place.agent,
@@ -26,32 +26,32 @@ fn words(workers: &BTreeMap<WorkerId, Placement>) -> String {
     workers.iter().map(word).collect::<Vec<_>>().join(" ")
 }
 
-fn next(config: &Config, fleet: &Fleet, times: Times) -> String {
+fn next(config: &ReplicatedConfig, fleet: &FleetView, times: PlanningTimes) -> String {
     let mut config = config.clone();
-    let Some(next) = plan(&config, fleet, times) else {
+    let Some(next) = next_plan(&config, fleet, times) else {
         return "same".into();
     };
     assert_eq!(next.version, config.plan.version + 1);
     config.plan = next;
     let text = words(&config.plan.workers);
-    if let Some(again) = plan(&config, fleet, times) {
+    if let Some(again) = next_plan(&config, fleet, times) {
         panic!("{text} is not stable, then came {}", words(&again.workers));
     }
     text
 }
 
 /// `names` are agents: `-name` has been away for long, `~name` has just disconnected.
-fn agents(names: &str) -> Fleet {
-    let mut fleet = Fleet::new(0);
+fn agents(names: &str) -> FleetView {
+    let mut fleet = FleetView::new(0);
     for name in names.split_whitespace() {
         let id: NodeId = name.trim_start_matches(['-', '~']).parse().unwrap();
         let seen = if name.starts_with('-') {
-            NOW - LOST_MS
+            NOW - AGENT_LOST_TIMEOUT_MS
         } else {
             NOW - 1
         };
         fleet.connect(&id, seen);
-        fleet.report(&id, empty_report(), seen);
+        fleet.handle_report(&id, empty_report(), seen);
         if name.starts_with(['-', '~']) {
             fleet.disconnect(&id);
         }
@@ -98,7 +98,7 @@ fn an_explanation_names_only_the_first_of_many_agents() {
     let (config, fleet) = (config("m 1", ""), agents(&names));
     let mut deployment = config.deployments.values().next().unwrap().clone();
     deployment.constraints.gpus = 9;
-    let why = blocked(&config, &fleet, &deployment).unwrap();
+    let why = blocked_reason(&config, &fleet, &deployment).unwrap();
     assert!(
         why.ends_with("a15: has 0 free GPUs of 9 needed; and 4 more"),
         "{why}"
@@ -107,7 +107,7 @@ fn an_explanation_names_only_the_first_of_many_agents() {
 
 #[test]
 fn a_name_must_leave_room_for_the_numbers_of_its_workers() {
-    let fits = |length: usize| can_be_named(&DeploymentId::new(&"m".repeat(length)).unwrap());
+    let fits = |length: usize| can_name_workers(&DeploymentId::new(&"m".repeat(length)).unwrap());
     assert_eq!((fits(96), fits(97)), (true, false));
 }
 
@@ -147,12 +147,15 @@ fn a_retired_worker_ends_when_it_is_idle_and_every_controller_knows() {
         "a1 m.0 ready 0 0 0\na2 m.1 ready 0 0 0",
         "a1 m.0 ready 0 0 0\na2 m.1 ready 1 0 0",
     );
-    assert_eq!(at(RETIRE_MS - 1, idle), "same");
-    assert_eq!(at(RETIRE_MS, idle), "m.0@a1");
-    assert_eq!(at(RETIRE_LIMIT_MS - 1, busy), "same");
-    assert_eq!(at(RETIRE_LIMIT_MS, busy), "m.0@a1");
+    assert_eq!(at(MIN_RETIRING_TIME_MS - 1, idle), "same");
+    assert_eq!(at(MIN_RETIRING_TIME_MS, idle), "m.0@a1");
+    assert_eq!(at(RETIRING_TIMEOUT_MS - 1, busy), "same");
+    assert_eq!(at(RETIRING_TIMEOUT_MS, busy), "m.0@a1");
     assert_eq!(
-        at(RETIRE_MS, "a1 m.0 ready 0 0 0\na2 m.1 ready 0 0 1"),
+        at(
+            MIN_RETIRING_TIME_MS,
+            "a1 m.0 ready 0 0 0\na2 m.1 ready 0 0 1"
+        ),
         "same",
         "a job of ours"
     );
@@ -164,13 +167,13 @@ fn times_from_a_clock_that_was_ahead_delay_nothing() {
     let mut config = config("m 1", "m.0@a1 m.1@a2!");
     config.plan.workers.get_mut("m.1").unwrap().retiring_ms = Some(AHEAD);
     let mut fleet = fleet("a1 m.0 ready 0 0 0\na2 m.1 ready 0 0 0", AHEAD);
-    let corrected = plan(&config, &fleet, TIMES).unwrap();
+    let corrected = next_plan(&config, &fleet, TIMES).unwrap();
     assert_eq!(corrected.workers["m.1"].retiring_ms, Some(NOW));
 
     let agent = "a1".parse().unwrap();
     fleet.disconnect(&agent);
-    fleet.rewind(NOW - LOST_MS);
-    assert!(is_lost(&fleet, TIMES, &agent));
+    fleet.clamp_timestamps(NOW - AGENT_LOST_TIMEOUT_MS);
+    assert!(is_agent_lost(&fleet, TIMES, &agent));
 }
 
 #[test]
@@ -185,16 +188,16 @@ fn a_lost_agent_loses_its_workers_only_if_another_can_take_them() {
 
 #[test]
 fn no_agent_is_lost_while_the_leader_or_the_controller_is_new() {
-    let times = Times {
+    let times = PlanningTimes {
         now_ms: NOW,
-        leader_since_ms: NOW - NEW_LEADER_MS + 1,
+        leader_since_ms: NOW - NEW_LEADER_GRACE_MS + 1,
     };
     assert_eq!(
         next(&config("m 1", "m.0@a2"), &agents("a1 -a2"), times),
         "same"
     );
     let mut fleet = agents("a1 -a2");
-    fleet.since_ms = NOW - LOST_MS + 1;
+    fleet.since_ms = NOW - AGENT_LOST_TIMEOUT_MS + 1;
     assert_eq!(next(&config("m 1", "m.0@a2"), &fleet, TIMES), "same");
     assert_eq!(next(&config("m 1", "m.0@never"), &fleet, TIMES), "same");
 }
@@ -320,28 +323,29 @@ fn a_draining_agent_keeps_its_workers_until_others_replace_them() {
 #[test]
 fn constraints_are_kept_and_missing_workers_are_explained() {
     let mut fleet = agents("a1 a2");
-    let report = |fleet: &mut Fleet, agent: &str, label: &str, gpus: u32, memory_bytes: u64| {
+    let report = |fleet: &mut FleetView, agent: &str, label: &str, gpus: u32, memory_bytes: u64| {
         let mut report = empty_report();
         (report.gpus, report.memory_bytes) = (gpus, memory_bytes);
         report.labels.insert("rack".into(), label.into());
-        fleet.report(&agent.parse().unwrap(), report, NOW);
+        fleet.handle_report(&agent.parse().unwrap(), report, NOW);
     };
     report(&mut fleet, "a1", "r1", 0, 4 << 30);
     report(&mut fleet, "a2", "r2", 2, 1 << 30);
-    let check =
-        |constrain: &dyn Fn(&mut izar_state::Constraints), expected: &str, unmet_part: &str| {
-            let mut config = config("m 2", "");
-            constrain(&mut config.deployments.get_mut("m").unwrap().constraints);
-            assert_eq!(next(&config, &fleet, TIMES), expected);
-            if let Some(plan) = plan(&config, &fleet, TIMES) {
-                config.plan = plan;
-            }
-            let unmet = unmet(&config, &fleet, &config.deployments["m"]).unwrap_or_default();
-            assert!(
-                unmet.contains(unmet_part) && unmet.is_empty() == unmet_part.is_empty(),
-                "{unmet}"
-            );
-        };
+    let check = |constrain: &dyn Fn(&mut izar_state::PlacementConstraints),
+                 expected: &str,
+                 unmet_part: &str| {
+        let mut config = config("m 2", "");
+        constrain(&mut config.deployments.get_mut("m").unwrap().constraints);
+        assert_eq!(next(&config, &fleet, TIMES), expected);
+        if let Some(plan) = next_plan(&config, &fleet, TIMES) {
+            config.plan = plan;
+        }
+        let unmet = unplaced_reason(&config, &fleet, &config.deployments["m"]).unwrap_or_default();
+        assert!(
+            unmet.contains(unmet_part) && unmet.is_empty() == unmet_part.is_empty(),
+            "{unmet}"
+        );
+    };
     check(&|_| {}, "m.0@a1 m.1@a2", "");
     check(&|c| c.gpus = 1, "m.0@a2 m.1@a2", "");
     check(
@@ -379,14 +383,14 @@ fn a_cordoned_agent_keeps_its_workers_and_gets_no_new_ones() {
         .insert("a1".parse().unwrap(), Standing::Cordoned);
     assert_eq!(next(&config, &agents("a1 a2"), TIMES), "m.0@a1 m.1@a2");
     assert_eq!(next(&config, &agents("a1"), TIMES), "same");
-    let unmet = unmet(&config, &agents("a1"), &config.deployments["m"]).unwrap();
+    let unmet = unplaced_reason(&config, &agents("a1"), &config.deployments["m"]).unwrap();
     assert_eq!(unmet, "1 without a place: a1: is cordoned");
 }
 
 #[test]
 fn an_agent_has_a_limit_of_workers() {
     let text = next(&config("m 100", ""), &agents("a1"), TIMES);
-    assert_eq!(text.split(' ').count(), WORKERS_PER_AGENT);
+    assert_eq!(text.split(' ').count(), MAX_WORKERS_PER_AGENT);
 }
 
 /// Whatever is wanted and whatever happens meanwhile, there are always as many ready workers as
@@ -420,10 +424,10 @@ fn a_change_never_leaves_fewer_ready_workers() {
                     }
                 }
             }
-            if let Some(plan) = plan(
+            if let Some(plan) = next_plan(
                 &config,
                 &fleet,
-                Times {
+                PlanningTimes {
                     now_ms,
                     leader_since_ms: 0,
                 },
@@ -455,7 +459,7 @@ fn a_change_never_leaves_fewer_ready_workers() {
                     one.revision = place.revision;
                     report.workers.push(one);
                 }
-                fleet.report(&id, report, now_ms);
+                fleet.handle_report(&id, report, now_ms);
             }
             let serving = config.plan.workers.iter().filter(|(id, place)| {
                 place.retiring_ms.is_none()
@@ -480,7 +484,7 @@ fn a_worker_on_an_unhealthy_gpu_is_replaced_if_there_is_room() {
         "m.0@a1! m.1@a2 m.2@a1",
     );
     let mut fleet = fleet("a1 m.0 fenced 0 0 0\na2 m.1 ready 0 0 0", NOW);
-    let fault = |fleet: &mut Fleet, agent: &str, fault: &str| {
+    let fault = |fleet: &mut FleetView, agent: &str, fault: &str| {
         fleet
             .agents
             .get_mut(agent)
@@ -500,7 +504,7 @@ fn a_worker_on_an_unhealthy_gpu_is_replaced_if_there_is_room() {
     fault(&mut fleet, "a2", "it hangs");
     let config = config("m 2", "m.0@a1 m.1@a2");
     assert_eq!(next(&config, &fleet, TIMES), "same");
-    let unmet = unmet(&config, &fleet, &config.deployments["m"]).unwrap();
+    let unmet = unplaced_reason(&config, &fleet, &config.deployments["m"]).unwrap();
     assert!(
         unmet.contains(
             "a1: is unhealthy (1 GPUs of 2 that are expected); a2: is unhealthy (it hangs)"
@@ -527,69 +531,76 @@ fn a_worker_is_replaced_if_its_gpu_made_it_fail_and_not_for_other_failures() {
 }
 
 #[test]
-fn a_split_model_goes_where_its_cards_are_healthy_and_share_nvlink() {
-    use izar_common::health::gpu::{Mode, State};
+fn a_split_model_goes_where_its_gpus_are_healthy_and_share_nvlink() {
+    use izar_common::health::gpu::{GpuHealthMode, GpuState};
     let mut fleet = agents("a1 a2 a3");
     let mut config = config("m 1", "");
     let engine = &mut config.deployments.get_mut("m").unwrap().engine;
-    (engine.device, engine.split) = (Device::Cuda(0), 2);
+    (engine.device, engine.split) = (ComputeDevice::Cuda(0), 2);
     for (agent, is_linked, second) in [
-        ("a1", false, State::Healthy),
-        ("a2", true, State::Cordoned),
-        ("a3", true, State::Healthy),
+        ("a1", false, GpuState::Healthy),
+        ("a2", true, GpuState::Cordoned),
+        ("a3", true, GpuState::Healthy),
     ] {
         let mut report = empty_report();
-        report.health.mode = Mode::Advise;
-        report.health.gpus = vec![gpu("gpu-1", State::Healthy), gpu("gpu-2", second)];
+        report.health.mode = GpuHealthMode::Advise;
+        report.health.gpus = vec![gpu("gpu-1", GpuState::Healthy), gpu("gpu-2", second)];
         for (index, gpu) in (0..).zip(&mut report.health.gpus) {
             (gpu.index, gpu.cuda) = (index, Some(index as u16));
             gpu.nvlink.extend(is_linked.then_some(1 - index));
         }
-        fleet.report(&agent.parse().unwrap(), report, NOW);
+        fleet.handle_report(&agent.parse().unwrap(), report, NOW);
     }
     assert_eq!(next(&config, &fleet, TIMES), "m.0@a3");
 }
 
 #[test]
 fn a_cordoned_gpu_gets_no_worker_and_does_not_count_as_free() {
-    use izar_common::health::gpu::{Mode, State};
+    use izar_common::health::gpu::{GpuHealthMode, GpuState};
     let mut fleet = agents("a1");
     let mut report = empty_report();
     (report.gpus, report.memory_bytes) = (2, 1 << 40);
-    report.health.gpus = vec![gpu("gpu-1", State::Cordoned), gpu("gpu-2", State::Healthy)];
+    report.health.gpus = vec![
+        gpu("gpu-1", GpuState::Cordoned),
+        gpu("gpu-2", GpuState::Healthy),
+    ];
     report.health.gpus[1].cuda = Some(1);
     let mut check = |mode, change: &dyn Fn(&mut Deployment), expected: &str| {
         report.health.mode = mode;
-        fleet.report(&"a1".parse().unwrap(), report.clone(), NOW);
+        fleet.handle_report(&"a1".parse().unwrap(), report.clone(), NOW);
         let mut config = config("m 1", "");
         change(config.deployments.get_mut("m").unwrap());
         assert_eq!(next(&config, &fleet, TIMES), expected);
     };
-    check(Mode::Advise, &|m| m.engine.device = Device::Cuda(0), "same");
     check(
-        Mode::Advise,
-        &|m| m.engine.device = Device::Cuda(1),
+        GpuHealthMode::Advise,
+        &|m| m.engine.device = ComputeDevice::Cuda(0),
+        "same",
+    );
+    check(
+        GpuHealthMode::Advise,
+        &|m| m.engine.device = ComputeDevice::Cuda(1),
         "m.0@a1",
     );
     check(
-        Mode::Observe,
-        &|m| m.engine.device = Device::Cuda(0),
+        GpuHealthMode::Observe,
+        &|m| m.engine.device = ComputeDevice::Cuda(0),
         "m.0@a1",
     );
-    check(Mode::Advise, &|m| m.constraints.gpus = 2, "same");
-    check(Mode::Advise, &|m| m.constraints.gpus = 1, "m.0@a1");
+    check(GpuHealthMode::Advise, &|m| m.constraints.gpus = 2, "same");
+    check(GpuHealthMode::Advise, &|m| m.constraints.gpus = 1, "m.0@a1");
 }
 
 #[test]
 fn an_agent_whose_gpus_are_repaired_counts_as_drained_and_only_as_long() {
-    use izar_common::health::gpu::Action;
-    use izar_state::deployments::repairs::OpenRepair;
+    use izar_common::health::gpu::RepairAction;
+    use izar_state::deployments::repairs::OpenGpuRepair;
     let both = "a1 m.0 ready 0 0 0\na2 n.0 ready 0 0 0";
     let mut config = config("m 1, n 1", "m.0@a1 n.0@a2");
-    let repair = OpenRepair {
+    let repair = OpenGpuRepair {
         id: 9,
         agent: "a1".parse().unwrap(),
-        action: Action::Reset,
+        action: RepairAction::Reset,
         gpus: vec![],
         ordered_ms: NOW,
     };
@@ -612,18 +623,19 @@ fn an_agent_whose_gpus_are_repaired_counts_as_drained_and_only_as_long() {
 
 #[test]
 fn an_agent_can_be_emptied_if_all_that_serves_there_has_room_elsewhere() {
-    let check = |said: &str, change: &dyn Fn(&mut Config), expected: bool| {
+    let check = |said: &str, change: &dyn Fn(&mut ReplicatedConfig), expected: bool| {
         let mut config = config("m 2, n 1", "m.0@a1 m.1@a2 n.0@a1");
         change(&mut config);
         assert_eq!(
-            can_be_emptied(&config, &fleet(said, NOW), &"a1".parse().unwrap()),
+            can_drain_agent(&config, &fleet(said, NOW), &"a1".parse().unwrap()),
             expected,
             "{said}"
         );
     };
     let serve = "a1 m.0 ready 0 0 0\na1 n.0 ready 0 0 0\na2 m.1 ready 0 0 0";
-    let apart =
-        |config: &mut Config| config.deployments.get_mut("m").unwrap().constraints.apart = true;
+    let apart = |config: &mut ReplicatedConfig| {
+        config.deployments.get_mut("m").unwrap().constraints.apart = true
+    };
     check(serve, &|_| (), true);
     check(serve, &apart, false);
     check(&format!("{serve}\na3 x.0 ready 0 0 0"), &apart, true);
@@ -633,7 +645,7 @@ fn an_agent_can_be_emptied_if_all_that_serves_there_has_room_elsewhere() {
         true,
     );
     check("a1 m.0 ready 0 0 0", &|_| (), false);
-    let cordoned = |config: &mut Config| {
+    let cordoned = |config: &mut ReplicatedConfig| {
         _ = config
             .standings
             .insert("a2".parse().unwrap(), Standing::Cordoned)

@@ -8,87 +8,92 @@ mod stalls;
 
 const MS: Duration = Duration::from_millis(1);
 
-fn size(prompt_tokens: u32, max_tokens: u32) -> Size {
-    Size {
+fn size(prompt_tokens: u32, max_tokens: u32) -> JobSize {
+    JobSize {
         prompt_tokens,
         max_tokens,
         choices: 1,
     }
 }
 
-fn request(class: Class, tenant: &str) -> Request {
+fn request(class: PriorityClass, tenant: &str) -> QueueRequest {
     let tenant = TenantId::new(tenant).unwrap();
-    Request {
+    QueueRequest {
         class,
         tenant,
-        sender: Sender::default(),
+        sender: RequestSender::default(),
         weight: 1,
         deadline: None,
         size: size(10, 10),
     }
 }
 
-fn room(free: u32) -> Room {
-    Room {
-        replicas: 1,
-        free,
-        reserve: 1,
-        urgent: 2,
+fn room(free_slots: u32) -> DispatchCapacity {
+    DispatchCapacity {
+        ready_replicas: 1,
+        free_slots,
+        urgent_reserve: 1,
+        max_urgent_jobs: 2,
     }
 }
 
 /// A queue that has learned that every job takes 100 ms: 10 for its prompt and 10 for each token.
-fn taught(now: Instant) -> Queue {
-    let mut queue = Queue::default();
+fn taught(now: Instant) -> DeploymentQueue {
+    let mut queue = DeploymentQueue::default();
     for load in [1.0, 2.0, 4.0, 8.0].repeat(30) {
-        let job = Running {
-            request: request(Class::Interactive, "a"),
-            guess: queue.forecast.estimate.guess(size(10, 10), load),
-            begun: now,
+        let job = RunningRequest {
+            request: request(PriorityClass::Interactive, "a"),
+            estimate: queue.predictor.model.estimate(size(10, 10), load),
+            dispatched_at: now,
             load,
-            placed: true,
+            is_reported: true,
             is_probe: false,
-            charged: None,
+            charged_period: None,
         };
-        let lesson = Lesson {
+        let measurement = JobMeasurement {
             answer_tokens: 10,
-            first: 10 * MS,
-            whole: 100 * MS,
+            first_token_time: 10 * MS,
+            total_time: 100 * MS,
         };
-        queue.forecast.ended(&job, Some(lesson), now);
+        queue.predictor.record_end(&job, Some(measurement), now);
     }
-    queue.urgent_forecast = queue.forecast.clone();
+    queue.urgent_predictor = queue.predictor.clone();
     queue
 }
 
-fn waits(queue: &mut Queue, request: Request, now: Instant) -> Ticket {
-    match queue.offer(request, room(0), now) {
-        Admission::Waits { ticket, .. } => ticket,
+fn waits(queue: &mut DeploymentQueue, request: QueueRequest, now: Instant) -> QueueTicket {
+    match queue.admit(request, room(0), now) {
+        AdmissionDecision::Queued { ticket, .. } => ticket,
         other => panic!("{other:?}"),
     }
 }
 
-fn many(queue: &mut Queue, request: &Request, count: usize, now: Instant) -> Vec<Ticket> {
+fn many(
+    queue: &mut DeploymentQueue,
+    request: &QueueRequest,
+    count: usize,
+    now: Instant,
+) -> Vec<QueueTicket> {
     (0..count)
         .map(|_| waits(queue, request.clone(), now))
         .collect()
 }
 
-fn refused(offer: Admission) -> Refusal {
+fn refused(offer: AdmissionDecision) -> QueueRefusal {
     match offer {
-        Admission::Refused(refusal) => refusal,
+        AdmissionDecision::Refused(refusal) => refusal,
         other => panic!("{other:?}"),
     }
 }
 
 /// Dispatches one request after the other until none waits.
-fn drain(queue: &mut Queue, now: Instant) -> Vec<Ticket> {
+fn drain(queue: &mut DeploymentQueue, now: Instant) -> Vec<QueueTicket> {
     let mut order = Vec::new();
     while !queue.is_empty() {
-        queue.turn(room(1), now);
-        for (ticket, verdict) in queue.verdicts() {
-            assert_eq!(verdict, Verdict::Dispatched);
-            queue.ended(ticket, None, now);
+        queue.dispatch_waiting(room(1), now);
+        for (ticket, outcome) in queue.take_outcomes() {
+            assert_eq!(outcome, WaitOutcome::Dispatched);
+            queue.finish(ticket, None, now);
             order.push(ticket);
         }
     }
@@ -97,37 +102,42 @@ fn drain(queue: &mut Queue, now: Instant) -> Vec<Ticket> {
 
 #[test]
 fn a_request_is_dispatched_at_once_if_there_is_room_and_waits_otherwise() {
-    let (mut queue, now) = (Queue::default(), Instant::now());
-    let offer = queue.offer(request(Class::Interactive, "a"), room(1), now);
-    let Admission::Dispatched(first) = offer else {
+    let (mut queue, now) = (DeploymentQueue::default(), Instant::now());
+    let offer = queue.admit(request(PriorityClass::Interactive, "a"), room(1), now);
+    let AdmissionDecision::Dispatched(first) = offer else {
         panic!("{offer:?}")
     };
-    // No worker reports the first job yet, so `free` is one too high.
-    let second = queue.offer(request(Class::Interactive, "a"), room(1), now);
+    // No worker reports the first job yet, so `free_slots` is one too high.
+    let second = queue.admit(request(PriorityClass::Interactive, "a"), room(1), now);
     assert_eq!(
         second,
-        Admission::Waits {
+        AdmissionDecision::Queued {
             ticket: 2,
             ahead: 0
         }
     );
-    queue.turn(room(1), now);
-    assert_eq!(queue.verdicts(), []);
-    queue.placed(first);
-    queue.turn(room(1), now);
-    assert_eq!(queue.verdicts(), [(2, Verdict::Dispatched)]);
-    queue.ended(first, None, now);
-    queue.ended(2, None, now);
+    queue.dispatch_waiting(room(1), now);
+    assert_eq!(queue.take_outcomes(), []);
+    queue.mark_reported(first);
+    queue.dispatch_waiting(room(1), now);
+    assert_eq!(queue.take_outcomes(), [(2, WaitOutcome::Dispatched)]);
+    queue.finish(first, None, now);
+    queue.finish(2, None, now);
     assert!(queue.is_idle());
 }
 
 #[test]
 fn the_most_urgent_class_comes_first_and_a_batch_does_not_starve() {
-    let (mut queue, now) = (Queue::default(), Instant::now());
-    let batches = many(&mut queue, &request(Class::Batch, "a"), 3, now);
-    let others = many(&mut queue, &request(Class::Interactive, "a"), 25, now);
+    let (mut queue, now) = (DeploymentQueue::default(), Instant::now());
+    let batches = many(&mut queue, &request(PriorityClass::Batch, "a"), 3, now);
+    let others = many(
+        &mut queue,
+        &request(PriorityClass::Interactive, "a"),
+        25,
+        now,
+    );
     let order = drain(&mut queue, now);
-    let at = |ticket: &Ticket| order.iter().position(|found| found == ticket).unwrap() + 1;
+    let at = |ticket: &QueueTicket| order.iter().position(|found| found == ticket).unwrap() + 1;
     assert_eq!(batches.iter().map(at).collect::<Vec<_>>(), [10, 20, 28]);
     assert!(
         others.is_sorted_by_key(at),
@@ -137,23 +147,33 @@ fn the_most_urgent_class_comes_first_and_a_batch_does_not_starve() {
 
 #[test]
 fn within_a_tenant_the_earliest_deadline_comes_first() {
-    let (mut queue, now) = (Queue::default(), Instant::now());
-    let by = |seconds: u64| Request {
+    let (mut queue, now) = (DeploymentQueue::default(), Instant::now());
+    let by = |seconds: u64| QueueRequest {
         deadline: Some(now + 1000 * seconds as u32 * MS),
-        ..request(Class::Interactive, "a")
+        ..request(PriorityClass::Interactive, "a")
     };
-    let [late, soon, none, middle] = [by(50), by(2), request(Class::Interactive, "a"), by(7)]
-        .map(|request| waits(&mut queue, request, now));
+    let [late, soon, none, middle] = [
+        by(50),
+        by(2),
+        request(PriorityClass::Interactive, "a"),
+        by(7),
+    ]
+    .map(|request| waits(&mut queue, request, now));
     assert_eq!(drain(&mut queue, now), [soon, middle, none, late]);
 }
 
 #[test]
 fn tenants_share_by_weight_and_idle_time_earns_nothing() {
-    let (mut queue, now) = (Queue::default(), Instant::now());
-    many(&mut queue, &request(Class::Interactive, "a"), 60, now);
-    let heavy = Request {
+    let (mut queue, now) = (DeploymentQueue::default(), Instant::now());
+    many(
+        &mut queue,
+        &request(PriorityClass::Interactive, "a"),
+        60,
+        now,
+    );
+    let heavy = QueueRequest {
         weight: 2,
-        ..request(Class::Interactive, "b")
+        ..request(PriorityClass::Interactive, "b")
     };
     let mut order = Vec::new();
     for round in 0..60 {
@@ -161,9 +181,9 @@ fn tenants_share_by_weight_and_idle_time_earns_nothing() {
             // `b` was idle while 30 requests of `a` were dispatched.
             many(&mut queue, &heavy, 60, now);
         }
-        queue.turn(room(1), now);
-        for (ticket, _) in queue.verdicts() {
-            queue.ended(ticket, None, now);
+        queue.dispatch_waiting(room(1), now);
+        for (ticket, _) in queue.take_outcomes() {
+            queue.finish(ticket, None, now);
             order.push(ticket);
         }
     }
@@ -175,22 +195,22 @@ fn tenants_share_by_weight_and_idle_time_earns_nothing() {
 fn a_tenant_is_charged_for_the_actual_length_of_its_answers() {
     let (mut queue, now) = (taught(Instant::now()), Instant::now());
     for _ in 0..40 {
-        waits(&mut queue, request(Class::Interactive, "a"), now);
-        waits(&mut queue, request(Class::Interactive, "b"), now);
+        waits(&mut queue, request(PriorityClass::Interactive, "a"), now);
+        waits(&mut queue, request(PriorityClass::Interactive, "b"), now);
     }
     let mut of_a = 0;
     for _ in 0..30 {
-        queue.turn(room(1), now);
-        for (ticket, _) in queue.verdicts() {
+        queue.dispatch_waiting(room(1), now);
+        for (ticket, _) in queue.take_outcomes() {
             let a = ticket % 2 == 1;
             of_a += u32::from(a);
             // The answers of `a` turn out to be twice as long.
-            let lesson = Lesson {
+            let measurement = JobMeasurement {
                 answer_tokens: if a { 30 } else { 10 },
-                first: 10 * MS,
-                whole: 100 * MS,
+                first_token_time: 10 * MS,
+                total_time: 100 * MS,
             };
-            queue.ended(ticket, Some(lesson), now);
+            queue.finish(ticket, Some(measurement), now);
         }
     }
     assert!(
@@ -206,40 +226,48 @@ fn a_full_queue_refuses_and_says_when_there_is_room() {
     for tenant in ["a", "b"] {
         many(
             &mut queue,
-            &request(Class::Batch, tenant),
-            TENANT_ENTRIES,
+            &request(PriorityClass::Batch, tenant),
+            MAX_WAITING_PER_TENANT,
             now,
         );
-        let full = refused(queue.offer(request(Class::Batch, tenant), room(0), now));
-        assert_eq!(full.why, Reason::TenantFull);
+        let full = refused(queue.admit(request(PriorityClass::Batch, tenant), room(0), now));
+        assert_eq!(full.reason, RefusalReason::TenantFull);
         assert!(full.retry_after >= Duration::from_secs(1), "{full:?}");
     }
-    assert_eq!(queue.len(), ENTRIES);
+    assert_eq!(queue.len(), MAX_WAITING_REQUESTS);
     // The two tenants have half of the queue each; a third one has less than both.
-    let third = queue.offer(request(Class::Batch, "c"), room(0), now);
-    assert!(matches!(third, Admission::Waits { .. }), "{third:?}");
-    let [(displaced, Verdict::Refused(refusal))] = queue.verdicts()[..] else {
+    let third = queue.admit(request(PriorityClass::Batch, "c"), room(0), now);
+    assert!(
+        matches!(third, AdmissionDecision::Queued { .. }),
+        "{third:?}"
+    );
+    let [(displaced, WaitOutcome::Refused(refusal))] = queue.take_outcomes()[..] else {
         panic!("one is displaced")
     };
-    assert_eq!(refusal.why, Reason::Displaced);
+    assert_eq!(refusal.reason, RefusalReason::Displaced);
     assert!(
-        [TENANT_ENTRIES, ENTRIES].contains(&(displaced as usize)),
+        [MAX_WAITING_PER_TENANT, MAX_WAITING_REQUESTS].contains(&(displaced as usize)),
         "the newest of a tenant: {displaced}"
     );
-    assert_eq!(queue.len(), ENTRIES);
+    assert_eq!(queue.len(), MAX_WAITING_REQUESTS);
 }
 
 #[test]
 fn a_more_urgent_request_displaces_the_same_tenants_newest_batch() {
-    let (mut queue, now) = (Queue::default(), Instant::now());
-    let tickets = many(&mut queue, &request(Class::Batch, "a"), TENANT_ENTRIES, now);
-    waits(&mut queue, request(Class::Interactive, "a"), now);
-    let [(displaced, Verdict::Refused(refusal))] = queue.verdicts()[..] else {
+    let (mut queue, now) = (DeploymentQueue::default(), Instant::now());
+    let tickets = many(
+        &mut queue,
+        &request(PriorityClass::Batch, "a"),
+        MAX_WAITING_PER_TENANT,
+        now,
+    );
+    waits(&mut queue, request(PriorityClass::Interactive, "a"), now);
+    let [(displaced, WaitOutcome::Refused(refusal))] = queue.take_outcomes()[..] else {
         panic!("one is displaced")
     };
     assert_eq!(
-        (displaced, refusal.why),
-        (*tickets.last().unwrap(), Reason::Displaced)
+        (displaced, refusal.reason),
+        (*tickets.last().unwrap(), RefusalReason::Displaced)
     );
 }
 
@@ -247,94 +275,105 @@ fn a_more_urgent_request_displaces_the_same_tenants_newest_batch() {
 fn a_deadline_that_cannot_be_met_is_refused_at_once() {
     let now = Instant::now();
     let mut queue = taught(now);
-    let by = |ms: u32| Request {
+    let by = |ms: u32| QueueRequest {
         deadline: Some(now + ms * MS),
-        ..request(Class::Interactive, "a")
+        ..request(PriorityClass::Interactive, "a")
     };
-    let alone = refused(queue.offer(by(50), room(4), now));
+    let alone = refused(queue.admit(by(50), room(4), now));
     assert_eq!(
-        (alone.why, alone.retry_after),
-        (Reason::Deadline, Duration::from_secs(1))
+        (alone.reason, alone.retry_after),
+        (RefusalReason::Deadline, Duration::from_secs(1))
     );
     assert!(
-        alone.expected >= 90 * MS && alone.expected <= 110 * MS,
+        alone.expected_duration >= 90 * MS && alone.expected_duration <= 110 * MS,
         "{alone:?}"
     );
     assert!(matches!(
-        queue.offer(by(150), room(4), now),
-        Admission::Dispatched(_)
+        queue.admit(by(150), room(4), now),
+        AdmissionDecision::Dispatched(_)
     ));
     // 40 jobs of 100 ms wait for one place: that is four seconds, plus some caution.
-    many(&mut queue, &request(Class::Interactive, "a"), 40, now);
-    let behind = refused(queue.offer(
-        Request {
+    many(
+        &mut queue,
+        &request(PriorityClass::Interactive, "a"),
+        40,
+        now,
+    );
+    let behind = refused(queue.admit(
+        QueueRequest {
             deadline: Some(now + 11_000 * MS),
             ..by(0)
         },
         room(0),
         now + 9_000 * MS,
     ));
-    assert_eq!(behind.why, Reason::Deadline);
+    assert_eq!(behind.reason, RefusalReason::Deadline);
     assert!(
         (2..=5).contains(&behind.retry_after.as_secs()),
         "{behind:?}"
     );
     assert!(matches!(
-        queue.offer(by(9_000), room(0), now),
-        Admission::Waits { .. }
+        queue.admit(by(9_000), room(0), now),
+        AdmissionDecision::Queued { .. }
     ));
 }
 
 #[test]
 fn only_slow_urgent_answers_get_an_urgent_request_refused() {
-    for class in Class::ALL {
+    for class in PriorityClass::ALL {
         let now = Instant::now();
         let mut queue = taught(now);
         for _ in 0..30 {
-            let offer = queue.offer(request(class, "a"), room(1), now);
-            let Admission::Dispatched(ticket) = offer else {
+            let offer = queue.admit(request(class, "a"), room(1), now);
+            let AdmissionDecision::Dispatched(ticket) = offer else {
                 panic!("{offer:?}")
             };
-            let slow = Lesson {
+            let slow = JobMeasurement {
                 answer_tokens: 10,
-                first: 2000 * MS,
-                whole: 5000 * MS,
+                first_token_time: 2000 * MS,
+                total_time: 5000 * MS,
             };
-            queue.ended(ticket, Some(slow), now);
+            queue.finish(ticket, Some(slow), now);
         }
-        let check = Request {
+        let check = QueueRequest {
             deadline: Some(now + 200 * MS),
-            ..request(Class::Urgent, "b")
+            ..request(PriorityClass::Urgent, "b")
         };
-        let offer = queue.offer(check, room(0), now);
-        let is_dispatched = matches!(offer, Admission::Dispatched(_));
-        assert_eq!(is_dispatched, class != Class::Urgent, "{offer:?}");
+        let offer = queue.admit(check, room(0), now);
+        let is_dispatched = matches!(offer, AdmissionDecision::Dispatched(_));
+        assert_eq!(is_dispatched, class != PriorityClass::Urgent, "{offer:?}");
     }
 }
 
 #[test]
 fn an_urgent_request_needs_a_margin_only_beside_another() {
     let now = Instant::now();
-    let mut queue = Queue::default();
-    let check = || Request {
+    let mut queue = DeploymentQueue::default();
+    let check = || QueueRequest {
         deadline: Some(now + 200 * MS),
-        ..request(Class::Urgent, "a")
+        ..request(PriorityClass::Urgent, "a")
     };
-    let lesson = Lesson {
+    let measurement = JobMeasurement {
         answer_tokens: 1,
-        first: 170 * MS,
-        whole: 170 * MS,
+        first_token_time: 170 * MS,
+        total_time: 170 * MS,
     };
     for _ in 0..12 {
-        let offer = queue.offer(check(), room(1), now);
-        let Admission::Dispatched(ticket) = offer else {
+        let offer = queue.admit(check(), room(1), now);
+        let AdmissionDecision::Dispatched(ticket) = offer else {
             panic!("{offer:?}")
         };
-        queue.ended(ticket, Some(lesson), now);
+        queue.finish(ticket, Some(measurement), now);
     }
-    let offers = [check(), check()].map(|check| queue.offer(check, room(1), now));
+    let offers = [check(), check()].map(|check| queue.admit(check, room(1), now));
     assert!(
-        matches!(offers, [Admission::Dispatched(_), Admission::Refused(_)]),
+        matches!(
+            offers,
+            [
+                AdmissionDecision::Dispatched(_),
+                AdmissionDecision::Refused(_)
+            ]
+        ),
         "{offers:?}"
     );
 }
@@ -344,17 +383,17 @@ fn an_old_estimate_lets_one_request_through() {
     let now = Instant::now();
     let mut queue = taught(now);
     let later = now + Duration::from_secs(11);
-    let hasty = Request {
+    let hasty = QueueRequest {
         deadline: Some(later + 50 * MS),
-        ..request(Class::Interactive, "a")
+        ..request(PriorityClass::Interactive, "a")
     };
     assert!(matches!(
-        queue.offer(hasty.clone(), room(4), later),
-        Admission::Dispatched(_)
+        queue.admit(hasty.clone(), room(4), later),
+        AdmissionDecision::Dispatched(_)
     ));
     assert_eq!(
-        refused(queue.offer(hasty, room(4), later)).why,
-        Reason::Deadline
+        refused(queue.admit(hasty, room(4), later)).reason,
+        RefusalReason::Deadline
     );
 }
 
@@ -364,43 +403,43 @@ fn a_waiting_request_is_refused_once_it_can_no_longer_be_in_time() {
     let mut queue = taught(now);
     let ticket = waits(
         &mut queue,
-        Request {
+        QueueRequest {
             deadline: Some(now + 500 * MS),
-            ..request(Class::Interactive, "a")
+            ..request(PriorityClass::Interactive, "a")
         },
         now,
     );
-    let due = queue.due().unwrap();
+    let due = queue.next_deadline().unwrap();
     assert!(
         due > now + 300 * MS && due < now + 420 * MS,
         "a job takes 100 ms: {:?}",
         due - now
     );
-    queue.turn(room(0), due);
-    assert_eq!(queue.verdicts(), []);
-    queue.turn(room(1), due + MS);
-    let verdicts = queue.verdicts();
+    queue.dispatch_waiting(room(0), due);
+    assert_eq!(queue.take_outcomes(), []);
+    queue.dispatch_waiting(room(1), due + MS);
+    let verdicts = queue.take_outcomes();
     assert!(
-        matches!(&verdicts[..], [(found, Verdict::Refused(Refusal { why: Reason::Deadline, .. }))] if *found == ticket),
+        matches!(&verdicts[..], [(found, WaitOutcome::Refused(QueueRefusal { reason: RefusalReason::Deadline, .. }))] if *found == ticket),
         "{verdicts:?}"
     );
-    assert_eq!((queue.len(), queue.due()), (0, None));
+    assert_eq!((queue.len(), queue.next_deadline()), (0, None));
 }
 
 #[test]
 fn a_new_request_never_makes_an_accepted_one_of_its_tenant_late() {
     let now = Instant::now();
     let mut queue = taught(now);
-    let by = |ms: u32| Request {
+    let by = |ms: u32| QueueRequest {
         deadline: Some(now + ms * MS),
-        ..request(Class::Interactive, "a")
+        ..request(PriorityClass::Interactive, "a")
     };
-    let Admission::Dispatched(_) = queue.offer(by(10_000), room(1), now) else {
+    let AdmissionDecision::Dispatched(_) = queue.admit(by(10_000), room(1), now) else {
         panic!("there is room")
     };
     let mut accepted = Vec::new();
     for deadline in [900, 800, 700, 600, 500] {
-        if let Admission::Waits { ticket, .. } = queue.offer(by(deadline), room(0), now) {
+        if let AdmissionDecision::Queued { ticket, .. } = queue.admit(by(deadline), room(0), now) {
             accepted.push((ticket, deadline));
         }
     }
@@ -419,53 +458,58 @@ fn a_new_request_never_makes_an_accepted_one_of_its_tenant_late() {
 fn an_urgent_request_uses_the_reserve_or_is_refused_at_once() {
     let now = Instant::now();
     let mut queue = taught(now);
-    many(&mut queue, &request(Class::Interactive, "a"), 3, now);
-    let urgent = || request(Class::Urgent, "b");
-    let first = queue.offer(urgent(), room(0), now);
+    many(
+        &mut queue,
+        &request(PriorityClass::Interactive, "a"),
+        3,
+        now,
+    );
+    let urgent = || request(PriorityClass::Urgent, "b");
+    let first = queue.admit(urgent(), room(0), now);
     assert!(
-        matches!(first, Admission::Dispatched(_)),
+        matches!(first, AdmissionDecision::Dispatched(_)),
         "it uses the reserve: {first:?}"
     );
     // The reserve has one place, and no worker reports the first job yet.
-    let Admission::Dispatched(ticket) = first else {
+    let AdmissionDecision::Dispatched(ticket) = first else {
         unreachable!()
     };
-    queue.placed(ticket);
-    let second = queue.offer(urgent(), room(0), now);
-    let Admission::Dispatched(other) = second else {
+    queue.mark_reported(ticket);
+    let second = queue.admit(urgent(), room(0), now);
+    let AdmissionDecision::Dispatched(other) = second else {
         panic!("{second:?}")
     };
-    queue.placed(other);
-    let third = refused(queue.offer(urgent(), room(0), now));
+    queue.mark_reported(other);
+    let third = refused(queue.admit(urgent(), room(0), now));
     assert_eq!(
-        (third.why, third.retry_after),
-        (Reason::Wait, Duration::from_secs(1)),
+        (third.reason, third.retry_after),
+        (RefusalReason::WaitTooLong, Duration::from_secs(1)),
         "two run at once at most"
     );
-    queue.ended(ticket, None, now);
+    queue.finish(ticket, None, now);
     assert!(matches!(
-        queue.offer(urgent(), room(0), now),
-        Admission::Dispatched(_)
+        queue.admit(urgent(), room(0), now),
+        AdmissionDecision::Dispatched(_)
     ));
 }
 
 #[test]
 fn a_request_that_leaves_frees_its_place_and_gets_no_verdict() {
-    let (mut queue, now) = (Queue::default(), Instant::now());
-    let first = waits(&mut queue, request(Class::Interactive, "a"), now);
-    let second = waits(&mut queue, request(Class::Interactive, "a"), now);
-    queue.leave(first);
-    queue.leave(first);
+    let (mut queue, now) = (DeploymentQueue::default(), Instant::now());
+    let first = waits(&mut queue, request(PriorityClass::Interactive, "a"), now);
+    let second = waits(&mut queue, request(PriorityClass::Interactive, "a"), now);
+    queue.cancel(first);
+    queue.cancel(first);
     assert_eq!(queue.len(), 1);
     assert_eq!(drain(&mut queue, now), [second]);
 }
 
 #[test]
 fn without_workers_all_waiting_requests_are_refused() {
-    let (mut queue, now) = (Queue::default(), Instant::now());
-    let tickets = many(&mut queue, &request(Class::Batch, "a"), 3, now);
-    queue.refuse_all(Reason::Nobody);
-    let verdicts = queue.verdicts();
+    let (mut queue, now) = (DeploymentQueue::default(), Instant::now());
+    let tickets = many(&mut queue, &request(PriorityClass::Batch, "a"), 3, now);
+    queue.refuse_all(RefusalReason::NoWorker);
+    let verdicts = queue.take_outcomes();
     assert_eq!(
         verdicts
             .iter()
@@ -473,7 +517,7 @@ fn without_workers_all_waiting_requests_are_refused() {
             .collect::<Vec<_>>(),
         tickets
     );
-    assert!(queue.is_idle() && queue.due().is_none());
+    assert!(queue.is_idle() && queue.next_deadline().is_none());
 }
 
 mod overload {
@@ -534,16 +578,16 @@ mod overload {
         /// Dispatched requests by class, and urgent ones that took too long.
         classes: [u32; 3],
         slow_urgent: u32,
-        verdicts: HashMap<Ticket, u32>,
+        verdicts: HashMap<QueueTicket, u32>,
     }
 
     struct Arrived {
         tenant: &'static str,
-        size: Size,
+        size: JobSize,
         deadline: Option<Instant>,
         answer: u32,
         leaves: bool,
-        class: Class,
+        class: PriorityClass,
         arrived: Instant,
     }
 
@@ -560,8 +604,8 @@ mod overload {
     /// Events in the order of their times.
     #[derive(PartialEq, Eq, PartialOrd, Ord)]
     enum Event {
-        End(Ticket),
-        Leave(Ticket),
+        End(QueueTicket),
+        Leave(QueueTicket),
         Arrival,
         Due,
     }
@@ -569,11 +613,11 @@ mod overload {
     fn play(plan: &Plan) -> Seen {
         let (begin, mut dice) = (Instant::now(), Dice(plan.seed | 1));
         let at = |seconds: f64| begin + Duration::from_secs_f64(seconds);
-        let mut queue = Queue::default();
+        let mut queue = DeploymentQueue::default();
         let mut seen = Seen::default();
         let mut events: BTreeSet<(Instant, Event)> = BTreeSet::from([(begin, Event::Arrival)]);
-        let mut requests: HashMap<Ticket, Arrived> = HashMap::new();
-        let mut running: HashMap<Ticket, (Instant, f64, f64)> = HashMap::new();
+        let mut requests: HashMap<QueueTicket, Arrived> = HashMap::new();
+        let mut running: HashMap<QueueTicket, (Instant, f64, f64)> = HashMap::new();
         // The average request has 120 tokens of prompt and 24 of answer.
         let rate = plan.load * f64::from(plan.places) / (0.032 + 0.005 * 23.0);
         let mut next_arrival = 0.0;
@@ -581,13 +625,13 @@ mod overload {
             if now > at(plan.seconds) && requests.is_empty() {
                 break;
             }
-            let room = |running: usize| Room {
-                replicas: 1,
-                free: plan.places.saturating_sub(running as u32),
-                reserve: (plan.places + RESERVE)
+            let capacity = |running: usize| DispatchCapacity {
+                ready_replicas: 1,
+                free_slots: plan.places.saturating_sub(running as u32),
+                urgent_reserve: (plan.places + RESERVE)
                     .saturating_sub(running as u32)
                     .min(RESERVE),
-                urgent: RESERVE,
+                max_urgent_jobs: RESERVE,
             };
             match event {
                 Event::Arrival => {
@@ -602,22 +646,22 @@ mod overload {
                     });
                     let tenant = tenant.unwrap_or(&plan.tenants[0]);
                     let class = match dice.next() {
-                        part if part < plan.urgent => Class::Urgent,
-                        part if part < plan.urgent + plan.batch => Class::Batch,
-                        _ => Class::Interactive,
+                        part if part < plan.urgent => PriorityClass::Urgent,
+                        part if part < plan.urgent + plan.batch => PriorityClass::Batch,
+                        _ => PriorityClass::Interactive,
                     };
-                    let urgent = class == Class::Urgent;
+                    let urgent = class == PriorityClass::Urgent;
                     let answer = if urgent {
                         8
                     } else {
                         dice.range(4.0, 45.0) as u32
                     };
-                    let size = Size {
+                    let size = JobSize {
                         prompt_tokens: dice.range(20.0, 220.0) as u32,
                         max_tokens: answer,
                         choices: 1,
                     };
-                    let hasty = class == Class::Interactive && dice.next() < plan.deadlines;
+                    let hasty = class == PriorityClass::Interactive && dice.next() < plan.deadlines;
                     let deadline =
                         hasty.then(|| now + Duration::from_secs_f64(dice.range(0.2, 4.0)));
                     let leaves = dice.next() < 0.02;
@@ -630,10 +674,10 @@ mod overload {
                         class,
                         arrived: now,
                     };
-                    let entry = Request {
+                    let entry = QueueRequest {
                         class,
                         tenant: TenantId::new(tenant.name).unwrap(),
-                        sender: Sender {
+                        sender: RequestSender {
                             project: format!("p{}", seen.offered % 5 / 4).parse().unwrap(),
                             user: Some(u64::from(seen.offered % 3)),
                         },
@@ -642,18 +686,18 @@ mod overload {
                         size,
                     };
                     seen.offered += 1;
-                    let ticket = match queue.offer(entry, room(running.len()), now) {
-                        Admission::Refused(refusal) => {
+                    let ticket = match queue.admit(entry, capacity(running.len()), now) {
+                        AdmissionDecision::Refused(refusal) => {
                             assert!(refusal.retry_after >= Duration::from_secs(1), "{refusal:?}");
                             continue;
                         }
-                        Admission::Dispatched(ticket) => {
+                        AdmissionDecision::Dispatched(ticket) => {
                             *seen.verdicts.entry(ticket).or_default() += 1;
                             begin_job(ticket, &request, now, &mut running, &mut events, &mut dice);
-                            queue.placed(ticket);
+                            queue.mark_reported(ticket);
                             ticket
                         }
-                        Admission::Waits { ticket, .. } => {
+                        AdmissionDecision::Queued { ticket, .. } => {
                             if request.leaves {
                                 events.insert((now + 50 * MS, Event::Leave(ticket)));
                             }
@@ -666,15 +710,15 @@ mod overload {
                 Event::End(ticket) => {
                     let (begun, first, whole) = running.remove(&ticket).unwrap();
                     let request = requests.remove(&ticket).unwrap();
-                    let lesson = Lesson {
+                    let measurement = JobMeasurement {
                         answer_tokens: request.answer,
-                        first: Duration::from_secs_f64(first),
-                        whole: now - begun,
+                        first_token_time: Duration::from_secs_f64(first),
+                        total_time: now - begun,
                     };
-                    queue.ended(ticket, Some(lesson), now);
+                    queue.finish(ticket, Some(measurement), now);
                     seen.classes[request.class as usize] += 1;
-                    let slow = now > request.arrived + URGENT_WITHIN;
-                    seen.slow_urgent += u32::from(request.class == Class::Urgent && slow);
+                    let slow = now > request.arrived + URGENT_ANSWER_TIMEOUT;
+                    seen.slow_urgent += u32::from(request.class == PriorityClass::Urgent && slow);
                     seen.busy_s += if now < at(plan.seconds) { whole } else { 0.0 };
                     if let Some(deadline) = request.deadline {
                         *(if now <= deadline {
@@ -690,7 +734,7 @@ mod overload {
                 }
                 Event::Leave(ticket) => {
                     if requests.contains_key(&ticket) && !running.contains_key(&ticket) {
-                        queue.leave(ticket);
+                        queue.cancel(ticket);
                         let request = requests.remove(&ticket).unwrap();
                         // The client gave up, so the promise does not count.
                         seen.accepted -= u32::from(request.deadline.is_some());
@@ -700,11 +744,11 @@ mod overload {
                 }
                 Event::Due => {}
             }
-            queue.turn(room(running.len()), now);
-            for (ticket, verdict) in queue.verdicts() {
+            queue.dispatch_waiting(capacity(running.len()), now);
+            for (ticket, outcome) in queue.take_outcomes() {
                 *seen.verdicts.entry(ticket).or_default() += 1;
-                match verdict {
-                    Verdict::Dispatched => {
+                match outcome {
+                    WaitOutcome::Dispatched => {
                         begin_job(
                             ticket,
                             &requests[&ticket],
@@ -713,9 +757,9 @@ mod overload {
                             &mut events,
                             &mut dice,
                         );
-                        queue.placed(ticket);
+                        queue.mark_reported(ticket);
                     }
-                    Verdict::Refused(_) => {
+                    WaitOutcome::Refused(_) => {
                         let request = requests.remove(&ticket).unwrap();
                         seen.refused_later += u32::from(request.deadline.is_some());
                     }
@@ -725,8 +769,8 @@ mod overload {
                 running.len() as u32 <= plan.places + RESERVE,
                 "no more is dispatched than there are places"
             );
-            assert!(queue.len() <= ENTRIES);
-            if let Some(due) = queue.due() {
+            assert!(queue.len() <= MAX_WAITING_REQUESTS);
+            if let Some(due) = queue.next_deadline() {
                 events.insert((due.max(now) + MS, Event::Due));
             }
         }
@@ -743,10 +787,10 @@ mod overload {
     }
 
     fn begin_job(
-        ticket: Ticket,
+        ticket: QueueTicket,
         request: &Arrived,
         now: Instant,
-        running: &mut HashMap<Ticket, (Instant, f64, f64)>,
+        running: &mut HashMap<QueueTicket, (Instant, f64, f64)>,
         events: &mut BTreeSet<(Instant, Event)>,
         dice: &mut Dice,
     ) {
@@ -784,8 +828,8 @@ mod overload {
                     seen.slow_urgent
                 );
                 assert!(
-                    batch * BATCH_EVERY * 10 >= interactive * 9,
-                    "seed {seed}: one of {BATCH_EVERY} is a batch"
+                    batch * DISPATCHES_PER_BATCH_REQUEST * 10 >= interactive * 9,
+                    "seed {seed}: one of {DISPATCHES_PER_BATCH_REQUEST} is a batch"
                 );
             }
             assert!(

@@ -8,7 +8,7 @@ const NOW: u64 = 100_000;
 /// A prompt of 125 blocks.
 const TOKENS: u32 = 2_000;
 
-fn names() -> Vec<Name> {
+fn names() -> Vec<BlockHash> {
     (0..TOKENS / 16)
         .map(|block| std::array::from_fn(|i| (block as usize * 31 + i * 7) as u8))
         .collect()
@@ -16,15 +16,15 @@ fn names() -> Vec<Name> {
 
 /// `held` has words of the form `worker:blocks`: how many of the prompt's first blocks each
 /// worker holds.
-fn prefixes(fleet: &Fleet, held: &str) -> Prefixes {
-    let mut prefixes = Prefixes::default();
+fn prefixes(fleet: &FleetView, held: &str) -> PrefixCacheIndex {
+    let mut prefixes = PrefixCacheIndex::default();
     fleet
         .agents
         .iter()
-        .for_each(|(agent, view)| prefixes.report(agent, view.report.as_ref().unwrap()));
+        .for_each(|(agent, view)| prefixes.handle_report(agent, view.report.as_ref().unwrap()));
     for word in held.split_whitespace() {
         let (worker, blocks) = word.split_once(':').unwrap();
-        prefixes.sent(
+        prefixes.record_sent(
             &worker.parse().unwrap(),
             &names()[..blocks.parse().unwrap()],
             NOW,
@@ -41,38 +41,38 @@ fn placed(
     plan: &str,
     said: &str,
     held: &str,
-    change: impl Fn(&mut Requirements<'_>),
-) -> Result<Place, NoPlace> {
+    change: impl Fn(&mut JobRequirements<'_>),
+) -> Result<ChosenWorker, RoutingError> {
     let (config, mut fleet) = (config(wanted, plan), fleet(said, NOW));
     if let Some(view) = fleet.agents.get_mut("late") {
-        view.last_report_ms = NOW - LATE_MS - 1;
+        view.last_report_ms = NOW - REPORT_LATE_AFTER_MS - 1;
     }
     let (deployment, names) = ("m".parse().unwrap(), names());
-    let mut required = Requirements {
-        tokens: TOKENS,
-        names: &names,
-        ..Requirements::any(&deployment, Hash([1; 32]), NOW)
+    let mut required = JobRequirements {
+        known_tokens: TOKENS,
+        block_hashes: &names,
+        ..JobRequirements::any(&deployment, Hash([1; 32]), NOW)
     };
     required.numerics = Some(NumericsId(1));
     change(&mut required);
-    place(&fleet, &prefixes(&fleet, held), &config, &required)
+    choose_worker(&fleet, &prefixes(&fleet, held), &config, &required)
 }
 
 /// Returns the place as `worker@agent`, or the reason.
-fn required(wanted: &str, plan: &str, said: &str, avoid: &[&str], rotation: u64) -> String {
+fn required(wanted: &str, plan: &str, said: &str, avoid: &[&str], seed: u64) -> String {
     let avoid: Vec<WorkerId> = avoid.iter().map(|worker| worker.parse().unwrap()).collect();
     let deployment = "m".parse().unwrap();
     let (config, mut fleet) = (config(wanted, plan), fleet(said, NOW));
     if let Some(view) = fleet.agents.get_mut("late") {
-        view.last_report_ms = NOW - LATE_MS - 1;
+        view.last_report_ms = NOW - REPORT_LATE_AFTER_MS - 1;
     }
-    let required = Requirements {
+    let required = JobRequirements {
         numerics: Some(NumericsId(1)),
         avoid: &avoid,
-        rotation,
-        ..Requirements::any(&deployment, Hash([1; 32]), NOW)
+        seed,
+        ..JobRequirements::any(&deployment, Hash([1; 32]), NOW)
     };
-    match place(&fleet, &Prefixes::default(), &config, &required) {
+    match choose_worker(&fleet, &PrefixCacheIndex::default(), &config, &required) {
         Ok(place) => format!("{}@{}", place.worker, place.agent),
         Err(reason) => reason.to_string(),
     }
@@ -136,7 +136,7 @@ fn an_agent_gets_no_more_jobs_than_it_has_streams() {
         required(
             "m 1",
             "m.0@a1",
-            &format!("a1 m.0 ready 0 0 0\na1 n.0 ready 0 0 {JOBS_PER_AGENT}"),
+            &format!("a1 m.0 ready 0 0 0\na1 n.0 ready 0 0 {MAX_JOBS_PER_AGENT}"),
             &[],
             0
         ),
@@ -145,7 +145,7 @@ fn an_agent_gets_no_more_jobs_than_it_has_streams() {
 }
 
 /// The first worker's GPU only gives it `share` percent.
-fn with_share(said: &str, share: u8, late_ms: u64) -> Result<String, NoPlace> {
+fn with_share(said: &str, share: u8, late_ms: u64) -> Result<String, RoutingError> {
     let (config, mut fleet) = (config("m 2", "m.0@a1 m.1@a2"), fleet(said, NOW));
     let view = fleet.agents.get_mut("a1").unwrap();
     view.last_report_ms = NOW - late_ms;
@@ -153,11 +153,12 @@ fn with_share(said: &str, share: u8, late_ms: u64) -> Result<String, NoPlace> {
     report.workers[0].share = share;
     report.health.gpus = vec![crate::fixture::gpu(
         "gpu-1",
-        izar_common::health::gpu::State::Healthy,
+        izar_common::health::gpu::GpuState::Healthy,
     )];
     let deployment = "m".parse().unwrap();
-    let required = Requirements::any(&deployment, Hash([1; 32]), NOW);
-    place(&fleet, &Prefixes::default(), &config, &required).map(|place| place.worker.to_string())
+    let required = JobRequirements::any(&deployment, Hash([1; 32]), NOW);
+    choose_worker(&fleet, &PrefixCacheIndex::default(), &config, &required)
+        .map(|place| place.worker.to_string())
 }
 
 #[test]
@@ -177,8 +178,8 @@ fn a_degraded_gpu_gets_fewer_jobs() {
 #[test]
 fn gpus_of_silent_agents_get_no_jobs() {
     let said = "a1 m.0 ready 0 0 0\na2 m.1 loading 0 0 0";
-    assert!(with_share(said, 100, SILENT_MS).is_ok());
-    assert!(with_share(said, 100, SILENT_MS + 1).is_err());
+    assert!(with_share(said, 100, AGENT_SILENCE_TIMEOUT_MS).is_ok());
+    assert!(with_share(said, 100, AGENT_SILENCE_TIMEOUT_MS + 1).is_err());
 }
 
 #[test]
@@ -201,7 +202,7 @@ fn two_different_workers_are_drawn_if_there_are_two() {
     for count in 1..7 {
         let mut seen = vec![0; count];
         for rotation in 0..1000 {
-            let (first, second) = draw_two(rotation, count);
+            let (first, second) = pick_two(rotation, count);
             assert!(first != second || count == 1);
             [first, second]
                 .into_iter()
@@ -218,7 +219,7 @@ fn check_held(said: &str, held: &str, expected: &str) {
         place.worker.as_str(),
         expected,
         "{said} {held}: {}",
-        place.why
+        place.decision
     );
 }
 
@@ -241,7 +242,7 @@ fn among_nearly_equal_workers_the_less_loaded_one_is_chosen() {
     let said = "a1 m.0 ready 2 0 0\na2 m.1 ready 0 0 0";
     let chosen = |i| {
         placed("m 2", "m.0@a1 m.1@a2", said, "m.0:125", |required| {
-            required.rotation = i
+            required.seed = i
         })
         .unwrap()
         .worker
@@ -271,11 +272,14 @@ fn a_place_comes_with_its_reasons() {
     let said = "a1 m.0 ready 1 0 0\na2 m.1 ready 3 1 0";
     let place = placed("m 2", "m.0@a1 m.1@a2", said, "m.0:10", |_| ()).unwrap();
     assert_eq!(
-        (place.why.chosen.cached_tokens, place.why.chosen.cost),
+        (
+            place.decision.chosen.cached_tokens,
+            place.decision.chosen.cost
+        ),
         (160, 1840 + 1024)
     );
     assert_eq!(
-        place.why.to_string(),
+        place.decision.to_string(),
         "m.0 (160 of 2000 tokens cached, 1 jobs for 4 places), best of 2; \
          then m.1 (0 of 2000 tokens cached, 4 jobs for 4 places)"
     );
@@ -284,33 +288,36 @@ fn a_place_comes_with_its_reasons() {
         "m.0@a1",
         "a1 m.0 ready 0 0 0 other",
         "m.0:62",
-        |required| required.tokens = 992,
+        |required| required.known_tokens = 992,
     )
     .unwrap();
     assert_eq!(
-        (alone.why.chosen.cached_tokens, &alone.why.other),
+        (alone.decision.chosen.cached_tokens, &alone.decision.other),
         (991, &None),
         "the last token is computed"
     );
-    assert!(alone.why.to_string().contains("with other numerics"));
+    assert!(alone.decision.to_string().contains("with other numerics"));
 }
 
 #[test]
 fn an_urgent_job_fits_where_others_do_not() {
-    let full = format!("a1 m.0 ready 4 28 0\na1 n.0 ready 0 0 {JOBS_PER_AGENT}");
+    let full = format!("a1 m.0 ready 4 28 0\na1 n.0 ready 0 0 {MAX_JOBS_PER_AGENT}");
     for said in ["a1 m.0 ready 4 28 0", full.as_str()] {
         let place = |class| placed("m 1", "m.0@a1", said, "", |required| required.class = class);
-        assert!(place(Class::Urgent).is_ok(), "{said}");
+        assert!(place(PriorityClass::Urgent).is_ok(), "{said}");
         assert!(
-            matches!(place(Class::Interactive), Err(NoPlace::AllFull { .. })),
+            matches!(
+                place(PriorityClass::Interactive),
+                Err(RoutingError::AllFull { .. })
+            ),
             "{said}"
         );
     }
     let full = placed("m 1", "m.0@a1", "a1 m.0 ready 4 32 0", "", |required| {
-        required.class = Class::Urgent
+        required.class = PriorityClass::Urgent
     });
     assert!(
-        matches!(full, Err(NoPlace::AllFull { .. })),
+        matches!(full, Err(RoutingError::AllFull { .. })),
         "urgent jobs have a limit as well"
     );
 }
@@ -366,8 +373,8 @@ fn a_retiring_worker_only_continues_answers_that_no_other_can_continue_exactly()
     let (config, deployment) = (config("m 1", "m.0@a1-9! m.1@a2"), "m".parse().unwrap());
     let fleet = fleet("a1 m.0 ready 0 0 0 x\na2 m.1 ready 0 0 0", NOW);
     let place = |revision| {
-        let required = Requirements::any(&deployment, Hash([revision; 32]), NOW);
-        place(&fleet, &Prefixes::default(), &config, &required)
+        let required = JobRequirements::any(&deployment, Hash([revision; 32]), NOW);
+        choose_worker(&fleet, &PrefixCacheIndex::default(), &config, &required)
             .unwrap()
             .worker
             .to_string()
@@ -379,7 +386,7 @@ fn a_retiring_worker_only_continues_answers_that_no_other_can_continue_exactly()
 fn new_requests_are_for_the_wanted_revision_once_a_worker_of_it_is_ready() {
     let revision = |plan: &str, said: &str| {
         let config = config("m 1", plan);
-        super::revision(&fleet(said, NOW), &config, &config.deployments["m"]).0[0]
+        super::serving_revision(&fleet(said, NOW), &config, &config.deployments["m"]).0[0]
     };
     let old = "a1 m.0 ready 0 0 0 x\na2 m.1";
     assert_eq!(
@@ -401,11 +408,16 @@ fn a_cordoned_agent_gets_a_job_only_if_no_other_can_take_it() {
         .insert("a1".parse().unwrap(), izar_state::Standing::Cordoned);
     let place = |said: &str| {
         let (deployment, revision) = ("m".parse().unwrap(), Hash([1; 32]));
-        let required = Requirements::any(&deployment, revision, NOW);
-        super::place(&fleet(said, NOW), &Prefixes::default(), &config, &required)
-            .unwrap()
-            .worker
-            .to_string()
+        let required = JobRequirements::any(&deployment, revision, NOW);
+        super::choose_worker(
+            &fleet(said, NOW),
+            &PrefixCacheIndex::default(),
+            &config,
+            &required,
+        )
+        .unwrap()
+        .worker
+        .to_string()
     };
     assert_eq!(place("a1 m.0 ready 0 0 0\na2 m.1 ready 9 0 0"), "m.1");
     assert_eq!(place("a1 m.0 ready 0 0 0\na2 m.1 loading 0 0 0"), "m.0");

@@ -5,10 +5,10 @@ mod rollouts;
 
 use izar_common::id::{NodeId, WorkerId};
 use izar_common::wire::Tagged;
-use izar_common::wire::external::Offers;
-use izar_state::State;
-use izar_state::command::{Command, Rejection, Reply};
-use izar_state::deployments::options::{DeploymentOptions, Options};
+use izar_common::wire::external::ExternalEngineOffers;
+use izar_state::ReplicatedState;
+use izar_state::command::{Command, CommandRejection, CommandReply};
+use izar_state::deployments::options::{DeploymentOptions, ServingOptions};
 use izar_state::fixture::{self as commands, name};
 
 use super::*;
@@ -19,15 +19,15 @@ const FATAL_BATCH: u32 = 1000;
 
 /// A site that serves `m` with one to three replicas. Each needs one GPU, and has a batch of four.
 struct Site {
-    state: State,
-    fleet: Fleet,
-    scaler: Scaler,
-    judge: planner::rollouts::Judge,
+    state: ReplicatedState,
+    fleet: FleetView,
+    scaler: Autoscaler,
+    judge: planner::rollouts::RolloutMonitor,
     leads: bool,
     queued: Vec<DeploymentId>,
     /// The GPUs of each agent. Its label `name` is its name.
     agents: BTreeMap<NodeId, u32>,
-    offers: Offers,
+    offers: ExternalEngineOffers,
     /// The agents on which no worker starts.
     broken: Vec<NodeId>,
     /// No worker starts with a batch of this size or more.
@@ -64,13 +64,13 @@ impl Site {
     fn new(gpus: &[u32]) -> Self {
         let names = (1..).map(|number| name(&format!("a{number}")));
         let mut site = Self {
-            state: State::new(name("east")),
-            fleet: Fleet::new(0),
-            scaler: Scaler::default(),
+            state: ReplicatedState::new(name("east")),
+            fleet: FleetView::new(0),
+            scaler: Autoscaler::default(),
             leads: true,
             queued: Vec::new(),
             agents: names.zip(gpus.iter().copied()).collect(),
-            offers: Offers::default(),
+            offers: ExternalEngineOffers::default(),
             broken: Vec::new(),
             fatal_batch: FATAL_BATCH,
             judge: Default::default(),
@@ -99,10 +99,10 @@ impl Site {
 
     fn apply(&mut self, command: Command) {
         let applied = commands::apply(&mut self.state, vec![command]);
-        assert_eq!(applied.replies, [Reply::Done]);
+        assert_eq!(applied.replies, [CommandReply::Done]);
     }
 
-    fn set(&mut self, edit: impl FnOnce(&mut Options)) {
+    fn set(&mut self, edit: impl FnOnce(&mut ServingOptions)) {
         let was = self.state.config_snapshot().options_of(&name("m"));
         let mut new = DeploymentOptions {
             deployment: name("m"),
@@ -119,15 +119,15 @@ impl Site {
             self.now_ms += 1000;
             self.report();
             let config = self.state.config_snapshot();
-            for (id, rollout) in self.judge.decide(&config, &self.fleet, self.now_ms) {
+            for (id, rollout) in self.judge.updates(&config, &self.fleet, self.now_ms) {
                 self.apply(Command::set_rollout(id, rollout));
             }
             let config = self.state.config_snapshot();
-            let times = Times {
+            let times = PlanningTimes {
                 now_ms: self.now_ms,
                 leader_since_ms: 0,
             };
-            if let Some(plan) = planner::plan(&config, &self.fleet, times) {
+            if let Some(plan) = planner::next_plan(&config, &self.fleet, times) {
                 let based_on = config.plan.version;
                 self.apply(Command::SetPlan { based_on, plan });
             }
@@ -157,7 +157,11 @@ impl Site {
             report.gpus = *gpus;
             report.memory_bytes = 1 << 40;
             report.labels.insert("name".into(), agent.to_string());
-            for (id, place) in plan.workers.iter().filter(|(_, at)| at.on(agent).is_some()) {
+            for (id, place) in plan
+                .workers
+                .iter()
+                .filter(|(_, at)| at.for_agent(agent).is_some())
+            {
                 let process = self
                     .processes
                     .entry((id.clone(), agent.clone()))
@@ -186,20 +190,20 @@ impl Site {
                 report.workers.push(worker);
             }
             self.fleet.connect(agent, self.now_ms);
-            self.fleet.agents.get_mut(agent).unwrap().offers = self.offers.clone();
-            self.fleet.report(agent, report, self.now_ms);
+            self.fleet.agents.get_mut(agent).unwrap().engine_offers = self.offers.clone();
+            self.fleet.handle_report(agent, report, self.now_ms);
         }
     }
 
     fn ready(&self, id: &str) -> u32 {
         let config = self.state.config_snapshot();
-        let all = planner::ready(&config, &self.fleet);
+        let all = planner::ready_replica_counts(&config, &self.fleet);
         all.iter().find(|(one, _)| one.id.as_str() == id).unwrap().1
     }
 
     fn wanted(&self) -> u32 {
         let config = self.state.config_snapshot();
-        config.replicas(&config.deployments["m"])
+        config.desired_replicas(&config.deployments["m"])
     }
 
     fn lose(&mut self, agent: &str) {
@@ -250,7 +254,7 @@ fn clock_jumps_and_a_restart_do_not_shorten_the_quiet_time() {
     let mut site = Site::busy(&[9]);
     site.jobs = 0;
     site.run(20);
-    site.scaler = Scaler::default();
+    site.scaler = Autoscaler::default();
     site.now_ms += 1 << 30;
     assert!(site.run(15).is_empty());
     site.now_ms -= 1 << 35;
@@ -266,7 +270,7 @@ fn a_minimum_gets_exactly_the_place_that_it_needs() {
         other.constraints.labels.insert("name".into(), agent.into());
         site.apply(Command::Deploy(other.clone()));
         let config = site.state.config_snapshot();
-        assert_eq!(planner::blocked(&config, &site.fleet, &other), None);
+        assert_eq!(planner::blocked_reason(&config, &site.fleet, &other), None);
         assert_eq!(site.run(200), [2], "{agent}");
         assert_eq!(site.reason(), "n needs the room for its minimum");
         assert_eq!(["m", "n"].map(|id| site.ready(id)), [2, 1]);
@@ -324,7 +328,11 @@ fn a_rollout_keeps_the_number_of_replicas() {
         site.apply(Command::Deploy(new.clone()));
         assert!(site.run(200).is_empty());
         let workers = site.state.config_snapshot().plan.workers;
-        assert!(workers.values().all(|place| planner::is_twin(place, &new)));
+        assert!(
+            workers
+                .values()
+                .all(|place| planner::matches_deployment(place, &new))
+        );
         assert_eq!(site.ready("m"), 3);
     }
 }
@@ -338,7 +346,7 @@ fn new_bounds_apply_at_once_and_refuse_a_late_decision() {
     assert_eq!(site.wanted(), 2);
     for late in site.changes.clone() {
         let applied = commands::apply(&mut site.state, vec![Command::Scale(Tagged(late))]);
-        let refused = Reply::Rejected(Rejection::ChangedMeanwhile(name("m")));
+        let refused = CommandReply::Rejected(CommandRejection::ChangedMeanwhile(name("m")));
         assert_eq!(applied.replies, [refused]);
     }
 }

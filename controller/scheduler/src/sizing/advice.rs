@@ -1,63 +1,71 @@
 //! Tells an operator what a model lacks, and which options would help. `izar models plan` and
 //! `izar models deploy` say the same, and every option that is named has been checked to fit.
 
-use izar_common::wire::agent::{Device, EngineOptions, Quant};
-use izar_sizing::Footprint;
+use izar_common::wire::agent::{ComputeDevice, EngineOptions, WeightQuantization};
+use izar_sizing::ModelFootprint;
 
 use super::{
-    Choice, MAX_SPLIT, Open, candidates, choose, fit, host_cache, least_bytes, least_cache,
+    AutoSizedOptions, MAX_SPLIT_RANKS, SizingChoice, candidate_options, choose_options,
+    fit_into_memory, host_cache_bytes, min_cache_bytes, min_memory_bytes,
 };
 
 /// A shorter context is proposed in multiples of this.
-const CONTEXT_STEP: u32 = 256;
+const CONTEXT_STEP_TOKENS: u32 = 256;
 
 /// The options that come closest to fitting.
-struct Closest {
+struct ClosestFit {
     engine: EngineOptions,
     needed_bytes: u64,
     free_bytes: u64,
 }
 
-/// The fewest cards that hold a full context in the format of `choice`, if its own cards do not.
-/// `room` is that of [`choose`].
+/// The fewest GPUs that hold a full context in the format of `choice`, if its own GPUs do not. `available_memory` is
+/// that of [`choose_options`].
 pub fn full_context_split(
-    footprint: &Footprint,
-    choice: &Choice,
-    room: impl Fn(&EngineOptions) -> Vec<u64>,
+    footprint: &ModelFootprint,
+    choice: &SizingChoice,
+    available_memory: impl Fn(&EngineOptions) -> Vec<u64>,
 ) -> Option<u32> {
-    let is_full = |choice: &Choice| {
-        let tokens = footprint.cache(&choice.engine).tokens(choice.cache_bytes);
-        tokens >= footprint.context(&choice.engine)
+    let holds_full_context = |choice: &SizingChoice| {
+        let tokens = footprint
+            .kv_cache(&choice.engine)
+            .tokens(choice.cache_bytes);
+        tokens >= footprint.max_context(&choice.engine)
     };
-    // Only a cache that takes the rest of its cards grows with them.
-    if choice.engine.cache_budget() > 0 || is_full(choice) {
+    // Only a KV cache that takes the rest of its GPUs grows with them.
+    if choice.engine.kv_cache_budget() > 0 || holds_full_context(choice) {
         return None;
     }
-    let mut larger = with_more_cards(&choice.engine);
+    let mut larger = with_more_gpus(&choice.engine);
     let found = larger.find(|engine| {
-        let free = room(engine).first().copied();
-        let choice = free.and_then(|free| fit(footprint, engine, false, free));
-        choice.as_ref().is_some_and(is_full)
+        let free = available_memory(engine).first().copied();
+        let choice = free.and_then(|free| fit_into_memory(footprint, engine, false, free));
+        choice.as_ref().is_some_and(holds_full_context)
     });
     found.map(|engine| engine.split)
 }
 
-/// Says how much memory is missing, and what would fit. For options for which [`choose`] finds nothing.
-pub fn shortfall(
-    footprint: &Footprint,
+/// Says how much memory is missing, and what would fit. For options for which [`choose_options`] finds nothing.
+pub fn describe_shortfall(
+    footprint: &ModelFootprint,
     engine: &EngineOptions,
-    open: Open,
-    room: impl Fn(&EngineOptions) -> Vec<u64>,
+    auto: AutoSizedOptions,
+    available_memory: impl Fn(&EngineOptions) -> Vec<u64>,
 ) -> String {
-    let mut remedies = Vec::from_iter(other_format(footprint, engine, open, &room));
-    let missing = match Closest::find(footprint, engine, open, &room) {
+    let mut remedies = Vec::from_iter(suggest_other_format(
+        footprint,
+        engine,
+        auto,
+        &available_memory,
+    ));
+    let missing = match ClosestFit::find(footprint, engine, auto, &available_memory) {
         Some(closest) => {
             remedies.extend(match engine.cache_bytes {
-                0 => closest.shorter_context(footprint),
-                _ => closest.smaller_cache(footprint),
+                0 => closest.suggest_shorter_context(footprint),
+                _ => closest.suggest_smaller_cache(footprint),
             });
-            remedies.extend(closest.smaller_batch(footprint));
-            remedies.extend(closest.larger_server(footprint, &room));
+            remedies.extend(closest.suggest_smaller_batch(footprint));
+            remedies.extend(closest.suggest_larger_server(footprint, &available_memory));
             closest.describe()
         }
         None => format!("no server has {} usable GPUs in a row", engine.split),
@@ -69,40 +77,40 @@ pub fn shortfall(
 }
 
 /// The best format and split that fit, whatever the operator has asked for.
-fn other_format(
-    footprint: &Footprint,
+fn suggest_other_format(
+    footprint: &ModelFootprint,
     engine: &EngineOptions,
-    open: Open,
-    room: &impl Fn(&EngineOptions) -> Vec<u64>,
+    auto: AutoSizedOptions,
+    available_memory: &impl Fn(&EngineOptions) -> Vec<u64>,
 ) -> Option<String> {
     let best = |engine: &EngineOptions, quant| {
-        let open = Open {
+        let auto = AutoSizedOptions {
             quant,
             split: true,
-            ..open
+            ..auto
         };
-        choose(footprint, engine, open, room)
+        choose_options(footprint, engine, auto, available_memory)
     };
     // A mixture of experts gets int4 only on request.
     let int4 = EngineOptions {
-        quant: Quant::Int4,
+        quant: WeightQuantization::Int4,
         ..engine.clone()
     };
-    let found = best(engine, true).or_else(|| best(&int4, false))?.engine;
-    let loss = match found.quant {
-        Quant::Int4 if footprint.has_experts() && !footprint.is_int4() => {
+    let fitting = best(engine, true).or_else(|| best(&int4, false))?.engine;
+    let caveat = match fitting.quant {
+        WeightQuantization::Int4 if footprint.is_moe() && !footprint.is_int4() => {
             " (which rounds attention and shared experts to 4 bits too)"
         }
         _ => "",
     };
     Some(format!(
-        "with --quant {} --split {}{loss}",
-        found.quant, found.split
+        "with --quant {} --split {}{caveat}",
+        fitting.quant, fitting.split
     ))
 }
 
-fn with_more_cards(engine: &EngineOptions) -> impl Iterator<Item = EngineOptions> {
-    let splits = (engine.split + 1..=MAX_SPLIT).filter(|_| engine.device.is_cuda());
+fn with_more_gpus(engine: &EngineOptions) -> impl Iterator<Item = EngineOptions> {
+    let splits = (engine.split + 1..=MAX_SPLIT_RANKS).filter(|_| engine.device.is_cuda());
     splits
         .map(|split| EngineOptions {
             split,
@@ -111,24 +119,24 @@ fn with_more_cards(engine: &EngineOptions) -> impl Iterator<Item = EngineOptions
         .filter(|engine| engine.check().is_ok())
 }
 
-impl Closest {
+impl ClosestFit {
     fn find(
-        footprint: &Footprint,
+        footprint: &ModelFootprint,
         engine: &EngineOptions,
-        open: Open,
-        room: &impl Fn(&EngineOptions) -> Vec<u64>,
+        auto: AutoSizedOptions,
+        available_memory: &impl Fn(&EngineOptions) -> Vec<u64>,
     ) -> Option<Self> {
         let measure = |mut engine: EngineOptions| {
-            if open.cache && engine.device == Device::Cpu {
-                engine.cache_bytes = host_cache(footprint, &engine, 0);
+            if auto.cache && engine.device == ComputeDevice::Cpu {
+                engine.cache_bytes = host_cache_bytes(footprint, &engine, 0);
             }
             Some(Self {
-                needed_bytes: least_bytes(footprint, &engine),
-                free_bytes: *room(&engine).first()?,
+                needed_bytes: min_memory_bytes(footprint, &engine),
+                free_bytes: *available_memory(&engine).first()?,
                 engine,
             })
         };
-        candidates(footprint, engine, open)
+        candidate_options(footprint, engine, auto)
             .into_iter()
             .filter(|engine| engine.split <= footprint.max_split())
             .filter_map(measure)
@@ -140,63 +148,63 @@ impl Closest {
     }
 
     fn describe(&self) -> String {
-        let place = match (self.engine.device.is_cuda(), self.engine.split) {
+        let location = match (self.engine.device.is_cuda(), self.engine.split) {
             (true, 1) => "on one GPU".to_owned(),
             (true, split) => format!("on each of {split} GPUs"),
             (false, 1) => "of memory".to_owned(),
             (false, split) => format!("for each of {split} processes"),
         };
         format!(
-            "in {} it needs {} MiB {place}, and {} MiB of that are missing",
+            "in {} it needs {} MiB {location}, and {} MiB of that are missing",
             self.engine.quant,
             self.needed_bytes.div_ceil(1 << 20),
             self.missing_bytes().div_ceil(1 << 20)
         )
     }
 
-    fn shorter_context(&self, footprint: &Footprint) -> Option<String> {
+    fn suggest_shorter_context(&self, footprint: &ModelFootprint) -> Option<String> {
         let fits = |&max_context: &u32| {
             let engine = EngineOptions {
                 max_context,
                 ..self.engine.clone()
             };
-            fit(footprint, &engine, true, self.free_bytes).is_some()
+            fit_into_memory(footprint, &engine, true, self.free_bytes).is_some()
         };
-        let steps = footprint.context(&self.engine) as u32 / CONTEXT_STEP;
-        let contexts: Vec<u32> = (1..=steps).map(|step| step * CONTEXT_STEP).collect();
+        let steps = footprint.max_context(&self.engine) as u32 / CONTEXT_STEP_TOKENS;
+        let contexts: Vec<u32> = (1..=steps).map(|step| step * CONTEXT_STEP_TOKENS).collect();
         let longest = contexts[..contexts.partition_point(fits)].last()?;
         Some(format!("with --max-context {longest}"))
     }
 
-    fn smaller_batch(&self, footprint: &Footprint) -> Option<String> {
+    fn suggest_smaller_batch(&self, footprint: &ModelFootprint) -> Option<String> {
         let fits = |&max_batch: &u32| {
             let engine = EngineOptions {
                 max_batch,
                 ..self.engine.clone()
             };
-            fit(footprint, &engine, true, self.free_bytes).is_some()
+            fit_into_memory(footprint, &engine, true, self.free_bytes).is_some()
         };
         let halves = (1..u32::BITS).map(|times| self.engine.max_batch >> times);
         let largest = halves.take_while(|batch| *batch > 0).find(fits)?;
         Some(format!("with --max-batch {largest}"))
     }
 
-    fn smaller_cache(&self, footprint: &Footprint) -> Option<String> {
-        let fixed = footprint.fixed_bytes(&self.engine);
-        let mib = self.free_bytes.checked_sub(fixed)? >> 20;
-        (mib << 20 >= least_cache(footprint, &self.engine))
+    fn suggest_smaller_cache(&self, footprint: &ModelFootprint) -> Option<String> {
+        let fixed_bytes = footprint.fixed_bytes(&self.engine);
+        let mib = self.free_bytes.checked_sub(fixed_bytes)? >> 20;
+        (mib << 20 >= min_cache_bytes(footprint, &self.engine))
             .then(|| format!("with --cache-mib {mib}"))
     }
 
-    /// More cards than any server has.
-    fn larger_server(
+    /// Suggests a server with more GPUs than any present one has.
+    fn suggest_larger_server(
         &self,
-        footprint: &Footprint,
-        room: &impl Fn(&EngineOptions) -> Vec<u64>,
+        footprint: &ModelFootprint,
+        available_memory: &impl Fn(&EngineOptions) -> Vec<u64>,
     ) -> Option<String> {
-        let engine = with_more_cards(&self.engine)
-            .find(|engine| fit(footprint, engine, false, self.free_bytes).is_some())?;
-        room(&engine)
+        let engine = with_more_gpus(&self.engine)
+            .find(|engine| fit_into_memory(footprint, engine, false, self.free_bytes).is_some())?;
+        available_memory(&engine)
             .is_empty()
             .then(|| format!("on a server with {} such GPUs", engine.split))
     }

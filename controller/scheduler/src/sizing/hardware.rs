@@ -3,19 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
-use izar_common::health::gpu::GPUS;
+use izar_common::health::gpu::MAX_GPUS_PER_SERVER;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::MEMORY_SHARE;
-use crate::cards::{self, DRIVER_BYTES};
-use crate::fleet::Fleet;
+use super::USABLE_HOST_MEMORY_PERCENT;
+use crate::fleet::FleetView;
+use crate::gpu_inventory::{self, GPU_OVERHEAD_BYTES};
 
-/// No card has more; a larger number was meant in another unit.
-const MAX_CARD_GB: u64 = 1024;
+/// No GPU has more; a larger number was meant in another unit.
+const MAX_GPU_MEMORY_GB: u64 = 1024;
 
-/// Cards whose name tells their size: the GB in advertisements, and the MiB that they have with ECC.
-const KNOWN: [(&str, u64, u64); 10] = [
+/// GPUs whose name tells their size: the GB in advertisements, and the MiB that they have with ECC.
+const KNOWN_GPU_MEMORY_SIZES: [(&str, u64, u64); 10] = [
     ("H100", 80, 81_559),
     ("H800", 80, 81_559),
     ("H200", 141, 143_771),
@@ -31,7 +31,7 @@ const KNOWN: [(&str, u64, u64); 10] = [
 /// The cards of one type in a server, or its processor.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "scheduler.sizing.hardware.Hardware")]
-pub struct Hardware {
+pub struct ServerHardware {
     /// 0 for the processor.
     pub gpus: u32,
     pub name: String,
@@ -39,9 +39,9 @@ pub struct Hardware {
     pub memory_bytes: u64,
 }
 
-impl Hardware {
-    /// Each kind among the connected agents, those with the most cards first.
-    pub fn of(fleet: &Fleet) -> Vec<Self> {
+impl ServerHardware {
+    /// Each kind among the connected agents, those with the most GPUs first.
+    pub fn of_fleet(fleet: &FleetView) -> Vec<Self> {
         let mut kinds = BTreeSet::new();
         for view in fleet.agents.values().filter(|view| view.connected) {
             let mut counts = BTreeMap::new();
@@ -50,9 +50,9 @@ impl Hardware {
                     .as_ref()
                     .map(|report| (("CPU", report.memory_bytes), 0)),
             );
-            for card in cards::of(view, false).unwrap_or_default() {
-                if let Some(bytes) = card.memory_bytes {
-                    *counts.entry((card.name, bytes)).or_default() += 1;
+            for gpu in gpu_inventory::offered_gpus(view, false).unwrap_or_default() {
+                if let Some(bytes) = gpu.memory_bytes {
+                    *counts.entry((gpu.name, bytes)).or_default() += 1;
                 }
             }
             kinds.extend(counts.into_iter().map(|((name, memory_bytes), gpus)| Self {
@@ -71,13 +71,13 @@ impl Hardware {
     /// The memory that a worker finds there, if nothing else runs.
     pub fn usable_bytes(&self) -> u64 {
         match self.gpus {
-            0 => self.memory_bytes / 100 * MEMORY_SHARE,
-            _ => self.memory_bytes.saturating_sub(DRIVER_BYTES),
+            0 => self.memory_bytes / 100 * USABLE_HOST_MEMORY_PERCENT,
+            _ => self.memory_bytes.saturating_sub(GPU_OVERHEAD_BYTES),
         }
     }
 }
 
-impl FromStr for Hardware {
+impl FromStr for ServerHardware {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -90,24 +90,30 @@ impl FromStr for Hardware {
             .trim()
             .parse()
             .ok()
-            .filter(|gpus| (1..=GPUS as u32).contains(gpus));
-        let gpus = gpus.ok_or(format!("a server has 1 to {GPUS} GPUs, as in 8xA100-80GB"))?;
+            .filter(|gpus| (1..=MAX_GPUS_PER_SERVER as u32).contains(gpus));
+        let gpus = gpus.ok_or(format!(
+            "a server has 1 to {MAX_GPUS_PER_SERVER} GPUs, as in 8xA100-80GB"
+        ))?;
 
         let words = || name.split(['-', '_', ' ']);
-        let size = |word: &str| {
+        let parse_gb = |word: &str| {
             ["GIB", "GB", "G"]
                 .iter()
                 .find_map(|unit| word.strip_suffix(unit)?.parse::<u64>().ok())
         };
-        let known = KNOWN
+        let known = KNOWN_GPU_MEMORY_SIZES
             .iter()
             .find(|(known, ..)| words().any(|word| word == *known));
-        let mib = match (words().find_map(size), known) {
-            (stated, Some((_, gb, mib))) if stated.is_none_or(|stated| stated == *gb) => *mib,
-            (Some(gb @ 1..=MAX_CARD_GB), _) => gb << 10,
+        let mib = match (words().find_map(parse_gb), known) {
+            (stated_gb, Some((_, gb, mib)))
+                if stated_gb.is_none_or(|stated_gb| stated_gb == *gb) =>
+            {
+                *mib
+            }
+            (Some(gb @ 1..=MAX_GPU_MEMORY_GB), _) => gb << 10,
             _ => {
                 return Err(format!(
-                    "state the number of GPUs and the memory of each (1 to {MAX_CARD_GB} GB), as in 8xA100-80GB"
+                    "state the number of GPUs and the memory of each (1 to {MAX_GPU_MEMORY_GB} GB), as in 8xA100-80GB"
                 ));
             }
         };
@@ -128,11 +134,11 @@ mod tests {
 
     fn parse(text: &str) -> Result<(u32, u64), String> {
         text.parse()
-            .map(|found: Hardware| (found.gpus, found.memory_bytes >> 20))
+            .map(|found: ServerHardware| (found.gpus, found.memory_bytes >> 20))
     }
 
     #[test]
-    fn cards_are_named_as_people_and_drivers_write_them() {
+    fn gpus_are_named_as_people_and_drivers_write_them() {
         assert_eq!(parse("8xA100-80GB"), Ok((8, 81_920)));
         assert_eq!(parse("4 × a800 40g"), Ok((4, 40_960)));
         assert_eq!(parse("NVIDIA A100-SXM4-80GB"), Ok((1, 81_920)));
@@ -152,7 +158,7 @@ mod tests {
         #[test]
         fn any_text_is_refused_or_within_the_limits(text in "[0-9]{0,3}[x×*]?.{0,6}-?[0-9]{0,21}(GB)?") {
             if let Ok((gpus, mib)) = parse(&text) {
-                prop_assert!((1..=64).contains(&gpus) && (1..=MAX_CARD_GB).contains(&(mib >> 10)));
+                prop_assert!((1..=64).contains(&gpus) && (1..=MAX_GPU_MEMORY_GB).contains(&(mib >> 10)));
             }
         }
     }

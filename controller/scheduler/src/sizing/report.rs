@@ -1,40 +1,43 @@
-//! What `izar models plan` prints: for each precision and number of cards, what remains for the cache.
+//! What `izar models plan` prints: for each precision and number of GPUs, what remains for the KV cache.
 
-use izar_common::draft::Draft;
-use izar_common::prefix::BLOCK;
-use izar_common::wire::agent::{Device, EngineOptions, Quant};
+use izar_common::draft::DraftMethod;
+use izar_common::prefix::PREFIX_BLOCK_TOKENS;
+use izar_common::wire::agent::{ComputeDevice, EngineOptions, WeightQuantization};
 use izar_common::wire::level;
-use izar_sizing::Footprint;
+use izar_sizing::ModelFootprint;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::hardware::Hardware;
-use super::{LEAST_CONTEXT, MAX_SPLIT, Open, advice, choose, fit, precisions};
-use crate::disks::Need;
+use super::hardware::ServerHardware;
+use super::{
+    AutoSizedOptions, MAX_SPLIT_RANKS, MIN_CONTEXT_TOKENS, advice, candidate_precisions,
+    choose_options, fit_into_memory,
+};
+use crate::disks::DiskRequirement;
 
 /// What a model can do on some kinds of servers, if it has them to itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "scheduler.sizing.report.Report")]
-pub struct Report {
+pub struct SizingReport {
     /// The model's context, or the one that was asked for.
     pub context: u64,
     /// The length of the requests that [`Layout::requests`] counts.
     pub request_tokens: u64,
     pub max_batch: u32,
-    pub servers: Vec<Server>,
+    pub servers: Vec<ServerSizing>,
     /// Missing if the size of its files is not known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub disks: Option<Need>,
+    pub disks: Option<DiskRequirement>,
 }
 
 /// The layouts on one kind of server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "scheduler.sizing.report.Server")]
-pub struct Server {
+pub struct ServerSizing {
     #[serde(flatten)]
-    pub hardware: Hardware,
+    pub hardware: ServerHardware,
     /// By the number of cards, and then from the best precision down.
-    pub layouts: Vec<Layout>,
+    pub layouts: Vec<ReplicaLayout>,
     /// The fewest cards that hold the full context, if those of the default layout do not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub full_context_split: Option<u32>,
@@ -46,9 +49,9 @@ pub struct Server {
 /// One way to run a replica. Memory is that of each card.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "scheduler.sizing.report.Layout")]
-pub struct Layout {
+pub struct ReplicaLayout {
     pub split: u32,
-    pub quant: Quant,
+    pub quant: WeightQuantization,
     pub fits: bool,
     /// Whether a new deployment would get this layout.
     pub default: bool,
@@ -66,91 +69,95 @@ pub struct Layout {
     pub adapter_bytes: u64,
 }
 
-/// The options that a report takes as given.
+/// The options that are fixed for a report.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Given {
-    pub quant: Option<Quant>,
+pub struct SizingInputs {
+    pub quant: Option<WeightQuantization>,
     pub max_context: Option<u32>,
     pub max_batch: Option<u32>,
     /// Whether the checkpoint's draft layers are loaded. A draft model is part of the footprint.
     pub uses_draft_layers: bool,
     /// The sites' feature level, if it is known.
-    pub level: Option<u16>,
+    pub feature_level: Option<u16>,
 }
 
-impl Report {
-    /// Fails if the model's context is shorter than the given one, or it lacks the draft layers.
+impl SizingReport {
+    /// Fails if the model's context is shorter than the requested one, or it lacks the draft layers.
     pub fn new(
-        footprint: &Footprint,
-        hardware: Vec<Hardware>,
-        given: Given,
+        footprint: &ModelFootprint,
+        hardware: Vec<ServerHardware>,
+        inputs: SizingInputs,
     ) -> Result<Self, String> {
-        if given.uses_draft_layers {
+        if inputs.uses_draft_layers {
             footprint
                 .check_draft_layers()
-                .map_err(|why| format!("draft: {why}"))?;
+                .map_err(|reason| format!("draft: {reason}"))?;
         }
         let defaults = EngineOptions::default();
         let engine = EngineOptions {
-            quant: given.quant.unwrap_or(defaults.quant),
-            max_context: given.max_context.unwrap_or(defaults.max_context),
-            max_batch: given.max_batch.unwrap_or(defaults.max_batch),
-            draft: given.uses_draft_layers.then_some(Draft::Mtp),
+            quant: inputs.quant.unwrap_or(defaults.quant),
+            max_context: inputs.max_context.unwrap_or(defaults.max_context),
+            max_batch: inputs.max_batch.unwrap_or(defaults.max_batch),
+            draft: inputs.uses_draft_layers.then_some(DraftMethod::Mtp),
             ..defaults
         };
-        let context = footprint.context(&engine);
+        let context = footprint.max_context(&engine);
         let request_tokens = match u64::from(engine.max_context) {
-            0 => context.min(LEAST_CONTEXT),
-            asked if asked == context => asked,
-            asked => return Err(format!("max_context: {asked} is not in 1..={context}")),
+            0 => context.min(MIN_CONTEXT_TOKENS),
+            requested if requested == context => requested,
+            requested => return Err(format!("max_context: {requested} is not in 1..={context}")),
         };
-        let open = Open {
-            quant: given.quant.is_none(),
+        let auto = AutoSizedOptions {
+            quant: inputs.quant.is_none(),
             split: true,
             cache: true,
-            level: given.level.unwrap_or(level::NEWEST),
+            feature_level: inputs.feature_level.unwrap_or(level::NEWEST_FEATURE_LEVEL),
         };
-        let plan = |hardware| server(footprint, hardware, &engine, open, request_tokens);
+        let size_one = |hardware| size_server(footprint, hardware, &engine, auto, request_tokens);
         Ok(Self {
             context,
             request_tokens,
             max_batch: engine.max_batch,
-            servers: hardware.into_iter().map(plan).collect(),
+            servers: hardware.into_iter().map(size_one).collect(),
             disks: None,
         })
     }
 }
 
-fn server(
-    footprint: &Footprint,
-    hardware: Hardware,
+fn size_server(
+    footprint: &ModelFootprint,
+    hardware: ServerHardware,
     engine: &EngineOptions,
-    open: Open,
+    auto: AutoSizedOptions,
     request_tokens: u64,
-) -> Server {
+) -> ServerSizing {
     let device = if hardware.gpus == 0 {
-        Device::Cpu
+        ComputeDevice::Cpu
     } else {
-        Device::AnyCuda
+        ComputeDevice::AnyCuda
     };
     let engine = EngineOptions {
         device,
         ..engine.clone()
     };
-    let free = hardware.usable_bytes();
-    let most = hardware.gpus.clamp(1, MAX_SPLIT).min(footprint.max_split());
-    let room = |engine: &EngineOptions| Vec::from_iter((engine.split <= most).then_some(free));
-    let default = choose(footprint, &engine, open, room);
+    let free_bytes = hardware.usable_bytes();
+    let max_split = hardware
+        .gpus
+        .clamp(1, MAX_SPLIT_RANKS)
+        .min(footprint.max_split());
+    let available_memory =
+        |engine: &EngineOptions| Vec::from_iter((engine.split <= max_split).then_some(free_bytes));
+    let default = choose_options(footprint, &engine, auto, available_memory);
     let full_context_split = default
         .as_ref()
-        .and_then(|choice| advice::full_context_split(footprint, choice, room));
+        .and_then(|choice| advice::full_context_split(footprint, choice, available_memory));
     let default = default.map(|choice| (choice.engine.split, choice.engine.quant));
 
     let layout = |engine: EngineOptions| {
-        let choice = fit(footprint, &engine, true, free);
+        let choice = fit_into_memory(footprint, &engine, true, free_bytes);
         let cache_bytes = choice.as_ref().map_or(0, |choice| choice.cache_bytes);
-        let cache_tokens = footprint.cache(&engine).tokens(cache_bytes);
-        Layout {
+        let cache_tokens = footprint.kv_cache(&engine).tokens(cache_bytes);
+        ReplicaLayout {
             split: engine.split,
             quant: engine.quant,
             fits: choice.is_some(),
@@ -160,22 +167,22 @@ fn server(
             cache_bytes,
             cache_tokens,
             adapter_bytes: footprint.adapter_bytes(&engine),
-            context: cache_tokens.min(footprint.context(&engine)),
-            requests: cache_tokens / request_tokens.next_multiple_of(BLOCK as u64),
+            context: cache_tokens.min(footprint.max_context(&engine)),
+            requests: cache_tokens / request_tokens.next_multiple_of(PREFIX_BLOCK_TOKENS as u64),
         }
     };
-    let quants = match open.quant {
-        true => precisions(footprint, &engine, open.level),
+    let quants = match auto.quant {
+        true => candidate_precisions(footprint, &engine, auto.feature_level),
         false => vec![engine.quant],
     };
     let is_shown = |split: &u32| {
         split.is_power_of_two()
-            || *split == most
+            || *split == max_split
             || Some(*split) == full_context_split
             || default.is_some_and(|(chosen, _)| chosen == *split)
     };
     let engine = &engine;
-    let layouts: Vec<Layout> = (1..=most)
+    let layouts: Vec<ReplicaLayout> = (1..=max_split)
         .filter(is_shown)
         .flat_map(|split| {
             quants.iter().map(move |&quant| EngineOptions {
@@ -187,11 +194,12 @@ fn server(
         .filter(|engine| engine.check().is_ok())
         .map(layout)
         .collect();
-    let is_short = default.is_none() && !layouts.is_empty();
-    Server {
+    let has_shortfall = default.is_none() && !layouts.is_empty();
+    ServerSizing {
         hardware,
         layouts,
         full_context_split,
-        shortfall: is_short.then(|| advice::shortfall(footprint, engine, open, room)),
+        shortfall: has_shortfall
+            .then(|| advice::describe_shortfall(footprint, engine, auto, available_memory)),
     }
 }

@@ -18,43 +18,47 @@ use diskann::{ANNError, ANNResult};
 use diskann_vector::DistanceFunction;
 use diskann_vector::distance::{Distance, Metric};
 
-use crate::vectors::{Record, Records};
+use crate::vectors::{VectorRecord, VectorRecordSlice};
 
 /// The most neighbors of a node.
-pub const DEGREE: usize = 32;
+pub const MAX_GRAPH_DEGREE: usize = 32;
 
-/// Where every walk begins.
-const START: u32 = 0;
+/// The node at which every graph search begins.
+const GRAPH_ENTRY_NODE: u32 = 0;
 
 /// Pads the neighbors of a node.
-const NONE: u32 = u32::MAX;
+const NO_NEIGHBOR: u32 = u32::MAX;
 
-pub struct Nodes {
+pub struct GraphNodeStore {
     records: Vec<u8>,
-    size: usize,
+    record_bytes: usize,
     /// `[nodes, DEGREE]`. One thread builds the graph, but through a shared reference.
     edges: Vec<AtomicU32>,
-    /// Gives the negated product, with the best instructions of this processor.
-    product: Distance<i8, i8>,
+    /// Gives the negated inner product, with the best instructions of this processor.
+    inner_product: Distance<i8, i8>,
 }
 
-pub struct Strategy;
+pub struct DiskAnnStrategy;
 
 /// One search through the graph.
-pub struct Walk<'a> {
-    nodes: &'a Nodes,
-    query: Record<'a>,
+pub struct GraphSearchAccessor<'a> {
+    nodes: &'a GraphNodeStore,
+    query: VectorRecord<'a>,
 }
 
-impl Nodes {
-    pub fn unlinked(mut records: Vec<u8>, size: usize) -> Self {
-        records.extend(NONE.to_le_bytes().repeat(records.len() / size * DEGREE));
-        Self::from_bytes(records, size)
+impl GraphNodeStore {
+    pub fn unlinked(mut records: Vec<u8>, record_bytes: usize) -> Self {
+        records.extend(
+            NO_NEIGHBOR
+                .to_le_bytes()
+                .repeat(records.len() / record_bytes * MAX_GRAPH_DEGREE),
+        );
+        Self::from_bytes(records, record_bytes)
     }
 
-    pub fn from_bytes(bytes: Vec<u8>, size: usize) -> Self {
-        let count = bytes.len() / (size + DEGREE * size_of::<u32>());
-        let (records, edges) = bytes.split_at(count * size);
+    pub fn from_bytes(bytes: Vec<u8>, record_bytes: usize) -> Self {
+        let count = bytes.len() / (record_bytes + MAX_GRAPH_DEGREE * size_of::<u32>());
+        let (records, edges) = bytes.split_at(count * record_bytes);
         let edges = edges
             .as_chunks()
             .0
@@ -62,9 +66,9 @@ impl Nodes {
             .map(|edge| u32::from_le_bytes(*edge));
         Self {
             records: records.to_vec(),
-            size,
+            record_bytes,
             edges: edges.map(AtomicU32::new).collect(),
-            product: Distance::new(Metric::InnerProduct, None),
+            inner_product: Distance::new(Metric::InnerProduct, None),
         }
     }
 
@@ -78,42 +82,42 @@ impl Nodes {
         bytes
     }
 
-    pub fn records(&self) -> Records<'_> {
-        Records {
+    pub fn records(&self) -> VectorRecordSlice<'_> {
+        VectorRecordSlice {
             bytes: &self.records,
-            size: self.size,
+            record_bytes: self.record_bytes,
         }
     }
 
-    pub fn cosine(&self, a: Record<'_>, b: Record<'_>) -> f32 {
-        -self.product.call(a.vector(), b.vector()) * a.scale() * b.scale()
+    pub fn cosine(&self, a: VectorRecord<'_>, b: VectorRecord<'_>) -> f32 {
+        -self.inner_product.call(a.vector(), b.vector()) * a.scale() * b.scale()
     }
 
-    fn slots(&self, node: u32) -> &[AtomicU32] {
-        &self.edges[node as usize * DEGREE..][..DEGREE]
+    fn edge_slots(&self, node: u32) -> &[AtomicU32] {
+        &self.edges[node as usize * MAX_GRAPH_DEGREE..][..MAX_GRAPH_DEGREE]
     }
 
     fn edges(&self, node: u32) -> impl Iterator<Item = u32> {
-        let slots = self.slots(node).iter().map(|slot| slot.load(Relaxed));
-        slots.take_while(|edge| *edge != NONE)
+        let slots = self.edge_slots(node).iter().map(|slot| slot.load(Relaxed));
+        slots.take_while(|edge| *edge != NO_NEIGHBOR)
     }
 
     /// Replaces a node's neighbors after the first `kept`.
-    fn link(&self, node: u32, kept: usize, neighbors: &[u32]) {
-        for (place, slot) in self.slots(node)[kept..].iter().enumerate() {
-            slot.store(neighbors.get(place).copied().unwrap_or(NONE), Relaxed);
+    fn replace_neighbors(&self, node: u32, kept: usize, neighbors: &[u32]) {
+        for (at, slot) in self.edge_slots(node)[kept..].iter().enumerate() {
+            slot.store(neighbors.get(at).copied().unwrap_or(NO_NEIGHBOR), Relaxed);
         }
     }
 }
 
-impl Walk<'_> {
+impl GraphSearchAccessor<'_> {
     fn distance(&self, node: u32) -> f32 {
         self.nodes
             .evaluate_similarity(self.query.0, self.nodes.records().get(node).0)
     }
 }
 
-impl DataProvider for Nodes {
+impl DataProvider for GraphNodeStore {
     type Context = DefaultContext;
     type InternalId = u32;
     type ExternalId = u32;
@@ -130,43 +134,43 @@ impl DataProvider for Nodes {
 }
 
 /// All records are there from the beginning.
-impl<'a> SetElement<Record<'a>> for Nodes {
+impl<'a> SetElement<VectorRecord<'a>> for GraphNodeStore {
     type SetError = ANNError;
 
     async fn set_element(
         &self,
         _: &DefaultContext,
         node: &u32,
-        _: Record<'a>,
+        _: VectorRecord<'a>,
     ) -> ANNResult<Self::Guard> {
         Ok(NoopGuard::new(*node))
     }
 }
 
-impl HasId for Nodes {
+impl HasId for GraphNodeStore {
     type Id = u32;
 }
 
-impl NeighborAccessor for &Nodes {
+impl NeighborAccessor for &GraphNodeStore {
     async fn get_neighbors(&mut self, node: u32, out: &mut AdjacencyList<u32>) -> ANNResult<()> {
         out.overwrite_trusted(&self.edges(node).collect::<Vec<_>>());
         Ok(())
     }
 }
 
-impl NeighborAccessorMut for &Nodes {
+impl NeighborAccessorMut for &GraphNodeStore {
     async fn set_neighbors(&mut self, node: u32, neighbors: &[u32]) -> ANNResult<()> {
-        self.link(node, 0, neighbors);
+        self.replace_neighbors(node, 0, neighbors);
         Ok(())
     }
 
     async fn append_vector(&mut self, node: u32, neighbors: &[u32]) -> ANNResult<()> {
-        self.link(node, self.edges(node).count(), neighbors);
+        self.replace_neighbors(node, self.edges(node).count(), neighbors);
         Ok(())
     }
 }
 
-impl View<u32> for &Nodes {
+impl View<u32> for &GraphNodeStore {
     type ElementRef<'a> = &'a [u8];
     type Element<'a>
         = &'a [u8]
@@ -178,28 +182,28 @@ impl View<u32> for &Nodes {
     }
 }
 
-impl DistanceFunction<&[u8], &[u8], f32> for Nodes {
+impl DistanceFunction<&[u8], &[u8], f32> for GraphNodeStore {
     fn evaluate_similarity(&self, a: &[u8], b: &[u8]) -> f32 {
-        (1.0 - self.cosine(Record(a), Record(b))).max(0.0)
+        (1.0 - self.cosine(VectorRecord(a), VectorRecord(b))).max(0.0)
     }
 }
 
-impl PruneAccessor for &Nodes {
+impl PruneAccessor for &GraphNodeStore {
     type ElementRef<'a> = &'a [u8];
     type Neighbors<'a>
-        = &'a Nodes
+        = &'a GraphNodeStore
     where
         Self: 'a;
     type View<'a>
-        = &'a Nodes
+        = &'a GraphNodeStore
     where
         Self: 'a;
     type Distance<'a>
-        = &'a Nodes
+        = &'a GraphNodeStore
     where
         Self: 'a;
 
-    fn neighbors(&mut self) -> &Nodes {
+    fn neighbors(&mut self) -> &GraphNodeStore {
         self
     }
 
@@ -211,20 +215,20 @@ impl PruneAccessor for &Nodes {
     }
 }
 
-impl HasId for Walk<'_> {
+impl HasId for GraphSearchAccessor<'_> {
     type Id = u32;
 }
 
-impl SearchAccessor for Walk<'_> {
+impl SearchAccessor for GraphSearchAccessor<'_> {
     async fn starting_points(&self) -> ANNResult<Vec<u32>> {
-        Ok(vec![START])
+        Ok(vec![GRAPH_ENTRY_NODE])
     }
 
     async fn start_point_distances<F>(&mut self, mut visit: F) -> ANNResult<()>
     where
         F: FnMut(u32, f32) + Send,
     {
-        visit(START, self.distance(START));
+        visit(GRAPH_ENTRY_NODE, self.distance(GRAPH_ENTRY_NODE));
         Ok(())
     }
 
@@ -243,32 +247,32 @@ impl SearchAccessor for Walk<'_> {
     }
 }
 
-impl<'a> SearchStrategy<'a, Nodes, Record<'a>> for Strategy {
-    type SearchAccessor = Walk<'a>;
+impl<'a> SearchStrategy<'a, GraphNodeStore, VectorRecord<'a>> for DiskAnnStrategy {
+    type SearchAccessor = GraphSearchAccessor<'a>;
     type SearchAccessorError = Infallible;
 
     fn search_accessor(
         &'a self,
-        nodes: &'a Nodes,
+        nodes: &'a GraphNodeStore,
         _: &'a DefaultContext,
-        query: Record<'a>,
-    ) -> Result<Walk<'a>, Infallible> {
-        Ok(Walk { nodes, query })
+        query: VectorRecord<'a>,
+    ) -> Result<GraphSearchAccessor<'a>, Infallible> {
+        Ok(GraphSearchAccessor { nodes, query })
     }
 }
 
-impl<'a> InsertStrategy<'a, Nodes, Record<'a>> for Strategy {
-    type SearchAccessor = Walk<'a>;
+impl<'a> InsertStrategy<'a, GraphNodeStore, VectorRecord<'a>> for DiskAnnStrategy {
+    type SearchAccessor = GraphSearchAccessor<'a>;
     type SearchAccessorError = Infallible;
     type PruneStrategy = Self;
 
     fn insert_search_accessor(
         &'a self,
-        nodes: &'a Nodes,
+        nodes: &'a GraphNodeStore,
         _: &'a DefaultContext,
-        query: Record<'a>,
-    ) -> Result<Walk<'a>, Infallible> {
-        Ok(Walk { nodes, query })
+        query: VectorRecord<'a>,
+    ) -> Result<GraphSearchAccessor<'a>, Infallible> {
+        Ok(GraphSearchAccessor { nodes, query })
     }
 
     fn prune_strategy(&self) -> Self {
@@ -276,16 +280,16 @@ impl<'a> InsertStrategy<'a, Nodes, Record<'a>> for Strategy {
     }
 }
 
-impl PruneStrategy<Nodes> for Strategy {
-    type PruneAccessor<'a> = &'a Nodes;
+impl PruneStrategy<GraphNodeStore> for DiskAnnStrategy {
+    type PruneAccessor<'a> = &'a GraphNodeStore;
     type PruneAccessorError = Infallible;
 
     fn prune_accessor<'a>(
         &'a self,
-        nodes: &'a Nodes,
+        nodes: &'a GraphNodeStore,
         _: &'a DefaultContext,
         _: usize,
-    ) -> Result<&'a Nodes, Infallible> {
+    ) -> Result<&'a GraphNodeStore, Infallible> {
         Ok(nodes)
     }
 }

@@ -4,105 +4,116 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::document::Entry;
-use crate::filter::{Filter, filled};
-use crate::segment::{Live, Segment};
+use crate::document::SegmentDocumentEntry;
+use crate::filter::{Filter, uniform_bitset};
+use crate::segment::{IndexSegment, LiveSegment};
 
 /// A segment without hidden documents, and without those that the filter excludes.
-pub struct Scope<'a> {
-    pub segment: &'a Segment,
+pub struct FilteredSegment<'a> {
+    pub segment: &'a IndexSegment,
     /// The allowed rows, in ascending order, and their number.
-    pub runs: Vec<Range<u32>>,
-    pub passages: usize,
-    number: usize,
-    documents: Arc<Box<[Entry]>>,
+    pub row_ranges: Vec<Range<u32>>,
+    pub passage_count: usize,
+    segment_number: usize,
+    documents: Arc<Box<[SegmentDocumentEntry]>>,
 }
 
-/// Identifies a passage. Places sort the same however documents are spread over segments.
+/// Identifies a passage. The ids sort the same however documents are spread over segments.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct SegmentPassageId {
     pub document: u128,
     pub row: u32,
     pub segment: usize,
 }
 
 /// The passages with the highest scores so far, each with a value.
-pub struct Best<T> {
+pub struct TopKPassages<T> {
     /// A lower score is not among them.
-    pub least: f32,
-    wanted: usize,
-    scored: Vec<(f32, Place, T)>,
+    pub min_score: f32,
+    top_k: usize,
+    scored: Vec<(f32, SegmentPassageId, T)>,
 }
 
-impl<'a> Scope<'a> {
-    pub fn new(number: usize, live: &'a Live, filter: Option<&Filter>) -> io::Result<Self> {
-        let Live { segment, hidden } = live;
+impl<'a> FilteredSegment<'a> {
+    pub fn new(
+        segment_number: usize,
+        live: &'a LiveSegment,
+        filter: Option<&Filter>,
+    ) -> io::Result<Self> {
+        let LiveSegment { segment, hidden } = live;
         let documents = segment.documents()?;
-        let mut runs: Vec<Range<u32>> = Vec::new();
+        let mut row_ranges: Vec<Range<u32>> = Vec::new();
         if filter.is_none() && hidden.is_empty() {
-            runs.push(0..segment.passages() as u32);
+            row_ranges.push(0..segment.passage_count() as u32);
         } else {
             let allowed = match filter {
-                Some(filter) => segment.attributes()?.allowed(filter, documents.len()),
-                None => filled(documents.len(), true),
+                Some(filter) => segment
+                    .attributes()?
+                    .matching_documents(filter, documents.len()),
+                None => uniform_bitset(documents.len(), true),
             };
-            for entry in allowed.ones().map(|number| &documents[number]) {
+            for entry in allowed
+                .ones()
+                .map(|segment_number| &documents[segment_number])
+            {
                 if hidden.contains(&entry.id) {
                     continue;
                 }
-                match runs.last_mut() {
+                match row_ranges.last_mut() {
                     Some(last) if last.end == entry.rows.start => last.end = entry.rows.end,
-                    _ => runs.push(entry.rows.clone()),
+                    _ => row_ranges.push(entry.rows.clone()),
                 }
             }
         }
         Ok(Self {
             segment,
-            passages: runs.iter().map(|run| run.len()).sum(),
-            runs,
-            number,
+            passage_count: row_ranges.iter().map(|run| run.len()).sum(),
+            row_ranges,
+            segment_number,
             documents,
         })
     }
 
     pub fn allows(&self, row: u32) -> bool {
-        let next = self.runs.partition_point(|run| run.end <= row);
-        self.runs.get(next).is_some_and(|run| run.start <= row)
+        let next = self.row_ranges.partition_point(|run| run.end <= row);
+        self.row_ranges
+            .get(next)
+            .is_some_and(|run| run.start <= row)
     }
 
-    pub fn document(&self, row: u32) -> &Entry {
+    pub fn document_of_row(&self, row: u32) -> &SegmentDocumentEntry {
         &self.documents[self
             .documents
             .partition_point(|entry| entry.rows.end <= row)]
     }
 }
 
-impl<T> Best<T> {
-    pub fn new(wanted: usize) -> Self {
+impl<T> TopKPassages<T> {
+    pub fn new(top_k: usize) -> Self {
         Self {
-            least: f32::MIN,
-            wanted,
+            min_score: f32::MIN,
+            top_k,
             scored: Vec::new(),
         }
     }
 
-    pub fn offer(&mut self, score: f32, scope: &Scope<'_>, row: u32, value: T) {
-        if score < self.least {
+    pub fn offer(&mut self, score: f32, scope: &FilteredSegment<'_>, row: u32, value: T) {
+        if score < self.min_score {
             return;
         }
-        let place = Place {
-            document: scope.document(row).id,
+        let passage_id = SegmentPassageId {
+            document: scope.document_of_row(row).id,
             row,
-            segment: scope.number,
+            segment: scope.segment_number,
         };
-        self.scored.push((score, place, value));
-        if self.scored.len() > self.wanted + self.wanted / 4 {
+        self.scored.push((score, passage_id, value));
+        if self.scored.len() > self.top_k + self.top_k / 4 {
             self.trim();
-            self.least = self.scored[self.wanted - 1].0;
+            self.min_score = self.scored[self.top_k - 1].0;
         }
     }
 
-    pub fn finish(mut self) -> Vec<(f32, Place, T)> {
+    pub fn finish(mut self) -> Vec<(f32, SegmentPassageId, T)> {
         self.trim();
         self.scored
     }
@@ -110,6 +121,6 @@ impl<T> Best<T> {
     fn trim(&mut self) {
         self.scored
             .sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
-        self.scored.truncate(self.wanted);
+        self.scored.truncate(self.top_k);
     }
 }

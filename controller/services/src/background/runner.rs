@@ -1,7 +1,7 @@
-//! Has stored requests answered, whenever this controller leads.
+//! Runs the stored background requests while this controller is the leader.
 //!
-//! The leader acts like a client that repeats its request until it has an answer. So a new leader
-//! needs no hand-over: it reads on from the agent, or has the same tokens computed again.
+//! The leader acts like a client that retries its request until it has an answer. So a new leader needs no hand-over:
+//! it resumes the agent's stream, or has the same tokens computed again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,47 +9,58 @@ use std::time::Duration;
 
 use izar_common::id::{ProjectId, TurnId};
 use izar_common::tasks;
-use izar_inference::error::{Error, fallible};
-use izar_inference::mandate::Mandate;
-use izar_state::State;
-use izar_state::access::policy::Operation;
+use izar_inference::error::{Error, catch_panic};
+use izar_inference::job_authorization::JobAuthorization;
+use izar_state::ReplicatedState;
+use izar_state::access::policy::ApiOperation;
 use izar_state::command::Command;
-use izar_state::conversations::background::Stop;
+use izar_state::conversations::background::BackgroundStopReason;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Admit, Backgrounds, LOOK};
+use super::{AdmitCallback, BackgroundService, MIN_POLL_INTERVAL};
 
-/// Requests of a project that run at once. The others wait in the state, where they cost little.
-const AT_ONCE: usize = 32;
-/// How long a request is repeated while there is no room or no replica for it.
-const PATIENCE: Duration = Duration::from_secs(3600);
-/// How often its answer may break off. The request itself may be what makes workers fail.
-const INTERRUPTIONS: usize = 5;
+/// The most requests of a project that run at once. The others wait in the state, where they cost little.
+const MAX_CONCURRENT_PER_PROJECT: usize = 32;
+/// How long a request is retried while there is no capacity or no replica for it.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(3600);
+/// How often an answer may be interrupted. The request itself may be what makes workers fail.
+const MAX_INTERRUPTIONS: usize = 5;
 
-/// Has stored requests answered whenever this controller leads. Dropping the future cancels them here.
-pub async fn run(backgrounds: Arc<Backgrounds>, admit: Admit) {
-    let (mut applied, mut running) = (backgrounds.raft.applied(), BTreeMap::new());
+/// Runs stored requests whenever this controller leads. Dropping the future cancels them on this controller.
+pub async fn run(background_service: Arc<BackgroundService>, admit: AdmitCallback) {
+    let (mut applied, mut running) = (
+        background_service.raft.watch_applied_index(),
+        BTreeMap::new(),
+    );
     loop {
-        let leads = backgrounds.raft.leadership().borrow().here;
-        let due = backgrounds.raft.state().read(|state| {
-            // What runs here goes on under another leader, until it has ended in the state.
-            running.retain(|name, task: &mut AbortOnDropHandle<()>| {
-                !task.is_finished() && state.unfinished_backgrounds().contains(name)
+        let is_leader = background_service.raft.leadership().borrow().is_leader;
+        let due = background_service.raft.state().read(|state| {
+            // A request that runs here continues under another leader, until it has ended in the state.
+            running.retain(|request_id, task: &mut AbortOnDropHandle<()>| {
+                !task.is_finished() && state.unfinished_background_requests().contains(request_id)
             });
-            if leads { due(state) } else { BTreeSet::new() }
+            if is_leader {
+                due_requests(state)
+            } else {
+                BTreeSet::new()
+            }
         });
-        for name in due {
+        for request_id in due {
             let start = || {
                 AbortOnDropHandle::new(tokio::spawn(tasks::job(
                     "background-retries",
-                    complete(backgrounds.clone(), admit.clone(), name.clone()),
+                    run_with_retries(
+                        background_service.clone(),
+                        admit.clone(),
+                        request_id.clone(),
+                    ),
                 )))
             };
-            running.entry(name.clone()).or_insert_with(start);
+            running.entry(request_id.clone()).or_insert_with(start);
         }
 
-        sleep(LOOK).await;
+        sleep(MIN_POLL_INTERVAL).await;
         if running.is_empty() && applied.changed().await.is_err() {
             return;
         }
@@ -57,52 +68,59 @@ pub async fn run(backgrounds: Arc<Backgrounds>, admit: Admit) {
 }
 
 /// The oldest unfinished requests of each project.
-fn due(state: &State) -> BTreeSet<(ProjectId, TurnId)> {
-    let all: Vec<_> = state.unfinished_backgrounds().iter().collect();
-    let projects = all.chunk_by(|a, b| a.0 == b.0);
+fn due_requests(state: &ReplicatedState) -> BTreeSet<(ProjectId, TurnId)> {
+    let unfinished: Vec<_> = state.unfinished_background_requests().iter().collect();
+    let projects = unfinished.chunk_by(|a, b| a.0 == b.0);
     projects
-        .flat_map(|names| names.iter().take(AT_ONCE))
-        .map(|name| (*name).clone())
+        .flat_map(|request_ids| request_ids.iter().take(MAX_CONCURRENT_PER_PROJECT))
+        .map(|request_id| (*request_id).clone())
         .collect()
 }
 
-/// Repeats a request while this controller leads, until it has an answer or cannot get one.
-async fn complete(
-    backgrounds: Arc<Backgrounds>,
-    admit: Admit,
+/// Retries a request while this controller leads, until it has an answer or cannot get one.
+async fn run_with_retries(
+    background_service: Arc<BackgroundService>,
+    admit: AdmitCallback,
     (project, turn): (ProjectId, TurnId),
 ) {
-    let Some(request) = backgrounds
+    let Some(request) = background_service
         .raft
         .state()
-        .read(|state| state.background(&project, turn).cloned())
+        .read(|state| state.background_request(&project, turn).cloned())
     else {
         return;
     };
     let attempt = async || {
-        let admitted = admit(backgrounds.load(&request).await?).await?;
-        let mandate = Mandate {
+        let admitted = admit(background_service.load(&request).await?).await?;
+        let authorization = JobAuthorization {
             key: request.key.clone(),
-            operation: Operation::Chat,
-            model: admitted.served.deployment.clone(),
+            operation: ApiOperation::Chat,
+            model: admitted.model.deployment.clone(),
         };
-        mandate
-            .run(&backgrounds.keys, backgrounds.inference.answer(admitted))
+        authorization
+            .run_while_authorized(
+                &background_service.keys,
+                background_service.inference.answer(admitted),
+            )
             .await
     };
     let (began, mut interruptions) = (Instant::now(), 0);
-    while backgrounds.raft.leadership().borrow().here {
-        let Err(error) = fallible("background-response", attempt()).await else {
+    while background_service.raft.leadership().borrow().is_leader {
+        let Err(error) = catch_panic("background-response", attempt()).await else {
             return;
         };
         interruptions += usize::from(matches!(error, Error::Interrupted { .. }));
-        let row = error.row();
-        if !row.repeatable || interruptions > INTERRUPTIONS || began.elapsed() > PATIENCE {
-            let stop = Stop::Failed {
-                reason: format!("{:.500}", izar_common::key_text::redact(&error.to_string())),
+        let row = error.http_spec();
+        if !row.is_retryable || interruptions > MAX_INTERRUPTIONS || began.elapsed() > RETRY_TIMEOUT
+        {
+            let stop = BackgroundStopReason::Failed {
+                reason: format!(
+                    "{:.500}",
+                    izar_common::secret_scan::redact(&error.to_string())
+                ),
             };
-            // Without a quorum it stays unfinished, and is attempted again.
-            let _ = backgrounds
+            // Without a quorum, the request stays unfinished and is attempted again.
+            let _ = background_service
                 .raft
                 .propose(Command::StopBackground {
                     project,

@@ -2,62 +2,68 @@
 
 use std::ops::Range;
 
-use izar_common::blob::Hasher;
+use izar_common::blob::Sha256Hasher;
 use izar_common::id::ItemId;
 use izar_inference::error::Error;
-use izar_inference::items::File;
-use izar_state::items::{Item, Kind, PART_BYTES};
+use izar_inference::items::UploadedFileLabel;
+use izar_state::items::{ItemKind, MAX_ITEM_PART_BYTES, ProjectItem};
 
-use super::PREFIX;
-use super::buffered::Buffered;
-use super::job::Job;
-use super::results::{Places, Results};
-use super::stored::{self, End};
+use super::BATCH_ID_PREFIX;
+use super::buffered_writer::BufferedItemWriter;
+use super::job::RunningBatch;
+use super::labels::{self, BatchOutcome};
+use super::results::{OutputLineRanges, SavedBatchResults};
 
 /// The purpose of both files.
-const PURPOSE: &str = "batch_output";
+const OUTPUT_FILE_PURPOSE: &str = "batch_output";
 
-/// A part is sealed and plain while it is read, and again while it is written. One more pays for the
-/// places of the lines.
-const PARTS_IN_MEMORY: usize = 5;
+/// A part is in memory both sealed and plain while it is read, and again while it is written. One more part covers the
+/// byte ranges of the lines.
+const MAX_FILE_PARTS_IN_MEMORY: usize = 5;
 
-pub async fn end(job: &Job) -> Result<(), Error> {
-    let Job { batches, item, .. } = job;
-    let _files = job.wait_for_files().await;
-    let _memory = job.wait_for_memory(PARTS_IN_MEMORY * PART_BYTES).await?;
-    let results = Results::load(job).await?;
-    let output = write(job, &results, "output", |places| &places.output).await?;
-    let errors = write(job, &results, "error", |places| &places.errors).await?;
-    let stop = stored::mark(batches, item, Kind::BatchStop).await?;
-    let end = End {
+pub async fn finish_batch(batch: &RunningBatch) -> Result<(), Error> {
+    let RunningBatch { service, item, .. } = batch;
+    let _file_permit = batch.acquire_file_permit().await;
+    let _memory = batch
+        .wait_for_memory(MAX_FILE_PARTS_IN_MEMORY * MAX_ITEM_PART_BYTES)
+        .await?;
+    let results = SavedBatchResults::load(batch).await?;
+    let output = write_file(batch, &results, "output", |ranges| &ranges.output).await?;
+    let errors = write_file(batch, &results, "error", |ranges| &ranges.errors).await?;
+    let stop = labels::read_marker(service, item, ItemKind::BatchStop).await?;
+    let end = BatchOutcome {
         progress: results.progress,
         stop: stop.map(|(_, stop)| stop),
         output,
         errors,
     };
-    batches
+    service
         .items
-        .put(batches.items.child(item, Kind::BatchEnd), &end, &[])
+        .put(
+            service.items.new_child_item(item, ItemKind::BatchEnd),
+            &end,
+            &[],
+        )
         .await?;
     Ok(())
 }
 
 /// Writes one of the files, unless it would be empty.
-async fn write(
-    job: &Job,
-    results: &Results,
+async fn write_file(
+    batch: &RunningBatch,
+    results: &SavedBatchResults,
     name: &str,
-    lines: fn(&Places) -> &[Range<usize>],
+    select_lines: fn(&OutputLineRanges) -> &[Range<usize>],
 ) -> Result<Option<ItemId>, Error> {
-    let Job {
-        batches,
-        item: batch,
+    let RunningBatch {
+        service,
+        item: batch_item,
         ..
-    } = job;
+    } = batch;
     let mut parts = Vec::new();
-    for (item, places) in &results.saves {
-        if !lines(places).is_empty() {
-            parts.extend((1..item.parts).map(|index| (item, index, lines(places))));
+    for (item, ranges) in &results.saves {
+        if !select_lines(ranges).is_empty() {
+            parts.extend((1..item.parts).map(|index| (item, index, select_lines(ranges))));
         }
     }
     if parts.is_empty() {
@@ -65,51 +71,53 @@ async fn write(
     }
 
     // Every part of an item carries its size and its digest, so those come first.
-    let (mut hasher, mut bytes) = (Hasher::default(), 0);
-    for &(item, index, lines) in &parts {
-        let piece = read(job, item, index, lines).await?;
+    let (mut hasher, mut bytes) = (Sha256Hasher::default(), 0);
+    for &(item, index, select_lines) in &parts {
+        let piece = read_lines(batch, item, index, select_lines).await?;
         bytes += piece.len();
-        hasher = job
-            .compute(move || {
+        hasher = batch
+            .offload(move || {
                 hasher.update(&piece);
                 hasher
             })
             .await?;
     }
-    let digest = batches.items.digest(&batch.tenant, hasher.finish());
-    let kind = Kind::File { digest };
+    let digest = service.items.digest(&batch_item.tenant, hasher.finish());
+    let kind = ItemKind::File { digest };
     // An earlier attempt may have come this far.
-    if let Some(written) = batches.items.owned(batch, &kind).pop() {
+    if let Some(written) = service.items.owned_items(batch_item, &kind).pop() {
         return Ok(Some(written.id));
     }
 
-    let file = batches.items.child(batch, kind);
+    let file = service.items.new_child_item(batch_item, kind);
     let id = file.id;
-    let label = File {
-        name: format!("{PREFIX}{}_{name}.jsonl", batch.id),
-        purpose: PURPOSE.to_owned(),
-        lifetime_s: job.order.output_lifetime_s,
+    let label = UploadedFileLabel {
+        name: format!("{BATCH_ID_PREFIX}{}_{name}.jsonl", batch_item.id),
+        purpose: OUTPUT_FILE_PURPOSE.to_owned(),
+        lifetime_s: batch.spec.output_lifetime_s,
     };
-    let mut writer = Buffered::begin(&batches.items, file, &label, bytes).await?;
-    for &(item, index, lines) in &parts {
-        writer.write(&read(job, item, index, lines).await?).await?;
+    let mut writer = BufferedItemWriter::begin(&service.items, file, &label, bytes).await?;
+    for &(item, index, select_lines) in &parts {
+        writer
+            .write(&read_lines(batch, item, index, select_lines).await?)
+            .await?;
     }
     Ok(Some(id))
 }
 
-/// Reads what one part of an item has of these lines.
-async fn read(
-    job: &Job,
-    item: &Item,
+/// Reads the bytes of `lines` that lie in one part of an item.
+async fn read_lines(
+    batch: &RunningBatch,
+    item: &ProjectItem,
     index: u16,
     lines: &[Range<usize>],
 ) -> Result<Vec<u8>, Error> {
-    let part = job.batches.items.part(item, index).await?;
-    let start = usize::from(index - 1) * PART_BYTES;
-    let within = |at: usize| at.saturating_sub(start).min(part.len());
+    let part = batch.service.items.read_part(item, index).await?;
+    let start = usize::from(index - 1) * MAX_ITEM_PART_BYTES;
+    let offset_in_part = |at: usize| at.saturating_sub(start).min(part.len());
     let pieces: Vec<_> = lines
         .iter()
-        .map(|line| &part[within(line.start)..within(line.end)])
+        .map(|line| &part[offset_in_part(line.start)..offset_in_part(line.end)])
         .collect();
     Ok(pieces.concat())
 }

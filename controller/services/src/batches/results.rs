@@ -8,87 +8,91 @@ use std::time::Duration;
 
 use izar_common::clock::wall_ms;
 use izar_inference::error::Error;
-use izar_state::items::{Item, Kind, PART_BYTES};
+use izar_state::items::{ItemKind, MAX_ITEM_PART_BYTES, ProjectItem};
 
-use super::buffered::Buffered;
-use super::job::Job;
-use super::line::Outcome;
-use super::stored::{Progress, Saved};
+use super::buffered_writer::BufferedItemWriter;
+use super::job::RunningBatch;
+use super::labels::{BatchProgress, BatchResultsLabel};
+use super::line::BatchOutputLine;
 
 /// The most results that are saved together, so that their label fits into a part.
-const ENTRIES: usize = 2000;
+const MAX_RESULTS_PER_SAVE: usize = 2000;
 
-/// Each save stays in the state until the batch ends, so the pause between two grows with their number.
-const FIRST_PAUSE: Duration = Duration::from_millis(500);
-const PAUSE_GROWTH: Duration = Duration::from_millis(20);
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+/// Each save stays in the state until the batch ends, so the interval between saves grows with their number.
+const INITIAL_SAVE_INTERVAL: Duration = Duration::from_millis(500);
+const SAVE_INTERVAL_INCREMENT: Duration = Duration::from_millis(20);
+const MAX_SAVE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The results that count.
+/// The saved results of a batch, with only the first one of each request.
 #[derive(Default)]
-pub struct Results {
-    pub progress: Progress,
-    /// For each request, whether it has one.
-    pub is_done: Vec<bool>,
-    pub saves: Vec<(Item, Places)>,
+pub struct SavedBatchResults {
+    pub progress: BatchProgress,
+    /// For each request, whether it has a result.
+    pub has_result: Vec<bool>,
+    pub saves: Vec<(ProjectItem, OutputLineRanges)>,
 }
 
-/// Where the lines of the two files are in the content of a [`Kind::BatchResults`].
+/// The byte ranges of the output lines and the error lines in the content of a [`ItemKind::BatchResults`].
 #[derive(Debug, Default, PartialEq)]
-pub struct Places {
+pub struct OutputLineRanges {
     pub output: Vec<Range<usize>>,
     pub errors: Vec<Range<usize>>,
 }
 
 /// Collects new results and saves them.
-pub struct Saver<'a> {
-    job: &'a Job,
-    progress: Progress,
-    saves: u32,
-    unsaved: Vec<Outcome>,
+pub struct BatchResultWriter<'a> {
+    batch: &'a RunningBatch,
+    progress: BatchProgress,
+    save_count: u32,
+    unsaved: Vec<BatchOutputLine>,
     unsaved_bytes: usize,
 }
 
-impl Results {
-    pub async fn load(job: &Job) -> Result<Self, Error> {
+impl SavedBatchResults {
+    pub async fn load(batch: &RunningBatch) -> Result<Self, Error> {
         let mut results = Self::default();
-        for item in job.batches.items.owned(&job.item, &Kind::BatchResults) {
-            let places = results.count(&job.batches.items.label(&item).await?);
-            results.saves.push((item, places));
+        for item in batch
+            .service
+            .items
+            .owned_items(&batch.item, &ItemKind::BatchResults)
+        {
+            let ranges = results.add_save(&batch.service.items.read_label(&item).await?);
+            results.saves.push((item, ranges));
         }
         Ok(results)
     }
 
-    fn count(&mut self, saved: &Saved) -> Places {
+    fn add_save(&mut self, label: &BatchResultsLabel) -> OutputLineRanges {
         let progress = &mut self.progress;
-        progress.total = saved.progress.total;
-        progress.began_s = progress.began_s.or(saved.progress.began_s);
-        progress.complete_s = progress.complete_s.or(saved.progress.complete_s);
-        self.is_done.resize(progress.total, false);
+        progress.total = label.progress.total;
+        progress.began_s = progress.began_s.or(label.progress.began_s);
+        progress.complete_s = progress.complete_s.or(label.progress.complete_s);
+        self.has_result.resize(progress.total, false);
 
-        let (mut places, mut at) = (Places::default(), 0);
-        for entry in &saved.entries {
+        let (mut ranges, mut at) = (OutputLineRanges::default(), 0);
+        for entry in &label.entries {
             let range = at..at + entry.bytes;
             at = range.end;
-            if std::mem::replace(&mut self.is_done[usize::from(entry.index)], true) {
+            if std::mem::replace(&mut self.has_result[usize::from(entry.index)], true) {
                 continue;
             }
-            progress.count(entry);
+            progress.record_result(entry);
             match entry.tokens {
-                Some(_) => places.output.push(range),
-                None => places.errors.push(range),
+                Some(_) => ranges.output.push(range),
+                None => ranges.errors.push(range),
             }
         }
-        places
+        ranges
     }
 }
 
-impl<'a> Saver<'a> {
+impl<'a> BatchResultWriter<'a> {
     /// Continues after the results that are saved.
-    pub fn new(job: &'a Job, results: &Results) -> Self {
+    pub fn new(batch: &'a RunningBatch, results: &SavedBatchResults) -> Self {
         Self {
-            job,
+            batch,
             progress: results.progress,
-            saves: results.saves.len() as u32,
+            save_count: results.saves.len() as u32,
             unsaved: Vec::new(),
             unsaved_bytes: 0,
         }
@@ -102,16 +106,16 @@ impl<'a> Saver<'a> {
     }
 
     /// How long a result may stay unsaved.
-    pub fn pause(&self) -> Duration {
-        (FIRST_PAUSE + PAUSE_GROWTH * self.saves).min(LONGEST_PAUSE)
+    pub fn save_interval(&self) -> Duration {
+        (INITIAL_SAVE_INTERVAL + SAVE_INTERVAL_INCREMENT * self.save_count).min(MAX_SAVE_INTERVAL)
     }
 
-    /// Adds a result, and saves if there is enough. Cancellation-safe: the result stays for the next save.
-    pub async fn push(&mut self, outcome: Outcome) -> Result<(), Error> {
-        self.progress.count(&outcome.entry);
-        self.unsaved_bytes += outcome.entry.bytes;
-        self.unsaved.push(outcome);
-        if self.unsaved.len() >= ENTRIES || self.unsaved_bytes >= PART_BYTES {
+    /// Adds a result, and saves once enough have accumulated. Cancellation-safe: the result stays for the next save.
+    pub async fn push(&mut self, output_line: BatchOutputLine) -> Result<(), Error> {
+        self.progress.record_result(&output_line.entry);
+        self.unsaved_bytes += output_line.entry.bytes;
+        self.unsaved.push(output_line);
+        if self.unsaved.len() >= MAX_RESULTS_PER_SAVE || self.unsaved_bytes >= MAX_ITEM_PART_BYTES {
             self.save().await?;
         }
         Ok(())
@@ -125,7 +129,7 @@ impl<'a> Saver<'a> {
         match self.write().await {
             // While another batch of the tenant writes its output, its results count twice.
             Err(Error::StorageFull { .. }) => {
-                let _files = self.job.wait_for_files().await;
+                let _file_permit = self.batch.acquire_file_permit().await;
                 self.write().await
             }
             written => written,
@@ -133,23 +137,29 @@ impl<'a> Saver<'a> {
     }
 
     async fn write(&mut self) -> Result<(), Error> {
-        let Job { batches, item, .. } = self.job;
+        let RunningBatch { service, item, .. } = self.batch;
         self.progress.complete_s = self.progress.is_complete().then(|| wall_ms() / 1000);
-        self.unsaved.sort_by_key(|outcome| outcome.entry.index);
-        let saved: Saved = Saved {
+        self.unsaved
+            .sort_by_key(|output_line| output_line.entry.index);
+        let label: BatchResultsLabel = BatchResultsLabel {
             progress: self.progress,
-            entries: self.unsaved.iter().map(|outcome| outcome.entry).collect(),
+            entries: self
+                .unsaved
+                .iter()
+                .map(|output_line| output_line.entry)
+                .collect(),
         };
-        let item = batches.items.child(item, Kind::BatchResults);
-        let mut writer = Buffered::begin(&batches.items, item, &saved, self.unsaved_bytes).await?;
-        for outcome in &self.unsaved {
-            for piece in &outcome.pieces {
+        let item = service.items.new_child_item(item, ItemKind::BatchResults);
+        let mut writer =
+            BufferedItemWriter::begin(&service.items, item, &label, self.unsaved_bytes).await?;
+        for output_line in &self.unsaved {
+            for piece in &output_line.pieces {
                 writer.write(piece).await?;
             }
         }
         self.unsaved.clear();
         self.unsaved_bytes = 0;
-        self.saves += 1;
+        self.save_count += 1;
         Ok(())
     }
 }
@@ -159,7 +169,7 @@ mod tests {
     use super::*;
 
     /// Also pins the stored form.
-    fn saved(entries: &[(u16, bool)]) -> Saved {
+    fn saved(entries: &[(u16, bool)]) -> BatchResultsLabel {
         let tokens = serde_json::json!({"input": 3, "cached": 0, "output": 1, "reasoning": 0});
         let entry = |(index, is_ok): &(u16, bool)| serde_json::json!({"index": index, "bytes": 10, "tokens": is_ok.then_some(&tokens)});
         let label = serde_json::json!({
@@ -171,14 +181,14 @@ mod tests {
 
     #[test]
     fn only_the_first_result_of_a_request_counts() {
-        let mut results = Results::default();
-        results.count(&saved(&[(0, true), (2, false)]));
-        let places = results.count(&saved(&[(0, false), (1, true), (2, true), (4, true)]));
+        let mut results = SavedBatchResults::default();
+        results.add_save(&saved(&[(0, true), (2, false)]));
+        let ranges = results.add_save(&saved(&[(0, false), (1, true), (2, true), (4, true)]));
         assert_eq!(
-            (places.output, places.errors),
+            (ranges.output, ranges.errors),
             (vec![10..20, 30..40], vec![])
         );
-        assert_eq!(results.is_done, [true, true, true, false, true]);
+        assert_eq!(results.has_result, [true, true, true, false, true]);
         let progress = results.progress;
         assert_eq!(
             (progress.completed, progress.failed, progress.tokens.input),

@@ -1,7 +1,7 @@
 //! Takes batches from their creation to their end, whenever this controller leads.
 //!
-//! Every step begins with what is stored. So a new leader needs no hand-over, and after a passing error
-//! the batch simply begins again.
+//! Every step begins with what is stored. So a new leader needs no hand-over, and after a transient error the batch
+//! simply begins again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,260 +9,292 @@ use std::time::Duration;
 
 use izar_common::clock::wall_ms;
 use izar_common::tasks;
-use izar_inference::error::{Error, fallible};
+use izar_inference::error::{Error, catch_panic};
 use izar_inference::internal;
-use izar_state::State;
-use izar_state::items::{Item, Kind};
+use izar_state::ReplicatedState;
+use izar_state::items::{ItemKind, ProjectItem};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
-use super::input::{self, Input};
-use super::job::{Job, Shares};
-use super::line::{self, Outcome};
-use super::results::{Results, Saver};
-use super::stored::{self, Stop};
-use super::{Batches, output};
+use super::input::{self, BatchInputReader};
+use super::job::{BatchPermits, RunningBatch};
+use super::labels::{self, BatchStopReason};
+use super::line::{self, BatchOutputLine};
+use super::results::{BatchResultWriter, SavedBatchResults};
+use super::{BatchService, output};
 
-/// The shortest and the longest time between two looks for new batches.
-const LOOK: Duration = Duration::from_millis(100);
-const LOOK_ANYWAY: Duration = Duration::from_secs(10);
+/// The shortest and the longest time between two polls for new batches.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How often a batch checks whether it must stop.
-const WATCH: Duration = Duration::from_millis(500);
+const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The pause after an error that needs an operator, such as a full disk.
-const STUCK_PAUSE: Duration = Duration::from_secs(30);
+/// The backoff after an error that needs an operator, such as a full disk.
+const PERSISTENT_ERROR_BACKOFF: Duration = Duration::from_secs(30);
 
 /// The bytes of a batch's requests that run or wait for a permit, unless one alone has more.
-const WINDOW_BYTES: usize = 4 << 20;
+const MAX_IN_FLIGHT_REQUEST_BYTES: usize = 4 << 20;
 
-/// Works until it is dropped.
-pub async fn run(batches: Arc<Batches>) {
-    let shares = Shares::new(batches.limits.batch_lines);
-    let mut applied = batches.raft.applied();
+/// Runs the unfinished batches whenever this controller leads, until the future is dropped.
+pub async fn run(batches: Arc<BatchService>) {
+    let permits = BatchPermits::new(batches.limits.batch_lines);
+    let mut applied = batches.raft.watch_applied_index();
     let mut running = BTreeMap::new();
-    let mut seen = None;
+    let mut last_seen = None;
     loop {
-        let leads = batches.raft.leadership().borrow().here;
-        batches.raft.state().read(|state: &State| {
-            let now = (leads, state.items_version(), state.is_partner_lost());
-            if seen.replace(now) == Some(now) {
+        let is_leader = batches.raft.leadership().borrow().is_leader;
+        batches.raft.state().read(|state: &ReplicatedState| {
+            let current = (is_leader, state.items_version(), state.is_partner_lost());
+            if last_seen.replace(current) == Some(current) {
                 return;
             }
-            let mut before = std::mem::take(&mut running);
-            for item in state.unfinished_batches().take_while(|_| leads) {
-                let task = before.remove(&item.id).unwrap_or_else(|| {
-                    let parts = (batches.clone(), item.clone(), shares.clone());
+            let mut previous_tasks = std::mem::take(&mut running);
+            for item in state.unfinished_batches().take_while(|_| is_leader) {
+                let task = previous_tasks.remove(&item.id).unwrap_or_else(|| {
+                    let task_args = (batches.clone(), item.clone(), permits.clone());
                     AbortOnDropHandle::new(tokio::spawn(tasks::restarting(
                         "batch-output",
-                        parts,
-                        |(batches, item, shares)| complete(batches, item, shares),
+                        task_args,
+                        |(batches, item, permits)| run_with_retries(batches, item, permits),
                     )))
                 });
                 running.insert(item.id, task);
             }
         });
-        sleep(LOOK).await;
-        if running.is_empty() && matches!(timeout(LOOK_ANYWAY, applied.changed()).await, Ok(Err(_)))
+        sleep(MIN_POLL_INTERVAL).await;
+        if running.is_empty()
+            && matches!(
+                timeout(MAX_POLL_INTERVAL, applied.changed()).await,
+                Ok(Err(_))
+            )
         {
             return;
         }
     }
 }
 
-/// Works until the batch has an end. `run` drops the task if the batch is erased.
-async fn complete(batches: Arc<Batches>, item: Item, shares: Shares) {
-    while let Err(error) = Box::pin(attempt(&batches, &item, &shares)).await {
+/// Retries until the batch has ended. `run` drops the task if the batch is erased.
+async fn run_with_retries(batches: Arc<BatchService>, item: ProjectItem, permits: BatchPermits) {
+    while let Err(error) = Box::pin(attempt(&batches, &item, &permits)).await {
         // A client's cancellation or deletion may have come first.
-        if error.row().repeatable
+        if error.http_spec().is_retryable
             || matches!(error, Error::Invalid { .. } | Error::UnknownItem { .. })
         {
-            internal::pause(&error).await;
+            internal::wait_retry_after(&error).await;
         } else {
             log::warn!(batch:% = item.id, error:%; "a batch cannot store its output");
-            sleep(STUCK_PAUSE).await;
+            sleep(PERSISTENT_ERROR_BACKOFF).await;
         }
     }
 }
 
-async fn attempt(batches: &Arc<Batches>, item: &Item, shares: &Shares) -> Result<(), Error> {
+async fn attempt(
+    batches: &Arc<BatchService>,
+    item: &ProjectItem,
+    permits: &BatchPermits,
+) -> Result<(), Error> {
     batches.raft.read_index().await?;
-    let job = Arc::new(Job {
-        batches: batches.clone(),
+    let batch = Arc::new(RunningBatch {
+        service: batches.clone(),
         item: item.clone(),
-        order: batches.items.label(item).await?,
-        shares: shares.clone(),
+        spec: batches.items.read_label(item).await?,
+        permits: permits.clone(),
         attempts: TaskTracker::new(),
     });
-    if !is_stopped(&job) {
-        let stop = match fallible("batch", work(&job)).await {
+    if !is_stopped(&batch) {
+        let stop = match catch_panic("batch", run_until_stopped(&batch)).await {
             Ok(stop) => stop,
-            Err(error) if error.row().repeatable => return Err(error),
+            Err(error) if error.http_spec().is_retryable => return Err(error),
             Err(error) => Some(error.into()),
         };
-        if let Some(stop) = stop.filter(|_| !is_stopped(&job)) {
+        if let Some(stop) = stop.filter(|_| !is_stopped(&batch)) {
             batches
                 .items
-                .put(batches.items.child(item, Kind::BatchStop), &stop, &[])
+                .put(
+                    batches.items.new_child_item(item, ItemKind::BatchStop),
+                    &stop,
+                    &[],
+                )
                 .await?;
         }
     }
-    if let Some((_, stop)) = stored::mark(batches, item, Kind::BatchStop).await? {
-        match list_unanswered(&job, &stop).await {
-            // Without the input file or without room, the client still gets the answers.
+    if let Some((_, stop)) = labels::read_marker(batches, item, ItemKind::BatchStop).await? {
+        match list_unanswered(&batch, &stop).await {
+            // Without the input file or without free storage, the client still gets the answers.
             Ok(()) | Err(Error::UnknownItem { .. } | Error::StorageFull { .. }) => {}
             Err(error) => return Err(error),
         }
     }
-    output::end(&job).await
+    output::finish_batch(&batch).await
 }
 
-/// Has requests answered until all have a result, or the batch must stop.
-async fn work(job: &Arc<Job>) -> Result<Option<Stop>, Error> {
-    let results = Results::load(job).await?;
+/// Runs requests until all have a result, or the batch must stop.
+async fn run_until_stopped(batch: &Arc<RunningBatch>) -> Result<Option<BatchStopReason>, Error> {
+    let results = SavedBatchResults::load(batch).await?;
     if results.progress.is_complete() {
         return Ok(None);
     }
-    let mut saver = Saver::new(job, &results);
-    let Results { is_done, saves, .. } = results;
+    let mut result_writer = BatchResultWriter::new(batch, &results);
+    let SavedBatchResults {
+        has_result, saves, ..
+    } = results;
     drop(saves);
     let stop = tokio::select! {
         biased;
-        stop = watch(job) => stop.map(Some),
-        stop = answer_all(job, is_done, &mut saver) => stop,
+        stop = wait_for_stop(batch) => stop.map(Some),
+        stop = answer_all(batch, has_result, &mut result_writer) => stop,
     };
-    saver.save().await?;
+    result_writer.save().await?;
     stop
 }
 
 /// Returns as soon as no line may run any more, not even those that have begun.
-async fn watch(job: &Job) -> Result<Stop, Error> {
+async fn wait_for_stop(batch: &RunningBatch) -> Result<BatchStopReason, Error> {
     loop {
-        if is_stopped(job) {
-            return Ok(Stop::Cancelled);
+        if is_stopped(batch) {
+            return Ok(BatchStopReason::Cancelled);
         }
-        let state = job.batches.raft.state();
-        if state.read(|state| state.has_passed(job.order.expires_ms, wall_ms())) {
-            return Ok(Stop::Expired);
+        let state = batch.service.raft.state();
+        if state.read(|state| state.has_deadline_passed(batch.spec.expires_ms, wall_ms())) {
+            return Ok(BatchStopReason::Expired);
         }
-        job.caller()?;
-        input::file(job)?;
-        sleep(WATCH).await;
+        batch.caller()?;
+        input::find_input_file(batch)?;
+        sleep(STOP_CHECK_INTERVAL).await;
     }
 }
 
-fn is_stopped(job: &Job) -> bool {
-    let state = job.batches.raft.state();
-    state.read(|state| state.batch_mark(&job.item, &Kind::BatchStop).is_some())
+fn is_stopped(batch: &RunningBatch) -> bool {
+    let state = batch.service.raft.state();
+    state.read(|state| {
+        state
+            .batch_marker(&batch.item, &ItemKind::BatchStop)
+            .is_some()
+    })
 }
 
-/// `is_done` is empty until the file has been checked.
+/// Validates the file if necessary, and runs its requests. `has_result` is empty until the file has been validated.
 async fn answer_all(
-    job: &Arc<Job>,
-    mut is_done: Vec<bool>,
-    saver: &mut Saver<'_>,
-) -> Result<Option<Stop>, Error> {
-    if is_done.is_empty() {
-        let _files = job.wait_for_files().await;
-        let (total, faults) = Input::open(job)?.check().await?;
-        if !faults.is_empty() {
-            return Ok(Some(Stop::Failed(faults)));
+    batch: &Arc<RunningBatch>,
+    mut has_result: Vec<bool>,
+    result_writer: &mut BatchResultWriter<'_>,
+) -> Result<Option<BatchStopReason>, Error> {
+    if has_result.is_empty() {
+        let _file_permit = batch.acquire_file_permit().await;
+        let (total, errors) = BatchInputReader::open(batch)?.validate().await?;
+        if !errors.is_empty() {
+            return Ok(Some(BatchStopReason::Failed(errors)));
         }
-        saver.begin(total).await?;
-        is_done = vec![false; total];
+        result_writer.begin(total).await?;
+        has_result = vec![false; total];
     }
-    let _running = job.wait_to_run().await;
-    let (sender, outcomes) = mpsc::channel(1);
-    tokio::try_join!(run_lines(job, is_done, sender), collect(outcomes, saver))?;
+    let _run_permit = batch.acquire_run_permit().await;
+    let (sender, output_lines) = mpsc::channel(1);
+    tokio::try_join!(
+        run_lines(batch, has_result, sender),
+        save_results(output_lines, result_writer)
+    )?;
     Ok(None)
 }
 
 /// Answers each request without a result in a task of its own. Dropping the future cancels them.
 async fn run_lines(
-    job: &Arc<Job>,
-    is_done: Vec<bool>,
-    outcomes: mpsc::Sender<Result<Outcome, Error>>,
+    batch: &Arc<RunningBatch>,
+    has_result: Vec<bool>,
+    output_lines: mpsc::Sender<Result<BatchOutputLine, Error>>,
 ) -> Result<(), Error> {
     let mut tasks = JoinSet::new();
-    let started = start_lines(&mut tasks, job, is_done, outcomes).await;
+    let started = start_lines(&mut tasks, batch, has_result, output_lines).await;
     // Also after an error: these lines may hold the memory that the next one lacked.
     while let Some(ended) = tasks.join_next().await {
-        ended.map_err(|_| tasks::Panicked)?;
+        ended.map_err(|_| tasks::TaskPanicked)?;
     }
     started
 }
 
 async fn start_lines(
     tasks: &mut JoinSet<()>,
-    job: &Arc<Job>,
-    is_done: Vec<bool>,
-    outcomes: mpsc::Sender<Result<Outcome, Error>>,
+    batch: &Arc<RunningBatch>,
+    has_result: Vec<bool>,
+    output_lines: mpsc::Sender<Result<BatchOutputLine, Error>>,
 ) -> Result<(), Error> {
-    let searcher = job.clone();
-    let (earlier, is_done) = job
-        .compute(move || (line::earlier_turns(&searcher, &is_done), is_done))
+    let shared_batch = batch.clone();
+    let (earlier_turns, has_result) = batch
+        .offload(move || (line::earlier_turns(&shared_batch, &has_result), has_result))
         .await?;
-    let window = Arc::new(Semaphore::new(WINDOW_BYTES));
-    // Short requests count as this much, which limits their number. Twice as many as can run keep the
-    // tenant in line for its next permit.
-    let least = WINDOW_BYTES.div_ceil(2 * job.lines_at_once() as usize);
+    let in_flight_bytes = Arc::new(Semaphore::new(MAX_IN_FLIGHT_REQUEST_BYTES));
+    // Short requests count as this many bytes, which limits their number. Starting twice as many as can run keeps the
+    // tenant queued for its next permit.
+    let min_weight =
+        MAX_IN_FLIGHT_REQUEST_BYTES.div_ceil(2 * batch.max_concurrent_lines() as usize);
 
-    let mut input = Input::open(job)?;
-    while let Some(mut requests) = input.read().await? {
-        requests.retain(|request| !is_done[usize::from(request.index)]);
+    let mut input = BatchInputReader::open(batch)?;
+    while let Some(mut requests) = input.next_requests().await? {
+        requests.retain(|request| !has_result[usize::from(request.index)]);
         for request in requests {
-            let weight = request.body.len().clamp(least, WINDOW_BYTES) as u32;
-            let place = window.clone().acquire_many_owned(weight).await;
-            let frame = job.wait_for_memory(line::FRAME_BYTES).await?;
-            let memory = job.wait_for_memory(request.body.len()).await?;
-            let (job, outcomes) = (job.clone(), outcomes.clone());
-            let earlier = earlier.get(&request.index).copied();
+            let weight = request
+                .body
+                .len()
+                .clamp(min_weight, MAX_IN_FLIGHT_REQUEST_BYTES) as u32;
+            let permit = in_flight_bytes.clone().acquire_many_owned(weight).await;
+            let envelope_memory = batch
+                .wait_for_memory(line::MAX_OUTPUT_ENVELOPE_BYTES)
+                .await?;
+            let memory = batch.wait_for_memory(request.body.len()).await?;
+            let (batch, output_lines) = (batch.clone(), output_lines.clone());
+            let earlier_turns = earlier_turns.get(&request.index).copied();
             tasks.spawn(tasks::job("batch-line", async move {
-                let _ = outcomes
-                    .send(line::answer(&job, request, earlier, frame).await)
+                let _ = output_lines
+                    .send(
+                        line::run_with_retries(&batch, request, earlier_turns, envelope_memory)
+                            .await,
+                    )
                     .await;
-                drop((place, memory));
+                drop((permit, memory));
             }));
             while let Some(ended) = tasks.try_join_next() {
-                ended.map_err(|_| tasks::Panicked)?;
+                ended.map_err(|_| tasks::TaskPanicked)?;
             }
         }
     }
     Ok(())
 }
 
-async fn collect(
-    mut outcomes: mpsc::Receiver<Result<Outcome, Error>>,
-    saver: &mut Saver<'_>,
+async fn save_results(
+    mut output_lines: mpsc::Receiver<Result<BatchOutputLine, Error>>,
+    result_writer: &mut BatchResultWriter<'_>,
 ) -> Result<(), Error> {
-    while let Some(first) = outcomes.recv().await {
-        let due = Instant::now() + saver.pause();
-        saver.push(first?).await?;
-        while let Ok(Some(outcome)) = timeout_at(due, outcomes.recv()).await {
-            saver.push(outcome?).await?;
+    while let Some(first) = output_lines.recv().await {
+        let save_deadline = Instant::now() + result_writer.save_interval();
+        result_writer.push(first?).await?;
+        while let Ok(Some(output_line)) = timeout_at(save_deadline, output_lines.recv()).await {
+            result_writer.push(output_line?).await?;
         }
-        saver.save().await?;
+        result_writer.save().await?;
     }
     Ok(())
 }
 
 /// Gives each request of a stopped batch that has no result a line in the error file.
-async fn list_unanswered(job: &Job, stop: &Stop) -> Result<(), Error> {
-    let _listing = job.wait_to_list().await;
-    let results = Results::load(job).await?;
-    if !results.is_done.contains(&false) {
+async fn list_unanswered(batch: &RunningBatch, stop: &BatchStopReason) -> Result<(), Error> {
+    let _listing_permit = batch.acquire_listing_permit().await;
+    let results = SavedBatchResults::load(batch).await?;
+    if !results.has_result.contains(&false) {
         return Ok(());
     }
-    let mut saver = Saver::new(job, &results);
-    let mut input = Input::open(job)?;
-    while let Some(mut requests) = input.read().await? {
-        requests.retain(|request| !results.is_done[usize::from(request.index)]);
+    let mut result_writer = BatchResultWriter::new(batch, &results);
+    let mut input = BatchInputReader::open(batch)?;
+    while let Some(mut requests) = input.next_requests().await? {
+        requests.retain(|request| !results.has_result[usize::from(request.index)]);
         for request in requests {
-            saver.push(line::unanswered(job, &request, stop)?).await?;
+            result_writer
+                .push(line::unanswered_line(batch, &request, stop)?)
+                .await?;
             tokio::task::coop::consume_budget().await;
         }
     }
-    saver.save().await
+    result_writer.save().await
 }

@@ -1,134 +1,147 @@
 //! A knowledge base with its current settings, and the embedding model that serves it.
 //!
-//! Importing or encrypting the same weights gives them another revision, and the first one may be gone. So
-//! another revision is judged by what it does: it must give stored passages their stored vectors again.
+//! Importing or encrypting the same weights gives them another revision, and the first one may be gone. So another
+//! revision is tested by its output: it must reproduce the stored vectors of stored passages.
 //!
-//! Moving a base to a model that does not begins a new *space*. Until a document has been read again, it has
-//! no vectors there, and is found by its words alone.
+//! Moving a knowledge base to a model that fails this test begins a new *embedding space*. Until a document has been
+//! reindexed, it has no vectors in that space, and only the keyword search finds it.
 
 use izar_common::blob;
 use izar_common::id::{Hash, ItemId, ProjectId, TurnId};
-use izar_documents::embedded::Embedded;
-use izar_inference::auth::Caller;
+use izar_documents::embedded_passages::EmbeddedPassages;
+use izar_inference::auth::ApiCaller;
 use izar_inference::error::Error;
-use izar_inference::items::{following, repeating};
-use izar_inference::models::Served;
+use izar_inference::items::{ordered_after, retry_on_conflict};
+use izar_inference::models::ResolvedModel;
 use izar_inference::request_context::RequestContext;
-use izar_state::State;
-use izar_state::expected::Expected;
-use izar_state::items::stores::Searchable;
-use izar_state::items::{Class, Item, Kind};
+use izar_state::ReplicatedState;
+use izar_state::items::knowledge_bases::SearchableFile;
+use izar_state::items::{ItemCategory, ItemKind, ProjectItem};
+use izar_state::preconditions::CommandPrecondition;
 
-use super::{Knowledge, Outcome, Store, failed, readings, totals};
+use super::{
+    IngestOutcome, KnowledgeBaseSettings, KnowledgeService, internal_error, reindex, totals,
+};
 
-/// The least cosine of a stored vector and a new one. Rounding costs less, and further training far more.
-const SAME_COSINE: f32 = 0.998;
+/// The lowest cosine at which a stored vector and a new one count as the same. Quantization changes a vector less, and
+/// further training far more.
+const MIN_SAME_VECTOR_COSINE: f32 = 0.998;
 
-/// How many documents stand for all, because a base can have millions.
-const SAMPLE_DOCUMENTS: usize = 64;
+/// How many documents are sampled, because a knowledge base can have millions.
+const MAX_SAMPLED_DOCUMENTS: usize = 64;
 
 /// How many passages are embedded again for a comparison.
-const SAMPLE_PASSAGES: usize = 3;
+const MAX_REEMBEDDED_PASSAGES: usize = 3;
 
 #[derive(Debug, Clone)]
-pub struct Base {
-    pub item: Item,
-    pub label: Store,
-    /// See [`Kind::Settings`].
-    pub space: Option<ItemId>,
-    /// The item that has the label.
-    settings: Item,
+pub struct KnowledgeBase {
+    pub item: ProjectItem,
+    pub settings: KnowledgeBaseSettings,
+    /// See [`ItemKind::Settings`].
+    pub embedding_space: Option<ItemId>,
+    /// The item whose label is `settings`.
+    settings_item: ProjectItem,
 }
 
-/// Another embedding model for a base. Prefixes that are not given are the model's own.
-pub struct Move {
-    pub model: Served,
+/// Another embedding model for a knowledge base. Prefixes that are not given are the model's own.
+pub struct EmbeddingModelChange {
+    pub model: ResolvedModel,
     pub query_prefix: Option<String>,
     pub passage_prefix: Option<String>,
 }
 
-/// The stores of all projects.
-pub fn all_bases(knowledge: &Knowledge) -> Vec<Item> {
+/// The knowledge bases of all projects.
+pub fn all_knowledge_bases(knowledge: &KnowledgeService) -> Vec<ProjectItem> {
     let state = knowledge.raft.state();
-    let of = |project: &ProjectId| {
-        state.read(|state| Vec::from_iter(state.items(project, Class::Store, ..)))
+    let of_project = |project: &ProjectId| {
+        state.read(|state| Vec::from_iter(state.items(project, ItemCategory::Store, ..)))
     };
     knowledge
         .models
         .config()
         .projects
         .keys()
-        .flat_map(of)
+        .flat_map(of_project)
         .collect()
 }
 
-/// The space of the settings that [`State::store_settings`] returns.
-pub(super) fn space_of(settings: &Item) -> Option<ItemId> {
-    match settings.kind {
-        Kind::Settings { space } => space,
+/// The embedding space of the item that [`ReplicatedState::knowledge_base_settings`] returns.
+pub(super) fn embedding_space_of(settings_item: &ProjectItem) -> Option<ItemId> {
+    match settings_item.kind {
+        ItemKind::Settings { space } => space,
         _ => None,
     }
 }
 
-impl Base {
-    pub async fn load(knowledge: &Knowledge, item: Item) -> Result<Self, Error> {
-        let settings = knowledge.settings(&item);
+impl KnowledgeBase {
+    pub async fn load(knowledge: &KnowledgeService, item: ProjectItem) -> Result<Self, Error> {
+        let settings_item = knowledge.settings_item(&item);
         Ok(Self {
-            label: knowledge.items.label(&settings).await?,
-            space: space_of(&settings),
+            settings: knowledge.items.read_label(&settings_item).await?,
+            embedding_space: embedding_space_of(&settings_item),
             item,
-            settings,
+            settings_item,
         })
     }
 
-    /// Finds its model for a search. If there is nothing to find, any revision will do.
+    /// Finds the embedding model for a search. If the knowledge base is empty, any revision will do.
     pub async fn embedder_for_queries(
         &self,
-        knowledge: &Knowledge,
-        caller: &Caller,
+        knowledge: &KnowledgeService,
+        caller: &ApiCaller,
         ctx: &RequestContext,
-    ) -> Result<Served, Error> {
+    ) -> Result<ResolvedModel, Error> {
         match self.is_empty(knowledge) {
-            true => knowledge.models.find(caller, self.label.model.as_str()),
-            false => self.embedder(knowledge, caller, ctx).await,
+            true => knowledge
+                .models
+                .resolve(caller, self.settings.model.as_str()),
+            false => self.verified_embedder(knowledge, caller, ctx).await,
         }
     }
 
-    /// Finds its model before vectors are stored. An empty base takes the revision that is deployed.
+    /// Finds the embedding model before vectors are stored. An empty knowledge base adopts the revision that is
+    /// deployed.
     pub(super) async fn embedder_for_documents(
         &mut self,
-        knowledge: &Knowledge,
-        caller: &Caller,
+        knowledge: &KnowledgeService,
+        caller: &ApiCaller,
         ctx: &RequestContext,
-    ) -> Result<Served, Error> {
+    ) -> Result<ResolvedModel, Error> {
         let item = self.item.clone();
-        *self = repeating(|| async {
+        *self = retry_on_conflict(|| async {
             let mut base = Self::load(knowledge, item.clone()).await?;
-            let served = knowledge.models.find(caller, base.label.model.as_str())?;
-            if served.revision != base.label.revision && base.is_empty(knowledge) {
-                base.take(served, true);
+            let model = knowledge
+                .models
+                .resolve(caller, base.settings.model.as_str())?;
+            if model.revision != base.settings.revision && base.is_empty(knowledge) {
+                base.adopt_model(model, true);
                 base.save(knowledge, caller).await?;
             }
             Ok(base)
         })
         .await?;
-        self.embedder(knowledge, caller, ctx).await
+        self.verified_embedder(knowledge, caller, ctx).await
     }
 
-    /// Finds its model, and checks that it still makes the stored vectors.
-    pub(super) async fn embedder(
+    /// Finds the embedding model, and checks that it still reproduces the stored vectors.
+    pub(super) async fn verified_embedder(
         &self,
-        knowledge: &Knowledge,
-        caller: &Caller,
+        knowledge: &KnowledgeService,
+        caller: &ApiCaller,
         ctx: &RequestContext,
-    ) -> Result<Served, Error> {
-        let served = knowledge.models.find(caller, self.label.model.as_str())?;
-        if self.fits(knowledge, caller, ctx, &served).await? {
-            return Ok(served);
+    ) -> Result<ResolvedModel, Error> {
+        let embedder = knowledge
+            .models
+            .resolve(caller, self.settings.model.as_str())?;
+        if self
+            .is_compatible(knowledge, caller, ctx, &embedder)
+            .await?
+        {
+            return Ok(embedder);
         }
-        let Store {
+        let KnowledgeBaseSettings {
             model, revision, ..
-        } = &self.label;
+        } = &self.settings;
         let message = format!(
             "this knowledge base needs revision {revision} of `{model}`, or one with the same weights; deploy that again, or run: izar knowledge reindex NAME --model {model}"
         );
@@ -139,148 +152,173 @@ impl Base {
     }
 
     /// Changes the model, which takes effect with [`Self::save`].
-    pub async fn move_to(
+    pub async fn change_model(
         &mut self,
-        knowledge: &Knowledge,
-        caller: &Caller,
+        knowledge: &KnowledgeService,
+        caller: &ApiCaller,
         ctx: &RequestContext,
-        to: Move,
+        change: EmbeddingModelChange,
     ) -> Result<(), Error> {
-        let model = to.model;
-        let keeps_prefix = to
+        let model = change.model;
+        let keeps_prefix = change
             .passage_prefix
             .iter()
-            .all(|text| *text == self.label.passage_prefix);
-        let keeps_space = keeps_prefix && self.fits(knowledge, caller, ctx, &model).await?;
-        let (label, prompts) = (&mut self.label, model.text.prompts());
+            .all(|text| *text == self.settings.passage_prefix);
+        let keeps_space =
+            keeps_prefix && self.is_compatible(knowledge, caller, ctx, &model).await?;
+        let (label, prompts) = (&mut self.settings, model.tokenizer.embedding_prompts());
         if !keeps_space {
             label.query_prefix = prompts.query().to_owned();
-            label.passage_prefix = to.passage_prefix.unwrap_or(prompts.document().to_owned());
+            label.passage_prefix = change
+                .passage_prefix
+                .unwrap_or(prompts.document().to_owned());
         }
-        if let Some(prefix) = to.query_prefix {
+        if let Some(prefix) = change.query_prefix {
             label.query_prefix = prefix;
         }
-        self.take(model, !keeps_space);
+        self.adopt_model(model, !keeps_space);
         Ok(())
     }
 
-    /// Stores its label and its space, unless another request has changed them since they were loaded.
-    pub async fn save(&mut self, knowledge: &Knowledge, caller: &Caller) -> Result<(), Error> {
-        let (items, kind) = (&knowledge.items, Kind::Settings { space: self.space });
-        items.check_level("model", kind.level())?;
-        let item = following(
-            &self.settings,
-            items.describe(caller, kind, self.item.lineage()),
+    /// Stores the settings and the embedding space, unless another request has changed them since they were loaded.
+    pub async fn save(
+        &mut self,
+        knowledge: &KnowledgeService,
+        caller: &ApiCaller,
+    ) -> Result<(), Error> {
+        let (items, kind) = (
+            &knowledge.items,
+            ItemKind::Settings {
+                space: self.embedding_space,
+            },
         );
-        let expected = vec![Expected::StoreSettings(self.item.name(), self.settings.id)];
-        self.settings = items.put_if(expected, item, &self.label).await?;
+        items.check_feature_level("model", kind.level())?;
+        let item = ordered_after(
+            &self.settings_item,
+            items.new_item(caller, kind, self.item.lineage()),
+        );
+        let precondition = vec![CommandPrecondition::StoreSettings(
+            self.item.qualified_id(),
+            self.settings_item.id,
+        )];
+        self.settings_item = items
+            .put_if_unchanged(precondition, item, &self.settings)
+            .await?;
         Ok(())
     }
 
-    /// Whether a revision can serve it, if that is known without embedding anything.
-    pub fn is_served_by(&self, knowledge: &Knowledge, revision: Hash) -> Option<bool> {
-        match revision == self.label.revision || self.is_empty(knowledge) {
+    /// Whether a revision can serve this knowledge base, if that is known without embedding anything.
+    pub fn is_served_by(&self, knowledge: &KnowledgeService, revision: Hash) -> Option<bool> {
+        match revision == self.settings.revision || self.is_empty(knowledge) {
             true => Some(true),
-            false => knowledge.verdict(&self.item, (self.space, revision)),
+            false => knowledge.cached_compatibility(&self.item, (self.embedding_space, revision)),
         }
     }
 
-    /// Whether any of its oldest documents needs `reindex`, which comes to those last.
-    pub async fn needs_reindex(&self, knowledge: &Knowledge) -> Result<bool, Error> {
-        let least = readings::needed_edition(knowledge);
-        if self.space.is_none() && self.label.edition >= least {
+    /// Whether any of the oldest documents needs reindexing. `izar knowledge reindex` reaches those last.
+    pub async fn needs_reindex(&self, knowledge: &KnowledgeService) -> Result<bool, Error> {
+        let min_edition = reindex::min_required_edition(knowledge);
+        if self.embedding_space.is_none() && self.settings.edition >= min_edition {
             return Ok(false);
         }
-        for one in self.oldest(knowledge) {
-            match readings::is_outdated(knowledge, self, &one.reading, least).await {
+        for file in self.oldest_files(knowledge) {
+            match reindex::is_outdated(knowledge, self, &file.document, min_edition).await {
                 Ok(false) | Err(Error::UnknownItem { .. }) => {}
-                verdict => return verdict,
+                result => return result,
             }
         }
         Ok(false)
     }
 
-    /// A new space is named after what makes its vectors, so two sites that move a base alike agree on it.
-    fn take(&mut self, model: Served, is_new_space: bool) {
-        let label = &mut self.label;
-        label.dimensions = model.text.dimensions();
-        (label.model, label.revision) = (model.deployment, model.revision);
+    /// Adopts a model. A new embedding space is named after what makes its vectors, so two sites that make the same
+    /// change agree on it.
+    fn adopt_model(&mut self, model: ResolvedModel, is_new_space: bool) {
+        let settings = &mut self.settings;
+        settings.dimensions = model.tokenizer.embedding_dimensions();
+        (settings.model, settings.revision) = (model.deployment, model.revision);
         if is_new_space {
             let name =
-                blob::hash(format!("{} {}", label.revision, label.passage_prefix).as_bytes());
-            self.space = Some(ItemId(TurnId(name.short().into())));
+                blob::hash(format!("{} {}", settings.revision, settings.passage_prefix).as_bytes());
+            self.embedding_space = Some(ItemId(TurnId(name.short().into())));
         }
     }
 
-    /// Whether a model makes the vectors of its space.
-    async fn fits(
+    /// Whether a model reproduces the vectors of the current embedding space.
+    async fn is_compatible(
         &self,
-        knowledge: &Knowledge,
-        caller: &Caller,
+        knowledge: &KnowledgeService,
+        caller: &ApiCaller,
         ctx: &RequestContext,
-        served: &Served,
+        model: &ResolvedModel,
     ) -> Result<bool, Error> {
-        if served.revision == self.label.revision {
+        if model.revision == self.settings.revision {
             return Ok(true);
         }
-        let question = (self.space, served.revision);
-        if let Some(verdict) = knowledge.verdict(&self.item, question) {
-            return Ok(verdict);
+        let cache_key = (self.embedding_space, model.revision);
+        if let Some(is_compatible) = knowledge.cached_compatibility(&self.item, cache_key) {
+            return Ok(is_compatible);
         }
-        let Some(passages) = self.sample(knowledge).await? else {
+        let Some(passages) = self.sample_passages(knowledge).await? else {
             return Ok(false);
         };
 
-        let mut memory = knowledge.budget.open(&caller.tenant, &caller.key.id);
+        let mut memory = knowledge
+            .budget
+            .new_reservation(&caller.tenant, &caller.key.id);
         memory.grow(2 * passages.bytes as usize)?;
-        let stored = knowledge.items.content(&passages).await?;
-        let stored = Embedded::from_bytes(&stored).map_err(failed)?;
-        let (count, prefix) = (stored.passages().len(), &self.label.passage_prefix);
-        let some = stored.passages().iter().take(SAMPLE_PASSAGES);
-        let texts = some
-            .map(|one| format!("{prefix}{}", one.embedded()))
+        let stored = knowledge.items.read_content(&passages).await?;
+        let stored = EmbeddedPassages::from_bytes(&stored).map_err(internal_error)?;
+        let (count, prefix) = (stored.passages().len(), &self.settings.passage_prefix);
+        let sample = stored.passages().iter().take(MAX_REEMBEDDED_PASSAGES);
+        let texts = sample
+            .map(|passage| format!("{prefix}{}", passage.embedding_text()))
             .collect();
-        let name = served.deployment.as_str();
-        let new = knowledge.inference.embed(caller, ctx, name, texts).await?;
+        let name = model.deployment.as_str();
+        let new_vectors = knowledge.inference.embed(caller, ctx, name, texts).await?;
 
-        // One is enough, because a word list may have masked the others since.
-        let old = stored.into_vectors();
-        let old = old.chunks((old.len() / count.max(1)).max(1));
-        let verdict = old.zip(&new).any(|(old, new)| is_same(old, new));
-        knowledge.note_verdict(&self.item, question, verdict);
-        Ok(verdict)
+        // One match is enough, because a word list may have masked the other passages since.
+        let stored_vectors = stored.into_vectors();
+        let stored_vectors = stored_vectors.chunks((stored_vectors.len() / count.max(1)).max(1));
+        let is_compatible = stored_vectors
+            .zip(&new_vectors)
+            .any(|(stored_vectors, new_vectors)| is_same_direction(stored_vectors, new_vectors));
+        knowledge.cache_compatibility(&self.item, cache_key, is_compatible);
+        Ok(is_compatible)
     }
 
-    /// A small item with passages whose vectors are in its space.
-    async fn sample(&self, knowledge: &Knowledge) -> Result<Option<Item>, Error> {
-        let mut some = self.oldest(knowledge);
-        some.sort_by_key(|one| one.passages.bytes);
-        for one in some {
-            if Outcome::of(knowledge, &one.passages).await?.space == self.space {
-                return Ok(Some(one.passages));
+    /// A small item with passages whose vectors are in the current embedding space.
+    async fn sample_passages(
+        &self,
+        knowledge: &KnowledgeService,
+    ) -> Result<Option<ProjectItem>, Error> {
+        let mut files = self.oldest_files(knowledge);
+        files.sort_by_key(|file| file.passages.bytes);
+        for file in files {
+            if IngestOutcome::load(knowledge, &file.passages).await?.space == self.embedding_space {
+                return Ok(Some(file.passages));
             }
         }
         Ok(None)
     }
 
-    fn oldest(&self, knowledge: &Knowledge) -> Vec<Searchable> {
-        let read = |state: &State| {
+    fn oldest_files(&self, knowledge: &KnowledgeService) -> Vec<SearchableFile> {
+        let read = |state: &ReplicatedState| {
             state
-                .searchable(&self.item, None)
-                .take(SAMPLE_DOCUMENTS)
+                .searchable_files(&self.item, None)
+                .take(MAX_SAMPLED_DOCUMENTS)
                 .collect()
         };
         knowledge.raft.state().read(read)
     }
 
-    fn is_empty(&self, knowledge: &Knowledge) -> bool {
+    fn is_empty(&self, knowledge: &KnowledgeService) -> bool {
         totals(knowledge, &self.item).searchable == 0
     }
 }
 
-fn is_same(stored: &[i8], new: &[f32]) -> bool {
+fn is_same_direction(stored: &[i8], new: &[f32]) -> bool {
     let stored = Vec::from_iter(stored.iter().copied().map(f32::from));
     let dot = |a: &[f32], b: &[f32]| a.iter().zip(b).map(|(a, b)| a * b).sum::<f32>();
     let lengths = (dot(&stored, &stored) * dot(new, new)).sqrt();
-    stored.len() == new.len() && dot(&stored, new) > SAME_COSINE * lengths
+    stored.len() == new.len() && dot(&stored, new) > MIN_SAME_VECTOR_COSINE * lengths
 }

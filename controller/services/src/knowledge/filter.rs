@@ -1,36 +1,40 @@
-//! Reads the filter of a search, within limits on its size.
+//! Parses the attribute filter of a search, within limits on its size.
 
-use izar_inference::aside::at_length;
 use izar_inference::error::Error;
-use izar_inference::memory::Charge;
+use izar_inference::memory::MemoryReservation;
+use izar_inference::offload::offload_if_large;
 use izar_search::Filter;
 use serde::Deserialize;
 use serde_json::Value;
 
-/// The longest filter as JSON: some 3,000 numbers of patients.
-const FILTER_BYTES: usize = 64 << 10;
+/// The longest filter as JSON: some 3,000 patient numbers.
+const MAX_FILTER_BYTES: usize = 64 << 10;
 
-/// How deeply `and` and `or` may nest. Reading copies a condition once for each level above it.
-const DEPTH_LIMIT: usize = 16;
+/// How deeply `and` and `or` may nest. Parsing copies a condition once for each level above it.
+const MAX_FILTER_DEPTH: usize = 16;
 
 /// Memory for each byte of a filter once it is parsed.
-const PARSED_BYTES: usize = 64;
+const FILTER_MEMORY_FACTOR: usize = 64;
 
 /// How many times longer a filter takes to parse than other JSON of its size, at least.
-const PARSING_COST: usize = 8;
+const FILTER_PARSE_COST_FACTOR: usize = 8;
 
-/// Checks the size of a filter before it parses any of it.
-pub fn read(json: &str, memory: &mut Charge) -> Result<Filter, Error> {
+/// Parses a filter, after checking its size.
+pub fn parse(json: &str, memory: &mut MemoryReservation) -> Result<Filter, Error> {
     let invalid = |reason: String| Error::invalid("filters", format!("`filters`: {reason:.300}"));
-    if json.len() > FILTER_BYTES {
-        return Err(invalid(format!("it is longer than {FILTER_BYTES} bytes")));
+    if json.len() > MAX_FILTER_BYTES {
+        return Err(invalid(format!(
+            "it is longer than {MAX_FILTER_BYTES} bytes"
+        )));
     }
-    memory.grow(PARSED_BYTES * json.len())?;
-    at_length(PARSING_COST * json.len(), || {
+    memory.grow(FILTER_MEMORY_FACTOR * json.len())?;
+    offload_if_large(FILTER_PARSE_COST_FACTOR * json.len(), || {
         let value: Value =
             serde_json::from_str(json).map_err(|error| invalid(error.to_string()))?;
-        if depth(&value) > DEPTH_LIMIT {
-            return Err(invalid(format!("it has more than {DEPTH_LIMIT} levels")));
+        if depth(&value) > MAX_FILTER_DEPTH {
+            return Err(invalid(format!(
+                "it has more than {MAX_FILTER_DEPTH} levels"
+            )));
         }
         Filter::deserialize(value).map_err(|error| invalid(error.to_string()))
     })
@@ -53,13 +57,16 @@ mod tests {
     use super::*;
 
     fn read(json: &Value) -> Result<Filter, Error> {
-        super::read(&json.to_string(), &mut izar_inference::memory::plenty())
+        super::parse(
+            &json.to_string(),
+            &mut izar_inference::memory::large_test_reservation(),
+        )
     }
 
     #[test]
     fn one_byte_or_level_too_many_is_refused() {
         let equal = |bytes| json!({"type": "eq", "key": "k", "value": "v".repeat(bytes)});
-        let room = FILTER_BYTES - equal(0).to_string().len();
+        let room = MAX_FILTER_BYTES - equal(0).to_string().len();
         assert!(read(&equal(room)).is_ok() && read(&equal(room + 1)).is_err());
         let nested = |levels| {
             (1..levels).fold(
@@ -67,7 +74,9 @@ mod tests {
                 |inner, _| json!({"type": "or", "filters": [inner]}),
             )
         };
-        assert!(read(&nested(DEPTH_LIMIT)).is_ok() && read(&nested(DEPTH_LIMIT + 1)).is_err());
+        assert!(
+            read(&nested(MAX_FILTER_DEPTH)).is_ok() && read(&nested(MAX_FILTER_DEPTH + 1)).is_err()
+        );
     }
 
     #[test]

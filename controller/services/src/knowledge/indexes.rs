@@ -1,12 +1,12 @@
-//! This controller's search indexes, one for each store.
+//! This controller's search indexes, one for each knowledge base.
 //!
-//! `follow` gives an index the changes of its store, in the background and before a search. `upkeep` has
-//! its files merged, purged and saved. Its manifest is in the data directory, sealed under the tenant's key,
-//! and its segments lie beside the tenant's texts.
+//! `sync` applies the changes of a knowledge base to its index, in the background and before a search. `maintenance`
+//! merges, purges and saves the files. An index's manifest is in the data directory, sealed under the tenant's key, and
+//! its segments lie beside the tenant's texts.
 
-mod follow;
+mod maintenance;
 mod manifest;
-mod upkeep;
+mod sync;
 
 use std::collections::HashMap;
 use std::io;
@@ -18,91 +18,94 @@ use izar_cluster::kms::Keyring;
 use izar_common::id::{Hash, ItemId};
 use izar_common::tasks::spawn_blocking;
 use izar_consensus::raft::Raft;
-use izar_inference::budget::Budget;
+use izar_inference::budget::ResourceBudget;
 use izar_inference::error::Error;
-use izar_inference::items::Items;
-use izar_inference::keys::Keys;
-use izar_inference::models::Models;
-use izar_inference::{Handles, Inference};
-use izar_search::{Cache, Index, Position};
-use izar_state::items::Item;
-use izar_state::{Config, Tenant};
+use izar_inference::items::ItemStore;
+use izar_inference::keys::KeyAuthenticator;
+use izar_inference::models::ModelResolver;
+use izar_inference::{InferenceHandles, InferenceService};
+use izar_search::{IndexSyncPosition, SearchIndex, SegmentCache};
+use izar_state::items::ProjectItem;
+use izar_state::{ReplicatedConfig, Tenant};
 use tokio::sync::{Mutex as AsyncMutex, OnceCell};
 use tokio::time::Instant;
 
-use super::failed;
-pub use follow::Stale;
+use super::internal_error;
+pub use sync::StaleIndexHits;
 
 /// The folder of all indexes, in the data directory and in a tenant's storage.
-const FOLDER: &str = "search";
+const SEARCH_INDEX_FOLDER: &str = "search";
 
 /// A handle to the knowledge bases, with this controller's search indexes. Cheap to clone.
 #[derive(Clone)]
-pub struct Knowledge {
+pub struct KnowledgeService {
     pub(super) raft: Raft,
-    pub(super) inference: Arc<Inference>,
-    pub(super) items: Arc<Items>,
-    pub(super) keys: Arc<Keys>,
-    pub(super) models: Arc<Models>,
-    pub(super) budget: Arc<Budget>,
+    pub(super) inference: Arc<InferenceService>,
+    pub(super) items: Arc<ItemStore>,
+    pub(super) keys: Arc<KeyAuthenticator>,
+    pub(super) models: Arc<ModelResolver>,
+    pub(super) budget: Arc<ResourceBudget>,
     keyring: Keyring,
-    shared: Arc<Shared>,
+    shared: Arc<KnowledgeServiceShared>,
 }
 
-struct Shared {
-    home: PathBuf,
-    /// The same inside a tenant's storage.
-    in_storage: PathBuf,
-    cache: Cache,
-    purged: Arc<AtomicU64>,
-    entries: Mutex<HashMap<ItemId, Arc<Entry>>>,
+struct KnowledgeServiceShared {
+    /// The folder of all indexes in the data directory.
+    index_root: PathBuf,
+    /// The same folder, relative to a tenant's storage.
+    storage_subfolder: PathBuf,
+    cache: SegmentCache,
+    purged_erasure_index: Arc<AtomicU64>,
+    index_states: Mutex<HashMap<ItemId, Arc<SearchIndexState>>>,
 }
 
-/// A store with its index. Whoever may write its files holds a reference.
-struct Entry {
-    store: Item,
-    home: PathBuf,
-    index: OnceCell<Arc<Index>>,
+/// A knowledge base with its index. Every task that may write the index's files holds a reference.
+struct SearchIndexState {
+    knowledge_base: ProjectItem,
+    index_dir: PathBuf,
+    index: OnceCell<Arc<SearchIndex>>,
     /// Held while documents are added or hidden. The index has all changes from before this moment.
-    followed: Arc<AsyncMutex<Option<Instant>>>,
+    synced_at: Arc<AsyncMutex<Option<Instant>>>,
     /// Held while the manifest is read or written.
-    manifest: AsyncMutex<()>,
+    manifest_lock: AsyncMutex<()>,
     /// How far removals have reached the index, even if it cannot be opened or cannot add documents.
-    removals: Mutex<Option<Position>>,
-    /// The last comparison of a revision with the vectors of a space (`base`).
-    verdict: Mutex<Option<(Question, bool)>>,
+    removals_position: Mutex<Option<IndexSyncPosition>>,
+    /// The last comparison of a revision with the vectors of an embedding space (`base`).
+    compatibility: Mutex<Option<(ModelCompatibilityKey, bool)>>,
 }
 
-/// A space and a revision.
-type Question = (Option<ItemId>, Hash);
+/// An embedding space and a model revision.
+type ModelCompatibilityKey = (Option<ItemId>, Hash);
 
-impl Entry {
-    fn verdict(&self) -> MutexGuard<'_, Option<(Question, bool)>> {
-        self.verdict.lock().expect("no panic while it is held")
+impl SearchIndexState {
+    fn compatibility(&self) -> MutexGuard<'_, Option<(ModelCompatibilityKey, bool)>> {
+        self.compatibility
+            .lock()
+            .expect("no panic while it is held")
     }
 
-    fn removals(&self) -> MutexGuard<'_, Option<Position>> {
-        self.removals
+    fn removals_position(&self) -> MutexGuard<'_, Option<IndexSyncPosition>> {
+        self.removals_position
             .lock()
             .expect("no panic while a position is held")
     }
 }
 
-impl Knowledge {
+impl KnowledgeService {
     /// `storage_folder` is the name of this controller's folder in a tenant's storage.
     pub fn new(
-        handles: &Handles,
+        handles: &InferenceHandles,
         raft: Raft,
         keyring: Keyring,
         data_dir: &Path,
         storage_folder: &str,
     ) -> Self {
-        let shared = Arc::new(Shared {
-            home: data_dir.join(FOLDER),
-            in_storage: Path::new(storage_folder).join(FOLDER),
-            cache: Cache::new(handles.limits.index_bytes),
-            entries: Mutex::default(),
-            purged: Arc::default(),
+        let shared = Arc::new(KnowledgeServiceShared {
+            index_root: data_dir.join(SEARCH_INDEX_FOLDER),
+            storage_subfolder: Path::new(storage_folder).join(SEARCH_INDEX_FOLDER),
+            cache: SegmentCache::new(handles.limits.index_bytes),
+            index_states: Mutex::default(),
+            purged_erasure_index: Arc::default(),
         });
         Self {
             raft,
@@ -116,84 +119,102 @@ impl Knowledge {
         }
     }
 
-    /// Follows the log index of the latest erasure of which nothing is left in this controller's indexes.
-    pub fn purged(&self) -> Arc<AtomicU64> {
-        self.shared.purged.clone()
+    /// The log index of the latest erasure of which nothing is left in this controller's indexes. The value keeps being
+    /// updated.
+    pub fn purged_erasure_index(&self) -> Arc<AtomicU64> {
+        self.shared.purged_erasure_index.clone()
     }
 
-    /// The item with the current label of a store.
-    pub(super) fn settings(&self, store: &Item) -> Item {
-        self.raft.state().read(|state| state.store_settings(store))
+    /// The item with the current settings of a knowledge base.
+    pub(super) fn settings_item(&self, knowledge_base: &ProjectItem) -> ProjectItem {
+        self.raft
+            .state()
+            .read(|state| state.knowledge_base_settings(knowledge_base))
     }
 
-    pub(super) fn verdict(&self, store: &Item, question: Question) -> Option<bool> {
-        let (asked, verdict) = (*self.entry(store).verdict())?;
-        (asked == question).then_some(verdict)
+    pub(super) fn cached_compatibility(
+        &self,
+        knowledge_base: &ProjectItem,
+        question: ModelCompatibilityKey,
+    ) -> Option<bool> {
+        let (stored_key, is_compatible) = (*self.index_state(knowledge_base).compatibility())?;
+        (stored_key == question).then_some(is_compatible)
     }
 
-    pub(super) fn note_verdict(&self, store: &Item, question: Question, verdict: bool) {
-        *self.entry(store).verdict() = Some((question, verdict));
+    pub(super) fn cache_compatibility(
+        &self,
+        knowledge_base: &ProjectItem,
+        question: ModelCompatibilityKey,
+        is_compatible: bool,
+    ) {
+        *self.index_state(knowledge_base).compatibility() = Some((question, is_compatible));
     }
 
-    fn config(&self) -> Arc<Config> {
+    fn config(&self) -> Arc<ReplicatedConfig> {
         self.raft.config().borrow().clone()
     }
 
-    fn entry(&self, store: &Item) -> Arc<Entry> {
+    fn index_state(&self, knowledge_base: &ProjectItem) -> Arc<SearchIndexState> {
         let new = || {
-            Arc::new(Entry {
-                store: store.clone(),
-                home: self.shared.home.join(store.id.to_string()),
+            Arc::new(SearchIndexState {
+                knowledge_base: knowledge_base.clone(),
+                index_dir: self.shared.index_root.join(knowledge_base.id.to_string()),
                 index: OnceCell::new(),
-                followed: Arc::default(),
-                manifest: AsyncMutex::default(),
-                removals: Mutex::default(),
-                verdict: Mutex::default(),
+                synced_at: Arc::default(),
+                manifest_lock: AsyncMutex::default(),
+                removals_position: Mutex::default(),
+                compatibility: Mutex::default(),
             })
         };
-        self.entries().entry(store.id).or_insert_with(new).clone()
+        self.index_states()
+            .entry(knowledge_base.id)
+            .or_insert_with(new)
+            .clone()
     }
 
-    fn entries(&self) -> MutexGuard<'_, HashMap<ItemId, Arc<Entry>>> {
+    fn index_states(&self) -> MutexGuard<'_, HashMap<ItemId, Arc<SearchIndexState>>> {
         self.shared
-            .entries
+            .index_states
             .lock()
             .expect("no panic while the indexes are held")
     }
 
-    fn check_exists(&self, store: &Item) -> Result<(), Error> {
+    fn check_exists(&self, knowledge_base: &ProjectItem) -> Result<(), Error> {
         self.items
-            .find(&store.project, store.id, |_| true)
+            .find(&knowledge_base.project, knowledge_base.id, |_| true)
             .map(drop)
     }
 
-    fn tenant(&self, store: &Item) -> Result<Tenant, Error> {
+    fn tenant(&self, knowledge_base: &ProjectItem) -> Result<Tenant, Error> {
         let config = self.config();
-        let tenant = config.tenants.get(&store.tenant).ok_or(Error::WrongKey)?;
+        let tenant = config
+            .tenants
+            .get(&knowledge_base.tenant)
+            .ok_or(Error::InvalidApiKey)?;
         Ok(Tenant::clone(tenant))
     }
 
-    /// The folder for the segments of a store, if its tenant has a storage of its own.
-    fn storage(&self, store: &Item) -> Option<PathBuf> {
-        let storage = PathBuf::from(self.tenant(store).ok()?.storage?);
+    /// The folder for the segments of a knowledge base, if its tenant has a storage of its own.
+    fn segment_folder(&self, knowledge_base: &ProjectItem) -> Option<PathBuf> {
+        let storage = PathBuf::from(self.tenant(knowledge_base).ok()?.storage?);
         Some(
             storage
-                .join(&self.shared.in_storage)
-                .join(store.id.to_string()),
+                .join(&self.shared.storage_subfolder)
+                .join(knowledge_base.id.to_string()),
         )
     }
 }
 
-pub fn unavailable(reason: impl ToString) -> Error {
-    Error::NoIndex {
+pub fn index_unavailable(reason: impl ToString) -> Error {
+    Error::IndexUnavailable {
         reason: reason.to_string(),
     }
 }
 
 /// Runs short work that blocks on the disk.
-async fn on_disk<T: Send + 'static>(
+async fn offload_io<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, Error> {
     let done = spawn_blocking(work).await;
-    done.map_err(failed)?.map_err(unavailable)
+    done.map_err(internal_error)?.map_err(index_unavailable)
 }

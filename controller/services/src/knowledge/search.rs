@@ -3,77 +3,82 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use izar_inference::auth::Caller;
+use izar_inference::auth::ApiCaller;
 use izar_inference::error::Error;
-use izar_inference::gate::{Purpose, Reach};
-use izar_inference::input::Retrieval;
-use izar_inference::output::Source;
+use izar_inference::gate::{ModelLocation, TextPurpose};
+use izar_inference::input::RetrievalOptions;
+use izar_inference::output::PassageSearchHit;
 use izar_inference::request_context::RequestContext;
-use izar_state::access::policy::Operation;
-use izar_state::items::Kind;
+use izar_state::access::policy::ApiOperation;
+use izar_state::items::ItemKind;
 
-use super::lookup::{Findings, Lookup};
-use super::{Base, Knowledge, filter, follow_up, ranking};
+use super::lookup::{KnowledgeBaseSearch, RankedPassages};
+use super::{KnowledgeBase, KnowledgeService, filter, follow_up, ranking};
 
 /// The longest query, in bytes. An embedding model reads less.
-const QUERY_BYTES: usize = 8 << 10;
+const MAX_QUERY_BYTES: usize = 8 << 10;
 
-/// Returns the best passages, best first. `earlier` has the questions before the query, newest first. `reach` is
+/// Returns the best passages, best first. `earlier` has the questions before the query, newest first. `location` is
 /// that of the model that will read the passages.
 pub async fn search(
-    knowledge: &Knowledge,
-    caller: &Caller,
+    knowledge: &KnowledgeService,
+    caller: &ApiCaller,
     ctx: &RequestContext,
-    wanted: &Retrieval,
+    retrieval: &RetrievalOptions,
     query: &str,
     earlier: &[String],
-    reach: Reach,
-) -> Result<Vec<Source>, Error> {
-    caller.check_in(Operation::Search, ctx)?;
+    location: ModelLocation,
+) -> Result<Vec<PassageSearchHit>, Error> {
+    caller.check_request_scopes(ApiOperation::Search, ctx)?;
     let (mut query, mut earlier) = (query.trim().to_owned(), earlier.to_vec());
     let gate = knowledge
         .inference
-        .gate(caller, ctx.turn, None, Purpose::Search(reach))
+        .content_gate(caller, ctx.turn, None, TextPurpose::Search(location))
         .await?;
-    let asked = earlier.iter_mut().rev().chain([&mut query]).collect();
-    gate.texts("query", asked).await?;
-    // Only now, because the word list would not know half of a number.
-    let query = query[..query.floor_char_boundary(QUERY_BYTES)].trim();
-    let texts = follow_up::texts(query, &earlier);
-    let Some(name) = &wanted.reranker else {
-        return Ok(retrieve(knowledge, caller, ctx, wanted, &texts)
+    let questions = earlier.iter_mut().rev().chain([&mut query]).collect();
+    gate.check_texts("query", questions).await?;
+    // Truncate only after the check, because the word list would not recognize half of a number.
+    let query = query[..query.floor_char_boundary(MAX_QUERY_BYTES)].trim();
+    let texts = follow_up::query_texts(query, &earlier);
+    let Some(name) = &retrieval.reranker else {
+        return Ok(retrieve(knowledge, caller, ctx, retrieval, &texts)
             .await?
             .sources);
     };
-    let model = ranking::reranker(knowledge, caller, name)?;
-    let candidates = Retrieval {
-        limit: wanted.limit.max(ranking::RERANKED),
-        threshold: 0.0,
-        ..wanted.clone()
+    let model = ranking::find_reranker(knowledge, caller, name)?;
+    let candidates = RetrievalOptions {
+        max_passages: retrieval.max_passages.max(ranking::MIN_RERANK_CANDIDATES),
+        min_score: 0.0,
+        ..retrieval.clone()
     };
-    let Findings { sources, text } = retrieve(knowledge, caller, ctx, &candidates, &texts).await?;
-    let reranked = ranking::rerank(knowledge, caller, ctx, model, &texts[text], sources);
-    let mut found = Box::pin(reranked).await?;
-    found.retain(|source| source.score >= wanted.threshold);
-    found.truncate(wanted.limit);
-    Ok(found)
+    let RankedPassages {
+        sources,
+        best_query,
+    } = retrieve(knowledge, caller, ctx, &candidates, &texts).await?;
+    let reranked = ranking::rerank(knowledge, caller, ctx, model, &texts[best_query], sources);
+    let mut results = Box::pin(reranked).await?;
+    results.retain(|source| source.score >= retrieval.min_score);
+    results.truncate(retrieval.max_passages);
+    Ok(results)
 }
 
-/// Searches by words and by meaning.
+/// Runs a hybrid search, by keywords and by vectors, in each knowledge base.
 async fn retrieve(
-    knowledge: &Knowledge,
-    caller: &Caller,
+    knowledge: &KnowledgeService,
+    caller: &ApiCaller,
     ctx: &RequestContext,
-    wanted: &Retrieval,
+    retrieval: &RetrievalOptions,
     texts: &[String],
-) -> Result<Findings, Error> {
-    let mut memory = knowledge.budget.open(&caller.tenant, &caller.key.id);
-    let read = |json| filter::read(json, &mut memory).map(Arc::new);
-    let conditions = wanted
+) -> Result<RankedPassages, Error> {
+    let mut memory = knowledge
+        .budget
+        .new_reservation(&caller.tenant, &caller.key.id);
+    let parse_filter = |json| filter::parse(json, &mut memory).map(Arc::new);
+    let conditions = retrieval
         .filter
         .as_deref()
         .filter(|json| !filter::is_empty(json));
-    let filter = conditions.map(read).transpose()?;
+    let filter = conditions.map(parse_filter).transpose()?;
     if texts[0].is_empty() {
         return Err(Error::invalid("query", "there is no text to search for"));
     }
@@ -85,36 +90,42 @@ async fn retrieve(
     }
     knowledge
         .keys
-        .recheck(caller)?
-        .check_in(Operation::Search, ctx)?;
+        .recheck_caller(caller)?
+        .check_request_scopes(ApiOperation::Search, ctx)?;
 
-    let mut all = Findings::default();
-    for id in &wanted.stores {
+    let mut ranked = RankedPassages::default();
+    for id in &retrieval.knowledge_bases {
         let item = knowledge
             .items
-            .find(&caller.project.id, *id, |kind| *kind == Kind::Store)?;
-        let base = Base::load(knowledge, item).await?;
+            .find(&caller.project.id, *id, |kind| *kind == ItemKind::Store)?;
+        let base = KnowledgeBase::load(knowledge, item).await?;
         let model = Box::pin(base.embedder_for_queries(knowledge, caller, ctx)).await?;
-        let prefix = &base.label.query_prefix;
+        let prefix = &base.settings.query_prefix;
         let prefixed = texts.iter().map(|text| format!("{prefix}{text}")).collect();
-        let name = base.label.model.as_str();
+        let name = base.settings.model.as_str();
         let vectors = knowledge.inference.embed(caller, ctx, name, prefixed);
-        let lookup = Lookup {
+        let base_search = KnowledgeBaseSearch {
             knowledge,
             key: &caller.key.id,
             base: &base,
             model,
-            wanted,
+            retrieval,
             queries: texts.iter().cloned().zip(vectors.await?).collect(),
             filter: filter.clone(),
         };
-        all.merge(Box::pin(lookup.run()).await?);
+        ranked.merge(Box::pin(base_search.run()).await?);
     }
-    let found = &mut all.sources;
-    found.retain(|source| source.score >= wanted.threshold);
-    // A file can be in several stores.
+    let found = &mut ranked.sources;
+    found.retain(|source| source.score >= retrieval.min_score);
+    // A file can be in several knowledge bases.
     let mut seen = HashSet::new();
-    found.retain(|source| seen.insert((source.file, source.passage.page, source.passage.titled())));
-    found.truncate(wanted.limit);
-    Ok(all)
+    found.retain(|source| {
+        seen.insert((
+            source.file,
+            source.passage.page,
+            source.passage.text_with_heading(),
+        ))
+    });
+    found.truncate(retrieval.max_passages);
+    Ok(ranked)
 }

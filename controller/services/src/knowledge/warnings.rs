@@ -1,15 +1,15 @@
 //! Picks those warnings of a document that the reader of one passage must see. In doubt, a warning is shown.
 
-use izar_documents::document::Warning;
+use izar_documents::document::DocumentWarning;
 
-/// The warnings that may concern a page. Each lists only that page, or none if its place is not known.
-pub fn of_page(mut all: Vec<Warning>, page: Option<u32>) -> Vec<Warning> {
+/// The warnings that may concern a page. Each lists only that page, or none if its pages are not known.
+pub fn for_page(mut warnings: Vec<DocumentWarning>, page: Option<u32>) -> Vec<DocumentWarning> {
     let Some(page) = page else {
-        return all;
+        return warnings;
     };
-    all.retain_mut(|warning| {
+    warnings.retain_mut(|warning| {
         let (pages, has_more) = match std::mem::take(&mut warning.pages) {
-            pages if pages.is_empty() => named_pages(&warning.message).unwrap_or_default(),
+            pages if pages.is_empty() => pages_in_message(&warning.message).unwrap_or_default(),
             pages => (pages, false),
         };
         if pages.contains(&page) {
@@ -18,11 +18,11 @@ pub fn of_page(mut all: Vec<Warning>, page: Option<u32>) -> Vec<Warning> {
         }
         pages.last().is_none_or(|last| has_more && page > *last)
     });
-    all
+    warnings
 }
 
 /// The pages in a message, and whether later ones follow. Up to version 0.3.0, they were stored only there.
-fn named_pages(message: &str) -> Option<(Vec<u32>, bool)> {
+fn pages_in_message(message: &str) -> Option<(Vec<u32>, bool)> {
     let (list, _) = message.split_once(" (page")?.1.split_once(')')?;
     let pages = list.split([' ', ',']).filter_map(|word| word.parse().ok());
     Some((pages.collect(), list.ends_with("and more")))
@@ -38,10 +38,10 @@ mod tests {
     fn warned(place: &str, pages: &[u32]) -> Vec<u32> {
         let message = format!("comments: 3{place}; they are left out");
         let stored = json!([{"code": "comments", "count": 3, "message": message, "pages": pages}]);
-        let all: Vec<Warning> = serde_json::from_value(stored).unwrap();
-        assert_eq!(of_page(all.clone(), None), all);
+        let all: Vec<DocumentWarning> = serde_json::from_value(stored).unwrap();
+        assert_eq!(for_page(all.clone(), None), all);
         (1..=6)
-            .filter(|page| !of_page(all.clone(), Some(*page)).is_empty())
+            .filter(|page| !for_page(all.clone(), Some(*page)).is_empty())
             .collect()
     }
 

@@ -3,35 +3,37 @@
 //! Each answer of the assistant becomes an example whose prompt is exactly that of a request, and only
 //! the answer is learned.
 
-use izar_common::chat::{Conversation, Message, Role, Token};
-use izar_common::tune::Example;
-use izar_documents::training::{self, File, Record};
+use izar_common::chat::{ChatMessage, Conversation, MessageRole, TokenId};
+use izar_common::tune::TrainingExample;
+use izar_documents::training::{self, TrainingFile, TrainingRecord};
 use izar_inference::error::Error;
-use izar_inference::gate::FileScreen;
-use izar_inference::memory::{Charge, ENCODING_BYTES};
-use izar_inference::models::Served;
-use izar_text::reply::{CLOSE, Kind};
+use izar_inference::gate::TrainingFileFilter;
+use izar_inference::memory::{MemoryReservation, TOKENIZER_BYTES_PER_INPUT_BYTE};
+use izar_inference::models::ResolvedModel;
+use izar_text::answer_parser::{AnswerPartKind, THINK_CLOSE_TAG};
 
 /// The most tokens of all examples: 256 MiB. Each answer repeats the conversation before it.
-const TOKEN_LIMIT: usize = 64 << 20;
+const MAX_TRAINING_FILE_TOKENS: usize = 64 << 20;
 
-/// Memory for an example besides its tokens: its vector, and its place in a shuffled epoch.
-const EXAMPLE_BYTES: usize = 96;
+/// Memory for an example besides its tokens: its vector, and its index in a shuffled epoch.
+const EXAMPLE_OVERHEAD_BYTES: usize = 96;
 
 /// Checks every record, and returns the number of examples.
-pub fn check(
+pub fn validate(
     file: &[u8],
-    mut screen: Option<FileScreen>,
-    mut memory: Charge,
+    mut file_filter: Option<TrainingFileFilter>,
+    mut memory: MemoryReservation,
 ) -> Result<usize, Error> {
     let mut count = 0;
-    decode(file, &mut memory)?.read(&mut |mut record| {
-        if let Some(screen) = &mut screen {
-            screen.record(&mut record)?;
+    decode(file, &mut memory)?.for_each_record(&mut |mut record| {
+        if let Some(file_filter) = &mut file_filter {
+            file_filter.mask_record(&mut record)?;
         }
         count += match record {
-            Record::Text(_) => 1,
-            Record::Conversation(all) => all.iter().filter(|said| said.is_learned).count(),
+            TrainingRecord::Text(_) => 1,
+            TrainingRecord::Conversation(messages) => {
+                messages.iter().filter(|message| message.is_target).count()
+            }
         };
         Ok(())
     })?;
@@ -44,41 +46,41 @@ pub fn check(
     }
 }
 
-/// Turns a file into examples for a model, and charges `memory` for them.
-pub fn encode(
+/// Tokenizes a file into examples for a model, and reserves `memory` for them.
+pub fn tokenize(
     file: &[u8],
-    model: &Served,
-    mut screen: Option<&mut FileScreen>,
-    memory: &mut Charge,
-) -> Result<Vec<Example>, Error> {
-    let mut decoding = memory.another();
-    let file = decode(file, &mut decoding)?;
-    let encoding_bytes = ENCODING_BYTES * file.longest()?;
-    memory.reserve(encoding_bytes)?;
+    model: &ResolvedModel,
+    mut file_filter: Option<&mut TrainingFileFilter>,
+    memory: &mut MemoryReservation,
+) -> Result<Vec<TrainingExample>, Error> {
+    let mut decoding_memory = memory.new_for_same_key();
+    let file = decode(file, &mut decoding_memory)?;
+    let encoding_bytes = TOKENIZER_BYTES_PER_INPUT_BYTE * file.longest_record_bytes()?;
+    memory.grow_for_file(encoding_bytes)?;
 
-    let (end, mut examples, mut total) = (end_of_answer(model), Vec::new(), 0);
+    let (end_token, mut examples, mut total_tokens) = (end_of_answer_token(model), Vec::new(), 0);
     let mut reserved = Ok(());
-    let read = file.read(&mut |mut record| {
-        if let Some(screen) = &mut screen {
-            screen.record(&mut record)?;
+    let read = file.for_each_record(&mut |mut record| {
+        if let Some(file_filter) = &mut file_filter {
+            file_filter.mask_record(&mut record)?;
         }
-        let encoded = encode_record(record, model, end, |example| {
-            total += example.tokens.len();
-            reserved = memory.reserve(EXAMPLE_BYTES + size_of_val(&example.tokens[..]));
-            let fits = example.tokens.len() <= model.context as usize
-                && total <= TOKEN_LIMIT
+        let encoded = tokenize_record(record, model, end_token, |example| {
+            total_tokens += example.tokens.len();
+            reserved = memory.grow_for_file(EXAMPLE_OVERHEAD_BYTES + size_of_val(&example.tokens[..]));
+            let fits = example.tokens.len() <= model.context_len as usize
+                && total_tokens <= MAX_TRAINING_FILE_TOKENS
                 && reserved.is_ok();
             examples.push(example);
             fits.then_some(())
-                .ok_or(izar_text::Error::TooLong { least: 0 })
+                .ok_or(izar_text::Error::TooLong { max_tokens: 0 })
         });
         encoded.map_err(|error| match error {
-            _ if total > TOKEN_LIMIT => format!(
-                "the examples up to here have more than {TOKEN_LIMIT} tokens; split the file"
+            _ if total_tokens > MAX_TRAINING_FILE_TOKENS => format!(
+                "the examples up to here have more than {MAX_TRAINING_FILE_TOKENS} tokens; split the file"
             ),
             izar_text::Error::TooLong { .. } => format!(
                 "it has more than the {} tokens that the model reads; shorten it",
-                model.context
+                model.context_len
             ),
             other => other.to_string(),
         })
@@ -89,18 +91,21 @@ pub fn encode(
     Ok(examples)
 }
 
-fn decode<'a>(file: &'a [u8], memory: &mut Charge) -> Result<File<'a>, Error> {
-    File::new(file, |bytes| memory.reserve(bytes).map_err(Error::from))
+fn decode<'a>(file: &'a [u8], memory: &mut MemoryReservation) -> Result<TrainingFile<'a>, Error> {
+    TrainingFile::new(file, |bytes| {
+        memory.grow_for_file(bytes).map_err(Error::from)
+    })
 }
 
 /// Of a model's end tokens, the one that its chat template puts after an answer.
-fn end_of_answer(model: &Served) -> Token {
-    let chat = [Role::User, Role::Assistant, Role::User].map(|role| Message::new(role, "a"));
+fn end_of_answer_token(model: &ResolvedModel) -> TokenId {
+    let chat = [MessageRole::User, MessageRole::Assistant, MessageRole::User]
+        .map(|role| ChatMessage::new(role, "a"));
     let tokens = model
-        .text
+        .tokenizer
         .encode_chat(&chat.to_vec().into())
         .unwrap_or_default();
-    let ends = model.text.eos();
+    let ends = model.tokenizer.eos();
     tokens
         .into_iter()
         .skip(1)
@@ -108,48 +113,57 @@ fn end_of_answer(model: &Served) -> Token {
         .unwrap_or(ends[0])
 }
 
-/// Passes on each example before it encodes the next one.
-fn encode_record(
-    record: Record,
-    model: &Served,
-    end: Token,
-    mut add: impl FnMut(Example) -> Result<(), izar_text::Error>,
+/// Tokenizes a record, and passes each example to `add` before it tokenizes the next one.
+fn tokenize_record(
+    record: TrainingRecord,
+    model: &ResolvedModel,
+    end_token: TokenId,
+    mut add: impl FnMut(TrainingExample) -> Result<(), izar_text::Error>,
 ) -> Result<(), izar_text::Error> {
-    let context = model.context as usize;
+    let context = model.context_len as usize;
     let messages = match record {
-        Record::Conversation(messages) => messages,
-        Record::Text(text) => {
-            let tokens = [model.text.encode_within(&text, context)?, vec![end]].concat();
-            return add(Example { tokens, prompt: 1 });
+        TrainingRecord::Conversation(messages) => messages,
+        TrainingRecord::Text(text) => {
+            let tokens = [
+                model.tokenizer.encode_with_limit(&text, context)?,
+                vec![end_token],
+            ]
+            .concat();
+            return add(TrainingExample { tokens, prompt: 1 });
         }
     };
-    let mut before = Conversation::default();
-    for said in messages {
-        let content = said.content;
-        if said.is_learned {
-            let prompt = model.text.encode_chat_within(&before, context)?;
+    let mut history = Conversation::default();
+    for message in messages {
+        let content = message.content;
+        if message.is_target {
+            let prompt = model.tokenizer.encode_chat_with_limit(&history, context)?;
             // Some prompts begin the model's thinking, which the answer has to end.
             let is_thinking = model
-                .text
-                .reader(&prompt, &[])
-                .is_some_and(|reader| reader.kind() == Kind::Reasoning);
+                .tokenizer
+                .answer_parser(&prompt, &[])
+                .is_some_and(|parser| parser.current_kind() == AnswerPartKind::Reasoning);
             let answer = match is_thinking {
-                true => format!("{}\n{CLOSE}\n\n{content}", said.reasoning),
+                true => format!("{}\n{THINK_CLOSE_TAG}\n\n{content}", message.reasoning),
                 false => content.clone(),
             };
-            let tokens = [&prompt[..], &model.text.encode_content(&answer)?, &[end]].concat();
-            add(Example {
+            let tokens = [
+                &prompt[..],
+                &model.tokenizer.encode_content(&answer)?,
+                &[end_token],
+            ]
+            .concat();
+            add(TrainingExample {
                 tokens,
                 prompt: prompt.len() as u32,
             })?;
         }
-        let role = match said.role {
-            training::Role::System => Role::System,
-            training::Role::Developer => Role::Developer,
-            training::Role::User => Role::User,
-            training::Role::Assistant => Role::Assistant,
+        let role = match message.role {
+            training::TrainingRole::System => MessageRole::System,
+            training::TrainingRole::Developer => MessageRole::Developer,
+            training::TrainingRole::User => MessageRole::User,
+            training::TrainingRole::Assistant => MessageRole::Assistant,
         };
-        before.messages.push(Message::new(role, content));
+        history.messages.push(ChatMessage::new(role, content));
     }
     Ok(())
 }

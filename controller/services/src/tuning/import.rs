@@ -11,86 +11,98 @@ use std::time::Duration;
 
 use izar_common::id::{Hash, ItemId, TenantId};
 use izar_common::seal::DataKey;
-use izar_common::seal::file::Sealer;
-use izar_common::tune::Content;
-use izar_formats::Location;
-use izar_formats::adapter::converted::Converted;
-pub use izar_formats::adapter::settings::Settings;
-use izar_formats::adapter::settings::names_model;
-use izar_inference::adapters::{Visit, unexpected};
-use izar_inference::auth::Caller;
+use izar_common::seal::file::SealedFileWriter;
+use izar_common::tune::TuningArtifact;
+use izar_formats::ModelFileLocation;
+use izar_formats::adapter::convert::AdapterConverter;
+pub use izar_formats::adapter::peft_config::PeftConfig;
+use izar_formats::adapter::peft_config::refers_to_model;
+use izar_inference::adapters::{AdapterSession, unexpected_response};
+use izar_inference::auth::ApiCaller;
 use izar_inference::error::Error;
-use izar_inference::items::Writer;
-use izar_inference::memory::Charge;
-use izar_inference::models::Served;
+use izar_inference::items::ItemWriter;
+use izar_inference::memory::MemoryReservation;
+use izar_inference::models::ResolvedModel;
 use izar_inference::permits::Permit;
-use izar_state::items::{Item, Kind, PART_BYTES};
+use izar_state::items::{ItemKind, MAX_ITEM_PART_BYTES, ProjectItem};
 
-use super::{Log, Tuning, adapter};
+use super::{TrainingLog, TuningService, adapter_item_kind};
 
 /// The most imports on a controller, and of one tenant. Each may take 1 GiB of the disk.
-pub(super) const IMPORTS: usize = 8;
-const TENANT_IMPORTS: u32 = 2;
+pub(super) const MAX_CONCURRENT_ADAPTER_IMPORTS: usize = 8;
+const MAX_ADAPTER_IMPORTS_PER_TENANT: u32 = 2;
 
-/// How long a further one waits.
-const IMPORT_WAIT: Duration = Duration::from_secs(30);
+/// How long a further import waits for a permit.
+const IMPORT_PERMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Memory for the form, the file's header and the parts on their way.
-const MEMORY_BYTES: usize = 16 << 20;
+const ADAPTER_IMPORT_MEMORY_BYTES: usize = 16 << 20;
 
-const _: () = assert!(izar_common::tune::PART_BYTES == PART_BYTES);
+const _: () = assert!(izar_common::tune::MAX_ADAPTER_PART_BYTES == MAX_ITEM_PART_BYTES);
 
 /// An adapter while it is uploaded. Dropping it leaves nothing.
-pub struct Import<'a> {
-    tuning: &'a Tuning,
-    caller: &'a Caller,
+pub struct AdapterImport<'a> {
+    tuning: &'a TuningService,
+    caller: &'a ApiCaller,
     key: DataKey,
     /// `None` while a thread writes to it.
-    spool: Option<Sealer<File>>,
+    spool: Option<SealedFileWriter<File>>,
     unwritten: Vec<u8>,
     written_bytes: usize,
-    _place: Permit<TenantId>,
-    _memory: Charge,
+    _permit: Permit<TenantId>,
+    _memory: MemoryReservation,
 }
 
-impl Tuning {
-    /// Begins an import, once the tenant has a place for one.
-    pub async fn import<'a>(&'a self, caller: &'a Caller) -> Result<Import<'a>, Error> {
-        let place = self
-            .imports
-            .wait(&caller.tenant, TENANT_IMPORTS, IMPORT_WAIT);
-        let place = place.await.map_err(|_| Error::QueueFull {
+impl TuningService {
+    /// Begins an import, once the tenant has a permit for one.
+    pub async fn begin_import<'a>(
+        &'a self,
+        caller: &'a ApiCaller,
+    ) -> Result<AdapterImport<'a>, Error> {
+        let permit = self.import_permits.acquire(
+            &caller.tenant,
+            MAX_ADAPTER_IMPORTS_PER_TENANT,
+            IMPORT_PERMIT_TIMEOUT,
+        );
+        let permit = permit.await.map_err(|_| Error::QueueFull {
             reason: "too many adapters are being imported".to_owned(),
             retry_after_s: 30,
         })?;
-        let mut memory = self.budget.open(&caller.tenant, &caller.key.id);
-        memory.reserve(MEMORY_BYTES)?;
+        let mut memory = self.budget.new_reservation(&caller.tenant, &caller.key.id);
+        memory.grow_for_file(ADAPTER_IMPORT_MEMORY_BYTES)?;
 
-        let folder = self.raft.texts().home().to_owned();
+        let folder = self.raft.texts().dir().to_owned();
         let create = move || {
             let key = DataKey::generate();
-            let spool = tempfile::tempfile_in(folder).and_then(|file| Sealer::new(&key, file));
+            let spool =
+                tempfile::tempfile_in(folder).and_then(|file| SealedFileWriter::new(&key, file));
             Ok((spool.map_err(disk_error)?, key))
         };
-        let (spool, key) = self.on_thread(caller, create).await?;
-        Ok(Import {
+        let (spool, key) = self.offload(caller, create).await?;
+        Ok(AdapterImport {
             tuning: self,
             caller,
             key,
             spool: Some(spool),
             unwritten: Vec::new(),
             written_bytes: 0,
-            _place: place,
+            _permit: permit,
             _memory: memory,
         })
     }
 
     /// Warns if a trainer's name for the base model is neither the deployment's nor its model's. Names
     /// prove nothing, so this refuses nothing.
-    pub fn base_warning(&self, served: &Served, trained_for: &str) -> Option<String> {
+    pub fn base_model_warning(
+        &self,
+        base_model: &ResolvedModel,
+        trained_for: &str,
+    ) -> Option<String> {
         let config = self.models.config();
-        let model = &config.models.get(&served.revision)?.manifest.name;
-        if names_model(trained_for, model) || names_model(trained_for, served.deployment.as_str()) {
+        let model = &config.models.get(&base_model.revision)?.manifest.name;
+        if refers_to_model(trained_for, model)
+            || refers_to_model(trained_for, base_model.deployment.as_str())
+        {
             return None;
         }
         Some(format!(
@@ -98,20 +110,24 @@ impl Tuning {
         ))
     }
 
-    async fn on_thread<T: Send + 'static>(
+    async fn offload<T: Send + 'static>(
         &self,
-        caller: &Caller,
+        caller: &ApiCaller,
         work: impl FnOnce() -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        self.budget.shares.handlers.run(&caller.tenant, work).await
+        self.budget
+            .pools
+            .large_body_handlers
+            .run_blocking(&caller.tenant, work)
+            .await
     }
 }
 
-impl Import<'_> {
+impl AdapterImport<'_> {
     /// Adds the next piece of the file.
     pub async fn write(&mut self, piece: &[u8]) -> Result<(), Error> {
         self.unwritten.extend_from_slice(piece);
-        if self.unwritten.len() >= PART_BYTES {
+        if self.unwritten.len() >= MAX_ITEM_PART_BYTES {
             self.spool = Some(self.flush().await?);
         }
         Ok(())
@@ -120,51 +136,56 @@ impl Import<'_> {
     /// Checks the uploaded adapter, and stores it.
     pub async fn finish(
         mut self,
-        served: &Served,
+        model: &ResolvedModel,
         suffix: Option<&str>,
-        settings: Option<Settings>,
-    ) -> Result<Item, Error> {
+        peft_config: Option<PeftConfig>,
+    ) -> Result<ProjectItem, Error> {
         let Self { tuning, caller, .. } = self;
         let spool = self.flush().await?;
         let key = self.key.clone();
         let open = move || {
-            let sealed = Location::Open(Arc::new(spool.finish().map_err(disk_error)?));
-            let mut file = Converted::open(sealed, Some(&key))?;
-            if let Some(settings) = &settings {
-                file.scale(settings)?;
+            let sealed = ModelFileLocation::Open(Arc::new(spool.finish().map_err(disk_error)?));
+            let mut file = AdapterConverter::open(sealed, Some(&key))?;
+            if let Some(peft_config) = &peft_config {
+                file.apply_scaling(peft_config)?;
             }
             Ok(file)
         };
-        let file = tuning.on_thread(caller, open).await?;
+        let file = tuning.offload(caller, open).await?;
         self.check_storage(file.bytes())?;
 
-        let mut item = tuning.items.describe(caller, Kind::Job, Vec::new());
-        item.kind = adapter(item.id, suffix, served, None);
-        let (mut file, base) = self.try_on_worker(served, item.id, file).await?;
-        // From now on, it is refused by a model with another fingerprint.
-        file.set_base(Some(base))?;
+        let mut item = tuning.items.new_item(caller, ItemKind::Job, Vec::new());
+        item.kind = adapter_item_kind(item.id, suffix, model, None);
+        let (mut file, base_fingerprint) = self.test_on_worker(model, item.id, file).await?;
+        // From now on, a model with another fingerprint refuses the adapter.
+        file.set_base(Some(base_fingerprint))?;
 
-        let mut writer = Writer::begin(&tuning.items, item, &Log::default(), file.bytes()).await?;
-        for index in 0..file.parts() {
+        let mut writer =
+            ItemWriter::begin(&tuning.items, item, &TrainingLog::default(), file.bytes()).await?;
+        for index in 0..file.part_count() {
             let part;
-            (file, part) = self.read(file, index).await?;
+            (file, part) = self.read_part(file, index).await?;
             writer.write(&part).await?;
         }
         Ok(writer.item().clone())
     }
 
-    async fn flush(&mut self) -> Result<Sealer<File>, Error> {
+    async fn flush(&mut self) -> Result<SealedFileWriter<File>, Error> {
         let bytes = std::mem::take(&mut self.unwritten);
         self.written_bytes += bytes.len();
         self.check_storage(self.written_bytes)?;
-        let _room = self.tuning.raft.reserve(None, bytes.len()).await?;
+        let _disk_reservation = self
+            .tuning
+            .raft
+            .reserve_disk_space(None, bytes.len())
+            .await?;
 
         let mut spool = self.spool.take().expect("a failed write ends the import");
         let write = move || {
             spool.write(&bytes).map_err(disk_error)?;
             Ok(spool)
         };
-        self.tuning.on_thread(self.caller, write).await
+        self.tuning.offload(self.caller, write).await
     }
 
     /// Refuses early what the state would refuse before its last part. Until then, the other parts would
@@ -175,46 +196,50 @@ impl Import<'_> {
         let mib = config
             .tenants
             .get(tenant)
-            .ok_or(Error::WrongKey)?
+            .ok_or(Error::InvalidApiKey)?
             .context_mib;
         let used = self
             .tuning
             .raft
             .state()
             .read(|state| state.context_bytes(tenant));
-        if used + bytes.saturating_sub(PART_BYTES) as u64 >= u64::from(mib) << 20 {
+        if used + bytes.saturating_sub(MAX_ITEM_PART_BYTES) as u64 >= u64::from(mib) << 20 {
             return Err(Error::StorageFull { mib });
         }
         Ok(())
     }
 
     /// Has a worker load the adapter. Returns the fingerprint of its model.
-    async fn try_on_worker(
+    async fn test_on_worker(
         &self,
-        served: &Served,
+        model: &ResolvedModel,
         name: ItemId,
-        mut file: Converted,
-    ) -> Result<(Converted, Hash), Error> {
-        let mut visit = Visit::new(&self.tuning.adapters, served, None);
+        mut file: AdapterConverter,
+    ) -> Result<(AdapterConverter, Hash), Error> {
+        let mut session = AdapterSession::new(&self.tuning.adapters, model, None);
         let total = file.bytes();
-        let mut base = None;
-        for index in 0..file.parts() {
+        let mut base_fingerprint = None;
+        for index in 0..file.part_count() {
             let part;
-            (file, part) = self.read(file, index).await?;
-            let offset = index * PART_BYTES;
-            base = visit
-                .put(name, Content::Adapter, offset, total, part)
+            (file, part) = self.read_part(file, index).await?;
+            let offset = index * MAX_ITEM_PART_BYTES;
+            base_fingerprint = session
+                .put_part(name, TuningArtifact::Adapter, offset, total, part)
                 .await?;
         }
-        Ok((file, base.ok_or_else(unexpected)?))
+        Ok((file, base_fingerprint.ok_or_else(unexpected_response)?))
     }
 
-    async fn read(&self, file: Converted, index: usize) -> Result<(Converted, Vec<u8>), Error> {
+    async fn read_part(
+        &self,
+        file: AdapterConverter,
+        index: usize,
+    ) -> Result<(AdapterConverter, Vec<u8>), Error> {
         let read = move || {
-            let part = file.part(index)?;
+            let part = file.read_part(index)?;
             Ok((file, part))
         };
-        self.tuning.on_thread(self.caller, read).await
+        self.tuning.offload(self.caller, read).await
     }
 }
 

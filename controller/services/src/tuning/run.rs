@@ -5,122 +5,131 @@ use std::time::Duration;
 
 use izar_common::clock::wall_ms;
 use izar_common::id::ItemId;
-use izar_common::tune::{Content, Demand, Evaluation, Example, Order, Reply, Step, batches};
+use izar_common::tune::{
+    EvaluationBatch, TrainingExample, TrainingMemoryQuery, TrainingStep, TuningArtifact,
+    TuningRequest, TuningResponse, batches,
+};
 use izar_common::wire::Tagged;
-use izar_inference::adapters::{Visit, unexpected};
-use izar_inference::aside::aside;
+use izar_inference::adapters::{AdapterSession, unexpected_response};
 use izar_inference::error::Error;
-use izar_inference::models::Served;
-use izar_state::items::{Item, Kind};
+use izar_inference::models::ResolvedModel;
+use izar_inference::offload::offload;
+use izar_state::items::{ItemKind, ProjectItem};
 use tokio::time::Instant;
 
-use super::slots::Slots;
-use super::storage::{self, Claim};
-use super::validation::Loss;
-use super::{Data, Job, Log, Tuning, adapter};
+use super::slots::TuningSlots;
+use super::storage::{self, TuningStorageClaim};
+use super::validation::ValidationLoss;
+use super::{PreparedTuningJob, TrainingLog, TuningJobSpec, TuningService, adapter_item_kind};
 
 /// The learning rate with a multiplier of 1.
-const LEARNING_RATE: f32 = 5e-4;
+const BASE_LEARNING_RATE: f32 = 5e-4;
 
 /// The time until the first checkpoint. It doubles with each one, up to the second value.
-pub const CHECKPOINT_AFTER: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(300)];
+pub const CHECKPOINT_INTERVAL_RANGE: [Duration; 2] =
+    [Duration::from_secs(5), Duration::from_secs(300)];
 
 /// The shortest time between two reports of progress.
-const REPORT_EVERY: Duration = Duration::from_secs(1);
+const MIN_PROGRESS_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A job has diverged if this many steps in a row have a mean loss above twice the first one, and above
 /// what a model reaches that knows only how common each token is.
-const DIVERGED_STEPS: usize = 5;
-const DIVERGED_LOSS: f32 = 6.0;
+const DIVERGENCE_WINDOW_STEPS: usize = 5;
+const DIVERGENCE_LOSS_THRESHOLD: f32 = 6.0;
 
 /// How often in a row workers may fail without a new step.
-const FRUITLESS: usize = 8;
+const MAX_FAILURES_WITHOUT_PROGRESS: usize = 8;
 
-/// The held-out tokens in one order. Another job on the same worker waits for no more than these.
-const EVALUATION_TOKENS: usize = 2048;
+/// The most validation tokens in one request to the worker. Another job on the same worker waits for no more than
+/// these.
+const EVALUATION_BATCH_TOKENS: usize = 2048;
 
-/// Learning a token takes about as long as evaluating this many.
-const LEARNING_COST: usize = 2;
+/// Training on a token takes about as long as evaluating this many.
+const TRAIN_TO_EVAL_COST_RATIO: usize = 2;
 
-pub(super) struct Runner<'a> {
-    tuning: &'a Tuning,
-    item: &'a Item,
-    job: &'a Job,
-    served: &'a Served,
-    data: Data,
-    turn: Turn<'a>,
-    visit: Visit<'a>,
-    claim: Option<Arc<Claim>>,
+pub(super) struct TuningJobRunner<'a> {
+    tuning: &'a TuningService,
+    item: &'a ProjectItem,
+    job: &'a TuningJobSpec,
+    model: &'a ResolvedModel,
+    prepared: PreparedTuningJob,
+    time_slice: TuningTimeSlice<'a>,
+    session: AdapterSession<'a>,
+    storage_claim: Option<Arc<TuningStorageClaim>>,
     /// The most steps that any run has taken, and the failures since then.
-    furthest: usize,
-    fruitless: usize,
+    furthest_step: usize,
+    failures_without_progress: usize,
 }
 
 /// When a job saves a checkpoint, and may then leave its slot to another.
-pub struct Turn<'a> {
-    pub slots: &'a Slots,
+pub struct TuningTimeSlice<'a> {
+    pub slots: &'a TuningSlots,
     pub keeps_slot_until: Instant,
-    /// The time between checkpoints, which goes on growing in the job's next turn.
-    pub interval: &'a mut Duration,
+    /// The time between checkpoints, which goes on growing in the job's next time slice.
+    pub checkpoint_interval: &'a mut Duration,
 }
 
 /// Why a job gives up its slot.
 #[derive(PartialEq)]
-pub enum End {
+pub enum TimeSliceOutcome {
     /// Its adapter is stored.
     Trained,
     /// It has saved a checkpoint, and another tenant's job waits.
     Yielded,
 }
 
-/// A job on one worker.
-struct Run {
+/// A job's run on one worker.
+struct TrainingRun {
     /// A former leader may still be using its own run on the same worker.
-    name: ItemId,
-    log: Log,
+    id: ItemId,
+    log: TrainingLog,
     began: Instant,
-    reported: Instant,
-    /// The work since it began, in evaluated tokens.
-    work: usize,
+    last_report: Instant,
+    /// The work since the run began, in evaluated tokens.
+    work_tokens: usize,
 }
 
-impl<'a> Runner<'a> {
+impl<'a> TuningJobRunner<'a> {
     pub fn new(
-        tuning: &'a Tuning,
-        item: &'a Item,
-        job: &'a Job,
-        served: &'a Served,
-        data: Data,
-        turn: Turn<'a>,
+        tuning: &'a TuningService,
+        item: &'a ProjectItem,
+        job: &'a TuningJobSpec,
+        model: &'a ResolvedModel,
+        prepared: PreparedTuningJob,
+        time_slice: TuningTimeSlice<'a>,
     ) -> Self {
         Self {
             tuning,
             item,
             job,
-            served,
-            data,
-            turn,
-            visit: Visit::new(&tuning.adapters, served, None).for_job(item),
-            claim: None,
-            furthest: 0,
-            fruitless: 0,
+            model,
+            prepared,
+            time_slice,
+            session: AdapterSession::new(&tuning.adapters, model, None).for_job(item),
+            storage_claim: None,
+            furthest_step: 0,
+            failures_without_progress: 0,
         }
     }
 
     /// Runs on one worker after the other, as long as they fail.
-    pub async fn persist(&mut self) -> Result<End, Error> {
+    pub async fn run_with_failover(&mut self) -> Result<TimeSliceOutcome, Error> {
         loop {
-            match self.run().await {
-                Err(Error::Interrupted { reason }) if self.fruitless >= FRUITLESS => {
+            match self.run_on_worker().await {
+                Err(Error::Interrupted { reason })
+                    if self.failures_without_progress >= MAX_FAILURES_WITHOUT_PROGRESS =>
+                {
                     return Err(Error::Failed { reason });
                 }
                 Err(error @ Error::Interrupted { .. }) => {
                     log::warn!(job:% = self.item.id, error:%; "a tuning job continues from its last checkpoint");
-                    self.fruitless += 1;
-                    *self.turn.interval = CHECKPOINT_AFTER[0];
-                    let seat = self.visit.seat.take();
-                    self.visit.avoid.extend(seat.map(|seat| seat.worker));
-                    izar_inference::internal::pause(&error).await;
+                    self.failures_without_progress += 1;
+                    *self.time_slice.checkpoint_interval = CHECKPOINT_INTERVAL_RANGE[0];
+                    let location = self.session.location.take();
+                    self.session
+                        .avoided_workers
+                        .extend(location.map(|location| location.worker));
+                    izar_inference::internal::wait_retry_after(&error).await;
                 }
                 result => return result,
             }
@@ -128,89 +137,114 @@ impl<'a> Runner<'a> {
     }
 
     /// Takes the steps after the last checkpoint on one worker.
-    async fn run(&mut self) -> Result<End, Error> {
-        self.check().await?;
+    async fn run_on_worker(&mut self) -> Result<TimeSliceOutcome, Error> {
+        self.check_capacity().await?;
         let mut run = self.resume().await?;
         if run.log.steps.is_empty() {
             self.validate(&mut run, 0).await?;
         }
 
-        let mut saved = Instant::now();
-        for done in run.log.steps.len()..run.log.total {
-            self.step(&mut run, done).await?;
-            let is_due = saved.elapsed() >= *self.turn.interval && done + 1 < run.log.total;
-            if is_due {
-                run.log.saved = done + 1;
-                let checkpoint = self.child(Kind::Checkpoint);
-                self.visit
-                    .save(run.name, Content::Checkpoint, checkpoint, &run.log)
+        let mut last_checkpoint = Instant::now();
+        for completed_steps in run.log.steps.len()..run.log.total {
+            self.train_step(&mut run, completed_steps).await?;
+            let is_checkpoint_due = last_checkpoint.elapsed()
+                >= *self.time_slice.checkpoint_interval
+                && completed_steps + 1 < run.log.total;
+            if is_checkpoint_due {
+                run.log.saved = completed_steps + 1;
+                let checkpoint = self.child_item(ItemKind::Checkpoint);
+                self.session
+                    .save(run.id, TuningArtifact::Checkpoint, checkpoint, &run.log)
                     .await?;
-                saved = Instant::now();
-                *self.turn.interval = CHECKPOINT_AFTER[1].min(2 * *self.turn.interval);
+                last_checkpoint = Instant::now();
+                *self.time_slice.checkpoint_interval =
+                    CHECKPOINT_INTERVAL_RANGE[1].min(2 * *self.time_slice.checkpoint_interval);
             }
-            if is_due || run.is_report_due() {
-                self.report(&mut run, 0).await?;
+            if is_checkpoint_due || run.is_report_due() {
+                self.report_progress(&mut run, 0).await?;
             }
-            if is_due && saved >= self.turn.keeps_slot_until && self.turn.slots.are_scarce() {
-                return Ok(End::Yielded);
+            if is_checkpoint_due
+                && last_checkpoint >= self.time_slice.keeps_slot_until
+                && self.time_slice.slots.has_waiting_job()
+            {
+                return Ok(TimeSliceOutcome::Yielded);
             }
         }
 
-        let mut result = self.child(Kind::Job);
-        let training = Some(self.data.training.clone());
-        result.kind = adapter(result.id, self.job.suffix.as_deref(), self.served, training);
-        self.visit
-            .save(run.name, Content::Adapter, result, &run.log)
+        let mut result = self.child_item(ItemKind::Job);
+        let provenance = Some(self.prepared.provenance.clone());
+        result.kind = adapter_item_kind(
+            result.id,
+            self.job.suffix.as_deref(),
+            self.model,
+            provenance,
+        );
+        self.session
+            .save(run.id, TuningArtifact::Adapter, result, &run.log)
             .await?;
-        Ok(End::Trained)
+        Ok(TimeSliceOutcome::Trained)
     }
 
     /// Chooses a worker, and checks the longest example against its memory and the checkpoints against storage.
-    async fn check(&mut self) -> Result<(), Error> {
+    async fn check_capacity(&mut self) -> Result<(), Error> {
         let has_begun = !self
             .tuning
             .items
-            .owned(self.item, &Kind::Progress)
+            .owned_items(self.item, &ItemKind::Progress)
             .is_empty();
-        let held_out = self.data.held_out.iter().flat_map(|file| &file.examples);
-        let examples = self.data.plan.all().iter().chain(held_out);
+        let validation_examples = self
+            .prepared
+            .validation_set
+            .iter()
+            .flat_map(|file| &file.examples);
+        let examples = self
+            .prepared
+            .plan
+            .all_examples()
+            .iter()
+            .chain(validation_examples);
         let longest = examples.map(|example| example.tokens.len()).max();
-        let order = Order::Check(Tagged(Demand {
+        let request = TuningRequest::Check(Tagged(TrainingMemoryQuery {
             rank: self.job.rank,
             tokens: longest.unwrap_or(0) as u32,
             has_begun,
         }));
-        let too_old = self.tuning.adapters.too_old_for(&order);
-        self.visit.avoid.retain(|worker| !too_old.contains(worker));
-        self.visit.avoid.extend_from_slice(&too_old);
+        let too_old = self.tuning.adapters.workers_too_old_for(&request);
+        self.session
+            .avoided_workers
+            .retain(|worker| !too_old.contains(worker));
+        self.session.avoided_workers.extend_from_slice(&too_old);
 
-        let reply = self.visit.order(order).await;
-        let seat = self.visit.seat.as_ref();
-        let old_seat = seat.filter(|seat| too_old.contains(&seat.worker));
-        let verdict = match (reply, old_seat) {
-            (Ok(Reply::Checked(verdict)), _) => verdict.0,
-            (Ok(_), _) => return Err(unexpected()),
+        let response = self.session.call(request).await;
+        let location = self.session.location.as_ref();
+        let outdated_location = location.filter(|location| too_old.contains(&location.worker));
+        let fit = match (response, outdated_location) {
+            (Ok(TuningResponse::Checked(fit)), _) => fit.0,
+            (Ok(_), _) => return Err(unexpected_response()),
             (Err(error), None) => return Err(error),
             // Such a worker still checks each step.
-            (Err(_), Some(_)) if self.data.held_out.is_none() => return Ok(()),
-            (Err(_), Some(seat)) => {
+            (Err(_), Some(_)) if self.prepared.validation_set.is_none() => return Ok(()),
+            (Err(_), Some(location)) => {
                 let reason = format!(
                     "agent {} is too old for a validation file; upgrade it, or leave the file out",
-                    seat.agent
+                    location.agent
                 );
-                return Err(self.unsuited(reason, has_begun));
+                return Err(self.unsuitable_worker_error(reason, has_begun));
             }
         };
-        if let Some(shortage) = verdict.shortage {
+        if let Some(shortage) = fit.shortage {
             let reason = format!(
                 "{shortage}; use shorter examples or a smaller model, or give the agent more memory"
             );
-            return Err(self.unsuited(reason, has_begun));
+            return Err(self.unsuitable_worker_error(reason, has_begun));
         }
-        if self.claim.is_none() {
-            let bytes =
-                storage::peak_bytes(self.job, self.data.plan.steps(), verdict.checkpoint_bytes);
-            self.claim =
+        if self.storage_claim.is_none() {
+            let bytes = storage::peak_bytes(
+                self.job,
+                self.prepared.plan.step_count(),
+                fit.checkpoint_bytes,
+            );
+            self.storage_claim =
                 Some(storage::claim(self.tuning, &self.item.tenant, bytes, has_begun).await?);
         }
         Ok(())
@@ -218,8 +252,8 @@ impl<'a> Runner<'a> {
 
     /// The error for a worker that cannot take the job. Once others were tried too, a new job fails. One
     /// that has begun has work to lose, so it waits as it would for a replica.
-    fn unsuited(&self, reason: String, has_begun: bool) -> Error {
-        if self.fruitless < FRUITLESS {
+    fn unsuitable_worker_error(&self, reason: String, has_begun: bool) -> Error {
+        if self.failures_without_progress < MAX_FAILURES_WITHOUT_PROGRESS {
             Error::Interrupted { reason }
         } else if has_begun {
             Error::NoReplica { reason }
@@ -229,60 +263,76 @@ impl<'a> Runner<'a> {
     }
 
     /// Gives the worker the last checkpoint, if there is one.
-    async fn resume(&mut self) -> Result<Run, Error> {
-        let name = ItemId::random(wall_ms());
-        let mut log = Log {
-            total: self.data.plan.steps(),
-            screened: self.data.screened.clone(),
-            validation: self.data.held_out.as_ref().map(|file| file.summary.clone()),
-            ..Log::default()
+    async fn resume(&mut self) -> Result<TrainingRun, Error> {
+        let id = ItemId::random(wall_ms());
+        let mut log = TrainingLog {
+            total: self.prepared.plan.step_count(),
+            screened: self.prepared.file_findings.clone(),
+            validation: self
+                .prepared
+                .validation_set
+                .as_ref()
+                .map(|file| file.summary.clone()),
+            ..TrainingLog::default()
         };
-        if let Some(checkpoint) = self.tuning.items.owned(self.item, &Kind::Checkpoint).pop() {
-            log = self.tuning.items.label(&checkpoint).await?;
-            self.visit
-                .supply(name, Content::Checkpoint, &checkpoint)
+        if let Some(checkpoint) = self
+            .tuning
+            .items
+            .owned_items(self.item, &ItemKind::Checkpoint)
+            .pop()
+        {
+            log = self.tuning.items.read_label(&checkpoint).await?;
+            self.session
+                .send_item(id, TuningArtifact::Checkpoint, &checkpoint)
                 .await?;
         }
-        if let Some(seat) = &self.visit.seat {
+        if let Some(location) = &self.session.location {
             log.starts
-                .push((log.steps.len(), wall_ms() / 1000, seat.agent.clone()));
+                .push((log.steps.len(), wall_ms() / 1000, location.agent.clone()));
         }
-        Ok(Run {
-            name,
+        Ok(TrainingRun {
+            id,
             log,
             began: Instant::now(),
-            reported: Instant::now(),
-            work: 0,
+            last_report: Instant::now(),
+            work_tokens: 0,
         })
     }
 
-    /// Takes a step. It is logged together with its validation loss, so its event never changes.
-    async fn step(&mut self, run: &mut Run, done: usize) -> Result<(), Error> {
-        // The rate rises during the first twentieth of the steps, and then falls to zero.
-        let (number, total) = (done as f32 + 1.0, self.data.plan.steps() as f32);
-        let share = (20.0 * number / total).min(1.0 - done as f32 / total);
-        let step = Step {
-            run: run.name,
-            number: done as u32 + 1,
+    /// Runs a training step. It is logged together with its validation loss, so its event never changes.
+    async fn train_step(
+        &mut self,
+        run: &mut TrainingRun,
+        completed_steps: usize,
+    ) -> Result<(), Error> {
+        // The learning rate warms up during the first twentieth of the steps, and then decays to zero.
+        let (number, total) = (
+            completed_steps as f32 + 1.0,
+            self.prepared.plan.step_count() as f32,
+        );
+        let rate_factor = (20.0 * number / total).min(1.0 - completed_steps as f32 / total);
+        let step = TrainingStep {
+            run: run.id,
+            number: completed_steps as u32 + 1,
             rank: self.job.rank,
-            learning_rate: LEARNING_RATE * self.job.multiplier * share,
+            learning_rate: BASE_LEARNING_RATE * self.job.multiplier * rate_factor,
             // The slots limit how many jobs shuffle at once.
-            examples: aside(|| self.data.plan.examples(done)),
+            examples: offload(|| self.prepared.plan.examples_for_step(completed_steps)),
         };
-        run.work += LEARNING_COST * tokens(&step.examples);
-        let loss = loss_of(self.visit.order(Order::Train(step)).await?)?;
+        run.work_tokens += TRAIN_TO_EVAL_COST_RATIO * count_tokens(&step.examples);
+        let loss = loss_of(self.session.call(TuningRequest::Train(step)).await?)?;
         if loss.is_finite() {
-            self.validate(run, done + 1).await?;
+            self.validate(run, completed_steps + 1).await?;
         }
-        if done >= self.furthest {
-            (self.furthest, self.fruitless) = (done + 1, 0);
+        if completed_steps >= self.furthest_step {
+            (self.furthest_step, self.failures_without_progress) = (completed_steps + 1, 0);
         }
         run.log.steps.push((wall_ms() / 1000, loss));
         check_converges(&run.log.steps)
     }
 
-    /// Measures the held-out loss after this many steps, if they are none or have just completed an epoch.
-    async fn validate(&mut self, run: &mut Run, step: usize) -> Result<(), Error> {
+    /// Measures the validation loss after `step` steps, if that is 0 or has just completed an epoch.
+    async fn validate(&mut self, run: &mut TrainingRun, step: usize) -> Result<(), Error> {
         let Some(file) = self.job.validation_file else {
             return Ok(());
         };
@@ -292,97 +342,105 @@ impl<'a> Runner<'a> {
             .find(&self.item.project, file, |_| true)
             .is_err()
         {
-            self.data.held_out = None;
+            self.prepared.validation_set = None;
         }
-        let Some(held_out) = &self.data.held_out else {
+        let Some(validation_set) = &self.prepared.validation_set else {
             let validation = run.log.validation.get_or_insert_default();
             validation.deleted_after.get_or_insert(step);
             return Ok(());
         };
-        let epoch = self.data.plan.epochs_after(step);
-        if step > 0 && epoch == self.data.plan.epochs_after(step - 1) {
+        let epoch = self.prepared.plan.epochs_after(step);
+        if step > 0 && epoch == self.prepared.plan.epochs_after(step - 1) {
             return Ok(());
         }
 
-        let work_before = run.work;
+        let work_before = run.work_tokens;
         let mut sum = 0.0;
-        for examples in batches(&held_out.examples, EVALUATION_TOKENS) {
-            let order = Order::Evaluate(Tagged(Evaluation {
-                run: (step > 0).then_some(run.name),
+        for examples in batches(&validation_set.examples, EVALUATION_BATCH_TOKENS) {
+            let request = TuningRequest::Evaluate(Tagged(EvaluationBatch {
+                run: (step > 0).then_some(run.id),
                 examples: examples.to_vec(),
             }));
-            let mean = loss_of(self.visit.order(order).await?)?;
-            sum += f64::from(mean) * predicted(examples);
-            run.work += tokens(examples);
+            let mean = loss_of(self.session.call(request).await?)?;
+            sum += f64::from(mean) * count_predicted_tokens(examples);
+            run.work_tokens += count_tokens(examples);
             if run.is_report_due() {
-                let evaluated = run.work - work_before;
-                self.report(run, evaluated).await?;
+                let evaluated = run.work_tokens - work_before;
+                self.report_progress(run, evaluated).await?;
             }
         }
-        let value = (sum / predicted(&held_out.examples)) as f32;
+        let value = (sum / count_predicted_tokens(&validation_set.examples)) as f32;
         if !value.is_finite() {
             let message =
                 "the validation loss diverged; start again with a lower learning_rate_multiplier";
             return Err(Error::invalid("learning_rate_multiplier", message));
         }
         let validation = run.log.validation.get_or_insert_default();
-        validation.losses.push(Loss { step, epoch, value });
+        validation
+            .losses
+            .push(ValidationLoss { step, epoch, value });
         Ok(())
     }
 
     /// Stores the log with a new estimate. `evaluated` counts the tokens of a measurement that is under way.
-    async fn report(&self, run: &mut Run, evaluated: usize) -> Result<(), Error> {
+    async fn report_progress(&self, run: &mut TrainingRun, evaluated: usize) -> Result<(), Error> {
         let log = &mut run.log;
-        let steps = log.total - log.steps.len();
-        let mut rest = LEARNING_COST * self.data.training.tokens as usize * steps / log.total;
-        if let (Some(file), Some(validation)) = (&self.data.held_out, &log.validation) {
+        let remaining_steps = log.total - log.steps.len();
+        let mut remaining_tokens =
+            TRAIN_TO_EVAL_COST_RATIO * self.prepared.provenance.tokens as usize * remaining_steps
+                / log.total;
+        if let (Some(file), Some(validation)) = (&self.prepared.validation_set, &log.validation) {
             let measurements = 1 + self.job.epochs.min(log.total);
             let measured = validation.losses.len() * file.tokens + evaluated;
-            rest += (measurements * file.tokens).saturating_sub(measured);
+            remaining_tokens += (measurements * file.tokens).saturating_sub(measured);
         }
-        let pace = run.began.elapsed().as_secs_f64() / run.work as f64;
-        log.remaining_s = Some((pace * rest as f64).ceil() as u64);
+        let seconds_per_token = run.began.elapsed().as_secs_f64() / run.work_tokens as f64;
+        log.remaining_s = Some((seconds_per_token * remaining_tokens as f64).ceil() as u64);
 
-        let progress = self.child(Kind::Progress);
+        let progress = self.child_item(ItemKind::Progress);
         self.tuning.items.put(progress, &run.log, &[]).await?;
-        run.reported = Instant::now();
+        run.last_report = Instant::now();
         Ok(())
     }
 
-    fn child(&self, kind: Kind) -> Item {
-        self.tuning.items.child(self.item, kind)
+    fn child_item(&self, kind: ItemKind) -> ProjectItem {
+        self.tuning.items.new_child_item(self.item, kind)
     }
 }
 
-impl Run {
+impl TrainingRun {
     /// A long log is written less often.
     fn is_report_due(&self) -> bool {
-        self.reported.elapsed() >= REPORT_EVERY * (1 + self.log.steps.len() as u32 / 1000)
+        self.last_report.elapsed()
+            >= MIN_PROGRESS_REPORT_INTERVAL * (1 + self.log.steps.len() as u32 / 1000)
     }
 }
 
-fn loss_of(reply: Reply) -> Result<f32, Error> {
-    match reply {
-        Reply::Trained { loss } => Ok(loss),
-        _ => Err(unexpected()),
+fn loss_of(response: TuningResponse) -> Result<f32, Error> {
+    match response {
+        TuningResponse::Trained { loss } => Ok(loss),
+        _ => Err(unexpected_response()),
     }
 }
 
-fn tokens(examples: &[Example]) -> usize {
+fn count_tokens(examples: &[TrainingExample]) -> usize {
     examples.iter().map(|example| example.tokens.len()).sum()
 }
 
-fn predicted(examples: &[Example]) -> f64 {
-    examples.iter().map(Example::predicted).sum::<usize>() as f64
+fn count_predicted_tokens(examples: &[TrainingExample]) -> f64 {
+    examples
+        .iter()
+        .map(TrainingExample::predicted_tokens)
+        .sum::<usize>() as f64
 }
 
 fn check_converges(steps: &[(u64, f32)]) -> Result<(), Error> {
     let (first, recent) = (
         steps[0].1,
-        &steps[steps.len().saturating_sub(DIVERGED_STEPS)..],
+        &steps[steps.len().saturating_sub(DIVERGENCE_WINDOW_STEPS)..],
     );
     let mean = recent.iter().map(|(_, loss)| loss).sum::<f32>() / recent.len() as f32;
-    if mean.is_finite() && mean <= DIVERGED_LOSS.max(2.0 * first) {
+    if mean.is_finite() && mean <= DIVERGENCE_LOSS_THRESHOLD.max(2.0 * first) {
         return Ok(());
     }
     let message = format!(

@@ -1,41 +1,42 @@
-//! The places in which a site runs tuning jobs. If there are more jobs, they take turns: one that has
-//! saved a checkpoint goes to the end of the line.
+//! The slots in which a site runs tuning jobs. If there are more jobs, they run round-robin: one that has saved a
+//! checkpoint goes to the end of the queue.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// How many jobs run at once. Each holds its examples in memory.
-pub const SLOTS: usize = 2;
+pub const MAX_CONCURRENT_TUNING_JOBS: usize = 2;
 
-/// The leader's slots. `pending` lets only one job of each tenant wait for them.
-pub struct Slots {
+/// The leader's slots. `runner` lets only one job of each tenant wait for them.
+pub struct TuningSlots {
     free: Semaphore,
-    jobs: AtomicUsize,
+    job_count: AtomicUsize,
 }
 
-impl Default for Slots {
+impl Default for TuningSlots {
     fn default() -> Self {
         Self {
-            free: Semaphore::new(SLOTS),
-            jobs: AtomicUsize::new(0),
+            free: Semaphore::new(MAX_CONCURRENT_TUNING_JOBS),
+            job_count: AtomicUsize::new(0),
         }
     }
 }
 
-impl Slots {
+impl TuningSlots {
     /// Notes how many jobs run or wait.
-    pub fn set_jobs(&self, jobs: usize) {
-        self.jobs.store(jobs, Relaxed);
+    pub fn set_job_count(&self, jobs: usize) {
+        self.job_count.store(jobs, Relaxed);
     }
 
     /// Whether a job waits for a slot.
-    pub fn are_scarce(&self) -> bool {
-        self.jobs.load(Relaxed) > SLOTS && self.free.available_permits() == 0
+    pub fn has_waiting_job(&self) -> bool {
+        self.job_count.load(Relaxed) > MAX_CONCURRENT_TUNING_JOBS
+            && self.free.available_permits() == 0
     }
 
     /// Waits for a slot, in the order of arrival. Cancellation-safe.
-    pub async fn take(&self) -> SemaphorePermit<'_> {
+    pub async fn acquire(&self) -> SemaphorePermit<'_> {
         self.free.acquire().await.expect("it is never closed")
     }
 }

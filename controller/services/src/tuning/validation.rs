@@ -1,38 +1,38 @@
-//! The examples that a job holds out. Their loss shows whether the adapter has learned anything beyond
+//! The validation set of a job: its held-out examples. Their loss shows whether the adapter has learned anything beyond
 //! its training file.
 
 use std::collections::HashSet;
 
-use izar_common::tune::Example;
+use izar_common::tune::TrainingExample;
 use izar_inference::error::Error;
-use izar_inference::gate::Screened;
-use izar_inference::memory::Charge;
+use izar_inference::gate::TrainingFileFindings;
+use izar_inference::memory::MemoryReservation;
 use serde::{Deserialize, Serialize};
 
-use super::Encoded;
+use super::TokenizedDataset;
 
 /// The most tokens of a validation file. A job keeps its slot while it measures them, and this many take
 /// about as long as the largest step.
-const TOKEN_LIMIT: usize = 2 << 20;
+const MAX_VALIDATION_TOKENS: usize = 2 << 20;
 
 /// A loss has risen if it exceeds the lowest one by this factor. Less is noise.
-const RISE: f32 = 1.01;
+const LOSS_RISE_FACTOR: f32 = 1.01;
 
 /// What a job's log says about its validation file.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Validation {
+pub struct ValidationLog {
     pub examples: usize,
     /// How many of them the training file has too.
     pub shared: usize,
-    pub screened: Option<Screened>,
-    pub losses: Vec<Loss>,
+    pub screened: Option<TrainingFileFindings>,
+    pub losses: Vec<ValidationLoss>,
     /// The number of steps after which the file was found to be deleted.
     pub deleted_after: Option<usize>,
 }
 
 /// One measurement of the whole file.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub struct Loss {
+pub struct ValidationLoss {
     /// The steps and the epochs before it.
     pub step: usize,
     pub epoch: usize,
@@ -41,18 +41,18 @@ pub struct Loss {
 }
 
 /// A validation file in memory.
-pub(super) struct HeldOut {
-    pub examples: Vec<Example>,
+pub(super) struct ValidationSet {
+    pub examples: Vec<TrainingExample>,
     pub tokens: usize,
     /// What a new log begins with.
-    pub summary: Validation,
-    _memory: Charge,
+    pub summary: ValidationLog,
+    _memory: MemoryReservation,
 }
 
-impl Validation {
+impl ValidationLog {
     /// The losses to warn about, each after the lowest one before it: the first of every rise, and that of
     /// the job's `last_step`, which is the adapter's.
-    pub fn rises(&self, last_step: usize) -> Vec<(Loss, Loss)> {
+    pub fn loss_rises(&self, last_step: usize) -> Vec<(ValidationLoss, ValidationLoss)> {
         let mut rises = Vec::new();
         let Some(mut lowest) = self.losses.first().copied() else {
             return rises;
@@ -62,7 +62,9 @@ impl Validation {
             if loss.value < lowest.value {
                 lowest = loss;
                 has_warned = false;
-            } else if loss.value > RISE * lowest.value && (!has_warned || loss.step == last_step) {
+            } else if loss.value > LOSS_RISE_FACTOR * lowest.value
+                && (!has_warned || loss.step == last_step)
+            {
                 rises.push((lowest, loss));
                 has_warned = true;
             }
@@ -71,26 +73,30 @@ impl Validation {
     }
 }
 
-impl HeldOut {
-    /// Compares tokens, so an example is found among the `learned` ones in any format.
-    pub fn new(file: Encoded, learned: &[Example]) -> Result<Self, Error> {
-        let all = file.examples.iter().map(|example| &example.tokens);
-        let tokens: usize = all.clone().map(Vec::len).sum();
-        if tokens > TOKEN_LIMIT {
+impl ValidationSet {
+    /// Counts the examples that are also in `training_examples`. It compares tokens, so the files' formats do not
+    /// matter.
+    pub fn new(
+        file: TokenizedDataset,
+        training_examples: &[TrainingExample],
+    ) -> Result<Self, Error> {
+        let sequences = file.examples.iter().map(|example| &example.tokens);
+        let tokens: usize = sequences.clone().map(Vec::len).sum();
+        if tokens > MAX_VALIDATION_TOKENS {
             let message = format!(
-                "the validation file has more than {TOKEN_LIMIT} tokens; a few hundred examples are enough"
+                "the validation file has more than {MAX_VALIDATION_TOKENS} tokens; a few hundred examples are enough"
             );
             return Err(Error::invalid("validation_file", message));
         }
-        let mut unseen: HashSet<_> = all.clone().collect();
-        for example in learned {
+        let mut unseen: HashSet<_> = sequences.clone().collect();
+        for example in training_examples {
             unseen.remove(&example.tokens);
         }
-        let summary = Validation {
+        let summary = ValidationLog {
             examples: file.examples.len(),
-            shared: all.filter(|tokens| !unseen.contains(tokens)).count(),
-            screened: file.screened,
-            ..Validation::default()
+            shared: sequences.filter(|tokens| !unseen.contains(tokens)).count(),
+            screened: file.file_findings,
+            ..ValidationLog::default()
         };
         Ok(Self {
             examples: file.examples,
@@ -102,7 +108,7 @@ impl HeldOut {
 }
 
 /// Makes an error name the validation file. Both files of a job have one purpose, and one reader.
-pub fn blame(error: Error) -> Error {
+pub fn attribute_to_validation_file(error: Error) -> Error {
     match error {
         Error::Invalid { message, .. } => Error::invalid(
             "validation_file",
@@ -119,16 +125,16 @@ mod tests {
     #[test]
     fn each_rise_is_reported_once_and_again_if_it_lasts_to_the_end() {
         let values = [3.0, 2.0, 2.01, 2.1, 2.2, 1.0, 1.5, 1.6, 1.4].into_iter();
-        let losses = values.enumerate().map(|(step, value)| Loss {
+        let losses = values.enumerate().map(|(step, value)| ValidationLoss {
             step,
             epoch: step,
             value,
         });
-        let validation = Validation {
+        let validation = ValidationLog {
             losses: losses.collect(),
-            ..Validation::default()
+            ..ValidationLog::default()
         };
-        let rises = validation.rises(8).into_iter();
+        let rises = validation.loss_rises(8).into_iter();
         let steps: Vec<_> = rises.map(|(from, to)| (from.step, to.step)).collect();
         assert_eq!(steps, [(1, 3), (5, 6), (5, 8)]);
     }

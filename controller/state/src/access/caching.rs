@@ -3,20 +3,20 @@
 
 use izar_common::clock::Hlc;
 use izar_common::id::TenantId;
-use izar_common::wire::Wire;
+use izar_common::wire::WireMessage;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::State;
-use crate::base::journal::Step;
-use crate::base::rejection::Rejection;
-use crate::base::rows::{self, Replicated};
+use crate::ReplicatedState;
+use crate::base::journal::ApplyStep;
+use crate::base::rejection::CommandRejection;
+use crate::base::rows::{self, ReplicatedRow};
 
 /// Which requests of a project use the cache.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "state.caching.Caching")]
-pub enum Caching {
+pub enum AnswerCacheMode {
     #[default]
     Off,
     /// Those that would get the same answer anyway: with temperature 0, or with a seed.
@@ -28,28 +28,31 @@ pub enum Caching {
 /// The time of a tenant's last erasure. It is part of every cache key, so an erasure makes the tenant's
 /// cached answers unreachable on all controllers and in Redis.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Epoch {
+pub(crate) struct CacheEpoch {
     tenant: TenantId,
     began: Hlc,
 }
 
-impl State {
+impl ReplicatedState {
     /// Identifies the time since a tenant's last erasure, at this site and in this life.
     pub fn cache_epoch(&self, tenant: &TenantId) -> String {
-        let began = self.epochs.get(tenant).map_or(0, |epoch| epoch.began.0);
+        let began = self
+            .cache_epochs
+            .get(tenant)
+            .map_or(0, |epoch| epoch.began.0);
         format!("{} {} {began}", self.head.site, self.head.incarnation)
     }
 
     pub(crate) fn clear_cache(
         &mut self,
-        step: &mut Step,
-        only: Option<&TenantId>,
-    ) -> Result<(), Rejection> {
-        let known = &self.config.tenants;
-        let tenants = match only {
-            None => known.keys().cloned().collect(),
-            Some(tenant) if known.contains_key(tenant) => vec![tenant.clone()],
-            Some(tenant) => return Err(Rejection::UnknownTenant(tenant.clone())),
+        step: &mut ApplyStep,
+        only_tenant: Option<&TenantId>,
+    ) -> Result<(), CommandRejection> {
+        let known_tenants = &self.config.tenants;
+        let tenants = match only_tenant {
+            None => known_tenants.keys().cloned().collect(),
+            Some(tenant) if known_tenants.contains_key(tenant) => vec![tenant.clone()],
+            Some(tenant) => return Err(CommandRejection::UnknownTenant(tenant.clone())),
         };
         for tenant in &tenants {
             self.begin_cache_epoch(step, tenant);
@@ -57,34 +60,34 @@ impl State {
         Ok(())
     }
 
-    pub(crate) fn begin_cache_epoch(&mut self, step: &mut Step, tenant: &TenantId) {
-        let epoch = Epoch {
+    pub(crate) fn begin_cache_epoch(&mut self, step: &mut ApplyStep, tenant: &TenantId) {
+        let epoch = CacheEpoch {
             tenant: tenant.clone(),
-            began: step.time,
+            began: step.change_time,
         };
         step.save(&epoch);
-        self.epochs.insert(tenant.clone(), epoch);
+        self.cache_epochs.insert(tenant.clone(), epoch);
     }
 }
 
-impl Wire for Epoch {
-    const TYPE: u16 = rows::FIRST_TYPE + 31;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for CacheEpoch {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 31;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Epoch {
-    const IS_CONFIG: bool = false;
+impl ReplicatedRow for CacheEpoch {
+    const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {
         self.tenant.as_str()
     }
 
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
-        state.epochs.values().for_each(visit);
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
+        state.cache_epochs.values().for_each(visit);
     }
 
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
-        state.epochs.insert(self.tenant.clone(), self);
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
+        state.cache_epochs.insert(self.tenant.clone(), self);
         Ok(())
     }
 }

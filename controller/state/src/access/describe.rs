@@ -5,21 +5,23 @@ use izar_common::id::{KeyId, ProjectId, TenantId};
 use izar_common::wire::Tagged;
 use serde_json::{Value, json};
 
-use super::keys::Credential;
-use crate::Config;
-use crate::base::names::Removal;
+use super::keys::KeyCredential;
+use crate::ReplicatedConfig;
+use crate::base::names::TenantOrProjectRemoval;
 
-impl Config {
+impl ReplicatedConfig {
     pub(crate) fn describe_key(&self, id: &KeyId) -> Value {
         let Some(key) = self.keys.get(id) else {
             return Value::Null;
         };
-        let secrets = match &key.credential {
-            Credential::Bearer { .. } => 1,
-            Credential::Pair { secrets } => secrets.len(),
+        let secret_count = match &key.credential {
+            KeyCredential::Bearer { .. } => 1,
+            KeyCredential::Pair {
+                secrets: secret_count,
+            } => secret_count.len(),
         };
         json!({
-            "id": id, "project": key.project, "status": key.status, "secrets": secrets,
+            "id": id, "project": key.project, "status": key.status, "secrets": secret_count,
             "max_concurrent": key.max_concurrent, "policy": key.policy, "note": key.note, "roles": key.roles,
         })
     }
@@ -32,7 +34,7 @@ impl Config {
         json!(self.projects.get(id))
     }
 
-    pub(crate) fn describe_removal(&self, removal: &Removal) -> Value {
+    pub(crate) fn describe_removal(&self, removal: &TenantOrProjectRemoval) -> Value {
         json!({"removed": self.removals.contains(removal)})
     }
 
@@ -41,11 +43,11 @@ impl Config {
     }
 
     pub(crate) fn describe_guard(&self, project: &ProjectId) -> Value {
-        json!({"guard": self.controls.guards.get(project)})
+        json!({"guard": self.external_services.guards.get(project)})
     }
 
-    pub(crate) fn describe_access(&self, project: &ProjectId, provider: &str) -> Value {
-        json!({"access": self.access_of(project, provider).map(Tagged)})
+    pub(crate) fn describe_provider_access(&self, project: &ProjectId, provider: &str) -> Value {
+        json!({"access": self.provider_access_of(project, provider).map(Tagged)})
     }
 
     pub(crate) fn describe_safeguards(&self) -> Value {

@@ -4,23 +4,23 @@ use std::sync::Arc;
 
 use izar_common::blob;
 use izar_common::id::{Hash, ProjectId};
-use izar_common::wire::{Wire, level};
+use izar_common::wire::{WireMessage, level};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::base::journal::Step;
-use crate::base::rejection::{Rejection, check_room};
-use crate::base::rows::{self, Replicated};
-use crate::filter::{List, Verdict};
-use crate::{Event, State};
+use crate::base::journal::ApplyStep;
+use crate::base::rejection::{CommandRejection, check_capacity};
+use crate::base::rows::{self, ReplicatedRow};
+use crate::filter::{FilterVerdict, WordList};
+use crate::{AuditEvent, ReplicatedState};
 
-/// Lists of a site. Each takes up to 512 KiB in the state, and a few megabytes once it is used.
-const FILTER_LIMIT: usize = 256;
+/// Word lists per site. Each takes up to 512 KiB in the state, and a few megabytes once it is used.
+const MAX_WORD_LISTS: usize = 256;
 
 /// A project's word list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "state.filters.Filter")]
-pub struct Filter {
+pub struct ProjectWordList {
     pub project: ProjectId,
     /// The SHA-256 of the text.
     pub version: Hash,
@@ -28,7 +28,7 @@ pub struct Filter {
     pub text: Arc<str>,
 }
 
-impl Filter {
+impl ProjectWordList {
     pub fn new(project: ProjectId, text: &str) -> Self {
         Self {
             project,
@@ -39,63 +39,67 @@ impl Filter {
 
     /// The feature level that a controller needs to apply it.
     pub fn level(&self) -> u16 {
-        if List::names_verdict(&self.text, Verdict::Pseudonymize) {
-            return level::FOURTH;
+        if WordList::mentions_verdict(&self.text, FilterVerdict::Pseudonymize) {
+            return level::FEATURE_LEVEL_4;
         }
-        match List::names_numbers(&self.text) {
-            true => level::THIRD,
-            false => level::FIRST,
+        match WordList::mentions_pii(&self.text) {
+            true => level::FEATURE_LEVEL_3,
+            false => level::FEATURE_LEVEL_1,
         }
     }
 }
 
-impl State {
-    /// Gives a project a list, or replaces its list.
-    pub(crate) fn put_filter(&mut self, step: &mut Step, filter: &Filter) -> Result<(), Rejection> {
+impl ReplicatedState {
+    /// Sets or replaces a project's word list.
+    pub(crate) fn put_filter(
+        &mut self,
+        step: &mut ApplyStep,
+        filter: &ProjectWordList,
+    ) -> Result<(), CommandRejection> {
         if !self.config.projects.contains_key(&filter.project) {
-            return Err(Rejection::UnknownProject(filter.project.to_string()));
+            return Err(CommandRejection::UnknownProject(filter.project.to_string()));
         }
         let filters = &mut self.config.filters;
         match filters.get(&filter.project) {
             Some(same) if same == filter => return Ok(()),
             Some(_) => {}
-            None => check_room(filters.len(), FILTER_LIMIT, "word lists")?,
+            None => check_capacity(filters.len(), MAX_WORD_LISTS, "word lists")?,
         }
         step.save(filter);
         filters.insert(filter.project.clone(), filter.clone());
         let filter = filter.clone();
-        self.audit(step, Event::FilterSet { filter });
+        self.audit(step, AuditEvent::FilterSet { filter });
         Ok(())
     }
 
     pub(crate) fn remove_filter(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         project: &ProjectId,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), CommandRejection> {
         let removed = self.config.filters.remove(project);
-        step.delete(&removed.ok_or_else(|| Rejection::UnknownFilter(project.clone()))?);
+        step.delete(&removed.ok_or_else(|| CommandRejection::UnknownFilter(project.clone()))?);
         let project = project.clone();
-        self.audit(step, Event::FilterRemoved { project });
+        self.audit(step, AuditEvent::FilterRemoved { project });
         Ok(())
     }
 }
 
-impl Wire for Filter {
-    const TYPE: u16 = rows::FIRST_TYPE + 30;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for ProjectWordList {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 30;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Filter {
+impl ReplicatedRow for ProjectWordList {
     fn id(&self) -> impl AsRef<[u8]> {
         self.project.as_str()
     }
 
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         state.config.filters.values().for_each(visit);
     }
 
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state.config.filters.insert(self.project.clone(), self);
         Ok(())
     }

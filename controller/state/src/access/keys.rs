@@ -1,4 +1,4 @@
-//! API keys: created, revoked for ever, and deleted once they are revoked.
+//! API keys. Revocation is permanent, and only a revoked key can be deleted.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::{Deref, DerefMut};
@@ -6,53 +6,53 @@ use std::sync::{Arc, OnceLock};
 
 use izar_common::clock::Hlc;
 use izar_common::id::{Hash, KeyId, ProjectId, TenantId};
-use izar_common::wire::Wire;
+use izar_common::wire::WireMessage;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::policy::Policy;
 use super::tenants::Project;
-use crate::base::journal::Step;
-use crate::base::rejection::{Refusal, Rejection, check_room};
-use crate::base::rows::{self, Replicated};
-use crate::{Config, Event, State};
+use crate::base::journal::ApplyStep;
+use crate::base::rejection::{CommandRejection, CrossSiteRejection, check_capacity};
+use crate::base::rows::{self, ReplicatedRow};
+use crate::{AuditEvent, ReplicatedConfig, ReplicatedState};
 
-/// Stands for the only pepper of format 0, which had no name. A migration does not need that secret.
-pub const UNNAMED_PEPPER: Hash = Hash([0; 32]);
+/// Stands for the only pepper of format 0, which had no id. A migration does not need that secret.
+pub const FORMAT0_PEPPER_ID: Hash = Hash([0; 32]);
 
-/// Keys of a site, revoked ones included until they are deleted: every member holds them all in
-/// memory, and copies them on a change.
-pub const KEY_LIMIT: usize = 10_000;
+/// API keys per site, including revoked ones that are not deleted. Every member holds them all in memory, and copies
+/// them on a change.
+pub const MAX_API_KEYS: usize = 10_000;
 
 /// A bearer key or a key pair. Its secret is shown once, when it is made.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Key {
+pub struct ApiKey {
     pub id: KeyId,
     pub tenant: TenantId,
     pub project: ProjectId,
-    pub credential: Credential,
+    pub credential: KeyCredential,
     pub policy: Policy,
     /// Requests that may run at once through one controller.
     pub max_concurrent: u32,
-    pub status: KeyStatus,
+    pub status: ApiKeyStatus,
     pub created: Hlc,
     /// What it is for, in its owner's words.
     pub note: String,
     /// Its roles in the admin API and the console. They never change.
-    pub roles: BTreeSet<Role>,
+    pub roles: BTreeSet<AdminRole>,
 }
 
 /// How a client proves that it has a key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Credential {
-    /// It sends the key.
+pub enum KeyCredential {
+    /// The client sends the key itself.
     Bearer {
         /// HMAC-SHA256 of the key under the cluster's pepper.
         secret_hash: Hash,
-        /// The name of that pepper.
+        /// The id of that pepper.
         pepper: Hash,
     },
-    /// It signs its requests.
+    /// The client signs its requests.
     Pair {
         /// One secret, or two during a rotation, oldest first. Verifying a signature needs the secret
         /// itself, so they are sealed under the master key, with the access key as their context.
@@ -65,8 +65,8 @@ pub fn access_key(id: &KeyId) -> String {
     id.as_str().replacen("key-", "AK_", 1)
 }
 
-/// The id behind an access key.
-pub fn id_of(access_key: &str) -> Option<KeyId> {
+/// The key id that an access key stands for.
+pub fn id_of_access_key(access_key: &str) -> Option<KeyId> {
     KeyId::new(&format!("key-{}", access_key.strip_prefix("AK_")?)).ok()
 }
 
@@ -75,17 +75,17 @@ pub fn id_of(access_key: &str) -> Option<KeyId> {
 )]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "state.keys.KeyStatus")]
-pub enum KeyStatus {
+pub enum ApiKeyStatus {
     Active,
     /// Final: a revoked key never becomes active again.
     Revoked,
 }
 
-/// All keys. Copies of the configuration share them until a key changes.
+/// All API keys. Copies of the configuration share them until a key changes.
 #[derive(Debug, Clone, Default)]
-pub struct Keys {
-    by_id: Arc<BTreeMap<KeyId, Key>>,
-    /// The first reader computes it, outside of the state's lock.
+pub struct ApiKeyTable {
+    by_id: Arc<BTreeMap<KeyId, ApiKey>>,
+    /// The first reader builds this index, outside of the state's lock.
     by_hash: Arc<OnceLock<HashMap<Hash, KeyId>>>,
 }
 
@@ -95,7 +95,7 @@ pub struct Keys {
 )]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "state.acts.Role")]
-pub enum Role {
+pub enum AdminRole {
     /// Models, agents, GPUs, drains and backups.
     System,
     /// Tenants, projects, keys, word lists, certificates and erasure.
@@ -104,12 +104,12 @@ pub enum Role {
     Audit,
 }
 
-impl Keys {
+impl ApiKeyTable {
     /// The bearer key whose secret has this hash.
-    pub fn with_hash(&self, hash: &Hash) -> Option<&KeyId> {
+    pub fn id_by_hash(&self, hash: &Hash) -> Option<&KeyId> {
         let bearers = self.by_id.values().filter_map(|key| match key.credential {
-            Credential::Bearer { secret_hash, .. } => Some((secret_hash, key.id.clone())),
-            Credential::Pair { .. } => None,
+            KeyCredential::Bearer { secret_hash, .. } => Some((secret_hash, key.id.clone())),
+            KeyCredential::Pair { .. } => None,
         });
         self.by_hash.get_or_init(|| bearers.collect()).get(hash)
     }
@@ -117,13 +117,13 @@ impl Keys {
     /// Stores a key's hash under another pepper.
     pub(crate) fn rehash(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         id: &KeyId,
         secret_hash: Hash,
         pepper: Hash,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), CommandRejection> {
         let key = self.key_mut(id)?;
-        let rehashed = Credential::Bearer {
+        let rehashed = KeyCredential::Bearer {
             secret_hash,
             pepper,
         };
@@ -136,33 +136,33 @@ impl Keys {
 
     pub(crate) fn set_note(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         id: &KeyId,
         note: &str,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), CommandRejection> {
         let key = self.key_mut(id)?;
         key.note = note.to_owned();
         step.save(key);
         Ok(())
     }
 
-    fn key_mut(&mut self, id: &KeyId) -> Result<&mut Key, Rejection> {
+    fn key_mut(&mut self, id: &KeyId) -> Result<&mut ApiKey, CommandRejection> {
         self.get_mut(id)
-            .ok_or_else(|| Rejection::UnknownKey(id.clone()))
+            .ok_or_else(|| CommandRejection::UnknownKey(id.clone()))
     }
 }
 
-impl Config {
+impl ReplicatedConfig {
     /// A key's project, unless it is missing or belongs to another tenant. That happens if both sites create
     /// a project with the same name.
-    pub fn project_of(&self, key: &Key) -> Option<&Project> {
+    pub fn project_of(&self, key: &ApiKey) -> Option<&Project> {
         self.projects
             .get(&key.project)
             .filter(|project| project.tenant == key.tenant)
     }
 }
 
-impl Role {
+impl AdminRole {
     pub const ALL: [Self; 3] = [Self::System, Self::Security, Self::Audit];
 
     pub fn as_str(self) -> &'static str {
@@ -174,37 +174,41 @@ impl Role {
     }
 }
 
-impl Wire for Key {
-    const TYPE: u16 = rows::FIRST_TYPE + 3;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for ApiKey {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 3;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Key {
+impl ReplicatedRow for ApiKey {
     fn id(&self) -> impl AsRef<[u8]> {
         self.id.as_str()
     }
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         state.config.keys.values().for_each(visit);
     }
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state.config.keys.insert(self.id.clone(), self);
         Ok(())
     }
 }
 
-impl State {
-    pub(crate) fn create_key(&mut self, step: &mut Step, key: &Key) -> Result<(), Rejection> {
+impl ReplicatedState {
+    pub(crate) fn create_key(
+        &mut self,
+        step: &mut ApplyStep,
+        key: &ApiKey,
+    ) -> Result<(), CommandRejection> {
         if self.config.project_of(key).is_none() || self.config.is_project_removed(&key.project) {
-            return Err(Rejection::UnknownProject(key.project.to_string()));
+            return Err(CommandRejection::UnknownProject(key.project.to_string()));
         }
         if self.config.keys.contains_key(&key.id) {
-            return Err(Rejection::KeyExists(key.id.clone()));
+            return Err(CommandRejection::KeyExists(key.id.clone()));
         }
-        check_room(self.config.keys.len(), KEY_LIMIT, "keys")?;
+        check_capacity(self.config.keys.len(), MAX_API_KEYS, "keys")?;
 
         step.save(key);
         self.config.keys.insert(key.id.clone(), key.clone());
-        let event = Event::KeyCreated {
+        let event = AuditEvent::KeyCreated {
             key: key.id.clone(),
             project: key.project.clone(),
             policy: key.policy.clone(),
@@ -213,40 +217,48 @@ impl State {
         Ok(())
     }
 
-    pub(crate) fn revoke_key(&mut self, step: &mut Step, id: &KeyId) -> Result<(), Rejection> {
+    pub(crate) fn revoke_key(
+        &mut self,
+        step: &mut ApplyStep,
+        id: &KeyId,
+    ) -> Result<(), CommandRejection> {
         let key = self.config.keys.key_mut(id)?;
-        if key.status == KeyStatus::Revoked {
+        if key.status == ApiKeyStatus::Revoked {
             return Ok(());
         }
-        key.status = KeyStatus::Revoked;
+        key.status = ApiKeyStatus::Revoked;
         step.save(key);
-        self.audit(step, Event::KeyRevoked { key: id.clone() });
+        self.audit(step, AuditEvent::KeyRevoked { key: id.clone() });
         Ok(())
     }
 
     /// Deletes a revoked key. Turns and the audit trail continue to name it.
-    pub(crate) fn delete_key(&mut self, step: &mut Step, id: &KeyId) -> Result<(), Rejection> {
-        if self.config.keys.key_mut(id)?.status != KeyStatus::Revoked {
-            return Err(Rejection::KeyActive(id.clone()));
+    pub(crate) fn delete_key(
+        &mut self,
+        step: &mut ApplyStep,
+        id: &KeyId,
+    ) -> Result<(), CommandRejection> {
+        if self.config.keys.key_mut(id)?.status != ApiKeyStatus::Revoked {
+            return Err(CommandRejection::KeyActive(id.clone()));
         }
         if let Some(key) = self.config.keys.remove(id) {
             step.delete(&key);
         }
-        self.audit(step, Event::KeyDeleted { key: id.clone() });
+        self.audit(step, AuditEvent::KeyDeleted { key: id.clone() });
         Ok(())
     }
 
     pub(crate) fn set_policy(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         id: &KeyId,
         policy: &Policy,
-    ) -> Result<(), Rejection> {
-        self.check_active(id)?;
+    ) -> Result<(), CommandRejection> {
+        self.check_key_active(id)?;
         let key = self.config.keys.key_mut(id)?;
         let before = std::mem::replace(&mut key.policy, policy.clone());
         step.save(key);
-        let event = Event::PolicySet {
+        let event = AuditEvent::PolicySet {
             key: id.clone(),
             before: before.into(),
             after: policy.clone().into(),
@@ -257,70 +269,74 @@ impl State {
 
     pub(crate) fn add_secret(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         id: &KeyId,
         sealed: &[u8],
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), CommandRejection> {
         let secrets = self.secrets_mut(id)?;
         if secrets.len() > 1 {
-            return Err(Rejection::TwoSecrets(id.clone()));
+            return Err(CommandRejection::TwoSecrets(id.clone()));
         }
         secrets.push(sealed.to_vec());
         step.save(self.config.keys.key_mut(id)?);
-        self.audit(step, Event::SecretAdded { key: id.clone() });
+        self.audit(step, AuditEvent::SecretAdded { key: id.clone() });
         Ok(())
     }
 
-    pub(crate) fn retire_secret(&mut self, step: &mut Step, id: &KeyId) -> Result<(), Rejection> {
+    pub(crate) fn retire_secret(
+        &mut self,
+        step: &mut ApplyStep,
+        id: &KeyId,
+    ) -> Result<(), CommandRejection> {
         let secrets = self.secrets_mut(id)?;
         if secrets.len() < 2 {
-            return Err(Rejection::LastSecret(id.clone()));
+            return Err(CommandRejection::LastSecret(id.clone()));
         }
         secrets.remove(0);
         step.save(self.config.keys.key_mut(id)?);
-        self.audit(step, Event::SecretRetired { key: id.clone() });
+        self.audit(step, AuditEvent::SecretRetired { key: id.clone() });
         Ok(())
     }
 
-    pub(crate) fn check_active(&self, id: &KeyId) -> Result<(), Rejection> {
+    pub(crate) fn check_key_active(&self, id: &KeyId) -> Result<(), CommandRejection> {
         if self.is_catching_up() {
-            return Err(Refusal::CatchingUp.into());
+            return Err(CrossSiteRejection::CatchingUp.into());
         }
         match self.config.keys.get(id).map(|key| key.status) {
-            Some(KeyStatus::Active) => Ok(()),
-            Some(KeyStatus::Revoked) => Err(Rejection::KeyRevoked(id.clone())),
-            None => Err(Rejection::UnknownKey(id.clone())),
+            Some(ApiKeyStatus::Active) => Ok(()),
+            Some(ApiKeyStatus::Revoked) => Err(CommandRejection::KeyRevoked(id.clone())),
+            None => Err(CommandRejection::UnknownKey(id.clone())),
         }
     }
 
-    fn secrets_mut(&mut self, id: &KeyId) -> Result<&mut Vec<Vec<u8>>, Rejection> {
-        self.check_active(id)?;
+    fn secrets_mut(&mut self, id: &KeyId) -> Result<&mut Vec<Vec<u8>>, CommandRejection> {
+        self.check_key_active(id)?;
         match &mut self.config.keys.key_mut(id)?.credential {
-            Credential::Pair { secrets } => Ok(secrets),
-            Credential::Bearer { .. } => Err(Rejection::NotPair(id.clone())),
+            KeyCredential::Pair { secrets } => Ok(secrets),
+            KeyCredential::Bearer { .. } => Err(CommandRejection::NotPair(id.clone())),
         }
     }
 }
 
-impl Deref for Keys {
-    type Target = BTreeMap<KeyId, Key>;
+impl Deref for ApiKeyTable {
+    type Target = BTreeMap<KeyId, ApiKey>;
 
     fn deref(&self) -> &Self::Target {
         &self.by_id
     }
 }
 
-impl DerefMut for Keys {
+impl DerefMut for ApiKeyTable {
     fn deref_mut(&mut self) -> &mut Self::Target {
         self.by_hash = Arc::default();
         Arc::make_mut(&mut self.by_id)
     }
 }
 
-impl PartialEq for Keys {
+impl PartialEq for ApiKeyTable {
     fn eq(&self, other: &Self) -> bool {
         self.by_id == other.by_id
     }
 }
 
-impl Eq for Keys {}
+impl Eq for ApiKeyTable {}

@@ -1,4 +1,5 @@
-//! The nonces of signed requests and of lines of batches, so that no controller accepts a request twice.
+//! Replay protection: the nonces of signed requests and of lines of batches, so that no controller accepts a request
+//! twice.
 //!
 //! A nonce usually travels in the command that opens its turn. It is remembered until its timestamp
 //! is too old for every controller.
@@ -6,38 +7,38 @@
 use std::collections::BTreeSet;
 
 use izar_common::clock::Hlc;
-use izar_common::wire::Wire;
+use izar_common::wire::WireMessage;
 
-use crate::State;
-use crate::ageing::STOP_MS;
-use crate::base::journal::Step;
-use crate::base::names::Name;
-pub use crate::base::names::Nonce;
-use crate::base::rejection::{Rejection, check_room};
-use crate::base::rows::{self, Replicated};
+use crate::ReplicatedState;
+use crate::base::journal::ApplyStep;
+pub use crate::base::names::RequestNonce;
+use crate::base::names::SharedRowId;
+use crate::base::rejection::{CommandRejection, check_capacity};
+use crate::base::rows::{self, ReplicatedRow};
+use crate::site_date::DOWNTIME_ALLOWANCE_MS;
 
 /// How far a request's timestamp may be from the controller's clock.
-pub const WINDOW_MS: u64 = 300_000;
+pub const MAX_SIGNATURE_SKEW_MS: u64 = 300_000;
 /// How long after its timestamp a nonce is remembered. The extra minute is for controllers whose
 /// clocks differ.
-const KEPT_MS: u64 = WINDOW_MS + 60_000;
-/// Nonces of a site: 11,000 signed requests a second, in about 200 MB.
-const LIMIT: usize = 4_000_000;
+const NONCE_RETENTION_MS: u64 = MAX_SIGNATURE_SKEW_MS + 60_000;
+/// Nonces per site: 11,000 signed requests a second, in about 200 MB.
+const MAX_NONCES: usize = 4_000_000;
 
 /// All nonces that are remembered.
 #[derive(Debug, Default)]
-pub(crate) struct Nonces {
-    by_time: BTreeSet<Nonce>,
-    /// With their timestamps, because each site may have accepted the same nonce with a different timestamp.
+pub(crate) struct RecentNonces {
+    by_time: BTreeSet<RequestNonce>,
+    /// Each digest with its timestamp, because each site may have accepted the same nonce with a different timestamp.
     digests: BTreeSet<(u64, u64)>,
 }
 
-impl Nonces {
+impl RecentNonces {
     /// Checks that a nonce is new.
-    pub fn check(&self, nonce: Nonce, at: Hlc) -> Result<(), Rejection> {
-        // The request may have waited in a queue until its twin was forgotten.
-        if nonce.signed_ms + WINDOW_MS < at.ms() {
-            return Err(Rejection::OldNonce { now_ms: at.ms() });
+    pub fn check(&self, nonce: RequestNonce, at: Hlc) -> Result<(), CommandRejection> {
+        // A replayed request may have waited in a queue until the original's nonce was forgotten.
+        if nonce.signed_ms + MAX_SIGNATURE_SKEW_MS < at.ms() {
+            return Err(CommandRejection::OldNonce { now_ms: at.ms() });
         }
         if self
             .digests
@@ -45,81 +46,85 @@ impl Nonces {
             .next()
             .is_some()
         {
-            return Err(Rejection::UsedNonce);
+            return Err(CommandRejection::UsedNonce);
         }
-        check_room(self.digests.len(), LIMIT, "recent nonces")
+        check_capacity(self.digests.len(), MAX_NONCES, "recent nonces")
     }
 
-    pub fn remember(&mut self, step: &mut Step, nonce: Nonce) {
-        step.send(Name::Nonce(nonce));
+    pub fn remember(&mut self, step: &mut ApplyStep, nonce: RequestNonce) {
+        step.queue_for_partner(SharedRowId::Nonce(nonce));
         self.merge(step, nonce);
     }
 
     /// Remembers a nonce without sending it to the other site.
-    pub fn merge(&mut self, step: &mut Step, nonce: Nonce) {
+    pub fn merge(&mut self, step: &mut ApplyStep, nonce: RequestNonce) {
         step.save(&nonce);
         self.insert(nonce);
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = Nonce> {
+    pub fn iter(&self) -> impl Iterator<Item = RequestNonce> {
         self.by_time.iter().copied()
     }
 
     /// The nonces that can be forgotten, oldest first.
-    pub fn expired(&self, now_ms: u64) -> impl Iterator<Item = Nonce> {
+    pub fn expired(&self, now_ms: u64) -> impl Iterator<Item = RequestNonce> {
         self.iter()
-            .take_while(move |nonce| nonce.signed_ms + KEPT_MS < now_ms)
+            .take_while(move |nonce| nonce.signed_ms + NONCE_RETENTION_MS < now_ms)
     }
 
-    /// The same if the clock may be ahead of the date. After a long stop, new nonces must not pile up until
-    /// the date reaches them. Those far ahead of it came from clients that agree with the clock.
-    pub fn forgettable(&self, date_ms: u64, clock_ms: u64) -> impl Iterator<Item = Nonce> {
-        let far_ahead = Nonce {
-            signed_ms: date_ms.saturating_add(STOP_MS),
+    /// Like `expired`, for a clock that may be ahead of the site's date. After a long downtime, new nonces must not
+    /// pile up until the date reaches them. Nonces far ahead of the date came from clients that agree with the clock.
+    pub fn expired_by_date_or_clock(
+        &self,
+        date_ms: u64,
+        clock_ms: u64,
+    ) -> impl Iterator<Item = RequestNonce> {
+        let far_ahead = RequestNonce {
+            signed_ms: date_ms.saturating_add(DOWNTIME_ALLOWANCE_MS),
             digest: 0,
         };
         let ahead = self.by_time.range(far_ahead..).copied();
         self.expired(date_ms)
-            .chain(ahead.take_while(move |nonce| nonce.signed_ms + KEPT_MS < clock_ms))
+            .chain(ahead.take_while(move |nonce| nonce.signed_ms + NONCE_RETENTION_MS < clock_ms))
     }
 
-    pub fn forget(&mut self, step: &mut Step, nonce: Nonce) {
+    pub fn forget(&mut self, step: &mut ApplyStep, nonce: RequestNonce) {
         step.delete(&nonce);
-        step.unsend(Name::Nonce(nonce));
+        step.unqueue_for_partner(SharedRowId::Nonce(nonce));
         self.by_time.remove(&nonce);
         self.digests.remove(&(nonce.digest, nonce.signed_ms));
     }
 
-    fn insert(&mut self, nonce: Nonce) {
+    fn insert(&mut self, nonce: RequestNonce) {
         self.by_time.insert(nonce);
         self.digests.insert((nonce.digest, nonce.signed_ms));
     }
 }
 
-impl State {
-    /// Whether less than half of the room for nonces is used.
-    pub fn has_spare_nonces(&self) -> bool {
-        self.nonces.digests.len() < LIMIT / 2
+impl ReplicatedState {
+    /// Whether less than half of the capacity for nonces is used.
+    pub fn has_spare_nonce_capacity(&self) -> bool {
+        self.nonces.digests.len() < MAX_NONCES / 2
     }
 }
 
-impl Wire for Nonce {
-    const TYPE: u16 = rows::FIRST_TYPE + 18;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for RequestNonce {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 18;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Nonce {
-    const IS_CONFIG: bool = false;
+impl ReplicatedRow for RequestNonce {
+    const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {
         [self.signed_ms.to_be_bytes(), self.digest.to_be_bytes()].concat()
     }
 
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         state.nonces.by_time.iter().for_each(visit);
     }
 
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state.nonces.insert(self);
         Ok(())
     }

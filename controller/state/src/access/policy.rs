@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "state.policy.Policy")]
 pub struct Policy {
-    pub operations: Option<Vec<Operation>>,
+    pub operations: Option<Vec<ApiOperation>>,
     /// Deployments, aliases or routes. An alias or a route allows whichever deployments it points to.
     pub models: Option<Vec<DeploymentId>>,
     /// Where connections may come from.
@@ -38,7 +38,7 @@ pub struct Policy {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "state.policy.Operation")]
-pub enum Operation {
+pub enum ApiOperation {
     /// Chats in any dialect, and stored conversations.
     Chat,
     Completions,
@@ -66,7 +66,7 @@ impl Policy {
     }
 
     /// The policy of a new key pair.
-    pub fn of_new_pair() -> Self {
+    pub fn for_new_key_pair() -> Self {
         Self {
             calls_per_day: Some(100_000),
             requests_per_second: Some(200),
@@ -91,17 +91,21 @@ impl Policy {
     }
 
     /// Whether its scope includes an operation.
-    pub fn allows(&self, operation: Operation) -> bool {
+    pub fn allows(&self, operation: ApiOperation) -> bool {
         self.operations.as_ref().is_none_or(|allowed| {
             allowed.contains(&operation)
-                || (operation == Operation::Documents && allowed.contains(&Operation::Files))
+                || (operation == ApiOperation::Documents && allowed.contains(&ApiOperation::Files))
         })
     }
 
     /// The feature level that knows all its operations.
     pub fn level(&self) -> u16 {
-        let levels = self.operations.iter().flatten().map(|one| one.level());
-        levels.fold(level::FIRST, u16::max)
+        let levels = self
+            .operations
+            .iter()
+            .flatten()
+            .map(|operation| operation.level());
+        levels.fold(level::FEATURE_LEVEL_1, u16::max)
     }
 
     /// Whether a client may connect from this address.
@@ -114,7 +118,7 @@ impl Policy {
     }
 }
 
-impl Operation {
+impl ApiOperation {
     /// Its name in commands and errors.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -142,8 +146,8 @@ impl Operation {
             | Self::Files
             | Self::Search
             | Self::Audio
-            | Self::Tuning => level::FIRST,
-            Self::Documents => level::FOURTH,
+            | Self::Tuning => level::FEATURE_LEVEL_1,
+            Self::Documents => level::FEATURE_LEVEL_4,
         }
     }
 }

@@ -1,43 +1,52 @@
 //! Tenants and projects that were removed.
 //!
-//! Their rows stay, because usage and audit records name them, and because the other site may use one at
-//! the same moment. A removal hides one and closes it to new keys, for as long as nothing in it is active.
+//! Their rows stay, because usage and audit records refer to them, and because the other site may use one at the same
+//! moment. A removal hides a tenant or project and refuses new keys for it, as long as nothing in it is active.
 
 use izar_common::id::{ProjectId, TenantId};
-use izar_common::wire::Wire;
+use izar_common::wire::WireMessage;
 
-use super::keys::{Key, KeyStatus};
+use super::keys::{ApiKey, ApiKeyStatus};
 use super::tenants::Project;
-use crate::base::journal::Step;
-pub use crate::base::names::Removal;
-use crate::base::names::Subject;
-use crate::base::rows::{self, Replicated};
-use crate::{Config, State};
+use crate::base::journal::ApplyStep;
+use crate::base::names::SettingId;
+pub use crate::base::names::TenantOrProjectRemoval;
+use crate::base::rows::{self, ReplicatedRow};
+use crate::{ReplicatedConfig, ReplicatedState};
 
-impl Config {
+impl ReplicatedConfig {
     pub fn is_tenant_removed(&self, id: &TenantId) -> bool {
-        self.removals.contains(&Removal::Tenant(id.clone())) && self.any_project_of(id).is_none()
+        self.removals
+            .contains(&TenantOrProjectRemoval::Tenant(id.clone()))
+            && self.any_remaining_project(id).is_none()
     }
 
     pub fn is_project_removed(&self, id: &ProjectId) -> bool {
-        self.removals.contains(&Removal::Project(id.clone())) && self.any_key_of(id).is_none()
+        self.removals
+            .contains(&TenantOrProjectRemoval::Project(id.clone()))
+            && self.any_active_key(id).is_none()
     }
 
-    /// A project of a tenant that is not removed.
-    pub fn any_project_of(&self, id: &TenantId) -> Option<&Project> {
+    /// Any project of the tenant that is not removed.
+    pub fn any_remaining_project(&self, id: &TenantId) -> Option<&Project> {
         self.projects
             .values()
             .find(|project| project.tenant == *id && !self.is_project_removed(&project.id))
     }
 
-    /// A key of a project that is not revoked.
-    pub fn any_key_of(&self, id: &ProjectId) -> Option<&Key> {
+    /// Any key of the project that is not revoked.
+    pub fn any_active_key(&self, id: &ProjectId) -> Option<&ApiKey> {
         self.keys
             .values()
-            .find(|key| key.project == *id && key.status == KeyStatus::Active)
+            .find(|key| key.project == *id && key.status == ApiKeyStatus::Active)
     }
 
-    pub(crate) fn store_removal(&mut self, step: &mut Step, removal: Removal, is_removed: bool) {
+    pub(crate) fn store_removal(
+        &mut self,
+        step: &mut ApplyStep,
+        removal: TenantOrProjectRemoval,
+        is_removed: bool,
+    ) {
         if is_removed {
             step.save(&removal);
             self.removals.insert(removal);
@@ -47,29 +56,29 @@ impl Config {
     }
 }
 
-impl State {
-    /// Takes a removal back at both sites, if there is one.
-    pub(crate) fn reinstate(&mut self, step: &mut Step, removal: Removal) {
+impl ReplicatedState {
+    /// Undoes a removal at both sites, if there is one.
+    pub(crate) fn undo_removal(&mut self, step: &mut ApplyStep, removal: TenantOrProjectRemoval) {
         if self.config.removals.contains(&removal) {
             self.config.store_removal(step, removal.clone(), false);
-            self.decide(step, Subject::Removal(removal));
+            self.record_decision(step, SettingId::Removal(removal));
         }
     }
 }
 
-impl Wire for Removal {
-    const TYPE: u16 = rows::FIRST_TYPE + 37;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for TenantOrProjectRemoval {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 37;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Removal {
+impl ReplicatedRow for TenantOrProjectRemoval {
     fn id(&self) -> impl AsRef<[u8]> {
         rows::json_id(self)
     }
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
-        rows::sorted(state.config.removals.iter()).for_each(visit);
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
+        rows::sorted_by_id(state.config.removals.iter()).for_each(visit);
     }
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state.config.removals.insert(self);
         Ok(())
     }

@@ -3,55 +3,55 @@
 //! They are a row, not a setting of each controller, so that a restored cluster keeps the rules that it
 //! had. A cluster of the first release has no such row.
 
-use izar_common::wire::{Tagged, Wire, level};
+use izar_common::wire::{Tagged, WireMessage, level};
 use serde::{Deserialize, Serialize};
 
-use crate::base::journal::Step;
-use crate::base::rows::{self, Replicated};
-use crate::{Config, State};
+use crate::base::journal::ApplyStep;
+use crate::base::rows::{self, ReplicatedRow};
+use crate::{ReplicatedConfig, ReplicatedState};
 
-/// The rules. The default is the behaviour of the first release.
+/// The rules for administrators. The default is the behaviour of the first release.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Safeguards {
-    /// No single role can get a key that reads a project's data.
+pub struct AdminSafeguards {
+    /// Separation of duties: no single role can get a key that reads a project's data.
     pub separation: bool,
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Stored(Tagged<Safeguards>);
+pub(crate) struct AdminSafeguardsRow(Tagged<AdminSafeguards>);
 
-impl Safeguards {
+impl AdminSafeguards {
     /// The feature level that a reader needs. A field of a later release raises it when it is set.
     pub fn level(&self) -> u16 {
         let Self { separation: _ } = self;
-        level::SECOND
+        level::FEATURE_LEVEL_2
     }
 }
 
-impl Config {
-    pub(crate) fn store_safeguards(&mut self, step: &mut Step, new: Tagged<Safeguards>) {
-        step.save(&Stored(new.clone()));
+impl ReplicatedConfig {
+    pub(crate) fn store_safeguards(&mut self, step: &mut ApplyStep, new: Tagged<AdminSafeguards>) {
+        step.save(&AdminSafeguardsRow(new.clone()));
         self.safeguards = Some(new);
     }
 }
 
-impl Wire for Stored {
-    const TYPE: u16 = rows::FIRST_TYPE + 36;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for AdminSafeguardsRow {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 36;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Stored {
+impl ReplicatedRow for AdminSafeguardsRow {
     fn id(&self) -> impl AsRef<[u8]> {
         [0_u8; 0]
     }
 
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         if let Some(safeguards) = &state.config.safeguards {
             visit(&Self(safeguards.clone()));
         }
     }
 
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state.config.safeguards = Some(self.0);
         Ok(())
     }

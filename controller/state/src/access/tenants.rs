@@ -1,33 +1,33 @@
 //! Tenants and their projects: who requests belong to.
 
-use izar_common::chat::Class;
+use izar_common::chat::PriorityClass;
 use izar_common::id::{ProjectId, TenantId};
-use izar_common::wire::Wire;
+use izar_common::wire::WireMessage;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::caching::Caching;
+use super::caching::AnswerCacheMode;
 use super::policy::Policy;
-use crate::base::journal::Step;
-pub use crate::base::names::Named;
-use crate::base::names::{Removal, Replication};
-use crate::base::rejection::{Rejection, check_room};
-use crate::base::rows::{self, Replicated};
-use crate::{Event, State};
+use crate::base::journal::ApplyStep;
+pub use crate::base::names::DisplayNameOwner;
+use crate::base::names::{ReplicationMode, TenantOrProjectRemoval};
+use crate::base::rejection::{CommandRejection, check_capacity};
+use crate::base::rows::{self, ReplicatedRow};
+use crate::{AuditEvent, ReplicatedState};
 
-/// The tenant and project that every cluster begins with.
-pub const DEFAULT: &str = "default";
+/// The name of the tenant and of the project that every cluster begins with.
+pub const DEFAULT_TENANT_AND_PROJECT: &str = "default";
 
-/// Tenants of a site.
-pub const TENANT_LIMIT: usize = 1_000;
-/// Projects of a site.
-pub const PROJECT_LIMIT: usize = 10_000;
+/// Tenants per site.
+pub const MAX_TENANTS: usize = 1_000;
+/// Projects per site.
+pub const MAX_PROJECTS: usize = 10_000;
 /// The longest display name of a tenant or a project.
-pub const DISPLAY_NAME_CHARACTERS: usize = 100;
+pub const MAX_DISPLAY_NAME_CHARS: usize = 100;
 /// The highest weight of a tenant; the lowest is 1.
-pub const WEIGHT_LIMIT: u32 = 1_000;
+pub const MAX_TENANT_WEIGHT: u32 = 1_000;
 /// The longest deadline that a project or a request may have: a day.
-pub const DEADLINE_LIMIT_MS: u32 = 86_400_000;
+pub const MAX_DEADLINE_MS: u32 = 86_400_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "state.tenants.Tenant")]
@@ -45,7 +45,7 @@ pub struct Tenant {
     /// The folder for its texts on every controller; `None`: the data directory.
     pub storage: Option<String>,
     /// Whether its stored turns wait for the other site.
-    pub replicated: Replication,
+    pub replicated: ReplicationMode,
     /// The label of the key in the KMS that protects its new texts; `None`: the master key does.
     pub kms_key: Option<String>,
 }
@@ -60,7 +60,7 @@ impl Tenant {
             context_mib: 1024,
             storage: None,
             kms_key: None,
-            replicated: Replication::default(),
+            replicated: ReplicationMode::default(),
         }
     }
 }
@@ -72,15 +72,15 @@ pub struct Project {
     pub id: ProjectId,
     pub tenant: TenantId,
     /// The most urgent class that its requests may have.
-    pub class: Class,
+    pub class: PriorityClass,
     /// Milliseconds after which an answer is no longer useful; 0: no deadline.
     pub deadline_ms: u32,
     /// Whether requests are answered while the cluster cannot record them. They are recorded later.
     pub available: bool,
     /// Whether its turns wait for the other site.
-    pub replicated: Replication,
+    pub replicated: ReplicationMode,
     /// Which of its requests use the answer cache.
-    pub cache: Caching,
+    pub cache: AnswerCacheMode,
     /// Whether the audit trail keeps its requests and answers.
     pub audit_texts: bool,
     /// Applies to all its keys together.
@@ -92,87 +92,91 @@ impl Project {
         Self {
             id,
             tenant,
-            class: Class::default(),
+            class: PriorityClass::default(),
             deadline_ms: 0,
             available: false,
-            replicated: Replication::default(),
-            cache: Caching::default(),
+            replicated: ReplicationMode::default(),
+            cache: AnswerCacheMode::default(),
             audit_texts: false,
             policy: Policy::default(),
         }
     }
 }
 
-impl Wire for Tenant {
-    const TYPE: u16 = rows::FIRST_TYPE + 1;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for Tenant {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 1;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Tenant {
+impl ReplicatedRow for Tenant {
     fn id(&self) -> impl AsRef<[u8]> {
         self.id.as_str()
     }
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         state.config.tenants.values().for_each(visit);
     }
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state.config.tenants.insert(self.id.clone(), self);
         Ok(())
     }
 }
 
-impl Wire for Project {
-    const TYPE: u16 = rows::FIRST_TYPE + 2;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for Project {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 2;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Project {
+impl ReplicatedRow for Project {
     fn id(&self) -> impl AsRef<[u8]> {
         self.id.as_str()
     }
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         state.config.projects.values().for_each(visit);
     }
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state.config.projects.insert(self.id.clone(), self);
         Ok(())
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// Whether a project belongs to a tenant.
-    pub fn owns(&self, tenant: &TenantId, project: &ProjectId) -> bool {
+    pub fn tenant_owns_project(&self, tenant: &TenantId, project: &ProjectId) -> bool {
         self.config
             .projects
             .get(project)
             .is_some_and(|project| project.tenant == *tenant)
     }
     /// Creates a tenant, or changes it.
-    pub(crate) fn put_tenant(&mut self, step: &mut Step, tenant: &Tenant) -> Result<(), Rejection> {
-        self.reinstate(step, Removal::Tenant(tenant.id.clone()));
+    pub(crate) fn put_tenant(
+        &mut self,
+        step: &mut ApplyStep,
+        tenant: &Tenant,
+    ) -> Result<(), CommandRejection> {
+        self.undo_removal(step, TenantOrProjectRemoval::Tenant(tenant.id.clone()));
         let tenants = &mut self.config.tenants;
         match tenants.get(&tenant.id) {
             Some(same) if same == tenant => return Ok(()),
             Some(_) => {}
-            None => check_room(tenants.len(), TENANT_LIMIT, "tenants")?,
+            None => check_capacity(tenants.len(), MAX_TENANTS, "tenants")?,
         }
         step.save(tenant);
         tenants.insert(tenant.id.clone(), tenant.clone());
         let tenant = tenant.clone();
-        self.audit(step, Event::TenantSet { tenant });
+        self.audit(step, AuditEvent::TenantSet { tenant });
         Ok(())
     }
 
     /// Creates a project, or changes it. It cannot move to another tenant.
     pub(crate) fn put_project(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         project: &Project,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), CommandRejection> {
         if !self.config.tenants.contains_key(&project.tenant)
             || self.config.is_tenant_removed(&project.tenant)
         {
-            return Err(Rejection::UnknownTenant(project.tenant.clone()));
+            return Err(CommandRejection::UnknownTenant(project.tenant.clone()));
         }
         if self
             .config
@@ -180,25 +184,25 @@ impl State {
             .get(&project.id)
             .is_some_and(|old| old.tenant == project.tenant)
         {
-            self.reinstate(step, Removal::Project(project.id.clone()));
+            self.undo_removal(step, TenantOrProjectRemoval::Project(project.id.clone()));
         }
         let projects = &mut self.config.projects;
         match projects.get(&project.id) {
             Some(same) if same == project => return Ok(()),
             // Its turns and keys belong to the first tenant.
             Some(old) if old.tenant != project.tenant => {
-                return Err(Rejection::OtherTenant {
+                return Err(CommandRejection::OtherTenant {
                     project: old.id.clone(),
                     tenant: old.tenant.clone(),
                 });
             }
             Some(_) => {}
-            None => check_room(projects.len(), PROJECT_LIMIT, "projects")?,
+            None => check_capacity(projects.len(), MAX_PROJECTS, "projects")?,
         }
         step.save(project);
         projects.insert(project.id.clone(), project.clone());
         let project = project.clone();
-        self.audit(step, Event::ProjectSet { project });
+        self.audit(step, AuditEvent::ProjectSet { project });
         Ok(())
     }
 }

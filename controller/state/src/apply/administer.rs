@@ -1,83 +1,83 @@
-//! Runs an administrator's command, and records how its subject was before and after.
+//! Applies an administrator's command, and records its target in the audit trail, before and after the change.
 //!
-//! The record is made by the entry that makes the change, so neither exists without the other.
+//! The entry that makes the change also writes the record, so neither exists without the other.
 
 use izar_common::id::DeploymentId;
-use izar_common::planted::Bug;
+use izar_common::planted_bugs::PlantedBug;
 use izar_common::wire::level;
 use std::net::IpAddr;
 
 use serde_json::{Value, json};
 
-use crate::access::authority::Authority;
-use crate::access::filters::Filter;
-use crate::audit::acts::{Act, Call};
-use crate::base::journal::Step;
-use crate::base::rejection::{Rejection, recorded};
-use crate::command::{Command, Effect};
-use crate::turns::Origin;
-use crate::{Event, State};
+use crate::access::authority::CallerAuthority;
+use crate::access::filters::ProjectWordList;
+use crate::audit::acts::{AdminAct, AdminCall};
+use crate::base::journal::ApplyStep;
+use crate::base::rejection::{CommandRejection, audit_text};
+use crate::command::{AdminCallEffect, Command};
+use crate::turns::ControllerIncarnation;
+use crate::{AuditEvent, ReplicatedState};
 
-impl State {
-    /// Runs a command if its caller's key still allows it.
-    pub(super) fn run_authorized(
+impl ReplicatedState {
+    /// Applies a command if its caller's key still allows it.
+    pub(super) fn apply_authorized(
         &mut self,
-        step: &mut Step,
-        proposer: &Origin,
-        authority: &Authority,
+        step: &mut ApplyStep,
+        proposer: &ControllerIncarnation,
+        authority: &CallerAuthority,
         now_ms: u64,
         command: &Command,
-    ) -> Result<(), Rejection> {
-        let allowed = match Bug::SkipsKeyAtCommit.is_planted() {
+    ) -> Result<(), CommandRejection> {
+        let allowed = match PlantedBug::SkipsKeyAtCommit.is_planted() {
             true => Ok(()),
             false => self.check_authority(authority, now_ms),
         };
         if let (Ok(()), Some(key)) = (&allowed, &authority.key) {
-            self.note_use(step, key, step.at);
+            self.record_key_use(step, key, step.proposed_at);
         }
         let Command::Administer { call, effect } = command else {
             allowed?;
-            return self.run(step, proposer, command);
+            return self.apply_command(step, proposer, command);
         };
         let address = Some(authority.address);
         match (allowed, effect) {
-            (Err(rejection), Effect::Change(_)) => {
-                let refused = Effect::Refused(recorded::text(&rejection));
-                self.administer(step, proposer, call, &refused, address)?;
+            (Err(rejection), AdminCallEffect::Change(_)) => {
+                let refused = AdminCallEffect::Refused(audit_text::of_rejection(&rejection));
+                self.apply_admin_act(step, proposer, call, &refused, address)?;
                 Err(rejection)
             }
             // A local act has already happened, so it is recorded in any case.
-            _ => self.administer(step, proposer, call, effect, address),
+            _ => self.apply_admin_act(step, proposer, call, effect, address),
         }
     }
 
-    pub(super) fn administer(
+    pub(super) fn apply_admin_act(
         &mut self,
-        step: &mut Step,
-        proposer: &Origin,
-        call: &Call,
-        effect: &Effect,
+        step: &mut ApplyStep,
+        proposer: &ControllerIncarnation,
+        call: &AdminCall,
+        effect: &AdminCallEffect,
         address: Option<IpAddr>,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), CommandRejection> {
         let mut result = Ok(());
         let (before, after, refused) = match effect {
-            Effect::Change(command) => {
-                let before = self.subject(command);
-                result = self.run(step, proposer, command);
-                // The handler starts again, and one call is one act.
-                if result == Err(Rejection::Outdated) {
+            AdminCallEffect::Change(command) => {
+                let before = self.describe_target(command);
+                result = self.apply_command(step, proposer, command);
+                // The handler retries, and one call must be recorded as only one act.
+                if result == Err(CommandRejection::Outdated) {
                     return result;
                 }
                 (
                     before,
-                    self.subject(command),
-                    result.as_ref().err().map(recorded::text),
+                    self.describe_target(command),
+                    result.as_ref().err().map(audit_text::of_rejection),
                 )
             }
-            Effect::Local { before, after } => (json!(before), json!(after), None),
-            Effect::Refused(reason) => (Value::Null, Value::Null, Some(reason.clone())),
+            AdminCallEffect::Local { before, after } => (json!(before), json!(after), None),
+            AdminCallEffect::Refused(reason) => (Value::Null, Value::Null, Some(reason.clone())),
         };
-        let act = Act {
+        let act = AdminAct {
             call: call.clone(),
             node: proposer.node.clone(),
             before,
@@ -85,15 +85,15 @@ impl State {
             refused,
             address,
         };
-        self.audit(step, Event::Administered { act: act.into() });
+        self.audit(step, AuditEvent::Administered { act: act.into() });
         result
     }
 
-    /// Describes what a command is about, as it is now. Leaves out secrets, even sealed or hashed.
-    fn subject(&self, command: &Command) -> Value {
+    /// Describes the current state of a command's target. Leaves out secrets, even sealed or hashed ones.
+    fn describe_target(&self, command: &Command) -> Value {
         let config = &self.config;
         match command {
-            Command::IfUnchanged { command, .. } => self.subject(command),
+            Command::IfUnchanged { command, .. } => self.describe_target(command),
             Command::CreateKey(key) => config.describe_key(&key.id),
             Command::RevokeKey(key)
             | Command::DeleteKey(key)
@@ -104,13 +104,12 @@ impl State {
             Command::Remove(removal) => config.describe_removal(removal),
             Command::PutTenant(tenant) => config.describe_tenant(&tenant.id),
             Command::PutProject(project) => config.describe_project(&project.id),
-            Command::PutFilter(Filter { project, .. }) | Command::RemoveFilter(project) => {
-                config.describe_filter(project)
-            }
+            Command::PutFilter(ProjectWordList { project, .. })
+            | Command::RemoveFilter(project) => config.describe_filter(project),
             Command::SetGuard { project, .. } => config.describe_guard(project),
             Command::SetProviderAccess {
                 project, provider, ..
-            } => config.describe_access(project, provider),
+            } => config.describe_provider_access(project, provider),
             Command::SetDisplayName { of, .. } => json!({"display_name": self.display_name(of)}),
             Command::SetSafeguards(_) => config.describe_safeguards(),
             Command::RegisterModel(manifest) => config.describe_model(manifest.revision()),
@@ -120,10 +119,10 @@ impl State {
             }
             Command::Undeploy(id) => config.describe_deployment(id),
             Command::SetOptions { new, .. } => {
-                self.naming(&new.deployment, config.describe_options(&new.deployment))
+                self.with_deployment_id(&new.deployment, config.describe_options(&new.deployment))
             }
             Command::SetRollout { deployment, .. } => {
-                self.naming(deployment, config.describe_rollout(deployment))
+                self.with_deployment_id(deployment, config.describe_rollout(deployment))
             }
             Command::SetAlias { alias, .. } => config.describe_alias(alias),
             Command::SetRoute { name, .. } => config.describe_route(name),
@@ -132,13 +131,13 @@ impl State {
             Command::SetMembers(_) => config.describe_members(),
             Command::RevokeCertificates(new) => config.describe_revocation(new),
             Command::NoteBackup(_) => self.cluster.describe_backup(),
-            Command::Alerts(order) => self.alerts().describe(order),
-            Command::Audit(order) => config.describe_audit_order(order),
+            Command::Alerts(command) => self.alerts().describe(command),
+            Command::Audit(command) => config.describe_audit_command(command),
             Command::Objects(_) => self.objects.describe(),
-            Command::Ageing(_) => self.ageing.describe(),
+            Command::Ageing(_) => self.site_date.describe(),
             Command::Erase { project, turn } => self.describe_erasable(project, *turn),
-            Command::Erasures(order) => self.describe_erasure_order(order),
-            Command::ImportExchanges(all) => self.describe_import(all),
+            Command::Erasures(command) => self.describe_erasure_command(command),
+            Command::ImportExchanges(exchanges) => self.describe_import(exchanges),
             Command::Sites(_) => self.describe_partner(),
             // The others change nothing that can be shown, or only controllers propose them.
             Command::SetPlan { .. }
@@ -175,11 +174,11 @@ impl State {
         }
     }
 
-    /// Adds the deployment's name, which the path of an order to deploy lacks.
-    fn naming(&self, deployment: &DeploymentId, mut described: Value) -> Value {
-        if self.usable_level() >= level::FOURTH {
-            described["id"] = json!(deployment);
+    /// Adds the deployment's name to a description, because the path of a deploy request lacks it.
+    fn with_deployment_id(&self, deployment: &DeploymentId, mut description: Value) -> Value {
+        if self.usable_level() >= level::FEATURE_LEVEL_4 {
+            description["id"] = json!(deployment);
         }
-        described
+        description
     }
 }

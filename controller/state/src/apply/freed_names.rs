@@ -6,26 +6,26 @@
 use izar_common::id::ProjectId;
 use izar_common::wire::level;
 
-use crate::access::controls::Controls;
-use crate::access::tenants::{PROJECT_LIMIT, Project};
-use crate::base::journal::Step;
-use crate::base::names::{Account, Removal, Subject};
-use crate::{Config, State};
+use crate::access::external_services::ExternalServiceRules;
+use crate::access::tenants::{MAX_PROJECTS, Project};
+use crate::base::journal::ApplyStep;
+use crate::base::names::{QuotaAccount, SettingId, TenantOrProjectRemoval};
+use crate::{ReplicatedConfig, ReplicatedState};
 
-impl State {
+impl ReplicatedState {
     /// Forgets the project that has the name of `new`, if `new` can take its place.
-    pub(super) fn free_name_for(&mut self, step: &mut Step, new: &Project) {
+    pub(super) fn free_project_name(&mut self, step: &mut ApplyStep, new: &Project) {
         let Project { id, tenant, .. } = new;
         let config = &self.config;
         let is_free = |old: &Project| {
-            old.tenant != *tenant && config.is_project_removed(id) && !self.was_used(old)
+            old.tenant != *tenant && config.is_project_removed(id) && !self.was_project_used(old)
         };
-        let can_take = self.usable_level() >= level::THIRD
+        let can_reuse = self.usable_level() >= level::FEATURE_LEVEL_3
             && config.projects.get(id).is_some_and(is_free)
-            && config.projects.len() <= PROJECT_LIMIT
+            && config.projects.len() <= MAX_PROJECTS
             && config.tenants.contains_key(tenant)
             && !config.is_tenant_removed(tenant);
-        if !can_take {
+        if !can_reuse {
             return;
         }
 
@@ -33,20 +33,20 @@ impl State {
     }
 
     /// The new project overwrites the row of the old one, and inherits none of its settings.
-    fn forget_project(&mut self, step: &mut Step, id: &ProjectId) {
-        // There is no `..`, so a new setting does not compile until it is sorted in here.
-        let Config {
+    fn forget_project(&mut self, step: &mut ApplyStep, id: &ProjectId) {
+        // There is no `..`, so a new setting does not compile until it is classified here.
+        let ReplicatedConfig {
             projects,
             filters,
-            controls: Controls { guards, providers },
-            // It is taken back below.
+            external_services: ExternalServiceRules { guards, providers },
+            // The removal is undone below.
             removals: _,
             // These also name their tenant.
             keys: _,
             text_keys: _,
             // The others belong to no project.
             tenants: _,
-            holds: _,
+            legal_holds: _,
             models: _,
             deployments: _,
             options: _,
@@ -63,10 +63,10 @@ impl State {
             plan: _,
             members: _,
             safeguards: _,
-            elsewhere: _,
-            reverted: _,
+            unserved_deployments: _,
+            reverted_deployments: _,
             is_catching_up: _,
-            rolling: _,
+            rolling_deployments: _,
             applied: _,
             incarnation: _,
         } = &mut self.config;
@@ -75,36 +75,38 @@ impl State {
         let has_guard = guards.contains_key(id);
         let permissions: Vec<_> = providers
             .keys()
-            .filter(|(of, _)| of == id)
+            .filter(|(project, _)| project == id)
             .cloned()
             .collect();
 
-        self.reinstate(step, Removal::Project(id.clone()));
+        self.undo_removal(step, TenantOrProjectRemoval::Project(id.clone()));
         if has_filter && self.remove_filter(step, id).is_ok() {
-            self.decide(step, Subject::Filter(id.clone()));
+            self.record_decision(step, SettingId::Filter(id.clone()));
         }
         if has_guard {
-            self.config.controls.store_guard(step, id.clone(), None);
-            self.decide(step, Subject::Guard(id.clone()));
+            self.config
+                .external_services
+                .store_guard(step, id.clone(), None);
+            self.record_decision(step, SettingId::Guard(id.clone()));
         }
         for (project, provider) in permissions {
-            let controls = &mut self.config.controls;
-            controls.store_access(step, project.clone(), provider.clone(), None);
-            self.decide(step, Subject::Provider(project, provider));
+            let rules = &mut self.config.external_services;
+            rules.store_provider_access(step, project.clone(), provider.clone(), None);
+            self.record_decision(step, SettingId::Provider(project, provider));
         }
     }
 
     /// Whether a project has usage or data.
-    fn was_used(&self, Project { id, tenant, .. }: &Project) -> bool {
-        let account = Account::Project(id.clone(), tenant.clone());
+    fn was_project_used(&self, Project { id, tenant, .. }: &Project) -> bool {
+        let account = QuotaAccount::Project(id.clone(), tenant.clone());
         self.ledger
             .days()
-            .any(|day| self.spent(&account, day).calls > 0)
+            .any(|day| self.account_usage(&account, day).calls > 0)
             || self
                 .archived_months()
-                .any(|month| self.sheets(month, Some(id)).next().is_some())
+                .any(|month| self.usage_sheets(month, Some(id)).next().is_some())
             || self.has_items(id)
-            || self.erasable(tenant, id) > 0
+            || self.count_erasable(tenant, id) > 0
             || self.config.text_keys.values().any(|key| key.project == *id)
     }
 }

@@ -1,28 +1,29 @@
-//! Counts of refused requests. The trail has only some of a flood's refusals one by one, but these are exact.
+//! Counts of refused requests. During a flood, the trail records only some refusals individually, but these counts are
+//! exact.
 
 use izar_common::id::{DeploymentId, ProjectId};
 use serde::{Deserialize, Serialize};
 
 /// An upper bound for the bytes of one count.
-pub(super) const COUNT_BYTES: usize = 400;
+pub(super) const MAX_REFUSAL_COUNT_BYTES: usize = 400;
 
 /// What one controller has refused since its last such record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Refusals {
+pub struct RefusalCounts {
     /// Random. If the quorum is lost, the same counts may be recorded twice, with the same id.
     pub id: u64,
-    pub counts: Vec<Count>,
+    pub counts: Vec<RefusalGroupCount>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Count {
-    pub of: Refusal,
+pub struct RefusalGroupCount {
+    pub of: RefusalGroup,
     pub count: u64,
 }
 
 /// What refusals have in common if they are counted together.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Refusal {
+pub struct RefusalGroup {
     /// The beginning of the minute in which the requests arrived.
     pub minute_ms: u64,
     pub project: Option<ProjectId>,

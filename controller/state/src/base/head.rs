@@ -1,30 +1,29 @@
-//! The first row: whose state this is, its feature level, and how far the log and the audit trail have
-//! come.
+//! The first row of the state: its site, its feature level, and the progress of the Raft log and the audit trail.
 
 use std::collections::BTreeMap;
 
 use izar_common::clock::Hlc;
 use izar_common::id::SiteId;
-use izar_common::wire::Wire;
-use izar_common::wire::level::{self, NEWEST};
+use izar_common::wire::WireMessage;
+use izar_common::wire::level::{self, NEWEST_FEATURE_LEVEL};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::merkle::Tree;
-use super::names::Life;
-use super::rows::{Error, FIRST_TYPE, LIMIT, Replicated};
-use super::trail::Position;
-use crate::State;
+use super::merkle::MerkleFrontier;
+use super::names::SiteLife;
+use super::rows::{Error, FIRST_ROW_WIRE_TYPE, MAX_ROW_BYTES, ReplicatedRow};
+use super::trail::AuditTrailPosition;
+use crate::ReplicatedState;
 
-/// Counters and marks of the whole state.
+/// The first row: counters and log indices of the whole state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Head {
+pub struct StateHeadRow {
     pub site: SiteId,
     /// How often the cluster was rebuilt after losing its quorum for good; counts from 1.
     pub incarnation: u64,
-    /// Turns that were closed so far; a closed turn's number is its age.
+    /// The number of turns closed so far. A closed turn's number orders it by age.
     pub closed_turns: u64,
-    pub audit: Progress,
+    pub audit: AuditTrailProgress,
     /// Time of the last entry in the feed of changes.
     pub latest: Hlc,
     /// The latest version that was applied or merged (`state/sites/decisions`).
@@ -33,42 +32,42 @@ pub struct Head {
     pub config_index: u64,
     /// Index through which the log may be dropped.
     pub compacted: u64,
-    /// Index through which the log must leave no trace (`state/base/text`).
+    /// Index through which the log must be purged from every disk (`state/base/text`).
     pub purged: u64,
     /// Index of the last entry that carried a text.
     pub last_text: u64,
     /// Index of the last entry that erased something.
     pub last_erasure: u64,
-    /// What all controllers understand (`state/cluster/level`).
+    /// The feature level that all controllers understand (`state/cluster/level`).
     pub level: u16,
 }
 
 /// How far the trail is written, signed and sent to syslog.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Progress {
-    pub written: Tree,
-    pub signed: Tree,
-    pub forwarded: Position,
+pub struct AuditTrailProgress {
+    pub written: MerkleFrontier,
+    pub signed: MerkleFrontier,
+    pub forwarded: AuditTrailPosition,
     /// For the copy of each life of the other site, the last record that a checkpoint in it signs.
-    pub copies: BTreeMap<Life, u64>,
+    pub copies: BTreeMap<SiteLife, u64>,
 }
 
 /// The version of a controller's program.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "state.level.Program")]
-pub struct Program {
+pub struct ProgramVersion {
     pub version: String,
     /// The highest feature level that it knows. In a report, the highest that it agrees to.
     pub level: u16,
 }
 
-impl Head {
+impl StateHeadRow {
     pub fn new(site: SiteId) -> Self {
         Self {
             site,
             incarnation: 1,
             closed_turns: 0,
-            audit: Progress::default(),
+            audit: AuditTrailProgress::default(),
             latest: Hlc::default(),
             version: Hlc::default(),
             config_index: 0,
@@ -76,51 +75,51 @@ impl Head {
             purged: 0,
             last_text: 0,
             last_erasure: 0,
-            level: level::FIRST,
+            level: level::FEATURE_LEVEL_1,
         }
     }
 
-    pub(crate) fn note_purged(&mut self, through: u64) {
+    pub(crate) fn advance_purged(&mut self, through: u64) {
         self.purged = self.purged.max(through);
-        self.note_compacted(self.purged);
+        self.advance_compacted(self.purged);
     }
 
-    pub(crate) fn note_compacted(&mut self, through: u64) {
+    pub(crate) fn advance_compacted(&mut self, through: u64) {
         self.compacted = self.compacted.max(through);
     }
 }
 
-impl Program {
+impl ProgramVersion {
     /// The program that is running here.
-    pub fn own() -> Self {
+    pub fn current() -> Self {
         Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            level: NEWEST,
+            level: NEWEST_FEATURE_LEVEL,
         }
     }
 
     /// Returns why this program cannot be a member of a group at `level`, or `None` if it can.
-    pub fn outgrown(&self, level: u16) -> Option<String> {
+    pub fn incompatibility(&self, level: u16) -> Option<String> {
         let Self {
             version,
-            level: known,
+            level: known_level,
         } = self;
-        (level > *known).then(|| {
+        (level > *known_level).then(|| {
             format!(
-                "the cluster is at feature level {level}, and this program (version {version}) knows up to {known}: \
+                "the cluster is at feature level {level}, and this program (version {version}) knows up to {known_level}: \
                  install the version that the other controllers run (izar status there shows it)"
             )
         })
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// Number of the last audit record.
     pub fn audit_seq(&self) -> u64 {
         self.head.audit.written.size
     }
 
-    pub fn audit_progress(&self) -> &Progress {
+    pub fn audit_progress(&self) -> &AuditTrailProgress {
         &self.head.audit
     }
 
@@ -139,17 +138,17 @@ impl State {
     }
 
     /// Index of the last applied entry.
-    pub fn applied(&self) -> u64 {
-        self.applied
+    pub fn applied_index(&self) -> u64 {
+        self.applied_index
     }
 
     /// Index through which the log is on every voter's disk.
-    pub fn compacted(&self) -> u64 {
+    pub fn compacted_index(&self) -> u64 {
         self.head.compacted
     }
 
     /// The latest time in the feed of changes.
-    pub fn latest(&self) -> Hlc {
+    pub fn latest_change_time(&self) -> Hlc {
         self.head.latest
     }
 
@@ -159,27 +158,27 @@ impl State {
     }
 }
 
-impl Wire for Head {
-    const TYPE: u16 = FIRST_TYPE;
-    const LIMIT: usize = LIMIT;
+impl WireMessage for StateHeadRow {
+    const MESSAGE_TYPE: u16 = FIRST_ROW_WIRE_TYPE;
+    const MAX_PAYLOAD_BYTES: usize = MAX_ROW_BYTES;
 }
 
-impl Replicated for Head {
-    const IS_CONFIG: bool = false;
+impl ReplicatedRow for StateHeadRow {
+    const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {
         [0_u8; 0]
     }
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         visit(&state.head);
     }
-    fn load(self, state: &mut State) -> Result<(), Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), Error> {
         if self.site != state.head.site {
-            return Err(Error::Site(self.site));
+            return Err(Error::OtherSite(self.site));
         }
         // The head is loaded first: rows of a later version that follow might not even decode.
-        if let Some(reason) = Program::own().outgrown(self.level) {
-            return Err(Error::Level(reason));
+        if let Some(reason) = ProgramVersion::current().incompatibility(self.level) {
+            return Err(Error::UnsupportedLevel(reason));
         }
         state.head = self;
         Ok(())

@@ -1,5 +1,5 @@
-//! What applying one entry produces: replies, changed rows, texts, audit records, and names for the
-//! other site's feeds.
+//! What applying one log entry produces: replies, changed rows, texts, audit records, and row ids for the feeds to the
+//! other site.
 
 use bytes::Bytes;
 use izar_common::clock::Hlc;
@@ -8,87 +8,87 @@ use izar_tables as bulk;
 use serde::{Deserialize, Serialize};
 
 use super::merkle;
-use super::names::Name;
-use super::rejection::Rejection;
-use super::rows::{self, Replicated, Row};
-use super::text::{self, Text, TextChange, TextId};
-use super::trail::{self, Record};
-use crate::{Event, State};
+use super::names::SharedRowId;
+use super::rejection::CommandRejection;
+use super::rows::{self, EncodedRow, ReplicatedRow};
+use super::text::{self, SealedText, SealedTextChange, SealedTextId};
+use super::trail::{self, AuditRecord};
+use crate::{AuditEvent, ReplicatedState};
 
-/// The stored rows that one entry removes, so that it takes only milliseconds. A context or an item is
-/// never split. Tests need many batches.
-pub(crate) const BATCH: usize = if cfg!(test) { 4 } else { 200 };
+/// The most stored rows that one entry removes, so that it takes only milliseconds. A context or an item is never
+/// split. Tests need many batches.
+pub(crate) const REMOVAL_BATCH_ROWS: usize = if cfg!(test) { 4 } else { 200 };
 
-/// A row that became different: one element of the feed of changes.
+/// A changed row: one element of the feed of changes.
 ///
-/// A row's latest change replaces its earlier ones. So a reader that has all changes up to a
-/// position needs only the rows that changed after it, however often they did.
+/// A row's latest change replaces its earlier ones. So a reader that has all changes up to a log index needs only the
+/// rows that changed after it, however often they did.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Change {
+pub struct RowChange {
     /// Index of the log entry that made the change.
-    pub position: u64,
-    /// Later than the time of every earlier position, whatever the proposers' clocks said.
+    pub log_index: u64,
+    /// Later than the time of every earlier index, whatever the proposers' clocks said.
     pub time: Hlc,
     /// The row's key. A state on disk also reports the entries of its indexes this way.
-    pub row: Vec<u8>,
+    pub key: Vec<u8>,
     /// The row's new content as a frame; `None` if the row was deleted.
     pub value: Option<Vec<u8>>,
 }
 
-/// The result of one batch.
+/// The result of applying one batch.
 #[derive(Debug, Default)]
-pub struct Applied {
+pub struct ApplyOutput {
     /// The batch was applied before, or its origin has restarted since: it had no effect.
-    pub ignored: bool,
+    pub is_ignored: bool,
     /// One for each command, in order; none if the batch was ignored.
-    pub replies: Vec<Reply>,
-    pub changes: Vec<Change>,
-    pub texts: Vec<text::TextChange>,
-    pub audit: trail::Frames,
+    pub replies: Vec<CommandReply>,
+    pub changes: Vec<RowChange>,
+    pub text_changes: Vec<text::SealedTextChange>,
+    pub audit: trail::AuditFrameBuffer,
     /// Something happened that the link to the other site, or a client, is waiting for.
-    pub wakes_link: bool,
+    pub wakes_partner_link: bool,
 }
 
-/// The changes of all entries up to `applied` since the last write.
+/// What must be written to disk: the changes of all entries since the last write, up to `applied_index`.
 #[derive(Debug, Default)]
-pub struct Write {
-    pub applied: u64,
-    pub changes: Vec<Change>,
+pub struct StateWriteBatch {
+    pub applied_index: u64,
+    pub changes: Vec<RowChange>,
     /// Audit records.
-    pub audit: trail::Frames,
+    pub audit: trail::AuditFrameBuffer,
 }
 
 /// What is collected while one batch is applied.
-pub(crate) struct Step {
-    /// The proposer's time of day.
-    pub at: Hlc,
+pub(crate) struct ApplyStep {
+    /// The proposer's wall clock.
+    pub proposed_at: Hlc,
     pub index: u64,
     /// The time of this step's changes.
-    pub time: Hlc,
+    pub change_time: Hlc,
     pub config_changed: bool,
-    /// What is left of [`BATCH`] for erasures.
-    pub budget: usize,
+    /// What is left of [`REMOVAL_BATCH_ROWS`] for erasures.
+    pub removal_budget: usize,
     /// Changes to the feeds for the other site; `None` without a partner.
-    pub moves: Option<Vec<Move>>,
-    pub applied: Applied,
+    pub feed_updates: Option<Vec<PartnerFeedUpdate>>,
+    pub output: ApplyOutput,
 }
 
 /// The result of a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reply {
+pub enum CommandReply {
     Done,
-    Rejected(Rejection),
+    Rejected(CommandRejection),
 }
 
-/// What a step does to a feed.
+/// What a step does to a feed for the other site.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Move {
-    ToEnd(Name),
-    Out(Name),
+pub(crate) enum PartnerFeedUpdate {
+    MoveToEnd(SharedRowId),
+    Remove(SharedRowId),
 }
 
-impl Applied {
-    /// Makes room for what the commands of turns produce, so that the lock is not held for copying.
+impl ApplyOutput {
+    /// Reserves capacity for what the commands of turns produce, so that the lock is not held for reallocations.
     pub(crate) fn reserve(&mut self, commands: usize) {
         self.replies.reserve(commands);
         self.changes.reserve(8 * commands);
@@ -96,104 +96,107 @@ impl Applied {
     }
 }
 
-impl Step {
-    /// `latest` is the time of the changes before.
-    pub(crate) fn new(index: u64, at: Hlc, latest: Hlc) -> Self {
+impl ApplyStep {
+    /// `latest` is the time of the previous changes.
+    pub(crate) fn new(index: u64, proposed_at: Hlc, latest: Hlc) -> Self {
         Self {
-            at,
+            proposed_at,
             index,
             // A proposer's clock may be behind those of others.
-            time: at.max(Hlc(latest.0 + 1)),
+            change_time: proposed_at.max(Hlc(latest.0 + 1)),
             config_changed: false,
-            budget: BATCH,
-            moves: None,
-            applied: Applied::default(),
+            removal_budget: REMOVAL_BATCH_ROWS,
+            feed_updates: None,
+            output: ApplyOutput::default(),
         }
     }
 
-    pub(crate) fn spend(&mut self, rows: usize) {
-        self.budget = self.budget.saturating_sub(rows);
+    pub(crate) fn spend_removal_budget(&mut self, rows: usize) {
+        self.removal_budget = self.removal_budget.saturating_sub(rows);
     }
 
     /// Puts a new or changed row into the feed.
-    pub(crate) fn save<T: Replicated>(&mut self, item: &T) {
-        let Row { key, value } = Row::of(item);
-        self.change::<T>(key, Some(value));
+    pub(crate) fn save<T: ReplicatedRow>(&mut self, item: &T) {
+        let EncodedRow { key, value } = EncodedRow::encode(item);
+        self.record_change::<T>(key, Some(value));
     }
 
     /// Puts the deletion of a row into the feed.
-    pub(crate) fn delete<T: Replicated>(&mut self, item: &T) {
-        self.change::<T>(rows::key(item), None);
+    pub(crate) fn delete<T: ReplicatedRow>(&mut self, item: &T) {
+        self.record_change::<T>(rows::key(item), None);
     }
 
-    pub(crate) fn change<T: Replicated>(&mut self, row: Vec<u8>, value: Option<Vec<u8>>) {
-        self.config_changed |= T::IS_CONFIG;
-        self.push(row, value);
+    pub(crate) fn record_change<T: ReplicatedRow>(&mut self, row: Vec<u8>, value: Option<Vec<u8>>) {
+        self.config_changed |= T::IS_CONFIG_ROW;
+        self.push_change(row, value);
     }
 
-    pub(crate) fn push(&mut self, row: Vec<u8>, value: Option<Vec<u8>>) {
-        self.applied.changes.push(Change {
-            position: self.index,
-            time: self.time,
-            row,
+    pub(crate) fn push_change(&mut self, key: Vec<u8>, value: Option<Vec<u8>>) {
+        self.output.changes.push(RowChange {
+            log_index: self.index,
+            time: self.change_time,
+            key,
             value,
         });
     }
 
-    /// Moves a row to the end of its feed, if there is a partner.
-    pub(crate) fn send(&mut self, name: impl Into<Name>) {
-        if let Some(moves) = &mut self.moves {
-            moves.push(Move::ToEnd(name.into()));
+    /// Moves a row to the end of its feed for the other site, if there is a partner.
+    pub(crate) fn queue_for_partner(&mut self, row_id: impl Into<SharedRowId>) {
+        if let Some(moves) = &mut self.feed_updates {
+            moves.push(PartnerFeedUpdate::MoveToEnd(row_id.into()));
         }
     }
 
     /// Takes a deleted row out of its feed.
-    pub(crate) fn unsend(&mut self, name: impl Into<Name>) {
-        if let Some(moves) = &mut self.moves {
-            moves.push(Move::Out(name.into()));
+    pub(crate) fn unqueue_for_partner(&mut self, row_id: impl Into<SharedRowId>) {
+        if let Some(moves) = &mut self.feed_updates {
+            moves.push(PartnerFeedUpdate::Remove(row_id.into()));
         }
     }
 
-    pub(crate) fn put_text(&mut self, tenant: &TenantId, id: TextId, sealed: &[u8]) {
+    pub(crate) fn put_text(&mut self, tenant: &TenantId, id: SealedTextId, sealed: &[u8]) {
         let (tenant, sealed) = (tenant.clone(), Bytes::copy_from_slice(sealed));
-        self.applied
-            .texts
-            .push(TextChange::Put(Text { tenant, id, sealed }));
+        self.output
+            .text_changes
+            .push(SealedTextChange::Put(SealedText { tenant, id, sealed }));
     }
 
-    pub(crate) fn expect_text(&mut self, tenant: &TenantId, id: TextId) {
-        self.applied
-            .texts
-            .push(TextChange::Expect(tenant.clone(), id));
+    pub(crate) fn expect_text(&mut self, tenant: &TenantId, id: SealedTextId) {
+        self.output
+            .text_changes
+            .push(SealedTextChange::Expect(tenant.clone(), id));
     }
 
-    pub(crate) fn erase_text(&mut self, id: TextId) {
-        self.applied.texts.push(TextChange::Erase(id));
+    pub(crate) fn erase_text(&mut self, id: SealedTextId) {
+        self.output.text_changes.push(SealedTextChange::Erase(id));
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// Writes an event into the audit trail.
-    pub(crate) fn audit(&mut self, step: &mut Step, event: Event) {
-        let frame = step.applied.audit.push(&Record {
+    pub(crate) fn audit(&mut self, step: &mut ApplyStep, event: AuditEvent) {
+        let frame = step.output.audit.push(&AuditRecord {
             site: self.head.site.clone(),
             seq: self.audit_seq() + 1,
-            at: step.at,
+            at: step.proposed_at,
             what: event,
         });
-        self.head.audit.written.push(merkle::leaf(frame.payload()));
+        self.head
+            .audit
+            .written
+            .push(merkle::leaf_hash(frame.payload()));
     }
 }
 
-impl<T: Replicated> bulk::Journal<T> for Step {
-    fn saved(&mut self, item: &T) -> (bulk::Key, bytes::Bytes) {
-        let Row { key, value } = Row::of(item);
-        self.change::<T>(key.clone(), Some(value.clone()));
-        (bulk::Key(key), value.into())
+impl<T: ReplicatedRow> bulk::RowJournal<T> for ApplyStep {
+    fn record_save(&mut self, item: &T) -> (bulk::TableKey, bytes::Bytes) {
+        let EncodedRow { key, value } = EncodedRow::encode(item);
+        self.record_change::<T>(key.clone(), Some(value.clone()));
+        (bulk::TableKey(key), value.into())
     }
 
-    fn deleted(&mut self, item: &T) -> bulk::Key {
+    fn record_delete(&mut self, item: &T) -> bulk::TableKey {
         self.delete(item);
-        bulk::Key(rows::key(item))
+        bulk::TableKey(rows::key(item))
     }
 }

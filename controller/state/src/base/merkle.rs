@@ -1,19 +1,19 @@
-//! The Merkle tree over all records of a site, and the checkpoints that sign it.
+//! The Merkle tree over all audit records of a site, and the checkpoints that sign it.
 //!
 //! One tree spans all segments, so it does the work of a hash chain and gives short proofs as well. Only
 //! its right edge is kept, and a checkpoint can be checked after older records have expired.
 //! Source: RFC 9162, section 2.1. Checked against the test vectors of Certificate Transparency.
 
-use izar_common::blob::Hasher;
+use izar_common::blob::Sha256Hasher;
 use izar_common::id::{Hash, SiteId};
-use izar_common::seal::audit::{AuditKey, Signature};
+use izar_common::seal::audit::{AuditKey, AuditSignature};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The right edge of a tree: all that is needed to add leaves and to compute the root.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "state.merkle.Tree")]
-pub struct Tree {
+pub struct MerkleFrontier {
     pub size: u64,
     /// The roots of its perfect subtrees, largest first: one for each bit that is set in `size`.
     peaks: Vec<Hash>,
@@ -22,27 +22,27 @@ pub struct Tree {
 /// Signs the records after `before.size`, up to and including `last`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "state.merkle.Checkpoint")]
-pub struct Checkpoint {
+pub struct AuditCheckpoint {
     /// The tree that the previous checkpoint signed.
-    pub before: Tree,
+    pub before: MerkleFrontier,
     pub last: u64,
     pub root: Hash,
-    pub signature: Signature,
+    pub signature: AuditSignature,
 }
 
 /// Hashes the JSON of a record.
-pub fn leaf(json: &[u8]) -> Hash {
-    let mut hasher = Hasher::default();
+pub fn leaf_hash(json: &[u8]) -> Hash {
+    let mut hasher = Sha256Hasher::default();
     hasher.update(&[0]);
     hasher.update(json);
     hasher.finish()
 }
 
-impl Tree {
+impl MerkleFrontier {
     pub fn push(&mut self, leaf: Hash) {
         let mut peak = leaf;
         for _ in 0..self.size.trailing_ones() {
-            peak = self.peaks.pop().map_or(peak, |left| node(left, peak));
+            peak = self.peaks.pop().map_or(peak, |left| node_hash(left, peak));
         }
         self.peaks.push(peak);
         self.size += 1;
@@ -50,61 +50,66 @@ impl Tree {
 
     pub fn root(&self) -> Hash {
         let peaks = self.peaks.iter().copied().rev();
-        let root = peaks.reduce(|right, left| node(left, right));
-        root.unwrap_or_else(|| Hasher::default().finish())
+        let root = peaks.reduce(|right, left| node_hash(left, right));
+        root.unwrap_or_else(|| Sha256Hasher::default().finish())
     }
 
-    /// Whether its parts fit together. Check this for a tree that was read from a file.
-    pub fn is_whole(&self) -> bool {
+    /// Whether the number of peaks matches the size. Check this for a tree that was read from a file.
+    pub fn is_well_formed(&self) -> bool {
         self.peaks.len() == self.size.count_ones() as usize
     }
 
     /// Proves that the leaf at `index`, counted from 0, is in the tree that results from adding `leaves`,
     /// which must contain it. Returns its siblings from the bottom up.
-    pub fn path(&self, leaves: &[Hash], index: u64) -> Vec<Hash> {
-        let siblings = siblings(index, self.size + leaves.len() as u64).into_iter();
+    pub fn inclusion_proof(&self, leaves: &[Hash], index: u64) -> Vec<Hash> {
+        let siblings = sibling_ranges(index, self.size + leaves.len() as u64).into_iter();
         siblings
-            .map(|(from, to)| self.subtree(leaves, from, to))
+            .map(|(from, to)| self.subtree_hash(leaves, from, to))
             .collect()
     }
 
-    fn subtree(&self, leaves: &[Hash], from: u64, to: u64) -> Hash {
+    fn subtree_hash(&self, leaves: &[Hash], from: u64, to: u64) -> Hash {
         if to <= self.size {
             return self.peaks[from.count_ones() as usize];
         }
         if to - from == 1 {
             return leaves[(from - self.size) as usize];
         }
-        let middle = split(from, to);
-        node(
-            self.subtree(leaves, from, middle),
-            self.subtree(leaves, middle, to),
+        let middle = split_point(from, to);
+        node_hash(
+            self.subtree_hash(leaves, from, middle),
+            self.subtree_hash(leaves, middle, to),
         )
     }
 }
 
-impl Checkpoint {
-    pub fn new(site: &SiteId, before: Tree, now: &Tree, key: &AuditKey) -> Self {
-        let (last, root) = (now.size, now.root());
+impl AuditCheckpoint {
+    pub fn new(
+        site: &SiteId,
+        before: MerkleFrontier,
+        current: &MerkleFrontier,
+        key: &AuditKey,
+    ) -> Self {
+        let (last, root) = (current.size, current.root());
         Self {
-            signature: key.sign(&message(site, before.size, last, root)),
+            signature: key.sign(&signed_message(site, before.size, last, root)),
             before,
             last,
             root,
         }
     }
 
-    pub fn is_signed(&self, site: &SiteId, public: Hash) -> bool {
-        let message = message(site, self.before.size, self.last, self.root);
-        self.before.is_whole() && self.signature.signs(&message, public)
+    pub fn has_valid_signature(&self, site: &SiteId, public_key: Hash) -> bool {
+        let message = signed_message(site, self.before.size, self.last, self.root);
+        self.before.is_well_formed() && self.signature.is_valid_for(&message, public_key)
     }
 
-    /// Whether a [`Tree::path`] leads from the leaf at `index` to the root.
+    /// Whether a [`MerkleFrontier::inclusion_proof`] leads from the leaf at `index` to the root.
     pub fn includes(&self, leaf: Hash, index: u64, path: &[Hash]) -> bool {
-        let siblings = siblings(index, self.last);
+        let siblings = sibling_ranges(index, self.last);
         let climb = |hash, ((from, _), sibling): (&(u64, u64), &Hash)| match *from > index {
-            true => node(hash, *sibling),
-            false => node(*sibling, hash),
+            true => node_hash(hash, *sibling),
+            false => node_hash(*sibling, hash),
         };
         index < self.last
             && siblings.len() == path.len()
@@ -112,27 +117,27 @@ impl Checkpoint {
     }
 }
 
-fn message(site: &SiteId, before: u64, last: u64, root: Hash) -> String {
+fn signed_message(site: &SiteId, before: u64, last: u64, root: Hash) -> String {
     format!("izar audit checkpoint\n{site}\n{before}\n{last}\n{root}\n")
 }
 
-fn node(left: Hash, right: Hash) -> Hash {
-    let mut hasher = Hasher::default();
+fn node_hash(left: Hash, right: Hash) -> Hash {
+    let mut hasher = Sha256Hasher::default();
     hasher.update(&[1]);
     hasher.update([left.0, right.0].as_flattened());
     hasher.finish()
 }
 
 /// Where the left subtree of two or more leaves ends.
-fn split(from: u64, to: u64) -> u64 {
+fn split_point(from: u64, to: u64) -> u64 {
     from + (1 << (to - from - 1).ilog2())
 }
 
 /// The ranges of leaves under the siblings of a leaf, from the bottom up.
-fn siblings(index: u64, size: u64) -> Vec<(u64, u64)> {
+fn sibling_ranges(index: u64, size: u64) -> Vec<(u64, u64)> {
     let (mut from, mut to, mut siblings) = (0, size, Vec::new());
     while to - from > 1 {
-        let middle = split(from, to);
+        let middle = split_point(from, to);
         if index < middle {
             siblings.push((middle, std::mem::replace(&mut to, middle)));
         } else {
@@ -149,8 +154,8 @@ mod tests {
 
     use super::*;
 
-    fn tree(leaves: &[Hash]) -> Tree {
-        let mut tree = Tree::default();
+    fn tree(leaves: &[Hash]) -> MerkleFrontier {
+        let mut tree = MerkleFrontier::default();
         leaves.iter().for_each(|leaf| tree.push(*leaf));
         tree
     }
@@ -158,7 +163,7 @@ mod tests {
     #[test]
     fn roots_are_those_of_certificate_transparency() {
         let ranges = [0..0, 0..1, 16..17, 32..34, 48..50, 64..68, 80..88, 96..112];
-        let leaves = ranges.map(|bytes| leaf(&bytes.collect::<Vec<u8>>()));
+        let leaves = ranges.map(|bytes| leaf_hash(&bytes.collect::<Vec<u8>>()));
         assert_eq!(
             tree(&leaves).root().to_string(),
             "5dc9da79a70659a9ad559cb701ded9a2ab9d823aad2f4960cfe370eff4604328"
@@ -168,18 +173,20 @@ mod tests {
     #[test]
     fn every_leaf_after_a_checkpoint_has_a_proof_that_fits_no_other() {
         let (site, key) = ("a".parse().unwrap(), AuditKey::new(&MasterKey::generate()));
-        let leaves: Vec<_> = (0..19).map(|byte| leaf(&[byte])).collect();
+        let leaves: Vec<_> = (0..19).map(|byte| leaf_hash(&[byte])).collect();
         for (before, size) in (1..20).flat_map(|size| (0..size).map(move |before| (before, size))) {
             let now = tree(&leaves[..size]);
-            let checkpoint = Checkpoint::new(&site, tree(&leaves[..before]), &now, &key);
-            assert!(checkpoint.is_signed(&site, key.public()));
-            assert!(!checkpoint.is_signed(&"b".parse().unwrap(), key.public()));
+            let checkpoint = AuditCheckpoint::new(&site, tree(&leaves[..before]), &now, &key);
+            assert!(checkpoint.has_valid_signature(&site, key.public_key()));
+            assert!(!checkpoint.has_valid_signature(&"b".parse().unwrap(), key.public_key()));
             for index in before as u64..size as u64 {
-                let path = checkpoint.before.path(&leaves[before..size], index);
+                let path = checkpoint
+                    .before
+                    .inclusion_proof(&leaves[before..size], index);
                 let own = leaves[index as usize];
                 assert!(checkpoint.includes(own, index, &path));
                 assert!(!checkpoint.includes(own, index + 1, &path));
-                assert!(!checkpoint.includes(leaf(b"other"), index, &path));
+                assert!(!checkpoint.includes(leaf_hash(b"other"), index, &path));
             }
         }
     }

@@ -1,11 +1,11 @@
-//! The names and small values that rejections, feeds and several subjects share.
+//! The ids and small values that rejections, feeds and several subjects share.
 //!
-//! They have no rules here. The subject that gives one its meaning exports it.
+//! This file has no rules about them. The subject that gives a type its meaning re-exports it.
 
 use std::fmt;
 
 use izar_common::id::{
-    ContextId, DeploymentId, Hash, HoldId, ItemId, KeyId, ProjectId, SiteId, TenantId, TurnId,
+    ContextId, DeploymentId, Hash, ItemId, KeyId, LegalHoldId, ProjectId, SiteId, TenantId, TurnId,
 };
 use izar_common::wire::level;
 use schemars::JsonSchema;
@@ -17,7 +17,7 @@ use serde_json::Value;
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
-pub struct Life(pub u64);
+pub struct SiteLife(pub u64);
 
 /// Whether a turn waits until the partner has its record.
 #[derive(
@@ -25,7 +25,7 @@ pub struct Life(pub u64);
 )]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "state.partner.Replication")]
-pub enum Replication {
+pub enum ReplicationMode {
     /// It does not wait.
     #[default]
     Async,
@@ -37,8 +37,8 @@ pub enum Replication {
 
 /// A planned fault at this site. Times are Unix milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Drill {
-    pub fault: Fault,
+pub struct FailureDrill {
+    pub fault: DrillFault,
     pub from_ms: u64,
     pub until_ms: u64,
 }
@@ -47,7 +47,7 @@ pub struct Drill {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "state.partner.Fault")]
-pub enum Fault {
+pub enum DrillFault {
     /// Both sites serve, without a link.
     Link,
     /// The controllers exit abruptly, and serve again when the drill is over.
@@ -58,24 +58,24 @@ pub enum Fault {
 
 /// Identifies a row that both sites share.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Name {
-    Decision(Subject),
-    Erasure(ErasureName),
-    Rights(Grant),
+pub enum SharedRowId {
+    Decision(SettingId),
+    Erasure(ErasureId),
+    Rights(QuotaTransferId),
     Loss(SiteId, u64),
-    Tally(Day, Line),
-    Nonce(Nonce),
+    Tally(CalendarDay, UsageTallyId),
+    Nonce(RequestNonce),
     Exchange(ProjectId, ContextId, TurnId),
     Text(ProjectId, ContextId, TurnId),
     Part(ProjectId, ItemId, u16),
-    Sheet(SheetName),
+    Sheet(MonthlyUsageId),
     DroppedDays,
 }
 
-/// What a decision is about. Subjects sort after those that they refer to.
+/// Identifies a setting that both sites share. Settings sort after those that they refer to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Subject {
+pub enum SettingId {
     Tenant(TenantId),
     Project(ProjectId),
     Key(KeyId),
@@ -83,36 +83,36 @@ pub enum Subject {
     Deployment(DeploymentId),
     Alias(DeploymentId),
     Filter(ProjectId),
-    Hold(HoldId),
+    Hold(LegalHoldId),
     TextKey(Hash),
     Options(DeploymentId),
     Safeguards,
-    Removal(Removal),
-    Carried(Carried),
+    Removal(TenantOrProjectRemoval),
+    Carried(RewrappedKeyId),
     Guard(ProjectId),
     /// A project's permission to reach a hosted provider.
     Provider(ProjectId, String),
     Route(DeploymentId),
     #[serde(rename = "display_name")]
-    DisplayName(Named),
+    DisplayName(DisplayNameOwner),
 }
 
 /// What can have a display name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Named {
+pub enum DisplayNameOwner {
     Tenant(TenantId),
     /// With its tenant, because its name can pass to another one.
     Project(ProjectId, TenantId),
 }
 
-/// A key that is still needed after its master key was replaced, and is kept under the new one.
+/// Identifies a key that is still needed after its master key was replaced, and is sealed again under the new one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Carried {
+pub enum RewrappedKeyId {
     /// The key of a revision. The copy in its manifest cannot change, because the revision is its hash.
     Model(Hash),
-    /// The key of the digests in the audit records of that master key's time.
+    /// The key of the digests in the audit records that were written under that master key.
     Audit {
         fingerprint: String,
         public_key: Hash,
@@ -121,7 +121,7 @@ pub enum Carried {
 
 /// Two sites changed a field, and neither had seen the other's change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Conflict {
+pub struct MergeConflict {
     pub field: String,
     pub kept: Value,
     pub lost: Value,
@@ -129,7 +129,7 @@ pub struct Conflict {
 
 /// A period in which a site counts as switched off. Times are Unix milliseconds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Loss {
+pub struct SiteLossPeriod {
     pub site: SiteId,
     pub from_ms: u64,
     /// `None` until the site is back. The later end wins a merge.
@@ -138,50 +138,50 @@ pub struct Loss {
 
 /// What a daily quota counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Unit {
+pub enum QuotaUnit {
     Calls,
     Tokens,
 }
 
-/// One quota on one day, from one life to another.
+/// Identifies the transfers of one quota on one day, from one site's life to the other's.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Grant {
-    pub day: Day,
-    pub account: Account,
-    pub unit: Unit,
-    pub lives: Lives,
+pub struct QuotaTransferId {
+    pub day: CalendarDay,
+    pub account: QuotaAccount,
+    pub unit: QuotaUnit,
+    pub lives: SiteLifePair,
 }
 
-/// A site's request for more rights.
+/// A site's request for more of its partner's share of a quota.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Need {
-    /// What it has received so far.
-    pub received: Rights,
-    /// The least that would help.
+pub struct QuotaTransferRequest {
+    /// What the site has received so far.
+    pub received: QuotaTransfer,
+    /// The smallest amount that would help.
     pub missing: u64,
 }
 
 /// The lives at the two ends of a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Lives {
-    pub from: Life,
-    pub to: Life,
+pub struct SiteLifePair {
+    pub from: SiteLife,
+    pub to: SiteLife,
 }
 
-/// The sum of all that was handed over under a grant.
+/// The total amount of a quota that one site has transferred to the other on one day.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rights {
-    pub grant: Grant,
+pub struct QuotaTransfer {
+    pub grant: QuotaTransferId,
     pub amount: u64,
     pub day_began_ms: u64,
 }
 
 /// Identifies a context.
-pub type ContextName = (ProjectId, ContextId);
+pub type QualifiedContextId = (ProjectId, ContextId);
 
-/// The place of a turn in a context.
+/// The position of a turn in a context.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Link {
+pub struct ContextLink {
     pub context: ContextId,
     /// The turn that it follows; `None` if it begins the context.
     pub parent: Option<TurnId>,
@@ -191,46 +191,46 @@ pub struct Link {
 
 /// What an erasure covers in its project.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Scope {
+pub enum ErasureScope {
     /// During a partition, two sites can give the same project name to different tenants.
     All(TenantId),
     Turn(TurnId),
 }
 
 /// Identifies an erasure.
-pub type ErasureName = (ProjectId, Scope);
+pub type ErasureId = (ProjectId, ErasureScope);
 
 /// A date in the tenant's time zone, as the number `YYYYMMDD`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Day(pub u32);
+pub struct CalendarDay(pub u32);
 
 /// A key or a project: what a quota applies to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Account {
+pub enum QuotaAccount {
     Key(KeyId),
     /// With its tenant, because two sites can give one name to different tenants.
     Project(ProjectId, TenantId),
 }
 
-/// Identifies a tally among those of its day.
-pub type Line = (KeyId, DeploymentId, Life);
+/// Identifies a usage tally among those of its day.
+pub type UsageTallyId = (KeyId, DeploymentId, SiteLife);
 
 /// A month in the tenant's time zone, as the number `YYYYMM`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Month(pub u32);
+pub struct CalendarMonth(pub u32);
 
-/// Identifies the archived tallies of one line in one month.
+/// Identifies the archived usage of one key, model and life in one month.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct SheetName {
-    pub month: Month,
+pub struct MonthlyUsageId {
+    pub month: CalendarMonth,
     pub project: ProjectId,
     pub tenant: TenantId,
-    pub line: Line,
+    pub line: UsageTallyId,
 }
 
 /// The nonce of one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Nonce {
+pub struct RequestNonce {
     /// The request's timestamp, in Unix milliseconds.
     pub signed_ms: u64,
     /// 64 bits of the SHA-256 of the key's id and the nonce.
@@ -239,14 +239,14 @@ pub struct Nonce {
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Removal {
+pub enum TenantOrProjectRemoval {
     Tenant(TenantId),
     Project(ProjectId),
 }
 
-impl Account {
+impl QuotaAccount {
     /// The two accounts that a request is charged to.
-    pub fn both(key: &KeyId, project: &ProjectId, tenant: &TenantId) -> [Self; 2] {
+    pub fn key_and_project(key: &KeyId, project: &ProjectId, tenant: &TenantId) -> [Self; 2] {
         [
             Self::Key(key.clone()),
             Self::Project(project.clone(), tenant.clone()),
@@ -254,13 +254,13 @@ impl Account {
     }
 }
 
-impl Day {
-    pub fn month(self) -> Month {
-        Month(self.0 / 100)
+impl CalendarDay {
+    pub fn month(self) -> CalendarMonth {
+        CalendarMonth(self.0 / 100)
     }
 }
 
-impl Lives {
+impl SiteLifePair {
     /// The other direction.
     pub fn reversed(self) -> Self {
         Self {
@@ -270,7 +270,7 @@ impl Lives {
     }
 }
 
-impl Subject {
+impl SettingId {
     /// The feature level that a reader needs.
     pub fn level(&self) -> u16 {
         match self {
@@ -282,37 +282,37 @@ impl Subject {
             | Self::Alias(_)
             | Self::Filter(_)
             | Self::Hold(_)
-            | Self::TextKey(_) => level::FIRST,
+            | Self::TextKey(_) => level::FEATURE_LEVEL_1,
             Self::Options(_) | Self::Safeguards | Self::Removal(_) | Self::Carried(_) => {
-                level::SECOND
+                level::FEATURE_LEVEL_2
             }
             Self::Guard(_) | Self::Provider(..) | Self::Route(_) | Self::DisplayName(_) => {
-                level::THIRD
+                level::FEATURE_LEVEL_3
             }
         }
     }
 }
 
-impl fmt::Display for Life {
+impl fmt::Display for SiteLife {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}", self.0)
     }
 }
 
-impl fmt::Display for Day {
+impl fmt::Display for CalendarDay {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (year, month, day) = (self.0 / 10_000, self.0 / 100 % 100, self.0 % 100);
         write!(f, "{year:04}-{month:02}-{day:02}")
     }
 }
 
-impl fmt::Display for Month {
+impl fmt::Display for CalendarMonth {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:04}-{:02}", self.0 / 100, self.0 % 100)
     }
 }
 
-impl fmt::Display for Account {
+impl fmt::Display for QuotaAccount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Key(_) => f.write_str("this key"),

@@ -1,19 +1,19 @@
 //! Why a command had no effect. Replies carry these, so their variants are a format.
 
-pub(crate) mod recorded;
+pub(crate) mod audit_text;
 
 use izar_common::id::{
-    ContextId, DeploymentId, GpuId, Hash, HoldId, ItemId, KeyId, ProjectId, SiteId, TenantId,
+    ContextId, DeploymentId, GpuId, Hash, ItemId, KeyId, LegalHoldId, ProjectId, SiteId, TenantId,
     TurnId,
 };
 use serde::{Deserialize, Serialize};
 
-use super::names::{Account, ContextName, Need};
+use super::names::{QualifiedContextId, QuotaAccount, QuotaTransferRequest};
 
-/// Why the state refused a command. The audit trail has its own texts (`acts/refusals`), but records
-/// the strings in these fields as they are.
+/// Why the state refused a command. The audit trail has its own texts (`audit_text`), but records the strings in these
+/// fields as they are.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Rejection {
+pub enum CommandRejection {
     #[error("there is no key {0}")]
     UnknownKey(KeyId),
     #[error("key {0} already exists")]
@@ -89,7 +89,7 @@ pub enum Rejection {
         deployment: DeploymentId,
     },
     #[error(transparent)]
-    Quota(#[from] Exceeded),
+    Quota(#[from] QuotaExceeded),
     #[error("key {0} is a bearer key; to replace it, create another one and revoke this one")]
     NotPair(KeyId),
     #[error("key {0} already has two secrets; retire the older one first (izar keys retire {0})")]
@@ -113,17 +113,20 @@ pub enum Rejection {
     )]
     ManyBackgrounds { limit: u64 },
     #[error(transparent)]
-    Sites(#[from] Refusal),
+    Sites(#[from] CrossSiteRejection),
     #[error("there is no such silence; see izar alerts list")]
     UnknownSilence,
     #[error("project {0} has no word list")]
     UnknownFilter(ProjectId),
     #[error("there is no legal hold {0}")]
-    UnknownHold(HoldId),
+    UnknownHold(LegalHoldId),
     #[error(
         "project {project} has texts in the audit trail, which legal hold {hold} keeps; release it first"
     )]
-    Held { project: ProjectId, hold: HoldId },
+    Held {
+        project: ProjectId,
+        hold: LegalHoldId,
+    },
     #[error("there is no item {0}")]
     UnknownItem(ItemId),
     #[error("it has already ended")]
@@ -140,9 +143,9 @@ pub enum Rejection {
     Outdated,
 }
 
-/// Why a `sites::Order` or a request was refused.
+/// Why a command about the two sites, or a request that depends on the partner, was refused.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Refusal {
+pub enum CrossSiteRejection {
     #[error("this site has no partner; see docs/sites.md")]
     NoPartner,
     #[error("this site's partner is {0}")]
@@ -154,7 +157,7 @@ pub enum Refusal {
     )]
     Outdated,
     #[error("earlier turns of {} conversations have not arrived", .0.len())]
-    MissingTurns(Vec<ContextName>),
+    MissingTurns(Vec<QualifiedContextId>),
     #[error("the audit records are damaged, or come from a newer version; upgrade the older site")]
     Unreadable,
     #[error("this site has too little of the quota left")]
@@ -167,33 +170,37 @@ pub enum Refusal {
     Unacknowledged,
 }
 
-/// A quota that has no room for a request.
+/// The quota that a request would exceed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Exceeded {
+pub enum QuotaExceeded {
     #[error("{account} has used its {limit} calls for today")]
-    Calls { account: Account, limit: u64 },
+    Calls { account: QuotaAccount, limit: u64 },
     #[error("{account} has {left} tokens left today, and the prompt and max_tokens need {needed}")]
     Tokens {
-        account: Account,
+        account: QuotaAccount,
         left: u64,
         needed: u64,
     },
     #[error("running requests have reserved the tokens that {account} has left today")]
-    Reserved { account: Account },
+    Reserved { account: QuotaAccount },
     #[error("{account} is at its limit of {limit} requests per second")]
-    Rate { account: Account, limit: u64 },
+    Rate { account: QuotaAccount, limit: u64 },
     #[error("{account} is at its limit of {limit} concurrent requests")]
-    Concurrent { account: Account, limit: u64 },
+    Concurrent { account: QuotaAccount, limit: u64 },
     #[error("{} has used this site's share of today's quota, and the other site has handed over no more; try the other site", .0.received.grant.account)]
-    Share(Box<Need>),
+    Share(Box<QuotaTransferRequest>),
 }
 
-/// Refuses one more of `what` if there are `limit` already.
-pub(crate) fn check_room(count: usize, limit: usize, what: &str) -> Result<(), Rejection> {
+/// Refuses to add one more of `what` if `count` has reached `limit`.
+pub(crate) fn check_capacity(
+    count: usize,
+    limit: usize,
+    what: &str,
+) -> Result<(), CommandRejection> {
     if count < limit {
         Ok(())
     } else {
-        Err(Rejection::Full {
+        Err(CommandRejection::Full {
             what: what.into(),
             limit: limit as u64,
         })

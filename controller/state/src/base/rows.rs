@@ -1,75 +1,75 @@
 //! The state as rows, a key and a frame each: what is stored on disk, what members compare, and
 //! what the feed of changes carries.
 //!
-//! Each kind of row is one type that implements [`Replicated`], beside the commands that change it.
-//! To replicate something new, implement the trait, add a line to `tables::KINDS` and give [`State`] or
-//! [`Config`](crate::Config) a field that holds it. Everything else, from the digest to a backup,
+//! Each kind of row is one type that implements [`ReplicatedRow`], beside the commands that change it.
+//! To replicate something new, implement the trait, add a line to `tables::ROW_KINDS` and give [`ReplicatedState`] or
+//! [`ReplicatedConfig`](crate::Config) a field that holds it. Everything else, from the digest to a backup,
 //! works on rows and needs no change.
 
 use bytes::BytesMut;
-use izar_common::blob::Hasher;
+use izar_common::blob::Sha256Hasher;
 use izar_common::id::{SiteId, TenantId};
-use izar_common::wire::{self, Wire};
+use izar_common::wire::{self, WireMessage};
 use serde::Serialize;
 
-use super::text::TextId;
-use crate::State;
+use super::text::SealedTextId;
+use crate::ReplicatedState;
 
-/// Frames of rows have the types from here on, in the order of `tables::KINDS`.
-pub(crate) const FIRST_TYPE: u16 = izar_tables::FIRST_TYPE;
-/// Largest row. The plan is the largest; it fits into a log entry, which has the same limit.
-pub(crate) const LIMIT: usize = 8 << 20;
-/// Holds each row that a turn changes. Growing a buffer would cost more than encoding the row.
-const USUAL_BYTES: usize = 320;
+/// Frames of rows have the types from here on, in the order of `tables::ROW_KINDS`.
+pub(crate) const FIRST_ROW_WIRE_TYPE: u16 = izar_tables::FIRST_ROW_WIRE_TYPE;
+/// The plan is the largest row. It fits into a log entry, which has the same limit.
+pub(crate) const MAX_ROW_BYTES: usize = 8 << 20;
+/// Enough for each row that a turn changes. Growing a buffer would cost more than encoding the row.
+const ROW_BUFFER_BYTES: usize = 320;
 
-/// A text, with its tenant and its size.
-pub type NamedText = (TenantId, TextId, u32);
+/// A row's reference to a sealed text: its tenant, its id and its size.
+pub type SealedTextRef = (TenantId, SealedTextId, u32);
 
-/// Something that every member stores and that is a row of its own.
+/// A kind of row that every member stores.
 ///
-/// Its [`Wire::TYPE`] is [`FIRST_TYPE`] plus its place in `tables::KINDS`.
-pub(crate) trait Replicated: Wire {
+/// Its [`WireMessage::MESSAGE_TYPE`] is [`FIRST_ROW_WIRE_TYPE`] plus its place in `tables::ROW_KINDS`.
+pub(crate) trait ReplicatedRow: WireMessage {
     /// Whether the row belongs to the configuration, which agents and gateways follow.
-    const IS_CONFIG: bool = true;
+    const IS_CONFIG_ROW: bool = true;
     /// Whether its rows stay on disk (`bulk`).
-    const IS_BULK: bool = false;
+    const IS_BULK_ROW: bool = false;
 
-    /// Finds the text that a row names, if rows of this kind name one.
-    const NAMED_TEXT: Option<fn(&Self) -> NamedText> = None;
+    /// Finds the text that a row refers to, if rows of this kind refer to one.
+    const TEXT_REF_OF_ROW: Option<fn(&Self) -> SealedTextRef> = None;
 
     /// What distinguishes the row from others of its kind.
     fn id(&self) -> impl AsRef<[u8]>;
 
-    /// Shows every row of this kind to `visit`, in the order of their ids. Bulk kinds leave it out.
-    fn each(_: &State, _visit: &mut dyn FnMut(&Self)) {
-        const { assert!(Self::IS_BULK, "a kind in memory must list its rows") }
+    /// Calls `visit` for every row of this kind, in the order of their ids. Bulk kinds do not implement it.
+    fn for_each_row(_: &ReplicatedState, _visit: &mut dyn FnMut(&Self)) {
+        const { assert!(Self::IS_BULK_ROW, "a kind in memory must list its rows") }
     }
 
-    /// Puts a stored row into a state that is being loaded. A bulk row adds its index entries instead:
-    /// only when indexes are built, in the order of keys, and with all rows readable.
-    fn load(self, state: &mut State) -> Result<(), Error>;
+    /// Puts a stored row into a state that is being loaded. A bulk row adds its index entries instead. For bulk rows,
+    /// this is called only when indexes are built, in the order of keys, and with all rows readable.
+    fn load(self, state: &mut ReplicatedState) -> Result<(), Error>;
 }
 
 /// One row as it is stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Row {
+pub struct EncodedRow {
     /// A byte for the kind, then the id.
     pub key: Vec<u8>,
     /// The content as a frame. It includes the id, so a key is never parsed.
     pub value: Vec<u8>,
 }
 
-impl Row {
-    /// Adds it to the digest of a state.
-    pub fn hash_into(&self, hasher: &mut Hasher) {
+impl EncodedRow {
+    /// Adds the row to the digest of a state.
+    pub fn hash_into(&self, hasher: &mut Sha256Hasher) {
         for part in [&self.key, &self.value] {
             hasher.update(&(part.len() as u64).to_be_bytes());
             hasher.update(part);
         }
     }
 
-    pub(crate) fn of<T: Replicated>(item: &T) -> Self {
-        let mut value = BytesMut::with_capacity(USUAL_BYTES);
+    pub(crate) fn encode<T: ReplicatedRow>(item: &T) -> Self {
+        let mut value = BytesMut::with_capacity(ROW_BUFFER_BYTES);
         wire::encode(item, &mut value);
         Self {
             key: key(item),
@@ -78,8 +78,8 @@ impl Row {
     }
 }
 
-impl From<izar_tables::Entry> for Row {
-    fn from(entry: izar_tables::Entry) -> Self {
+impl From<izar_tables::TableEntry> for EncodedRow {
+    fn from(entry: izar_tables::TableEntry) -> Self {
         Self {
             key: entry.key.into(),
             value: entry.value.into(),
@@ -88,9 +88,9 @@ impl From<izar_tables::Entry> for Row {
 }
 
 /// Returns the key of an item's row.
-pub(crate) fn key<T: Replicated>(item: &T) -> Vec<u8> {
+pub(crate) fn key<T: ReplicatedRow>(item: &T) -> Vec<u8> {
     let id = item.id();
-    let kind = (T::TYPE - FIRST_TYPE) as u8;
+    let kind = (T::MESSAGE_TYPE - FIRST_ROW_WIRE_TYPE) as u8;
     [&[kind], id.as_ref()].concat()
 }
 
@@ -99,8 +99,8 @@ pub(crate) fn json_id(name: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(name).expect("names and numbers are JSON")
 }
 
-/// Sorts items by their ids, for [`Replicated::each`].
-pub(crate) fn sorted<'a, T: Replicated + 'a>(
+/// Sorts items by their ids, for [`ReplicatedRow::for_each_row`].
+pub(crate) fn sorted_by_id<'a, T: ReplicatedRow + 'a>(
     items: impl Iterator<Item = &'a T>,
 ) -> impl Iterator<Item = &'a T> {
     let mut items: Vec<_> = items.collect();
@@ -108,19 +108,19 @@ pub(crate) fn sorted<'a, T: Replicated + 'a>(
     items.into_iter()
 }
 
-/// Why stored rows are not a state.
+/// Why stored rows cannot be loaded as a state.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("a row does not decode")]
-    Row(#[from] wire::Error),
+    Undecodable(#[from] wire::Error),
     #[error("a row has {0} trailing bytes")]
-    Trailing(usize),
+    TrailingBytes(usize),
     #[error("a row has the unknown type {0}: it is damaged, or from a later version")]
-    Kind(u16),
+    UnknownKind(u16),
     #[error("the rows belong to site {0}")]
-    Site(SiteId),
+    OtherSite(SiteId),
     #[error("{0}")]
-    Level(String),
+    UnsupportedLevel(String),
     #[error("the first row must say which site the rows belong to, and does not")]
     NoHead,
 }

@@ -7,31 +7,31 @@
 use bytes::Bytes;
 use izar_common::id::{ItemId, TenantId, TurnId};
 
-use crate::State;
+use crate::ReplicatedState;
 
-/// Identifies a text: its turn, then which of the turn's two texts it is. Or the same for the
-/// parts of an item.
+/// Identifies a sealed text: its turn, then which of the turn's two texts it is. For a part of an item: the item, then
+/// the part's index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct TextId(pub [u8; 17]);
+pub struct SealedTextId(pub [u8; 17]);
 
 /// A text, encrypted under its tenant's key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Text {
+pub struct SealedText {
     pub tenant: TenantId,
-    pub id: TextId,
+    pub id: SealedTextId,
     pub sealed: Bytes,
 }
 
 /// What an entry does to the texts on disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum TextChange {
-    Put(Text),
-    Erase(TextId),
-    /// Its row came from the other site without it. It counts as missing until it is put.
-    Expect(TenantId, TextId),
+pub enum SealedTextChange {
+    Put(SealedText),
+    Erase(SealedTextId),
+    /// The text's row came from the other site without it. The text counts as missing until it is put.
+    Expect(TenantId, SealedTextId),
 }
 
-impl TextId {
+impl SealedTextId {
     /// What was said and answered in a finished turn.
     pub fn exchange(turn: TurnId) -> Self {
         Self::new(turn, 0)
@@ -42,7 +42,7 @@ impl TextId {
         Self::new(turn, 1)
     }
 
-    /// A part of an item. Ids are random, so changing their last byte meets no other.
+    /// A part of an item. Ids are random, so changing their last byte does not collide with another id.
     pub fn part(item: ItemId, index: u16) -> Self {
         let [high, low] = index.to_be_bytes();
         Self::new(TurnId(item.0.0 ^ u128::from(high)), low)
@@ -55,9 +55,9 @@ impl TextId {
     }
 }
 
-impl State {
-    /// Index through which the log must leave no trace on any disk.
-    pub fn purged(&self) -> u64 {
+impl ReplicatedState {
+    /// Index through which the log must be purged from every disk.
+    pub fn purged_index(&self) -> u64 {
         self.head.purged
     }
 

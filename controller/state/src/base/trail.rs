@@ -12,28 +12,28 @@ use izar_common::wire::checksum;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::Event;
+use crate::AuditEvent;
 
-/// Largest record that is accepted when a segment is read. Openings have about 700 bytes; an act
-/// holds two versions of what an admin request can carry.
-pub const RECORD_LIMIT: usize = 2 * ENVELOPE_BYTES;
+/// Largest record that is accepted when a segment is read. The opening of a turn has about 700 bytes; an act holds two
+/// versions of what an admin request can carry.
+pub const MAX_AUDIT_RECORD_BYTES: usize = 2 * MAX_AUDIT_ENVELOPE_BYTES;
 /// The most bytes of frames in an envelope.
-pub const ENVELOPE_BYTES: usize = 2 << 20;
+pub const MAX_AUDIT_ENVELOPE_BYTES: usize = 2 << 20;
 /// Length and checksum before a record's JSON.
-const HEADER_BYTES: usize = 8;
+const FRAME_HEADER_BYTES: usize = 8;
 
 /// An event and its number: `seq` counts the records of a site without a gap.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+pub struct AuditRecord {
     pub site: SiteId,
     pub seq: u64,
     pub at: Hlc,
-    pub what: Event,
+    pub what: AuditEvent,
 }
 
-/// How the JSON of every record begins, read without parsing the rest.
+/// The first fields of a record's JSON, read without parsing the rest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Heading<'a> {
+pub struct AuditRecordPrefix<'a> {
     pub site: &'a str,
     pub seq: u64,
     pub ms: u64,
@@ -46,14 +46,14 @@ pub struct Heading<'a> {
 )]
 #[serde(try_from = "String", into = "String")]
 #[schemars(rename = "state.audit.Position")]
-pub struct Position {
+pub struct AuditTrailPosition {
     pub segment: u64,
     pub offset: u64,
 }
 
-/// The position of a record in the trail, and what decides where its segment ends.
+/// The number, time and end offset of a record. They decide where its segment ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Place {
+pub struct AuditRecordLocation {
     pub seq: u64,
     /// Its time in Unix milliseconds.
     pub ms: u64,
@@ -63,13 +63,13 @@ pub struct Place {
 
 /// Records as frames, in order.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub struct Frames {
+pub struct AuditFrameBuffer {
     bytes: Vec<u8>,
-    places: Vec<Place>,
+    locations: Vec<AuditRecordLocation>,
 }
 
-impl<'a> Heading<'a> {
-    pub fn of(json: &'a [u8]) -> Option<Self> {
+impl<'a> AuditRecordPrefix<'a> {
+    pub fn parse(json: &'a [u8]) -> Option<Self> {
         let mut rest = json;
         let mut field = |before: &str, end: u8| {
             rest = rest.strip_prefix(before.as_bytes())?;
@@ -86,7 +86,7 @@ impl<'a> Heading<'a> {
     }
 }
 
-impl Position {
+impl AuditTrailPosition {
     /// After every record.
     pub const END: Self = Self::new(u64::MAX, 0);
 
@@ -96,19 +96,19 @@ impl Position {
     }
 }
 
-impl fmt::Display for Position {
+impl fmt::Display for AuditTrailPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.segment, self.offset)
     }
 }
 
-impl From<Position> for String {
-    fn from(position: Position) -> Self {
+impl From<AuditTrailPosition> for String {
+    fn from(position: AuditTrailPosition) -> Self {
         position.to_string()
     }
 }
 
-impl TryFrom<String> for Position {
+impl TryFrom<String> for AuditTrailPosition {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
@@ -122,49 +122,53 @@ impl TryFrom<String> for Position {
 }
 
 /// About the size of the record that opens or closes a turn.
-const TURN_RECORD_BYTES: usize = 640;
+const TYPICAL_TURN_RECORD_BYTES: usize = 640;
 
-impl Frames {
+impl AuditFrameBuffer {
     /// Appends a record, and returns its frame.
-    pub fn push(&mut self, record: &Record) -> Frame<'_> {
-        let at = self.bytes.len();
+    pub fn push(&mut self, record: &AuditRecord) -> AuditFrame<'_> {
+        let offset = self.bytes.len();
         encode(record, &mut self.bytes);
-        self.places.push(Place {
+        self.locations.push(AuditRecordLocation {
             seq: record.seq,
             ms: record.at.ms(),
             end: self.bytes.len(),
         });
-        let bytes = &self.bytes[at..];
-        Frame { bytes, at }
+        let bytes = &self.bytes[offset..];
+        AuditFrame { bytes, offset }
     }
-    pub fn decoded(&self) -> Vec<Record> {
+    pub fn decoded(&self) -> Vec<AuditRecord> {
         decode(&self.bytes).unwrap()
     }
-    /// Makes room for this many records of a turn.
+    /// Reserves capacity for this many records of turns.
     pub fn reserve(&mut self, records: usize) {
-        self.bytes.reserve(records * TURN_RECORD_BYTES);
-        self.places.reserve(records);
+        self.bytes.reserve(records * TYPICAL_TURN_RECORD_BYTES);
+        self.locations.reserve(records);
     }
     pub fn append(&mut self, other: Self) {
         if self.bytes.is_empty() {
             *self = other;
             return;
         }
-        let before = self.bytes.len();
+        let old_len = self.bytes.len();
         self.bytes.extend_from_slice(&other.bytes);
-        self.places
-            .extend(other.places.into_iter().map(|place| Place {
-                end: before + place.end,
-                ..place
-            }));
+        self.locations.extend(
+            other
+                .locations
+                .into_iter()
+                .map(|location| AuditRecordLocation {
+                    end: old_len + location.end,
+                    ..location
+                }),
+        );
     }
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
-    /// Returns each record's place and where its frame begins.
-    pub fn places(&self) -> impl Iterator<Item = (usize, &Place)> {
-        let begins = std::iter::once(0).chain(self.places.iter().map(|place| place.end));
-        begins.zip(&self.places)
+    /// Returns where each record's frame begins, and the record's location.
+    pub fn locations(&self) -> impl Iterator<Item = (usize, &AuditRecordLocation)> {
+        let begins = std::iter::once(0).chain(self.locations.iter().map(|location| location.end));
+        begins.zip(&self.locations)
     }
 }
 
@@ -178,41 +182,41 @@ pub enum Error {
 }
 
 /// Appends a record's frame to `out`.
-pub fn encode(record: &Record, out: &mut Vec<u8>) {
+pub fn encode(record: &AuditRecord, out: &mut Vec<u8>) {
     let start = out.len();
-    out.extend_from_slice(&[0; HEADER_BYTES]);
+    out.extend_from_slice(&[0; FRAME_HEADER_BYTES]);
     serde_json::to_writer(&mut *out, record)
         .expect("a record has only string keys and writing to memory succeeds");
-    if let Event::Envelope { frames, .. } = &record.what {
+    if let AuditEvent::Envelope { frames, .. } = &record.what {
         out.push(b'\n');
         out.extend_from_slice(frames);
     }
-    let json = &out[start + HEADER_BYTES..];
+    let json = &out[start + FRAME_HEADER_BYTES..];
     let (length, crc) = (
         (json.len() as u32).to_be_bytes(),
         checksum(json).to_be_bytes(),
     );
     out[start..start + 4].copy_from_slice(&length);
-    out[start + 4..start + HEADER_BYTES].copy_from_slice(&crc);
+    out[start + 4..start + FRAME_HEADER_BYTES].copy_from_slice(&crc);
 }
 
 /// A frame whose checksum is right.
 #[derive(Debug, Clone, Copy)]
-pub struct Frame<'a> {
+pub struct AuditFrame<'a> {
     /// The whole frame.
     pub bytes: &'a [u8],
-    /// Where it begins in its segment.
-    pub at: usize,
+    /// Where the frame begins in its segment.
+    pub offset: usize,
 }
 
-impl<'a> Frame<'a> {
+impl<'a> AuditFrame<'a> {
     pub fn payload(&self) -> &'a [u8] {
-        &self.bytes[HEADER_BYTES..]
+        &self.bytes[FRAME_HEADER_BYTES..]
     }
 
     /// Where it ends in its segment.
     pub fn end(&self) -> usize {
-        self.at + self.bytes.len()
+        self.offset + self.bytes.len()
     }
 
     /// Compact JSON has no newline, so this needs no parsing.
@@ -220,13 +224,14 @@ impl<'a> Frame<'a> {
         self.payload().contains(&b'\n')
     }
 
-    pub fn record(&self) -> Result<Record, Error> {
-        let mut parser = serde_json::Deserializer::from_slice(self.payload()).into_iter::<Record>();
+    pub fn record(&self) -> Result<AuditRecord, Error> {
+        let mut parser =
+            serde_json::Deserializer::from_slice(self.payload()).into_iter::<AuditRecord>();
         let mut record = parser
             .next()
             .and_then(Result::ok)
-            .ok_or(Error::Damaged(self.at))?;
-        if let Event::Envelope { frames, .. } = &mut record.what {
+            .ok_or(Error::Damaged(self.offset))?;
+        if let AuditEvent::Envelope { frames, .. } = &mut record.what {
             *frames = self
                 .payload()
                 .get(parser.byte_offset() + 1..)
@@ -236,9 +241,9 @@ impl<'a> Frame<'a> {
         Ok(record)
     }
 
-    fn place(&self) -> Result<Place, Error> {
-        let Record { seq, at, .. } = self.record()?;
-        Ok(Place {
+    fn location(&self) -> Result<AuditRecordLocation, Error> {
+        let AuditRecord { seq, at, .. } = self.record()?;
+        Ok(AuditRecordLocation {
             seq,
             ms: at.ms(),
             end: self.end(),
@@ -247,89 +252,94 @@ impl<'a> Frame<'a> {
 }
 
 /// Returns the frames of a segment, up to the first error.
-pub fn frames(segment: &[u8]) -> impl Iterator<Item = Result<Frame<'_>, Error>> {
+pub fn frames(segment: &[u8]) -> impl Iterator<Item = Result<AuditFrame<'_>, Error>> {
     let mut next = Some(0);
     std::iter::from_fn(move || {
         let at = next.filter(|at| *at < segment.len())?;
         let frame = frame_at(segment, at);
-        next = frame.as_ref().ok().map(Frame::end);
+        next = frame.as_ref().ok().map(AuditFrame::end);
         Some(frame)
     })
 }
 
-/// Like [`frames`], with the frames inside each envelope in its place. An envelope ends with its last
+/// Like [`frames`], but yields the frames inside each envelope instead of the envelope. An envelope ends with its last
 /// frame, so `bytes` may begin and end at any record.
-pub fn records(bytes: &[u8]) -> impl Iterator<Item = Result<Frame<'_>, Error>> {
+pub fn flattened_frames(bytes: &[u8]) -> impl Iterator<Item = Result<AuditFrame<'_>, Error>> {
     let mut next = Some(0);
     std::iter::from_fn(move || {
         let mut at = next.filter(|at| *at < bytes.len())?;
-        let json = bytes.get(at + HEADER_BYTES..).unwrap_or_default();
-        if Heading::of(json).is_some_and(|heading| heading.event == "envelope")
+        let json = bytes.get(at + FRAME_HEADER_BYTES..).unwrap_or_default();
+        if AuditRecordPrefix::parse(json).is_some_and(|prefix| prefix.event == "envelope")
             && let Some(newline) = json.iter().position(|byte| *byte == b'\n')
         {
-            at += HEADER_BYTES + newline + 1;
+            at += FRAME_HEADER_BYTES + newline + 1;
         }
         let frame = frame_at(bytes, at);
-        next = frame.as_ref().ok().map(Frame::end);
+        next = frame.as_ref().ok().map(AuditFrame::end);
         Some(frame)
     })
 }
 
 /// Reads all records of a segment.
-pub fn decode(segment: &[u8]) -> Result<Vec<Record>, Error> {
+pub fn decode(segment: &[u8]) -> Result<Vec<AuditRecord>, Error> {
     frames(segment).map(|frame| frame?.record()).collect()
 }
 
-/// Returns the places of a segment's first and last record, if it has any. Decodes only these two.
-pub fn ends(segment: &[u8]) -> Result<Option<(Place, Place)>, Error> {
+/// Returns the locations of a segment's first and last record, if it has any. Decodes only these two.
+pub fn first_and_last_location(
+    segment: &[u8],
+) -> Result<Option<(AuditRecordLocation, AuditRecordLocation)>, Error> {
     let Some(frame) = frames(segment).last().transpose()? else {
         return Ok(None);
     };
-    let mut last = frame.place()?;
+    let mut last = frame.location()?;
     last.seq -= u64::from(frame.is_envelope());
-    Ok(first(segment)?.map(|first| (first, last)))
+    Ok(first_location(segment)?.map(|first| (first, last)))
 }
 
-/// Returns the place of the first record; `begin` is the beginning of a segment.
-pub fn first(begin: &[u8]) -> Result<Option<Place>, Error> {
-    frames(begin).next().map(|frame| frame?.place()).transpose()
+/// Returns the location of the first record; `segment_start` is the beginning of a segment.
+pub fn first_location(segment_start: &[u8]) -> Result<Option<AuditRecordLocation>, Error> {
+    frames(segment_start)
+        .next()
+        .map(|frame| frame?.location())
+        .transpose()
 }
 
 /// Compresses frames for the other site.
-pub fn pack(frames: &[u8]) -> Vec<u8> {
+pub fn compress_frames(frames: &[u8]) -> Vec<u8> {
     lz4_flex::compress_prepend_size(frames)
 }
 
-/// Undoes [`pack`], for at most [`ENVELOPE_BYTES`]. Empty input means no frames.
-pub fn unpack(packed: &[u8]) -> Result<Vec<u8>, Error> {
-    match lz4_flex::block::uncompressed_size(packed) {
-        _ if packed.is_empty() => Ok(Vec::new()),
-        Ok((size, block)) if size <= ENVELOPE_BYTES => {
+/// Undoes [`compress_frames`], for at most [`MAX_AUDIT_ENVELOPE_BYTES`]. Empty input means no frames.
+pub fn decompress_frames(compressed: &[u8]) -> Result<Vec<u8>, Error> {
+    match lz4_flex::block::uncompressed_size(compressed) {
+        _ if compressed.is_empty() => Ok(Vec::new()),
+        Ok((size, block)) if size <= MAX_AUDIT_ENVELOPE_BYTES => {
             lz4_flex::decompress(block, size).map_err(|_| Error::Damaged(0))
         }
         _ => Err(Error::Damaged(0)),
     }
 }
 
-/// Checks the frame that begins at `at`.
-fn frame_at(segment: &[u8], at: usize) -> Result<Frame<'_>, Error> {
-    let header = segment[at..]
-        .first_chunk::<HEADER_BYTES>()
-        .ok_or(Error::Truncated(at))?;
+/// Checks the frame that begins at `offset`.
+fn frame_at(segment: &[u8], offset: usize) -> Result<AuditFrame<'_>, Error> {
+    let header = segment[offset..]
+        .first_chunk::<FRAME_HEADER_BYTES>()
+        .ok_or(Error::Truncated(offset))?;
     let [a, b, c, d, e, f, g, h] = *header;
     let length = u32::from_be_bytes([a, b, c, d]) as usize;
-    if length > RECORD_LIMIT {
-        return Err(Error::Damaged(at));
+    if length > MAX_AUDIT_RECORD_BYTES {
+        return Err(Error::Damaged(offset));
     }
-    let end = at + HEADER_BYTES + length;
+    let end = offset + FRAME_HEADER_BYTES + length;
     let json = segment
-        .get(at + HEADER_BYTES..end)
-        .ok_or(Error::Truncated(at))?;
+        .get(offset + FRAME_HEADER_BYTES..end)
+        .ok_or(Error::Truncated(offset))?;
     if checksum(json) != u32::from_be_bytes([e, f, g, h]) {
-        return Err(Error::Damaged(at));
+        return Err(Error::Damaged(offset));
     }
-    let bytes = &segment[at..end];
-    Ok(Frame { bytes, at })
+    let bytes = &segment[offset..end];
+    Ok(AuditFrame { bytes, offset })
 }
 
 #[cfg(test)]
@@ -338,12 +348,12 @@ mod tests {
 
     use super::*;
 
-    fn record(seq: u64) -> Record {
-        Record {
+    fn record(seq: u64) -> AuditRecord {
+        AuditRecord {
             site: "east".parse().unwrap(),
             seq,
             at: Hlc::from_ms(1),
-            what: Event::TurnUnacknowledged { turn: TurnId(7) },
+            what: AuditEvent::TurnUnacknowledged { turn: TurnId(7) },
         }
     }
 
@@ -353,10 +363,13 @@ mod tests {
         encode(&record(1), &mut segment);
         encode(&record(2), &mut segment);
         assert_eq!(decode(&segment).unwrap(), [record(1), record(2)]);
-        let (first, last) = ends(&segment).unwrap().unwrap();
+        let (first, last) = first_and_last_location(&segment).unwrap().unwrap();
         assert_eq!((first.seq, last.seq, last.end), (1, 2, segment.len()));
         assert_eq!(
-            (super::first(&segment), ends(&[])),
+            (
+                super::first_location(&segment),
+                first_and_last_location(&[])
+            ),
             (Ok(Some(first)), Ok(None))
         );
         assert_eq!(

@@ -5,25 +5,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use izar_common::wire::{Wire, level};
+use izar_common::wire::{WireMessage, level};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Cluster;
-use crate::base::journal::Step;
-use crate::base::rejection::{Rejection, check_room};
-use crate::base::rows::{self, Replicated};
-use crate::{Event, State};
+use super::ClusterRows;
+use crate::base::journal::ApplyStep;
+use crate::base::rejection::{CommandRejection, check_capacity};
+use crate::base::rows::{self, ReplicatedRow};
+use crate::{AuditEvent, ReplicatedState};
 
 /// How long a resolved alert stays in the list.
-const RESOLVED_MS: u64 = 86_400_000;
-/// Silences of a site. People write them, one by one.
-const SILENCE_LIMIT: usize = 1_000;
+const RESOLVED_ALERT_RETENTION_MS: u64 = 86_400_000;
+/// Silences per site. Operators create them by hand.
+const MAX_ALERT_SILENCES: usize = 1_000;
 
 /// A rule, and the thing that it is about: a deployment, a node, a GPU or a site.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "state.alerts.Name")]
-pub struct Name {
+pub struct AlertId {
     pub rule: String,
     pub subject: String,
 }
@@ -31,7 +31,7 @@ pub struct Name {
 /// An alert that fires, or did within the last day. Times are Unix milliseconds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alert {
-    pub name: Name,
+    pub name: AlertId,
     /// The value or the reason when it fired.
     pub detail: String,
     pub fired_ms: u64,
@@ -45,9 +45,9 @@ pub struct Alert {
 /// Stops the notifications of a rule for some time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "state.alerts.Silence")]
-pub struct Silence {
+pub struct AlertSilence {
     /// An empty subject stands for all.
-    pub name: Name,
+    pub name: AlertId,
     pub until_ms: u64,
     pub reason: String,
     /// The administrator who set it.
@@ -56,30 +56,30 @@ pub struct Silence {
 
 /// A change to the alerts. Repeating one has no further effect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Order {
+pub enum AlertCommand {
     /// The result of an evaluation: alerts that fire, with their details, and alerts that are over.
     Update {
-        fire: Vec<(Name, String)>,
-        resolve: Vec<Name>,
+        fire: Vec<(AlertId, String)>,
+        resolve: Vec<AlertId>,
     },
-    /// A receiver has accepted a notification. See [`Alert::change`].
+    /// A receiver has accepted a notification. See [`Alert::last_change`].
     Notified {
         receiver: String,
-        alerts: Vec<(Name, u64)>,
+        alerts: Vec<(AlertId, u64)>,
     },
-    Silence(Silence),
-    Unsilence(Name),
+    Silence(AlertSilence),
+    Unsilence(AlertId),
 }
 
 /// The alerts and silences of a site.
 #[derive(Debug, Clone, Default)]
-pub struct Alerts {
-    pub alerts: BTreeMap<Name, Alert>,
-    pub silences: BTreeMap<Name, Silence>,
+pub struct AlertTable {
+    pub alerts: BTreeMap<AlertId, Alert>,
+    pub silences: BTreeMap<AlertId, AlertSilence>,
 }
 
 impl Alert {
-    pub fn new(name: Name, detail: String, fired_ms: u64) -> Self {
+    pub fn new(name: AlertId, detail: String, fired_ms: u64) -> Self {
         Self {
             name,
             detail,
@@ -100,38 +100,39 @@ impl Alert {
     }
 
     /// Identifies its last change.
-    pub fn change(&self) -> (Name, u64) {
+    pub fn last_change(&self) -> (AlertId, u64) {
         (self.name.clone(), self.changed_ms())
     }
 }
 
-impl Order {
+impl AlertCommand {
     /// The feature level that knows it.
     pub(crate) fn level(&self) -> u16 {
         match self {
             Self::Update { .. }
             | Self::Notified { .. }
             | Self::Silence(..)
-            | Self::Unsilence(..) => level::FIRST,
+            | Self::Unsilence(..) => level::FEATURE_LEVEL_1,
         }
     }
 
-    /// See [`crate::command::Command::weight`].
-    pub(crate) fn weight(&self) -> usize {
+    /// See [`crate::command::Command::estimated_bytes`].
+    pub(crate) fn estimated_bytes(&self) -> usize {
         /// A rule, a subject and a detail, or a reason and an author.
-        const ITEM: usize = 1_500;
-        ITEM * match self {
-            Self::Update { fire, resolve } => fire.len() + resolve.len(),
-            Self::Notified { alerts, .. } => alerts.len(),
-            Self::Silence(_) | Self::Unsilence(_) => 1,
-        }
+        const MAX_ALERT_BYTES: usize = 1_500;
+        MAX_ALERT_BYTES
+            * match self {
+                Self::Update { fire, resolve } => fire.len() + resolve.len(),
+                Self::Notified { alerts, .. } => alerts.len(),
+                Self::Silence(_) | Self::Unsilence(_) => 1,
+            }
     }
 }
 
-impl Alerts {
+impl AlertTable {
     /// The silence that covers an alert for the longest time.
-    pub fn silence(&self, name: &Name, now_ms: u64) -> Option<&Silence> {
-        let whole_rule = Name {
+    pub fn active_silence(&self, name: &AlertId, now_ms: u64) -> Option<&AlertSilence> {
+        let whole_rule = AlertId {
             rule: name.rule.clone(),
             subject: String::new(),
         };
@@ -143,21 +144,31 @@ impl Alerts {
     }
 
     /// The alerts that a receiver must be notified of.
-    pub fn due(&self, receiver: &str, now_ms: u64) -> impl Iterator<Item = &Alert> {
+    pub fn pending_for(&self, receiver: &str, now_ms: u64) -> impl Iterator<Item = &Alert> {
         self.alerts.values().filter(move |alert| {
             !alert.is_muted
                 && !alert.notified.contains(receiver)
-                && self.silence(&alert.name, now_ms).is_none()
+                && self.active_silence(&alert.name, now_ms).is_none()
         })
     }
 
     pub(crate) fn has_expired(&self, now_ms: u64) -> bool {
-        self.alerts.values().any(|alert| is_old(alert, now_ms))
-            || self.silences.values().any(|one| one.until_ms <= now_ms)
+        self.alerts
+            .values()
+            .any(|alert| is_past_retention(alert, now_ms))
+            || self
+                .silences
+                .values()
+                .any(|silence| silence.until_ms <= now_ms)
     }
 
     /// Fires and resolves alerts. Returns those that changed.
-    pub fn update(&mut self, fire: &[(Name, String)], resolve: &[Name], now_ms: u64) -> Vec<Alert> {
+    pub fn update(
+        &mut self,
+        fire: &[(AlertId, String)],
+        resolve: &[AlertId],
+        now_ms: u64,
+    ) -> Vec<Alert> {
         let mut changed = Vec::new();
         for (name, detail) in fire {
             if !self.alerts.get(name).is_some_and(Alert::is_firing) {
@@ -168,7 +179,7 @@ impl Alerts {
         changed.extend(known.filter(|alert| alert.is_firing()).map(|alert| Alert {
             // The two times must differ, because they identify notifications.
             resolved_ms: Some(now_ms.max(alert.fired_ms + 1)),
-            is_muted: self.silence(&alert.name, now_ms).is_some(),
+            is_muted: self.active_silence(&alert.name, now_ms).is_some(),
             notified: BTreeSet::new(),
             ..alert.clone()
         }));
@@ -178,24 +189,26 @@ impl Alerts {
         changed
     }
 
-    /// Notes that a receiver knows about some changes. Returns the alerts that have not changed again since.
-    pub fn notified(&mut self, receiver: &str, changes: &[(Name, u64)]) -> Vec<Alert> {
-        let note = |(name, changed_ms): &(Name, u64)| {
+    /// Records that a receiver knows about some changes. Returns the alerts that have not changed again since.
+    pub fn mark_notified(&mut self, receiver: &str, changes: &[(AlertId, u64)]) -> Vec<Alert> {
+        let mark = |(name, changed_ms): &(AlertId, u64)| {
             let alert = self.alerts.get_mut(name)?;
             (alert.changed_ms() == *changed_ms).then(|| {
                 alert.notified.insert(receiver.to_owned());
                 alert.clone()
             })
         };
-        changes.iter().filter_map(note).collect()
+        changes.iter().filter_map(mark).collect()
     }
 
     /// Removes and returns old alerts and the silences that have ended.
     pub fn remove_expired(&mut self, now_ms: u64) -> Self {
-        let alerts = self.alerts.extract_if(.., |_, one| is_old(one, now_ms));
+        let alerts = self
+            .alerts
+            .extract_if(.., |_, silence| is_past_retention(silence, now_ms));
         let silences = self
             .silences
-            .extract_if(.., |_, one| one.until_ms <= now_ms);
+            .extract_if(.., |_, silence| silence.until_ms <= now_ms);
         Self {
             alerts: alerts.collect(),
             silences: silences.collect(),
@@ -203,66 +216,71 @@ impl Alerts {
     }
 }
 
-impl Cluster {
-    pub(crate) fn expire_alerts(&mut self, step: &mut Step, now_ms: u64) {
-        let Alerts { alerts, silences } = self.alerts.remove_expired(now_ms);
+impl ClusterRows {
+    pub(crate) fn expire_alerts(&mut self, step: &mut ApplyStep, now_ms: u64) {
+        let AlertTable { alerts, silences } = self.alerts.remove_expired(now_ms);
         alerts.values().for_each(|alert| step.delete(alert));
         silences.values().for_each(|silence| step.delete(silence));
     }
 }
 
-fn is_old(alert: &Alert, now_ms: u64) -> bool {
+fn is_past_retention(alert: &Alert, now_ms: u64) -> bool {
     let resolved_ms = alert.resolved_ms;
-    resolved_ms.is_some_and(|ms| ms.saturating_add(RESOLVED_MS) <= now_ms)
+    resolved_ms.is_some_and(|ms| ms.saturating_add(RESOLVED_ALERT_RETENTION_MS) <= now_ms)
 }
 
-impl State {
-    pub fn alerts(&self) -> &Alerts {
+impl ReplicatedState {
+    pub fn alerts(&self) -> &AlertTable {
         &self.cluster.alerts
     }
 
-    pub(crate) fn change_alerts(
+    pub(crate) fn apply_alert_command(
         &mut self,
-        step: &mut Step,
-        order: &Order,
-    ) -> Result<(), Rejection> {
-        match order {
-            Order::Update { fire, resolve } => {
-                for alert in self.cluster.alerts.update(fire, resolve, step.at.ms()) {
+        step: &mut ApplyStep,
+        command: &AlertCommand,
+    ) -> Result<(), CommandRejection> {
+        match command {
+            AlertCommand::Update { fire, resolve } => {
+                for alert in self
+                    .cluster
+                    .alerts
+                    .update(fire, resolve, step.proposed_at.ms())
+                {
                     step.save(&alert);
                     let event = match (alert.is_firing(), alert.name, alert.detail) {
-                        (true, alert, detail) => Event::AlertFired { alert, detail },
-                        (false, alert, _) => Event::AlertResolved { alert },
+                        (true, alert, detail) => AuditEvent::AlertFired { alert, detail },
+                        (false, alert, _) => AuditEvent::AlertResolved { alert },
                     };
                     self.audit(step, event);
                 }
             }
-            Order::Notified { receiver, alerts } => {
-                for alert in self.cluster.alerts.notified(receiver, alerts) {
+            AlertCommand::Notified { receiver, alerts } => {
+                for alert in self.cluster.alerts.mark_notified(receiver, alerts) {
                     step.save(&alert);
                 }
             }
-            Order::Silence(silence) => {
+            AlertCommand::Silence(silence) => {
                 let silences = &mut self.cluster.alerts.silences;
                 if !silences.contains_key(&silence.name) {
-                    check_room(silences.len(), SILENCE_LIMIT, "silences")?;
+                    check_capacity(silences.len(), MAX_ALERT_SILENCES, "silences")?;
                 }
                 step.save(silence);
                 silences.insert(silence.name.clone(), silence.clone());
             }
-            Order::Unsilence(name) => {
+            AlertCommand::Unsilence(name) => {
                 let removed = self.cluster.alerts.silences.remove(name);
-                step.delete(&removed.ok_or(Rejection::UnknownSilence)?);
+                step.delete(&removed.ok_or(CommandRejection::UnknownSilence)?);
             }
         }
         Ok(())
     }
 
-    /// An alert from a clock that was ahead would stay listed, and end for its receivers, only at that time.
-    pub(crate) fn correct_alerts(&mut self, step: &mut Step) {
+    /// Lowers the times of alerts from a clock that was ahead. Otherwise, such an alert would stay listed, and end for
+    /// its receivers, only at that future time.
+    pub(crate) fn correct_alert_times(&mut self, step: &mut ApplyStep) {
         let mut alerts = std::mem::take(&mut self.cluster.alerts.alerts);
         for alert in alerts.values_mut() {
-            let changed_ms = self.ageing.not_ahead_ms(alert.changed_ms());
+            let changed_ms = self.site_date.clamp_future_ms(alert.changed_ms());
             if changed_ms < alert.changed_ms() {
                 alert.fired_ms = alert.fired_ms.min(changed_ms.saturating_sub(1));
                 alert.resolved_ms = alert.resolved_ms.map(|_| changed_ms);
@@ -273,41 +291,41 @@ impl State {
     }
 }
 
-impl Wire for Alert {
-    const TYPE: u16 = rows::FIRST_TYPE + 28;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for Alert {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 28;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Alert {
-    const IS_CONFIG: bool = false;
+impl ReplicatedRow for Alert {
+    const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {
         rows::json_id(&self.name)
     }
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
-        rows::sorted(state.cluster.alerts.alerts.values()).for_each(visit);
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
+        rows::sorted_by_id(state.cluster.alerts.alerts.values()).for_each(visit);
     }
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state.cluster.alerts.alerts.insert(self.name.clone(), self);
         Ok(())
     }
 }
 
-impl Wire for Silence {
-    const TYPE: u16 = rows::FIRST_TYPE + 29;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for AlertSilence {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 29;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Silence {
-    const IS_CONFIG: bool = false;
+impl ReplicatedRow for AlertSilence {
+    const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {
         rows::json_id(&self.name)
     }
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
-        rows::sorted(state.cluster.alerts.silences.values()).for_each(visit);
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
+        rows::sorted_by_id(state.cluster.alerts.silences.values()).for_each(visit);
     }
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state
             .cluster
             .alerts
@@ -324,35 +342,35 @@ mod tests {
     use crate::fixture::apply;
     use crate::tests::state;
 
-    fn name(subject: &str) -> Name {
-        Name {
+    fn name(subject: &str) -> AlertId {
+        AlertId {
             rule: "IzarAgentDown".into(),
             subject: subject.into(),
         }
     }
 
-    fn order(state: &mut State, order: Order) {
+    fn order(state: &mut ReplicatedState, order: AlertCommand) {
         apply(state, vec![Command::Alerts(order)]);
     }
 
-    fn update(state: &mut State, fire: &[&str], resolve: &[&str]) {
+    fn update(state: &mut ReplicatedState, fire: &[&str], resolve: &[&str]) {
         let fire = fire.iter().map(|one| (name(one), String::new())).collect();
         let resolve = resolve.iter().copied().map(name).collect();
-        order(state, Order::Update { fire, resolve });
+        order(state, AlertCommand::Update { fire, resolve });
     }
 
-    fn due(state: &State, receiver: &str) -> Vec<(Name, u64)> {
+    fn due(state: &ReplicatedState, receiver: &str) -> Vec<(AlertId, u64)> {
         state
             .cluster
             .alerts
-            .due(receiver, 0)
-            .map(Alert::change)
+            .pending_for(receiver, 0)
+            .map(Alert::last_change)
             .collect()
     }
 
-    fn notified(state: &mut State, alerts: Vec<(Name, u64)>) {
+    fn notified(state: &mut ReplicatedState, alerts: Vec<(AlertId, u64)>) {
         let receiver = "mail".into();
-        order(state, Order::Notified { receiver, alerts });
+        order(state, AlertCommand::Notified { receiver, alerts });
     }
 
     #[test]
@@ -379,18 +397,18 @@ mod tests {
     #[test]
     fn a_silence_delays_what_still_fires_and_swallows_what_resolves() {
         let mut state = state();
-        let silence = Silence {
+        let silence = AlertSilence {
             name: name(""),
             until_ms: u64::MAX,
             reason: "moving racks".into(),
             author: "alice".into(),
         };
-        order(&mut state, Order::Silence(silence));
+        order(&mut state, AlertCommand::Silence(silence));
         update(&mut state, &["a1", "a2"], &[]);
         update(&mut state, &[], &["a1"]);
         assert_eq!(due(&state, "mail"), []);
 
-        order(&mut state, Order::Unsilence(name("")));
+        order(&mut state, AlertCommand::Unsilence(name("")));
         let names: Vec<_> = due(&state, "mail").into_iter().map(|due| due.0).collect();
         assert_eq!(names, [name("a2")]);
     }

@@ -1,5 +1,5 @@
-//! Which batches of each controller have taken effect, so that a batch that is proposed twice takes
-//! effect once.
+//! Deduplicates proposals, like Raft's client sessions: remembers which batches of each controller were applied, so
+//! that a batch that is proposed twice takes effect once.
 //!
 //! A controller numbers its batches from 1 in each incarnation and repeats a batch until it sees it
 //! applied. Each batch carries a floor: the controller never repeats a number below it. So only the
@@ -8,28 +8,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use izar_common::id::NodeId;
-use izar_common::planted::Bug;
-use izar_common::wire::Wire;
+use izar_common::planted_bugs::PlantedBug;
+use izar_common::wire::WireMessage;
 use serde::{Deserialize, Serialize};
 
-use super::Cluster;
-use crate::base::journal::Step;
-use crate::base::rows::{self, Replicated};
-use crate::turns::Origin;
-use crate::{Event, State};
+use super::ClusterRows;
+use crate::base::journal::ApplyStep;
+use crate::base::rows::{self, ReplicatedRow};
+use crate::turns::ControllerIncarnation;
+use crate::{AuditEvent, ReplicatedState};
 
-/// Batches above the floor that are remembered. A controller has a handful of unsettled batches at
-/// once. Should a bug leave it with more, the oldest are forgotten, so that every member's memory
-/// stays bounded.
-const APPLIED_LIMIT: usize = 4096;
+/// Batches above the floor that are remembered. A controller has a handful of batches in flight. If a bug leaves it
+/// with more, the oldest are forgotten, so that every member's memory stays bounded.
+const MAX_REMEMBERED_BATCHES: usize = 4096;
 
-/// Starts of a controller from which no batch was ever applied. Each start first closes the turns
-/// that the one before left open, so there are hardly any.
-const UNSEEN_STARTS: u64 = 1_024;
+/// An upper bound for a controller's restarts from which no batch was ever applied. Each start first closes the turns
+/// that the previous one left open, so there are hardly any.
+const MAX_UNSEEN_RESTARTS: u64 = 1_024;
 
-/// A controller, and the batches of its newest incarnation.
+/// A controller, and the applied batches of its newest incarnation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Proposer {
+pub(crate) struct ProposerSession {
     pub node: NodeId,
     pub incarnation: u64,
     floor: u64,
@@ -37,7 +36,7 @@ pub(crate) struct Proposer {
     applied: BTreeSet<u64>,
 }
 
-impl Proposer {
+impl ProposerSession {
     fn new(node: NodeId, incarnation: u64) -> Self {
         Self {
             node,
@@ -53,104 +52,114 @@ impl Proposer {
     }
 }
 
-impl Wire for Proposer {
-    const TYPE: u16 = rows::FIRST_TYPE + 8;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for ProposerSession {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 8;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Proposer {
-    const IS_CONFIG: bool = false;
+impl ReplicatedRow for ProposerSession {
+    const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {
         self.node.as_str()
     }
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
-        state.cluster.origins.0.values().for_each(visit);
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
+        state.cluster.proposer_sessions.0.values().for_each(visit);
     }
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
-        state.cluster.origins.0.insert(self.node.clone(), self);
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
+        state
+            .cluster
+            .proposer_sessions
+            .0
+            .insert(self.node.clone(), self);
         Ok(())
     }
 }
 
-/// All controllers that ever proposed a batch.
+/// The sessions of all controllers that ever proposed a batch.
 #[derive(Debug, Default)]
-pub(crate) struct Origins(BTreeMap<NodeId, Proposer>);
+pub(crate) struct ProposerSessionTable(BTreeMap<NodeId, ProposerSession>);
 
-impl Origins {
-    /// Records a batch; returns whether it is to take effect.
-    pub fn admit(&mut self, origin: &Origin, seq: u64, floor: u64) -> bool {
-        let seen = self.entry(&origin.node);
-        if origin.incarnation < seen.incarnation {
+impl ProposerSessionTable {
+    /// Records a batch; returns whether it must be applied.
+    pub fn record_batch(&mut self, origin: &ControllerIncarnation, seq: u64, floor: u64) -> bool {
+        let session = self.entry(&origin.node);
+        if origin.incarnation < session.incarnation {
             return false;
         }
-        if origin.incarnation > seen.incarnation {
-            seen.restart(origin.incarnation);
+        if origin.incarnation > session.incarnation {
+            session.restart(origin.incarnation);
         }
-        if floor > seen.floor {
-            seen.floor = floor;
-            seen.applied = seen.applied.split_off(&floor);
+        if floor > session.floor {
+            session.floor = floor;
+            session.applied = session.applied.split_off(&floor);
         }
-        let admitted = seq >= seen.floor && seen.applied.insert(seq);
-        if seen.applied.len() > APPLIED_LIMIT {
-            let oldest = seen.applied.pop_first().expect("more than one");
-            seen.floor = oldest + 1;
+        let is_new = seq >= session.floor && session.applied.insert(seq);
+        if session.applied.len() > MAX_REMEMBERED_BATCHES {
+            let oldest = session.applied.pop_first().expect("more than one");
+            session.floor = oldest + 1;
         }
-        admitted
+        is_new
     }
     /// The highest incarnation of any controller.
-    pub fn newest(&self) -> u64 {
+    pub fn newest_incarnation(&self) -> u64 {
         self.0
             .values()
-            .map(|seen| seen.incarnation)
+            .map(|session| session.incarnation)
             .max()
             .unwrap_or(0)
     }
     /// Refuses from now on every batch of an incarnation below this one.
-    pub fn outlive(&mut self, incarnation: u64) {
-        for seen in self.0.values_mut() {
-            seen.restart(incarnation);
+    pub fn fence_below(&mut self, incarnation: u64) {
+        for session in self.0.values_mut() {
+            session.restart(incarnation);
         }
     }
     /// Refuses from now on every batch that a controller proposed before it lost its data,
     /// whichever of its starts it came from.
-    pub fn readmit(&mut self, node: &NodeId) -> &Proposer {
-        let seen = self.entry(node);
-        seen.restart(seen.incarnation + UNSEEN_STARTS);
-        seen
+    pub fn readmit(&mut self, node: &NodeId) -> &ProposerSession {
+        let session = self.entry(node);
+        session.restart(session.incarnation + MAX_UNSEEN_RESTARTS);
+        session
     }
-    pub fn get(&self, node: &NodeId) -> Option<&Proposer> {
+    pub fn get(&self, node: &NodeId) -> Option<&ProposerSession> {
         self.0.get(node)
     }
-    fn entry(&mut self, node: &NodeId) -> &mut Proposer {
+    fn entry(&mut self, node: &NodeId) -> &mut ProposerSession {
         self.0
             .entry(node.clone())
-            .or_insert_with(|| Proposer::new(node.clone(), 0))
+            .or_insert_with(|| ProposerSession::new(node.clone(), 0))
     }
 }
 
-impl Cluster {
-    /// Records a batch in its proposer's row; returns whether it is to take effect.
-    pub(crate) fn admit(&mut self, step: &mut Step, origin: &Origin, seq: u64, floor: u64) -> bool {
-        let admitted = self.origins.admit(origin, seq, floor);
-        if let Some(proposer) = self.origins.get(&origin.node) {
-            step.save(proposer);
+impl ClusterRows {
+    /// Records a batch in its proposer's row; returns whether it must be applied.
+    pub(crate) fn record_batch(
+        &mut self,
+        step: &mut ApplyStep,
+        origin: &ControllerIncarnation,
+        seq: u64,
+        floor: u64,
+    ) -> bool {
+        let is_new = self.proposer_sessions.record_batch(origin, seq, floor);
+        if let Some(session) = self.proposer_sessions.get(&origin.node) {
+            step.save(session);
         }
-        admitted || Bug::RepeatsBatches.is_planted()
+        is_new || PlantedBug::RepeatsBatches.is_planted()
     }
 }
 
-impl State {
-    /// The newest start of a controller that the state has a batch from; 0 if it has none.
-    pub fn starts_of(&self, node: &NodeId) -> u64 {
+impl ReplicatedState {
+    /// The newest incarnation of a controller that the state has a batch from; 0 if it has none.
+    pub fn last_incarnation_of(&self, node: &NodeId) -> u64 {
         self.cluster
-            .origins
+            .proposer_sessions
             .get(node)
-            .map_or(0, |seen| seen.incarnation)
+            .map_or(0, |session| session.incarnation)
     }
-    pub(crate) fn readmit(&mut self, step: &mut Step, node: &NodeId) {
-        step.save(self.cluster.origins.readmit(node));
-        self.audit(step, Event::MemberReadmitted { node: node.clone() });
+    pub(crate) fn readmit(&mut self, step: &mut ApplyStep, node: &NodeId) {
+        step.save(self.cluster.proposer_sessions.readmit(node));
+        self.audit(step, AuditEvent::MemberReadmitted { node: node.clone() });
     }
 }
 
@@ -161,9 +170,9 @@ mod tests {
 
     #[test]
     fn a_batch_takes_effect_once_in_any_order() {
-        let mut origins = Origins::default();
+        let mut origins = ProposerSessionTable::default();
         let taken = [(2, 1), (1, 1), (2, 1), (3, 3), (1, 3), (2, 3), (3, 3)]
-            .map(|(s, f)| origins.admit(&origin(1), s, f));
+            .map(|(s, f)| origins.record_batch(&origin(1), s, f));
         assert_eq!(taken, [true, true, false, true, false, false, false]);
         assert_eq!(
             origins
@@ -176,27 +185,27 @@ mod tests {
 
     #[test]
     fn batches_of_an_old_incarnation_are_ignored_and_a_new_one_counts_from_1() {
-        let mut origins = Origins::default();
-        assert!(origins.admit(&origin(1), 7, 7));
-        assert!(origins.admit(&origin(2), 1, 1));
-        assert!(!origins.admit(&origin(1), 8, 7));
+        let mut origins = ProposerSessionTable::default();
+        assert!(origins.record_batch(&origin(1), 7, 7));
+        assert!(origins.record_batch(&origin(2), 1, 1));
+        assert!(!origins.record_batch(&origin(1), 8, 7));
     }
 
     #[test]
     fn batches_of_a_readmitted_member_count_and_those_of_its_earlier_starts_do_not() {
-        let mut origins = Origins::default();
+        let mut origins = ProposerSessionTable::default();
         let node: NodeId = "c1".parse().unwrap();
         for known in [None, Some(7)] {
             if let Some(incarnation) = known {
-                assert!(origins.admit(&origin(incarnation + UNSEEN_STARTS), 1, 1));
+                assert!(origins.record_batch(&origin(incarnation + MAX_UNSEEN_RESTARTS), 1, 1));
             }
             origins.readmit(&node);
             let starts = origins.get(&node).unwrap().incarnation;
             assert!(
-                !origins.admit(&origin(starts - 1), 9, 1),
+                !origins.record_batch(&origin(starts - 1), 9, 1),
                 "a start from which no batch was applied"
             );
-            assert!(origins.admit(&origin(starts + 1), 1, 1));
+            assert!(origins.record_batch(&origin(starts + 1), 1, 1));
         }
     }
 }

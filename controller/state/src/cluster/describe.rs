@@ -4,34 +4,34 @@
 use izar_common::tls::Revocation;
 use serde_json::{Value, json};
 
-use super::Cluster;
-use super::alerts::{Alerts, Order, Silence};
-use crate::Config;
+use super::ClusterRows;
+use super::alerts::{AlertCommand, AlertSilence, AlertTable};
+use crate::ReplicatedConfig;
 
-impl Config {
+impl ReplicatedConfig {
     pub(crate) fn describe_members(&self) -> Value {
         json!(self.members)
     }
 
     pub(crate) fn describe_revocation(&self, new: &Revocation) -> Value {
-        let mut all = self.revoked.iter();
-        json!(all.find(|old| (old.role, &old.node) == (new.role, &new.node)))
+        let mut revocations = self.revoked.iter();
+        json!(revocations.find(|old| (old.role, &old.node) == (new.role, &new.node)))
     }
 }
 
-impl Cluster {
+impl ClusterRows {
     pub(crate) fn describe_backup(&self) -> Value {
         json!(self.last_backup)
     }
 }
 
-impl Alerts {
-    pub(crate) fn describe(&self, order: &Order) -> Value {
-        match order {
-            Order::Silence(Silence { name, .. }) | Order::Unsilence(name) => {
+impl AlertTable {
+    pub(crate) fn describe(&self, command: &AlertCommand) -> Value {
+        match command {
+            AlertCommand::Silence(AlertSilence { name, .. }) | AlertCommand::Unsilence(name) => {
                 json!(self.silences.get(name))
             }
-            Order::Update { .. } | Order::Notified { .. } => Value::Null,
+            AlertCommand::Update { .. } | AlertCommand::Notified { .. } => Value::Null,
         }
     }
 }

@@ -1,25 +1,25 @@
 //! Tells apart the histories that run under one site's name: this site's own, for its backups, and the
 //! partner's, for the link (`sites/rivals`). The other site sees none of these rows.
 //!
-//! A history gets its random id with its first backup, because all members must restore to the same rows.
-//! It numbers its backups. A site that finds a number which it has not given out was rolled back or
-//! cloned, and continues under a new id. No clock takes part.
+//! A history gets its random id with its first backup, because all members must restore to the same rows. It numbers
+//! its backups. A site that finds a number which it has not assigned was rolled back or cloned, and continues under a
+//! new id. No clock is involved.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-use izar_common::wire::{Tagged, Wire};
+use izar_common::wire::{Tagged, WireMessage};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Cluster;
-use crate::State;
-use crate::base::journal::Step;
-use crate::base::names::{Life, Lives};
-use crate::base::rows::{self, Replicated};
+use super::ClusterRows;
+use crate::ReplicatedState;
+use crate::base::journal::ApplyStep;
+use crate::base::names::{SiteLife, SiteLifePair};
+use crate::base::rows::{self, ReplicatedRow};
 
 /// The most ancestors that are remembered. They must fit into the header of a backup.
-const ANCESTORS: usize = 32;
+const MAX_HISTORY_ANCESTORS: usize = 32;
 
 /// The random id of a history. It is stored as hexadecimal digits, because JSON readers round large numbers.
 #[derive(
@@ -27,70 +27,70 @@ const ANCESTORS: usize = 32;
 )]
 #[serde(try_from = "String", into = "String")]
 #[schemars(rename = "state.histories.HistoryId")]
-pub struct HistoryId(pub u64);
+pub struct SiteHistoryId(pub u64);
 
 /// A history up to one of its backups.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "state.histories.History")]
-pub struct History {
-    pub id: HistoryId,
+pub struct SiteHistory {
+    pub id: SiteHistoryId,
     /// The life in which it got its id.
     pub life: u64,
     /// The number of its latest backup.
     pub serial: u64,
     /// The histories that it continues, oldest first, each with the last backup that they share.
-    pub ancestors: Vec<(HistoryId, u64)>,
+    pub ancestors: Vec<(SiteHistoryId, u64)>,
     /// Up to this entry, it may have made backups without an id; 0 if it made none.
     pub unnamed_until: u64,
 }
 
 /// The commands about this site's history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Order {
-    /// Numbers a backup. `seen` is the highest number of this history in the backup's place, and `new_id`
-    /// is used if a history begins here.
-    BeginBackup { new_id: HistoryId, seen: u64 },
-    /// The place of the latest backup holds this many backups of other histories.
+pub enum SiteHistoryCommand {
+    /// Numbers a backup. `seen` is the highest number of this history at the backup's destination, and `new_id` is used
+    /// if a history begins here.
+    BeginBackup { new_id: SiteHistoryId, seen: u64 },
+    /// The destination of the latest backup holds this many backups of other histories.
     NoteForeign(u64),
 }
 
 /// The partner's lives besides the accepted one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct OtherLives {
-    /// Those that appeared while the accepted one had a leader, oldest first.
-    pub rivals: Vec<Life>,
-    /// Those that were replaced, each with the last of its audit records that this site has.
-    pub displaced: BTreeMap<Life, u64>,
+pub(crate) struct OtherPartnerLives {
+    /// The lives that appeared while the accepted one had a leader, oldest first.
+    pub rivals: Vec<SiteLife>,
+    /// The lives that were replaced, each with the last of its audit records that this site has.
+    pub displaced: BTreeMap<SiteLife, u64>,
     /// How far each of their feeds was merged, and by which life of this site. The last entry counts.
-    pub merged: Option<Vec<(Lives, Vec<u64>)>>,
+    pub merged: Option<Vec<(SiteLifePair, Vec<u64>)>>,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Histories {
-    own: Option<History>,
+pub(crate) struct SiteHistoryState {
+    own_history: Option<SiteHistory>,
     foreign_backups: Option<u64>,
-    other_lives: Option<OtherLives>,
+    other_lives: Option<OtherPartnerLives>,
 }
 
-/// One row for each field of [`Histories`].
+/// One row for each field of [`SiteHistoryState`].
 #[derive(Serialize, Deserialize)]
-pub(crate) enum Stored {
-    Own(Tagged<History>),
+pub(crate) enum SiteHistoryRow {
+    Own(Tagged<SiteHistory>),
     ForeignBackups(u64),
-    OtherLives(Tagged<OtherLives>),
+    OtherLives(Tagged<OtherPartnerLives>),
 }
 
-impl History {
-    /// Whether the backup that `earlier` ends with was made on the way here.
+impl SiteHistory {
+    /// Whether the last backup of `earlier` belongs to this history or to one of its ancestors.
     pub fn includes(&self, earlier: &Self) -> bool {
-        let own = [(self.id, self.serial)];
-        let mut stages = self.ancestors.iter().chain(&own);
-        stages.any(|&(id, last)| id == earlier.id && earlier.serial <= last)
+        let current = [(self.id, self.serial)];
+        let mut lineage = self.ancestors.iter().chain(&current);
+        lineage.any(|&(id, last)| id == earlier.id && earlier.serial <= last)
     }
 
     /// Continues under a new id.
-    fn branch(&mut self, id: HistoryId, life: u64) {
-        if self.ancestors.len() == ANCESTORS {
+    fn branch(&mut self, id: SiteHistoryId, life: u64) {
+        if self.ancestors.len() == MAX_HISTORY_ANCESTORS {
             self.ancestors.remove(0);
         }
         self.ancestors.push((self.id, self.serial));
@@ -99,76 +99,86 @@ impl History {
     }
 }
 
-impl Cluster {
-    pub(crate) fn other_lives(&self) -> Option<&OtherLives> {
+impl ClusterRows {
+    pub(crate) fn other_lives(&self) -> Option<&OtherPartnerLives> {
         self.histories.other_lives.as_ref()
     }
 
-    pub(crate) fn change_other_lives(
+    pub(crate) fn update_other_lives(
         &mut self,
-        step: &mut Step,
-        change: impl FnOnce(&mut OtherLives),
+        step: &mut ApplyStep,
+        change: impl FnOnce(&mut OtherPartnerLives),
     ) {
         let lives = self.histories.other_lives.get_or_insert_default();
         change(lives);
-        step.save(&Stored::OtherLives(Tagged(lives.clone())));
+        step.save(&SiteHistoryRow::OtherLives(Tagged(lives.clone())));
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// `None` before the first backup at feature level 3.
-    pub fn history(&self) -> Option<&History> {
-        self.cluster.histories.own.as_ref()
+    pub fn history(&self) -> Option<&SiteHistory> {
+        self.cluster.histories.own_history.as_ref()
     }
 
-    /// How many backups of other histories are in the place of the latest backup.
+    /// How many backups of other histories are at the destination of the latest backup.
     pub fn foreign_backups(&self) -> u64 {
         self.cluster.histories.foreign_backups.unwrap_or(0)
     }
 
-    pub(crate) fn change_history(&mut self, step: &mut Step, order: &Order) {
-        match *order {
-            Order::BeginBackup { new_id, seen } => self.begin_backup(step, new_id, seen),
-            Order::NoteForeign(count) => {
+    pub(crate) fn apply_history_command(
+        &mut self,
+        step: &mut ApplyStep,
+        command: &SiteHistoryCommand,
+    ) {
+        match *command {
+            SiteHistoryCommand::BeginBackup { new_id, seen } => {
+                self.begin_backup(step, new_id, seen)
+            }
+            SiteHistoryCommand::NoteForeign(count) => {
                 self.cluster.histories.foreign_backups = Some(count);
-                step.save(&Stored::ForeignBackups(count));
+                step.save(&SiteHistoryRow::ForeignBackups(count));
             }
         }
     }
 
-    fn begin_backup(&mut self, step: &mut Step, new_id: HistoryId, seen: u64) {
+    fn begin_backup(&mut self, step: &mut ApplyStep, new_id: SiteHistoryId, highest_serial: u64) {
         let life = self.incarnation();
         let has_backups = self.cluster.last_backup.is_some() || life > 1;
-        if let Some(known) = &mut self.cluster.histories.own
-            && (known.life != life || seen > known.serial)
+        if let Some(current) = &mut self.cluster.histories.own_history
+            && (current.life != life || highest_serial > current.serial)
         {
-            known.branch(new_id, life);
+            current.branch(new_id, life);
         }
-        let history = self.cluster.histories.own.get_or_insert(History {
-            id: new_id,
-            life,
-            serial: 0,
-            ancestors: Vec::new(),
-            unnamed_until: if has_backups { step.index } else { 0 },
-        });
+        let history = self
+            .cluster
+            .histories
+            .own_history
+            .get_or_insert(SiteHistory {
+                id: new_id,
+                life,
+                serial: 0,
+                ancestors: Vec::new(),
+                unnamed_until: if has_backups { step.index } else { 0 },
+            });
         history.serial += 1;
-        step.save(&Stored::Own(Tagged(history.clone())));
+        step.save(&SiteHistoryRow::Own(Tagged(history.clone())));
     }
 }
 
-impl fmt::Display for HistoryId {
+impl fmt::Display for SiteHistoryId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}", self.0)
     }
 }
 
-impl From<HistoryId> for String {
-    fn from(id: HistoryId) -> Self {
+impl From<SiteHistoryId> for String {
+    fn from(id: SiteHistoryId) -> Self {
         id.to_string()
     }
 }
 
-impl TryFrom<String> for HistoryId {
+impl TryFrom<String> for SiteHistoryId {
     type Error = std::num::ParseIntError;
 
     fn try_from(digits: String) -> Result<Self, Self::Error> {
@@ -176,13 +186,13 @@ impl TryFrom<String> for HistoryId {
     }
 }
 
-impl Wire for Stored {
-    const TYPE: u16 = rows::FIRST_TYPE + 47;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for SiteHistoryRow {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 47;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Stored {
-    const IS_CONFIG: bool = false;
+impl ReplicatedRow for SiteHistoryRow {
+    const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {
         match self {
@@ -192,22 +202,26 @@ impl Replicated for Stored {
         }
     }
 
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
-        let all = &state.cluster.histories;
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
+        let histories = &state.cluster.histories;
         let rows = [
-            all.own.clone().map(Tagged).map(Self::Own),
-            all.foreign_backups.map(Self::ForeignBackups),
-            all.other_lives.clone().map(Tagged).map(Self::OtherLives),
+            histories.own_history.clone().map(Tagged).map(Self::Own),
+            histories.foreign_backups.map(Self::ForeignBackups),
+            histories
+                .other_lives
+                .clone()
+                .map(Tagged)
+                .map(Self::OtherLives),
         ];
         rows.iter().flatten().for_each(visit);
     }
 
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
-        let all = &mut state.cluster.histories;
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
+        let histories = &mut state.cluster.histories;
         match self {
-            Self::Own(Tagged(own)) => all.own = Some(own),
-            Self::ForeignBackups(count) => all.foreign_backups = Some(count),
-            Self::OtherLives(Tagged(lives)) => all.other_lives = Some(lives),
+            Self::Own(Tagged(history)) => histories.own_history = Some(history),
+            Self::ForeignBackups(count) => histories.foreign_backups = Some(count),
+            Self::OtherLives(Tagged(lives)) => histories.other_lives = Some(lives),
         }
         Ok(())
     }
@@ -220,9 +234,9 @@ mod tests {
     use crate::fixture::apply;
     use crate::tests::state;
 
-    fn back_up(state: &mut State, new_id: u64, seen: u64) -> History {
-        let new_id = HistoryId(new_id);
-        let order = Order::BeginBackup { new_id, seen };
+    fn back_up(state: &mut ReplicatedState, new_id: u64, seen: u64) -> SiteHistory {
+        let new_id = SiteHistoryId(new_id);
+        let order = SiteHistoryCommand::BeginBackup { new_id, seen };
         apply(state, vec![Command::History(order)]);
         state.history().unwrap().clone()
     }
@@ -232,11 +246,13 @@ mod tests {
         let mut original = state();
         let shared = back_up(&mut original, 1, 0);
         let rows = original.rows().map(|row| row.value);
-        let mut copy = State::from_rows(original.site().clone(), original.applied(), rows).unwrap();
+        let mut copy =
+            ReplicatedState::from_rows(original.site().clone(), original.applied_index(), rows)
+                .unwrap();
 
         let later = back_up(&mut original, 2, shared.serial);
         let branch = back_up(&mut copy, 3, later.serial);
-        assert_eq!((later.id, branch.id), (shared.id, HistoryId(3)));
+        assert_eq!((later.id, branch.id), (shared.id, SiteHistoryId(3)));
         assert!(later.includes(&shared) && branch.includes(&shared));
         assert!(!later.includes(&branch) && !branch.includes(&later));
     }
@@ -244,10 +260,10 @@ mod tests {
     #[test]
     fn the_oldest_ancestors_are_forgotten() {
         let mut state = state();
-        let all: Vec<_> = (0..ANCESTORS as u64 + 2)
+        let histories: Vec<_> = (0..MAX_HISTORY_ANCESTORS as u64 + 2)
             .map(|id| back_up(&mut state, id, u64::MAX))
             .collect();
-        let newest = all.last().unwrap();
-        assert!(!newest.includes(&all[0]) && newest.includes(&all[1]));
+        let newest = histories.last().unwrap();
+        assert!(!newest.includes(&histories[0]) && newest.includes(&histories[1]));
     }
 }

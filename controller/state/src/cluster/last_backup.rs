@@ -5,16 +5,16 @@
 //! this row: a restored state names the backup before the one that it came from.
 
 use izar_common::id::NodeId;
-use izar_common::wire::Wire;
+use izar_common::wire::WireMessage;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::base::journal::Step;
-use crate::base::rows::{self, Replicated};
-use crate::{Event, State};
+use crate::base::journal::ApplyStep;
+use crate::base::rows::{self, ReplicatedRow};
+use crate::{AuditEvent, ReplicatedState};
 
-/// Longest place that is remembered: the longest path on Linux.
-pub const PLACE_BYTES: usize = 4 << 10;
+/// The longest location of a backup that is remembered: the longest path on Linux.
+pub const MAX_BACKUP_LOCATION_BYTES: usize = 4 << 10;
 
 /// A backup that was stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -29,38 +29,38 @@ pub struct LastBackup {
     pub kept_as: String,
 }
 
-impl Wire for LastBackup {
-    const TYPE: u16 = rows::FIRST_TYPE + 12;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for LastBackup {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 12;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for LastBackup {
-    const IS_CONFIG: bool = false;
+impl ReplicatedRow for LastBackup {
+    const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {
         [0_u8; 0]
     }
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         state.cluster.last_backup.iter().for_each(visit);
     }
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state.cluster.last_backup = Some(self);
         Ok(())
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// Remembers a backup, unless the known one contains more of the log. The times do not decide: a
     /// backup from a clock that ran ahead would hide all later ones until that time has come.
-    pub(crate) fn note_backup(&mut self, step: &mut Step, backup: &LastBackup) {
+    pub(crate) fn record_backup(&mut self, step: &mut ApplyStep, backup: &LastBackup) {
         // A time in the future would hide that backups have stopped.
         let backup = LastBackup {
-            taken_ms: backup.taken_ms.min(step.at.ms()),
+            taken_ms: backup.taken_ms.min(step.proposed_at.ms()),
             ..backup.clone()
         };
         self.audit(
             step,
-            Event::BackupKept {
+            AuditEvent::BackupKept {
                 backup: backup.clone(),
             },
         );
@@ -76,11 +76,11 @@ impl State {
     }
 
     /// Lowers the time of a backup from a clock that was ahead. It would hide that backups have stopped.
-    pub(crate) fn correct_last_backup(&mut self, step: &mut Step) {
+    pub(crate) fn correct_last_backup_time(&mut self, step: &mut ApplyStep) {
         let Some(mut backup) = self.cluster.last_backup.take() else {
             return;
         };
-        let taken_ms = self.ageing.not_ahead_ms(backup.taken_ms);
+        let taken_ms = self.site_date.clamp_future_ms(backup.taken_ms);
         if taken_ms < backup.taken_ms {
             backup.taken_ms = taken_ms;
             step.save(&backup);

@@ -9,44 +9,44 @@
 use std::collections::BTreeMap;
 
 use izar_common::id::NodeId;
-use izar_common::wire::Wire;
-use izar_common::wire::level::THIRD;
-pub use izar_common::wire::level::{FIRST, NEWEST};
+use izar_common::wire::WireMessage;
+use izar_common::wire::level::FEATURE_LEVEL_3;
+pub use izar_common::wire::level::{FEATURE_LEVEL_1, NEWEST_FEATURE_LEVEL};
 use serde::{Deserialize, Serialize};
 
-use super::Cluster;
-pub use crate::base::head::Program;
-use crate::base::journal::Step;
-use crate::base::rows::{self, Replicated};
-use crate::{Event, State};
+use super::ClusterRows;
+pub use crate::base::head::ProgramVersion;
+use crate::base::journal::ApplyStep;
+use crate::base::rows::{self, ReplicatedRow};
+use crate::{AuditEvent, ReplicatedState};
 
-/// The program that one controller runs.
+/// The program version that one controller runs.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Running {
+pub(crate) struct ProgramVersionRow {
     node: NodeId,
-    program: Program,
+    program: ProgramVersion,
 }
 
-impl Cluster {
-    pub(super) fn forget_program(&mut self, step: &mut Step, node: &NodeId) {
+impl ClusterRows {
+    pub(super) fn forget_program(&mut self, step: &mut ApplyStep, node: &NodeId) {
         if let Some((node, program)) = self.programs.remove_entry(node) {
-            step.delete(&Running { node, program });
+            step.delete(&ProgramVersionRow { node, program });
         }
     }
 }
 
-impl Wire for Running {
-    const TYPE: u16 = rows::FIRST_TYPE + 14;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for ProgramVersionRow {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 14;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Running {
-    const IS_CONFIG: bool = false;
+impl ReplicatedRow for ProgramVersionRow {
+    const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {
         self.node.as_str()
     }
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         for (node, program) in &state.cluster.programs {
             visit(&Self {
                 node: node.clone(),
@@ -54,39 +54,39 @@ impl Replicated for Running {
             });
         }
     }
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state.cluster.programs.insert(self.node, self.program);
         Ok(())
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// The program of each controller, as last reported.
-    pub fn programs(&self) -> &BTreeMap<NodeId, Program> {
+    pub fn programs(&self) -> &BTreeMap<NodeId, ProgramVersion> {
         &self.cluster.programs
     }
 
     /// Records what a controller runs; `members` are all controllers of the site.
     pub(crate) fn report_program(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         node: &NodeId,
-        program: &Program,
+        program: &ProgramVersion,
         members: &[NodeId],
     ) {
         self.cluster.programs.insert(node.clone(), program.clone());
-        step.save(&Running {
+        step.save(&ProgramVersionRow {
             node: node.clone(),
             program: program.clone(),
         });
         self.end_usage_gap(step);
         // The reporter may not have known the newest member.
-        let replicated = self.members().map(|list| list.nodes());
-        self.raise_level(step, replicated.as_deref().unwrap_or(members));
+        let replicated_members = self.members().map(|list| list.nodes());
+        self.raise_level(step, replicated_members.as_deref().unwrap_or(members));
     }
 
     /// Raises the level to the highest that all `members` agree to.
-    pub(super) fn raise_level(&mut self, step: &mut Step, members: &[NodeId]) {
+    pub(super) fn raise_level(&mut self, step: &mut ApplyStep, members: &[NodeId]) {
         let lowest = members
             .iter()
             .map(|member| {
@@ -98,14 +98,14 @@ impl State {
             .min();
         let level = lowest.unwrap_or(0);
         if level > self.head.level {
-            if self.head.level < THIRD && level >= THIRD {
-                self.begin_last_uses(step);
-                if let Some(day) = self.dropped_through() {
-                    self.note_dropped_through(step, day);
+            if self.head.level < FEATURE_LEVEL_3 && level >= FEATURE_LEVEL_3 {
+                self.init_last_uses(step);
+                if let Some(day) = self.usage_dropped_through() {
+                    self.record_dropped_through(step, day);
                 }
             }
             self.head.level = level;
-            self.audit(step, Event::LevelRaised { level });
+            self.audit(step, AuditEvent::LevelRaised { level });
         }
     }
 }
@@ -115,34 +115,34 @@ mod tests {
     use izar_common::clock::Hlc;
 
     use super::*;
-    use crate::command::{Batch, Command};
-    use crate::turns::Origin;
+    use crate::command::{Command, CommandBatch};
+    use crate::turns::ControllerIncarnation;
 
-    fn report(state: &mut State, node: &str, level: u16) {
+    fn report(state: &mut ReplicatedState, node: &str, level: u16) {
         let members = ["c1", "c2", "c3"].map(|id| id.parse().unwrap()).to_vec();
-        let program = Program {
+        let program = ProgramVersion {
             version: format!("0.{level}.0"),
             level,
         };
-        let origin = Origin {
+        let origin = ControllerIncarnation {
             node: node.parse().unwrap(),
-            incarnation: state.applied() + 1,
+            incarnation: state.applied_index() + 1,
         };
         let commands = vec![Command::ReportProgram { program, members }];
-        let batch = Batch {
+        let batch = CommandBatch {
             origin,
             seq: 1,
             floor: 1,
             at: Hlc::default(),
             commands,
         };
-        state.apply(state.applied() + 1, &batch);
+        state.apply(state.applied_index() + 1, &batch);
     }
 
     #[test]
     fn the_level_rises_when_all_members_can_and_never_falls() {
-        let mut state = State::new("east".parse().unwrap());
-        let later = NEWEST + 1;
+        let mut state = ReplicatedState::new("east".parse().unwrap());
+        let later = NEWEST_FEATURE_LEVEL + 1;
         let mut levels = Vec::new();
         for (node, level) in [
             ("c1", 3),
@@ -160,9 +160,10 @@ mod tests {
         assert_eq!(levels, [1, 1, 1, 1, 2, 2, 2, later]);
         let rows = state.rows().map(|row| row.value);
         // These are rows of a later version than this one.
-        let error = State::from_rows("east".parse().unwrap(), state.applied(), rows)
-            .unwrap_err()
-            .to_string();
+        let error =
+            ReplicatedState::from_rows("east".parse().unwrap(), state.applied_index(), rows)
+                .unwrap_err()
+                .to_string();
         assert!(
             error.contains(&format!("feature level {later}"))
                 && error.contains("install the version"),
@@ -172,7 +173,7 @@ mod tests {
 
     #[test]
     fn in_a_new_life_every_controller_reports_its_program_again() {
-        let mut state = State::new("east".parse().unwrap());
+        let mut state = ReplicatedState::new("east".parse().unwrap());
         report(&mut state, "c1", 2);
         report(&mut state, "c2", 2);
         state.begin_life(2);

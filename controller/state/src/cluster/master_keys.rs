@@ -5,17 +5,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use izar_common::wire::{Tagged, Wire};
+use izar_common::wire::{Tagged, WireMessage};
 use serde::{Deserialize, Serialize};
 
-use crate::base::journal::Step;
-use crate::base::names::Subject;
-use crate::base::rows::{self, Replicated};
-use crate::{Event, State};
+use crate::base::journal::ApplyStep;
+use crate::base::names::SettingId;
+use crate::base::rows::{self, ReplicatedRow};
+use crate::{AuditEvent, ReplicatedState};
 
 /// A site's master keys, by their fingerprints.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MasterKeys {
+pub struct MasterKeyFingerprints {
     /// Counts the changes of this row.
     pub round: u64,
     /// The key that the site had before any was replaced.
@@ -28,10 +28,10 @@ pub struct MasterKeys {
     pub retired: BTreeMap<String, u64>,
 }
 
-/// New values for [`MasterKeys`].
+/// New values for [`MasterKeyFingerprints`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Update {
-    /// It has no effect in any other round.
+pub struct MasterKeyUpdate {
+    /// The update has no effect in any other round.
     pub round: u64,
     /// The key that the proposer seals with.
     pub current: String,
@@ -39,21 +39,21 @@ pub struct Update {
     pub target: Option<String>,
 }
 
-/// A secret in the state, under another master key.
+/// A secret of the state, sealed again under another master key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Resealed {
-    pub subject: Subject,
-    /// It has no effect unless the subject still has these bytes. Empty for a new carried key.
+pub struct ResealedSecret {
+    pub subject: SettingId,
+    /// The command has no effect unless the setting still has these bytes. Empty for a new rewrapped key.
     pub was: Vec<u8>,
     pub sealed: Vec<u8>,
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Stored(Tagged<MasterKeys>);
+pub(crate) struct MasterKeysRow(Tagged<MasterKeyFingerprints>);
 
-impl MasterKeys {
+impl MasterKeyFingerprints {
     /// Whether stored data may be under more than one key.
-    pub fn is_changing(&self) -> bool {
+    pub fn is_rotating(&self) -> bool {
         self.in_use.len() > 1
     }
 
@@ -63,12 +63,12 @@ impl MasterKeys {
     }
 }
 
-impl State {
-    pub fn master_keys(&self) -> &MasterKeys {
+impl ReplicatedState {
+    pub fn master_keys(&self) -> &MasterKeyFingerprints {
         &self.config.master_keys
     }
 
-    pub(crate) fn update_master_keys(&mut self, step: &mut Step, update: &Update) {
+    pub(crate) fn update_master_keys(&mut self, step: &mut ApplyStep, update: &MasterKeyUpdate) {
         let last_record = self.audit_seq();
         let keys = &mut self.config.master_keys;
         if update.round != keys.round {
@@ -82,32 +82,32 @@ impl State {
         keys.first.get_or_insert_with(|| update.current.clone());
         keys.target.clone_from(&update.target);
         keys.round += 1;
-        step.save(&Stored(Tagged(keys.clone())));
+        step.save(&MasterKeysRow(Tagged(keys.clone())));
 
-        if before != update.in_use && (keys.is_changing() || !before.is_empty()) {
+        if before != update.in_use && (keys.is_rotating() || !before.is_empty()) {
             let in_use = update.in_use.iter().cloned().collect();
-            self.audit(step, Event::MasterKeysChanged { in_use });
+            self.audit(step, AuditEvent::MasterKeysChanged { in_use });
         }
     }
 }
 
-impl Wire for Stored {
-    const TYPE: u16 = rows::FIRST_TYPE + 41;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for MasterKeysRow {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 41;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Stored {
+impl ReplicatedRow for MasterKeysRow {
     fn id(&self) -> impl AsRef<[u8]> {
         [0_u8; 0]
     }
 
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         if state.master_keys().round > 0 {
             visit(&Self(Tagged(state.master_keys().clone())));
         }
     }
 
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state.config.master_keys = self.0.0;
         Ok(())
     }

@@ -1,99 +1,102 @@
-//! What each command leaves behind besides its own rows: a decision for the other site, and texts in the log.
+//! What each command leaves behind besides its own rows: a changed setting for the other site, and texts in the log.
 //!
-//! No match here has a wildcard, so a new command or order does not compile until it is classified.
+//! No match here has a wildcard, so a new command or subcommand does not compile until it is classified.
 
-use super::{Command, Effect};
-use crate::access::filters::Filter;
-use crate::access::keys::Key;
-use crate::base::names::Subject;
+use super::{AdminCallEffect, Command};
+use crate::access::filters::ProjectWordList;
+use crate::access::keys::ApiKey;
+use crate::base::names::SettingId;
 use crate::items::objects;
 use crate::partner::bugs::Bug;
-use crate::sites::merge::SharedRow;
+use crate::sites::merge::SiteSharedRow;
 use crate::{audit, items, retention, sites};
 
-pub(crate) struct Footprint<'a> {
-    /// The setting that it changes, which both sites share.
-    pub subject: Option<Subject>,
-    /// They are in the log even if the command is refused, so a purge must cover its entry.
-    pub texts: Option<Texts<'a>>,
+pub(crate) struct CommandFootprint<'a> {
+    /// The shared setting that the command changes.
+    pub setting: Option<SettingId>,
+    /// The command's texts. They are in the log even if the command is refused, so a purge must cover its entry.
+    pub texts: Option<CommandTexts<'a>>,
 }
 
-/// The sealed texts in a command, or the keys of some.
+/// The sealed texts in a command, or the keys that decrypt some.
 #[derive(Clone, Copy)]
-pub(crate) enum Texts<'a> {
+pub(crate) enum CommandTexts<'a> {
     /// One text that a client has just sent.
     New,
-    /// This many from a backup.
+    /// This many texts from a backup.
     Imported(usize),
-    /// Those in the other site's rows.
-    Shipped(&'a [SharedRow]),
+    /// The texts in the other site's rows.
+    Shipped(&'a [SiteSharedRow]),
     Keys,
 }
 
-const NOTHING: Footprint<'static> = Footprint {
-    subject: None,
+const EMPTY_FOOTPRINT: CommandFootprint<'static> = CommandFootprint {
+    setting: None,
     texts: None,
 };
 
 impl Command {
-    pub(crate) fn footprint(&self) -> Footprint<'_> {
+    pub(crate) fn footprint(&self) -> CommandFootprint<'_> {
         match self {
-            // The inner command shares its subject when it runs.
+            // The inner command shares its setting when it is applied.
             Command::Authorized { command, .. }
             | Command::IfUnchanged { command, .. }
             | Command::Administer {
-                effect: Effect::Change(command),
+                effect: AdminCallEffect::Change(command),
                 ..
-            } => Footprint {
-                subject: None,
+            } => CommandFootprint {
+                setting: None,
                 ..command.footprint()
             },
             Command::Administer {
-                effect: Effect::Local { .. } | Effect::Refused(_),
+                effect: AdminCallEffect::Local { .. } | AdminCallEffect::Refused(_),
                 ..
-            } => NOTHING,
+            } => EMPTY_FOOTPRINT,
 
-            Command::PutTenant(tenant) => shares(Subject::Tenant(tenant.id.clone())),
-            Command::PutProject(project) => shares(Subject::Project(project.id.clone())),
-            Command::Remove(removal) => shares(Subject::Removal(removal.clone())),
-            Command::CreateKey(Key { id: key, .. })
+            Command::PutTenant(tenant) => with_setting(SettingId::Tenant(tenant.id.clone())),
+            Command::PutProject(project) => with_setting(SettingId::Project(project.id.clone())),
+            Command::Remove(removal) => with_setting(SettingId::Removal(removal.clone())),
+            Command::CreateKey(ApiKey { id: key, .. })
             | Command::RevokeKey(key)
             | Command::DeleteKey(key)
             | Command::RetireSecret(key)
             | Command::RehashKey { key, .. }
             | Command::SetPolicy { key, .. }
             | Command::SetNote { key, .. }
-            | Command::AddSecret { key, .. } => shares(Subject::Key(key.clone())),
-            Command::PutFilter(Filter { project, .. }) | Command::RemoveFilter(project) => {
-                shares(Subject::Filter(project.clone()))
-            }
-            Command::SetGuard { .. } if Bug::GuardNotShared.is_planted() => NOTHING,
-            Command::SetGuard { project, .. } => shares(Subject::Guard(project.clone())),
+            | Command::AddSecret { key, .. } => with_setting(SettingId::Key(key.clone())),
+            Command::PutFilter(ProjectWordList { project, .. })
+            | Command::RemoveFilter(project) => with_setting(SettingId::Filter(project.clone())),
+            Command::SetGuard { .. } if Bug::GuardNotShared.is_planted() => EMPTY_FOOTPRINT,
+            Command::SetGuard { project, .. } => with_setting(SettingId::Guard(project.clone())),
             Command::SetProviderAccess {
                 project, provider, ..
-            } => shares(Subject::Provider(project.clone(), provider.clone())),
-            Command::SetSafeguards(_) => shares(Subject::Safeguards),
-            Command::RegisterModel(manifest) => shares(Subject::Model(manifest.revision())),
-            Command::RemoveModel(revision) => shares(Subject::Model(*revision)),
+            } => with_setting(SettingId::Provider(project.clone(), provider.clone())),
+            Command::SetSafeguards(_) => with_setting(SettingId::Safeguards),
+            Command::RegisterModel(manifest) => with_setting(SettingId::Model(manifest.revision())),
+            Command::RemoveModel(revision) => with_setting(SettingId::Model(*revision)),
             Command::Deploy(deployment) | Command::Redeploy { deployment, .. } => {
-                shares(Subject::Deployment(deployment.id.clone()))
+                with_setting(SettingId::Deployment(deployment.id.clone()))
             }
-            Command::Undeploy(id) => shares(Subject::Deployment(id.clone())),
-            Command::SetOptions { new, .. } => shares(Subject::Options(new.deployment.clone())),
-            Command::SetAlias { alias, .. } => shares(Subject::Alias(alias.clone())),
+            Command::Undeploy(id) => with_setting(SettingId::Deployment(id.clone())),
+            Command::SetOptions { new, .. } => {
+                with_setting(SettingId::Options(new.deployment.clone()))
+            }
+            Command::SetAlias { alias, .. } => with_setting(SettingId::Alias(alias.clone())),
             // These share their settings themselves.
-            Command::SetRoute { .. } | Command::SetDisplayName { .. } => NOTHING,
-            Command::ResealSecrets(_) => carries(Texts::Keys),
+            Command::SetRoute { .. } | Command::SetDisplayName { .. } => EMPTY_FOOTPRINT,
+            Command::ResealSecrets(_) => with_texts(CommandTexts::Keys),
 
             Command::AppendTurn { .. } | Command::Submit { .. } | Command::SubmitForUser { .. } => {
-                carries(Texts::New)
+                with_texts(CommandTexts::New)
             }
-            Command::ImportExchanges(all) => carries(Texts::Imported(all.len())),
-            Command::Audit(order) => of_audit(order),
-            Command::Items(order) => of_items(order),
-            Command::Objects(order) => of_objects(order),
-            Command::Erasures(order) => of_erasures(order),
-            Command::Sites(order) => of_sites(order),
+            Command::ImportExchanges(exchanges) => {
+                with_texts(CommandTexts::Imported(exchanges.len()))
+            }
+            Command::Audit(command) => of_audit(command),
+            Command::Items(command) => of_items(command),
+            Command::Objects(command) => of_objects(command),
+            Command::Erasures(command) => of_erasures(command),
+            Command::Sites(command) => of_sites(command),
 
             Command::SetPlan { .. }
             | Command::OpenTurn(..)
@@ -126,92 +129,99 @@ impl Command {
             | Command::SetMembers(..)
             | Command::History(..)
             | Command::Ageing(..)
-            | Command::Scale(..) => NOTHING,
+            | Command::Scale(..) => EMPTY_FOOTPRINT,
         }
     }
 }
 
-fn of_audit(order: &audit::Order) -> Footprint<'_> {
-    match order {
-        audit::Order::Hold(audit::LegalHold { name, .. }) | audit::Order::Release(name) => {
-            shares(Subject::Hold(name.clone()))
-        }
-        audit::Order::AddTextKey(key) => Footprint {
-            subject: Some(Subject::TextKey(key.id)),
-            texts: Some(Texts::Keys),
+fn of_audit(command: &audit::AuditCommand) -> CommandFootprint<'_> {
+    match command {
+        audit::AuditCommand::Hold(audit::LegalHold { name, .. })
+        | audit::AuditCommand::Release(name) => with_setting(SettingId::Hold(name.clone())),
+        audit::AuditCommand::AddTextKey(key) => CommandFootprint {
+            setting: Some(SettingId::TextKey(key.id)),
+            texts: Some(CommandTexts::Keys),
         },
-        // It is erased by destroying its key.
-        audit::Order::Text(_) => NOTHING,
-        audit::Order::Checkpoint { .. }
-        | audit::Order::Calls { .. }
-        | audit::Order::DescribedCalls { .. }
-        | audit::Order::NoteEstimate(_)
-        | audit::Order::Refusals(..)
-        | audit::Order::Forwarded(..)
-        | audit::Order::NoteModelKey { .. } => NOTHING,
+        // An audited text is erased by destroying its key.
+        audit::AuditCommand::Text(_) => EMPTY_FOOTPRINT,
+        audit::AuditCommand::Checkpoint { .. }
+        | audit::AuditCommand::Calls { .. }
+        | audit::AuditCommand::DescribedCalls { .. }
+        | audit::AuditCommand::NoteEstimate(_)
+        | audit::AuditCommand::Refusals(..)
+        | audit::AuditCommand::Forwarded(..)
+        | audit::AuditCommand::NoteModelKey { .. } => EMPTY_FOOTPRINT,
     }
 }
 
-fn of_items(order: &items::Order) -> Footprint<'_> {
-    match order {
-        items::Order::Put(..) => carries(Texts::New),
-        items::Order::Import(..) => carries(Texts::Imported(1)),
-        items::Order::Abandon(..) | items::Order::Remove { .. } | items::Order::Tag(..) => NOTHING,
+fn of_items(command: &items::ItemCommand) -> CommandFootprint<'_> {
+    match command {
+        items::ItemCommand::Put(..) => with_texts(CommandTexts::New),
+        items::ItemCommand::Import(..) => with_texts(CommandTexts::Imported(1)),
+        items::ItemCommand::Abandon(..)
+        | items::ItemCommand::Remove { .. }
+        | items::ItemCommand::Tag(..) => EMPTY_FOOTPRINT,
     }
 }
 
-fn of_objects(order: &objects::Order) -> Footprint<'_> {
-    match order {
-        objects::Order::Put(..) | objects::Order::Moved(..) => carries(Texts::New),
-        objects::Order::Open(..)
-        | objects::Order::Adopt { .. }
-        | objects::Order::Done(..)
-        | objects::Order::BeginModelFile { .. }
-        | objects::Order::CompleteModelFile { .. }
-        | objects::Order::DropModelFiles => NOTHING,
+fn of_objects(command: &objects::ObjectStoreCommand) -> CommandFootprint<'_> {
+    match command {
+        objects::ObjectStoreCommand::Put(..) | objects::ObjectStoreCommand::Moved(..) => {
+            with_texts(CommandTexts::New)
+        }
+        objects::ObjectStoreCommand::Open(..)
+        | objects::ObjectStoreCommand::Adopt { .. }
+        | objects::ObjectStoreCommand::Done(..)
+        | objects::ObjectStoreCommand::BeginModelFile { .. }
+        | objects::ObjectStoreCommand::CompleteModelFile { .. }
+        | objects::ObjectStoreCommand::DropModelFiles => EMPTY_FOOTPRINT,
     }
 }
 
-fn of_erasures(order: &retention::Order) -> Footprint<'_> {
-    match order.text_count() {
-        0 => NOTHING,
-        count => carries(Texts::Imported(count)),
+fn of_erasures(command: &retention::ErasureCommand) -> CommandFootprint<'_> {
+    match command.text_count() {
+        0 => EMPTY_FOOTPRINT,
+        count => with_texts(CommandTexts::Imported(count)),
     }
 }
 
-fn of_sites(order: &sites::Order) -> Footprint<'_> {
-    match order {
-        sites::Order::Merge(shipment) => {
-            match shipment.rows.iter().any(|row| row.erasable().is_some()) {
-                true => carries(Texts::Shipped(&shipment.rows)),
-                false => NOTHING,
+fn of_sites(command: &sites::SiteCommand) -> CommandFootprint<'_> {
+    match command {
+        sites::SiteCommand::Merge(shipment) => {
+            match shipment
+                .rows
+                .iter()
+                .any(|row| row.erasable_content().is_some())
+            {
+                true => with_texts(CommandTexts::Shipped(&shipment.rows)),
+                false => EMPTY_FOOTPRINT,
             }
         }
-        sites::Order::Pair { .. }
-        | sites::Order::Meet { .. }
-        | sites::Order::Acknowledge(..)
-        | sites::Order::Resend(..)
-        | sites::Order::Repair(..)
-        | sites::Order::HandOver(..)
-        | sites::Order::StopWaiting(..)
-        | sites::Order::DeclareLost(..)
-        | sites::Order::Drill(..)
-        | sites::Order::Level(..)
-        | sites::Order::NoteRival(..)
-        | sites::Order::TakeBack(..) => NOTHING,
+        sites::SiteCommand::Pair { .. }
+        | sites::SiteCommand::Meet { .. }
+        | sites::SiteCommand::Acknowledge(..)
+        | sites::SiteCommand::Resend(..)
+        | sites::SiteCommand::Repair(..)
+        | sites::SiteCommand::HandOver(..)
+        | sites::SiteCommand::StopWaiting(..)
+        | sites::SiteCommand::DeclareLost(..)
+        | sites::SiteCommand::Drill(..)
+        | sites::SiteCommand::Level(..)
+        | sites::SiteCommand::NoteRival(..)
+        | sites::SiteCommand::TakeBack(..) => EMPTY_FOOTPRINT,
     }
 }
 
-fn shares(subject: Subject) -> Footprint<'static> {
-    Footprint {
-        subject: Some(subject),
+fn with_setting(setting_id: SettingId) -> CommandFootprint<'static> {
+    CommandFootprint {
+        setting: Some(setting_id),
         texts: None,
     }
 }
 
-fn carries(texts: Texts<'_>) -> Footprint<'_> {
-    Footprint {
-        subject: None,
+fn with_texts(texts: CommandTexts<'_>) -> CommandFootprint<'_> {
+    CommandFootprint {
+        setting: None,
         texts: Some(texts),
     }
 }

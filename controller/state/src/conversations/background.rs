@@ -1,94 +1,108 @@
 //! Requests that are answered without a client waiting for them.
 //!
-//! A request is stored before it is acknowledged, so it outlives any controller. When its turn
-//! finishes, the exchange takes its place. One that fails or is cancelled stays until it expires, so
-//! that its client can learn why.
+//! A request is stored before it is acknowledged, so it outlives any controller. When its turn finishes, the exchange
+//! replaces it. A request that fails or is cancelled stays until it expires, so that its client can learn why.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use izar_common::id::{ContextId, KeyId, ProjectId, TenantId, TurnId};
-use izar_common::wire::Wire;
+use izar_common::wire::WireMessage;
 use serde::{Deserialize, Serialize};
 
-use crate::State;
-use crate::base::journal::Step;
-use crate::base::rejection::{Rejection, check_room};
-use crate::base::rows::{self, Replicated};
-use crate::base::text::TextId;
-use crate::erasures::Mark;
-use crate::items::storage::OVERHEAD_BYTES;
-use crate::turns::Once;
+use crate::ReplicatedState;
+use crate::base::journal::ApplyStep;
+use crate::base::rejection::{CommandRejection, check_capacity};
+use crate::base::rows::{self, ReplicatedRow};
+use crate::base::text::SealedTextId;
+use crate::erasures::ErasureMark;
+use crate::items::storage::ROW_OVERHEAD_BYTES;
+use crate::turns::IdempotencyHashes;
 
-/// Requests of a project, including stopped ones. Every erasure goes through them.
-const PROJECT_LIMIT: usize = 2_000;
-/// Unfinished requests of the site. The leader goes through them many times a second.
-const SITE_LIMIT: usize = 20_000;
+/// Background requests per project, including stopped ones. Every erasure scans them.
+const MAX_PROJECT_BACKGROUND_REQUESTS: usize = 2_000;
+/// Unfinished background requests per site. The leader scans them many times a second.
+const MAX_SITE_BACKGROUND_REQUESTS: usize = 20_000;
 
 /// A request that has no answer yet, or will never have one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Background {
+pub struct BackgroundRequest {
     pub tenant: TenantId,
     pub project: ProjectId,
     pub key: KeyId,
     pub turn: TurnId,
     /// The stored turn that it follows.
     pub parent: Option<TurnId>,
-    pub once: Option<Once>,
+    pub once: Option<IdempotencyHashes>,
     /// The size of its sealed text.
     pub bytes: u32,
     /// Set when it is accepted.
     pub expires_ms: u64,
     /// `None` while it waits or runs.
-    pub stop: Option<Stop>,
+    pub stop: Option<BackgroundStopReason>,
 }
 
 /// Why a request will get no answer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Stop {
+pub enum BackgroundStopReason {
     Cancelled,
     Failed { reason: String },
 }
 
-type Name = (ProjectId, TurnId);
+type BackgroundRequestId = (ProjectId, TurnId);
 
-/// All such requests. Everything but `all` is derived.
+/// All background requests. The fields other than `by_id` are indexes.
 #[derive(Debug, Default)]
-pub(crate) struct Backgrounds {
-    all: BTreeMap<Name, Background>,
-    unfinished: BTreeSet<Name>,
-    by_expiry: BTreeSet<(u64, Name)>,
+pub(crate) struct BackgroundRequestTable {
+    by_id: BTreeMap<BackgroundRequestId, BackgroundRequest>,
+    unfinished: BTreeSet<BackgroundRequestId>,
+    by_expiry: BTreeSet<(u64, BackgroundRequestId)>,
 }
 
-impl Backgrounds {
-    pub fn of(&self, project: &ProjectId) -> impl Iterator<Item = &Background> + use<'_> {
-        let names = (project.clone(), TurnId(0))..=(project.clone(), TurnId(u128::MAX));
-        self.all.range(names).map(|(_, request)| request)
+impl BackgroundRequestTable {
+    pub fn of_project(
+        &self,
+        project: &ProjectId,
+    ) -> impl Iterator<Item = &BackgroundRequest> + use<'_> {
+        let ids = (project.clone(), TurnId(0))..=(project.clone(), TurnId(u128::MAX));
+        self.by_id.range(ids).map(|(_, request)| request)
     }
 
-    /// Those that have expired, oldest first.
-    pub fn expired(&self, now_ms: u64) -> impl Iterator<Item = Name> {
+    /// The requests that have expired, oldest first.
+    pub fn expired(&self, now_ms: u64) -> impl Iterator<Item = BackgroundRequestId> {
         let expired = self
             .by_expiry
             .iter()
             .take_while(move |(expires_ms, _)| *expires_ms <= now_ms);
-        expired.map(|(_, name)| name.clone())
+        expired.map(|(_, id)| id.clone())
     }
 
     /// Keeps a request at least until `expires_ms`.
-    pub(crate) fn prolong(&mut self, step: &mut Step, name: Name, expires_ms: u64) {
-        let Backgrounds { all, by_expiry, .. } = self;
-        if let Some(request) = all.get_mut(&name).filter(|it| it.expires_ms < expires_ms) {
-            by_expiry.remove(&(request.expires_ms, name.clone()));
-            by_expiry.insert((expires_ms, name));
+    pub(crate) fn extend_expiry(
+        &mut self,
+        step: &mut ApplyStep,
+        id: BackgroundRequestId,
+        expires_ms: u64,
+    ) {
+        let BackgroundRequestTable {
+            by_id, by_expiry, ..
+        } = self;
+        if let Some(request) = by_id.get_mut(&id).filter(|it| it.expires_ms < expires_ms) {
+            by_expiry.remove(&(request.expires_ms, id.clone()));
+            by_expiry.insert((expires_ms, id));
             request.expires_ms = expires_ms;
             step.save(request);
         }
     }
 
-    /// Gives up a request. Has no effect on one that has already ended.
-    pub(crate) fn stop(&mut self, step: &mut Step, name: Name, stop: &Stop) {
-        if self.unfinished.remove(&name)
-            && let Some(request) = self.all.get_mut(&name)
+    /// Marks a request as cancelled or failed. Has no effect on one that has already ended.
+    pub(crate) fn stop(
+        &mut self,
+        step: &mut ApplyStep,
+        id: BackgroundRequestId,
+        stop: &BackgroundStopReason,
+    ) {
+        if self.unfinished.remove(&id)
+            && let Some(request) = self.by_id.get_mut(&id)
         {
             request.stop = Some(stop.clone());
             step.save(request);
@@ -96,136 +110,163 @@ impl Backgrounds {
     }
 }
 
-impl State {
-    pub fn background(&self, project: &ProjectId, turn: TurnId) -> Option<&Background> {
-        self.backgrounds.all.get(&(project.clone(), turn))
+impl ReplicatedState {
+    pub fn background_request(
+        &self,
+        project: &ProjectId,
+        turn: TurnId,
+    ) -> Option<&BackgroundRequest> {
+        self.background_requests.by_id.get(&(project.clone(), turn))
     }
 
     /// The requests that wait or run, by project, oldest first.
-    pub fn unfinished_backgrounds(&self) -> &BTreeSet<(ProjectId, TurnId)> {
-        &self.backgrounds.unfinished
+    pub fn unfinished_background_requests(&self) -> &BTreeSet<(ProjectId, TurnId)> {
+        &self.background_requests.unfinished
     }
 
     /// Checks that no earlier request of a project has the same idempotency key.
-    pub fn check_unrepeated(&self, project: &ProjectId, once: Once) -> Result<(), Rejection> {
+    pub fn check_idempotency_key(
+        &self,
+        project: &ProjectId,
+        idempotency: IdempotencyHashes,
+    ) -> Result<(), CommandRejection> {
         let opened = self
-            .named_turn(&once.name)
+            .turn_by_idempotency_key(&idempotency.name)
             .map(|turn| (turn.opening.turn, turn.opening.once));
         let waiting = self
-            .backgrounds
-            .of(project)
+            .background_requests
+            .of_project(project)
             .map(|request| (request.turn, request.once));
         let mut earlier = opened.into_iter().chain(waiting);
-        match earlier.find(|(_, other)| other.is_some_and(|other| other.name == once.name)) {
+        match earlier.find(|(_, other)| other.is_some_and(|other| other.name == idempotency.name)) {
             None => Ok(()),
-            Some((turn, other)) if other == Some(once) => Err(Rejection::Repeats(turn)),
-            Some((turn, _)) => Err(Rejection::OtherRequest(turn)),
+            Some((turn, other)) if other == Some(idempotency) => {
+                Err(CommandRejection::Repeats(turn))
+            }
+            Some((turn, _)) => Err(CommandRejection::OtherRequest(turn)),
         }
     }
 
-    pub(crate) fn submit(
+    pub(crate) fn submit_background_request(
         &mut self,
-        step: &mut Step,
-        request: &Background,
+        step: &mut ApplyStep,
+        request: &BackgroundRequest,
         sealed: &[u8],
-    ) -> Result<(), Rejection> {
-        let (project, unfinished) = (&request.project, &self.backgrounds.unfinished);
-        self.check_active(&request.key)?;
-        if self.background(project, request.turn).is_some() {
-            return Err(Rejection::TurnExists(request.turn));
+    ) -> Result<(), CommandRejection> {
+        let (project, unfinished) = (&request.project, &self.background_requests.unfinished);
+        self.check_key_active(&request.key)?;
+        if self.background_request(project, request.turn).is_some() {
+            return Err(CommandRejection::TurnExists(request.turn));
         }
-        if let Some(once) = request.once {
-            self.check_unrepeated(project, once)?;
+        if let Some(idempotency) = request.once {
+            self.check_idempotency_key(project, idempotency)?;
         }
         if let Some(parent) = request.parent
-            && self.visible_holding(project, parent).is_none()
+            && self.visible_chain_containing(project, parent).is_none()
         {
-            return Err(Rejection::UnknownContext(ContextId(parent)));
+            return Err(CommandRejection::UnknownContext(ContextId(parent)));
         }
         self.check_storage(&request.tenant)?;
-        check_room(unfinished.len(), SITE_LIMIT, "background requests")?;
-        if self.backgrounds.of(project).count() >= PROJECT_LIMIT {
-            return Err(Rejection::ManyBackgrounds {
-                limit: PROJECT_LIMIT as u64,
+        check_capacity(
+            unfinished.len(),
+            MAX_SITE_BACKGROUND_REQUESTS,
+            "background requests",
+        )?;
+        if self.background_requests.of_project(project).count() >= MAX_PROJECT_BACKGROUND_REQUESTS {
+            return Err(CommandRejection::ManyBackgrounds {
+                limit: MAX_PROJECT_BACKGROUND_REQUESTS as u64,
             });
         }
 
-        let request = Background {
-            expires_ms: self.expiry_ms(step, &request.tenant),
+        let request = BackgroundRequest {
+            expires_ms: self.new_expiry_ms(step, &request.tenant),
             ..request.clone()
         };
-        step.put_text(&request.tenant, TextId::request(request.turn), sealed);
+        step.put_text(&request.tenant, SealedTextId::request(request.turn), sealed);
         step.save(&request);
-        self.note_deadline(step, project, request.turn, request.expires_ms);
-        self.add_background(request);
+        self.record_provisional_deadline(step, project, request.turn, request.expires_ms);
+        self.add_background_request(request);
         Ok(())
     }
 
     /// Removes the requests that are among `turns` or follow one of them. Returns how many.
-    pub(crate) fn erase_backgrounds(
+    pub(crate) fn erase_background_requests(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         project: &ProjectId,
         turns: &BTreeSet<TurnId>,
     ) -> u64 {
-        let is_erased = |request: &&Background| {
+        let is_erased = |request: &&BackgroundRequest| {
             turns.contains(&request.turn)
                 || request.parent.is_some_and(|parent| turns.contains(&parent))
         };
         let erased: Vec<_> = self
-            .backgrounds
-            .of(project)
+            .background_requests
+            .of_project(project)
             .filter(is_erased)
             .map(|request| request.turn)
             .collect();
         for turn in &erased {
-            self.remove_background(step, (project.clone(), *turn));
+            self.remove_background_request(step, (project.clone(), *turn));
         }
         erased.len() as u64
     }
 
-    pub(crate) fn remove_background(&mut self, step: &mut Step, name: Name) {
-        if let Some(request) = self.backgrounds.all.remove(&name) {
+    pub(crate) fn remove_background_request(
+        &mut self,
+        step: &mut ApplyStep,
+        id: BackgroundRequestId,
+    ) {
+        if let Some(request) = self.background_requests.by_id.remove(&id) {
             step.delete(&request);
             if let Some(user) = self.submitter(&request.project, request.turn) {
-                let mark = Mark::Submitter(request.project.clone(), request.turn, user);
+                let mark = ErasureMark::Submitter(request.project.clone(), request.turn, user);
                 self.bulk.delete(step, &mark);
             }
-            step.erase_text(TextId::request(request.turn));
+            step.erase_text(SealedTextId::request(request.turn));
             self.drop_request_body(step, &request.project, request.turn);
-            self.storage
-                .charge(&request.tenant, -OVERHEAD_BYTES - i64::from(request.bytes));
-            self.backgrounds.unfinished.remove(&name);
-            self.backgrounds
+            self.storage_usage.charge(
+                &request.tenant,
+                -ROW_OVERHEAD_BYTES - i64::from(request.bytes),
+            );
+            self.background_requests.unfinished.remove(&id);
+            self.background_requests
                 .by_expiry
-                .remove(&(request.expires_ms, name));
+                .remove(&(request.expires_ms, id));
         }
     }
 
-    fn add_background(&mut self, request: Background) {
-        let name = (request.project.clone(), request.turn);
-        self.storage
-            .charge(&request.tenant, OVERHEAD_BYTES + i64::from(request.bytes));
+    fn add_background_request(&mut self, request: BackgroundRequest) {
+        let id = (request.project.clone(), request.turn);
+        self.storage_usage.charge(
+            &request.tenant,
+            ROW_OVERHEAD_BYTES + i64::from(request.bytes),
+        );
         if request.stop.is_none() {
-            self.backgrounds.unfinished.insert(name.clone());
+            self.background_requests.unfinished.insert(id.clone());
         }
-        self.backgrounds
+        self.background_requests
             .by_expiry
-            .insert((request.expires_ms, name.clone()));
-        self.backgrounds.all.insert(name.clone(), request);
-        self.claim_attachments(&name.0, name.1);
+            .insert((request.expires_ms, id.clone()));
+        self.background_requests.by_id.insert(id.clone(), request);
+        self.claim_attachments(&id.0, id.1);
     }
 }
 
-impl Wire for Background {
-    const TYPE: u16 = rows::FIRST_TYPE + 21;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for BackgroundRequest {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 21;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Background {
-    const IS_CONFIG: bool = false;
-    const NAMED_TEXT: Option<fn(&Self) -> rows::NamedText> =
-        Some(|row| (row.tenant.clone(), TextId::request(row.turn), row.bytes));
+impl ReplicatedRow for BackgroundRequest {
+    const IS_CONFIG_ROW: bool = false;
+    const TEXT_REF_OF_ROW: Option<fn(&Self) -> rows::SealedTextRef> = Some(|row| {
+        (
+            row.tenant.clone(),
+            SealedTextId::request(row.turn),
+            row.bytes,
+        )
+    });
 
     fn id(&self) -> impl AsRef<[u8]> {
         [
@@ -236,12 +277,12 @@ impl Replicated for Background {
         .concat()
     }
 
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
-        state.backgrounds.all.values().for_each(visit);
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
+        state.background_requests.by_id.values().for_each(visit);
     }
 
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
-        state.add_background(self);
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
+        state.add_background_request(self);
         Ok(())
     }
 }

@@ -4,9 +4,9 @@
 use izar_common::id::{DeploymentId, GpuId, Hash, NodeId};
 use serde_json::{Value, json};
 
-use crate::Config;
+use crate::ReplicatedConfig;
 
-impl Config {
+impl ReplicatedConfig {
     pub(crate) fn describe_model(&self, revision: Hash) -> Value {
         let model = self.models.get(&revision);
         json!(model.map(|model| json!({"name": model.manifest.name, "revision": revision})))

@@ -4,38 +4,38 @@
 //! Part of the replicated state, so it reads no clock: times come with the command. Agents receive
 //! the holds on their GPUs with every assignment.
 
-use izar_common::health::gpu::{Hold, Repair, reason};
+use izar_common::health::gpu::{GpuRestriction, RequiredRepair, truncate_reason};
 use izar_common::id::{GpuId, NodeId};
-use izar_common::wire::Wire;
+use izar_common::wire::WireMessage;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::base::journal::Step;
-use crate::base::rejection::{Rejection, check_room};
-use crate::base::rows::{self, Replicated};
-use crate::{Config, Event, State};
+use crate::base::journal::ApplyStep;
+use crate::base::rejection::{CommandRejection, check_capacity};
+use crate::base::rows::{self, ReplicatedRow};
+use crate::{AuditEvent, ReplicatedConfig, ReplicatedState};
 
 /// GPUs with a record. This is more than a site has, because the records of replaced GPUs remain.
-pub const GPU_LIMIT: usize = 4_096;
+pub const MAX_GPU_RECORDS: usize = 4_096;
 
 /// A GPU that falls off the bus twice within this time is quarantined.
-pub const FALLS_WITHIN_MS: u64 = 7 * 24 * 60 * 60 * 1_000;
+pub const BUS_FALL_WINDOW_MS: u64 = 7 * 24 * 60 * 60 * 1_000;
 
 /// If two agents see the same GPU, each reports a fall with its own time. Falls that are closer
 /// together than this count as one.
-const ONE_FALL_MS: u64 = 60_000;
+const BUS_FALL_DEDUPE_MS: u64 = 60_000;
 
 /// Falls that are remembered for each GPU. The newest two are enough for a decision.
-const FALLS: usize = 4;
+const MAX_REMEMBERED_BUS_FALLS: usize = 4;
 
 /// The record of one GPU.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "state.gpus.GpuRecord")]
-pub struct GpuRecord {
+pub struct GpuHealthRecord {
     pub gpu: GpuId,
     /// The agent on the GPU's server.
     pub agent: NodeId,
-    pub hold: Option<Hold>,
+    pub hold: Option<GpuRestriction>,
     /// Index of the log entry that last changed the hold. An agent whose assignment is older does
     /// not know the hold yet.
     pub index: u64,
@@ -45,46 +45,50 @@ pub struct GpuRecord {
     pub ordered_ms: Vec<u64>,
 }
 
-impl Config {
-    pub(super) fn set_gpu(&mut self, step: &mut Step, record: GpuRecord) {
+impl ReplicatedConfig {
+    pub(super) fn set_gpu(&mut self, step: &mut ApplyStep, record: GpuHealthRecord) {
         step.save(&record);
         self.gpus.insert(record.gpu.clone(), record);
     }
 }
 
-impl Wire for GpuRecord {
-    const TYPE: u16 = rows::FIRST_TYPE + 11;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for GpuHealthRecord {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 11;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for GpuRecord {
+impl ReplicatedRow for GpuHealthRecord {
     fn id(&self) -> impl AsRef<[u8]> {
         self.gpu.as_str()
     }
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         state.config.gpus.values().for_each(visit);
     }
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state.config.gpus.insert(self.gpu.clone(), self);
         Ok(())
     }
 }
 
-impl State {
-    /// Records a hold, and a fall if there was one. A cordon never replaces quarantine.
+impl ReplicatedState {
+    /// Records a hold, and a fall off the bus if there was one. A cordon never replaces quarantine.
     pub(crate) fn hold_gpu(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         agent: &NodeId,
-        hold: &Hold,
+        hold: &GpuRestriction,
         fell_ms: Option<u64>,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), CommandRejection> {
         let id = &hold.gpu;
         if !self.config.gpus.contains_key(id) {
-            check_room(self.config.gpus.len(), GPU_LIMIT, "GPUs with a record")?;
+            check_capacity(
+                self.config.gpus.len(),
+                MAX_GPU_RECORDS,
+                "GPUs with a record",
+            )?;
         }
         let before = self.config.gpus.get(id);
-        let mut record = before.cloned().unwrap_or_else(|| GpuRecord {
+        let mut record = before.cloned().unwrap_or_else(|| GpuHealthRecord {
             gpu: id.clone(),
             agent: agent.clone(),
             hold: None,
@@ -92,34 +96,44 @@ impl State {
             falls_ms: Vec::new(),
             ordered_ms: Vec::new(),
         });
-        let another = record.agent != *agent;
+        let is_other_agent = record.agent != *agent;
         record.agent = agent.clone();
-        let mut hold = Hold {
-            reason: reason(hold.reason.clone()),
+        let mut hold = GpuRestriction {
+            reason: truncate_reason(hold.reason.clone()),
             ..hold.clone()
         };
         // An agent that starts while the GPU is off the bus reports that fall again, possibly with
         // another time, before it learns of the hold.
-        let same = |held: &Hold| held.boot == hold.boot && held.repair == Repair::Restart;
-        let fell_ms = fell_ms.filter(|_| another || !record.hold.as_ref().is_some_and(same));
+        let is_same_fall = |old_hold: &GpuRestriction| {
+            old_hold.boot == hold.boot && old_hold.repair == RequiredRepair::Restart
+        };
+        let fell_ms =
+            fell_ms.filter(|_| is_other_agent || !record.hold.as_ref().is_some_and(is_same_fall));
         if let Some(fell_ms) = fell_ms.filter(|fell_ms| !record.falls_ms.contains(fell_ms)) {
-            let apart_ms = if another { ONE_FALL_MS } else { 0 };
-            let again =
-                |other: &u64| (apart_ms..FALLS_WITHIN_MS).contains(&fell_ms.abs_diff(*other));
-            if record.falls_ms.iter().any(again) {
+            let min_gap_ms = if is_other_agent {
+                BUS_FALL_DEDUPE_MS
+            } else {
+                0
+            };
+            let is_repeat =
+                |other: &u64| (min_gap_ms..BUS_FALL_WINDOW_MS).contains(&fell_ms.abs_diff(*other));
+            if record.falls_ms.iter().any(is_repeat) {
                 hold.quarantined = true;
-                hold.reason = reason(format!(
+                hold.reason = truncate_reason(format!(
                     "it fell off the bus twice within 7 days; {}",
                     hold.reason
                 ));
             }
             record.falls_ms.push(fell_ms);
             record.falls_ms.sort_unstable();
-            let old = record.falls_ms.len().saturating_sub(FALLS);
-            record.falls_ms.drain(..old);
+            let excess = record
+                .falls_ms
+                .len()
+                .saturating_sub(MAX_REMEMBERED_BUS_FALLS);
+            record.falls_ms.drain(..excess);
         }
         match &record.hold {
-            Some(held) if held.quarantined => {}
+            Some(old_hold) if old_hold.quarantined => {}
             _ => record.hold = Some(hold),
         }
         if before != Some(&record) {
@@ -134,7 +148,7 @@ impl State {
                 let (quarantined, reason) = (hold.quarantined, hold.reason.clone());
                 self.audit(
                     step,
-                    Event::GpuHeld {
+                    AuditEvent::GpuHeld {
                         gpu,
                         agent,
                         quarantined,
@@ -150,30 +164,30 @@ impl State {
     /// Releases a GPU. Only an operator can release one from quarantine.
     pub(crate) fn release_gpu(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         id: &GpuId,
         why: &str,
-        operator: bool,
-    ) -> Result<(), Rejection> {
+        by_operator: bool,
+    ) -> Result<(), CommandRejection> {
         let record = self
             .config
             .gpus
             .get(id)
             .filter(|record| record.hold.is_some())
             .cloned();
-        let mut record = record.ok_or_else(|| Rejection::NotHeld(id.clone()))?;
-        if !operator && record.hold.as_ref().is_some_and(|hold| hold.quarantined) {
-            return Err(Rejection::Quarantined(id.clone()));
+        let mut record = record.ok_or_else(|| CommandRejection::NotHeld(id.clone()))?;
+        if !by_operator && record.hold.as_ref().is_some_and(|hold| hold.quarantined) {
+            return Err(CommandRejection::Quarantined(id.clone()));
         }
         (record.hold, record.index) = (None, step.index);
         let (gpu, agent) = (id.clone(), record.agent.clone());
         self.audit(
             step,
-            Event::GpuReleased {
+            AuditEvent::GpuReleased {
                 gpu,
                 agent,
-                reason: reason(why.to_owned()),
-                operator,
+                reason: truncate_reason(why.to_owned()),
+                operator: by_operator,
             },
         );
         self.config.set_gpu(step, record);
@@ -186,25 +200,25 @@ mod tests {
     use izar_common::clock::Hlc;
 
     use super::*;
-    use crate::base::journal::Reply;
-    use crate::command::{Batch, Command};
-    use crate::turns::Origin;
+    use crate::base::journal::CommandReply;
+    use crate::command::{Command, CommandBatch};
+    use crate::turns::ControllerIncarnation;
 
     const DAY_MS: u64 = 24 * 60 * 60 * 1_000;
 
-    struct Site(State, u64);
+    struct Site(ReplicatedState, u64);
 
     impl Site {
         fn new() -> Self {
-            Self(State::new("east".parse().unwrap()), 0)
+            Self(ReplicatedState::new("east".parse().unwrap()), 0)
         }
-        fn order(&mut self, command: Command) -> Reply {
+        fn order(&mut self, command: Command) -> CommandReply {
             self.1 += 1;
-            let origin = Origin {
+            let origin = ControllerIncarnation {
                 node: "c1".parse().unwrap(),
                 incarnation: 1,
             };
-            let batch = Batch {
+            let batch = CommandBatch {
                 origin,
                 seq: self.1,
                 floor: 0,
@@ -220,8 +234,8 @@ mod tests {
             self.hold_since("b", agent, quarantined, fell_ms);
         }
         fn hold_since(&mut self, boot: &str, agent: &str, quarantined: bool, fell_ms: Option<u64>) {
-            let (reason, boot, repair) = ("Xid 79".into(), boot.into(), Repair::Restart);
-            let hold = Hold {
+            let (reason, boot, repair) = ("Xid 79".into(), boot.into(), RequiredRepair::Restart);
+            let hold = GpuRestriction {
                 gpu: gpu(),
                 quarantined,
                 reason,
@@ -235,10 +249,10 @@ mod tests {
                     hold,
                     fell_ms
                 }),
-                Reply::Done
+                CommandReply::Done
             );
         }
-        fn release(&mut self, operator: bool) -> Reply {
+        fn release(&mut self, operator: bool) -> CommandReply {
             self.order(Command::ReleaseGpu {
                 gpu: gpu(),
                 reason: "replaced".into(),
@@ -269,7 +283,7 @@ mod tests {
                 Some(false),
                 "the same fall was reported again"
             );
-            assert_eq!(site.release(false), Reply::Done);
+            assert_eq!(site.release(false), CommandReply::Done);
             site.hold(false, Some((30 + days) * DAY_MS));
             assert_eq!(site.quarantined(), Some(expected), "{days} days");
         }
@@ -279,11 +293,16 @@ mod tests {
     fn a_fall_that_two_agents_report_counts_once() {
         let mut site = Site::new();
         site.hold_by("a1", false, Some(DAY_MS));
-        site.hold_by("a2", false, Some(DAY_MS + ONE_FALL_MS - 1));
-        site.hold_by("a2", false, Some(DAY_MS + ONE_FALL_MS - 1));
+        site.hold_by("a2", false, Some(DAY_MS + BUS_FALL_DEDUPE_MS - 1));
+        site.hold_by("a2", false, Some(DAY_MS + BUS_FALL_DEDUPE_MS - 1));
         site.hold_by("a1", false, Some(DAY_MS));
         assert_eq!(site.quarantined(), Some(false));
-        site.hold_since("another boot", "a1", false, Some(DAY_MS + 2 * ONE_FALL_MS));
+        site.hold_since(
+            "another boot",
+            "a1",
+            false,
+            Some(DAY_MS + 2 * BUS_FALL_DEDUPE_MS),
+        );
         assert_eq!(site.quarantined(), Some(true), "the second");
     }
 
@@ -297,7 +316,7 @@ mod tests {
             Some(false),
             "it has not been back since"
         );
-        assert_eq!(site.release(false), Reply::Done);
+        assert_eq!(site.release(false), CommandReply::Done);
         site.hold(false, Some(DAY_MS + 7_200_000));
         assert_eq!(site.quarantined(), Some(true), "this time it had been back");
     }
@@ -307,19 +326,19 @@ mod tests {
         let mut site = Site::new();
         assert_eq!(
             site.release(true),
-            Reply::Rejected(Rejection::NotHeld(gpu()))
+            CommandReply::Rejected(CommandRejection::NotHeld(gpu()))
         );
         site.hold(true, None);
         site.hold(false, None);
         assert_eq!(site.quarantined(), Some(true));
         assert_eq!(
             site.release(false),
-            Reply::Rejected(Rejection::Quarantined(gpu()))
+            CommandReply::Rejected(CommandRejection::Quarantined(gpu()))
         );
-        assert_eq!(site.release(true), Reply::Done);
+        assert_eq!(site.release(true), CommandReply::Done);
         assert_eq!(site.quarantined(), None);
         site.hold(false, None);
-        assert_eq!(site.release(false), Reply::Done);
+        assert_eq!(site.release(false), CommandReply::Done);
     }
 
     #[test]
@@ -337,7 +356,9 @@ mod tests {
         let mut site = Site::new();
         site.hold(true, Some(5));
         let rows = site.0.rows().map(|row| row.value);
-        let read = State::from_rows("east".parse().unwrap(), site.0.applied(), rows).unwrap();
+        let read =
+            ReplicatedState::from_rows("east".parse().unwrap(), site.0.applied_index(), rows)
+                .unwrap();
         assert_eq!(
             (read.digest(), read.config.gpus.len()),
             (site.0.digest(), 1)

@@ -3,44 +3,44 @@
 use izar_common::clock::Hlc;
 use izar_common::id::Hash;
 use izar_common::manifest::Manifest;
-use izar_common::wire::Wire;
+use izar_common::wire::WireMessage;
 use serde::{Deserialize, Serialize};
 
-use crate::base::journal::Step;
-use crate::base::rejection::{Rejection, check_room};
-use crate::base::rows::{self, Replicated};
-use crate::{Event, State};
+use crate::base::journal::ApplyStep;
+use crate::base::rejection::{CommandRejection, check_capacity};
+use crate::base::rows::{self, ReplicatedRow};
+use crate::{AuditEvent, ReplicatedState};
 
-/// Registered model revisions of a site.
-pub const MODEL_LIMIT: usize = 1_000;
+/// Registered model revisions per site.
+pub const MAX_MODEL_REVISIONS: usize = 1_000;
 
 /// A registered model revision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Model {
+pub struct RegisteredModel {
     pub revision: Hash,
     pub manifest: Manifest,
     pub registered: Hlc,
 }
 
-impl Wire for Model {
-    const TYPE: u16 = rows::FIRST_TYPE + 4;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for RegisteredModel {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 4;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Model {
+impl ReplicatedRow for RegisteredModel {
     fn id(&self) -> impl AsRef<[u8]> {
         self.revision.0
     }
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         state.config.models.values().for_each(visit);
     }
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state.config.models.insert(self.revision, self);
         Ok(())
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// The manifests of all registered models, by revision.
     pub fn manifests(&self) -> impl Iterator<Item = (&Hash, &Manifest)> {
         let models = self.config.models.iter();
@@ -48,17 +48,17 @@ impl State {
     }
     pub(crate) fn register_model(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         manifest: &Manifest,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), CommandRejection> {
         let revision = manifest.revision();
         let registered = self.registration_time(step, manifest);
         let models = &mut self.config.models;
         if models.contains_key(&revision) {
             return Ok(());
         }
-        check_room(models.len(), MODEL_LIMIT, "models")?;
-        let model = Model {
+        check_capacity(models.len(), MAX_MODEL_REVISIONS, "models")?;
+        let model = RegisteredModel {
             revision,
             manifest: manifest.clone(),
             registered,
@@ -66,39 +66,39 @@ impl State {
         step.save(&model);
         models.insert(revision, model);
         let name = manifest.name.clone();
-        self.audit(step, Event::ModelRegistered { revision, name });
+        self.audit(step, AuditEvent::ModelRegistered { revision, name });
         Ok(())
     }
 
-    /// A name means its newest revision, so a wrong clock must not change their order.
-    fn registration_time(&self, step: &Step, manifest: &Manifest) -> Hlc {
+    /// A model's name stands for its newest revision, so a wrong clock must not change the order of revisions.
+    fn registration_time(&self, step: &ApplyStep, manifest: &Manifest) -> Hlc {
         if !self.has_replicated_date() {
-            return step.at;
+            return step.proposed_at;
         }
         let models = self.config.models.values();
         models
             .filter(|model| model.manifest.name == manifest.name)
             .map(|model| Hlc(model.registered.0 + 1))
-            .fold(self.ageing.plausible(step.at), Hlc::max)
+            .fold(self.site_date.plausible_time(step.proposed_at), Hlc::max)
     }
 
-    /// Removes a revision that no deployment wants and no worker runs.
+    /// Removes a revision that no deployment uses and no worker runs.
     pub(crate) fn remove_model(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         revision: Hash,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), CommandRejection> {
         let deployments = self.config.deployments.values();
-        let wanted = deployments
-            .filter(|deployment| deployment.uses(revision))
+        let deployed = deployments
+            .filter(|deployment| deployment.uses_revision(revision))
             .map(|deployment| &deployment.id);
         // A retiring worker may still be finishing its requests.
         let workers = self.config.plan.workers.values();
         let running = workers
-            .filter(|place| place.uses(revision))
-            .map(|place| &place.deployment);
-        if let Some(deployment) = wanted.chain(running).next() {
-            return Err(Rejection::ModelInUse {
+            .filter(|placement| placement.uses_revision(revision))
+            .map(|placement| &placement.deployment);
+        if let Some(deployment) = deployed.chain(running).next() {
+            return Err(CommandRejection::ModelInUse {
                 revision,
                 deployment: deployment.clone(),
             });
@@ -107,10 +107,10 @@ impl State {
             .config
             .models
             .remove(&revision)
-            .ok_or(Rejection::UnknownModel(revision))?;
+            .ok_or(CommandRejection::UnknownModel(revision))?;
         step.delete(&model);
         let name = model.manifest.name;
-        self.audit(step, Event::ModelRemoved { revision, name });
+        self.audit(step, AuditEvent::ModelRemoved { revision, name });
         Ok(())
     }
 }

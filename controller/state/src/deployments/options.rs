@@ -4,20 +4,20 @@
 //! has the same bytes as in the first release.
 
 use izar_common::id::DeploymentId;
-use izar_common::wire::{Tagged, Wire, level};
+use izar_common::wire::{Tagged, WireMessage, level};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::base::journal::Step;
-use crate::base::names::Subject;
-use crate::base::rejection::Rejection;
-use crate::base::rows::{self, Replicated};
-use crate::{Config, State};
+use crate::base::journal::ApplyStep;
+use crate::base::names::SettingId;
+use crate::base::rejection::CommandRejection;
+use crate::base::rows::{self, ReplicatedRow};
+use crate::{ReplicatedConfig, ReplicatedState};
 
 /// What `izar models set` changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "state.options.Options")]
-pub struct Options {
+pub struct ServingOptions {
     /// Answers end after this many tokens, whatever the request asks for.
     pub max_answer_tokens: Option<u32>,
     /// Conversations reach the model's template or encoder as the client sent them. Never `false`.
@@ -45,14 +45,14 @@ pub struct Options {
 #[schemars(rename = "state.options.DeploymentOptions")]
 pub struct DeploymentOptions {
     pub deployment: DeploymentId,
-    pub options: Tagged<Options>,
+    pub options: Tagged<ServingOptions>,
 }
 
 /// A deployment whose workers are stopped until the next request. Each site has its own such rows.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Asleep(DeploymentId);
+pub(crate) struct SleepingDeploymentRow(DeploymentId);
 
-impl Options {
+impl ServingOptions {
     /// The feature level that a reader needs. A field of a later release raises it when it is set.
     pub fn level(&self) -> u16 {
         let Self {
@@ -66,25 +66,25 @@ impl Options {
         } = self;
         let scaling = max_replicas.or(*scale_up_after_s).or(*scale_down_after_s);
         match truncate_inputs.is_some() || scaling.is_some() {
-            true => level::THIRD,
-            false => level::SECOND,
+            true => level::FEATURE_LEVEL_3,
+            false => level::FEATURE_LEVEL_2,
         }
     }
 
     /// `scale_up_after_s`, or its default.
-    pub fn up_after_s(&self) -> u32 {
+    pub fn scale_up_delay_s(&self) -> u32 {
         self.scale_up_after_s.unwrap_or(60)
     }
 
     /// `scale_down_after_s`, or its default.
-    pub fn down_after_s(&self) -> u32 {
+    pub fn scale_down_delay_s(&self) -> u32 {
         self.scale_down_after_s.unwrap_or(900)
     }
 }
 
-impl Config {
+impl ReplicatedConfig {
     /// The options of a deployment; the defaults if none are set.
-    pub fn options_of(&self, deployment: &DeploymentId) -> Tagged<Options> {
+    pub fn options_of(&self, deployment: &DeploymentId) -> Tagged<ServingOptions> {
         let row = self.options.get(deployment);
         row.map(|row| row.options.clone()).unwrap_or_default()
     }
@@ -92,90 +92,90 @@ impl Config {
     /// Replaces a deployment's options, if they still are what the command was computed from.
     pub(crate) fn set_options(
         &mut self,
-        step: &mut Step,
-        was: &Tagged<Options>,
+        step: &mut ApplyStep,
+        was: &Tagged<ServingOptions>,
         new: &DeploymentOptions,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), CommandRejection> {
         let id = &new.deployment;
         if !self.deployments.contains_key(id) {
-            return Err(Rejection::UnknownDeployment(id.clone()));
+            return Err(CommandRejection::UnknownDeployment(id.clone()));
         }
         if self.options_of(id) != *was {
-            return Err(Rejection::ChangedMeanwhile(id.clone()));
+            return Err(CommandRejection::ChangedMeanwhile(id.clone()));
         }
         self.store_options(step, new.clone());
         Ok(())
     }
 
     /// Wakes a deployment, or puts it to sleep if its options still allow that.
-    pub(crate) fn set_asleep(&mut self, step: &mut Step, id: &DeploymentId, asleep: bool) {
+    pub(crate) fn set_asleep(&mut self, step: &mut ApplyStep, id: &DeploymentId, asleep: bool) {
         if asleep && self.options_of(id).idle_after_s.is_some() {
             self.asleep.insert(id.clone());
-            step.save(&Asleep(id.clone()));
-            self.bound_scaled(step, id);
+            step.save(&SleepingDeploymentRow(id.clone()));
+            self.clamp_scaled_replicas(step, id);
         } else if self.asleep.remove(id) {
-            step.delete(&Asleep(id.clone()));
+            step.delete(&SleepingDeploymentRow(id.clone()));
         }
     }
 
-    pub(crate) fn store_options(&mut self, step: &mut Step, new: DeploymentOptions) {
+    pub(crate) fn store_options(&mut self, step: &mut ApplyStep, new: DeploymentOptions) {
         let id = new.deployment.clone();
         if new.options.idle_after_s.is_none() {
             self.set_asleep(step, &id, false);
         }
-        if *new.options != Options::default() {
+        if *new.options != ServingOptions::default() {
             step.save(&new);
             self.options.insert(id.clone(), new);
         } else if let Some(old) = self.options.remove(&id) {
             step.delete(&old);
         }
-        self.bound_scaled(step, &id);
+        self.clamp_scaled_replicas(step, &id);
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// Removes a deployment's options at both sites, so that no later deployment inherits them.
-    pub(super) fn forget_options(&mut self, step: &mut Step, id: &DeploymentId) {
+    pub(super) fn forget_options(&mut self, step: &mut ApplyStep, id: &DeploymentId) {
         self.config.set_asleep(step, id, false);
         if let Some(old) = self.config.options.remove(id) {
             step.delete(&old);
-            self.decide(step, Subject::Options(id.clone()));
+            self.record_decision(step, SettingId::Options(id.clone()));
         }
-        self.config.bound_scaled(step, id);
+        self.config.clamp_scaled_replicas(step, id);
     }
 }
 
-impl Wire for DeploymentOptions {
-    const TYPE: u16 = rows::FIRST_TYPE + 35;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for DeploymentOptions {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 35;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for DeploymentOptions {
+impl ReplicatedRow for DeploymentOptions {
     fn id(&self) -> impl AsRef<[u8]> {
         self.deployment.as_str()
     }
 
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         state.config.options.values().for_each(visit);
     }
 
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state.config.options.insert(self.deployment.clone(), self);
         Ok(())
     }
 }
 
-impl Wire for Asleep {
-    const TYPE: u16 = rows::FIRST_TYPE + 38;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for SleepingDeploymentRow {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 38;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Asleep {
+impl ReplicatedRow for SleepingDeploymentRow {
     fn id(&self) -> impl AsRef<[u8]> {
         self.0.as_str()
     }
 
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         state
             .config
             .asleep
@@ -183,7 +183,7 @@ impl Replicated for Asleep {
             .for_each(|id| visit(&Self(id.clone())));
     }
 
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state.config.asleep.insert(self.0);
         Ok(())
     }

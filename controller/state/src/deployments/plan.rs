@@ -1,35 +1,35 @@
-//! The leader's plan, which says what worker runs on what agent, and what operators have decided
-//! about agents.
+//! The leader's placement plan, which says which worker runs on which agent, and which agents operators have cordoned
+//! or drained.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use izar_common::id::{DeploymentId, Hash, NodeId, WorkerId};
-use izar_common::wire::Wire;
-use izar_common::wire::agent::{Device, EngineOptions};
+use izar_common::wire::WireMessage;
+use izar_common::wire::agent::{ComputeDevice, EngineOptions};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::base::journal::Step;
-use crate::base::rejection::{Rejection, check_room};
-use crate::base::rows::{self, Replicated};
-use crate::{Config, Event, State};
+use crate::base::journal::ApplyStep;
+use crate::base::rejection::{CommandRejection, check_capacity};
+use crate::base::rows::{self, ReplicatedRow};
+use crate::{AuditEvent, ReplicatedConfig, ReplicatedState};
 
-/// Agents with a standing.
-pub const STANDING_LIMIT: usize = 1_024;
+/// Agents that are cordoned or draining.
+pub const MAX_CORDONED_AGENTS: usize = 1_024;
 /// Workers of a plan: a plan is one command and must fit into a log entry.
-pub const WORKER_LIMIT: usize = 5_000;
+pub const MAX_PLANNED_WORKERS: usize = 5_000;
 
 /// Which worker runs where. `version` counts the plans.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Plan {
+pub struct PlacementPlan {
     pub version: u64,
-    pub workers: BTreeMap<WorkerId, Placement>,
+    pub workers: BTreeMap<WorkerId, WorkerPlacement>,
 }
 
-/// A worker's place, and what it serves there.
+/// Where a worker runs, and what it serves there.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Placement {
+pub struct WorkerPlacement {
     pub deployment: DeploymentId,
     pub agent: NodeId,
     pub revision: Hash,
@@ -51,22 +51,22 @@ pub enum Standing {
     Draining { within_ms: u64 },
 }
 
-/// The standing of one agent.
+/// Whether one agent is cordoned or draining.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct AgentStanding {
+pub(crate) struct AgentCordonRow {
     agent: NodeId,
     standing: Standing,
 }
 
-impl Plan {
-    /// The agent of every worker, and of every further member of one.
+impl PlacementPlan {
+    /// The agent of every worker, and of every further rank of a worker that spans several agents.
     pub fn agents(&self) -> impl Iterator<Item = &NodeId> {
-        self.workers.values().flat_map(Placement::agents)
+        self.workers.values().flat_map(WorkerPlacement::agents)
     }
 }
 
-impl Placement {
-    /// Its agents, by rank. All are in one placement, so that no plan can hold a part of a replica.
+impl WorkerPlacement {
+    /// The worker's agents, by rank. All are in one placement, so that no plan can hold a part of a replica.
     pub fn agents(&self) -> impl Iterator<Item = &NodeId> {
         let members = self
             .engine
@@ -77,49 +77,51 @@ impl Placement {
     }
 
     /// Whether it loads this revision, as its model or its draft model.
-    pub fn uses(&self, revision: Hash) -> bool {
+    pub fn uses_revision(&self, revision: Hash) -> bool {
         let mut revisions = self.engine.revisions(self.revision);
         revisions.any(|used| used == revision)
     }
 
-    /// What each of them runs.
-    pub fn parts(&self) -> impl Iterator<Item = Cow<'_, Self>> {
-        self.agents().filter_map(|agent| self.on(agent))
+    /// What each of the worker's agents runs.
+    pub fn per_agent(&self) -> impl Iterator<Item = Cow<'_, Self>> {
+        self.agents().filter_map(|agent| self.for_agent(agent))
     }
 
-    /// What one agent runs of it: with that agent's cards and rank.
-    pub fn on(&self, agent: &NodeId) -> Option<Cow<'_, Self>> {
+    /// What one agent runs of this worker: the placement with that agent's GPUs and rank.
+    pub fn for_agent(&self, agent: &NodeId) -> Option<Cow<'_, Self>> {
         let rank = self.agents().position(|member| member == agent)?;
         let mut part = Cow::Borrowed(self);
         if rank > 0 {
             let part = part.to_mut();
             let group = &mut part.engine.external.as_mut()?.group.as_mut()?.0;
             group.rank = rank as u32;
-            part.engine.device = group.members[rank - 1].1.map_or(Device::Cpu, Device::Cuda);
+            part.engine.device = group.members[rank - 1]
+                .1
+                .map_or(ComputeDevice::Cpu, ComputeDevice::Cuda);
             part.agent = agent.clone();
         }
         Some(part)
     }
 }
 
-impl Config {
+impl ReplicatedConfig {
     /// Replaces the plan if it is still the one that the new plan was computed from.
     pub(crate) fn set_plan(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         based_on: u64,
-        plan: &Plan,
-    ) -> Result<(), Rejection> {
+        plan: &PlacementPlan,
+    ) -> Result<(), CommandRejection> {
         if based_on != self.plan.version {
-            return Err(Rejection::OutdatedPlan);
+            return Err(CommandRejection::OutdatedPlan);
         }
-        if plan.workers.len() > WORKER_LIMIT {
-            return Err(Rejection::Full {
+        if plan.workers.len() > MAX_PLANNED_WORKERS {
+            return Err(CommandRejection::Full {
                 what: "workers of a plan".into(),
-                limit: WORKER_LIMIT as u64,
+                limit: MAX_PLANNED_WORKERS as u64,
             });
         }
-        self.plan = Plan {
+        self.plan = PlacementPlan {
             // Counted here; the version that the proposer wrote is ignored.
             version: based_on + 1,
             workers: plan.workers.clone(),
@@ -128,48 +130,48 @@ impl Config {
         Ok(())
     }
 
-    /// Deployments for which the plan has workers with another revision than the wanted one.
-    pub(crate) fn rolling(&self) -> BTreeSet<DeploymentId> {
-        let is_other = |place: &&Placement| {
-            let wanted = self.deployments.get(&place.deployment);
-            wanted.is_some_and(|wanted| wanted.revision != place.revision)
+    /// Deployments for which the plan has workers with another revision than the desired one.
+    pub(crate) fn rolling_deployments(&self) -> BTreeSet<DeploymentId> {
+        let is_outdated = |placement: &&WorkerPlacement| {
+            let desired = self.deployments.get(&placement.deployment);
+            desired.is_some_and(|desired| desired.revision != placement.revision)
         };
         let workers = self.plan.workers.values();
         workers
-            .filter(is_other)
-            .map(|place| place.deployment.clone())
+            .filter(is_outdated)
+            .map(|placement| placement.deployment.clone())
             .collect()
     }
 }
 
-impl Wire for Plan {
-    const TYPE: u16 = rows::FIRST_TYPE + 6;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for PlacementPlan {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 6;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Plan {
+impl ReplicatedRow for PlacementPlan {
     fn id(&self) -> impl AsRef<[u8]> {
         [0_u8; 0]
     }
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         visit(&state.config.plan);
     }
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state.config.plan = self;
         Ok(())
     }
 }
 
-impl Wire for AgentStanding {
-    const TYPE: u16 = rows::FIRST_TYPE + 10;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for AgentCordonRow {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 10;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for AgentStanding {
+impl ReplicatedRow for AgentCordonRow {
     fn id(&self) -> impl AsRef<[u8]> {
         self.agent.as_str()
     }
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         for (agent, standing) in &state.config.standings {
             visit(&Self {
                 agent: agent.clone(),
@@ -177,20 +179,20 @@ impl Replicated for AgentStanding {
             });
         }
     }
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state.config.standings.insert(self.agent, self.standing);
         Ok(())
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// Sets what an operator has decided about an agent, or clears it.
     pub(crate) fn set_standing(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         agent: &NodeId,
         standing: Option<Standing>,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), CommandRejection> {
         let standings = &mut self.config.standings;
         let before = standings.get(agent).copied();
         if before == standing {
@@ -199,17 +201,21 @@ impl State {
         let agent = agent.clone();
         if let Some(standing) = standing {
             if before.is_none() {
-                check_room(standings.len(), STANDING_LIMIT, "agents with a standing")?;
+                check_capacity(
+                    standings.len(),
+                    MAX_CORDONED_AGENTS,
+                    "agents with a standing",
+                )?;
             }
             standings.insert(agent.clone(), standing);
-            step.save(&AgentStanding {
+            step.save(&AgentCordonRow {
                 agent: agent.clone(),
                 standing,
             });
         } else if let Some((agent, standing)) = standings.remove_entry(&agent) {
-            step.delete(&AgentStanding { agent, standing });
+            step.delete(&AgentCordonRow { agent, standing });
         }
-        self.audit(step, Event::StandingSet { agent, standing });
+        self.audit(step, AuditEvent::StandingSet { agent, standing });
         Ok(())
     }
 }

@@ -8,87 +8,89 @@
 
 use std::collections::BTreeSet;
 
-use izar_common::health::gpu::{Action, GPUS, Hold, RepairOrder, RepairOutcome, reason};
+use izar_common::health::gpu::{
+    GpuRepairOrder, GpuRestriction, MAX_GPUS_PER_SERVER, RepairAction, RepairOutcome,
+    truncate_reason,
+};
 use izar_common::id::{GpuId, NodeId};
-use izar_common::wire::Wire;
+use izar_common::wire::WireMessage;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::plan::{Plan, Standing};
-use crate::base::journal::Step;
-use crate::base::rejection::Rejection;
-use crate::base::rows::{self, Replicated};
-use crate::{Config, Event, State};
+use super::plan::{PlacementPlan, Standing};
+use crate::base::journal::ApplyStep;
+use crate::base::rejection::CommandRejection;
+use crate::base::rows::{self, ReplicatedRow};
+use crate::{AuditEvent, ReplicatedConfig, ReplicatedState};
 
-/// Orders for one GPU within [`ORDERS_WITHIN_MS`]. If two repairs have not helped, a person must
-/// look at it.
-pub const ORDERS: usize = 2;
-pub const ORDERS_WITHIN_MS: u64 = 24 * 60 * 60 * 1_000;
+/// Repairs of one GPU within [`GPU_REPAIR_WINDOW_MS`]. If two repairs have not helped, a person must look at it.
+pub const MAX_REPAIRS_PER_GPU: usize = 2;
+pub const GPU_REPAIR_WINDOW_MS: u64 = 24 * 60 * 60 * 1_000;
 
 /// How long an agent may take to start a repair. Its workers move to other agents first.
-pub const BEGIN_MS: u64 = 5 * 60 * 1_000;
+pub const REPAIR_START_TIMEOUT_MS: u64 = 5 * 60 * 1_000;
 
-/// How long answers may continue on an agent that must be emptied for a repair, once other workers
-/// can take them. After that, they are moved.
-pub const EMPTY_MS: u64 = 30 * 1_000;
+/// How long answers may continue on an agent that must be drained for a repair, once other workers can take them. After
+/// that, they are moved.
+pub const REPAIR_DRAIN_TIMEOUT_MS: u64 = 30 * 1_000;
 
 /// One of this many working agents may repair GPUs at the same time.
-const OF_AGENTS: usize = 10;
+const AGENTS_PER_CONCURRENT_REPAIR: usize = 10;
 
 /// An order that has not ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "state.repairs.OpenRepair")]
-pub struct OpenRepair {
+pub struct OpenGpuRepair {
     pub id: u64,
     pub agent: NodeId,
-    pub action: Action,
-    pub gpus: Vec<Target>,
+    pub action: RepairAction,
+    pub gpus: Vec<GpuRepairTarget>,
     pub ordered_ms: u64,
 }
 
 /// A GPU that a repair is for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "state.repairs.Target")]
-pub struct Target {
+pub struct GpuRepairTarget {
     pub gpu: GpuId,
     /// Index of the log entry that cordoned the GPU. If it has changed since, the order was meant
     /// for another problem.
     pub index: u64,
 }
 
-impl OpenRepair {
+impl OpenGpuRepair {
     /// The order as it is sent to the agent.
-    pub fn order(&self) -> RepairOrder {
+    pub fn order(&self) -> GpuRepairOrder {
         let gpus = self.gpus.iter().map(|target| target.gpu.clone()).collect();
-        RepairOrder {
+        GpuRepairOrder {
             id: self.id,
             action: self.action,
             gpus,
-            begin_by_ms: self.ordered_ms + BEGIN_MS,
+            begin_by_ms: self.ordered_ms + REPAIR_START_TIMEOUT_MS,
         }
     }
 }
 
 /// How many agents may repair GPUs at the same time: a tenth of those that work or are being
 /// repaired, but at least one.
-fn budget<'a>(plan: &Plan, open: impl Iterator<Item = &'a OpenRepair>) -> usize {
+fn repair_budget<'a>(plan: &PlacementPlan, open: impl Iterator<Item = &'a OpenGpuRepair>) -> usize {
     let working = plan.agents();
     let agents: BTreeSet<&NodeId> = working.chain(open.map(|repair| &repair.agent)).collect();
-    (agents.len() / OF_AGENTS).max(1)
+    (agents.len() / AGENTS_PER_CONCURRENT_REPAIR).max(1)
 }
 
-/// Whether a GPU has already had as many orders as it may have.
-pub fn too_often(ordered_ms: &[u64], now_ms: u64) -> bool {
+/// Whether a GPU has already had as many repairs as it may have.
+pub fn has_reached_repair_limit(ordered_ms: &[u64], now_ms: u64) -> bool {
     ordered_ms
         .iter()
-        .filter(|at_ms| now_ms.abs_diff(**at_ms) < ORDERS_WITHIN_MS)
+        .filter(|at_ms| now_ms.abs_diff(**at_ms) < GPU_REPAIR_WINDOW_MS)
         .count()
-        >= ORDERS
+        >= MAX_REPAIRS_PER_GPU
 }
 
-impl Config {
+impl ReplicatedConfig {
     /// The open repair of an agent.
-    pub fn repair_of(&self, agent: &NodeId) -> Option<&OpenRepair> {
+    pub fn repair_of(&self, agent: &NodeId) -> Option<&OpenGpuRepair> {
         self.repairs.values().find(|repair| repair.agent == *agent)
     }
 
@@ -98,79 +100,80 @@ impl Config {
         match self.standings.get(agent) {
             Some(draining @ Standing::Draining { .. }) => Some(*draining),
             _ if self.repair_of(agent).is_some() => Some(Standing::Draining {
-                within_ms: EMPTY_MS,
+                within_ms: REPAIR_DRAIN_TIMEOUT_MS,
             }),
             other => other.copied(),
         }
     }
 
     /// Whether one more agent may start a repair.
-    pub fn has_budget(&self) -> bool {
-        self.repairs.len() < budget(&self.plan, self.repairs.values())
+    pub fn has_repair_budget(&self) -> bool {
+        self.repairs.len() < repair_budget(&self.plan, self.repairs.values())
     }
 }
 
-impl Wire for OpenRepair {
-    const TYPE: u16 = rows::FIRST_TYPE + 13;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for OpenGpuRepair {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 13;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for OpenRepair {
+impl ReplicatedRow for OpenGpuRepair {
     fn id(&self) -> impl AsRef<[u8]> {
         self.id.to_be_bytes()
     }
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         state.config.repairs.values().for_each(visit);
     }
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state.config.repairs.insert(self.id, self);
         Ok(())
     }
 }
 
-impl State {
-    /// Orders a repair if the budget has room and the GPUs are still held for the reason that the
-    /// leader knows.
+impl ReplicatedState {
+    /// Orders a repair if the budget allows it and the GPUs are still held for the reason that the leader knows.
     pub(crate) fn order_repair(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         agent: &NodeId,
-        action: Action,
-        gpus: &[Target],
-    ) -> Result<(), Rejection> {
-        let ordered_ms = step.at.ms();
+        action: RepairAction,
+        gpus: &[GpuRepairTarget],
+    ) -> Result<(), CommandRejection> {
+        let ordered_ms = step.proposed_at.ms();
         // The index of the entry is the id, so an entry can order only one repair.
-        let taken =
+        let has_conflict =
             self.config.repairs.contains_key(&step.index) || self.config.repair_of(agent).is_some();
-        if taken || !self.config.has_budget() {
-            return Err(Rejection::BudgetSpent);
+        if has_conflict || !self.config.has_repair_budget() {
+            return Err(CommandRejection::BudgetSpent);
         }
-        if gpus.is_empty() || gpus.len() > GPUS {
-            return Err(Rejection::Full {
+        if gpus.is_empty() || gpus.len() > MAX_GPUS_PER_SERVER {
+            return Err(CommandRejection::Full {
                 what: "GPUs of an order (at least one)".into(),
-                limit: GPUS as u64,
+                limit: MAX_GPUS_PER_SERVER as u64,
             });
         }
         for target in gpus {
             let record = self.config.gpus.get(&target.gpu);
-            let same =
+            let unchanged =
                 record.filter(|record| (&record.agent, record.index) == (agent, target.index));
-            let hold = same.and_then(|record| record.hold.as_ref());
+            let hold = unchanged.and_then(|record| record.hold.as_ref());
             if hold.is_none_or(|hold| hold.quarantined) {
-                return Err(Rejection::HeldOtherwise(target.gpu.clone()));
+                return Err(CommandRejection::HeldOtherwise(target.gpu.clone()));
             }
-            if same.is_some_and(|record| too_often(&record.ordered_ms, ordered_ms)) {
-                return Err(Rejection::TooOften(target.gpu.clone()));
+            if unchanged
+                .is_some_and(|record| has_reached_repair_limit(&record.ordered_ms, ordered_ms))
+            {
+                return Err(CommandRejection::TooOften(target.gpu.clone()));
             }
         }
         for target in gpus {
             let mut record = self.config.gpus[&target.gpu].clone();
             record.ordered_ms.push(ordered_ms);
-            let old = record.ordered_ms.len().saturating_sub(ORDERS);
-            record.ordered_ms.drain(..old);
+            let excess = record.ordered_ms.len().saturating_sub(MAX_REPAIRS_PER_GPU);
+            record.ordered_ms.drain(..excess);
             self.config.set_gpu(step, record);
         }
-        let repair = OpenRepair {
+        let repair = OpenGpuRepair {
             id: step.index,
             agent: agent.clone(),
             action,
@@ -180,7 +183,7 @@ impl State {
         step.save(&repair);
         self.audit(
             step,
-            Event::RepairOrdered {
+            AuditEvent::RepairOrdered {
                 repair: repair.clone(),
             },
         );
@@ -192,29 +195,29 @@ impl State {
     /// quarantined.
     pub(crate) fn end_repair(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         id: u64,
         outcome: RepairOutcome,
         why: &str,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), CommandRejection> {
         let repair = self
             .config
             .repairs
             .remove(&id)
-            .ok_or(Rejection::UnknownRepair(id))?;
-        let why = reason(why.to_owned());
+            .ok_or(CommandRejection::UnknownRepair(id))?;
+        let why = truncate_reason(why.to_owned());
         step.delete(&repair);
-        let (agent, said) = (repair.agent.clone(), why.clone());
+        let (agent, recorded_reason) = (repair.agent.clone(), why.clone());
         self.audit(
             step,
-            Event::RepairEnded {
+            AuditEvent::RepairEnded {
                 id,
                 agent,
                 outcome,
-                reason: said,
+                reason: recorded_reason,
             },
         );
-        for Target { gpu, index } in &repair.gpus {
+        for GpuRepairTarget { gpu, index } in &repair.gpus {
             let Some(record) = self.config.gpus.get(gpu) else {
                 continue;
             };
@@ -238,7 +241,7 @@ impl State {
                     self.hold_gpu(
                         step,
                         &agent,
-                        &Hold {
+                        &GpuRestriction {
                             quarantined: true,
                             reason,
                             ..hold

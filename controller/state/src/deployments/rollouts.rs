@@ -4,25 +4,25 @@
 //! it is the operator's, and may work at the other site. `izar_scheduler::planner::rollouts` decides.
 
 use izar_common::id::DeploymentId;
-use izar_common::wire::{Tagged, Wire};
+use izar_common::wire::{Tagged, WireMessage};
 use serde::{Deserialize, Serialize};
 
 use super::Deployment;
-use crate::base::journal::Step;
-use crate::base::rows::{self, Replicated};
-use crate::{Config, State};
+use crate::base::journal::ApplyStep;
+use crate::base::rows::{self, ReplicatedRow};
+use crate::{ReplicatedConfig, ReplicatedState};
 
-/// How the changes of one deployment have fared at this site.
+/// Whether the changes of one deployment have started at this site.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rollout {
+pub struct RolloutStatus {
     /// The newest settings with which a worker became ready.
     pub proven: Deployment,
-    pub failure: Option<Tagged<Failure>>,
+    pub failure: Option<Tagged<RolloutFailure>>,
 }
 
 /// A change whose workers cannot start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Failure {
+pub struct RolloutFailure {
     pub of: Deployment,
     pub reason: String,
     /// The previous workers had to be started again, and the change is no longer tried.
@@ -30,19 +30,19 @@ pub struct Failure {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Stored(DeploymentId, Tagged<Rollout>);
+pub(crate) struct RolloutStatusRow(DeploymentId, Tagged<RolloutStatus>);
 
 impl Deployment {
-    /// Whether both ask for the same workers, in whatever number.
-    pub fn runs_like(&self, other: &Self) -> bool {
+    /// Whether both deployments need the same workers, in whatever number.
+    pub fn has_same_worker_settings(&self, other: &Self) -> bool {
         self.revision == other.revision
             && self.engine == other.engine
             && self.constraints == other.constraints
     }
 }
 
-impl Rollout {
-    /// The row with which the saved settings are tried afresh.
+impl RolloutStatus {
+    /// The status with which the saved settings are tried again.
     pub fn without_failure(&self) -> Self {
         Self {
             proven: self.proven.clone(),
@@ -51,21 +51,26 @@ impl Rollout {
     }
 }
 
-impl Config {
+impl ReplicatedConfig {
     /// What the operator has saved for a deployment that this site runs.
-    pub fn saved<'a>(&'a self, running: &'a Deployment) -> &'a Deployment {
-        self.reverted.get(&running.id).unwrap_or(running)
+    pub fn saved_deployment<'a>(&'a self, running: &'a Deployment) -> &'a Deployment {
+        self.reverted_deployments
+            .get(&running.id)
+            .unwrap_or(running)
     }
 
-    /// Why a deployment's saved settings do not start. A further change ends that at once.
-    pub fn failed_change(&self, id: &DeploymentId) -> Option<&Failure> {
+    /// Why a deployment's saved settings do not start. A further change clears the failure at once.
+    pub fn failed_change(&self, id: &DeploymentId) -> Option<&RolloutFailure> {
         let failure = self.rollouts.get(id)?.failure.as_deref()?;
-        let saved = self.saved(self.deployments.get(id)?);
-        failure.of.runs_like(saved).then_some(failure)
+        let saved = self.saved_deployment(self.deployments.get(id)?);
+        failure
+            .of
+            .has_same_worker_settings(saved)
+            .then_some(failure)
     }
 
-    /// A deployment with its proven workers, unless their model was removed.
-    pub fn previous(&self, saved: &Deployment) -> Option<Deployment> {
+    /// A deployment with the worker settings that last started, unless their model was removed.
+    pub fn with_proven_settings(&self, saved: &Deployment) -> Option<Deployment> {
         let proven = &self.rollouts.get(&saved.id)?.proven;
         let exists = proven
             .revisions()
@@ -84,10 +89,10 @@ impl Config {
             if self
                 .failed_change(id)
                 .is_some_and(|failure| failure.is_reverted)
-                && let Some(previous) = self.previous(&self.deployments[id])
+                && let Some(previous) = self.with_proven_settings(&self.deployments[id])
                 && let Some(saved) = self.deployments.insert(id.clone(), previous)
             {
-                self.reverted.entry(id.clone()).or_insert(saved);
+                self.reverted_deployments.entry(id.clone()).or_insert(saved);
             }
         }
     }
@@ -95,36 +100,36 @@ impl Config {
     /// Only a deployment that exists can have a row.
     pub(crate) fn set_rollout(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         id: &DeploymentId,
-        new: Option<&Rollout>,
+        new: Option<&RolloutStatus>,
     ) {
         if let Some(new) = new.filter(|_| self.deployments.contains_key(id)) {
-            step.save(&Stored(id.clone(), Tagged(new.clone())));
+            step.save(&RolloutStatusRow(id.clone(), Tagged(new.clone())));
             self.rollouts.insert(id.clone(), new.clone());
         } else if let Some(old) = self.rollouts.remove(id) {
-            step.delete(&Stored(id.clone(), Tagged(old)));
+            step.delete(&RolloutStatusRow(id.clone(), Tagged(old)));
         }
     }
 }
 
-impl Wire for Stored {
-    const TYPE: u16 = rows::FIRST_TYPE + 56;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for RolloutStatusRow {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 56;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Stored {
+impl ReplicatedRow for RolloutStatusRow {
     fn id(&self) -> impl AsRef<[u8]> {
         self.0.as_str()
     }
 
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         for (id, rollout) in &state.config.rollouts {
             visit(&Self(id.clone(), Tagged(rollout.clone())));
         }
     }
 
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         let Self(id, Tagged(rollout)) = self;
         state.config.rollouts.insert(id, rollout);
         Ok(())

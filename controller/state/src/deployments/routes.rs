@@ -1,54 +1,55 @@
 //! Routes: names that stand for several models, with weights and fall-backs.
 //!
-//! Deployments, routes and aliases share their names. If two sites use one name differently at the same time, it
-//! means the first of these. Targets are never routes themselves, so not even a merge can form a circle.
+//! Deployments, routes and aliases share one namespace. If two sites use one name differently at the same time, a
+//! deployment wins over a route, and a route over an alias. Targets are never routes themselves, so not even a merge
+//! can form a cycle.
 
 use std::collections::BTreeSet;
 
 use izar_common::id::{DeploymentId, Hash};
-use izar_common::wire::{Tagged, Wire, level};
+use izar_common::wire::{Tagged, WireMessage, level};
 use serde::{Deserialize, Serialize};
 
 use super::Deployment;
-use crate::base::journal::Step;
-use crate::base::names::Subject;
-use crate::base::rejection::{Rejection, check_room};
-use crate::base::rows::{self, Replicated};
-use crate::{Config, State};
+use crate::base::journal::ApplyStep;
+use crate::base::names::SettingId;
+use crate::base::rejection::{CommandRejection, check_capacity};
+use crate::base::rows::{self, ReplicatedRow};
+use crate::{ReplicatedConfig, ReplicatedState};
 
-/// Routes of a site.
-pub const ROUTE_LIMIT: usize = 1_000;
+/// Routes per site.
+pub const MAX_MODEL_ROUTES: usize = 1_000;
 /// Targets and fall-backs of a route together. A request may try all fall-backs.
-pub const TARGET_LIMIT: usize = 16;
+pub const MAX_ROUTE_TARGETS: usize = 16;
 
 /// The models behind one name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Route {
-    /// They share the requests by their weights.
-    pub targets: Vec<Target>,
-    /// They are tried in this order if a request's target cannot take it.
+pub struct ModelRoute {
+    /// The targets share the requests by their weights.
+    pub targets: Vec<WeightedRouteTarget>,
+    /// The fall-backs are tried in this order if a request's target cannot take it.
     pub fallbacks: Vec<DeploymentId>,
     /// A hosted model, as `provider/model`. It is tried last.
     pub hosted: Option<DeploymentId>,
-    /// The targets and fall-backs that are hosted models, and no deployments.
+    /// The targets and fall-backs that are hosted models, not deployments.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub also_hosted: BTreeSet<DeploymentId>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Target {
+pub struct WeightedRouteTarget {
     pub deployment: DeploymentId,
     pub weight: u32,
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Stored(DeploymentId, Tagged<Route>);
+pub(crate) struct ModelRouteRow(DeploymentId, Tagged<ModelRoute>);
 
-impl Route {
-    /// What an alias means.
-    pub fn to(deployment: DeploymentId) -> Self {
+impl ModelRoute {
+    /// The route that an alias is equivalent to.
+    pub fn single_target(deployment: DeploymentId) -> Self {
         Self {
-            targets: vec![Target {
+            targets: vec![WeightedRouteTarget {
                 deployment,
                 weight: 1,
             }],
@@ -59,17 +60,18 @@ impl Route {
     /// The feature level that knows it.
     pub fn level(&self) -> u16 {
         match self.also_hosted.is_empty() {
-            true => level::THIRD,
-            false => level::FOURTH,
+            true => level::FEATURE_LEVEL_3,
+            false => level::FEATURE_LEVEL_4,
         }
     }
 
     /// Those of its targets and fall-backs that Izar runs.
     pub fn deployments(&self) -> impl Iterator<Item = &DeploymentId> {
-        self.listed().filter(|id| !self.also_hosted.contains(*id))
+        self.targets_and_fallbacks()
+            .filter(|id| !self.also_hosted.contains(*id))
     }
 
-    /// Its hosted models, wherever they stand.
+    /// Its hosted models, in any position.
     pub fn hosted_models(&self) -> impl Iterator<Item = &DeploymentId> {
         self.also_hosted.iter().chain(&self.hosted)
     }
@@ -79,15 +81,15 @@ impl Route {
     }
 
     /// Its targets, then its fall-backs. A model can be both.
-    pub fn listed(&self) -> impl Iterator<Item = &DeploymentId> {
+    pub fn targets_and_fallbacks(&self) -> impl Iterator<Item = &DeploymentId> {
         let targets = self.targets.iter().map(|target| &target.deployment);
         targets.chain(&self.fallbacks)
     }
 
-    fn check_form(&self) -> Result<(), String> {
-        if self.listed().count() > TARGET_LIMIT {
+    fn check_well_formed(&self) -> Result<(), String> {
+        if self.targets_and_fallbacks().count() > MAX_ROUTE_TARGETS {
             return Err(format!(
-                "it has more than {TARGET_LIMIT} targets and fall-backs"
+                "it has more than {MAX_ROUTE_TARGETS} targets and fall-backs"
             ));
         }
         if self.targets.is_empty() {
@@ -100,7 +102,7 @@ impl Route {
             return Err("all its weights are zero".into());
         }
         let mut seen = BTreeSet::new();
-        for (at, id) in self.listed().enumerate() {
+        for (at, id) in self.targets_and_fallbacks().enumerate() {
             let is_fallback = at >= self.targets.len();
             if !seen.insert((id, is_fallback)) {
                 return Err(format!("it names {id} twice"));
@@ -110,68 +112,76 @@ impl Route {
     }
 }
 
-impl State {
-    /// Sets or removes a route. An alias of the same name goes in the same step, so no request misses both.
+impl ReplicatedState {
+    /// Sets or removes a route. An alias of the same name is removed in the same step, so no request misses both.
     pub(crate) fn set_route(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         name: &DeploymentId,
-        route: Option<&Tagged<Route>>,
-    ) -> Result<(), Rejection> {
+        route: Option<&Tagged<ModelRoute>>,
+    ) -> Result<(), CommandRejection> {
         let config = &mut self.config;
         let is_new = !config.routes.contains_key(name);
         match route {
-            None if is_new => return Err(Rejection::UnknownAlias(name.clone())),
+            None if is_new => return Err(CommandRejection::UnknownAlias(name.clone())),
             None => {}
             Some(_) if config.deployments.contains_key(name) => {
-                return Err(Rejection::IsDeployment(name.clone()));
+                return Err(CommandRejection::IsDeployment(name.clone()));
             }
             Some(route) => {
                 config
                     .check_route(name, route)
-                    .map_err(|reason| refusal(name, reason))?;
+                    .map_err(|reason| route_rejection(name, reason))?;
                 if is_new {
-                    check_room(config.routes.len(), ROUTE_LIMIT, "routes")?;
+                    check_capacity(config.routes.len(), MAX_MODEL_ROUTES, "routes")?;
                 }
             }
         }
         config.store_route(step, name.clone(), route.cloned());
         // The other site gets the route before it loses the alias.
-        self.decide(step, Subject::Route(name.clone()));
+        self.record_decision(step, SettingId::Route(name.clone()));
         if self.config.aliases.contains_key(name) {
             self.set_alias(step, name, None)?;
-            self.decide(step, Subject::Alias(name.clone()));
+            self.record_decision(step, SettingId::Alias(name.clone()));
         }
         Ok(())
     }
 }
 
-impl Config {
-    /// A route, or what the alias of that name means.
-    pub fn route_or_alias(&self, name: &DeploymentId) -> Option<Route> {
+impl ReplicatedConfig {
+    /// A route, or the route that the alias of that name is equivalent to.
+    pub fn route_or_alias(&self, name: &DeploymentId) -> Option<ModelRoute> {
         let route = self.routes.get(name).map(|route| route.0.clone());
-        route.or_else(|| self.aliases.get(name).cloned().map(Route::to))
+        route.or_else(|| {
+            self.aliases
+                .get(name)
+                .cloned()
+                .map(ModelRoute::single_target)
+        })
     }
 
     pub(crate) fn store_route(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         name: DeploymentId,
-        new: Option<Tagged<Route>>,
+        new: Option<Tagged<ModelRoute>>,
     ) {
         if let Some(new) = new {
             self.routes.insert(name.clone(), new.clone());
-            step.save(&Stored(name, new));
+            step.save(&ModelRouteRow(name, new));
         } else if let Some(old) = self.routes.remove(&name) {
-            step.delete(&Stored(name, old));
+            step.delete(&ModelRouteRow(name, old));
         }
     }
 
     /// Refuses a new deployment or an alias whose name a route or a hosted model has.
-    pub(super) fn check_unrouted_name(&self, id: &DeploymentId) -> Result<(), Rejection> {
+    pub(super) fn check_name_unused_by_routes(
+        &self,
+        id: &DeploymentId,
+    ) -> Result<(), CommandRejection> {
         let mut routes = self.routes.iter();
         match routes.find(|(name, route)| *name == id || route.is_hosted(id)) {
-            Some((name, _)) => Err(refusal(
+            Some((name, _)) => Err(route_rejection(
                 name,
                 format!("it uses the name {id}; see izar routes"),
             )),
@@ -180,9 +190,9 @@ impl Config {
     }
 
     /// Refuses to remove a deployment that a route needs.
-    pub(super) fn check_unrouted(&self, id: &DeploymentId) -> Result<(), Rejection> {
+    pub(super) fn check_not_route_target(&self, id: &DeploymentId) -> Result<(), CommandRejection> {
         match self.routes_to(id).next() {
-            Some((name, _)) => Err(refusal(
+            Some((name, _)) => Err(route_rejection(
                 name,
                 format!("it leads to {id}; change or remove the route first"),
             )),
@@ -191,7 +201,7 @@ impl Config {
     }
 
     /// Refuses another model for a deployment if it does not suit the rest of a route.
-    pub(super) fn check_routed_model(&self, new: &Deployment) -> Result<(), Rejection> {
+    pub(super) fn check_routed_model(&self, new: &Deployment) -> Result<(), CommandRejection> {
         if self
             .deployments
             .get(&new.id)
@@ -200,31 +210,39 @@ impl Config {
             return Ok(());
         }
         for (name, route) in self.routes_to(&new.id) {
-            self.check_kinds(route, new)
-                .map_err(|reason| refusal(name, format!("{reason}; change the route first")))?;
+            self.check_compatible_kinds(route, new).map_err(|reason| {
+                route_rejection(name, format!("{reason}; change the route first"))
+            })?;
         }
         Ok(())
     }
 
     /// The routes and aliases that lead to a deployment.
-    pub(crate) fn leading_to(&self, id: &DeploymentId) -> impl Iterator<Item = Subject> {
+    pub(crate) fn routes_and_aliases_to(
+        &self,
+        id: &DeploymentId,
+    ) -> impl Iterator<Item = SettingId> {
         let routes = self
             .routes_to(id)
-            .map(|(name, _)| Subject::Route(name.clone()));
+            .map(|(name, _)| SettingId::Route(name.clone()));
         let aliases = self.aliases.iter().filter(move |(_, to)| *to == id);
-        routes.chain(aliases.map(|(name, _)| Subject::Alias(name.clone())))
+        routes.chain(aliases.map(|(name, _)| SettingId::Alias(name.clone())))
     }
 
     fn routes_to(
         &self,
         id: &DeploymentId,
-    ) -> impl Iterator<Item = (&DeploymentId, &Tagged<Route>)> {
+    ) -> impl Iterator<Item = (&DeploymentId, &Tagged<ModelRoute>)> {
         let routes = self.routes.iter();
         routes.filter(move |(_, route)| route.deployments().any(|target| target == id))
     }
 
-    pub(crate) fn check_route(&self, name: &DeploymentId, route: &Route) -> Result<(), String> {
-        route.check_form()?;
+    pub(crate) fn check_route(
+        &self,
+        name: &DeploymentId,
+        route: &ModelRoute,
+    ) -> Result<(), String> {
+        route.check_well_formed()?;
         if let Some(hosted) = route
             .hosted_models()
             .find(|id| self.deployments.contains_key(*id))
@@ -235,7 +253,7 @@ impl Config {
         }
         for id in route.deployments() {
             match self.deployments.get(id) {
-                Some(deployment) => self.check_kinds(route, deployment)?,
+                Some(deployment) => self.check_compatible_kinds(route, deployment)?,
                 None if id == name => {
                     return Err(format!("it leads to {id} itself, which is a circle"));
                 }
@@ -250,23 +268,32 @@ impl Config {
         Ok(())
     }
 
-    /// Checks that the other models of a route can stand in for `one`.
-    fn check_kinds(&self, route: &Route, one: &Deployment) -> Result<(), String> {
-        let (id, kind) = (&one.id, self.kind_of(one.revision));
+    /// Checks that the other models of a route can stand in for `deployment`.
+    fn check_compatible_kinds(
+        &self,
+        route: &ModelRoute,
+        deployment: &Deployment,
+    ) -> Result<(), String> {
+        let (id, kind) = (
+            &deployment.id,
+            self.describe_model_kind(deployment.revision),
+        );
         if let Some(hosted) = route
             .hosted_models()
             .next()
-            .filter(|_| kind != LANGUAGE_MODEL)
+            .filter(|_| kind != LANGUAGE_MODEL_DESCRIPTION)
         {
-            return Err(format!("{id} is {kind}, but {hosted} is {LANGUAGE_MODEL}"));
+            return Err(format!(
+                "{id} is {kind}, but {hosted} is {LANGUAGE_MODEL_DESCRIPTION}"
+            ));
         }
         let others = route.deployments().filter(|other| *other != id);
         for other in others.filter_map(|other| self.deployments.get(other)) {
-            let other_kind = self.kind_of(other.revision);
+            let other_kind = self.describe_model_kind(other.revision);
             if other_kind != kind {
                 return Err(format!("{id} is {kind}, but {} is {other_kind}", other.id));
             }
-            if kind == EMBEDDER && other.revision != one.revision {
+            if kind == EMBEDDER_DESCRIPTION && other.revision != deployment.revision {
                 return Err(format!(
                     "{id} and {} are different embedders, whose vectors cannot be compared",
                     other.id
@@ -277,43 +304,43 @@ impl Config {
     }
 
     /// Names the kind of a model, for people.
-    pub fn kind_of(&self, revision: Hash) -> &'static str {
+    pub fn describe_model_kind(&self, revision: Hash) -> &'static str {
         match self.models.get(&revision).map(|model| &model.manifest) {
             None => "a model that has not arrived from the other site",
-            Some(manifest) if manifest.is_language_model() => LANGUAGE_MODEL,
+            Some(manifest) if manifest.is_language_model() => LANGUAGE_MODEL_DESCRIPTION,
             Some(manifest) if manifest.is_speech() => "a speech model",
             Some(manifest) if manifest.is_cross_encoder() => "a reranker",
-            Some(_) => EMBEDDER,
+            Some(_) => EMBEDDER_DESCRIPTION,
         }
     }
 }
 
-const LANGUAGE_MODEL: &str = "a language model";
-const EMBEDDER: &str = "an embedder";
+const LANGUAGE_MODEL_DESCRIPTION: &str = "a language model";
+const EMBEDDER_DESCRIPTION: &str = "an embedder";
 
 /// The audit trail records `reason`, so all reasons in this file are a stored format.
-fn refusal(route: &DeploymentId, reason: String) -> Rejection {
+fn route_rejection(route: &DeploymentId, reason: String) -> CommandRejection {
     let route = route.clone();
-    Rejection::Route { route, reason }
+    CommandRejection::Route { route, reason }
 }
 
-impl Wire for Stored {
-    const TYPE: u16 = rows::FIRST_TYPE + 51;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for ModelRouteRow {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 51;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Stored {
+impl ReplicatedRow for ModelRouteRow {
     fn id(&self) -> impl AsRef<[u8]> {
         self.0.as_str()
     }
 
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         for (name, route) in &state.config.routes {
             visit(&Self(name.clone(), route.clone()));
         }
     }
 
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state.config.routes.insert(self.0, self.1);
         Ok(())
     }

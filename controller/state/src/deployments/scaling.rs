@@ -1,18 +1,18 @@
-//! The replicas that a deployment has beyond its minimum, because of its load.
+//! Autoscaling: the replicas that a deployment has beyond its minimum, because of its load.
 //!
-//! Both sites share the bounds: `Deployment::replicas` and `Options::max_replicas`. The number between them
+//! Both sites share the bounds: `Deployment::replicas` and `ServingOptions::max_replicas`. The number between them
 //! is each site's own, and `izar_scheduler::scaling` decides it.
 
 use izar_common::id::{DeploymentId, WorkerId};
-use izar_common::wire::{Tagged, Wire};
+use izar_common::wire::{Tagged, WireMessage};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Deployment;
-use crate::base::journal::Step;
-use crate::base::rejection::Rejection;
-use crate::base::rows::{self, Replicated};
-use crate::{Config, Event, State};
+use crate::base::journal::ApplyStep;
+use crate::base::rejection::CommandRejection;
+use crate::base::rows::{self, ReplicatedRow};
+use crate::{AuditEvent, ReplicatedConfig, ReplicatedState};
 
 /// A change of the number of replicas that Izar made by itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -28,26 +28,26 @@ pub struct ScalingChange {
     pub worker: Option<WorkerId>,
 }
 
-/// Where scaling has taken a deployment.
+/// The result of autoscaling a deployment at this site.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Scaled {
+pub struct AutoscalingState {
     /// The number of replicas, while it is above the minimum.
     pub raised_to: Option<u32>,
     pub last: ScalingChange,
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Stored(Tagged<Scaled>);
+pub(crate) struct AutoscalingRow(Tagged<AutoscalingState>);
 
-impl Config {
+impl ReplicatedConfig {
     /// The number of workers that a deployment should have now.
-    pub fn replicas(&self, deployment: &Deployment) -> u32 {
+    pub fn desired_replicas(&self, deployment: &Deployment) -> u32 {
         let scaled = self.scaled.get(&deployment.id);
         let raised_to = scaled.and_then(|scaled| scaled.raised_to);
         raised_to.unwrap_or_else(|| self.min_replicas(deployment))
     }
 
-    /// The number that it needs now, whatever its load.
+    /// The number of workers that a deployment needs now, whatever its load.
     pub fn min_replicas(&self, deployment: &Deployment) -> u32 {
         match self.asleep.contains(&deployment.id) {
             true => 0,
@@ -55,7 +55,8 @@ impl Config {
         }
     }
 
-    /// The number that it may have now. If changes at two sites have crossed the bounds, the minimum wins.
+    /// The number of workers that a deployment may have now. If changes at two sites have crossed the bounds, the
+    /// minimum wins.
     pub fn max_replicas(&self, deployment: &Deployment) -> u32 {
         match self.min_replicas(deployment) {
             0 => 0,
@@ -63,58 +64,58 @@ impl Config {
         }
     }
 
-    /// Brings a deployment within its bounds. Whatever changes them must call this.
-    pub(crate) fn bound_scaled(&mut self, step: &mut Step, id: &DeploymentId) {
+    /// Brings a deployment's replicas within their bounds. Whatever changes the bounds must call this.
+    pub(crate) fn clamp_scaled_replicas(&mut self, step: &mut ApplyStep, id: &DeploymentId) {
         let Some(mut scaled) = self.scaled.remove(id) else {
             return;
         };
-        let scales = self.options_of(id).max_replicas.is_some();
-        let Some(deployment) = self.deployments.get(id).filter(|_| scales) else {
-            step.delete(&Stored(Tagged(scaled)));
+        let is_autoscaled = self.options_of(id).max_replicas.is_some();
+        let Some(deployment) = self.deployments.get(id).filter(|_| is_autoscaled) else {
+            step.delete(&AutoscalingRow(Tagged(scaled)));
             return;
         };
         scaled.raised_to = scaled
             .raised_to
             .map(|replicas| replicas.min(self.max_replicas(deployment)))
             .filter(|replicas| *replicas > deployment.replicas);
-        step.save(&Stored(Tagged(scaled.clone())));
+        step.save(&AutoscalingRow(Tagged(scaled.clone())));
         self.scaled.insert(id.clone(), scaled);
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// Applies a controller's decision, unless the number or its bounds have changed since.
     pub(crate) fn scale(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         change: &ScalingChange,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), CommandRejection> {
         let config = &mut self.config;
         let id = &change.deployment;
         let is_current = config.deployments.get(id).is_some_and(|deployment| {
             let bounds = config.min_replicas(deployment)..=config.max_replicas(deployment);
-            config.replicas(deployment) == change.from && bounds.contains(&change.to)
+            config.desired_replicas(deployment) == change.from && bounds.contains(&change.to)
         });
         if !is_current || change.from == change.to {
-            return Err(Rejection::ChangedMeanwhile(id.clone()));
+            return Err(CommandRejection::ChangedMeanwhile(id.clone()));
         }
 
-        // In the same step, or the planner would retire another worker, or replace this one.
+        // Retire the worker in the same step. Otherwise, the planner would retire another worker, or replace this one.
         if let Some(worker) = &change.worker {
-            let place = config.plan.workers.get_mut(worker);
-            let place = place.ok_or(Rejection::OutdatedPlan)?;
-            place.retiring_ms.get_or_insert(change.at_ms);
+            let placement = config.plan.workers.get_mut(worker);
+            let placement = placement.ok_or(CommandRejection::OutdatedPlan)?;
+            placement.retiring_ms.get_or_insert(change.at_ms);
             config.plan.version += 1;
             step.save(&config.plan);
         }
-        let scaled = Scaled {
+        let scaled = AutoscalingState {
             raised_to: Some(change.to),
             last: change.clone(),
         };
         config.scaled.insert(id.clone(), scaled);
-        config.bound_scaled(step, id);
+        config.clamp_scaled_replicas(step, id);
 
-        let event = Event::Scaled {
+        let event = AuditEvent::Scaled {
             deployment: id.clone(),
             from: change.from,
             to: change.to,
@@ -125,23 +126,23 @@ impl State {
     }
 }
 
-impl Wire for Stored {
-    const TYPE: u16 = rows::FIRST_TYPE + 52;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for AutoscalingRow {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 52;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Stored {
+impl ReplicatedRow for AutoscalingRow {
     fn id(&self) -> impl AsRef<[u8]> {
         self.0.last.deployment.as_str()
     }
 
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         for scaled in state.config.scaled.values() {
             visit(&Self(Tagged(scaled.clone())));
         }
     }
 
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         let Self(Tagged(scaled)) = self;
         let id = scaled.last.deployment.clone();
         state.config.scaled.insert(id, scaled);

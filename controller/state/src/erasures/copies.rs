@@ -7,43 +7,47 @@ use std::collections::BTreeMap;
 
 use izar_common::id::{ProjectId, TenantId};
 
-use super::Erasure;
-use crate::State;
-use crate::base::names::ErasureName as Name;
+use super::ErasureRecord;
+use crate::ReplicatedState;
+use crate::base::names::ErasureId as Name;
 
-/// Says which wipes apply to some data.
+/// Whom some data belongs to, which decides which wipes apply to it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Owner {
+pub(crate) struct DataOwner {
     pub tenant: TenantId,
     pub project: ProjectId,
-    pub goes_with_conversations: bool,
+    pub is_conversation_data: bool,
 }
 
 /// The wipes that the source of a copy had applied, with their versions.
 #[derive(Debug, Default)]
-pub(crate) struct Source(BTreeMap<Name, u64>);
+pub(crate) struct AppliedWipes(BTreeMap<Name, u64>);
 
-impl Source {
-    pub(crate) fn new<'a>(wipes: impl IntoIterator<Item = &'a Erasure>) -> Self {
-        let versions = wipes.into_iter().map(|wipe| (wipe.name(), wipe.at_ms));
+impl AppliedWipes {
+    pub(crate) fn new<'a>(wipes: impl IntoIterator<Item = &'a ErasureRecord>) -> Self {
+        let versions = wipes
+            .into_iter()
+            .map(|wipe| (wipe.erasure_id(), wipe.at_ms));
         Self(versions.collect())
     }
 
-    fn has_applied(&self, wipe: &Erasure) -> bool {
-        let version = self.0.get(&wipe.name());
+    fn has_applied(&self, wipe: &ErasureRecord) -> bool {
+        let version = self.0.get(&wipe.erasure_id());
         version.is_some_and(|version| *version >= wipe.at_ms)
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// Whether a wipe covers a copy.
-    pub(crate) fn covers_copy(&self, owner: &Owner, source: &Source) -> bool {
-        self.wipes_over(owner)
-            .any(|wipe| !source.has_applied(&wipe))
+    pub(crate) fn is_copy_wiped(&self, owner: &DataOwner, source_wipes: &AppliedWipes) -> bool {
+        self.wipes_covering(owner)
+            .any(|wipe| !source_wipes.has_applied(&wipe))
     }
 
-    pub(crate) fn wipes_over(&self, owner: &Owner) -> impl Iterator<Item = Erasure> {
-        let all = self.wipes(&owner.tenant, &owner.project).into_iter();
-        all.filter(|wipe| owner.goes_with_conversations || wipe.wipes_items())
+    pub(crate) fn wipes_covering(&self, owner: &DataOwner) -> impl Iterator<Item = ErasureRecord> {
+        let wipes = self
+            .applied_wipes(&owner.tenant, &owner.project)
+            .into_iter();
+        wipes.filter(|wipe| owner.is_conversation_data || wipe.wipes_items())
     }
 }

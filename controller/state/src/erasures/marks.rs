@@ -1,133 +1,138 @@
-//! What a site notes for itself about its erasures, from feature level 3 on. The partner never sees it.
+//! A site's local bookkeeping for its erasures, from feature level 3 on. The partner never sees it.
 
 use izar_common::id::{ProjectId, TurnId};
-use izar_common::wire::{Wire, level};
+use izar_common::wire::{WireMessage, level};
 use serde::{Deserialize, Serialize};
 
-use super::Erasure;
-use crate::State;
-use crate::base::journal::Step;
-use crate::base::rows::{self, Replicated};
-use crate::bulk::Key;
-use crate::turns::user::UserDigest;
+use super::ErasureRecord;
+use crate::ReplicatedState;
+use crate::base::journal::ApplyStep;
+use crate::base::rows::{self, ReplicatedRow};
+use crate::bulk::TableKey;
+use crate::turns::user::EndUserDigest;
 
 /// The first byte of the id of each kind of mark.
-const SPARED: u8 = 0;
-const INTERRUPTED: u8 = 1;
-const DISCARDED: u8 = 2;
-const SUBMITTER: u8 = 3;
+const SPARED_MARK_PREFIX: u8 = 0;
+const INTERRUPTED_MARK_PREFIX: u8 = 1;
+const DISCARDED_MARK_PREFIX: u8 = 2;
+const SUBMITTER_MARK_PREFIX: u8 = 3;
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Mark {
+pub(crate) enum ErasureMark {
     /// A sweep, the number of its round, and a context or an item that was stored during that round.
     Spared(Vec<u8>, u64, TurnId),
     /// A turn of either site that was unfinished when its whole project was erased.
     Interrupted(ProjectId, TurnId),
-    /// The last entry with a text that was not stored (`discarded`).
+    /// The last entry with a text that was not stored (`discarded_texts`).
     Discarded(u64),
     /// A background request, and the end user whose erasure removes it.
-    Submitter(ProjectId, TurnId, UserDigest),
+    Submitter(ProjectId, TurnId, EndUserDigest),
 }
 
-impl State {
+impl ReplicatedState {
     /// Whether the log may have texts that are erased.
-    pub fn log_has_erased(&self) -> bool {
-        self.last_erasure().max(self.last_discarded()) > self.purged()
+    pub fn log_has_erased_texts(&self) -> bool {
+        self.last_erasure_index().max(self.last_discarded_index()) > self.purged_index()
     }
     /// Whether a turn was unfinished when its whole project was erased.
-    pub(crate) fn is_interrupted(&self, project: &ProjectId, turn: TurnId) -> bool {
-        self.has_mark(&Mark::Interrupted(project.clone(), turn))
+    pub(crate) fn was_interrupted_by_erasure(&self, project: &ProjectId, turn: TurnId) -> bool {
+        self.has_erasure_mark(&ErasureMark::Interrupted(project.clone(), turn))
     }
 
-    /// Marks the unfinished turns of a project or tenant. The marks of forgotten turns go, which bounds
-    /// their number.
-    pub(crate) fn interrupt_turns(&mut self, step: &mut Step, erasure: &Erasure) {
-        if self.level() < level::THIRD {
+    /// Marks the unfinished turns of a project or tenant. The marks of forgotten turns are deleted, which bounds their
+    /// number.
+    pub(crate) fn mark_interrupted_turns(&mut self, step: &mut ApplyStep, erasure: &ErasureRecord) {
+        if self.level() < level::FEATURE_LEVEL_3 {
             return;
         }
-        let forgotten: Vec<Mark> = self
+        let forgotten: Vec<ErasureMark> = self
             .bulk
-            .rows(kind(INTERRUPTED).all())
-            .filter(|mark| matches!(mark, Mark::Interrupted(_, turn) if self.turn(turn).is_none()))
+            .rows(kind_prefix(INTERRUPTED_MARK_PREFIX).prefix_range())
+            .filter(|mark| matches!(mark, ErasureMark::Interrupted(_, turn) if self.turn(turn).is_none()))
             .collect();
         for mark in &forgotten {
             self.bulk.delete(step, mark);
         }
 
-        let unfinished: Vec<Mark> = self
+        let unfinished: Vec<ErasureMark> = self
             .turns()
             .chain(self.partner_turns())
             .filter(|turn| !turn.is_finished())
             .map(|turn| &turn.opening)
-            .filter(|opening| erasure.reaches(&opening.tenant, &opening.project))
-            .map(|opening| Mark::Interrupted(opening.project.clone(), opening.turn))
+            .filter(|opening| erasure.applies_to(&opening.tenant, &opening.project))
+            .map(|opening| ErasureMark::Interrupted(opening.project.clone(), opening.turn))
             .collect();
         for mark in &unfinished {
             self.bulk.save(step, mark);
         }
     }
 
-    pub(crate) fn has_mark(&self, mark: &Mark) -> bool {
-        self.bulk.has(&Key(rows::key(mark)))
+    pub(crate) fn has_erasure_mark(&self, mark: &ErasureMark) -> bool {
+        self.bulk.has(&TableKey(rows::key(mark)))
     }
 
     /// The end user of a background request.
-    pub(crate) fn submitter(&self, project: &ProjectId, turn: TurnId) -> Option<UserDigest> {
-        let key = kind(SUBMITTER).name(project.as_str()).id(turn.0);
+    pub(crate) fn submitter(&self, project: &ProjectId, turn: TurnId) -> Option<EndUserDigest> {
+        let key = kind_prefix(SUBMITTER_MARK_PREFIX)
+            .name(project.as_str())
+            .id(turn.0);
         match self.bulk.get(&key) {
-            Some(Mark::Submitter(.., user)) => Some(user),
+            Some(ErasureMark::Submitter(.., user)) => Some(user),
             _ => None,
         }
     }
 
-    fn last_discarded(&self) -> u64 {
-        match self.bulk.get(&kind(DISCARDED)) {
-            Some(Mark::Discarded(index)) => index,
+    fn last_discarded_index(&self) -> u64 {
+        match self.bulk.get(&kind_prefix(DISCARDED_MARK_PREFIX)) {
+            Some(ErasureMark::Discarded(index)) => index,
             _ => 0,
         }
     }
 
-    pub(crate) fn mark_discarded(&mut self, step: &mut Step) {
-        if self.level() >= level::THIRD && self.last_erasure() > 0 {
-            let mark = Mark::Discarded(step.index);
+    pub(crate) fn mark_discarded(&mut self, step: &mut ApplyStep) {
+        if self.level() >= level::FEATURE_LEVEL_3 && self.last_erasure_index() > 0 {
+            let mark = ErasureMark::Discarded(step.index);
             self.bulk.save(step, &mark);
         }
     }
 }
 
-/// What the keys of a sweep's marks begin with.
-pub(crate) fn spared(sweep: &[u8]) -> Key {
-    kind(SPARED).bytes(sweep)
+/// The key prefix of the marks of a sweep.
+pub(crate) fn spared_prefix(sweep: &[u8]) -> TableKey {
+    kind_prefix(SPARED_MARK_PREFIX).bytes(sweep)
 }
 
-fn kind(first: u8) -> Key {
-    Key::row::<Mark>().bytes(&[first])
+fn kind_prefix(kind: u8) -> TableKey {
+    TableKey::row::<ErasureMark>().bytes(&[kind])
 }
 
-impl Wire for Mark {
-    const TYPE: u16 = rows::FIRST_TYPE + 46;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for ErasureMark {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 46;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Mark {
-    const IS_CONFIG: bool = false;
-    const IS_BULK: bool = true;
+impl ReplicatedRow for ErasureMark {
+    const IS_CONFIG_ROW: bool = false;
+    const IS_BULK_ROW: bool = true;
 
     fn id(&self) -> impl AsRef<[u8]> {
-        let Key(id) = match self {
-            Self::Spared(sweep, round, id) => Key::new(SPARED).bytes(sweep).number(*round).id(id.0),
-            Self::Interrupted(project, turn) => {
-                Key::new(INTERRUPTED).name(project.as_str()).id(turn.0)
-            }
-            Self::Discarded(_) => Key::new(DISCARDED),
-            Self::Submitter(project, turn, _) => {
-                Key::new(SUBMITTER).name(project.as_str()).id(turn.0)
-            }
+        let TableKey(id) = match self {
+            Self::Spared(sweep, round, id) => TableKey::new(SPARED_MARK_PREFIX)
+                .bytes(sweep)
+                .number(*round)
+                .id(id.0),
+            Self::Interrupted(project, turn) => TableKey::new(INTERRUPTED_MARK_PREFIX)
+                .name(project.as_str())
+                .id(turn.0),
+            Self::Discarded(_) => TableKey::new(DISCARDED_MARK_PREFIX),
+            Self::Submitter(project, turn, _) => TableKey::new(SUBMITTER_MARK_PREFIX)
+                .name(project.as_str())
+                .id(turn.0),
         };
         id
     }
 
-    fn load(self, _: &mut State) -> Result<(), rows::Error> {
+    fn load(self, _: &mut ReplicatedState) -> Result<(), rows::Error> {
         Ok(())
     }
 }

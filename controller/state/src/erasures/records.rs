@@ -4,53 +4,55 @@ use izar_common::blob;
 use izar_common::id::{ItemId, ProjectId, TenantId, TurnId};
 use izar_common::wire::{self, level};
 
-use super::{ALL_ITEMS, DAY_MS, Erasure};
-use crate::State;
-use crate::base::journal::Step;
-use crate::base::names::{self, ErasureName as Name, Scope};
-use crate::base::rows::Replicated;
-use crate::bulk::sums::{Bucket, Class};
-use crate::bulk::{Index, Key};
+use super::{DAY_MS, ERASE_ALL_ITEMS_ID, ErasureRecord};
+use crate::ReplicatedState;
+use crate::base::journal::ApplyStep;
+use crate::base::names::{self, ErasureId as Name, ErasureScope};
+use crate::base::rows::ReplicatedRow;
+use crate::bulk::sums::{DigestBucket, DigestRowCategory};
+use crate::bulk::{SecondaryIndex, TableKey};
 
-/// What an erasure counts against its tenant's limit, which thereby limits their number.
-const BYTES: i64 = 200;
-/// For how many days an erasure counts if it is remembered for ever, as that of an item is. The limit then
-/// bounds how fast they grow.
-const CHARGED_DAYS: u64 = 30;
+/// What an erasure counts against its tenant's storage limit, which thereby limits the number of erasures.
+const CHARGED_BYTES_PER_ERASURE: i64 = 200;
+/// For how many days an erasure counts against the storage limit if it is remembered for ever, as that of an item is.
+/// The limit then bounds how fast such erasures grow.
+const ERASURE_CHARGE_DAYS: u64 = 30;
 
-impl Erasure {
-    /// What it adds to the digest that sites compare.
-    pub(crate) fn summand(&self) -> (Bucket, u64) {
+impl ErasureRecord {
+    /// What the erasure adds to the digest that sites compare.
+    pub(crate) fn digest_contribution(&self) -> (DigestBucket, u64) {
         let hash = blob::hash(&wire::to_bytes(self)).short();
-        (Self::bucket(&self.name()), hash)
+        (Self::digest_bucket(&self.erasure_id()), hash)
     }
 
-    pub(crate) fn bucket(name: &Name) -> Bucket {
-        match name.1 {
-            Scope::Turn(turn) => Class::Erasures.bucket(turn.seed()),
-            Scope::All(_) => Class::Erasures.bucket_by_name(&names::Name::Erasure(name.clone())),
+    pub(crate) fn digest_bucket(erasure_id: &Name) -> DigestBucket {
+        match erasure_id.1 {
+            ErasureScope::Turn(turn) => DigestRowCategory::Erasures.bucket(turn.seed()),
+            ErasureScope::All(_) => DigestRowCategory::Erasures
+                .bucket_by_name(&names::SharedRowId::Erasure(erasure_id.clone())),
         }
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// The erasures that a restore must repeat.
-    pub fn erasures(&self) -> impl Iterator<Item = Erasure> {
-        self.bulk.rows(Key::row::<Erasure>().all())
+    pub fn erasures(&self) -> impl Iterator<Item = ErasureRecord> {
+        self.bulk
+            .rows(TableKey::row::<ErasureRecord>().prefix_range())
     }
 
-    pub(crate) fn erasure(&self, (project, scope): &Name) -> Option<Erasure> {
-        let all = Key::row::<Erasure>().name(project.as_str());
+    pub(crate) fn erasure(&self, (project, scope): &Name) -> Option<ErasureRecord> {
+        let prefix = TableKey::row::<ErasureRecord>().name(project.as_str());
         self.bulk.get(&match scope {
-            Scope::All(tenant) => all.id(0).bytes(tenant.as_str().as_bytes()),
-            Scope::Turn(turn) => all.id(turn.0),
+            ErasureScope::All(tenant) => prefix.id(0).bytes(tenant.as_str().as_bytes()),
+            ErasureScope::Turn(turn) => prefix.id(turn.0),
         })
     }
 
     /// Whether an erasure names this turn.
     pub(crate) fn has_erasure(&self, project: &ProjectId, turn: TurnId) -> bool {
-        let all = Key::row::<Erasure>().name(project.as_str());
-        self.bulk.has(&all.id(turn.0))
+        let prefix = TableKey::row::<ErasureRecord>().name(project.as_str());
+        self.bulk.has(&prefix.id(turn.0))
     }
 
     /// The latest erasure of a whole project.
@@ -58,20 +60,25 @@ impl State {
         &self,
         tenant: &TenantId,
         project: &ProjectId,
-    ) -> Option<Erasure> {
-        self.erasure(&(project.clone(), Scope::All(tenant.clone())))
+    ) -> Option<ErasureRecord> {
+        self.erasure(&(project.clone(), ErasureScope::All(tenant.clone())))
     }
 
     /// Whether an item was erased, alone or with all of its project.
-    pub(crate) fn covers_item(&self, tenant: &TenantId, project: &ProjectId, id: ItemId) -> bool {
+    pub(crate) fn is_item_erased(
+        &self,
+        tenant: &TenantId,
+        project: &ProjectId,
+        id: ItemId,
+    ) -> bool {
         self.item_erasure(tenant, project, id).is_some()
     }
 
     /// The earliest time for the id of a new item. An erasure from before feature level 3 covers items by
     /// that time, and its clock may have been ahead.
     pub fn earliest_item_ms(&self, project: &ProjectId) -> u64 {
-        let all = self.erasure(&(project.clone(), Scope::Turn(ALL_ITEMS)));
-        all.map_or(0, |all| all.at_ms + 1)
+        let erasure = self.erasure(&(project.clone(), ErasureScope::Turn(ERASE_ALL_ITEMS_ID)));
+        erasure.map_or(0, |erasure| erasure.at_ms + 1)
     }
 
     pub(crate) fn item_erasure(
@@ -79,68 +86,83 @@ impl State {
         tenant: &TenantId,
         project: &ProjectId,
         id: ItemId,
-    ) -> Option<Erasure> {
-        let named = |turn| self.erasure(&(project.clone(), Scope::Turn(turn)));
-        let covers = |all: &Erasure| all.tenant == *tenant && id.0.ms() <= all.at_ms;
-        named(id.0).or_else(|| named(ALL_ITEMS).filter(covers))
+    ) -> Option<ErasureRecord> {
+        let erasure_of = |turn| self.erasure(&(project.clone(), ErasureScope::Turn(turn)));
+        let covers =
+            |erasure: &ErasureRecord| erasure.tenant == *tenant && id.0.ms() <= erasure.at_ms;
+        erasure_of(id.0).or_else(|| erasure_of(ERASE_ALL_ITEMS_ID).filter(covers))
     }
 
     /// The erasures that expire at `ms` or earlier, oldest first.
-    pub(crate) fn erasures_ending_by(&self, ms: u64) -> impl Iterator<Item = Erasure> {
-        let index = Index::ErasureExpiry;
-        let span = index.key().all().through(index.key().number(ms));
+    pub(crate) fn erasures_expiring_by(&self, ms: u64) -> impl Iterator<Item = ErasureRecord> {
+        let index = SecondaryIndex::ErasureExpiry;
+        let span = index.key().prefix_range().through(index.key().number(ms));
         self.bulk.entries(span).filter_map(|entry| {
             let mut fields = entry.fields();
             fields.number();
-            self.bulk.get(&Key::row::<Erasure>().bytes(fields.rest()))
+            self.bulk
+                .get(&TableKey::row::<ErasureRecord>().bytes(fields.rest()))
         })
     }
 
     /// The bytes of a tenant's erasures that no longer count against its limit.
-    pub(crate) fn refunded_bytes(&self, tenant: &TenantId) -> u64 {
-        let all = self
-            .bulk
-            .count(&Index::Permanent.key().name(tenant.as_str()));
-        if all == 0 || self.level() < level::SECOND {
+    pub(crate) fn refunded_erasure_bytes(&self, tenant: &TenantId) -> u64 {
+        let permanent = self.bulk.count(
+            &SecondaryIndex::PermanentErasures
+                .key()
+                .name(tenant.as_str()),
+        );
+        if permanent == 0 || self.level() < level::FEATURE_LEVEL_2 {
             return 0;
         }
-        let first_charged =
-            (self.not_ahead(self.head.latest).ms() / DAY_MS).saturating_sub(CHARGED_DAYS);
-        let days = Index::PermanentByDay.key().name(tenant.as_str());
-        let recent = days.clone().all().from(days.number(first_charged));
+        let first_charged_day = (self.clamp_future_time(self.head.latest).ms() / DAY_MS)
+            .saturating_sub(ERASURE_CHARGE_DAYS);
+        let days = SecondaryIndex::PermanentErasuresByDay
+            .key()
+            .name(tenant.as_str());
+        let recent = days
+            .clone()
+            .prefix_range()
+            .from(days.number(first_charged_day));
         let charged: u64 = self.bulk.entries(recent).map(|day| day.count()).sum();
-        (all - charged) * BYTES.unsigned_abs()
+        (permanent - charged) * CHARGED_BYTES_PER_ERASURE.unsigned_abs()
     }
 
-    /// Stores an erasure in place of any other with its name, and sends it to the other site.
-    pub(crate) fn record_erasure(&mut self, step: &mut Step, erasure: &Erasure) {
-        self.forget_erasure(step, erasure.name());
+    /// Stores an erasure, replacing any other with its id, and sends it to the other site.
+    pub(crate) fn record_erasure(&mut self, step: &mut ApplyStep, erasure: &ErasureRecord) {
+        self.forget_erasure(step, erasure.erasure_id());
         self.bulk.save(step, erasure);
-        step.send(erasure);
+        step.queue_for_partner(erasure);
         self.index_erasure(erasure, 1);
         self.head.last_erasure = step.index;
     }
 
-    pub(crate) fn forget_erasure(&mut self, step: &mut Step, name: Name) {
-        if let Some(erasure) = self.erasure(&name) {
+    pub(crate) fn forget_erasure(&mut self, step: &mut ApplyStep, erasure_id: Name) {
+        if let Some(erasure) = self.erasure(&erasure_id) {
             self.bulk.delete(step, &erasure);
-            step.unsend(&erasure);
+            step.unqueue_for_partner(&erasure);
             self.index_erasure(&erasure, -1);
         }
     }
 
     /// `sign` is 1 to add the entries of an erasure, and -1 to remove them.
-    pub(super) fn index_erasure(&mut self, erasure: &Erasure, sign: i64) {
-        self.bulk.charge(&erasure.tenant, sign * BYTES);
-        self.bulk.toggle(erasure.summand());
+    pub(super) fn index_erasure(&mut self, erasure: &ErasureRecord, sign: i64) {
+        self.bulk
+            .charge(&erasure.tenant, sign * CHARGED_BYTES_PER_ERASURE);
+        self.bulk.toggle_digest_hash(erasure.digest_contribution());
         if erasure.expires_ms == u64::MAX {
             let tenant = erasure.tenant.as_str();
-            let days = Index::PermanentByDay.key().name(tenant);
-            self.bulk.add(days.number(erasure.at_ms / DAY_MS), sign);
-            self.bulk.add(Index::Permanent.key().name(tenant), sign);
+            let days = SecondaryIndex::PermanentErasuresByDay.key().name(tenant);
+            self.bulk
+                .add_to_counter(days.number(erasure.at_ms / DAY_MS), sign);
+            self.bulk
+                .add_to_counter(SecondaryIndex::PermanentErasures.key().name(tenant), sign);
         } else {
-            let time = Index::ErasureExpiry.key().number(erasure.expires_ms);
-            self.bulk.mark(time.bytes(erasure.id().as_ref()), sign > 0);
+            let time = SecondaryIndex::ErasureExpiry
+                .key()
+                .number(erasure.expires_ms);
+            self.bulk
+                .set_presence(time.bytes(erasure.id().as_ref()), sign > 0);
         }
     }
 }

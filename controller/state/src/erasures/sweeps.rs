@@ -3,21 +3,21 @@
 //! `retention` advances them.
 
 use izar_common::id::{ItemId, ProjectId, TenantId, TurnId};
-use izar_common::wire::{Tagged, Wire};
+use izar_common::wire::{Tagged, WireMessage};
 use serde::{Deserialize, Serialize};
 
-use super::{ALL_ITEMS, Erasure, Mark, marks};
-use crate::base::names::Scope;
-use crate::base::rows::{self, Replicated};
-use crate::bulk::Key;
-use crate::{Event, State};
+use super::{ERASE_ALL_ITEMS_ID, ErasureMark, ErasureRecord, marks};
+use crate::base::names::ErasureScope;
+use crate::base::rows::{self, ReplicatedRow};
+use crate::bulk::TableKey;
+use crate::{AuditEvent, ReplicatedState};
 
 /// An erasure whose data is not all removed yet.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Sweep(pub Tagged<Place>);
+pub(crate) struct ErasureSweep(pub Tagged<ErasureSweepCursor>);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Place {
+pub(crate) struct ErasureSweepCursor {
     /// The id of the erasure's row, or of the round.
     pub erasure: Vec<u8>,
     /// The ids of the item and of the context to continue at.
@@ -25,63 +25,65 @@ pub(crate) struct Place {
     pub context: [u8; 16],
     /// The turns and items that were removed and that no audit record counts yet.
     pub removed: u64,
-    /// Set if a wipe began it.
+    /// Set if a wipe began the sweep.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub round: Option<Tagged<Round>>,
+    pub round: Option<Tagged<WipeRound>>,
 }
 
-/// What a round goes through. Attachments belong to both.
+/// The data that a wipe's round scans. Attachments belong to both kinds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Target {
+pub(crate) enum WipeRoundTarget {
     Contexts,
     Items,
 }
 
-/// What makes a [`Sweep`] a round.
+/// The sweep of a wipe: one pass through a project's contexts or items.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Round {
+pub(crate) struct WipeRound {
     pub tenant: TenantId,
     pub project: ProjectId,
-    pub target: Target,
-    /// Grows if another wipe starts the round again, which voids its earlier marks.
+    pub target: WipeRoundTarget,
+    /// Grows if another wipe restarts the round, which invalidates its earlier marks.
     pub number: u64,
     /// Only marks are left to remove.
     pub is_ending: bool,
 }
 
-impl Target {
+impl WipeRoundTarget {
     /// The audit record for `count` removed turns or items.
-    pub(crate) fn event(self, project: &ProjectId, count: u64) -> Event {
-        Event::Erased {
+    pub(crate) fn audit_event(self, project: &ProjectId, count: u64) -> AuditEvent {
+        AuditEvent::Erased {
             project: project.clone(),
-            turn: (self == Self::Items).then_some(ALL_ITEMS),
+            turn: (self == Self::Items).then_some(ERASE_ALL_ITEMS_ID),
             count,
         }
     }
 }
 
-impl Round {
+impl WipeRound {
     pub(crate) fn id(&self) -> Vec<u8> {
-        sweep_id(&self.tenant, &self.project, self.target)
+        round_id(&self.tenant, &self.project, self.target)
     }
 
-    pub(crate) fn mark(&self, id: TurnId) -> Mark {
-        Mark::Spared(self.id(), self.number, id)
+    pub(crate) fn spared_mark(&self, id: TurnId) -> ErasureMark {
+        ErasureMark::Spared(self.id(), self.number, id)
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// Whether erased data is hidden but not yet removed.
     pub fn has_pending_erasures(&self) -> bool {
         self.bulk
-            .entries(Key::row::<Sweep>().all())
+            .entries(TableKey::row::<ErasureSweep>().prefix_range())
             .next()
             .is_some()
     }
 
-    /// The same for one project.
+    /// Whether erased data of one project is hidden but not yet removed.
     pub(crate) fn is_erasing(&self, project: &ProjectId) -> bool {
-        let sweeps = Key::row::<Sweep>().name(project.as_str()).all();
+        let sweeps = TableKey::row::<ErasureSweep>()
+            .name(project.as_str())
+            .prefix_range();
         self.bulk.entries(sweeps).next().is_some()
     }
 
@@ -89,10 +91,10 @@ impl State {
     pub(crate) fn hidden_items_through(&self, project: &ProjectId) -> Option<ItemId> {
         let tenant = &self.config.projects.get(project)?.tenant;
         let by_time = self
-            .pending(project, Scope::Turn(ALL_ITEMS))
-            .filter(|all| all.tenant == *tenant)
-            .map(|all| first_id(all.at_ms.saturating_add(1)));
-        let below = by_time.max(self.wiped_below(tenant, project, Target::Items))?;
+            .pending_erasure(project, ErasureScope::Turn(ERASE_ALL_ITEMS_ID))
+            .filter(|erasure| erasure.tenant == *tenant)
+            .map(|erasure| lowest_id_at(erasure.at_ms.saturating_add(1)));
+        let below = by_time.max(self.wiped_below(tenant, project, WipeRoundTarget::Items))?;
         Some(ItemId(TurnId(below.checked_sub(1)?)))
     }
 
@@ -102,69 +104,74 @@ impl State {
         tenant: &TenantId,
         project: &ProjectId,
     ) -> Option<u128> {
-        let all = self.pending(project, Scope::All(tenant.clone()));
-        let by_time = all.map(|all| first_id(all.at_ms));
-        by_time.max(self.wiped_below(tenant, project, Target::Contexts))
+        let erasure = self.pending_erasure(project, ErasureScope::All(tenant.clone()));
+        let by_time = erasure.map(|erasure| lowest_id_at(erasure.at_ms));
+        by_time.max(self.wiped_below(tenant, project, WipeRoundTarget::Contexts))
     }
 
-    fn pending(&self, project: &ProjectId, scope: Scope) -> Option<Erasure> {
+    fn pending_erasure(&self, project: &ProjectId, scope: ErasureScope) -> Option<ErasureRecord> {
         let erasure = self.erasure(&(project.clone(), scope));
-        erasure.filter(|erasure| self.bulk.has(&key(erasure)))
+        erasure.filter(|erasure| self.bulk.has(&sweep_key(erasure)))
     }
 
     /// The id below which a round spares nothing.
-    fn wiped_below(&self, tenant: &TenantId, project: &ProjectId, target: Target) -> Option<u128> {
-        let round = self.round(tenant, project, target)?;
-        let spared = marks::spared(&round.id()).number(round.number);
-        let first = self.bulk.entries(spared.all()).next();
+    fn wiped_below(
+        &self,
+        tenant: &TenantId,
+        project: &ProjectId,
+        target: WipeRoundTarget,
+    ) -> Option<u128> {
+        let round = self.active_wipe_round(tenant, project, target)?;
+        let spared = marks::spared_prefix(&round.id()).number(round.number);
+        let first = self.bulk.entries(spared.prefix_range()).next();
         Some(first.map_or(u128::MAX, |mark| mark.last_id()))
     }
 
     /// A round that has data left to remove.
-    pub(crate) fn round(
+    pub(crate) fn active_wipe_round(
         &self,
         tenant: &TenantId,
         project: &ProjectId,
-        target: Target,
-    ) -> Option<Round> {
-        let Sweep(Tagged(place)) = self.stored_sweep(&sweep_id(tenant, project, target))?;
-        Some(place.round?.0).filter(|round| !round.is_ending)
+        target: WipeRoundTarget,
+    ) -> Option<WipeRound> {
+        let ErasureSweep(Tagged(cursor)) = self.stored_sweep(&round_id(tenant, project, target))?;
+        Some(cursor.round?.0).filter(|round| !round.is_ending)
     }
 
-    pub(crate) fn stored_sweep(&self, id: &[u8]) -> Option<Sweep> {
-        self.bulk.get(&Key::row::<Sweep>().bytes(id))
+    pub(crate) fn stored_sweep(&self, id: &[u8]) -> Option<ErasureSweep> {
+        self.bulk.get(&TableKey::row::<ErasureSweep>().bytes(id))
     }
 }
 
-pub(crate) fn key(erasure: &Erasure) -> Key {
-    Key::row::<Sweep>().bytes(erasure.id().as_ref())
+pub(crate) fn sweep_key(erasure: &ErasureRecord) -> TableKey {
+    TableKey::row::<ErasureSweep>().bytes(erasure.id().as_ref())
 }
 
-/// The lowest id that is made at a time.
-fn first_id(ms: u64) -> u128 {
+/// The lowest id that can be created at the time `ms`.
+fn lowest_id_at(ms: u64) -> u128 {
     u128::from(ms).saturating_mul(1 << 80)
 }
 
-/// Like the id of any sweep, it begins with the project. No erasure has the rest.
-fn sweep_id(tenant: &TenantId, project: &ProjectId, target: Target) -> Vec<u8> {
-    let reserved = Key(Vec::new()).name(project.as_str()).id(u128::MAX);
+/// The id of a wipe's round. Like the id of any sweep, it begins with the project. No erasure's id has the rest.
+fn round_id(tenant: &TenantId, project: &ProjectId, target: WipeRoundTarget) -> Vec<u8> {
+    let reserved = TableKey(Vec::new()).name(project.as_str()).id(u128::MAX);
     reserved.bytes(&[target as u8]).name(tenant.as_str()).0
 }
 
-impl Wire for Sweep {
-    const TYPE: u16 = rows::FIRST_TYPE + 39;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for ErasureSweep {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 39;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Sweep {
-    const IS_CONFIG: bool = false;
-    const IS_BULK: bool = true;
+impl ReplicatedRow for ErasureSweep {
+    const IS_CONFIG_ROW: bool = false;
+    const IS_BULK_ROW: bool = true;
 
     fn id(&self) -> impl AsRef<[u8]> {
         &self.0.erasure
     }
 
-    fn load(self, _: &mut State) -> Result<(), rows::Error> {
+    fn load(self, _: &mut ReplicatedState) -> Result<(), rows::Error> {
         Ok(())
     }
 }

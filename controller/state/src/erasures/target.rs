@@ -4,61 +4,65 @@
 use izar_common::id::{ItemId, TurnId};
 use izar_common::wire::level;
 
-use super::users::Cited;
-use super::wipes::Extent;
-use super::{ALL_ITEMS, Erasure};
-use crate::turns::user::UserDigest;
+use super::users::ExchangeSource;
+use super::wipes::WipeScope;
+use super::{ERASE_ALL_ITEMS_ID, ErasureRecord};
+use crate::turns::user::EndUserDigest;
 
-/// What an erasure covers in its project. It also decides whether `Erasure::at_ms` is a time or a version.
+/// What an erasure covers in its project. It also decides whether `ErasureRecord::at_ms` is a time or a version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErasureTarget {
     /// A turn and all that follow from it, or an item and all that it owns.
-    One(TurnId),
+    TurnOrItem(TurnId),
     /// The conversations that began before its time.
     EarlierConversations,
     /// The items that were created until its time.
     EarlierItems,
     /// What a site stored for an end user before it applied this version (`users`).
-    User(UserDigest),
+    User(EndUserDigest),
     /// All that a site stored before it applied this version (`wipes`).
-    Wipe(Extent),
+    Wipe(WipeScope),
 }
 
 impl ErasureTarget {
-    /// Decodes the `turn` of an [`Erasure`], or of its audit record.
-    pub fn of(turn: Option<TurnId>) -> Self {
+    /// Decodes the `turn` of an [`ErasureRecord`], or of its audit record.
+    pub fn decode(turn: Option<TurnId>) -> Self {
         let id = match turn {
             None => return Self::EarlierConversations,
-            Some(ALL_ITEMS) => return Self::EarlierItems,
+            Some(ERASE_ALL_ITEMS_ID) => return Self::EarlierItems,
             Some(id) => id,
         };
-        let user = || Cited::of(ItemId(id)).user().map(Self::User);
-        [Extent::Conversations, Extent::Tenant, Extent::Project]
-            .into_iter()
-            .find(|extent| *extent as u64 == (id.0 >> 64) as u64)
-            .map(Self::Wipe)
-            .or_else(user)
-            .unwrap_or(Self::One(id))
+        let user = || ExchangeSource::decode(ItemId(id)).user().map(Self::User);
+        [
+            WipeScope::Conversations,
+            WipeScope::Tenant,
+            WipeScope::Project,
+        ]
+        .into_iter()
+        .find(|scope| *scope as u64 == (id.0 >> 64) as u64)
+        .map(Self::Wipe)
+        .or_else(user)
+        .unwrap_or(Self::TurnOrItem(id))
     }
 }
 
-impl Erasure {
+impl ErasureRecord {
     pub fn target(&self) -> ErasureTarget {
-        ErasureTarget::of(self.turn)
+        ErasureTarget::decode(self.turn)
     }
 
     /// Whether it erases one turn or item, and not a whole project, tenant or end user.
-    pub fn names_one_id(&self) -> bool {
-        matches!(self.target(), ErasureTarget::One(_))
+    pub fn targets_one_id(&self) -> bool {
+        matches!(self.target(), ErasureTarget::TurnOrItem(_))
     }
 
     /// The feature level that knows its meaning.
     pub fn level(&self) -> u16 {
         match self.target() {
-            ErasureTarget::One(_)
+            ErasureTarget::TurnOrItem(_)
             | ErasureTarget::EarlierConversations
-            | ErasureTarget::EarlierItems => level::FIRST,
-            ErasureTarget::User(_) | ErasureTarget::Wipe(_) => level::THIRD,
+            | ErasureTarget::EarlierItems => level::FEATURE_LEVEL_1,
+            ErasureTarget::User(_) | ErasureTarget::Wipe(_) => level::FEATURE_LEVEL_3,
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Erasures of an end user's stored turns, from feature level 3 on.
 //!
-//! An exchange lists its user among its sources, under a reserved id, and the [`Erasure`] names that id. So
+//! An exchange lists its user among its sources, under a reserved id, and the [`ErasureRecord`] names that id. So
 //! the index, the sweep, the feeds and the lists next to backups treat a user like a cited file.
 //!
 //! Unlike a file, a user can return. The erasure's `at_ms` therefore serves as a version, which grows with
@@ -9,33 +9,33 @@
 
 use izar_common::id::{ItemId, ProjectId, TurnId};
 
-use super::{Erasure, Scope};
-use crate::State;
-use crate::turns::user::UserDigest;
+use super::{ErasureRecord, ErasureScope};
+use crate::ReplicatedState;
+use crate::turns::user::EndUserDigest;
 
-/// The first two bytes of the reserved ids. No clock reaches them, and those of wipes are higher.
-const VERSION: u16 = 0xfffd;
-const USER: u16 = 0xfffe;
+/// The first two bytes of the reserved ids. No timestamp reaches them, and those of wipes are higher.
+const ERASURE_VERSION_ID_PREFIX: u16 = 0xfffd;
+const END_USER_ID_PREFIX: u16 = 0xfffe;
 
 /// What one of an exchange's sources stands for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Cited {
+pub(crate) enum ExchangeSource {
     Item(ItemId),
-    User(UserDigest),
+    User(EndUserDigest),
     Version(u64),
 }
 
 /// Whether an id is reserved for end users or wipes. Only an exchange that names a user has one among its sources.
-pub fn is_reserved(id: TurnId) -> bool {
-    id.0 >> 112 >= u128::from(VERSION)
+pub fn is_reserved_id(id: TurnId) -> bool {
+    id.0 >> 112 >= u128::from(ERASURE_VERSION_ID_PREFIX)
 }
 
-impl Cited {
-    pub(crate) fn of(id: ItemId) -> Self {
+impl ExchangeSource {
+    pub(crate) fn decode(id: ItemId) -> Self {
         let ItemId(TurnId(bits)) = id;
         match (bits >> 112) as u16 {
-            USER => Self::User(UserDigest::from_bits(bits)),
-            VERSION => Self::Version(bits as u64),
+            END_USER_ID_PREFIX => Self::User(EndUserDigest::from_bits(bits)),
+            ERASURE_VERSION_ID_PREFIX => Self::Version(bits as u64),
             _ => Self::Item(id),
         }
     }
@@ -44,12 +44,12 @@ impl Cited {
         let reserved = |kind: u16, bits: u128| ItemId(TurnId(u128::from(kind) << 112 | bits));
         match self {
             Self::Item(id) => id,
-            Self::User(user) => reserved(USER, user.bits()),
-            Self::Version(version) => reserved(VERSION, version.into()),
+            Self::User(user) => reserved(END_USER_ID_PREFIX, user.bits()),
+            Self::Version(version) => reserved(ERASURE_VERSION_ID_PREFIX, version.into()),
         }
     }
 
-    pub(crate) fn user(self) -> Option<UserDigest> {
+    pub(crate) fn user(self) -> Option<EndUserDigest> {
         match self {
             Self::User(user) => Some(user),
             _ => None,
@@ -64,9 +64,16 @@ impl Cited {
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// The latest erasure of a user.
-    pub(crate) fn user_erasure(&self, project: &ProjectId, user: UserDigest) -> Option<Erasure> {
-        self.erasure(&(project.clone(), Scope::Turn(Cited::User(user).id().0)))
+    pub(crate) fn user_erasure(
+        &self,
+        project: &ProjectId,
+        user: EndUserDigest,
+    ) -> Option<ErasureRecord> {
+        self.erasure(&(
+            project.clone(),
+            ErasureScope::Turn(ExchangeSource::User(user).id().0),
+        ))
     }
 }

@@ -1,65 +1,70 @@
 //! Wipes: erasures of all of a project's conversations, or of all that a project or a tenant has, from feature
 //! level 3 on.
 //!
-//! No clock decides what a wipe covers. A site that applies one erases all that it holds at that entry, and
-//! nothing that it stores later. So whatever a site shows is newer than every wipe that it knows. Copies of
-//! data travel with those wipes, and a site refuses a copy that lacks one of its own (`copies`).
+//! No clock decides what a wipe covers. A site that applies a wipe erases all that it holds at that entry, and nothing
+//! that it stores later. So whatever a site shows is newer than every wipe that it knows. A copy of data travels with
+//! the list of those wipes, and a site refuses a copy whose list lacks one of its own (`copies`).
 //!
-//! The record of a wipe is an [`Erasure`] with a reserved id, so feeds, digests and the lists next to backups
+//! The record of a wipe is an [`ErasureRecord`] with a reserved id, so feeds, digests and the lists next to backups
 //! treat it like any other. Each life of a site has its own id. Its `at_ms` serves as a version: it grows with
 //! each wipe, and is never compared with the time of any stored data.
 
 use izar_common::id::{ProjectId, TenantId};
 
-use super::{Erasure, ErasureTarget};
-use crate::State;
-use crate::bulk::Key;
+use super::{ErasureRecord, ErasureTarget};
+use crate::ReplicatedState;
+use crate::bulk::TableKey;
 
-/// What a wipe erases. The value is the upper half of its id, which no clock reaches.
+/// What a wipe erases. The value is the upper half of the wipe's id, which no timestamp reaches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u64)]
-pub enum Extent {
+pub enum WipeScope {
     /// A project's conversations, background requests and audited texts.
     Conversations = 0xffff_ffff_ffff_0001,
-    /// These and the items, in all of a tenant's projects. The record has the tenant's name as its project.
+    /// Conversations and items, in all of a tenant's projects. The record has the tenant's name as its project.
     Tenant = 0xffff_ffff_ffff_0002,
-    /// The same in one project.
+    /// Conversations and items, in one project.
     Project = 0xffff_ffff_ffff_0003,
 }
 
-impl Erasure {
+impl ErasureRecord {
     pub(crate) fn is_wipe(&self) -> bool {
-        self.extent().is_some()
+        self.wipe_scope().is_some()
     }
 
     pub(crate) fn wipes_items(&self) -> bool {
-        matches!(self.extent(), Some(Extent::Tenant | Extent::Project))
+        matches!(
+            self.wipe_scope(),
+            Some(WipeScope::Tenant | WipeScope::Project)
+        )
     }
 
-    pub(crate) fn extent(&self) -> Option<Extent> {
+    pub(crate) fn wipe_scope(&self) -> Option<WipeScope> {
         match self.target() {
-            ErasureTarget::Wipe(extent) => Some(extent),
+            ErasureTarget::Wipe(scope) => Some(scope),
             _ => None,
         }
     }
 
-    /// Whether this erasure of a whole project or tenant is about a project's conversations.
-    pub(crate) fn reaches(&self, tenant: &TenantId, project: &ProjectId) -> bool {
+    /// Whether this erasure of a whole project or tenant applies to a project's conversations.
+    pub(crate) fn applies_to(&self, tenant: &TenantId, project: &ProjectId) -> bool {
         self.tenant == *tenant
-            && (self.project == *project || self.extent() == Some(Extent::Tenant))
+            && (self.project == *project || self.wipe_scope() == Some(WipeScope::Tenant))
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// The wipes of a project and of its tenant that this site has applied.
-    pub fn wipes(&self, tenant: &TenantId, project: &ProjectId) -> Vec<Erasure> {
-        let recorded = |name: &str, extent: Extent| {
-            let ids = Key::row::<Erasure>().name(name).number(extent as u64);
-            self.bulk.rows::<Erasure>(ids.all())
+    pub fn applied_wipes(&self, tenant: &TenantId, project: &ProjectId) -> Vec<ErasureRecord> {
+        let recorded = |name: &str, scope: WipeScope| {
+            let ids = TableKey::row::<ErasureRecord>()
+                .name(name)
+                .number(scope as u64);
+            self.bulk.rows::<ErasureRecord>(ids.prefix_range())
         };
-        recorded(tenant.as_str(), Extent::Tenant)
-            .chain(recorded(project.as_str(), Extent::Conversations))
-            .chain(recorded(project.as_str(), Extent::Project))
+        recorded(tenant.as_str(), WipeScope::Tenant)
+            .chain(recorded(project.as_str(), WipeScope::Conversations))
+            .chain(recorded(project.as_str(), WipeScope::Project))
             .filter(|wipe| wipe.tenant == *tenant)
             .collect()
     }

@@ -1,51 +1,60 @@
-//! The documents and jobs that have neither a result nor a failure, by tenant and age.
+//! The work queue of documents and tuning jobs: those that have neither a result nor a failure, by tenant and age.
 
 use izar_common::id::{ItemId, ProjectId, SiteId, TenantId};
 
 use super::index::item_id;
-use super::{Class, Item, Kind};
-use crate::State;
-use crate::bulk::{Entry, Index, Key};
+use super::{ItemCategory, ItemKind, ProjectItem};
+use crate::ReplicatedState;
+use crate::bulk::{SecondaryIndex, TableEntry, TableKey};
 
-/// How many hidden items a look at a backlog passes over. Work behind more waits until they are dropped.
-const HIDDEN_LIMIT: usize = 100;
+/// How many hidden items one read of a backlog skips. Work behind more of them waits until they are dropped.
+const MAX_SKIPPED_HIDDEN_ITEMS: usize = 100;
 
-impl State {
+impl ReplicatedState {
     /// The result of a document or a job, or else its failure.
-    pub fn ending(&self, item: &Item) -> Option<Item> {
-        [Class::Passages, Class::Adapter, Class::Failure]
-            .into_iter()
-            .find_map(|class| self.children(&item.project, item.id, class).next())
+    pub fn result_or_failure(&self, item: &ProjectItem) -> Option<ProjectItem> {
+        [
+            ItemCategory::Passages,
+            ItemCategory::Adapter,
+            ItemCategory::Failure,
+        ]
+        .into_iter()
+        .find_map(|category| self.children(&item.project, item.id, category).next())
     }
 
     /// The tenants that have unfinished documents, or jobs.
-    pub fn tenants_with_backlog(&self, class: Class) -> Vec<TenantId> {
-        self.distinct(
-            &prefix(class),
-            |entry| read(entry).0,
+    pub fn tenants_with_backlog(&self, category: ItemCategory) -> Vec<TenantId> {
+        self.distinct_field_values(
+            &backlog_prefix(category),
+            |entry| parse_backlog_key(entry).0,
             |key, tenant| key.name(tenant.as_str()),
         )
     }
 
     /// A tenant's oldest documents, or jobs, that this site has to work on.
-    pub fn backlog(&self, class: Class, tenant: &TenantId, limit: usize) -> Vec<Item> {
-        let of_tenant = prefix(class).name(tenant.as_str());
-        let sites = self.distinct(
-            &of_tenant,
-            |entry| read(entry).1,
+    pub fn backlog(
+        &self,
+        category: ItemCategory,
+        tenant: &TenantId,
+        limit: usize,
+    ) -> Vec<ProjectItem> {
+        let tenant_prefix = backlog_prefix(category).name(tenant.as_str());
+        let sites = self.distinct_field_values(
+            &tenant_prefix,
+            |entry| parse_backlog_key(entry).1,
             |key, site| key.name(site.as_str()),
         );
         let entry_limit = match self.has_pending_erasures() {
-            true => limit.saturating_add(HIDDEN_LIMIT),
+            true => limit.saturating_add(MAX_SKIPPED_HIDDEN_ITEMS),
             false => usize::MAX,
         };
         let mut oldest = Vec::new();
-        for site in sites.iter().filter(|site| self.works_for(site)) {
+        for site in sites.iter().filter(|site| self.does_work_of(site)) {
             let entries = self
                 .bulk
-                .entries(of_tenant.clone().name(site.as_str()).all());
+                .entries(tenant_prefix.clone().name(site.as_str()).prefix_range());
             let items = entries.take(entry_limit).filter_map(|entry| {
-                let (_, _, id, project) = read(&entry);
+                let (_, _, id, project) = parse_backlog_key(&entry);
                 self.item(&project, id)
             });
             oldest.extend(items.take(limit));
@@ -55,43 +64,44 @@ impl State {
         oldest
     }
 
-    /// Whether this site does the work that was ordered at a site.
-    pub(super) fn works_for(&self, site: &SiteId) -> bool {
+    /// Whether this site does the work that was submitted at `site`.
+    pub(super) fn does_work_of(&self, site: &SiteId) -> bool {
         self.partner().is_none_or(|partner| partner.site != *site) || self.is_partner_lost()
     }
 
     pub(super) fn is_in_backlog(&self, project: &ProjectId, id: ItemId) -> bool {
-        self.whole_item(project, id)
-            .is_some_and(|item| self.bulk.has(&key(&item)))
+        self.complete_item(project, id)
+            .is_some_and(|item| self.bulk.has(&backlog_key(&item)))
     }
 
-    pub(super) fn index_in_backlog(&mut self, item: &Item) {
-        if matches!(item.kind, Kind::Document | Kind::Job) {
-            let is_open = self.is_whole(&item.project, item.id) && self.ending(item).is_none();
-            self.bulk.mark(key(item), is_open);
-        } else if item.kind.is_ending()
+    pub(super) fn index_in_backlog(&mut self, item: &ProjectItem) {
+        if matches!(item.kind, ItemKind::Document | ItemKind::Job) {
+            let is_unfinished = self.is_item_complete(&item.project, item.id)
+                && self.result_or_failure(item).is_none();
+            self.bulk.set_presence(backlog_key(item), is_unfinished);
+        } else if item.kind.completes_parent()
             && let Some(parent) = item.owners.last()
-            && let Some(parent) = self.whole_item(&item.project, *parent)
-            && !parent.kind.is_ending()
+            && let Some(parent) = self.complete_item(&item.project, *parent)
+            && !parent.kind.completes_parent()
         {
             self.index_in_backlog(&parent);
         }
     }
 }
 
-fn prefix(class: Class) -> Key {
-    Index::Backlog.key().bytes(&[class as u8])
+fn backlog_prefix(category: ItemCategory) -> TableKey {
+    SecondaryIndex::Backlog.key().bytes(&[category as u8])
 }
 
-fn key(item: &Item) -> Key {
-    prefix(item.kind.class())
+fn backlog_key(item: &ProjectItem) -> TableKey {
+    backlog_prefix(item.kind.category())
         .name(item.tenant.as_str())
         .name(item.site.as_str())
         .id(item.id.0.0)
         .name(item.project.as_str())
 }
 
-fn read(entry: &Entry) -> (TenantId, SiteId, ItemId, ProjectId) {
+fn parse_backlog_key(entry: &TableEntry) -> (TenantId, SiteId, ItemId, ProjectId) {
     let mut fields = entry.fields();
     let _class = fields.byte();
     (

@@ -1,283 +1,309 @@
 //! Finds the rows of items on disk, and keeps what is derived from them up to date.
 //!
-//! Items arrive and go in any order. Only the index says whether an item is whole, so rebuilding it from
+//! Items arrive and are removed in any order. Only the index says whether an item is complete, so rebuilding it from
 //! the rows is just another order of arrival.
 
 use std::ops::{Bound, RangeBounds};
 
 use izar_common::id::{ItemId, ProjectId, TurnId};
 
-use super::{Class, Item, Name, Part};
-use crate::State;
-use crate::bulk::{Entry, Index, Key, Span};
+use super::{ItemCategory, ItemPart, ProjectItem, QualifiedItemId};
+use crate::ReplicatedState;
+use crate::bulk::{KeyRange, SecondaryIndex, TableEntry, TableKey};
 
 /// An item that expires, unless its other parts or the turn that it is attached to arrive.
 #[derive(Debug, Default)]
-pub(super) struct Waiting {
-    parts: u16,
+pub(super) struct PendingItem {
+    arrived_parts: u16,
     /// When the latest of these parts arrived.
-    at_ms: u64,
+    last_part_ms: u64,
     pub is_unclaimed: bool,
 }
 
-impl Waiting {
-    fn key_by_time(&self, item: &Item) -> Key {
-        let since = Index::WaitingSince.key().number(self.at_ms);
-        since.name(item.project.as_str()).id(item.id.0.0)
+impl PendingItem {
+    fn key_by_time(&self, item: &ProjectItem) -> TableKey {
+        let prefix = SecondaryIndex::PendingItemsByTime
+            .key()
+            .number(self.last_part_ms);
+        prefix.name(item.project.as_str()).id(item.id.0.0)
     }
 
     fn from_value(value: &[u8]) -> Self {
         let [parts, at_ms, is_unclaimed] = unpack(value);
         Self {
-            parts: parts as u16,
-            at_ms: at_ms as u64,
+            arrived_parts: parts as u16,
+            last_part_ms: at_ms as u64,
             is_unclaimed: is_unclaimed == 1,
         }
     }
 }
 
-impl State {
-    pub fn part(&self, project: &ProjectId, id: ItemId, index: u16) -> Option<Part> {
+impl ReplicatedState {
+    pub fn part(&self, project: &ProjectId, id: ItemId, index: u16) -> Option<ItemPart> {
         self.bulk
             .get(&row_prefix(project).id(id.0.0).bytes(&index.to_be_bytes()))
     }
 
     /// All parts in the order of their rows, including those of hidden and unfinished items.
-    pub fn parts(&self, after: Option<&Part>) -> impl Iterator<Item = Part> + use<'_> {
-        let mut span = Key::row::<Part>().all();
-        if let Some(Part { item, index, .. }) = after {
-            span = span.after(
+    pub fn parts(&self, after: Option<&ItemPart>) -> impl Iterator<Item = ItemPart> + use<'_> {
+        let mut range = TableKey::row::<ItemPart>().prefix_range();
+        if let Some(ItemPart { item, index, .. }) = after {
+            range = range.after(
                 row_prefix(&item.project)
                     .id(item.id.0.0)
                     .bytes(&index.to_be_bytes()),
             );
         }
-        self.bulk.rows(span)
+        self.bulk.rows(range)
     }
 
-    pub(super) fn parts_in(&self, project: &ProjectId) -> impl Iterator<Item = Part> + use<'_> {
-        self.bulk.rows(row_prefix(project).all())
+    pub(super) fn parts_in(&self, project: &ProjectId) -> impl Iterator<Item = ItemPart> + use<'_> {
+        self.bulk.rows(row_prefix(project).prefix_range())
     }
 
     pub(super) fn parts_of(
         &self,
         project: &ProjectId,
         id: ItemId,
-    ) -> impl Iterator<Item = Part> + use<'_> {
-        self.bulk.rows(row_prefix(project).id(id.0.0).all())
+    ) -> impl Iterator<Item = ItemPart> + use<'_> {
+        self.bulk
+            .rows(row_prefix(project).id(id.0.0).prefix_range())
     }
 
     /// An item, even if it is hidden or lacks parts.
-    pub(crate) fn stored_item(&self, project: &ProjectId, id: ItemId) -> Option<Item> {
+    pub(crate) fn stored_item(&self, project: &ProjectId, id: ItemId) -> Option<ProjectItem> {
         Some(self.parts_of(project, id).next()?.item)
     }
 
-    /// The same for all items of a project from an id on.
+    /// Like `stored_item`, for all items of a project from an id on.
     pub(crate) fn stored_items(
         &self,
         project: &ProjectId,
         from: ItemId,
-    ) -> impl Iterator<Item = Item> + use<'_> {
+    ) -> impl Iterator<Item = ProjectItem> + use<'_> {
         let mut previous = None;
         let parts = self
             .bulk
-            .rows::<Part>(span(row_prefix(project), from.., None));
+            .rows::<ItemPart>(id_range(row_prefix(project), from.., None));
         parts
             .map(|part| part.item)
             .filter(move |item| previous.replace(item.id) != Some(item.id))
     }
 
-    pub(super) fn is_whole(&self, project: &ProjectId, id: ItemId) -> bool {
-        self.bulk.has(&key(Index::Whole, project, id))
+    pub(super) fn is_item_complete(&self, project: &ProjectId, id: ItemId) -> bool {
+        self.bulk
+            .has(&item_key(SecondaryIndex::CompleteItems, project, id))
     }
 
-    /// A whole item, even if it is hidden.
-    pub(super) fn whole_item(&self, project: &ProjectId, id: ItemId) -> Option<Item> {
-        if !self.is_whole(project, id) {
+    /// An item that has all its parts, even if it is hidden.
+    pub(super) fn complete_item(&self, project: &ProjectId, id: ItemId) -> Option<ProjectItem> {
+        if !self.is_item_complete(project, id) {
             return None;
         }
         Some(self.part(project, id, 0)?.item)
     }
 
-    /// All that an item or a turn owns, directly or not, even if it is hidden or lacks parts.
+    /// The ids of all that an item or a turn owns, directly or not, even if it is hidden or lacks parts.
     pub(crate) fn owned_ids(
         &self,
         project: &ProjectId,
         owner: ItemId,
     ) -> impl Iterator<Item = ItemId> + use<'_> {
         self.bulk
-            .entries(key(Index::Owned, project, owner).all())
+            .entries(item_key(SecondaryIndex::OwnedItems, project, owner).prefix_range())
             .map(last_id)
     }
 
-    /// The same for one class, oldest first.
-    pub(super) fn owned_ids_of(
+    /// Like `owned_ids` for one category, oldest first.
+    pub(super) fn owned_ids_in_category(
         &self,
         project: &ProjectId,
         owner: ItemId,
-        class: Class,
+        category: ItemCategory,
     ) -> impl DoubleEndedIterator<Item = ItemId> + use<'_> {
-        let prefix = key(Index::Owned, project, owner).bytes(&[class as u8]);
-        self.bulk.entries(prefix.all()).map(last_id)
+        let prefix = item_key(SecondaryIndex::OwnedItems, project, owner).bytes(&[category as u8]);
+        self.bulk.entries(prefix.prefix_range()).map(last_id)
     }
 
-    /// The whole items of one class that have this parent, oldest first.
+    /// The complete items of one category that have this parent, oldest first.
     pub(super) fn children<'a>(
         &'a self,
         project: &'a ProjectId,
         parent: ItemId,
-        class: Class,
-    ) -> impl DoubleEndedIterator<Item = Item> {
-        self.owned_ids_of(project, parent, class)
-            .filter_map(move |id| self.whole_item(project, id))
+        category: ItemCategory,
+    ) -> impl DoubleEndedIterator<Item = ProjectItem> {
+        self.owned_ids_in_category(project, parent, category)
+            .filter_map(move |id| self.complete_item(project, id))
             .filter(move |item| item.owners.last() == Some(&parent))
     }
 
     /// The attachments of a project whose turns are not here.
     pub(super) fn unclaimed_ids(&self, project: &ProjectId) -> impl Iterator<Item = ItemId> {
         self.bulk
-            .entries(Index::Waiting.key().name(project.as_str()).all())
-            .filter(|entry| Waiting::from_value(&entry.value).is_unclaimed)
+            .entries(
+                SecondaryIndex::PendingItems
+                    .key()
+                    .name(project.as_str())
+                    .prefix_range(),
+            )
+            .filter(|entry| PendingItem::from_value(&entry.value).is_unclaimed)
             .map(last_id)
     }
 
-    /// The waiting items whose latest part arrived at `ms` or earlier, oldest first.
-    pub(super) fn waiting_since(&self, ms: u64) -> impl Iterator<Item = Name> {
-        let index = Index::WaitingSince;
-        let span = index.key().all().through(index.key().number(ms));
-        self.bulk.entries(span).map(|entry| {
+    /// The pending items whose latest part arrived at `ms` or earlier, oldest first.
+    pub(super) fn pending_items_since(&self, ms: u64) -> impl Iterator<Item = QualifiedItemId> {
+        let index = SecondaryIndex::PendingItemsByTime;
+        let range = index.key().prefix_range().through(index.key().number(ms));
+        self.bulk.entries(range).map(|entry| {
             let mut fields = entry.fields();
             let _at_ms = fields.number();
             (fields.name(), item_id(fields.id()))
         })
     }
 
-    pub(super) fn waiting_item(&self, project: &ProjectId, id: ItemId) -> Option<Waiting> {
-        let value = self.bulk.value(&key(Index::Waiting, project, id))?;
-        Some(Waiting::from_value(&value))
+    pub(super) fn pending_item(&self, project: &ProjectId, id: ItemId) -> Option<PendingItem> {
+        let value = self
+            .bulk
+            .value(&item_key(SecondaryIndex::PendingItems, project, id))?;
+        Some(PendingItem::from_value(&value))
     }
 
-    pub(super) fn set_waiting(&mut self, item: &Item, waiting: &Waiting) {
-        self.unset_waiting(item);
-        if waiting.parts < item.parts || waiting.is_unclaimed {
+    pub(super) fn set_pending(&mut self, item: &ProjectItem, pending: &PendingItem) {
+        self.unset_pending(item);
+        if pending.arrived_parts < item.parts || pending.is_unclaimed {
             let value = [
-                waiting.parts.into(),
-                waiting.at_ms.into(),
-                waiting.is_unclaimed.into(),
+                pending.arrived_parts.into(),
+                pending.last_part_ms.into(),
+                pending.is_unclaimed.into(),
             ];
-            let key = key(Index::Waiting, &item.project, item.id);
+            let key = item_key(SecondaryIndex::PendingItems, &item.project, item.id);
             self.bulk.set(key, &pack(value));
-            self.bulk.mark(waiting.key_by_time(item), true);
+            self.bulk.set_presence(pending.key_by_time(item), true);
         }
     }
 
-    fn unset_waiting(&mut self, item: &Item) {
-        if let Some(waiting) = self.waiting_item(&item.project, item.id) {
-            self.bulk.unset(key(Index::Waiting, &item.project, item.id));
-            self.bulk.unset(waiting.key_by_time(item));
+    fn unset_pending(&mut self, item: &ProjectItem) {
+        if let Some(pending) = self.pending_item(&item.project, item.id) {
+            self.bulk.unset(item_key(
+                SecondaryIndex::PendingItems,
+                &item.project,
+                item.id,
+            ));
+            self.bulk.unset(pending.key_by_time(item));
         }
     }
 
-    /// Adds a part whose row is stored.
-    pub(super) fn index_part(&mut self, part: &Part) {
+    /// Adds a part to the indexes, after its row has been stored.
+    pub(super) fn index_part(&mut self, part: &ItemPart) {
         let item = &part.item;
-        self.items.touch();
-        self.bulk.charge(&item.tenant, part.cost());
-        let mut waiting = self
-            .waiting_item(&item.project, item.id)
+        self.items.increment();
+        self.bulk.charge(&item.tenant, part.charged_bytes());
+        let mut pending = self
+            .pending_item(&item.project, item.id)
             .unwrap_or_default();
-        waiting.parts += 1;
-        waiting.at_ms = waiting.at_ms.max(part.at_ms);
-        waiting.is_unclaimed |= self.is_unclaimed(item);
-        self.set_waiting(item, &waiting);
-        if waiting.parts == 1 {
+        pending.arrived_parts += 1;
+        pending.last_part_ms = pending.last_part_ms.max(part.at_ms);
+        pending.is_unclaimed |= self.is_unclaimed(item);
+        self.set_pending(item, &pending);
+        if pending.arrived_parts == 1 {
             self.index_owners(item, true);
         }
-        if waiting.parts == item.parts {
-            self.index_whole(item, true);
+        if pending.arrived_parts == item.parts {
+            self.index_complete_item(item, true);
         }
     }
 
-    /// Removes an item whose rows are deleted.
-    pub(super) fn unindex_item(&mut self, item: &Item) {
-        self.items.touch();
-        self.unset_waiting(item);
+    /// Removes an item from the indexes, after its rows have been deleted.
+    pub(super) fn unindex_item(&mut self, item: &ProjectItem) {
+        self.items.increment();
+        self.unset_pending(item);
         self.index_owners(item, false);
-        if self.is_whole(&item.project, item.id) {
-            self.index_whole(item, false);
+        if self.is_item_complete(&item.project, item.id) {
+            self.index_complete_item(item, false);
         }
     }
 
-    fn index_owners(&mut self, item: &Item, is_here: bool) {
-        let in_project = Index::Items.key().name(item.project.as_str());
-        let change = if is_here { 1 } else { -1 };
-        self.bulk.add(in_project.name(item.tenant.as_str()), change);
-        for owner in &item.owners {
-            let prefix = key(Index::Owned, &item.project, *owner).bytes(&[item.kind.class() as u8]);
-            self.bulk.mark(prefix.id(item.id.0.0), is_here);
-        }
-    }
-
-    fn index_whole(&mut self, item: &Item, is_here: bool) {
+    fn index_owners(&mut self, item: &ProjectItem, is_present: bool) {
+        let project_prefix = SecondaryIndex::ItemCount.key().name(item.project.as_str());
+        let change = if is_present { 1 } else { -1 };
         self.bulk
-            .mark(key(Index::Whole, &item.project, item.id), is_here);
-        if item.kind.is_lasting() {
-            self.bulk.toggle_item(item.id);
+            .add_to_counter(project_prefix.name(item.tenant.as_str()), change);
+        for owner in &item.owners {
+            let prefix = item_key(SecondaryIndex::OwnedItems, &item.project, *owner)
+                .bytes(&[item.kind.category() as u8]);
+            self.bulk.set_presence(prefix.id(item.id.0.0), is_present);
         }
-        self.index_in_list(item, is_here);
+    }
+
+    fn index_complete_item(&mut self, item: &ProjectItem, is_present: bool) {
+        self.bulk.set_presence(
+            item_key(SecondaryIndex::CompleteItems, &item.project, item.id),
+            is_present,
+        );
+        if item.kind.is_exported() {
+            self.bulk.toggle_item_hash(item.id);
+        }
+        self.index_in_list(item, is_present);
         self.index_in_backlog(item);
         self.index_in_batch(item);
-        self.index_in_store(item, is_here);
-        self.index_by_tags(item, is_here);
+        self.index_in_knowledge_base(item, is_present);
+        self.index_by_tags(item, is_present);
     }
 
     /// The different values of the field that follows `prefix` in an index, with one look-up for each.
-    pub(super) fn distinct<T>(
+    pub(super) fn distinct_field_values<T>(
         &self,
-        prefix: &Key,
-        read: impl Fn(&Entry) -> T,
-        append: impl Fn(Key, &T) -> Key,
+        prefix: &TableKey,
+        read_field: impl Fn(&TableEntry) -> T,
+        append_field: impl Fn(TableKey, &T) -> TableKey,
     ) -> Vec<T> {
-        let mut found = Vec::new();
-        let mut rest = prefix.clone().all();
+        let mut values = Vec::new();
+        let mut rest = prefix.clone().prefix_range();
         while let Some(entry) = self.bulk.entries(rest).next() {
-            let value = read(&entry);
-            rest = prefix.clone().all().after(append(prefix.clone(), &value));
-            found.push(value);
+            let value = read_field(&entry);
+            rest = prefix
+                .clone()
+                .prefix_range()
+                .after(append_field(prefix.clone(), &value));
+            values.push(value);
         }
-        found
+        values
     }
 }
 
-fn row_prefix(project: &ProjectId) -> Key {
-    Key::row::<Part>().name(project.as_str())
+fn row_prefix(project: &ProjectId) -> TableKey {
+    TableKey::row::<ItemPart>().name(project.as_str())
 }
 
-/// The key of an item in an index, or what the keys of its entries begin with.
-pub(super) fn key(index: Index, project: &ProjectId, id: ItemId) -> Key {
+/// The key of an item in an index, or the prefix of its entries there.
+pub(super) fn item_key(index: SecondaryIndex, project: &ProjectId, id: ItemId) -> TableKey {
     index.key().name(project.as_str()).id(id.0.0)
 }
 
 /// The keys in which `prefix` is followed by one of `ids` that is also greater than `above`.
-pub(super) fn span(prefix: Key, ids: impl RangeBounds<ItemId>, above: Option<ItemId>) -> Span {
+pub(super) fn id_range(
+    prefix: TableKey,
+    ids: impl RangeBounds<ItemId>,
+    above: Option<ItemId>,
+) -> KeyRange {
     let key = |id: &ItemId| prefix.clone().id(id.0.0);
-    let mut span = prefix.clone().all();
+    let mut range = prefix.clone().prefix_range();
     if let Some(id) = &above {
-        span = span.after(key(id));
+        range = range.after(key(id));
     }
-    span = match ids.start_bound() {
-        Bound::Included(id) => span.from(key(id)),
-        Bound::Excluded(id) => span.after(key(id)),
-        Bound::Unbounded => span,
+    range = match ids.start_bound() {
+        Bound::Included(id) => range.from(key(id)),
+        Bound::Excluded(id) => range.after(key(id)),
+        Bound::Unbounded => range,
     };
     match ids.end_bound() {
-        Bound::Included(id) => span.through(key(id)),
-        Bound::Excluded(id) => span.before(key(id)),
-        Bound::Unbounded => span,
+        Bound::Included(id) => range.through(key(id)),
+        Bound::Excluded(id) => range.before(key(id)),
+        Bound::Unbounded => range,
     }
 }
 
-pub(super) fn last_id(entry: Entry) -> ItemId {
+pub(super) fn last_id(entry: TableEntry) -> ItemId {
     item_id(entry.last_id())
 }
 

@@ -6,14 +6,14 @@ use serde::{Deserialize, Serialize};
 /// What an item is, and what owns it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Kind {
+pub enum ItemKind {
     /// An upload, with the keyed digest of its content.
     File { digest: Hash },
     /// A knowledge base.
     Store,
-    /// A file in a knowledge base. Owners: the store and the file.
+    /// A file in a knowledge base. Owners: the knowledge base and the file.
     Document,
-    /// Documents that were added together. Owner: their store.
+    /// Documents that were added together. Owner: their knowledge base.
     Batch,
     /// The result of a document.
     Passages,
@@ -27,17 +27,17 @@ pub enum Kind {
     Adapter {
         name: DeploymentId,
         base: DeploymentId,
-        training: Option<Training>,
+        training: Option<AdapterProvenance>,
     },
     /// Why a document or a job has no result.
     Failure,
-    /// A file of requests that is to be answered (`batches`). It owns the next three, and its output files.
+    /// A file of requests that is to be answered (`batches`). It owns the next three kinds, and its output files.
     BatchJob,
-    /// The results of some of its lines.
+    /// The results of some lines of a batch.
     BatchResults,
-    /// Why its remaining lines do not run.
+    /// Why the remaining lines of a batch do not run.
     BatchStop,
-    /// How it has ended.
+    /// How a batch has ended.
     BatchEnd,
     /// An image in a stored conversation (`attachments`), with the keyed digest of its file. Its owners are turns.
     Image { digest: Hash },
@@ -45,13 +45,13 @@ pub enum Kind {
     Request,
     /// New attributes of a document. Owner: its original. The newest ones count.
     Attributes,
-    /// Retires a document once its successor can be searched (`stores/versions`). Owners: the store, the old
-    /// file and document, and the new file and document.
+    /// Retires a document once its successor can be searched (`knowledge_bases/versions`). Owners: the knowledge base,
+    /// the old file and document, and the new file and document.
     Replacement,
-    /// A new label of a store, which owns it. The newest one counts.
+    /// A new label of a knowledge base, which owns it. The newest one counts.
     Settings {
-        /// Identifies the vectors that its model makes, by the settings that introduced them; `None` for
-        /// those of the store's first model.
+        /// Identifies the embedding space of its model, by the settings that introduced it; `None` for that of the
+        /// knowledge base's first model.
         space: Option<ItemId>,
     },
     /// Takes a document out of all searches, or puts it back. Owner: its original. The newest one counts.
@@ -60,19 +60,19 @@ pub enum Kind {
 
 /// What an adapter was trained on, for auditors.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Training {
+pub struct AdapterProvenance {
     /// The revision of the base model.
     pub revision: Hash,
-    /// That of the training file.
+    /// The digest of the training file.
     pub digest: Hash,
     pub examples: u64,
-    /// Of all epochs together.
+    /// The tokens of all epochs together.
     pub tokens: u64,
 }
 
-/// A [`Kind`] without its fields. Indexes on disk hold its number.
+/// An [`ItemKind`] without its fields. Indexes on disk hold its number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Class {
+pub enum ItemCategory {
     File,
     Store,
     Document,
@@ -95,29 +95,29 @@ pub enum Class {
     Withdrawal,
 }
 
-impl Kind {
-    pub fn class(&self) -> Class {
+impl ItemKind {
+    pub fn category(&self) -> ItemCategory {
         match self {
-            Self::File { .. } => Class::File,
-            Self::Store => Class::Store,
-            Self::Document => Class::Document,
-            Self::Batch => Class::Batch,
-            Self::Passages => Class::Passages,
-            Self::Job => Class::Job,
-            Self::Progress => Class::Progress,
-            Self::Checkpoint => Class::Checkpoint,
-            Self::Adapter { .. } => Class::Adapter,
-            Self::Failure => Class::Failure,
-            Self::BatchJob => Class::BatchJob,
-            Self::BatchResults => Class::BatchResults,
-            Self::BatchStop => Class::BatchStop,
-            Self::BatchEnd => Class::BatchEnd,
-            Self::Image { .. } => Class::Image,
-            Self::Request => Class::Request,
-            Self::Attributes => Class::Attributes,
-            Self::Replacement => Class::Replacement,
-            Self::Settings { .. } => Class::Settings,
-            Self::Withdrawal { .. } => Class::Withdrawal,
+            Self::File { .. } => ItemCategory::File,
+            Self::Store => ItemCategory::Store,
+            Self::Document => ItemCategory::Document,
+            Self::Batch => ItemCategory::Batch,
+            Self::Passages => ItemCategory::Passages,
+            Self::Job => ItemCategory::Job,
+            Self::Progress => ItemCategory::Progress,
+            Self::Checkpoint => ItemCategory::Checkpoint,
+            Self::Adapter { .. } => ItemCategory::Adapter,
+            Self::Failure => ItemCategory::Failure,
+            Self::BatchJob => ItemCategory::BatchJob,
+            Self::BatchResults => ItemCategory::BatchResults,
+            Self::BatchStop => ItemCategory::BatchStop,
+            Self::BatchEnd => ItemCategory::BatchEnd,
+            Self::Image { .. } => ItemCategory::Image,
+            Self::Request => ItemCategory::Request,
+            Self::Attributes => ItemCategory::Attributes,
+            Self::Replacement => ItemCategory::Replacement,
+            Self::Settings { .. } => ItemCategory::Settings,
+            Self::Withdrawal { .. } => ItemCategory::Withdrawal,
         }
     }
 }

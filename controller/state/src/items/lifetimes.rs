@@ -7,26 +7,29 @@
 use serde::{Deserialize, Serialize};
 
 use super::index::item_id;
-use super::{Item, Name};
-use crate::State;
-use crate::ageing::TOLERANCE_MS;
-use crate::base::journal::Step;
-use crate::bulk::Index;
+use super::{ProjectItem, QualifiedItemId};
+use crate::ReplicatedState;
+use crate::base::journal::ApplyStep;
+use crate::bulk::SecondaryIndex;
+use crate::site_date::CLOCK_TOLERANCE_MS;
 
 /// When a lifetime ends, by this site's date.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Expiry {
+pub struct FileExpiry {
     pub(super) ms: u64,
-    /// No leap of the date moves it any more.
+    /// Clock jumps no longer move it.
     is_final: bool,
 }
 
-impl State {
+impl ReplicatedState {
     /// The files whose lifetime has ended by a date, oldest first.
-    pub(crate) fn expired_files(&self, now_ms: u64) -> impl Iterator<Item = Name> {
-        let index = Index::FileExpiry;
-        let span = index.key().all().through(index.key().number(now_ms));
-        self.bulk.entries(span).map(|entry| {
+    pub(crate) fn expired_files(&self, now_ms: u64) -> impl Iterator<Item = QualifiedItemId> {
+        let index = SecondaryIndex::FileExpiry;
+        let range = index
+            .key()
+            .prefix_range()
+            .through(index.key().number(now_ms));
+        self.bulk.entries(range).map(|entry| {
             let mut fields = entry.fields();
             let _expires_ms = fields.number();
             (fields.name(), item_id(fields.id()))
@@ -47,21 +50,25 @@ impl State {
 
     /// Returns the file if it is to be erased now.
     ///
-    /// A file that arrived while the date lagged behind the clock has lost a part of its lifetime in the
-    /// leaps that followed. It begins anew at the last one, until that happens under a trusted date.
-    pub(crate) fn settle_lifetime(&mut self, step: &mut Step, name: &Name) -> Option<Item> {
+    /// A file that arrived while the date lagged behind the clock has lost a part of its lifetime in the clock jumps
+    /// that followed. Its lifetime restarts at the last jump, until that happens under a trusted date.
+    pub(crate) fn recheck_file_expiry(
+        &mut self,
+        step: &mut ApplyStep,
+        name: &QualifiedItemId,
+    ) -> Option<ProjectItem> {
         let file = self.stored_item(&name.0, name.1)?;
         let mut tags = self.tags_of(&file)?;
         let (arrival_ms, lifetime_ms) = (self.arrival_ms(&file)?, tags.lifetime_ms?);
         if self.is_hidden(&file) {
             // An erasure is under way, which may take many commands.
             tags.expiry = None;
-        } else if let Some((date, expiry)) = self.ageing.date.as_ref().zip(tags.expiry)
+        } else if let Some((date, expiry)) = self.site_date.date.as_ref().zip(tags.expiry)
             && !expiry.is_final
-            && date.skewed(file.id.0.ms()).abs_diff(arrival_ms) > TOLERANCE_MS
+            && date.to_date_ms(file.id.0.ms()).abs_diff(arrival_ms) > CLOCK_TOLERANCE_MS
             && date.lag_since_ms + lifetime_ms > expiry.ms
         {
-            tags.expiry = Some(Expiry {
+            tags.expiry = Some(FileExpiry {
                 ms: date.lag_since_ms + lifetime_ms,
                 is_final: date.is_trusted,
             });
@@ -73,20 +80,29 @@ impl State {
     }
 
     /// The end of a lifetime that has just become known.
-    pub(super) fn first_expiry(&self, file: &Item, lifetime_ms: u64) -> Option<Expiry> {
-        Some(Expiry {
+    pub(super) fn initial_expiry(
+        &self,
+        file: &ProjectItem,
+        lifetime_ms: u64,
+    ) -> Option<FileExpiry> {
+        Some(FileExpiry {
             ms: self.arrival_ms(file)? + lifetime_ms,
             is_final: false,
         })
     }
 
-    fn arrival_ms(&self, item: &Item) -> Option<u64> {
+    fn arrival_ms(&self, item: &ProjectItem) -> Option<u64> {
         Some(self.part(&item.project, item.id, item.parts - 1)?.at_ms)
     }
 
-    pub(super) fn index_by_expiry(&mut self, file: &Item, expires_ms: u64, is_here: bool) {
-        let key = Index::FileExpiry.key().number(expires_ms);
+    pub(super) fn index_by_expiry(
+        &mut self,
+        file: &ProjectItem,
+        expires_ms: u64,
+        is_present: bool,
+    ) {
+        let key = SecondaryIndex::FileExpiry.key().number(expires_ms);
         self.bulk
-            .mark(key.name(file.project.as_str()).id(file.id.0.0), is_here);
+            .set_presence(key.name(file.project.as_str()).id(file.id.0.0), is_present);
     }
 }

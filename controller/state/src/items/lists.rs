@@ -6,32 +6,32 @@ use std::ops::{Bound, RangeBounds};
 use izar_common::id::{ItemId, ProjectId};
 
 use super::index::{self, item_id, last_id};
-use super::{Class, Item};
-use crate::State;
-use crate::bulk::{Index, Key};
+use super::{ItemCategory, ProjectItem};
+use crate::ReplicatedState;
+use crate::bulk::{SecondaryIndex, TableKey};
 
-/// The classes that clients list. Every other item belongs to one of these, or to a turn.
-pub const LISTED: [Class; 5] = [
-    Class::File,
-    Class::Store,
-    Class::Job,
-    Class::Adapter,
-    Class::BatchJob,
+/// The categories that clients list. Every other item belongs to one of these, or to a turn.
+pub const LISTED_CATEGORIES: [ItemCategory; 5] = [
+    ItemCategory::File,
+    ItemCategory::Store,
+    ItemCategory::Job,
+    ItemCategory::Adapter,
+    ItemCategory::BatchJob,
 ];
 
 /// The most ids in a page, so that reading it holds the state's lock only briefly.
-const PAGE_IDS: usize = if cfg!(test) { 3 } else { 256 };
+const MAX_IDS_PER_PAGE: usize = if cfg!(test) { 3 } else { 256 };
 
-/// The part of a list that is still to be read. A page of it may name items that [`State::item`] hides.
+/// The part of a list that is still to be read. A page of it may name items that [`ReplicatedState::item`] hides.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Window {
+pub struct PaginationWindow {
     /// Both bounds are exclusive.
     pub above: Option<ItemId>,
     pub below: Option<ItemId>,
     pub is_descending: bool,
 }
 
-impl Window {
+impl PaginationWindow {
     /// The next page of some ids, which may be in any order.
     pub fn page(&self, ids: impl IntoIterator<Item = ItemId>) -> Vec<ItemId> {
         let bounds = self.bounds();
@@ -41,19 +41,19 @@ impl Window {
         if self.is_descending {
             page.reverse();
         }
-        page.truncate(PAGE_IDS);
+        page.truncate(MAX_IDS_PER_PAGE);
         page
     }
 
     /// Of the next pages of two lists, the one that reaches further. It has all ids up to there that are in
     /// both lists, so reading their intersection takes no more pages than the shorter list has.
-    pub fn sparser(&self, one: Vec<ItemId>, other: Vec<ItemId>) -> Vec<ItemId> {
+    pub fn sparser_page(&self, one: Vec<ItemId>, other: Vec<ItemId>) -> Vec<ItemId> {
         // A page that is not full ends its list.
-        let is_one = match one.len().cmp(&other.len()) {
+        let is_one_sparser = match one.len().cmp(&other.len()) {
             Ordering::Equal => (one.last() < other.last()) == self.is_descending,
             order => order.is_lt(),
         };
-        if is_one { one } else { other }
+        if is_one_sparser { one } else { other }
     }
 
     /// Moves past a page. Returns false if that is empty, which ends the list.
@@ -74,71 +74,94 @@ impl Window {
     }
 }
 
-impl State {
-    /// The items of a project in one of the [`LISTED`] classes, oldest first.
+impl ReplicatedState {
+    /// The items of a project in one of the [`LISTED_CATEGORIES`], oldest first.
     pub fn items<'a>(
         &'a self,
         project: &'a ProjectId,
-        class: Class,
+        category: ItemCategory,
         ids: impl RangeBounds<ItemId>,
-    ) -> impl DoubleEndedIterator<Item = Item> {
-        let hidden = self.hidden_items_through(project);
-        let span = index::span(list(Index::Listed, project, class), ids, hidden);
+    ) -> impl DoubleEndedIterator<Item = ProjectItem> {
+        let hidden_through = self.hidden_items_through(project);
+        let range = index::id_range(
+            list_prefix(SecondaryIndex::ListedItems, project, category),
+            ids,
+            hidden_through,
+        );
         self.bulk
-            .entries(span)
+            .entries(range)
             .filter_map(move |entry| self.item(project, last_id(entry)))
     }
 
-    /// The next page of [`State::items`].
-    pub fn item_page(&self, project: &ProjectId, class: Class, window: &Window) -> Vec<ItemId> {
-        self.page_of(project, list(Index::Listed, project, class), window)
+    /// The next page of [`ReplicatedState::items`].
+    pub fn item_page(
+        &self,
+        project: &ProjectId,
+        category: ItemCategory,
+        window: &PaginationWindow,
+    ) -> Vec<ItemId> {
+        self.index_page(
+            project,
+            list_prefix(SecondaryIndex::ListedItems, project, category),
+            window,
+        )
     }
 
-    /// The number of [`State::items`].
-    pub fn item_count(&self, project: &ProjectId, class: Class) -> u64 {
+    /// The number of [`ReplicatedState::items`].
+    pub fn item_count(&self, project: &ProjectId, category: ItemCategory) -> u64 {
         match self.hidden_items_through(project) {
             // Only what was added during the erasure is left.
-            Some(_) => self.items(project, class, ..).count() as u64,
-            None => self.bulk.count(&list(Index::ListedCount, project, class)),
+            Some(_) => self.items(project, category, ..).count() as u64,
+            None => self.bulk.count(&list_prefix(
+                SecondaryIndex::ListedItemCount,
+                project,
+                category,
+            )),
         }
     }
 
     /// Whether a project has any item that clients can list.
     pub fn has_items(&self, project: &ProjectId) -> bool {
-        LISTED
+        LISTED_CATEGORIES
             .into_iter()
-            .any(|class| self.items(project, class, ..).next().is_some())
+            .any(|category| self.items(project, category, ..).next().is_some())
     }
 
     /// The next page of an index whose keys begin with `prefix` and an id.
-    pub(super) fn page_of(&self, project: &ProjectId, prefix: Key, window: &Window) -> Vec<ItemId> {
-        let hidden = self.hidden_items_through(project);
-        let span = index::span(prefix.clone(), window.bounds(), hidden);
+    pub(super) fn index_page(
+        &self,
+        project: &ProjectId,
+        prefix: TableKey,
+        window: &PaginationWindow,
+    ) -> Vec<ItemId> {
+        let hidden_through = self.hidden_items_through(project);
+        let range = index::id_range(prefix.clone(), window.bounds(), hidden_through);
         let mut previous = None;
         let ids = self
             .bulk
-            .entries(span)
+            .entries(range)
             .map(|entry| item_id(entry.fields_after(&prefix).id()))
             .filter(|id| previous.replace(*id) != Some(*id));
         match window.is_descending {
-            true => ids.rev().take(PAGE_IDS).collect(),
-            false => ids.take(PAGE_IDS).collect(),
+            true => ids.rev().take(MAX_IDS_PER_PAGE).collect(),
+            false => ids.take(MAX_IDS_PER_PAGE).collect(),
         }
     }
 
-    pub(super) fn index_in_list(&mut self, item: &Item, is_here: bool) {
-        let class = item.kind.class();
-        if LISTED.contains(&class) {
-            self.bulk.mark(
-                list(Index::Listed, &item.project, class).id(item.id.0.0),
-                is_here,
+    pub(super) fn index_in_list(&mut self, item: &ProjectItem, is_present: bool) {
+        let category = item.kind.category();
+        if LISTED_CATEGORIES.contains(&category) {
+            self.bulk.set_presence(
+                list_prefix(SecondaryIndex::ListedItems, &item.project, category).id(item.id.0.0),
+                is_present,
             );
-            let count = list(Index::ListedCount, &item.project, class);
-            self.bulk.add(count, if is_here { 1 } else { -1 });
+            let counter_key = list_prefix(SecondaryIndex::ListedItemCount, &item.project, category);
+            self.bulk
+                .add_to_counter(counter_key, if is_present { 1 } else { -1 });
         }
     }
 }
 
-fn list(index: Index, project: &ProjectId, class: Class) -> Key {
-    index.key().name(project.as_str()).bytes(&[class as u8])
+fn list_prefix(index: SecondaryIndex, project: &ProjectId, category: ItemCategory) -> TableKey {
+    index.key().name(project.as_str()).bytes(&[category as u8])
 }

@@ -11,82 +11,85 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use izar_common::id::{Hash, ItemId, ProjectId};
-use izar_common::wire::peer::raw;
-use izar_common::wire::{Tagged, Wire};
+use izar_common::wire::peer::raw_bytes;
+use izar_common::wire::{Tagged, WireMessage};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{Item, Kind, Part};
-use crate::State;
-use crate::base::journal::Step;
-use crate::base::rejection::Rejection;
-use crate::base::rows::{self, Replicated};
-use crate::bulk::{Index, Key};
+use super::{ItemKind, ItemPart, ProjectItem};
+use crate::ReplicatedState;
+use crate::base::journal::ApplyStep;
+use crate::base::rejection::CommandRejection;
+use crate::base::rows::{self, ReplicatedRow};
+use crate::bulk::{SecondaryIndex, TableKey};
 
 /// The random name of a space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SpaceId(pub u64);
+pub struct ObjectSpaceId(pub u64);
 
-/// The folder of one life.
+/// The folder of one life in the object store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Space {
-    pub id: SpaceId,
+pub struct ObjectSpace {
+    pub id: ObjectSpaceId,
     pub life: u64,
     /// The only life that may change it.
     pub owner: u64,
 }
 
-/// A model's file that is in the store, or on its way there.
+/// A model's file that is in the object store, or is being uploaded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ModelFile {
+pub struct ModelFileObject {
     pub hash: Hash,
     pub bytes: u64,
-    pub space: SpaceId,
-    /// The entry that began it. So a model that is removed and imported again gets another folder.
+    pub space: ObjectSpaceId,
+    /// The index of the log entry that began the upload. So a model that is removed and imported again gets another
+    /// folder.
     pub began: u64,
     pub is_complete: bool,
 }
 
 /// Objects that are deleted together. Displayed as its path within a space.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Folder {
+pub enum ObjectFolder {
     File(ProjectId, ItemId),
     Model(Hash, u64),
 }
 
-/// Work that the leader has to do in the store.
+/// Work that the leader has to do in the object store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Task {
-    /// Moves a part that came through the log: from the other site, or from a tenant's backup.
+pub enum ObjectStoreTask {
+    /// Moves a part that came through the log to the object store: it is from the other site, or from a tenant's
+    /// backup.
     Move(ProjectId, ItemId, u16),
-    Delete(Folder),
-    /// Deletes once more, because a write may have been on its way at this time of the first deletion.
-    Recheck(u64, Folder),
+    Delete(ObjectFolder),
+    /// Deletes a folder once more, because a write may have been in flight during the first deletion. Has the time of
+    /// that deletion.
+    Recheck(u64, ObjectFolder),
 }
 
 /// The tasks of one kind. The numbers are in the keys of rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Queue {
+pub enum ObjectTaskQueue {
     Moves = 0,
     FileDeletions = 1,
     ModelDeletions = 2,
     Rechecks = 3,
 }
 
-/// The commands about objects. Each can be repeated.
+/// The commands about the object store. Each is idempotent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Order {
+pub enum ObjectStoreCommand {
     /// Gives this life its space, unless it has one.
-    Open(SpaceId),
+    Open(ObjectSpaceId),
     /// Makes this life the owner of all spaces. The objects of the listed ones are gone.
     Adopt {
-        lost: Vec<SpaceId>,
+        lost: Vec<ObjectSpaceId>,
     },
     /// Stores a new part whose text is the sealed pointer to its object.
-    Put(Part, #[serde(with = "raw")] Vec<u8>),
+    Put(ItemPart, #[serde(with = "raw_bytes")] Vec<u8>),
     /// Replaces the text of a part by such a pointer.
-    Moved(Part, #[serde(with = "raw")] Vec<u8>),
-    Done(Task),
+    Moved(ItemPart, #[serde(with = "raw_bytes")] Vec<u8>),
+    Done(ObjectStoreTask),
     BeginModelFile {
         hash: Hash,
         bytes: u64,
@@ -101,52 +104,53 @@ pub enum Order {
 
 /// The row of a space or of a model's file.
 #[derive(Serialize, Deserialize)]
-pub(crate) enum Stored {
-    Space(Tagged<Space>),
-    ModelFile(Tagged<ModelFile>),
+pub(crate) enum ObjectStoreRow {
+    Space(Tagged<ObjectSpace>),
+    ModelFile(Tagged<ModelFileObject>),
 }
 
+/// The site's spaces and model files in the object store.
 #[derive(Debug, Default)]
-pub(crate) struct Objects {
+pub(crate) struct ObjectStoreState {
     /// Oldest first.
-    spaces: Vec<Space>,
-    model_files: BTreeMap<Hash, ModelFile>,
+    spaces: Vec<ObjectSpace>,
+    model_files: BTreeMap<Hash, ModelFileObject>,
 }
 
-impl Queue {
-    fn counter(self) -> Key {
-        Index::ObjectTasks.key().bytes(&[self as u8])
+impl ObjectTaskQueue {
+    fn counter_key(self) -> TableKey {
+        SecondaryIndex::ObjectTasks.key().bytes(&[self as u8])
     }
 }
 
-impl Task {
-    fn queue(&self) -> Queue {
+impl ObjectStoreTask {
+    fn queue(&self) -> ObjectTaskQueue {
         match self {
-            Self::Move(..) => Queue::Moves,
-            Self::Delete(Folder::File(..)) => Queue::FileDeletions,
-            Self::Delete(Folder::Model(..)) => Queue::ModelDeletions,
-            Self::Recheck(..) => Queue::Rechecks,
+            Self::Move(..) => ObjectTaskQueue::Moves,
+            Self::Delete(ObjectFolder::File(..)) => ObjectTaskQueue::FileDeletions,
+            Self::Delete(ObjectFolder::Model(..)) => ObjectTaskQueue::ModelDeletions,
+            Self::Recheck(..) => ObjectTaskQueue::Rechecks,
         }
     }
 
-    fn moving(part: &Part) -> Self {
+    fn move_part(part: &ItemPart) -> Self {
         Self::Move(part.item.project.clone(), part.item.id, part.index)
     }
 }
 
-impl Folder {
-    pub fn of(item: &Item) -> Self {
+impl ObjectFolder {
+    pub fn of_item(item: &ProjectItem) -> Self {
         Self::File(item.project.clone(), item.id)
     }
 }
 
-impl ModelFile {
-    pub fn folder(&self) -> Folder {
-        Folder::Model(self.hash, self.began)
+impl ModelFileObject {
+    pub fn folder(&self) -> ObjectFolder {
+        ObjectFolder::Model(self.hash, self.began)
     }
 }
 
-impl Order {
+impl ObjectStoreCommand {
     /// The sealed text that it carries, if any.
     pub(crate) fn text(&self) -> Option<&[u8]> {
         match self {
@@ -156,7 +160,7 @@ impl Order {
     }
 }
 
-impl Objects {
+impl ObjectStoreState {
     /// What the audit trail shows before and after an administrator's command.
     pub(crate) fn describe(&self) -> Value {
         let owners: Vec<u64> = self.spaces.iter().map(|space| space.owner).collect();
@@ -164,38 +168,38 @@ impl Objects {
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// Oldest first. There is none unless the site has used an object store.
-    pub fn spaces(&self) -> &[Space] {
+    pub fn spaces(&self) -> &[ObjectSpace] {
         &self.objects.spaces
     }
 
     /// Where this life puts new objects.
-    pub fn own_space(&self) -> Option<SpaceId> {
+    pub fn own_space(&self) -> Option<ObjectSpaceId> {
         let newest = self.spaces().last()?;
         (newest.life == self.incarnation()).then_some(newest.id)
     }
 
     /// Whether this life may write and delete in a space.
-    pub fn owns_space(&self, id: SpaceId) -> bool {
+    pub fn owns_space(&self, id: ObjectSpaceId) -> bool {
         self.spaces()
             .iter()
             .any(|space| space.id == id && space.owner == self.incarnation())
     }
 
-    /// Whether an item's content goes to the store. A tenant with storage of its own keeps everything there.
-    pub fn belongs_in_store(&self, item: &Item) -> bool {
+    /// Whether an item's content goes to the object store. A tenant with storage of its own keeps everything there.
+    pub fn belongs_in_object_store(&self, item: &ProjectItem) -> bool {
         let tenant = self.config.tenants.get(&item.tenant);
-        matches!(item.kind, Kind::File { .. })
+        matches!(item.kind, ItemKind::File { .. })
             && tenant.is_none_or(|tenant| tenant.storage.is_none())
     }
 
-    pub fn model_file(&self, hash: &Hash) -> Option<&ModelFile> {
+    pub fn model_file(&self, hash: &Hash) -> Option<&ModelFileObject> {
         self.objects.model_files.get(hash)
     }
 
-    /// What [`Order::DropModelFiles`] would drop.
-    pub fn unused_model_files(&self) -> Vec<ModelFile> {
+    /// What [`ObjectStoreCommand::DropModelFiles`] would drop.
+    pub fn unused_model_files(&self) -> Vec<ModelFileObject> {
         let files = self.manifests().flat_map(|(_, manifest)| &manifest.files);
         let used: BTreeSet<Hash> = files.map(|file| file.hash).collect();
         let stored = self.objects.model_files.values();
@@ -206,172 +210,182 @@ impl State {
     }
 
     /// Whether a folder must stay after all. An unfinished file can expire, and then arrive again.
-    pub fn needs_folder(&self, folder: &Folder) -> bool {
-        matches!(folder, Folder::File(project, id) if self.stored_item(project, *id).is_some())
+    pub fn needs_folder(&self, folder: &ObjectFolder) -> bool {
+        matches!(folder, ObjectFolder::File(project, id) if self.stored_item(project, *id).is_some())
     }
 
     /// A page of a queue. Rechecks are in the order of their times.
-    pub fn object_tasks(&self, queue: Queue, after: Option<&Task>, limit: usize) -> Vec<Task> {
-        let mut span = Key::row::<Task>().bytes(&[queue as u8]).all();
+    pub fn object_tasks(
+        &self,
+        queue: ObjectTaskQueue,
+        after: Option<&ObjectStoreTask>,
+        limit: usize,
+    ) -> Vec<ObjectStoreTask> {
+        let mut range = TableKey::row::<ObjectStoreTask>()
+            .bytes(&[queue as u8])
+            .prefix_range();
         if let Some(task) = after {
-            span = span.after(Key(rows::key(task)));
+            range = range.after(TableKey(rows::key(task)));
         }
-        self.bulk.rows::<Task>(span).take(limit).collect()
+        self.bulk
+            .rows::<ObjectStoreTask>(range)
+            .take(limit)
+            .collect()
     }
 
-    pub fn count_object_tasks(&self, queue: Queue) -> u64 {
-        self.bulk.count(&queue.counter())
+    pub fn count_object_tasks(&self, queue: ObjectTaskQueue) -> u64 {
+        self.bulk.count(&queue.counter_key())
     }
 
-    pub(crate) fn change_objects(
+    pub(crate) fn apply_object_command(
         &mut self,
-        step: &mut Step,
-        order: &Order,
-    ) -> Result<(), Rejection> {
-        match order {
-            Order::Open(_) if self.own_space().is_some() => {}
-            Order::Open(id) => {
+        step: &mut ApplyStep,
+        command: &ObjectStoreCommand,
+    ) -> Result<(), CommandRejection> {
+        match command {
+            ObjectStoreCommand::Open(_) if self.own_space().is_some() => {}
+            ObjectStoreCommand::Open(id) => {
                 let life = self.incarnation();
-                let space = Space {
+                let space = ObjectSpace {
                     id: *id,
                     life,
                     owner: life,
                 };
-                step.save(&Stored::Space(Tagged(space.clone())));
+                step.save(&ObjectStoreRow::Space(Tagged(space.clone())));
                 self.objects.spaces.push(space);
             }
-            Order::Adopt { lost } => self.adopt_spaces(step, lost),
-            Order::Put(part, sealed) => {
-                let stored = self.put_part(step, part, sealed);
-                self.note_written(step, part);
-                stored?;
+            ObjectStoreCommand::Adopt { lost } => self.adopt_spaces(step, lost),
+            ObjectStoreCommand::Put(part, sealed) => {
+                let result = self.put_part(step, part, sealed);
+                self.on_object_written(step, part);
+                result?;
             }
-            Order::Moved(part, sealed) => {
+            ObjectStoreCommand::Moved(part, sealed) => {
                 if self.touch_part(step, part) {
-                    step.put_text(&part.item.tenant, part.text(), sealed);
+                    step.put_text(&part.item.tenant, part.text_id(), sealed);
                 }
-                self.note_written(step, part);
+                self.on_object_written(step, part);
             }
-            Order::Done(task) => {
-                if self.remove_task(step, task)
-                    && let Task::Delete(folder) = task
+            ObjectStoreCommand::Done(task) => {
+                if self.remove_object_task(step, task)
+                    && let ObjectStoreTask::Delete(folder) = task
                 {
-                    let at_ms = self.ageing.plausible(step.at).ms();
-                    self.add_task(step, Task::Recheck(at_ms, folder.clone()));
+                    let at_ms = self.site_date.plausible_time(step.proposed_at).ms();
+                    self.add_object_task(step, ObjectStoreTask::Recheck(at_ms, folder.clone()));
                 }
             }
-            &Order::BeginModelFile { hash, bytes } => {
+            &ObjectStoreCommand::BeginModelFile { hash, bytes } => {
                 if let (Some(space), None) = (self.own_space(), self.model_file(&hash)) {
-                    let file = ModelFile {
+                    let file = ModelFileObject {
                         hash,
                         bytes,
                         space,
                         began: step.index,
                         is_complete: false,
                     };
-                    step.save(&Stored::from(&file));
+                    step.save(&ObjectStoreRow::from(&file));
                     self.objects.model_files.insert(hash, file);
                 }
             }
-            Order::CompleteModelFile { hash, began } => {
+            ObjectStoreCommand::CompleteModelFile { hash, began } => {
                 if let Some(file) = self.objects.model_files.get_mut(hash)
                     && file.began == *began
                 {
                     file.is_complete = true;
-                    step.save(&Stored::from(&*file));
+                    step.save(&ObjectStoreRow::from(&*file));
                 }
             }
-            Order::DropModelFiles => {
+            ObjectStoreCommand::DropModelFiles => {
                 for file in self.unused_model_files() {
                     self.objects.model_files.remove(&file.hash);
-                    step.delete(&Stored::from(&file));
-                    self.add_task(step, Task::Delete(file.folder()));
+                    step.delete(&ObjectStoreRow::from(&file));
+                    self.add_object_task(step, ObjectStoreTask::Delete(file.folder()));
                 }
             }
         }
         Ok(())
     }
 
-    /// Follows every text of a part that comes through the log.
-    pub(super) fn note_arrived(&mut self, step: &mut Step, part: &Part) {
+    /// Called for every text of a part that comes through the log. Queues its move to the object store.
+    pub(super) fn on_part_arrived(&mut self, step: &mut ApplyStep, part: &ItemPart) {
         if self.spaces().is_empty()
             || part.index == 0
-            || !matches!(part.item.kind, Kind::File { .. })
+            || !matches!(part.item.kind, ItemKind::File { .. })
         {
             return;
         }
         self.touch_part(step, part);
-        if self.belongs_in_store(&part.item) {
-            self.add_task(step, Task::moving(part));
+        if self.belongs_in_object_store(&part.item) {
+            self.add_object_task(step, ObjectStoreTask::move_part(part));
         }
     }
 
-    /// Follows every drop of an item.
-    pub(super) fn note_dropped(&mut self, step: &mut Step, item: &Item) {
-        if !self.spaces().is_empty() && matches!(item.kind, Kind::File { .. }) {
-            self.add_task(step, Task::Delete(Folder::of(item)));
+    /// Called for every dropped item. Queues the deletion of a file's folder.
+    pub(super) fn on_item_dropped(&mut self, step: &mut ApplyStep, item: &ProjectItem) {
+        if !self.spaces().is_empty() && matches!(item.kind, ItemKind::File { .. }) {
+            self.add_object_task(step, ObjectStoreTask::Delete(ObjectFolder::of_item(item)));
         }
     }
 
     /// Changes the row of a part whose text is replaced, or incremental backups would keep the old pointer.
     /// Returns whether there is such a part.
-    fn touch_part(&mut self, step: &mut Step, part: &Part) -> bool {
+    fn touch_part(&mut self, step: &mut ApplyStep, part: &ItemPart) -> bool {
         let Some(mut stored) = self.part(&part.item.project, part.item.id, part.index) else {
             return false;
         };
         // The expiry of an unfinished item is indexed by these times.
         if self.item(&part.item.project, part.item.id).is_some() {
-            stored.at_ms = self.ageing.stamp_ms(step).max(stored.at_ms + 1);
+            stored.at_ms = self.site_date.deadline_base_ms(step).max(stored.at_ms + 1);
             self.bulk.save(step, &stored);
         }
         true
     }
 
-    /// The item may have been dropped while its object was being written.
-    fn note_written(&mut self, step: &mut Step, part: &Part) {
-        self.remove_task(step, &Task::moving(part));
-        if !self.needs_folder(&Folder::of(&part.item)) {
-            self.note_dropped(step, &part.item);
+    /// Ends the move of a part. Its item may have been dropped while the object was being written.
+    fn on_object_written(&mut self, step: &mut ApplyStep, part: &ItemPart) {
+        self.remove_object_task(step, &ObjectStoreTask::move_part(part));
+        if !self.needs_folder(&ObjectFolder::of_item(&part.item)) {
+            self.on_item_dropped(step, &part.item);
         }
     }
 
-    fn adopt_spaces(&mut self, step: &mut Step, lost: &[SpaceId]) {
+    fn adopt_spaces(&mut self, step: &mut ApplyStep, lost: &[ObjectSpaceId]) {
         for space in &mut self.objects.spaces {
             space.owner = self.head.incarnation;
-            step.save(&Stored::Space(Tagged(space.clone())));
+            step.save(&ObjectStoreRow::Space(Tagged(space.clone())));
         }
         let files = self.objects.model_files.values_mut();
         for file in files.filter(|file| lost.contains(&file.space)) {
             file.is_complete = false;
-            step.save(&Stored::from(&*file));
+            step.save(&ObjectStoreRow::from(&*file));
         }
     }
 
-    fn add_task(&mut self, step: &mut Step, task: Task) {
-        if !self.bulk.has(&Key(rows::key(&task))) {
+    fn add_object_task(&mut self, step: &mut ApplyStep, task: ObjectStoreTask) {
+        if !self.bulk.has(&TableKey(rows::key(&task))) {
             self.bulk.save(step, &task);
-            self.bulk.add(task.queue().counter(), 1);
+            self.bulk.add_to_counter(task.queue().counter_key(), 1);
         }
     }
 
     /// Returns whether there was such a task.
-    fn remove_task(&mut self, step: &mut Step, task: &Task) -> bool {
-        let exists = self.bulk.has(&Key(rows::key(task)));
+    fn remove_object_task(&mut self, step: &mut ApplyStep, task: &ObjectStoreTask) -> bool {
+        let exists = self.bulk.has(&TableKey(rows::key(task)));
         if exists {
             self.bulk.delete(step, task);
-            self.bulk.add(task.queue().counter(), -1);
+            self.bulk.add_to_counter(task.queue().counter_key(), -1);
         }
         exists
     }
 }
 
-impl fmt::Display for SpaceId {
+impl fmt::Display for ObjectSpaceId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}", self.0)
     }
 }
 
-impl fmt::Display for Folder {
+impl fmt::Display for ObjectFolder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::File(_, id) => write!(f, "files/{id}"),
@@ -380,19 +394,19 @@ impl fmt::Display for Folder {
     }
 }
 
-impl From<&ModelFile> for Stored {
-    fn from(file: &ModelFile) -> Self {
+impl From<&ModelFileObject> for ObjectStoreRow {
+    fn from(file: &ModelFileObject) -> Self {
         Self::ModelFile(Tagged(file.clone()))
     }
 }
 
-impl Wire for Stored {
-    const TYPE: u16 = rows::FIRST_TYPE + 44;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for ObjectStoreRow {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 44;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Stored {
-    const IS_CONFIG: bool = false;
+impl ReplicatedRow for ObjectStoreRow {
+    const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {
         match self {
@@ -401,7 +415,7 @@ impl Replicated for Stored {
         }
     }
 
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         for space in state.spaces() {
             visit(&Self::Space(Tagged(space.clone())));
         }
@@ -410,7 +424,7 @@ impl Replicated for Stored {
         }
     }
 
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         match self {
             Self::Space(Tagged(space)) => state.objects.spaces.push(space),
             Self::ModelFile(Tagged(file)) => {
@@ -421,14 +435,14 @@ impl Replicated for Stored {
     }
 }
 
-impl Wire for Task {
-    const TYPE: u16 = rows::FIRST_TYPE + 45;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for ObjectStoreTask {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 45;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Task {
-    const IS_CONFIG: bool = false;
-    const IS_BULK: bool = true;
+impl ReplicatedRow for ObjectStoreTask {
+    const IS_CONFIG_ROW: bool = false;
+    const IS_BULK_ROW: bool = true;
 
     fn id(&self) -> impl AsRef<[u8]> {
         let name = match self {
@@ -439,8 +453,8 @@ impl Replicated for Task {
         [&[self.queue() as u8], name.as_bytes()].concat()
     }
 
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
-        state.bulk.add(self.queue().counter(), 1);
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
+        state.bulk.add_to_counter(self.queue().counter_key(), 1);
         Ok(())
     }
 }

@@ -4,20 +4,20 @@ use std::collections::HashMap;
 
 use izar_common::id::TenantId;
 
-use crate::State;
-use crate::base::rejection::Rejection;
+use crate::ReplicatedState;
+use crate::base::rejection::CommandRejection;
 
 /// What a row and its index entries count against a limit, without its text.
-pub(crate) const OVERHEAD_BYTES: i64 = 500;
+pub(crate) const ROW_OVERHEAD_BYTES: i64 = 500;
 
-/// What counts against the tenants' limits besides the bulk rows. It is derived.
+/// What the rows in memory count against the tenants' storage limits; the bulk table counts its own. It is derived.
 #[derive(Debug, Default)]
-pub(crate) struct Storage {
+pub(crate) struct TenantStorageUsage {
     /// The cost of each tenant's rows in memory.
     bytes: HashMap<TenantId, u64>,
 }
 
-impl Storage {
+impl TenantStorageUsage {
     /// Changes what a tenant has stored.
     pub fn charge(&mut self, tenant: &TenantId, bytes: i64) {
         let stored = self.bytes.entry(tenant.clone()).or_default();
@@ -25,11 +25,11 @@ impl Storage {
     }
 }
 
-impl State {
-    /// What a tenant's conversations count against its limit.
+impl ReplicatedState {
+    /// The bytes that count against a tenant's storage limit.
     pub fn context_bytes(&self, tenant: &TenantId) -> u64 {
         self.charged_bytes(tenant)
-            .saturating_sub(self.refunded_bytes(tenant))
+            .saturating_sub(self.refunded_erasure_bytes(tenant))
     }
 
     /// Whether a tenant has used less than half of its limit.
@@ -43,7 +43,7 @@ impl State {
     }
 
     /// Checks that a tenant may store more.
-    pub(crate) fn check_storage(&self, tenant: &TenantId) -> Result<(), Rejection> {
+    pub(crate) fn check_storage(&self, tenant: &TenantId) -> Result<(), CommandRejection> {
         let mib = self
             .config
             .tenants
@@ -52,12 +52,12 @@ impl State {
         let limit = u64::from(mib) << 20;
         // The first test is cheaper.
         if self.charged_bytes(tenant) >= limit && self.context_bytes(tenant) >= limit {
-            return Err(Rejection::StorageFull { mib });
+            return Err(CommandRejection::StorageFull { mib });
         }
         Ok(())
     }
 
     fn charged_bytes(&self, tenant: &TenantId) -> u64 {
-        self.bulk.charged(tenant) + self.storage.bytes.get(tenant).copied().unwrap_or(0)
+        self.bulk.charged_bytes(tenant) + self.storage_usage.bytes.get(tenant).copied().unwrap_or(0)
     }
 }

@@ -7,20 +7,20 @@
 use std::collections::BTreeSet;
 
 use izar_common::id::{Hash, ItemId, ProjectId};
-use izar_common::wire::{Tagged, Wire};
+use izar_common::wire::{Tagged, WireMessage};
 use serde::{Deserialize, Serialize};
 
 use super::index::last_id;
-use super::lifetimes::Expiry;
-use super::{Item, Kind, Window};
-use crate::State;
-use crate::base::journal::Step;
-use crate::base::rows::{self, Replicated};
-use crate::bulk::{Entry, Index, Key};
+use super::lifetimes::FileExpiry;
+use super::{ItemKind, PaginationWindow, ProjectItem};
+use crate::ReplicatedState;
+use crate::base::journal::ApplyStep;
+use crate::base::rows::{self, ReplicatedRow};
+use crate::bulk::{SecondaryIndex, TableEntry, TableKey};
 
 /// The digests of a label. They stay at their site, and go with its item.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tags {
+pub struct LabelTags {
     pub project: ProjectId,
     /// A file, one of its original documents, or their later attributes.
     #[serde(rename = "file")]
@@ -37,34 +37,34 @@ pub struct Tags {
     pub lifetime_ms: Option<u64>,
     /// The state fills this in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub expiry: Option<Expiry>,
+    pub expiry: Option<FileExpiry>,
 }
 
 /// What files are searched by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Tag {
+pub enum FileSearchTag {
     Purpose(u64),
     Name(u64),
     NameAndSize(u64, u64),
-    /// The digest in [`Kind::File`].
+    /// The digest in [`ItemKind::File`].
     Content(Hash),
-    /// An attribute of its document in this store.
+    /// An attribute of the file's document in this knowledge base.
     Attribute(ItemId, u64),
 }
 
 /// In place of a key, for items that have no tags.
-const NO_KEY: u64 = 0;
+const NO_TAG_KEY: u64 = 0;
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Stored(Tagged<Tags>);
+pub(crate) struct LabelTagsRow(Tagged<LabelTags>);
 
-impl Tags {
-    /// Those of an item, without any value yet.
-    pub fn of(item: &Item) -> Self {
+impl LabelTags {
+    /// The tags of an item, without any value yet.
+    pub fn empty_for(item: &ProjectItem) -> Self {
         Self {
             project: item.project.clone(),
             item: item.id,
-            key: NO_KEY,
+            key: NO_TAG_KEY,
             purpose: 0,
             name: 0,
             attributes: Vec::new(),
@@ -74,16 +74,16 @@ impl Tags {
     }
 }
 
-impl Tag {
-    fn prefix(self, project: &ProjectId) -> Key {
+impl FileSearchTag {
+    fn prefix(self, project: &ProjectId) -> TableKey {
         let (field, value) = match self {
             Self::Purpose(purpose) => (0, purpose),
             Self::Name(name) => (1, name),
             Self::NameAndSize(name, bytes) => (2, name ^ bytes),
             Self::Content(digest) => (3, digest.short()),
-            Self::Attribute(store, attribute) => (4, store.0.seed() ^ attribute),
+            Self::Attribute(knowledge_base, attribute) => (4, knowledge_base.0.seed() ^ attribute),
         };
-        Index::FilesByTag
+        SecondaryIndex::FilesByTag
             .key()
             .name(project.as_str())
             .bytes(&[field])
@@ -91,46 +91,62 @@ impl Tag {
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// The next page of the files that may have a tag, which was made with `key`.
     pub fn tagged_page(
         &self,
         project: &ProjectId,
         key: u64,
-        tag: Tag,
-        window: &Window,
+        tag: FileSearchTag,
+        window: &PaginationWindow,
     ) -> Vec<ItemId> {
-        let mut ids = self.page_of(project, tag.prefix(project), window);
-        if !matches!(tag, Tag::Content(_)) {
+        let mut ids = self.index_page(project, tag.prefix(project), window);
+        if !matches!(tag, FileSearchTag::Content(_)) {
             ids.extend(self.untagged_page(project, key, window));
         }
         window.page(ids)
     }
 
     /// The next page of the files that lack tags under `key`.
-    pub fn untagged_page(&self, project: &ProjectId, key: u64, window: &Window) -> Vec<ItemId> {
-        let page = |other| self.page_of(project, under_key(other).name(project.as_str()), window);
+    pub fn untagged_page(
+        &self,
+        project: &ProjectId,
+        key: u64,
+        window: &PaginationWindow,
+    ) -> Vec<ItemId> {
+        let page = |other_key| {
+            self.index_page(
+                project,
+                tag_key_prefix(other_key).name(project.as_str()),
+                window,
+            )
+        };
         window.page(self.other_tag_keys(key).flat_map(page))
     }
 
-    /// What lacks them: the file itself, its documents, or both.
+    /// The items of a file that lack tags under `key`: the file itself, its documents, or both.
     pub fn untagged_items(&self, project: &ProjectId, key: u64, file: ItemId) -> Vec<ItemId> {
-        let span = |other| under_key(other).name(project.as_str()).id(file.0.0).all();
+        let range = |other_key| {
+            tag_key_prefix(other_key)
+                .name(project.as_str())
+                .id(file.0.0)
+                .prefix_range()
+        };
         self.other_tag_keys(key)
-            .flat_map(|other| self.bulk.entries(span(other)))
+            .flat_map(|other_key| self.bulk.entries(range(other_key)))
             .map(last_id)
             .collect()
     }
 
-    /// The projects that have such files.
+    /// The projects that have files without tags under `key`.
     pub fn untagged_projects(&self, key: u64) -> BTreeSet<ProjectId> {
-        let read = |entry: &Entry| {
+        let read_project = |entry: &TableEntry| {
             let mut fields = entry.fields();
             let _key = fields.number();
             fields.name::<ProjectId>()
         };
-        let projects = |other| {
-            self.distinct(&under_key(other), read, |key, project| {
+        let projects = |other_key| {
+            self.distinct_field_values(&tag_key_prefix(other_key), read_project, |key, project| {
                 key.name(project.as_str())
             })
         };
@@ -138,116 +154,126 @@ impl State {
     }
 
     fn other_tag_keys(&self, key: u64) -> impl Iterator<Item = u64> {
-        let prefix = Index::FilesByTagKey.key();
-        let all = self.distinct(
+        let prefix = SecondaryIndex::FilesByTagKey.key();
+        let tag_keys = self.distinct_field_values(
             &prefix,
             |entry| entry.fields().number(),
             |prefix, key| prefix.number(*key),
         );
-        all.into_iter().filter(move |other| *other != key)
+        tag_keys
+            .into_iter()
+            .filter(move |other_key| *other_key != key)
     }
 
     /// Stores an item's tags, unless it is gone.
-    pub(crate) fn set_tags(&mut self, step: &mut Step, tags: &Tagged<Tags>) {
+    pub(crate) fn set_tags(&mut self, step: &mut ApplyStep, tags: &Tagged<LabelTags>) {
         let item = self.item(&tags.project, tags.item);
-        if let Some(item) = item.filter(|item| file_of(item).is_some()) {
+        if let Some(item) = item.filter(|item| tagged_file(item).is_some()) {
             let mut tags = tags.0.clone();
             // A new master key changes the digests, but neither the lifetime nor its end.
             if let Some(old) = self.tags_of(&item).filter(|old| old.expiry.is_some()) {
                 tags.lifetime_ms = old.lifetime_ms;
                 tags.expiry = old.expiry;
             } else {
-                tags.expiry = tags.lifetime_ms.and_then(|ms| self.first_expiry(&item, ms));
+                tags.expiry = tags
+                    .lifetime_ms
+                    .and_then(|ms| self.initial_expiry(&item, ms));
             }
             self.replace_tags(step, &item, tags);
         }
     }
 
-    pub(super) fn replace_tags(&mut self, step: &mut Step, item: &Item, tags: Tags) {
+    pub(super) fn replace_tags(
+        &mut self,
+        step: &mut ApplyStep,
+        item: &ProjectItem,
+        tags: LabelTags,
+    ) {
         self.index_by_tags(item, false);
-        self.bulk.save(step, &Stored(Tagged(tags)));
+        self.bulk.save(step, &LabelTagsRow(Tagged(tags)));
         self.index_by_tags(item, true);
     }
 
     /// Deletes the tags of an item that is no longer in the indexes.
-    pub(super) fn drop_tags(&mut self, step: &mut Step, item: &Item) {
+    pub(super) fn drop_tags(&mut self, step: &mut ApplyStep, item: &ProjectItem) {
         if let Some(tags) = self.tags_of(item) {
-            self.bulk.delete(step, &Stored(Tagged(tags)));
+            self.bulk.delete(step, &LabelTagsRow(Tagged(tags)));
         }
     }
 
-    pub(super) fn index_by_tags(&mut self, item: &Item, is_here: bool) {
-        let Some(file) = file_of(item) else {
+    pub(super) fn index_by_tags(&mut self, item: &ProjectItem, is_present: bool) {
+        let Some(file) = tagged_file(item) else {
             return;
         };
         let tags = self.tags_of(item);
         if let Some(expiry) = tags.as_ref().and_then(|tags| tags.expiry) {
-            self.index_by_expiry(item, expiry.ms, is_here);
+            self.index_by_expiry(item, expiry.ms, is_present);
         }
-        let key = tags.as_ref().map_or(NO_KEY, |tags| tags.key);
+        let key = tags.as_ref().map_or(NO_TAG_KEY, |tags| tags.key);
         let prefixes = all_tags(item, tags.as_ref())
             .into_iter()
             .map(|tag| tag.prefix(&item.project))
-            .chain([under_key(key).name(item.project.as_str())]);
+            .chain([tag_key_prefix(key).name(item.project.as_str())]);
         for prefix in prefixes {
-            self.bulk.mark(prefix.id(file.0.0).id(item.id.0.0), is_here);
+            self.bulk
+                .set_presence(prefix.id(file.0.0).id(item.id.0.0), is_present);
         }
     }
 
-    pub(super) fn tags_of(&self, item: &Item) -> Option<Tags> {
-        let row = Key::row::<Stored>().name(item.project.as_str());
-        let Stored(Tagged(tags)) = self.bulk.get(&row.id(item.id.0.0))?;
+    pub(super) fn tags_of(&self, item: &ProjectItem) -> Option<LabelTags> {
+        let row = TableKey::row::<LabelTagsRow>().name(item.project.as_str());
+        let LabelTagsRow(Tagged(tags)) = self.bulk.get(&row.id(item.id.0.0))?;
         Some(tags)
     }
 }
 
 /// The file that an item's tags find, if it is of a kind that has tags.
-fn file_of(item: &Item) -> Option<ItemId> {
+fn tagged_file(item: &ProjectItem) -> Option<ItemId> {
     match (&item.kind, &item.owners[..]) {
-        (Kind::File { .. }, _) => Some(item.id),
-        (Kind::Document, &[_, file]) | (Kind::Attributes, &[_, file, _]) => Some(file),
+        (ItemKind::File { .. }, _) => Some(item.id),
+        (ItemKind::Document, &[_, file]) | (ItemKind::Attributes, &[_, file, _]) => Some(file),
         _ => None,
     }
 }
 
-/// All that the file of such an item is found by.
-fn all_tags(item: &Item, tags: Option<&Tags>) -> Vec<Tag> {
+/// All tags by which this item makes its file findable.
+fn all_tags(item: &ProjectItem, tags: Option<&LabelTags>) -> Vec<FileSearchTag> {
     match (&item.kind, tags) {
-        (Kind::File { digest }, None) => vec![Tag::Content(*digest)],
-        (Kind::File { digest }, Some(tags)) => vec![
-            Tag::Content(*digest),
-            Tag::Purpose(tags.purpose),
-            Tag::Name(tags.name),
-            Tag::NameAndSize(tags.name, item.bytes),
+        (ItemKind::File { digest }, None) => vec![FileSearchTag::Content(*digest)],
+        (ItemKind::File { digest }, Some(tags)) => vec![
+            FileSearchTag::Content(*digest),
+            FileSearchTag::Purpose(tags.purpose),
+            FileSearchTag::Name(tags.name),
+            FileSearchTag::NameAndSize(tags.name, item.bytes),
         ],
         (_, None) => Vec::new(),
         (_, Some(tags)) => {
-            let in_store = |digest: &u64| Tag::Attribute(item.owners[0], *digest);
-            tags.attributes.iter().map(in_store).collect()
+            let attribute_tag = |digest: &u64| FileSearchTag::Attribute(item.owners[0], *digest);
+            tags.attributes.iter().map(attribute_tag).collect()
         }
     }
 }
 
-fn under_key(key: u64) -> Key {
-    Index::FilesByTagKey.key().number(key)
+fn tag_key_prefix(key: u64) -> TableKey {
+    SecondaryIndex::FilesByTagKey.key().number(key)
 }
 
-impl Wire for Stored {
-    const TYPE: u16 = rows::FIRST_TYPE + 43;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for LabelTagsRow {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 43;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Stored {
-    const IS_CONFIG: bool = false;
-    const IS_BULK: bool = true;
+impl ReplicatedRow for LabelTagsRow {
+    const IS_CONFIG_ROW: bool = false;
+    const IS_BULK_ROW: bool = true;
 
     fn id(&self) -> impl AsRef<[u8]> {
-        let Tags { project, item, .. } = &*self.0;
+        let LabelTags { project, item, .. } = &*self.0;
         [project.as_str().as_bytes(), &[0], &item.0.0.to_be_bytes()].concat()
     }
 
-    /// Its entries were added with those of its item.
-    fn load(self, _: &mut State) -> Result<(), rows::Error> {
+    /// Does nothing: the index entries of tags were added with those of their item.
+    fn load(self, _: &mut ReplicatedState) -> Result<(), rows::Error> {
         Ok(())
     }
 }

@@ -6,21 +6,21 @@
 use std::collections::BTreeMap;
 
 use izar_common::id::SiteId;
-use izar_common::wire::Wire;
+use izar_common::wire::WireMessage;
 
 use super::bugs::Bug;
-use crate::base::journal::Step;
-pub use crate::base::names::Loss;
-use crate::base::names::Name;
-use crate::base::rows::{self, Replicated};
-use crate::{Event, State};
+use crate::base::journal::ApplyStep;
+use crate::base::names::SharedRowId;
+pub use crate::base::names::SiteLossPeriod;
+use crate::base::rows::{self, ReplicatedRow};
+use crate::{AuditEvent, ReplicatedState};
 
 /// All declarations, by the lost site and their beginning.
 #[derive(Debug, Default)]
-pub(crate) struct Losses(BTreeMap<(SiteId, u64), Loss>);
+pub(crate) struct SiteLossTable(BTreeMap<(SiteId, u64), SiteLossPeriod>);
 
-impl Losses {
-    pub fn get(&self, site: &SiteId, from_ms: u64) -> Option<&Loss> {
+impl SiteLossTable {
+    pub fn get(&self, site: &SiteId, from_ms: u64) -> Option<&SiteLossPeriod> {
         self.0.get(&(site.clone(), from_ms))
     }
 
@@ -34,32 +34,36 @@ impl Losses {
     }
 }
 
-impl From<&Loss> for Name {
-    fn from(loss: &Loss) -> Self {
+impl From<&SiteLossPeriod> for SharedRowId {
+    fn from(loss: &SiteLossPeriod) -> Self {
         Self::Loss(loss.site.clone(), loss.from_ms)
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// All losses that were ever declared, of either site.
-    pub fn losses(&self) -> impl Iterator<Item = &Loss> {
+    pub fn losses(&self) -> impl Iterator<Item = &SiteLossPeriod> {
         self.losses.0.values()
     }
 
     pub fn is_partner_lost(&self) -> bool {
-        self.open_loss().is_some()
+        self.ongoing_partner_loss().is_some()
     }
 
-    pub(crate) fn end_loss(&mut self, step: &mut Step) {
-        while let Some(mut loss) = self.open_loss().cloned() {
+    pub(crate) fn end_partner_loss(&mut self, step: &mut ApplyStep) {
+        while let Some(mut loss) = self.ongoing_partner_loss().cloned() {
             // Not the proposer's time: no day on which this site had the whole quota may begin later.
-            loss.until_ms = Some(self.not_ahead(step.time).max(step.at).ms());
-            step.send(&loss);
+            loss.until_ms = Some(
+                self.clamp_future_time(step.change_time)
+                    .max(step.proposed_at)
+                    .ms(),
+            );
+            step.queue_for_partner(&loss);
             self.merge_loss(step, &loss);
         }
     }
 
-    pub(crate) fn merge_loss(&mut self, step: &mut Step, loss: &Loss) {
+    pub(crate) fn merge_loss(&mut self, step: &mut ApplyStep, loss: &SiteLossPeriod) {
         let id = (loss.site.clone(), loss.from_ms);
         if self
             .losses
@@ -75,23 +79,23 @@ impl State {
             {
                 partner.is_behind = true;
             }
-            self.audit(step, Event::SiteLoss { loss: loss.clone() });
+            self.audit(step, AuditEvent::SiteLoss { loss: loss.clone() });
         }
     }
 
-    fn open_loss(&self) -> Option<&Loss> {
+    fn ongoing_partner_loss(&self) -> Option<&SiteLossPeriod> {
         self.losses()
             .find(|loss| loss.site != *self.site() && loss.until_ms.is_none())
     }
 }
 
-impl Wire for Loss {
-    const TYPE: u16 = rows::FIRST_TYPE + 26;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for SiteLossPeriod {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 26;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Loss {
-    const IS_CONFIG: bool = false;
+impl ReplicatedRow for SiteLossPeriod {
+    const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {
         [
@@ -102,11 +106,11 @@ impl Replicated for Loss {
         .concat()
     }
 
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         state.losses().for_each(visit);
     }
 
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state
             .losses
             .0

@@ -7,18 +7,19 @@ use izar_common::id::ProjectId;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::State;
-use crate::base::names::Day;
-use crate::calendar::{self, Calendar};
-use crate::partner::Feed;
+use crate::ReplicatedState;
+use crate::base::names::CalendarDay;
+use crate::calendar::{self, TimeZoneCalendar};
+use crate::partner::ReplicationFeed;
 
 /// A partner that has acknowledged nothing for this long is unlikely to have sent its own usage.
-const SILENT_MS: u64 = 60_000;
+const PARTNER_SILENCE_THRESHOLD_MS: u64 = 60_000;
 
 /// Days whose usage may be higher than a report says.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Gap {
-    pub reason: GapReason,
+#[schemars(rename = "Gap")]
+pub struct UsageGap {
+    pub reason: UsageGapReason,
     /// The first day; null if it is unknown.
     pub from: Option<String>,
     /// The last day.
@@ -28,7 +29,8 @@ pub struct Gap {
 /// Why usage may be missing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum GapReason {
+#[schemars(rename = "GapReason")]
+pub enum UsageGapReason {
     /// Old days were dropped below feature level 3.
     Dropped,
     /// The site was restored from a backup.
@@ -39,8 +41,8 @@ pub enum GapReason {
     TooLong,
 }
 
-impl Gap {
-    pub(super) fn through(reason: GapReason, last: Day) -> Self {
+impl UsageGap {
+    pub(super) fn through(reason: UsageGapReason, last: CalendarDay) -> Self {
         let to = calendar::last_date_through(last)
             .unwrap_or(last)
             .to_string();
@@ -53,22 +55,25 @@ impl Gap {
 }
 
 /// The gaps that touch these days, in the time zone of a project or of any tenant.
-pub(super) fn within(
-    state: &State,
+pub(super) fn overlapping(
+    state: &ReplicatedState,
     project: Option<&ProjectId>,
-    days: &RangeInclusive<Day>,
+    days: &RangeInclusive<CalendarDay>,
     now_ms: u64,
-) -> Vec<Gap> {
-    let dropped = state.dropped_through().filter(|last| last >= days.start());
-    let mut gaps = Vec::from_iter(dropped.map(|last| Gap::through(GapReason::Dropped, last)));
+) -> Vec<UsageGap> {
+    let dropped = state
+        .usage_dropped_through()
+        .filter(|last| last >= days.start());
+    let mut gaps =
+        Vec::from_iter(dropped.map(|last| UsageGap::through(UsageGapReason::Dropped, last)));
 
     let tenants = state.config.tenants.values();
     let zones: BTreeSet<_> = tenants
-        .filter(|tenant| project.is_none_or(|id| state.owns(&tenant.id, id)))
+        .filter(|tenant| project.is_none_or(|id| state.tenant_owns_project(&tenant.id, id)))
         .map(|tenant| tenant.time_zone.as_str())
         .collect();
-    let calendar = Calendar::default();
-    let days_at = |ms: u64| -> BTreeSet<Day> {
+    let calendar = TimeZoneCalendar::default();
+    let days_at = |ms: u64| -> BTreeSet<CalendarDay> {
         zones
             .iter()
             .map(|zone| calendar.today(zone, ms.min(now_ms)).day)
@@ -81,7 +86,7 @@ pub(super) fn within(
             .unwrap_or_default();
         if first <= Some(*days.end()) && last >= *days.start() {
             let from = first.map(|day| day.to_string());
-            gaps.push(Gap {
+            gaps.push(UsageGap {
                 reason,
                 from,
                 to: last.to_string(),
@@ -90,23 +95,23 @@ pub(super) fn within(
     };
 
     for (from_ms, until_ms) in &state.ledger.gaps.restores {
-        add(GapReason::Restored, Some(*from_ms), *until_ms);
+        add(UsageGapReason::Restored, Some(*from_ms), *until_ms);
     }
     if let Some(partner) = state.partner() {
         let loss = state
             .losses()
             .find(|loss| loss.site == partner.site && loss.until_ms.is_none());
         let lost_ms = loss.map(|loss| loss.from_ms);
-        let traffic = partner.feed(Feed::Traffic);
+        let traffic = partner.feed(ReplicationFeed::Traffic);
         let is_filling =
             !partner.met.is_empty() && (state.lives().is_none() || !traffic.has_reached_head);
         if partner.is_catching_up || is_filling {
-            add(GapReason::OtherSite, None, lost_ms);
+            add(UsageGapReason::OtherSite, None, lost_ms);
         } else if let Some(since_ms) = traffic
             .pending_since_ms
-            .filter(|ms| ms + SILENT_MS < now_ms)
+            .filter(|ms| ms + PARTNER_SILENCE_THRESHOLD_MS < now_ms)
         {
-            add(GapReason::OtherSite, Some(since_ms), lost_ms);
+            add(UsageGapReason::OtherSite, Some(since_ms), lost_ms);
         }
     }
     gaps

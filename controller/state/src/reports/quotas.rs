@@ -4,14 +4,15 @@ use izar_common::id::{KeyId, ProjectId};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::State;
-use crate::access::keys::KeyStatus;
-use crate::base::names::{Account, Unit};
-use crate::calendar::Calendar;
+use crate::ReplicatedState;
+use crate::access::keys::ApiKeyStatus;
+use crate::base::names::{QuotaAccount, QuotaUnit};
+use crate::calendar::TimeZoneCalendar;
 
 /// One daily quota of a project or of a key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct QuotaMeter {
+#[schemars(rename = "QuotaMeter")]
+pub struct DailyQuotaUsage {
     pub project: ProjectId,
     /// Null for the quota that all keys of the project share.
     pub key: Option<KeyId>,
@@ -25,7 +26,11 @@ pub struct QuotaMeter {
 }
 
 /// The quotas of all projects, and then those of all active keys.
-pub fn quotas(state: &State, calendar: &Calendar, now_ms: u64) -> Vec<QuotaMeter> {
+pub fn list_quotas(
+    state: &ReplicatedState,
+    calendar: &TimeZoneCalendar,
+    now_ms: u64,
+) -> Vec<DailyQuotaUsage> {
     let config = &state.config;
     let projects = config.projects.values();
     let projects = projects
@@ -33,30 +38,30 @@ pub fn quotas(state: &State, calendar: &Calendar, now_ms: u64) -> Vec<QuotaMeter
         .map(|project| (&project.tenant, &project.id, None, &project.policy));
     let keys = config.keys.values();
     let keys = keys
-        .filter(|key| key.policy.has_quota() && key.status == KeyStatus::Active)
+        .filter(|key| key.policy.has_quota() && key.status == ApiKeyStatus::Active)
         .map(|key| (&key.tenant, &key.project, Some(&key.id), &key.policy));
 
-    let mut meters = Vec::new();
+    let mut quotas = Vec::new();
     for (tenant, project, key, policy) in projects.chain(keys) {
         let Some(tenant) = config.tenants.get(tenant) else {
             continue;
         };
         let today = calendar.today(&tenant.time_zone, now_ms);
         let account = match key {
-            Some(key) => Account::Key(key.clone()),
-            None => Account::Project(project.clone(), tenant.id.clone()),
+            Some(key) => QuotaAccount::Key(key.clone()),
+            None => QuotaAccount::Project(project.clone(), tenant.id.clone()),
         };
-        let spent = state.spent(&account, today.day);
-        for (unit, word) in [(Unit::Calls, "calls"), (Unit::Tokens, "tokens")] {
-            meters.extend(unit.limit(policy).map(|limit| QuotaMeter {
+        let spent = state.account_usage(&account, today.day);
+        for (unit, unit_name) in [(QuotaUnit::Calls, "calls"), (QuotaUnit::Tokens, "tokens")] {
+            quotas.extend(unit.daily_limit(policy).map(|limit| DailyQuotaUsage {
                 project: project.clone(),
                 key: key.cloned(),
-                unit: word.to_owned(),
-                used: unit.of(spent),
+                unit: unit_name.to_owned(),
+                used: unit.amount_in(spent),
                 limit,
                 resets_ms: today.span_ms.end,
             }));
         }
     }
-    meters
+    quotas
 }

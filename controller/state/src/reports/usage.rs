@@ -7,41 +7,41 @@ use izar_common::id::{DeploymentId, KeyId, ProjectId, TenantId};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::gaps::{self, Gap, GapReason};
-use crate::base::names::{Day, Month, SheetName};
-use crate::turns::usage::Spent;
-use crate::turns::usage::archive::Sheet;
-use crate::{Shared, State, calendar};
+use super::gaps::{self, UsageGap, UsageGapReason};
+use crate::base::names::{CalendarDay, CalendarMonth, MonthlyUsageId};
+use crate::turns::usage::UsageCounts;
+use crate::turns::usage::archive::MonthlyUsageSheet;
+use crate::{ReplicatedState, SharedState, calendar};
 
 /// The days of a usage report, both included, as `YYYY-MM-DD`. By default, all.
 #[derive(Debug, Default, Deserialize)]
-pub struct Period {
+pub struct UsagePeriod {
     pub from: Option<String>,
     pub to: Option<String>,
     #[serde(default)]
-    pub by: Interval,
+    pub by: UsageGranularity,
 }
 
 /// What one line of a report covers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(inline)]
-pub enum Interval {
+pub enum UsageGranularity {
     #[default]
     Day,
     Month,
 }
 
-/// A parameter of a [`Period`] is not a date.
+/// A parameter of a [`UsagePeriod`] is not a date.
 #[derive(Debug, thiserror::Error)]
 #[error("`{0}` must be a date such as 2026-12-24")]
-pub struct BadDate(pub &'static str);
+pub struct InvalidDateError(pub &'static str);
 
 /// Lines by day, key and model, and what they may lack.
 #[derive(Debug)]
 pub struct UsageReport {
     pub lines: Vec<UsageLine>,
-    pub incomplete: Vec<Gap>,
+    pub incomplete: Vec<UsageGap>,
 }
 
 /// What a key used of a model on a day, or in a month.
@@ -68,39 +68,39 @@ pub struct UsageLine {
 
 /// The usage of one project, or of all. It reads the disk, and holds the lock for one day at a time.
 ///
-/// Once a report has more lines than memory has room for tallies, it leaves out earlier months and says so.
-pub fn usage(
-    state: &Shared,
+/// Once a report has more lines than the ledger's capacity, it leaves out earlier months and says so.
+pub fn usage_report(
+    state: &SharedState,
     project: Option<&ProjectId>,
-    period: &Period,
+    period: &UsagePeriod,
     now_ms: u64,
-) -> Result<UsageReport, BadDate> {
-    let read = |text: &Option<String>, name, default| match text {
-        Some(text) => calendar::parse_day(text).ok_or(BadDate(name)),
-        None => Ok(Day(default)),
+) -> Result<UsageReport, InvalidDateError> {
+    let parse_day = |text: &Option<String>, name, default| match text {
+        Some(text) => calendar::parse_day(text).ok_or(InvalidDateError(name)),
+        None => Ok(CalendarDay(default)),
     };
-    let days = read(&period.from, "from", 0)?..=read(&period.to, "to", u32::MAX)?;
-    let mut incomplete = state.read(|state| gaps::within(state, project, &days, now_ms));
+    let days = parse_day(&period.from, "from", 0)?..=parse_day(&period.to, "to", u32::MAX)?;
+    let mut incomplete = state.read(|state| gaps::overlapping(state, project, &days, now_ms));
     let (mut months, line_limit) = state.read(|state| {
         let months = state
             .ledger
             .days()
-            .map(Day::month)
+            .map(CalendarDay::month)
             .chain(state.archived_months());
         (months.collect::<BTreeSet<_>>(), state.ledger.capacity)
     });
     months.retain(|month| (days.start().month()..=days.end().month()).contains(month));
 
     let mut newest_first: Vec<UsageLine> = Vec::new();
-    let mut left_out_through = Day(0);
+    let mut left_out_through = CalendarDay(0);
     for month in months.into_iter().rev() {
         if newest_first.len() > line_limit {
-            incomplete.push(Gap::through(GapReason::TooLong, left_out_through));
+            incomplete.push(UsageGap::through(UsageGapReason::TooLong, left_out_through));
             break;
         }
-        let sheets = sheets(state, project, month, &days);
-        newest_first.extend(lines(&sheets, period.by).into_iter().rev());
-        left_out_through = Day(month.0 * 100);
+        let sheets = collect_sheets(state, project, month, &days);
+        newest_first.extend(sum_into_lines(&sheets, period.by).into_iter().rev());
+        left_out_through = CalendarDay(month.0 * 100);
     }
     newest_first.reverse();
     Ok(UsageReport {
@@ -110,14 +110,14 @@ pub fn usage(
 }
 
 /// The newest version of each tally on these days of a month.
-fn sheets(
-    state: &Shared,
+fn collect_sheets(
+    state: &SharedState,
     project: Option<&ProjectId>,
-    month: Month,
-    days: &RangeInclusive<Day>,
-) -> Vec<Sheet> {
-    let mut sheets = BTreeMap::<SheetName, Sheet>::new();
-    let mut add = |mut sheet: Sheet| {
+    month: CalendarMonth,
+    days: &RangeInclusive<CalendarDay>,
+) -> Vec<MonthlyUsageSheet> {
+    let mut sheets = BTreeMap::<MonthlyUsageId, MonthlyUsageSheet>::new();
+    let mut add = |mut sheet: MonthlyUsageSheet| {
         sheet.days.retain(|day, _| days.contains(day));
         let known = sheets.entry(sheet.name.clone());
         known
@@ -126,7 +126,7 @@ fn sheets(
     };
 
     // Memory comes first, so a tally that is archived meanwhile is not missed.
-    let is_wanted = |day: &Day| day.month() == month && days.contains(day);
+    let is_wanted = |day: &CalendarDay| day.month() == month && days.contains(day);
     for day in state.read(|state| state.ledger.days().filter(is_wanted).collect::<Vec<_>>()) {
         let tallies: Vec<_> = state.read(|state| {
             let all = state.tallies(day..=day);
@@ -134,25 +134,29 @@ fn sheets(
                 .cloned()
                 .collect()
         });
-        tallies.iter().map(Sheet::from).for_each(&mut add);
+        tallies
+            .iter()
+            .map(MonthlyUsageSheet::from)
+            .for_each(&mut add);
     }
-    let stored = state.read(State::detached);
-    stored.sheets(month, project).for_each(add);
+    let detached = state.read(ReplicatedState::detached_copy);
+    detached.usage_sheets(month, project).for_each(add);
 
-    sheets.retain(|name, _| project.is_none_or(|id| stored.owns(&name.tenant, id)));
+    sheets
+        .retain(|name, _| project.is_none_or(|id| detached.tenant_owns_project(&name.tenant, id)));
     sheets.into_values().collect()
 }
 
 /// Adds up the sheets of one month. Each life of each site has its own.
-fn lines(sheets: &[Sheet], by: Interval) -> Vec<UsageLine> {
+fn sum_into_lines(sheets: &[MonthlyUsageSheet], granularity: UsageGranularity) -> Vec<UsageLine> {
     let mut sums = BTreeMap::new();
-    for Sheet { name, days } in sheets {
+    for MonthlyUsageSheet { name, days } in sheets {
         let (key, model, _) = &name.line;
         for (day, (_, spent)) in days {
-            let day = (by == Interval::Day).then_some(*day);
+            let day = (granularity == UsageGranularity::Day).then_some(*day);
             let (_, sum) = sums
                 .entry((day, key, model))
-                .or_insert((name, Spent::default()));
+                .or_insert((name, UsageCounts::default()));
             *sum = sum.plus(*spent);
         }
     }

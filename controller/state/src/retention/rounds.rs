@@ -6,43 +6,47 @@
 use izar_common::id::{ItemId, ProjectId, TenantId, TurnId};
 use izar_common::wire::Tagged;
 
-use crate::State;
-use crate::base::journal::Step;
-use crate::conversations::Exchange;
-use crate::erasures::sweeps::{Place, Round, Target};
-use crate::erasures::{Mark, Sweep, marks};
+use crate::ReplicatedState;
+use crate::base::journal::ApplyStep;
+use crate::conversations::ConversationExchange;
+use crate::erasures::sweeps::{ErasureSweepCursor, WipeRound, WipeRoundTarget};
+use crate::erasures::{ErasureMark, ErasureSweep, marks};
 
-impl State {
-    /// Removes the first batch, and returns the number of its turns or items.
+impl ReplicatedState {
+    /// Begins a round and removes its first batch. Returns the number of removed turns or items.
     pub(super) fn begin_round(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         tenant: &TenantId,
         project: &ProjectId,
-        target: Target,
+        target: WipeRoundTarget,
     ) -> u64 {
-        let mut round = Round {
+        let mut round = WipeRound {
             tenant: tenant.clone(),
             project: project.clone(),
             target,
             number: 0,
             is_ending: false,
         };
-        let mut place = Place {
+        let mut cursor = ErasureSweepCursor {
             erasure: round.id(),
-            ..Place::default()
+            ..ErasureSweepCursor::default()
         };
-        if let Some(earlier) = self.stored_sweep(&place.erasure) {
-            place.removed = earlier.0.removed;
-            round.number = earlier.0.round.as_ref().map_or(0, |it| it.number + 1);
+        if let Some(earlier) = self.stored_sweep(&cursor.erasure) {
+            cursor.removed = earlier.0.removed;
+            round.number = earlier
+                .0
+                .round
+                .as_ref()
+                .map_or(0, |earlier_round| earlier_round.number + 1);
             self.bulk.delete(step, &earlier);
         }
 
-        let is_done = self.advance_round(step, round, &mut place);
-        let removed = std::mem::take(&mut place.removed);
+        let is_done = self.advance_round(step, round, &mut cursor);
+        let removed = std::mem::take(&mut cursor.removed);
         if !is_done {
-            self.bulk.save(step, &Sweep(Tagged(place)));
-            self.items.touch();
+            self.bulk.save(step, &ErasureSweep(Tagged(cursor)));
+            self.items.increment();
         }
         removed
     }
@@ -50,65 +54,80 @@ impl State {
     /// Works until the step's budget is spent. Returns whether nothing is left.
     pub(super) fn advance_round(
         &mut self,
-        step: &mut Step,
-        mut round: Round,
-        place: &mut Place,
+        step: &mut ApplyStep,
+        mut round: WipeRound,
+        cursor: &mut ErasureSweepCursor,
     ) -> bool {
         if !round.is_ending {
             round.is_ending = match round.target {
-                Target::Contexts => self.wipe_contexts(step, &round, place),
-                Target::Items => self.wipe_items(step, &round, place),
+                WipeRoundTarget::Contexts => self.wipe_contexts(step, &round, cursor),
+                WipeRoundTarget::Items => self.wipe_items(step, &round, cursor),
             };
         }
         let is_done = round.is_ending && self.remove_marks(step, &round);
-        place.round = Some(Tagged(round));
+        cursor.round = Some(Tagged(round));
         is_done
     }
 
-    fn wipe_contexts(&mut self, step: &mut Step, round: &Round, place: &mut Place) -> bool {
+    fn wipe_contexts(
+        &mut self,
+        step: &mut ApplyStep,
+        round: &WipeRound,
+        cursor: &mut ErasureSweepCursor,
+    ) -> bool {
         loop {
-            let from = u128::from_be_bytes(place.context);
+            let from = u128::from_be_bytes(cursor.context);
             let Some(chain) = self.chains_of(&round.project, from).next() else {
                 return true;
             };
-            if step.budget == 0 {
+            if step.removal_budget == 0 {
                 return false;
             }
-            step.spend(chain.iter().map(Exchange::work).sum());
+            step.spend_removal_budget(chain.iter().map(ConversationExchange::removal_cost).sum());
             let id = chain[0].link.context.0;
-            if chain[0].tenant == round.tenant && !self.has_mark(&round.mark(id)) {
+            if chain[0].tenant == round.tenant && !self.has_erasure_mark(&round.spared_mark(id)) {
                 let turns = chain.iter().map(|exchange| exchange.turn).collect();
-                place.removed += self.remove_erased(step, &chain, &turns);
+                cursor.removed += self.remove_erased_turns(step, &chain, &turns);
             }
-            place.context = id.0.saturating_add(1).to_be_bytes();
+            cursor.context = id.0.saturating_add(1).to_be_bytes();
         }
     }
 
-    fn wipe_items(&mut self, step: &mut Step, round: &Round, place: &mut Place) -> bool {
+    fn wipe_items(
+        &mut self,
+        step: &mut ApplyStep,
+        round: &WipeRound,
+        cursor: &mut ErasureSweepCursor,
+    ) -> bool {
         loop {
-            let from = ItemId(TurnId(u128::from_be_bytes(place.item)));
+            let from = ItemId(TurnId(u128::from_be_bytes(cursor.item)));
             let Some(item) = self.stored_items(&round.project, from).next() else {
                 return true;
             };
-            if step.budget == 0 {
+            if step.removal_budget == 0 {
                 return false;
             }
-            step.spend(1);
-            if item.tenant == round.tenant && !self.has_mark(&round.mark(item.id.0)) {
-                step.spend(item.parts.into());
-                place.removed += u64::from(self.drop_item(step, &item.name()));
+            step.spend_removal_budget(1);
+            if item.tenant == round.tenant && !self.has_erasure_mark(&round.spared_mark(item.id.0))
+            {
+                step.spend_removal_budget(item.parts.into());
+                cursor.removed += u64::from(self.drop_item(step, &item.qualified_id()));
             }
-            place.item = item.id.0.0.saturating_add(1).to_be_bytes();
+            cursor.item = item.id.0.0.saturating_add(1).to_be_bytes();
         }
     }
 
-    fn remove_marks(&mut self, step: &mut Step, round: &Round) -> bool {
-        let all = marks::spared(&round.id()).all();
-        let batch: Vec<Mark> = self.bulk.rows(all.clone()).take(step.budget).collect();
-        step.spend(batch.len());
+    fn remove_marks(&mut self, step: &mut ApplyStep, round: &WipeRound) -> bool {
+        let mark_range = marks::spared_prefix(&round.id()).prefix_range();
+        let batch: Vec<ErasureMark> = self
+            .bulk
+            .rows(mark_range.clone())
+            .take(step.removal_budget)
+            .collect();
+        step.spend_removal_budget(batch.len());
         for mark in &batch {
             self.bulk.delete(step, mark);
         }
-        self.bulk.entries(all).next().is_none()
+        self.bulk.entries(mark_range).next().is_none()
     }
 }

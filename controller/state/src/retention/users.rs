@@ -4,34 +4,38 @@ use std::collections::BTreeSet;
 
 use izar_common::id::ProjectId;
 
-use crate::State;
-use crate::base::journal::Step;
-use crate::base::rejection::Rejection;
-use crate::erasures::Erasure;
-use crate::erasures::users::Cited;
-use crate::turns::user::UserDigest;
+use crate::ReplicatedState;
+use crate::base::journal::ApplyStep;
+use crate::base::rejection::CommandRejection;
+use crate::erasures::ErasureRecord;
+use crate::erasures::users::ExchangeSource;
+use crate::turns::user::EndUserDigest;
 
-impl State {
+impl ReplicatedState {
     pub(super) fn erase_user(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         project: &ProjectId,
-        digests: &[UserDigest],
-    ) -> Result<(), Rejection> {
+        digests: &[EndUserDigest],
+    ) -> Result<(), CommandRejection> {
         let Some(found) = self.config.projects.get(project) else {
-            return Err(Rejection::UnknownProject(project.to_string()));
+            return Err(CommandRejection::UnknownProject(project.to_string()));
         };
         let tenant = found.tenant.clone();
         // An exchange can arrive before the erasure that it names, whose clock may have been ahead.
-        let cited = self.highest_cited_version(project);
+        let highest_cited = self.highest_cited_version(project);
         for user in digests {
-            let previous = self.user_erasure(project, *user).map(|it| it.at_ms);
-            let least = previous.max(cited).map_or(0, |it| it.saturating_add(1));
-            let erasure = Erasure {
+            let previous = self
+                .user_erasure(project, *user)
+                .map(|erasure| erasure.at_ms);
+            let min_at_ms = previous
+                .max(highest_cited)
+                .map_or(0, |erasure| erasure.saturating_add(1));
+            let erasure = ErasureRecord {
                 tenant: tenant.clone(),
                 project: project.clone(),
-                turn: Some(Cited::User(*user).id().0),
-                at_ms: step.at.ms().max(least),
+                turn: Some(ExchangeSource::User(*user).id().0),
+                at_ms: step.proposed_at.ms().max(min_at_ms),
                 expires_ms: u64::MAX,
             };
             self.repeat_erasures(step, &[erasure]);
@@ -43,9 +47,9 @@ impl State {
     /// how many were removed.
     pub(super) fn erase_unanswered(
         &mut self,
-        step: &mut Step,
-        erasure: &Erasure,
-        user: UserDigest,
+        step: &mut ApplyStep,
+        erasure: &ErasureRecord,
+        user: EndUserDigest,
     ) -> u64 {
         let project = &erasure.project;
         let unanswered: BTreeSet<_> = self
@@ -55,15 +59,15 @@ impl State {
             .filter(|opening| opening.project == *project && opening.terms.link.is_some())
             .filter(|opening| opening.facts().user == Some(user))
             .map(|opening| opening.turn)
-            .chain(self.backgrounds_of_user(project, &[user]))
+            .chain(self.background_requests_of_user(project, &[user]))
             .collect();
-        let expires_ms = self.expiry_ms(step, &erasure.tenant);
-        let of_turn = |turn| Erasure {
+        let expires_ms = self.new_expiry_ms(step, &erasure.tenant);
+        let erasure_of_turn = |turn| ErasureRecord {
             turn: Some(turn),
             expires_ms,
             ..erasure.clone()
         };
-        let erasures = unanswered.into_iter().map(of_turn);
-        erasures.map(|one| self.carry_out(step, &one)).sum()
+        let erasures = unanswered.into_iter().map(erasure_of_turn);
+        erasures.map(|one| self.execute_erasure(step, &one)).sum()
     }
 }

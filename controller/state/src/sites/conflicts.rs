@@ -1,44 +1,44 @@
 //! Records changes that lost against a concurrent one, and remembers the latest for an alert.
 //!
-//! `decisions` finds those in one field. This file finds *contradictions*: changes to different rows that one
+//! `decisions` finds conflicts within one field. This file finds *contradictions*: changes to different rows that one
 //! site would not have accepted together. Their texts reach the audit trail, so they are a stored format.
 
 use izar_common::id::DeploymentId;
-use izar_common::wire::{Tagged, Wire, level};
+use izar_common::wire::{Tagged, WireMessage, level};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::merge::SharedRow;
-use crate::base::journal::Step;
-use crate::base::names::{Conflict, Name, Subject};
-use crate::base::rows::{self, Replicated};
+use super::merge::SiteSharedRow;
+use crate::base::journal::ApplyStep;
+use crate::base::names::{MergeConflict, SettingId, SharedRowId};
+use crate::base::rows::{self, ReplicatedRow};
 use crate::deployments::options::DeploymentOptions;
-use crate::{Event, State};
+use crate::{AuditEvent, ReplicatedState};
 
 /// The most subjects whose conflicts are remembered. The audit trail has all.
-const RECENT_LIMIT: usize = 32;
+const MAX_RECENT_CONFLICTS: usize = 32;
 
 /// The latest conflict about a subject, whichever site found it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecentConflict {
-    pub subject: Subject,
+    pub subject: SettingId,
     pub field: String,
     /// In Unix milliseconds.
     pub at_ms: u64,
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Stored(Vec<Tagged<RecentConflict>>);
+pub(crate) struct RecentConflictsRow(Vec<Tagged<RecentConflict>>);
 
 /// A subject whose value does not fit those of `others`.
 #[derive(PartialEq)]
-pub(super) struct Contradiction {
-    subject: Subject,
-    conflict: Conflict,
-    others: Vec<Subject>,
+pub(super) struct ConfigContradiction {
+    subject: SettingId,
+    conflict: MergeConflict,
+    others: Vec<SettingId>,
 }
 
-impl State {
+impl ReplicatedState {
     /// Oldest first. There are none below feature level 4.
     pub fn recent_conflicts(&self) -> impl Iterator<Item = &RecentConflict> {
         self.sites.conflicts.iter().map(|conflict| &conflict.0)
@@ -47,71 +47,94 @@ impl State {
     /// Counts a conflict that this site has found, and writes it into the audit trail.
     pub(super) fn record_conflict(
         &mut self,
-        step: &mut Step,
-        subject: Subject,
-        conflict: Conflict,
+        step: &mut ApplyStep,
+        setting_id: SettingId,
+        conflict: MergeConflict,
     ) {
         if let Some(partner) = &mut self.partner {
             partner.conflicts += 1;
         }
-        let at_ms = step.at.ms();
-        self.remember_conflict(step, &subject, &conflict, at_ms);
+        let at_ms = step.proposed_at.ms();
+        self.remember_conflict(step, &setting_id, &conflict, at_ms);
         let conflict = conflict.into();
-        self.audit(step, Event::Conflict { subject, conflict });
+        self.audit(
+            step,
+            AuditEvent::Conflict {
+                subject: setting_id,
+                conflict,
+            },
+        );
     }
 
     pub(super) fn remember_conflict(
         &mut self,
-        step: &mut Step,
-        subject: &Subject,
-        conflict: &Conflict,
+        step: &mut ApplyStep,
+        setting_id: &SettingId,
+        conflict: &MergeConflict,
         at_ms: u64,
     ) {
-        if self.level() < level::FOURTH {
+        if self.level() < level::FEATURE_LEVEL_4 {
             return;
         }
         let recent = &mut self.sites.conflicts;
-        recent.retain(|known| known.subject != *subject);
-        if recent.len() == RECENT_LIMIT {
+        recent.retain(|known| known.subject != *setting_id);
+        if recent.len() == MAX_RECENT_CONFLICTS {
             recent.remove(0);
         }
         recent.push(Tagged(RecentConflict {
-            subject: subject.clone(),
+            subject: setting_id.clone(),
             field: conflict.field.clone(),
             at_ms,
         }));
-        step.save(&Stored(recent.clone()));
+        step.save(&RecentConflictsRow(recent.clone()));
     }
 
     /// The contradictions that exist before these rows are merged; `None` if the rows need no check. A site that
     /// is catching up has made no changes of its own.
-    pub(super) fn contradictions_before(&self, rows: &[SharedRow]) -> Option<Vec<Contradiction>> {
-        let has_decisions = rows.iter().any(|row| matches!(row, SharedRow::Decision(_)));
-        let is_needed =
-            has_decisions && self.usable_level() >= level::FOURTH && !self.is_catching_up();
-        is_needed.then(|| self.contradictions())
+    pub(super) fn contradictions_before(
+        &self,
+        rows: &[SiteSharedRow],
+    ) -> Option<Vec<ConfigContradiction>> {
+        let has_decisions = rows
+            .iter()
+            .any(|row| matches!(row, SiteSharedRow::Decision(_)));
+        let is_needed = has_decisions
+            && self.usable_level() >= level::FEATURE_LEVEL_4
+            && !self.is_catching_up();
+        is_needed.then(|| self.find_contradictions())
     }
 
-    /// Records the contradictions that a merge has added to the `known` ones, and mends crossed bounds.
-    pub(super) fn settle_contradictions(&mut self, step: &mut Step, known: &[Contradiction]) {
-        for found in self.contradictions() {
+    /// Records the contradictions that a merge has added to the `known` ones, and raises a `max_replicas` that is now
+    /// below the number of replicas.
+    pub(super) fn resolve_contradictions(
+        &mut self,
+        step: &mut ApplyStep,
+        known: &[ConfigContradiction],
+    ) {
+        for contradiction in self.find_contradictions() {
             // If the partner knew all these rows, then the rest of its change is still on its way.
-            let is_concurrent = std::iter::once(&found.subject)
-                .chain(&found.others)
-                .any(|subject| self.is_unacknowledged(&Name::Decision(subject.clone())));
-            if !is_concurrent || known.contains(&found) {
+            let is_concurrent = std::iter::once(&contradiction.subject)
+                .chain(&contradiction.others)
+                .any(|setting_id| {
+                    self.is_unacknowledged(&SharedRowId::Decision(setting_id.clone()))
+                });
+            if !is_concurrent || known.contains(&contradiction) {
                 continue;
             }
-            if let Subject::Options(id) = &found.subject {
-                self.raise_maximum(step, id);
+            if let SettingId::Options(id) = &contradiction.subject {
+                self.raise_max_replicas(step, id);
             }
-            self.record_conflict(step, found.subject, found.conflict);
+            self.record_conflict(step, contradiction.subject, contradiction.conflict);
         }
     }
 
-    fn raise_maximum(&mut self, step: &mut Step, id: &DeploymentId) {
+    fn raise_max_replicas(&mut self, step: &mut ApplyStep, id: &DeploymentId) {
         let mut options = self.config.options_of(id);
-        options.0.max_replicas = self.config.deployments.get(id).map(|it| it.replicas);
+        options.0.max_replicas = self
+            .config
+            .deployments
+            .get(id)
+            .map(|deployment_row| deployment_row.replicas);
         let deployment = id.clone();
         self.config.store_options(
             step,
@@ -120,49 +143,54 @@ impl State {
                 options,
             },
         );
-        self.decide(step, Subject::Options(id.clone()));
+        self.record_decision(step, SettingId::Options(id.clone()));
     }
 
-    fn contradictions(&self) -> Vec<Contradiction> {
+    fn find_contradictions(&self) -> Vec<ConfigContradiction> {
         let config = &self.config;
-        let mut all = Vec::new();
-        let mut add = |subject, field: &str, [kept, lost]: [Value; 2], others| {
+        let mut contradictions = Vec::new();
+        let mut add = |setting_id, field: &str, [kept, lost]: [Value; 2], others| {
             let field = field.to_owned();
-            let conflict = Conflict { field, kept, lost };
-            all.push(Contradiction {
-                subject,
+            let conflict = MergeConflict { field, kept, lost };
+            contradictions.push(ConfigContradiction {
+                subject: setting_id,
                 conflict,
                 others,
             });
         };
 
-        for id in self.kept_deployments() {
-            let subject = Subject::Deployment(id.clone());
-            let others = config.leading_to(id).collect();
-            add(subject, "removed", [json!(false), json!(true)], others);
+        for id in self.removed_but_served_deployments() {
+            let setting_id = SettingId::Deployment(id.clone());
+            let others = config.routes_and_aliases_to(id).collect();
+            add(setting_id, "removed", [json!(false), json!(true)], others);
         }
         for (id, deployment) in &config.deployments {
             let maximum = config.options_of(id).max_replicas;
             if maximum.is_some_and(|maximum| maximum < deployment.replicas) {
                 let values = [json!(deployment.replicas), json!(maximum)];
-                let others = vec![Subject::Deployment(id.clone())];
-                add(Subject::Options(id.clone()), "max_replicas", values, others);
+                let others = vec![SettingId::Deployment(id.clone())];
+                add(
+                    SettingId::Options(id.clone()),
+                    "max_replicas",
+                    values,
+                    others,
+                );
             }
         }
         for (name, route) in &config.routes {
-            let subject = Subject::Route(name.clone());
+            let setting_id = SettingId::Route(name.clone());
             if config.deployments.contains_key(name) {
-                let others = vec![Subject::Deployment(name.clone())];
+                let others = vec![SettingId::Deployment(name.clone())];
                 add(
-                    subject,
+                    setting_id,
                     "name",
                     [json!("deployment"), json!("route")],
                     others,
                 );
             } else if let Err(reason) = config.check_route(name, route) {
-                let others = route.deployments().cloned().map(Subject::Deployment);
+                let others = route.deployments().cloned().map(SettingId::Deployment);
                 add(
-                    subject,
+                    setting_id,
                     "problem",
                     [json!(reason), Value::Null],
                     others.collect(),
@@ -171,38 +199,43 @@ impl State {
         }
         for name in config.aliases.keys() {
             let (kind, other) = if config.deployments.contains_key(name) {
-                ("deployment", Subject::Deployment(name.clone()))
+                ("deployment", SettingId::Deployment(name.clone()))
             } else if config.routes.contains_key(name) {
-                ("route", Subject::Route(name.clone()))
+                ("route", SettingId::Route(name.clone()))
             } else {
                 continue;
             };
-            let subject = Subject::Alias(name.clone());
-            add(subject, "name", [json!(kind), json!("alias")], vec![other]);
+            let setting_id = SettingId::Alias(name.clone());
+            add(
+                setting_id,
+                "name",
+                [json!(kind), json!("alias")],
+                vec![other],
+            );
         }
-        all
+        contradictions
     }
 }
 
-impl Wire for Stored {
-    const TYPE: u16 = rows::FIRST_TYPE + 57;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for RecentConflictsRow {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 57;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Stored {
-    const IS_CONFIG: bool = false;
+impl ReplicatedRow for RecentConflictsRow {
+    const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {
         [0_u8; 0]
     }
 
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         if !state.sites.conflicts.is_empty() {
             visit(&Self(state.sites.conflicts.clone()));
         }
     }
 
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state.sites.conflicts = self.0;
         Ok(())
     }

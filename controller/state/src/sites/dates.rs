@@ -5,34 +5,36 @@
 
 use izar_common::wire::level;
 
-use super::feed::Shipment;
-use super::merge::SharedRow;
-use crate::State;
-use crate::ageing::TOLERANCE_MS;
-use crate::base::journal::Step;
-use crate::conversations::Exchange;
+use super::feed::FeedShipment;
+use super::merge::SiteSharedRow;
+use crate::ReplicatedState;
+use crate::base::journal::ApplyStep;
+use crate::conversations::ConversationExchange;
+use crate::site_date::CLOCK_TOLERANCE_MS;
 
-impl State {
+impl ReplicatedState {
     /// Puts the deadlines of a shipment into Unix milliseconds, and says what they count from.
-    pub fn date_shipment(&self, shipment: &mut Shipment, clock_ms: u64) {
-        let Some(date) = &self.ageing.date else {
+    pub fn convert_shipment_deadlines(&self, shipment: &mut FeedShipment, clock_ms: u64) {
+        let Some(date) = &self.site_date.date else {
             return;
         };
-        let now_ms = date.calendar(date.now_ms(clock_ms));
-        let mut announced = None;
+        let now_ms = date.to_unix_ms(date.now_ms(clock_ms));
+        let mut announced_from_ms = None;
         for mut row in std::mem::take(&mut shipment.rows) {
-            if let SharedRow::Exchange(exchange, _) = &mut row {
-                let provisional = self.provisional_ms(&exchange.project, exchange.link.context.0);
+            if let SiteSharedRow::Exchange(exchange, _) = &mut row {
+                let provisional =
+                    self.provisional_deadline_ms(&exchange.project, exchange.link.context.0);
                 let deadline_ms = exchange.expires_ms.max(provisional.unwrap_or(0));
-                exchange.expires_ms = date.calendar(deadline_ms);
+                exchange.expires_ms = date.to_unix_ms(deadline_ms);
 
                 // After a stop or a restore, older conversations have less time left than it seems.
-                let from_ms = (date.accepts(clock_ms) || provisional.is_some()).then_some(now_ms);
-                if self.usable_level() < level::THIRD {
+                let from_ms =
+                    (date.agrees_with_clock(clock_ms) || provisional.is_some()).then_some(now_ms);
+                if self.usable_level() < level::FEATURE_LEVEL_3 {
                     exchange.expires_ms += from_ms.map_or(0, |ms| clock_ms.saturating_sub(ms));
-                } else if from_ms != announced {
-                    announced = from_ms;
-                    shipment.rows.push(SharedRow::Date(from_ms));
+                } else if from_ms != announced_from_ms {
+                    announced_from_ms = from_ms;
+                    shipment.rows.push(SiteSharedRow::Date(from_ms));
                 }
             }
             shipment.rows.push(row);
@@ -40,26 +42,33 @@ impl State {
     }
 
     /// Gives a received exchange its deadline at this site. Also returns whether that has passed.
-    pub(super) fn redate(
+    pub(super) fn localize_deadline(
         &mut self,
-        step: &mut Step,
-        theirs: &Exchange,
+        step: &mut ApplyStep,
+        theirs: &ConversationExchange,
         from_ms: Option<u64>,
-    ) -> (Exchange, bool) {
+    ) -> (ConversationExchange, bool) {
         let mut ours = theirs.clone();
-        let Some(date) = &self.ageing.date else {
-            return (ours, theirs.expires_ms <= step.at.ms());
+        let Some(date) = &self.site_date.date else {
+            return (ours, theirs.expires_ms <= step.proposed_at.ms());
         };
-        let now_ms = date.now_ms(step.at.ms());
+        let now_ms = date.now_ms(step.proposed_at.ms());
         ours.expires_ms = match from_ms {
-            Some(from_ms) if date.skewed(from_ms).abs_diff(now_ms) > TOLERANCE_MS => {
-                let sum = theirs.expires_ms.saturating_add(self.ageing.stamp_ms(step));
+            Some(from_ms) if date.to_date_ms(from_ms).abs_diff(now_ms) > CLOCK_TOLERANCE_MS => {
+                let sum = theirs
+                    .expires_ms
+                    .saturating_add(self.site_date.deadline_base_ms(step));
                 sum.saturating_sub(from_ms)
             }
-            _ => date.skewed(theirs.expires_ms),
+            _ => date.to_date_ms(theirs.expires_ms),
         };
         if from_ms.is_some() {
-            self.note_deadline(step, &ours.project, ours.link.context.0, ours.expires_ms);
+            self.record_provisional_deadline(
+                step,
+                &ours.project,
+                ours.link.context.0,
+                ours.expires_ms,
+            );
         }
         let has_expired = ours.expires_ms <= now_ms;
         (ours, has_expired)

@@ -1,4 +1,5 @@
-//! What operators decide, with a version for each field, so that changes at two sites can be merged.
+//! Decisions: the settings that operators change. Each field is a last-writer-wins register with its own version, so
+//! that changes at two sites can be merged.
 //!
 //! The last writer of a field wins; a field that nobody has changed loses against any other. Revoking
 //! or deleting a key and retiring a secret are final. Tombstones are never dropped: they are small and
@@ -13,217 +14,226 @@ use std::collections::BTreeMap;
 
 use izar_common::blob;
 use izar_common::clock::Hlc;
-use izar_common::id::{DeploymentId, Hash, HoldId, KeyId, ProjectId, SiteId};
-use izar_common::wire::{Tagged, Wire, level};
+use izar_common::id::{DeploymentId, Hash, KeyId, LegalHoldId, ProjectId, SiteId};
+use izar_common::wire::{Tagged, WireMessage, level};
 use serde::{Deserialize, Serialize};
 
-use crate::State;
-use crate::access::controls::{Access, Guard};
-use crate::access::filters::Filter;
-use crate::access::keys::{Credential, Key};
-use crate::access::safeguards::Safeguards;
+use crate::ReplicatedState;
+use crate::access::external_services::{ProjectGuardRule, ProviderAccess};
+use crate::access::filters::ProjectWordList;
+use crate::access::keys::{ApiKey, KeyCredential};
+use crate::access::safeguards::AdminSafeguards;
 use crate::access::tenants::{Project, Tenant};
-use crate::audit::{LegalHold, TextKey};
-use crate::base::journal::Step;
-pub use crate::base::names::{Carried, Conflict, Subject};
-use crate::base::names::{Name, Named, Removal};
-use crate::base::rows::{self, Replicated};
-use crate::deployments::models::Model;
-use crate::deployments::options::Options;
-use crate::deployments::routes::Route;
-use crate::deployments::{Alias, Deployment};
+use crate::audit::{AuditTextKey, LegalHold};
+use crate::base::journal::ApplyStep;
+use crate::base::names::{DisplayNameOwner, SharedRowId, TenantOrProjectRemoval};
+pub use crate::base::names::{MergeConflict, RewrappedKeyId, SettingId};
+use crate::base::rows::{self, ReplicatedRow};
+use crate::deployments::models::RegisteredModel;
+use crate::deployments::options::ServingOptions;
+use crate::deployments::routes::ModelRoute;
+use crate::deployments::{Deployment, DeploymentAlias};
 use crate::partner::bugs::Bug;
-use fields::{Stamps, Version};
+use fields::{FieldVersion, FieldVersionMap};
 
-/// A setting and the versions of its fields.
+/// A decision: a setting and the versions of its fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Decision {
-    setting: Setting,
-    stamps: Stamps,
+pub struct VersionedSetting {
+    setting: SettingValue,
+    stamps: FieldVersionMap,
     /// Every secret that a key pair has had, by the hash of its first sealed form.
-    secrets: BTreeMap<Hash, Secret>,
+    secrets: BTreeMap<Hash, KeyPairSecret>,
 }
 
 /// The value of a subject. `None` is a tombstone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-enum Setting {
+enum SettingValue {
     Tenant(Box<Tenant>),
     Project(Box<Project>),
-    Key(KeyId, Option<Box<Key>>),
+    Key(KeyId, Option<Box<ApiKey>>),
     /// A removed model stays in use as long as a deployment from the other site needs it.
     Model {
-        model: Box<Model>,
+        model: Box<RegisteredModel>,
         is_removed: bool,
     },
     Deployment(DeploymentId, Option<Box<Deployment>>),
     Alias(DeploymentId, Option<DeploymentId>),
-    Filter(ProjectId, Option<Box<Filter>>),
-    Hold(HoldId, Option<Box<LegalHold>>),
+    Filter(ProjectId, Option<Box<ProjectWordList>>),
+    Hold(LegalHoldId, Option<Box<LegalHold>>),
     /// It is only ever resealed, and its tombstone is final.
-    TextKey(Hash, Option<Box<TextKey>>),
-    Options(DeploymentId, Tagged<Options>),
-    Safeguards(Tagged<Safeguards>),
-    Removal(Removal, bool),
-    Carried(Carried, Vec<u8>),
-    Guard(ProjectId, Option<Tagged<Guard>>),
-    Provider(ProjectId, String, Option<Tagged<Access>>),
-    Route(DeploymentId, Option<Tagged<Route>>),
-    DisplayName(Named, Option<String>),
+    TextKey(Hash, Option<Box<AuditTextKey>>),
+    Options(DeploymentId, Tagged<ServingOptions>),
+    Safeguards(Tagged<AdminSafeguards>),
+    Removal(TenantOrProjectRemoval, bool),
+    Carried(RewrappedKeyId, Vec<u8>),
+    Guard(ProjectId, Option<Tagged<ProjectGuardRule>>),
+    Provider(ProjectId, String, Option<Tagged<ProviderAccess>>),
+    Route(DeploymentId, Option<Tagged<ModelRoute>>),
+    DisplayName(DisplayNameOwner, Option<String>),
     /// From feature level 4 on, these two succeed `Deployment` and `Options` (`deployments`).
     DeploymentFields {
         deployment: Box<Deployment>,
         is_removed: bool,
     },
-    OptionFields(DeploymentId, Tagged<Options>),
+    OptionFields(DeploymentId, Tagged<ServingOptions>),
 }
 
-/// The greater one wins.
+/// One secret of a key pair. The greater value wins a merge.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-enum Secret {
+enum KeyPairSecret {
     Valid { added: Hlc, sealed: Vec<u8> },
     Retired,
 }
 
-impl Decision {
+impl VersionedSetting {
     /// The feature level that a reader needs.
     pub fn level(&self) -> u16 {
         match &self.setting {
-            Setting::Deployment(_, Some(deployment)) => deployment.engine.level(),
-            Setting::Filter(_, Some(filter)) => filter.level(),
-            Setting::Project(project) => project.policy.level(),
-            Setting::Key(_, Some(key)) => key.policy.level(),
-            Setting::Options(_, options) => options.level(),
-            Setting::DeploymentFields { deployment, .. } => {
-                deployment.engine.level().max(level::FOURTH)
+            SettingValue::Deployment(_, Some(deployment)) => deployment.engine.level(),
+            SettingValue::Filter(_, Some(filter)) => filter.level(),
+            SettingValue::Project(project) => project.policy.level(),
+            SettingValue::Key(_, Some(key)) => key.policy.level(),
+            SettingValue::Options(_, options) => options.level(),
+            SettingValue::DeploymentFields { deployment, .. } => {
+                deployment.engine.level().max(level::FEATURE_LEVEL_4)
             }
-            Setting::Route(_, Some(route)) => route.level(),
-            Setting::OptionFields(_, options) => options.level().max(level::FOURTH),
-            Setting::Safeguards(safeguards) => safeguards.level(),
-            Setting::TextKey(..) if self.stamps != Stamps::default() => level::SECOND,
+            SettingValue::Route(_, Some(route)) => route.level(),
+            SettingValue::OptionFields(_, options) => options.level().max(level::FEATURE_LEVEL_4),
+            SettingValue::Safeguards(safeguards) => safeguards.level(),
+            SettingValue::TextKey(..) if self.stamps != FieldVersionMap::default() => {
+                level::FEATURE_LEVEL_2
+            }
             _ => self.subject().level(),
         }
     }
 
-    /// What a new setting is compared with to find the fields that an operator has chosen.
-    fn before(new: &Setting) -> Self {
+    /// The baseline that a new setting is compared with, to find the fields that an operator has chosen.
+    fn baseline_for(new: &SettingValue) -> Self {
         let setting = match new {
-            Setting::Tenant(tenant) => Setting::Tenant(Tenant::new(tenant.id.clone()).into()),
-            Setting::Project(project) => {
-                Setting::Project(Project::new(project.id.clone(), project.tenant.clone()).into())
+            SettingValue::Tenant(tenant) => {
+                SettingValue::Tenant(Tenant::new(tenant.id.clone()).into())
             }
+            SettingValue::Project(project) => SettingValue::Project(
+                Project::new(project.id.clone(), project.tenant.clone()).into(),
+            ),
             // Its id is random, so only one site creates it.
-            Setting::Key(..) | Setting::TextKey(..) => new.clone(),
-            Setting::Model { model, .. } => Setting::Model {
+            SettingValue::Key(..) | SettingValue::TextKey(..) => new.clone(),
+            SettingValue::Model { model, .. } => SettingValue::Model {
                 model: model.clone(),
                 is_removed: true,
             },
-            Setting::Deployment(id, _) => Setting::Deployment(id.clone(), None),
-            Setting::DeploymentFields { deployment, .. } => {
-                Setting::Deployment(deployment.id.clone(), None)
+            SettingValue::Deployment(id, _) => SettingValue::Deployment(id.clone(), None),
+            SettingValue::DeploymentFields { deployment, .. } => {
+                SettingValue::Deployment(deployment.id.clone(), None)
             }
-            Setting::Alias(id, _) => Setting::Alias(id.clone(), None),
-            Setting::Filter(id, _) => Setting::Filter(id.clone(), None),
-            Setting::Hold(id, _) => Setting::Hold(id.clone(), None),
-            Setting::Options(id, _) | Setting::OptionFields(id, _) => {
-                Setting::Options(id.clone(), Tagged::default())
+            SettingValue::Alias(id, _) => SettingValue::Alias(id.clone(), None),
+            SettingValue::Filter(id, _) => SettingValue::Filter(id.clone(), None),
+            SettingValue::Hold(id, _) => SettingValue::Hold(id.clone(), None),
+            SettingValue::Options(id, _) | SettingValue::OptionFields(id, _) => {
+                SettingValue::Options(id.clone(), Tagged::default())
             }
-            Setting::Safeguards(_) => Setting::Safeguards(Tagged::default()),
-            Setting::Removal(removal, _) => Setting::Removal(removal.clone(), false),
-            Setting::Carried(id, _) => Setting::Carried(id.clone(), Vec::new()),
-            Setting::Guard(id, _) => Setting::Guard(id.clone(), None),
-            Setting::Provider(id, name, _) => Setting::Provider(id.clone(), name.clone(), None),
-            Setting::Route(id, _) => Setting::Route(id.clone(), None),
-            Setting::DisplayName(of, _) => Setting::DisplayName(of.clone(), None),
+            SettingValue::Safeguards(_) => SettingValue::Safeguards(Tagged::default()),
+            SettingValue::Removal(removal, _) => SettingValue::Removal(removal.clone(), false),
+            SettingValue::Carried(id, _) => SettingValue::Carried(id.clone(), Vec::new()),
+            SettingValue::Guard(id, _) => SettingValue::Guard(id.clone(), None),
+            SettingValue::Provider(id, name, _) => {
+                SettingValue::Provider(id.clone(), name.clone(), None)
+            }
+            SettingValue::Route(id, _) => SettingValue::Route(id.clone(), None),
+            SettingValue::DisplayName(of, _) => SettingValue::DisplayName(of.clone(), None),
         };
         Self {
             setting,
-            stamps: Stamps::default(),
+            stamps: FieldVersionMap::default(),
             secrets: BTreeMap::new(),
         }
     }
 
-    fn subject(&self) -> Subject {
+    fn subject(&self) -> SettingId {
         match &self.setting {
-            Setting::Tenant(tenant) => Subject::Tenant(tenant.id.clone()),
-            Setting::Project(project) => Subject::Project(project.id.clone()),
-            Setting::Key(id, _) => Subject::Key(id.clone()),
-            Setting::Model { model, .. } => Subject::Model(model.revision),
-            Setting::Deployment(id, _) => Subject::Deployment(id.clone()),
-            Setting::DeploymentFields { deployment, .. } => {
-                Subject::Deployment(deployment.id.clone())
+            SettingValue::Tenant(tenant) => SettingId::Tenant(tenant.id.clone()),
+            SettingValue::Project(project) => SettingId::Project(project.id.clone()),
+            SettingValue::Key(id, _) => SettingId::Key(id.clone()),
+            SettingValue::Model { model, .. } => SettingId::Model(model.revision),
+            SettingValue::Deployment(id, _) => SettingId::Deployment(id.clone()),
+            SettingValue::DeploymentFields { deployment, .. } => {
+                SettingId::Deployment(deployment.id.clone())
             }
-            Setting::Alias(id, _) => Subject::Alias(id.clone()),
-            Setting::Filter(id, _) => Subject::Filter(id.clone()),
-            Setting::Hold(id, _) => Subject::Hold(id.clone()),
-            Setting::TextKey(id, _) => Subject::TextKey(*id),
-            Setting::Options(id, _) | Setting::OptionFields(id, _) => Subject::Options(id.clone()),
-            Setting::Safeguards(_) => Subject::Safeguards,
-            Setting::Removal(removal, _) => Subject::Removal(removal.clone()),
-            Setting::Carried(id, _) => Subject::Carried(id.clone()),
-            Setting::Guard(id, _) => Subject::Guard(id.clone()),
-            Setting::Provider(id, name, _) => Subject::Provider(id.clone(), name.clone()),
-            Setting::Route(id, _) => Subject::Route(id.clone()),
-            Setting::DisplayName(of, _) => Subject::DisplayName(of.clone()),
+            SettingValue::Alias(id, _) => SettingId::Alias(id.clone()),
+            SettingValue::Filter(id, _) => SettingId::Filter(id.clone()),
+            SettingValue::Hold(id, _) => SettingId::Hold(id.clone()),
+            SettingValue::TextKey(id, _) => SettingId::TextKey(*id),
+            SettingValue::Options(id, _) | SettingValue::OptionFields(id, _) => {
+                SettingId::Options(id.clone())
+            }
+            SettingValue::Safeguards(_) => SettingId::Safeguards,
+            SettingValue::Removal(removal, _) => SettingId::Removal(removal.clone()),
+            SettingValue::Carried(id, _) => SettingId::Carried(id.clone()),
+            SettingValue::Guard(id, _) => SettingId::Guard(id.clone()),
+            SettingValue::Provider(id, name, _) => SettingId::Provider(id.clone(), name.clone()),
+            SettingValue::Route(id, _) => SettingId::Route(id.clone()),
+            SettingValue::DisplayName(of, _) => SettingId::DisplayName(of.clone()),
         }
     }
 
     pub(super) fn is_tombstone(&self) -> bool {
         matches!(
             self.setting,
-            Setting::Key(_, None)
-                | Setting::Deployment(_, None)
-                | Setting::DeploymentFields {
+            SettingValue::Key(_, None)
+                | SettingValue::Deployment(_, None)
+                | SettingValue::DeploymentFields {
                     is_removed: true,
                     ..
                 }
-                | Setting::Alias(_, None)
-                | Setting::Filter(_, None)
-                | Setting::Hold(_, None)
-                | Setting::TextKey(_, None)
-                | Setting::Guard(_, None)
-                | Setting::Provider(_, _, None)
-                | Setting::Route(_, None)
-                | Setting::DisplayName(_, None)
+                | SettingValue::Alias(_, None)
+                | SettingValue::Filter(_, None)
+                | SettingValue::Hold(_, None)
+                | SettingValue::TextKey(_, None)
+                | SettingValue::Guard(_, None)
+                | SettingValue::Provider(_, _, None)
+                | SettingValue::Route(_, None)
+                | SettingValue::DisplayName(_, None)
         )
     }
 
-    pub(crate) fn text_key(&self) -> Option<&TextKey> {
+    pub(crate) fn text_key(&self) -> Option<&AuditTextKey> {
         match &self.setting {
-            Setting::TextKey(_, key) => key.as_deref(),
+            SettingValue::TextKey(_, key) => key.as_deref(),
             _ => None,
         }
     }
 
-    /// Whether it takes a credential away.
-    fn withdraws(&self) -> bool {
-        let Setting::Key(_, key) = &self.setting else {
+    /// Whether it revokes or deletes a key, or retires a secret.
+    fn revokes_credential(&self) -> bool {
+        let SettingValue::Key(_, key) = &self.setting else {
             return false;
         };
         key.as_ref()
-            .is_none_or(|key| key.status == crate::access::keys::KeyStatus::Revoked)
+            .is_none_or(|key| key.status == crate::access::keys::ApiKeyStatus::Revoked)
             || self
                 .secrets
                 .values()
-                .any(|secret| *secret == Secret::Retired)
+                .any(|secret| *secret == KeyPairSecret::Retired)
     }
 
-    /// Takes a change that was made at this site.
-    fn change(&mut self, new: &Setting, time: Hlc, site: &SiteId) {
+    /// Applies a change that was made at this site.
+    fn apply_local_change(&mut self, new: &SettingValue, time: Hlc, site: &SiteId) {
         let new = &self.setting.in_same_form(new);
-        self.stamps.change(
+        self.stamps.apply_local_change(
             &mut self.setting,
             new,
-            Version {
+            FieldVersion {
                 time,
                 site: site.clone(),
             },
         );
-        if let Setting::Key(_, Some(key)) = new
-            && let Credential::Pair { secrets } = &key.credential
+        if let SettingValue::Key(_, Some(key)) = new
+            && let KeyCredential::Pair { secrets } = &key.credential
         {
             for secret in self.secrets.values_mut() {
-                if matches!(secret, Secret::Valid { sealed, .. } if !secrets.contains(sealed)) {
-                    *secret = Secret::Retired;
+                if matches!(secret, KeyPairSecret::Valid { sealed, .. } if !secrets.contains(sealed))
+                {
+                    *secret = KeyPairSecret::Retired;
                 }
             }
             for sealed in secrets.iter().cloned() {
@@ -232,7 +242,7 @@ impl Decision {
                 }
                 self.secrets
                     .entry(blob::hash(&sealed))
-                    .or_insert(Secret::Valid {
+                    .or_insert(KeyPairSecret::Valid {
                         added: time,
                         sealed,
                     });
@@ -243,12 +253,12 @@ impl Decision {
 
     /// Merges another decision about the same subject. Returns the values that lost against a change
     /// whose site had not seen them.
-    pub fn merge(&mut self, other: &Self) -> Vec<Conflict> {
+    pub fn merge(&mut self, other: &Self) -> Vec<MergeConflict> {
         let mut other = other.clone();
-        self.align(&mut other);
+        self.align_forms(&mut other);
         if Bug::KeyMergedWhole.is_planted()
-            && matches!(other.setting, Setting::Key(..))
-            && other.latest() > self.latest()
+            && matches!(other.setting, SettingValue::Key(..))
+            && other.latest_version() > self.latest_version()
         {
             *self = other.clone();
         }
@@ -265,16 +275,19 @@ impl Decision {
     }
 
     /// Merges what only moves in one direction, and therefore needs no version.
-    fn merge_unversioned(&mut self, other: &Setting) {
+    fn merge_unversioned(&mut self, other: &SettingValue) {
         match (&mut self.setting, other) {
-            (Setting::Model { model, .. }, Setting::Model { model: theirs, .. }) => {
+            (SettingValue::Model { model, .. }, SettingValue::Model { model: theirs, .. }) => {
                 model.registered = model.registered.min(theirs.registered)
             }
-            (Setting::Key(_, Some(key)), Setting::Key(_, Some(theirs))) => {
+            (SettingValue::Key(_, Some(key)), SettingValue::Key(_, Some(theirs))) => {
                 key.status = key.status.max(theirs.status);
-                if let Credential::Pair { secrets } = &mut key.credential {
-                    let mut valid: Vec<_> =
-                        self.secrets.values().filter_map(Secret::valid).collect();
+                if let KeyCredential::Pair { secrets } = &mut key.credential {
+                    let mut valid: Vec<_> = self
+                        .secrets
+                        .values()
+                        .filter_map(KeyPairSecret::as_valid)
+                        .collect();
                     valid.sort_unstable();
                     *secrets = valid
                         .into_iter()
@@ -282,28 +295,30 @@ impl Decision {
                         .collect();
                 }
             }
-            (Setting::Key(id, _), _) => *self = Self::before(&Setting::Key(id.clone(), None)),
-            (Setting::TextKey(_, key), Setting::TextKey(_, None)) => {
+            (SettingValue::Key(id, _), _) => {
+                *self = Self::baseline_for(&SettingValue::Key(id.clone(), None))
+            }
+            (SettingValue::TextKey(_, key), SettingValue::TextKey(_, None)) => {
                 *key = None;
-                self.stamps = Stamps::default();
+                self.stamps = FieldVersionMap::default();
             }
             _ => {}
         }
     }
 
     /// Its newest version.
-    fn latest(&self) -> Hlc {
+    fn latest_version(&self) -> Hlc {
         let added = self
             .secrets
             .values()
-            .filter_map(Secret::valid)
+            .filter_map(KeyPairSecret::as_valid)
             .map(|(added, _)| added);
-        added.fold(self.stamps.latest(), Hlc::max)
+        added.fold(self.stamps.latest_version(), Hlc::max)
     }
 }
 
-impl Secret {
-    fn valid(&self) -> Option<(Hlc, &[u8])> {
+impl KeyPairSecret {
+    fn as_valid(&self) -> Option<(Hlc, &[u8])> {
         match self {
             Self::Valid { added, sealed } => Some((*added, sealed)),
             Self::Retired => None,
@@ -311,15 +326,15 @@ impl Secret {
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// The keys whose revocation, or retired secret, the partner may not know.
     pub fn pending_revocations(&self) -> impl Iterator<Item = &KeyId> {
-        self.queued_variant("Decision").filter_map(|name| {
-            let Name::Decision(subject) = name else {
+        self.queued_names_of_variant("Decision").filter_map(|name| {
+            let SharedRowId::Decision(setting_id) = name else {
                 return None;
             };
-            match self.sites.decisions.get_key_value(&subject)? {
-                (Subject::Key(id), decision) if decision.withdraws() => Some(id),
+            match self.sites.decisions.get_key_value(&setting_id)? {
+                (SettingId::Key(id), decision) if decision.revokes_credential() => Some(id),
                 _ => None,
             }
         })
@@ -327,247 +342,274 @@ impl State {
 
     /// Whether the cluster has no safeguards yet, and nobody can depend on their absence: it was not
     /// restored, and has never had a key.
-    pub fn is_new(&self) -> bool {
+    pub fn is_new_cluster(&self) -> bool {
         self.config.safeguards.is_none() && self.incarnation() == 1 && !self.has_had_keys()
     }
 
     /// Whether either site has ever created a key. A deleted one leaves a tombstone.
     fn has_had_keys(&self) -> bool {
         let mut subjects = self.sites.decisions.keys();
-        !self.config.keys.is_empty() || subjects.any(|subject| matches!(subject, Subject::Key(_)))
+        !self.config.keys.is_empty()
+            || subjects.any(|setting_id| matches!(setting_id, SettingId::Key(_)))
     }
 
     /// Gives a version to what a successful command has changed, and sends it to the partner.
-    pub(crate) fn decide(&mut self, step: &mut Step, subject: Subject) {
-        if let Some(new) = self.setting(&subject) {
-            self.decide_on(step, subject, new);
+    pub(crate) fn record_decision(&mut self, step: &mut ApplyStep, setting_id: SettingId) {
+        if let Some(new) = self.current_setting(&setting_id) {
+            self.record_decision_value(step, setting_id, new);
         }
     }
 
-    fn decide_on(&mut self, step: &mut Step, subject: Subject, new: Setting) {
+    fn record_decision_value(
+        &mut self,
+        step: &mut ApplyStep,
+        setting_id: SettingId,
+        new: SettingValue,
+    ) {
         let time = match Bug::VersionFromClock.is_planted() {
-            true => step.at,
+            true => step.proposed_at,
             false => self
-                .ageing
-                .plausible(step.at)
+                .site_date
+                .plausible_time(step.proposed_at)
                 .max(Hlc(self.head.version.0 + 1)),
         };
         self.head.version = time;
 
-        let old = self.sites.decisions.get(&subject);
-        let mut decision = old.cloned().unwrap_or_else(|| Decision::before(&new));
-        if self.usable_level() >= level::FOURTH && decision.setting != new {
-            decision.split();
+        let old = self.sites.decisions.get(&setting_id);
+        let mut decision = old
+            .cloned()
+            .unwrap_or_else(|| VersionedSetting::baseline_for(&new));
+        if self.usable_level() >= level::FEATURE_LEVEL_4 && decision.setting != new {
+            decision.make_per_field();
         }
-        decision.change(&new, time, &self.head.site);
+        decision.apply_local_change(&new, time, &self.head.site);
         if old != Some(&decision) {
-            step.send(Name::Decision(subject));
-            self.enact(step, decision);
+            step.queue_for_partner(SharedRowId::Decision(setting_id));
+            self.apply_decision(step, decision);
         }
     }
 
     /// For a drill: writes the tombstone of an alias that never existed, without sending it.
-    pub(super) fn withhold_row(&mut self, step: &mut Step) {
+    pub(super) fn withhold_row(&mut self, step: &mut ApplyStep) {
         let alias =
-            DeploymentId::new(&format!("izar-drill-{}", step.time.0)).expect("a valid name");
-        self.enact(step, Decision::before(&Setting::Alias(alias, None)));
+            DeploymentId::new(&format!("izar-drill-{}", step.change_time.0)).expect("a valid name");
+        self.apply_decision(
+            step,
+            VersionedSetting::baseline_for(&SettingValue::Alias(alias, None)),
+        );
     }
 
-    pub(super) fn merge_decision(&mut self, step: &mut Step, theirs: &Decision) {
+    pub(super) fn merge_decision(&mut self, step: &mut ApplyStep, theirs: &VersionedSetting) {
         if !Bug::MergedVersionIgnored.is_planted() {
-            self.head.version = self.head.version.max(theirs.latest());
+            self.head.version = self.head.version.max(theirs.latest_version());
         }
-        let subject = theirs.subject();
-        let old = self.sites.decisions.get(&subject);
+        let setting_id = theirs.subject();
+        let old = self.sites.decisions.get(&setting_id);
         let mut merged = old.unwrap_or(theirs).clone();
         let conflicts = merged.merge(theirs);
         if merged != *theirs {
-            step.send(Name::Decision(subject.clone()));
+            step.queue_for_partner(SharedRowId::Decision(setting_id.clone()));
         }
         if old != Some(&merged) {
-            self.enact(step, merged);
+            self.apply_decision(step, merged);
         }
 
         for conflict in conflicts {
-            self.record_conflict(step, subject.clone(), conflict);
+            self.record_conflict(step, setting_id.clone(), conflict);
         }
     }
 
     /// The value of a subject in the configuration.
-    fn setting(&self, subject: &Subject) -> Option<Setting> {
+    fn current_setting(&self, setting_id: &SettingId) -> Option<SettingValue> {
         let config = &self.config;
-        Some(match subject {
-            Subject::Tenant(id) => Setting::Tenant(config.tenants.get(id)?.clone().into()),
-            Subject::Project(id) => Setting::Project(config.projects.get(id)?.clone().into()),
-            Subject::Key(id) => {
-                Setting::Key(id.clone(), config.keys.get(id).cloned().map(Box::new))
+        Some(match setting_id {
+            SettingId::Tenant(id) => SettingValue::Tenant(config.tenants.get(id)?.clone().into()),
+            SettingId::Project(id) => {
+                SettingValue::Project(config.projects.get(id)?.clone().into())
             }
-            Subject::Model(revision) => {
+            SettingId::Key(id) => {
+                SettingValue::Key(id.clone(), config.keys.get(id).cloned().map(Box::new))
+            }
+            SettingId::Model(revision) => {
                 let registered = config.models.get(revision);
                 let model = registered.or_else(|| Some(self.decided_model(*revision)?.0))?;
-                Setting::Model {
+                SettingValue::Model {
                     model: model.clone().into(),
                     is_removed: registered.is_none(),
                 }
             }
-            Subject::Deployment(id) => Setting::Deployment(
+            SettingId::Deployment(id) => SettingValue::Deployment(
                 id.clone(),
                 config.deployments.get(id).cloned().map(Box::new),
             ),
-            Subject::Options(id) => Setting::Options(id.clone(), config.options_of(id)),
-            Subject::Safeguards => Setting::Safeguards(config.safeguards.clone()?),
-            Subject::Removal(removal) => {
-                Setting::Removal(removal.clone(), config.removals.contains(removal))
+            SettingId::Options(id) => SettingValue::Options(id.clone(), config.options_of(id)),
+            SettingId::Safeguards => SettingValue::Safeguards(config.safeguards.clone()?),
+            SettingId::Removal(removal) => {
+                SettingValue::Removal(removal.clone(), config.removals.contains(removal))
             }
-            Subject::Carried(id) => Setting::Carried(id.clone(), self.carried(id)?.to_vec()),
-            Subject::Alias(id) => Setting::Alias(id.clone(), config.aliases.get(id).cloned()),
-            Subject::Route(id) => Setting::Route(id.clone(), config.routes.get(id).cloned()),
-            Subject::DisplayName(of) => {
-                Setting::DisplayName(of.clone(), self.display_name(of).map(str::to_owned))
+            SettingId::Carried(id) => {
+                SettingValue::Carried(id.clone(), self.carried_key(id)?.to_vec())
             }
-            Subject::Guard(id) => {
-                Setting::Guard(id.clone(), config.guard_of(id).cloned().map(Tagged))
+            SettingId::Alias(id) => {
+                SettingValue::Alias(id.clone(), config.aliases.get(id).cloned())
             }
-            Subject::Provider(id, name) => {
-                let access = config.access_of(id, name).cloned().map(Tagged);
-                Setting::Provider(id.clone(), name.clone(), access)
+            SettingId::Route(id) => SettingValue::Route(id.clone(), config.routes.get(id).cloned()),
+            SettingId::DisplayName(of) => {
+                SettingValue::DisplayName(of.clone(), self.display_name(of).map(str::to_owned))
             }
-            Subject::Filter(id) => {
-                Setting::Filter(id.clone(), config.filters.get(id).cloned().map(Box::new))
+            SettingId::Guard(id) => {
+                SettingValue::Guard(id.clone(), config.guard_of(id).cloned().map(Tagged))
             }
-            Subject::Hold(id) => {
-                Setting::Hold(id.clone(), config.holds.get(id).cloned().map(Box::new))
+            SettingId::Provider(id, name) => {
+                let access = config.provider_access_of(id, name).cloned().map(Tagged);
+                SettingValue::Provider(id.clone(), name.clone(), access)
             }
-            Subject::TextKey(id) => {
-                Setting::TextKey(*id, config.text_keys.get(id).cloned().map(Box::new))
+            SettingId::Filter(id) => {
+                SettingValue::Filter(id.clone(), config.filters.get(id).cloned().map(Box::new))
+            }
+            SettingId::Hold(id) => SettingValue::Hold(
+                id.clone(),
+                config.legal_holds.get(id).cloned().map(Box::new),
+            ),
+            SettingId::TextKey(id) => {
+                SettingValue::TextKey(*id, config.text_keys.get(id).cloned().map(Box::new))
             }
         })
     }
 
     /// A model, and whether it was removed.
-    fn decided_model(&self, revision: Hash) -> Option<(&Model, bool)> {
-        match &self.sites.decisions.get(&Subject::Model(revision))?.setting {
-            Setting::Model { model, is_removed } => Some((model, *is_removed)),
+    fn decided_model(&self, revision: Hash) -> Option<(&RegisteredModel, bool)> {
+        match &self
+            .sites
+            .decisions
+            .get(&SettingId::Model(revision))?
+            .setting
+        {
+            SettingValue::Model { model, is_removed } => Some((model, *is_removed)),
             _ => None,
         }
     }
 
     /// Stores a decision, and makes the configuration agree with it.
-    fn enact(&mut self, step: &mut Step, decision: Decision) {
+    fn apply_decision(&mut self, step: &mut ApplyStep, decision: VersionedSetting) {
         step.save(&decision);
         let setting = decision.setting.clone();
         let old = self.sites.decisions.insert(decision.subject(), decision);
-        let both = || old.iter().map(|old| &old.setting).chain([&setting]);
-        let revisions: Vec<_> = both().flat_map(Setting::revisions).collect();
-        let targets: Vec<_> = both().flat_map(Setting::targets).collect();
+        let old_and_new = || old.iter().map(|old| &old.setting).chain([&setting]);
+        let revisions: Vec<_> = old_and_new().flat_map(SettingValue::revisions).collect();
+        let targets: Vec<_> = old_and_new().flat_map(SettingValue::targets).collect();
 
         let config = &mut self.config;
         match setting {
-            Setting::Tenant(tenant) => {
-                set(step, &mut config.tenants, tenant.id.clone(), Some(tenant))
+            SettingValue::Tenant(tenant) => {
+                set_config_row(step, &mut config.tenants, tenant.id.clone(), Some(tenant))
             }
-            Setting::Project(project) => set(
+            SettingValue::Project(project) => set_config_row(
                 step,
                 &mut config.projects,
                 project.id.clone(),
                 Some(project),
             ),
-            Setting::Key(id, key) => {
+            SettingValue::Key(id, key) => {
                 if key.is_none() {
-                    self.meters.forget(step, &id);
+                    self.meters.forget_key(step, &id);
                 }
-                set(step, &mut config.keys, id, key);
+                set_config_row(step, &mut config.keys, id, key);
             }
-            Setting::Filter(id, filter) => set(step, &mut config.filters, id, filter),
-            Setting::Guard(id, guard) => config.controls.store_guard(step, id, guard),
-            Setting::Provider(id, name, access) => {
-                config.controls.store_access(step, id, name, access)
+            SettingValue::Filter(id, filter) => {
+                set_config_row(step, &mut config.filters, id, filter)
             }
-            Setting::Route(id, route) => config.store_route(step, id, route),
-            Setting::Hold(id, hold) => set(step, &mut config.holds, id, hold),
-            Setting::TextKey(id, key) => set(step, &mut config.text_keys, id, key),
-            Setting::Model { model, .. } => self.enact_model(step, model.revision),
+            SettingValue::Guard(id, guard) => config.external_services.store_guard(step, id, guard),
+            SettingValue::Provider(id, name, access) => config
+                .external_services
+                .store_provider_access(step, id, name, access),
+            SettingValue::Route(id, route) => config.store_route(step, id, route),
+            SettingValue::Hold(id, hold) => set_config_row(step, &mut config.legal_holds, id, hold),
+            SettingValue::TextKey(id, key) => set_config_row(step, &mut config.text_keys, id, key),
+            SettingValue::Model { model, .. } => self.reconcile_model(step, model.revision),
             // The decision is its only row.
-            Setting::Carried(..) | Setting::DisplayName(..) => {}
-            Setting::Safeguards(safeguards) => self.config.store_safeguards(step, safeguards),
-            Setting::Removal(removal, is_removed) => {
+            SettingValue::Carried(..) | SettingValue::DisplayName(..) => {}
+            SettingValue::Safeguards(safeguards) => self.config.store_safeguards(step, safeguards),
+            SettingValue::Removal(removal, is_removed) => {
                 self.config.store_removal(step, removal, is_removed)
             }
-            Setting::Deployment(id, deployment) => {
-                set(step, &mut config.deployments, id.clone(), deployment);
-                config.bound_scaled(step, &id);
+            SettingValue::Deployment(id, deployment) => {
+                set_config_row(step, &mut config.deployments, id.clone(), deployment);
+                config.clamp_scaled_replicas(step, &id);
             }
-            Setting::DeploymentFields { deployment, .. } => {
-                self.enact_deployment(step, &deployment.id)
+            SettingValue::DeploymentFields { deployment, .. } => {
+                self.reconcile_deployment(step, &deployment.id)
             }
-            Setting::Options(id, _) | Setting::OptionFields(id, _) => self.enact_options(step, &id),
-            Setting::Alias(alias, Some(deployment)) => {
+            SettingValue::Options(id, _) | SettingValue::OptionFields(id, _) => {
+                self.reconcile_options(step, &id)
+            }
+            SettingValue::Alias(alias, Some(deployment)) => {
                 config.aliases.insert(alias.clone(), deployment.clone());
-                step.save(&Alias { alias, deployment });
+                step.save(&DeploymentAlias { alias, deployment });
             }
-            Setting::Alias(alias, None) => {
+            SettingValue::Alias(alias, None) => {
                 if let Some(deployment) = config.aliases.remove(&alias) {
-                    step.delete(&Alias { alias, deployment });
+                    step.delete(&DeploymentAlias { alias, deployment });
                 }
             }
         }
 
         // What was removed stays for as long as something refers to it.
         for id in targets {
-            self.enact_deployment(step, &id);
+            self.reconcile_deployment(step, &id);
         }
         for revision in revisions {
-            self.enact_model(step, revision);
+            self.reconcile_model(step, revision);
         }
     }
 
-    fn enact_model(&mut self, step: &mut Step, revision: Hash) {
+    fn reconcile_model(&mut self, step: &mut ApplyStep, revision: Hash) {
         let is_deployed = self
             .config
             .deployments
             .values()
-            .any(|deployment| deployment.uses(revision));
+            .any(|deployment| deployment.uses_revision(revision));
         if let Some((model, is_removed)) = self.decided_model(revision) {
             let model = (is_deployed || !is_removed).then(|| model.clone().into());
-            set(step, &mut self.config.models, revision, model);
+            set_config_row(step, &mut self.config.models, revision, model);
         }
     }
 }
 
 /// Changes or deletes a row of the configuration.
-fn set<K: Ord, T: Replicated + PartialEq>(
-    step: &mut Step,
-    all: &mut BTreeMap<K, T>,
+fn set_config_row<K: Ord, T: ReplicatedRow + PartialEq>(
+    step: &mut ApplyStep,
+    rows: &mut BTreeMap<K, T>,
     id: K,
     new: Option<Box<T>>,
 ) {
     match new {
-        Some(new) if all.get(&id) == Some(&new) => {}
+        Some(new) if rows.get(&id) == Some(&new) => {}
         Some(new) => {
             step.save(&*new);
-            all.insert(id, *new);
+            rows.insert(id, *new);
         }
-        None => all.remove(&id).iter().for_each(|old| step.delete(old)),
+        None => rows.remove(&id).iter().for_each(|old| step.delete(old)),
     }
 }
 
-impl Wire for Decision {
-    const TYPE: u16 = rows::FIRST_TYPE + 23;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for VersionedSetting {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 23;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Decision {
-    const IS_CONFIG: bool = false;
+impl ReplicatedRow for VersionedSetting {
+    const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {
         rows::json_id(&self.subject())
     }
 
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
-        rows::sorted(state.sites.decisions.values()).for_each(visit);
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
+        rows::sorted_by_id(state.sites.decisions.values()).for_each(visit);
     }
 
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state.sites.decisions.insert(self.subject(), self);
         Ok(())
     }

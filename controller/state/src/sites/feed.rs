@@ -1,4 +1,4 @@
-//! The feeds: which rows the partner has not acknowledged yet, in the order of their last change.
+//! The replication feeds: which rows the partner has not acknowledged yet, in the order of their last change.
 //!
 //! A feed holds names, not values. A change moves a name to the end and a deletion removes it, so the
 //! backlog is never larger than the state. Acknowledged names are dropped; when either site begins a
@@ -9,101 +9,101 @@ use std::collections::BTreeSet;
 use std::ops::{Bound, RangeBounds, RangeInclusive};
 
 use izar_common::wire::level;
-use izar_common::wire::peer::raw;
+use izar_common::wire::peer::raw_bytes;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::PATIENCE_MS;
-use super::merge::SharedRow;
-use super::outbox::{self, Queued};
-use crate::base::journal::{Move, Step};
-pub use crate::base::names::Name;
-use crate::base::names::{ContextName, Lives};
-use crate::base::rejection::Refusal;
+use super::PARTNER_ACK_TIMEOUT_MS;
+use super::merge::SiteSharedRow;
+use super::outbox::{self, OutboxEntry};
+use crate::base::journal::{ApplyStep, PartnerFeedUpdate};
+pub use crate::base::names::SharedRowId;
+use crate::base::names::{QualifiedContextId, SiteLifePair};
+use crate::base::rejection::CrossSiteRejection;
 use crate::conversations::head_branch_first;
 use crate::partner::bugs::Bug;
-use crate::partner::{Feed, Progress};
-use crate::{Event, State};
+use crate::partner::{FeedProgress, ReplicationFeed};
+use crate::{AuditEvent, ReplicatedState};
 
 /// The backfill keeps this many names in the feed: a few shipments. Tests need many rounds of it.
-const BACKFILL: usize = if cfg!(test) { 8 } else { 10_000 };
+const BACKFILL_QUEUE_LENGTH: usize = if cfg!(test) { 8 } else { 10_000 };
 
 /// The stored rows that one entry reads to fill a feed, from feature level 2 on.
-pub(super) const PAGE: usize = if cfg!(test) { 5 } else { 500 };
+pub(super) const FEED_FILL_PAGE_ROWS: usize = if cfg!(test) { 5 } else { 500 };
 /// The most names in a shipment. Their rows are read under the state's lock.
-const SHIPPED_NAMES: usize = 4_000;
+const MAX_ROWS_PER_SHIPMENT: usize = 4_000;
 /// Both sites read a whole context for each of its names. This many of its turns count as another name.
-const TURNS_PER_NAME: usize = 16;
+const TURNS_PER_SHIPPING_COST_UNIT: usize = 16;
 
-/// The rows of a feed between two positions.
+/// A batch for the partner: the rows of a feed between two positions.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Shipment {
-    pub lives: Lives,
-    pub feed: Feed,
+pub struct FeedShipment {
+    pub lives: SiteLifePair,
+    pub feed: ReplicationFeed,
     pub after: u64,
     pub through: u64,
     /// No row followed `through` when it was made.
     pub reaches_head: bool,
-    pub rows: Vec<SharedRow>,
+    pub rows: Vec<SiteSharedRow>,
     /// Frames of audit records, compressed by `audit::pack`.
-    #[serde(with = "raw")]
+    #[serde(with = "raw_bytes")]
     pub trail: Vec<u8>,
 }
 
-/// Says that the partner has committed a shipment.
+/// Acknowledges that the partner has committed a shipment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Receipt {
-    pub lives: Lives,
-    pub feed: Feed,
+pub struct ShipmentAck {
+    pub lives: SiteLifePair,
+    pub feed: ReplicationFeed,
     pub through: u64,
     /// The last audit record that the partner has.
     pub trail: u64,
-    /// When the shipment was made, if it left nothing behind.
+    /// When the shipment was made, if no row or record was left to send after it.
     pub complete_at_ms: Option<u64>,
-    /// The texts that it lacked.
-    pub unread: Vec<Name>,
+    /// The texts that the shipment lacked, because the sender could not read them.
+    pub unread: Vec<SharedRowId>,
 }
 
-impl Name {
-    pub(super) fn feed(&self) -> Feed {
+impl SharedRowId {
+    pub(super) fn feed(&self) -> ReplicationFeed {
         match self {
             Self::Decision(_) | Self::Erasure(..) | Self::Rights(_) | Self::Loss(..) => {
-                Feed::Decisions
+                ReplicationFeed::Decisions
             }
             Self::Tally(..)
             | Self::Nonce(_)
             | Self::Exchange(..)
             | Self::Sheet(_)
-            | Self::DroppedDays => Feed::Traffic,
-            Self::Text(..) | Self::Part(..) => Feed::Texts,
+            | Self::DroppedDays => ReplicationFeed::Traffic,
+            Self::Text(..) | Self::Part(..) => ReplicationFeed::Texts,
         }
     }
 }
 
-impl Shipment {
+impl FeedShipment {
     /// An upper bound of its size in bytes.
     pub fn weight(&self) -> usize {
-        self.trail.len() + self.rows.iter().map(SharedRow::weight).sum::<usize>()
+        self.trail.len() + self.rows.iter().map(SiteSharedRow::weight).sum::<usize>()
     }
 
-    /// Its receipt, if it was made at `made_ms` with these `records` outstanding, and the partner now has
-    /// the audit trail through `trail`.
-    pub fn receipt(&self, records: &RangeInclusive<u64>, made_ms: u64, trail: u64) -> Receipt {
+    /// The acknowledgement of this shipment, if it was made at `made_ms` with these `records` outstanding, and the
+    /// partner now has the audit trail through `trail`.
+    pub fn to_ack(&self, records: &RangeInclusive<u64>, made_ms: u64, trail: u64) -> ShipmentAck {
         let unread: Vec<_> = self
             .rows
             .iter()
             .filter_map(|row| match row {
-                SharedRow::Exchange(exchange, sealed) if sealed.is_empty() => {
-                    Some(Name::text(exchange))
+                SiteSharedRow::Exchange(exchange, sealed) if sealed.is_empty() => {
+                    Some(SharedRowId::text_of(exchange))
                 }
-                SharedRow::Part(part, sealed) if sealed.is_empty() => Some(part.into()),
+                SiteSharedRow::Part(part, sealed) if sealed.is_empty() => Some(part.into()),
                 _ => None,
             })
             .collect();
         let is_complete = self.reaches_head
-            && (self.feed != Feed::Texts || unread.is_empty())
+            && (self.feed != ReplicationFeed::Texts || unread.is_empty())
             && (records.is_empty() || trail >= *records.end());
-        Receipt {
+        ShipmentAck {
             lives: self.lives,
             feed: self.feed,
             through: self.through,
@@ -114,61 +114,62 @@ impl Shipment {
     }
 }
 
-impl State {
-    /// The next shipment of a feed, with at most `bytes` of rows (but at least one row), and the audit
-    /// records that may travel with it. The caller adds those, and the texts of exchanges.
+impl ReplicatedState {
+    /// The next shipment of a feed, with at most `max_bytes` of rows (but at least one row), and the audit records that
+    /// may travel with it. The caller adds those, and the texts of exchanges.
     pub fn next_shipment(
         &self,
-        feed: Feed,
-        bytes: usize,
-    ) -> Option<(Shipment, RangeInclusive<u64>)> {
-        self.shipment_after(feed, self.partner()?.feed(feed).acknowledged, bytes)
+        feed: ReplicationFeed,
+        max_bytes: usize,
+    ) -> Option<(FeedShipment, RangeInclusive<u64>)> {
+        self.shipment_after(feed, self.partner()?.feed(feed).acknowledged, max_bytes)
     }
 
     /// The rows that follow a shipment which is still on its way, if there are any. They may be sent once the
     /// partner has merged `earlier`, and acknowledged once that is acknowledged.
     pub fn following_shipment(
         &self,
-        earlier: &Shipment,
-        bytes: usize,
-    ) -> Option<(Shipment, RangeInclusive<u64>)> {
-        // A receipt can put texts back into their feed, whose end is therefore unknown before it.
-        if earlier.reaches_head || earlier.feed != Feed::Traffic {
+        earlier: &FeedShipment,
+        max_bytes: usize,
+    ) -> Option<(FeedShipment, RangeInclusive<u64>)> {
+        // An acknowledgement can put texts back into their feed, so the end of that feed is unknown until it arrives.
+        if earlier.reaches_head || earlier.feed != ReplicationFeed::Traffic {
             return None;
         }
-        self.shipment_after(earlier.feed, earlier.through, bytes)
+        self.shipment_after(earlier.feed, earlier.through, max_bytes)
             .filter(|(next, _)| next.lives == earlier.lives && !next.rows.is_empty())
     }
 
     fn shipment_after(
         &self,
-        feed: Feed,
+        feed: ReplicationFeed,
         after: u64,
-        bytes: usize,
-    ) -> Option<(Shipment, RangeInclusive<u64>)> {
+        max_bytes: usize,
+    ) -> Option<(FeedShipment, RangeInclusive<u64>)> {
         let partner = self.partner()?;
         let progress = partner.feed(feed);
         progress.pending_since_ms?;
-        let mut shipment = Shipment {
+        let mut shipment = FeedShipment {
             lives: partner.lives()?,
             feed,
             after,
             through: progress.head,
-            reaches_head: (feed != Feed::Traffic || partner.backfill.is_none())
-                && !self.is_filling(feed),
+            reaches_head: (feed != ReplicationFeed::Traffic || partner.backfill.is_none())
+                && !self.is_filling_feed(feed),
             rows: Vec::new(),
             trail: Vec::new(),
         };
 
         let mut weight = 0;
-        let mut names = 0;
+        let mut cost = 0;
         let mut owners = BTreeSet::new();
-        for Queued { name, position } in self.queued(feed, after) {
+        for OutboxEntry { name, position } in self.outbox_entries(feed, after) {
             // Names from earlier lives can be ahead of the backfill, and so of their parents.
             let is_early = match (&name, &partner.backfill) {
-                (Name::Exchange(project, id, _) | Name::Text(project, id, _), Some(from)) => {
-                    (from.as_ref(), Bound::Unbounded).contains(&(project.clone(), *id))
-                }
+                (
+                    SharedRowId::Exchange(project, id, _) | SharedRowId::Text(project, id, _),
+                    Some(from),
+                ) => (from.as_ref(), Bound::Unbounded).contains(&(project.clone(), *id)),
                 _ => false,
             };
             let row = self.shared_row(&name).filter(|_| !is_early);
@@ -176,63 +177,64 @@ impl State {
             weight += wipes
                 .iter()
                 .chain(&row)
-                .map(SharedRow::weight)
+                .map(SiteSharedRow::weight)
                 .sum::<usize>();
-            let is_full = row.is_some() && weight > bytes && !shipment.rows.is_empty();
-            if is_full || names >= SHIPPED_NAMES {
+            let is_full = row.is_some() && weight > max_bytes && !shipment.rows.is_empty();
+            if is_full || cost >= MAX_ROWS_PER_SHIPMENT {
                 (shipment.through, shipment.reaches_head) = (position - 1, false);
                 break;
             }
             shipment.rows.extend(wipes.into_iter().chain(row));
-            names += self.shipping_cost(&name);
+            cost += self.shipping_cost(&name);
         }
 
         // Records never overtake rows, so the acknowledgement of a turn's record covers its conversation.
-        let has_trail = feed == Feed::Traffic
+        let has_trail = feed == ReplicationFeed::Traffic
             && (shipment.reaches_head || Bug::TrailOvertakesRows.is_planted());
         let last = if has_trail { self.audit_seq() } else { 0 };
         Some((shipment, partner.trail_acknowledged + 1..=last))
     }
 
-    /// What a name counts against [`SHIPPED_NAMES`].
-    fn shipping_cost(&self, name: &Name) -> usize {
-        let (Name::Exchange(project, id, _) | Name::Text(project, id, _)) = name else {
+    /// What a name counts against [`MAX_ROWS_PER_SHIPMENT`].
+    fn shipping_cost(&self, name: &SharedRowId) -> usize {
+        let (SharedRowId::Exchange(project, id, _) | SharedRowId::Text(project, id, _)) = name
+        else {
             return 1;
         };
-        let turns = self.most_turns(project, *id);
+        let turns = self.turn_count_bound(project, *id);
         match self.is_erasing(project) {
             // Each turn is then looked up among the erasures.
             true => 1 + turns,
-            false => 1 + turns / TURNS_PER_NAME,
+            false => 1 + turns / TURNS_PER_SHIPPING_COST_UNIT,
         }
     }
 
     /// Gives the rows that a step has changed their new positions.
-    pub(crate) fn advance_feeds(&mut self, step: &mut Step) {
-        let Some(mut moves) = step.moves.take() else {
+    pub(crate) fn advance_feeds(&mut self, step: &mut ApplyStep) {
+        let Some(mut moves) = step.feed_updates.take() else {
             return;
         };
         let from = self.partner().and_then(|partner| partner.backfill.as_ref());
-        let rest = from.and_then(|from| self.backfill(from.as_ref(), &mut moves));
+        let rest = from.and_then(|from| self.advance_backfill(from.as_ref(), &mut moves));
         let Some(partner) = &mut self.partner else {
             return;
         };
         let before = partner.feeds;
         if std::mem::replace(&mut partner.backfill, rest).is_some() {
             // The shipment that ends the backfill is due even if the last contexts have expired.
-            partner.feeds[Feed::Traffic as usize].head += 1;
+            partner.feeds[ReplicationFeed::Traffic as usize].head += 1;
         }
 
         // The turns of one key all change the same tally.
         moves.dedup();
         for change in moves {
             match change {
-                Move::Out(name) => outbox::dequeue(&mut self.bulk, step, &name),
-                Move::ToEnd(name) => {
+                PartnerFeedUpdate::Remove(name) => outbox::dequeue(&mut self.bulk, step, &name),
+                PartnerFeedUpdate::MoveToEnd(name) => {
                     let progress = &mut partner.feeds[name.feed() as usize];
                     progress.head += 1;
-                    step.applied.wakes_link |= name.feed() == Feed::Decisions;
-                    let queued = Queued {
+                    step.output.wakes_partner_link |= name.feed() == ReplicationFeed::Decisions;
+                    let queued = OutboxEntry {
                         name,
                         position: progress.head,
                     };
@@ -244,11 +246,11 @@ impl State {
         // Only a prompt acknowledgement ends `is_behind`, so even an empty shipment is due.
         let has_records =
             self.head.audit.written.size > partner.trail_acknowledged || partner.is_behind;
-        for (feed, progress) in Feed::ALL.into_iter().zip(&mut partner.feeds) {
-            let is_pending =
-                progress.head > progress.acknowledged || (feed == Feed::Traffic && has_records);
+        for (feed, progress) in ReplicationFeed::ALL.into_iter().zip(&mut partner.feeds) {
+            let is_pending = progress.head > progress.acknowledged
+                || (feed == ReplicationFeed::Traffic && has_records);
             progress.pending_since_ms =
-                is_pending.then(|| progress.pending_since_ms.unwrap_or(step.at.ms()));
+                is_pending.then(|| progress.pending_since_ms.unwrap_or(step.proposed_at.ms()));
         }
         if partner.feeds != before {
             step.save(partner);
@@ -256,42 +258,48 @@ impl State {
     }
 
     /// Adds the next contexts to `moves`. Returns where the rest begins.
-    fn backfill(
+    fn advance_backfill(
         &self,
-        from: Bound<&ContextName>,
-        moves: &mut Vec<Move>,
-    ) -> Option<Bound<ContextName>> {
+        from: Bound<&QualifiedContextId>,
+        moves: &mut Vec<PartnerFeedUpdate>,
+    ) -> Option<Bound<QualifiedContextId>> {
         // A new exchange must not overtake its parent.
         let rest = (from, Bound::Unbounded);
         moves.retain(|change| match change {
-            Move::ToEnd(Name::Exchange(project, id, _)) => !rest.contains(&(project.clone(), *id)),
+            PartnerFeedUpdate::MoveToEnd(SharedRowId::Exchange(project, id, _)) => {
+                !rest.contains(&(project.clone(), *id))
+            }
             _ => true,
         });
-        let mut room = BACKFILL.saturating_sub(outbox::queue_length(&self.bulk, Feed::Traffic));
-        if self.level() >= level::SECOND {
-            room = room.min(PAGE);
+        let mut free_slots = BACKFILL_QUEUE_LENGTH
+            .saturating_sub(outbox::queue_length(&self.bulk, ReplicationFeed::Traffic));
+        if self.level() >= level::FEATURE_LEVEL_2 {
+            free_slots = free_slots.min(FEED_FILL_PAGE_ROWS);
         }
-        let enough = moves.len() + room;
+        let max_moves = moves.len() + free_slots;
         for chain in self.chains(from) {
-            if moves.len() >= enough {
-                return Some(Bound::Included(chain[0].context_name()));
+            if moves.len() >= max_moves {
+                return Some(Bound::Included(chain[0].qualified_context_id()));
             }
-            moves.extend(head_branch_first(&chain).map(|exchange| Move::ToEnd(exchange.into())));
+            moves.extend(
+                head_branch_first(&chain)
+                    .map(|exchange| PartnerFeedUpdate::MoveToEnd(exchange.into())),
+            );
         }
         None
     }
 
     /// Starts both directions from zero, with every shared row.
-    pub(super) fn restart_feeds(&mut self, step: &mut Step) -> Result<(), Refusal> {
-        // From level 2 on, what is queued stays in its place, because it can be too much for one entry.
-        let is_paged = self.level() >= level::SECOND;
+    pub(super) fn restart_feeds(&mut self, step: &mut ApplyStep) -> Result<(), CrossSiteRejection> {
+        // From level 2 on, queued names keep their positions, because there can be too many for one entry.
+        let is_paged = self.level() >= level::FEATURE_LEVEL_2;
         let partner = self.partner_mut()?;
         if partner.lives().is_none() {
             return Ok(());
         }
         partner.backfill = Some(Bound::Unbounded);
         for progress in &mut partner.feeds {
-            *progress = Progress {
+            *progress = FeedProgress {
                 // Even an empty feed has one shipment, which tells the partner that it has everything.
                 head: if is_paged { progress.head + 1 } else { 1 },
                 pending_since_ms: progress.pending_since_ms,
@@ -300,61 +308,71 @@ impl State {
                 } else {
                     0
                 },
-                ..Progress::default()
+                ..FeedProgress::default()
             };
         }
         if is_paged {
-            step.moves = Some(self.resident_names().map(Move::ToEnd).collect());
-            for feed in Feed::ALL {
-                self.end_walk(step, feed);
+            step.feed_updates = Some(
+                self.resident_row_names()
+                    .map(PartnerFeedUpdate::MoveToEnd)
+                    .collect(),
+            );
+            for feed in ReplicationFeed::ALL {
+                self.end_resync(step, feed);
             }
-            self.begin_walk(step, Feed::Decisions, None);
-            self.begin_walk(step, Feed::Traffic, None);
-            self.begin_walk(step, Feed::Texts, None);
+            self.begin_resync(step, ReplicationFeed::Decisions, None);
+            self.begin_resync(step, ReplicationFeed::Traffic, None);
+            self.begin_resync(step, ReplicationFeed::Texts, None);
             return Ok(());
         }
-        for feed in Feed::ALL {
+        for feed in ReplicationFeed::ALL {
             outbox::dequeue_range(&mut self.bulk, step, feed, 0, u64::MAX);
         }
-        step.moves = Some(self.names_but_exchanges().map(Move::ToEnd).collect());
+        step.feed_updates = Some(
+            self.row_names_without_exchanges()
+                .map(PartnerFeedUpdate::MoveToEnd)
+                .collect(),
+        );
         Ok(())
     }
 
-    pub(super) fn acknowledge(
+    pub(super) fn apply_shipment_ack(
         &mut self,
-        step: &mut Step,
-        receipt: &Receipt,
-    ) -> Result<(), Refusal> {
+        step: &mut ApplyStep,
+        ack: &ShipmentAck,
+    ) -> Result<(), CrossSiteRejection> {
         let audit_seq = self.audit_seq();
-        let partner = self.partner_in(receipt.lives)?;
-        if receipt.trail > audit_seq {
-            return Err(Refusal::Outdated);
+        let partner = self.partner_for_lives(ack.lives)?;
+        if ack.trail > audit_seq {
+            return Err(CrossSiteRejection::Outdated);
         }
-        partner.trail_acknowledged = partner.trail_acknowledged.max(receipt.trail);
-        if !receipt.unread.is_empty() && !Bug::UnreadTextForgotten.is_planted() {
-            let since_ms = partner.feed(receipt.feed).pending_since_ms;
-            let texts = &mut partner.feeds[Feed::Texts as usize];
+        partner.trail_acknowledged = partner.trail_acknowledged.max(ack.trail);
+        if !ack.unread.is_empty() && !Bug::UnreadTextForgotten.is_planted() {
+            let since_ms = partner.feed(ack.feed).pending_since_ms;
+            let texts = &mut partner.feeds[ReplicationFeed::Texts as usize];
             texts.pending_since_ms = texts.pending_since_ms.or(since_ms);
-            receipt
-                .unread
+            ack.unread
                 .iter()
                 .cloned()
-                .for_each(|text| step.send(text));
+                .for_each(|text| step.queue_for_partner(text));
         }
-        let progress = &mut partner.feeds[receipt.feed as usize];
+        let progress = &mut partner.feeds[ack.feed as usize];
         let before = progress.acknowledged;
-        progress.acknowledged = before.max(receipt.through);
-        progress.pending_since_ms = progress.pending_since_ms.max(receipt.complete_at_ms);
+        progress.acknowledged = before.max(ack.through);
+        progress.pending_since_ms = progress.pending_since_ms.max(ack.complete_at_ms);
 
-        let is_prompt = receipt
+        let is_prompt = ack
             .complete_at_ms
-            .is_some_and(|made_ms| step.at.ms() < made_ms + PATIENCE_MS);
-        if receipt.feed == Feed::Traffic && is_prompt && std::mem::take(&mut partner.is_behind) {
-            self.audit(step, Event::PartnerCaughtUp);
-            self.end_loss(step);
+            .is_some_and(|made_ms| step.proposed_at.ms() < made_ms + PARTNER_ACK_TIMEOUT_MS);
+        if ack.feed == ReplicationFeed::Traffic
+            && is_prompt
+            && std::mem::take(&mut partner.is_behind)
+        {
+            self.audit(step, AuditEvent::PartnerCaughtUp);
+            self.end_partner_loss(step);
         }
-        outbox::dequeue_range(&mut self.bulk, step, receipt.feed, before, receipt.through);
-        self.continue_walk(step, receipt.feed);
+        outbox::dequeue_range(&mut self.bulk, step, ack.feed, before, ack.through);
+        self.continue_resync(step, ack.feed);
         if Bug::TombstoneDropped.is_planted() {
             let tombstones = self
                 .sites
@@ -370,16 +388,16 @@ impl State {
 /// The changes in one direction that are not acknowledged.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "state.sites.feed.Backlog")]
-pub struct Backlog {
+pub struct ReplicationBacklog {
     pub rows: u64,
     pub records: u64,
     /// No missing change is older. Without contact, at least the time since the last one.
     pub lag_ms: u64,
 }
 
-impl Backlog {
+impl ReplicationBacklog {
     /// What the partner of a site lacks.
-    pub fn of(state: &State, now_ms: u64) -> Self {
+    pub fn of(state: &ReplicatedState, now_ms: u64) -> Self {
         let Some(partner) = state.partner() else {
             return Self::default();
         };
@@ -389,7 +407,7 @@ impl Backlog {
             .filter_map(|feed| feed.pending_since_ms)
             .min();
         Self {
-            rows: Feed::ALL
+            rows: ReplicationFeed::ALL
                 .iter()
                 .map(|feed| state.unacknowledged_count(*feed) as u64)
                 .sum(),

@@ -1,67 +1,69 @@
-//! Merges a shipment from the partner. Each kind of row has a rule that is commutative, associative and
-//! idempotent. Limits never apply here: they bind only the site that creates something.
+//! Merges a shipment from the partner. Each kind of row is a CRDT: its rule is commutative, associative and idempotent.
+//! Limits never apply here: they bind only the site that creates something.
 //!
-//! To share a new kind of row, add it to [`Name`] and [`SharedRow`]; the compiler finds the other places,
-//! except for `shared_names`.
+//! To share a new kind of row, add it to [`SharedRowId`] and [`SiteSharedRow`]; the compiler finds the other places,
+//! except for `shared_row_names`.
 
 use std::ops::Bound;
 
-use izar_common::wire::peer::raw;
+use izar_common::wire::peer::raw_bytes;
 use izar_common::wire::{self, level};
 use serde::{Deserialize, Serialize};
 
-use super::decisions::Decision;
-use super::feed::Shipment;
-use crate::State;
-use crate::audit::TextKey;
-use crate::base::journal::Step;
-use crate::base::names::{Day, Loss, Name, Nonce, Rights};
-use crate::base::rejection::Refusal;
-use crate::base::text::TextId;
-use crate::bulk::Key;
-use crate::conversations::{Exchange, head_branch_first};
-use crate::erasures::Erasure;
-use crate::items::Part;
+use super::decisions::VersionedSetting;
+use super::feed::FeedShipment;
+use crate::ReplicatedState;
+use crate::audit::AuditTextKey;
+use crate::base::journal::ApplyStep;
+use crate::base::names::{CalendarDay, QuotaTransfer, RequestNonce, SharedRowId, SiteLossPeriod};
+use crate::base::rejection::CrossSiteRejection;
+use crate::base::text::SealedTextId;
+use crate::bulk::TableKey;
+use crate::conversations::{ConversationExchange, head_branch_first};
+use crate::erasures::ErasureRecord;
+use crate::items::ItemPart;
 use crate::partner::bugs::Bug;
-use crate::turns::usage::Tally;
-use crate::turns::usage::archive::Sheet;
+use crate::turns::usage::DailyUsageTally;
+use crate::turns::usage::archive::MonthlyUsageSheet;
 
-/// More than the names and numbers in any row of a fixed size.
-const FIXED_BYTES: usize = 320;
-/// More than a day of a sheet.
-const DAY_BYTES: usize = 50;
+/// An upper bound for the names and numbers in any row of a fixed size.
+const MAX_FIXED_ROW_BYTES: usize = 320;
+/// An upper bound for one day of a usage sheet.
+const MAX_SHEET_DAY_BYTES: usize = 50;
 
 /// A row on its way to the partner.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum SharedRow {
-    Decision(Box<Decision>),
-    Erasure(Erasure),
-    Rights(Rights),
-    Loss(Loss),
-    Tally(Tally),
-    Nonce(Nonce),
+pub enum SiteSharedRow {
+    Decision(Box<VersionedSetting>),
+    Erasure(ErasureRecord),
+    Rights(QuotaTransfer),
+    Loss(SiteLossPeriod),
+    Tally(DailyUsageTally),
+    Nonce(RequestNonce),
     /// With its sealed text, which is empty if the sender cannot read it.
-    Exchange(Exchange, #[serde(with = "raw")] Vec<u8>),
-    /// Likewise.
-    Part(Part, #[serde(with = "raw")] Vec<u8>),
+    Exchange(ConversationExchange, #[serde(with = "raw_bytes")] Vec<u8>),
+    /// With its sealed text, like an exchange.
+    Part(ItemPart, #[serde(with = "raw_bytes")] Vec<u8>),
     /// The sender's time, from which the deadlines of the following exchanges count (`dates`).
     Date(Option<u64>),
-    Sheet(Sheet),
+    Sheet(MonthlyUsageSheet),
     /// The last day whose usage may have been dropped.
-    DroppedDays(Day),
+    DroppedDays(CalendarDay),
 }
 
-/// What a row has that an erasure must also remove from the log.
-pub(crate) enum Erasable<'a> {
+/// The content of a row that an erasure must also remove from the Raft log.
+pub(crate) enum ErasableContent<'a> {
     Text(&'a [u8]),
-    Key(&'a TextKey),
+    Key(&'a AuditTextKey),
 }
 
-impl SharedRow {
-    pub(crate) fn erasable(&self) -> Option<Erasable<'_>> {
+impl SiteSharedRow {
+    pub(crate) fn erasable_content(&self) -> Option<ErasableContent<'_>> {
         match self {
-            Self::Exchange(_, sealed) | Self::Part(_, sealed) => Some(Erasable::Text(sealed)),
-            Self::Decision(decision) => decision.text_key().map(Erasable::Key),
+            Self::Exchange(_, sealed) | Self::Part(_, sealed) => {
+                Some(ErasableContent::Text(sealed))
+            }
+            Self::Decision(decision) => decision.text_key().map(ErasableContent::Key),
             Self::Erasure(_)
             | Self::Rights(_)
             | Self::Loss(_)
@@ -82,9 +84,9 @@ impl SharedRow {
             | Self::Loss(_)
             | Self::Tally(_)
             | Self::Nonce(_)
-            | Self::Exchange(..) => level::FIRST,
+            | Self::Exchange(..) => level::FEATURE_LEVEL_1,
             Self::Part(part, _) => part.item.kind.level(),
-            Self::Date(_) | Self::Sheet(_) | Self::DroppedDays(_) => level::THIRD,
+            Self::Date(_) | Self::Sheet(_) | Self::DroppedDays(_) => level::FEATURE_LEVEL_3,
         }
     }
 
@@ -93,75 +95,108 @@ impl SharedRow {
         match self {
             Self::Decision(decision) => wire::to_bytes(&**decision).len(),
             Self::Exchange(exchange, sealed) => {
-                FIXED_BYTES + sealed.len().max(exchange.bytes as usize)
+                MAX_FIXED_ROW_BYTES + sealed.len().max(exchange.bytes as usize)
             }
-            Self::Part(part, _) => 3 * FIXED_BYTES + part.bytes as usize,
-            Self::Sheet(sheet) => FIXED_BYTES + sheet.days.len() * DAY_BYTES,
-            _ => FIXED_BYTES,
+            Self::Part(part, _) => 3 * MAX_FIXED_ROW_BYTES + part.bytes as usize,
+            Self::Sheet(sheet) => MAX_FIXED_ROW_BYTES + sheet.days.len() * MAX_SHEET_DAY_BYTES,
+            _ => MAX_FIXED_ROW_BYTES,
         }
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// Every shared row. An exchange follows its parent.
-    pub fn shared_names(&self) -> impl Iterator<Item = Name> {
+    pub fn shared_row_names(&self) -> impl Iterator<Item = SharedRowId> {
         let exchanges = self.chains(Bound::Unbounded).flat_map(|chain| {
             head_branch_first(&chain)
-                .map(Name::from)
+                .map(SharedRowId::from)
                 .collect::<Vec<_>>()
         });
-        let sheets = self.bulk.rows(Key::row::<Sheet>().all());
-        self.names_but_exchanges()
+        let sheets = self
+            .bulk
+            .rows(TableKey::row::<MonthlyUsageSheet>().prefix_range());
+        self.row_names_without_exchanges()
             .chain(exchanges)
-            .chain(sheets.map(|sheet: Sheet| Name::Sheet(sheet.name)))
+            .chain(sheets.map(|sheet: MonthlyUsageSheet| SharedRowId::Sheet(sheet.name)))
     }
 
-    pub(super) fn names_but_exchanges(&self) -> impl Iterator<Item = Name> {
-        self.names_around(self.erasures())
-            .chain(self.lasting_parts().map(|part| Name::from(&part)))
+    pub(super) fn row_names_without_exchanges(&self) -> impl Iterator<Item = SharedRowId> {
+        self.resident_row_names_with(self.erasures())
+            .chain(self.exported_parts().map(|part| SharedRowId::from(&part)))
     }
 
     /// The shared rows that are in memory.
-    pub(super) fn resident_names(&self) -> impl Iterator<Item = Name> {
-        self.names_around(std::iter::empty())
+    pub(super) fn resident_row_names(&self) -> impl Iterator<Item = SharedRowId> {
+        self.resident_row_names_with(std::iter::empty())
     }
 
-    fn names_around(&self, erasures: impl Iterator<Item = Erasure>) -> impl Iterator<Item = Name> {
-        let decisions = self.sites.decisions.keys().cloned().map(Name::Decision);
+    /// The shared rows in memory, with `erasures` after the decisions.
+    fn resident_row_names_with(
+        &self,
+        erasures: impl Iterator<Item = ErasureRecord>,
+    ) -> impl Iterator<Item = SharedRowId> {
+        let decisions = self
+            .sites
+            .decisions
+            .keys()
+            .cloned()
+            .map(SharedRowId::Decision);
         decisions
-            .chain(erasures.map(|erasure| Name::from(&erasure)))
-            .chain(self.grants.all().keys().cloned().map(Name::Rights))
-            .chain(self.losses().map(Name::from))
-            .chain(self.tallies(Day(0)..=Day(u32::MAX)).map(Name::from))
-            .chain(self.nonces.iter().map(Name::Nonce))
-            .chain(self.ledger.gaps.dropped_through.map(|_| Name::DroppedDays))
+            .chain(erasures.map(|erasure| SharedRowId::from(&erasure)))
+            .chain(
+                self.quota_grants
+                    .all()
+                    .keys()
+                    .cloned()
+                    .map(SharedRowId::Rights),
+            )
+            .chain(self.losses().map(SharedRowId::from))
+            .chain(
+                self.tallies(CalendarDay(0)..=CalendarDay(u32::MAX))
+                    .map(SharedRowId::from),
+            )
+            .chain(self.nonces.iter().map(SharedRowId::Nonce))
+            .chain(
+                self.ledger
+                    .gaps
+                    .dropped_through
+                    .map(|_| SharedRowId::DroppedDays),
+            )
     }
 
     /// The current value of a shared row, without its text.
-    pub fn shared_row(&self, name: &Name) -> Option<SharedRow> {
+    pub fn shared_row(&self, name: &SharedRowId) -> Option<SiteSharedRow> {
         Some(match name {
-            Name::Decision(subject) => {
-                SharedRow::Decision(self.sites.decisions.get(subject)?.clone().into())
+            SharedRowId::Decision(setting_id) => {
+                SiteSharedRow::Decision(self.sites.decisions.get(setting_id)?.clone().into())
             }
-            Name::Erasure(name) => SharedRow::Erasure(self.erasure(name)?),
-            Name::Rights(grant) => SharedRow::Rights(self.grants.all().get(grant)?.clone()),
-            Name::Loss(site, from_ms) => SharedRow::Loss(self.losses.get(site, *from_ms)?.clone()),
-            Name::Tally(day, line) => SharedRow::Tally(self.ledger.get(*day, line)?.clone()),
-            Name::Sheet(name) => SharedRow::Sheet(self.sheet(name)?),
+            SharedRowId::Erasure(name) => SiteSharedRow::Erasure(self.erasure(name)?),
+            SharedRowId::Rights(grant) => {
+                SiteSharedRow::Rights(self.quota_grants.all().get(grant)?.clone())
+            }
+            SharedRowId::Loss(site, from_ms) => {
+                SiteSharedRow::Loss(self.losses.get(site, *from_ms)?.clone())
+            }
+            SharedRowId::Tally(day, line) => {
+                SiteSharedRow::Tally(self.ledger.get(*day, line)?.clone())
+            }
+            SharedRowId::Sheet(name) => SiteSharedRow::Sheet(self.usage_sheet(name)?),
             // It is sent again when the partner's level rises.
-            Name::DroppedDays if self.usable_level() < level::THIRD => return None,
-            Name::DroppedDays => SharedRow::DroppedDays(self.dropped_through()?),
-            Name::Nonce(nonce) => SharedRow::Nonce(*nonce),
-            Name::Part(project, id, index) => {
+            SharedRowId::DroppedDays if self.usable_level() < level::FEATURE_LEVEL_3 => {
+                return None;
+            }
+            SharedRowId::DroppedDays => SiteSharedRow::DroppedDays(self.usage_dropped_through()?),
+            SharedRowId::Nonce(nonce) => SiteSharedRow::Nonce(*nonce),
+            SharedRowId::Part(project, id, index) => {
                 let part = self.part(project, *id, *index)?;
                 if self.is_hidden(&part.item) {
                     return None;
                 }
-                SharedRow::Part(Part { at_ms: 0, ..part }, Vec::new())
+                SiteSharedRow::Part(ItemPart { at_ms: 0, ..part }, Vec::new())
             }
-            Name::Exchange(project, id, turn) | Name::Text(project, id, turn) => {
-                let chain = self.visible(self.chain(project, *id))?;
-                let exchange = Exchange {
+            SharedRowId::Exchange(project, id, turn) | SharedRowId::Text(project, id, turn) => {
+                let chain = self.visible_chain(self.chain(project, *id))?;
+                let exchange = ConversationExchange {
                     // An old turn lives as long as its conversation.
                     expires_ms: chain.last()?.expires_ms,
                     place: 0,
@@ -170,19 +205,23 @@ impl State {
                         .rfind(|exchange| exchange.turn == *turn)?
                         .clone()
                 };
-                SharedRow::Exchange(exchange, Vec::new())
+                SiteSharedRow::Exchange(exchange, Vec::new())
             }
         })
     }
 
-    pub(super) fn merge(&mut self, step: &mut Step, shipment: &Shipment) -> Result<(), Refusal> {
-        let partner = self.partner_in(shipment.lives.reversed())?;
+    pub(super) fn merge_shipment(
+        &mut self,
+        step: &mut ApplyStep,
+        shipment: &FeedShipment,
+    ) -> Result<(), CrossSiteRejection> {
+        let partner = self.partner_for_lives(shipment.lives.reversed())?;
         let received = partner.feed(shipment.feed).received;
-        let resumes = received == 0 && partner.is_taken_back();
+        let resumes = received == 0 && partner.is_reaccepted();
         if shipment.after > received && !resumes {
-            return Err(Refusal::Outdated);
+            return Err(CrossSiteRejection::Outdated);
         }
-        let shipment = self.without_wiped(step, shipment);
+        let shipment = self.apply_wipes_and_filter(step, shipment);
         if shipment.through > received {
             self.merge_rows(step, &shipment.rows)?;
         } else {
@@ -190,19 +229,19 @@ impl State {
             let mut from_ms = None;
             for row in &shipment.rows {
                 match row {
-                    SharedRow::Date(ms) => {
+                    SiteSharedRow::Date(ms) => {
                         from_ms = *ms;
                         continue;
                     }
-                    SharedRow::Exchange(exchange, sealed) => {
+                    SiteSharedRow::Exchange(exchange, sealed) => {
                         self.merge_exchange(step, exchange, sealed, from_ms)
                     }
-                    SharedRow::Part(part, sealed) => self.merge_part(step, part, sealed),
+                    SiteSharedRow::Part(part, sealed) => self.merge_part(step, part, sealed),
                     _ => continue,
                 };
             }
         }
-        self.copy_trail(step, shipment.lives.from, &shipment.trail)?;
+        self.copy_partner_trail(step, shipment.lives.from, &shipment.trail)?;
 
         let partner = self.partner_mut()?;
         let progress = &mut partner.feeds[shipment.feed as usize];
@@ -219,42 +258,46 @@ impl State {
     }
 
     /// Merges all rows that it can, even if it fails.
-    fn merge_rows(&mut self, step: &mut Step, rows: &[SharedRow]) -> Result<(), Refusal> {
+    fn merge_rows(
+        &mut self,
+        step: &mut ApplyStep,
+        rows: &[SiteSharedRow],
+    ) -> Result<(), CrossSiteRejection> {
         let contradictions = self.contradictions_before(rows);
         let mut incomplete = Vec::new();
         let mut from_ms = None;
         for row in rows {
             match row {
-                SharedRow::Date(ms) => from_ms = *ms,
-                SharedRow::Decision(decision) => self.merge_decision(step, decision),
-                SharedRow::Erasure(erasure) => self.merge_erasure(step, erasure),
-                SharedRow::Rights(rights) => self.merge_rights(step, rights),
-                SharedRow::Loss(loss) => self.merge_loss(step, loss),
-                SharedRow::Tally(tally) => self.merge_tally(step, tally),
-                SharedRow::Sheet(sheet) => self.merge_sheet(step, sheet),
-                SharedRow::DroppedDays(day) => self.note_dropped_through(step, *day),
-                SharedRow::Nonce(nonce) => self.nonces.merge(step, *nonce),
-                SharedRow::Part(part, sealed) => {
+                SiteSharedRow::Date(ms) => from_ms = *ms,
+                SiteSharedRow::Decision(decision) => self.merge_decision(step, decision),
+                SiteSharedRow::Erasure(erasure) => self.merge_erasure(step, erasure),
+                SiteSharedRow::Rights(rights) => self.merge_rights(step, rights),
+                SiteSharedRow::Loss(loss) => self.merge_loss(step, loss),
+                SiteSharedRow::Tally(tally) => self.merge_tally(step, tally),
+                SiteSharedRow::Sheet(sheet) => self.merge_sheet(step, sheet),
+                SiteSharedRow::DroppedDays(day) => self.record_dropped_through(step, *day),
+                SiteSharedRow::Nonce(nonce) => self.nonces.merge(step, *nonce),
+                SiteSharedRow::Part(part, sealed) => {
                     self.merge_part(step, part, sealed);
                 }
-                SharedRow::Exchange(exchange, sealed) => {
+                SiteSharedRow::Exchange(exchange, sealed) => {
                     if !self.merge_exchange(step, exchange, sealed, from_ms)
                         && !Bug::OrphanDropped.is_planted()
                     {
-                        incomplete.push(exchange.context_name());
+                        incomplete.push(exchange.qualified_context_id());
                     }
                 }
             }
         }
         if let Some(known) = contradictions {
-            self.settle_contradictions(step, &known);
+            self.resolve_contradictions(step, &known);
         }
         incomplete.sort_unstable();
         incomplete.dedup();
         if incomplete.is_empty() {
             Ok(())
         } else {
-            Err(Refusal::MissingTurns(incomplete))
+            Err(CrossSiteRejection::MissingTurns(incomplete))
         }
     }
 
@@ -262,37 +305,41 @@ impl State {
     /// conversation expired here during a partition, and was continued at the partner.
     fn merge_exchange(
         &mut self,
-        step: &mut Step,
-        exchange: &Exchange,
+        step: &mut ApplyStep,
+        exchange: &ConversationExchange,
         sealed: &[u8],
         from_ms: Option<u64>,
     ) -> bool {
-        let (exchange, has_expired) = &self.redate(step, exchange, from_ms);
-        let is_erased = self.covers_exchange(exchange) && !Bug::ErasedTurnAccepted.is_planted();
+        let (exchange, has_expired) = &self.localize_deadline(step, exchange, from_ms);
+        let is_erased = self.is_exchange_erased(exchange) && !Bug::ErasedTurnAccepted.is_planted();
 
-        self.sweep_ahead(step, exchange);
+        self.sweep_before_append(step, exchange);
         let chain = self.chain(&exchange.project, exchange.link.context);
         if is_erased || (chain.is_empty() && *has_expired) {
             return true;
         }
-        let has = |turn| chain.iter().rev().any(|known| known.turn == turn);
-        let is_new = !has(exchange.turn);
-        if is_new && !exchange.link.parent.is_none_or(has) {
+        let has_turn = |turn| chain.iter().rev().any(|known| known.turn == turn);
+        let is_new = !has_turn(exchange.turn);
+        if is_new && !exchange.link.parent.is_none_or(has_turn) {
             return false;
         }
 
         // A known exchange may lack its text: it came without one, or from a backup.
         if !sealed.is_empty() {
-            step.put_text(&exchange.tenant, TextId::exchange(exchange.turn), sealed);
+            step.put_text(
+                &exchange.tenant,
+                SealedTextId::exchange(exchange.turn),
+                sealed,
+            );
         } else {
-            step.expect_text(&exchange.tenant, TextId::exchange(exchange.turn));
+            step.expect_text(&exchange.tenant, SealedTextId::exchange(exchange.turn));
         }
         if is_new {
-            self.remove_background(step, (exchange.project.clone(), exchange.turn));
-            self.graft(step, &chain, exchange.clone());
+            self.remove_background_request(step, (exchange.project.clone(), exchange.turn));
+            self.add_partner_exchange(step, &chain, exchange.clone());
             self.claim_attachments(&exchange.project, exchange.turn);
         } else {
-            self.prolong(step, &chain, exchange.expires_ms);
+            self.extend_context_expiry(step, &chain, exchange.expires_ms);
         }
         true
     }

@@ -1,85 +1,106 @@
-//! The names that wait in the feeds. They are on disk, because the partner can be away for weeks.
+//! The outbox: the names of the rows that wait in the feeds. They are on disk, because the partner can be away for
+//! weeks.
 
-use izar_common::wire::{self, Wire};
+use izar_common::wire::{self, WireMessage};
 use serde::{Deserialize, Serialize};
 
-use crate::State;
-use crate::base::journal::Step;
-use crate::base::names::Name;
-use crate::base::rows::{self, Replicated};
-use crate::bulk::{self, Bulk, Index, Key};
-use crate::partner::Feed;
+use crate::ReplicatedState;
+use crate::base::journal::ApplyStep;
+use crate::base::names::SharedRowId;
+use crate::base::rows::{self, ReplicatedRow};
+use crate::bulk::{self, BulkRowTable, SecondaryIndex, TableKey};
+use crate::partner::ReplicationFeed;
 
-/// A name in its feed.
+/// The name of a changed row, and its position in its feed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Queued {
-    pub name: Name,
+pub(crate) struct OutboxEntry {
+    pub name: SharedRowId,
     pub position: u64,
 }
 
-impl State {
+impl ReplicatedState {
     /// The rows that the partner has not acknowledged, oldest first.
-    pub fn unacknowledged(&self, feed: Feed) -> impl Iterator<Item = Name> {
+    pub fn unacknowledged_rows(&self, feed: ReplicationFeed) -> impl Iterator<Item = SharedRowId> {
         // Starting after what is acknowledged skips the deletions in the overlay.
-        let done = self.partner().map_or(0, |it| it.feed(feed).acknowledged);
-        self.queued(feed, done).map(|queued| queued.name)
+        let acknowledged = self
+            .partner()
+            .map_or(0, |partner| partner.feed(feed).acknowledged);
+        self.outbox_entries(feed, acknowledged)
+            .map(|queued| queued.name)
     }
 
-    /// How many they are. All that have yet to enter the feed after a pairing count as one.
-    pub fn unacknowledged_count(&self, feed: Feed) -> usize {
-        queue_length(&self.bulk, feed) + usize::from(self.is_filling(feed))
+    /// How many rows the partner has not acknowledged. All that have yet to enter the feed after a pairing count as
+    /// one.
+    pub fn unacknowledged_count(&self, feed: ReplicationFeed) -> usize {
+        queue_length(&self.bulk, feed) + usize::from(self.is_filling_feed(feed))
     }
 
-    /// How many of them are erasures.
+    /// How many erasures the partner has not acknowledged.
     pub fn unacknowledged_erasures(&self) -> usize {
-        let queued = self.bulk.count(&counter(Feed::Decisions, true));
-        queued as usize + usize::from(self.is_filling(Feed::Decisions))
+        let queued = self
+            .bulk
+            .count(&counter_key(ReplicationFeed::Decisions, true));
+        queued as usize + usize::from(self.is_filling_feed(ReplicationFeed::Decisions))
     }
 
     /// How many texts could not be read when they were due, and one of them.
-    pub fn unread_texts(&self) -> Option<(u64, Name)> {
-        let example = self.queued_variant("Text").next()?;
-        Some((self.bulk.count(&counter(Feed::Texts, true)), example))
+    pub fn unread_texts(&self) -> Option<(u64, SharedRowId)> {
+        let example = self.queued_names_of_variant("Text").next()?;
+        Some((
+            self.bulk.count(&counter_key(ReplicationFeed::Texts, true)),
+            example,
+        ))
     }
 
     /// Whether a partner exists that may lack the latest change of a row.
-    pub fn is_unacknowledged(&self, name: &Name) -> bool {
+    pub fn is_unacknowledged(&self, name: &SharedRowId) -> bool {
         self.partner().is_some_and(|partner| {
             partner.lives().is_none()
-                || self.bulk.has(&key(name))
-                || (matches!(name, Name::Erasure(_) | Name::Part(..))
-                    && self.is_filling(name.feed()))
+                || self.bulk.has(&outbox_key(name))
+                || (matches!(name, SharedRowId::Erasure(_) | SharedRowId::Part(..))
+                    && self.is_filling_feed(name.feed()))
         })
     }
 
-    pub(super) fn queued(&self, feed: Feed, after: u64) -> impl Iterator<Item = Queued> {
-        let span = positions(feed).all().after(positions(feed).number(after));
-        let entries = self.bulk.entries(span);
+    pub(super) fn outbox_entries(
+        &self,
+        feed: ReplicationFeed,
+        after: u64,
+    ) -> impl Iterator<Item = OutboxEntry> {
+        let range = positions_prefix(feed)
+            .prefix_range()
+            .after(positions_prefix(feed).number(after));
+        let entries = self.bulk.entries(range);
         entries.map(|entry| bulk::decode(&entry.value))
     }
 
-    /// The queued names of one variant of [`Name`], with which their ids begin.
-    pub(super) fn queued_variant(&self, variant: &str) -> impl Iterator<Item = Name> + use<'_> {
-        let ids = Key::row::<Queued>().bytes(format!("{{\"{variant}\":").as_bytes());
-        self.bulk.rows(ids.all()).map(|queued: Queued| queued.name)
+    /// The queued names of one variant of [`SharedRowId`], with which their ids begin.
+    pub(super) fn queued_names_of_variant(
+        &self,
+        variant: &str,
+    ) -> impl Iterator<Item = SharedRowId> + use<'_> {
+        let ids = TableKey::row::<OutboxEntry>().bytes(format!("{{\"{variant}\":").as_bytes());
+        self.bulk
+            .rows(ids.prefix_range())
+            .map(|queued: OutboxEntry| queued.name)
     }
 }
 
-pub(super) fn queue_length(bulk: &Bulk, feed: Feed) -> usize {
-    (bulk.count(&counter(feed, false)) + bulk.count(&counter(feed, true))) as usize
+pub(super) fn queue_length(bulk: &BulkRowTable, feed: ReplicationFeed) -> usize {
+    (bulk.count(&counter_key(feed, false)) + bulk.count(&counter_key(feed, true))) as usize
 }
 
 /// Gives a name its new position.
-pub(super) fn enqueue(bulk: &mut Bulk, step: &mut Step, queued: &Queued) {
-    if let Some(old) = bulk.get(&key(&queued.name)) {
+pub(super) fn enqueue(bulk: &mut BulkRowTable, step: &mut ApplyStep, queued: &OutboxEntry) {
+    if let Some(old) = bulk.get(&outbox_key(&queued.name)) {
         index_queued(bulk, &old, -1);
     }
     bulk.save(step, queued);
     index_queued(bulk, queued, 1);
 }
 
-pub(super) fn dequeue(bulk: &mut Bulk, step: &mut Step, name: &Name) {
-    if let Some(queued) = bulk.get::<Queued>(&key(name)) {
+pub(super) fn dequeue(bulk: &mut BulkRowTable, step: &mut ApplyStep, name: &SharedRowId) {
+    if let Some(queued) = bulk.get::<OutboxEntry>(&outbox_key(name)) {
         bulk.delete(step, &queued);
         index_queued(bulk, &queued, -1);
     }
@@ -87,58 +108,63 @@ pub(super) fn dequeue(bulk: &mut Bulk, step: &mut Step, name: &Name) {
 
 /// Removes the names whose positions are above `after`, up to `through`.
 pub(super) fn dequeue_range(
-    bulk: &mut Bulk,
-    step: &mut Step,
-    feed: Feed,
+    bulk: &mut BulkRowTable,
+    step: &mut ApplyStep,
+    feed: ReplicationFeed,
     after: u64,
     through: u64,
 ) {
-    let at = |position| positions(feed).number(position);
-    let span = positions(feed).all().after(at(after)).through(at(through));
-    for queued in bulk.rows(span).collect::<Vec<Queued>>() {
+    let at = |position| positions_prefix(feed).number(position);
+    let range = positions_prefix(feed)
+        .prefix_range()
+        .after(at(after))
+        .through(at(through));
+    for queued in bulk.rows(range).collect::<Vec<OutboxEntry>>() {
         bulk.delete(step, &queued);
         index_queued(bulk, &queued, -1);
     }
 }
 
-fn index_queued(bulk: &mut Bulk, queued: &Queued, sign: i64) {
+fn index_queued(bulk: &mut BulkRowTable, queued: &OutboxEntry, sign: i64) {
     let feed = queued.name.feed();
-    let is_reported = matches!(queued.name, Name::Erasure(_) | Name::Text(..));
-    bulk.add(counter(feed, is_reported), sign);
-    let key = positions(feed).number(queued.position);
+    let is_reported = matches!(queued.name, SharedRowId::Erasure(_) | SharedRowId::Text(..));
+    bulk.add_to_counter(counter_key(feed, is_reported), sign);
+    let key = positions_prefix(feed).number(queued.position);
     match sign > 0 {
         true => bulk.set(key, &wire::to_bytes(queued)),
         false => bulk.unset(key),
     }
 }
 
-fn key(name: &Name) -> Key {
-    Key::row::<Queued>().bytes(&rows::json_id(name))
+fn outbox_key(name: &SharedRowId) -> TableKey {
+    TableKey::row::<OutboxEntry>().bytes(&rows::json_id(name))
 }
 
-fn positions(feed: Feed) -> Key {
-    Index::Feed.key().bytes(&[feed as u8])
+fn positions_prefix(feed: ReplicationFeed) -> TableKey {
+    SecondaryIndex::FeedPositions.key().bytes(&[feed as u8])
 }
 
 /// Erasures and unread texts are reported to operators, so they are counted apart.
-fn counter(feed: Feed, is_reported: bool) -> Key {
-    Index::Queued.key().bytes(&[feed as u8, is_reported.into()])
+fn counter_key(feed: ReplicationFeed, is_reported: bool) -> TableKey {
+    SecondaryIndex::OutboxCount
+        .key()
+        .bytes(&[feed as u8, is_reported.into()])
 }
 
-impl Wire for Queued {
-    const TYPE: u16 = rows::FIRST_TYPE + 24;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for OutboxEntry {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 24;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Queued {
-    const IS_CONFIG: bool = false;
-    const IS_BULK: bool = true;
+impl ReplicatedRow for OutboxEntry {
+    const IS_CONFIG_ROW: bool = false;
+    const IS_BULK_ROW: bool = true;
 
     fn id(&self) -> impl AsRef<[u8]> {
         rows::json_id(&self.name)
     }
 
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         index_queued(&mut state.bulk, &self, 1);
         Ok(())
     }

@@ -1,41 +1,45 @@
-//! Lives of the partner that only an operator may accept: rivals, which appeared while the accepted life had
-//! a leader, and those that a later life displaced.
+//! Split-brain protection: lives of the partner that only an operator may accept. These are *rivals*, which appeared
+//! while the accepted life had a leader, and lives that a later one displaced.
 //!
-//! A displaced life never learns that it was. When it is taken back, it gets all rows again, but continues
-//! its own feeds and its audit trail after what this site acknowledged before.
+//! A displaced life never learns that it was displaced. When it is accepted again, it gets all rows again, but
+//! continues its own feeds and its audit trail after what this site acknowledged before.
 
 use izar_common::wire::level;
 
-use crate::State;
-use crate::base::journal::Step;
-use crate::base::names::Life;
-use crate::base::rejection::Refusal;
-use crate::partner::Partner;
+use crate::ReplicatedState;
+use crate::base::journal::ApplyStep;
+use crate::base::names::SiteLife;
+use crate::base::rejection::CrossSiteRejection;
+use crate::partner::PartnerSite;
 
 /// The most rivals that are remembered: a forgotten `--drill` every day for years.
-const RIVALS: usize = 1024;
+const MAX_RIVAL_LIVES: usize = 1024;
 
-impl Partner {
+impl PartnerSite {
     /// Whether the accepted life had been displaced.
-    pub(super) fn is_taken_back(&self) -> bool {
+    pub(super) fn is_reaccepted(&self) -> bool {
         let split = self.met.split_last();
         split.is_some_and(|(accepted, earlier)| earlier.contains(accepted))
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// The partner's lives that appeared while the accepted one had a leader.
-    pub fn rivals(&self) -> &[Life] {
+    pub fn rival_lives(&self) -> &[SiteLife] {
         let others = self.cluster.other_lives();
         others.map_or(&[], |others| &others.rivals)
     }
 
-    pub(super) fn note_rival(&mut self, step: &mut Step, life: Life) -> Result<(), Refusal> {
-        if self.partner_mut()?.met.contains(&life) || self.rivals().contains(&life) {
+    pub(super) fn record_rival_life(
+        &mut self,
+        step: &mut ApplyStep,
+        life: SiteLife,
+    ) -> Result<(), CrossSiteRejection> {
+        if self.partner_mut()?.met.contains(&life) || self.rival_lives().contains(&life) {
             return Ok(());
         }
-        self.cluster.change_other_lives(step, |others| {
-            if others.rivals.len() == RIVALS {
+        self.cluster.update_other_lives(step, |others| {
+            if others.rivals.len() == MAX_RIVAL_LIVES {
                 others.rivals.remove(0);
             }
             others.rivals.push(life);
@@ -44,8 +48,8 @@ impl State {
     }
 
     /// Remembers how much of the accepted life's feeds and audit trail is here, before another life replaces it.
-    pub(super) fn note_displaced(&mut self, step: &mut Step) {
-        if self.level() >= level::THIRD
+    pub(super) fn record_displaced_life(&mut self, step: &mut ApplyStep) {
+        if self.level() >= level::FEATURE_LEVEL_3
             && let Some(partner) = self.partner()
             && let Some(&life) = partner.met.last()
         {
@@ -54,7 +58,7 @@ impl State {
             let lives = partner
                 .lives()
                 .filter(|_| positions.iter().any(|at| *at > 0));
-            self.cluster.change_other_lives(step, |others| {
+            self.cluster.update_other_lives(step, |others| {
                 others.displaced.insert(life, received);
                 if let Some(lives) = lives {
                     others
@@ -66,10 +70,14 @@ impl State {
         }
     }
 
-    pub(super) fn take_back(&mut self, step: &mut Step, life: Life) -> Result<(), Refusal> {
+    pub(super) fn reaccept_life(
+        &mut self,
+        step: &mut ApplyStep,
+        life: SiteLife,
+    ) -> Result<(), CrossSiteRejection> {
         let partner = self.partner_mut()?;
         if !partner.met.contains(&life) || partner.own_life.is_none() {
-            return Err(Refusal::OtherLife);
+            return Err(CrossSiteRejection::OtherLife);
         }
         if partner.met.last() == Some(&life) {
             return Ok(());
@@ -84,11 +92,12 @@ impl State {
             .map(|(_, positions)| positions.clone());
         let partner = self.partner_mut()?;
         partner.trail_received = received.unwrap_or(0);
-        // Otherwise a late shipment would set them, and the current one would seem to leave a gap.
+        // Restore the merged positions. Otherwise a late shipment would set them, and the current one would seem to
+        // leave a gap.
         for (progress, position) in partner.feeds.iter_mut().zip(positions.unwrap_or_default()) {
             progress.received = position;
         }
-        // Its idle feeds send nothing, unless this site is new to it.
+        // The partner's idle feeds send nothing, unless this site is new to it.
         for progress in &mut partner.feeds {
             progress.has_reached_head = !partner.is_catching_up;
         }

@@ -18,16 +18,16 @@ use std::ops::RangeInclusive;
 use anyhow::{Context, Result, bail};
 use rand::prelude::*;
 
-use super::Order;
-use super::feed::Shipment;
-use super::merge::SharedRow;
-use crate::base::journal::Reply;
-use crate::base::names::{Day, Life};
-use crate::base::rejection::{Refusal, Rejection};
-use crate::base::text::TextId;
+use super::SiteCommand;
+use super::feed::FeedShipment;
+use super::merge::SiteSharedRow;
+use crate::base::journal::CommandReply;
+use crate::base::names::{CalendarDay, SiteLife};
+use crate::base::rejection::{CommandRejection, CrossSiteRejection};
+use crate::base::text::SealedTextId;
 use crate::base::trail;
 use crate::command::Command;
-use crate::partner::{Feed, bugs};
+use crate::partner::{ReplicationFeed, bugs};
 use invariants::Fact;
 use site::Site;
 
@@ -52,20 +52,20 @@ struct World {
     /// What a site has reported as replicated.
     confirmed: Vec<Fact>,
     /// Calls that either site has accepted for the project with a quota.
-    calls: BTreeMap<Day, u64>,
+    calls: BTreeMap<CalendarDay, u64>,
     /// The source of values that occur only once.
     counter: u32,
 }
 
 #[derive(Clone)]
 enum Message {
-    Order(Order),
+    Order(SiteCommand),
     /// With those that were made ahead, each of which leaves when the one before it is merged.
     Shipments(Vec<Parcel>),
 }
 
 /// With the records that were outstanding, and when it was made.
-type Parcel = (Shipment, RangeInclusive<u64>, u64);
+type Parcel = (FeedShipment, RangeInclusive<u64>, u64);
 
 #[test]
 fn no_interleaving_breaks_an_invariant() {
@@ -164,7 +164,7 @@ impl World {
         match self.random.random_range(0..1000) {
             0..330 => self.deliver()?,
             330..480 => {
-                let feed = Feed::ALL[self.random.random_range(0..7) / 3];
+                let feed = ReplicationFeed::ALL[self.random.random_range(0..7) / 3];
                 let (bytes, records) = (
                     self.random.random_range(0..6000),
                     self.random.random_range(1..40),
@@ -199,13 +199,13 @@ impl World {
         self.check_step()
     }
 
-    fn apply(&mut self, at: usize, command: Command) -> Reply {
+    fn apply(&mut self, at: usize, command: Command) -> CommandReply {
         let clock_ms = self.clock_ms(at);
         self.sites[at].apply(clock_ms, command)
     }
 
-    fn order(&mut self, at: usize, order: Order) -> Reply {
-        self.apply(at, Command::Sites(order))
+    fn order(&mut self, at: usize, command: SiteCommand) -> CommandReply {
+        self.apply(at, Command::Sites(command))
     }
 
     fn clock_ms(&self, at: usize) -> u64 {
@@ -216,7 +216,7 @@ impl World {
         (self.off, self.now_ms) = (Some(at), self.now_ms + 5000);
         self.order(
             1 - at,
-            Order::DeclareLost(self.sites[at].state.site().clone()),
+            SiteCommand::DeclareLost(self.sites[at].state.site().clone()),
         );
     }
 
@@ -233,12 +233,12 @@ impl World {
             (None, _) => {
                 let (partner, life) = (
                     self.sites[1 - at].state.site().clone(),
-                    Life(self.random.random()),
+                    SiteLife(self.random.random()),
                 );
-                self.order(at, Order::Pair { partner, life });
+                self.order(at, SiteCommand::Pair { partner, life });
             }
             (Some(ours), Some(theirs)) if ours.met.last() != theirs.own_life.as_ref() => {
-                let meet = Order::Meet {
+                let meet = SiteCommand::Meet {
                     was: ours.met.last().copied(),
                     life: theirs.own_life.unwrap(),
                     first_met: theirs.met.first().copied(),
@@ -249,7 +249,7 @@ impl World {
         }
     }
 
-    fn ship(&mut self, at: usize, feed: Feed, bytes: usize, most_records: usize) {
+    fn ship(&mut self, at: usize, feed: ReplicationFeed, bytes: usize, most_records: usize) {
         let site = &self.sites[at];
         let mut parcels = Vec::new();
         let mut next = site.state.next_shipment(feed, bytes);
@@ -261,16 +261,20 @@ impl World {
                 .take(most_records)
                 .filter_map(|seq| Some(&site.disk.trail.get(seq as usize - 1)?.1[..]))
                 .collect();
-            shipment.trail = trail::pack(&frames.concat());
-            site.state.date_shipment(&mut shipment, self.clock_ms(at));
+            shipment.trail = trail::compress_frames(&frames.concat());
+            site.state
+                .convert_shipment_deadlines(&mut shipment, self.clock_ms(at));
             for row in &mut shipment.rows {
-                if let SharedRow::Exchange(exchange, sealed) = row
+                if let SiteSharedRow::Exchange(exchange, sealed) = row
                     && !self.is_storage_down
-                    && site.disk.texts.contains(&TextId::exchange(exchange.turn))
+                    && site
+                        .disk
+                        .texts
+                        .contains(&SealedTextId::exchange(exchange.turn))
                 {
                     *sealed = vec![1];
                 }
-                if let SharedRow::Part(_, sealed) = row {
+                if let SiteSharedRow::Part(_, sealed) = row {
                     *sealed = vec![1];
                 }
             }
@@ -298,32 +302,34 @@ impl World {
 
     fn receive(&mut self, at: usize, message: Message) -> Result<()> {
         match message {
-            Message::Order(order) => drop(self.order(at, order)),
+            Message::Order(command) => drop(self.order(at, command)),
             Message::Shipments(mut parcels) => {
                 let (shipment, records, made_ms) = parcels.remove(0);
-                let answer = match self.order(at, Order::Merge(shipment.clone().into())) {
-                    Reply::Done => Order::Acknowledge(shipment.receipt(
+                let answer = match self.order(at, SiteCommand::Merge(shipment.clone().into())) {
+                    CommandReply::Done => SiteCommand::Acknowledge(shipment.to_ack(
                         &records,
                         made_ms,
                         self.sites[at].state.partner().unwrap().trail_received,
                     )),
-                    Reply::Rejected(Rejection::Sites(Refusal::MissingTurns(contexts))) => {
-                        Order::Resend(contexts)
-                    }
-                    Reply::Rejected(Rejection::Sites(Refusal::OtherLife)) => return Ok(()),
-                    Reply::Rejected(other) => bail!("a shipment was refused: {other:?}"),
+                    CommandReply::Rejected(CommandRejection::Sites(
+                        CrossSiteRejection::MissingTurns(contexts),
+                    )) => SiteCommand::Resend(contexts),
+                    CommandReply::Rejected(CommandRejection::Sites(
+                        CrossSiteRejection::OtherLife,
+                    )) => return Ok(()),
+                    CommandReply::Rejected(other) => bail!("a shipment was refused: {other:?}"),
                 };
-                let has_next = matches!(answer, Order::Acknowledge(_)) && !parcels.is_empty();
+                let has_next = matches!(answer, SiteCommand::Acknowledge(_)) && !parcels.is_empty();
                 if has_next
                     && self.random.random()
-                    && self.order(1 - at, answer.clone()) == Reply::Done
+                    && self.order(1 - at, answer.clone()) == CommandReply::Done
                 {
                     self.wire.push((at, Message::Shipments(parcels)));
                     return Ok(());
                 }
                 // The next one also leaves if the receipt fails, but is then never acknowledged.
                 if has_next && self.random.random() {
-                    let merge = Order::Merge(parcels.remove(0).0.into());
+                    let merge = SiteCommand::Merge(parcels.remove(0).0.into());
                     self.wire.push((at, Message::Order(merge)));
                 }
                 self.wire.push((1 - at, Message::Order(answer)));
@@ -344,12 +350,12 @@ impl World {
                     self.apply(at, Command::Expire);
                 }
                 self.recognize(at);
-                for feed in Feed::ALL {
+                for feed in ReplicationFeed::ALL {
                     self.ship(at, feed, usize::MAX, 2000);
                 }
             }
             // A text that was lost with its site is retried until it expires.
-            if !self.wire.iter().all(|(_, message)| matches!(message, Message::Shipments(parcels) if parcels[0].0.feed == Feed::Texts && parcels[0].0.reaches_head)) {
+            if !self.wire.iter().all(|(_, message)| matches!(message, Message::Shipments(parcels) if parcels[0].0.feed == ReplicationFeed::Texts && parcels[0].0.reaches_head)) {
                 last_news = round;
             }
             if round > last_news + 2 {

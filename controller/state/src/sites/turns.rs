@@ -7,24 +7,24 @@
 
 use izar_common::id::{ContextId, ProjectId, TurnId};
 
-use crate::base::journal::Step;
-use crate::base::names::{Life, Name};
-use crate::base::rejection::{Refusal, Rejection};
-use crate::base::trail::{self, Record};
+use crate::base::journal::ApplyStep;
+use crate::base::names::{SharedRowId, SiteLife};
+use crate::base::rejection::{CommandRejection, CrossSiteRejection};
+use crate::base::trail::{self, AuditRecord};
 use crate::partner::bugs::Bug;
-use crate::turns::{Opening, Turn};
-use crate::{Event, State};
+use crate::turns::{TurnOpening, TurnRecord};
+use crate::{AuditEvent, ReplicatedState};
 
 /// The age up to which a stream is continued without its record.
-const UNRECORDED_MS: u64 = 3_600_000;
+const MAX_UNRECORDED_TURN_AGE_MS: u64 = 3_600_000;
 
-impl State {
+impl ReplicatedState {
     /// Whether the partner may lack a turn's text, even if it has the turn's record.
     pub fn is_text_unsent(&self, id: TurnId) -> bool {
         // Nothing can be promised about a turn that has been forgotten.
         self.turn(&id).is_none()
-            || self.is_queued(id, Name::Exchange)
-            || self.is_queued(id, Name::Text)
+            || self.is_turn_row_queued(id, SharedRowId::Exchange)
+            || self.is_turn_row_queued(id, SharedRowId::Text)
             || self.has_queued_image(id)
     }
 
@@ -32,12 +32,16 @@ impl State {
         let turn = self.turn(&id).filter(|_| self.lives().is_some());
         turn.is_some_and(|turn| {
             let mut parts = self.attachments(&turn.opening.project, id).flatten();
-            parts.any(|part| self.is_unacknowledged(&Name::from(&part)))
+            parts.any(|part| self.is_unacknowledged(&SharedRowId::from(&part)))
         })
     }
 
-    fn is_queued(&self, id: TurnId, name: fn(ProjectId, ContextId, TurnId) -> Name) -> bool {
-        let name = self.turn(&id).and_then(|Turn { opening, .. }| {
+    fn is_turn_row_queued(
+        &self,
+        id: TurnId,
+        name: fn(ProjectId, ContextId, TurnId) -> SharedRowId,
+    ) -> bool {
+        let name = self.turn(&id).and_then(|TurnRecord { opening, .. }| {
             Some(name(
                 opening.project.clone(),
                 opening.terms.link?.context,
@@ -47,60 +51,70 @@ impl State {
         self.lives().is_some() && name.is_some_and(|name| self.is_unacknowledged(&name))
     }
 
-    pub(super) fn stop_waiting(&mut self, step: &mut Step, turn: TurnId) -> Result<(), Refusal> {
+    pub(super) fn stop_waiting_for_partner(
+        &mut self,
+        step: &mut ApplyStep,
+        turn: TurnId,
+    ) -> Result<(), CrossSiteRejection> {
         // One unreadable text says nothing about other turns.
-        let is_behind = !self.is_queued(turn, Name::Text);
+        let is_behind = !self.is_turn_row_queued(turn, SharedRowId::Text);
         self.partner_mut()?.is_behind |= is_behind;
-        self.audit(step, Event::TurnUnacknowledged { turn });
+        self.audit(step, AuditEvent::TurnUnacknowledged { turn });
         Ok(())
     }
 
     /// Continues a turn that the partner began. It is recorded and charged here as well, under the same id.
     pub(crate) fn adopt_turn(
         &mut self,
-        step: &mut Step,
-        opening: &Opening,
-    ) -> Result<(), Rejection> {
-        let Opening {
+        step: &mut ApplyStep,
+        opening: &TurnOpening,
+    ) -> Result<(), CommandRejection> {
+        let TurnOpening {
             turn: id,
             key,
             origin,
             ..
         } = opening;
         let once = match self.turn(id) {
-            Some(known) if known.opening.key != *key => return Err(Rejection::UnknownTurn(*id)),
+            Some(known) if known.opening.key != *key => {
+                return Err(CommandRejection::UnknownTurn(*id));
+            }
             Some(known) if known.is_finished() => return Ok(()),
             Some(known) => known
                 .opening
                 .once
-                .filter(|once| self.turns.named(&once.name).is_none()),
+                .filter(|once| self.turns.find_by_idempotency_key(&once.name).is_none()),
             // The sealed event id proves that the turn exists.
-            None if self.partner().is_some() && step.at.ms() < id.ms() + UNRECORDED_MS => None,
-            None => return Err(Rejection::UnknownTurn(*id)),
+            None if self.partner().is_some()
+                && step.proposed_at.ms() < id.ms() + MAX_UNRECORDED_TURN_AGE_MS =>
+            {
+                None
+            }
+            None => return Err(CommandRejection::UnknownTurn(*id)),
         };
         if self.turns.get(id).is_some() {
             return self.resume_turn(step, *id, key, origin);
         }
 
         // Erasing a whole project leaves no row for each of its conversations.
-        let all = self.project_erasure(&opening.tenant, &opening.project);
+        let project_erasure = self.project_erasure(&opening.tenant, &opening.project);
         if let Some(link) = opening.terms.link
             && link.parent.is_none()
-            && (all.is_some_and(|all| id.ms() < all.at_ms)
-                || self.may_precede_wipe(opening, step.at.ms()))
+            && (project_erasure.is_some_and(|project_erasure| id.ms() < project_erasure.at_ms)
+                || self.may_precede_wipe(opening, step.proposed_at.ms()))
         {
-            return Err(Rejection::UnknownContext(link.context));
+            return Err(CommandRejection::UnknownContext(link.context));
         }
         self.open_turn(
             step,
-            &Opening {
+            &TurnOpening {
                 once,
                 ..opening.clone()
             },
         )?;
         self.audit(
             step,
-            Event::TurnResumed {
+            AuditEvent::TurnResumed {
                 turn: *id,
                 node: origin.node.clone(),
             },
@@ -109,18 +123,19 @@ impl State {
     }
 
     /// Stores those of the partner's records that this site does not have yet.
-    pub(super) fn copy_trail(
+    pub(super) fn copy_partner_trail(
         &mut self,
-        step: &mut Step,
-        life: Life,
+        step: &mut ApplyStep,
+        life: SiteLife,
         packed: &[u8],
-    ) -> Result<(), Refusal> {
-        let all = trail::unpack(packed).map_err(|_| Refusal::Unreadable)?;
-        let decoded = trail::frames(&all)
+    ) -> Result<(), CrossSiteRejection> {
+        let unpacked =
+            trail::decompress_frames(packed).map_err(|_| CrossSiteRejection::Unreadable)?;
+        let decoded = trail::frames(&unpacked)
             .map(|frame| frame.and_then(|frame| Ok((frame.record()?, frame.bytes))));
         let decoded: Vec<_> = decoded
             .collect::<Result<_, _>>()
-            .map_err(|_| Refusal::Unreadable)?;
+            .map_err(|_| CrossSiteRejection::Unreadable)?;
 
         let mut frames = Vec::new();
         for (record, bytes) in decoded {
@@ -128,15 +143,19 @@ impl State {
             if record.seq > partner.trail_received || Bug::RecordsCopiedTwice.is_planted() {
                 let first = std::mem::replace(&mut partner.trail_received, record.seq) + 1;
                 // Often, only the site that merges first sees both values.
-                if let Event::Conflict { subject, conflict } = &record.what {
-                    self.remember_conflict(step, subject, conflict, record.at.ms());
+                if let AuditEvent::Conflict {
+                    subject: setting_id,
+                    conflict,
+                } = &record.what
+                {
+                    self.remember_conflict(step, setting_id, conflict, record.at.ms());
                 }
                 if (2..record.seq).contains(&first) {
                     // The missing records may have closed any turn.
                     self.abandon_partner_turns(step);
                     self.audit(
                         step,
-                        Event::TrailGap {
+                        AuditEvent::TrailGap {
                             life,
                             first,
                             last: record.seq - 1,
@@ -145,18 +164,18 @@ impl State {
                 }
                 frames.extend_from_slice(bytes);
                 let signed = self.head.audit.copies.entry(life).or_default();
-                if let Event::Checkpoint(checkpoint) = &record.what {
+                if let AuditEvent::Checkpoint(checkpoint) = &record.what {
                     *signed = checkpoint.last;
                 }
-                self.follow_partner_turn(step, record);
+                self.replay_partner_record(step, record);
             }
         }
         if !frames.is_empty() {
-            step.applied.audit.push(&Record {
+            step.output.audit.push(&AuditRecord {
                 site: self.head.site.clone(),
                 seq: self.audit_seq() + 1,
-                at: step.at,
-                what: Event::Envelope { life, frames },
+                at: step.proposed_at,
+                what: AuditEvent::Envelope { life, frames },
             });
         }
         Ok(())

@@ -3,30 +3,30 @@
 use izar_common::id::ContextId;
 
 use super::*;
-use crate::base::names::{Account, Day, Link, Nonce};
-use crate::base::text::{TextChange, TextId};
-use crate::conversations::background::{Background, Stop};
-use crate::turns::release::Release;
-use crate::turns::{Terms, quota};
+use crate::base::names::{CalendarDay, ContextLink, QuotaAccount, RequestNonce};
+use crate::base::text::{SealedTextChange, SealedTextId};
+use crate::conversations::background::{BackgroundRequest, BackgroundStopReason};
+use crate::turns::release::ReservationRelease;
+use crate::turns::{AdmissionTerms, quota};
 
 const CONTEXT: ContextId = ContextId(TurnId(1));
 const HOUR_MS: u64 = 3_600_000;
 
-fn limited(policy: Policy) -> State {
+fn limited(policy: Policy) -> ReplicatedState {
     let (mut state, key) = (state(), name("k"));
     check(&mut state, Command::SetPolicy { key, policy }, Ok(()));
     state
 }
 
 /// Opens a turn of 3 prompt tokens and at most 4 more.
-fn open_on(turn: u128, day: u32, link: Option<Link>) -> Command {
-    let Command::OpenTurn(mut opening) = open(turn, "k", 1) else {
+fn open_on(turn: u128, day: u32, link: Option<ContextLink>) -> Command {
+    let Command::OpenTurn(mut opening) = open_turn(turn, "k", 1) else {
         unreachable!()
     };
-    opening.terms = Terms {
+    opening.terms = AdmissionTerms {
         day_began_ms: 0,
         replicated: Default::default(),
-        day: Day(day),
+        day: CalendarDay(day),
         tokens: 7,
         rate_ms: 0,
         nonce: None,
@@ -35,8 +35,8 @@ fn open_on(turn: u128, day: u32, link: Option<Link>) -> Command {
     Command::OpenTurn(opening)
 }
 
-fn after(parent: Option<TurnId>) -> Option<Link> {
-    Some(Link {
+fn after(parent: Option<TurnId>) -> Option<ContextLink> {
+    Some(ContextLink {
         context: CONTEXT,
         parent,
         branches: false,
@@ -44,7 +44,7 @@ fn after(parent: Option<TurnId>) -> Option<Link> {
 }
 
 fn append(turn: u128) -> Command {
-    let Command::CloseTurn { turn, outcome } = close(turn) else {
+    let Command::CloseTurn { turn, outcome } = close_turn(turn) else {
         unreachable!()
     };
     Command::AppendTurn {
@@ -55,14 +55,14 @@ fn append(turn: u128) -> Command {
 }
 
 fn cancel(turn: u128, completion_tokens: u32) -> Command {
-    let usage = Usage {
+    let usage = TokenUsage {
         prompt_tokens: 3,
         completion_tokens,
-        ..Usage::default()
+        ..TokenUsage::default()
     };
     Command::CloseTurn {
         turn: TurnId(turn),
-        outcome: Outcome::Cancelled {
+        outcome: TurnOutcome::Cancelled {
             usage,
             course: Box::default(),
         },
@@ -90,7 +90,7 @@ fn branch(turn: u128) -> Command {
     open_on(
         turn,
         1,
-        Some(Link {
+        Some(ContextLink {
             context: CONTEXT,
             parent,
             branches: true,
@@ -99,7 +99,7 @@ fn branch(turn: u128) -> Command {
 }
 
 fn submit(turn: u128) -> Command {
-    let request = Background {
+    let request = BackgroundRequest {
         tenant: name("default"),
         project: name("default"),
         key: name("k"),
@@ -116,7 +116,7 @@ fn submit(turn: u128) -> Command {
     }
 }
 
-fn stored(state: &State) -> Vec<conversations::Exchange> {
+fn stored(state: &ReplicatedState) -> Vec<conversations::ConversationExchange> {
     state
         .context(&name("default"), CONTEXT, 0)
         .unwrap_or_default()
@@ -129,31 +129,31 @@ fn abandon() -> Command {
     }
 }
 
-fn accepts(state: &mut State, ms: u64, mut command: Command) -> bool {
+fn accepts(state: &mut ReplicatedState, ms: u64, mut command: Command) -> bool {
     if let Command::OpenTurn(opening) = &mut command {
         opening.terms.rate_ms = ms;
     }
-    let index = state.applied() + 1;
-    let batch = Batch {
+    let index = state.applied_index() + 1;
+    let batch = CommandBatch {
         origin: origin(1),
         seq: index,
         floor: index,
         at: Hlc::from_ms(ms),
         commands: vec![command],
     };
-    state.apply(index, &batch).replies == [Reply::Done]
+    state.apply(index, &batch).replies == [CommandReply::Done]
 }
 
 /// A member, and the rows from which another one restarts before every command.
 struct Twins {
-    state: State,
+    state: ReplicatedState,
     rows: BTreeMap<Vec<u8>, Vec<u8>>,
     /// The texts on its disk.
-    texts: BTreeSet<TextId>,
+    texts: BTreeSet<SealedTextId>,
 }
 
 impl Twins {
-    fn new(state: State) -> Self {
+    fn new(state: ReplicatedState) -> Self {
         let rows = state.rows().map(|row| (row.key, row.value)).collect();
         Self {
             state,
@@ -164,25 +164,29 @@ impl Twins {
 
     /// Applies a command to both; they must agree.
     fn accepts(&mut self, command: Command) -> bool {
-        let mut restarted =
-            State::from_rows(name("east"), self.state.applied(), self.rows.values()).unwrap();
+        let mut restarted = ReplicatedState::from_rows(
+            name("east"),
+            self.state.applied_index(),
+            self.rows.values(),
+        )
+        .unwrap();
         let applied = apply(&mut self.state, vec![command.clone()]);
         assert_eq!(
             apply(&mut restarted, vec![command]).replies,
             applied.replies
         );
         assert_eq!(restarted.digest(), self.state.digest());
-        for Change { row, value, .. } in applied.changes {
+        for RowChange { key, value, .. } in applied.changes {
             match value {
-                Some(value) => self.rows.insert(row, value),
-                None => self.rows.remove(&row),
+                Some(value) => self.rows.insert(key, value),
+                None => self.rows.remove(&key),
             };
         }
-        for change in applied.texts {
+        for change in applied.text_changes {
             match change {
-                TextChange::Put(text) => self.texts.insert(text.id),
-                TextChange::Erase(id) => self.texts.remove(&id),
-                TextChange::Expect(..) => false,
+                SealedTextChange::Put(text) => self.texts.insert(text.id),
+                SealedTextChange::Erase(id) => self.texts.remove(&id),
+                SealedTextChange::Expect(..) => false,
             };
         }
         assert!(self.texts.iter().eq(&self.state.text_ids()));
@@ -191,7 +195,7 @@ impl Twins {
             restarted.context_bytes(&tenant),
             self.state.context_bytes(&tenant)
         );
-        applied.replies == [Reply::Done]
+        applied.replies == [CommandReply::Done]
     }
 }
 
@@ -242,14 +246,18 @@ fn a_turn_that_is_opened_again_is_not_refused_for_its_own_call() {
         ..Policy::default()
     });
     check(&mut state, open_on(1, 1, None), Ok(()));
-    let exists = Rejection::TurnExists(TurnId(1));
+    let exists = CommandRejection::TurnExists(TurnId(1));
     check(&mut state, open_on(1, 1, None), Err(exists));
 }
 
 #[test]
 fn resuming_a_turn_never_lowers_its_bill() {
     let mut state = state();
-    let tokens = |state: &State| state.spent(&Account::Key(name("k")), Day(1)).tokens();
+    let tokens = |state: &ReplicatedState| {
+        state
+            .account_usage(&QuotaAccount::Key(name("k")), CalendarDay(1))
+            .tokens()
+    };
     apply(
         &mut state,
         vec![open_on(1, 1, None), cancel(1, 3), resume(1), cancel(1, 0)],
@@ -260,7 +268,7 @@ fn resuming_a_turn_never_lowers_its_bill() {
         vec![open_on(2, 1, None), resume(2), cancel(2, 0)],
     );
     assert_eq!(tokens(&state), 6 + 7, "the first attempt never reported");
-    apply(&mut state, vec![resume(2), close(2)]);
+    apply(&mut state, vec![resume(2), close_turn(2)]);
     assert_eq!(tokens(&state), 6 + 5);
 }
 
@@ -271,14 +279,14 @@ fn released_tokens_serve_others_and_must_be_reserved_again_to_resume() {
         ..Policy::default()
     }));
     let release = |closing| {
-        Command::ReleaseTokens(izar_common::wire::Tagged(Release {
+        Command::ReleaseTokens(izar_common::wire::Tagged(ReservationRelease {
             turn: TurnId(1),
             closing,
             most_tokens: 4,
         }))
     };
     let report = Command::ReportProgram {
-        program: crate::cluster::level::Program::own(),
+        program: crate::cluster::level::ProgramVersion::current(),
         members: vec![name("c1")],
     };
     assert!(twins.accepts(report) && twins.accepts(open_on(1, 1, None)));
@@ -298,9 +306,9 @@ fn released_tokens_serve_others_and_must_be_reserved_again_to_resume() {
 #[test]
 fn a_nonce_is_refused_before_and_after_it_is_forgotten() {
     let mut state = state();
-    let request = Command::CountRequest(quota::Request {
+    let request = Command::CountRequest(quota::RateLimitedCall {
         key: name("k"),
-        nonce: Some(Nonce {
+        nonce: Some(RequestNonce {
             signed_ms: HOUR_MS,
             digest: 7,
         }),
@@ -350,7 +358,7 @@ fn a_full_context_refuses_the_next_turn_and_keeps_the_others() {
     check(
         &mut state,
         open_on(1001, 1, after(head)),
-        Err(Rejection::ContextFull),
+        Err(CommandRejection::ContextFull),
     );
 }
 
@@ -359,7 +367,7 @@ fn a_running_turn_that_is_erased_or_cancelled_is_never_stored() {
     let cancel = Command::StopBackground {
         project: name("default"),
         turn: TurnId(1),
-        stop: Stop::Cancelled,
+        stop: BackgroundStopReason::Cancelled,
     };
     for commands in [
         vec![branch(1), erase(None)],
@@ -392,7 +400,7 @@ proptest! {
         for (action, turn, got) in steps {
             let (command, most) = match action {
                 0..3 => (open_on(turn, 1, None), Some(7)),
-                3 => (close(turn), Some(5)),
+                3 => (close_turn(turn), Some(5)),
                 4 => (cancel(turn, got), Some(3 + u64::from(got))),
                 5 => (resume(turn), None),
                 _ => (abandon(), None),
@@ -400,11 +408,11 @@ proptest! {
             if twins.accepts(command) {
                 delivered.extend(most.map(|most| (turn, most)));
             }
-            let spent = twins.state.spent(&Account::Key(name("k")), Day(1));
+            let spent = twins.state.account_usage(&QuotaAccount::Key(name("k")), CalendarDay(1));
             prop_assert_eq!(spent.calls, delivered.len() as u64);
             prop_assert!(spent.tokens() >= delivered.values().sum());
             prop_assert!(spent.calls <= calls && spent.tokens() <= tokens);
-            prop_assert!(twins.state.open_turns() <= 3);
+            prop_assert!(twins.state.open_turn_count() <= 3);
         }
     }
 
@@ -429,7 +437,7 @@ proptest! {
             let chain = twins.state.context(&name("default"), CONTEXT, 0).unwrap_or_default();
             prop_assert!(chain.iter().map(|exchange| &exchange.turn).eq(&acknowledged));
             prop_assert!(chain.windows(2).all(|two| two[1].link.parent == Some(two[0].turn)));
-            prop_assert!(twins.state.open_turns() <= 1);
+            prop_assert!(twins.state.open_turn_count() <= 1);
         }
     }
 
@@ -443,7 +451,7 @@ proptest! {
                 prop_assert!(live.accepts(command));
             }
         }
-        let backup = State::from_rows(name("east"), live.state.applied(), live.rows.values());
+        let backup = ReplicatedState::from_rows(name("east"), live.state.applied_index(), live.rows.values());
         let of_tenant = stored(&live.state).into_iter().map(|exchange| (exchange, vec![0; 10]));
         let import = Command::ImportExchanges(of_tenant.collect());
         for turn in &erased {

@@ -6,15 +6,17 @@ use izar_common::wire::{Tagged, level};
 use rand::prelude::*;
 
 use super::workload::{chat, erase, indexes, random_commands, set_up};
-use crate::State;
-use crate::ageing::{Confirmation, DAY_MS as DAY, Date, Order, Tick, TrailExpiry};
+use crate::ReplicatedState;
 use crate::audit::{self, LegalHold};
 use crate::cluster::alerts;
 use crate::cluster::last_backup::LastBackup;
-use crate::command::{Batch, Command};
+use crate::command::{Command, CommandBatch};
 use crate::fixture::{name, origin};
-use crate::items::tags::Tags;
-use crate::items::{self, Item, Kind};
+use crate::items::tags::LabelTags;
+use crate::items::{self, ItemKind, ProjectItem};
+use crate::site_date::{
+    AuditTrailExpiry, ClockConfirmation, ClockTick, DAY_MS as DAY, SiteDate, SiteDateCommand,
+};
 
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
@@ -22,17 +24,17 @@ const YEAR: u64 = 365 * DAY;
 const START: u64 = 50 * YEAR;
 
 struct Site {
-    state: State,
+    state: ReplicatedState,
     clock_ms: u64,
 }
 
 impl Site {
     fn new(clock_ms: u64) -> Self {
-        let state = State::new(name("east"));
+        let state = ReplicatedState::new(name("east"));
         let mut site = Self { state, clock_ms };
-        site.apply(set_up(level::THIRD));
-        site.order(Order::Begin {
-            date: Tagged(Date::first(clock_ms, u64::MAX)),
+        site.apply(set_up(level::FEATURE_LEVEL_3));
+        site.order(SiteDateCommand::Begin {
+            date: Tagged(SiteDate::initial(clock_ms, u64::MAX)),
             unrecorded: 0,
         });
         site.run(0);
@@ -40,8 +42,8 @@ impl Site {
     }
 
     fn apply(&mut self, commands: Vec<Command>) {
-        let seq = self.state.applied() + 1;
-        let batch = Batch {
+        let seq = self.state.applied_index() + 1;
+        let batch = CommandBatch {
             origin: origin(1),
             seq,
             floor: seq,
@@ -51,16 +53,16 @@ impl Site {
         self.state.apply(seq, &batch);
     }
 
-    fn order(&mut self, order: Order) {
+    fn order(&mut self, order: SiteDateCommand) {
         self.apply(vec![Command::Ageing(order)]);
     }
 
-    fn date(&self) -> Date {
+    fn date(&self) -> SiteDate {
         self.state.date().unwrap().clone()
     }
 
     fn tick(&mut self, elapsed_ms: u64, has_gap: bool) {
-        self.order(Order::Tick(Tagged(Tick {
+        self.order(SiteDateCommand::Tick(Tagged(ClockTick {
             version: self.date().version,
             elapsed_ms,
             has_gap,
@@ -87,21 +89,21 @@ impl Site {
 
     fn confirm(&mut self, keeps_ages: bool) {
         let clock_ms = self.clock_ms;
-        self.order(Order::Confirm(Tagged(Confirmation {
+        self.order(SiteDateCommand::Confirm(Tagged(ClockConfirmation {
             clock_ms,
             keeps_ages,
         })));
     }
 
     fn chat(&mut self) -> TurnId {
-        let turn = TurnId(u128::from(self.clock_ms) << 80 | u128::from(self.state.applied()));
+        let turn = TurnId(u128::from(self.clock_ms) << 80 | u128::from(self.state.applied_index()));
         self.apply(chat(turn, None, Vec::new()));
         turn
     }
 
     fn reads(&self, turn: TurnId) -> bool {
         self.state
-            .tree(&name("default"), turn, self.clock_ms)
+            .context_tree(&name("default"), turn, self.clock_ms)
             .is_some()
     }
 
@@ -120,9 +122,9 @@ impl Site {
     }
 
     /// Ends a segment that is kept for two days.
-    fn seal(&mut self) -> TrailExpiry {
+    fn seal(&mut self) -> AuditTrailExpiry {
         self.chat();
-        let segment = TrailExpiry {
+        let segment = AuditTrailExpiry {
             segment: 1,
             last: self.state.audit_seq(),
             last_ms: self.clock_ms,
@@ -132,9 +134,9 @@ impl Site {
         segment
     }
 
-    fn drops(&mut self, segment: TrailExpiry) -> bool {
-        self.order(Order::ExpireTrail(Tagged(segment)));
-        self.state.trail_start().unwrap().expired == segment.last
+    fn drops(&mut self, segment: AuditTrailExpiry) -> bool {
+        self.order(SiteDateCommand::ExpireTrail(Tagged(segment)));
+        self.state.audit_trail_start().unwrap().expired == segment.last
     }
 }
 
@@ -172,7 +174,7 @@ fn a_confirmation_ages_only_what_was_stored_before_the_stop() {
     assert!(site.reads(old));
 
     site.confirm(false);
-    assert_eq!(site.state.count_expiring(&site.date(), 100), 1);
+    assert_eq!(site.state.count_expiring_contexts(&site.date(), 100), 1);
     assert!(!site.reads(old) && site.reads(new[0]));
     site.assert_expire_in(23 * HOUR, &new);
     assert!(!site.stores(old));
@@ -201,7 +203,7 @@ fn a_site_that_began_with_a_wrong_date_keeps_the_ages_of_its_data() {
         site.confirm(keeps_ages);
         let after = site.chat();
 
-        let listed = crate::reports::contexts(&site.state, &name("default"), None);
+        let listed = crate::reports::list_contexts(&site.state, &name("default"), None);
         assert!(
             listed
                 .contexts
@@ -262,11 +264,11 @@ fn a_jump_does_not_forget_an_erasure() {
 fn alerts_and_backups_do_not_stay_in_the_future() {
     let mut site = Site::new(START);
     site.clock_ms += YEAR;
-    let alert = alerts::Name {
+    let alert = alerts::AlertId {
         rule: "IzarDateUnconfirmed".into(),
         subject: String::new(),
     };
-    let fire = alerts::Order::Update {
+    let fire = alerts::AlertCommand::Update {
         fire: vec![(alert.clone(), String::new())],
         resolve: Vec::new(),
     };
@@ -323,10 +325,12 @@ fn a_legal_hold_outlasts_a_confirmation() {
         reason: String::new(),
         since_ms: START,
     };
-    site.apply(vec![Command::Audit(audit::Order::Hold(hold))]);
+    site.apply(vec![Command::Audit(audit::AuditCommand::Hold(hold))]);
     site.confirm(false);
     assert!(!site.drops(segment));
-    site.apply(vec![Command::Audit(audit::Order::Release(name("case")))]);
+    site.apply(vec![Command::Audit(audit::AuditCommand::Release(name(
+        "case",
+    )))]);
     assert!(site.drops(segment));
 }
 
@@ -347,39 +351,41 @@ fn the_rows_hold_all_that_random_jumps_and_confirmations_leave() {
         }
         site.run(0);
         let rows = site.state.rows().map(|row| row.value);
-        let mut loaded = State::from_rows(name("east"), 0, rows).unwrap();
+        let mut loaded = ReplicatedState::from_rows(name("east"), 0, rows).unwrap();
         assert_eq!(loaded.date(), site.state.date());
         assert_eq!(indexes(&mut loaded), indexes(&mut site.state));
     }
 }
 
 impl Site {
-    fn upload(&mut self, lifetime_ms: u64) -> Item {
-        let id = u128::from(self.clock_ms) << 80 | u128::from(self.state.applied());
+    fn upload(&mut self, lifetime_ms: u64) -> ProjectItem {
+        let id = u128::from(self.clock_ms) << 80 | u128::from(self.state.applied_index());
         let part = super::items::part(
             id,
-            Kind::File {
+            ItemKind::File {
                 digest: Hash([1; 32]),
             },
             &[],
             (0, 1),
         );
         let file = part.item.clone();
-        self.apply(vec![Command::Items(items::Order::Put(part, vec![1]))]);
+        self.apply(vec![Command::Items(items::ItemCommand::Put(part, vec![1]))]);
         self.tag(&file, Some(lifetime_ms));
         file
     }
 
-    fn tag(&mut self, file: &Item, lifetime_ms: Option<u64>) {
-        let tags = Tags {
-            key: self.state.applied(),
+    fn tag(&mut self, file: &ProjectItem, lifetime_ms: Option<u64>) {
+        let tags = LabelTags {
+            key: self.state.applied_index(),
             lifetime_ms,
-            ..Tags::of(file)
+            ..LabelTags::empty_for(file)
         };
-        self.apply(vec![Command::Items(items::Order::Tag(vec![Tagged(tags)]))]);
+        self.apply(vec![Command::Items(items::ItemCommand::Tag(vec![Tagged(
+            tags,
+        )]))]);
     }
 
-    fn has(&self, file: &Item) -> bool {
+    fn has(&self, file: &ProjectItem) -> bool {
         self.state.item(&file.project, file.id).is_some()
     }
 }
@@ -440,11 +446,15 @@ fn a_date_that_was_read_just_before_a_leap_expires_no_records() {
     let earlier = site.date();
     site.stop_for(90 * DAY);
     site.confirm(false);
-    let segment = TrailExpiry {
+    let segment = AuditTrailExpiry {
         segment: 1,
         last: 1,
         last_ms: START,
         retention_ms: DAY,
     };
-    assert_eq!(site.state.expired_unheld(&[segment], &earlier, None), None);
+    assert_eq!(
+        site.state
+            .last_expired_unheld_segment(&[segment], &earlier, None),
+        None
+    );
 }

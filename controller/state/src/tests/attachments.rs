@@ -4,45 +4,45 @@ use izar_common::id::ContextId;
 
 use super::items::part;
 use super::*;
-use crate::base::names::Link;
-use crate::conversations::background::Background;
+use crate::base::names::ContextLink;
+use crate::conversations::background::BackgroundRequest;
 use crate::items::attachments::owners;
-use crate::items::{Kind, Order, Part};
+use crate::items::{ItemCommand, ItemKind, ItemPart};
 
 const DAY_MS: u64 = 86_400_000;
 
 /// The turns 1, 2 and 3 follow each other, and 4 is another child of 1.
-fn link(turn: u128) -> Link {
-    Link {
+fn link(turn: u128) -> ContextLink {
+    ContextLink {
         context: ContextId(TurnId(1)),
         parent: [None, Some(1), Some(2), Some(1)][turn as usize - 1].map(TurnId),
         branches: true,
     }
 }
 
-fn image(turn: u128) -> Part {
+fn image(turn: u128) -> ItemPart {
     let digest = Hash([1; 32]);
-    let mut image = part(turn << 16, Kind::Image { digest }, &[], (0, 1));
+    let mut image = part(turn << 16, ItemKind::Image { digest }, &[], (0, 1));
     image.item.owners = owners(TurnId(turn), link(turn));
     image
 }
 
 /// Opens a turn and stores its image.
-fn show(state: &mut State, turn: u128) {
-    let Command::OpenTurn(mut opening) = open(turn, "k", 1) else {
+fn show(state: &mut ReplicatedState, turn: u128) {
+    let Command::OpenTurn(mut opening) = open_turn(turn, "k", 1) else {
         unreachable!("it opens a turn")
     };
     opening.terms.link = Some(link(turn));
     check(state, Command::OpenTurn(opening), Ok(()));
     check(
         state,
-        Command::Items(Order::Put(image(turn), vec![1])),
+        Command::Items(ItemCommand::Put(image(turn), vec![1])),
         Ok(()),
     );
 }
 
-fn append(state: &mut State, turn: u128) {
-    let Command::CloseTurn { turn, outcome } = close(turn) else {
+fn append(state: &mut ReplicatedState, turn: u128) {
+    let Command::CloseTurn { turn, outcome } = close_turn(turn) else {
         unreachable!("it closes a turn")
     };
     let sealed = vec![1];
@@ -57,7 +57,7 @@ fn append(state: &mut State, turn: u128) {
     );
 }
 
-fn tree() -> State {
+fn tree() -> ReplicatedState {
     let mut state = state();
     for turn in 1..=4 {
         show(&mut state, turn);
@@ -66,14 +66,14 @@ fn tree() -> State {
     state
 }
 
-fn reloaded(state: &State) -> State {
+fn reloaded(state: &ReplicatedState) -> ReplicatedState {
     let rows: Vec<_> = state.rows().map(|row| row.value).collect();
-    State::from_rows(name("east"), state.applied(), rows).unwrap()
+    ReplicatedState::from_rows(name("east"), state.applied_index(), rows).unwrap()
 }
 
-fn expire(state: &mut State, now_ms: u64) {
-    let index = state.applied() + 1;
-    let batch = Batch {
+fn expire(state: &mut ReplicatedState, now_ms: u64) {
+    let index = state.applied_index() + 1;
+    let batch = CommandBatch {
         origin: origin(1),
         seq: index,
         floor: index,
@@ -83,13 +83,13 @@ fn expire(state: &mut State, now_ms: u64) {
     state.apply(index, &batch);
 }
 
-fn erase(state: &mut State, turn: Option<u128>) {
+fn erase(state: &mut ReplicatedState, turn: Option<u128>) {
     let (project, turn) = (name("default"), turn.map(TurnId));
     check(state, Command::Erase { project, turn }, Ok(()));
 }
 
 /// The turns that have an attachment.
-fn illustrated(state: &State) -> Vec<u128> {
+fn illustrated(state: &ReplicatedState) -> Vec<u128> {
     let project = name("default");
     state
         .stored_items(&project, ItemId(TurnId(0)))
@@ -104,7 +104,7 @@ fn an_erased_turn_takes_the_images_of_all_that_follow_and_no_backup_brings_them_
         let mut state = reloaded(&tree());
         erase(&mut state, erased);
         for turn in 1..=4 {
-            let import = Order::Import(image(turn), vec![1]);
+            let import = ItemCommand::Import(image(turn), vec![1]);
             check(&mut state, Command::Items(import), Ok(()));
         }
         assert_eq!(state.text_ids().len(), 2 * left.len());
@@ -122,7 +122,7 @@ fn an_image_expires_with_its_conversation_or_after_a_day_without_one() {
         show(&mut state, 1);
         append(&mut state, 1);
         show(&mut state, 2);
-        check(&mut state, close(2), Ok(()));
+        check(&mut state, close_turn(2), Ok(()));
         if is_reloaded {
             state = reloaded(&state);
         }
@@ -144,13 +144,13 @@ fn an_image_expires_with_its_conversation_or_after_a_day_without_one() {
 #[test]
 fn the_image_of_an_erased_project_is_refused_when_it_arrives_late() {
     let mut state = state();
-    let put = Command::Items(Order::Put(image(1), vec![1]));
+    let put = Command::Items(ItemCommand::Put(image(1), vec![1]));
     check(&mut state, put.clone(), Ok(()));
     erase(&mut state, None);
     check(
         &mut state,
         put,
-        Err(Rejection::UnknownItem(image(1).item.id)),
+        Err(CommandRejection::UnknownItem(image(1).item.id)),
     );
     assert!(state.text_ids().is_empty());
 }
@@ -158,8 +158,8 @@ fn the_image_of_an_erased_project_is_refused_when_it_arrives_late() {
 #[test]
 fn a_large_body_stays_at_its_site_until_its_request_is_answered() {
     let mut state = state();
-    let body = part(9 << 16, Kind::Request, &[1], (0, 1));
-    let request = Background {
+    let body = part(9 << 16, ItemKind::Request, &[1], (0, 1));
+    let request = BackgroundRequest {
         tenant: name("default"),
         project: name("default"),
         key: name("k"),
@@ -171,9 +171,9 @@ fn a_large_body_stays_at_its_site_until_its_request_is_answered() {
         stop: None,
     };
     let sealed = vec![1];
-    let put = Command::Items(Order::Put(body, vec![1]));
+    let put = Command::Items(ItemCommand::Put(body, vec![1]));
     apply(&mut state, vec![put, Command::Submit { request, sealed }]);
-    assert!(state.lasting_parts().next().is_none());
+    assert!(state.exported_parts().next().is_none());
     for state in [&state, &reloaded(&state)] {
         assert!(state.expired_items(2 * DAY_MS).next().is_none());
     }

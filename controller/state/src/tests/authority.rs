@@ -2,24 +2,24 @@
 
 use super::workload::{id, upload, visible_items};
 use super::*;
-use crate::access::policy::Operation;
-use crate::audit::acts::Call;
-use crate::command::Effect;
+use crate::access::policy::ApiOperation;
+use crate::audit::acts::AdminCall;
+use crate::command::AdminCallEffect;
 use crate::fixture::authorized;
 
 /// Checks that key `k` can upload before `withdrawal`, and not after it.
-fn check_withdrawn(withdrawal: Command, expected: Rejection) {
+fn check_withdrawn(withdrawal: Command, expected: CommandRejection) {
     let state = &mut state();
     check(state, authorized("k", upload(id(2), None)), Ok(()));
     check(state, withdrawal, Ok(()));
     check(state, authorized("k", upload(id(4), None)), Err(expected));
     assert_eq!(visible_items(state).len(), 1);
     // The refused text is in the log all the same, so an erasure must purge it.
-    assert_eq!(state.head.last_text, state.applied());
+    assert_eq!(state.head.last_text, state.applied_index());
 }
 
-fn act(state: &mut State, effect: Effect) -> Act {
-    let call = Call {
+fn act(state: &mut ReplicatedState, effect: AdminCallEffect) -> AdminAct {
+    let call = AdminCall {
         actor: "key:k".into(),
         request: "POST /v1/keys".into(),
     };
@@ -31,7 +31,7 @@ fn act(state: &mut State, effect: Effect) -> Act {
         .unwrap()
         .what
     {
-        Event::Administered { act } => *act,
+        AuditEvent::Administered { act } => *act,
         other => panic!("{other:?}"),
     }
 }
@@ -40,17 +40,17 @@ fn act(state: &mut State, effect: Effect) -> Act {
 fn a_change_is_refused_once_its_key_or_project_no_longer_allows_it() {
     check_withdrawn(
         Command::RevokeKey(name("k")),
-        Rejection::KeyRevoked(name("k")),
+        CommandRejection::KeyRevoked(name("k")),
     );
 
     let mut policies: [Policy; 3] = Default::default();
     policies[0].expires_ms = Some(100);
-    policies[1].operations = Some(vec![Operation::Chat]);
+    policies[1].operations = Some(vec![ApiOperation::Chat]);
     policies[2].networks = Some(vec![name("198.51.100.0/24")]);
     for policy in policies {
         let expected = match policy.expires_ms {
-            Some(_) => Rejection::KeyExpired(name("k")),
-            None => Rejection::OutOfScope(name("k")),
+            Some(_) => CommandRejection::KeyExpired(name("k")),
+            None => CommandRejection::OutOfScope(name("k")),
         };
         let project = Project {
             policy: policy.clone(),
@@ -65,14 +65,17 @@ fn a_change_is_refused_once_its_key_or_project_no_longer_allows_it() {
 #[test]
 fn a_revoked_administrator_changes_nothing_and_is_recorded_with_its_address() {
     let state = &mut state();
-    let revocation = Effect::Change(Command::RevokeKey(name("k")).into());
+    let revocation = AdminCallEffect::Change(Command::RevokeKey(name("k")).into());
     assert_eq!(act(state, revocation).refused, None);
 
-    let attempt = act(state, Effect::Change(key("new").into()));
+    let attempt = act(state, AdminCallEffect::Change(create_key("new").into()));
     assert_eq!(attempt.refused.as_deref(), Some("key k is revoked"));
     assert_eq!(attempt.address, Some(name("192.0.2.7")));
     assert!(!state.config.keys.contains_key("new"));
 
     let (before, after) = ("serving".into(), "draining".into());
-    assert_eq!(act(state, Effect::Local { before, after }).refused, None);
+    assert_eq!(
+        act(state, AdminCallEffect::Local { before, after }).refused,
+        None
+    );
 }

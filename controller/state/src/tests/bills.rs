@@ -6,45 +6,49 @@ use izar_common::clock::Hlc;
 use izar_common::wire::{Tagged, level};
 
 use super::workload::set_up;
-use crate::access::controls::Access;
-use crate::ageing::DAY_MS;
-use crate::base::names::{Day, Life, Named, Removal};
-use crate::calendar::{self, Calendar};
-use crate::command::{Batch, Command, Reply};
-use crate::fixture::{close, key, name, open, origin};
-use crate::partner::Feed;
-use crate::reports::{self, GapReason, Interval, Period, UsageReport};
-use crate::sites::Order;
-use crate::sites::digest::Horizon;
-use crate::turns::last_use::LastUse;
-use crate::turns::{Origin, Outcome};
-use crate::{Project, Shared, State, Tenant};
+use crate::access::external_services::ProviderAccess;
+use crate::base::names::{CalendarDay, DisplayNameOwner, SiteLife, TenantOrProjectRemoval};
+use crate::calendar::{self, TimeZoneCalendar};
+use crate::command::{Command, CommandBatch, CommandReply};
+use crate::fixture::{close_turn, create_key, name, open_turn, origin};
+use crate::partner::ReplicationFeed;
+use crate::reports::{self, UsageGapReason, UsageGranularity, UsagePeriod, UsageReport};
+use crate::site_date::DAY_MS;
+use crate::sites::SiteCommand;
+use crate::sites::digest::DigestCutoff;
+use crate::turns::last_use::ApiKeyLastUse;
+use crate::turns::{ControllerIncarnation, TurnOutcome};
+use crate::{Project, ReplicatedState, SharedState, Tenant};
 
 struct Site {
-    state: Shared,
+    state: SharedState,
     now_ms: u64,
 }
 
 impl Site {
     /// A site with the key `k`, and room for 20 tallies, at noon on 1 January 2027.
     fn new(id: &str, level: u16) -> Self {
-        let mut state = State::new(name(id));
+        let mut state = ReplicatedState::new(name(id));
         state.ledger.capacity = 20;
         let site = Self {
-            state: Shared::new(state),
+            state: SharedState::new(state),
             now_ms: calendar::parse_time("2027-01-01T12:00:00Z").unwrap(),
         };
         site.run(set_up(level));
         site
     }
 
-    fn origin(&self) -> Origin {
-        origin(self.state.read(|state| state.starts_of(&name("c1"))).max(1))
+    fn origin(&self) -> ControllerIncarnation {
+        origin(
+            self.state
+                .read(|state| state.last_incarnation_of(&name("c1")))
+                .max(1),
+        )
     }
 
     fn accepts(&self, commands: Vec<Command>) -> bool {
         let seq = self.state.applied() + 1;
-        let batch = Batch {
+        let batch = CommandBatch {
             origin: self.origin(),
             seq,
             floor: seq,
@@ -52,7 +56,11 @@ impl Site {
             commands,
         };
         let applied = self.state.write(|state| state.apply(seq, &batch));
-        !applied.ignored && applied.replies.iter().all(|reply| *reply == Reply::Done)
+        !applied.is_ignored
+            && applied
+                .replies
+                .iter()
+                .all(|reply| *reply == CommandReply::Done)
     }
 
     #[track_caller]
@@ -64,18 +72,21 @@ impl Site {
         self.run(set_up(level).split_off(1));
     }
 
-    fn today(&self) -> Day {
-        Calendar::default().today("UTC", self.now_ms).day
+    fn today(&self) -> CalendarDay {
+        TimeZoneCalendar::default().today("UTC", self.now_ms).day
     }
 
     /// The commands of a turn whose answer has this many tokens.
     fn turn(&self, key: &str, tokens: u32) -> Vec<Command> {
         let id = rand::random();
-        let mut commands = vec![open(id, key, self.origin().incarnation), close(id)];
+        let mut commands = vec![
+            open_turn(id, key, self.origin().incarnation),
+            close_turn(id),
+        ];
         if let [
             Command::OpenTurn(opening),
             Command::CloseTurn {
-                outcome: Outcome::Finished { usage, .. },
+                outcome: TurnOutcome::Finished { usage, .. },
                 ..
             },
         ] = &mut commands[..]
@@ -95,22 +106,25 @@ impl Site {
         }
     }
 
-    fn report(&self, by: Interval, from: Option<&str>) -> UsageReport {
-        let period = Period {
+    fn report(&self, by: UsageGranularity, from: Option<&str>) -> UsageReport {
+        let period = UsagePeriod {
             from: from.map(str::to_owned),
             to: None,
             by,
         };
-        reports::usage(&self.state, None, &period, self.now_ms).unwrap()
+        reports::usage_report(&self.state, None, &period, self.now_ms).unwrap()
     }
 
     fn monthly_calls(&self) -> Vec<u64> {
-        let lines = self.report(Interval::Month, None).lines;
+        let lines = self.report(UsageGranularity::Month, None).lines;
         lines.iter().map(|line| line.calls).collect()
     }
 
     fn gaps(&self, from: Option<&str>) -> Vec<String> {
-        let gaps = self.report(Interval::Month, from).incomplete.into_iter();
+        let gaps = self
+            .report(UsageGranularity::Month, from)
+            .incomplete
+            .into_iter();
         gaps.map(|gap| {
             format!(
                 "{:?} {}..{}",
@@ -126,10 +140,12 @@ impl Site {
     fn copy(&self) -> Self {
         self.state.read(|state| {
             let rows = state.rows().map(|row| row.value);
-            let mut copy = State::from_rows(state.site().clone(), state.applied(), rows).unwrap();
+            let mut copy =
+                ReplicatedState::from_rows(state.site().clone(), state.applied_index(), rows)
+                    .unwrap();
             copy.ledger.capacity = state.ledger.capacity;
             Self {
-                state: Shared::new(copy),
+                state: SharedState::new(copy),
                 now_ms: self.now_ms,
             }
         })
@@ -138,7 +154,7 @@ impl Site {
     fn restore(&mut self, backup: &Self) {
         self.state = backup.copy().state;
         self.state.write(|state| state.begin_life(2));
-        self.report_level(level::THIRD);
+        self.report_level(level::FEATURE_LEVEL_3);
     }
 }
 
@@ -153,51 +169,51 @@ fn connect(sites: [(&Site, u64); 2]) {
             .state
             .read(|state| state.partner()?.met.last().copied());
         let mut orders = vec![
-            Order::Pair {
+            SiteCommand::Pair {
                 partner,
-                life: Life(own),
+                life: SiteLife(own),
             },
-            Order::Level(level),
+            SiteCommand::Level(level),
         ];
-        let life = Life(theirs);
-        orders.extend((was != Some(life)).then_some(Order::Meet {
+        let life = SiteLife(theirs);
+        orders.extend((was != Some(life)).then_some(SiteCommand::Meet {
             was,
             life,
             first_met: None,
         }));
         site.run(orders.into_iter().map(Command::Sites).collect());
     }
-    for feed in Feed::ALL.repeat(20) {
+    for feed in ReplicationFeed::ALL.repeat(20) {
         for ((site, _), (other, _)) in directions {
             if let Some((shipment, records)) =
                 site.state.read(|state| state.next_shipment(feed, 1 << 20))
             {
-                let receipt = shipment.receipt(&records, site.now_ms, *records.end());
-                let merge = Command::Sites(Order::Merge(shipment.into()));
-                assert!(merge.level() <= other.state.read(State::level));
+                let ack = shipment.to_ack(&records, site.now_ms, *records.end());
+                let merge = Command::Sites(SiteCommand::Merge(shipment.into()));
+                assert!(merge.level() <= other.state.read(ReplicatedState::level));
                 other.run(vec![merge]);
-                site.run(vec![Command::Sites(Order::Acknowledge(receipt))]);
+                site.run(vec![Command::Sites(SiteCommand::Acknowledge(ack))]);
             }
         }
     }
-    let horizon = Horizon {
+    let cutoff = DigestCutoff {
         expires_ms: 0,
-        day: Day(u32::MAX),
+        day: CalendarDay(u32::MAX),
     };
-    let ours = sites[0].0.state.shared_digest(horizon);
-    assert_eq!(ours.unsettled(), 0);
-    assert_eq!(ours, sites[1].0.copy().state.shared_digest(horizon));
+    let ours = sites[0].0.state.shared_digest(cutoff);
+    assert_eq!(ours.incomparable_buckets(), 0);
+    assert_eq!(ours, sites[1].0.copy().state.shared_digest(cutoff));
 }
 
 /// Memory holds 20 days. With `IZAR_USAGE_KEYS=10000`, that is its real size.
 #[test]
 fn thirteen_months_of_daily_use_have_exact_totals() {
     let count: u32 = std::env::var("IZAR_USAGE_KEYS").map_or(10, |text| text.parse().unwrap());
-    let mut site = Site::new("east", level::THIRD);
+    let mut site = Site::new("east", level::FEATURE_LEVEL_3);
     let capacity = 20 * count as usize;
     site.state.write(|state| state.ledger.capacity = capacity);
     let mut keys: Vec<_> = (1..count).map(|number| format!("k{number}")).collect();
-    site.run(keys.iter().map(|id| key(id)).collect());
+    site.run(keys.iter().map(|id| create_key(id)).collect());
     keys.push("k".into());
 
     let mut expected = BTreeMap::<_, [u64; 4]>::new();
@@ -214,7 +230,7 @@ fn thirteen_months_of_daily_use_have_exact_totals() {
         site.now_ms += DAY_MS;
     }
 
-    let report = site.copy().report(Interval::Month, None);
+    let report = site.copy().report(UsageGranularity::Month, None);
     assert_eq!(report.incomplete, []);
     assert_eq!(report.lines.len(), 13 * keys.len());
     for line in report.lines {
@@ -230,8 +246,13 @@ fn thirteen_months_of_daily_use_have_exact_totals() {
         );
     }
     site.state.read(|state| {
-        assert_eq!(state.tallies(Day(0)..=Day(u32::MAX)).count(), capacity);
-        let stored = state.bulk.entries(crate::bulk::Span::rows());
+        assert_eq!(
+            state
+                .tallies(CalendarDay(0)..=CalendarDay(u32::MAX))
+                .count(),
+            capacity
+        );
+        let stored = state.bulk.entries(crate::bulk::KeyRange::rows());
         let bytes: usize = stored.map(|row| row.key.len() + row.value.len()).sum();
         println!("the archive has {bytes} bytes");
     });
@@ -239,7 +260,7 @@ fn thirteen_months_of_daily_use_have_exact_totals() {
 
 #[test]
 fn late_turns_and_wrong_clocks_change_archived_days() {
-    let mut site = Site::new("east", level::THIRD);
+    let mut site = Site::new("east", level::FEATURE_LEVEL_3);
     let mut slow = site.turn("k", 100);
     let end = slow.split_off(1);
     let backdated = site.turn("k", 10);
@@ -252,32 +273,34 @@ fn late_turns_and_wrong_clocks_change_archived_days() {
     site.work(31);
 
     assert_eq!(site.monthly_calls(), [33, 28, 31]);
-    let january = &site.report(Interval::Month, None).lines[0];
+    let january = &site.report(UsageGranularity::Month, None).lines[0];
     assert_eq!(
         (january.completion_tokens, january.reserved_tokens),
         (172, 0)
     );
     assert_eq!(
-        site.report(Interval::Month, Some("2027-01-30")).lines[0].calls,
+        site.report(UsageGranularity::Month, Some("2027-01-30"))
+            .lines[0]
+            .calls,
         2
     );
 }
 
 #[test]
 fn a_report_with_too_many_lines_names_what_it_leaves_out() {
-    let mut site = Site::new("east", level::THIRD);
+    let mut site = Site::new("east", level::FEATURE_LEVEL_3);
     site.work(59);
-    let UsageReport { lines, incomplete } = site.report(Interval::Day, None);
+    let UsageReport { lines, incomplete } = site.report(UsageGranularity::Day, None);
     assert_eq!((lines.len(), &*lines[0].day), (28, "2027-02-01"));
     assert_eq!(
         (incomplete[0].reason, &*incomplete[0].to),
-        (GapReason::TooLong, "2027-01-31")
+        (UsageGapReason::TooLong, "2027-01-31")
     );
 }
 
 #[test]
 fn a_long_partition_a_restore_and_a_new_site_count_every_call_once() {
-    let [mut east, mut west] = ["east", "west"].map(|id| Site::new(id, level::THIRD));
+    let [mut east, mut west] = ["east", "west"].map(|id| Site::new(id, level::FEATURE_LEVEL_3));
     connect([(&east, 1), (&west, 2)]);
     east.work(45);
     let backup = east.copy();
@@ -296,26 +319,26 @@ fn a_long_partition_a_restore_and_a_new_site_count_every_call_once() {
     east.restore(&backup);
     assert_eq!(east.gaps(None), ["OtherSite ..2027-05-01"]);
     check([(&east, 3), (&west, 2)]);
-    check([(&east, 3), (&Site::new("west", level::THIRD), 4)]);
+    check([(&east, 3), (&Site::new("west", level::FEATURE_LEVEL_3), 4)]);
 }
 
 #[test]
 fn days_that_an_earlier_level_dropped_are_flagged_at_both_sites() {
-    let mut east = Site::new("east", level::SECOND);
+    let mut east = Site::new("east", level::FEATURE_LEVEL_2);
     east.work(21);
     assert_eq!(east.gaps(None), [""; 0]);
     east.work(31);
     let dropped = ["Dropped ..2027-01-31"];
     assert_eq!(east.gaps(None), dropped);
 
-    east.report_level(level::THIRD);
+    east.report_level(level::FEATURE_LEVEL_3);
     let last_use = east.state.read(|state| state.last_use(&name("k")));
-    assert_eq!(last_use, Some(LastUse::On(Day(20_270_221))));
-    let west = Site::new("west", level::SECOND);
+    assert_eq!(last_use, Some(ApiKeyLastUse::On(CalendarDay(20_270_221))));
+    let west = Site::new("west", level::FEATURE_LEVEL_2);
     connect([(&east, 1), (&west, 2)]);
     east.work(7);
     connect([(&east, 1), (&west, 2)]);
-    let west = Site::new("west", level::THIRD);
+    let west = Site::new("west", level::FEATURE_LEVEL_3);
     connect([(&east, 1), (&west, 3)]);
     for site in [east.copy(), west] {
         assert_eq!(site.monthly_calls(), [28]);
@@ -326,7 +349,7 @@ fn days_that_an_earlier_level_dropped_are_flagged_at_both_sites() {
 
 #[test]
 fn a_restore_of_a_single_site_flags_the_lost_days_in_the_tenants_zone() {
-    let mut site = Site::new("east", level::THIRD);
+    let mut site = Site::new("east", level::FEATURE_LEVEL_3);
     let time_zone = "Pacific/Auckland".into();
     site.run(vec![Command::PutTenant(Tenant {
         time_zone,
@@ -342,14 +365,17 @@ fn a_restore_of_a_single_site_flags_the_lost_days_in_the_tenants_zone() {
 
 #[test]
 fn the_last_use_recovers_from_a_wrong_clock_and_goes_with_its_key() {
-    let mut site = Site::new("east", level::THIRD);
+    let mut site = Site::new("east", level::FEATURE_LEVEL_3);
     let last_use = |site: &Site| site.copy().state.read(|state| state.last_use(&name("k")));
     assert_eq!(last_use(&site), None);
     let start_ms = site.now_ms;
     for (after_ms, noted_ms) in [(0, 0), (59_000, 0), (DAY_MS, DAY_MS), (70_000, 70_000)] {
         site.now_ms = start_ms + after_ms;
         site.work(1);
-        assert_eq!(last_use(&site), Some(LastUse::At(start_ms + noted_ms)));
+        assert_eq!(
+            last_use(&site),
+            Some(ApiKeyLastUse::At(start_ms + noted_ms))
+        );
     }
     site.run(vec![
         Command::RevokeKey(name("k")),
@@ -361,9 +387,9 @@ fn the_last_use_recovers_from_a_wrong_clock_and_goes_with_its_key() {
 #[test]
 fn only_an_unused_removed_project_frees_its_name_and_passes_nothing_on() {
     let put = |id, tenant| vec![Command::PutProject(Project::new(name(id), name(tenant)))];
-    let remove = |id| vec![Command::Remove(Removal::Project(name(id)))];
-    let named = |tenant| Named::Project(name("risk"), name(tenant));
-    let mut east = Site::new("east", level::SECOND);
+    let remove = |id| vec![Command::Remove(TenantOrProjectRemoval::Project(name(id)))];
+    let named = |tenant| DisplayNameOwner::Project(name("risk"), name(tenant));
+    let mut east = Site::new("east", level::FEATURE_LEVEL_2);
     east.run(vec![Command::PutTenant(Tenant::new(name("bank")))]);
     east.run([put("risk", "default"), remove("risk")].concat());
     assert!(
@@ -371,7 +397,7 @@ fn only_an_unused_removed_project_frees_its_name_and_passes_nothing_on() {
         "old logs replay as they did"
     );
 
-    east.report_level(level::THIRD);
+    east.report_level(level::FEATURE_LEVEL_3);
     east.run(put("risk", "default"));
     assert!(!east.accepts(put("risk", "bank")));
     east.run(vec![
@@ -382,18 +408,20 @@ fn only_an_unused_removed_project_frees_its_name_and_passes_nothing_on() {
         Command::SetProviderAccess {
             project: name("risk"),
             provider: "far".into(),
-            access: Some(Tagged(Access { documents: true })),
+            access: Some(Tagged(ProviderAccess { documents: true })),
         },
     ]);
-    let west = Site::new("west", level::THIRD);
+    let west = Site::new("west", level::FEATURE_LEVEL_3);
     connect([(&east, 1), (&west, 2)]);
     east.run(remove("risk"));
     assert!(!east.accepts(put("risk", "nobody")));
     east.run(put("risk", "bank"));
     connect([(&east, 1), (&west, 2)]);
     west.copy().state.read(|state| {
-        assert!(state.owns(&name("bank"), &name("risk")));
-        assert!(state.config.removals.is_empty() && state.config.controls.providers.is_empty());
+        assert!(state.tenant_owns_project(&name("bank"), &name("risk")));
+        assert!(
+            state.config.removals.is_empty() && state.config.external_services.providers.is_empty()
+        );
         assert_eq!(state.display_name(&named("default")), Some("风控部"));
         assert_eq!(state.display_name(&named("bank")), None);
     });

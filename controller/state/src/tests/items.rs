@@ -3,14 +3,19 @@
 mod indexes;
 
 use super::*;
-use crate::items::{Class, Item, Kind, Order, Part};
+use crate::items::{ItemCategory, ItemCommand, ItemKind, ItemPart, ProjectItem};
 
 fn id(number: u128) -> ItemId {
     ItemId(TurnId(number))
 }
 
-pub(super) fn part(number: u128, kind: Kind, owners: &[u128], (index, parts): (u16, u16)) -> Part {
-    let item = Item {
+pub(super) fn part(
+    number: u128,
+    kind: ItemKind,
+    owners: &[u128],
+    (index, parts): (u16, u16),
+) -> ItemPart {
+    let item = ProjectItem {
         tenant: name("default"),
         project: name("default"),
         id: id(number),
@@ -21,7 +26,7 @@ pub(super) fn part(number: u128, kind: Kind, owners: &[u128], (index, parts): (u
         parts,
         bytes: 0,
     };
-    Part {
+    ItemPart {
         item,
         index,
         bytes: 1,
@@ -29,19 +34,22 @@ pub(super) fn part(number: u128, kind: Kind, owners: &[u128], (index, parts): (u
     }
 }
 
-fn put(number: u128, kind: Kind, owners: &[u128]) -> Command {
-    Command::Items(Order::Put(part(number, kind, owners, (0, 1)), vec![1]))
+fn put(number: u128, kind: ItemKind, owners: &[u128]) -> Command {
+    Command::Items(ItemCommand::Put(
+        part(number, kind, owners, (0, 1)),
+        vec![1],
+    ))
 }
 
 fn remove(number: u128) -> Command {
-    Command::Items(Order::Remove {
+    Command::Items(ItemCommand::Remove {
         key: name("k"),
         project: name("default"),
         item: id(number),
     })
 }
 
-fn visible(state: &State) -> Vec<u128> {
+fn visible(state: &ReplicatedState) -> Vec<u128> {
     state
         .stored_items(&name("default"), id(0))
         .filter(|item| state.item(&item.project, item.id).is_some())
@@ -49,7 +57,7 @@ fn visible(state: &State) -> Vec<u128> {
         .collect()
 }
 
-const FILE: Kind = Kind::File {
+const FILE: ItemKind = ItemKind::File {
     digest: Hash([1; 32]),
 };
 
@@ -58,15 +66,15 @@ fn an_item_without_all_its_parts_is_invisible_and_expires() {
     let mut state = state();
     check(
         &mut state,
-        Command::Items(Order::Put(part(1, FILE, &[], (0, 2)), vec![1])),
+        Command::Items(ItemCommand::Put(part(1, FILE, &[], (0, 2)), vec![1])),
         Ok(()),
     );
-    assert!(visible(&state).is_empty() && state.lasting_parts().next().is_none());
+    assert!(visible(&state).is_empty() && state.exported_parts().next().is_none());
     assert!(!state.has_expired(3_600_000) && state.has_expired(25 * 3_600_000));
 
     check(
         &mut state,
-        Command::Items(Order::Abandon(name("default"), id(1))),
+        Command::Items(ItemCommand::Abandon(name("default"), id(1))),
         Ok(()),
     );
     assert!(state.text_ids().is_empty());
@@ -80,25 +88,35 @@ fn a_removed_file_takes_all_that_it_owns_and_no_copy_brings_any_back() {
         &mut state,
         vec![
             put(1, FILE, &[]),
-            put(2, Kind::Store, &[]),
-            put(3, Kind::Document, &[2, 1]),
+            put(2, ItemKind::Store, &[]),
+            put(3, ItemKind::Document, &[2, 1]),
         ],
     );
-    assert_eq!(state.backlog(Class::Document, &name("default"), 9).len(), 1);
-    check(&mut state, put(4, Kind::Passages, &[2, 1, 3]), Ok(()));
-    assert_eq!(state.backlog(Class::Document, &name("default"), 9).len(), 0);
-    let backup: Vec<Part> = state.lasting_parts().collect();
+    assert_eq!(
+        state
+            .backlog(ItemCategory::Document, &name("default"), 9)
+            .len(),
+        1
+    );
+    check(&mut state, put(4, ItemKind::Passages, &[2, 1, 3]), Ok(()));
+    assert_eq!(
+        state
+            .backlog(ItemCategory::Document, &name("default"), 9)
+            .len(),
+        0
+    );
+    let backup: Vec<ItemPart> = state.exported_parts().collect();
 
     check(&mut state, remove(1), Ok(()));
     check(
         &mut state,
-        put(5, Kind::Document, &[2, 1]),
-        Err(Rejection::UnknownItem(id(1))),
+        put(5, ItemKind::Document, &[2, 1]),
+        Err(CommandRejection::UnknownItem(id(1))),
     );
     for part in backup.into_iter().rev() {
         check(
             &mut state,
-            Command::Items(Order::Import(part, vec![1])),
+            Command::Items(ItemCommand::Import(part, vec![1])),
             Ok(()),
         );
     }
@@ -111,35 +129,39 @@ fn a_batch_ends_once_and_then_has_no_results_in_whichever_order_its_items_arrive
     apply(
         &mut first,
         vec![
-            put(1, Kind::BatchJob, &[]),
-            put(2, Kind::BatchResults, &[1]),
-            put(3, Kind::BatchStop, &[1]),
+            put(1, ItemKind::BatchJob, &[]),
+            put(2, ItemKind::BatchResults, &[1]),
+            put(3, ItemKind::BatchStop, &[1]),
         ],
     );
     let rows: Vec<_> = first.rows().map(|row| row.value).collect();
-    let mut first = State::from_rows(name("east"), first.applied(), rows).unwrap();
+    let mut first = ReplicatedState::from_rows(name("east"), first.applied_index(), rows).unwrap();
     assert_eq!(first.unfinished_batches().count(), 1);
     check(
         &mut first,
-        put(9, Kind::BatchStop, &[1]),
-        Err(Rejection::Finished),
+        put(9, ItemKind::BatchStop, &[1]),
+        Err(CommandRejection::Finished),
     );
-    let mut parts: Vec<Part> = first.lasting_parts().collect();
+    let mut parts: Vec<ItemPart> = first.exported_parts().collect();
 
     apply(
         &mut first,
-        vec![put(4, FILE, &[1]), put(5, Kind::BatchEnd, &[1])],
+        vec![put(4, FILE, &[1]), put(5, ItemKind::BatchEnd, &[1])],
     );
-    for late in [FILE, Kind::BatchResults, Kind::BatchEnd] {
-        check(&mut first, put(9, late, &[1]), Err(Rejection::Finished));
+    for late in [FILE, ItemKind::BatchResults, ItemKind::BatchEnd] {
+        check(
+            &mut first,
+            put(9, late, &[1]),
+            Err(CommandRejection::Finished),
+        );
     }
     assert_eq!(visible(&first), [1, 3, 4, 5]);
 
-    parts.extend(first.lasting_parts().skip(2));
-    parts.push(part(6, Kind::BatchResults, &[1], (0, 2)));
+    parts.extend(first.exported_parts().skip(2));
+    parts.push(part(6, ItemKind::BatchResults, &[1], (0, 2)));
     for _ in 0..parts.len() {
         parts.rotate_left(1);
-        let import = |part: &Part| Command::Items(Order::Import(part.clone(), vec![1]));
+        let import = |part: &ItemPart| Command::Items(ItemCommand::Import(part.clone(), vec![1]));
         let mut second = state();
         apply(&mut second, parts.iter().map(import).collect());
         assert_eq!(second.text_ids(), first.text_ids());
@@ -152,24 +174,30 @@ fn a_batch_ends_once_and_then_has_no_results_in_whichever_order_its_items_arrive
 #[test]
 fn a_job_keeps_one_checkpoint_until_it_ends_once() {
     let mut state = state();
-    apply(&mut state, vec![put(1, FILE, &[]), put(2, Kind::Job, &[1])]);
+    apply(
+        &mut state,
+        vec![put(1, FILE, &[]), put(2, ItemKind::Job, &[1])],
+    );
     apply(
         &mut state,
         vec![
-            put(3, Kind::Checkpoint, &[1, 2]),
-            put(4, Kind::Checkpoint, &[1, 2]),
+            put(3, ItemKind::Checkpoint, &[1, 2]),
+            put(4, ItemKind::Checkpoint, &[1, 2]),
         ],
     );
     assert_eq!(visible(&state), [1, 2, 4]);
 
     let rows: Vec<_> = state.rows().map(|row| row.value).collect();
-    let mut state = State::from_rows(name("east"), state.applied(), rows).unwrap();
-    assert_eq!(state.backlog(Class::Job, &name("default"), 9).len(), 1);
-    check(&mut state, put(5, Kind::Failure, &[1, 2]), Ok(()));
+    let mut state = ReplicatedState::from_rows(name("east"), state.applied_index(), rows).unwrap();
+    assert_eq!(
+        state.backlog(ItemCategory::Job, &name("default"), 9).len(),
+        1
+    );
+    check(&mut state, put(5, ItemKind::Failure, &[1, 2]), Ok(()));
     check(
         &mut state,
-        put(6, Kind::Checkpoint, &[1, 2]),
-        Err(Rejection::Finished),
+        put(6, ItemKind::Checkpoint, &[1, 2]),
+        Err(CommandRejection::Finished),
     );
     assert_eq!(visible(&state), [1, 2, 5]);
 }
@@ -183,7 +211,8 @@ fn a_removed_item_costs_nothing_after_thirty_days_and_stays_removed() {
         state.head.level = level;
         state.head.latest = Hlc::from_ms(days * 86_400_000);
         let rows = state.rows().map(|row| row.value);
-        let restarted = State::from_rows(state.site().clone(), state.applied(), rows).unwrap();
+        let restarted =
+            ReplicatedState::from_rows(state.site().clone(), state.applied_index(), rows).unwrap();
         assert_eq!(
             [&state, &restarted].map(|state| state.context_bytes(&name("default"))),
             [bytes; 2]
@@ -192,6 +221,6 @@ fn a_removed_item_costs_nothing_after_thirty_days_and_stays_removed() {
     check(
         &mut state,
         put(1, FILE, &[]),
-        Err(Rejection::UnknownItem(id(1))),
+        Err(CommandRejection::UnknownItem(id(1))),
     );
 }

@@ -2,14 +2,16 @@
 
 use super::items::part;
 use super::*;
-use crate::base::journal::Step;
-use crate::items::objects::{Folder, Order, Queue, SpaceId, Task};
-use crate::items::{Kind, Order as Items, Part};
+use crate::base::journal::ApplyStep;
+use crate::items::objects::{
+    ObjectFolder, ObjectSpaceId, ObjectStoreCommand, ObjectStoreTask, ObjectTaskQueue,
+};
+use crate::items::{ItemCommand as Items, ItemKind, ItemPart};
 
-fn file(index: u16) -> Part {
+fn file(index: u16) -> ItemPart {
     part(
         1,
-        Kind::File {
+        ItemKind::File {
             digest: Hash([1; 32]),
         },
         &[],
@@ -17,14 +19,14 @@ fn file(index: u16) -> Part {
     )
 }
 
-fn order(state: &mut State, order: Order) {
-    check(state, Command::Objects(order), Ok(()));
+fn order(state: &mut ReplicatedState, command: ObjectStoreCommand) {
+    check(state, Command::Objects(command), Ok(()));
 }
 
 /// A site with a space, and the label of a file.
-fn uploading() -> State {
+fn uploading() -> ReplicatedState {
     let mut state = state();
-    order(&mut state, Order::Open(SpaceId(7)));
+    order(&mut state, ObjectStoreCommand::Open(ObjectSpaceId(7)));
     check(
         &mut state,
         Command::Items(Items::Put(file(0), vec![1])),
@@ -36,30 +38,30 @@ fn uploading() -> State {
 #[test]
 fn an_upload_whose_controller_died_is_deleted_twice_once_it_expires() {
     let mut state = uploading();
-    let mut step = Step::new(
-        state.applied + 1,
+    let mut step = ApplyStep::new(
+        state.applied_index + 1,
         Hlc::from_ms(25 * 3_600_000),
-        state.latest(),
+        state.latest_change_time(),
     );
     state.expire(&mut step);
     let rows = state.rows().map(|row| row.value);
-    let mut state = State::from_rows(name("east"), state.applied, rows).unwrap();
+    let mut state = ReplicatedState::from_rows(name("east"), state.applied_index, rows).unwrap();
 
-    let folder = Folder::of(&file(0).item);
-    let deletion = Task::Delete(folder.clone());
+    let folder = ObjectFolder::of_item(&file(0).item);
+    let deletion = ObjectStoreTask::Delete(folder.clone());
     assert_eq!(
-        state.object_tasks(Queue::FileDeletions, None, 9),
+        state.object_tasks(ObjectTaskQueue::FileDeletions, None, 9),
         std::slice::from_ref(&deletion)
     );
     assert_eq!(
-        state.object_tasks(Queue::FileDeletions, Some(&deletion), 9),
+        state.object_tasks(ObjectTaskQueue::FileDeletions, Some(&deletion), 9),
         []
     );
     for _ in 0..2 {
-        order(&mut state, Order::Done(deletion.clone()));
+        order(&mut state, ObjectStoreCommand::Done(deletion.clone()));
     }
-    assert_eq!(state.count_object_tasks(Queue::FileDeletions), 0);
-    assert_eq!(state.count_object_tasks(Queue::Rechecks), 1);
+    assert_eq!(state.count_object_tasks(ObjectTaskQueue::FileDeletions), 0);
+    assert_eq!(state.count_object_tasks(ObjectTaskQueue::Rechecks), 1);
 
     // It was not erased, so it may come again.
     assert!(!state.needs_folder(&folder));
@@ -69,16 +71,19 @@ fn an_upload_whose_controller_died_is_deleted_twice_once_it_expires() {
         Ok(()),
     );
     assert!(state.needs_folder(&folder));
-    assert_eq!(state.count_object_tasks(Queue::Moves), 1);
+    assert_eq!(state.count_object_tasks(ObjectTaskQueue::Moves), 1);
 }
 
 #[test]
 fn an_object_that_is_written_after_its_erasure_is_deleted_again() {
-    for late in [Order::Put(file(1), vec![2]), Order::Moved(file(1), vec![2])] {
+    for late in [
+        ObjectStoreCommand::Put(file(1), vec![2]),
+        ObjectStoreCommand::Moved(file(1), vec![2]),
+    ] {
         let mut state = uploading();
-        order(&mut state, Order::Put(file(1), vec![2]));
-        assert_eq!(state.count_object_tasks(Queue::Moves), 0);
-        let (project, item) = file(0).item.name();
+        order(&mut state, ObjectStoreCommand::Put(file(1), vec![2]));
+        assert_eq!(state.count_object_tasks(ObjectTaskQueue::Moves), 0);
+        let (project, item) = file(0).item.qualified_id();
         check(
             &mut state,
             Command::Items(Items::Remove {
@@ -90,12 +95,17 @@ fn an_object_that_is_written_after_its_erasure_is_deleted_again() {
         );
         order(
             &mut state,
-            Order::Done(Task::Delete(Folder::of(&file(0).item))),
+            ObjectStoreCommand::Done(ObjectStoreTask::Delete(ObjectFolder::of_item(
+                &file(0).item,
+            ))),
         );
-        assert_eq!(state.count_object_tasks(Queue::FileDeletions), 0);
+        assert_eq!(state.count_object_tasks(ObjectTaskQueue::FileDeletions), 0);
 
-        assert_eq!(apply(&mut state, vec![Command::Objects(late)]).texts, []);
-        assert_eq!(state.count_object_tasks(Queue::FileDeletions), 1);
+        assert_eq!(
+            apply(&mut state, vec![Command::Objects(late)]).text_changes,
+            []
+        );
+        assert_eq!(state.count_object_tasks(ObjectTaskQueue::FileDeletions), 1);
     }
 }
 
@@ -105,20 +115,24 @@ fn every_restore_gives_up_all_spaces_until_they_are_adopted() {
     for life in [2, 3] {
         state.begin_life(life);
         assert_eq!(
-            (state.own_space(), state.owns_space(SpaceId(7))),
+            (state.own_space(), state.owns_space(ObjectSpaceId(7))),
             (None, false)
         );
-        let mut step = Step::new(state.applied + 1, state.latest(), state.latest());
-        for order in [
-            Order::Open(SpaceId(life)),
-            Order::Open(SpaceId(9)),
-            Order::Adopt { lost: Vec::new() },
+        let mut step = ApplyStep::new(
+            state.applied_index + 1,
+            state.latest_change_time(),
+            state.latest_change_time(),
+        );
+        for command in [
+            ObjectStoreCommand::Open(ObjectSpaceId(life)),
+            ObjectStoreCommand::Open(ObjectSpaceId(9)),
+            ObjectStoreCommand::Adopt { lost: Vec::new() },
         ] {
-            state.change_objects(&mut step, &order).unwrap();
+            state.apply_object_command(&mut step, &command).unwrap();
         }
         assert_eq!(
-            (state.own_space(), state.owns_space(SpaceId(7))),
-            (Some(SpaceId(life)), true)
+            (state.own_space(), state.owns_space(ObjectSpaceId(7))),
+            (Some(ObjectSpaceId(life)), true)
         );
     }
 }
@@ -127,13 +141,19 @@ fn every_restore_gives_up_all_spaces_until_they_are_adopted() {
 fn a_model_file_that_comes_back_is_not_completed_by_the_move_of_the_dropped_one() {
     let mut state = uploading();
     let hash = Hash([5; 32]);
-    order(&mut state, Order::BeginModelFile { hash, bytes: 1 });
-    let first = state.model_file(&hash).unwrap().clone();
-    order(&mut state, Order::DropModelFiles);
-    order(&mut state, Order::BeginModelFile { hash, bytes: 1 });
     order(
         &mut state,
-        Order::CompleteModelFile {
+        ObjectStoreCommand::BeginModelFile { hash, bytes: 1 },
+    );
+    let first = state.model_file(&hash).unwrap().clone();
+    order(&mut state, ObjectStoreCommand::DropModelFiles);
+    order(
+        &mut state,
+        ObjectStoreCommand::BeginModelFile { hash, bytes: 1 },
+    );
+    order(
+        &mut state,
+        ObjectStoreCommand::CompleteModelFile {
             hash,
             began: first.began,
         },
@@ -142,22 +162,22 @@ fn a_model_file_that_comes_back_is_not_completed_by_the_move_of_the_dropped_one(
     let second = state.model_file(&hash).unwrap();
     assert!(!second.is_complete && second.folder() != first.folder());
     assert_eq!(
-        state.object_tasks(Queue::ModelDeletions, None, 9),
-        [Task::Delete(first.folder())]
+        state.object_tasks(ObjectTaskQueue::ModelDeletions, None, 9),
+        [ObjectStoreTask::Delete(first.folder())]
     );
 }
 
 #[test]
 fn a_replaced_pointer_changes_its_row_for_incremental_backups() {
     let mut state = uploading();
-    order(&mut state, Order::Put(file(1), vec![2]));
-    let (project, id) = file(1).item.name();
+    order(&mut state, ObjectStoreCommand::Put(file(1), vec![2]));
+    let (project, id) = file(1).item.qualified_id();
     for command in [
         Command::Items(Items::Import(file(1), vec![3])),
-        Command::Objects(Order::Moved(file(1), vec![4])),
+        Command::Objects(ObjectStoreCommand::Moved(file(1), vec![4])),
     ] {
         let before = state.part(&project, id, 1).unwrap();
-        assert_eq!(apply(&mut state, vec![command]).texts.len(), 1);
+        assert_eq!(apply(&mut state, vec![command]).text_changes.len(), 1);
         assert_ne!(state.part(&project, id, 1).unwrap(), before);
     }
 }

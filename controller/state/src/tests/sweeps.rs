@@ -5,11 +5,11 @@ use izar_common::id::{ContextId, ItemId};
 use rand::prelude::*;
 
 use super::workload::*;
-use crate::base::journal::BATCH;
-use crate::command::{Batch, Command};
+use crate::base::journal::REMOVAL_BATCH_ROWS;
+use crate::command::{Command, CommandBatch};
 use crate::fixture::{apply, name, origin};
-use crate::items::Order;
-use crate::{Event, State, reports};
+use crate::items::ItemCommand;
+use crate::{AuditEvent, ReplicatedState, reports};
 
 #[test]
 fn an_erasure_in_batches_shows_at_once_what_one_in_a_single_entry_leaves() {
@@ -18,7 +18,7 @@ fn an_erasure_in_batches_shows_at_once_what_one_in_a_single_entry_leaves() {
         println!("seed {seed}");
         let mut random = SmallRng::seed_from_u64(seed);
         let [mut at_once, mut batched] = [1, 2].map(|level| {
-            let mut state = State::new(name("east"));
+            let mut state = ReplicatedState::new(name("east"));
             apply(&mut state, set_up(level));
             state
         });
@@ -37,7 +37,7 @@ fn an_erasure_in_batches_shows_at_once_what_one_in_a_single_entry_leaves() {
         }
         assert!(batched.texts().eq(at_once.texts()));
         let rows = batched.rows().map(|row| row.value);
-        let mut rebuilt = State::from_rows(name("east"), 0, rows).unwrap();
+        let mut rebuilt = ReplicatedState::from_rows(name("east"), 0, rows).unwrap();
         assert_eq!(indexes(&mut rebuilt), indexes(&mut batched));
     }
     assert!(pending > 500, "{pending}");
@@ -46,7 +46,7 @@ fn an_erasure_in_batches_shows_at_once_what_one_in_a_single_entry_leaves() {
 #[test]
 fn no_entry_removes_more_than_a_batch_and_the_audit_trail_counts_all() {
     for (first, at_ms, recorded) in [(erase(None), 100, 30), (Command::Expire, 1 << 40, 0)] {
-        let mut state = State::new(name("east"));
+        let mut state = ReplicatedState::new(name("east"));
         apply(&mut state, set_up(2));
         for index in 1..=30 {
             apply(&mut state, chat(id(index), None, Vec::new()));
@@ -54,8 +54,8 @@ fn no_entry_removes_more_than_a_batch_and_the_audit_trail_counts_all() {
         let mut counted = 0;
         let mut next = Some(first);
         while let Some(command) = next {
-            let seq = state.applied() + 1;
-            let batch = Batch {
+            let seq = state.applied_index() + 1;
+            let batch = CommandBatch {
                 origin: origin(1),
                 seq,
                 floor: seq,
@@ -63,13 +63,13 @@ fn no_entry_removes_more_than_a_batch_and_the_audit_trail_counts_all() {
                 commands: vec![command],
             };
             let applied = state.apply(seq, &batch);
-            assert!(applied.texts.len() <= BATCH);
+            assert!(applied.text_changes.len() <= REMOVAL_BATCH_ROWS);
             assert_eq!(
                 state.context(&name("default"), ContextId(id(30)), at_ms),
                 None
             );
             for record in applied.audit.decoded() {
-                if let Event::Erased { count, .. } = record.what {
+                if let AuditEvent::Erased { count, .. } = record.what {
                     counted += count;
                 }
             }
@@ -81,7 +81,7 @@ fn no_entry_removes_more_than_a_batch_and_the_audit_trail_counts_all() {
 
 #[test]
 fn a_small_erasure_does_not_wait_for_a_large_one() {
-    let mut state = State::new(name("east"));
+    let mut state = ReplicatedState::new(name("east"));
     apply(&mut state, set_up(2));
     let mut removals = Vec::new();
     for (first, owned) in [(1, 200), (1_000, 10)] {
@@ -89,7 +89,7 @@ fn a_small_erasure_does_not_wait_for_a_large_one() {
         let owner = state.item(&name("default"), ItemId(id(first))).unwrap();
         let uploads = (1..=owned).map(|at| upload(id(first + at), Some(owner.clone())));
         apply(&mut state, uploads.collect());
-        removals.push(Command::Items(Order::Remove {
+        removals.push(Command::Items(ItemCommand::Remove {
             key: owner.key,
             project: owner.project,
             item: owner.id,
@@ -97,7 +97,7 @@ fn a_small_erasure_does_not_wait_for_a_large_one() {
     }
     apply(&mut state, removals);
 
-    let is_stored = |state: &State, index| {
+    let is_stored = |state: &ReplicatedState, index| {
         let item = state.stored_item(&name("default"), ItemId(id(index)));
         item.is_some()
     };
@@ -110,7 +110,7 @@ fn a_small_erasure_does_not_wait_for_a_large_one() {
 
 #[test]
 fn a_page_of_contexts_does_not_read_all_that_an_erasure_hides() {
-    let mut state = State::new(name("east"));
+    let mut state = ReplicatedState::new(name("east"));
     let project = name("default");
     let item = ItemId(id(1));
     apply(&mut state, set_up(2));
@@ -119,18 +119,18 @@ fn a_page_of_contexts_does_not_read_all_that_an_erasure_hides() {
         let cited = (index % 30 != 0).then_some(item);
         apply(&mut state, chat(id(index), None, Vec::from_iter(cited)));
     }
-    let removal = Order::Remove {
+    let removal = ItemCommand::Remove {
         key: name("k"),
         project: name("default"),
         item,
     };
     apply(&mut state, vec![Command::Items(removal)]);
 
-    let first = reports::contexts(&state, &project, None);
+    let first = reports::list_contexts(&state, &project, None);
     assert!(first.contexts.is_empty());
     let pages = std::iter::successors(Some(first), |page| {
         let after = page.next.as_ref()?.parse().unwrap();
-        Some(reports::contexts(&state, &project, Some(after)))
+        Some(reports::list_contexts(&state, &project, Some(after)))
     });
     let listed = pages.flat_map(|page| page.contexts);
     let spared = [30, 60].map(|index| ContextId(id(index)).to_string());

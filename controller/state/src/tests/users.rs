@@ -3,17 +3,17 @@
 use izar_common::wire::level;
 
 use super::workload::*;
-use crate::State;
-use crate::base::journal::Reply;
-use crate::bulk::Key;
+use crate::ReplicatedState;
+use crate::base::journal::CommandReply;
+use crate::bulk::TableKey;
 use crate::command::Command;
-use crate::conversations::background::Background;
-use crate::erasures::{Erasure, Mark};
+use crate::conversations::background::BackgroundRequest;
+use crate::erasures::{ErasureMark, ErasureRecord};
 use crate::fixture::{apply, name};
 
-fn state() -> State {
-    let mut state = State::new(name("east"));
-    apply(&mut state, set_up(level::THIRD));
+fn state() -> ReplicatedState {
+    let mut state = ReplicatedState::new(name("east"));
+    apply(&mut state, set_up(level::FEATURE_LEVEL_3));
     state
 }
 
@@ -22,11 +22,11 @@ fn asked(number: u8, ms: u64) -> Vec<Command> {
 }
 
 /// The times in the ids of the visible turns.
-fn stored(state: &State) -> Vec<u64> {
+fn stored(state: &ReplicatedState) -> Vec<u64> {
     exchanges(state).iter().map(|it| it.turn.ms()).collect()
 }
 
-fn backup(state: &State) -> Command {
+fn backup(state: &ReplicatedState) -> Command {
     let all = exchanges(state).into_iter().map(|it| (it, vec![1]));
     Command::ImportExchanges(all.collect())
 }
@@ -57,7 +57,7 @@ fn running_turns_and_waiting_requests_go_with_their_user() {
         ends.extend(commands.pop());
         commands.push(Command::SubmitForUser {
             user: user(number),
-            request: Background {
+            request: BackgroundRequest {
                 tenant: name("default"),
                 project: name("default"),
                 key: name("k"),
@@ -70,12 +70,21 @@ fn running_turns_and_waiting_requests_go_with_their_user() {
             },
             sealed: vec![1],
         });
-        assert_eq!(apply(state, commands).replies, [Reply::Done, Reply::Done]);
+        assert_eq!(
+            apply(state, commands).replies,
+            [CommandReply::Done, CommandReply::Done]
+        );
     }
     apply(state, vec![erase_user(1)]);
-    let waiting = state.unfinished_backgrounds().iter().map(|it| it.1);
+    let waiting = state.unfinished_background_requests().iter().map(|it| it.1);
     assert!(waiting.eq([id(12)]));
-    assert_eq!(state.bulk.entries(Key::row::<Mark>().all()).count(), 1);
+    assert_eq!(
+        state
+            .bulk
+            .entries(TableKey::row::<ErasureMark>().prefix_range())
+            .count(),
+        1
+    );
 
     apply(state, ends);
     assert_eq!(stored(state), [2]);
@@ -87,7 +96,7 @@ fn a_copy_is_refused_unless_its_site_had_applied_the_erasure() {
     apply(there, [asked(1, 1), asked(2, 2)].concat());
     apply(here, [vec![erase_user(1)], asked(1, 3)].concat());
     let list = Command::RepeatErasures(here.erasures().collect());
-    assert_eq!(list.level(), level::THIRD);
+    assert_eq!(list.level(), level::FEATURE_LEVEL_3);
 
     let copies = vec![list.clone(), backup(here), backup(there), list];
     apply(restored, copies);
@@ -99,7 +108,10 @@ fn an_erasure_covers_a_copy_from_a_site_whose_clock_was_ahead() {
     let [here, there] = &mut [state(), state()];
     apply(there, vec![erase_user(1)]);
     let at_ms = 1 << 40;
-    let ahead = there.erasures().map(|it| Erasure { at_ms, ..it }).collect();
+    let ahead = there
+        .erasures()
+        .map(|it| ErasureRecord { at_ms, ..it })
+        .collect();
     apply(there, vec![Command::RepeatErasures(ahead)]);
     apply(there, asked(1, 1));
 

@@ -1,24 +1,24 @@
 //! Random commands that store and erase turns and items. The tests of `izar-disk` use them too.
 
 use izar_common::id::{ContextId, Hash, ItemId, TurnId};
-use izar_state::State;
-use izar_state::cluster::level::Program;
+use izar_state::ReplicatedState;
+use izar_state::cluster::level::ProgramVersion;
 use izar_state::command::Command;
-use izar_state::conversations::{Exchange, Link};
-use izar_state::erasures::{ALL_ITEMS, Erasure};
-use izar_state::fixture::{authorized, close, key, name, open};
-use izar_state::items::{self, Kind};
-use izar_state::turns::user::UserDigest;
-use izar_tables::{Entry, Index, Span};
+use izar_state::conversations::{ContextLink, ConversationExchange};
+use izar_state::erasures::{ERASE_ALL_ITEMS_ID, ErasureRecord};
+use izar_state::fixture::{authorized, close_turn, create_key, name, open_turn};
+use izar_state::items::{self, ItemKind};
+use izar_state::turns::user::EndUserDigest;
+use izar_tables::{KeyRange, SecondaryIndex, TableEntry};
 use rand::prelude::*;
 
 pub fn set_up(level: u16) -> Vec<Command> {
-    let program = Program {
+    let program = ProgramVersion {
         level,
-        ..Program::own()
+        ..ProgramVersion::current()
     };
     let members = vec![name("c1")];
-    vec![key("k"), Command::ReportProgram { program, members }]
+    vec![create_key("k"), Command::ReportProgram { program, members }]
 }
 
 /// An id from the time of the entry at `index`.
@@ -26,14 +26,18 @@ pub fn id(index: u64) -> TurnId {
     TurnId(u128::from(index) << 80 | u128::from(index * 97))
 }
 
-pub fn chat(turn: TurnId, parent: Option<&Exchange>, sources: Vec<ItemId>) -> Vec<Command> {
+pub fn chat(
+    turn: TurnId,
+    parent: Option<&ConversationExchange>,
+    sources: Vec<ItemId>,
+) -> Vec<Command> {
     let (Command::OpenTurn(mut opening), Command::CloseTurn { outcome, .. }) =
-        (open(turn.0, "k", 1), close(turn.0))
+        (open_turn(turn.0, "k", 1), close_turn(turn.0))
     else {
         unreachable!()
     };
     opening.details.sources = sources;
-    opening.terms.link = Some(Link {
+    opening.terms.link = Some(ContextLink {
         context: parent.map_or(ContextId(turn), |parent| parent.link.context),
         parent: parent.map(|parent| parent.turn),
         branches: true,
@@ -49,11 +53,11 @@ pub fn chat(turn: TurnId, parent: Option<&Exchange>, sources: Vec<ItemId>) -> Ve
     ]
 }
 
-pub fn upload(id: TurnId, owner: Option<items::Item>) -> Command {
-    let file = Kind::File {
+pub fn upload(id: TurnId, owner: Option<items::ProjectItem>) -> Command {
+    let file = ItemKind::File {
         digest: Hash([1; 32]),
     };
-    let item = items::Item {
+    let item = items::ProjectItem {
         tenant: name("default"),
         project: name("default"),
         id: ItemId(id),
@@ -64,13 +68,13 @@ pub fn upload(id: TurnId, owner: Option<items::Item>) -> Command {
         parts: 1,
         bytes: 0,
     };
-    let part = items::Part {
+    let part = items::ItemPart {
         item,
         index: 0,
         bytes: 1,
         at_ms: 0,
     };
-    Command::Items(items::Order::Put(part, vec![1]))
+    Command::Items(items::ItemCommand::Put(part, vec![1]))
 }
 
 pub fn erase(turn: Option<TurnId>) -> Command {
@@ -81,11 +85,13 @@ pub fn erase(turn: Option<TurnId>) -> Command {
 }
 
 pub fn erase_tenant() -> Command {
-    Command::Erasures(izar_state::retention::Order::Tenant(name("default")))
+    Command::Erasures(izar_state::retention::ErasureCommand::Tenant(name(
+        "default",
+    )))
 }
 
-pub fn user(number: u8) -> UserDigest {
-    UserDigest([number; 14])
+pub fn user(number: u8) -> EndUserDigest {
+    EndUserDigest([number; 14])
 }
 
 pub fn for_user(number: u8, mut chat: Vec<Command>) -> Vec<Command> {
@@ -96,29 +102,29 @@ pub fn for_user(number: u8, mut chat: Vec<Command>) -> Vec<Command> {
 }
 
 pub fn erase_user(number: u8) -> Command {
-    Command::Erasures(izar_state::retention::Order::User(
+    Command::Erasures(izar_state::retention::ErasureCommand::User(
         name("default"),
         vec![user(number)],
     ))
 }
 
-pub fn exchanges(state: &State) -> Vec<Exchange> {
+pub fn exchanges(state: &ReplicatedState) -> Vec<ConversationExchange> {
     state.contexts(&name("default"), None).flatten().collect()
 }
 
-pub fn visible_items(state: &State) -> Vec<items::Item> {
+pub fn visible_items(state: &ReplicatedState) -> Vec<items::ProjectItem> {
     state
-        .items(&name("default"), items::Class::File, ..)
+        .items(&name("default"), items::ItemCategory::File, ..)
         .collect()
 }
 
-pub fn indexes(state: &mut State) -> Vec<Entry> {
-    let span = Span::indexes().after(Index::Stamp.key());
-    state.bulk().entries(span).collect()
+pub fn indexes(state: &mut ReplicatedState) -> Vec<TableEntry> {
+    let range = KeyRange::indexes().after(SecondaryIndex::Stamp.key());
+    state.bulk_mut().entries(range).collect()
 }
 
-pub fn random_commands(state: &State, random: &mut SmallRng) -> Vec<Command> {
-    let now = state.applied() + 1;
+pub fn random_commands(state: &ReplicatedState, random: &mut SmallRng) -> Vec<Command> {
+    let now = state.applied_index() + 1;
     let turn = exchanges(state).into_iter().choose(random);
     let item = visible_items(state).into_iter().choose(random);
     let command = match (random.random_range(0..100), item) {
@@ -135,7 +141,7 @@ pub fn random_commands(state: &State, random: &mut SmallRng) -> Vec<Command> {
         }
         (55..70, owner) => upload(id(now), owner.filter(|_| random.random())),
         (70..75, owner) => authorized("k", upload(id(now), owner.filter(|_| random.random()))),
-        (75..81, Some(item)) => Command::Items(items::Order::Remove {
+        (75..81, Some(item)) => Command::Items(items::ItemCommand::Remove {
             key: item.key,
             project: item.project,
             item: item.id,
@@ -143,10 +149,10 @@ pub fn random_commands(state: &State, random: &mut SmallRng) -> Vec<Command> {
         (81..85, _) => erase(turn.map(|exchange| exchange.turn)),
         (85..87, _) => erase(None),
         (87, _) if state.level() >= 3 => erase_tenant(),
-        (87..89, _) => Command::RepeatErasures(vec![Erasure {
+        (87..89, _) => Command::RepeatErasures(vec![ErasureRecord {
             tenant: name("default"),
             project: name("default"),
-            turn: Some(ALL_ITEMS),
+            turn: Some(ERASE_ALL_ITEMS_ID),
             at_ms: now,
             expires_ms: u64::MAX,
         }]),

@@ -1,23 +1,24 @@
-//! For whom a request was made, and which way it took.
+//! The end user of a request, and how it was routed: its route, provider and guard.
 //!
-//! The record of a turn is a frozen format, so it has these facts among its sampling parameters, and in a
-//! reserved revision. They are decoded only here. Hide no more there: another fact needs a tagged successor.
+//! The record of a turn is a frozen format, so these facts are encoded in its sampling parameters, and in a reserved
+//! revision. They are decoded only here. Do not encode more there: another fact needs a tagged successor.
 
 use izar_common::id::{DeploymentId, Hash};
 use serde::{Deserialize, Serialize};
 
-use super::Opening;
-use super::user::{self, UserDigest};
+use super::TurnOpening;
+use super::user::{self, EndUserDigest};
 
 /// The revision in the record of a turn that no deployment answers: a hosted model does, or no model.
-pub const NO_REVISION: Hash = Hash([0; 32]);
+pub const NO_MODEL_REVISION: Hash = Hash([0; 32]);
 
-/// The facts of a turn, or of a refusal that opened none. The record of such a refusal has them as they are.
+/// The end user and the routing of a turn, or of a refusal that opened none. The record of such a refusal has them as
+/// plain fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct RequestFacts {
+pub struct RequestRoutingFacts {
     #[serde(skip_serializing_if = "Option::is_none", with = "user::as_text")]
-    pub user: Option<UserDigest>,
+    pub user: Option<EndUserDigest>,
     /// The route that it named as its model.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub route: Option<String>,
@@ -32,16 +33,16 @@ pub struct RequestFacts {
     pub guard: Option<String>,
 }
 
-impl RequestFacts {
-    /// Decodes all but the provider from `Details::parameters`.
-    pub fn among(parameters: &str) -> Self {
+impl RequestRoutingFacts {
+    /// Decodes all but the provider from `RequestDetails::parameters`.
+    pub fn from_parameters(parameters: &str) -> Self {
         let value = |name: &str| {
             parameters
                 .split(' ')
                 .find_map(|pair| pair.strip_prefix(name))
         };
         Self {
-            user: value(user::PARAMETER).and_then(UserDigest::parse),
+            user: value(user::USER_PARAMETER_PREFIX).and_then(EndUserDigest::parse),
             route: value("via=").map(str::to_owned),
             provider: None,
             sent_to: value("sent_to=").map(str::to_owned),
@@ -50,17 +51,17 @@ impl RequestFacts {
     }
 }
 
-impl Opening {
-    pub fn facts(&self) -> RequestFacts {
-        RequestFacts {
+impl TurnOpening {
+    pub fn facts(&self) -> RequestRoutingFacts {
+        RequestRoutingFacts {
             provider: self.provider().map(str::to_owned),
-            ..RequestFacts::among(&self.details.parameters)
+            ..RequestRoutingFacts::from_parameters(&self.details.parameters)
         }
     }
 
     /// The provider of its model, if that is a hosted one.
     pub fn provider(&self) -> Option<&str> {
-        provider_of(&self.deployment).filter(|_| self.revision == NO_REVISION)
+        provider_of(&self.deployment).filter(|_| self.revision == NO_MODEL_REVISION)
     }
 }
 

@@ -5,95 +5,103 @@
 
 use izar_common::clock::Hlc;
 use izar_common::id::KeyId;
-use izar_common::wire::{Wire, level};
+use izar_common::wire::{WireMessage, level};
 use serde::{Deserialize, Serialize};
 
-use crate::State;
-use crate::base::journal::Step;
-use crate::base::names::Day;
-use crate::base::rows::{self, Replicated};
+use crate::ReplicatedState;
+use crate::base::journal::ApplyStep;
+use crate::base::names::CalendarDay;
+use crate::base::rows::{self, ReplicatedRow};
 
 /// A key's row changes at most this often.
-const PRECISION_MS: u64 = 60_000;
+const LAST_USE_PRECISION_MS: u64 = 60_000;
 
 /// When a key was last used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum LastUse {
+pub enum ApiKeyLastUse {
     /// Before feature level 3, only the day was recorded.
-    On(Day),
+    On(CalendarDay),
     /// In Unix milliseconds.
     At(u64),
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Stored(pub KeyId, pub LastUse);
+pub(crate) struct KeyLastUseRow(pub KeyId, pub ApiKeyLastUse);
 
-impl State {
+impl ReplicatedState {
     /// When a key was last used, at either site.
-    pub fn last_use(&self, key: &KeyId) -> Option<LastUse> {
+    pub fn last_use(&self, key: &KeyId) -> Option<ApiKeyLastUse> {
         self.meters.last_uses.get(key).copied()
     }
 
-    pub(crate) fn note_use(&mut self, step: &mut Step, key: &KeyId, at: Hlc) {
-        if self.level() < level::THIRD {
+    pub(crate) fn record_key_use(&mut self, step: &mut ApplyStep, key: &KeyId, at: Hlc) {
+        if self.level() < level::FEATURE_LEVEL_3 {
             return;
         }
-        let now_ms = self.ageing.plausible(step.at).ms();
-        let at_ms = match at == step.at {
+        let now_ms = self.site_date.plausible_time(step.proposed_at).ms();
+        let at_ms = match at == step.proposed_at {
             true => now_ms,
             false => at.ms().min(now_ms),
         };
-        let is_news = match self.last_use(key) {
+        let needs_update = match self.last_use(key) {
             // A time in the future came from a wrong clock, and must not hide later uses.
-            Some(LastUse::At(ms)) => at_ms >= ms + PRECISION_MS || ms > now_ms + PRECISION_MS,
+            Some(ApiKeyLastUse::At(ms)) => {
+                at_ms >= ms + LAST_USE_PRECISION_MS || ms > now_ms + LAST_USE_PRECISION_MS
+            }
             _ => self.config.keys.contains_key(key),
         };
-        if is_news {
+        if needs_update {
             self.meters
                 .last_uses
-                .insert(key.clone(), LastUse::At(at_ms));
-            step.save(&Stored(key.clone(), LastUse::At(at_ms)));
+                .insert(key.clone(), ApiKeyLastUse::At(at_ms));
+            step.save(&KeyLastUseRow(key.clone(), ApiKeyLastUse::At(at_ms)));
         }
     }
 
     /// Notes a call that opened no turn, unless its key was refused.
-    pub(crate) fn note_call(&mut self, step: &mut Step, key: Option<&KeyId>, status: u16, at: Hlc) {
+    pub(crate) fn record_call_key_use(
+        &mut self,
+        step: &mut ApplyStep,
+        key: Option<&KeyId>,
+        status: u16,
+        at: Hlc,
+    ) {
         if let Some(key) = key.filter(|_| !matches!(status, 401 | 403)) {
-            self.note_use(step, key, at);
+            self.record_key_use(step, key, at);
         }
     }
 
-    /// Takes the first values from the tallies.
-    pub(crate) fn begin_last_uses(&mut self, step: &mut Step) {
-        let tallies = self.tallies(Day(0)..=Day(u32::MAX));
+    /// Initializes the last use of each key from the tallies.
+    pub(crate) fn init_last_uses(&mut self, step: &mut ApplyStep) {
+        let tallies = self.tallies(CalendarDay(0)..=CalendarDay(u32::MAX));
         let mut last_uses = std::collections::BTreeMap::new();
         for tally in tallies.filter(|tally| self.config.keys.contains_key(&tally.key)) {
-            last_uses.insert(tally.key.clone(), LastUse::On(tally.day));
+            last_uses.insert(tally.key.clone(), ApiKeyLastUse::On(tally.day));
         }
         self.meters.last_uses = last_uses;
-        Stored::each(self, &mut |row| step.save(row));
+        KeyLastUseRow::for_each_row(self, &mut |row| step.save(row));
     }
 }
 
-impl Wire for Stored {
-    const TYPE: u16 = rows::FIRST_TYPE + 55;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for KeyLastUseRow {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 55;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Stored {
-    const IS_CONFIG: bool = false;
+impl ReplicatedRow for KeyLastUseRow {
+    const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {
         self.0.as_str()
     }
 
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         for (key, last_use) in &state.meters.last_uses {
             visit(&Self(key.clone(), *last_use));
         }
     }
 
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state.meters.last_uses.insert(self.0, self.1);
         Ok(())
     }

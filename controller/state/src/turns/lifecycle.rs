@@ -3,20 +3,20 @@
 use izar_common::clock::Hlc;
 use izar_common::id::{KeyId, NodeId, TurnId};
 
-use super::{End, Opening, Origin, Outcome, Remembered, kept};
-use crate::base::journal::Step;
-use crate::base::rejection::{Exceeded, Rejection};
-use crate::{Event, State, turns};
+use super::{ControllerIncarnation, TurnCloseKind, TurnOpening, TurnOutcome, TurnRow, idempotency};
+use crate::base::journal::ApplyStep;
+use crate::base::rejection::{CommandRejection, QuotaExceeded};
+use crate::{AuditEvent, ReplicatedState, turns};
 
-impl State {
+impl ReplicatedState {
     /// Checks whether a turn could open now. Gateways ask this first, so that most refusals cost
     /// neither a write nor a worker's time.
-    pub fn check_opening(&self, opening: &Opening, at: Hlc) -> Result<(), Rejection> {
-        self.check_active(&opening.key)?;
+    pub fn check_opening(&self, opening: &TurnOpening, at: Hlc) -> Result<(), CommandRejection> {
+        self.check_key_active(&opening.key)?;
         // A new leader may begin a background request whose opening it has not applied yet. That must not
         // count against the quota that the same turn has used.
         if self.turns.get(&opening.turn).is_some() {
-            return Err(Rejection::TurnExists(opening.turn));
+            return Err(CommandRejection::TurnExists(opening.turn));
         }
         if let Some(nonce) = opening.terms.nonce {
             self.nonces.check(nonce, at)?;
@@ -24,119 +24,124 @@ impl State {
         // A repeated request is referred to the first one, which may have used the last call.
         if self
             .turns
-            .check_name(opening)
-            .and(self.remote.turns.check_name(opening))
+            .check_idempotency_key(opening)
+            .and(self.partner_turns.turns.check_idempotency_key(opening))
             .is_err()
         {
             return Ok(());
         }
-        self.check_waiting(opening.terms.replicated)?;
+        self.check_partner_wait(opening.terms.replicated)?;
         self.check_context(opening)?;
         let rate = self.check_rate(&opening.key, opening.terms.rate_ms);
         match self.check_quota(opening, 1, opening.terms.tokens) {
             // The other site is not asked on behalf of a request that is refused anyway.
-            share @ Err(Exceeded::Share(_)) => Ok(rate.and(share)?),
+            share @ Err(QuotaExceeded::Share(_)) => Ok(rate.and(share)?),
             quota => Ok(quota.and(rate)?),
         }
     }
 
     pub(crate) fn open_turn(
         &mut self,
-        step: &mut Step,
-        opening: &Opening,
-    ) -> Result<(), Rejection> {
+        step: &mut ApplyStep,
+        opening: &TurnOpening,
+    ) -> Result<(), CommandRejection> {
         // A provisional turn was already answered. It is recorded even if its key has been revoked
         // since.
         if !opening.provisional {
-            self.check_opening(opening, step.at)?;
+            self.check_opening(opening, step.proposed_at)?;
         }
-        self.remote.turns.check_name(opening)?;
-        let share = kept::share(self.config.tenants.len());
-        let forgotten = self.turns.open(opening.clone(), step.at, share)?;
-        self.use_rate(step, &opening.key, opening.terms.rate_ms);
+        self.partner_turns.turns.check_idempotency_key(opening)?;
+        let share = idempotency::keys_per_tenant(self.config.tenants.len());
+        let forgotten = self.turns.open(opening.clone(), step.proposed_at, share)?;
+        self.consume_rate(step, &opening.key, opening.terms.rate_ms);
         if let Some(nonce) = opening.terms.nonce {
             self.nonces.remember(step, nonce);
         }
-        self.note_use(step, &opening.key, step.at);
-        self.occupy(opening);
-        self.charge_here(opening.turn);
-        self.reserve(step, opening.turn);
+        self.record_key_use(step, &opening.key, step.proposed_at);
+        self.mark_running(opening);
+        self.charge_to_own_life(opening.turn);
+        self.reserve_tokens(step, opening.turn);
         self.save_turn(step, opening.turn, &forgotten);
         self.audit(
             step,
-            Event::TurnOpened {
+            AuditEvent::TurnOpened {
                 opening: opening.clone(),
             },
         );
-        self.await_record(step, opening.turn);
+        self.await_partner_ack(step, opening.turn);
         Ok(())
     }
 
-    /// Takes a controller's report of how a turn ended.
-    pub(crate) fn end_turn(
+    /// Handles a controller's report of how a turn ended.
+    pub(crate) fn handle_turn_report(
         &mut self,
-        step: &mut Step,
-        proposer: &Origin,
+        step: &mut ApplyStep,
+        proposer: &ControllerIncarnation,
         turn: TurnId,
-        outcome: &Outcome,
-    ) -> Result<(), Rejection> {
-        let end = self
+        outcome: &TurnOutcome,
+    ) -> Result<(), CommandRejection> {
+        let close_kind = self
             .turns
-            .end_by(&turn, proposer, outcome)
-            .ok_or(Rejection::UnknownTurn(turn))?;
-        self.close_turn(step, turn, outcome.clone(), end)
+            .close_kind(&turn, proposer, outcome)
+            .ok_or(CommandRejection::UnknownTurn(turn))?;
+        self.close_turn(step, turn, outcome.clone(), close_kind)
     }
 
     pub(crate) fn close_turn(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         turn: TurnId,
-        outcome: Outcome,
-        end: End,
-    ) -> Result<(), Rejection> {
-        let outcome = outcome.bounded();
+        outcome: TurnOutcome,
+        close_kind: TurnCloseKind,
+    ) -> Result<(), CommandRejection> {
+        let outcome = outcome.truncate_reason();
         let order = self.head.closed_turns + 1;
-        let known = self.turns.get(&turn).ok_or(Rejection::UnknownTurn(turn))?;
-        let closing = turns::Closing {
+        let row = self
+            .turns
+            .get(&turn)
+            .ok_or(CommandRejection::UnknownTurn(turn))?;
+        let closing = turns::TurnClosing {
             turn,
-            project: known.turn.opening.project.clone(),
-            key: known.turn.opening.key.clone(),
+            project: row.turn.opening.project.clone(),
+            key: row.turn.opening.key.clone(),
             status: outcome.status(),
             outcome: outcome.clone(),
         };
-        self.settle(step, turn, &outcome);
-        let times = self.ageing.turn_times(step.at);
-        let forgotten = self.turns.close(turn, outcome, step.at, times, order)?;
+        self.settle_turn(step, turn, &outcome);
+        let times = self.site_date.turn_retention_times(step.proposed_at);
+        let forgotten = self
+            .turns
+            .close(turn, outcome, step.proposed_at, times, order)?;
         self.head.closed_turns = order;
         self.save_turn(step, turn, &forgotten);
-        let event = match end {
-            End::First => Event::TurnClosed(closing),
-            End::Correction => Event::TurnCorrected(closing),
+        let event = match close_kind {
+            TurnCloseKind::First => AuditEvent::TurnClosed(closing),
+            TurnCloseKind::Correction => AuditEvent::TurnCorrected(closing),
         };
         self.audit(step, event);
-        self.await_record(step, turn);
+        self.await_partner_ack(step, turn);
         Ok(())
     }
 
     /// Lets another controller continue a turn.
     pub(crate) fn resume_turn(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         turn: TurnId,
         key: &KeyId,
-        origin: &Origin,
-    ) -> Result<(), Rejection> {
+        origin: &ControllerIncarnation,
+    ) -> Result<(), CommandRejection> {
         let reopened = self.check_reopening(turn, key)?;
         if self.turns.resume(turn, key, origin)? {
             if let Some(opening) = reopened {
-                self.occupy(&opening);
-                self.charge_here(turn);
+                self.mark_running(&opening);
+                self.charge_to_own_life(turn);
             }
-            self.reserve(step, turn);
+            self.reserve_tokens(step, turn);
             self.save_turn(step, turn, &[]);
             let node = origin.node.clone();
-            self.audit(step, Event::TurnResumed { turn, node });
-            self.await_record(step, turn);
+            self.audit(step, AuditEvent::TurnResumed { turn, node });
+            self.await_partner_ack(step, turn);
         }
         Ok(())
     }
@@ -144,30 +149,35 @@ impl State {
     /// Closes as abandoned the turns that earlier incarnations of a controller left open.
     pub(crate) fn close_orphans(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         node: &NodeId,
         before_incarnation: u64,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), CommandRejection> {
         for turn in self.turns.orphans(node, before_incarnation) {
-            self.close_turn(step, turn, Outcome::Abandoned, End::First)?;
+            self.close_turn(step, turn, TurnOutcome::Abandoned, TurnCloseKind::First)?;
         }
         Ok(())
     }
 
-    /// A turn that ended without an answer needs its place in the quotas and in its context again.
-    /// Returns its opening, or `None` for any other turn.
-    fn check_reopening(&self, id: TurnId, key: &KeyId) -> Result<Option<Opening>, Rejection> {
-        let Some(Remembered { turn, bill, .. }) = self.turns.get(&id) else {
+    /// Checks that a turn that ended without an answer fits its quotas and its context again. Returns its opening, or
+    /// `None` for any other turn.
+    fn check_reopening(
+        &self,
+        id: TurnId,
+        key: &KeyId,
+    ) -> Result<Option<TurnOpening>, CommandRejection> {
+        let Some(TurnRow { turn, bill, .. }) = self.turns.get(&id) else {
             return Ok(None);
         };
         let opening = &turn.opening;
-        if opening.key != *key || matches!(turn.closed, None | Some((_, Outcome::Finished { .. })))
+        if opening.key != *key
+            || matches!(turn.closed, None | Some((_, TurnOutcome::Finished { .. })))
         {
             return Ok(None);
         }
-        self.check_active(key)?;
+        self.check_key_active(key)?;
         self.check_context(opening)?;
-        let paid = bill.under(self.spender()).spent;
+        let paid = bill.for_life(self.charged_life()).spent;
         self.check_quota(
             opening,
             1 - paid.calls,
@@ -177,41 +187,43 @@ impl State {
     }
 
     /// Counts a turn as running, and locks its context.
-    pub(super) fn occupy(&mut self, opening: &Opening) {
-        self.meters.count(opening, 1);
+    pub(super) fn mark_running(&mut self, opening: &TurnOpening) {
+        self.meters.count_running(opening, 1);
         if let Some(link) = opening.terms.link {
-            self.locks.0.insert((link.context, opening.turn));
+            self.context_locks.0.insert((link.context, opening.turn));
         }
     }
 
     /// Charges a turn to this site's current life from now on.
-    fn charge_here(&mut self, id: TurnId) {
-        let life = self.spender();
-        if let Some(Remembered { bill, .. }) = self.turns.by_id.get_mut(&id) {
-            *bill = bill.under(life);
+    fn charge_to_own_life(&mut self, id: TurnId) {
+        let life = self.charged_life();
+        if let Some(TurnRow { bill, .. }) = self.turns.by_id.get_mut(&id) {
+            *bill = bill.for_life(life);
         }
     }
 
     /// Reserves all the tokens that a turn can still use.
-    fn reserve(&mut self, step: &mut Step, id: TurnId) {
-        self.change_bill(step, id, |bill, opening| bill.running(opening.terms.tokens));
+    fn reserve_tokens(&mut self, step: &mut ApplyStep, id: TurnId) {
+        self.change_turn_bill(step, id, |bill, opening| {
+            bill.with_reservation(opening.terms.tokens)
+        });
     }
 
-    /// Undoes `occupy` and `reserve` for a turn that is about to close, and charges what it used.
-    fn settle(&mut self, step: &mut Step, id: TurnId, outcome: &Outcome) {
-        self.change_bill(step, id, |bill, _| bill.ended(outcome));
-        let Some(Remembered { turn, .. }) = self.turns.by_id.get(&id) else {
+    /// Undoes `mark_running` and `reserve_tokens` for a turn that is about to close, and charges what it used.
+    fn settle_turn(&mut self, step: &mut ApplyStep, id: TurnId, outcome: &TurnOutcome) {
+        self.change_turn_bill(step, id, |bill, _| bill.with_outcome(outcome));
+        let Some(TurnRow { turn, .. }) = self.turns.by_id.get(&id) else {
             return;
         };
         if turn.closed.is_none() {
-            self.meters.count(&turn.opening, -1);
+            self.meters.count_running(&turn.opening, -1);
             if let Some(link) = turn.opening.terms.link {
-                self.locks.0.remove(&(link.context, id));
+                self.context_locks.0.remove(&(link.context, id));
             }
         }
     }
 
-    fn save_turn(&self, step: &mut Step, turn: TurnId, forgotten: &[Remembered]) {
+    fn save_turn(&self, step: &mut ApplyStep, turn: TurnId, forgotten: &[TurnRow]) {
         forgotten.iter().for_each(|old| step.delete(old));
         if let Some(turn) = self.turns.get(&turn) {
             step.save(turn);

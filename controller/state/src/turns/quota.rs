@@ -9,102 +9,108 @@ use std::collections::{BTreeMap, HashMap};
 
 use izar_common::clock::Hlc;
 use izar_common::id::KeyId;
-use izar_common::wire::Wire;
+use izar_common::wire::WireMessage;
 use serde::{Deserialize, Serialize};
 
-use super::Opening;
-use super::last_use::{self, LastUse};
+use super::TurnOpening;
+use super::last_use::{self, ApiKeyLastUse};
 use crate::access::policy::Policy;
-use crate::base::journal::Step;
-use crate::base::names::{Account, Nonce, Unit};
-pub use crate::base::rejection::Exceeded;
-use crate::base::rejection::Rejection;
-use crate::base::rows::{self, Replicated};
-use crate::{Config, State};
+use crate::base::journal::ApplyStep;
+use crate::base::names::{QuotaAccount, QuotaUnit, RequestNonce};
+use crate::base::rejection::CommandRejection;
+pub use crate::base::rejection::QuotaExceeded;
+use crate::base::rows::{self, ReplicatedRow};
+use crate::{ReplicatedConfig, ReplicatedState};
 
-const SECOND_NS: u64 = 1_000_000_000;
+const NANOS_PER_SECOND: u64 = 1_000_000_000;
 /// A bucket that is overdrawn by more than this was last used by a clock that ran ahead, or under a
 /// much larger burst. It counts as full, so that its account is not locked out.
-const SKEW_NS: u64 = 3 * SECOND_NS;
+const MAX_BUCKET_OVERDRAFT_NS: u64 = 3 * NANOS_PER_SECOND;
 
 /// A request that opens no turn but counts against rate limits: it repeats an answer, which may have
 /// to be computed again, or it is signed, so that its nonce takes up memory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Request {
+pub struct RateLimitedCall {
     pub key: KeyId,
-    pub nonce: Option<Nonce>,
-    /// Its time for rate limits (`Clock::moving_ms`).
+    pub nonce: Option<RequestNonce>,
+    /// Its time for rate limits (`Clock::rate_time_ms`).
     pub rate_ms: u64,
 }
 
 /// The token bucket of a rate limit, as the time when it is full again (the generic cell rate
 /// algorithm).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Bucket {
-    account: Account,
+pub(crate) struct RateLimitBucket {
+    account: QuotaAccount,
     full_ns: u64,
 }
 
-/// What is measured of keys and projects besides the ledger.
+/// What is measured of keys and projects besides the ledger: rate limits, open turns and last uses.
 #[derive(Debug, Default)]
-pub(crate) struct Meters {
-    buckets: BTreeMap<Account, Bucket>,
+pub(crate) struct AccountMeters {
+    buckets: BTreeMap<QuotaAccount, RateLimitBucket>,
     /// The number of open turns; derived from the turns.
-    running: HashMap<Account, u64>,
-    pub(super) last_uses: BTreeMap<KeyId, LastUse>,
+    running_turns: HashMap<QuotaAccount, u64>,
+    pub(super) last_uses: BTreeMap<KeyId, ApiKeyLastUse>,
 }
 
-impl Meters {
+impl AccountMeters {
     /// Counts a turn that opens (1) or closes (-1).
-    pub fn count(&mut self, opening: &Opening, change: i64) {
-        for account in Account::both(&opening.key, &opening.project, &opening.tenant) {
-            let running = self.running.entry(account).or_default();
+    pub fn count_running(&mut self, opening: &TurnOpening, change: i64) {
+        for account in
+            QuotaAccount::key_and_project(&opening.key, &opening.project, &opening.tenant)
+        {
+            let running = self.running_turns.entry(account).or_default();
             *running = running.saturating_add_signed(change);
         }
     }
 
     /// Forgets a deleted key.
-    pub fn forget(&mut self, step: &mut Step, key: &KeyId) {
-        let account = Account::Key(key.clone());
-        self.running.remove(&account);
+    pub fn forget_key(&mut self, step: &mut ApplyStep, key: &KeyId) {
+        let account = QuotaAccount::Key(key.clone());
+        self.running_turns.remove(&account);
         if let Some(last_use) = self.last_uses.remove(key) {
-            step.delete(&last_use::Stored(key.clone(), last_use));
+            step.delete(&last_use::KeyLastUseRow(key.clone(), last_use));
         }
         if let Some(bucket) = self.buckets.remove(&account) {
             step.delete(&bucket);
         }
     }
 
-    /// The bucket after one more request; `None` without a rate limit.
-    fn draw(
+    /// The bucket after one more request has taken its token; `None` without a rate limit.
+    fn bucket_after_request(
         &self,
-        account: Account,
+        account: QuotaAccount,
         policy: &Policy,
         now_ms: u64,
-    ) -> Result<Option<Bucket>, Exceeded> {
+    ) -> Result<Option<RateLimitBucket>, QuotaExceeded> {
         let Some(limit) = policy.requests_per_second else {
             return Ok(None);
         };
         let now_ns = now_ms.saturating_mul(1_000_000);
-        let each_ns = SECOND_NS.div_ceil(limit.max(1));
-        let size_ns = each_ns.saturating_mul(policy.burst.unwrap_or(limit));
+        let interval_ns = NANOS_PER_SECOND.div_ceil(limit.max(1));
+        let capacity_ns = interval_ns.saturating_mul(policy.burst.unwrap_or(limit));
         let bucket = self.buckets.get(&account);
-        let mut drawn_ns = bucket.map_or(0, |bucket| bucket.full_ns.saturating_sub(now_ns));
-        if drawn_ns > size_ns.saturating_add(SKEW_NS) {
-            drawn_ns = 0;
+        let mut used_ns = bucket.map_or(0, |bucket| bucket.full_ns.saturating_sub(now_ns));
+        if used_ns > capacity_ns.saturating_add(MAX_BUCKET_OVERDRAFT_NS) {
+            used_ns = 0;
         }
-        if drawn_ns + each_ns > size_ns {
-            return Err(Exceeded::Rate { account, limit });
+        if used_ns + interval_ns > capacity_ns {
+            return Err(QuotaExceeded::Rate { account, limit });
         }
-        let full_ns = now_ns.saturating_add(drawn_ns + each_ns);
-        Ok(Some(Bucket { account, full_ns }))
+        let full_ns = now_ns.saturating_add(used_ns + interval_ns);
+        Ok(Some(RateLimitBucket { account, full_ns }))
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// Checks whether a request that opens no turn would be accepted now.
-    pub fn check_request(&self, request: &Request, at: Hlc) -> Result<(), Rejection> {
-        self.check_active(&request.key)?;
+    pub fn check_request(
+        &self,
+        request: &RateLimitedCall,
+        at: Hlc,
+    ) -> Result<(), CommandRejection> {
+        self.check_key_active(&request.key)?;
         if let Some(nonce) = request.nonce {
             self.nonces.check(nonce, at)?;
         }
@@ -113,11 +119,11 @@ impl State {
 
     pub(crate) fn count_request(
         &mut self,
-        step: &mut Step,
-        request: &Request,
-    ) -> Result<(), Rejection> {
-        self.check_request(request, step.at)?;
-        self.use_rate(step, &request.key, request.rate_ms);
+        step: &mut ApplyStep,
+        request: &RateLimitedCall,
+    ) -> Result<(), CommandRejection> {
+        self.check_request(request, step.proposed_at)?;
+        self.consume_rate(step, &request.key, request.rate_ms);
         if let Some(nonce) = request.nonce {
             self.nonces.remember(step, nonce);
         }
@@ -128,26 +134,31 @@ impl State {
     /// may run.
     pub(super) fn check_quota(
         &self,
-        opening: &Opening,
+        opening: &TurnOpening,
         calls: u64,
         tokens: u64,
-    ) -> Result<(), Exceeded> {
-        for (account, policy) in limited(&self.config, &opening.key) {
-            let spent = self.spent(&account, opening.terms.day);
-            let running = self.meters.running.get(&account).copied().unwrap_or(0);
+    ) -> Result<(), QuotaExceeded> {
+        for (account, policy) in accounts_with_quota(&self.config, &opening.key) {
+            let spent = self.account_usage(&account, opening.terms.day);
+            let running = self
+                .meters
+                .running_turns
+                .get(&account)
+                .copied()
+                .unwrap_or(0);
             if let Some(limit) = policy.calls_per_day
                 && calls > limit.saturating_sub(spent.calls)
             {
-                return Err(Exceeded::Calls { account, limit });
+                return Err(QuotaExceeded::Calls { account, limit });
             }
             if let Some(limit) = policy.tokens_per_day {
                 let left = limit.saturating_sub(spent.tokens());
                 if tokens > left {
                     let may_fit_soon = running > 0 && spent.used_tokens() + tokens <= limit;
                     return Err(if may_fit_soon {
-                        Exceeded::Reserved { account }
+                        QuotaExceeded::Reserved { account }
                     } else {
-                        Exceeded::Tokens {
+                        QuotaExceeded::Tokens {
                             account,
                             left,
                             needed: tokens,
@@ -158,26 +169,26 @@ impl State {
             if let Some(limit) = policy.concurrent_requests
                 && running >= limit
             {
-                return Err(Exceeded::Concurrent { account, limit });
+                return Err(QuotaExceeded::Concurrent { account, limit });
             }
-            self.check_share(&account, &opening.terms, Unit::Calls, calls)?;
-            self.check_share(&account, &opening.terms, Unit::Tokens, tokens)?;
+            self.check_share(&account, &opening.terms, QuotaUnit::Calls, calls)?;
+            self.check_share(&account, &opening.terms, QuotaUnit::Tokens, tokens)?;
         }
         Ok(())
     }
 
     /// Checks that the rate limits of a key and its project allow one more request.
-    pub(super) fn check_rate(&self, key: &KeyId, now_ms: u64) -> Result<(), Exceeded> {
-        for (account, policy) in limited(&self.config, key) {
-            self.meters.draw(account, policy, now_ms)?;
+    pub(super) fn check_rate(&self, key: &KeyId, now_ms: u64) -> Result<(), QuotaExceeded> {
+        for (account, policy) in accounts_with_quota(&self.config, key) {
+            self.meters.bucket_after_request(account, policy, now_ms)?;
         }
         Ok(())
     }
 
     /// Counts a request that `check_rate` has allowed.
-    pub(super) fn use_rate(&mut self, step: &mut Step, key: &KeyId, now_ms: u64) {
-        for (account, policy) in limited(&self.config, key) {
-            if let Ok(Some(bucket)) = self.meters.draw(account, policy, now_ms) {
+    pub(super) fn consume_rate(&mut self, step: &mut ApplyStep, key: &KeyId, now_ms: u64) {
+        for (account, policy) in accounts_with_quota(&self.config, key) {
+            if let Ok(Some(bucket)) = self.meters.bucket_after_request(account, policy, now_ms) {
                 step.save(&bucket);
                 self.meters.buckets.insert(bucket.account.clone(), bucket);
             }
@@ -185,41 +196,42 @@ impl State {
     }
 }
 
-/// A key and its project, as far as they have quotas.
-fn limited<'a>(
-    config: &'a Config,
+/// The accounts of a key and of its project, as far as they have quotas, with their policies.
+fn accounts_with_quota<'a>(
+    config: &'a ReplicatedConfig,
     key: &KeyId,
-) -> impl Iterator<Item = (Account, &'a Policy)> + use<'a> {
-    let both = config.keys.get(key).and_then(|key| {
+) -> impl Iterator<Item = (QuotaAccount, &'a Policy)> + use<'a> {
+    let accounts_and_policies = config.keys.get(key).and_then(|key| {
         let project = config.projects.get(&key.project)?;
-        let accounts = Account::both(&key.id, &project.id, &key.tenant);
+        let accounts = QuotaAccount::key_and_project(&key.id, &project.id, &key.tenant);
         Some(accounts.into_iter().zip([&key.policy, &project.policy]))
     });
-    both.into_iter()
+    accounts_and_policies
+        .into_iter()
         .flatten()
         .filter(|(_, policy)| policy.has_quota())
 }
 
-impl Wire for Bucket {
-    const TYPE: u16 = rows::FIRST_TYPE + 17;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for RateLimitBucket {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 17;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Bucket {
-    const IS_CONFIG: bool = false;
+impl ReplicatedRow for RateLimitBucket {
+    const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {
         match &self.account {
-            Account::Key(id) => format!("k{id}"),
-            Account::Project(id, tenant) => format!("p{id} {tenant}"),
+            QuotaAccount::Key(id) => format!("k{id}"),
+            QuotaAccount::Project(id, tenant) => format!("p{id} {tenant}"),
         }
     }
 
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         state.meters.buckets.values().for_each(visit);
     }
 
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         state.meters.buckets.insert(self.account.clone(), self);
         Ok(())
     }

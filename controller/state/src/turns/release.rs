@@ -1,4 +1,4 @@
-//! Releases what a closed turn still reserves although it cannot have been computed.
+//! Releases the tokens that a closed turn still reserves although it cannot have computed them.
 //!
 //! A turn whose controller never reported keeps its whole reservation at first. The leader then asks
 //! the agents how far it got. That part stays reserved, because nobody knows what its client received.
@@ -6,14 +6,14 @@
 use izar_common::id::TurnId;
 use serde::{Deserialize, Serialize};
 
-use super::{Remembered, Turn};
-use crate::State;
-use crate::base::journal::Step;
-use crate::base::rejection::Rejection;
+use super::{TurnRecord, TurnRow};
+use crate::ReplicatedState;
+use crate::base::journal::ApplyStep;
+use crate::base::rejection::CommandRejection;
 
 /// Lowers a closed turn's reservation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Release {
+pub struct ReservationRelease {
     pub turn: TurnId,
     /// The number of the turn's closing. It changes if the turn is resumed, and may compute more.
     pub closing: u64,
@@ -21,7 +21,7 @@ pub struct Release {
     pub most_tokens: u64,
 }
 
-impl Remembered {
+impl TurnRow {
     /// Whether it is closed, and still has its whole reservation.
     pub(super) fn is_unsettled(&self) -> bool {
         let spent = &self.bill.spent;
@@ -31,9 +31,9 @@ impl Remembered {
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// The closed turns that still have their whole reservations, with the numbers of their closings.
-    pub fn unsettled_turns(&self) -> impl Iterator<Item = (u64, &Turn)> {
+    pub fn unsettled_turns(&self) -> impl Iterator<Item = (u64, &TurnRecord)> {
         let turns = self
             .turns
             .unsettled
@@ -41,35 +41,37 @@ impl State {
             .filter_map(|id| self.turns.get(id));
         // The tallies of an earlier life never change.
         turns
-            .filter(|it| it.bill.life == self.spender())
-            .map(|it| (it.order, &it.turn))
+            .filter(|row| row.bill.life == self.charged_life())
+            .map(|row| (row.order, &row.turn))
     }
 
     /// Whether a turn has lost a part of its reservation without a report of its end.
     pub fn is_released(&self, id: &TurnId) -> bool {
-        self.turns.get(id).is_some_and(|it| {
-            it.turn.closed.is_some() && it.bill.spent.reserved_tokens > 0 && !it.is_unsettled()
+        self.turns.get(id).is_some_and(|row| {
+            row.turn.closed.is_some() && row.bill.spent.reserved_tokens > 0 && !row.is_unsettled()
         })
     }
 
     pub(crate) fn release_tokens(
         &mut self,
-        step: &mut Step,
-        release: &Release,
-    ) -> Result<(), Rejection> {
+        step: &mut ApplyStep,
+        release: &ReservationRelease,
+    ) -> Result<(), CommandRejection> {
         let id = release.turn;
-        let is_meant = |it: &Remembered| {
-            it.is_unsettled() && it.order == release.closing && it.bill.life == self.spender()
+        let matches_release = |row: &TurnRow| {
+            row.is_unsettled()
+                && row.order == release.closing
+                && row.bill.life == self.charged_life()
         };
-        if !self.turns.get(&id).is_some_and(is_meant) {
-            return Err(Rejection::UnknownTurn(id));
+        if !self.turns.get(&id).is_some_and(matches_release) {
+            return Err(CommandRejection::UnknownTurn(id));
         }
-        self.change_bill(step, id, |mut bill, _| {
+        self.change_turn_bill(step, id, |mut bill, _| {
             let unreported = release.most_tokens.saturating_sub(bill.spent.used_tokens());
             bill.spent.reserved_tokens = bill.spent.reserved_tokens.min(unreported);
             bill
         });
-        if let Some(turn) = self.turns.by_id.get(&id).filter(|it| !it.is_unsettled()) {
+        if let Some(turn) = self.turns.by_id.get(&id).filter(|row| !row.is_unsettled()) {
             step.save(turn);
             self.turns.unsettled.remove(&id);
         }

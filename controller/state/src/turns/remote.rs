@@ -3,150 +3,163 @@
 
 use izar_common::clock::Hlc;
 use izar_common::id::{KeyId, TurnId};
-use izar_common::wire::Wire;
+use izar_common::wire::WireMessage;
 use serde::{Deserialize, Serialize};
 
-use super::{Outcome, Remembered, Turn, Turns, kept};
-use crate::base::journal::Step;
-use crate::base::names::Replication;
-use crate::base::rows::{self, Replicated};
-use crate::base::trail::Record;
-use crate::{Event, State};
+use super::{TurnOutcome, TurnRecord, TurnRow, TurnTable, idempotency};
+use crate::base::journal::ApplyStep;
+use crate::base::names::ReplicationMode;
+use crate::base::rows::{self, ReplicatedRow};
+use crate::base::trail::AuditRecord;
+use crate::{AuditEvent, ReplicatedState};
 
 /// What this site knows about turns at the other one.
 #[derive(Debug, Default)]
-pub(crate) struct Remote {
+pub(crate) struct PartnerTurnState {
     /// The partner's turns, from its audit records.
-    pub(super) turns: Turns,
+    pub(super) turns: TurnTable,
     /// The last audit record of a turn that waits for the partner. It is not stored.
-    awaited: Option<u64>,
+    awaited_seq: Option<u64>,
 }
 
 /// A turn of the partner, as a row.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct PartnerTurn(Remembered);
+pub(crate) struct PartnerTurnRow(TurnRow);
 
-impl Remote {
-    fn save_turn(&self, step: &mut Step, turn: TurnId, forgotten: Vec<Remembered>) {
+impl PartnerTurnState {
+    fn save_turn(&self, step: &mut ApplyStep, turn: TurnId, forgotten: Vec<TurnRow>) {
         forgotten
             .into_iter()
-            .for_each(|old| step.delete(&PartnerTurn(old)));
+            .for_each(|old| step.delete(&PartnerTurnRow(old)));
         if let Some(turn) = self.turns.get(&turn) {
-            step.save(&PartnerTurn(turn.clone()));
+            step.save(&PartnerTurnRow(turn.clone()));
         }
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// The partner's open turns and its newest closed ones, oldest first.
-    pub fn partner_turns(&self) -> impl DoubleEndedIterator<Item = &Turn> {
-        self.remote.turns.iter().map(|remembered| &remembered.turn)
+    pub fn partner_turns(&self) -> impl DoubleEndedIterator<Item = &TurnRecord> {
+        self.partner_turns.turns.iter().map(|row| &row.turn)
     }
 
     /// Whether a client waits for the partner to acknowledge an audit record.
     pub fn is_trail_awaited(&self) -> bool {
-        self.partner()
-            .is_some_and(|partner| partner.trail_acknowledged < self.remote.awaited.unwrap_or(0))
+        self.partner().is_some_and(|partner| {
+            partner.trail_acknowledged < self.partner_turns.awaited_seq.unwrap_or(0)
+        })
     }
 
     /// A record whose acknowledgement covers all turns that wait for the partner.
     pub fn awaited_record(&self) -> u64 {
-        self.remote.awaited.unwrap_or(self.audit_seq())
+        self.partner_turns.awaited_seq.unwrap_or(self.audit_seq())
     }
 
     /// Marks a turn's newest record to be sent at once, or notes that the turn does not wait.
-    pub(super) fn await_record(&mut self, step: &mut Step, turn: TurnId) {
-        let known = self.partner().and_then(|_| self.turns.get(&turn));
-        let replication = known
-            .map(|known| known.turn.opening.terms.replicated)
+    pub(super) fn await_partner_ack(&mut self, step: &mut ApplyStep, turn: TurnId) {
+        let row = self.partner().and_then(|_| self.turns.get(&turn));
+        let replication = row
+            .map(|row| row.turn.opening.terms.replicated)
             .unwrap_or_default();
-        if replication == Replication::Async {
+        if replication == ReplicationMode::Async {
             return;
         }
-        self.remote.awaited = Some(self.audit_seq());
-        match self.check_waiting(replication) {
-            Ok(true) => step.applied.wakes_link = true,
-            _ => self.audit(step, Event::TurnUnacknowledged { turn }),
+        self.partner_turns.awaited_seq = Some(self.audit_seq());
+        match self.check_partner_wait(replication) {
+            Ok(true) => step.output.wakes_partner_link = true,
+            _ => self.audit(step, AuditEvent::TurnUnacknowledged { turn }),
         }
     }
 
     /// Closes the partner's open turns, because their ends may never arrive.
-    pub(crate) fn abandon_partner_turns(&mut self, step: &mut Step) {
-        for turn in self.remote.turns.open_turns() {
-            self.close_partner_turn(step, turn, Outcome::Abandoned, step.at);
+    pub(crate) fn abandon_partner_turns(&mut self, step: &mut ApplyStep) {
+        for turn in self.partner_turns.turns.open_turn_ids() {
+            self.close_partner_turn(step, turn, TurnOutcome::Abandoned, step.proposed_at);
         }
     }
 
-    /// Repeats what a record says about a turn, or about the use of a key.
-    pub(crate) fn follow_partner_turn(&mut self, step: &mut Step, record: Record) {
+    /// Applies what an audit record of the partner says about a turn, or about the use of a key.
+    pub(crate) fn replay_partner_record(&mut self, step: &mut ApplyStep, record: AuditRecord) {
         match record.what {
-            Event::Called { call, .. } => {
-                self.note_call(step, call.key.as_ref(), call.status, record.at)
+            AuditEvent::Called { call, .. } => {
+                self.record_call_key_use(step, call.key.as_ref(), call.status, record.at)
             }
-            Event::Administered { act } if act.refused.is_none() => {
+            AuditEvent::Administered { act } if act.refused.is_none() => {
                 if let Some(Ok(key)) = act.call.actor.strip_prefix("key:").map(KeyId::new) {
-                    self.note_use(step, &key, record.at);
+                    self.record_key_use(step, &key, record.at);
                 }
             }
-            Event::TurnOpened { opening } => {
-                self.note_use(step, &opening.key, record.at);
-                let (turn, share) = (opening.turn, kept::share(self.config.tenants.len()));
-                let forgotten = self.remote.turns.open_copy(opening, record.at, share);
-                self.remote.save_turn(step, turn, forgotten);
+            AuditEvent::TurnOpened { opening } => {
+                self.record_key_use(step, &opening.key, record.at);
+                let (turn, share) = (
+                    opening.turn,
+                    idempotency::keys_per_tenant(self.config.tenants.len()),
+                );
+                let forgotten = self
+                    .partner_turns
+                    .turns
+                    .open_from_partner(opening, record.at, share);
+                self.partner_turns.save_turn(step, turn, forgotten);
             }
-            Event::TurnClosed(end) | Event::TurnCorrected(end) => {
-                self.close_partner_turn(step, end.turn, end.outcome, record.at)
+            AuditEvent::TurnClosed(closing) | AuditEvent::TurnCorrected(closing) => {
+                self.close_partner_turn(step, closing.turn, closing.outcome, record.at)
             }
-            Event::TurnResumed { turn, .. }
+            AuditEvent::TurnResumed { turn, .. }
                 if self
-                    .remote
+                    .partner_turns
                     .turns
                     .get(&turn)
-                    .is_some_and(|known| !known.turn.is_finished()) =>
+                    .is_some_and(|row| !row.turn.is_finished()) =>
             {
-                self.remote.turns.reopen(turn);
-                self.remote.save_turn(step, turn, Vec::new());
+                self.partner_turns.turns.reopen(turn);
+                self.partner_turns.save_turn(step, turn, Vec::new());
             }
             _ => {}
         }
     }
 
-    fn close_partner_turn(&mut self, step: &mut Step, turn: TurnId, outcome: Outcome, at: Hlc) {
+    fn close_partner_turn(
+        &mut self,
+        step: &mut ApplyStep,
+        turn: TurnId,
+        outcome: TurnOutcome,
+        at: Hlc,
+    ) {
         self.head.closed_turns += 1;
-        let times = self.ageing.turn_times(at);
+        let times = self.site_date.turn_retention_times(at);
         // A restored partner may report a turn as abandoned even though its earlier life finished it.
         if let Ok(forgotten) =
-            self.remote
+            self.partner_turns
                 .turns
                 .close(turn, outcome, at, times, self.head.closed_turns)
         {
-            self.remote.save_turn(step, turn, forgotten);
+            self.partner_turns.save_turn(step, turn, forgotten);
         }
     }
 }
 
-impl Wire for PartnerTurn {
-    const TYPE: u16 = rows::FIRST_TYPE + 27;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for PartnerTurnRow {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 27;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for PartnerTurn {
-    const IS_CONFIG: bool = false;
+impl ReplicatedRow for PartnerTurnRow {
+    const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {
         self.0.id()
     }
 
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         state
-            .remote
+            .partner_turns
             .turns
             .iter()
             .for_each(|turn| visit(&Self(turn.clone())));
     }
 
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
-        state.remote.turns.restore(self.0);
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
+        state.partner_turns.turns.restore(self.0);
         Ok(())
     }
 }

@@ -1,8 +1,8 @@
 //! How much was used: one tally for each day, key and model.
 //!
-//! A turn reserves the most tokens that it can use when it opens, and returns the rest when it
-//! closes. If its controller dies, the reservation stays until the agents have told how far it got
-//! (`release`). Totals of keys and projects are derived from the tallies and never stored.
+//! When a turn opens, it reserves the most tokens that it can use, and it returns the rest when it closes. If its
+//! controller dies, the reservation stays until the agents have reported how far it got (`release`). Totals of keys and
+//! projects are derived from the tallies and never stored.
 //!
 //! Recent tallies are in memory. Older ones are in the [`archive`], and [`gaps`] knows what neither has.
 
@@ -13,25 +13,25 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
 
 use izar_common::id::{DeploymentId, KeyId, ProjectId, TenantId, TurnId};
-use izar_common::wire::{Wire, level};
+use izar_common::wire::{WireMessage, level};
 use serde::{Deserialize, Serialize};
 
-use super::{Opening, Outcome, Remembered};
-use crate::State;
-use crate::base::journal::Step;
-pub use crate::base::names::{Account, Day, Line};
-use crate::base::names::{Life, Name};
-use crate::base::rows::{self, Replicated};
+use super::{TurnOpening, TurnOutcome, TurnRow};
+use crate::ReplicatedState;
+use crate::base::journal::ApplyStep;
+pub use crate::base::names::{CalendarDay, QuotaAccount, UsageTallyId};
+use crate::base::names::{SharedRowId, SiteLife};
+use crate::base::rows::{self, ReplicatedRow};
 
 /// Tallies in memory, about 100 MB: a year of 500 busy keys. Older ones are archived.
-const TALLIES: usize = 200_000;
+const MAX_TALLIES_IN_MEMORY: usize = 200_000;
 /// Days that always stay in memory. Across all time zones, three dates can be current at once, and
 /// turns of the day before may still run.
-const CURRENT_DAYS: usize = 4;
+const MIN_USAGE_DAYS_IN_MEMORY: usize = 4;
 
 /// What one or more turns have used.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Spent {
+pub struct UsageCounts {
     pub calls: u64,
     pub prompt_tokens: u64,
     pub completion_tokens: u64,
@@ -41,62 +41,63 @@ pub struct Spent {
 
 /// A key's usage of a model on one day, at one site.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tally {
-    pub day: Day,
+pub struct DailyUsageTally {
+    pub day: CalendarDay,
     pub tenant: TenantId,
     pub project: ProjectId,
     pub key: KeyId,
     pub model: DeploymentId,
     /// The life of the site that writes it.
-    pub life: Life,
+    pub life: SiteLife,
     /// Counts its changes. The higher one wins a merge.
     pub version: u64,
-    pub spent: Spent,
+    pub spent: UsageCounts,
 }
 
 /// The part of a turn's usage that its provider has not reported. Only the audit trail has it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Estimate {
+pub struct UsageEstimate {
     pub turn: TurnId,
     pub project: ProjectId,
     pub key: KeyId,
     pub model: DeploymentId,
     /// The day that the turn is charged to.
-    pub day: Day,
+    pub day: CalendarDay,
     pub tokens: u32,
 }
 
 /// What a turn has added to its tally.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Bill {
-    pub spent: Spent,
-    pub life: Life,
+pub(crate) struct TurnBill {
+    pub spent: UsageCounts,
+    pub life: SiteLife,
     /// An earlier attempt never reported how far it got.
     unreported: bool,
 }
 
 /// The tallies in memory, by day.
 #[derive(Debug)]
-pub(crate) struct Ledger {
-    pages: BTreeMap<Day, Page>,
-    /// [`TALLIES`], except in tests.
+pub(crate) struct UsageLedger {
+    by_day: BTreeMap<CalendarDay, UsageLedgerDay>,
+    /// [`MAX_TALLIES_IN_MEMORY`], except in tests.
     pub capacity: usize,
-    pub gaps: gaps::Gaps,
+    pub gaps: gaps::LostUsagePeriods,
 }
 
+/// The tallies of one day, and their totals by life and account.
 #[derive(Debug, Default)]
-struct Page {
-    tallies: BTreeMap<Line, Tally>,
-    totals: BTreeMap<Life, HashMap<Account, Spent>>,
+struct UsageLedgerDay {
+    tallies: BTreeMap<UsageTallyId, DailyUsageTally>,
+    totals: BTreeMap<SiteLife, HashMap<QuotaAccount, UsageCounts>>,
 }
 
-impl Tally {
-    pub fn line(&self) -> Line {
+impl DailyUsageTally {
+    pub fn tally_key(&self) -> UsageTallyId {
         (self.key.clone(), self.model.clone(), self.life)
     }
 }
 
-impl Spent {
+impl UsageCounts {
     /// The tokens that are known to be used.
     pub fn used_tokens(&self) -> u64 {
         self.prompt_tokens + self.completion_tokens
@@ -135,9 +136,9 @@ impl Spent {
     }
 }
 
-impl Bill {
+impl TurnBill {
     /// The bill to continue with in `life`. What another life has paid does not count.
-    pub fn under(self, life: Life) -> Self {
+    pub fn for_life(self, life: SiteLife) -> Self {
         if self.life == life {
             self
         } else {
@@ -148,140 +149,152 @@ impl Bill {
         }
     }
 
-    /// The bill of a turn that opens or resumes, and can use `most` tokens in all.
-    pub fn running(mut self, most: u64) -> Self {
+    /// The bill of a turn that opens or resumes, and can use `max_tokens` in all.
+    pub fn with_reservation(mut self, max_tokens: u64) -> Self {
         self.unreported = self.spent.reserved_tokens > 0;
         self.spent.calls = 1;
-        self.spent.reserved_tokens = most.saturating_sub(self.spent.used_tokens());
+        self.spent.reserved_tokens = max_tokens.saturating_sub(self.spent.used_tokens());
         self
     }
 
     /// The bill of a turn that ends. Each attempt counts from the start of the answer, so the one
     /// that got furthest decides.
-    pub fn ended(mut self, outcome: &Outcome) -> Self {
+    pub fn with_outcome(mut self, outcome: &TurnOutcome) -> Self {
         let (usage, is_known) = match outcome {
-            Outcome::Finished { usage, .. } => (usage, true),
-            Outcome::Cancelled { usage, .. } | Outcome::Failed { usage, .. } => {
+            TurnOutcome::Finished { usage, .. } => (usage, true),
+            TurnOutcome::Cancelled { usage, .. } | TurnOutcome::Failed { usage, .. } => {
                 (usage, !self.unreported)
             }
-            Outcome::Abandoned => return self,
+            TurnOutcome::Abandoned => return self,
         };
-        let (most, spent) = (self.spent.tokens(), &mut self.spent);
+        let (max_tokens, spent) = (self.spent.tokens(), &mut self.spent);
         spent.prompt_tokens = spent.prompt_tokens.max(usage.prompt_tokens.into());
         spent.completion_tokens = spent.completion_tokens.max(usage.completion_tokens.into());
         spent.reserved_tokens = if is_known {
             0
         } else {
-            most.saturating_sub(spent.used_tokens())
+            max_tokens.saturating_sub(spent.used_tokens())
         };
         self
     }
 }
 
-impl Ledger {
-    pub fn days(&self) -> impl Iterator<Item = Day> {
-        self.pages.keys().copied()
+impl UsageLedger {
+    pub fn days(&self) -> impl Iterator<Item = CalendarDay> {
+        self.by_day.keys().copied()
     }
 
-    pub fn get(&self, day: Day, line: &Line) -> Option<&Tally> {
-        self.pages.get(&day)?.tallies.get(line)
+    pub fn get(&self, day: CalendarDay, line: &UsageTallyId) -> Option<&DailyUsageTally> {
+        self.by_day.get(&day)?.tallies.get(line)
     }
 
     /// What an account has used on a day in one life of a site.
-    pub fn spent_by(&self, life: Life, account: &Account, day: Day) -> Spent {
-        let totals = self.pages.get(&day).and_then(|page| page.totals.get(&life));
+    pub fn spent_by(
+        &self,
+        life: SiteLife,
+        account: &QuotaAccount,
+        day: CalendarDay,
+    ) -> UsageCounts {
+        let totals = self
+            .by_day
+            .get(&day)
+            .and_then(|ledger_day| ledger_day.totals.get(&life));
         totals
             .and_then(|totals| totals.get(account).copied())
             .unwrap_or_default()
     }
 
-    fn count(&self) -> usize {
-        self.pages.values().map(|page| page.tallies.len()).sum()
+    fn tally_count(&self) -> usize {
+        self.by_day
+            .values()
+            .map(|ledger_day| ledger_day.tallies.len())
+            .sum()
     }
 
     /// Adds `part` to its tally and to the totals, in place of `old`.
-    fn replace(&mut self, old: Spent, part: Tally) -> &mut Tally {
-        let (page, new) = (self.pages.entry(part.day).or_default(), part.spent);
-        let totals = page.totals.entry(part.life).or_default();
-        for account in Account::both(&part.key, &part.project, &part.tenant) {
+    fn replace_usage(&mut self, old: UsageCounts, part: DailyUsageTally) -> &mut DailyUsageTally {
+        let (ledger_day, new) = (self.by_day.entry(part.day).or_default(), part.spent);
+        let totals = ledger_day.totals.entry(part.life).or_default();
+        for account in QuotaAccount::key_and_project(&part.key, &part.project, &part.tenant) {
             totals.entry(account).or_default().replace(old, new);
         }
-        page.tallies
-            .entry(part.line())
+        ledger_day
+            .tallies
+            .entry(part.tally_key())
             .and_modify(|tally| tally.spent.replace(old, new))
             .or_insert(part)
     }
 
-    /// Removes the oldest tally, unless its day may be current or is `in_use`.
-    fn take_oldest(&mut self, in_use: Day) -> Option<Tally> {
-        let old_days = self.pages.len().saturating_sub(CURRENT_DAYS);
-        let mut old = self.pages.iter_mut().take(old_days);
-        let (_, page) = old.find(|(day, _)| **day != in_use)?;
-        let (_, tally) = page.tallies.pop_first()?;
+    /// Removes the oldest tally, unless its day may be current or is `day_in_use`.
+    fn pop_oldest(&mut self, day_in_use: CalendarDay) -> Option<DailyUsageTally> {
+        let old_days = self.by_day.len().saturating_sub(MIN_USAGE_DAYS_IN_MEMORY);
+        let mut old = self.by_day.iter_mut().take(old_days);
+        let (_, ledger_day) = old.find(|(day, _)| **day != day_in_use)?;
+        let (_, tally) = ledger_day.tallies.pop_first()?;
 
-        let totals = page.totals.entry(tally.life).or_default();
-        for account in Account::both(&tally.key, &tally.project, &tally.tenant) {
+        let totals = ledger_day.totals.entry(tally.life).or_default();
+        for account in QuotaAccount::key_and_project(&tally.key, &tally.project, &tally.tenant) {
             let total = totals.entry(account).or_default();
-            total.replace(tally.spent, Spent::default());
+            total.replace(tally.spent, UsageCounts::default());
         }
-        if page.tallies.is_empty() {
-            self.pages.remove(&tally.day);
+        if ledger_day.tallies.is_empty() {
+            self.by_day.remove(&tally.day);
         }
         Some(tally)
     }
 
     /// Drops the oldest days until `limit` tallies are left. Returns the last day that it dropped.
-    fn drop_days(&mut self, step: &mut Step, limit: usize) -> Option<Day> {
-        let mut count = self.count();
+    fn drop_days(&mut self, step: &mut ApplyStep, limit: usize) -> Option<CalendarDay> {
+        let mut count = self.tally_count();
         let mut dropped = None;
         while count > limit
-            && self.pages.len() > CURRENT_DAYS
-            && let Some((day, oldest)) = self.pages.pop_first()
+            && self.by_day.len() > MIN_USAGE_DAYS_IN_MEMORY
+            && let Some((day, oldest)) = self.by_day.pop_first()
         {
             count -= oldest.tallies.len();
             dropped = Some(day);
             for tally in oldest.tallies.values() {
                 step.delete(tally);
-                step.unsend(tally);
+                step.unqueue_for_partner(tally);
             }
         }
         dropped
     }
 }
 
-impl Default for Ledger {
+impl Default for UsageLedger {
     fn default() -> Self {
         Self {
-            pages: BTreeMap::new(),
-            capacity: TALLIES,
-            gaps: gaps::Gaps::default(),
+            by_day: BTreeMap::new(),
+            capacity: MAX_TALLIES_IN_MEMORY,
+            gaps: gaps::LostUsagePeriods::default(),
         }
     }
 }
 
-impl State {
-    /// Takes a tally from the other site, if it is newer.
-    pub(crate) fn merge_tally(&mut self, step: &mut Step, theirs: &Tally) {
+impl ReplicatedState {
+    /// Merges a tally from the other site: it replaces ours if it is newer.
+    pub(crate) fn merge_tally(&mut self, step: &mut ApplyStep, theirs: &DailyUsageTally) {
         self.prepare_tally(step, theirs);
-        let ours = self.ledger.get(theirs.day, &theirs.line());
+        let ours = self.ledger.get(theirs.day, &theirs.tally_key());
         let ours = ours.map(|ours| (ours.version, ours.spent));
         if ours < Some((theirs.version, theirs.spent)) {
             let tally = self
                 .ledger
-                .replace(ours.unwrap_or_default().1, theirs.clone());
+                .replace_usage(ours.unwrap_or_default().1, theirs.clone());
             tally.version = theirs.version;
             step.save(tally);
         }
     }
 
     /// Replaces a turn's bill with what `change` makes of it.
-    pub(super) fn change_bill(
+    pub(super) fn change_turn_bill(
         &mut self,
-        step: &mut Step,
+        step: &mut ApplyStep,
         id: TurnId,
-        change: impl FnOnce(Bill, &Opening) -> Bill,
+        change: impl FnOnce(TurnBill, &TurnOpening) -> TurnBill,
     ) {
-        let Some(Remembered { turn, bill, .. }) = self.turns.by_id.get_mut(&id) else {
+        let Some(TurnRow { turn, bill, .. }) = self.turns.by_id.get_mut(&id) else {
             return;
         };
         let opening = &turn.opening;
@@ -290,7 +303,7 @@ impl State {
         if old.spent == new.spent {
             return;
         }
-        let part = Tally {
+        let part = DailyUsageTally {
             day: opening.terms.day,
             tenant: opening.tenant.clone(),
             project: opening.project.clone(),
@@ -301,60 +314,65 @@ impl State {
             spent: new.spent,
         };
         self.prepare_tally(step, &part);
-        let tally = self.ledger.replace(old.spent, part);
+        let tally = self.ledger.replace_usage(old.spent, part);
         tally.version += 1;
         step.save(tally);
-        step.send(&*tally);
+        step.queue_for_partner(&*tally);
     }
 
     /// Makes room in memory for a tally that is about to change, and brings it back if it was archived.
-    fn prepare_tally(&mut self, step: &mut Step, tally: &Tally) {
-        if self.ledger.get(tally.day, &tally.line()).is_some() {
+    fn prepare_tally(&mut self, step: &mut ApplyStep, tally: &DailyUsageTally) {
+        if self.ledger.get(tally.day, &tally.tally_key()).is_some() {
             return;
         }
         let capacity = self.ledger.capacity;
-        if self.usable_level() >= level::THIRD {
-            self.archive_oldest(step, tally.day);
-        } else if !self.ledger.pages.contains_key(&tally.day) {
-            if self.level() < level::THIRD {
+        if self.usable_level() >= level::FEATURE_LEVEL_3 {
+            self.archive_oldest_tallies(step, tally.day);
+        } else if !self.ledger.by_day.contains_key(&tally.day) {
+            if self.level() < level::FEATURE_LEVEL_3 {
                 self.ledger.drop_days(step, capacity);
             } else if let Some(day) = self.ledger.drop_days(step, 2 * capacity) {
                 // The other site cannot read sheets yet, and has had its time to upgrade.
-                self.note_dropped_through(step, day);
+                self.record_dropped_through(step, day);
             }
         }
         if let Some(archived) = self.archived_tally(tally) {
-            step.save(self.ledger.replace(Spent::default(), archived));
+            step.save(self.ledger.replace_usage(UsageCounts::default(), archived));
         }
     }
 
     /// What a key or a project has used on a day, at both sites.
-    pub fn spent(&self, account: &Account, day: Day) -> Spent {
-        let page = self.ledger.pages.get(&day);
-        let lives = page.into_iter().flat_map(|page| page.totals.values());
+    pub fn account_usage(&self, account: &QuotaAccount, day: CalendarDay) -> UsageCounts {
+        let ledger_day = self.ledger.by_day.get(&day);
+        let lives = ledger_day
+            .into_iter()
+            .flat_map(|ledger_day| ledger_day.totals.values());
         lives
             .filter_map(|totals| totals.get(account).copied())
-            .fold(Spent::default(), Spent::plus)
+            .fold(UsageCounts::default(), UsageCounts::plus)
     }
 
     /// The tallies of some days that are in memory, by day, key and model.
-    pub fn tallies(&self, days: RangeInclusive<Day>) -> impl Iterator<Item = &Tally> {
-        let pages = self
+    pub fn tallies(
+        &self,
+        days: RangeInclusive<CalendarDay>,
+    ) -> impl Iterator<Item = &DailyUsageTally> {
+        let ledger_days = self
             .ledger
-            .pages
+            .by_day
             .iter()
             .filter(move |(day, _)| days.contains(day));
-        pages.flat_map(|(_, page)| page.tallies.values())
+        ledger_days.flat_map(|(_, ledger_day)| ledger_day.tallies.values())
     }
 }
 
-impl Wire for Tally {
-    const TYPE: u16 = rows::FIRST_TYPE + 16;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for DailyUsageTally {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 16;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Tally {
-    const IS_CONFIG: bool = false;
+impl ReplicatedRow for DailyUsageTally {
+    const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {
         let (key, model) = (self.key.as_str().as_bytes(), self.model.as_str().as_bytes());
@@ -369,18 +387,20 @@ impl Replicated for Tally {
         .concat()
     }
 
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
-        state.tallies(Day(0)..=Day(u32::MAX)).for_each(visit);
+    fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
+        state
+            .tallies(CalendarDay(0)..=CalendarDay(u32::MAX))
+            .for_each(visit);
     }
 
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
-        state.ledger.replace(Spent::default(), self);
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
+        state.ledger.replace_usage(UsageCounts::default(), self);
         Ok(())
     }
 }
 
-impl From<&Tally> for Name {
-    fn from(tally: &Tally) -> Self {
-        Self::Tally(tally.day, tally.line())
+impl From<&DailyUsageTally> for SharedRowId {
+    fn from(tally: &DailyUsageTally) -> Self {
+        Self::Tally(tally.day, tally.tally_key())
     }
 }

@@ -7,22 +7,23 @@ use std::fmt;
 use izar_common::id::Hash;
 use serde::{Deserialize, Serialize};
 
-pub(super) const PARAMETER: &str = "user=";
+pub(super) const USER_PARAMETER_PREFIX: &str = "user=";
 
-/// An end user of one project, under one master key. With two more bytes, it is as long as an id.
+/// The keyed digest of an end user's name, in one project and under one master key. With two more bytes, it is as long
+/// as an id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UserDigest(pub [u8; 14]);
+pub struct EndUserDigest(pub [u8; 14]);
 
-impl UserDigest {
+impl EndUserDigest {
     /// Reads its hexadecimal form.
     pub(super) fn parse(digits: &str) -> Option<Self> {
         u128::from_str_radix(digits, 16).ok().map(Self::from_bits)
     }
 
-    /// Adds it to `Details::parameters`.
+    /// Adds it to `RequestDetails::parameters`.
     pub fn add_to(self, parameters: &mut String) {
         let space = if parameters.is_empty() { "" } else { " " };
-        *parameters += &format!("{space}{PARAMETER}{self}");
+        *parameters += &format!("{space}{USER_PARAMETER_PREFIX}{self}");
     }
 
     /// Takes the lower 112 bits.
@@ -38,13 +39,13 @@ impl UserDigest {
     }
 }
 
-impl From<Hash> for UserDigest {
+impl From<Hash> for EndUserDigest {
     fn from(hash: Hash) -> Self {
         Self(std::array::from_fn(|at| hash.0[at]))
     }
 }
 
-impl fmt::Display for UserDigest {
+impl fmt::Display for EndUserDigest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:028x}", self.bits())
     }
@@ -55,16 +56,23 @@ pub(super) mod as_text {
     use serde::de::Error;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    use super::UserDigest;
+    use super::EndUserDigest;
 
-    pub fn serialize<S: Serializer>(user: &Option<UserDigest>, to: S) -> Result<S::Ok, S::Error> {
-        user.map(|user| user.to_string()).serialize(to)
+    pub fn serialize<S: Serializer>(
+        user: &Option<EndUserDigest>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        user.map(|user| user.to_string()).serialize(serializer)
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<UserDigest>, D::Error> {
+    pub fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<EndUserDigest>, D::Error> {
         let parse = |digits: String| {
-            UserDigest::parse(&digits).ok_or_else(|| D::Error::custom("not a user's digest"))
+            EndUserDigest::parse(&digits).ok_or_else(|| D::Error::custom("not a user's digest"))
         };
-        Option::<String>::deserialize(from)?.map(parse).transpose()
+        Option::<String>::deserialize(deserializer)?
+            .map(parse)
+            .transpose()
     }
 }

@@ -5,16 +5,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use izar_agent::backoff::Backoff;
-use izar_agent::worker::crashes::Cause;
-use izar_agent::worker::diagnosis::{Diagnosis, PROBE_TIMEOUT, Probe, Step};
-use izar_agent::worker::{Jobs, Pulse, RunningJob};
+use izar_agent::backoff::ExponentialBackoff;
+use izar_agent::worker::crashes::WorkerExitCause;
+use izar_agent::worker::diagnosis::{
+    DiagnosisAction, WORKER_PROBE_TIMEOUT, WorkerDiagnosis, WorkerProbeOutcome,
+};
+use izar_agent::worker::{HangDetector, RunningJob, WorkerJobTable};
 use izar_common::chat::JobEvent;
-use izar_common::health::{Load, WorkerReport, WorkerState};
+use izar_common::health::{WorkerLoad, WorkerReport, WorkerState};
 use izar_common::id::NumericsId;
 use izar_common::probe;
-use izar_common::wire::agent::{Device, WorkerSpec};
-use izar_common::wire::faults::Restart;
+use izar_common::wire::agent::{ComputeDevice, WorkerSpec};
+use izar_common::wire::faults::RestartWorker;
 
 use super::Server;
 use crate::bugs::Bug;
@@ -30,7 +32,7 @@ pub struct Replica {
     pub spec: WorkerSpec,
     phase: Phase,
     restarts: u32,
-    backoff: Backoff,
+    backoff: ExponentialBackoff,
 }
 
 enum Phase {
@@ -41,8 +43,8 @@ enum Phase {
 
 struct Process {
     engine: Engine,
-    jobs: Arc<Jobs>,
-    pulse: Pulse,
+    jobs: Arc<WorkerJobTable>,
+    pulse: HangDetector,
     ready_ms: u64,
     examination: Option<Examination>,
 }
@@ -51,7 +53,7 @@ struct Process {
 #[derive(Default)]
 struct Examination {
     failed: usize,
-    diagnosis: Diagnosis,
+    diagnosis: WorkerDiagnosis,
     outputs: Option<u64>,
     probe: Option<RunningJob>,
     /// When the probe times out, or the next one begins.
@@ -66,7 +68,7 @@ impl Replica {
             spec,
             phase: Phase::Backoff { until_ms: 0 },
             restarts: 0,
-            backoff: Backoff::new(RESTART_FIRST, RESTART_MOST),
+            backoff: ExponentialBackoff::new(RESTART_FIRST, RESTART_MOST),
         }
     }
 
@@ -77,7 +79,7 @@ impl Replica {
         }
     }
 
-    pub fn jobs(&self) -> Option<Arc<Jobs>> {
+    pub fn jobs(&self) -> Option<Arc<WorkerJobTable>> {
         Some(self.process()?.jobs.clone())
     }
 
@@ -95,10 +97,10 @@ impl Replica {
         }
     }
 
-    pub fn load(&self) -> Load {
+    pub fn load(&self) -> WorkerLoad {
         let max_batch = self.spec.engine.max_batch;
         self.process()
-            .map_or_else(Load::default, |one| one.engine.load(max_batch))
+            .map_or_else(WorkerLoad::default, |one| one.engine.load(max_batch))
     }
 
     pub fn report(&self) -> WorkerReport {
@@ -119,11 +121,15 @@ impl Replica {
 
     pub fn kill(&mut self, server: &mut Server, world: &mut World) {
         // An external engine's end says less about its cause than a worker's.
-        let cause = [Cause::Ended, Cause::Signalled, Cause::Vanished][self.restarts as usize % 3];
+        let cause = [
+            WorkerExitCause::Terminated,
+            WorkerExitCause::Signalled,
+            WorkerExitCause::Vanished,
+        ][self.restarts as usize % 3];
         self.end("is killed", cause, server, world);
     }
 
-    pub fn restart(&mut self, order: &Restart, server: &mut Server, world: &mut World) {
+    pub fn restart(&mut self, order: &RestartWorker, server: &mut Server, world: &mut World) {
         if order.worker == self.spec.worker
             && order.restarts == self.restarts
             && self.process().is_some()
@@ -135,7 +141,12 @@ impl Replica {
                     .restarts
                     .push((server.name.clone(), world.now_ms));
             }
-            self.end("is restarted by a controller", Cause::Ended, server, world);
+            self.end(
+                "is restarted by a controller",
+                WorkerExitCause::Terminated,
+                server,
+                world,
+            );
         }
     }
 
@@ -152,25 +163,31 @@ impl Replica {
                     .ailment
                     .is_some_and(|one| world.scenario.prevents_start(one)) =>
             {
-                server.crashes.failed_to_start(&self.spec.worker);
-                self.end("cannot start", Cause::Ended, server, world);
+                server.crashes.record_failed_start(&self.spec.worker);
+                self.end("cannot start", WorkerExitCause::Terminated, server, world);
             }
             Phase::Loading { .. } => {
                 world.tell(format_args!(
                     "{}: {} is ready",
                     server.name, self.spec.worker
                 ));
-                server.crashes.restarted(&self.spec.worker);
+                server.crashes.record_restart(&self.spec.worker);
                 self.phase = Phase::Serving(Box::new(Process::new(server, world)));
             }
             Phase::Serving(process) => match process.compute(server, world) {
                 Ok(()) => process.examine(&self.spec, server, world),
-                Err(reason) => self.end(reason, Cause::Crashed, server, world),
+                Err(reason) => self.end(reason, WorkerExitCause::Crashed, server, world),
             },
         }
     }
 
-    fn end(&mut self, reason: &str, cause: Cause, server: &mut Server, world: &mut World) {
+    fn end(
+        &mut self,
+        reason: &str,
+        cause: WorkerExitCause,
+        server: &mut Server,
+        world: &mut World,
+    ) {
         world.tell(format_args!(
             "{}: {} {reason}",
             server.name, self.spec.worker
@@ -184,7 +201,7 @@ impl Replica {
             }
         }
         self.restarts += 1;
-        let until_ms = world.now_ms + self.backoff.wait().as_millis() as u64;
+        let until_ms = world.now_ms + self.backoff.next_delay().as_millis() as u64;
         self.phase = Phase::Backoff { until_ms };
     }
 
@@ -207,8 +224,8 @@ impl Process {
         engine.ailment = server.ailment;
         Self {
             engine,
-            jobs: Arc::new(Jobs::new(world.scenario.max_batch)),
-            pulse: Pulse::new(world.now(), Device::AnyCuda, timeout),
+            jobs: Arc::new(WorkerJobTable::new(world.scenario.max_batch)),
+            pulse: HangDetector::new(world.now(), ComputeDevice::AnyCuda, timeout),
             ready_ms: world.now_ms,
             examination: None,
         }
@@ -216,7 +233,7 @@ impl Process {
 
     /// Carries frames to the engine and events back, or returns why the process ends.
     fn compute(&mut self, server: &Server, world: &mut World) -> Result<(), &'static str> {
-        for frame in self.jobs.outgoing().now_or_never().unwrap_or_default() {
+        for frame in self.jobs.take_outgoing().now_or_never().unwrap_or_default() {
             self.engine.receive(frame, world);
         }
         let events = self.engine.tick(world);
@@ -225,7 +242,7 @@ impl Process {
         }
         let silence = self
             .pulse
-            .check(world.now(), self.jobs.busy(), !events.is_empty());
+            .check(world.now(), self.jobs.is_busy(), !events.is_empty());
         self.jobs.deliver(events);
         match silence {
             _ if self.engine.has_exited => Err("crashes"),
@@ -236,9 +253,9 @@ impl Process {
 
     fn examine(&mut self, spec: &WorkerSpec, server: &mut Server, world: &mut World) {
         let Some(examination) = &mut self.examination else {
-            match self.jobs.until_failed().now_or_never() {
+            match self.jobs.wait_for_failed_jobs().now_or_never() {
                 Some(failed) if world.bug == Some(Bug::DeadEngineStaysReady) => {
-                    self.jobs.release(failed)
+                    self.jobs.release_failed_jobs(failed)
                 }
                 Some(failed) => {
                     self.examination = Some(Examination {
@@ -251,8 +268,8 @@ impl Process {
             return;
         };
         match examination.advance(&self.jobs, spec, world.now_ms) {
-            None | Some(Step::Repeat) => {}
-            Some(Step::TakeOut) => {
+            None | Some(DiagnosisAction::ProbeAgain) => {}
+            Some(DiagnosisAction::Suspend) => {
                 world.tell(format_args!(
                     "{}: {} fails its probes",
                     server.name, spec.worker
@@ -261,22 +278,22 @@ impl Process {
                 examination.is_taken_out = true;
                 self.jobs.suspend(Some("it fails its probes"));
             }
-            Some(Step::GiveUp) => {
+            Some(DiagnosisAction::MarkBroken) => {
                 examination.is_broken = true;
-                self.evict(Cause::Crashed, spec, server, world);
+                self.evict(WorkerExitCause::Crashed, spec, server, world);
             }
-            Some(Step::Resume) => {
+            Some(DiagnosisAction::Resume) => {
                 if examination.is_taken_out {
-                    server.crashes.withdraw(&spec.worker);
+                    server.crashes.withdraw_crash(&spec.worker);
                     self.jobs.suspend(None);
                 }
-                self.jobs.release(examination.failed);
+                self.jobs.release_failed_jobs(examination.failed);
                 self.examination = None;
             }
         }
     }
 
-    fn evict(&self, cause: Cause, spec: &WorkerSpec, server: &mut Server, world: &World) {
+    fn evict(&self, cause: WorkerExitCause, spec: &WorkerSpec, server: &mut Server, world: &World) {
         let load_time = Duration::from_millis(world.scenario.load_ms);
         self.jobs.evict("the worker is gone", |mut present| {
             // They come in the order of a hash table.
@@ -290,7 +307,12 @@ impl Process {
 
 impl Examination {
     /// Returns the conclusion from a probe that has just ended.
-    fn advance(&mut self, jobs: &Arc<Jobs>, spec: &WorkerSpec, now_ms: u64) -> Option<Step> {
+    fn advance(
+        &mut self,
+        jobs: &Arc<WorkerJobTable>,
+        spec: &WorkerSpec,
+        now_ms: u64,
+    ) -> Option<DiagnosisAction> {
         let Some(running) = &self.probe else {
             if now_ms >= self.due_ms {
                 let job = probe::job(
@@ -299,28 +321,29 @@ impl Examination {
                     &spec.manifest,
                     PROBE_TOKENS,
                 );
-                self.probe = Some(jobs.probe(job));
-                self.due_ms = now_ms + PROBE_TIMEOUT.as_millis() as u64;
+                self.probe = Some(jobs.submit_probe(job));
+                self.due_ms = now_ms + WORKER_PROBE_TIMEOUT.as_millis() as u64;
             }
             return None;
         };
-        let mut result = match std::iter::from_fn(|| running.ready()).find(JobEvent::is_last) {
-            Some(JobEvent::Failed { .. }) => Probe::Failed,
-            Some(_) => Probe::Answered,
-            None if now_ms >= self.due_ms => Probe::TimedOut,
-            None => return None,
-        };
-        let outputs = jobs.outputs();
+        let mut result =
+            match std::iter::from_fn(|| running.try_next_event()).find(JobEvent::is_last) {
+                Some(JobEvent::Failed { .. }) => WorkerProbeOutcome::Failed,
+                Some(_) => WorkerProbeOutcome::Answered,
+                None if now_ms >= self.due_ms => WorkerProbeOutcome::TimedOut,
+                None => return None,
+            };
+        let outputs = jobs.output_count();
         if self
             .outputs
             .replace(outputs)
             .is_some_and(|before| before != outputs)
         {
-            result = Probe::Answered;
+            result = WorkerProbeOutcome::Answered;
         }
-        let step = self.diagnosis.after(result);
+        let step = self.diagnosis.next_action(result);
         self.probe = None;
-        self.due_ms = now_ms + self.diagnosis.pause().as_millis() as u64;
+        self.due_ms = now_ms + self.diagnosis.backoff().as_millis() as u64;
         Some(step)
     }
 }

@@ -1,4 +1,4 @@
-//! Carries out the probes and restarts of sick workers. Follows `controller/cluster/src/agents/roster/faults.rs`.
+//! Carries out the probes and restarts of sick workers. Follows `controller/cluster/src/agents/registry/faults.rs`.
 
 use std::time::Duration;
 
@@ -6,8 +6,8 @@ use izar_common::chat::JobEvent;
 use izar_common::id::WorkerId;
 use izar_common::probe;
 use izar_common::wire::Tagged;
-use izar_common::wire::faults::Remedy;
-use izar_scheduler::sick::Order;
+use izar_common::wire::faults::FaultRemedy;
+use izar_scheduler::outliers::OutlierAction;
 
 use super::roster::{Roster, Stream};
 use crate::world::{Down, World};
@@ -33,24 +33,24 @@ struct Probe {
 /// Sends the remedies that are due, and returns the probes that have begun.
 pub fn treat(roster: &mut Roster, world: &mut World) -> Vec<Comparison> {
     for (agent, request) in roster.acquittals.drain(..) {
-        world.send_down(&agent, Down::Remedy(Remedy::Acquit(request)));
+        world.send_down(&agent, Down::Remedy(FaultRemedy::Acquit(request)));
     }
     let mut begun = Vec::new();
     for order in roster
         .triage
-        .orders(&roster.fleet, &roster.config, world.now_ms)
+        .due_actions(&roster.fleet, &roster.config, world.now_ms)
     {
         match order {
-            Order::Restart(agent, order) => {
-                world.send_down(&agent, Down::Remedy(Remedy::Restart(Tagged(order))))
+            OutlierAction::Restart(agent, order) => {
+                world.send_down(&agent, Down::Remedy(FaultRemedy::Restart(Tagged(order))))
             }
-            Order::Probe { worker, peer } => begun.push(Comparison {
+            OutlierAction::Probe { worker, peer } => begun.push(Comparison {
                 own: Probe::begin(worker, roster, world),
                 peer: peer.map(|peer| Probe::begin(peer, roster, world)),
             }),
         }
     }
-    roster.triage.mark(&mut roster.fleet);
+    roster.triage.mark_ejected(&mut roster.fleet);
     begun
 }
 
@@ -68,10 +68,10 @@ impl Comparison {
         let peer = self.peer.as_ref().and_then(|peer| peer.took);
         roster
             .triage
-            .probed(worker, self.own.took, peer, world.now_ms);
-        roster.triage.mark(&mut roster.fleet);
+            .record_probe(worker, self.own.took, peer, world.now_ms);
+        roster.triage.mark_ejected(&mut roster.fleet);
         let agent = &self.own.stream.agent;
-        let is_sick = roster.fleet.agents[agent].is_sick(worker);
+        let is_sick = roster.fleet.agents[agent].is_ejected(worker);
         world.facts.blamed.extend(is_sick.then(|| agent.clone()));
         let result = if is_sick { "fails" } else { "passes" };
         world.tell(format_args!(

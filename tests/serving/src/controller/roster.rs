@@ -1,4 +1,4 @@
-//! A controller's view of the agents, and its jobs on them. Follows `roster.rs`, `roster/faults.rs` and `job.rs` in
+//! A controller's view of the agents, and its jobs on them. Follows `roster.rs`, `registry/faults.rs` and `job.rs` in
 //! `controller/cluster/src/agents`.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -6,17 +6,17 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use izar_common::chat::{Job, JobEvent};
+use izar_common::chat::{JobEvent, WorkerJob};
 use izar_common::id::{NodeId, WorkerId};
-use izar_common::wire::faults::{Fingerprint, Origin};
-use izar_scheduler::fleet::Fleet;
-use izar_scheduler::paces::Paces;
-use izar_scheduler::prefixes::Prefixes;
-use izar_scheduler::queue::Room;
-use izar_scheduler::room;
-use izar_scheduler::routing::{self, NoPlace, Requirements};
-use izar_scheduler::sick::Triage;
-use izar_state::Config;
+use izar_common::wire::faults::{JobOrigin, RequestFingerprint};
+use izar_scheduler::capacity;
+use izar_scheduler::fleet::FleetView;
+use izar_scheduler::outliers::OutlierDetector;
+use izar_scheduler::prefix_cache::PrefixCacheIndex;
+use izar_scheduler::queue::DispatchCapacity;
+use izar_scheduler::routing::{self, JobRequirements, RoutingError};
+use izar_scheduler::stragglers::StragglerDetector;
+use izar_state::ReplicatedConfig;
 use rand::Rng;
 
 use crate::world::{Down, StreamId, World};
@@ -26,13 +26,13 @@ const MEASURE_MS: u64 = 250;
 
 pub struct Roster {
     pub index: usize,
-    pub config: Rc<Config>,
-    pub fleet: Fleet,
-    pub triage: Triage,
+    pub config: Rc<ReplicatedConfig>,
+    pub fleet: FleetView,
+    pub triage: OutlierDetector,
     /// What agents have not been told yet.
-    pub acquittals: Vec<(NodeId, Fingerprint)>,
-    paces: Paces,
-    prompt_paces: Paces,
+    pub acquittals: Vec<(NodeId, RequestFingerprint)>,
+    paces: StragglerDetector,
+    prompt_paces: StragglerDetector,
     inboxes: BTreeMap<StreamId, VecDeque<JobEvent>>,
     opened: u64,
 }
@@ -52,7 +52,7 @@ pub struct Stream {
 
 impl Roster {
     pub fn new(index: usize, world: &World) -> Self {
-        let mut fleet = Fleet::new(0);
+        let mut fleet = FleetView::new(0);
         for agent in &world.servers {
             fleet.connect(agent, 0);
         }
@@ -60,43 +60,48 @@ impl Roster {
             index,
             config: world.config.clone(),
             fleet,
-            triage: Triage::default(),
+            triage: OutlierDetector::default(),
             acquittals: Vec::new(),
-            paces: Paces::default(),
-            prompt_paces: Paces::default(),
+            paces: StragglerDetector::default(),
+            prompt_paces: StragglerDetector::default(),
             inboxes: BTreeMap::new(),
             opened: 0,
         }
     }
 
     /// The room of one of the route's models.
-    pub fn room(&self, target: usize, world: &World) -> Room {
+    pub fn room(&self, target: usize, world: &World) -> DispatchCapacity {
         let deployment = &self.config.deployments[&world.route[target]];
-        let required = Requirements::any(&deployment.id, deployment.revision, world.now_ms);
-        room::room(&self.fleet, &self.config, &required)
+        let required = JobRequirements::any(&deployment.id, deployment.revision, world.now_ms);
+        capacity::dispatch_capacity(&self.fleet, &self.config, &required)
     }
 
     pub fn submit(
         &mut self,
-        job: &Job,
+        job: &WorkerJob,
         avoid: &[WorkerId],
-        mut origin: Origin,
+        mut origin: JobOrigin,
         world: &mut World,
-    ) -> Result<Stream, NoPlace> {
-        let required = Requirements {
+    ) -> Result<Stream, RoutingError> {
+        let required = JobRequirements {
             avoid,
             request: Some(&origin.request),
             class: job.class,
-            rotation: world.rng.random(),
-            ..Requirements::any(&job.deployment, job.revision, world.now_ms)
+            seed: world.rng.random(),
+            ..JobRequirements::any(&job.deployment, job.revision, world.now_ms)
         };
-        let place = routing::place(&self.fleet, &Prefixes::default(), &self.config, &required)?;
+        let place = routing::choose_worker(
+            &self.fleet,
+            &PrefixCacheIndex::default(),
+            &self.config,
+            &required,
+        )?;
         origin.suspicion = place.suspicion;
         world.trace(format_args!(
             "c{} sends call {} to {}, suspicion: {:?}",
             self.index, job.prompt[0], place.worker, place.suspicion
         ));
-        let stays = job.attempt > 0 || self.fleet.agents[&place.agent].is_sick(&place.worker);
+        let stays = job.attempt > 0 || self.fleet.agents[&place.agent].is_ejected(&place.worker);
         Ok(Stream {
             stays,
             sent_ms: Some(world.now_ms),
@@ -107,8 +112,8 @@ impl Roster {
     pub fn submit_to(
         &mut self,
         worker: WorkerId,
-        job: Job,
-        origin: Option<Origin>,
+        job: WorkerJob,
+        origin: Option<JobOrigin>,
         world: &mut World,
     ) -> Stream {
         self.opened += 1;
@@ -117,7 +122,7 @@ impl Roster {
             number: self.opened,
         };
         let agent = self.config.plan.workers[&worker].agent.clone();
-        self.fleet.begin(&agent, &worker);
+        self.fleet.begin_job(&agent, &worker);
         self.inboxes.insert(id, VecDeque::new());
         world.send_down(
             &agent,
@@ -136,7 +141,7 @@ impl Roster {
     pub fn close(&mut self, stream: &Stream, world: &mut World) {
         if self.inboxes.remove(&stream.id).is_some() {
             self.prompt_pace(stream, 0, world.now_ms);
-            self.fleet.end(&stream.agent, &stream.worker);
+            self.fleet.end_job(&stream.agent, &stream.worker);
             world.send_down(&stream.agent, Down::Cancel(stream.id));
         }
     }
@@ -170,7 +175,7 @@ impl Roster {
             (JobEvent::Done { .. }, Some((1.., _))) => drop(self.pace(stream, world)),
             (JobEvent::Lost(loss), _) => {
                 if let Some(crash) = &loss.crash {
-                    self.fleet.crashed(&stream.agent, crash.0.clone());
+                    self.fleet.record_crash(&stream.agent, crash.0.clone());
                 }
             }
             _ => {}
@@ -180,19 +185,19 @@ impl Roster {
 
     pub fn finished(
         &mut self,
-        request: &Fingerprint,
+        request: &RequestFingerprint,
         worker: &WorkerId,
         erred: &[WorkerId],
         world: &mut World,
     ) {
         for failing in self
             .triage
-            .finished(&self.config, worker, erred, world.now_ms)
+            .record_finished(&self.config, worker, erred, world.now_ms)
         {
             self.take_out(failing, "it fails requests", world);
         }
-        if self.fleet.suspects.includes(request) {
-            for agent in Arc::make_mut(&mut self.fleet.suspects).acquit(request) {
+        if self.fleet.suspects.is_suspected(request) {
+            for agent in Arc::make_mut(&mut self.fleet.suspects).clear_request(request) {
                 self.acquittals.push((agent, *request));
             }
         }
@@ -200,17 +205,18 @@ impl Roster {
 
     pub fn jobs_on(&self, agent: &NodeId, worker: &WorkerId) -> u32 {
         let view = &self.fleet.agents[agent];
-        view.in_flight.get(worker).copied().unwrap_or(0) + view.others(worker)
+        view.in_flight.get(worker).copied().unwrap_or(0) + view.foreign_jobs_on(worker)
     }
 
     fn prompt_pace(&mut self, stream: &Stream, tokens: u32, now_ms: u64) -> Option<()> {
         let took = Duration::from_millis(now_ms - stream.sent_ms?);
         let worker = &stream.worker;
         let jobs = self.jobs_on(&stream.agent, worker);
-        self.prompt_paces.note(worker, tokens, took, jobs, now_ms);
         self.prompt_paces
-            .compare(worker, peers(&self.config, worker), now_ms)?;
-        self.triage.late(&self.config, worker, now_ms);
+            .record_tokens(worker, tokens, took, jobs, now_ms);
+        self.prompt_paces
+            .check_worker(worker, peers(&self.config, worker), now_ms)?;
+        self.triage.record_late(&self.config, worker, now_ms);
         Some(())
     }
 
@@ -222,17 +228,20 @@ impl Roster {
         let config = self.config.clone();
         let place = config.plan.workers.get(worker)?;
         let view = &self.fleet.agents[agent];
-        if !view.is_sick(worker) {
+        if !view.is_ejected(worker) {
             let jobs = self.jobs_on(agent, worker);
             let took = Duration::from_millis(now_ms - since_ms);
-            self.paces.note(worker, tokens, took, jobs, now_ms);
-            let reason = self.paces.compare(worker, peers(&config, worker), now_ms)?;
-            self.triage.slow(&config, worker, &reason, now_ms);
+            self.paces.record_tokens(worker, tokens, took, jobs, now_ms);
+            let reason = self
+                .paces
+                .check_worker(worker, peers(&config, worker), now_ms)?;
+            self.triage.eject_slow(&config, worker, &reason, now_ms);
             self.take_out(worker, &reason, world);
         }
-        let reason = self.fleet.agents[agent].slow.get(worker)?;
-        let required = Requirements::any(&place.deployment, place.revision, now_ms);
-        (!stream.stays && room::elsewhere(&self.fleet, &config, &required)).then(|| reason.clone())
+        let reason = self.fleet.agents[agent].slow_workers.get(worker)?;
+        let required = JobRequirements::any(&place.deployment, place.revision, now_ms);
+        (!stream.stays && capacity::can_continue_elsewhere(&self.fleet, &config, &required))
+            .then(|| reason.clone())
     }
 
     fn take_out(&mut self, worker: &WorkerId, reason: &str, world: &mut World) {
@@ -241,11 +250,14 @@ impl Roster {
             .facts
             .blamed
             .insert(self.config.plan.workers[worker].agent.clone());
-        self.triage.mark(&mut self.fleet);
+        self.triage.mark_ejected(&mut self.fleet);
     }
 }
 
-fn peers<'a>(config: &'a Config, worker: &'a WorkerId) -> impl Iterator<Item = &'a WorkerId> {
+fn peers<'a>(
+    config: &'a ReplicatedConfig,
+    worker: &'a WorkerId,
+) -> impl Iterator<Item = &'a WorkerId> {
     let planned = &config.plan.workers;
     let deployment = planned.get(worker).map(|place| &place.deployment);
     planned

@@ -4,15 +4,17 @@
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
-use izar_common::chat::{Job, JobEvent};
+use izar_common::chat::{JobEvent, WorkerJob};
 use izar_common::id::WorkerId;
 use izar_common::probe;
 use izar_inference::error::Error;
-use izar_inference::generation::{ATTEMPTS, End, Generation, Settings};
-use izar_scheduler::queue::estimate::Lesson;
-use izar_scheduler::queue::{Admission, Queue, Reason, Refusal, Ticket, Verdict};
-use izar_scheduler::routing::NoPlace;
-use izar_text::{Bundle, Text};
+use izar_inference::generation::{ChoiceGeneration, GenerationSettings, JobEnd, MAX_JOB_ATTEMPTS};
+use izar_scheduler::queue::latency_model::JobMeasurement;
+use izar_scheduler::queue::{
+    AdmissionDecision, DeploymentQueue, QueueRefusal, QueueTicket, RefusalReason, WaitOutcome,
+};
+use izar_scheduler::routing::RoutingError;
+use izar_text::{ModelTokenizer, TokenizerBundle};
 
 use super::roster::{Roster, Stream};
 use crate::clients::Outcome;
@@ -24,17 +26,18 @@ const REPLICA_CHECK_MS: u64 = 250;
 const REPLICA_WAIT_MS: u64 = 60_000;
 const WAIT_WITH_FALLBACK_MS: u64 = 10_000;
 
-static TEXT: LazyLock<Arc<Text>> =
-    LazyLock::new(|| Arc::new(Text::new(&Bundle::echo()).expect("it is built in")));
+static TEXT: LazyLock<Arc<ModelTokenizer>> = LazyLock::new(|| {
+    Arc::new(ModelTokenizer::new(&TokenizerBundle::echo()).expect("it is built in"))
+});
 
 pub struct Turn {
     pub call: usize,
-    pub verdict: Option<Verdict>,
+    pub verdict: Option<WaitOutcome>,
     /// Which of the route's models it tries.
     target: usize,
     stage: Stage,
-    ticket: Option<Ticket>,
-    generation: Generation,
+    ticket: Option<QueueTicket>,
+    generation: ChoiceGeneration,
     attempt: u32,
     dispatched: Instant,
     first_token: Option<Duration>,
@@ -52,20 +55,20 @@ enum Stage {
 
 impl Turn {
     pub fn new(call: usize, world: &World) -> Self {
-        let settings = Settings {
-            stops: Vec::new(),
-            special: Default::default(),
+        let settings = GenerationSettings {
+            stop_strings: Vec::new(),
+            shown_special_tokens: Default::default(),
             include_stop: false,
             min_tokens: 0,
             prompt_tokens: 1,
             max_tokens: world.calls[call].tokens,
-            scored: false,
-            continues: false,
+            has_logprobs: false,
+            continues_prompt: false,
             echo: None,
-            reader: None,
-            vectors: 0,
+            answer_parser: None,
+            vector_count: 0,
             hides_reasoning: false,
-            single_call: false,
+            single_tool_call: false,
         };
         Self {
             call,
@@ -73,7 +76,7 @@ impl Turn {
             target: 0,
             stage: Stage::Arrived,
             ticket: None,
-            generation: Generation::new(TEXT.clone(), settings),
+            generation: ChoiceGeneration::new(TEXT.clone(), settings),
             attempt: 0,
             dispatched: world.now(),
             first_token: None,
@@ -82,7 +85,7 @@ impl Turn {
         }
     }
 
-    pub fn holds(&self, target: usize, ticket: Ticket) -> bool {
+    pub fn holds(&self, target: usize, ticket: QueueTicket) -> bool {
         self.target == target && self.ticket == Some(ticket)
     }
 
@@ -90,7 +93,7 @@ impl Turn {
     pub fn tick(
         &mut self,
         roster: &mut Roster,
-        queues: &mut [Queue],
+        queues: &mut [DeploymentQueue],
         world: &mut World,
     ) -> Option<Result<Outcome, Error>> {
         let queue = &mut queues[self.target];
@@ -101,16 +104,16 @@ impl Turn {
         if let Some(ticket) = self.ticket.take() {
             let is_undisturbed =
                 self.attempt == 0 && matches!(result, Ok(Outcome::Answered { .. }));
-            let lesson = self
+            let measurement = self
                 .first_token
                 .filter(|_| is_undisturbed)
-                .map(|first| Lesson {
+                .map(|first_token_time| JobMeasurement {
                     answer_tokens: self.generation.usage().completion_tokens,
-                    first,
-                    whole: world.now() - self.dispatched,
+                    first_token_time,
+                    total_time: world.now() - self.dispatched,
                 });
-            queue.leave(ticket);
-            queue.ended(ticket, lesson, world.now());
+            queue.cancel(ticket);
+            queue.finish(ticket, measurement, world.now());
         }
 
         let is_busy = matches!(
@@ -132,7 +135,7 @@ impl Turn {
     fn advance(
         &mut self,
         roster: &mut Roster,
-        queue: &mut Queue,
+        queue: &mut DeploymentQueue,
         world: &mut World,
     ) -> Result<Option<Outcome>, Error> {
         if world.now_ms >= world.calls[self.call].leaves_ms {
@@ -152,20 +155,25 @@ impl Turn {
         self.pump(roster, world)
     }
 
-    fn enter(&mut self, roster: &Roster, queue: &mut Queue, world: &World) -> Result<(), Error> {
+    fn enter(
+        &mut self,
+        roster: &Roster,
+        queue: &mut DeploymentQueue,
+        world: &World,
+    ) -> Result<(), Error> {
         let call = &world.calls[self.call];
         roster
             .fleet
             .suspects
-            .judge(&call.origin(self.target, world).request)?;
+            .evaluate(&call.origin(self.target, world).request)?;
         let room = roster.room(self.target, world);
-        if room.replicas == 0 {
+        if room.ready_replicas == 0 {
             return Err(no_replica());
         }
-        (self.ticket, self.verdict) = match queue.offer(call.entry(world), room, world.now()) {
-            Admission::Dispatched(ticket) => (Some(ticket), Some(Verdict::Dispatched)),
-            Admission::Waits { ticket, .. } => (Some(ticket), None),
-            Admission::Refused(refusal) => return Err(refused(refusal)),
+        (self.ticket, self.verdict) = match queue.admit(call.entry(world), room, world.now()) {
+            AdmissionDecision::Dispatched(ticket) => (Some(ticket), Some(WaitOutcome::Dispatched)),
+            AdmissionDecision::Queued { ticket, .. } => (Some(ticket), None),
+            AdmissionDecision::Refused(refusal) => return Err(refused(refusal)),
         };
         self.stage = Stage::Queued;
         Ok(())
@@ -173,17 +181,17 @@ impl Turn {
 
     fn wait(&mut self, roster: &Roster, world: &World) -> Result<(), Error> {
         match self.verdict.take() {
-            Some(Verdict::Dispatched) => {
+            Some(WaitOutcome::Dispatched) => {
                 self.dispatched = world.now();
                 self.stage = Stage::Placing {
                     from_ms: world.now_ms,
                 };
                 Ok(())
             }
-            Some(Verdict::Refused(refusal)) => Err(refused(refusal)),
+            Some(WaitOutcome::Refused(refusal)) => Err(refused(refusal)),
             None if self.has_fallback(world)
                 && world.now_ms.is_multiple_of(REPLICA_CHECK_MS)
-                && roster.room(self.target, world).replicas == 0 =>
+                && roster.room(self.target, world).ready_replicas == 0 =>
             {
                 Err(no_replica())
             }
@@ -195,13 +203,13 @@ impl Turn {
         &mut self,
         waited_ms: u64,
         roster: &mut Roster,
-        queue: &mut Queue,
+        queue: &mut DeploymentQueue,
         world: &mut World,
     ) -> Result<(), Error> {
         let origin = world.calls[self.call].origin(self.target, world);
         match roster.submit(&self.job(world), &self.failed, origin, world) {
             Ok(stream) => {
-                queue.placed(self.ticket.expect("it has passed the queue"));
+                queue.mark_reported(self.ticket.expect("it has passed the queue"));
                 self.stage = Stage::Running(stream);
                 Ok(())
             }
@@ -210,9 +218,10 @@ impl Turn {
         }
     }
 
-    fn may_wait(&self, no_place: &NoPlace, waited_ms: u64, world: &World) -> bool {
+    fn may_wait(&self, no_place: &RoutingError, waited_ms: u64, world: &World) -> bool {
         let is_open = self.attempt > 0;
-        let may_fall_back = self.has_fallback(world) && self.generation.delivered().is_empty();
+        let may_fall_back =
+            self.has_fallback(world) && self.generation.delivered_tokens().is_empty();
         let has_time = waited_ms
             < if is_open && may_fall_back {
                 WAIT_WITH_FALLBACK_MS
@@ -220,12 +229,16 @@ impl Turn {
                 REPLICA_WAIT_MS
             };
         match no_place {
-            NoPlace::Spared {
+            RoutingError::NoSpareReplica {
                 is_awaited: true, ..
             } => is_open || has_time,
-            NoPlace::Spared { .. } | NoPlace::NoReplicaReady { .. } => is_open && has_time,
-            NoPlace::AllFull { .. } => has_time,
-            NoPlace::NoDeployment(_) | NoPlace::CrashesWorkers | NoPlace::Chosen(_) => false,
+            RoutingError::NoSpareReplica { .. } | RoutingError::NoReplicaReady { .. } => {
+                is_open && has_time
+            }
+            RoutingError::AllFull { .. } => has_time,
+            RoutingError::NoDeployment(_)
+            | RoutingError::CrashesWorkers
+            | RoutingError::PinnedReplicaUnavailable(_) => false,
         }
     }
 
@@ -239,38 +252,39 @@ impl Turn {
                     self.first_token
                         .get_or_insert(world.now() - self.dispatched);
                 }
-                JobEvent::Failed { .. } if self.erred.len() < ATTEMPTS as usize => {
+                JobEvent::Failed { .. } if self.erred.len() < MAX_JOB_ATTEMPTS as usize => {
                     self.erred.push(stream.worker.clone())
                 }
                 _ => {}
             }
-            match self.generation.on(event).end {
+            match self.generation.handle_event(event).end {
                 None => {}
-                Some(End::Again { attempt, .. }) => {
+                Some(JobEnd::Retry { attempt, .. }) => {
                     roster.close(stream, world);
                     world.calls[self.call].moves += 1;
                     self.attempt = attempt;
                     self.failed.push(stream.worker.clone());
-                    let pause_ms = RETRY_PAUSE_MS[usize::from(self.generation.fruitless() > 1)];
+                    let pause_ms =
+                        RETRY_PAUSE_MS[usize::from(self.generation.retries_without_progress() > 1)];
                     self.stage = Stage::Placing {
                         from_ms: world.now_ms + pause_ms,
                     };
                 }
-                Some(End::Finished(_)) => {
+                Some(JobEnd::Finished(_)) => {
                     let call = &world.calls[self.call];
                     let expected: Vec<_> = (0..call.tokens).map(engine::token).collect();
-                    assert_eq!(self.generation.delivered(), expected);
+                    assert_eq!(self.generation.delivered_tokens(), expected);
                     let request = call.origin(self.target, world).request;
                     roster.finished(&request, &stream.worker, &self.erred, world);
                     return Ok(Some(Outcome::Answered {
                         by_fallback: self.target > 0,
                     }));
                 }
-                Some(End::Failed {
+                Some(JobEnd::Failed {
                     reason,
                     retryable: true,
                 }) => return Err(Error::Interrupted { reason }),
-                Some(End::Failed { reason, .. } | End::Refused { reason }) => {
+                Some(JobEnd::Failed { reason, .. } | JobEnd::Refused { reason }) => {
                     return Err(Error::Failed { reason });
                 }
             }
@@ -279,14 +293,14 @@ impl Turn {
     }
 
     /// The job for the rest of the answer. Its prompt is the number of the call.
-    fn job(&self, world: &World) -> Job {
+    fn job(&self, world: &World) -> WorkerJob {
         let call = &world.calls[self.call];
         let deployment = &world.config.deployments[&world.route[self.target]];
         let manifest = &world.config.models[&deployment.revision].manifest;
-        Job {
+        WorkerJob {
             attempt: self.attempt,
             prompt: [self.call as u32].into(),
-            delivered: self.generation.delivered().to_vec(),
+            delivered: self.generation.delivered_tokens().to_vec(),
             class: call.class(),
             ..probe::job(&deployment.id, deployment.revision, manifest, call.tokens)
         }
@@ -303,11 +317,11 @@ fn no_replica() -> Error {
     }
 }
 
-fn refused(refusal: Refusal) -> Error {
+fn refused(refusal: QueueRefusal) -> Error {
     let retry_after_s = refusal.retry_after.as_secs() as u32;
-    match refusal.why {
-        Reason::Deadline => Error::DeadlineUnreachable {
-            expected_ms: refusal.expected.as_millis() as u64,
+    match refusal.reason {
+        RefusalReason::Deadline => Error::DeadlineUnreachable {
+            expected_ms: refusal.expected_duration.as_millis() as u64,
             retry_after_s,
         },
         why => Error::QueueFull {

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use anyhow::ensure;
 use izar_common::id::{ContextId, ItemId, TenantId};
 use izar_common::tasks::blocking;
-use izar_state::base::text::TextId;
+use izar_state::base::text::SealedTextId;
 use izar_state::fixture::name;
-use izar_state::{KeyStatus, State};
+use izar_state::{ApiKeyStatus, ReplicatedState};
 
 use crate::controller::Controller;
 use crate::kernel::disk::Image;
@@ -16,10 +16,10 @@ use crate::trace::{self, fail};
 use crate::world::SITE_NAMES;
 
 impl Thing {
-    pub fn text(&self) -> TextId {
+    pub fn text(&self) -> SealedTextId {
         match self.is_file {
-            true => TextId::part(ItemId(self.id), 0),
-            false => TextId::exchange(self.id),
+            true => SealedTextId::part(ItemId(self.id), 0),
+            false => SealedTextId::exchange(self.id),
         }
     }
 
@@ -42,7 +42,10 @@ impl std::fmt::Display for Told {
 /// Waits until a controller may answer a read.
 pub async fn catch_up(controller: &Controller) -> anyhow::Result<()> {
     controller.raft.read_index().await?;
-    let is_waiting = controller.raft.state().read(State::is_catching_up);
+    let is_waiting = controller
+        .raft
+        .state()
+        .read(ReplicatedState::is_catching_up);
     ensure!(!is_waiting, "it waits for the other site");
     Ok(())
 }
@@ -105,12 +108,15 @@ pub async fn read(controller: &Controller, index: usize, look: Look) -> anyhow::
 
 /// Checks that the acknowledged keys exist, and that the revoked ones are not active.
 pub fn check_keys(controller: &Controller, look: Look) {
-    let config = controller.raft.state().read(State::config_snapshot);
+    let config = controller
+        .raft
+        .state()
+        .read(ReplicatedState::config_snapshot);
     let node = &controller.config.node;
     let ledger = ledger();
     for key in &ledger.keys {
         let status = config.keys.get(&key.id).map(|found| found.status);
-        let is_active = status == Some(KeyStatus::Active);
+        let is_active = status == Some(ApiKeyStatus::Active);
         if let Some(told) = key
             .revoked
             .iter()

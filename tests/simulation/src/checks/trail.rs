@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use anyhow::{Context, ensure};
 use izar_common::id::DeploymentId;
 use izar_common::tasks::blocking;
-use izar_state::Event;
-use izar_state::audit::{self, Record};
+use izar_state::AuditEvent;
+use izar_state::audit::{self, AuditRecord};
 use izar_state::reports;
-use izar_state::turns::usage::Spent;
+use izar_state::turns::usage::UsageCounts;
 
 use crate::clients::{self, USAGE};
 use crate::controller::Controller;
@@ -21,9 +21,9 @@ struct Records(BTreeMap<(String, String), usize>);
 
 /// Checks a controller's own trail and its copy of the other site's.
 pub async fn check_records(controller: &Controller, look: Look) -> anyhow::Result<()> {
-    let disk = controller.raft.durable().await?;
+    let disk = controller.raft.wait_for_flush().await?;
     let read = move || {
-        let segments = disk.trail()?.segments.into_iter();
+        let segments = disk.audit_trail()?.segments.into_iter();
         segments
             .map(|segment| segment.read())
             .collect::<anyhow::Result<Vec<_>>>()
@@ -79,10 +79,11 @@ pub async fn check_records(controller: &Controller, look: Look) -> anyhow::Resul
 
 /// Checks the usage. Each turn names a model of its own, so each has a line of its own.
 pub fn check_charges(controller: &Controller, look: Look) -> anyhow::Result<()> {
-    let mut charged = BTreeMap::<DeploymentId, Spent>::new();
-    for line in reports::usage(controller.raft.state(), None, &Default::default(), 0)?.lines {
+    let mut charged = BTreeMap::<DeploymentId, UsageCounts>::new();
+    for line in reports::usage_report(controller.raft.state(), None, &Default::default(), 0)?.lines
+    {
         let sum = charged.entry(line.model).or_default();
-        *sum = sum.plus(Spent {
+        *sum = sum.plus(UsageCounts {
             calls: line.calls,
             prompt_tokens: line.prompt_tokens,
             completion_tokens: line.completion_tokens,
@@ -123,8 +124,11 @@ impl Records {
     fn count(segments: &[Vec<u8>], controller: &Controller) -> anyhow::Result<Self> {
         let mut counts = BTreeMap::new();
         let mut last_own = None;
-        for frame in segments.iter().flat_map(|segment| audit::records(segment)) {
-            let Record {
+        for frame in segments
+            .iter()
+            .flat_map(|segment| audit::flattened_frames(segment))
+        {
+            let AuditRecord {
                 site, seq, what, ..
             } = frame
                 .and_then(|frame| frame.record())
@@ -134,13 +138,13 @@ impl Records {
                 ensure!(seq == last + 1, "audit record {seq} follows record {last}");
             }
             let what = match what {
-                Event::TurnOpened { opening } => format!("opening of {}", opening.turn),
-                Event::TurnClosed(closing) | Event::TurnCorrected(closing)
+                AuditEvent::TurnOpened { opening } => format!("opening of {}", opening.turn),
+                AuditEvent::TurnClosed(closing) | AuditEvent::TurnCorrected(closing)
                     if closing.status == 200 =>
                 {
                     format!("end of {}", closing.turn)
                 }
-                Event::Administered { act } => act.call.request,
+                AuditEvent::Administered { act } => act.call.request,
                 _ => continue,
             };
             *counts.entry((site.to_string(), what)).or_default() += 1;

@@ -1,39 +1,41 @@
 //! Generators of the commands whose effect no client checks. They use few names, so that commands meet.
 
-use izar_common::health::gpu::{Action, Hold, Repair, RepairOutcome};
-use izar_common::id::{ContextId, DeploymentId, Hash, ItemId, ProjectId, Role, TurnId};
+use izar_common::health::gpu::{GpuRestriction, RepairAction, RepairOutcome, RequiredRepair};
+use izar_common::id::{ContextId, DeploymentId, Hash, ItemId, NodeRole, ProjectId, TurnId};
 use izar_common::tls::Revocation;
 use izar_common::wire::Tagged;
-use izar_state::access::controls::{Access, Guard};
-use izar_state::access::filters::Filter;
+use izar_state::access::external_services::{ProjectGuardRule, ProviderAccess};
+use izar_state::access::filters::ProjectWordList;
 use izar_state::access::keys;
-use izar_state::access::nonces::Nonce;
-use izar_state::access::policy::{Operation, Policy};
-use izar_state::access::removals::Removal;
-use izar_state::access::safeguards::Safeguards;
-use izar_state::access::tenants::Named;
-use izar_state::base::text::TextId;
+use izar_state::access::nonces::RequestNonce;
+use izar_state::access::policy::{ApiOperation, Policy};
+use izar_state::access::removals::TenantOrProjectRemoval;
+use izar_state::access::safeguards::AdminSafeguards;
+use izar_state::access::tenants::DisplayNameOwner;
+use izar_state::base::text::SealedTextId;
 use izar_state::cluster::{alerts, histories};
-use izar_state::command::{Command, Rejection, import_exchanges, import_part};
-use izar_state::conversations::background::{Background, Stop};
-use izar_state::conversations::{Exchange, Link};
-use izar_state::deployments::options::{DeploymentOptions, Options};
-use izar_state::deployments::repairs::Target;
-use izar_state::deployments::rollouts::{Failure, Rollout};
-use izar_state::deployments::routes::Route;
+use izar_state::command::{Command, CommandRejection, import_exchanges, import_part};
+use izar_state::conversations::background::{BackgroundRequest, BackgroundStopReason};
+use izar_state::conversations::{ContextLink, ConversationExchange};
+use izar_state::deployments::options::{DeploymentOptions, ServingOptions};
+use izar_state::deployments::repairs::GpuRepairTarget;
+use izar_state::deployments::rollouts::{RolloutFailure, RolloutStatus};
+use izar_state::deployments::routes::ModelRoute;
 use izar_state::deployments::scaling::ScalingChange;
-use izar_state::erasures::Erasure;
-use izar_state::expected::Expected;
+use izar_state::erasures::ErasureRecord;
 use izar_state::fixture::{self, name};
-use izar_state::items::objects::{self, Queue, SpaceId};
-use izar_state::items::{self, Class, Item, Kind, Part};
-use izar_state::sites::{self, Drill, Fault, Life};
-use izar_state::turns::facts::RequestFacts;
-use izar_state::turns::quota::{Exceeded, Request};
-use izar_state::turns::release::Release;
-use izar_state::turns::user::UserDigest;
-use izar_state::turns::{Once, Opening, Outcome};
-use izar_state::{Config, Credential, Deployment, Key, Project, State, Tenant, audit};
+use izar_state::items::objects::{self, ObjectSpaceId, ObjectTaskQueue};
+use izar_state::items::{self, ItemCategory, ItemKind, ItemPart, ProjectItem};
+use izar_state::preconditions::CommandPrecondition;
+use izar_state::sites::{self, DrillFault, FailureDrill, SiteLife};
+use izar_state::turns::facts::RequestRoutingFacts;
+use izar_state::turns::quota::{QuotaExceeded, RateLimitedCall};
+use izar_state::turns::release::ReservationRelease;
+use izar_state::turns::user::EndUserDigest;
+use izar_state::turns::{IdempotencyHashes, TurnOpening, TurnOutcome};
+use izar_state::{
+    ApiKey, Deployment, KeyCredential, Project, ReplicatedConfig, ReplicatedState, Tenant, audit,
+};
 use rand::seq::IteratorRandom;
 use rand::{random, random_range};
 
@@ -47,15 +49,15 @@ type Drawn = Option<Vec<Command>>;
 /// What a generator works with.
 pub struct Draw {
     controller: Controller,
-    config: Config,
+    config: ReplicatedConfig,
     project: ProjectId,
     now_ms: u64,
 }
 
 /// Asks the other site for a part of its quota, as a request does that is refused for the lack of one.
-pub async fn ask_for_share(controller: &Controller, rejection: &Rejection) {
-    if let Rejection::Quota(Exceeded::Share(need)) = rejection {
-        controller.sites.ask_for_rights(need).await;
+pub async fn ask_for_share(controller: &Controller, rejection: &CommandRejection) {
+    if let CommandRejection::Quota(QuotaExceeded::Share(need)) = rejection {
+        controller.sites.request_quota_transfer(need).await;
     }
 }
 
@@ -76,26 +78,29 @@ impl Draw {
     pub fn new(controller: &Controller) -> Self {
         Self {
             controller: controller.clone(),
-            config: controller.raft.state().read(State::config_snapshot),
+            config: controller
+                .raft
+                .state()
+                .read(ReplicatedState::config_snapshot),
             project: name(TENANT),
             now_ms: controller.raft.clock().now().ms(),
         }
     }
 
-    fn state<T>(&self, look: impl FnOnce(&State) -> T) -> T {
+    fn state<T>(&self, look: impl FnOnce(&ReplicatedState) -> T) -> T {
         self.controller.raft.state().read(look)
     }
 
     /// Encrypted bytes, as the master key's replacement expects them.
     fn seal(&self, context: &[u8]) -> Vec<u8> {
-        let key = self.controller.master_key.of_tenant(&name(TENANT));
+        let key = self.controller.master_key.derive_for_tenant(&name(TENANT));
         key.seal(context, b"some text")
     }
 }
 
 /// Keys, tenants and projects.
 impl Draw {
-    fn key_pair(&self) -> Option<&Key> {
+    fn key_pair(&self) -> Option<&ApiKey> {
         any(self
             .config
             .keys
@@ -103,7 +108,7 @@ impl Draw {
             .filter(|key| key.id.as_str().starts_with("key-pair")))
     }
 
-    fn secret(&self, key: &Key) -> Vec<u8> {
+    fn secret(&self, key: &ApiKey) -> Vec<u8> {
         let context = keys::access_key(&key.id);
         self.controller
             .master_key
@@ -116,7 +121,7 @@ impl Draw {
         else {
             unreachable!("it creates a key");
         };
-        key.credential = Credential::Pair {
+        key.credential = KeyCredential::Pair {
             secrets: vec![self.secret(&key)],
         };
         one(Command::CreateKey(key))
@@ -143,8 +148,13 @@ impl Draw {
             key: self.key_pair()?.id.clone(),
             policy: Policy {
                 burst: Some(random_range(1..100)),
-                operations: rand::random_bool(0.3)
-                    .then(|| vec![Operation::Chat, Operation::Files, Operation::Documents]),
+                operations: rand::random_bool(0.3).then(|| {
+                    vec![
+                        ApiOperation::Chat,
+                        ApiOperation::Files,
+                        ApiOperation::Documents,
+                    ]
+                }),
                 ..Policy::default()
             },
         })
@@ -180,7 +190,7 @@ impl Draw {
         let id = either("tenant");
         let was = self.config.tenants.get(&id).cloned().map(Box::new);
         one(Command::IfUnchanged {
-            expected: vec![Expected::Tenant(id, was)],
+            expected: vec![CommandPrecondition::Tenant(id, was)],
             command: self.put_tenant()?.pop()?.into(),
         })
     }
@@ -196,13 +206,16 @@ impl Draw {
     pub fn remove_project(&self) -> Drawn {
         let project = either("project");
         self.config.projects.get(&project)?;
-        one(Command::Remove(Removal::Project(project)))
+        one(Command::Remove(TenantOrProjectRemoval::Project(project)))
     }
 
     pub fn set_display_name(&self) -> Drawn {
         let Project { id, tenant, .. } = any(self.config.projects.values())?.clone();
         one(Command::SetDisplayName {
-            of: any([Named::Tenant(tenant.clone()), Named::Project(id, tenant)])?,
+            of: any([
+                DisplayNameOwner::Tenant(tenant.clone()),
+                DisplayNameOwner::Project(id, tenant),
+            ])?,
             name: Some(either("科室")).filter(|_| random()),
         })
     }
@@ -211,7 +224,7 @@ impl Draw {
         let numbers = if random::<bool>() { " bank-card" } else { "" };
         let verdict = any(["block", "block", "pseudonymize"])?;
         let words = format!("[a] {verdict}{numbers}\nword{}\n", random::<u8>());
-        one(Command::PutFilter(Filter::new(
+        one(Command::PutFilter(ProjectWordList::new(
             self.project.clone(),
             &words,
         )))
@@ -222,7 +235,7 @@ impl Draw {
     }
 
     pub fn set_guard(&self) -> Drawn {
-        let guard = Guard {
+        let guard = ProjectGuardRule {
             service: either("guard"),
             checks_answers: random(),
             fails_open: random(),
@@ -234,7 +247,7 @@ impl Draw {
     }
 
     pub fn set_provider_access(&self) -> Drawn {
-        let access = Access {
+        let access = ProviderAccess {
             documents: random(),
         };
         one(Command::SetProviderAccess {
@@ -245,7 +258,7 @@ impl Draw {
     }
 
     pub fn set_safeguards(&self) -> Drawn {
-        one(Command::SetSafeguards(Tagged(Safeguards {
+        one(Command::SetSafeguards(Tagged(AdminSafeguards {
             separation: random(),
         })))
     }
@@ -306,10 +319,10 @@ impl Draw {
         let Some(Command::Deploy(target)) = commands.last() else {
             unreachable!("it deploys");
         };
-        let mut route = Route {
+        let mut route = ModelRoute {
             fallbacks: Vec::from_iter(self.deployment().map(|one| one.id.clone())),
             hosted: Some(name("provider-0/chat")).filter(|_| random()),
-            ..Route::to(target.id.clone())
+            ..ModelRoute::single_target(target.id.clone())
         };
         if random() {
             route.fallbacks.insert(0, name("provider-1/chat"));
@@ -324,14 +337,14 @@ impl Draw {
 
     pub fn set_options(&self) -> Drawn {
         let deployment = self.deployment()?.id.clone();
-        let options = Tagged(Options {
+        let options = Tagged(ServingOptions {
             max_answer_tokens: Some(random_range(1..100)),
             idle_after_s: Some(3_600),
             truncate_inputs: Some(true).filter(|_| random()),
             max_replicas: any([None, Some(2), Some(6), Some(12)])?,
             scale_up_after_s: any([None, Some(1)])?,
             scale_down_after_s: any([None, Some(1)])?,
-            ..Options::default()
+            ..ServingOptions::default()
         });
         one(Command::SetOptions {
             was: self.config.options_of(&deployment),
@@ -353,7 +366,7 @@ impl Draw {
     pub fn scale(&self) -> Drawn {
         let mut commands = self.set_options()?;
         for deployment in self.config.deployments.values() {
-            let from = self.config.replicas(deployment);
+            let from = self.config.desired_replicas(deployment);
             commands.push(Command::Scale(Tagged(ScalingChange {
                 deployment: deployment.id.clone(),
                 from,
@@ -368,7 +381,7 @@ impl Draw {
 
     pub fn set_rollout(&self) -> Drawn {
         let proven = self.deployment()?.clone();
-        let failure = Failure {
+        let failure = RolloutFailure {
             of: proven.clone(),
             reason: "out of memory".into(),
             is_reverted: random(),
@@ -376,7 +389,7 @@ impl Draw {
         let failure = random::<bool>().then_some(Tagged(failure));
         one(Command::set_rollout(
             proven.id.clone(),
-            Some(Rollout { proven, failure }),
+            Some(RolloutStatus { proven, failure }),
         ))
     }
 
@@ -389,11 +402,11 @@ impl Draw {
     }
 
     pub fn hold_gpu(&self) -> Drawn {
-        let hold = Hold {
+        let hold = GpuRestriction {
             gpu: either("gpu"),
             quarantined: rand::random_bool(0.2),
             reason: "it is too hot".into(),
-            repair: Repair::Reset,
+            repair: RequiredRepair::Reset,
             standing: false,
             boot: "first".into(),
         };
@@ -416,8 +429,8 @@ impl Draw {
         let record = any(self.config.gpus.values())?;
         one(Command::OrderRepair {
             agent: record.agent.clone(),
-            action: Action::Reset,
-            gpus: vec![Target {
+            action: RepairAction::Reset,
+            gpus: vec![GpuRepairTarget {
                 gpu: record.gpu.clone(),
                 index: record.index,
             }],
@@ -435,16 +448,16 @@ impl Draw {
 
 /// Turns and conversations.
 impl Draw {
-    fn opening(&self) -> Opening {
+    fn opening(&self) -> TurnOpening {
         self.controller.opening(TENANT)
     }
 
-    fn exchange(&self) -> Option<Exchange> {
+    fn exchange(&self) -> Option<ConversationExchange> {
         self.state(|state| any(state.contexts(&self.project, None).flatten()))
     }
 
-    fn wipes(&self) -> Vec<Erasure> {
-        self.state(|state| state.wipes(&name(TENANT), &self.project))
+    fn wipes(&self) -> Vec<ErasureRecord> {
+        self.state(|state| state.applied_wipes(&name(TENANT), &self.project))
     }
 
     pub fn store_turn(&self) -> Drawn {
@@ -454,7 +467,7 @@ impl Draw {
         if let Some(user) = clients::any_user() {
             user.add_to(&mut opening.details.parameters);
         }
-        opening.once = Some(Once {
+        opening.once = Some(IdempotencyHashes {
             name: Hash([random_range(0..20); 32]),
             request: Hash([0; 32]),
         });
@@ -462,7 +475,7 @@ impl Draw {
             .details
             .sources
             .extend(self.file().map(|file| file.id).filter(|_| random()));
-        opening.terms.link = Some(Link {
+        opening.terms.link = Some(ContextLink {
             context: parent
                 .as_ref()
                 .map_or(ContextId(turn), |it| it.link.context),
@@ -472,19 +485,19 @@ impl Draw {
         let append = Command::AppendTurn {
             turn,
             outcome: clients::finished(),
-            sealed: self.seal(&TextId::exchange(turn).0),
+            sealed: self.seal(&SealedTextId::exchange(turn).0),
         };
         Some(vec![Command::OpenTurn(opening), append])
     }
 
     pub fn resume_turn(&self) -> Drawn {
-        let unfinished = |state: &State| {
+        let unfinished = |state: &ReplicatedState| {
             let turns = state
                 .turns()
                 .filter(|it| it.opening.project == self.project && !it.is_finished());
             any(turns).map(|turn| turn.opening.clone())
         };
-        let Opening { turn, key, .. } = self.state(unfinished)?;
+        let TurnOpening { turn, key, .. } = self.state(unfinished)?;
         let origin = self.controller.raft.origin().clone();
         let outcome = clients::finished();
         Some(vec![
@@ -495,11 +508,11 @@ impl Draw {
 
     /// Releases a part of an abandoned turn's reservation, or abandons a turn for the next time.
     pub fn release_tokens(&self) -> Drawn {
-        let unsettled = |state: &State| {
+        let unsettled = |state: &ReplicatedState| {
             let turns = state
                 .unsettled_turns()
                 .filter(|(_, it)| it.opening.project == self.project);
-            any(turns).map(|(closing, it)| Release {
+            any(turns).map(|(closing, it)| ReservationRelease {
                 turn: it.opening.turn,
                 closing,
                 most_tokens: random_range(0..=it.opening.terms.tokens),
@@ -511,7 +524,7 @@ impl Draw {
         let opening = self.opening();
         let abandon = Command::CloseTurn {
             turn: opening.turn,
-            outcome: Outcome::Abandoned,
+            outcome: TurnOutcome::Abandoned,
         };
         Some(vec![Command::OpenTurn(opening), abandon])
     }
@@ -542,9 +555,9 @@ impl Draw {
     }
 
     pub fn count_request(&self) -> Drawn {
-        one(Command::CountRequest(Request {
+        one(Command::CountRequest(RateLimitedCall {
             key: name(TENANT),
-            nonce: Some(Nonce {
+            nonce: Some(RequestNonce {
                 signed_ms: self.now_ms,
                 digest: random_range(0..10),
             }),
@@ -568,15 +581,15 @@ impl Draw {
     }
 
     pub fn submit(&self) -> Drawn {
-        let Opening {
+        let TurnOpening {
             tenant,
             project,
             key,
             turn,
             ..
         } = self.opening();
-        let sealed = self.seal(&TextId::request(turn).0);
-        let request = Background {
+        let sealed = self.seal(&SealedTextId::request(turn).0);
+        let request = BackgroundRequest {
             tenant,
             project,
             key,
@@ -598,8 +611,9 @@ impl Draw {
     }
 
     pub fn stop_background(&self) -> Drawn {
-        let (project, turn) = self.state(|state| any(state.unfinished_backgrounds()).cloned())?;
-        let stop = Stop::Cancelled;
+        let (project, turn) =
+            self.state(|state| any(state.unfinished_background_requests()).cloned())?;
+        let stop = BackgroundStopReason::Cancelled;
         one(Command::StopBackground {
             project,
             turn,
@@ -615,65 +629,69 @@ impl Draw {
     }
 
     pub fn erase_user(&self) -> Drawn {
-        let digests = vec![clients::any_user()?, UserDigest([9; 14])];
-        let order = izar_state::retention::Order::User(self.project.clone(), digests);
-        one(Command::Erasures(order))
+        let digests = vec![clients::any_user()?, EndUserDigest([9; 14])];
+        let command = izar_state::retention::ErasureCommand::User(self.project.clone(), digests);
+        one(Command::Erasures(command))
     }
 
     pub fn import_turn(&self) -> Drawn {
         let exchange = self.exchange()?;
-        let sealed = self.seal(&TextId::exchange(exchange.turn).0);
+        let sealed = self.seal(&SealedTextId::exchange(exchange.turn).0);
         one(import_exchanges(&self.wipes(), vec![(exchange, sealed)]))
     }
 }
 
 /// Files and the object store.
 impl Draw {
-    fn file(&self) -> Option<Item> {
-        self.state(|state| any(state.items(&self.project, Class::File, ..)))
+    fn file(&self) -> Option<ProjectItem> {
+        self.state(|state| any(state.items(&self.project, ItemCategory::File, ..)))
     }
 
-    fn new_part(&self) -> (Part, Vec<u8>) {
+    fn new_part(&self) -> (ItemPart, Vec<u8>) {
         let mut part = self.controller.file(TENANT);
-        let sealed = self.seal(&part.text().0);
+        let sealed = self.seal(&part.text_id().0);
         part.bytes = sealed.len() as u32;
         (part, sealed)
     }
 
     pub fn put_file(&self) -> Drawn {
         let mut commands = Vec::new();
-        let mut put = |kind: Option<Kind>, owners: &[&[ItemId]]| {
+        let mut put = |kind: Option<ItemKind>, owners: &[&[ItemId]]| {
             let (mut part, sealed) = self.new_part();
             part.item.kind = kind.unwrap_or(part.item.kind);
             part.item.owners = owners.concat();
             let lineage = part.item.lineage();
-            commands.push(Command::Items(items::Order::Put(part, sealed)));
+            commands.push(Command::Items(items::ItemCommand::Put(part, sealed)));
             lineage
         };
         // It goes into a knowledge base, where it replaces a document, and both get changed.
         let file = put(None, &[]);
-        let known = self.state(|state| any(state.items(&self.project, Class::Store, ..)));
+        let known = self.state(|state| any(state.items(&self.project, ItemCategory::Store, ..)));
         let store = known
             .as_ref()
-            .map_or_else(|| put(Some(Kind::Store), &[]), Item::lineage);
-        let document = put(Some(Kind::Document), &[&store, &file]);
-        let old = known.and_then(|it| self.state(|state| any(state.owned(&it, Class::Document))));
+            .map_or_else(|| put(Some(ItemKind::Store), &[]), ProjectItem::lineage);
+        let document = put(Some(ItemKind::Document), &[&store, &file]);
+        let old = known
+            .and_then(|it| self.state(|state| any(state.owned_items(&it, ItemCategory::Document))));
         if let Some(old) = old {
-            put(Some(Kind::Replacement), &[&old.lineage(), &document[1..]]);
+            put(
+                Some(ItemKind::Replacement),
+                &[&old.lineage(), &document[1..]],
+            );
         }
-        put(Some(Kind::Passages), &[&document]);
+        put(Some(ItemKind::Passages), &[&document]);
         match random() {
-            true => put(Some(Kind::Attributes), &[&document]),
-            false => put(Some(Kind::Settings { space: None }), &[&store]),
+            true => put(Some(ItemKind::Attributes), &[&document]),
+            false => put(Some(ItemKind::Settings { space: None }), &[&store]),
         };
         let is_withdrawn = random();
-        put(Some(Kind::Withdrawal { is_withdrawn }), &[&document]);
+        put(Some(ItemKind::Withdrawal { is_withdrawn }), &[&document]);
         Some(commands)
     }
 
     pub fn import_file(&self) -> Drawn {
         let (part, sealed) = self.new_part();
-        let tenant = izar_state::retention::Order::Tenant(name(TENANT));
+        let tenant = izar_state::retention::ErasureCommand::Tenant(name(TENANT));
         let mut commands = vec![import_part(&self.wipes(), part, sealed)];
         commands.extend(rand::random_bool(0.3).then_some(Command::Erasures(tenant)));
         Some(commands)
@@ -682,19 +700,19 @@ impl Draw {
     pub fn abandon_file(&self) -> Drawn {
         let (mut part, sealed) = self.new_part();
         part.item.parts = 2;
-        let abandon = items::Order::Abandon(self.project.clone(), part.item.id);
+        let abandon = items::ItemCommand::Abandon(self.project.clone(), part.item.id);
         Some(
-            [items::Order::Put(part, sealed), abandon]
+            [items::ItemCommand::Put(part, sealed), abandon]
                 .map(Command::Items)
                 .into(),
         )
     }
 
     pub fn remove_file(&self) -> Drawn {
-        let Item {
+        let ProjectItem {
             key, project, id, ..
         } = self.file()?;
-        one(Command::Items(items::Order::Remove {
+        one(Command::Items(items::ItemCommand::Remove {
             key,
             project,
             item: id,
@@ -707,76 +725,84 @@ impl Draw {
     }
 
     pub fn open_space(&self) -> Drawn {
-        one(Command::Objects(objects::Order::Open(SpaceId(random()))))
+        one(Command::Objects(objects::ObjectStoreCommand::Open(
+            ObjectSpaceId(random()),
+        )))
     }
 
     pub fn adopt_spaces(&self) -> Drawn {
-        one(Command::Objects(objects::Order::Adopt { lost: Vec::new() }))
+        one(Command::Objects(objects::ObjectStoreCommand::Adopt {
+            lost: Vec::new(),
+        }))
     }
 
     pub fn put_object(&self) -> Drawn {
         let (part, sealed) = self.new_part();
-        one(Command::Objects(objects::Order::Put(part, sealed)))
+        one(Command::Objects(objects::ObjectStoreCommand::Put(
+            part, sealed,
+        )))
     }
 
     pub fn move_object(&self) -> Drawn {
-        let part = self.state(|state| any(state.lasting_parts_of(&self.project)))?;
-        let sealed = self.seal(&part.text().0);
-        one(Command::Objects(objects::Order::Moved(part, sealed)))
+        let part = self.state(|state| any(state.exported_parts_of(&self.project)))?;
+        let sealed = self.seal(&part.text_id().0);
+        one(Command::Objects(objects::ObjectStoreCommand::Moved(
+            part, sealed,
+        )))
     }
 
     pub fn end_object_task(&self) -> Drawn {
         let queues = [
-            Queue::Moves,
-            Queue::FileDeletions,
-            Queue::ModelDeletions,
-            Queue::Rechecks,
+            ObjectTaskQueue::Moves,
+            ObjectTaskQueue::FileDeletions,
+            ObjectTaskQueue::ModelDeletions,
+            ObjectTaskQueue::Rechecks,
         ];
         let task = self.state(|state| {
             any(queues
                 .into_iter()
                 .flat_map(|it| state.object_tasks(it, None, 4)))
         })?;
-        one(Command::Objects(objects::Order::Done(task)))
+        one(Command::Objects(objects::ObjectStoreCommand::Done(task)))
     }
 
     pub fn begin_model_file(&self) -> Drawn {
         let hash = fixture::manifest().text.hash;
-        one(Command::Objects(objects::Order::BeginModelFile {
-            hash,
-            bytes: 10,
-        }))
+        one(Command::Objects(
+            objects::ObjectStoreCommand::BeginModelFile { hash, bytes: 10 },
+        ))
     }
 
     pub fn complete_model_file(&self) -> Drawn {
         let hash = fixture::manifest().text.hash;
         let began = self.state(|state| Some(state.model_file(&hash)?.began))?;
-        one(Command::Objects(objects::Order::CompleteModelFile {
-            hash,
-            began,
-        }))
+        one(Command::Objects(
+            objects::ObjectStoreCommand::CompleteModelFile { hash, began },
+        ))
     }
 
     pub fn drop_model_files(&self) -> Drawn {
-        one(Command::Objects(objects::Order::DropModelFiles))
+        one(Command::Objects(
+            objects::ObjectStoreCommand::DropModelFiles,
+        ))
     }
 }
 
 /// The audit trail and alerts.
 impl Draw {
-    fn alert(&self) -> alerts::Name {
-        alerts::Name {
+    fn alert(&self) -> alerts::AlertId {
+        alerts::AlertId {
             rule: either("rule"),
             subject: String::new(),
         }
     }
 
     pub fn count_refusals(&self) -> Drawn {
-        one(izar_state::fixture::refusals(random(), self.now_ms))
+        one(izar_state::fixture::count_refusals(random(), self.now_ms))
     }
 
     pub fn record_call(&self) -> Drawn {
-        let call = audit::Call {
+        let call = audit::AuditedApiCall {
             turn: TurnId::random(self.now_ms),
             address: [192, 0, 2, 1].into(),
             project: None,
@@ -785,17 +811,17 @@ impl Draw {
             status: 401,
             code: None,
         };
-        let facts = RequestFacts {
-            user: Some(UserDigest(random())),
-            ..RequestFacts::default()
+        let facts = RequestRoutingFacts {
+            user: Some(EndUserDigest(random())),
+            ..RequestRoutingFacts::default()
         };
         let omitted = random_range(0..2);
         one(Command::Audit(match random() {
-            true => audit::Order::Calls {
+            true => audit::AuditCommand::Calls {
                 calls: vec![call],
                 omitted,
             },
-            false => audit::Order::DescribedCalls {
+            false => audit::AuditCommand::DescribedCalls {
                 calls: vec![(call, Tagged(facts))],
                 omitted,
             },
@@ -803,7 +829,7 @@ impl Draw {
     }
 
     pub fn note_estimate(&self) -> Drawn {
-        let estimate = izar_state::turns::usage::Estimate {
+        let estimate = izar_state::turns::usage::UsageEstimate {
             turn: TurnId::random(self.now_ms),
             project: self.project.clone(),
             key: name("key-1"),
@@ -811,137 +837,151 @@ impl Draw {
             day: Default::default(),
             tokens: random_range(1..1_000),
         };
-        one(Command::Audit(audit::Order::NoteEstimate(Tagged(estimate))))
+        one(Command::Audit(audit::AuditCommand::NoteEstimate(Tagged(
+            estimate,
+        ))))
     }
 
     pub fn add_text_key(&self) -> Drawn {
         let id = Hash(random());
-        one(Command::Audit(audit::Order::AddTextKey(audit::TextKey {
-            id,
-            tenant: name(TENANT),
-            project: self.project.clone(),
-            created_ms: self.now_ms,
-            sealed: self.seal(&id.0),
-        })))
+        one(Command::Audit(audit::AuditCommand::AddTextKey(
+            audit::AuditTextKey {
+                id,
+                tenant: name(TENANT),
+                project: self.project.clone(),
+                created_ms: self.now_ms,
+                sealed: self.seal(&id.0),
+            },
+        )))
     }
 
     pub fn record_text(&self) -> Drawn {
-        one(Command::Audit(audit::Order::Text(audit::Text {
-            turn: TurnId::random(self.now_ms),
-            project: self.project.clone(),
-            is_answer: random(),
-            part: 0,
-            sealed_with: *any(self.config.text_keys.keys())?,
-            sealed: "AAAA".into(),
-        })))
+        one(Command::Audit(audit::AuditCommand::Text(
+            audit::AuditedTextPart {
+                turn: TurnId::random(self.now_ms),
+                project: self.project.clone(),
+                is_answer: random(),
+                part: 0,
+                sealed_with: *any(self.config.text_keys.keys())?,
+                sealed: "AAAA".into(),
+            },
+        )))
     }
 
     pub fn hold_trail(&self) -> Drawn {
-        one(Command::Audit(audit::Order::Hold(audit::LegalHold {
-            name: either("hold"),
-            reason: "a lawsuit".into(),
-            since_ms: self.now_ms,
-        })))
+        one(Command::Audit(audit::AuditCommand::Hold(
+            audit::LegalHold {
+                name: either("hold"),
+                reason: "a lawsuit".into(),
+                since_ms: self.now_ms,
+            },
+        )))
     }
 
     pub fn release_trail(&self) -> Drawn {
-        one(Command::Audit(audit::Order::Release(
-            any(self.config.holds.keys())?.clone(),
+        one(Command::Audit(audit::AuditCommand::Release(
+            any(self.config.legal_holds.keys())?.clone(),
         )))
     }
 
     pub fn note_forwarded(&self) -> Drawn {
-        one(Command::Audit(audit::Order::Forwarded(
-            audit::Position::new(1, 0),
+        one(Command::Audit(audit::AuditCommand::Forwarded(
+            audit::AuditTrailPosition::new(1, 0),
         )))
     }
 
     pub fn note_model_key(&self) -> Drawn {
-        one(Command::Audit(audit::Order::NoteModelKey {
+        one(Command::Audit(audit::AuditCommand::NoteModelKey {
             agent: name("agent"),
             revision: fixture::manifest().revision(),
         }))
     }
 
     pub fn update_alerts(&self) -> Drawn {
-        one(Command::Alerts(alerts::Order::Update {
+        one(Command::Alerts(alerts::AlertCommand::Update {
             fire: vec![(self.alert(), "it is too slow".into())],
             resolve: vec![self.alert()],
         }))
     }
 
     pub fn note_notified(&self) -> Drawn {
-        let change =
-            self.state(|state| any(state.alerts().alerts.values()).map(alerts::Alert::change))?;
-        one(Command::Alerts(alerts::Order::Notified {
+        let change = self
+            .state(|state| any(state.alerts().alerts.values()).map(alerts::Alert::last_change))?;
+        one(Command::Alerts(alerts::AlertCommand::Notified {
             receiver: "mail".into(),
             alerts: vec![change],
         }))
     }
 
     pub fn silence(&self) -> Drawn {
-        one(Command::Alerts(alerts::Order::Silence(alerts::Silence {
-            name: self.alert(),
-            until_ms: self.now_ms + 60_000,
-            reason: "it is known".into(),
-            author: "unix:root".into(),
-        })))
+        one(Command::Alerts(alerts::AlertCommand::Silence(
+            alerts::AlertSilence {
+                name: self.alert(),
+                until_ms: self.now_ms + 60_000,
+                reason: "it is known".into(),
+                author: "unix:root".into(),
+            },
+        )))
     }
 
     pub fn unsilence(&self) -> Drawn {
-        one(Command::Alerts(alerts::Order::Unsilence(self.alert())))
+        one(Command::Alerts(alerts::AlertCommand::Unsilence(
+            self.alert(),
+        )))
     }
 }
 
 /// The cluster and the other site.
 impl Draw {
-    fn to_partner(&self, order: sites::Order) -> Drawn {
-        self.state(State::lives)?;
-        one(Command::Sites(order))
+    fn to_partner(&self, command: sites::SiteCommand) -> Drawn {
+        self.state(ReplicatedState::lives)?;
+        one(Command::Sites(command))
     }
 
     pub fn revoke_certificates(&self) -> Drawn {
         one(Command::RevokeCertificates(Revocation {
-            role: Role::Agent,
+            role: NodeRole::Agent,
             node: name("agent"),
             before_s: (self.now_ms / 1_000).cast_signed(),
         }))
     }
 
     pub fn note_foreign_backups(&self) -> Drawn {
-        one(Command::History(histories::Order::NoteForeign(
-            random_range(0..3),
-        )))
+        one(Command::History(
+            histories::SiteHistoryCommand::NoteForeign(random_range(0..3)),
+        ))
     }
 
     pub fn resend(&self) -> Drawn {
-        self.to_partner(sites::Order::Resend(vec![self.exchange()?.context_name()]))
+        self.to_partner(sites::SiteCommand::Resend(vec![
+            self.exchange()?.qualified_context_id(),
+        ]))
     }
 
     /// It names no bucket, because sending rows again would hide those that replication has lost.
     pub fn repair(&self) -> Drawn {
-        self.to_partner(sites::Order::Repair(Default::default()))
+        self.to_partner(sites::SiteCommand::Repair(Default::default()))
     }
 
     /// The configuration allows no drills, so only the row is written.
     pub fn plan_drill(&self) -> Drawn {
-        self.to_partner(sites::Order::Drill(Drill {
-            fault: Fault::Link,
+        self.to_partner(sites::SiteCommand::Drill(FailureDrill {
+            fault: DrillFault::Link,
             from_ms: self.now_ms,
             until_ms: self.now_ms + 1_000,
         }))
     }
 
     pub fn note_rival(&self) -> Drawn {
-        self.to_partner(sites::Order::NoteRival(Life(random())))
+        self.to_partner(sites::SiteCommand::NoteRival(SiteLife(random())))
     }
 
     /// An operator may do so only for a life that is running, which is certain while none was replaced.
     pub fn take_back(&self) -> Drawn {
         let life = self
-            .state(State::lives)
+            .state(ReplicatedState::lives)
             .filter(|_| crate::ledger::ledger().restore.is_none())?
             .to;
-        self.to_partner(sites::Order::TakeBack(life))
+        self.to_partner(sites::SiteCommand::TakeBack(life))
     }
 }

@@ -7,19 +7,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use izar_backup::chain::Chain;
-use izar_backup::erasures::{self, List};
-use izar_backup::restore::{Choices, restore};
-use izar_backup::take::Taking;
-use izar_backup::{Header, HistoryId};
+use izar_backup::chain::BackupChain;
+use izar_backup::erasures::{self, ErasureListFile};
+use izar_backup::restore::{RestoreOptions, restore};
+use izar_backup::take::PendingBackup;
+use izar_backup::{BackupHeader, SiteHistoryId};
 use izar_config::Config;
-use izar_consensus::raft::Options;
-use izar_state::State;
+use izar_consensus::raft::RaftOptions;
+use izar_state::ReplicatedState;
 use izar_state::cluster::histories;
 use izar_state::cluster::last_backup::LastBackup;
 use izar_state::command::Command;
 use izar_state::fixture::name;
-use izar_state::sites::Order;
+use izar_state::sites::SiteCommand;
 
 use super::pause;
 use crate::controller::Controller;
@@ -70,9 +70,9 @@ pub fn back_up_and_restore(world: &World, site: usize) {
     });
     if world.sites().len() == 2 && rand::random_bool(0.3) {
         world.insist(1 - site, async move |controller| {
-            let order = Order::DeclareLost(name(site_name));
+            let command = SiteCommand::DeclareLost(name(site_name));
             controller
-                .administer("declare a site lost".into(), Command::Sites(order))
+                .administer("declare a site lost".into(), Command::Sites(command))
                 .await
         });
     }
@@ -105,16 +105,15 @@ async fn take(controller: Controller) -> anyhow::Result<Backup> {
         ..
     } = &controller;
     let began = kernel::now();
-    let new_id = HistoryId(rand::random());
+    let new_id = SiteHistoryId(rand::random());
     controller
-        .propose(Command::History(histories::Order::BeginBackup {
-            new_id,
-            seen: 0,
-        }))
+        .propose(Command::History(
+            histories::SiteHistoryCommand::BeginBackup { new_id, seen: 0 },
+        ))
         .await?;
-    let disk = raft.durable().await?;
-    let taking = Taking::of(raft, disk, &config.cluster, master_key, false).await?;
-    let mut pieces = taking.start(controller.models.clone(), |_, _| {});
+    let disk = raft.wait_for_flush().await?;
+    let backup = PendingBackup::prepare(raft, disk, &config.cluster, master_key, false).await?;
+    let mut pieces = backup.start(controller.models.clone(), |_, _| {});
     let mut bytes = Vec::new();
     loop {
         match pieces.recv().await.context("the backup ended early")?? {
@@ -122,10 +121,10 @@ async fn take(controller: Controller) -> anyhow::Result<Backup> {
             piece => bytes.extend_from_slice(&piece),
         }
     }
-    let state = raft.state().read(State::detached);
+    let state = raft.state().read(ReplicatedState::detached_copy);
     let erasures = erasures::write(state.erasures(), master_key, Vec::new())?;
 
-    let (header, _) = Header::read(&mut &bytes[..])?;
+    let (header, _) = BackupHeader::read(&mut &bytes[..])?;
     let stored = LastBackup {
         kept_as: header.file_name(),
         node: header.node,
@@ -158,19 +157,19 @@ fn run_restore(
                 .ok_or(io::Error::from(io::ErrorKind::NotFound))?;
             Ok(Box::new(Cursor::new(file.clone())))
         };
-        let choices = Choices {
-            lists: &[List {
+        let restore_options = RestoreOptions {
+            erasure_lists: &[ErasureListFile {
                 name: LIST.into(),
-                is_own: true,
+                is_own_history: true,
             }],
-            ..Choices::default()
+            ..RestoreOptions::default()
         };
-        let chain = Chain::open(&backup[..], &key, &beside)?;
+        let chain = BackupChain::open(&backup[..], &key, &beside)?;
         restore(
             chain,
-            &Options::new(&config),
+            &RaftOptions::new(&config),
             &config.models_folder(),
-            choices,
+            restore_options,
         )
         .map(drop)
     });

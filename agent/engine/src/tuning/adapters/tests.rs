@@ -3,15 +3,15 @@
 use std::ops::Range;
 use std::path::Path;
 
-use izar_formats::model::weights::Source;
-use izar_models::training::Run;
+use izar_formats::model::weights::WeightSource;
+use izar_models::training::LoraTrainingState;
 
 use super::*;
 
 /// A cache whose adapters all have the same file. An order has the number of its adapter.
 struct Bench {
-    cache: Cache,
-    base: Base,
+    cache: AdapterCache,
+    base: LoraBaseModel,
     file: Vec<u8>,
     now: Instant,
 }
@@ -23,24 +23,25 @@ fn name(number: u64) -> ItemId {
 impl Bench {
     fn holding(adapters: usize) -> Self {
         let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden/llama");
-        let base = Base::of(&Source::open(Path::new(folder)).unwrap()).unwrap();
-        let adapter = Run::new(&base, 2).adapter;
+        let base =
+            LoraBaseModel::from_weights(&WeightSource::open(Path::new(folder)).unwrap()).unwrap();
+        let adapter = LoraTrainingState::new(&base, 2).adapter;
         Self {
-            cache: Cache::new(adapters * 2 * adapter.numbers().count(), 1),
+            cache: AdapterCache::new(adapters * 2 * adapter.weights().count(), 1),
             base,
             file: adapter.to_bytes(),
             now: Instant::now(),
         }
     }
 
-    fn send(&mut self, number: u64, range: Range<usize>) -> Result<Option<Reply>, String> {
-        let part = Part {
+    fn send(&mut self, number: u64, range: Range<usize>) -> Result<Option<TuningResponse>, String> {
+        let part = AdapterUploadPart {
             offset: range.start,
             total: self.file.len(),
             bytes: self.file[range].to_vec(),
         };
         self.cache
-            .put(self.now, &self.base, number, name(number), part)
+            .put_part(self.now, &self.base, number, name(number), part)
     }
 
     fn put(&mut self, number: u64) -> Vec<(u64, &'static str)> {
@@ -48,7 +49,7 @@ impl Bench {
         self.after(Duration::ZERO)
     }
 
-    fn get(&mut self, number: u64) -> Option<Lora> {
+    fn get(&mut self, number: u64) -> Option<LoadedLora> {
         self.cache.get(self.now, name(number))
     }
 
@@ -56,7 +57,7 @@ impl Bench {
         self.now += time;
         self.cache.expire(self.now);
         let word = |event: JobEvent| match event {
-            JobEvent::Tuned(Reply::Stored { base }) => base.map_or("begun", |_| "stored"),
+            JobEvent::Tuned(TuningResponse::Stored { base }) => base.map_or("begun", |_| "stored"),
             JobEvent::Failed {
                 retryable: true, ..
             } => "retry",
@@ -75,7 +76,7 @@ fn an_idle_adapter_makes_room_before_one_that_is_in_use() {
     bench.put(1);
     let _running = bench.get(1).unwrap();
     bench.put(2);
-    bench.after(SHORTEST_TURN);
+    bench.after(MIN_ADAPTER_RESIDENCY);
     assert_eq!(bench.put(3), [(3, "stored")]);
     assert_eq!(
         [1, 2, 3].map(|n| bench.get(n).is_some()),
@@ -89,12 +90,12 @@ fn adapters_beyond_the_budget_take_turns() {
     bench.put(1);
     assert_eq!(bench.put(2), []);
     let running = bench.get(1).expect("it has its turn");
-    assert_eq!(bench.after(SHORTEST_TURN), []);
+    assert_eq!(bench.after(MIN_ADAPTER_RESIDENCY), []);
     assert!(bench.get(1).is_none(), "new jobs would starve the other");
     assert_eq!(bench.put(1), []);
     drop(running);
-    assert_eq!(bench.after(POLL_INTERVAL), [(2, "stored")]);
-    assert_eq!(bench.after(SHORTEST_TURN), [(1, "stored")]);
+    assert_eq!(bench.after(ADAPTER_POLL_INTERVAL), [(2, "stored")]);
+    assert_eq!(bench.after(MIN_ADAPTER_RESIDENCY), [(1, "stored")]);
 }
 
 #[test]
@@ -102,12 +103,12 @@ fn waiting_is_limited_in_time_and_number() {
     let mut bench = Bench::holding(1);
     bench.put(100);
     let _running = bench.get(100).unwrap();
-    for number in 0..WAITING_LIMIT as u64 {
+    for number in 0..MAX_WAITING_ADAPTERS as u64 {
         assert_eq!(bench.put(number), []);
     }
     assert_eq!(bench.put(101), [(101, "retry")]);
-    (1..WAITING_LIMIT as u64).for_each(|number| bench.cache.cancel(number));
-    assert_eq!(bench.after(WAIT_LIMIT), [(0, "retry")]);
+    (1..MAX_WAITING_ADAPTERS as u64).for_each(|number| bench.cache.cancel(number));
+    assert_eq!(bench.after(ADAPTER_ADMISSION_TIMEOUT), [(0, "retry")]);
     assert!(bench.get(100).is_some());
 }
 
@@ -118,9 +119,12 @@ fn an_abandoned_transfer_loses_its_room() {
     assert_eq!(bench.send(1, 0..total - 9), Ok(None));
     assert_eq!(bench.put(2), [(1, "begun")]);
     let repeated = bench.send(1, 0..total - 9);
-    assert_eq!(repeated, Ok(Some(Reply::Stored { base: None })));
-    assert_eq!(bench.after(PART_TIMEOUT), [(2, "stored")]);
-    assert_eq!(bench.send(1, total - 9..total), Ok(Some(Reply::Missing)));
+    assert_eq!(repeated, Ok(Some(TuningResponse::Stored { base: None })));
+    assert_eq!(bench.after(ADAPTER_PART_TIMEOUT), [(2, "stored")]);
+    assert_eq!(
+        bench.send(1, total - 9..total),
+        Ok(Some(TuningResponse::Missing))
+    );
 }
 
 #[test]
@@ -129,10 +133,10 @@ fn an_adapter_expires_only_after_its_last_sequence() {
     bench.put(1);
     let running = bench.get(1).unwrap();
     let weak = running.downgrade();
-    bench.after(KEPT);
+    bench.after(ADAPTER_IDLE_TIMEOUT);
     drop(running);
     assert!(!weak.is_dropped());
-    bench.after(KEPT);
+    bench.after(ADAPTER_IDLE_TIMEOUT);
     assert!(weak.is_dropped());
 }
 
@@ -147,7 +151,7 @@ fn an_adapter_that_cannot_fit_is_refused_at_once() {
 fn a_host_without_memory_takes_no_new_adapter_but_serves_the_old() {
     let mut bench = Bench::holding(2);
     bench.put(1);
-    bench.after(SHORTEST_TURN);
+    bench.after(MIN_ADAPTER_RESIDENCY);
     bench.cache.set_free_memory(0);
     assert_eq!(bench.put(2), [(2, "retry")]);
     assert!(bench.get(1).is_some());

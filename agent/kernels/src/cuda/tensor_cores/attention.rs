@@ -1,185 +1,202 @@
-//! Paged flash attention on tensor cores, for grouped, latent and sparse attention.
+//! Paged FlashAttention on tensor cores, for GQA, MLA and sparse attention.
 //!
-//! A block takes a *tile*: the heads that share keys, for some neighbouring rows of one sequence. So
-//! it reads each key once for all of them. Chunks of keys are dealt to a fixed number of *splits*,
-//! which are merged in order. One block may do all splits of a tile. But a tile that is long, or that
-//! would leave processors idle in the last *wave* of blocks, is cut into pieces of one or more splits,
-//! and a second kernel merges them. Both give the same bits. The card decides, so one graph serves
-//! every length.
+//! A thread block takes a *tile*: the heads that share keys, for some consecutive rows of one sequence. So it reads
+//! each key once for all of them. Chunks of keys go round-robin to a fixed number of *KV splits*, which are merged in
+//! order. One block may do all KV splits of a tile. But a tile that is long, or that would leave SMs idle in the last
+//! *wave* of blocks, is cut into pieces of one or more KV splits, and a second kernel merges them. Both give the same
+//! bits. The GPU decides, so one CUDA graph serves every length.
 //!
-//! The main loop takes a *stage* of 16 or 32 keys. It masks only the stages in which a row ends, and
-//! scales a row's sums only when its largest logit has grown by much. Neither choice changes the bits of
-//! the tile's other rows.
+//! The main loop takes a *stage* of 16 or 32 keys. It masks only the stages in which a row ends, and rescales a row's
+//! accumulators only when its largest logit has grown by much. Neither choice changes the bits of the tile's other
+//! rows.
 //!
-//! Sources: Dao 2023, "FlashAttention-2"; Dao et al. 2023, "Flash-Decoding". Scaling only when
-//! needed follows FlashAttention-4.
+//! Sources: Dao 2023, "FlashAttention-2"; Dao et al. 2023, "Flash-Decoding". Rescaling only when needed follows
+//! FlashAttention-4.
 
 mod check;
 mod layout;
 
 use burn::tensor::DType;
 
-use self::layout::{Layout, Sizes, WARP_RANK, WARP_WIDTH};
-use super::{PROCESSORS, Source};
-use crate::cuda::attention::{Prior, Shape};
-use crate::cuda::cache::{Cache, Keys};
-use crate::cuda::card::{Buffer, grid};
-use crate::cuda::check::Subject;
+use self::layout::{
+    FlashAttentionShape, FlashAttentionTiling, MAX_WARP_KEY_DIM, MAX_WARP_VALUE_DIM,
+};
+use super::{CudaKernelSource, SM_COUNT};
+use crate::cuda::attention::{AttentionShape, PriorAttentionState};
+use crate::cuda::check::KernelCheckKey;
+use crate::cuda::gpu::{GpuBuffer, grid};
+use crate::cuda::kv_cache::{BlockTable, GpuKvCache};
 use crate::ledger;
 
-/// How finely the tiles of a step are cut.
+/// How finely the tiles of a step are cut along their KV splits.
 #[derive(Clone, Copy)]
-struct Spread {
+struct KvSplitPolicy {
     /// A tile is long if it has more work than one of this many blocks should.
-    blocks: usize,
+    target_blocks: usize,
     /// The blocks of a wave.
-    wave: usize,
+    wave_blocks: usize,
 }
 
-impl Cache {
+impl GpuKvCache {
     /// Whether the tensor cores compute this attention, and correctly.
-    pub(in crate::cuda) fn suits_flash(&self, shape: Shape, run: usize) -> bool {
-        let fits = shape.stride <= 4 * WARP_WIDTH && shape.rank <= 4 * WARP_RANK;
-        let is_aligned = shape.width.is_multiple_of(8) && shape.rank.is_multiple_of(8);
+    pub(in crate::cuda) fn can_use_flash(&self, shape: AttentionShape, block_size: usize) -> bool {
+        let fits =
+            shape.head_stride <= 4 * MAX_WARP_KEY_DIM && shape.value_dim <= 4 * MAX_WARP_VALUE_DIM;
+        let is_aligned = shape.key_dim.is_multiple_of(8) && shape.value_dim.is_multiple_of(8);
         self.dtype != DType::F32
             && fits
             && is_aligned
-            && self.card.trusts_tensor_cores(
-                Subject::Attention(shape, self.dtype, run),
-                format_args!("attention with {} heads of {}", shape.heads, shape.width),
-                || self.check_flash(shape, run),
+            && self.gpu.verify_tensor_cores(
+                KernelCheckKey::Attention(shape, self.dtype, block_size),
+                format_args!("attention with {} heads of {}", shape.heads, shape.key_dim),
+                || self.check_flash(shape, block_size),
             )
     }
 
-    /// Like [`Cache::attend_portably`].
-    pub(in crate::cuda) fn flash(
+    /// Like [`GpuKvCache::attend_portable`].
+    pub(in crate::cuda) fn flash_attend(
         &self,
-        shape: Shape,
+        shape: AttentionShape,
         scale: f32,
-        queries: &Buffer,
-        keys: &Keys,
-        prior: Option<&Prior>,
-    ) -> (Buffer, Buffer) {
-        let spread = Spread::over_card(&shape.layout(keys.run));
-        self.flash_in(spread, shape, scale, queries, keys, prior)
+        queries: &GpuBuffer,
+        block_table: &BlockTable,
+        prior: Option<&PriorAttentionState>,
+    ) -> (GpuBuffer, GpuBuffer) {
+        let policy = KvSplitPolicy::fill_gpu(&shape.flash_tiling(block_table.block_size));
+        self.flash_attend_with(policy, shape, scale, queries, block_table, prior)
     }
 
-    fn flash_in(
+    fn flash_attend_with(
         &self,
-        spread: Spread,
-        shape: Shape,
+        policy: KvSplitPolicy,
+        shape: AttentionShape,
         scale: f32,
-        queries: &Buffer,
-        keys: &Keys,
-        prior: Option<&Prior>,
-    ) -> (Buffer, Buffer) {
-        let (card, rows, layout) = (&self.card, keys.rows, shape.layout(keys.run));
-        let storage = [
+        queries: &GpuBuffer,
+        block_table: &BlockTable,
+        prior: Option<&PriorAttentionState>,
+    ) -> (GpuBuffer, GpuBuffer) {
+        let (gpu, rows, tiling) = (
+            &self.gpu,
+            block_table.rows,
+            shape.flash_tiling(block_table.block_size),
+        );
+        let cache_defines = [
             ("HALF", usize::from(self.dtype == DType::F16)),
-            ("VALUE", shape.value),
-            ("STRIDE", shape.stride),
+            ("VALUE", shape.value_offset),
+            ("STRIDE", shape.head_stride),
         ];
-        let source = |name, threads| Source {
-            file: include_str!("attention.cu"),
+        let source = |name, threads| CudaKernelSource {
+            text: include_str!("attention.cu"),
             name,
             threads,
-            constants: storage.into_iter().chain(layout.constants()).collect(),
+            defines: cache_defines
+                .into_iter()
+                .chain(tiling.constants())
+                .collect(),
         };
 
-        let partials = card.scratch();
-        let room = partials.bytes / (4 * shape.heads * (shape.rank / 2 + 8));
-        let tasks_in = |blocks: usize| blocks.div_ceil(layout.task_blocks);
-        let share = tasks_in(spread.blocks);
-        let splits = keys.most.div_ceil(layout.chunk).clamp(1, layout.splits);
-        // Long tiles add fewer than `share` tasks, and filling the last wave adds at most a wave.
-        let further = (share + tasks_in(spread.wave)).min(rows * (splits - 1));
-        let (tasks, places) = (card.growing(4 * (rows + further)), card.empty(rows));
-        let (out, logits) = (
-            card.empty(rows * shape.heads * shape.rank),
-            card.empty(rows * shape.heads),
+        let partials = gpu.workspace();
+        let partial_capacity = partials.bytes / (4 * shape.heads * (shape.value_dim / 2 + 8));
+        let tasks_in = |blocks: usize| blocks.div_ceil(tiling.task_blocks);
+        let target_tasks = tasks_in(policy.target_blocks);
+        let kv_splits = block_table
+            .max_keys
+            .div_ceil(tiling.chunk_keys)
+            .clamp(1, tiling.kv_splits);
+        // Long tiles add fewer than `target_tasks` tasks, and filling the last wave adds at most a wave.
+        let extra_tasks = (target_tasks + tasks_in(policy.wave_blocks)).min(rows * (kv_splits - 1));
+        let (tasks, partial_slots) = (gpu.alloc_growing(4 * (rows + extra_tasks)), gpu.empty(rows));
+        let (out, lse) = (
+            gpu.empty(rows * shape.heads * shape.value_dim),
+            gpu.empty(rows * shape.heads),
         );
-        let before = [
-            prior.map(|prior| &prior.logits),
+        let prior_buffers = [
+            prior.map(|prior| &prior.lse),
             prior.and_then(|prior| prior.values.as_ref()),
         ];
         let sizes = [
             rows,
-            rows + further,
-            share,
-            spread.wave,
-            room,
-            before[0].map_or(0, |logits| logits.bytes / 4),
-            before[1].is_some().into(),
+            rows + extra_tasks,
+            target_tasks,
+            policy.wave_blocks,
+            partial_capacity,
+            prior_buffers[0].map_or(0, |lse| lse.bytes / 4),
+            prior_buffers[1].is_some().into(),
             scale.to_bits() as usize,
         ];
         // Any buffer stands in for an absent one.
-        let ([earlier, earlier_values], table) =
-            (before.map(|own| own.unwrap_or(queries)), &keys.table);
-        keys.count(self.width * self.dtype.size());
-        ledger::moved(queries.bytes, out.bytes);
-        // SAFETY: the keys name only slots of this cache, no row has more than `most`, and `queries` has their rows.
+        let ([prior_lse, prior_values], table) = (
+            prior_buffers.map(|buffer| buffer.unwrap_or(queries)),
+            &block_table.buffer,
+        );
+        block_table.record_reads(self.slot_len * self.dtype.size());
+        ledger::record_traffic(queries.bytes, out.bytes);
+        // SAFETY: the block table names only slots of this cache, no row has more than `max_keys`, and `queries` has
+        // its rows.
         unsafe {
             source("flash_plan", 256).launch(
-                card,
+                gpu,
                 grid(1, 1, 1),
                 &[table],
-                &[&tasks, &places],
+                &[&tasks, &partial_slots],
                 &sizes,
             );
-            source("flash_attend", layout.threads()).launch(
-                card,
-                grid((rows + further) * layout.task_blocks, 1, 1),
+            source("flash_attend", tiling.threads()).launch(
+                gpu,
+                grid((rows + extra_tasks) * tiling.task_blocks, 1, 1),
                 &[
                     queries,
                     &self.buffer,
                     table,
                     &tasks,
-                    &places,
-                    earlier,
-                    earlier_values,
+                    &partial_slots,
+                    prior_lse,
+                    prior_values,
                 ],
-                &[&partials, &out, &logits],
+                &[&partials, &out, &lse],
                 &sizes,
             );
-            if further > 0 {
+            if extra_tasks > 0 {
                 source("flash_merge", 128).launch(
-                    card,
-                    grid(rows, shape.heads.div_ceil(4), shape.rank.div_ceil(64)),
-                    &[&partials, table, &places, earlier, earlier_values],
-                    &[&out, &logits],
+                    gpu,
+                    grid(rows, shape.heads.div_ceil(4), shape.value_dim.div_ceil(64)),
+                    &[&partials, table, &partial_slots, prior_lse, prior_values],
+                    &[&out, &lse],
                     &sizes,
                 );
             }
         }
-        (out, logits)
+        (out, lse)
     }
 }
 
-impl Shape {
-    fn layout(self, run: usize) -> Layout {
-        let sizes = Sizes {
+impl AttentionShape {
+    fn flash_tiling(self, block_size: usize) -> FlashAttentionTiling {
+        let sizes = FlashAttentionShape {
             heads: self.heads,
             kv_heads: self.kv_heads,
-            width: self.width,
-            rank: self.rank,
-            run,
+            key_dim: self.key_dim,
+            value_dim: self.value_dim,
+            kv_block_size: block_size,
         };
-        Layout::new(sizes, PROCESSORS)
+        FlashAttentionTiling::new(sizes, SM_COUNT)
     }
 }
 
-impl Spread {
-    const WHOLE: Self = Self { blocks: 0, wave: 1 };
-    /// A block for each split.
-    const FINEST: Self = Self {
-        blocks: 1 << 20,
-        wave: 1,
+impl KvSplitPolicy {
+    const ONE_BLOCK_PER_TILE: Self = Self {
+        target_blocks: 0,
+        wave_blocks: 1,
+    };
+    const ONE_BLOCK_PER_KV_SPLIT: Self = Self {
+        target_blocks: 1 << 20,
+        wave_blocks: 1,
     };
 
-    fn over_card(layout: &Layout) -> Self {
+    fn fill_gpu(tiling: &FlashAttentionTiling) -> Self {
         Self {
-            blocks: PROCESSORS * layout.resident(),
-            wave: PROCESSORS,
+            target_blocks: SM_COUNT * tiling.blocks_per_sm(),
+            wave_blocks: SM_COUNT,
         }
     }
 }

@@ -2,89 +2,102 @@
 
 use burn::tensor::DType;
 
-use super::{PROCESSORS, Source};
-use crate::cuda::cache::{Cache, Keys};
-use crate::cuda::card::{Buffer, grid};
-use crate::cuda::check::{Subject, compare, seeded};
+use super::{CudaKernelSource, SM_COUNT};
+use crate::cuda::check::{KernelCheckKey, compare, seeded_values};
+use crate::cuda::gpu::{GpuBuffer, grid};
+use crate::cuda::kv_cache::{BlockTable, GpuKvCache};
 use crate::values;
 
 /// The most tiles of 16 by 16 numbers of a row's queries that fit into the registers of a warp.
-const TILES: usize = 32;
-/// With fewer keys, a block would mostly read queries.
-const KEYS: usize = 256;
-/// The keys that a block takes at a time.
-const STAGE: usize = 64;
+const MAX_INDEXER_QUERY_TILES: usize = 32;
+/// With fewer keys, a thread block would mostly read queries.
+const MIN_THREAD_BLOCK_KEYS: usize = 256;
+/// The keys that a thread block takes at a time.
+const INDEXER_KEYS_PER_STAGE: usize = 64;
 
-impl Cache {
+impl GpuKvCache {
     /// Whether the tensor cores compute these scores, and correctly.
-    pub(in crate::cuda) fn suits_tensor_scores(&self, heads: usize, run: usize) -> bool {
+    pub(in crate::cuda) fn can_score_on_tensor_cores(
+        &self,
+        heads: usize,
+        block_size: usize,
+    ) -> bool {
         self.dtype != DType::F32
-            && self.width.is_multiple_of(4)
-            && heads.div_ceil(16) * self.width.div_ceil(16) <= TILES
-            && self.card.trusts_tensor_cores(
-                Subject::Indexer([heads, self.width], self.dtype, run),
-                format_args!("an indexer with {heads} heads of {}", self.width),
-                || self.check_scores(heads, run),
+            && self.slot_len.is_multiple_of(4)
+            && heads.div_ceil(16) * self.slot_len.div_ceil(16) <= MAX_INDEXER_QUERY_TILES
+            && self.gpu.verify_tensor_cores(
+                KernelCheckKey::Indexer([heads, self.slot_len], self.dtype, block_size),
+                format_args!("an indexer with {heads} heads of {}", self.slot_len),
+                || self.check_scores(heads, block_size),
             )
     }
 
-    /// Like [`Cache::score_portably`].
+    /// Like [`GpuKvCache::score_portable`].
     pub(in crate::cuda) fn score_on_tensor_cores(
         &self,
-        queries: &Buffer,
-        weights: &Buffer,
-        keys: &Keys,
-        scores: &Buffer,
+        queries: &GpuBuffer,
+        weights: &GpuBuffer,
+        block_table: &BlockTable,
+        scores: &GpuBuffer,
     ) {
-        let most = keys.most.max(1);
-        let source = Source {
-            file: include_str!("indexer.cu"),
+        let max_keys = block_table.max_keys.max(1);
+        let source = CudaKernelSource {
+            text: include_str!("indexer.cu"),
             name: "index_keys",
             threads: 128,
-            constants: vec![
+            defines: vec![
                 ("HALF", (self.dtype == DType::F16).into()),
-                ("HEADS", weights.bytes / 4 / keys.rows),
-                ("WIDTH", self.width),
-                ("RUN", keys.run),
+                ("HEADS", weights.bytes / 4 / block_table.rows),
+                ("WIDTH", self.slot_len),
+                ("RUN", block_table.block_size),
             ],
         };
-        let read = [queries, weights, &self.buffer, &keys.table];
-        // SAFETY: the keys name only slots of this cache, and no row has more than `most`.
+        let inputs = [queries, weights, &self.buffer, &block_table.buffer];
+        // SAFETY: the block table names only slots of this cache, and no row has more than `max_keys`.
         unsafe {
             source.launch(
-                &self.card,
-                grid(parts(keys.rows, most), keys.rows, 1),
-                &read,
+                &self.gpu,
+                grid(
+                    blocks_per_row(block_table.rows, max_keys),
+                    block_table.rows,
+                    1,
+                ),
+                &inputs,
                 &[scores],
-                &[most],
+                &[max_keys],
             )
         }
     }
 
     /// Compares with the portable kernel, which `self_test` has compared with the CPU.
-    fn check_scores(&self, heads: usize, run: usize) -> Result<(), String> {
-        let (card, (cache, keys)) = (&self.card, self.sample(run));
+    fn check_scores(&self, heads: usize, block_size: usize) -> Result<(), String> {
+        let (gpu, (kv_cache, block_table)) = (&self.gpu, self.seeded_fixture(block_size));
         let numbers = |width, seed| {
-            Buffer::of(card.tensor(seeded(keys.rows * width, seed), [keys.rows, width]))
+            GpuBuffer::from_tensor(gpu.tensor(
+                seeded_values(block_table.rows * width, seed),
+                [block_table.rows, width],
+            ))
         };
-        let (queries, weights) = (numbers(heads * self.width, 2), numbers(heads, 3));
-        let [got, expected] = [Self::score_on_tensor_cores, Self::score_portably].map(|score| {
-            let scores = numbers(keys.most, 4);
-            score(&cache, &queries, &weights, &keys, &scores);
-            values(card.wrap(scores, [keys.rows, keys.most]))
+        let (queries, weights) = (numbers(heads * self.slot_len, 2), numbers(heads, 3));
+        let [got, expected] = [Self::score_on_tensor_cores, Self::score_portable].map(|score| {
+            let scores = numbers(block_table.max_keys, 4);
+            score(&kv_cache, &queries, &weights, &block_table, &scores);
+            values(gpu.wrap(scores, [block_table.rows, block_table.max_keys]))
         });
         compare(&got, &expected, self.tolerance())
     }
 }
 
-/// The blocks that share a row's keys. If they can, all blocks together fill their waves to 85 %.
-fn parts(rows: usize, most: usize) -> usize {
-    let enough = most.div_ceil(KEYS).min((8 * PROCESSORS).div_ceil(rows));
+/// The thread blocks that share a row's keys. If they can, all blocks together fill their waves to 85 %.
+fn blocks_per_row(rows: usize, max_keys: usize) -> usize {
+    let enough = max_keys
+        .div_ceil(MIN_THREAD_BLOCK_KEYS)
+        .min((8 * SM_COUNT).div_ceil(rows));
     let is_balanced = |parts: &usize| {
         let blocks = parts * rows;
-        100 * blocks >= 85 * blocks.next_multiple_of(PROCESSORS)
+        100 * blocks >= 85 * blocks.next_multiple_of(SM_COUNT)
     };
-    (enough..=most.div_ceil(STAGE))
+    (enough..=max_keys.div_ceil(INDEXER_KEYS_PER_STAGE))
         .find(is_balanced)
         .unwrap_or(enough)
 }

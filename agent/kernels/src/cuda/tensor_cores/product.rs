@@ -1,10 +1,10 @@
-//! Products on tensor cores: one kernel for dense and quantized matrices, heads and experts.
+//! Matmuls on tensor cores: one kernel for dense and quantized matrices, heads and experts.
 //!
-//! Weights pass through shared memory as they are stored, and are decoded in registers. The tensor
-//! cores multiply the bare codes with the input in bf16; each group's scale is applied to its sum in
-//! f32, and its offset to the sum of its inputs. So no weight is rounded a second time.
+//! Weights pass through shared memory as they are stored, and are unpacked in registers. The tensor cores multiply the
+//! bare codes with the input in bf16; each group's scale is applied to its sum in f32, and its offset to the sum of its
+//! inputs. So no weight is rounded a second time.
 //!
-//! [`layout`] divides the work among blocks, in a way that gives a row the same bits in any batch.
+//! [`layout`] divides the work among thread blocks, in a way that gives a row the same bits in any batch.
 //!
 //! Source: Frantar et al. 2024, "MARLIN".
 
@@ -12,209 +12,254 @@ mod layout;
 
 use burn::tensor::Tensor;
 
-use self::layout::{OUTPUTS, Shape, busy_tiles};
-use super::{PROCESSORS, Source};
-use crate::cuda::card::{Buffer, grid};
-use crate::cuda::linear::{Epilogue, Rows};
-use crate::cuda::matrix::{Coding, Matrix, OCTET, stored_rows};
-use crate::{Input, ledger};
+use self::layout::{MATMUL_TILE_OUTPUTS, MatmulShape, busy_tiles};
+use super::{CudaKernelSource, SM_COUNT};
+use crate::cuda::gpu::{GpuBuffer, grid};
+use crate::cuda::linear::{MatmulEpilogue, RowMapping};
+use crate::cuda::matrix::{GpuMatrix, WEIGHTS_PER_PACK, WeightEncoding, stored_rows};
+use crate::{LinearInput, ledger};
 
 /// The bits of a row of weights in one stage of the kernel's pipeline.
-const STAGE_BITS: usize = 512;
-/// The most words that the totals of a row's inputs take in a stage.
-const TOTAL_WORDS: usize = 8;
-/// Threads in a block of the kernels before and after the product.
+const WEIGHT_BITS_PER_STAGE: usize = 512;
+/// The most words that the sums of a row's inputs take in a stage.
+const MAX_INPUT_SUM_WORDS: usize = 8;
+/// The threads in a block of the kernels before and after the matmul. `product.cu` gets it as a macro of this name.
 const THREADS: usize = 256;
-/// The blocks that prepare the input, if it has enough numbers. That many are always balanced.
-const FACTOR_BLOCKS: usize = 6 * PROCESSORS;
+/// The thread blocks that prepare the input, if it has enough elements. That many are always balanced.
+const INPUT_CAST_THREAD_BLOCKS: usize = 6 * SM_COUNT;
 
-impl Matrix {
-    pub(in crate::cuda) fn suits_tensor_cores(&self) -> bool {
-        self.card.uses_tensor_cores()
-            && !matches!(self.coding, Coding::Fp8(group) if !group.is_multiple_of(32))
+impl GpuMatrix {
+    pub(in crate::cuda) fn can_use_tensor_cores(&self) -> bool {
+        self.gpu.uses_tensor_cores()
+            && !matches!(self.encoding, WeightEncoding::Fp8(group) if !group.is_multiple_of(32))
     }
 
-    /// The rows that a block takes, if each matrix has about this many.
-    pub(in crate::cuda) fn tensor_tile(&self, rows: usize, has_table: bool) -> usize {
-        match has_table {
-            true => self.tensor_shape(true).fitting_tile(rows),
-            false => self.tensor_shape(false).tile(rows),
+    /// The rows that a thread block takes, if each matrix has about this many.
+    pub(in crate::cuda) fn tensor_core_tile_rows(
+        &self,
+        rows: usize,
+        has_tile_table: bool,
+    ) -> usize {
+        match has_tile_table {
+            true => self.matmul_shape(true).fitting_tile(rows),
+            false => self.matmul_shape(false).tile(rows),
         }
     }
 
-    /// What a check must cover: the numbers of whole columns with which it launches, and an output
-    /// from each end of the columns that have splits.
-    pub(in crate::cuda) fn tensor_samples(&self, has_table: bool) -> (Vec<usize>, [usize; 2]) {
-        let layout = self.tensor_shape(has_table).layout(1);
-        let ends = [layout.unsplit, layout.columns];
-        let outputs = ends.map(|column| column.min(layout.columns - 1) * OUTPUTS / 2);
-        (layout.samples(), outputs)
+    /// What a check must cover: the numbers of whole columns with which it launches, and an output from each end of the
+    /// columns that have K splits.
+    pub(in crate::cuda) fn check_cases(&self, has_tile_table: bool) -> (Vec<usize>, [usize; 2]) {
+        let layout = self.matmul_shape(has_tile_table).layout(1);
+        let ends = [layout.unsplit_columns, layout.columns];
+        let outputs = ends.map(|column| column.min(layout.columns - 1) * MATMUL_TILE_OUTPUTS / 2);
+        (layout.whole_columns_to_check(), outputs)
     }
 
-    /// Like [`Matrix::portable`]. Only a check says how many columns are `whole`.
-    pub(in crate::cuda) fn on_tensor_cores(
+    /// Like [`GpuMatrix::matmul_portable`]. Only a check overrides the number of `whole_columns`.
+    pub(in crate::cuda) fn matmul_on_tensor_cores(
         &self,
-        x: Input,
-        order: Rows<'_>,
-        epilogue: Epilogue,
-        tile: usize,
-        whole: Option<usize>,
+        x: LinearInput,
+        mapping: RowMapping<'_>,
+        epilogue: MatmulEpilogue,
+        tile_rows: usize,
+        whole_columns: Option<usize>,
     ) -> Tensor<2> {
-        let (card, coding, [sources, width]) = (&self.card, self.coding, x.rows.dims());
+        let (gpu, encoding, [input_rows, width]) = (&self.gpu, self.encoding, x.rows.dims());
         assert!(width >= self.inputs, "a row has all inputs");
-        let (table, tiles, repeats, mut layout) = match order {
-            Rows::InTurn => {
-                let tiles = (sources / self.count).div_ceil(tile) * self.count;
-                (None, tiles, 1, self.tensor_shape(false).layout(tiles))
+        let (table, tiles, repeats, mut layout) = match mapping {
+            RowMapping::RoundRobin => {
+                let tiles = (input_rows / self.matrices).div_ceil(tile_rows) * self.matrices;
+                (None, tiles, 1, self.matmul_shape(false).layout(tiles))
             }
-            Rows::Tiles {
+            RowMapping::Tiles {
                 table,
-                size,
+                tile_rows: table_tile_rows,
                 repeats,
-                load,
+                mean_rows,
             } => {
-                assert_eq!(size, tile, "the table is for this kernel");
-                let layout = self
-                    .tensor_shape(true)
-                    .layout_for_about(busy_tiles(self.count, load, tile));
-                (Some(table), table.bytes / 4 / (1 + size), repeats, layout)
+                assert_eq!(table_tile_rows, tile_rows, "the table is for this kernel");
+                let layout = self.matmul_shape(true).layout_for_about(busy_tiles(
+                    self.matrices,
+                    mean_rows,
+                    tile_rows,
+                ));
+                (
+                    Some(table),
+                    table.bytes / 4 / (1 + table_tile_rows),
+                    repeats,
+                    layout,
+                )
             }
         };
-        layout.whole = whole.unwrap_or(layout.whole);
-        let (rows, half) = (sources * repeats, self.outputs.div_ceil(2));
-        let stages = (self.inputs * coding.bits()).div_ceil(STAGE_BITS);
-        let (stored, padded) = (self.octets() * OCTET, stages * STAGE_BITS / coding.bits());
+        layout.whole_columns = whole_columns.unwrap_or(layout.whole_columns);
+        let (rows, half) = (input_rows * repeats, self.outputs.div_ceil(2));
+        let stages = (self.inputs * encoding.bits()).div_ceil(WEIGHT_BITS_PER_STAGE);
+        let (stored_inputs, padded_inputs) = (
+            self.row_packs() * WEIGHTS_PER_PACK,
+            stages * WEIGHT_BITS_PER_STAGE / encoding.bits(),
+        );
 
-        let (gain, epsilon) = x.norm.unzip();
-        let (x, gain) = (Buffer::of(x.rows), gain.map(Buffer::of));
-        let (residual, limit, outputs) = epilogue.parts(self.outputs);
+        let (norm_weight, epsilon) = x.norm.unzip();
+        let (x, norm_weight) = (
+            GpuBuffer::from_tensor(x.rows),
+            norm_weight.map(GpuBuffer::from_tensor),
+        );
+        let (residual, swiglu_limit, outputs) = epilogue.into_parts(self.outputs);
         let sizes = {
-            let after = [self.bias.is_some(), residual.is_some(), limit.is_some()];
+            let epilogue_flags = [
+                self.bias.is_some(),
+                residual.is_some(),
+                swiglu_limit.is_some(),
+            ];
             [
-                &[rows, sources, repeats, width, self.inputs, self.outputs][..],
+                &[rows, input_rows, repeats, width, self.inputs, self.outputs][..],
                 &[
-                    self.count,
+                    self.matrices,
                     stored_rows(self.outputs),
                     (self.codes.len() - 1) * half,
                 ],
                 &[
-                    stored * coding.bits() / 128,
-                    stored / coding.group(),
+                    stored_inputs * encoding.bits() / 128,
+                    stored_inputs / encoding.group_size(),
                     stages,
                 ],
-                &[layout.splits, tile, layout.unsplit, layout.whole],
-                &[gain.is_some(), table.is_some()].map(usize::from),
-                &after.map(usize::from),
-                &[epsilon, limit].map(|number| number.unwrap_or(0.0).to_bits() as usize),
+                &[
+                    layout.k_splits,
+                    tile_rows,
+                    layout.unsplit_columns,
+                    layout.whole_columns,
+                ],
+                &[norm_weight.is_some(), table.is_some()].map(usize::from),
+                &epilogue_flags.map(usize::from),
+                &[epsilon, swiglu_limit].map(|number| number.unwrap_or(0.0).to_bits() as usize),
             ]
             .concat()
         };
-        let factors = card.empty(sources * padded * coding.bits().max(16) / 32);
-        // The kernel reads the totals a stage ahead. Only integers have offsets, which need them.
-        let totals = match coding {
-            Coding::Int8 | Coding::Int4 | Coding::Nibbles(_) | Coding::Bytes(_) => {
-                card.empty(sources * (stages + 1) * TOTAL_WORDS)
+        let cast_input = gpu.empty(input_rows * padded_inputs * encoding.bits().max(16) / 32);
+        // The kernel reads the input sums a stage ahead. Only integers have offsets, which need them.
+        let input_sums = match encoding {
+            WeightEncoding::Int8
+            | WeightEncoding::Int4
+            | WeightEncoding::Nibbles(_)
+            | WeightEncoding::Bytes(_) => {
+                gpu.empty(input_rows * (stages + 1) * MAX_INPUT_SUM_WORDS)
             }
-            _ => factors.clone(),
+            _ => cast_input.clone(),
         };
-        let out = card.empty(rows * outputs);
-        let partials = match layout.parts() {
+        let out = gpu.empty(rows * outputs);
+        let partials = match layout.partial_blocks() {
             0 => out.clone(),
-            parts => card.empty(parts * rows * OUTPUTS),
+            parts => gpu.empty(parts * rows * MATMUL_TILE_OUTPUTS),
         };
-        let listed = table.map_or(rows, |_| tiles * tile);
-        let weights = self.bytes() / self.count * self.count.min(rows);
-        ledger::moved(
-            weights + x.bytes + residual.as_ref().map_or(0, |own| own.bytes),
+        let listed_rows = table.map_or(rows, |_| tiles * tile_rows);
+        let weight_bytes = self.bytes() / self.matrices * self.matrices.min(rows);
+        ledger::record_traffic(
+            weight_bytes + x.bytes + residual.as_ref().map_or(0, |buffer| buffer.bytes),
             out.bytes,
         );
 
         // Any buffer stands in for an absent one.
-        let [gains, places, bias, added] =
-            [gain.as_ref(), table, self.bias.as_ref(), residual.as_ref()]
-                .map(|own| own.unwrap_or(&x));
+        let [norm_arg, table_arg, bias, residual_arg] = [
+            norm_weight.as_ref(),
+            table,
+            self.bias.as_ref(),
+            residual.as_ref(),
+        ]
+        .map(|buffer| buffer.unwrap_or(&x));
         let (first, second) = (&self.codes[0], &self.codes[self.codes.len() - 1]);
-        let parts = padded
+        let parts = padded_inputs
             .div_ceil(4 * THREADS)
-            .min(FACTOR_BLOCKS.div_ceil(sources));
+            .min(INPUT_CAST_THREAD_BLOCKS.div_ceil(input_rows));
         // SAFETY: the buffers have these sizes, and a table names only rows of the result and matrices of this stack.
         unsafe {
-            source("factors", THREADS, constants(coding, 0)).launch(
-                card,
-                grid(if repeats == 1 { listed } else { sources }, parts, 1),
-                &[&x, gains, places],
-                &[&factors, &totals],
+            kernel_source("factors", THREADS, defines(encoding, 0)).launch(
+                gpu,
+                grid(
+                    if repeats == 1 {
+                        listed_rows
+                    } else {
+                        input_rows
+                    },
+                    parts,
+                    1,
+                ),
+                &[&x, norm_arg, table_arg],
+                &[&cast_input, &input_sums],
                 &sizes,
             );
-            let read = [
-                &factors,
-                &totals,
+            let inputs = [
+                &cast_input,
+                &input_sums,
                 first,
                 second,
                 &self.scales,
-                places,
+                table_arg,
                 bias,
-                added,
+                residual_arg,
             ];
-            source("matmul", OUTPUTS, constants(coding, tile)).launch(
-                card,
+            kernel_source("matmul", MATMUL_TILE_OUTPUTS, defines(encoding, tile_rows)).launch(
+                gpu,
                 grid(tiles, layout.blocks(), 1),
-                &read,
+                &inputs,
                 &[&partials, &out],
                 &sizes,
             );
-            if layout.parts() > 0 {
-                let all = grid(
-                    listed.div_ceil(THREADS / 32),
-                    layout.columns - layout.whole,
+            if layout.partial_blocks() > 0 {
+                let reduce_grid = grid(
+                    listed_rows.div_ceil(THREADS / 32),
+                    layout.columns - layout.whole_columns,
                     1,
                 );
-                source("conclude", THREADS, Vec::new()).launch(
-                    card,
-                    all,
-                    &[&partials, places, bias, added],
+                kernel_source("conclude", THREADS, Vec::new()).launch(
+                    gpu,
+                    reduce_grid,
+                    &[&partials, table_arg, bias, residual_arg],
                     &[&out],
                     &sizes,
                 );
             }
         }
-        card.wrap(out, [rows, outputs])
+        gpu.wrap(out, [rows, outputs])
     }
 
-    fn tensor_shape(&self, has_table: bool) -> Shape {
-        Shape {
+    fn matmul_shape(&self, has_tile_table: bool) -> MatmulShape {
+        MatmulShape {
             outputs: self.outputs,
             inputs: self.inputs,
-            bits: self.coding.bits(),
-            group: self.coding.group(),
-            matrices: if has_table { 1 } else { self.count },
+            bits: self.encoding.bits(),
+            group: self.encoding.group_size(),
+            matrices: if has_tile_table { 1 } else { self.matrices },
         }
     }
 }
 
-fn constants(coding: Coding, tile: usize) -> Vec<(&'static str, usize)> {
-    let number = match coding {
-        Coding::F32 | Coding::F16 | Coding::Bf16 => 0,
-        Coding::Int8 => 1,
-        Coding::Int4 => 2,
-        Coding::Fp8(_) => 3,
-        Coding::Fp4 => 4,
-        Coding::Nibbles(_) | Coding::Bytes(_) => 5,
+fn defines(encoding: WeightEncoding, tile_rows: usize) -> Vec<(&'static str, usize)> {
+    let encoding_id = match encoding {
+        WeightEncoding::F32 | WeightEncoding::F16 | WeightEncoding::Bf16 => 0,
+        WeightEncoding::Int8 => 1,
+        WeightEncoding::Int4 => 2,
+        WeightEncoding::Fp8(_) => 3,
+        WeightEncoding::Fp4 => 4,
+        WeightEncoding::Nibbles(_) | WeightEncoding::Bytes(_) => 5,
     };
     vec![
-        ("CODING", number),
-        ("HALF", (coding == Coding::F16).into()),
-        ("BITS", coding.bits()),
-        ("GROUP", coding.group()),
-        ("TILE", tile),
+        ("CODING", encoding_id),
+        ("HALF", (encoding == WeightEncoding::F16).into()),
+        ("BITS", encoding.bits()),
+        ("GROUP", encoding.group_size()),
+        ("TILE", tile_rows),
     ]
 }
 
-fn source(name: &'static str, threads: usize, constants: Vec<(&'static str, usize)>) -> Source {
-    Source {
-        file: include_str!("product.cu"),
+fn kernel_source(
+    name: &'static str,
+    threads: usize,
+    defines: Vec<(&'static str, usize)>,
+) -> CudaKernelSource {
+    CudaKernelSource {
+        text: include_str!("product.cu"),
         name,
         threads,
-        constants,
+        defines,
     }
 }

@@ -1,128 +1,151 @@
-//! DSpark computes the logits of a block of tokens in one pass, from the last token and some noise tokens.
-//! Its windows hold keys made from the decoder's streams. A row cannot see what is drawn from the row before
+//! DSpark computes the logits of a block of draft tokens in one pass, from the last token and some noise tokens. Its
+//! windows hold keys made from the decoder's streams. A row cannot see the token that is sampled from the row before
 //! it, so a Markov head adds the effect of that token afterwards.
 
 use std::collections::HashMap;
 
 use burn::tensor::Tensor;
-use izar_common::chat::Token;
-use izar_formats::model::config::draft::Block;
+use izar_common::chat::TokenId;
+use izar_formats::model::config::draft::DSparkConfig;
 use izar_kernels::Linear;
 use izar_kernels::host::rms_norm;
 
-use super::{Round, Stack, Target};
-use crate::layers::{Cut, Loading, Vocabulary};
-use crate::state::States;
-use crate::v4::streams::Streams;
-use crate::v4::windows::{Update, Window};
-use crate::v4::{Decoder, Row};
-use crate::{Batch, Error};
+use super::{DraftLayerStack, DraftStackInput, DraftTargetModel};
+use crate::layers::{AxisShard, EmbeddingAndLmHead, LayerLoader};
+use crate::state::SequenceStates;
+use crate::v4::streams::ResidualStreams;
+use crate::v4::windows::{SequenceWindows, StepWindowUpdate};
+use crate::v4::{V4Decoder, V4TokenRow};
+use crate::{Error, ForwardBatch};
 
-pub struct DSpark {
-    pub shape: Block,
+pub struct DSparkProposer {
+    pub config: DSparkConfig,
     projection: Linear,
     norm: Vec<f32>,
-    markov: Vocabulary,
-    round: Option<Blocks>,
+    markov_head: EmbeddingAndLmHead,
+    round_logits: Option<DraftBlockLogits>,
 }
 
-/// The blocks of a round.
-struct Blocks {
-    /// For this process's part of the vocabulary, without the Markov head.
+/// The logits of each sequence's block of draft tokens in a round.
+struct DraftBlockLogits {
+    /// For this rank's shard of the vocabulary, without the Markov head.
     logits: Tensor<2>,
     /// The first row of each sequence.
-    starts: HashMap<u64, usize>,
+    first_rows: HashMap<u64, usize>,
 }
 
-impl DSpark {
-    pub fn load(loading: &Loading<'_>, name: &str, shape: &Block) -> Result<Self, Error> {
-        let hidden = loading.config.hidden;
+impl DSparkProposer {
+    pub fn load(loader: &LayerLoader<'_>, name: &str, shape: &DSparkConfig) -> Result<Self, Error> {
+        let hidden = loader.config.hidden_size;
         let [embedding, head] = &shape.markov_names;
         Ok(Self {
-            shape: shape.clone(),
-            projection: loading.projection(
+            config: shape.clone(),
+            projection: loader.load_projection(
                 &format!("{name}.main_proj"),
-                Cut::whole(hidden),
-                Cut::whole(shape.taps.len() * hidden),
+                AxisShard::full(hidden),
+                AxisShard::full(shape.target_layers.len() * hidden),
             )?,
-            norm: loading.rows(&format!("{name}.main_norm.weight"), &[hidden])?,
-            markov: Vocabulary::of_width(loading, embedding, Some(head), shape.markov_rank)?,
-            round: None,
+            norm: loader.read_f32(&format!("{name}.main_norm.weight"), &[hidden])?,
+            markov_head: EmbeddingAndLmHead::load_with_dim(
+                loader,
+                embedding,
+                Some(head),
+                shape.markov_rank,
+            )?,
+            round_logits: None,
         })
     }
 
-    /// Takes the means of the decoder's streams for some `rows` of a step.
-    pub fn follow(
+    /// Extends the draft layers' windows from the means of the decoder's streams, for some `rows` of a step.
+    pub fn extend_windows(
         &self,
-        model: &Decoder,
-        stack: &Stack,
-        windows: &mut Update<'_>,
-        rows: &[Row<'_>],
+        model: &V4Decoder,
+        stack: &DraftLayerStack,
+        windows: &mut StepWindowUpdate<'_>,
+        rows: &[V4TokenRow<'_>],
         tapped: &[f32],
     ) {
         let (ops, epsilon) = (&model.ops, model.config.norm_epsilon);
-        let mut x = self.projection.apply(ops, tapped);
+        let mut x = self.projection.forward_on_host(ops, tapped);
         rms_norm(&mut x, &self.norm, epsilon);
         for attention in stack.layers.iter().map(|layer| &layer.attention) {
-            let keys = attention.keys(ops, epsilon, rows, &x);
-            windows.extend(rows, &keys, attention.window);
+            let keys = attention.project_keys(ops, epsilon, rows, &x);
+            windows.extend(rows, &keys, attention.window_tokens);
         }
     }
 
     /// Returns the logits of one depth of a round.
     pub fn propose(
         &mut self,
-        target: &impl Target,
-        stack: &Stack,
-        states: &States<Window>,
-        batch: &Batch,
+        target: &impl DraftTargetModel,
+        stack: &DraftLayerStack,
+        states: &SequenceStates<SequenceWindows>,
+        batch: &ForwardBatch,
         depth: usize,
     ) -> Tensor<2> {
-        assert!(depth < self.shape.tokens, "a round ends with its block");
+        assert!(
+            depth < self.config.block_size,
+            "a round ends with its block"
+        );
         if depth == 0 {
-            self.round = Some(self.blocks(target, stack, states, batch));
+            self.round_logits = Some(self.forward_blocks(target, stack, states, batch));
         }
-        let Blocks { logits, starts } = self.round.as_ref().expect("a round begins at depth 0");
+        let DraftBlockLogits { logits, first_rows } = self
+            .round_logits
+            .as_ref()
+            .expect("a round begins at depth 0");
         let sequences = batch.chunks.iter().map(|chunk| chunk.state.sequence);
-        let rows: Vec<_> = sequences.map(|id| starts[&id] + depth).collect();
+        let rows: Vec<_> = sequences.map(|id| first_rows[&id] + depth).collect();
         let ops = &target.decoder().ops;
-        let before = self.markov.embed(ops, &batch.tokens, None);
-        self.markov
-            .logits_onto(ops, before, ops.select(logits.clone(), &rows))
+        let previous_tokens = self.markov_head.embed(ops, &batch.tokens, None);
+        self.markov_head
+            .logits_onto(ops, previous_tokens, ops.select_rows(logits.clone(), &rows))
     }
 
-    pub fn bytes(&self) -> usize {
-        self.projection.bytes() + self.markov.bytes()
+    pub fn weight_bytes(&self) -> usize {
+        self.projection.bytes() + self.markov_head.weight_bytes()
     }
 
-    fn blocks(
+    fn forward_blocks(
         &self,
-        target: &impl Target,
-        stack: &Stack,
-        states: &States<Window>,
-        batch: &Batch,
-    ) -> Blocks {
+        target: &impl DraftTargetModel,
+        stack: &DraftLayerStack,
+        states: &SequenceStates<SequenceWindows>,
+        batch: &ForwardBatch,
+    ) -> DraftBlockLogits {
         let model = target.decoder();
-        let (mut rows, mut starts, mut own) = (Vec::new(), HashMap::new(), Vec::new());
+        let (mut rows, mut first_rows, mut sequence_windows) =
+            (Vec::new(), HashMap::new(), Vec::new());
         for (index, chunk) in batch.chunks.iter().enumerate() {
-            starts.insert(chunk.state.sequence, rows.len());
-            own.push(states.before(&chunk.state, chunk.start));
-            let mut tokens = vec![self.shape.noise_token as Token; self.shape.tokens];
+            first_rows.insert(chunk.state.sequence, rows.len());
+            sequence_windows.push(states.state_before(&chunk.state, chunk.start));
+            let mut tokens = vec![self.config.noise_token as TokenId; self.config.block_size];
             tokens[0] = batch.tokens[index];
-            let row = |(position, token)| model.row(token, index, position);
+            let row = |(position, token)| model.new_row(token, index, position);
             rows.extend((chunk.start..).zip(tokens).map(row));
         }
-        let windows = |layer: usize| own.iter().map(|state| &state[layer][..]).collect();
-        let embeddings = model.embed(&rows);
-        let round = Round {
+        let windows = |layer: usize| {
+            sequence_windows
+                .iter()
+                .map(|state| &state[layer][..])
+                .collect()
+        };
+        let embeddings = model.embed_rows(&rows);
+        let input = DraftStackInput {
             rows,
-            streams: Streams::new(&model.ops, &model.config, &model.shape, &embeddings).values,
+            streams: ResidualStreams::from_embeddings(
+                &model.ops,
+                &model.config,
+                &model.hc_spec,
+                &embeddings,
+            )
+            .values,
             windows: (0..stack.layers.len()).map(windows).collect(),
         };
-        let (_, x) = target.run(stack, round);
-        Blocks {
-            logits: model.vocabulary.own_logits(x),
-            starts,
+        let (_, x) = target.forward_draft(stack, input);
+        DraftBlockLogits {
+            logits: model.embeddings.shard_logits(x),
+            first_rows,
         }
     }
 }

@@ -6,101 +6,128 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use burn::tensor::{Tensor, activation, s};
-use izar_formats::model::config::Scaling;
-use izar_formats::model::vision::Norm as Kind;
+use izar_formats::model::config::RopeScaling;
+use izar_formats::model::vision::NormKind as Kind;
 use izar_formats::model::vision::deepseek_ocr2::{
-    DeepSeekOcr2, MERGE, PROJECTION, QWEN, Qwen2, VIEWS,
+    DeepSeekOcr2VisionConfig, OcrQwen2Config, PROJECTOR_TENSOR, QWEN2_TENSOR_PREFIX,
+    SPATIAL_MERGE_SIZE, VIEW_SIDES_AND_QUERIES,
 };
 use izar_kernels::host::add_scaled;
-use izar_kernels::reference::Rotation;
-use izar_kernels::{Linear, Mlp, Ops, values};
+use izar_kernels::reference::ReferenceRope;
+use izar_kernels::{DeviceOps, GatedMlp, Linear, values};
 use rayon::prelude::*;
 
-use crate::images::pause;
-use crate::vision::project;
-use crate::vision::reader::{Norm, Reader};
-use crate::{Error, LAYERS};
+use crate::images::yield_now;
+use crate::vision::forward_in_chunks;
+use crate::vision::loader::{VisionLayerLoader, VisionNorm};
+use crate::{Error, LAYER_PROGRESS_COUNTER};
 
-pub struct Queries {
-    ops: Ops,
-    shape: Qwen2,
+pub struct OcrQueryEncoder {
+    ops: DeviceOps,
+    config: OcrQwen2Config,
     /// `[queries, hidden]` for each kind of view.
-    queries: Vec<Vec<f32>>,
-    layers: Vec<Layer>,
-    norm: Norm,
-    projection: Linear,
-    /// The decoder's width.
-    width: usize,
+    learned_queries: Vec<Vec<f32>>,
+    layers: Vec<OcrQueryLayer>,
+    final_norm: VisionNorm,
+    projector: Linear,
+    /// The decoder's hidden size.
+    text_hidden_size: usize,
 }
 
-struct Layer {
-    attention_norm: Norm,
+struct OcrQueryLayer {
+    attention_norm: VisionNorm,
     /// The outputs are queries, then keys, then values.
     qkv: Linear,
     output: Linear,
-    mlp_norm: Norm,
-    mlp: Mlp,
+    mlp_norm: VisionNorm,
+    mlp: GatedMlp,
 }
 
-impl Queries {
-    pub fn load(reader: &Reader<'_>, tower: &DeepSeekOcr2) -> Result<Self, Error> {
-        let shape @ Qwen2 {
-            hidden, epsilon, ..
+impl OcrQueryEncoder {
+    pub fn load(
+        loader: &VisionLayerLoader<'_>,
+        tower: &DeepSeekOcr2VisionConfig,
+    ) -> Result<Self, Error> {
+        let config @ OcrQwen2Config {
+            hidden_size,
+            norm_epsilon,
+            ..
         } = tower.qwen;
-        let queries =
-            VIEWS.map(|(side, name)| reader.values(name, &[(side / MERGE).pow(2), hidden]));
-        let layers = (0..shape.layers).into_par_iter();
-        let layers = layers.map(|index| Layer::load(reader, shape, index));
+        let queries = VIEW_SIDES_AND_QUERIES.map(|(side, name)| {
+            loader.read_f32(name, &[(side / SPATIAL_MERGE_SIZE).pow(2), hidden_size])
+        });
+        let layers = (0..config.layers).into_par_iter();
+        let layers = layers.map(|index| OcrQueryLayer::load(loader, config, index));
         Ok(Self {
-            ops: reader.ops.clone(),
-            shape,
-            queries: queries.into_iter().collect::<Result<_, _>>()?,
+            ops: loader.ops.clone(),
+            config,
+            learned_queries: queries.into_iter().collect::<Result<_, _>>()?,
             layers: layers.collect::<Result<_, _>>()?,
-            norm: reader.norm(&format!("{QWEN}.norm"), Kind::Rms, hidden, epsilon)?,
-            projection: reader.linear(&[PROJECTION], &[tower.width, hidden], true)?,
-            width: tower.width,
+            final_norm: loader.load_norm(
+                &format!("{QWEN2_TENSOR_PREFIX}.norm"),
+                Kind::Rms,
+                hidden_size,
+                norm_epsilon,
+            )?,
+            projector: loader.load_linear(
+                &[PROJECTOR_TENSOR],
+                &[tower.text_hidden_size, hidden_size],
+                true,
+            )?,
+            text_hidden_size: tower.text_hidden_size,
         })
     }
 
-    /// `x` is `[tokens, hidden]`, from SAM. Returns `[tokens, width]`.
-    pub async fn answer(&self, kind: usize, mut x: Vec<f32>) -> Vec<f32> {
-        let Qwen2 {
-            hidden,
-            intermediate,
+    /// `x` is `[tokens, hidden]`, from SAM. Returns `[tokens, text_hidden_size]`.
+    pub async fn encode(&self, kind: usize, mut x: Vec<f32>) -> Vec<f32> {
+        let OcrQwen2Config {
+            hidden_size,
+            intermediate_size,
             ..
-        } = self.shape;
-        let (ops, tokens) = (&self.ops, x.len() / hidden);
-        x.extend(&self.queries[kind]);
-        let (rotation, mask) = (self.rotation(2 * tokens), self.mask(tokens));
+        } = self.config;
+        let (ops, tokens) = (&self.ops, x.len() / hidden_size);
+        x.extend(&self.learned_queries[kind]);
+        let (rope, mask) = (self.rope(2 * tokens), self.attention_mask(tokens));
         for layer in &self.layers {
-            LAYERS.fetch_add(1, Relaxed);
-            let qkv = project(ops, &x, hidden, 3 * hidden * hidden, |x| {
-                layer.qkv.forward(layer.attention_norm.apply(ops, x))
+            LAYER_PROGRESS_COUNTER.fetch_add(1, Relaxed);
+            let qkv = forward_in_chunks(ops, &x, hidden_size, 3 * hidden_size * hidden_size, |x| {
+                layer.qkv.forward(layer.attention_norm.forward(ops, x))
             });
-            let mixed = self.attend(qkv.await, &rotation, &mask).await;
-            let attended = project(ops, &mixed, hidden, hidden * hidden, |x| {
-                layer.output.forward(x)
-            });
+            let attn_output = self.attend(qkv.await, &rope, &mask).await;
+            let attended = forward_in_chunks(
+                ops,
+                &attn_output,
+                hidden_size,
+                hidden_size * hidden_size,
+                |x| layer.output.forward(x),
+            );
             add_scaled(&mut x, 1.0, &attended.await);
-            let next = project(ops, &x, hidden, 3 * hidden * intermediate, |x| {
-                layer
-                    .mlp
-                    .forward_onto(ops, layer.mlp_norm.apply(ops, x.clone()), x)
-            });
+            let next = forward_in_chunks(
+                ops,
+                &x,
+                hidden_size,
+                3 * hidden_size * intermediate_size,
+                |x| {
+                    layer
+                        .mlp
+                        .forward_onto(ops, layer.mlp_norm.forward(ops, x.clone()), x)
+                },
+            );
             x = next.await;
         }
-        let projected = project(
+        let projected = forward_in_chunks(
             ops,
-            &x[tokens * hidden..],
-            hidden,
-            hidden * self.width,
-            |x| self.projection.forward(self.norm.apply(ops, x)),
+            &x[tokens * hidden_size..],
+            hidden_size,
+            hidden_size * self.text_hidden_size,
+            |x| self.projector.forward(self.final_norm.forward(ops, x)),
         );
         projected.await
     }
 
-    fn rotation(&self, rows: usize) -> Rotation {
-        let frequencies = Scaling::None.frequencies(self.shape.rope_theta, self.shape.dim());
+    fn rope(&self, rows: usize) -> ReferenceRope {
+        let frequencies =
+            RopeScaling::None.frequencies(self.config.rope_theta, self.config.head_dim());
         let angles = (0..rows).flat_map(|row| frequencies.iter().map(move |f| row as f32 * f));
         let [cos, sin] = [f32::cos, f32::sin].map(|of| {
             self.ops.tensor(
@@ -108,11 +135,11 @@ impl Queries {
                 [rows, 1, frequencies.len()],
             )
         });
-        Rotation::new(cos, sin)
+        ReferenceRope::new(cos, sin)
     }
 
-    /// What is added to the scores, `[rows, rows]`.
-    fn mask(&self, tokens: usize) -> Tensor<2> {
+    /// The attention mask, which is added to the scores, `[rows, rows]`.
+    fn attention_mask(&self, tokens: usize) -> Tensor<2> {
         let rows = 2 * tokens;
         let term = |at: usize| match at % rows < tokens || at % rows <= at / rows {
             true => 0.0,
@@ -123,56 +150,67 @@ impl Queries {
     }
 
     /// There are so few rows that Burn's own operations suffice. Returns `[rows, hidden]`.
-    async fn attend(&self, qkv: Vec<f32>, rotation: &Rotation, mask: &Tensor<2>) -> Vec<f32> {
-        let Qwen2 {
+    async fn attend(&self, qkv: Vec<f32>, rope: &ReferenceRope, mask: &Tensor<2>) -> Vec<f32> {
+        let OcrQwen2Config {
             heads, kv_heads, ..
-        } = self.shape;
-        let (rows, dim) = (mask.dims()[0], self.shape.dim());
+        } = self.config;
+        let (rows, dim) = (mask.dims()[0], self.config.head_dim());
         let qkv = self.ops.tensor(qkv, [rows, heads + 2 * kv_heads, dim]);
-        let rotated = rotation.apply(qkv.clone().slice(s![.., ..heads + kv_heads, ..]), false);
-        let one = |all: &Tensor<3>, head: usize| {
-            all.clone()
+        let rotated = rope.apply(qkv.clone().slice(s![.., ..heads + kv_heads, ..]), false);
+        let select_head = |tensor: &Tensor<3>, head: usize| {
+            tensor
+                .clone()
                 .slice(s![.., head..head + 1, ..])
                 .reshape([rows, dim])
         };
-        let mut mixed = Vec::new();
+        let mut attn_output = Vec::new();
         for head in 0..heads {
-            let group = heads + head / (heads / kv_heads);
-            let queries = one(&rotated, head).div_scalar((dim as f32).sqrt());
-            let scores = queries.matmul(one(&rotated, group).transpose()) + mask.clone();
-            mixed.push(activation::softmax(scores, 1).matmul(one(&qkv, group + kv_heads)));
-            pause().await;
+            let key_head = heads + head / (heads / kv_heads);
+            let queries = select_head(&rotated, head).div_scalar((dim as f32).sqrt());
+            let scores = queries.matmul(select_head(&rotated, key_head).transpose()) + mask.clone();
+            attn_output.push(
+                activation::softmax(scores, 1).matmul(select_head(&qkv, key_head + kv_heads)),
+            );
+            yield_now().await;
         }
-        values(Tensor::cat(mixed, 1))
+        values(Tensor::cat(attn_output, 1))
     }
 }
 
-impl Layer {
-    fn load(reader: &Reader<'_>, shape: Qwen2, index: usize) -> Result<Self, Error> {
-        let (hidden, inner) = (shape.hidden, shape.intermediate);
-        let name = |part: &str| format!("{QWEN}.layers.{index}.{part}");
-        let norm = |part| reader.norm(&name(part), Kind::Rms, hidden, shape.epsilon);
+impl OcrQueryLayer {
+    fn load(
+        loader: &VisionLayerLoader<'_>,
+        config: OcrQwen2Config,
+        index: usize,
+    ) -> Result<Self, Error> {
+        let (hidden, intermediate) = (config.hidden_size, config.intermediate_size);
+        let name = |part: &str| format!("{QWEN2_TENSOR_PREFIX}.layers.{index}.{part}");
+        let norm = |part| loader.load_norm(&name(part), Kind::Rms, hidden, config.norm_epsilon);
         let keys_and_values = ["self_attn.k_proj", "self_attn.v_proj"].map(name);
         Ok(Self {
             attention_norm: norm("input_layernorm")?,
-            qkv: Linear::join(vec![
-                reader.linear(&[name("self_attn.q_proj")], &[hidden, hidden], true)?,
-                reader.linear(
+            qkv: Linear::concat(vec![
+                loader.load_linear(&[name("self_attn.q_proj")], &[hidden, hidden], true)?,
+                loader.load_linear(
                     &keys_and_values,
-                    &[shape.kv_heads * shape.dim(), hidden],
+                    &[config.kv_heads * config.head_dim(), hidden],
                     true,
                 )?,
             ]),
-            output: reader.linear(&[name("self_attn.o_proj")], &[hidden, hidden], false)?,
+            output: loader.load_linear(&[name("self_attn.o_proj")], &[hidden, hidden], false)?,
             mlp_norm: norm("post_attention_layernorm")?,
-            mlp: Mlp {
-                gate_up: reader.linear(
+            mlp: GatedMlp {
+                gate_up: loader.load_linear(
                     &["mlp.gate_proj", "mlp.up_proj"].map(name),
-                    &[inner, hidden],
+                    &[intermediate, hidden],
                     false,
                 )?,
-                down: reader.linear(&[name("mlp.down_proj")], &[hidden, inner], false)?,
-                limit: None,
+                down: loader.load_linear(
+                    &[name("mlp.down_proj")],
+                    &[hidden, intermediate],
+                    false,
+                )?,
+                swiglu_limit: None,
             },
         })
     }

@@ -1,153 +1,159 @@
-//! The draft layers that a checkpoint ships beside its decoder, to propose the next tokens.
+//! The draft layers (MTP or DSpark) that a checkpoint ships beside its decoder, for speculative decoding.
 //!
-//! They are no part of [`Config`], so a fault in them refuses only a deployment that drafts with them.
-//! They use the decoder's embedding and output layer; V3's copies of those are not read. Nor is DSpark's
-//! confidence head.
+//! They are not part of [`DecoderConfig`], so an error in them fails only a deployment that drafts with them. They use
+//! the decoder's embedding and LM head; V3's copies of those are not read. Nor is DSpark's confidence head.
 //!
 //! Sources: DeepSeek-V3 (2024), section 2.2; transformers, `MtpLayer`; vLLM 0.35.0.
 
-use super::keys::{self, Keys};
-use super::tensors::List;
-use super::{Attention, Config, FeedForward, LayerSpec, Residual, Wanted};
+use super::keys::{self, ConfigKeys};
+use super::tensors::TensorSpecList;
+use super::{AttentionSpec, DecoderConfig, FeedForwardSpec, LayerSpec, ResidualKind, TensorSpec};
 use crate::model::Error;
 
 /// The draft layers of a checkpoint.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Draft {
-    pub kind: Kind,
-    /// What the names of each layer's tensors begin with. Only DSpark has several layers.
-    pub names: Vec<String>,
+pub struct DraftLayerConfig {
+    pub kind: DraftLayerKind,
+    /// The prefix of each layer's tensor names. Only DSpark has several layers.
+    pub layer_prefixes: Vec<String>,
     /// The shape of each layer.
     pub layer: LayerSpec,
 }
 
 /// How draft layers read the decoder, and what they propose.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Kind {
-    /// One token, from the decoder's normalized output and the token after it (V3, Qwen3.5).
-    Joined(Joined),
-    /// The same from all residual streams (V4).
-    Streams,
-    /// Several tokens at once (DSpark).
-    Block(Block),
+pub enum DraftLayerKind {
+    /// Multi-token prediction: one token, from the decoder's normalized output and the token after it (V3, Qwen3.5).
+    Mtp(MtpTensorNames),
+    /// Like `Mtp`, but from all residual streams (V4).
+    MultiStreamMtp,
+    /// A block of several tokens at once.
+    DSpark(DSparkConfig),
 }
 
-/// The names of the parts around the layer of [`Kind::Joined`], without `.weight`.
+/// The names of the tensors around the layer of [`DraftLayerKind::Mtp`], without `.weight`.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Joined {
+pub struct MtpTensorNames {
     pub embedding_norm: String,
     pub hidden_norm: String,
-    /// From the embedding and the hidden state, in this order, to the layer's input.
+    /// Projects the embedding and the hidden state, concatenated in this order, to the layer's input.
     pub projection: String,
     pub output_norm: String,
 }
 
 /// The sizes of DSpark.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Block {
-    pub tokens: usize,
+pub struct DSparkConfig {
+    pub block_size: usize,
     /// Stands for the tokens that are not known yet.
     pub noise_token: usize,
-    /// It reads the mean of the streams after each of these numbers of layers, in ascending order.
-    pub taps: Vec<usize>,
-    /// The Markov head adds the effect of the token before to the logits. It is an embedding of this
-    /// width and an output layer, with these names.
+    /// DSpark reads the mean of the residual streams after each of these numbers of layers, in ascending order.
+    pub target_layers: Vec<usize>,
+    /// The Markov head adds the effect of the previous token to the logits. It consists of an embedding of width
+    /// `markov_rank` and an output projection, whose names are `markov_names`.
     pub markov_rank: usize,
     pub markov_names: [String; 2],
 }
 
-impl Draft {
-    /// Reads what the `config.json` of `config` announces. Fails if that is nothing.
-    pub fn from_json(file: &str, text: &[u8], config: &Config) -> Result<Self, Error> {
-        let map = keys::parse(file, text)?;
-        let outer = Keys::new(file, String::new(), &map);
+impl DraftLayerConfig {
+    /// Reads the draft layers that the `config.json` of `config` declares. Fails if it declares none.
+    pub fn from_json(file: &str, text: &[u8], config: &DecoderConfig) -> Result<Self, Error> {
+        let map = keys::parse_object(file, text)?;
+        let outer = ConfigKeys::new(file, String::new(), &map);
         let keys = outer.object("text_config")?.unwrap_or(outer);
-        let draft = (config.family.layout.draft)(&keys, config)?;
+        let draft = (config.family.layout.read_draft)(&keys, config)?;
         draft.ok_or_else(|| Error::Format {
             file: file.to_owned(),
             reason: "the model has no draft layers".into(),
         })
     }
 
-    /// The most tokens that they can propose in a row.
-    pub fn most_tokens(&self) -> usize {
+    /// The most tokens that the draft layers can propose in a row.
+    pub fn max_tokens(&self) -> usize {
         match &self.kind {
-            Kind::Joined(_) | Kind::Streams => usize::MAX,
-            Kind::Block(block) => block.tokens,
+            DraftLayerKind::Mtp(_) | DraftLayerKind::MultiStreamMtp => usize::MAX,
+            DraftLayerKind::DSpark(dspark) => dspark.block_size,
         }
     }
 
-    /// The size of what they keep for a sequence: their windows, and the decoder's last output.
-    pub fn state_bytes(&self, config: &Config) -> usize {
+    /// The size of the draft layers' state for one sequence: their windows, and the decoder's last output.
+    pub fn state_bytes(&self, config: &DecoderConfig) -> usize {
         let hidden_rows = match (&self.kind, config.residual) {
-            (Kind::Block(_), _) => 0,
-            (_, Residual::Single) => 1,
-            (_, Residual::HyperConnections(shape)) => shape.streams,
+            (DraftLayerKind::DSpark(_), _) => 0,
+            (_, ResidualKind::Single) => 1,
+            (_, ResidualKind::HyperConnections(shape)) => shape.streams,
         };
-        4 * hidden_rows * config.hidden + self.names.len() * self.layer.state_bytes().unwrap_or(0)
+        4 * hidden_rows * config.hidden_size
+            + self.layer_prefixes.len() * self.layer.state_bytes().unwrap_or(0)
     }
 
     /// Lists every tensor that the draft layers load.
-    pub fn tensors(&self, config: &Config) -> Vec<Wanted> {
-        let (mut list, hidden) = (List::default(), config.hidden);
-        let first = &self.names[0];
+    pub fn tensors(&self, config: &DecoderConfig) -> Vec<TensorSpec> {
+        let (mut list, hidden_size) = (TensorSpecList::default(), config.hidden_size);
+        let first = &self.layer_prefixes[0];
         let mut add = |name: &str, shape: &[usize]| list.add(format!("{name}.weight"), shape);
         match &self.kind {
-            Kind::Joined(parts) => {
-                add(&parts.embedding_norm, &[hidden]);
-                add(&parts.hidden_norm, &[hidden]);
-                add(&parts.projection, &[hidden, 2 * hidden]);
-                add(&parts.output_norm, &[hidden]);
+            DraftLayerKind::Mtp(names) => {
+                add(&names.embedding_norm, &[hidden_size]);
+                add(&names.hidden_norm, &[hidden_size]);
+                add(&names.projection, &[hidden_size, 2 * hidden_size]);
+                add(&names.output_norm, &[hidden_size]);
             }
-            Kind::Streams => {
+            DraftLayerKind::MultiStreamMtp => {
                 for input in ["e", "h"] {
-                    add(&format!("{first}.{input}norm"), &[hidden]);
-                    add(&format!("{first}.{input}_proj"), &[hidden, hidden]);
+                    add(&format!("{first}.{input}norm"), &[hidden_size]);
+                    add(
+                        &format!("{first}.{input}_proj"),
+                        &[hidden_size, hidden_size],
+                    );
                 }
             }
-            Kind::Block(block) => {
-                let width = block.taps.len() * hidden;
-                add(&format!("{first}.main_proj"), &[hidden, width]);
-                add(&format!("{first}.main_norm"), &[hidden]);
-                for name in &block.markov_names {
-                    add(name, &[config.vocabulary, block.markov_rank]);
+            DraftLayerKind::DSpark(dspark) => {
+                let width = dspark.target_layers.len() * hidden_size;
+                add(&format!("{first}.main_proj"), &[hidden_size, width]);
+                add(&format!("{first}.main_norm"), &[hidden_size]);
+                for name in &dspark.markov_names {
+                    add(name, &[config.vocab_size, dspark.markov_rank]);
                 }
             }
         }
-        (config.family.layout.draft_layers)(&mut list, config, self);
-        list.into_wanted()
+        (config.family.layout.list_draft_tensors)(&mut list, config, self);
+        list.into_specs()
     }
 }
 
 /// Reads the draft layer of a family with the standard layout.
-pub(super) fn read_standard(keys: &Keys<'_>, config: &Config) -> Result<Option<Draft>, Error> {
-    let next_layers = next_layers(keys)?;
+pub(super) fn read_standard(
+    keys: &ConfigKeys<'_>,
+    config: &DecoderConfig,
+) -> Result<Option<DraftLayerConfig>, Error> {
+    let mtp_layers = mtp_layer_count(keys)?;
     match config.layers[0].attention {
-        Attention::Latent(_) if next_layers > 0 => Ok(Some(deepseek(config))),
-        _ if keys.count("mtp_num_hidden_layers")? > 0 => qwen(keys, config),
+        AttentionSpec::Mla(_) if mtp_layers > 0 => Ok(Some(deepseek_mtp(config))),
+        _ if keys.size_or_zero("mtp_num_hidden_layers")? > 0 => qwen_mtp(keys, config),
         _ => Ok(None),
     }
 }
 
-/// The number of layers for one token that the checkpoint announces.
-pub(super) fn next_layers(keys: &Keys<'_>) -> Result<usize, Error> {
-    Ok(keys.count("num_nextn_predict_layers")? + keys.count("num_mtp_layers")?)
+/// The number of MTP layers that the checkpoint declares.
+pub(super) fn mtp_layer_count(keys: &ConfigKeys<'_>) -> Result<usize, Error> {
+    Ok(keys.size_or_zero("num_nextn_predict_layers")? + keys.size_or_zero("num_mtp_layers")?)
 }
 
-/// V3, V3.2 and GLM-5 number their draft layer like one more layer. It has experts, and an indexer if any
-/// layer has.
-fn deepseek(config: &Config) -> Draft {
+/// V3, V3.2 and GLM-5 number their draft layer like one more decoder layer. It has an MoE block, and an indexer if any
+/// layer has one.
+fn deepseek_mtp(config: &DecoderConfig) -> DraftLayerConfig {
     let name = format!("model.layers.{}", config.layers.len());
     let first = config.layers[0];
-    let experts = config.mixture().copied().map(FeedForward::Experts);
-    Draft {
-        kind: Kind::Joined(Joined {
+    let experts = config.moe().copied().map(FeedForwardSpec::Moe);
+    DraftLayerConfig {
+        kind: DraftLayerKind::Mtp(MtpTensorNames {
             embedding_norm: format!("{name}.enorm"),
             hidden_norm: format!("{name}.hnorm"),
             projection: format!("{name}.eh_proj"),
             output_norm: format!("{name}.shared_head.norm"),
         }),
-        names: vec![name],
+        layer_prefixes: vec![name],
         layer: LayerSpec {
             feed_forward: experts.unwrap_or(first.feed_forward),
             ..first
@@ -155,18 +161,21 @@ fn deepseek(config: &Config) -> Draft {
     }
 }
 
-/// Qwen3.5's draft layer is one with full attention.
-fn qwen(keys: &Keys<'_>, config: &Config) -> Result<Option<Draft>, Error> {
-    keys.only("mtp_use_dedicated_embeddings", false)?;
+/// Qwen3.5's draft layer has full attention.
+fn qwen_mtp(
+    keys: &ConfigKeys<'_>,
+    config: &DecoderConfig,
+) -> Result<Option<DraftLayerConfig>, Error> {
+    keys.allow_only("mtp_use_dedicated_embeddings", false)?;
     let full = config.layers.iter().find(|layer| layer.output_gate);
-    Ok(full.map(|layer| Draft {
-        kind: Kind::Joined(Joined {
+    Ok(full.map(|layer| DraftLayerConfig {
+        kind: DraftLayerKind::Mtp(MtpTensorNames {
             embedding_norm: "mtp.pre_fc_norm_embedding".into(),
             hidden_norm: "mtp.pre_fc_norm_hidden".into(),
             projection: "mtp.fc".into(),
             output_norm: "mtp.norm".into(),
         }),
-        names: vec!["mtp.layers.0".into()],
+        layer_prefixes: vec!["mtp.layers.0".into()],
         layer: *layer,
     }))
 }
@@ -178,25 +187,26 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::model::weights::Source;
+    use crate::model::weights::WeightSource;
 
     fn golden(name: &str) -> PathBuf {
         PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("../../tests/golden/{name}"))
     }
 
-    fn check(name: &str) -> Result<Draft, Error> {
-        let source = Source::open(&golden(name)).unwrap();
+    fn check(name: &str) -> Result<DraftLayerConfig, Error> {
+        let source = WeightSource::open(&golden(name)).unwrap();
         source.check_draft(&source.check().unwrap())
     }
 
     /// Reads a golden configuration with one key of the language model changed.
-    fn with(name: &str, key: &str, value: Value) -> Result<Draft, Error> {
+    fn with(name: &str, key: &str, value: Value) -> Result<DraftLayerConfig, Error> {
         let text = std::fs::read(golden(&format!("drafts/{name}/config.json"))).unwrap();
         let mut json: Value = serde_json::from_slice(&text).unwrap();
         json["text_config"][key] = value;
         let text = json.to_string().into_bytes();
-        let config = Config::from_json("config.json", &text).expect("the decoder still loads");
-        Draft::from_json("config.json", &text, &config)
+        let config =
+            DecoderConfig::from_json("config.json", &text).expect("the decoder still loads");
+        DraftLayerConfig::from_json("config.json", &text, &config)
     }
 
     #[test]

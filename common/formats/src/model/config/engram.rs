@@ -1,62 +1,62 @@
-//! The layout of V4.1's n-gram memory: which rows of a table the last few tokens select.
+//! The layout of Engram, DeepSeek-V4.1's n-gram memory: which rows of a table the last few tokens select.
 //!
 //! A checkpoint stores neither the hash multipliers nor the bucket sizes. They follow from NumPy's
 //! default generator and from the sequence of primes.
 
 use serde_json::json;
 
-use super::reader::Reader;
+use super::reader::ConfigReader;
 use crate::model::Error;
-use crate::model::config::SIZE_LIMIT;
+use crate::model::config::MAX_DIM_SIZE;
 
 /// Limits the search for primes. V4.1-Flash has 48 columns with 16 million rows each.
-const COLUMN_LIMIT: usize = 1024;
-const BUCKET_LIMIT: u64 = 1 << 32;
+const MAX_ENGRAM_COLUMNS: usize = 1024;
+const MAX_ENGRAM_BUCKET_ROWS: u64 = 1 << 32;
 
 /// The n-gram memory of a model.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Engram {
+pub struct EngramConfig {
     /// The length of the longest n-gram.
-    pub ngram: usize,
-    /// Rows that are read for each length, from 2 up.
+    pub max_ngram_size: usize,
+    /// The number of rows that are read for each n-gram length, from 2 up.
     pub heads: usize,
     /// The width of a row.
-    pub dim: usize,
+    pub head_dim: usize,
     /// The number of token classes. Tokens that differ only in case, accents or spaces share a class.
     pub classes: usize,
-    /// Stands in for the tokens before the first one.
-    pub pad: usize,
-    pub tables: Vec<Hashing>,
+    /// The token that stands in for the tokens before the first one.
+    pub pad_token: usize,
+    pub tables: Vec<EngramHashParams>,
 }
 
-/// How one layer finds its rows.
+/// How one layer hashes n-grams to the rows of its table.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Hashing {
+pub struct EngramHashParams {
     pub layer: usize,
-    /// `[ngram]`, the newest token first.
+    /// `[max_ngram_size]`, the newest token first.
     multipliers: Vec<u64>,
-    /// The rows of each column: distinct primes, `[ngram - 1, heads]`.
-    buckets: Vec<u64>,
+    /// The number of rows in each column: distinct primes, `[max_ngram_size - 1, heads]`.
+    bucket_sizes: Vec<u64>,
 }
 
-impl Engram {
-    /// Rows that a token reads from each table.
+impl EngramConfig {
+    /// The number of rows that a token reads from each table.
     pub fn columns(&self) -> usize {
-        (self.ngram - 1) * self.heads
+        (self.max_ngram_size - 1) * self.heads
     }
 
-    /// The rows of a table for the classes of `ngram` tokens, the newest first.
-    pub fn rows(&self, table: usize, classes: &[u64]) -> Vec<u64> {
-        let Hashing {
+    /// The row ids in a table for the classes of `max_ngram_size` tokens, the newest first.
+    pub fn row_ids(&self, table: usize, classes: &[u64]) -> Vec<u64> {
+        let EngramHashParams {
             multipliers,
-            buckets,
+            bucket_sizes,
             ..
         } = &self.tables[table];
         let (mut hash, mut offset) = (classes[0] * multipliers[0], 0);
-        let mut rows = Vec::with_capacity(buckets.len());
-        for (back, buckets) in (1..).zip(buckets.chunks(self.heads)) {
+        let mut rows = Vec::with_capacity(bucket_sizes.len());
+        for (back, bucket_sizes) in (1..).zip(bucket_sizes.chunks(self.heads)) {
             hash ^= classes[back] * multipliers[back];
-            for size in buckets {
+            for size in bucket_sizes {
                 rows.push(offset + hash % size);
                 offset += size;
             }
@@ -65,78 +65,83 @@ impl Engram {
     }
 
     /// The number of rows in each table.
-    pub fn sizes(&self) -> Vec<usize> {
+    pub fn table_sizes(&self) -> Vec<usize> {
         self.tables
             .iter()
-            .map(|table| table.buckets.iter().sum::<u64>() as usize)
+            .map(|table| table.bucket_sizes.iter().sum::<u64>() as usize)
             .collect()
     }
 
-    pub(super) fn read(reader: &Reader<'_>) -> Result<Option<Self>, Error> {
+    pub(super) fn read(reader: &ConfigReader<'_>) -> Result<Option<Self>, Error> {
         let keys = reader.keys;
         let layers = keys.list(reader.key("engram_layer_ids", "ple.layers"), reader.layers)?;
         let ngram_key = reader.key("engram_max_ngram_size", "ple.ngram_size");
-        let token_map = keys.list("engram.token_map", SIZE_LIMIT)?;
+        let token_map = keys.list("engram.token_map", MAX_DIM_SIZE)?;
         let mut engram = Self {
-            ngram: keys.count(ngram_key)?,
-            heads: keys.count(reader.key("engram_n_heads", "ple.heads_per_ngram"))?,
-            dim: keys.count(reader.key("engram_head_dim", "embedding_length_per_layer_input"))?,
+            max_ngram_size: keys.size_or_zero(ngram_key)?,
+            heads: keys.size_or_zero(reader.key("engram_n_heads", "ple.heads_per_ngram"))?,
+            head_dim: keys
+                .size_or_zero(reader.key("engram_head_dim", "embedding_length_per_layer_input"))?,
             classes: match token_map.iter().max() {
                 Some(last) => last + 1,
-                None => keys.count("engram_compressed_vocab_size")?,
+                None => keys.size_or_zero("engram_compressed_vocab_size")?,
             },
-            pad: keys.count(reader.key("engram_pad_token_id", "engram.pad_token_id"))?,
+            pad_token: keys
+                .size_or_zero(reader.key("engram_pad_token_id", "engram.pad_token_id"))?,
             tables: Vec::new(),
         };
         let size_key = reader.key("engram_vocab_size", "ple.head_vocab_sizes");
-        let least = keys
+        let min_bucket_size = keys
             .get(size_key)
             .and_then(|size| size.get(0).unwrap_or(size).as_u64());
         if layers.is_empty() {
             return Ok(None);
         }
-        let least = least.filter(|least| (2..BUCKET_LIMIT).contains(least));
-        let least = least.ok_or_else(|| keys.bad(size_key, "is missing or too large"))?;
-        if engram.ngram < 2
-            || [engram.heads, engram.dim, engram.classes].contains(&0)
-            || layers.len() * engram.columns() > COLUMN_LIMIT
+        let min_bucket_size = min_bucket_size
+            .filter(|min_bucket_size| (2..MAX_ENGRAM_BUCKET_ROWS).contains(min_bucket_size));
+        let min_bucket_size =
+            min_bucket_size.ok_or_else(|| keys.error(size_key, "is missing or too large"))?;
+        if engram.max_ngram_size < 2
+            || [engram.heads, engram.head_dim, engram.classes].contains(&0)
+            || layers.len() * engram.columns() > MAX_ENGRAM_COLUMNS
         {
-            return Err(keys.bad(
+            return Err(keys.error(
                 ngram_key,
                 "or another size of the n-gram memory is missing or too large",
             ));
         }
 
-        let mut primes = (least..).filter(|n| (2..=n.isqrt()).all(|divisor| n % divisor != 0));
+        let mut primes =
+            (min_bucket_size..).filter(|n| (2..=n.isqrt()).all(|divisor| n % divisor != 0));
         for layer in layers {
             let multipliers = multipliers(layer, engram.classes)
-                .take(engram.ngram)
+                .take(engram.max_ngram_size)
                 .collect();
-            let buckets = primes.by_ref().take(engram.columns()).collect();
-            engram.tables.push(Hashing {
+            let bucket_sizes = primes.by_ref().take(engram.columns()).collect();
+            engram.tables.push(EngramHashParams {
                 layer,
                 multipliers,
-                buckets,
+                bucket_sizes,
             });
         }
 
-        let buckets: Vec<u64> = engram
+        let bucket_sizes: Vec<u64> = engram
             .tables
             .iter()
-            .flat_map(|table| table.buckets.clone())
+            .flat_map(|table| table.bucket_sizes.clone())
             .collect();
-        let offsets: Vec<u64> = (0..buckets.len())
-            .map(|column| buckets[..column].iter().sum())
+        let offsets: Vec<u64> = (0..bucket_sizes.len())
+            .map(|column| bucket_sizes[..column].iter().sum())
             .collect();
         let multipliers: Vec<_> = engram
             .tables
             .iter()
             .flat_map(|table| &table.multipliers)
             .collect();
-        keys.only("engram_num_embeddings", engram.sizes())?;
-        keys.only("ple.head_vocab_sizes", buckets)?;
-        keys.only("ple.head_offsets", offsets)?;
-        keys.only("ple.layer_multipliers", json!(multipliers))?;
+        keys.allow_only("engram_num_embeddings", engram.table_sizes())?;
+        keys.allow_only("ple.head_vocab_sizes", bucket_sizes)?;
+        keys.allow_only("ple.head_offsets", offsets)?;
+        keys.allow_only("ple.layer_multipliers", json!(multipliers))?;
         Ok(Some(engram))
     }
 }
@@ -157,7 +162,7 @@ fn multipliers(layer: usize, classes: usize) -> impl Iterator<Item = u64> {
     })
     .skip(2)
     .map(|state| ((state >> 64 ^ state) as u64).rotate_right((state >> 122) as u32))
-    .map(move |draw| u128::from(draw) * u128::from(bound))
+    .map(move |random| u128::from(random) * u128::from(bound))
     .filter(move |product| *product as u64 >= bound.wrapping_neg() % bound)
     .map(|product| 2 * (product >> 64) as u64 + 1)
 }

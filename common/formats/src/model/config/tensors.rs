@@ -1,135 +1,158 @@
-//! Lists the tensors of a decoder with a given shape, by their canonical names.
+//! Lists the tensors of a decoder with a given config, by their canonical names.
 //!
 //! A test compares this list with the golden checkpoints of every family, which contain exactly
 //! these tensors.
 
-use super::{Attention, Config, Experts, FeedForward, Indexer, Latent, LayerSpec, Recurrent};
+use super::{
+    AttentionSpec, DecoderConfig, FeedForwardSpec, GatedDeltaNetSpec, LayerSpec, MlaSpec, MoeSpec,
+    SparseIndexerSpec,
+};
 
 /// A required tensor. `shape` starts with the outermost axis.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Wanted {
+pub struct TensorSpec {
     pub name: String,
     pub shape: Vec<usize>,
 }
 
 /// Collects the tensors, block by block.
 #[derive(Default)]
-pub(in crate::model) struct List(Vec<Wanted>);
+pub(in crate::model) struct TensorSpecList(Vec<TensorSpec>);
 
-impl List {
-    pub(in crate::model) fn into_wanted(self) -> Vec<Wanted> {
+impl TensorSpecList {
+    pub(in crate::model) fn into_specs(self) -> Vec<TensorSpec> {
         self.0
     }
     pub(in crate::model) fn add(&mut self, name: String, shape: &[usize]) {
-        self.0.push(Wanted {
+        self.0.push(TensorSpec {
             name,
             shape: shape.to_vec(),
         });
     }
 
     /// Adds a whole decoder, with the names of transformers.
-    pub(super) fn standard(&mut self, config: &Config) {
-        let Config {
-            hidden, vocabulary, ..
+    pub(super) fn add_standard_decoder(&mut self, config: &DecoderConfig) {
+        let DecoderConfig {
+            hidden_size,
+            vocab_size,
+            ..
         } = *config;
         self.add(
             "model.embed_tokens.weight".to_owned(),
-            &[vocabulary, hidden],
+            &[vocab_size, hidden_size],
         );
-        if !config.tied {
-            self.add("lm_head.weight".to_owned(), &[vocabulary, hidden]);
+        if !config.has_tied_embeddings {
+            self.add("lm_head.weight".to_owned(), &[vocab_size, hidden_size]);
         }
         for (index, layer) in config.layers.iter().enumerate() {
-            self.standard_layer(&format!("model.layers.{index}"), config, layer);
+            self.add_standard_layer(&format!("model.layers.{index}"), config, layer);
         }
-        self.add("model.norm.weight".to_owned(), &[hidden]);
+        self.add("model.norm.weight".to_owned(), &[hidden_size]);
     }
 
-    pub(super) fn standard_layer(&mut self, name: &str, config: &Config, layer: &LayerSpec) {
+    pub(super) fn add_standard_layer(
+        &mut self,
+        name: &str,
+        config: &DecoderConfig,
+        layer: &LayerSpec,
+    ) {
         let name = |part: &str| format!("{name}.{part}");
-        let hidden = config.hidden;
-        self.add(name("input_layernorm.weight"), &[hidden]);
+        let hidden_size = config.hidden_size;
+        self.add(name("input_layernorm.weight"), &[hidden_size]);
         match &layer.attention {
-            Attention::Grouped { .. } => self.grouped(&name("self_attn"), config, layer),
-            Attention::Latent(latent) => self.latent(&name("self_attn"), config, layer, latent),
-            Attention::Recurrent(sizes) => {
-                self.recurrent(&name("linear_attn"), hidden, layer.heads, sizes)
+            AttentionSpec::Gqa { .. } => self.add_gqa(&name("self_attn"), config, layer),
+            AttentionSpec::Mla(mla) => self.add_mla(&name("self_attn"), config, layer, mla),
+            AttentionSpec::Recurrent(spec) => {
+                self.add_gated_delta_net(&name("linear_attn"), hidden_size, layer.heads, spec)
             }
-            Attention::Windowed(_) => unreachable!("windowed attention has no standard names"),
+            AttentionSpec::Windowed(_) => unreachable!("windowed attention has no standard names"),
         }
-        self.add(name("post_attention_layernorm.weight"), &[hidden]);
-        self.feed_forward(&name("mlp"), config, layer);
+        self.add(name("post_attention_layernorm.weight"), &[hidden_size]);
+        self.add_feed_forward(&name("mlp"), config, layer);
     }
 
-    pub(super) fn feed_forward(&mut self, name: &str, config: &Config, layer: &LayerSpec) {
+    pub(super) fn add_feed_forward(
+        &mut self,
+        name: &str,
+        config: &DecoderConfig,
+        layer: &LayerSpec,
+    ) {
         match &layer.feed_forward {
-            FeedForward::Dense(width) => self.mlp(name, config, *width),
-            FeedForward::Experts(experts) => self.experts(name, config, experts),
+            FeedForwardSpec::Dense(intermediate_size) => {
+                self.add_mlp(name, config, *intermediate_size)
+            }
+            FeedForwardSpec::Moe(experts) => self.add_moe(name, config, experts),
         }
-        if let Some(width) = layer.gated_expert {
-            self.mlp(&format!("{name}.shared_expert"), config, width);
+        if let Some(intermediate_size) = layer.gated_expert_size {
+            self.add_mlp(&format!("{name}.shared_expert"), config, intermediate_size);
             self.add(
                 format!("{name}.shared_expert_gate.weight"),
-                &[1, config.hidden],
+                &[1, config.hidden_size],
             );
         }
     }
 
     /// Adds a gated feed-forward block.
-    fn mlp(&mut self, name: &str, config: &Config, intermediate: usize) {
+    fn add_mlp(&mut self, name: &str, config: &DecoderConfig, intermediate_size: usize) {
         let [gate, up, down] = config
             .family
             .layout
             .mlp_names
             .map(|part| format!("{name}.{part}.weight"));
-        self.add(gate, &[intermediate, config.hidden]);
-        self.add(up, &[intermediate, config.hidden]);
-        self.add(down, &[config.hidden, intermediate]);
+        self.add(gate, &[intermediate_size, config.hidden_size]);
+        self.add(up, &[intermediate_size, config.hidden_size]);
+        self.add(down, &[config.hidden_size, intermediate_size]);
     }
 
-    fn experts(&mut self, name: &str, config: &Config, experts: &Experts) {
+    fn add_moe(&mut self, name: &str, config: &DecoderConfig, experts: &MoeSpec) {
         self.add(
             format!("{name}.gate.weight"),
-            &[experts.count, config.hidden],
+            &[experts.count, config.hidden_size],
         );
         if experts.is_hashed {
             self.add(
                 format!("{name}.gate.tid2eid"),
-                &[config.vocabulary, experts.per_token],
+                &[config.vocab_size, experts.per_token],
             );
         } else if let Some(bias) = experts.bias_name() {
             self.add(format!("{name}.gate.{bias}"), &[experts.count]);
         }
         for expert in 0..experts.count {
-            self.mlp(
+            self.add_mlp(
                 &format!("{name}.experts.{expert}"),
                 config,
-                experts.intermediate,
+                experts.intermediate_size,
             );
         }
         if experts.shared > 0 {
-            self.mlp(
+            self.add_mlp(
                 &format!("{name}.shared_experts"),
                 config,
-                experts.shared * experts.intermediate,
+                experts.shared * experts.intermediate_size,
             );
         }
     }
 
     /// Adds the part of an indexer that makes queries.
-    pub(super) fn indexer(&mut self, name: &str, config: &Config, indexer: Indexer, q_rank: usize) {
+    pub(super) fn add_indexer(
+        &mut self,
+        name: &str,
+        config: &DecoderConfig,
+        indexer: SparseIndexerSpec,
+        q_lora_rank: usize,
+    ) {
         self.add(
             format!("{name}.indexer.wq_b.weight"),
-            &[indexer.heads * indexer.dim, q_rank],
+            &[indexer.heads * indexer.head_dim, q_lora_rank],
         );
         self.add(
             format!("{name}.indexer.weights_proj.weight"),
-            &[indexer.heads, config.hidden],
+            &[indexer.heads, config.hidden_size],
         );
     }
 
-    /// Adds attention whose heads share keys and values in groups.
-    fn grouped(&mut self, name: &str, config: &Config, layer: &LayerSpec) {
+    /// Adds the tensors of GQA.
+    fn add_gqa(&mut self, name: &str, config: &DecoderConfig, layer: &LayerSpec) {
         let head_dim = layer.head_dim();
         let (width, kv_width) = (layer.heads * head_dim, layer.kv_heads() * head_dim);
         for (part, outputs) in [
@@ -137,7 +160,10 @@ impl List {
             ("k_proj", kv_width),
             ("v_proj", kv_width),
         ] {
-            self.add(format!("{name}.{part}.weight"), &[outputs, config.hidden]);
+            self.add(
+                format!("{name}.{part}.weight"),
+                &[outputs, config.hidden_size],
+            );
             if layer.qkv_bias {
                 self.add(format!("{name}.{part}.bias"), &[outputs]);
             }
@@ -146,61 +172,76 @@ impl List {
             self.add(format!("{name}.q_norm.weight"), &[head_dim]);
             self.add(format!("{name}.k_norm.weight"), &[head_dim]);
         }
-        self.add(format!("{name}.o_proj.weight"), &[config.hidden, width]);
+        self.add(
+            format!("{name}.o_proj.weight"),
+            &[config.hidden_size, width],
+        );
     }
 
-    fn recurrent(&mut self, name: &str, hidden: usize, heads: usize, sizes: &Recurrent) {
-        let (channels, values) = (sizes.channels(heads), heads * sizes.value_dim);
+    fn add_gated_delta_net(
+        &mut self,
+        name: &str,
+        hidden_size: usize,
+        heads: usize,
+        spec: &GatedDeltaNetSpec,
+    ) {
+        let (conv_dim, values) = (spec.conv_dim(heads), heads * spec.value_dim);
         let mut add = |part: &str, shape: &[usize]| self.add(format!("{name}.{part}"), shape);
-        add("in_proj_qkv.weight", &[channels, hidden]);
-        add("in_proj_z.weight", &[values, hidden]);
-        add("in_proj_a.weight", &[heads, hidden]);
-        add("in_proj_b.weight", &[heads, hidden]);
-        add("conv1d.weight", &[channels, 1, sizes.taps]);
+        add("in_proj_qkv.weight", &[conv_dim, hidden_size]);
+        add("in_proj_z.weight", &[values, hidden_size]);
+        add("in_proj_a.weight", &[heads, hidden_size]);
+        add("in_proj_b.weight", &[heads, hidden_size]);
+        add("conv1d.weight", &[conv_dim, 1, spec.conv_kernel_size]);
         add("A_log", &[heads]);
         add("dt_bias", &[heads]);
-        add("norm.weight", &[sizes.value_dim]);
-        add("out_proj.weight", &[hidden, values]);
+        add("norm.weight", &[spec.value_dim]);
+        add("out_proj.weight", &[hidden_size, values]);
     }
 
-    fn latent(&mut self, name: &str, config: &Config, layer: &LayerSpec, latent: &Latent) {
-        let (hidden, heads, rank) = (config.hidden, layer.heads, latent.kv_rank);
-        let width = heads * latent.query_dim();
-        if let Some((indexer, q_rank)) = layer.indexer.zip(latent.q_rank) {
-            self.indexer(name, config, indexer, q_rank);
-            self.add(format!("{name}.indexer.wk.weight"), &[indexer.dim, hidden]);
-            self.add(format!("{name}.indexer.k_norm.weight"), &[indexer.dim]);
-            self.add(format!("{name}.indexer.k_norm.bias"), &[indexer.dim]);
+    fn add_mla(&mut self, name: &str, config: &DecoderConfig, layer: &LayerSpec, mla: &MlaSpec) {
+        let (hidden_size, heads, rank) = (config.hidden_size, layer.heads, mla.kv_lora_rank);
+        let width = heads * mla.query_dim();
+        if let Some((indexer, q_lora_rank)) = layer.indexer.zip(mla.q_lora_rank) {
+            self.add_indexer(name, config, indexer, q_lora_rank);
+            self.add(
+                format!("{name}.indexer.wk.weight"),
+                &[indexer.head_dim, hidden_size],
+            );
+            self.add(format!("{name}.indexer.k_norm.weight"), &[indexer.head_dim]);
+            self.add(format!("{name}.indexer.k_norm.bias"), &[indexer.head_dim]);
         }
-        match latent.q_rank {
-            None => self.add(format!("{name}.q_proj.weight"), &[width, hidden]),
-            Some(q_rank) => {
-                self.add(format!("{name}.q_a_proj.weight"), &[q_rank, hidden]);
-                self.add(format!("{name}.q_a_layernorm.weight"), &[q_rank]);
-                self.add(format!("{name}.q_b_proj.weight"), &[width, q_rank]);
+        match mla.q_lora_rank {
+            None => self.add(format!("{name}.q_proj.weight"), &[width, hidden_size]),
+            Some(q_lora_rank) => {
+                self.add(
+                    format!("{name}.q_a_proj.weight"),
+                    &[q_lora_rank, hidden_size],
+                );
+                self.add(format!("{name}.q_a_layernorm.weight"), &[q_lora_rank]);
+                self.add(format!("{name}.q_b_proj.weight"), &[width, q_lora_rank]);
             }
         }
         self.add(
             format!("{name}.kv_a_proj_with_mqa.weight"),
-            &[rank + latent.rope_dim, hidden],
+            &[rank + mla.rope_dim, hidden_size],
         );
         self.add(format!("{name}.kv_a_layernorm.weight"), &[rank]);
         self.add(
             format!("{name}.kv_b_proj.weight"),
-            &[heads * (latent.nope_dim + latent.value_dim), rank],
+            &[heads * (mla.nope_dim + mla.value_dim), rank],
         );
         self.add(
             format!("{name}.o_proj.weight"),
-            &[hidden, heads * latent.value_dim],
+            &[hidden_size, heads * mla.value_dim],
         );
     }
 }
 
-impl Config {
-    /// Lists every tensor that the decoder loads. N-gram tables stay on disk; see `Source::ngram_tables`.
-    pub fn tensors(&self) -> Vec<Wanted> {
-        let mut list = List::default();
-        (self.family.layout.tensors)(&mut list, self);
+impl DecoderConfig {
+    /// Lists every tensor that the decoder loads. N-gram tables stay on disk; see `WeightSource::ngram_tables`.
+    pub fn tensors(&self) -> Vec<TensorSpec> {
+        let mut list = TensorSpecList::default();
+        (self.family.layout.list_tensors)(&mut list, self);
         list.0
     }
 }
@@ -210,8 +251,8 @@ mod tests {
     use std::collections::BTreeMap;
     use std::path::Path;
 
-    use crate::model::weights::Source;
-    use crate::safetensors::File;
+    use crate::model::weights::WeightSource;
+    use crate::safetensors::SafetensorsFile;
 
     #[test]
     fn golden_checkpoints_of_every_family_contain_exactly_the_listed_tensors() {
@@ -228,15 +269,15 @@ mod tests {
         ];
         for model in models {
             let folder = golden.join(model);
-            let source = Source::open(&folder).unwrap();
+            let source = WeightSource::open(&folder).unwrap();
             let config = source.config().unwrap();
             let wanted: BTreeMap<_, _> = config
                 .tensors()
                 .into_iter()
                 .map(|t| (t.name, t.shape))
                 .collect();
-            let file = File::open(folder.join("model.safetensors"), None).unwrap();
-            let shape = |t: &crate::safetensors::Tensor| {
+            let file = SafetensorsFile::open(folder.join("model.safetensors"), None).unwrap();
+            let shape = |t: &crate::safetensors::CheckpointTensor| {
                 t.shape.iter().map(|n| *n as usize).collect::<Vec<_>>()
             };
             let found: BTreeMap<_, _> =

@@ -1,11 +1,11 @@
 //! Tests with model descriptions of all families in both generations, valid and invalid.
 
-use izar_common::prefix::BLOCK;
+use izar_common::prefix::PREFIX_BLOCK_TOKENS;
 use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
-use crate::gguf::{File, Value as Meta, Writer};
+use crate::gguf::{GgufFile, GgufValue as Meta, GgufWriter};
 
 fn sample() -> Value {
     json!({
@@ -14,10 +14,10 @@ fn sample() -> Value {
         "rms_norm_eps": 1e-5, "hidden_act": "silu", "torch_dtype": "float32", "tie_word_embeddings": true,
     })
 }
-fn read(change: impl FnOnce(&mut Value)) -> Result<Config, String> {
+fn read(change: impl FnOnce(&mut Value)) -> Result<DecoderConfig, String> {
     let mut value = sample();
     change(&mut value);
-    Config::from_json("config.json", value.to_string().as_bytes()).map_err(|e| e.to_string())
+    DecoderConfig::from_json("config.json", value.to_string().as_bytes()).map_err(|e| e.to_string())
 }
 fn refused(key: &str, value: Value) -> String {
     read(|v| v[key] = value).unwrap_err()
@@ -41,14 +41,14 @@ fn both_versions_of_transformers_describe_the_same_model() {
         (
             config.layers[0].head_dim(),
             config.layers[0].kv_heads(),
-            config.tied,
+            config.has_tied_embeddings,
             config.rope_theta
         ),
         (16, 2, true, 5e5)
     );
     assert!(matches!(
         config.rope_scaling,
-        Scaling::Llama3 { factor: 8.0, .. }
+        RopeScaling::Llama3 { factor: 8.0, .. }
     ));
 }
 
@@ -111,15 +111,15 @@ fn impossible_sizes_are_refused_by_their_key() {
             .unwrap_err()
             .contains("is missing")
     );
-    assert!(Config::from_json("config.json", b"[]").is_err());
-    assert!(Config::from_json("config.json", b"{").is_err());
+    assert!(DecoderConfig::from_json("config.json", b"[]").is_err());
+    assert!(DecoderConfig::from_json("config.json", b"{").is_err());
 }
 
 #[test]
 fn there_may_be_one_or_several_end_tokens() {
-    assert_eq!(tokens(Some(&json!(2))), [2]);
-    assert_eq!(tokens(Some(&json!([2, 7]))), [2, 7]);
-    assert_eq!(tokens(None), [] as [Token; 0]);
+    assert_eq!(token_ids(Some(&json!(2))), [2]);
+    assert_eq!(token_ids(Some(&json!([2, 7]))), [2, 7]);
+    assert_eq!(token_ids(None), [] as [TokenId; 0]);
 }
 
 /// What transformers 5 writes for a small mixture-of-experts model.
@@ -210,8 +210,8 @@ fn deepseek_v2_lite() -> Value {
     value
 }
 
-fn parse(value: &Value) -> Result<Config, String> {
-    Config::from_json("config.json", value.to_string().as_bytes()).map_err(|e| e.to_string())
+fn parse(value: &Value) -> Result<DecoderConfig, String> {
+    DecoderConfig::from_json("config.json", value.to_string().as_bytes()).map_err(|e| e.to_string())
 }
 
 /// Changes a key of a description, and expects an error that contains all of `words`.
@@ -224,19 +224,19 @@ fn refuses(mut value: Value, key: &str, to: Value, words: &str) {
 #[test]
 fn qwen_has_experts_in_the_layers_given_by_step_and_list() {
     let config = parse(&qwen3_moe()).unwrap();
-    let experts = config.layers[0].experts().unwrap();
+    let experts = config.layers[0].moe().unwrap();
     assert_eq!(
         (
             experts.count,
             experts.per_token,
-            experts.intermediate,
+            experts.intermediate_size,
             experts.shared
         ),
         (8, 2, 48, 0)
     );
     assert_eq!(
         (experts.scoring, experts.groups, experts.normalized),
-        (Scoring::Softmax, 1, true)
+        (RouterScoring::Softmax, 1, true)
     );
     assert!(
         config.layers[0].qk_norm && !config.layers[0].qkv_bias && config.layers[0].head_dim() == 32
@@ -248,7 +248,7 @@ fn qwen_has_experts_in_the_layers_given_by_step_and_list() {
     let config = parse(&stepped).unwrap();
     assert_eq!(
         (0..4)
-            .map(|layer| config.layers[layer].experts().is_some())
+            .map(|layer| config.layers[layer].moe().is_some())
             .collect::<Vec<_>>(),
         [false, true, false, false]
     );
@@ -282,15 +282,15 @@ fn qwen_has_experts_in_the_layers_given_by_step_and_list() {
 fn deepseek_is_the_same_in_both_generations() {
     let four = parse(&deepseek_v3()).unwrap();
     assert_eq!(Ok(&four), parse(&deepseek_v3_in_five()).as_ref());
-    let latent = Latent {
-        q_rank: Some(1536),
-        kv_rank: 512,
+    let mla = MlaSpec {
+        q_lora_rank: Some(1536),
+        kv_lora_rank: 512,
         nope_dim: 128,
         rope_dim: 64,
         value_dim: 128,
         interleaved: true,
     };
-    assert_eq!(four.layers[0].attention, Attention::Latent(latent));
+    assert_eq!(four.layers[0].attention, AttentionSpec::Mla(mla));
     assert_eq!(
         (
             four.layers[0].head_dim(),
@@ -301,13 +301,13 @@ fn deepseek_is_the_same_in_both_generations() {
     );
     assert_eq!(
         (
-            four.block_values() / BLOCK / four.layers.len(),
-            four.mixture().unwrap().count
+            four.kv_block_elements() / PREFIX_BLOCK_TOKENS / four.layers.len(),
+            four.moe().unwrap().count
         ),
         (576, 256)
     );
-    assert!(four.layers[2].experts().is_none());
-    let experts = four.layers[3].experts().unwrap();
+    assert!(four.layers[2].moe().is_none());
+    let experts = four.layers[3].moe().unwrap();
     assert_eq!(
         (
             experts.count,
@@ -318,45 +318,45 @@ fn deepseek_is_the_same_in_both_generations() {
         (256, 8, 1, 2.5)
     );
     assert_eq!(
-        (experts.groups, experts.groups_kept, experts.normalized),
+        (experts.groups, experts.top_k_groups, experts.normalized),
         (8, 4, true)
     );
-    assert_eq!(experts.scoring, Scoring::Sigmoid);
+    assert_eq!(experts.scoring, RouterScoring::Sigmoid);
     // YaRN's weights cancel out in cosines, and are squared in scores.
-    assert_eq!(four.rope_magnitude(), 1.0);
+    assert_eq!(four.rope_attention_factor(), 1.0);
     let gain = 0.1 * 40_f32.ln() + 1.0;
-    assert!((four.score_scale(&four.layers[0]) - gain * gain / 192_f32.sqrt()).abs() < 1e-6);
+    assert!((four.softmax_scale(&four.layers[0]) - gain * gain / 192_f32.sqrt()).abs() < 1e-6);
 }
 
 #[test]
 fn the_second_generation_of_deepseek_scores_by_softmax() {
     let lite = parse(&deepseek_v2_lite()).unwrap();
-    let Attention::Latent(latent) = lite.layers[0].attention else {
+    let AttentionSpec::Mla(mla) = lite.layers[0].attention else {
         panic!("no latent attention")
     };
     assert_eq!(
-        (lite.family, latent.q_rank, latent.interleaved),
-        (&family::deepseek::V2, None, true)
+        (lite.family, mla.q_lora_rank, mla.interleaved),
+        (&family::deepseek::DEEPSEEK_V2, None, true)
     );
-    let experts = lite.layers[1].experts().unwrap();
+    let experts = lite.layers[1].moe().unwrap();
     assert_eq!(
-        (experts.scoring, experts.groups, experts.groups_kept),
-        (Scoring::Softmax, 1, 1)
+        (experts.scoring, experts.groups, experts.top_k_groups),
+        (RouterScoring::Softmax, 1, 1)
     );
     assert_eq!(
         (experts.normalized, experts.shared, experts.scale),
         (false, 2, 1.0)
     );
     let gain = 0.0707 * 40_f32.ln() + 1.0;
-    assert!((lite.score_scale(&lite.layers[0]) - gain * gain / 192_f32.sqrt()).abs() < 1e-6);
+    assert!((lite.softmax_scale(&lite.layers[0]) - gain * gain / 192_f32.sqrt()).abs() < 1e-6);
     let mut whole = deepseek_v2_lite();
     (whole["topk_method"], whole["n_group"], whole["topk_group"]) =
         (json!("group_limited_greedy"), json!(8), json!(3));
     let experts = parse(&whole).unwrap();
     assert_eq!(
         (
-            experts.layers[1].experts().unwrap().groups,
-            experts.layers[1].experts().unwrap().groups_kept
+            experts.layers[1].moe().unwrap().groups,
+            experts.layers[1].moe().unwrap().top_k_groups
         ),
         (8, 3)
     );
@@ -478,8 +478,8 @@ fn dense_models_with_yarn_scale_their_rotation() {
             json!({"type": "yarn", "factor": 4.0, "original_max_position_embeddings": 64});
     });
     let config = config.unwrap();
-    assert!((config.rope_magnitude() - (0.1 * 4_f32.ln() + 1.0)).abs() < 1e-6);
-    assert_eq!(config.score_scale(&config.layers[0]), 0.25);
+    assert!((config.rope_attention_factor() - (0.1 * 4_f32.ln() + 1.0)).abs() < 1e-6);
+    assert_eq!(config.softmax_scale(&config.layers[0]), 0.25);
     // If the factor is missing, it follows from the two context lengths.
     let implied = read(|v| {
         v["model_type"] = json!("qwen2");
@@ -490,14 +490,14 @@ fn dense_models_with_yarn_scale_their_rotation() {
 }
 
 /// GGUF metadata: an architecture, and keys under its name.
-fn gguf(architecture: &str, keys: &[(&str, Meta)]) -> Result<Config, String> {
-    let mut writer = Writer::default()
+fn gguf(architecture: &str, keys: &[(&str, Meta)]) -> Result<DecoderConfig, String> {
+    let mut writer = GgufWriter::default()
         .key("general.architecture", architecture)
         .key("tokenizer.ggml.tokens", ["a"]);
     for (key, value) in keys {
         writer = writer.key(&format!("{architecture}.{key}"), value.clone());
     }
-    Config::from_gguf("m.gguf", &File::from_bytes(writer.finish()).unwrap())
+    DecoderConfig::from_gguf("m.gguf", &GgufFile::from_bytes(writer.finish()).unwrap())
         .map_err(|e| e.to_string())
 }
 
@@ -549,9 +549,9 @@ fn deepseek2() -> Vec<(&'static str, Meta)> {
 
 #[test]
 fn gguf_describes_the_same_deepseek_model() {
-    let from_json = Config {
-        vocabulary: 1,
-        tied: true,
+    let from_json = DecoderConfig {
+        vocab_size: 1,
+        has_tied_embeddings: true,
         ..parse(&deepseek_v3()).unwrap()
     };
     assert_eq!(gguf("deepseek2", &deepseek2()), Ok(from_json.clone()));
@@ -577,10 +577,10 @@ fn gguf_describes_the_same_deepseek_model() {
         .contains(key)
     });
     let second = gguf("deepseek2", &second).unwrap();
-    assert_eq!(second.family, &family::deepseek::V2);
+    assert_eq!(second.family, &family::deepseek::DEEPSEEK_V2);
     assert_eq!(
-        second.layers[3].experts().unwrap().scoring,
-        Scoring::Softmax
+        second.layers[3].moe().unwrap().scoring,
+        RouterScoring::Softmax
     );
 }
 
@@ -699,17 +699,20 @@ fn gguf_metadata_that_changes_the_computation_is_refused_by_its_key() {
 #[test]
 fn gguf_scaling_and_neutral_keys_are_read() {
     let scaling = |more: &[(&'static str, Meta)]| gguf("llama", &keys(more)).unwrap().rope_scaling;
-    assert_eq!(scaling(&[("expert_count", 0_u32.into())]), Scaling::None);
+    assert_eq!(
+        scaling(&[("expert_count", 0_u32.into())]),
+        RopeScaling::None
+    );
     let factor = ("rope.scaling.factor", Meta::from(4_f32));
     assert_eq!(
         scaling(std::slice::from_ref(&factor)),
-        Scaling::Linear { factor: 4.0 }
+        RopeScaling::Linear { factor: 4.0 }
     );
     assert_eq!(
         scaling(&[("rope.scaling.type", "none".into()), factor.clone()]),
-        Scaling::None
+        RopeScaling::None
     );
-    let Scaling::Yarn(yarn) = scaling(&[("rope.scaling.type", "yarn".into()), factor]) else {
+    let RopeScaling::Yarn(yarn) = scaling(&[("rope.scaling.type", "yarn".into()), factor]) else {
         panic!("no YaRN")
     };
     assert_eq!(
@@ -724,7 +727,7 @@ fn gguf_scaling_and_neutral_keys_are_read() {
     let moe = gguf("qwen3moe", &keys(&experts)).unwrap();
     assert!(
         moe.layers[60]
-            .experts()
+            .moe()
             .is_some_and(|experts| experts.normalized && experts.count == 8)
     );
 }
@@ -744,8 +747,8 @@ proptest! {
         }
         if let Ok(config) = parse(&value) {
             prop_assert!(config.rope_frequencies().iter().all(|f| f.is_finite()));
-            prop_assert!(config.layers.iter().filter_map(LayerSpec::experts).all(|e| e.per_token <= e.count));
-            prop_assert!(config.layers[0].heads % config.layers[0].kv_heads() == 0 && config.score_scale(&config.layers[0]) > 0.0);
+            prop_assert!(config.layers.iter().filter_map(LayerSpec::moe).all(|e| e.per_token <= e.count));
+            prop_assert!(config.layers[0].heads % config.layers[0].kv_heads() == 0 && config.softmax_scale(&config.layers[0]) > 0.0);
         }
     }
 }

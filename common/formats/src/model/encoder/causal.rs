@@ -1,57 +1,57 @@
-//! Finds the shape of a language model that serves as an encoder. Unlike BERT's, it does not follow
-//! from `config.json` alone: the names of the stored tensors matter too.
+//! Finds the config of a language model that serves as an encoder. Unlike BERT's, it does not follow from `config.json`
+//! alone: the names of the stored tensors matter too.
 
-use izar_common::manifest::{BERT, XLM_ROBERTA};
+use izar_common::manifest::{BERT_ARCHITECTURE, XLM_ROBERTA_ARCHITECTURE};
 
-use super::{Causal, Encoder, Head, Kind};
+use super::{CausalEncoderConfig, EncoderConfig, EncoderKind, RerankerHead};
 use crate::model::Error;
 use crate::model::config::family::{llama, qwen};
-use crate::model::config::tensors::Wanted;
-use crate::model::weights::Source;
+use crate::model::config::tensors::TensorSpec;
+use crate::model::weights::WeightSource;
 
-impl Encoder {
-    /// Checks, without reading weights, that a language model has all that an encoder reads of it.
-    pub fn of_decoder(source: &Source, head: Option<Head>) -> Result<Self, Error> {
+impl EncoderConfig {
+    /// Checks, without reading weights, that a language model has all tensors that an encoder needs.
+    pub fn from_decoder(source: &WeightSource, head: Option<RerankerHead>) -> Result<Self, Error> {
         let config = source.config()?;
         if ![llama::LLAMA, qwen::QWEN2, qwen::QWEN3].contains(config.family) {
             return Err(Error::Key {
                 file: "config.json".into(),
                 key: "model_type".into(),
                 reason: format!(
-                    "is \"{}\"; embedders and rerankers must be {BERT}, {XLM_ROBERTA}, llama, qwen2 or qwen3",
+                    "is \"{}\"; embedders and rerankers must be {BERT_ARCHITECTURE}, {XLM_ROBERTA_ARCHITECTURE}, llama, qwen2 or qwen3",
                     config.family.name()
                 ),
             });
         }
-        let prefix = if source.has("norm.weight") {
+        let prefix = if source.has_tensor("norm.weight") {
             ""
         } else {
             "model."
         };
         let head = head.map(|head| {
             let (name, rows) = match head {
-                Head::Classifier => ("score.weight".into(), 1),
-                Head::Vocabulary if config.tied => {
-                    (format!("{prefix}embed_tokens.weight"), config.vocabulary)
+                RerankerHead::Classifier => ("score.weight".into(), 1),
+                RerankerHead::Vocabulary if config.has_tied_embeddings => {
+                    (format!("{prefix}embed_tokens.weight"), config.vocab_size)
                 }
-                Head::Vocabulary => ("lm_head.weight".into(), config.vocabulary),
+                RerankerHead::Vocabulary => ("lm_head.weight".into(), config.vocab_size),
             };
-            Wanted {
+            TensorSpec {
                 name,
-                shape: vec![rows, config.hidden],
+                shape: vec![rows, config.hidden_size],
             }
         });
         let encoder = Self {
-            vocabulary: config.vocabulary,
-            context: config.context,
-            types: 0,
+            vocab_size: config.vocab_size,
+            max_context: config.max_context,
+            type_vocab_size: 0,
             layers: config.layers.len(),
-            hidden: config.hidden,
-            intermediate: config.layers[0].intermediate(),
+            hidden_size: config.hidden_size,
+            intermediate_size: config.layers[0].intermediate_size(),
             heads: config.layers[0].heads,
             norm_epsilon: config.norm_epsilon,
-            is_cross: head.is_some(),
-            kind: Kind::Causal(Box::new(Causal {
+            is_cross_encoder: head.is_some(),
+            kind: EncoderKind::Causal(Box::new(CausalEncoderConfig {
                 config: config.clone(),
                 prefix,
                 head,

@@ -4,27 +4,30 @@
 //! The vendor and transformers describe them with different keys, and name their tensors differently.
 //! The vendor's names are the canonical ones.
 
-use super::{Activation, Error, Keys, LAYER_LIMIT, List, Names, Norm, Stack, size_within};
+use super::{
+    ConfigKeys, Error, MAX_VISION_LAYERS, MlpActivation, NormKind, TensorSpecList, VitConfig,
+    VitTensorNames, bounded_size,
+};
 
-pub const PATCHES: &str = "model.sam_model.patch_embed.proj";
-pub const POSITIONS: &str = "model.sam_model.pos_embed";
-pub const NECK_NORMS: [&str; 2] = ["model.sam_model.neck.1", "model.sam_model.neck.3"];
+pub const PATCH_EMBED_TENSOR: &str = "model.sam_model.patch_embed.proj";
+pub const POSITION_EMBED_TENSOR: &str = "model.sam_model.pos_embed";
+pub const NECK_NORM_TENSORS: [&str; 2] = ["model.sam_model.neck.1", "model.sam_model.neck.3"];
 /// In a block of SAM: the relative positions of rows, and of columns.
-pub const RELATIVE: [&str; 2] = ["attn.rel_pos_h", "attn.rel_pos_w"];
-pub const QWEN: &str = "model.qwen2_model.model.model";
-pub const PROJECTION: &str = "model.projector.layers";
+pub const RELATIVE_POSITION_TENSORS: [&str; 2] = ["attn.rel_pos_h", "attn.rel_pos_w"];
+pub const QWEN2_TENSOR_PREFIX: &str = "model.qwen2_model.model.model";
+pub const PROJECTOR_TENSOR: &str = "model.projector.layers";
 /// The embedding after an image, in the vendor's spelling.
-pub const END: &str = "model.view_seperator";
+pub const VIEW_SEPARATOR_TENSOR: &str = "model.view_seperator";
 
-/// The patches on the side of an overview and of a tile, and the names of their queries.
-pub const VIEWS: [(usize, &str); 2] = [
+/// For the overview and for a tile: the patches on a side, and the name of the tensor with the learned queries.
+pub const VIEW_SIDES_AND_QUERIES: [(usize, &str); 2] = [
     (64, "model.qwen2_model.query_1024.weight"),
     (48, "model.qwen2_model.query_768.weight"),
 ];
-/// The patches on the side of a token's square.
-pub const MERGE: usize = 4;
+/// A square with this many patches on each side becomes one token.
+pub const SPATIAL_MERGE_SIZE: usize = 4;
 
-const NAMES: Names = Names {
+const SAM_TENSOR_NAMES: VitTensorNames = VitTensorNames {
     prefix: "model.sam_model.blocks",
     attention_norm: "norm1",
     qkv: &["attn.qkv"],
@@ -34,8 +37,8 @@ const NAMES: Names = Names {
     down: "mlp.lin2",
 };
 
-/// Parts of the names in transformers, and what replaces them, in turn.
-const RENAMED: [(&str, &str); 16] = [
+/// Parts of the tensor names in transformers, and the vendor's replacements, which are applied in order.
+const TENSOR_NAME_REPLACEMENTS: [(&str, &str); 16] = [
     ("vision_tower.sam_encoder.layers", "sam_model.blocks"),
     ("vision_tower.sam_encoder", "sam_model"),
     ("patch_embed.projection", "patch_embed.proj"),
@@ -55,190 +58,210 @@ const RENAMED: [(&str, &str); 16] = [
 ];
 
 #[derive(Debug, Clone, PartialEq)]
-pub struct DeepSeekOcr2 {
+pub struct DeepSeekOcr2VisionConfig {
     /// SAM's blocks. Their attention has relative positions.
-    pub stack: Stack,
+    pub vit: VitConfig,
     /// The side of a patch, in pixels.
-    pub patch: usize,
-    /// The side of the windows within which patches attend, except in the `global` blocks.
-    pub window: usize,
-    pub global: Vec<usize>,
+    pub patch_size: usize,
+    /// The side of the windows within which patches attend, except in the `global_layers`.
+    pub window_size: usize,
+    pub global_layers: Vec<usize>,
     /// The channels after SAM's neck, and after the first of the two convolutions that halve it.
     pub channels: [usize; 2],
-    pub qwen: Qwen2,
-    /// The decoder's width.
-    pub width: usize,
+    pub qwen: OcrQwen2Config,
+    /// The decoder's hidden size.
+    pub text_hidden_size: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Qwen2 {
+pub struct OcrQwen2Config {
     pub layers: usize,
-    pub hidden: usize,
+    pub hidden_size: usize,
     pub heads: usize,
     pub kv_heads: usize,
-    pub intermediate: usize,
-    pub epsilon: f32,
+    pub intermediate_size: usize,
+    pub norm_epsilon: f32,
     pub rope_theta: f32,
 }
 
 /// The canonical name of a tensor that has its name from transformers.
-pub(in crate::model) fn canonical(name: &str) -> Option<String> {
+pub(in crate::model) fn canonical_name(name: &str) -> Option<String> {
     let part = name.strip_prefix("model.")?.split('.').next()?;
     let renamed = |name: String, (from, to): &(&str, &str)| name.replace(from, to);
     ["vision_tower", "multi_modal_projector", "view_separator"]
         .contains(&part)
-        .then(|| RENAMED.iter().fold(name.to_owned(), renamed))
+        .then(|| {
+            TENSOR_NAME_REPLACEMENTS
+                .iter()
+                .fold(name.to_owned(), renamed)
+        })
 }
 
-impl DeepSeekOcr2 {
+impl DeepSeekOcr2VisionConfig {
     /// Reads the keys of transformers.
-    pub(super) fn read(outer: &Keys<'_>) -> Result<Option<Self>, Error> {
+    pub(super) fn read(outer: &ConfigKeys<'_>) -> Result<Option<Self>, Error> {
         let Some(keys) = outer.object("vision_config")? else {
             return Ok(None);
         };
-        let sam = object(&keys, "sam_config")?;
-        let qwen = Qwen2::read(&object(&keys, "encoder_config")?)?;
-        let patch = size_within(&sam, "patch_size", 16, 32)?;
-        let hidden = sam.size("hidden_size")?;
-        let stack = Stack {
-            epsilon: sam.positive("layer_norm_eps")?.unwrap_or(1e-6),
-            activation: Activation::read(&sam, "hidden_act", Activation::Gelu)?,
-            intermediate: sam.optional_size("mlp_dim")?.unwrap_or(4 * hidden),
-            ..stack(
+        let sam = required_object(&keys, "sam_config")?;
+        let qwen = OcrQwen2Config::read(&required_object(&keys, "encoder_config")?)?;
+        let patch_size = bounded_size(&sam, "patch_size", 16, 32)?;
+        let hidden_size = sam.size("hidden_size")?;
+        let vit = VitConfig {
+            norm_epsilon: sam.positive("layer_norm_eps")?.unwrap_or(1e-6),
+            activation: MlpActivation::read(&sam, "hidden_act", MlpActivation::Gelu)?,
+            intermediate_size: sam.optional_size("mlp_dim")?.unwrap_or(4 * hidden_size),
+            ..read_sam(
                 &sam,
                 ["num_hidden_layers", "hidden_size", "num_attention_heads"],
             )?
         };
         let [halved @ (1..), _] = sam.list("downsample_channels", 1 << 16)?[..] else {
-            return Err(sam.bad("downsample_channels", "must have two sizes"));
+            return Err(sam.error("downsample_channels", "must have two sizes"));
         };
         let vision = Self {
-            patch,
-            window: size_within(&sam, "window_size", 14, VIEWS[0].0)?,
-            global: sam.list("global_attn_indexes", stack.layers)?,
+            patch_size,
+            window_size: bounded_size(&sam, "window_size", 14, VIEW_SIDES_AND_QUERIES[0].0)?,
+            global_layers: sam.list("global_attn_indexes", vit.layers)?,
             channels: [sam.size("output_channels")?, halved],
-            stack,
+            vit,
             qwen,
-            width: object(outer, "text_config")?.size("hidden_size")?,
+            text_hidden_size: required_object(outer, "text_config")?.size("hidden_size")?,
         };
-        sam.only("image_size", VIEWS[0].0 * patch)?;
-        sam.only("num_channels", 3)?;
+        sam.allow_only("image_size", VIEW_SIDES_AND_QUERIES[0].0 * patch_size)?;
+        sam.allow_only("num_channels", 3)?;
         for key in ["qkv_bias", "use_abs_pos", "use_rel_pos"] {
-            sam.only(key, true)?;
+            sam.allow_only(key, true)?;
         }
         sam.refuse_unknown(&["mlp_ratio", "scale"])?;
         Ok(Some(vision))
     }
 
     /// The vendor's code fixes most sizes, and ignores keys that contradict it.
-    pub(super) fn read_vendors(outer: &Keys<'_>) -> Result<Self, Error> {
-        let parts = object(&object(outer, "vision_config")?, "width")?;
-        let sam = object(&parts, "sam_vit_b")?;
-        let stack = stack(&sam, ["layers", "width", "heads"])?;
-        let qwen = Qwen2 {
+    pub(super) fn read_vendor_config(outer: &ConfigKeys<'_>) -> Result<Self, Error> {
+        let parts = required_object(&required_object(outer, "vision_config")?, "width")?;
+        let sam = required_object(&parts, "sam_vit_b")?;
+        let vit = read_sam(&sam, ["layers", "width", "heads"])?;
+        let qwen = OcrQwen2Config {
             layers: 24,
-            hidden: 896,
+            hidden_size: 896,
             heads: 14,
             kv_heads: 2,
-            intermediate: 4864,
-            epsilon: 1e-6,
+            intermediate_size: 4864,
+            norm_epsilon: 1e-6,
             rope_theta: 1e6,
         };
-        object(&parts, "qwen2-0-5b")?.only("dim", qwen.hidden)?;
-        object(outer, "projector_config")?.only("projector_type", "linear")?;
+        required_object(&parts, "qwen2-0-5b")?.allow_only("dim", qwen.hidden_size)?;
+        required_object(outer, "projector_config")?.allow_only("projector_type", "linear")?;
         Ok(Self {
-            patch: 16,
-            window: 14,
-            global: sam.list("global_attn_indexes", stack.layers)?,
+            patch_size: 16,
+            window_size: 14,
+            global_layers: sam.list("global_attn_indexes", vit.layers)?,
             channels: [256, 512],
-            stack,
+            vit,
             qwen,
-            width: object(outer, "language_config")?.size("hidden_size")?,
+            text_hidden_size: required_object(outer, "language_config")?.size("hidden_size")?,
         })
     }
 
     pub fn patch_shape(&self) -> [usize; 4] {
-        [self.stack.hidden, 3, self.patch, self.patch]
+        [self.vit.hidden_size, 3, self.patch_size, self.patch_size]
     }
 
     pub fn positions_shape(&self) -> [usize; 4] {
-        [1, VIEWS[0].0, VIEWS[0].0, self.stack.hidden]
+        [
+            1,
+            VIEW_SIDES_AND_QUERIES[0].0,
+            VIEW_SIDES_AND_QUERIES[0].0,
+            self.vit.hidden_size,
+        ]
     }
 
     /// The side of a block's windows, in a view with this side.
     pub fn window_of(&self, block: usize, side: usize) -> usize {
-        if self.global.contains(&block) {
+        if self.global_layers.contains(&block) {
             side
         } else {
-            self.window
+            self.window_size
         }
     }
 
-    /// That of each table in [`RELATIVE`].
+    /// The shape of each table in [`RELATIVE_POSITION_TENSORS`].
     pub fn relative_shape(&self, block: usize) -> [usize; 2] {
-        let distances = 2 * self.window_of(block, VIEWS[0].0) - 1;
-        [distances, self.stack.hidden / self.stack.heads]
+        let distances = 2 * self.window_of(block, VIEW_SIDES_AND_QUERIES[0].0) - 1;
+        [distances, self.vit.hidden_size / self.vit.heads]
     }
 
-    /// The two of the neck, then the two that halve its sides.
+    /// The names and shapes of the neck's two convolutions, and then of the two that halve the sides.
     pub fn convolutions(&self) -> [(&'static str, [usize; 4]); 4] {
         let [neck, halved] = self.channels;
         [
-            ("model.sam_model.neck.0", [neck, self.stack.hidden, 1, 1]),
+            ("model.sam_model.neck.0", [neck, self.vit.hidden_size, 1, 1]),
             ("model.sam_model.neck.2", [neck, neck, 3, 3]),
             ("model.sam_model.net_2", [halved, neck, 3, 3]),
-            ("model.sam_model.net_3", [self.qwen.hidden, halved, 3, 3]),
+            (
+                "model.sam_model.net_3",
+                [self.qwen.hidden_size, halved, 3, 3],
+            ),
         ]
     }
 
-    pub(super) fn tensors(&self, list: &mut List) {
-        list.layer(PATCHES, &self.patch_shape(), true);
-        list.add(POSITIONS.to_owned(), &self.positions_shape());
-        self.stack.tensors(list);
-        for block in 0..self.stack.layers {
-            for part in RELATIVE {
-                list.add(NAMES.of(block, part), &self.relative_shape(block));
+    pub(super) fn list_tensors(&self, list: &mut TensorSpecList) {
+        list.add_module(PATCH_EMBED_TENSOR, &self.patch_shape(), true);
+        list.add(POSITION_EMBED_TENSOR.to_owned(), &self.positions_shape());
+        self.vit.list_tensors(list);
+        for block in 0..self.vit.layers {
+            for part in RELATIVE_POSITION_TENSORS {
+                list.add(
+                    SAM_TENSOR_NAMES.tensor_name(block, part),
+                    &self.relative_shape(block),
+                );
             }
         }
         for (name, shape) in self.convolutions() {
-            list.layer(name, &shape, false);
+            list.add_module(name, &shape, false);
         }
-        for name in NECK_NORMS {
-            list.layer(name, &self.channels[..1], true);
+        for name in NECK_NORM_TENSORS {
+            list.add_module(name, &self.channels[..1], true);
         }
 
-        self.qwen.tensors(list);
-        for (side, queries) in VIEWS {
+        self.qwen.list_tensors(list);
+        for (side, queries) in VIEW_SIDES_AND_QUERIES {
             list.add(
                 queries.to_owned(),
-                &[(side / MERGE).pow(2), self.qwen.hidden],
+                &[(side / SPATIAL_MERGE_SIZE).pow(2), self.qwen.hidden_size],
             );
         }
-        list.layer(PROJECTION, &[self.width, self.qwen.hidden], true);
-        list.add(END.to_owned(), &[self.width]);
+        list.add_module(
+            PROJECTOR_TENSOR,
+            &[self.text_hidden_size, self.qwen.hidden_size],
+            true,
+        );
+        list.add(VIEW_SEPARATOR_TENSOR.to_owned(), &[self.text_hidden_size]);
     }
 }
 
-impl Qwen2 {
-    fn read(keys: &Keys<'_>) -> Result<Self, Error> {
+impl OcrQwen2Config {
+    fn read(keys: &ConfigKeys<'_>) -> Result<Self, Error> {
         let qwen = Self {
-            layers: size_within(keys, "num_hidden_layers", 32, LAYER_LIMIT)?,
-            hidden: keys.size("hidden_size")?,
+            layers: bounded_size(keys, "num_hidden_layers", 32, MAX_VISION_LAYERS)?,
+            hidden_size: keys.size("hidden_size")?,
             heads: keys.size("num_attention_heads")?,
             kv_heads: keys.size("num_key_value_heads")?,
-            intermediate: keys.size("intermediate_size")?,
-            epsilon: keys.positive("rms_norm_eps")?.unwrap_or(1e-6),
-            rope_theta: super::rope_theta(keys, "default")?,
+            intermediate_size: keys.size("intermediate_size")?,
+            norm_epsilon: keys.positive("rms_norm_eps")?.unwrap_or(1e-6),
+            rope_theta: super::read_rope_theta(keys, "default")?,
         };
-        if !qwen.hidden.is_multiple_of(2 * qwen.heads) || !qwen.heads.is_multiple_of(qwen.kv_heads)
+        if !qwen.hidden_size.is_multiple_of(2 * qwen.heads)
+            || !qwen.heads.is_multiple_of(qwen.kv_heads)
         {
             let reason =
                 "must divide `hidden_size` into pairs, and be a multiple of `num_key_value_heads`";
-            return Err(keys.bad("num_attention_heads", reason));
+            return Err(keys.error("num_attention_heads", reason));
         }
-        keys.only("head_dim", qwen.dim())?;
-        keys.only("hidden_act", "silu")?;
-        keys.only("layer_types", vec!["full_attention"; qwen.layers])?;
+        keys.allow_only("head_dim", qwen.head_dim())?;
+        keys.allow_only("hidden_act", "silu")?;
+        keys.allow_only("layer_types", vec!["full_attention"; qwen.layers])?;
         keys.refuse_unknown(&[
             "max_position_embeddings",
             "max_window_layers",
@@ -250,53 +273,69 @@ impl Qwen2 {
     }
 
     /// The width of a head.
-    pub fn dim(&self) -> usize {
-        self.hidden / self.heads
+    pub fn head_dim(&self) -> usize {
+        self.hidden_size / self.heads
     }
 
-    fn tensors(&self, list: &mut List) {
-        let (hidden, inner, keys) = (self.hidden, self.intermediate, self.kv_heads * self.dim());
+    fn list_tensors(&self, list: &mut TensorSpecList) {
+        let (hidden_size, intermediate_size, kv_dim) = (
+            self.hidden_size,
+            self.intermediate_size,
+            self.kv_heads * self.head_dim(),
+        );
         let parts: [(_, &[usize], _); 9] = [
-            ("input_layernorm", &[hidden], false),
-            ("self_attn.q_proj", &[hidden, hidden], true),
-            ("self_attn.k_proj", &[keys, hidden], true),
-            ("self_attn.v_proj", &[keys, hidden], true),
-            ("self_attn.o_proj", &[hidden, hidden], false),
-            ("post_attention_layernorm", &[hidden], false),
-            ("mlp.gate_proj", &[inner, hidden], false),
-            ("mlp.up_proj", &[inner, hidden], false),
-            ("mlp.down_proj", &[hidden, inner], false),
+            ("input_layernorm", &[hidden_size], false),
+            ("self_attn.q_proj", &[hidden_size, hidden_size], true),
+            ("self_attn.k_proj", &[kv_dim, hidden_size], true),
+            ("self_attn.v_proj", &[kv_dim, hidden_size], true),
+            ("self_attn.o_proj", &[hidden_size, hidden_size], false),
+            ("post_attention_layernorm", &[hidden_size], false),
+            ("mlp.gate_proj", &[intermediate_size, hidden_size], false),
+            ("mlp.up_proj", &[intermediate_size, hidden_size], false),
+            ("mlp.down_proj", &[hidden_size, intermediate_size], false),
         ];
         for layer in 0..self.layers {
-            for (part, shape, is_biased) in parts {
-                list.layer(&format!("{QWEN}.layers.{layer}.{part}"), shape, is_biased);
+            for (part, shape, has_bias) in parts {
+                list.add_module(
+                    &format!("{QWEN2_TENSOR_PREFIX}.layers.{layer}.{part}"),
+                    shape,
+                    has_bias,
+                );
             }
         }
-        list.layer(&format!("{QWEN}.norm"), &[hidden], false);
+        list.add_module(
+            &format!("{QWEN2_TENSOR_PREFIX}.norm"),
+            &[hidden_size],
+            false,
+        );
     }
 }
 
-/// SAM's blocks, from the keys for their number, their width and their heads.
-fn stack(keys: &Keys<'_>, [layers, hidden, heads]: [&'static str; 3]) -> Result<Stack, Error> {
-    let stack = Stack {
-        names: &NAMES,
-        layers: keys.size(layers)?,
-        hidden: keys.size(hidden)?,
-        heads: keys.size(heads)?,
-        intermediate: 4 * keys.size(hidden)?,
-        norm: Norm::Layer,
-        epsilon: 1e-6,
-        activation: Activation::Gelu,
+/// Reads SAM's transformer, given the keys for its layers, hidden size and heads.
+fn read_sam(
+    keys: &ConfigKeys<'_>,
+    [layers_key, hidden_key, heads_key]: [&'static str; 3],
+) -> Result<VitConfig, Error> {
+    let vit = VitConfig {
+        names: &SAM_TENSOR_NAMES,
+        layers: keys.size(layers_key)?,
+        hidden_size: keys.size(hidden_key)?,
+        heads: keys.size(heads_key)?,
+        intermediate_size: 4 * keys.size(hidden_key)?,
+        norm: NormKind::Layer,
+        norm_epsilon: 1e-6,
+        activation: MlpActivation::Gelu,
         has_attention_bias: true,
         has_mlp_bias: true,
-        most_rows: VIEWS[0].0.pow(2),
+        max_patches: VIEW_SIDES_AND_QUERIES[0].0.pow(2),
     };
-    match stack.hidden.is_multiple_of(stack.heads) {
-        true => Ok(stack),
-        false => Err(keys.bad(heads, &format!("must divide `{hidden}`"))),
+    match vit.hidden_size.is_multiple_of(vit.heads) {
+        true => Ok(vit),
+        false => Err(keys.error(heads_key, &format!("must divide `{hidden_key}`"))),
     }
 }
 
-fn object<'a>(keys: &Keys<'a>, key: &'static str) -> Result<Keys<'a>, Error> {
-    keys.object(key)?.ok_or_else(|| keys.bad(key, "is missing"))
+fn required_object<'a>(keys: &ConfigKeys<'a>, key: &'static str) -> Result<ConfigKeys<'a>, Error> {
+    keys.object(key)?
+        .ok_or_else(|| keys.error(key, "is missing"))
 }

@@ -1,13 +1,16 @@
 //! The vision layers of Qwen3-VL and Qwen3.5: one view of any size, and mergers that turn squares of
 //! patches into tokens.
 
-use super::{Activation, Error, Keys, List, Names, Norm, Stack, size_within};
+use super::{
+    ConfigKeys, Error, MlpActivation, NormKind, TensorSpecList, VitConfig, VitTensorNames,
+    bounded_size,
+};
 use crate::model::config::reader::layer_count;
 
-pub const PATCHES: &str = "model.visual.patch_embed.proj";
-pub const POSITIONS: &str = "model.visual.pos_embed.weight";
+pub const PATCH_EMBED_TENSOR: &str = "model.visual.patch_embed.proj";
+pub const POSITION_EMBED_TENSOR: &str = "model.visual.pos_embed.weight";
 
-const NAMES: Names = Names {
+const QWEN_VIT_TENSOR_NAMES: VitTensorNames = VitTensorNames {
     prefix: "model.visual.blocks",
     attention_norm: "norm1",
     qkv: &["attn.qkv"],
@@ -18,136 +21,150 @@ const NAMES: Names = Names {
 };
 
 /// The most tokens of an image, as in `izar-vision`.
-const TOKENS: usize = 4096;
+const MAX_IMAGE_TOKENS: usize = 4096;
 
 #[derive(Debug, Clone, PartialEq)]
-pub struct Qwen {
-    pub stack: Stack,
+pub struct QwenVisionConfig {
+    pub vit: VitConfig,
     /// The side of a patch, in pixels.
-    pub patch: usize,
+    pub patch_size: usize,
     /// A patch spans this many frames of a video. An image is repeated in each.
-    pub frames: usize,
+    pub temporal_patch_size: usize,
     /// A square with this many patches on each side becomes one token.
-    pub merge: usize,
-    /// The side of the table of learned positions, which is stretched over a view.
-    pub positions: usize,
+    pub merge_size: usize,
+    /// The side of the grid of learned position embeddings, which is interpolated over a view.
+    pub position_grid_side: usize,
     pub rope_theta: f32,
-    /// The blocks whose results are added to the first layers of the decoder, in ascending order.
-    pub taps: Vec<usize>,
-    /// The decoder's width.
-    pub width: usize,
-    /// How many of the decoder's rotated pairs follow a token's row, and how many its column.
-    pub sections: [usize; 2],
+    /// DeepStack: the blocks whose outputs are added to the first layers of the decoder, in ascending order.
+    pub deepstack_layers: Vec<usize>,
+    /// The decoder's hidden size.
+    pub text_hidden_size: usize,
+    /// M-RoPE: how many of the decoder's RoPE pairs follow a token's row, and how many its column.
+    pub mrope_sections: [usize; 2],
 }
 
 /// Normalizes the patches of a square, and projects them into one token.
-pub struct Merger {
+pub struct PatchMergerSpec {
     pub name: String,
-    /// That of a patch, or of a whole square.
-    pub norm_width: usize,
+    /// The norm covers either one patch or a whole square of patches.
+    pub norm_dim: usize,
 }
 
-impl Qwen {
-    pub(super) fn read(outer: &Keys<'_>) -> Result<Option<Self>, Error> {
+impl QwenVisionConfig {
+    pub(super) fn read(outer: &ConfigKeys<'_>) -> Result<Option<Self>, Error> {
         let both = outer
             .object("vision_config")?
             .zip(outer.object("text_config")?);
-        let Some((keys, text)) = both else {
+        let Some((keys, text_config)) = both else {
             return Ok(None);
         };
-        let merge = size_within(&keys, "spatial_merge_size", 2, 4)?;
-        let stack = Stack {
-            names: &NAMES,
+        let merge_size = bounded_size(&keys, "spatial_merge_size", 2, 4)?;
+        let vit = VitConfig {
+            names: &QWEN_VIT_TENSOR_NAMES,
             layers: keys.size("depth")?,
-            hidden: keys.size("hidden_size")?,
+            hidden_size: keys.size("hidden_size")?,
             heads: keys.size("num_heads")?,
-            intermediate: keys.size("intermediate_size")?,
-            norm: Norm::Layer,
-            epsilon: 1e-6,
-            activation: Activation::read(&keys, "hidden_act", Activation::GeluTanh)?,
+            intermediate_size: keys.size("intermediate_size")?,
+            norm: NormKind::Layer,
+            norm_epsilon: 1e-6,
+            activation: MlpActivation::read(&keys, "hidden_act", MlpActivation::GeluTanh)?,
             has_attention_bias: true,
             has_mlp_bias: true,
-            most_rows: TOKENS * merge * merge,
+            max_patches: MAX_IMAGE_TOKENS * merge_size * merge_size,
         };
-        stack.check_rotation(&keys, "num_heads")?;
+        vit.check_rope_dims(&keys, "num_heads")?;
 
         let positions = keys.size("num_position_embeddings")?;
         if positions.isqrt().pow(2) != positions {
-            return Err(keys.bad("num_position_embeddings", "is not a square"));
+            return Err(keys.error("num_position_embeddings", "is not a square"));
         }
-        let taps = keys.list("deepstack_visual_indexes", stack.layers)?;
-        if !taps.is_sorted_by(|a, b| a < b)
-            || taps.len() >= layer_count(&text, "num_hidden_layers")?
+        let deepstack_layers = keys.list("deepstack_visual_indexes", vit.layers)?;
+        if !deepstack_layers.is_sorted_by(|a, b| a < b)
+            || deepstack_layers.len() >= layer_count(&text_config, "num_hidden_layers")?
         {
             let reason = "must ascend, and be fewer than the layers of the language model";
-            return Err(keys.bad("deepstack_visual_indexes", reason));
+            return Err(keys.error("deepstack_visual_indexes", reason));
         }
         let vision = Self {
-            stack,
-            patch: size_within(&keys, "patch_size", 16, 64)?,
-            frames: size_within(&keys, "temporal_patch_size", 2, 8)?,
-            merge,
-            positions: positions.isqrt(),
-            rope_theta: super::rope_theta(&keys, "axial")?,
-            taps,
-            width: text.size("hidden_size")?,
-            sections: sections(&text)?,
+            vit,
+            patch_size: bounded_size(&keys, "patch_size", 16, 64)?,
+            temporal_patch_size: bounded_size(&keys, "temporal_patch_size", 2, 8)?,
+            merge_size,
+            position_grid_side: positions.isqrt(),
+            rope_theta: super::read_rope_theta(&keys, "axial")?,
+            deepstack_layers,
+            text_hidden_size: text_config.size("hidden_size")?,
+            mrope_sections: read_mrope_sections(&text_config)?,
         };
-        keys.only("out_hidden_size", vision.width)?;
-        keys.only("in_channels", 3)?;
+        keys.allow_only("out_hidden_size", vision.text_hidden_size)?;
+        keys.allow_only("in_channels", 3)?;
         keys.refuse_unknown(&[])?;
         Ok(Some(vision))
     }
 
     pub fn patch_shape(&self) -> [usize; 5] {
-        [self.stack.hidden, 3, self.frames, self.patch, self.patch]
+        [
+            self.vit.hidden_size,
+            3,
+            self.temporal_patch_size,
+            self.patch_size,
+            self.patch_size,
+        ]
     }
 
-    /// The numbers in a square of patches.
-    pub fn square(&self) -> usize {
-        self.stack.hidden * self.merge.pow(2)
+    /// The elements in a square of patches, which is a merger's input.
+    pub fn merged_dim(&self) -> usize {
+        self.vit.hidden_size * self.merge_size.pow(2)
     }
 
-    /// That of the embedding, then one for each tap.
-    pub fn mergers(&self) -> Vec<Merger> {
-        let last = Merger {
+    /// The merger for the image's embedding, and then one for each DeepStack layer.
+    pub fn mergers(&self) -> Vec<PatchMergerSpec> {
+        let last = PatchMergerSpec {
             name: "model.visual.merger".to_owned(),
-            norm_width: self.stack.hidden,
+            norm_dim: self.vit.hidden_size,
         };
-        let tapped = (0..self.taps.len()).map(|index| Merger {
+        let deepstack = (0..self.deepstack_layers.len()).map(|index| PatchMergerSpec {
             name: format!("model.visual.deepstack_merger_list.{index}"),
-            norm_width: self.square(),
+            norm_dim: self.merged_dim(),
         });
-        [last].into_iter().chain(tapped).collect()
+        [last].into_iter().chain(deepstack).collect()
     }
 
-    pub(super) fn tensors(&self, list: &mut List) {
-        let square = self.square();
-        list.layer(PATCHES, &self.patch_shape(), true);
+    pub(super) fn list_tensors(&self, list: &mut TensorSpecList) {
+        let merged_dim = self.merged_dim();
+        list.add_module(PATCH_EMBED_TENSOR, &self.patch_shape(), true);
         list.add(
-            POSITIONS.to_owned(),
-            &[self.positions.pow(2), self.stack.hidden],
+            POSITION_EMBED_TENSOR.to_owned(),
+            &[self.position_grid_side.pow(2), self.vit.hidden_size],
         );
-        self.stack.tensors(list);
-        for Merger { name, norm_width } in self.mergers() {
-            list.layer(&format!("{name}.norm"), &[norm_width], true);
-            list.layer(&format!("{name}.linear_fc1"), &[square, square], true);
-            list.layer(&format!("{name}.linear_fc2"), &[self.width, square], true);
+        self.vit.list_tensors(list);
+        for PatchMergerSpec { name, norm_dim } in self.mergers() {
+            list.add_module(&format!("{name}.norm"), &[norm_dim], true);
+            list.add_module(
+                &format!("{name}.linear_fc1"),
+                &[merged_dim, merged_dim],
+                true,
+            );
+            list.add_module(
+                &format!("{name}.linear_fc2"),
+                &[self.text_hidden_size, merged_dim],
+                true,
+            );
         }
     }
 }
 
-fn sections(text: &Keys<'_>) -> Result<[usize; 2], Error> {
+fn read_mrope_sections(text_config: &ConfigKeys<'_>) -> Result<[usize; 2], Error> {
     for key in ["rope_scaling", "rope_parameters"] {
-        let Some(rope) = text.object(key)? else {
+        let Some(rope) = text_config.object(key)? else {
             continue;
         };
-        rope.only("mrope_interleaved", true)?;
+        rope.allow_only("mrope_interleaved", true)?;
         match rope.list("mrope_section", 1 << 16)?[..] {
             [] => {}
             [_, rows, columns] => return Ok([rows, columns]),
-            _ => return Err(rope.bad("mrope_section", "must have three numbers")),
+            _ => return Err(rope.error("mrope_section", "must have three numbers")),
         }
     }
-    Err(text.bad("rope_parameters.mrope_section", "is missing"))
+    Err(text_config.error("rope_parameters.mrope_section", "is missing"))
 }

@@ -6,8 +6,8 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::model::config::Config;
-use crate::model::weights::Source;
+use crate::model::config::DecoderConfig;
+use crate::model::weights::WeightSource;
 
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden");
 
@@ -15,13 +15,13 @@ fn golden(file: &str) -> Value {
     serde_json::from_slice(&std::fs::read(format!("{GOLDEN}/{file}")).unwrap()).unwrap()
 }
 
-fn read(config: &Value) -> Result<(Config, Vision), Error> {
+fn read(config: &Value) -> Result<(DecoderConfig, VisionConfig), Error> {
     let text = config.to_string().into_bytes();
-    let vision = Vision::from_json("config.json", &text)?.unwrap();
-    Ok((Config::from_json("config.json", &text)?, vision))
+    let vision = VisionConfig::from_json("config.json", &text)?.unwrap();
+    Ok((DecoderConfig::from_json("config.json", &text)?, vision))
 }
 
-fn parameters(tensors: Vec<Wanted>) -> usize {
+fn parameters(tensors: Vec<TensorSpec>) -> usize {
     let each = tensors
         .iter()
         .map(|one| one.shape.iter().product::<usize>());
@@ -56,7 +56,7 @@ fn the_published_vision_layers_of_v41_are_accepted() {
         "hidden_size": 1024, "num_attention_heads": 16, "intermediate_size": 2816, "patch_size": 14,
         "rope_theta": 10_000, "downsample_ratio": 3, "max_image_tokens": 1024, "min_pixels": 295_936,
         "max_wh_ratio": null});
-    assert_eq!(read(&config).unwrap().1.stack().most_rows, 9 * 1024);
+    assert_eq!(read(&config).unwrap().1.vit().max_patches, 9 * 1024);
 }
 
 #[test]
@@ -79,7 +79,7 @@ fn the_vendors_configuration_of_ocr2_asks_for_as_many_tensors_as_its_checkpoint_
 
     // The first DeepSeek-OCR has the same type.
     config["vision_config"]["width"] = json!({"clip-l-14-224": {}});
-    let error = Config::from_json("config.json", config.to_string().as_bytes());
+    let error = DecoderConfig::from_json("config.json", config.to_string().as_bytes());
     assert!(error.unwrap_err().to_string().contains("`model_type`"));
 }
 
@@ -88,10 +88,10 @@ fn the_names_of_ocr2_in_transformers_become_the_vendors() {
     let names: Vec<String> = serde_json::from_value(golden("deepseek-ocr2/names.json")).unwrap();
     let renamed = names
         .iter()
-        .filter_map(|name| deepseek_ocr2::canonical(name));
+        .filter_map(|name| deepseek_ocr2::canonical_name(name));
     let (_, vision) = read(&golden("deepseek-ocr2/config.json")).unwrap();
-    let wanted = vision.tensors().into_iter().map(|tensor| tensor.name);
-    assert_eq!(renamed.collect::<BTreeSet<_>>(), wanted.collect());
+    let spec = vision.tensors().into_iter().map(|tensor| tensor.name);
+    assert_eq!(renamed.collect::<BTreeSet<_>>(), spec.collect());
 }
 
 #[test]
@@ -103,7 +103,10 @@ fn a_checkpoint_without_vision_tensors_is_a_language_model() {
     std::fs::write(folder.path().join("config.json"), config.to_string()).unwrap();
     std::fs::copy(weights, folder.path().join("model.safetensors")).unwrap();
     assert_eq!(
-        Source::open(folder.path()).unwrap().check_vision().unwrap(),
+        WeightSource::open(folder.path())
+            .unwrap()
+            .check_vision()
+            .unwrap(),
         None
     );
 }

@@ -6,11 +6,11 @@
 //! Qwen3-VL a range of its columns.
 
 use crate::model::vision::deepseek_ocr2;
-use crate::safetensors::{Checkpoint, Tensor};
+use crate::safetensors::{CheckpointTensor, ShardedCheckpoint};
 
-/// The prefixes of nested language models, and what replaces them, in turn. transformers saves Kimi's
-/// layers as `blocks`.
-const PREFIXES: [(&str, &str); 5] = [
+/// The prefixes of nested language models, and their replacements, which are applied in order. transformers saves
+/// Kimi's layers as `blocks`.
+const TENSOR_PREFIX_REPLACEMENTS: [(&str, &str); 5] = [
     ("visual.", "model.visual."),
     ("model.text_model.", "model."),
     ("model.language_model.", "model."),
@@ -18,39 +18,46 @@ const PREFIXES: [(&str, &str); 5] = [
     ("model.blocks.", "model.layers."),
 ];
 
-/// The most matrices that are cut out of stacks, because each needs memory. It is ten times what the
+/// The most matrices that are cut out of stacked expert tensors, because each needs memory. It is ten times what the
 /// largest models have. Further stacks stay whole, so their experts are reported as missing.
-const MATRIX_LIMIT: u64 = 1_000_000;
+const MAX_UNSTACKED_MATRICES: u64 = 1_000_000;
 
-pub(super) fn rename(checkpoint: Checkpoint) -> Checkpoint {
-    let mut room = MATRIX_LIMIT;
+pub(super) fn canonicalize(checkpoint: ShardedCheckpoint) -> ShardedCheckpoint {
+    let mut matrices_left = MAX_UNSTACKED_MATRICES;
     let is_transposed = has_transposed_stacks(&checkpoint);
     checkpoint.replace_tensors(|mut tensor| {
-        for (nested, canonical) in PREFIXES {
+        for (nested, canonical) in TENSOR_PREFIX_REPLACEMENTS {
             if let Some(rest) = tensor.name.strip_prefix(nested) {
                 tensor.name = format!("{canonical}{rest}");
             }
         }
-        tensor.name = deepseek_ocr2::canonical(&tensor.name).unwrap_or(tensor.name);
-        unstack(&tensor, is_transposed, &mut room).unwrap_or_else(|| vec![tensor])
+        tensor.name = deepseek_ocr2::canonical_name(&tensor.name).unwrap_or(tensor.name);
+        unstack(&tensor, is_transposed, &mut matrices_left).unwrap_or_else(|| vec![tensor])
     })
 }
 
-/// Whether stacks are `[experts, columns, rows]`. One alone may be square, but both of a layer tell.
-fn has_transposed_stacks(checkpoint: &Checkpoint) -> bool {
-    let is_transposed = |gate_up: &Tensor| {
+/// Whether stacked experts are `[experts, columns, rows]`. One stack alone may be square, so both stacks of a layer are
+/// compared.
+fn has_transposed_stacks(checkpoint: &ShardedCheckpoint) -> bool {
+    let is_transposed = |gate_up: &CheckpointTensor| {
         let experts = gate_up.name.strip_suffix(".gate_up_proj")?;
         let (_, down) = checkpoint.tensor(&format!("{experts}.down_proj"))?;
-        let ([_, hidden, both], [_, inner, outputs]) = (&gate_up.shape[..], &down.shape[..]) else {
+        let ([_, hidden_size, gate_up_size], [_, intermediate_size, outputs]) =
+            (&gate_up.shape[..], &down.shape[..])
+        else {
             return None;
         };
-        Some(hidden == outputs && both / 2 == *inner)
+        Some(hidden_size == outputs && gate_up_size / 2 == *intermediate_size)
     };
     checkpoint.tensors().find_map(is_transposed) == Some(true)
 }
 
 /// The matrices in a stack of experts, `[experts, rows, columns]`. `None` for any other tensor.
-fn unstack(stack: &Tensor, is_transposed: bool, room: &mut u64) -> Option<Vec<Tensor>> {
+fn unstack(
+    stack: &CheckpointTensor,
+    is_transposed: bool,
+    matrices_left: &mut u64,
+) -> Option<Vec<CheckpointTensor>> {
     let (model, name) = stack.name.split_once(".layers.")?;
     let model = ["model", "mtp"].into_iter().find(|known| *known == model)?;
     let (layer, parts): (_, &[&str]) = match name.split_once(".mlp.experts.")? {
@@ -63,21 +70,25 @@ fn unstack(stack: &Tensor, is_transposed: bool, room: &mut u64) -> Option<Vec<Te
         [experts, columns, rows] if is_transposed => [experts, rows, columns],
         _ => stack.shape[..].try_into().ok()?,
     };
-    let each = parts.len() as u64;
-    let count = each.checked_mul(experts).filter(|_| rows % each == 0)?;
-    *room = room.checked_sub(count)?;
+    let per_expert = parts.len() as u64;
+    let count = per_expert
+        .checked_mul(experts)
+        .filter(|_| rows % per_expert == 0)?;
+    *matrices_left = matrices_left.checked_sub(count)?;
 
     let bytes = stack.bytes.checked_div(count)?;
-    // The columns of an expert's transposed matrices take turns.
+    // In a transposed stack, each stored row has the columns of the gate and then those of the up projection.
     let part_bytes = bytes.checked_div(if is_transposed { columns } else { 1 })?;
-    let matrix = |(index, part)| Tensor {
+    let matrix = |(index, part)| CheckpointTensor {
         name: format!(
             "{model}.layers.{layer}.mlp.experts.{}.{part}.weight",
-            index / each
+            index / per_expert
         ),
         dtype: stack.dtype,
-        shape: vec![rows / each, columns],
-        offset: stack.offset + index / each * each * bytes + index % each * part_bytes,
+        shape: vec![rows / per_expert, columns],
+        offset: stack.offset
+            + index / per_expert * per_expert * bytes
+            + index % per_expert * part_bytes,
         bytes,
         column_stride: is_transposed.then_some(rows),
     };

@@ -1,4 +1,4 @@
-//! A quantized matrix in a folder: tensors of codes, scales, zero points and the groups of inputs.
+//! A quantized matrix in a safetensors checkpoint: tensors of codes, scales, zero points and group indices (`g_idx`).
 //!
 //! | method | codes | zero points | transposed |
 //! | --- | --- | --- | --- |
@@ -10,39 +10,41 @@
 
 use crate::gguf::GgmlType;
 use crate::model::Error;
-use crate::model::config::quantization::{Method, Quantization, Rule};
+use crate::model::config::quantization::{QuantMethod, QuantRule, QuantizationConfig};
 use crate::model::gguf::blocks::dequantize;
-use crate::model::quantized::{Code, Factor, Factors, Quantized, Scheme, even_groups};
-use crate::safetensors::{Checkpoint, Dtype, Tensor};
+use crate::model::quantized::{
+    GroupScale, GroupScaleFormat, QuantCodeType, QuantScheme, QuantizedMatrix, contiguous_groups,
+};
+use crate::safetensors::{CheckpointTensor, Dtype, ShardedCheckpoint};
 
-/// Where AWQ has each of eight outputs in their word.
-const AWQ_FIELDS: [usize; 8] = [0, 4, 1, 5, 2, 6, 3, 7];
+/// The position of each of eight outputs within AWQ's 32-bit word.
+const AWQ_PACKING_ORDER: [usize; 8] = [0, 4, 1, 5, 2, 6, 3, 7];
 
 /// The tensors of a matrix, whose shapes and types fit each other.
-pub(super) struct Packed<'a> {
-    tensors: &'a Checkpoint,
-    method: Method,
-    rule: Rule,
+pub(super) struct PackedQuantMatrix<'a> {
+    checkpoint: &'a ShardedCheckpoint,
+    method: QuantMethod,
+    rule: QuantRule,
     /// Outputs and inputs.
     shape: [usize; 2],
-    codes: &'a Tensor,
-    scales: &'a Tensor,
-    zeros: Option<&'a Tensor>,
-    groups: Option<&'a Tensor>,
+    codes: &'a CheckpointTensor,
+    scales: &'a CheckpointTensor,
+    zero_points: Option<&'a CheckpointTensor>,
+    group_indices: Option<&'a CheckpointTensor>,
 }
 
-/// The axis along which the numbers in a word are neighbours.
+/// The axis along which neighbouring values are packed into one 32-bit word.
 #[derive(Clone, Copy)]
-enum Along {
+enum PackingAxis {
     Outputs,
     Inputs,
 }
 
-impl<'a> Packed<'a> {
+impl<'a> PackedQuantMatrix<'a> {
     /// Finds and checks the tensors of the matrix `name`. Returns `None` if it is not quantized.
     pub fn find(
-        tensors: &'a Checkpoint,
-        quantization: &Quantization,
+        checkpoint: &'a ShardedCheckpoint,
+        quantization: &QuantizationConfig,
         name: &str,
         shape: &[usize],
     ) -> Result<Option<Self>, Error> {
@@ -50,58 +52,65 @@ impl<'a> Packed<'a> {
             return Ok(None);
         };
         let [words, scales, zeros, groups] = match quantization.method {
-            Method::Fp8 => return Ok(None),
-            Method::Awq | Method::Gptq { .. } => ["qweight", "scales", "qzeros", "g_idx"],
-            Method::CompressedTensors => [
+            QuantMethod::Fp8 => return Ok(None),
+            QuantMethod::Awq | QuantMethod::Gptq { .. } => ["qweight", "scales", "qzeros", "g_idx"],
+            QuantMethod::CompressedTensors => [
                 "weight_packed",
                 "weight_scale",
                 "weight_zero_point",
                 "weight_g_idx",
             ],
-            Method::BlockInt8 => [
+            QuantMethod::BlockInt8 => [
                 "weight_packed",
                 "weight_scale_inv",
                 "weight_zero_point",
                 "weight_g_idx",
             ],
         };
-        let optional = |part: &str| Some(tensors.tensor(&format!("{layer}.{part}"))?.1);
+        let optional = |part: &str| Some(checkpoint.tensor(&format!("{layer}.{part}"))?.1);
         let required = |part: &str| {
-            optional(part)
-                .ok_or_else(|| bad(tensors, &format!("{layer}.{part}"), "is missing".into()))
+            optional(part).ok_or_else(|| {
+                tensor_error(checkpoint, &format!("{layer}.{part}"), "is missing".into())
+            })
         };
         let required_if = |is_required: bool, part| match is_required {
             true => required(part).map(Some),
             false => Ok(optional(part)),
         };
-        let is_coded = |tensor: &&Tensor| match tensor.dtype {
+        let is_quantized = |tensor: &&CheckpointTensor| match tensor.dtype {
             Dtype::F8_E4M3 => quantization
                 .rules
                 .iter()
-                .any(|rule| rule.code == Code::E4m3),
+                .any(|rule| rule.code == QuantCodeType::E4m3),
             other => other == Dtype::I8,
         };
-        let Some(codes) = optional(words).or_else(|| optional("weight").filter(is_coded)) else {
+        let Some(codes) = optional(words).or_else(|| optional("weight").filter(is_quantized))
+        else {
             let undeclared = "is quantized, but config.json has no `quantization_config` for it; copy the settings there, with `quant_method`";
             return optional("qweight").map_or(Ok(None), |codes| {
-                Err(bad(tensors, &codes.name, undeclared.into()))
+                Err(tensor_error(checkpoint, &codes.name, undeclared.into()))
             });
         };
         // Checkpoints for Ascend look like undeclared INT8, but mean something else.
         if let Some(offsets) = optional("weight_offset") {
-            return Err(bad(tensors, &offsets.name, "is not supported".into()));
+            return Err(tensor_error(
+                checkpoint,
+                &offsets.name,
+                "is not supported".into(),
+            ));
         }
 
-        let with_rule = |rule: &Rule| {
+        let with_rule = |rule: &QuantRule| {
             let packed = Self {
-                tensors,
+                checkpoint,
                 method: quantization.method,
                 rule: *rule,
                 shape: [outputs, inputs],
                 codes,
                 scales: required(scales)?,
-                zeros: required_if(rule.has_zeros, zeros)?.filter(|_| rule.code != Code::E4m3),
-                groups: required_if(rule.is_scattered && rule.tile[1] < inputs, groups)?,
+                zero_points: required_if(rule.has_zero_points, zeros)?
+                    .filter(|_| rule.code != QuantCodeType::E4m3),
+                group_indices: required_if(rule.has_act_order && rule.tile[1] < inputs, groups)?,
             };
             packed.check().map(|()| Some(packed))
         };
@@ -111,82 +120,87 @@ impl<'a> Packed<'a> {
             .unwrap_or_else(|| with_rule(&quantization.rules[0]))
     }
 
-    pub fn scheme(&self) -> Scheme {
+    pub fn scheme(&self) -> QuantScheme {
         let factors = match self.scales.dtype {
-            Dtype::F32 => Factors::Long,
-            _ => Factors::Short,
+            Dtype::F32 => GroupScaleFormat::TwoF32,
+            _ => GroupScaleFormat::HalfAndZeroPoint,
         };
         let mut scheme = self.rule.scheme(self.shape[1], factors);
         // A byte can hold any number, whatever the rule says.
         if self.codes.dtype == Dtype::I8 {
-            scheme.code = Code::Integer(8);
+            scheme.code = QuantCodeType::Integer(8);
         }
         scheme
     }
 
-    pub fn read(&self) -> Result<Quantized, Error> {
-        let tiles @ [tile_rows, groups] = self.tiles();
-        let scales = self.by_outputs(self.scales()?, tiles);
-        let zeros = match (self.zeros, self.scheme().code) {
-            (Some(zeros), _) => self.zero_points(zeros)?,
-            (None, Code::Integer(bits)) => vec![1 << (bits - 1); tile_rows * groups],
-            (None, Code::E4m3) => vec![0; tile_rows * groups],
+    pub fn read(&self) -> Result<QuantizedMatrix, Error> {
+        let tiles @ [tile_rows, groups] = self.tile_counts();
+        let scales = self.untranspose(self.read_scales()?, tiles);
+        let zeros = match (self.zero_points, self.scheme().code) {
+            (Some(zeros), _) => self.read_zero_points(zeros)?,
+            (None, QuantCodeType::Integer(bits)) => vec![1 << (bits - 1); tile_rows * groups],
+            (None, QuantCodeType::E4m3) => vec![0; tile_rows * groups],
         };
-        let factors = (0..self.shape[0]).flat_map(|row| {
+        let group_scales = (0..self.shape[0]).flat_map(|row| {
             let first = row / self.rule.tile[0] * groups;
-            (first..first + groups).map(|at| Factor::Centered {
+            (first..first + groups).map(|at| GroupScale::ZeroPoint {
                 scale: scales[at],
                 zero: zeros[at],
             })
         });
-        Ok(Quantized {
+        Ok(QuantizedMatrix {
             scheme: self.scheme(),
-            codes: self.unpack(self.codes, self.shape, self.codes_along())?,
-            groups: self.groups()?,
-            factors: factors.collect(),
+            codes: self.unpack(self.codes, self.shape, self.code_packing_axis())?,
+            column_groups: self.read_groups()?,
+            group_scales: group_scales.collect(),
             multipliers: Vec::new(),
-            order: None,
+            permutation: None,
         })
     }
 
-    /// Reads and checks all but the codes.
-    pub fn check_factors(&self) -> Result<(), Error> {
-        self.scales()?;
-        self.zeros
-            .map(|zeros| self.zero_points(zeros))
+    /// Reads and checks everything except the codes.
+    pub fn check_scales(&self) -> Result<(), Error> {
+        self.read_scales()?;
+        self.zero_points
+            .map(|zeros| self.read_zero_points(zeros))
             .transpose()?;
-        self.groups().map(drop)
+        self.read_groups().map(drop)
     }
 
     fn check(&self) -> Result<(), Error> {
         let types: &[_] = match self.rule.code {
-            Code::E4m3 => &[Dtype::F8_E4M3],
+            QuantCodeType::E4m3 => &[Dtype::F8_E4M3],
             _ if self.is_transposed() => &[Dtype::I32],
             _ => &[Dtype::I32, Dtype::I8],
         };
-        let check = |tensor, types, shape, along| {
-            let mut shape = self.packed_shape(tensor, shape, along);
+        let check = |tensor, types, shape, axis| {
+            let mut shape = self.packed_shape(tensor, shape, axis);
             if self.is_transposed() {
                 shape.reverse();
             }
-            self.expect(tensor, types, &shape)
+            self.check_tensor(tensor, types, &shape)
         };
-        check(self.codes, types, self.shape, self.codes_along())?;
+        check(self.codes, types, self.shape, self.code_packing_axis())?;
         check(
             self.scales,
             &[Dtype::F16, Dtype::BF16, Dtype::F32],
-            self.tiles(),
-            Along::Outputs,
+            self.tile_counts(),
+            PackingAxis::Outputs,
         )?;
-        if let Some(zeros) = self.zeros {
-            check(zeros, types, self.tiles(), Along::Outputs)?;
+        if let Some(zeros) = self.zero_points {
+            check(zeros, types, self.tile_counts(), PackingAxis::Outputs)?;
         }
-        self.groups.map_or(Ok(()), |groups| {
-            self.expect(groups, &[Dtype::I32], &self.shape[1..])
+        self.group_indices.map_or(Ok(()), |groups| {
+            self.check_tensor(groups, &[Dtype::I32], &self.shape[1..])
         })
     }
 
-    fn expect(&self, tensor: &Tensor, types: &[Dtype], shape: &[usize]) -> Result<(), Error> {
+    fn check_tensor(
+        &self,
+        tensor: &CheckpointTensor,
+        types: &[Dtype],
+        shape: &[usize],
+    ) -> Result<(), Error> {
         let found: Vec<_> = tensor.shape.iter().map(|size| *size as usize).collect();
         // A column may be stored as a vector, and one number as a scalar.
         let omitted = shape.strip_prefix(&found[..]);
@@ -200,43 +214,48 @@ impl<'a> Packed<'a> {
         } else {
             return Ok(());
         };
-        Err(bad(self.tensors, &tensor.name, reason))
+        Err(tensor_error(self.checkpoint, &tensor.name, reason))
     }
 
     fn is_transposed(&self) -> bool {
-        matches!(self.method, Method::Awq | Method::Gptq { .. })
+        matches!(self.method, QuantMethod::Awq | QuantMethod::Gptq { .. })
     }
 
-    fn codes_along(&self) -> Along {
+    fn code_packing_axis(&self) -> PackingAxis {
         match self.method {
-            Method::Awq => Along::Outputs,
-            _ => Along::Inputs,
+            QuantMethod::Awq => PackingAxis::Outputs,
+            _ => PackingAxis::Inputs,
         }
     }
 
     /// The number of tiles along each axis.
-    fn tiles(&self) -> [usize; 2] {
+    fn tile_counts(&self) -> [usize; 2] {
         [0, 1].map(|axis| self.shape[axis].div_ceil(self.rule.tile[axis]))
     }
 
-    /// The shape that `tensor` needs for numbers of this `shape`, before any transposing.
-    fn packed_shape(&self, tensor: &Tensor, mut shape: [usize; 2], along: Along) -> [usize; 2] {
+    /// The shape that `tensor` needs to hold values of this `shape`, before any transposing.
+    fn packed_shape(
+        &self,
+        tensor: &CheckpointTensor,
+        mut shape: [usize; 2],
+        axis: PackingAxis,
+    ) -> [usize; 2] {
         if tensor.dtype == Dtype::I32 {
-            shape[along as usize] = shape[along as usize].div_ceil(32 / self.rule.code.bits());
+            shape[axis as usize] = shape[axis as usize].div_ceil(32 / self.rule.code.bits());
         }
         shape
     }
 
-    fn scales(&self) -> Result<Vec<f32>, Error> {
-        let kind = match self.scales.dtype {
+    fn read_scales(&self) -> Result<Vec<f32>, Error> {
+        let ggml_type = match self.scales.dtype {
             Dtype::F16 => GgmlType::F16,
             Dtype::BF16 => GgmlType::BF16,
             _ => GgmlType::F32,
         };
-        let scales = dequantize(kind, &self.bytes(self.scales)?);
-        match super::not_finite(&scales) {
-            Some(at) => Err(bad(
-                self.tensors,
+        let scales = dequantize(ggml_type, &self.read_bytes(self.scales)?);
+        match super::find_non_finite(&scales) {
+            Some(at) => Err(tensor_error(
+                self.checkpoint,
                 &self.scales.name,
                 format!("is not finite at element {at}"),
             )),
@@ -244,24 +263,24 @@ impl<'a> Packed<'a> {
         }
     }
 
-    fn zero_points(&self, tensor: &Tensor) -> Result<Vec<u8>, Error> {
-        let mut zeros = self.unpack(tensor, self.tiles(), Along::Outputs)?;
+    fn read_zero_points(&self, tensor: &CheckpointTensor) -> Result<Vec<u8>, Error> {
+        let mut zeros = self.unpack(tensor, self.tile_counts(), PackingAxis::Outputs)?;
         let bits = self.scheme().code.bits();
-        let middle = |tensor: &Tensor| match tensor.dtype {
+        let midpoint = |tensor: &CheckpointTensor| match tensor.dtype {
             Dtype::I8 => 128_u8,
             _ => 1 << (self.rule.code.bits() - 1),
         };
-        let missing = match self.method {
-            Method::Gptq { is_first_version } => u8::from(is_first_version),
+        let correction = match self.method {
+            QuantMethod::Gptq { is_first_version } => u8::from(is_first_version),
             // Packed codes may come with zero points in bytes.
-            _ => middle(self.codes).wrapping_sub(middle(tensor)),
+            _ => midpoint(self.codes).wrapping_sub(midpoint(tensor)),
         };
         let largest = u8::MAX >> (8 - bits);
         for zero in &mut zeros {
-            *zero = zero.wrapping_add(missing);
+            *zero = zero.wrapping_add(correction);
             if *zero > largest && tensor.dtype == Dtype::I8 {
-                return Err(bad(
-                    self.tensors,
+                return Err(tensor_error(
+                    self.checkpoint,
                     &tensor.name,
                     format!("has a number that exceeds {bits} bits"),
                 ));
@@ -271,45 +290,52 @@ impl<'a> Packed<'a> {
         Ok(zeros)
     }
 
-    fn groups(&self) -> Result<Vec<u32>, Error> {
-        let Some(tensor) = self.groups else {
-            return Ok(even_groups(self.shape[1], self.rule.tile[1]));
+    fn read_groups(&self) -> Result<Vec<u32>, Error> {
+        let Some(tensor) = self.group_indices else {
+            return Ok(contiguous_groups(self.shape[1], self.rule.tile[1]));
         };
-        let groups = words(&self.bytes(tensor)?);
-        let (count, most) = (self.tiles()[1], self.rule.tile[1]);
+        let groups = to_words(&self.read_bytes(tensor)?);
+        let (count, group_size) = (self.tile_counts()[1], self.rule.tile[1]);
         let mut sizes = vec![0; count];
         for group in &groups {
             let reason = match sizes.get_mut(*group as usize) {
-                Some(size) if *size < most => {
+                Some(size) if *size < group_size => {
                     *size += 1;
                     continue;
                 }
-                Some(_) => format!("has more inputs in group {group} than `group_size`, {most}"),
+                Some(_) => {
+                    format!("has more inputs in group {group} than `group_size`, {group_size}")
+                }
                 None => format!(
                     "names group {}, but there are only {count}",
                     group.cast_signed()
                 ),
             };
-            return Err(bad(self.tensors, &tensor.name, reason));
+            return Err(tensor_error(self.checkpoint, &tensor.name, reason));
         }
         Ok(groups)
     }
 
-    /// Reads numbers of this `shape`, each into a byte. Signed bytes become 128 too large.
-    fn unpack(&self, tensor: &Tensor, shape: [usize; 2], along: Along) -> Result<Vec<u8>, Error> {
-        let bytes = self.bytes(tensor)?;
+    /// Unpacks values of this `shape`, each into a byte. Signed bytes get an offset of 128.
+    fn unpack(
+        &self,
+        tensor: &CheckpointTensor,
+        shape: [usize; 2],
+        axis: PackingAxis,
+    ) -> Result<Vec<u8>, Error> {
+        let bytes = self.read_bytes(tensor)?;
         match tensor.dtype {
             Dtype::F8_E4M3 => return Ok(bytes),
             Dtype::I8 => return Ok(bytes.into_iter().map(|byte| byte ^ 128).collect()),
             _ => {}
         }
-        let packed @ [_, width] = self.packed_shape(tensor, shape, along);
-        let words = self.by_outputs(words(&bytes), packed);
+        let packed @ [_, width] = self.packed_shape(tensor, shape, axis);
+        let words = self.untranspose(to_words(&bytes), packed);
         let bits = self.rule.code.bits();
         let mask = u8::MAX >> (8 - bits);
         let mut out = Vec::with_capacity(words.len() * 32 / bits);
         for (row, words) in words.chunks_exact(width).enumerate() {
-            if let Along::Inputs = along {
+            if let PackingAxis::Inputs = axis {
                 let bytes = words.iter().flat_map(|word| word.to_le_bytes());
                 match bits {
                     4 => out.extend(bytes.flat_map(|byte| [byte & 15, byte >> 4])),
@@ -318,8 +344,8 @@ impl<'a> Packed<'a> {
                 out.truncate((row + 1) * shape[1]);
                 continue;
             }
-            for (plain, interleaved) in (0..32 / bits).zip(AWQ_FIELDS) {
-                let field = if self.method == Method::Awq {
+            for (plain, interleaved) in (0..32 / bits).zip(AWQ_PACKING_ORDER) {
+                let field = if self.method == QuantMethod::Awq {
                     interleaved
                 } else {
                     plain
@@ -333,16 +359,16 @@ impl<'a> Packed<'a> {
     }
 
     /// Undoes the transposing, if the method has it. The result is `[rows, columns]`.
-    fn by_outputs<T: Copy>(&self, stored: Vec<T>, [rows, columns]: [usize; 2]) -> Vec<T> {
-        /// This many columns are filled together, so that what is read stays in the cache.
-        const STRIP: usize = 8;
+    fn untranspose<T: Copy>(&self, stored: Vec<T>, [rows, columns]: [usize; 2]) -> Vec<T> {
+        /// This many columns are filled together, so that what is read stays in the CPU cache.
+        const TRANSPOSE_STRIP_COLUMNS: usize = 8;
         if !self.is_transposed() {
             return stored;
         }
         let mut out = stored.clone();
-        for first in (0..columns).step_by(STRIP) {
+        for first in (0..columns).step_by(TRANSPOSE_STRIP_COLUMNS) {
             for row in 0..rows {
-                for column in first..columns.min(first + STRIP) {
+                for column in first..columns.min(first + TRANSPOSE_STRIP_COLUMNS) {
                     out[row * columns + column] = stored[column * rows + row];
                 }
             }
@@ -350,16 +376,16 @@ impl<'a> Packed<'a> {
         out
     }
 
-    fn bytes(&self, tensor: &Tensor) -> Result<Vec<u8>, Error> {
-        let bytes = self.tensors.extent(tensor).row(0, tensor.bytes);
+    fn read_bytes(&self, tensor: &CheckpointTensor) -> Result<Vec<u8>, Error> {
+        let bytes = self.checkpoint.extent(tensor).read_row(0, tensor.bytes);
         bytes.map_err(|source| Error::Read {
-            file: self.tensors.file_of(&tensor.name).to_owned(),
+            file: self.checkpoint.file_of(&tensor.name).to_owned(),
             source,
         })
     }
 }
 
-fn words(bytes: &[u8]) -> Vec<u32> {
+fn to_words(bytes: &[u8]) -> Vec<u32> {
     bytes
         .as_chunks()
         .0
@@ -368,9 +394,9 @@ fn words(bytes: &[u8]) -> Vec<u32> {
         .collect()
 }
 
-fn bad(tensors: &Checkpoint, name: &str, reason: String) -> Error {
+fn tensor_error(checkpoint: &ShardedCheckpoint, name: &str, reason: String) -> Error {
     Error::Tensor {
-        file: tensors.file_of(name).to_owned(),
+        file: checkpoint.file_of(name).to_owned(),
         tensor: name.to_owned(),
         reason,
     }

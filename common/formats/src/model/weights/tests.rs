@@ -1,6 +1,6 @@
 //! Tests with small checkpoints, valid and invalid.
 
-use crate::gguf::Writer;
+use crate::gguf::GgufWriter;
 use half::{bf16, f16};
 use safetensors::Dtype;
 use safetensors::tensor::{TensorView, serialize};
@@ -19,10 +19,10 @@ fn folder(kind: Dtype, bytes: &[u8]) -> tempfile::TempDir {
     dir
 }
 
-fn config() -> Config {
+fn config() -> DecoderConfig {
     let text = r#"{"model_type": "llama", "vocab_size": 8, "max_position_embeddings": 8, "num_hidden_layers": 1,
         "hidden_size": 4, "intermediate_size": 4, "num_attention_heads": 2, "rms_norm_eps": 1e-5}"#;
-    Config::from_json("config.json", text.as_bytes()).unwrap()
+    DecoderConfig::from_json("config.json", text.as_bytes()).unwrap()
 }
 
 fn f32s(values: [f32; 4]) -> Vec<u8> {
@@ -34,8 +34,8 @@ fn chain(error: Error) -> String {
 }
 
 fn read(dir: &tempfile::TempDir, name: &str, shape: &[usize]) -> Result<Vec<f32>, String> {
-    let source = Source::open(dir.path()).map_err(chain)?;
-    source.rows(&config(), name, shape).map_err(chain)
+    let source = WeightSource::open(dir.path()).map_err(chain)?;
+    source.read_f32(&config(), name, shape).map_err(chain)
 }
 
 #[test]
@@ -154,15 +154,21 @@ fn end_tokens_come_from_both_json_files() {
         r#"{"eos_token_id": [7, 5]}"#,
     )
     .unwrap();
-    assert_eq!(Source::open(dir.path()).unwrap().eos().unwrap(), [5, 7]);
+    assert_eq!(
+        WeightSource::open(dir.path())
+            .unwrap()
+            .eos_tokens()
+            .unwrap(),
+        [5, 7]
+    );
 }
 
 #[test]
 fn the_first_value_that_is_not_finite_is_found_at_any_position() {
     let mut values = vec![f32::MAX; 10_000];
-    assert_eq!(not_finite(&values), None);
+    assert_eq!(find_non_finite(&values), None);
     (values[9000], values[4097]) = (f32::NAN, f32::NEG_INFINITY);
-    assert_eq!(not_finite(&values), Some(4097));
+    assert_eq!(find_non_finite(&values), Some(4097));
 }
 
 #[test]
@@ -190,11 +196,11 @@ fn files_are_read_according_to_their_index() {
 }
 
 /// A GGUF file on disk, and a source of it.
-fn gguf(writer: Writer) -> (tempfile::TempDir, Source) {
+fn gguf(writer: GgufWriter) -> (tempfile::TempDir, WeightSource) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("m.gguf");
     std::fs::write(&path, writer.finish()).unwrap();
-    let source = Source::open(&path).unwrap();
+    let source = WeightSource::open(&path).unwrap();
     (dir, source)
 }
 
@@ -208,26 +214,33 @@ fn q4_0(rows: u16) -> Vec<u8> {
 #[test]
 fn blocks_come_with_their_rows_in_canonical_order() {
     let name = "model.layers.0.self_attn.q_proj.weight";
-    let (_dir, source) =
-        gguf(Writer::default().tensor("blk.0.attn_q.weight", &[32, 8], GgmlType::Q4_0, &q4_0(8)));
-    let blocks = source.blocks(&config(), name, &[8, 32]).unwrap().unwrap();
+    let (_dir, source) = gguf(GgufWriter::default().tensor(
+        "blk.0.attn_q.weight",
+        &[32, 8],
+        GgmlType::Q4_0,
+        &q4_0(8),
+    ));
+    let blocks = source
+        .read_ggml(&config(), name, &[8, 32])
+        .unwrap()
+        .unwrap();
     let scale = |block: &[u8]| f16::from_le_bytes([block[0], block[1]]).to_f32();
     // Two heads of four rows, whose halves ggml interleaves.
     let scales: Vec<f32> = blocks.bytes.chunks_exact(18).map(scale).collect();
     assert_eq!(
-        (blocks.kind, &scales[..]),
+        (blocks.ggml_type, &scales[..]),
         (
             GgmlType::Q4_0,
             &[0.0, 2.0, 1.0, 3.0, 4.0, 6.0, 5.0, 7.0][..]
         )
     );
-    let rows = source.rows(&config(), name, &[8, 32]).unwrap();
+    let rows = source.read_f32(&config(), name, &[8, 32]).unwrap();
     assert_eq!(
         rows.chunks_exact(32).map(|row| row[0]).collect::<Vec<_>>(),
         scales,
         "one is nine less eight"
     );
-    let error = chain(source.blocks(&config(), name, &[4, 32]).unwrap_err());
+    let error = chain(source.read_ggml(&config(), name, &[4, 32]).unwrap_err());
     assert!(
         error.contains("m.gguf: tensor `blk.0.attn_q.weight` has shape [8, 32]"),
         "{error}"
@@ -238,7 +251,7 @@ fn blocks_come_with_their_rows_in_canonical_order() {
 fn only_some_types_are_returned_as_blocks() {
     let halves = f16::from_f32(1.0).to_le_bytes().repeat(64);
     let (_dir, source) = gguf(
-        Writer::default()
+        GgufWriter::default()
             .tensor("blk.0.ffn_up.weight", &[32, 2], GgmlType::F16, &halves)
             .tensor(
                 "blk.0.ffn_gate.weight",
@@ -249,23 +262,23 @@ fn only_some_types_are_returned_as_blocks() {
     );
     assert_eq!(
         source
-            .blocks(&config(), "model.layers.0.mlp.up_proj.weight", &[2, 32])
+            .read_ggml(&config(), "model.layers.0.mlp.up_proj.weight", &[2, 32])
             .unwrap(),
         None
     );
     assert_eq!(
         source
-            .blocks(&config(), "model.layers.0.mlp.down_proj.weight", &[2, 32])
+            .read_ggml(&config(), "model.layers.0.mlp.down_proj.weight", &[2, 32])
             .unwrap(),
         None
     );
     let blocks = source
-        .blocks(&config(), "model.layers.0.mlp.gate_proj.weight", &[1, 32])
+        .read_ggml(&config(), "model.layers.0.mlp.gate_proj.weight", &[1, 32])
         .unwrap();
     assert_eq!(
         blocks,
-        Some(Blocks {
-            kind: GgmlType::Q4_1,
+        Some(GgmlMatrix {
+            ggml_type: GgmlType::Q4_1,
             bytes: vec![0x3c; 20]
         })
     );
@@ -276,44 +289,47 @@ fn scales_that_are_not_finite_are_refused_by_tensor() {
     let mut bytes = q4_0(4);
     bytes[2 * 18..2 * 18 + 2].copy_from_slice(&f16::INFINITY.to_le_bytes());
     let (_dir, source) =
-        gguf(Writer::default().tensor("blk.0.ffn_up.weight", &[32, 4], GgmlType::Q4_0, &bytes));
+        gguf(GgufWriter::default().tensor("blk.0.ffn_up.weight", &[32, 4], GgmlType::Q4_0, &bytes));
     let name = "model.layers.0.mlp.up_proj.weight";
-    let error = chain(source.blocks(&config(), name, &[4, 32]).unwrap_err());
+    let error = chain(source.read_ggml(&config(), name, &[4, 32]).unwrap_err());
     assert!(
         error.contains(
             "tensor `model.layers.0.mlp.up_proj.weight` has a scale that is not finite in block 2"
         ),
         "{error}"
     );
-    let error = chain(source.rows(&config(), name, &[4, 32]).unwrap_err());
+    let error = chain(source.read_f32(&config(), name, &[4, 32]).unwrap_err());
     assert!(error.contains("contains inf at element 64"), "{error}");
 }
 
 /// A small DeepSeek: two heads, three experts in its one layer.
-fn deepseek() -> Config {
+fn deepseek() -> DecoderConfig {
     let text = r#"{"model_type": "deepseek_v2", "vocab_size": 8, "max_position_embeddings": 8, "num_hidden_layers": 1,
         "hidden_size": 4, "intermediate_size": 4, "num_attention_heads": 2, "rms_norm_eps": 1e-5, "kv_lora_rank": 3,
         "qk_nope_head_dim": 2, "qk_rope_head_dim": 2, "v_head_dim": 1, "first_k_dense_replace": 0,
         "n_routed_experts": 3, "num_experts_per_tok": 1, "moe_intermediate_size": 2}"#;
-    Config::from_json("config.json", text.as_bytes()).unwrap()
+    DecoderConfig::from_json("config.json", text.as_bytes()).unwrap()
 }
 
 #[test]
 fn experts_are_read_from_one_tensor() {
     let all: Vec<f32> = (0..24).map(|n| n as f32).collect();
-    let (_dir, source) = gguf(Writer::default().f32s("blk.0.ffn_up_exps.weight", &[3, 2, 4], &all));
+    let (_dir, source) =
+        gguf(GgufWriter::default().f32s("blk.0.ffn_up_exps.weight", &[3, 2, 4], &all));
     let name = |expert: usize| format!("model.layers.0.mlp.experts.{expert}.up_proj.weight");
     for expert in 0..3 {
-        assert!(source.has(&name(expert)));
-        let rows = source.rows(&deepseek(), &name(expert), &[2, 4]).unwrap();
+        assert!(source.has_tensor(&name(expert)));
+        let rows = source
+            .read_f32(&deepseek(), &name(expert), &[2, 4])
+            .unwrap();
         assert_eq!(rows, all[8 * expert..8 * (expert + 1)]);
     }
-    let error = chain(source.rows(&deepseek(), &name(3), &[2, 4]).unwrap_err());
+    let error = chain(source.read_f32(&deepseek(), &name(3), &[2, 4]).unwrap_err());
     assert!(
         error.contains("`blk.0.ffn_up_exps.weight` has no expert 3"),
         "{error}"
     );
-    let error = chain(source.rows(&deepseek(), &name(0), &[4, 2]).unwrap_err());
+    let error = chain(source.read_f32(&deepseek(), &name(0), &[4, 2]).unwrap_err());
     assert!(error.contains("asks for [3, 4, 2]"), "{error}");
 }
 
@@ -327,19 +343,22 @@ fn latent_key_and_value_projections_are_joined_head_by_head() {
         values.extend_from_slice(&head[6..]);
     }
     let name = "model.layers.0.self_attn.kv_b_proj.weight";
-    let apart = Writer::default()
+    let apart = GgufWriter::default()
         .f32s("blk.0.attn_k_b.weight", &[2, 3, 2], &keys)
         .f32s("blk.0.attn_v_b.weight", &[2, 1, 3], &values);
     for writer in [
         apart,
-        Writer::default().f32s("blk.0.attn_kv_b.weight", &[6, 3], &canonical),
+        GgufWriter::default().f32s("blk.0.attn_kv_b.weight", &[6, 3], &canonical),
     ] {
         let (_dir, source) = gguf(writer);
-        assert!(source.has(name));
-        assert_eq!(source.rows(&deepseek(), name, &[6, 3]).unwrap(), canonical);
+        assert!(source.has_tensor(name));
+        assert_eq!(
+            source.read_f32(&deepseek(), name, &[6, 3]).unwrap(),
+            canonical
+        );
     }
-    let (_dir, half) = gguf(Writer::default().f32s("blk.0.attn_k_b.weight", &[2, 3, 2], &keys));
-    let error = chain(half.rows(&deepseek(), name, &[6, 3]).unwrap_err());
+    let (_dir, half) = gguf(GgufWriter::default().f32s("blk.0.attn_k_b.weight", &[2, 3, 2], &keys));
+    let error = chain(half.read_f32(&deepseek(), name, &[6, 3]).unwrap_err());
     assert!(
         error.contains("tensor `blk.0.attn_v_b.weight` is missing"),
         "{error}"

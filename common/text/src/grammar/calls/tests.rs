@@ -2,26 +2,26 @@
 
 use super::super::tests::{allows, golden};
 use super::*;
-use crate::reply::{Kind, Reader};
+use crate::answer_parser::{AnswerParser, AnswerPartKind};
 
-const FORMATS: [Format; 6] = [
-    Format::Hermes,
-    Format::Llama,
-    Format::MistralList,
-    Format::Mistral,
-    Format::DeepSeekV3,
-    Format::DeepSeekV31,
+const FORMATS: [ToolCallFormat; 6] = [
+    ToolCallFormat::Hermes,
+    ToolCallFormat::Llama,
+    ToolCallFormat::MistralList,
+    ToolCallFormat::Mistral,
+    ToolCallFormat::DeepSeekV3,
+    ToolCallFormat::DeepSeekV31,
 ];
 
-fn tool(name: &str, parameters: Value) -> Tool {
+fn tool(name: &str, parameters: Value) -> ChatTool {
     let function = json!({"name": name, "parameters": parameters});
-    Tool {
+    ChatTool {
         name: name.to_owned(),
         definition: json!({"type": "function", "function": function}),
     }
 }
 
-fn tools() -> Vec<Tool> {
+fn tools() -> Vec<ChatTool> {
     let parameters = json!({
         "type": "object",
         "properties": {"city": {"type": "string"}, "days": {"type": "integer", "minimum": 1}},
@@ -31,37 +31,42 @@ fn tools() -> Vec<Tool> {
 }
 
 fn grammar(
-    style: &Style<'_>,
-    tools: &[Tool],
+    style: &AnswerStyle<'_>,
+    tools: &[ChatTool],
     choice: &ToolChoice,
     parallel: bool,
-) -> Result<Grammar, Error> {
-    let demands = Demands {
+) -> Result<OutputGrammar, Error> {
+    let options = ToolCallOptions {
         parallel,
         ..choosing(choice.clone())
     };
-    Ok(enforce(style, tools, &demands)?.grammar)
+    Ok(build_grammar(style, tools, &options)?.grammar)
 }
 
-fn choosing(choice: ToolChoice) -> Demands {
-    Demands {
+fn choosing(choice: ToolChoice) -> ToolCallOptions {
+    ToolCallOptions {
         choice,
-        ..Demands::default()
+        ..ToolCallOptions::default()
     }
 }
 
-fn made(format: Format, thinking: Thinking, choice: &ToolChoice, parallel: bool) -> Grammar {
-    let style = Style {
+fn made(
+    format: ToolCallFormat,
+    thinking: ThinkingMode,
+    choice: &ToolChoice,
+    parallel: bool,
+) -> OutputGrammar {
+    let style = AnswerStyle {
         format,
         thinking,
-        token: &|_| None,
+        find_marker: &|_| None,
     };
     grammar(&style, &tools(), choice, parallel).unwrap()
 }
 
 /// An answer that calls these tools, as the format has it.
-fn answer(format: Format, calls: &[(&str, &str)]) -> String {
-    let layout = layout(format);
+fn answer(format: ToolCallFormat, calls: &[(&str, &str)]) -> String {
+    let layout = layout_for(format);
     let call = |(name, arguments): &(&str, &str)| {
         let (before, after) = (layout.before_name, layout.after_name);
         format!("{before}{name}{after}{arguments}{}", layout.after_arguments)
@@ -76,11 +81,14 @@ fn an_answer_is_a_call_whose_arguments_conform_in_every_format() {
     let weather = |arguments: &'static str| ("weather", arguments);
     let good = weather(r#"{"city": "Oslo", "days": 3}"#);
     for format in FORMATS {
-        let grammar = made(format, Thinking::Never, &ToolChoice::Required, true);
+        let grammar = made(format, ThinkingMode::Never, &ToolChoice::Required, true);
         let allows = |calls: &[_]| allows(&grammar, &answer(format, calls));
         assert!(allows(&[good]), "{format:?}");
         assert!(allows(&[("time", "{}")]), "{format:?}");
-        assert_eq!(allows(&[good, ("time", "{}")]), format != Format::Llama);
+        assert_eq!(
+            allows(&[good, ("time", "{}")]),
+            format != ToolCallFormat::Llama
+        );
         for bad in [
             weather("{}"),
             weather(r#"{"city": 1}"#),
@@ -100,17 +108,17 @@ fn an_answer_is_a_call_whose_arguments_conform_in_every_format() {
 fn what_the_grammar_makes_is_what_the_reader_reads() {
     let calls = [("weather", r#"{"city": "Oslo"}"#), ("time", "{}")];
     for format in FORMATS {
-        let reader = Reader::new(Thinking::Never);
-        let mut reader = reader.with_tools(format, &tools(), Default::default());
+        let parser = AnswerParser::new(ThinkingMode::Never);
+        let mut parser = parser.with_tools(format, &tools(), Default::default());
         let mut parts = Vec::new();
-        reader.push(&answer(format, &calls), &mut parts);
-        reader.finish(&mut parts);
+        parser.push(&answer(format, &calls), &mut parts);
+        parser.finish(&mut parts);
         let parts: Vec<_> = parts.iter().map(|part| (part.kind, &*part.text)).collect();
         let expected = [
-            (Kind::Call(0), calls[0].0),
-            (Kind::Arguments(0), calls[0].1),
-            (Kind::Call(1), calls[1].0),
-            (Kind::Arguments(1), calls[1].1),
+            (AnswerPartKind::Call(0), calls[0].0),
+            (AnswerPartKind::Arguments(0), calls[0].1),
+            (AnswerPartKind::Call(1), calls[1].0),
+            (AnswerPartKind::Arguments(1), calls[1].1),
         ];
         assert_eq!(parts, expected, "{format:?}");
     }
@@ -119,8 +127,8 @@ fn what_the_grammar_makes_is_what_the_reader_reads() {
 #[test]
 fn a_named_tool_is_called_once() {
     let choice = ToolChoice::Named("time".to_owned());
-    let grammar = made(Format::Hermes, Thinking::Never, &choice, true);
-    let allows = |calls: &[_]| allows(&grammar, &answer(Format::Hermes, calls));
+    let grammar = made(ToolCallFormat::Hermes, ThinkingMode::Never, &choice, true);
+    let allows = |calls: &[_]| allows(&grammar, &answer(ToolCallFormat::Hermes, calls));
     assert!(allows(&[("time", "{}")]));
     assert!(!allows(&[("time", "{}"), ("time", "{}")]));
     assert!(!allows(&[("weather", r#"{"city": "Oslo"}"#)]));
@@ -128,17 +136,26 @@ fn a_named_tool_is_called_once() {
 
 #[test]
 fn a_model_may_think_before_it_calls() {
-    let call = answer(Format::Hermes, &[("time", "{}")]);
+    let call = answer(ToolCallFormat::Hermes, &[("time", "{}")]);
     for (thinking, thought, expected) in [
-        (Thinking::Begun, "Hm.\n</think>\n\n", true),
-        (Thinking::Begun, "</think>", true),
-        (Thinking::Begun, "", false),
-        (Thinking::Perhaps, "<think>\nHm. <b>\n</think>\n\n", true),
-        (Thinking::Perhaps, "", true),
-        (Thinking::Perhaps, "Hm.</think>", false),
-        (Thinking::Never, "<think>\nHm.\n</think>\n\n", false),
+        (ThinkingMode::AlreadyOpen, "Hm.\n</think>\n\n", true),
+        (ThinkingMode::AlreadyOpen, "</think>", true),
+        (ThinkingMode::AlreadyOpen, "", false),
+        (
+            ThinkingMode::Optional,
+            "<think>\nHm. <b>\n</think>\n\n",
+            true,
+        ),
+        (ThinkingMode::Optional, "", true),
+        (ThinkingMode::Optional, "Hm.</think>", false),
+        (ThinkingMode::Never, "<think>\nHm.\n</think>\n\n", false),
     ] {
-        let grammar = made(Format::Hermes, thinking, &ToolChoice::Required, false);
+        let grammar = made(
+            ToolCallFormat::Hermes,
+            thinking,
+            &ToolChoice::Required,
+            false,
+        );
         let answer = format!("{thought}{call}");
         assert_eq!(
             allows(&grammar, &answer),
@@ -152,21 +169,21 @@ fn a_model_may_think_before_it_calls() {
 fn markers_become_tokens_if_the_vocabulary_has_them() {
     let text = golden();
     let token = |marker: &str| match marker {
-        "[TOOL_CALLS]" => Some(Marker {
+        "[TOOL_CALLS]" => Some(MarkerToken {
             token: 2,
-            special: true,
+            is_special: true,
         }),
-        "[ARGS]" => Some(Marker {
+        "[ARGS]" => Some(MarkerToken {
             token: 3,
-            special: true,
+            is_special: true,
         }),
         _ => None,
     };
     assert_eq!(text.token_name(2), b"<|user|>");
-    let style = Style {
-        format: Format::Mistral,
-        thinking: Thinking::Never,
-        token: &token,
+    let style = AnswerStyle {
+        format: ToolCallFormat::Mistral,
+        thinking: ThinkingMode::Never,
+        find_marker: &token,
     };
     let grammar = grammar(&style, &tools(), &ToolChoice::Required, true).unwrap();
     let call = "<|user|>time<|assistant|>{}";
@@ -181,7 +198,7 @@ fn an_error_names_the_tool_and_the_reason() {
     let check = |parameters: Value, reason: &str| {
         let mut tools = [tool("time", Value::Null), tool("bad", parameters)];
         tools[1].definition["function"]["strict"] = true.into();
-        let made = text.call_grammar(&[], &tools, &choosing(ToolChoice::Required));
+        let made = text.tool_call_grammar(&[], &tools, &choosing(ToolChoice::Required));
         let error = made.unwrap_err().to_string();
         let place = "`tools[1].function.parameters`: ";
         assert!(
@@ -196,7 +213,7 @@ fn an_error_names_the_tool_and_the_reason() {
     );
     check(json!({"type": "array"}), "type");
     let choice = ToolChoice::Named("date".to_owned());
-    let made = text.call_grammar(&[], &tools(), &choosing(choice));
+    let made = text.tool_call_grammar(&[], &tools(), &choosing(choice));
     assert_eq!(made, Err(Error::NoTool));
 }
 
@@ -213,10 +230,13 @@ fn the_order_of_arguments_invents_no_names() {
     let allows = |extra, arguments| {
         let choice = ToolChoice::Required;
         let grammar = golden()
-            .call_grammar(&[], &tools(extra), &choosing(choice))
+            .tool_call_grammar(&[], &tools(extra), &choosing(choice))
             .unwrap()
             .grammar;
-        allows(&grammar, &answer(Format::Hermes, &[("weather", arguments)]))
+        allows(
+            &grammar,
+            &answer(ToolCallFormat::Hermes, &[("weather", arguments)]),
+        )
     };
     assert!(allows(Value::Null, r#"{"city": "Oslo", "country": "NO"}"#));
     assert!(allows(Value::Null, r#"{"country": "NO"}"#));
@@ -232,10 +252,10 @@ fn strict_tools_bind_the_model_only_if_it_calls_them() {
     let mut tools = tools();
     tools[0].definition["function"]["strict"] = true.into();
     for format in FORMATS {
-        let style = Style {
+        let style = AnswerStyle {
             format,
-            thinking: Thinking::Never,
-            token: &|_| None,
+            thinking: ThinkingMode::Never,
+            find_marker: &|_| None,
         };
         let grammar = grammar(&style, &tools, &ToolChoice::Auto, true).unwrap();
         let call = |name, arguments| answer(format, &[(name, arguments)]);
@@ -248,7 +268,7 @@ fn strict_tools_bind_the_model_only_if_it_calls_them() {
             assert!(allows(&grammar, good), "{format:?} {good}");
         }
         assert!(!allows(&grammar, &call("weather", "{}")), "{format:?}");
-        if format != Format::Llama {
+        if format != ToolCallFormat::Llama {
             let mixed = format!("Well.\n{}\nDone.", call("time", "{}"));
             assert!(allows(&grammar, &mixed), "{format:?}");
             let mixed = format!("Well.\n{}", call("weather", "{}"));
@@ -260,8 +280,8 @@ fn strict_tools_bind_the_model_only_if_it_calls_them() {
 #[test]
 fn qwen_writes_a_required_call_as_its_template_shows() {
     let grammar = made(
-        Format::Qwen3Coder,
-        Thinking::Begun,
+        ToolCallFormat::Qwen3Coder,
+        ThinkingMode::AlreadyOpen,
         &ToolChoice::Required,
         true,
     );
@@ -283,8 +303,8 @@ fn qwen_writes_a_required_call_as_its_template_shows() {
 #[test]
 fn dsml_has_an_element_for_each_argument() {
     let grammar = made(
-        Format::Dsml(crate::DeepSeek::V41),
-        Thinking::Begun,
+        ToolCallFormat::Dsml(crate::DeepSeekPromptFormat::V41),
+        ThinkingMode::AlreadyOpen,
         &ToolChoice::Required,
         true,
     );
@@ -323,29 +343,29 @@ fn with_a_format_an_answer_is_a_call_or_fits_the_format() {
         "additionalProperties": false,
         "$defs": {"name": {"type": "string"}},
     });
-    let dsml = Format::Dsml(crate::DeepSeek::V4);
+    let dsml = ToolCallFormat::Dsml(crate::DeepSeekPromptFormat::V4);
     for format in FORMATS.into_iter().chain([dsml]) {
         let call = match format {
-            Format::Dsml(_) => format!("\n\n<{}", answer(format, &[("time", "")])),
+            ToolCallFormat::Dsml(_) => format!("\n\n<{}", answer(format, &[("time", "")])),
             _ => answer(format, &[("weather", r#"{"city": "Oslo"}"#)]),
         };
-        for (thinking, thought, budget) in [
-            (Thinking::Never, "", None),
-            (Thinking::Perhaps, "", Some(30)),
-            (Thinking::Begun, "Hm.</think>", None),
-            (Thinking::Perhaps, "<think>Hm.</think>", Some(30)),
+        for (thinking, thought, thinking_budget) in [
+            (ThinkingMode::Never, "", None),
+            (ThinkingMode::Optional, "", Some(30)),
+            (ThinkingMode::AlreadyOpen, "Hm.</think>", None),
+            (ThinkingMode::Optional, "<think>Hm.</think>", Some(30)),
         ] {
-            let style = Style {
+            let style = AnswerStyle {
                 format,
                 thinking,
-                token: &|_| None,
+                find_marker: &|_| None,
             };
-            let demands = Demands {
-                format: Some(Grammar::JsonSchema(schema.to_string())),
-                budget,
-                ..Demands::default()
+            let options = ToolCallOptions {
+                response_format: Some(OutputGrammar::JsonSchema(schema.to_string())),
+                thinking_budget,
+                ..ToolCallOptions::default()
             };
-            let grammar = enforce(&style, &tools(), &demands).unwrap().grammar;
+            let grammar = build_grammar(&style, &tools(), &options).unwrap().grammar;
             for (text, expected) in [
                 (&*call, true),
                 (r#"{"name": "weather"}"#, true),
@@ -370,14 +390,17 @@ fn with_a_format_an_answer_is_a_call_or_fits_the_format() {
 fn a_marker_inside_a_formatted_answer_is_no_call() {
     let text = r#"{"quote": "<function=time>{}</function>"}"#;
     for cut in 0..text.len() {
-        let reader =
-            Reader::new(Thinking::Never).with_tools(Format::Hermes, &tools(), Default::default());
-        let mut reader = reader.calls_or_text();
+        let parser = AnswerParser::new(ThinkingMode::Never).with_tools(
+            ToolCallFormat::Hermes,
+            &tools(),
+            Default::default(),
+        );
+        let mut parser = parser.calls_or_text();
         let mut parts = Vec::new();
-        reader.push(&text[..cut], &mut parts);
-        reader.push(&text[cut..], &mut parts);
-        reader.finish(&mut parts);
-        assert!(parts.iter().all(|part| part.kind == Kind::Text));
+        parser.push(&text[..cut], &mut parts);
+        parser.push(&text[cut..], &mut parts);
+        parser.finish(&mut parts);
+        assert!(parts.iter().all(|part| part.kind == AnswerPartKind::Text));
         assert_eq!(
             parts.into_iter().map(|part| part.text).collect::<String>(),
             text
@@ -423,16 +446,16 @@ fn a_tool_that_is_not_strict_loses_only_what_cannot_be_enforced() {
             tool("查询.a", json!({"properties": properties})),
         ];
         let made = golden()
-            .call_grammar(&[], &tools, &choosing(ToolChoice::Required))
+            .tool_call_grammar(&[], &tools, &choosing(ToolChoice::Required))
             .unwrap();
-        assert_eq!(made.skipped, [(1, keyword)]);
+        assert_eq!(made.skipped_keywords, [(1, keyword)]);
         for (digit, expected) in [("1", true), ("x", false)] {
             let arguments = format!(r#"{{"value": {value}, "not": "{digit}"}}"#);
-            let call = answer(Format::Hermes, &[("查询.a", &arguments)]);
+            let call = answer(ToolCallFormat::Hermes, &[("查询.a", &arguments)]);
             assert_eq!(allows(&made.grammar, &call), expected, "{call}");
         }
     }
     let broken = [tool("a", json!({"properties": {"b": {"type": "str"}}}))];
-    let made = golden().call_grammar(&[], &broken, &choosing(ToolChoice::Required));
-    assert_eq!(made.unwrap().skipped, [(0, "schema")]);
+    let made = golden().tool_call_grammar(&[], &broken, &choosing(ToolChoice::Required));
+    assert_eq!(made.unwrap().skipped_keywords, [(0, "schema")]);
 }

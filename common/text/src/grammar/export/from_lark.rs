@@ -8,66 +8,66 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use izar_common::chat::Token;
+use izar_common::chat::TokenId;
 use serde_json::Value;
 
 use super::from_schema;
-use super::rules::{Id, Rule, Rules};
+use super::rules::{GbnfBuilder, GbnfRule, GbnfRuleId};
 use crate::grammar::{thinking, tokens};
 
 /// How deeply groups and grammars may be nested.
-const DEPTH: u32 = 40;
+const MAX_LARK_NESTING_DEPTH: u32 = 40;
 /// The text of an argument in DSML, up to the token in its closing tag.
-const BEFORE_TAG: &str = r"(?s:.*)<\/";
+const DSML_ARGUMENT_REGEX: &str = r"(?s:.*)<\/";
 
-struct Reader<'a> {
-    rules: &'a mut Rules,
+struct LarkParser<'a> {
+    rules: &'a mut GbnfBuilder,
     rest: &'a str,
-    scope: Scope<'a>,
+    scope: LarkScope<'a>,
     /// The token that ended the last free text in this rule.
     end_of_text: Option<&'a str>,
-    tokens: BTreeMap<Token, &'a str>,
+    tokens: BTreeMap<TokenId, &'a str>,
 }
 
-/// The names of one grammar.
+/// The rule names of one grammar. A nested `%lark` has its own.
 #[derive(Default)]
-struct Scope<'a> {
-    names: BTreeMap<&'a str, Id>,
+struct LarkScope<'a> {
+    names: BTreeMap<&'a str, GbnfRuleId>,
     defined: BTreeSet<&'a str>,
-    /// `TEXT` is any text.
-    has_text: bool,
+    /// The grammar has our terminal `TEXT`, which is any text.
+    has_text_rule: bool,
     /// What the lazy rule `marker` ends with.
     marker: Option<String>,
 }
 
-pub fn read(rules: &mut Rules, lark: &str) -> Result<Id, String> {
-    let scope = Scope {
-        has_text: lark.contains(&format!("\n{}", thinking::TEXT)),
-        ..Scope::default()
+pub fn convert(rules: &mut GbnfBuilder, lark: &str) -> Result<GbnfRuleId, String> {
+    let scope = LarkScope {
+        has_text_rule: lark.contains(&format!("\n{}", thinking::ANY_TEXT_RULE)),
+        ..LarkScope::default()
     };
-    let mut reader = Reader {
+    let mut parser = LarkParser {
         rules,
         rest: lark,
         scope,
         end_of_text: None,
-        tokens: tokens::listed(lark).collect(),
+        tokens: tokens::listed_tokens(lark).collect(),
     };
-    let root = reader.grammar(0)?;
-    match reader.rest {
+    let root = parser.parse_grammar(0)?;
+    match parser.rest {
         "" => Ok(root),
-        _ => Err(reader.unsupported()),
+        _ => Err(parser.unsupported()),
     }
 }
 
-impl<'a> Reader<'a> {
-    fn grammar(&mut self, depth: u32) -> Result<Id, String> {
-        let root = self.named("start");
+impl<'a> LarkParser<'a> {
+    fn parse_grammar(&mut self, depth: u32) -> Result<GbnfRuleId, String> {
+        let root = self.rule_id("start");
         loop {
             while self.skip("\n") {}
             if self.rest.is_empty() || self.rest.starts_with('}') {
                 break;
             }
-            self.rule(depth)?;
+            self.parse_rule(depth)?;
         }
         let scope = &self.scope;
         if let Some(name) = scope
@@ -78,22 +78,22 @@ impl<'a> Reader<'a> {
             return Err(format!("it has no rule `{name}`"));
         }
         if let (Some(marker), Some(text)) = (&scope.marker, scope.names.get("TEXT")) {
-            self.rules.all[*text] = Rule::Sequence(vec![self.rules.until(marker, false)?]);
+            self.rules.all[*text] = GbnfRule::Sequence(vec![self.rules.text_until(marker, false)?]);
         }
         Ok(root)
     }
 
-    fn rule(&mut self, depth: u32) -> Result<(), String> {
+    fn parse_rule(&mut self, depth: u32) -> Result<(), String> {
         self.rules.check_size()?;
         self.skip("?");
-        let name = self.name()?;
+        let name = self.parse_name()?;
         self.end_of_text = None;
-        let body = if self.scope.has_text && self.skip("[lazy]: TEXT ") {
-            let marker = self.literal()?;
+        let body = if self.scope.has_text_rule && self.skip("[lazy]: TEXT ") {
+            let marker = self.parse_literal()?;
             if name == "marker" {
                 self.scope.marker = Some(marker.clone());
             }
-            self.rules.until(&marker, true)?
+            self.rules.text_until(&marker, true)?
         } else if name.starts_with("thought_") && self.rest.starts_with('[') {
             return Err(
                 "a thinking budget needs a model with a token for the end of its thinking"
@@ -101,74 +101,76 @@ impl<'a> Reader<'a> {
             );
         } else {
             self.expect(":")?;
-            self.options(depth)?
+            self.parse_alternatives(depth)?
         };
-        let rule = self.named(name);
-        self.rules.allow(rule, &[body]);
+        let rule = self.rule_id(name);
+        self.rules.add_alternative(rule, &[body]);
         self.scope.defined.insert(name);
         Ok(())
     }
 
-    fn options(&mut self, depth: u32) -> Result<Id, String> {
-        if depth > DEPTH {
-            return Err(format!("its groups are nested more than {DEPTH} deep"));
+    fn parse_alternatives(&mut self, depth: u32) -> Result<GbnfRuleId, String> {
+        if depth > MAX_LARK_NESTING_DEPTH {
+            return Err(format!(
+                "its groups are nested more than {MAX_LARK_NESTING_DEPTH} deep"
+            ));
         }
-        let mut options = Vec::new();
+        let mut alternatives = Vec::new();
         loop {
             let mut parts = Vec::new();
-            self.blanks();
+            self.skip_blanks();
             while !self.rest.is_empty() && !self.rest.starts_with(['|', ')', ']', '}', '\n']) {
-                let atom = self.atom(depth)?;
-                parts.push(self.repeated(atom)?);
-                self.blanks();
+                let atom = self.parse_atom(depth)?;
+                parts.push(self.parse_repetition(atom)?);
+                self.skip_blanks();
             }
-            options.push(self.rules.sequence(&parts));
+            alternatives.push(self.rules.sequence(&parts));
             while self.skip("\n") {}
             if !self.skip("|") {
-                return Ok(self.rules.either(&options));
+                return Ok(self.rules.choice(&alternatives));
             }
         }
     }
 
-    fn atom(&mut self, depth: u32) -> Result<Id, String> {
+    fn parse_atom(&mut self, depth: u32) -> Result<GbnfRuleId, String> {
         if self.skip("(") {
-            let group = self.options(depth + 1)?;
+            let group = self.parse_alternatives(depth + 1)?;
             self.expect(")").map(|()| group)
         } else if self.skip("[") {
-            let group = self.options(depth + 1)?;
+            let group = self.parse_alternatives(depth + 1)?;
             self.expect("]").map(|()| self.rules.optional(group))
         } else if self.skip("%json") {
-            let schema = self.json()?;
-            from_schema::read(self.rules, &schema)
+            let schema = self.parse_json()?;
+            from_schema::convert(self.rules, &schema)
         } else if self.skip("%lark") {
             self.expect("{")?;
             let outer = std::mem::take(&mut self.scope);
-            let inner = self.grammar(depth + 1)?;
+            let inner = self.parse_grammar(depth + 1)?;
             self.scope = outer;
             self.expect("}").map(|()| inner)
-        } else if let Some(name) = self.token() {
+        } else if let Some(name) = self.parse_token() {
             Ok(self.rules.text(name))
         } else if self.rest.starts_with('"') {
-            let text = self.literal()?;
+            let text = self.parse_literal()?;
             Ok(self.rules.text(&text))
         } else if self.skip("/") {
-            self.regex()
+            self.parse_regex()
         } else {
-            let name = self.name()?;
-            if name != "TEXT" || !self.scope.has_text {
-                return Ok(self.named(name));
+            let name = self.parse_name()?;
+            if name != "TEXT" || !self.scope.has_text_rule {
+                return Ok(self.rule_id(name));
             }
-            let end = self.token();
+            let end = self.parse_token();
             self.end_of_text = end.or(self.end_of_text);
             match self.end_of_text {
-                Some(marker) => self.rules.until(marker, end.is_some()),
-                None => Ok(self.named(name)),
+                Some(marker) => self.rules.text_until(marker, end.is_some()),
+                None => Ok(self.rule_id(name)),
             }
         }
     }
 
-    /// A regular expression, after its first slash.
-    fn regex(&mut self) -> Result<Id, String> {
+    /// Parses a regular expression, after its first slash.
+    fn parse_regex(&mut self) -> Result<GbnfRuleId, String> {
         let mut is_escaped = false;
         let is_end = |c| {
             let is_end = c == '/' && !is_escaped;
@@ -181,49 +183,53 @@ impl<'a> Reader<'a> {
             .ok_or_else(|| self.unsupported())?;
         self.rest = rest.trim_start_matches(['i', 'm', 's', 'u', 'x']);
         let flags = &rest[..rest.len() - self.rest.len()];
-        if regex == BEFORE_TAG
-            && let Some(name) = self.token()
+        if regex == DSML_ARGUMENT_REGEX
+            && let Some(name) = self.parse_token()
         {
-            return self.rules.until(&format!("</{name}"), true);
+            return self.rules.text_until(&format!("</{name}"), true);
         }
         self.rules.regex(&format!("(?{flags}:{regex})"))
     }
 
     /// Reads `<[7]>` and returns that token's name, if the grammar lists it.
-    fn token(&mut self) -> Option<&'a str> {
-        self.blanks();
+    fn parse_token(&mut self) -> Option<&'a str> {
+        self.skip_blanks();
         let (number, rest) = self.rest.strip_prefix("<[")?.split_once("]>")?;
         let name = self.tokens.get(&number.parse().ok()?)?;
         self.rest = rest;
         Some(name)
     }
 
-    fn repeated(&mut self, item: Id) -> Result<Id, String> {
-        for (sign, min, max) in [("*", 0, None), ("+", 1, None), ("?", 0, Some(1))] {
-            if self.skip(sign) {
+    fn parse_repetition(&mut self, item: GbnfRuleId) -> Result<GbnfRuleId, String> {
+        for (symbol, min, max) in [("*", 0, None), ("+", 1, None), ("?", 0, Some(1))] {
+            if self.skip(symbol) {
                 return self.rules.repeat(item, min, max);
             }
         }
         if !self.skip("{") {
             return Ok(item);
         }
-        let min = self.count();
-        let max = if self.skip(",") { self.count() } else { min };
+        let min = self.parse_count();
+        let max = if self.skip(",") {
+            self.parse_count()
+        } else {
+            min
+        };
         self.expect("}")?;
         self.rules.repeat(item, min.unwrap_or(0), max)
     }
 
-    fn count(&mut self) -> Option<u64> {
-        self.blanks();
+    fn parse_count(&mut self) -> Option<u64> {
+        self.skip_blanks();
         let (digits, rest) = self
             .rest
             .split_at(self.rest.find(|c: char| !c.is_ascii_digit())?);
         digits.parse().ok().inspect(|_| self.rest = rest)
     }
 
-    fn literal(&mut self) -> Result<String, String> {
+    fn parse_literal(&mut self) -> Result<String, String> {
         let before = self.rest;
-        match self.json()? {
+        match self.parse_json()? {
             // The suffix would ignore case.
             Value::String(text) if !self.rest.starts_with('i') => Ok(text),
             _ => {
@@ -233,7 +239,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn json(&mut self) -> Result<Value, String> {
+    fn parse_json(&mut self) -> Result<Value, String> {
         let mut values = serde_json::Deserializer::from_str(self.rest).into_iter();
         let value = values
             .next()
@@ -243,7 +249,7 @@ impl<'a> Reader<'a> {
         Ok(value)
     }
 
-    fn name(&mut self) -> Result<&'a str, String> {
+    fn parse_name(&mut self) -> Result<&'a str, String> {
         let rest = self
             .rest
             .trim_start_matches(crate::grammar::gbnf::is_name_char);
@@ -255,32 +261,32 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn named(&mut self, name: &'a str) -> Id {
+    fn rule_id(&mut self, name: &'a str) -> GbnfRuleId {
         *self
             .scope
             .names
             .entry(name)
-            .or_insert_with(|| self.rules.open())
+            .or_insert_with(|| self.rules.declare())
     }
 
     /// Skips blanks and a comment, up to the end of the line.
-    fn blanks(&mut self) {
+    fn skip_blanks(&mut self) {
         self.rest = self.rest.trim_start_matches([' ', '\t', '\r']);
         if self.rest.starts_with("//") || self.rest.starts_with('#') {
             self.rest = self.rest.trim_start_matches(|c| c != '\n');
         }
     }
 
-    fn skip(&mut self, sign: &str) -> bool {
-        self.blanks();
+    fn skip(&mut self, symbol: &str) -> bool {
+        self.skip_blanks();
         self.rest
-            .strip_prefix(sign)
+            .strip_prefix(symbol)
             .inspect(|rest| self.rest = *rest)
             .is_some()
     }
 
-    fn expect(&mut self, sign: &str) -> Result<(), String> {
-        self.skip(sign)
+    fn expect(&mut self, symbol: &str) -> Result<(), String> {
+        self.skip(symbol)
             .then_some(())
             .ok_or_else(|| self.unsupported())
     }

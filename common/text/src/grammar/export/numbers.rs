@@ -4,13 +4,17 @@ use serde_json::Value;
 
 use super::from_schema::unsupported;
 
-pub const BOUNDS: [&str; 4] = ["minimum", "exclusiveMinimum", "maximum", "exclusiveMaximum"];
+pub const NUMBER_BOUND_KEYWORDS: [&str; 4] =
+    ["minimum", "exclusiveMinimum", "maximum", "exclusiveMaximum"];
 /// Stands for a missing bound; beyond all integers of 64 bits.
-const FAR: i128 = 10_i128.pow(20) - 1;
+const INFINITE_BOUND: i128 = 10_i128.pow(20) - 1;
 
 /// The numbers that a schema allows. With `fractions`, the bounds must be whole numbers.
 pub fn regex(schema: &Value, fractions: bool) -> Result<String, String> {
-    if BOUNDS.iter().all(|bound| schema[bound].is_null()) {
+    if NUMBER_BOUND_KEYWORDS
+        .iter()
+        .all(|bound| schema[bound].is_null())
+    {
         let rest = if fractions {
             r"(\.[0-9]+)?([eE][+-]?[0-9]+)?"
         } else {
@@ -24,29 +28,29 @@ pub fn regex(schema: &Value, fractions: bool) -> Result<String, String> {
         };
         let usable = value
             .as_f64()
-            .filter(|n| n.abs() < FAR as f64 && !(fractions && n.fract() != 0.0));
+            .filter(|n| n.abs() < INFINITE_BOUND as f64 && !(fractions && n.fract() != 0.0));
         let exact = value.as_number().and_then(serde_json::Number::as_i128);
         exact
             .or(usable.map(|n| round(n) as i128))
             .ok_or_else(|| unsupported(keyword))
     };
-    let least = bound("minimum", f64::ceil, -FAR)?;
-    let above = bound("exclusiveMinimum", f64::floor, -FAR - 1)?;
-    let most = bound("maximum", f64::floor, FAR)?;
-    let below = bound("exclusiveMaximum", f64::ceil, FAR + 1)?;
+    let min = bound("minimum", f64::ceil, -INFINITE_BOUND)?;
+    let exclusive_min = bound("exclusiveMinimum", f64::floor, -INFINITE_BOUND - 1)?;
+    let max = bound("maximum", f64::floor, INFINITE_BOUND)?;
+    let exclusive_max = bound("exclusiveMaximum", f64::ceil, INFINITE_BOUND + 1)?;
 
     let mut options = Vec::new();
     let mut add = |sign: &str, low, high, rest: &str| {
         if low <= high {
-            options.push(format!("{sign}({}){rest}", naturals(low, high)));
+            options.push(format!("{sign}({}){rest}", range_regex(low, high)));
         }
     };
-    let (low, high) = (least.max(above + 1), most.min(below - 1));
+    let (low, high) = (min.max(exclusive_min + 1), max.min(exclusive_max - 1));
     let zeros = if fractions { r"(\.0+)?" } else { "" };
     add("", low.max(0), high, zeros);
     add("-", (-high).max(1), -low, zeros);
     if fractions {
-        let (low, high) = (least.max(above), most.min(below));
+        let (low, high) = (min.max(exclusive_min), max.min(exclusive_max));
         add("", low.max(0), high - 1, r"\.0*[1-9][0-9]*");
         add("-", (-high).max(0), -low - 1, r"\.0*[1-9][0-9]*");
     }
@@ -57,7 +61,7 @@ pub fn regex(schema: &Value, fractions: bool) -> Result<String, String> {
 }
 
 /// Covers `low..=high` with blocks such as 1200 to 1799, which is `1[2-7][0-9]{2}`.
-fn naturals(mut low: i128, high: i128) -> String {
+fn range_regex(mut low: i128, high: i128) -> String {
     let mut blocks = Vec::new();
     while low <= high {
         let mut unit = 1;

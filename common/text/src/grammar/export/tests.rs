@@ -5,41 +5,41 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use super::rules::{Id, Rule};
+use super::rules::{GbnfRule, GbnfRuleId};
 use super::*;
+use crate::answer_parser::ThinkingMode;
 use crate::grammar::tests::{allows, seeded, spelled};
 use crate::grammar::thinking;
-use crate::reply::Thinking;
 
 /// Whether the exported rules derive a text.
-pub fn derives(grammar: &Grammar, text: &str) -> bool {
-    let mut rules = Rules::default();
-    let root = from_lark::read(&mut rules, &lark_of(grammar).unwrap()).unwrap();
-    rules.write(root).unwrap();
+pub fn derives(grammar: &OutputGrammar, text: &str) -> bool {
+    let mut rules = GbnfBuilder::default();
+    let root = from_lark::convert(&mut rules, &to_lark(grammar).unwrap()).unwrap();
+    rules.to_gbnf(root).unwrap();
     rests(&rules, root, text).contains("")
 }
 
 /// What can remain of a text after a rule.
-fn rests<'a>(rules: &Rules, id: Id, text: &'a str) -> BTreeSet<&'a str> {
+fn rests<'a>(rules: &GbnfBuilder, id: GbnfRuleId, text: &'a str) -> BTreeSet<&'a str> {
     let one = |fits: &dyn Fn(char) -> bool| text.strip_prefix(fits).into_iter().collect();
-    let step = |from: BTreeSet<&'a str>, id: &Id| {
+    let step = |from: BTreeSet<&'a str>, id: &GbnfRuleId| {
         from.iter()
             .flat_map(|text| rests(rules, *id, text))
             .collect()
     };
     match &rules.all[id] {
-        Rule::Text(word) => text.strip_prefix(word).into_iter().collect(),
-        Rule::Class(class) => one(&|c| {
+        GbnfRule::Text(word) => text.strip_prefix(word).into_iter().collect(),
+        GbnfRule::Class(class) => one(&|c| {
             class
                 .iter()
                 .any(|range| range.start() <= c && c <= range.end())
         }),
-        Rule::Sequence(parts) => parts.iter().fold([text].into(), step),
-        Rule::Either(options) => options
+        GbnfRule::Sequence(parts) => parts.iter().fold([text].into(), step),
+        GbnfRule::Choice(options) => options
             .iter()
             .flat_map(|id| rests(rules, *id, text))
             .collect(),
-        Rule::Repeat(item, min, max) => {
+        GbnfRule::Repeat(item, min, max) => {
             let next =
                 |from: &BTreeSet<&'a str>| (!from.is_empty()).then(|| step(from.clone(), item));
             let rounds = std::iter::successors(Some([text].into()), next);
@@ -52,8 +52,8 @@ fn rests<'a>(rules: &Rules, id: Id, text: &'a str) -> BTreeSet<&'a str> {
     }
 }
 
-fn schema(schema: Value) -> Grammar {
-    Grammar::JsonSchema(schema.to_string())
+fn schema(schema: Value) -> OutputGrammar {
+    OutputGrammar::JsonSchema(schema.to_string())
 }
 
 #[test]
@@ -62,7 +62,12 @@ fn exported_rules_allow_what_our_matcher_allows() {
     let tuple = json!({"type": "array", "prefixItems": [{"const": 1}, {"type": "null"}], "items": {"type": "boolean"}, "minItems": 1, "maxItems": 3});
     let optional =
         json!({"anyOf": [{"type": "string", "minLength": 1, "maxLength": 2}, {"type": "null"}]});
-    let thought = thinking::first(&spelled(Thinking::Begun), None, Grammar::JsonObject).unwrap();
+    let thought = thinking::allow_before(
+        &spelled(ThinkingMode::AlreadyOpen),
+        None,
+        OutputGrammar::JsonObject,
+    )
+    .unwrap();
     for (grammar, good, bad) in [
         (
             schema(tree),
@@ -86,17 +91,17 @@ fn exported_rules_allow_what_our_matcher_allows() {
             r#""2024-13-01""#,
         ),
         (
-            Grammar::Regex("(?i)a/[^b]{2,3}".into()),
+            OutputGrammar::Regex("(?i)a/[^b]{2,3}".into()),
             "A/中c",
             "a/c;a/cB",
         ),
         (
-            Grammar::Choice(vec!["a".into(), "a\"\n".into()]),
+            OutputGrammar::Choice(vec!["a".into(), "a\"\n".into()]),
             "a;a\"\n",
             "a\"",
         ),
         (
-            Grammar::Lark("root ::= \"(\" root \")\"\n | a_b\na_b ::= [x-z]{2}".into()),
+            OutputGrammar::Lark("root ::= \"(\" root \")\"\n | a_b\na_b ::= [x-z]{2}".into()),
             "((xy))",
             "(xy;x",
         ),
@@ -117,7 +122,10 @@ fn free_text_cannot_run_through_a_marker() {
         "(marker \"b\")* TEXT\nmarker[lazy]: TEXT \"!\"",
         "(TEXT <[33]> \"b\")* TEXT",
     ] {
-        let grammar = Grammar::Lark(format!("start: {start}\n{}// token 33 !", thinking::TEXT));
+        let grammar = OutputGrammar::Lark(format!(
+            "start: {start}\n{}// token 33 !",
+            thinking::ANY_TEXT_RULE
+        ));
         assert!(derives(&grammar, "a!ba!b"));
         assert!(!derives(&grammar, "a!a") && !derives(&grammar, "!a!b"));
     }
@@ -125,7 +133,7 @@ fn free_text_cannot_run_through_a_marker() {
 
 #[test]
 fn long_repetitions_keep_their_bounds() {
-    let grammar = Grammar::Regex("a{1001,3005}".into());
+    let grammar = OutputGrammar::Regex("a{1001,3005}".into());
     for count in [1000, 1001, 1999, 2000, 3005, 3006] {
         assert_eq!(
             derives(&grammar, &"a".repeat(count)),
@@ -138,8 +146,8 @@ fn long_repetitions_keep_their_bounds() {
 fn what_cannot_be_enforced_is_named() {
     for (grammar, words) in [
         (schema(json!({"items": {"multipleOf": 3}})), "`multipleOf`"),
-        (Grammar::Lark("start: \"<\" <[5]>".into()), "<[5]>"),
-        (Grammar::Choice(vec!["a\0".into()]), "U+0000"),
+        (OutputGrammar::Lark("start: \"<\" <[5]>".into()), "<[5]>"),
+        (OutputGrammar::Choice(vec!["a\0".into()]), "U+0000"),
         (schema(json!({"minimum": 0.5})), "`minimum`"),
         (
             schema(json!({"pattern": "a", "maxLength": 3})),
@@ -151,19 +159,19 @@ fn what_cannot_be_enforced_is_named() {
         ),
         (schema(json!({"maxLength": u64::MAX})), "500000 parts"),
         (
-            thinking::within(&spelled(Thinking::Begun), 9),
+            thinking::limit_to_budget(&spelled(ThinkingMode::AlreadyOpen), 9),
             "thinking budget",
         ),
         (
-            Grammar::Lark("start: \"a\"? start \"b\" | \"c\"".into()),
+            OutputGrammar::Lark("start: \"a\"? start \"b\" | \"c\"".into()),
             "left recursion",
         ),
         (
-            Grammar::Lark("start: \"a\"\n%ignore \" \"".into()),
+            OutputGrammar::Lark("start: \"a\"\n%ignore \" \"".into()),
             "%ignore",
         ),
         (
-            Grammar::Lark(format!("start: {}", "(".repeat(99))),
+            OutputGrammar::Lark(format!("start: {}", "(".repeat(99))),
             "nested",
         ),
     ] {
@@ -174,7 +182,7 @@ fn what_cannot_be_enforced_is_named() {
 
 #[test]
 fn lark_has_no_option_that_is_too_new_for_vllm() {
-    let written = super::lark(&Grammar::JsonObject).unwrap();
+    let written = super::lark(&OutputGrammar::JsonObject).unwrap();
     assert!(
         written.contains("whitespace_pattern") && !written.contains("unicode"),
         "{written}"
@@ -197,15 +205,15 @@ proptest! {
 
     #[test]
     fn text_ends_at_its_first_marker(marker in "[ab]{1,4}", text in "[abc]{0,8}", closed: bool) {
-        let mut rules = Rules::default();
-        let root = rules.until(&marker, closed).unwrap();
+        let mut rules = GbnfBuilder::default();
+        let root = rules.text_until(&marker, closed).unwrap();
         let after = text.split_once(&marker).map(|(_, after)| after);
         prop_assert_eq!(rests(&rules, root, &text).contains(""), after == closed.then_some(""));
     }
 
     #[test]
     fn any_lark_is_refused_or_becomes_valid_gbnf(body in r#"("é"|/a+/|start|%json \{\}|\{2,\}|[ ()|*?\[\]"/\n]){0,6}"#) {
-        if let Ok(written) = gbnf(&Grammar::Lark(format!("start: {body}"))) {
+        if let Ok(written) = gbnf(&OutputGrammar::Lark(format!("start: {body}"))) {
             prop_assert!(crate::grammar::gbnf::to_lark(&written).is_ok());
         }
     }
@@ -215,7 +223,7 @@ proptest! {
 fn another_engine_may_write_json_with_any_white_space_and_escapes() {
     let schema =
         r#"{"properties": {"a": {"type": "string"}}, "required": ["a"], "type": "object"}"#;
-    let grammar = super::lenient(&Grammar::JsonSchema(schema.into()));
+    let grammar = super::lenient(&OutputGrammar::JsonSchema(schema.into()));
     let allows = |text: &str| crate::grammar::tests::allows(&grammar, text);
     assert!(allows(&format!(" {{\"a\":{}\"x\"}}\n", " ".repeat(99))));
     assert!(allows(r#"{"a": "\u533b"}"#));
@@ -224,6 +232,6 @@ fn another_engine_may_write_json_with_any_white_space_and_escapes() {
 
 #[test]
 fn an_escape_has_a_fixed_length_in_every_engine() {
-    let written = gbnf(&Grammar::Choice(vec!["\"city".into()])).unwrap();
+    let written = gbnf(&OutputGrammar::Choice(vec!["\"city".into()])).unwrap();
     assert!(written.contains(r#""\u0022city""#), "{written}");
 }

@@ -2,27 +2,31 @@
 
 use std::sync::LazyLock;
 
-use izar_config::alerts::rules::defaults;
+use izar_config::alerts::rules::rule_defaults;
 
 use super::*;
 
 /// Every rule, with its defaults.
-pub static RULES: LazyLock<Vec<Rule>> =
-    LazyLock::new(|| DEFINITIONS.iter().map(Definition::with_defaults).collect());
+pub static ALERT_RULES: LazyLock<Vec<AlertRule>> = LazyLock::new(|| {
+    RULE_DEFINITIONS
+        .iter()
+        .map(RuleDefinition::with_defaults)
+        .collect()
+});
 
-/// The fields of a [`Rule`] that no setting changes.
-struct Definition {
+/// The fields of a [`AlertRule`] that no setting changes.
+struct RuleDefinition {
     name: &'static str,
-    severity: Severity,
+    severity: AlertSeverity,
     title: [&'static str; 2],
     advice: [&'static str; 2],
-    check: fn(&Facts<'_>, f64, &mut Findings),
+    check: fn(&AlertRuleInputs<'_>, f64, &mut RuleFindings),
 }
 
-impl Definition {
-    fn with_defaults(&self) -> Rule {
-        let (for_s, threshold) = defaults(self.name).expect("izar-config lists every rule");
-        Rule {
+impl RuleDefinition {
+    fn with_defaults(&self) -> AlertRule {
+        let (for_s, threshold) = rule_defaults(self.name).expect("izar-config lists every rule");
+        AlertRule {
             name: self.name,
             severity: self.severity,
             for_s,
@@ -34,10 +38,10 @@ impl Definition {
     }
 }
 
-static DEFINITIONS: &[Definition] = &[
-    Definition {
+static RULE_DEFINITIONS: &[RuleDefinition] = &[
+    RuleDefinition {
         name: "IzarFirstTokenSlow",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: ["Time to first token is high", "首 token 延迟过高"],
         advice: [
             "Check the queues with `izar top`. Add replicas, or limit the length of prompts.",
@@ -45,9 +49,9 @@ static DEFINITIONS: &[Definition] = &[
         ],
         check: slow_first_token,
     },
-    Definition {
+    RuleDefinition {
         name: "IzarErrorRateHigh",
-        severity: Severity::Critical,
+        severity: AlertSeverity::Critical,
         title: ["The error rate is high", "请求错误率过高"],
         advice: [
             "Run `izar doctor`, and `izar explain` with the id of a failed request.",
@@ -55,9 +59,9 @@ static DEFINITIONS: &[Definition] = &[
         ],
         check: high_error_rate,
     },
-    Definition {
+    RuleDefinition {
         name: "IzarGpuBusy",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: ["A GPU is nearly saturated", "GPU 利用率过高"],
         advice: [
             "Find the heaviest project with `izar usage`. Add replicas, or lower its quota.",
@@ -65,9 +69,9 @@ static DEFINITIONS: &[Definition] = &[
         ],
         check: busy_gpu,
     },
-    Definition {
+    RuleDefinition {
         name: "IzarQueueRefuses",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: ["Queues are refusing requests", "队列正在拒绝请求"],
         advice: [
             "Add replicas with `izar models scale`, or reduce the load.",
@@ -75,9 +79,9 @@ static DEFINITIONS: &[Definition] = &[
         ],
         check: refusing_queue,
     },
-    Definition {
-        name: NO_LEADER,
-        severity: Severity::Critical,
+    RuleDefinition {
+        name: NO_LEADER_RULE,
+        severity: AlertSeverity::Critical,
         title: ["A controller sees no leader", "控制器找不到 Leader"],
         advice: [
             "Run `izar status` on each controller. Start those that are down, or repair the network.",
@@ -85,19 +89,19 @@ static DEFINITIONS: &[Definition] = &[
         ],
         check: no_leader,
     },
-    Definition {
+    RuleDefinition {
         name: "IzarControllerDown",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: ["A controller is not responding", "控制器失联"],
         advice: [
             "Check its server and its log, and start it again.",
             "检查该服务器及其日志，然后重启控制器。",
         ],
-        check: silent_controller,
+        check: unreachable_controller,
     },
-    Definition {
+    RuleDefinition {
         name: "IzarAgentDown",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: ["An agent is disconnected", "节点代理失联"],
         advice: [
             "Check its server and its log. If it is gone for good, run `izar agents remove` on each controller.",
@@ -105,9 +109,9 @@ static DEFINITIONS: &[Definition] = &[
         ],
         check: disconnected_agent,
     },
-    Definition {
+    RuleDefinition {
         name: "IzarAgentCloned",
-        severity: Severity::Critical,
+        severity: AlertSeverity::Critical,
         title: ["Two agents have the same name", "两个节点代理同名"],
         advice: [
             "The controller's log has their addresses. Stop one, and give it its own certificate.",
@@ -115,9 +119,9 @@ static DEFINITIONS: &[Definition] = &[
         ],
         check: cloned_agent,
     },
-    Definition {
+    RuleDefinition {
         name: "IzarWorkersFail",
-        severity: Severity::Critical,
+        severity: AlertSeverity::Critical,
         title: ["Workers keep failing", "worker 反复启动失败"],
         advice: [
             "Run `izar agents list` to see why.",
@@ -125,9 +129,9 @@ static DEFINITIONS: &[Definition] = &[
         ],
         check: failing_workers,
     },
-    Definition {
+    RuleDefinition {
         name: "IzarChangeFailed",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: [
             "A changed deployment cannot start",
             "模型服务变更后无法启动",
@@ -138,9 +142,9 @@ static DEFINITIONS: &[Definition] = &[
         ],
         check: failed_change,
     },
-    Definition {
+    RuleDefinition {
         name: "IzarReplicasMissing",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: ["A deployment has too few replicas", "模型副本数量不足"],
         advice: [
             "Run `izar models list` to see why.",
@@ -148,9 +152,9 @@ static DEFINITIONS: &[Definition] = &[
         ],
         check: missing_replicas,
     },
-    Definition {
+    RuleDefinition {
         name: "IzarWorkerSlow",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: [
             "A worker is much slower than its peers",
             "worker 明显慢于其他模型副本",
@@ -161,9 +165,9 @@ static DEFINITIONS: &[Definition] = &[
         ],
         check: slow_worker,
     },
-    Definition {
+    RuleDefinition {
         name: "IzarWorkerFailsRequests",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: [
             "A worker fails requests that its peers finish",
             "某个 worker 处理失败的请求，其他副本都能完成",
@@ -172,11 +176,11 @@ static DEFINITIONS: &[Definition] = &[
             "It is taken out. Find the cause with `izar models logs`.",
             "该 worker 已被摘除。用 `izar models logs` 查找原因。",
         ],
-        check: erring_worker,
+        check: worker_failing_requests,
     },
-    Definition {
+    RuleDefinition {
         name: "IzarRequestCrashesWorkers",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: [
             "A request of this key crashes workers",
             "该密钥的某个请求导致 worker 崩溃",
@@ -187,9 +191,9 @@ static DEFINITIONS: &[Definition] = &[
         ],
         check: crashing_request,
     },
-    Definition {
+    RuleDefinition {
         name: "IzarServerAvoided",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: [
             "Workers have kept failing on this server",
             "worker 在该服务器上反复失败",
@@ -200,39 +204,39 @@ static DEFINITIONS: &[Definition] = &[
         ],
         check: avoided_server,
     },
-    Definition {
+    RuleDefinition {
         name: "IzarGpuQuarantined",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: ["A GPU is quarantined", "GPU 已被隔离"],
         advice: [
             "Run `izar gpus`, repair or replace the GPU, and then release it.",
             "执行 `izar gpus`，维修或更换该 GPU 后解除隔离。",
         ],
-        check: |facts, _, found| gpu_in(State::Quarantined, facts, found),
+        check: |inputs, _, findings| gpus_in_state(GpuState::Quarantined, inputs, findings),
     },
-    Definition {
+    RuleDefinition {
         name: "IzarGpuCordoned",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: ["A GPU is out of service", "GPU 已停止调度"],
         advice: [
             "Run `izar gpus` to see which repair it needs.",
             "执行 `izar gpus` 查看需要的修复操作。",
         ],
-        check: |facts, _, found| gpu_in(State::Cordoned, facts, found),
+        check: |inputs, _, findings| gpus_in_state(GpuState::Cordoned, inputs, findings),
     },
-    Definition {
+    RuleDefinition {
         name: "IzarGpuDegraded",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: ["A GPU is degraded", "GPU 已降级"],
         advice: [
             "Run `izar gpus`, and check its cooling and power supply.",
             "执行 `izar gpus`，并检查散热和供电。",
         ],
-        check: |facts, _, found| gpu_in(State::Degraded, facts, found),
+        check: |inputs, _, findings| gpus_in_state(GpuState::Degraded, inputs, findings),
     },
-    Definition {
+    RuleDefinition {
         name: "IzarGpuServerFault",
-        severity: Severity::Critical,
+        severity: AlertSeverity::Critical,
         title: ["A server's GPUs are faulty", "服务器的 GPU 出现故障"],
         advice: [
             "Run `izar gpus`, and check the driver with nvidia-smi.",
@@ -240,9 +244,9 @@ static DEFINITIONS: &[Definition] = &[
         ],
         check: faulty_server,
     },
-    Definition {
+    RuleDefinition {
         name: "IzarBackupOld",
-        severity: Severity::Critical,
+        severity: AlertSeverity::Critical,
         title: ["There is no recent backup", "近期没有备份"],
         advice: [
             "Run `izar backup` and read its error, or schedule backups.",
@@ -250,9 +254,9 @@ static DEFINITIONS: &[Definition] = &[
         ],
         check: old_backup,
     },
-    Definition {
+    RuleDefinition {
         name: "IzarCertificateExpires",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: [
             "A controller's certificate expires soon",
             "控制器证书即将过期",
@@ -261,11 +265,13 @@ static DEFINITIONS: &[Definition] = &[
             "Renew it with the playbook rotate_certs.yml.",
             "用 rotate_certs.yml 更新证书。",
         ],
-        check: |facts, limit, found| of_controllers(expiring, facts, limit, found),
+        check: |inputs, limit, findings| {
+            check_controllers(certificate_expiring, inputs, limit, findings)
+        },
     },
-    Definition {
+    RuleDefinition {
         name: "IzarAgentCertificateExpires",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: [
             "An agent's certificate expires soon",
             "节点代理证书即将过期",
@@ -274,31 +280,35 @@ static DEFINITIONS: &[Definition] = &[
             "Renew it with the playbook rotate_certs.yml.",
             "用 rotate_certs.yml 更新证书。",
         ],
-        check: |facts, limit, found| of_agents(expiring, facts, limit, found),
+        check: |inputs, limit, findings| {
+            check_agents(certificate_expiring, inputs, limit, findings)
+        },
     },
-    Definition {
+    RuleDefinition {
         name: "IzarDiskNearlyFull",
-        severity: Severity::Critical,
+        severity: AlertSeverity::Critical,
         title: ["A controller's disk is nearly full", "控制器磁盘空间不足"],
         advice: [
             "Free some space, for example with `izar models remove`.",
             "释放磁盘空间，例如执行 `izar models remove`。",
         ],
-        check: |facts, limit, found| of_controllers(nearly_full, facts, limit, found),
+        check: |inputs, limit, findings| {
+            check_controllers(disk_nearly_full, inputs, limit, findings)
+        },
     },
-    Definition {
+    RuleDefinition {
         name: "IzarAgentDiskNearlyFull",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: ["An agent's disk is nearly full", "节点代理磁盘空间不足"],
         advice: [
             "Free some space, for example with `izar models remove`.",
             "释放磁盘空间，例如执行 `izar models remove`。",
         ],
-        check: |facts, limit, found| of_agents(nearly_full, facts, limit, found),
+        check: |inputs, limit, findings| check_agents(disk_nearly_full, inputs, limit, findings),
     },
-    Definition {
+    RuleDefinition {
         name: "IzarControllersDiffer",
-        severity: Severity::Critical,
+        severity: AlertSeverity::Critical,
         title: [
             "The controllers have different data",
             "控制器之间数据不一致",
@@ -309,53 +319,59 @@ static DEFINITIONS: &[Definition] = &[
         ],
         check: controllers_differ,
     },
-    Definition {
+    RuleDefinition {
         name: "IzarObjectStoreFails",
-        severity: Severity::Critical,
+        severity: AlertSeverity::Critical,
         title: ["The object store fails", "对象存储不可用"],
         advice: [
             "Run `izar objects` on that controller, and repair the store or make room in it.",
             "在该控制器上执行 `izar objects` 查看原因，然后修复对象存储或为其扩容。",
         ],
-        check: |facts, _, found| cut_off_controller(Neighbour::ObjectStore, facts, found),
+        check: |inputs, _, findings| {
+            controller_lacks_service(ExternalService::ObjectStore, inputs, findings)
+        },
     },
-    Definition {
+    RuleDefinition {
         name: "IzarClocksApart",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: ["The controllers' clocks differ", "控制器之间时钟不一致"],
         advice: [
             "Check time synchronization on each controller.",
             "检查每台控制器的时间同步。",
         ],
-        check: clocks_apart,
+        check: clock_skew,
     },
-    Definition {
+    RuleDefinition {
         name: "IzarPartnerUnreachable",
-        severity: Severity::Critical,
+        severity: AlertSeverity::Critical,
         title: ["The other site is unreachable", "另一站点失联"],
         advice: [
             "Run `izar sites`, and check the link and that site's controllers.",
             "执行 `izar sites`，并检查链路和对方站点的控制器。",
         ],
-        check: |facts, _, found| {
-            of_partner(facts, found, |site| !site.connected && !site.declared_lost)
+        check: |inputs, _, findings| {
+            check_partner(inputs, findings, |site| {
+                !site.connected && !site.declared_lost
+            })
         },
     },
-    Definition {
+    RuleDefinition {
         name: "IzarPartnerLags",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: ["The other site is falling behind", "另一站点复制滞后"],
         advice: [
             "Run `izar sites`, and check the link's bandwidth and that site's disks.",
             "执行 `izar sites`，并检查链路带宽和对方站点的磁盘。",
         ],
-        check: |facts, limit, found| {
-            of_partner(facts, found, |site| site.connected && lag_s(site) > limit)
+        check: |inputs, limit, findings| {
+            check_partner(inputs, findings, |site| {
+                site.connected && replication_lag_s(site) > limit
+            })
         },
     },
-    Definition {
+    RuleDefinition {
         name: "IzarPartnerMissesWithdrawals",
-        severity: Severity::Critical,
+        severity: AlertSeverity::Critical,
         title: [
             "Revocations or erasures have not reached the other site",
             "吊销或擦除尚未同步到另一站点",
@@ -364,16 +380,16 @@ static DEFINITIONS: &[Definition] = &[
             "Run `izar sites` to list them, and repeat them at that site.",
             "执行 `izar sites` 查看清单，并在对方站点重复这些操作。",
         ],
-        check: |facts, limit, found| {
-            of_partner(facts, found, |site| {
+        check: |inputs, limit, findings| {
+            check_partner(inputs, findings, |site| {
                 let pending = site.pending_revocations.len() + site.pending_erasures;
-                pending > 0 && lag_s(site) > limit && !site.declared_lost
+                pending > 0 && replication_lag_s(site) > limit && !site.declared_lost
             })
         },
     },
-    Definition {
+    RuleDefinition {
         name: "IzarPartnerAwaited",
-        severity: Severity::Critical,
+        severity: AlertSeverity::Critical,
         title: [
             "This site is waiting for the other site's data",
             "本站点正在等待另一站点的数据",
@@ -382,25 +398,25 @@ static DEFINITIONS: &[Definition] = &[
             "Repair the link. If that site is gone, run `izar sites declare-lost`.",
             "修复链路；如对方站点已无法恢复，执行 `izar sites declare-lost`。",
         ],
-        check: |facts, _, found| of_partner(facts, found, |site| site.catching_up),
+        check: |inputs, _, findings| check_partner(inputs, findings, |site| site.catching_up),
     },
-    Definition {
+    RuleDefinition {
         name: "IzarPartnerClockDiffers",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: ["The sites' clocks differ", "两个站点时钟不一致"],
         advice: [
             "Check time synchronization at both sites.",
             "检查两个站点的时间同步。",
         ],
-        check: |facts, limit, found| {
-            of_partner(facts, found, |site| {
+        check: |inputs, limit, findings| {
+            check_partner(inputs, findings, |site| {
                 site.clock_ahead_ms.unsigned_abs() as f64 / 1000.0 > limit
             })
         },
     },
-    Definition {
+    RuleDefinition {
         name: "IzarPartnerConflict",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: [
             "The sites made conflicting changes",
             "两个站点的修改相互冲突",
@@ -411,39 +427,45 @@ static DEFINITIONS: &[Definition] = &[
         ],
         check: recent_conflicts,
     },
-    Definition {
+    RuleDefinition {
         name: "IzarTaskFails",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: ["A controller's task has failed", "控制器的后台任务异常退出"],
         advice: [
             "This is a bug. Read the controller's log, and report it with `izar support-bundle`.",
             "这是程序缺陷；查看控制器日志，并附上 `izar support-bundle` 生成的文件反馈。",
         ],
-        check: |facts, _, found| controller_alarm(Alarm::Task, facts, found),
+        check: |inputs, _, findings| {
+            controller_alarm(ControllerAlarm::TaskFailing, inputs, findings)
+        },
     },
-    Definition {
+    RuleDefinition {
         name: "IzarAgentTaskFails",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: ["An agent's task has failed", "节点代理的后台任务异常退出"],
         advice: [
             "This is a bug. Read the agent's log, and report it with `izar support-bundle`.",
             "这是程序缺陷；查看节点代理日志，并附上 `izar support-bundle` 生成的文件反馈。",
         ],
-        check: |facts, _, found| troubled_agent(|troubles| &troubles.panics, facts, found),
+        check: |inputs, _, findings| {
+            agent_incidents(|incidents| &incidents.panics, inputs, findings)
+        },
     },
-    Definition {
+    RuleDefinition {
         name: "IzarDataDamaged",
-        severity: Severity::Critical,
+        severity: AlertSeverity::Critical,
         title: ["A controller has found damaged data", "控制器发现数据损坏"],
         advice: [
             "Check its disk, and run `izar doctor` there to see what is not mended yet.",
             "检查该控制器的磁盘，并执行 `izar doctor` 查看尚未修复的内容。",
         ],
-        check: |facts, _, found| controller_alarm(Alarm::Damage, facts, found),
+        check: |inputs, _, findings| {
+            controller_alarm(ControllerAlarm::DataDamaged, inputs, findings)
+        },
     },
-    Definition {
+    RuleDefinition {
         name: "IzarAgentDataDamaged",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: [
             "An agent has found damaged model files",
             "节点代理发现模型文件损坏",
@@ -452,51 +474,57 @@ static DEFINITIONS: &[Definition] = &[
             "Check its disk, and run `izar doctor` there to see what is not mended yet.",
             "检查该服务器的磁盘，并执行 `izar doctor` 查看尚未修复的内容。",
         ],
-        check: |facts, _, found| troubled_agent(|troubles| &troubles.damage, facts, found),
+        check: |inputs, _, findings| {
+            agent_incidents(|incidents| &incidents.damage, inputs, findings)
+        },
     },
-    Definition {
+    RuleDefinition {
         name: "IzarKmsFails",
-        severity: Severity::Critical,
+        severity: AlertSeverity::Critical,
         title: ["A key in the KMS cannot be used", "KMS 中的密钥不可用"],
         advice: [
             "Run `izar doctor` on that controller, and check the HSM, the PIN and the key's label.",
             "在该控制器上执行 `izar doctor`，并检查 HSM、PIN 和密钥标签。",
         ],
-        check: |facts, _, found| cut_off_controller(Neighbour::Kms, facts, found),
+        check: |inputs, _, findings| {
+            controller_lacks_service(ExternalService::Kms, inputs, findings)
+        },
     },
-    Definition {
+    RuleDefinition {
         name: "IzarDateUnconfirmed",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: ["The date is not confirmed", "日期尚未确认"],
         advice: [
             "Run `izar clock`. Correct the clocks, or run `izar clock confirm TIME` if they are right.",
             "执行 `izar clock`；时钟有误则校正时钟，无误则执行 `izar clock confirm TIME`。",
         ],
-        check: |facts, _, found| site_alarm(Alarm::DateUnconfirmed, facts, found),
+        check: |inputs, _, findings| site_alarm(ControllerAlarm::DateUnconfirmed, inputs, findings),
     },
-    Definition {
+    RuleDefinition {
         name: "IzarControllerClockWrong",
-        severity: Severity::Critical,
+        severity: AlertSeverity::Critical,
         title: ["A controller's clock is wrong", "控制器的时钟有误"],
         advice: [
             "Correct its clock. Until then, stored data ages by the majority's clocks.",
             "请校正该控制器的时钟；在此之前，数据的保留期以多数派的时钟为准。",
         ],
-        check: |facts, _, found| controller_alarm(Alarm::WrongClock, facts, found),
+        check: |inputs, _, findings| {
+            controller_alarm(ControllerAlarm::WrongClock, inputs, findings)
+        },
     },
-    Definition {
+    RuleDefinition {
         name: "IzarControllerNotReady",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: ["A controller cannot serve requests", "控制器无法处理请求"],
         advice: [
             "Run `izar doctor` there, and check its disk, load and network.",
             "在该控制器上执行 `izar doctor`，并检查磁盘、负载和网络。",
         ],
-        check: |facts, _, found| controller_alarm(Alarm::NotReady, facts, found),
+        check: |inputs, _, findings| controller_alarm(ControllerAlarm::NotReady, inputs, findings),
     },
-    Definition {
+    RuleDefinition {
         name: "IzarControllerRolledBack",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: [
             "A controller started with an old copy of its data",
             "控制器使用旧的数据目录启动",
@@ -505,11 +533,13 @@ static DEFINITIONS: &[Definition] = &[
             "It rejoins by itself. Roll back no other controller until it is ready.",
             "该控制器会自动重新加入；在它就绪之前，不要回滚其他控制器。",
         ],
-        check: |facts, _, found| controller_alarm(Alarm::OldCopy, facts, found),
+        check: |inputs, _, findings| {
+            controller_alarm(ControllerAlarm::RolledBack, inputs, findings)
+        },
     },
-    Definition {
+    RuleDefinition {
         name: "IzarControllerSecretWrong",
-        severity: Severity::Critical,
+        severity: AlertSeverity::Critical,
         title: [
             "A controller has the wrong pepper or master key",
             "控制器的 pepper 或主密钥不正确",
@@ -518,11 +548,11 @@ static DEFINITIONS: &[Definition] = &[
             "Give it the same secrets as the other controllers, and restart it.",
             "为它配置与其他控制器相同的 pepper 和主密钥，然后重启。",
         ],
-        check: |facts, _, found| site_alarm(Alarm::WrongSecret, facts, found),
+        check: |inputs, _, findings| site_alarm(ControllerAlarm::WrongSecret, inputs, findings),
     },
-    Definition {
+    RuleDefinition {
         name: "IzarStorageRefused",
-        severity: Severity::Critical,
+        severity: AlertSeverity::Critical,
         title: [
             "There is no room for new stored data",
             "磁盘空间不足，无法存储新数据",
@@ -531,11 +561,11 @@ static DEFINITIONS: &[Definition] = &[
             "Free some space on the controller that the alert names.",
             "在告警指出的控制器上释放磁盘空间。",
         ],
-        check: |facts, _, found| site_alarm(Alarm::NoRoom, facts, found),
+        check: |inputs, _, findings| site_alarm(ControllerAlarm::StorageRefused, inputs, findings),
     },
-    Definition {
+    RuleDefinition {
         name: "IzarPartnerLifeUnconfirmed",
-        severity: Severity::Critical,
+        severity: AlertSeverity::Critical,
         title: [
             "A second copy of the other site has appeared",
             "另一站点出现了第二份副本",
@@ -544,11 +574,13 @@ static DEFINITIONS: &[Definition] = &[
             "Run `izar sites`. Stop the copy if it is a drill, or confirm it if it replaces that site.",
             "执行 `izar sites`；如为演练，停止该副本；如确要取代原站点，按提示确认。",
         ],
-        check: |facts, _, found| site_alarm(Alarm::PartnerLife, facts, found),
+        check: |inputs, _, findings| {
+            site_alarm(ControllerAlarm::PartnerLifeUnconfirmed, inputs, findings)
+        },
     },
-    Definition {
+    RuleDefinition {
         name: "IzarBackupsForeign",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: [
             "Another installation's backups are beside this site's",
             "备份位置中有另一套安装的备份",
@@ -557,11 +589,11 @@ static DEFINITIONS: &[Definition] = &[
             "Run `izar backup list --to PLACE`, and move or remove those that it marks as foreign.",
             "执行 `izar backup list --to PLACE`，移走或删除标记为 foreign 的备份。",
         ],
-        check: |facts, _, found| site_alarm(Alarm::ForeignBackups, facts, found),
+        check: |inputs, _, findings| site_alarm(ControllerAlarm::ForeignBackups, inputs, findings),
     },
-    Definition {
+    RuleDefinition {
         name: "IzarQuotaNearlyUsed",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: ["A daily quota is nearly used up", "每日配额即将用尽"],
         advice: [
             "Run `izar usage --quotas`. Raise the quota, or ask its users to slow down.",
@@ -569,19 +601,19 @@ static DEFINITIONS: &[Definition] = &[
         ],
         check: nearly_used_quota,
     },
-    Definition {
+    RuleDefinition {
         name: "IzarElectionsRecur",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: ["The leader keeps changing", "Leader 频繁切换"],
         advice: [
             "Check the controllers' logs, disks and network.",
             "检查各控制器的日志、磁盘和网络。",
         ],
-        check: elections,
+        check: recurring_elections,
     },
-    Definition {
+    RuleDefinition {
         name: "IzarDataOverdue",
-        severity: Severity::Critical,
+        severity: AlertSeverity::Critical,
         title: [
             "Data is kept beyond its retention",
             "数据已超过保留期但尚未删除",
@@ -590,21 +622,23 @@ static DEFINITIONS: &[Definition] = &[
             "The date is not confirmed. Run `izar clock`, then correct the clocks or confirm the date.",
             "日期尚未确认。执行 `izar clock`，然后校正时钟或确认日期。",
         ],
-        check: |facts, _, found| site_alarm(Alarm::DataOverdue, facts, found),
+        check: |inputs, _, findings| site_alarm(ControllerAlarm::DataOverdue, inputs, findings),
     },
-    Definition {
+    RuleDefinition {
         name: "IzarGuardDown",
-        severity: Severity::Critical,
+        severity: AlertSeverity::Critical,
         title: ["A guard gives no verdicts", "护栏服务不可用"],
         advice: [
             "Its projects' requests fail, or pass unchecked. Repair it, and try it with `izar guards test`.",
             "相关项目的请求会失败，或未经检查直接放行。修复后用 `izar guards test` 验证。",
         ],
-        check: |facts, _, found| neighbour_down(Neighbour::Guard, facts, found),
+        check: |inputs, _, findings| {
+            external_service_down(ExternalService::Guard, inputs, findings)
+        },
     },
-    Definition {
+    RuleDefinition {
         name: "IzarProviderDown",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: [
             "A provider of hosted models is down",
             "托管模型的服务商不可用",
@@ -613,11 +647,13 @@ static DEFINITIONS: &[Definition] = &[
             "Run `izar providers test` to see why.",
             "执行 `izar providers test` 查看原因。",
         ],
-        check: |facts, _, found| neighbour_down(Neighbour::Provider, facts, found),
+        check: |inputs, _, findings| {
+            external_service_down(ExternalService::Provider, inputs, findings)
+        },
     },
-    Definition {
+    RuleDefinition {
         name: "IzarSyslogDown",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: [
             "Audit records do not reach the syslog server",
             "审计记录无法发送到 syslog 服务器",
@@ -626,31 +662,35 @@ static DEFINITIONS: &[Definition] = &[
             "Check the server and `audit.syslog`. The records are sent when it returns.",
             "检查该服务器和 `audit.syslog`；恢复后会自动补发。",
         ],
-        check: |facts, _, found| neighbour_down(Neighbour::Syslog, facts, found),
+        check: |inputs, _, findings| {
+            external_service_down(ExternalService::Syslog, inputs, findings)
+        },
     },
-    Definition {
+    RuleDefinition {
         name: "IzarRedisDown",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: ["Redis is unavailable", "Redis 不可用"],
         advice: [
             "Check Redis and `cache.redis`. Until then, each controller caches answers by itself.",
             "检查 Redis 和 `cache.redis`；恢复之前，各控制器只使用自己的缓存。",
         ],
-        check: |facts, _, found| neighbour_down(Neighbour::Redis, facts, found),
+        check: |inputs, _, findings| {
+            external_service_down(ExternalService::Redis, inputs, findings)
+        },
     },
-    Definition {
+    RuleDefinition {
         name: "IzarOidcDown",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: ["The OIDC provider is unavailable", "OIDC 身份提供方不可用"],
         advice: [
             "Check the provider and `admin.oidc`. Tokens that it has issued still work.",
             "检查身份提供方和 `admin.oidc`；已签发的令牌仍然有效。",
         ],
-        check: |facts, _, found| neighbour_down(Neighbour::Oidc, facts, found),
+        check: |inputs, _, findings| external_service_down(ExternalService::Oidc, inputs, findings),
     },
-    Definition {
+    RuleDefinition {
         name: "IzarReceiverDown",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: [
             "A receiver of alerts cannot be notified",
             "告警通知无法送达某个接收方",
@@ -659,11 +699,13 @@ static DEFINITIONS: &[Definition] = &[
             "Run `izar alerts test` on the leader, and `izar alerts list` to see what it has missed.",
             "在 Leader 上执行 `izar alerts test`，并用 `izar alerts list` 查看未送达的告警。",
         ],
-        check: |facts, _, found| neighbour_down(Neighbour::Receiver, facts, found),
+        check: |inputs, _, findings| {
+            external_service_down(ExternalService::AlertReceiver, inputs, findings)
+        },
     },
-    Definition {
+    RuleDefinition {
         name: "IzarTraceCollectorDown",
-        severity: Severity::Warning,
+        severity: AlertSeverity::Warning,
         title: [
             "Traces do not reach their collector",
             "链路追踪数据无法发送到采集器",
@@ -672,6 +714,8 @@ static DEFINITIONS: &[Definition] = &[
             "Check the collector and `traces.url`.",
             "检查采集器和 `traces.url`。",
         ],
-        check: |facts, _, found| neighbour_down(Neighbour::Traces, facts, found),
+        check: |inputs, _, findings| {
+            external_service_down(ExternalService::TraceCollector, inputs, findings)
+        },
     },
 ];

@@ -1,35 +1,35 @@
 //! Each rule finds its own fault and no other, and agrees with its twin for Prometheus.
 
-use izar_cluster::problems::Outage;
+use izar_cluster::problems::ServiceOutage;
 use izar_common::wire::Tagged;
 use izar_scheduler::fixture;
 use izar_state::Standing;
-use izar_state::deployments::rollouts::{Failure, Rollout};
-use izar_state::sites::feed::Backlog;
+use izar_state::deployments::rollouts::{RolloutFailure, RolloutStatus};
+use izar_state::sites::feed::ReplicationBacklog;
 
 use super::*;
-use crate::monitor::Reading;
-use crate::monitor::latencies::Latencies;
+use crate::monitor::ControllerHealthReading;
+use crate::monitor::latencies::LatencyBucketCounts;
 
 const NOW_MS: u64 = 1_798_200_000_000;
 
 /// A healthy site with one controller, and one agent with a worker and a GPU.
 struct World {
     has_leader: bool,
-    controller: Option<Reading>,
+    controller: Option<ControllerHealthReading>,
     agent: AgentView,
     crashes: u64,
-    traffic: Traffic,
-    config: Config,
-    partner: Report,
+    traffic: TrafficCounters,
+    config: ReplicatedConfig,
+    partner: PartnerSiteReport,
     conflict: RecentConflict,
     last_backup_ms: Option<u64>,
-    quota: QuotaMeter,
+    quota: DailyQuotaUsage,
 }
 
 impl World {
     fn new() -> Self {
-        let machine = Some(Machine {
+        let machine = Some(MachineStatus {
             certificate_expires: i64::MAX,
             disk_free_bytes: 50 << 30,
             disk_bytes: 100 << 30,
@@ -37,9 +37,9 @@ impl World {
         let mut world = Self {
             has_leader: true,
             crashes: 2,
-            controller: Some(Reading {
+            controller: Some(ControllerHealthReading {
                 machine,
-                ..Reading::default()
+                ..ControllerHealthReading::default()
             }),
             agent: AgentView {
                 machine,
@@ -49,19 +49,19 @@ impl World {
                     .unwrap()
                     .1
             },
-            traffic: Traffic {
+            traffic: TrafficCounters {
                 answers: 1000,
                 errors: 20,
-                ..Traffic::default()
+                ..TrafficCounters::default()
             },
-            config: Config::default(),
-            partner: Report {
+            config: ReplicatedConfig::default(),
+            partner: PartnerSiteReport {
                 site: "west".parse().unwrap(),
                 connected: true,
                 declared_lost: false,
                 catching_up: false,
                 synchronous: true,
-                outgoing: Backlog::default(),
+                outgoing: ReplicationBacklog::default(),
                 incoming: None,
                 pending_revocations: Vec::new(),
                 pending_erasures: 0,
@@ -71,12 +71,12 @@ impl World {
                 problems: Vec::new(),
             },
             conflict: RecentConflict {
-                subject: izar_state::sites::decisions::Subject::Deployment("m".parse().unwrap()),
+                subject: izar_state::sites::decisions::SettingId::Deployment("m".parse().unwrap()),
                 field: "settings".into(),
-                at_ms: NOW_MS - CONFLICT_MS,
+                at_ms: NOW_MS - SITE_CONFLICT_ALERT_MS,
             },
             last_backup_ms: Some(NOW_MS),
-            quota: QuotaMeter {
+            quota: DailyQuotaUsage {
                 project: "risk".parse().unwrap(),
                 key: None,
                 unit: "calls".into(),
@@ -85,14 +85,14 @@ impl World {
                 resets_ms: NOW_MS,
             },
         };
-        let gpu = View::new("gpu-1".parse().unwrap(), 0, State::Healthy);
+        let gpu = GpuStatus::new("gpu-1".parse().unwrap(), 0, GpuState::Healthy);
         world.report().health.gpus = vec![gpu];
         world.gpu().utilization_percent = Some(90);
         world.first_tokens(95, 5);
         world
     }
 
-    fn report(&mut self) -> &mut izar_common::health::Report {
+    fn report(&mut self) -> &mut izar_common::health::AgentReport {
         self.agent
             .report
             .as_mut()
@@ -100,21 +100,21 @@ impl World {
             .unwrap()
     }
 
-    fn gpu(&mut self) -> &mut View {
+    fn gpu(&mut self) -> &mut GpuStatus {
         &mut self.report().health.gpus[0]
     }
 
-    fn controller(&mut self) -> &mut Reading {
+    fn controller(&mut self) -> &mut ControllerHealthReading {
         self.controller.as_mut().unwrap()
     }
 
-    fn lose(&mut self, kind: Neighbour) {
+    fn lose(&mut self, kind: ExternalService) {
         self.controller()
             .outages
-            .push(Outage::new(kind, "n".into(), "why".into()));
+            .push(ServiceOutage::new(kind, "n".into(), "why".into()));
     }
 
-    fn raise(&mut self, alarm: Alarm) {
+    fn raise(&mut self, alarm: ControllerAlarm) {
         self.controller()
             .alarms
             .insert(alarm.name().into(), "why".into());
@@ -122,7 +122,7 @@ impl World {
 
     /// How many first tokens took just under 500 ms, and just over.
     fn first_tokens(&mut self, fast: u64, slow: u64) {
-        let mut latencies = Latencies::default();
+        let mut latencies = LatencyBucketCounts::default();
         latencies.record(std::time::Duration::from_millis(480), fast);
         latencies.record(std::time::Duration::from_millis(520), slow);
         self.traffic.first_token.insert("m".into(), latencies);
@@ -131,7 +131,7 @@ impl World {
     /// The names of the rules that hold, without `Izar`, each with its subject.
     fn findings(self) -> Vec<String> {
         let (node, site) = ("c1".parse().unwrap(), "east".parse().unwrap());
-        let mut snapshot = Snapshot::default();
+        let mut snapshot = MonitorSnapshot::default();
         snapshot
             .controllers
             .insert(NodeId::clone(&node), self.controller);
@@ -141,9 +141,9 @@ impl World {
             .insert("a1".parse().unwrap(), self.agent);
         for number in 1..=self.crashes {
             let crash = fixture::crash(number, &[(7, Default::default())]);
-            snapshot.fleet.crashed(&"a1".parse().unwrap(), crash);
+            snapshot.fleet.record_crash(&"a1".parse().unwrap(), crash);
         }
-        let facts = Facts {
+        let inputs = AlertRuleInputs {
             now_ms: NOW_MS,
             site: &site,
             node: &node,
@@ -156,13 +156,13 @@ impl World {
             conflicts: &[self.conflict],
             last_backup_ms: self.last_backup_ms,
             quotas: &[self.quota],
-            known: &Alerts::default(),
+            alerts: &AlertTable::default(),
         };
-        let found = |rule: &'static Rule| {
-            let subjects = rule.evaluate(&facts).holds.into_keys();
+        let found = |rule: &'static AlertRule| {
+            let subjects = rule.evaluate(&inputs).failing.into_keys();
             subjects.map(|subject| format!("{} {subject}", &rule.name[4..]))
         };
-        RULES.iter().flat_map(found).collect()
+        ALERT_RULES.iter().flat_map(found).collect()
     }
 }
 
@@ -180,16 +180,16 @@ const FAULTS: &[(&str, Fault)] = &[
     ("ControllerDown c1", |w| w.controller = None),
     ("AgentDown a1", |w| w.agent.connected = false),
     ("AgentCloned a1", |w| {
-        (0..6).for_each(|_| w.agent.takeovers.count(w.agent.last_report_ms))
+        (0..6).for_each(|_| w.agent.takeovers.record(w.agent.last_report_ms))
     }),
     ("WorkersFail m", |w| {
         w.report().workers[0].state = WorkerState::Backoff
     }),
     ("WorkerSlow m.0", |w| {
-        w.agent.slow = [("m.0".parse().unwrap(), "why".into())].into()
+        w.agent.slow_workers = [("m.0".parse().unwrap(), "why".into())].into()
     }),
     ("WorkerFailsRequests m.0", |w| {
-        w.agent.failing = [("m.0".parse().unwrap(), "why".into())].into()
+        w.agent.failing_workers = [("m.0".parse().unwrap(), "why".into())].into()
     }),
     ("RequestCrashesWorkers key7", |w| w.crashes = 3),
     ("ServerAvoided a1", |w| {
@@ -199,30 +199,34 @@ const FAULTS: &[(&str, Fault)] = &[
         );
         for restarts in 1..=4 {
             w.report().workers[0].restarts = restarts;
-            fleet.report(&agent, w.report().clone(), NOW_MS);
+            fleet.handle_report(&agent, w.report().clone(), NOW_MS);
         }
         w.agent.restarts = fleet.agents[&agent].restarts.clone();
     }),
     ("ChangeFailed m", |w| {
         w.config = fixture::config("m 1", "m.0@a1");
         let proven = w.config.deployments["m"].clone();
-        let failure = Some(Tagged(Failure {
+        let failure = Some(Tagged(RolloutFailure {
             of: proven.clone(),
             reason: "why".into(),
             is_reverted: false,
         }));
         w.config
             .rollouts
-            .insert(proven.id.clone(), Rollout { proven, failure });
+            .insert(proven.id.clone(), RolloutStatus { proven, failure });
     }),
     ("ReplicasMissing m", |w| {
         w.config = fixture::config("m 2", "m.0@a1")
     }),
     ("GpuQuarantined a1/gpu0", |w| {
-        w.gpu().state = State::Quarantined
+        w.gpu().state = GpuState::Quarantined
     }),
-    ("GpuCordoned a1/gpu0", |w| w.gpu().state = State::Cordoned),
-    ("GpuDegraded a1/gpu0", |w| w.gpu().state = State::Degraded),
+    ("GpuCordoned a1/gpu0", |w| {
+        w.gpu().state = GpuState::Cordoned
+    }),
+    ("GpuDegraded a1/gpu0", |w| {
+        w.gpu().state = GpuState::Degraded
+    }),
     ("GpuServerFault a1", |w| {
         w.report().health.fault = "a GPU is missing".into()
     }),
@@ -256,42 +260,58 @@ const FAULTS: &[(&str, Fault)] = &[
         w.partner.clock_ahead_ms = -501
     }),
     ("PartnerConflict deployment/m", |w| w.conflict.at_ms += 1),
-    ("TaskFails c1", |w| w.raise(Alarm::Task)),
+    ("TaskFails c1", |w| w.raise(ControllerAlarm::TaskFailing)),
     ("AgentTaskFails a1", |w| {
         w.agent.troubles.panics.push("why".into())
     }),
-    ("DataDamaged c1", |w| w.raise(Alarm::Damage)),
+    ("DataDamaged c1", |w| w.raise(ControllerAlarm::DataDamaged)),
     ("AgentDataDamaged a1", |w| {
         w.agent.troubles.damage.push("why".into())
     }),
-    ("KmsFails c1", |w| w.raise(Alarm::Kms)),
-    ("DateUnconfirmed east", |w| w.raise(Alarm::DateUnconfirmed)),
-    ("ControllerClockWrong c1", |w| w.raise(Alarm::WrongClock)),
-    ("ControllerNotReady c1", |w| w.raise(Alarm::NotReady)),
-    ("ControllerRolledBack c1", |w| w.raise(Alarm::OldCopy)),
+    ("KmsFails c1", |w| w.raise(ControllerAlarm::KmsFailing)),
+    ("DateUnconfirmed east", |w| {
+        w.raise(ControllerAlarm::DateUnconfirmed)
+    }),
+    ("ControllerClockWrong c1", |w| {
+        w.raise(ControllerAlarm::WrongClock)
+    }),
+    ("ControllerNotReady c1", |w| {
+        w.raise(ControllerAlarm::NotReady)
+    }),
+    ("ControllerRolledBack c1", |w| {
+        w.raise(ControllerAlarm::RolledBack)
+    }),
     ("ControllerSecretWrong east", |w| {
-        w.raise(Alarm::WrongSecret)
+        w.raise(ControllerAlarm::WrongSecret)
     }),
-    ("StorageRefused east", |w| w.raise(Alarm::NoRoom)),
+    ("StorageRefused east", |w| {
+        w.raise(ControllerAlarm::StorageRefused)
+    }),
     ("PartnerLifeUnconfirmed east", |w| {
-        w.raise(Alarm::PartnerLife)
+        w.raise(ControllerAlarm::PartnerLifeUnconfirmed)
     }),
-    ("BackupsForeign east", |w| w.raise(Alarm::ForeignBackups)),
-    ("DataOverdue east", |w| w.raise(Alarm::DataOverdue)),
-    ("GuardDown n", |w| w.lose(Neighbour::Guard)),
-    ("ProviderDown n", |w| w.lose(Neighbour::Provider)),
-    ("SyslogDown n", |w| w.lose(Neighbour::Syslog)),
-    ("RedisDown n", |w| w.lose(Neighbour::Redis)),
-    ("OidcDown n", |w| w.lose(Neighbour::Oidc)),
-    ("ReceiverDown n", |w| w.lose(Neighbour::Receiver)),
-    ("TraceCollectorDown n", |w| w.lose(Neighbour::Traces)),
+    ("BackupsForeign east", |w| {
+        w.raise(ControllerAlarm::ForeignBackups)
+    }),
+    ("DataOverdue east", |w| {
+        w.raise(ControllerAlarm::DataOverdue)
+    }),
+    ("GuardDown n", |w| w.lose(ExternalService::Guard)),
+    ("ProviderDown n", |w| w.lose(ExternalService::Provider)),
+    ("SyslogDown n", |w| w.lose(ExternalService::Syslog)),
+    ("RedisDown n", |w| w.lose(ExternalService::Redis)),
+    ("OidcDown n", |w| w.lose(ExternalService::Oidc)),
+    ("ReceiverDown n", |w| w.lose(ExternalService::AlertReceiver)),
+    ("TraceCollectorDown n", |w| {
+        w.lose(ExternalService::TraceCollector)
+    }),
 ];
 
 #[test]
 fn each_rule_finds_its_fault_just_beyond_its_threshold() {
     assert_eq!(World::new().findings(), [""; 0]);
     // No single moment shows that elections recur.
-    assert_eq!(FAULTS.len() + 1, RULES.len());
+    assert_eq!(FAULTS.len() + 1, ALERT_RULES.len());
     for (expected, fault) in FAULTS {
         let mut world = World::new();
         fault(&mut world);
@@ -315,13 +335,13 @@ fn planned_absences_and_stray_errors_raise_no_alert() {
 
 #[test]
 fn a_key_is_named_with_every_deployment_that_it_has_crashed() {
-    let mut snapshot = Snapshot::default();
+    let mut snapshot = MonitorSnapshot::default();
     for (number, deployment) in [(1, "m"), (2, "m"), (3, "spare")] {
         let mut crash = fixture::crash(number, &[(7, Default::default())]);
         crash.deployment = deployment.parse().unwrap();
-        snapshot.fleet.crashed(&"a1".parse().unwrap(), crash);
+        snapshot.fleet.record_crash(&"a1".parse().unwrap(), crash);
     }
-    let facts = Facts {
+    let inputs = AlertRuleInputs {
         now_ms: NOW_MS,
         site: &"east".parse().unwrap(),
         node: &"c1".parse().unwrap(),
@@ -329,22 +349,22 @@ fn a_key_is_named_with_every_deployment_that_it_has_crashed() {
         term: 1,
         snapshot: &snapshot,
         traffic: None,
-        config: &Config::default(),
+        config: &ReplicatedConfig::default(),
         partner: None,
         conflicts: &[],
         last_backup_ms: None,
         quotas: &[],
-        known: &Alerts::default(),
+        alerts: &AlertTable::default(),
     };
-    let mut found = Findings::default();
-    crashing_request(&facts, 0.0, &mut found);
-    assert_eq!(found.holds["key7"], "m, spare");
+    let mut found = RuleFindings::default();
+    crashing_request(&inputs, 0.0, &mut found);
+    assert_eq!(found.failing["key7"], "m, spare");
 }
 
 #[test]
 fn each_rule_has_a_twin_for_prometheus() {
     let file = include_str!("../../../../../ansible/roles/monitoring/files/alerts.yml");
-    for rule in RULES.iter() {
+    for rule in ALERT_RULES.iter() {
         let mut twins = file.split("- alert: ");
         let twin = twins.find(|twin| twin.starts_with(&format!("{}\n", rule.name)));
         let twin = twin.unwrap_or_else(|| panic!("{} is missing", rule.name));
@@ -357,9 +377,9 @@ fn each_rule_has_a_twin_for_prometheus() {
             s => format!("for: {s}s"),
         };
         let threshold = match rule.threshold {
-            Threshold::None => String::new(),
-            Threshold::Seconds(s) if s >= 86_400.0 => format!(" {} * 86400", s / 86_400.0),
-            Threshold::Seconds(limit) | Threshold::Ratio(limit) => format!(" {limit}"),
+            AlertThreshold::None => String::new(),
+            AlertThreshold::Seconds(s) if s >= 86_400.0 => format!(" {} * 86400", s / 86_400.0),
+            AlertThreshold::Seconds(limit) | AlertThreshold::Ratio(limit) => format!(" {limit}"),
         };
         for part in [&time, &threshold, rule.severity.as_str()] {
             assert!(twin.contains(part), "`{part}` is not in {twin}");
@@ -377,17 +397,17 @@ fn each_rule_has_a_twin_for_prometheus() {
 #[test]
 fn rules_can_be_changed_and_disabled() {
     let text = "[rules]\nIzarFirstTokenSlow = { threshold = 2 }\nIzarGpuBusy = { enabled = false }";
-    let rules = enabled(&izar_common::config::parse("test.toml".as_ref(), text).unwrap());
+    let rules = enabled_rules(&izar_common::config::parse("test.toml".as_ref(), text).unwrap());
     assert_eq!(
         (rules[0].threshold, rules[0].for_s),
-        (Threshold::Seconds(2.0), 300)
+        (AlertThreshold::Seconds(2.0), 300)
     );
-    assert_eq!(rules.len(), RULES.len() - 1);
+    assert_eq!(rules.len(), ALERT_RULES.len() - 1);
 }
 
 #[test]
 fn the_configuration_knows_exactly_these_rules() {
-    let configurable = izar_config::alerts::rules::DEFAULTS.iter();
-    let names = RULES.iter().map(|rule| rule.name);
+    let configurable = izar_config::alerts::rules::ALERT_RULE_DEFAULTS.iter();
+    let names = ALERT_RULES.iter().map(|rule| rule.name);
     assert!(names.eq(configurable.map(|(name, ..)| *name)));
 }

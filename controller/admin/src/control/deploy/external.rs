@@ -4,97 +4,106 @@ use std::collections::BTreeSet;
 
 use izar_common::engines::EngineKind;
 use izar_common::manifest::{self, Manifest};
-use izar_common::wire::agent::{Device, EngineOptions, Quant};
-use izar_common::wire::external::{External, Kind, NODE_LIMIT};
-use izar_scheduler::cards;
-use izar_scheduler::fleet::{AgentView, Fleet};
-use izar_state::Model;
+use izar_common::wire::agent::{ComputeDevice, EngineOptions, WeightQuantization};
+use izar_common::wire::external::{
+    ExternalEngineKind, ExternalEngineSpec, MAX_SERVERS_PER_REPLICA,
+};
+use izar_scheduler::fleet::{AgentView, FleetView};
+use izar_scheduler::gpu_inventory;
+use izar_state::RegisteredModel;
 
-use super::{Deploy, Error, Split, in_range};
+use super::{Deploy, Error, SplitSetting, check_range};
 
 /// The name of the built-in engine.
-const BUILT_IN: &str = "izar";
+const BUILT_IN_ENGINE_NAME: &str = "izar";
 /// llama.cpp reserves a whole context for each request of a batch.
-const LLAMA_BATCH: u32 = 4;
-/// Percentage of a card that `--split auto` fills with weights at most.
-const WEIGHTS_SHARE: u64 = 75;
+const DEFAULT_LLAMA_CPP_BATCH: u32 = 4;
+/// Percentage of a GPU that `--split auto` fills with weights at most.
+const MAX_GPU_WEIGHTS_PERCENT: u64 = 75;
 
 /// The engine after the change; `None` for the built-in one.
-pub fn choose(
-    order: &Deploy,
+pub fn choose_engine(
+    request: &Deploy,
     base: &EngineOptions,
-    model: &Model,
-    fleet: &Fleet,
-) -> Result<Option<Box<External>>, Error> {
+    model: &RegisteredModel,
+    fleet: &FleetView,
+) -> Result<Option<Box<ExternalEngineSpec>>, Error> {
     let manifest = &model.manifest;
-    let was = base.external.as_deref();
-    let name = order
+    let old = base.external.as_deref();
+    let name = request
         .engine
         .as_deref()
-        .or(was.map(|was| &was.name[..]))
+        .or(old.map(|old| &old.name[..]))
         .or(manifest.imported_for());
-    let Some(name) = name.filter(|name| *name != BUILT_IN) else {
-        refuse(
+    let Some(name) = name.filter(|name| *name != BUILT_IN_ENGINE_NAME) else {
+        refuse_if(
             manifest.imported_for().is_some(),
             "engine: the model was imported for an external engine; import it without --engine",
         )?;
-        refuse(
-            order.nodes.is_some_and(|nodes| nodes != 1),
+        refuse_if(
+            request.nodes.is_some_and(|nodes| nodes != 1),
             "nodes: only vLLM and SGLang span servers; add --engine",
         )?;
-        refuse(
-            order.engine_options.is_some(),
+        refuse_if(
+            request.engine_options.is_some(),
             "engine_options: they need an external engine; add --engine",
         )?;
         return Ok(None);
     };
 
-    let was = was.filter(|was| was.name == name);
-    let offering = || fleet.agents.iter().filter(|(_, view)| has(view, name));
-    let offered = offering()
+    let old = old.filter(|old| old.name == name);
+    let offering_agents = || {
+        fleet
+            .agents
+            .iter()
+            .filter(|(_, view)| offers_engine(view, name))
+    };
+    let offered = offering_agents()
         .next()
-        .map(|(_, view)| &view.offers.engines[name]);
-    let (kind, attached) = match (offered, was) {
-        (Some(offer), _) if was.is_none() || order.engine.is_some() => (offer.kind, offer.attached),
-        (_, Some(was)) => (was.kind, was.attached),
-        _ => return Err(unknown(name, fleet)),
+        .map(|(_, view)| &view.engine_offers.engines[name]);
+    let (kind, attached) = match (offered, old) {
+        (Some(offer), _) if old.is_none() || request.engine.is_some() => {
+            (offer.kind, offer.attached)
+        }
+        (_, Some(old)) => (old.kind, old.attached),
+        _ => return Err(unknown_engine(name, fleet)),
     };
     // Options and servers belong to one engine, so another starts from the defaults.
-    let nodes = order.nodes.or(was.map(|was| was.nodes)).unwrap_or(1);
-    let options = order
+    let nodes = request.nodes.or(old.map(|old| old.nodes)).unwrap_or(1);
+    let options = request
         .engine_options
         .as_ref()
-        .or(was.map(|was| &was.options));
-    let external = External {
+        .or(old.map(|old| &old.options));
+    let external = ExternalEngineSpec {
         name: name.to_owned(),
         kind,
         attached,
         options: options.cloned().unwrap_or_default(),
-        nodes: in_range("nodes", nodes, 1, NODE_LIMIT)?,
+        nodes: check_range("nodes", nodes, 1, MAX_SERVERS_PER_REPLICA)?,
         group: None,
     };
     external.check().map_err(Error::Invalid)?;
-    check_order(order, &external)?;
+    check_request(request, &external)?;
     check_model(manifest, &external)?;
 
-    let misfits = offering().map(|(agent, view)| {
+    let mismatches = offering_agents().map(|(agent, view)| {
         Some(format!(
             "engine: {agent} {}",
-            view.offers.find(&external).err()?
+            view.engine_offers.find(&external).err()?
         ))
     });
-    match misfits.collect::<Option<Vec<_>>>().as_deref() {
+    match mismatches.collect::<Option<Vec<_>>>().as_deref() {
         Some([why, ..]) => Err(Error::Invalid(why.clone())),
         _ => Ok(Some(Box::new(external))),
     }
 }
 
-/// Fills in what the order leaves open, and resets the settings of the built-in engine.
-pub fn complete(
-    order: &Deploy,
-    was: Option<&EngineOptions>,
-    model: &Model,
-    fleet: &Fleet,
+/// Fills in what the request leaves open, and resets the settings of the built-in engine.
+pub fn fill_defaults(
+    request: &Deploy,
+    old: Option<&EngineOptions>,
+    model: &RegisteredModel,
+    fleet: &FleetView,
     engine: &mut EngineOptions,
 ) -> Result<(), Error> {
     let Some(external) = engine.external.take() else {
@@ -103,84 +112,87 @@ pub fn complete(
     let agents = fleet
         .agents
         .values()
-        .filter(|view| has(view, &external.name));
-    let cards = agents
-        .filter_map(|view| cards::of(view, false).ok())
+        .filter(|view| offers_engine(view, &external.name));
+    let gpus = agents
+        .filter_map(|view| gpu_inventory::offered_gpus(view, false).ok())
         .max_by_key(Vec::len)
         .unwrap_or_default();
 
-    let is_new = was.is_none_or(EngineOptions::is_attached);
-    let device = match order.device {
-        _ if external.attached => Device::Cpu,
-        None if is_new && !cards.is_empty() => Device::AnyCuda,
+    let is_new = old.is_none_or(EngineOptions::is_attached);
+    let device = match request.device {
+        _ if external.attached => ComputeDevice::Cpu,
+        None if is_new && !gpus.is_empty() => ComputeDevice::AnyCuda,
         _ => engine.device,
     };
-    refuse(
-        device == Device::Wgpu,
+    refuse_if(
+        device == ComputeDevice::Wgpu,
         "device: an external engine takes cpu or cuda",
     )?;
 
-    let is_auto = order
+    let is_auto = request
         .split
-        .map_or(is_new && device == Device::AnyCuda, |split| {
-            split == Split::Auto
+        .map_or(is_new && device == ComputeDevice::AnyCuda, |split| {
+            split == SplitSetting::Auto
         });
-    let split = match cards.first().and_then(|card| card.memory_bytes) {
+    let split = match gpus.first().and_then(|gpu| gpu.memory_bytes) {
         _ if external.attached => 1,
         Some(memory) if is_auto && device.is_cuda() => {
             let weights: u64 = model.manifest.files.iter().map(|file| file.bytes).sum();
-            let room = memory / 100 * WEIGHTS_SHARE * u64::from(external.nodes);
+            let capacity_bytes = memory / 100 * MAX_GPU_WEIGHTS_PERCENT * u64::from(external.nodes);
             weights
-                .div_ceil(room.max(1))
+                .div_ceil(capacity_bytes.max(1))
                 .next_power_of_two()
-                .min(cards.len() as u64) as u32
+                .min(gpus.len() as u64) as u32
         }
         _ => engine.split,
     };
 
-    let was_kind = was.and_then(|was| Some(was.external.as_ref()?.kind));
-    let becomes_llama = external.kind == Kind::LlamaCpp && was_kind != Some(Kind::LlamaCpp);
+    let old_kind = old.and_then(|old| Some(old.external.as_ref()?.kind));
+    let becomes_llama = external.kind == ExternalEngineKind::LlamaCpp
+        && old_kind != Some(ExternalEngineKind::LlamaCpp);
     *engine = EngineOptions {
-        max_batch: order.max_batch.unwrap_or(if becomes_llama {
-            LLAMA_BATCH
+        max_batch: request.max_batch.unwrap_or(if becomes_llama {
+            DEFAULT_LLAMA_CPP_BATCH
         } else {
             engine.max_batch
         }),
         max_context: engine.max_context,
-        threads: if takes_threads(&external) {
+        threads: if supports_thread_count(&external) {
             engine.threads
         } else {
             0
         },
         device,
         split,
-        quant: Quant::Native,
+        quant: WeightQuantization::Native,
         external: Some(external),
         ..EngineOptions::default()
     };
     Ok(())
 }
 
-fn takes_threads(external: &External) -> bool {
-    external.kind == Kind::LlamaCpp && !external.attached
+fn supports_thread_count(external: &ExternalEngineSpec) -> bool {
+    external.kind == ExternalEngineKind::LlamaCpp && !external.attached
 }
 
-fn check_order(order: &Deploy, external: &External) -> Result<(), Error> {
-    refuse(
-        order.threads.is_some_and(|threads| threads > 0) && !takes_threads(external),
+fn check_request(request: &Deploy, external: &ExternalEngineSpec) -> Result<(), Error> {
+    refuse_if(
+        request.threads.is_some_and(|threads| threads > 0) && !supports_thread_count(external),
         "threads: this engine chooses its own threads",
     )?;
     for (field, is_set) in [
         (
             "quant",
-            order.quant.is_some_and(|quant| quant != Quant::Native),
+            request
+                .quant
+                .is_some_and(|quant| quant != WeightQuantization::Native),
         ),
-        ("activations", order.activations.is_some()),
-        ("kernels", order.kernels.is_some()),
-        ("cache_type", order.cache_type.is_some()),
-        ("cache_bytes", order.cache_bytes.is_some()),
+        ("activations", request.activations.is_some()),
+        ("kernels", request.kernels.is_some()),
+        ("cache_type", request.cache_type.is_some()),
+        ("cache_bytes", request.cache_bytes.is_some()),
     ] {
-        refuse(
+        refuse_if(
             is_set,
             &format!("{field}: it applies only to Izar's own engine; use --engine-option"),
         )?;
@@ -188,13 +200,15 @@ fn check_order(order: &Deploy, external: &External) -> Result<(), Error> {
     for (field, is_set) in [
         (
             "device",
-            order.device.is_some_and(|device| device != Device::Cpu),
+            request
+                .device
+                .is_some_and(|device| device != ComputeDevice::Cpu),
         ),
-        ("split", order.split.is_some()),
+        ("split", request.split.is_some()),
         ("nodes", external.nodes > 1),
         ("engine_options", !external.options.is_empty()),
     ] {
-        refuse(
+        refuse_if(
             is_set && external.attached,
             &format!(
                 "{field}: {} is a running server, which keeps its own settings",
@@ -204,78 +218,79 @@ fn check_order(order: &Deploy, external: &External) -> Result<(), Error> {
     }
     for size in ["cpu-offload-gb", "kv-offloading-size", "hicache-size"] {
         let is_size = |value: &String| value.parse().is_ok_and(|gb: f64| (0.0..1e6).contains(&gb));
-        refuse(
+        refuse_if(
             !external.options.get(size).is_none_or(is_size),
             &format!("engine_options: {size} must be a number of gigabytes, such as 64"),
         )?;
     }
-    refuse(
-        external.nodes > 1 && external.kind == Kind::LlamaCpp,
+    refuse_if(
+        external.nodes > 1 && external.kind == ExternalEngineKind::LlamaCpp,
         "nodes: only vLLM and SGLang span servers",
     )
 }
 
-fn check_model(manifest: &Manifest, external: &External) -> Result<(), Error> {
+fn check_model(manifest: &Manifest, external: &ExternalEngineSpec) -> Result<(), Error> {
     let is_language_model = matches!(
         manifest.engine(),
         EngineKind::Decoder | EngineKind::External
     );
-    refuse(
+    refuse_if(
         !is_language_model,
         "engine: external engines serve only language models; use --engine izar",
     )?;
     if external.attached {
-        return refuse(
+        return refuse_if(
             manifest.encryption.is_some(),
             "engine: a running server has its own copy of the weights, which Izar cannot keep encrypted; use an engine with a command",
         );
     }
-    let is_gguf = manifest.kind == manifest::Kind::Gguf;
+    let is_gguf = manifest.kind == manifest::ModelFormat::Gguf;
     let has_weights = is_gguf
         || manifest
             .files
             .iter()
             .any(|file| file.name.ends_with(".safetensors"));
-    refuse(
+    refuse_if(
         !has_weights,
         "engine: the model was imported without safetensors or GGUF weights, which suits only an engine with a url; import its weights too",
     )?;
-    let has_settings = |file: &manifest::File| file.name == "tokenizer_config.json";
-    refuse(
+    let has_settings = |file: &manifest::ManifestFile| file.name == "tokenizer_config.json";
+    refuse_if(
         manifest.imported_for().is_none()
             && manifest.architecture.ends_with(manifest::VISION_SUFFIX)
             && !manifest.files.iter().any(has_settings),
         "engine: the model was imported without the settings of its image processor; import it again",
     )?;
     match external.kind {
-        Kind::LlamaCpp => refuse(
+        ExternalEngineKind::LlamaCpp => refuse_if(
             !is_gguf,
             "engine: llama.cpp reads only GGUF; import the model's .gguf file",
         ),
-        Kind::Vllm => refuse(
+        ExternalEngineKind::Vllm => refuse_if(
             is_gguf,
             "engine: vLLM does not read GGUF; import the model's safetensors folder",
         ),
-        Kind::Sglang => Ok(()),
+        ExternalEngineKind::Sglang => Ok(()),
     }
 }
 
-fn has(view: &AgentView, name: &str) -> bool {
-    view.connected && view.offers.engines.contains_key(name)
+fn offers_engine(view: &AgentView, name: &str) -> bool {
+    view.connected && view.engine_offers.engines.contains_key(name)
 }
 
-fn unknown(name: &str, fleet: &Fleet) -> Error {
+fn unknown_engine(name: &str, fleet: &FleetView) -> Error {
     let connected = fleet.agents.values().filter(|view| view.connected);
     let names = connected
-        .flat_map(|view| view.offers.engines.keys())
+        .flat_map(|view| view.engine_offers.engines.keys())
         .map(String::as_str);
-    let names = Vec::from_iter(names.chain([BUILT_IN]).collect::<BTreeSet<_>>()).join(", ");
+    let names =
+        Vec::from_iter(names.chain([BUILT_IN_ENGINE_NAME]).collect::<BTreeSet<_>>()).join(", ");
     Error::Invalid(format!(
         "engine: no connected agent has {name:?} (there are: {names}); add it to [engines] in agent.toml, and deploy at a site that serves the model"
     ))
 }
 
-fn refuse(is_wrong: bool, why: &str) -> Result<(), Error> {
+fn refuse_if(is_wrong: bool, why: &str) -> Result<(), Error> {
     match is_wrong {
         true => Err(Error::Invalid(why.to_owned())),
         false => Ok(()),

@@ -1,98 +1,98 @@
-//! Says what an order to deploy would do, and whether it fits beside what runs now. It stores nothing.
+//! A dry run: says what a request to deploy would do, and whether it fits beside what runs now. It stores nothing.
 //!
 //! The checks and the planner are those of a real deployment, on a copy of the configuration.
 
 use axum::Json;
 use axum::extract::State as Extract;
-use izar_admin_types::{Deployed, DeploymentPlan};
+use izar_admin_types::{DeployResult, DeploymentPlan};
 use izar_common::engines::EngineKind;
 use izar_common::wire::Tagged;
 use izar_common::wire::agent::EngineOptions;
-use izar_scheduler::planner::{self, Prospect};
-use izar_scheduler::sizing::least_bytes;
-use izar_sizing::Footprint;
-use izar_state::deployments::options::{DeploymentOptions, Options};
-use izar_state::{Config, Deployment};
+use izar_scheduler::planner::{self, PlacementOutcome};
+use izar_scheduler::sizing::min_memory_bytes;
+use izar_sizing::ModelFootprint;
+use izar_state::deployments::options::{DeploymentOptions, ServingOptions};
+use izar_state::{Deployment, ReplicatedConfig};
 
-use super::{Deploy, changed_options, check_deployment, is_retry, prepare, warnings};
+use super::{Deploy, build_deployment, changed_options, is_retry, prepare_deployment, warnings};
 use crate::control::error::Error;
-use crate::control::orders::{JsonBody, read};
-use crate::control::{Control, Shared, redeploy};
+use crate::control::proposals::{JsonBody, read_json};
+use crate::control::{ControlApi, ControlApiState, redeploy};
 use crate::describe;
 
 /// `POST /v1/deployment-plan`.
 pub async fn plan(
-    Extract(control): Shared,
+    Extract(control): ControlApiState,
     body: JsonBody<Deploy>,
 ) -> Result<Json<DeploymentPlan>, Error> {
-    let order = read(body).await?;
-    let (fleet, level) = prepare(&control, &order).await?;
-    let config = control.current().await?;
-    let (deployment, notes) = check_deployment(&order, &config, &fleet, level)?;
+    let request = read_json(body).await?;
+    let (fleet, level) = prepare_deployment(&control, &request).await?;
+    let config = control.current_config().await?;
+    let (deployment, notes) = build_deployment(&request, &config, &fleet, level)?;
     config.check_deployable(&deployment)?;
 
-    let was = config.any_deployment(&deployment.id);
+    let old = config.deployment_of_any_site(&deployment.id);
     let old_options = config.options_of(&deployment.id);
-    let options = order.options().over(&old_options)?;
+    let options = request.options().apply_to(&old_options)?;
     let mut changes = Vec::new();
-    if let Some(was) = was {
-        changes.extend(redeploy::between(was, &deployment, &config));
+    if let Some(old) = old {
+        changes.extend(redeploy::changed_settings(old, &deployment, &config));
         changes.extend(changed_options(&old_options, &options));
     }
 
-    let after = with(&control, &config, &deployment, options);
+    let after = config_after(&control, &config, &deployment, options);
     let is_here = after.deployments.contains_key(&deployment.id);
     let mut view = describe::deployment(&deployment, &after, &fleet);
 
     let engine = &deployment.engine;
-    let (_, model) = order.subject(&config)?;
+    let (_, model) = request.resolve_target(&config)?;
     let is_sized = engine.external.is_none() && model.manifest.engine() == EngineKind::Decoder;
     let footprint = fleet
-        .footprint_with(&deployment.revision, engine)
+        .footprint_with_draft(&deployment.revision, engine)
         .filter(|_| is_sized);
-    let fits = match is_here.then(|| planner::prospect(&after, &fleet, &deployment)) {
-        None | Some(Prospect::Unknown) => None,
-        Some(Prospect::Blocked(why)) => {
+    let fits = match is_here.then(|| planner::predict_placement(&after, &fleet, &deployment)) {
+        None | Some(PlacementOutcome::Unknown) => None,
+        Some(PlacementOutcome::Blocked(why)) => {
             view.blocked = why;
             Some(false)
         }
-        Some(Prospect::Placed) if is_sized => footprint
+        Some(PlacementOutcome::Placed) if is_sized => footprint
             .as_ref()
             .map(|footprint| can_start(footprint, engine)),
-        Some(Prospect::Placed) => Some(true),
+        Some(PlacementOutcome::Placed) => Some(true),
     };
     Ok(Json(DeploymentPlan {
         fits,
-        least_bytes: footprint.map(|footprint| least_bytes(&footprint, engine)),
-        outcome: Deployed {
+        least_bytes: footprint.map(|footprint| min_memory_bytes(&footprint, engine)),
+        outcome: DeployResult {
             deployment: view,
-            created: was.is_none(),
+            created: old.is_none(),
             changes,
             notes,
-            warnings: warnings::between(&config, &after, &fleet, &deployment.id),
+            warnings: warnings::for_change(&config, &after, &fleet, &deployment.id),
         },
     }))
 }
 
-/// The configuration after the order.
-pub(super) fn with(
-    control: &Control,
-    config: &Config,
+/// The configuration after the request.
+pub(super) fn config_after(
+    control: &ControlApi,
+    config: &ReplicatedConfig,
     deployment: &Deployment,
-    options: Options,
-) -> Config {
+    options: ServingOptions,
+) -> ReplicatedConfig {
     let sites = &deployment.constraints.sites;
-    let state = control.parts.raft.state();
+    let state = control.deps.raft.state();
     let is_here = sites.is_empty() || state.read(|state| sites.contains(state.site()));
     let mut after = config.clone();
     let id = &deployment.id;
     let (home, other) = match is_here {
-        true => (&mut after.deployments, &mut after.elsewhere),
-        false => (&mut after.elsewhere, &mut after.deployments),
+        true => (&mut after.deployments, &mut after.unserved_deployments),
+        false => (&mut after.unserved_deployments, &mut after.deployments),
     };
     other.remove(id);
     home.insert(id.clone(), deployment.clone());
-    after.reverted.remove(id);
+    after.reverted_deployments.remove(id);
     if is_retry(config, deployment, &options) {
         after.rollouts.remove(id);
     }
@@ -107,10 +107,11 @@ pub(super) fn with(
     after
 }
 
-/// A worker with a place still fails if it has more parts than heads, or no cache for the context that was asked for.
-fn can_start(footprint: &Footprint, engine: &EngineOptions) -> bool {
+/// A placed worker still fails if it has more ranks than heads, or too little KV cache for the requested context.
+fn can_start(footprint: &ModelFootprint, engine: &EngineOptions) -> bool {
     let holds_context = engine.max_context == 0
-        || engine.cache_budget() == 0
-        || footprint.cache(engine).tokens(engine.cache_budget()) >= footprint.context(engine);
+        || engine.kv_cache_budget() == 0
+        || footprint.kv_cache(engine).tokens(engine.kv_cache_budget())
+            >= footprint.max_context(engine);
     holds_context && engine.split <= footprint.max_split()
 }

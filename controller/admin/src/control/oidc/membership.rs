@@ -5,32 +5,34 @@
 use serde_json::Value;
 
 /// How many groups a refusal lists.
-const SHOWN_GROUPS: usize = 10;
+const MAX_GROUPS_IN_ERROR: usize = 10;
 
 /// What a verified token says about groups.
-pub struct Membership<'a> {
+pub struct OidcGroupMembership<'a> {
     claims: &'a Value,
-    claim: &'a str,
+    groups_claim: &'a str,
     /// `None` if the claim is missing.
     groups: Option<&'a [Value]>,
 }
 
-impl<'a> Membership<'a> {
-    /// `claim` is a name or a JSON pointer.
-    pub fn new(claims: &'a Value, claim: &'a str) -> Self {
-        let value = claims.get(claim).or_else(|| claims.pointer(claim));
+impl<'a> OidcGroupMembership<'a> {
+    /// `groups_claim` is a name or a JSON pointer.
+    pub fn new(claims: &'a Value, groups_claim: &'a str) -> Self {
+        let value = claims
+            .get(groups_claim)
+            .or_else(|| claims.pointer(groups_claim));
         let groups = value.map(|value| match value {
             Value::Array(groups) => groups.as_slice(),
             only => std::slice::from_ref(only),
         });
         Self {
             claims,
-            claim,
+            groups_claim,
             groups,
         }
     }
 
-    pub fn has(&self, group: &str) -> bool {
+    pub fn has_group(&self, group: &str) -> bool {
         self.groups
             .unwrap_or_default()
             .iter()
@@ -39,26 +41,33 @@ impl<'a> Membership<'a> {
 
     /// Tells the token's holder only what the token contains, not which groups have roles.
     pub fn describe(&self) -> String {
-        let Self { claims, claim, .. } = *self;
+        let Self {
+            claims,
+            groups_claim,
+            ..
+        } = *self;
         // Entra ID's two ways to say that it has left the groups out.
         let has_too_many =
-            claims["_claim_names"].get(claim).is_some() || claims.get("hasgroups").is_some();
+            claims["_claim_names"].get(groups_claim).is_some() || claims.get("hasgroups").is_some();
         match self.groups {
             None if has_too_many => format!(
-                "the provider left out the claim `{claim}` because there are too many groups; have it send only those assigned to this application"
+                "the provider left out the claim `{groups_claim}` because there are too many groups; have it send only those assigned to this application"
             ),
             None => format!(
-                "the token has no claim `{claim}`; have the provider add it, or set admin.oidc.groups_claim"
+                "the token has no claim `{groups_claim}`; have the provider add it, or set admin.oidc.groups_claim"
             ),
-            Some([]) => format!("the token's claim `{claim}` is empty"),
-            Some(groups) => format!("the token's claim `{claim}` has {}", list(groups)),
+            Some([]) => format!("the token's claim `{groups_claim}` is empty"),
+            Some(groups) => format!(
+                "the token's claim `{groups_claim}` has {}",
+                format_groups(groups)
+            ),
         }
     }
 }
 
-fn list(groups: &[Value]) -> String {
+fn format_groups(groups: &[Value]) -> String {
     let show = |group: &Value| format!("{:.100}", group.to_string()).replace(char::is_control, " ");
-    let shown: Vec<_> = groups.iter().take(SHOWN_GROUPS).map(show).collect();
+    let shown: Vec<_> = groups.iter().take(MAX_GROUPS_IN_ERROR).map(show).collect();
     let mut text = shown.join(", ");
     if groups.len() > shown.len() {
         text += &format!(" and {} more", groups.len() - shown.len());
@@ -96,10 +105,13 @@ mod tests {
             ),
             (json!({"groups": vec!["a\n"; 200]}), r#""a\n" and 190 more"#),
         ] {
-            let membership = Membership::new(&claims, "groups");
+            let membership = OidcGroupMembership::new(&claims, "groups");
             let said = membership.describe();
-            assert!(said.contains(expected) && !membership.has("ops"), "{said}");
+            assert!(
+                said.contains(expected) && !membership.has_group("ops"),
+                "{said}"
+            );
         }
-        assert!(Membership::new(&json!({"a": {"b": ["ops"]}}), "/a/b").has("ops"));
+        assert!(OidcGroupMembership::new(&json!({"a": {"b": ["ops"]}}), "/a/b").has_group("ops"));
     }
 }

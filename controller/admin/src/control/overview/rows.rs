@@ -4,55 +4,75 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use izar_admin_types::overview::{
-    AgentRow, ControllerRow, Counts, DeploymentRow, GpuRow, Table, UsageRow, WorkerRow,
+    AgentRow, ControllerRow, DeploymentRow, GpuRow, HealthCounts, TruncatedTable, UsageRow,
+    WorkerRow,
 };
 use izar_admin_types::{self as view, ReplicaState, ReplicaView};
 use izar_common::health::WorkerReport;
-use izar_common::health::gpu::{self, View};
+use izar_common::health::gpu::{self, GpuStatus};
 use izar_common::id::{DeploymentId, KeyId, NodeId};
-use izar_scheduler::fleet::{AgentView, Fleet};
+use izar_scheduler::fleet::{AgentView, FleetView};
 use izar_scheduler::planner;
-use izar_state::calendar::Calendar;
-use izar_state::turns::usage::Spent;
-use izar_state::{Config, Deployment, State};
+use izar_state::calendar::TimeZoneCalendar;
+use izar_state::turns::usage::UsageCounts;
+use izar_state::{Deployment, ReplicatedConfig, ReplicatedState};
 
-use super::Filter;
+use super::OverviewRowFilter;
 use crate::describe;
-use crate::monitor::{Reading, Snapshot};
+use crate::monitor::{ControllerHealthReading, MonitorSnapshot};
 
-/// The longest explanation in a row. The planner's names every agent.
-const DETAIL_CHARACTERS: usize = 300;
+/// The longest explanation in a row. The planner's explanation names every agent.
+const MAX_ROW_DETAIL_CHARS: usize = 300;
 
 /// The replicas of each deployment.
-pub(super) type Replicas<'a> = BTreeMap<&'a DeploymentId, Vec<ReplicaView>>;
+pub(super) type ReplicasByDeployment<'a> = BTreeMap<&'a DeploymentId, Vec<ReplicaView>>;
 
-pub(super) fn replicas<'a>(config: &'a Config, fleet: &Fleet) -> Replicas<'a> {
-    let mut all = Replicas::new();
-    for (worker, place) in &config.plan.workers {
-        if let Some(wanted) = config.deployments.get(&place.deployment) {
-            let replica = describe::replica(worker, place, config.saved(wanted), fleet);
-            all.entry(&place.deployment).or_default().push(replica);
+pub(super) fn group_replicas<'a>(
+    config: &'a ReplicatedConfig,
+    fleet: &FleetView,
+) -> ReplicasByDeployment<'a> {
+    let mut all = ReplicasByDeployment::new();
+    for (worker, placement) in &config.plan.workers {
+        if let Some(deployment) = config.deployments.get(&placement.deployment) {
+            let replica = describe::replica(
+                worker,
+                placement,
+                config.saved_deployment(deployment),
+                fleet,
+            );
+            all.entry(&placement.deployment).or_default().push(replica);
         }
     }
     all
 }
 
-pub(super) fn counts(config: &Config, fleet: &Fleet, replicas: &Replicas<'_>) -> Counts {
+pub(super) fn health_counts(
+    config: &ReplicatedConfig,
+    fleet: &FleetView,
+    replicas: &ReplicasByDeployment<'_>,
+) -> HealthCounts {
     let connected = fleet.agents.values().filter(|view| view.connected);
-    let healthy = all_gpus(fleet).filter(|(.., state)| *state == gpu::State::Healthy);
+    let healthy = all_gpus(fleet).filter(|(.., state)| *state == gpu::GpuState::Healthy);
     let deployments = || config.deployments.values();
-    Counts {
+    HealthCounts {
         agents: [connected.count(), fleet.agents.len()],
         workers: [
-            deployments().map(|one| ready(one, replicas) as usize).sum(),
-            deployments().map(|one| config.replicas(one) as usize).sum(),
+            deployments()
+                .map(|deployment| count_ready(deployment, replicas) as usize)
+                .sum(),
+            deployments()
+                .map(|deployment| config.desired_replicas(deployment) as usize)
+                .sum(),
         ],
         gpus: [healthy.count(), all_gpus(fleet).count()],
     }
 }
 
-pub(super) fn controllers(snapshot: &Snapshot, leader: Option<&NodeId>) -> Vec<ControllerRow> {
-    let row = |(node, reading): (&NodeId, &Option<Reading>)| ControllerRow {
+pub(super) fn controllers(
+    snapshot: &MonitorSnapshot,
+    leader: Option<&NodeId>,
+) -> Vec<ControllerRow> {
+    let row = |(node, reading): (&NodeId, &Option<ControllerHealthReading>)| ControllerRow {
         node: node.clone(),
         state: match reading {
             None => "unreachable",
@@ -68,57 +88,57 @@ pub(super) fn controllers(snapshot: &Snapshot, leader: Option<&NodeId>) -> Vec<C
 }
 
 pub(super) fn deployments(
-    config: &Config,
-    snapshot: &Snapshot,
-    replicas: &Replicas<'_>,
-    filter: &Filter,
-) -> Table<DeploymentRow> {
+    config: &ReplicatedConfig,
+    snapshot: &MonitorSnapshot,
+    replicas: &ReplicasByDeployment<'_>,
+    filter: &OverviewRowFilter,
+) -> TruncatedTable<DeploymentRow> {
     let recent = snapshot.history.recent(std::time::Duration::from_secs(60));
     let queued = |name: &str| -> u64 {
         let readings = snapshot.readings();
         readings.filter_map(|(_, one)| one.queued.get(name)).sum()
     };
-    let why = |wanted: &Deployment| {
-        let mut all = replicas.get(&wanted.id).into_iter().flatten();
+    let why = |deployment: &Deployment| {
+        let mut all = replicas.get(&deployment.id).into_iter().flatten();
         let failing = all.find(|one| one.state != ReplicaState::Ready);
         let failing = failing.map(|one| format!("{}: {}; {}", one.worker, one.state, one.detail));
         let change = config
-            .failed_change(&wanted.id)
+            .failed_change(&deployment.id)
             .map(|failure| failure.reason.clone());
         let why = failing
             .or(change)
-            .or_else(|| planner::unmet(config, &snapshot.fleet, wanted));
-        shorten(why.unwrap_or_default().trim_end_matches("; "))
+            .or_else(|| planner::unplaced_reason(config, &snapshot.fleet, deployment));
+        truncate_detail(why.unwrap_or_default().trim_end_matches("; "))
     };
-    let row = |wanted: &Deployment| {
-        let (name, ready) = (wanted.id.as_str(), ready(wanted, replicas));
+    let row = |deployment: &Deployment| {
+        let (name, ready) = (deployment.id.as_str(), count_ready(deployment, replicas));
         let first_tokens = recent
             .as_ref()
             .and_then(|one| one.traffic.first_token.get(name));
         let p95 = first_tokens.and_then(|latencies| latencies.quantile(0.95));
         DeploymentRow {
-            name: wanted.id.clone(),
+            name: deployment.id.clone(),
             architecture: config
                 .models
-                .get(&wanted.revision)
+                .get(&deployment.revision)
                 .map(|model| model.manifest.architecture.clone()),
             ready,
-            wanted: config.replicas(wanted),
+            wanted: config.desired_replicas(deployment),
             queued: queued(name),
             p95_ms: p95.map(|seconds| (seconds * 1000.0).round() as u64),
-            detail: if ready < config.replicas(wanted) {
-                why(wanted)
+            detail: if ready < config.desired_replicas(deployment) {
+                why(deployment)
             } else {
                 String::new()
             },
         }
     };
     let all = config.deployments.values();
-    filter.top(
+    filter.top_rows(
         all.filter(|one| filter.matches(&[one.id.as_str()])),
         |one| {
             (
-                ready(one, replicas) >= config.replicas(one),
+                count_ready(one, replicas) >= config.desired_replicas(one),
                 Reverse(queued(one.id.as_str())),
             )
         },
@@ -126,53 +146,65 @@ pub(super) fn deployments(
     )
 }
 
-pub(super) fn workers(fleet: &Fleet, replicas: &Replicas<'_>, filter: &Filter) -> Table<WorkerRow> {
+pub(super) fn workers(
+    fleet: &FleetView,
+    replicas: &ReplicasByDeployment<'_>,
+    filter: &OverviewRowFilter,
+) -> TruncatedTable<WorkerRow> {
     let row = |replica: &ReplicaView| {
         let agent = fleet.agents.get(&replica.agent);
         let mut reports = agent.into_iter().flat_map(AgentView::workers);
         let report = reports.find(|report| report.worker == replica.worker);
-        let slow = agent.and_then(|agent| agent.slow.get(&replica.worker));
+        let slow = agent.and_then(|agent| agent.slow_workers.get(&replica.worker));
         WorkerRow {
             worker: replica.worker.clone(),
             agent: replica.agent.clone(),
             state: replica.state,
             running: report.map_or(0, |report| report.load.running),
-            max_batch: report.map_or(0, WorkerReport::places),
+            max_batch: report.map_or(0, WorkerReport::batch_slots),
             restarts: replica.restarts,
-            detail: shorten(slow.unwrap_or(&replica.detail)),
+            detail: truncate_detail(slow.unwrap_or(&replica.detail)),
         }
     };
-    let matches = |one: &&ReplicaView| {
-        filter.matches(&[one.worker.as_str(), one.agent.as_str(), one.state.as_str()])
+    let matches = |replica: &&ReplicaView| {
+        filter.matches(&[
+            replica.worker.as_str(),
+            replica.agent.as_str(),
+            replica.state.as_str(),
+        ])
     };
     let all = replicas.values().flatten().filter(matches);
-    filter.top(all, |one| one.state == ReplicaState::Ready, row)
+    filter.top_rows(all, |replica| replica.state == ReplicaState::Ready, row)
 }
 
-pub(super) fn agents(config: &Config, fleet: &Fleet, filter: &Filter) -> Table<AgentRow> {
-    let all = fleet.agents.iter().map(|(agent, seen)| {
+pub(super) fn agents(
+    config: &ReplicatedConfig,
+    fleet: &FleetView,
+    filter: &OverviewRowFilter,
+) -> TruncatedTable<AgentRow> {
+    let all = fleet.agents.iter().map(|(agent, agent_view)| {
         let (standing, repair) = (
             config.standings.get(agent).copied(),
             config.repair_of(agent),
         );
         (
             agent,
-            seen,
-            view::agent_state(seen.connected, standing, repair),
+            agent_view,
+            view::agent_state(agent_view.connected, standing, repair),
         )
     });
-    let fault = |seen: &AgentView| {
-        let report = seen.report.as_ref();
-        report.map_or_else(String::new, |report| shorten(&report.health.fault))
+    let fault = |agent_view: &AgentView| {
+        let report = agent_view.report.as_ref();
+        report.map_or_else(String::new, |report| truncate_detail(&report.health.fault))
     };
-    let row = |(agent, seen, state): (&NodeId, &AgentView, &str)| {
-        let report = seen.report.as_ref();
+    let row = |(agent, agent_view, state): (&NodeId, &AgentView, &str)| {
+        let report = agent_view.report.as_ref();
         AgentRow {
             agent: agent.clone(),
             state: state.to_owned(),
             standing: config.standings.get(agent).copied(),
-            workers: seen.workers().len(),
-            running: seen
+            workers: agent_view.workers().len(),
+            running: agent_view
                 .workers()
                 .iter()
                 .map(|worker| worker.load.running)
@@ -181,18 +213,18 @@ pub(super) fn agents(config: &Config, fleet: &Fleet, filter: &Filter) -> Table<A
             memory_bytes: report.map(|report| report.memory_bytes),
             gpus: report.map(|report| report.gpus),
             version: report.map(|report| report.version.clone()),
-            detail: fault(seen),
+            detail: fault(agent_view),
         }
     };
-    filter.top(
+    filter.top_rows(
         all.filter(|(agent, _, state)| filter.matches(&[agent.as_str(), state])),
-        |(_, seen, state)| *state == "connected" && fault(seen).is_empty(),
+        |(_, agent_view, state)| *state == "connected" && fault(agent_view).is_empty(),
         row,
     )
 }
 
-pub(super) fn gpus(fleet: &Fleet, filter: &Filter) -> Table<GpuRow> {
-    let row = |(agent, gpu, state): (&NodeId, &View, gpu::State)| GpuRow {
+pub(super) fn gpus(fleet: &FleetView, filter: &OverviewRowFilter) -> TruncatedTable<GpuRow> {
+    let row = |(agent, gpu, state): (&NodeId, &GpuStatus, gpu::GpuState)| GpuRow {
         agent: agent.clone(),
         index: gpu.index,
         name: gpu.name.clone(),
@@ -201,34 +233,34 @@ pub(super) fn gpus(fleet: &Fleet, filter: &Filter) -> Table<GpuRow> {
         memory_used_bytes: gpu.memory_used_bytes,
         memory_bytes: gpu.memory_bytes,
         temperature_c: gpu.temperature_c,
-        detail: shorten(&gpu.reason),
+        detail: truncate_detail(&gpu.reason),
     };
-    filter.top(
+    filter.top_rows(
         all_gpus(fleet)
             .filter(|(agent, _, state)| filter.matches(&[agent.as_str(), state.as_str()])),
-        |(.., state)| *state == gpu::State::Healthy,
+        |(.., state)| *state == gpu::GpuState::Healthy,
         row,
     )
 }
 
 pub(super) fn usage(
-    state: &State,
-    config: &Config,
-    calendar: &Calendar,
+    state: &ReplicatedState,
+    config: &ReplicatedConfig,
+    calendar: &TimeZoneCalendar,
     now_ms: u64,
-    filter: &Filter,
-) -> Table<UsageRow> {
+    filter: &OverviewRowFilter,
+) -> TruncatedTable<UsageRow> {
     let today = |tenant: &izar_state::Tenant| calendar.today(&tenant.time_zone, now_ms).day;
     let days: BTreeMap<_, _> = config
         .tenants
         .iter()
-        .map(|(id, one)| (id, today(one)))
+        .map(|(id, tenant)| (id, today(tenant)))
         .collect();
-    let first = days.values().min().copied().unwrap_or_default();
-    let last = days.values().max().copied().unwrap_or_default();
+    let first_day = days.values().min().copied().unwrap_or_default();
+    let last_day = days.values().max().copied().unwrap_or_default();
 
-    let mut projects = BTreeMap::<_, (Spent, BTreeMap<_, u64>)>::new();
-    for tally in state.tallies(first..=last) {
+    let mut projects = BTreeMap::<_, (UsageCounts, BTreeMap<_, u64>)>::new();
+    for tally in state.tallies(first_day..=last_day) {
         if days.get(&tally.tenant) == Some(&tally.day) {
             let (sum, keys) = projects.entry((&tally.project, &tally.tenant)).or_default();
             *sum = sum.plus(tally.spent);
@@ -245,7 +277,7 @@ pub(super) fn usage(
         Some(format!("{id} {note}").trim_end().to_owned())
     };
     let all = projects.into_iter();
-    filter.top(
+    filter.top_rows(
         all.filter(|((project, tenant), _)| filter.matches(&[project.as_str(), tenant.as_str()])),
         |(_, (spent, _))| Reverse(spent.used_tokens()),
         |((project, tenant), (spent, keys))| UsageRow {
@@ -260,23 +292,27 @@ pub(super) fn usage(
     )
 }
 
-fn ready(wanted: &Deployment, replicas: &Replicas<'_>) -> u32 {
-    let all = replicas.get(&wanted.id).into_iter().flatten();
-    all.filter(|one| one.is_current() && one.state == ReplicaState::Ready)
+fn count_ready(deployment: &Deployment, replicas: &ReplicasByDeployment<'_>) -> u32 {
+    let own_replicas = replicas.get(&deployment.id).into_iter().flatten();
+    own_replicas
+        .filter(|replica| replica.is_current() && replica.state == ReplicaState::Ready)
         .count() as u32
 }
 
 /// Every GPU with its state, which is unknown while its agent is disconnected.
-fn all_gpus(fleet: &Fleet) -> impl Iterator<Item = (&NodeId, &View, gpu::State)> {
-    fleet.agents.iter().flat_map(|(agent, seen)| {
-        let gpus = seen.report.iter().flat_map(|report| &report.health.gpus);
-        gpus.map(move |gpu| match seen.connected {
+fn all_gpus(fleet: &FleetView) -> impl Iterator<Item = (&NodeId, &GpuStatus, gpu::GpuState)> {
+    fleet.agents.iter().flat_map(|(agent, agent_view)| {
+        let gpus = agent_view
+            .report
+            .iter()
+            .flat_map(|report| &report.health.gpus);
+        gpus.map(move |gpu| match agent_view.connected {
             true => (agent, gpu, gpu.state),
-            false => (agent, gpu, gpu::State::Unknown),
+            false => (agent, gpu, gpu::GpuState::Unknown),
         })
     })
 }
 
-fn shorten(text: &str) -> String {
-    text.chars().take(DETAIL_CHARACTERS).collect()
+fn truncate_detail(text: &str) -> String {
+    text.chars().take(MAX_ROW_DETAIL_CHARS).collect()
 }

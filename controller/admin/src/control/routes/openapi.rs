@@ -8,13 +8,13 @@ use schemars::transform::{RecursiveTransform, Transform};
 use schemars::{Schema, SchemaGenerator};
 use serde_json::{Value, json};
 
-use super::route::{Content, MakeSchema, Route};
-use super::{Role, guarded, unguarded};
+use super::route::{AdminHttpRoute, HttpBodyContent, JsonSchemaFn};
+use super::{AdminRole, routes_by_role, routes_without_role};
 
-const ERRORS: &str = "Status 400 means an invalid request, 401 an invalid key or token, 403 a missing role, 404 an unknown route or object, 409 a conflict, and 503 no quorum or no OIDC provider.";
+const ERROR_STATUS_DESCRIPTION: &str = "Status 400 means an invalid request, 401 an invalid key or token, 403 a missing role, 404 an unknown route or object, 409 a conflict, and 503 no quorum or no OIDC provider.";
 
 /// Keywords that follow from the choice of a Rust type, and are no promise to clients.
-const INCIDENTAL: [&str; 6] = [
+const OMITTED_SCHEMA_KEYWORDS: [&str; 6] = [
     "default",
     "format",
     "maximum",
@@ -24,27 +24,30 @@ const INCIDENTAL: [&str; 6] = [
 ];
 
 /// The `paths` and `components` of the admin API.
-pub fn document() -> Value {
+pub fn openapi_document() -> Value {
     let mut generator = SchemaSettings::draft2020_12()
         .with(|settings| settings.definitions_path = "/components/schemas".into())
         .with_transform(RecursiveTransform(simplify))
         .into_generator();
     let mut paths = json!({});
-    for (role, routes) in [(None, unguarded())].into_iter().chain(guarded()) {
+    for (role, routes) in [(None, routes_without_role())]
+        .into_iter()
+        .chain(routes_by_role())
+    {
         for route in routes {
             let path = format!("/admin{}", route.path);
-            paths[path][route.method] = operation(&route, role, &mut generator);
+            paths[path][route.method] = describe_operation(&route, role, &mut generator);
         }
     }
     if let Some(paths) = paths.as_object_mut() {
         paths.sort_keys();
     }
-    add_flattened(&mut generator);
+    add_flattened_schemas(&mut generator);
     let mut schemas = generator.take_definitions(true);
     schemas.sort_keys();
 
     let error = json!({"type": "object", "properties": {"error": {"type": "string"}}, "required": ["error"]});
-    let error = json!({"description": ERRORS, "content": {"application/json": {"schema": error}}});
+    let error = json!({"description": ERROR_STATUS_DESCRIPTION, "content": {"application/json": {"schema": error}}});
     let bearer = json!({"type": "http", "scheme": "bearer", "description": "An API key with roles, or an OIDC token."});
     json!({
         "paths": paths,
@@ -57,24 +60,28 @@ pub fn document() -> Value {
 }
 
 /// Adds released schemas that no route refers to, because their fields are flattened into other types.
-fn add_flattened(generator: &mut SchemaGenerator) {
-    generator.subschema_for::<izar_admin_types::storage::Coverage>();
-    generator.subschema_for::<izar_admin_types::trace::EventKind>();
-    generator.subschema_for::<izar_admin_types::trace::Trace>();
-    generator.subschema_for::<izar_common::health::gpu::View>();
-    generator.subschema_for::<izar_state::audit::acts::Act>();
-    generator.subschema_for::<izar_state::audit::acts::Call>();
-    generator.subschema_for::<izar_state::turns::Details>();
+fn add_flattened_schemas(generator: &mut SchemaGenerator) {
+    generator.subschema_for::<izar_admin_types::storage::BackupCoverage>();
+    generator.subschema_for::<izar_admin_types::trace::TraceEventKind>();
+    generator.subschema_for::<izar_admin_types::trace::RequestTrace>();
+    generator.subschema_for::<izar_common::health::gpu::GpuStatus>();
+    generator.subschema_for::<izar_state::audit::acts::AdminAct>();
+    generator.subschema_for::<izar_state::audit::acts::AdminCall>();
+    generator.subschema_for::<izar_state::turns::RequestDetails>();
 }
 
-fn operation(route: &Route, role: Option<Role>, generator: &mut SchemaGenerator) -> Value {
+fn describe_operation(
+    route: &AdminHttpRoute,
+    role: Option<AdminRole>,
+    generator: &mut SchemaGenerator,
+) -> Value {
     let segments = route.path.split('/');
     let mut parameters: Vec<_> = segments
         .filter_map(|segment| segment.strip_prefix('{')?.strip_suffix('}'))
         .map(|name| json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}}))
         .collect();
     if let Some(query) = route.signature.query {
-        parameters.extend(query_parameters(&schema(query, generator)));
+        parameters.extend(query_parameters(&simplified_schema(query, generator)));
     }
 
     let name = route.path.replace(['{', '}'], "").replace(['/', '-'], "_");
@@ -87,12 +94,13 @@ fn operation(route: &Route, role: Option<Role>, generator: &mut SchemaGenerator)
         "security": [{"admin": []}],
         "parameters": parameters,
         "responses": {
-            "200": {"description": "The answer.", "content": content(route.signature.answer, generator)},
+            "200": {"description": "The answer.", "content": describe_content(route.signature.answer, generator)},
             "default": {"$ref": "#/components/responses/admin_error"},
         },
     });
     if let Some(body) = route.signature.body {
-        operation["requestBody"] = json!({"required": true, "content": content(body, generator)});
+        operation["requestBody"] =
+            json!({"required": true, "content": describe_content(body, generator)});
     }
     operation
 }
@@ -118,14 +126,16 @@ fn without_null(field: &Value) -> Value {
     schema
 }
 
-fn content(content: Content, generator: &mut SchemaGenerator) -> Value {
+fn describe_content(content: HttpBodyContent, generator: &mut SchemaGenerator) -> Value {
     match content {
-        Content::Json(make) => json!({"application/json": {"schema": schema(make, generator)}}),
-        Content::Other(media_type) => json!({media_type: {}}),
+        HttpBodyContent::Json(make) => {
+            json!({"application/json": {"schema": simplified_schema(make, generator)}})
+        }
+        HttpBodyContent::Other(media_type) => json!({media_type: {}}),
     }
 }
 
-fn schema(make: MakeSchema, generator: &mut SchemaGenerator) -> Value {
+fn simplified_schema(make: JsonSchemaFn, generator: &mut SchemaGenerator) -> Value {
     let mut schema = make(generator);
     RecursiveTransform(simplify).transform(&mut schema);
     schema.to_value()
@@ -137,30 +147,30 @@ fn simplify(schema: &mut Schema) {
     keywords.retain(|keyword, value| {
         // A later release may add fields.
         let is_closed = keyword == "additionalProperties" && *value == false;
-        !is_closed && !INCIDENTAL.contains(&keyword.as_str())
+        !is_closed && !OMITTED_SCHEMA_KEYWORDS.contains(&keyword.as_str())
     });
     if let Some(Value::String(comment)) = keywords.get_mut("description") {
         let words: Vec<_> = comment.split_whitespace().collect();
         *comment = words.join(" ").replace("[`", "`").replace("`]", "`");
     }
     if let Some(Value::Array(variants)) = keywords.shift_remove("oneOf") {
-        match &mut join_words(variants)[..] {
+        match &mut merge_string_variants(variants)[..] {
             [Value::Object(only)] => keywords.append(only),
             several => drop(keywords.insert("anyOf".to_owned(), json!(several))),
         }
     }
 }
 
-/// Each variant with a doc comment is an alternative of its own, but generated clients handle one
-/// list of words best.
-fn join_words(variants: Vec<Value>) -> Vec<Value> {
-    let mut words = Vec::new();
+/// Merges the string variants of an enum. Each variant with a doc comment is an alternative of its own, but generated
+/// clients handle one list of strings best.
+fn merge_string_variants(variants: Vec<Value>) -> Vec<Value> {
+    let mut strings = Vec::new();
     let mut alternatives = Vec::new();
     for mut variant in variants {
         if let Some(word) = variant.get("const") {
-            words.push(word.clone());
+            strings.push(word.clone());
         } else if let Some(several) = variant["enum"].as_array() {
-            words.extend_from_slice(several);
+            strings.extend_from_slice(several);
         } else {
             if let Some(keywords) = variant.as_object_mut() {
                 keywords.shift_remove("description");
@@ -168,8 +178,8 @@ fn join_words(variants: Vec<Value>) -> Vec<Value> {
             alternatives.push(variant);
         }
     }
-    if !words.is_empty() {
-        alternatives.push(json!({"type": "string", "enum": words}));
+    if !strings.is_empty() {
+        alternatives.push(json!({"type": "string", "enum": strings}));
     }
     alternatives
 }
@@ -180,14 +190,14 @@ mod tests {
 
     #[test]
     fn a_flattened_type_keeps_its_released_schema() {
-        let schemas = &document()["components"]["schemas"];
+        let schemas = &openapi_document()["components"]["schemas"];
         assert_eq!(schemas["state.turns.Details"]["type"], "object");
     }
 
     /// schemars would number them in the order of the routes, so a new route could rename a schema.
     #[test]
     fn no_two_types_have_the_same_name() {
-        let document = document();
+        let document = openapi_document();
         let schemas = document["components"]["schemas"].as_object().unwrap();
         for name in schemas.keys() {
             let is_taken = schemas.contains_key(&format!("{name}2"));

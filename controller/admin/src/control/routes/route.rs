@@ -1,4 +1,4 @@
-//! One route: its handler, and what the handler's signature says about its query, body and answer.
+//! One HTTP route: its handler, and what the handler's signature says about its query, body and response.
 //!
 //! A handler whose types have no schema does not compile, so the description is always complete.
 
@@ -14,53 +14,53 @@ use axum::{Extension, Json};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 
 use crate::control::error::Error;
-use crate::control::listings::Asked;
-use crate::control::orders::JsonBody;
-use crate::control::{Control, Shared};
+use crate::control::listings::QueryParams;
+use crate::control::proposals::JsonBody;
+use crate::control::{ControlApi, ControlApiState};
 
-const BYTES: Content = Content::Other("application/octet-stream");
+const OCTET_STREAM_CONTENT: HttpBodyContent = HttpBodyContent::Other("application/octet-stream");
 
 /// Makes the schema of one type.
-pub type MakeSchema = fn(&mut SchemaGenerator) -> Schema;
+pub type JsonSchemaFn = fn(&mut SchemaGenerator) -> Schema;
 
-pub struct Route {
+pub struct AdminHttpRoute {
     /// In lower case, as OpenAPI writes it.
     pub method: &'static str,
     pub path: &'static str,
     pub summary: &'static str,
-    pub handler: MethodRouter<Arc<Control>>,
-    pub signature: Signature,
+    pub handler: MethodRouter<Arc<ControlApi>>,
+    pub signature: HandlerSignature,
 }
 
 /// What a handler reads and writes.
-pub struct Signature {
-    pub query: Option<MakeSchema>,
-    pub body: Option<Content>,
-    pub answer: Content,
+pub struct HandlerSignature {
+    pub query: Option<JsonSchemaFn>,
+    pub body: Option<HttpBodyContent>,
+    pub answer: HttpBodyContent,
 }
 
 #[derive(Clone, Copy)]
-pub enum Content {
-    Json(MakeSchema),
+pub enum HttpBodyContent {
+    Json(JsonSchemaFn),
     /// A media type.
     Other(&'static str),
 }
 
-impl Route {
+impl AdminHttpRoute {
     /// Names the body's type, for a handler that takes it as bytes or as a map.
-    pub fn reads<T: JsonSchema>(mut self) -> Self {
-        self.signature.body = Some(Json::<T>::CONTENT);
+    pub fn request_body<T: JsonSchema>(mut self) -> Self {
+        self.signature.body = Some(Json::<T>::BODY_CONTENT);
         self
     }
 }
 
 macro_rules! methods {
     ($($method:ident),*) => {$(
-        pub fn $method<H, T: 'static, A>(path: &'static str, handler: H, summary: &'static str) -> Route
+        pub fn $method<H, T: 'static, A>(path: &'static str, handler: H, summary: &'static str) -> AdminHttpRoute
         where
-            H: Handler<T, Arc<Control>> + Described<A>,
+            H: Handler<T, Arc<ControlApi>> + OpenApiHandler<A>,
         {
-            Route {
+            AdminHttpRoute {
                 method: stringify!($method),
                 path,
                 summary,
@@ -73,23 +73,23 @@ macro_rules! methods {
 
 methods!(get, post, put, delete);
 
-/// A handler whose arguments and answer can be described.
-pub trait Described<Arguments> {
-    fn signature() -> Signature;
+/// A handler whose arguments and response can be described in OpenAPI.
+pub trait OpenApiHandler<Arguments> {
+    fn signature() -> HandlerSignature;
 }
 
 macro_rules! described {
     ($($argument:ident),*) => {
-        impl<H, F, $($argument: Argument),*> Described<($($argument,)*)> for H
+        impl<H, F, $($argument: HandlerArgument),*> OpenApiHandler<($($argument,)*)> for H
         where
             H: FnOnce($($argument),*) -> F,
-            F: Future<Output: Answer>,
+            F: Future<Output: HandlerResponse>,
         {
-            fn signature() -> Signature {
-                Signature {
-                    query: None$(.or($argument::QUERY))*,
-                    body: None$(.or($argument::BODY))*,
-                    answer: <F::Output as Answer>::CONTENT,
+            fn signature() -> HandlerSignature {
+                HandlerSignature {
+                    query: None$(.or($argument::QUERY_SCHEMA))*,
+                    body: None$(.or($argument::REQUEST_BODY_CONTENT))*,
+                    answer: <F::Output as HandlerResponse>::BODY_CONTENT,
                 }
             }
         }
@@ -103,52 +103,53 @@ described!(A, B, C);
 described!(A, B, C, D);
 
 /// What a handler may take.
-pub trait Argument {
-    const QUERY: Option<MakeSchema> = None;
-    const BODY: Option<Content> = None;
+pub trait HandlerArgument {
+    const QUERY_SCHEMA: Option<JsonSchemaFn> = None;
+    const REQUEST_BODY_CONTENT: Option<HttpBodyContent> = None;
 }
 
-impl Argument for Shared {}
-impl<T> Argument for Extension<T> {}
-impl<T> Argument for Path<T> {}
+impl HandlerArgument for ControlApiState {}
+impl<T> HandlerArgument for Extension<T> {}
+impl<T> HandlerArgument for Path<T> {}
 
-impl<T: JsonSchema> Argument for Asked<T> {
-    const QUERY: Option<MakeSchema> = Some(T::json_schema);
+impl<T: JsonSchema> HandlerArgument for QueryParams<T> {
+    const QUERY_SCHEMA: Option<JsonSchemaFn> = Some(T::json_schema);
 }
 
-impl<T: JsonSchema> Argument for JsonBody<T> {
-    const BODY: Option<Content> = Some(Json::<T>::CONTENT);
+impl<T: JsonSchema> HandlerArgument for JsonBody<T> {
+    const REQUEST_BODY_CONTENT: Option<HttpBodyContent> = Some(Json::<T>::BODY_CONTENT);
 }
 
-impl<T: JsonSchema> Argument for Result<Json<T>, JsonRejection> {
-    const BODY: Option<Content> = Some(Json::<T>::CONTENT);
+impl<T: JsonSchema> HandlerArgument for Result<Json<T>, JsonRejection> {
+    const REQUEST_BODY_CONTENT: Option<HttpBodyContent> = Some(Json::<T>::BODY_CONTENT);
 }
 
-impl Argument for Body {
-    const BODY: Option<Content> = Some(BYTES);
+impl HandlerArgument for Body {
+    const REQUEST_BODY_CONTENT: Option<HttpBodyContent> = Some(OCTET_STREAM_CONTENT);
 }
 
-impl Argument for Bytes {
-    const BODY: Option<Content> = Some(BYTES);
+impl HandlerArgument for Bytes {
+    const REQUEST_BODY_CONTENT: Option<HttpBodyContent> = Some(OCTET_STREAM_CONTENT);
 }
 
 /// What a handler may return.
-pub trait Answer {
-    const CONTENT: Content;
+pub trait HandlerResponse {
+    const BODY_CONTENT: HttpBodyContent;
 }
 
-impl<T: JsonSchema> Answer for Json<T> {
-    const CONTENT: Content = Content::Json(SchemaGenerator::subschema_for::<T>);
+impl<T: JsonSchema> HandlerResponse for Json<T> {
+    const BODY_CONTENT: HttpBodyContent =
+        HttpBodyContent::Json(SchemaGenerator::subschema_for::<T>);
 }
 
-impl<T: Answer> Answer for Result<T, Error> {
-    const CONTENT: Content = T::CONTENT;
+impl<T: HandlerResponse> HandlerResponse for Result<T, Error> {
+    const BODY_CONTENT: HttpBodyContent = T::BODY_CONTENT;
 }
 
-impl Answer for String {
-    const CONTENT: Content = Content::Other("text/plain");
+impl HandlerResponse for String {
+    const BODY_CONTENT: HttpBodyContent = HttpBodyContent::Other("text/plain");
 }
 
-impl Answer for Response {
-    const CONTENT: Content = BYTES;
+impl HandlerResponse for Response {
+    const BODY_CONTENT: HttpBodyContent = OCTET_STREAM_CONTENT;
 }

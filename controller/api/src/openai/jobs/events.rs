@@ -1,29 +1,29 @@
 //! The events of a tuning job. They are not stored, but derived from its log.
 
-use izar_inference::gate::Screened;
-use izar_services::tuning::Log;
-use izar_services::tuning::validation::Validation;
-use izar_state::items::Item;
+use izar_inference::gate::TrainingFileFindings;
+use izar_services::tuning::TrainingLog;
+use izar_services::tuning::validation::ValidationLog;
+use izar_state::items::ProjectItem;
 use serde_json::{Value, json};
 
-use crate::openai::objects::{self, Answered, EVENT, Page};
+use crate::openai::objects::{self, HandlerResult, PageQuery, TUNING_EVENT_ID_PREFIX};
 
-/// The names in ids, in the order that their events have after the same number of steps. The event of a
-/// step itself comes first, and has only its number.
-const NAMES: [&str; 9] = [
+/// The event names that appear in ids, in the order that events of the same step have. The event of a step itself comes
+/// first, and its id has only the step's number.
+const EVENT_NAME_ORDER: [&str; 9] = [
     "created", "screened", "held_out", "shared", "risen", "saved", "start", "baseline", "deleted",
 ];
 
-/// The events so far, each with its position.
+/// The events so far, each with its sort key.
 #[derive(Default)]
-struct Events(Vec<(Option<(usize, usize)>, Value)>);
+struct TuningEventList(Vec<(Option<(usize, usize)>, Value)>);
 
-/// Answers with a page of a job's events.
-pub fn list(job: &Item, log: &Log, page: &Page) -> Answered {
-    let created = objects::created(job);
-    let mut events = Events::default();
+/// Responds with a page of a job's events.
+pub fn list(job: &ProjectItem, log: &TrainingLog, page: &PageQuery) -> HandlerResult {
+    let created = objects::created_at(job);
+    let mut events = TuningEventList::default();
     events.add("created", created, "Created the job", json!({}));
-    events.add_hits("screened", created, log.screened.as_ref(), "");
+    events.add_word_list_hits("screened", created, log.screened.as_ref(), "");
     for (step, at, agent) in &log.starts {
         let message = match step {
             0 => format!("Started on agent {agent}"),
@@ -34,20 +34,24 @@ pub fn list(job: &Item, log: &Log, page: &Page) -> Answered {
     }
     events.add_steps(log);
     if let Some(validation) = &log.validation {
-        let place = " in the validation file";
-        events.add_hits("held_out", created, validation.screened.as_ref(), place);
+        let location = " in the validation file";
+        events.add_word_list_hits("held_out", created, validation.screened.as_ref(), location);
         events.add_warnings(log, validation);
     }
 
-    events.0.sort_by_key(|(position, _)| *position);
-    let all = events.0.into_iter().map(|(_, event)| event).collect();
-    page.select(all, EVENT, position)
+    events.0.sort_by_key(|(key, _)| *key);
+    let sorted = events.0.into_iter().map(|(_, event)| event).collect();
+    page.paginate(sorted, TUNING_EVENT_ID_PREFIX, sort_key)
 }
 
-impl Events {
-    fn add_steps(&mut self, log: &Log) {
+impl TuningEventList {
+    fn add_steps(&mut self, log: &TrainingLog) {
         let total = log.total;
-        let mut held_out = log.validation.iter().flat_map(|all| &all.losses).peekable();
+        let mut validation_losses = log
+            .validation
+            .iter()
+            .flat_map(|validation| &validation.losses)
+            .peekable();
         for step in 0..=log.steps.len() {
             let mut id = "baseline".to_owned();
             let mut losses = Vec::new();
@@ -57,36 +61,36 @@ impl Events {
                 losses.push(format!("training loss={loss:.2}"));
                 data["train_loss"] = json!(loss);
             }
-            if let Some(loss) = held_out.next_if(|loss| loss.step == step) {
+            if let Some(loss) = validation_losses.next_if(|loss| loss.step == step) {
                 losses.push(format!("validation loss={:.3}", loss.value));
                 data["epoch"] = json!(loss.epoch);
-                // At OpenAI, the first is that of a sample. Clients read either.
+                // At OpenAI, `valid_loss` is the loss of a sample. Clients read either field.
                 data["valid_loss"] = json!(loss.value);
                 data["full_valid_loss"] = json!(loss.value);
             }
             if !losses.is_empty() {
                 let message = format!("Step {step}/{total}: {}", losses.join(", "));
-                self.add(&id, time_of(log, step), &message, data)["type"] = "metrics".into();
+                self.add(&id, step_time(log, step), &message, data)["type"] = "metrics".into();
             }
         }
         if let step @ 1.. = log.saved {
             let message = format!("Saved a checkpoint at step {step}");
             self.add(
                 &format!("saved-{step}"),
-                time_of(log, step),
+                step_time(log, step),
                 &message,
                 json!({"step": step}),
             );
         }
     }
 
-    fn add_warnings(&mut self, log: &Log, validation: &Validation) {
+    fn add_warnings(&mut self, log: &TrainingLog, validation: &ValidationLog) {
         let mut warn = |name: &str, step: usize, message: &str, mut data: Value| {
             data["step"] = step.into();
             let id = format!("{name}-{step}");
-            self.add(&id, time_of(log, step), message, data)["level"] = "warn".into();
+            self.add(&id, step_time(log, step), message, data)["level"] = "warn".into();
         };
-        let Validation {
+        let ValidationLog {
             shared, examples, ..
         } = *validation;
         if shared > 0 {
@@ -95,7 +99,7 @@ impl Events {
             );
             warn("shared", 0, &message, json!({"shared_examples": shared}));
         }
-        for (lowest, loss) in validation.rises(log.total) {
+        for (lowest, loss) in validation.loss_rises(log.total) {
             let (when, advice) = match lowest.epoch {
                 0 => (
                     "before training".to_owned(),
@@ -123,38 +127,45 @@ impl Events {
         }
     }
 
-    fn add_hits(&mut self, id: &str, at: u64, screened: Option<&Screened>, place: &str) {
-        if let Some(screened) = screened.filter(|found| !found.hits.is_empty()) {
-            let hits: Vec<_> = screened.hits.iter().map(ToString::to_string).collect();
-            let message = format!("The word list found {}{place}", hits.join(", "));
-            self.add(id, at, &message, json!(screened));
+    fn add_word_list_hits(
+        &mut self,
+        id: &str,
+        created_at: u64,
+        file_findings: Option<&TrainingFileFindings>,
+        location: &str,
+    ) {
+        if let Some(file_findings) = file_findings.filter(|found| !found.hits.is_empty()) {
+            let hits: Vec<_> = file_findings.hits.iter().map(ToString::to_string).collect();
+            let message = format!("The word list found {}{location}", hits.join(", "));
+            self.add(id, created_at, &message, json!(file_findings));
         }
     }
 
-    fn add(&mut self, id: &str, at: u64, message: &str, data: Value) -> &mut Value {
+    fn add(&mut self, id: &str, created_at: u64, message: &str, data: Value) -> &mut Value {
         let event = json!({
-            "id": format!("{EVENT}{id}"), "object": "fine_tuning.job.event", "created_at": at,
+            "id": format!("{TUNING_EVENT_ID_PREFIX}{id}"), "object": "fine_tuning.job.event", "created_at": created_at,
             "level": "info", "message": message, "type": "message", "data": data,
         });
-        self.0.push((position(id), event));
+        self.0.push((sort_key(id), event));
         &mut self.0.last_mut().expect("it was just added").1
     }
 }
 
 /// When the job had taken this many steps, in Unix seconds.
-fn time_of(log: &Log, steps: usize) -> u64 {
+fn step_time(log: &TrainingLog, steps: usize) -> u64 {
     match steps.checked_sub(1).and_then(|last| log.steps.get(last)) {
         Some((at, _)) => *at,
         None => log.starts.first().map_or(0, |(_, at, _)| *at),
     }
 }
 
-/// Orders events by their ids, because that of a cursor may be gone: only the last checkpoint has one.
-fn position(id: &str) -> Option<(usize, usize)> {
+/// The sort key of an event. It is derived from the id alone, because the event that a cursor names may be gone: only
+/// the last checkpoint has an event.
+fn sort_key(id: &str) -> Option<(usize, usize)> {
     if let Ok(step) = id.parse() {
         return Some((step, 0));
     }
     let (name, step) = id.split_once('-').unwrap_or((id, "0"));
-    let rank = NAMES.iter().position(|known| *known == name)?;
+    let rank = EVENT_NAME_ORDER.iter().position(|known| *known == name)?;
     Some((step.parse().ok()?, 1 + rank))
 }

@@ -1,21 +1,21 @@
-//! vLLM's settings for the processors of images and of logits. A setting that would change the answer is
-//! refused, unless it is honoured or named as left out.
+//! vLLM's settings for image processors and logits processors. A setting that would change the answer is refused,
+//! unless it is honoured or reported as omitted.
 
 use izar_inference::error::Error;
-use izar_inference::input::Pixels;
-use izar_inference::omitted::Omitted;
+use izar_inference::input::ImagePixelLimits;
+use izar_inference::omissions::RequestOmissions;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::Whole;
+use super::JsonInteger;
 
 /// `mm_processor_kwargs`.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
-    min_pixels: Option<Whole>,
-    max_pixels: Option<Whole>,
+    min_pixels: Option<JsonInteger>,
+    max_pixels: Option<JsonInteger>,
     /// The newer names of both.
     size: Option<Size>,
     // These are only for videos.
@@ -30,15 +30,15 @@ pub struct Settings {
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Size {
-    shortest_edge: Option<Whole>,
-    longest_edge: Option<Whole>,
+    shortest_edge: Option<JsonInteger>,
+    longest_edge: Option<JsonInteger>,
 }
 
 /// `vllm_xargs`.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Extra {
-    ngram_size: Option<Whole>,
+    ngram_size: Option<JsonInteger>,
     #[schemars(skip)]
     #[serde(rename = "window_size")]
     _window_size: Option<IgnoredAny>,
@@ -48,10 +48,10 @@ pub struct Extra {
 }
 
 impl Settings {
-    pub fn pixels(self) -> Result<Pixels, Error> {
+    pub fn into_pixel_limits(self) -> Result<ImagePixelLimits, Error> {
         let size = self.size.unwrap_or_default();
-        let count = |name: &str, given: Option<Whole>| match given {
-            Some(Whole(pixels @ 1..)) => Ok(Some(u32::try_from(pixels).unwrap_or(u32::MAX))),
+        let parse_count = |name: &str, value: Option<JsonInteger>| match value {
+            Some(JsonInteger(pixels @ 1..)) => Ok(Some(u32::try_from(pixels).unwrap_or(u32::MAX))),
             Some(_) => {
                 let field = format!("mm_processor_kwargs.{name}");
                 Err(Error::invalid(
@@ -61,18 +61,19 @@ impl Settings {
             }
             None => Ok(None),
         };
-        Ok(Pixels {
-            least: count("min_pixels", self.min_pixels)?
-                .or(count("size.shortest_edge", size.shortest_edge)?),
-            most: count("max_pixels", self.max_pixels)?
-                .or(count("size.longest_edge", size.longest_edge)?),
+        Ok(ImagePixelLimits {
+            min_pixels: parse_count("min_pixels", self.min_pixels)?
+                .or(parse_count("size.shortest_edge", size.shortest_edge)?),
+            max_pixels: parse_count("max_pixels", self.max_pixels)?
+                .or(parse_count("size.longest_edge", size.longest_edge)?),
         })
     }
 }
 
-/// Workers cannot forbid repeated n-grams. That changes only an answer which loops, so the request runs.
-pub fn note_extra(extra: Option<Extra>, omitted: &mut Omitted) {
+/// Reports `ngram_size` as omitted, because workers cannot forbid repeated n-grams. That changes only an answer which
+/// loops, so the request runs.
+pub fn report_omitted_xargs(extra: Option<Extra>, omissions: &mut RequestOmissions) {
     if extra.is_some_and(|extra| extra.ngram_size.is_some()) {
-        omitted.add("vllm_xargs.ngram_size", "unsupported");
+        omissions.add("vllm_xargs.ngram_size", "unsupported");
     }
 }

@@ -1,20 +1,20 @@
 //! Tests of every field: which values are accepted, what they mean, and how others are refused.
 
 use super::*;
-use izar_common::chat::Grammar;
+use izar_common::chat::OutputGrammar;
 
-fn options(body: &str) -> Result<Options, Error> {
-    of(Kind::Chat, body)
+fn options(body: &str) -> Result<RequestOptions, Error> {
+    of(CompletionKind::Chat, body)
 }
 
-fn of(kind: Kind, body: &str) -> Result<Options, Error> {
+fn of(kind: CompletionKind, body: &str) -> Result<RequestOptions, Error> {
     let parameters: Parameters = Parameters::parse(kind, body.as_bytes())?;
-    parameters.options(kind)
+    parameters.into_options(kind)
 }
 
 fn check(body: &str, field: &str, words: &str) {
     let error = options(body).expect_err(body);
-    assert_eq!(error.row().status, 400, "{body}");
+    assert_eq!(error.http_spec().status, 400, "{body}");
     assert_eq!(error.field(), Some(field), "{body}: {error}");
     assert!(
         error.to_string().contains(words) && error.to_string().contains(field),
@@ -55,7 +55,7 @@ fn harmless_values_that_clients_send_are_accepted() {
     let body =
         r#"{"stop": ["", "a"], "stream_options": {"include_usage": true}, "verbosity": "low"}"#;
     let options = options(body).unwrap();
-    assert_eq!(options.stops, ["a"]);
+    assert_eq!(options.stop_strings, ["a"]);
     assert!(!options.include_usage);
 }
 
@@ -117,7 +117,10 @@ fn penalties_and_biases_have_ranges() {
 fn the_number_of_choices_is_limited() {
     check(r#"{"n": 0}"#, "n", "from 1 to 8");
     check(r#"{"n": 9}"#, "n", "from 1 to 8");
-    assert_eq!(options(r#"{"n": 8, "best_of": 8}"#).unwrap().choices, 8);
+    assert_eq!(
+        options(r#"{"n": 8, "best_of": 8}"#).unwrap().choice_count,
+        8
+    );
 }
 
 #[test]
@@ -142,7 +145,7 @@ fn chats_and_completions_request_log_probabilities_differently() {
         "logprobs",
         "expected true, false or a whole number",
     );
-    let completion = |body| of(Kind::Completion, body).map(|options| options.logprobs);
+    let completion = |body| of(CompletionKind::Completion, body).map(|options| options.logprobs);
     assert_eq!(completion(r#"{"logprobs": 0}"#), Ok(Some(0)));
     assert_eq!(completion(r#"{"logprobs": null}"#), Ok(None));
     assert_eq!(
@@ -160,22 +163,22 @@ fn a_response_format_becomes_a_grammar_or_an_error_with_its_path() {
     let grammar = |body| options(body).unwrap().grammar;
     assert_eq!(
         grammar(r#"{"response_format": {"type": "json_object"}}"#),
-        Some(Grammar::JsonObject)
+        Some(OutputGrammar::JsonObject)
     );
     let schema = r#"{"response_format": {"type": "json_schema", "json_schema": {"name": "a-1", "strict": true,
         "schema": {"type": "object", "properties": {"z": {}, "a": {}}}}}}"#;
     let text = r#"{"type":"object","properties":{"z":{},"a":{}}}"#;
     assert_eq!(
         grammar(schema),
-        Some(Grammar::JsonSchema(text.into())),
+        Some(OutputGrammar::JsonSchema(text.into())),
         "properties stay in the client's order"
     );
     assert_eq!(
         grammar(r#"{"guided_regex": "a+"}"#),
-        Some(Grammar::Regex("a+".into()))
+        Some(OutputGrammar::Regex("a+".into()))
     );
     let both = r#"{"guided_regex": "a+", "response_format": {"type": "text"}}"#;
-    assert_eq!(grammar(both), Some(Grammar::Regex("a+".into())));
+    assert_eq!(grammar(both), Some(OutputGrammar::Regex("a+".into())));
     let schema = |schema: &str, more: &str| {
         let format = format!(r#"{{"name": "a", "schema": {schema}}}"#);
         format!(
@@ -186,7 +189,7 @@ fn a_response_format_becomes_a_grammar_or_an_error_with_its_path() {
     let text = r#"{"a b\" \\":["c d",1]}"#;
     assert_eq!(
         grammar(&schema(spaced, "")),
-        Some(Grammar::JsonSchema(text.into())),
+        Some(OutputGrammar::JsonSchema(text.into())),
         "white space in strings stays"
     );
     // Parsing this number would fail.
@@ -234,9 +237,9 @@ fn a_response_format_becomes_a_grammar_or_an_error_with_its_path() {
 
 #[test]
 fn other_servers_fields_give_an_answer_the_same_forms() {
-    let regex = |text: &str| Grammar::Regex(text.to_owned());
-    let schema = || Grammar::JsonSchema(r#"{"type":"object"}"#.to_owned());
-    let lark = || Grammar::Lark("a: b".to_owned());
+    let regex = |text: &str| OutputGrammar::Regex(text.to_owned());
+    let schema = || OutputGrammar::JsonSchema(r#"{"type":"object"}"#.to_owned());
+    let lark = || OutputGrammar::Lark("a: b".to_owned());
     for (body, field, grammar) in [
         (
             r#"{"guided_json": {"type": "object"}}"#,
@@ -251,12 +254,12 @@ fn other_servers_fields_give_an_answer_the_same_forms() {
         (
             r#"{"guided_json_object": true}"#,
             "guided_json_object",
-            Grammar::JsonObject,
+            OutputGrammar::JsonObject,
         ),
         (
             r#"{"guided_choice": ["yes", "a.b"]}"#,
             "guided_choice",
-            Grammar::Choice(vec!["yes".into(), "a.b".into()]),
+            OutputGrammar::Choice(vec!["yes".into(), "a.b".into()]),
         ),
         (
             r#"{"json_schema": {"type": "object"}}"#,
@@ -277,7 +280,7 @@ fn other_servers_fields_give_an_answer_the_same_forms() {
         (
             r#"{"structured_outputs": {"choice": ["a"]}}"#,
             "structured_outputs.choice",
-            Grammar::Choice(vec!["a".into()]),
+            OutputGrammar::Choice(vec!["a".into()]),
         ),
         (r#"{"grammar": "a: b"}"#, "grammar", lark()),
         (r#"{"ebnf": "a: b"}"#, "ebnf", lark()),
@@ -312,7 +315,7 @@ fn sillytaverns_defaults_are_accepted() {
         "dry_sequence_breakers": "[\"\\n\"]", "ignore_eos": false, "skip_special_tokens": true,
         "include_reasoning": true, "mirostat": 0, "mirostat_tau": 5, "xtc_threshold": 0.1, "xtc_probability": 0,
         "top_n_sigma": 0, "min_keep": 0, "guidance_scale": 1, "negative_prompt": "", "num_ctx": 8192}"#;
-    let options = of(Kind::Completion, body).unwrap();
+    let options = of(CompletionKind::Completion, body).unwrap();
     assert_eq!(options.max_tokens, Some(250));
 }
 
@@ -320,9 +323,9 @@ fn sillytaverns_defaults_are_accepted() {
 fn long_prompts_can_be_truncated() {
     let truncation = |body| options(body).unwrap().truncation.unwrap();
     let kept = truncation(r#"{"truncate_prompt_tokens": 9, "truncation_side": "right"}"#);
-    assert_eq!((kept.tokens, kept.keeps_beginning), (Some(9), true));
+    assert_eq!((kept.max_tokens, kept.keeps_beginning), (Some(9), true));
     let kept = truncation(r#"{"truncate_prompt_tokens": -1}"#);
-    assert_eq!((kept.tokens, kept.keeps_beginning), (None, false));
+    assert_eq!((kept.max_tokens, kept.keeps_beginning), (None, false));
     check(
         r#"{"truncate_prompt_tokens": 0}"#,
         "truncate_prompt_tokens",
@@ -339,7 +342,7 @@ fn unsupported_fields_are_refused_instead_of_silently_ignored() {
         (r#"{"tools": [{"function": {"name": "f"}}]}"#, "tools"),
         (r#"{"reasoning_effort": "low"}"#, "reasoning_effort"),
     ] {
-        let error = of(Kind::Completion, body).unwrap_err();
+        let error = of(CompletionKind::Completion, body).unwrap_err();
         assert_eq!(error.field(), Some(field), "{error}");
         assert!(error.to_string().contains("only for chats"), "{error}");
     }
@@ -362,14 +365,14 @@ fn default_values_and_unknown_fields_are_accepted() {
     );
     assert_eq!(
         (
-            options.choices,
+            options.choice_count,
             options.logprobs,
             options.grammar,
             options.logit_bias.len()
         ),
         (1, None, None, 0)
     );
-    assert!(options.stops.is_empty() && !options.stream && options.seed.is_none());
+    assert!(options.stop_strings.is_empty() && !options.stream && options.seed.is_none());
 }
 
 #[test]
@@ -385,7 +388,7 @@ fn values_become_options() {
         (options.seed, options.max_tokens, options.ignore_eos),
         (Some(u64::MAX - 1), Some(4), true)
     );
-    assert_eq!(options.stops, ["a", "b"]);
+    assert_eq!(options.stop_strings, ["a", "b"]);
     assert!(options.stream && options.include_usage);
 }
 
@@ -398,9 +401,9 @@ fn a_whole_number_may_have_a_decimal_point() {
         (given.top_k, given.seed, given.max_tokens),
         (Some(5), Some(42), Some(24))
     );
-    assert_eq!((given.choices, given.logprobs), (2, Some(3)));
+    assert_eq!((given.choice_count, given.logprobs), (2, Some(3)));
     assert_eq!(
-        of(Kind::Completion, r#"{"logprobs": 2.0}"#)
+        of(CompletionKind::Completion, r#"{"logprobs": 2.0}"#)
             .unwrap()
             .logprobs,
         Some(2)
@@ -430,20 +433,20 @@ fn values_that_mean_not_set_on_other_servers_mean_the_same_here() {
     let neutral = options(body).unwrap();
     assert_eq!(
         neutral,
-        Options {
+        RequestOptions {
             min_p: Some(0.0),
             top_p: Some(1.0),
             repetition_penalty: Some(1.0),
             ..options("{}").unwrap()
         }
     );
-    let completion = |body| of(Kind::Completion, body).unwrap().max_tokens;
+    let completion = |body| of(CompletionKind::Completion, body).unwrap().max_tokens;
     assert_eq!(
         (completion("{}"), completion(r#"{"max_tokens": -1}"#)),
         (Some(16), None)
     );
     assert_eq!(
-        of(Kind::Completion, r#"{"top_logprobs": 0}"#)
+        of(CompletionKind::Completion, r#"{"top_logprobs": 0}"#)
             .unwrap()
             .logprobs,
         None
@@ -455,12 +458,12 @@ fn an_answer_can_have_a_minimum_and_more_ends() {
     let body = r#"{"min_tokens": 5, "stop": "a", "stop_token_ids": [9, 7, 9.0], "include_stop_str_in_output": true}"#;
     assert_eq!(
         options(body).unwrap(),
-        Options {
+        RequestOptions {
             min_tokens: 5,
-            stops: vec!["a".into()],
+            stop_strings: vec!["a".into()],
             stop_tokens: vec![7, 9],
             include_stop: true,
-            ..Options::default()
+            ..RequestOptions::default()
         }
     );
     assert!(options(r#"{"no_stop_trim": true}"#).unwrap().include_stop);
@@ -503,9 +506,9 @@ fn other_servers_names_mean_the_same() {
         r#"{"n_predict": 7, "max_tokens": 8, "repeat_penalty": 1.5, "repetition_penalty": 1.1}"#;
     let both = options(both).unwrap();
     let probabilities = |kind| of(kind, r#"{"n_probs": 3}"#).map(|options| options.logprobs);
-    assert_eq!(probabilities(Kind::Completion), Ok(Some(3)));
+    assert_eq!(probabilities(CompletionKind::Completion), Ok(Some(3)));
     assert_eq!(
-        probabilities(Kind::Chat).unwrap_err().field(),
+        probabilities(CompletionKind::Chat).unwrap_err().field(),
         Some("n_probs")
     );
     let last = |last: i32| {
@@ -525,7 +528,8 @@ fn other_servers_names_mean_the_same() {
 #[test]
 fn the_model_is_required() {
     for body in ["{}", r#"{"model": ""}"#, r#"{"model": null}"#] {
-        let parameters: Parameters = Parameters::parse(Kind::Chat, body.as_bytes()).unwrap();
+        let parameters: Parameters =
+            Parameters::parse(CompletionKind::Chat, body.as_bytes()).unwrap();
         let error = parameters.model().unwrap_err();
         assert_eq!(error.field(), Some("model"));
     }
@@ -544,8 +548,13 @@ fn a_field_that_may_have_to_be_refused_is_noticed_wherever_it_is() {
             "response_format.triggers",
         ),
     ] {
-        let error = Parameters::<Vec<Role>>::parse(Kind::Chat, body.as_bytes()).unwrap_err();
-        assert_eq!(error.row().code, "unsupported_parameter", "{body}: {error}");
+        let error =
+            Parameters::<Vec<Role>>::parse(CompletionKind::Chat, body.as_bytes()).unwrap_err();
+        assert_eq!(
+            error.http_spec().code,
+            "unsupported_parameter",
+            "{body}: {error}"
+        );
         assert_eq!(error.field(), Some(field), "{body}");
     }
 }

@@ -6,295 +6,319 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::routing::{get, post};
-use izar_common::chat::{Message, Role};
+use izar_common::chat::{ChatMessage, MessageRole};
 use izar_common::id::TurnId;
-use izar_gateway::request::{Endpoint, Taken};
+use izar_gateway::request::{ApiEndpoint, AuthorizedRequest};
 use izar_gateway::{Gateway, body, headers};
-use izar_inference::Inference;
-use izar_inference::budget::Budget;
-use izar_inference::contexts::entries::{Addition, Entry};
-use izar_inference::contexts::{Contexts, Stored};
+use izar_inference::InferenceService;
+use izar_inference::budget::ResourceBudget;
+use izar_inference::contexts::entries::{ConversationEntry, NewConversationEntry};
+use izar_inference::contexts::{ContextStore, StoredExchange};
 use izar_inference::error::Error;
-use izar_inference::input::Options;
-use izar_inference::memory::{BODY_COPIES, Charge};
-use izar_state::access::policy::Operation;
-use izar_state::conversations::Exchange;
+use izar_inference::input::RequestOptions;
+use izar_inference::memory::{BODY_COPIES_IN_MEMORY, MemoryReservation};
+use izar_state::access::policy::ApiOperation;
+use izar_state::conversations::ConversationExchange;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, Deserializer, MapAccess, Visitor};
 use serde_json::{Value, json};
 
-use super::Responses;
+use super::ResponsesDialect;
 use super::input::{self, Item};
-use super::output::Output;
-use crate::content::Content;
-use crate::openai::objects::{self, Answered, Page, answer, segment};
+use super::output::ResponseOutputBuilder;
+use crate::content::TextOrParts;
+use crate::openai::objects::{self, HandlerResult, PageQuery, json_response, path_segment};
 
-pub const ROUTE: &str = "/v1/conversations";
+pub const CONVERSATIONS_ROUTE: &str = "/v1/conversations";
 
-const PREFIX: &str = "conv_";
+const CONVERSATION_ID_PREFIX: &str = "conv_";
 
-type Metadata = BTreeMap<String, String>;
+type ConversationMetadata = BTreeMap<String, String>;
 
-/// What these routes may use.
-pub struct Handles {
-    pub inference: Arc<Inference>,
-    pub contexts: Arc<Contexts>,
-    pub budget: Arc<Budget>,
+/// The dependencies of the `/v1/conversations` routes.
+pub struct ConversationRouteDeps {
+    pub inference: Arc<InferenceService>,
+    pub contexts: Arc<ContextStore>,
+    pub budget: Arc<ResourceBudget>,
 }
 
 /// The field `conversation` of a request: an id, or an object that has it.
 #[derive(Debug, JsonSchema)]
 #[schemars(schema_with = "crate::openapi::object_or::<String>")]
-pub struct Named(pub String);
+pub struct ConversationRef(pub String);
 
 #[derive(Default, Deserialize)]
 struct Change {
     items: Option<Vec<Item>>,
-    metadata: Option<Metadata>,
+    metadata: Option<ConversationMetadata>,
 }
 
-/// The entries of a conversation, with the charge for them.
-struct Loaded {
+/// The entries of a conversation, with the memory reservation for them.
+struct LoadedConversation {
     id: TurnId,
-    entries: Vec<(Exchange, Stored)>,
-    _memory: Charge,
+    entries: Vec<(ConversationExchange, StoredExchange)>,
+    _memory: MemoryReservation,
 }
 
-pub fn routes(router: Router<Gateway>, handles: Arc<Handles>) -> Router<Gateway> {
-    // A change is a turn, which counts by itself.
-    let (operation, handles) = (Operation::Chat, &handles);
+pub fn routes(router: Router<Gateway>, deps: Arc<ConversationRouteDeps>) -> Router<Gateway> {
+    // Routes that change a conversation open a turn, which already counts as a request.
+    let (operation, deps) = (ApiOperation::Chat, &deps);
     router
         .route(
-            ROUTE,
-            post(Endpoint::new(&Responses, operation, handles, create).for_images()),
+            CONVERSATIONS_ROUTE,
+            post(ApiEndpoint::new(&ResponsesDialect, operation, deps, create).accepting_images()),
         )
         .route(
             "/v1/conversations/{id}",
-            get(Endpoint::new(&Responses, operation, handles, show).counted())
-                .post(Endpoint::new(&Responses, operation, handles, update))
-                .delete(Endpoint::new(&Responses, operation, handles, erase).counted()),
+            get(ApiEndpoint::new(&ResponsesDialect, operation, deps, show).rate_limited())
+                .post(ApiEndpoint::new(&ResponsesDialect, operation, deps, update))
+                .delete(ApiEndpoint::new(&ResponsesDialect, operation, deps, erase).rate_limited()),
         )
         .route(
             "/v1/conversations/{id}/items",
-            get(Endpoint::new(&Responses, operation, handles, list_items).counted())
-                .post(Endpoint::new(&Responses, operation, handles, add_items).for_images()),
+            get(ApiEndpoint::new(&ResponsesDialect, operation, deps, list_items).rate_limited())
+                .post(
+                    ApiEndpoint::new(&ResponsesDialect, operation, deps, add_items)
+                        .accepting_images(),
+                ),
         )
         .route(
             "/v1/conversations/{id}/items/{item}",
-            get(Endpoint::new(&Responses, operation, handles, show_item).counted())
-                .delete(Endpoint::new(&Responses, operation, handles, refuse_deletion).counted()),
+            get(ApiEndpoint::new(&ResponsesDialect, operation, deps, show_item).rate_limited())
+                .delete(
+                    ApiEndpoint::new(&ResponsesDialect, operation, deps, refuse_item_deletion)
+                        .rate_limited(),
+                ),
         )
 }
 
-/// Reads the id of a conversation.
-pub fn turn_of(id: &str) -> Result<TurnId, Error> {
-    let digits = id.strip_prefix(PREFIX).ok_or(Error::UnknownContext)?;
-    super::turn_of(&format!("resp_{digits}"))
+/// Parses the id of a conversation.
+pub fn parse_conversation_id(id: &str) -> Result<TurnId, Error> {
+    let digits = id
+        .strip_prefix(CONVERSATION_ID_PREFIX)
+        .ok_or(Error::UnknownContext)?;
+    super::parse_response_id(&format!("resp_{digits}"))
 }
 
-async fn create(handles: Arc<Handles>, taken: Taken) -> Answered {
-    let change: Change = match taken.body.is_empty() {
+async fn create(deps: Arc<ConversationRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
+    let change: Change = match request.body.is_empty() {
         true => Change::default(),
-        false => body::parse(&taken.body)?,
+        false => body::parse_json(&request.body)?,
     };
     let metadata = change.metadata.clone().unwrap_or_default();
-    add(&handles, &taken, None, change, |_| {
-        describe(taken.ctx.turn, &metadata)
+    store_change(&deps, &request, None, change, |_| {
+        conversation_object(request.ctx.turn, &metadata)
     })
     .await
 }
 
-async fn show(handles: Arc<Handles>, taken: Taken) -> Answered {
-    let Loaded { id, entries, .. } = &load(&handles, &taken).await?;
+async fn show(deps: Arc<ConversationRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
+    let LoadedConversation { id, entries, .. } = &load_conversation(&deps, &request).await?;
     let mut newest_first = entries.iter().rev();
     let metadata = newest_first.find_map(|(_, stored)| stored.entry.as_ref()?.metadata.clone());
-    answer(&describe(*id, &metadata.unwrap_or_default()))
+    json_response(&conversation_object(*id, &metadata.unwrap_or_default()))
 }
 
-async fn update(handles: Arc<Handles>, taken: Taken) -> Answered {
-    let id = turn_of(segment(&taken, 1))?;
-    let Change { metadata, .. } = body::parse(&taken.body)?;
+async fn update(deps: Arc<ConversationRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
+    let id = parse_conversation_id(path_segment(&request, 1))?;
+    let Change { metadata, .. } = body::parse_json(&request.body)?;
     let metadata = metadata.ok_or_else(|| Error::required("metadata"))?;
     let change = Change {
         items: None,
         metadata: Some(metadata.clone()),
     };
-    add(&handles, &taken, Some(id), change, |_| {
-        describe(id, &metadata)
+    store_change(&deps, &request, Some(id), change, |_| {
+        conversation_object(id, &metadata)
     })
     .await
 }
 
-async fn erase(handles: Arc<Handles>, taken: Taken) -> Answered {
-    let id = turn_of(segment(&taken, 1))?;
-    // Its text need not be readable. The conversations of the signed API are no trees, and stay out of reach.
-    if handles.contexts.tree(&taken.caller, id)?[0].turn != id {
+async fn erase(deps: Arc<ConversationRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
+    let id = parse_conversation_id(path_segment(&request, 1))?;
+    // The conversation's text need not be readable. Conversations of the signed API are not trees, so this route cannot
+    // erase them.
+    if deps.contexts.find_tree(&request.caller, id)?[0].turn != id {
         return Err(Error::UnknownContext);
     }
-    handles.contexts.erase(&taken.caller, id).await?;
-    objects::deleted(segment(&taken, 1), "conversation.deleted")
+    deps.contexts.erase(&request.caller, id).await?;
+    objects::deleted_response(path_segment(&request, 1), "conversation.deleted")
 }
 
-async fn add_items(handles: Arc<Handles>, taken: Taken) -> Answered {
-    let id = turn_of(segment(&taken, 1))?;
-    let Change { items, .. } = body::parse(&taken.body)?;
+async fn add_items(deps: Arc<ConversationRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
+    let id = parse_conversation_id(path_segment(&request, 1))?;
+    let Change { items, .. } = body::parse_json(&request.body)?;
     if items.as_ref().is_none_or(Vec::is_empty) {
         return Err(Error::invalid(
             "items",
             "`items` must have at least one item",
         ));
     }
-    let list = |stored: &Stored| {
-        let data = items_of(taken.ctx.turn, stored);
+    let to_item_list = |stored: &StoredExchange| {
+        let data = entry_items(request.ctx.turn, stored);
         let [first, last] =
             [data.first(), data.last()].map(|item| item.map(|item| item["id"].clone()));
         json!({"object": "list", "data": data, "first_id": first, "last_id": last, "has_more": false})
     };
-    add(
-        &handles,
-        &taken,
+    store_change(
+        &deps,
+        &request,
         Some(id),
         Change {
             items,
             metadata: None,
         },
-        list,
+        to_item_list,
     )
     .await
 }
 
-async fn list_items(handles: Arc<Handles>, taken: Taken) -> Answered {
-    let page = Page::of(&taken)?;
-    let loaded = load(&handles, &taken).await?;
-    let items = loaded.items();
+async fn list_items(deps: Arc<ConversationRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
+    let page = PageQuery::from_request(&request)?;
+    let conversation = load_conversation(&deps, &request).await?;
+    let items = conversation.items();
     let ids = items.iter().filter_map(|item| item["id"].as_str());
-    let places: BTreeMap<_, _> = ids.map(str::to_owned).zip(0_usize..).collect();
-    page.select(items, "", |id| places.get(id).copied())
+    let index_by_id: BTreeMap<_, _> = ids.map(str::to_owned).zip(0_usize..).collect();
+    page.paginate(items, "", |id| index_by_id.get(id).copied())
 }
 
-async fn show_item(handles: Arc<Handles>, taken: Taken) -> Answered {
-    let (loaded, id) = (load(&handles, &taken).await?, segment(&taken, 3));
-    let item = loaded.items().into_iter().find(|item| item["id"] == id);
-    answer(&item.ok_or_else(|| Error::UnknownItem {
+async fn show_item(deps: Arc<ConversationRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
+    let (conversation, id) = (
+        load_conversation(&deps, &request).await?,
+        path_segment(&request, 3),
+    );
+    let item = conversation
+        .items()
+        .into_iter()
+        .find(|item| item["id"] == id);
+    json_response(&item.ok_or_else(|| Error::UnknownItem {
         id: format!("{id:.100}"),
     })?)
 }
 
-async fn refuse_deletion(_: Arc<Handles>, _: Taken) -> Answered {
+async fn refuse_item_deletion(
+    _: Arc<ConversationRouteDeps>,
+    _: AuthorizedRequest,
+) -> HandlerResult {
     let detail = "later answers may repeat an item, so it cannot be deleted alone; delete its response, which takes \
                   all later items along, or the conversation";
     Err(Error::unsupported("item_id", detail))
 }
 
-/// Stores a change, and answers with what `write` makes of it.
-async fn add(
-    handles: &Handles,
-    taken: &Taken,
+/// Stores a change, and responds with the JSON that `to_json` builds from the stored exchange.
+async fn store_change(
+    deps: &ConversationRouteDeps,
+    request: &AuthorizedRequest,
     conversation: Option<TurnId>,
     Change { items, metadata }: Change,
-    write: impl FnOnce(&Stored) -> Value,
-) -> Answered {
+    to_json: impl FnOnce(&StoredExchange) -> Value,
+) -> HandlerResult {
     if let Some(metadata) = &metadata {
-        objects::check_pairs(
+        objects::check_metadata_limits(
             "metadata",
             metadata.iter().map(|(key, value)| (key, &**value)),
         )?;
     }
-    let mut options = Options::default();
+    let mut options = RequestOptions::default();
     let messages = match items.filter(|items| !items.is_empty()) {
-        Some(items) => input::messages(
+        Some(items) => input::parse_messages(
             "items",
             conversation.is_some(),
-            Some(Content::Parts(items)),
+            Some(TextOrParts::Parts(items)),
             &mut options,
         )?,
         None => Vec::new(),
     };
-    let mut addition = Addition {
+    let mut new_entry = NewConversationEntry {
         conversation,
         messages,
         options,
-        entry: Entry { metadata },
+        entry: ConversationEntry { metadata },
     };
-    let asked = handles.inference.asked(&taken.caller, &taken.body);
-    let stored = handles
+    let audited_body = deps.inference.audited_body(&request.caller, &request.body);
+    let stored = deps
         .inference
-        .add_entry(&taken.caller, &taken.ctx, asked, &mut addition)
+        .add_conversation_entry(&request.caller, &request.ctx, audited_body, &mut new_entry)
         .await?;
 
-    let mut response = answer(&write(&stored))?;
-    headers::write_omitted(&addition.options.omitted, response.headers_mut());
+    let mut response = json_response(&to_json(&stored))?;
+    headers::write_omitted(&new_entry.options.omissions, response.headers_mut());
     Ok(response)
 }
 
-async fn load(handles: &Handles, taken: &Taken) -> Result<Loaded, Error> {
-    let (id, caller) = (turn_of(segment(taken, 1))?, &taken.caller);
-    let mut memory = handles.budget.open(&caller.tenant, &caller.key.id);
-    let entries = handles.contexts.entries(caller, id, &mut memory).await?;
-    // For the items that they become.
+async fn load_conversation(
+    deps: &ConversationRouteDeps,
+    request: &AuthorizedRequest,
+) -> Result<LoadedConversation, Error> {
+    let (id, caller) = (
+        parse_conversation_id(path_segment(request, 1))?,
+        &request.caller,
+    );
+    let mut memory = deps.budget.new_reservation(&caller.tenant, &caller.key.id);
+    let entries = deps.contexts.read_entries(caller, id, &mut memory).await?;
+    // Reserve memory for the JSON items that the entries become.
     memory.grow(
         entries
             .iter()
-            .map(|(exchange, _)| BODY_COPIES * exchange.bytes as usize)
+            .map(|(exchange, _)| BODY_COPIES_IN_MEMORY * exchange.bytes as usize)
             .sum(),
     )?;
-    Ok(Loaded {
+    Ok(LoadedConversation {
         id,
         entries,
         _memory: memory,
     })
 }
 
-impl Loaded {
+impl LoadedConversation {
     fn items(&self) -> Vec<Value> {
         let entries = self.entries.iter();
         entries
-            .flat_map(|(exchange, stored)| items_of(exchange.turn, stored))
+            .flat_map(|(exchange, stored)| entry_items(exchange.turn, stored))
             .collect()
     }
 }
 
-fn describe(id: TurnId, metadata: &Metadata) -> Value {
+fn conversation_object(id: TurnId, metadata: &ConversationMetadata) -> Value {
     json!({
-        "id": format!("{PREFIX}{:032x}", id.0), "object": "conversation", "created_at": id.ms() / 1000,
+        "id": format!("{CONVERSATION_ID_PREFIX}{:032x}", id.0), "object": "conversation", "created_at": id.ms() / 1000,
         "metadata": metadata,
     })
 }
 
-/// What the client said in an entry, and then the answer with the ids that its response has.
-fn items_of(turn: TurnId, stored: &Stored) -> Vec<Value> {
-    let mut items: Vec<_> = stored.messages.iter().flat_map(said).collect();
+/// The items of an entry: the client's messages, and then the answer with the same ids as in its response.
+fn entry_items(turn: TurnId, stored: &StoredExchange) -> Vec<Value> {
+    let mut items: Vec<_> = stored.messages.iter().flat_map(message_items).collect();
     for (number, item) in items.iter_mut().enumerate() {
         item["id"] = format!("item_{:032x}_{number}", turn.0).into();
         item["status"] = "completed".into();
     }
-    if let Some((head, ending, _)) = &stored.receipt {
-        let mut output = Output::new(head);
+    if let Some((answer_metadata, ending, _)) = &stored.receipt {
+        let mut output = ResponseOutputBuilder::new(answer_metadata);
         stored
             .answer
-            .joined()
+            .to_choice()
             .pieces()
             .for_each(|piece| output.push(piece));
         output.end(ending);
-        items.extend(output.items());
+        items.extend(output.items_json());
     }
     items
 }
 
-/// A message as the model has read it: with the text of its files, and without its images.
-fn said(message: &Message) -> Vec<Value> {
+/// The items of a message as the model saw it: with the text of its files, and without its images.
+fn message_items(message: &ChatMessage) -> Vec<Value> {
     let text = &message.content;
     let input = |role| json!({"type": "message", "role": role, "content": [{"type": "input_text", "text": text}]});
     match message.role {
-        Role::System | Role::Developer => vec![input("system")],
-        Role::User => vec![input("user")],
-        Role::Tool => vec![
+        MessageRole::System | MessageRole::Developer => vec![input("system")],
+        MessageRole::User => vec![input("user")],
+        MessageRole::Tool => vec![
             json!({"type": "function_call_output", "call_id": message.call_id, "output": text}),
         ],
-        Role::Assistant => {
-            let thought = message.reasoning.iter().map(|text| {
+        MessageRole::Assistant => {
+            let reasoning = message.reasoning.iter().map(|text| {
                 json!({"type": "reasoning", "summary": [], "content": [{"type": "reasoning_text", "text": text}]})
             });
             let part = json!({"type": "output_text", "text": text, "annotations": []});
@@ -303,20 +327,20 @@ fn said(message: &Message) -> Vec<Value> {
             let calls = message.calls.iter().map(|call| {
                 json!({"type": "function_call", "call_id": call.id, "name": call.name, "arguments": call.arguments})
             });
-            thought.chain(answer).chain(calls).collect()
+            reasoning.chain(answer).chain(calls).collect()
         }
     }
 }
 
 /// Written by hand, because the errors of an untagged enum would not name the path of the invalid value.
-impl<'de> Deserialize<'de> for Named {
+impl<'de> Deserialize<'de> for ConversationRef {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]
         struct Object {
             id: String,
         }
-        struct Either;
-        impl<'de> Visitor<'de> for Either {
+        struct ConversationRefVisitor;
+        impl<'de> Visitor<'de> for ConversationRefVisitor {
             type Value = String;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a string or an object with `id`")
@@ -328,6 +352,8 @@ impl<'de> Deserialize<'de> for Named {
                 Ok(Object::deserialize(MapAccessDeserializer::new(map))?.id)
             }
         }
-        deserializer.deserialize_any(Either).map(Self)
+        deserializer
+            .deserialize_any(ConversationRefVisitor)
+            .map(Self)
     }
 }

@@ -1,22 +1,22 @@
-//! The field `input` of a request for a response: items that become a conversation.
+//! The field `input` of a Responses API request: items that become a conversation.
 
-use izar_common::chat::{Message, Role, ToolCall};
+use izar_common::chat::{ChatMessage, MessageRole, ToolCall};
 use izar_common::id::TurnId;
-use izar_inference::attached::{Attached, Medium};
+use izar_inference::attachments::{AttachmentKind, RequestAttachments};
+use izar_inference::conversation_builder::{ConversationBuilder, UnknownToolCallError};
 use izar_inference::error::Error;
-use izar_inference::input::{Options, Reference};
+use izar_inference::input::{AnswerItemReference, RequestOptions};
 use izar_inference::parts;
-use izar_inference::transcript::{Transcript, UnknownCall};
-use izar_text::reply::Kind;
+use izar_text::answer_parser::AnswerPartKind;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::tools;
-use crate::content::Content;
-use crate::images::{self, FileIn, Location};
+use crate::content::TextOrParts;
+use crate::images::{self, AttachmentLocation, FileIn};
 
-/// The most references of a request. Each may cost a read from disk.
-const REFERENCES: usize = 1024;
+/// The most item references in a request. Each may cost a read from disk.
+const MAX_ITEM_REFERENCES: usize = 1024;
 
 /// An item of the conversation. Which fields it has depends on its type.
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -25,7 +25,7 @@ pub struct Item {
     id: Option<String>,
     // A message, or thinking.
     role: Option<String>,
-    content: Option<Content<Part>>,
+    content: Option<TextOrParts<Part>>,
     summary: Option<Vec<Part>>,
     // A call.
     call_id: Option<String>,
@@ -34,7 +34,7 @@ pub struct Item {
     namespace: Option<String>,
     input: Option<String>,
     // The result of a call.
-    output: Option<Content<Part>>,
+    output: Option<TextOrParts<Part>>,
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -42,7 +42,7 @@ struct Part {
     r#type: Option<String>,
     text: Option<String>,
     refusal: Option<String>,
-    image_url: Option<Location>,
+    image_url: Option<AttachmentLocation>,
     file_id: Option<String>,
     file_data: Option<String>,
     file_url: Option<String>,
@@ -50,69 +50,69 @@ struct Part {
 }
 
 /// Builds the conversation from what the client sent in `field`.
-pub fn messages(
+pub fn parse_messages(
     field: &str,
-    has_past: bool,
-    input: Option<Content<Item>>,
-    options: &mut Options,
-) -> Result<Vec<Message>, Error> {
-    let mut transcript = if has_past {
-        Transcript::continued()
+    has_history: bool,
+    input: Option<TextOrParts<Item>>,
+    options: &mut RequestOptions,
+) -> Result<Vec<ChatMessage>, Error> {
+    let mut builder = if has_history {
+        ConversationBuilder::with_stored_history()
     } else {
-        Transcript::default()
+        ConversationBuilder::default()
     };
     match input {
         None => return Err(Error::required(field)),
-        Some(Content::Parts(items)) if items.is_empty() => {
+        Some(TextOrParts::Parts(items)) if items.is_empty() => {
             return Err(Error::invalid(
                 field,
                 format!("`{field}` must have at least one item"),
             ));
         }
-        Some(Content::Text(text)) => transcript.say(Role::User, &text),
-        Some(Content::Parts(items)) => {
+        Some(TextOrParts::Text(text)) => builder.add_text(MessageRole::User, &text),
+        Some(TextOrParts::Parts(items)) => {
             for (i, item) in items.into_iter().enumerate() {
-                add(&mut transcript, item, &format!("{field}[{i}]"), options)?;
+                add_item(&mut builder, item, &format!("{field}[{i}]"), options)?;
             }
         }
     }
-    Ok(transcript.into_messages())
+    Ok(builder.into_messages())
 }
 
 /// Adds an item. `path` is where it is in the body.
-fn add(
-    transcript: &mut Transcript,
+fn add_item(
+    builder: &mut ConversationBuilder,
     item: Item,
     path: &str,
-    options: &mut Options,
+    options: &mut RequestOptions,
 ) -> Result<(), Error> {
-    let at = |field: &str| format!("{path}.{field}");
+    let field_path = |field: &str| format!("{path}.{field}");
     match item.r#type.as_deref() {
         None if item.role.is_none() && item.content.is_none() && item.id.is_some() => {
-            refer(transcript, item.id, &at("id"), options)?
+            add_reference(builder, item.id, &field_path("id"), options)?
         }
         None | Some("message") => {
             let role = match item.role.as_deref() {
-                Some("user") => Role::User,
-                Some("assistant") => Role::Assistant,
-                Some("system" | "developer") => Role::System,
+                Some("user") => MessageRole::User,
+                Some("assistant") => MessageRole::Assistant,
+                Some("system" | "developer") => MessageRole::System,
                 _ => {
-                    let field = at("role");
+                    let field = field_path("role");
                     let message = format!("`{field}` must be user, assistant, system or developer");
                     return Err(Error::invalid(field, message));
                 }
             };
             let content = item
                 .content
-                .ok_or_else(|| Error::required(&at("content")))?;
-            transcript.add(of_parts(
+                .ok_or_else(|| Error::required(&field_path("content")))?;
+            builder.add_message(message_from_content(
                 role,
                 content,
-                &at("content"),
+                &field_path("content"),
                 &mut options.attached,
             )?);
         }
-        // Agents send back all output. The passages were only for that question.
+        // Client agents send back all output. The retrieved passages were only for that earlier question.
         Some("file_search_call") => {}
         // The conversation began on a server that runs these tools.
         Some(
@@ -121,100 +121,126 @@ fn add(
             | "image_generation_call"
             | "mcp_call"
             | "mcp_list_tools"),
-        ) => options.omitted.add(path, kind),
+        ) => options.omissions.add(path, kind),
         Some("reasoning") => {
-            let mut text = |content: Content<Part>, field: &str| {
-                let mut joined =
-                    of_parts(Role::Assistant, content, &at(field), &mut options.attached)?;
+            let mut reasoning_text = |content: TextOrParts<Part>, field: &str| {
+                let mut joined = message_from_content(
+                    MessageRole::Assistant,
+                    content,
+                    &field_path(field),
+                    &mut options.attached,
+                )?;
                 parts::join(&mut joined, "\n");
                 match joined.attachments.first() {
                     Some(image) => Err(Error::unsupported(&image.field, "thinking has only text")),
                     None => Ok(joined.content),
                 }
             };
-            let content = item.content.map(|content| text(content, "content"));
-            let thought = match content.transpose()?.filter(|text| !text.is_empty()) {
-                Some(thought) => thought,
+            let content = item
+                .content
+                .map(|content| reasoning_text(content, "content"));
+            let reasoning = match content
+                .transpose()?
+                .filter(|reasoning_text| !reasoning_text.is_empty())
+            {
+                Some(reasoning) => reasoning,
                 None => {
                     let summary = item.summary.unwrap_or_default();
-                    text(Content::Parts(summary), "summary")?
+                    reasoning_text(TextOrParts::Parts(summary), "summary")?
                 }
             };
-            if !thought.is_empty() {
-                transcript.think(&thought);
+            if !reasoning.is_empty() {
+                builder.add_reasoning(&reasoning);
             }
         }
         Some(kind @ ("function_call" | "custom_tool_call")) => {
-            let required =
-                |value: Option<String>, field| value.ok_or_else(|| Error::required(&at(field)));
-            transcript.call(ToolCall {
+            let required = |value: Option<String>, field| {
+                value.ok_or_else(|| Error::required(&field_path(field)))
+            };
+            builder.add_tool_call(ToolCall {
                 id: required(item.call_id, "call_id")?,
-                name: tools::full_name(item.namespace.as_deref(), &required(item.name, "name")?),
+                name: tools::qualified_name(
+                    item.namespace.as_deref(),
+                    &required(item.name, "name")?,
+                ),
                 arguments: match kind {
                     "function_call" => required(item.arguments, "arguments")?,
-                    _ => tools::custom_arguments(&required(item.input, "input")?),
+                    _ => tools::wrap_custom_input(&required(item.input, "input")?),
                 },
             });
         }
         Some("function_call_output" | "custom_tool_call_output") => {
-            let field = at("call_id");
+            let field = field_path("call_id");
             let id = item.call_id.ok_or_else(|| Error::required(&field))?;
-            let output = item.output.ok_or_else(|| Error::required(&at("output")))?;
-            let output = of_parts(Role::Tool, output, &at("output"), &mut options.attached)?;
-            transcript.result(id, output).map_err(|UnknownCall| {
-                let message = format!("`{field}` is not the `call_id` of an earlier function call");
-                Error::invalid(&field, message)
-            })?;
+            let output = item
+                .output
+                .ok_or_else(|| Error::required(&field_path("output")))?;
+            let output = message_from_content(
+                MessageRole::Tool,
+                output,
+                &field_path("output"),
+                &mut options.attached,
+            )?;
+            builder
+                .add_tool_result(id, output)
+                .map_err(|UnknownToolCallError| {
+                    let message =
+                        format!("`{field}` is not the `call_id` of an earlier function call");
+                    Error::invalid(&field, message)
+                })?;
         }
         // Clients that expect a store refer to earlier items instead of sending them.
-        Some("item_reference") => refer(transcript, item.id, &at("id"), options)?,
+        Some("item_reference") => add_reference(builder, item.id, &field_path("id"), options)?,
         Some(kind) => {
-            let detail = format!("`{}` is not a type that Izar knows", short(kind));
-            return Err(Error::unsupported(&at("type"), &detail));
+            let detail = format!(
+                "`{}` is not a type that Izar knows",
+                truncate_for_error(kind)
+            );
+            return Err(Error::unsupported(&field_path("type"), &detail));
         }
     }
     Ok(())
 }
 
-/// Notes a stored item, which `admit` adds. `field` is where its id is in the body.
-fn refer(
-    transcript: &mut Transcript,
+/// Records a reference to a stored item, which admission resolves. `field` is where its id is in the body.
+fn add_reference(
+    builder: &mut ConversationBuilder,
     id: Option<String>,
     field: &str,
-    options: &mut Options,
+    options: &mut RequestOptions,
 ) -> Result<(), Error> {
     let id = format!("{:.100}", id.ok_or_else(|| Error::required(field))?);
-    // A search of knowledge bases, which is skipped like the item itself.
+    // This id names a `file_search_call`, which is skipped like the item itself.
     if id.starts_with("fs_") {
         return Ok(());
     }
-    if options.references.len() == REFERENCES {
+    if options.references.len() == MAX_ITEM_REFERENCES {
         let message = format!(
-            "`{field}`: a request may refer to at most {REFERENCES} items; use `previous_response_id`"
+            "`{field}`: a request may refer to at most {MAX_ITEM_REFERENCES} items; use `previous_response_id`"
         );
         return Err(Error::invalid(field, message));
     }
-    let Some((kind, turn, index)) = place(&id) else {
+    let Some((kind, turn, index)) = parse_item_id(&id) else {
         return Err(Error::UnknownItem { id });
     };
-    options.references.push(Reference {
+    options.references.push(AnswerItemReference {
         id,
         turn,
         index,
         kind,
-        message: transcript.reserve(),
+        message_index: builder.reserve_stored_item(),
     });
     Ok(())
 }
 
-/// Reads an id that `output` has made.
-fn place(id: &str) -> Option<(Kind, TurnId, usize)> {
+/// Parses the id of an output item into its kind, its turn and its index.
+fn parse_item_id(id: &str) -> Option<(AnswerPartKind, TurnId, usize)> {
     let (prefix, rest) = id.split_once('_')?;
     let (turn, index) = rest.split_once('_')?;
     let kind = match prefix {
-        "msg" => Kind::Text,
-        "rs" => Kind::Reasoning,
-        "fc" => Kind::Call(0),
+        "msg" => AnswerPartKind::Text,
+        "rs" => AnswerPartKind::Reasoning,
+        "fc" => AnswerPartKind::Call(0),
         _ => return None,
     };
     let turn = u128::from_str_radix(turn, 16)
@@ -223,30 +249,30 @@ fn place(id: &str) -> Option<(Kind, TurnId, usize)> {
     Some((kind, TurnId(turn), index.parse().ok()?))
 }
 
-fn of_parts(
-    role: Role,
-    content: Content<Part>,
+fn message_from_content(
+    role: MessageRole,
+    content: TextOrParts<Part>,
     path: &str,
-    attached: &mut Attached,
-) -> Result<Message, Error> {
-    let given = match content {
-        Content::Text(text) => return Ok(Message::new(role, text)),
-        Content::Parts(parts) => parts,
+    attachments: &mut RequestAttachments,
+) -> Result<ChatMessage, Error> {
+    let content_parts = match content {
+        TextOrParts::Text(text) => return Ok(ChatMessage::new(role, text)),
+        TextOrParts::Parts(parts) => parts,
     };
-    let mut message = Message::new(role, "");
-    for (i, part) in given.into_iter().enumerate() {
+    let mut message = ChatMessage::new(role, "");
+    for (i, part) in content_parts.into_iter().enumerate() {
         let field = format!("{path}[{i}]");
         let required = |text: Option<String>, name| {
             text.ok_or_else(|| Error::required(&format!("{field}.{name}")))
         };
         match part.r#type.as_deref() {
             Some("input_text" | "output_text" | "summary_text" | "reasoning_text" | "text") => {
-                parts::push(&mut message, &required(part.text, "text")?)
+                parts::push_text(&mut message, &required(part.text, "text")?)
             }
-            Some("refusal") => parts::push(&mut message, &required(part.refusal, "refusal")?),
+            Some("refusal") => parts::push_text(&mut message, &required(part.refusal, "refusal")?),
             Some(kind) if images::is_image(kind) => {
-                let source = images::source(&field, part.image_url, part.file_id);
-                attached.add(&mut message, field, Medium::Image, source);
+                let source = images::read_source(&field, part.image_url, part.file_id);
+                attachments.add(&mut message, field, AttachmentKind::Image, source);
             }
             Some("input_file" | "file") => {
                 let Part {
@@ -262,15 +288,15 @@ fn of_parts(
                     file_id,
                     filename,
                 }
-                .attach(&mut message, field, attached);
+                .attach(&mut message, field, attachments);
             }
-            kind => attached.add_other(&mut message, field, kind)?,
+            kind => attachments.add_other(&mut message, field, kind)?,
         }
     }
     Ok(message)
 }
 
-/// The beginning of a client's word, for an error.
-fn short(word: &str) -> String {
+/// The first characters of a client's string, to quote in an error.
+fn truncate_for_error(word: &str) -> String {
     word.chars().take(40).collect()
 }

@@ -1,163 +1,170 @@
-//! The items of a response: what the model thinks, what it says, and the tools that it calls.
+//! The output items of a response: the model's reasoning, its text, and its tool calls.
 //!
 //! Whole and streamed responses are built from the same pieces by this code, so they have the same
 //! items.
 
-use izar_common::chat::{Finish, Usage};
-use izar_inference::generation::{Piece, Scored};
-use izar_inference::input::Reasoning;
-use izar_inference::output::{self, Ending, Head, Progress};
-use izar_state::conversations::background::Stop;
-use izar_text::reply::Kind;
+use izar_common::chat::{FinishReason, TokenUsage};
+use izar_inference::generation::{AnswerPiece, ScoredToken};
+use izar_inference::input::ReasoningPlacement;
+use izar_inference::output::{self, AnswerMetadata, BackgroundRequestStatus, ChoiceEnding};
+use izar_state::conversations::background::BackgroundStopReason;
+use izar_text::answer_parser::AnswerPartKind;
 use serde_json::{Value, json};
 
-use super::tools::{self, Called, Names};
+use super::tools::{self, ClientTool, ClientToolsByName};
 use crate::openai::logprobs;
 use crate::openai::stores::search;
 
-/// A response that grows.
+/// Builds the output items of a response from the pieces of an answer.
 #[derive(Debug)]
-pub struct Output {
-    head: Head,
-    items: Vec<Item>,
-    /// Read at the first call.
-    names: Option<Names>,
+pub struct ResponseOutputBuilder {
+    metadata: AnswerMetadata,
+    items: Vec<ResponseOutputItem>,
+    /// Parsed when the model first calls a tool.
+    client_tools: Option<ClientToolsByName>,
 }
 
-/// Consecutive pieces of one kind.
+/// One output item: consecutive pieces of the same kind.
 #[derive(Debug)]
-pub struct Item {
-    /// The arguments of a call belong to `Kind::Call`.
-    pub kind: Kind,
+pub struct ResponseOutputItem {
+    /// The arguments of a call belong to `AnswerPartKind::Call`.
+    pub kind: AnswerPartKind,
     pub id: String,
     /// What the model thinks or says, or the arguments of a call.
     pub text: String,
     /// The tool that is called.
-    pub tool: Called,
+    pub tool: ClientTool,
     call_id: String,
-    scored: Vec<Scored>,
-    /// The answer reached its limit in this item.
-    pub is_cut: bool,
+    scored: Vec<ScoredToken>,
+    /// The answer reached its token limit, or was filtered, in this item.
+    pub is_incomplete: bool,
 }
 
-impl Output {
-    pub fn new(head: &Head) -> Self {
+impl ResponseOutputBuilder {
+    pub fn new(metadata: &AnswerMetadata) -> Self {
         Self {
-            head: head.clone(),
+            metadata: metadata.clone(),
             items: Vec::new(),
-            names: None,
+            client_tools: None,
         }
     }
 
-    /// Whether a piece begins an item.
-    pub fn begins(&self, kind: Kind) -> bool {
+    /// Whether a piece of this kind begins a new item.
+    pub fn starts_new_item(&self, kind: AnswerPartKind) -> bool {
         self.items
             .last()
-            .is_none_or(|last| last.kind != owner(kind))
+            .is_none_or(|last| last.kind != item_kind(kind))
     }
 
-    /// Begins an item. `name` is that of a called tool.
-    fn begin(&mut self, kind: Kind, name: &str) {
-        let kind = owner(kind);
+    /// Begins an item. `tool_name` is only used for a tool call.
+    fn begin_item(&mut self, kind: AnswerPartKind, tool_name: &str) {
+        let kind = item_kind(kind);
         let (prefix, call_id) = match kind {
-            Kind::Text => ("msg", String::new()),
-            Kind::Reasoning => ("rs", String::new()),
-            Kind::Call(number) | Kind::Arguments(number) => {
-                ("fc", output::call_id(self.head.turn, 0, number))
+            AnswerPartKind::Text => ("msg", String::new()),
+            AnswerPartKind::Reasoning => ("rs", String::new()),
+            AnswerPartKind::Call(number) | AnswerPartKind::Arguments(number) => {
+                ("fc", output::tool_call_id(self.metadata.turn, 0, number))
             }
         };
-        let id = format!("{prefix}_{:032x}_{}", self.head.turn.0, self.items.len());
+        let id = format!(
+            "{prefix}_{:032x}_{}",
+            self.metadata.turn.0,
+            self.items.len()
+        );
         let tool = match kind {
-            Kind::Call(_) => {
-                let read = || Names::of(&self.head.repeated);
-                self.names.get_or_insert_with(read).find(name)
+            AnswerPartKind::Call(_) => {
+                let parse_tools =
+                    || ClientToolsByName::from_echoed_fields(&self.metadata.echoed_fields);
+                self.client_tools
+                    .get_or_insert_with(parse_tools)
+                    .find(tool_name)
             }
-            _ => Called::default(),
+            _ => ClientTool::default(),
         };
-        self.items.push(Item {
+        self.items.push(ResponseOutputItem {
             kind,
             id,
             text: String::new(),
             tool,
             call_id,
             scored: Vec::new(),
-            is_cut: false,
+            is_incomplete: false,
         });
     }
 
     /// Adds a piece, and begins an item if it belongs to a new one.
-    pub fn push(&mut self, piece: Piece<'_>) {
-        if self.begins(piece.kind) {
-            let is_call = matches!(piece.kind, Kind::Call(_));
-            self.begin(piece.kind, if is_call { piece.text } else { "" });
+    pub fn push(&mut self, piece: AnswerPiece<'_>) {
+        if self.starts_new_item(piece.kind) {
+            let is_call = matches!(piece.kind, AnswerPartKind::Call(_));
+            self.begin_item(piece.kind, if is_call { piece.text } else { "" });
         }
         if let Some(item) = self.items.last_mut() {
-            if !matches!(piece.kind, Kind::Call(_)) {
+            if !matches!(piece.kind, AnswerPartKind::Call(_)) {
                 item.text.push_str(piece.text);
             }
-            item.scored.extend_from_slice(piece.scored);
+            item.scored.extend_from_slice(piece.scored_tokens);
         }
     }
 
     /// Ends the last item. An empty answer gets an empty message, because programs read the first
     /// item without checking that there is one.
-    pub fn end(&mut self, ending: &Ending) {
+    pub fn end(&mut self, ending: &ChoiceEnding) {
         if self.items.is_empty() {
-            self.begin(Kind::Text, "");
+            self.begin_item(AnswerPartKind::Text, "");
         }
         if let Some(last) = self.items.last_mut() {
-            last.is_cut = ending.finish == Finish::Length || ending.filtered;
+            last.is_incomplete = ending.finish == FinishReason::Length || ending.filtered;
         }
     }
 
     /// The last item of the model, with its index.
-    pub fn last(&self) -> Option<(usize, &Item)> {
-        let before = usize::from(self.head.grounds.is_some());
+    pub fn last_item(&self) -> Option<(usize, &ResponseOutputItem)> {
+        let search_items = usize::from(self.metadata.passages.is_some());
         self.items
             .last()
-            .map(|item| (before + self.items.len() - 1, item))
+            .map(|item| (search_items + self.items.len() - 1, item))
     }
 
     /// The model's items as JSON.
-    pub fn items(&self) -> impl Iterator<Item = Value> {
-        self.items.iter().map(|item| self.item(item, true))
+    pub fn items_json(&self) -> impl Iterator<Item = Value> {
+        self.items.iter().map(|item| self.item_json(item, true))
     }
 
-    /// The item of the search, which comes before all others.
-    pub fn search(&self) -> Option<Value> {
-        let grounds = self.head.grounds.as_ref()?;
+    /// The `file_search_call` item, which comes before all others.
+    pub fn file_search_item(&self) -> Option<Value> {
+        let passages = self.metadata.passages.as_ref()?;
         Some(json!({
-            "id": format!("fs_{:032x}", self.head.turn.0), "type": "file_search_call", "status": "completed",
-            "queries": [grounds.query], "results": search::numbered(&grounds.sources),
+            "id": format!("fs_{:032x}", self.metadata.turn.0), "type": "file_search_call", "status": "completed",
+            "queries": [passages.query], "results": search::numbered_sources(&passages.sources),
         }))
     }
 
     /// Whether the client reads the thinking as a summary.
     pub fn is_summarized(&self) -> bool {
-        self.head.reasoning == Reasoning::Summary
+        self.metadata.reasoning == ReasoningPlacement::Summary
     }
 
     /// An item as JSON: complete, or as it is when it begins.
-    pub fn item(&self, item: &Item, complete: bool) -> Value {
-        let status = match (complete, item.is_cut) {
+    pub fn item_json(&self, item: &ResponseOutputItem, is_complete: bool) -> Value {
+        let status = match (is_complete, item.is_incomplete) {
             (false, _) => "in_progress",
             (true, false) => "completed",
             (true, true) => "incomplete",
         };
         let id = item.id.as_str();
         match item.kind {
-            Kind::Text => {
-                let content = if complete {
-                    vec![self.part(item, true)]
+            AnswerPartKind::Text => {
+                let content = if is_complete {
+                    vec![self.part_json(item, true)]
                 } else {
                     Vec::new()
                 };
                 json!({"id": id, "type": "message", "status": status, "role": "assistant",
                     "content": content})
             }
-            Kind::Reasoning => {
-                let parts = if complete {
-                    vec![self.part(item, true)]
+            AnswerPartKind::Reasoning => {
+                let parts = if is_complete {
+                    vec![self.part_json(item, true)]
                 } else {
                     Vec::new()
                 };
@@ -168,9 +175,13 @@ impl Output {
                     }
                 }
             }
-            Kind::Call(_) | Kind::Arguments(_) => {
+            AnswerPartKind::Call(_) | AnswerPartKind::Arguments(_) => {
                 let (kind, field, text) = match item.tool.is_custom {
-                    true => ("custom_tool_call", "input", tools::custom_input(&item.text)),
+                    true => (
+                        "custom_tool_call",
+                        "input",
+                        tools::unwrap_custom_input(&item.text),
+                    ),
                     false => ("function_call", "arguments", item.text.clone()),
                 };
                 let mut call = json!({"id": id, "type": kind, "status": status, "call_id": item.call_id, "name": item.tool.name, field: text});
@@ -182,105 +193,105 @@ impl Output {
         }
     }
 
-    /// The only part of a message or of thinking: complete, or empty.
-    pub fn part(&self, item: &Item, complete: bool) -> Value {
-        let text = if complete { item.text.as_str() } else { "" };
-        let grounds = self.head.grounds.as_ref().filter(|_| complete);
-        let sources = grounds.map_or(&[][..], |grounds| &grounds.sources);
+    /// The only content part of a message or of a reasoning item: complete, or empty.
+    pub fn part_json(&self, item: &ResponseOutputItem, is_complete: bool) -> Value {
+        let text = if is_complete { item.text.as_str() } else { "" };
+        let passages = self.metadata.passages.as_ref().filter(|_| is_complete);
+        let sources = passages.map_or(&[][..], |passages| &passages.sources);
         match (item.kind, self.is_summarized()) {
-            (Kind::Reasoning, true) => json!({"type": "summary_text", "text": text}),
-            (Kind::Reasoning, false) => json!({"type": "reasoning_text", "text": text}),
+            (AnswerPartKind::Reasoning, true) => json!({"type": "summary_text", "text": text}),
+            (AnswerPartKind::Reasoning, false) => json!({"type": "reasoning_text", "text": text}),
             _ => {
-                json!({"type": "output_text", "text": text, "annotations": search::annotations(text, sources),
-                "logprobs": if complete { logprobs::tokens(&item.scored) } else { json!([]) }})
+                json!({"type": "output_text", "text": text, "annotations": search::citations(text, sources),
+                "logprobs": if is_complete { logprobs::to_token_list(&item.scored) } else { json!([]) }})
             }
         }
     }
 
     /// The whole response as JSON. Without an `ending`, it has just begun.
-    pub fn response(&self, ending: Option<(&Ending, Usage)>) -> String {
-        self.with_repeated(&self.fields(ending))
+    pub fn response_json(&self, ending: Option<(&ChoiceEnding, TokenUsage)>) -> String {
+        self.with_echoed_fields(&self.response_fields(ending))
     }
 
     /// A background response without an answer, as JSON.
-    pub fn unanswered(&self, progress: &Progress) -> String {
-        let mut fields = self.fields(None);
+    pub fn unanswered_json(&self, progress: &BackgroundRequestStatus) -> String {
+        let mut fields = self.response_fields(None);
         let status = match progress {
-            Progress::Queued => "queued",
-            Progress::Running => "in_progress",
-            Progress::Stopped(Stop::Cancelled) => "cancelled",
-            Progress::Stopped(Stop::Failed { reason }) => {
+            BackgroundRequestStatus::Queued => "queued",
+            BackgroundRequestStatus::Running => "in_progress",
+            BackgroundRequestStatus::Stopped(BackgroundStopReason::Cancelled) => "cancelled",
+            BackgroundRequestStatus::Stopped(BackgroundStopReason::Failed { reason }) => {
                 fields["error"] = json!({"code": "server_error", "message": reason});
                 "failed"
             }
         };
         fields["status"] = status.into();
-        self.with_repeated(&fields)
+        self.with_echoed_fields(&fields)
     }
 
-    fn fields(&self, ending: Option<(&Ending, Usage)>) -> Value {
+    fn response_fields(&self, ending: Option<(&ChoiceEnding, TokenUsage)>) -> Value {
         let (status, incomplete) = match ending {
             None => ("in_progress", Value::Null),
             Some((ending, _)) if ending.filtered => {
                 ("incomplete", json!({"reason": "content_filter"}))
             }
-            Some((ending, _)) if ending.finish == Finish::Length => {
+            Some((ending, _)) if ending.finish == FinishReason::Length => {
                 ("incomplete", json!({"reason": "max_output_tokens"}))
             }
             Some(_) => ("completed", Value::Null),
         };
         let search = self
-            .search()
+            .file_search_item()
             .filter(|_| ending.is_some() || !self.items.is_empty());
-        let items = search.into_iter().chain(self.items());
-        let head = &self.head;
+        let items = search.into_iter().chain(self.items_json());
+        let metadata = &self.metadata;
         json!({
-            "id": super::id(head.turn),
+            "id": super::response_id(metadata.turn),
             "object": "response",
-            "created_at": head.created,
+            "created_at": metadata.created,
             "completed_at": null,
             "status": status,
             "error": null,
             "incomplete_details": incomplete,
-            "model": head.model.as_str(),
+            "model": metadata.model.as_str(),
             "output": items.collect::<Vec<_>>(),
             "usage": ending.map(|(_, usage)| usage_json(usage)),
-            "temperature": number(head.temperature),
-            "top_p": number(head.top_p),
-            "background": head.background,
-            "store": head.context.is_some(),
+            "temperature": shortest_number(metadata.temperature),
+            "top_p": shortest_number(metadata.top_p),
+            "background": metadata.background,
+            "store": metadata.context.is_some(),
             "service_tier": "default",
             "max_tool_calls": null,
         })
     }
 
-    /// Joins two objects into one.
-    fn with_repeated(&self, own: &Value) -> String {
-        let own = own.to_string();
-        match self.head.repeated.strip_prefix('{') {
-            Some(fields) => format!("{},{fields}", own.trim_end_matches('}')),
-            None => own,
+    /// Joins the response's own fields and the fields that it echoes from the request into one JSON object.
+    fn with_echoed_fields(&self, response: &Value) -> String {
+        let response = response.to_string();
+        match self.metadata.echoed_fields.strip_prefix('{') {
+            Some(fields) => format!("{},{fields}", response.trim_end_matches('}')),
+            None => response,
         }
     }
 }
 
 /// The kind of the item that a piece belongs to.
-fn owner(kind: Kind) -> Kind {
+fn item_kind(kind: AnswerPartKind) -> AnswerPartKind {
     match kind {
-        Kind::Arguments(number) => Kind::Call(number),
+        AnswerPartKind::Arguments(number) => AnswerPartKind::Call(number),
         kind => kind,
     }
 }
 
 /// The shortest number that means the same: 0.7 instead of 0.699999988.
-fn number(value: f32) -> Value {
+fn shortest_number(value: f32) -> Value {
     value
         .to_string()
         .parse::<f64>()
         .map_or(Value::Null, Value::from)
 }
 
-fn usage_json(usage: Usage) -> Value {
+fn usage_json(usage: TokenUsage) -> Value {
     json!({
         "input_tokens": usage.prompt_tokens,
         "input_tokens_details": {"cached_tokens": usage.cached_tokens, "cache_write_tokens": 0},

@@ -1,14 +1,17 @@
-//! The body of a request for a response.
+//! The request body of the Responses API.
 //!
 //! What would change the answer and is not supported is refused with an error that names it.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-use izar_common::chat::{Conversation, Grammar, TOP_LOGPROBS, Tool, ToolChoice};
+use izar_common::chat::{ChatTool, Conversation, MAX_TOP_LOGPROBS, OutputGrammar, ToolChoice};
 use izar_inference::end_user;
 use izar_inference::error::Error;
-use izar_inference::input::{self, Options, Overflow, Prompt, Request, Retrieval, within};
+use izar_inference::input::{
+    self, InferenceRequest, Prompt, PromptOverflowPolicy, RequestOptions, RetrievalOptions,
+    check_range,
+};
 use schemars::JsonSchema;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, Deserializer, IgnoredAny, MapAccess, Visitor};
@@ -16,32 +19,32 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use super::conversations::{self, Named};
+use super::conversations::{self, ConversationRef};
 use super::input::Item;
-use super::tools::{self, FILE_SEARCH, ToolIn};
-use crate::content::Content;
-use crate::openai::parameters::{self, share};
+use super::tools::{self, FILE_SEARCH_TOOL_TYPE, ResponsesToolDefinition};
+use crate::content::TextOrParts;
+use crate::openai::parameters::{self, positive_up_to};
 use crate::openai::stores::search::FileSearch;
 use crate::openai::thinking;
-use crate::openai::values::{Stop, Whole};
+use crate::openai::values::{JsonInteger, StopStringsParam};
 use crate::schema;
-use crate::tools::Tools;
-use crate::user_field::UserField;
+use crate::tools::RequestTools;
+use crate::user_field::EndUserField;
 
-/// In `include`: the client wants log-probabilities.
-const LOGPROBS: &str = "message.output_text.logprobs";
+/// The value in `include` that asks for log-probabilities.
+const INCLUDE_LOGPROBS: &str = "message.output_text.logprobs";
 
 /// The most pairs in `metadata`, as in OpenAI's API.
-const METADATA: usize = 16;
+const MAX_METADATA_PAIRS: usize = 16;
 
 /// The body as clients write it.
 #[derive(Debug, Deserialize, JsonSchema)]
 pub struct Body {
     model: Option<String>,
-    input: Option<Content<Item>>,
+    input: Option<TextOrParts<Item>>,
     instructions: Option<String>,
-    tools: Option<Vec<ToolIn>>,
-    tool_choice: Option<Choice>,
+    tools: Option<Vec<ResponsesToolDefinition>>,
+    tool_choice: Option<ResponsesToolChoice>,
     parallel_tool_calls: Option<bool>,
     max_output_tokens: Option<u64>,
     temperature: Option<f64>,
@@ -56,22 +59,22 @@ pub struct Body {
     metadata: Option<BTreeMap<String, Box<RawValue>>>,
     prompt_cache_key: Option<String>,
     safety_identifier: Option<String>,
-    user: Option<UserField>,
+    user: Option<EndUserField>,
     store: Option<bool>,
     background: Option<bool>,
     previous_response_id: Option<String>,
-    conversation: Option<Named>,
+    conversation: Option<ConversationRef>,
     truncation: Option<String>,
     // Front ends pass these on under the names that they have in chats.
     max_tokens: Option<u64>,
     max_completion_tokens: Option<u64>,
     reasoning_effort: Option<String>,
-    stop: Option<Stop>,
-    seed: Option<Whole>,
-    top_k: Option<Whole>,
+    stop: Option<StopStringsParam>,
+    seed: Option<JsonInteger>,
+    top_k: Option<JsonInteger>,
     min_p: Option<f64>,
     repetition_penalty: Option<f64>,
-    n: Option<Whole>,
+    n: Option<JsonInteger>,
     // These are only read to refuse them.
     #[schemars(skip)]
     prompt: Option<IgnoredAny>,
@@ -90,7 +93,7 @@ pub struct Body {
 /// `auto`, `none` or `required`, or an object that names tools.
 #[derive(Debug, JsonSchema)]
 #[schemars(schema_with = "crate::openapi::object_or::<String>")]
-enum Choice {
+enum ResponsesToolChoice {
     Word(String),
     Tools(ChosenTools),
 }
@@ -112,18 +115,18 @@ struct ChosenTool {
 }
 
 impl ChosenTool {
-    /// Finds the tool that the client names in `field`. Returns the model's name for it, and the choice
-    /// as responses write it.
-    fn find(self, tools: &Tools, field: &str) -> Result<(String, Value), Error> {
+    /// Finds the tool that the client names in `field`. Returns the model's name for it, and the choice as the response
+    /// echoes it.
+    fn resolve(self, tools: &RequestTools, field: &str) -> Result<(String, Value), Error> {
         let name = self.name.ok_or_else(|| Error::required(field))?;
-        let full = tools::full_name(self.namespace.as_deref(), &name);
-        tools.find(field, &full)?;
-        let mut repeated =
+        let model_name = tools::qualified_name(self.namespace.as_deref(), &name);
+        tools.check_exists(field, &model_name)?;
+        let mut echoed =
             json!({"type": self.r#type.as_deref().unwrap_or("function"), "name": name});
         if let Some(namespace) = self.namespace {
-            repeated["namespace"] = namespace.into();
+            echoed["namespace"] = namespace.into();
         }
-        Ok((full, repeated))
+        Ok((model_name, echoed))
     }
 }
 
@@ -150,37 +153,38 @@ struct Reasoning {
 
 /// Written by hand, because the errors of an untagged enum would not name the path of the invalid
 /// value.
-impl<'de> Deserialize<'de> for Choice {
+impl<'de> Deserialize<'de> for ResponsesToolChoice {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Either;
-        impl<'de> Visitor<'de> for Either {
-            type Value = Choice;
+        struct ResponsesToolChoiceVisitor;
+        impl<'de> Visitor<'de> for ResponsesToolChoiceVisitor {
+            type Value = ResponsesToolChoice;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a string or an object")
             }
-            fn visit_str<E: de::Error>(self, word: &str) -> Result<Choice, E> {
-                Ok(Choice::Word(word.to_owned()))
+            fn visit_str<E: de::Error>(self, mode: &str) -> Result<ResponsesToolChoice, E> {
+                Ok(ResponsesToolChoice::Word(mode.to_owned()))
             }
-            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Choice, A::Error> {
-                ChosenTools::deserialize(MapAccessDeserializer::new(map)).map(Choice::Tools)
+            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<ResponsesToolChoice, A::Error> {
+                ChosenTools::deserialize(MapAccessDeserializer::new(map))
+                    .map(ResponsesToolChoice::Tools)
             }
         }
-        deserializer.deserialize_any(Either)
+        deserializer.deserialize_any(ResponsesToolChoiceVisitor)
     }
 }
 
-/// The fields of a response that say how it was requested.
+/// The request's fields that a response echoes.
 #[derive(Serialize)]
-struct Repeated<'a> {
+struct EchoedRequestFields<'a> {
     previous_response_id: Option<&'a str>,
     truncation: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     conversation: Option<Value>,
     instructions: Option<&'a str>,
-    tools: &'a [ToolIn],
+    tools: &'a [ResponsesToolDefinition],
     tool_choice: Value,
     parallel_tool_calls: bool,
-    text: TextOut,
+    text: EchoedTextConfig,
     reasoning: &'a Reasoning,
     max_output_tokens: Option<u64>,
     frequency_penalty: f64,
@@ -192,13 +196,13 @@ struct Repeated<'a> {
 }
 
 #[derive(Serialize)]
-struct TextOut {
-    format: FormatOut,
+struct EchoedTextConfig {
+    format: EchoedTextFormat,
 }
 
 #[derive(Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
-enum FormatOut {
+enum EchoedTextFormat {
     Text,
     JsonObject,
     JsonSchema {
@@ -210,8 +214,8 @@ enum FormatOut {
 }
 
 impl Body {
-    /// Checks the range of every value.
-    pub fn read(mut self) -> Result<Request, Error> {
+    /// Converts the body to a request, and checks the range of every value.
+    pub fn into_request(mut self) -> Result<InferenceRequest, Error> {
         self.check_supported()?;
         let model = match self.model.take() {
             Some(model) if !model.is_empty() => model,
@@ -232,13 +236,14 @@ impl Body {
             ));
         }
         self.max_output_tokens = limit.map(|(_, tokens)| tokens);
-        let penalty = |name, value| within(name, value, -2.0..=2.0).map(Option::unwrap_or_default);
+        let penalty =
+            |name, value| check_range(name, value, -2.0..=2.0).map(Option::unwrap_or_default);
         // 0 would keep no token. The smallest positive number keeps only the most probable one.
-        let top_p = self.top_p.map(|share| {
-            if share == 0.0 {
+        let top_p = self.top_p.map(|probability| {
+            if probability == 0.0 {
                 f64::MIN_POSITIVE
             } else {
-                share
+                probability
             }
         });
         let mut reasoning = self.reasoning.take().unwrap_or_default();
@@ -248,60 +253,66 @@ impl Body {
             .map_or("reasoning_effort", |_| "reasoning.effort");
         reasoning.effort = reasoning.effort.or(self.reasoning_effort.take());
         let identifier = self.safety_identifier.as_deref().unwrap_or_default();
-        let identified = end_user::read("safety_identifier", identifier)?;
-        let mut options = Options {
-            user: self.user.and_then(UserField::user).or(identified),
-            temperature: within("temperature", self.temperature, 0.0..=2.0)?,
-            top_p: share("top_p", top_p, 1.0)?,
+        let safety_user = end_user::parse_field("safety_identifier", identifier)?;
+        let mut options = RequestOptions {
+            user: self.user.and_then(EndUserField::name_hash).or(safety_user),
+            temperature: check_range("temperature", self.temperature, 0.0..=2.0)?,
+            top_p: positive_up_to("top_p", top_p, 1.0)?,
             frequency_penalty: penalty("frequency_penalty", self.frequency_penalty)?,
             presence_penalty: penalty("presence_penalty", self.presence_penalty)?,
-            top_k: self.top_k.map(parameters::top_k).transpose()?,
-            min_p: within("min_p", self.min_p, 0.0..=1.0)?,
-            repetition_penalty: share("repetition_penalty", self.repetition_penalty, 2.0)?,
-            seed: self.seed.map(parameters::seed).transpose()?.flatten(),
-            stops: parameters::stops("stop", self.stop.take())?,
-            overflow: self.overflow()?,
-            logprobs: self.logprobs()?,
+            top_k: self.top_k.map(parameters::parse_top_k).transpose()?,
+            min_p: check_range("min_p", self.min_p, 0.0..=1.0)?,
+            repetition_penalty: positive_up_to("repetition_penalty", self.repetition_penalty, 2.0)?,
+            seed: self.seed.map(parameters::parse_seed).transpose()?.flatten(),
+            stop_strings: parameters::parse_stops("stop", self.stop.take())?,
+            overflow: self.parse_truncation()?,
+            logprobs: self.parse_logprobs()?,
             max_tokens: self.max_output_tokens,
             stream: self.stream.unwrap_or(false),
-            parallel_calls: self.parallel_tool_calls.unwrap_or(true),
+            parallel_tool_calls: self.parallel_tool_calls.unwrap_or(true),
             reasoning: match reasoning.summary {
-                Some(_) => input::Reasoning::Summary,
-                None => input::Reasoning::Apart,
+                Some(_) => input::ReasoningPlacement::Summary,
+                None => input::ReasoningPlacement::Apart,
             },
             format_field: Some("text.format"),
             schema_field: "parameters",
-            ..Options::default()
+            ..RequestOptions::default()
         };
-        // Agents choose the effort and the verbosity by the model's name, which may be an alias.
+        // Client agents choose the effort and the verbosity by the model's name, which may be an alias.
         if let Some(effort) = &reasoning.effort {
-            options.hints.push(thinking::effort(effort_field, effort)?);
+            options
+                .template_hints
+                .push(thinking::parse_effort(effort_field, effort)?);
         }
-        let text = self.read_text(&mut options)?;
-        options.retrieval = self.read_retrieval()?;
-        let tools = tools::read(self.tools.get_or_insert_default(), &mut options.omitted)?;
+        let text = self.parse_text_config(&mut options)?;
+        options.retrieval = self.parse_file_search()?;
+        let tools = tools::parse_tools(self.tools.get_or_insert_default(), &mut options.omissions)?;
         options.tool_paths = tools.paths();
-        let chosen = choose(tools, self.tool_choice.take())?;
-        options.tool_choice = chosen.choice;
-        self.read_storage(&mut options)?;
-        let messages =
-            super::input::messages("input", self.has_past(), self.input.take(), &mut options)?;
-        let metadata = self.read_metadata()?;
-        let repeated = Repeated {
+        let resolved = resolve_tool_choice(tools, self.tool_choice.take())?;
+        options.tool_choice = resolved.choice;
+        self.parse_storage(&mut options)?;
+        let messages = super::input::parse_messages(
+            "input",
+            self.has_history(),
+            self.input.take(),
+            &mut options,
+        )?;
+        let metadata = self.take_metadata()?;
+        let echoed = EchoedRequestFields {
             truncation: match options.overflow {
-                Overflow::TrimAll => "auto",
-                Overflow::TrimStored if self.has_past() => "auto",
+                PromptOverflowPolicy::TrimAll => "auto",
+                PromptOverflowPolicy::TrimStored if self.has_history() => "auto",
                 _ => "disabled",
             },
             conversation: self
                 .conversation
                 .as_ref()
-                .map(|Named(id)| json!({"id": id})),
+                .map(|ConversationRef(id)| json!({"id": id})),
             previous_response_id: self.previous_response_id.as_deref(),
             instructions: self.instructions.as_deref(),
             tools: self.tools.as_deref().unwrap_or_default(),
-            tool_choice: chosen.repeated,
-            parallel_tool_calls: options.parallel_calls,
+            tool_choice: resolved.echoed,
+            parallel_tool_calls: options.parallel_tool_calls,
             text,
             reasoning: &reasoning,
             max_output_tokens: self.max_output_tokens,
@@ -312,14 +323,14 @@ impl Body {
             prompt_cache_key: self.prompt_cache_key.as_deref(),
             safety_identifier: self.safety_identifier.as_deref(),
         };
-        let repeated = serde_json::to_string(&repeated).expect("strings and numbers are JSON");
-        options.repeated = schema::compact(&repeated).into();
+        let echoed = serde_json::to_string(&echoed).expect("strings and numbers are JSON");
+        options.echoed_fields = schema::compact_json(&echoed).into();
         let conversation = Conversation {
             messages,
-            tools: chosen.tools,
+            tools: resolved.tools,
             ..Conversation::default()
         };
-        Ok(Request {
+        Ok(InferenceRequest {
             model,
             prompts: vec![Prompt::Chat(conversation)],
             prompt_field: "input",
@@ -327,15 +338,15 @@ impl Body {
         })
     }
 
-    fn has_past(&self) -> bool {
+    fn has_history(&self) -> bool {
         self.previous_response_id.is_some() || self.conversation.is_some()
     }
 
-    fn overflow(&self) -> Result<Overflow, Error> {
+    fn parse_truncation(&self) -> Result<PromptOverflowPolicy, Error> {
         match self.truncation.as_deref() {
-            None => Ok(Overflow::TrimStored),
-            Some("auto") => Ok(Overflow::TrimAll),
-            Some("disabled") => Ok(Overflow::Refuse),
+            None => Ok(PromptOverflowPolicy::TrimStored),
+            Some("auto") => Ok(PromptOverflowPolicy::TrimAll),
+            Some("disabled") => Ok(PromptOverflowPolicy::Refuse),
             Some(_) => Err(Error::invalid(
                 "truncation",
                 "`truncation` must be auto or disabled",
@@ -343,8 +354,8 @@ impl Body {
         }
     }
 
-    /// Reads what is stored, and what the request continues.
-    fn read_storage(&self, options: &mut Options) -> Result<(), Error> {
+    /// Parses whether the response is stored, and which response or conversation the request continues.
+    fn parse_storage(&self, options: &mut RequestOptions) -> Result<(), Error> {
         options.background = self.background.unwrap_or(false);
         if options.background && self.store == Some(false) {
             return Err(Error::invalid(
@@ -359,7 +370,7 @@ impl Body {
             ));
         }
         options.instructions = self.instructions.clone().unwrap_or_default();
-        if let Some(Named(id)) = &self.conversation {
+        if let Some(ConversationRef(id)) = &self.conversation {
             let conflicts = [
                 ("previous_response_id", self.previous_response_id.is_some()),
                 ("background", options.background),
@@ -370,14 +381,16 @@ impl Body {
                     format!("this value of `{field}` cannot be combined with `conversation`");
                 return Err(Error::invalid(field, message));
             }
-            options.store = Some(input::Store::Conversation(conversations::turn_of(id)?));
+            options.store = Some(input::ConversationTarget::Conversation(
+                conversations::parse_conversation_id(id)?,
+            ));
             return Ok(());
         }
-        options.store = Some(input::Store::Branch {
+        options.store = Some(input::ConversationTarget::Branch {
             parent: self
                 .previous_response_id
                 .as_deref()
-                .map(super::turn_of)
+                .map(super::parse_response_id)
                 .transpose()?,
             keep: self.store.or(options.background.then_some(true)),
         });
@@ -386,7 +399,7 @@ impl Body {
 
     /// Refuses features that would change the answer.
     fn check_supported(&self) -> Result<(), Error> {
-        const IN_CHATS: &str = "it works with /v1/chat/completions";
+        const USE_CHAT_COMPLETIONS_HINT: &str = "it works with /v1/chat/completions";
         let management = self.context_management.as_ref();
         let fields = [
             (
@@ -408,10 +421,18 @@ impl Body {
             (
                 "chat_template_kwargs",
                 self.chat_template_kwargs.is_some(),
-                IN_CHATS,
+                USE_CHAT_COMPLETIONS_HINT,
             ),
-            ("n", self.n.is_some_and(|Whole(n)| n != 1), IN_CHATS),
-            ("logit_bias", self.logit_bias.is_some(), IN_CHATS),
+            (
+                "n",
+                self.n.is_some_and(|JsonInteger(n)| n != 1),
+                USE_CHAT_COMPLETIONS_HINT,
+            ),
+            (
+                "logit_bias",
+                self.logit_bias.is_some(),
+                USE_CHAT_COMPLETIONS_HINT,
+            ),
         ];
         match fields.iter().find(|(_, is_given, _)| *is_given) {
             None => Ok(()),
@@ -420,34 +441,45 @@ impl Body {
     }
 
     /// How many alternatives to each token the client wants; `None`: no log-probabilities.
-    fn logprobs(&self) -> Result<Option<u8>, Error> {
+    fn parse_logprobs(&self) -> Result<Option<u8>, Error> {
         let count = self.top_logprobs.unwrap_or_default();
-        if count > TOP_LOGPROBS {
-            let message = format!("`top_logprobs` is {count}; it must be from 0 to {TOP_LOGPROBS}");
+        if count > MAX_TOP_LOGPROBS {
+            let message =
+                format!("`top_logprobs` is {count}; it must be from 0 to {MAX_TOP_LOGPROBS}");
             return Err(Error::invalid("top_logprobs", message));
         }
         let mut include = self.include.iter().flatten();
-        Ok(include.any(|field| field == LOGPROBS).then_some(count))
+        Ok(include
+            .any(|field| field == INCLUDE_LOGPROBS)
+            .then_some(count))
     }
 
-    /// Reads the format of the text, and returns what the response says about it.
-    fn read_text(&mut self, options: &mut Options) -> Result<TextOut, Error> {
+    /// Parses the field `text`, and returns what the response echoes of it.
+    fn parse_text_config(
+        &mut self,
+        options: &mut RequestOptions,
+    ) -> Result<EchoedTextConfig, Error> {
         let text = self.text.take();
         let (format, verbosity) = text.map_or((None, None), |text| (text.format, text.verbosity));
-        parameters::verbosity("text.verbosity", verbosity.as_deref(), &mut options.omitted)?;
+        parameters::check_verbosity(
+            "text.verbosity",
+            verbosity.as_deref(),
+            &mut options.omissions,
+        )?;
         let format = match format {
-            None => FormatOut::Text,
+            None => EchoedTextFormat::Text,
             Some(format) => match format.r#type.as_deref() {
-                Some("text") => FormatOut::Text,
+                Some("text") => EchoedTextFormat::Text,
                 Some("json_object") => {
-                    options.grammar = Some(Grammar::JsonObject);
-                    FormatOut::JsonObject
+                    options.grammar = Some(OutputGrammar::JsonObject);
+                    EchoedTextFormat::JsonObject
                 }
                 Some("json_schema") => {
-                    let read = schema::read("text.format.schema", format.schema.as_deref())?;
-                    options.grammar = Some(read);
+                    let grammar =
+                        schema::parse_schema("text.format.schema", format.schema.as_deref())?;
+                    options.grammar = Some(grammar);
                     options.is_schema_loose = format.strict == Some(false);
-                    FormatOut::JsonSchema {
+                    EchoedTextFormat::JsonSchema {
                         name: format
                             .name
                             .ok_or_else(|| Error::required("text.format.name"))?,
@@ -462,13 +494,16 @@ impl Body {
                 }
             },
         };
-        Ok(TextOut { format })
+        Ok(EchoedTextConfig { format })
     }
 
-    fn read_metadata(&mut self) -> Result<BTreeMap<String, Box<RawValue>>, Error> {
+    fn take_metadata(&mut self) -> Result<BTreeMap<String, Box<RawValue>>, Error> {
         let metadata = self.metadata.take().unwrap_or_default();
-        if metadata.len() > METADATA || !metadata.values().all(|json| json.get().starts_with('"')) {
-            let message = format!("`metadata` must be an object with at most {METADATA} strings");
+        if metadata.len() > MAX_METADATA_PAIRS
+            || !metadata.values().all(|json| json.get().starts_with('"'))
+        {
+            let message =
+                format!("`metadata` must be an object with at most {MAX_METADATA_PAIRS} strings");
             return Err(Error::invalid("metadata", message));
         }
         Ok(metadata)
@@ -476,8 +511,9 @@ impl Body {
 
     /// Reads the tool `file_search`. It always runs before the model, which satisfies any `tool_choice`
     /// that asks for it.
-    fn read_retrieval(&mut self) -> Result<Option<Retrieval>, Error> {
-        let is_search = |tool: &&ToolIn| tool.r#type.as_deref() == Some(FILE_SEARCH);
+    fn parse_file_search(&mut self) -> Result<Option<RetrievalOptions>, Error> {
+        let is_search =
+            |tool: &&ResponsesToolDefinition| tool.r#type.as_deref() == Some(FILE_SEARCH_TOOL_TYPE);
         let mut tools = self.tools.iter().flatten().filter(is_search);
         let Some(tool) = tools.next() else {
             return Ok(None);
@@ -495,59 +531,64 @@ impl Body {
             ranking_options: tool.ranking_options.clone(),
         };
         match &self.tool_choice {
-            Some(Choice::Word(word)) if word == "none" => return Ok(None),
-            Some(Choice::Word(word)) if word == "required" => self.tool_choice = None,
-            Some(Choice::Tools(chosen)) if chosen.r#type.as_deref() == Some(FILE_SEARCH) => {
+            Some(ResponsesToolChoice::Word(mode)) if mode == "none" => return Ok(None),
+            Some(ResponsesToolChoice::Word(mode)) if mode == "required" => self.tool_choice = None,
+            Some(ResponsesToolChoice::Tools(chosen))
+                if chosen.r#type.as_deref() == Some(FILE_SEARCH_TOOL_TYPE) =>
+            {
                 self.tool_choice = None
             }
             _ => {}
         }
-        search.read().map(Some)
+        search.into_retrieval().map(Some)
     }
 }
 
-/// What `tool_choice` means.
-struct Chosen {
+/// The result of applying `tool_choice` to the request's tools.
+struct ResolvedToolChoice {
     /// The tools to describe in the prompt.
-    tools: Vec<Tool>,
+    tools: Vec<ChatTool>,
     choice: ToolChoice,
-    /// The field as responses write it.
-    repeated: Value,
+    /// `tool_choice` as the response echoes it.
+    echoed: Value,
 }
 
 /// Applies `tool_choice`.
-fn choose(mut tools: Tools, choice: Option<Choice>) -> Result<Chosen, Error> {
-    let (field, mode, repeated) = match choice {
+fn resolve_tool_choice(
+    mut tools: RequestTools,
+    choice: Option<ResponsesToolChoice>,
+) -> Result<ResolvedToolChoice, Error> {
+    let (field, mode, echoed) = match choice {
         None => ("tool_choice", "auto".to_owned(), "auto".into()),
-        Some(Choice::Word(word)) => ("tool_choice", word.clone(), word.into()),
-        Some(Choice::Tools(chosen)) => match chosen.r#type.as_deref() {
+        Some(ResponsesToolChoice::Word(word)) => ("tool_choice", word.clone(), word.into()),
+        Some(ResponsesToolChoice::Tools(chosen)) => match chosen.r#type.as_deref() {
             Some("function" | "custom") => {
                 let tool = ChosenTool {
                     r#type: chosen.r#type,
                     name: chosen.name,
                     namespace: chosen.namespace,
                 };
-                let (name, repeated) = tool.find(&tools, "tool_choice.name")?;
-                return Ok(Chosen {
+                let (name, echoed) = tool.resolve(&tools, "tool_choice.name")?;
+                return Ok(ResolvedToolChoice {
                     tools: tools.into_vec(),
-                    repeated,
+                    echoed,
                     choice: ToolChoice::Named(name),
                 });
             }
             Some("allowed_tools") => {
                 let mut names = Vec::new();
-                let mut listed = Vec::new();
+                let mut echoed_tools = Vec::new();
                 for (i, tool) in chosen.tools.into_iter().flatten().enumerate() {
                     let field = format!("tool_choice.tools[{i}].name");
-                    let (name, repeated) = tool.find(&tools, &field)?;
-                    listed.push(repeated);
+                    let (name, echoed) = tool.resolve(&tools, &field)?;
+                    echoed_tools.push(echoed);
                     names.push(name);
                 }
                 tools.retain(&names);
                 let mode = chosen.mode.unwrap_or_else(|| "auto".to_owned());
 
-                let repeated = json!({"type": "allowed_tools", "mode": mode, "tools": listed});
-                ("tool_choice.mode", mode, repeated)
+                let echoed = json!({"type": "allowed_tools", "mode": mode, "tools": echoed_tools});
+                ("tool_choice.mode", mode, echoed)
             }
             _ => {
                 let detail = "only `function`, `custom` and `allowed_tools` are supported";
@@ -568,9 +609,9 @@ fn choose(mut tools: Tools, choice: Option<Choice>) -> Result<Chosen, Error> {
             return Err(Error::invalid(field, message));
         }
     };
-    Ok(Chosen {
+    Ok(ResolvedToolChoice {
         tools,
         choice,
-        repeated,
+        echoed,
     })
 }

@@ -8,87 +8,130 @@ use axum::http::{Response, Uri};
 use axum::routing::{get, post};
 use izar_common::id::TurnId;
 use izar_gateway::Gateway;
-use izar_gateway::dialect::Dialect;
-use izar_gateway::request::{Endpoint, Taken, query, stored};
-use izar_gateway::response::typed;
-use izar_inference::contexts::Contexts;
+use izar_gateway::dialect::ApiDialect;
+use izar_gateway::request::{ApiEndpoint, AuthorizedRequest, parse_query, stored_turn};
+use izar_gateway::response::typed_response;
+use izar_inference::contexts::ContextStore;
 use izar_inference::error::Error;
-use izar_inference::quota::Quotas;
-use izar_state::access::policy::Operation;
+use izar_inference::quota::QuotaAccounting;
+use izar_state::access::policy::ApiOperation;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{Responses, id, turn_of};
+use super::{ResponsesDialect, parse_response_id, response_id};
 
 #[derive(Deserialize)]
-struct Wanted {
+struct FetchResponseQuery {
     #[serde(default)]
     stream: bool,
     /// The `sequence_number` of the last event that the client has.
     starting_after: Option<u64>,
 }
 
-/// What these routes may use.
-pub struct Handles {
+/// The dependencies of the routes for stored responses.
+pub struct ResponseRouteDeps {
     pub gateway: Gateway,
-    pub contexts: Arc<Contexts>,
-    pub quotas: Arc<Quotas>,
+    pub contexts: Arc<ContextStore>,
+    pub quotas: Arc<QuotaAccounting>,
 }
 
-pub fn all(handles: Arc<Handles>) -> Router<Gateway> {
-    let fetch = get(Endpoint::new(&Responses, Operation::Chat, &handles, fetch)).post(unknown);
+pub fn router(deps: Arc<ResponseRouteDeps>) -> Router<Gateway> {
+    let fetch = get(ApiEndpoint::new(
+        &ResponsesDialect,
+        ApiOperation::Chat,
+        &deps,
+        fetch,
+    ))
+    .post(unknown_route);
     Router::new()
         .route(
             "/v1/responses/{id}",
-            fetch.delete(Endpoint::new(&Responses, Operation::Chat, &handles, erase)),
+            fetch.delete(ApiEndpoint::new(
+                &ResponsesDialect,
+                ApiOperation::Chat,
+                &deps,
+                erase,
+            )),
         )
         .route(
             "/v1/responses/{id}/cancel",
-            post(Endpoint::new(&Responses, Operation::Chat, &handles, cancel)),
+            post(ApiEndpoint::new(
+                &ResponsesDialect,
+                ApiOperation::Chat,
+                &deps,
+                cancel,
+            )),
         )
 }
 
-async fn fetch(handles: Arc<Handles>, taken: Taken) -> Result<Response<Body>, Error> {
-    let Wanted {
+async fn fetch(
+    deps: Arc<ResponseRouteDeps>,
+    request: AuthorizedRequest,
+) -> Result<Response<Body>, Error> {
+    let FetchResponseQuery {
         stream,
         starting_after,
-    } = query(&taken.head.uri)?;
-    let skip = stream.then(|| starting_after.map_or(0, |last| last.saturating_add(1)));
-    let turn = named_turn(&handles, &taken).await?;
-    let dialect = Responses.variant(&taken.head.headers).unwrap_or(&Responses);
-    stored::fetch(&handles.gateway, dialect, taken.caller, turn, skip).await
+    } = parse_query(&request.http_head.uri)?;
+    let skipped_events = stream.then(|| starting_after.map_or(0, |last| last.saturating_add(1)));
+    let turn = parse_id_and_count_request(&deps, &request).await?;
+    let dialect = ResponsesDialect
+        .variant_for_client(&request.http_head.headers)
+        .unwrap_or(&ResponsesDialect);
+    stored_turn::fetch(&deps.gateway, dialect, request.caller, turn, skipped_events).await
 }
 
-async fn cancel(handles: Arc<Handles>, taken: Taken) -> Result<Response<Body>, Error> {
-    let turn = named_turn(&handles, &taken).await?;
-    stored::cancel(&handles.gateway, &Responses, taken.caller.clone(), turn).await?;
-    stored::fetch(&handles.gateway, &Responses, taken.caller, turn, None).await
+async fn cancel(
+    deps: Arc<ResponseRouteDeps>,
+    request: AuthorizedRequest,
+) -> Result<Response<Body>, Error> {
+    let turn = parse_id_and_count_request(&deps, &request).await?;
+    stored_turn::cancel(
+        &deps.gateway,
+        &ResponsesDialect,
+        request.caller.clone(),
+        turn,
+    )
+    .await?;
+    stored_turn::fetch(&deps.gateway, &ResponsesDialect, request.caller, turn, None).await
 }
 
-async fn erase(handles: Arc<Handles>, taken: Taken) -> Result<Response<Body>, Error> {
-    let turn = named_turn(&handles, &taken).await?;
+async fn erase(
+    deps: Arc<ResponseRouteDeps>,
+    request: AuthorizedRequest,
+) -> Result<Response<Body>, Error> {
+    let turn = parse_id_and_count_request(&deps, &request).await?;
     // The conversations of the signed API have ids of the same form, but a bearer key cannot touch them.
-    if !handles.contexts.is_response(&taken.caller.project.id, turn) {
+    if !deps.contexts.is_response(&request.caller.project.id, turn) {
         return Err(Error::UnknownContext);
     }
-    handles.contexts.erase(&taken.caller, turn).await?;
-    let deleted = json!({"id": id(turn), "object": "response", "deleted": true});
-    Ok(typed("application/json", deleted.to_string()))
+    deps.contexts.erase(&request.caller, turn).await?;
+    let deleted = json!({"id": response_id(turn), "object": "response", "deleted": true});
+    Ok(typed_response("application/json", deleted.to_string()))
 }
 
-/// OpenAI has more routes here, such as `compact`. Clients take 404, but not 405, to mean that a server
-/// lacks them.
-async fn unknown(uri: Uri) -> Response<Body> {
+/// Responds with 404 to OpenAI's other routes here, such as `compact`. Clients take 404, but not 405, to mean that a
+/// server lacks a route.
+async fn unknown_route(uri: Uri) -> Response<Body> {
     let (method, path) = ("POST".to_owned(), format!("{:.200}", uri.path()));
-    Responses.error(&Error::UnknownRoute { method, path }, false)
+    ResponsesDialect.error_response(&Error::UnknownRoute { method, path }, false)
 }
 
-/// Reads the id in the path, and counts the request.
-async fn named_turn(handles: &Handles, taken: &Taken) -> Result<TurnId, Error> {
-    let turn = turn_of(taken.head.uri.path().split('/').nth(3).unwrap_or_default())?;
-    handles
-        .quotas
-        .count_request(&mut taken.caller.clone())
+/// Parses the response id in the path, and counts the request against its quotas.
+async fn parse_id_and_count_request(
+    deps: &ResponseRouteDeps,
+    request: &AuthorizedRequest,
+) -> Result<TurnId, Error> {
+    let turn = parse_response_id(
+        request
+            .http_head
+            .uri
+            .path()
+            .split('/')
+            .nth(3)
+            .unwrap_or_default(),
+    )?;
+    deps.quotas
+        .count_request(&mut request.caller.clone())
         .await?;
     Ok(turn)
 }

@@ -1,28 +1,32 @@
 //! Requests, answers and events of `/v1/responses`.
 
 use bytes::BytesMut;
-use izar_common::chat::{Conversation, Finish, Grammar, Role, ToolChoice, Usage};
-use izar_inference::generation::Piece;
-use izar_inference::input::{Prompt, Reasoning};
-use izar_inference::output::{Call, Choice, Ending, EventIds, call_id};
-use izar_text::reply::Kind;
+use izar_common::chat::{
+    Conversation, FinishReason, MessageRole, OutputGrammar, TokenUsage, ToolChoice,
+};
+use izar_inference::generation::AnswerPiece;
+use izar_inference::input::{Prompt, ReasoningPlacement};
+use izar_inference::output::{
+    AnswerChoice, AnswerToolCall, ChoiceEnding, EventIdPlacement, tool_call_id,
+};
+use izar_text::answer_parser::AnswerPartKind;
 use serde_json::{Value, json};
 
 use super::*;
 
-const USAGE: Usage = Usage {
+const USAGE: TokenUsage = TokenUsage {
     prompt_tokens: 9,
     cached_tokens: 4,
     completion_tokens: 3,
     reasoning_tokens: 1,
-    drafted: izar_common::draft::Drafted::NONE,
+    drafted: izar_common::draft::DraftTokenCounts::NONE,
     is_estimate: false,
 };
 
 /// Parses a request with these fields and `model`.
-fn parse(mut body: Value) -> Result<Request, Error> {
+fn parse(mut body: Value) -> Result<InferenceRequest, Error> {
     body["model"] = "m".into();
-    Responses.parse(body.to_string().as_bytes())
+    ResponsesDialect.parse_request(body.to_string().as_bytes())
 }
 
 fn conversation(body: Value) -> Conversation {
@@ -32,7 +36,7 @@ fn conversation(body: Value) -> Conversation {
     }
 }
 
-fn texts(conversation: &Conversation) -> Vec<(Role, &str)> {
+fn texts(conversation: &Conversation) -> Vec<(MessageRole, &str)> {
     let messages = conversation.messages.iter();
     messages
         .map(|message| (message.role, message.content.as_str()))
@@ -40,14 +44,14 @@ fn texts(conversation: &Conversation) -> Vec<(Role, &str)> {
 }
 
 /// What a dialect knows when it answers a request.
-fn head(body: Value) -> Head {
+fn head(body: Value) -> AnswerMetadata {
     let options = parse(body).unwrap().options;
-    Head {
-        event_ids: EventIds::Field,
+    AnswerMetadata {
+        event_ids: EventIdPlacement::Field,
         temperature: 0.7,
         reasoning: options.reasoning,
-        repeated: options.repeated,
-        ..Head::sample()
+        echoed_fields: options.echoed_fields,
+        ..AnswerMetadata::example()
     }
 }
 
@@ -61,7 +65,7 @@ fn a_text_or_items_become_a_conversation() {
     let read = conversation(json!({"input": "hi", "instructions": "be brief", "store": true}));
     assert_eq!(
         texts(&read),
-        [(Role::User, "hi")],
+        [(MessageRole::User, "hi")],
         "instructions are added later, and not stored"
     );
     let read = conversation(json!({"input": [
@@ -76,12 +80,12 @@ fn a_text_or_items_become_a_conversation() {
         {"type": "function_call_output", "call_id": "c2", "output": [{"type": "input_text", "text": "rain"}]},
     ]}));
     let expected = [
-        (Role::System, "be brief"),
-        (Role::User, "ab"),
-        (Role::Assistant, "I look."),
-        (Role::Tool, "sun"),
-        (Role::Assistant, ""),
-        (Role::Tool, "rain"),
+        (MessageRole::System, "be brief"),
+        (MessageRole::User, "ab"),
+        (MessageRole::Assistant, "I look."),
+        (MessageRole::Tool, "sun"),
+        (MessageRole::Assistant, ""),
+        (MessageRole::Tool, "rain"),
     ];
     assert_eq!(texts(&read), expected);
     assert_eq!(read.messages[2].reasoning.as_deref(), Some("hm"));
@@ -125,12 +129,12 @@ fn fields_become_options() {
     let options = request.options;
     assert_eq!(
         options.grammar,
-        Some(Grammar::JsonSchema(r#"{"type":"object"}"#.into()))
+        Some(OutputGrammar::JsonSchema(r#"{"type":"object"}"#.into()))
     );
     assert_eq!((options.max_tokens, options.logprobs), (Some(20), Some(2)));
-    assert_eq!(options.reasoning, Reasoning::Summary);
-    assert_eq!(options.hints[0].field, "reasoning.effort");
-    assert!(options.stream && !options.parallel_calls);
+    assert_eq!(options.reasoning, ReasoningPlacement::Summary);
+    assert_eq!(options.template_hints[0].field, "reasoning.effort");
+    assert!(options.stream && !options.parallel_tool_calls);
 }
 
 #[test]
@@ -181,31 +185,44 @@ fn what_is_not_supported_is_refused_by_name() {
                 .extend(more.as_object().unwrap().clone()),
         }
         let error = parse(body).expect_err(field);
-        let (status, named) = (error.row().status, error.field());
+        let (status, named) = (error.http_spec().status, error.field());
         assert_eq!((status, named), (400, Some(field)), "{error}");
         assert!(error.to_string().contains(field), "{error}");
     }
 }
 
 /// The pieces of an answer with every kind of item.
-const PIECES: [(Kind, &str); 6] = [
-    (Kind::Reasoning, "hm"),
-    (Kind::Text, "I "),
-    (Kind::Text, "look."),
-    (Kind::Call(0), "weather"),
-    (Kind::Arguments(0), "{\"a\":"),
-    (Kind::Arguments(0), "1}"),
+const PIECES: [(AnswerPartKind, &str); 6] = [
+    (AnswerPartKind::Reasoning, "hm"),
+    (AnswerPartKind::Text, "I "),
+    (AnswerPartKind::Text, "look."),
+    (AnswerPartKind::Call(0), "weather"),
+    (AnswerPartKind::Arguments(0), "{\"a\":"),
+    (AnswerPartKind::Arguments(0), "1}"),
 ];
 
 /// The events of a streamed response.
-fn stream(head: &Head, pieces: &[(Kind, &str)], ending: &Ending) -> Vec<Value> {
-    let (mut events, mut out) = (Responses.events(head), BytesMut::new());
-    events.begin(0, &mut out);
+fn stream(
+    metadata: &AnswerMetadata,
+    pieces: &[(AnswerPartKind, &str)],
+    ending: &ChoiceEnding,
+) -> Vec<Value> {
+    let (mut events, mut out) = (ResponsesDialect.event_writer(metadata), BytesMut::new());
+    events.begin_choice(0, &mut out);
     for &(kind, text) in pieces {
-        let scored = &[];
-        events.text(0, None, Piece { kind, text, scored }, &mut out);
+        let scored_tokens = &[];
+        events.write_piece(
+            0,
+            None,
+            AnswerPiece {
+                kind,
+                text,
+                scored_tokens,
+            },
+            &mut out,
+        );
     }
-    events.end(0, None, ending, &mut out);
+    events.end_choice(0, None, ending, &mut out);
     events.finish(USAGE, &mut out);
     read(&out)
 }
@@ -227,32 +244,33 @@ fn read(out: &[u8]) -> Vec<Value> {
 
 #[test]
 fn a_whole_response_and_the_last_event_of_a_stream_are_the_same() {
-    let head = head(json!({"input": "hi", "tools": [weather()], "metadata": {"a": "b"}}));
-    let calls = vec![Call {
+    let metadata = head(json!({"input": "hi", "tools": [weather()], "metadata": {"a": "b"}}));
+    let tool_calls = vec![AnswerToolCall {
         name: "weather".into(),
         arguments: "{\"a\":1}".into(),
     }];
-    let ending = Ending {
+    let ending = ChoiceEnding {
         calls: true,
-        ..Finish::Stop.into()
+        ..FinishReason::Stop.into()
     };
-    let choice = Choice {
+    let choice = AnswerChoice {
         text: "I look.".into(),
         reasoning: "hm".into(),
-        calls,
+        tool_calls,
         ending: ending.clone(),
-        ..Choice::default()
+        ..AnswerChoice::default()
     };
-    let answer = Answer {
+    let answer = CompleteAnswer {
         choices: vec![choice],
         usage: USAGE,
         numerics: None,
     };
-    let whole: Value = serde_json::from_slice(&Responses.answer(&head, &answer)).unwrap();
-    let events = stream(&head, &PIECES, &ending);
+    let whole: Value =
+        serde_json::from_slice(&ResponsesDialect.write_answer(&metadata, &answer)).unwrap();
+    let events = stream(&metadata, &PIECES, &ending);
     assert_eq!(events.last().unwrap()["response"], whole);
 
-    let (id, call) = (format!("{:032x}", 1), call_id(head.turn, 0, 0));
+    let (id, call) = (format!("{:032x}", 1), tool_call_id(metadata.turn, 0, 0));
     let output = json!([
         {"id": format!("rs_{id}_0"), "type": "reasoning", "summary": [], "content": [{"type": "reasoning_text", "text": "hm"}]},
         {"id": format!("msg_{id}_1"), "type": "message", "status": "completed", "role": "assistant",
@@ -275,8 +293,8 @@ fn a_whole_response_and_the_last_event_of_a_stream_are_the_same() {
 
 #[test]
 fn every_item_of_a_stream_is_announced_and_repeated() {
-    let head = head(json!({"input": "hi", "reasoning": {"summary": "auto"}}));
-    let events = stream(&head, &PIECES, &Finish::Stop.into());
+    let metadata = head(json!({"input": "hi", "reasoning": {"summary": "auto"}}));
+    let events = stream(&metadata, &PIECES, &FinishReason::Stop.into());
     let numbers: Vec<_> = events
         .iter()
         .map(|event| event["sequence_number"].as_u64())
@@ -324,8 +342,8 @@ fn every_item_of_a_stream_is_announced_and_repeated() {
 
 #[test]
 fn an_answer_that_is_cut_ends_as_incomplete() {
-    let head = head(json!({"input": "hi"}));
-    let events = stream(&head, &[], &Finish::Length.into());
+    let metadata = head(json!({"input": "hi"}));
+    let events = stream(&metadata, &[], &FinishReason::Length.into());
     let last = events.last().unwrap();
     assert_eq!(last["type"], "response.incomplete");
     let response = &last["response"];
@@ -341,19 +359,19 @@ fn an_answer_that_is_cut_ends_as_incomplete() {
 #[test]
 fn keep_alives_are_events_that_every_client_knows() {
     let (mut events, mut out) = (
-        Responses.events(&head(json!({"input": "hi"}))),
+        ResponsesDialect.event_writer(&head(json!({"input": "hi"}))),
         BytesMut::new(),
     );
-    events.begin(0, &mut out);
+    events.begin_choice(0, &mut out);
     events.keep_alive(0, &mut out);
-    let piece = Piece {
-        kind: Kind::Text,
+    let piece = AnswerPiece {
+        kind: AnswerPartKind::Text,
         text: "a",
-        scored: &[],
+        scored_tokens: &[],
     };
-    events.text(0, None, piece, &mut out);
+    events.write_piece(0, None, piece, &mut out);
     events.keep_alive(0, &mut out);
-    events.fail(&Error::Stopping, &mut out);
+    events.fail(&Error::ShuttingDown, &mut out);
     let events = read(&out);
     let of = |event: &Value| (event["type"].clone(), event["sequence_number"].as_u64());
     assert_eq!(of(&events[2]), ("response.in_progress".into(), Some(1)));

@@ -1,4 +1,4 @@
-//! The field `tools` of a request for a response, and the way back from a model's call to its tool.
+//! The field `tools` of a Responses API request, and the mapping from a model's call back to the client's tool.
 //!
 //! Models know only functions. A tool in a namespace becomes the function `namespace__name`, and a
 //! custom tool, whose input is free text, becomes a function with one string. Tools that OpenAI runs
@@ -7,23 +7,23 @@
 use std::collections::HashMap;
 
 use izar_inference::error::Error;
-use izar_inference::omitted::Omitted;
+use izar_inference::omissions::RequestOmissions;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use crate::openai::stores::search::Ranking;
-use crate::tools::Tools;
+use crate::tools::RequestTools;
 
 /// The type of the tool that searches knowledge bases.
-pub const FILE_SEARCH: &str = "file_search";
+pub const FILE_SEARCH_TOOL_TYPE: &str = "file_search";
 
-/// The argument of a custom tool.
-const INPUT: &str = "input";
+/// The name of the only argument of a custom tool.
+const CUSTOM_TOOL_ARGUMENT: &str = "input";
 
 /// An element of `tools`. Namespaces cannot be nested.
-pub type ToolIn = Definition<Vec<Definition<Box<RawValue>>>>;
+pub type ResponsesToolDefinition = Definition<Vec<Definition<Box<RawValue>>>>;
 
 /// Responses list the tools of their requests in the same form. `M` reads a namespace's members.
 #[derive(Debug, Deserialize, Serialize, JsonSchema)]
@@ -61,7 +61,7 @@ struct InputFormat {
 
 /// A tool as the client knows it.
 #[derive(Debug, Clone, Default)]
-pub struct Called {
+pub struct ClientTool {
     pub name: String,
     pub namespace: Option<String>,
     pub is_custom: bool,
@@ -69,42 +69,56 @@ pub struct Called {
 
 /// The client's tools, by the names that the model knows.
 #[derive(Debug)]
-pub struct Names(HashMap<String, Called>);
+pub struct ClientToolsByName(HashMap<String, ClientTool>);
 
-/// Reads the tools that the model can call. Those that are left out are removed from `given`.
-pub fn read(given: &mut Vec<ToolIn>, omitted: &mut Omitted) -> Result<Tools, Error> {
-    let mut tools = Tools::default();
-    for (i, tool) in given.iter_mut().enumerate() {
+/// Parses the tools that the model can call. Omitted tools are removed from `definitions`.
+pub fn parse_tools(
+    definitions: &mut Vec<ResponsesToolDefinition>,
+    omissions: &mut RequestOmissions,
+) -> Result<RequestTools, Error> {
+    let mut tools = RequestTools::default();
+    for (i, tool) in definitions.iter_mut().enumerate() {
         let path = format!("tools[{i}]");
         match tool.r#type.as_deref() {
-            Some(FILE_SEARCH) => {}
+            Some(FILE_SEARCH_TOOL_TYPE) => {}
             Some("namespace") => {
                 let missing = |field| Error::required(&format!("{path}.{field}"));
                 let name = tool.name.as_deref().ok_or_else(|| missing("name"))?;
                 let members = tool.tools.as_mut().ok_or_else(|| missing("tools"))?;
-                // It may be pages long, so only the first member carries it.
-                let mut about = tool
+                // The namespace's description may be pages long, so only the first member carries it.
+                let mut namespace_description = tool
                     .description
                     .as_ref()
                     .map(|text| format!("About all tools of {name}: {text}"));
                 for (j, member) in members.iter().enumerate() {
                     let path = format!("{path}.tools[{j}]");
-                    let about = about.take_if(|_| member.is_callable());
-                    member.add(&mut tools, &path, Some(name), about, omitted)?;
+                    let namespace_description =
+                        namespace_description.take_if(|_| member.is_callable());
+                    member.add_to(
+                        &mut tools,
+                        &path,
+                        Some(name),
+                        namespace_description,
+                        omissions,
+                    )?;
                 }
                 members.retain(Definition::is_callable);
             }
-            _ => tool.add(&mut tools, &path, None, None, omitted)?,
+            _ => tool.add_to(&mut tools, &path, None, None, omissions)?,
         }
     }
-    given.retain(|tool| {
-        tool.is_callable() || matches!(tool.r#type.as_deref(), Some(FILE_SEARCH | "namespace"))
+    definitions.retain(|tool| {
+        tool.is_callable()
+            || matches!(
+                tool.r#type.as_deref(),
+                Some(FILE_SEARCH_TOOL_TYPE | "namespace")
+            )
     });
     Ok(tools)
 }
 
-/// The name that the model knows.
-pub fn full_name(namespace: Option<&str>, name: &str) -> String {
+/// The function name that the model sees for a tool.
+pub fn qualified_name(namespace: Option<&str>, name: &str) -> String {
     match namespace {
         None | Some("") => name.to_owned(),
         Some(namespace) => format!("{}__{name}", namespace.trim_end_matches("__")),
@@ -112,14 +126,18 @@ pub fn full_name(namespace: Option<&str>, name: &str) -> String {
 }
 
 /// The input of a custom tool as the arguments of a function.
-pub fn custom_arguments(input: &str) -> String {
-    json!({INPUT: input}).to_string()
+pub fn wrap_custom_input(input: &str) -> String {
+    json!({CUSTOM_TOOL_ARGUMENT: input}).to_string()
 }
 
-/// The reverse. Other arguments stay as they are, so that the tool can tell the model what is wrong.
-pub fn custom_input(arguments: &str) -> String {
+/// The reverse of [`wrap_custom_input`]. Other arguments stay as they are, so that the tool can tell the model what is
+/// wrong.
+pub fn unwrap_custom_input(arguments: &str) -> String {
     let parsed: Value = serde_json::from_str(arguments).unwrap_or_default();
-    parsed[INPUT].as_str().unwrap_or(arguments).to_owned()
+    parsed[CUSTOM_TOOL_ARGUMENT]
+        .as_str()
+        .unwrap_or(arguments)
+        .to_owned()
 }
 
 impl<M> Definition<M> {
@@ -131,52 +149,59 @@ impl<M> Definition<M> {
         self.r#type.as_deref() == Some("custom")
     }
 
-    /// Adds it as a function, or omits it. `about` is added to its description.
-    fn add(
+    /// Adds this tool to `tools` as a function, or omits it. `namespace_description` is appended to its description.
+    fn add_to(
         &self,
-        tools: &mut Tools,
+        tools: &mut RequestTools,
         path: &str,
         namespace: Option<&str>,
-        about: Option<String>,
-        omitted: &mut Omitted,
+        namespace_description: Option<String>,
+        omissions: &mut RequestOmissions,
     ) -> Result<(), Error> {
-        let at = |field: &str| format!("{path}.{field}");
+        let field_path = |field: &str| format!("{path}.{field}");
         let kind = self
             .r#type
             .as_deref()
-            .ok_or_else(|| Error::required(&at("type")))?;
+            .ok_or_else(|| Error::required(&field_path("type")))?;
         if !self.is_callable() {
-            omitted.add(path, kind);
+            omissions.add(path, kind);
             return Ok(());
         }
         let name = self
             .name
             .as_deref()
-            .ok_or_else(|| Error::required(&at("name")))?;
-        let name = full_name(namespace, name);
+            .ok_or_else(|| Error::required(&field_path("name")))?;
+        let name = qualified_name(namespace, name);
         let mut function = json!({"name": name});
 
-        let mut paragraphs: Vec<_> = self.description.clone().into_iter().chain(about).collect();
+        let mut paragraphs: Vec<_> = self
+            .description
+            .clone()
+            .into_iter()
+            .chain(namespace_description)
+            .collect();
         if let Some(grammar) = self
             .format
             .as_ref()
             .and_then(|format| format.definition.as_ref())
         {
-            paragraphs.push(format!("`{INPUT}` must follow this grammar:\n{grammar}"));
-            omitted.add(&at("format"), "grammar");
+            paragraphs.push(format!(
+                "`{CUSTOM_TOOL_ARGUMENT}` must follow this grammar:\n{grammar}"
+            ));
+            omissions.add(&field_path("format"), "grammar");
         }
         if !paragraphs.is_empty() {
             function["description"] = paragraphs.join("\n\n").into();
         }
 
-        let field = at("parameters");
+        let field = field_path("parameters");
         if self.is_custom() {
-            let schema = json!({"type": "object", "properties": {INPUT: {"type": "string"}}, "required": [INPUT]});
+            let schema = json!({"type": "object", "properties": {CUSTOM_TOOL_ARGUMENT: {"type": "string"}}, "required": [CUSTOM_TOOL_ARGUMENT]});
             // Parsed like a client's schema, so that it counts towards the same limit.
             let schema = serde_json::value::to_raw_value(&schema).expect("it is JSON");
-            function["parameters"] = tools.parse(path, &schema)?;
+            function["parameters"] = tools.parse_json(path, &schema)?;
         } else if let Some(parameters) = &self.parameters {
-            function["parameters"] = tools.parse(&field, parameters)?;
+            function["parameters"] = tools.parse_json(&field, parameters)?;
             if !function["parameters"].is_object() {
                 let message = format!("`{field}` must be a JSON schema, which is an object");
                 return Err(Error::invalid(field, message));
@@ -186,48 +211,49 @@ impl<M> Definition<M> {
             function["strict"] = strict.into();
         }
         tools.add(
-            &at("name"),
+            &field_path("name"),
             &name,
             json!({"type": "function", "function": function}),
         )
     }
 
-    fn entry(&self, namespace: Option<&str>) -> Option<(String, Called)> {
-        let called = Called {
+    fn client_tool(&self, namespace: Option<&str>) -> Option<(String, ClientTool)> {
+        let tool = ClientTool {
             name: self.name.clone().filter(|_| self.is_callable())?,
             namespace: namespace.map(str::to_owned),
             is_custom: self.is_custom(),
         };
-        Some((full_name(namespace, &called.name), called))
+        Some((qualified_name(namespace, &tool.name), tool))
     }
 }
 
-impl Names {
-    /// Reads the tools from what a response repeats of its request, which stored responses have too.
-    pub fn of(repeated: &str) -> Self {
+impl ClientToolsByName {
+    /// Parses the tools from the request fields that a response echoes. Stored responses have these fields too.
+    pub fn from_echoed_fields(echoed: &str) -> Self {
         #[derive(Default, Deserialize)]
         struct Repeated {
-            tools: Vec<ToolIn>,
+            tools: Vec<ResponsesToolDefinition>,
         }
 
-        let repeated: Repeated = serde_json::from_str(repeated).unwrap_or_default();
-        let mut names = HashMap::new();
-        for tool in &repeated.tools {
+        let echoed: Repeated = serde_json::from_str(echoed).unwrap_or_default();
+        let mut tools_by_name = HashMap::new();
+        for tool in &echoed.tools {
             if tool.r#type.as_deref() == Some("namespace") {
                 let members = tool.tools.iter().flatten();
-                names.extend(members.filter_map(|member| member.entry(tool.name.as_deref())));
+                tools_by_name
+                    .extend(members.filter_map(|member| member.client_tool(tool.name.as_deref())));
             } else {
-                names.extend(tool.entry(None));
+                tools_by_name.extend(tool.client_tool(None));
             }
         }
-        Self(names)
+        Self(tools_by_name)
     }
 
-    /// A name that the model has made up is passed on as that of a function.
-    pub fn find(&self, name: &str) -> Called {
-        self.0.get(name).cloned().unwrap_or_else(|| Called {
+    /// Finds the tool that the model calls. A name that the model has made up is passed on as a plain function.
+    pub fn find(&self, name: &str) -> ClientTool {
+        self.0.get(name).cloned().unwrap_or_else(|| ClientTool {
             name: name.to_owned(),
-            ..Called::default()
+            ..ClientTool::default()
         })
     }
 }

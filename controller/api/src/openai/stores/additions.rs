@@ -1,54 +1,54 @@
 //! Checks the files that a request adds to a knowledge base, and makes their documents.
 
 use izar_common::id::ItemId;
-use izar_gateway::request::Taken;
+use izar_gateway::request::AuthorizedRequest;
 use izar_inference::error::Error;
-use izar_inference::items::{File, following, repeating};
+use izar_inference::items::{UploadedFileLabel, ordered_after, retry_on_conflict};
 use izar_services::knowledge::{
-    self, Document, Store, documents_of, readings, versions, withdrawals,
+    self, DocumentMetadata, KnowledgeBaseSettings, documents_of, reindex, versions, withdrawals,
 };
-use izar_state::expected::Expected;
-use izar_state::items::stores::Status;
-use izar_state::items::{Item, Kind};
+use izar_state::items::knowledge_bases::DocumentStatus;
+use izar_state::items::{ItemKind, ProjectItem};
+use izar_state::preconditions::CommandPrecondition;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
-use super::{Handles, refuse_expiry};
-use crate::openai::objects::{self, FILE};
+use super::{VectorStoreRouteDeps, refuse_expiry};
+use crate::openai::objects::{self, FILE_ID_PREFIX};
 
 /// The most files in one request, as in OpenAI's API.
-pub const FILES: usize = 2000;
+pub const MAX_FILES_PER_REQUEST: usize = 2000;
 
-/// The usual size of a passage and of its overlap, in tokens: a paragraph or two.
-const TOKENS: usize = 256;
-const OVERLAP: usize = 32;
+/// The default size of a passage and of its overlap, in tokens: a paragraph or two.
+const DEFAULT_PASSAGE_TOKENS: usize = 256;
+const DEFAULT_PASSAGE_OVERLAP_TOKENS: usize = 32;
 
-/// No valid attributes have more bytes of JSON, even if every character is escaped.
-const ATTRIBUTE_BYTES: usize = 128 << 10;
+/// The longest JSON of a document's attributes. Valid attributes are never longer, even if every character is escaped.
+const MAX_ATTRIBUTES_JSON_BYTES: usize = 128 << 10;
 
 /// Attributes that are checked while the body is parsed, because parsed JSON takes many times its size.
 #[derive(Clone, Default, Deserialize)]
 #[serde(try_from = "Box<RawValue>")]
-pub struct Attributes(pub Map<String, Value>);
+pub struct DocumentAttributes(pub Map<String, Value>);
 
 /// A file to add.
 #[derive(Deserialize)]
 pub struct Addition {
     file_id: String,
-    attributes: Option<Attributes>,
+    attributes: Option<DocumentAttributes>,
     chunking_strategy: Option<Chunking>,
-    /// The file of the document that it corrects. OpenAI does not have this.
+    /// The file of the document that this one replaces. OpenAI does not have this field.
     #[serde(alias = "replace")]
     replaces: Option<String>,
     expires_after: Option<IgnoredAny>,
 }
 
-/// A file that can be added, with the label of its document.
-pub struct Checked {
+/// A file that can be added, with the metadata of its document.
+pub struct ValidatedFileAddition {
     file: ItemId,
-    label: Document,
+    metadata: DocumentMetadata,
     has_attributes: bool,
     replaces: Option<ItemId>,
 }
@@ -67,30 +67,36 @@ pub struct Size {
 }
 
 impl Addition {
-    /// Several files with the same settings.
-    pub fn each(
+    /// One addition for each file, all with the same settings.
+    pub fn for_files(
         ids: Option<Vec<String>>,
-        attributes: Option<Attributes>,
+        attributes: Option<DocumentAttributes>,
         chunking_strategy: Option<Chunking>,
     ) -> Vec<Self> {
-        let one = |file_id| Self {
+        let to_addition = |file_id| Self {
             file_id,
             attributes: attributes.clone(),
             chunking_strategy,
             replaces: None,
             expires_after: None,
         };
-        // One too many is enough for `check` to refuse them.
-        ids.into_iter().flatten().take(FILES + 1).map(one).collect()
+        // One file too many is enough for `validate_additions` to refuse the request.
+        ids.into_iter()
+            .flatten()
+            .take(MAX_FILES_PER_REQUEST + 1)
+            .map(to_addition)
+            .collect()
     }
 }
 
-impl TryFrom<Box<RawValue>> for Attributes {
+impl TryFrom<Box<RawValue>> for DocumentAttributes {
     type Error = String;
 
     fn try_from(json: Box<RawValue>) -> Result<Self, String> {
-        if json.get().len() > ATTRIBUTE_BYTES {
-            return Err(format!("it is longer than {ATTRIBUTE_BYTES} bytes"));
+        if json.get().len() > MAX_ATTRIBUTES_JSON_BYTES {
+            return Err(format!(
+                "it is longer than {MAX_ATTRIBUTES_JSON_BYTES} bytes"
+            ));
         }
         let attributes = serde_json::from_str(json.get()).map_err(|_| "it must be an object")?;
         check_attributes(&attributes).map_err(|error| error.to_string())?;
@@ -108,7 +114,7 @@ fn check_attributes(attributes: &Map<String, Value>) -> Result<(), Error> {
             "`attributes` can have only strings, numbers and booleans",
         ));
     }
-    objects::check_pairs(
+    objects::check_metadata_limits(
         "attributes",
         attributes
             .iter()
@@ -116,34 +122,33 @@ fn check_attributes(attributes: &Map<String, Value>) -> Result<(), Error> {
     )
 }
 
-/// Checks all files before any is added. Returns each once.
-pub async fn check(
-    handles: &Handles,
-    taken: &Taken,
-    store: &Store,
+/// Validates all files before any is added. Returns each file once.
+pub async fn validate_additions(
+    deps: &VectorStoreRouteDeps,
+    request: &AuthorizedRequest,
+    settings: &KnowledgeBaseSettings,
     additions: Vec<Addition>,
-) -> Result<Vec<Checked>, Error> {
-    if additions.len() > FILES {
+) -> Result<Vec<ValidatedFileAddition>, Error> {
+    if additions.len() > MAX_FILES_PER_REQUEST {
         return Err(Error::invalid(
             "file_ids",
-            format!("at most {FILES} files can be added at once"),
+            format!("at most {MAX_FILES_PER_REQUEST} files can be added at once"),
         ));
     }
-    let mut checked: Vec<Checked> = Vec::new();
+    let mut validated: Vec<ValidatedFileAddition> = Vec::new();
     for addition in additions {
         refuse_expiry(addition.expires_after)?;
-        let file = objects::find(&handles.items, taken, FILE, &addition.file_id)?;
-        let File { name: filename, .. } = handles.items.label(&file).await?;
-        knowledge::check_file(&handles.knowledge, store, &file, &filename).await?;
+        let file = objects::find(&deps.items, request, FILE_ID_PREFIX, &addition.file_id)?;
+        let UploadedFileLabel { name: filename, .. } = deps.items.read_label(&file).await?;
+        knowledge::check_file(&deps.knowledge, settings, &file, &filename).await?;
 
         let replaces = addition
             .replaces
-            .map(|id| objects::id(FILE, &id))
+            .map(|id| objects::parse_id(FILE_ID_PREFIX, &id))
             .transpose()?;
         if let Some(old) = replaces {
-            handles
-                .items
-                .check_level("replaces", Kind::Replacement.level())?;
+            deps.items
+                .check_feature_level("replaces", ItemKind::Replacement.level())?;
             if old == file.id {
                 let message = "a file cannot replace itself; upload the new version first";
                 return Err(Error::invalid("replaces", message));
@@ -151,19 +156,19 @@ pub async fn check(
         }
 
         let has_attributes = addition.attributes.is_some();
-        let Attributes(attributes) = addition.attributes.unwrap_or_default();
+        let DocumentAttributes(attributes) = addition.attributes.unwrap_or_default();
         let (tokens, overlap) = match addition.chunking_strategy {
             Some(Chunking::Static { r#static: size }) => {
                 (size.max_chunk_size_tokens, size.chunk_overlap_tokens)
             }
-            _ => (TOKENS, OVERLAP),
+            _ => (DEFAULT_PASSAGE_TOKENS, DEFAULT_PASSAGE_OVERLAP_TOKENS),
         };
         if !(100..=4096).contains(&tokens) || overlap > tokens / 2 {
             let message = "`max_chunk_size_tokens` must be from 100 to 4096, and `chunk_overlap_tokens` at most half of it";
             return Err(Error::invalid("chunking_strategy", message));
         }
-        if let Some(first) = checked.iter().find(|one| one.file == file.id) {
-            if first.label.attributes == attributes && first.replaces == replaces {
+        if let Some(duplicate) = validated.iter().find(|other| other.file == file.id) {
+            if duplicate.metadata.attributes == attributes && duplicate.replaces == replaces {
                 continue;
             }
             let message = format!(
@@ -172,149 +177,174 @@ pub async fn check(
             );
             return Err(Error::invalid("attributes", message));
         }
-        let label = Document {
+        let metadata = DocumentMetadata {
             filename,
             attributes,
             tokens,
             overlap,
             edition: None,
         };
-        checked.push(Checked {
+        validated.push(ValidatedFileAddition {
             file: file.id,
-            label,
+            metadata,
             has_attributes,
             replaces,
         });
     }
-    Ok(checked)
+    Ok(validated)
 }
 
 /// Adds files to a store, and returns their documents. A file that is there already stays as it is,
 /// unless it has failed.
-pub async fn add(
-    handles: &Handles,
-    taken: &Taken,
-    store: &Item,
-    checked: Vec<Checked>,
-) -> Result<Vec<Item>, Error> {
-    for one in &checked {
-        check_in_store(handles, store, one).await?;
-        refuse_withdrawn(handles, store, one).await?;
+pub async fn add_documents(
+    deps: &VectorStoreRouteDeps,
+    request: &AuthorizedRequest,
+    store: &ProjectItem,
+    additions: Vec<ValidatedFileAddition>,
+) -> Result<Vec<ProjectItem>, Error> {
+    for addition in &additions {
+        check_against_store(deps, store, addition).await?;
+        refuse_withdrawn_copy(deps, store, addition).await?;
     }
 
-    let edition = readings::edition_in(&handles.knowledge, store).await?;
+    let edition = reindex::edition_for_new_document(&deps.knowledge, store).await?;
     let mut added = Vec::new();
-    for mut one in checked {
-        one.label.edition = edition;
-        added.push(repeating(|| try_add(handles, taken, store, &one)).await?);
+    for mut addition in additions {
+        addition.metadata.edition = edition;
+        added.push(retry_on_conflict(|| try_add_document(deps, request, store, &addition)).await?);
     }
     Ok(added)
 }
 
-async fn try_add(
-    handles: &Handles,
-    taken: &Taken,
-    store: &Item,
-    one: &Checked,
-) -> Result<Item, Error> {
-    let (knowledge, caller) = (&handles.knowledge, &taken.caller);
-    let old = one
+async fn try_add_document(
+    deps: &VectorStoreRouteDeps,
+    request: &AuthorizedRequest,
+    store: &ProjectItem,
+    addition: &ValidatedFileAddition,
+) -> Result<ProjectItem, Error> {
+    let (knowledge, caller) = (&deps.knowledge, &request.caller);
+    let replaced = addition
         .replaces
         .map(|file| documents_of(knowledge, store, file));
-    let old = old.unwrap_or_default();
-    // Read first, so that it has no document that another request adds from now on.
-    let earlier = documents_of(knowledge, store, one.file);
-    let document = match existing(handles, store, one.file) {
+    let replaced = replaced.unwrap_or_default();
+    // Read the file's documents first, so that `earlier` has no document that another request adds from now on.
+    let earlier = documents_of(knowledge, store, addition.file);
+    let document = match existing_document(deps, store, addition.file) {
         Some(document) => {
             // Another request may have added it since the first check.
-            check_in_store(handles, store, one).await?;
+            check_against_store(deps, store, addition).await?;
             document
         }
         None => {
             for failed in earlier {
-                handles.items.remove(caller, failed.id).await?;
+                deps.items.remove(caller, failed.id).await?;
             }
-            let owners = vec![store.id, one.file];
-            let mut item = handles.items.describe(caller, Kind::Document, owners);
-            let mut label = one.label.clone();
-            let mut expected = vec![Expected::NoDocument(store.name(), one.file)];
-            if let Some(old) = old.last() {
-                item = following(old, item);
-                if !one.has_attributes {
-                    let (attributes, unchanged) = versions::read_attributes(knowledge, old).await?;
-                    label.attributes = attributes;
-                    expected.push(unchanged);
+            let owners = vec![store.id, addition.file];
+            let mut item = deps.items.new_item(caller, ItemKind::Document, owners);
+            let mut metadata = addition.metadata.clone();
+            let mut precondition = vec![CommandPrecondition::NoDocument(
+                store.qualified_id(),
+                addition.file,
+            )];
+            if let Some(replaced) = replaced.last() {
+                item = ordered_after(replaced, item);
+                if !addition.has_attributes {
+                    let (attributes, unchanged) =
+                        versions::read_attributes(knowledge, replaced).await?;
+                    metadata.attributes = attributes;
+                    precondition.push(unchanged);
                 }
             }
-            handles.items.put_if(expected, item, &label).await?
+            deps.items
+                .put_if_unchanged(precondition, item, &metadata)
+                .await?
         }
     };
-    // A copy corrects nothing but a name or a lifetime.
-    if let Some(old) = one.replaces
-        && let file = handles.items.find(&store.project, one.file, |_| true)?
-        && withdrawals::is_withdrawn_copy(knowledge, store, old, &file).await?
+    // A copy of a withdrawn document stays withdrawn, because it changes only the name or the lifetime.
+    if let Some(replaced) = addition.replaces
+        && let file = deps.items.find(&store.project, addition.file, |_| true)?
+        && withdrawals::is_withdrawn_copy(knowledge, store, replaced, &file).await?
     {
-        withdrawals::set(knowledge, caller, std::slice::from_ref(&document), true).await?;
+        withdrawals::set_withdrawn(knowledge, caller, std::slice::from_ref(&document), true)
+            .await?;
     }
-    for old in &old {
-        versions::replace(knowledge, caller, old, &document).await?;
+    for replaced in &replaced {
+        versions::replace(knowledge, caller, replaced, &document).await?;
     }
     Ok(document)
 }
 
-/// Refuses a new copy of a withdrawn document, which searches would find. One that replaces it stays withdrawn.
-async fn refuse_withdrawn(handles: &Handles, store: &Item, one: &Checked) -> Result<(), Error> {
-    if existing(handles, store, one.file).is_some() {
+/// Refuses a new copy of a withdrawn document, because searches would find it. A copy that replaces the document is
+/// accepted, and stays withdrawn.
+async fn refuse_withdrawn_copy(
+    deps: &VectorStoreRouteDeps,
+    store: &ProjectItem,
+    addition: &ValidatedFileAddition,
+) -> Result<(), Error> {
+    if existing_document(deps, store, addition.file).is_some() {
         return Ok(());
     }
-    let file = handles.items.find(&store.project, one.file, |_| true)?;
-    let name = &one.label.filename;
+    let file = deps.items.find(&store.project, addition.file, |_| true)?;
+    let name = &addition.metadata.filename;
     let mut copies =
-        withdrawals::copies(&handles.knowledge, &handles.tags, store, &file, name).await?;
-    if one.replaces.is_some_and(|old| copies.contains(&old)) {
+        withdrawals::withdrawn_copies(&deps.knowledge, &deps.tags, store, &file, name).await?;
+    if addition.replaces.is_some_and(|old| copies.contains(&old)) {
         return Ok(());
     }
-    copies.retain(|copy| existing(handles, store, *copy).is_some());
+    copies.retain(|copy| existing_document(deps, store, *copy).is_some());
     let Some(copy) = copies.first() else {
         return Ok(());
     };
     let message = format!(
-        "{FILE}{} has the same content as {FILE}{copy}, which is withdrawn; reinstate that document, or remove it first",
-        one.file
+        "{FILE_ID_PREFIX}{} has the same content as {FILE_ID_PREFIX}{copy}, which is withdrawn; reinstate that document, or remove it first",
+        addition.file
     );
     Err(Error::invalid("file_id", message))
 }
 
-/// Refuses what contradicts the documents that the store has.
-async fn check_in_store(handles: &Handles, store: &Item, one: &Checked) -> Result<(), Error> {
-    let knowledge = &handles.knowledge;
-    let existing = existing(handles, store, one.file);
+/// Refuses an addition that contradicts the documents that the store already has.
+async fn check_against_store(
+    deps: &VectorStoreRouteDeps,
+    store: &ProjectItem,
+    addition: &ValidatedFileAddition,
+) -> Result<(), Error> {
+    let knowledge = &deps.knowledge;
+    let existing = existing_document(deps, store, addition.file);
     if let Some(document) = &existing
-        && !one.label.attributes.is_empty()
-        && versions::label(knowledge, document).await?.attributes != one.label.attributes
+        && !addition.metadata.attributes.is_empty()
+        && versions::current_metadata(knowledge, document)
+            .await?
+            .attributes
+            != addition.metadata.attributes
     {
         let message = format!(
-            "{FILE}{} is in the knowledge base with other attributes; change them there, or remove it first",
-            one.file
+            "{FILE_ID_PREFIX}{} is in the knowledge base with other attributes; change them there, or remove it first",
+            addition.file
         );
         return Err(Error::invalid("attributes", message));
     }
-    // A client may repeat a request whose answer it lost.
+    // A client may repeat a request whose response it lost.
     let replaced = existing.map(|document| versions::replaced_files(knowledge, &document));
-    if let Some(old) = one.replaces
+    if let Some(old) = addition.replaces
         && documents_of(knowledge, store, old).is_empty()
         && !replaced.unwrap_or_default().contains(&old)
     {
-        let message = format!("{FILE}{old} is not in the knowledge base, or was replaced already");
+        let message =
+            format!("{FILE_ID_PREFIX}{old} is not in the knowledge base, or was replaced already");
         return Err(Error::invalid("replaces", message));
     }
     Ok(())
 }
 
 /// The document of a file, unless it has failed.
-fn existing(handles: &Handles, store: &Item, file: ItemId) -> Option<Item> {
-    let mut documents = documents_of(&handles.knowledge, store, file).into_iter();
+fn existing_document(
+    deps: &VectorStoreRouteDeps,
+    store: &ProjectItem,
+    file: ItemId,
+) -> Option<ProjectItem> {
+    let mut documents = documents_of(&deps.knowledge, store, file).into_iter();
     documents.find(|document| {
-        Status::of(readings::ending(&handles.knowledge, document).as_ref()) != Status::Failed
+        DocumentStatus::of(reindex::current_result(&deps.knowledge, document).as_ref())
+            != DocumentStatus::Failed
     })
 }

@@ -1,38 +1,39 @@
-//! How clients ask for passages, in a search, a chat or a response, and how they get them.
+//! Retrieval from knowledge bases: how a search, a chat or a response asks for passages, and how the passages and their
+//! citations are returned.
 
 use std::sync::Arc;
 
 use axum::Router;
 use axum::routing::post;
-use izar_gateway::request::{Endpoint, Taken};
+use izar_gateway::request::{ApiEndpoint, AuthorizedRequest};
 use izar_gateway::{Gateway, body};
-use izar_inference::aside::at_length;
 use izar_inference::error::Error;
-use izar_inference::gate::Reach;
-use izar_inference::input::{Retrieval, within};
-use izar_inference::output::Source;
+use izar_inference::gate::ModelLocation;
+use izar_inference::input::{RetrievalOptions, check_range};
+use izar_inference::offload::offload_if_large;
+use izar_inference::output::PassageSearchHit;
 use izar_services::knowledge;
-use izar_state::access::policy::Operation;
+use izar_state::access::policy::ApiOperation;
 use schemars::JsonSchema;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use super::Handles;
-use crate::openai::Chat;
-use crate::openai::objects::{self, Answered, FILE, STORE, answer};
+use super::VectorStoreRouteDeps;
+use crate::openai::OpenAiChatDialect;
+use crate::openai::objects::{self, FILE_ID_PREFIX, HandlerResult, STORE_ID_PREFIX, json_response};
 
-/// The most stores of a request, and the most results.
-const STORES: usize = 8;
-const RESULTS: usize = 50;
+/// The most knowledge bases that a request searches, and the most results.
+const MAX_SEARCHED_STORES: usize = 8;
+const MAX_SEARCH_RESULTS: usize = 50;
 
 /// The most texts in a query. They are joined, and only their first 8 KiB count.
-const QUERIES: usize = 1024;
+const MAX_QUERY_TEXTS: usize = 1024;
 
-/// The number of results that a search returns, and that a model gets, unless the client decides.
-const LISTED: usize = 10;
-const PROMPTED: usize = 5;
+/// The default number of results that a search returns, and of passages that a model gets in its prompt.
+const DEFAULT_SEARCH_RESULTS: usize = 10;
+const DEFAULT_PROMPT_PASSAGES: usize = 5;
 
 /// The fields of the tool `file_search`. A chat has them in its field of that name.
 #[derive(Debug, Clone, Default, Deserialize, Serialize, JsonSchema)]
@@ -69,32 +70,33 @@ struct Search {
     ranking_options: Option<Ranking>,
 }
 
-pub fn routes(router: Router<Gateway>, handles: Arc<Handles>) -> Router<Gateway> {
-    let endpoint = Endpoint::new(&Chat, Operation::Search, &handles, search).available();
+pub fn routes(router: Router<Gateway>, deps: Arc<VectorStoreRouteDeps>) -> Router<Gateway> {
+    let endpoint = ApiEndpoint::new(&OpenAiChatDialect, ApiOperation::Search, &deps, search)
+        .available_without_quorum();
     router.route("/v1/vector_stores/{id}/search", post(endpoint))
 }
 
 impl FileSearch {
-    pub fn read(self) -> Result<Retrieval, Error> {
-        if !(1..=STORES).contains(&self.vector_store_ids.len()) {
+    pub fn into_retrieval(self) -> Result<RetrievalOptions, Error> {
+        if !(1..=MAX_SEARCHED_STORES).contains(&self.vector_store_ids.len()) {
             return Err(Error::invalid(
                 "vector_store_ids",
-                format!("`vector_store_ids` must have 1 to {STORES} ids"),
+                format!("`vector_store_ids` must have 1 to {MAX_SEARCHED_STORES} ids"),
             ));
         }
-        let limit = self.max_num_results.unwrap_or(PROMPTED);
-        if !(1..=RESULTS).contains(&limit) {
+        let max_passages = self.max_num_results.unwrap_or(DEFAULT_PROMPT_PASSAGES);
+        if !(1..=MAX_SEARCH_RESULTS).contains(&max_passages) {
             return Err(Error::invalid(
                 "max_num_results",
-                format!("`max_num_results` must be from 1 to {RESULTS}"),
+                format!("`max_num_results` must be from 1 to {MAX_SEARCH_RESULTS}"),
             ));
         }
         let ranking = self.ranking_options.unwrap_or_default();
-        let share = |weights: Weights| {
+        let text_share = |weights: Weights| {
             weights.text_weight / (weights.text_weight + weights.embedding_weight)
         };
-        let word_weight = ranking.hybrid_search.map(share);
-        if word_weight.is_some_and(|share| !(0.0..=1.0).contains(&share)) {
+        let keyword_weight = ranking.hybrid_search.map(text_share);
+        if keyword_weight.is_some_and(|text_share| !(0.0..=1.0).contains(&text_share)) {
             return Err(Error::invalid(
                 "hybrid_search",
                 "the weights in `hybrid_search` must not be negative, or both 0",
@@ -103,87 +105,88 @@ impl FileSearch {
         let stores = self
             .vector_store_ids
             .iter()
-            .map(|id| objects::id(STORE, id));
-        Ok(Retrieval {
-            stores: stores.collect::<Result<_, _>>()?,
-            limit,
+            .map(|id| objects::parse_id(STORE_ID_PREFIX, id));
+        Ok(RetrievalOptions {
+            knowledge_bases: stores.collect::<Result<_, _>>()?,
+            max_passages,
             filter: self.filters.map(Into::into),
-            threshold: within("score_threshold", ranking.score_threshold, 0.0..=1.0)?
+            min_score: check_range("score_threshold", ranking.score_threshold, 0.0..=1.0)?
                 .unwrap_or(0.0),
-            word_weight,
+            keyword_weight,
             reranker: ranking.reranker,
         })
     }
 }
 
-async fn search(handles: Arc<Handles>, taken: Taken) -> Answered {
+async fn search(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
     let Search {
         query,
         max_num_results,
         filters,
         ranking_options,
-    } = body::parse(&taken.body)?;
+    } = body::parse_json(&request.body)?;
     let query = query.ok_or_else(|| Error::required("query"))?;
-    let queries = at_length(query.get().len(), || read_queries(query.get()))?;
-    let wanted = FileSearch {
-        vector_store_ids: vec![objects::segment(&taken, 1).to_owned()],
-        max_num_results: max_num_results.or(Some(LISTED)),
+    let queries = offload_if_large(query.get().len(), || parse_queries(query.get()))?;
+    let file_search = FileSearch {
+        vector_store_ids: vec![objects::path_segment(&request, 1).to_owned()],
+        max_num_results: max_num_results.or(Some(DEFAULT_SEARCH_RESULTS)),
         filters,
         ranking_options,
     };
-    let found = knowledge::search(
-        &handles.knowledge,
-        &taken.caller,
-        &taken.ctx,
-        &wanted.read()?,
+    let sources = knowledge::search(
+        &deps.knowledge,
+        &request.caller,
+        &request.ctx,
+        &file_search.into_retrieval()?,
         &queries.join("\n"),
         &[],
-        Reach::Site,
+        ModelLocation::Local,
     )
     .await?;
-    let result = |source: &Source| {
-        let mut result = result(source);
-        result["content"] = json!([{"type": "text", "text": text(source)}]);
+    let result = |source: &PassageSearchHit| {
+        let mut result = result_json(source);
+        result["content"] = json!([{"type": "text", "text": passage_text(source)}]);
         result
     };
-    let data: Vec<Value> = found.iter().map(result).collect();
-    answer(&json!({
+    let data: Vec<Value> = sources.iter().map(result).collect();
+    json_response(&json!({
         "object": "vector_store.search_results.page", "search_query": queries, "data": data,
         "has_more": false, "next_page": null,
     }))
 }
 
-fn read_queries(json: &str) -> Result<Vec<String>, Error> {
+fn parse_queries(json: &str) -> Result<Vec<String>, Error> {
     let count = serde_json::from_str::<Vec<IgnoredAny>>(json).map(|list| list.len());
     let queries = match count {
-        Ok(..=QUERIES) => serde_json::from_str(json),
-        _ => serde_json::from_str(json).map(|one| vec![one]),
+        Ok(..=MAX_QUERY_TEXTS) => serde_json::from_str(json),
+        _ => serde_json::from_str(json).map(|query| vec![query]),
     };
-    let message = || format!("`query` must be a text, or a list of at most {QUERIES} texts");
+    let message =
+        || format!("`query` must be a text, or a list of at most {MAX_QUERY_TEXTS} texts");
     queries.map_err(|_| Error::invalid("query", message()))
 }
 
 /// The passages that a model was given. It cites each by its `index`.
-pub fn numbered(sources: &[Source]) -> Value {
-    let one = |(index, source): (usize, &Source)| {
-        let mut result = result(source);
+pub fn numbered_sources(sources: &[PassageSearchHit]) -> Value {
+    let to_json = |(index, source): (usize, &PassageSearchHit)| {
+        let mut result = result_json(source);
         result["index"] = index.into();
-        result["text"] = text(source).into();
+        result["text"] = passage_text(source).into();
         result
     };
-    (1..).zip(sources).map(one).collect()
+    (1..).zip(sources).map(to_json).collect()
 }
 
-fn text(source: &Source) -> String {
+fn passage_text(source: &PassageSearchHit) -> String {
     match source.is_titled {
-        true => source.passage.titled(),
+        true => source.passage.text_with_heading(),
         false => source.passage.text.clone(),
     }
 }
 
-fn result(source: &Source) -> Value {
+fn result_json(source: &PassageSearchHit) -> Value {
     let mut result = json!({
-        "file_id": format!("{FILE}{}", source.file), "filename": source.filename, "score": source.score,
+        "file_id": format!("{FILE_ID_PREFIX}{}", source.file), "filename": source.filename, "score": source.score,
         "attributes": source.attributes, "heading": source.passage.heading, "page": source.passage.page,
         "created_at": source.document.0.ms() / 1000, "warnings": source.warnings,
     });
@@ -206,11 +209,11 @@ fn result(source: &Source) -> Value {
 
 /// A `file_citation` for each mark such as `[1]` in an answer. An answer without marks cites all files
 /// that the model was given, at its end.
-pub fn annotations(text: &str, sources: &[Source]) -> Value {
+pub fn citations(text: &str, sources: &[PassageSearchHit]) -> Value {
     let mut cited = Vec::new();
-    let (mut characters, mut counted) = (0, 0);
+    let (mut char_offset, mut counted_bytes) = (0, 0);
     for (at, _) in text.match_indices('[').filter(|_| !sources.is_empty()) {
-        characters += text[std::mem::replace(&mut counted, at)..at]
+        char_offset += text[std::mem::replace(&mut counted_bytes, at)..at]
             .chars()
             .count();
         let inside = text[at + 1..].split([']', '[']).next().unwrap_or_default();
@@ -218,7 +221,7 @@ pub fn annotations(text: &str, sources: &[Source]) -> Value {
             .split(',')
             .filter_map(|number| number.trim().parse::<usize>().ok());
         cited.extend(
-            numbers.filter_map(|number| Some((characters, sources.get(number.checked_sub(1)?)?))),
+            numbers.filter_map(|number| Some((char_offset, sources.get(number.checked_sub(1)?)?))),
         );
     }
     if cited.is_empty() {
@@ -228,15 +231,15 @@ pub fn annotations(text: &str, sources: &[Source]) -> Value {
             }
         }
     }
-    let one = |(index, source): (usize, &Source)| {
-        let mut citation = json!({"type": "file_citation", "file_id": format!("{FILE}{}", source.file), "filename": source.filename, "index": index});
+    let to_citation = |(index, source): (usize, &PassageSearchHit)| {
+        let mut citation = json!({"type": "file_citation", "file_id": format!("{FILE_ID_PREFIX}{}", source.file), "filename": source.filename, "index": index});
         if let Some(model) = &source.passage.read_by {
             citation["read_by"] = model.as_str().into();
             citation["page"] = source.passage.page.into();
         }
         citation
     };
-    cited.into_iter().map(one).collect()
+    cited.into_iter().map(to_citation).collect()
 }
 
 #[cfg(test)]
@@ -248,7 +251,7 @@ mod tests {
 
     #[test]
     fn marks_become_citations_at_their_characters() {
-        let source = |number| Source {
+        let source = |number| PassageSearchHit {
             file: ItemId(TurnId(number)),
             document: ItemId(TurnId(number)),
             filename: number.to_string(),
@@ -260,7 +263,7 @@ mod tests {
             passage: Passage::default(),
         };
         let cited = |text| {
-            let all = annotations(text, &[source(1), source(2), source(1)]);
+            let all = citations(text, &[source(1), source(2), source(1)]);
             let one =
                 |one: &Value| format!("{}@{}", one["filename"].as_str().unwrap(), one["index"]);
             all.as_array().unwrap().iter().map(one).collect::<Vec<_>>()

@@ -8,12 +8,12 @@
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use izar_common::chat::{Finish, JobEvent, Token};
+use izar_common::chat::{FinishReason, JobEvent, TokenId};
 use izar_common::id::TurnId;
-use izar_inference::generation::{End, Generation, Settings};
+use izar_inference::generation::{ChoiceGeneration, GenerationSettings, JobEnd};
 use izar_inference::memory;
-use izar_inference::outlet::{OutletBody, outlet};
-use izar_text::{Bundle, Text, echo};
+use izar_inference::stream_buffer::{StreamingBody, new_stream_buffer};
+use izar_text::{ModelTokenizer, TokenizerBundle, echo};
 use proptest::prelude::*;
 
 use super::*;
@@ -24,7 +24,7 @@ const SILENCE: Duration = Duration::from_secs(15);
 #[derive(Debug, Clone)]
 struct Fixture {
     /// The tokens of each choice.
-    choices: Vec<Vec<Token>>,
+    choices: Vec<Vec<TokenId>>,
     stops: Vec<String>,
     usage: bool,
 }
@@ -34,7 +34,7 @@ struct Fixture {
 struct Reader {
     /// The choice and the data of each complete event, without comments.
     events: Vec<(Option<u64>, String)>,
-    last_id: Option<Cursor>,
+    last_id: Option<StreamCursor>,
     /// How many events there are up to the one with that id. A resumed stream repeats later ones.
     confirmed: usize,
     done: bool,
@@ -85,36 +85,45 @@ impl Reader {
 
 /// Everything that one controller writes, starting where the client is. `order` says which choice
 /// receives tokens next, and how many; 0 means that its worker fails.
-fn serve(fixture: &Fixture, from: Option<&Cursor>, order: &[(usize, usize)]) -> String {
-    thread_local!(static TEXT: Arc<Text> = Arc::new(Text::new(&Bundle::echo()).unwrap()));
+fn serve(fixture: &Fixture, from: Option<&StreamCursor>, order: &[(usize, usize)]) -> String {
+    thread_local!(static TEXT: Arc<ModelTokenizer> = Arc::new(ModelTokenizer::new(&TokenizerBundle::echo()).unwrap()));
     let count = fixture.choices.len();
     let cursor = from
         .cloned()
-        .unwrap_or_else(|| Cursor::begin(TurnId(1), Default::default(), count as u32));
-    let ((tx, _rx), (outlet, body)) = (oneshot::channel(), outlet(10_000, memory::plenty()));
-    let mut client = Client::stream(tx, outlet, chat_events(fixture.usage), cursor, SILENCE);
-    let generation = |tokens: &Vec<Token>| {
+        .unwrap_or_else(|| StreamCursor::at_start(TurnId(1), Default::default(), count as u32));
+    let ((tx, _rx), (stream_buffer, body)) = (
+        oneshot::channel(),
+        new_stream_buffer(10_000, memory::large_test_reservation()),
+    );
+    let mut client = ClientSink::streaming(
+        tx,
+        stream_buffer,
+        chat_events(fixture.usage),
+        cursor,
+        SILENCE,
+    );
+    let generation = |tokens: &Vec<TokenId>| {
         let max_tokens = tokens.len().max(1) as u32;
-        Generation::new(
+        ChoiceGeneration::new(
             TEXT.with(Arc::clone),
-            Settings {
-                special: Default::default(),
-                stops: fixture.stops.clone(),
+            GenerationSettings {
+                shown_special_tokens: Default::default(),
+                stop_strings: fixture.stops.clone(),
                 include_stop: false,
                 min_tokens: 0,
                 prompt_tokens: 1,
                 max_tokens,
-                scored: false,
-                continues: false,
+                has_logprobs: false,
+                continues_prompt: false,
                 echo: None,
-                reader: None,
-                vectors: 0,
+                answer_parser: None,
+                vector_count: 0,
                 hides_reasoning: false,
-                single_call: false,
+                single_tool_call: false,
             },
         )
     };
-    let mut turns: Vec<Option<Generation>> = fixture
+    let mut turns: Vec<Option<ChoiceGeneration>> = fixture
         .choices
         .iter()
         .map(|tokens| Some(generation(tokens)))
@@ -125,9 +134,9 @@ fn serve(fixture: &Fixture, from: Option<&Cursor>, order: &[(usize, usize)]) -> 
         let Some(turn) = &mut turns[choice] else {
             continue;
         };
-        let (at, completion_tokens) = (turn.delivered().len(), tokens.len() as u32);
+        let (at, completion_tokens) = (turn.delivered_tokens().len(), tokens.len() as u32);
         let event = match take {
-            0 if turn.fruitless() == 0 => JobEvent::Failed {
+            0 if turn.retries_without_progress() == 0 => JobEvent::Failed {
                 reason: "lost".into(),
                 retryable: true,
             },
@@ -140,34 +149,34 @@ fn serve(fixture: &Fixture, from: Option<&Cursor>, order: &[(usize, usize)]) -> 
                 }
             }
             _ => JobEvent::Done {
-                finish: Finish::Length,
-                usage: Usage {
+                finish: FinishReason::Length,
+                usage: TokenUsage {
                     prompt_tokens: 1,
                     completion_tokens,
-                    ..Usage::default()
+                    ..TokenUsage::default()
                 },
             },
         };
-        let step = turn.on(event);
-        if !step.shown.is_empty() {
+        let step = turn.handle_event(event);
+        if !step.delta.is_empty() {
             client
-                .text(choice as u32, &step.shown, Instant::now())
+                .send_text(choice as u32, &step.delta, Instant::now())
                 .unwrap();
         }
-        let Some(End::Finished(finish)) = step.end else {
+        let Some(JobEnd::Finished(finish)) = step.end else {
             continue;
         };
         turns[choice] = None;
         if turns.iter().all(Option::is_none) {
-            client.finish(choice as u32, finish.into(), Usage::default());
+            client.finish(choice as u32, finish.into(), TokenUsage::default());
             return everything(body);
         }
-        client.ended(choice as u32, finish.into()).unwrap();
+        client.end_choice(choice as u32, finish.into()).unwrap();
     }
     unreachable!("every choice ends")
 }
 
-fn everything(mut body: OutletBody) -> String {
+fn everything(mut body: StreamingBody) -> String {
     let (mut all, mut cx) = (Vec::new(), Context::from_waker(Waker::noop()));
     while let Poll::Ready(Some(frame)) = body.poll_next_unpin(&mut cx) {
         all.extend_from_slice(&frame.unwrap());
@@ -178,8 +187,8 @@ fn everything(mut body: OutletBody) -> String {
 prop_compose! {
     fn fixture()(
         choices in prop::collection::vec(prop::collection::vec(prop_oneof![
-            prop::sample::select(vec![b'a', b'b', b'E', 0xc3, 0xa9]).prop_map(Token::from),
-            (0..3_u32).prop_map(|word| echo::FIRST_WORD + word),
+            prop::sample::select(vec![b'a', b'b', b'E', 0xc3, 0xa9]).prop_map(TokenId::from),
+            (0..3_u32).prop_map(|word| echo::FIRST_WORD_TOKEN + word),
         ], 0..20), 1..4),
         stops in prop::collection::vec("[abE]{2,3}", 0..3),
         usage: bool,

@@ -10,8 +10,8 @@ fn case() -> Case {
 
 fn has_processor(case: &Case, manifest: &Manifest) -> bool {
     let json = std::fs::read(case.store.path(&manifest.text.hash)).unwrap();
-    let text = Text::new(&serde_json::from_slice(&json).unwrap()).unwrap();
-    text.vision().is_some()
+    let tokenizer = ModelTokenizer::new(&serde_json::from_slice(&json).unwrap()).unwrap();
+    tokenizer.image_processor().is_some()
 }
 
 /// Replaces a part of the names of tensors by as many other bytes.
@@ -31,13 +31,13 @@ fn a_model_with_vision_needs_the_second_level_with_any_engine() {
         (None, "idefics3-vision"),
         (Some("vllm".to_owned()), "vllm:idefics3-vision"),
     ] {
-        let given = Given {
+        let options = ModelImportOptions {
             engine,
-            ..Given::default()
+            ..ModelImportOptions::default()
         };
-        let manifest = import(&case.file(""), "tiny", &given, &case.store).unwrap();
+        let manifest = import(&case.file(""), "tiny", &options, &case.store).unwrap();
         assert_eq!(manifest.architecture, architecture);
-        assert_eq!(manifest.level(), level::SECOND);
+        assert_eq!(manifest.level(), level::FEATURE_LEVEL_2);
         assert!(has_processor(&case, &manifest));
     }
 }

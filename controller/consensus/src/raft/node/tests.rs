@@ -7,31 +7,31 @@ mod promises;
 use std::collections::VecDeque;
 
 use super::*;
-use crate::raft::log::{Disk, Opened};
+use crate::raft::log::{OpenedRaftLog, RaftLogFile};
 
-const TIMES: Times = Times {
+const TIMES: RaftTimeouts = RaftTimeouts {
     election_ticks: 10,
     heartbeat_ticks: 2,
 };
 
 /// A member whose disk is controlled by the test.
 struct Bench {
-    node: Node,
-    disk: Opened,
-    jobs: Vec<Job>,
+    node: RaftNode,
+    disk: OpenedRaftLog,
+    jobs: Vec<LogWrite>,
     _dir: tempfile::TempDir,
 }
 
 fn bench(voters: &[u64]) -> Bench {
     let dir = tempfile::tempdir().unwrap();
-    let disk = Disk::open(&dir.path().join("raft.redb")).unwrap();
-    let node = Node::new(
+    let disk = RaftLogFile::open(&dir.path().join("raft.redb")).unwrap();
+    let node = RaftNode::new(
         1,
-        Log::new(&disk, voters.to_vec()),
+        RaftLogStorage::new(&disk, voters.to_vec()),
         0,
         None,
         TIMES,
-        izar_config::raft::LOG_BYTES,
+        izar_config::raft::DEFAULT_RAFT_LOG_BYTES,
     )
     .unwrap();
     Bench {
@@ -43,38 +43,42 @@ fn bench(voters: &[u64]) -> Bench {
 }
 
 impl Bench {
-    fn step(&mut self, inputs: Inputs, ticks: usize) -> Effects {
-        let inputs = Inputs {
-            applied: self.node.applied.max(inputs.applied),
+    fn step(&mut self, inputs: StepInputs, ticks: usize) -> StepEffects {
+        let inputs = StepInputs {
+            applied_index: self.node.applied_index.max(inputs.applied_index),
             ..inputs
         };
         let mut effects = self.node.step(inputs, ticks);
-        self.jobs.append(&mut effects.jobs);
+        self.jobs.append(&mut effects.log_writes);
         effects
     }
     /// Completes all waiting writes and reports them to the node.
-    fn persist(&mut self) -> Effects {
-        let mut persisted = 0;
-        for job in self.jobs.drain(..) {
+    fn persist(&mut self) -> StepEffects {
+        let mut persisted_ready = 0;
+        for log_write in self.jobs.drain(..) {
             self.disk
-                .disk
-                .write(&job.entries, job.hard_state.as_ref(), job.truncated)
+                .file
+                .write(
+                    &log_write.entries,
+                    log_write.hard_state.as_ref(),
+                    log_write.truncated,
+                )
                 .unwrap();
-            persisted = job.number.max(persisted);
+            persisted_ready = log_write.ready_number.max(persisted_ready);
         }
         self.step(
-            Inputs {
-                persisted,
-                ..Inputs::default()
+            StepInputs {
+                persisted_ready,
+                ..StepInputs::default()
             },
             0,
         )
     }
-    fn hears(&mut self, message: Message) -> Effects {
+    fn hears(&mut self, message: Message) -> StepEffects {
         self.step(
-            Inputs {
-                bulk: [message].into(),
-                ..Inputs::default()
+            StepInputs {
+                append_messages: [message].into(),
+                ..StepInputs::default()
             },
             0,
         )
@@ -108,21 +112,21 @@ fn append(term: u64, index: u64, commit: u64) -> Message {
 /// Lets the other members vote for this one, and commits its first entry.
 fn elect(bench: &mut Bench) {
     let wait = bench.node.ticks_to_wait();
-    bench.step(Inputs::default(), wait);
+    bench.step(StepInputs::default(), wait);
     bench.persist();
     bench.hears(message(MessageType::MsgRequestPreVoteResponse, 1));
     bench.persist();
     bench.hears(message(MessageType::MsgRequestVoteResponse, 1));
-    assert!(bench.node.lead.here);
+    assert!(bench.node.known_leader.is_leader);
     bench.persist();
     bench.hears(Message {
         index: 1,
         ..message(MessageType::MsgAppendResponse, 1)
     });
     bench.step(
-        Inputs {
-            applied: 1,
-            ..Inputs::default()
+        StepInputs {
+            applied_index: 1,
+            ..StepInputs::default()
         },
         0,
     );
@@ -135,44 +139,47 @@ fn kinds(messages: &[Message]) -> Vec<MessageType> {
 #[test]
 fn a_single_member_leads_at_once_and_commits_what_is_on_its_disk() {
     let mut one = bench(&[1]);
-    let effects = one.step(Inputs::default(), 0);
-    assert!(effects.lead.unwrap().here && effects.committed.is_empty());
+    let effects = one.step(StepInputs::default(), 0);
+    assert!(effects.leader_change.unwrap().is_leader && effects.committed_entries.is_empty());
     assert_eq!(
-        one.persist().committed.len(),
+        one.persist().committed_entries.len(),
         1,
         "the entry of a new leader"
     );
     let proposals = [Bytes::from_static(b"a")].into();
     let effects = one.step(
-        Inputs {
+        StepInputs {
             proposals,
-            applied: 1,
-            ..Inputs::default()
+            applied_index: 1,
+            ..StepInputs::default()
         },
         0,
     );
     assert!(
-        effects.committed.is_empty(),
+        effects.committed_entries.is_empty(),
         "nothing is applied before it is on disk"
     );
-    assert_eq!(one.persist().committed[0].data, "a");
+    assert_eq!(one.persist().committed_entries[0].data, "a");
 }
 
 #[test]
 fn a_follower_acknowledges_only_what_is_on_disk() {
     let mut follower = bench(&[1, 2, 3]);
     let effects = follower.hears(append(1, 1, 1));
-    assert!(effects.messages.is_empty() && effects.committed.is_empty());
-    let [job] = &follower.jobs[..] else {
+    assert!(effects.messages.is_empty() && effects.committed_entries.is_empty());
+    let [log_write] = &follower.jobs[..] else {
         panic!("one write, not {:?}", follower.jobs)
     };
     assert_eq!(
-        (job.entries.len(), job.hard_state.as_ref().unwrap().term),
+        (
+            log_write.entries.len(),
+            log_write.hard_state.as_ref().unwrap().term
+        ),
         (1, 1),
         "entries and term together"
     );
-    assert_eq!(kinds(&job.messages), [MessageType::MsgAppendResponse]);
-    assert_eq!(follower.persist().committed.len(), 1);
+    assert_eq!(kinds(&log_write.messages), [MessageType::MsgAppendResponse]);
+    assert_eq!(follower.persist().committed_entries.len(), 1);
 }
 
 #[test]
@@ -204,7 +211,7 @@ fn a_heartbeat_is_answered_while_entries_are_written_but_not_before_its_term_is_
 #[test]
 fn an_idle_member_writes_nothing() {
     let mut leader = bench(&[1]);
-    leader.step(Inputs::default(), 0);
+    leader.step(StepInputs::default(), 0);
     leader.persist();
     let mut follower = bench(&[1, 2, 3]);
     follower.hears(append(1, 1, 0));
@@ -215,15 +222,15 @@ fn an_idle_member_writes_nothing() {
         ..message(MessageType::MsgHeartbeat, 1)
     });
     for _ in 0..100 {
-        leader.step(Inputs::default(), 1);
-        follower.step(Inputs::default(), 1);
+        leader.step(StepInputs::default(), 1);
+        follower.step(StepInputs::default(), 1);
         follower.hears(message(MessageType::MsgHeartbeat, 1));
     }
     assert!(leader.jobs.is_empty() && follower.jobs.is_empty());
     let effects = follower.step(
-        Inputs {
-            log_commit: true,
-            ..Inputs::default()
+        StepInputs {
+            must_persist_commit: true,
+            ..StepInputs::default()
         },
         0,
     );
@@ -241,7 +248,7 @@ fn a_quiet_leader_leaves_out_every_other_heartbeat_but_no_read_request() {
     let beats = |ticks: usize, bench: &mut Bench| {
         let mut sent = || {
             bench.hears(message(MessageType::MsgHeartbeatResponse, 1));
-            kinds(&bench.step(Inputs::default(), 1).messages)
+            kinds(&bench.step(StepInputs::default(), 1).messages)
         };
         (0..ticks)
             .filter(|_| sent().contains(&MessageType::MsgHeartbeat))
@@ -249,13 +256,13 @@ fn a_quiet_leader_leaves_out_every_other_heartbeat_but_no_read_request() {
     };
     elect(&mut leader);
     assert_eq!(beats(8, &mut leader), 4);
-    leader.node.quiet = QUIET_TICKS;
+    leader.node.idle_ticks = IDLE_AFTER_TICKS;
     assert_eq!(beats(8, &mut leader), 2);
-    let read = Some(b"question".to_vec());
+    let read_index_context = Some(b"question".to_vec());
     let effects = leader.step(
-        Inputs {
-            read,
-            ..Inputs::default()
+        StepInputs {
+            read_index_context,
+            ..StepInputs::default()
         },
         0,
     );
@@ -277,14 +284,14 @@ fn the_node_is_woken_only_for_ticks_on_which_a_timeout_can_expire() {
         (TIMES.election_ticks..2 * TIMES.election_ticks).contains(&wait),
         "{wait}"
     );
-    follower.step(Inputs::default(), wait - 1);
+    follower.step(StepInputs::default(), wait - 1);
     assert_eq!(follower.node.ticks_to_wait(), 1);
     // A heartbeat that has arrived before the last tick counts.
-    let urgent = [message(MessageType::MsgHeartbeat, 1)].into();
+    let urgent_messages = [message(MessageType::MsgHeartbeat, 1)].into();
     let effects = follower.step(
-        Inputs {
-            urgent,
-            ..Inputs::default()
+        StepInputs {
+            urgent_messages,
+            ..StepInputs::default()
         },
         1,
     );
@@ -294,9 +301,9 @@ fn the_node_is_woken_only_for_ticks_on_which_a_timeout_can_expire() {
     );
     // That heartbeat was late, so the leader gets more time.
     let mut waited = 0;
-    while follower.node.lead.leader != 0 && waited < 3 * wait {
+    while follower.node.known_leader.leader_id != 0 && waited < 3 * wait {
         let ticks = follower.node.ticks_to_wait();
-        follower.step(Inputs::default(), ticks);
+        follower.step(StepInputs::default(), ticks);
         waited += ticks;
     }
     assert!((2 * wait..3 * wait).contains(&waited), "{waited}");
@@ -304,21 +311,21 @@ fn the_node_is_woken_only_for_ticks_on_which_a_timeout_can_expire() {
 
 #[test]
 fn members_campaign_in_turn() {
-    let times = Times {
+    let timeouts = RaftTimeouts {
         election_ticks: 25,
         heartbeat_ticks: 2,
     };
     assert_eq!(
-        [0, 1, 2].map(|rank| times.election_timeout(rank)),
+        [0, 1, 2].map(|rank| timeouts.election_timeout_range(rank)),
         [27..29, 30..32, 33..35]
     );
 
     let mut follower = bench(&[1, 2, 3]);
     follower.hears(message(MessageType::MsgHeartbeat, 1));
     follower.persist();
-    follower.step(Inputs::default(), follower.node.ticks_to_wait());
+    follower.step(StepInputs::default(), follower.node.ticks_to_wait());
     assert_eq!(
-        follower.node.lead.leader, 0,
+        follower.node.known_leader.leader_id, 0,
         "it stops following the leader on time"
     );
 }
@@ -327,16 +334,16 @@ fn members_campaign_in_turn() {
 fn a_leader_hands_over_to_the_most_advanced_follower_at_once() {
     let mut leader = bench(&[1, 2, 3]);
     elect(&mut leader);
-    let last = leader.node.raw.raft.raft_log.last_index();
-    let term = leader.node.raw.raft.term;
+    let last = leader.node.raw_node.raft.raft_log.last_index();
+    let term = leader.node.raw_node.raft.term;
     leader.hears(Message {
         from: 3,
         index: last,
         ..message(MessageType::MsgAppendResponse, term)
     });
-    let hand_over = |to: &[u64]| Inputs {
-        hand_over: to.iter().copied().collect(),
-        ..Inputs::default()
+    let hand_over = |to: &[u64]| StepInputs {
+        transfer_candidates: to.iter().copied().collect(),
+        ..StepInputs::default()
     };
     let effects = leader.step(hand_over(&[2, 3]), 0);
     let asked: Vec<_> = effects
@@ -355,23 +362,23 @@ fn a_member_whose_next_entry_was_dropped_learns_where_the_log_begins() {
     elect(&mut leader);
     let proposals: VecDeque<Bytes> = (0..9).map(|_| Bytes::from_static(b"batch")).collect();
     leader.step(
-        Inputs {
+        StepInputs {
             proposals,
-            ..Inputs::default()
+            ..StepInputs::default()
         },
         0,
     );
     leader.persist();
-    let term = leader.node.raw.raft.term;
+    let term = leader.node.raw_node.raft.term;
     leader.hears(Message {
         index: 10,
         ..message(MessageType::MsgAppendResponse, term)
     });
     leader.step(
-        Inputs {
-            applied: 10,
-            compact: 8,
-            ..Inputs::default()
+        StepInputs {
+            applied_index: 10,
+            compact_index: 8,
+            ..StepInputs::default()
         },
         0,
     );
@@ -402,7 +409,7 @@ fn a_member_whose_next_entry_was_dropped_learns_where_the_log_begins() {
     };
     let mut absent = bench(&[1, 2, 3]);
     let effects = absent.hears(beginning.clone());
-    assert!(effects.behind && effects.messages.is_empty() && absent.jobs.is_empty());
+    assert!(effects.needs_snapshot && effects.messages.is_empty() && absent.jobs.is_empty());
     // A member that has received the state since says so, and gets the next entries.
     let mut refilled = bench(&[1, 2, 3]);
     let entries: Vec<Message> = (1..=8).map(|index| append(term, index, 8)).collect();
@@ -411,9 +418,9 @@ fn a_member_whose_next_entry_was_dropped_learns_where_the_log_begins() {
         .for_each(|entry| drop(refilled.hears(entry)));
     refilled.persist();
     refilled.step(
-        Inputs {
-            applied: 8,
-            ..Inputs::default()
+        StepInputs {
+            applied_index: 8,
+            ..StepInputs::default()
         },
         0,
     );
@@ -424,7 +431,7 @@ fn a_member_whose_next_entry_was_dropped_learns_where_the_log_begins() {
         .chain(refilled.persist().messages)
         .next()
         .expect("an answer");
-    assert!(!effects.behind && !answered.reject);
+    assert!(!effects.needs_snapshot && !answered.reject);
     assert_eq!(
         (answered.msg_type, answered.index),
         (MessageType::MsgAppendResponse, 8)
@@ -452,9 +459,9 @@ fn a_follower_does_not_propose() {
     follower.persist();
     let proposals = [Bytes::from_static(b"a")].into();
     let effects = follower.step(
-        Inputs {
+        StepInputs {
             proposals,
-            ..Inputs::default()
+            ..StepInputs::default()
         },
         0,
     );
@@ -482,25 +489,25 @@ fn a_follower_does_not_pass_on_what_was_meant_for_a_leader() {
 
 #[test]
 fn a_leader_drops_no_entries_while_a_member_rejoins() {
-    for rejoining in [BTreeSet::new(), BTreeSet::from([2])] {
+    for compaction_hold_requests in [BTreeSet::new(), BTreeSet::from([2])] {
         let mut bench = bench(&[1]);
-        bench.node.log_bytes = 20_000;
+        bench.node.max_log_bytes = 20_000;
         let proposals = vec![Bytes::from(vec![0; 1_000]); 100].into();
         bench.step(
-            Inputs {
+            StepInputs {
                 proposals,
-                ..Inputs::default()
+                ..StepInputs::default()
             },
             0,
         );
         bench.persist();
 
-        let is_free = rejoining.is_empty();
-        let inputs = Inputs {
-            rejoining,
-            applied: 100,
-            ..Inputs::default()
+        let is_free = compaction_hold_requests.is_empty();
+        let inputs = StepInputs {
+            compaction_hold_requests,
+            applied_index: 100,
+            ..StepInputs::default()
         };
-        assert_eq!(bench.step(inputs, 1).compactable.is_some(), is_free);
+        assert_eq!(bench.step(inputs, 1).compactable_index.is_some(), is_free);
     }
 }

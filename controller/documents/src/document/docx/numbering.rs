@@ -4,72 +4,81 @@ use std::collections::{HashMap, HashSet};
 
 use roxmltree::Node;
 
-use super::styles::{self, ParagraphStyle};
+use super::styles::{self, DocxParagraphStyle};
 use crate::document::numerals;
-use crate::document::package::Xml;
-use crate::document::script::Look;
+use crate::document::package::XmlNodeExt;
+use crate::document::script::RunFormatting;
 
-const LEVELS: usize = 9;
+const MAX_LIST_LEVELS: usize = 9;
 
-pub(super) struct Numbering<'a> {
+pub(super) struct DocxNumbering<'a> {
     lists: HashMap<u32, Node<'a, 'a>>,
     definitions: HashMap<&'a str, Node<'a, 'a>>,
     /// The last number of each level. Lists with the same definition count together.
-    counters: HashMap<&'a str, [Option<i64>; LEVELS]>,
+    counters: HashMap<&'a str, [Option<i64>; MAX_LIST_LEVELS]>,
     /// The levels of lists that have had an item.
-    begun: HashSet<(u32, usize)>,
+    started_levels: HashSet<(u32, usize)>,
 }
 
-impl<'a> Numbering<'a> {
+impl<'a> DocxNumbering<'a> {
     pub fn new(root: Node<'a, 'a>) -> Self {
         // A definition may only refer to that of a list style.
         let linked = |definition: Node<'a, 'a>| {
-            let style = definition.value("numStyleLink")?;
-            root.all("abstractNum")
-                .find(|other| other.value("styleLink") == Some(style))
+            let style = definition.child_val("numStyleLink")?;
+            root.children_named("abstractNum")
+                .find(|other| other.child_val("styleLink") == Some(style))
         };
         Self {
             lists: root
-                .all("num")
-                .filter_map(|list| Some((list.number("numId")?, list)))
+                .children_named("num")
+                .filter_map(|list| Some((list.parse_attr("numId")?, list)))
                 .collect(),
             definitions: root
-                .all("abstractNum")
+                .children_named("abstractNum")
                 .filter_map(|one| Some((one.attr("abstractNumId")?, linked(one).unwrap_or(one))))
                 .collect(),
             counters: HashMap::new(),
-            begun: HashSet::new(),
+            started_levels: HashSet::new(),
         }
     }
 
-    /// Counts a paragraph, and returns its number if it has one.
-    pub fn next(&mut self, style: &ParagraphStyle) -> Option<String> {
-        let list = *self.lists.get(&style.list?)?;
-        let definition = *self.definitions.get(list.value("abstractNumId")?)?;
-        let of_style = || {
+    /// Counts a paragraph, and returns its list number if it has one.
+    pub fn next_number(&mut self, style: &DocxParagraphStyle) -> Option<String> {
+        let list = *self.lists.get(&style.list_id?)?;
+        let definition = *self.definitions.get(list.child_val("abstractNumId")?)?;
+        let level_of_style = || {
             definition
-                .all("lvl")
-                .find(|rule| rule.value("pStyle") == Some(&style.id))?
-                .number("ilvl")
+                .children_named("lvl")
+                .find(|level_definition| level_definition.child_val("pStyle") == Some(&style.id))?
+                .parse_attr("ilvl")
         };
-        let level = style.level.or_else(of_style).unwrap_or(0).min(LEVELS - 1);
+        let level = style
+            .list_level
+            .or_else(level_of_style)
+            .unwrap_or(0)
+            .min(MAX_LIST_LEVELS - 1);
 
-        let changes = |level| {
-            list.all("lvlOverride")
-                .find(|rule| rule.number("ilvl") == Some(level))
+        let level_override = |level| {
+            list.children_named("lvlOverride")
+                .find(|level_definition| level_definition.parse_attr("ilvl") == Some(level))
         };
-        let rule = |level: usize| {
-            let own = changes(level).and_then(|changes| changes.child("lvl"));
-            own.or_else(|| {
+        let level_definition = |level: usize| {
+            let current_level =
+                level_override(level).and_then(|level_override| level_override.child("lvl"));
+            current_level.or_else(|| {
                 definition
-                    .all("lvl")
-                    .find(|rule| rule.number("ilvl") == Some(level))
+                    .children_named("lvl")
+                    .find(|level_definition| level_definition.parse_attr("ilvl") == Some(level))
             })
         };
-        let restart = |level| changes(level)?.child("startOverride")?.number::<i64>("val");
+        let start_override = |level| {
+            level_override(level)?
+                .child("startOverride")?
+                .parse_attr::<i64>("val")
+        };
         let start = |level| {
-            restart(level)
-                .or_else(|| rule(level)?.child("start")?.number("val"))
+            start_override(level)
+                .or_else(|| level_definition(level)?.child("start")?.parse_attr("val"))
                 .unwrap_or(0)
         };
 
@@ -77,28 +86,30 @@ impl<'a> Numbering<'a> {
             .counters
             .entry(definition.attr("abstractNumId")?)
             .or_default();
-        if self.begun.insert((style.list?, level)) && restart(level).is_some() {
+        if self.started_levels.insert((style.list_id?, level)) && start_override(level).is_some() {
             counters[level] = None;
         }
         counters[level] = Some(counters[level].map_or(start(level), |last| last.saturating_add(1)));
         for (deeper, counter) in counters.iter_mut().enumerate().skip(level + 1) {
             // The articles of a law run on through its chapters.
-            let after = rule(deeper).and_then(|rule| rule.child("lvlRestart")?.number("val"));
-            if level < after.unwrap_or(deeper) {
+            let restart_after = level_definition(deeper).and_then(|level_definition| {
+                level_definition.child("lvlRestart")?.parse_attr("val")
+            });
+            if level < restart_after.unwrap_or(deeper) {
                 *counter = None;
             }
         }
 
-        let own = rule(level)?;
-        let mut text = own.value("lvlText")?.to_owned();
-        if own.value("numFmt") == Some("bullet") {
-            return check_mark(own, &text);
+        let current_level = level_definition(level)?;
+        let mut text = current_level.child_val("lvlText")?.to_owned();
+        if current_level.child_val("numFmt") == Some("bullet") {
+            return checklist_mark(current_level, &text);
         }
         for (outer, counter) in counters.iter_mut().enumerate().take(level + 1) {
-            let format = rule(outer)
-                .and_then(|rule| rule.value("numFmt"))
-                .filter(|_| own.flag("isLgl") != Some(true));
-            let number = numerals::write(
+            let format = level_definition(outer)
+                .and_then(|level_definition| level_definition.child_val("numFmt"))
+                .filter(|_| current_level.child_flag("isLgl") != Some(true));
+            let number = numerals::format_number(
                 *counter.get_or_insert(start(outer)),
                 format.unwrap_or("decimal"),
             );
@@ -108,10 +119,12 @@ impl<'a> Numbering<'a> {
     }
 }
 
-/// A bullet says nothing, unless it is that of a checklist.
-fn check_mark(rule: Node<'_, '_>, text: &str) -> Option<String> {
+/// A bullet carries no meaning, unless it is the check box of a checklist.
+fn checklist_mark(level_definition: Node<'_, '_>, text: &str) -> Option<String> {
     let bullet = text.chars().next()?;
-    let font = styles::with(Look::default(), rule.child("rPr")).font;
+    let font =
+        styles::apply_run_properties(RunFormatting::default(), level_definition.child("rPr"))
+            .symbol_font;
     let bullet = font.map_or(bullet, |font| font.decode(bullet));
     "☐□☑☒✓✗".contains(bullet).then(|| bullet.to_string())
 }

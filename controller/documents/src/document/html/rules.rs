@@ -1,25 +1,25 @@
 //! Finds the rules of a style sheet that match an element, without trying them all.
 //!
-//! Each rule is filed under an id, a class, an attribute or a tag that its element must have. A rule such
-//! as `.note p` is filed under the class, and tried only within elements that have it.
+//! Each rule is indexed by an id, a class, an attribute or a tag that its element must have. A rule such as `.note p`
+//! is indexed by the class, and tried only within elements that have it.
 
 use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 
 use scraper::{ElementRef, Selector};
 
-/// The rules that an element's ancestors have brought into play.
-pub(super) type Scope = Rc<[usize]>;
+/// The indexes of the rules that can match because of an element's ancestors.
+pub(super) type CssRuleScope = Rc<[usize]>;
 
 #[derive(Default)]
-pub(super) struct Rules {
+pub(super) struct CssRuleIndex {
     /// Selectors with their declarations, the most specific last.
-    all: Vec<(Selector, Rc<str>)>,
-    by_own_key: HashMap<String, Vec<usize>>,
-    by_outer_key: HashMap<String, Vec<usize>>,
+    rules: Vec<(Selector, Rc<str>)>,
+    by_element_key: HashMap<String, Vec<usize>>,
+    by_ancestor_key: HashMap<String, Vec<usize>>,
 }
 
-impl Rules {
+impl CssRuleIndex {
     /// Takes selectors with their declarations, in the order of their style sheets.
     pub fn new(mut rules: Vec<(String, Rc<str>)>) -> Self {
         // Merged pages repeat their style sheets.
@@ -35,46 +35,50 @@ impl Rules {
             )
         });
 
-        let mut filed = Self::default();
+        let mut index = Self::default();
         for (text, declarations) in rules {
             let Ok(selector) = Selector::parse(&text) else {
                 continue;
             };
             let mut keys = keys_of_selector(&text);
-            let own = keys.pop().unwrap_or_default();
-            let is_narrow = |key: &String| key.starts_with(['#', '.', '[']);
-            let list = match keys.into_iter().rfind(is_narrow) {
-                Some(outer) if !is_narrow(&own) && !text.contains(['+', '~']) => {
-                    filed.by_outer_key.entry(outer)
+            let element_key = keys.pop().unwrap_or_default();
+            let is_selective = |key: &String| key.starts_with(['#', '.', '[']);
+            let list = match keys.into_iter().rfind(is_selective) {
+                Some(ancestor_key) if !is_selective(&element_key) && !text.contains(['+', '~']) => {
+                    index.by_ancestor_key.entry(ancestor_key)
                 }
-                _ => filed.by_own_key.entry(own),
+                _ => index.by_element_key.entry(element_key),
             };
-            list.or_default().push(filed.all.len());
-            filed.all.push((selector, declarations));
+            list.or_default().push(index.rules.len());
+            index.rules.push((selector, declarations));
         }
-        filed
+        index
     }
 
     /// Returns the declarations for an element, the most specific last, and the scope of its children.
-    pub fn matching(&self, element: ElementRef<'_>, scope: &Scope) -> (Vec<&str>, Scope) {
-        if self.all.is_empty() {
+    pub fn matching(
+        &self,
+        element: ElementRef<'_>,
+        scope: &CssRuleScope,
+    ) -> (Vec<&str>, CssRuleScope) {
+        if self.rules.is_empty() {
             return (Vec::new(), Rc::clone(scope));
         }
         let keys = keys_of_element(element);
-        let with_scope = |filed: &HashMap<String, Vec<usize>>| {
-            let own = keys.iter().filter_map(|key| filed.get(key)).flatten();
-            let mut indexes: Vec<_> = scope.iter().chain(own).copied().collect();
+        let with_scope = |by_key: &HashMap<String, Vec<usize>>| {
+            let keyed = keys.iter().filter_map(|key| by_key.get(key)).flatten();
+            let mut indexes: Vec<_> = scope.iter().chain(keyed).copied().collect();
             indexes.sort();
             indexes.dedup();
             indexes
         };
-        let candidates = with_scope(&self.by_own_key)
+        let candidates = with_scope(&self.by_element_key)
             .into_iter()
-            .map(|index| &self.all[index]);
+            .map(|index| &self.rules[index]);
         let matching = candidates.filter(|(selector, _)| selector.matches(&element));
         (
             matching.map(|(_, declarations)| &**declarations).collect(),
-            with_scope(&self.by_outer_key).into(),
+            with_scope(&self.by_ancestor_key).into(),
         )
     }
 }
@@ -132,12 +136,12 @@ fn keys_of_selector(selector: &str) -> Vec<String> {
         }
     }
     let key = |mut names: Vec<String>| {
-        let narrowest = ['#', '.', '['].iter().find_map(|mark| {
+        let most_selective = ['#', '.', '['].iter().find_map(|mark| {
             names
                 .iter()
                 .position(|name| name.len() > 1 && name.starts_with(*mark))
         });
-        names.swap_remove(narrowest.unwrap_or(0))
+        names.swap_remove(most_selective.unwrap_or(0))
     };
     elements.into_iter().map(key).collect()
 }

@@ -6,13 +6,13 @@ use std::rc::Rc;
 
 use scraper::{ElementRef, Html};
 
-use super::rules::{Rules, Scope};
+use super::rules::{CssRuleIndex, CssRuleScope};
 use crate::document::colour::Colour;
-use crate::document::script::{Look, Script};
+use crate::document::script::{RunFormatting, ScriptPosition};
 use crate::document::symbols::SymbolFont;
 
 /// A rule without any of these is not worth matching.
-const RELEVANT: [&str; 12] = [
+const RELEVANT_CSS_KEYWORDS: [&str; 12] = [
     "display",
     "visibility",
     "vertical-align",
@@ -28,46 +28,49 @@ const RELEVANT: [&str; 12] = [
 ];
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Style {
-    pub look: Look,
-    pub keeps_spaces: bool,
+pub(super) struct ComputedCssStyle {
+    pub formatting: RunFormatting,
+    pub preserves_whitespace: bool,
     /// The style of the numbers of list items.
-    pub numbering: Option<String>,
+    pub list_style: Option<String>,
     /// Begins and ends a paragraph.
     pub is_block: bool,
     /// Stands apart from its neighbours on the same line.
-    pub is_box: bool,
-    /// Takes no space.
+    pub is_inline_box: bool,
+    /// Takes no space, as with `display: none`.
     pub is_removed: bool,
-    /// Fully translucent, or far outside of the page.
-    is_unseen: bool,
-    has_boxes: bool,
-    scope: Scope,
+    /// Fully transparent, or far outside of the page.
+    is_invisible: bool,
+    is_flex_or_grid: bool,
+    scope: CssRuleScope,
 }
 
-pub(super) struct Styles {
-    rules: Rules,
+pub(super) struct CssStyleResolver {
+    rules: CssRuleIndex,
     /// Whether rules that are not read, or boxes that overlap, may colour a text or its background.
-    is_partial: bool,
+    has_unknown_colours: bool,
 }
 
-impl Styles {
-    pub fn of(page: &Html) -> Self {
+impl CssStyleResolver {
+    pub fn new(page: &Html) -> Self {
         let mut rules = Vec::new();
-        let mut is_partial = false;
+        let mut has_unknown_colours = false;
         for sheet in page.root_element().descendent_elements() {
-            is_partial |= sheet
+            has_unknown_colours |= sheet
                 .attr("rel")
                 .is_some_and(|kind| kind.eq_ignore_ascii_case("stylesheet"))
-                || sheet.attr("style").is_some_and(is_involved);
+                || sheet.attr("style").is_some_and(has_unsupported_css);
             if sheet.value().name() != "style" || sheet.attr("media") == Some("print") {
                 continue;
             }
-            let sheet = without_comments(&sheet.text().collect::<String>());
-            is_partial |= is_involved(&sheet);
-            for (selectors, declarations) in outer_rules(&sheet) {
+            let sheet = strip_comments(&sheet.text().collect::<String>());
+            has_unknown_colours |= has_unsupported_css(&sheet);
+            for (selectors, declarations) in top_level_rules(&sheet) {
                 let declarations = declarations.to_ascii_lowercase();
-                if !RELEVANT.iter().any(|word| declarations.contains(word)) {
+                if !RELEVANT_CSS_KEYWORDS
+                    .iter()
+                    .any(|word| declarations.contains(word))
+                {
                     continue;
                 }
                 let declarations: Rc<str> = declarations.into();
@@ -79,23 +82,24 @@ impl Styles {
             }
         }
         Self {
-            rules: Rules::new(rules),
-            is_partial,
+            rules: CssRuleIndex::new(rules),
+            has_unknown_colours,
         }
     }
 
-    /// Only its colours count: many pages are hidden until a script has run.
-    pub fn root(&self, html: ElementRef<'_>) -> Style {
-        let mut style = Style::default();
-        (style.look.colour, style.look.background) = (Colour::BLACK, Colour::WHITE);
-        let own = self.apply(html, &style);
-        (style.look.colour, style.look.background) = (own.look.colour, own.look.background);
-        style.scope = own.scope;
+    /// The style of the root element. Only its colours count: many pages are hidden until a script has run.
+    pub fn root_style(&self, html: ElementRef<'_>) -> ComputedCssStyle {
+        let mut style = ComputedCssStyle::default();
+        (style.formatting.colour, style.formatting.background) = (Colour::BLACK, Colour::WHITE);
+        let computed = self.compute(html, &style);
+        (style.formatting.colour, style.formatting.background) =
+            (computed.formatting.colour, computed.formatting.background);
+        style.scope = computed.scope;
         style
     }
 
-    pub fn apply(&self, element: ElementRef<'_>, parent: &Style) -> Style {
-        let mut style = Style::by_default(element, parent);
+    pub fn compute(&self, element: ElementRef<'_>, parent: &ComputedCssStyle) -> ComputedCssStyle {
+        let mut style = ComputedCssStyle::user_agent_default(element, parent);
         let inline = element.attr("style").unwrap_or("").to_ascii_lowercase();
         let (matching, scope) = self.rules.matching(element, &parent.scope);
         style.scope = scope;
@@ -104,46 +108,50 @@ impl Styles {
                 .split(';')
                 .filter_map(|one| one.split_once(':'))
             {
-                style.set(
+                style.set_property(
                     property.trim(),
                     value.trim().trim_end_matches("!important").trim(),
                 );
             }
         }
-        if self.is_partial {
-            if style.look.colour.looks_like(style.look.background) {
-                style.look.background = Colour::Unknown;
+        if self.has_unknown_colours {
+            if style
+                .formatting
+                .colour
+                .looks_like(style.formatting.background)
+            {
+                style.formatting.background = Colour::Unknown;
             }
             // Layouts give a box the size 0, and its children another.
-            style.look.is_tiny &= !parent.look.is_tiny;
+            style.formatting.is_tiny &= !parent.formatting.is_tiny;
         }
-        style.look.is_struck |= parent.look.is_struck;
-        style.is_unseen |= parent.is_unseen;
+        style.formatting.is_struck |= parent.formatting.is_struck;
+        style.is_invisible |= parent.is_invisible;
         style.is_removed |= parent.is_removed;
-        style.look.is_hidden |= style.is_removed || style.is_unseen;
+        style.formatting.is_hidden |= style.is_removed || style.is_invisible;
         style
     }
 }
 
-impl Style {
-    fn by_default(element: ElementRef<'_>, parent: &Self) -> Self {
+impl ComputedCssStyle {
+    fn user_agent_default(element: ElementRef<'_>, parent: &Self) -> Self {
         let name = element.value().name();
         let mut style = Self {
             is_block: is_block(name),
-            is_box: parent.has_boxes || matches!(name, "button" | "textarea" | "text"),
+            is_inline_box: parent.is_flex_or_grid || matches!(name, "button" | "textarea" | "text"),
             is_removed: element.attr("hidden").is_some(),
-            has_boxes: false,
+            is_flex_or_grid: false,
             ..parent.clone()
         };
         match name {
-            "s" | "del" | "strike" => style.look.is_struck = true,
-            "b" | "strong" | "th" => style.look.is_bold = true,
-            "sup" => style.look.script = Script::Raised,
-            "sub" => style.look.script = Script::Lowered,
-            "pre" | "textarea" => style.keeps_spaces = true,
-            "ol" => style.numbering = Some(element.attr("type").unwrap_or("decimal").to_owned()),
-            "ul" => style.numbering = None,
-            "a" | "mark" | "input" | "select" | "button" => style.look.colour = Colour::Other,
+            "s" | "del" | "strike" => style.formatting.is_struck = true,
+            "b" | "strong" | "th" => style.formatting.is_bold = true,
+            "sup" => style.formatting.script = ScriptPosition::Superscript,
+            "sub" => style.formatting.script = ScriptPosition::Subscript,
+            "pre" | "textarea" => style.preserves_whitespace = true,
+            "ol" => style.list_style = Some(element.attr("type").unwrap_or("decimal").to_owned()),
+            "ul" => style.list_style = None,
+            "a" | "mark" | "input" | "select" | "button" => style.formatting.colour = Colour::Other,
             _ => {}
         }
         for (attribute, property) in [
@@ -154,52 +162,56 @@ impl Style {
             ("background", "background"),
         ] {
             if let Some(value) = element.attr(attribute) {
-                style.set(property, &value.to_ascii_lowercase());
+                style.set_property(property, &value.to_ascii_lowercase());
             }
         }
         style
     }
 
-    fn set(&mut self, property: &str, value: &str) {
+    fn set_property(&mut self, property: &str, value: &str) {
         match (property, value) {
             ("display", _) => {
                 self.is_removed = value == "none";
                 self.is_block |= value == "block";
-                self.is_box |= matches!(value, "inline-block" | "table-cell");
-                self.has_boxes = value.ends_with("flex") || value.ends_with("grid");
+                self.is_inline_box |= matches!(value, "inline-block" | "table-cell");
+                self.is_flex_or_grid = value.ends_with("flex") || value.ends_with("grid");
             }
-            ("visibility", _) => self.look.is_hidden = matches!(value, "hidden" | "collapse"),
+            ("visibility", _) => self.formatting.is_hidden = matches!(value, "hidden" | "collapse"),
             ("text-decoration" | "text-decoration-line", _) => {
-                self.look.is_struck = value.contains("line-through")
+                self.formatting.is_struck = value.contains("line-through")
             }
-            ("opacity", _) => self.is_unseen = amount(value) == Some(0.0),
+            ("opacity", _) => self.is_invisible = numeric_value(value) == Some(0.0),
             ("left" | "top" | "text-indent", _) => {
-                self.is_unseen |= amount(value).is_some_and(|shift| shift <= -999.0)
+                self.is_invisible |= numeric_value(value).is_some_and(|shift| shift <= -999.0)
             }
             ("font" | "font-size", _) => {
-                self.look.is_bold |= value.split(' ').any(|word| word == "bold");
-                self.look.is_tiny = amount(value) == Some(0.0) || matches!(value, "1px" | "1pt")
+                self.formatting.is_bold |= value.split(' ').any(|word| word == "bold");
+                self.formatting.is_tiny =
+                    numeric_value(value) == Some(0.0) || matches!(value, "1px" | "1pt")
             }
-            ("color", "transparent") => self.look.colour = self.look.background,
-            ("color", _) => self.look.colour = Colour::named(value),
+            ("color", "transparent") => self.formatting.colour = self.formatting.background,
+            ("color", _) => self.formatting.colour = Colour::parse(value),
             ("background" | "background-color" | "background-image" | "text-shadow", _)
                 if !matches!(value, "none" | "transparent" | "inherit") =>
             {
-                self.look.background = Colour::named(value)
+                self.formatting.background = Colour::parse(value)
             }
-            ("vertical-align", "super" | "sub") => self.look.script = Script::named(value),
+            ("vertical-align", "super" | "sub") => {
+                self.formatting.script = ScriptPosition::from_name(value)
+            }
             ("font-weight", _) => {
-                self.look.is_bold =
+                self.formatting.is_bold =
                     matches!(value, "bold" | "bolder" | "600" | "700" | "800" | "900")
             }
             ("font-family", _) => {
-                self.look.font = value.split(',').next().and_then(SymbolFont::named)
+                self.formatting.symbol_font =
+                    value.split(',').next().and_then(SymbolFont::from_name)
             }
             ("list-style" | "list-style-type", _) => {
                 match value.split(' ').find(|word| !word.ends_with("side")) {
-                    Some("none" | "disc" | "circle" | "square") => self.numbering = None,
+                    Some("none" | "disc" | "circle" | "square") => self.list_style = None,
                     Some(name) if name == "decimal" || name.contains('-') => {
-                        self.numbering = Some(name.to_owned())
+                        self.list_style = Some(name.to_owned())
                     }
                     _ => {}
                 }
@@ -209,7 +221,7 @@ impl Style {
     }
 }
 
-fn is_involved(css: &str) -> bool {
+fn has_unsupported_css(css: &str) -> bool {
     [
         "@media",
         "@import",
@@ -224,7 +236,7 @@ fn is_involved(css: &str) -> bool {
 }
 
 /// A number without its unit.
-fn amount(value: &str) -> Option<f32> {
+fn numeric_value(value: &str) -> Option<f32> {
     value
         .trim_end_matches(|c: char| c.is_ascii_alphabetic() || c == '%')
         .parse()
@@ -232,12 +244,12 @@ fn amount(value: &str) -> Option<f32> {
 }
 
 fn is_block(name: &str) -> bool {
-    const BLOCKS: &str = "p div li td tr th table ol ul h1 h2 h3 h4 h5 h6 address article aside blockquote caption center dd \
+    const HTML_BLOCK_TAGS: &str = "p div li td tr th table ol ul h1 h2 h3 h4 h5 h6 address article aside blockquote caption center dd \
         details dl dt fieldset figcaption figure footer form header hr legend main nav pre section summary";
-    BLOCKS.split(' ').any(|block| block == name)
+    HTML_BLOCK_TAGS.split(' ').any(|block| block == name)
 }
 
-fn without_comments(sheet: &str) -> String {
+fn strip_comments(sheet: &str) -> String {
     let kept = sheet.split("*/").filter_map(|part| part.split("/*").next());
     kept.collect::<String>()
         .replace("<!--", "")
@@ -245,7 +257,7 @@ fn without_comments(sheet: &str) -> String {
 }
 
 /// The selectors and declarations of the rules that are not within `@media` or the like.
-fn outer_rules(sheet: &str) -> Vec<(&str, &str)> {
+fn top_level_rules(sheet: &str) -> Vec<(&str, &str)> {
     let mut rules = Vec::new();
     let mut depth = 0;
     for part in sheet.split('}') {

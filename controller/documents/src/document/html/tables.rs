@@ -1,19 +1,23 @@
-//! Reads the tables of a page, and tells them from those that only arrange it.
+//! Reads the data tables of a page, and distinguishes them from layout tables.
 
 use scraper::ElementRef;
 
-use super::styles::Style;
-use super::{Reader, number};
+use super::styles::ComputedCssStyle;
+use super::{HtmlReader, parse_attribute};
 use crate::document::colour::Colour;
-use crate::document::flow::Item;
+use crate::document::flow::FlowItem;
 use crate::document::outline::flatten;
-use crate::document::table::{Cell, Row};
-use crate::document::{Error, TEXT_BYTES};
+use crate::document::table::{TableCell, TableRow};
+use crate::document::{Error, MAX_DOCUMENT_TEXT_BYTES};
 
-impl Reader<'_> {
-    pub(super) fn table(&mut self, element: ElementRef<'_>, style: &Style) -> Result<(), Error> {
-        if is_layout(element) {
-            return self.children(element, style);
+impl HtmlReader<'_> {
+    pub(super) fn read_table(
+        &mut self,
+        element: ElementRef<'_>,
+        style: &ComputedCssStyle,
+    ) -> Result<(), Error> {
+        if is_layout_table(element) {
+            return self.read_children(element, style);
         }
         let is_group =
             |child: &ElementRef<'_>| matches!(child.value().name(), "thead" | "tbody" | "tfoot");
@@ -21,8 +25,8 @@ impl Reader<'_> {
         groups.sort_by_key(|group| group.value().name() == "tfoot");
         let before = self.items.len();
         for other in others {
-            let style = self.styles.apply(other, style);
-            self.element(other, &style)?;
+            let style = self.styles.compute(other, style);
+            self.read_element(other, &style)?;
             self.end_paragraph();
         }
         // Only a caption has text.
@@ -31,41 +35,42 @@ impl Reader<'_> {
         let mut rows = Vec::new();
         let mut bytes = 0;
         for group in groups {
-            let group_style = self.styles.apply(group, style);
+            let group_style = self.styles.compute(group, style);
             let mut spanning = Vec::new();
             for row in group
                 .child_elements()
                 .filter(|row| row.value().name() == "tr")
             {
-                let row_style = self.styles.apply(row, &group_style);
-                let mut row = self.row(row, &row_style, style.look.background, &mut spanning)?;
-                row.is_head |= group.value().name() == "thead";
+                let row_style = self.styles.compute(row, &group_style);
+                let mut row =
+                    self.read_row(row, &row_style, style.formatting.background, &mut spanning)?;
+                row.is_header |= group.value().name() == "thead";
                 if !row_style.is_removed {
-                    // Cells that reach down are copied into each row.
+                    // A cell with a `rowspan` is copied into each of its rows.
                     bytes += row.texts().map(str::len).sum::<usize>();
-                    if bytes > TEXT_BYTES {
+                    if bytes > MAX_DOCUMENT_TEXT_BYTES {
                         return Err(Error::TooLarge("64 MiB of text"));
                     }
                     rows.push(row);
                 }
             }
         }
-        self.items.push(Item::Table { rows, has_caption });
+        self.items.push(FlowItem::Table { rows, has_caption });
         Ok(())
     }
 
-    /// `spanning` has the cells that reach down from earlier rows, and how many rows each has left.
-    fn row(
+    /// `spanning` has the cells whose `rowspan` reaches down from earlier rows, and how many rows each has left.
+    fn read_row(
         &mut self,
         element: ElementRef<'_>,
-        row_style: &Style,
+        row_style: &ComputedCssStyle,
         background: Colour,
-        spanning: &mut Vec<(Cell, usize)>,
-    ) -> Result<Row, Error> {
+        spanning: &mut Vec<(TableCell, usize)>,
+    ) -> Result<TableRow, Error> {
         spanning.sort_by_key(|(cell, _)| cell.columns.start);
-        let from_above = Row::new(spanning.iter().map(|(cell, _)| cell.clone()).collect());
-        let mut row = Row {
-            is_head: true,
+        let from_above = TableRow::new(spanning.iter().map(|(cell, _)| cell.clone()).collect());
+        let mut row = TableRow {
+            is_header: true,
             ..from_above.clone()
         };
         let mut column = 0;
@@ -73,22 +78,26 @@ impl Reader<'_> {
             .child_elements()
             .filter(|child| matches!(child.value().name(), "td" | "th"))
         {
-            let style = self.styles.apply(child, row_style);
-            self.has_plain_text = false;
-            let text = flatten(&self.inside(child, &style)?);
+            let style = self.styles.compute(child, row_style);
+            self.cell_has_non_bold_text = false;
+            let text = flatten(&self.read_blocks(child, &style)?);
             if style.is_removed {
                 continue;
             }
-            while let Some(taken) = from_above.at(column) {
-                column = taken.columns.end;
+            while let Some(spanned) = from_above.cell_at(column) {
+                column = spanned.columns.end;
             }
-            let mut cell = Cell::new(column, number(child, "colspan").unwrap_or(1), &text);
-            let is_name = child.value().name() == "th";
-            cell.is_bold = is_name || !self.has_plain_text;
-            cell.is_shaded = style.look.background != background;
-            row.is_head &= is_name || (column == 0 && text.is_empty());
+            let mut cell = TableCell::new(
+                column,
+                parse_attribute(child, "colspan").unwrap_or(1),
+                &text,
+            );
+            let is_header_cell = child.value().name() == "th";
+            cell.is_bold = is_header_cell || !self.cell_has_non_bold_text;
+            cell.is_shaded = style.formatting.background != background;
+            row.is_header &= is_header_cell || (column == 0 && text.is_empty());
             column = cell.columns.end;
-            match number(child, "rowspan") {
+            match parse_attribute(child, "rowspan") {
                 None | Some(1) => {}
                 Some(0) => spanning.push((cell.clone(), usize::MAX)),
                 Some(rows) => spanning.push((cell.clone(), rows)),
@@ -105,11 +114,13 @@ impl Reader<'_> {
 }
 
 /// Whether a table only arranges a page, as on older intranets.
-fn is_layout(table: ElementRef<'_>) -> bool {
+fn is_layout_table(table: ElementRef<'_>) -> bool {
     let mut names = table
         .descendent_elements()
         .skip(1)
         .map(|child| child.value().name());
-    let telling = names.find(|name| matches!(*name, "th" | "thead" | "table" | "h1" | "h2" | "h3"));
-    table.attr("role") == Some("presentation") || !matches!(telling, None | Some("th" | "thead"))
+    let deciding_tag =
+        names.find(|name| matches!(*name, "th" | "thead" | "table" | "h1" | "h2" | "h3"));
+    table.attr("role") == Some("presentation")
+        || !matches!(deciding_tag, None | Some("th" | "thead"))
 }

@@ -1,8 +1,8 @@
-//! The encodings that Windows means by the numbers of its code pages and locales.
+//! Maps the numbers of Windows code pages and locales to encodings.
 
 use encoding_rs::{BIG5, EUC_KR, Encoding, GBK, SHIFT_JIS, UTF_8};
 
-pub(super) fn code_page(number: i32) -> Option<&'static Encoding> {
+pub(super) fn encoding_of(number: i32) -> Option<&'static Encoding> {
     match number {
         932 => Some(SHIFT_JIS),
         936 | 54936 => Some(GBK),
@@ -14,8 +14,8 @@ pub(super) fn code_page(number: i32) -> Option<&'static Encoding> {
 }
 
 /// The encoding in which Outlook stores an email that was sent in this code page.
-pub(super) fn of_transport(number: i32) -> Option<&'static Encoding> {
-    code_page(match number {
+pub(super) fn encoding_of_transport(number: i32) -> Option<&'static Encoding> {
+    encoding_of(match number {
         50220..=50222 | 51932 => 932,
         20936 | 52936 => 936,
         50225 | 51949 => 949,
@@ -28,10 +28,10 @@ pub(super) fn of_transport(number: i32) -> Option<&'static Encoding> {
     })
 }
 
-/// Western locales say nothing, because they are the default everywhere.
-pub(super) fn of_locale(id: i32) -> Option<&'static Encoding> {
+/// Returns `None` for Western locales, because they are the default everywhere.
+pub(super) fn encoding_of_locale(id: i32) -> Option<&'static Encoding> {
     // The low ten bits are the language.
-    code_page(match id & 0x3ff {
+    encoding_of(match id & 0x3ff {
         0x04 if matches!(id, 0x0404 | 0x0c04 | 0x1404) => 950,
         0x04 => 936,
         0x11 => 932,

@@ -10,157 +10,212 @@ use cfb::CompoundFile;
 use encoding_rs::{Encoding, WINDOWS_1252};
 use mail_parser::DateTime;
 
-use super::code_pages::{self, code_page};
-use super::letter::{self, Letter};
+use super::builder::{self, EmailBuilder};
+use super::code_pages::{self, encoding_of};
 use super::rtf;
-use crate::document::gaps::{Gap, Gaps};
-use crate::document::outline::Block;
-use crate::document::{Error, Format, damaged, html, nested, plain};
+use crate::document::outline::ParsedBlock;
+use crate::document::warnings::{WarningCollector, WarningKind};
+use crate::document::{DocumentFormat, Error, damaged, html, nested, plain};
 
-/// The stream of a message with its numbers and dates.
-pub const PROPERTIES: &str = "__properties_version1.0";
+/// The stream that holds a message's fixed-length properties: its numbers and dates.
+pub const MSG_PROPERTY_STREAM: &str = "__properties_version1.0";
 
 /// A stream's name ends with the id of its property and the code of its type.
-const STREAM: &str = "__substg1.0_";
+const MSG_STREAM_PREFIX: &str = "__substg1.0_";
 
-const CLASS: &str = "001A";
-const SUBJECT: &str = "0037";
-const DETAILS: [(&str, &str); 3] = [("From", "0C1A"), ("To", "0E04"), ("Cc", "0E03")];
-const PLAIN_BODY: &str = "1000";
-const RTF_BODY: &str = "1009";
-const HTML_BODY: &str = "1013";
-const ATTACHED_DATA: &str = "3701";
+const PID_MESSAGE_CLASS: &str = "001A";
+const PID_SUBJECT: &str = "0037";
+const ADDRESS_PROPERTY_IDS: [(&str, &str); 3] = [("From", "0C1A"), ("To", "0E04"), ("Cc", "0E03")];
+const PID_PLAIN_BODY: &str = "1000";
+const PID_RTF_BODY: &str = "1009";
+const PID_HTML_BODY: &str = "1013";
+const PID_ATTACHMENT_DATA: &str = "3701";
 /// The long name of a file, its short name, and the name that is shown.
-const ATTACHED_NAMES: [&str; 3] = ["3707", "3704", "3001"];
-const CONTENT_ID: &str = "3712";
-/// With their types.
-const SENT_AT: u32 = 0x0039_0040;
-const CODE_PAGE: u32 = 0x3ffd_0003;
-const TRANSPORT_CODE_PAGE: u32 = 0x3fde_0003;
-const LOCALE: u32 = 0x3ff1_0003;
+const ATTACHMENT_NAME_PROPERTY_IDS: [&str; 3] = ["3707", "3704", "3001"];
+const PID_ATTACHMENT_CONTENT_ID: &str = "3712";
+/// Property tags, each of which is an id and a type.
+const PID_TAG_SUBMIT_TIME: u32 = 0x0039_0040;
+const PID_TAG_MESSAGE_CODE_PAGE: u32 = 0x3ffd_0003;
+const PID_TAG_INTERNET_CODE_PAGE: u32 = 0x3fde_0003;
+const PID_TAG_MESSAGE_LOCALE: u32 = 0x3ff1_0003;
 
-/// Windows counts from 1601, in steps of 100 ns.
-const SECONDS_BEFORE_1970: i64 = 11_644_473_600;
-const STEPS_PER_SECOND: i64 = 10_000_000;
+/// A Windows FILETIME counts from 1601, in ticks of 100 ns.
+const FILETIME_EPOCH_OFFSET_SECONDS: i64 = 11_644_473_600;
+const FILETIME_TICKS_PER_SECOND: i64 = 10_000_000;
 
-struct Storage<'a>(CompoundFile<Cursor<&'a [u8]>>);
+struct OutlookMsgReader<'a>(CompoundFile<Cursor<&'a [u8]>>);
 
-pub fn read(file: &[u8], gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
+pub fn read(file: &[u8], warnings: &mut WarningCollector) -> Result<Vec<ParsedBlock>, Error> {
     let streams = CompoundFile::open(Cursor::new(file)).map_err(|error| damaged("email", error))?;
-    Storage(streams).message("", gaps)
+    OutlookMsgReader(streams).read_message("", warnings)
 }
 
-impl Storage<'_> {
-    fn message(&mut self, folder: &str, gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
-        if self.text(folder, CLASS, gaps).as_deref() == Some("IPM.Note.SMIME") {
-            return Err(Error::SealedMail);
+impl OutlookMsgReader<'_> {
+    fn read_message(
+        &mut self,
+        storage: &str,
+        warnings: &mut WarningCollector,
+    ) -> Result<Vec<ParsedBlock>, Error> {
+        if self
+            .text_property(storage, PID_MESSAGE_CLASS, warnings)
+            .as_deref()
+            == Some("IPM.Note.SMIME")
+        {
+            return Err(Error::EncryptedMail);
         }
-        let mut letter = Letter::default();
-        letter.subject = self.text(folder, SUBJECT, gaps).unwrap_or_default();
-        for (name, id) in DETAILS {
-            letter.detail(name, &self.text(folder, id, gaps).unwrap_or_default());
+        let mut email = EmailBuilder::default();
+        email.subject = self
+            .text_property(storage, PID_SUBJECT, warnings)
+            .unwrap_or_default();
+        for (name, id) in ADDRESS_PROPERTY_IDS {
+            email.add_header(
+                name,
+                &self
+                    .text_property(storage, id, warnings)
+                    .unwrap_or_default(),
+            );
         }
-        letter.detail("Date", &self.date(folder).unwrap_or_default());
-        letter.add_body(self.body(folder, gaps)?)?;
+        email.add_header("Date", &self.sent_date(storage).unwrap_or_default());
+        email.add_body(self.read_body(storage, warnings)?)?;
 
-        let entries = self.0.read_storage(format!("{folder}/"));
+        let entries = self.0.read_storage(format!("{storage}/"));
         let attachments: Vec<_> = entries
             .map_err(|error| damaged("email", error))?
             .filter(|entry| entry.name().starts_with("__attach"))
-            .map(|entry| format!("{folder}/{}", entry.name()))
+            .map(|entry| format!("{storage}/{}", entry.name()))
             .collect();
-        for folder in attachments {
-            self.attachment(&folder, &mut letter, gaps)?;
+        for storage in attachments {
+            self.read_attachment(&storage, &mut email, warnings)?;
         }
         let mut blocks = Vec::new();
-        letter.write(&mut blocks)?;
+        email.write(&mut blocks)?;
         Ok(blocks)
     }
 
-    fn body(&mut self, folder: &str, gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
-        if let Some(page) = self.text(folder, HTML_BODY, gaps) {
-            return html::read_mail(&page, gaps);
+    fn read_body(
+        &mut self,
+        storage: &str,
+        warnings: &mut WarningCollector,
+    ) -> Result<Vec<ParsedBlock>, Error> {
+        if let Some(html) = self.text_property(storage, PID_HTML_BODY, warnings) {
+            return html::read_mail(&html, warnings);
         }
-        let text = self.text(folder, PLAIN_BODY, gaps);
-        let wrapped = self.binary(folder, RTF_BODY, gaps);
-        let page = wrapped.as_deref().and_then(rtf::html);
-        match (page, text) {
-            (Some(page), None) => html::read_mail(&page, gaps),
-            (Some(page), Some(text)) if has_letters_of(&page, &text) => {
-                html::read_mail(&page, gaps)
+        let text = self.text_property(storage, PID_PLAIN_BODY, warnings);
+        let rtf_body = self.binary_property(storage, PID_RTF_BODY, warnings);
+        let html = rtf_body.as_deref().and_then(rtf::extract_html);
+        match (html, text) {
+            (Some(html), None) => html::read_mail(&html, warnings),
+            (Some(html), Some(text)) if has_letters_of(&html, &text) => {
+                html::read_mail(&html, warnings)
             }
-            (_, Some(text)) => plain::read(Format::Text, &text, gaps),
+            (_, Some(text)) => plain::read(DocumentFormat::Text, &text, warnings),
             (None, None) => {
-                gaps.add(Gap::Objects, wrapped.is_some().into());
+                warnings.add(WarningKind::EmbeddedObjects, rtf_body.is_some().into());
                 Ok(Vec::new())
             }
         }
     }
 
-    fn attachment(
+    fn read_attachment(
         &mut self,
-        folder: &str,
-        letter: &mut Letter,
-        gaps: &mut Gaps,
+        storage: &str,
+        email: &mut EmailBuilder,
+        warnings: &mut WarningCollector,
     ) -> Result<(), Error> {
-        let name = ATTACHED_NAMES
+        let name = ATTACHMENT_NAME_PROPERTY_IDS
             .iter()
-            .find_map(|id| self.text(folder, id, gaps));
+            .find_map(|id| self.text_property(storage, id, warnings));
         let name = name.unwrap_or_default();
-        let inner = format!("{folder}/{STREAM}{ATTACHED_DATA}000D");
-        if self.0.exists(format!("{inner}/{PROPERTIES}")) {
-            let blocks = nested::within(gaps, |gaps| self.message(&inner, gaps));
-            return letter.attach(&name, blocks.unwrap_or_default());
+        let embedded_message = format!("{storage}/{MSG_STREAM_PREFIX}{PID_ATTACHMENT_DATA}000D");
+        if self
+            .0
+            .exists(format!("{embedded_message}/{MSG_PROPERTY_STREAM}"))
+        {
+            let blocks = nested::run_reader(warnings, |warnings| {
+                self.read_message(&embedded_message, warnings)
+            });
+            return email.attach(&name, blocks.unwrap_or_default());
         }
-        let Some(file) = self.binary(folder, ATTACHED_DATA, gaps) else {
-            gaps.add(Gap::Objects, 1);
+        let Some(file) = self.binary_property(storage, PID_ATTACHMENT_DATA, warnings) else {
+            warnings.add(WarningKind::EmbeddedObjects, 1);
             return Ok(());
         };
-        if crate::image::Format::of(&file).is_ok() && self.text(folder, CONTENT_ID, gaps).is_some()
+        if crate::image::ImageFormat::detect(&file).is_ok()
+            && self
+                .text_property(storage, PID_ATTACHMENT_CONTENT_ID, warnings)
+                .is_some()
         {
-            letter::count_picture(&file, gaps);
+            builder::count_picture(&file, warnings);
             return Ok(());
         }
-        letter.attach_file(&name, Format::of(&name).unwrap_or_default(), &file, gaps)
+        email.attach_file(
+            &name,
+            DocumentFormat::from_file_name(&name).unwrap_or_default(),
+            &file,
+            warnings,
+        )
     }
 
     /// A text is in UTF-16, in the sender's code page, or stored as bytes.
-    fn text(&mut self, folder: &str, id: &str, gaps: &mut Gaps) -> Option<String> {
-        let text = match self.stream(&format!("{folder}/{STREAM}{id}001F"), gaps) {
-            Some(bytes) => encoding_rs::UTF_16LE.decode(&bytes).0.replace("\r\n", "\n"),
-            None => {
-                let narrow = self.stream(&format!("{folder}/{STREAM}{id}001E"), gaps);
-                let bytes = narrow.or_else(|| self.binary(folder, id, gaps))?;
-                let stated = self.encoding(folder, id);
-                decode(bytes.strip_suffix(b"\0").unwrap_or(&bytes), stated, gaps)
-            }
-        };
+    fn text_property(
+        &mut self,
+        storage: &str,
+        id: &str,
+        warnings: &mut WarningCollector,
+    ) -> Option<String> {
+        let text =
+            match self.read_stream(&format!("{storage}/{MSG_STREAM_PREFIX}{id}001F"), warnings) {
+                Some(bytes) => encoding_rs::UTF_16LE.decode(&bytes).0.replace("\r\n", "\n"),
+                None => {
+                    let narrow = self
+                        .read_stream(&format!("{storage}/{MSG_STREAM_PREFIX}{id}001E"), warnings);
+                    let bytes = narrow.or_else(|| self.binary_property(storage, id, warnings))?;
+                    let declared = self.text_encoding(storage, id);
+                    decode(
+                        bytes.strip_suffix(b"\0").unwrap_or(&bytes),
+                        declared,
+                        warnings,
+                    )
+                }
+            };
         Some(text.trim_end_matches('\0').to_owned()).filter(|text| !text.is_empty())
     }
 
-    fn binary(&mut self, folder: &str, id: &str, gaps: &mut Gaps) -> Option<Vec<u8>> {
-        self.stream(&format!("{folder}/{STREAM}{id}0102"), gaps)
+    fn binary_property(
+        &mut self,
+        storage: &str,
+        id: &str,
+        warnings: &mut WarningCollector,
+    ) -> Option<Vec<u8>> {
+        self.read_stream(&format!("{storage}/{MSG_STREAM_PREFIX}{id}0102"), warnings)
     }
 
     /// The encoding of a text that is not in UTF-16. An attachment has that of its message.
-    fn encoding(&mut self, folder: &str, id: &str) -> Option<&'static Encoding> {
-        let attachment = folder
+    fn text_encoding(&mut self, storage: &str, id: &str) -> Option<&'static Encoding> {
+        let attachment = storage
             .rsplit_once('/')
             .filter(|(_, last)| last.starts_with("__attach"));
-        let message = attachment.map_or(folder, |(message, _)| message);
-        let mut number = |tag| self.number(message, tag).map(|value| value as i32);
-        if id == HTML_BODY {
-            return code_page(number(TRANSPORT_CODE_PAGE)?);
+        let message = attachment.map_or(storage, |(message, _)| message);
+        let mut number = |tag| {
+            self.integer_property(message, tag)
+                .map(|value| value as i32)
+        };
+        if id == PID_HTML_BODY {
+            return encoding_of(number(PID_TAG_INTERNET_CODE_PAGE)?);
         }
-        let own = number(CODE_PAGE).and_then(code_page);
-        own.or_else(|| code_pages::of_transport(number(TRANSPORT_CODE_PAGE)?))
-            .or_else(|| code_pages::of_locale(number(LOCALE)?))
+        let message_encoding = number(PID_TAG_MESSAGE_CODE_PAGE).and_then(encoding_of);
+        message_encoding
+            .or_else(|| code_pages::encoding_of_transport(number(PID_TAG_INTERNET_CODE_PAGE)?))
+            .or_else(|| code_pages::encoding_of_locale(number(PID_TAG_MESSAGE_LOCALE)?))
     }
 
     /// After a header, each property has 16 bytes: its id and type, flags, and its value.
-    fn number(&mut self, folder: &str, tag: u32) -> Option<i64> {
-        let bytes = self.stream(&format!("{folder}/{PROPERTIES}"), &mut Gaps::default())?;
-        let header = if folder.is_empty() { 32 } else { 24 };
+    fn integer_property(&mut self, storage: &str, tag: u32) -> Option<i64> {
+        let bytes = self.read_stream(
+            &format!("{storage}/{MSG_PROPERTY_STREAM}"),
+            &mut WarningCollector::default(),
+        )?;
+        let header = if storage.is_empty() { 32 } else { 24 };
         let (entries, _) = bytes.get(header..)?.as_chunks::<16>();
         let entry = entries
             .iter()
@@ -168,32 +223,41 @@ impl Storage<'_> {
         Some(i64::from_le_bytes(*entry.last_chunk()?))
     }
 
-    fn date(&mut self, folder: &str) -> Option<String> {
-        let steps = self.number(folder, SENT_AT)?;
-        let date = DateTime::from_timestamp(steps / STEPS_PER_SECOND - SECONDS_BEFORE_1970);
+    fn sent_date(&mut self, storage: &str) -> Option<String> {
+        let ticks = self.integer_property(storage, PID_TAG_SUBMIT_TIME)?;
+        let date = DateTime::from_timestamp(
+            ticks / FILETIME_TICKS_PER_SECOND - FILETIME_EPOCH_OFFSET_SECONDS,
+        );
         date.is_valid().then(|| date.to_rfc3339())
     }
 
-    fn stream(&mut self, path: &str, gaps: &mut Gaps) -> Option<Vec<u8>> {
+    fn read_stream(&mut self, path: &str, warnings: &mut WarningCollector) -> Option<Vec<u8>> {
         let mut bytes = Vec::new();
         let result = self.0.open_stream(path).ok()?.read_to_end(&mut bytes);
-        gaps.add(Gap::DamagedParts, result.is_err().into());
+        warnings.add(WarningKind::DamagedParts, result.is_err().into());
         result.ok().map(|_| bytes)
     }
 }
 
-/// A stated encoding outranks a guess if the bytes fit it, unless it is only Windows' default.
-fn decode(bytes: &[u8], stated: Option<&'static Encoding>, gaps: &mut Gaps) -> String {
-    let trusted = stated.filter(|stated| *stated != WINDOWS_1252 && str::from_utf8(bytes).is_err());
-    match trusted.and_then(|one| one.decode_without_bom_handling_and_without_replacement(bytes)) {
+/// A declared encoding overrides detection if the bytes fit it, unless it is only Windows' default.
+fn decode(
+    bytes: &[u8],
+    declared: Option<&'static Encoding>,
+    warnings: &mut WarningCollector,
+) -> String {
+    let trusted =
+        declared.filter(|declared| *declared != WINDOWS_1252 && str::from_utf8(bytes).is_err());
+    match trusted
+        .and_then(|encoding| encoding.decode_without_bom_handling_and_without_replacement(bytes))
+    {
         Some(text) => text.replace("\r\n", "\n"),
-        None => letter::decode(bytes, stated.map(Encoding::name), gaps),
+        None => builder::decode_text(bytes, declared.map(Encoding::name), warnings),
     }
 }
 
 /// RTF mixes code pages, so its text is checked against the plain form, which has only one.
-fn has_letters_of(page: &str, text: &str) -> bool {
-    let present: HashSet<char> = page.chars().collect();
+fn has_letters_of(html: &str, text: &str) -> bool {
+    let present: HashSet<char> = html.chars().collect();
     let mut letters = text.chars().filter(|c| c.is_alphabetic() && !c.is_ascii());
     letters.all(|c| present.contains(&c))
 }

@@ -5,27 +5,27 @@
 
 use roxmltree::Node;
 
-use super::number;
-use crate::document::package::Xml;
-use crate::document::pdf::Glyph;
+use super::parse_number;
+use crate::document::package::XmlNodeExt;
+use crate::document::pdf::PageGlyph;
 use crate::document::pdf::kurbo::{Affine, Point, Vec2};
 use crate::document::symbols;
 
-/// Up to this step to the next character, in ems, there is no room for a space after any character.
-const TIGHT: f64 = 0.66;
+/// Up to this advance to the next character, in ems, a space does not fit after any character.
+const MAX_SPACELESS_ADVANCE_EM: f64 = 0.66;
 
-/// Places at most `limit` characters and one more.
-pub(super) fn glyphs(
+/// Places at most `limit + 1` characters, so that the caller notices when the limit is exceeded.
+pub(super) fn place_glyphs(
     object: Node<'_, '_>,
     font: Option<Node<'_, '_>>,
     transform: Affine,
     limit: usize,
-) -> Vec<Glyph> {
-    let attribute = |name| object.attr(name).and_then(number);
+) -> Vec<PageGlyph> {
+    let attribute = |name| object.attr(name).and_then(parse_number);
     let size = attribute("Size").unwrap_or(0.0);
     let em = size * attribute("HScale").unwrap_or(1.0);
     let direction = |name| Vec2::from_angle(attribute(name).unwrap_or(0.0).to_radians());
-    let (along, onwards) = (direction("CharDirection"), direction("ReadDirection"));
+    let (char_direction, read_direction) = (direction("CharDirection"), direction("ReadDirection"));
     let name = font.and_then(|font| font.attr("FontName")).unwrap_or("");
     let is_bold = attribute("Weight").is_some_and(|weight| weight >= 700.0)
         || font.is_some_and(|font| font.is_set("Bold"))
@@ -33,12 +33,12 @@ pub(super) fn glyphs(
 
     let mut glyphs = Vec::new();
     let mut start = Point::ZERO;
-    for code in object.all("TextCode") {
-        start.x = code.attr("X").and_then(number).unwrap_or(start.x);
-        start.y = code.attr("Y").and_then(number).unwrap_or(start.y);
-        let text = characters(code.text().unwrap_or(""));
-        let [across, down] =
-            ["DeltaX", "DeltaY"].map(|name| steps(code.attr(name).unwrap_or(""), text.len()));
+    for code in object.children_named("TextCode") {
+        start.x = code.attr("X").and_then(parse_number).unwrap_or(start.x);
+        start.y = code.attr("Y").and_then(parse_number).unwrap_or(start.y);
+        let text = unescape_text_code(code.text().unwrap_or(""));
+        let [deltas_x, deltas_y] = ["DeltaX", "DeltaY"]
+            .map(|name| parse_deltas(code.attr(name).unwrap_or(""), text.len()));
 
         let mut origin = start;
         for (index, c) in text
@@ -46,29 +46,29 @@ pub(super) fn glyphs(
             .enumerate()
             .take((limit + 1).saturating_sub(glyphs.len()))
         {
-            let usual = usual_width(*c, index.checked_sub(1).map(|before| text[before]));
-            let step = match (across.get(index), down.get(index)) {
-                (None, None) if across.is_empty() && !down.is_empty() => Vec2::new(0.0, size),
-                (None, None) => onwards * usual * em,
+            let estimated = estimate_width(*c, index.checked_sub(1).map(|before| text[before]));
+            let step = match (deltas_x.get(index), deltas_y.get(index)) {
+                (None, None) if deltas_x.is_empty() && !deltas_y.is_empty() => Vec2::new(0.0, size),
+                (None, None) => read_direction * estimated * em,
                 (x, y) => Vec2::new(x.copied().unwrap_or(0.0), y.copied().unwrap_or(0.0)),
             };
-            let advance = step.dot(along) / em;
+            let advance = step.dot(char_direction) / em;
             let is_tight = advance > 0.0
-                && advance <= TIGHT.max(usual + 0.15)
-                && step.cross(along).abs() < 0.1 * size;
+                && advance <= MAX_SPACELESS_ADVANCE_EM.max(estimated + 0.15)
+                && step.cross(char_direction).abs() < 0.1 * size;
             let width = if is_tight && index + 1 < text.len() {
                 advance
             } else {
-                usual
+                estimated
             };
 
-            let placed = place(
+            let placed = place_glyph(
                 transform,
                 origin,
-                along * width * em,
-                along.turn_90() * size,
+                char_direction * width * em,
+                char_direction.turn_90() * size,
             );
-            glyphs.extend(placed.map(|glyph| Glyph {
+            glyphs.extend(placed.map(|glyph| PageGlyph {
                 c: *c,
                 is_bold,
                 ..glyph
@@ -79,8 +79,8 @@ pub(super) fn glyphs(
     glyphs
 }
 
-/// `width` leads from a character's origin along its baseline, and `height` is its size across that.
-fn place(transform: Affine, origin: Point, width: Vec2, height: Vec2) -> Option<Glyph> {
+/// `width` points from a character's origin along its baseline, and `height` is its size across the baseline.
+fn place_glyph(transform: Affine, origin: Point, width: Vec2, height: Vec2) -> Option<PageGlyph> {
     let start = transform * origin;
     let (width, height) = (
         transform * (origin + width) - start,
@@ -91,19 +91,19 @@ fn place(transform: Affine, origin: Point, width: Vec2, height: Vec2) -> Option<
     let upright = Affine::rotate(-f64::from(degrees).to_radians());
     let Point { x, y } = upright * start;
     let centre = upright.inverse() * Point::new(x + width.length() / 2.0, y - 0.3 * size);
-    (size.is_normal() && centre.is_finite()).then(|| Glyph {
+    (size.is_normal() && centre.is_finite()).then(|| PageGlyph {
         x0: x,
         x1: x + width.length(),
         y,
         size,
         degrees,
         centre,
-        ..Glyph::default()
+        ..PageGlyph::default()
     })
 }
 
 /// A character may be written as `\` and four hexadecimal digits. Line breaks only format the XML.
-fn characters(text: &str) -> Vec<char> {
+fn unescape_text_code(text: &str) -> Vec<char> {
     let mut characters = Vec::new();
     let mut rest = if text.contains('\n') {
         text.trim_ascii()
@@ -122,7 +122,7 @@ fn characters(text: &str) -> Vec<char> {
         }
         characters.push(match escaped.unwrap_or(c) {
             // Converters write these where they know only the glyph.
-            c if c == '¤' || symbols::is_private(c) => symbols::UNKNOWN,
+            c if c == '¤' || symbols::is_private_use(c) => symbols::UNKNOWN_CHAR,
             c if c.is_whitespace() => ' ',
             c => c,
         });
@@ -130,28 +130,28 @@ fn characters(text: &str) -> Vec<char> {
     characters
 }
 
-/// The first `count` steps of a list such as `1.5 g 3 2.0`, in which `g` repeats a step.
-fn steps(list: &str, count: usize) -> Vec<f64> {
-    let mut steps = Vec::new();
+/// The first `count` deltas of a list such as `1.5 g 3 2.0`, in which `g` repeats a delta.
+fn parse_deltas(list: &str, count: usize) -> Vec<f64> {
+    let mut deltas = Vec::new();
     let mut words = list.split_whitespace();
     while let Some(word) = words.next() {
-        let (times, step) = match word {
+        let (times, delta) = match word {
             "g" => (
-                words.next().and_then(number).unwrap_or(0.0) as usize,
+                words.next().and_then(parse_number).unwrap_or(0.0) as usize,
                 words.next().unwrap_or(""),
             ),
             _ => (1, word),
         };
-        steps.extend(std::iter::repeat_n(
-            number(step).unwrap_or(0.0),
-            times.min(count - steps.len()),
+        deltas.extend(std::iter::repeat_n(
+            parse_number(delta).unwrap_or(0.0),
+            times.min(count - deltas.len()),
         ));
     }
-    steps
+    deltas
 }
 
-/// In ems. Chinese fonts give signs half an em, and no gap may open within a number.
-fn usual_width(c: char, before: Option<char>) -> f64 {
+/// In ems. Chinese fonts give punctuation half an em, and no gap may open within a number.
+fn estimate_width(c: char, before: Option<char>) -> f64 {
     match c {
         '.' | ',' | ':' | '-' | '/' if before.is_none_or(|before| before.is_ascii_digit()) => 0.5,
         'i' | 'j' | 'l' | 'I' | '.' | ',' | ':' | ';' | '\'' | '!' | ' ' => 0.3,

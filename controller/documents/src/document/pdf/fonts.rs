@@ -1,7 +1,7 @@
-//! Finds out which characters glyphs stand for.
+//! Maps glyphs to Unicode characters.
 //!
-//! hayro knows what a font's encoding and `ToUnicode` say. Chinese PDFs often have neither, so Adobe's
-//! character collections and the embedded font's own table are tried next.
+//! hayro knows what a font's encoding and `ToUnicode` say. Chinese PDFs often have neither, so Adobe's character
+//! collections and the embedded font's own `cmap` table are tried next.
 
 use std::cell::OnceCell;
 use std::collections::HashMap;
@@ -14,56 +14,56 @@ use hayro_interpret::hayro_syntax::object::{self, Array, Dict, Name, Stream};
 use icu_normalizer::ComposingNormalizerBorrowed;
 use skrifa::{FontRef, MetadataProvider};
 
+use super::font_weight::BoldDetector;
 use super::gbk;
-use super::weight::Weights;
-use crate::document::symbols::{self, SymbolFont, UNKNOWN};
+use crate::document::symbols::{self, SymbolFont, UNKNOWN_CHAR};
 
 /// Parts of the names of bold fonts. Chinese documents use SimHei in place of bold.
-const BOLD: [&str; 5] = ["Bold", "bold", "Black", "Heavy", "SimHei"];
+const BOLD_FONT_NAME_PARTS: [&str; 5] = ["Bold", "bold", "Black", "Heavy", "SimHei"];
 
-pub(super) struct Fonts<'a> {
+pub(super) struct PdfFontCache<'a> {
     pdf: &'a Pdf,
-    /// By the hash of their program, and their name.
-    known: HashMap<(u128, String), Rc<Font>>,
-    /// The descriptions of all fonts with codes of several bytes.
-    composite: OnceCell<Vec<Dict<'a>>>,
+    /// The fonts seen so far, by the hash of their font program and by their name.
+    known: HashMap<(u128, String), Rc<PdfFont>>,
+    /// The dictionaries of all composite (Type 0) fonts, whose codes have several bytes.
+    composite_fonts: OnceCell<Vec<Dict<'a>>>,
     has_gbk: OnceCell<bool>,
-    weights: Weights,
+    weights: BoldDetector,
 }
 
 #[derive(Default)]
-pub(super) struct Font {
+pub(super) struct PdfFont {
     is_bold: bool,
     name: String,
-    symbols: Option<SymbolFont>,
+    symbol_font: Option<SymbolFont>,
     program: Option<FontData>,
-    fallback: OnceCell<Fallback>,
+    fallback: OnceCell<FallbackUnicodeMap>,
 }
 
-struct Fallback {
-    /// One for each description of a font of this name.
-    collections: Vec<Option<Collection>>,
+struct FallbackUnicodeMap {
+    /// One for each font dictionary with this name.
+    collections: Vec<Option<CidCharacterCollection>>,
     by_glyph: HashMap<u32, char>,
 }
 
-/// Maps codes to the numbers of a collection such as Adobe-GB1, and those to characters.
-struct Collection {
-    numbers: CMap,
-    characters: CMap,
+/// Maps codes to the CIDs of a character collection such as Adobe-GB1, and those to characters.
+struct CidCharacterCollection {
+    code_to_cid: CMap,
+    cid_to_unicode: CMap,
 }
 
-impl<'a> Fonts<'a> {
+impl<'a> PdfFontCache<'a> {
     pub fn new(pdf: &'a Pdf) -> Self {
         Self {
             pdf,
             known: HashMap::new(),
-            composite: OnceCell::new(),
+            composite_fonts: OnceCell::new(),
             has_gbk: OnceCell::new(),
-            weights: Weights::default(),
+            weights: BoldDetector::default(),
         }
     }
 
-    pub fn of(&mut self, glyph: &Glyph<'_>) -> Rc<Font> {
+    pub fn font_of(&mut self, glyph: &Glyph<'_>) -> Rc<PdfFont> {
         let Glyph::Outline(glyph) = glyph else {
             return Rc::default();
         };
@@ -74,10 +74,11 @@ impl<'a> Fonts<'a> {
             .known
             .entry((data.cache_key, data.postscript_name.unwrap_or_default()));
         let font = entry.or_insert_with_key(|(_, name)| {
-            Rc::new(Font {
-                is_bold: BOLD.iter().any(|word| name.contains(word)) || data.weight >= Some(600),
+            Rc::new(PdfFont {
+                is_bold: BOLD_FONT_NAME_PARTS.iter().any(|word| name.contains(word))
+                    || data.weight >= Some(600),
                 name: name.clone(),
-                symbols: SymbolFont::named(name),
+                symbol_font: SymbolFont::from_name(name),
                 program: Some(data.data),
                 fallback: OnceCell::new(),
             })
@@ -85,7 +86,7 @@ impl<'a> Fonts<'a> {
         font.clone()
     }
 
-    pub fn is_bold(&mut self, font: &Font, run: &GlyphRun<'_, '_>) -> bool {
+    pub fn is_bold(&mut self, font: &PdfFont, run: &GlyphRun<'_, '_>) -> bool {
         match font.program {
             Some(_) => font.is_bold,
             None => self.weights.is_bold(run),
@@ -103,41 +104,41 @@ impl<'a> Fonts<'a> {
             let mut fonts = objects
                 .filter_map(|object| object.into_dict())
                 .chain(inline);
-            fonts.any(|font| gbk::is_font(&font))
+            fonts.any(|font| gbk::is_gbk_font(&font))
         })
     }
 
     /// Appends the characters of a glyph.
-    pub fn write(&self, font: &Font, glyph: &Glyph<'_>, text: &mut String) {
-        let stated = glyph
+    pub fn push_characters(&self, font: &PdfFont, glyph: &Glyph<'_>, text: &mut String) {
+        let declared = glyph
             .as_unicode()
-            .filter(|stated| !matches!(stated, BfString::Char('\0' | UNKNOWN)));
-        let found = stated.or_else(|| match glyph {
+            .filter(|declared| !matches!(declared, BfString::Char('\0' | UNKNOWN_CHAR)));
+        let found = declared.or_else(|| match glyph {
             Glyph::Outline(glyph) => font
                 .fallback
-                .get_or_init(|| self.fallback(font))
-                .identify(glyph),
+                .get_or_init(|| self.build_fallback(font))
+                .lookup(glyph),
             Glyph::Type3(_) => None,
         });
-        let mut push = |c: char| match font.symbols {
-            // Where Symbol has no private code, only a Latin letter is certain to be a raw one.
-            Some(SymbolFont::Symbol) if !symbols::is_private(c) && !c.is_ascii_alphabetic() => {
-                push_plain(c, text)
+        let mut push = |c: char| match font.symbol_font {
+            // In Symbol, outside the private use area, only a Latin letter is certain to be an unmapped code.
+            Some(SymbolFont::Symbol) if !symbols::is_private_use(c) && !c.is_ascii_alphabetic() => {
+                push_normalized(c, text)
             }
-            Some(symbols) => push_plain(symbols.decode(c), text),
+            Some(symbol_font) => push_normalized(symbol_font.decode(c), text),
             // Word's bullet, in whichever font stood in for Symbol.
             None if c == '\u{f0b7}' => text.push('•'),
-            None => push_plain(c, text),
+            None => push_normalized(c, text),
         };
         match found {
             Some(BfString::Char(c)) => push(c),
             Some(BfString::String(several)) => several.chars().for_each(push),
-            None => push(UNKNOWN),
+            None => push(UNKNOWN_CHAR),
         }
     }
 
-    fn fallback(&self, font: &Font) -> Fallback {
-        let composite = self.composite.get_or_init(|| {
+    fn build_fallback(&self, font: &PdfFont) -> FallbackUnicodeMap {
+        let composite = self.composite_fonts.get_or_init(|| {
             let all = self
                 .pdf
                 .objects()
@@ -150,12 +151,12 @@ impl<'a> Fonts<'a> {
             dict.get::<Name<'_>>("BaseFont")
                 .is_some_and(|name| name.as_str().rsplit('+').next() == Some(&font.name))
         };
-        let mut descriptions: Vec<_> = composite.iter().filter(has_name).collect();
-        descriptions.dedup_by_key(|dict| {
+        let mut dictionaries: Vec<_> = composite.iter().filter(has_name).collect();
+        dictionaries.dedup_by_key(|dict| {
             (
                 dict.get::<Name<'_>>("Encoding"),
                 dict.get_ref("Encoding"),
-                family(dict),
+                cid_family(dict),
             )
         });
 
@@ -166,12 +167,15 @@ impl<'a> Fonts<'a> {
             for (code, glyph) in program.charmap().mappings() {
                 by_glyph
                     .entry(glyph.to_u32())
-                    .or_insert(char::from_u32(code).unwrap_or(UNKNOWN));
+                    .or_insert(char::from_u32(code).unwrap_or(UNKNOWN_CHAR));
             }
             by_glyph.remove(&0);
         }
-        Fallback {
-            collections: descriptions.into_iter().map(Collection::of).collect(),
+        FallbackUnicodeMap {
+            collections: dictionaries
+                .into_iter()
+                .map(CidCharacterCollection::from_font)
+                .collect(),
             by_glyph,
         }
     }
@@ -179,13 +183,14 @@ impl<'a> Fonts<'a> {
 
 /// Appends a character as people type it. Fonts share glyphs between Chinese characters and radicals, and
 /// PDFs often name the radical.
-pub(super) fn push_plain(c: char, text: &mut String) {
-    const RADICALS: &str = "⺟⺠⻁⻄⻅⻆⻉⻋⻑⻓⻔⻘⻙⻚⻛⻜⻝⻢⻣⻤⻥⻦⻧⻨⻩⻬⻮⻰⻳⼾";
-    const CHARACTERS: &str = "母民虎西见角贝车長长门青韦页风飞食马骨鬼鱼鸟卤麦黄齐齿龙龟户";
+pub(super) fn push_normalized(c: char, text: &mut String) {
+    const CJK_RADICALS: &str = "⺟⺠⻁⻄⻅⻆⻉⻋⻑⻓⻔⻘⻙⻚⻛⻜⻝⻢⻣⻤⻥⻦⻧⻨⻩⻬⻮⻰⻳⼾";
+    const CJK_RADICAL_EQUIVALENTS: &str =
+        "母民虎西见角贝车長长门青韦页风飞食马骨鬼鱼鸟卤麦黄齐齿龙龟户";
     match c {
-        '\u{2e80}'..='\u{2fdf}' | '\u{f900}'..='\u{fb06}' => match RADICALS
+        '\u{2e80}'..='\u{2fdf}' | '\u{f900}'..='\u{fb06}' => match CJK_RADICALS
             .chars()
-            .zip(CHARACTERS.chars())
+            .zip(CJK_RADICAL_EQUIVALENTS.chars())
             .find(|(radical, _)| *radical == c)
         {
             Some((_, character)) => text.push(character),
@@ -196,20 +201,22 @@ pub(super) fn push_plain(c: char, text: &mut String) {
         // A soft hyphen that is drawn is a hyphen, or a minus.
         '\u{ad}' => text.push('-'),
         _ if c.is_whitespace() => text.push(' '),
-        _ if c.is_control() || symbols::is_private(c) || c == '\u{ffff}' => text.push(UNKNOWN),
+        _ if c.is_control() || symbols::is_private_use(c) || c == '\u{ffff}' => {
+            text.push(UNKNOWN_CHAR)
+        }
         _ => text.push(c),
     }
 }
 
-impl Fallback {
-    fn identify(&self, glyph: &OutlineGlyph) -> Option<BfString> {
-        // hayro does not say which description a glyph has, so all of them have to agree.
-        let mut answers = self
+impl FallbackUnicodeMap {
+    fn lookup(&self, glyph: &OutlineGlyph) -> Option<BfString> {
+        // hayro does not say which font dictionary a glyph comes from, so all of them have to agree.
+        let mut candidates = self
             .collections
             .iter()
-            .map(|collection| collection.as_ref()?.identify(glyph.char_code()));
-        let first = answers.next().flatten();
-        let agreed = first.filter(|first| answers.all(|other| other.as_ref() == Some(first)));
+            .map(|collection| collection.as_ref()?.lookup(glyph.char_code()));
+        let first = candidates.next().flatten();
+        let agreed = first.filter(|first| candidates.all(|other| other.as_ref() == Some(first)));
         agreed.or_else(|| {
             self.by_glyph
                 .get(&glyph.glyph_id().to_u32())
@@ -219,11 +226,11 @@ impl Fallback {
     }
 }
 
-impl Collection {
-    fn of(font: &Dict<'_>) -> Option<Self> {
+impl CidCharacterCollection {
+    fn from_font(font: &Dict<'_>) -> Option<Self> {
         let load = |name| CMap::parse(load_embedded(name)?, load_embedded);
         let encoding = font.get::<Name<'_>>("Encoding");
-        let numbers = match &encoding {
+        let code_to_cid = match &encoding {
             Some(name) if name.starts_with(b"Identity") => CMap::identity_h(),
             Some(name) => load(CMapName::from_bytes(name))?,
             None => CMap::parse(
@@ -232,18 +239,18 @@ impl Collection {
             )?,
         };
         Some(Self {
-            numbers,
-            characters: load(family(font)?.ucs2_cmap()?)?,
+            code_to_cid,
+            cid_to_unicode: load(cid_family(font)?.ucs2_cmap()?)?,
         })
     }
 
-    fn identify(&self, code: u32) -> Option<BfString> {
-        let number = (1..=4).find_map(|bytes| self.numbers.lookup_cid_code(code, bytes))?;
-        self.characters.lookup_bf_string(number)
+    fn lookup(&self, code: u32) -> Option<BfString> {
+        let cid = (1..=4).find_map(|bytes| self.code_to_cid.lookup_cid_code(code, bytes))?;
+        self.cid_to_unicode.lookup_bf_string(cid)
     }
 }
 
-fn family(font: &Dict<'_>) -> Option<CidFamily> {
+fn cid_family(font: &Dict<'_>) -> Option<CidFamily> {
     let descendant = font
         .get::<Array<'_>>("DescendantFonts")?
         .iter::<Dict<'_>>()

@@ -5,20 +5,20 @@
 
 use std::collections::BTreeSet;
 
-use super::spans::{self, Glyph};
+use super::spans::{self, PageGlyph};
 
 /// The fewest tiles, and the fewest bytes of one. A table may have pale zeros and dashes.
-const TILES: usize = 3;
-const TILE_BYTES: usize = 5;
+const MIN_WATERMARK_TILES: usize = 3;
+const MIN_WATERMARK_TILE_BYTES: usize = 5;
 
 /// The most different texts of a tiled watermark, including those that the page's edge cuts.
-const TEXTS: usize = 32;
+const MAX_WATERMARK_TEXTS: usize = 32;
 
 /// Pale text of this size is a watermark, wherever it is.
-const HUGE: f64 = 40.0;
+const WATERMARK_FONT_SIZE_THRESHOLD: f64 = 40.0;
 
 /// Removes the watermarks, and returns each of their texts once.
-pub(super) fn take(glyphs: &mut Vec<Glyph>) -> Vec<String> {
+pub(super) fn extract(glyphs: &mut Vec<PageGlyph>) -> Vec<String> {
     if !glyphs.iter().any(|glyph| glyph.is_pale) {
         return Vec::new();
     }
@@ -35,41 +35,49 @@ pub(super) fn take(glyphs: &mut Vec<Glyph>) -> Vec<String> {
         .filter(|run| run[0].is_pale)
     {
         let lines = run.chunk_by(|a, b| a.degrees == b.degrees && a.is_followed_by(b));
-        let lines: Vec<_> = lines.flat_map(|line| spans::join(line.to_vec())).collect();
+        let lines: Vec<_> = lines
+            .flat_map(|line| spans::join_glyphs(line.to_vec()))
+            .collect();
         let distinct: BTreeSet<_> = lines.iter().map(|line| line.text.clone()).collect();
-        let is_tiled = lines.len() >= TILES
-            && distinct.len() <= TEXTS.min(lines.len() / 2)
-            && distinct.iter().any(|text| text.len() >= TILE_BYTES)
+        let is_tiled = lines.len() >= MIN_WATERMARK_TILES
+            && distinct.len() <= MAX_WATERMARK_TEXTS.min(lines.len() / 2)
+            && distinct
+                .iter()
+                .any(|text| text.len() >= MIN_WATERMARK_TILE_BYTES)
             && lines
                 .iter()
                 .any(|line| (line.area.y0 - lines[0].area.y0).abs() > line.size);
-        if is_tiled || (distinct.len() <= TEXTS && (run[0].size >= HUGE || crosses(run, &dark))) {
+        if is_tiled
+            || (distinct.len() <= MAX_WATERMARK_TEXTS
+                && (run[0].size >= WATERMARK_FONT_SIZE_THRESHOLD || overlaps_dark_text(run, &dark)))
+        {
             let is_cut = |text: &String| {
                 distinct
                     .iter()
-                    .any(|whole| whole != text && whole.contains(text))
+                    .any(|longer| longer != text && longer.contains(text))
             };
             texts.extend(distinct.iter().filter(|text| !is_cut(text)).cloned());
-            run.iter_mut().for_each(|glyph| glyph.is_hidden = true);
+            run.iter_mut().for_each(|glyph| glyph.is_removed = true);
         }
     }
-    glyphs.retain(|glyph| !glyph.is_hidden);
+    glyphs.retain(|glyph| !glyph.is_removed);
     texts.into_iter().collect()
 }
 
 /// Whether a run is drawn over other text, and is not its shadow. `dark` is sorted from the top.
-fn crosses(run: &[Glyph], dark: &[Glyph]) -> bool {
-    let (mut crossing, mut twins) = (0, 0);
+fn overlaps_dark_text(run: &[PageGlyph], dark: &[PageGlyph]) -> bool {
+    let (mut crossing, mut identical) = (0, 0);
     for glyph in run.iter().filter(|glyph| glyph.c != ' ') {
-        let reach = 0.5 * glyph.size;
-        let [start, end] = [-reach, reach]
+        let max_offset = 0.5 * glyph.size;
+        let [start, end] = [-max_offset, max_offset]
             .map(|offset| dark.partition_point(|other| other.centre.y < glyph.centre.y + offset));
-        let is_below =
-            |other: &&Glyph| (other.centre.x - glyph.centre.x).abs() < 0.5 * (glyph.x1 - glyph.x0);
+        let is_below = |other: &&PageGlyph| {
+            (other.centre.x - glyph.centre.x).abs() < 0.5 * (glyph.x1 - glyph.x0)
+        };
         let below = || dark[start..end].iter().filter(is_below);
         crossing += usize::from(below().next().is_some());
-        twins += usize::from(below().any(|other| other.c == glyph.c));
+        identical += usize::from(below().any(|other| other.c == glyph.c));
     }
     let inked = run.iter().filter(|glyph| glyph.c != ' ').count();
-    crossing > 0 && 5 * twins < 4 * inked
+    crossing > 0 && 5 * identical < 4 * inked
 }

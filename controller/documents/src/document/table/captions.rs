@@ -1,25 +1,25 @@
 //! Makes the titles, the unit and the section rows of a table the heading of its rows.
 //!
-//! A caption that outlives its rows states something false, so in doubt an earlier one ends.
+//! A caption that outlasts its rows states something false, so in doubt the earlier caption ends.
 
-use super::head::Above;
-use super::words::{self, NUMERALS};
-use super::{Cell, Row};
+use super::header::PrecedingRows;
+use super::words::{self, CHINESE_NUMERALS};
+use super::{TableCell, TableRow};
 use crate::document::caption;
-use crate::document::outline::Block;
+use crate::document::outline::ParsedBlock;
 
 /// Lower levels are for what stands above a table.
-const FIRST_LEVEL: usize = 10;
+const FIRST_CAPTION_LEVEL: usize = 10;
 
-/// More rows of one cell than these are a list.
-const TITLES: usize = 3;
+/// More single-cell rows than these are a list, not titles.
+const MAX_TABLE_TITLES: usize = 3;
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Captions {
-    titles: Vec<Cell>,
+pub(super) struct TableCaptions {
+    titles: Vec<TableCell>,
     pub unit: Option<String>,
     /// Outermost first.
-    sections: Vec<Cell>,
+    sections: Vec<TableCell>,
     /// How many sections the table has had, and whether one has had a total.
     section_count: usize,
     has_totals: bool,
@@ -27,84 +27,93 @@ pub(super) struct Captions {
     has_plain_sections: bool,
     /// Whether it has had a section row that was only merged.
     has_merged_sections: bool,
-    /// What the outline has been given.
-    shown: Vec<String>,
+    /// The captions that the outline currently has.
+    emitted: Vec<String>,
 }
 
-impl Captions {
-    /// Takes the rows of one cell above a table. They replace all earlier titles.
-    pub fn begin_table(&mut self, cells: Vec<Cell>, blocks: &mut Vec<Block>) {
-        let is_title = |cell: &Cell| {
+impl TableCaptions {
+    /// Takes the single-cell rows above a table. They replace all earlier titles.
+    pub fn begin_table(&mut self, cells: Vec<TableCell>, blocks: &mut Vec<ParsedBlock>) {
+        let is_title = |cell: &TableCell| {
             words::is_title(&cell.text)
                 || !(words::is_prose(&cell.text)
-                    || has_value(&cell.text)
+                    || has_labelled_value(&cell.text)
                     || cell.text.starts_with(['`', '-', '=', '_']))
         };
-        let is_list = cells.iter().filter(|cell| is_title(cell)).count() > TITLES;
+        let is_list = cells.iter().filter(|cell| is_title(cell)).count() > MAX_TABLE_TITLES;
         let mut titles = Vec::new();
         self.sections.clear();
         (self.section_count, self.has_totals) = (0, false);
         (self.has_plain_sections, self.has_merged_sections) = (false, false);
         for cell in cells {
-            if words::is_unit(&cell.text) {
+            if words::is_unit_caption(&cell.text) {
                 self.unit = Some(cell.text);
-            } else if is_title(&cell) && titles.len() < TITLES && (!is_list || cell.is_bold) {
+            } else if is_title(&cell)
+                && titles.len() < MAX_TABLE_TITLES
+                && (!is_list || cell.is_bold)
+            {
                 titles.push(cell);
                 self.titles.clone_from(&titles);
             } else {
-                self.show(blocks);
-                blocks.push(Block::Text(cell.text));
+                self.emit(blocks);
+                blocks.push(ParsedBlock::Text(cell.text));
             }
         }
-        self.show(blocks);
+        self.emit(blocks);
     }
 
     pub fn has_numbered_title(&self) -> bool {
         self.titles
             .iter()
-            .any(|title| caption::is_title(&title.text))
+            .any(|title| caption::is_table_caption(&title.text))
     }
 
     /// Forgets all that the previous table had.
     pub fn end_table(&mut self) {
         *self = Self {
-            shown: std::mem::take(&mut self.shown),
+            emitted: std::mem::take(&mut self.emitted),
             ..Self::default()
         };
     }
 
-    /// Takes the rows of one cell within a table, above `rows`. Returns whether one of them may as well
-    /// be a note on the record above it, and so stays a plain line.
+    /// Takes the single-cell rows within a table, above `rows`. Returns whether one of them may also be a note on the
+    /// record above it, and so stays a plain line.
     pub fn begin_sections(
         &mut self,
-        cells: Vec<Cell>,
-        rows: &[Row],
-        above: Above,
-        blocks: &mut Vec<Block>,
+        cells: Vec<TableCell>,
+        rows: &[TableRow],
+        above: PrecedingRows,
+        blocks: &mut Vec<ParsedBlock>,
     ) -> bool {
-        let (next, is_first) = (&rows[0].cells[0], above.head);
+        let (next, is_first) = (&rows[0].cells[0], above.is_header);
         if is_first && let [only] = &cells[..] {
-            self.has_plain_sections = !is_set_off(only, next) && has_more_sections(rows);
+            self.has_plain_sections = !differs_from_record(only, next) && has_more_sections(rows);
         }
         let (mut is_nested, mut has_doubt) = (false, false);
         for cell in cells {
-            let is_record =
-                words::are_alike(&cell.text, &next.text) || cell.text.contains([',', ';', '|']);
-            let is_section = is_set_off(&cell, next) || (self.has_plain_sections && !is_record);
-            if words::is_unit(&cell.text) && has_value(&cell.text) {
+            let is_record = words::differ_only_in_numbers(&cell.text, &next.text)
+                || cell.text.contains([',', ';', '|']);
+            let is_section =
+                differs_from_record(&cell, next) || (self.has_plain_sections && !is_record);
+            if words::is_unit_caption(&cell.text) && has_labelled_value(&cell.text) {
                 self.unit = Some(cell.text);
-            } else if is_section && !words::is_prose(&cell.text) && self.sections.len() <= TITLES {
-                // The first section may have stood above the head.
+            } else if is_section
+                && !words::is_prose(&cell.text)
+                && self.sections.len() <= MAX_TABLE_TITLES
+            {
+                // The first section may have stood above the header.
                 if !is_first && self.section_count == 0 {
-                    self.titles.pop_if(|title| look(title) == look(&cell));
+                    self.titles
+                        .pop_if(|title| section_style(title) == section_style(&cell));
                 }
-                let is_only_merged = is_set_off(&cell, next) && !stands_out(&cell, next);
-                let is_expected = above.gap || self.has_merged_sections || self.has_plain_sections;
-                let may_be_note = words::is_remark(&cell.text) || (is_only_merged && !is_expected);
+                let is_only_merged = differs_from_record(&cell, next) && !stands_out(&cell, next);
+                let is_expected =
+                    above.is_blank || self.has_merged_sections || self.has_plain_sections;
+                let may_be_note = words::is_warning(&cell.text) || (is_only_merged && !is_expected);
                 if may_be_note && !is_first && !is_nested {
                     has_doubt = true;
-                    blocks.push(Block::Text(cell.text));
-                    self.show(blocks);
+                    blocks.push(ParsedBlock::Text(cell.text));
+                    self.emit(blocks);
                     continue;
                 }
                 self.has_merged_sections |= is_only_merged;
@@ -112,30 +121,30 @@ impl Captions {
                     let peer = self
                         .sections
                         .iter()
-                        .position(|open| look(open) == look(&cell));
+                        .position(|open| section_style(open) == section_style(&cell));
                     self.sections.truncate(peer.unwrap_or(0));
                 }
                 self.sections.push(cell);
                 self.section_count += 1;
-                is_nested = self.sections.len() < TITLES;
+                is_nested = self.sections.len() < MAX_TABLE_TITLES;
             } else {
                 // A heading that is too long to keep still ends the section before it.
                 if is_section && cell.is_bold {
                     self.end_sections(blocks);
                 }
-                blocks.push(Block::Text(cell.text));
+                blocks.push(ParsedBlock::Text(cell.text));
             }
-            self.show(blocks);
+            self.emit(blocks);
         }
         has_doubt
     }
 
     /// The total of a whole table is not part of its last section.
-    pub fn note_row(&mut self, row: &Row, blocks: &mut Vec<Block>) {
-        if self.sections.is_empty() || !words::is_total(row.first()) {
+    pub fn track_totals(&mut self, row: &TableRow, blocks: &mut Vec<ParsedBlock>) {
+        if self.sections.is_empty() || !words::is_total(row.first_text()) {
             return;
         }
-        let label = row.first().to_lowercase();
+        let label = row.first_text().to_lowercase();
         let is_partial = label.contains("小计") || label.starts_with("sub");
         let is_grand = label.contains("总计") || label.starts_with("grand");
         if is_grand || (!is_partial && !self.has_totals && self.section_count > 1) {
@@ -144,67 +153,77 @@ impl Captions {
         self.has_totals |= !is_partial;
     }
 
-    pub fn end_sections(&mut self, blocks: &mut Vec<Block>) {
+    pub fn end_sections(&mut self, blocks: &mut Vec<ParsedBlock>) {
         self.sections.clear();
-        self.show(blocks);
+        self.emit(blocks);
     }
 
-    /// Gives the outline what has changed.
-    pub fn show(&mut self, blocks: &mut Vec<Block>) {
+    /// Emits the captions that have changed.
+    pub fn emit(&mut self, blocks: &mut Vec<ParsedBlock>) {
         let titles = self.titles.iter().map(|cell| &cell.text);
         let sections = self.sections.iter().map(|cell| &cell.text);
-        let wanted = titles.chain(&self.unit).chain(sections).cloned().collect();
-        self.replace(wanted, blocks);
+        let captions = titles.chain(&self.unit).chain(sections).cloned().collect();
+        self.emit_changes(captions, blocks);
     }
 
     /// Ends the captions in the outline, but remembers them for the next page.
-    pub fn hide(&mut self, blocks: &mut Vec<Block>) {
-        self.replace(Vec::new(), blocks);
+    pub fn suspend(&mut self, blocks: &mut Vec<ParsedBlock>) {
+        self.emit_changes(Vec::new(), blocks);
     }
 
-    fn replace(&mut self, wanted: Vec<String>, blocks: &mut Vec<Block>) {
-        let kept = wanted
+    fn emit_changes(&mut self, captions: Vec<String>, blocks: &mut Vec<ParsedBlock>) {
+        let unchanged = captions
             .iter()
-            .zip(&self.shown)
+            .zip(&self.emitted)
             .take_while(|(new, old)| new == old)
             .count();
-        if kept == wanted.len() && kept < self.shown.len() {
-            blocks.push(Block::Caption(FIRST_LEVEL + kept, String::new()));
+        if unchanged == captions.len() && unchanged < self.emitted.len() {
+            blocks.push(ParsedBlock::Caption(
+                FIRST_CAPTION_LEVEL + unchanged,
+                String::new(),
+            ));
         }
-        for (index, text) in wanted.iter().enumerate().skip(kept) {
-            blocks.push(Block::Caption(FIRST_LEVEL + index, text.clone()));
+        for (index, text) in captions.iter().enumerate().skip(unchanged) {
+            blocks.push(ParsedBlock::Caption(
+                FIRST_CAPTION_LEVEL + index,
+                text.clone(),
+            ));
         }
-        self.shown = wanted;
+        self.emitted = captions;
     }
 }
 
-/// Removes the paragraphs at the end that are a table's title or unit.
-pub(super) fn take_above(blocks: &mut Vec<Block>, mut is_set_off: bool) -> Vec<Cell> {
+/// Removes and returns the last paragraphs, if they are a table's title or unit.
+pub(super) fn take_preceding_titles(
+    blocks: &mut Vec<ParsedBlock>,
+    mut looks_like_title: bool,
+) -> Vec<TableCell> {
     let mut cells = Vec::new();
-    while let Some(Block::Text(text)) = blocks.last() {
+    while let Some(ParsedBlock::Text(text)) = blocks.last() {
         if !text.trim().is_empty() {
-            let is_unit = words::is_unit(text) && !text.contains("; ");
-            let is_line = !words::is_prose(text) && !has_value(text) && !text.ends_with('.');
-            if cells.len() == TITLES
-                || !(is_unit || words::is_title(text) || (is_set_off && is_line))
+            let is_unit = words::is_unit_caption(text) && !text.contains("; ");
+            let is_line =
+                !words::is_prose(text) && !has_labelled_value(text) && !text.ends_with('.');
+            if cells.len() == MAX_TABLE_TITLES
+                || !(is_unit || words::is_title(text) || (looks_like_title && is_line))
             {
                 break;
             }
-            cells.insert(0, Cell::new(0, 1, text));
+            cells.insert(0, TableCell::new(0, 1, text));
             // A title stands above its unit.
-            is_set_off = is_unit;
+            looks_like_title = is_unit;
         }
         blocks.pop();
     }
     cells
 }
 
-/// Makes one cell of a section's name that has several, in a table of `width` columns. Exports repeat it
-/// in every column, and Chinese tables give its number a column of its own.
-pub(super) fn merge(row: &mut Row, width: usize) {
-    let first = row.first();
+/// Merges the cells of a section's name into one, in a table of `width` columns. Exports repeat the name in every
+/// column, and Chinese tables give its number a column of its own.
+pub(super) fn merge_section_row(row: &mut TableRow, width: usize) {
+    let first = row.first_text();
     let bare = first.trim_matches(['(', '（', ')', '）', '、']);
-    let is_numeral = !bare.is_empty() && bare.chars().all(|c| NUMERALS.contains(c));
+    let is_numeral = !bare.is_empty() && bare.chars().all(|c| CHINESE_NUMERALS.contains(c));
     let is_name =
         || first.chars().count() > 1 && !words::has_digit(first) && !words::is_placeholder(first);
     let text = match &row.cells[..] {
@@ -230,21 +249,21 @@ pub(super) fn merge(row: &mut Row, width: usize) {
     (row.cells[0].text, row.cells[0].columns) = (text, columns);
 }
 
-/// Whether a row of one cell differs from a record that only lacks its values.
-pub(super) fn is_set_off(cell: &Cell, label: &Cell) -> bool {
+/// Whether a single-cell row differs from a record that only lacks its values.
+pub(super) fn differs_from_record(cell: &TableCell, label: &TableCell) -> bool {
     cell.columns.len() > label.columns.len() || stands_out(cell, label)
 }
 
-/// Whether it differs by more than its width. Notes are merged too.
-fn stands_out(cell: &Cell, label: &Cell) -> bool {
+/// Whether a cell differs from a record's label by more than its width. Notes are merged too.
+fn stands_out(cell: &TableCell, label: &TableCell) -> bool {
     (cell.is_bold && !label.is_bold)
         || (cell.is_shaded && !label.is_shaded)
         || cell.text.ends_with([':', '：'])
         || is_numbered(&cell.text) && !is_numbered(&label.text)
 }
 
-/// Whether later rows of one cell each stand alone above records.
-fn has_more_sections(rows: &[Row]) -> bool {
+/// Whether later single-cell rows each stand alone above records.
+fn has_more_sections(rows: &[TableRow]) -> bool {
     let widths: Vec<_> = rows
         .iter()
         .map(|row| row.cells.len())
@@ -255,7 +274,7 @@ fn has_more_sections(rows: &[Row]) -> bool {
 }
 
 /// What the sections of one level have in common.
-fn look(cell: &Cell) -> [bool; 5] {
+fn section_style(cell: &TableCell) -> [bool; 5] {
     let is_bracketed = cell.text.starts_with(['(', '（']);
     [
         cell.is_bold,
@@ -269,10 +288,10 @@ fn look(cell: &Cell) -> [bool; 5] {
 /// As in `二、贷款` or `（二）贷款`.
 fn is_numbered(text: &str) -> bool {
     let text = text.trim_start_matches(['(', '（']);
-    let rest = text.trim_start_matches(|c| NUMERALS.contains(c));
+    let rest = text.trim_start_matches(|c| CHINESE_NUMERALS.contains(c));
     rest.len() < text.len() && rest.starts_with(['、', ')', '）'])
 }
 
-fn has_value(text: &str) -> bool {
-    words::has_colon(text.trim_end_matches([':', '：']))
+fn has_labelled_value(text: &str) -> bool {
+    words::has_inline_label(text.trim_end_matches([':', '：']))
 }

@@ -1,4 +1,4 @@
-//! Tells what kind of text a cell has: a number, a name, a unit or a total, in English and Chinese.
+//! Classifies the text of a cell as a number, a column name, a unit or a total, in English and Chinese.
 //!
 //! The lists only add to the evidence of a table's layout. A word that they lack causes a warning at worst.
 
@@ -6,10 +6,10 @@ use std::collections::HashSet;
 use std::sync::LazyLock;
 
 /// The longest text that is looked up, in bytes.
-const WORD_BYTES: usize = 48;
+const MAX_LOOKUP_WORD_BYTES: usize = 48;
 
 /// Endings that often name a column or a form's field, and hardly ever fill one in.
-const NAMES: &str = "名称 姓名 户名 品名 药名 通用名 英文名 成分 成份 含量 性状 贮藏 包装 本金 利息 内容 说明 描述 备注 摘要 问题 答案 回答 定义 含义 要求 结果 剂量 用法 用量 规格 \
+const COLUMN_NAME_ENDINGS: &str = "名称 姓名 户名 品名 药名 通用名 英文名 成分 成份 含量 性状 贮藏 包装 本金 利息 内容 说明 描述 备注 摘要 问题 答案 回答 定义 含义 要求 结果 剂量 用法 用量 规格 \
     金额 余额 限额 价格 单价 数量 费用 利率 费率 比例 占比 期限 日期 时间 电话 手机 邮箱 地址 职务 职责 职业 职称 岗位 类型 类别 \
     种类 状态 等级 级别 序号 编号 账号 卡号 单号 工号 床号 号码 代码 编码 住院号 门诊号 项目 科目 指标 单位 范围 上限 下限 标准 \
     性别 年龄 体重 身高 民族 籍贯 学历 血型 科室 部门 机构 病区 诊断 标本 过敏史 适应症 禁忌 有效期 厂家 产地 币种 开户行 药品 \
@@ -20,41 +20,44 @@ const NAMES: &str = "名称 姓名 户名 品名 药名 通用名 英文名 成�
     drug patient sex gender age weight height ward bed diagnosis allergy doctor specimen strength route owner role";
 
 /// What people write in place of a number, or tick on a form. These never name a column alone.
-const VALUES: &str = "- -- --- – — —— / \\ ? . .. ... … * x × √ ✓ n/a na n.a. nd nil null nan none unknown pending tbd \
+const PLACEHOLDER_VALUES: &str = "- -- --- – — —— / \\ ? . .. ... … * x × √ ✓ n/a na n.a. nd nil null nan none unknown pending tbd \
     negative positive normal avoid contraindicated free waived 无 暂无 未测 未查 未检出 未知 不详 待定 待查 阴性 阳性 禁用 慎用 \
     忌用 停用 遵医嘱 不适用 不推荐 不宜 不宜使用 禁止 禁止使用 酌减 免费 免收 面议 同上";
 
-const UNITS: &str = "% ‰ g kg mg μg ug ml l mmol/l mg/l g/l mg/kg mmhg cm mm m h min days years usd eur cny rmb $ € ¥ \
+const MEASUREMENT_UNITS: &str = "% ‰ g kg mg μg ug ml l mmol/l mg/l g/l mg/kg mmhg cm mm m h min days years usd eur cny rmb $ € ¥ \
     元 万元 亿元 千元 百万元 美元 克 毫克 千克 毫升 天 岁 人 次 个 笔 户 例";
 
-const REMARK_OPENINGS: &str = "not never do don't avoid monitor stop see contraindicated warning caution danger 警告 注意 警示";
-const PROHIBITIONS: &str = "禁用 慎用 忌用 禁止 严禁 不得 不宜 请勿 切勿 避免";
+const WARNING_FIRST_WORDS: &str = "not never do don't avoid monitor stop see contraindicated warning caution danger 警告 注意 警示";
+const PROHIBITION_WORDS: &str = "禁用 慎用 忌用 禁止 严禁 不得 不宜 请勿 切勿 避免";
 
 #[rustfmt::skip]
-const SIGNATURES: &[&str] = &[
+const SIGNATURE_LABELS: &[&str] = &[
     "签名", "签字", "签章", "盖章", "制表人", "填表人", "signature", "signed", "by",
 ];
 #[rustfmt::skip]
-const SIGNERS: &[&str] = &[
+const SIGNER_ROLE_LABELS: &[&str] = &[
     "制表", "审核", "审核人", "审核者", "复核", "复核人", "审批", "审批人", "批准", "批准人",
     "经办", "经办人", "负责人", "填报人", "核对", "核对人", "检验者", "报告人", "approved", "checked",
     "reviewer", "approver",
 ];
 
 #[rustfmt::skip]
-const CORNERS: &[&str] = &[
+const CORNER_CELL_LABELS: &[&str] = &[
     "项目", "科目", "指标", "参数", "字段", "类别", "item", "parameter", "field", "property",
     "indicator", "category",
 ];
 
-pub(super) const NUMERALS: &str = "一二三四五六七八九十";
+pub(super) const CHINESE_NUMERALS: &str = "一二三四五六七八九十";
 
-static NAME_SET: LazyLock<HashSet<&str>> = LazyLock::new(|| NAMES.split(' ').collect());
-static VALUE_SET: LazyLock<HashSet<&str>> = LazyLock::new(|| VALUES.split(' ').collect());
-static UNIT_SET: LazyLock<HashSet<&str>> = LazyLock::new(|| UNITS.split(' ').collect());
+static COLUMN_NAME_SET: LazyLock<HashSet<&str>> =
+    LazyLock::new(|| COLUMN_NAME_ENDINGS.split(' ').collect());
+static PLACEHOLDER_SET: LazyLock<HashSet<&str>> =
+    LazyLock::new(|| PLACEHOLDER_VALUES.split(' ').collect());
+static MEASUREMENT_UNIT_SET: LazyLock<HashSet<&str>> =
+    LazyLock::new(|| MEASUREMENT_UNITS.split(' ').collect());
 
 /// Whether a text states the unit of a table's numbers, such as `单位：万元` or `(in thousands)`.
-pub fn is_unit(text: &str) -> bool {
+pub fn is_unit_caption(text: &str) -> bool {
     let text = text.to_lowercase().replace('：', ":").replace(" :", ":");
     let labels = [
         "单位:",
@@ -79,7 +82,7 @@ pub fn is_title(text: &str) -> bool {
         .find_map(|word| text.strip_prefix(word));
     let is_numbered = rest.is_some_and(|rest| {
         let number: String = rest.trim_start().chars().take(3).collect();
-        number.contains(char::is_numeric) || number.starts_with(|c| NUMERALS.contains(c))
+        number.contains(char::is_numeric) || number.starts_with(|c| CHINESE_NUMERALS.contains(c))
     });
     let is_named = text.ends_with('表') && !text.ends_with("下表") && !text.contains('，');
     (is_numbered || is_named) && !is_prose(&text)
@@ -107,29 +110,30 @@ pub fn is_note(text: &str) -> bool {
 }
 
 /// Whether a text is a usual name of a column or a field.
-pub(super) fn is_name(text: &str) -> bool {
-    if text.len() > WORD_BYTES {
+pub(super) fn is_known_name(text: &str) -> bool {
+    if text.len() > MAX_LOOKUP_WORD_BYTES {
         return false;
     }
     let name = text.split(['(', '（']).next().unwrap_or(text).trim_end();
     if name.is_ascii() {
         let last = name.rsplit([' ', '_']).next();
-        return last.is_some_and(|word| is_among(&NAME_SET, word));
+        return last.is_some_and(|word| contains_ignoring_case(&COLUMN_NAME_SET, word));
     }
     // Chinese forms stretch short labels with spaces.
     let name = name.replace(' ', "");
     let mut endings = name.char_indices().rev().skip(1).take(2);
-    endings.any(|(at, _)| NAME_SET.contains(&name[at..]))
+    endings.any(|(at, _)| COLUMN_NAME_SET.contains(&name[at..]))
 }
 
 /// Whether a word stands in for a number.
 pub(super) fn is_placeholder(text: &str) -> bool {
-    is_among(&VALUE_SET, text)
+    contains_ignoring_case(&PLACEHOLDER_SET, text)
 }
 
 /// Whether a text gives the unit of the name above it.
-pub(super) fn is_measure(text: &str) -> bool {
-    (text.starts_with(['(', '（', '[']) && !is_number(text)) || is_among(&UNIT_SET, text)
+pub(super) fn is_column_unit(text: &str) -> bool {
+    (text.starts_with(['(', '（', '[']) && !is_number(text))
+        || contains_ignoring_case(&MEASUREMENT_UNIT_SET, text)
 }
 
 pub(super) fn is_total(text: &str) -> bool {
@@ -140,28 +144,28 @@ pub(super) fn is_total(text: &str) -> bool {
 }
 
 /// Whether a text warns or forbids, and so is about a record rather than the name of others.
-pub(super) fn is_remark(text: &str) -> bool {
+pub(super) fn is_warning(text: &str) -> bool {
     let text = text.to_lowercase();
     let first = text.split([' ', ':', '：']).next().unwrap_or("");
     text.ends_with(['!', '！'])
         || (text.ends_with('.') && text.split(' ').count() > 2)
-        || REMARK_OPENINGS.split(' ').any(|word| word == first)
-        || PROHIBITIONS.split(' ').any(|word| text.contains(word))
+        || WARNING_FIRST_WORDS.split(' ').any(|word| word == first)
+        || PROHIBITION_WORDS.split(' ').any(|word| text.contains(word))
 }
 
 /// Whether a label asks for a signature, as `医师签名` and `Checked by:` do.
 pub(super) fn is_signature(text: &str) -> bool {
-    label_ends_with(text, SIGNATURES)
+    label_ends_with(text, SIGNATURE_LABELS)
 }
 
 /// Whether a label is the role of someone who signs a table. A list of steps or duties has these too.
 pub(super) fn is_signer(text: &str) -> bool {
-    label_ends_with(text, SIGNERS)
+    label_ends_with(text, SIGNER_ROLE_LABELS)
 }
 
 /// Whether a text names a column of labels, whatever they are.
-pub(super) fn is_corner(text: &str) -> bool {
-    label_ends_with(text, CORNERS)
+pub(super) fn is_corner_label(text: &str) -> bool {
+    label_ends_with(text, CORNER_CELL_LABELS)
 }
 
 pub(super) fn is_year(text: &str) -> bool {
@@ -175,7 +179,8 @@ pub(super) fn has_digit(text: &str) -> bool {
 /// Whether a text is one number, without a unit of letters.
 pub(super) fn is_number(text: &str) -> bool {
     has_digit(text)
-        && shape(text).all(|c| matches!(c, '%' | '(' | ')' | '$' | '€' | '£' | '¥' | '￥' | '*'))
+        && non_numeric_chars(text)
+            .all(|c| matches!(c, '%' | '(' | ')' | '$' | '€' | '£' | '¥' | '￥' | '*'))
 }
 
 /// Whether a text begins with a number, as `5 mg`, `<0.1` and dates do.
@@ -186,18 +191,18 @@ pub(super) fn is_quantity(text: &str) -> bool {
 }
 
 /// Whether two texts differ only in their numbers, as `5 mg` and `20 mg` do.
-pub(super) fn are_alike(one: &str, other: &str) -> bool {
-    has_digit(one) && has_digit(other) && shape(one).eq(shape(other))
+pub(super) fn differ_only_in_numbers(one: &str, other: &str) -> bool {
+    has_digit(one) && has_digit(other) && non_numeric_chars(one).eq(non_numeric_chars(other))
 }
 
-/// Whether a text has a label of its own, as in `Ward: 3`. The colons of `08:30` and of links are none.
-pub(super) fn has_colon(text: &str) -> bool {
+/// Whether a text has a label of its own, as in `Ward: 3`. The colons of `08:30` and of links do not count.
+pub(super) fn has_inline_label(text: &str) -> bool {
     text.split_once([':', '：'])
         .is_some_and(|(label, rest)| !is_quantity(label) && !rest.starts_with('/'))
 }
 
 /// What is left of a text without its numbers.
-fn shape(text: &str) -> impl Iterator<Item = char> {
+fn non_numeric_chars(text: &str) -> impl Iterator<Item = char> {
     let unsigned = text.trim_start_matches(['-', '+', '−', '–']);
     unsigned
         .chars()
@@ -207,7 +212,7 @@ fn shape(text: &str) -> impl Iterator<Item = char> {
 /// Whether what stands before any colon ends with one of the words.
 fn label_ends_with(text: &str, words: &[&str]) -> bool {
     let label = text.split([':', '：', '(', '（']).next().unwrap_or(text);
-    if label.len() > WORD_BYTES {
+    if label.len() > MAX_LOOKUP_WORD_BYTES {
         return false;
     }
     let mut words = words.iter().copied();
@@ -219,11 +224,11 @@ fn label_ends_with(text: &str, words: &[&str]) -> bool {
     words.any(|word| label.ends_with(word))
 }
 
-fn is_among(words: &HashSet<&str>, text: &str) -> bool {
-    if text.len() > WORD_BYTES {
+fn contains_ignoring_case(words: &HashSet<&str>, text: &str) -> bool {
+    if text.len() > MAX_LOOKUP_WORD_BYTES {
         return false;
     }
-    let mut buffer = [0; WORD_BYTES];
+    let mut buffer = [0; MAX_LOOKUP_WORD_BYTES];
     let word = &mut buffer[..text.len()];
     word.copy_from_slice(text.as_bytes());
     word.make_ascii_lowercase();

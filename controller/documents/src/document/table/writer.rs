@@ -1,236 +1,283 @@
-//! Turns a stream of rows into blocks. It holds only the rows that it must see to judge the next one.
+//! Turns a stream of rows into blocks. It buffers only the rows that it must see to classify the next one.
 
 use std::collections::BTreeSet;
 
-use super::captions::{self, Captions};
-use super::evidence::{Body, Emphasis};
-use super::head::{Above, Basis, Head, Verdict, first, later};
-use super::{COLUMNS, Cell, Row, labels, levels, numbers, record, words};
-use crate::document::gaps::{Gap, Gaps};
-use crate::document::outline::Block;
+use super::captions::{self, TableCaptions};
+use super::evidence::{RowEmphasis, TableBodySample};
+use super::header::{HeaderEvidence, PrecedingRows, RowClassification, TableHeader, first, later};
+use super::{
+    MAX_TABLE_COLUMNS, TableCell, TableRow, header_levels, labels, personal_numbers, row_text,
+    words,
+};
+use crate::document::outline::ParsedBlock;
 use crate::document::record::row_block;
-use crate::document::{Error, TEXT_BYTES, caption};
+use crate::document::warnings::{WarningCollector, WarningKind};
+use crate::document::{Error, MAX_DOCUMENT_TEXT_BYTES, caption};
 
-/// As many as Excel has. Each costs memory, however short it is.
-const ROWS: usize = 1 << 20;
+/// As many rows as Excel has. Each costs memory, however short it is.
+const MAX_TABLE_ROWS: usize = 1 << 20;
 
-/// When this many rows or bytes are held, the first half is written.
-const HELD_ROWS: usize = 256;
-const HELD_BYTES: usize = 32 << 20;
+/// When this many rows or bytes are buffered, the first half is written.
+const MAX_BUFFERED_ROWS: usize = 256;
+const MAX_BUFFERED_ROW_BYTES: usize = 32 << 20;
 
-/// The most rows of one cell that wait to become captions.
-const LONE_ROWS: usize = 32;
+/// The most single-cell rows that wait to become captions.
+const MAX_PENDING_CAPTION_ROWS: usize = 32;
 
 /// The earlier rows that show whether single digits are boxes or columns.
-const ROWS_ABOVE: usize = 8;
+const DIGIT_BOX_LOOKBACK_ROWS: usize = 8;
 
-/// What applies to the next row of a table.
+/// The header and captions that apply to the next row of a table.
 #[derive(Debug, Clone, Default)]
-pub struct Context {
-    head: Option<Head>,
-    captions: Captions,
+pub struct TableContinuation {
+    header: Option<TableHeader>,
+    captions: TableCaptions,
 }
 
 #[derive(Default)]
-pub struct Writer {
-    /// Whether the format usually has a head, as CSV does.
-    pub expects_head: bool,
-    held: Vec<Row>,
-    held_bytes: usize,
+pub struct TableWriter {
+    /// Whether the format usually has a header row, as CSV does.
+    pub expects_header: bool,
+    buffered_rows: Vec<TableRow>,
+    buffered_bytes: usize,
     /// How many columns the rows so far have reached.
     width: usize,
-    context: Context,
-    above: Above,
-    /// Rows of one cell. The next longer row decides whether they are titles, sections or notes.
-    lone: Vec<Cell>,
+    continuation: TableContinuation,
+    above: PrecedingRows,
+    /// Single-cell rows. The next longer row decides whether they are titles, sections or notes.
+    pending_cells: Vec<TableCell>,
     /// Where the cells of the current table begin.
-    columns: BTreeSet<usize>,
-    /// Whether the current table has been warned of.
-    is_doubted: bool,
-    /// Whether a row with neither a head nor labels had more than two cells.
+    column_starts: BTreeSet<usize>,
+    /// Whether the current table has already caused a warning.
+    has_warned: bool,
+    /// Whether a row with neither a header nor labels had more than two cells.
     has_wide_rows: bool,
     row_count: usize,
-    bytes: usize,
+    text_bytes: usize,
 }
 
-impl Writer {
-    pub fn new(expects_head: bool) -> Self {
+impl TableWriter {
+    pub fn new(expects_header: bool) -> Self {
         Self {
-            expects_head,
+            expects_header,
             ..Self::default()
         }
     }
 
-    /// Takes the last paragraphs as captions, if they are the table's title or unit. `is_set_off` says
-    /// that the very last one looks like a title.
-    pub fn below_titles(blocks: &mut Vec<Block>, is_set_off: bool) -> Self {
+    /// Takes the last paragraphs as captions, if they are the table's title or unit. `looks_like_title` describes the
+    /// very last one.
+    pub fn with_preceding_titles(blocks: &mut Vec<ParsedBlock>, looks_like_title: bool) -> Self {
         Self {
-            lone: captions::take_above(blocks, is_set_off),
+            pending_cells: captions::take_preceding_titles(blocks, looks_like_title),
             ..Self::default()
         }
     }
 
     /// Continues a table from the previous page.
-    pub fn resume(&mut self, context: Context, blocks: &mut Vec<Block>) {
-        self.context = context;
-        self.context.captions.show(blocks);
+    pub fn resume(&mut self, continuation: TableContinuation, blocks: &mut Vec<ParsedBlock>) {
+        self.continuation = continuation;
+        self.continuation.captions.emit(blocks);
     }
 
     /// Takes the next row, and appends to `blocks` any earlier ones that are now decided.
     pub fn push(
         &mut self,
-        mut row: Row,
-        blocks: &mut Vec<Block>,
-        gaps: &mut Gaps,
+        mut row: TableRow,
+        blocks: &mut Vec<ParsedBlock>,
+        warnings: &mut WarningCollector,
     ) -> Result<(), Error> {
         row.cells.retain(|cell| !cell.text.is_empty());
-        if row.cells.iter().any(|cell| cell.columns.start >= COLUMNS) {
+        if row
+            .cells
+            .iter()
+            .any(|cell| cell.columns.start >= MAX_TABLE_COLUMNS)
+        {
             return Err(Error::TooLarge("16,384 columns"));
         }
-        if row.cells.is_empty() && self.held.last().is_none_or(|last| last.cells.is_empty()) {
+        if row.cells.is_empty()
+            && self
+                .buffered_rows
+                .last()
+                .is_none_or(|last| last.cells.is_empty())
+        {
             return Ok(());
         }
         self.row_count += usize::from(!row.cells.is_empty());
-        if self.row_count > ROWS {
+        if self.row_count > MAX_TABLE_ROWS {
             return Err(Error::TooLarge("1,048,576 rows in a table"));
         }
-        let head = self.context.head.iter().flat_map(|head| &head.levels);
-        numbers::join(
+        let header = self
+            .continuation
+            .header
+            .iter()
+            .flat_map(|header| &header.levels);
+        personal_numbers::join(
             &mut row,
-            head.chain(self.held.iter().rev().take(ROWS_ABOVE)),
+            header.chain(
+                self.buffered_rows
+                    .iter()
+                    .rev()
+                    .take(DIGIT_BOX_LOOKBACK_ROWS),
+            ),
         );
         self.width = self.width.max(row.columns().end);
-        captions::merge(&mut row, self.width);
+        captions::merge_section_row(&mut row, self.width);
         row.cells.shrink_to_fit();
-        self.held_bytes += size(&row);
-        self.held.push(row);
-        if self.held.len() >= HELD_ROWS || self.held_bytes >= HELD_BYTES {
-            self.write(self.held.len() / 2, blocks, gaps)?;
+        self.buffered_bytes += row_bytes(&row);
+        self.buffered_rows.push(row);
+        if self.buffered_rows.len() >= MAX_BUFFERED_ROWS
+            || self.buffered_bytes >= MAX_BUFFERED_ROW_BYTES
+        {
+            self.flush_rows(self.buffered_rows.len() / 2, blocks, warnings)?;
         }
         Ok(())
     }
 
     /// Writes the remaining rows, and returns what applies to any rows that continue them.
-    pub fn finish(mut self, blocks: &mut Vec<Block>, gaps: &mut Gaps) -> Result<Context, Error> {
-        self.write(self.held.len(), blocks, gaps)?;
+    pub fn finish(
+        mut self,
+        blocks: &mut Vec<ParsedBlock>,
+        warnings: &mut WarningCollector,
+    ) -> Result<TableContinuation, Error> {
+        self.flush_rows(self.buffered_rows.len(), blocks, warnings)?;
         self.write_notes(blocks);
-        self.close_loose_rows(1, gaps);
-        self.context.captions.hide(blocks);
-        Ok(self.context)
+        self.check_unlabelled_rows(1, warnings);
+        self.continuation.captions.suspend(blocks);
+        Ok(self.continuation)
     }
 
     /// Writes at least `count` rows.
-    fn write(
+    fn flush_rows(
         &mut self,
         count: usize,
-        blocks: &mut Vec<Block>,
-        gaps: &mut Gaps,
+        blocks: &mut Vec<ParsedBlock>,
+        warnings: &mut WarningCollector,
     ) -> Result<(), Error> {
-        let mut held = std::mem::take(&mut self.held);
+        let mut buffered = std::mem::take(&mut self.buffered_rows);
         let mut done = 0;
         while done < count {
             let before = blocks.len();
-            done += self.step(&held[done..], blocks, gaps)?;
-            self.bytes += blocks[before..].iter().map(length).sum::<usize>();
-            if self.bytes > TEXT_BYTES {
+            done += self.write_next(&buffered[done..], blocks, warnings)?;
+            self.text_bytes += blocks[before..].iter().map(block_text_len).sum::<usize>();
+            if self.text_bytes > MAX_DOCUMENT_TEXT_BYTES {
                 return Err(Error::TooLarge("64 MiB of text"));
             }
         }
-        self.held_bytes -= held.drain(..done).map(|row| size(&row)).sum::<usize>();
-        self.held = held;
+        self.buffered_bytes -= buffered
+            .drain(..done)
+            .map(|row| row_bytes(&row))
+            .sum::<usize>();
+        self.buffered_rows = buffered;
         Ok(())
     }
 
-    /// Handles the first row, or the head that it begins. Returns how many rows that were.
-    fn step(
+    /// Handles the first row, or the header that it begins. Returns how many rows it consumed.
+    fn write_next(
         &mut self,
-        rows: &[Row],
-        blocks: &mut Vec<Block>,
-        gaps: &mut Gaps,
+        rows: &[TableRow],
+        blocks: &mut Vec<ParsedBlock>,
+        warnings: &mut WarningCollector,
     ) -> Result<usize, Error> {
         let row = &rows[0];
         if row.cells.is_empty() {
-            // What hangs below a table is no title of the next one.
-            let has_table = self.context.head.is_some() || self.above.loose_rows > 0;
-            if has_table && !self.above.gap && !self.lone.iter().any(|cell| cell.is_bold) {
+            // Text directly below a table is not the title of the next one.
+            let has_table = self.continuation.header.is_some() || self.above.unlabelled_rows > 0;
+            if has_table
+                && !self.above.is_blank
+                && !self.pending_cells.iter().any(|cell| cell.is_bold)
+            {
                 self.write_notes(blocks);
             }
-            self.above.gap = true;
+            self.above.is_blank = true;
             return Ok(1);
         }
-        if let Some(cell) = self.lone_cell(rows) {
-            if self.lone.len() == LONE_ROWS {
+        if let Some(cell) = self.caption_candidate(rows) {
+            if self.pending_cells.len() == MAX_PENDING_CAPTION_ROWS {
                 self.write_notes(blocks);
             }
             let may_be_below = self.may_be_caption_below(&cell, rows);
-            self.lone.push(cell);
+            self.pending_cells.push(cell);
             if may_be_below {
                 self.write_notes(blocks);
                 self.end_table();
-                self.context.captions.show(blocks);
+                self.continuation.captions.emit(blocks);
             }
             return Ok(1);
         }
 
-        self.above.title = !self.lone.is_empty();
-        if let Some(head) = &self.context.head {
-            if head.is_repeated(rows) {
-                let count = head.levels.len();
-                if self.above.title {
-                    self.context
+        self.above.is_title = !self.pending_cells.is_empty();
+        if let Some(header) = &self.continuation.header {
+            if header.is_repeated(rows) {
+                let count = header.levels.len();
+                if self.above.is_title {
+                    self.continuation
                         .captions
-                        .begin_table(std::mem::take(&mut self.lone), blocks);
+                        .begin_table(std::mem::take(&mut self.pending_cells), blocks);
                 }
-                self.above = Above {
-                    head: self.above.title,
-                    ..Above::default()
+                self.above = PrecedingRows {
+                    is_header: self.above.is_title,
+                    ..PrecedingRows::default()
                 };
                 return Ok(count);
             }
-            if self.above.gap && !head.fits(rows) {
+            if self.above.is_blank && !header.fits(rows) {
                 self.end_table();
             }
         }
-        let verdict = match &self.context.head {
-            Some(head) => later::judge(head, rows, self.above),
-            None => first::judge(rows, self.above, self.expects_head),
+        let classification = match &self.continuation.header {
+            Some(header) => later::classify(header, rows, self.above),
+            None => first::classify(rows, self.above, self.expects_header),
         };
-        match verdict {
-            Verdict::Head(head) => return Ok(self.begin(head, rows, blocks, gaps)),
-            Verdict::Suspect => self.doubt(gaps),
-            Verdict::Data => {}
+        match classification {
+            RowClassification::Header(header) => {
+                return Ok(self.begin_table(header, rows, blocks, warnings));
+            }
+            RowClassification::PossibleHeader => self.warn_once(warnings),
+            RowClassification::Data => {}
         }
-        self.write_captions(rows, blocks, gaps);
-        match self.context.head.as_ref().and_then(|head| head.split(row)) {
+        self.write_captions(rows, blocks, warnings);
+        match self
+            .continuation
+            .header
+            .as_ref()
+            .and_then(|header| header.split_side_by_side(row))
+        {
             Some(halves) => {
                 for half in halves {
-                    blocks.push(row_block(self.record(&[half], gaps)?));
+                    blocks.push(row_block(self.format_row(&[half], warnings)?));
                 }
             }
-            None => blocks.push(row_block(self.record(rows, gaps)?)),
+            None => blocks.push(row_block(self.format_row(rows, warnings)?)),
         }
-        (self.above.gap, self.above.title, self.above.head) = (false, false, false);
+        (
+            self.above.is_blank,
+            self.above.is_title,
+            self.above.is_header,
+        ) = (false, false, false);
         Ok(1)
     }
 
     /// The only text of the first row, unless that is a column's value or a group's name.
-    fn lone_cell(&self, rows: &[Row]) -> Option<Cell> {
+    fn caption_candidate(&self, rows: &[TableRow]) -> Option<TableCell> {
         let [cell] = &rows[0].cells[..] else {
             return None;
         };
         let is_indented = self
-            .columns
+            .column_starts
             .first()
             .is_some_and(|left| *left < cell.columns.start);
-        let is_value = match &self.context.head {
-            _ if words::is_unit(&cell.text) => false,
+        let is_value = match &self.continuation.header {
+            _ if words::is_unit_caption(&cell.text) => false,
             Some(_) if words::is_quantity(&cell.text) => is_indented,
             Some(_) => {
-                is_indented && !(cell.is_bold || self.above.gap || words::has_colon(&cell.text))
+                is_indented
+                    && !(cell.is_bold || self.above.is_blank || words::has_inline_label(&cell.text))
             }
-            None => is_indented && self.above.loose_rows > 0 && !self.above.gap,
+            None => is_indented && self.above.unlabelled_rows > 0 && !self.above.is_blank,
         };
-        if is_value || (levels::is_group(rows) && levels::take(rows, Emphasis::of(rows)).len() > 1)
+        if is_value
+            || (header_levels::is_column_group(rows)
+                && header_levels::collect(rows, RowEmphasis::of(rows)).len() > 1)
         {
             return None;
         }
@@ -238,171 +285,204 @@ impl Writer {
     }
 
     /// Whether the first row may be the caption of the table above it, which has none yet.
-    fn may_be_caption_below(&self, cell: &Cell, rows: &[Row]) -> bool {
+    fn may_be_caption_below(&self, cell: &TableCell, rows: &[TableRow]) -> bool {
         let is_nearer_to_next =
-            self.above.gap && rows.get(1).is_some_and(|next| !next.cells.is_empty());
-        self.context.head.is_some()
-            && !self.above.head
+            self.above.is_blank && rows.get(1).is_some_and(|next| !next.cells.is_empty());
+        self.continuation.header.is_some()
+            && !self.above.is_header
             && !is_nearer_to_next
-            && caption::is_title(&cell.text)
+            && caption::is_table_caption(&cell.text)
             && !caption::is_continuation(&cell.text)
-            && !self.context.captions.has_numbered_title()
+            && !self.continuation.captions.has_numbered_title()
     }
 
-    /// Begins a table below a head, and returns how many rows that has.
-    fn begin(
+    /// Begins a table below a header, and returns how many rows the header has.
+    fn begin_table(
         &mut self,
-        head: Head,
-        rows: &[Row],
-        blocks: &mut Vec<Block>,
-        gaps: &mut Gaps,
+        header: TableHeader,
+        rows: &[TableRow],
+        blocks: &mut Vec<ParsedBlock>,
+        warnings: &mut WarningCollector,
     ) -> usize {
-        if self.context.head.is_some() && (self.above.gap || self.above.title) {
+        if self.continuation.header.is_some() && (self.above.is_blank || self.above.is_title) {
             self.end_table();
         }
-        self.close_loose_rows(first::DETAIL_ROWS, gaps);
-        self.context
+        self.check_unlabelled_rows(first::MAX_DETAIL_ROWS_ABOVE_HEADER, warnings);
+        self.continuation
             .captions
-            .begin_table(std::mem::take(&mut self.lone), blocks);
-        self.is_doubted = false;
-        if head.is_doubtful {
-            self.doubt(gaps);
+            .begin_table(std::mem::take(&mut self.pending_cells), blocks);
+        self.has_warned = false;
+        if header.is_doubtful {
+            self.warn_once(warnings);
         }
-        self.columns.clear();
-        self.note_columns(rows);
+        self.column_starts.clear();
+        self.add_column_starts(rows);
 
         // A name above an empty column would be lost.
-        let count = head.levels.len();
-        let body = Body::of(&rows[count..]);
-        let mut names = head.levels.iter().flat_map(|level| &level.cells);
-        if head.basis == Basis::Place
-            || head.has_label
-            || names.any(|name| body.column(name).next().is_none())
+        let count = header.levels.len();
+        let body = TableBodySample::of(&rows[count..]);
+        let mut names = header.levels.iter().flat_map(|level| &level.cells);
+        if header.evidence == HeaderEvidence::Position
+            || header.has_row_label
+            || names.any(|name| body.texts_below(name).next().is_none())
         {
             let lines = rows[..count]
                 .iter()
-                .map(|row| record::by_place(row, &self.columns));
-            blocks.extend(lines.map(Block::Text));
+                .map(|row| row_text::by_position(row, &self.column_starts));
+            blocks.extend(lines.map(ParsedBlock::Text));
         }
-        self.context.head = Some(head);
-        self.above = Above {
-            head: true,
-            ..Above::default()
+        self.continuation.header = Some(header);
+        self.above = PrecedingRows {
+            is_header: true,
+            ..PrecedingRows::default()
         };
         count
     }
 
     fn end_table(&mut self) {
-        self.context.head = None;
-        self.context.captions.end_table();
-        self.columns.clear();
-        self.is_doubted = false;
+        self.continuation.header = None;
+        self.continuation.captions.end_table();
+        self.column_starts.clear();
+        self.has_warned = false;
     }
 
-    /// Writes the rows of one cell that stand above a record.
-    fn write_captions(&mut self, rows: &[Row], blocks: &mut Vec<Block>, gaps: &mut Gaps) {
-        let lone = std::mem::take(&mut self.lone);
-        let captions = &mut self.context.captions;
-        let is_set_off = |cell: &Cell| captions::is_set_off(cell, &rows[0].cells[0]);
-        if self.context.head.is_some() {
+    /// Writes the single-cell rows that stand above a record.
+    fn write_captions(
+        &mut self,
+        rows: &[TableRow],
+        blocks: &mut Vec<ParsedBlock>,
+        warnings: &mut WarningCollector,
+    ) {
+        let pending = std::mem::take(&mut self.pending_cells);
+        let captions = &mut self.continuation.captions;
+        let differs_from_record =
+            |cell: &TableCell| captions::differs_from_record(cell, &rows[0].cells[0]);
+        if self.continuation.header.is_some() {
             let has_doubt =
-                !lone.is_empty() && captions.begin_sections(lone, rows, self.above, blocks);
-            captions.note_row(&rows[0], blocks);
+                !pending.is_empty() && captions.begin_sections(pending, rows, self.above, blocks);
+            captions.track_totals(&rows[0], blocks);
             if has_doubt {
-                self.doubt(gaps);
+                self.warn_once(warnings);
             }
-        } else if self.columns.is_empty() || self.above.gap || lone.iter().any(is_set_off) {
-            captions.begin_table(lone, blocks);
+        } else if self.column_starts.is_empty()
+            || self.above.is_blank
+            || pending.iter().any(differs_from_record)
+        {
+            captions.begin_table(pending, blocks);
         } else {
-            blocks.extend(lone.into_iter().map(|cell| Block::Text(cell.text)));
+            blocks.extend(pending.into_iter().map(|cell| ParsedBlock::Text(cell.text)));
         }
     }
 
-    /// Writes the rows of one cell that no record follows.
-    fn write_notes(&mut self, blocks: &mut Vec<Block>) {
-        if self.lone.iter().any(|cell| words::is_prose(&cell.text)) {
-            self.context.captions.end_sections(blocks);
+    /// Writes the single-cell rows that no record follows.
+    fn write_notes(&mut self, blocks: &mut Vec<ParsedBlock>) {
+        if self
+            .pending_cells
+            .iter()
+            .any(|cell| words::is_prose(&cell.text))
+        {
+            self.continuation.captions.end_sections(blocks);
         }
-        blocks.extend(self.lone.drain(..).map(|cell| Block::Text(cell.text)));
+        blocks.extend(
+            self.pending_cells
+                .drain(..)
+                .map(|cell| ParsedBlock::Text(cell.text)),
+        );
     }
 
-    /// Words the first row.
-    fn record(&mut self, rows: &[Row], gaps: &mut Gaps) -> Result<String, Error> {
+    /// Formats the first row as text.
+    fn format_row(
+        &mut self,
+        rows: &[TableRow],
+        warnings: &mut WarningCollector,
+    ) -> Result<String, Error> {
         let row = &rows[0];
-        self.note_columns(if self.columns.is_empty() {
+        self.add_column_starts(if self.column_starts.is_empty() {
             rows
         } else {
             &rows[..1]
         });
         match self
-            .context
-            .head
+            .continuation
+            .header
             .as_ref()
-            .filter(|head| !head.is_foreign(row))
+            .filter(|header| !header.is_outside_table(row))
         {
-            Some(head) if head.basis == Basis::Place => {
-                let [own, first] =
-                    [row, &head.levels[0]].map(|row| record::by_place(row, &self.columns));
-                self.doubt(gaps);
-                Ok(format!("{own} (first row: {first})"))
+            Some(header) if header.evidence == HeaderEvidence::Position => {
+                let [row_text, first] = [row, &header.levels[0]]
+                    .map(|row| row_text::by_position(row, &self.column_starts));
+                self.warn_once(warnings);
+                Ok(format!("{row_text} (first row: {first})"))
             }
-            Some(head) => {
-                let named = record::by_name(row, head, &self.columns, gaps)?;
-                let may_sign =
-                    rows.len() == 1 && words::is_signer(row.first()) && !head.has_usual_number(row);
-                if named.is_doubtful || may_sign {
-                    self.doubt(gaps);
+            Some(header) => {
+                let named = row_text::by_column_name(row, header, &self.column_starts, warnings)?;
+                let may_be_signature = rows.len() == 1
+                    && words::is_signer(row.first_text())
+                    && !header.has_usual_number(row);
+                if named.is_doubtful || may_be_signature {
+                    self.warn_once(warnings);
                 }
                 Ok(named.text)
             }
             None => {
                 let text = match labels::has_pairs(row) {
-                    true => record::by_label(row, gaps),
-                    false => record::by_place(row, &self.columns),
+                    true => row_text::by_label(row, warnings),
+                    false => row_text::by_position(row, &self.column_starts),
                 };
-                self.above.headless_rows += 1;
-                if !labels::is_field(row) {
-                    self.above.loose_rows += 1;
+                self.above.headerless_rows += 1;
+                if !labels::is_form_row(row) {
+                    self.above.unlabelled_rows += 1;
                     self.above.has_records |= !labels::may_be_pairs(row)
-                        || (row.cells.len() == 2 && self.above.loose_rows > first::DETAIL_ROWS);
+                        || (row.cells.len() == 2
+                            && self.above.unlabelled_rows > first::MAX_DETAIL_ROWS_ABOVE_HEADER);
                     self.has_wide_rows |= row.cells.len() > 2;
-                } else if let Some(unit) = text.split("; ").find(|part| words::is_unit(part)) {
-                    self.context.captions.unit = Some(unit.to_owned());
+                } else if let Some(unit) =
+                    text.split("; ").find(|part| words::is_unit_caption(part))
+                {
+                    self.continuation.captions.unit = Some(unit.to_owned());
                 }
                 Ok(text)
             }
         }
     }
 
-    fn note_columns(&mut self, rows: &[Row]) {
-        let cells = Body::until_gap(rows)
+    fn add_column_starts(&mut self, rows: &[TableRow]) {
+        let cells = TableBodySample::until_blank_row(rows)
             .0
             .into_iter()
             .flat_map(|row| &row.cells);
-        self.columns.extend(cells.map(|cell| cell.columns.start));
+        self.column_starts
+            .extend(cells.map(|cell| cell.columns.start));
     }
 
-    /// Warns if more than `allowed` rows had neither a head nor labels. Two columns explain each other.
-    fn close_loose_rows(&mut self, allowed: usize, gaps: &mut Gaps) {
-        if std::mem::take(&mut self.has_wide_rows) && self.above.loose_rows > allowed {
-            self.doubt(gaps);
+    /// Warns if more than `allowed` rows had neither a header nor labels. Two columns explain each other.
+    fn check_unlabelled_rows(&mut self, allowed: usize, warnings: &mut WarningCollector) {
+        if std::mem::take(&mut self.has_wide_rows) && self.above.unlabelled_rows > allowed {
+            self.warn_once(warnings);
         }
     }
 
-    fn doubt(&mut self, gaps: &mut Gaps) {
-        gaps.add(Gap::TableHeads, usize::from(!self.is_doubted));
-        self.is_doubted = true;
+    fn warn_once(&mut self, warnings: &mut WarningCollector) {
+        warnings.add(
+            WarningKind::UnclearTableHeaders,
+            usize::from(!self.has_warned),
+        );
+        self.has_warned = true;
     }
 }
 
 /// About how much memory a row takes.
-fn size(row: &Row) -> usize {
-    row.texts().map(|text| text.len() + size_of::<Cell>()).sum()
+fn row_bytes(row: &TableRow) -> usize {
+    row.texts()
+        .map(|text| text.len() + size_of::<TableCell>())
+        .sum()
 }
 
-fn length(block: &Block) -> usize {
+fn block_text_len(block: &ParsedBlock) -> usize {
     match block {
-        Block::Text(text) | Block::Record(_, text) | Block::Caption(_, text) => text.len(),
+        ParsedBlock::Text(text) | ParsedBlock::Record(_, text) | ParsedBlock::Caption(_, text) => {
+            text.len()
+        }
         _ => 0,
     }
 }

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use izar_filter::List;
+use izar_filter::WordList;
 
-use super::Format;
+use super::DocumentFormat;
 use super::records::passages;
-use crate::embedded::{self, Embedded};
+use crate::embedded_passages::{self, EmbeddedPassages};
 use crate::excerpt;
 use crate::passage::Passage;
 
@@ -22,22 +22,22 @@ const VALUES: [(&str, &str); 5] = [
     ("１１０１０５１９４９１２３１００２Ｘ", "文"),
 ];
 
-fn list() -> Arc<List> {
-    Arc::new(List::parse(LIST).unwrap())
+fn list() -> Arc<WordList> {
+    Arc::new(WordList::parse(LIST).unwrap())
 }
 
 /// All that a model reads of a document's passages.
-fn mended(list: &Arc<List>, passages: &[Passage]) -> String {
-    let mut stored = Embedded::default();
+fn mended(list: &Arc<WordList>, passages: &[Passage]) -> String {
+    let mut stored = EmbeddedPassages::default();
     for passage in passages {
         stored.push(passage.clone(), &[1.0]);
     }
-    let opening = embedded::opening(&stored.to_bytes());
+    let opening = embedded_passages::opening_text(&stored.to_bytes());
     let mend = |at: usize| {
         let mut passage = passages[at].clone();
         let neighbours = [at.wrapping_sub(1), at + 1].map(|at| passages.get(at).cloned());
-        passage.mend_cuts(list, neighbours, &opening);
-        passage.reranked("")
+        passage.repair_cuts(list, neighbours, &opening);
+        passage.reranker_text("")
     };
     Vec::from_iter((0..passages.len()).map(mend)).join("|")
 }
@@ -58,17 +58,20 @@ fn no_field_path_title_or_heading_has_a_part_of_a_value() {
             let (outer, inner) = (fill(25), fill(at));
             for (format, file) in [
                 (
-                    Format::Json,
+                    DocumentFormat::Json,
                     format!(r#"{{"title": "{long}", "notes": "{notes}"}}"#),
                 ),
                 (
-                    Format::Json,
+                    DocumentFormat::Json,
                     format!(r#"{{"title": "{long}", "notes": ["{notes}"]}}"#),
                 ),
-                (Format::Json, format!(r#"{{"{long}{long}": ["{notes}"]}}"#)),
-                (Format::Mail, format!("Subject: {long}\n\n{notes}")),
                 (
-                    Format::Markdown,
+                    DocumentFormat::Json,
+                    format!(r#"{{"{long}{long}": ["{notes}"]}}"#),
+                ),
+                (DocumentFormat::Mail, format!("Subject: {long}\n\n{notes}")),
+                (
+                    DocumentFormat::Markdown,
                     format!("# {value} {outer}\n## {inner}\nFree."),
                 ),
             ] {
@@ -109,7 +112,10 @@ fn a_subject_gets_the_rest_of_a_wrapped_value_and_loses_nothing() {
         ("姓名：李欧\n病情好转。", "姓名：李欧"),
     ] {
         let file = format!("{opening}\n\n{}", "All is well. ".repeat(30));
-        let text = mended(&list(), &passages(Format::Text, file.as_bytes(), 100));
+        let text = mended(
+            &list(),
+            &passages(DocumentFormat::Text, file.as_bytes(), 100),
+        );
         let last = text.rsplit('|').next().unwrap();
         assert!(last.starts_with(&format!("{subject}\nAll")), "{text}");
     }
@@ -123,7 +129,7 @@ fn only_a_part_of_a_hidden_term_is_trimmed_and_only_at_a_cut() {
         ("a\n…Z JJJ met 欧阳…\nb", "a\n… met …\nb"),
         ("见%E6%AC%A7%E9…", "见…"),
     ] {
-        assert_eq!(excerpt::trim(&list, text), expected);
+        assert_eq!(excerpt::trim_cut_terms(&list, text), expected);
     }
     for text in [
         "见欧阳娜娜…",
@@ -136,6 +142,6 @@ fn only_a_part_of_a_hidden_term_is_trimmed_and_only_at_a_cut() {
         "…",
         "",
     ] {
-        assert_eq!(excerpt::trim(&list, text), text);
+        assert_eq!(excerpt::trim_cut_terms(&list, text), text);
     }
 }

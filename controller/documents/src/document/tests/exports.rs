@@ -2,7 +2,7 @@
 
 use rand::prelude::*;
 
-use super::{Format, Paragraph, Scans, damage_xml, lines, mail, ofd, read, refusal};
+use super::{DocumentFormat, Paragraph, ScanPolicy, damage_xml, lines, mail, ofd, read, refusal};
 use crate::document::number_format;
 
 const WORD: &str = "<w:wordDocument xmlns:w='w' xmlns:aml='a' xmlns:wx='/auxHint'>\
@@ -41,15 +41,17 @@ fn json_keeps_its_keys_and_its_numbers_as_they_are_written() {
         "a: \u{fffd}\u{fffd}\u{fffd}; a: 2",
         "!repeated_names 1",
     ];
-    assert_eq!(lines(Format::Json, JSON), expected);
-    assert_eq!(lines(Format::Text, JSON), expected);
+    assert_eq!(lines(DocumentFormat::Json, JSON), expected);
+    assert_eq!(lines(DocumentFormat::Text, JSON), expected);
     assert_eq!(
-        lines(Format::Text, "{\"a\": 1}\r\n\r\n{\"a\": 2}\n"),
+        lines(DocumentFormat::Text, "{\"a\": 1}\r\n\r\n{\"a\": 2}\n"),
         ["a: 1", "a: 2"]
     );
-    assert_eq!(lines(Format::Text, "[1]"), ["[1]"]);
-    assert!(refusal(Format::Json, "{\"a\": 1}\n{\"a\" 2}").contains("line 2"));
-    assert!(refusal(Format::Json, "[".repeat(100) + &"]".repeat(100)).contains("64 levels"));
+    assert_eq!(lines(DocumentFormat::Text, "[1]"), ["[1]"]);
+    assert!(refusal(DocumentFormat::Json, "{\"a\": 1}\n{\"a\" 2}").contains("line 2"));
+    assert!(
+        refusal(DocumentFormat::Json, "[".repeat(100) + &"]".repeat(100)).contains("64 levels")
+    );
 }
 
 #[test]
@@ -58,7 +60,7 @@ fn the_parts_of_a_large_record_say_whose_they_are() {
         .map(|age| format!(r#"{{"age": {age}, "mg": 2.5}}"#))
         .collect();
     let file = format!(r#"{{"doses": [{}], "drug": "A"}}"#, doses.join(","));
-    let lines = lines(Format::Json, file);
+    let lines = lines(DocumentFormat::Json, file);
     assert_eq!((lines.len(), &*lines[0]), (31, "drug: A"));
     assert_eq!(lines[30], "drug: A > doses > age: 29; mg: 2.5");
 }
@@ -67,7 +69,7 @@ fn the_parts_of_a_large_record_say_whose_they_are() {
 fn office_files_in_plain_xml_are_read_under_any_name() {
     let declared = |xml| format!("\n<?xml version='1.0'?>\n<?mso-application progid='a'?>\n{xml}");
     assert_eq!(
-        lines(Format::Doc, declared(WORD)),
+        lines(DocumentFormat::Doc, declared(WORD)),
         [
             "draft",
             "A&B|第二条 5[^1]",
@@ -76,7 +78,7 @@ fn office_files_in_plain_xml_are_read_under_any_name() {
         ]
     );
     assert_eq!(
-        lines(Format::Xls, declared(EXCEL)),
+        lines(DocumentFormat::Xls, declared(EXCEL)),
         [
             "S|item: 10^9; rate: 3.45%",
             "S|item: 10^9; day: 2024/3/1 8:30",
@@ -84,9 +86,9 @@ fn office_files_in_plain_xml_are_read_under_any_name() {
             "!hidden_text 2",
         ]
     );
-    assert_eq!(lines(Format::Docx, declared(PACKAGE)), ["5 < 6"]);
-    assert!(refusal(Format::Doc, &WORD[..300]).contains("export it again"));
-    assert!(refusal(Format::Text, "<office:document>").contains("save it as"));
+    assert_eq!(lines(DocumentFormat::Docx, declared(PACKAGE)), ["5 < 6"]);
+    assert!(refusal(DocumentFormat::Doc, &WORD[..300]).contains("export it again"));
+    assert!(refusal(DocumentFormat::Text, "<office:document>").contains("save it as"));
 }
 
 #[test]
@@ -110,7 +112,8 @@ fn damaged_exports_are_refused_or_give_clean_paragraphs() {
             6 => mail::outlook(&[("@10090102", damage(mail::wrapped_html(), &mut random))]),
             _ => damage(outlook.clone(), &mut random),
         };
-        let result = std::panic::catch_unwind(|| read(Format::Json, Scans::Omit, &file));
+        let result =
+            std::panic::catch_unwind(|| read(DocumentFormat::Json, ScanPolicy::Omit, &file));
         let result = result.unwrap_or_else(|_| panic!("seed {seed}"));
         for Paragraph { text, .. } in result.into_iter().flat_map(|content| content.paragraphs) {
             assert!(
@@ -142,7 +145,7 @@ fn no_number_format_causes_a_panic() {
             .map(|_| *pieces.choose(&mut random).unwrap())
             .collect();
         let number = numbers.choose(&mut random).unwrap();
-        let shown = std::panic::catch_unwind(|| number_format::show(number, &code));
+        let shown = std::panic::catch_unwind(|| number_format::format_with_code(number, &code));
         assert!(shown.is_ok(), "{number} in {code}");
     }
 }

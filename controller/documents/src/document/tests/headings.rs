@@ -1,6 +1,6 @@
 //! Typed headings, and captions on either side of their tables.
 
-use super::{Format, lines, office, pdf};
+use super::{DocumentFormat, lines, office, pdf};
 
 const BODY: &str =
     "Take it with food, and never more than once a day, unless a doctor says otherwise.";
@@ -23,7 +23,7 @@ fn typed_headings_of_word_nest_with_each_other_and_with_styled_ones() {
         paragraph("", "二、须避光保存。"),
     ];
     let read = lines(
-        Format::Docx,
+        DocumentFormat::Docx,
         office::docx(&(openings.join(&body) + &body), &[]),
     );
     let headings: Vec<_> = read
@@ -43,7 +43,7 @@ fn typed_headings_of_word_nest_with_each_other_and_with_styled_ones() {
 }
 
 /// A number stands for a table with that dose, and any other text for a paragraph.
-fn files(parts: &[&str]) -> [(Format, Vec<u8>); 5] {
+fn files(parts: &[&str]) -> [(DocumentFormat, Vec<u8>); 5] {
     let [mut word, mut markdown, mut page, mut csv, mut slide] = [const { String::new() }; 5];
     let mut drop = 0;
     for part in parts {
@@ -70,11 +70,11 @@ fn files(parts: &[&str]) -> [(Format, Vec<u8>); 5] {
         drop += 66;
     }
     [
-        (Format::Docx, office::docx(&word, &[])),
-        (Format::Markdown, markdown.into()),
-        (Format::Pdf, pdf::file(&[&page], "")),
-        (Format::Csv, csv.into()),
-        (Format::Pptx, office::pptx(&slide)),
+        (DocumentFormat::Docx, office::docx(&word, &[])),
+        (DocumentFormat::Markdown, markdown.into()),
+        (DocumentFormat::Pdf, pdf::file(&[&page], "")),
+        (DocumentFormat::Csv, csv.into()),
+        (DocumentFormat::Pptx, office::pptx(&slide)),
     ]
 }
 
@@ -92,7 +92,8 @@ fn a_caption_heads_its_own_table_or_none() {
                 let row = read.iter().find(|line| line.contains(dose)).unwrap();
                 row.split_once('|').map_or("", |(heading, _)| heading)
             });
-            let stays_plain = parts[0] != adults && matches!(format, Format::Csv | Format::Pptx);
+            let stays_plain =
+                parts[0] != adults && matches!(format, DocumentFormat::Csv | DocumentFormat::Pptx);
             assert_eq!(
                 headings,
                 if stays_plain { ["", ""] } else { expected },
@@ -108,7 +109,7 @@ fn markdown_from_converters_keeps_its_tables_and_headings() {
     let table = "<html><body><table><tr><td>drug</td><td>dose</td></tr><tr><td>A</td><td>5</td></tr></table></body></html>";
     for start in ["", "<!-- image -->\n\n"] {
         let read = lines(
-            Format::Markdown,
+            DocumentFormat::Markdown,
             format!("{start}{table}\n\n# Later\n{table}"),
         );
         assert_eq!(read, ["drug: A; dose: 5", "Later|drug: A; dose: 5"]);

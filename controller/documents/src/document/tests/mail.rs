@@ -4,7 +4,7 @@ use std::io::{Cursor, Write};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 
-use super::{Format, lines, office, pdf, refusal};
+use super::{DocumentFormat, lines, office, pdf, refusal};
 
 const HEADERS: &str = "From: Ward <w@example.org>\r\nSubject: Doses\r\nMIME-Version: 1.0\r\n";
 const SENDER: &str = "Doses|From: Ward <w@example.org>";
@@ -58,7 +58,7 @@ fn quoted_html_is_marked_like_quoted_text() {
     let file = format!("{HEADERS}Content-Type: text/html\r\n\r\n{page}");
     let expected = ["5 mg", "> Old", "> 10 mg\n> daily", "> > 20 mg", "Thanks"];
     assert_eq!(
-        lines(Format::Text, file)[1..],
+        lines(DocumentFormat::Text, file)[1..],
         expected.map(|text| format!("Doses|{text}"))
     );
 }
@@ -66,7 +66,7 @@ fn quoted_html_is_marked_like_quoted_text() {
 #[test]
 fn attachments_are_read_below_their_names() {
     assert_eq!(
-        lines(Format::Text, sample()),
+        lines(DocumentFormat::Text, sample()),
         [
             SENDER,
             "Doses|5 mg",
@@ -92,7 +92,7 @@ fn attachments_are_read_below_their_names() {
     );
     let file = HEADERS.to_owned() + &multipart("mixed", &[&word, &pdf, &logo, &photo, "\r\nlast"]);
     assert_eq!(
-        lines(Format::Mail, file),
+        lines(DocumentFormat::Mail, file),
         [
             SENDER,
             "Doses|last",
@@ -117,18 +117,21 @@ fn chinese_is_decoded_whatever_its_label() {
         (start + &encoded("text/html", &gbk(text))).into_bytes(),
         gbk(&format!("Subject: 剂量调整\nMessage-ID: <1>\n\n{text}")),
     ] {
-        assert_eq!(lines(Format::Text, file), [format!("剂量调整|{text}")]);
+        assert_eq!(
+            lines(DocumentFormat::Text, file),
+            [format!("剂量调整|{text}")]
+        );
     }
 }
 
 #[test]
 fn a_memo_stays_text_and_a_mailbox_is_split() {
     let memo = "From: Ward\nSubject: Doses\nLimit: 5 mg";
-    assert_eq!(lines(Format::Text, memo), [memo]);
+    assert_eq!(lines(DocumentFormat::Text, memo), [memo]);
     let mailbox = "From a Thu Mar  6 09:00:00 2025\nSubject: A\nMessage-ID: <1>\n\none\n\nFrom here on\n\n\
         From b Thu Mar  6 09:00:00 2025\nFrom: b@c\nContent-Type: text/plain; format=flowed; delsp=yes\n\n12 \n50\n";
     assert_eq!(
-        lines(Format::Text, mailbox),
+        lines(DocumentFormat::Text, mailbox),
         [
             "A|one",
             "A|From here on",
@@ -151,20 +154,20 @@ fn a_web_archive_gives_its_pages_and_not_their_resources() {
     ];
     let file = "From: <Saved by a browser>\r\nMIME-Version: 1.0\r\n".to_owned()
         + &multipart("related", &parts.each_ref().map(String::as_str));
-    assert_eq!(lines(Format::Doc, file), ["one", "A|two", "three"]);
+    assert_eq!(lines(DocumentFormat::Doc, file), ["one", "A|two", "three"]);
 }
 
 #[test]
 fn what_cannot_be_read_of_an_email_is_named() {
     let sealed = HEADERS.to_owned() + &encoded("application/pkcs7-mime", b"0");
-    assert!(refusal(Format::Mail, sealed).contains("encrypted"));
+    assert!(refusal(DocumentFormat::Mail, sealed).contains("encrypted"));
 
     let whole = HEADERS.to_owned()
         + &multipart(
             "mixed",
             &["\r\nfirst", &encoded("text/plain", b"one two three")],
         );
-    let cut = lines(Format::Mail, &whole[..whole.len() - 21]);
+    let cut = lines(DocumentFormat::Mail, &whole[..whole.len() - 21]);
     assert_eq!(
         cut,
         [SENDER, "Doses|first", "Doses|one two t", "!damaged_parts 1"]
@@ -172,8 +175,8 @@ fn what_cannot_be_read_of_an_email_is_named() {
 
     let forward =
         |times| "Subject: a\nContent-Type: message/rfc822\n\n".repeat(times) + "Subject: b\n\ndeep";
-    assert!(lines(Format::Mail, forward(4))[0].ends_with("b|deep"));
-    assert!(refusal(Format::Mail, forward(5)).contains("embedded files"));
+    assert!(lines(DocumentFormat::Mail, forward(4))[0].ends_with("b|deep"));
+    assert!(refusal(DocumentFormat::Mail, forward(5)).contains("embedded files"));
 }
 
 #[test]
@@ -196,7 +199,7 @@ fn an_email_from_outlook_is_read_like_any_other() {
         ("__attach_2/@3707001F", wide("link")),
     ]);
     assert_eq!(
-        lines(Format::Text, file),
+        lines(DocumentFormat::Text, file),
         [
             "剂量|From: 药房; Date: 2024-03-01T00:00:00Z",
             "剂量|每日两次，饭后服用。",
@@ -231,7 +234,7 @@ pub fn wrapped_html() -> Vec<u8> {
 fn the_html_within_outlooks_rtf_is_read_if_it_agrees_with_the_plain_text() {
     let read = |plain: &str| {
         let streams = [("@10090102", wrapped_html()), ("@1000001E", plain.into())];
-        lines(Format::Msg, outlook(&streams))
+        lines(DocumentFormat::Msg, outlook(&streams))
     };
     assert_eq!(read("25毫克"), ["5毫克", "!struck_text 1"]);
     assert_eq!(read("25微克"), ["25微克"]);
@@ -240,9 +243,9 @@ fn the_html_within_outlooks_rtf_is_read_if_it_agrees_with_the_plain_text() {
 #[test]
 fn sloppy_encodings_are_read_as_mail_programs_read_them() {
     let file = b"Subject: =?iso-8859-1?Q?Fr\xf6sche?=\nContent-Transfer-Encoding: 8-bit\n\na=1";
-    assert_eq!(lines(Format::Text, file), ["Frösche|a=1"]);
+    assert_eq!(lines(DocumentFormat::Text, file), ["Frösche|a=1"]);
     let file = "Subject: a\nContent-Transfer-Encoding: quoted-printable\n\nx=y =C2=B5g\n";
-    assert_eq!(lines(Format::Text, file)[0], "a|x=y µg");
+    assert_eq!(lines(DocumentFormat::Text, file)[0], "a|x=y µg");
 }
 
 #[test]
@@ -251,7 +254,12 @@ fn a_mailbox_names_the_emails_that_it_leaves_out() {
     let file = ["text/plain", "application/pkcs7-mime", "text/plain"]
         .map(email)
         .concat();
-    let content = super::read(Format::Mail, super::Scans::Omit, file.as_bytes()).unwrap();
+    let content = super::read(
+        DocumentFormat::Mail,
+        super::ScanPolicy::Omit,
+        file.as_bytes(),
+    )
+    .unwrap();
     assert_eq!(
         (content.paragraphs.len(), content.warnings[0].pages.len()),
         (4, 0)
@@ -269,11 +277,11 @@ fn a_subject_may_be_folded_within_a_character() {
             let file = format!(
                 "Subject: =?{charset}?B?{first}?=\r\n =?{charset}?Q?{second}?=\r\n\r\nText"
             );
-            assert_eq!(lines(Format::Mail, file), ["调整剂量|Text"]);
+            assert_eq!(lines(DocumentFormat::Mail, file), ["调整剂量|Text"]);
         }
     }
     assert_eq!(
-        lines(Format::Mail, "Subject: =?utf-8?Q?a=E8?=\n\nText")[1],
+        lines(DocumentFormat::Mail, "Subject: =?utf-8?Q?a=E8?=\n\nText")[1],
         "!undecodable_bytes 1"
     );
 }
@@ -294,6 +302,6 @@ fn outlook_states_the_encoding_of_a_short_text() {
             ("__properties_version1.0", properties),
             ("@1000001E", encoding.encode(text).0.into()),
         ]);
-        assert_eq!(lines(Format::Msg, file), [text]);
+        assert_eq!(lines(DocumentFormat::Msg, file), [text]);
     }
 }

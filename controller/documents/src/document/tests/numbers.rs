@@ -1,6 +1,6 @@
 //! Personal numbers come out of boxes and narrow cells in one piece, and other figures stay apart.
 
-use super::{Format, lines, office, pdf};
+use super::{DocumentFormat, lines, office, pdf};
 
 const ID: &str = "11010519491231002X";
 const CARD: &str = "6222028319239053974";
@@ -38,20 +38,20 @@ fn read_boxes(rows: &[(&str, &str)]) -> [String; 5] {
         }
     }
     [
-        lines(Format::Csv, write("", ",", "\n")),
+        lines(DocumentFormat::Csv, write("", ",", "\n")),
         lines(
-            Format::Html,
+            DocumentFormat::Html,
             format!("<table>{}", write("<tr><td>", "<td>", "")),
         ),
         lines(
-            Format::Docx,
+            DocumentFormat::Docx,
             office::docx(&format!("<tbl>{word}</tbl>"), &[]),
         ),
         lines(
-            Format::Xlsx,
+            DocumentFormat::Xlsx,
             office::xlsx(&format!("<sheetData>{excel}</sheetData>")),
         ),
-        lines(Format::Pdf, pdf::file(&[&page], "")),
+        lines(DocumentFormat::Pdf, pdf::file(&[&page], "")),
     ]
     .map(|lines| lines.join("\n"))
 }
@@ -107,7 +107,7 @@ fn narrow_table(value: &str, width: usize, drop: usize, has_borders: bool) -> Ve
         }
         top -= height;
     }
-    lines(Format::Pdf, pdf::file(&[&page], ""))
+    lines(DocumentFormat::Pdf, pdf::file(&[&page], ""))
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn a_wrapped_value_stays_in_its_row_at_any_width() {
             for (drop, has_borders) in [(0, false), (1, false), (2, false), (0, true)] {
                 let read = narrow_table(value, width, drop, has_borders);
                 let is_whole = |line: &&String| {
-                    let found = izar_filter::personal_numbers(line);
+                    let found = izar_filter::find_pii(line);
                     line.matches("; ").count() >= 2
                         && found
                             .into_iter()
@@ -148,7 +148,7 @@ fn neighbours_that_would_make_a_number_or_an_address_stay_apart() {
             pdf::text(70 + 80 * column, 700 - 12 * row, rows[row][column])
         };
         let page: String = cells.iter().map(draw).collect();
-        let read = lines(Format::Pdf, pdf::file(&[&page], ""));
+        let read = lines(DocumentFormat::Pdf, pdf::file(&[&page], ""));
         assert_eq!(read[0], "item: rent; sum: 138123; contacts: li@qq.com");
         cells.sort_unstable();
     }
@@ -159,7 +159,7 @@ fn neighbours_that_would_make_a_number_or_an_address_stay_apart() {
         "13812345678 li@qq.com",
     ] {
         let read = lines(
-            Format::Html,
+            DocumentFormat::Html,
             format!("<table><tr><th>a<th>b<tr><td>1<td>{cell}"),
         );
         assert_eq!(read, [format!("a: 1; b: {cell}")]);

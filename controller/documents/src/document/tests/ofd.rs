@@ -4,7 +4,7 @@ use std::io::{Cursor, Write};
 
 use zip::write::SimpleFileOptions;
 
-use super::{Format, Scans, lines, read, refusal};
+use super::{DocumentFormat, ScanPolicy, lines, read, refusal};
 
 pub fn archive(entries: &[(&str, &str)]) -> Vec<u8> {
     let mut archive = zip::ZipWriter::new(Cursor::new(Vec::new()));
@@ -62,7 +62,7 @@ fn a_page_fills_in_the_table_of_its_template() {
     ];
     let page = values.map(|(x, y, value)| text(x, y, "", value)).concat();
     let file = file([&page, &text(20, 100, "", "本票据已作废。")], &form(), "");
-    let content = read(Format::Text, Scans::Omit, &file).unwrap();
+    let content = read(DocumentFormat::Text, ScanPolicy::Omit, &file).unwrap();
     let paragraphs: Vec<_> = content
         .paragraphs
         .iter()
@@ -78,8 +78,8 @@ fn a_page_fills_in_the_table_of_its_template() {
     );
     assert_eq!(content.warnings, []);
     assert!(
-        Format::Text
-            .check_start(Scans::Omit, &file, || false)
+        DocumentFormat::Text
+            .check_start(ScanPolicy::Omit, &file, || false)
             .is_ok()
     );
 }
@@ -101,7 +101,7 @@ fn characters_stand_where_their_steps_and_groups_put_them() {
         &text(0, 0, "", "饭后服用。"),
     );
     assert_eq!(
-        lines(Format::Ofd, file),
+        lines(DocumentFormat::Ofd, file),
         ["每日1.5g。", "饭后服用。", "完。", "!hidden_text 2"]
     );
 }
@@ -109,7 +109,7 @@ fn characters_stand_where_their_steps_and_groups_put_them() {
 #[test]
 fn scans_and_endless_groups_are_refused() {
     let scan = "<ImageObject Boundary='0 0 210 297'/>";
-    assert!(refusal(Format::Ofd, file([scan, scan], "", "")).contains("OCR"));
+    assert!(refusal(DocumentFormat::Ofd, file([scan, scan], "", "")).contains("OCR"));
     let group = "<CompositeObject ResourceID='7'/>";
-    assert!(refusal(Format::Ofd, file([group, ""], "", group)).contains("nested objects"));
+    assert!(refusal(DocumentFormat::Ofd, file([group, ""], "", group)).contains("nested objects"));
 }

@@ -4,8 +4,8 @@ use std::io::{Cursor, Write};
 
 use zip::write::SimpleFileOptions;
 
-use super::{Format, lines, numerals};
-use crate::document::{Error, Scans};
+use super::{DocumentFormat, lines, numerals};
+use crate::document::{Error, ScanPolicy};
 
 /// Each further part is named by its kind, which is also the id of the link to it.
 fn package(folder: &str, main: &str, xml: &str, parts: &[(&str, &str)]) -> Vec<u8> {
@@ -104,7 +104,7 @@ fn the_formatting_of_word_keeps_its_meaning() {
         let body = format!("<p>{}{middle}{}</p>", run("", "5"), run("", "g"));
         assert_eq!(
             lines(
-                Format::Docx,
+                DocumentFormat::Docx,
                 docx(&body, &[("styles", styles), ("footnotes", &notes)])
             ),
             expected
@@ -138,11 +138,14 @@ fn automatic_numbers_are_counted_as_word_counts_them() {
         "第二条 x",
     ];
     assert_eq!(
-        lines(Format::Docx, docx(&body, &[("numbering", numbering)])),
+        lines(
+            DocumentFormat::Docx,
+            docx(&body, &[("numbering", numbering)])
+        ),
         expected
     );
     assert_eq!(
-        [20, 105, 110, 1001].map(|n| numerals::write(n, "chineseCounting")),
+        [20, 105, 110, 1001].map(|n| numerals::format_number(n, "chineseCounting")),
         ["二十", "一百零五", "一百一十", "一千零一"]
     );
 }
@@ -164,7 +167,7 @@ fn cells_are_read_as_excel_shows_them() {
         "!formulas_without_values 1",
         "!hidden_text 2",
     ];
-    assert_eq!(lines(Format::Xlsx, xlsx(&sheet)), expected);
+    assert_eq!(lines(DocumentFormat::Xlsx, xlsx(&sheet)), expected);
 }
 
 #[test]
@@ -172,7 +175,7 @@ fn a_slide_is_read_under_its_title() {
     let slide = "<sp><txBody><p><pPr><buAutoNum type='arabicPeriod' startAt='3'/></pPr>\
         <r><t>m</t></r><r><rPr baseline='30000'/><t>2</t></r></p></txBody></sp>\
         <sp><nvSpPr><ph type='title'/></nvSpPr><txBody><p><r><t>Area</t></r></p></txBody></sp>";
-    assert_eq!(lines(Format::Pptx, pptx(slide)), ["Area|3. m^2"]);
+    assert_eq!(lines(DocumentFormat::Pptx, pptx(slide)), ["Area|3. m^2"]);
 }
 
 #[test]
@@ -206,7 +209,10 @@ fn white_text_is_left_out_only_where_its_background_is_known_to_be_white() {
         ("<p><anchor/>@</p>", doubtful),
     ] {
         assert_eq!(
-            lines(Format::Docx, docx(&body.replace('@', &runs), &styles)),
+            lines(
+                DocumentFormat::Docx,
+                docx(&body.replace('@', &runs), &styles)
+            ),
             expected,
             "{body}"
         );
@@ -219,14 +225,14 @@ fn white_text_is_left_out_only_where_its_background_is_known_to_be_white() {
         let sheet = format!(
             "<sheetData><row><c s='{style}' t='inlineStr'><is>{runs}</is></c></row></sheetData>{rules}"
         );
-        assert_eq!(lines(Format::Xlsx, xlsx(&sheet)), expected);
+        assert_eq!(lines(DocumentFormat::Xlsx, xlsx(&sheet)), expected);
     }
     for (fill, expected) in [
         ("", doubtful),
         ("<solidFill><schemeClr val='accent1'/></solidFill>", shown),
     ] {
         let slide = format!("<sp><spPr>{fill}</spPr><txBody><p>{runs}</p></txBody></sp>");
-        assert_eq!(lines(Format::Pptx, pptx(&slide)), expected);
+        assert_eq!(lines(DocumentFormat::Pptx, pptx(&slide)), expected);
     }
     for (html, expected) in [
         ("a<font color=White>b", hidden),
@@ -240,7 +246,7 @@ fn white_text_is_left_out_only_where_its_background_is_known_to_be_white() {
         ),
         ("<link rel=stylesheet>a<i style='color:#fff'>b", doubtful),
     ] {
-        assert_eq!(lines(Format::Html, html), expected, "{html}");
+        assert_eq!(lines(DocumentFormat::Html, html), expected, "{html}");
     }
 }
 
@@ -268,7 +274,7 @@ fn the_boxes_of_a_slide_are_read_in_the_order_of_their_places() {
             boxes.iter().map(shape).collect::<String>()
         );
         assert_eq!(
-            lines(Format::Pptx, pptx(&slide)),
+            lines(DocumentFormat::Pptx, pptx(&slide)),
             ["doses", "adults", "500 mg", "children", "125 mg"]
         );
     }
@@ -289,7 +295,7 @@ fn only_the_page_headers_that_word_shows_are_read() {
             run("", "a")
         );
         let read = lines(
-            Format::Docx,
+            DocumentFormat::Docx,
             docx(&body, &[("header", &header), ("settings", settings)]),
         );
         assert_eq!(read, ["draft", "a"][usize::from(!is_shown)..], "{body}");
@@ -315,7 +321,7 @@ fn pictures_that_may_hold_text_are_counted_but_seals_are_not() {
         ("signed", new("anchor", 4, 4), false),
     ] {
         let body = format!("<p>{}{picture}{}</p>", run("", before), run("", "a"));
-        let read = lines(Format::Docx, docx(&body, &[]));
+        let read = lines(DocumentFormat::Docx, docx(&body, &[]));
         assert_eq!(
             read.contains(&"!pictures 1".to_owned()),
             is_counted,
@@ -332,7 +338,10 @@ fn a_file_that_word_inserts_is_read_in_its_place() {
         run("", "c")
     );
     assert_eq!(
-        lines(Format::Docx, docx(&body, &[("page.html", "<p>b</p>")])),
+        lines(
+            DocumentFormat::Docx,
+            docx(&body, &[("page.html", "<p>b</p>")])
+        ),
         ["a", "b", "c"]
     );
 }
@@ -350,6 +359,6 @@ fn an_open_document_with_a_password_is_refused_for_that_reason() {
         archive.write_all(content.as_bytes()).unwrap();
     }
     let file = archive.finish().unwrap().into_inner();
-    let read = crate::document::read(Format::Xls, Scans::Omit, &file);
+    let read = crate::document::read(DocumentFormat::Xls, ScanPolicy::Omit, &file);
     assert!(matches!(read, Err(Error::Password(_))), "{read:?}");
 }

@@ -3,7 +3,7 @@
 mod pages;
 mod tables;
 
-use super::{Format, lines, refusal};
+use super::{DocumentFormat, lines, refusal};
 
 pub const SCAN: &str = "q 595 0 0 842 0 0 cm BI /W 1 /H 1 /BPC 8 /CS /G ID x EI Q ";
 
@@ -121,7 +121,10 @@ fn what_is_drawn_beside_and_over_a_text_keeps_its_meaning() {
         ),
     ] {
         assert_eq!(
-            lines(Format::Pdf, file(&[&(text(70, 700, "x 25") + &more)], "")),
+            lines(
+                DocumentFormat::Pdf,
+                file(&[&(text(70, 700, "x 25") + &more)], "")
+            ),
             expected,
             "{more}"
         );
@@ -132,7 +135,7 @@ fn what_is_drawn_beside_and_over_a_text_keeps_its_meaning() {
 fn wrapped_lines_are_joined_within_their_column() {
     let page = chinese(700, "手术后第二天开始每日早晨口服氯吡") + &chinese(686, "格雷。");
     assert_eq!(
-        lines(Format::Pdf, file(&[&page], "")),
+        lines(DocumentFormat::Pdf, file(&[&page], "")),
         ["手术后第二天开始每日早晨口服氯吡格雷。"]
     );
     let page = [
@@ -143,7 +146,7 @@ fn wrapped_lines_are_joined_within_their_column() {
     ];
     let page = page.map(|(x, y, line)| text(x, y, line)).concat();
     assert_eq!(
-        lines(Format::Pdf, file(&[&page], "")),
+        lines(DocumentFormat::Pdf, file(&[&page], "")),
         [
             "Members may borrow up to five books.",
             "Guests may only read in the main hall."
@@ -157,7 +160,7 @@ fn a_table_keeps_its_head_on_the_next_page() {
         ["a b c", "1 2 3", "4 5 6"].map(|row| row.split(' ').map(String::from).collect::<Vec<_>>());
     let file = file(&[&table(&rows[..2], true), &table(&rows[2..], true)], "");
     assert_eq!(
-        lines(Format::Pdf, file),
+        lines(DocumentFormat::Pdf, file),
         ["a: 1; b: 2; c: 3", "a: 4; b: 5; c: 6"]
     );
 }
@@ -167,7 +170,7 @@ fn the_values_of_a_form_follow_their_labels() {
     let fields = "<</Subtype/Widget/FT/Tx/V<feff674e>/Rect[105 696 200 712]>><</Subtype/Widget/FT/Btn/AS/Yes/Rect[300 698 310 708]>>";
     let page = text(70, 700, "Name:") + &text(314, 700, "agreed");
     assert_eq!(
-        lines(Format::Pdf, file(&[&page], fields)),
+        lines(DocumentFormat::Pdf, file(&[&page], fields)),
         ["Name: 李 ☑ agreed"]
     );
 }
@@ -177,21 +180,24 @@ fn scans_and_files_that_were_cut_off_do_not_pass_for_complete() {
     let typed = text(70, 700, "typed");
     assert!(
         refusal(
-            Format::Pdf,
+            DocumentFormat::Pdf,
             file(&[&format!("{SCAN}{}", text(400, 20, "Scanned by App"))], "")
         )
         .contains("OCR")
     );
     assert_eq!(
-        lines(Format::Pdf, file(&[&typed, SCAN], "")),
+        lines(DocumentFormat::Pdf, file(&[&typed, SCAN], "")),
         ["typed", "!pages_without_text 1"]
     );
     assert_eq!(
-        lines(Format::Pdf, file(&[&format!("{SCAN}3 Tr {typed}")], "")),
+        lines(
+            DocumentFormat::Pdf,
+            file(&[&format!("{SCAN}3 Tr {typed}")], "")
+        ),
         ["typed"]
     );
     let whole = file(&[&typed, &typed], "");
-    assert!(refusal(Format::Pdf, &whole[..whole.len() - 250]).contains("damaged"));
+    assert!(refusal(DocumentFormat::Pdf, &whole[..whole.len() - 250]).contains("damaged"));
 }
 
 #[test]
@@ -203,12 +209,12 @@ fn narrow_cells_neither_join_two_values_nor_cut_one() {
         + &row(686)
         + &row(672);
     assert_eq!(
-        lines(Format::Pdf, file(&[&page], "")),
+        lines(DocumentFormat::Pdf, file(&[&page], "")),
         ["drug: A; mg: 5; for: 7 days"; 2]
     );
     let page = text(70, 700, "1,234,56") + &text(70, 688, "7.89") + &text(70, 676, "12");
     assert_eq!(
-        lines(Format::Pdf, file(&[&page], "")),
+        lines(DocumentFormat::Pdf, file(&[&page], "")),
         ["1,234,567.89", "12"]
     );
 }
@@ -230,7 +236,7 @@ fn neither_a_running_title_nor_short_lines_turn_columns_into_a_table() {
     for row in 0..30 {
         page += &text(400, 712 - 12 * row, "right");
     }
-    let read = lines(Format::Pdf, file(&[&page], ""));
+    let read = lines(DocumentFormat::Pdf, file(&[&page], ""));
     assert_eq!(read[read.len() - 30..], ["right"; 30]);
 }
 
@@ -243,10 +249,13 @@ fn the_mark_of_a_footnote_is_neither_an_exponent_nor_a_digit() {
     for note in [&raised, small] {
         let page = marked(700, "fee 50") + &marked(600, "per m") + note;
         assert_eq!(
-            lines(Format::Pdf, file(&[&page], "")),
+            lines(DocumentFormat::Pdf, file(&[&page], "")),
             ["fee 50[^2]", "per m^2", "[^2]: 30 if late"]
         );
-        let read = lines(Format::Pdf, file(&[&(marked(700, "fee 10") + note)], ""));
+        let read = lines(
+            DocumentFormat::Pdf,
+            file(&[&(marked(700, "fee 10") + note)], ""),
+        );
         assert_eq!([&read[0], &read[2]], ["fee 10^2", "!raised_numbers 1"]);
     }
 }
@@ -259,7 +268,7 @@ fn the_order_of_drawing_tells_short_columns_from_the_cells_of_a_table() {
             text(70 + 170 * column, 700 - 12 * row, line)
         };
         lines(
-            Format::Pdf,
+            DocumentFormat::Pdf,
             file(&[&page.iter().map(draw).collect::<String>()], ""),
         )
     };
@@ -308,13 +317,16 @@ fn chinese_may_run_downwards_or_be_spread_out() {
         format!("q 1 0 0 1 -{} 0 cm {glyph} Q ", index / 14 * 15)
     };
     let page: String = rule.chars().enumerate().map(place).collect();
-    assert_eq!(lines(Format::Pdf, file(&[&page], "")), [rule]);
+    assert_eq!(lines(DocumentFormat::Pdf, file(&[&page], "")), [rule]);
     let page = format!(
         "6 Tc {} 0 Tc {}",
         chinese(700, "急救电话"),
         text(134, 700, "120")
     );
-    assert_eq!(lines(Format::Pdf, file(&[&page], "")), ["急救电话120"]);
+    assert_eq!(
+        lines(DocumentFormat::Pdf, file(&[&page], "")),
+        ["急救电话120"]
+    );
 }
 
 #[test]
@@ -326,7 +338,7 @@ fn a_tight_head_of_two_rows_is_no_fraction() {
         + &text(97, 677, "7")
         + "70 700 52 14 re 70 686 26 14 re 96 686 26 14 re 70 672 26 14 re 96 672 26 14 re S";
     assert_eq!(
-        lines(Format::Pdf, file(&[&page], "")),
+        lines(DocumentFormat::Pdf, file(&[&page], "")),
         ["dose|noon: 5; dusk: 7"]
     );
 }

@@ -2,8 +2,8 @@
 
 use rand::prelude::*;
 
-use super::{Format, Scans, lines, office, pdf, read};
-use crate::passage::{self, Passage, Size};
+use super::{DocumentFormat, ScanPolicy, lines, office, pdf, read};
+use crate::passage::{self, Passage, PassageSize};
 
 const NAMES: [&str; 5] = ["No", "date", "drug", "notes", "limit"];
 
@@ -11,9 +11,9 @@ fn count(text: &str) -> usize {
     text.chars().filter(|c| !c.is_whitespace()).count()
 }
 
-pub(super) fn passages(format: Format, file: &[u8], tokens: usize) -> Vec<Passage> {
-    let paragraphs = read(format, Scans::Omit, file).unwrap().paragraphs;
-    let size = Size {
+pub(super) fn passages(format: DocumentFormat, file: &[u8], tokens: usize) -> Vec<Passage> {
+    let paragraphs = read(format, ScanPolicy::Omit, file).unwrap().paragraphs;
+    let size = PassageSize {
         tokens,
         overlap: tokens / 4,
     };
@@ -27,7 +27,7 @@ pub(super) fn passages(format: Format, file: &[u8], tokens: usize) -> Vec<Passag
 }
 
 /// A table in each format. The first row has the names.
-fn files(rows: &[Vec<String>]) -> Vec<(Format, Vec<u8>)> {
+fn files(rows: &[Vec<String>]) -> Vec<(DocumentFormat, Vec<u8>)> {
     let write = |start: &str, between: &str, end: &str| -> String {
         rows.iter()
             .map(|row| [start, &row.join(between), end].concat())
@@ -61,28 +61,34 @@ fn files(rows: &[Vec<String>]) -> Vec<(Format, Vec<u8>)> {
     let html = format!("<table>{}", write("<tr><td>", "<td>", ""));
     let rule = format!("\n{}|\n", "|-".repeat(rows[0].len()));
     vec![
-        (Format::Csv, write("\"", "\",\"", "\"\n").into()),
+        (DocumentFormat::Csv, write("\"", "\",\"", "\"\n").into()),
         (
-            Format::Mail,
+            DocumentFormat::Mail,
             format!("MIME-Version: 1.0\nContent-Type: text/html\n\n{html}").into(),
         ),
-        (Format::Html, html.into()),
+        (DocumentFormat::Html, html.into()),
         (
-            Format::Markdown,
+            DocumentFormat::Markdown,
             write("|", "|", "|\n").replacen('\n', &rule, 1).into(),
         ),
         (
-            Format::Docx,
+            DocumentFormat::Docx,
             office::docx(&format!("<tbl>{word}</tbl>"), &[]),
         ),
         (
-            Format::Xlsx,
+            DocumentFormat::Xlsx,
             office::xlsx(&format!("<sheetData>{excel}</sheetData>")),
         ),
-        (Format::Pptx, office::pptx(&format!("<tbl>{slide}</tbl>"))),
-        (Format::Json, named(r#""@": "$""#, ",", "{$}\n").into()),
         (
-            Format::Xml,
+            DocumentFormat::Pptx,
+            office::pptx(&format!("<tbl>{slide}</tbl>")),
+        ),
+        (
+            DocumentFormat::Json,
+            named(r#""@": "$""#, ",", "{$}\n").into(),
+        ),
+        (
+            DocumentFormat::Xml,
             format!("<all>{}</all>", named("<@>$</@>", "", "<row>$</row>")).into(),
         ),
     ]
@@ -151,13 +157,15 @@ fn every_value_shares_its_passage_with_what_identifies_its_record() {
                 .iter()
                 .map(|(cells, _)| order.map(|at| cells[at].clone()).to_vec()),
         );
-        let pdf = (!is_chinese).then(|| (Format::Pdf, drawn(&rows)));
+        let pdf = (!is_chinese).then(|| (DocumentFormat::Pdf, drawn(&rows)));
 
         for (format, file) in files(&rows).into_iter().chain(pdf) {
             let passages = passages(format, &file, tokens);
             let case = format!("seed {seed}, {format:?}: {passages:#?}");
             assert!(
-                passages.iter().all(|one| count(&one.titled()) <= tokens),
+                passages
+                    .iter()
+                    .all(|one| count(&one.text_with_heading()) <= tokens),
                 "{case}"
             );
             for ([_, _, drug, ..], values) in &records {
@@ -187,7 +195,9 @@ fn every_value_shares_its_passage_with_what_identifies_its_record() {
 fn a_long_question_is_repeated_up_to_a_hundred_characters() {
     let (question, answer) = ("why ".repeat(60), "Because. ".repeat(200));
     let file = format!(r#"{{"id": 7, "question": "{question}", "answer": "{answer}"}}"#);
-    let last = passages(Format::Json, file.as_bytes(), 400).pop().unwrap();
+    let last = passages(DocumentFormat::Json, file.as_bytes(), 400)
+        .pop()
+        .unwrap();
     let expected = format!("id: 7; question:{}…; answer: … ", " why".repeat(22));
     assert_eq!(last.lead_and_text().0, expected);
 }
@@ -202,7 +212,7 @@ fn the_lists_of_a_record_stay_with_its_owner_and_apart_from_other_records() {
         r#"{"name": "Eve"}"#.to_owned(),
     ]
     .join("\n");
-    for Passage { text, .. } in passages(Format::Json, file.as_bytes(), 200) {
+    for Passage { text, .. } in passages(DocumentFormat::Json, file.as_bytes(), 200) {
         let names = ["Ann", "Bob", "Eve"]
             .into_iter()
             .filter(|name| text.contains(name));
@@ -213,7 +223,7 @@ fn the_lists_of_a_record_stay_with_its_owner_and_apart_from_other_records() {
 #[test]
 fn a_title_that_is_cut_from_long_headings_becomes_the_subject() {
     let file = format!("# Leeds\n## {0}\n### {0}\nFree.", "long ".repeat(15));
-    let last = passages(Format::Markdown, file.as_bytes(), 400)
+    let last = passages(DocumentFormat::Markdown, file.as_bytes(), 400)
         .pop()
         .unwrap();
     assert_eq!(last.subject.as_deref(), Some("Leeds"));
@@ -225,7 +235,7 @@ fn repeated_names_get_a_warning_in_every_format() {
     let rows = rows.map(|row| Vec::from_iter(row.split(' ').map(str::to_owned)));
     for (format, file) in files(&rows)
         .into_iter()
-        .chain([(Format::Pdf, drawn(&rows))])
+        .chain([(DocumentFormat::Pdf, drawn(&rows))])
     {
         let read = lines(format, file);
         assert!(
@@ -238,7 +248,8 @@ fn repeated_names_get_a_warning_in_every_format() {
 #[test]
 fn who_a_letter_is_about_is_embedded_only_if_it_has_one_passage() {
     let opening = "# Letter\nPatient: Ann Lee; Drug name: Zinc\n住院号：4701 诊断：肺炎";
-    let first = |file: &str| passages(Format::Markdown, file.as_bytes(), 400)[0].embedded();
+    let first =
+        |file: &str| passages(DocumentFormat::Markdown, file.as_bytes(), 400)[0].embedding_text();
     assert_eq!(first(opening), opening[2..]);
     let expected = "Letter\nPatient: ; Drug name: Zinc\n住院号： 诊断：肺炎";
     assert_eq!(first(&format!("{opening}\n## Course\nGood.")), expected);

@@ -1,23 +1,23 @@
 //! Which pages go to a vision model, and what becomes of its answers.
 
-use izar_common::image::Size;
+use izar_common::image::ImageSize;
 use rand::prelude::*;
 
 use super::pdf::{SCAN, file, text};
-use crate::document::scan::{self, Page, Transcript};
-use crate::document::{Content, Format, Scans, read};
-use crate::image::{self, Picture};
+use crate::document::scan::{self, OcrPageResult, OcrTranscript};
+use crate::document::{DocumentContent, DocumentFormat, ScanPolicy, read};
+use crate::image::{self, DecodedPicture};
 
-fn transcribed(pages: impl IntoIterator<Item = (u32, Page)>) -> Content {
-    let transcript = Transcript {
+fn transcribed(pages: impl IntoIterator<Item = (u32, OcrPageResult)>) -> DocumentContent {
+    let transcript = OcrTranscript {
         model: "eyes".to_owned(),
         pages: pages.into_iter().collect(),
     };
-    scan::read(&transcript).unwrap()
+    scan::parse_transcript(&transcript).unwrap()
 }
 
-fn answer(text: &str) -> Page {
-    Page::Read(text.to_owned())
+fn answer(text: &str) -> OcrPageResult {
+    OcrPageResult::Read(text.to_owned())
 }
 
 /// Grainy grey paper with dust and a shadow at its edge, and a line of ink of this length.
@@ -32,9 +32,9 @@ fn sheet(seed: u64, line: usize) -> Vec<u8> {
         _ => paper + random.random_range(0..16),
     };
     let pixels = (0..width * height).flat_map(|at| [level(at % width, at / width); 3]);
-    let picture = Picture {
+    let picture = DecodedPicture {
         rgb: pixels.collect(),
-        size: Size {
+        size: ImageSize {
             width: width as u32,
             height: height as u32,
         },
@@ -57,11 +57,15 @@ fn scans_with_and_without_stamps_are_listed_and_typed_pages_are_not() {
         &format!("{SCAN}3 Tr {typed}"),
         "",
     ];
-    let content = read(Format::Pdf, Scans::List, &file(&pages, "")).unwrap();
+    let content = read(DocumentFormat::Pdf, ScanPolicy::List, &file(&pages, "")).unwrap();
     assert_eq!(content.scans, [2, 3, 5]);
     assert_eq!(content.warnings, []);
 
-    let answers = [(2, answer("two")), (3, answer("three")), (5, Page::Blank)];
+    let answers = [
+        (2, answer("two")),
+        (3, answer("three")),
+        (5, OcrPageResult::Blank),
+    ];
     let whole = content.with_scans(transcribed(answers)).unwrap();
     let paragraphs = whole.paragraphs.iter();
     let seen: Vec<_> = paragraphs
@@ -85,7 +89,7 @@ fn scans_with_and_without_stamps_are_listed_and_typed_pages_are_not() {
 fn an_answer_is_read_as_markdown_even_inside_a_block_of_code() {
     let table = "```markdown\n# Doses\n|drug|adult|\n|-|-|\n|A|5 mg|\n```";
     let paragraph = &transcribed([(1, answer(table))]).paragraphs[0];
-    assert_eq!(paragraph.titled(), "Doses\ndrug: A; adult: 5 mg");
+    assert_eq!(paragraph.text_with_heading(), "Doses\ndrug: A; adult: 5 mg");
 }
 
 #[test]
@@ -99,10 +103,10 @@ fn answers_that_loop_or_end_early_are_left_out_but_a_monotonous_form_is_not() {
             answer(&format!("Dear Sir, {}", "thank you. ".repeat(40))),
         ),
         (2, answer(&"每日两次，".repeat(60))),
-        (3, Page::CutOff),
+        (3, OcrPageResult::CutOff),
         (4, answer(" . ")),
         (5, answer(&form)),
-        (6, Page::Damaged),
+        (6, OcrPageResult::Damaged),
     ]);
     assert_eq!(content.paragraphs.len(), 199);
     assert!(content.paragraphs.iter().all(|one| one.page == Some(5)));
@@ -115,16 +119,16 @@ fn answers_that_loop_or_end_early_are_left_out_but_a_monotonous_form_is_not() {
 
 #[test]
 fn a_file_of_which_nothing_was_read_is_refused_with_the_reason() {
-    let content = read(Format::Text, Scans::List, &sheet(0, 0)).unwrap();
+    let content = read(DocumentFormat::Text, ScanPolicy::List, &sheet(0, 0)).unwrap();
     assert_eq!(content.scans, [1]);
-    let refusal = content.with_scans(transcribed([(1, Page::CutOff)]));
+    let refusal = content.with_scans(transcribed([(1, OcrPageResult::CutOff)]));
     assert!(refusal.unwrap_err().to_string().contains("cut off"));
 }
 
 #[test]
 fn grain_dust_and_shadows_leave_a_page_blank_but_a_short_faint_line_does_not() {
     for seed in 0..4 {
-        let is_blank = |line| scan::picture(&sheet(seed, line), 1).unwrap().is_none();
+        let is_blank = |line| scan::page_to_png(&sheet(seed, line), 1).unwrap().is_none();
         assert!(is_blank(0) && !is_blank(30), "seed {seed}");
     }
 }
@@ -135,8 +139,8 @@ fn a_page_shows_its_typed_text_but_not_what_is_clipped_away() {
         "q 0 0 9 9 re W n 70 400 99 99 re f Q {}",
         text(70, 700, "W")
     );
-    let png = scan::picture(&file(&[&page], ""), 1).unwrap().unwrap();
-    let Picture { size, rgb } = image::decode(&png).unwrap();
+    let png = scan::page_to_png(&file(&[&page], ""), 1).unwrap().unwrap();
+    let DecodedPicture { size, rgb } = image::decode(&png).unwrap();
     assert_eq!((size.width, size.height), (1681, 2379));
     let last_ink = rgb.iter().rposition(|level| *level < 128).unwrap();
     assert_eq!(last_ink / 3 / 1681 * 842 / 2379, 141);

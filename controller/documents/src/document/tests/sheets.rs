@@ -3,8 +3,8 @@
 use rand::prelude::*;
 
 use super::ofd::archive;
-use super::{Format, Gaps, lines, refusal};
-use crate::document::number_format::NumberFormat;
+use super::{DocumentFormat, WarningCollector, lines, refusal};
+use crate::document::number_format::CellNumberFormat;
 
 /// A workbook with one sheet, named S. Its style 1 is bold, and its style 2 has the format `0.0" mg";;;"≈"@`.
 fn workbook(properties: &str, sheet: &str, strings: &str) -> Vec<u8> {
@@ -43,9 +43,9 @@ fn sheet(cells: &[&str], after: &str) -> String {
 }
 
 fn shown(stored: &str, code: &str) -> String {
-    let mut gaps = Gaps::default();
-    let mut shown = NumberFormat::new(code, false).number(stored, &mut gaps);
-    for warning in gaps.into_warnings() {
+    let mut warnings = WarningCollector::default();
+    let mut shown = CellNumberFormat::new(code, false).format_number(stored, &mut warnings);
+    for warning in warnings.into_warnings() {
         shown += &format!(" !{}", warning.code);
     }
     shown
@@ -176,7 +176,10 @@ fn placeholders_for_results_and_pictures_are_left_out_with_a_warning() {
         "<c t='str'><f>_xlfn.DISPIMG(\"ID_1\",1)</f><v>=DISPIMG(\"ID_1\",1)</v></c>",
     ];
     let values = |properties| {
-        let lines = lines(Format::Xlsx, workbook(properties, &sheet(&cells, ""), ""));
+        let lines = lines(
+            DocumentFormat::Xlsx,
+            workbook(properties, &sheet(&cells, ""), ""),
+        );
         let values = lines.iter().filter_map(|line| {
             line.split_once("value: ")
                 .map(|(_, value)| value)
@@ -199,7 +202,7 @@ fn every_row_is_below_the_page_header() {
     let cells = ["<c s='2'><v>5</v></c>", "<c s='2' t='s'><v>0</v></c>"];
     assert_eq!(
         lines(
-            Format::Xlsx,
+            DocumentFormat::Xlsx,
             workbook("", &sheet(&cells, margins), "<si><t>9</t></si>")
         ),
         [
@@ -228,7 +231,7 @@ fn rows_and_merged_cells_go_on_across_batches() {
         .map(|n| format!("S|item: </row>; value: {n} mg"))
         .collect();
     assert_eq!(
-        lines(Format::Xlsx, workbook("", &sheet, &strings)),
+        lines(DocumentFormat::Xlsx, workbook("", &sheet, &strings)),
         expected
     );
 }
@@ -242,5 +245,5 @@ fn a_sheet_that_says_it_is_too_large_is_refused_before_it_is_unpacked() {
         .rposition(|bytes| bytes == b"xl/sheet")
         .unwrap();
     file[name - 22..name - 18].copy_from_slice(&(200_u32 << 20).to_le_bytes());
-    assert!(refusal(Format::Xlsx, file).contains("160 MiB of XML"));
+    assert!(refusal(DocumentFormat::Xlsx, file).contains("160 MiB of XML"));
 }

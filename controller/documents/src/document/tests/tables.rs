@@ -5,14 +5,18 @@ mod layouts;
 mod lookalikes;
 mod markup;
 
-use super::{Format, lines, refusal};
+use super::{DocumentFormat, lines, refusal};
 
 const DOUBT: &str = "!table_heads 1";
 
 /// Checks the formats that have bold type and merged cells.
 #[track_caller]
 fn check(table: &str, expected: &[&str]) {
-    for format in [Format::Html, Format::Docx, Format::Xlsx] {
+    for format in [
+        DocumentFormat::Html,
+        DocumentFormat::Docx,
+        DocumentFormat::Xlsx,
+    ] {
         assert_eq!(grid::read(format, table), expected, "{format:?}\n{table}");
     }
 }
@@ -21,7 +25,11 @@ fn check(table: &str, expected: &[&str]) {
 #[track_caller]
 fn check_plain(table: &str, expected: &[&str]) {
     check(table, expected);
-    assert_eq!(grid::read(Format::Csv, table), expected, "CSV\n{table}");
+    assert_eq!(
+        grid::read(DocumentFormat::Csv, table),
+        expected,
+        "CSV\n{table}"
+    );
 }
 
 #[test]
@@ -228,7 +236,7 @@ fn a_row_that_does_not_fit_its_head_gets_a_warning() {
 fn a_head_is_found_wherever_the_rows_that_are_held_end() {
     for count in [126, 127, 128, 255, 256] {
         let csv = format!("drug,adult\n{}drug,child\nB,2\n", "A,1\n".repeat(count));
-        let read = lines(Format::Csv, csv);
+        let read = lines(DocumentFormat::Csv, csv);
         assert_eq!(
             (read.len(), &*read[count]),
             (count + 1, "drug: B; child: 2")
@@ -243,5 +251,5 @@ fn a_table_whose_names_make_too_much_text_is_refused() {
         "b".repeat(1 << 20),
         "<tr><td>1<td>2".repeat(70)
     );
-    assert!(refusal(Format::Html, page).contains("64 MiB of text"));
+    assert!(refusal(DocumentFormat::Html, page).contains("64 MiB of text"));
 }

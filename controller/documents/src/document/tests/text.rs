@@ -1,6 +1,6 @@
 //! HTML, Markdown, CSV and plain text.
 
-use super::{Format, lines};
+use super::{DocumentFormat, lines};
 
 #[test]
 fn markdown_and_html_keep_their_headings_and_the_columns_of_tables() {
@@ -14,8 +14,8 @@ fn markdown_and_html_keep_their_headings_and_the_columns_of_tables() {
         "Drugs > Risks|rash",
         "Drugs > Risks|fever",
     ];
-    assert_eq!(lines(Format::Markdown, markdown), expected);
-    assert_eq!(lines(Format::Html, html), expected);
+    assert_eq!(lines(DocumentFormat::Markdown, markdown), expected);
+    assert_eq!(lines(DocumentFormat::Html, html), expected);
 }
 
 #[test]
@@ -26,14 +26,14 @@ fn markdown_keeps_what_its_author_typed() {
         "dose <max> if a<b and c>d",
         "2**3 and 4**5",
     ] {
-        assert_eq!(lines(Format::Markdown, typed), [typed]);
+        assert_eq!(lines(DocumentFormat::Markdown, typed), [typed]);
     }
     assert_eq!(
-        lines(Format::Markdown, "7. a\n9. b\n\n- [x] ~~2~~5"),
+        lines(DocumentFormat::Markdown, "7. a\n9. b\n\n- [x] ~~2~~5"),
         ["7. a", "9. b", "☑ 5", "!struck_text 1"]
     );
     assert_eq!(
-        lines(Format::Markdown, "|a|b|\n|-|-|\n|1|2|3|"),
+        lines(DocumentFormat::Markdown, "|a|b|\n|-|-|\n|1|2|3|"),
         ["a: 1; b: 2; #3: 3", "!table_heads 1"]
     );
 }
@@ -67,7 +67,7 @@ fn a_page_says_what_a_browser_shows() {
             &["1 1/2"],
         ),
     ] {
-        assert_eq!(lines(Format::Html, html), expected);
+        assert_eq!(lines(DocumentFormat::Html, html), expected);
     }
 }
 
@@ -75,17 +75,17 @@ fn a_page_says_what_a_browser_shows() {
 fn merged_cells_keep_their_columns_and_a_form_gets_no_head() {
     let merged = "<table><tr><td rowspan=2>drug<td colspan=2>dose<tr><td>adult<td>child<tr><td rowspan=2>A<td>5<td>2<tr><td><td>3";
     assert_eq!(
-        lines(Format::Html, merged),
+        lines(DocumentFormat::Html, merged),
         [
             "drug: A; dose adult: 5; dose child: 2",
             "drug: A; dose child: 3"
         ]
     );
     let list = "<table><tr><td>药品<td>用法<tr><td>甲<td>口服";
-    assert_eq!(lines(Format::Html, list), ["药品: 甲; 用法: 口服"]);
+    assert_eq!(lines(DocumentFormat::Html, list), ["药品: 甲; 用法: 口服"]);
     let form = "<table><tr><td>姓名<td>李明<td>性别<td>男<tr><td>职业<td><td>年龄<td>45";
     assert_eq!(
-        lines(Format::Html, form),
+        lines(DocumentFormat::Html, form),
         ["姓名: 李明; 性别: 男", "职业; ; 年龄; 45"]
     );
 }
@@ -95,24 +95,27 @@ fn a_csv_may_have_a_title_any_encoding_and_faulty_rows() {
     let (file, ..) =
         encoding_rs::GB18030.encode("药品价格表\r\r药品;单价\r甲药;1,5\r;\r乙药;2;5\r");
     assert_eq!(
-        lines(Format::Csv, file),
+        lines(DocumentFormat::Csv, file),
         [
             "药品价格表|药品: 甲药; 单价: 1,5",
             "药品价格表|乙药;2;5",
             "!ragged_rows 1"
         ]
     );
-    assert_eq!(lines(Format::Csv, "a,1\nb,2"), ["a; 1", "b; 2"]);
+    assert_eq!(lines(DocumentFormat::Csv, "a,1\nb,2"), ["a; 1", "b; 2"]);
     assert_eq!(
-        lines(Format::Csv, "ward,2023,,2024,\n,in,out,in,out\nA,1,2,3,4"),
+        lines(
+            DocumentFormat::Csv,
+            "ward,2023,,2024,\n,in,out,in,out\nA,1,2,3,4"
+        ),
         ["ward: A; 2023 in: 1; 2023 out: 2; 2024 in: 3; 2024 out: 4"]
     );
     assert_eq!(
-        lines(Format::Csv, "drug,dose\n,(mg)\nA,5"),
+        lines(DocumentFormat::Csv, "drug,dose\n,(mg)\nA,5"),
         ["drug: A; dose (mg): 5"]
     );
     let prose = "First, wash.\nThen, dry.\nLast, rest.";
-    assert_eq!(lines(Format::Text, prose), [prose]);
+    assert_eq!(lines(DocumentFormat::Text, prose), [prose]);
 }
 
 #[test]
@@ -123,7 +126,7 @@ fn a_broken_character_is_counted_and_spoils_nothing_else() {
     ]
     .concat();
     assert_eq!(
-        lines(Format::Text, file),
+        lines(DocumentFormat::Text, file),
         [
             "患者对青霉素过敏，请改用其他抗生素\u{fffd}\nok",
             "!undecodable_bytes 2"
@@ -146,7 +149,7 @@ fn one_patient_never_becomes_the_label_of_another() {
         ("name,allergy\nLee,none\n", "name: Lee; allergy: none"),
         ("姓名,张三,性别,男\n年龄,45,床号,12\n", "年龄: 45; 床号: 12"),
     ] {
-        let read = lines(Format::Csv, csv).join("|");
+        let read = lines(DocumentFormat::Csv, csv).join("|");
         assert!(read.ends_with(last), "{read}");
     }
 }
@@ -154,7 +157,7 @@ fn one_patient_never_becomes_the_label_of_another() {
 #[test]
 fn signs_that_tex_draws_in_parts_are_whole() {
     assert_eq!(
-        lines(Format::Html, "x \u{338}= 5<sup>◦</sup>C"),
+        lines(DocumentFormat::Html, "x \u{338}= 5<sup>◦</sup>C"),
         ["x ≠ 5°C"]
     );
 }
@@ -176,7 +179,7 @@ fn every_kind_of_selector_finds_its_element() {
     ] {
         let page = format!("{body}<style>{selector}{{display:none}}</style>");
         assert_eq!(
-            lines(Format::Html, page),
+            lines(DocumentFormat::Html, page),
             ["a", "c", "!hidden_text 1"],
             "{selector}"
         );

@@ -2,7 +2,7 @@
 
 use rand::prelude::*;
 
-use super::{Format, Scans, lines, read, refusal};
+use super::{DocumentFormat, ScanPolicy, lines, read, refusal};
 
 const DATA_SET: &str = "<Set><Table><Drug>&#30002;</Drug><Dose unit='mg'>5</Dose><Days><![CDATA[<10]]></Days></Table>\
     <!-- next --><Table id='2'><Drug>B</Drug><Dose value='7'/></Table></Set>";
@@ -18,14 +18,21 @@ fn elements_and_attributes_become_fields_under_any_name() {
         "\n<?xml version='1.0'?><!-- <html> -->",
         "<!DOCTYPE Set SYSTEM 'set.dtd'>",
     ] {
-        for named in [Format::Xml, Format::Text, Format::Xls] {
+        for named in [
+            DocumentFormat::Xml,
+            DocumentFormat::Text,
+            DocumentFormat::Xls,
+        ] {
             assert_eq!(lines(named, format!("{prolog}{DATA_SET}")), expected);
         }
     }
     let declared = b"<?xml version='1.0' encoding='Big5'?><a>\xa5\xd2</a>";
-    assert_eq!(lines(Format::Xml, declared), ["a: 甲"]);
+    assert_eq!(lines(DocumentFormat::Xml, declared), ["a: 甲"]);
     assert_eq!(
-        lines(Format::Xml, "<?xml version='1.0'?><html><p>page</p></html>"),
+        lines(
+            DocumentFormat::Xml,
+            "<?xml version='1.0'?><html><p>page</p></html>"
+        ),
         ["page"]
     );
 }
@@ -47,15 +54,25 @@ fn values_within_text_and_tables_stay_apart() {
             "table > drug: A; mg: 5",
         ),
     ] {
-        assert_eq!(lines(Format::Xml, format!("<r>{inner}</r>")), [expected]);
+        assert_eq!(
+            lines(DocumentFormat::Xml, format!("<r>{inner}</r>")),
+            [expected]
+        );
     }
     let file = format!("<r><scan>{}</scan></r>", "QUJD".repeat(300));
-    assert_eq!(lines(Format::Xml, file), ["scan:", "!embedded_objects 1"]);
+    assert_eq!(
+        lines(DocumentFormat::Xml, file),
+        ["scan:", "!embedded_objects 1"]
+    );
 }
 
 #[test]
 fn entities_deep_nesting_and_damage_are_refused() {
-    for named in [Format::Xml, Format::Text, Format::Doc] {
+    for named in [
+        DocumentFormat::Xml,
+        DocumentFormat::Text,
+        DocumentFormat::Doc,
+    ] {
         for entity in ["e 'x'", "e SYSTEM 'other.txt'", "% e SYSTEM 'other.dtd'"] {
             let file = format!("<?xml version='1.0'?><!DOCTYPE r [<!ENTITY {entity}>]><r>&e;</r>");
             assert!(refusal(named, file).contains("declares entities"));
@@ -65,11 +82,15 @@ fn entities_deep_nesting_and_damage_are_refused() {
         );
     }
     assert_eq!(
-        lines(Format::Xml, "<r>".repeat(64) + "1" + &"</r>".repeat(64)).len(),
+        lines(
+            DocumentFormat::Xml,
+            "<r>".repeat(64) + "1" + &"</r>".repeat(64)
+        )
+        .len(),
         1
     );
-    assert!(refusal(Format::Xml, "<r>\n<a></r>").contains("line 2"));
-    assert_eq!(lines(Format::Text, "<r><a></r>"), ["<r><a></r>"]);
+    assert!(refusal(DocumentFormat::Xml, "<r>\n<a></r>").contains("line 2"));
+    assert_eq!(lines(DocumentFormat::Text, "<r><a></r>"), ["<r><a></r>"]);
 }
 
 /// Each value is the next number.
@@ -96,7 +117,7 @@ fn no_value_of_a_random_tree_is_lost_or_joined_and_damage_causes_no_panic() {
         let mut values = 1;
         let mut file =
             format!("<r n='0'>{}</r>", element(&mut random, 5, &mut values)).into_bytes();
-        let text = lines(Format::Xml, &file).join("\n");
+        let text = lines(DocumentFormat::Xml, &file).join("\n");
         let found: Vec<usize> = text
             .split(|c: char| !c.is_ascii_digit())
             .flat_map(str::parse)
@@ -109,7 +130,7 @@ fn no_value_of_a_random_tree_is_lost_or_joined_and_damage_causes_no_panic() {
         let at = random.random_range(0..file.len());
         file[at] = *file.choose(&mut random).unwrap();
         assert!(
-            std::panic::catch_unwind(|| read(Format::Xml, Scans::Omit, &file)).is_ok(),
+            std::panic::catch_unwind(|| read(DocumentFormat::Xml, ScanPolicy::Omit, &file)).is_ok(),
             "seed {seed}"
         );
     }

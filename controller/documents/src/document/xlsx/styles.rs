@@ -4,106 +4,116 @@ use std::collections::BTreeMap;
 
 use roxmltree::Node;
 
-use super::list;
+use super::list_items;
 use crate::document::colour::Colour;
-use crate::document::number_format::NumberFormat;
-use crate::document::package::Xml;
-use crate::document::script::{Look, Script};
+use crate::document::number_format::CellNumberFormat;
+use crate::document::package::XmlNodeExt;
+use crate::document::script::{RunFormatting, ScriptPosition};
 use crate::document::symbols::SymbolFont;
 
-pub(super) struct Styles {
-    /// Each with the id of its number format.
-    looks: Vec<(Look, u32)>,
-    formats: BTreeMap<u32, NumberFormat>,
-    plain: NumberFormat,
+pub(super) struct XlsxStyles {
+    /// The formatting of each cell style (`cellXfs`), with the id of its number format.
+    cell_styles: Vec<(RunFormatting, u32)>,
+    number_formats: BTreeMap<u32, CellNumberFormat>,
+    general_format: CellNumberFormat,
 }
 
-impl Styles {
+impl XlsxStyles {
     pub fn new(root: Node<'_, '_>, counts_from_1904: bool) -> Self {
-        let fonts: Vec<_> = list(root, "fonts").map(font).collect();
-        let fills: Vec<_> = list(root, "fills").map(fill).collect();
-        let codes: BTreeMap<u32, _> = list(root, "numFmts")
-            .filter_map(|format| Some((format.number("numFmtId")?, format.attr("formatCode")?)))
+        let fonts: Vec<_> = list_items(root, "fonts").map(parse_font).collect();
+        let fills: Vec<_> = list_items(root, "fills").map(parse_fill).collect();
+        let codes: BTreeMap<u32, _> = list_items(root, "numFmts")
+            .filter_map(|format| Some((format.parse_attr("numFmtId")?, format.attr("formatCode")?)))
             .collect();
 
-        let mut looks = Vec::new();
-        let mut formats = BTreeMap::new();
-        for node in list(root, "cellXfs") {
-            let font = fonts.get(node.number::<usize>("fontId").unwrap_or(0));
-            let fill = fills.get(node.number::<usize>("fillId").unwrap_or(0));
-            let look = Look {
+        let mut cell_styles = Vec::new();
+        let mut number_formats = BTreeMap::new();
+        for node in list_items(root, "cellXfs") {
+            let font = fonts.get(node.parse_attr::<usize>("fontId").unwrap_or(0));
+            let fill = fills.get(node.parse_attr::<usize>("fillId").unwrap_or(0));
+            let formatting = RunFormatting {
                 background: fill.copied().unwrap_or(Colour::WHITE),
                 ..font.copied().unwrap_or_default()
             };
-            let id = node.number("numFmtId").unwrap_or(0);
-            looks.push((look, id));
-            formats.entry(id).or_insert_with(|| {
-                let code = codes.get(&id).copied().unwrap_or_else(|| built_in(id));
-                NumberFormat::new(code, counts_from_1904)
+            let id = node.parse_attr("numFmtId").unwrap_or(0);
+            cell_styles.push((formatting, id));
+            number_formats.entry(id).or_insert_with(|| {
+                let code = codes
+                    .get(&id)
+                    .copied()
+                    .unwrap_or_else(|| built_in_format_code(id));
+                CellNumberFormat::new(code, counts_from_1904)
             });
         }
         Self {
-            looks,
-            formats,
-            plain: NumberFormat::default(),
+            cell_styles,
+            number_formats,
+            general_format: CellNumberFormat::default(),
         }
     }
 
-    pub fn get(&self, index: usize) -> (Look, &NumberFormat) {
-        match self.looks.get(index) {
-            Some((look, id)) => (*look, &self.formats[id]),
-            None => (Look::default(), &self.plain),
+    pub fn get(&self, index: usize) -> (RunFormatting, &CellNumberFormat) {
+        match self.cell_styles.get(index) {
+            Some((formatting, id)) => (*formatting, &self.number_formats[id]),
+            None => (RunFormatting::default(), &self.general_format),
         }
     }
 }
 
-/// Dates whose form depends on the reader's country are written in the ISO form.
-fn built_in(id: u32) -> &'static str {
+/// Returns the code of a built-in number format. Dates whose form depends on the locale are written in ISO form.
+fn built_in_format_code(id: u32) -> &'static str {
     match id {
         0 => "",
         14 | 27..=31 | 36 | 50..=54 | 57 | 58 => "yyyy-mm-dd",
         22 => "yyyy-mm-dd hh:mm",
         32..=35 | 55 | 56 => "hh:mm:ss",
-        // Their currency depends on it too.
+        // Their currency depends on the locale too.
         5 | 6 | 41 | 42 => "#,##0",
         7 | 8 | 43 | 44 => "#,##0.00",
         _ => ssfmt::format_code_from_id(id).unwrap_or(""),
     }
 }
 
-pub(super) fn font(node: Node<'_, '_>) -> Look {
-    Look {
+pub(super) fn parse_font(node: Node<'_, '_>) -> RunFormatting {
+    RunFormatting {
         script: node
-            .value("vertAlign")
-            .map_or(Script::Normal, Script::named),
-        font: node
-            .value("name")
-            .or(node.value("rFont"))
-            .and_then(SymbolFont::named),
-        is_struck: node.flag("strike") == Some(true),
-        is_bold: node.flag("b") == Some(true),
-        colour: node.child("color").map_or(Colour::Unknown, colour),
-        ..Look::default()
+            .child_val("vertAlign")
+            .map_or(ScriptPosition::Normal, ScriptPosition::from_name),
+        symbol_font: node
+            .child_val("name")
+            .or(node.child_val("rFont"))
+            .and_then(SymbolFont::from_name),
+        is_struck: node.child_flag("strike") == Some(true),
+        is_bold: node.child_flag("b") == Some(true),
+        colour: node.child("color").map_or(Colour::Unknown, parse_colour),
+        ..RunFormatting::default()
     }
 }
 
-fn fill(node: Node<'_, '_>) -> Colour {
+fn parse_fill(node: Node<'_, '_>) -> Colour {
     match node
         .child("patternFill")
         .map(|fill| fill.attr("patternType"))
     {
         Some(None | Some("none")) => Colour::WHITE,
-        Some(Some("solid")) => node.below("fgColor").map_or(Colour::Other, colour),
+        Some(Some("solid")) => node
+            .first_descendant("fgColor")
+            .map_or(Colour::Other, parse_colour),
         _ => Colour::Other,
     }
 }
 
-fn colour(node: Node<'_, '_>) -> Colour {
+fn parse_colour(node: Node<'_, '_>) -> Colour {
     match (node.attr("rgb"), node.attr("theme"), node.attr("indexed")) {
-        _ if node.number::<f64>("tint").is_some_and(|tint| tint != 0.0) => Colour::Other,
+        _ if node
+            .parse_attr::<f64>("tint")
+            .is_some_and(|tint| tint != 0.0) =>
+        {
+            Colour::Other
+        }
         // Excel ignores the opacity in the first two of eight digits.
         (Some(digits), ..) => {
-            Colour::named(digits.get(digits.len().saturating_sub(6)..).unwrap_or(""))
+            Colour::parse(digits.get(digits.len().saturating_sub(6)..).unwrap_or(""))
         }
         (_, Some("0"), _) | (.., Some("1" | "9")) => Colour::WHITE,
         (_, Some("1"), _) | (.., Some("0" | "8")) => Colour::BLACK,

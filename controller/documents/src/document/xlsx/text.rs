@@ -3,55 +3,60 @@
 use roxmltree::Node;
 
 use super::styles;
-use crate::document::gaps::Gaps;
-use crate::document::package::Xml;
-use crate::document::script::Look;
+use crate::document::package::XmlNodeExt;
+use crate::document::script::RunFormatting;
+use crate::document::warnings::WarningCollector;
 
-/// A workbook may have millions, most of them plain.
-pub(super) enum Text {
+/// A shared or inline string. A workbook may have millions, most of them plain.
+pub(super) enum XlsxCellText {
     Plain(Box<str>),
-    Rich(Box<[(Option<Look>, String)]>),
+    Rich(Box<[(Option<RunFormatting>, String)]>),
 }
 
-impl Text {
-    pub fn of(node: Node<'_, '_>) -> Self {
+impl XlsxCellText {
+    pub fn parse(node: Node<'_, '_>) -> Self {
         let content = |node: Node<'_, '_>| {
             unescape(node.child("t").and_then(|text| text.text()).unwrap_or(""))
         };
         if node.child("r").is_none() {
             return Self::Plain(content(node).into());
         }
-        let runs = std::iter::once(node).chain(node.all("r"));
+        let runs = std::iter::once(node).chain(node.children_named("r"));
         Self::Rich(
-            runs.map(|run| (run.child("rPr").map(styles::font), content(run)))
+            runs.map(|run| (run.child("rPr").map(styles::parse_font), content(run)))
                 .collect(),
         )
     }
 
-    /// Appends it as it is shown in a cell with this look.
-    pub fn write(&self, cell: Look, line: &mut String, gaps: &mut Gaps) {
+    /// Appends the text as it is shown in a cell with this formatting.
+    pub fn write(
+        &self,
+        cell_formatting: RunFormatting,
+        line: &mut String,
+        warnings: &mut WarningCollector,
+    ) {
         match self {
-            Self::Plain(text) => cell.write(text, line, gaps),
+            Self::Plain(text) => cell_formatting.write(text, line, warnings),
             Self::Rich(runs) => {
-                for (own, text) in runs.iter().filter(|(_, text)| !text.is_empty()) {
-                    let look = Look {
-                        is_hidden: cell.is_hidden,
-                        background: cell.background,
-                        ..own.unwrap_or(cell)
+                for (run_formatting, text) in runs.iter().filter(|(_, text)| !text.is_empty()) {
+                    let formatting = RunFormatting {
+                        is_hidden: cell_formatting.is_hidden,
+                        background: cell_formatting.background,
+                        ..run_formatting.unwrap_or(cell_formatting)
                     };
-                    look.write(text, line, gaps);
+                    formatting.write(text, line, warnings);
                 }
             }
         }
     }
 
-    /// Whether all of it is bold in a cell with this look.
-    pub fn is_bold(&self, cell: Look) -> bool {
+    /// Whether all of the text is bold in a cell with this formatting.
+    pub fn is_bold(&self, cell_formatting: RunFormatting) -> bool {
         match self {
-            Self::Plain(_) => cell.is_bold,
-            Self::Rich(runs) => runs
-                .iter()
-                .all(|(own, text)| own.unwrap_or(cell).is_bold || text.trim().is_empty()),
+            Self::Plain(_) => cell_formatting.is_bold,
+            Self::Rich(runs) => runs.iter().all(|(run_formatting, text)| {
+                run_formatting.unwrap_or(cell_formatting).is_bold || text.trim().is_empty()
+            }),
         }
     }
 }

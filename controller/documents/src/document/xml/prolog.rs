@@ -1,15 +1,16 @@
-//! Tells XML from HTML and from text by its root element. It uses no parser, because the controller also asks.
+//! Distinguishes XML from HTML and from text by its root element. It uses no parser, because it also runs in the
+//! controller's own process.
 
-use crate::document::{Error, Format, markdown};
+use crate::document::{DocumentFormat, Error, markdown};
 
 /// Whether a text, without space at its start, is XML other than a web page.
-pub fn is_xml(named: Format, text: &str) -> Result<bool, Error> {
-    let Some(root) = root(text)? else {
+pub fn is_xml(named_format: DocumentFormat, text: &str) -> Result<bool, Error> {
+    let Some(root) = root_name(text)? else {
         return Ok(false);
     };
-    let is = |name: &str| root.eq_ignore_ascii_case(name);
+    let has_root = |name: &str| root.eq_ignore_ascii_case(name);
     let is_declared = text.starts_with("<?xml");
-    let is_html = match is("table") {
+    let is_html = match has_root("table") {
         true => ["<td", "<TD", "<th", "<TH"]
             .iter()
             .any(|cell| text.contains(cell)),
@@ -17,20 +18,20 @@ pub fn is_xml(named: Format, text: &str) -> Result<bool, Error> {
             markdown::is_tag(root)
                 || ["body", "head", "meta", "main", "article", "form"]
                     .into_iter()
-                    .any(is)
+                    .any(has_root)
         }
     };
-    Ok(match named {
-        _ if is("html") => false,
-        Format::Xml => true,
-        Format::Text if is_declared => true,
-        Format::Markdown | Format::Html => is_declared && !is_html,
+    Ok(match named_format {
+        _ if has_root("html") => false,
+        DocumentFormat::Xml => true,
+        DocumentFormat::Text if is_declared => true,
+        DocumentFormat::Markdown | DocumentFormat::Html => is_declared && !is_html,
         _ => !is_html && (is_declared || text.trim_end().ends_with(&format!("</{root}>"))),
     })
 }
 
 /// The name of the first element, if only markup stands before it. Refuses a text that declares entities.
-pub fn root(mut text: &str) -> Result<Option<&str>, Error> {
+pub fn root_name(mut text: &str) -> Result<Option<&str>, Error> {
     loop {
         let end = if text.starts_with("<?") {
             "?>"
@@ -45,7 +46,7 @@ pub fn root(mut text: &str) -> Result<Option<&str>, Error> {
     }
     // The whole text is searched, because only a parser can tell where the declarations end.
     if text.starts_with("<!DOCTYPE") && text.contains("<!ENTITY") {
-        return Err(Error::Entities);
+        return Err(Error::XmlEntities);
     }
     if text
         .get(..14)

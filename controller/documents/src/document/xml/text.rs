@@ -1,23 +1,23 @@
-//! Reads the parts of XML that are written for people: text with markup in it, and tables like those of HTML.
+//! Reads the parts of XML that are written for people: mixed content, and tables like those of HTML.
 
 use quick_xml::escape::escape;
 use roxmltree::Node;
 
-use super::attributes;
-use crate::document::package::Xml;
-use crate::document::script::Script;
+use super::content_attributes;
+use crate::document::package::XmlNodeExt;
+use crate::document::script::ScriptPosition;
 
 /// Whether an element has text outside of its children.
-pub(super) fn has_own(node: Node<'_, '_>) -> bool {
+pub(super) fn has_direct_text(node: Node<'_, '_>) -> bool {
     let mut texts = node
         .children()
         .filter(Node::is_text)
-        .filter_map(|one| one.text());
+        .filter_map(|child| child.text());
     texts.any(|text| !text.trim().is_empty())
 }
 
 /// All the text in an element, on one line. An unknown element keeps its name, so no two values run together.
-pub(super) fn of(node: Node<'_, '_>) -> String {
+pub(super) fn of_element(node: Node<'_, '_>) -> String {
     let mut line = String::new();
     for child in node.children() {
         if child.is_text() {
@@ -30,20 +30,22 @@ pub(super) fn of(node: Node<'_, '_>) -> String {
 }
 
 pub(super) fn of_attributes(node: Node<'_, '_>) -> String {
-    let fields = attributes(node).map(|one| format!("{}: {}", one.name(), one.value()));
+    let fields = content_attributes(node)
+        .map(|attribute| format!("{}: {}", attribute.name(), attribute.value()));
     fields.collect::<Vec<_>>().join("; ")
 }
 
 /// Whether an element is a table with nothing but rows of cells.
 pub(super) fn is_table(node: Node<'_, '_>) -> bool {
-    node.name() == "table" && has_only_cells(node) && node.below("td").is_some()
+    node.name() == "table" && has_only_cells(node) && node.first_descendant("td").is_some()
 }
 
 pub(super) fn table_as_html(node: Node<'_, '_>) -> String {
     let name = node.name();
-    let [columns, rows] = ["colspan", "rowspan"].map(|span| node.number(span).unwrap_or(1_usize));
+    let [columns, rows] =
+        ["colspan", "rowspan"].map(|span| node.parse_attr(span).unwrap_or(1_usize));
     let content = match name {
-        "td" | "th" | "caption" => escape(of(node)).into_owned(),
+        "td" | "th" | "caption" => escape(of_element(node)).into_owned(),
         _ => node
             .children()
             .filter(Node::is_element)
@@ -59,14 +61,14 @@ fn has_only_cells(node: Node<'_, '_>) -> bool {
         "thead" | "tbody" | "tfoot" | "tr" | "colgroup" | "col" => has_only_cells(child),
         _ => false,
     };
-    !has_own(node) && node.children().filter(Node::is_element).all(fits)
+    !has_direct_text(node) && node.children().filter(Node::is_element).all(fits)
 }
 
 fn write_element(node: Node<'_, '_>, line: &mut String) {
-    let text = of(node);
+    let text = of_element(node);
     match node.name() {
-        "sup" | "superscript" => Script::Raised.write(&text, line),
-        "sub" | "subscript" => Script::Lowered.write(&text, line),
+        "sup" | "superscript" => ScriptPosition::Superscript.write(&text, line),
+        "sub" | "subscript" => ScriptPosition::Subscript.write(&text, line),
         "br" | "p" | "paragraph" => line.extend([" ", &text, " "]),
         "a" | "b" | "i" | "u" | "em" | "strong" | "span" | "bold" | "italic" | "emphasis"
         | "content"
@@ -82,13 +84,13 @@ fn write_element(node: Node<'_, '_>, line: &mut String) {
             line.extend([gap(text.chars().next()), &text, gap(text.chars().last())]);
         }
         name => {
-            let details = of_attributes(node);
-            let between = if text.is_empty() || details.is_empty() {
+            let attributes_text = of_attributes(node);
+            let between = if text.is_empty() || attributes_text.is_empty() {
                 ""
             } else {
                 "; "
             };
-            line.extend([" (", name, ": ", &text, between, &details, ") "]);
+            line.extend([" (", name, ": ", &text, between, &attributes_text, ") "]);
         }
     }
 }

@@ -5,13 +5,13 @@ use std::io::Read;
 use hayro_ccitt::{DecodeSettings, DecoderContext, EncodingMode};
 use weezl::{BitOrder, LzwStatus};
 
-use crate::image::codecs::Jpeg;
-use crate::image::{Error, Format};
+use crate::image::codecs::ParsedJpeg;
+use crate::image::{Error, ImageFormat};
 
-pub(super) enum Compression {
+pub(super) enum TiffCompression {
     None,
-    /// Group 3 without the marks between rows.
-    Huffman,
+    /// Modified Huffman: Group 3 without EOL codes between rows.
+    ModifiedHuffman,
     Group3,
     Group3TwoDimensional,
     Group4,
@@ -25,21 +25,21 @@ pub(super) enum Compression {
     },
 }
 
-/// What a chunk holds. Each row begins at a byte.
+/// The dimensions of a strip or tile. Each row begins at a byte boundary.
 #[derive(Clone, Copy)]
-pub(super) struct Shape {
+pub(super) struct TiffChunkShape {
     pub columns: usize,
     pub rows: usize,
     pub pixel_bits: usize,
 }
 
 /// Collects the rows of a fax, with a set bit for each black pixel.
-struct FaxRows {
+struct CcittRowCollector {
     columns: usize,
     bits: Vec<u8>,
 }
 
-impl Shape {
+impl TiffChunkShape {
     pub fn row_bytes(self) -> usize {
         (self.columns * self.pixel_bits).div_ceil(8)
     }
@@ -49,51 +49,60 @@ impl Shape {
     }
 }
 
-impl Compression {
+impl TiffCompression {
     pub fn takes_predictor(&self) -> bool {
         matches!(self, Self::Lzw | Self::Deflate)
     }
 
     /// Returns exactly `shape.bytes()`.
-    pub fn expand(&self, data: &[u8], shape: Shape) -> Result<Vec<u8>, Error> {
+    pub fn decompress(&self, data: &[u8], shape: TiffChunkShape) -> Result<Vec<u8>, Error> {
         let mut samples = match self {
             Self::None => data[..data.len().min(shape.bytes())].to_vec(),
-            Self::Huffman | Self::Group3 => self.fax(data, shape, EncodingMode::Group3_1D)?,
-            Self::Group3TwoDimensional => self.fax(data, shape, EncodingMode::Group3_2D)?,
-            Self::Group4 => self.fax(data, shape, EncodingMode::Group4)?,
-            Self::Lzw => lzw(data, shape.bytes()),
-            Self::Deflate => deflate(data, shape.bytes())?,
-            Self::PackBits => pack_bits(data, shape.bytes()),
-            Self::Jpeg { tables, is_ycbcr } => jpeg(tables, *is_ycbcr, data, shape)?,
+            Self::ModifiedHuffman | Self::Group3 => {
+                self.decode_ccitt(data, shape, EncodingMode::Group3_1D)?
+            }
+            Self::Group3TwoDimensional => {
+                self.decode_ccitt(data, shape, EncodingMode::Group3_2D)?
+            }
+            Self::Group4 => self.decode_ccitt(data, shape, EncodingMode::Group4)?,
+            Self::Lzw => decode_lzw(data, shape.bytes()),
+            Self::Deflate => decode_deflate(data, shape.bytes())?,
+            Self::PackBits => decode_pack_bits(data, shape.bytes()),
+            Self::Jpeg { tables, is_ycbcr } => decode_jpeg(tables, *is_ycbcr, data, shape)?,
         };
         if samples.len() < shape.bytes() {
-            return Err(Format::Tiff.damaged("rows are missing"));
+            return Err(ImageFormat::Tiff.damaged("rows are missing"));
         }
         samples.truncate(shape.bytes());
         Ok(samples)
     }
 
-    fn fax(&self, data: &[u8], shape: Shape, encoding: EncodingMode) -> Result<Vec<u8>, Error> {
+    fn decode_ccitt(
+        &self,
+        data: &[u8],
+        shape: TiffChunkShape,
+        encoding: EncodingMode,
+    ) -> Result<Vec<u8>, Error> {
         let mut context = DecoderContext::new(DecodeSettings {
             columns: shape.columns as u32,
             rows: shape.rows as u32,
             end_of_block: true,
             end_of_line: false,
-            rows_are_byte_aligned: matches!(self, Self::Huffman),
+            rows_are_byte_aligned: matches!(self, Self::ModifiedHuffman),
             encoding,
             strict: true,
         });
-        let mut rows = FaxRows {
+        let mut rows = CcittRowCollector {
             columns: shape.columns,
             bits: Vec::new(),
         };
         hayro_ccitt::decode(data, &mut rows, &mut context)
-            .map_err(|error| Format::Tiff.damaged(error))?;
+            .map_err(|error| ImageFormat::Tiff.damaged(error))?;
         Ok(rows.bits)
     }
 }
 
-impl hayro_ccitt::Decoder for FaxRows {
+impl hayro_ccitt::Decoder for CcittRowCollector {
     fn push_row(&mut self, changes: &[u32]) {
         let start = self.bits.len();
         self.bits.resize(start + self.columns.div_ceil(8), 0);
@@ -106,14 +115,14 @@ impl hayro_ccitt::Decoder for FaxRows {
     }
 }
 
-/// Returns what can be decoded, up to `bytes`. Many programs omit the code for the end.
-fn lzw(mut data: &[u8], bytes: usize) -> Vec<u8> {
+/// Returns what can be decoded, up to `max_bytes`. Many programs omit the end-of-information code.
+fn decode_lzw(mut data: &[u8], max_bytes: usize) -> Vec<u8> {
     let mut decoder = weezl::decode::Configuration::with_tiff_size_switch(BitOrder::Msb, 8)
         .with_yield_on_full_buffer(true)
         .build();
-    let mut samples = vec![0; bytes];
+    let mut samples = vec![0; max_bytes];
     let mut filled = 0;
-    while filled < bytes {
+    while filled < max_bytes {
         let step = decoder.decode_bytes(data, &mut samples[filled..]);
         data = &data[step.consumed_in..];
         filled += step.consumed_out;
@@ -125,28 +134,28 @@ fn lzw(mut data: &[u8], bytes: usize) -> Vec<u8> {
     samples
 }
 
-fn deflate(data: &[u8], bytes: usize) -> Result<Vec<u8>, Error> {
+fn decode_deflate(data: &[u8], bytes: usize) -> Result<Vec<u8>, Error> {
     // Asking for one byte more reaches the checksum.
     let mut samples = Vec::with_capacity(bytes + 1);
     flate2::bufread::ZlibDecoder::new(data)
         .take(bytes as u64 + 1)
         .read_to_end(&mut samples)
-        .map_err(|error| Format::Tiff.damaged(error))?;
+        .map_err(|error| ImageFormat::Tiff.damaged(error))?;
     Ok(samples)
 }
 
-fn pack_bits(mut data: &[u8], bytes: usize) -> Vec<u8> {
+fn decode_pack_bits(mut data: &[u8], bytes: usize) -> Vec<u8> {
     let mut samples = Vec::with_capacity(bytes);
     while samples.len() < bytes
         && let Some(&count) = data.split_off_first()
     {
         let count = usize::from(count);
-        let (taken, repeats) = match count {
+        let (run_len, repeats) = match count {
             ..128 => (count + 1, 1),
             128 => (0, 0),
             _ => (1, 257 - count),
         };
-        let Some(run) = data.split_off(..taken) else {
+        let Some(run) = data.split_off(..run_len) else {
             break;
         };
         (0..repeats).for_each(|_| samples.extend_from_slice(run));
@@ -154,7 +163,12 @@ fn pack_bits(mut data: &[u8], bytes: usize) -> Vec<u8> {
     samples
 }
 
-fn jpeg(tables: &[u8], is_ycbcr: bool, data: &[u8], shape: Shape) -> Result<Vec<u8>, Error> {
+fn decode_jpeg(
+    tables: &[u8],
+    is_ycbcr: bool,
+    data: &[u8],
+    shape: TiffChunkShape,
+) -> Result<Vec<u8>, Error> {
     let stream = match (
         tables.strip_suffix(b"\xff\xd9"),
         data.strip_prefix(b"\xff\xd8"),
@@ -162,7 +176,7 @@ fn jpeg(tables: &[u8], is_ycbcr: bool, data: &[u8], shape: Shape) -> Result<Vec<
         (Some(tables), Some(data)) => [tables, data].concat(),
         _ => data.to_vec(),
     };
-    let jpeg = Jpeg::open(&stream)?;
+    let jpeg = ParsedJpeg::open(&stream)?;
     let size = jpeg.size;
     let samples = match is_ycbcr {
         true => jpeg.into_rgb()?,
@@ -170,7 +184,7 @@ fn jpeg(tables: &[u8], is_ycbcr: bool, data: &[u8], shape: Shape) -> Result<Vec<
     };
     if size.width as usize != shape.columns || samples.len() != size.pixels() * shape.pixel_bits / 8
     {
-        return Err(Format::Tiff.damaged("a strip has another shape than its tags say"));
+        return Err(ImageFormat::Tiff.damaged("a strip has another shape than its tags say"));
     }
     Ok(samples)
 }

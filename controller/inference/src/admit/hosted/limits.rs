@@ -1,75 +1,82 @@
 //! What a hosted model may get, and what it can do. Pure.
 
-use izar_common::chat::{Conversation, Grammar};
+use izar_common::chat::{Conversation, OutputGrammar};
 use izar_common::id::DeploymentId;
-use izar_common::image::Attachment;
-use izar_hosted::Model;
-use izar_hosted::body::Thinking;
-use izar_hosted::flavor::{Rules, Switch};
-use izar_state::Config;
+use izar_common::image::MessageAttachment;
+use izar_hosted::HostedModel;
+use izar_hosted::body::ThinkingOptions;
+use izar_hosted::flavor::{ProviderRules, ThinkingSwitchStyle};
+use izar_state::ReplicatedConfig;
 use serde_json::Value;
 
-use crate::admit::images::attachments;
-use crate::admit::{Claim, files};
-use crate::attached::Medium;
-use crate::auth::Caller;
+use crate::admit::images::all_attachments;
+use crate::admit::{TurnClaim, files};
+use crate::attachments::AttachmentKind;
+use crate::auth::ApiCaller;
 use crate::error::Error;
-use crate::input::{EFFORTS, Options, Prompt, Reasoning, Store, Variable};
-use crate::variables::{EFFORT, SWITCHES};
+use crate::input::{
+    ConversationTarget, Prompt, REASONING_EFFORTS, ReasoningPlacement, RequestOptions,
+    TemplateVariable,
+};
+use crate::template_variables::{REASONING_EFFORT_VARIABLE, THINKING_SWITCH_NAMES};
 
-/// Checks a request as its client sent it. Returns what it contains that needs the second permission.
+/// Checks a request as its client sent it. Returns the kind of content in it that needs the provider's `documents`
+/// permission.
 pub fn check(
-    config: &Config,
-    caller: &Caller,
-    model: &Model,
+    config: &ReplicatedConfig,
+    caller: &ApiCaller,
+    model: &HostedModel,
     prompts: &[Prompt],
-    options: &Options,
-    claim: &Claim,
+    options: &RequestOptions,
+    claim: &TurnClaim,
 ) -> Result<Option<&'static str>, Error> {
     let [Prompt::Chat(chat)] = prompts else {
-        return Err(only_chats(&model.name));
+        return Err(only_chats_error(&model.name));
     };
-    let documents = documents(chat, options);
-    check_access(config, caller, model, documents)?;
+    let document_kind = find_document_kind(chat, options);
+    check_access(config, caller, model, document_kind)?;
     check_claim(&model.name, claim)?;
-    if let Some(field) = unsupported(&model.rules, chat, options) {
-        return Err(lacks(model, field));
+    if let Some(field) = first_unsupported_field(&model.rules, chat, options) {
+        return Err(unsupported_error(model, field));
     }
-    for attachment in attachments(&chat.messages) {
-        if *options.attached.medium(attachment) == Medium::Image {
+    for attachment in all_attachments(&chat.messages) {
+        if *options.attached.kind_of(attachment) == AttachmentKind::Image {
             check_image(model, attachment)?;
         }
     }
-    thinking(model, options)?;
-    Ok(documents)
+    parse_thinking(model, options)?;
+    Ok(document_kind)
 }
 
 pub fn check_access(
-    config: &Config,
-    caller: &Caller,
-    model: &Model,
-    documents: Option<&'static str>,
+    config: &ReplicatedConfig,
+    caller: &ApiCaller,
+    model: &HostedModel,
+    document_kind: Option<&'static str>,
 ) -> Result<(), Error> {
-    let what = match (
-        config.access_of(&caller.project.id, &model.provider),
-        documents,
+    let content_kind = match (
+        config.provider_access_of(&caller.project.id, &model.provider),
+        document_kind,
     ) {
         (None, _) => "requests",
-        (Some(access), Some(what)) if !access.documents => what,
+        (Some(access), Some(content_kind)) if !access.documents => content_kind,
         (Some(_), _) => return Ok(()),
     };
     let provider = model.provider.clone();
-    Err(Error::ProviderNotAllowed { provider, what })
+    Err(Error::ProviderNotAllowed {
+        provider,
+        content_kind,
+    })
 }
 
-pub fn only_chats(model: &DeploymentId) -> Error {
+pub fn only_chats_error(model: &DeploymentId) -> Error {
     Error::invalid(
         "model",
         format!("the hosted model `{model}` only answers chats"),
     )
 }
 
-pub fn check_image(model: &Model, image: &Attachment) -> Result<(), Error> {
+pub fn check_image(model: &HostedModel, image: &MessageAttachment) -> Result<(), Error> {
     if model.settings.images {
         return Ok(());
     }
@@ -81,32 +88,36 @@ pub fn check_image(model: &Model, image: &Attachment) -> Result<(), Error> {
 }
 
 /// Whether a request continues a stored conversation.
-fn has_history(options: &Options) -> bool {
+fn has_history(options: &RequestOptions) -> bool {
     !matches!(
         options.store,
-        None | Some(Store::New | Store::Branch { parent: None, .. })
+        None | Some(ConversationTarget::New | ConversationTarget::Branch { parent: None, .. })
     )
 }
 
 /// Reads the variables about thinking. There is no chat template here that could take others.
-pub fn thinking(model: &Model, options: &Options) -> Result<Thinking, Error> {
+pub fn parse_thinking(
+    model: &HostedModel,
+    options: &RequestOptions,
+) -> Result<ThinkingOptions, Error> {
     // Most of OpenAI's models refuse the field. The thinking is hidden instead, as for local models.
-    let can_follow =
-        |hint: &&Variable| model.rules.switch != Switch::ReasoningEffort || hint.value != false;
-    let mut thinking = Thinking::default();
-    for Variable { name, value, field } in options
-        .hints
+    let can_follow = |hint: &&TemplateVariable| {
+        model.rules.thinking_switch != ThinkingSwitchStyle::ReasoningEffort || hint.value != false
+    };
+    let mut thinking = ThinkingOptions::default();
+    for TemplateVariable { name, value, field } in options
+        .template_hints
         .iter()
         .filter(can_follow)
-        .chain(&options.variables)
+        .chain(&options.template_variables)
     {
-        let effort = EFFORTS
+        let effort = REASONING_EFFORTS
             .into_iter()
-            .find(|known| name == EFFORT && value == known);
+            .find(|known| name == REASONING_EFFORT_VARIABLE && value == known);
         thinking.is_on = Some(match (value, effort) {
             (_, Some(effort)) => effort != "none",
-            (Value::Bool(on), _) if SWITCHES.contains(&name.as_str()) => *on,
-            _ => return Err(lacks(model, field)),
+            (Value::Bool(on), _) if THINKING_SWITCH_NAMES.contains(&name.as_str()) => *on,
+            _ => return Err(unsupported_error(model, field)),
         });
         thinking.effort = effort
             .or(thinking.effort)
@@ -115,18 +126,18 @@ pub fn thinking(model: &Model, options: &Options) -> Result<Thinking, Error> {
     Ok(thinking)
 }
 
-fn documents(chat: &Conversation, options: &Options) -> Option<&'static str> {
+fn find_document_kind(chat: &Conversation, options: &RequestOptions) -> Option<&'static str> {
     // Anthropic's documents of plain text are already a part of their messages.
     let has_text_file = || {
         chat.messages
             .iter()
-            .any(|one| one.content.contains(files::END))
+            .any(|message| message.content.contains(files::FILE_END_MARKER))
     };
     if options.retrieval.is_some() {
         Some("passages of knowledge bases")
     } else if has_history(options) || !options.references.is_empty() {
         Some("stored history")
-    } else if attachments(&chat.messages).next().is_some() || has_text_file() {
+    } else if all_attachments(&chat.messages).next().is_some() || has_text_file() {
         Some("images or attachments")
     } else {
         None
@@ -134,24 +145,30 @@ fn documents(chat: &Conversation, options: &Options) -> Option<&'static str> {
 }
 
 /// Each call of a provider is a turn of its own, with its own record and charge. So no turn runs again.
-pub fn check_claim(model: &DeploymentId, claim: &Claim) -> Result<(), Error> {
+pub fn check_claim(model: &DeploymentId, claim: &TurnClaim) -> Result<(), Error> {
     let reason = format!("the hosted model `{model}` cannot give an answer again");
     match claim {
-        Claim::Begin { .. } => Ok(()),
-        Claim::Resume(_) => Err(Error::unsupported("Last-Event-ID", &reason)),
-        Claim::Repeat(first) if first.closed.is_none() => Err(Error::InProgress),
-        Claim::Repeat(_) => Err(Error::AnswerLost { reason }),
+        TurnClaim::New { .. } => Ok(()),
+        TurnClaim::Resume(_) => Err(Error::unsupported("Last-Event-ID", &reason)),
+        TurnClaim::Repeat(first_turn) if first_turn.closed.is_none() => {
+            Err(Error::IdempotencyInProgress)
+        }
+        TurnClaim::Repeat(_) => Err(Error::AnswerLost { reason }),
     }
 }
 
 /// The first field that a provider would ignore, or that needs tokens or a repeatable answer.
-fn unsupported(rules: &Rules, chat: &Conversation, options: &Options) -> Option<&'static str> {
+fn first_unsupported_field(
+    rules: &ProviderRules,
+    chat: &Conversation,
+    options: &RequestOptions,
+) -> Option<&'static str> {
     let is_json = matches!(
         options.grammar,
-        None | Some(Grammar::JsonObject | Grammar::JsonSchema(_))
+        None | Some(OutputGrammar::JsonObject | OutputGrammar::JsonSchema(_))
     );
     let fields = [
-        ("n", options.choices > 1),
+        ("n", options.choice_count > 1),
         ("background", options.background),
         ("logprobs", options.logprobs.is_some()),
         ("logit_bias", !options.logit_bias.is_empty()),
@@ -161,30 +178,36 @@ fn unsupported(rules: &Rules, chat: &Conversation, options: &Options) -> Option<
             "repetition_penalty",
             options.repetition_penalty.is_some_and(|it| it != 1.0),
         ),
-        ("stop", options.stops.len() > rules.stops),
+        ("stop", options.stop_strings.len() > rules.max_stop_strings),
         ("min_tokens", options.min_tokens > 0),
         ("ignore_eos", options.ignore_eos),
         ("stop_token_ids", !options.stop_tokens.is_empty()),
         ("include_stop_str_in_output", options.include_stop),
         ("bad_words", !options.bad_words.is_empty()),
         ("allowed_token_ids", !options.allowed_tokens.is_empty()),
-        ("skip_special_tokens", options.shows_special),
+        ("skip_special_tokens", options.shows_special_tokens),
         ("truncate_prompt_tokens", options.truncation.is_some()),
         ("echo", options.echo),
-        ("mm_processor_kwargs", options.pixels != Default::default()),
-        ("reasoning_format", options.reasoning == Reasoning::Inline),
-        ("continue_final_message", chat.continues),
+        (
+            "mm_processor_kwargs",
+            options.pixel_limits != Default::default(),
+        ),
+        (
+            "reasoning_format",
+            options.reasoning == ReasoningPlacement::Inline,
+        ),
+        ("continue_final_message", chat.continues_last_message),
         (
             options.format_field.unwrap_or("structured_outputs"),
             !is_json,
         ),
     ];
-    fields
-        .into_iter()
-        .find_map(|(field, is_set)| (is_set && !rules.sampling.contains(&field)).then_some(field))
+    fields.into_iter().find_map(|(field, is_set)| {
+        (is_set && !rules.extra_sampling_fields.contains(&field)).then_some(field)
+    })
 }
 
-fn lacks(model: &Model, field: &str) -> Error {
+fn unsupported_error(model: &HostedModel, field: &str) -> Error {
     Error::unsupported(
         field,
         &format!("the hosted model `{}` cannot honour it", model.name),

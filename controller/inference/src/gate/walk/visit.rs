@@ -2,30 +2,31 @@
 
 use std::collections::HashMap;
 
-use izar_common::chat::{Message, Role, Tool, ToolCall};
+use izar_common::chat::{ChatMessage, ChatTool, MessageRole, ToolCall};
 use serde_json::Value;
 
-use super::{Age, Item, Texts};
+use super::{RequestTexts, TextAge, TextItem};
 use crate::error::Error;
 
 /// A parsed schema needs many times its size. A longer one, which no local model takes, is one exact text.
-const PARSED_BYTES: usize = 256 << 10;
+const MAX_PARSED_SCHEMA_BYTES: usize = 256 << 10;
 
-/// Where a text stands.
+/// Where a text is in its request, and what form it has.
 #[derive(Debug, Clone, Copy)]
-pub struct Place<'a> {
+pub struct TextPosition<'a> {
     pub field: &'a str,
-    pub age: Age,
-    pub form: Form,
+    pub age: TextAge,
+    pub form: TextForm,
 }
 
+/// What kind of text it is. That decides whether and how it may be masked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Form {
+pub enum TextForm {
     Prose,
     /// The result of a tool, which is usually JSON.
-    Result,
-    /// A JSON object.
-    Arguments,
+    ToolResult,
+    /// The arguments of a tool call: a JSON object.
+    ToolArguments,
     /// A name or a value that the answer must repeat, so a mask would break it.
     Exact,
     /// The same for a JSON number, which cannot become a placeholder either.
@@ -33,112 +34,120 @@ pub enum Form {
 }
 
 /// Returns the new text, if it changes.
-type Visitor<'v> = dyn FnMut(Place<'_>, &str) -> Result<Option<String>, Error> + 'v;
+type TextVisitor<'v> = dyn FnMut(TextPosition<'_>, &str) -> Result<Option<String>, Error> + 'v;
 
-/// What a part of a tool's definition or of a schema is.
+/// The role of a JSON value inside a tool's definition or a schema.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Node {
+enum SchemaNodeKind {
     Schema,
-    /// Schemas by names, which may look like keywords.
-    Named,
-    Explanation,
+    /// A map from names to schemas. The names may look like keywords.
+    NamedSchemas,
+    Annotation,
     Literal,
 }
 
-impl Texts<'_> {
-    pub fn visit(&mut self, visitor: &mut Visitor<'_>) -> Result<(), Error> {
-        let field = self.field.as_str();
-        let prose = |field| Place {
+impl RequestTexts<'_> {
+    pub fn visit(&mut self, visitor: &mut TextVisitor<'_>) -> Result<(), Error> {
+        let field = self.prompt_field.as_str();
+        let prose = |field| TextPosition {
             field,
-            age: Age::New,
-            form: Form::Prose,
+            age: TextAge::New,
+            form: TextForm::Prose,
         };
-        let exact = |field| prose(field).with(Form::Exact);
+        let exact = |field| prose(field).with_form(TextForm::Exact);
         for item in &mut self.items {
             match item {
-                Item::Instructions(text) => string(prose("instructions"), text, visitor)?,
-                Item::Schema(text) => schema(exact("response_format"), text, visitor)?,
-                Item::Variable(value) => json(
+                TextItem::Instructions(text) => visit_string(prose("instructions"), text, visitor)?,
+                TextItem::ResponseSchema(text) => {
+                    visit_schema(exact("response_format"), text, visitor)?
+                }
+                TextItem::TemplateVariable(value) => visit_json(
                     prose("chat_template_kwargs"),
-                    Node::Explanation,
+                    SchemaNodeKind::Annotation,
                     value,
                     visitor,
                 )?,
-                Item::Stop(text) => string(exact("stop"), text, visitor)?,
-                Item::Choice(name) => string(exact("tool_choice"), name, visitor)?,
-                Item::Tools(tools) => {
-                    for Tool { name, definition } in tools.iter_mut() {
-                        string(exact("tools"), name, visitor)?;
-                        json(exact("tools"), Node::Schema, definition, visitor)?;
+                TextItem::StopString(text) => visit_string(exact("stop"), text, visitor)?,
+                TextItem::ToolChoiceName(name) => {
+                    visit_string(exact("tool_choice"), name, visitor)?
+                }
+                TextItem::Tools(tools) => {
+                    for ChatTool { name, definition } in tools.iter_mut() {
+                        visit_string(exact("tools"), name, visitor)?;
+                        visit_json(exact("tools"), SchemaNodeKind::Schema, definition, visitor)?;
                     }
                 }
-                Item::Message(age, said) => {
-                    let place = Place {
+                TextItem::Message(age, message) => {
+                    let position = TextPosition {
                         field,
                         age: *age,
-                        form: Form::Prose,
+                        form: TextForm::Prose,
                     };
-                    message(place, said, visitor)?
+                    visit_message(position, message, visitor)?
                 }
-                Item::Text(text) => string(prose(field), text, visitor)?,
-                Item::Tokens { text, decoded: _ } => string(prose(field), text, visitor)?,
+                TextItem::Text(text) => visit_string(prose(field), text, visitor)?,
+                TextItem::Tokens { text, decoded: _ } => visit_string(prose(field), text, visitor)?,
             }
         }
         Ok(())
     }
 }
 
-impl Place<'_> {
-    fn with(self, form: Form) -> Self {
+impl TextPosition<'_> {
+    fn with_form(self, form: TextForm) -> Self {
         Self { form, ..self }
     }
 }
 
-impl Node {
-    fn below(self, key: &str) -> Self {
+impl SchemaNodeKind {
+    fn child(self, key: &str) -> Self {
         match (self, key) {
-            (Self::Explanation | Self::Literal, _) => self,
+            (Self::Annotation | Self::Literal, _) => self,
             (Self::Schema, "description" | "title" | "example" | "examples" | "$comment") => {
-                Self::Explanation
+                Self::Annotation
             }
             (Self::Schema, "enum" | "const" | "default" | "dependentRequired") => Self::Literal,
             (
                 Self::Schema,
                 "properties" | "patternProperties" | "$defs" | "definitions" | "dependentSchemas"
                 | "dependencies",
-            ) => Self::Named,
-            (Self::Schema | Self::Named, _) => Self::Schema,
+            ) => Self::NamedSchemas,
+            (Self::Schema | Self::NamedSchemas, _) => Self::Schema,
         }
     }
 }
 
-fn message(
-    place: Place<'_>,
-    message: &mut Message,
-    visitor: &mut Visitor<'_>,
+fn visit_message(
+    position: TextPosition<'_>,
+    message: &mut ChatMessage,
+    visitor: &mut TextVisitor<'_>,
 ) -> Result<(), Error> {
-    // A provider gets numbers for the ids of calls. They are random, so a list would match them by chance.
-    let Message {
+    // A provider gets numbers in place of the ids of tool calls. The ids are random, so a word list would match them by
+    // chance.
+    let ChatMessage {
         role,
         content,
         attachments,
         reasoning,
         calls,
         call_id: _,
-        seams: _,
+        part_offsets: _,
     } = message;
-    let said = match role {
-        Role::Tool => place.with(Form::Result),
-        Role::System | Role::Developer | Role::User | Role::Assistant => place,
+    let content_position = match role {
+        MessageRole::Tool => position.with_form(TextForm::ToolResult),
+        MessageRole::System
+        | MessageRole::Developer
+        | MessageRole::User
+        | MessageRole::Assistant => position,
     };
     if attachments.is_empty() {
-        string(said, content, visitor)?;
+        visit_string(content_position, content, visitor)?;
     } else {
-        let images = attachments.iter_mut().map(|image| &mut image.at);
-        around_images(said, content, images.collect(), visitor)?;
+        let image_offsets = attachments.iter_mut().map(|image| &mut image.offset);
+        visit_text_with_images(content_position, content, image_offsets.collect(), visitor)?;
     }
     if let Some(reasoning) = reasoning {
-        string(place, reasoning, visitor)?;
+        visit_string(position, reasoning, visitor)?;
     }
     for ToolCall {
         name,
@@ -146,88 +155,105 @@ fn message(
         id: _,
     } in calls
     {
-        string(place.with(Form::Exact), name, visitor)?;
-        string(place.with(Form::Arguments), arguments, visitor)?;
+        visit_string(position.with_form(TextForm::Exact), name, visitor)?;
+        visit_string(
+            position.with_form(TextForm::ToolArguments),
+            arguments,
+            visitor,
+        )?;
     }
     Ok(())
 }
 
-/// An image ends a word, but a term may still span it. A line break does both, and masking keeps line breaks.
-fn around_images(
-    place: Place<'_>,
+/// Visits a text that has images in it, with a line break for each image. An image ends a word, but a term may still
+/// span it. A line break does both, and masking keeps line breaks.
+fn visit_text_with_images(
+    position: TextPosition<'_>,
     content: &mut String,
-    mut images: Vec<&mut usize>,
-    visitor: &mut Visitor<'_>,
+    mut image_offsets: Vec<&mut usize>,
+    visitor: &mut TextVisitor<'_>,
 ) -> Result<(), Error> {
     let mut bounds = vec![0];
-    bounds.extend(images.iter().map(|at| **at));
+    bounds.extend(image_offsets.iter().map(|at| **at));
     bounds.push(content.len());
     let parts: Vec<_> = bounds
         .windows(2)
         .map(|pair| &content[pair[0]..pair[1]])
         .collect();
-    let counts: Vec<_> = parts.iter().map(|part| part.split('\n').count()).collect();
-    let Some(changed) = visitor(place, &parts.join("\n"))? else {
+    let line_counts: Vec<_> = parts.iter().map(|part| part.split('\n').count()).collect();
+    let Some(changed) = visitor(position, &parts.join("\n"))? else {
         return Ok(());
     };
 
     let mut lines = changed.split('\n');
     content.clear();
-    for (index, count) in counts.into_iter().enumerate() {
+    for (index, count) in line_counts.into_iter().enumerate() {
         *content += &lines.by_ref().take(count).collect::<Vec<_>>().join("\n");
-        if let Some(at) = images.get_mut(index) {
+        if let Some(at) = image_offsets.get_mut(index) {
             **at = content.len();
         }
     }
     Ok(())
 }
 
-/// A schema without a change keeps its spelling.
-fn schema(place: Place<'_>, text: &mut String, visitor: &mut Visitor<'_>) -> Result<(), Error> {
-    let parsed = (text.len() <= PARSED_BYTES).then(|| serde_json::from_str::<Value>(text));
+/// Visits the texts in a JSON schema. A schema without a change keeps its formatting.
+fn visit_schema(
+    position: TextPosition<'_>,
+    text: &mut String,
+    visitor: &mut TextVisitor<'_>,
+) -> Result<(), Error> {
+    let parsed =
+        (text.len() <= MAX_PARSED_SCHEMA_BYTES).then(|| serde_json::from_str::<Value>(text));
     let Some(Ok(mut value)) = parsed else {
-        return string(place, text, visitor);
+        return visit_string(position, text, visitor);
     };
     let mut is_changed = false;
-    json(place, Node::Schema, &mut value, &mut |place, text| {
-        visitor(place, text).inspect(|new| is_changed |= new.is_some())
-    })?;
+    visit_json(
+        position,
+        SchemaNodeKind::Schema,
+        &mut value,
+        &mut |position, text| visitor(position, text).inspect(|new| is_changed |= new.is_some()),
+    )?;
     if is_changed {
         *text = value.to_string();
     }
     Ok(())
 }
 
-fn json(
-    place: Place<'_>,
-    node: Node,
+fn visit_json(
+    position: TextPosition<'_>,
+    node_kind: SchemaNodeKind,
     value: &mut Value,
-    visitor: &mut Visitor<'_>,
+    visitor: &mut TextVisitor<'_>,
 ) -> Result<(), Error> {
-    let leaf = |exact| match node {
-        Node::Explanation => place.with(Form::Prose),
-        Node::Schema | Node::Named | Node::Literal => place.with(exact),
+    let leaf_position = |exact_form| match node_kind {
+        SchemaNodeKind::Annotation => position.with_form(TextForm::Prose),
+        SchemaNodeKind::Schema | SchemaNodeKind::NamedSchemas | SchemaNodeKind::Literal => {
+            position.with_form(exact_form)
+        }
     };
     match value {
         Value::Null | Value::Bool(_) => {}
-        Value::String(text) => string(leaf(Form::Exact), text, visitor)?,
+        Value::String(text) => visit_string(leaf_position(TextForm::Exact), text, visitor)?,
         Value::Number(number) => {
-            if let Some(changed) = visitor(leaf(Form::ExactNumber), &number.to_string())? {
+            if let Some(changed) =
+                visitor(leaf_position(TextForm::ExactNumber), &number.to_string())?
+            {
                 *value = changed.into();
             }
         }
         Value::Array(items) => {
             for item in items {
-                json(place, node, item, visitor)?;
+                visit_json(position, node_kind, item, visitor)?;
             }
         }
         Value::Object(fields) => {
             let mut renamed = HashMap::new();
             for (key, inner) in fields.iter_mut() {
-                if let Some(changed) = visitor(place.with(Form::Exact), key)? {
+                if let Some(changed) = visitor(position.with_form(TextForm::Exact), key)? {
                     renamed.insert(key.clone(), changed);
                 }
-                json(place, node.below(key), inner, visitor)?;
+                visit_json(position, node_kind.child(key), inner, visitor)?;
             }
             if !renamed.is_empty() {
                 let old = std::mem::take(fields).into_iter();
@@ -238,8 +264,12 @@ fn json(
     Ok(())
 }
 
-fn string(place: Place<'_>, text: &mut String, visitor: &mut Visitor<'_>) -> Result<(), Error> {
-    if let Some(changed) = visitor(place, text)? {
+fn visit_string(
+    position: TextPosition<'_>,
+    text: &mut String,
+    visitor: &mut TextVisitor<'_>,
+) -> Result<(), Error> {
+    if let Some(changed) = visitor(position, text)? {
         *text = changed;
     }
     Ok(())

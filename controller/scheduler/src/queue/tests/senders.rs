@@ -2,19 +2,19 @@
 
 use super::*;
 
-fn from(project: &str, user: u64) -> Request {
-    let sender = Sender {
+fn from(project: &str, user: u64) -> QueueRequest {
+    let sender = RequestSender {
         project: project.parse().unwrap(),
         user: Some(user),
     };
-    Request {
+    QueueRequest {
         sender,
-        ..request(Class::Interactive, "a")
+        ..request(PriorityClass::Interactive, "a")
     }
 }
 
-fn by(deadline: Instant, request: Request) -> Request {
-    Request {
+fn by(deadline: Instant, request: QueueRequest) -> QueueRequest {
+    QueueRequest {
         deadline: Some(deadline),
         ..request
     }
@@ -22,7 +22,7 @@ fn by(deadline: Instant, request: Request) -> Request {
 
 #[test]
 fn projects_take_turns_and_then_their_users() {
-    let (mut queue, now) = (Queue::default(), Instant::now());
+    let (mut queue, now) = (DeploymentQueue::default(), Instant::now());
     let script = many(&mut queue, &from("p", 1), 4, now);
     let user = waits(&mut queue, from("p", 2), now);
     let other = many(&mut queue, &from("q", 1), 2, now);
@@ -37,7 +37,7 @@ fn projects_take_turns_and_then_their_users() {
 #[test]
 fn inventing_users_gains_a_project_nothing() {
     let order = |users: u64| {
-        let (mut queue, now) = (Queue::default(), Instant::now());
+        let (mut queue, now) = (DeploymentQueue::default(), Instant::now());
         for number in 0..30 {
             waits(&mut queue, from("p", number % users), now);
         }
@@ -49,7 +49,7 @@ fn inventing_users_gains_a_project_nothing() {
 
 #[test]
 fn explicit_deadlines_keep_their_order_across_projects_and_users() {
-    let (mut queue, now) = (Queue::default(), Instant::now());
+    let (mut queue, now) = (DeploymentQueue::default(), Instant::now());
     let sent = [
         ("q", 1, 60),
         ("p", 2, 50),
@@ -75,8 +75,8 @@ fn the_backlog_of_a_script_gets_nobody_else_refused() {
     many(&mut queue, &from("p", 1), 300, now);
     let later = now + 20_000 * MS;
     let hasty = |request| by(later + 2000 * MS, request);
-    let own = refused(queue.offer(hasty(from("p", 1)), room(0), later));
-    assert_eq!(own.why, Reason::Deadline);
+    let own = refused(queue.admit(hasty(from("p", 1)), room(0), later));
+    assert_eq!(own.reason, RefusalReason::Deadline);
 
     let others = [from("q", 1), from("p", 2)].map(|it| waits(&mut queue, hasty(it), later));
     assert_eq!(drain(&mut queue, later)[1..3], others);
@@ -84,15 +84,15 @@ fn the_backlog_of_a_script_gets_nobody_else_refused() {
 
 #[test]
 fn a_script_that_fills_its_tenants_part_makes_room_for_others() {
-    let (mut queue, now) = (Queue::default(), Instant::now());
-    let mut script = many(&mut queue, &from("p", 1), TENANT_ENTRIES, now);
+    let (mut queue, now) = (DeploymentQueue::default(), Instant::now());
+    let mut script = many(&mut queue, &from("p", 1), MAX_WAITING_PER_TENANT, now);
     for other in [from("q", 1), from("p", 2)] {
         waits(&mut queue, other, now);
-        let [(displaced, Verdict::Refused(_))] = queue.verdicts()[..] else {
+        let [(displaced, WaitOutcome::Refused(_))] = queue.take_outcomes()[..] else {
             panic!("one is displaced")
         };
         assert_eq!(Some(displaced), script.pop());
     }
-    let own = refused(queue.offer(from("p", 1), room(0), now));
-    assert_eq!(own.why, Reason::TenantFull);
+    let own = refused(queue.admit(from("p", 1), room(0), now));
+    assert_eq!(own.reason, RefusalReason::TenantFull);
 }

@@ -3,38 +3,44 @@
 use super::*;
 
 /// Sends `count` requests with a deadline of 2 s. Returns how many ran; each of them takes `ms`.
-fn wave(queue: &mut Queue, now: &mut Instant, class: Class, count: u32, ms: u32) -> usize {
-    let hasty = Request {
+fn wave(
+    queue: &mut DeploymentQueue,
+    now: &mut Instant,
+    class: PriorityClass,
+    count: u32,
+    ms: u32,
+) -> usize {
+    let hasty = QueueRequest {
         deadline: Some(*now + 2000 * MS),
         ..request(class, "a")
     };
-    let room = Room {
-        urgent: count,
+    let capacity = DispatchCapacity {
+        max_urgent_jobs: count,
         ..room(count)
     };
-    let offer = |_| match queue.offer(hasty.clone(), room, *now) {
-        Admission::Dispatched(ticket) => Some(ticket),
+    let offer = |_| match queue.admit(hasty.clone(), capacity, *now) {
+        AdmissionDecision::Dispatched(ticket) => Some(ticket),
         _ => None,
     };
     let tickets: Vec<_> = (0..count).filter_map(offer).collect();
     *now += if tickets.is_empty() { 100 } else { ms } * MS;
     for ticket in &tickets {
-        queue.ended(*ticket, Some(lesson(ms)), *now);
+        queue.finish(*ticket, Some(lesson(ms)), *now);
     }
     tickets.len()
 }
 
-fn lesson(ms: u32) -> Lesson {
-    Lesson {
+fn lesson(ms: u32) -> JobMeasurement {
+    JobMeasurement {
         answer_tokens: 10,
-        first: ms * MS / 10,
-        whole: ms * MS,
+        first_token_time: ms * MS / 10,
+        total_time: ms * MS,
     }
 }
 
 #[test]
 fn one_stall_of_a_whole_batch_gets_nothing_refused() {
-    for class in Class::ALL {
+    for class in PriorityClass::ALL {
         let mut now = Instant::now();
         let mut queue = taught(now);
         assert_eq!(wave(&mut queue, &mut now, class, 32, 20_000), 32);
@@ -45,8 +51,8 @@ fn one_stall_of_a_whole_batch_gets_nothing_refused() {
 #[test]
 fn slow_workers_get_requests_refused_only_until_they_are_fast_again() {
     let mut now = Instant::now();
-    for class in Class::ALL {
-        for mut queue in [taught(now), Queue::default()] {
+    for class in PriorityClass::ALL {
+        for mut queue in [taught(now), DeploymentQueue::default()] {
             let ran: usize = (0..100)
                 .map(|_| wave(&mut queue, &mut now, class, 4, 20_000))
                 .sum();
@@ -65,20 +71,20 @@ fn slow_workers_get_requests_refused_only_until_they_are_fast_again() {
 
 #[test]
 fn a_backlog_is_estimated_anew_once_the_workers_are_fast_again() {
-    let (mut queue, mut now) = (Queue::default(), Instant::now());
-    wave(&mut queue, &mut now, Class::Interactive, 1, 5000);
-    let chat = request(Class::Interactive, "a");
-    while let Admission::Waits { .. } = queue.offer(chat.clone(), room(0), now) {}
+    let (mut queue, mut now) = (DeploymentQueue::default(), Instant::now());
+    wave(&mut queue, &mut now, PriorityClass::Interactive, 1, 5000);
+    let chat = request(PriorityClass::Interactive, "a");
+    while let AdmissionDecision::Queued { .. } = queue.admit(chat.clone(), room(0), now) {}
     assert!(queue.len() < 30);
 
     for _ in 0..5 {
-        queue.turn(room(1), now);
+        queue.dispatch_waiting(room(1), now);
         now += 10 * MS;
-        for (ticket, _) in queue.verdicts() {
-            queue.ended(ticket, Some(lesson(10)), now);
+        for (ticket, _) in queue.take_outcomes() {
+            queue.finish(ticket, Some(lesson(10)), now);
         }
     }
-    let hasty = Request {
+    let hasty = QueueRequest {
         deadline: Some(now + 11_000 * MS),
         ..chat
     };

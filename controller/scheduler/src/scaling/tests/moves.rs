@@ -1,6 +1,6 @@
 //! Workers that keep failing: where they move, and how the deployment scales meanwhile.
 
-use izar_common::wire::external::{self, External, Offer};
+use izar_common::wire::external::{self, ExternalEngineOffer, ExternalEngineSpec};
 
 use super::*;
 
@@ -44,8 +44,8 @@ impl Site {
 
     /// Serves `m` anew, with an external engine.
     fn serve_externally(&mut self, nodes: u32, attached: bool) {
-        let kind = external::Kind::Vllm;
-        let offer = Offer {
+        let kind = external::ExternalEngineKind::Vllm;
+        let offer = ExternalEngineOffer {
             kind,
             attached,
             options: Default::default(),
@@ -54,7 +54,7 @@ impl Site {
         };
         self.offers.engines.insert("vllm".into(), Tagged(offer));
         let mut wanted = deployment("m", 1);
-        wanted.engine.external = Some(Box::new(External {
+        wanted.engine.external = Some(Box::new(ExternalEngineSpec {
             name: "vllm".into(),
             kind,
             attached,
@@ -126,10 +126,10 @@ fn a_worker_whose_restart_hangs_gets_a_successor() {
 fn a_replica_that_is_taken_out_adds_no_capacity_and_is_drained_first() {
     let mut site = Site::busy(&[1, 1]);
     let view = site.fleet.agents.get_mut("a1").unwrap();
-    view.failing.insert(name("m.0"), "it fails".into());
+    view.failing_workers.insert(name("m.0"), "it fails".into());
     let config = site.state.config_snapshot();
-    let sample = Sample::take(&config, &site.fleet, &config.deployments["m"], false);
-    assert_eq!((sample.ready, sample.failing, sample.places), (1, 1, 4));
+    let sample = LoadSample::measure(&config, &site.fleet, &config.deployments["m"], false);
+    assert_eq!((sample.ready, sample.failing, sample.slots), (1, 1, 4));
     site.jobs = 0;
     assert_eq!(site.follow(100), ["a1 a2", "a2"]);
 }

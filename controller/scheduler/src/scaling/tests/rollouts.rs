@@ -30,7 +30,7 @@ fn an_outage_is_foretold_and_ends_with_the_previous_workers() {
         site.apply(Command::Deploy(bad.clone()));
         let config = site.state.config_snapshot();
         assert_eq!(
-            planner::rollouts::interrupts(&config, &site.fleet, &bad),
+            planner::rollouts::causes_downtime(&config, &site.fleet, &bad),
             is_down
         );
         site.run(10);
@@ -42,7 +42,7 @@ fn an_outage_is_foretold_and_ends_with_the_previous_workers() {
         );
         assert_eq!(site.follow(600).len(), 1);
         assert_eq!(
-            site.state.config_snapshot().any_deployment(&bad.id),
+            site.state.config_snapshot().deployment_of_any_site(&bad.id),
             Some(&bad)
         );
     }
@@ -56,8 +56,9 @@ fn the_proven_settings_outlast_a_second_bad_change_and_a_restart() {
         site.run(12);
     }
     let rows = site.state.rows().map(|row| row.value);
-    site.state = State::from_rows(name("east"), site.state.applied(), rows).unwrap();
-    site.fleet = Fleet::new(site.now_ms);
+    site.state =
+        ReplicatedState::from_rows(name("east"), site.state.applied_index(), rows).unwrap();
+    site.fleet = FleetView::new(site.now_ms);
     site.run(50);
     assert_eq!((site.ready("m"), site.is_reverted()), (1, Some(true)));
 

@@ -62,12 +62,12 @@ fn poisson(seed: &mut u64, mean: f64) -> u32 {
 fn day(model: Model, mut seed: u64, load: impl Fn(u32) -> f64) -> Day {
     let answers_per_s = |jobs: f64| jobs / (model.alone_s + model.per_job_s * jobs);
     let capacity = answers_per_s(model.batch.into());
-    let mut sample = Sample {
-        wanted: 1,
+    let mut sample = LoadSample {
+        desired: 1,
         ready: 1,
-        ..Sample::default()
+        ..LoadSample::default()
     };
-    let mut trend = Trend::new(sample);
+    let mut trend = LoadTrend::new(sample);
     let mut day = Day {
         replicas: vec![1],
         waiting_s: 0,
@@ -76,27 +76,27 @@ fn day(model: Model, mut seed: u64, load: impl Fn(u32) -> f64) -> Day {
     let mut loaded_s = 0;
     for now_s in 0..DAY_S {
         sample.is_starting = now_s < loaded_s;
-        sample.ready = sample.wanted - u32::from(sample.is_starting);
-        sample.places = sample.ready * model.batch;
+        sample.ready = sample.desired - u32::from(sample.is_starting);
+        sample.slots = sample.ready * model.batch;
 
         let ready = f64::from(sample.ready);
-        let running = requests.min(sample.places);
+        let running = requests.min(sample.slots);
         requests -=
             poisson(&mut seed, ready * answers_per_s(f64::from(running) / ready)).min(running);
         requests += poisson(&mut seed, load(now_s) * capacity);
         // The queue holds two minutes of work, and workers see only its head.
-        requests = requests.min(sample.places + (120.0 * ready * capacity) as u32);
-        sample.jobs = requests.min(sample.places + sample.ready);
-        day.waiting_s += u32::from(requests > sample.places);
+        requests = requests.min(sample.slots + (120.0 * ready * capacity) as u32);
+        sample.jobs = requests.min(sample.slots + sample.ready);
+        day.waiting_s += u32::from(requests > sample.slots);
 
-        trend.observe(sample, &Options::default());
-        if sample.wanted < MAX_REPLICAS && trend.reason_to_add().is_some() {
-            sample.wanted += 1;
+        trend.observe(sample, &ServingOptions::default());
+        if sample.desired < MAX_REPLICAS && trend.reason_to_add().is_some() {
+            sample.desired += 1;
             loaded_s = now_s + LOADING_S;
-            day.replicas.push(sample.wanted);
-        } else if sample.wanted > 1 && trend.reason_to_drain().is_some() {
-            sample.wanted -= 1;
-            day.replicas.push(sample.wanted);
+            day.replicas.push(sample.desired);
+        } else if sample.desired > 1 && trend.reason_to_drain().is_some() {
+            sample.desired -= 1;
+            day.replicas.push(sample.desired);
         }
     }
     day

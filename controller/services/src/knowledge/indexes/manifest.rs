@@ -1,4 +1,5 @@
-//! Opens and saves an index. Only its manifest is under the tenant's key, because that has all other keys.
+//! Opens and saves an index. Only the manifest is sealed under the tenant's key, because it holds the keys of all
+//! segments.
 //!
 //! An erasure never waits for the KMS: a manifest that cannot be replaced is erased instead.
 
@@ -7,37 +8,41 @@ use std::sync::Arc;
 use izar_common::tasks;
 use izar_common::wire::level;
 use izar_inference::error::Error;
-use izar_search::{Index, Sizes, folder};
-use izar_state::State;
-use izar_state::items::Item;
+use izar_search::{IndexParams, SearchIndex, folder};
+use izar_state::ReplicatedState;
+use izar_state::items::ProjectItem;
 
-use super::{Entry, Knowledge, on_disk};
+use super::{KnowledgeService, SearchIndexState, offload_io};
 
-impl Knowledge {
+impl KnowledgeService {
     /// Seals all manifests under the current master key, and returns how many were under another.
     /// Cancellation-safe.
-    pub async fn reseal(&self) -> anyhow::Result<u64> {
+    pub async fn reseal_manifests(&self) -> anyhow::Result<u64> {
         let knowledge = self.clone();
-        let all = tokio::spawn(tasks::job("index-reseal", async move {
+        let task = tokio::spawn(tasks::job("index-reseal", async move {
             let mut count = 0;
-            for entry in knowledge.all_on_disk().await? {
-                count += u64::from(knowledge.reseal_one(&entry).await?);
+            for state in knowledge.all_index_states().await? {
+                count += u64::from(knowledge.reseal_manifest(&state).await?);
             }
             anyhow::Ok(count)
         }));
-        all.await?
+        task.await?
     }
 
-    pub(super) async fn open(&self, entry: &Entry) -> Result<Arc<Index>, Error> {
-        let _manifest = entry.manifest.lock().await;
-        let manifest = match read(entry).await? {
-            Some(sealed) => match self.unseal(&entry.store, &sealed).await {
+    pub(super) async fn open_index(
+        &self,
+        state: &SearchIndexState,
+    ) -> Result<Arc<SearchIndex>, Error> {
+        let _manifest_lock = state.manifest_lock.lock().await;
+        let manifest = match read_manifest(state).await? {
+            Some(sealed) => match self.unseal_manifest(&state.knowledge_base, &sealed).await {
                 Ok(manifest) => manifest,
                 Err(error) => {
-                    let home = entry.home.clone();
-                    let purged = on_disk(move || folder::read_purged(&home)).await?;
-                    if !self.has_removals(&entry.store, purged) {
-                        *entry.removals() = purged;
+                    let index_dir = state.index_dir.clone();
+                    let purged =
+                        offload_io(move || folder::read_purged_position(&index_dir)).await?;
+                    if !self.has_removals(&state.knowledge_base, purged) {
+                        *state.removals_position() = purged;
                         return Err(error);
                     }
                     Vec::new()
@@ -45,45 +50,56 @@ impl Knowledge {
             },
             None => Vec::new(),
         };
-        let home = entry.home.clone();
-        let storage = self.storage(&entry.store);
+        let index_dir = state.index_dir.clone();
+        let storage = self.segment_folder(&state.knowledge_base);
         let cache = self.shared.cache.clone();
-        let open =
-            move || Index::open(home, storage.as_deref(), &manifest, cache, Sizes::default());
-        on_disk(open).await.map(Arc::new)
+        let open = move || {
+            SearchIndex::open(
+                index_dir,
+                storage.as_deref(),
+                &manifest,
+                cache,
+                IndexParams::default(),
+            )
+        };
+        offload_io(open).await.map(Arc::new)
     }
 
     /// Saves the manifest if it has changed, and deletes the segments that it no longer lists.
-    pub(super) async fn save(&self, entry: &Entry, index: &Arc<Index>) -> Result<(), Error> {
-        let _manifest = entry.manifest.lock().await;
-        let tenant = self.tenant(&entry.store)?;
-        let wrapping_key = self.wrapping_key(tenant.kms_key.as_deref());
+    pub(super) async fn save_index(
+        &self,
+        state: &SearchIndexState,
+        index: &Arc<SearchIndex>,
+    ) -> Result<(), Error> {
+        let _manifest_lock = state.manifest_lock.lock().await;
+        let tenant = self.tenant(&state.knowledge_base)?;
+        let wrapping_key = self.wrapping_key_name(tenant.kms_key.as_deref());
         index.set_wrapping_key(wrapping_key.clone());
         let position = index.position();
-        if let Some(manifest) = index.unsaved() {
+        if let Some(manifest) = index.unsaved_manifest() {
             if wrapping_key.is_some() {
                 let keyring = &self.keyring;
-                let place = place(&entry.store);
-                let sealed = match keyring.seal(&tenant, &place, &manifest.bytes).await {
+                let seal_context = manifest_seal_context(&state.knowledge_base);
+                let sealed = match keyring.seal(&tenant, &seal_context, &manifest.bytes).await {
                     Ok(sealed) => sealed,
-                    Err(_) if index.holds_removed() => {
-                        // This leaves it unsaved, so it is written again when the KMS is back.
+                    Err(_) if index.has_unpurged_documents() => {
+                        // This leaves the manifest unsaved, so it is written again when the KMS is back.
                         index.set_wrapping_key(None);
                         Vec::new()
                     }
                     Err(error) => return Err(error.into()),
                 };
-                write(entry, sealed).await?;
+                write_manifest(state, sealed).await?;
             }
             index.mark_saved(&manifest);
         }
 
         let index = index.clone();
-        let home = entry.home.clone();
-        on_disk(move || {
+        let index_dir = state.index_dir.clone();
+        offload_io(move || {
             index.delete_unused()?;
-            match position.filter(|_| !index.holds_removed()) {
-                Some(position) => folder::write_purged(&home, position),
+            match position.filter(|_| !index.has_unpurged_documents()) {
+                Some(position) => folder::write_purged_position(&index_dir, position),
                 None => Ok(()),
             }
         })
@@ -94,56 +110,69 @@ impl Knowledge {
     ///
     /// There is none while version 0.1.0 may come back, which would erase nothing from an index. The keys of
     /// the segments then stay in memory, and end with the process.
-    pub(super) fn wrapping_key(&self, kms_key: Option<&str>) -> Option<String> {
+    pub(super) fn wrapping_key_name(&self, kms_key: Option<&str>) -> Option<String> {
         let name = kms_key.map_or("master".to_owned(), |label| format!("kms {label}"));
-        (self.raft.state().read(State::level) >= level::SECOND).then_some(name)
+        (self.raft.state().read(ReplicatedState::level) >= level::FEATURE_LEVEL_2).then_some(name)
     }
 
     /// Returns no bytes if the manifest is lost, and fails if the KMS is only out of reach.
-    async fn unseal(&self, store: &Item, sealed: &[u8]) -> Result<Vec<u8>, Error> {
+    async fn unseal_manifest(
+        &self,
+        knowledge_base: &ProjectItem,
+        sealed: &[u8],
+    ) -> Result<Vec<u8>, Error> {
         let keyring = &self.keyring;
-        let place = place(store);
-        if let Ok(manifest) = keyring.open(&store.tenant, &place, sealed).await {
+        let seal_context = manifest_seal_context(knowledge_base);
+        if let Ok(manifest) = keyring
+            .open(&knowledge_base.tenant, &seal_context, sealed)
+            .await
+        {
             return Ok(manifest);
         }
-        if let Some(label) = self.tenant(store)?.kms_key {
-            keyring.check(&label).await?;
+        if let Some(label) = self.tenant(knowledge_base)?.kms_key {
+            keyring.check_key(&label).await?;
         }
-        let again = keyring.open(&store.tenant, &place, sealed).await;
-        Ok(again.unwrap_or_else(|error| {
-            log::warn!(store:% = store.id, error:%; "cannot open a search index; building it again");
+        let retried = keyring
+            .open(&knowledge_base.tenant, &seal_context, sealed)
+            .await;
+        Ok(retried.unwrap_or_else(|error| {
+            log::warn!(store:% = knowledge_base.id, error:%; "cannot open a search index; building it again");
             Vec::new()
         }))
     }
 
-    async fn reseal_one(&self, entry: &Entry) -> Result<bool, Error> {
-        let _manifest = entry.manifest.lock().await;
-        let Some(sealed) = read(entry).await? else {
+    async fn reseal_manifest(&self, state: &SearchIndexState) -> Result<bool, Error> {
+        let _manifest_lock = state.manifest_lock.lock().await;
+        let Some(sealed) = read_manifest(state).await? else {
             return Ok(false);
         };
-        let store = &entry.store;
-        let resealed = match self.keyring.reseal(&store.tenant, &place(store), &sealed) {
+        let knowledge_base = &state.knowledge_base;
+        let resealed = match self.keyring.reseal(
+            &knowledge_base.tenant,
+            &manifest_seal_context(knowledge_base),
+            &sealed,
+        ) {
             Ok(None) => return Ok(false),
             Ok(Some(resealed)) => resealed,
             Err(_) if sealed.is_empty() => return Ok(false),
-            // Parts of a damaged one may still be readable with the old key.
+            // Parts of a damaged manifest may still be readable with the old key.
             Err(_) => Vec::new(),
         };
-        write(entry, resealed).await.map(|()| true)
+        write_manifest(state, resealed).await.map(|()| true)
     }
 }
 
-async fn read(entry: &Entry) -> Result<Option<Vec<u8>>, Error> {
-    let home = entry.home.clone();
-    on_disk(move || folder::read_manifest(&home)).await
+async fn read_manifest(state: &SearchIndexState) -> Result<Option<Vec<u8>>, Error> {
+    let index_dir = state.index_dir.clone();
+    offload_io(move || folder::read_manifest(&index_dir)).await
 }
 
-async fn write(entry: &Entry, sealed: Vec<u8>) -> Result<(), Error> {
-    let home = entry.home.clone();
-    on_disk(move || folder::write_manifest(&home, &sealed)).await
+async fn write_manifest(state: &SearchIndexState, sealed: Vec<u8>) -> Result<(), Error> {
+    let index_dir = state.index_dir.clone();
+    offload_io(move || folder::write_manifest(&index_dir, &sealed)).await
 }
 
-/// Keeps a manifest from being opened as that of another store.
-fn place(store: &Item) -> Vec<u8> {
-    format!("search index of {}", store.id).into_bytes()
+/// The associated data of a manifest. It keeps the manifest from being opened as that of another knowledge base.
+fn manifest_seal_context(knowledge_base: &ProjectItem) -> Vec<u8> {
+    format!("search index of {}", knowledge_base.id).into_bytes()
 }

@@ -2,23 +2,23 @@
 //! time.
 
 use izar_common::clock::Hlc;
-use izar_common::health::gpu::Repair;
+use izar_common::health::gpu::RequiredRepair;
 use izar_common::id::Hash;
 use izar_common::wire::agent::EngineOptions;
 use proptest::prelude::*;
 
 use super::*;
-use crate::base::journal::Reply;
-use crate::command::{Batch, Command};
-use crate::deployments::plan::Placement;
-use crate::turns::Origin;
+use crate::base::journal::CommandReply;
+use crate::command::{Command, CommandBatch};
+use crate::deployments::plan::WorkerPlacement;
+use crate::turns::ControllerIncarnation;
 
 const HOUR_MS: u64 = 60 * 60 * 1_000;
 
 /// A state, the index of its last entry, the time, and the number of batches from each of two
 /// leaders.
 struct Site {
-    state: State,
+    state: ReplicatedState,
     index: u64,
     now_ms: u64,
     proposed: [u64; 2],
@@ -36,7 +36,7 @@ fn gpu(number: usize) -> GpuId {
 impl Site {
     fn new(agents: usize) -> Self {
         let mut site = Self {
-            state: State::new("east".parse().unwrap()),
+            state: ReplicatedState::new("east".parse().unwrap()),
             index: 0,
             now_ms: 100 * HOUR_MS,
             proposed: [0; 2],
@@ -44,14 +44,14 @@ impl Site {
         site.plan(agents);
         site
     }
-    fn propose(&mut self, leader: usize, command: Command) -> Reply {
+    fn propose(&mut self, leader: usize, command: Command) -> CommandReply {
         (self.index, self.proposed[leader]) = (self.index + 1, self.proposed[leader] + 1);
-        let origin = Origin {
+        let origin = ControllerIncarnation {
             node: format!("c{leader}").parse().unwrap(),
             incarnation: 1,
         };
         let (seq, at) = (self.proposed[leader], Hlc::from_ms(self.now_ms));
-        let batch = Batch {
+        let batch = CommandBatch {
             origin,
             seq,
             floor: 0,
@@ -62,7 +62,7 @@ impl Site {
     }
     /// Plans a worker on each of this many agents.
     fn plan(&mut self, agents: usize) {
-        let place = |number| Placement {
+        let place = |number| WorkerPlacement {
             deployment: "m".parse().unwrap(),
             agent: agent(number),
             revision: Hash([1; 32]),
@@ -78,18 +78,18 @@ impl Site {
                 0,
                 Command::SetPlan {
                     based_on,
-                    plan: Plan {
+                    plan: PlacementPlan {
                         version: 0,
                         workers
                     }
                 }
             ),
-            Reply::Done
+            CommandReply::Done
         );
     }
     fn hold(&mut self, number: usize, quarantined: bool) {
-        let (reason, boot, repair) = ("Xid 95".into(), "b".into(), Repair::Reset);
-        let hold = Hold {
+        let (reason, boot, repair) = ("Xid 95".into(), "b".into(), RequiredRepair::Reset);
+        let hold = GpuRestriction {
             gpu: gpu(number),
             quarantined,
             reason,
@@ -106,14 +106,14 @@ impl Site {
             },
         );
     }
-    fn order(&mut self, leader: usize, number: usize) -> Reply {
+    fn order(&mut self, leader: usize, number: usize) -> CommandReply {
         let index = self
             .state
             .config
             .gpus
             .get(&gpu(number))
             .map_or(0, |record| record.index);
-        let gpus = vec![Target {
+        let gpus = vec![GpuRepairTarget {
             gpu: gpu(number),
             index,
         }];
@@ -121,12 +121,12 @@ impl Site {
             leader,
             Command::OrderRepair {
                 agent: agent(number),
-                action: Action::Reset,
+                action: RepairAction::Reset,
                 gpus,
             },
         )
     }
-    fn end(&mut self, id: u64, outcome: RepairOutcome) -> Reply {
+    fn end(&mut self, id: u64, outcome: RepairOutcome) -> CommandReply {
         self.propose(
             0,
             Command::EndRepair {
@@ -164,7 +164,7 @@ proptest! {
             let outcome = RepairOutcome::ALL[number % RepairOutcome::ALL.len()];
             match what {
                 // The leaders alternate, and each repeatedly orders what it thinks is right.
-                0 | 1 => if site.order(leader, number) == Reply::Done {
+                0 | 1 => if site.order(leader, number) == CommandReply::Done {
                     let id = *site.open().last().unwrap();
                     prop_assert!(id > last, "ids grow");
                     last = id;
@@ -173,7 +173,7 @@ proptest! {
                 3 => {
                     let open = site.open();
                     if let Some(id) = open.get(number % open.len().max(1)) {
-                        prop_assert_eq!(site.end(*id, outcome), Reply::Done);
+                        prop_assert_eq!(site.end(*id, outcome), CommandReply::Done);
                     }
                 }
                 4 => drop(site.propose(leader, Command::ReleaseGpu { gpu: gpu(number), reason: "r".into(), operator: true })),
@@ -183,10 +183,10 @@ proptest! {
             prop_assert_eq!(under.len(), site.open().len(), "one order for each agent");
             let all = (0..agents).map(agent).chain(under.iter().cloned()).collect::<BTreeSet<_>>().len();
             prop_assert!(under.len() <= (all / 10).max(1), "{} of {}", under.len(), all);
-            let lately = |record: &crate::deployments::gpus::GpuRecord| {
-                record.ordered_ms.iter().filter(|at| site.now_ms - **at < ORDERS_WITHIN_MS).count()
+            let lately = |record: &crate::deployments::gpus::GpuHealthRecord| {
+                record.ordered_ms.iter().filter(|at| site.now_ms - **at < GPU_REPAIR_WINDOW_MS).count()
             };
-            prop_assert!(site.state.config.gpus.values().all(|record| lately(record) <= ORDERS));
+            prop_assert!(site.state.config.gpus.values().all(|record| lately(record) <= MAX_REPAIRS_PER_GPU));
         }
     }
 }
@@ -197,51 +197,54 @@ fn the_budget_is_a_tenth_of_the_agents_but_at_least_one() {
         let mut site = Site::new(agents);
         (0..agents).for_each(|number| site.hold(number, false));
         let done = (0..agents)
-            .filter(|number| site.order(0, *number) == Reply::Done)
+            .filter(|number| site.order(0, *number) == CommandReply::Done)
             .count();
         assert_eq!(done, expected, "{agents} agents");
-        assert!(!site.state.config_snapshot().has_budget());
+        assert!(!site.state.config_snapshot().has_repair_budget());
         let first = site.open()[0];
-        assert_eq!(site.end(first, RepairOutcome::Failed), Reply::Done);
-        assert_eq!(site.order(1, agents - 1), Reply::Done, "room again");
+        assert_eq!(site.end(first, RepairOutcome::Failed), CommandReply::Done);
+        assert_eq!(site.order(1, agents - 1), CommandReply::Done, "room again");
     }
 }
 
 #[test]
 fn a_gpu_that_is_not_held_as_expected_is_not_repaired() {
     let mut site = Site::new(2);
-    let refused = |rejection| Reply::Rejected(rejection);
-    assert_eq!(site.order(0, 0), refused(Rejection::HeldOtherwise(gpu(0))));
+    let refused = |rejection| CommandReply::Rejected(rejection);
+    assert_eq!(
+        site.order(0, 0),
+        refused(CommandRejection::HeldOtherwise(gpu(0)))
+    );
     site.hold(0, true);
     assert_eq!(
         site.order(0, 0),
-        refused(Rejection::HeldOtherwise(gpu(0))),
+        refused(CommandRejection::HeldOtherwise(gpu(0))),
         "only an operator can release it from quarantine"
     );
     site.hold(1, false);
-    let old = vec![Target {
+    let old = vec![GpuRepairTarget {
         gpu: gpu(1),
         index: 1,
     }];
     let order = Command::OrderRepair {
         agent: agent(1),
-        action: Action::Reset,
+        action: RepairAction::Reset,
         gpus: old,
     };
     assert_eq!(
         site.propose(0, order),
-        refused(Rejection::HeldOtherwise(gpu(1))),
+        refused(CommandRejection::HeldOtherwise(gpu(1))),
         "it was held again since"
     );
-    assert_eq!(site.order(0, 1), Reply::Done);
+    assert_eq!(site.order(0, 1), CommandReply::Done);
     assert_eq!(
         site.order(1, 1),
-        refused(Rejection::BudgetSpent),
+        refused(CommandRejection::BudgetSpent),
         "the next leader orders it again"
     );
     assert_eq!(
         site.end(7_000, RepairOutcome::Done),
-        refused(Rejection::UnknownRepair(7_000))
+        refused(CommandRejection::UnknownRepair(7_000))
     );
 }
 
@@ -249,17 +252,17 @@ fn a_gpu_that_is_not_held_as_expected_is_not_repaired() {
 fn a_gpu_is_not_repaired_again_after_two_orders_within_a_day() {
     let mut site = Site::new(1);
     site.hold(0, false);
-    for _ in 0..ORDERS {
-        assert_eq!(site.order(0, 0), Reply::Done);
+    for _ in 0..MAX_REPAIRS_PER_GPU {
+        assert_eq!(site.order(0, 0), CommandReply::Done);
         let id = site.open()[0];
         site.end(id, RepairOutcome::Unknown);
     }
     assert_eq!(
         site.order(0, 0),
-        Reply::Rejected(Rejection::TooOften(gpu(0)))
+        CommandReply::Rejected(CommandRejection::TooOften(gpu(0)))
     );
     site.now_ms += 25 * HOUR_MS;
-    assert_eq!(site.order(0, 0), Reply::Done);
+    assert_eq!(site.order(0, 0), CommandReply::Done);
 }
 
 #[test]
@@ -275,11 +278,11 @@ fn the_outcome_of_a_repair_releases_keeps_or_quarantines_the_gpu() {
         site.hold(0, false);
         site.order(0, 0);
         let id = site.open()[0];
-        assert_eq!(site.end(id, outcome), Reply::Done);
+        assert_eq!(site.end(id, outcome), CommandReply::Done);
         assert_eq!(site.held(0), expected, "{outcome}");
         assert_eq!(
             site.end(id, outcome),
-            Reply::Rejected(Rejection::UnknownRepair(id)),
+            CommandReply::Rejected(CommandRejection::UnknownRepair(id)),
             "it ends once"
         );
     }
@@ -299,7 +302,9 @@ fn open_repairs_survive_a_restart() {
     site.hold(0, false);
     site.order(0, 0);
     let rows = site.state.rows().map(|row| row.value);
-    let read = State::from_rows("east".parse().unwrap(), site.state.applied(), rows).unwrap();
+    let read =
+        ReplicatedState::from_rows("east".parse().unwrap(), site.state.applied_index(), rows)
+            .unwrap();
     assert_eq!(
         (read.digest(), &read.config.repairs),
         (site.state.digest(), &site.state.config.repairs)

@@ -1,23 +1,23 @@
 //! Merges deployments and their options field by field, from feature level 4 on.
 //!
-//! Earlier levels have one version for a whole deployment, and one for all its options. Such a decision is
-//! *split* when it is next changed, or meets a split one: each of its fields gets that version.
+//! Earlier levels have one version for a whole deployment, and one for all its options. Such a decision becomes
+//! *per-field* when it is next changed, or is merged with a per-field one: each of its fields gets that version.
 //!
-//! A split deployment keeps its values and its options when it is removed. If the other site has meanwhile
-//! pointed a route or an alias at it, both sites go on serving it, until nothing leads to it.
+//! A per-field deployment keeps its values and its options when it is removed. If the other site has meanwhile pointed
+//! a route or an alias at it, both sites go on serving it, until nothing leads to it.
 
 use izar_common::id::{DeploymentId, Hash};
 use izar_common::wire::Tagged;
 
-use super::fields::{DEPLOYMENT_FIELDS, REMOVED};
-use super::{Decision, Setting, Subject, set};
-use crate::State;
-use crate::base::journal::Step;
+use super::fields::{DEPLOYMENT_FIELDS, REMOVED_FIELD};
+use super::{SettingId, SettingValue, VersionedSetting, set_config_row};
+use crate::ReplicatedState;
+use crate::base::journal::ApplyStep;
 use crate::deployments::Deployment;
 use crate::deployments::options::DeploymentOptions;
 
-/// The options that existed when they had one version. It is a stored format, so later ones stay out.
-const EARLIER_OPTIONS: [&str; 7] = [
+/// The options that existed when all options shared one version. It is a stored format, so later ones stay out.
+const LEGACY_OPTION_FIELDS: [&str; 7] = [
     "max_answer_tokens",
     "exact_prompt",
     "idle_after_s",
@@ -27,39 +27,40 @@ const EARLIER_OPTIONS: [&str; 7] = [
     "scale_down_after_s",
 ];
 
-impl Decision {
+impl VersionedSetting {
     /// Gives each field of a deployment, or each option, a version of its own.
-    pub(super) fn split(&mut self) {
-        if let Setting::Deployment(_, Some(deployment)) = &self.setting {
-            self.setting = Setting::of_deployment(deployment, false);
-            self.stamps.split(&DEPLOYMENT_FIELDS);
-        } else if let Setting::Options(id, options) = &self.setting {
-            self.setting = Setting::OptionFields(id.clone(), options.clone());
-            self.stamps.split(&EARLIER_OPTIONS);
+    pub(super) fn make_per_field(&mut self) {
+        if let SettingValue::Deployment(_, Some(deployment)) = &self.setting {
+            self.setting = SettingValue::of_deployment(deployment, false);
+            self.stamps.expand_to_fields(&DEPLOYMENT_FIELDS);
+        } else if let SettingValue::Options(id, options) = &self.setting {
+            self.setting = SettingValue::OptionFields(id.clone(), options.clone());
+            self.stamps.expand_to_fields(&LEGACY_OPTION_FIELDS);
         }
     }
 
-    /// Splits both decisions if either is split.
-    pub(super) fn align(&mut self, other: &mut Self) {
-        self.split_like(&other.setting);
-        other.split_like(&self.setting);
+    /// Makes both decisions per-field if either is.
+    pub(super) fn align_forms(&mut self, other: &mut Self) {
+        self.make_per_field_like(&other.setting);
+        other.make_per_field_like(&self.setting);
     }
 
-    fn split_like(&mut self, other: &Setting) {
-        if let (Setting::Deployment(_, None), Setting::DeploymentFields { .. }) =
+    fn make_per_field_like(&mut self, other: &SettingValue) {
+        if let (SettingValue::Deployment(_, None), SettingValue::DeploymentFields { .. }) =
             (&self.setting, other)
         {
-            // Such a tombstone has no values, so it has no say in them.
+            // Such a tombstone has no values, so only the field `removed` gets its version.
             self.setting = other.in_same_form(&self.setting);
-            self.stamps.split(&[REMOVED]);
-        } else if let Setting::DeploymentFields { .. } | Setting::OptionFields(..) = other {
-            self.split();
+            self.stamps.expand_to_fields(&[REMOVED_FIELD]);
+        } else if let SettingValue::DeploymentFields { .. } | SettingValue::OptionFields(..) = other
+        {
+            self.make_per_field();
         }
     }
 }
 
-impl Setting {
-    /// `new`, in the form of a split setting if this is one.
+impl SettingValue {
+    /// `new`, in the per-field form if this setting has that form.
     pub(super) fn in_same_form(&self, new: &Self) -> Self {
         match (self, new) {
             (Self::DeploymentFields { deployment, .. }, Self::Deployment(_, new)) => {
@@ -100,45 +101,50 @@ impl Setting {
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// The deployments that were removed, and are only served because a route or an alias leads to them.
-    pub(crate) fn kept_deployments(&self) -> impl Iterator<Item = &DeploymentId> {
+    pub(crate) fn removed_but_served_deployments(&self) -> impl Iterator<Item = &DeploymentId> {
         let served = self.config.deployments.keys();
-        served.filter(|id| matches!(self.split_deployment(id), Some((_, true))))
+        served.filter(|id| matches!(self.per_field_deployment(id), Some((_, true))))
     }
 
     /// Keeps a new deployment from inheriting the options of a removed one with its name.
-    pub(crate) fn reset_removed_options(&mut self, step: &mut Step, id: &DeploymentId) {
-        let subject = Subject::Options(id.clone());
-        if self.split_deployment(id).is_some() && self.sites.decisions.contains_key(&subject) {
-            self.decide(step, subject);
+    pub(crate) fn reset_removed_options(&mut self, step: &mut ApplyStep, id: &DeploymentId) {
+        let setting_id = SettingId::Options(id.clone());
+        if self.per_field_deployment(id).is_some() && self.sites.decisions.contains_key(&setting_id)
+        {
+            self.record_decision(step, setting_id);
         }
     }
 
-    /// Makes the configuration agree with a split deployment, and with what leads to it.
-    pub(super) fn enact_deployment(&mut self, step: &mut Step, id: &DeploymentId) {
-        let Some((deployment, is_removed)) = self.split_deployment(id) else {
+    /// Makes the configuration agree with a per-field deployment, and with what leads to it.
+    pub(super) fn reconcile_deployment(&mut self, step: &mut ApplyStep, id: &DeploymentId) {
+        let Some((deployment, is_removed)) = self.per_field_deployment(id) else {
             return;
         };
         let revisions = deployment.revisions();
-        let is_served = !is_removed || self.config.leading_to(id).next().is_some();
+        let is_served = !is_removed || self.config.routes_and_aliases_to(id).next().is_some();
         let served = is_served.then(|| Box::new(deployment.clone()));
 
-        set(step, &mut self.config.deployments, id.clone(), served);
+        set_config_row(step, &mut self.config.deployments, id.clone(), served);
         if !is_served {
             self.config.set_rollout(step, id, None);
         }
-        self.enact_options(step, id);
-        revisions.for_each(|revision| self.enact_model(step, revision));
+        self.reconcile_options(step, id);
+        revisions.for_each(|revision| self.reconcile_model(step, revision));
     }
 
-    /// Likewise for its options. Those of a removed deployment stay in their decision.
-    pub(super) fn enact_options(&mut self, step: &mut Step, id: &DeploymentId) {
+    /// Makes the configuration agree with a deployment's decided options. Those of a removed deployment stay in their
+    /// decision.
+    pub(super) fn reconcile_options(&mut self, step: &mut ApplyStep, id: &DeploymentId) {
         let is_removed =
-            self.split_deployment(id).is_some() && !self.config.deployments.contains_key(id);
-        let decision = self.sites.decisions.get(&Subject::Options(id.clone()));
-        let options = match decision.filter(|_| !is_removed).map(|it| &it.setting) {
-            Some(Setting::Options(_, options) | Setting::OptionFields(_, options)) => {
+            self.per_field_deployment(id).is_some() && !self.config.deployments.contains_key(id);
+        let decision = self.sites.decisions.get(&SettingId::Options(id.clone()));
+        let options = match decision
+            .filter(|_| !is_removed)
+            .map(|decided| &decided.setting)
+        {
+            Some(SettingValue::Options(_, options) | SettingValue::OptionFields(_, options)) => {
                 options.clone()
             }
             _ => Tagged::default(),
@@ -153,11 +159,14 @@ impl State {
         );
     }
 
-    /// A split deployment, and whether it was removed.
-    fn split_deployment(&self, id: &DeploymentId) -> Option<(&Deployment, bool)> {
-        let decision = self.sites.decisions.get(&Subject::Deployment(id.clone()))?;
+    /// A deployment whose decision is per-field, and whether it was removed.
+    fn per_field_deployment(&self, id: &DeploymentId) -> Option<(&Deployment, bool)> {
+        let decision = self
+            .sites
+            .decisions
+            .get(&SettingId::Deployment(id.clone()))?;
         match &decision.setting {
-            Setting::DeploymentFields {
+            SettingValue::DeploymentFields {
                 deployment,
                 is_removed,
             } => Some((deployment, *is_removed)),

@@ -1,40 +1,40 @@
 //! The display names of tenants and projects. Only reports read them, so the decision is their only row.
 
-use super::{Setting, Subject};
-use crate::State;
-use crate::base::journal::Step;
-use crate::base::names::Named;
-use crate::base::rejection::Rejection;
+use super::{SettingId, SettingValue};
+use crate::ReplicatedState;
+use crate::base::journal::ApplyStep;
+use crate::base::names::DisplayNameOwner;
+use crate::base::rejection::CommandRejection;
 
-impl State {
+impl ReplicatedState {
     /// What people call a tenant or a project.
-    pub fn display_name(&self, of: &Named) -> Option<&str> {
+    pub fn display_name(&self, named: &DisplayNameOwner) -> Option<&str> {
         let decision = self
             .sites
             .decisions
-            .get(&Subject::DisplayName(of.clone()))?;
+            .get(&SettingId::DisplayName(named.clone()))?;
         match &decision.setting {
-            Setting::DisplayName(_, name) => name.as_deref(),
+            SettingValue::DisplayName(_, name) => name.as_deref(),
             _ => None,
         }
     }
 
     pub(crate) fn set_display_name(
         &mut self,
-        step: &mut Step,
-        of: &Named,
+        step: &mut ApplyStep,
+        named: &DisplayNameOwner,
         name: Option<String>,
-    ) -> Result<(), Rejection> {
-        match of {
-            Named::Tenant(id) if !self.config.tenants.contains_key(id) => {
-                Err(Rejection::UnknownTenant(id.clone()))
+    ) -> Result<(), CommandRejection> {
+        match named {
+            DisplayNameOwner::Tenant(id) if !self.config.tenants.contains_key(id) => {
+                Err(CommandRejection::UnknownTenant(id.clone()))
             }
-            Named::Project(id, tenant) if !self.owns(tenant, id) => {
-                Err(Rejection::UnknownProject(id.to_string()))
+            DisplayNameOwner::Project(id, tenant) if !self.tenant_owns_project(tenant, id) => {
+                Err(CommandRejection::UnknownProject(id.to_string()))
             }
             _ => {
-                let setting = Setting::DisplayName(of.clone(), name);
-                self.decide_on(step, Subject::DisplayName(of.clone()), setting);
+                let setting = SettingValue::DisplayName(named.clone(), name);
+                self.record_decision_value(step, SettingId::DisplayName(named.clone()), setting);
                 Ok(())
             }
         }

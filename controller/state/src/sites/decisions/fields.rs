@@ -7,51 +7,51 @@ use izar_common::id::SiteId;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::Setting;
-use crate::access::filters::Filter;
-use crate::access::keys::{Credential, Key};
+use super::SettingValue;
+use crate::access::filters::ProjectWordList;
+use crate::access::keys::{ApiKey, KeyCredential};
 use crate::access::policy::Policy;
 use crate::access::tenants::{Project, Tenant};
-pub use crate::base::names::Conflict;
+pub use crate::base::names::MergeConflict;
 use crate::deployments::Deployment;
-use crate::deployments::options::Options;
+use crate::deployments::options::ServingOptions;
 use crate::partner::bugs::Bug;
 
-/// The hash of a bearer key, or a sealed key. It must not appear in the audit trail.
-const CREDENTIAL: &str = "credential";
+/// The field that holds the hash of a bearer key, or a sealed key. Its value must not appear in the audit trail.
+const CREDENTIAL_FIELD: &str = "credential";
 
-pub(super) const REMOVED: &str = "removed";
-pub(super) const DEPLOYMENT_FIELDS: [&str; 3] = ["settings", "replicas", REMOVED];
+pub(super) const REMOVED_FIELD: &str = "removed";
+pub(super) const DEPLOYMENT_FIELDS: [&str; 3] = ["settings", "replicas", REMOVED_FIELD];
 
-/// Later than every version that its site had applied or merged. It is not a time of day.
+/// The logical time of a change: later than every version that its site had applied or merged. It is not a time of day.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Version {
+pub(super) struct FieldVersion {
     pub time: Hlc,
     pub site: SiteId,
 }
 
 /// The last change of each field that was ever changed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Stamps(BTreeMap<String, Stamp>);
+pub(super) struct FieldVersionMap(BTreeMap<String, FieldWriteStamp>);
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-struct Stamp {
-    version: Version,
+struct FieldWriteStamp {
+    version: FieldVersion,
     /// The other site's last change of the field that the writer knew.
     seen: Hlc,
 }
 
-/// One field in two settings.
-trait Pair {
+/// The same field in two settings: ours, which a merge may overwrite, and theirs.
+trait MergeFieldPair {
     fn differs(&self) -> bool;
     /// Ours, then theirs.
     fn values(&self) -> [Value; 2];
     fn take_theirs(&mut self);
 }
 
-type Visit<'a> = dyn FnMut(&'static str, &mut dyn Pair) + 'a;
+type FieldVisitor<'a> = dyn FnMut(&'static str, &mut dyn MergeFieldPair) + 'a;
 
-impl<T: Clone + PartialEq + Serialize> Pair for (&mut T, &T) {
+impl<T: Clone + PartialEq + Serialize> MergeFieldPair for (&mut T, &T) {
     fn differs(&self) -> bool {
         self.0 != self.1
     }
@@ -66,9 +66,12 @@ impl<T: Clone + PartialEq + Serialize> Pair for (&mut T, &T) {
 }
 
 /// Two word lists. A conflict names their versions, because the audit trail has their texts already.
-struct Lists<'a>(&'a mut Option<Box<Filter>>, &'a Option<Box<Filter>>);
+struct WordListPair<'a>(
+    &'a mut Option<Box<ProjectWordList>>,
+    &'a Option<Box<ProjectWordList>>,
+);
 
-impl Pair for Lists<'_> {
+impl MergeFieldPair for WordListPair<'_> {
     fn differs(&self) -> bool {
         self.0 != self.1
     }
@@ -82,8 +85,8 @@ impl Pair for Lists<'_> {
     }
 }
 
-impl Stamps {
-    pub fn latest(&self) -> Hlc {
+impl FieldVersionMap {
+    pub fn latest_version(&self) -> Hlc {
         self.0
             .values()
             .map(|stamp| stamp.version.time)
@@ -92,7 +95,7 @@ impl Stamps {
     }
 
     /// Replaces the only field with several that have its version.
-    pub fn split(&mut self, fields: &[&str]) {
+    pub fn expand_to_fields(&mut self, fields: &[&str]) {
         if let Some((_, stamp)) = self.0.pop_first() {
             let copies = fields
                 .iter()
@@ -102,9 +105,14 @@ impl Stamps {
     }
 
     /// Takes the fields of `new` that differ, and gives them a version.
-    pub fn change(&mut self, setting: &mut Setting, new: &Setting, version: Version) {
+    pub fn apply_local_change(
+        &mut self,
+        setting: &mut SettingValue,
+        new: &SettingValue,
+        version: FieldVersion,
+    ) {
         let implied = implied_fields(setting, new);
-        zip(setting, new, &mut |field, pair| {
+        visit_field_pairs(setting, new, &mut |field, pair| {
             // A project's tenant has no default.
             let is_chosen =
                 (field == "tenant" && !self.0.contains_key(field)) || implied.contains(&field);
@@ -116,7 +124,7 @@ impl Stamps {
                 };
                 self.0.insert(
                     field.to_owned(),
-                    Stamp {
+                    FieldWriteStamp {
                         version: version.clone(),
                         seen,
                     },
@@ -129,13 +137,13 @@ impl Stamps {
     /// Takes the fields of `other` that have a later version.
     pub fn merge(
         &mut self,
-        setting: &mut Setting,
-        other: &Setting,
-        stamps: &Self,
-    ) -> Vec<Conflict> {
+        setting: &mut SettingValue,
+        other: &SettingValue,
+        other_stamps: &Self,
+    ) -> Vec<MergeConflict> {
         let mut conflicts = Vec::new();
-        zip(setting, other, &mut |field, pair| {
-            let (ours, theirs) = (self.0.get(field), stamps.0.get(field));
+        visit_field_pairs(setting, other, &mut |field, pair| {
+            let (ours, theirs) = (self.0.get(field), other_stamps.0.get(field));
             if pair.differs() {
                 let [mut kept, mut lost] = pair.values();
                 // Two lives that begin with the same backup can use the same version.
@@ -146,9 +154,9 @@ impl Stamps {
                 if let (Some(loser), Some(winner)) = (ours.min(theirs), ours.max(theirs))
                     && loser.version.site != winner.version.site
                     && winner.seen < loser.version.time
-                    && field != CREDENTIAL
+                    && field != CREDENTIAL_FIELD
                 {
-                    conflicts.push(Conflict {
+                    conflicts.push(MergeConflict {
                         field: field.to_owned(),
                         kept,
                         lost,
@@ -164,13 +172,13 @@ impl Stamps {
 }
 
 /// The fields that a change decides even if it leaves their values as they are.
-fn implied_fields(old: &Setting, new: &Setting) -> &'static [&'static str] {
+fn implied_fields(old: &SettingValue, new: &SettingValue) -> &'static [&'static str] {
     match old {
-        Setting::DeploymentFields { is_removed, .. } if old != new => match is_removed {
+        SettingValue::DeploymentFields { is_removed, .. } if old != new => match is_removed {
             // A new deployment takes nothing from the one that had its name.
             true => &DEPLOYMENT_FIELDS,
-            // Whoever changes a deployment wants it, so a concurrent removal is a conflict.
-            false => &[REMOVED],
+            // A change to a deployment also says that it is not removed, so a concurrent removal is a conflict.
+            false => &[REMOVED_FIELD],
         },
         _ => &[],
     }
@@ -186,40 +194,43 @@ macro_rules! fields {
 }
 
 /// Visits the versioned fields of two settings with the same subject.
-fn zip(ours: &mut Setting, theirs: &Setting, visit: &mut Visit<'_>) {
+fn visit_field_pairs(ours: &mut SettingValue, theirs: &SettingValue, visit: &mut FieldVisitor<'_>) {
     match (ours, theirs) {
-        (Setting::Tenant(ours), Setting::Tenant(theirs)) => {
+        (SettingValue::Tenant(ours), SettingValue::Tenant(theirs)) => {
             fields!(visit, ours, **theirs, Tenant {
                 weight, time_zone, context_hours, context_mib, storage, replicated, kms_key; id
             });
         }
-        (Setting::Project(ours), Setting::Project(theirs)) => {
+        (SettingValue::Project(ours), SettingValue::Project(theirs)) => {
             fields!(visit, ours, **theirs, Project {
                 tenant, class, deadline_ms, available, replicated, cache, audit_texts; id, policy
             });
-            zip_policies(&mut ours.policy, &theirs.policy, visit);
+            visit_policy_fields(&mut ours.policy, &theirs.policy, visit);
         }
-        (Setting::Key(_, Some(ours)), Setting::Key(_, Some(theirs))) => {
-            fields!(visit, ours, **theirs, Key {
+        (SettingValue::Key(_, Some(ours)), SettingValue::Key(_, Some(theirs))) => {
+            fields!(visit, ours, **theirs, ApiKey {
                 max_concurrent, note; id, tenant, project, created, status, credential, policy, roles
             });
-            zip_policies(&mut ours.policy, &theirs.policy, visit);
-            if let Credential::Bearer { .. } = ours.credential {
-                visit(CREDENTIAL, &mut (&mut ours.credential, &theirs.credential));
+            visit_policy_fields(&mut ours.policy, &theirs.policy, visit);
+            if let KeyCredential::Bearer { .. } = ours.credential {
+                visit(
+                    CREDENTIAL_FIELD,
+                    &mut (&mut ours.credential, &theirs.credential),
+                );
             }
         }
         (
-            Setting::Model { is_removed, .. },
-            Setting::Model {
+            SettingValue::Model { is_removed, .. },
+            SettingValue::Model {
                 is_removed: theirs, ..
             },
-        ) => visit(REMOVED, &mut (is_removed, theirs)),
+        ) => visit(REMOVED_FIELD, &mut (is_removed, theirs)),
         (
-            Setting::DeploymentFields {
+            SettingValue::DeploymentFields {
                 deployment,
                 is_removed,
             },
-            Setting::DeploymentFields {
+            SettingValue::DeploymentFields {
                 deployment: theirs,
                 is_removed: is_removed_there,
             },
@@ -234,74 +245,80 @@ fn zip(ours: &mut Setting, theirs: &Setting, visit: &mut Visit<'_>) {
                 ..Deployment::clone(theirs)
             };
             visit("settings", &mut (&mut **deployment, &theirs));
-            visit(REMOVED, &mut (is_removed, is_removed_there));
+            visit(REMOVED_FIELD, &mut (is_removed, is_removed_there));
         }
-        (Setting::OptionFields(_, ours), Setting::OptionFields(_, theirs)) => {
-            fields!(visit, ours.0, theirs.0, Options {
+        (SettingValue::OptionFields(_, ours), SettingValue::OptionFields(_, theirs)) => {
+            fields!(visit, ours.0, theirs.0, ServingOptions {
                 max_answer_tokens, exact_prompt, idle_after_s, truncate_inputs, max_replicas,
                 scale_up_after_s, scale_down_after_s;
             });
         }
-        (Setting::Deployment(_, ours), Setting::Deployment(_, theirs)) => {
+        (SettingValue::Deployment(_, ours), SettingValue::Deployment(_, theirs)) => {
             visit("settings", &mut (ours, theirs))
         }
-        (Setting::Options(_, ours), Setting::Options(_, theirs)) => {
+        (SettingValue::Options(_, ours), SettingValue::Options(_, theirs)) => {
             visit("options", &mut (ours, theirs))
         }
-        (Setting::Safeguards(ours), Setting::Safeguards(theirs)) => {
+        (SettingValue::Safeguards(ours), SettingValue::Safeguards(theirs)) => {
             visit("safeguards", &mut (ours, theirs))
         }
-        (Setting::Alias(_, ours), Setting::Alias(_, theirs)) => {
+        (SettingValue::Alias(_, ours), SettingValue::Alias(_, theirs)) => {
             visit("deployment", &mut (ours, theirs))
         }
-        (Setting::Filter(_, ours), Setting::Filter(_, theirs)) => {
-            visit("list", &mut Lists(ours, theirs))
+        (SettingValue::Filter(_, ours), SettingValue::Filter(_, theirs)) => {
+            visit("list", &mut WordListPair(ours, theirs))
         }
-        (Setting::Removal(_, ours), Setting::Removal(_, theirs)) => {
-            visit(REMOVED, &mut (ours, theirs))
+        (SettingValue::Removal(_, ours), SettingValue::Removal(_, theirs)) => {
+            visit(REMOVED_FIELD, &mut (ours, theirs))
         }
-        (Setting::TextKey(_, Some(ours)), Setting::TextKey(_, Some(theirs))) => {
-            visit(CREDENTIAL, &mut (&mut ours.sealed, &theirs.sealed))
+        (SettingValue::TextKey(_, Some(ours)), SettingValue::TextKey(_, Some(theirs))) => {
+            visit(CREDENTIAL_FIELD, &mut (&mut ours.sealed, &theirs.sealed))
         }
-        (Setting::Carried(_, ours), Setting::Carried(_, theirs)) => {
-            visit(CREDENTIAL, &mut (ours, theirs))
+        (SettingValue::Carried(_, ours), SettingValue::Carried(_, theirs)) => {
+            visit(CREDENTIAL_FIELD, &mut (ours, theirs))
         }
-        (Setting::Guard(_, ours), Setting::Guard(_, theirs)) => visit("guard", &mut (ours, theirs)),
-        (Setting::Provider(.., ours), Setting::Provider(.., theirs)) => {
+        (SettingValue::Guard(_, ours), SettingValue::Guard(_, theirs)) => {
+            visit("guard", &mut (ours, theirs))
+        }
+        (SettingValue::Provider(.., ours), SettingValue::Provider(.., theirs)) => {
             visit("access", &mut (ours, theirs))
         }
-        (Setting::Route(_, ours), Setting::Route(_, theirs)) => visit("route", &mut (ours, theirs)),
-        (Setting::DisplayName(_, ours), Setting::DisplayName(_, theirs)) => {
+        (SettingValue::Route(_, ours), SettingValue::Route(_, theirs)) => {
+            visit("route", &mut (ours, theirs))
+        }
+        (SettingValue::DisplayName(_, ours), SettingValue::DisplayName(_, theirs)) => {
             visit("display_name", &mut (ours, theirs))
         }
-        (Setting::Hold(_, ours), Setting::Hold(_, theirs)) => visit("hold", &mut (ours, theirs)),
+        (SettingValue::Hold(_, ours), SettingValue::Hold(_, theirs)) => {
+            visit("hold", &mut (ours, theirs))
+        }
         // These tombstones are final, so they need no version.
-        (Setting::Key(..) | Setting::TextKey(..), _) => {}
+        (SettingValue::Key(..) | SettingValue::TextKey(..), _) => {}
         // One subject has one kind of setting, so these never occur. A new kind needs a rule above.
         (
-            Setting::Tenant(..)
-            | Setting::Project(..)
-            | Setting::Model { .. }
-            | Setting::Deployment(..)
-            | Setting::Alias(..)
-            | Setting::Filter(..)
-            | Setting::Hold(..)
-            | Setting::Options(..)
-            | Setting::Safeguards(..)
-            | Setting::Removal(..)
-            | Setting::Carried(..)
-            | Setting::Guard(..)
-            | Setting::Provider(..)
-            | Setting::Route(..)
-            | Setting::DisplayName(..)
-            | Setting::DeploymentFields { .. }
-            | Setting::OptionFields(..),
+            SettingValue::Tenant(..)
+            | SettingValue::Project(..)
+            | SettingValue::Model { .. }
+            | SettingValue::Deployment(..)
+            | SettingValue::Alias(..)
+            | SettingValue::Filter(..)
+            | SettingValue::Hold(..)
+            | SettingValue::Options(..)
+            | SettingValue::Safeguards(..)
+            | SettingValue::Removal(..)
+            | SettingValue::Carried(..)
+            | SettingValue::Guard(..)
+            | SettingValue::Provider(..)
+            | SettingValue::Route(..)
+            | SettingValue::DisplayName(..)
+            | SettingValue::DeploymentFields { .. }
+            | SettingValue::OptionFields(..),
             _,
         ) => {}
     }
 }
 
-fn zip_policies(ours: &mut Policy, theirs: &Policy, visit: &mut Visit<'_>) {
+fn visit_policy_fields(ours: &mut Policy, theirs: &Policy, visit: &mut FieldVisitor<'_>) {
     fields!(visit, ours, theirs, Policy {
         operations, models, networks, expires_ms, calls_per_day, tokens_per_day,
         requests_per_second, burst, concurrent_requests;

@@ -1,4 +1,4 @@
-//! Moves the secrets in decisions to another master key.
+//! Reseals the secrets in decisions under another master key.
 //!
 //! Both sites do that at the same time, with different bytes. Either result may win, but a secret that
 //! was retired or destroyed meanwhile must stay so.
@@ -8,19 +8,19 @@ use izar_common::id::Hash;
 use izar_common::manifest::Manifest;
 use izar_common::seal::WrappedKey;
 
-use super::{Decision, Secret, Setting};
-use crate::State;
-use crate::base::journal::Step;
-use crate::base::names::{Carried, Name, Subject};
-use crate::cluster::master_keys::Resealed;
+use super::{KeyPairSecret, SettingValue, VersionedSetting};
+use crate::ReplicatedState;
+use crate::base::journal::ApplyStep;
+use crate::base::names::{RewrappedKeyId, SettingId, SharedRowId};
+use crate::cluster::master_keys::ResealedSecret;
 
-impl State {
+impl ReplicatedState {
     /// The keys that were carried over from earlier master keys, sealed.
-    pub fn carried_keys(&self) -> impl Iterator<Item = (&Carried, &[u8])> {
-        let first = Subject::Carried(Carried::Model(Hash([0; 32])));
+    pub fn carried_keys(&self) -> impl Iterator<Item = (&RewrappedKeyId, &[u8])> {
+        let first = SettingId::Carried(RewrappedKeyId::Model(Hash([0; 32])));
         let decisions = self.sites.decisions.range(first..);
         decisions.map_while(|(_, decision)| match &decision.setting {
-            Setting::Carried(carried, sealed) => Some((carried, &sealed[..])),
+            SettingValue::Carried(carried, sealed) => Some((carried, &sealed[..])),
             _ => None,
         })
     }
@@ -28,7 +28,7 @@ impl State {
     /// The key of an encrypted model, as it is wrapped now.
     pub fn model_key(&self, revision: Hash, manifest: &Manifest) -> Option<WrappedKey> {
         let mut wrapped = manifest.encryption.clone()?;
-        if let Some(sealed) = self.carried(&Carried::Model(revision)) {
+        if let Some(sealed) = self.carried_key(&RewrappedKeyId::Model(revision)) {
             wrapped.bytes = sealed.to_vec();
         }
         Some(wrapped)
@@ -39,75 +39,77 @@ impl State {
     pub fn imported_model_keys(&self) -> impl Iterator<Item = (Hash, &WrappedKey)> {
         let decisions = self.sites.decisions.values();
         decisions.filter_map(|decision| match &decision.setting {
-            Setting::Model { model, .. } => {
+            SettingValue::Model { model, .. } => {
                 Some((model.revision, model.manifest.encryption.as_ref()?))
             }
             _ => None,
         })
     }
 
-    pub(crate) fn reseal_secret(&mut self, step: &mut Step, resealed: &Resealed) {
-        let Resealed {
-            subject,
+    pub(crate) fn reseal_secret(&mut self, step: &mut ApplyStep, resealed: &ResealedSecret) {
+        let ResealedSecret {
+            subject: setting_id,
             was,
             sealed,
         } = resealed;
-        match subject {
-            Subject::Key(_) => {
-                if let Some(mut decision) = self.sites.decisions.get(subject).cloned()
+        match setting_id {
+            SettingId::Key(_) => {
+                if let Some(mut decision) = self.sites.decisions.get(setting_id).cloned()
                     && decision.reseal_pair(was, sealed)
                 {
-                    self.head.version = self.head.version.max(decision.latest());
-                    step.send(Name::Decision(subject.clone()));
-                    self.enact(step, decision);
+                    self.head.version = self.head.version.max(decision.latest_version());
+                    step.queue_for_partner(SharedRowId::Decision(setting_id.clone()));
+                    self.apply_decision(step, decision);
                 }
             }
-            Subject::TextKey(id) => {
+            SettingId::TextKey(id) => {
                 if let Some(mut key) = self.config.text_keys.get(id).cloned()
                     && key.sealed == *was
                 {
                     key.sealed.clone_from(sealed);
-                    self.decide_on(
+                    self.record_decision_value(
                         step,
-                        subject.clone(),
-                        Setting::TextKey(*id, Some(key.into())),
+                        setting_id.clone(),
+                        SettingValue::TextKey(*id, Some(key.into())),
                     );
                 }
             }
-            Subject::Carried(carried) if self.carried(carried).unwrap_or_default() == &was[..] => {
-                let setting = Setting::Carried(carried.clone(), sealed.clone());
-                self.decide_on(step, subject.clone(), setting);
+            SettingId::Carried(carried)
+                if self.carried_key(carried).unwrap_or_default() == &was[..] =>
+            {
+                let setting = SettingValue::Carried(carried.clone(), sealed.clone());
+                self.record_decision_value(step, setting_id.clone(), setting);
             }
             _ => {}
         }
     }
 
-    pub(super) fn carried(&self, carried: &Carried) -> Option<&[u8]> {
-        let subject = Subject::Carried(carried.clone());
-        match &self.sites.decisions.get(&subject)?.setting {
-            Setting::Carried(_, sealed) => Some(sealed),
+    pub(super) fn carried_key(&self, carried: &RewrappedKeyId) -> Option<&[u8]> {
+        let setting_id = SettingId::Carried(carried.clone());
+        match &self.sites.decisions.get(&setting_id)?.setting {
+            SettingValue::Carried(_, sealed) => Some(sealed),
             _ => None,
         }
     }
 }
 
-impl Decision {
+impl VersionedSetting {
     /// Whether these bytes are a valid secret of the key pair.
-    pub(super) fn has_secret(&self, wanted: &[u8]) -> bool {
-        let mut valid = self.secrets.values().filter_map(Secret::valid);
-        valid.any(|(_, sealed)| sealed == wanted)
+    pub(super) fn has_secret(&self, candidate: &[u8]) -> bool {
+        let mut valid = self.secrets.values().filter_map(KeyPairSecret::as_valid);
+        valid.any(|(_, sealed)| sealed == candidate)
     }
 
     /// Replaces a secret's bytes under its first hash. Returns whether it was there.
-    fn reseal_pair(&mut self, was: &[u8], new: &[u8]) -> bool {
-        if !self.has_secret(was) {
+    fn reseal_pair(&mut self, old: &[u8], new: &[u8]) -> bool {
+        if !self.has_secret(old) {
             return false;
         }
         for secret in self.secrets.values_mut() {
-            if let Secret::Valid { added, sealed } = secret {
+            if let KeyPairSecret::Valid { added, sealed } = secret {
                 // The later one wins a merge. All move, so that they keep their order.
                 *added = Hlc(added.0 + 1);
-                if sealed[..] == *was {
+                if sealed[..] == *old {
                     *sealed = new.to_vec();
                 }
             }

@@ -5,12 +5,12 @@ use izar_common::wire::{Tagged, level};
 
 use super::users::{QUOTA, key};
 use super::*;
-use crate::access::keys::Credential;
+use crate::access::keys::KeyCredential;
 use crate::access::tenants::Project;
 use crate::audit;
 use crate::base::head;
-use crate::base::names::{Link, Subject};
-use crate::cluster::master_keys::Resealed;
+use crate::base::names::{ContextLink, SettingId};
+use crate::cluster::master_keys::ResealedSecret;
 use crate::fixture::{deployment, limit_answers, manifest, name};
 
 #[test]
@@ -36,7 +36,7 @@ fn a_site_that_serves_although_declared_lost_adds_its_share_and_both_report_it()
         world
             .sites
             .iter()
-            .all(|site| site.state.overdrawn(Day(0)).len() == 1)
+            .all(|site| site.state.overdrawn_accounts(CalendarDay(0)).len() == 1)
     );
 }
 
@@ -69,7 +69,7 @@ fn a_tenant_that_wins_a_project_name_gets_neither_keys_nor_conversations_of_the_
         assert_eq!(config.project_of(&config.keys["p"]), None);
         assert_eq!(state.context(&lost.id, context, 0), None);
         assert_eq!(
-            state.dangling().collect::<Vec<_>>(),
+            state.dangling_references().collect::<Vec<_>>(),
             ["key p: tenant kept has no project p"]
         );
     }
@@ -101,24 +101,24 @@ fn a_shipment_that_would_leave_a_gap_is_refused() {
     world.apply(0, Command::RevokeKey(name("kept")));
     let (mut shipment, _) = world.sites[0]
         .state
-        .next_shipment(Feed::Decisions, 0)
+        .next_shipment(ReplicationFeed::Decisions, 0)
         .unwrap();
     shipment.after += 1;
     assert_eq!(
-        world.order(1, Order::Merge(shipment.into())),
-        Reply::Rejected(Refusal::Outdated.into())
+        world.order(1, SiteCommand::Merge(shipment.into())),
+        CommandReply::Rejected(CrossSiteRejection::Outdated.into())
     );
 }
 
 #[test]
 fn a_long_conversation_travels_in_several_shipments_however_few_its_bytes() {
     let world = &mut World::new(0).unwrap();
-    let mut previous: Option<(Link, _)> = None;
+    let mut previous: Option<(ContextLink, _)> = None;
     for _ in 0..300 {
         let mut opening = world.opening(0, "kept");
         let link = opening.terms.link.as_mut().unwrap();
         if let Some((earlier, parent)) = previous {
-            *link = Link { parent, ..earlier };
+            *link = ContextLink { parent, ..earlier };
         }
         previous = Some((*link, Some(opening.turn)));
         world.begin(0, opening, Command::OpenTurn);
@@ -126,7 +126,7 @@ fn a_long_conversation_travels_in_several_shipments_however_few_its_bytes() {
     }
     let next = world.sites[0]
         .state
-        .next_shipment(Feed::Traffic, usize::MAX);
+        .next_shipment(ReplicationFeed::Traffic, usize::MAX);
     assert!(!next.unwrap().0.reaches_head);
 
     world.settle().unwrap();
@@ -154,7 +154,7 @@ fn the_backlog_does_not_grow_with_the_number_of_changes() {
     world.apply(0, Command::Expire);
     // The tenant, and one tally.
     assert_eq!(
-        Feed::ALL.map(|feed| world.sites[0].state.unacknowledged_count(feed)),
+        ReplicationFeed::ALL.map(|feed| world.sites[0].state.unacknowledged_count(feed)),
         [1, 1, 0]
     );
 }
@@ -162,8 +162,8 @@ fn the_backlog_does_not_grow_with_the_number_of_changes() {
 #[test]
 fn a_late_acknowledgement_does_not_leave_strict_projects_refused() {
     let world = &mut World::new(0).unwrap();
-    world.order(0, Order::StopWaiting(izar_common::id::TurnId(1)));
-    world.ship(0, Feed::Traffic, usize::MAX, 100);
+    world.order(0, SiteCommand::StopWaiting(izar_common::id::TurnId(1)));
+    world.ship(0, ReplicationFeed::Traffic, usize::MAX, 100);
     world.now_ms += 5000;
     while let Some((to, message)) = world.wire.pop() {
         world.receive(to, message).unwrap();
@@ -212,13 +212,15 @@ fn a_tenant_that_loses_a_project_name_erases_nothing_of_the_winner() {
 
     for Site { state, .. } in &world.sites {
         assert_eq!(
-            [&lost, &won].map(|project| state.erasable(&project.tenant, &project.id)),
+            [&lost, &won].map(|project| state.count_erasable(&project.tenant, &project.id)),
             [0, 1]
         );
         let rows = state.rows().map(|row| row.value);
-        let copy = crate::State::from_rows(state.site().clone(), state.applied(), rows).unwrap();
-        let report = crate::reports::usage(
-            &crate::Shared::new(copy),
+        let copy =
+            crate::ReplicatedState::from_rows(state.site().clone(), state.applied_index(), rows)
+                .unwrap();
+        let report = crate::reports::usage_report(
+            &crate::SharedState::new(copy),
             Some(&won.id),
             &Default::default(),
             0,
@@ -277,13 +279,16 @@ fn a_feature_level_is_used_once_both_sites_have_it() {
     world.apply(
         0,
         Command::ReportProgram {
-            program: head::Program::own(),
+            program: head::ProgramVersion::current(),
             members: vec![name("c1")],
         },
     );
-    assert_eq!(world.sites[0].state.usable_level(), level::FIRST);
-    world.order(0, Order::Level(level::NEWEST));
-    assert_eq!(world.sites[0].state.usable_level(), level::NEWEST);
+    assert_eq!(world.sites[0].state.usable_level(), level::FEATURE_LEVEL_1);
+    world.order(0, SiteCommand::Level(level::NEWEST_FEATURE_LEVEL));
+    assert_eq!(
+        world.sites[0].state.usable_level(),
+        level::NEWEST_FEATURE_LEVEL
+    );
 }
 
 /// Two sites that serve deployment `m`.
@@ -338,16 +343,16 @@ fn a_shipment_needs_the_level_of_its_rows() {
         world.apply(0, command);
         let (shipment, _) = world.sites[0]
             .state
-            .next_shipment(Feed::Decisions, 1 << 20)
+            .next_shipment(ReplicationFeed::Decisions, 1 << 20)
             .unwrap();
-        Command::Sites(Order::Merge(shipment.into())).level()
+        Command::Sites(SiteCommand::Merge(shipment.into())).level()
     });
     assert_eq!(needed, [1, 2]);
 }
 
-fn reseal(world: &mut World, at: usize, subject: &Subject, was: &str, sealed: &str) {
-    let resealed = Resealed {
-        subject: subject.clone(),
+fn reseal(world: &mut World, at: usize, setting_id: &SettingId, was: &str, sealed: &str) {
+    let resealed = ResealedSecret {
+        subject: setting_id.clone(),
         was: was.into(),
         sealed: sealed.into(),
     };
@@ -357,11 +362,11 @@ fn reseal(world: &mut World, at: usize, subject: &Subject, was: &str, sealed: &s
 #[test]
 fn resealing_at_both_sites_neither_doubles_nor_reorders_nor_revives_secrets() {
     let world = &mut World::new(0).unwrap();
-    let subject = &Subject::Key(name("kept"));
+    let setting_id = &SettingId::Key(name("kept"));
     let expect = |world: &mut World, secrets: &[&str]| {
         world.settle().unwrap();
         let secrets = secrets.iter().map(|it| it.as_bytes().to_vec()).collect();
-        let expected = Credential::Pair { secrets };
+        let expected = KeyCredential::Pair { secrets };
         for site in &world.sites {
             assert_eq!(site.config.keys["kept"].credential, expected);
         }
@@ -375,12 +380,12 @@ fn resealing_at_both_sites_neither_doubles_nor_reorders_nor_revives_secrets() {
     );
     expect(world, &["kept", "a"]);
 
-    reseal(world, 0, subject, "kept", "b");
-    reseal(world, 1, subject, "kept", "c");
+    reseal(world, 0, setting_id, "kept", "b");
+    reseal(world, 1, setting_id, "kept", "c");
     expect(world, &["c", "a"]);
 
-    reseal(world, 0, subject, "c", "d");
-    reseal(world, 0, subject, "a", "e");
+    reseal(world, 0, setting_id, "c", "d");
+    reseal(world, 0, setting_id, "a", "e");
     world.apply(1, Command::RetireSecret(name("kept")));
     expect(world, &["e"]);
 }
@@ -389,20 +394,20 @@ fn resealing_at_both_sites_neither_doubles_nor_reorders_nor_revives_secrets() {
 fn a_text_key_that_one_site_reseals_and_the_other_destroys_stays_destroyed() {
     let world = &mut World::new(0).unwrap();
     let id = Hash([1; 32]);
-    let key = audit::TextKey {
+    let key = audit::AuditTextKey {
         id,
         tenant: name("erased"),
         project: name("erased"),
         created_ms: 0,
         sealed: "old".into(),
     };
-    world.apply(0, Command::Audit(audit::Order::AddTextKey(key)));
+    world.apply(0, Command::Audit(audit::AuditCommand::AddTextKey(key)));
     world.settle().unwrap();
-    reseal(world, 1, &Subject::TextKey(id), "old", "new");
+    reseal(world, 1, &SettingId::TextKey(id), "old", "new");
     world.settle().unwrap();
     assert_eq!(world.sites[0].config.text_keys[&id].sealed, b"new");
 
-    reseal(world, 0, &Subject::TextKey(id), "new", "newer");
+    reseal(world, 0, &SettingId::TextKey(id), "new", "newer");
     world.apply(
         1,
         Command::Erase {

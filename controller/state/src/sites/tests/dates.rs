@@ -3,7 +3,7 @@
 use izar_common::wire::{Tagged, level};
 
 use super::*;
-use crate::ageing::{self, Date, Tick};
+use crate::site_date::{self, ClockTick, SiteDate};
 
 #[test]
 fn no_interleaving_breaks_an_invariant_while_dates_advance() {
@@ -30,17 +30,17 @@ impl World {
     fn tick(&mut self, elapsed_ms: u64) {
         for at in 0..2 {
             let order = match self.sites[at].state.date() {
-                Some(date) => ageing::Order::Tick(Tagged(Tick {
+                Some(date) => site_date::SiteDateCommand::Tick(Tagged(ClockTick {
                     version: date.version,
                     elapsed_ms,
                     has_gap: false,
                     clock_ms: Some(self.clock_ms(at)),
                 })),
                 None => {
-                    self.sites[at].state.head.level = level::THIRD;
-                    self.order(at, Order::Level(level::THIRD));
-                    ageing::Order::Begin {
-                        date: Tagged(Date::first(self.now_ms, u64::MAX)),
+                    self.sites[at].state.head.level = level::FEATURE_LEVEL_3;
+                    self.order(at, SiteCommand::Level(level::FEATURE_LEVEL_3));
+                    site_date::SiteDateCommand::Begin {
+                        date: Tagged(SiteDate::initial(self.now_ms, u64::MAX)),
                         unrecorded: 0,
                     }
                 }

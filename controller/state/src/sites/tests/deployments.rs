@@ -5,7 +5,7 @@ use izar_common::wire::{Tagged, level};
 
 use super::*;
 use crate::deployments::Deployment;
-use crate::deployments::routes::Route;
+use crate::deployments::routes::ModelRoute;
 use crate::fixture::{allow_scaling, deployment, limit_answers, manifest, name};
 
 fn other_model() -> Manifest {
@@ -23,7 +23,7 @@ fn rolled_back(replicas: u32) -> Deployment {
 }
 
 fn route(is_set: bool) -> Command {
-    let route = is_set.then(|| Tagged(Route::to(name("m"))));
+    let route = is_set.then(|| Tagged(ModelRoute::single_target(name("m"))));
     Command::SetRoute {
         name: name("chat"),
         route,
@@ -49,15 +49,15 @@ impl World {
     }
 
     pub fn upgrade(&mut self, at: usize) {
-        self.sites[at].state.head.level = level::FOURTH;
-        self.order(at, Order::Level(level::FOURTH));
+        self.sites[at].state.head.level = level::FEATURE_LEVEL_4;
+        self.order(at, SiteCommand::Level(level::FEATURE_LEVEL_4));
     }
 
     /// Applies commands at their sites, a second apart, and only then exchanges everything.
     fn partition<const N: usize>(&mut self, commands: [(usize, Command); N]) {
         for (at, command) in commands {
             self.now_ms += 1_000;
-            assert_eq!(self.apply(at, command), Reply::Done);
+            assert_eq!(self.apply(at, command), CommandReply::Done);
         }
         self.settle().unwrap();
         self.check_end().unwrap();
@@ -126,7 +126,7 @@ fn a_removed_deployment_stays_with_its_model_and_options_while_something_leads_t
             (1, Command::RemoveModel(manifest().revision())),
         ]);
         world.assert_both(Some(deployment(1)), [Some(5), None], &["removed"]);
-        assert_eq!(world.sites[1].state.dangling().count(), 1);
+        assert_eq!(world.sites[1].state.dangling_references().count(), 1);
 
         world.partition([(1, lead(false))]);
         world.assert_both(None, [None; 2], &["removed"]);
@@ -147,7 +147,7 @@ fn deploying_a_kept_deployment_again_ends_its_removal() {
 
 #[test]
 fn the_later_of_a_change_and_a_removal_wins_whichever_level_the_remover_uses() {
-    for known_level in [level::THIRD, level::FOURTH] {
+    for known_level in [level::FEATURE_LEVEL_3, level::FEATURE_LEVEL_4] {
         let removal = (0, Command::Undeploy(name("m")));
         let change = (1, Command::Deploy(deployment(2)));
         for (commands, served) in [
@@ -155,7 +155,7 @@ fn the_later_of_a_change_and_a_removal_wins_whichever_level_the_remover_uses() {
             ([change, removal], None),
         ] {
             let mut world = World::serving();
-            world.order(0, Order::Level(known_level));
+            world.order(0, SiteCommand::Level(known_level));
             world.partition(commands);
             world.assert_both(served, [None; 2], &["removed"]);
         }

@@ -9,15 +9,15 @@ use rand::prelude::*;
 use super::World;
 use super::site::Site;
 use super::users::QUOTA;
-use crate::access::keys::{Credential, KeyStatus};
-use crate::base::names::{Day, Name};
-use crate::base::text::TextId;
+use crate::access::keys::{ApiKeyStatus, KeyCredential};
+use crate::base::names::{CalendarDay, SharedRowId};
+use crate::base::text::SealedTextId;
 use crate::fixture::name;
-use crate::partner::Feed;
-use crate::sites::Order;
-use crate::sites::digest::Horizon;
-use crate::sites::feed::Backlog;
-use crate::sites::merge::SharedRow;
+use crate::partner::ReplicationFeed;
+use crate::sites::SiteCommand;
+use crate::sites::digest::DigestCutoff;
+use crate::sites::feed::ReplicationBacklog;
+use crate::sites::merge::SiteSharedRow;
 
 /// Something that stays true at its site, and at both once it is reported as replicated.
 #[derive(Debug, Clone)]
@@ -49,14 +49,14 @@ impl Fact {
                 .iter()
                 .any(|exchange| exchange.turn == turn)
         };
-        let has_text = |turn| disk.texts.contains(&TextId::exchange(turn));
+        let has_text = |turn| disk.texts.contains(&SealedTextId::exchange(turn));
         let holds = match self {
             Self::Revoked(id) => config
                 .keys
                 .get(id)
-                .is_none_or(|key| key.status == KeyStatus::Revoked),
+                .is_none_or(|key| key.status == ApiKeyStatus::Revoked),
             Self::Retired(id, secret) => match config.keys.get(id).map(|key| &key.credential) {
-                Some(Credential::Pair { secrets }) => !secrets.contains(secret),
+                Some(KeyCredential::Pair { secrets }) => !secrets.contains(secret),
                 _ => true,
             },
             Self::Replaced(old) => {
@@ -100,7 +100,7 @@ impl World {
                 Fact::Stored(_, turn) => {
                     partner.trail_acknowledged >= *record && !state.is_text_unsent(*turn)
                 }
-                _ => state.unacknowledged_count(Feed::Decisions) == 0,
+                _ => state.unacknowledged_count(ReplicationFeed::Decisions) == 0,
             };
             self.confirmed.extend(
                 unconfirmed
@@ -146,7 +146,7 @@ impl World {
             .get(received as usize)
             .map_or(0, |(written_ms, _)| self.now_ms - written_ms);
         ensure!(
-            Backlog::of(&self.sites[at].state, self.now_ms).lag_ms >= real_ms,
+            ReplicationBacklog::of(&self.sites[at].state, self.now_ms).lag_ms >= real_ms,
             "the lag shown is too small"
         );
         Ok(())
@@ -183,14 +183,14 @@ impl World {
         let may_need_repair = self.has_wrong_clocks || self.differ_in_expired_turns();
         self.check_equal(!may_need_repair)?;
         for at in 0..2 {
-            let horizon = Horizon {
+            let cutoff = DigestCutoff {
                 expires_ms: self.now_ms,
-                day: Day(0),
+                day: CalendarDay(0),
             };
             let [ours, theirs] = self
                 .sites
                 .each_ref()
-                .map(|site| site.state.shared_digest(horizon));
+                .map(|site| site.state.shared_digest(cutoff));
             let differences = ours.differences(&theirs);
             ensure!(
                 differences.is_empty() || may_need_repair,
@@ -198,7 +198,7 @@ impl World {
             );
             self.order(
                 at,
-                Order::Repair(differences.iter().map(|(bucket, _)| *bucket).collect()),
+                SiteCommand::Repair(differences.iter().map(|(bucket, _)| *bucket).collect()),
             );
             self.settle()?;
         }
@@ -216,11 +216,14 @@ impl World {
             let lacking = rows[1 - at]
                 .keys()
                 .filter(|name| !rows[at].contains_key(*name));
-            have_expired.extend(lacking.map(|name| match name {
-                Name::Exchange(.., turn) => {
-                    site.disk.former_texts.contains(&TextId::exchange(*turn))
+            have_expired.extend(lacking.map(|name| {
+                match name {
+                    SharedRowId::Exchange(.., turn) => site
+                        .disk
+                        .former_texts
+                        .contains(&SealedTextId::exchange(*turn)),
+                    _ => false,
                 }
-                _ => false,
             }));
         }
         !have_expired.is_empty() && !have_expired.contains(&false)
@@ -238,23 +241,27 @@ impl World {
             );
         }
         let [ours, theirs] = self.sites.each_ref().map(|site| site.state.config_rows());
-        let kind = ours.shared_difference(theirs);
+        let kind = ours.first_shared_difference(theirs);
         ensure!(kind.is_none(), "the sites differ in their {kind:?}");
         Ok(())
     }
 
-    fn living_rows(&self, site: &Site, with_brief: bool) -> BTreeMap<Name, Option<SharedRow>> {
+    fn living_rows(
+        &self,
+        site: &Site,
+        with_brief: bool,
+    ) -> BTreeMap<SharedRowId, Option<SiteSharedRow>> {
         let living = |name| match site.state.shared_row(&name)? {
-            SharedRow::Exchange(exchange, _) => (exchange.expires_ms > self.now_ms
+            SiteSharedRow::Exchange(exchange, _) => (exchange.expires_ms > self.now_ms
                 && (with_brief || exchange.project.as_str() != "brief"))
                 .then_some((name, None)),
-            SharedRow::Nonce(nonce)
+            SiteSharedRow::Nonce(nonce)
                 if self.has_wrong_clocks || nonce.signed_ms + 300_000 < self.now_ms =>
             {
                 None
             }
             row => Some((name, Some(row))),
         };
-        site.state.shared_names().filter_map(living).collect()
+        site.state.shared_row_names().filter_map(living).collect()
     }
 }

@@ -4,7 +4,7 @@ use izar_common::wire::level;
 
 use super::*;
 
-const COPY: Life = Life(7);
+const COPY: SiteLife = SiteLife(7);
 
 #[test]
 fn a_site_that_is_taken_back_loses_nothing() {
@@ -20,7 +20,7 @@ fn a_shipment_from_before_the_displacement_does_not_stop_the_feed() -> Result<()
     let mut late = Vec::new();
     for _ in 0..3 {
         world.spend(1);
-        world.ship(1, Feed::Traffic, usize::MAX, 100);
+        world.ship(1, ReplicationFeed::Traffic, usize::MAX, 100);
         late.append(&mut world.wire);
         world.settle()?;
     }
@@ -34,8 +34,8 @@ fn a_shipment_from_before_the_displacement_does_not_stop_the_feed() -> Result<()
 fn at_third_level(seed: u64) -> Result<World> {
     let mut world = World::new(seed)?;
     for at in 0..2 {
-        world.sites[at].state.head.level = level::THIRD;
-        world.order(at, Order::Level(level::THIRD));
+        world.sites[at].state.head.level = level::FEATURE_LEVEL_3;
+        world.order(at, SiteCommand::Level(level::FEATURE_LEVEL_3));
     }
     Ok(world)
 }
@@ -54,13 +54,13 @@ fn run(seed: u64) -> Result<()> {
 
 fn displace_and_take_back(world: &mut World) -> Result<()> {
     let real = world.sites[0].state.lives().unwrap().to;
-    let meet = Order::Meet {
+    let meet = SiteCommand::Meet {
         was: Some(real),
         life: COPY,
         first_met: None,
     };
-    for order in [Order::NoteRival(COPY), meet] {
-        assert_eq!(world.order(0, order), Reply::Done);
+    for command in [SiteCommand::NoteRival(COPY), meet] {
+        assert_eq!(world.order(0, command), CommandReply::Done);
     }
     for at in [0, 1].repeat(5) {
         world.now_ms += 10;
@@ -70,8 +70,11 @@ fn displace_and_take_back(world: &mut World) -> Result<()> {
         world.erase(at);
     }
     world.sites[0].restart()?;
-    assert_eq!(world.sites[0].state.rivals(), [COPY]);
+    assert_eq!(world.sites[0].state.rival_lives(), [COPY]);
 
-    assert_eq!(world.order(0, Order::TakeBack(real)), Reply::Done);
+    assert_eq!(
+        world.order(0, SiteCommand::TakeBack(real)),
+        CommandReply::Done
+    );
     Ok(())
 }

@@ -8,23 +8,23 @@ use izar_common::id::SiteId;
 use rand::prelude::*;
 
 use super::invariants::Fact;
-use crate::base::journal::Reply;
-use crate::base::names::Life;
-use crate::base::text::{TextChange, TextId};
+use crate::base::journal::CommandReply;
+use crate::base::names::SiteLife;
+use crate::base::text::{SealedTextChange, SealedTextId};
 use crate::base::trail;
-use crate::command::{Batch, Command};
-use crate::turns::{Opening, Origin};
-use crate::{Config, Event, State};
+use crate::command::{Command, CommandBatch};
+use crate::turns::{ControllerIncarnation, TurnOpening};
+use crate::{AuditEvent, ReplicatedConfig, ReplicatedState};
 
 pub struct Site {
-    pub state: State,
-    pub config: Config,
+    pub state: ReplicatedState,
+    pub config: ReplicatedConfig,
     pub disk: Disk,
     /// The error of its clock.
     pub ahead_ms: i64,
     /// What it has done but not reported as replicated, with the last audit record at that time.
     pub unconfirmed: Vec<(Fact, u64)>,
-    pub running: Vec<Opening>,
+    pub running: Vec<TurnOpening>,
     backups: Vec<Disk>,
 }
 
@@ -35,15 +35,15 @@ pub struct Disk {
     /// The time and the frame of each of its own records.
     pub trail: Vec<(u64, Vec<u8>)>,
     /// The frames in its envelopes.
-    pub copies: BTreeMap<Life, Vec<u8>>,
-    pub texts: BTreeSet<TextId>,
+    pub copies: BTreeMap<SiteLife, Vec<u8>>,
+    pub texts: BTreeSet<SealedTextId>,
     /// Those that were erased, or have expired.
-    pub former_texts: BTreeSet<TextId>,
+    pub former_texts: BTreeSet<SealedTextId>,
 }
 
 impl Site {
     pub fn new(name: &str) -> Self {
-        let state = State::new(name.parse().unwrap());
+        let state = ReplicatedState::new(name.parse().unwrap());
         Self {
             config: state.config_snapshot(),
             disk: Disk {
@@ -58,17 +58,17 @@ impl Site {
         }
     }
 
-    pub fn origin(&self) -> Origin {
+    pub fn origin(&self) -> ControllerIncarnation {
         let node = "c1".parse().unwrap();
-        Origin {
-            incarnation: self.state.starts_of(&node),
+        ControllerIncarnation {
+            incarnation: self.state.last_incarnation_of(&node),
             node,
         }
     }
 
-    pub fn apply(&mut self, clock_ms: u64, command: Command) -> Reply {
-        let index = self.state.applied() + 1;
-        let batch = Batch {
+    pub fn apply(&mut self, clock_ms: u64, command: Command) -> CommandReply {
+        let index = self.state.applied_index() + 1;
+        let batch = CommandBatch {
             origin: self.origin(),
             seq: index,
             floor: index,
@@ -78,18 +78,18 @@ impl Site {
         let mut applied = self.state.apply(index, &batch);
         for change in applied.changes {
             match change.value {
-                Some(value) => self.disk.rows.insert(change.row, value),
-                None => self.disk.rows.remove(&change.row),
+                Some(value) => self.disk.rows.insert(change.key, value),
+                None => self.disk.rows.remove(&change.key),
             };
         }
-        for change in applied.texts {
+        for change in applied.text_changes {
             match change {
-                TextChange::Put(text) => self.disk.texts.insert(text.id),
-                TextChange::Erase(id) => {
+                SealedTextChange::Put(text) => self.disk.texts.insert(text.id),
+                SealedTextChange::Erase(id) => {
                     self.disk.former_texts.insert(id);
                     self.disk.texts.remove(&id)
                 }
-                TextChange::Expect(..) => false,
+                SealedTextChange::Expect(..) => false,
             };
         }
         self.record(&applied.audit);
@@ -121,28 +121,28 @@ impl Site {
         self.disk = self.backups.choose(random).unwrap().clone();
         self.load();
         self.state.expect_partner(partner);
-        let rebirth = self.state.begin_life(incarnation);
+        let new_life = self.state.begin_life(incarnation);
         self.disk.rows = rows(&self.state);
-        self.record(&rebirth.audit);
+        self.record(&new_life.audit);
         self.unconfirmed.clear();
         self.running.clear();
     }
 
     fn load(&mut self) {
-        self.state = State::from_rows(
+        self.state = ReplicatedState::from_rows(
             self.state.site().clone(),
-            self.state.applied(),
+            self.state.applied_index(),
             self.disk.rows.values(),
         )
         .unwrap();
     }
 
-    fn record(&mut self, records: &trail::Frames) {
-        for (at, place) in records.places() {
-            let bytes = &records.bytes()[at..place.end];
-            let frame = trail::Frame { bytes, at };
+    fn record(&mut self, records: &trail::AuditFrameBuffer) {
+        for (offset, place) in records.locations() {
+            let bytes = &records.bytes()[offset..place.end];
+            let frame = trail::AuditFrame { bytes, offset };
             if frame.is_envelope()
-                && let Event::Envelope { life, frames } = frame.record().unwrap().what
+                && let AuditEvent::Envelope { life, frames } = frame.record().unwrap().what
             {
                 self.disk.copies.entry(life).or_default().extend(frames);
             } else {
@@ -155,6 +155,6 @@ impl Site {
     }
 }
 
-fn rows(state: &State) -> BTreeMap<Vec<u8>, Vec<u8>> {
+fn rows(state: &ReplicatedState) -> BTreeMap<Vec<u8>, Vec<u8>> {
     state.rows().map(|row| (row.key, row.value)).collect()
 }

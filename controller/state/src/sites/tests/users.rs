@@ -6,20 +6,20 @@ use rand::prelude::*;
 
 use super::invariants::Fact;
 use super::{DAY_MS, Message, World};
-use crate::access::controls::{Access, Guard};
-use crate::access::filters::Filter;
-use crate::access::keys::{Credential, Key, KeyStatus};
+use crate::access::external_services::{ProjectGuardRule, ProviderAccess};
+use crate::access::filters::ProjectWordList;
+use crate::access::keys::{ApiKey, ApiKeyStatus, KeyCredential};
 use crate::access::policy::Policy;
 use crate::access::tenants::{Project, Tenant};
-use crate::base::journal::Reply;
-use crate::base::names::{Day, Link, Nonce};
-use crate::base::rejection::{Exceeded, Rejection};
+use crate::base::journal::CommandReply;
+use crate::base::names::{CalendarDay, ContextLink, RequestNonce};
+use crate::base::rejection::{CommandRejection, QuotaExceeded};
 use crate::command::Command;
 use crate::deployments::options::DeploymentOptions;
-use crate::deployments::routes::Route;
-use crate::fixture::{close, deployment, manifest, name};
-use crate::sites::Order;
-use crate::turns::{Once, Opening, Outcome, Terms};
+use crate::deployments::routes::ModelRoute;
+use crate::fixture::{close_turn, deployment, manifest, name};
+use crate::sites::SiteCommand;
+use crate::turns::{AdmissionTerms, IdempotencyHashes, TurnOpening, TurnOutcome};
 
 /// Projects, each with a key of the same name. Conversations are kept, erased, or soon expire; the last
 /// project has a quota.
@@ -27,18 +27,18 @@ const PROJECTS: [&str; 4] = ["kept", "erased", "brief", "quota"];
 /// The most calls a day that it is ever allowed.
 pub const QUOTA: u64 = 9;
 
-pub fn key(id: &str, project: &Project) -> Key {
-    Key {
+pub fn key(id: &str, project: &Project) -> ApiKey {
+    ApiKey {
         id: name(id),
         tenant: project.tenant.clone(),
         project: project.id.clone(),
-        credential: Credential::Pair {
+        credential: KeyCredential::Pair {
             secrets: vec![id.into()],
         },
         policy: Policy::default(),
         max_concurrent: 1,
         roles: Default::default(),
-        status: KeyStatus::Active,
+        status: ApiKeyStatus::Active,
         created: Default::default(),
         note: String::new(),
     }
@@ -70,7 +70,7 @@ impl World {
             self.change_setting(at)
         };
         if let Some((command, fact)) = change
-            && self.apply(at, command) == Reply::Done
+            && self.apply(at, command) == CommandReply::Done
             && let Some(fact) = fact
         {
             self.sites[at].promise(fact);
@@ -84,8 +84,8 @@ impl World {
         // A site at level 4 can bring a removed deployment back, with the last values that it knows.
         let own_level = self.sites[at].state.level();
         let deployed = config
-            .any_deployment(&id)
-            .filter(|_| own_level != level::THIRD)
+            .deployment_of_any_site(&id)
+            .filter(|_| own_level != level::FEATURE_LEVEL_3)
             .map(|old| Fact::Replaced(old.constraints.gpus));
         Some(match random.random_range(0..13) {
             0..4 => {
@@ -119,7 +119,7 @@ impl World {
             }
             11 => (
                 Command::Undeploy(id),
-                deployed.filter(|_| own_level < level::THIRD),
+                deployed.filter(|_| own_level < level::FEATURE_LEVEL_3),
             ),
             _ => (
                 Command::SetAlias {
@@ -142,7 +142,7 @@ impl World {
         let is_set = random.random_bool(0.6);
         let command = match random.random_range(0..8) {
             0 => {
-                let guard = Guard {
+                let guard = ProjectGuardRule {
                     service: format!("guard-{number}"),
                     checks_answers: true,
                     fails_open: false,
@@ -153,16 +153,16 @@ impl World {
             1 => Command::SetProviderAccess {
                 project,
                 provider: "far".into(),
-                access: is_set.then_some(Tagged(Access { documents: true })),
+                access: is_set.then_some(Tagged(ProviderAccess { documents: true })),
             },
-            2 if is_set => Command::PutFilter(Filter::new(
+            2 if is_set => Command::PutFilter(ProjectWordList::new(
                 project,
                 &format!("[list] block\nterm{number}\n"),
             )),
             2 => Command::RemoveFilter(project),
             3 | 4 => Command::SetRoute {
                 name: name("chat"),
-                route: is_set.then(|| Tagged(Route::to(id))),
+                route: is_set.then(|| Tagged(ModelRoute::single_target(id))),
             },
             5 => {
                 let was = state.config.options_of(&id);
@@ -176,8 +176,10 @@ impl World {
             }
             _ => {
                 // Only then does scaling bring back no value that the other site has replaced.
-                let is_apart = state.usable_level() >= level::FOURTH
-                    && state.kept_deployments().all(|kept| *kept != id);
+                let is_apart = state.usable_level() >= level::FEATURE_LEVEL_4
+                    && state
+                        .removed_but_served_deployments()
+                        .all(|kept| *kept != id);
                 let old = state.config.deployments.get(&id).filter(|_| is_apart);
                 let Some(mut scaled) = old.cloned() else {
                     return;
@@ -195,11 +197,11 @@ impl World {
             .keys
             .values()
             .rfind(|key| key.id.as_str().starts_with('x'));
-        let Some(old) = newest.filter(|key| key.status == KeyStatus::Active || random.random())
+        let Some(old) = newest.filter(|key| key.status == ApiKeyStatus::Active || random.random())
         else {
             let mut key = key(&format!("x{new}"), config.projects.values().choose(random)?);
             if random.random_bool(0.3) {
-                key.credential = Credential::Bearer {
+                key.credential = KeyCredential::Bearer {
                     secret_hash: Hash([0; 32]),
                     pepper: Hash([0; 32]),
                 };
@@ -208,7 +210,7 @@ impl World {
         };
         let key = old.id.clone();
         Some(match (random.random_range(0..8), &old.credential) {
-            (0..3, _) if old.status == KeyStatus::Revoked => (Command::DeleteKey(key), None),
+            (0..3, _) if old.status == ApiKeyStatus::Revoked => (Command::DeleteKey(key), None),
             (0, _) => (Command::RevokeKey(key.clone()), Some(Fact::Revoked(key))),
             (1..4, _) => (
                 crate::fixture::authorized(
@@ -223,7 +225,7 @@ impl World {
                 ),
                 None,
             ),
-            (_, Credential::Bearer { .. }) => (
+            (_, KeyCredential::Bearer { .. }) => (
                 Command::RehashKey {
                     key,
                     secret_hash: Hash(random.random()),
@@ -231,14 +233,14 @@ impl World {
                 },
                 None,
             ),
-            (_, Credential::Pair { secrets }) if secrets.len() == 1 => (
+            (_, KeyCredential::Pair { secrets }) if secrets.len() == 1 => (
                 Command::AddSecret {
                     key,
                     sealed: new.to_be_bytes().into(),
                 },
                 None,
             ),
-            (_, Credential::Pair { secrets }) => (
+            (_, KeyCredential::Pair { secrets }) => (
                 Command::RetireSecret(key.clone()),
                 Some(Fact::Retired(key, secrets[0].clone())),
             ),
@@ -283,7 +285,7 @@ impl World {
     }
 
     /// A request that begins or continues a conversation.
-    pub fn opening(&mut self, at: usize, project: &str) -> Opening {
+    pub fn opening(&mut self, at: usize, project: &str) -> TurnOpening {
         let (now_ms, site, random) = (self.clock_ms(at), &self.sites[at], &mut self.random);
         let turn = TurnId(u128::from(now_ms) << 80 | u128::from(random.random::<u64>()));
         let alive = site
@@ -291,28 +293,28 @@ impl World {
             .contexts(&name(project), None)
             .filter(|chain| chain.last().unwrap().expires_ms > now_ms);
         let link = match alive.choose(random).filter(|_| random.random_bool(0.8)) {
-            Some(tree) if tree[0].link.branches => Link {
+            Some(tree) if tree[0].link.branches => ContextLink {
                 parent: tree.choose(random).map(|parent| parent.turn),
                 ..tree[0].link
             },
-            Some(chain) => Link {
+            Some(chain) => ContextLink {
                 parent: chain.last().map(|head| head.turn),
                 ..chain[0].link
             },
-            None => Link {
+            None => ContextLink {
                 context: ContextId(turn),
                 parent: None,
                 branches: random.random(),
             },
         };
-        let terms = Terms {
-            day: Day((now_ms / DAY_MS) as u32),
+        let terms = AdmissionTerms {
+            day: CalendarDay((now_ms / DAY_MS) as u32),
             day_began_ms: now_ms / DAY_MS * DAY_MS,
             tokens: 7,
             link: (project != "quota").then_some(link),
-            ..Terms::default()
+            ..AdmissionTerms::default()
         };
-        Opening {
+        TurnOpening {
             turn,
             tenant: name(project),
             project: name(project),
@@ -336,13 +338,13 @@ impl World {
         let number: u8 = self.random.random_range(0..20);
         match self.random.random_range(0..8) {
             0 => {
-                opening.once = Some(Once {
+                opening.once = Some(IdempotencyHashes {
                     name: Hash([number; 32]),
                     request: Hash([0; 32]),
                 })
             }
             1 => {
-                opening.terms.nonce = Some(Nonce {
+                opening.terms.nonce = Some(RequestNonce {
                     signed_ms: self.clock_ms(at),
                     digest: number.into(),
                 })
@@ -370,14 +372,19 @@ impl World {
     }
 
     /// Returns whether a new turn was opened.
-    pub fn begin(&mut self, at: usize, opening: Opening, command: fn(Opening) -> Command) -> bool {
+    pub fn begin(
+        &mut self,
+        at: usize,
+        opening: TurnOpening,
+        command: fn(TurnOpening) -> Command,
+    ) -> bool {
         let is_recorded = |world: &Self| world.sites[at].state.is_own_turn(&opening.turn);
         let was_recorded = is_recorded(self);
-        if let Reply::Rejected(Rejection::Quota(Exceeded::Share(need))) =
+        if let CommandReply::Rejected(CommandRejection::Quota(QuotaExceeded::Share(need))) =
             self.apply(at, command(opening.clone()))
         {
             self.wire
-                .push((1 - at, Message::Order(Order::HandOver(*need))));
+                .push((1 - at, Message::Order(SiteCommand::HandOver(*need))));
         }
         let is_new = !was_recorded && is_recorded(self);
         if is_new {
@@ -393,14 +400,15 @@ impl World {
         let Some(which) = (0..running.len()).choose(&mut self.random) else {
             return;
         };
-        let Opening {
+        let TurnOpening {
             turn,
             project,
             terms,
             ..
         } = running.swap_remove(which);
-        let (Some(link), Command::CloseTurn { outcome, .. }) = (terms.link, close(turn.0)) else {
-            return drop(self.apply(at, close(turn.0)));
+        let (Some(link), Command::CloseTurn { outcome, .. }) = (terms.link, close_turn(turn.0))
+        else {
+            return drop(self.apply(at, close_turn(turn.0)));
         };
         match self.apply(
             at,
@@ -410,16 +418,16 @@ impl World {
                 sealed: vec![1],
             },
         ) {
-            Reply::Done if project.as_str() == "kept" => {
+            CommandReply::Done if project.as_str() == "kept" => {
                 self.sites[at].promise(Fact::Appended(link.context, turn));
                 self.sites[at].promise(Fact::Stored(link.context, turn))
             }
-            Reply::Done => {}
-            Reply::Rejected(_) => drop(self.apply(
+            CommandReply::Done => {}
+            CommandReply::Rejected(_) => drop(self.apply(
                 at,
                 Command::CloseTurn {
                     turn,
-                    outcome: Outcome::Abandoned,
+                    outcome: TurnOutcome::Abandoned,
                 },
             )),
         }

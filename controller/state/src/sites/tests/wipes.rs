@@ -12,17 +12,17 @@ use super::site::Site;
 use super::users::key;
 use super::{DAY_MS, World};
 use crate::access::tenants::{Project, Tenant};
-use crate::audit::{self, TextKey};
-use crate::base::journal::Reply;
-use crate::base::names::Link;
-use crate::base::rejection::Refusal;
-use crate::base::text::TextId;
+use crate::audit::{self, AuditTextKey};
+use crate::base::journal::CommandReply;
+use crate::base::names::ContextLink;
+use crate::base::rejection::CrossSiteRejection;
+use crate::base::text::SealedTextId;
 use crate::command::{self, Command};
-use crate::erasures::Erasure;
-use crate::fixture::{close, name};
-use crate::items::{self, Item, Kind, Part};
+use crate::erasures::ErasureRecord;
+use crate::fixture::{close_turn, name};
+use crate::items::{self, ItemKind, ItemPart, ProjectItem};
 use crate::retention;
-use crate::sites::Order;
+use crate::sites::SiteCommand;
 
 const TENANT: &str = "ward";
 /// The site that first needs a project creates it. A new one is needed after this many things.
@@ -33,14 +33,14 @@ const THINGS_PER_PROJECT: usize = 40;
 pub struct Ward {
     things: Vec<Thing>,
     /// The life of each site, and its newest list of erasures.
-    lists: [(u64, Vec<Erasure>); 2],
+    lists: [(u64, Vec<ErasureRecord>); 2],
 }
 
 struct Thing {
     project: ProjectId,
     what: What,
     /// The wipes that its site had applied when it was stored.
-    after: Vec<Erasure>,
+    after: Vec<ErasureRecord>,
     /// A restore has removed what was perhaps its only copy.
     may_be_lost: bool,
 }
@@ -48,7 +48,7 @@ struct Thing {
 #[derive(Debug)]
 enum What {
     Turn(ContextId, TurnId),
-    File(Box<Part>),
+    File(Box<ItemPart>),
     TextKey(Hash),
 }
 
@@ -65,9 +65,10 @@ impl Ward {
         let project: ProjectId = name(&format!("w{number}"));
         match world.random.random_range(0..1000) {
             0..150 => self.store(world, at, project)?,
-            150..153 => {
-                drop(world.apply(at, Command::Erasures(retention::Order::Tenant(tenant()))))
-            }
+            150..153 => drop(world.apply(
+                at,
+                Command::Erasures(retention::ErasureCommand::Tenant(tenant())),
+            )),
             153..157 => drop(world.apply(
                 at,
                 Command::Erase {
@@ -106,8 +107,8 @@ impl Ward {
                     "no wipe covers {what:?}, but it is gone"
                 );
                 let text = match what {
-                    What::Turn(_, turn) => TextId::exchange(*turn),
-                    What::File(part) => part.text(),
+                    What::Turn(_, turn) => SealedTextId::exchange(*turn),
+                    What::File(part) => part.text_id(),
                     What::TextKey(_) => continue,
                 };
                 ensure!(
@@ -126,8 +127,8 @@ impl Ward {
         if std::mem::replace(known, life) == life {
             return;
         }
-        world.sites[at].state.head.level = level::THIRD;
-        world.order(at, Order::Level(level::THIRD));
+        world.sites[at].state.head.level = level::FEATURE_LEVEL_3;
+        world.order(at, SiteCommand::Level(level::FEATURE_LEVEL_3));
         for thing in &mut self.things {
             thing.may_be_lost |= !thing.is_shown(&world.sites[1 - at]);
         }
@@ -148,13 +149,13 @@ impl Ward {
         };
         let reply = world.apply(at, command);
         let thing = Thing {
-            after: world.sites[at].state.wipes(&tenant(), &project),
+            after: world.sites[at].state.applied_wipes(&tenant(), &project),
             project,
             what,
             may_be_lost: false,
         };
         ensure!(
-            reply == Reply::Done && thing.is_shown(&world.sites[at]),
+            reply == CommandReply::Done && thing.is_shown(&world.sites[at]),
             "{:?} was not stored: {reply:?}",
             thing.what
         );
@@ -170,7 +171,7 @@ impl Ward {
         {
             world.apply(
                 at,
-                command::import_part(&thing.after, Part::clone(part), vec![1]),
+                command::import_part(&thing.after, ItemPart::clone(part), vec![1]),
             );
         }
     }
@@ -188,23 +189,24 @@ impl Thing {
     }
 
     fn is_covered(&self, site: &Site) -> bool {
-        let is_known = |wipe: &Erasure| {
+        let is_known = |wipe: &ErasureRecord| {
             let mut known = self.after.iter();
-            known.any(|it| it.name() == wipe.name() && it.at_ms >= wipe.at_ms)
+            known.any(|it| it.erasure_id() == wipe.erasure_id() && it.at_ms >= wipe.at_ms)
         };
-        let applies =
-            |wipe: &Erasure| wipe.project.as_str() == TENANT || !matches!(self.what, What::File(_));
-        let wipes = site.state.wipes(&tenant(), &self.project);
+        let applies = |wipe: &ErasureRecord| {
+            wipe.project.as_str() == TENANT || !matches!(self.what, What::File(_))
+        };
+        let wipes = site.state.applied_wipes(&tenant(), &self.project);
         wipes.iter().any(|wipe| applies(wipe) && !is_known(wipe))
     }
 
     fn is_shown(&self, Site { state, .. }: &Site) -> bool {
         match &self.what {
             What::Turn(context, turn) => {
-                let chain = state.visible(state.chain(&self.project, *context));
+                let chain = state.visible_chain(state.chain(&self.project, *context));
                 chain.is_some_and(|chain| chain.iter().any(|it| it.turn == *turn))
             }
-            What::File(part) => state.is_lasting(part),
+            What::File(part) => state.is_part_exported(part),
             What::TextKey(id) => state.config.text_keys.contains_key(id),
         }
     }
@@ -240,7 +242,7 @@ fn turn(
         .terms
         .link
         .filter(|link| link.parent.is_some() && world.random.random());
-    let link = continued.unwrap_or(Link {
+    let link = continued.unwrap_or(ContextLink {
         context: ContextId(turn),
         parent: None,
         branches: true,
@@ -249,11 +251,13 @@ fn turn(
     opening.tenant = tenant();
     opening.key = name(key);
     opening.terms.link = Some(link);
-    if world.apply(at, Command::OpenTurn(opening)) == Reply::Rejected(Refusal::CatchingUp.into()) {
+    if world.apply(at, Command::OpenTurn(opening))
+        == CommandReply::Rejected(CrossSiteRejection::CatchingUp.into())
+    {
         return None;
     }
 
-    let Command::CloseTurn { outcome, .. } = close(turn.0) else {
+    let Command::CloseTurn { outcome, .. } = close_turn(turn.0) else {
         unreachable!()
     };
     let append = Command::AppendTurn {
@@ -265,11 +269,11 @@ fn turn(
 }
 
 fn file(site: &Site, project: &ProjectId, key: &str, id: TurnId) -> (What, Command) {
-    let item = Item {
+    let item = ProjectItem {
         tenant: tenant(),
         project: project.clone(),
         id: ItemId(id),
-        kind: Kind::File {
+        kind: ItemKind::File {
             digest: Hash([1; 32]),
         },
         owners: Vec::new(),
@@ -278,7 +282,7 @@ fn file(site: &Site, project: &ProjectId, key: &str, id: TurnId) -> (What, Comma
         parts: 1,
         bytes: 0,
     };
-    let part = Part {
+    let part = ItemPart {
         item,
         index: 0,
         bytes: 1,
@@ -286,12 +290,12 @@ fn file(site: &Site, project: &ProjectId, key: &str, id: TurnId) -> (What, Comma
     };
     (
         What::File(Box::new(part.clone())),
-        Command::Items(items::Order::Put(part, vec![1])),
+        Command::Items(items::ItemCommand::Put(part, vec![1])),
     )
 }
 
 fn text_key(project: &ProjectId, id: Hash, created_ms: u64) -> (What, Command) {
-    let key = TextKey {
+    let key = AuditTextKey {
         id,
         tenant: tenant(),
         project: project.clone(),
@@ -300,6 +304,6 @@ fn text_key(project: &ProjectId, id: Hash, created_ms: u64) -> (What, Command) {
     };
     (
         What::TextKey(id),
-        Command::Audit(audit::Order::AddTextKey(key)),
+        Command::Audit(audit::AuditCommand::AddTextKey(key)),
     )
 }

@@ -6,50 +6,50 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
 use super::*;
-use crate::items::Window;
-use crate::items::stores::{Change, Cursor, Status};
-use crate::items::tags::{Tag, Tags};
+use crate::items::PaginationWindow;
+use crate::items::knowledge_bases::{ChangeLogCursor, DocumentStatus, KnowledgeBaseChange};
+use crate::items::tags::{FileSearchTag, LabelTags};
 
 const STORE: u128 = 1;
 
-fn store() -> Item {
-    part(STORE, Kind::Store, &[], (0, 1)).item
+fn store() -> ProjectItem {
+    part(STORE, ItemKind::Store, &[], (0, 1)).item
 }
 
-fn with_store() -> State {
+fn with_store() -> ReplicatedState {
     let mut state = state();
-    state.head.level = level::SECOND;
-    check(&mut state, put(STORE, Kind::Store, &[]), Ok(()));
+    state.head.level = level::FEATURE_LEVEL_2;
+    check(&mut state, put(STORE, ItemKind::Store, &[]), Ok(()));
     state
 }
 
 fn document(file: u128) -> Vec<Command> {
     vec![
         put(file, FILE, &[]),
-        put(file + 1, Kind::Document, &[STORE, file]),
-        put(file + 2, Kind::Passages, &[STORE, file, file + 1]),
+        put(file + 1, ItemKind::Document, &[STORE, file]),
+        put(file + 2, ItemKind::Passages, &[STORE, file, file + 1]),
     ]
 }
 
 /// Applies a command, and all batches of its erasure.
-fn complete(state: &mut State, command: Command) {
+fn complete(state: &mut ReplicatedState, command: Command) {
     apply(state, vec![command]);
     while state.has_pending_erasures() {
         apply(state, vec![Command::Expire]);
     }
 }
 
-fn rebuilt(state: &State) -> State {
+fn rebuilt(state: &ReplicatedState) -> ReplicatedState {
     let rows = state.rows().map(|row| row.value);
-    State::from_rows(state.site().clone(), state.applied(), rows).unwrap()
+    ReplicatedState::from_rows(state.site().clone(), state.applied_index(), rows).unwrap()
 }
 
 /// Reads a whole list in both directions.
-fn listed(page: impl Fn(&Window) -> Vec<ItemId>) -> Vec<u128> {
+fn listed(page: impl Fn(&PaginationWindow) -> Vec<ItemId>) -> Vec<u128> {
     let [up, mut down] = [false, true].map(|is_descending| {
-        let mut window = Window {
+        let mut window = PaginationWindow {
             is_descending,
-            ..Window::default()
+            ..PaginationWindow::default()
         };
         let pages = std::iter::from_fn(|| Some(page(&window)).filter(|page| window.advance(page)));
         pages.flatten().map(|id| id.0.0).collect::<Vec<_>>()
@@ -65,18 +65,18 @@ fn arrivals() -> Vec<Command> {
     for file in [10, 20, 30, 40] {
         for (offset, kind, owners) in [
             (0, FILE, vec![]),
-            (1, Kind::Document, vec![STORE, file]),
-            (2, Kind::Failure, vec![STORE, file, file + 1]),
-            (3, Kind::Document, vec![STORE, file, file + 1]),
-            (4, Kind::Passages, vec![STORE, file, file + 1, file + 3]),
-            (5, Kind::Document, vec![STORE, file]),
-            (6, Kind::Passages, vec![STORE, file, file + 5]),
+            (1, ItemKind::Document, vec![STORE, file]),
+            (2, ItemKind::Failure, vec![STORE, file, file + 1]),
+            (3, ItemKind::Document, vec![STORE, file, file + 1]),
+            (4, ItemKind::Passages, vec![STORE, file, file + 1, file + 3]),
+            (5, ItemKind::Document, vec![STORE, file]),
+            (6, ItemKind::Passages, vec![STORE, file, file + 5]),
         ] {
-            let parts = if kind == Kind::Passages { 2 } else { 1 };
+            let parts = if kind == ItemKind::Passages { 2 } else { 1 };
             for index in 0..parts {
                 let mut part = part(file + offset, kind.clone(), &owners, (index, parts));
                 part.item.bytes = offset as u64;
-                all.push(Command::Items(Order::Import(part, vec![1])));
+                all.push(Command::Items(ItemCommand::Import(part, vec![1])));
             }
         }
     }
@@ -84,24 +84,24 @@ fn arrivals() -> Vec<Command> {
 }
 
 /// Compares the indexes with a scan. Returns the searchable readings by their files.
-fn compare_with_scan(state: &State) -> BTreeMap<ItemId, ItemId> {
+fn compare_with_scan(state: &ReplicatedState) -> BTreeMap<ItemId, ItemId> {
     let find = |number| state.item(&name("default"), id(number)).unwrap();
-    let all: Vec<Item> = visible(state).into_iter().map(find).collect();
-    let of_kind = |kind: Kind| all.iter().filter(move |item| item.kind == kind);
+    let all: Vec<ProjectItem> = visible(state).into_iter().map(find).collect();
+    let of_kind = |kind: ItemKind| all.iter().filter(move |item| item.kind == kind);
     let mut by_status = [vec![], vec![], vec![]];
     let mut searchable = BTreeMap::new();
-    for original in of_kind(Kind::Document).filter(|item| item.owners.len() == 2) {
+    for original in of_kind(ItemKind::Document).filter(|item| item.owners.len() == 2) {
         let owned = |kind| of_kind(kind).find(|item| item.owners.contains(&original.id));
         let file = original.owners[1];
-        let ending = owned(Kind::Passages).or(owned(Kind::Failure));
-        by_status[Status::of(ending) as usize].push(file.0.0);
-        if let Some(passages) = owned(Kind::Passages) {
+        let ending = owned(ItemKind::Passages).or(owned(ItemKind::Failure));
+        by_status[DocumentStatus::of(ending) as usize].push(file.0.0);
+        if let Some(passages) = owned(ItemKind::Passages) {
             searchable.entry(file).or_insert(passages);
         }
     }
 
     let store = store();
-    let totals = state.store_totals(&store);
+    let totals = state.knowledge_base_totals(&store);
     assert_eq!(
         [totals.in_progress, totals.completed, totals.failed],
         by_status.each_ref().map(|files| files.len() as u64)
@@ -110,26 +110,28 @@ fn compare_with_scan(state: &State) -> BTreeMap<ItemId, ItemId> {
         totals.searchable_bytes,
         searchable.values().map(|item| item.bytes).sum::<u64>()
     );
-    for (status, mut files) in Status::ALL.into_iter().zip(by_status) {
+    for (status, mut files) in DocumentStatus::ALL.into_iter().zip(by_status) {
         files.dedup();
         assert_eq!(
-            listed(|window| state.store_page(&store, Some(status), window)),
+            listed(|window| state.knowledge_base_page(&store, Some(status), window)),
             files
         );
     }
-    let found = state.searchable(&store, None).map(|one| one.passages.id);
+    let found = state
+        .searchable_files(&store, None)
+        .map(|one| one.passages.id);
     assert!(found.eq(searchable.values().map(|item| item.id)));
     assert_eq!(
-        state.item_count(&store.project, Class::File),
+        state.item_count(&store.project, ItemCategory::File),
         of_kind(FILE).count() as u64
     );
 
-    let endings = || of_kind(Kind::Passages).chain(of_kind(Kind::Failure));
-    let open = of_kind(Kind::Document)
+    let endings = || of_kind(ItemKind::Passages).chain(of_kind(ItemKind::Failure));
+    let open = of_kind(ItemKind::Document)
         .filter(|one| endings().all(|ending| ending.owners.last() != Some(&one.id)));
     assert!(
         open.take(3)
-            .eq(&state.backlog(Class::Document, &store.tenant, 3))
+            .eq(&state.backlog(ItemCategory::Document, &store.tenant, 3))
     );
     searchable
         .into_iter()
@@ -145,22 +147,24 @@ fn counts_lists_and_changes_agree_with_a_scan_in_any_order() {
         commands.shuffle(&mut StdRng::seed_from_u64(seed));
         let mut state = with_store();
         let mut followed = BTreeMap::new();
-        let mut cursor = Cursor::default();
+        let mut cursor = ChangeLogCursor::default();
         for command in commands {
             complete(&mut state, command);
             let changes;
-            (changes, cursor) = state.store_changes(&store(), cursor, 100).unwrap();
+            (changes, cursor) = state.knowledge_base_changes(&store(), cursor, 100).unwrap();
             for change in changes {
                 match change {
-                    Change::Added(one) => followed.insert(one.reading.owners[1], one.reading.id),
-                    Change::Removed { file, .. } => followed.remove(&file),
+                    KnowledgeBaseChange::Added(one) => {
+                        followed.insert(one.document.owners[1], one.document.id)
+                    }
+                    KnowledgeBaseChange::Removed { file, .. } => followed.remove(&file),
                 };
             }
             assert_eq!(followed, compare_with_scan(&state));
         }
         let rebuilt = rebuilt(&state);
         assert_eq!(followed, compare_with_scan(&rebuilt));
-        let [before, after] = [&state, &rebuilt].map(|state| state.store_totals(&store()));
+        let [before, after] = [&state, &rebuilt].map(|state| state.knowledge_base_totals(&store()));
         assert_eq!(
             (before.bytes, before.cursor.sum),
             (after.bytes, after.cursor.sum)
@@ -168,10 +172,10 @@ fn counts_lists_and_changes_agree_with_a_scan_in_any_order() {
 
         check(&mut state, remove(STORE), Ok(()));
         assert!(state.has_pending_erasures());
-        assert!(listed(|window| state.store_page(&store(), None, window)).is_empty());
-        assert_eq!(state.searchable(&store(), None).next(), None);
+        assert!(listed(|window| state.knowledge_base_page(&store(), None, window)).is_empty());
+        assert_eq!(state.searchable_files(&store(), None).next(), None);
         complete(&mut state, Command::Expire);
-        assert_eq!(state.store_totals(&store()), Default::default());
+        assert_eq!(state.knowledge_base_totals(&store()), Default::default());
     }
 }
 
@@ -179,17 +183,17 @@ fn counts_lists_and_changes_agree_with_a_scan_in_any_order() {
 fn a_cursor_that_is_too_old_ahead_or_from_another_history_is_refused() {
     let [mut state, mut other] = [with_store(), with_store()];
     apply(&mut state, document(10));
-    let cursor = state.store_totals(&store()).cursor;
+    let cursor = state.knowledge_base_totals(&store()).cursor;
     for file in [20, 30, 40] {
-        assert_eq!(other.store_changes(&store(), cursor, 1), None);
+        assert_eq!(other.knowledge_base_changes(&store(), cursor, 1), None);
         apply(&mut other, document(file));
     }
     for file in [20, 30, 40, 50, 60] {
-        assert!(state.store_changes(&store(), cursor, 1).is_some());
+        assert!(state.knowledge_base_changes(&store(), cursor, 1).is_some());
         apply(&mut state, document(file));
         check(&mut state, remove(file), Ok(()));
     }
-    assert_eq!(state.store_changes(&store(), cursor, 1), None);
+    assert_eq!(state.knowledge_base_changes(&store(), cursor, 1), None);
 }
 
 #[test]
@@ -202,12 +206,13 @@ fn two_lists_are_intersected_in_as_many_pages_as_the_shorter_has() {
             all[..count as usize].to_vec()
         });
         let read = |one: &[ItemId], other: &[ItemId]| {
-            let mut window = Window {
+            let mut window = PaginationWindow {
                 is_descending: seed < 250,
-                ..Window::default()
+                ..PaginationWindow::default()
             };
             let pages = std::iter::from_fn(|| {
-                let page = window.sparser(window.page(one.to_vec()), window.page(other.to_vec()));
+                let page =
+                    window.sparser_page(window.page(one.to_vec()), window.page(other.to_vec()));
                 window.advance(&page).then_some(page)
             });
             pages.collect::<Vec<_>>()
@@ -230,15 +235,16 @@ fn a_file_is_a_candidate_until_it_has_tags_under_the_current_key() {
         (2..=7).map(|file| put(file, FILE, &[])).collect(),
     );
     let tag = |file, key, purpose| {
-        let tags = Tags {
+        let tags = LabelTags {
             key,
             purpose,
-            ..Tags::of(&part(file, FILE, &[], (0, 1)).item)
+            ..LabelTags::empty_for(&part(file, FILE, &[], (0, 1)).item)
         };
-        Command::Items(Order::Tag(vec![Tagged(tags)]))
+        Command::Items(ItemCommand::Tag(vec![Tagged(tags)]))
     };
-    let candidates =
-        |state: &State| listed(|window| state.tagged_page(&project, 2, Tag::Purpose(8), window));
+    let candidates = |state: &ReplicatedState| {
+        listed(|window| state.tagged_page(&project, 2, FileSearchTag::Purpose(8), window))
+    };
     apply(
         &mut state,
         vec![
@@ -265,7 +271,7 @@ fn a_file_is_a_candidate_until_it_has_tags_under_the_current_key() {
     for state in [&state, &rebuilt(&state)] {
         assert_eq!(candidates(state), [2, 5]);
         assert!(state.untagged_projects(2).is_empty());
-        let rows = crate::bulk::Key::row::<crate::items::tags::Stored>().all();
+        let rows = crate::bulk::TableKey::row::<crate::items::tags::LabelTagsRow>().prefix_range();
         assert_eq!(state.bulk.entries(rows).count(), 5);
     }
 }
@@ -276,26 +282,26 @@ fn an_attribute_finds_a_file_while_any_of_its_documents_may_have_it() {
     let mut state = with_store();
     let project = store().project;
     let tag = |item, attributes: &[u64]| {
-        Command::Items(Order::Tag(vec![Tagged(Tags {
+        Command::Items(ItemCommand::Tag(vec![Tagged(LabelTags {
             key: 1,
             attributes: attributes.to_vec(),
-            ..Tags::of(&part(item, FILE, &[], (0, 1)).item)
+            ..LabelTags::empty_for(&part(item, FILE, &[], (0, 1)).item)
         })]))
     };
-    let wanted = Tag::Attribute(id(STORE), 8);
+    let wanted = FileSearchTag::Attribute(id(STORE), 8);
     let candidates =
-        |state: &State| listed(|window| state.tagged_page(&project, 1, wanted, window));
+        |state: &ReplicatedState| listed(|window| state.tagged_page(&project, 1, wanted, window));
 
     // Both sites have added each file.
-    apply(&mut state, vec![put(OTHER_STORE, Kind::Store, &[])]);
+    apply(&mut state, vec![put(OTHER_STORE, ItemKind::Store, &[])]);
     for file in [10, 20, 30, 40, 50] {
         apply(&mut state, vec![put(file, FILE, &[]), tag(file, &[])]);
         let store = if file == 40 { OTHER_STORE } else { STORE };
         for document in [file + 1, file + 2] {
-            let part = part(document, Kind::Document, &[store, file], (0, 1));
+            let part = part(document, ItemKind::Document, &[store, file], (0, 1));
             apply(
                 &mut state,
-                vec![Command::Items(Order::Import(part, vec![1]))],
+                vec![Command::Items(ItemCommand::Import(part, vec![1]))],
             );
         }
     }
@@ -325,25 +331,25 @@ fn an_attribute_finds_a_file_while_any_of_its_documents_may_have_it() {
 fn versions() -> Vec<Command> {
     let mut all = [10, 20, 30].map(document).concat();
     all.extend([
-        put(23, Kind::Replacement, &[STORE, 10, 11, 20, 21]),
-        put(33, Kind::Replacement, &[STORE, 20, 21, 30, 31]),
-        put(34, Kind::Attributes, &[STORE, 30, 31]),
-        put(35, Kind::Attributes, &[STORE, 30, 31]),
+        put(23, ItemKind::Replacement, &[STORE, 10, 11, 20, 21]),
+        put(33, ItemKind::Replacement, &[STORE, 20, 21, 30, 31]),
+        put(34, ItemKind::Attributes, &[STORE, 30, 31]),
+        put(35, ItemKind::Attributes, &[STORE, 30, 31]),
     ]);
     all
 }
 
-fn with_store_at_level_3() -> State {
+fn with_store_at_level_3() -> ReplicatedState {
     let mut state = with_store();
-    state.head.level = level::THIRD;
+    state.head.level = level::FEATURE_LEVEL_3;
     state
 }
 
 /// The searchable readings, each with its newest attributes.
-fn found(state: &State) -> Vec<(u128, Option<u128>)> {
+fn found(state: &ReplicatedState) -> Vec<(u128, Option<u128>)> {
     let store = store();
-    let all = state.searchable(&store, None);
-    all.map(|one| (one.reading.id.0.0, one.attributes.map(|item| item.id.0.0)))
+    let all = state.searchable_files(&store, None);
+    all.map(|one| (one.document.id.0.0, one.attributes.map(|item| item.id.0.0)))
         .collect()
 }
 
@@ -354,21 +360,21 @@ fn only_the_newest_version_is_found_in_whichever_order_the_items_arrive() {
         commands.shuffle(&mut StdRng::seed_from_u64(seed));
         let mut state = with_store_at_level_3();
         for command in commands {
-            let Command::Items(Order::Put(part, sealed)) = command else {
+            let Command::Items(ItemCommand::Put(part, sealed)) = command else {
                 unreachable!()
             };
             apply(
                 &mut state,
-                vec![Command::Items(Order::Import(part, sealed))],
+                vec![Command::Items(ItemCommand::Import(part, sealed))],
             );
         }
         for state in [&state, &rebuilt(&state)] {
             assert_eq!(found(state), [(31, Some(35))], "seed {seed}");
             assert_eq!(
-                listed(|window| state.store_page(&store(), None, window)),
+                listed(|window| state.knowledge_base_page(&store(), None, window)),
                 [30]
             );
-            assert_eq!(state.store_totals(&store()).completed, 1);
+            assert_eq!(state.knowledge_base_totals(&store()).completed, 1);
         }
     }
 }
@@ -376,7 +382,7 @@ fn only_the_newest_version_is_found_in_whichever_order_the_items_arrive() {
 fn withdrawal(id: u128, is_withdrawn: bool, [file, original]: [u128; 2]) -> Command {
     put(
         id,
-        Kind::Withdrawal { is_withdrawn },
+        ItemKind::Withdrawal { is_withdrawn },
         &[STORE, file, original],
     )
 }
@@ -388,33 +394,33 @@ fn the_newest_withdrawal_counts_in_whichever_order_the_items_arrive() {
         commands.extend([
             withdrawal(13, true, [10, 11]),
             // Neither the other site's original, nor a new reading, nor new attributes bring it back.
-            put(14, Kind::Document, &[STORE, 10]),
-            put(15, Kind::Passages, &[STORE, 10, 14]),
-            put(16, Kind::Document, &[STORE, 10, 11]),
-            put(17, Kind::Passages, &[STORE, 10, 11, 16]),
-            put(18, Kind::Attributes, &[STORE, 10, 11]),
+            put(14, ItemKind::Document, &[STORE, 10]),
+            put(15, ItemKind::Passages, &[STORE, 10, 14]),
+            put(16, ItemKind::Document, &[STORE, 10, 11]),
+            put(17, ItemKind::Passages, &[STORE, 10, 11, 16]),
+            put(18, ItemKind::Attributes, &[STORE, 10, 11]),
             withdrawal(23, true, [20, 21]),
             withdrawal(24, false, [20, 21]),
         ]);
         commands.shuffle(&mut StdRng::seed_from_u64(seed));
         let mut state = with_store();
-        state.head.level = level::FOURTH;
+        state.head.level = level::FEATURE_LEVEL_4;
         for command in commands {
-            let Command::Items(Order::Put(part, sealed)) = command else {
+            let Command::Items(ItemCommand::Put(part, sealed)) = command else {
                 unreachable!()
             };
             apply(
                 &mut state,
-                vec![Command::Items(Order::Import(part, sealed))],
+                vec![Command::Items(ItemCommand::Import(part, sealed))],
             );
         }
         for state in [&state, &rebuilt(&state)] {
             assert_eq!(found(state), [(21, None)], "seed {seed}");
             assert_eq!(
-                listed(|window| state.store_page(&store(), None, window)),
+                listed(|window| state.knowledge_base_page(&store(), None, window)),
                 [10, 20]
             );
-            assert_eq!(state.store_totals(&store()).searchable, 1);
+            assert_eq!(state.knowledge_base_totals(&store()).searchable, 1);
         }
         complete(&mut state, remove(10));
         assert_eq!(visible(&state), [STORE, 20, 21, 22, 23, 24]);
@@ -425,12 +431,12 @@ fn the_newest_withdrawal_counts_in_whichever_order_the_items_arrive() {
 fn a_version_stays_until_its_successor_has_passages_and_is_erased_with_it() {
     let mut state = with_store_at_level_3();
     apply(&mut state, document(10));
-    for (file, ending) in [(20, Kind::Failure), (30, Kind::Passages)] {
+    for (file, ending) in [(20, ItemKind::Failure), (30, ItemKind::Passages)] {
         apply(&mut state, document(file)[..2].to_vec());
         let owners = [STORE, 10, 11, file, file + 1];
         check(
             &mut state,
-            put(file + 3, Kind::Replacement, &owners),
+            put(file + 3, ItemKind::Replacement, &owners),
             Ok(()),
         );
         assert_eq!(found(&state), [(11, None)]);

@@ -1,37 +1,37 @@
 //! Tallies that have left memory: one row on disk, a sheet, for each month, key, model and life.
 //!
-//! A sheet keeps each day with its version, because a sum would count a day twice when it arrives again: from
-//! the other site, after a restore, or from a late turn. Wherever two copies of a day meet, the higher version
-//! wins. So the sites need not agree on when they archive, and no clock is asked. Sheets are never deleted.
+//! A sheet keeps each day with its version, because a sum would count a day twice when it arrives again: from the other
+//! site, after a restore, or from a late turn. Wherever two copies of a day meet, the higher version wins. So the sites
+//! need not agree on when they archive, and no clock is needed. Sheets are never deleted.
 
 use std::collections::BTreeMap;
 
 use izar_common::blob;
 use izar_common::id::ProjectId;
-use izar_common::wire::{self, Wire};
+use izar_common::wire::{self, WireMessage};
 use serde::{Deserialize, Serialize};
 
-use super::{Spent, Tally};
-use crate::State;
-use crate::base::journal::Step;
-use crate::base::names::{Day, Month, Name, SheetName};
-use crate::base::rows::{self, Replicated};
-use crate::bulk::Key;
-use crate::bulk::sums::{Bucket, Class};
+use super::{DailyUsageTally, UsageCounts};
+use crate::ReplicatedState;
+use crate::base::journal::ApplyStep;
+use crate::base::names::{CalendarDay, CalendarMonth, MonthlyUsageId, SharedRowId};
+use crate::base::rows::{self, ReplicatedRow};
+use crate::bulk::TableKey;
+use crate::bulk::sums::{DigestBucket, DigestRowCategory};
 
-/// Tallies that are archived for each new one. An excess shrinks, and no entry moves a whole day.
-const AT_ONCE: usize = 2;
+/// Tallies that are archived for each new one. So an excess shrinks, but no log entry moves a whole day.
+const TALLIES_ARCHIVED_PER_INSERT: usize = 2;
 
-/// The tallies of one line in one month. Like [`Tally`], it can never gain a field.
+/// The tallies of one key, model and life in one month. Like [`DailyUsageTally`], it can never gain a field.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sheet {
-    pub name: SheetName,
+pub struct MonthlyUsageSheet {
+    pub name: MonthlyUsageId,
     /// The version and the content of each day's tally.
-    pub days: BTreeMap<Day, (u64, Spent)>,
+    pub days: BTreeMap<CalendarDay, (u64, UsageCounts)>,
 }
 
-impl Sheet {
-    /// Takes the days that are new, or newer, in another sheet of the same name.
+impl MonthlyUsageSheet {
+    /// Copies the days that are new, or newer, from another sheet of the same name.
     pub(crate) fn merge(&mut self, other: &Self) {
         for (day, theirs) in &other.days {
             let ours = self.days.entry(*day).or_default();
@@ -39,21 +39,21 @@ impl Sheet {
         }
     }
 
-    fn summand(&self) -> (Bucket, u64) {
+    fn digest_term(&self) -> (DigestBucket, u64) {
         let hash = blob::hash(&wire::to_bytes(self));
         (self.name.bucket(), hash.short())
     }
 }
 
-impl SheetName {
-    /// Sheets share their feed, and the walk that repairs them, with conversations.
-    pub(crate) fn bucket(&self) -> Bucket {
-        Class::Contexts.bucket_by_name(self)
+impl MonthlyUsageId {
+    /// Sheets share their feed, and the resync that repairs them, with conversations.
+    pub(crate) fn bucket(&self) -> DigestBucket {
+        DigestRowCategory::Contexts.bucket_by_name(self)
     }
 
-    fn key(&self) -> Key {
+    fn key(&self) -> TableKey {
         let (key, model, life) = &self.line;
-        prefix(self.month, Some(&self.project))
+        sheet_prefix(self.month, Some(&self.project))
             .name(self.tenant.as_str())
             .name(key.as_str())
             .name(model.as_str())
@@ -61,126 +61,132 @@ impl SheetName {
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// The months that have sheets, oldest first.
-    pub(crate) fn archived_months(&self) -> impl Iterator<Item = Month> {
+    pub(crate) fn archived_months(&self) -> impl Iterator<Item = CalendarMonth> {
         let first_from = |month| {
-            let span = Key::row::<Sheet>().all().from(prefix(month, None));
-            let first: Option<Sheet> = self.bulk.rows(span).next();
+            let range = TableKey::row::<MonthlyUsageSheet>()
+                .prefix_range()
+                .from(sheet_prefix(month, None));
+            let first: Option<MonthlyUsageSheet> = self.bulk.rows(range).next();
             first.map(|sheet| sheet.name.month)
         };
-        std::iter::successors(first_from(Month(0)), move |last| {
-            first_from(Month(last.0 + 1))
+        std::iter::successors(first_from(CalendarMonth(0)), move |last| {
+            first_from(CalendarMonth(last.0 + 1))
         })
     }
 
     /// A month's sheets of one project, or of all.
-    pub(crate) fn sheets(
+    pub(crate) fn usage_sheets(
         &self,
-        month: Month,
+        month: CalendarMonth,
         project: Option<&ProjectId>,
-    ) -> impl Iterator<Item = Sheet> {
-        self.bulk.rows(prefix(month, project).all())
+    ) -> impl Iterator<Item = MonthlyUsageSheet> {
+        self.bulk.rows(sheet_prefix(month, project).prefix_range())
     }
 
-    pub(crate) fn sheet(&self, name: &SheetName) -> Option<Sheet> {
+    pub(crate) fn usage_sheet(&self, name: &MonthlyUsageId) -> Option<MonthlyUsageSheet> {
         self.bulk.get(&name.key())
     }
 
-    /// Takes a sheet from the other site, and sends back what that site lacks.
-    pub(crate) fn merge_sheet(&mut self, step: &mut Step, theirs: &Sheet) {
+    /// Merges a sheet from the other site, and sends back what that site lacks.
+    pub(crate) fn merge_sheet(&mut self, step: &mut ApplyStep, theirs: &MonthlyUsageSheet) {
         if self.store_sheet(step, theirs.clone()) != *theirs {
-            step.send(theirs);
+            step.queue_for_partner(theirs);
         }
     }
 
-    /// Moves a few tallies to their sheets if memory is full, but none of the day `in_use`.
-    pub(super) fn archive_oldest(&mut self, step: &mut Step, in_use: Day) {
+    /// Moves a few tallies to their sheets if memory is full, but none of `day_in_use`.
+    pub(super) fn archive_oldest_tallies(&mut self, step: &mut ApplyStep, day_in_use: CalendarDay) {
         let capacity = match cfg!(feature = "small-ledger") {
             true => 8,
             false => self.ledger.capacity,
         };
-        for _ in 0..AT_ONCE {
-            if self.ledger.count() >= capacity
-                && let Some(tally) = self.ledger.take_oldest(in_use)
+        for _ in 0..TALLIES_ARCHIVED_PER_INSERT {
+            if self.ledger.tally_count() >= capacity
+                && let Some(tally) = self.ledger.pop_oldest(day_in_use)
             {
                 step.delete(&tally);
-                step.unsend(&tally);
-                let sheet = self.store_sheet(step, Sheet::from(&tally));
-                step.send(&sheet);
+                step.unqueue_for_partner(&tally);
+                let sheet = self.store_sheet(step, MonthlyUsageSheet::from(&tally));
+                step.queue_for_partner(&sheet);
             }
         }
     }
 
-    /// The archived tally with the same day and line.
-    pub(super) fn archived_tally(&self, like: &Tally) -> Option<Tally> {
-        let sheet = self.sheet(&Sheet::from(like).name)?;
-        let (version, spent) = *sheet.days.get(&like.day)?;
-        Some(Tally {
+    /// The archived tally with the same day, key, model and life.
+    pub(super) fn archived_tally(&self, tally: &DailyUsageTally) -> Option<DailyUsageTally> {
+        let sheet = self.usage_sheet(&MonthlyUsageSheet::from(tally).name)?;
+        let (version, spent) = *sheet.days.get(&tally.day)?;
+        Some(DailyUsageTally {
             version,
             spent,
-            ..like.clone()
+            ..tally.clone()
         })
     }
 
     /// Merges a sheet into the stored one, and returns the result.
-    fn store_sheet(&mut self, step: &mut Step, mut sheet: Sheet) -> Sheet {
-        if let Some(old) = self.sheet(&sheet.name) {
+    fn store_sheet(
+        &mut self,
+        step: &mut ApplyStep,
+        mut sheet: MonthlyUsageSheet,
+    ) -> MonthlyUsageSheet {
+        if let Some(old) = self.usage_sheet(&sheet.name) {
             sheet.merge(&old);
             if sheet == old {
                 return sheet;
             }
-            self.bulk.toggle(old.summand());
+            self.bulk.toggle_digest_hash(old.digest_term());
         }
-        self.bulk.toggle(sheet.summand());
+        self.bulk.toggle_digest_hash(sheet.digest_term());
         self.bulk.save(step, &sheet);
         sheet
     }
 }
 
-fn prefix(month: Month, project: Option<&ProjectId>) -> Key {
-    let key = Key::row::<Sheet>().bytes(&month.0.to_be_bytes());
+fn sheet_prefix(month: CalendarMonth, project: Option<&ProjectId>) -> TableKey {
+    let key = TableKey::row::<MonthlyUsageSheet>().bytes(&month.0.to_be_bytes());
     match project {
         Some(project) => key.name(project.as_str()),
         None => key,
     }
 }
 
-impl From<&Tally> for Sheet {
-    fn from(tally: &Tally) -> Self {
+impl From<&DailyUsageTally> for MonthlyUsageSheet {
+    fn from(tally: &DailyUsageTally) -> Self {
         Self {
-            name: SheetName {
+            name: MonthlyUsageId {
                 month: tally.day.month(),
                 project: tally.project.clone(),
                 tenant: tally.tenant.clone(),
-                line: tally.line(),
+                line: tally.tally_key(),
             },
             days: [(tally.day, (tally.version, tally.spent))].into(),
         }
     }
 }
 
-impl From<&Sheet> for Name {
-    fn from(sheet: &Sheet) -> Self {
+impl From<&MonthlyUsageSheet> for SharedRowId {
+    fn from(sheet: &MonthlyUsageSheet) -> Self {
         Self::Sheet(sheet.name.clone())
     }
 }
 
-impl Wire for Sheet {
-    const TYPE: u16 = rows::FIRST_TYPE + 53;
-    const LIMIT: usize = rows::LIMIT;
+impl WireMessage for MonthlyUsageSheet {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 53;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl Replicated for Sheet {
-    const IS_CONFIG: bool = false;
-    const IS_BULK: bool = true;
+impl ReplicatedRow for MonthlyUsageSheet {
+    const IS_CONFIG_ROW: bool = false;
+    const IS_BULK_ROW: bool = true;
 
     fn id(&self) -> impl AsRef<[u8]> {
         self.name.key().0.split_off(1)
     }
 
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
-        state.bulk.toggle(self.summand());
+    fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
+        state.bulk.toggle_digest_hash(self.digest_term());
         Ok(())
     }
 }

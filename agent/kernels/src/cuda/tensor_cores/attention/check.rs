@@ -1,90 +1,111 @@
-//! Compares flash attention with the portable kernel, which `self_test` has compared with the CPU.
+//! Compares FlashAttention with the portable kernel, which `self_test` has compared with the CPU.
 //!
-//! Short rows meet the masks. Three long ones meet what only long prompts do: stages without a mask, the later
-//! chunks of a split, and sums that are scaled because a late key outweighs all before it. Their lists name the same
-//! few slots again and again, so the cache stays small.
+//! Short rows exercise the masks. Three long ones exercise what only long prompts reach: stages without a mask, the
+//! later chunks of a KV split, and accumulators that are rescaled because a late key outweighs all before it. Their
+//! block tables name the same few slots again and again, so the KV cache stays small.
 
 use std::f32::consts::{LN_2, LOG2_E};
 
 use burn::tensor::DType;
 
-use super::Spread;
+use super::KvSplitPolicy;
 use super::layout::CHUNK;
-use crate::cuda::attention::{Prior, Shape};
-use crate::cuda::cache::{Cache, Keys};
-use crate::cuda::card::Buffer;
-use crate::cuda::check::{compare, seeded};
-use crate::{Input, values};
+use crate::cuda::attention::{AttentionShape, PriorAttentionState};
+use crate::cuda::check::{compare, seeded_values};
+use crate::cuda::gpu::GpuBuffer;
+use crate::cuda::kv_cache::{BlockTable, GpuKvCache};
+use crate::{LinearInput, values};
 
-/// More than a chunk, and no whole number of stages.
-const SHORT: usize = CHUNK + 37;
-const SHORT_ROWS: usize = 16;
-/// The fewest keys of the longest row. It has more if no split would take a second chunk otherwise.
-const LONG: usize = 4200;
-/// The last [`SHORT`] keys of the longest row are larger by this factor. Otherwise they would vanish in its average.
-const LOUDER: f32 = 4.0;
+/// More keys than a chunk, and no whole number of stages.
+const SHORT_ROW_KEYS: usize = CHUNK + 37;
+const CHECKED_SHORT_ROWS: usize = 16;
+/// The fewest keys of the longest row. It has more if no KV split would take a second chunk otherwise.
+const MIN_LONG_ROW_KEYS: usize = 4200;
+/// The last [`SHORT_ROW_KEYS`] keys of the longest row are larger by this factor. Otherwise they would vanish in its average.
+const LATE_KEY_SCALE: f32 = 4.0;
 
-impl Cache {
-    pub(super) fn check_flash(&self, shape: Shape, run: usize) -> Result<(), String> {
-        let (card, layout) = (&self.card, shape.layout(run));
-        let quiet = (layout.splits * layout.chunk).max(LONG - SHORT);
-        let (cache, keys) = self.sample_with(run, Some(quiet.next_multiple_of(run)));
-        let heads = keys.rows * shape.heads;
-        // Every type of factor holds the scaled queries exactly, and ordinary logits deviate by 1 to 2.
+impl GpuKvCache {
+    pub(super) fn check_flash(
+        &self,
+        shape: AttentionShape,
+        block_size: usize,
+    ) -> Result<(), String> {
+        let (gpu, tiling) = (&self.gpu, shape.flash_tiling(block_size));
+        let unscaled_keys =
+            (tiling.kv_splits * tiling.chunk_keys).max(MIN_LONG_ROW_KEYS - SHORT_ROW_KEYS);
+        let (kv_cache, block_table) = self
+            .fixture_with_long_rows(block_size, Some(unscaled_keys.next_multiple_of(block_size)));
+        let heads = block_table.rows * shape.heads;
+        // Both f16 and bf16 hold the scaled queries exactly, and ordinary logits deviate by 1 to 2.
         let numbers = |count, seed| {
-            let mut numbers = seeded(count, seed);
+            let mut numbers = seeded_values(count, seed);
             numbers
                 .iter_mut()
                 .for_each(|x| *x = (*x * 128.0).round() / 128.0);
-            Buffer::of(card.tensor(numbers, [count]))
+            GpuBuffer::from_tensor(gpu.tensor(numbers, [count]))
         };
-        let usual_scale = 3.0 * LOG2_E / (shape.width as f32).sqrt();
+        let usual_scale = 3.0 * LOG2_E / (shape.key_dim as f32).sqrt();
         let scale = LN_2 * usual_scale.log2().ceil().exp2();
-        let queries = numbers(heads * shape.width, 2);
-        let prior = Prior {
-            logits: numbers(heads, 3),
-            values: Some(numbers(heads * shape.rank, 4)),
+        let queries = numbers(heads * shape.key_dim, 2);
+        let prior = PriorAttentionState {
+            lse: numbers(heads, 3),
+            values: Some(numbers(heads * shape.value_dim, 4)),
         };
-        let read = |(out, logits)| {
+        let read = |(out, lse)| {
             [
-                values(card.wrap(out, [heads, shape.rank])),
-                values(card.wrap(logits, [heads])),
+                values(gpu.wrap(out, [heads, shape.value_dim])),
+                values(gpu.wrap(lse, [heads])),
             ]
         };
-        let flash =
-            |spread| read(cache.flash_in(spread, shape, scale, &queries, &keys, Some(&prior)));
+        let flash = |policy| {
+            read(kv_cache.flash_attend_with(
+                policy,
+                shape,
+                scale,
+                &queries,
+                &block_table,
+                Some(&prior),
+            ))
+        };
 
-        let expected = read(cache.attend_portably(shape, scale, &queries, &keys, Some(&prior)));
-        let whole = flash(Spread::WHOLE);
-        for (got, expected) in whole.iter().zip(&expected) {
-            // The long rows differ in size from the others, so each is judged alone.
-            let width = got.len() / keys.rows;
-            let long_rows = (SHORT_ROWS..keys.rows).map(|row| row..row + 1);
-            for rows in std::iter::once(0..SHORT_ROWS).chain(long_rows) {
-                let own = rows.start * width..rows.end * width;
-                compare(&got[own.clone()], &expected[own], self.tolerance()).map_err(|why| {
-                    match rows.start {
-                        0 => why,
-                        _ => format!("in a long row, {why}"),
-                    }
-                })?;
+        let expected =
+            read(kv_cache.attend_portable(shape, scale, &queries, &block_table, Some(&prior)));
+        let unsplit = flash(KvSplitPolicy::ONE_BLOCK_PER_TILE);
+        for (got, expected) in unsplit.iter().zip(&expected) {
+            // The long rows differ in magnitude from the others, so each is compared alone.
+            let width = got.len() / block_table.rows;
+            let long_rows = (CHECKED_SHORT_ROWS..block_table.rows).map(|row| row..row + 1);
+            for rows in std::iter::once(0..CHECKED_SHORT_ROWS).chain(long_rows) {
+                let range = rows.start * width..rows.end * width;
+                compare(&got[range.clone()], &expected[range], self.tolerance()).map_err(
+                    |reason| match rows.start {
+                        0 => reason,
+                        _ => format!("in a long row, {reason}"),
+                    },
+                )?;
             }
         }
-        for spread in [Spread::over_card(&layout), Spread::FINEST] {
-            let cut = flash(spread);
-            let mut parts = cut.iter().zip(&whole);
-            parts.try_for_each(|(cut, whole)| compare(cut, whole, 0.0))?;
+        for policy in [
+            KvSplitPolicy::fill_gpu(&tiling),
+            KvSplitPolicy::ONE_BLOCK_PER_KV_SPLIT,
+        ] {
+            let split = flash(policy);
+            let mut parts = split.iter().zip(&unsplit);
+            parts.try_for_each(|(split, unsplit)| compare(split, unsplit, 0.0))?;
         }
         Ok(())
     }
 
-    /// A small cache like this one, with seeded numbers in blocks that run backwards. Its rows see several
-    /// chunks or a few keys, and all but the first belong to one sequence.
-    pub(in crate::cuda::tensor_cores) fn sample(&self, run: usize) -> (Self, Keys) {
-        self.sample_with(run, None)
+    /// A small KV cache like this one, with seeded numbers in blocks that run backwards. Its rows see several chunks or
+    /// a few keys, and all but the first belong to one sequence.
+    pub(in crate::cuda::tensor_cores) fn seeded_fixture(
+        &self,
+        block_size: usize,
+    ) -> (Self, BlockTable) {
+        self.fixture_with_long_rows(block_size, None)
     }
 
-    /// Relative to the largest result. Queries and weights are rounded like the keys.
+    /// The tolerance, relative to the largest result. Queries and softmax weights are rounded like the keys.
     pub(in crate::cuda::tensor_cores) fn tolerance(&self) -> f32 {
         if self.dtype == DType::F16 {
             2e-3
@@ -93,41 +114,49 @@ impl Cache {
         }
     }
 
-    /// Like [`Cache::sample`]. Given a number of `quiet` keys, three long rows follow. The first must mask the
-    /// loud keys that its neighbour sees. The last is a sequence of its own, and sees most of them without a mask.
-    fn sample_with(&self, run: usize, quiet: Option<usize>) -> (Self, Keys) {
-        let (card, items) = (&self.card, SHORT.div_ceil(run) + 1);
-        let mut numbers = seeded(2 * items * run * self.width, 1);
-        numbers[items * run * self.width..]
+    /// Like [`GpuKvCache::seeded_fixture`]. With `unscaled_keys`, three long rows follow. The first must mask the
+    /// enlarged keys that its neighbour sees. The last is a sequence of its own, and sees most of them without a mask.
+    fn fixture_with_long_rows(
+        &self,
+        block_size: usize,
+        unscaled_keys: Option<usize>,
+    ) -> (Self, BlockTable) {
+        let (gpu, items) = (&self.gpu, SHORT_ROW_KEYS.div_ceil(block_size) + 1);
+        let mut numbers = seeded_values(2 * items * block_size * self.slot_len, 1);
+        numbers[items * block_size * self.slot_len..]
             .iter_mut()
-            .for_each(|x| *x *= LOUDER);
-        let stored = card.tensor(numbers, [2 * items * run, self.width]);
-        let mut cache = Self::of(card, stored.clone());
-        (cache.buffer, cache.dtype) = (card.rounded(Input::from(stored), self.dtype), self.dtype);
+            .for_each(|x| *x *= LATE_KEY_SCALE);
+        let stored = gpu.tensor(numbers, [2 * items * block_size, self.slot_len]);
+        let mut kv_cache = Self::from_tensor(gpu, stored.clone());
+        (kv_cache.buffer, kv_cache.dtype) = (
+            gpu.norm_and_cast(LinearInput::from(stored), self.dtype),
+            self.dtype,
+        );
 
         // Each row's number of keys, and the items of the list that it skips.
-        let mut rows = vec![(SHORT, 0), (CHUNK, 1), (CHUNK + 1, 1)];
-        rows.extend((1..=SHORT_ROWS - rows.len()).map(|count| (count, 1)));
-        if let Some(quiet) = quiet {
+        let mut rows = vec![(SHORT_ROW_KEYS, 0), (CHUNK, 1), (CHUNK + 1, 1)];
+        rows.extend((1..=CHECKED_SHORT_ROWS - rows.len()).map(|count| (count, 1)));
+        if let Some(unscaled_keys) = unscaled_keys {
             rows.extend([
-                (quiet - 2 * run - 3, 2),
-                (quiet + 37, 2),
-                (quiet + SHORT, 0),
+                (unscaled_keys - 2 * block_size - 3, 2),
+                (unscaled_keys + 37, 2),
+                (unscaled_keys + SHORT_ROW_KEYS, 0),
             ]);
         }
-        let quiet_items = quiet.map_or(items, |quiet| quiet / run);
-        let list = (0..items).rev().cycle().take(quiet_items);
+        let unscaled_items =
+            unscaled_keys.map_or(items, |unscaled_keys| unscaled_keys / block_size);
+        let list = (0..items).rev().cycle().take(unscaled_items);
         let table = rows
             .iter()
             .flat_map(|(count, skipped)| [*count, 2 * rows.len() + skipped])
             .chain(list)
             .chain(items..2 * items);
-        let keys = Keys {
-            table: card.words(table.map(|word| word as u32).collect()),
+        let block_table = BlockTable {
+            buffer: gpu.upload_words(table.map(|word| word as u32).collect()),
             rows: rows.len(),
-            run,
-            most: quiet.unwrap_or(0) + SHORT,
+            block_size,
+            max_keys: unscaled_keys.unwrap_or(0) + SHORT_ROW_KEYS,
         };
-        (cache, keys)
+        (kv_cache, block_table)
     }
 }

@@ -1,91 +1,90 @@
-//! How flash attention divides heads, rows and keys among blocks and warps.
+//! How FlashAttention divides heads, rows and keys among thread blocks and warps.
 //!
 //! All of it follows from the model's shapes, because it decides the order of the sums. This file uses only
 //! `std`, so that `tests/gpu/machine_code` can compile the same variants.
 
-/// The most numbers of a key, and of a value, that fit into the registers of a warp.
-pub const WARP_WIDTH: usize = 144;
-pub const WARP_RANK: usize = 128;
-/// Neighbouring keys that go to the same split.
+/// The most elements of a key, and of a value, that fit into the registers of a warp.
+pub const MAX_WARP_KEY_DIM: usize = 144;
+pub const MAX_WARP_VALUE_DIM: usize = 128;
+/// The consecutive keys that go to the same KV split. `attention.cu` gets it as a macro of this name.
 pub const CHUNK: usize = 128;
 /// With fewer, tiles could not be cut finely enough to fill a wave.
-const FEWEST_SPLITS: usize = 8;
+const MIN_KV_SPLITS: usize = 8;
 
-/// The sizes of one card's attention.
+/// The sizes of one GPU's attention.
 #[derive(Debug, Clone, Copy)]
-pub struct Sizes {
+pub struct FlashAttentionShape {
     pub heads: usize,
     pub kv_heads: usize,
-    /// Numbers in a key, and in a value.
-    pub width: usize,
-    pub rank: usize,
-    /// The slots that one item of a list stands for.
-    pub run: usize,
+    /// The elements of a key, and of a value: `WIDTH` and `RANK` in `attention.cu`.
+    pub key_dim: usize,
+    pub value_dim: usize,
+    /// The slots that one item of a block table stands for: `RUN` in `attention.cu`.
+    pub kv_block_size: usize,
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct Layout {
-    sizes: Sizes,
-    /// The warps of a team, which shares 16 queries, and the teams of a block.
-    warps: usize,
+pub struct FlashAttentionTiling {
+    shape: FlashAttentionShape,
+    /// The warps of a team, which shares 16 queries, and the teams of a thread block.
+    team_warps: usize,
     teams: usize,
     tile_heads: usize,
-    /// The blocks that take all heads of some rows.
+    /// The thread blocks that take all heads of some rows.
     pub task_blocks: usize,
-    pub chunk: usize,
-    pub splits: usize,
+    pub chunk_keys: usize,
+    pub kv_splits: usize,
 }
 
-impl Layout {
-    pub fn new(sizes: Sizes, processors: usize) -> Self {
-        let warps = sizes
-            .width
-            .div_ceil(WARP_WIDTH)
-            .max(sizes.rank.div_ceil(WARP_RANK))
+impl FlashAttentionTiling {
+    pub fn new(shape: FlashAttentionShape, sm_count: usize) -> Self {
+        let team_warps = shape
+            .key_dim
+            .div_ceil(MAX_WARP_KEY_DIM)
+            .max(shape.value_dim.div_ceil(MAX_WARP_VALUE_DIM))
             .next_power_of_two();
-        let (group, is_listed) = (sizes.heads / sizes.kv_heads, sizes.run == 1);
-        // Rows with lists of their own cannot share a tile.
-        let teams = if warps == 4 && (!is_listed || group > 16) {
+        let (group_size, is_sparse) = (shape.heads / shape.kv_heads, shape.kv_block_size == 1);
+        // In sparse attention each row has its own list of keys, so rows cannot share a tile.
+        let teams = if team_warps == 4 && (!is_sparse || group_size > 16) {
             2
         } else {
-            4 / warps
+            4 / team_warps
         };
-        let tile_heads = group.min(16 * teams);
-        let task_blocks = sizes.kv_heads * group.div_ceil(tile_heads);
-        // The splits of one long row fill whole waves of blocks.
-        let waves = (FEWEST_SPLITS * task_blocks).div_ceil(processors);
+        let tile_heads = group_size.min(16 * teams);
+        let task_blocks = shape.kv_heads * group_size.div_ceil(tile_heads);
+        // The KV splits of one long row fill whole waves of thread blocks.
+        let waves = (MIN_KV_SPLITS * task_blocks).div_ceil(sm_count);
         Self {
-            sizes,
-            warps,
+            shape,
+            team_warps,
             teams,
             tile_heads,
             task_blocks,
-            // Lists of chosen keys are short.
-            chunk: if is_listed { CHUNK / 2 } else { CHUNK },
-            splits: waves * processors / task_blocks,
+            // The lists of sparse attention are short.
+            chunk_keys: if is_sparse { CHUNK / 2 } else { CHUNK },
+            kv_splits: waves * sm_count / task_blocks,
         }
     }
 
     pub fn threads(&self) -> usize {
-        32 * self.warps * self.teams
+        32 * self.team_warps * self.teams
     }
 
-    /// The blocks that a processor needs to be busy. With narrow heads, only one warp of each computes while
-    /// decoding.
-    pub fn resident(&self) -> usize {
-        if self.warps == 1 { 2 } else { 1 }
+    /// The thread blocks that an SM needs to be busy. With narrow heads, only one warp of each computes during decode.
+    pub fn blocks_per_sm(&self) -> usize {
+        if self.team_warps == 1 { 2 } else { 1 }
     }
 
     pub fn constants(&self) -> [(&'static str, usize); 10] {
         [
-            ("HEADS", self.sizes.heads),
-            ("KV_HEADS", self.sizes.kv_heads),
-            ("WIDTH", self.sizes.width),
-            ("RANK", self.sizes.rank),
-            ("RUN", self.sizes.run),
-            ("CHUNK", self.chunk),
-            ("SPLITS", self.splits),
-            ("WARPS", self.warps),
+            ("HEADS", self.shape.heads),
+            ("KV_HEADS", self.shape.kv_heads),
+            ("WIDTH", self.shape.key_dim),
+            ("RANK", self.shape.value_dim),
+            ("RUN", self.shape.kv_block_size),
+            ("CHUNK", self.chunk_keys),
+            ("SPLITS", self.kv_splits),
+            ("WARPS", self.team_warps),
             ("TILE_HEADS", self.tile_heads),
             ("TILE_ROWS", 16 * self.teams / self.tile_heads),
         ]

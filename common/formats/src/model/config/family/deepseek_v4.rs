@@ -1,71 +1,75 @@
-//! DeepSeek-V4 and V4.1: windowed attention over compressed entries, experts in every layer, and
-//! hyper-connections. V4.1 shares entries between layers, and adds an n-gram memory.
+//! DeepSeek-V4 and V4.1: sliding-window attention plus compressed KV entries, MoE in every layer, and
+//! hyper-connections. V4.1 shares entries between layers, and adds an n-gram memory (Engram).
 //!
 //! Sources: transformers 5.27.1 (V4), mlx-lm 0.32.2 and sglang 0.5.23 (V4.1), and llama.cpp's converter.
 
 mod draft;
 mod tensors;
 
-use super::{Architecture, Family, Layout};
+use super::{CheckpointLayout, DecoderArchitecture, ModelFamily};
 use crate::model::Error;
-use crate::model::config::reader::Reader;
-use crate::model::config::tensors::List;
+use crate::model::config::reader::ConfigReader;
+use crate::model::config::tensors::TensorSpecList;
 use crate::model::config::{
-    Attention, Candidates, Compression, Engram, Experts, FeedForward, HyperConnections, LayerSpec,
-    Residual, SIZE_LIMIT, Scoring, Windowed,
+    AttentionSpec, EngramConfig, FeedForwardSpec, HyperConnectionSpec, IndexerCandidateSpec,
+    KvCompressionSpec, LayerSpec, MAX_DIM_SIZE, MoeSpec, ResidualKind, RouterScoring,
+    WindowedAttentionSpec,
 };
 
-pub const V4: Family = Family {
+pub const DEEPSEEK_V4: ModelFamily = ModelFamily {
     name: "deepseek_v4",
     ggml_name: "deepseek4",
-    read: |reader| read(reader, &own_entries(reader)?),
-    layout: LAYOUT,
+    read: |reader| read(reader, &v4_compression(reader)?),
+    layout: V4_CHECKPOINT_LAYOUT,
 };
 
-pub const V41: Family = Family {
+pub const DEEPSEEK_V41: ModelFamily = ModelFamily {
     name: "deepseek_v41",
     ggml_name: "deepseek41",
-    read: |reader| read(reader, &shared_entries(reader)?),
-    layout: Layout {
+    read: |reader| read(reader, &v41_compression(reader)?),
+    layout: CheckpointLayout {
         has_text_config: true,
         needs_processor: false,
-        ..LAYOUT
+        ..V4_CHECKPOINT_LAYOUT
     },
 };
 
-const LAYOUT: Layout = Layout {
+const V4_CHECKPOINT_LAYOUT: CheckpointLayout = CheckpointLayout {
     mlp_names: ["w1", "w3", "w2"],
-    tensors: List::deepseek_v4,
-    draft: draft::read,
-    draft_layers: draft::list_layers,
-    gguf_place: tensors::place,
-    ..Layout::STANDARD
+    list_tensors: TensorSpecList::add_deepseek_v4,
+    read_draft: draft::read,
+    list_draft_tensors: draft::list_layers,
+    locate_in_gguf: tensors::locate,
+    ..CheckpointLayout::TRANSFORMERS_DEFAULT
 };
 
 /// In V4, layers with this ratio have an indexer and overlapping groups.
-const SPARSE_RATIO: usize = 4;
-/// GGUF's number for [`Scoring::SqrtSoftplus`].
-const GATING: usize = 4;
+const SPARSE_COMPRESSION_RATIO: usize = 4;
+/// GGUF's number for [`RouterScoring::SqrtSoftplus`].
+const GGUF_GATING_SQRT_SOFTPLUS: usize = 4;
 
-fn read(reader: &Reader<'_>, compressions: &[Compression]) -> Result<Architecture, Error> {
+fn read(
+    reader: &ConfigReader<'_>,
+    compressions: &[KvCompressionSpec],
+) -> Result<DecoderArchitecture, Error> {
     let keys = reader.keys;
     let attention = attention(reader)?;
     let candidates = candidates(reader, compressions)?;
     let indexer = reader.indexer()?;
     let experts = experts(reader)?;
-    let hashed = keys.count(reader.key("num_hash_layers", "hash_layer_count"))?;
-    // No layer is dense, and only draft models read the streams.
-    keys.count(reader.key("intermediate_size", "feed_forward_length"))?;
+    let hashed_layers = keys.size_or_zero(reader.key("num_hash_layers", "hash_layer_count"))?;
+    // Both keys are unused: no layer is dense, and only draft models read the streams.
+    keys.size_or_zero(reader.key("intermediate_size", "feed_forward_length"))?;
     keys.get("embedding_length_out");
 
-    let layer = |(index, &compression): (usize, &Compression)| {
-        let attention = Attention::Windowed(Windowed {
+    let layer = |(index, &compression): (usize, &KvCompressionSpec)| {
+        let attention = AttentionSpec::Windowed(WindowedAttentionSpec {
             compression,
             candidates: candidates.filter(|candidates| candidates.layer == index),
             ..attention
         });
-        let experts = FeedForward::Experts(Experts {
-            is_hashed: index < hashed,
+        let experts = FeedForwardSpec::Moe(MoeSpec {
+            is_hashed: index < hashed_layers,
             ..experts
         });
         LayerSpec {
@@ -73,92 +77,95 @@ fn read(reader: &Reader<'_>, compressions: &[Compression]) -> Result<Architectur
             ..LayerSpec::new(reader.heads, attention, experts)
         }
     };
-    Ok(Architecture {
+    Ok(DecoderArchitecture {
         layers: compressions.iter().enumerate().map(layer).collect(),
-        residual: Residual::HyperConnections(HyperConnections {
+        residual: ResidualKind::HyperConnections(HyperConnectionSpec {
             streams: reader.size("hc_mult", "hyper_connection.count")?,
             sinkhorn_rounds: reader
                 .size("hc_sinkhorn_iters", "hyper_connection.sinkhorn_iterations")?,
-            stream_epsilon: keys.need(reader.key("hc_eps", "hyper_connection.epsilon"))?,
+            stream_epsilon: keys
+                .required_positive(reader.key("hc_eps", "hyper_connection.epsilon"))?,
         }),
-        engram: Engram::read(reader)?,
+        engram: EngramConfig::read(reader)?,
     })
 }
 
 /// The attention of a layer that sees only its window.
-fn attention(reader: &Reader<'_>) -> Result<Windowed, Error> {
+fn attention(reader: &ConfigReader<'_>) -> Result<WindowedAttentionSpec, Error> {
     let keys = reader.keys;
     let groups = reader.key("o_groups", "attention.output_group_count");
     if !reader.heads.is_multiple_of(keys.size(groups)?) {
-        return Err(keys.bad(groups, "does not divide the number of attention heads"));
+        return Err(keys.error(groups, "does not divide the number of attention heads"));
     }
     let head_dim = reader.size("head_dim", "attention.key_length")?;
-    keys.only("attention.value_length", head_dim)?;
-    keys.only(
+    keys.allow_only("attention.value_length", head_dim)?;
+    keys.allow_only(
         reader.key("num_key_value_heads", "attention.head_count_kv"),
         1,
     )?;
-    Ok(Windowed {
+    Ok(WindowedAttentionSpec {
         head_dim,
         rope_dim: reader.size("qk_rope_head_dim", "rope.dimension_count")?,
-        q_rank: reader.size("q_lora_rank", "attention.q_lora_rank")?,
+        q_lora_rank: reader.size("q_lora_rank", "attention.q_lora_rank")?,
         output_groups: keys.size(groups)?,
-        output_rank: reader.size("o_lora_rank", "attention.output_lora_rank")?,
+        output_lora_rank: reader.size("o_lora_rank", "attention.output_lora_rank")?,
         window: reader.size("sliding_window", "attention.sliding_window")?,
-        compression: Compression::default(),
-        compress_theta: keys
-            .need(reader.key("compress_rope_theta", "attention.compress_rope_freq_base"))?,
+        compression: KvCompressionSpec::default(),
+        compress_rope_theta: keys.required_positive(
+            reader.key("compress_rope_theta", "attention.compress_rope_freq_base"),
+        )?,
         candidates: None,
     })
 }
 
-fn experts(reader: &Reader<'_>) -> Result<Experts, Error> {
+fn experts(reader: &ConfigReader<'_>) -> Result<MoeSpec, Error> {
     let keys = reader.keys;
-    keys.only("scoring_func", "sqrtsoftplus")?;
-    keys.only("topk_method", "noaux_tc")?;
-    keys.only("expert_gating_func", GATING)?;
-    Ok(Experts {
+    keys.allow_only("scoring_func", "sqrtsoftplus")?;
+    keys.allow_only("topk_method", "noaux_tc")?;
+    keys.allow_only("expert_gating_func", GGUF_GATING_SQRT_SOFTPLUS)?;
+    Ok(MoeSpec {
         count: reader.size("n_routed_experts", "expert_count")?,
         per_token: reader.size("num_experts_per_tok", "expert_used_count")?,
-        intermediate: reader.size("moe_intermediate_size", "expert_feed_forward_length")?,
-        shared: keys.count(reader.key("n_shared_experts", "expert_shared_count"))?,
-        scoring: Scoring::SqrtSoftplus,
+        intermediate_size: reader.size("moe_intermediate_size", "expert_feed_forward_length")?,
+        shared: keys.size_or_zero(reader.key("n_shared_experts", "expert_shared_count"))?,
+        scoring: RouterScoring::SqrtSoftplus,
         groups: 1,
-        groups_kept: 1,
+        top_k_groups: 1,
         normalized: keys
             .boolean(reader.key("norm_topk_prob", "expert_weights_norm"))?
             .unwrap_or(true),
-        scale: keys.need(reader.key("routed_scaling_factor", "expert_weights_scale"))?,
+        scale: keys
+            .required_positive(reader.key("routed_scaling_factor", "expert_weights_scale"))?,
         is_hashed: false,
         swiglu_limit: swiglu_limit(reader)?.filter(|limit| *limit > 0.0),
     })
 }
 
-/// The tokens per entry in each layer.
-fn ratios(reader: &Reader<'_>) -> Result<Vec<usize>, Error> {
+/// The compression ratio of each layer: tokens per KV entry.
+fn compression_ratios(reader: &ConfigReader<'_>) -> Result<Vec<usize>, Error> {
     let key = reader.key("compress_ratios", "attention.compress_ratios");
     // Further ratios belong to draft layers.
-    match reader.keys.list(key, SIZE_LIMIT)?.get(..reader.layers) {
+    match reader.keys.list(key, MAX_DIM_SIZE)?.get(..reader.layers) {
         Some(ratios) => Ok(ratios.to_vec()),
-        None => Err(reader.keys.bad(key, "needs a number for each layer")),
+        None => Err(reader.keys.error(key, "needs a number for each layer")),
     }
 }
 
-/// In V4, each layer writes the entries that it sees.
-fn own_entries(reader: &Reader<'_>) -> Result<Vec<Compression>, Error> {
-    let layer = |ratio| Compression {
+/// In V4, each layer writes the compressed entries that it attends to.
+fn v4_compression(reader: &ConfigReader<'_>) -> Result<Vec<KvCompressionSpec>, Error> {
+    let layer = |ratio| KvCompressionSpec {
         ratio,
         compresses: ratio > 0,
-        selects: ratio == SPARSE_RATIO,
-        overlaps: ratio == SPARSE_RATIO,
+        selects: ratio == SPARSE_COMPRESSION_RATIO,
+        overlaps: ratio == SPARSE_COMPRESSION_RATIO,
     };
-    Ok(ratios(reader)?.into_iter().map(layer).collect())
+    Ok(compression_ratios(reader)?.into_iter().map(layer).collect())
 }
 
-/// In V4.1, only some layers write entries.
-fn shared_entries(reader: &Reader<'_>) -> Result<Vec<Compression>, Error> {
+/// In V4.1, only some layers write compressed entries, and later layers share them.
+fn v41_compression(reader: &ConfigReader<'_>) -> Result<Vec<KvCompressionSpec>, Error> {
     let keys = reader.keys;
-    let ratios = ratios(reader)?;
+    let ratios = compression_ratios(reader)?;
     let source_key = reader.key("kv_source_layer_ids", "attention.kv_source_layers");
     let index_key = reader.key("index_source_layer_ids", "attention.indexer.source_layers");
     let (sources, indexers) = (
@@ -172,18 +179,18 @@ fn shared_entries(reader: &Reader<'_>) -> Result<Vec<Compression>, Error> {
             source_ratio = ratio;
         }
         if ratio > 0 && ratio != source_ratio {
-            return Err(keys.bad(
+            return Err(keys.error(
                 source_key,
                 &format!("gives layer {index} no source with its ratio"),
             ));
         }
         if (compresses && !selects) || (selects && ratio == 0) {
-            return Err(keys.bad(
+            return Err(keys.error(
                 index_key,
                 "must name every source of keys, and no layer with the ratio 0",
             ));
         }
-        layers.push(Compression {
+        layers.push(KvCompressionSpec {
             ratio,
             compresses,
             selects,
@@ -193,7 +200,10 @@ fn shared_entries(reader: &Reader<'_>) -> Result<Vec<Compression>, Error> {
     Ok(layers)
 }
 
-fn candidates(reader: &Reader<'_>, layers: &[Compression]) -> Result<Option<Candidates>, Error> {
+fn candidates(
+    reader: &ConfigReader<'_>,
+    layers: &[KvCompressionSpec],
+) -> Result<Option<IndexerCandidateSpec>, Error> {
     let (keys, key) = (
         reader.keys,
         reader.key(
@@ -201,7 +211,7 @@ fn candidates(reader: &Reader<'_>, layers: &[Compression]) -> Result<Option<Cand
             "attention.indexer.candidate_source_layer",
         ),
     );
-    let blocks = keys.count(reader.key(
+    let top_k_blocks = keys.size_or_zero(reader.key(
         "candidate_topk_blocks",
         "attention.indexer.candidate_top_k_blocks",
     ))?;
@@ -209,10 +219,10 @@ fn candidates(reader: &Reader<'_>, layers: &[Compression]) -> Result<Option<Cand
         "candidate_block_size",
         "attention.indexer.candidate_block_size",
     );
-    if keys.get(key).is_none_or(|layer| layer == -1) || blocks == 0 {
-        return keys.count(size).map(|_| None);
+    if keys.get(key).is_none_or(|layer| layer == -1) || top_k_blocks == 0 {
+        return keys.size_or_zero(size).map(|_| None);
     }
-    let layer = keys.count(key)?;
+    let layer = keys.size_or_zero(key)?;
     match layers.get(layer..) {
         Some([source, later @ ..])
             if source.selects
@@ -220,13 +230,13 @@ fn candidates(reader: &Reader<'_>, layers: &[Compression]) -> Result<Option<Cand
                     .iter()
                     .all(|later| [0, source.ratio].contains(&later.ratio)) =>
         {
-            Ok(Some(Candidates {
+            Ok(Some(IndexerCandidateSpec {
                 layer,
-                blocks,
+                top_k_blocks,
                 block_size: keys.size(size)?,
             }))
         }
-        _ => Err(keys.bad(
+        _ => Err(keys.error(
             key,
             "must name a layer with an indexer, after which the ratio stays the same",
         )),
@@ -234,16 +244,18 @@ fn candidates(reader: &Reader<'_>, layers: &[Compression]) -> Result<Option<Cand
 }
 
 /// GGUF repeats the limit for every layer, and again for the shared experts.
-fn swiglu_limit(reader: &Reader<'_>) -> Result<Option<f32>, Error> {
+fn swiglu_limit(reader: &ConfigReader<'_>) -> Result<Option<f32>, Error> {
     let Some(limits) = reader.keys.get("swiglu_clamp_exp") else {
         return reader.keys.number("swiglu_limit");
     };
-    reader.keys.only("swiglu_clamp_shexp", limits.clone())?;
+    reader
+        .keys
+        .allow_only("swiglu_clamp_shexp", limits.clone())?;
     match limits[0].as_f64() {
         Some(first) if (0..reader.layers).all(|layer| limits[layer] == first) => {
             Ok(Some(first as f32))
         }
-        _ => Err(reader.keys.bad(
+        _ => Err(reader.keys.error(
             "swiglu_clamp_exp",
             "must be the same number for every layer",
         )),
@@ -255,10 +267,10 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::model::config::Config;
+    use crate::model::config::DecoderConfig;
 
     /// The small checkpoint's configuration, with some changes.
-    fn v41(changes: Value) -> Result<Config, Error> {
+    fn v41(changes: Value) -> Result<DecoderConfig, Error> {
         let mut config: Value = serde_json::from_str(include_str!(
             "../../../../../../tests/golden/deepseek-v4.1/config.json"
         ))
@@ -268,7 +280,7 @@ mod tests {
             .as_object_mut()
             .unwrap()
             .extend(changes.as_object().unwrap().clone());
-        Config::from_json("config.json", config.to_string().as_bytes())
+        DecoderConfig::from_json("config.json", config.to_string().as_bytes())
     }
 
     #[test]
@@ -283,7 +295,7 @@ mod tests {
         })).unwrap();
         assert_eq!(
             (
-                2 * config.block_values() / 16,
+                2 * config.kv_block_elements() / 16,
                 config.state_bytes().unwrap() / 100_000
             ),
             (3200, 104)

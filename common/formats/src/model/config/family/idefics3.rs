@@ -1,27 +1,27 @@
 //! The language model of Idefics3 and SmolVLM, which is a Llama. `model::vision` reads their vision layers.
 
 use super::llama::LLAMA;
-use super::{Architecture, Family, Layout};
+use super::{CheckpointLayout, DecoderArchitecture, ModelFamily};
 use crate::model::Error;
-use crate::model::config::reader::Reader;
+use crate::model::config::reader::ConfigReader;
 
-pub const IDEFICS3: Family = Family {
+pub const IDEFICS3: ModelFamily = ModelFamily {
     name: "idefics3",
     read,
-    layout: Layout {
+    layout: CheckpointLayout {
         has_text_config: true,
         ..LLAMA.layout
     },
     ..LLAMA
 };
 
-pub const SMOLVLM: Family = Family {
+pub const SMOLVLM: ModelFamily = ModelFamily {
     name: "smolvlm",
     ..IDEFICS3
 };
 
-fn read(reader: &Reader<'_>) -> Result<Architecture, Error> {
-    reader.keys.only("model_type", "llama")?;
+fn read(reader: &ConfigReader<'_>) -> Result<DecoderArchitecture, Error> {
+    reader.keys.allow_only("model_type", "llama")?;
     // Left over from training; transformers ignores them.
     for key in ["perceiver_config", "pixel_shuffle_factor"] {
         reader.keys.get(key);

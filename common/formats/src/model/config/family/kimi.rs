@@ -1,19 +1,19 @@
 //! Kimi K2, and the language model of K2.5 and its successors. Both are DeepSeek-V3 under another name, and
 //! their GGUF files say so.
 
-use super::deepseek::V3;
-use super::{Family, Layout};
+use super::deepseek::DEEPSEEK_V3;
+use super::{CheckpointLayout, ModelFamily};
 
-pub const K2: Family = Family {
+pub const KIMI_K2: ModelFamily = ModelFamily {
     name: "kimi_k2",
-    ..V3
+    ..DEEPSEEK_V3
 };
 
-pub const K25: Family = Family {
+pub const KIMI_K25: ModelFamily = ModelFamily {
     name: "kimi_k25",
-    layout: Layout {
+    layout: CheckpointLayout {
         has_text_config: true,
-        ..V3.layout
+        ..DEEPSEEK_V3.layout
     },
-    ..V3
+    ..DEEPSEEK_V3
 };

@@ -1,20 +1,23 @@
 //! Llama, and the many models that share its architecture, such as SmolLM2.
 
-use super::{Architecture, Family, Layout};
+use super::{CheckpointLayout, DecoderArchitecture, ModelFamily};
 use crate::model::Error;
-use crate::model::config::reader::Reader;
+use crate::model::config::reader::ConfigReader;
 
-pub const LLAMA: Family = Family {
+pub const LLAMA: ModelFamily = ModelFamily {
     name: "llama",
     ggml_name: "llama",
     read: llama,
-    layout: Layout {
+    layout: CheckpointLayout {
         gguf_interleaves: true,
-        ..Layout::STANDARD
+        ..CheckpointLayout::TRANSFORMERS_DEFAULT
     },
 };
 
-fn llama(reader: &Reader<'_>) -> Result<Architecture, Error> {
-    let layer = reader.dense_layer(reader.grouped_attention()?)?;
-    Ok(Architecture::of(vec![layer; reader.layers]))
+fn llama(reader: &ConfigReader<'_>) -> Result<DecoderArchitecture, Error> {
+    let layer = reader.dense_layer(reader.gqa()?)?;
+    Ok(DecoderArchitecture::single_stream(vec![
+        layer;
+        reader.layers
+    ]))
 }

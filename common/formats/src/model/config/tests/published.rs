@@ -2,14 +2,14 @@
 
 use super::*;
 
-fn changed(model: &str, changes: Value) -> Result<Config, String> {
+fn changed(model: &str, changes: Value) -> Result<DecoderConfig, String> {
     let path = format!(
         "{}/../../tests/golden/{model}/config.json",
         env!("CARGO_MANIFEST_DIR")
     );
-    let mut config = keys::parse(model, &std::fs::read(path).unwrap()).unwrap();
+    let mut config = keys::parse_object(model, &std::fs::read(path).unwrap()).unwrap();
     config.extend(changes.as_object().unwrap().clone());
-    Config::from_json(model, &serde_json::to_vec(&config).unwrap())
+    DecoderConfig::from_json(model, &serde_json::to_vec(&config).unwrap())
         .map_err(|error| error.to_string())
 }
 
@@ -18,10 +18,10 @@ fn added_yarn_extends_the_context_and_attn_factor_multiplies_its_magnitude() {
     let mut added = json!({"max_position_embeddings": 40960, "rope_parameters": {"rope_theta": 1e6},
         "rope_scaling": {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 32768}});
     let long = changed("qwen3", added.clone()).unwrap();
-    assert_eq!((long.context, long.rope_theta), (131_072, 1e6));
-    assert!(long.rope_magnitude() > 1.13);
+    assert_eq!((long.max_context, long.rope_theta), (131_072, 1e6));
+    assert!(long.rope_attention_factor() > 1.13);
     added["rope_scaling"]["attn_factor"] = json!(0.8782488562869419);
-    assert!((changed("qwen3", added).unwrap().rope_magnitude() - 1.0).abs() < 1e-6);
+    assert!((changed("qwen3", added).unwrap().rope_attention_factor() - 1.0).abs() < 1e-6);
 }
 
 #[test]
@@ -47,7 +47,7 @@ fn a_setting_is_refused_only_with_a_value_that_changes_the_result() {
         assert!(changed("qwen3", harmful).unwrap_err().contains(key));
     }
     let chunks = json!({"dual_chunk_attention_config": {"chunk_size": 64, "local_size": 8}});
-    assert_eq!(changed("qwen2", chunks).unwrap().context, 56);
+    assert_eq!(changed("qwen2", chunks).unwrap().max_context, 56);
 }
 
 #[test]

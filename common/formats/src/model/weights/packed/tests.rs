@@ -9,7 +9,7 @@ use safetensors::tensor::{TensorView, serialize};
 use safetensors::{Dtype, SafeTensors};
 use serde_json::{Value, json};
 
-use crate::model::weights::Source;
+use crate::model::weights::WeightSource;
 
 const LAYER: &str = "model.layers.0.self_attn.o_proj";
 const NAMES: [&str; 7] = [
@@ -66,7 +66,7 @@ impl Model {
     }
 
     /// What an import does.
-    fn check(&self) -> Result<Source, String> {
+    fn check(&self) -> Result<WeightSource, String> {
         let dir = tempfile::tempdir().unwrap();
         let views = self.tensors.iter().map(|(name, (kind, shape, bytes))| {
             (name, TensorView::new(*kind, shape.clone(), bytes).unwrap())
@@ -77,10 +77,10 @@ impl Model {
         )
         .unwrap();
         std::fs::write(dir.path().join("config.json"), self.config.to_string()).unwrap();
-        let source = Source::open(dir.path()).unwrap();
+        let source = WeightSource::open(dir.path()).unwrap();
         source
             .check()
-            .and_then(|config| source.check_factors(&config.tensors()))
+            .and_then(|config| source.check_scales(&config.tensors()))
             .map_err(|error| error.to_string())?;
         Ok(source)
     }
@@ -89,11 +89,15 @@ impl Model {
     fn load(&self) -> Result<Vec<f32>, String> {
         let source = self.check()?;
         let config = source.config().unwrap();
-        let size = config.hidden;
+        let size = config.hidden_size;
         let matrix = source
-            .quantized(&config, &format!("{LAYER}.weight"), [size; 2])
+            .read_quantized(&config, &format!("{LAYER}.weight"), [size; 2])
             .map_err(|error| error.to_string())?;
-        Ok(matrix.unwrap().cut(0..size, 0..size).unwrap().values())
+        Ok(matrix
+            .unwrap()
+            .slice(0..size, 0..size)
+            .unwrap()
+            .dequantize())
     }
 }
 

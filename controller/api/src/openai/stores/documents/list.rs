@@ -5,91 +5,120 @@ use std::sync::Arc;
 
 use izar_common::blob;
 use izar_common::id::{Hash, ItemId};
-use izar_gateway::request::{Taken, query};
+use izar_gateway::request::{AuthorizedRequest, parse_query};
 use izar_inference::error::Error;
 use izar_inference::items;
 use izar_services::file_tags;
-use izar_services::knowledge::{Base, documents_of, file_of};
-use izar_state::State;
-use izar_state::items::stores::Status;
-use izar_state::items::tags::Tag;
-use izar_state::items::{Item, Kind, Window};
+use izar_services::knowledge::{KnowledgeBase, documents_of, file_of};
+use izar_state::ReplicatedState;
+use izar_state::items::knowledge_bases::DocumentStatus;
+use izar_state::items::tags::FileSearchTag;
+use izar_state::items::{ItemKind, PaginationWindow, ProjectItem};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{Handles, base, named_batch, object, status_name};
-use crate::openai::objects::{Answered, FILE, Page};
+use super::{
+    VectorStoreRouteDeps, batch_from_path, document_object, load_knowledge_base, status_name,
+};
+use crate::openai::objects::{FILE_ID_PREFIX, HandlerResult, PageQuery};
 
 #[derive(Deserialize)]
-struct Filters {
+struct DocumentListFilters {
     #[serde(rename = "filter")]
     status: Option<String>,
-    // OpenAI does not have these. Names and attributes are given as hashes, because proxies log URLs.
+    // OpenAI does not have these filters. Names and attributes are given as hashes, because proxies log URLs.
     filename_sha256: Option<Hash>,
     file_sha256: Option<Hash>,
     attribute_sha256: Option<Hash>,
     file_bytes: Option<u64>,
 }
 
-pub async fn of_store(handles: Arc<Handles>, taken: Taken) -> Answered {
-    let base = base(&handles, &taken).await?;
+pub async fn list_store_files(
+    deps: Arc<VectorStoreRouteDeps>,
+    request: AuthorizedRequest,
+) -> HandlerResult {
+    let base = load_knowledge_base(&deps, &request).await?;
     let store = &base.item;
-    let filters = Filters::of(&taken)?;
-    let key = handles.tags.key();
-    let tag = filters.tag(&handles, store);
-    let status = Status::ALL
+    let filters = DocumentListFilters::from_request(&request)?;
+    let tag_key = deps.tags.key_id();
+    let tag = filters.search_tag(&deps, store);
+    let status = DocumentStatus::ALL
         .into_iter()
         .find(|status| filters.status.as_deref() == Some(status_name(*status)));
-    let ids = |state: &State, window: &Window| match tag {
+    let next_ids = |state: &ReplicatedState, window: &PaginationWindow| match tag {
         // No document is ever `cancelled`.
         _ if filters.status.is_some() && status.is_none() => Vec::new(),
-        // A name or a content can be common in the project's other stores.
-        Some(tag) => window.sparser(
-            state.tagged_page(&store.project, key, tag, window),
-            state.store_page(store, status, window),
+        // Many files in the project's other stores can have the same name or content, so use the sparser of both
+        // indexes.
+        Some(tag) => window.sparser_page(
+            state.tagged_page(&store.project, tag_key, tag, window),
+            state.knowledge_base_page(store, status, window),
         ),
-        None => state.store_page(store, status, window),
+        None => state.knowledge_base_page(store, status, window),
     };
-    let write = |file: Item| {
-        filters.objects(
-            &handles,
+    let to_objects = |file: ProjectItem| {
+        filters.matching_objects(
+            &deps,
             &base,
-            documents_of(&handles.knowledge, store, file.id),
+            documents_of(&deps.knowledge, store, file.id),
             file,
         )
     };
-    Page::of(&taken)?
-        .list(&handles.items, &handles.tags, &taken, FILE, ids, write)
+    PageQuery::from_request(&request)?
+        .list(
+            &deps.items,
+            &deps.tags,
+            &request,
+            FILE_ID_PREFIX,
+            next_ids,
+            to_objects,
+        )
         .await
 }
 
-pub async fn of_batch(handles: Arc<Handles>, taken: Taken) -> Answered {
-    let mut by_file: BTreeMap<ItemId, Vec<Item>> = BTreeMap::new();
-    for document in named_batch(&handles, &taken).await?.1 {
+pub async fn list_batch_files(
+    deps: Arc<VectorStoreRouteDeps>,
+    request: AuthorizedRequest,
+) -> HandlerResult {
+    let mut by_file: BTreeMap<ItemId, Vec<ProjectItem>> = BTreeMap::new();
+    for document in batch_from_path(&deps, &request).await?.1 {
         by_file
             .entry(file_of(&document))
             .or_default()
             .push(document);
     }
-    let (filters, base) = (Filters::of(&taken)?, base(&handles, &taken).await?);
-    let ids = |_: &State, window: &Window| window.page(by_file.keys().copied());
-    let write = |file: Item| filters.objects(&handles, &base, by_file[&file.id].clone(), file);
-    Page::of(&taken)?
-        .list(&handles.items, &handles.tags, &taken, FILE, ids, write)
+    let (filters, base) = (
+        DocumentListFilters::from_request(&request)?,
+        load_knowledge_base(&deps, &request).await?,
+    );
+    let next_ids =
+        |_: &ReplicatedState, window: &PaginationWindow| window.page(by_file.keys().copied());
+    let to_objects =
+        |file: ProjectItem| filters.matching_objects(&deps, &base, by_file[&file.id].clone(), file);
+    PageQuery::from_request(&request)?
+        .list(
+            &deps.items,
+            &deps.tags,
+            &request,
+            FILE_ID_PREFIX,
+            next_ids,
+            to_objects,
+        )
         .await
 }
 
-impl Filters {
-    fn of(taken: &Taken) -> Result<Self, Error> {
-        let filters: Self = query(&taken.head.uri)?;
+impl DocumentListFilters {
+    fn from_request(request: &AuthorizedRequest) -> Result<Self, Error> {
+        let filters: Self = parse_query(&request.http_head.uri)?;
         if filters.file_bytes.is_some() && filters.filename_sha256.is_none() {
             return Err(Error::invalid(
                 "file_bytes",
                 "`file_bytes` needs `filename_sha256`",
             ));
         }
-        let is_status =
-            |name: &str| name == "cancelled" || Status::ALL.map(status_name).contains(&name);
+        let is_status = |name: &str| {
+            name == "cancelled" || DocumentStatus::ALL.map(status_name).contains(&name)
+        };
         if !filters.status.as_deref().is_none_or(is_status) {
             return Err(Error::invalid(
                 "filter",
@@ -99,63 +128,73 @@ impl Filters {
         Ok(filters)
     }
 
-    fn tag(&self, handles: &Handles, store: &Item) -> Option<Tag> {
-        if let Some(digest) = self.content_digest(handles, store) {
-            return Some(Tag::Content(digest));
-        }
-        let digest = |sha256| handles.tags.digest(&store.tenant, sha256);
-        let Some(name) = self.filename_sha256.map(digest) else {
-            return Some(Tag::Attribute(store.id, digest(self.attribute_sha256?)));
-        };
-        Some(
-            self.file_bytes
-                .map_or(Tag::Name(name), |bytes| Tag::NameAndSize(name, bytes)),
-        )
-    }
-
-    fn content_digest(&self, handles: &Handles, item: &Item) -> Option<Hash> {
-        Some(handles.items.digest(&item.tenant, self.file_sha256?))
-    }
-
-    /// Describes those of a file's documents that pass.
-    async fn objects(
+    fn search_tag(
         &self,
-        handles: &Handles,
-        base: &Base,
-        documents: Vec<Item>,
-        file: Item,
+        deps: &VectorStoreRouteDeps,
+        store: &ProjectItem,
+    ) -> Option<FileSearchTag> {
+        if let Some(digest) = self.content_digest(deps, store) {
+            return Some(FileSearchTag::Content(digest));
+        }
+        let digest = |sha256| deps.tags.digest(&store.tenant, sha256);
+        let Some(name) = self.filename_sha256.map(digest) else {
+            return Some(FileSearchTag::Attribute(
+                store.id,
+                digest(self.attribute_sha256?),
+            ));
+        };
+        Some(self.file_bytes.map_or(FileSearchTag::Name(name), |bytes| {
+            FileSearchTag::NameAndSize(name, bytes)
+        }))
+    }
+
+    fn content_digest(&self, deps: &VectorStoreRouteDeps, item: &ProjectItem) -> Option<Hash> {
+        Some(deps.items.digest(&item.tenant, self.file_sha256?))
+    }
+
+    /// Describes those of a file's documents that pass the filters.
+    async fn matching_objects(
+        &self,
+        deps: &VectorStoreRouteDeps,
+        base: &KnowledgeBase,
+        documents: Vec<ProjectItem>,
+        file: ProjectItem,
     ) -> Result<Vec<Value>, Error> {
         let mut objects = Vec::new();
-        if !documents.is_empty() && self.allows(handles, &file).await? {
+        if !documents.is_empty() && self.matches_file(deps, &file).await? {
             for document in documents {
-                objects.push(object(handles, base, &document).await?);
+                objects.push(document_object(deps, base, &document).await?);
             }
         }
         if let Some(status) = &self.status {
             objects.retain(|object| object["status"] == **status);
         }
-        if let Some(wanted) = self.attribute_sha256 {
+        if let Some(attribute_hash) = self.attribute_sha256 {
             objects.retain(|object| {
                 let attributes = object["attributes"].as_object().into_iter();
                 attributes
                     .flat_map(file_tags::attribute_hashes)
-                    .any(|hash| hash == wanted)
+                    .any(|hash| hash == attribute_hash)
             });
         }
         Ok(objects)
     }
 
-    async fn allows(&self, handles: &Handles, file: &Item) -> Result<bool, Error> {
-        let digest = self.content_digest(handles, file);
-        if digest.is_some_and(|digest| file.kind != Kind::File { digest })
+    async fn matches_file(
+        &self,
+        deps: &VectorStoreRouteDeps,
+        file: &ProjectItem,
+    ) -> Result<bool, Error> {
+        let digest = self.content_digest(deps, file);
+        if digest.is_some_and(|digest| file.kind != ItemKind::File { digest })
             || self.file_bytes.is_some_and(|bytes| bytes != file.bytes)
         {
             return Ok(false);
         }
-        let Some(wanted) = self.filename_sha256 else {
+        let Some(filename_hash) = self.filename_sha256 else {
             return Ok(true);
         };
-        let label: items::File = handles.items.label(file).await?;
-        Ok(blob::hash(label.name.as_bytes()) == wanted)
+        let label: items::UploadedFileLabel = deps.items.read_label(file).await?;
+        Ok(blob::hash(label.name.as_bytes()) == filename_hash)
     }
 }

@@ -1,23 +1,23 @@
 //! Changes of members, as one node sees them.
 
-use izar_state::cluster::members::Stage;
+use izar_state::cluster::members::RaftMemberStage;
 use raft::eraftpb::EntryType;
 
 use super::*;
-use crate::raft::{Member, roster};
+use crate::raft::{RaftPeer, membership};
 
-fn list(version: u64, voters: &[u64], learners: &[u64]) -> Membership {
-    let member = |id: &u64| Member {
+fn list(version: u64, voters: &[u64], learners: &[u64]) -> RaftMembership {
+    let member = |id: &u64| RaftPeer {
         id: *id,
         node: format!("c{id}").parse().unwrap(),
         address: format!("127.0.0.1:{id}").parse().unwrap(),
     };
     let members: Vec<_> = voters.iter().chain(learners).map(member).collect();
-    let mut list = roster::configured(&members, 1);
+    let mut list = membership::configured_membership(&members, 1);
     for learner in &mut list.members[voters.len()..] {
-        learner.0.stage = Stage::Joining;
+        learner.0.stage = RaftMemberStage::Joining;
     }
-    Membership { version, ..list }
+    RaftMembership { version, ..list }
 }
 
 fn leader() -> Bench {
@@ -28,26 +28,26 @@ fn leader() -> Bench {
 
 impl Bench {
     /// Returns whether the change has entered the log.
-    fn proposes(&mut self, list: Membership) -> bool {
-        let before = self.node.raw.raft.raft_log.last_index();
-        let change = Some((Bytes::from_static(b"batch"), list));
+    fn proposes(&mut self, list: RaftMembership) -> bool {
+        let before = self.node.raw_node.raft.raft_log.last_index();
+        let conf_change = Some((Bytes::from_static(b"batch"), list));
         self.step(
-            Inputs {
-                change,
-                ..Inputs::default()
+            StepInputs {
+                conf_change,
+                ..StepInputs::default()
             },
             0,
         );
         self.persist();
-        self.node.raw.raft.raft_log.last_index() > before
+        self.node.raw_node.raft.raft_log.last_index() > before
     }
 
-    fn applies(&mut self, applied: u64, list: Membership) {
+    fn applies(&mut self, applied_index: u64, list: RaftMembership) {
         self.step(
-            Inputs {
-                applied,
-                members: Some(list),
-                ..Inputs::default()
+            StepInputs {
+                applied_index,
+                membership: Some(list),
+                ..StepInputs::default()
             },
             0,
         );
@@ -60,13 +60,13 @@ impl Bench {
             index,
             ..message(MessageType::MsgAppendResponse, 1)
         };
-        !self.hears(answer).committed.is_empty()
+        !self.hears(answer).committed_entries.is_empty()
     }
 
     /// Lets the election timeout pass, and returns who is asked for a vote.
     fn canvasses(&mut self) -> Vec<u64> {
         let wait = self.node.ticks_to_wait();
-        let sent = self.step(Inputs::default(), wait).messages;
+        let sent = self.step(StepInputs::default(), wait).messages;
         let asking = sent
             .iter()
             .filter(|one| one.msg_type == MessageType::MsgRequestPreVote);
@@ -74,9 +74,17 @@ impl Bench {
         asked.into_iter().collect()
     }
 
-    fn restart(&mut self, founders: &[u64], list: Option<&Membership>) {
-        let log = Log::new(&self.disk, founders.to_vec());
-        self.node = Node::new(1, log, 0, list, TIMES, izar_config::raft::LOG_BYTES).unwrap();
+    fn restart(&mut self, founders: &[u64], list: Option<&RaftMembership>) {
+        let log = RaftLogStorage::new(&self.disk, founders.to_vec());
+        self.node = RaftNode::new(
+            1,
+            log,
+            0,
+            list,
+            TIMES,
+            izar_config::raft::DEFAULT_RAFT_LOG_BYTES,
+        )
+        .unwrap();
     }
 }
 
@@ -107,10 +115,10 @@ fn a_change_waits_until_the_previous_one_is_applied_and_learners_do_not_count() 
 fn a_leader_hands_over_before_its_removal_and_steps_down_if_it_inherits_one() {
     let mut leader = leader();
     assert!(!leader.proposes(list(1, &[2, 3], &[1])));
-    assert_eq!(leader.node.raw.raft.lead_transferee, Some(2));
+    assert_eq!(leader.node.raw_node.raft.lead_transferee, Some(2));
 
     leader.applies(1, list(2, &[2, 3], &[]));
-    assert!(!leader.node.lead.here);
+    assert!(!leader.node.known_leader.is_leader);
     assert!(leader.canvasses().is_empty());
 }
 
@@ -130,7 +138,7 @@ fn a_member_campaigns_only_after_it_has_applied_its_changes_even_after_a_restart
         follower._dir.path().join("crashed"),
     );
     std::fs::copy(file, &copy).unwrap();
-    follower.disk = Disk::open(&copy).unwrap();
+    follower.disk = RaftLogFile::open(&copy).unwrap();
     follower.restart(&[1, 2, 3], None);
     assert!(follower.canvasses().is_empty());
 
@@ -142,11 +150,11 @@ fn a_member_campaigns_only_after_it_has_applied_its_changes_even_after_a_restart
 fn a_single_voter_tells_a_learner_nothing_before_its_term_is_on_disk() {
     let mut one = bench(&[1]);
     one.restart(&[1], Some(&list(1, &[1], &[2])));
-    assert!(one.step(Inputs::default(), 2).messages.is_empty());
-    assert!(one.node.lead.here && !one.jobs[0].messages.is_empty());
+    assert!(one.step(StepInputs::default(), 2).messages.is_empty());
+    assert!(one.node.known_leader.is_leader && !one.jobs[0].messages.is_empty());
 
     let mut learner = bench(&[1]);
     learner.restart(&[1], Some(&list(1, &[2], &[1])));
     assert!(learner.canvasses().is_empty());
-    assert_eq!(learner.node.lead, Lead::default());
+    assert_eq!(learner.node.known_leader, LeaderAndTerm::default());
 }

@@ -6,11 +6,11 @@ use super::*;
 fn leader_with_backlog() -> Bench {
     let mut leader = bench(&[1, 2, 3]);
     elect(&mut leader);
-    let batch = Bytes::from(vec![0; APPEND_BYTES as usize]);
-    let inputs = Inputs {
-        unreachable: [2].into(),
+    let batch = Bytes::from(vec![0; MAX_APPEND_BYTES as usize]);
+    let inputs = StepInputs {
+        unreachable_peers: [2].into(),
         proposals: vec![batch; 100].into(),
-        ..Inputs::default()
+        ..StepInputs::default()
     };
     leader.step(inputs, 0);
     leader

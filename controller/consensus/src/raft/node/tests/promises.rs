@@ -20,11 +20,14 @@ fn heartbeat(term: u64, commit: u64) -> Message {
 
 #[test]
 fn a_heartbeat_that_counts_on_a_forgotten_acknowledgement_gets_no_answer() {
-    assert_eq!(follower().hears(heartbeat(1, 2)).forgotten, None);
+    assert_eq!(
+        follower().hears(heartbeat(1, 2)).lost_acknowledged_index,
+        None
+    );
     for (term, commit) in [(1, 3), (2, 1)] {
         let effects = follower().hears(heartbeat(term, commit));
-        assert_eq!(effects.forgotten, Some(commit));
-        assert!(effects.messages.is_empty() && effects.committed.is_empty());
+        assert_eq!(effects.lost_acknowledged_index, Some(commit));
+        assert!(effects.messages.is_empty() && effects.committed_entries.is_empty());
     }
 }
 
@@ -33,19 +36,22 @@ fn entries_that_a_later_leader_had_replaced_are_not_committed() {
     let mut follower = follower();
     follower.hears(heartbeat(2, 0));
     follower.persist();
-    assert!(follower.hears(heartbeat(2, 2)).committed.is_empty());
-    assert_eq!(follower.hears(append(2, 3, 2)).forgotten, Some(2));
+    assert!(follower.hears(heartbeat(2, 2)).committed_entries.is_empty());
+    assert_eq!(
+        follower.hears(append(2, 3, 2)).lost_acknowledged_index,
+        Some(2)
+    );
 }
 
 #[test]
 fn no_log_below_the_floor_gets_a_vote_not_even_the_own() {
     let mut follower = follower();
-    let floor = Position { index: 9, term: 1 };
+    let election_floor = LogPosition { index: 9, term: 1 };
     let ticks = follower.node.ticks_to_wait();
     let effects = follower.step(
-        Inputs {
-            floor,
-            ..Inputs::default()
+        StepInputs {
+            election_floor,
+            ..StepInputs::default()
         },
         ticks,
     );
@@ -64,12 +70,12 @@ fn no_log_below_the_floor_gets_a_vote_not_even_the_own() {
 fn a_leader_that_abstains_steps_down_and_stays_silent() {
     let mut leader = bench(&[1, 2, 3]);
     elect(&mut leader);
-    let inputs = Inputs {
-        abstains: true,
-        bulk: [append(2, 1, 0)].into(),
-        ..Inputs::default()
+    let inputs = StepInputs {
+        must_abstain: true,
+        append_messages: [append(2, 1, 0)].into(),
+        ..StepInputs::default()
     };
     let effects = leader.step(inputs, 100);
-    assert_eq!(effects.lead.unwrap().leader, 0);
+    assert_eq!(effects.leader_change.unwrap().leader_id, 0);
     assert!(effects.messages.is_empty() && leader.jobs.is_empty());
 }

@@ -1,51 +1,57 @@
-//! Turns the fields of a grid into rows and cells, and marks a head that its merged cells show.
+//! Turns the cells of a grid into table rows, and marks the header rows that merged cells reveal.
 
 use std::ops::Range;
 
 use hayro_interpret::kurbo::Rect;
-use izar_filter::NumberKind;
+use izar_filter::PiiKind;
 
-use super::super::fragment::Fragment;
-use super::super::spans::{self, Piece};
-use super::super::value::{self, Kind};
-use super::{Field, Grid};
-use crate::document::gaps::{Gap, Gaps};
-use crate::document::table::{Cell, Row};
-use crate::document::wrapped;
+use super::super::cell_value::{self, CellValueKind};
+use super::super::fragment::TableFragment;
+use super::super::spans::{self, LayoutPiece};
+use super::{BorderGrid, GridCell};
+use crate::document::table::{TableCell, TableRow};
+use crate::document::warnings::{WarningCollector, WarningKind};
+use crate::document::wrapped_pii;
 
-/// The most rows of a head.
-const LEVELS: usize = 5;
+/// The most rows of a table header.
+const MAX_HEADER_ROWS: usize = 5;
 
-impl Grid {
-    /// A form has several tables in one frame. One ends where the columns change altogether.
-    pub(super) fn tables(
+impl BorderGrid {
+    /// A form has several tables in one frame. A table ends where the columns change altogether.
+    pub(super) fn build_tables(
         &self,
-        fields: Vec<Field>,
+        grid_cells: Vec<GridCell>,
         shades: &[Rect],
-        gaps: &mut Gaps,
-    ) -> Vec<Piece> {
+        warnings: &mut WarningCollector,
+    ) -> Vec<LayoutPiece> {
         let area = self.area();
         let is_partial =
             |shade: &&Rect| shade.overlaps(area) && shade.height() < 0.9 * area.height();
         let shades: Vec<_> = shades.iter().filter(is_partial).copied().collect();
-        let Some(&Piece { size, order, .. }) = fields.iter().flat_map(|field| &field.lines).next()
+        let Some(&LayoutPiece {
+            size, draw_order, ..
+        }) = grid_cells
+            .iter()
+            .flat_map(|grid_cell| &grid_cell.lines)
+            .next()
         else {
             return Vec::new();
         };
 
-        let mut rows = vec![Row::default(); self.ys.len() - 1];
-        let (mut merged, mut full) = (Vec::new(), Vec::new());
-        for field in fields {
-            let span = field.rows.clone();
+        let mut rows = vec![TableRow::default(); self.row_edges.len() - 1];
+        let (mut merged_cells, mut full_columns) = (Vec::new(), Vec::new());
+        for grid_cell in grid_cells {
+            let span = grid_cell.rows.clone();
             if span.len() > 1 {
-                merged.push((field.columns.start, span.clone()));
+                merged_cells.push((grid_cell.columns.start, span.clone()));
             }
-            let is_open =
-                |line: &Piece| self.is_full(&field, line) && !line.text.ends_with(['。', '.']);
-            if span.end == rows.len() && field.lines.last().is_some_and(is_open) {
-                full.push(field.columns.start);
+            let is_open = |line: &LayoutPiece| {
+                self.is_line_full(&grid_cell, line) && !line.text.ends_with(['。', '.'])
+            };
+            if span.end == rows.len() && grid_cell.lines.last().is_some_and(is_open) {
+                full_columns.push(grid_cell.columns.start);
             }
-            let cell = self.cell(field, &shades, gaps);
+            let cell = self.build_cell(grid_cell, &shades, warnings);
             rows[span]
                 .iter_mut()
                 .for_each(|row| row.cells.push(cell.clone()));
@@ -56,33 +62,38 @@ impl Grid {
 
         let mut tables = Vec::new();
         let mut start = 0;
-        for part in rows.chunk_by(|above, below| !have_other_columns(above, below)) {
-            let end = start + part.len();
-            let within = |(column, rows): &(usize, Range<usize>)| {
+        for table_rows in rows.chunk_by(|above, below| !have_different_columns(above, below)) {
+            let end = start + table_rows.len();
+            let relative_to_table = |(column, rows): &(usize, Range<usize>)| {
                 (start <= rows.start && rows.end <= end)
                     .then(|| (*column, rows.start - start..rows.end - start))
             };
-            let mut fragment = Fragment {
-                merged: merged.iter().filter_map(within).collect(),
-                full: full.clone(),
-                ..Fragment::default()
+            let mut fragment = TableFragment {
+                row_spans: merged_cells.iter().filter_map(relative_to_table).collect(),
+                full_columns: full_columns.clone(),
+                ..TableFragment::default()
             };
-            fragment.table.rows = part.to_vec();
-            mark_head(&mut fragment.table.rows);
-            tables.push(Piece {
-                area: Rect::new(area.x0, self.ys[start], area.x1, self.ys[end]),
+            fragment.table.rows = table_rows.to_vec();
+            mark_header_rows(&mut fragment.table.rows);
+            tables.push(LayoutPiece {
+                area: Rect::new(area.x0, self.row_edges[start], area.x1, self.row_edges[end]),
                 size,
-                order: order + start,
+                draw_order: draw_order + start,
                 table: Some(fragment),
-                ..Piece::default()
+                ..LayoutPiece::default()
             });
             start = end;
         }
         tables
     }
 
-    fn cell(&self, field: Field, shades: &[Rect], gaps: &mut Gaps) -> Cell {
-        let lines = &field.lines;
+    fn build_cell(
+        &self,
+        grid_cell: GridCell,
+        shades: &[Rect],
+        warnings: &mut WarningCollector,
+    ) -> TableCell {
+        let lines = &grid_cell.lines;
         let is_bold = !lines.is_empty() && lines.iter().all(|line| line.is_bold);
         let is_shaded = lines.first().is_some_and(|line| {
             shades
@@ -90,86 +101,93 @@ impl Grid {
                 .any(|shade| shade.contains(line.area.center()))
         });
         let texts: Vec<_> = lines.iter().map(|line| &*line.text).collect();
-        let text = if let Some((NumberKind::Email, address)) = wrapped::join(&texts) {
+        let text = if let Some((PiiKind::Email, address)) = wrapped_pii::join(&texts) {
             address
-        } else if self.is_wrapped(&field) {
-            // They may as well be two numbers that each fill the cell.
-            let is_digits = |line: &Piece| line.text.bytes().all(|byte| byte.is_ascii_digit());
+        } else if self.is_wrapped_number(&grid_cell) {
+            // The lines may also be two numbers that each fill the cell.
+            let is_digits =
+                |line: &LayoutPiece| line.text.bytes().all(|byte| byte.is_ascii_digit());
             let is_doubtful = lines
                 .iter()
                 .all(|line| is_digits(line) && line.text.len() == lines[0].text.len());
             if is_doubtful {
-                gaps.add_page(Gap::Layout);
+                warnings.add_page(WarningKind::UnclearLayout);
             }
             texts.join(if is_doubtful { " " } else { "" })
         } else {
-            let paragraphs = spans::paragraphs(field.lines, self.xs[field.columns.end]);
+            let paragraphs = spans::join_into_paragraphs(
+                grid_cell.lines,
+                self.column_edges[grid_cell.columns.end],
+            );
             let texts: Vec<_> = paragraphs
                 .iter()
                 .map(|paragraph| &*paragraph.text)
                 .collect();
             texts.join(" ")
         };
-        Cell {
+        TableCell {
             is_bold,
             is_shaded,
-            ..Cell::new(field.columns.start, field.columns.len(), &text)
+            ..TableCell::new(grid_cell.columns.start, grid_cell.columns.len(), &text)
         }
     }
 }
 
 /// Whether each row has a border that the other lacks, and they are not just out of line.
-fn have_other_columns(one: &Row, other: &Row) -> bool {
-    let has_own_border = |one: &Row, other: &Row| {
+fn have_different_columns(one: &TableRow, other: &TableRow) -> bool {
+    let has_own_border = |one: &TableRow, other: &TableRow| {
         one.cells.iter().any(|cell| {
             let start = cell.columns.start;
             other
-                .at(start)
-                .is_some_and(|theirs| theirs.columns.start != start)
+                .cell_at(start)
+                .is_some_and(|second_ends| second_ends.columns.start != start)
         })
     };
-    let ends = |row: &Row| {
+    let ends = |row: &TableRow| {
         row.cells
             .iter()
             .map(|cell| cell.columns.end)
             .collect::<Vec<_>>()
     };
-    let (own, theirs) = (ends(one), ends(other));
-    let shared = own
+    let (first_ends, second_ends) = (ends(one), ends(other));
+    let shared = first_ends
         .iter()
-        .filter(|end| theirs.binary_search(end).is_ok())
+        .filter(|end| second_ends.binary_search(end).is_ok())
         .count();
-    own.len() != theirs.len()
+    first_ends.len() != second_ends.len()
         && has_own_border(one, other)
         && has_own_border(other, one)
-        && 2 * shared <= own.len().max(theirs.len())
-        && shared < own.len().min(theirs.len()) - usize::from(own.len() > 3 && theirs.len() > 3)
+        && 2 * shared <= first_ends.len().max(second_ends.len())
+        && shared
+            < first_ends.len().min(second_ends.len())
+                - usize::from(first_ends.len() > 3 && second_ends.len() > 3)
 }
 
-/// Marks the rows above the first numbers, if they have one corner, or an empty one, and the last of them
-/// names each column.
-fn mark_head(rows: &mut [Row]) {
-    let is_data = |row: &Row| {
+/// Marks the rows above the first numbers as the header, if they share one corner cell or the corner is empty, and the
+/// last of these rows names each column.
+fn mark_header_rows(rows: &mut [TableRow]) {
+    let is_data = |row: &TableRow| {
         let cells = row.cells[1..].iter().filter(|cell| !cell.text.is_empty());
-        value::are_values(cells.map(|cell| (Kind::of(&cell.text), &*cell.text)))
+        cell_value::are_values(cells.map(|cell| (CellValueKind::of(&cell.text), &*cell.text)))
     };
-    let is_lone = |row: &Row| row.cells.iter().skip(1).all(|cell| cell.text.is_empty());
-    let start = rows.iter().take_while(|row| is_lone(row)).count();
+    let has_only_label = |row: &TableRow| row.cells.iter().skip(1).all(|cell| cell.text.is_empty());
+    let start = rows.iter().take_while(|row| has_only_label(row)).count();
     let Some(first) = rows.get(start) else { return };
 
     let mut end = start + 1;
     while let [above, row, _, ..] = &rows[end - 1..]
-        && end - start < LEVELS
-        && !is_lone(row)
+        && end - start < MAX_HEADER_ROWS
+        && !has_only_label(row)
     {
-        let (corner, own) = (&above.cells[0].text, &row.cells[0].text);
-        let is_divided = |cell: &Cell| {
+        let (corner, first_text) = (&above.cells[0].text, &row.cells[0].text);
+        let is_divided = |cell: &TableCell| {
             !cell.text.is_empty()
                 && row
-                    .at(cell.columns.start)
+                    .cell_at(cell.columns.start)
                     .is_some_and(|below| below.columns.end < cell.columns.end)
         };
-        let has_corner = corner == own || own.is_empty() || (corner.is_empty() && !is_data(row));
+        let has_corner =
+            corner == first_text || first_text.is_empty() || (corner.is_empty() && !is_data(row));
         if !has_corner || !above.cells[1..].iter().any(is_divided) {
             break;
         }
@@ -177,7 +195,7 @@ fn mark_head(rows: &mut [Row]) {
     }
     let has_numbers = rows[end..]
         .iter()
-        .find(|row| !is_lone(row))
+        .find(|row| !has_only_label(row))
         .is_some_and(is_data);
     let has_corner = end - start > 1 || first.cells[0].text.is_empty();
     let is_complete = rows[end - 1].cells[1..]
@@ -186,6 +204,6 @@ fn mark_head(rows: &mut [Row]) {
     if has_numbers && has_corner && !is_data(first) && (is_complete || end - start > 1) {
         rows[start..end]
             .iter_mut()
-            .for_each(|row| row.is_head = true);
+            .for_each(|row| row.is_header = true);
     }
 }

@@ -1,7 +1,7 @@
 //! Headings, sentences and watermarks across the pages of a PDF, and what is drawn in place of text.
 
-use super::{Format, chinese, file, lines, table, text};
-use crate::document::{Scans, read};
+use super::{DocumentFormat, chinese, file, lines, table, text};
+use crate::document::{ScanPolicy, read};
 
 const BODY: &str = "Take it with food, and never more than once a day.";
 
@@ -11,7 +11,9 @@ fn styled(font: &str, y: usize, words: &str) -> String {
 
 /// Each paragraph with its page and its heading.
 fn cited(file: &[u8]) -> Vec<String> {
-    let paragraphs = read(Format::Pdf, Scans::Omit, file).unwrap().paragraphs;
+    let paragraphs = read(DocumentFormat::Pdf, ScanPolicy::Omit, file)
+        .unwrap()
+        .paragraphs;
     let cite = |one: &crate::document::Paragraph| {
         format!("{} {}|{}", one.page.unwrap(), one.heading, one.text)
     };
@@ -70,7 +72,7 @@ fn a_numbered_paragraph_ends_the_heading_before_it_and_a_list_has_none() {
     let drawn: String = (0..6)
         .map(|row| chinese(700 - 30 * row, page[row]))
         .collect();
-    let read = lines(Format::Pdf, file(&[&drawn], ""));
+    let read = lines(DocumentFormat::Pdf, file(&[&drawn], ""));
     assert_eq!(read[0], format!("{}|{}", page[0], page[1]));
     assert_eq!(read[1..], page[2..]);
 }
@@ -117,12 +119,12 @@ fn a_watermark_stays_apart_but_pale_values_stay_in_their_cells() {
     for watermark in [tiles, text(160, 688, "004217")] {
         let page = format!("{} .8 g {watermark}", table(&rows, true));
         assert_eq!(
-            lines(Format::Pdf, file(&[&page], "")),
+            lines(DocumentFormat::Pdf, file(&[&page], "")),
             [records[0], records[1], "004217"]
         );
     }
     let page = table(&rows, true).replace("(800) Tj", ".8 g (800) Tj 0 g");
-    assert_eq!(lines(Format::Pdf, file(&[&page], "")), records);
+    assert_eq!(lines(DocumentFormat::Pdf, file(&[&page], "")), records);
 }
 
 #[test]
@@ -135,7 +137,7 @@ fn drawn_boxes_show_which_answer_is_ticked() {
         ("122 701 5 5 re f", "☐ yes ☑ no"),
     ] {
         assert_eq!(
-            lines(Format::Pdf, file(&[&(boxes.clone() + mark)], "")),
+            lines(DocumentFormat::Pdf, file(&[&(boxes.clone() + mark)], "")),
             [expected]
         );
     }
@@ -145,13 +147,13 @@ fn drawn_boxes_show_which_answer_is_ticked() {
 fn gbk_in_a_simple_font_is_decoded_or_counted() {
     let gbk = "BT /G 10 Tf 70 700 Td <c3bfc8d5cfdeb6eeceaa3530d4aa> Tj ET ".to_owned();
     let file = file(&[&(gbk + &text(70, 670, BODY))], "");
-    assert_eq!(lines(Format::Pdf, &file)[0], "每日限额为50元");
+    assert_eq!(lines(DocumentFormat::Pdf, &file)[0], "每日限额为50元");
 
     let page = "BT /G 10 Tf 70 700 Td <c3bfc8d5cfdeb6eeceaacee5d4aaa1a3> Tj ET ".to_owned()
         + &text(70, 670, BODY);
     let unnamed = edited(super::file(&[&page], ""), "#CB#CE#CC#E5", "Font00000001");
     assert_eq!(
-        lines(Format::Pdf, unnamed).last().unwrap(),
+        lines(DocumentFormat::Pdf, unnamed).last().unwrap(),
         "!unmapped_characters 16"
     );
 }
@@ -190,7 +192,7 @@ fn a_warning_lists_more_pages_than_its_message() {
     let typed = text(70, 700, BODY);
     let mut pages = [super::SCAN; 13];
     pages[0] = &typed;
-    let warning = &read(Format::Pdf, Scans::Omit, &file(&pages, ""))
+    let warning = &read(DocumentFormat::Pdf, ScanPolicy::Omit, &file(&pages, ""))
         .unwrap()
         .warnings[0];
     assert_eq!(warning.pages, Vec::from_iter(2..=13));

@@ -2,7 +2,7 @@
 
 use rand::prelude::*;
 
-use super::{Format, chinese, file, lines, table, text};
+use super::{DocumentFormat, chinese, file, lines, table, text};
 
 const ROW: usize = 16;
 
@@ -151,7 +151,7 @@ fn random_table(random: &mut StdRng) -> (Sheet, Vec<String>) {
 fn figures_get_their_whole_names_with_any_borders() {
     for seed in 0..150 {
         let (sheet, expected) = random_table(&mut StdRng::seed_from_u64(seed));
-        let read = lines(Format::Pdf, file(&[&sheet.page], ""));
+        let read = lines(DocumentFormat::Pdf, file(&[&sheet.page], ""));
         assert_eq!(
             read, expected,
             "seed {seed}, {:?}, indent {}",
@@ -176,7 +176,7 @@ fn numbers_can_be_names_and_can_be_as_close_as_words() {
         "Child      16    17    19",
         "Adult       8     9    10",
     ]);
-    let read = lines(Format::Pdf, file(&[&page], ""));
+    let read = lines(DocumentFormat::Pdf, file(&[&page], ""));
     assert_eq!(read[0], "Age: Infant; 0.25: 800; 0.50: 1,040; 0.75: 1,120");
     assert_eq!(read.len(), 3);
 }
@@ -192,7 +192,7 @@ fn details_above_a_head_and_words_below_it_name_nothing() {
         "  its salts",
         "Copper         2           1",
     ]);
-    let read = lines(Format::Pdf, file(&[&page], ""));
+    let read = lines(DocumentFormat::Pdf, file(&[&page], ""));
     let expected = [
         "Drug: Zinc; Adult: Ask; Child: Avoid",
         "Drug: Iron; Adult: 40; Child: 20",
@@ -209,7 +209,7 @@ fn columns_that_share_a_name_get_a_warning() {
         "Zinc    10      20",
         "Iron    30      40",
     ]);
-    let read = lines(Format::Pdf, file(&[&page], ""));
+    let read = lines(DocumentFormat::Pdf, file(&[&page], ""));
     assert!(read.contains(&"!unclear_layout 1".to_owned()), "{read:?}");
 }
 
@@ -225,7 +225,7 @@ fn a_table_beside_prose_takes_none_of_it() {
     for row in 0..5 {
         page += &text(230, 700 - 12 * row, "and then the nurse writes it all down");
     }
-    let read = lines(Format::Pdf, file(&[&page], ""));
+    let read = lines(DocumentFormat::Pdf, file(&[&page], ""));
     let row = "Drug: Iron; Adult: 40; Child: 20".to_owned();
     assert!(read.contains(&row), "{read:?}");
 }
@@ -238,7 +238,7 @@ fn a_drawn_row_stays_whole_unless_its_lines_are_records() {
         for (x, name, cell) in [(74, "date", first), (74 + width, "sum", second)] {
             page += &(text(x, 705, name) + &text(x, 688, cell[0]) + &text(x, 676, cell[1]));
         }
-        lines(Format::Pdf, file(&[&page], ""))
+        lines(DocumentFormat::Pdf, file(&[&page], ""))
     };
     assert_eq!(
         read(40, ["2025-", "03-01"], ["12500", "00.00"]),
@@ -267,7 +267,7 @@ fn an_invoice_has_its_names_and_its_items_in_one_box() {
         "item: paper; price: 100.00; tax: 13.00",
         "item: total; price: 100.00; tax: 13.00",
     ];
-    assert_eq!(lines(Format::Pdf, file(&[&page], "")), expected);
+    assert_eq!(lines(DocumentFormat::Pdf, file(&[&page], "")), expected);
 }
 
 #[test]
@@ -279,7 +279,7 @@ fn a_head_names_the_rows_of_a_grid_that_does_not_touch_it() {
         "drug: zinc; adult: 10; child: 5",
         "drug: iron; adult: 40; child: 20",
     ];
-    assert_eq!(lines(Format::Pdf, file(&[&page], "")), expected);
+    assert_eq!(lines(DocumentFormat::Pdf, file(&[&page], "")), expected);
 }
 
 #[test]
@@ -306,7 +306,7 @@ fn a_title_a_unit_and_a_merged_cell_reach_the_rows_on_the_next_page() {
             format!("Table 2: Limits > 单位：毫克|group: banned; drug: {drug}; dose: 40")
         });
         assert_eq!(
-            lines(Format::Pdf, file(&[&pages[0], &pages[1]], "")),
+            lines(DocumentFormat::Pdf, file(&[&pages[0], &pages[1]], "")),
             expected
         );
     }
@@ -323,7 +323,7 @@ fn a_row_that_a_page_break_cuts_is_whole_on_both_pages() {
     ];
     let rows = rows.map(|row| row.split(',').map(String::from).collect::<Vec<_>>());
     let read = lines(
-        Format::Pdf,
+        DocumentFormat::Pdf,
         file(&[&table(&rows[..3], true), &table(&rows[3..], true)], ""),
     );
     assert_eq!(
@@ -341,7 +341,7 @@ fn a_table_in_one_box_of_a_form_is_read_as_a_table() {
     ]);
     page += &(text(70, 720, "Buyer: Li") + &text(170, 720, "Seller: Wu"));
     page += "66 714 100 18 re 166 714 100 18 re 66 660 200 54 re S";
-    let read = lines(Format::Pdf, file(&[&page], ""));
+    let read = lines(DocumentFormat::Pdf, file(&[&page], ""));
     assert_eq!(read[2], "item: ink; price: 50.00; tax: 6.50");
 }
 
@@ -352,6 +352,6 @@ fn an_empty_column_does_not_lend_its_name_to_the_next() {
         "paper                  1    10.00",
         "ink                    2    20.00",
     ]);
-    let read = lines(Format::Pdf, file(&[&page], ""));
+    let read = lines(DocumentFormat::Pdf, file(&[&page], ""));
     assert_eq!(read.last().unwrap(), "item: ink; count: 2; sum: 20.00");
 }

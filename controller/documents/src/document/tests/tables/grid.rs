@@ -5,15 +5,15 @@
 
 use std::fmt::Write;
 
-use crate::document::Format;
+use crate::document::DocumentFormat;
 use crate::document::tests::{lines, office, pdf};
 
-pub const FORMATS: [Format; 5] = [
-    Format::Html,
-    Format::Docx,
-    Format::Xlsx,
-    Format::Csv,
-    Format::Pdf,
+pub const FORMATS: [DocumentFormat; 5] = [
+    DocumentFormat::Html,
+    DocumentFormat::Docx,
+    DocumentFormat::Xlsx,
+    DocumentFormat::Csv,
+    DocumentFormat::Pdf,
 ];
 
 /// A cell that is not merged into another one.
@@ -34,13 +34,13 @@ struct Grid<'a> {
 }
 
 /// Returns what is read from the table in a format.
-pub fn read(format: Format, table: &str) -> Vec<String> {
+pub fn read(format: DocumentFormat, table: &str) -> Vec<String> {
     let grid = Grid::new(table);
     let file = match format {
-        Format::Html => grid.html().into_bytes(),
-        Format::Docx => office::docx(&grid.word(), &[]),
-        Format::Xlsx => office::xlsx(&grid.sheet()),
-        Format::Csv => grid.csv().into_bytes(),
+        DocumentFormat::Html => grid.html().into_bytes(),
+        DocumentFormat::Docx => office::docx(&grid.word(), &[]),
+        DocumentFormat::Xlsx => office::xlsx(&grid.sheet()),
+        DocumentFormat::Csv => grid.csv().into_bytes(),
         _ => pdf::file(&[&grid.page()], ""),
     };
     lines(format, file)

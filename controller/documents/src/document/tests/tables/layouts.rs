@@ -3,7 +3,7 @@
 use rand::prelude::*;
 
 use super::grid::{self, FORMATS};
-use crate::document::Format;
+use crate::document::DocumentFormat;
 
 /// The first are usual names of columns, and the others are not.
 const CORNERS: [&str; 4] = ["Drug", "Item", "Compound", "Branch"];
@@ -32,7 +32,7 @@ fn no_value_gets_a_wrong_name_in_silence_and_emphasized_heads_give_exactly_their
             let lines = grid::read(format, &table);
             let context = format!("seed {seed}, {format:?}\n{table}\n{lines:#?}");
             let is_warned = lines.iter().any(|line| line.starts_with('!'));
-            let is_exact = !layout.emphasis.is_empty() && format != Format::Csv;
+            let is_exact = !layout.emphasis.is_empty() && format != DocumentFormat::Csv;
             assert!(!(is_exact && is_warned), "{context}");
             for (value, name, section) in &layout.values {
                 let (heading, given) =

@@ -1,7 +1,7 @@
 //! What each format has of its own to say about a table.
 
 use super::grid;
-use crate::document::Format;
+use crate::document::DocumentFormat;
 use crate::document::tests::{lines, office};
 
 #[test]
@@ -13,13 +13,16 @@ fn the_title_and_unit_above_a_table_head_only_its_rows() {
         .concat()
         + &grid::word("!a|b\n1|2")
         + &paragraph("Next.");
-    assert_eq!(lines(Format::Docx, office::docx(&body, &[])), expected);
+    assert_eq!(
+        lines(DocumentFormat::Docx, office::docx(&body, &[])),
+        expected
+    );
 
     let rows = "<tr><th>a<th>b<tr><td>1<td>2</table>Next.";
     for start in ["<p><b>Loans</b><table>", "<table><caption>Loans</caption>"] {
         let page = format!("<p>See below.{start}{rows}");
         assert_eq!(
-            lines(Format::Html, page),
+            lines(DocumentFormat::Html, page),
             ["See below.", "Loans|a: 1; b: 2", "Next."]
         );
     }
@@ -33,7 +36,10 @@ fn the_style_of_a_table_makes_its_head_bold() {
         let start = format!("<tbl><tblPr><tblStyle val='s'/><tblLook {look}/></tblPr>");
         let body = grid::word("10|20\n5|7").replace("<tbl>", &start);
         assert_eq!(
-            lines(Format::Docx, office::docx(&body, &[("styles", styles)]))[0],
+            lines(
+                DocumentFormat::Docx,
+                office::docx(&body, &[("styles", styles)])
+            )[0],
             expected
         );
     }
@@ -43,7 +49,10 @@ fn the_style_of_a_table_makes_its_head_bold() {
         row(10, 20),
         row(5, 7)
     );
-    assert_eq!(lines(Format::Pptx, office::pptx(&slide)), ["10: 5; 20: 7"]);
+    assert_eq!(
+        lines(DocumentFormat::Pptx, office::pptx(&slide)),
+        ["10: 5; 20: 7"]
+    );
 }
 
 #[test]
@@ -51,7 +60,7 @@ fn borders_that_miss_each_other_slightly_part_the_same_columns() {
     let widths = "<tbl><tblGrid><gridCol w='2000'/><gridCol w='15'/><gridCol w='2000'/></tblGrid>";
     let body = grid::word("!a|b|<\n1|<|2").replace("<tbl>", widths);
     assert_eq!(
-        lines(Format::Docx, office::docx(&body, &[])),
+        lines(DocumentFormat::Docx, office::docx(&body, &[])),
         ["a: 1; b: 2"]
     );
 }
@@ -102,6 +111,6 @@ fn the_fields_of_a_csv_stay_in_their_columns() {
             ],
         ),
     ] {
-        assert_eq!(lines(Format::Csv, csv), expected, "{csv}");
+        assert_eq!(lines(DocumentFormat::Csv, csv), expected, "{csv}");
     }
 }

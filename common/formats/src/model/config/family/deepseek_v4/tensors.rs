@@ -1,12 +1,12 @@
 //! The tensors of DeepSeek-V4 and V4.1. Their canonical names are the vendor's.
 
-use super::V4;
-use crate::model::config::tensors::List;
-use crate::model::config::{Compression, Config, LayerSpec, Residual};
-use crate::model::gguf::Place;
+use super::DEEPSEEK_V4;
+use crate::model::config::tensors::TensorSpecList;
+use crate::model::config::{DecoderConfig, KvCompressionSpec, LayerSpec, ResidualKind};
+use crate::model::gguf::GgufTensorRef;
 
 /// The names that ggml changes, without layer and `.weight`.
-const NAMES: &[(&str, &str)] = &[
+const V4_GGML_TENSOR_NAMES: &[(&str, &str)] = &[
     ("embed", "token_embd"),
     ("head", "output"),
     ("norm", "output_norm"),
@@ -45,121 +45,137 @@ const NAMES: &[(&str, &str)] = &[
 ];
 
 /// The names within one expert, and ggml's for all experts together.
-const EXPERT: &[(&str, &str)] = &[
+const V4_GGML_EXPERT_NAMES: &[(&str, &str)] = &[
     ("w1", "ffn_gate_exps"),
     ("w3", "ffn_up_exps"),
     ("w2", "ffn_down_exps"),
 ];
 
-impl List {
-    pub(super) fn deepseek_v4(&mut self, config: &Config) {
-        let Residual::HyperConnections(residual) = config.residual else {
+impl TensorSpecList {
+    pub(super) fn add_deepseek_v4(&mut self, config: &DecoderConfig) {
+        let ResidualKind::HyperConnections(residual) = config.residual else {
             unreachable!("V4 has hyper-connections")
         };
-        let hidden = config.hidden;
+        let hidden_size = config.hidden_size;
         let streams = residual.streams;
-        self.add("embed.weight".into(), &[config.vocabulary, hidden]);
-        if !config.tied {
-            self.add("head.weight".into(), &[config.vocabulary, hidden]);
+        self.add("embed.weight".into(), &[config.vocab_size, hidden_size]);
+        if !config.has_tied_embeddings {
+            self.add("head.weight".into(), &[config.vocab_size, hidden_size]);
         }
-        self.v4_output("", config, streams);
+        self.add_v4_output("", config, streams);
         for (index, layer) in config.layers.iter().enumerate() {
-            self.v4_layer(&format!("layers.{index}"), config, streams, layer);
+            self.add_v4_layer(&format!("layers.{index}"), config, streams, layer);
         }
         if let Some(engram) = &config.engram {
             for table in &engram.tables {
                 let name = |part| format!("layers.{}.engram.{part}", table.layer);
                 self.add(
                     name("wkv.weight"),
-                    &[(streams + 1) * hidden, engram.columns() * engram.dim],
+                    &[
+                        (streams + 1) * hidden_size,
+                        engram.columns() * engram.head_dim,
+                    ],
                 );
-                self.add(name("q_weight"), &[streams, hidden]);
-                self.add(name("k_weight"), &[streams, hidden]);
+                self.add(name("q_weight"), &[streams, hidden_size]);
+                self.add(name("k_weight"), &[streams, hidden_size]);
             }
         }
     }
 
-    /// Adds what turns the streams into the input of the output layer.
-    pub(super) fn v4_output(&mut self, prefix: &str, config: &Config, streams: usize) {
-        let hidden = config.hidden;
-        self.add(format!("{prefix}norm.weight"), &[hidden]);
-        if *config.family == V4 {
-            self.mixer(&format!("{prefix}hc_head"), [streams, streams * hidden], 1);
+    /// Adds the tensors that turn the residual streams into the input of the LM head.
+    pub(super) fn add_v4_output(&mut self, prefix: &str, config: &DecoderConfig, streams: usize) {
+        let hidden_size = config.hidden_size;
+        self.add(format!("{prefix}norm.weight"), &[hidden_size]);
+        if *config.family == DEEPSEEK_V4 {
+            self.add_hyper_connection(
+                &format!("{prefix}hc_head"),
+                [streams, streams * hidden_size],
+                1,
+            );
         }
     }
 
-    pub(super) fn v4_layer(
+    pub(super) fn add_v4_layer(
         &mut self,
         name: &str,
-        config: &Config,
+        config: &DecoderConfig,
         streams: usize,
         layer: &LayerSpec,
     ) {
-        let hidden = config.hidden;
+        let hidden_size = config.hidden_size;
         for block in ["attn", "ffn"] {
-            let shape = [(2 + streams) * streams, streams * hidden];
-            self.mixer(&format!("{name}.hc_{block}"), shape, 3);
-            self.add(format!("{name}.{block}_norm.weight"), &[hidden]);
+            let shape = [(2 + streams) * streams, streams * hidden_size];
+            self.add_hyper_connection(&format!("{name}.hc_{block}"), shape, 3);
+            self.add(format!("{name}.{block}_norm.weight"), &[hidden_size]);
         }
-        self.windowed(&format!("{name}.attn"), config, layer);
-        self.feed_forward(&format!("{name}.ffn"), config, layer);
+        self.add_windowed_attention(&format!("{name}.attn"), config, layer);
+        self.add_feed_forward(&format!("{name}.ffn"), config, layer);
     }
 
-    fn mixer(&mut self, name: &str, shape: [usize; 2], scales: usize) {
+    fn add_hyper_connection(&mut self, name: &str, shape: [usize; 2], scales: usize) {
         self.add(format!("{name}_fn"), &shape);
         self.add(format!("{name}_base"), &shape[..1]);
         self.add(format!("{name}_scale"), &[scales]);
     }
 
-    fn windowed(&mut self, name: &str, config: &Config, spec: &LayerSpec) {
-        let sizes = spec.windowed().expect("every layer of V4 has a window");
-        let layer = &sizes.compression;
-        let (hidden, dim) = (config.hidden, spec.head_dim());
-        let (width, ranks) = (spec.heads * dim, sizes.output_groups * sizes.output_rank);
+    fn add_windowed_attention(&mut self, name: &str, config: &DecoderConfig, spec: &LayerSpec) {
+        let attention = spec.windowed().expect("every layer of V4 has a window");
+        let compression = &attention.compression;
+        let (hidden_size, head_dim) = (config.hidden_size, spec.head_dim());
+        let (width, ranks) = (
+            spec.heads * head_dim,
+            attention.output_groups * attention.output_lora_rank,
+        );
         let weight = |part| format!("{name}.{part}.weight");
-        self.add(weight("wq_a"), &[sizes.q_rank, hidden]);
-        self.add(weight("q_norm"), &[sizes.q_rank]);
-        self.add(weight("wq_b"), &[width, sizes.q_rank]);
-        self.add(weight("wkv"), &[dim, hidden]);
-        self.add(weight("kv_norm"), &[dim]);
+        self.add(weight("wq_a"), &[attention.q_lora_rank, hidden_size]);
+        self.add(weight("q_norm"), &[attention.q_lora_rank]);
+        self.add(weight("wq_b"), &[width, attention.q_lora_rank]);
+        self.add(weight("wkv"), &[head_dim, hidden_size]);
+        self.add(weight("kv_norm"), &[head_dim]);
         self.add(format!("{name}.attn_sink"), &[spec.heads]);
-        self.add(weight("wo_a"), &[ranks, width / sizes.output_groups]);
-        self.add(weight("wo_b"), &[hidden, ranks]);
-        if layer.compresses {
-            self.compressor(&format!("{name}.compressor"), config, layer, dim);
+        self.add(weight("wo_a"), &[ranks, width / attention.output_groups]);
+        self.add(weight("wo_b"), &[hidden_size, ranks]);
+        if compression.compresses {
+            self.add_compressor(&format!("{name}.compressor"), config, compression, head_dim);
         }
         let Some(indexer) = spec.indexer else {
             return;
         };
-        self.indexer(name, config, indexer, sizes.q_rank);
-        if *config.family == V4 {
-            self.compressor(
+        self.add_indexer(name, config, indexer, attention.q_lora_rank);
+        if *config.family == DEEPSEEK_V4 {
+            self.add_compressor(
                 &format!("{name}.indexer.compressor"),
                 config,
-                layer,
-                indexer.dim,
+                compression,
+                indexer.head_dim,
             );
-        } else if layer.compresses {
-            self.add(weight("indexer.wk"), &[indexer.dim, dim]);
-            self.add(weight("indexer.k_norm"), &[indexer.dim]);
+        } else if compression.compresses {
+            self.add(weight("indexer.wk"), &[indexer.head_dim, head_dim]);
+            self.add(weight("indexer.k_norm"), &[indexer.head_dim]);
         }
     }
 
-    fn compressor(&mut self, name: &str, config: &Config, layer: &Compression, dim: usize) {
-        let width = layer.groups() * dim;
-        self.add(format!("{name}.wkv.weight"), &[width, config.hidden]);
+    fn add_compressor(
+        &mut self,
+        name: &str,
+        config: &DecoderConfig,
+        compression: &KvCompressionSpec,
+        dim: usize,
+    ) {
+        let width = compression.groups() * dim;
+        self.add(format!("{name}.wkv.weight"), &[width, config.hidden_size]);
         self.add(format!("{name}.norm.weight"), &[dim]);
-        if layer.ratio > 1 {
-            self.add(format!("{name}.wgate.weight"), &[width, config.hidden]);
-            if *config.family == V4 {
-                self.add(format!("{name}.ape"), &[layer.ratio, width]);
+        if compression.ratio > 1 {
+            self.add(format!("{name}.wgate.weight"), &[width, config.hidden_size]);
+            if *config.family == DEEPSEEK_V4 {
+                self.add(format!("{name}.ape"), &[compression.ratio, width]);
             }
         }
     }
 }
 
 /// Finds where ggml stores a tensor.
-pub fn place(canonical: &str) -> Option<Place> {
+pub fn locate(canonical: &str) -> Option<GgufTensorRef> {
     let find = |names: &[(&str, &'static str)], part| {
         names
             .iter()
@@ -171,8 +187,8 @@ pub fn place(canonical: &str) -> Option<Place> {
         .strip_prefix("layers.")
         .and_then(|rest| rest.split_once('.'))
     else {
-        return Some(Place {
-            name: format!("{}.weight", find(NAMES, stem)?),
+        return Some(GgufTensorRef {
+            name: format!("{}.weight", find(V4_GGML_TENSOR_NAMES, stem)?),
             expert: None,
         });
     };
@@ -180,15 +196,18 @@ pub fn place(canonical: &str) -> Option<Place> {
         .strip_prefix("ffn.experts.")
         .and_then(|rest| rest.split_once('.'))
     {
-        Some((expert, part)) => (find(EXPERT, part)?, Some(expert.parse().ok()?)),
-        None => (find(NAMES, part).unwrap_or(part), None),
+        Some((expert, part)) => (
+            find(V4_GGML_EXPERT_NAMES, part)?,
+            Some(expert.parse().ok()?),
+        ),
+        None => (find(V4_GGML_TENSOR_NAMES, part).unwrap_or(part), None),
     };
     let suffix = if part.ends_with(".bias") {
         "bias"
     } else {
         "weight"
     };
-    Some(Place {
+    Some(GgufTensorRef {
         name: format!("blk.{layer}.{name}.{suffix}"),
         expert,
     })

@@ -1,0 +1,181 @@
+//! Matrices on a GPU that keep the codes, scales and column order (GPTQ's act-order) of a quantized checkpoint.
+
+use burn::tensor::DType;
+use cubecl::prelude::*;
+use izar_formats::model::quantized::{QUANT_BLOCK_SIZE, QuantCodeType, QuantizedMatrix};
+use izar_formats::model::weights::RawDtype;
+
+use super::check::KernelCheckKey;
+use super::gpu::{Gpu, GpuBuffer, grid};
+use super::matrix::{GpuMatrix, WeightEncoding};
+use crate::{LinearInput, PackedWeightFormat, WeightRow, ledger};
+
+/// The input that each column of the weights multiplies. With padding, there are more columns than inputs.
+#[derive(Debug, Clone)]
+pub struct InputPermutation {
+    /// `[matrices, columns]`.
+    pub(super) sources: GpuBuffer,
+    pub(super) inputs: usize,
+}
+
+/// The expert of each row, and the first expert of the stack. With `None`, rows go round-robin to the matrices.
+type RowExperts<'a> = Option<(&'a GpuBuffer, usize)>;
+
+impl GpuMatrix {
+    /// See [`crate::DeviceOps::linear_from_quantized`].
+    pub fn from_quantized(gpu: &Gpu, matrix: &QuantizedMatrix, bias: Option<Vec<f32>>) -> Self {
+        let shape @ [outputs, columns] = [matrix.rows(), matrix.columns()];
+        let spans = matrix.group_ranges();
+        let group_size = matrix
+            .scheme
+            .uniform_group_size(|size| spans.iter().all(|span| span.start.is_multiple_of(size)));
+        let scales_and_offsets = |output| {
+            let factor_of = matrix.scales_of_row(output);
+            (0..columns)
+                .step_by(group_size)
+                .map(move |column| factor_of(column).scale_and_offset())
+        };
+        let fill_row = |output, codes: &mut [u8], factors: &mut [[f32; 2]]| {
+            codes.copy_from_slice(matrix.row(output).0);
+            factors
+                .iter_mut()
+                .zip(scales_and_offsets(output))
+                .for_each(|(to, line)| *to = line);
+        };
+        let gpu_matrix = match matrix.scheme.code {
+            // Tensor cores take nibbles only in whole blocks.
+            QuantCodeType::Integer(4) if group_size >= QUANT_BLOCK_SIZE => Self::from_integers(
+                gpu,
+                WeightEncoding::Nibbles(group_size),
+                shape,
+                fill_row,
+                bias,
+            ),
+            QuantCodeType::Integer(_) => Self::from_integers(
+                gpu,
+                WeightEncoding::Bytes(group_size),
+                shape,
+                fill_row,
+                bias,
+            ),
+            QuantCodeType::E4m3 => {
+                let scales: Vec<_> = (0..outputs)
+                    .flat_map(scales_and_offsets)
+                    .map(|[scale, _]| scale)
+                    .collect();
+                let row_groups = columns.div_ceil(group_size);
+                let row = |output| WeightRow::Raw {
+                    number: RawDtype::E4m3,
+                    bytes: matrix.row(output).0,
+                    scales: &scales[output * row_groups..][..row_groups],
+                    group_size,
+                };
+                Self::new(gpu, PackedWeightFormat::F16, shape, row, bias)
+            }
+        };
+
+        // An expert whose columns happen to be in order must match the others in its stack.
+        let identity = || {
+            matrix
+                .scheme
+                .needs_permutation(columns)
+                .then(|| (0..columns as u32).collect())
+        };
+        let permutation =
+            matrix
+                .permutation
+                .clone()
+                .or_else(identity)
+                .map(|sources| InputPermutation {
+                    sources: gpu.upload(u32::as_bytes(&sources)),
+                    inputs: matrix.inputs(),
+                });
+        Self {
+            permutation,
+            ..gpu_matrix
+        }
+    }
+
+    /// Permutes the input like the columns of the weights, if they are permuted. With `topk_ids`, that makes a row for
+    /// each pair of a row and an expert.
+    pub(super) fn permute_input(&self, x: LinearInput, topk_ids: RowExperts<'_>) -> LinearInput {
+        let Some(permutation) = &self.permutation else {
+            return x;
+        };
+        let gpu = &self.gpu;
+        let check = || {
+            let indexes = gpu.upload_words((0..permutation.inputs as u32).collect());
+            let matrices = gpu.upload_words((0..self.matrices as u32).collect());
+            let permuted = self.launch_permute(permutation, &indexes, Some((&matrices, 0)));
+            match gpu.read(&permuted) == gpu.read(&permutation.sources) {
+                true => Ok(()),
+                false => Err("they are in other places".to_owned()),
+            }
+        };
+        if let Err(reason) = gpu.check_once(KernelCheckKey::InputPermutation(self.inputs), check) {
+            gpu.abort_step(format!("reordering {} inputs", permutation.inputs), reason);
+        }
+
+        let x = match x.norm {
+            Some(_) => gpu.norm_and_cast(x, DType::F32),
+            None => GpuBuffer::from_tensor(x.rows),
+        };
+        let out = self.launch_permute(permutation, &x, topk_ids);
+        let rows = out.bytes / 4 / self.inputs;
+        gpu.wrap(out, [rows, self.inputs]).into()
+    }
+
+    fn launch_permute(
+        &self,
+        permutation: &InputPermutation,
+        x: &GpuBuffer,
+        topk_ids: RowExperts<'_>,
+    ) -> GpuBuffer {
+        let gpu = &self.gpu;
+        let input_rows = x.bytes / 4 / permutation.inputs;
+        let rows = topk_ids.map_or(input_rows, |(topk_ids, _)| topk_ids.bytes / 4);
+        let out = gpu.empty(rows * self.inputs);
+        ledger::record_traffic(x.bytes + out.bytes, out.bytes);
+        reorder::launch(
+            &gpu.client,
+            grid(rows, self.inputs.div_ceil(gpu.block_dim().x as usize), 1),
+            gpu.block_dim(),
+            x.arg(),
+            permutation.sources.arg(),
+            // Without `topk_ids`, this argument is ignored.
+            topk_ids.map_or(x, |(topk_ids, _)| topk_ids).arg(),
+            out.arg(),
+            u32::from(topk_ids.is_some()),
+            topk_ids.map_or(0, |(_, first)| first),
+            self.matrices,
+            rows / input_rows,
+            permutation.inputs,
+            self.inputs,
+        );
+        out
+    }
+}
+
+#[cube(launch)]
+fn reorder(
+    x: &[u32],
+    sources: &[u32],
+    topk_ids: &[u32],
+    out: &mut [u32],
+    has_topk_ids: u32,
+    first_expert: usize,
+    matrices: usize,
+    repeats: usize,
+    inputs: usize,
+    columns: usize,
+) {
+    let row = CUBE_POS_X as usize;
+    let column = (CUBE_POS_Y * CUBE_DIM + UNIT_POS) as usize;
+    let expert = select(has_topk_ids == 1, topk_ids[row] as usize, row % matrices);
+    // The rows for experts on other GPUs are never read.
+    let matrix = (expert.max(first_expert) - first_expert).min(matrices - 1);
+    if column < columns {
+        let source = sources[matrix * columns + column] as usize;
+        out[row * columns + column] = x[row / repeats * inputs + source];
+    }
+}

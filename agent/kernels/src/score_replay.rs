@@ -1,0 +1,214 @@
+//! Lets a test replay a reference model's top-k scores, so that another model selects the same experts and keys. Only
+//! tests record or replay scores, and the part for GPUs exists only in builds for tests.
+//!
+//! Where two scores are nearly equal, any rounding can change a top-k selection, and with it the rest of a sequence. A
+//! comparison could then not tell rounding from a fault. So the reference's scores are
+//! [recorded](RecordedScores::record), and in a model that [replays](ScoreReplay) them, each score that is near the
+//! reference's is replaced by it. Any other score stays, so a wrong router or indexer still selects wrongly. The top-k
+//! code itself is the usual one.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use izar_common::wire::agent::ComputeDevice;
+
+/// The scores of all routers and indexers in one step, for each of its rows.
+#[derive(Debug, Default)]
+pub struct RecordedScores(BTreeMap<ScorerId, Vec<Vec<f32>>>);
+
+/// Makes a model replay recorded scores. The CUDA graphs that are captured meanwhile read its memory, so use a newly
+/// loaded model, and drop the model first. Only one may exist for GPUs at a time.
+pub struct ScoreReplay {
+    targets: Arc<ReplayTargets>,
+    device: ComputeDevice,
+}
+
+/// The kind of module that computes scores for a top-k selection.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum ScorerKind {
+    Router,
+    Indexer,
+}
+
+/// Identifies a scorer within a step: the routers before it, and its number among the indexers since the last router,
+/// or 0 for a router. A plain count would not do, because a CPU skips V4's indexers while they drop no key.
+pub(crate) type ScorerId = (usize, usize);
+
+/// Counts the scorers that a model has run in a step.
+#[derive(Debug, Default)]
+pub(crate) struct ScorerCursor {
+    routers: usize,
+    indexers: usize,
+}
+
+/// The scores that a replay expects of all scorers.
+pub(crate) struct ReplayTargets {
+    pub by_scorer: BTreeMap<ScorerId, ExpectedScores>,
+    routers: usize,
+}
+
+/// The reference's scores of one scorer. A row that had nothing to select has none.
+pub(crate) struct ExpectedScores {
+    pub rows: Vec<Vec<f32>>,
+    pub tolerance: f32,
+}
+
+/// Records or replays the scores of one scorer on the CPU, from any thread that computes them.
+pub(crate) struct ScoreHook(Option<(ScoreHookMode, ScorerId)>);
+
+#[derive(Clone)]
+enum ScoreHookMode {
+    Record(Arc<Mutex<RecordedScores>>),
+    /// With the recorded row that each row of the step repeats.
+    Replay(Arc<ReplayTargets>, Arc<[usize]>),
+}
+
+thread_local! {
+    /// Tests run side by side, so a step on the CPU is known by the thread that started it.
+    static CURRENT_STEP: RefCell<Option<(ScoreHookMode, ScorerCursor)>> = const { RefCell::new(None) };
+}
+
+impl RecordedScores {
+    /// Records one step on the CPU, which must want the logits of all its rows.
+    pub fn record<T>(step: impl FnOnce() -> T) -> (T, Self) {
+        let scores = Arc::new(Mutex::new(Self::default()));
+        let result = run_with_mode(ScoreHookMode::Record(scores.clone()), step);
+        let mut scores = scores.lock().expect("the step has not panicked");
+        (result, std::mem::take(&mut *scores))
+    }
+}
+
+impl ScoreReplay {
+    /// A score counts as near within `relative_tolerance` times the largest one of its router or indexer.
+    pub fn new(scores: &RecordedScores, relative_tolerance: f32, device: ComputeDevice) -> Self {
+        let expect = |(scorer_id, rows): (&ScorerId, &Vec<Vec<f32>>)| {
+            let magnitudes = rows.iter().flatten().map(|score| score.abs());
+            let expected = ExpectedScores {
+                tolerance: relative_tolerance * magnitudes.fold(0.0, f32::max),
+                rows: rows.clone(),
+            };
+            (*scorer_id, expected)
+        };
+        let targets = ReplayTargets {
+            by_scorer: scores.0.iter().map(expect).collect(),
+            routers: scores.0.keys().filter(|scorer_id| scorer_id.1 == 0).count(),
+        };
+        Self {
+            targets: Arc::new(targets),
+            device,
+        }
+    }
+
+    /// Runs a step whose rows repeat these recorded `rows`. It must want the logits of all of them.
+    pub fn run_step<T>(&self, rows: &[usize], step: impl FnOnce() -> T) -> T {
+        if self.device == ComputeDevice::Cpu {
+            return run_with_mode(
+                ScoreHookMode::Replay(self.targets.clone(), rows.into()),
+                step,
+            );
+        }
+        #[cfg(feature = "cuda-tests")]
+        crate::cuda::score_replay::prepare(&self.targets, rows);
+        step()
+    }
+}
+
+#[cfg(feature = "cuda-tests")]
+impl Drop for ScoreReplay {
+    fn drop(&mut self) {
+        if self.device != ComputeDevice::Cpu {
+            crate::cuda::score_replay::finish();
+        }
+    }
+}
+
+impl ReplayTargets {
+    /// Like [`ScorerCursor::advance`]. It wraps around after the last router, because a GPU repeats steps.
+    pub fn advance(&self, cursor: &mut ScorerCursor, scorer: ScorerKind) -> ScorerId {
+        cursor.routers %= self.routers.max(1);
+        cursor.advance(scorer)
+    }
+}
+
+impl ScorerCursor {
+    /// Returns the id of the next scorer.
+    fn advance(&mut self, scorer: ScorerKind) -> ScorerId {
+        let routers = self.routers;
+        match scorer {
+            ScorerKind::Router => (self.routers, self.indexers) = (routers + 1, 0),
+            ScorerKind::Indexer => self.indexers += 1,
+        }
+        (routers, self.indexers)
+    }
+}
+
+impl ScoreHook {
+    /// Call it once for each scorer, on the thread that runs the step.
+    pub fn for_scorer(scorer: ScorerKind) -> Self {
+        CURRENT_STEP.with_borrow_mut(|step| {
+            Self(step.as_mut().map(|(mode, cursor)| {
+                let scorer_id = match &*mode {
+                    ScoreHookMode::Record(_) => cursor.advance(scorer),
+                    ScoreHookMode::Replay(targets, _) => targets.advance(cursor, scorer),
+                };
+                (mode.clone(), scorer_id)
+            }))
+        })
+    }
+
+    /// Records or replaces the scores of a row.
+    pub fn record_or_replace(&self, row: usize, scores: &mut [f32]) {
+        match &self.0 {
+            Some((ScoreHookMode::Record(recorded), scorer_id)) => {
+                let mut recorded = recorded.lock().expect("the step has not panicked");
+                let rows = recorded.0.entry(*scorer_id).or_default();
+                rows.resize(rows.len().max(row + 1), Vec::new());
+                rows[row] = scores.to_vec();
+            }
+            Some((ScoreHookMode::Replay(targets, rows), scorer_id)) => {
+                if let Some(expected) = targets.by_scorer.get(scorer_id) {
+                    for (score, reference) in scores.iter_mut().zip(expected.row(rows[row])) {
+                        if (*score - reference).abs() <= expected.tolerance {
+                            *score = *reference;
+                        }
+                    }
+                }
+            }
+            None => {}
+        }
+    }
+}
+
+impl ExpectedScores {
+    pub fn row(&self, row: usize) -> &[f32] {
+        self.rows.get(row).map_or(&[], Vec::as_slice)
+    }
+}
+
+fn run_with_mode<T>(mode: ScoreHookMode, step: impl FnOnce() -> T) -> T {
+    CURRENT_STEP.set(Some((mode, ScorerCursor::default())));
+    let result = step();
+    CURRENT_STEP.set(None);
+    result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_score_near_the_reference_is_replaced() {
+        let route = |scores: &[f32]| {
+            let (hook, mut scores) = (ScoreHook::for_scorer(ScorerKind::Router), scores.to_vec());
+            for (row, scores) in scores.chunks_mut(2).enumerate() {
+                hook.record_or_replace(row, scores);
+            }
+            scores
+        };
+        let (_, scores) = RecordedScores::record(|| route(&[1.0, 2.0, 9.9, 10.0]));
+        let replay = ScoreReplay::new(&scores, 0.1, ComputeDevice::Cpu);
+        assert_eq!(replay.run_step(&[1], || route(&[10.2, 8.0])), [9.9, 8.0]);
+        assert_eq!(route(&[10.2, 8.0]), [10.2, 8.0], "outside of a step");
+    }
+}

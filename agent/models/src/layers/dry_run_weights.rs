@@ -1,0 +1,36 @@
+//! The weights of a [dry run](izar_kernels::dry_run): zeros, which take no memory because nothing touches them.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+use izar_formats::model::Error;
+use izar_formats::model::weights::{RawMatrix, WeightSource};
+
+/// A matrix's name without its numbers, and its shape.
+type MatrixSignature = (String, [usize; 2]);
+
+/// Like [`WeightSource::read_raw`], but returns zeros. Only the first matrix with each signature is read, for its
+/// format.
+pub fn read_raw(
+    source: &WeightSource,
+    name: &str,
+    shape: [usize; 2],
+) -> Result<Option<RawMatrix>, Error> {
+    static MATRIX_TEMPLATES: Mutex<BTreeMap<MatrixSignature, Option<RawMatrix>>> =
+        Mutex::new(BTreeMap::new());
+    let zeroed = |raw: &RawMatrix| RawMatrix {
+        bytes: vec![0; raw.bytes.len()],
+        scales: vec![0.0; raw.scales.len()],
+        ..*raw
+    };
+    let signature = (name.replace(char::is_numeric, ""), shape);
+    let mut templates = MATRIX_TEMPLATES
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
+    if let Some(known) = templates.get(&signature) {
+        return Ok(known.as_ref().map(zeroed));
+    }
+    let matrix = source.read_raw(name, shape)?;
+    templates.insert(signature, matrix.as_ref().map(zeroed));
+    Ok(matrix)
+}

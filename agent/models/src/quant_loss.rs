@@ -1,0 +1,146 @@
+//! Warns when quantization to the deployment's format loses much of a matrix.
+//!
+//! Scales are f16, so very small weights vanish. And neighbouring columns share a scale, so a column vanishes beside
+//! much larger ones. That matters if its input is as much larger, but not if training has left it unused. So the *loss*
+//! is the relative error of a matmul whose inputs are independent and have their expected magnitudes. It is estimated
+//! from a few rows, which adds little to the time of loading.
+
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use izar_kernels::cpu::pack::PackedWeights;
+use izar_kernels::startup::{self, StartupEvent};
+use izar_kernels::{DeviceOps, PackedWeightFormat, dry_run};
+
+/// The rows of a matrix from which its loss is estimated.
+const SAMPLED_WEIGHT_ROWS: usize = 32;
+
+/// A prime that spreads the sampled rows over a matrix, and over the channels of its heads.
+const SAMPLED_ROW_STRIDE: usize = 1_000_003;
+
+/// The largest losses without a warning. An ordinary matrix loses 0.6% in int8, and 8% in int4;
+/// the worst of SmolLM2-135M loses three times as much.
+const MAX_QUANT_LOSS: f64 = 0.04;
+const MAX_INT4_QUANT_LOSS: f64 = 0.35;
+
+/// The most warnings of a process. A large model has tens of thousands of matrices.
+const MAX_QUANT_WARNINGS: usize = 8;
+
+static QUANT_WARNING_COUNT: AtomicUsize = AtomicUsize::new(0);
+
+/// Some rows of a matrix.
+struct WeightSample {
+    /// `[rows, inputs]`.
+    weights: Vec<f32>,
+    inputs: usize,
+}
+
+/// Checks `weights`, `[outputs, inputs]`. `input_magnitudes` is called only if they could matter. Without them, all
+/// columns count as equally important.
+pub(crate) fn check(
+    ops: &DeviceOps,
+    name: &str,
+    format: PackedWeightFormat,
+    weights: &[f32],
+    inputs: usize,
+    input_magnitudes: impl FnOnce() -> Option<Vec<f32>>,
+) {
+    let is_exact = format == PackedWeightFormat::F32 || weights.is_empty();
+    if is_exact || dry_run::is_on() || QUANT_WARNING_COUNT.load(Relaxed) >= MAX_QUANT_WARNINGS {
+        return;
+    }
+    let sample = WeightSample::from_matrix(weights, inputs);
+    if sample.excessive_loss(format, None).is_none() {
+        return;
+    }
+    let magnitudes = input_magnitudes();
+    let loss_in = |format| sample.excessive_loss(format, magnitudes.as_deref());
+    let Some(loss) = loss_in(format) else { return };
+
+    let remedy = match (
+        loss_in(PackedWeightFormat::Int8),
+        loss_in(PackedWeightFormat::F16),
+    ) {
+        (None, _) if format == PackedWeightFormat::Int4 => "int8",
+        _ if ops.has_gpu() && format != PackedWeightFormat::F16 => "native",
+        (_, None) => "f16",
+        (_, Some(_)) => "f32",
+    };
+    let format = format!("{format:?}").to_lowercase();
+    QUANT_WARNING_COUNT.fetch_add(1, Relaxed);
+    startup::report(StartupEvent::Warning(format!(
+        "rounding to {format} changes the results of {name} by about {:.0}%: deploy with --quant {remedy}",
+        100.0 * loss
+    )));
+}
+
+/// Like [`check`], for inputs that are taken to have equal magnitudes.
+pub(crate) fn check_with_uniform_inputs(
+    ops: &DeviceOps,
+    name: &str,
+    format: PackedWeightFormat,
+    weights: &[f32],
+    inputs: usize,
+) {
+    check(ops, name, format, weights, inputs, || {
+        Some(vec![1.0; inputs])
+    });
+}
+
+impl WeightSample {
+    fn from_matrix(weights: &[f32], inputs: usize) -> Self {
+        let outputs = weights.len() / inputs;
+        let row = |index| &weights[index * SAMPLED_ROW_STRIDE % outputs * inputs..][..inputs];
+        let rows: Vec<_> = (0..SAMPLED_WEIGHT_ROWS.min(outputs)).map(row).collect();
+        Self {
+            weights: rows.concat(),
+            inputs,
+        }
+    }
+
+    /// Returns the loss, at most 1, if it is above the format's limit.
+    fn excessive_loss(
+        &self,
+        format: PackedWeightFormat,
+        input_magnitudes: Option<&[f32]>,
+    ) -> Option<f64> {
+        let mut squared_error = 0.0;
+        let mut squared_total = 0.0;
+        for (input, [weights, errors]) in self.column_squares(format).into_iter().enumerate() {
+            let importance = match input_magnitudes {
+                Some(magnitudes) => f64::from(magnitudes[input]).powi(2),
+                None if weights > 0.0 => 1.0 / weights,
+                None => 0.0,
+            };
+            squared_error += importance * errors;
+            squared_total += importance * weights;
+        }
+        // An overflow gives NaN, which `min` replaces.
+        let loss = f64::sqrt(squared_error / squared_total).min(1.0);
+        let limit = if format == PackedWeightFormat::Int4 {
+            MAX_INT4_QUANT_LOSS
+        } else {
+            MAX_QUANT_LOSS
+        };
+        (squared_total > 0.0 && loss > limit).then_some(loss)
+    }
+
+    /// For each column, the sums of squares of its weights and of their errors.
+    fn column_squares(&self, format: PackedWeightFormat) -> Vec<[f64; 2]> {
+        let rows = self.weights.len() / self.inputs;
+        let quantized =
+            PackedWeights::from_rows(format, &self.weights, rows, self.inputs).unpacked();
+        let mut columns = vec![[0.0; 2]; self.inputs];
+        for (exact, quantized) in self
+            .weights
+            .chunks(self.inputs)
+            .zip(quantized.chunks(self.inputs))
+        {
+            for (column, (exact, quantized)) in columns.iter_mut().zip(exact.iter().zip(quantized))
+            {
+                column[0] += f64::from(*exact).powi(2);
+                column[1] += f64::from(exact - quantized).powi(2);
+            }
+        }
+        columns
+    }
+}

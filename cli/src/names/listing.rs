@@ -1,0 +1,136 @@
+//! Lists the existing resources of one kind, so that a command can say whether it created or changed something.
+//!
+//! The listing only shapes messages. It therefore waits for no quorum, and a listing that fails stops no command.
+
+use izar_client::admin::AdminClient;
+use serde::Serialize;
+use serde_json::Value;
+
+/// A kind of resource that has names and a listing in the admin API.
+#[derive(Debug, Clone, Copy)]
+pub struct ResourceKind {
+    /// What stands before its name in a sentence.
+    noun: &'static str,
+    path: &'static str,
+    /// A JSON pointer to the listing's rows.
+    rows_pointer: &'static str,
+    /// The fields of a row that hold a name, or a list of names.
+    name_fields: &'static [&'static str],
+}
+
+/// The rows of a listing; `None` if it could not be read.
+pub struct ResourceListing {
+    kind: ResourceKind,
+    rows: Option<Vec<Value>>,
+}
+
+#[rustfmt::skip]
+impl ResourceKind {
+    pub const AGENT: Self = Self::new("agent", "agents", "/agents", &["agent"]);
+    pub const ALIAS: Self = Self::new("alias", "deployments", "/deployments", &["aliases"]);
+    pub const CONTROLLER: Self = Self::new("controller", "controllers", "/controllers", &["node"]);
+    pub const DEPLOYMENT: Self = Self::new("deployment", "deployments", "/deployments", &["name"]);
+    pub const GUARD: Self = Self::new("the guard of", "guards", "/guards", &["project"]);
+    pub const LEGAL_HOLD: Self = Self::new("legal hold", "audit/holds", "/holds", &["name"]);
+    pub const HOSTED_MODEL: Self = Self::new("hosted model", "providers", "", &["models"]);
+    pub const API_KEY: Self = Self::new("key", "keys", "/keys", &["id", "access_key"]);
+    pub const MODEL: Self = Self::new("model", "models", "/models", &["name"]);
+    pub const PROJECT: Self = Self::new("project", "projects", "/projects", &["id"]);
+    pub const PROVIDER: Self = Self::new("provider", "providers", "", &["name"]);
+    pub const ROUTE: Self = Self::new("route", "routes", "", &["name"]);
+    pub const ALERT_RULE: Self = Self::new("rule", "alerts/rules", "", &["name"]);
+    pub const TENANT: Self = Self::new("tenant", "tenants", "/tenants", &["id"]);
+    pub const WORD_LIST: Self = Self::new("the word list of", "filters", "/filters", &["project"]);
+}
+
+impl ResourceKind {
+    pub async fn list(self, admin: &AdminClient) -> ResourceListing {
+        let listing = admin.get(&format!("/v1/{}?stale=true", self.path)).await;
+        let rows = |mut listing: Value| {
+            listing
+                .pointer_mut(self.rows_pointer)?
+                .as_array_mut()
+                .map(std::mem::take)
+        };
+        ResourceListing {
+            kind: self,
+            rows: listing.ok().and_then(rows),
+        }
+    }
+
+    const fn new(
+        noun: &'static str,
+        path: &'static str,
+        rows_pointer: &'static str,
+        name_fields: &'static [&'static str],
+    ) -> Self {
+        Self {
+            noun,
+            path,
+            rows_pointer,
+            name_fields,
+        }
+    }
+
+    fn names(self, row: &Value) -> impl Iterator<Item = &str> {
+        let values = self
+            .name_fields
+            .iter()
+            .flat_map(move |field| match &row[*field] {
+                Value::Array(several) => several.as_slice(),
+                one => std::slice::from_ref(one),
+            });
+        values.filter_map(Value::as_str)
+    }
+}
+
+impl ResourceListing {
+    pub fn was_read(&self) -> bool {
+        self.rows.is_some()
+    }
+
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.rows().flat_map(|row| self.kind.names(row))
+    }
+
+    pub fn rows(&self) -> impl Iterator<Item = &Value> {
+        self.rows.iter().flatten()
+    }
+
+    pub fn find(&self, name: &str) -> Option<&Value> {
+        self.rows()
+            .find(|row| self.kind.names(row).any(|row_name| row_name == name))
+    }
+
+    /// The line that says what a command has done since this listing. `new_row` is the row after the command.
+    pub fn describe_outcome(&self, name: &str, new_row: &impl Serialize) -> String {
+        let noun = self.kind.noun;
+        match self.find(name) {
+            None if self.rows.is_none() => format!("saved {noun} {name}\n"),
+            None => format!("created {noun} {name}\n"),
+            Some(old_row)
+                if serde_json::to_value(new_row).is_ok_and(|new_row| new_row == *old_row) =>
+            {
+                format!("{noun} {name} is unchanged\n")
+            }
+            Some(_) => format!("changed {noun} {name}\n"),
+        }
+    }
+
+    /// Warns if a name is new, and close to a listed one.
+    pub fn warn_if_similar(&self, name: &str) {
+        if self.find(name).is_none() {
+            super::warn_if_similar(self.kind.noun, name, self.names());
+        }
+    }
+
+    /// Warns if `create` was given a name that existed already.
+    pub fn warn_if_exists(&self, name: &str) {
+        if self.find(name).is_some() {
+            let noun = self.kind.noun;
+            eprintln!(
+                "warning: {noun} {name} exists already; the given options were applied to it"
+            );
+        }
+    }
+}

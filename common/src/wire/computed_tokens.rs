@@ -1,0 +1,48 @@
+//! How many tokens an agent has computed for some turns, on a stream that the leader opens to it.
+//! The leader asks about turns whose controllers never reported that. Needs level 4.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Tagged, WireMessage};
+use crate::id::TurnId;
+
+/// The most turns in one request.
+pub const MAX_TURNS_PER_QUERY: usize = 512;
+
+/// An agent reports a turn as active for this long after it last had a job's stream, because the turn's controller may
+/// be moving the job to another worker.
+pub const ACTIVE_TURN_GRACE_PERIOD: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ComputedTokensRequest(pub Tagged<ComputedTokensQuery>);
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ComputedTokensQuery {
+    pub turns: Vec<TurnId>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ComputedTokensResponse(pub Tagged<ComputedTokenCounts>);
+
+/// What one agent knows about the requested turns.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ComputedTokenCounts {
+    /// The agent knows every job that it has had within this time.
+    pub remembers_ms: u64,
+    /// Turns that may still get more tokens.
+    pub active: Vec<TurnId>,
+    /// A turn, one of its choices, and the most tokens that the choice had when one of its jobs ended.
+    pub ended: Vec<(TurnId, u32, u32)>,
+}
+
+impl WireMessage for ComputedTokensRequest {
+    const MESSAGE_TYPE: u16 = 40;
+    const MAX_PAYLOAD_BYTES: usize = MAX_TURNS_PER_QUERY * 64;
+}
+
+impl WireMessage for ComputedTokensResponse {
+    const MESSAGE_TYPE: u16 = 41;
+    const MAX_PAYLOAD_BYTES: usize = 1 << 20;
+}

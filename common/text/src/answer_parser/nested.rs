@@ -1,0 +1,81 @@
+//! The arguments of MiniMax M3: elements that are named after them, and nest for objects and arrays.
+
+use serde_json::Value;
+
+use super::elements::{allowed_types, reachable_schemas, to_json_value};
+
+/// What every tag begins with.
+const MINIMAX_TAG_PREFIX: &str = "]<]minimax[>[<";
+pub const INVOKE_END_TAG: &str = "]<]minimax[>[</invoke>";
+/// Elements below this depth are read as if they stood beside their parent.
+const MAX_ELEMENT_DEPTH: u32 = 64;
+
+type XmlTagIterator<'a> = dyn Iterator<Item = (&'a str, &'a str)> + 'a;
+
+/// Turns the elements of a call into a JSON object.
+pub fn arguments_to_json(text: &str, schema: &Value) -> String {
+    let mut tags = text
+        .split(MINIMAX_TAG_PREFIX)
+        .skip(1)
+        .filter_map(|tag| tag.split_once('>'));
+    object_to_json(&parse_children(&mut tags, schema, schema, 0))
+}
+
+/// Reads up to the parent's closing tag. Returns names with their values as JSON.
+fn parse_children<'a>(
+    tags: &mut XmlTagIterator<'a>,
+    schema: &Value,
+    root_schema: &Value,
+    depth: u32,
+) -> Vec<(&'a str, String)> {
+    let schemas = reachable_schemas(schema, root_schema);
+    let mut children = Vec::new();
+    while depth < MAX_ELEMENT_DEPTH
+        && let Some((name, text)) = tags.next()
+        && !name.starts_with('/')
+    {
+        let mut candidates = schemas.iter().flat_map(|schema| {
+            [
+                &schema["properties"][name],
+                &schema["prefixItems"][children.len()],
+                &schema["items"],
+                &schema["additionalProperties"],
+            ]
+        });
+        let child_schema = candidates
+            .find(|child_schema| child_schema.is_object())
+            .unwrap_or(&Value::Null);
+        let inner = parse_children(tags, child_schema, root_schema, depth + 1);
+        children.push((
+            name,
+            element_to_json(text, &inner, &allowed_types(child_schema, root_schema)),
+        ));
+    }
+    children
+}
+
+fn element_to_json(text: &str, children: &[(&str, String)], types: &[&str]) -> String {
+    let (may_be_array, may_be_object) = (types.contains(&"array"), types.contains(&"object"));
+    let is_empty_container = text.trim().is_empty() && (may_be_array || may_be_object);
+    if children.is_empty() && !is_empty_container {
+        return to_json_value(text, types);
+    }
+    let has_items = children.iter().all(|(name, _)| *name == "item");
+    let is_array = if may_be_array == may_be_object {
+        has_items
+    } else {
+        may_be_array
+    };
+    if !is_array {
+        return object_to_json(children);
+    }
+    let items: Vec<&str> = children.iter().map(|(_, item)| &**item).collect();
+    format!("[{}]", items.join(", "))
+}
+
+fn object_to_json(children: &[(&str, String)]) -> String {
+    let members = children
+        .iter()
+        .map(|(name, value)| format!("{}: {value}", Value::from(*name)));
+    format!("{{{}}}", members.collect::<Vec<_>>().join(", "))
+}

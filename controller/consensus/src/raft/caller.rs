@@ -1,0 +1,54 @@
+//! Attaches the caller's authority to every command that a request handler proposes, so that `apply` checks the
+//! caller's key.
+//!
+//! The API's endpoints and the admin API's guard run every handler inside [`on_behalf_of`], so a new
+//! route or command cannot forget it. A task that a handler spawns does not inherit the caller.
+
+use izar_common::clock::wall_ms;
+use izar_common::wire::{Tagged, level};
+use izar_state::access::authority::CallerAuthority;
+use izar_state::command::{AdminCallEffect, Command, CommandRejection};
+
+tokio::task_local! {
+    static CALLER_AUTHORITY: Option<CallerAuthority>;
+}
+
+/// Runs `work`, whose proposals take effect only while `authority` holds. `None` is the admin socket.
+pub fn on_behalf_of<F: Future>(
+    authority: Option<CallerAuthority>,
+    work: F,
+) -> impl Future<Output = F::Output> {
+    CALLER_AUTHORITY.scope(authority, work)
+}
+
+/// The command to propose in place of `command`.
+pub(super) fn attach_caller(
+    command: Command,
+    state: &izar_state::SharedState,
+) -> Result<Command, CommandRejection> {
+    let Ok(Some(authority)) = CALLER_AUTHORITY.try_with(Clone::clone) else {
+        return Ok(command);
+    };
+    // These are the controller's own records. A handler only triggers them early.
+    if matches!(command, Command::Audit(_) | Command::CloseTurn { .. }) {
+        return Ok(command);
+    }
+    let now_ms = wall_ms();
+    if state.read(izar_state::ReplicatedState::usable_level) >= level::FEATURE_LEVEL_3 {
+        return Ok(Command::Authorized {
+            authority: Tagged(authority),
+            now_ms,
+            command: command.into(),
+        });
+    }
+
+    // Members below feature level 3 cannot check the authority in `apply`, so check it here, as late as possible.
+    match &command {
+        Command::Administer {
+            effect: AdminCallEffect::Local { .. } | AdminCallEffect::Refused(_),
+            ..
+        } => {}
+        _ => state.read(|state| state.check_authority(&authority, now_ms))?,
+    }
+    Ok(command)
+}

@@ -1,0 +1,113 @@
+//! The node's defences against a rollback of its data directory (`rollback`). It detects a leader that relies on
+//! acknowledgements which are not in this log. And it votes for no candidate whose log is known to lack committed
+//! entries.
+
+use raft::eraftpb::{Message, MessageType};
+
+use super::{RaftNode, StepEffects};
+use crate::raft::inbox::StepInputs;
+use crate::raft::log::LogPosition;
+use crate::raft::reports::LogProgress;
+
+impl RaftNode {
+    /// This node's term, last persisted entry and commit index.
+    pub fn log_progress(&self) -> LogProgress {
+        let log = &self.raw_node.raft.raft_log;
+        LogProgress {
+            term: self.raw_node.raft.term,
+            stored: self.position_at(log.persisted),
+            committed: self.position_at(log.committed),
+            announced: self.announced_commit_index.max(log.committed),
+        }
+    }
+
+    /// Keeps only the inputs from this member's own threads, and becomes a follower without a leader.
+    pub(super) fn abstain(&mut self, inputs: StepInputs) -> StepInputs {
+        let raft = &mut self.raw_node.raft;
+        if raft.leader_id != raft::INVALID_ID {
+            let term = raft.term;
+            raft.become_follower(term, raft::INVALID_ID);
+        }
+        StepInputs {
+            persisted_ready: inputs.persisted_ready,
+            applied_index: inputs.applied_index,
+            compact_index: inputs.compact_index,
+            purge_index: inputs.purge_index,
+            membership: inputs.membership,
+            must_persist_commit: inputs.must_persist_commit,
+            ..StepInputs::default()
+        }
+    }
+
+    /// Returns the message if raft-rs may see it. Drops vote requests below the election floor, and the rest of this
+    /// step's messages once one has revealed a rollback.
+    pub(super) fn filter_message(
+        &mut self,
+        mut message: Message,
+        effects: &mut StepEffects,
+    ) -> Option<Message> {
+        let (term, log) = (self.raw_node.raft.term, &self.raw_node.raft.raft_log);
+        // A candidate's last entry, or the entry that precedes an append.
+        let message_position = LogPosition {
+            index: message.index,
+            term: message.log_term,
+        };
+        match message.msg_type {
+            _ if message.term < term => {}
+            MessageType::MsgRequestPreVote | MessageType::MsgRequestVote
+                if message_position < self.election_floor =>
+            {
+                return None;
+            }
+            // A heartbeat's commit index never exceeds what this member has acknowledged to that leader.
+            MessageType::MsgHeartbeat if message.commit > 0 => {
+                self.acknowledged_to_leader = (message.term, message.commit);
+                if message.term > term || message.commit > log.last_index() {
+                    effects.lost_acknowledged_index = Some(message.commit);
+                }
+                // A rolled-back log can have other entries at these indices. Appends compare the entries, and advance
+                // the commit index too.
+                if log.last_term() != message.term {
+                    message.commit = 0;
+                }
+            }
+            MessageType::MsgAppend => {
+                self.announced_commit_index = self.announced_commit_index.max(message.commit);
+                let (acknowledged_term, acknowledged_index) = self.acknowledged_to_leader;
+                if acknowledged_term == message.term
+                    && (log.committed + 1..=acknowledged_index).contains(&message_position.index)
+                    && !log.match_term(message_position.index, message_position.term)
+                {
+                    effects.lost_acknowledged_index = Some(message_position.index);
+                }
+            }
+            MessageType::MsgReadIndexResp => {
+                self.announced_commit_index = self.announced_commit_index.max(message.index)
+            }
+            _ => {}
+        }
+        effects.lost_acknowledged_index.is_none().then_some(message)
+    }
+
+    /// Drops this node's vote requests while its own log ends below the election floor, because a candidate votes for
+    /// itself.
+    pub(super) fn suppress_campaign_below_floor(&mut self) {
+        let election_floor = self.election_floor;
+        self.raw_node.raft.msgs.retain(|message| {
+            let own_last_entry = LogPosition {
+                index: message.index,
+                term: message.log_term,
+            };
+            let is_vote_request = matches!(
+                message.msg_type,
+                MessageType::MsgRequestPreVote | MessageType::MsgRequestVote
+            );
+            !is_vote_request || own_last_entry >= election_floor
+        });
+    }
+
+    fn position_at(&self, index: u64) -> LogPosition {
+        let term = self.raw_node.raft.raft_log.term(index).unwrap_or(0);
+        LogPosition { index, term }
+    }
+}

@@ -1,0 +1,198 @@
+//! Repairs the text store: fetches from other controllers the texts that the state references and this controller
+//! lacks.
+//!
+//! No message requests a single text, so this reads the whole snapshot that a rejoining member would get, and keeps the
+//! missing texts. That is expensive, so a member that has responded is only asked again for other texts, or much later.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use izar_common::id::TenantId;
+use izar_common::quic::QuicEndpoint;
+use izar_common::seal::MasterKey;
+use izar_common::tasks;
+use izar_state::base::text::SealedTextId;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::chunk_pipe::ChunkReader;
+use crate::raft::{Raft, RaftPeer};
+use crate::rejoin::{self, SnapshotCodec};
+use crate::texts::TextStore;
+
+/// The backoff between two repair rounds. It doubles while texts stay missing.
+const MIN_REPAIR_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_REPAIR_BACKOFF: Duration = Duration::from_secs(60);
+/// When a member is asked again for texts that it did not have.
+const TEXT_REFETCH_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+/// How long the state flushers, here and on other members, normally need to catch up.
+const FLUSHER_CATCH_UP_DELAY: Duration = Duration::from_millis(250);
+/// The text writer gets repaired texts in batches of this size.
+const REPAIR_BATCH_BYTES: usize = 16 << 20;
+/// Missing texts that one round asks for. Their ids take about 100 bytes each.
+const MAX_TEXTS_PER_REPAIR: u64 = 250_000;
+
+/// Missing texts and their tenants.
+type MissingTexts = BTreeMap<SealedTextId, TenantId>;
+
+/// The task that fetches missing texts from other members.
+#[derive(Clone)]
+pub struct TextRepairer {
+    pub raft: Raft,
+    pub endpoint: Arc<QuicEndpoint>,
+    pub master_key: Arc<MasterKey>,
+    pub codec: SnapshotCodec,
+}
+
+/// The texts that each member was last asked for, and when, by Raft id.
+type TextFetchHistory = BTreeMap<u64, (MissingTexts, Instant)>;
+
+/// How many texts each tenant lacks on this controller, unless they may be in unusable storage.
+pub(crate) fn missing_text_counts(raft: &Raft) -> BTreeMap<TenantId, u64> {
+    let config = raft.config().borrow().clone();
+    let has_storage = |tenant: &TenantId| {
+        let tenant = config.tenants.get(tenant);
+        tenant.is_some_and(|tenant| tenant.storage.is_some())
+    };
+    let mut counts = raft.texts().missing_counts();
+    counts.retain(|tenant, _| !(raft.texts().is_impaired() && has_storage(tenant)));
+    counts
+}
+
+/// The first `MAX_TEXTS_PER_REPAIR` of the texts that `missing_text_counts` counts.
+async fn list_missing_texts(raft: &Raft) -> MissingTexts {
+    let raft = raft.clone();
+    let search = move || {
+        let counts = missing_text_counts(&raft);
+        let limit = counts.values().sum::<u64>().min(MAX_TEXTS_PER_REPAIR);
+        let found = raft
+            .texts()
+            .list_missing(&counts.into_keys().collect(), limit as usize);
+        found.unwrap_or_else(|error| {
+            log::error!(error:%; "cannot read the index of texts; restart the controller");
+            MissingTexts::new()
+        })
+    };
+    tasks::blocking(search).await
+}
+
+impl TextRepairer {
+    /// Repairs after the start, and whenever a read finds a text missing. Cancellation-safe.
+    pub async fn run(self) {
+        let mut fetch_history = TextFetchHistory::new();
+        let mut backoff = MIN_REPAIR_BACKOFF;
+        let mut reported_count = 0;
+        loop {
+            // After a crash, the state references erased texts until the log has been replayed.
+            while self.raft.wait_for_flush().await.is_err() {
+                sleep(MIN_REPAIR_BACKOFF).await;
+            }
+            let (still_missing, all_responded) = self.repair_round(&mut fetch_history).await;
+            if still_missing.is_empty() {
+                fetch_history.clear();
+                reported_count = 0;
+                backoff = MIN_REPAIR_BACKOFF;
+            } else if still_missing.len() > reported_count
+                && (all_responded || backoff == MAX_REPAIR_BACKOFF)
+            {
+                reported_count = still_missing.len();
+                let tenants: BTreeSet<_> = still_missing.values().map(TenantId::as_str).collect();
+                log::error!(texts = still_missing.len(), tenants:?; "stored texts are missing, and no other controller provides them; see docs/damage.md");
+            }
+
+            sleep(backoff).await;
+            let text_missing = self.raft.texts().repair_signal.notified();
+            if still_missing.is_empty() {
+                text_missing.await;
+                continue;
+            }
+            backoff = (2 * backoff).min(MAX_REPAIR_BACKOFF);
+            if all_responded {
+                let _ = timeout(TEXT_REFETCH_INTERVAL, text_missing).await;
+            }
+        }
+    }
+
+    /// Fetches from one member after the other. Returns what is still missing, and whether all members have responded.
+    async fn repair_round(&self, fetch_history: &mut TextFetchHistory) -> (MissingTexts, bool) {
+        let mut still_missing = list_missing_texts(&self.raft).await;
+        let mut all_responded = true;
+        for member in &self.raft.peers() {
+            let was_asked = fetch_history
+                .get(&member.id)
+                .is_some_and(|(requested, at)| {
+                    at.elapsed() < TEXT_REFETCH_INTERVAL
+                        && still_missing.keys().all(|id| requested.contains_key(id))
+                });
+            if still_missing.is_empty() || was_asked {
+                continue;
+            }
+            match self.fetch_from(member, still_missing.clone()).await {
+                Ok(requested) => {
+                    log::info!(from:% = member.node, texts = requested, missing = still_missing.len(); "fetched missing texts");
+                    fetch_history.insert(member.id, (still_missing, Instant::now()));
+                }
+                Err(error) => {
+                    log::debug!(from:% = member.node, error = format!("{error:#}"); "cannot fetch missing texts");
+                    all_responded = false;
+                }
+            }
+            still_missing = list_missing_texts(&self.raft).await;
+            // With more texts than one round takes, this member has not been asked for all.
+            all_responded &= fetch_history.get(&member.id).is_some_and(|(requested, _)| {
+                still_missing.keys().all(|id| requested.contains_key(id))
+            });
+        }
+        (still_missing, all_responded)
+    }
+
+    /// Reads a member's snapshot, and passes the missing texts in it to the text writer. Returns their number.
+    async fn fetch_from(
+        &self,
+        member: &RaftPeer,
+        missing_texts: MissingTexts,
+    ) -> anyhow::Result<u64> {
+        let applied_index = self.raft.state().applied();
+        sleep(FLUSHER_CATCH_UP_DELAY).await;
+
+        let text_store = self.raft.texts().clone();
+        let key = self.master_key.clone();
+        let codec = self.codec;
+        rejoin::read_peer_snapshot(
+            &self.endpoint,
+            member,
+            applied_index,
+            move |snapshot_stream| {
+                store_missing_texts(snapshot_stream, &key, codec, &missing_texts, &text_store)
+            },
+        )
+        .await
+    }
+}
+
+/// Stores the missing texts of a snapshot in batches, and counts them. Blocks.
+fn store_missing_texts(
+    snapshot_stream: ChunkReader,
+    key: &MasterKey,
+    codec: SnapshotCodec,
+    missing_texts: &MissingTexts,
+    text_store: &TextStore,
+) -> anyhow::Result<u64> {
+    let mut batch = Vec::new();
+    let mut bytes = 0;
+    let mut count = 0;
+    (codec.read_texts)(snapshot_stream, key, &mut |text| {
+        if missing_texts.get(&text.id) == Some(&text.tenant) {
+            count += 1;
+            bytes += text.sealed.len();
+            batch.push(text);
+        }
+        if bytes >= REPAIR_BATCH_BYTES {
+            text_store.replace(std::mem::take(&mut batch))?;
+            bytes = 0;
+        }
+        Ok(())
+    })?;
+    text_store.replace(batch)?;
+    Ok(count)
+}

@@ -1,0 +1,181 @@
+//! One request to a provider, and its answer. The request is never sent twice.
+
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
+use hyper::header::{ACCEPT, CONTENT_TYPE, USER_AGENT};
+use hyper::{HeaderMap, Request, Response};
+use izar_common::chat::TokenUsage;
+use izar_http::ServerAddress;
+use tokio::time::{Instant, timeout_at};
+
+use crate::estimate::TokenEstimate;
+use crate::events::{self, AnswerUpdate, ChatStreamParser};
+use crate::refusal::ProviderRefusal;
+use crate::{Error, HostedModel};
+
+/// How much of a refusal is searched for its cause, and how long that may take to arrive.
+const MAX_ERROR_BODY_BYTES: usize = 64 << 10;
+const ERROR_BODY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A request to a provider that is in flight. Dropping it hangs up.
+pub struct ProviderCall<'a> {
+    model: &'a HostedModel,
+    body: Bytes,
+    pending_response: BoxFuture<'a, Result<Response<Incoming>, izar_http::Error>>,
+    response: Option<Response<Incoming>>,
+    parser: ChatStreamParser,
+    /// When the provider has been silent for too long.
+    idle_deadline: Instant,
+}
+
+impl<'a> ProviderCall<'a> {
+    /// Nothing is sent before the first [`Self::next_update`].
+    pub fn new(model: &'a HostedModel, body: Bytes) -> Self {
+        Self {
+            model,
+            pending_response: Box::pin(model.client.send(build_request(model, body.clone()))),
+            body,
+            response: None,
+            parser: ChatStreamParser::default(),
+            idle_deadline: next_idle_deadline(model),
+        }
+    }
+
+    /// Waits until the answer has grown or ended. Do not call it after an end or an error. Cancellation-safe.
+    pub async fn next_update(&mut self) -> Result<AnswerUpdate, Error> {
+        let silent = Error::IdleTimeout(self.model.settings.silence_ms);
+        if self.response.is_none() {
+            let Ok(sent) = timeout_at(self.idle_deadline, &mut self.pending_response).await else {
+                return Err(silent);
+            };
+            let response = sent.map_err(|error| classify_http_error(self.model, error))?;
+            self.idle_deadline = next_idle_deadline(self.model);
+            if response.status() != 200 {
+                self.idle_deadline = self.idle_deadline.min(Instant::now() + ERROR_BODY_TIMEOUT);
+            }
+            self.response = Some(response);
+        }
+        let response = self.response.as_mut().expect("it has just arrived");
+        let (status, parser) = (response.status().as_u16(), &mut self.parser);
+        if status != 200 {
+            while parser.error_body.len() < MAX_ERROR_BODY_BYTES
+                && let Ok(Some(Ok(frame))) =
+                    timeout_at(self.idle_deadline, response.body_mut().frame()).await
+            {
+                parser
+                    .error_body
+                    .extend_from_slice(&frame.into_data().unwrap_or_default());
+            }
+            return Err(parse_refusal(parser).classify(
+                &self.model.rules,
+                status,
+                response.headers(),
+                SystemTime::now(),
+            ));
+        }
+        loop {
+            match parser.next_update() {
+                Ok(Some(update)) => {
+                    self.idle_deadline = next_idle_deadline(self.model);
+                    return Ok(update);
+                }
+                Ok(None) => {}
+                Err(events::Error::ErrorEvent) => {
+                    return Err(parse_refusal(parser).classify(
+                        &self.model.rules,
+                        status,
+                        response.headers(),
+                        SystemTime::now(),
+                    ));
+                }
+                Err(error) => return Err(error.into()),
+            }
+            // A flood of keep-alives is always ready, so it would neither yield nor time out by itself.
+            tokio::task::yield_now().await;
+            let is_late = Instant::now() > self.idle_deadline;
+            match timeout_at(self.idle_deadline, response.body_mut().frame()).await {
+                Ok(Some(Ok(frame))) if !is_late => {
+                    parser.push(&frame.into_data().unwrap_or_default())
+                }
+                Ok(Some(Ok(_))) | Err(_) if !parser.has_ended() => return Err(silent),
+                _ => parser.close(),
+            }
+        }
+    }
+
+    /// See [`ChatStreamParser::usage`].
+    pub fn usage(&self, prompt: TokenEstimate) -> (TokenUsage, u32) {
+        self.parser.usage(prompt)
+    }
+
+    /// Describes an error, with the provider's code and request id. The description has no text of the request.
+    pub fn describe_error(&self, error: &Error) -> String {
+        let key = self
+            .model
+            .authorization
+            .as_ref()
+            .and_then(|key| key.to_str().ok());
+        let private_texts = [
+            std::str::from_utf8(&self.body).unwrap_or_default(),
+            key.unwrap_or_default(),
+        ];
+        let no_headers = HeaderMap::new();
+        let headers = self
+            .response
+            .as_ref()
+            .map_or(&no_headers, Response::headers);
+        format!(
+            "{error}{}",
+            parse_refusal(&self.parser).support_reference(headers, &private_texts)
+        )
+    }
+}
+
+fn next_idle_deadline(model: &HostedModel) -> Instant {
+    Instant::now() + Duration::from_millis(model.settings.silence_ms.into())
+}
+
+fn parse_refusal(parser: &ChatStreamParser) -> ProviderRefusal {
+    ProviderRefusal::parse(&parser.error_body[..parser.error_body.len().min(MAX_ERROR_BODY_BYTES)])
+}
+
+fn build_request(model: &HostedModel, body: Bytes) -> Request<izar_http::RequestBody> {
+    let mut request = Request::post(&model.uri)
+        .header(USER_AGENT, "izar")
+        .header(CONTENT_TYPE, "application/json")
+        .header(ACCEPT, "text/event-stream");
+    if let Some(value) = &model.authorization {
+        request = request.header(model.rules.key_header.0, value);
+    }
+    let body = Full::new(body)
+        .map_err(|never| match never {})
+        .boxed_unsync();
+    request.body(body).expect("its parts were parsed before")
+}
+
+fn classify_http_error(model: &HostedModel, error: izar_http::Error) -> Error {
+    use izar_http::Error::{Connect, ConnectTimeout, Exchange, Proxy, Socket, Tls};
+
+    let is_proxy =
+        |server: &ServerAddress| server.to_string() != ServerAddress::of(&model.uri).to_string();
+    let has_proxy = model
+        .settings
+        .proxy
+        .as_deref()
+        .is_some_and(|proxy| proxy != crate::PROXY_DISABLED_VALUE);
+    let text = format!("{:#}", anyhow::Error::new(error.clone()));
+    match &error {
+        Connect(server, _) | Tls(server, _) | ConnectTimeout { server, .. } if is_proxy(server) => {
+            Error::Proxy(text)
+        }
+        ConnectTimeout { .. } if has_proxy => Error::Proxy(text),
+        Proxy(_) => Error::Proxy(text),
+        Tls(..) => Error::Certificate(text),
+        Exchange { .. } => Error::ConnectionClosed(text),
+        Connect(..) | ConnectTimeout { .. } | Socket(_) => Error::Unreachable(text),
+    }
+}

@@ -1,0 +1,117 @@
+//! What a local model's grammar would enforce, and a provider may ignore: schemas, and the choice of tools. Pure.
+//!
+//! Answers are checked with their real values, because a placeholder fits no pattern. Schemas are kept as text,
+//! because a compiled one can be a thousand times as large.
+
+use std::collections::HashMap;
+
+use izar_common::chat::{Conversation, OutputGrammar, ToolChoice};
+use izar_hosted::events::Error;
+use izar_hosted::schema::JsonSchemaValidator;
+use izar_state::filter::{PseudonymTable, TextSyntax};
+
+use crate::input::RequestOptions;
+use crate::output::AnswerToolCall;
+
+/// The constraints that a hosted model's complete answer must satisfy.
+pub struct AnswerConstraints {
+    /// The schema of its text, if that is strict.
+    schema: Option<String>,
+    /// The tools that it may call, with the schemas of the strict ones.
+    tools: HashMap<String, Option<String>>,
+    tool_choice: ToolChoice,
+}
+
+impl AnswerConstraints {
+    /// The request has passed the gate, which may have put `pseudonyms` into it.
+    pub fn new(
+        chat: &Conversation,
+        options: &RequestOptions,
+        pseudonyms: Option<&PseudonymTable>,
+    ) -> Self {
+        let restore = |text: &str, syntax| match pseudonyms {
+            Some(table) => table.restore(text, syntax),
+            None => text.to_owned(),
+        };
+        let tools = chat.tools.iter().map(|tool| {
+            let function = &tool.definition["function"];
+            let is_strict = function["strict"].as_bool() == Some(true);
+            let schema =
+                is_strict.then(|| restore(&function["parameters"].to_string(), TextSyntax::Json));
+            (restore(&tool.name, TextSyntax::Plain), schema)
+        });
+        Self {
+            schema: match &options.grammar {
+                Some(OutputGrammar::JsonSchema(text)) if !options.is_schema_loose => {
+                    Some(restore(text, TextSyntax::Json))
+                }
+                _ => None,
+            },
+            tools: tools.collect(),
+            tool_choice: match &options.tool_choice {
+                _ if chat.tools.is_empty() => ToolChoice::Auto,
+                ToolChoice::Named(name) => ToolChoice::Named(restore(name, TextSyntax::Plain)),
+                other => other.clone(),
+            },
+        }
+    }
+
+    pub fn has_schema(&self) -> bool {
+        self.schema.is_some()
+    }
+
+    /// Whether the schema compiles. This can take long.
+    pub fn is_schema_valid(&self) -> bool {
+        self.schema
+            .as_deref()
+            .is_none_or(|text| JsonSchemaValidator::new(text).is_some())
+    }
+
+    /// Checks the tool calls against the offered tools and `tool_choice`. `is_complete`: neither a limit nor a filter
+    /// has ended the answer.
+    pub fn check_tool_calls(
+        &self,
+        calls: &[AnswerToolCall],
+        is_complete: bool,
+    ) -> Result<(), Error> {
+        if calls
+            .iter()
+            .any(|call| !self.tools.contains_key(&call.name))
+        {
+            return Err(Error::UnknownTool);
+        }
+        match &self.tool_choice {
+            ToolChoice::Auto => Ok(()),
+            ToolChoice::Named(name) if calls.iter().any(|call| call.name != *name) => {
+                Err(Error::MissingToolCall)
+            }
+            _ if is_complete && calls.is_empty() => Err(Error::MissingToolCall),
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether [`Self::conforms`] has anything to check.
+    pub fn needs_validation(&self, calls: &[AnswerToolCall]) -> bool {
+        self.has_schema() || calls.iter().any(|call| self.schema_of(call).is_some())
+    }
+
+    /// Validates the answer against its schemas, which can take long. As with local models, a tool's schema that cannot
+    /// be enforced stops no call.
+    pub fn conforms(&self, text: &str, calls: &[AnswerToolCall]) -> bool {
+        let fits = |schema: Option<&str>, json: &str| {
+            schema
+                .and_then(JsonSchemaValidator::new)
+                .is_none_or(|compiled| compiled.accepts(json))
+        };
+        match calls {
+            [] => fits(self.schema.as_deref(), text),
+            _ => calls
+                .iter()
+                .all(|call| fits(self.schema_of(call), &call.arguments)),
+        }
+    }
+
+    fn schema_of(&self, call: &AnswerToolCall) -> Option<&str> {
+        self.tools.get(&call.name)?.as_deref()
+    }
+}

@@ -1,0 +1,78 @@
+//! Caches the projects' compiled word lists, and holds what a list has found in a prompt.
+//!
+//! A request keeps the list that it began with, so a new one never disturbs a running stream. `gate` checks the prompt,
+//! and `generation::AnswerWordFilter` the answer.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+
+use izar_common::id::{Hash, ProjectId};
+use izar_common::tasks::spawn_blocking;
+use izar_state::ReplicatedConfig;
+use izar_state::filter::{CategoryHit, FilterFindings, TextSyntax, WordList, WordListCategory};
+use tokio::sync::OnceCell;
+
+use crate::error::Error;
+
+/// The compiled word lists that requests have used, by version.
+#[derive(Default)]
+pub struct WordListCache(Mutex<HashMap<Hash, Arc<OnceCell<Arc<WordList>>>>>);
+
+/// The word list of one request, and what it has found in the prompt.
+pub struct WordListCheck {
+    pub version: Hash,
+    pub list: Arc<WordList>,
+    pub findings: FilterFindings,
+    /// Whether the answer is plain text or JSON.
+    pub answer_syntax: TextSyntax,
+}
+
+impl WordListCache {
+    /// Begins the check of a request, if its project has a word list. The first request waits until the list is
+    /// compiled.
+    pub(crate) async fn begin_check(
+        &self,
+        config: &ReplicatedConfig,
+        project: &ProjectId,
+    ) -> Result<Option<WordListCheck>, Error> {
+        let Some(filter) = config.filters.get(project) else {
+            return Ok(None);
+        };
+        let compile = || async {
+            let text = filter.text.clone();
+            match spawn_blocking(move || WordList::parse(&text)).await {
+                Ok(Ok(list)) => Ok(Arc::new(list)),
+                // A newer version of Izar has accepted this list. Answering without it is not an option.
+                _ => Err(Error::Failed {
+                    reason: "this controller cannot read the project's word list; ask an operator to set it again".into(),
+                }),
+            }
+        };
+        let cell = self.cell(config, filter.version);
+        Ok(Some(WordListCheck {
+            version: filter.version,
+            list: cell.get_or_try_init(compile).await?.clone(),
+            findings: FilterFindings::default(),
+            answer_syntax: TextSyntax::Plain,
+        }))
+    }
+
+    fn cell(&self, config: &ReplicatedConfig, version: Hash) -> Arc<OnceCell<Arc<WordList>>> {
+        let mut lists = self.0.lock().expect("no panic while the lists are held");
+        if !lists.contains_key(&version) {
+            lists.retain(|old, _| config.filters.values().any(|filter| filter.version == *old));
+        }
+        lists.entry(version).or_default().clone()
+    }
+}
+
+impl WordListCheck {
+    /// The category that has blocked or refused the prompt, if any.
+    pub fn stopping_category(&self) -> Option<&WordListCategory> {
+        self.findings.stopping_category(&self.list)
+    }
+
+    pub fn hits(&self) -> Vec<CategoryHit> {
+        self.findings.hits(&self.list)
+    }
+}

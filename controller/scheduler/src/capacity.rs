@@ -1,0 +1,151 @@
+//! Calculates how many jobs the workers of a deployment can take. Further requests wait in the
+//! queue, which knows classes, deadlines and tenants, and not in a worker.
+//!
+//! Pure. Jobs that other controllers send only show up in the next report, so two controllers may
+//! together send a few jobs too many; these wait in the worker.
+
+use izar_common::health::WorkerReport;
+use izar_state::ReplicatedConfig;
+
+use crate::fleet::{AgentView, FleetView};
+use crate::queue::DispatchCapacity;
+use crate::routing::{self, JobRequirements, MAX_JOBS_PER_AGENT};
+
+/// Urgent jobs that a worker may have besides a full batch. It reserves as many batch slots for them; more urgent jobs
+/// would delay each other.
+pub const URGENT_SLOTS_PER_WORKER: u32 = 4;
+
+/// Number of jobs that are sent beyond the slots of a batch, so that a worker can start the next one right after
+/// another ends, without waiting for the controller. It is small, because more urgent requests cannot overtake jobs
+/// there.
+fn prefetch_jobs(max_batch: u32) -> u32 {
+    (max_batch / 8).max(1)
+}
+
+/// Adds up the capacity of all workers that can take the job. Ejected workers count only if there is no other.
+pub fn dispatch_capacity(
+    fleet: &FleetView,
+    config: &ReplicatedConfig,
+    requirements: &JobRequirements<'_>,
+) -> DispatchCapacity {
+    let [mut healthy, mut ejected] = [DispatchCapacity::default(); 2];
+    for (_, view, worker) in routing::ready_workers(fleet, config, requirements) {
+        let capacity = if view.is_ejected(&worker.worker) {
+            &mut ejected
+        } else {
+            &mut healthy
+        };
+        let free_streams = MAX_JOBS_PER_AGENT.saturating_sub(view.jobs_in_flight());
+        capacity.ready_replicas += 1;
+        capacity.free_slots += free_slots(view, worker);
+        capacity.urgent_reserve += URGENT_SLOTS_PER_WORKER.min(free_streams);
+        capacity.max_urgent_jobs += URGENT_SLOTS_PER_WORKER;
+    }
+    if healthy.ready_replicas > 0 {
+        healthy
+    } else {
+        ejected
+    }
+}
+
+/// Jobs that a worker could start at once.
+fn free_slots(view: &AgentView, worker: &WorkerReport) -> u32 {
+    let max_batch = worker.batch_slots();
+    let own_jobs = view.in_flight.get(&worker.worker).copied().unwrap_or(0);
+    let slots = (max_batch + prefetch_jobs(max_batch))
+        .saturating_sub(own_jobs + view.foreign_jobs_on(&worker.worker));
+    slots.min(MAX_JOBS_PER_AGENT.saturating_sub(view.jobs_in_flight()))
+}
+
+/// Whether another worker could continue a running job at once, with the same numerics id, and is not ejected itself.
+pub fn can_continue_elsewhere(
+    fleet: &FleetView,
+    config: &ReplicatedConfig,
+    requirements: &JobRequirements<'_>,
+) -> bool {
+    routing::ready_workers(fleet, config, requirements).any(|(_, view, worker)| {
+        let is_exact = requirements.numerics.is_none() || requirements.numerics == worker.numerics;
+        is_exact && !view.is_ejected(&worker.worker) && free_slots(view, worker) > 0
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use izar_common::id::{Hash, NumericsId};
+
+    use super::*;
+    use crate::fixture::{config, fleet};
+
+    /// `said` is as in the scheduler's tests. Batches have four places, so a worker takes five
+    /// jobs.
+    fn check(said: &str, ready_replicas: u32, free_slots: u32) {
+        let (config, fleet) = (config("m 2", "m.0@a1 m.1@a2"), fleet(said, 1000));
+        let deployment = "m".parse().unwrap();
+        let required = JobRequirements::any(&deployment, Hash([1; 32]), 1000);
+        let (urgent_reserve, max_urgent_jobs) = (
+            ready_replicas * URGENT_SLOTS_PER_WORKER,
+            ready_replicas * URGENT_SLOTS_PER_WORKER,
+        );
+        assert_eq!(
+            dispatch_capacity(&fleet, &config, &required),
+            DispatchCapacity {
+                ready_replicas,
+                free_slots,
+                urgent_reserve,
+                max_urgent_jobs
+            },
+            "{said}"
+        );
+    }
+
+    #[test]
+    fn the_room_is_the_free_places_of_ready_workers_and_a_little_more() {
+        check("a1 m.0 ready 0 0 0\na2 m.1 ready 0 0 0", 2, 10);
+        check("a1 m.0 ready 0 0 3\na2 m.1 loading 0 0 0", 1, 2);
+        check("a1 m.0 ready 0 0 9\na2 m.1 ready 0 0 4", 2, 1);
+        check("a1 m.0 ready 0 0 0 x\na2 n.0 ready 0 0 0", 0, 0);
+    }
+
+    #[test]
+    fn a_job_leaves_a_slow_worker_only_for_one_with_room_and_the_same_numerics() {
+        let (config, deployment) = (config("m 2", "m.0@a1 m.1@a2"), "m".parse().unwrap());
+        let check = |second: &str, numerics: Option<u64>, expected: bool| {
+            let mut fleet = fleet(&format!("a1 m.0 ready 1 0 1\na2 m.1 {second}"), 1000);
+            let first = fleet.agents.values_mut().next().unwrap();
+            first
+                .slow_workers
+                .insert("m.0".parse().unwrap(), String::new());
+            let numerics = numerics.map(NumericsId);
+            let required = JobRequirements {
+                numerics,
+                ..JobRequirements::any(&deployment, Hash([1; 32]), 1000)
+            };
+            let found = can_continue_elsewhere(&fleet, &config, &required);
+            assert_eq!(found, expected, "{second} {numerics:?}");
+        };
+        check("ready 0 0 0", Some(1), true);
+        check("ready 4 0 4", Some(1), true);
+        check("ready 5 0 5", Some(1), false);
+        check("ready 0 0 0 other", Some(1), false);
+        check("ready 0 0 0 other", None, true);
+        check("loading 0 0 0", Some(1), false);
+        check("ready 0 0 0 x", Some(1), false);
+    }
+
+    #[test]
+    fn jobs_of_other_controllers_take_room_once_two_reports_contain_them() {
+        let (config, mut fleet) = (config("m 1", "m.0@a1"), fleet("a1 m.0 ready 3 1 0", 1000));
+        let (agent, deployment) = ("a1".parse().unwrap(), "m".parse().unwrap());
+        let required = JobRequirements::any(&deployment, Hash([1; 32]), 1000);
+        // Jobs that are counted only once may be our own that have just ended.
+        assert_eq!(dispatch_capacity(&fleet, &config, &required).free_slots, 5);
+        let report = fleet.agents[&agent].report.as_deref().cloned().unwrap();
+        fleet.begin_job(&agent, &"m.0".parse().unwrap());
+        fleet.handle_report(&agent, report, 1250);
+        assert_eq!(
+            dispatch_capacity(&fleet, &config, &required).free_slots,
+            1,
+            "three of others, one of ours"
+        );
+    }
+}

@@ -1,0 +1,387 @@
+//! Outlier detection: ejects workers that fail or are slow where their peers are not, has them probed, and lets them
+//! return or has them restarted. Pure, and soft state; each controller decides by its own requests.
+//!
+//! A failure counts only once another worker has finished the same request, so bad requests eject nobody. An ejected
+//! worker still gets the jobs that no other can take. A worker that fails even a probe is taken out of service by its
+//! agent; this module only decides when it may restart.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use izar_common::health::{WorkerReport, WorkerState};
+use izar_common::id::{DeploymentId, NodeId, WorkerId};
+use izar_common::wire::faults::RestartWorker;
+use izar_state::ReplicatedConfig;
+
+use crate::fleet::{AgentView, FleetView, is_failing_probes};
+use crate::planted::PlantedBug;
+use crate::restarts::CrashLoopKind;
+use crate::routing::{self, JobRequirements};
+
+/// How often [`OutlierDetector::due_actions`] is called.
+pub const OUTLIER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A failure adds this much to a worker's score, and a finished request takes 1 off. So three failures in a row
+/// reach the limit, and so does failing more than a fifth of the requests.
+const SCORE_PER_FAILURE: u32 = 4;
+const EJECTION_SCORE_THRESHOLD: u32 = 3 * SCORE_PER_FAILURE;
+
+/// A probe fails if it takes this many times as long as on a peer, plus the margin for noise.
+const MAX_PROBE_SLOWDOWN: u32 = 3;
+const PROBE_NOISE_MARGIN: Duration = Duration::from_millis(20);
+
+/// The first and the longest backoff. The first constant doubles with each strike, and the second with each restart.
+const PROBE_BACKOFF_RANGE_MS: (u64, u64) = (5_000, 30_000);
+const RESTART_BACKOFF_RANGE_MS: (u64, u64) = (60_000, 3_600_000);
+
+/// The time until reports show a restart.
+const RESTART_REPORT_DELAY_MS: u64 = 2_000;
+
+/// A worker without a new incident for this long starts with a clean record.
+const OUTLIER_RETENTION_MS: u64 = 15 * 60_000;
+
+/// The workers that have recently failed or been slow. Only those in the plan are kept.
+#[derive(Debug, Default)]
+pub struct OutlierDetector {
+    records: BTreeMap<WorkerId, OutlierRecord>,
+    /// When a deployment's last restart was ordered, until reports show it.
+    restarting: BTreeMap<DeploymentId, u64>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum OutlierAction {
+    /// Time the same job on both, and call [`OutlierDetector::record_probe`].
+    Probe {
+        worker: WorkerId,
+        peer: Option<WorkerId>,
+    },
+    Restart(NodeId, RestartWorker),
+}
+
+#[derive(Debug)]
+struct OutlierRecord {
+    agent: NodeId,
+    deployment: DeploymentId,
+    score: u32,
+    /// Set while it is ejected.
+    ejection: Option<EjectionCause>,
+    /// It is still in service, but needs a probe.
+    is_late: bool,
+    /// How often it was ejected or has failed a probe, and the time of its last incident.
+    strikes: u32,
+    last_incident_ms: u64,
+    is_probing: bool,
+    /// Its deployment has had requests since the last probe. Probes must not keep an idle model loaded.
+    has_traffic: bool,
+    needs_restart: bool,
+    restarts: u32,
+    earliest_restart_ms: u64,
+    /// Its restarts for any reason, as reported or ordered.
+    known_restarts: Option<u32>,
+}
+
+#[derive(Debug)]
+enum EjectionCause {
+    Slow(String),
+    Failing,
+}
+
+impl OutlierDetector {
+    /// Counts a request that `worker` has finished, after the workers `failed` had returned an error for it. Returns
+    /// the workers that are ejected for it.
+    pub fn record_finished<'a>(
+        &mut self,
+        config: &ReplicatedConfig,
+        worker: &WorkerId,
+        failed: &'a [WorkerId],
+        now_ms: u64,
+    ) -> Vec<&'a WorkerId> {
+        for (id, record) in &mut self.records {
+            let placement = config.plan.workers.get(worker);
+            record.has_traffic |=
+                placement.is_some_and(|placement| placement.deployment == record.deployment);
+            record.score = record.score.saturating_sub((id == worker).into());
+        }
+        // A request that the same worker fails and finishes is probably bad, and was only lucky in the end.
+        if failed.is_empty() || failed.contains(worker) {
+            return Vec::new();
+        }
+        let mut ejected = Vec::new();
+        for id in failed {
+            let Some(record) = self.record_incident(config, id, now_ms) else {
+                continue;
+            };
+            // The more workers fail a request, the less it says about each.
+            record.score += SCORE_PER_FAILURE / failed.len() as u32;
+            if record.score >= EJECTION_SCORE_THRESHOLD {
+                // It has passed a probe and fails again, so only real requests show its fault.
+                record.needs_restart = record.strikes > 0;
+                record.eject(EjectionCause::Failing);
+                ejected.push(id);
+            }
+        }
+        ejected
+    }
+
+    /// Ejects a worker that is far slower than its peers.
+    pub fn eject_slow(
+        &mut self,
+        config: &ReplicatedConfig,
+        worker: &WorkerId,
+        reason: &str,
+        now_ms: u64,
+    ) {
+        if let Some(record) = self.record_incident(config, worker, now_ms) {
+            record.eject(EjectionCause::Slow(reason.to_owned()));
+        }
+    }
+
+    /// Schedules a probe for a worker whose first outputs come far later than its peers'. That alone ejects nobody,
+    /// because their prefix caches may explain it.
+    pub fn record_late(&mut self, config: &ReplicatedConfig, worker: &WorkerId, now_ms: u64) {
+        if let Some(record) = self.record_incident(config, worker, now_ms) {
+            record.is_late = true;
+        }
+    }
+
+    /// Records the times of a probe, `None` where it failed. Returns whether the worker is back in service.
+    pub fn record_probe(
+        &mut self,
+        worker: &WorkerId,
+        worker_time: Option<Duration>,
+        peer_time: Option<Duration>,
+        now_ms: u64,
+    ) -> bool {
+        let Some(record) = self
+            .records
+            .get_mut(worker)
+            .filter(|known| known.is_probing)
+        else {
+            return false;
+        };
+        (record.is_probing, record.last_incident_ms) = (false, now_ms);
+        let passed = worker_time.is_some_and(|worker_time| {
+            peer_time.is_none_or(|peer_time| {
+                worker_time <= MAX_PROBE_SLOWDOWN * peer_time + PROBE_NOISE_MARGIN
+            })
+        });
+        if std::mem::take(&mut record.is_late) {
+            if !passed && peer_time.is_some() {
+                record.eject(EjectionCause::Slow(
+                    "it answers far later than its peers".into(),
+                ));
+            }
+            return false;
+        }
+        if passed {
+            record.ejection = None;
+            record.score = record.score.min(EJECTION_SCORE_THRESHOLD - 1);
+        } else {
+            record.strikes += 1;
+        }
+        record.needs_restart = !passed && peer_time.is_some();
+        passed
+    }
+
+    /// The probes and restarts that are due.
+    pub fn due_actions(
+        &mut self,
+        fleet: &FleetView,
+        config: &ReplicatedConfig,
+        now_ms: u64,
+    ) -> Vec<OutlierAction> {
+        self.restarting
+            .retain(|_, at_ms| now_ms < *at_ms + RESTART_REPORT_DELAY_MS);
+        self.records.retain(|id, record| {
+            let placement = config.plan.workers.get(id);
+            placement.is_some_and(|placement| placement.agent == record.agent)
+                && now_ms < record.last_incident_ms + OUTLIER_RETENTION_MS
+        });
+
+        let mut actions = Vec::new();
+        let restarting = &mut self.restarting;
+        let mut try_restart = |agent: &NodeId, worker: &WorkerReport, reason: &str| {
+            let deployment = &worker.deployment;
+            if restarting.contains_key(deployment) || is_restarting(fleet, deployment) {
+                return None;
+            }
+            restarting.insert(deployment.clone(), now_ms);
+            let action = RestartWorker {
+                worker: worker.worker.clone(),
+                restarts: worker.restarts,
+                reason: reason.to_owned(),
+            };
+            Some(OutlierAction::Restart(agent.clone(), action))
+        };
+        for (agent, view) in &fleet.agents {
+            for worker in view
+                .broken_workers
+                .iter()
+                .filter_map(|id| worker_report(view, id))
+            {
+                actions.extend(try_restart(agent, worker, &worker.detail));
+            }
+        }
+
+        for (id, record) in &mut self.records {
+            let view = fleet.agents.get(&record.agent);
+            let worker = view.and_then(|view| worker_report(view, id));
+            // Each controller would otherwise restart it once more for the same fault.
+            if let Some(worker) = worker
+                && *record.known_restarts.get_or_insert(worker.restarts) < worker.restarts
+            {
+                record.record_restart(worker.restarts, now_ms);
+            }
+            let ready = worker.filter(|worker| worker.state == WorkerState::Ready);
+            let Some(worker) = ready.filter(|_| !record.is_probing) else {
+                continue;
+            };
+            let peer = healthy_peer(fleet, config, worker, now_ms);
+            let Some(cause) = &record.ejection else {
+                if record.is_late {
+                    record.is_probing = true;
+                    let worker = id.clone();
+                    actions.push(OutlierAction::Probe { worker, peer });
+                }
+                continue;
+            };
+            let may_restart = peer.is_some()
+                && now_ms >= record.earliest_restart_ms
+                && !config.plan.workers[id].engine.is_attached();
+            let next_probe_ms =
+                record.last_incident_ms + backoff_ms(PROBE_BACKOFF_RANGE_MS, record.strikes - 1);
+            if record.needs_restart
+                && may_restart
+                && let Some(action) = try_restart(&record.agent, worker, cause.reason())
+            {
+                actions.push(action);
+                record.record_restart(worker.restarts + 1, now_ms);
+            } else if record.has_traffic && now_ms >= next_probe_ms {
+                (record.is_probing, record.has_traffic) = (true, false);
+                let worker = id.clone();
+                actions.push(OutlierAction::Probe { worker, peer });
+            }
+        }
+        actions
+    }
+
+    /// Marks the ejected workers in the fleet, where routing, scaling and alerts see them.
+    pub fn mark_ejected(&self, fleet: &mut FleetView) {
+        for view in fleet.agents.values_mut() {
+            view.slow_workers.clear();
+            view.failing_workers.clear();
+        }
+        for (id, record) in &self.records {
+            if let (Some(view), Some(cause)) =
+                (fleet.agents.get_mut(&record.agent), &record.ejection)
+            {
+                let marks = match cause {
+                    EjectionCause::Slow(_) => &mut view.slow_workers,
+                    EjectionCause::Failing => &mut view.failing_workers,
+                };
+                marks.insert(id.clone(), cause.reason().to_owned());
+            }
+        }
+    }
+
+    /// Returns the record of a worker with a new incident, unless the worker is ejected already.
+    fn record_incident(
+        &mut self,
+        config: &ReplicatedConfig,
+        id: &WorkerId,
+        now_ms: u64,
+    ) -> Option<&mut OutlierRecord> {
+        let placement = config.plan.workers.get(id)?;
+        let record = self
+            .records
+            .entry(id.clone())
+            .or_insert_with(|| OutlierRecord {
+                agent: placement.agent.clone(),
+                deployment: placement.deployment.clone(),
+                score: 0,
+                ejection: None,
+                is_late: false,
+                strikes: 0,
+                last_incident_ms: now_ms,
+                is_probing: false,
+                has_traffic: true,
+                needs_restart: false,
+                restarts: 0,
+                earliest_restart_ms: 0,
+                known_restarts: None,
+            });
+        if record.ejection.is_some() || PlantedBug::IgnoresResults.is_planted() {
+            return None;
+        }
+        record.last_incident_ms = now_ms;
+        Some(record)
+    }
+}
+
+impl OutlierRecord {
+    fn record_restart(&mut self, total_restarts: u32, now_ms: u64) {
+        self.known_restarts = Some(total_restarts);
+        self.earliest_restart_ms = now_ms + backoff_ms(RESTART_BACKOFF_RANGE_MS, self.restarts);
+        self.restarts += 1;
+        self.needs_restart = false;
+        self.last_incident_ms = now_ms;
+    }
+
+    fn eject(&mut self, cause: EjectionCause) {
+        self.ejection = Some(cause);
+        self.strikes += 1;
+        self.has_traffic = true;
+    }
+}
+
+impl EjectionCause {
+    fn reason(&self) -> &str {
+        match self {
+            Self::Slow(reason) => reason,
+            Self::Failing => "it fails requests that its peers finish",
+        }
+    }
+}
+
+fn backoff_ms((first_ms, max_ms): (u64, u64), doublings: u32) -> u64 {
+    (first_ms << doublings.min(16)).min(max_ms)
+}
+
+fn worker_report<'a>(view: &'a AgentView, id: &WorkerId) -> Option<&'a WorkerReport> {
+    let mut workers = view.workers().iter();
+    workers.find(|worker| view.connected && worker.worker == *id)
+}
+
+/// Whether a replica is between two processes. Nothing waits for one that cannot start.
+fn is_restarting(fleet: &FleetView, deployment: &DeploymentId) -> bool {
+    let mut connected = fleet.agents.values().filter(|view| view.connected);
+    connected.any(|view| {
+        view.workers().iter().any(|worker| {
+            let is_down = match worker.state {
+                WorkerState::Fetching | WorkerState::Loading => worker.restarts > 0,
+                WorkerState::Backoff => !is_failing_probes(worker),
+                WorkerState::Ready | WorkerState::Fenced => false,
+            };
+            is_down
+                && worker.deployment == *deployment
+                && view.restarts.crash_loop(&worker.worker) != Some(CrashLoopKind::CannotStart)
+        })
+    })
+}
+
+/// The least loaded replica that is in service.
+fn healthy_peer(
+    fleet: &FleetView,
+    config: &ReplicatedConfig,
+    worker: &WorkerReport,
+    now_ms: u64,
+) -> Option<WorkerId> {
+    let requirements = JobRequirements::any(&worker.deployment, worker.revision, now_ms);
+    routing::ready_workers(fleet, config, &requirements)
+        .filter(|(_, view, peer)| peer.worker != worker.worker && !view.is_ejected(&peer.worker))
+        .min_by_key(|(.., peer)| peer.load.jobs())
+        .map(|(.., peer)| peer.worker.clone())
+}
+
+#[cfg(test)]
+mod tests;

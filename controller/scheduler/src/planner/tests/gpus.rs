@@ -1,0 +1,428 @@
+//! Tests the choice of GPUs, precision and split, for a model with 61 GiB of weights in bf16.
+
+use std::sync::Arc;
+
+use izar_common::health::AgentReport;
+use izar_common::health::gpu::{GpuState, GpuStatus};
+use izar_common::manifest::{ManifestFile, ModelFormat};
+use izar_common::wire::agent::{
+    CudaDeviceDescription, CudaInventory, ModelDiskUsage, WeightQuantization,
+};
+use izar_common::wire::external::{self, ExternalEngineOffer, ExternalEngineSpec};
+use izar_common::wire::{Tagged, level};
+use izar_sizing::ModelFootprint;
+
+use super::*;
+use crate::sizing::{self, AutoSizedOptions};
+
+const GIB: u64 = 1 << 30;
+const MODEL: &str = r#"{"model_type": "qwen2", "hidden_size": 5120, "intermediate_size": 27648, "num_hidden_layers": 64,
+    "num_attention_heads": 40, "num_key_value_heads": 8, "vocab_size": 152064, "max_position_embeddings": 131072}"#;
+
+/// The deployment `m` with `--device cuda`, and agents a1, a2, …
+struct Cluster {
+    config: ReplicatedConfig,
+    fleet: FleetView,
+}
+
+impl Cluster {
+    /// `servers` has the GiB of each agent's GPUs.
+    fn new(replicas: u32, servers: &[&[u64]]) -> Self {
+        let mut config = config(&format!("m {replicas}"), "");
+        let mut fleet = FleetView::new(0);
+        let model = config.models.values_mut().next().unwrap();
+        model.manifest.kind = ModelFormat::Safetensors;
+        let footprint = ModelFootprint::from_json("config.json", MODEL.as_bytes()).unwrap();
+        fleet
+            .footprints
+            .insert(model.revision, Ok(Arc::new(footprint)));
+        for (number, sizes) in (1..).zip(servers) {
+            let mut report = empty_report();
+            report.gpus = sizes.len() as u32;
+            let view = |index| GpuStatus {
+                index,
+                cuda: Some(index as u16),
+                ..gpu("gpu-1", GpuState::Healthy)
+            };
+            report.health.gpus = (0..report.gpus).map(view).collect();
+            let gpu = |gib: &u64| {
+                Ok(CudaDeviceDescription {
+                    name: format!("A100-{gib}GB"),
+                    memory_bytes: gib * GIB,
+                })
+            };
+            let gpus = CudaInventory {
+                has_driver: true,
+                cards: sizes.iter().map(gpu).collect(),
+                split_problem: None,
+            };
+            let agent = AgentView {
+                connected: true,
+                level: level::FEATURE_LEVEL_2,
+                report: Some(report.into()),
+                cards: Some(gpus),
+                ..AgentView::default()
+            };
+            fleet
+                .agents
+                .insert(format!("a{number}").parse().unwrap(), agent);
+        }
+        let mut cluster = Self { config, fleet };
+        cluster.engine().device = ComputeDevice::AnyCuda;
+        cluster.engine().quant = WeightQuantization::Native;
+        cluster
+    }
+
+    fn engine(&mut self) -> &mut EngineOptions {
+        &mut self.config.deployments.get_mut("m").unwrap().engine
+    }
+
+    fn a1(&mut self) -> &mut AgentView {
+        self.fleet.agents.get_mut("a1").unwrap()
+    }
+
+    fn report(&mut self) -> &mut AgentReport {
+        self.a1()
+            .report
+            .as_mut()
+            .map(std::sync::Arc::make_mut)
+            .unwrap()
+    }
+
+    /// Plans once, and lets the agents start the new workers. Returns whether the plan has changed.
+    fn step(&mut self, now_ms: u64) -> bool {
+        let Some(next) = next_plan(&self.config, &self.fleet, PlanningTimes { now_ms, ..TIMES })
+        else {
+            return false;
+        };
+        for (agent, view) in &mut self.fleet.agents {
+            let own = next
+                .workers
+                .iter()
+                .filter(|(_, place)| place.agent == *agent);
+            let ready = |(id, _)| {
+                fleet(&format!("a {id} ready 0 0 0"), NOW).agents["a"].workers()[0].clone()
+            };
+            view.report
+                .as_mut()
+                .map(std::sync::Arc::make_mut)
+                .unwrap()
+                .workers = own.map(ready).collect();
+        }
+        self.config.plan = next;
+        true
+    }
+
+    /// Plans until nothing changes, and returns each worker's agent and first GPU.
+    fn settle(&mut self) -> String {
+        assert!(
+            (0..50).any(|round| !self.step(NOW + round * MIN_RETIRING_TIME_MS)),
+            "the plan never settles"
+        );
+        let places = self.config.plan.workers.values();
+        let mut places: Vec<_> = places
+            .map(|place| format!("{}:{}", place.agent, place.engine.gpus().start))
+            .collect();
+        places.sort();
+        places.join(" ")
+    }
+
+    fn blocked(&self) -> String {
+        blocked_reason(&self.config, &self.fleet, &self.config.deployments["m"]).unwrap_or_default()
+    }
+
+    /// The precision, the split and the stated cache in GiB that a new deployment would get.
+    fn choice(&self) -> Option<(WeightQuantization, u32, u64)> {
+        let deployment = &self.config.deployments["m"];
+        let footprint = self.fleet.footprint(&deployment.revision).unwrap();
+        let auto = AutoSizedOptions {
+            quant: true,
+            split: true,
+            cache: true,
+            feature_level: level::NEWEST_FEATURE_LEVEL,
+        };
+        let choice = sizing::choose_options(footprint, &deployment.engine, auto, |engine| {
+            let wanted = Deployment {
+                engine: engine.clone(),
+                ..deployment.clone()
+            };
+            memory_per_replica(
+                &self.config,
+                &self.fleet,
+                &wanted,
+                CountedWorkers::OtherDeployments,
+            )
+        })?;
+        Some((
+            choice.engine.quant,
+            choice.engine.split,
+            choice.engine.cache_bytes / GIB,
+        ))
+    }
+}
+
+#[test]
+fn replicas_spread_over_servers_and_then_over_gpus_that_are_large_enough() {
+    let mut cluster = Cluster::new(4, &[&[40, 80, 80, 80], &[], &[80, 80]]);
+    assert_eq!(cluster.settle(), "a1:1 a1:2 a3:0 a3:1");
+
+    let mut cluster = Cluster::new(3, &[&[80], &[], &[40]]);
+    let why = cluster.blocked();
+    for part in [
+        "2 without a place",
+        "a1: has no GPU left (1 in use",
+        "a2: has no GPU;",
+        "a3: has 39424 MiB free",
+    ] {
+        assert!(why.contains(part), "{why}");
+    }
+    assert_eq!(cluster.settle(), "a1:0");
+}
+
+#[test]
+fn healthy_gpus_come_first_and_then_those_that_other_programs_leave_free() {
+    for (replicas, expected) in [(1, "a1:4"), (2, "a1:3 a1:4"), (5, "a1:1 a1:3 a1:4")] {
+        let mut cluster = Cluster::new(replicas, &[&[80; 5]]);
+        let gpus = &mut cluster.report().health.gpus;
+        gpus[0].state = GpuState::Cordoned;
+        gpus[1].state = GpuState::Degraded;
+        gpus[2].memory_used_bytes = Some(30 * GIB);
+        gpus[3].memory_used_bytes = Some(5 * GIB);
+        assert_eq!(cluster.settle(), expected);
+    }
+}
+
+#[test]
+fn a_split_gets_gpus_of_one_type_and_prefers_nvlink() {
+    let mut cluster = Cluster::new(1, &[&[80; 4]]);
+    cluster.engine().split = 2;
+    cluster.report().health.gpus[2].nvlink = vec![3];
+    cluster.report().health.gpus[3].nvlink = vec![2];
+    assert_eq!(cluster.settle(), "a1:2");
+
+    let mut cluster = Cluster::new(2, &[&[40, 80, 80, 40]]);
+    cluster.engine().split = 2;
+    assert_eq!(cluster.settle(), "a1:1");
+    assert!(
+        cluster
+            .blocked()
+            .contains("lacks 2 free and healthy GPUs in a row")
+    );
+}
+
+#[test]
+fn a_gpu_is_shared_only_by_workers_whose_caches_have_a_stated_size_and_fit() {
+    for device in [ComputeDevice::Cuda(0), ComputeDevice::AnyCuda] {
+        let mut cluster = Cluster::new(4, &[&[80]]);
+        (cluster.engine().device, cluster.engine().quant) = (device, WeightQuantization::Int4);
+        assert_eq!(cluster.settle(), "a1:0");
+        cluster.engine().cache_bytes = 10 * GIB;
+        assert_eq!(cluster.settle(), "a1:0 a1:0");
+    }
+}
+
+#[test]
+fn no_worker_goes_where_cuda_does_not_work() {
+    for device in [ComputeDevice::Cuda(0), ComputeDevice::AnyCuda] {
+        let mut cluster = Cluster::new(1, &[&[80, 80]]);
+        (cluster.engine().device, cluster.engine().split) = (device, 2);
+        cluster.a1().cards.as_mut().unwrap().split_problem = Some("no NCCL".into());
+        assert!(cluster.blocked().contains("no NCCL"));
+        cluster.a1().cards = Some(CudaInventory::unusable("the driver is too old".into()));
+        assert!(
+            cluster
+                .blocked()
+                .contains("a1: cannot use its GPUs (the driver is too old)")
+        );
+        assert_eq!(cluster.settle(), "");
+
+        cluster.a1().cards = None;
+        assert_eq!(
+            [cluster.settle(), cluster.blocked()],
+            ["", ""],
+            "its answer is awaited"
+        );
+        cluster.a1().level = level::FEATURE_LEVEL_1;
+        assert_eq!(cluster.settle(), "a1:0", "an older agent never answers");
+    }
+}
+
+#[test]
+fn a_failing_worker_tries_the_gpus_of_its_only_server_in_turn() {
+    let mut cluster = Cluster::new(1, &[&[80; 3]]);
+    assert_eq!(cluster.settle(), "a1:0");
+    let agent = "a1".parse().unwrap();
+    for next in ["a1:1", "a1:2", "a1:0"] {
+        for restarts in 0..4 {
+            let mut report = cluster.report().clone();
+            report.workers[0].state = WorkerState::Backoff;
+            report.workers[0].restarts = restarts;
+            cluster
+                .fleet
+                .handle_report(&agent, report, 5_000 * u64::from(restarts));
+        }
+        assert_eq!(cluster.settle(), next);
+    }
+}
+
+#[test]
+fn a_failing_worker_leaves_a_server_without_gpus() {
+    let mut cluster = Cluster::new(1, &[&[80], &[80]]);
+    cluster.engine().device = ComputeDevice::Cuda(0);
+    assert_eq!(cluster.settle(), "a1:0");
+    cluster.a1().cards = Some(CudaInventory::unusable("no driver".into()));
+    assert_eq!(
+        cluster.settle(),
+        "a1:0",
+        "a worker that serves is left alone"
+    );
+    cluster.report().workers[0].state = WorkerState::Backoff;
+    assert_eq!(cluster.settle(), "a2:0");
+}
+
+#[test]
+fn full_gpus_are_renewed_one_at_a_time_and_can_be_joined() {
+    let mut cluster = Cluster::new(4, &[&[80; 4]]);
+    cluster.settle();
+    for gpu in &mut cluster.report().health.gpus {
+        gpu.memory_used_bytes = Some(79 * GIB);
+    }
+    cluster.engine().max_batch = 8;
+    for round in 0..20 {
+        assert_eq!(cluster.blocked(), "");
+        cluster.step(NOW + round * MIN_RETIRING_TIME_MS);
+        assert!(ready_replica_counts(&cluster.config, &cluster.fleet)[0].1 >= 3);
+    }
+    assert!(
+        cluster
+            .config
+            .plan
+            .workers
+            .values()
+            .all(|place| place.engine.max_batch == 8)
+    );
+
+    for gpu in &mut cluster.report().health.gpus {
+        gpu.memory_used_bytes = None;
+    }
+    cluster.engine().split = 2;
+    assert_eq!(cluster.settle(), "a1:0 a1:2");
+}
+
+#[test]
+fn only_the_first_worker_waits_for_the_models_sizes() {
+    let mut cluster = Cluster::new(1, &[&[80, 80]]);
+    let footprints = std::mem::take(&mut cluster.fleet.footprints);
+    assert_eq!([cluster.settle(), cluster.blocked()], ["", ""]);
+    cluster.fleet.footprints = footprints;
+    assert_eq!(cluster.settle(), "a1:0");
+
+    cluster.fleet.footprints.clear();
+    cluster.report().workers[0].state = WorkerState::Fenced;
+    assert_eq!(cluster.settle(), "a1:1");
+}
+
+#[test]
+fn weights_are_rounded_only_if_more_gpus_do_not_help() {
+    let choice = |gpus: &[u64]| Cluster::new(1, &[gpus]).choice();
+    assert_eq!(choice(&[80; 8]), Some((WeightQuantization::Native, 1, 0)));
+    assert_eq!(choice(&[40; 8]), Some((WeightQuantization::Native, 2, 0)));
+    assert_eq!(choice(&[32; 8]), Some((WeightQuantization::Native, 3, 0)));
+    assert_eq!(choice(&[48]), Some((WeightQuantization::Int8, 1, 0)));
+    assert_eq!(choice(&[32]), Some((WeightQuantization::Int4, 1, 0)));
+    assert_eq!(choice(&[16]), None);
+}
+
+#[test]
+fn only_agents_that_know_a_format_get_its_workers() {
+    let mut cluster = Cluster::new(1, &[&[80], &[80]]);
+    cluster.engine().quant = WeightQuantization::Int4Experts;
+    let why = cluster.blocked();
+    assert!(why.contains("too old for the format int4-experts"), "{why}");
+    cluster.a1().level = level::FEATURE_LEVEL_3;
+    assert_eq!(cluster.settle(), "a1:0");
+
+    cluster.a1().level = level::FEATURE_LEVEL_2;
+    cluster.fleet.agents.get_mut("a2").unwrap().level = level::FEATURE_LEVEL_3;
+    assert_eq!(cluster.settle(), "a2:0", "a1 was rolled back");
+}
+
+#[test]
+fn a_mixture_keeps_8_bits_outside_of_routed_experts_from_level_3_on() {
+    let mixture = r#"{"model_type": "qwen3_moe", "hidden_size": 2048, "intermediate_size": 6144, "num_hidden_layers": 48,
+        "num_attention_heads": 32, "num_key_value_heads": 4, "head_dim": 128, "vocab_size": 151936, "num_experts": 128,
+        "num_experts_per_tok": 8, "moe_intermediate_size": 768, "max_position_embeddings": 40960}"#;
+    let smallest = |config: &str, level| {
+        let footprint = ModelFootprint::from_json("config.json", config.as_bytes()).unwrap();
+        sizing::candidate_precisions(&footprint, &EngineOptions::default(), level)
+    };
+    assert_eq!(
+        smallest(mixture, level::FEATURE_LEVEL_3),
+        [WeightQuantization::Int8, WeightQuantization::Int4Experts]
+    );
+    assert_eq!(
+        smallest(mixture, level::FEATURE_LEVEL_2),
+        [WeightQuantization::Int8, WeightQuantization::Int4]
+    );
+    assert_eq!(
+        smallest(MODEL, level::FEATURE_LEVEL_3),
+        [WeightQuantization::Int8, WeightQuantization::Int4]
+    );
+}
+
+#[test]
+fn a_cpu_gets_int8_and_a_full_context_as_far_as_its_memory_allows() {
+    let choice = |replicas, gib| {
+        let mut cluster = Cluster::new(replicas, &[&[]]);
+        cluster.engine().device = ComputeDevice::Cpu;
+        cluster.report().memory_bytes = gib * GIB;
+        cluster.choice()
+    };
+    assert_eq!(choice(1, 128), Some((WeightQuantization::Int8, 1, 32)));
+    assert_eq!(choice(2, 128), Some((WeightQuantization::Int8, 1, 12)));
+    assert_eq!(choice(1, 32), Some((WeightQuantization::Int4, 1, 4)));
+    assert_eq!(choice(1, 16), None);
+}
+
+#[test]
+fn a_model_larger_than_a_gpu_needs_the_server_s_memory_for_its_experts_and_a_disk() {
+    let mut cluster = Cluster::new(1, &[&[40]]);
+    let manifest = &mut cluster.config.models.values_mut().next().unwrap().manifest;
+    manifest.files.push(ManifestFile {
+        name: "model.safetensors".into(),
+        hash: Hash([7; 32]),
+        bytes: 600 * GIB,
+    });
+    let option = "kt-num-gpu-experts".to_owned();
+    let offer = ExternalEngineOffer {
+        kind: external::ExternalEngineKind::Sglang,
+        attached: false,
+        options: [option.clone()].into(),
+        address: None,
+        port: 0,
+    };
+    cluster.engine().external = Some(Box::new(ExternalEngineSpec {
+        name: "sglang".into(),
+        kind: offer.kind,
+        attached: false,
+        options: BTreeMap::new(),
+        nodes: 1,
+        group: None,
+    }));
+    cluster.a1().engine_offers.engines = [("sglang".into(), Tagged(offer))].into();
+    cluster.report().memory_bytes = 512 * GIB;
+    assert!(cluster.blocked().contains("free on cuda:0 of 614400 MiB"));
+
+    cluster.engine().external.as_mut().unwrap().options = [(option, "8".into())].into();
+    assert!(cluster.blocked().contains("free memory of 614400 MiB"));
+
+    cluster.report().memory_bytes = 1024 * GIB;
+    let disk = |held_gib: u64| ModelDiskUsage {
+        spare_bytes: Some(100 * GIB),
+        files: [(Hash([7; 32]).short(), held_gib * GIB)].into(),
+    };
+    cluster.a1().model_disk = Some(disk(400).into());
+    assert!(cluster.blocked().contains("102400 MiB of model files"));
+    cluster.a1().model_disk = Some(disk(550).into());
+    assert_eq!(cluster.settle(), "a1:0");
+}

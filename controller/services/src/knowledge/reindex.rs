@@ -1,0 +1,147 @@
+//! Ingests a document again, with newer parsers or for another model, for `izar knowledge reindex`.
+//!
+//! Items never change, and removing a document would erase the conversations that used it. So reindexing adds another
+//! [`ItemKind::Document`], which the original owns. The new document replaces the original in searches once it has its
+//! passages, and goes wherever the original goes. Clients only see originals.
+
+use izar_common::id::ItemId;
+use izar_common::wire::level;
+use izar_inference::auth::ApiCaller;
+use izar_inference::error::Error;
+use izar_inference::items::ordered_after;
+use izar_state::ReplicatedState;
+use izar_state::items::{ItemCategory, ItemKind, ProjectItem};
+
+use super::{
+    DocumentMetadata, IngestOutcome, KnowledgeBase, KnowledgeBaseSettings, KnowledgeService,
+};
+
+/// The feature level of each ingestion edition, newest first. Add one when the parsers have improved so much that
+/// stored documents are worth reindexing. What version 0.1.0 stored has no edition, and keeps its texts and scores.
+const INGEST_EDITION_LEVELS: [(u16, u16); 3] = [
+    (level::FEATURE_LEVEL_4, FIRST_EDITION_WITH_SUBJECTS),
+    (level::FEATURE_LEVEL_3, 2),
+    (level::FEATURE_LEVEL_2, 1),
+];
+
+/// From this edition on, a passage knows its document and its record.
+pub(super) const FIRST_EDITION_WITH_SUBJECTS: u16 = 3;
+
+/// Earlier editions may have misread tables, so their documents need reindexing. Later ones only gain from it.
+const MIN_EDITION_WITHOUT_REINDEX: u16 = 2;
+
+/// The edition of a new knowledge base: the newest one that every controller can read and search.
+pub fn newest_edition(knowledge: &KnowledgeService) -> Option<u16> {
+    let level = knowledge.raft.state().read(ReplicatedState::usable_level);
+    let usable = INGEST_EDITION_LEVELS
+        .iter()
+        .find(|(needed, _)| level >= *needed);
+    usable.map(|(_, edition)| *edition)
+}
+
+/// The edition below which a document needs reindexing.
+pub(super) fn min_required_edition(knowledge: &KnowledgeService) -> Option<u16> {
+    newest_edition(knowledge).min(Some(MIN_EDITION_WITHOUT_REINDEX))
+}
+
+/// The edition of a document that is added to a knowledge base. It has none until an old knowledge base is reindexed.
+pub async fn edition_for_new_document(
+    knowledge: &KnowledgeService,
+    knowledge_base: &ProjectItem,
+) -> Result<Option<u16>, Error> {
+    let mut latest = knowledge
+        .items
+        .read_label::<KnowledgeBaseSettings>(knowledge_base)
+        .await?
+        .edition;
+    let newest = |state: &ReplicatedState| {
+        state
+            .owned_items(knowledge_base, ItemCategory::Document)
+            .next_back()
+    };
+    if latest.is_none()
+        && let Some(newest) = knowledge.raft.state().read(newest)
+    {
+        latest = knowledge
+            .items
+            .read_label::<DocumentMetadata>(&newest)
+            .await?
+            .edition;
+    }
+    Ok(latest.and(newest_edition(knowledge)))
+}
+
+/// The original that a document belongs to, which may be the document itself.
+pub fn original_of(document: &ProjectItem) -> ItemId {
+    document.owners.get(2).copied().unwrap_or(document.id)
+}
+
+/// The passages of an original's current document, or its failure.
+pub fn current_result(knowledge: &KnowledgeService, original: &ProjectItem) -> Option<ProjectItem> {
+    knowledge
+        .raft
+        .state()
+        .read(|state| state.result_or_failure(&state.current_document(original)))
+}
+
+/// Whether an original's current document should be reindexed.
+pub async fn needs_reindex(
+    knowledge: &KnowledgeService,
+    base: &KnowledgeBase,
+    original: &ProjectItem,
+) -> Result<bool, Error> {
+    let document = knowledge
+        .raft
+        .state()
+        .read(|state| state.current_document(original));
+    is_outdated(knowledge, base, &document, min_required_edition(knowledge)).await
+}
+
+/// Whether a document is of an edition before `min_edition`, or has the vectors of an earlier model.
+pub(super) async fn is_outdated(
+    knowledge: &KnowledgeService,
+    base: &KnowledgeBase,
+    document: &ProjectItem,
+    min_edition: Option<u16>,
+) -> Result<bool, Error> {
+    let metadata: DocumentMetadata = knowledge.items.read_label(document).await?;
+    let passages = knowledge
+        .items
+        .result_or_failure(document)
+        .filter(|item| item.kind == ItemKind::Passages);
+    Ok(match passages {
+        _ if metadata.edition < min_edition => true,
+        Some(passages) => {
+            IngestOutcome::load(knowledge, &passages).await?.space != base.embedding_space
+        }
+        None => false,
+    })
+}
+
+/// Begins to reindex an original, unless an up-to-date document has succeeded or is under way.
+pub async fn begin(
+    knowledge: &KnowledgeService,
+    caller: &ApiCaller,
+    base: &KnowledgeBase,
+    original: &ProjectItem,
+) -> Result<(), Error> {
+    let items = &knowledge.items;
+    items.check_feature_level("reindex", level::FEATURE_LEVEL_2)?;
+    let reindexed = items.owned_items(original, &ItemKind::Document);
+    let newest = reindexed.last().unwrap_or(original);
+    let has_failed = items
+        .result_or_failure(newest)
+        .is_some_and(|ending| ending.kind == ItemKind::Failure);
+    if !has_failed && !is_outdated(knowledge, base, newest, newest_edition(knowledge)).await? {
+        return Ok(());
+    }
+    let metadata = DocumentMetadata {
+        edition: newest_edition(knowledge),
+        ..items.read_label(newest).await?
+    };
+    let document = items.new_item(caller, ItemKind::Document, original.lineage());
+    items
+        .put(ordered_after(newest, document), &metadata, &[])
+        .await
+        .map(drop)
+}

@@ -1,0 +1,289 @@
+//! Begins a new life of the cluster: after a restore, a state continues without the log that it came from.
+//!
+//! The result depends on the state alone, so all members that are restored from one file begin with the same rows.
+//! Agents follow the higher incarnation, and whatever controllers of the old life still propose is refused. Open turns
+//! are closed, because nothing computes them any more, and so are GPU repairs. A site with a partner must catch up with
+//! it first (`sites`). Pure.
+
+use izar_common::clock::Hlc;
+use izar_common::health::gpu;
+
+use crate::base::journal::ApplyStep;
+use crate::base::trail::AuditFrameBuffer;
+use crate::turns::{TurnCloseKind, TurnOutcome};
+use crate::{AuditEvent, ReplicatedState};
+
+/// Starts of one controller within a life: far more than can happen.
+const MAX_STARTS_PER_LIFE: u64 = 1 << 20;
+/// Entries of one life: 10,000 a second for three years. A life begins above every index of the
+/// lives before it, because a member that was left over from one is responsible for whatever it
+/// committed, up to that index (`raft/rebuild`). One backup can begin several lives, so their
+/// indices depend on the number of the life and not only on the backup.
+pub const MAX_ENTRIES_PER_LIFE: u64 = 1 << 40;
+/// Elections within one life: one every 200 ms for 27 years.
+pub const MAX_TERMS_PER_LIFE: u64 = 1 << 32;
+/// The highest number of a life, so that indices, starts and terms stay far from overflowing.
+pub const MAX_LIFE_NUMBER: u64 = 1 << 23;
+
+/// The values that a new life begins with, apart from the state.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NewSiteLife {
+    /// The index that the state now has; no log contains it.
+    pub applied_index: u64,
+    /// The starts of every controller are counted from here, so that none has a number that was
+    /// used in an old life.
+    pub starts: u64,
+    /// Turns that were closed as abandoned.
+    pub abandoned_turns: usize,
+    /// Records for the audit trail, in order.
+    pub audit: AuditFrameBuffer,
+}
+
+impl ReplicatedState {
+    /// Begins the life of number `incarnation`, which must be higher than the state's own, and
+    /// `MAX_LIFE_NUMBER` at most.
+    pub fn begin_life(&mut self, incarnation: u64) -> NewSiteLife {
+        assert!(
+            incarnation > self.head.incarnation,
+            "a new life has a new number"
+        );
+        assert!(
+            incarnation <= MAX_LIFE_NUMBER,
+            "the number of a life has a limit"
+        );
+        let old_index = self.applied_index;
+        self.applied_index =
+            (incarnation - 1).max(old_index / MAX_ENTRIES_PER_LIFE + 1) * MAX_ENTRIES_PER_LIFE;
+        let now = self.clamp_future_time(Hlc(self.head.latest.0 + 1));
+        let mut step = ApplyStep::new(self.applied_index, now, self.head.latest);
+        let open_turns = self.turns.open_turn_ids();
+        for turn in &open_turns {
+            self.close_turn(
+                &mut step,
+                *turn,
+                TurnOutcome::Abandoned,
+                TurnCloseKind::First,
+            )
+            .expect("the turn is open");
+        }
+        // The agents that carry out these repairs belong to the old life.
+        for id in self.config.repairs.keys().copied().collect::<Vec<_>>() {
+            self.end_repair(
+                &mut step,
+                id,
+                gpu::RepairOutcome::Unknown,
+                "a new life of the cluster began",
+            )
+            .expect("it is open");
+        }
+        // Controllers may run other versions now; each reports its own when it starts.
+        self.cluster.programs.clear();
+        // The configuration names the controllers of the new life.
+        self.config.members = None;
+        self.begin_usage_gap(&mut step);
+        self.end_life();
+        self.audit(
+            &mut step,
+            AuditEvent::ClusterRebuilt {
+                incarnation,
+                applied: old_index,
+            },
+        );
+        let starts = (incarnation - 1)
+            .max(self.cluster.proposer_sessions.newest_incarnation() / MAX_STARTS_PER_LIFE + 1)
+            * MAX_STARTS_PER_LIFE;
+        self.cluster.proposer_sessions.fence_below(starts);
+        self.head.incarnation = incarnation;
+        self.head.latest = step.change_time;
+        self.head.config_index = step.index;
+        self.head.compacted = step.index;
+        NewSiteLife {
+            applied_index: self.applied_index,
+            starts,
+            abandoned_turns: open_turns.len(),
+            audit: step.output.audit,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use izar_common::id::{GpuId, NodeId, TurnId};
+
+    use super::*;
+    use crate::base::journal::CommandReply;
+    use crate::command::{Command, CommandBatch};
+    use crate::deployments::repairs::GpuRepairTarget;
+    use crate::fixture::{open_turn_write, two_turn_writes};
+    use crate::turns::ControllerIncarnation;
+
+    /// A state with closed turns and an open one.
+    fn lived() -> ReplicatedState {
+        let mut state = ReplicatedState::new("east".parse().unwrap());
+        two_turn_writes(&mut state);
+        open_turn_write(&mut state, 99);
+        state
+    }
+
+    #[test]
+    fn every_member_begins_a_new_life_with_the_same_state() {
+        let (mut one, mut other) = (lived(), lived());
+        let (incarnation, applied, audit) =
+            (one.incarnation(), one.applied_index(), one.audit_seq());
+        let new_life = one.begin_life(incarnation + 1);
+        assert_eq!(other.begin_life(incarnation + 1), new_life);
+        assert_eq!(one.digest(), other.digest());
+        assert_eq!(
+            (one.incarnation(), one.applied_index()),
+            (incarnation + 1, MAX_ENTRIES_PER_LIFE)
+        );
+        assert_eq!(one.config_snapshot().incarnation, incarnation + 1);
+        assert_eq!(
+            (new_life.applied_index, one.compacted_index()),
+            (MAX_ENTRIES_PER_LIFE, MAX_ENTRIES_PER_LIFE)
+        );
+        assert_eq!(
+            one.begin_life(incarnation + 2).applied_index,
+            2 * MAX_ENTRIES_PER_LIFE
+        );
+        let mut one = lived();
+        one.begin_life(incarnation + 1);
+        let seqs: Vec<u64> = new_life
+            .audit
+            .decoded()
+            .iter()
+            .map(|record| record.seq)
+            .collect();
+        assert_eq!(
+            seqs,
+            (audit + 1..=one.audit_seq()).collect::<Vec<_>>(),
+            "the trail has no gap"
+        );
+        let last = &new_life.audit.decoded().pop().unwrap().what;
+        assert_eq!(
+            *last,
+            AuditEvent::ClusterRebuilt {
+                incarnation: incarnation + 1,
+                applied
+            }
+        );
+    }
+
+    #[test]
+    fn lives_that_begin_from_one_state_share_no_index_and_no_start() {
+        let lives = [2, 3, MAX_LIFE_NUMBER].map(|incarnation| lived().begin_life(incarnation));
+        for (one, next) in lives.iter().zip(&lives[1..]) {
+            assert!(
+                one.applied_index + MAX_ENTRIES_PER_LIFE <= next.applied_index
+                    && one.starts + MAX_STARTS_PER_LIFE <= next.starts,
+                "{one:?} {next:?}"
+            );
+        }
+        assert_eq!(
+            (lives[0].applied_index, lives[0].starts),
+            (MAX_ENTRIES_PER_LIFE, MAX_STARTS_PER_LIFE),
+            "the second life begins where the first one can end"
+        );
+    }
+
+    #[test]
+    fn open_turns_are_closed_as_abandoned_and_closed_ones_stay() {
+        let mut state = lived();
+        let (open, all) = (state.open_turn_count(), state.turns().count());
+        assert!(open > 0 && all > open);
+        let new_life = state.begin_life(2);
+        assert_eq!(
+            (
+                new_life.abandoned_turns,
+                state.open_turn_count(),
+                state.turns().count()
+            ),
+            (open, 0, all)
+        );
+        let (_, outcome) = state.turn(&TurnId(99)).unwrap().closed.clone().unwrap();
+        assert_eq!(outcome, TurnOutcome::Abandoned);
+    }
+
+    #[test]
+    fn orders_for_gpus_end_with_their_life_and_holds_remain() {
+        let mut state = lived();
+        let (agent, id): (NodeId, GpuId) = ("a1".parse().unwrap(), "gpu-1".parse().unwrap());
+        let origin = ControllerIncarnation {
+            node: "c1".parse().unwrap(),
+            incarnation: state.cluster.proposer_sessions.newest_incarnation() + 1,
+        };
+        let (reason, boot, repair) = ("Xid 95".into(), "b".into(), gpu::RequiredRepair::Reset);
+        let hold = gpu::GpuRestriction {
+            gpu: id.clone(),
+            quarantined: false,
+            reason,
+            repair,
+            standing: false,
+            boot,
+        };
+        let gpus = vec![GpuRepairTarget {
+            gpu: id.clone(),
+            index: state.applied_index() + 1,
+        }];
+        let orders = [
+            Command::HoldGpu {
+                agent: agent.clone(),
+                hold,
+                fell_ms: None,
+            },
+            Command::OrderRepair {
+                agent,
+                action: gpu::RepairAction::Reset,
+                gpus,
+            },
+        ];
+        for (seq, command) in orders.into_iter().enumerate() {
+            let (origin, seq) = (origin.clone(), seq as u64 + 1);
+            let batch = CommandBatch {
+                origin,
+                seq,
+                floor: 1,
+                at: Hlc::default(),
+                commands: vec![command],
+            };
+            assert_eq!(
+                state.apply(state.applied_index() + 1, &batch).replies,
+                [CommandReply::Done]
+            );
+        }
+        assert_eq!(state.config_snapshot().repairs.len(), 1);
+        state.begin_life(2);
+        let config = state.config_snapshot();
+        assert!(
+            config.repairs.is_empty() && config.gpus[&id].hold.is_some(),
+            "{config:?}"
+        );
+    }
+
+    #[test]
+    fn proposals_of_the_old_life_are_refused_and_those_of_the_new_one_count() {
+        let mut state = lived();
+        let seen = state.cluster.proposer_sessions.newest_incarnation();
+        let new_life = state.begin_life(2);
+        let node: NodeId = "c1".parse().unwrap();
+        let mut proposed = |incarnation| {
+            let origin = ControllerIncarnation {
+                node: node.clone(),
+                incarnation,
+            };
+            let batch = CommandBatch {
+                origin,
+                seq: 1,
+                floor: 1,
+                at: Hlc::default(),
+                commands: Vec::new(),
+            };
+            state.apply(state.applied_index() + 1, &batch).is_ignored
+        };
+        assert!(
+            proposed(seen) && proposed(seen + 1000),
+            "starts that the backup does not know are refused as well"
+        );
+        assert!(!proposed(new_life.starts + 1));
+    }
+}

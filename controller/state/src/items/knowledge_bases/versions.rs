@@ -1,0 +1,89 @@
+//! Documents that replace each other.
+//!
+//! A replaced document stays stored, because removing it would erase the conversations that cited it. It
+//! is *retired*: no list and no search has it. That follows from the items alone, so it happens in the step
+//! that makes its successor searchable, at both sites and in whichever order the items arrive.
+
+use std::collections::BTreeSet;
+
+use izar_common::id::{ItemId, ProjectId};
+
+use super::DocumentStatus;
+use crate::ReplicatedState;
+use crate::items::{ItemCategory, ProjectItem};
+
+/// The owners of a [`ItemCategory::Replacement`].
+struct DocumentReplacement {
+    old_file: ItemId,
+    old_document: ItemId,
+    new_file: ItemId,
+    new_document: ItemId,
+}
+
+impl ReplicatedState {
+    /// The documents that a document or a file has replaced, directly or not, newest first.
+    pub fn earlier_versions(&self, item: &ProjectItem) -> Vec<ProjectItem> {
+        let project = &item.project;
+        let (mut versions, mut visited) = (Vec::new(), BTreeSet::from([item.id]));
+        let mut successors = vec![item.id];
+        while let Some(id) = successors.pop() {
+            for replacement in self.replacements(project, id) {
+                if (replacement.new_document == id || replacement.new_file == id)
+                    && self.is_document_completed(project, replacement.new_document)
+                    && visited.insert(replacement.old_document)
+                {
+                    versions.extend(self.item(project, replacement.old_document));
+                    successors.push(replacement.old_document);
+                }
+            }
+        }
+        versions
+    }
+
+    pub(super) fn is_retired(&self, original: &ProjectItem) -> bool {
+        let project = &original.project;
+        self.replacements(project, original.id).any(|replacement| {
+            replacement.old_document == original.id
+                && self.is_document_completed(project, replacement.new_document)
+        })
+    }
+
+    /// The files whose documents a file is to replace, in any knowledge base.
+    pub(super) fn replaced_files(&self, project: &ProjectId, file: ItemId) -> Vec<ItemId> {
+        let replacements = self.replacements(project, file);
+        replacements
+            .filter(|replacement| replacement.new_file == file)
+            .map(|replacement| replacement.old_file)
+            .collect()
+    }
+
+    fn is_document_completed(&self, project: &ProjectId, original: ItemId) -> bool {
+        self.complete_item(project, original)
+            .is_some_and(|original| {
+                let ending = self.result_or_failure(&self.current_document(&original));
+                DocumentStatus::of(ending.as_ref()) == DocumentStatus::Completed
+            })
+    }
+
+    /// The replacements in which an item takes part, on either side.
+    fn replacements<'a>(
+        &'a self,
+        project: &'a ProjectId,
+        owner: ItemId,
+    ) -> impl Iterator<Item = DocumentReplacement> {
+        self.owned_ids_in_category(project, owner, ItemCategory::Replacement)
+            .filter_map(
+                move |id| match self.complete_item(project, id)?.owners[..] {
+                    [_store, old_file, old_document, new_file, new_document] => {
+                        Some(DocumentReplacement {
+                            old_file,
+                            old_document,
+                            new_file,
+                            new_document,
+                        })
+                    }
+                    _ => None,
+                },
+            )
+    }
+}

@@ -1,0 +1,117 @@
+//! Deadlines that were set while the clocks and the date disagreed.
+//!
+//! After a long downtime, the date is behind until an operator confirms it. That clock jump must make data older if it
+//! was stored before the downtime, but not if it was stored since. So the latter gets a row here, whose deadline moves
+//! with every jump. Once the date is trusted, `Expire` writes the deadlines back, a batch at a time.
+
+use izar_common::id::{ProjectId, TurnId};
+use izar_common::wire::{Tagged, WireMessage};
+use serde::{Deserialize, Serialize};
+
+use crate::ReplicatedState;
+use crate::base::journal::ApplyStep;
+use crate::base::rows::{self, ReplicatedRow};
+use crate::bulk::TableKey;
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ProvisionalDeadline {
+    pub project: ProjectId,
+    /// The first turn of a context, or a background request.
+    pub turn: TurnId,
+    deadline: Tagged<DeadlineValue>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct DeadlineValue {
+    ms: u64,
+    /// The date's sum of clock jumps when the deadline was set.
+    leapt_ms: u64,
+}
+
+impl ReplicatedState {
+    /// Records a deadline that this step has computed as provisional, if the date may be behind.
+    pub(crate) fn record_provisional_deadline(
+        &mut self,
+        step: &mut ApplyStep,
+        project: &ProjectId,
+        turn: TurnId,
+        ms: u64,
+    ) {
+        if let Some(date) = &self.site_date.date
+            && !date.agrees_with_clock(step.proposed_at.ms())
+            && self.provisional_deadline_ms(project, turn) < Some(ms)
+        {
+            let leapt_ms = date.leapt_ms;
+            let row = ProvisionalDeadline {
+                project: project.clone(),
+                turn,
+                deadline: Tagged(DeadlineValue { ms, leapt_ms }),
+            };
+            self.bulk.save(step, &row);
+        }
+    }
+
+    pub(crate) fn provisional_deadline_ms(&self, project: &ProjectId, turn: TurnId) -> Option<u64> {
+        self.provisional_deadline(project, turn).map(|(_, ms)| ms)
+    }
+
+    /// The provisional deadlines that a command with this clock would write back.
+    pub(crate) fn deadlines_to_settle(
+        &self,
+        clock_ms: u64,
+    ) -> impl Iterator<Item = ProvisionalDeadline> {
+        let date = self.site_date.date.iter();
+        date.filter(move |date| date.agrees_with_clock(clock_ms))
+            .flat_map(|_| {
+                self.bulk
+                    .rows(TableKey::row::<ProvisionalDeadline>().prefix_range())
+            })
+    }
+
+    /// Removes a provisional deadline, and returns it.
+    pub(crate) fn take_provisional_deadline(
+        &mut self,
+        step: &mut ApplyStep,
+        project: &ProjectId,
+        turn: TurnId,
+    ) -> Option<u64> {
+        let (row, ms) = self.provisional_deadline(project, turn)?;
+        self.bulk.delete(step, &row);
+        Some(ms)
+    }
+
+    fn provisional_deadline(
+        &self,
+        project: &ProjectId,
+        turn: TurnId,
+    ) -> Option<(ProvisionalDeadline, u64)> {
+        let date = self.site_date.date.as_ref()?;
+        let key = TableKey::row::<ProvisionalDeadline>().bytes(&row_id(project, turn));
+        let row: ProvisionalDeadline = self.bulk.get(&key)?;
+        let jumped_ms = date.leapt_ms - row.deadline.leapt_ms;
+        let ms = row.deadline.ms.saturating_add(jumped_ms);
+        Some((row, ms))
+    }
+}
+
+fn row_id(project: &ProjectId, turn: TurnId) -> Vec<u8> {
+    [&turn.0.to_be_bytes(), project.as_str().as_bytes()].concat()
+}
+
+impl WireMessage for ProvisionalDeadline {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 49;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
+}
+
+impl ReplicatedRow for ProvisionalDeadline {
+    const IS_CONFIG_ROW: bool = false;
+    const IS_BULK_ROW: bool = true;
+
+    fn id(&self) -> impl AsRef<[u8]> {
+        row_id(&self.project, self.turn)
+    }
+
+    fn load(self, _: &mut ReplicatedState) -> Result<(), rows::Error> {
+        Ok(())
+    }
+}

@@ -1,0 +1,188 @@
+//! A resync puts bulk rows into their feed a page at a time, after a pairing and for a repair. From feature level 2 on.
+//!
+//! Each page makes a shipment due, even an empty one, and its acknowledgement brings the next page. So a resync is as
+//! fast as the link, and pauses while the link is down.
+
+use std::collections::BTreeSet;
+
+use izar_common::wire::{Tagged, WireMessage};
+use izar_tables::sums::DigestBucket;
+use serde::{Deserialize, Serialize};
+
+use super::feed::FEED_FILL_PAGE_ROWS;
+use crate::ReplicatedState;
+use crate::base::journal::ApplyStep;
+use crate::base::names::SharedRowId;
+use crate::base::rows::{self, ReplicatedRow};
+use crate::bulk::TableKey;
+use crate::conversations::{ConversationExchange, head_branch_first};
+use crate::erasures::ErasureRecord;
+use crate::items::ItemPart;
+use crate::partner::ReplicationFeed;
+use crate::turns::usage::archive::MonthlyUsageSheet;
+
+/// The row of an unfinished resync of a feed's bulk rows.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct FeedResyncRow(Tagged<FeedResyncCursor>);
+
+#[derive(Debug, Serialize, Deserialize)]
+struct FeedResyncCursor {
+    feed: ReplicationFeed,
+    /// The key of the row to continue at.
+    next: Vec<u8>,
+    /// What a repair sends; `None` after a pairing, which sends all.
+    buckets: Option<BTreeSet<DigestBucket>>,
+}
+
+/// The key of a row, and the names to send for it.
+type ResyncScanEntry = (Vec<u8>, Vec<SharedRowId>);
+
+impl ReplicatedState {
+    /// Whether rows that the partner has never had are still to enter a feed.
+    pub(super) fn is_filling_feed(&self, feed: ReplicationFeed) -> bool {
+        self.stored_resync(feed)
+            .is_some_and(|resync| resync.0.buckets.is_none())
+    }
+
+    /// Has no effect while the feed has a resync. The next comparison of digests finds what still differs after it.
+    pub(super) fn begin_resync(
+        &mut self,
+        step: &mut ApplyStep,
+        feed: ReplicationFeed,
+        buckets: Option<BTreeSet<DigestBucket>>,
+    ) {
+        if self.stored_resync(feed).is_none() {
+            let next = match (feed, &buckets) {
+                // After a pairing, the backfill sends the conversations.
+                (ReplicationFeed::Traffic, None) => TableKey::row::<MonthlyUsageSheet>().0,
+                _ => Vec::new(),
+            };
+            self.send_resync_page(
+                step,
+                FeedResyncCursor {
+                    feed,
+                    next,
+                    buckets,
+                },
+            );
+        }
+    }
+
+    pub(super) fn continue_resync(&mut self, step: &mut ApplyStep, feed: ReplicationFeed) {
+        if let Some(FeedResyncRow(Tagged(cursor))) = self.stored_resync(feed) {
+            self.send_resync_page(step, cursor);
+            self.make_shipment_due(feed);
+        }
+    }
+
+    pub(super) fn end_resync(&mut self, step: &mut ApplyStep, feed: ReplicationFeed) {
+        if let Some(resync) = self.stored_resync(feed) {
+            self.bulk.delete(step, &resync);
+        }
+    }
+
+    fn stored_resync(&self, feed: ReplicationFeed) -> Option<FeedResyncRow> {
+        self.bulk
+            .get(&TableKey::row::<FeedResyncRow>().bytes(&[feed as u8]))
+    }
+
+    fn make_shipment_due(&mut self, feed: ReplicationFeed) {
+        if let Some(partner) = &mut self.partner {
+            partner.feeds[feed as usize].head += 1;
+        }
+    }
+
+    fn send_resync_page(&mut self, step: &mut ApplyStep, cursor: FeedResyncCursor) {
+        let is_wanted = |name: &SharedRowId| match &cursor.buckets {
+            Some(buckets) => name
+                .bucket()
+                .is_some_and(|bucket| buckets.contains(&bucket)),
+            None => true,
+        };
+        let mut rows_read = 0;
+        let mut next = None;
+        for (key, names) in self.scan_for_resync(cursor.feed, TableKey(cursor.next.clone())) {
+            if rows_read >= FEED_FILL_PAGE_ROWS {
+                next = Some(key);
+                break;
+            }
+            rows_read += names.len().max(1);
+            let wanted = names.into_iter().filter(is_wanted);
+            wanted.for_each(|name| step.queue_for_partner(name));
+        }
+        let Some(next) = next else {
+            return self.end_resync(step, cursor.feed);
+        };
+        self.make_shipment_due(cursor.feed);
+        self.bulk.save(
+            step,
+            &FeedResyncRow(Tagged(FeedResyncCursor { next, ..cursor })),
+        );
+    }
+
+    fn scan_for_resync(
+        &self,
+        feed: ReplicationFeed,
+        from: TableKey,
+    ) -> Box<dyn Iterator<Item = ResyncScanEntry> + '_> {
+        match feed {
+            ReplicationFeed::Decisions => {
+                let erasures = self
+                    .bulk
+                    .rows(TableKey::row::<ErasureRecord>().prefix_range().from(from));
+                Box::new(erasures.map(|sheet: ErasureRecord| {
+                    (rows::key(&sheet), vec![SharedRowId::from(&sheet)])
+                }))
+            }
+            ReplicationFeed::Traffic => {
+                let sheets = self.bulk.rows(
+                    TableKey::row::<MonthlyUsageSheet>()
+                        .prefix_range()
+                        .from(from.clone()),
+                );
+                let sheets = sheets.map(|sheet: MonthlyUsageSheet| {
+                    (rows::key(&sheet), vec![SharedRowId::from(&sheet)])
+                });
+                let chains = self.chains_in(
+                    TableKey::row::<ConversationExchange>()
+                        .prefix_range()
+                        .from(from),
+                );
+                let chains = chains.map(|chain| {
+                    let names = head_branch_first(&chain).map(SharedRowId::from).collect();
+                    (rows::key(&chain[0]), names)
+                });
+                Box::new(chains.chain(sheets))
+            }
+            ReplicationFeed::Texts => {
+                let parts = self
+                    .bulk
+                    .rows(TableKey::row::<ItemPart>().prefix_range().from(from));
+                Box::new(parts.map(|part: ItemPart| {
+                    let name = self
+                        .is_part_exported(&part)
+                        .then(|| SharedRowId::from(&part));
+                    (rows::key(&part), Vec::from_iter(name))
+                }))
+            }
+        }
+    }
+}
+
+impl WireMessage for FeedResyncRow {
+    const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 40;
+    const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
+}
+
+impl ReplicatedRow for FeedResyncRow {
+    const IS_CONFIG_ROW: bool = false;
+    const IS_BULK_ROW: bool = true;
+
+    fn id(&self) -> impl AsRef<[u8]> {
+        [self.0.feed as u8]
+    }
+
+    fn load(self, _: &mut ReplicatedState) -> Result<(), rows::Error> {
+        Ok(())
+    }
+}
